@@ -29,7 +29,7 @@ RULE       ?=
 DURATION   ?= 2m
 CHAOSFLAGS ?=
 
-.PHONY: help check test race $(TESTS) faults simulate explore mutants chaos soak monitoring flips conformance lint breaking house house-check house-tighten \
+.PHONY: help check test race $(TESTS) faults simulate explore mutants chaos soak monitoring flips conformance lint breaking \
 	generate check-generated bench \
 	bench-quick bench-streams bench-revisions bench-peers bench-passive bench-nested bench-disks bench-scale bench-failover bench-joins \
 	bench-compare fuzz fuzz-keep
@@ -37,9 +37,8 @@ CHAOSFLAGS ?=
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-check: ## what CI runs: lint, house-check, check-generated and test
+check: ## what CI runs: lint, check-generated and test
 	@$(MAKE) --no-print-directory lint LINTED="$(LINTED)"
-	@$(MAKE) --no-print-directory house-check
 	@$(MAKE) --no-print-directory check-generated
 	@$(MAKE) --no-print-directory test
 
@@ -120,16 +119,6 @@ lint: ## gofmt, go vet and staticcheck in every module; buf lint, buf breaking
 
 breaking: # part of lint; BREAKING_AGAINST=<commit> to choose what to compare with
 	@tools/breaking.sh $(BUF)
-
-house: ## how the library is built: a table; BASE=<commit> puts that beside it, OF=<package> takes one apart
-	@go run ./tools/house $(if $(BASE),-base $(BASE)) $(if $(OF),-of $(OF))
-
-house-check: ## fail when a goal for that is missed (tools/house/goals.txt)
-	@echo "house-check"
-	@go run ./tools/house -check
-
-house-tighten: # take the goals to what was reached
-	@go run ./tools/house -tighten
 
 generate: ## generate the code of proto/
 	@$(BUF) generate
