@@ -138,8 +138,9 @@ func (w *world) externalised(j int8, reply orderstate.Reply) {
 }
 
 // keptAll is I5 where N is fixed: below Stable what a source has accepted is lost only if a message
-// died with all its holders, or the source was given up; at Stable, never.
-func (w *world) keptAll(i int8) {
+// died with all its holders, or the source was given up; at Stable, never. held is the history of
+// replica i just before it completed the takeover.
+func (w *world) keptAll(i int8, held *orderstate.History) {
 	if w.record.restored {
 		return // what is lost is told
 	}
@@ -153,24 +154,24 @@ func (w *world) keptAll(i int8) {
 		for m, c := range s.calls {
 			if k := c.orderNum; c.done && k > 0 && !c.lost &&
 				(k > n || !w.replicas[i].answers(c.message.MessageID, k)) {
-				w.gone(i, j, called(c.message.MessageID), c.epoch, c.orderNum)
+				w.gone(i, j, held, called(c.message.MessageID), c.epoch, c.orderNum)
 				w.s(j).calls[m].lost = true
 			}
 		}
 		for _, o := range s.chat.heard {
 			if k := o.reply.OrderNum; k > n || k > 0 && w.replicas[i].executed[k-1] != o.turn {
-				w.gone(i, j, "an output", o.reply.Epoch, k)
+				w.gone(i, j, held, "an output", o.reply.Epoch, k)
 			}
 		}
 	}
 }
 
 // gone: what a source has accepted as k isn't in the epoch that a replica begins.
-func (w *world) gone(i, j int8, accepted string, in epoch, k orderNum) {
+func (w *world) gone(i, j int8, held *orderstate.History, accepted string, in epoch, k orderNum) {
 	p := w.replicas[i].primary
 	if w.stableIn(w.record.epoch) || w.speaks(j) {
 		w.fail("I5: C%d has accepted %s as %d, and epoch %d starts at %d", j+1, accepted, k, p.Epoch(), p.First())
-	} else if by := w.survives(w.sources[j], in, p.First()); by != "" {
+	} else if by := w.survives(w.sources[j], held, in, p.First()); by != "" {
 		w.fail("I5: C%d has accepted %s as %d in epoch %d; epoch %d starts at %d, though %s", j+1, accepted, k, in,
 			p.Epoch(), p.First(), by)
 	}
@@ -178,7 +179,7 @@ func (w *world) gone(i, j int8, accepted string, in epoch, k orderNum) {
 
 // survives says who holds the message that a source knows to be ordered as k in an epoch; "" if
 // that died.
-func (w *world) survives(s *source, e epoch, k orderNum) string {
+func (w *world) survives(s *source, held *orderstate.History, e epoch, k orderNum) string {
 	for _, r := range unsealAll(s.state.PendingRemoteOrder()) {
 		if r.Epoch != e || k < r.First || k > r.Last() {
 			continue
@@ -186,6 +187,9 @@ func (w *world) survives(s *source, e epoch, k orderNum) string {
 		id := r.Entries[k-r.First].Message()
 		if !r.Entries[k-r.First].Kind.HasMessage() {
 			return "it needs no message"
+		}
+		if _, ok := held.Has(id); ok {
+			return "the new primary held " + called(id)
 		}
 		for n := range int8(w.scope.Replicas) {
 			if w.alive(n) && w.inSync(n) {

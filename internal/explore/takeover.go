@@ -238,6 +238,7 @@ func (w *world) fix(i int8) {
 	if w.stableIn(w.record.epoch) {
 		most = 0
 	}
+	held := r.takeover.Clone().History() // Fix drops the messages that it leaves unordered
 	p, tail, err := r.takeover.Fix(most)
 	if errors.As(err, new(*orderstate.FencedError)) {
 		w.say("S%d: %v", i+1, err)
@@ -251,7 +252,7 @@ func (w *world) fix(i int8) {
 	w.execute(r, tail)
 	r.primary, r.takeover, r.answered, r.heir, r.lacks = p, nil, [maxSources]epoch{}, false, false
 	if w.record.primary == i { // else it was deposed meanwhile, and its epoch never opens
-		w.keptAll(i)
+		w.keptAll(i, held)
 		w.forgetLost(p.First() - 1)
 	}
 	_, members := p.Required()
