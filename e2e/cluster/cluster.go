@@ -85,13 +85,13 @@ func New(t *testing.T, level understudy.Level) *Cluster {
 // NewOn is New on an etcd of these nodes.
 func NewOn(t *testing.T, level understudy.Level, etcds ...*etcdproc.Server) *Cluster {
 	t.Helper()
-	ctx, cancel := context.WithTimeoutCause(context.Background(), patience, errors.New("the test's patience is over"))
-	c := &Cluster{Etcd: etcds[0], Etcds: etcds, t: t, ctx: ctx, level: level, changed: make(chan struct{})}
-	var err error
-	if c.binary, err = build(); err != nil {
-		cancel()
+	binary, err := build() // before the timeout starts: with an empty cache this takes minutes
+	if err != nil {
 		t.Fatal(err)
 	}
+	ctx, cancel := context.WithTimeoutCause(context.Background(), patience, errors.New("the test's patience is over"))
+	c := &Cluster{Etcd: etcds[0], Etcds: etcds, t: t, ctx: ctx, level: level, changed: make(chan struct{})}
+	c.binary = binary
 	if dir := os.Getenv(LogsVariable); dir != "" {
 		c.logs = filepath.Join(dir, strings.ReplaceAll(t.Name(), "/", "-"))
 		if err := os.MkdirAll(c.logs, 0o755); err != nil {
@@ -181,9 +181,14 @@ func (c *Cluster) showLogs() {
 		if err != nil {
 			continue
 		}
-		lines := slices.DeleteFunc(strings.SplitAfter(string(log), "\n"), func(line string) bool {
-			return !strings.HasPrefix(line, "time=")
-		})
+		var lines []string
+		inStackDump := false
+		for line := range strings.Lines(string(log)) {
+			inStackDump = strings.HasPrefix(line, "SIGQUIT") || inStackDump && !strings.HasPrefix(line, "time=")
+			if !inStackDump {
+				lines = append(lines, line)
+			}
+		}
 		c.t.Logf("%s, the last of %d lines:\n%s", filepath.Base(path), len(lines),
 			strings.Join(lines[max(0, len(lines)-logLines):], ""))
 	}

@@ -3,6 +3,7 @@
 package cluster
 
 import (
+	"context"
 	"os"
 	"path/filepath"
 	"time"
@@ -32,11 +33,13 @@ func (c *Cluster) launch(name string, args []string, unasked func(journal.Event)
 		case <-p.Begun:
 			return p
 		case <-p.Done:
+			c.t.Logf("%v\n%s", p.Why(), c.log(name))
 			return p
 		case <-time.After(beginLimit):
 			c.t.Logf("%s is started again: it hasn't begun, and is %s", name, p.State())
 			p.KillAndWait()
 		case <-c.ctx.Done():
+			c.t.Logf("killing %s during startup: %v; process state: %s", name, context.Cause(c.ctx), p.State())
 			p.KillAndWait()
 			c.vain(name + " begins")
 		}

@@ -102,7 +102,7 @@ func (r *Replica) start() *journal.Process {
 	p := r.c.launch(r.Name, r.arguments(r.peerPort), r.said)
 	go func() {
 		<-p.Done
-		r.c.broadcast(func() {})
+		r.c.did("%s exited: %v", r.Name, p.Err)
 	}()
 	return p
 }
