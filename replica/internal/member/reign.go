@@ -32,6 +32,13 @@ func (m *Member) Found(group election.Group, secret []byte, e orderstate.Epoch) 
 	m.Machine.Begin(secret)
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	created := election.State{
+		Group: group, Primary: m.Self, InSync: []election.Member{m.Self}, Replicas: m.view.Replicas,
+		Epoch: uint64(e), Fence: int64(e),
+	}
+	if !isOlder(created, m.view) { // the watch has not delivered the new group yet
+		m.view = created
+	}
 	m.recorded(group)
 	m.group, m.secret, m.seal, m.fence = group.ID, secret, wire.NewSeal(secret), int64(e)
 	return newLeading(m, primary, nil, others{}), nil

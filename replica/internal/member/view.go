@@ -18,8 +18,7 @@ import (
 func (m *Member) Viewed(view election.State) {
 	m.mu.Lock()
 	before := m.suspect
-	if m.suspect = view.Suspect; view.Suspect == nil &&
-		(view.Revision >= m.view.Revision || view.Group.ID != m.view.Group.ID) {
+	if m.suspect = view.Suspect; view.Suspect == nil && !isOlder(view, m.view) {
 		m.view = view
 		m.recorded(view.Group)
 		if view.Primary == m.Self && m.upstream != nil && orderstate.Epoch(view.Epoch) > m.role.epoch() {
@@ -37,6 +36,15 @@ func (m *Member) Viewed(view election.State) {
 	case view.Suspect == nil && before != nil:
 		m.Log.Info("the store is believed again")
 	}
+}
+
+// isOlder reports whether view precedes current. Reads and the watch deliver views in no common
+// order. Revisions are comparable only within a group, because a replacement may use a new store.
+func isOlder(view, current election.State) bool {
+	if view.Group.ID == current.Group.ID {
+		return view.Revision < current.Revision
+	}
+	return view.Group.IsZero() || current.Group.HasReplaced(view.Group.ID)
 }
 
 // View is the newest view that is believed.
