@@ -69,7 +69,6 @@ func (in *incarnation) close() {
 	}
 	in.goes(in.machine.Unwind) // the next one has the same state
 	in.awaitGoroutines()
-	member.PassiveOf(in.m).Close()
 }
 
 // goroutines are those of a life. None is started once it is waited for their end.
@@ -103,6 +102,7 @@ func (in *incarnation) awaitGoroutines() {
 	done := make(chan struct{})
 	go func() {
 		in.wait()
+		member.PassiveOf(in.m).Close() // only now, because Restore may have been reading the checkpoint
 		close(done)
 	}()
 	for said := false; !endsWithin(member.Silence, done); said = true {

@@ -42,6 +42,10 @@ var (
 	// has begun as many anew. No call ends by that: it tries again, and the oldest have made room.
 	errCarriers = &RefusedError{pb.Refusal_REFUSAL_NOT_PRIMARY, codes.ResourceExhausted,
 		"understudy: the session has too many RPCs of streaming calls: those that have broken off haven't ended yet"}
+	// errSessionBusy makes the client retry. A client stays below the quota by its own count, but
+	// the calls that it has abandoned count here until their goroutines have finished.
+	errSessionBusy = &RefusedError{pb.Refusal_REFUSAL_NOT_PRIMARY, codes.ResourceExhausted,
+		"understudy: the session has too many pending calls"}
 	errUnknownSession = &RefusedError{pb.Refusal_REFUSAL_UNKNOWN_SESSION, codes.FailedPrecondition,
 		"understudy: the session is unknown: it was never opened, or it expired"}
 	errOrderIt = &RefusedError{pb.Refusal_REFUSAL_ORDER_IT, codes.Unavailable,

@@ -47,7 +47,10 @@ func (ss *sources) waits(r *Request, n orderstate.Session) error {
 	if of != nil {
 		own = of.rpcs
 	}
-	if ss.rpcs.n >= maxRPCs || own.n >= MaxRPCsOfSession || size > 0 && !ss.m.Memory.Fits(own.bytes, size) {
+	if own.n >= MaxRPCsOfSession {
+		return errSessionBusy
+	}
+	if ss.rpcs.n >= maxRPCs || size > 0 && !ss.m.Memory.Fits(own.bytes, size) {
 		return errShare("%d RPCs of %d bytes wait for the session, and %d for all; a session may have %d, and an "+
 			"eighth of the replica's memory (replica.Memory), or less while little is free: %d of %d bytes are taken",
 			own.n, own.bytes, ss.rpcs.n, MaxRPCsOfSession, ss.m.Memory.Taken(), ss.m.Memory.Bound())
