@@ -96,6 +96,21 @@ func (h *History) Nonce(s Session) (Nonce, bool) {
 	return Nonce{}, false
 }
 
+// Expired returns the final state of an expired session, until its expiry leaves the log.
+func (h *History) Expired(n Session) (SessionState, bool) {
+	s := h.sessions.known[n]
+	if s == nil || s.expired == 0 {
+		return SessionState{}, false
+	}
+	state := SessionState{Session: n, Nonce: s.nonce, AnsweredUpTo: s.answered, Ordered: map[SeqNum]OrderNum{}}
+	for q, k := range s.calls {
+		if q > s.answered {
+			state.Ordered[q] = k
+		}
+	}
+	return state, true
+}
+
 // Place is where a message of an open session is ordered; 0 if it isn't, or isn't known any more.
 func (h *History) Place(id MessageID) OrderNum {
 	if s := h.sessions.open(id.Session); s != nil {

@@ -81,7 +81,7 @@ func (c *call) refusedBy(in *incarnation, err error) outcome {
 
 // leaves lets a reply leave, once it may, with its header.
 func (c *call) leaves(ctx context.Context, in *incarnation, at orderstate.OrderNum, o outcome) outcome {
-	c.replyHeader = wire.Header{OrderNum: at, Code: uint16(status.Code(o.err))}
+	c.replyHeader = wire.Header{OrderNum: at, Code: wire.StatusCode(uint32(status.Code(o.err)))}
 	if c.shares() {
 		return o
 	}

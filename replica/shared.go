@@ -131,7 +131,7 @@ func (s *sharers) take(req *pb.AttachRequest) error {
 			Session: orderstate.Session(f.GetSession()), SeqNum: orderstate.SeqNum(f.GetSeqNum()),
 			Outstanding: orderstate.SeqNum(f.GetOutstanding()), Level: f.GetLevel(), Token: s.a.Token(),
 			DestEpoch: orderstate.Epoch(req.GetIssuedIn()), HeldUpTo: orderstate.OrderNum(req.GetHeldUpTo()),
-			PassOn: f.GetPassOn(),
+			PassOn: f.GetPassOn(), After: wire.Distance(f.GetAfter()),
 		}
 		if f.GetTimeoutUs() > 0 {
 			c.deadline = time.Now().Add(time.Duration(min(f.GetTimeoutUs(), maxTimeoutUs)) * time.Microsecond)

@@ -125,7 +125,7 @@ func (c *carriage) begins() error {
 func (c *carriage) ends(err error) error {
 	if c.said {
 		// An interceptor may fail what has ended well: else the caller would miss a message.
-		if h, code := &c.out.header, uint16(status.Code(err)); h.Code == 0 && code != 0 {
+		if h, code := &c.out.header, wire.StatusCode(uint32(status.Code(err))); h.Code == 0 && code != 0 {
 			h.Code = code
 			c.ServerStream.SetTrailer(metadata.Pairs(wire.HeaderKey, h.MetadataValue()))
 		}
@@ -140,7 +140,7 @@ func (c *carriage) ends(err error) error {
 		err = refused.GRPCStatus().Err()
 	}
 	err = statusOf(err)
-	if h.Code = uint16(status.Code(err)); c.in != nil {
+	if h.Code = wire.StatusCode(uint32(status.Code(err))); c.in != nil {
 		h.SourceEpoch = c.in.m.Refuse(new(member.Request))
 	}
 	c.ServerStream.SetTrailer(metadata.Pairs(wire.HeaderKey, h.MetadataValue()))
@@ -585,7 +585,7 @@ func (c *carriage) says(ctx context.Context, end *machine.Output) error {
 	}
 	c.said = true
 	said, h := end.End, &c.out.header
-	h.Code = uint16(status.Code(said.Err()))
+	h.Code = wire.StatusCode(uint32(status.Code(said.Err())))
 	c.ServerStream.SetTrailer(metadata.Join(said.Trailer, metadata.Pairs(wire.HeaderKey, h.MetadataValue())))
 	return said.Err()
 }

@@ -16,7 +16,9 @@ import (
 
 // unreplicated sends a call to the primary's address, or to any.
 func (c *client) unreplicated(ctx context.Context, conn *grpc.ClientConn) (context.Context, error) {
-	if err := c.connect(ctx, conn); err != nil {
+	connecting, stop := c.limited(ctx)
+	defer stop()
+	if err := c.connect(connecting, conn); err != nil {
 		return nil, err
 	}
 	c.life.call()
@@ -29,6 +31,7 @@ type caller struct {
 	seqNum uint64         // 0: the source's next one
 	in     source.Session // … is of this session
 	again  bool           // another process may have made the call
+	oneWay *source.OneWay // see source.Request
 	queued func()         // see source.Request
 }
 
@@ -45,8 +48,11 @@ func (c *client) invoke(
 		}
 	}()
 	callers := ctx
-	ctx, stop := c.limited(ctx)
-	defer stop()
+	if as.oneWay == nil { // a one-way call is retried until the connection closes
+		var stop func()
+		ctx, stop = c.limited(ctx)
+		defer stop()
+	}
 	if err := c.connect(ctx, conn); err != nil {
 		return err
 	}
@@ -54,13 +60,10 @@ func (c *client) invoke(
 		c.life.call()
 	}
 	config := conn.GetMethodConfig(method)
-	if timeout := config.Timeout; timeout != nil { // for all attempts together
+	if timeout := config.Timeout; timeout != nil && as.oneWay == nil { // for all attempts together
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(callers, *timeout)
 		defer cancel()
-	}
-	if foreignCodec(opts) {
-		return statusCodec(method)
 	}
 	shares := c.cfg.shares && !c.cfg.inMetadata && as.source == c.source && isLast(invoker)
 	r := newRequest(shares)
@@ -68,16 +71,9 @@ func (c *client) invoke(
 	r.inMetadata = c.cfg.inMetadata
 	r.Method, r.Level, r.ReadOnly = method, c.levelOf(opts), wire.ReadOnly(method)
 	r.SeqNum, r.In, r.Again, r.Queued = as.seqNum, as.in, as.again, as.queued
-	switch err := r.marshal(); {
-	case err != nil:
-		return statusMarshal(err)
-	case !wire.ValidMethod(method): // no stream could carry its frame
-		return statusMethod(method)
-	case len(r.Message) > wire.MaxMessage:
-		return statusTooLarge(len(r.Message), wire.MaxMessage)
-	}
+	r.OneWay = as.oneWay
 	limits := limitsOf(opts, config.MaxReqSize, config.MaxRespSize)
-	if err := r.obey(limits); err != nil {
+	if err := r.encode(limits); err != nil {
 		return err
 	}
 	if shares {
@@ -88,6 +84,22 @@ func (c *client) invoke(
 		err = c.statusOf(ctx, err)
 	}
 	return r.unpack(err, limits.receive)
+}
+
+// encode marshals the request, and returns a status if it can never be sent.
+func (r *request) encode(l limits) error {
+	if foreignCodec(r.opts) {
+		return statusCodec(r.Method)
+	}
+	switch err := r.marshal(); {
+	case err != nil:
+		return statusMarshal(err)
+	case !wire.ValidMethod(r.Method): // no stream could carry its frame
+		return statusMethod(r.Method)
+	case len(r.Message) > wire.MaxMessage:
+		return statusTooLarge(len(r.Message), wire.MaxMessage)
+	}
+	return r.obey(l)
 }
 
 // finishing takes out of a call's options what is to be called once, and not for each attempt.

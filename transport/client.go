@@ -23,15 +23,13 @@ import (
 //
 // Its goroutines are one that follows the election (replicas.go), and for each replica one that
 // keeps a stream and reads it (stream.go), with a second one that sends while the stream is open.
-// close stops them all, and waits. There is none per call.
+// close stops them all, and waits. Only one-way calls in flight have a goroutine each.
 type client struct {
 	cfg    config
 	calls  atomic.Uint64 // begun
-	failed atomic.Uint64 // one-way calls that had returned
 	life   *lifecycle
 	source *source.Source
 	work   sync.WaitGroup
-	posts  posts
 
 	mu      sync.Mutex // guards what follows
 	store   io.Closer
@@ -53,7 +51,7 @@ func newClient(opts ...Option) *client {
 }
 
 // connect makes sure that this client serves conn, and waits until its replicas are known for the
-// first time.
+// first time. Only ctx limits the wait.
 func (c *client) connect(ctx context.Context, conn *grpc.ClientConn) error {
 	if ready, err := c.life.serve(conn); ready || err != nil {
 		return err
@@ -64,8 +62,6 @@ func (c *client) connect(ctx context.Context, conn *grpc.ClientConn) error {
 			return statusClosing()
 		}
 	}
-	ctx, stop := c.limited(ctx)
-	defer stop()
 	select {
 	case <-c.life.ready:
 	case <-c.life.ctx.Done():
@@ -169,12 +165,13 @@ func (c *client) open(target string, publish func([]route.Address) error) error 
 // left.
 func (c *client) close() {
 	defer c.cfg.log.Flush(farewell)
-	c.posts.wait(farewell)
+	c.drainOneWay()
 	c.goodbye()
 	c.mu.Lock()
 	c.life.cancel(nil) // who begins to speak for a group sees that, or is waited for
 	c.mu.Unlock()
-	c.posts.wait(farewell) // they end at once now, unless an interceptor doesn't
+	oneWayClients.CompareAndDelete(c.life.clientConn(), c)
+	c.drainOneWay() // they end at once now, unless an interceptor doesn't
 	c.work.Wait()
 	c.mu.Lock()
 	store := c.store

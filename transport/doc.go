@@ -35,6 +35,13 @@
 // Calls are never refused because no replica, or no etcd, can be reached: they wait, as if every
 // call had grpc.WaitForReady.
 //
+// # One-way calls
+//
+// A call of a method with the option understudy.v1.one_way returns once it is in the connection's
+// queue, which holds 8,192 calls or 16 MiB. Its context limits only the wait for room. Accepted
+// calls are retried until the connection is closed, and are executed once and in order. Call
+// [Flush] before Close to wait for them and to receive their failures.
+//
 // # How it fits with other options of grpc.NewClient
 //
 // Interceptors that come before ours see a call once. Those behind ours see each attempt, and the

@@ -71,6 +71,13 @@ func (l *lifecycle) serve(conn *grpc.ClientConn) (ready bool, err error) {
 	return l.isReady(), nil
 }
 
+// clientConn returns the connection that the client serves, or nil before the first call.
+func (l *lifecycle) clientConn() *grpc.ClientConn {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.conn
+}
+
 // call notes that this process calls.
 func (l *lifecycle) call() { l.calls.Do(func() { close(l.called) }) }
 

@@ -2,107 +2,168 @@ package transport
 
 import (
 	"context"
+	"fmt"
 	"log/slog"
 	"sync"
-	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/understudy-rpc/understudy/internal/source"
 )
 
-// posts are the one-way messages that are under way (¶45), for which no caller waits.
-type posts struct {
-	mu      sync.Mutex
-	n       int
-	arrived chan struct{} // closed when n is 0 again; nil while nobody waits for that
+// Flush waits until every one-way call that conn accepted before Flush has been executed or has
+// failed. Call it before conn.Close, which abandons calls that are still queued.
+//
+// It returns a *FlushError if calls have failed since the previous Flush reported its result.
+// Failures belong to the connection, not to a goroutine: Flush may be called concurrently, and
+// every Flush that is in progress when a call fails reports that failure.
+//
+// Only ctx limits the wait. If it ends first, Flush returns the status DeadlineExceeded or
+// Canceled; the calls stay queued, and a later Flush reports all failures. The status is DataLoss
+// if the group may have lost calls that it had executed, and Canceled if conn is closed.
+//
+// Do not call Flush in a replicated handler. A handler's one-way calls are not queued: they return
+// their own errors.
+func Flush(ctx context.Context, conn *grpc.ClientConn) error {
+	found, ok := oneWayClients.Load(conn)
+	if conn.GetState() == connectivity.Shutdown {
+		return statusClosing()
+	}
+	if !ok {
+		return nil
+	}
+	c := found.(*client)
+	failed, err := c.source.Flush(ctx)
+	err = c.statusOf(ctx, err)
+	if failed > 0 {
+		return &FlushError{Failed: failed, Err: err}
+	}
+	return err
 }
 
-func (p *posts) begin() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.n++
+// A FlushError reports one-way calls that failed after they were accepted. They are not retried.
+// status.Code returns the code of Err.
+type FlushError struct {
+	// Failed is the number of calls that failed.
+	Failed int
+	// Err is the most recent failure, or the DataLoss error if there was one. To receive the result
+	// of each call, give it the option grpc.OnFinish.
+	Err error
 }
 
-func (p *posts) end() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.n--; p.n == 0 && p.arrived != nil {
-		close(p.arrived)
-		p.arrived = nil
-	}
+// Error implements error.
+func (e *FlushError) Error() string {
+	return fmt.Sprintf("understudy: flush: %d one-way calls failed: %v", e.Failed, e.Err)
 }
 
-// wait waits until all have arrived, for so long at most.
-func (p *posts) wait(most time.Duration) {
-	p.mu.Lock()
-	if p.n == 0 {
-		p.mu.Unlock()
-		return
-	}
-	if p.arrived == nil {
-		p.arrived = make(chan struct{})
-	}
-	arrived := p.arrived
-	p.mu.Unlock()
-	timer := time.NewTimer(most)
-	defer timer.Stop()
-	select {
-	case <-arrived:
-	case <-timer.C:
-	}
-}
+// Unwrap returns Err.
+func (e *FlushError) Unwrap() error { return e.Err }
 
-// post calls a one-way method. The caller waits until its message is queued to all replicas, which
-// ctx may end; the call itself goes on without the caller, as any other does, for the time of
-// WithGiveUp.
+// oneWayClients maps each open *grpc.ClientConn that has made a one-way call to its *client. gRPC
+// offers no path from a ClientConn to its interceptors other than an RPC.
+var oneWayClients sync.Map
+
+// post accepts a one-way call into the queue. ctx limits only the wait for room in the queue.
 func (c *client) post(
 	ctx context.Context, method string, req any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 	opts []grpc.CallOption,
-) error {
-	if m := messageOf(req); m != nil {
-		req = proto.Clone(m) // the caller may change it now
-	}
-	opts = withoutAnswers(opts)
-	under, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
-	stop := context.AfterFunc(ctx, func() { cancel(callerEnded{ctx.Err()}) })
-	queued, ended := make(chan struct{}), make(chan error, 1)
-	c.posts.begin()
-	go func() {
-		err := statusExited(method) // should an interceptor exit
-		defer func() {
-			cancel(nil)
-			if isClosed(queued) && err != nil {
-				c.failed.Add(1)
-				c.cfg.log.Rarely(c.cfg.elapsed(), slog.LevelWarn, "a one-way call has failed", "method", method,
-					"err", err)
+) (err error) {
+	defer func() {
+		if err != nil { // invoke finishes an accepted call
+			_, finish := finishing(opts)
+			for _, f := range finish {
+				f(err)
 			}
-			c.posts.end()
-			ended <- err
-		}()
-		err = c.invoke(under, method, req, new(emptypb.Empty), conn, invoker, opts,
-			caller{source: c.source, queued: sync.OnceFunc(func() { close(queued) })})
-	}()
-	select {
-	case <-queued:
-	case err := <-ended:
-		if !isClosed(queued) {
-			stop()
-			return err
 		}
-		ended <- err
+	}()
+	if ctx.Err() != nil {
+		return statusEnded(ctx, false, "the one-way call was not accepted")
 	}
-	if !stop() { // ctx has ended at the same time, and the call with it
-		return <-ended
+	if err := c.registerOneWay(conn); err != nil {
+		return err
 	}
+	r := request{Request: source.Request{Method: method}, message: req, opts: opts}
+	if err := r.encode(limitsOf(opts, conn.GetMethodConfig(method).MaxReqSize, nil)); err != nil {
+		return err
+	}
+
+	// The caller may modify its arguments once post returns.
+	req, opts = proto.Clone(messageOf(r.message)), withoutAnswers(opts)
+	md, _ := metadata.FromOutgoingContext(ctx)
+	detached := metadata.NewOutgoingContext(context.WithoutCancel(ctx), md)
+
+	dispatched := make(chan struct{})
+	release := sync.OnceFunc(func() { close(dispatched) })
+	call := &source.OneWay{Size: len(r.Message) + metadataSize(md)}
+	call.Send = func() {
+		err := statusExited(method) // if an interceptor calls runtime.Goexit
+		defer func() {
+			c.finishOneWay(call, method, err)
+			release()
+		}()
+		ctx, cancel := context.WithCancel(detached)
+		defer cancel()
+		defer context.AfterFunc(c.life.ctx, cancel)()
+		err = c.invoke(ctx, method, req, new(emptypb.Empty), conn, invoker, opts,
+			caller{source: c.source, oneWay: call, queued: release})
+	}
+	started, err := c.source.Enqueue(ctx, call)
+	if started && c.life.isReady() {
+		// gRPC starts no RPC during Close. If the call can be sent now, hand it to gRPC before
+		// returning, so that a Close that follows still delivers it.
+		select {
+		case <-dispatched:
+		case <-ctx.Done():
+		}
+	}
+	return c.statusOf(ctx, err)
+}
+
+// registerOneWay starts to connect, without waiting, and lets Flush find the client.
+func (c *client) registerOneWay(conn *grpc.ClientConn) error {
+	if _, err := c.life.serve(conn); err != nil {
+		return err
+	}
+	if !c.life.isOpen() {
+		conn.Connect()
+	}
+	if conn.GetState() == connectivity.Shutdown {
+		return statusClosing()
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if err := c.life.ended(); err != nil { // close may have removed the entry already
+		return err
+	}
+	oneWayClients.LoadOrStore(conn, c)
 	return nil
 }
 
-func isClosed(c <-chan struct{}) bool {
-	select {
-	case <-c:
-		return true
-	default:
-		return false
+// finishOneWay records the result of an accepted call.
+func (c *client) finishOneWay(call *source.OneWay, method string, err error) {
+	if err != nil {
+		c.cfg.log.Rarely(c.cfg.elapsed(), slog.LevelWarn, "a one-way call has failed", "method", method, "err", err)
+		err = fmt.Errorf("%s: %w", method, err)
 	}
+	c.source.Finish(call, err)
+}
+
+// drainOneWay waits briefly for the one-way calls of a connection that is closing.
+func (c *client) drainOneWay() {
+	ctx, cancel := context.WithTimeout(context.Background(), farewell)
+	defer cancel()
+	c.source.Drain(ctx)
+}
+
+func metadataSize(md metadata.MD) (size int) {
+	for key, values := range md {
+		for _, v := range values {
+			size += len(key) + len(v)
+		}
+	}
+	return size
 }

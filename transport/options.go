@@ -118,7 +118,7 @@ func WithServiceConfig(json string) Option { return func(c *config) { c.serviceC
 
 // WithGiveUp is how long a call without a deadline goes on before it ends as Unknown; the default
 // is 30 s, and 0 is for ever. Of a streaming call only the time counts in which no replica carries
-// it.
+// it. It does not apply to queued one-way calls.
 func WithGiveUp(d time.Duration) Option {
 	return func(c *config) {
 		c.check("WithGiveUp", d >= 0, fmt.Sprintf("%v is no time to wait; 0 is for ever", d))

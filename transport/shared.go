@@ -111,7 +111,7 @@ func (r *request) Answered(reply *pb.Reply, h *wire.Header) (f source.Failure, e
 		return f, statusUnmarshal(err)
 	}
 	st := status.FromProto(said)
-	h.Code = uint16(st.Code())
+	h.Code = wire.StatusCode(uint32(st.Code()))
 	return failureOf(st.Err()), st.Err()
 }
 

@@ -12,6 +12,8 @@ type Stats struct {
 	Session uint64
 	// Retained is the number of bytes that may have to be sent again.
 	Retained int
+	// OneWayQueued is the number of one-way calls that were accepted and have not finished.
+	OneWayQueued int
 
 	// Calls were begun; Reissued counts every further attempt of one.
 	Calls, Reissued uint64
@@ -44,6 +46,6 @@ func (m *Monitor) Stats() Stats {
 	return Stats{
 		Primary: s.Primary, Epoch: s.Epoch, Session: s.Session, Retained: s.Retained,
 		Calls: c.calls.Load(), Reissued: s.Reissued, Fenced: s.Fenced, Expired: s.Expired, Failovers: s.Failovers,
-		Malformed: s.Malformed, Lost: s.Lost, OneWayFailed: c.failed.Load(),
+		Malformed: s.Malformed, Lost: s.Lost, OneWayFailed: s.OneWayFailed, OneWayQueued: s.OneWayQueued,
 	}
 }

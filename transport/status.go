@@ -94,9 +94,6 @@ func statusReplyTooLarge(size, limit int) error {
 		"understudy: the call was executed, and its reply has %d bytes; at most %d are received", size, limit)
 }
 
-// callerEnded is why the context of a call has ended that has another one than its caller.
-type callerEnded struct{ error }
-
 // statusEnded is the end of a call by its own context, or by WithGiveUp. why says what it waited
 // for.
 func statusEnded(ctx context.Context, sent bool, why string) error {
@@ -111,9 +108,6 @@ func statusEnded(ctx context.Context, sent bool, why string) error {
 		return status.Errorf(codes.Unknown, "understudy: gave up on a call without a deadline; %s (%s)", outcome, why)
 	}
 	err := ctx.Err()
-	if caller := new(callerEnded); errors.As(context.Cause(ctx), caller) {
-		err = caller.error
-	}
 	return status.Errorf(status.FromContextError(err).Code(), "understudy: %v; %s (%s)", err, outcome, why)
 }
 

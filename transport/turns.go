@@ -146,7 +146,9 @@ func chained(ctx, handler context.Context, d turn.Doing, called uint64) (context
 func (c *client) inRead(
 	ctx context.Context, t *turn.Turn, method string, conn *grpc.ClientConn,
 ) (context.Context, error) {
-	if err := c.connect(ctx, conn); err != nil {
+	connecting, stop := c.limited(ctx)
+	defer stop()
+	if err := c.connect(connecting, conn); err != nil {
 		return ctx, err
 	}
 	ctx, ok := chainedBy(ctx, ctx, fmt.Sprintf("%x", t.Group), c.source.Group())

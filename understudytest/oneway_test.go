@@ -16,6 +16,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
@@ -62,7 +63,7 @@ func TestOneWayCallsOutliveThePrimary(t *testing.T) {
 		}
 		time.Sleep(10 * time.Millisecond)
 		c.Bury(0)
-		if err := conn.Close(); err != nil {
+		if err := transport.Flush(t.Context(), conn); err != nil {
 			t.Error(err)
 		}
 		c.AwaitExecuted()
@@ -98,20 +99,6 @@ func TestOneWayCallsDontWait(t *testing.T) {
 		}
 		c.AwaitExecuted()
 		once(t, c.State(0).(*ledger), 10)
-	})
-}
-
-// TestOneWayCallsHaveDeadlines: who waits to hand over a message has the error of its own context.
-func TestOneWayCallsHaveDeadlines(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 1, registerLedger, understudytest.Logger(verbose))
-		conn := c.Dial("client")
-		c.Kill(0)
-		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-		defer cancel()
-		if err := note(ctx, conn, "late"); status.Code(err) != codes.DeadlineExceeded {
-			t.Error(err)
-		}
 	})
 }
 

@@ -58,6 +58,8 @@ func (k *call) judge(a *Arrival) verdict {
 		return verdictUnknown
 	case k.stream != nil && h.OrderNum > 0 && h.Number != k.stream.heard+1: // what came before is lost
 		return verdictRetry
+	case h.OrderNum == 0 && k.reply.err != nil && k.retriesAfter(a.Failure):
+		return verdictRetry
 	case h.OrderNum == 0 && k.reply.err != nil:
 		switch a.Failure {
 		case FailureExpired: // the RPC ended there, perhaps after its turn; or it is an interceptor's own
@@ -86,6 +88,8 @@ func (k *call) foreign(a *Arrival) verdict {
 			k.brokeOff()
 		}
 		return verdictRetry
+	case a.Failure == FailureExpired && k.OneWay != nil: // a timeout applies to one attempt only
+		return k.expired(verdictRetry)
 	}
 	v := verdictUnknown
 	if !k.maybe {

@@ -56,6 +56,9 @@ func (src *Source) begin(ctx context.Context, r *Request, reads bool, first *pre
 		if k != nil || err != nil {
 			return k, err
 		}
+		if r.Queued != nil {
+			r.Queued()
+		}
 		if err := src.awaitEntrance(ctx, until, r.Again); err != nil {
 			src.giveUp(&p)
 			return nil, err
@@ -72,7 +75,14 @@ func (src *Source) enter(ctx context.Context, r *Request, reads bool, p *place, 
 	s := p.session
 	if s == nil || s.over != nil {
 		s = src.session
-		until, err = src.admit(len(r.Message), r.Again)
+		switch {
+		case r.OneWay == nil:
+			until, err = src.admit(len(r.Message), r.Again)
+		case src.oneWay.mayEnter(r.OneWay, s):
+			until, err = src.admitOneWay(len(r.Message))
+		default:
+			return nil, entrance{opens: r.OneWay.wake}, nil
+		}
 		if err == nil && r.SeqNum != 0 && s.nonce != r.In.Nonce {
 			if err = errUnheard; r.Again {
 				err = errDisowned(r.In.Number)
@@ -97,6 +107,9 @@ func (src *Source) enter(ctx context.Context, r *Request, reads bool, p *place, 
 		return nil, until, errorf(Broken, "understudy: call %d of the group's session was made before", r.SeqNum)
 	}
 	k = s.newCall(ctx, r, reads)
+	if r.OneWay != nil {
+		src.oneWay.bind(k)
+	}
 	if first.shared = s.shares(k); !first.shared {
 		k.prepare(first)
 	}
@@ -182,11 +195,18 @@ func (k *call) attempts(a Attempt, p *prepared) (verdict, error) {
 		if v == verdictWait {
 			v = k.await()
 		}
-		if v == verdictRetry && !k.try.fetch {
+		held := false // a call that has waited for its predecessors needs no further backoff
+		if v == verdictRetry && k.OneWay != nil {
+			v, held = k.awaitWindow()
+		}
+		if v == verdictRetry && !k.try.fetch && !held {
 			v = k.pause(&pause)
 		}
 		if v == verdictRetry && len(k.deaths) > 1 {
 			v = k.suspected()
+		}
+		if v == verdictUnknown && k.OneWay != nil {
+			v = k.resolveExpired()
 		}
 		switch v {
 		case verdictRetry:
@@ -348,13 +368,13 @@ func (k *call) mayRetry() (v verdict, after <-chan struct{}) {
 	src.mu.Lock()
 	defer src.mu.Unlock()
 	switch {
-	case s.over != nil && !k.maybe && isUnknownSession(s.over):
+	case s.over != nil && !k.maybe && (isUnknownSession(s.over) || k.OneWay != nil):
 		return verdictMove, nil
 	case s.over != nil:
 		k.reply = reply{err: endOf(s.number, s.over)}
 		return verdictUnknown, nil
 	}
-	if down := src.unavailable(); down != nil && !k.maybe {
+	if down := src.unavailable(); down != nil && !k.maybe && k.OneWay == nil {
 		k.reply = reply{err: down}
 		return verdictRefused, nil
 	}
@@ -412,6 +432,7 @@ func (k *call) prepare(p *prepared) {
 	p.header = wire.Header{
 		Session: orderstate.Session(s.number), SeqNum: orderstate.SeqNum(k.seqNum), DestEpoch: k.try.epoch,
 		Outstanding: orderstate.SeqNum(k.outstanding), Level: k.level, Token: s.token,
+		After: wire.Distance(k.predecessor()),
 	}
 	if src.speaksIn == 0 { // else the next process in this session may hold less (N3)
 		held := s.source.HeldUpTo()

@@ -71,6 +71,9 @@ func (k *call) suspect() verdict {
 func (k *call) isAlone() bool {
 	s := k.session
 	for other := range s.inFlight {
+		if other.predecessor() != 0 { // it cannot run before the oldest one-way call
+			continue
+		}
 		if !slices.Contains(s.suspects, other) && (other.stream == nil || !other.stream.isQuiet()) {
 			return false
 		}

@@ -38,13 +38,18 @@ func (src *Source) admit(size int, maybe bool) (until entrance, err error) {
 	if !s.isOpen() {
 		return entrance{opens: s.begun, changed: src.changed}, src.refused()
 	}
+	return until, src.checkSize(size)
+}
+
+// checkSize rejects a request that is known to exceed the primary's limit.
+func (src *Source) checkSize(size int) error {
 	if size <= wire.MaxInMessage { // enough for any primary
-		return until, nil
+		return nil
 	}
 	if l := src.toPrimary(); l != nil && l.peer.most > 0 && uint64(size) > l.peer.most {
-		return until, errTooLarge(size, l.peer.most)
+		return errTooLarge(size, l.peer.most)
 	}
-	return until, nil
+	return nil
 }
 
 // enter says what a call of so many bytes waits for, in its place in the line, while there is no

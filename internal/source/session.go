@@ -73,6 +73,7 @@ func (s *session) start(e *pb.EpochStart, earlier []orderstate.Start) error {
 	case errors.As(err, &lost):
 		s.of.counts.lost.Add(1)
 		s.of.loss = errLost(lost)
+		s.of.oneWay.recordLoss(s.of.loss)
 		s.of.log.Error("the session is lost", "session", s.number, "err", err)
 		s.end(err)
 		return err
@@ -131,6 +132,8 @@ func (s *session) end(why error) {
 	s.over = why
 	if s.number == 0 {
 		close(s.begun)
+	} else if isUnknownSession(why) && len(src.oneWay.calls) > 0 {
+		src.oneWay.expired = s
 	}
 	close(s.ended)
 	if errors.As(why, new(*orderstate.LostError)) || errors.As(why, new(*replacedError)) {

@@ -22,6 +22,7 @@ func (s *session) shares(k *call) bool {
 	if deadline, ok := k.ctx.Deadline(); ok {
 		k.retained.frame.TimeoutUs = uint64(max(time.Until(deadline)/time.Microsecond, 1))
 	}
+	k.retained.frame.After = k.predecessor()
 	k.try = try{epoch: s.source.Epoch(), link: l, from: 1}
 	k.wake = make(chan struct{}, 1)
 	k.attempted()

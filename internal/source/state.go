@@ -23,6 +23,7 @@
 //	late.go, poison.go     calls that take long, and calls that kill
 //	arrival.go             what becomes of an attempt
 //	room.go, call.go       one call
+//	oneway.go              the queue of one-way calls
 package source
 
 import (
@@ -63,6 +64,7 @@ type Source struct {
 	loss    error                    // *Error of the kind Lost that no call has been told yet
 	late    late
 	ticks   ticks
+	oneWay  oneWayQueue
 
 	speaksIn uint64 // the epoch of the group that this process speaks for; 0: it is a client
 }
@@ -97,6 +99,8 @@ type session struct {
 	over   error         // why it has ended
 	ended  chan struct{} // closed when it has
 	before *session      // which has ended, while it has calls in flight
+
+	outcome *pb.ExpiredSession // the group's record of the session after it expired; nil if unknown
 
 	source *orderstate.Source
 	told   orderstate.Epoch // whose start it has taken last, and so all that was known of those before
@@ -149,8 +153,10 @@ type Request struct {
 	Metadata []*pb.MetadataEntry // of a call that shares its session's stream
 	Lane     bool                // a streaming call's messages may share it
 
-	// Queued is nil, or called when the message is queued to all replicas. An attempt calls it,
-	// too, when it is on its way, or has ended.
+	// OneWay is the queue entry of a one-way call, and nil for other calls.
+	OneWay *OneWay
+	// Queued, if not nil, is called when the call has been handed to a connection or has to wait.
+	// It may be called more than once.
 	Queued func()
 
 	SeqNum uint64  // of a call for a group, which numbers its calls itself; else 0
@@ -306,6 +312,8 @@ type Stats struct {
 	Fenced, Expired uint64
 	Failovers       uint64
 	Malformed, Lost uint64
+	OneWayQueued    int
+	OneWayFailed    uint64
 	TakesCalls      bool // the primary does, on the session's stream
 }
 
@@ -315,6 +323,7 @@ func New(ctx context.Context, log *logs.Logger, elapsed clock.Clock, prefix Pref
 	s := &Source{ctx: ctx, log: log, elapsed: elapsed, prefix: prefix, speaks: wire.Protocol,
 		stale: make(chan struct{}, 1), changed: make(chan struct{}), parted: map[election.Member]bool{}}
 	s.session = newSession(s)
+	s.oneWay = oneWayQueue{admission: make(chan struct{}, 1), window: maxOneWayWindow}
 	return s
 }
 
@@ -329,6 +338,7 @@ func (src *Source) Stats() Stats {
 		Retained: src.session.frames.bytes, Reissued: src.counts.reissued.Load(), Fenced: src.counts.fenced.Load(),
 		Expired: src.counts.expired.Load(), Failovers: src.counts.failovers.Load(),
 		Malformed: src.counts.malformed.Load(), Lost: src.counts.lost.Load(),
+		OneWayQueued: len(src.oneWay.calls), OneWayFailed: src.oneWay.failed,
 	}
 }
 

@@ -30,8 +30,12 @@ func (l *Link) Begin(restart context.CancelFunc) *pb.Hello {
 	defer src.mu.Unlock()
 	s := src.session
 	l.session, l.restart = s, restart
-	return &pb.Hello{Protocol: src.speaks, Nonce: s.nonce[:], Session: s.number, Group: src.group.id,
+	hello := &pb.Hello{Protocol: src.speaks, Nonce: s.nonce[:], Session: s.number, Group: src.group.id,
 		Mark: src.group.mark, ToldEpoch: uint64(s.told), SourceEpoch: src.speaksIn}
+	if old := src.oneWay.expired; old != nil {
+		hello.ExpiredNonce = old.nonce[:]
+	}
+	return hello
 }
 
 // StreamEnd is how a stream has ended. That it ended in order, and that the session is unknown,
@@ -193,6 +197,11 @@ func (l *Link) welcome(s *session, w *pb.Welcome) error {
 	if e := s.source.Epoch(); s.number == 0 && n.primary == speaker && n.epoch == e && n.start != nil &&
 		orderstate.Epoch(n.start.Epoch) == e {
 		s.adopt(w.Session, w.Token)
+		// The opening is stable, and so is the expiry before it: the record is final.
+		if old := src.oneWay.expired; old != nil && old.number == w.GetExpired().GetSession() {
+			old.outcome = w.Expired
+		}
+		src.oneWay.expired = nil
 	}
 	l.up, l.problem, l.refused, l.unknown, l.takesCalls = true, nil, false, false, false
 	l.cursor.held, l.cursor.sent = 0, 0

@@ -36,7 +36,7 @@ func Chunks(f *pb.Frame) []*pb.Frame {
 // bare is a frame without its message.
 func bare(f *pb.Frame) *pb.Frame {
 	return &pb.Frame{Group: f.Group, Session: f.Session, SeqNum: f.SeqNum, Outstanding: f.Outstanding, Method: f.Method,
-		More: f.More, Level: f.Level, TimeoutUs: f.TimeoutUs, PassOn: f.PassOn}
+		More: f.More, Level: f.Level, TimeoutUs: f.TimeoutUs, PassOn: f.PassOn, After: f.After}
 }
 
 // byReference is from how many bytes on a frame's message isn't copied to be sent.

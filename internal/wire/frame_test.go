@@ -26,7 +26,7 @@ func pattern(n int) []byte {
 
 func goodFrame(n int) *pb.Frame {
 	return &pb.Frame{Group: 9, Session: 1, SeqNum: 7, Outstanding: 3, Method: "/m", Message: pattern(n),
-		Level: pb.Level_LEVEL_STABLE, TimeoutUs: 4, PassOn: true}
+		Level: pb.Level_LEVEL_STABLE, TimeoutUs: 4, PassOn: true, After: 1}
 }
 
 // TestChunkedFramesAreThemselvesAgain: a frame of any size is itself again, whatever fields it has,
@@ -89,8 +89,8 @@ func TestPartsAreTheMessagesEncoding(t *testing.T) {
 	if fields := rest.ProtoReflect().Descriptor().Fields().Len(); fields != 14 {
 		t.Errorf("AttachRequest has %d fields: this test knows 14", fields)
 	}
-	if fields := new(pb.Frame).ProtoReflect().Descriptor().Fields().Len(); fields != 10 {
-		t.Errorf("Frame has %d fields: parts knows 10", fields)
+	if fields := new(pb.Frame).ProtoReflect().Descriptor().Fields().Len(); fields != 11 {
+		t.Errorf("Frame has %d fields: parts knows 11", fields)
 	}
 	more := goodFrame(byReference)
 	more.More = 8

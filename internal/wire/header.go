@@ -61,7 +61,8 @@ type Header struct {
 	AuthorityUs           uint32 // at most MaxAuthority
 	Level                 pb.Level
 	Refusal               pb.Refusal
-	Code                  uint16 // a codes.Code, of which there are 17
+	After                 uint16 // a distance between seqNums
+	Code                  uint8  // a codes.Code, of which there are 17
 	PassOn                bool
 	Token                 uint64
 	*Streamed             // nil: of a unary call, whose header hasn't these fields
@@ -112,6 +113,7 @@ const (
 	fieldResumes
 	fieldShares
 	fieldPassOn
+	fieldAfter
 )
 
 const (
@@ -162,6 +164,7 @@ func (h *Header) appendNumbers(b []byte) []byte {
 		b = appendNumber(b, fieldResumes, protowire.EncodeBool(s.Resumes))
 		b = appendNumber(b, fieldShares, s.Shares)
 	}
+	b = appendNumber(b, fieldAfter, uint64(h.After))
 	return appendNumber(b, fieldPassOn, protowire.EncodeBool(h.PassOn))
 }
 
@@ -179,7 +182,7 @@ func (h *Header) Size() int {
 }
 
 // mostNumbers is what the fields that are numbers take at most.
-const mostNumbers = fieldPassOn * (2 + binary.MaxVarintLen64)
+const mostNumbers = fieldAfter * (2 + binary.MaxVarintLen64)
 
 // appendNumber appends a field, unless it is 0.
 func appendNumber(b []byte, field protowire.Number, v uint64) []byte {
@@ -219,7 +222,11 @@ const MaxAuthority = time.Hour
 
 func authorityUs(v uint64) uint32 { return uint32(min(v, uint64(MaxAuthority/time.Microsecond))) }
 
-func statusCode(v uint64) uint16 { return uint16(min(uint32(v), math.MaxUint16)) }
+// StatusCode converts a status code to Header.Code. A code that is too large saturates.
+func StatusCode(code uint32) uint8 { return uint8(min(code, math.MaxUint8)) }
+
+// Distance converts a distance between seqNums to Header.After. One that is too large saturates.
+func Distance(v uint64) uint16 { return uint16(min(v, math.MaxUint16)) }
 
 // SetAuthority says how much is left of the primary's authority.
 func (h *Header) SetAuthority(left time.Duration) {
@@ -287,9 +294,11 @@ func (h *Header) set(field protowire.Number, v uint64) {
 	case fieldRefusal:
 		h.Refusal = pb.Refusal(int32(v))
 	case fieldCode:
-		h.Code = statusCode(v)
+		h.Code = StatusCode(uint32(v))
 	case fieldToken:
 		h.Token = v
+	case fieldAfter:
+		h.After = Distance(v)
 	case fieldPassOn:
 		h.PassOn = protowire.DecodeBool(v)
 	}
@@ -446,6 +455,8 @@ func CheckRequest(h *Header) error {
 		return errors.New("wire: a request needs a session")
 	case (h.Outstanding == 0) != (h.SeqNum == 0) || h.Outstanding > h.SeqNum:
 		return fmt.Errorf("wire: seqNum %d can't have %d outstanding", h.SeqNum, h.Outstanding)
+	case h.After != 0 && orderstate.SeqNum(h.After) >= h.Outstanding:
+		return fmt.Errorf("wire: the predecessor of seqNum %d is not outstanding", h.SeqNum)
 	case h.Level < 0 || h.Level > pb.Level_LEVEL_STABLE:
 		return fmt.Errorf("wire: unknown level %d", h.Level)
 	}

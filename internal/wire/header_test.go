@@ -32,6 +32,7 @@ func asProto(h *Header) *pb.Header {
 		Code: uint32(h.Code), Token: h.Token,
 		Part: of.Part, Stream: uint64(of.Stream), Number: of.Number, Accepted: of.Accepted, Received: of.Received,
 		Tick: of.Tick, Alone: of.Alone, Resumes: of.Resumes, Shares: of.Shares, PassOn: h.PassOn,
+		After: uint64(h.After),
 	}
 }
 
@@ -67,8 +68,8 @@ func full() *Header {
 	return &Header{
 		Session: 1, SeqNum: 2, SourceEpoch: 3, DestEpoch: 4, HeldUpTo: 5, Outstanding: 1, OrderNum: 6, FirstOrderNum: 7,
 		Stable: 8, RequiredSet: 9, AuthorityUs: 10,
-		Level: pb.Level_LEVEL_STABLE, Refusal: pb.Refusal_REFUSAL_ANSWERED, Code: uint16(codes.DataLoss), Token: 11,
-		PassOn: true,
+		Level: pb.Level_LEVEL_STABLE, Refusal: pb.Refusal_REFUSAL_ANSWERED, Code: uint8(codes.DataLoss), Token: 11,
+		PassOn: true, After: 1,
 		Streamed: &Streamed{Part: pb.Part_PART_END, Stream: 12, Number: 13, Accepted: 14, Received: 15, Tick: 16,
 			Alone: true, Resumes: true, Shares: 12},
 		DestOrderInfo: []orderstate.Announcement{{Envelope: envelope},
@@ -93,7 +94,7 @@ func TestHeaderIsProtobuf(t *testing.T) {
 		{Session: most, SeqNum: most, SourceEpoch: most, DestEpoch: most, HeldUpTo: most, Outstanding: most,
 			OrderNum: most, FirstOrderNum: most, Stable: most, RequiredSet: most, AuthorityUs: authorityUs(most),
 			Token: most},
-		{Level: -1, Refusal: math.MaxInt32, Code: math.MaxUint16},
+		{Level: -1, Refusal: math.MaxInt32, Code: math.MaxUint8},
 	} {
 		b := h.AppendTo([]byte("before"))[len("before"):]
 		if len(b) != h.Size() {
@@ -278,7 +279,8 @@ func FuzzParseHeader(f *testing.F) {
 		}
 		p := new(pb.Header)
 		known := proto.UnmarshalOptions{DiscardUnknown: true}.Unmarshal([]byte(value), p)
-		p.AuthorityUs, p.Code = uint64(authorityUs(p.AuthorityUs)), uint32(statusCode(uint64(p.Code)))
+		p.AuthorityUs, p.Code = uint64(authorityUs(p.AuthorityUs)), uint32(StatusCode(p.Code))
+		p.After = uint64(Distance(p.After))
 		if err != nil {
 			_, dest := RunsFromProto(p.DestOrderInfo)
 			_, source := RunsFromProto(p.SourceOrderInfo)

@@ -372,7 +372,9 @@ type Hello struct {
 	// The source is a group, and its primary speaks for it, in this epoch of its own: who leads in a lower one is refused. 0: a client.
 	SourceEpoch uint64 `protobuf:"varint,21,opt,name=source_epoch,json=sourceEpoch,proto3" json:"source_epoch,omitempty"`
 	// How far the source has seen the store, as a replica has sealed it: one that has seen less holds the store suspect.
-	Mark          *StoreMark `protobuf:"bytes,40,opt,name=mark,proto3" json:"mark,omitempty"`
+	Mark *StoreMark `protobuf:"bytes,40,opt,name=mark,proto3" json:"mark,omitempty"`
+	// The nonce of the client's previous session, if that has expired. It requests Welcome.expired.
+	ExpiredNonce  []byte `protobuf:"bytes,44,opt,name=expired_nonce,json=expiredNonce,proto3" json:"expired_nonce,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -452,6 +454,13 @@ func (x *Hello) GetSourceEpoch() uint64 {
 func (x *Hello) GetMark() *StoreMark {
 	if x != nil {
 		return x.Mark
+	}
+	return nil
+}
+
+func (x *Hello) GetExpiredNonce() []byte {
+	if x != nil {
+		return x.ExpiredNonce
 	}
 	return nil
 }
@@ -547,7 +556,9 @@ type Frame struct {
 	// How long the caller waits, for the primary, if the frame is a call; 0: it doesn't say.
 	TimeoutUs uint64 `protobuf:"varint,9,opt,name=timeout_us,json=timeoutUs,proto3" json:"timeout_us,omitempty"`
 	// As in Header, if the frame is a call.
-	PassOn        bool `protobuf:"varint,10,opt,name=pass_on,json=passOn,proto3" json:"pass_on,omitempty"`
+	PassOn bool `protobuf:"varint,10,opt,name=pass_on,json=passOn,proto3" json:"pass_on,omitempty"`
+	// As in Header, if the frame is a call.
+	After         uint64 `protobuf:"varint,11,opt,name=after,proto3" json:"after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -650,6 +661,13 @@ func (x *Frame) GetPassOn() bool {
 		return x.PassOn
 	}
 	return false
+}
+
+func (x *Frame) GetAfter() uint64 {
+	if x != nil {
+		return x.After
+	}
+	return 0
 }
 
 // WaitingFor asks the primary for announcements that a held reply depends on (R1), or for what has become stable.
@@ -1181,7 +1199,9 @@ type Welcome struct {
 	// How many bytes of the session's requests may wait at the replica while it has much room. Beyond it refuses more; but one request alone may be larger. 0: not known.
 	MaxWaiting uint64 `protobuf:"varint,53,opt,name=max_waiting,json=maxWaiting,proto3" json:"max_waiting,omitempty"`
 	// As the primary, the replica passes requests on (Header.pass_on).
-	PassesOn      bool `protobuf:"varint,54,opt,name=passes_on,json=passesOn,proto3" json:"passes_on,omitempty"`
+	PassesOn bool `protobuf:"varint,54,opt,name=passes_on,json=passesOn,proto3" json:"passes_on,omitempty"`
+	// The session named by Hello.expired_nonce; absent if the replica has no record of it.
+	Expired       *ExpiredSession `protobuf:"bytes,44,opt,name=expired,proto3" json:"expired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1314,6 +1334,76 @@ func (x *Welcome) GetPassesOn() bool {
 	return false
 }
 
+func (x *Welcome) GetExpired() *ExpiredSession {
+	if x != nil {
+		return x.Expired
+	}
+	return nil
+}
+
+// ExpiredSession lists the calls that were ordered before a session expired. No other call of it will be.
+type ExpiredSession struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Session uint64                 `protobuf:"varint,1,opt,name=session,proto3" json:"session,omitempty"`
+	// The session's last low-water mark.
+	AnsweredUpTo uint64 `protobuf:"varint,2,opt,name=answered_up_to,json=answeredUpTo,proto3" json:"answered_up_to,omitempty"`
+	// Bit i of byte j is set if seqNum answered_up_to + 1 + 8j + i was ordered; at most 1 KiB.
+	Ordered       []byte `protobuf:"bytes,3,opt,name=ordered,proto3" json:"ordered,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExpiredSession) Reset() {
+	*x = ExpiredSession{}
+	mi := &file_understudy_v1_connection_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExpiredSession) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExpiredSession) ProtoMessage() {}
+
+func (x *ExpiredSession) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_connection_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExpiredSession.ProtoReflect.Descriptor instead.
+func (*ExpiredSession) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *ExpiredSession) GetSession() uint64 {
+	if x != nil {
+		return x.Session
+	}
+	return 0
+}
+
+func (x *ExpiredSession) GetAnsweredUpTo() uint64 {
+	if x != nil {
+		return x.AnsweredUpTo
+	}
+	return 0
+}
+
+func (x *ExpiredSession) GetOrdered() []byte {
+	if x != nil {
+		return x.Ordered
+	}
+	return nil
+}
+
 type Acknowledgement struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Epoch         uint64                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
@@ -1324,7 +1414,7 @@ type Acknowledgement struct {
 
 func (x *Acknowledgement) Reset() {
 	*x = Acknowledgement{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[13]
+	mi := &file_understudy_v1_connection_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1336,7 +1426,7 @@ func (x *Acknowledgement) String() string {
 func (*Acknowledgement) ProtoMessage() {}
 
 func (x *Acknowledgement) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[13]
+	mi := &file_understudy_v1_connection_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1349,7 +1439,7 @@ func (x *Acknowledgement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Acknowledgement.ProtoReflect.Descriptor instead.
 func (*Acknowledgement) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{13}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Acknowledgement) GetEpoch() uint64 {
@@ -1379,7 +1469,7 @@ type NewEpoch struct {
 
 func (x *NewEpoch) Reset() {
 	*x = NewEpoch{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[14]
+	mi := &file_understudy_v1_connection_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1391,7 +1481,7 @@ func (x *NewEpoch) String() string {
 func (*NewEpoch) ProtoMessage() {}
 
 func (x *NewEpoch) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[14]
+	mi := &file_understudy_v1_connection_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1404,7 +1494,7 @@ func (x *NewEpoch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NewEpoch.ProtoReflect.Descriptor instead.
 func (*NewEpoch) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{14}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *NewEpoch) GetEpoch() uint64 {
@@ -1452,7 +1542,7 @@ type EpochStart struct {
 
 func (x *EpochStart) Reset() {
 	*x = EpochStart{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[15]
+	mi := &file_understudy_v1_connection_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1464,7 +1554,7 @@ func (x *EpochStart) String() string {
 func (*EpochStart) ProtoMessage() {}
 
 func (x *EpochStart) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[15]
+	mi := &file_understudy_v1_connection_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1477,7 +1567,7 @@ func (x *EpochStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EpochStart.ProtoReflect.Descriptor instead.
 func (*EpochStart) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{15}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *EpochStart) GetEpoch() uint64 {
@@ -1532,7 +1622,7 @@ type Start struct {
 
 func (x *Start) Reset() {
 	*x = Start{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[16]
+	mi := &file_understudy_v1_connection_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1544,7 +1634,7 @@ func (x *Start) String() string {
 func (*Start) ProtoMessage() {}
 
 func (x *Start) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[16]
+	mi := &file_understudy_v1_connection_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1557,7 +1647,7 @@ func (x *Start) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Start.ProtoReflect.Descriptor instead.
 func (*Start) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{16}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Start) GetEpoch() uint64 {
@@ -1587,7 +1677,7 @@ type RequiredSet struct {
 
 func (x *RequiredSet) Reset() {
 	*x = RequiredSet{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[17]
+	mi := &file_understudy_v1_connection_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1599,7 +1689,7 @@ func (x *RequiredSet) String() string {
 func (*RequiredSet) ProtoMessage() {}
 
 func (x *RequiredSet) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[17]
+	mi := &file_understudy_v1_connection_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1612,7 +1702,7 @@ func (x *RequiredSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequiredSet.ProtoReflect.Descriptor instead.
 func (*RequiredSet) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{17}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RequiredSet) GetEpoch() uint64 {
@@ -1668,7 +1758,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\asession\x18\x03 \x01(\x04R\asession\"2\n" +
 	"\x05Ended\x12\x13\n" +
 	"\x05up_to\x18\x01 \x01(\x04R\x04upTo\x12\x14\n" +
-	"\x05above\x18\x02 \x01(\fR\x05above\"\xf3\x01\n" +
+	"\x05above\x18\x02 \x01(\fR\x05above\"\x98\x02\n" +
 	"\x05Hello\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x14\n" +
@@ -1677,12 +1767,13 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\n" +
 	"told_epoch\x18\x14 \x01(\x04R\ttoldEpoch\x12!\n" +
 	"\fsource_epoch\x18\x15 \x01(\x04R\vsourceEpoch\x12,\n" +
-	"\x04mark\x18( \x01(\v2\x18.understudy.v1.StoreMarkR\x04markJ\x04\b\x04\x10\x05R\x12acknowledged_epoch\"e\n" +
+	"\x04mark\x18( \x01(\v2\x18.understudy.v1.StoreMarkR\x04mark\x12#\n" +
+	"\rexpired_nonce\x18, \x01(\fR\fexpiredNonceJ\x04\b\x04\x10\x05R\x12acknowledged_epoch\"e\n" +
 	"\tStoreMark\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x03R\brevision\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x14\n" +
 	"\x05fence\x18\x03 \x01(\x03R\x05fence\x12\x10\n" +
-	"\x03mac\x18\x04 \x01(\fR\x03mac\"\x9c\x02\n" +
+	"\x03mac\x18\x04 \x01(\fR\x03mac\"\xb2\x02\n" +
 	"\x05Frame\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x17\n" +
@@ -1695,7 +1786,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\n" +
 	"timeout_us\x18\t \x01(\x04R\ttimeoutUs\x12\x17\n" +
 	"\apass_on\x18\n" +
-	" \x01(\bR\x06passOn\"X\n" +
+	" \x01(\bR\x06passOn\x12\x14\n" +
+	"\x05after\x18\v \x01(\x04R\x05after\"X\n" +
 	"\n" +
 	"WaitingFor\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1c\n" +
@@ -1742,7 +1834,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x06header\x18\x06 \x03(\v2\x1c.understudy.v1.MetadataEntryR\x06header\x126\n" +
 	"\atrailer\x18\a \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x12\x14\n" +
 	"\x05alone\x18\b \x01(\bR\x05alone\x12\x18\n" +
-	"\aforeign\x18\t \x01(\bR\aforeign\"\xfc\x03\n" +
+	"\aforeign\x18\t \x01(\bR\aforeign\"\xb5\x04\n" +
 	"\aWelcome\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\x06R\x05group\x12\x18\n" +
@@ -1761,7 +1853,12 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"maxRequest\x12\x1f\n" +
 	"\vmax_waiting\x185 \x01(\x04R\n" +
 	"maxWaiting\x12\x1b\n" +
-	"\tpasses_on\x186 \x01(\bR\bpassesOn\"D\n" +
+	"\tpasses_on\x186 \x01(\bR\bpassesOn\x127\n" +
+	"\aexpired\x18, \x01(\v2\x1d.understudy.v1.ExpiredSessionR\aexpired\"j\n" +
+	"\x0eExpiredSession\x12\x18\n" +
+	"\asession\x18\x01 \x01(\x04R\asession\x12$\n" +
+	"\x0eanswered_up_to\x18\x02 \x01(\x04R\fansweredUpTo\x12\x18\n" +
+	"\aordered\x18\x03 \x01(\fR\aordered\"D\n" +
 	"\x0fAcknowledgement\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1b\n" +
 	"\torder_num\x18\x02 \x01(\x04R\borderNum\"r\n" +
@@ -1801,7 +1898,7 @@ func file_understudy_v1_connection_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_connection_proto_rawDescData
 }
 
-var file_understudy_v1_connection_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_understudy_v1_connection_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_understudy_v1_connection_proto_goTypes = []any{
 	(*AttachRequest)(nil),   // 0: understudy.v1.AttachRequest
 	(*CallMetadata)(nil),    // 1: understudy.v1.CallMetadata
@@ -1816,57 +1913,59 @@ var file_understudy_v1_connection_proto_goTypes = []any{
 	(*Said)(nil),            // 10: understudy.v1.Said
 	(*Reply)(nil),           // 11: understudy.v1.Reply
 	(*Welcome)(nil),         // 12: understudy.v1.Welcome
-	(*Acknowledgement)(nil), // 13: understudy.v1.Acknowledgement
-	(*NewEpoch)(nil),        // 14: understudy.v1.NewEpoch
-	(*EpochStart)(nil),      // 15: understudy.v1.EpochStart
-	(*Start)(nil),           // 16: understudy.v1.Start
-	(*RequiredSet)(nil),     // 17: understudy.v1.RequiredSet
-	(*Run)(nil),             // 18: understudy.v1.Run
-	(*MetadataEntry)(nil),   // 19: understudy.v1.MetadataEntry
-	(Level)(0),              // 20: understudy.v1.Level
-	(*Header)(nil),          // 21: understudy.v1.Header
-	(Part)(0),               // 22: understudy.v1.Part
-	(Refusal)(0),            // 23: understudy.v1.Refusal
+	(*ExpiredSession)(nil),  // 13: understudy.v1.ExpiredSession
+	(*Acknowledgement)(nil), // 14: understudy.v1.Acknowledgement
+	(*NewEpoch)(nil),        // 15: understudy.v1.NewEpoch
+	(*EpochStart)(nil),      // 16: understudy.v1.EpochStart
+	(*Start)(nil),           // 17: understudy.v1.Start
+	(*RequiredSet)(nil),     // 18: understudy.v1.RequiredSet
+	(*Run)(nil),             // 19: understudy.v1.Run
+	(*MetadataEntry)(nil),   // 20: understudy.v1.MetadataEntry
+	(Level)(0),              // 21: understudy.v1.Level
+	(*Header)(nil),          // 22: understudy.v1.Header
+	(Part)(0),               // 23: understudy.v1.Part
+	(Refusal)(0),            // 24: understudy.v1.Refusal
 }
 var file_understudy_v1_connection_proto_depIdxs = []int32{
 	4,  // 0: understudy.v1.AttachRequest.hello:type_name -> understudy.v1.Hello
 	6,  // 1: understudy.v1.AttachRequest.frames:type_name -> understudy.v1.Frame
-	18, // 2: understudy.v1.AttachRequest.dest_order_info:type_name -> understudy.v1.Run
+	19, // 2: understudy.v1.AttachRequest.dest_order_info:type_name -> understudy.v1.Run
 	7,  // 3: understudy.v1.AttachRequest.waiting_for:type_name -> understudy.v1.WaitingFor
 	3,  // 4: understudy.v1.AttachRequest.ended:type_name -> understudy.v1.Ended
 	2,  // 5: understudy.v1.AttachRequest.streams:type_name -> understudy.v1.Streams
 	1,  // 6: understudy.v1.AttachRequest.metadata:type_name -> understudy.v1.CallMetadata
-	19, // 7: understudy.v1.CallMetadata.entries:type_name -> understudy.v1.MetadataEntry
+	20, // 7: understudy.v1.CallMetadata.entries:type_name -> understudy.v1.MetadataEntry
 	5,  // 8: understudy.v1.Hello.mark:type_name -> understudy.v1.StoreMark
-	20, // 9: understudy.v1.Frame.level:type_name -> understudy.v1.Level
+	21, // 9: understudy.v1.Frame.level:type_name -> understudy.v1.Level
 	12, // 10: understudy.v1.AttachResponse.welcome:type_name -> understudy.v1.Welcome
-	13, // 11: understudy.v1.AttachResponse.acknowledgement:type_name -> understudy.v1.Acknowledgement
-	14, // 12: understudy.v1.AttachResponse.new_epoch:type_name -> understudy.v1.NewEpoch
-	15, // 13: understudy.v1.AttachResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	17, // 14: understudy.v1.AttachResponse.required_set:type_name -> understudy.v1.RequiredSet
-	18, // 15: understudy.v1.AttachResponse.source_order_info:type_name -> understudy.v1.Run
+	14, // 11: understudy.v1.AttachResponse.acknowledgement:type_name -> understudy.v1.Acknowledgement
+	15, // 12: understudy.v1.AttachResponse.new_epoch:type_name -> understudy.v1.NewEpoch
+	16, // 13: understudy.v1.AttachResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	18, // 14: understudy.v1.AttachResponse.required_set:type_name -> understudy.v1.RequiredSet
+	19, // 15: understudy.v1.AttachResponse.source_order_info:type_name -> understudy.v1.Run
 	5,  // 16: understudy.v1.AttachResponse.mark:type_name -> understudy.v1.StoreMark
 	9,  // 17: understudy.v1.AttachResponse.replies:type_name -> understudy.v1.Replies
-	21, // 18: understudy.v1.Replies.common:type_name -> understudy.v1.Header
+	22, // 18: understudy.v1.Replies.common:type_name -> understudy.v1.Header
 	11, // 19: understudy.v1.Replies.replies:type_name -> understudy.v1.Reply
 	10, // 20: understudy.v1.Replies.said:type_name -> understudy.v1.Said
-	22, // 21: understudy.v1.Said.part:type_name -> understudy.v1.Part
-	23, // 22: understudy.v1.Reply.refusal:type_name -> understudy.v1.Refusal
-	19, // 23: understudy.v1.Reply.header:type_name -> understudy.v1.MetadataEntry
-	19, // 24: understudy.v1.Reply.trailer:type_name -> understudy.v1.MetadataEntry
-	20, // 25: understudy.v1.Welcome.level:type_name -> understudy.v1.Level
-	14, // 26: understudy.v1.Welcome.primary:type_name -> understudy.v1.NewEpoch
-	15, // 27: understudy.v1.Welcome.epoch_start:type_name -> understudy.v1.EpochStart
-	17, // 28: understudy.v1.Welcome.required_set:type_name -> understudy.v1.RequiredSet
-	16, // 29: understudy.v1.EpochStart.earlier:type_name -> understudy.v1.Start
-	20, // 30: understudy.v1.EpochStart.level:type_name -> understudy.v1.Level
-	0,  // 31: understudy.v1.Connection.Attach:input_type -> understudy.v1.AttachRequest
-	8,  // 32: understudy.v1.Connection.Attach:output_type -> understudy.v1.AttachResponse
-	32, // [32:33] is the sub-list for method output_type
-	31, // [31:32] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	23, // 21: understudy.v1.Said.part:type_name -> understudy.v1.Part
+	24, // 22: understudy.v1.Reply.refusal:type_name -> understudy.v1.Refusal
+	20, // 23: understudy.v1.Reply.header:type_name -> understudy.v1.MetadataEntry
+	20, // 24: understudy.v1.Reply.trailer:type_name -> understudy.v1.MetadataEntry
+	21, // 25: understudy.v1.Welcome.level:type_name -> understudy.v1.Level
+	15, // 26: understudy.v1.Welcome.primary:type_name -> understudy.v1.NewEpoch
+	16, // 27: understudy.v1.Welcome.epoch_start:type_name -> understudy.v1.EpochStart
+	18, // 28: understudy.v1.Welcome.required_set:type_name -> understudy.v1.RequiredSet
+	13, // 29: understudy.v1.Welcome.expired:type_name -> understudy.v1.ExpiredSession
+	17, // 30: understudy.v1.EpochStart.earlier:type_name -> understudy.v1.Start
+	21, // 31: understudy.v1.EpochStart.level:type_name -> understudy.v1.Level
+	0,  // 32: understudy.v1.Connection.Attach:input_type -> understudy.v1.AttachRequest
+	8,  // 33: understudy.v1.Connection.Attach:output_type -> understudy.v1.AttachResponse
+	33, // [33:34] is the sub-list for method output_type
+	32, // [32:33] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_connection_proto_init() }
@@ -1881,7 +1980,7 @@ func file_understudy_v1_connection_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_connection_proto_rawDesc), len(file_understudy_v1_connection_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   18,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

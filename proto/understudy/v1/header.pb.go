@@ -289,7 +289,9 @@ type Header struct {
 	Shares uint64 `protobuf:"varint,26,opt,name=shares,proto3" json:"shares,omitempty"`
 	// Request: the source sends this message to nobody else for now. The primary passes it on to the backups, with its place (R17). It
 	// is said only to who has said to do so (Welcome.passes_on).
-	PassOn        bool `protobuf:"varint,27,opt,name=pass_on,json=passOn,proto3" json:"pass_on,omitempty"`
+	PassOn bool `protobuf:"varint,27,opt,name=pass_on,json=passOn,proto3" json:"pass_on,omitempty"`
+	// Request: seq_num minus that of the previous one-way call, which must be ordered first; 0: none. Less than outstanding.
+	After         uint64 `protobuf:"varint,28,opt,name=after,proto3" json:"after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -513,6 +515,13 @@ func (x *Header) GetPassOn() bool {
 	return false
 }
 
+func (x *Header) GetAfter() uint64 {
+	if x != nil {
+		return x.After
+	}
+	return 0
+}
+
 // Run is an announcement: orderInfos of one epoch with no gap, sealed by the primary that ordered them.
 // A source reads the envelope only, and reflects the rest verbatim.
 type Run struct {
@@ -652,7 +661,7 @@ var File_understudy_v1_header_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_header_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xea\x06\n" +
+	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\x80\a\n" +
 	"\x06Header\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12!\n" +
@@ -683,7 +692,8 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\x05alone\x18\x18 \x01(\bR\x05alone\x12\x18\n" +
 	"\aresumes\x18\x19 \x01(\bR\aresumes\x12\x16\n" +
 	"\x06shares\x18\x1a \x01(\x04R\x06shares\x12\x17\n" +
-	"\apass_on\x18\x1b \x01(\bR\x06passOn\"\x80\x01\n" +
+	"\apass_on\x18\x1b \x01(\bR\x06passOn\x12\x14\n" +
+	"\x05after\x18\x1c \x01(\x04R\x05after\"\x80\x01\n" +
 	"\x03Run\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1f\n" +
 	"\vepoch_first\x18\x02 \x01(\x04R\n" +

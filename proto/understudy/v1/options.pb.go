@@ -47,9 +47,9 @@ var (
 	//
 	// optional string key = 51871;
 	E_Key = &file_understudy_v1_options_proto_extTypes[0]
-	// Nobody waits for the method: a call returns as soon as its message is queued to all replicas. The method returns
-	// google.protobuf.Empty. A message is executed once if its client lives on; if that dies, once or not at all.
-	// Messages may overtake each other: a streaming call keeps an order.
+	// The caller does not wait for the method, which returns google.protobuf.Empty. A call returns once it is in the
+	// connection's bounded queue. Calls of one connection are executed once and in order, and are retried until the
+	// connection is closed. transport.Flush waits for them and reports failures.
 	//
 	// optional bool one_way = 51872;
 	E_OneWay = &file_understudy_v1_options_proto_extTypes[1]

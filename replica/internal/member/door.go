@@ -40,6 +40,13 @@ func (m *Member) Admit(
 	if err != nil {
 		return 0, err
 	}
+	if h.After != 0 {
+		previous := orderstate.MessageID{Session: h.Session, SeqNum: h.SeqNum - orderstate.SeqNum(h.After)}
+		if err := l.awaitPredecessor(ctx, previous); err != nil {
+			m.sources.goesOn(r)
+			return 0, err
+		}
+	}
 	v, err := r.judge(ctx, l)
 	if err == nil && v != orderstate.Fresh && v != orderstate.Duplicate {
 		err = refusal(v)
@@ -231,6 +238,7 @@ func (r *Request) order() (orderstate.OrderInfo, error) {
 			l.Roster.sendToDeaf(r.MessageID)
 		}
 		l.Roster.passOn(r, !push)
+		l.wakeSuccessor(r.MessageID)
 	case orderstate.Duplicate:
 		r.stage = ordered
 		l.arrived(r.MessageID)

@@ -38,6 +38,9 @@ type Leading struct {
 	caughtUp   CatchUp             // as far as it is known
 	stoodAt    orderstate.OrderNum // what was executed when it moved last, or when no backup was ahead
 	stoodSince time.Duration       // when that was
+
+	// successors holds the one-way calls that wait for a predecessor, by its ID.
+	successors map[orderstate.MessageID]chan struct{}
 }
 
 // CatchUp is what a replica that took over did before calls were taken.
@@ -58,7 +61,8 @@ func newLeading(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers o
 			Protocol: m.protocol(),
 		},
 		arriving: map[orderstate.MessageID]chan struct{}{}, asking: map[*Attachment]struct{}{},
-		caughtUp: CatchUp{Turns: tail.Len(), Replay: -m.Machine.TurnTime()},
+		successors: map[orderstate.MessageID]chan struct{}{},
+		caughtUp:   CatchUp{Turns: tail.Len(), Replay: -m.Machine.TurnTime()},
 	}
 	l.Succession = &Succession{l: l}
 	l.Reign, l.Succession.end = context.WithCancelCause(m.ctx)

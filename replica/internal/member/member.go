@@ -268,6 +268,7 @@ func (m *Member) following() *following {
 // own does the turn of an entry of the group's own. In a turn.
 func (m *Member) own(o orderstate.OrderInfo) {
 	if o.Kind == orderstate.Expire {
+		m.sources.expired.record(m.role.history(), o.Session)
 		delete(m.sources.known, o.Session)
 		delete(m.sources.calls, o.Session)
 	}

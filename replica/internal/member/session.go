@@ -23,10 +23,12 @@ func (m *Member) Attachment(hello *pb.Hello, cut context.CancelCauseFunc) (*Atta
 			"understudy: the source is attached to group %x, this is a replica of group %x", g, m.group)
 	}
 	m.broughtBy(hello)
+	var expired orderstate.Nonce
+	copy(expired[:], hello.GetExpiredNonce())
 	return &Attachment{
 		m: m, who: who{orderstate.Nonce(hello.GetNonce()), hello.GetSourceEpoch(), hello.GetProtocol()},
-		session: orderstate.Session(hello.GetSession()),
-		out:     newOutbox[pb.AttachResponse](&m.Memory.Queues, cut), told: orderstate.Epoch(hello.GetToldEpoch()),
+		session: orderstate.Session(hello.GetSession()), expired: expired,
+		out: newOutbox[pb.AttachResponse](&m.Memory.Queues, cut), told: orderstate.Epoch(hello.GetToldEpoch()),
 	}, nil
 }
 
@@ -194,6 +196,7 @@ func (ss *sources) greets(a *Attachment, token uint64) *pb.Welcome {
 	switch role := ss.m.role.(type) {
 	case *Leading:
 		welcome.EpochStart, welcome.RequiredSet = a.starts(role.start), role.required()
+		welcome.Expired = ss.expired.byNonce[a.expired]
 	case *following:
 		welcome.EpochStart = a.starts(role.start)
 	}

@@ -29,6 +29,7 @@ type sources struct {
 	known    map[orderstate.Session]*knownSession // of sessions that are open
 	coming   map[orderstate.Nonce]*coming         // streams wait until these have opened their sessions
 	openings chan struct{}                        // has room for the openings that are under way
+	expired  expiredSessions
 }
 
 func newSources(m *Member) sources {
@@ -44,6 +45,7 @@ func newSources(m *Member) sources {
 type Attachment struct {
 	m *Member
 	who
+	expired orderstate.Nonce   // of the client's previous session; zero if it named none
 	session orderstate.Session // 0 until bound, if the source doesn't know it
 	out     outbox[pb.AttachResponse]
 	came

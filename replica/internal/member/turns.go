@@ -69,6 +69,7 @@ func (m *Member) replayed(turns []machine.Entry) {
 				m.sources.absent[t.Session] = m.Clock()
 			}
 		case orderstate.Expire:
+			m.sources.expired.record(m.role.history(), t.Session)
 			delete(m.sources.known, t.Session)
 			delete(m.sources.calls, t.Session)
 			if f := m.role.logs(); f != nil {
