@@ -29,6 +29,7 @@ func (k keys) id() string                 { return k.prefix + "id" }
 func (k keys) primary() string            { return k.prefix + "primary" }
 func (k keys) inSync(name string) string  { return k.prefix + "insync/" + name }
 func (k keys) replica(name string) string { return k.prefix + "replicas/" + name }
+func (k keys) skip(entry string) string   { return k.prefix + "skip/" + entry }
 
 // An entry is one key's content, as far as it is looked at.
 type entry struct {
@@ -63,6 +64,8 @@ func (k keys) state(all entries, revision int64) (s State, skipped []*MalformedE
 			var m Member
 			m, err = decodeInSync(name, e.value)
 			s.InSync = append(s.InSync, m)
+		case inFolder && folder == "skip":
+			s.Skipped = append(s.Skipped, name)
 		case inFolder && folder == "replicas":
 			r, bad := decodeReplica(name, e.value)
 			if bad != nil {
@@ -77,6 +80,7 @@ func (k keys) state(all entries, revision int64) (s State, skipped []*MalformedE
 	}
 	slices.SortFunc(s.InSync, func(a, b Member) int { return cmp.Compare(a.Name, b.Name) })
 	slices.SortFunc(s.Replicas, func(a, b Replica) int { return cmp.Compare(a.Name, b.Name) })
+	slices.Sort(s.Skipped)
 	return s, skipped, nil
 }
 
@@ -94,6 +98,8 @@ type (
 		Durability string `json:"durability,omitempty"`
 		// Replaces is Group's, absent if it is empty.
 		Replaces string `json:"replaces,omitempty"`
+		// Recovered is Group's, absent if it is false.
+		Recovered bool `json:"recovered,omitempty"`
 	}
 	primaryJSON struct {
 		Name        string `json:"name"`
@@ -123,7 +129,7 @@ type (
 
 func encodeGroup(g Group) string {
 	return encode(groupJSON{ID: encodeHex(g.ID), Protocol: g.Protocol, Level: g.Level,
-		Durability: g.Durability, Replaces: g.Replaces})
+		Durability: g.Durability, Replaces: g.Replaces, Recovered: g.Recovered})
 }
 
 func decodeGroup(value []byte) (Group, error) {
@@ -135,7 +141,8 @@ func decodeGroup(value []byte) (Group, error) {
 	if err != nil {
 		return Group{}, err
 	}
-	g := Group{ID: id, Protocol: j.Protocol, Level: j.Level, Durability: j.Durability, Replaces: j.Replaces}
+	g := Group{ID: id, Protocol: j.Protocol, Level: j.Level, Durability: j.Durability, Replaces: j.Replaces,
+		Recovered: j.Recovered}
 	return g, g.Validate()
 }
 

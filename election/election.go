@@ -10,6 +10,7 @@
 //	                 is the epoch
 //	insync/<name>    who may be elected                  no lease   Create, Elect, AddInSync, RemoveInSync, Handover
 //	replicas/<name>  who is alive, and where             lease      Register
+//	skip/<entry>     a poison entry to skip              no lease   Skip
 //
 // A replica registers, then either creates the group or waits to be taken in sync by its primary;
 // when the primary is gone, those in sync stand for election:
@@ -138,6 +139,9 @@ type Group struct {
 	// their state: their ids as in the store, the newest first, separated by commas; at most 16.
 	// Empty for a group that is the first of its name.
 	Replaces string
+	// Recovered reports whether the group started from a journal of its predecessor, and so has
+	// that group's state and sessions after all.
+	Recovered bool
 }
 
 // maxReplaces bounds how many groups a group names that it replaces.
@@ -215,6 +219,9 @@ type State struct {
 	InSync []Member
 	// Replicas are those alive under their lease, sorted by name.
 	Replicas []Replica
+	// Skipped lists the IDs of the entries that replicas must not execute, sorted. See
+	// Election.Skip.
+	Skipped []string
 	// Suspect says why the store isn't believed now: all else is what it said before. Nil: it is
 	// believed. No election of this package's sets it: who remembers what it has read does.
 	Suspect error
@@ -377,6 +384,12 @@ type Election interface {
 	Handover(
 		ctx context.Context, seen State, to Member, first uint64, leaves bool, raise Group,
 	) (epoch uint64, err error)
+
+	// Skip adds the ID of a poison entry, as a replica has logged it, to State.Skipped, or removes
+	// it if skip is false. Only skip an entry that the group has not executed, and only remove one
+	// that it has not skipped: otherwise replays diverge. The group need not exist. A malformed ID
+	// is an *InvalidError. Skip is idempotent; retry it after an unknown outcome.
+	Skip(ctx context.Context, entry string, skip bool) error
 
 	// Watch sends a State for every change until ctx ends, then closes the channel. The first State
 	// comes at once (without a group too). States are coalesced: a slow receiver misses some in

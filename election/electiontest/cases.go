@@ -36,6 +36,7 @@ var contract = []testCase{
 	{"handover or election", handoverOrElection},
 	{"handover raises the protocol", handoverRaisesTheProtocol},
 	{"an heir is elected", heirs},
+	{"skipped entries are stored", skippedEntries},
 	{"unknown outcome of create", unknownCreate},
 	{"unknown outcome of elect", unknownElect},
 	{"unknown outcome of add", unknownAdd},

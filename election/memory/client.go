@@ -294,6 +294,22 @@ func (c *Client) Handover(
 	return epoch, nil
 }
 
+// Skip implements election.Election.
+func (c *Client) Skip(ctx context.Context, entry string, skip bool) error {
+	if _, err := election.ParseEntryID(entry); err != nil {
+		return err
+	}
+	return c.do(ctx, "skip", true, func(g *group) error {
+		if skip {
+			g.skipped[entry] = true
+		} else {
+			delete(g.skipped, entry)
+		}
+		c.store.changed(g)
+		return nil
+	})
+}
+
 var errMoved = errors.New("another change came between")
 
 // changeInSync decides and then changes, as two operations, because etcd takes two; the fence lets

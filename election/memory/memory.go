@@ -173,7 +173,7 @@ func cloneGroups(groups map[string]*group) map[string]*group {
 	for name, g := range groups {
 		clone := newGroup()
 		clone.what, clone.fence, clone.primary, clone.epoch, clone.first = g.what, g.fence, g.primary, g.epoch, g.first
-		clone.versions = g.versions
+		clone.versions, clone.skipped = g.versions, maps.Clone(g.skipped)
 		for _, m := range g.inSync {
 			clone.inSync[m.Name] = m
 		}
@@ -190,6 +190,7 @@ type group struct {
 	epoch    int64
 	first    uint64 // see election.State
 	versions string
+	skipped  map[string]bool
 	inSync   map[string]election.Member
 	// registrations are those alive, by name.
 	registrations map[string]*registration
@@ -197,7 +198,8 @@ type group struct {
 }
 
 func newGroup() *group {
-	return &group{inSync: map[string]election.Member{}, registrations: map[string]*registration{}}
+	return &group{inSync: map[string]election.Member{}, registrations: map[string]*registration{},
+		skipped: map[string]bool{}}
 }
 
 // group returns the group's keys, none if there are none yet.
@@ -212,7 +214,7 @@ func (s *Store) group(name string) *group {
 
 func (s *Store) state(g *group) election.State {
 	state := election.State{Revision: s.rev, Group: g.what, Primary: g.primary, Epoch: uint64(g.epoch),
-		First: g.first, Versions: g.versions, Fence: g.fence}
+		First: g.first, Versions: g.versions, Fence: g.fence, Skipped: slices.Sorted(maps.Keys(g.skipped))}
 	for _, m := range g.inSync {
 		state.InSync = append(state.InSync, m)
 	}
@@ -304,6 +306,7 @@ func (w *watcher) arrive(turn uint64, state election.State) {
 	}
 	w.sent = &state
 	state.InSync, state.Replicas = slices.Clone(state.InSync), slices.Clone(state.Replicas) // the receiver's own
+	state.Skipped = slices.Clone(state.Skipped)
 	w.out <- state
 }
 

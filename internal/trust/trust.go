@@ -42,7 +42,8 @@ func (e *SuspectError) Error() string {
 		return text
 	}
 	return text + fmt.Sprintf("; group %x keeps its state, and its calls wait, until the store makes sense again"+
-		" (to begin the group anew without its state: replica.ReplaceGroup(%q))", e.Group,
+		" (to keep the data, bring back etcd's newest data, or use replica.RecoverFrom with a journal;"+
+		" to discard it: replica.ReplaceGroup(%q))", e.Group,
 		strconv.FormatUint(e.Group, 16))
 }
 
@@ -306,6 +307,7 @@ var errUnconfirmed = errors.New("election: the store went away")
 // send replaces what wasn't received yet. The receiver owns what it gets.
 func (w *trustedWatch) send(s election.State) {
 	s.InSync, s.Replicas = slices.Clone(s.InSync), slices.Clone(s.Replicas)
+	s.Skipped = slices.Clone(s.Skipped)
 	select {
 	case <-w.out:
 	default:
