@@ -9,6 +9,7 @@
 //	log/          the records after the cut, and which cut that is, in Pebble
 //	cuts/         the cut
 //	MARK          up to which record log/ was durable, 50 ms later
+//	EXECUTING     the entry that the replica is executing, to detect crash loops; never synced
 //	BALLAST       room that is given up when the disk is full
 //	damaged-…/    what couldn't be trusted any more, and was put aside; nothing here reads it
 //

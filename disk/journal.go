@@ -40,6 +40,7 @@ type Journal struct {
 	queue *queue
 	store *store
 	mark  *mark
+	crash crashFile
 	cuts  atomic.Uint64 // the highest number of a cut
 
 	open    context.Context // until Close
@@ -208,6 +209,7 @@ func (j *Journal) Close() error {
 
 func (j *Journal) end() {
 	j.running.Wait()
+	j.crash.close()
 	if j.failure.get() == nil {
 		j.marks()
 	}

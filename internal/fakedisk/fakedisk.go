@@ -31,6 +31,7 @@ type Disk struct {
 	open    *Journal
 	hangs   bool
 	full    bool
+	crash   []byte // the crash record; a power cut keeps it, which is the harder case
 }
 
 // state is what a journal has. It doesn't change, but for appends.
@@ -183,6 +184,22 @@ func (j *Journal) Full() bool {
 	j.disk.mu.Lock()
 	defer j.disk.mu.Unlock()
 	return j.disk.full || len(j.disk.written.records) > room
+}
+
+// SetCrashRecord implements journal.CrashRecorder.
+func (j *Journal) SetCrashRecord(record []byte) {
+	j.disk.mu.Lock()
+	defer j.disk.mu.Unlock()
+	if j.err == nil {
+		j.disk.crash = slices.Clone(record)
+	}
+}
+
+// CrashRecord implements journal.CrashRecorder.
+func (j *Journal) CrashRecord() []byte {
+	j.disk.mu.Lock()
+	defer j.disk.mu.Unlock()
+	return slices.Clone(j.disk.crash)
 }
 
 // Durability implements journal.Journal.

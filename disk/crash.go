@@ -1,0 +1,67 @@
+package disk
+
+import (
+	"encoding/binary"
+	"hash/crc32"
+	"sync"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/understudy-rpc/understudy/journal"
+)
+
+// The crash record's file holds a CRC of the rest, one byte of length, and the padded record. It is
+// overwritten in place and never synced.
+const (
+	crashName   = "EXECUTING"
+	crashHeader = 5
+	crashSize   = crashHeader + journal.MaxCrashRecord
+)
+
+// crashFile is opened by the first write.
+type crashFile struct {
+	mu     sync.Mutex // guards the fields below
+	file   vfs.File
+	closed bool
+}
+
+// SetCrashRecord implements journal.CrashRecorder.
+func (j *Journal) SetCrashRecord(record []byte) {
+	c := &j.crash
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.closed || j.failure.get() != nil {
+		return
+	}
+	if c.file == nil {
+		file, err := j.folder.fs.OpenReadWrite(j.folder.at(crashName), vfs.WriteCategoryUnspecified)
+		if err != nil {
+			return
+		}
+		c.file = file
+	}
+	var b [crashSize]byte
+	b[4] = byte(copy(b[crashHeader:], record))
+	binary.BigEndian.PutUint32(b[:], crc32.Checksum(b[4:], castagnoli))
+	_, _ = c.file.WriteAt(b[:], 0) // a lost record only delays the detection
+}
+
+// CrashRecord implements journal.CrashRecorder.
+func (j *Journal) CrashRecord() []byte {
+	j.crash.mu.Lock()
+	defer j.crash.mu.Unlock()
+	b, err := j.folder.read(crashName)
+	if err != nil || len(b) != crashSize || b[4] > journal.MaxCrashRecord ||
+		binary.BigEndian.Uint32(b) != crc32.Checksum(b[4:], castagnoli) {
+		return nil
+	}
+	return b[crashHeader:][:b[4]]
+}
+
+func (c *crashFile) close() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.closed = true; c.file != nil {
+		_ = c.file.Close()
+	}
+}

@@ -1,0 +1,18 @@
+package journal
+
+// MaxCrashRecord is the maximum size of a crash record, in bytes.
+const MaxCrashRecord = 120
+
+// CrashRecorder is an optional interface of a [Journal]. A replica uses it to record which entry it
+// is executing, so that after a restart it can name an entry that keeps killing the process.
+// Without it crash loops are not detected. Its methods may be called concurrently.
+//
+// The record is only a diagnostic, so failures are not reported.
+type CrashRecorder interface {
+	// SetCrashRecord replaces the record by at most [MaxCrashRecord] bytes. Once it returns, the
+	// record survives the death of the process. It need not survive a power cut, and should not
+	// wait for the disk: a replay calls it twice for each entry.
+	SetCrashRecord(record []byte)
+	// CrashRecord returns the record. It is empty if there is none or it is corrupt.
+	CrashRecord() []byte
+}
