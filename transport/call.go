@@ -30,6 +30,7 @@ type caller struct {
 	source *source.Source
 	seqNum uint64         // 0: the source's next one
 	in     source.Session // … is of this session
+	nested bool           // see source.Request
 	again  bool           // another process may have made the call
 	oneWay *source.OneWay // see source.Request
 	queued func()         // see source.Request
@@ -71,7 +72,7 @@ func (c *client) invoke(
 	r.inMetadata = c.cfg.inMetadata
 	r.Method, r.Level, r.ReadOnly = method, c.levelOf(opts), wire.ReadOnly(method)
 	r.SeqNum, r.In, r.Again, r.Queued = as.seqNum, as.in, as.again, as.queued
-	r.OneWay = as.oneWay
+	r.OneWay, r.Nested = as.oneWay, as.nested
 	limits := limitsOf(opts, config.MaxReqSize, config.MaxRespSize)
 	if err := r.encode(limits); err != nil {
 		return err

@@ -18,7 +18,8 @@ func (c *client) unary(
 	ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 	opts ...grpc.CallOption,
 ) error {
-	if t := turn.FromContext(ctx); t != nil && t.Outside != nil {
+	t := turn.FromContext(ctx)
+	if t != nil && t.Outside != nil {
 		return c.inTurn(ctx, t, method, req, reply, conn, invoker, opts)
 	} else if t == nil && c.cfg.fromTurns {
 		return statusNoTurn(method)
@@ -33,7 +34,7 @@ func (c *client) unary(
 	case wire.OneWay(method):
 		return c.post(ctx, method, req, conn, invoker, opts)
 	default:
-		return c.invoke(ctx, method, req, reply, conn, invoker, opts, caller{source: c.source})
+		return c.invoke(ctx, method, req, reply, conn, invoker, opts, caller{source: c.source, nested: t != nil})
 	}
 	ctx, err := c.unreplicated(ctx, conn)
 	if err != nil {

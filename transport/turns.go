@@ -52,7 +52,7 @@ func (c *client) inTurn(
 				o.Err = invoker(ctx, method, req, resp, conn, opts...)
 			}
 		case d.At.Number == 0: // it only reads
-			o.Err = c.invoke(ctx, method, req, resp, conn, invoker, opts, caller{source: c.source})
+			o.Err = c.invoke(ctx, method, req, resp, conn, invoker, opts, caller{source: c.source, nested: true})
 		default:
 			at := sessionOf(d.At)
 			speaker := c.speaksFor(d, at)

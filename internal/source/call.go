@@ -40,7 +40,10 @@ func (src *Source) Call(ctx context.Context, r *Request, a Attempt) error {
 		case verdictOrder:
 			reads = false
 		default:
-			return err
+			if !r.survivesRecovery(err) {
+				return err
+			}
+			r.Again = r.SeqNum != 0 && k.maybe
 		}
 	}
 }
@@ -76,6 +79,8 @@ func (src *Source) enter(ctx context.Context, r *Request, reads bool, p *place, 
 	if s == nil || s.over != nil {
 		s = src.session
 		switch {
+		case r.Nested:
+			until, err = src.admitNested(len(r.Message))
 		case r.OneWay == nil:
 			until, err = src.admit(len(r.Message), r.Again)
 		case src.oneWay.mayEnter(r.OneWay, s):

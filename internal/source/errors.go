@@ -176,6 +176,9 @@ func endOf(number uint64, over error) error {
 	if why := new(replacedError); errors.As(over, &why) {
 		return errReplaced(why)
 	}
+	if errors.Is(over, errRecovered) {
+		return over
+	}
 	return errDisowned(number)
 }
 

@@ -62,6 +62,8 @@ func (src *Source) believe(view election.State) error {
 	case now.ID == g.id:
 	case g.id == 0:
 		g.id = now.ID
+	case now.Recovered && g.adopted && g.over == nil:
+		src.resume(now.ID)
 	default:
 		src.replaced(now.ID)
 	}

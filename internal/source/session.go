@@ -136,7 +136,8 @@ func (s *session) end(why error) {
 		src.oneWay.expired = s
 	}
 	close(s.ended)
-	if errors.As(why, new(*orderstate.LostError)) || errors.As(why, new(*replacedError)) {
+	if errors.As(why, new(*orderstate.LostError)) || errors.As(why, new(*replacedError)) ||
+		errors.Is(why, errRecovered) {
 		for k := range s.inFlight {
 			k.stop()
 		}

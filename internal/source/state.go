@@ -148,6 +148,7 @@ type Request struct {
 	Message  []byte   // every frame and attempt carries the same bytes, which a digest binds to the order
 	Level    pb.Level // a lower one than the group's changes nothing
 	ReadOnly bool     // the method is
+	Nested   bool     // another group's handler calls, outside that group's session
 
 	Shares   Sharer              // nil: the call needs an RPC of its own
 	Metadata []*pb.MetadataEntry // of a call that shares its session's stream

@@ -186,6 +186,9 @@ func (l *Link) welcome(s *session, w *pb.Welcome) error {
 	l.peer = peer{speaker, orderstate.Replica(speaker.String()), w.MaxRequest, w.MaxWaiting,
 		w.PassesOn}
 	l.number = w.Session
+	if s.number != 0 && s.token == 0 { // the session continues at a recovered group
+		s.token = w.Token
+	}
 	if n.epoch == s.source.Epoch() && n.primary != speaker && n.primary != src.primary {
 		n.epoch = 0 // a backup's word of who leads, which it may be about to learn anew
 	}
