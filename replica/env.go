@@ -14,6 +14,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/trust"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/machine"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
@@ -38,7 +39,11 @@ type env struct {
 	stats    member.Stats
 	failover atomic.Pointer[Failover] // the last one by this replica; nil: none
 
-	recovered bool // the service has what the old journal had; of one life after the other
+	crashes *crashHistory // of config.journal
+	// recovered is the library state that belongs to the service's state after RecoverFrom has
+	// replayed the old journal. It is nil before that, and once the group exists. Only
+	// incarnation.run uses it.
+	recovered *pb.History
 }
 
 const secretSize = 32

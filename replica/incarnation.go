@@ -24,6 +24,7 @@ type incarnation struct {
 	machine *machine.Machine // the application in this life
 	memory  *budget.Budget   // what it keeps in this life
 	m       *member.Member
+	guard   *poisonGuard
 
 	ctx  context.Context // of this life
 	end  context.CancelCauseFunc
@@ -54,6 +55,8 @@ func newIncarnation(ctx context.Context, r *env) *incarnation {
 		Reads: r.app.Reads(), Stats: &r.stats, Journal: r.config.journal, AcceptsLoss: r.config.acceptsLoss,
 		Standby: r.config.standby,
 	})
+	in.guard = &poisonGuard{in: in, history: r.crashes}
+	in.machine.SetGuard(in.guard)
 	machine.LearnsFrom(in.machine, member.OutcomesOf(in.m))
 	return in
 }

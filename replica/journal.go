@@ -84,7 +84,9 @@ func (in journaling) inherits(view election.State, begins bool) error {
 	case has.Group == 0 || begins:
 		return nil
 	case has.Group != wants.Group || has.Service != wants.Service || has.Replica != wants.Replica:
-		return startError{fmt.Errorf("replica: %w", &journal.OwnerError{Has: has, Wants: wants})}
+		return startError{fmt.Errorf("replica: %w; check the directory, the name and the etcd endpoints; to keep "+
+			"the data of a group that etcd has lost, use replica.RecoverFrom; to join the current group without "+
+			"this data, move the directory away", &journal.OwnerError{Has: has, Wants: wants})}
 	}
 	at := slices.IndexFunc(view.InSync, func(m election.Member) bool { return m.Name == in.self.Name })
 	if at < 0 || !slices.Contains(past.Lives, view.InSync[at].Incarnation) || in.r.joins.hasDiffered() ||
@@ -181,6 +183,7 @@ func (in journaling) recall(
 	if err := more(heir); err != nil {
 		return nil, nil, err
 	}
+	in.guard.history.cover(heir.LastTime())
 	if in.r.config.standby == member.Cold {
 		return heir, kept{file}, nil
 	}
@@ -213,7 +216,9 @@ func (in journaling) mayFound() error {
 	past, err := in.past()
 	if err == nil && past.Owner.Group != 0 {
 		err = startError{fmt.Errorf("replica: the journal is %v's, and a new group needs an empty one: stop all "+
-			"replicas of the old one, and move their directories away", past.Owner)}
+			"replicas of the old one, and move their directories away. To keep the data, then start one replica "+
+			"with replica.RecoverFrom and the newest of them (see understudyctl inspect); without that option the "+
+			"new group starts without the data", past.Owner)}
 	}
 	return err
 }
@@ -226,7 +231,7 @@ func (in journaling) founds(group uint64, secret []byte) error {
 	if err := in.machine.Take(in.ctx); err != nil {
 		return err
 	}
-	state, err := in.machine.Snapshot(machine.Past{})
+	state, err := in.machine.Snapshot(in.machine.Origin())
 	in.machine.End()
 	if err != nil {
 		return err
@@ -512,6 +517,10 @@ func (in journaling) catchUp(
 	ctx context.Context, p *patience, w *pb.FollowWelcome, start *pb.EpochStart,
 ) (state *restored, err error) {
 	if !in.r.hasJournal() || in.r.joins.hasDiffered() {
+		return nil, errNoPast
+	}
+	if in.r.crashes.isLooping() { // the donor's checkpoint avoids replaying the poison entry
+		in.r.crashes.clearRecord()
 		return nil, errNoPast
 	}
 	past, err := in.past()

@@ -21,11 +21,12 @@ func (in *incarnation) run() error {
 	if err != nil {
 		return err
 	}
+	in.guard.update(view)
 	begins, err := in.begins(view)
 	if err != nil {
 		return err
 	}
-	if begins && in.r.config.recovers != nil && !in.r.recovered {
+	if begins && in.r.config.recovers != nil && in.r.recovered == nil {
 		in.goes(in.executor)
 		return journaling{in}.recovers(view)
 	}
@@ -49,6 +50,7 @@ func (in *incarnation) run() error {
 			return err
 		}
 	}
+	in.r.recovered = nil // another replica leads, and its state replaces the service's
 	journaling{in}.awaitsOthers()
 	return pursuit{in}.follow()
 }
@@ -56,6 +58,7 @@ func (in *incarnation) run() error {
 // watch keeps the view.
 func (in *incarnation) watch() {
 	for view := range in.r.store.Watch(in.ctx) {
+		in.guard.update(view)
 		in.m.Viewed(view)
 	}
 }
@@ -175,9 +178,13 @@ func (in *incarnation) found(view election.State, old uint64) error {
 	}
 	secret, id := newSecret(), newNumber()
 	group := election.Group{ID: id, Protocol: in.r.config.protocol, Level: in.r.config.level.String(),
-		Durability: durabilityOf(in.r.config.journal)}
+		Durability: durabilityOf(in.r.config.journal), Recovered: in.r.recovered != nil}
 	if old != 0 {
-		group = group.Replacing(old, view.Group)
+		replaced := view.Group
+		if origin := in.r.config.recoversGroup; group.Recovered && origin != old && !replaced.HasReplaced(origin) {
+			replaced = replaced.Replacing(origin, election.Group{}) // its clients accept only a successor
+		}
+		group = group.Replacing(old, replaced)
 		if p := view.Group.Protocol; wire.Speaks(group.Protocol, p) {
 			group.Protocol = p // which its clients speak
 		}
@@ -203,6 +210,12 @@ func (in *incarnation) found(view election.State, old uint64) error {
 	if err != nil {
 		return err
 	}
+	if state := in.r.recovered; state != nil {
+		in.r.recovered = nil
+		if err := in.machine.Import(in.ctx, state); err != nil {
+			return err
+		}
+	}
 	if err := (journaling{in}).founds(id, secret); err != nil {
 		return err
 	}
@@ -211,7 +224,10 @@ func (in *incarnation) found(view election.State, old uint64) error {
 	if err != nil {
 		return err
 	}
-	if old != 0 {
+	if group.Recovered {
+		in.log.Warn("recovered the group from a journal", "replaced", fmt.Sprintf("%x", old),
+			"group", fmt.Sprintf("%x", id), "orderNum", uint64(in.machine.Executed()))
+	} else if old != 0 {
 		in.log.Warn("began the group anew, without the state of the one that it replaces", "replaced",
 			fmt.Sprintf("%x", old), "group", fmt.Sprintf("%x", id))
 	}

@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"fmt"
@@ -101,6 +102,7 @@ type config struct {
 	journal         journal.Journal
 	acceptsLoss     bool
 	recovers        journal.Journal // nil: none
+	recoversGroup   uint64          // the ID of the group that wrote recovers
 }
 
 // check notes an error of Join's when an option can't be what it was given.
@@ -347,13 +349,23 @@ func AuthenticateSession(f func(context.Context) error) Option {
 // Callers of the old group are told DataLoss, once; its replicas, should any be alive, give up
 // their state and join the new one. Nothing is done while in-sync replicas of the old group are
 // registered, or once it was replaced: so the option may stay while all replicas are started.
+//
+// If a journal of the group is left, use [RecoverFrom] instead, which keeps the data.
 func ReplaceGroup(id string) Option { return func(c *config) { c.replace = id } }
 
-// RecoverFrom begins the group anew, as [ReplaceGroup] does, with what an old journal of it has:
-// when etcd is lost, and not the disks. The replica executes what is in it, before it makes the new
-// group, for which it needs another [Journal], or none. What the old group's other replicas had is
-// given up: so take the journal of the one that has most. The caller closes it when Serve has
-// returned.
+// RecoverFrom re-creates the group from one of its journals, when etcd or all in-sync replicas are
+// lost. Writes that only other journals hold are lost, so choose the newest one. The new group
+// needs another [Journal], or none. Give the option to one replica; it has no effect once the group
+// was re-created. The caller closes old after Serve has returned.
+//
+// The replica replays old, completes an unfinished turn under its original idempotency keys, and
+// cancels open streaming calls so that their handlers clean up. It appends the results of these
+// side effects to old. The new group keeps the service's state, timers, time, order numbers and
+// replies. Groups that call it resume without executing a call twice; other clients get DataLoss
+// once and then continue.
+//
+// The new group replaces the journal's group. If etcd holds another group by now, stop that group
+// and also pass its ID to [ReplaceGroup].
 func RecoverFrom(old journal.Journal) Option {
 	return func(c *config) {
 		if c.check("RecoverFrom", old != nil, isNil); old == nil {
@@ -364,7 +376,8 @@ func RecoverFrom(old journal.Journal) Option {
 			err = past.Damaged
 		}
 		c.check("RecoverFrom", err == nil && !past.IsEmpty(), fmt.Sprintf("the journal has no state: %v", err))
-		c.recovers, c.replace = old, strconv.FormatUint(past.Owner.Group, 16)
+		c.recoversGroup = past.Owner.Group
+		c.recovers, c.replace = old, cmp.Or(c.replace, strconv.FormatUint(past.Owner.Group, 16))
 	}
 }
 

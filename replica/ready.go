@@ -47,6 +47,9 @@ func (r *Replica) unready() string {
 	if in == nil {
 		return "it isn't served yet"
 	}
+	if e := in.guard.delayed.Load(); e != nil {
+		return fmt.Sprintf("crash loop: the process died %d times in %s; %s", e.Crashes, e.Method, in.guard.remedy(*e))
+	}
 	waitsFor, joins := in.m.Unready()
 	if why := r.joins.failure(); joins && why != "" {
 		waitsFor += " (the last attempt to join failed: " + why + ")"

@@ -84,6 +84,7 @@ func Join(ctx context.Context, target string, kind Kind, opts ...Option) (*Repli
 	if err := r.complete(target); err != nil {
 		return nil, err
 	}
+	r.crashes = loadCrashHistory(r.config.journal, r.wall())
 	r.app = machine.NewApp(kind.state, r.log, r.clock)
 	if r.config.journal.Durability() == journal.Async {
 		r.app.Forgets()
@@ -222,6 +223,9 @@ func (r *Replica) Status() Status {
 		return s
 	}
 	s.Memory = memoryStatus(in.memory)
+	if e := in.guard.delayed.Load(); e != nil {
+		s.Poison = *e
+	}
 	now := in.m.Status()
 	if !now.Joined {
 		s.JoinFailure = r.joins.failure()

@@ -138,5 +138,8 @@ type Status struct {
 	Memory       MemoryStatus
 	LastFailover Failover `json:",omitzero"` // by which this replica became primary last; zero: none
 	LastProblem  Problem  `json:",omitzero"` // zero: none
+	// Poison is the entry that this replica is delaying because of a crash loop; zero if there is
+	// none.
+	Poison PoisonEntry `json:",omitzero"`
 	Counters
 }

@@ -48,7 +48,8 @@ func (in *incarnation) begins(view election.State) (bool, error) {
 		return false, nil
 	case view.Group.ID != old:
 		return false, startError{fmt.Errorf(
-			"replica: ReplaceGroup names group %x, and the store has group %x, which hasn't replaced it", old,
+			"replica: ReplaceGroup names group %x, and the store has group %x, which hasn't replaced it; to "+
+				"recover a journal in its place, stop it and pass its ID to ReplaceGroup beside RecoverFrom", old,
 			view.Group.ID,
 		)}
 	case !view.IsDown():

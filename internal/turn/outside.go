@@ -123,3 +123,14 @@ func (p *Place) Next(group uint64) (id string, number int) {
 	// The epoch tells turns apart that had one place, the first of which was lost.
 	return fmt.Sprintf("%x-%d-%d-%d", group, p.order.First, p.order.OrderNum, p.acts), p.acts
 }
+
+// SkippedEffects is how many of a turn's effect numbers SkipEffects reserves.
+const SkippedEffects = MostActs / 2
+
+// SkipEffects reserves the numbers that a skipped handler may have used before it crashed. Handlers
+// that run later in the turn then reuse neither its idempotency keys nor its logged results.
+func (p *Place) SkipEffects() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.acts = max(p.acts, SkippedEffects)
+}

@@ -31,9 +31,11 @@ type Kept struct {
 	// The store, as far as this replica has seen it by then.
 	Mark *StoreMark `protobuf:"bytes,3,opt,name=mark,proto3" json:"mark,omitempty"`
 	// Messages that the entries order, in their order.
-	Messages      []*LoggedMessage `protobuf:"bytes,4,rep,name=messages,proto3" json:"messages,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Messages []*LoggedMessage `protobuf:"bytes,4,rep,name=messages,proto3" json:"messages,omitempty"`
+	// Set in a record of its own, after the end of the log.
+	RecoveryResult *RecoveryResult `protobuf:"bytes,40,opt,name=recovery_result,json=recoveryResult,proto3" json:"recovery_result,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Kept) Reset() {
@@ -94,16 +96,82 @@ func (x *Kept) GetMessages() []*LoggedMessage {
 	return nil
 }
 
+func (x *Kept) GetRecoveryResult() *RecoveryResult {
+	if x != nil {
+		return x.RecoveryResult
+	}
+	return nil
+}
+
+// RecoveryResult is the result of a side effect that RecoverFrom performed. A repeated recovery reuses it.
+type RecoveryResult struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The order number of the turn that waited for it.
+	Turn uint64 `protobuf:"varint,1,opt,name=turn,proto3" json:"turn,omitempty"`
+	// An encoded Outcome.
+	Outcome       []byte `protobuf:"bytes,2,opt,name=outcome,proto3" json:"outcome,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecoveryResult) Reset() {
+	*x = RecoveryResult{}
+	mi := &file_understudy_v1_journal_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecoveryResult) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecoveryResult) ProtoMessage() {}
+
+func (x *RecoveryResult) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_journal_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecoveryResult.ProtoReflect.Descriptor instead.
+func (*RecoveryResult) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_journal_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *RecoveryResult) GetTurn() uint64 {
+	if x != nil {
+		return x.Turn
+	}
+	return 0
+}
+
+func (x *RecoveryResult) GetOutcome() []byte {
+	if x != nil {
+		return x.Outcome
+	}
+	return nil
+}
+
 var File_understudy_v1_journal_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_journal_proto_rawDesc = "" +
 	"\n" +
-	"\x1bunderstudy/v1/journal.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x18understudy/v1/peer.proto\"\xc6\x01\n" +
+	"\x1bunderstudy/v1/journal.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x18understudy/v1/peer.proto\"\x8e\x02\n" +
 	"\x04Kept\x12,\n" +
 	"\x06starts\x18\x01 \x03(\v2\x14.understudy.v1.StartR\x06starts\x12(\n" +
 	"\x05order\x18\x02 \x03(\v2\x12.understudy.v1.RunR\x05order\x12,\n" +
 	"\x04mark\x18\x03 \x01(\v2\x18.understudy.v1.StoreMarkR\x04mark\x128\n" +
-	"\bmessages\x18\x04 \x03(\v2\x1c.understudy.v1.LoggedMessageR\bmessagesBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\bmessages\x18\x04 \x03(\v2\x1c.understudy.v1.LoggedMessageR\bmessages\x12F\n" +
+	"\x0frecovery_result\x18( \x01(\v2\x1d.understudy.v1.RecoveryResultR\x0erecoveryResult\">\n" +
+	"\x0eRecoveryResult\x12\x12\n" +
+	"\x04turn\x18\x01 \x01(\x04R\x04turn\x12\x18\n" +
+	"\aoutcome\x18\x02 \x01(\fR\aoutcomeBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_journal_proto_rawDescOnce sync.Once
@@ -117,24 +185,26 @@ func file_understudy_v1_journal_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_journal_proto_rawDescData
 }
 
-var file_understudy_v1_journal_proto_msgTypes = make([]protoimpl.MessageInfo, 1)
+var file_understudy_v1_journal_proto_msgTypes = make([]protoimpl.MessageInfo, 2)
 var file_understudy_v1_journal_proto_goTypes = []any{
-	(*Kept)(nil),          // 0: understudy.v1.Kept
-	(*Start)(nil),         // 1: understudy.v1.Start
-	(*Run)(nil),           // 2: understudy.v1.Run
-	(*StoreMark)(nil),     // 3: understudy.v1.StoreMark
-	(*LoggedMessage)(nil), // 4: understudy.v1.LoggedMessage
+	(*Kept)(nil),           // 0: understudy.v1.Kept
+	(*RecoveryResult)(nil), // 1: understudy.v1.RecoveryResult
+	(*Start)(nil),          // 2: understudy.v1.Start
+	(*Run)(nil),            // 3: understudy.v1.Run
+	(*StoreMark)(nil),      // 4: understudy.v1.StoreMark
+	(*LoggedMessage)(nil),  // 5: understudy.v1.LoggedMessage
 }
 var file_understudy_v1_journal_proto_depIdxs = []int32{
-	1, // 0: understudy.v1.Kept.starts:type_name -> understudy.v1.Start
-	2, // 1: understudy.v1.Kept.order:type_name -> understudy.v1.Run
-	3, // 2: understudy.v1.Kept.mark:type_name -> understudy.v1.StoreMark
-	4, // 3: understudy.v1.Kept.messages:type_name -> understudy.v1.LoggedMessage
-	4, // [4:4] is the sub-list for method output_type
-	4, // [4:4] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	2, // 0: understudy.v1.Kept.starts:type_name -> understudy.v1.Start
+	3, // 1: understudy.v1.Kept.order:type_name -> understudy.v1.Run
+	4, // 2: understudy.v1.Kept.mark:type_name -> understudy.v1.StoreMark
+	5, // 3: understudy.v1.Kept.messages:type_name -> understudy.v1.LoggedMessage
+	1, // 4: understudy.v1.Kept.recovery_result:type_name -> understudy.v1.RecoveryResult
+	5, // [5:5] is the sub-list for method output_type
+	5, // [5:5] is the sub-list for method input_type
+	5, // [5:5] is the sub-list for extension type_name
+	5, // [5:5] is the sub-list for extension extendee
+	0, // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_journal_proto_init() }
@@ -151,7 +221,7 @@ func file_understudy_v1_journal_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_journal_proto_rawDesc), len(file_understudy_v1_journal_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   1,
+			NumMessages:   2,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

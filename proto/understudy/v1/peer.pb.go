@@ -1762,7 +1762,9 @@ type Timer struct {
 	Method  string `protobuf:"bytes,3,opt,name=method,proto3" json:"method,omitempty"`
 	Message []byte `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
 	// Whose calls have asked for it, or their timers in turn: it is of that session's share.
-	Session       uint64 `protobuf:"varint,5,opt,name=session,proto3" json:"session,omitempty"`
+	Session uint64 `protobuf:"varint,5,opt,name=session,proto3" json:"session,omitempty"`
+	// The order number of the turn that scheduled it. It identifies the timer together with `number`, which is reused.
+	ScheduledBy   uint64 `protobuf:"varint,40,opt,name=scheduled_by,json=scheduledBy,proto3" json:"scheduled_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1828,6 +1830,13 @@ func (x *Timer) GetMessage() []byte {
 func (x *Timer) GetSession() uint64 {
 	if x != nil {
 		return x.Session
+	}
+	return 0
+}
+
+func (x *Timer) GetScheduledBy() uint64 {
+	if x != nil {
+		return x.ScheduledBy
 	}
 	return 0
 }
@@ -2522,13 +2531,14 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\astreams\x18\x06 \x03(\v2\x1a.understudy.v1.StreamStateR\astreams\x12\x16\n" +
 	"\x06digest\x18\a \x01(\x06R\x06digest\x12+\n" +
 	"\x02at\x18\b \x03(\v2\x1b.understudy.v1.GroupSessionR\x02at\x12,\n" +
-	"\x06timers\x18\t \x03(\v2\x14.understudy.v1.TimerR\x06timers\"{\n" +
+	"\x06timers\x18\t \x03(\v2\x14.understudy.v1.TimerR\x06timers\"\x9e\x01\n" +
 	"\x05Timer\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x0e\n" +
 	"\x02at\x18\x02 \x01(\x03R\x02at\x12\x16\n" +
 	"\x06method\x18\x03 \x01(\tR\x06method\x12\x18\n" +
 	"\amessage\x18\x04 \x01(\fR\amessage\x12\x18\n" +
-	"\asession\x18\x05 \x01(\x04R\asession\"\xda\x05\n" +
+	"\asession\x18\x05 \x01(\x04R\asession\x12!\n" +
+	"\fscheduled_by\x18( \x01(\x04R\vscheduledBy\"\xda\x05\n" +
 	"\vStreamState\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
 	"\x06stream\x18\x02 \x01(\x04R\x06stream\x12\x1b\n" +

@@ -59,6 +59,8 @@ type coroutines struct {
 	ready    []*coroutine              // may go on, in this order
 	waiting  []*coroutine              // for their conditions, in the order in which they parked
 	awaited  uint64                    // how many have waited for a condition, or a client
+
+	beforeRun func(*coroutine) // may abandon the coroutine; optional
 }
 
 // settle lets the coroutines run, one after the other, until all have parked: first those for which
@@ -73,6 +75,9 @@ func (cs *coroutines) settle() {
 // runs lets one run until it parks, or ends.
 func (cs *coroutines) runs(c *coroutine) {
 	cs.turns.running(c.of.method())
+	if cs.beforeRun != nil {
+		cs.beforeRun(c)
+	}
 	if f := c.begins; f != nil {
 		c.begins = nil
 		c.next, c.stop = iter.Pull(func(parks func(struct{}) bool) {

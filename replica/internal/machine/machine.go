@@ -15,6 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // Machine is the application in one life of a replica. Its methods may be called concurrently;
@@ -29,14 +30,17 @@ type Machine struct {
 	turnTime atomic.Int64 // of all turns that executed a method
 	replies  *replyLog
 	streams  *streams
+	origin   Past // set by Import
 }
 
 // New returns a machine that has executed nothing, and counts in memory what it keeps for clients.
 func New(app *App, memory *budget.Budget) *Machine {
 	d := new(Digests)
 	out := newOutside(app, d, &memory.Timers)
-	return &Machine{Digests: d, app: app, outside: out, replies: newReplyLog(memory),
+	m := &Machine{Digests: d, app: app, outside: out, replies: newReplyLog(memory),
 		streams: newStreams(app, d, out, &memory.Streams)}
+	m.streams.beforeRun = m.admitCleanup
+	return m
 }
 
 // NextTimer is when the next of a machine's timers runs out, in microseconds since 1970.
@@ -240,10 +244,13 @@ func does(m *Machine, o orderstate.OrderInfo) {
 	m.outside.timers.by = 0
 	m.streams.own(o, m.secret)
 	if o.Kind == orderstate.Timer {
-		ok := m.outside.timers.fires(o, func(method *Method, message []byte) error {
+		ok := m.outside.timers.fires(o, func(method *Method, timer *pb.Timer) error {
+			if !m.admitTimer(timer) {
+				return nil
+			}
 			said := new(Reply)
 			defer m.Digests.replies(said)
-			m.take(method, nil, o, said, &replaying{method, message})
+			m.take(method, nil, o, said, &replaying{method, timer.GetMessage()})
 			return said.Err()
 		})
 		if !ok {
@@ -267,6 +274,7 @@ func (m *Machine) replay(t *Entry) {
 	body := t.Logged.Body.(*Body)
 	name := &body.Method
 	defer func() { // however a handler ends
+		m.streams.guard.Leave()
 		m.Digests.replies(t.said)
 		m.Digests.ends(t.OrderNum, name)
 	}()
@@ -277,13 +285,18 @@ func (m *Machine) replay(t *Entry) {
 	if *name == "" || method != nil && method.IsStreaming() {
 		t.said = body.said(t.OrderNum)
 		m.streams.place.Take(t.OrderInfo, m.secret)
-		if st := m.streams.deliver(method, t.OrderInfo, body.Payload); st != nil {
+		if st := m.replayInput(method, t.OrderInfo, body.Payload); st != nil {
 			name = st.method()
 		}
 		m.streams.settles()
 		return
 	}
 	t.said = new(Reply)
+	if !m.admitCall(t.OrderInfo, body.Method) {
+		t.said.OrderNum = t.OrderNum
+		t.said.fails(errSkipped)
+		return
+	}
 	if method == nil { // the primary has executed it, so this replica runs another version of the service
 		m.app.log.Error("an ordered message of an unknown method: is this another version of the service?", "method",
 			body.Method, "orderNum", t.OrderNum)

@@ -275,7 +275,7 @@ func TestTimersCountAsTurns(t *testing.T) {
 		}})
 		m.Settle(false)
 		LearnsFrom(m, &alone{t.Context(), 2})
-		if err := m.outside.timers.add(1, 1, method, nil); err != nil {
+		if err := m.outside.timers.add(1, 2, 1, method, nil); err != nil {
 			t.Fatal(err)
 		}
 		m.Own(orderstate.OrderInfo{OrderNum: 2, SeqNum: FirstTimer(m), Kind: orderstate.Timer})
@@ -296,7 +296,7 @@ func TestTimersAreBounded(t *testing.T) {
 			memory := budget.Unbounded()
 			m, joiner := beginsWith(new(journal), memory), begins(new(journal))
 			fills := func(m *Machine, session orderstate.Session) (taken int) {
-				for status.Code(m.outside.timers.add(session, 1, method, message)) == codes.OK {
+				for status.Code(m.outside.timers.add(session, 2, 1, method, message)) == codes.OK {
 					taken++
 				}
 				return taken

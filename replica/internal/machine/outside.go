@@ -279,6 +279,9 @@ func (out *outside) learns(ctx context.Context) {
 	out.learnt += len(e.Logged.Body.(*Body).Payload)
 	p, o := decode(e.Logged.Body.(*Body).Payload)
 	i := slices.IndexFunc(out.acts, func(a *act) bool { return uint64(a.number) == p.GetAct() })
+	if i < 0 && p.GetAct() <= turn.SkippedEffects && out.acts[0].number > turn.SkippedEffects {
+		return // the result belongs to a skipped task
+	}
 	if i < 0 { // the digests will say so, too
 		out.ends(out.acts[0], errDiffers)
 		return
@@ -400,7 +403,7 @@ func (unary) isBroken() bool    { return false }
 
 // At implements turn.Outside.
 func (out *outside) At(t *turn.Turn, at int64, method string, message []byte) error {
-	return out.timers.add(t.Session(), at, method, message)
+	return out.timers.add(t.Session(), t.OrderNum(), at, method, message)
 }
 
 // Runs implements turn.Outside.

@@ -37,6 +37,8 @@ type Stream struct {
 	threads []*coroutine // of the handler, those that are over among them
 	writers []*coroutine // that wait for the caller to take what was said
 	again   reentry
+
+	cleaning bool // the guard was consulted about the handler's cleanup
 }
 
 // reentry is what lets a replica that joins enter a handler again.
@@ -59,10 +61,13 @@ type stage struct {
 	place   turn.Place // the present turn's
 	news    []*Stream  // that have something new to send
 	unwinds bool       // the state is of no use any more, so nothing is done outside (S16)
+
+	guard     Guard
+	skippedAt int64 // the recorded time of the last turn that skipped a cleanup; 0 if none did
 }
 
 func newStage(app *App, d *Digests, out *outside) *stage {
-	sg := &stage{app: app, digests: d, outside: out, coroutines: coroutines{
+	sg := &stage{app: app, digests: d, outside: out, guard: noGuard{}, coroutines: coroutines{
 		turns: &app.turns, numbered: app.test.Strays != nil,
 	}}
 	sg.settled, out.threads, sg.acted = sg.settles, &sg.coroutines, out.settles
@@ -72,6 +77,7 @@ func newStage(app *App, d *Digests, out *outside) *stage {
 // settles lets the handlers go on, and wakes those who send what was said. It runs user code.
 func (sg *stage) settles() {
 	sg.settle()
+	sg.guard.Leave()
 	for i, st := range sg.news {
 		st.isNews, sg.news[i] = false, nil
 		if s := st.Sender(); s != nil {

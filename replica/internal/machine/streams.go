@@ -157,6 +157,11 @@ func (ss *streams) own(o orderstate.OrderInfo, secret []byte) {
 	}
 	ss.place.Take(o, secret)
 	if o.Kind == orderstate.Break {
+		// Aborts that are ordered together precede all their results, including a skipped
+		// cleanup's.
+		if ss.skippedAt != 0 && ss.skippedAt == o.Time {
+			ss.place.SkipEffects()
+		}
 		if st := ss.get(o.Message()); st != nil {
 			st.breaks(errBroken(o))
 		}
@@ -274,6 +279,7 @@ func (ss *streams) unwind() {
 		st.breaks(errUnwound)
 	}
 	ss.settle()
+	ss.guard.Leave()
 }
 
 // empties forgets all calls, whose handlers have ended.

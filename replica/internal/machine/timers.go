@@ -95,9 +95,9 @@ func (ts *timers) begin(all []*pb.Timer) {
 	ts.moved()
 }
 
-// add is turn.Outside's At, in a turn of this session.
-func (ts *timers) add(session orderstate.Session, at int64, method string, message []byte) error {
-	m, by := ts.app.methods[method], cmp.Or(uint64(session), ts.by)
+// add is turn.Outside's At, in turn k, of this session.
+func (ts *timers) add(s orderstate.Session, k orderstate.OrderNum, at int64, method string, message []byte) error {
+	m, by := ts.app.methods[method], cmp.Or(uint64(s), ts.by)
 	of := ts.of[by]
 	switch {
 	case m == nil || m.IsStreaming() || m.Reads:
@@ -113,7 +113,7 @@ func (ts *timers) add(session orderstate.Session, at int64, method string, messa
 			len(ts.all), ts.size, of.number, of.size, mostTimers, timerMessages)
 	}
 	ts.last++
-	t := &pb.Timer{Number: ts.last, At: at, Method: method, Message: message, Session: by}
+	t := &pb.Timer{Number: ts.last, At: at, Method: method, Message: message, Session: by, ScheduledBy: uint64(k)}
 	ts.counts(t, 1)
 	heap.Push(ts, t)
 	ts.moved()
@@ -122,7 +122,7 @@ func (ts *timers) add(session orderstate.Session, at int64, method string, messa
 
 // fires makes the call of a timer that has run out, in its turn. It says false if this replica has
 // no such timer.
-func (ts *timers) fires(o orderstate.OrderInfo, call func(*Method, []byte) error) bool {
+func (ts *timers) fires(o orderstate.OrderInfo, call func(*Method, *pb.Timer) error) bool {
 	if len(ts.all) == 0 || ts.all[0].GetNumber() != uint64(o.SeqNum) {
 		return false
 	}
@@ -142,7 +142,7 @@ func (ts *timers) fires(o orderstate.OrderInfo, call func(*Method, []byte) error
 	over := make(chan struct{})
 	go func() { // which the handler may end
 		defer close(over)
-		if err := call(m, t.GetMessage()); err != nil {
+		if err := call(m, t); err != nil {
 			ts.app.log.Warn("a call that a timer has made failed", "method", m.Name, "error", err)
 		}
 	}()

@@ -31,6 +31,8 @@ type Heir struct {
 
 	own  orderstate.OrderNum // what its own journal has
 	same bool                // another journal has the last entry of that, too
+
+	results []*pb.RecoveryResult // that an interrupted Recovery appended after the last entry
 }
 
 // NewHeir makes one of a member that has nothing yet, as of the journal's cut. Recall adds what was
@@ -82,6 +84,11 @@ func (h *Heir) Recall(record []byte) error {
 	if kept.GetMark() != nil && h.view.Group.ID == h.group { // else it was another store
 		h.m.Store.Learn(markFromProto(h.group, kept.GetMark()))
 	}
+	if result := kept.GetRecoveryResult(); result != nil {
+		h.results = append(h.results, result)
+	} else if len(order) > 0 {
+		h.results = nil // the group continued, and that recovery was abandoned
+	}
 	if len(order) > 0 && h.own != 0 && !h.same {
 		if order[0].OrderNum > h.own || order[len(order)-1].OrderNum < h.own {
 			return errElsewhere
@@ -93,6 +100,9 @@ func (h *Heir) Recall(record []byte) error {
 
 // Last is the last turn that was ordered, of those that it knows.
 func (h *Heir) Last() orderstate.OrderNum { return h.backup.Last() }
+
+// LastTime returns the recorded time of the last entry, in microseconds since 1970.
+func (h *Heir) LastTime() int64 { return h.backup.History().LastTime() }
 
 // IsLong says whether it has half of what a log may have. With more than that it may not join: it
 // would be sent away while it executes that, and come back with more.
@@ -146,8 +156,7 @@ func (h *Heir) Begins(later State) {
 // Executes makes a backup of it that nobody leads, and which executes all that it has. It returns
 // when that is done. Nothing else can come of this life. later is as in Begins.
 func (h *Heir) Executes(ctx context.Context, later State) error {
-	const never = math.MaxInt64 // an epoch that nobody begins
-	if _, err := h.backup.Start(never, h.backup.Last()+1, nil); err != nil {
+	if _, err := h.backup.Start(recoveryEpoch, h.backup.Last()+1, nil); err != nil {
 		return err
 	}
 	m, f := h.m, newFollowing(h.m, h.backup, nil)

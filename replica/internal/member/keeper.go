@@ -57,11 +57,15 @@ func (k *keeper) outlastsPower() bool {
 
 // begins: the journal begins with the state that a backup has.
 func (k *keeper) begins(b *orderstate.Backup) {
-	h := b.History()
-	k.written.last, k.durable.last, k.cutAt, k.logged = b.Last(), b.Last(), h.CutAt(), h.Logged()
+	k.startAt(b.History())
 	if k.journal != nil {
 		b.Durable(0, b.Last())
 	}
+}
+
+// startAt notes that the journal already holds all of h.
+func (k *keeper) startAt(h *orderstate.History) {
+	k.written.last, k.durable.last, k.cutAt, k.logged = h.Last(), h.Last(), h.CutAt(), h.Logged()
 }
 
 // lacks says whether a history has more than was written, and may be.

@@ -34,6 +34,8 @@ func (o outcomes) Await(ctx context.Context, turns []machine.Entry, replays bool
 		}
 		l := m.leading()
 		switch {
+		case m.ctx.Err() != nil: // the handler may be on an error path that no other replica takes
+			return turns, m.gaveUp(ctx)
 		case l == nil && !replays:
 			m.end(errActs)
 			return turns, errActs

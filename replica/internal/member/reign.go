@@ -18,16 +18,17 @@ import (
 
 // Found makes this replica the first primary of a group that it has made.
 func (m *Member) Found(group election.Group, secret []byte, e orderstate.Epoch) (*Leading, error) {
-	history, err := orderstate.NewHistory(0, 0, nil, nil)
+	origin := m.Machine.Origin()
+	history, err := orderstate.NewHistory(origin.Executed, origin.LastTime, nil, origin.Sessions)
 	if err != nil {
 		return nil, err
 	}
-	primary, err := orderstate.NewPrimary(history, e, 0, nil, m.pendingMax())
+	primary, err := orderstate.NewPrimary(history, e, origin.Executed, nil, m.pendingMax())
 	if err != nil {
 		return nil, err
 	}
 	if m.keeper.journal != nil {
-		primary.Durable(0, 0)
+		primary.Durable(0, origin.Executed)
 	}
 	m.Machine.Begin(secret)
 	m.mu.Lock()
@@ -40,6 +41,7 @@ func (m *Member) Found(group election.Group, secret []byte, e orderstate.Epoch) 
 		m.view = created
 	}
 	m.recorded(group)
+	m.keeper.startAt(history)
 	m.group, m.secret, m.seal, m.fence = group.ID, secret, wire.NewSeal(secret), int64(e)
 	return newLeading(m, primary, nil, others{}), nil
 }

@@ -62,11 +62,12 @@ func (m *Member) Status() Status {
 	return s
 }
 
-// AwaitState waits until this replica has a state.
+// AwaitState waits until this replica has a state that clients may attach to. The state of a
+// group that is being recovered does not count.
 func (m *Member) AwaitState(ctx context.Context) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.await(ctx, func() bool { return m.role != joining{} })
+	return m.await(ctx, func() bool { return m.role != joining{} && m.role.epoch() != recoveryEpoch })
 }
 
 // Unready says what this replica waits for before the next one may be restarted; it is empty when
@@ -87,6 +88,8 @@ func (m *Member) Unready() (waitsFor string, joins bool) {
 		return "it waits for a primary and its state", true
 	case *following:
 		switch {
+		case role.epoch() == recoveryEpoch:
+			return "it is replaying the journal given to RecoverFrom", false
 		case !role.inSync:
 			return "it has a state, and isn't in-sync yet", false
 		case !m.upstream.hears(m.Clock()):

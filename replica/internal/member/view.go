@@ -179,6 +179,7 @@ var (
 		"replica: the group was replaced: an operator has begun it anew, without the state that this replica had",
 	)
 	errDown = errors.New("replica: the group is down: the processes that had its state have ended, or don't reach " +
-		"etcd. It comes back when one of these does, or one with its disk. If none will, begin it anew: " +
-		"replica.ReplaceGroup, or understudyctl new-group")
+		"etcd. It comes back when one of these does, or one with its disk. If none will, keep the data by starting " +
+		"a replica with replica.RecoverFrom and the newest journal (see understudyctl inspect). Only if no journal " +
+		"is left, discard the data with replica.ReplaceGroup or understudyctl new-group")
 )
