@@ -140,7 +140,10 @@ func newNewGroup(a *access) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "new-group GROUP REPLICA --replaces ID",
 		Short: "Begin a group anew whose state is lost",
-		Long: `new-group begins a group anew that is down: none of its in-sync replicas is alive. The new one has the state that
+		Long: `To keep the group's data, restart its replicas with their directories, or start one with replica.RecoverFrom and
+the newest journal (see inspect). For a crash loop, see skip. Use new-group only if no journal is left.
+
+new-group begins a group anew that is down: none of its in-sync replicas is alive. The new one has the state that
 the service of REPLICA has, whatever that is: a replica that was started lately has the one that its program begins
 with. What the old group had is given up for good, and its callers are told DataLoss, once. The other replicas join by
 themselves.

@@ -15,13 +15,15 @@ func newRecover(a *access) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "recover GROUP --without REPLICA",
 		Short: "Let a group go on without a disk that is lost",
-		Long: `recover lets a group go on whose replicas have all ended, though one of them doesn't come back with its disk. The
+		Long: `To keep all data, start REPLICA with its directory instead.
+
+recover lets a group go on whose replicas have all ended, though one of them doesn't come back with its disk. The
 others wait for it, since it may have more than they do: their log names it. What only REPLICA had is given up for good,
 and callers who have seen it are told DataLoss. REPLICA itself may come back later: it joins like a new one.
 
 At the level Stable, with journals that are synced (disk.Sync), nothing can be lost so, and nobody has to be given up.
-Where no disk is left, see new-group. Where etcd is lost, and not the disks, a replica begins the group anew with one of
-them: see inspect, and replica.RecoverFrom in the library's documentation.
+If etcd is lost but a disk is left, replica.RecoverFrom keeps the data: see inspect, and the library's documentation.
+Only if no disk is left, see new-group.
 
 It needs the certificate of a replica: see --peers-cert.`,
 		Example:           `  understudyctl recover greeter --without c`,

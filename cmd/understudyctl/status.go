@@ -70,6 +70,7 @@ type groupStatus struct {
 	Leads          bool   // it executes calls, or, if it wasn't asked, is registered
 	Down           bool   // no in-sync replica is registered
 	Replicas       []replicaStatus
+	Skipped        []string // the poison entries that an operator has skipped
 }
 
 // A replicaStatus is what is known of a replica that is registered, or in-sync, or both.
@@ -96,7 +97,7 @@ func (g *group) look(ctx context.Context) (*groupStatus, error) {
 	s := &groupStatus{
 		Group: g.name, ID: strconv.FormatUint(view.Group.ID, 16), Level: view.Group.Level,
 		Version: versionOf(view.Versions), Protocol: view.Group.Protocol, Epoch: view.Epoch,
-		Primary: view.Primary.Name, Down: view.IsDown(),
+		Primary: view.Primary.Name, Down: view.IsDown(), Skipped: view.Skipped,
 	}
 	for _, r := range view.Replicas {
 		s.Replicas = append(s.Replicas, replicaStatus{Name: r.Name, Registered: true, InSync: view.IsInSync(r.Member),
@@ -197,7 +198,11 @@ func (s *groupStatus) table(w *strings.Builder) {
 	fmt.Fprintln(w)
 	if s.Down {
 		fmt.Fprintln(w, "the group is down: the processes that had its state are gone, or don't reach etcd; if none "+
-			"of them\ncomes back, understudyctl new-group begins it anew, without that state")
+			"of them\ncomes back, keep the data with replica.RecoverFrom and the newest journal (see inspect);\n"+
+			"only if no journal is left, discard the data with understudyctl new-group")
+	}
+	if len(s.Skipped) > 0 {
+		fmt.Fprintln(w, "skipped entries:", oneLine(strings.Join(s.Skipped, ", ")))
 	}
 	isOld := func(r replicaStatus) bool { return r.Protocol <= s.Protocol }
 	if len(s.Replicas) > 0 && !slices.ContainsFunc(s.Replicas, isOld) {
