@@ -28,6 +28,7 @@ type Network struct {
 	listeners map[string]*listener
 	dead      map[string]bool
 	cut       map[Link]bool
+	refused   map[Link]bool
 	paused    map[string]bool
 	slow      delays
 	writes    map[Link]int
@@ -40,7 +41,7 @@ type Network struct {
 func New() *Network {
 	return &Network{
 		listeners: map[string]*listener{}, dead: map[string]bool{}, cut: map[Link]bool{}, paused: map[string]bool{},
-		slow:   delays{},
+		slow: delays{}, refused: map[Link]bool{},
 		writes: map[Link]int{}, dials: map[Link]int{}, conns: map[*conn]struct{}{},
 	}
 }
@@ -104,9 +105,11 @@ func (n *Network) Cut(l Link) {
 }
 
 // Mend ends a cut. What was discarded stays lost, so the connections of the pair are reset.
+// It also undoes Refuse.
 func (n *Network) Mend(l Link) {
 	n.mu.Lock()
 	delete(n.cut, l)
+	delete(n.refused, l)
 	var stale []*conn
 	for c := range n.conns {
 		if c.local == l.From && c.remote == l.To {
@@ -200,7 +203,7 @@ func (n *Network) Dialer(host string) func(context.Context, string) (net.Conn, e
 		n.mu.Lock()
 		l := n.listeners[addr]
 		unreachable := n.cut[Link{host, to}] || n.cut[Link{to, host}]
-		dead := n.dead[host]
+		dead, refused := n.dead[host], n.refused[Link{host, to}]
 		n.mu.Unlock()
 		switch {
 		case dead:
@@ -212,7 +215,7 @@ func (n *Network) Dialer(host string) func(context.Context, string) (net.Conn, e
 		if err := sleep(ctx, back); err != nil {
 			return nil, err
 		}
-		if l == nil {
+		if l == nil || refused {
 			return nil, &net.OpError{Op: "dial", Net: "sim", Addr: address(addr), Err: errors.New("connection refused")}
 		}
 		near, far := n.pair(host, to, address(addr))
