@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"runtime"
 	"time"
 
@@ -58,7 +59,7 @@ func (pu pursuit) follow() error {
 		case now.Epoch > before && before != 0:
 			continue // another primary has asked (R12.1): follow it
 		}
-		pu.in.log.Info("lost the primary", "error", err)
+		pu.in.log.Rarely(pu.in.r.clock(), slog.LevelInfo, "lost the primary", "error", err)
 		won, err := candidate(pu).stand(now.Epoch, time.Now())
 		if err != nil {
 			return err

@@ -31,7 +31,9 @@ func (c candidate) stand(epoch orderstate.Epoch, suspected time.Time) (*elected,
 	if view := c.in.m.View(); view.Primary == c.in.self && view.Epoch > uint64(epoch) { // it was handed over to
 		return c.outcome(epoch, e)
 	}
+	vote := c.startPreVote(known)
 	if c.hearsPrimary(ctx, known) { // a connection can break without anyone dying
+		vote.suspicion.ResetWait()
 		return nil, nil
 	}
 	view, err := c.in.r.store.Read(ctx)
@@ -40,6 +42,7 @@ func (c candidate) stand(epoch orderstate.Epoch, suspected time.Time) (*elected,
 		c.in.m.Viewed(view)
 	}
 	if err != nil {
+		vote.suspicion.ResetWait() // without etcd the primary could not have evicted this replica
 		return nil, c.in.later(epoch, err)
 	}
 	c.in.m.Viewed(view)
@@ -64,8 +67,11 @@ func (c candidate) stand(epoch orderstate.Epoch, suspected time.Time) (*elected,
 		// died before it could.
 		return nil, c.awaitEpoch(view)
 	}
-	if c.yields(view) || c.heldBack(ctx, view) {
+	if c.yields(view) {
 		return nil, c.in.later(epoch, nil)
+	}
+	if !vote.decide(ctx, view, epoch) {
+		return nil, context.Cause(c.in.ctx)
 	}
 	if err := c.in.r.store.Judge(view); err != nil { // a peer has seen more
 		return nil, c.in.later(epoch, err)
@@ -140,40 +146,6 @@ func (c candidate) hearsPrimary(ctx context.Context, view election.State) bool {
 	}
 	resp, _ := c.in.hears(ctx, r, view.Epoch)
 	return resp.GetHears()
-}
-
-// heldBack asks the other in-sync replicas whether they hear the primary; who doesn't answer in
-// time doesn't hear it. And an heir that may lack something lets those lead who don't: they may
-// have forgotten what they would have to tell it, since that was stable (D6). One that doesn't
-// answer may be one of these.
-func (c candidate) heldBack(ctx context.Context, view election.State) bool {
-	lacks := member.MayLack(c.in.m)
-	answers := make(chan bool)
-	asked := 0
-	for _, m := range view.InSync {
-		r, ok := view.Replica(m.Name)
-		if !ok || r.Member != m || m == c.in.self || m == view.Primary {
-			continue
-		}
-		asked++
-		go func() {
-			resp, err := c.in.hears(ctx, r, view.Epoch)
-			select {
-			case answers <- resp.GetHears() || lacks && (err != nil || !resp.GetMayLack()):
-			case <-c.in.ctx.Done():
-			}
-		}()
-	}
-	held := false
-	for range asked {
-		select {
-		case h := <-answers:
-			held = held || h
-		case <-c.in.ctx.Done():
-			return true
-		}
-	}
-	return held
 }
 
 // hears asks a replica whether it hears the primary of an epoch. Without an error it has answered.

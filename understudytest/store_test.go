@@ -156,9 +156,10 @@ func TestJoinerIsAddedBeforeElection(t *testing.T) {
 					}
 				}
 			}))
+		witnesses := dialWitnesses(t, c, 1)
 		c.Start(c.Grow())
 		<-adding
-		partition(c, "replica0", "replica1")
+		linkFault(partition).between(c, []string{"replica0"}, append(witnesses, "replica1"))
 		l := startLoad(t, c, 1, time.Millisecond)
 		<-elected
 		for c.Replica(1).Status().Role != replica.Leading {
@@ -214,9 +215,10 @@ func TestSuccessorWaitsOutTheOldAuthority(t *testing.T) {
 				}
 			}))
 		partition(c, "client0", "replica1")
+		witnesses := dialWitnesses(t, c, 2)
 		l := startLoad(t, c, 1, 5*time.Millisecond)
 		time.Sleep(20 * time.Millisecond)
-		partition(c, "replica0", "replica1")
+		linkFault(partition).between(c, []string{"replica0"}, append(witnesses, "replica1"))
 		opened := (<-reports).Opened.Sub(zero)
 		time.Sleep(500 * time.Millisecond)
 		l.mu.Lock()

@@ -226,7 +226,9 @@ func (src *Source) Reached(name, addr string, err error) {
 	defer src.mu.Unlock()
 	for _, l := range src.links {
 		if l.Name == name && l.Addr == addr {
-			l.dialled = err
+			if l.dialled = err; err != nil && !l.up {
+				src.confirmProbes(l)
+			}
 		}
 	}
 }

@@ -82,10 +82,11 @@ func (l *Link) Take() []*pb.AttachRequest {
 		answer, out.answer = out.answer, 0
 	}
 	question, ended, hail, tick, streams := out.question, out.ended, out.hail, out.tick, out.streams
-	cancelled := out.cancelled
+	cancelled, witness := out.cancelled, out.witness
+	out.witness = 0
 	out.question, out.ended, out.hail, out.tick, out.streams, out.cancelled = nil, nil, false, false, false, nil
 	if len(msgs) == 0 && answer == 0 && question == nil && ended == nil && !hail && !tick && !streams &&
-		len(cancelled) == 0 {
+		len(cancelled) == 0 && witness == 0 {
 		return nil
 	}
 	if len(msgs) == 0 {
@@ -100,7 +101,7 @@ func (l *Link) Take() []*pb.AttachRequest {
 		last.ToldEpoch = uint64(s.told)
 	}
 	last.AcknowledgedEpoch, last.WaitingFor, last.Ended, last.Hail = uint64(answer), question, ended, hail
-	last.Cancelled = cancelled
+	last.Cancelled, last.Witness = cancelled, witness
 	// whoever leads from now on needs one
 	if tick || answer != 0 || issued && l.source.elapsed()-out.ticked >= tickEvery {
 		out.ticked = l.source.elapsed()

@@ -20,6 +20,7 @@ type sender struct {
 	question  *pb.WaitingFor   // nil: none
 	ended     *pb.Ended        // which calls have ended; nil: nothing new
 	hail      bool             // ask the replica to answer
+	witness   uint64           // the stamp of a probe to confirm; 0: none
 	tick      bool             // send one
 	ticked    time.Duration    // when one was sent
 	streams   bool             // say which streaming calls there are

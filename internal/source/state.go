@@ -280,6 +280,7 @@ type Link struct {
 	gone       chan struct{}      // not nil: say goodbye; closed when the stream has ended
 	cursor     cursor
 	sender     sender
+	probe      probe
 
 	peer      peer
 	problem   error // why the last stream ended
@@ -288,6 +289,7 @@ type Link struct {
 	dialled   error // why the last connection failed; nil: there is one, or none was tried
 	connected int   // which connection is wanted: see Address
 	hailed    uint64
+	received  uint64 // messages, on all streams
 }
 
 // peer is who welcomed a link's stream, as of the last Welcome.

@@ -64,6 +64,8 @@ func (l *Link) End(e StreamEnd) {
 		l.parted(s, e.InOrder)
 	}
 	l.restart, l.session, l.up, l.problem, l.refused = nil, nil, false, e.Err, e.Refused
+	l.probe.stamp, l.sender.witness = 0, 0
+	src.confirmProbes(l)
 	if l.gone != nil {
 		close(l.gone)
 		l.gone = nil
@@ -124,6 +126,7 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 		return errSession
 	}
 	l.hailed = 0
+	l.received++
 	switch {
 	case msg.Welcome != nil && l.up:
 		return malformed("a second Welcome")
@@ -138,6 +141,12 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 		return err
 	}
 	s.of.group.marked(msg.Mark)
+	if msg.Probe != nil {
+		l.startProbe(msg.Probe)
+	}
+	if msg.LeaseExpired {
+		l.source.confirmProbes(l)
+	}
 	if n.start != nil && s.number == 0 {
 		return errOpened
 	}

@@ -84,10 +84,10 @@ func TestPartsAreTheMessagesEncoding(t *testing.T) {
 		AcknowledgedEpoch: 4, WaitingFor: &pb.WaitingFor{Epoch: 5, HeldUpTo: 6},
 		Ended: &pb.Ended{UpTo: 7, Above: pattern(3)}, ToldEpoch: 8, Hail: true, Tick: 9,
 		Streams: &pb.Streams{UpTo: 10, Open: []uint64{11}}, IssuedIn: 12, HeldUpTo: 13, Cancelled: []uint64{14},
-		Metadata: []*pb.CallMetadata{{SeqNum: 15}},
+		Metadata: []*pb.CallMetadata{{SeqNum: 15}}, Witness: 16,
 	}
-	if fields := rest.ProtoReflect().Descriptor().Fields().Len(); fields != 14 {
-		t.Errorf("AttachRequest has %d fields: this test knows 14", fields)
+	if fields := rest.ProtoReflect().Descriptor().Fields().Len(); fields != 15 {
+		t.Errorf("AttachRequest has %d fields: this test knows 15", fields)
 	}
 	if fields := new(pb.Frame).ProtoReflect().Descriptor().Fields().Len(); fields != 11 {
 		t.Errorf("Frame has %d fields: parts knows 11", fields)

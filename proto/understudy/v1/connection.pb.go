@@ -51,7 +51,9 @@ type AttachRequest struct {
 	// Calls that were issued here, and whose callers have gone: those that aren't ordered yet needn't be.
 	Cancelled []uint64 `protobuf:"varint,35,rep,packed,name=cancelled,proto3" json:"cancelled,omitempty"`
 	// With issued_in: the metadata of those calls that have some, in their order.
-	Metadata      []*CallMetadata `protobuf:"bytes,36,rep,name=metadata,proto3" json:"metadata,omitempty"`
+	Metadata []*CallMetadata `protobuf:"bytes,36,rep,name=metadata,proto3" json:"metadata,omitempty"`
+	// The stamp of this replica's latest Probe, if the primary is unavailable to the client too.
+	Witness       uint64 `protobuf:"varint,22,opt,name=witness,proto3" json:"witness,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -182,6 +184,13 @@ func (x *AttachRequest) GetMetadata() []*CallMetadata {
 		return x.Metadata
 	}
 	return nil
+}
+
+func (x *AttachRequest) GetWitness() uint64 {
+	if x != nil {
+		return x.Witness
+	}
+	return 0
 }
 
 // CallMetadata is what a call has besides its frame, for the server's interceptors.
@@ -760,7 +769,11 @@ type AttachResponse struct {
 	// What has become of calls that were issued on this stream. What they depend on is in source_order_info, here or before.
 	Replies *Replies `protobuf:"bytes,31,opt,name=replies,proto3" json:"replies,omitempty"`
 	// The replica takes calls on this stream.
-	TakesCalls    bool `protobuf:"varint,32,opt,name=takes_calls,json=takesCalls,proto3" json:"takes_calls,omitempty"`
+	TakesCalls bool `protobuf:"varint,32,opt,name=takes_calls,json=takesCalls,proto3" json:"takes_calls,omitempty"`
+	// From a backup that has lost the primary.
+	Probe *Probe `protobuf:"bytes,20,opt,name=probe,proto3" json:"probe,omitempty"`
+	// With the answer to a ping: this replica is the primary, but cannot serve because its lease has expired.
+	LeaseExpired  bool `protobuf:"varint,21,opt,name=lease_expired,json=leaseExpired,proto3" json:"lease_expired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -886,6 +899,84 @@ func (x *AttachResponse) GetTakesCalls() bool {
 	return false
 }
 
+func (x *AttachResponse) GetProbe() *Probe {
+	if x != nil {
+		return x.Probe
+	}
+	return nil
+}
+
+func (x *AttachResponse) GetLeaseExpired() bool {
+	if x != nil {
+		return x.LeaseExpired
+	}
+	return false
+}
+
+// Probe asks a client to check the primary for a backup's pre-vote. The client replies with AttachRequest.witness if it
+// has no stream to the primary, if a ping times out, or if the primary's lease has expired. Otherwise it does not reply.
+type Probe struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Opaque to the client.
+	Stamp uint64 `protobuf:"varint,1,opt,name=stamp,proto3" json:"stamp,omitempty"`
+	// The name and incarnation of the suspected primary.
+	Primary       string `protobuf:"bytes,2,opt,name=primary,proto3" json:"primary,omitempty"`
+	Incarnation   uint64 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Probe) Reset() {
+	*x = Probe{}
+	mi := &file_understudy_v1_connection_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Probe) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Probe) ProtoMessage() {}
+
+func (x *Probe) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_connection_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Probe.ProtoReflect.Descriptor instead.
+func (*Probe) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *Probe) GetStamp() uint64 {
+	if x != nil {
+		return x.Stamp
+	}
+	return 0
+}
+
+func (x *Probe) GetPrimary() string {
+	if x != nil {
+		return x.Primary
+	}
+	return ""
+}
+
+func (x *Probe) GetIncarnation() uint64 {
+	if x != nil {
+		return x.Incarnation
+	}
+	return 0
+}
+
 // Replies are those of calls that share their session's stream.
 type Replies struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -899,7 +990,7 @@ type Replies struct {
 
 func (x *Replies) Reset() {
 	*x = Replies{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[9]
+	mi := &file_understudy_v1_connection_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -911,7 +1002,7 @@ func (x *Replies) String() string {
 func (*Replies) ProtoMessage() {}
 
 func (x *Replies) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[9]
+	mi := &file_understudy_v1_connection_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -924,7 +1015,7 @@ func (x *Replies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Replies.ProtoReflect.Descriptor instead.
 func (*Replies) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{9}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Replies) GetCommon() *Header {
@@ -970,7 +1061,7 @@ type Said struct {
 
 func (x *Said) Reset() {
 	*x = Said{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[10]
+	mi := &file_understudy_v1_connection_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -982,7 +1073,7 @@ func (x *Said) String() string {
 func (*Said) ProtoMessage() {}
 
 func (x *Said) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[10]
+	mi := &file_understudy_v1_connection_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -995,7 +1086,7 @@ func (x *Said) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Said.ProtoReflect.Descriptor instead.
 func (*Said) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{10}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Said) GetStream() uint64 {
@@ -1084,7 +1175,7 @@ type Reply struct {
 
 func (x *Reply) Reset() {
 	*x = Reply{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[11]
+	mi := &file_understudy_v1_connection_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1096,7 +1187,7 @@ func (x *Reply) String() string {
 func (*Reply) ProtoMessage() {}
 
 func (x *Reply) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[11]
+	mi := &file_understudy_v1_connection_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1109,7 +1200,7 @@ func (x *Reply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reply.ProtoReflect.Descriptor instead.
 func (*Reply) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{11}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Reply) GetSeqNum() uint64 {
@@ -1208,7 +1299,7 @@ type Welcome struct {
 
 func (x *Welcome) Reset() {
 	*x = Welcome{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[12]
+	mi := &file_understudy_v1_connection_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1220,7 +1311,7 @@ func (x *Welcome) String() string {
 func (*Welcome) ProtoMessage() {}
 
 func (x *Welcome) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[12]
+	mi := &file_understudy_v1_connection_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1233,7 +1324,7 @@ func (x *Welcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Welcome.ProtoReflect.Descriptor instead.
 func (*Welcome) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{12}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Welcome) GetSession() uint64 {
@@ -1355,7 +1446,7 @@ type ExpiredSession struct {
 
 func (x *ExpiredSession) Reset() {
 	*x = ExpiredSession{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[13]
+	mi := &file_understudy_v1_connection_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1367,7 +1458,7 @@ func (x *ExpiredSession) String() string {
 func (*ExpiredSession) ProtoMessage() {}
 
 func (x *ExpiredSession) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[13]
+	mi := &file_understudy_v1_connection_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1380,7 +1471,7 @@ func (x *ExpiredSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpiredSession.ProtoReflect.Descriptor instead.
 func (*ExpiredSession) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{13}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ExpiredSession) GetSession() uint64 {
@@ -1414,7 +1505,7 @@ type Acknowledgement struct {
 
 func (x *Acknowledgement) Reset() {
 	*x = Acknowledgement{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[14]
+	mi := &file_understudy_v1_connection_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1426,7 +1517,7 @@ func (x *Acknowledgement) String() string {
 func (*Acknowledgement) ProtoMessage() {}
 
 func (x *Acknowledgement) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[14]
+	mi := &file_understudy_v1_connection_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1439,7 +1530,7 @@ func (x *Acknowledgement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Acknowledgement.ProtoReflect.Descriptor instead.
 func (*Acknowledgement) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{14}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Acknowledgement) GetEpoch() uint64 {
@@ -1469,7 +1560,7 @@ type NewEpoch struct {
 
 func (x *NewEpoch) Reset() {
 	*x = NewEpoch{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[15]
+	mi := &file_understudy_v1_connection_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1481,7 +1572,7 @@ func (x *NewEpoch) String() string {
 func (*NewEpoch) ProtoMessage() {}
 
 func (x *NewEpoch) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[15]
+	mi := &file_understudy_v1_connection_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1494,7 +1585,7 @@ func (x *NewEpoch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NewEpoch.ProtoReflect.Descriptor instead.
 func (*NewEpoch) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{15}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *NewEpoch) GetEpoch() uint64 {
@@ -1542,7 +1633,7 @@ type EpochStart struct {
 
 func (x *EpochStart) Reset() {
 	*x = EpochStart{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[16]
+	mi := &file_understudy_v1_connection_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1554,7 +1645,7 @@ func (x *EpochStart) String() string {
 func (*EpochStart) ProtoMessage() {}
 
 func (x *EpochStart) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[16]
+	mi := &file_understudy_v1_connection_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1567,7 +1658,7 @@ func (x *EpochStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EpochStart.ProtoReflect.Descriptor instead.
 func (*EpochStart) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{16}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *EpochStart) GetEpoch() uint64 {
@@ -1622,7 +1713,7 @@ type Start struct {
 
 func (x *Start) Reset() {
 	*x = Start{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[17]
+	mi := &file_understudy_v1_connection_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1634,7 +1725,7 @@ func (x *Start) String() string {
 func (*Start) ProtoMessage() {}
 
 func (x *Start) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[17]
+	mi := &file_understudy_v1_connection_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1647,7 +1738,7 @@ func (x *Start) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Start.ProtoReflect.Descriptor instead.
 func (*Start) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{17}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Start) GetEpoch() uint64 {
@@ -1677,7 +1768,7 @@ type RequiredSet struct {
 
 func (x *RequiredSet) Reset() {
 	*x = RequiredSet{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[18]
+	mi := &file_understudy_v1_connection_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1689,7 +1780,7 @@ func (x *RequiredSet) String() string {
 func (*RequiredSet) ProtoMessage() {}
 
 func (x *RequiredSet) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[18]
+	mi := &file_understudy_v1_connection_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1702,7 +1793,7 @@ func (x *RequiredSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequiredSet.ProtoReflect.Descriptor instead.
 func (*RequiredSet) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{18}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RequiredSet) GetEpoch() uint64 {
@@ -1730,7 +1821,7 @@ var File_understudy_v1_connection_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\n" +
-	"\x1eunderstudy/v1/connection.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\"\xc7\x04\n" +
+	"\x1eunderstudy/v1/connection.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\"\xe1\x04\n" +
 	"\rAttachRequest\x12*\n" +
 	"\x05hello\x18\x01 \x01(\v2\x14.understudy.v1.HelloR\x05hello\x12,\n" +
 	"\x06frames\x18\x02 \x03(\v2\x14.understudy.v1.FrameR\x06frames\x12:\n" +
@@ -1748,7 +1839,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\n" +
 	"held_up_to\x18\" \x01(\x04R\bheldUpTo\x12\x1c\n" +
 	"\tcancelled\x18# \x03(\x04R\tcancelled\x127\n" +
-	"\bmetadata\x18$ \x03(\v2\x1b.understudy.v1.CallMetadataR\bmetadata\"_\n" +
+	"\bmetadata\x18$ \x03(\v2\x1b.understudy.v1.CallMetadataR\bmetadata\x12\x18\n" +
+	"\awitness\x18\x16 \x01(\x04R\awitness\"_\n" +
 	"\fCallMetadata\x12\x17\n" +
 	"\aseq_num\x18\x01 \x01(\x04R\x06seqNum\x126\n" +
 	"\aentries\x18\x02 \x03(\v2\x1c.understudy.v1.MetadataEntryR\aentries\"L\n" +
@@ -1793,7 +1885,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1c\n" +
 	"\n" +
 	"held_up_to\x18\x02 \x01(\x04R\bheldUpTo\x12\x16\n" +
-	"\x06stable\x18\x03 \x01(\bR\x06stable\"\xf3\x04\n" +
+	"\x06stable\x18\x03 \x01(\bR\x06stable\"\xc4\x05\n" +
 	"\x0eAttachResponse\x120\n" +
 	"\awelcome\x18\x01 \x01(\v2\x16.understudy.v1.WelcomeR\awelcome\x12 \n" +
 	"\fframes_up_to\x18\x02 \x01(\x04R\n" +
@@ -1810,7 +1902,13 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x06hailed\x18\x1e \x01(\bR\x06hailed\x120\n" +
 	"\areplies\x18\x1f \x01(\v2\x16.understudy.v1.RepliesR\areplies\x12\x1f\n" +
 	"\vtakes_calls\x18  \x01(\bR\n" +
-	"takesCalls\"\x91\x01\n" +
+	"takesCalls\x12*\n" +
+	"\x05probe\x18\x14 \x01(\v2\x14.understudy.v1.ProbeR\x05probe\x12#\n" +
+	"\rlease_expired\x18\x15 \x01(\bR\fleaseExpired\"Y\n" +
+	"\x05Probe\x12\x14\n" +
+	"\x05stamp\x18\x01 \x01(\x04R\x05stamp\x12\x18\n" +
+	"\aprimary\x18\x02 \x01(\tR\aprimary\x12 \n" +
+	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\"\x91\x01\n" +
 	"\aReplies\x12-\n" +
 	"\x06common\x18\x01 \x01(\v2\x15.understudy.v1.HeaderR\x06common\x12.\n" +
 	"\areplies\x18\x02 \x03(\v2\x14.understudy.v1.ReplyR\areplies\x12'\n" +
@@ -1898,7 +1996,7 @@ func file_understudy_v1_connection_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_connection_proto_rawDescData
 }
 
-var file_understudy_v1_connection_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_understudy_v1_connection_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_understudy_v1_connection_proto_goTypes = []any{
 	(*AttachRequest)(nil),   // 0: understudy.v1.AttachRequest
 	(*CallMetadata)(nil),    // 1: understudy.v1.CallMetadata
@@ -1909,63 +2007,65 @@ var file_understudy_v1_connection_proto_goTypes = []any{
 	(*Frame)(nil),           // 6: understudy.v1.Frame
 	(*WaitingFor)(nil),      // 7: understudy.v1.WaitingFor
 	(*AttachResponse)(nil),  // 8: understudy.v1.AttachResponse
-	(*Replies)(nil),         // 9: understudy.v1.Replies
-	(*Said)(nil),            // 10: understudy.v1.Said
-	(*Reply)(nil),           // 11: understudy.v1.Reply
-	(*Welcome)(nil),         // 12: understudy.v1.Welcome
-	(*ExpiredSession)(nil),  // 13: understudy.v1.ExpiredSession
-	(*Acknowledgement)(nil), // 14: understudy.v1.Acknowledgement
-	(*NewEpoch)(nil),        // 15: understudy.v1.NewEpoch
-	(*EpochStart)(nil),      // 16: understudy.v1.EpochStart
-	(*Start)(nil),           // 17: understudy.v1.Start
-	(*RequiredSet)(nil),     // 18: understudy.v1.RequiredSet
-	(*Run)(nil),             // 19: understudy.v1.Run
-	(*MetadataEntry)(nil),   // 20: understudy.v1.MetadataEntry
-	(Level)(0),              // 21: understudy.v1.Level
-	(*Header)(nil),          // 22: understudy.v1.Header
-	(Part)(0),               // 23: understudy.v1.Part
-	(Refusal)(0),            // 24: understudy.v1.Refusal
+	(*Probe)(nil),           // 9: understudy.v1.Probe
+	(*Replies)(nil),         // 10: understudy.v1.Replies
+	(*Said)(nil),            // 11: understudy.v1.Said
+	(*Reply)(nil),           // 12: understudy.v1.Reply
+	(*Welcome)(nil),         // 13: understudy.v1.Welcome
+	(*ExpiredSession)(nil),  // 14: understudy.v1.ExpiredSession
+	(*Acknowledgement)(nil), // 15: understudy.v1.Acknowledgement
+	(*NewEpoch)(nil),        // 16: understudy.v1.NewEpoch
+	(*EpochStart)(nil),      // 17: understudy.v1.EpochStart
+	(*Start)(nil),           // 18: understudy.v1.Start
+	(*RequiredSet)(nil),     // 19: understudy.v1.RequiredSet
+	(*Run)(nil),             // 20: understudy.v1.Run
+	(*MetadataEntry)(nil),   // 21: understudy.v1.MetadataEntry
+	(Level)(0),              // 22: understudy.v1.Level
+	(*Header)(nil),          // 23: understudy.v1.Header
+	(Part)(0),               // 24: understudy.v1.Part
+	(Refusal)(0),            // 25: understudy.v1.Refusal
 }
 var file_understudy_v1_connection_proto_depIdxs = []int32{
 	4,  // 0: understudy.v1.AttachRequest.hello:type_name -> understudy.v1.Hello
 	6,  // 1: understudy.v1.AttachRequest.frames:type_name -> understudy.v1.Frame
-	19, // 2: understudy.v1.AttachRequest.dest_order_info:type_name -> understudy.v1.Run
+	20, // 2: understudy.v1.AttachRequest.dest_order_info:type_name -> understudy.v1.Run
 	7,  // 3: understudy.v1.AttachRequest.waiting_for:type_name -> understudy.v1.WaitingFor
 	3,  // 4: understudy.v1.AttachRequest.ended:type_name -> understudy.v1.Ended
 	2,  // 5: understudy.v1.AttachRequest.streams:type_name -> understudy.v1.Streams
 	1,  // 6: understudy.v1.AttachRequest.metadata:type_name -> understudy.v1.CallMetadata
-	20, // 7: understudy.v1.CallMetadata.entries:type_name -> understudy.v1.MetadataEntry
+	21, // 7: understudy.v1.CallMetadata.entries:type_name -> understudy.v1.MetadataEntry
 	5,  // 8: understudy.v1.Hello.mark:type_name -> understudy.v1.StoreMark
-	21, // 9: understudy.v1.Frame.level:type_name -> understudy.v1.Level
-	12, // 10: understudy.v1.AttachResponse.welcome:type_name -> understudy.v1.Welcome
-	14, // 11: understudy.v1.AttachResponse.acknowledgement:type_name -> understudy.v1.Acknowledgement
-	15, // 12: understudy.v1.AttachResponse.new_epoch:type_name -> understudy.v1.NewEpoch
-	16, // 13: understudy.v1.AttachResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	18, // 14: understudy.v1.AttachResponse.required_set:type_name -> understudy.v1.RequiredSet
-	19, // 15: understudy.v1.AttachResponse.source_order_info:type_name -> understudy.v1.Run
+	22, // 9: understudy.v1.Frame.level:type_name -> understudy.v1.Level
+	13, // 10: understudy.v1.AttachResponse.welcome:type_name -> understudy.v1.Welcome
+	15, // 11: understudy.v1.AttachResponse.acknowledgement:type_name -> understudy.v1.Acknowledgement
+	16, // 12: understudy.v1.AttachResponse.new_epoch:type_name -> understudy.v1.NewEpoch
+	17, // 13: understudy.v1.AttachResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	19, // 14: understudy.v1.AttachResponse.required_set:type_name -> understudy.v1.RequiredSet
+	20, // 15: understudy.v1.AttachResponse.source_order_info:type_name -> understudy.v1.Run
 	5,  // 16: understudy.v1.AttachResponse.mark:type_name -> understudy.v1.StoreMark
-	9,  // 17: understudy.v1.AttachResponse.replies:type_name -> understudy.v1.Replies
-	22, // 18: understudy.v1.Replies.common:type_name -> understudy.v1.Header
-	11, // 19: understudy.v1.Replies.replies:type_name -> understudy.v1.Reply
-	10, // 20: understudy.v1.Replies.said:type_name -> understudy.v1.Said
-	23, // 21: understudy.v1.Said.part:type_name -> understudy.v1.Part
-	24, // 22: understudy.v1.Reply.refusal:type_name -> understudy.v1.Refusal
-	20, // 23: understudy.v1.Reply.header:type_name -> understudy.v1.MetadataEntry
-	20, // 24: understudy.v1.Reply.trailer:type_name -> understudy.v1.MetadataEntry
-	21, // 25: understudy.v1.Welcome.level:type_name -> understudy.v1.Level
-	15, // 26: understudy.v1.Welcome.primary:type_name -> understudy.v1.NewEpoch
-	16, // 27: understudy.v1.Welcome.epoch_start:type_name -> understudy.v1.EpochStart
-	18, // 28: understudy.v1.Welcome.required_set:type_name -> understudy.v1.RequiredSet
-	13, // 29: understudy.v1.Welcome.expired:type_name -> understudy.v1.ExpiredSession
-	17, // 30: understudy.v1.EpochStart.earlier:type_name -> understudy.v1.Start
-	21, // 31: understudy.v1.EpochStart.level:type_name -> understudy.v1.Level
-	0,  // 32: understudy.v1.Connection.Attach:input_type -> understudy.v1.AttachRequest
-	8,  // 33: understudy.v1.Connection.Attach:output_type -> understudy.v1.AttachResponse
-	33, // [33:34] is the sub-list for method output_type
-	32, // [32:33] is the sub-list for method input_type
-	32, // [32:32] is the sub-list for extension type_name
-	32, // [32:32] is the sub-list for extension extendee
-	0,  // [0:32] is the sub-list for field type_name
+	10, // 17: understudy.v1.AttachResponse.replies:type_name -> understudy.v1.Replies
+	9,  // 18: understudy.v1.AttachResponse.probe:type_name -> understudy.v1.Probe
+	23, // 19: understudy.v1.Replies.common:type_name -> understudy.v1.Header
+	12, // 20: understudy.v1.Replies.replies:type_name -> understudy.v1.Reply
+	11, // 21: understudy.v1.Replies.said:type_name -> understudy.v1.Said
+	24, // 22: understudy.v1.Said.part:type_name -> understudy.v1.Part
+	25, // 23: understudy.v1.Reply.refusal:type_name -> understudy.v1.Refusal
+	21, // 24: understudy.v1.Reply.header:type_name -> understudy.v1.MetadataEntry
+	21, // 25: understudy.v1.Reply.trailer:type_name -> understudy.v1.MetadataEntry
+	22, // 26: understudy.v1.Welcome.level:type_name -> understudy.v1.Level
+	16, // 27: understudy.v1.Welcome.primary:type_name -> understudy.v1.NewEpoch
+	17, // 28: understudy.v1.Welcome.epoch_start:type_name -> understudy.v1.EpochStart
+	19, // 29: understudy.v1.Welcome.required_set:type_name -> understudy.v1.RequiredSet
+	14, // 30: understudy.v1.Welcome.expired:type_name -> understudy.v1.ExpiredSession
+	18, // 31: understudy.v1.EpochStart.earlier:type_name -> understudy.v1.Start
+	22, // 32: understudy.v1.EpochStart.level:type_name -> understudy.v1.Level
+	0,  // 33: understudy.v1.Connection.Attach:input_type -> understudy.v1.AttachRequest
+	8,  // 34: understudy.v1.Connection.Attach:output_type -> understudy.v1.AttachResponse
+	34, // [34:35] is the sub-list for method output_type
+	33, // [33:34] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_connection_proto_init() }
@@ -1980,7 +2080,7 @@ func file_understudy_v1_connection_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_connection_proto_rawDesc), len(file_understudy_v1_connection_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   19,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -347,7 +347,9 @@ type FollowResponse struct {
 	Succeeds bool `protobuf:"varint,13,opt,name=succeeds,proto3" json:"succeeds,omitempty"`
 	// Which streaming calls sources have, as each has said last to the primary: the follower forgets what the others have
 	// said, though it may not hear the source.
-	Streams       []*Streams `protobuf:"bytes,14,rep,name=streams,proto3" json:"streams,omitempty"` // A heartbeat carries nothing else.
+	Streams []*Streams `protobuf:"bytes,14,rep,name=streams,proto3" json:"streams,omitempty"`
+	// The number of sessions that have a stream to the primary. Sent with turn_time_us.
+	Clients       uint32 `protobuf:"varint,20,opt,name=clients,proto3" json:"clients,omitempty"` // A heartbeat carries nothing else.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -471,6 +473,13 @@ func (x *FollowResponse) GetStreams() []*Streams {
 		return x.Streams
 	}
 	return nil
+}
+
+func (x *FollowResponse) GetClients() uint32 {
+	if x != nil {
+		return x.Clients
+	}
+	return 0
 }
 
 type Detached struct {
@@ -2410,7 +2419,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\bprotocol\x18\b \x01(\rR\bprotocol\x12,\n" +
 	"\x04mark\x18( \x01(\v2\x18.understudy.v1.StoreMarkR\x04mark\x12\x14\n" +
 	"\x05avoid\x18\x19 \x01(\tR\x05avoid\x12\x1a\n" +
-	"\bdiffered\x18\x1a \x01(\bR\bdiffered\"\xd6\x04\n" +
+	"\bdiffered\x18\x1a \x01(\bR\bdiffered\"\xf0\x04\n" +
 	"\x0eFollowResponse\x126\n" +
 	"\awelcome\x18\x01 \x01(\v2\x1c.understudy.v1.FollowWelcomeR\awelcome\x12:\n" +
 	"\vepoch_start\x18\x02 \x01(\v2\x19.understudy.v1.EpochStartR\n" +
@@ -2427,7 +2436,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\fturn_time_us\x18\f \x01(\x04H\x00R\n" +
 	"turnTimeUs\x88\x01\x01\x12\x1a\n" +
 	"\bsucceeds\x18\r \x01(\bR\bsucceeds\x120\n" +
-	"\astreams\x18\x0e \x03(\v2\x16.understudy.v1.StreamsR\astreamsB\x0f\n" +
+	"\astreams\x18\x0e \x03(\v2\x16.understudy.v1.StreamsR\astreams\x12\x18\n" +
+	"\aclients\x18\x14 \x01(\rR\aclientsB\x0f\n" +
 	"\r_turn_time_usJ\x04\b\x06\x10\aR\frequired_set\"Q\n" +
 	"\bDetached\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +

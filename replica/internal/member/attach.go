@@ -125,7 +125,10 @@ func (a *Attachment) says(req *pb.AttachRequest) {
 	a.told = max(a.told, orderstate.Epoch(req.GetToldEpoch()))
 	if req.GetHail() {
 		a.out.say().Hailed = true
+		l := a.m.leading()
+		a.out.say().LeaseExpired = l != nil && l.authority <= a.m.Clock()
 	}
+	a.m.suspicion.addWitness(a.session, req.GetWitness())
 	if a.ticks.take(req.GetTick(), a.m.Clock()) {
 		a.m.after(moved{rare: true}) // what its streaming calls say may leave
 	}
@@ -141,6 +144,7 @@ func (a *Attachment) says(req *pb.AttachRequest) {
 		}
 	case *following:
 		role.canHear(a)
+		a.m.suspicion.sendProbe(a) // a client that has just connected may be the missing witness
 	}
 }
 

@@ -170,6 +170,7 @@ func (f *Follower) Next() (parts []*pb.FollowResponse, last *pb.FollowResponse) 
 	f.out.message().Stable = uint64(f.Leading.primary.Stable())
 	last = f.out.take()
 	last.TurnTimeUs = proto.Uint64(uint64(f.Leading.m.Machine.TurnTime() / time.Microsecond))
+	last.Clients = uint32(len(f.Leading.m.sources.bySession))
 	last.Succeeds = f.Leading.Succession.to == f.follower
 	f.tells(f.Leading.m.Machine.Digests, last)
 	f.tellCalls(f.Leading.m.sources.calls, last)

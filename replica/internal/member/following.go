@@ -25,6 +25,8 @@ type following struct {
 	suspects map[orderstate.Session]*suspect
 	compared comparison
 	heir     bool // of who was in-sync, and may lack what others hold (D6)
+
+	primaryClients int // sessions connected to the primary, as it last reported
 }
 
 func (*following) public() Role                   { return Following }
@@ -249,6 +251,10 @@ func (f *following) followed(u *upstream, resp *pb.FollowResponse) error {
 	f.m.mu.Lock()
 	defer f.m.mu.Unlock()
 	u.isHeard(f.m.Clock())
+	f.m.suspicion = nil
+	if resp.TurnTimeUs != nil { // the last part of a message
+		f.primaryClients = int(min(resp.GetClients(), maxSessions))
+	}
 	var what moved
 	defer func() { f.m.after(what) }() // what has moved has, whatever is wrong with the rest
 	if s := resp.GetEpochStart(); s != nil && orderstate.Epoch(s.GetEpoch()) == f.backup.Epoch() {

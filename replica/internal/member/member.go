@@ -24,6 +24,8 @@ type Member struct {
 	fence    int64           // as the leader has read it since its election (pb.NewEpoch)
 	upstream *upstream       // to the primary; nil without one
 
+	suspicion *Suspicion // of the primary; nil while its messages arrive
+
 	keeper   keeper
 	sources  sources
 	anew     uint64          // the group whose place an operator has this replica take; 0: none

@@ -38,6 +38,7 @@ func (m *Member) Elected(e Election) (*TakingOver, []election.Member, error) {
 		return nil, nil, err
 	}
 	m.role, m.leader, m.fence = t, m.Self, e.View.Fence
+	m.suspicion = nil
 	for a := range m.sources.attached {
 		a.newEpoch()
 	}

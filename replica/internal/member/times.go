@@ -33,6 +33,14 @@ const (
 	checkpointReplay = time.Second      // and sooner if the primary's turns since have taken so long
 )
 
+// The times of the pre-vote.
+const (
+	// WitnessTimeout is the minimum wait of a backup that has no witnesses. By then a live primary
+	// has evicted it, or a better connected backup has been elected.
+	WitnessTimeout = 3 * Silence
+	maxWitnessAge  = 2 * Silence // a client's reply counts for this long after the probe was sent
+)
+
 // What a member bounds, besides its memory (Config.Memory).
 const (
 	pendingSourceOrderMax = 64      // FIG. 7, R4, below Direct

@@ -1,0 +1,139 @@
+package member
+
+import (
+	"context"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// A Suspicion is a backup's evidence that one primary has failed. It is discarded when a message
+// arrives from the primary. Its fields are guarded by the member's mu.
+type Suspicion struct {
+	m       *Member
+	primary election.Member
+	began   time.Duration
+	clients int // that a takeover would affect
+
+	probed    map[orderstate.Session]time.Duration // when each client was last probed
+	witnesses map[orderstate.Session]time.Duration // when the probe that it confirmed was sent
+	confirmed chan struct{}                        // capacity 1: witnesses has grown
+
+	waiting      bool
+	waitingSince time.Duration
+}
+
+// Suspect returns the current suspicion of a primary, or starts one. It drops outdated witnesses,
+// so call it before each attempt to campaign.
+func (m *Member) Suspect(primary election.Member) *Suspicion {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	s, now := m.suspicion, m.Clock()
+	if s == nil || s.primary != primary {
+		s = &Suspicion{
+			m: m, primary: primary, began: now, confirmed: make(chan struct{}, 1),
+			probed: map[orderstate.Session]time.Duration{}, witnesses: map[orderstate.Session]time.Duration{},
+		}
+		if f := m.following(); f != nil {
+			s.clients = f.countClients()
+		}
+		m.suspicion = s
+	}
+	for session, sent := range s.witnesses {
+		if now-sent > maxWitnessAge {
+			delete(s.witnesses, session)
+		}
+	}
+	return s
+}
+
+// countClients returns the number of sessions that a takeover would wait for, or the number that
+// were connected to the primary if that is larger: a backup that lost its clients before it lost
+// the primary waits for none of them, but could not serve them either.
+func (f *following) countClients() int {
+	sessions, attached := f.history().Sessions(), 0
+	for _, s := range sessions {
+		if !f.backup.Detached(s) {
+			attached++
+		}
+	}
+	return max(attached, min(f.primaryClients, len(sessions)))
+}
+
+// Probe asks up to limit clients to check the primary. It skips clients that it asked within the
+// last heartbeat interval.
+func (s *Suspicion) Probe(limit int) {
+	s.m.mu.Lock()
+	defer s.m.mu.Unlock()
+	now := s.m.Clock()
+	for session, a := range s.m.sources.bySession {
+		if limit == 0 {
+			return
+		}
+		if sent, ok := s.probed[session]; !ok || now-sent >= Heartbeat {
+			s.sendProbe(a)
+			limit--
+		}
+	}
+}
+
+// sendProbe asks one client to check the primary. s may be nil.
+func (s *Suspicion) sendProbe(a *Attachment) {
+	if s == nil || s.primary != s.m.leader {
+		return
+	}
+	now := s.m.Clock()
+	s.probed[a.session] = now
+	a.out.say().Probe = &pb.Probe{Stamp: uint64(now), Primary: s.primary.Name, Incarnation: s.primary.Incarnation}
+}
+
+// addWitness records a client's reply to a probe. It ignores a stamp that is outdated or cannot
+// belong to this suspicion. s may be nil.
+func (s *Suspicion) addWitness(session orderstate.Session, stamp uint64) {
+	if s == nil || stamp == 0 {
+		return
+	}
+	sent := time.Duration(stamp)
+	if last, ok := s.probed[session]; ok && s.began <= sent && sent <= last && s.m.Clock()-sent <= maxWitnessAge {
+		s.witnesses[session] = sent
+		signal(s.confirmed)
+	}
+}
+
+// Clients returns the number of clients that the group had when the suspicion began.
+func (s *Suspicion) Clients() int { return s.clients }
+
+// AwaitWitnesses reports whether n clients have confirmed that the primary is unavailable. It
+// waits for them until ctx ends or the member follows another primary.
+func (s *Suspicion) AwaitWitnesses(ctx context.Context, n int) bool {
+	m := s.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for len(s.witnesses) < n {
+		if m.leader != s.primary || m.rings(ctx, m.bells.changed, s.confirmed) != nil {
+			return false
+		}
+	}
+	return true
+}
+
+// ContinueWait returns how long the backup has waited for witnesses. The first call, and the first
+// after ResetWait, starts the wait.
+func (s *Suspicion) ContinueWait() time.Duration {
+	s.m.mu.Lock()
+	defer s.m.mu.Unlock()
+	now := s.m.Clock()
+	if !s.waiting {
+		s.waiting, s.waitingSince = true, now
+	}
+	return now - s.waitingSince
+}
+
+// ResetWait discards the time waited so far.
+func (s *Suspicion) ResetWait() {
+	s.m.mu.Lock()
+	defer s.m.mu.Unlock()
+	s.waiting = false
+}

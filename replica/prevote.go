@@ -1,0 +1,123 @@
+package replica
+
+import (
+	"context"
+	"log/slog"
+	"math"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+// probeSample is how many clients a candidate probes per attempt if one witness is enough. Probing
+// thousands would compete with the takeover for CPU.
+const probeSample = 16
+
+// preVote is one attempt of a candidate to tell a failed primary from its own isolation. etcd
+// elects any in-sync replica that asks, and an isolated one would abandon the clients, and with
+// them the acknowledged writes that it has not received. So a candidate needs witnesses: peers and
+// clients that answer it and have lost the primary too. A reset, a refusal or a timeout is no
+// answer. The pre-vote only delays elections; their safety does not depend on it.
+type preVote struct {
+	in        *incarnation
+	suspicion *member.Suspicion
+	began     time.Duration
+}
+
+// startPreVote probes clients, so that they check the primary while the candidate does.
+func (c candidate) startPreVote(known election.State) preVote {
+	v := preVote{c.in, c.in.m.Suspect(known.Primary), c.in.r.clock()}
+	if len(known.InSync) > 2 {
+		v.suspicion.Probe(probeSample)
+	} else {
+		v.suspicion.Probe(math.MaxInt)
+	}
+	return v
+}
+
+// decide reports whether the candidate may campaign against the primary of view. Before it returns
+// false it pauses, so the caller can retry at once. epoch is the one the candidate acknowledged.
+func (v preVote) decide(ctx context.Context, view election.State, epoch orderstate.Epoch) bool {
+	peers, vetoed := v.pollPeers(ctx, view)
+	if vetoed {
+		v.suspicion.ResetWait()
+		_ = v.in.later(epoch, nil) // fails only if the incarnation has ended, which the caller checks
+		return false
+	}
+	clients := v.suspicion.Clients()
+	holder, nameHeld := view.Replica(view.Primary.Name)
+	registered := nameHeld && holder.Member == view.Primary
+	restarted := nameHeld && !registered
+
+	// A majority of the replicas can be isolated together, so it needs one client to agree.
+	needed := 1
+	switch majority := 2*(1+peers) > len(view.InSync); {
+	case majority && (clients == 0 || restarted):
+		return true
+	case !majority:
+		needed = clients/2 + 1
+		v.suspicion.Probe(math.MaxInt)
+	}
+
+	// A live primary normally evicts the candidate within WitnessTimeout, but not if its writes to
+	// etcd are slow or MinInSync forbids it. Its registration shows that it is still running.
+	timedOut := v.suspicion.ContinueWait() >= member.WitnessTimeout
+	hasFloor := v.in.r.config.minInSync > 1
+	if timedOut && (!registered || clients == 0 && !hasFloor) {
+		v.in.log.Rarely(v.in.r.clock(), slog.LevelInfo, "campaigning without witnesses", "clients", clients)
+		return true
+	}
+	witnessed := v.awaitClients(ctx, needed)
+	if timedOut && !witnessed {
+		v.in.log.Rarely(v.in.r.clock(), slog.LevelWarn,
+			"primary is unreachable but still registered; check this replica's network",
+			"primary", view.Primary.String(), "peer_witnesses", peers, "clients", clients)
+	}
+	return witnessed
+}
+
+// awaitClients reports whether n clients are witnesses. After a reset it waits only briefly, to let
+// the backup reconnect before it is evicted. After a timeout the clients need their timeout too.
+func (v preVote) awaitClients(ctx context.Context, n int) bool {
+	timeout := member.Reconnect / 2
+	if v.in.r.clock()-v.began >= member.Reconnect {
+		timeout = 2 * hearsTimeout
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	return v.suspicion.AwaitWitnesses(ctx, n)
+}
+
+// pollPeers asks the other in-sync replicas whether they are connected to the primary, and counts
+// the answers. One that is connected vetoes the campaign. A process that recovered a member's
+// journal, or took over the primary's name, is a witness but has no veto.
+//
+// A candidate whose recovered log may be incomplete also yields to any peer whose log may be
+// complete, including one that does not answer: that peer may have compacted the missing entries.
+func (v preVote) pollPeers(ctx context.Context, view election.State) (witnesses int, vetoed bool) {
+	incomplete := member.MayLack(v.in.m)
+	var polls sync.WaitGroup
+	var answers atomic.Int32
+	var veto atomic.Bool
+	for _, m := range view.InSync {
+		r, ok := view.Replica(m.Name)
+		if !ok || m.Name == v.in.self.Name || r.Member == view.Primary || !r.Is(m) && m != view.Primary {
+			continue
+		}
+		polls.Go(func() {
+			resp, _ := v.in.hears(ctx, r, view.Epoch) // nil without an answer
+			if resp.GetIncarnation() == r.Incarnation {
+				answers.Add(1)
+			}
+			if r.Member == m && (resp.GetHears() || incomplete && !resp.GetMayLack()) {
+				veto.Store(true)
+			}
+		})
+	}
+	polls.Wait()
+	return int(answers.Load()), veto.Load()
+}
