@@ -52,6 +52,7 @@ func Check(rec *Record, patience time.Duration) []string {
 	if n := rec.Deserted; n > 0 {
 		v.find("S10: %d handlers run whose callers have gone", n)
 	}
+	v.checkHealthyPrimary()
 	v.epochs()
 	v.suspicion()
 	v.recovery()

@@ -131,6 +131,8 @@ func (n *nemesis) begin(f Fault, old *backup) (undo func()) {
 		return n.partition(f, hosts)
 	case "cut":
 		return n.cut(f.Way, hosts[:1], hosts[1:])
+	case isolate:
+		return n.isolate(f.Way, hosts[:f.K], hosts[f.K:])
 	case "slow":
 		link := simnet.Link{From: hosts[0], To: hosts[1]}
 		c.Network().Slow(link, f.Extra)

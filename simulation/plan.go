@@ -67,7 +67,7 @@ type Fault struct {
 	At, For time.Duration
 	Kind    string
 	Hosts   []string // what it hits; of a link both ends, in its direction
-	K       int      // "crash at": the message
+	K       int      // "crash at": the message; "isolate": how many of Hosts are isolated
 	Before  bool     // it is lost
 	Extra   time.Duration
 	Way     string // "partition", "cut": "both", "out", "in"
@@ -83,6 +83,8 @@ func (f Fault) String() string {
 		s += fmt.Sprintf(" by %v", f.Extra)
 	case "store keys", "handover":
 		s += " " + f.Way
+	case isolate:
+		s += fmt.Sprintf(": the first %d, %s", f.K, f.Way)
 	case "partition", "cut":
 		s += fmt.Sprintf(" %s store=%v", f.Way, f.Store)
 	}
@@ -158,6 +160,7 @@ func Draw(seed uint64, live bool) Plan {
 	if d := newDice(seed, 15); p.Style != Backup && !p.Hostile && d.percent(20) {
 		p.second(d)
 	}
+	p.drawIsolation(newDice(seed, 20))
 	return p
 }
 

@@ -77,6 +77,7 @@ var Rare = []string{
 	"a takeover gave up a session with a stream",
 	"a takeover evicted a peer",
 	"evicted",
+	healthyPrimary,
 	"in-sync",
 	"a primary was deposed",
 	"a new process took its predecessor's name",
