@@ -347,6 +347,9 @@ func (b *Backup) Next() (Ordered, Message, bool) {
 	return o, b.h.messages.held[o.Message()], true
 }
 
+// Taken returns the last entry that Next has returned, or that a restored state includes.
+func (b *Backup) Taken() OrderNum { return b.executed }
+
 // Executed says that the application has executed the order up to k; what is executed and stable is
 // forgotten. A k above what Next has handed out counts as that.
 func (b *Backup) Executed(k OrderNum) { b.h.forget(min(k, b.stable, b.executed)) }

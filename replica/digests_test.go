@@ -32,8 +32,8 @@ func anyOrder(_ context.Context, value string) error {
 }
 
 // A service that answers by the order of a map differs from replica to replica: the log names the
-// method and the turn, and the backups begin again with the primary's state.
-func TestReplicasThatDifferBeginAgain(t *testing.T) {
+// method and the turn, and the backups stay in sync, because their state is equal.
+func TestMismatchNamesMethodAndEntry(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var log lines
@@ -52,11 +52,11 @@ func TestReplicasThatDifferBeginAgain(t *testing.T) {
 			}
 		}
 		for _, m := range before[1:] {
-			if c.View().IsInSync(m) {
-				t.Errorf("%v hasn't begun again", m)
+			if !c.View().IsInSync(m) {
+				t.Errorf("%v was evicted", m)
 			}
 		}
-		if got := log.with("level=ERROR", "a turn has said something else", "/testing.testpb.v1.TestService/Ping",
+		if got := log.with("level=WARN", "a turn has said something else", "/testing.testpb.v1.TestService/Ping",
 			"orderNum=3 ", `differs="status or metadata"`, "anotherBuild=false"); len(got) != 2 {
 			t.Errorf("the log has %q", got)
 		}
@@ -66,7 +66,7 @@ func TestReplicasThatDifferBeginAgain(t *testing.T) {
 }
 
 // Another build of the service may write a text otherwise: that is named, and nobody leaves.
-func TestBuildsThatDifferStay(t *testing.T) {
+func TestOtherBuildMayDifferInErrorText(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var log lines

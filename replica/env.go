@@ -29,6 +29,7 @@ type env struct {
 	clock          clock.Clock
 	wall           func() time.Time
 	app            *machine.App
+	stateless      bool
 	addr, peerAddr string // published
 	maxRequest     int    // bytes that the server takes; 0: not known
 
@@ -38,6 +39,8 @@ type env struct {
 	cutting  chan struct{} // capacity 1; full while the journal is given a cut, which waits for the disk
 	stats    member.Stats
 	failover atomic.Pointer[Failover] // the last one by this replica; nil: none
+
+	quarantine member.Quarantine
 
 	crashes *crashHistory // of config.journal
 	// recovered is the library state that belongs to the service's state after RecoverFrom has

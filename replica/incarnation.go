@@ -53,7 +53,7 @@ func newIncarnation(ctx context.Context, r *env) *incarnation {
 		Fits:     r.config.fits,
 		Clock:    r.clock, Wall: r.wall, Log: in.log, Store: r.store, Machine: in.machine, Memory: memory,
 		Reads: r.app.Reads(), Stats: &r.stats, Journal: r.config.journal, AcceptsLoss: r.config.acceptsLoss,
-		Standby: r.config.standby,
+		Standby: r.config.standby, Quarantine: &r.quarantine, Stateless: r.stateless,
 	})
 	in.guard = &poisonGuard{in: in, history: r.crashes}
 	in.machine.SetGuard(in.guard)

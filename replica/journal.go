@@ -88,9 +88,9 @@ func (in journaling) inherits(view election.State, begins bool) error {
 			"the data of a group that etcd has lost, use replica.RecoverFrom; to join the current group without "+
 			"this data, move the directory away", &journal.OwnerError{Has: has, Wants: wants})}
 	}
+	in.loadQuarantine(past)
 	at := slices.IndexFunc(view.InSync, func(m election.Member) bool { return m.Name == in.self.Name })
-	if at < 0 || !slices.Contains(past.Lives, view.InSync[at].Incarnation) || in.r.joins.hasDiffered() ||
-		in.isLed(view) {
+	if at < 0 || !slices.Contains(past.Lives, view.InSync[at].Incarnation) || in.isLed(view) {
 		return nil
 	}
 	if err := in.r.config.fits(view); err != nil {
@@ -464,7 +464,12 @@ func (in journaling) cut(disk member.Disk, at member.Mark) error {
 	if err := state.Write(c); err != nil {
 		return err
 	}
-	for !disk.IsStable(state.Executed()) {
+	return in.keepWhenStable(c, state.Executed(), at)
+}
+
+// keepWhenStable commits a checkpoint as of entry executed, once that entry is stable.
+func (in journaling) keepWhenStable(c journal.Cut, executed orderstate.OrderNum, at member.Mark) error {
+	for !member.NewDisk(in.m).IsStable(executed) {
 		if err := in.pause(member.Heartbeat); err != nil {
 			return err
 		}
@@ -487,6 +492,9 @@ func (in journaling) keep(c journal.Cut, at member.Mark) error {
 	disk := member.NewDisk(in.m)
 	if !disk.Lacks(at) {
 		return nil
+	}
+	if err := disk.RetainQuarantine(in.ctx); err != nil {
+		return err
 	}
 	if err := c.Keep(at.Number); err != nil {
 		return err
@@ -516,7 +524,7 @@ type restored struct {
 func (in journaling) catchUp(
 	ctx context.Context, p *patience, w *pb.FollowWelcome, start *pb.EpochStart,
 ) (state *restored, err error) {
-	if !in.r.hasJournal() || in.r.joins.hasDiffered() {
+	if !in.r.hasJournal() || in.r.quarantine.Pending() {
 		return nil, errNoPast
 	}
 	if in.r.crashes.isLooping() { // the donor's checkpoint avoids replaying the poison entry
@@ -605,6 +613,9 @@ func (in journaling) sendLog(from orderstate.OrderNum, send func(record []byte) 
 			if err != nil {
 				return err
 			}
+			continue
+		}
+		if member.QuarantineRecord(record) != nil {
 			continue
 		}
 		if err := send(record); err != nil {

@@ -19,7 +19,7 @@ func (re *reign) lead(began time.Duration, report Failover) error {
 	re.in.goes(re.pusher)
 	re.in.goes(func() { machine.Speaks(re.l.Reign, re.in.machine) })
 	re.in.goes(func() { re.keepMembers(began) })
-	first, before, err := re.l.Open(re.l.Reign)
+	first, before, err := re.startServing()
 	if err != nil {
 		return err
 	}
@@ -112,6 +112,7 @@ func (re *reign) keepMembers(began time.Duration) {
 		case <-re.l.Reign.Done():
 			return
 		}
+		re.l.Roster.WarnIfUnprotected(began)
 		if re.l.Outrun() {
 			return
 		}

@@ -42,6 +42,7 @@ func (in *incarnation) run() error {
 	in.goes(in.executor)
 	in.goes(in.watchdog)
 	in.goes(in.idler)
+	in.goes(in.resolveMismatches)
 	if in.r.config.standby != member.Executes {
 		in.goes(in.pulls)
 	}
@@ -215,6 +216,8 @@ func (in *incarnation) found(view election.State, old uint64) error {
 		if err := in.machine.Import(in.ctx, state); err != nil {
 			return err
 		}
+	} else {
+		in.r.quarantine.Clear() // mismatches with the replaced group no longer matter
 	}
 	if err := (journaling{in}).founds(id, secret); err != nil {
 		return err

@@ -77,10 +77,17 @@ func (in *incarnation) pull(donor election.Replica, asks *pb.SnapshotRequest) (t
 // again.
 func (in *incarnation) loads(state member.State, secret []byte) {
 	began := in.r.clock()
-	err := in.load(state, secret)
+	if err := in.load(state, secret); err != nil {
+		in.handleRestoreError(err)
+		return
+	}
+	member.PassiveOf(in.m).Restored(in.r.clock() - began)
+}
+
+// handleRestoreError ends the incarnation after a failed Restore, or pauses before a retry if this
+// replica may hold the last copy of the state.
+func (in *incarnation) handleRestoreError(err error) {
 	switch {
-	case err == nil:
-		member.PassiveOf(in.m).Restored(in.r.clock() - began)
 	case in.ctx.Err() != nil:
 	case member.PassiveOf(in.m).IsNeeded():
 		in.log.Error("can't restore the state, which no other replica has: trying again", "error", err)

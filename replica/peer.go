@@ -102,6 +102,9 @@ func (p *peerServer) Snapshot(req *pb.SnapshotRequest, stream grpc.ServerStreami
 	if err != nil {
 		return err
 	}
+	if p.r.quarantine.Reason() != "" {
+		return statusOf(member.ErrQuarantined)
+	}
 	ctx, patience, stop := withPatience(stream.Context(), member.TransferSilence, &errStalled)
 	defer stop()
 	sent := make(chan error, 1)

@@ -47,6 +47,15 @@ func newPeers(r *env) *peers { return &peers{r: r, conns: map[string]*peerConn{}
 // One that is tried in vain is tried again every silence/2, so that whoever waits for silence sees
 // a try. (grpc.ClientConn.ResetConnectBackoff would try at once; it races with new subconnections.)
 func (p *peers) client(addr string) (pb.PeerClient, error) {
+	cc, err := p.conn(addr)
+	if err != nil {
+		return nil, err
+	}
+	return pb.NewPeerClient(cc), nil
+}
+
+// conn returns the connection that client uses.
+func (p *peers) conn(addr string) (*grpc.ClientConn, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.conns == nil {
@@ -54,7 +63,7 @@ func (p *peers) client(addr string) (pb.PeerClient, error) {
 	}
 	if c := p.conns[addr]; c != nil {
 		c.asked = p.r.clock()
-		return pb.NewPeerClient(c.cc), nil
+		return c.cc, nil
 	}
 	creds := p.r.config.peerCreds
 	if creds == nil {
@@ -93,7 +102,7 @@ func (p *peers) client(addr string) (pb.PeerClient, error) {
 	}
 	c.cc = cc
 	p.conns[addr] = c
-	return pb.NewPeerClient(cc), nil
+	return cc, nil
 }
 
 // prune closes the connections to replicas that have left the view, but for those on which somebody

@@ -85,6 +85,7 @@ func Join(ctx context.Context, target string, kind Kind, opts ...Option) (*Repli
 		return nil, err
 	}
 	r.crashes = loadCrashHistory(r.config.journal, r.wall())
+	_, r.stateless = kind.state.(stateless)
 	r.app = machine.NewApp(kind.state, r.log, r.clock)
 	if r.config.journal.Durability() == journal.Async {
 		r.app.Forgets()
@@ -210,6 +211,7 @@ func (r *Replica) Status() Status {
 	if d := r.stats.Difference.Load(); d != nil {
 		s.Difference = &Difference{uint64(d.First), d.Method, d.What}
 	}
+	s.Quarantine = r.quarantine.Reason()
 	s.LastProblem.At, s.LastProblem.Text = r.log.LastProblem()
 	if f := r.failover.Load(); f != nil {
 		s.LastFailover = *f

@@ -309,12 +309,11 @@ func (r *Replica) errHangs(drained bool) error {
 }
 
 // lifeEnded notes how an incarnation has ended that another one will follow, and says when that
-// begins: soon if this one was a member; who fails to join, or has differed from the primary, waits
-// twice as long each time.
+// begins: soon if this one was a member; the pause doubles with each failure to join.
 func (r *Replica) lifeEnded(in *incarnation, because error) (pause time.Duration) {
 	joined := in.m.Status().Joined
 	failed := r.joins.ended(joined, because)
-	pause = member.Reconnect << min(max(failed-1, 0), joinDoublings)
+	pause = rejoinBackoff(failed)
 	if joined {
 		in.log.Info("beginning again as a new incarnation", "because", because)
 		return pause

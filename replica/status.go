@@ -128,6 +128,9 @@ type Status struct {
 	Lag     time.Duration
 	Stable  uint64 // every in-sync replica holds order and messages up to here, as far as this replica knows
 	Suspect string // why the store isn't believed: calls wait, and the state is kept; empty: it is believed
+	// Quarantine names the mismatch for which this replica is quarantined, or is empty. Such a
+	// replica stays in-sync, but is not ready and becomes primary only through [Replica.Promote].
+	Quarantine string `json:",omitempty"`
 	// JoinFailure is why the last attempt to join the group has failed; empty once this replica is
 	// in-sync. It tries again, after up to 12.8 s.
 	JoinFailure string

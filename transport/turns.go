@@ -186,7 +186,7 @@ func (n *nested) act(invoke invoking) *turn.Act {
 	asks := crc32.ChecksumIEEE([]byte(n.method))
 	if m := messageOf(n.req); m != nil {
 		b, _ := proto.MarshalOptions{Deterministic: true}.Marshal(m) // else the call itself says what is wrong
-		asks = crc32.Update(asks, crc32.IEEETable, b)
+		asks = crc32.Update(asks, crc32.IEEETable, wire.Canonical(m, b))
 	}
 	outgoing, _ := metadata.FromOutgoingContext(n.ctx)
 	var left time.Duration // the handler's deadline is applied by who calls

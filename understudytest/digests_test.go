@@ -86,11 +86,11 @@ func TestWhoDiffersHasThePrimarysState(t *testing.T) {
 		}
 		time.Sleep(time.Second)
 		c.AwaitInSync(5)
-		for _, host := range gave {
-			if host != 0 {
-				t.Errorf("replicas %v gave snapshots", gave)
-				break
-			}
+		mu.Lock()
+		defer mu.Unlock()
+		// Each backup takes one snapshot, to compare it. The primary takes two for each backup.
+		if slices.Sort(gave); !slices.Equal(gave, []int{0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3, 4}) {
+			t.Errorf("replicas %v took snapshots", gave)
 		}
 		c.AwaitExecuted()
 		for i := range 5 {

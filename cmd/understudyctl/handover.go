@@ -26,7 +26,8 @@ when this command has ended. If it fails, the former primary leads on, unless th
 
 With --after-turns a new version of the service proves itself first. As a backup, REPLICA executes what the primary
 does, and compares what it says. The command waits until it has compared so many turns since it was started, however
-long that takes. If one of them has said something else, the command names it, and changes nothing.
+long that takes. If one of them has said something else, the command names it, and changes nothing. If a
+message or a status code differed, REPLICA is also quarantined and will not be elected: see promote.
 
 It needs the certificate of a replica: see --peers-cert.`,
 		Example: `  understudyctl handover greeter
@@ -100,6 +101,8 @@ func (g *group) proves(ctx context.Context, name string, turns uint64, tell io.W
 			return nil
 		case now.Passive != nil:
 			return fmt.Errorf("%s is passive: it executes nothing that could be compared", name)
+		case now.Quarantine != "":
+			return fmt.Errorf("%s is quarantined: %s", name, oneLine(now.Quarantine))
 		case d != nil:
 			return fmt.Errorf("%s has said something else than the primary in turn %d, of %s: its %s; %d turns were "+
 				"compared, and %d such were found. It remembers that until it is started again", name, d.OrderNum,

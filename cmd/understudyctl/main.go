@@ -85,7 +85,7 @@ Exit codes: 0 done, 1 failed, 2 wrong command line, 3 nobody leads the group.`,
 	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return usageError{err} })
 	a.flags(root.PersistentFlags())
 	root.AddCommand(newStatus(a), newWatch(a), newHandover(a), newNewGroup(a), newInspect(), newRecover(a), newLevel(a),
-		newProtocol(a), newSkip(a))
+		newProtocol(a), newSkip(a), newPromote(a))
 	return root
 }
 

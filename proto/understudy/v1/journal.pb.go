@@ -32,6 +32,8 @@ type Kept struct {
 	Mark *StoreMark `protobuf:"bytes,3,opt,name=mark,proto3" json:"mark,omitempty"`
 	// Messages that the entries order, in their order.
 	Messages []*LoggedMessage `protobuf:"bytes,4,rep,name=messages,proto3" json:"messages,omitempty"`
+	// If set, the only field of the record. It supersedes earlier ones, and is never sent to another replica.
+	Quarantine *Quarantine `protobuf:"bytes,32,opt,name=quarantine,proto3" json:"quarantine,omitempty"`
 	// Set in a record of its own, after the end of the log.
 	RecoveryResult *RecoveryResult `protobuf:"bytes,40,opt,name=recovery_result,json=recoveryResult,proto3" json:"recovery_result,omitempty"`
 	unknownFields  protoimpl.UnknownFields
@@ -92,6 +94,13 @@ func (x *Kept) GetMark() *StoreMark {
 func (x *Kept) GetMessages() []*LoggedMessage {
 	if x != nil {
 		return x.Messages
+	}
+	return nil
+}
+
+func (x *Kept) GetQuarantine() *Quarantine {
+	if x != nil {
+		return x.Quarantine
 	}
 	return nil
 }
@@ -158,20 +167,168 @@ func (x *RecoveryResult) GetOutcome() []byte {
 	return nil
 }
 
+// Quarantine is the evidence that a replica differs from its group. Without a mismatch it ends a quarantine.
+type Quarantine struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The build that wrote the record.
+	Build uint64 `protobuf:"fixed64,1,opt,name=build,proto3" json:"build,omitempty"`
+	// The first mismatch since the state was last known to be correct.
+	State *Mismatch `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
+	// A mismatch with a primary of another build.
+	Release       *Mismatch `protobuf:"bytes,3,opt,name=release,proto3" json:"release,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Quarantine) Reset() {
+	*x = Quarantine{}
+	mi := &file_understudy_v1_journal_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Quarantine) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Quarantine) ProtoMessage() {}
+
+func (x *Quarantine) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_journal_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Quarantine.ProtoReflect.Descriptor instead.
+func (*Quarantine) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_journal_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Quarantine) GetBuild() uint64 {
+	if x != nil {
+		return x.Build
+	}
+	return 0
+}
+
+func (x *Quarantine) GetState() *Mismatch {
+	if x != nil {
+		return x.State
+	}
+	return nil
+}
+
+func (x *Quarantine) GetRelease() *Mismatch {
+	if x != nil {
+		return x.Release
+	}
+	return nil
+}
+
+// Mismatch identifies an entry whose output differed from the primary's.
+type Mismatch struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The range of order numbers that contains the entry.
+	First  uint64 `protobuf:"varint,1,opt,name=first,proto3" json:"first,omitempty"`
+	Last   uint64 `protobuf:"varint,2,opt,name=last,proto3" json:"last,omitempty"`
+	Method string `protobuf:"bytes,3,opt,name=method,proto3" json:"method,omitempty"`
+	// The part of the output that differed.
+	Description   string `protobuf:"bytes,4,opt,name=description,proto3" json:"description,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Mismatch) Reset() {
+	*x = Mismatch{}
+	mi := &file_understudy_v1_journal_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Mismatch) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Mismatch) ProtoMessage() {}
+
+func (x *Mismatch) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_journal_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Mismatch.ProtoReflect.Descriptor instead.
+func (*Mismatch) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_journal_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *Mismatch) GetFirst() uint64 {
+	if x != nil {
+		return x.First
+	}
+	return 0
+}
+
+func (x *Mismatch) GetLast() uint64 {
+	if x != nil {
+		return x.Last
+	}
+	return 0
+}
+
+func (x *Mismatch) GetMethod() string {
+	if x != nil {
+		return x.Method
+	}
+	return ""
+}
+
+func (x *Mismatch) GetDescription() string {
+	if x != nil {
+		return x.Description
+	}
+	return ""
+}
+
 var File_understudy_v1_journal_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_journal_proto_rawDesc = "" +
 	"\n" +
-	"\x1bunderstudy/v1/journal.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x18understudy/v1/peer.proto\"\x8e\x02\n" +
+	"\x1bunderstudy/v1/journal.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x18understudy/v1/peer.proto\"\xc9\x02\n" +
 	"\x04Kept\x12,\n" +
 	"\x06starts\x18\x01 \x03(\v2\x14.understudy.v1.StartR\x06starts\x12(\n" +
 	"\x05order\x18\x02 \x03(\v2\x12.understudy.v1.RunR\x05order\x12,\n" +
 	"\x04mark\x18\x03 \x01(\v2\x18.understudy.v1.StoreMarkR\x04mark\x128\n" +
-	"\bmessages\x18\x04 \x03(\v2\x1c.understudy.v1.LoggedMessageR\bmessages\x12F\n" +
+	"\bmessages\x18\x04 \x03(\v2\x1c.understudy.v1.LoggedMessageR\bmessages\x129\n" +
+	"\n" +
+	"quarantine\x18  \x01(\v2\x19.understudy.v1.QuarantineR\n" +
+	"quarantine\x12F\n" +
 	"\x0frecovery_result\x18( \x01(\v2\x1d.understudy.v1.RecoveryResultR\x0erecoveryResult\">\n" +
 	"\x0eRecoveryResult\x12\x12\n" +
 	"\x04turn\x18\x01 \x01(\x04R\x04turn\x12\x18\n" +
-	"\aoutcome\x18\x02 \x01(\fR\aoutcomeBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\aoutcome\x18\x02 \x01(\fR\aoutcome\"\x84\x01\n" +
+	"\n" +
+	"Quarantine\x12\x14\n" +
+	"\x05build\x18\x01 \x01(\x06R\x05build\x12-\n" +
+	"\x05state\x18\x02 \x01(\v2\x17.understudy.v1.MismatchR\x05state\x121\n" +
+	"\arelease\x18\x03 \x01(\v2\x17.understudy.v1.MismatchR\arelease\"n\n" +
+	"\bMismatch\x12\x14\n" +
+	"\x05first\x18\x01 \x01(\x04R\x05first\x12\x12\n" +
+	"\x04last\x18\x02 \x01(\x04R\x04last\x12\x16\n" +
+	"\x06method\x18\x03 \x01(\tR\x06method\x12 \n" +
+	"\vdescription\x18\x04 \x01(\tR\vdescriptionBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_journal_proto_rawDescOnce sync.Once
@@ -185,26 +342,31 @@ func file_understudy_v1_journal_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_journal_proto_rawDescData
 }
 
-var file_understudy_v1_journal_proto_msgTypes = make([]protoimpl.MessageInfo, 2)
+var file_understudy_v1_journal_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
 var file_understudy_v1_journal_proto_goTypes = []any{
 	(*Kept)(nil),           // 0: understudy.v1.Kept
 	(*RecoveryResult)(nil), // 1: understudy.v1.RecoveryResult
-	(*Start)(nil),          // 2: understudy.v1.Start
-	(*Run)(nil),            // 3: understudy.v1.Run
-	(*StoreMark)(nil),      // 4: understudy.v1.StoreMark
-	(*LoggedMessage)(nil),  // 5: understudy.v1.LoggedMessage
+	(*Quarantine)(nil),     // 2: understudy.v1.Quarantine
+	(*Mismatch)(nil),       // 3: understudy.v1.Mismatch
+	(*Start)(nil),          // 4: understudy.v1.Start
+	(*Run)(nil),            // 5: understudy.v1.Run
+	(*StoreMark)(nil),      // 6: understudy.v1.StoreMark
+	(*LoggedMessage)(nil),  // 7: understudy.v1.LoggedMessage
 }
 var file_understudy_v1_journal_proto_depIdxs = []int32{
-	2, // 0: understudy.v1.Kept.starts:type_name -> understudy.v1.Start
-	3, // 1: understudy.v1.Kept.order:type_name -> understudy.v1.Run
-	4, // 2: understudy.v1.Kept.mark:type_name -> understudy.v1.StoreMark
-	5, // 3: understudy.v1.Kept.messages:type_name -> understudy.v1.LoggedMessage
-	1, // 4: understudy.v1.Kept.recovery_result:type_name -> understudy.v1.RecoveryResult
-	5, // [5:5] is the sub-list for method output_type
-	5, // [5:5] is the sub-list for method input_type
-	5, // [5:5] is the sub-list for extension type_name
-	5, // [5:5] is the sub-list for extension extendee
-	0, // [0:5] is the sub-list for field type_name
+	4, // 0: understudy.v1.Kept.starts:type_name -> understudy.v1.Start
+	5, // 1: understudy.v1.Kept.order:type_name -> understudy.v1.Run
+	6, // 2: understudy.v1.Kept.mark:type_name -> understudy.v1.StoreMark
+	7, // 3: understudy.v1.Kept.messages:type_name -> understudy.v1.LoggedMessage
+	2, // 4: understudy.v1.Kept.quarantine:type_name -> understudy.v1.Quarantine
+	1, // 5: understudy.v1.Kept.recovery_result:type_name -> understudy.v1.RecoveryResult
+	3, // 6: understudy.v1.Quarantine.state:type_name -> understudy.v1.Mismatch
+	3, // 7: understudy.v1.Quarantine.release:type_name -> understudy.v1.Mismatch
+	8, // [8:8] is the sub-list for method output_type
+	8, // [8:8] is the sub-list for method input_type
+	8, // [8:8] is the sub-list for extension type_name
+	8, // [8:8] is the sub-list for extension extendee
+	0, // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_journal_proto_init() }
@@ -221,7 +383,7 @@ func file_understudy_v1_journal_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_journal_proto_rawDesc), len(file_understudy_v1_journal_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   2,
+			NumMessages:   4,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

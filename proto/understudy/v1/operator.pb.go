@@ -235,6 +235,103 @@ func (x *HandoverResponse) GetEpoch() uint64 {
 	return 0
 }
 
+type PromoteRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	// Promote even if an in-sync replica that is not quarantined responds.
+	Force         bool `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PromoteRequest) Reset() {
+	*x = PromoteRequest{}
+	mi := &file_understudy_v1_operator_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PromoteRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PromoteRequest) ProtoMessage() {}
+
+func (x *PromoteRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_operator_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PromoteRequest.ProtoReflect.Descriptor instead.
+func (*PromoteRequest) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_operator_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *PromoteRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *PromoteRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
+type PromoteResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Epoch         uint64                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PromoteResponse) Reset() {
+	*x = PromoteResponse{}
+	mi := &file_understudy_v1_operator_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PromoteResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PromoteResponse) ProtoMessage() {}
+
+func (x *PromoteResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_operator_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PromoteResponse.ProtoReflect.Descriptor instead.
+func (*PromoteResponse) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_operator_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *PromoteResponse) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
 type GiveUpRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
@@ -246,7 +343,7 @@ type GiveUpRequest struct {
 
 func (x *GiveUpRequest) Reset() {
 	*x = GiveUpRequest{}
-	mi := &file_understudy_v1_operator_proto_msgTypes[4]
+	mi := &file_understudy_v1_operator_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -258,7 +355,7 @@ func (x *GiveUpRequest) String() string {
 func (*GiveUpRequest) ProtoMessage() {}
 
 func (x *GiveUpRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_operator_proto_msgTypes[4]
+	mi := &file_understudy_v1_operator_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -271,7 +368,7 @@ func (x *GiveUpRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GiveUpRequest.ProtoReflect.Descriptor instead.
 func (*GiveUpRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_operator_proto_rawDescGZIP(), []int{4}
+	return file_understudy_v1_operator_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *GiveUpRequest) GetGroup() string {
@@ -297,7 +394,7 @@ type GiveUpResponse struct {
 
 func (x *GiveUpResponse) Reset() {
 	*x = GiveUpResponse{}
-	mi := &file_understudy_v1_operator_proto_msgTypes[5]
+	mi := &file_understudy_v1_operator_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -309,7 +406,7 @@ func (x *GiveUpResponse) String() string {
 func (*GiveUpResponse) ProtoMessage() {}
 
 func (x *GiveUpResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_operator_proto_msgTypes[5]
+	mi := &file_understudy_v1_operator_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -322,7 +419,7 @@ func (x *GiveUpResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GiveUpResponse.ProtoReflect.Descriptor instead.
 func (*GiveUpResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_operator_proto_rawDescGZIP(), []int{5}
+	return file_understudy_v1_operator_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *GiveUpResponse) GetEpoch() uint64 {
@@ -343,7 +440,7 @@ type ReplaceGroupRequest struct {
 
 func (x *ReplaceGroupRequest) Reset() {
 	*x = ReplaceGroupRequest{}
-	mi := &file_understudy_v1_operator_proto_msgTypes[6]
+	mi := &file_understudy_v1_operator_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -355,7 +452,7 @@ func (x *ReplaceGroupRequest) String() string {
 func (*ReplaceGroupRequest) ProtoMessage() {}
 
 func (x *ReplaceGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_operator_proto_msgTypes[6]
+	mi := &file_understudy_v1_operator_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -368,7 +465,7 @@ func (x *ReplaceGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceGroupRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceGroupRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_operator_proto_rawDescGZIP(), []int{6}
+	return file_understudy_v1_operator_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ReplaceGroupRequest) GetGroup() string {
@@ -395,7 +492,7 @@ type ReplaceGroupResponse struct {
 
 func (x *ReplaceGroupResponse) Reset() {
 	*x = ReplaceGroupResponse{}
-	mi := &file_understudy_v1_operator_proto_msgTypes[7]
+	mi := &file_understudy_v1_operator_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -407,7 +504,7 @@ func (x *ReplaceGroupResponse) String() string {
 func (*ReplaceGroupResponse) ProtoMessage() {}
 
 func (x *ReplaceGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_operator_proto_msgTypes[7]
+	mi := &file_understudy_v1_operator_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -420,7 +517,7 @@ func (x *ReplaceGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceGroupResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceGroupResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_operator_proto_rawDescGZIP(), []int{7}
+	return file_understudy_v1_operator_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ReplaceGroupResponse) GetId() uint64 {
@@ -446,7 +543,12 @@ const file_understudy_v1_operator_proto_rawDesc = "" +
 	"\bprotocol\x18\x04 \x01(\rR\bprotocol\"B\n" +
 	"\x10HandoverResponse\x12\x18\n" +
 	"\aprimary\x18\x01 \x01(\tR\aprimary\x12\x14\n" +
-	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\"?\n" +
+	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\"<\n" +
+	"\x0ePromoteRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
+	"\x05force\x18\x02 \x01(\bR\x05force\"'\n" +
+	"\x0fPromoteResponse\x12\x14\n" +
+	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\"?\n" +
 	"\rGiveUpRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x18\n" +
 	"\areplica\x18\x02 \x01(\tR\areplica\"&\n" +
@@ -456,10 +558,11 @@ const file_understudy_v1_operator_proto_rawDesc = "" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1a\n" +
 	"\breplaces\x18\x02 \x01(\x06R\breplaces\"&\n" +
 	"\x14ReplaceGroupResponse\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\x06R\x02id2\xbe\x02\n" +
+	"\x02id\x18\x01 \x01(\x06R\x02id2\x88\x03\n" +
 	"\bOperator\x12E\n" +
 	"\x06Status\x12\x1c.understudy.v1.StatusRequest\x1a\x1d.understudy.v1.StatusResponse\x12K\n" +
-	"\bHandover\x12\x1e.understudy.v1.HandoverRequest\x1a\x1f.understudy.v1.HandoverResponse\x12W\n" +
+	"\bHandover\x12\x1e.understudy.v1.HandoverRequest\x1a\x1f.understudy.v1.HandoverResponse\x12H\n" +
+	"\aPromote\x12\x1d.understudy.v1.PromoteRequest\x1a\x1e.understudy.v1.PromoteResponse\x12W\n" +
 	"\fReplaceGroup\x12\".understudy.v1.ReplaceGroupRequest\x1a#.understudy.v1.ReplaceGroupResponse\x12E\n" +
 	"\x06GiveUp\x12\x1c.understudy.v1.GiveUpRequest\x1a\x1d.understudy.v1.GiveUpResponseBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
@@ -475,33 +578,37 @@ func file_understudy_v1_operator_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_operator_proto_rawDescData
 }
 
-var file_understudy_v1_operator_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_understudy_v1_operator_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_understudy_v1_operator_proto_goTypes = []any{
 	(*StatusRequest)(nil),        // 0: understudy.v1.StatusRequest
 	(*StatusResponse)(nil),       // 1: understudy.v1.StatusResponse
 	(*HandoverRequest)(nil),      // 2: understudy.v1.HandoverRequest
 	(*HandoverResponse)(nil),     // 3: understudy.v1.HandoverResponse
-	(*GiveUpRequest)(nil),        // 4: understudy.v1.GiveUpRequest
-	(*GiveUpResponse)(nil),       // 5: understudy.v1.GiveUpResponse
-	(*ReplaceGroupRequest)(nil),  // 6: understudy.v1.ReplaceGroupRequest
-	(*ReplaceGroupResponse)(nil), // 7: understudy.v1.ReplaceGroupResponse
-	(Level)(0),                   // 8: understudy.v1.Level
+	(*PromoteRequest)(nil),       // 4: understudy.v1.PromoteRequest
+	(*PromoteResponse)(nil),      // 5: understudy.v1.PromoteResponse
+	(*GiveUpRequest)(nil),        // 6: understudy.v1.GiveUpRequest
+	(*GiveUpResponse)(nil),       // 7: understudy.v1.GiveUpResponse
+	(*ReplaceGroupRequest)(nil),  // 8: understudy.v1.ReplaceGroupRequest
+	(*ReplaceGroupResponse)(nil), // 9: understudy.v1.ReplaceGroupResponse
+	(Level)(0),                   // 10: understudy.v1.Level
 }
 var file_understudy_v1_operator_proto_depIdxs = []int32{
-	8, // 0: understudy.v1.HandoverRequest.level:type_name -> understudy.v1.Level
-	0, // 1: understudy.v1.Operator.Status:input_type -> understudy.v1.StatusRequest
-	2, // 2: understudy.v1.Operator.Handover:input_type -> understudy.v1.HandoverRequest
-	6, // 3: understudy.v1.Operator.ReplaceGroup:input_type -> understudy.v1.ReplaceGroupRequest
-	4, // 4: understudy.v1.Operator.GiveUp:input_type -> understudy.v1.GiveUpRequest
-	1, // 5: understudy.v1.Operator.Status:output_type -> understudy.v1.StatusResponse
-	3, // 6: understudy.v1.Operator.Handover:output_type -> understudy.v1.HandoverResponse
-	7, // 7: understudy.v1.Operator.ReplaceGroup:output_type -> understudy.v1.ReplaceGroupResponse
-	5, // 8: understudy.v1.Operator.GiveUp:output_type -> understudy.v1.GiveUpResponse
-	5, // [5:9] is the sub-list for method output_type
-	1, // [1:5] is the sub-list for method input_type
-	1, // [1:1] is the sub-list for extension type_name
-	1, // [1:1] is the sub-list for extension extendee
-	0, // [0:1] is the sub-list for field type_name
+	10, // 0: understudy.v1.HandoverRequest.level:type_name -> understudy.v1.Level
+	0,  // 1: understudy.v1.Operator.Status:input_type -> understudy.v1.StatusRequest
+	2,  // 2: understudy.v1.Operator.Handover:input_type -> understudy.v1.HandoverRequest
+	4,  // 3: understudy.v1.Operator.Promote:input_type -> understudy.v1.PromoteRequest
+	8,  // 4: understudy.v1.Operator.ReplaceGroup:input_type -> understudy.v1.ReplaceGroupRequest
+	6,  // 5: understudy.v1.Operator.GiveUp:input_type -> understudy.v1.GiveUpRequest
+	1,  // 6: understudy.v1.Operator.Status:output_type -> understudy.v1.StatusResponse
+	3,  // 7: understudy.v1.Operator.Handover:output_type -> understudy.v1.HandoverResponse
+	5,  // 8: understudy.v1.Operator.Promote:output_type -> understudy.v1.PromoteResponse
+	9,  // 9: understudy.v1.Operator.ReplaceGroup:output_type -> understudy.v1.ReplaceGroupResponse
+	7,  // 10: understudy.v1.Operator.GiveUp:output_type -> understudy.v1.GiveUpResponse
+	6,  // [6:11] is the sub-list for method output_type
+	1,  // [1:6] is the sub-list for method input_type
+	1,  // [1:1] is the sub-list for extension type_name
+	1,  // [1:1] is the sub-list for extension extendee
+	0,  // [0:1] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_operator_proto_init() }
@@ -516,7 +623,7 @@ func file_understudy_v1_operator_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_operator_proto_rawDesc), len(file_understudy_v1_operator_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   8,
+			NumMessages:   10,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -21,6 +21,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Operator_Status_FullMethodName       = "/understudy.v1.Operator/Status"
 	Operator_Handover_FullMethodName     = "/understudy.v1.Operator/Handover"
+	Operator_Promote_FullMethodName      = "/understudy.v1.Operator/Promote"
 	Operator_ReplaceGroup_FullMethodName = "/understudy.v1.Operator/ReplaceGroup"
 	Operator_GiveUp_FullMethodName       = "/understudy.v1.Operator/GiveUp"
 )
@@ -35,6 +36,8 @@ type OperatorClient interface {
 	Status(ctx context.Context, in *StatusRequest, opts ...grpc.CallOption) (*StatusResponse, error)
 	// The replica, which leads, hands over to another in-sync one (R14), and answers when that leads.
 	Handover(ctx context.Context, in *HandoverRequest, opts ...grpc.CallOption) (*HandoverResponse, error)
+	// Accepts the state of this quarantined replica, and returns when the replica serves as primary.
+	Promote(ctx context.Context, in *PromoteRequest, opts ...grpc.CallOption) (*PromoteResponse, error)
 	// The replica, which waits for a primary since the group is down, begins the group anew with the state that its service has, and answers when it leads.
 	ReplaceGroup(ctx context.Context, in *ReplaceGroupRequest, opts ...grpc.CallOption) (*ReplaceGroupResponse, error)
 	// The replica, which was elected after all had ended, goes on without one that may have more on its disk, and answers when it leads.
@@ -63,6 +66,16 @@ func (c *operatorClient) Handover(ctx context.Context, in *HandoverRequest, opts
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(HandoverResponse)
 	err := c.cc.Invoke(ctx, Operator_Handover_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *operatorClient) Promote(ctx context.Context, in *PromoteRequest, opts ...grpc.CallOption) (*PromoteResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PromoteResponse)
+	err := c.cc.Invoke(ctx, Operator_Promote_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -99,6 +112,8 @@ type OperatorServer interface {
 	Status(context.Context, *StatusRequest) (*StatusResponse, error)
 	// The replica, which leads, hands over to another in-sync one (R14), and answers when that leads.
 	Handover(context.Context, *HandoverRequest) (*HandoverResponse, error)
+	// Accepts the state of this quarantined replica, and returns when the replica serves as primary.
+	Promote(context.Context, *PromoteRequest) (*PromoteResponse, error)
 	// The replica, which waits for a primary since the group is down, begins the group anew with the state that its service has, and answers when it leads.
 	ReplaceGroup(context.Context, *ReplaceGroupRequest) (*ReplaceGroupResponse, error)
 	// The replica, which was elected after all had ended, goes on without one that may have more on its disk, and answers when it leads.
@@ -118,6 +133,9 @@ func (UnimplementedOperatorServer) Status(context.Context, *StatusRequest) (*Sta
 }
 func (UnimplementedOperatorServer) Handover(context.Context, *HandoverRequest) (*HandoverResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Handover not implemented")
+}
+func (UnimplementedOperatorServer) Promote(context.Context, *PromoteRequest) (*PromoteResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Promote not implemented")
 }
 func (UnimplementedOperatorServer) ReplaceGroup(context.Context, *ReplaceGroupRequest) (*ReplaceGroupResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReplaceGroup not implemented")
@@ -182,6 +200,24 @@ func _Operator_Handover_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Operator_Promote_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PromoteRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(OperatorServer).Promote(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Operator_Promote_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(OperatorServer).Promote(ctx, req.(*PromoteRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Operator_ReplaceGroup_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReplaceGroupRequest)
 	if err := dec(in); err != nil {
@@ -232,6 +268,10 @@ var Operator_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Handover",
 			Handler:    _Operator_Handover_Handler,
+		},
+		{
+			MethodName: "Promote",
+			Handler:    _Operator_Promote_Handler,
 		},
 		{
 			MethodName: "ReplaceGroup",

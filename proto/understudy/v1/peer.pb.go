@@ -39,7 +39,11 @@ type FollowRequest struct {
 	// The follower's turns have said something else than the primary's: which ones?
 	WantsDigests bool `protobuf:"varint,28,opt,name=wants_digests,json=wantsDigests,proto3" json:"wants_digests,omitempty"`
 	// The follower's log is three quarters full. If that is because it executes less than the others, it can't stay in-sync.
-	Full          bool `protobuf:"varint,29,opt,name=full,proto3" json:"full,omitempty"`
+	Full bool `protobuf:"varint,29,opt,name=full,proto3" json:"full,omitempty"`
+	// The backup is known to differ: it must be neither donor nor successor.
+	Quarantined bool `protobuf:"varint,32,opt,name=quarantined,proto3" json:"quarantined,omitempty"`
+	// The backup has yet to compare or replace its state, and may pause execution for that.
+	Resyncing     bool `protobuf:"varint,33,opt,name=resyncing,proto3" json:"resyncing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -133,6 +137,20 @@ func (x *FollowRequest) GetWantsDigests() bool {
 func (x *FollowRequest) GetFull() bool {
 	if x != nil {
 		return x.Full
+	}
+	return false
+}
+
+func (x *FollowRequest) GetQuarantined() bool {
+	if x != nil {
+		return x.Quarantined
+	}
+	return false
+}
+
+func (x *FollowRequest) GetResyncing() bool {
+	if x != nil {
+		return x.Resyncing
 	}
 	return false
 }
@@ -1317,6 +1335,8 @@ type HearsResponse struct {
 	TakesOver bool `protobuf:"varint,43,opt,name=takes_over,json=takesOver,proto3" json:"takes_over,omitempty"`
 	// It may lack something that was accepted: it is back with what its disk has, and hasn't caught up.
 	MayLack bool `protobuf:"varint,44,opt,name=may_lack,json=mayLack,proto3" json:"may_lack,omitempty"`
+	// The replica is known to differ, and serves only if an operator promotes it.
+	Quarantined bool `protobuf:"varint,32,opt,name=quarantined,proto3" json:"quarantined,omitempty"`
 	// If both know the same group.
 	Mark          *StoreMark `protobuf:"bytes,40,opt,name=mark,proto3" json:"mark,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1398,6 +1418,13 @@ func (x *HearsResponse) GetTakesOver() bool {
 func (x *HearsResponse) GetMayLack() bool {
 	if x != nil {
 		return x.MayLack
+	}
+	return false
+}
+
+func (x *HearsResponse) GetQuarantined() bool {
+	if x != nil {
+		return x.Quarantined
 	}
 	return false
 }
@@ -1496,6 +1523,114 @@ func (x *SnapshotRequest) GetPatient() bool {
 	return false
 }
 
+type FingerprintRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Selects the state to hash.
+	Snapshot      *SnapshotRequest `protobuf:"bytes,1,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FingerprintRequest) Reset() {
+	*x = FingerprintRequest{}
+	mi := &file_understudy_v1_peer_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FingerprintRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FingerprintRequest) ProtoMessage() {}
+
+func (x *FingerprintRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_peer_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FingerprintRequest.ProtoReflect.Descriptor instead.
+func (*FingerprintRequest) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *FingerprintRequest) GetSnapshot() *SnapshotRequest {
+	if x != nil {
+		return x.Snapshot
+	}
+	return nil
+}
+
+// FingerprintResponse is empty between the first and the last message, to report progress.
+type FingerprintResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// First message: the last entry that the state includes, and the sum of the reply digests up to it.
+	Executed uint64 `protobuf:"varint,1,opt,name=executed,proto3" json:"executed,omitempty"`
+	Digest   uint64 `protobuf:"fixed64,2,opt,name=digest,proto3" json:"digest,omitempty"`
+	// Last message: the SHA-256 hash of the state. It is comparable only within one build.
+	Sum           []byte `protobuf:"bytes,3,opt,name=sum,proto3" json:"sum,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FingerprintResponse) Reset() {
+	*x = FingerprintResponse{}
+	mi := &file_understudy_v1_peer_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FingerprintResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FingerprintResponse) ProtoMessage() {}
+
+func (x *FingerprintResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_peer_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FingerprintResponse.ProtoReflect.Descriptor instead.
+func (*FingerprintResponse) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *FingerprintResponse) GetExecuted() uint64 {
+	if x != nil {
+		return x.Executed
+	}
+	return 0
+}
+
+func (x *FingerprintResponse) GetDigest() uint64 {
+	if x != nil {
+		return x.Digest
+	}
+	return 0
+}
+
+func (x *FingerprintResponse) GetSum() []byte {
+	if x != nil {
+		return x.Sum
+	}
+	return nil
+}
+
 // LogRequest asks for the records of a journal from the one on that has a turn.
 type LogRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1508,7 +1643,7 @@ type LogRequest struct {
 
 func (x *LogRequest) Reset() {
 	*x = LogRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[17]
+	mi := &file_understudy_v1_peer_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1520,7 +1655,7 @@ func (x *LogRequest) String() string {
 func (*LogRequest) ProtoMessage() {}
 
 func (x *LogRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[17]
+	mi := &file_understudy_v1_peer_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1533,7 +1668,7 @@ func (x *LogRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogRequest.ProtoReflect.Descriptor instead.
 func (*LogRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{17}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *LogRequest) GetGroup() uint64 {
@@ -1560,7 +1695,7 @@ type LogResponse struct {
 
 func (x *LogResponse) Reset() {
 	*x = LogResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[18]
+	mi := &file_understudy_v1_peer_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1572,7 +1707,7 @@ func (x *LogResponse) String() string {
 func (*LogResponse) ProtoMessage() {}
 
 func (x *LogResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[18]
+	mi := &file_understudy_v1_peer_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1585,7 +1720,7 @@ func (x *LogResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogResponse.ProtoReflect.Descriptor instead.
 func (*LogResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{18}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *LogResponse) GetRecord() []byte {
@@ -1607,7 +1742,7 @@ type SnapshotResponse struct {
 
 func (x *SnapshotResponse) Reset() {
 	*x = SnapshotResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[19]
+	mi := &file_understudy_v1_peer_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1619,7 +1754,7 @@ func (x *SnapshotResponse) String() string {
 func (*SnapshotResponse) ProtoMessage() {}
 
 func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[19]
+	mi := &file_understudy_v1_peer_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1632,7 +1767,7 @@ func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{19}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SnapshotResponse) GetCut() []byte {
@@ -1671,7 +1806,7 @@ type History struct {
 
 func (x *History) Reset() {
 	*x = History{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[20]
+	mi := &file_understudy_v1_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1683,7 +1818,7 @@ func (x *History) String() string {
 func (*History) ProtoMessage() {}
 
 func (x *History) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[20]
+	mi := &file_understudy_v1_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1696,7 +1831,7 @@ func (x *History) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use History.ProtoReflect.Descriptor instead.
 func (*History) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{20}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *History) GetExecuted() uint64 {
@@ -1780,7 +1915,7 @@ type Timer struct {
 
 func (x *Timer) Reset() {
 	*x = Timer{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[21]
+	mi := &file_understudy_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1792,7 +1927,7 @@ func (x *Timer) String() string {
 func (*Timer) ProtoMessage() {}
 
 func (x *Timer) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[21]
+	mi := &file_understudy_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1805,7 +1940,7 @@ func (x *Timer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Timer.ProtoReflect.Descriptor instead.
 func (*Timer) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{21}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Timer) GetNumber() uint64 {
@@ -1892,7 +2027,7 @@ type StreamState struct {
 
 func (x *StreamState) Reset() {
 	*x = StreamState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[22]
+	mi := &file_understudy_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1904,7 +2039,7 @@ func (x *StreamState) String() string {
 func (*StreamState) ProtoMessage() {}
 
 func (x *StreamState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[22]
+	mi := &file_understudy_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1917,7 +2052,7 @@ func (x *StreamState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamState.ProtoReflect.Descriptor instead.
 func (*StreamState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{22}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *StreamState) GetSession() uint64 {
@@ -2093,7 +2228,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[23]
+	mi := &file_understudy_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2105,7 +2240,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[23]
+	mi := &file_understudy_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2118,7 +2253,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{23}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Output) GetPart() Part {
@@ -2180,7 +2315,7 @@ type Metadata struct {
 
 func (x *Metadata) Reset() {
 	*x = Metadata{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[24]
+	mi := &file_understudy_v1_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2192,7 +2327,7 @@ func (x *Metadata) String() string {
 func (*Metadata) ProtoMessage() {}
 
 func (x *Metadata) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[24]
+	mi := &file_understudy_v1_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2205,7 +2340,7 @@ func (x *Metadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Metadata.ProtoReflect.Descriptor instead.
 func (*Metadata) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{24}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Metadata) GetEntries() []*MetadataEntry {
@@ -2229,7 +2364,7 @@ type SessionState struct {
 
 func (x *SessionState) Reset() {
 	*x = SessionState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[25]
+	mi := &file_understudy_v1_peer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2241,7 +2376,7 @@ func (x *SessionState) String() string {
 func (*SessionState) ProtoMessage() {}
 
 func (x *SessionState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[25]
+	mi := &file_understudy_v1_peer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2254,7 +2389,7 @@ func (x *SessionState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionState.ProtoReflect.Descriptor instead.
 func (*SessionState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{25}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SessionState) GetSession() uint64 {
@@ -2305,7 +2440,7 @@ type LoggedReply struct {
 
 func (x *LoggedReply) Reset() {
 	*x = LoggedReply{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[26]
+	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2317,7 +2452,7 @@ func (x *LoggedReply) String() string {
 func (*LoggedReply) ProtoMessage() {}
 
 func (x *LoggedReply) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[26]
+	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2330,7 +2465,7 @@ func (x *LoggedReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoggedReply.ProtoReflect.Descriptor instead.
 func (*LoggedReply) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{26}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *LoggedReply) GetSession() uint64 {
@@ -2393,7 +2528,7 @@ var File_understudy_v1_peer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\"\xe5\x02\n" +
+	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\"\xa5\x03\n" +
 	"\rFollowRequest\x120\n" +
 	"\x05hello\x18\x01 \x01(\v2\x1a.understudy.v1.FollowHelloR\x05hello\x12H\n" +
 	"\x0facknowledgement\x18\x02 \x01(\v2\x1e.understudy.v1.AcknowledgementR\x0facknowledgement\x12\x1a\n" +
@@ -2404,7 +2539,9 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
 	"wants_mark\x18\x1b \x01(\bR\twantsMark\x12#\n" +
 	"\rwants_digests\x18\x1c \x01(\bR\fwantsDigests\x12\x12\n" +
-	"\x04full\x18\x1d \x01(\bR\x04full\"=\n" +
+	"\x04full\x18\x1d \x01(\bR\x04full\x12 \n" +
+	"\vquarantined\x18  \x01(\bR\vquarantined\x12\x1c\n" +
+	"\tresyncing\x18! \x01(\bR\tresyncing\"=\n" +
 	"\tDetaching\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\"\xd3\x02\n" +
@@ -2504,7 +2641,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\fHearsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12,\n" +
-	"\x04mark\x18( \x01(\v2\x18.understudy.v1.StoreMarkR\x04mark\"\x97\x02\n" +
+	"\x04mark\x18( \x01(\v2\x18.understudy.v1.StoreMarkR\x04mark\"\xb9\x02\n" +
 	"\rHearsResponse\x12\x14\n" +
 	"\x05hears\x18\x01 \x01(\bR\x05hears\x12-\n" +
 	"\x12acknowledged_epoch\x18\x02 \x01(\x04R\x11acknowledgedEpoch\x12 \n" +
@@ -2514,7 +2651,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"group_name\x18* \x01(\tR\tgroupName\x12\x1d\n" +
 	"\n" +
 	"takes_over\x18+ \x01(\bR\ttakesOver\x12\x19\n" +
-	"\bmay_lack\x18, \x01(\bR\amayLack\x12,\n" +
+	"\bmay_lack\x18, \x01(\bR\amayLack\x12 \n" +
+	"\vquarantined\x18  \x01(\bR\vquarantined\x12,\n" +
 	"\x04mark\x18( \x01(\v2\x18.understudy.v1.StoreMarkR\x04mark\"\xbf\x01\n" +
 	"\x0fSnapshotRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
@@ -2522,7 +2660,13 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x12\x14\n" +
 	"\x05epoch\x18\x04 \x01(\x04R\x05epoch\x12*\n" +
 	"\x11executed_at_least\x18\x05 \x01(\x04R\x0fexecutedAtLeast\x12\x18\n" +
-	"\apatient\x18\x06 \x01(\bR\apatient\"6\n" +
+	"\apatient\x18\x06 \x01(\bR\apatient\"P\n" +
+	"\x12FingerprintRequest\x12:\n" +
+	"\bsnapshot\x18\x01 \x01(\v2\x1e.understudy.v1.SnapshotRequestR\bsnapshot\"[\n" +
+	"\x13FingerprintResponse\x12\x1a\n" +
+	"\bexecuted\x18\x01 \x01(\x04R\bexecuted\x12\x16\n" +
+	"\x06digest\x18\x02 \x01(\x06R\x06digest\x12\x10\n" +
+	"\x03sum\x18\x03 \x01(\fR\x03sum\"6\n" +
 	"\n" +
 	"LogRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x12\n" +
@@ -2599,14 +2743,15 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06status\x18\x05 \x01(\fR\x06status\x124\n" +
 	"\x06header\x18\x06 \x03(\v2\x1c.understudy.v1.MetadataEntryR\x06header\x126\n" +
 	"\atrailer\x18\a \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x12\x14\n" +
-	"\x05ended\x18\x14 \x01(\bR\x05ended2\xb3\x03\n" +
+	"\x05ended\x18\x14 \x01(\bR\x05ended2\x8b\x04\n" +
 	"\x04Peer\x12I\n" +
 	"\x06Follow\x12\x1c.understudy.v1.FollowRequest\x1a\x1d.understudy.v1.FollowResponse(\x010\x01\x12G\n" +
 	"\x06Answer\x12\x1c.understudy.v1.AnswerRequest\x1a\x1d.understudy.v1.AnswerResponse0\x01\x12D\n" +
 	"\x05Fetch\x12\x1b.understudy.v1.FetchRequest\x1a\x1c.understudy.v1.FetchResponse0\x01\x12B\n" +
 	"\x05Hears\x12\x1b.understudy.v1.HearsRequest\x1a\x1c.understudy.v1.HearsResponse\x12M\n" +
 	"\bSnapshot\x12\x1e.understudy.v1.SnapshotRequest\x1a\x1f.understudy.v1.SnapshotResponse0\x01\x12>\n" +
-	"\x03Log\x12\x19.understudy.v1.LogRequest\x1a\x1a.understudy.v1.LogResponse0\x01BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\x03Log\x12\x19.understudy.v1.LogRequest\x1a\x1a.understudy.v1.LogResponse0\x01\x12V\n" +
+	"\vFingerprint\x12!.understudy.v1.FingerprintRequest\x1a\".understudy.v1.FingerprintResponse0\x01BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_peer_proto_rawDescOnce sync.Once
@@ -2620,103 +2765,108 @@ func file_understudy_v1_peer_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_peer_proto_rawDescData
 }
 
-var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_understudy_v1_peer_proto_goTypes = []any{
-	(*FollowRequest)(nil),    // 0: understudy.v1.FollowRequest
-	(*Detaching)(nil),        // 1: understudy.v1.Detaching
-	(*FollowHello)(nil),      // 2: understudy.v1.FollowHello
-	(*FollowResponse)(nil),   // 3: understudy.v1.FollowResponse
-	(*Detached)(nil),         // 4: understudy.v1.Detached
-	(*FollowWelcome)(nil),    // 5: understudy.v1.FollowWelcome
-	(*LoggedMessage)(nil),    // 6: understudy.v1.LoggedMessage
-	(*Outcome)(nil),          // 7: understudy.v1.Outcome
-	(*GroupSession)(nil),     // 8: understudy.v1.GroupSession
-	(*AnswerRequest)(nil),    // 9: understudy.v1.AnswerRequest
-	(*AnswerResponse)(nil),   // 10: understudy.v1.AnswerResponse
-	(*FetchRequest)(nil),     // 11: understudy.v1.FetchRequest
-	(*MessageID)(nil),        // 12: understudy.v1.MessageID
-	(*FetchResponse)(nil),    // 13: understudy.v1.FetchResponse
-	(*HearsRequest)(nil),     // 14: understudy.v1.HearsRequest
-	(*HearsResponse)(nil),    // 15: understudy.v1.HearsResponse
-	(*SnapshotRequest)(nil),  // 16: understudy.v1.SnapshotRequest
-	(*LogRequest)(nil),       // 17: understudy.v1.LogRequest
-	(*LogResponse)(nil),      // 18: understudy.v1.LogResponse
-	(*SnapshotResponse)(nil), // 19: understudy.v1.SnapshotResponse
-	(*History)(nil),          // 20: understudy.v1.History
-	(*Timer)(nil),            // 21: understudy.v1.Timer
-	(*StreamState)(nil),      // 22: understudy.v1.StreamState
-	(*Output)(nil),           // 23: understudy.v1.Output
-	(*Metadata)(nil),         // 24: understudy.v1.Metadata
-	(*SessionState)(nil),     // 25: understudy.v1.SessionState
-	(*LoggedReply)(nil),      // 26: understudy.v1.LoggedReply
-	(*Acknowledgement)(nil),  // 27: understudy.v1.Acknowledgement
-	(Level)(0),               // 28: understudy.v1.Level
-	(*StoreMark)(nil),        // 29: understudy.v1.StoreMark
-	(*EpochStart)(nil),       // 30: understudy.v1.EpochStart
-	(*Run)(nil),              // 31: understudy.v1.Run
-	(*Streams)(nil),          // 32: understudy.v1.Streams
-	(*MetadataEntry)(nil),    // 33: understudy.v1.MetadataEntry
-	(*NewEpoch)(nil),         // 34: understudy.v1.NewEpoch
-	(*Start)(nil),            // 35: understudy.v1.Start
-	(Part)(0),                // 36: understudy.v1.Part
+	(*FollowRequest)(nil),       // 0: understudy.v1.FollowRequest
+	(*Detaching)(nil),           // 1: understudy.v1.Detaching
+	(*FollowHello)(nil),         // 2: understudy.v1.FollowHello
+	(*FollowResponse)(nil),      // 3: understudy.v1.FollowResponse
+	(*Detached)(nil),            // 4: understudy.v1.Detached
+	(*FollowWelcome)(nil),       // 5: understudy.v1.FollowWelcome
+	(*LoggedMessage)(nil),       // 6: understudy.v1.LoggedMessage
+	(*Outcome)(nil),             // 7: understudy.v1.Outcome
+	(*GroupSession)(nil),        // 8: understudy.v1.GroupSession
+	(*AnswerRequest)(nil),       // 9: understudy.v1.AnswerRequest
+	(*AnswerResponse)(nil),      // 10: understudy.v1.AnswerResponse
+	(*FetchRequest)(nil),        // 11: understudy.v1.FetchRequest
+	(*MessageID)(nil),           // 12: understudy.v1.MessageID
+	(*FetchResponse)(nil),       // 13: understudy.v1.FetchResponse
+	(*HearsRequest)(nil),        // 14: understudy.v1.HearsRequest
+	(*HearsResponse)(nil),       // 15: understudy.v1.HearsResponse
+	(*SnapshotRequest)(nil),     // 16: understudy.v1.SnapshotRequest
+	(*FingerprintRequest)(nil),  // 17: understudy.v1.FingerprintRequest
+	(*FingerprintResponse)(nil), // 18: understudy.v1.FingerprintResponse
+	(*LogRequest)(nil),          // 19: understudy.v1.LogRequest
+	(*LogResponse)(nil),         // 20: understudy.v1.LogResponse
+	(*SnapshotResponse)(nil),    // 21: understudy.v1.SnapshotResponse
+	(*History)(nil),             // 22: understudy.v1.History
+	(*Timer)(nil),               // 23: understudy.v1.Timer
+	(*StreamState)(nil),         // 24: understudy.v1.StreamState
+	(*Output)(nil),              // 25: understudy.v1.Output
+	(*Metadata)(nil),            // 26: understudy.v1.Metadata
+	(*SessionState)(nil),        // 27: understudy.v1.SessionState
+	(*LoggedReply)(nil),         // 28: understudy.v1.LoggedReply
+	(*Acknowledgement)(nil),     // 29: understudy.v1.Acknowledgement
+	(Level)(0),                  // 30: understudy.v1.Level
+	(*StoreMark)(nil),           // 31: understudy.v1.StoreMark
+	(*EpochStart)(nil),          // 32: understudy.v1.EpochStart
+	(*Run)(nil),                 // 33: understudy.v1.Run
+	(*Streams)(nil),             // 34: understudy.v1.Streams
+	(*MetadataEntry)(nil),       // 35: understudy.v1.MetadataEntry
+	(*NewEpoch)(nil),            // 36: understudy.v1.NewEpoch
+	(*Start)(nil),               // 37: understudy.v1.Start
+	(Part)(0),                   // 38: understudy.v1.Part
 }
 var file_understudy_v1_peer_proto_depIdxs = []int32{
 	2,  // 0: understudy.v1.FollowRequest.hello:type_name -> understudy.v1.FollowHello
-	27, // 1: understudy.v1.FollowRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
+	29, // 1: understudy.v1.FollowRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
 	1,  // 2: understudy.v1.FollowRequest.detach:type_name -> understudy.v1.Detaching
-	28, // 3: understudy.v1.FollowHello.level:type_name -> understudy.v1.Level
-	29, // 4: understudy.v1.FollowHello.mark:type_name -> understudy.v1.StoreMark
+	30, // 3: understudy.v1.FollowHello.level:type_name -> understudy.v1.Level
+	31, // 4: understudy.v1.FollowHello.mark:type_name -> understudy.v1.StoreMark
 	5,  // 5: understudy.v1.FollowResponse.welcome:type_name -> understudy.v1.FollowWelcome
-	30, // 6: understudy.v1.FollowResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	31, // 7: understudy.v1.FollowResponse.source_order_info:type_name -> understudy.v1.Run
+	32, // 6: understudy.v1.FollowResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	33, // 7: understudy.v1.FollowResponse.source_order_info:type_name -> understudy.v1.Run
 	6,  // 8: understudy.v1.FollowResponse.messages:type_name -> understudy.v1.LoggedMessage
 	4,  // 9: understudy.v1.FollowResponse.detached:type_name -> understudy.v1.Detached
-	32, // 10: understudy.v1.FollowResponse.streams:type_name -> understudy.v1.Streams
-	29, // 11: understudy.v1.FollowWelcome.mark:type_name -> understudy.v1.StoreMark
-	33, // 12: understudy.v1.Outcome.header:type_name -> understudy.v1.MetadataEntry
-	33, // 13: understudy.v1.Outcome.trailer:type_name -> understudy.v1.MetadataEntry
+	34, // 10: understudy.v1.FollowResponse.streams:type_name -> understudy.v1.Streams
+	31, // 11: understudy.v1.FollowWelcome.mark:type_name -> understudy.v1.StoreMark
+	35, // 12: understudy.v1.Outcome.header:type_name -> understudy.v1.MetadataEntry
+	35, // 13: understudy.v1.Outcome.trailer:type_name -> understudy.v1.MetadataEntry
 	8,  // 14: understudy.v1.Outcome.session:type_name -> understudy.v1.GroupSession
-	34, // 15: understudy.v1.AnswerRequest.new_epoch:type_name -> understudy.v1.NewEpoch
-	29, // 16: understudy.v1.AnswerRequest.mark:type_name -> understudy.v1.StoreMark
-	35, // 17: understudy.v1.AnswerResponse.starts:type_name -> understudy.v1.Start
-	31, // 18: understudy.v1.AnswerResponse.order:type_name -> understudy.v1.Run
-	29, // 19: understudy.v1.AnswerResponse.mark:type_name -> understudy.v1.StoreMark
+	36, // 15: understudy.v1.AnswerRequest.new_epoch:type_name -> understudy.v1.NewEpoch
+	31, // 16: understudy.v1.AnswerRequest.mark:type_name -> understudy.v1.StoreMark
+	37, // 17: understudy.v1.AnswerResponse.starts:type_name -> understudy.v1.Start
+	33, // 18: understudy.v1.AnswerResponse.order:type_name -> understudy.v1.Run
+	31, // 19: understudy.v1.AnswerResponse.mark:type_name -> understudy.v1.StoreMark
 	12, // 20: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
 	6,  // 21: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
-	29, // 22: understudy.v1.HearsRequest.mark:type_name -> understudy.v1.StoreMark
-	29, // 23: understudy.v1.HearsResponse.mark:type_name -> understudy.v1.StoreMark
-	35, // 24: understudy.v1.History.starts:type_name -> understudy.v1.Start
-	25, // 25: understudy.v1.History.sessions:type_name -> understudy.v1.SessionState
-	26, // 26: understudy.v1.History.replies:type_name -> understudy.v1.LoggedReply
-	22, // 27: understudy.v1.History.streams:type_name -> understudy.v1.StreamState
-	8,  // 28: understudy.v1.History.at:type_name -> understudy.v1.GroupSession
-	21, // 29: understudy.v1.History.timers:type_name -> understudy.v1.Timer
-	23, // 30: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
-	33, // 31: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
-	33, // 32: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
-	33, // 33: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
-	26, // 34: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
-	36, // 35: understudy.v1.Output.part:type_name -> understudy.v1.Part
-	33, // 36: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
-	33, // 37: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
-	33, // 38: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
-	0,  // 39: understudy.v1.Peer.Follow:input_type -> understudy.v1.FollowRequest
-	9,  // 40: understudy.v1.Peer.Answer:input_type -> understudy.v1.AnswerRequest
-	11, // 41: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
-	14, // 42: understudy.v1.Peer.Hears:input_type -> understudy.v1.HearsRequest
-	16, // 43: understudy.v1.Peer.Snapshot:input_type -> understudy.v1.SnapshotRequest
-	17, // 44: understudy.v1.Peer.Log:input_type -> understudy.v1.LogRequest
-	3,  // 45: understudy.v1.Peer.Follow:output_type -> understudy.v1.FollowResponse
-	10, // 46: understudy.v1.Peer.Answer:output_type -> understudy.v1.AnswerResponse
-	13, // 47: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
-	15, // 48: understudy.v1.Peer.Hears:output_type -> understudy.v1.HearsResponse
-	19, // 49: understudy.v1.Peer.Snapshot:output_type -> understudy.v1.SnapshotResponse
-	18, // 50: understudy.v1.Peer.Log:output_type -> understudy.v1.LogResponse
-	45, // [45:51] is the sub-list for method output_type
-	39, // [39:45] is the sub-list for method input_type
-	39, // [39:39] is the sub-list for extension type_name
-	39, // [39:39] is the sub-list for extension extendee
-	0,  // [0:39] is the sub-list for field type_name
+	31, // 22: understudy.v1.HearsRequest.mark:type_name -> understudy.v1.StoreMark
+	31, // 23: understudy.v1.HearsResponse.mark:type_name -> understudy.v1.StoreMark
+	16, // 24: understudy.v1.FingerprintRequest.snapshot:type_name -> understudy.v1.SnapshotRequest
+	37, // 25: understudy.v1.History.starts:type_name -> understudy.v1.Start
+	27, // 26: understudy.v1.History.sessions:type_name -> understudy.v1.SessionState
+	28, // 27: understudy.v1.History.replies:type_name -> understudy.v1.LoggedReply
+	24, // 28: understudy.v1.History.streams:type_name -> understudy.v1.StreamState
+	8,  // 29: understudy.v1.History.at:type_name -> understudy.v1.GroupSession
+	23, // 30: understudy.v1.History.timers:type_name -> understudy.v1.Timer
+	25, // 31: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
+	35, // 32: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
+	35, // 33: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
+	35, // 34: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
+	28, // 35: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
+	38, // 36: understudy.v1.Output.part:type_name -> understudy.v1.Part
+	35, // 37: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
+	35, // 38: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
+	35, // 39: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
+	0,  // 40: understudy.v1.Peer.Follow:input_type -> understudy.v1.FollowRequest
+	9,  // 41: understudy.v1.Peer.Answer:input_type -> understudy.v1.AnswerRequest
+	11, // 42: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
+	14, // 43: understudy.v1.Peer.Hears:input_type -> understudy.v1.HearsRequest
+	16, // 44: understudy.v1.Peer.Snapshot:input_type -> understudy.v1.SnapshotRequest
+	19, // 45: understudy.v1.Peer.Log:input_type -> understudy.v1.LogRequest
+	17, // 46: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
+	3,  // 47: understudy.v1.Peer.Follow:output_type -> understudy.v1.FollowResponse
+	10, // 48: understudy.v1.Peer.Answer:output_type -> understudy.v1.AnswerResponse
+	13, // 49: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
+	15, // 50: understudy.v1.Peer.Hears:output_type -> understudy.v1.HearsResponse
+	21, // 51: understudy.v1.Peer.Snapshot:output_type -> understudy.v1.SnapshotResponse
+	20, // 52: understudy.v1.Peer.Log:output_type -> understudy.v1.LogResponse
+	18, // 53: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
+	47, // [47:54] is the sub-list for method output_type
+	40, // [40:47] is the sub-list for method input_type
+	40, // [40:40] is the sub-list for extension type_name
+	40, // [40:40] is the sub-list for extension extendee
+	0,  // [0:40] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_peer_proto_init() }
@@ -2733,7 +2883,7 @@ func file_understudy_v1_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_peer_proto_rawDesc), len(file_understudy_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   27,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

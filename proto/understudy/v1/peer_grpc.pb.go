@@ -19,12 +19,13 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Peer_Follow_FullMethodName   = "/understudy.v1.Peer/Follow"
-	Peer_Answer_FullMethodName   = "/understudy.v1.Peer/Answer"
-	Peer_Fetch_FullMethodName    = "/understudy.v1.Peer/Fetch"
-	Peer_Hears_FullMethodName    = "/understudy.v1.Peer/Hears"
-	Peer_Snapshot_FullMethodName = "/understudy.v1.Peer/Snapshot"
-	Peer_Log_FullMethodName      = "/understudy.v1.Peer/Log"
+	Peer_Follow_FullMethodName      = "/understudy.v1.Peer/Follow"
+	Peer_Answer_FullMethodName      = "/understudy.v1.Peer/Answer"
+	Peer_Fetch_FullMethodName       = "/understudy.v1.Peer/Fetch"
+	Peer_Hears_FullMethodName       = "/understudy.v1.Peer/Hears"
+	Peer_Snapshot_FullMethodName    = "/understudy.v1.Peer/Snapshot"
+	Peer_Log_FullMethodName         = "/understudy.v1.Peer/Log"
+	Peer_Fingerprint_FullMethodName = "/understudy.v1.Peer/Fingerprint"
 )
 
 // PeerClient is the client API for Peer service.
@@ -45,6 +46,8 @@ type PeerClient interface {
 	Snapshot(ctx context.Context, in *SnapshotRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SnapshotResponse], error)
 	// What was ordered since a joiner was away, if this replica's journal has that: FAILED_PRECONDITION if it hasn't.
 	Log(ctx context.Context, in *LogRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[LogResponse], error)
+	// A hash of this replica's state, for a backup whose replies have differed.
+	Fingerprint(ctx context.Context, in *FingerprintRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FingerprintResponse], error)
 }
 
 type peerClient struct {
@@ -154,6 +157,25 @@ func (c *peerClient) Log(ctx context.Context, in *LogRequest, opts ...grpc.CallO
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Peer_LogClient = grpc.ServerStreamingClient[LogResponse]
 
+func (c *peerClient) Fingerprint(ctx context.Context, in *FingerprintRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FingerprintResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[5], Peer_Fingerprint_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[FingerprintRequest, FingerprintResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Peer_FingerprintClient = grpc.ServerStreamingClient[FingerprintResponse]
+
 // PeerServer is the server API for Peer service.
 // All implementations must embed UnimplementedPeerServer
 // for forward compatibility.
@@ -172,6 +194,8 @@ type PeerServer interface {
 	Snapshot(*SnapshotRequest, grpc.ServerStreamingServer[SnapshotResponse]) error
 	// What was ordered since a joiner was away, if this replica's journal has that: FAILED_PRECONDITION if it hasn't.
 	Log(*LogRequest, grpc.ServerStreamingServer[LogResponse]) error
+	// A hash of this replica's state, for a backup whose replies have differed.
+	Fingerprint(*FingerprintRequest, grpc.ServerStreamingServer[FingerprintResponse]) error
 	mustEmbedUnimplementedPeerServer()
 }
 
@@ -199,6 +223,9 @@ func (UnimplementedPeerServer) Snapshot(*SnapshotRequest, grpc.ServerStreamingSe
 }
 func (UnimplementedPeerServer) Log(*LogRequest, grpc.ServerStreamingServer[LogResponse]) error {
 	return status.Error(codes.Unimplemented, "method Log not implemented")
+}
+func (UnimplementedPeerServer) Fingerprint(*FingerprintRequest, grpc.ServerStreamingServer[FingerprintResponse]) error {
+	return status.Error(codes.Unimplemented, "method Fingerprint not implemented")
 }
 func (UnimplementedPeerServer) mustEmbedUnimplementedPeerServer() {}
 func (UnimplementedPeerServer) testEmbeddedByValue()              {}
@@ -290,6 +317,17 @@ func _Peer_Log_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Peer_LogServer = grpc.ServerStreamingServer[LogResponse]
 
+func _Peer_Fingerprint_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(FingerprintRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(PeerServer).Fingerprint(m, &grpc.GenericServerStream[FingerprintRequest, FingerprintResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Peer_FingerprintServer = grpc.ServerStreamingServer[FingerprintResponse]
+
 // Peer_ServiceDesc is the grpc.ServiceDesc for Peer service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -327,6 +365,11 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "Log",
 			Handler:       _Peer_Log_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "Fingerprint",
+			Handler:       _Peer_Fingerprint_Handler,
 			ServerStreams: true,
 		},
 	},

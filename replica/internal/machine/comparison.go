@@ -2,6 +2,7 @@ package machine
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/understudy-rpc/understudy/orderstate"
 )
@@ -12,8 +13,9 @@ import (
 // The sums may be apart by what was found before, or by what came before the two were compared: so
 // one turn's digest counts, which is what it has added to the sum.
 type Comparison struct {
-	// WantsAll says that turns have said something else: the sums up to each are wanted.
-	WantsAll bool
+	// Unlocated is a mismatch of the sums whose entry is not known yet, or nil. Locating it needs
+	// the other replica's sum at each entry.
+	Unlocated *Difference
 
 	own   *Digests
 	joins bool                // the state was another replica's, which may have differed already
@@ -34,11 +36,47 @@ type Difference struct {
 	First, Last orderstate.OrderNum
 	Method      string // empty: it isn't known, or the turn was no method's
 	What        string // has differed
+	// Significant is set if messages or status codes differ, not only error texts or metadata.
+	Significant bool
+	// OtherMethods lists the methods of further mismatches that the same comparison found.
+	OtherMethods []string
+}
+
+func (d *Difference) String() string {
+	if d.Last > d.First {
+		return fmt.Sprintf("mismatch between entries %d and %d: %s", d.First, d.Last, d.What)
+	}
+	return fmt.Sprintf("mismatch at entry %d, method %q: %s", d.First, d.Method, d.What)
+}
+
+func newDifference(first, last orderstate.OrderNum, by Digest) *Difference {
+	return &Difference{First: first, Last: last, What: by.what(), Significant: by.significant()}
+}
+
+// merge combines d, which may be nil, with a later mismatch. The result describes the first
+// significant mismatch, or else the first.
+func (d *Difference) merge(later *Difference) *Difference {
+	switch {
+	case d == nil:
+		return later
+	case later.Significant && !d.Significant:
+		d, later = later, d
+		d.OtherMethods = later.OtherMethods
+	}
+	if later.Method != d.Method && !slices.Contains(d.OtherMethods, later.Method) {
+		d.OtherMethods = append(d.OtherMethods, later.Method)
+	}
+	return d
 }
 
 // Compare begins to compare with another replica. What has differed before that isn't known any
 // more counts for who joins only: it can get the right state at once.
 func (d *Digests) Compare(joins bool) *Comparison { return &Comparison{own: d, joins: joins} }
+
+// CompareAfter begins to compare with a replica that has the same sum at entry k.
+func (d *Digests) CompareAfter(k orderstate.OrderNum) *Comparison {
+	return &Comparison{own: d, upTo: k}
+}
 
 // Hears takes what the other replica has told. Until its turns are over here, what comes next is
 // left out, unless it says more.
@@ -71,34 +109,34 @@ func (c *Comparison) Finds() *Difference {
 	}
 	apart := digestOf(t.sums[len(t.sums)-1]).minus(ours)
 	if apart == c.apart {
-		c.upTo, c.WantsAll = t.last, false
+		c.upTo, c.Unlocated = t.last, nil
 		return nil
 	}
 	if len(t.sums) == 1 {
-		c.WantsAll = true
+		c.Unlocated = newDifference(c.upTo+1, t.last, apart.minus(c.apart))
 		return nil
 	}
 	first, own := c.own.upTo(t.last)
 	since := max(c.upTo, first, t.last+1-orderstate.OrderNum(len(t.sums)))
-	upTo := c.upTo
-	c.upTo, c.apart, c.WantsAll = t.last, apart, false
 	other := t.sums[len(t.sums)-1-int(t.last-since):]
 	own = own[since-first:]
+	var found *Difference
+	if by := digestOf(other[0]).minus(own[0].sum).minus(c.apart); by != (Digest{}) && (c.upTo > 0 || c.joins) {
+		found = newDifference(c.upTo+1, since, by)
+	}
+	c.upTo, c.apart, c.Unlocated = t.last, apart, nil
 	for i := range own[1:] {
 		theirs := digestOf(other[i+1]).minus(digestOf(other[i]))
 		if ours := own[i+1].sum.minus(own[i].sum); ours != theirs {
 			k := since + orderstate.OrderNum(i) + 1
-			d := &Difference{First: k, Last: k, What: ours.minus(theirs).what()}
+			d := newDifference(k, k, ours.minus(theirs))
 			if m := own[i+1].method; m != nil {
 				d.Method = *m
 			}
-			return d
+			found = found.merge(d)
 		}
 	}
-	if upTo == 0 && !c.joins {
-		return nil
-	}
-	return &Difference{First: upTo + 1, Last: since, What: apart.minus(c.apart).what()}
+	return found
 }
 
 // what names that in which two digests differ.

@@ -20,6 +20,16 @@ type Digest struct{ messages, rest uint32 }
 func (d Digest) plus(e Digest) Digest  { return Digest{d.messages + e.messages, d.rest + e.rest} }
 func (d Digest) minus(e Digest) Digest { return Digest{d.messages - e.messages, d.rest - e.rest} }
 
+// codeBits is the number of low bits of Digest.rest that depend on status codes only. Addition and
+// multiplication never carry downwards, so this also holds for sums and differences of digests.
+const codeBits = 12
+
+// significant reports whether a difference of two digests involves messages or status codes, rather
+// than only metadata or the text and details of errors.
+func (d Digest) significant() bool { return d.messages != 0 || d.rest%(1<<codeBits) != 0 }
+
+func (r *Reply) code() uint32 { return uint32(r.st.GetCode()) }
+
 // at is a turn's digest as it counts in the sum. That differs from place to place: so two turns
 // that have said each other's words don't make up for it.
 func (d Digest) at(k orderstate.OrderNum) Digest {
@@ -61,7 +71,11 @@ func (d *Digests) replies(r *Reply) {
 	if r == nil {
 		return
 	}
-	d.turn = d.turn.plus(Digest{crc32.Checksum(r.Payload, castagnoli), d.endsWith(0, r)})
+	payload := r.Payload
+	if r.canonical != nil {
+		payload, r.canonical = r.canonical, nil
+	}
+	d.turn = d.turn.plus(Digest{crc32.Checksum(payload, castagnoli), d.endsWith(0, r)<<codeBits + r.code()})
 }
 
 // asks adds what the present turn asks for outside its group.
@@ -71,7 +85,7 @@ func (d *Digests) asks(sum uint32) { d.turn.messages += sum }
 func (d *Digests) endsWith(sum uint32, r *Reply) uint32 {
 	if r.st != nil {
 		b, _ := proto.MarshalOptions{Deterministic: true}.Marshal(r.st) // it was checked when it was said
-		sum = crc32.Update(sum, castagnoli, b)
+		sum = crc32.Update(sum, castagnoli, wire.Canonical(r.st, b))
 	}
 	if len(r.Header)+len(r.Trailer) > 0 {
 		for _, md := range [...]map[string][]string{r.Header, r.Trailer} {
@@ -91,11 +105,12 @@ func (d *Digests) says(openedAt orderstate.OrderNum, number uint64, part pb.Part
 	sum := crc32.Update(crc32.Checksum(d.scratch, castagnoli), castagnoli, message)
 	if end != nil {
 		sum = d.endsWith(sum, end)
+		d.turn.rest += (end.code() + 1) * (2*uint32(openedAt) + 1)
 	}
 	if part == pb.Part_PART_MESSAGE {
 		d.turn.messages += sum
 	} else {
-		d.turn.rest += sum
+		d.turn.rest += sum << codeBits
 	}
 }
 

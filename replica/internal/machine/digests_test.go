@@ -97,7 +97,7 @@ func differing(t *testing.T, n int, when func(turn int) bool) (here, there *Mach
 func compares(t *testing.T, c *Comparison, there *Machine) *Difference {
 	t.Helper()
 	for range 2 {
-		if err := c.Hears(there.Digests.Newest(c.WantsAll, nil)); err != nil {
+		if err := c.Hears(there.Digests.Newest(c.Unlocated != nil, nil)); err != nil {
 			t.Fatal(err)
 		}
 		if d := c.Finds(); d != nil {
@@ -118,7 +118,7 @@ func TestTurnThatDiffersIsFound(t *testing.T) {
 			d.Method != method || d.What != "status or metadata" {
 			t.Errorf("of %d turns: %+v", n, d)
 		}
-		if d := compares(t, c, there); d != nil || c.WantsAll {
+		if d := compares(t, c, there); d != nil || c.Unlocated != nil {
 			t.Errorf("again: %+v", d)
 		}
 	}
@@ -175,7 +175,7 @@ func TestComparisonTakesWhatCanBe(t *testing.T) {
 		}
 	}
 	replays(t, there, request(t, 4, ""), request(t, 5, ""))
-	c.WantsAll = true
+	c.Unlocated = new(Difference)
 	if d := compares(t, c, there); d != nil {
 		t.Errorf("before it was executed: %+v", d)
 	}

@@ -136,6 +136,7 @@ func (h handler) SendMsg(v any) error {
 	case len(message) > wire.MaxMessage:
 		return errReplyTooLarge(st.Method.Name, len(message)).Err()
 	}
+	canonical := wire.Canonical(v.(proto.Message), message)
 	for by := c.of.(*Stream); st.broken == nil; {
 		switch {
 		case by.again.enters && by != st:
@@ -144,7 +145,7 @@ func (h handler) SendMsg(v any) error {
 		case !by.again.enters && st.hasRoom(message):
 			st.heads(false)
 			o := st.says()
-			o.Part, o.Message = pb.Part_PART_MESSAGE, message
+			o.Part, o.Message, o.canonical = pb.Part_PART_MESSAGE, message, canonical
 			st.out.say(o)
 			st.tells()
 			return nil
@@ -154,7 +155,7 @@ func (h handler) SendMsg(v any) error {
 			break
 		}
 		sum := fnv.New64a()
-		_, _ = sum.Write(message)
+		_, _ = sum.Write(canonical)
 		if !st.stage.park(c, fmt.Sprintf("the client, to take a message (%x)", sum.Sum64()), func() {
 			st.stage.waits(c)
 			st.writers = append(st.writers, c)

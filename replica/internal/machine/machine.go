@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/turn"
@@ -142,7 +143,11 @@ func (m *Machine) take(method *Method, caller metadata.MD, o orderstate.OrderInf
 		t.End()
 		said.OrderNum = max(o.OrderNum, m.outside.last) // its source is to know of what it depends on
 	}()
-	return m.app.call(WithCaller(t.Context(), caller), t, said, w)
+	value = m.app.call(WithCaller(t.Context(), caller), t, said, w)
+	if reply, ok := value.(proto.Message); ok {
+		said.canonical = wire.Canonical(reply, said.Payload)
+	}
+	return value
 }
 
 // WithCaller returns a context in which a handler can read what it may of its caller's metadata.

@@ -29,6 +29,8 @@ type Output struct {
 	Foreign  bool                // that was another session's
 	Message  []byte
 	End      *Reply // of PART_END
+
+	canonical []byte // if not nil, replaces Message in the digest
 }
 
 // Sender sends what a streaming call says. It is woken when there is something new.
@@ -121,9 +123,13 @@ func (out *outbox) say(o Output) {
 
 func (out *outbox) add(o Output) {
 	o.Progress, o.Number = out.Progress, out.taken+uint64(len(out.outputs))+1
+	message := o.Message
+	if o.canonical != nil {
+		message, o.canonical = o.canonical, nil
+	}
 	out.outputs = append(out.outputs, o)
 	out.grows(wire.InWindow(len(o.Message)))
-	out.digests.says(out.openedAt, o.Number, o.Part, o.Message, o.End)
+	out.digests.says(out.openedAt, o.Number, o.Part, message, o.End)
 	out.ended = out.ended || o.End != nil
 }
 

@@ -22,6 +22,8 @@ type Reply struct {
 
 	st   *spb.Status // the error
 	size int         // as it counts in the reply log
+
+	canonical []byte // Payload as it counts in the digest; released at the end of the turn
 }
 
 // onlyPlace is what the reply log has of a message without a reply, if it has anything: an opening

@@ -56,19 +56,27 @@ func (m *Machine) Snapshot(past Past) (*Snapshot, error) {
 		h.At = append(h.At, sessionToProto(name, m.outside.at[name]))
 	}
 	h.Timers = slices.Clone(m.outside.timers.all)
-	m.app.turns.running(&snapshotting)
-	s := &Snapshot{app: m.app, history: h}
-	err = m.app.Apart(context.Background(), snapshotting, func() (err error) {
-		s.write, err = m.app.state.Snapshot()
+	write, err := m.app.snapshot()
+	if err != nil {
+		return nil, err
+	}
+	return &Snapshot{app: m.app, history: h, write: write}, nil
+}
+
+// snapshot calls the service's Snapshot. The caller must hold the turn.
+func (a *App) snapshot() (write func(io.Writer) error, err error) {
+	a.turns.running(&snapshotting)
+	err = a.Apart(context.Background(), snapshotting, func() (err error) {
+		write, err = a.state.Snapshot()
 		return err
 	})
-	if err == nil && s.write == nil {
+	if err == nil && write == nil {
 		err = errors.New("it has returned no function, and no error")
 	}
 	if err != nil {
 		return nil, status.Errorf(codes.Internal, "understudy: Snapshot: %v", err)
 	}
-	return s, nil
+	return write, nil
 }
 
 // Executed is the turn as of which it is.

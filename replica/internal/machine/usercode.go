@@ -71,7 +71,7 @@ func (r *Reply) fails(err error) {
 	if st.Code() == codes.OK {
 		st = status.New(codes.Unknown, st.Message())
 	}
-	r.Payload, r.st = nil, st.Proto()
+	r.Payload, r.canonical, r.st = nil, nil, st.Proto()
 }
 
 // withoutOurs is metadata of the user's, without our key.

@@ -40,7 +40,7 @@ func (m *Member) Hears(req *pb.HearsRequest) *pb.HearsResponse {
 	defer m.mu.Unlock()
 	resp := &pb.HearsResponse{
 		Incarnation: m.Self.Incarnation, Replica: m.Self.Name, AcknowledgedEpoch: uint64(m.role.epoch()),
-		TakesOver: m.takingOver() != nil,
+		TakesOver: m.takingOver() != nil, Quarantined: m.Quarantined(),
 	}
 	if m.group == 0 || req.GetGroup() != m.group {
 		return resp
@@ -234,6 +234,9 @@ func (a Answers) past(e orderstate.Epoch) (machine.Past, error) {
 	defer m.mu.Unlock()
 	if !isIn(m.role, e) {
 		return machine.Past{}, errStale
+	}
+	if m.Quarantine.evidence().state != nil {
+		return machine.Past{}, ErrQuarantined
 	}
 	h, executed := m.role.history(), m.Machine.Executed()
 	past := machine.Past{

@@ -45,6 +45,8 @@ type Config struct {
 	Reads       bool             // the application has a method that is read-only
 	Standby     Standby          // what this replica does while it follows
 	Stats       *Stats
+	Quarantine  *Quarantine // shared by all incarnations
+	Stateless   bool        // the service has no snapshot to compare
 }
 
 // Standby is what a replica does while it follows.

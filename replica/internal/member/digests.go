@@ -1,7 +1,6 @@
 package member
 
 import (
-	"fmt"
 	"log/slog"
 
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -15,6 +14,7 @@ type comparison struct {
 	*common
 	epoch orderstate.Epoch    // the primary's
 	build uint64              // which program that is
+	since orderstate.OrderNum // later entries were ordered while this replica was a backup
 	with  *machine.Comparison // nil before the first message of an epoch
 }
 
@@ -24,7 +24,7 @@ func (c *comparison) begins(e orderstate.Epoch) {
 }
 
 // wants says whether the digests of the turns before are wanted, too.
-func (c *comparison) wants() bool { return c.with != nil && c.with.WantsAll }
+func (c *comparison) wants() bool { return c.with != nil && c.with.Unlocated != nil }
 
 // hears takes what the turns of an epoch's primary have said.
 func (c *comparison) hears(e orderstate.Epoch, resp *pb.FollowResponse) error {
@@ -34,43 +34,74 @@ func (c *comparison) hears(e orderstate.Epoch, resp *pb.FollowResponse) error {
 	if w := resp.GetWelcome(); w != nil {
 		c.build = w.GetBuild()
 	}
-	if err := c.with.Hears(orderstate.OrderNum(resp.GetExecuted()), resp.GetDigests()); err != nil {
+	return c.with.Hears(orderstate.OrderNum(resp.GetExecuted()), resp.GetDigests())
+}
+
+// receiveDigests compares the digests in a message of the primary.
+func (f *following) receiveDigests(u *upstream, resp *pb.FollowResponse) error {
+	if err := f.compared.hears(f.epoch(), resp); err != nil {
 		return err
 	}
-	c.looks()
+	if !u.serving && len(resp.GetDigests()) > 0 {
+		u.serving = true
+		if f.compared.build == f.m.Build { // the group now runs this release
+			f.m.Quarantine.setRelease(nil)
+		}
+		f.m.quarantineChanged()
+	}
+	f.compareDigests()
 	return nil
 }
 
-// looks compares what was executed here by now. If it differs, this replica begins again, with the
-// primary's state. But another build of the service may write some texts otherwise, as those of
-// protobuf's errors: to begin again would change nothing.
-func (c *comparison) looks() {
-	if c.with == nil {
+// compareDigests compares the output of the entries executed so far with the primary's.
+func (f *following) compareDigests() {
+	c := &f.compared
+	if c.with == nil || f.resync.paused() { // the sums are about to be replaced
 		return
 	}
-	before := c.with.UpTo()
+	before, wanted := c.with.UpTo(), c.wants()
 	d := c.with.Finds()
 	if before > 0 { // else it is where they begin
 		c.Stats.Compared.Add(uint64(c.with.UpTo() - before))
 	}
-	if d == nil {
-		return
-	}
-	c.Stats.Differing.Add(1)
-	c.Stats.Difference.CompareAndSwap(nil, d)
-	another := c.build != c.Build
-	c.rarely(slog.LevelError, "a turn has said something else than at the primary: is its handler deterministic?",
-		"method", d.Method, "orderNum", uint64(d.First), "upTo", uint64(d.Last), "differs", d.What, "anotherBuild",
-		another)
-	if !another {
-		c.end(&DifferingError{d})
+	if d != nil {
+		f.reportMismatch(d)
+	} else if c.wants() && !wanted {
+		f.m.upstream.isDue()
 	}
 }
 
-// DifferingError ends the life of a replica whose turn has said something else than the primary's.
-type DifferingError struct{ *machine.Difference }
+// reportUnlocated reports a mismatch that a lost primary can no longer help to locate, unless a
+// harmless method may explain it.
+func (f *following) reportUnlocated() {
+	c := &f.compared
+	if c.wants() && (c.with.UpTo() > 0 || c.since == 0) && !(f.canCompareState() && c.Quarantine.anyHarmless()) {
+		d := c.with.Unlocated
+		c.with.Unlocated = nil
+		f.reportMismatch(d)
+	}
+}
 
-func (e *DifferingError) Error() string {
-	return fmt.Sprintf("replica: turn %d, of %q, has said something else than at the primary: %s", e.First, e.Method,
-		e.What)
+// reportMismatch logs a mismatch with the primary and records it in the quarantine.
+func (f *following) reportMismatch(d *machine.Difference) {
+	c := &f.compared
+	c.Stats.Differing.Add(1)
+	c.Stats.Difference.CompareAndSwap(nil, d)
+	another, level := c.build != c.Build, slog.LevelError
+	if f.canCompareState() {
+		level = slog.LevelWarn // an error follows if the state differs too
+	}
+	c.rarely(level, "a turn has said something else than at the primary: is its handler deterministic?",
+		"method", d.Method, "orderNum", uint64(d.First), "upTo", uint64(d.Last), "differs", d.What, "anotherBuild",
+		another)
+	if another && !d.Significant { // protobuf varies the text of its errors between builds
+		return
+	}
+	// The release is not at fault for a state that was already suspect, or for an old entry that
+	// the primary's release may have inherited too.
+	if another && d.Last > c.since && c.Quarantine.evidence().state == nil {
+		c.Quarantine.setRelease(d)
+	}
+	c.Quarantine.add(d, max(d.Last, c.with.UpTo()), !f.canCompareState())
+	f.m.quarantineChanged()
 }

@@ -70,6 +70,8 @@ type Mark struct {
 	Number uint64
 	Last   orderstate.OrderNum
 	logged int // bytes since the cut before
+
+	generation int // of the state; see keeper
 }
 
 // CutDue says whether the journal has enough behind its cut for another one.
@@ -82,7 +84,7 @@ func (d Disk) CutDue() (Mark, bool) {
 		least = 2
 	}
 	due := k.logged >= least*m.Memory.Bound()/4 || k.written.last >= k.cutAt+orderstate.OrderNum(least*cutTurns)
-	return Mark{k.number, k.written.last, k.logged}, due && m.role.stable() > k.cutAt
+	return k.position(), due && m.role.stable() > k.cutAt
 }
 
 // Has says whether the journal has the entry of a turn behind its cut, with all that came then.
@@ -103,7 +105,7 @@ func (d Disk) Snapshot(ctx context.Context, least orderstate.OrderNum) (*machine
 	epoch, full := m.role.epoch(), k.logged >= m.Memory.Bound()/4*3 || k.written.last >= k.cutAt+4*cutTurns
 	idles := m.following() != nil && m.standby.idles()
 	m.mu.Unlock()
-	if idles {
+	if idles || m.Quarantine.evidence().state != nil {
 		return nil, nil
 	}
 	if !full {
@@ -133,7 +135,7 @@ func (d Disk) IsStable(k orderstate.OrderNum) bool {
 func (d Disk) Lacks(at Mark) bool {
 	d.m.mu.Lock()
 	defer d.m.mu.Unlock()
-	return at.Last >= d.m.keeper.cutAt
+	return at.Last >= d.m.keeper.cutAt && at.generation == d.m.keeper.generation
 }
 
 // HasCut notes that the journal begins with a cut that replaces all up to a mark.

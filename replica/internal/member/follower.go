@@ -136,6 +136,10 @@ func (f *Follower) Take(req *pb.FollowRequest) (grows bool, err error) {
 		p.stage = max(p.stage, restored)
 	}
 	f.executes(m.Machine.Executed(), req)
+	if p.quarantined != req.GetQuarantined() || f.resyncing != req.GetResyncing() {
+		p.quarantined, f.resyncing = req.GetQuarantined(), req.GetResyncing()
+		m.after(moved{rare: true})
+	}
 	l.Roster.heardBy(f.follower, req)
 	a := req.GetAcknowledgement()
 	if a == nil || orderstate.Epoch(a.GetEpoch()) != l.Epoch {
@@ -172,7 +176,9 @@ func (f *Follower) Next() (parts []*pb.FollowResponse, last *pb.FollowResponse) 
 	last.TurnTimeUs = proto.Uint64(uint64(f.Leading.m.Machine.TurnTime() / time.Microsecond))
 	last.Clients = uint32(len(f.Leading.m.sources.bySession))
 	last.Succeeds = f.Leading.Succession.to == f.follower
-	f.tells(f.Leading.m.Machine.Digests, last)
+	if f.Leading.served { // until then its own state may prove to be the wrong one
+		f.tells(f.Leading.m.Machine.Digests, last)
+	}
 	f.tellCalls(f.Leading.m.sources.calls, last)
 	if f.Leading.m.bells.asking > 0 || !f.Leading.gate {
 		last.Acknowledge = uint64(f.Leading.primary.Last())
@@ -253,6 +259,7 @@ func (m *Member) AwaitHeir(ctx context.Context) (last bool) {
 	if l == nil {
 		return false
 	}
+	l.Roster.awaitResynced(ctx)
 	for l.Roster.isLast() {
 		if !l.Roster.hasJoiner() || ctx.Err() != nil {
 			return true

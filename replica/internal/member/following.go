@@ -24,7 +24,8 @@ type following struct {
 	lacking  chan struct{} // capacity 1: messages are ordered and not held
 	suspects map[orderstate.Session]*suspect
 	compared comparison
-	heir     bool // of who was in-sync, and may lack what others hold (D6)
+	resync   *Resync // the attempt in progress, or nil
+	heir     bool    // of who was in-sync, and may lack what others hold (D6)
 
 	primaryClients int // sessions connected to the primary, as it last reported
 }
@@ -40,7 +41,7 @@ func (f *following) logs() *following             { return f }
 func newFollowing(m *Member, b *orderstate.Backup, start *pb.EpochStart) *following {
 	return &following{
 		m: m, backup: b, start: start, lacking: make(chan struct{}, 1),
-		suspects: map[orderstate.Session]*suspect{}, compared: comparison{common: m.common},
+		suspects: map[orderstate.Session]*suspect{}, compared: comparison{common: m.common, since: b.Last()},
 	}
 }
 
@@ -229,6 +230,7 @@ func (f *following) says(u *upstream) *pb.FollowRequest {
 	req := &pb.FollowRequest{
 		Restored: true, Executed: uint64(f.m.reached(f.m.standby)),
 		Full: f.isFull(), WantsMark: f.m.giving > 0, WantsDigests: f.compared.wants(),
+		Quarantined: f.m.Quarantined(), Resyncing: f.m.Quarantine.Pending(),
 	}
 	u.tell(req)
 	if e, k, ok := f.backup.Acknowledgement(); ok {
@@ -306,7 +308,7 @@ func (f *following) followed(u *upstream, resp *pb.FollowResponse) error {
 	}
 	what.kept = true
 	f.catchesUp()
-	return f.compared.hears(f.backup.Epoch(), resp)
+	return f.receiveDigests(u, resp)
 }
 
 // catchesUp: an heir holds all from before its epoch, and so is a backup like any other.

@@ -25,8 +25,10 @@ func (s *Succession) Successor(ctx context.Context, name string) (to election.Me
 	for target := m.Machine.Executed(); ; {
 		f := l.Roster.successor(name)
 		switch {
-		case l.over() || !l.gate:
+		case l.over() || !l.gate && !l.withheld:
 			return election.Member{}, ErrNotPrimary
+		case f == nil && l.Roster.hasQuarantined(name):
+			return election.Member{}, fmt.Errorf("%w: the successor's status names the entry", ErrQuarantined)
 		case f == nil && name == "":
 			return election.Member{}, errNoHeir
 		case f == nil:
@@ -106,7 +108,8 @@ func (rs *Roster) successor(name string) (best *follower) {
 	now := rs.m.Clock()
 	for _, p := range rs.peers {
 		f := p.stream
-		if p.stage != inSync || f == nil || now-f.heard > Silence || name != "" && p.member.Name != name {
+		if p.stage != inSync || p.quarantined || f == nil || now-f.heard > Silence ||
+			name != "" && p.member.Name != name {
 			continue
 		}
 		if best == nil || rs.succeeds(f, best) {
@@ -156,7 +159,7 @@ func (s *Succession) Offer(ctx context.Context, leaves bool) (first orderstate.O
 	l, m := s.l, s.l.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if l.over() || !l.gate {
+	if l.over() || !l.gate && !l.withheld {
 		return 0, ErrNotPrimary
 	}
 	l.gate = false
@@ -193,7 +196,7 @@ func (s *Succession) Keep() {
 }
 
 func (s *Succession) keep() {
-	s.l.gate, s.offers, s.to = true, false, nil
+	s.l.gate, s.offers, s.to = s.l.served, false, nil
 	s.l.m.after(moved{rare: true})
 }
 

@@ -34,6 +34,14 @@ type keeper struct {
 	number uint64              // of the last record
 	cutAt  orderstate.OrderNum // the journal's cut is as of this turn, or a later one
 	logged int                 // bytes of the records after it
+
+	quarantine evidence // as last written
+	generation int      // incremented when the state is replaced, which invalidates checkpoints in progress
+}
+
+// position returns the current end of the journal.
+func (k *keeper) position() Mark {
+	return Mark{Number: k.number, Last: k.written.last, logged: k.logged, generation: k.generation}
 }
 
 // progress is how far the order, and the starts of epochs, have come.

@@ -25,6 +25,8 @@ type Leading struct {
 	start   *pb.EpochStart   // of its epoch
 
 	gate      bool                   // calls may be ordered (R12.4)
+	served    bool                   // it has started serving in this epoch
+	withheld  bool                   // only the quarantine keeps it from starting
 	authority time.Duration          // up to this reading of the clock it may transmit (R10)
 	wall      *clock.Steady          // what is recorded as a turn's time
 	push      chan struct{}          // capacity 1: a null message is due

@@ -38,6 +38,9 @@ type Member struct {
 
 // New returns a member without a state. Its life is ctx, which end ends, with the reason.
 func New(ctx context.Context, end context.CancelCauseFunc, c Config) *Member {
+	if c.Quarantine == nil {
+		c.Quarantine = new(Quarantine)
+	}
 	m := &Member{common: &common{Config: c, ctx: ctx, end: end}, bells: newBells(), role: joining{}}
 	m.keeper, m.sources = newKeeper(m.common), newSources(m)
 	if c.Standby != Executes {

@@ -36,6 +36,8 @@ type peer struct {
 	doubted bool          // its eviction may take place yet
 	lost    time.Duration // when a member's stream ended; 0: it has had none in this epoch
 	stream  *follower     // nil without one
+
+	quarantined bool // as it last reported
 }
 
 // others has the other replicas of the group. While taking over, they are those that are in-sync.
@@ -100,9 +102,11 @@ type follower struct {
 	owes      orderstate.OrderNum // what it has to acknowledge within fullSilence, since owesSince; 0: nothing
 	owesSince time.Duration
 	wantsMark bool // a snapshot that it is to give waits for streaming calls
+	resyncing bool // it has yet to compare or replace its state
 
 	digested     orderstate.OrderNum // the turn up to which it was told the digest
 	wantsDigests bool                // it wants those of the turns before, too
+	askedDigests bool                // its last message asked for them
 	sums         []uint64            // the room of those that are told
 }
 

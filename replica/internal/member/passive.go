@@ -108,7 +108,8 @@ func (p Passive) Restores() (state State, secret []byte) {
 	p.m.mu.Lock()
 	defer p.m.mu.Unlock()
 	s := p.m.standby
-	if !s.isBehind() || p.m.Standby == Cold && !s.loads && !s.awake && p.m.following() != nil ||
+	f := p.m.following()
+	if !s.isBehind() || p.m.Standby == Cold && !s.loads && !s.awake && f != nil && !f.resync.paused() ||
 		len(p.m.taken) > 0 { // their handler has ended its goroutine
 		return nil, nil
 	}

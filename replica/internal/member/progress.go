@@ -32,7 +32,7 @@ func (rs *Roster) stuck(f *follower, now time.Duration) error {
 		return nil
 	}
 	limit := executeSilence
-	if rs.gives(f) {
+	if rs.gives(f) || f.resyncing {
 		f.gave = now
 	}
 	if f.gave != 0 && now-f.gave <= executeSilence {

@@ -49,7 +49,7 @@ func (m *Member) Upstream(cut context.CancelCauseFunc) (*Upstream, error) {
 		Hello: &pb.FollowHello{
 			Group: m.view.Group.ID, Replica: m.Self.Name, Incarnation: m.Self.Incarnation,
 			Epoch: uint64(m.role.epoch()), Joining: f == nil || !f.inSync, Versions: m.Versions,
-			Level: pb.Level(m.level() + 1), Mark: m.mark(),
+			Level: pb.Level(m.level() + 1), Mark: m.mark(), Differed: m.Quarantine.Pending(),
 		},
 	}, nil
 }
@@ -68,6 +68,12 @@ func (u *Upstream) Opened() {
 func (u *Upstream) Leave() {
 	u.m.mu.Lock()
 	defer u.m.mu.Unlock()
+	if f := u.m.following(); f != nil {
+		f.reportUnlocated()
+		if f.resync != nil {
+			f.resync.cancel(errResyncInterrupted)
+		}
+	}
 	u.m.upstream = nil
 	u.kept.drop()
 }
@@ -113,6 +119,8 @@ func (u *Upstream) Join(
 	m.Learn(w.GetMark())
 	m.role = u.as
 	m.keeper.begins(b)
+	m.Quarantine.replaced(noLimit) // a replica with a pending mismatch joins from the primary's checkpoint
+	m.saveQuarantine(true)
 	m.standby.begins(b.History().CutAt(), state)
 	m.after(moved{rare: true})
 	m.mu.Unlock()
@@ -150,6 +158,7 @@ func (u *Upstream) Listen() {
 	if f := u.m.following(); f != nil {
 		f.cutUnheard()
 		f.forgive()
+		f.resync.abortIfBacklogged()
 	}
 }
 

@@ -47,7 +47,7 @@ func (m *Member) Found(group election.Group, secret []byte, e orderstate.Epoch) 
 }
 
 // Open opens the gate when R12.4 allows, and returns the first place of the epoch, and what was to
-// be done before.
+// be done before. After ErrQuarantined the primary may hand over, or call Open again.
 func (l *Leading) Open(ctx context.Context) (first orderstate.OrderNum, before CatchUp, err error) {
 	l.m.mu.Lock()
 	defer l.m.mu.Unlock()
@@ -55,6 +55,12 @@ func (l *Leading) Open(ctx context.Context) (first orderstate.OrderNum, before C
 	if err != nil {
 		return 0, before, err
 	}
+	if l.withheld = l.m.Quarantined(); l.withheld {
+		return 0, before, ErrQuarantined
+	}
+	l.served = true
+	l.m.Quarantine.Clear()
+	l.m.saveQuarantine(false)
 	l.caughtUp.Replay += l.m.Machine.TurnTime()
 	if s := l.m.standby; s != nil {
 		l.caughtUp.Restore = s.took

@@ -1,6 +1,7 @@
 package member
 
 import (
+	"fmt"
 	"log/slog"
 	"math"
 	"slices"
@@ -22,6 +23,9 @@ type Roster struct {
 
 	passes  bool // that was said, and no null message has come since
 	awaited bool // somebody waits for the journal to have what the next null message tells
+
+	unprotected bool   // the loss of the last backup was logged
+	lastLoss    string // why the most recent backup was lost
 }
 
 // keptAbove is from where on the log is kept for joiners.
@@ -279,7 +283,8 @@ func (rs *Roster) drop(f *follower, why error) {
 func (rs *Roster) donor(hello *pb.FollowHello) (name, addr string) {
 	for _, p := range rs.peers {
 		m := p.member
-		if !p.stage.isMember() || p.stream == nil || m.Name == hello.GetAvoid() || hello.GetDiffered() {
+		if !p.stage.isMember() || p.stream == nil || p.quarantined || m.Name == hello.GetAvoid() ||
+			hello.GetDiffered() {
 			continue
 		}
 		if r, ok := registered(rs.m.view, m); ok && !r.Passive {
@@ -317,11 +322,14 @@ func (rs *Roster) hasJoiner() bool {
 // executes notes how far a follower says to be.
 func (f *follower) executes(here orderstate.OrderNum, req *pb.FollowRequest) {
 	k := orderstate.OrderNum(req.GetExecuted())
-	if k > f.executed || k >= here {
+	if k > f.executed || k >= here || req.GetQuarantined() && req.GetResyncing() {
 		f.moved = f.heard
 	}
 	f.executed, f.full, f.wantsMark = max(f.executed, k), req.GetFull(), req.GetWantsMark()
-	f.wantsDigests = req.GetWantsDigests()
+	if req.GetWantsDigests() && !f.askedDigests {
+		signal(f.out.wake)
+	}
+	f.wantsDigests, f.askedDigests = req.GetWantsDigests(), req.GetWantsDigests()
 }
 
 // wantsMark says whether a backup is to give a snapshot, and waits for streaming calls.
@@ -348,6 +356,7 @@ func (rs *Roster) Evicted(gone Leaving) {
 	rs.m.mu.Lock()
 	defer rs.m.mu.Unlock()
 	rs.m.Log.Info("evicted", "member", gone.Member.String(), "because", gone.Because)
+	rs.lastLoss = fmt.Sprintf("%s was evicted: %v", gone.Member.Name, gone.Because)
 	if p := rs.peers[replicaID(gone.Member)]; p != nil {
 		rs.remove(p)
 	}

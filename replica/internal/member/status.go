@@ -81,6 +81,9 @@ func (m *Member) Unready() (waitsFor string, joins bool) {
 	case m.ctx.Err() != nil:
 		return "it begins again as a new incarnation, or ends", !m.role.wasInSync()
 	}
+	if reason := m.Quarantine.Reason(); reason != "" {
+		return "it is quarantined: " + reason, !m.role.wasInSync()
+	}
 	switch role := m.role.(type) {
 	case ended:
 		return "it begins again as a new incarnation, or ends", !role.wasInSync()

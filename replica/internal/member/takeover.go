@@ -247,6 +247,7 @@ func (t *TakingOver) fix() (*Leading, error) {
 	}
 	t.PeersAnswered = len(t.peers)
 	l := newLeading(t.m, primary, tail, t.peers)
+	l.Roster.lastLoss = "no backup remained after the takeover from " + t.election.Former.Name
 	l.authority = t.election.Authority // else the first replies would wait for another read
 	return l, nil
 }

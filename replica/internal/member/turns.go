@@ -36,8 +36,12 @@ func (m *Member) next(turns []machine.Entry, most int, begun bool) []machine.Ent
 	}
 	switch role := m.role.(type) {
 	case *following:
-		if m.standby.idles() && !begun || m.standby.isBehind() {
+		if m.standby.idles() && !begun && !role.resync.paused() || m.standby.isBehind() {
 			return turns
+		}
+		if role.resync.paused() && !begun {
+			allowed := role.resync.limit - min(role.resync.limit, role.backup.Taken())
+			most = min(most, len(turns)+int(min(allowed, machine.AtOnce)))
 		}
 		messageOrder = role.backup
 	case *Leading:
@@ -81,7 +85,7 @@ func (m *Member) replayed(turns []machine.Entry) {
 	m.Stats.Turns.Add(uint64(len(turns)))
 	m.acting = false
 	if f := m.following(); f != nil {
-		f.compared.looks()
+		f.compareDigests()
 	}
 	m.after(moved{executed: true, rare: m.following() == nil}) // who opens the gate waits for the last one
 }

@@ -16,6 +16,7 @@ type upstream struct {
 	cut      context.CancelCauseFunc
 	heard    time.Duration // when the primary was last heard, or the stream begun
 	hearing  bool          // it was heard on this stream
+	serving  bool          // the primary has sent digests, so it has started serving
 	incoming parts
 	turnTime time.Duration // how long the primary says that its turns have taken
 

@@ -1,0 +1,56 @@
+package main
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+func newPromote(a *access) *cobra.Command {
+	force := false
+	cmd := &cobra.Command{
+		Use:   "promote GROUP REPLICA",
+		Short: "Accept the state of a quarantined replica and make it the primary",
+		Long: `promote makes a quarantined replica the primary. A replica is quarantined when its replies differ from the
+primary's; status names the entry. It holds every acknowledged request, but its state may differ from the one that
+clients have observed. First try to start a replica that has the correct state and release.
+
+The command fails while an in-sync replica that is not quarantined responds. With --force the primary hands over to
+REPLICA regardless: use that to roll out a release that changes replies on purpose.
+
+It needs the certificate of a replica: see --peers-cert.`,
+		Example: `  understudyctl status greeter
+  understudyctl promote greeter b`,
+		Args:              usage(cobra.ExactArgs(2)),
+		ValidArgsFunction: a.completeReplica,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			ctx, cancel := context.WithTimeout(cmd.Context(), a.timeout)
+			defer cancel()
+			g, err := a.open(args[0])
+			if err != nil {
+				return err
+			}
+			defer g.close()
+			view, err := g.read(ctx)
+			if err != nil {
+				return err
+			}
+			r, ok := view.Replica(args[1])
+			if !ok {
+				return fmt.Errorf("no replica %q is registered", args[1])
+			}
+			return g.order(ctx, r, func(c pb.OperatorClient) error {
+				resp, err := c.Promote(ctx, &pb.PromoteRequest{Group: g.name, Force: force})
+				if err == nil {
+					fmt.Fprintf(cmd.OutOrStdout(), "%s is the primary in epoch %d\n", r.Name, resp.GetEpoch())
+				}
+				return err
+			})
+		},
+	}
+	cmd.Flags().BoolVar(&force, "force", false, "promote even if a replica that is not quarantined is available")
+	return cmd
+}

@@ -1,0 +1,337 @@
+package member
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/machine"
+)
+
+// Quarantine records the evidence that a replica differs from its group. A quarantined replica
+// stays in-sync and keeps its state and its log, because it may hold the last copy. But it is not
+// ready, is no donor and no successor, does not campaign, and does not serve if it was elected.
+//
+// A Quarantine outlives incarnations, as the service's state does. The zero value is empty. It is
+// safe for concurrent use; its lock is taken after the member's.
+type Quarantine struct {
+	mu sync.Mutex // guards the fields below
+	// pending holds, by method, the mismatches since the state was last verified or replaced.
+	pending map[string]mismatch
+	// harmless is true for a method whose mismatches have always left the state equal to the
+	// primary's, and false for one that was involved in a divergence. Harmless methods do not
+	// quarantine: a frequent listing in map order would otherwise leave no electable backup.
+	harmless map[string]bool
+	// release shows that this build behaves unlike the primary's. A new state does not change that.
+	release *machine.Difference
+	// promotions counts the Promote calls in progress, which suspend the quarantine.
+	promotions int
+}
+
+// mismatch summarises the pending mismatches of one method.
+type mismatch struct {
+	first   *machine.Difference
+	upTo    orderstate.OrderNum // a state verified or replaced at this entry or later resolves them
+	replace bool                // comparing the state cannot resolve them
+}
+
+// add records a mismatch that was found with the entries up to upTo executed.
+func (q *Quarantine) add(d *machine.Difference, upTo orderstate.OrderNum, replace bool) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.pending == nil {
+		q.pending = map[string]mismatch{}
+	}
+	for _, method := range append([]string{d.Method}, d.OtherMethods...) {
+		old := q.pending[method]
+		q.pending[method] = mismatch{cmp.Or(old.first, d), max(old.upTo, upTo), old.replace || replace}
+	}
+}
+
+// setRelease records the first evidence against this build, or withdraws it if d is nil.
+func (q *Quarantine) setRelease(d *machine.Difference) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.release == nil || d == nil {
+		q.release = d
+	}
+}
+
+// compared records the result of comparing the state with the primary's at entry k.
+func (q *Quarantine) compared(k orderstate.OrderNum, equal bool) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.harmless == nil {
+		q.harmless = map[string]bool{}
+	}
+	for method, p := range q.pending {
+		if p.first.First > k || p.replace {
+			continue
+		}
+		if _, known := q.harmless[method]; !known || !equal {
+			q.harmless[method] = equal
+		}
+		p.replace = !equal
+		q.pending[method] = p
+		if equal && p.upTo <= k {
+			delete(q.pending, method)
+		}
+	}
+}
+
+// replaced records that the state was replaced by the primary's as of entry k.
+func (q *Quarantine) replaced(k orderstate.OrderNum) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	maps.DeleteFunc(q.pending, func(_ string, p mismatch) bool { return p.upTo <= k })
+}
+
+// Clear discards the evidence, because the replica's state and build now define the group's.
+func (q *Quarantine) Clear() {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.pending, q.release = nil, nil
+}
+
+// evidence is a consistent view of a Quarantine.
+type evidence struct {
+	state    *machine.Difference // the first mismatch that makes the state suspect, or nil
+	release  *machine.Difference
+	pending  bool // the state must be compared or replaced
+	replace  bool // it must be replaced
+	promoted bool
+}
+
+func (q *Quarantine) evidence() evidence {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	e := evidence{release: q.release, pending: len(q.pending) > 0, promoted: q.promotions > 0}
+	for method, p := range q.pending {
+		e.replace = e.replace || p.replace
+		if (p.replace || !q.harmless[method]) && (e.state == nil || p.first.First < e.state.First) {
+			e.state = p.first
+		}
+	}
+	return e
+}
+
+// anyHarmless reports whether a method is known to mismatch without affecting the state.
+func (q *Quarantine) anyHarmless() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return slices.Contains(slices.Collect(maps.Values(q.harmless)), true)
+}
+
+// Pending reports whether the state must still be compared with the primary's, or replaced.
+func (q *Quarantine) Pending() bool { return q.evidence().pending }
+
+// Reason describes why the replica is quarantined, or returns "" if it is not.
+func (q *Quarantine) Reason() string {
+	switch e := q.evidence(); {
+	case e.release != nil:
+		return fmt.Sprintf("this release behaves differently from the primary's (%v); restart the replica with the "+
+			"primary's release, or accept the difference with understudyctl promote", e.release)
+	case e.state != nil:
+		return fmt.Sprintf("its state may differ from the group's (%v); start a replica that has the correct state "+
+			"and release, or if none is left, accept this state with understudyctl promote", e.state)
+	}
+	return ""
+}
+
+// ErrQuarantined is returned for an operation that a quarantined replica must not perform.
+var ErrQuarantined = errors.New("replica: quarantined after a mismatch")
+
+// Quarantined reports whether the replica is barred from becoming primary. It does not take mu.
+func (m *Member) Quarantined() bool {
+	e := m.Quarantine.evidence()
+	return (e.state != nil || e.release != nil) && !e.promoted
+}
+
+// quarantineState quarantines the replica, in any role, until its state is replaced or accepted.
+func (m *Member) quarantineState(d *machine.Difference) {
+	m.Quarantine.add(d, m.Machine.Executed(), true)
+	m.quarantineChanged()
+}
+
+// quarantineChanged notifies the journal, the primary and all waiters.
+func (m *Member) quarantineChanged() {
+	m.saveQuarantine(false)
+	m.upstream.isDue()
+	m.after(moved{rare: true})
+}
+
+// SuspendQuarantine lets the replica become primary until resume is called. If it starts serving
+// in the meantime, the quarantine ends.
+func (m *Member) SuspendQuarantine() (resume func()) {
+	count := func(n int) {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		m.Quarantine.mu.Lock()
+		m.Quarantine.promotions += n
+		m.Quarantine.mu.Unlock()
+		m.quarantineChanged()
+	}
+	count(1)
+	return func() { count(-1) }
+}
+
+// AwaitEligible waits until the replica is not quarantined, acknowledges an epoch above e, or ctx
+// ends.
+func (m *Member) AwaitEligible(ctx context.Context, e orderstate.Epoch) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	_ = m.await(ctx, func() bool { return !m.Quarantined() || m.role.epoch() > e })
+}
+
+// saveQuarantine appends the evidence to the journal if it has changed, or if there is any and
+// repeat is set. It returns the number of the record, or 0 if it appended none.
+func (m *Member) saveQuarantine(repeat bool) uint64 {
+	k, e := &m.keeper, m.Quarantine.evidence()
+	if k.journal == nil || k.closed || m.role.history() == nil {
+		return 0
+	}
+	now := evidence{state: e.state, release: e.release}
+	if now == k.quarantine && (!repeat || now == evidence{}) {
+		return 0
+	}
+	k.quarantine = now
+	record, err := proto.Marshal(&pb.Kept{Quarantine: &pb.Quarantine{
+		Build: m.Build, State: mismatchToProto(e.state), Release: mismatchToProto(e.release),
+	}})
+	if err != nil {
+		m.end(err)
+		return 0
+	}
+	defer k.journal.Sync()
+	return k.journal.Append(record)
+}
+
+// RetainQuarantine appends the evidence again and waits until it is durable. It must precede the
+// commit of a checkpoint, which drops earlier records.
+func (d Disk) RetainQuarantine(ctx context.Context) (err error) {
+	d.m.mu.Lock()
+	number := d.m.saveQuarantine(true)
+	d.m.mu.Unlock()
+	if number > 0 {
+		_, err = d.m.Journal.Durable(ctx, number-1)
+	}
+	return err
+}
+
+var quarantineField = new(pb.Kept).ProtoReflect().Descriptor().Fields().ByName("quarantine").Number()
+
+// QuarantineRecord decodes a journal record that holds a quarantine. For others it returns nil.
+func QuarantineRecord(record []byte) *pb.Quarantine {
+	if field, _, _ := protowire.ConsumeTag(record); field != quarantineField {
+		return nil
+	}
+	var kept pb.Kept
+	if proto.Unmarshal(record, &kept) != nil {
+		return nil // recovery rejects the journal
+	}
+	return kept.GetQuarantine()
+}
+
+// LoadQuarantine restores the evidence from the last quarantine record of a journal whose
+// checkpoint includes the entries up to checkpoint. Evidence against another build is dropped,
+// unless the checkpoint holds the effects of the mismatch.
+func (m *Member) LoadQuarantine(saved *pb.Quarantine, checkpoint orderstate.OrderNum) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	state, release := mismatchFromProto(saved.GetState()), mismatchFromProto(saved.GetRelease())
+	m.keeper.quarantine = evidence{state: state, release: release}
+	sameBuild := saved.GetBuild() == m.Build
+	if state != nil && (sameBuild || checkpoint >= state.First) {
+		m.Quarantine.add(state, 0, true)
+	}
+	if release != nil && sameBuild {
+		m.Quarantine.setRelease(release)
+		m.Stats.Difference.CompareAndSwap(nil, release)
+	}
+}
+
+func mismatchToProto(d *machine.Difference) *pb.Mismatch {
+	if d == nil {
+		return nil
+	}
+	return &pb.Mismatch{First: uint64(d.First), Last: uint64(d.Last), Method: d.Method, Description: d.What}
+}
+
+func mismatchFromProto(p *pb.Mismatch) *machine.Difference {
+	if p == nil {
+		return nil
+	}
+	return &machine.Difference{
+		First: orderstate.OrderNum(p.GetFirst()), Last: orderstate.OrderNum(p.GetLast()), Method: p.GetMethod(),
+		What: p.GetDescription(),
+	}
+}
+
+// WarnIfUnprotected logs a warning when the primary loses the last backup that could take over.
+// began is the start of the epoch on the member's clock.
+func (rs *Roster) WarnIfUnprotected(began time.Duration) {
+	rs.m.mu.Lock()
+	defer rs.m.mu.Unlock()
+	var causes []string
+	for _, p := range rs.peers {
+		seen := max(began, p.lost)
+		if p.stream != nil {
+			seen = p.stream.heard
+		}
+		switch {
+		case p.stage != inSync:
+		case p.quarantined:
+			causes = append(causes, p.member.Name+" is quarantined after a mismatch")
+		case rs.m.Clock()-seen > Silence:
+			causes = append(causes, p.member.Name+" is unreachable")
+		default:
+			rs.unprotected, rs.lastLoss = false, ""
+			return
+		}
+	}
+	if rs.lastLoss != "" {
+		causes = append(causes, rs.lastLoss)
+	}
+	if rs.unprotected || len(causes) == 0 || rs.l.over() { // a new group has lost nothing
+		return
+	}
+	rs.unprotected = true
+	slices.Sort(causes)
+	rs.m.Log.Warn("primary has no backup that can take over", "cause", strings.Join(causes, "; "))
+}
+
+// awaitResynced gives quarantined backups time to fetch the state of a primary that is about to
+// stop and has no other successor.
+func (rs *Roster) awaitResynced(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, TransferSilence)
+	defer cancel()
+	_ = rs.m.await(ctx, func() bool {
+		for _, p := range rs.peers {
+			if p.quarantined && p.stream != nil && p.stream.resyncing {
+				return !rs.l.gate || rs.successor("") != nil
+			}
+		}
+		return true
+	})
+}
+
+// hasQuarantined reports whether the named backup is quarantined, or any backup if name is empty.
+func (rs *Roster) hasQuarantined(name string) bool {
+	for _, p := range rs.peers {
+		if p.quarantined && (name == "" || p.member.Name == name) {
+			return true
+		}
+	}
+	return false
+}

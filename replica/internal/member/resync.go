@@ -1,0 +1,160 @@
+package member
+
+import (
+	"context"
+	"errors"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/machine"
+)
+
+// Resync is one attempt to resolve a mismatch, by comparing a backup's state with the primary's or
+// by replacing it. Both need the two states at the same entry. So the backup pauses execution, the
+// primary captures its state, and the backup executes up to that entry. The backup logs and
+// acknowledges throughout, and an attempt that fails before AtEntry leaves its state intact.
+type Resync struct {
+	Ctx     context.Context // ends when the stream to the primary does, or the log is half full
+	Primary election.Replica
+	Request *pb.SnapshotRequest
+	Replace bool   // the state must be replaced rather than compared
+	Mark    Mark   // the journal records that the primary's checkpoint supersedes
+	Secret  []byte // the group's
+
+	f      *following
+	cancel context.CancelCauseFunc
+	limit  orderstate.OrderNum // no turn begins above this entry; guarded by the member's mu
+}
+
+var (
+	errResyncInterrupted = errors.New("replica: resynchronisation was interrupted")
+	errResyncBacklog     = errors.New("replica: the log filled up during resynchronisation; raise replica.Memory")
+)
+
+// AwaitMismatch waits until this backup has an unresolved mismatch and a primary that serves.
+func (m *Member) AwaitMismatch(ctx context.Context) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.await(ctx, m.needsResync)
+}
+
+func (m *Member) needsResync() bool {
+	return m.following() != nil && m.upstream != nil && m.upstream.serving && m.Quarantine.Pending()
+}
+
+// BeginResync pauses execution. The caller must call End on the result.
+func (m *Member) BeginResync() (*Resync, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	primary, ok := registered(m.view, m.leader)
+	if !ok || !m.needsResync() {
+		return nil, errResyncInterrupted
+	}
+	f, e := m.following(), m.Quarantine.evidence()
+	r := &Resync{
+		Primary: primary, Replace: e.replace || !f.canCompareState(), Secret: m.secret, f: f, limit: f.backup.Taken(),
+	}
+	if r.Replace {
+		m.keeper.generation++
+	}
+	r.Mark = m.keeper.position()
+	r.Request = &pb.SnapshotRequest{
+		Group: m.group, Replica: m.Self.Name, Incarnation: m.Self.Incarnation, Epoch: uint64(f.epoch()),
+		ExecutedAtLeast: uint64(f.backup.Last()),
+		Patient:         e.release != nil, // a replica that stays quarantined is not worth aborting streams for
+	}
+	r.Ctx, r.cancel = context.WithCancelCause(m.ctx)
+	f.resync = r
+	return r, nil
+}
+
+// canCompareState reports whether a snapshot equal to the primary's proves that the states are
+// equal. A passive backup may have replaced its state since the mismatch.
+func (f *following) canCompareState() bool {
+	return f.compared.build == f.m.Build && !f.m.Stateless && f.m.standby == nil
+}
+
+// AtEntry executes the log up to entry k, calls adopt while holding the turn, and resumes
+// execution. adopt must leave the machine with the primary's digest sum at k, or end the
+// incarnation.
+func (r *Resync) AtEntry(ctx context.Context, k orderstate.OrderNum, adopt func()) error {
+	m := r.f.m
+	m.mu.Lock()
+	r.limit = k
+	m.after(moved{begun: true})
+	err := m.awaitProgress(ctx, func() bool { return m.Machine.Executed() >= k })
+	sameEpoch := uint64(m.role.epoch()) == r.Request.GetEpoch() // a later epoch may order other entries up to k
+	m.mu.Unlock()
+	if err != nil {
+		return err
+	}
+	if err := m.Machine.Take(m.ctx); err != nil {
+		return err
+	}
+	defer m.Machine.End()
+	if !sameEpoch || m.Machine.Executed() != k {
+		return errResyncInterrupted
+	}
+	adopt()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	r.f.compared.with = m.Machine.Digests.CompareAfter(k)
+	r.resume()
+	return context.Cause(m.ctx)
+}
+
+func (r *Resync) resume() {
+	r.limit = noLimit
+	r.f.m.after(moved{begun: true})
+}
+
+const noLimit = ^orderstate.OrderNum(0)
+
+// paused reports whether the attempt controls how far the backup executes. r may be nil.
+func (r *Resync) paused() bool { return r != nil && r.limit != noLimit }
+
+// abortIfBacklogged ends the pause before the primary would evict the backup for a full log. r may
+// be nil.
+func (r *Resync) abortIfBacklogged() {
+	if !r.paused() {
+		return
+	}
+	b := r.f.backup
+	if b.Taken() >= r.limit && (b.Last()-b.Taken() >= maxLog/2 || b.History().Logged() >= r.f.m.Memory.ForLog()/2) {
+		r.cancel(errResyncBacklog)
+	}
+}
+
+// Compared records whether the state equalled the primary's at entry k.
+func (r *Resync) Compared(k orderstate.OrderNum, equal bool) { r.f.m.Quarantine.compared(k, equal) }
+
+// Replaced records that the service and the journal hold the primary's state as of entry k.
+func (r *Resync) Replaced(k orderstate.OrderNum) { r.f.m.Quarantine.replaced(k) }
+
+// End resumes execution and publishes the result of the attempt.
+func (r *Resync) End() {
+	r.cancel(nil)
+	m := r.f.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	r.f.resync = nil
+	r.resume()
+	m.quarantineChanged()
+}
+
+// Fingerprint captures this replica's state for a backup that compares its own with it.
+func (a Answers) Fingerprint(ctx context.Context, req *pb.SnapshotRequest) (*machine.Fingerprint, error) {
+	e := orderstate.Epoch(req.GetEpoch())
+	if err := a.awaitExecuted(ctx, e, orderstate.OrderNum(req.GetExecutedAtLeast())); err != nil {
+		return nil, err
+	}
+	if err := a.m.Machine.Take(ctx); err != nil {
+		return nil, err
+	}
+	defer a.m.Machine.End()
+	if _, err := a.past(e); err != nil {
+		return nil, err
+	}
+	return a.m.Machine.Fingerprint()
+}

@@ -1,0 +1,151 @@
+package replica
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+// Promote accepts the state and the release of this quarantined replica (see [Status.Quarantine])
+// as the group's, and makes the replica the primary. The replica holds every acknowledged request,
+// but executing them may have produced another state than the one that clients have observed.
+//
+// Promote fails if the replica is not quarantined or not in-sync. Unless force is set, it also
+// fails if an in-sync replica that is not quarantined responds. With force, a running primary
+// hands over to this replica, which is how to roll out a release that changes replies on purpose.
+//
+// Promote returns nil once the replica serves calls. If ctx ends first, the error wraps its cause
+// and the quarantine applies again. It may be called concurrently with any method.
+func (r *Replica) Promote(ctx context.Context, force bool) error {
+	in, reason := r.current(), r.quarantine.Reason()
+	if in == nil || reason == "" {
+		return fmt.Errorf("replica: Promote: %s is not quarantined; use handover to change the primary", r.config.name)
+	}
+	if err := in.promote(ctx, force); err != nil {
+		return fmt.Errorf("replica: Promote: %w", err)
+	}
+	in.log.Warn("an operator promoted this quarantined replica", "quarantine", reason)
+	if r.hasJournal() { // without a checkpoint, a restart would replay the mismatch
+		done := make(chan struct{})
+		in.goes(func() {
+			defer close(done)
+			disk := member.NewDisk(in.m)
+			at, _ := disk.CutDue()
+			if err := (journaling{in}).cut(disk, at); err != nil && in.ctx.Err() == nil {
+				in.log.Warn("cannot checkpoint the promoted state", "err", err)
+			}
+		})
+		select {
+		case <-done:
+		case <-ctx.Done():
+		case <-in.ctx.Done():
+		}
+	}
+	return nil
+}
+
+// promote suspends the quarantine until this replica serves.
+func (in *incarnation) promote(ctx context.Context, force bool) error {
+	view, err := in.r.store.Read(ctx)
+	if err != nil {
+		return err
+	}
+	if me, _ := view.Replica(in.self.Name); !view.IsInSync(in.self) && (me.Member != in.self || !view.MayStand(me)) {
+		return errors.New("the replica is not in-sync and may lack acknowledged requests; promote one that is")
+	}
+	if !force {
+		if name := in.findEligiblePeer(ctx, view); name != "" {
+			return fmt.Errorf("%s is in-sync and not quarantined; let it serve, or force the promotion", name)
+		}
+	}
+	defer in.m.SuspendQuarantine()()
+	for in.m.Leads() == nil {
+		if ctx.Err() != nil {
+			return errors.Join(context.Cause(ctx), err)
+		}
+		// Without force no request is needed: the replica campaigns, or a quarantined primary hands
+		// over by itself.
+		if force {
+			err = in.requestHandover(ctx)
+		}
+		if err := in.pause(member.Reconnect); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// findEligiblePeer returns the name of an in-sync peer that responds and can serve, or "".
+func (in *incarnation) findEligiblePeer(ctx context.Context, view election.State) string {
+	for _, r := range view.Replicas {
+		if r.Name == in.self.Name || !view.MayStand(r) {
+			continue
+		}
+		resp, err := in.hears(ctx, r, view.Epoch)
+		if err == nil && resp.GetIncarnation() == r.Incarnation && !resp.GetQuarantined() && !resp.GetMayLack() {
+			return r.Name
+		}
+	}
+	return ""
+}
+
+// requestHandover asks the primary, if another replica is registered as such, to hand over to this
+// one.
+func (in *incarnation) requestHandover(ctx context.Context) error {
+	primary, ok := in.m.Registered(in.m.View().Primary)
+	if !ok || primary.Member == in.self {
+		return nil
+	}
+	conn, err := in.peers.conn(primary.PeerAddr)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, member.TransferSilence) // the caller retries
+	defer cancel()
+	_, err = pb.NewOperatorClient(conn).Handover(ctx, &pb.HandoverRequest{Group: in.r.group, To: in.self.Name})
+	return err
+}
+
+// awaitPromotion reports that this quarantined replica cannot replace the primary, and waits
+// briefly for an operator or for a primary of an epoch above epoch.
+func (in *incarnation) awaitPromotion(epoch orderstate.Epoch) error {
+	in.log.Rarely(in.r.clock(), slog.LevelError, "quarantined replica will not serve as primary",
+		"quarantine", in.r.quarantine.Reason())
+	ctx, cancel := context.WithTimeout(in.ctx, member.Heartbeat)
+	defer cancel()
+	in.m.AwaitEligible(ctx, epoch)
+	return context.Cause(in.ctx)
+}
+
+// startServing waits until the new primary may serve. A primary that is quarantined hands over to
+// a backup that is not, or waits for an operator.
+func (re *reign) startServing() (first orderstate.OrderNum, before member.CatchUp, err error) {
+	for {
+		if first, before, err = re.l.Open(re.l.Reign); !errors.Is(err, member.ErrQuarantined) {
+			return first, before, err
+		}
+		if re.handOver(re.l.Reign, "", election.Group{}) != nil {
+			_ = re.in.awaitPromotion(re.l.Epoch) // the end of the incarnation also ends the epoch
+		}
+		if err := context.Cause(re.l.Reign); err != nil {
+			return 0, before, err
+		}
+	}
+}
+
+// Promote implements pb.OperatorServer.
+func (o *operatorServer) Promote(ctx context.Context, req *pb.PromoteRequest) (*pb.PromoteResponse, error) {
+	if err := o.of(req.GetGroup()); err != nil {
+		return nil, err
+	}
+	if err := o.r.Promote(ctx, req.GetForce()); err != nil {
+		return nil, refusal(ctx, err)
+	}
+	return &pb.PromoteResponse{Epoch: o.r.Status().Epoch}, nil
+}
