@@ -95,6 +95,34 @@ func TestEtcdIsWrong(t *testing.T) {
 	}
 }
 
+// etcd is restored to before a failover and stays on that data. The primary repairs the record, and
+// the next election works on the result.
+func TestPrimaryRepairsRestoredEtcd(t *testing.T) {
+	t.Parallel()
+	c, x, _ := threeUnderLoad(t, understudy.Stable)
+	failOver := func() {
+		p := c.Primary()
+		epoch := p.Epoch()
+		p.Kill()
+		c.AwaitPrimary(epoch)
+		p.Start()
+		c.AwaitInSync("a", "b", "c")
+		x.Await(20)
+	}
+	earlier := c.Data()
+	failOver()
+	epoch := c.Group().Epoch
+	c.Replace(earlier)
+	c.Primary().AwaitSuspect()
+	c.Last(2 * time.Second) // the primary's lease expires
+	x.Await(20)
+	if got := c.Group().Epoch; got != epoch {
+		t.Fatalf("etcd has epoch %d, want %d", got, epoch)
+	}
+	failOver()
+	c.Finish().NoneFailed()
+}
+
 // A process that knows no group makes one in an etcd that was emptied. It has nothing to do with
 // the group that was there: no call of that one's clients is executed by it, whose replicas and
 // clients wait for their etcd, and go on with it.

@@ -27,6 +27,7 @@ func keysOf(group string) keys { return keys{prefix: "/understudy/" + group + "/
 
 func (k keys) id() string                 { return k.prefix + "id" }
 func (k keys) primary() string            { return k.prefix + "primary" }
+func (k keys) scratch() string            { return k.prefix + "scratch" }
 func (k keys) inSync(name string) string  { return k.prefix + "insync/" + name }
 func (k keys) replica(name string) string { return k.prefix + "replicas/" + name }
 func (k keys) skip(entry string) string   { return k.prefix + "skip/" + entry }
@@ -59,7 +60,7 @@ func (k keys) state(all entries, revision int64) (s State, skipped []*MalformedE
 			s.Fence = e.mod
 		case rest == "primary":
 			s.Primary, s.Versions, s.First, err = decodePrimary(e.value)
-			s.Epoch = uint64(e.mod)
+			s.Epoch = e.epoch()
 		case inFolder && folder == "insync":
 			var m Member
 			m, err = decodeInSync(name, e.value)
@@ -108,6 +109,8 @@ type (
 		First uint64 `json:"first,omitempty"`
 		// Versions is State's, absent if it is empty.
 		Versions string `json:"versions,omitempty"`
+		// Epoch is written only by Repair. Without it the epoch is the key's ModRevision.
+		Epoch uint64 `json:"epoch,omitempty"`
 	}
 	// replicaJSON is what etcd's naming/endpoints writes, so that its tools and resolvers can read
 	// it.
@@ -148,6 +151,21 @@ func decodeGroup(value []byte) (Group, error) {
 
 func encodePrimary(r Replica, first uint64) string {
 	return encode(primaryJSON{Name: r.Name, Incarnation: encodeHex(r.Incarnation), First: first, Versions: r.Versions})
+}
+
+func encodeRepairedPrimary(s State) string {
+	return encode(primaryJSON{Name: s.Primary.Name, Incarnation: encodeHex(s.Primary.Incarnation), First: s.First,
+		Versions: s.Versions, Epoch: s.Epoch})
+}
+
+// epoch returns the epoch of an entry of `primary`. It never exceeds the ModRevision, so the next
+// election always has a higher one.
+func (e entry) epoch() uint64 {
+	var j primaryJSON
+	if decode(e.value, &j) != nil || j.Epoch == 0 {
+		return uint64(e.mod)
+	}
+	return min(j.Epoch, uint64(e.mod))
 }
 
 func decodePrimary(value []byte) (m Member, versions string, first uint64, err error) {

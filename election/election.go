@@ -12,6 +12,9 @@
 //	replicas/<name>  who is alive, and where             lease      Register
 //	skip/<entry>     a poison entry to skip              no lease   Skip
 //
+// Repair rewrites the keys without a lease after a rollback. It keeps the epoch by recording
+// it in the value of `primary`, and advances the revision by writing a temporary key, `scratch`.
+//
 // A replica registers, then either creates the group or waits to be taken in sync by its primary;
 // when the primary is gone, those in sync stand for election:
 //
@@ -205,7 +208,7 @@ type State struct {
 	Group Group
 	// Primary is zero when there is none.
 	Primary Member
-	// Epoch is the ModRevision of `primary`; 0 when there is none.
+	// Epoch is the ModRevision of `primary`, unless Repair has set it; 0 when there is none.
 	Epoch uint64
 	// First is the first place of the epoch, as the former primary has promised who handed over to
 	// this one (Handover); 0 when the primary was elected.
@@ -260,6 +263,29 @@ func (s State) MayHandOver(to Member, first uint64, raise Group) error {
 		return ErrNotRegistered
 	}
 	return s.speaks(raise.Protocol)
+}
+
+// maxRevisionGap bounds the writes with which Repair advances the store's revision.
+const maxRevisionGap = 10_000
+
+// CheckRepair returns an *InvalidError unless Repair may replace s with want: a valid record of the
+// same group, in the same or a later epoch, and at most 10,000 revisions ahead.
+func (s State) CheckRepair(want State) error {
+	for _, m := range want.InSync {
+		if err := m.Validate(); err != nil {
+			return err
+		}
+	}
+	switch gap := want.Revision - s.Revision; {
+	case want.Group.ID != s.Group.ID, want.Epoch < s.Epoch, want.Epoch == s.Epoch && want.Primary != s.Primary:
+		return &InvalidError{Field: "record", Reason: "does not follow the one in the store"}
+	case !want.IsInSync(want.Primary), want.Epoch > uint64(max(want.Revision, 0)):
+		return &InvalidError{Field: "record", Reason: "is inconsistent"}
+	case gap > maxRevisionGap:
+		return &InvalidError{Field: "revision",
+			Reason: fmt.Sprintf("the store is %d revisions behind; restore it with --bump-revision", gap)}
+	}
+	return cmp.Or(want.Group.Validate(), validText("versions", want.Versions, maxVersions))
 }
 
 // speaks returns ErrOutdated unless all who are in sync, or registered, speak a protocol.
@@ -390,6 +416,15 @@ type Election interface {
 	// that it has not skipped: otherwise replays diverge. The group need not exist. A malformed ID
 	// is an *InvalidError. Skip is idempotent; retry it after an unknown outcome.
 	Skip(ctx context.Context, entry string, skip bool) error
+
+	// Repair replaces seen, the group's record in a store that was rolled back, with the Group,
+	// Primary, Epoch, First, Versions, InSync and Skipped of want, in one transaction. It first
+	// advances the store to want.Revision, so the new fence is above that. The caller must know
+	// that want is the group's latest record.
+	//
+	// It returns ErrMoved if the epoch or the fence has changed since seen, and the errors of
+	// State.CheckRepair. After an unknown outcome, Read and call it again if necessary.
+	Repair(ctx context.Context, seen, want State) error
 
 	// Watch sends a State for every change until ctx ends, then closes the channel. The first State
 	// comes at once (without a group too). States are coalesced: a slow receiver misses some in

@@ -105,7 +105,7 @@ func (e *etcd) Primary(ctx context.Context) (Member, uint64, error) {
 	if err != nil {
 		return Member{}, 0, fmt.Errorf("election: primary: %w", err)
 	}
-	return primary, uint64(entry.mod), nil
+	return primary, entry.epoch(), nil
 }
 
 func (e *etcd) Create(ctx context.Context, g Group, self Registration) (uint64, error) {
@@ -182,7 +182,7 @@ func (e *etcd) replace(
 		}
 	}
 	// A change of who is in sync puts `id` again; so does an election `primary`.
-	unmoved := append(absent, unchanged(e.keys.id(), s.Fence), unchanged(e.keys.primary(), int64(s.Epoch)))
+	unmoved := append(absent, e.recordUnchanged(s)...)
 	return unmoved, former, nil
 }
 
@@ -210,7 +210,7 @@ func (e *etcd) elect(ctx context.Context, r *registration, seen uint64, as Membe
 	switch {
 	case err != nil:
 		return 0, fmt.Errorf("election: elect: %w", err)
-	case entry.mod == 0 || uint64(entry.mod) != seen:
+	case entry.mod == 0 || entry.epoch() != seen:
 		return 0, ErrLost
 	case former == m:
 		return 0, ErrPrimary
@@ -300,11 +300,10 @@ func (e *etcd) Handover(
 	// can't be compared.
 	registered := e.keys.replica(to.Name)
 	resp, err := e.commit(ctx, "handover", clientv3.OpTxn(
-		[]clientv3.Cmp{
-			unchanged(e.keys.primary(), int64(seen.Epoch)), unchanged(e.keys.id(), seen.Fence),
+		append(e.recordUnchanged(seen),
 			clientv3.Compare(clientv3.CreateRevision(registered), ">", 0),
 			clientv3.Compare(clientv3.ModRevision(registered), "<", seen.Revision+1),
-		},
+		),
 		ops,
 		[]clientv3.Op{
 			clientv3.OpGet(e.keys.primary()), clientv3.OpGet(e.keys.id()),
@@ -316,7 +315,7 @@ func (e *etcd) Handover(
 		return 0, err
 	case resp.Succeeded:
 		return uint64(resp.Header.Revision), nil
-	case !unmoved(resp, 0, int64(seen.Epoch)):
+	case !hasEpoch(resp, 0, seen.Epoch):
 		return 0, ErrDeposed
 	case !unmoved(resp, 1, seen.Fence), found(resp, 2): // which has registered again
 		return 0, ErrMoved
@@ -362,7 +361,7 @@ func (e *etcd) changeInSync(
 			return fmt.Errorf("election: %s: %w", op, err)
 		}
 		primary, id := all[e.keys.primary()], all[e.keys.id()]
-		if primary.mod == 0 || uint64(primary.mod) != epoch {
+		if primary.mod == 0 || primary.epoch() != epoch {
 			return ErrDeposed
 		}
 		if id.mod == 0 {
@@ -538,6 +537,12 @@ func found(resp *clientv3.TxnResponse, i int) bool {
 // unmoved reports whether the i-th read of a failed transaction found its key at this ModRevision.
 func unmoved(resp *clientv3.TxnResponse, i int, mod int64) bool {
 	return found(resp, i) && resp.Responses[i].GetResponseRange().Kvs[0].ModRevision == mod
+}
+
+// hasEpoch reports whether the i-th read of a failed transaction found `primary` in this epoch.
+func hasEpoch(resp *clientv3.TxnResponse, i int, epoch uint64) bool {
+	kvs := resp.Responses[i].GetResponseRange().Kvs
+	return len(kvs) > 0 && newEntry(kvs[0].Value, kvs[0].ModRevision, 0).epoch() == epoch
 }
 
 // stillUnder reports whether the i-th read of a failed transaction found its key under this lease.

@@ -71,6 +71,7 @@ func (re *reign) check() bool {
 	if err != nil {
 		return false
 	}
+	re.in.storeReads.record(re.in.r.clock())
 	if leader != re.in.self || e != uint64(re.l.Epoch) {
 		re.l.Succession.Deposed()
 		return true

@@ -35,6 +35,8 @@ type incarnation struct {
 	heir  *member.Heir // of who was in-sync, as was (D4); nil: it isn't one
 	was   uint64
 	peers *peers
+
+	storeReads gapDetector // while it is the primary
 }
 
 func newIncarnation(ctx context.Context, r *env) *incarnation {

@@ -15,6 +15,7 @@ import (
 // lead runs the epoch: it opens the gate when R12.4 allows, and ends with the reign: with
 // member.ErrHandedOver if this incarnation goes on.
 func (re *reign) lead(began time.Duration, report Failover) error {
+	re.in.storeReads.reset(re.in.r.clock())
 	re.in.goes(re.keepAuthority)
 	re.in.goes(re.pusher)
 	re.in.goes(func() { machine.Speaks(re.l.Reign, re.in.machine) })
@@ -105,6 +106,7 @@ func (re *reign) keepMembers(began time.Duration) {
 	t := time.NewTicker(member.Reconnect / 2)
 	defer t.Stop()
 	timers := member.TimersOf(re.l)
+	repairer := storeRepairer{in: re.in, l: re.l}
 	for {
 		select {
 		case <-t.C:
@@ -116,11 +118,15 @@ func (re *reign) keepMembers(began time.Duration) {
 		if re.l.Outrun() {
 			return
 		}
+		repairer.poll()
 		if re.l.Left() <= 0 { // it may be deposed, and the store one from before: it changes nothing
 			continue
 		}
 		for _, gone := range re.l.Roster.Gone(began) {
 			if !re.l.Succession.MayEvict() {
+				break
+			}
+			if re.in.storeReads.isInGap(re.in.r.clock()) { // checkEpoch must follow the gap
 				break
 			}
 			if err := re.evict(gone); err != nil {
@@ -150,9 +156,15 @@ func (re *reign) keepMembers(began time.Duration) {
 // evict is R13, shrink: etcd first, then the required set; its stream is cut. An unknown outcome
 // counts as not done, and is tried again.
 func (re *reign) evict(gone member.Leaving) error {
+	if err := re.in.checkEpoch(re.l.Reign, uint64(re.l.Epoch)); err != nil {
+		return err
+	}
 	ctx, cancel := re.underAuthority(re.l.Reign)
 	defer cancel()
 	err := re.in.shrink(ctx, re.l.Epoch, gone.Member)
+	if err == nil { // a gap may have begun while the request was in flight
+		err = re.in.checkEpoch(re.l.Reign, uint64(re.l.Epoch))
+	}
 	switch {
 	case err == nil:
 		re.l.Roster.Evicted(gone)

@@ -146,6 +146,10 @@ func (r *Replica) complete(target string) error {
 		c.health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
 	}
 	r.store = trust.New(c.store)
+	r.store.OnDiverged = func(err error) {
+		r.log.Error("the group's history has diverged after a store rollback; acknowledged writes may be lost",
+			"err", err)
+	}
 	return nil
 }
 

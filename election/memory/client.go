@@ -310,6 +310,31 @@ func (c *Client) Skip(ctx context.Context, entry string, skip bool) error {
 	})
 }
 
+// Repair implements election.Election.
+func (c *Client) Repair(ctx context.Context, seen, want election.State) error {
+	if err := seen.CheckRepair(want); err != nil {
+		return err
+	}
+	return c.do(ctx, "repair", true, func(g *group) error {
+		if uint64(g.epoch) != seen.Epoch || g.fence != seen.Fence {
+			return election.ErrMoved
+		}
+		c.store.rev = max(c.store.rev, want.Revision)
+		g.what, g.fence = want.Group, c.store.rev+1
+		g.primary, g.epoch, g.first, g.versions = want.Primary, int64(want.Epoch), want.First, want.Versions
+		clear(g.inSync)
+		for _, m := range want.InSync {
+			g.inSync[m.Name] = m
+		}
+		clear(g.skipped)
+		for _, entry := range want.Skipped {
+			g.skipped[entry] = true
+		}
+		c.store.changed(g)
+		return nil
+	})
+}
+
 var errMoved = errors.New("another change came between")
 
 // changeInSync decides and then changes, as two operations, because etcd takes two; the fence lets

@@ -22,7 +22,9 @@ func (k *call) decide(now time.Duration) verdict {
 		Epoch: h.SourceEpoch, OrderNum: h.OrderNum, Number: h.RequiredSet, Stable: k.isStable(),
 	}) {
 	case orderstate.Accept:
-		return verdictAccept
+		if uint64(s.source.Epoch()) >= s.of.group.minEpoch {
+			return verdictAccept
+		}
 	case orderstate.Drop:
 		s.of.counts.fenced.Add(1)
 		return verdictRetry

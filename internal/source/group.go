@@ -40,6 +40,9 @@ func (src *Source) Viewed(view election.State) (believed bool, err error) {
 	defer src.mu.Unlock()
 	before := src.group.suspect
 	src.group.suspect = view.Suspect
+	if view.Suspect != nil && view.Group.ID == src.group.id {
+		src.group.minEpoch = view.Epoch
+	}
 	src.broadcast()
 	switch {
 	case view.Suspect == nil:
@@ -67,7 +70,7 @@ func (src *Source) believe(view election.State) error {
 	default:
 		src.replaced(now.ID)
 	}
-	g.inSync = view.InSync
+	g.inSync, g.epoch = view.InSync, view.Epoch
 	switch {
 	case !view.IsDown():
 		g.down = time.Time{}
@@ -86,7 +89,7 @@ func (src *Source) replaced(by uint64) {
 		return
 	}
 	if !g.adopted { // nothing was done in the old group
-		g.id = by
+		g.id, g.minEpoch = by, 0
 		src.session.end(errUnknownSession)
 		src.session.source, src.primary = newSession(src).source, election.Member{}
 		return
@@ -105,6 +108,9 @@ func (g *group) marked(m *pb.StoreMark) {
 		return
 	}
 	g.mark = m
+	if m.Epoch < g.epoch { // an eviction in a restored store can arrive before the watch detects it
+		g.minEpoch = g.epoch
+	}
 	g.trust.Learn(trust.Mark{Group: g.id, Revision: m.Revision, Epoch: m.Epoch, Fence: m.Fence})
 }
 

@@ -79,6 +79,10 @@ type group struct {
 	inSync  []election.Member // as it was believed last
 	adopted bool              // a session was open once
 	over    error             // *Error: the group was replaced, and every call fails with it
+
+	// epoch is that of the last trusted view. After a sign of a rollback it becomes minEpoch, below
+	// which no reply is accepted: a restored store can renew a deposed primary's lease.
+	epoch, minEpoch uint64
 }
 
 // late is how often calls in flight were looked for that take long (late.go).

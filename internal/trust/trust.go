@@ -63,6 +63,9 @@ const recheck = 250 * time.Millisecond
 // (Group.Replaces), which an operator's act has written. Then Store knows the new one.
 type Store struct {
 	election.Election
+	// OnDiverged, if set before the first use, is called once for each epoch that does not descend
+	// from the last trusted record. The error wraps ErrDiverged.
+	OnDiverged func(error)
 
 	mu      sync.Mutex // guards:
 	known   Mark
@@ -70,6 +73,10 @@ type Store struct {
 	newest  election.State             // that was believed
 	suspect error                      // as a Watch has found it
 	watches map[chan struct{}]struct{} // each is told when somebody has seen more; has room for one
+
+	wroteAfter      int64  // the revision that preceded this process's last possible write
+	rolledBackEpoch uint64 // the last epoch that the store was seen to lose
+	divergedEpoch   uint64 // the last epoch that was reported to OnDiverged
 }
 
 // New returns e with a memory, which is empty at first.
@@ -113,6 +120,7 @@ func (t *Store) Read(ctx context.Context) (election.State, error) {
 	if err != nil {
 		return election.State{}, err
 	}
+	t.compareEpochs(before, s)
 	if err := before.judge(s, inSync); err != nil {
 		return election.State{}, err
 	}
@@ -187,10 +195,11 @@ func (t *Store) Handover(
 // change makes a change in a store that is believed before and afterwards. One that a suspect store
 // has made, or refused, has an unknown outcome: the store that comes back needn't have it.
 func (t *Store) change(ctx context.Context, op string, f func() error) error {
-	if _, err := t.Read(ctx); err != nil {
+	before, err := t.Read(ctx)
+	if err != nil {
 		return err // nothing was sent
 	}
-	return t.confirm(ctx, op, f())
+	return t.write(ctx, op, before, f)
 }
 
 // confirm returns what became of a change, by what the store says afterwards.
@@ -269,6 +278,7 @@ func (w *trustedWatch) look(ctx context.Context, s election.State) {
 		w.confirm(ctx)
 		return
 	}
+	w.t.compareEpochs(before, s)
 	w.t.believe(s)
 	w.send(s)
 }
@@ -337,7 +347,7 @@ func (t *Store) believe(s election.State) {
 	case replaced && !s.Group.HasReplaced(t.known.Group):
 		return // a State from before the group that is known by now
 	case replaced:
-		t.known = Mark{}
+		t.known, t.wroteAfter, t.rolledBackEpoch, t.divergedEpoch = Mark{}, 0, 0, 0
 	case s.Revision < t.known.Revision || s.Epoch < t.known.Epoch || s.Fence < t.known.Fence:
 		return
 	}

@@ -43,6 +43,10 @@ func (m *Member) Hears(req *pb.HearsRequest) *pb.HearsResponse {
 		TakesOver: m.takingOver() != nil, Quarantined: m.Quarantined(),
 	}
 	if m.group == 0 || req.GetGroup() != m.group {
+		// A replica without state still knows what its process has seen of the store.
+		if known := m.Store.Known(); known.Group != 0 && known.Group == req.GetGroup() {
+			resp.Mark = markToProto(known)
+		}
 		return resp
 	}
 	m.Learn(req.GetMark())

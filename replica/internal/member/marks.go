@@ -2,6 +2,8 @@ package member
 
 import (
 	"fmt"
+	"maps"
+	"slices"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/trust"
@@ -62,4 +64,32 @@ func (e *common) disown(peer election.Member, m *pb.StoreMark) error {
 		peer, m.GetFence())
 	e.end(err)
 	return err
+}
+
+// StoreIsStale reports whether the latest view of the store was rejected.
+func (m *Member) StoreIsStale() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.suspect != nil
+}
+
+// Claim returns the record that the store should hold, and the other replicas that may have been
+// electable in this epoch. Those include joiners whose admission has an unknown outcome.
+func (l *Leading) Claim() (c trust.Claim, members []election.Member) {
+	l.m.mu.Lock()
+	defer l.m.mu.Unlock()
+	c = trust.Claim{Epoch: uint64(l.Epoch), ElectionFence: l.m.fence}
+	// The store holds one incarnation per name. Until its eviction, a former one is a peer too.
+	byName := map[string]election.Member{}
+	for _, p := range l.Roster.peers {
+		if p.stage.isMember() {
+			members = append(members, p.member)
+		}
+		if p.stage == inSync && (p.stream != nil || byName[p.member.Name].IsZero()) {
+			byName[p.member.Name] = p.member
+		}
+	}
+	byName[l.m.Self.Name] = l.m.Self
+	c.InSync = slices.Collect(maps.Values(byName))
+	return c, members
 }

@@ -1,0 +1,65 @@
+package election
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+func (e *etcd) Repair(ctx context.Context, seen, want State) error {
+	if e.invalid != nil {
+		return e.invalid
+	}
+	if err := seen.CheckRepair(want); err != nil {
+		return err
+	}
+	// etcd has no request that sets the revision. Each write advances it by one.
+	for revision := seen.Revision; revision < want.Revision; {
+		resp, err := e.client.Put(ctx, e.keys.scratch(), "")
+		if err != nil {
+			return fmt.Errorf("election: repair: %w", err)
+		}
+		revision = resp.Header.Revision
+	}
+	ops := []clientv3.Op{clientv3.OpPut(e.keys.id(), encodeGroup(want.Group)), clientv3.OpDelete(e.keys.scratch())}
+	if seen.Epoch != want.Epoch {
+		ops = append(ops, clientv3.OpPut(e.keys.primary(), encodeRepairedPrimary(want)))
+	}
+	for _, m := range want.InSync {
+		ops = append(ops, clientv3.OpPut(e.keys.inSync(m.Name), encodeInSync(m)))
+	}
+	for _, m := range seen.InSync { // a transaction cannot both put and delete a key
+		if !slices.ContainsFunc(want.InSync, func(w Member) bool { return w.Name == m.Name }) {
+			ops = append(ops, clientv3.OpDelete(e.keys.inSync(m.Name)))
+		}
+	}
+	for _, entry := range want.Skipped {
+		if !slices.Contains(seen.Skipped, entry) {
+			ops = append(ops, clientv3.OpPut(e.keys.skip(entry), ""))
+		}
+	}
+	for _, entry := range seen.Skipped {
+		if !slices.Contains(want.Skipped, entry) {
+			ops = append(ops, clientv3.OpDelete(e.keys.skip(entry)))
+		}
+	}
+	resp, err := e.commit(ctx, "repair", clientv3.OpTxn(e.recordUnchanged(seen), ops, nil))
+	if err == nil && !resp.Succeeded {
+		return ErrMoved
+	}
+	return err
+}
+
+// recordUnchanged returns the conditions under which `id` and `primary` are as in seen. The
+// ModRevision of `primary` is the epoch or, after Repair, which writes both keys, at most the
+// fence. A later election has a higher revision than either.
+func (e *etcd) recordUnchanged(seen State) []clientv3.Cmp {
+	primary, epoch := clientv3.ModRevision(e.keys.primary()), int64(seen.Epoch)
+	return []clientv3.Cmp{
+		unchanged(e.keys.id(), seen.Fence),
+		clientv3.Compare(primary, ">", epoch-1),
+		clientv3.Compare(primary, "<", max(epoch, seen.Fence)+1),
+	}
+}

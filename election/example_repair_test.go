@@ -1,0 +1,29 @@
+package election_test
+
+import (
+	"context"
+	"fmt"
+	"log"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/memory"
+)
+
+// A restored store lists an evicted replica as in sync. Repair writes the latest record back.
+func ExampleElection_repair() {
+	a, b := election.Member{Name: "a", Incarnation: 1}, election.Member{Name: "b", Incarnation: 1}
+	store := memory.NewStore()
+	store.Tamper("greeter", func(s *election.State) {
+		s.Group.ID, s.Primary, s.Epoch, s.Fence, s.InSync = 1, a, 2, 2, []election.Member{a, b}
+	})
+
+	stale := store.State("greeter")
+	latest := stale
+	latest.Revision, latest.InSync = 10, []election.Member{a}
+	if err := store.Client("greeter").Repair(context.Background(), stale, latest); err != nil {
+		log.Fatal(err)
+	}
+	repaired := store.State("greeter")
+	fmt.Println(repaired.InSync, "epoch", repaired.Epoch, "fence", repaired.Fence)
+	// Output: [a#1] epoch 2 fence 11
+}
