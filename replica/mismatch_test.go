@@ -33,6 +33,7 @@ type wallet struct {
 	balance    atomic.Int64
 	fee        atomic.Int64 // makes Add and Fail misbehave
 	noSnapshot atomic.Bool
+	noRestore  atomic.Bool // the next Restore fails
 	restores   atomic.Int64
 }
 
@@ -57,6 +58,16 @@ var walletDesc = testservice.Describe("test.Wallet",
 			}
 			return nil
 		}),
+	testservice.Streaming[*wallet, *amount, *amount]("Deposit", true, true, func(a *wallet, s grpc.ServerStream) error {
+		understudy.Local(s.Context(), new(amount))
+		for s.RecvMsg(new(amount)) == nil {
+			n, err := understudy.Once(s.Context(), func(context.Context) ([]byte, error) { return []byte{0}, nil })
+			if err := errors.Join(err, s.SendMsg(wrapperspb.Int64(a.balance.Add(int64(len(n)))))); err != nil {
+				return err
+			}
+		}
+		return nil
+	}),
 )
 
 // packMap returns a map inside two levels of Any, encoded in random order.
@@ -79,6 +90,9 @@ func (a *wallet) Snapshot() (func(io.Writer) error, error) {
 }
 
 func (a *wallet) Restore(r io.Reader) error {
+	if a.noRestore.Swap(false) {
+		return errors.New("injected failure")
+	}
 	var balance int64
 	_, err := fmt.Fscan(r, &balance)
 	a.balance.Store(balance)
@@ -244,6 +258,49 @@ func TestResyncUnderLoadExecutesEachCallOnce(t *testing.T) {
 		}
 		g.Kill(0)
 		g.add(1, 201)
+	})
+}
+
+func TestResyncResumesStreamWithSideEffects(t *testing.T) {
+	withWallets(t, 2, disks.InMemory, func(t *testing.T, g *wallets) {
+		s, err := g.conn.NewStream(t.Context(), &walletDesc.Streams[1], "/test.Wallet/Deposit")
+		if err != nil {
+			t.Fatal(err)
+		}
+		g.wallet(1).balance.Store(-100)
+		for i := range int64(100) {
+			if i == 90 {
+				g.Kill(0)
+			}
+			got := new(amount)
+			if err := errors.Join(s.SendMsg(new(amount)), s.RecvMsg(got)); err != nil || got.GetValue() != i+1 {
+				t.Fatalf("balance = %d, %v; want %d", got.GetValue(), err, i+1)
+			}
+		}
+	})
+}
+
+func TestBackupRejoinsIfResyncCannotRestore(t *testing.T) {
+	withWallets(t, 2, disks.Sync, func(t *testing.T, g *wallets) {
+		g.wallet(1).balance.Store(-100)
+		g.wallet(1).noRestore.Store(true)
+		g.add(1, 1)
+		time.Sleep(2 * time.Second)
+		g.Kill(0)
+		g.add(1, 2)
+	})
+}
+
+// A replica that recovers from an Async journal normally defers to any live backup.
+func TestRecoveredPrimaryDoesNotDeferToQuarantinedBackup(t *testing.T) {
+	withWallets(t, 2, disks.Async, func(t *testing.T, g *wallets) {
+		g.deploy(1, 1)
+		g.add(10, 10)
+		time.Sleep(time.Second)
+		g.Kill(0)
+		g.Start(0)
+		time.Sleep(5 * time.Second)
+		g.add(1, 11)
 	})
 }
 

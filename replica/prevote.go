@@ -113,7 +113,7 @@ func (v preVote) pollPeers(ctx context.Context, view election.State) (witnesses 
 			if resp.GetIncarnation() == r.Incarnation {
 				answers.Add(1)
 			}
-			if r.Member == m && (resp.GetHears() || incomplete && !resp.GetMayLack()) {
+			if r.Member == m && (resp.GetHears() || incomplete && !resp.GetMayLack() && !resp.GetQuarantined()) {
 				veto.Store(true)
 			}
 		})

@@ -101,6 +101,12 @@ var echo = testservice.Describe("test.Echo",
 	testservice.Unary("Name", func(s service, _ context.Context, _ *emptypb.Empty) (*emptypb.Empty, error) {
 		return nil, errors.New(string(s))
 	}),
+	testservice.Unary("FailOnB", func(s service, _ context.Context, in *emptypb.Empty) (*emptypb.Empty, error) {
+		if s == "b" {
+			return nil, errors.ErrUnsupported
+		}
+		return in, nil
+	}),
 )
 
 // start starts a replica, and returns how to stop it.

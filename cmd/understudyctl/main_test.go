@@ -79,6 +79,20 @@ func TestUpgradeProvesItself(t *testing.T) {
 		"handover", "test", "a", "--after-turns", "1000000")
 }
 
+func TestRefusedReleaseNeedsPromotion(t *testing.T) {
+	p := newPlace(t)
+	p.environment()
+	stop := p.start("a", replica.Version("1"))
+	until(t, "a +leading", "status", "test")
+	p.start("b", replica.Version("2"), replica.CompatibleWith("1"))
+	until(t, `b +following +yes +yes`, "status", "test")
+	p.callThe("FailOnB", 1)
+	until(t, `b isn't ready: it is quarantined`, "status", "test")
+	wants(t, exitFailed, `b is quarantined: .*FailOnB`, "handover", "test", "b", "--after-turns", "1")
+	stop()
+	wants(t, exitDone, `b is the primary`, "promote", "test", "b")
+}
+
 // The library is upgraded, and so is its protocol then.
 func TestProtocolIsRaised(t *testing.T) {
 	p := newPlace(t)

@@ -205,3 +205,23 @@ func TestOldDifferenceIsNarrowedDown(t *testing.T) {
 		t.Errorf("to who has joined it is of the snapshot: %+v", d)
 	}
 }
+
+// A difference in an error's text must not hide a later one in a status code.
+func TestComparisonPrefersSignificantMismatch(t *testing.T) {
+	t.Parallel()
+	failWith := func(text string, second codes.Code) *Machine {
+		m := begins(&journal{how: func(_ context.Context, line string) (any, error) {
+			return nil, status.Error(map[string]codes.Code{"first": codes.NotFound, "second": second}[line], text)
+		}})
+		replays(t, m, request(t, 1, "first"), request(t, 2, "second"))
+		return m
+	}
+	here := failWith("a", codes.Aborted)
+	if d := compares(t, here.Digests.Compare(false), failWith("b", codes.Aborted)); d == nil || d.Significant {
+		t.Errorf("texts differ: got %#v", d)
+	}
+	d := compares(t, here.Digests.Compare(false), failWith("b", codes.Internal))
+	if d == nil || !d.Significant || d.First != 3 {
+		t.Errorf("texts and a code differ: got %#v", d)
+	}
+}
