@@ -40,7 +40,7 @@ type Primary struct {
 }
 
 // acknowledgement is up to where a member holds order and messages; any says that it knows where
-// the epoch starts (R12.1), joined that it wasn't a peer then.
+// the epoch starts (R12.1), joined that it wasn't a peer then, or is exempt.
 type acknowledgement struct {
 	upTo        OrderNum
 	any, joined bool
@@ -355,6 +355,20 @@ func (p *Primary) Require(r Replica) Moved {
 	p.members[r] = acknowledgement{joined: true}
 	p.number++
 	return Moved{Required: true}
+}
+
+// Exempt stops Held from waiting for a member. The member stays in the required set, so the stable
+// point still waits for it. Until it has acknowledged the epoch's start, the caller must send no
+// reply above the stable point.
+func (p *Primary) Exempt(r Replica) Moved {
+	a, ok := p.members[r]
+	if !ok {
+		return Moved{}
+	}
+	held := p.Held()
+	a.joined = true
+	p.members[r] = a
+	return Moved{Gate: held != p.Held()}
 }
 
 // Release takes a replica out of the required set: after etcd has it out of in-sync (R13, shrink),

@@ -151,7 +151,7 @@ func (in *incarnation) resigns() {
 	first, offerErr := l.Succession.Offer(ctx, true)
 	to, heirErr := l.Succession.Heir()
 	if err = errors.Join(err, offerErr, heirErr); err == nil {
-		err = (&reign{in, l}).offer(ctx, seen, to, first, true, election.Group{})
+		err = (&reign{in, l}).offer(ctx, seen, to, first, !in.keepsFormer(seen), election.Group{})
 	}
 	if err != nil {
 		in.log.Info("goes without handing over", "error", err)

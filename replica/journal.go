@@ -343,8 +343,17 @@ func (in journaling) joins(from incoming, w *pb.FollowWelcome) error {
 	if !ok {
 		return nil
 	}
+	j, owner := in.r.config.journal, in.owner(w.GetGroup(), w.GetSecret())
+	former, retained := in.retainedIncarnation()
 	return in.onDisk(func() error {
-		return in.r.config.journal.Begin(in.owner(w.GetGroup(), w.GetSecret()), in.self.Incarnation, k.in)
+		if !retained {
+			return j.Begin(owner, in.self.Incarnation, k.in)
+		}
+		// The snapshot has every acknowledged write, so the journal stays eligible for a takeover.
+		if err := j.Begin(owner, former, k.in); err != nil {
+			return err
+		}
+		return j.Continue(in.self.Incarnation)
 	})
 }
 

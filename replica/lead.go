@@ -123,9 +123,6 @@ func (re *reign) keepMembers(began time.Duration) {
 			continue
 		}
 		for _, gone := range re.l.Roster.Gone(began) {
-			if !re.l.Succession.MayEvict() {
-				break
-			}
 			if re.in.storeReads.isInGap(re.in.r.clock()) { // checkEpoch must follow the gap
 				break
 			}

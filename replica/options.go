@@ -246,8 +246,14 @@ func (v *versions) check(c *config, option, version string) {
 // String is how the store has them.
 func (v *versions) String() string { return strings.Join(append([]string{v.own}, v.others...), ",") }
 
-// MinInSync refuses calls with Unavailable while fewer than n replicas, the primary counted, are
-// in-sync; the default is 1: calls go on with the primary alone.
+// MinInSync sets the minimum number of in-sync replicas, including the primary. The default is 1:
+// the primary serves alone. Give all replicas the same value; the primary's applies.
+//
+// A write that is acknowledged at Stable has at least n copies. While fewer than n replicas are
+// available, new calls fail with Unavailable, and calls in progress, open streams and timers wait.
+// Members that fail meanwhile are not evicted: they stay eligible for election until they resume
+// or other replicas have joined (see Status.Retained). A primary that is stopping uses at least 2,
+// and makes calls wait instead of failing them.
 func MinInSync(n int) Option {
 	return func(c *config) {
 		c.check("MinInSync", n >= 1, fmt.Sprintf("%d replicas: at least the primary is in-sync, so the least is 1", n))

@@ -243,7 +243,7 @@ func (r *Replica) Status() Status {
 	if now.Suspect != nil {
 		s.Suspect = now.Suspect.Error()
 	}
-	s.InSync = now.InSync
+	s.InSync, s.Retained = now.InSync, now.Retained
 	if s.Passive != nil {
 		*s.Passive = PassiveStatus{Behind: now.Behind, KeptOffBy: now.KeptOff}
 	}

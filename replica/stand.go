@@ -79,7 +79,7 @@ func (c candidate) stand(epoch orderstate.Epoch, suspected time.Time) (*elected,
 	if err := c.in.r.store.Judge(view); err != nil { // a peer has seen more
 		return nil, c.in.later(epoch, err)
 	}
-	_, err = c.in.r.store.Elect(ctx, c.in.reg, view.Epoch, member.MayLack(c.in.m))
+	_, err = c.in.r.store.Elect(ctx, c.in.reg, view.Epoch, member.MayLack(c.in.m) || c.in.keepsFormer(view))
 	switch {
 	case err == nil || election.IsUnknown(err):
 		return c.outcome(epoch, e)

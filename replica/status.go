@@ -120,9 +120,12 @@ type Status struct {
 	Primary  string // as this replica knows it
 	Epoch    uint64 // acknowledged
 	InSync   []string
-	Sessions int    // clients' connections that the group knows
-	Ordered  uint64 // this replica holds order and messages up to here
-	Executed uint64 // every turn up to here is in the state
+	// Retained lists the failed members that stay eligible for election because of MinInSync. Only
+	// the primary reports them, and it omits them from InSync.
+	Retained []string `json:",omitempty"`
+	Sessions int      // clients' connections that the group knows
+	Ordered  uint64   // this replica holds order and messages up to here
+	Executed uint64   // every turn up to here is in the state
 	// Lag is how much time lies between the first turn that isn't executed here, and the last one
 	// that is held here: 0 if it is one at most.
 	Lag     time.Duration

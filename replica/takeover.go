@@ -48,6 +48,9 @@ func (to *takeover) askPeer(m election.Member) {
 		if err == nil {
 			return
 		}
+		if to.t.IsFixed() && (to.in.m.Status().Epoch > to.e || to.in.m.View().Epoch > uint64(to.e)) {
+			return // this replica has handed over, or is deposed
+		}
 		if heir, ok := to.t.HeirOf(m); ok && to.adopt(m, heir) == nil {
 			m, began = heir, to.in.r.clock()
 			continue
@@ -62,7 +65,8 @@ func (to *takeover) askPeer(m election.Member) {
 			to.in.end(member.ErrDeposed)
 			return
 		}
-		if waited > patience {
+		// A retained peer is asked until it answers, so that it can resume with its state.
+		if waited > patience && !to.t.Retain(m) {
 			if to.t.IsFixed() {
 				return
 			}

@@ -54,6 +54,7 @@ func Check(rec *Record, patience time.Duration) []string {
 	}
 	v.checkHealthyPrimary()
 	v.epochs()
+	v.checkCopies()
 	v.suspicion()
 	v.recovery()
 	v.promptness()

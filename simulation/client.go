@@ -41,6 +41,7 @@ type Call struct {
 	Code         codes.Code
 	Err          error
 	Reply        *Reply
+	Copies       int // replicas that had the write when it was acknowledged; see needsCopies
 }
 
 func (c Call) String() string {
@@ -271,6 +272,9 @@ func (r *run) call(conn *grpc.ClientConn, m Call, deadline time.Duration) Call {
 
 // called records a call that has ended.
 func (r *run) called(m Call) {
+	if r.plan.needsCopies(m) {
+		m.Copies = r.copies.count(m.Reply.OrderNum, r.began.Add(m.Began))
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.calls = append(r.calls, m)

@@ -293,6 +293,7 @@ func (n *nemesis) restart(i int) {
 	n.bury(i)
 	n.r.coverage.replica(n.r.cluster.Replica(i).Status())
 	n.r.cluster.Start(i)
+	n.r.copies.track(i, n.r.cluster.Replica(i))
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.crashed[i] = false

@@ -161,6 +161,7 @@ func Draw(seed uint64, live bool) Plan {
 		p.second(d)
 	}
 	p.drawIsolation(newDice(seed, 20))
+	p.stallBackups()
 	return p
 }
 

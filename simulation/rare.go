@@ -76,6 +76,7 @@ var Rare = []string{
 	"a takeover gave up a session without a stream",
 	"a takeover gave up a session with a stream",
 	"a takeover evicted a peer",
+	copiesCounted,
 	"evicted",
 	healthyPrimary,
 	"in-sync",

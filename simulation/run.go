@@ -64,6 +64,7 @@ type run struct {
 	ctx      context.Context
 	group    sync.WaitGroup // what must have ended before the bubble does
 	coverage Coverage       // locks itself
+	copies   copyCounter
 	weather  map[string]*weather
 	disks    []*fakedisk.Disk
 	alive    time.Duration // when the group wasn't down any more, after all faults
@@ -228,6 +229,9 @@ func (r *run) start(t testing.TB, log io.Writer) {
 		understudytest.EachReplica(r.mode),
 		understudytest.ReplicaOptions(replica.OnFailover(r.failover),
 			replica.MinInSync(p.MinInSync), replica.SharedStream()), understudytest.ClientOptions(p.carrier()...))
+	for i := range p.Replicas {
+		r.copies.track(i, r.cluster.Replica(i))
+	}
 	clients := p.Clients
 	if p.Reader {
 		clients++

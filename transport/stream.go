@@ -61,6 +61,8 @@ func (c *client) attach(l *source.Link) (welcomed bool, err error) {
 			Err: err, InOrder: refusal == pb.Refusal_REFUSAL_NOT_PRIMARY,
 			Unknown: refusal == pb.Refusal_REFUSAL_UNKNOWN_SESSION && hello.Session != 0,
 			Refused: refusal == pb.Refusal_REFUSAL_PROTOCOL || isRefusal(err),
+
+			UnderReplicated: refusal == pb.Refusal_REFUSAL_UNDER_REPLICATED,
 		})
 	}()
 

@@ -383,11 +383,20 @@ func (c *Cluster) Primary() int {
 	return leads
 }
 
-// AwaitInSync waits until n replicas are in-sync, and all that are see it so.
+// AwaitInSync waits until n replicas are in-sync, and all that are see it so. Failed members that
+// the primary retains because of replica.MinInSync do not count.
 func (c *Cluster) AwaitInSync(n int) {
 	c.t.Helper()
 	c.await(fmt.Sprintf("%d in-sync replicas", n), func() bool {
 		view, err := c.store.Client(group).Read(context.Background())
+		for _, node := range c.nodes {
+			if !node.dead && node.host == view.Primary.Name {
+				retained := node.r.Status().Retained
+				view.InSync = slices.DeleteFunc(view.InSync, func(m election.Member) bool {
+					return slices.Contains(retained, m.Name)
+				})
+			}
+		}
 		if err != nil || len(view.InSync) != n {
 			return false
 		}

@@ -45,6 +45,12 @@ func (k *call) judge(a *Arrival) verdict {
 		}
 		k.reply.err = errDisowned(s.number)
 		return verdictUnknown
+	case h.Refusal == pb.Refusal_REFUSAL_UNDER_REPLICATED:
+		if before && !k.reads() || k.OneWay != nil {
+			return verdictRetry
+		}
+		k.maybe = false
+		return verdictRefused
 	case h.Refusal == pb.Refusal_REFUSAL_ORDER_IT && k.reads():
 		return verdictOrder
 	case h.Refusal == pb.Refusal_REFUSAL_ANSWERED && k.stream != nil && s.told < s.source.Epoch():

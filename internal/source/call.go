@@ -130,6 +130,10 @@ func (src *Source) awaitEntrance(ctx context.Context, until entrance, maybe bool
 	select {
 	case <-until.opens:
 	case <-until.changed:
+	case <-until.refused:
+		if !maybe {
+			return errorf(Down, "understudy: nothing was sent: %s", src.why())
+		}
 	case <-after:
 	case <-src.ctx.Done():
 		return ErrClosed

@@ -19,6 +19,8 @@ type place struct {
 
 // entrance is what a call waits for that can't begin yet: any of these.
 type entrance struct {
+	refused <-chan struct{} // the primary has too few replicas to open the session
+
 	opens, changed <-chan struct{}
 	after          time.Duration // 0: no time brings it
 	full           bool          // it has a session, and no room there
@@ -36,7 +38,7 @@ func (src *Source) admit(size int, maybe bool) (until entrance, err error) {
 		return until, err
 	}
 	if !s.isOpen() {
-		return entrance{opens: s.begun, changed: src.changed}, src.refused()
+		return entrance{opens: s.begun, changed: src.changed, refused: s.openRefused}, src.refused()
 	}
 	return until, src.checkSize(size)
 }

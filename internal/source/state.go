@@ -122,6 +122,8 @@ type session struct {
 	line     []chan struct{} // of calls that wait for room, in the order in which they came; each has room for one
 	question question        // what was asked last (R1)
 	telling  telling
+
+	openRefused chan struct{} // closed and replaced when the primary has too few replicas to open it
 }
 
 // question is what was asked last, and when.
@@ -140,7 +142,7 @@ type telling struct {
 
 func newSession(of *Source) *session {
 	s := &session{of: of, begun: make(chan struct{}), ended: make(chan struct{}), source: orderstate.NewSource(),
-		frames: newFrames(), reads: map[*call]struct{}{},
+		frames: newFrames(), reads: map[*call]struct{}{}, openRefused: make(chan struct{}),
 		calls: streamingCalls{open: map[uint64]*call{}, reads: map[*call]struct{}{}}}
 	_, _ = rand.Read(s.nonce[:]) // never fails, says its documentation
 	return s

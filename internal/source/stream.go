@@ -45,6 +45,8 @@ type StreamEnd struct {
 	InOrder bool // the replica has ended it, which lives
 	Refused bool // the replica doesn't let this client in
 	Unknown bool // the replica doesn't know the session of the Hello
+
+	UnderReplicated bool // the primary has too few replicas to open a session
 }
 
 // End is called when a stream has ended.
@@ -66,6 +68,10 @@ func (l *Link) End(e StreamEnd) {
 	l.restart, l.session, l.up, l.problem, l.refused = nil, nil, false, e.Err, e.Refused
 	l.probe.stamp, l.sender.witness = 0, 0
 	src.confirmProbes(l)
+	if e.UnderReplicated && s != nil {
+		close(s.openRefused)
+		s.openRefused = make(chan struct{})
+	}
 	if l.gone != nil {
 		close(l.gone)
 		l.gone = nil

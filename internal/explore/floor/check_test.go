@@ -126,7 +126,7 @@ func (m model) firstDeadlock(nodes []node) int {
 }
 
 func TestFloorAndPreVote(t *testing.T) {
-	for _, m := range []model{{2, 4, correct}, {3, 3, correct}} {
+	for _, m := range []model{{2, 4, correct}, {2, 3, neverYield}, {3, 3, correct}} {
 		found, report := m.check(anyProperty)
 		t.Logf("MinInSync %d, %d faults: %s", m.minInSync, m.maxFaults, report)
 		if found != 0 {

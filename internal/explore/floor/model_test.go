@@ -54,6 +54,10 @@ const (
 	peersSuffice      variant = "isolated backups are witnesses enough for each other"
 )
 
+// neverYield is correct too: a candidate that has not restarted starts its epoch below a joiner's
+// checkpoint, because nothing above its own log was acknowledged.
+const neverYield variant = "a candidate does not yield to a checkpoint"
+
 type model struct {
 	minInSync int
 	maxFaults uint8
@@ -251,6 +255,7 @@ func (m model) campaign(s state, i int8, step stepFunc) {
 		switch {
 		case c.isolated || !p.reachable() || !p.eligible():
 		case p.epoch < c.epoch && m.variant != yieldToSuperseded:
+		case !c.log.has(p.checkpoint) && m.variant == neverYield && p.log.has(c.log):
 		case !c.log.has(p.checkpoint), p.epoch > c.epoch && !p.log.has(c.log):
 			return // the candidate yields to p
 		case p.epoch >= c.epoch && p.log.has(log):

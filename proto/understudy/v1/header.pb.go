@@ -175,27 +175,32 @@ const (
 	Refusal_REFUSAL_EVICTED Refusal = 5
 	// Another protocol is spoken here.
 	Refusal_REFUSAL_PROTOCOL Refusal = 6
+	// Fewer than MinInSync replicas are available. This attempt was not executed, but an earlier one may be in the
+	// log of a replica that can still be elected: retry the call if there was one, and fail it otherwise.
+	Refusal_REFUSAL_UNDER_REPLICATED Refusal = 24
 )
 
 // Enum value maps for Refusal.
 var (
 	Refusal_name = map[int32]string{
-		0: "REFUSAL_UNSPECIFIED",
-		1: "REFUSAL_NOT_PRIMARY",
-		2: "REFUSAL_UNKNOWN_SESSION",
-		3: "REFUSAL_ANSWERED",
-		4: "REFUSAL_ORDER_IT",
-		5: "REFUSAL_EVICTED",
-		6: "REFUSAL_PROTOCOL",
+		0:  "REFUSAL_UNSPECIFIED",
+		1:  "REFUSAL_NOT_PRIMARY",
+		2:  "REFUSAL_UNKNOWN_SESSION",
+		3:  "REFUSAL_ANSWERED",
+		4:  "REFUSAL_ORDER_IT",
+		5:  "REFUSAL_EVICTED",
+		6:  "REFUSAL_PROTOCOL",
+		24: "REFUSAL_UNDER_REPLICATED",
 	}
 	Refusal_value = map[string]int32{
-		"REFUSAL_UNSPECIFIED":     0,
-		"REFUSAL_NOT_PRIMARY":     1,
-		"REFUSAL_UNKNOWN_SESSION": 2,
-		"REFUSAL_ANSWERED":        3,
-		"REFUSAL_ORDER_IT":        4,
-		"REFUSAL_EVICTED":         5,
-		"REFUSAL_PROTOCOL":        6,
+		"REFUSAL_UNSPECIFIED":      0,
+		"REFUSAL_NOT_PRIMARY":      1,
+		"REFUSAL_UNKNOWN_SESSION":  2,
+		"REFUSAL_ANSWERED":         3,
+		"REFUSAL_ORDER_IT":         4,
+		"REFUSAL_EVICTED":          5,
+		"REFUSAL_PROTOCOL":         6,
+		"REFUSAL_UNDER_REPLICATED": 24,
 	}
 )
 
@@ -721,7 +726,7 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\x11LEVEL_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fLEVEL_REFLECTED\x10\x01\x12\x10\n" +
 	"\fLEVEL_DIRECT\x10\x02\x12\x10\n" +
-	"\fLEVEL_STABLE\x10\x03*\xaf\x01\n" +
+	"\fLEVEL_STABLE\x10\x03*\xcd\x01\n" +
 	"\aRefusal\x12\x17\n" +
 	"\x13REFUSAL_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13REFUSAL_NOT_PRIMARY\x10\x01\x12\x1b\n" +
@@ -729,7 +734,8 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\x10REFUSAL_ANSWERED\x10\x03\x12\x14\n" +
 	"\x10REFUSAL_ORDER_IT\x10\x04\x12\x13\n" +
 	"\x0fREFUSAL_EVICTED\x10\x05\x12\x14\n" +
-	"\x10REFUSAL_PROTOCOL\x10\x06BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\x10REFUSAL_PROTOCOL\x10\x06\x12\x1c\n" +
+	"\x18REFUSAL_UNDER_REPLICATED\x10\x18BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_header_proto_rawDescOnce sync.Once

@@ -146,6 +146,7 @@ func (a Answers) Snapshot(
 	ctx context.Context, req *pb.SnapshotRequest, waits func(method string) error,
 ) (*machine.Snapshot, error) {
 	m, e := a.m, orderstate.Epoch(req.GetEpoch())
+	m.recordSnapshotRequest(req)
 	if err := a.awaitExecuted(ctx, e, orderstate.OrderNum(req.GetExecutedAtLeast())); err != nil {
 		return nil, err
 	}

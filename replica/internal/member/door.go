@@ -98,10 +98,10 @@ func (r *Request) enter(ctx context.Context, m *Member, h *wire.Header) (*Leadin
 func (r *Request) judge(ctx context.Context, l *Leading) (orderstate.Verdict, error) {
 	m, p, id := l.m, l.primary, r.MessageID
 	if id.SeqNum == 0 {
-		if !p.History().Known(id.Session) || p.Stable() < orderstate.OrderNum(id.Session) {
+		if !p.History().Known(id.Session) || !l.isEstablished(id.Session) {
 			return orderstate.Unknown, nil
 		}
-		return orderstate.Fresh, nil
+		return orderstate.Fresh, r.checkRead(l)
 	}
 	for {
 		v := p.Judge(id, r.AnsweredUpTo)
@@ -127,21 +127,14 @@ func (r *Request) judge(ctx context.Context, l *Leading) (orderstate.Verdict, er
 			return 0, GaveUp(ctx)
 		}
 	}
-	if p.Stable() < orderstate.OrderNum(id.Session) {
+	if !l.isEstablished(id.Session) {
 		return orderstate.Unknown, nil // R11: nobody was told its number yet
+	}
+	if err := r.awaitFloor(ctx, l); err != nil {
+		return 0, err
 	}
 	if err := l.room(ctx, id.Session); err != nil {
 		return 0, err
-	}
-	if want := m.MinInSync; want > 1 {
-		enough := func() bool { return l.over() || l.Roster.peers.members()+1 >= want }
-		switch {
-		case enough():
-		case !r.GoesOn:
-			return 0, errMinInSync(l.Roster.peers.members()+1, want)
-		case m.await(ctx, enough) != nil || l.over():
-			return 0, GaveUp(ctx)
-		}
 	}
 	l.arriving[id], r.stage = nil, onItsWay
 	return orderstate.Fresh, nil

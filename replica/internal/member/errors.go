@@ -78,8 +78,9 @@ func errAnothers(s orderstate.Session) error {
 		"understudy: session %d belongs to another source: the request doesn't carry its token", s)
 }
 
-func errMinInSync(have, want int) error {
-	return status.Errorf(codes.Unavailable, "understudy: %d replicas are in-sync, MinInSync is %d", have, want)
+func errMinInSync(have, want int) *RefusedError {
+	return &RefusedError{pb.Refusal_REFUSAL_UNDER_REPLICATED, codes.Unavailable,
+		fmt.Sprintf("understudy: %d replicas are in-sync, MinInSync is %d", have, want)}
 }
 
 func errLogFull(log int, memory *budget.Budget) error {

@@ -39,7 +39,12 @@ func (m *Member) Follower(
 	}
 	m.Learn(hello.GetMark())
 	other := election.Member{Name: hello.GetReplica(), Incarnation: hello.GetIncarnation()}
-	notYet := func() bool { return m.takingOver() != nil || hello.GetJoining() && countsOnFormer(m, other) }
+	notYet := func() bool {
+		p := m.role.others()[replicaID(other)]
+		// A retained member that missed the takeover is about to receive the new epoch.
+		missedTakeover := p != nil && p.retained && hello.GetEpoch() < uint64(m.role.epoch())
+		return m.takingOver() != nil || missedTakeover || hello.GetJoining() && countsOnFormer(m, other)
+	}
 	if notYet() {
 		ctx, cancel := context.WithTimeout(ctx, Heartbeat)
 		defer cancel()
@@ -59,7 +64,7 @@ func (m *Member) Follower(
 	case epoch > l.Epoch:
 		l.Succession.deposed()
 		return nil, status.Error(codes.Unavailable, ErrDeposed.Error())
-	case !hello.GetJoining() && (!member || epoch < l.Epoch):
+	case !hello.GetJoining() && (!member || epoch < l.Epoch), p != nil && p.revoked:
 		return nil, errNotFollower
 	case hello.GetJoining() && (hello.GetLevel() < 1 || hello.GetLevel() > pb.Level(m.level()+1)):
 		return nil, status.Errorf(codes.FailedPrecondition, "understudy: the group's level is %v", m.level())
@@ -73,12 +78,13 @@ func (m *Member) Follower(
 // countsOnFormer says whether a joiner's former incarnation is in-sync, and has a journal. That is
 // evicted first: the joiner may put another state in the journal's place, and a takeover after a
 // power cut would wait for what it had (D6).
+// A retained incarnation is not evicted first; the joiner's new journal can recover it instead.
 func countsOnFormer(m *Member, joiner election.Member) bool {
 	if m.keeper.journal == nil {
 		return false
 	}
 	for _, p := range m.role.others() {
-		if p.member.Name == joiner.Name && p.member != joiner && p.stage.isMember() {
+		if p.member.Name == joiner.Name && p.member != joiner && p.stage.isMember() && !p.retained {
 			return true
 		}
 	}
@@ -108,6 +114,11 @@ func (l *Leading) admits(other election.Member, hello *pb.FollowHello, cut conte
 		Incarnation: m.Self.Incarnation}
 	if f.joins() {
 		f.sent = l.primary.History().CutAt() // and nothing above is cut until it is in-sync
+		if rs.hasRetained() {
+			// The joiner may replace a retained journal, so its state must include every
+			// acknowledged write. The unstable log may also be too large for its queue.
+			f.sent = l.primary.Last()
+		}
 		f.keptAbove = f.sent
 		w.KeptAbove = uint64(f.keptAbove)
 		w.Donor, w.DonorAddr = rs.donor(hello)
@@ -127,7 +138,11 @@ func (f *Follower) Take(req *pb.FollowRequest) (grows bool, err error) {
 	l, m, p := f.Leading, f.Leading.m, f.peer
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	f.heard = m.Clock()
+	now := m.Clock()
+	if now-f.heard > Silence {
+		f.lapsed = now
+	}
+	f.heard = now
 	if l.over() || p.stream != f.follower {
 		return false, errNotFollower
 	}
@@ -146,8 +161,17 @@ func (f *Follower) Take(req *pb.FollowRequest) (grows bool, err error) {
 		return false, nil
 	}
 	k := orderstate.OrderNum(a.GetOrderNum())
+	if p.retained && k < max(l.primary.Stable(), l.primary.History().CutAt()) {
+		return false, errNotFollower // it cannot catch up from the log
+	}
+	p.inEpoch = true
 	if p.stage < counted {
 		if p.stage < restored || k < f.keptAbove || k > l.primary.Last() {
+			return false, nil
+		}
+		if l.Roster.onProbation(f.follower) {
+			f.keptAbove = k // or the log would fill up meanwhile
+			m.after(moved{kept: true})
 			return false, nil
 		}
 		if f.heard-f.since < Silence && !l.Roster.hearsAll(f.follower) { // replies to the others will wait for it (R11)
@@ -160,7 +184,7 @@ func (f *Follower) Take(req *pb.FollowRequest) (grows bool, err error) {
 	}
 	what, err := l.primary.Acknowledge(p.id, l.Epoch, k)
 	// who lets it grow waits for a joiner, whatever was stable before it came
-	m.after(moved{Moved: what, member: f.joins()})
+	m.after(moved{Moved: what, member: f.joins() || l.Roster.hasRetained()})
 	return grows, err
 }
 
@@ -204,7 +228,7 @@ func (f *Follower) AwaitHeld(ctx context.Context) bool {
 	err := l.m.awaitProgress(ctx, func() bool {
 		held, _ := l.primary.Acknowledged(p.id)
 		return p.stream != f.follower ||
-			held >= target && l.primary.Stable() >= target && l.gate && l.m.Clock() < l.authority
+			held >= target && l.Roster.mayAdmit(target) && l.m.Clock() < l.authority
 	})
 	if err != nil || p.stream != f.follower {
 		return false // as above
@@ -225,6 +249,8 @@ func (f *Follower) Added(err error) (settled bool) {
 	case err == nil && p.stream != nil:
 		p.stage = inSync
 		p.stream.say(0).InSync = true
+		l.Roster.removeFormer(p)
+		signal(l.Roster.Misses) // retained members may be evicted now
 		m.Log.Info("in-sync", "joiner", p.member.String())
 		m.after(moved{kept: true, rare: true})
 	case err != nil && election.IsUnknown(err) && p.stream == f.follower:
@@ -251,10 +277,11 @@ func (f *Follower) Leave() {
 }
 
 // AwaitHeir waits for a joiner that is there, if nobody else is in-sync. It says whether this
-// primary stays the last one.
+// primary stays the last one. From now on the floor is at least two.
 func (m *Member) AwaitHeir(ctx context.Context) (last bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	m.stopping = true
 	l := m.leading()
 	if l == nil {
 		return false

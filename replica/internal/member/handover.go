@@ -67,7 +67,7 @@ func (s *Succession) Heir() (election.Member, error) {
 func (s *Succession) Leaves() {
 	s.l.m.mu.Lock()
 	defer s.l.m.mu.Unlock()
-	s.leaves = true
+	s.l.m.stopping = true
 }
 
 // MayRaise says why a number of the protocol can't be put in force: there are clients that don't
@@ -86,14 +86,6 @@ func (s *Succession) MayRaise(protocol uint32) error {
 			"version of Understudy, or stop them", old, protocol)
 	}
 	return nil
-}
-
-// MayEvict says whether this primary may take others out of in-sync. One that goes may not: they
-// are all who stay.
-func (s *Succession) MayEvict() bool {
-	s.l.m.mu.Lock()
-	defer s.l.m.mu.Unlock()
-	return !s.leaves
 }
 
 // Leads is this replica as the primary, nil if it isn't, or its gate isn't open.

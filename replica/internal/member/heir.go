@@ -241,6 +241,9 @@ func (t *TakingOver) Patience(peer election.Member) time.Duration {
 func (t *TakingOver) HeirOf(peer election.Member) (election.Member, bool) {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
+	if p := t.peers[replicaID(peer)]; t.over() || p != nil && p.retained {
+		return election.Member{}, false // the takeover no longer waits for it, so it must join
+	}
 	r, ok := t.m.view.Replica(peer.Name)
 	return r.Member, ok && r.Member != peer && r.Is(peer)
 }

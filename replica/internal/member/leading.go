@@ -70,7 +70,7 @@ func newLeading(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers o
 	l.Reign, l.Succession.end = context.WithCancelCause(m.ctx)
 	l.Breaker = &Breaker{l: l, began: m.Clock()}
 	l.Roster = &Roster{m: m, l: l, peers: peers, Misses: make(chan struct{}, 1),
-		Passes: make(chan struct{}, 1)}
+		Passes: make(chan struct{}, 1), evictions: evictions{}}
 	m.role, m.leader = l, m.Self
 	now := m.Clock()
 	for _, s := range p.History().Sessions() {
@@ -125,7 +125,7 @@ func (r leaving) may() bool { return r.isHeld() && (!r.stable || r.m.keeper.has(
 // nobody acknowledges to its source. Nothing leaves once a turn has strayed.
 func (r leaving) isHeld() bool {
 	p := r.primary
-	return !r.m.strays && p.MayLeave(r.session, r.k) &&
+	return !r.m.strays && p.MayLeave(r.session, r.k) && r.Roster.floorAllows(r.k, r.stable) &&
 		(!r.stable || p.Stable() >= r.k || !r.reads && p.Attached(r.session))
 }
 
@@ -296,7 +296,6 @@ type Succession struct {
 	end    context.CancelCauseFunc // of the reign
 	offers bool                    // the store was asked to make another one primary: it may have done so
 	to     *follower               // who is to succeed: a passive one executes meanwhile
-	leaves bool                    // this replica goes, whatever becomes of that
 }
 
 // Breaker finds streaming calls that are to be broken (S10, S15), and breaks them.

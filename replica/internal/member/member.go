@@ -25,6 +25,7 @@ type Member struct {
 	upstream *upstream       // to the primary; nil without one
 
 	suspicion *Suspicion // of the primary; nil while its messages arrive
+	stopping  bool       // a graceful stop has begun
 
 	keeper   keeper
 	sources  sources

@@ -38,6 +38,9 @@ type peer struct {
 	stream  *follower     // nil without one
 
 	quarantined bool // as it last reported
+	inEpoch     bool // it has sent an acknowledgement in this epoch
+	retained    bool // it has failed, and stays a member because of the floor
+	revoked     bool // it is retained, but no longer in etcd's in-sync set
 }
 
 // others has the other replicas of the group. While taking over, they are those that are in-sync.
@@ -91,6 +94,9 @@ type follower struct {
 	passedOn []orderstate.MessageID
 	calls    map[orderstate.Session]struct{} // whose streaming calls it is to be told of
 	heard    time.Duration
+
+	lapsed     time.Duration // when its last gap longer than the heartbeat timeout ended
+	snapshotAt time.Duration // when it requested this replica's snapshot; 0 if it has not
 
 	since     time.Duration       // when it first said to have a state; 0: it hasn't yet
 	donor     string              // while joining: who gives the snapshot

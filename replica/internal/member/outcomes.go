@@ -44,16 +44,18 @@ func (o outcomes) Await(ctx context.Context, turns []machine.Entry, replays bool
 				return turns, m.gaveUp(ctx)
 			}
 			continue
-		case l.primary.Stable() == l.primary.Last():
+		case l.Roster.mayRunEffect():
 			m.acting = true
 			return turns, nil
 		case !sent: // nobody else does it so soon
 			sent = true
 			l.Roster.sendNewest()
 		}
-		if err := m.awaitProgress(ctx, func() bool {
-			return l.over() || l.Succession.offers || l.primary.Stable() == l.primary.Last()
-		}); err != nil {
+		l.Roster.effectWaiting = true
+		m.after(moved{member: !l.gate}) // a joiner may be admitted now
+		err := m.awaitProgress(ctx, func() bool { return l.over() || l.Succession.offers || l.Roster.mayRunEffect() })
+		l.Roster.effectWaiting = false
+		if err != nil {
 			return turns, m.gaveUp(ctx)
 		}
 	}

@@ -80,7 +80,7 @@ func (rs *Roster) gives(f *follower) bool {
 }
 
 // Gone lists the members that aren't there, or don't move. began is when the epoch did: peers that
-// answered have Silence to open their streams.
+// answered have Silence to open their streams. Members that the floor needs are retained instead.
 func (rs *Roster) Gone(began time.Duration) []Leaving {
 	rs.m.mu.Lock()
 	defer rs.m.mu.Unlock()
@@ -93,6 +93,7 @@ func (rs *Roster) Gone(began time.Duration) []Leaving {
 		case p.hasLeft(rs.m.view):
 			gone = append(gone, Leaving{p.member, errLeft})
 		case f != nil && now-f.heard > Silence,
+			f == nil && p.retained,
 			f == nil && p.lost != 0 && now-p.lost > Reconnect,
 			f == nil && p.lost == 0 && now-began > Silence:
 			gone = append(gone, Leaving{p.member, errSilent})
@@ -102,7 +103,7 @@ func (rs *Roster) Gone(began time.Duration) []Leaving {
 			}
 		}
 	}
-	return gone
+	return rs.applyFloor(gone, now)
 }
 
 // DropSilent cuts the joiners that aren't heard, or don't move: one that is counted holds up the

@@ -1,6 +1,7 @@
 package member
 
 import (
+	"errors"
 	"fmt"
 	"log/slog"
 	"math"
@@ -20,6 +21,9 @@ type Roster struct {
 	m     *Member
 	l     *Leading
 	peers others
+
+	evictions     evictions
+	effectWaiting bool // a handler waits for mayRunEffect
 
 	passes  bool // that was said, and no null message has come since
 	awaited bool // somebody waits for the journal to have what the next null message tells
@@ -281,6 +285,9 @@ func (rs *Roster) drop(f *follower, why error) {
 // turns aren't held up; but not the one from which the joiner couldn't get it, and none if it has
 // differed from this primary.
 func (rs *Roster) donor(hello *pb.FollowHello) (name, addr string) {
+	if rs.belowFloor() { // there are no calls to delay, and a backup may be waiting for a side effect
+		return rs.m.Self.Name, rs.m.PeerAddr
+	}
 	for _, p := range rs.peers {
 		m := p.member
 		if !p.stage.isMember() || p.stream == nil || p.quarantined || m.Name == hello.GetAvoid() ||
@@ -355,6 +362,16 @@ func (rs *Roster) Kept(other election.Member) {
 func (rs *Roster) Evicted(gone Leaving) {
 	rs.m.mu.Lock()
 	defer rs.m.mu.Unlock()
+	if p := rs.peers[replicaID(gone.Member)]; p != nil && errors.Is(gone.Because, errBlocksJoiner) {
+		rs.revoke(p)
+		return
+	}
+	if !errors.Is(gone.Because, errLeft) {
+		if d := rs.evictions.record(gone.Member.Name, rs.m.Clock()); d > 0 {
+			rs.m.Log.Warn("replica was evicted repeatedly; delaying its readmission", "member", gone.Member.String(),
+				"probation", d)
+		}
+	}
 	rs.m.Log.Info("evicted", "member", gone.Member.String(), "because", gone.Because)
 	rs.lastLoss = fmt.Sprintf("%s was evicted: %v", gone.Member.Name, gone.Because)
 	if p := rs.peers[replicaID(gone.Member)]; p != nil {

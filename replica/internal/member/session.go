@@ -57,8 +57,9 @@ func (a *Attachment) Attach(ctx context.Context) error {
 		case known && a.session != 0 && a.session != s:
 			return status.Errorf(codes.PermissionDenied, "understudy: session %d belongs to another source", a.session)
 		case known:
+			resumed := a.session != 0
 			a.session = s
-			return ss.welcome(ctx, a)
+			return ss.welcome(ctx, a, resumed)
 		// who leads knows all
 		case a.session != 0 && (m.role.history().Last() >= orderstate.OrderNum(a.session) || l != nil):
 			why := errSessionLost("understudy: session %d is unknown: it was never opened, or it expired", a.session)
@@ -78,6 +79,9 @@ func (a *Attachment) Attach(ctx context.Context) error {
 			}
 			continue
 		case a.session == 0 && l != nil:
+			if err := l.Roster.checkOpen(); err != nil {
+				return err
+			}
 			if err := ss.awaitRoom(ctx, l); err != nil {
 				return err
 			}
@@ -133,13 +137,14 @@ func (ss *sources) awaitRoom(ctx context.Context, l *Leading) error {
 
 // welcome tells the source that its session is known here. The primary does so only when every
 // in-sync backup knows it (R11).
-func (ss *sources) welcome(ctx context.Context, a *Attachment) error {
+func (ss *sources) welcome(ctx context.Context, a *Attachment, resumed bool) error {
 	err := ss.m.awaitProgress(ctx, func() bool {
 		switch role := ss.m.role.(type) {
 		case *following, *TakingOver:
 			return true
 		case *Leading:
-			return role.gate && role.primary.Stable() >= orderstate.OrderNum(a.session)
+			return role.gate &&
+				(role.primary.Stable() >= orderstate.OrderNum(a.session) || resumed && role.isEstablished(a.session))
 		}
 		return false
 	})

@@ -15,7 +15,8 @@ type Status struct {
 	Protocol uint32           // that is in force
 	Primary  string           // as this replica knows it
 	Epoch    orderstate.Epoch
-	InSync   []string            // as the store has it
+	InSync   []string            // as the store has it, without Retained
+	Retained []string            // at the primary: failed members that stay eligible
 	Joined   bool                // this replica has been in-sync in this life
 	Ordered  orderstate.OrderNum // order and messages are held up to here
 	Lag      time.Duration       // between the first turn that isn't executed, and the last that is ordered
@@ -57,7 +58,11 @@ func (m *Member) Status() Status {
 		s.Waiting += c.streams
 	}
 	for _, other := range m.view.InSync {
-		s.InSync = append(s.InSync, other.Name)
+		if p := m.role.others()[replicaID(other)]; p != nil && p.retained {
+			s.Retained = append(s.Retained, other.Name)
+		} else {
+			s.InSync = append(s.InSync, other.Name)
+		}
 	}
 	return s
 }

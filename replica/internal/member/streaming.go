@@ -48,7 +48,7 @@ func (m *Member) Carry(ctx context.Context, h *wire.Header) (*Streaming, error) 
 	id, answeredUpTo := h.Request()
 	isNew, of := id.SeqNum > 0 && m.Machine.Stream(id) == nil, m.sources.known[id.Session]
 	switch v := l.primary.Judge(id, answeredUpTo); {
-	case of == nil || !l.primary.History().Known(id.Session) || l.primary.Stable() < orderstate.OrderNum(id.Session):
+	case of == nil || !l.primary.History().Known(id.Session) || !l.isEstablished(id.Session):
 		return nil, errUnknownSession
 	case v == orderstate.Answered && isNew:
 		return nil, ErrAnswered

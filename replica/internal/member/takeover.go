@@ -118,6 +118,9 @@ func (t *TakingOver) Take(peer election.Member, resp *pb.AnswerResponse) (done b
 		return false, err
 	case resp.GetDone():
 		t.state.PeerAnswered(replicaID(peer))
+		if p := t.peers[replicaID(peer)]; p != nil {
+			p.retained = false
+		}
 		t.m.after(moved{rare: true})
 	}
 	return resp.GetDone(), nil
@@ -198,7 +201,7 @@ func (t *TakingOver) Peers() (peers []election.Replica) {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
 	for _, p := range t.peers {
-		if r, ok := registered(t.m.view, p.member); ok {
+		if r, ok := registered(t.m.view, p.member); ok && !p.retained {
 			peers = append(peers, r)
 		}
 	}
@@ -245,9 +248,14 @@ func (t *TakingOver) fix() (*Leading, error) {
 	if err != nil {
 		return nil, err
 	}
-	t.PeersAnswered = len(t.peers)
+	t.PeersAnswered = t.peers.count((*peer).isAvailable)
 	l := newLeading(t.m, primary, tail, t.peers)
 	l.Roster.lastLoss = "no backup remained after the takeover from " + t.election.Former.Name
 	l.authority = t.election.Authority // else the first replies would wait for another read
+	for _, p := range t.peers {
+		if p.retained {
+			l.Roster.retain(p, errSilent)
+		}
+	}
 	return l, nil
 }

@@ -50,5 +50,5 @@ func (t *Timers) mayOrder() bool {
 	m := t.l.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return t.l.room(m.ctx, 0) == nil && t.l.Roster.peers.members()+1 >= m.MinInSync
+	return t.l.room(m.ctx, 0) == nil && !t.l.Roster.belowFloor()
 }

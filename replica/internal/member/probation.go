@@ -1,0 +1,38 @@
+package member
+
+import (
+	"maps"
+	"time"
+)
+
+// Each failure of an in-sync backup delays calls at Stable until it is evicted. A replica that
+// fails repeatedly must therefore follow the primary for a while before it is required again.
+const (
+	evictionWindow = time.Minute // evictions further apart than this are unrelated
+	minProbation   = 10 * Silence
+	maxProbation   = time.Minute
+)
+
+// evictions has the recent evictions by this primary, by replica name.
+type evictions map[string]eviction
+
+type eviction struct {
+	at        time.Duration
+	probation time.Duration // 0 after an isolated eviction
+}
+
+// record adds an eviction, and returns the probation that follows from it.
+func (e evictions) record(name string, now time.Duration) time.Duration {
+	maps.DeleteFunc(e, func(_ string, old eviction) bool { return now-old.at > old.probation+evictionWindow })
+	next := eviction{at: now}
+	if last, ok := e[name]; ok {
+		next.probation = min(max(2*last.probation, minProbation), maxProbation)
+	}
+	e[name] = next
+	return next.probation
+}
+
+// onProbation reports whether a joiner must follow for longer before it enters the required set.
+func (rs *Roster) onProbation(f *follower) bool {
+	return f.heard-max(f.since, f.lapsed) < rs.evictions[f.peer.member.Name].probation && !rs.belowFloor()
+}

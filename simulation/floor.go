@@ -1,0 +1,96 @@
+package simulation
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+const copiesCounted = "the copies of a write were counted"
+
+// stallBackups adds, to some plans, a stall of all backups for longer than the heartbeat timeout,
+// at the end of which the primary loses its disk, or its memory if it has no disk.
+func (p *Plan) stallBackups() {
+	const longest = 1300 * time.Millisecond
+	d := newDice(p.Seed, 24)
+	if p.Style == Backup || p.Hostile || p.Second != nil || p.Heal < longest+200*time.Millisecond || !d.percent(30) {
+		return
+	}
+	if slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.Kind == isolate }) {
+		return // such a plan needs a healthy primary
+	}
+	p.Level, p.MinInSync = understudy.Stable, min(oneOf(d, 2, 2, 2, 3), p.Replicas)
+	at, stall := d.between(50*time.Millisecond, p.Heal-longest), d.between(700*time.Millisecond, longest)
+	for i := range p.Replicas - 1 {
+		p.Faults = append(p.Faults, Fault{At: at, For: stall + d.between(time.Millisecond, 700*time.Millisecond),
+			Kind: "pause", Hosts: []string{fmt.Sprintf("backup%d", i)}})
+	}
+	loss := Fault{At: at + stall, For: d.between(20*time.Millisecond, 2*time.Second), Kind: "disk lost",
+		Hosts: []string{"primary"}}
+	if p.Disks == journal.InMemory {
+		loss.Kind = "crash"
+	}
+	p.Faults = append(p.Faults, loss)
+	slices.SortStableFunc(p.Faults, func(a, b Fault) int { return cmp.Compare(a.At, b.At) })
+}
+
+// copyCounter counts the replicas that have an entry. It is safe for concurrent use.
+type copyCounter struct {
+	mu        sync.Mutex
+	processes map[int]startedProcess // the latest of each replica
+}
+
+type startedProcess struct {
+	*replica.Replica
+	at time.Time
+}
+
+func (c *copyCounter) track(i int, r *replica.Replica) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.processes == nil {
+		c.processes = map[int]startedProcess{}
+	}
+	c.processes[i] = startedProcess{r, time.Now()}
+}
+
+// count returns how many replicas have received an entry that was ordered after since. A replica
+// that has restarted since then, or is rejoining, counts too: it may have acknowledged the entry
+// and lost it while the reply was in transit.
+func (c *copyCounter) count(orderNum uint64, since time.Time) (n int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, p := range c.processes {
+		s := p.Status()
+		if s.Ordered >= orderNum || p.at.After(since) || s.Ordered == 0 || strings.Contains(s.WaitsFor, "in-sync yet") {
+			n++
+		}
+	}
+	return n
+}
+
+// needsCopies reports whether c is a write that was acknowledged at Stable under a floor.
+func (p Plan) needsCopies(c Call) bool {
+	return p.MinInSync > 1 && c.Stable && c.Outcome == Accepted && c.Reply != nil && !c.Request.Read
+}
+
+// checkCopies checks that each write had MinInSync copies when it was acknowledged at Stable.
+func (v *verdict) checkCopies() {
+	p := v.rec.Plan
+	for _, c := range v.rec.Calls {
+		if !p.needsCopies(c) {
+			continue
+		}
+		v.rec.Coverage.add(copiesCounted, 1)
+		if c.Copies < p.MinInSync {
+			v.find("floor: %v was acknowledged with %d copies, MinInSync is %d", c, c.Copies, p.MinInSync)
+		}
+	}
+}
