@@ -41,7 +41,7 @@ type Call struct {
 	Code         codes.Code
 	Err          error
 	Reply        *Reply
-	Copies       int // replicas that had the write when it was acknowledged; see needsCopies
+	Copies       int // replicas that had the write when it was acknowledged; 0 if not counted
 }
 
 func (c Call) String() string {

@@ -85,7 +85,7 @@ func (p Plan) needsCopies(c Call) bool {
 func (v *verdict) checkCopies() {
 	p := v.rec.Plan
 	for _, c := range v.rec.Calls {
-		if !p.needsCopies(c) {
+		if c.Copies == 0 { // not counted, like the nested calls that are reconstructed from a ledger
 			continue
 		}
 		v.rec.Coverage.add(copiesCounted, 1)
