@@ -22,7 +22,7 @@ const (
 	// as long, and so on. Each pause is jittered, so that those who were held up together don't
 	// come back together.
 	askAgain = 100 * time.Millisecond
-	// askLimit ends each request.
+	// askLimit ends each request, except the first one of a caller that has a deadline.
 	askLimit = 5 * time.Second
 	// askMost bounds the requests that are outstanding for one question; beyond, the oldest are
 	// given up.
@@ -60,7 +60,10 @@ func ask[T any](
 	results, over := make(chan result), make(chan struct{})
 	defer close(over)
 	outstanding := map[int]context.CancelFunc{}
-	oldest := 0
+	oldest, limit := 0, askLimit
+	if deadline, ok := ctx.Deadline(); ok { // keep the first request: the store may only be slow
+		oldest, limit = 1, max(askLimit, time.Until(deadline))
+	}
 	begin := func() {
 		for ; len(outstanding) >= askMost; oldest++ {
 			if giveUp := outstanding[oldest]; giveUp != nil {
@@ -68,7 +71,8 @@ func ask[T any](
 				delete(outstanding, oldest)
 			}
 		}
-		own, giveUp := context.WithTimeout(ctx, askLimit)
+		own, giveUp := context.WithTimeout(ctx, limit)
+		limit = askLimit
 		of := how.begun
 		outstanding[of] = giveUp
 		how.begun++

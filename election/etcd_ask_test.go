@@ -97,3 +97,11 @@ func TestAsk(t *testing.T) {
 		})
 	}
 }
+
+func TestAskWaitsForSlowStoreUntilDeadline(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		if _, _, took, err := askAll(t, time.Minute, member{after: 2 * askLimit}); err != nil || took != 2*askLimit {
+			t.Errorf("after %v: %v", took, err)
+		}
+	})
+}

@@ -22,7 +22,7 @@ func DialOptions(opts ...transport.Option) []grpc.DialOption {
 // and trailer. It is made at least once. If the primary dies meanwhile, the next one makes it
 // again, with the same understudy-call-id in its metadata, by which the server can know it.
 //
-// A call has 10 s, or less if its context says so. In a turn streaming methods are refused with
-// FailedPrecondition. Calls with another context than a turn's are made as if without these
-// options.
+// A call times out after 10 s unless its context has a deadline or the service config a timeout. In
+// a turn streaming methods are refused with FailedPrecondition. Calls with another context than a
+// turn's are made as if without these options.
 func OutsideDialOptions() []grpc.DialOption { return transport.OutsideDialOptions() }

@@ -13,13 +13,14 @@ import (
 
 // This file has how a primary hands over to another replica (R14), whether it stays or goes.
 
-// offerTimeout is how long calls wait at most for a handover that doesn't come about.
+// offerTimeout limits how long a handover without a deadline blocks calls.
 const offerTimeout = time.Second
 
 // Handover makes another in-sync replica the primary, in place of this one, which stays in-sync as
 // a backup: the one of that name, or, if that is empty, the one that has executed most. No call
 // fails, and none is lost: those that come meanwhile wait for some milliseconds, and streaming
-// calls go on at the successor. A turn that takes long holds it up, as it does every call.
+// calls go on at the successor. A turn that takes long holds it up, as it does every call:
+// until the deadline of ctx, or for one second if it has none.
 //
 // Handover returns nil once the successor leads, and this replica follows it: then this one may be
 // stopped. Otherwise this replica leads on, and the error says why, unless ctx has ended: its cause
@@ -76,10 +77,13 @@ func (re *reign) handOver(ctx context.Context, name string, raise election.Group
 		re.l.Succession.Keep()
 		return err
 	}
-	waiting, cancel := context.WithTimeoutCause(ctx, offerTimeout, errOffer)
-	defer cancel()
+	if _, ok := ctx.Deadline(); !ok {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeoutCause(ctx, offerTimeout, errOffer)
+		defer cancel()
+	}
 	began := re.in.r.clock()
-	first, err := re.l.Succession.Offer(waiting, false)
+	first, err := re.l.Succession.Offer(ctx, false)
 	if err != nil {
 		return err
 	}
@@ -137,13 +141,16 @@ func (re *reign) settle(err error) error {
 
 // resigns hands over before this replica goes, if it leads. Whatever becomes of that, it orders
 // nothing more: who takes over without it asks the others.
-func (in *incarnation) resigns() {
+//
+// While mayWait reports true, the timeout is suspended during a side effect: the backups wait for
+// its result too, and a successor would have to repeat it.
+func (in *incarnation) resigns(mayWait func() bool) {
 	l := in.m.Leads()
 	if l == nil {
 		return
 	}
 	l.Succession.Leaves()
-	ctx, cancel := context.WithTimeout(in.ctx, member.Silence)
+	ctx, cancel := withIdleTimeout(in.ctx, member.Silence, func() bool { return mayWait() && in.m.InSideEffect() })
 	defer cancel()
 	reading, stop := context.WithTimeout(ctx, member.Silence/2)
 	defer stop()

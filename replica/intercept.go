@@ -31,6 +31,8 @@ func (r *Replica) interceptUnary(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
 	if r.app.Method(info.FullMethod) == nil {
+		r.unreplicatedCalls.Add(1)
+		defer r.unreplicatedCalls.Add(-1)
 		return handler(ctx, req)
 	}
 	c := callFrom(ctx)

@@ -39,10 +39,13 @@ type Replica struct {
 	served served
 	etcd   *clientv3.Client // closed by Stop; nil when the store was given
 
+	unreplicatedCalls atomic.Int64 // unary calls in progress
+
 	mu       sync.Mutex // guards what follows
 	serving  bool
 	over     bool // Stop came before Serve
 	stop     context.CancelCauseFunc
+	stopCtx  context.Context // of the latest Stop; nil before
 	stopped  chan struct{}
 	life     atomic.Pointer[incarnation] // the present one, which may be read without mu
 	lifeMade chan struct{}               // closed, and made anew, when life changes

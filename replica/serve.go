@@ -95,7 +95,7 @@ func (r *Replica) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) e
 			if !errors.Is(context.Cause(ctx), errStopped) { // Stop has waited already
 				r.awaitsHeir(in)
 			}
-			in.resigns()
+			in.resigns(r.stopMayWait)
 		}
 		end(why)
 	}()
@@ -107,7 +107,7 @@ func (r *Replica) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) e
 		case <-ctx.Done():
 		}
 	}
-	drained := drainServer(s)
+	drained := r.drainServer(s)
 	peerServer.Stop()
 	if err == nil {
 		err = r.errHangs(drained)
@@ -263,12 +263,15 @@ var ErrLastInSync = errors.New("replica: the last in-sync replica has stopped, a
 // it again is harmless. Before Serve, it releases what Join has made, and Serve then returns nil at
 // once.
 //
+// If ctx has a deadline, a running turn, its side effects and unary calls of unreplicated services
+// may take until 2 s before it. Without one, they are abandoned after about a second.
+//
 // The last in-sync replica of a group has nobody who takes over. As long as another one is joining,
 // Stop waits for that, within ctx; then it stops all the same, and its error is ErrLastInSync.
 func (r *Replica) Stop(ctx context.Context) error {
 	r.mu.Lock()
 	stop, serving, over := r.stop, r.serving, r.over
-	r.over = r.over || !serving
+	r.over, r.stopCtx = r.over || !serving, ctx
 	r.mu.Unlock()
 	if !serving {
 		if !over {

@@ -62,17 +62,30 @@ func (c *client) connect(ctx context.Context, conn *grpc.ClientConn) error {
 			return statusClosing()
 		}
 	}
+	// Diagnose the store while the call waits, so that the diagnosis cannot outlast its deadline.
+	problem, delay := make(chan string, 1), time.Second
+	if deadline, ok := ctx.Deadline(); ok {
+		delay = min(delay, time.Until(deadline)/2)
+	} else if c.cfg.giveUp > 0 {
+		delay = min(delay, c.cfg.giveUp/2)
+	}
+	diagnosis := time.AfterFunc(delay, func() { problem <- c.storeProblem(ctx) })
+	defer diagnosis.Stop()
 	select {
 	case <-c.life.ready:
 	case <-c.life.ctx.Done():
 	case <-ctx.Done():
-		return statusEnded(ctx, false, "the store hasn't told who the replicas are"+c.storeProblem())
+		why := "the store hasn't told who the replicas are"
+		if !diagnosis.Stop() {
+			why += <-problem
+		}
+		return statusEnded(ctx, false, why)
 	}
 	return c.life.ended()
 }
 
 // storeProblem says why the store hasn't, if it knows that at once.
-func (c *client) storeProblem() string {
+func (c *client) storeProblem(ctx context.Context) string {
 	c.mu.Lock()
 	trust := c.trust
 	c.mu.Unlock()
@@ -83,7 +96,7 @@ func (c *client) storeProblem() string {
 	if !ok {
 		return ""
 	}
-	ctx, cancel := context.WithTimeout(c.life.ctx, farewell)
+	ctx, cancel := context.WithTimeout(ctx, farewell)
 	defer cancel()
 	if err := p.Problem(ctx); err != nil {
 		return ": " + err.Error()

@@ -30,6 +30,7 @@ type config struct {
 	level         understudy.Level
 	serviceConfig string
 	giveUp        time.Duration
+	giveUpSet     bool // by WithGiveUp
 	unreplicated  map[string]bool
 	log           *logs.Logger
 	elapsed       clock.Clock
@@ -122,7 +123,7 @@ func WithServiceConfig(json string) Option { return func(c *config) { c.serviceC
 func WithGiveUp(d time.Duration) Option {
 	return func(c *config) {
 		c.check("WithGiveUp", d >= 0, fmt.Sprintf("%v is no time to wait; 0 is for ever", d))
-		c.giveUp = d
+		c.giveUp, c.giveUpSet = d, true
 	}
 }
 

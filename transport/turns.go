@@ -6,6 +6,7 @@ import (
 	"hash/crc32"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -35,9 +36,9 @@ func (c *client) inTurn(
 	}
 	n := nested{ctx: ctx, method: method, req: req, resp: resp, opts: opts}
 	act := n.act(func(ctx context.Context, d turn.Doing, o *turn.Outcome, resp any, opts []grpc.CallOption) {
-		ctx, stop := c.limitedInTurn(ctx)
+		ctx, stop, err := c.connectInTurn(ctx, conn, method)
 		defer stop()
-		if o.Err = c.connect(ctx, conn); o.Err != nil {
+		if o.Err = err; o.Err != nil {
 			return
 		}
 		ctx, ok := chained(ctx, n.ctx, d, c.source.Group())
@@ -67,9 +68,11 @@ func (c *client) inTurn(
 			return statusMisused(err)
 		}
 		act.On, act.Open = target.group, func(ctx context.Context, d turn.Doing) (at turn.Session, err error) {
-			ctx, stop := c.limitedInTurn(ctx)
+			ctx, cancel := n.withDeadline(ctx)
+			defer cancel()
+			ctx, stop, err := c.connectInTurn(ctx, conn, method)
 			defer stop()
-			if err := c.connect(ctx, conn); err != nil {
+			if err != nil {
 				return at, err
 			}
 			if _, ok := chained(ctx, n.ctx, d, c.source.Group()); !ok {
@@ -105,8 +108,12 @@ func OutsideDialOptions() []grpc.DialOption {
 			n := nested{ctx: ctx, method: method, req: req, resp: resp, opts: opts}
 			return n.brings(t.Act(n.act(func(ctx context.Context, d turn.Doing, o *turn.Outcome, resp any,
 				opts []grpc.CallOption) {
-				ctx, cancel := context.WithTimeout(ctx, turnGiveUp)
-				defer cancel()
+				conn.Connect() // loads the service config
+				if _, ok := ctx.Deadline(); !ok && conn.GetMethodConfig(method).Timeout == nil {
+					var cancel context.CancelFunc
+					ctx, cancel = context.WithTimeout(ctx, turnGiveUp)
+					defer cancel()
+				}
 				ctx = metadata.AppendToOutgoingContext(ctx, callIDKey, d.ID)
 				o.Err = invoker(ctx, method, req, resp, conn, opts...)
 			})))
@@ -121,9 +128,23 @@ func OutsideDialOptions() []grpc.DialOption {
 	}
 }
 
+// connectInTurn connects, and returns the context for a handler's call. A timeout in the service
+// config, which gRPC provides only once it is connected, replaces the default one.
+func (c *client) connectInTurn(
+	ctx context.Context, conn *grpc.ClientConn, method string,
+) (_ context.Context, stop func(), err error) {
+	limited, stop := c.limitedInTurn(ctx)
+	err = c.connect(limited, conn)
+	if timeout := conn.GetMethodConfig(method).Timeout; timeout != nil {
+		stop()
+		limited, stop = context.WithTimeout(ctx, *timeout)
+	}
+	return limited, stop, err
+}
+
 // limitedInTurn is limited for a handler's call.
 func (c *client) limitedInTurn(ctx context.Context) (context.Context, func()) {
-	if _, ok := ctx.Deadline(); ok || c.cfg.giveUp != defaultGiveUp {
+	if _, ok := ctx.Deadline(); ok || c.cfg.giveUpSet {
 		return c.limited(ctx)
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
@@ -175,6 +196,21 @@ type nested struct {
 	method    string
 	req, resp any
 	opts      []grpc.CallOption
+	remaining atomic.Int64 // nanoseconds of the handler's timeout that are still unused
+}
+
+// withDeadline applies the handler's timeout to one step of the call. Only the time that this
+// replica spends in such steps counts, so a backup that takes over has the whole timeout.
+func (n *nested) withDeadline(ctx context.Context) (context.Context, func()) {
+	if _, ok := n.ctx.Deadline(); !ok {
+		return ctx, func() {}
+	}
+	start := time.Now()
+	ctx, cancel := context.WithTimeout(ctx, time.Duration(n.remaining.Load()))
+	return ctx, func() {
+		cancel()
+		n.remaining.Add(-int64(time.Since(start)))
+	}
 }
 
 // invoking makes the call on the replica that leads, and says how it has ended. resp is another
@@ -189,22 +225,17 @@ func (n *nested) act(invoke invoking) *turn.Act {
 		asks = crc32.Update(asks, crc32.IEEETable, wire.Canonical(m, b))
 	}
 	outgoing, _ := metadata.FromOutgoingContext(n.ctx)
-	var left time.Duration // the handler's deadline is applied by who calls
-	deadline, limited := n.ctx.Deadline()
-	if limited {
-		left = time.Until(deadline)
+	if deadline, ok := n.ctx.Deadline(); ok {
+		n.remaining.Store(int64(time.Until(deadline)))
 	}
 	return &turn.Act{What: n.method, Asks: asks, Most: wire.MaxMessage,
 		Do: func(ctx context.Context, d turn.Doing) (o turn.Outcome) {
-			if limited {
-				var cancel context.CancelFunc
-				ctx, cancel = context.WithTimeout(ctx, left)
-				defer cancel()
-			}
+			ctx, stop := n.withDeadline(ctx)
+			defer stop()
 			ctx, cancel := context.WithCancel(ctx)
 			defer cancel()
 			defer context.AfterFunc(n.ctx, func() {
-				if n.ctx.Err() == context.Canceled { // its time is left's affair: a replica that takes over begins anew
+				if n.ctx.Err() == context.Canceled { // withDeadline handles its deadline
 					cancel()
 				}
 			})()

@@ -122,14 +122,20 @@ func (g *group) close() { _ = g.etcd.Close() }
 
 // read reads the group in etcd. It is an error if there is none.
 func (g *group) read(ctx context.Context) (election.State, error) {
+	// The diagnosis runs beside the read, so that it cannot outlast --timeout.
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	problem := make(chan error, 1)
+	go func() {
+		defer close(problem)
+		if p, ok := g.store.(interface{ Problem(context.Context) error }); ok {
+			problem <- p.Problem(ctx)
+		}
+	}()
 	view, err := g.store.Read(ctx)
 	if err != nil {
-		if p, ok := g.store.(interface{ Problem(context.Context) error }); ok {
-			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
-			defer cancel()
-			if why := p.Problem(ctx); why != nil {
-				err = why
-			}
+		if why := <-problem; why != nil {
+			err = why
 		}
 		return view, fmt.Errorf("can't read the group: %w", err)
 	}

@@ -214,7 +214,7 @@ func (a *access) completeReplica(cmd *cobra.Command, args []string, _ string) ([
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}
 	defer g.close()
-	ctx, cancel := context.WithTimeout(context.Background(), askTimeout)
+	ctx, cancel := context.WithTimeout(context.Background(), a.timeout)
 	defer cancel()
 	var view election.State
 	if view, err = g.read(ctx); err != nil {

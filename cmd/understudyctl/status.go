@@ -19,9 +19,6 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// askTimeout is how long a replica that hangs may keep the others' words from being shown.
-const askTimeout = 2 * time.Second
-
 func newStatus(a *access) *cobra.Command {
 	s := &show{}
 	cmd := &cobra.Command{
@@ -151,8 +148,6 @@ func versionOf(versions string) string {
 }
 
 func (g *group) statusOf(ctx context.Context, r election.Replica) (*replica.Status, error) {
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
-	defer cancel()
 	s := &replica.Status{}
 	return s, g.ask(r, func(c pb.OperatorClient) error {
 		resp, err := c.Status(ctx, &pb.StatusRequest{Group: g.name})

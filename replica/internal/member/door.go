@@ -182,7 +182,7 @@ func (r *Request) TakeTurn(ctx context.Context) (orderstate.OrderInfo, error) {
 		}
 		if waiting == nil { // all waits together
 			var cancel context.CancelFunc
-			waiting, cancel = context.WithTimeout(ctx, reconcileTimeout)
+			waiting, cancel = withQuotaTimeout(ctx, reconcileTimeout)
 			defer cancel()
 		}
 		if err := r.awaitReplies(ctx, waiting); err != nil {

@@ -167,7 +167,7 @@ func (l *Leading) room(ctx context.Context, s orderstate.Session) error {
 	if l.m.keeper.isSlow() {
 		limit += executeSilence // a disk that hangs costs the primary its place first
 	}
-	waiting, cancel := context.WithTimeout(ctx, limit)
+	waiting, cancel := withQuotaTimeout(ctx, limit)
 	defer cancel()
 	err := l.m.awaitProgress(waiting, free)
 	switch {

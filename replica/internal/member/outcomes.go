@@ -111,3 +111,10 @@ func (o outcomes) Reign() (context.Context, uint64) {
 	}
 	return o.m.ctx, 0 // which has ended
 }
+
+// InSideEffect reports whether the current turn has started a side effect or a nested call here.
+func (m *Member) InSideEffect() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.acting
+}

@@ -1,6 +1,7 @@
 package member
 
 import (
+	"context"
 	"time"
 
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -96,4 +97,16 @@ func (ss *sources) counts() {
 		waiting += h.Bytes() - h.Logged()
 	}
 	memory.Waiting.Set(waiting)
+}
+
+// rejectionMargin is the time reserved for a rejection to reach the caller before its deadline.
+const rejectionMargin = 500 * time.Millisecond
+
+// withQuotaTimeout limits a call's wait for memory. A deadline extends the limit, but the wait ends
+// shortly before it: unlike DeadlineExceeded, a rejection proves that the call was not executed.
+func withQuotaTimeout(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
+	if deadline, ok := ctx.Deadline(); ok {
+		limit = max(limit, time.Until(deadline)-rejectionMargin)
+	}
+	return context.WithTimeout(ctx, limit)
 }

@@ -199,3 +199,25 @@ func TestQuestionsReplaceWhatIsNotSent(t *testing.T) {
 		t.Errorf("queued for who holds 900: %v", runs)
 	}
 }
+
+// A call waits for room as long as its deadline allows, and still learns that it was not executed.
+func TestWaitForRoomUsesCallDeadline(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := leadingAlone(t)
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		l := m.leading()
+		o, _, _ := l.primary.Open(orderstate.Nonce{1}, 1, nil, l.now())
+		m.own(o)
+		id := orderstate.MessageID{Session: 1, SeqNum: 1}
+		o, _, _ = l.primary.Order(orderstate.Message{MessageID: id, Size: memory}, l.now())
+		m.own(o)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		start := time.Now()
+		wantCode(t, l.room(ctx, 1), codes.ResourceExhausted)
+		if waited := time.Since(start); waited < 59*time.Second {
+			t.Errorf("rejected after %v", waited)
+		}
+	})
+}

@@ -1,0 +1,71 @@
+package main
+
+import (
+	"context"
+	"net"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/understudy-rpc/understudy/election"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// deadlineOperator records the deadline of a status request.
+type deadlineOperator struct {
+	pb.UnimplementedOperatorServer
+	deadline chan time.Time
+}
+
+func (o deadlineOperator) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusResponse, error) {
+	deadline, _ := ctx.Deadline()
+	o.deadline <- deadline
+	return &pb.StatusResponse{Status: []byte("{}")}, nil
+}
+
+func TestStatusRequestHasTheWholeTimeout(t *testing.T) {
+	lis, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	s, operator := grpc.NewServer(), deadlineOperator{deadline: make(chan time.Time, 1)}
+	pb.RegisterOperatorServer(s, operator)
+	go func() { _ = s.Serve(lis) }()
+	defer s.Stop()
+
+	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
+	defer cancel()
+	g := &group{access: new(access)}
+	if _, err := g.statusOf(ctx, election.Replica{PeerAddr: lis.Addr().String()}); err != nil {
+		t.Fatal(err)
+	}
+	if left := time.Until(<-operator.deadline); left < time.Hour/2 {
+		t.Errorf("the request had %v of one hour", left)
+	}
+}
+
+// hungStore never responds.
+type hungStore struct{ election.Election }
+
+func (s hungStore) Read(ctx context.Context) (election.State, error) {
+	return election.State{}, s.Problem(ctx)
+}
+
+func (hungStore) Problem(ctx context.Context) error {
+	<-ctx.Done()
+	return ctx.Err()
+}
+
+func TestReadEndsWithTheTimeout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		start := time.Now()
+		_, err := (&group{store: hungStore{}}).read(ctx)
+		if took := time.Since(start); err == nil || took != time.Second {
+			t.Errorf("read ended after %v: %v", took, err)
+		}
+	})
+}
