@@ -182,7 +182,7 @@ func TestStopWaitsForUnreplicatedCallWithinDeadline(t *testing.T) {
 		peers, _ := net.Listen("replica")
 		r, err := replica.Join(t.Context(), "etcd:///test", replica.Stateless(), replica.Name("replica"),
 			replica.Store(memory.NewStore().Client("test")), replica.Peers(peers, nil, nil), replica.InsecurePeers(),
-			replica.Clock(func() time.Duration { return time.Since(start) }))
+			replica.Clock(func() time.Duration { return time.Since(start) }), replica.Logger(verbose))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"strconv"
 	"strings"
@@ -305,5 +306,51 @@ func TestOneWayCallerResumesWhenQueueDrains(t *testing.T) {
 			t.Fatal(err)
 		}
 		once(t, r.State(0).(*ledger), 18)
+	})
+}
+
+// Flush reports lost data even if no call was in flight.
+func TestFlushReportsDataLoss(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var opts []replica.Option
+		r := newOneWayRig(t, understudytest.EachReplica(func(string) []replica.Option { return opts }))
+		r.send(1)
+		r.check()
+		r.PowerCut(0, 1, 2)
+		time.Sleep(3 * time.Second)
+		opts = append(opts, replica.ReplaceGroup(strconv.FormatUint(r.View().Group.ID, 16)))
+		r.Start(0)
+		time.Sleep(3 * time.Second)
+		if err := r.flush(time.Second); status.Code(err) != codes.DataLoss {
+			t.Errorf("Flush: %v", err)
+		}
+		if err := note(t.Context(), r.conn, "late"); status.Code(err) != codes.FailedPrecondition {
+			t.Errorf("call to the replaced group: %v", err)
+		}
+	})
+}
+
+func TestOneWayCallsUnderRandomFaults(t *testing.T) {
+	alternatives(t, 2, func(t *testing.T, level understudy.Level, seed int) {
+		r := newOneWayRig(t, understudytest.Level(level))
+		random := rand.New(rand.NewPCG(uint64(seed), uint64(level)))
+		for range 12 {
+			primary := r.Primary()
+			r.send(random.IntN(20))
+			time.Sleep(time.Duration(random.IntN(400)) * time.Microsecond)
+			switch random.IntN(3) {
+			case 0:
+				r.Network().Reset("client", fmt.Sprint("replica", primary))
+			case 1:
+				_ = r.Replica(primary).Handover(t.Context(), "") // a refused handover is a valid step too
+			case 2:
+				r.Kill(primary)
+				r.send(5)
+				r.check()
+				r.Start(primary)
+				r.AwaitInSync(3)
+			}
+		}
+		r.check()
 	})
 }

@@ -97,7 +97,6 @@ func (src *Source) replaced(by uint64) {
 	why := &replacedError{old: g.id, by: by}
 	src.counts.lost.Add(1)
 	src.loss, g.over = errReplaced(why), errGone(why)
-	src.oneWay.recordLoss(src.loss)
 	src.session.end(why)
 }
 

@@ -73,7 +73,6 @@ func (s *session) start(e *pb.EpochStart, earlier []orderstate.Start) error {
 	case errors.As(err, &lost):
 		s.of.counts.lost.Add(1)
 		s.of.loss = errLost(lost)
-		s.of.oneWay.recordLoss(s.of.loss)
 		s.of.log.Error("the session is lost", "session", s.number, "err", err)
 		s.end(err)
 		return err
@@ -134,6 +133,9 @@ func (s *session) end(why error) {
 		close(s.begun)
 	} else if isUnknownSession(why) && len(src.oneWay.calls) > 0 {
 		src.oneWay.expired = s
+	}
+	if !isUnknownSession(why) {
+		src.oneWay.recordLoss(endOf(s.number, why))
 	}
 	close(s.ended)
 	if errors.As(why, new(*orderstate.LostError)) || errors.As(why, new(*replacedError)) ||
