@@ -354,7 +354,9 @@ func TestMajorityMinInSyncSurvivesUndetectableRollback(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newRollbackTest(t, understudytest.ReplicaOptions(replica.MinInSync(2)))
 		conn := c.Dial("client")
-		c.splitBrain(conn)
+		_, heal := c.splitBrain(conn)
 		c.wantAddError(c.Dial("stale"), 3*time.Second, codes.DeadlineExceeded, codes.Unavailable)
+		heal()
+		c.wantAdd(conn, 2)
 	})
 }
