@@ -23,7 +23,7 @@ func (src *Source) resume(id uint64) {
 		"group", fmt.Sprintf("%x", id))
 	old := src.session
 	old.end(errRecovered)
-	src.group.id, src.group.mark = id, nil
+	src.group.id, src.group.mark, src.group.minEpoch = id, nil, 0
 	src.primary, src.level = election.Member{}, pb.Level_LEVEL_UNSPECIFIED
 	s := src.session
 	s.source = orderstate.NewSource()
