@@ -335,9 +335,19 @@ func (b *Backup) lacks() bool {
 
 // Next takes the next entry of messageOrder, ready to be executed, with its message, if it has one.
 func (b *Backup) Next() (Ordered, Message, bool) {
-	o, ok := b.h.at(b.executed + 1)
 	// R12.1: nothing is executed between the answer and the epoch's start
-	if !ok || !b.started && !without(r121Executed) || b.diverged != 0 {
+	if !b.started && !without(r121Executed) {
+		return Ordered{}, Message{}, false
+	}
+	return b.NextHeld()
+}
+
+// NextHeld is like Next, but does not wait for the start of the epoch. It returns only entries that
+// were ready to execute in an earlier epoch. If the new epoch replaces one of those, the backup has
+// diverged whether or not it executed the entry.
+func (b *Backup) NextHeld() (Ordered, Message, bool) {
+	o, ok := b.h.at(b.executed + 1)
+	if !ok || b.diverged != 0 {
 		return Ordered{}, Message{}, false
 	}
 	b.executed++

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
@@ -37,6 +38,7 @@ type incarnation struct {
 	peers *peers
 
 	storeReads gapDetector // while it is the primary
+	recovering atomic.Bool // it replays the journal of RecoverFrom
 }
 
 func newIncarnation(ctx context.Context, r *env) *incarnation {
@@ -59,6 +61,7 @@ func newIncarnation(ctx context.Context, r *env) *incarnation {
 	})
 	in.guard = &poisonGuard{in: in, history: r.crashes}
 	in.machine.SetGuard(in.guard)
+	in.machine.Verify = in.m.Verify
 	machine.LearnsFrom(in.machine, member.OutcomesOf(in.m))
 	return in
 }

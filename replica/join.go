@@ -146,6 +146,9 @@ func sendSnapshot(
 	if err != nil && w.err == nil {
 		err = status.Errorf(codes.Internal, "understudy: writing the snapshot: %v", err)
 	}
+	if err == nil {
+		err = donor.ConfirmDonation(ctx, snapshot)
+	}
 	return err
 }
 

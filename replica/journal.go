@@ -418,6 +418,7 @@ func (in journaling) cuts() {
 	t := time.NewTicker(member.Heartbeat)
 	defer t.Stop()
 	disk := member.NewDisk(in.m)
+	age := checkpointTimer{since: in.r.clock()}
 	yielded := false                  // the others' disks may be full, too
 	for full := time.Duration(0); ; { // not looked at before
 		select {
@@ -430,12 +431,14 @@ func (in journaling) cuts() {
 			in.log.Warn("the journal's disk is full: a cut may free some of it")
 			due, full = true, now+time.Second
 		}
-		if !due {
+		began := in.r.clock()
+		if !age.expired(began, disk.HasLog()) && !due {
 			continue
 		}
 		if err := in.cut(disk, at); err != nil && in.ctx.Err() == nil {
 			in.log.Warn("can't give the journal a cut", "error", err)
 		}
+		age = checkpointTimer{since: in.r.clock(), cost: in.r.clock() - began}
 		if l := in.m.Leads(); l != nil && !yielded && in.isFull() {
 			yielded = true
 			in.yields(l)
@@ -473,6 +476,9 @@ func (in journaling) cut(disk member.Disk, at member.Mark) error {
 	if err := state.Write(c); err != nil {
 		return err
 	}
+	if err := disk.AwaitConfirmed(in.ctx, state); err != nil {
+		return err
+	}
 	return in.keepWhenStable(c, state.Executed(), at)
 }
 
@@ -483,26 +489,28 @@ func (in journaling) keepWhenStable(c journal.Cut, executed orderstate.OrderNum,
 			return err
 		}
 	}
-	return in.keep(c, at)
+	return in.keep(in.ctx, c, at)
 }
 
 // keep lets the journal begin with a cut whose turns are stable, in the place of all up to a mark.
-func (in journaling) keep(c journal.Cut, at member.Mark) error {
+func (in journaling) keep(ctx context.Context, c journal.Cut, at member.Mark) error {
 	// At Async others may have it on disk a little later.
-	if err := in.pause(member.Heartbeat); err != nil {
-		return err
+	select {
+	case <-time.After(member.Heartbeat):
+	case <-ctx.Done():
+		return context.Cause(ctx)
 	}
 	select {
 	case in.r.cutting <- struct{}{}:
 		defer func() { <-in.r.cutting }()
-	case <-in.ctx.Done():
-		return context.Cause(in.ctx)
+	case <-ctx.Done():
+		return context.Cause(ctx)
 	}
 	disk := member.NewDisk(in.m)
 	if !disk.Lacks(at) {
 		return nil
 	}
-	if err := disk.RetainQuarantine(in.ctx); err != nil {
+	if err := disk.RetainQuarantine(ctx); err != nil {
 		return err
 	}
 	if err := c.Keep(at.Number); err != nil {
@@ -515,7 +523,7 @@ func (in journaling) keep(c journal.Cut, at member.Mark) error {
 // pulled is keep for the state that a passive backup has taken.
 func (in journaling) pulled(from incoming, at member.Mark) {
 	if k, ok := from.(*toKeep); ok {
-		if err := in.keep(k.in, at); err != nil && in.ctx.Err() == nil {
+		if err := in.keep(in.ctx, k.in, at); err != nil && in.ctx.Err() == nil {
 			in.log.Warn("can't give the journal a cut", "error", err)
 		}
 	}
@@ -576,6 +584,9 @@ func (in journaling) receiveLog(ctx context.Context, p *patience, w *pb.FollowWe
 	if err != nil {
 		return err
 	}
+	if err := h.CheckRelease(); err != nil {
+		return err
+	}
 	h.Others()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -598,6 +609,9 @@ func (in journaling) receiveLog(ctx context.Context, p *patience, w *pb.FollowWe
 		}
 		p.moved()
 		if err := h.Recall(resp.GetRecord()); err != nil {
+			return err
+		}
+		if err := h.CheckRelease(); err != nil {
 			return err
 		}
 		in.r.config.journal.Append(resp.GetRecord())

@@ -27,6 +27,11 @@ func (r *Replica) Promote(ctx context.Context, force bool) error {
 	if in == nil || reason == "" {
 		return fmt.Errorf("replica: Promote: %s is not quarantined; use handover to change the primary", r.config.name)
 	}
+	if in.recovering.Load() { // the next incarnation creates the group, with a checkpoint
+		defer in.m.SuspendQuarantine()()
+		in.log.Warn("an operator promoted this quarantined replica", "quarantine", reason)
+		return r.Ready(ctx)
+	}
 	if err := in.promote(ctx, force); err != nil {
 		return fmt.Errorf("replica: Promote: %w", err)
 	}
@@ -121,6 +126,28 @@ func (in *incarnation) awaitPromotion(epoch orderstate.Epoch) error {
 	defer cancel()
 	in.m.AwaitEligible(ctx, epoch)
 	return context.Cause(in.ctx)
+}
+
+// offerPromotion registers this replica if the replay of RecoverFrom quarantines it, so that an
+// operator can reach it. The old group is not replaced yet, so the recovery can also be repeated
+// with another release. The returned function ends the incarnation.
+func (in *incarnation) offerPromotion(view election.State) (end func()) {
+	in.recovering.Store(true)
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		if in.m.AwaitQuarantine(in.ctx) != nil {
+			return
+		}
+		_ = in.awaitPromotion(0) // logs the remedy
+		if err := in.register(view); err != nil {
+			in.end(err)
+		}
+	}()
+	return func() {
+		in.end(errRecovered)
+		<-done
+	}
 }
 
 // startServing waits until the new primary may serve. A primary that is quarantined hands over to

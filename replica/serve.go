@@ -78,7 +78,9 @@ func (r *Replica) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) e
 	go func() { served <- s.Serve(own) }()
 	life, end := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer end(errStopped)
+	checkpointed := make(chan struct{})
 	go func() {
+		defer close(checkpointed)
 		why := errStopped
 		select {
 		case err := <-peersServed:
@@ -96,11 +98,13 @@ func (r *Replica) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) e
 				r.awaitsHeir(in)
 			}
 			in.resigns(r.stopMayWait)
+			in.checkpointAndEnd(r.stopContext(), func() { end(why) })
 		}
 		end(why)
 	}()
 	err = r.lives(life)
 	end(errStopped)
+	defer func() { <-checkpointed }() // the caller closes the journal next
 	if err == nil && own.isClosed() { // a GracefulStop waits for the RPCs in flight, as long as they take
 		select {
 		case err = <-served:
@@ -265,6 +269,9 @@ var ErrLastInSync = errors.New("replica: the last in-sync replica has stopped, a
 //
 // If ctx has a deadline, a running turn, its side effects and unary calls of unreplicated services
 // may take until 2 s before it. Without one, they are abandoned after about a second.
+//
+// A replica with a journal then writes a checkpoint, so that the next release has nothing to
+// replay. It abandons the checkpoint when ctx ends, or after 20 s if ctx has no deadline.
 //
 // The last in-sync replica of a group has nobody who takes over. As long as another one is joining,
 // Stop waits for that, within ctx; then it stops all the same, and its error is ErrLastInSync.

@@ -67,6 +67,9 @@ func (c candidate) stand(epoch orderstate.Epoch, suspected time.Time) (*elected,
 		// died before it could.
 		return nil, c.awaitEpoch(view)
 	}
+	if c.in.m.ReplayBeforeCampaign() {
+		return nil, c.in.later(epoch, nil)
+	}
 	if c.in.m.Quarantined() {
 		return nil, c.in.awaitPromotion(epoch)
 	}

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/spf13/cobra"
@@ -35,7 +36,7 @@ It needs the certificate of a replica: see --peers-cert.`,
 			}
 			defer g.close()
 			view, err := g.read(ctx)
-			if err != nil {
+			if err != nil && !errors.Is(err, errNobodyLeads) { // during RecoverFrom etcd may have no group
 				return err
 			}
 			r, ok := view.Replica(args[1])

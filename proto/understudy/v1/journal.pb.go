@@ -32,6 +32,8 @@ type Kept struct {
 	Mark *StoreMark `protobuf:"bytes,3,opt,name=mark,proto3" json:"mark,omitempty"`
 	// Messages that the entries order, in their order.
 	Messages []*LoggedMessage `protobuf:"bytes,4,rep,name=messages,proto3" json:"messages,omitempty"`
+	// Checksums of entries in this record or earlier ones. A record may contain nothing else.
+	Checksums *Checksums `protobuf:"bytes,28,opt,name=checksums,proto3" json:"checksums,omitempty"`
 	// If set, the only field of the record. It supersedes earlier ones, and is never sent to another replica.
 	Quarantine *Quarantine `protobuf:"bytes,32,opt,name=quarantine,proto3" json:"quarantine,omitempty"`
 	// Set in a record of its own, after the end of the log.
@@ -94,6 +96,13 @@ func (x *Kept) GetMark() *StoreMark {
 func (x *Kept) GetMessages() []*LoggedMessage {
 	if x != nil {
 		return x.Messages
+	}
+	return nil
+}
+
+func (x *Kept) GetChecksums() *Checksums {
+	if x != nil {
+		return x.Checksums
 	}
 	return nil
 }
@@ -306,12 +315,13 @@ var File_understudy_v1_journal_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_journal_proto_rawDesc = "" +
 	"\n" +
-	"\x1bunderstudy/v1/journal.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x18understudy/v1/peer.proto\"\xc9\x02\n" +
+	"\x1bunderstudy/v1/journal.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x18understudy/v1/peer.proto\"\x81\x03\n" +
 	"\x04Kept\x12,\n" +
 	"\x06starts\x18\x01 \x03(\v2\x14.understudy.v1.StartR\x06starts\x12(\n" +
 	"\x05order\x18\x02 \x03(\v2\x12.understudy.v1.RunR\x05order\x12,\n" +
 	"\x04mark\x18\x03 \x01(\v2\x18.understudy.v1.StoreMarkR\x04mark\x128\n" +
-	"\bmessages\x18\x04 \x03(\v2\x1c.understudy.v1.LoggedMessageR\bmessages\x129\n" +
+	"\bmessages\x18\x04 \x03(\v2\x1c.understudy.v1.LoggedMessageR\bmessages\x126\n" +
+	"\tchecksums\x18\x1c \x01(\v2\x18.understudy.v1.ChecksumsR\tchecksums\x129\n" +
 	"\n" +
 	"quarantine\x18  \x01(\v2\x19.understudy.v1.QuarantineR\n" +
 	"quarantine\x12F\n" +
@@ -352,21 +362,23 @@ var file_understudy_v1_journal_proto_goTypes = []any{
 	(*Run)(nil),            // 5: understudy.v1.Run
 	(*StoreMark)(nil),      // 6: understudy.v1.StoreMark
 	(*LoggedMessage)(nil),  // 7: understudy.v1.LoggedMessage
+	(*Checksums)(nil),      // 8: understudy.v1.Checksums
 }
 var file_understudy_v1_journal_proto_depIdxs = []int32{
 	4, // 0: understudy.v1.Kept.starts:type_name -> understudy.v1.Start
 	5, // 1: understudy.v1.Kept.order:type_name -> understudy.v1.Run
 	6, // 2: understudy.v1.Kept.mark:type_name -> understudy.v1.StoreMark
 	7, // 3: understudy.v1.Kept.messages:type_name -> understudy.v1.LoggedMessage
-	2, // 4: understudy.v1.Kept.quarantine:type_name -> understudy.v1.Quarantine
-	1, // 5: understudy.v1.Kept.recovery_result:type_name -> understudy.v1.RecoveryResult
-	3, // 6: understudy.v1.Quarantine.state:type_name -> understudy.v1.Mismatch
-	3, // 7: understudy.v1.Quarantine.release:type_name -> understudy.v1.Mismatch
-	8, // [8:8] is the sub-list for method output_type
-	8, // [8:8] is the sub-list for method input_type
-	8, // [8:8] is the sub-list for extension type_name
-	8, // [8:8] is the sub-list for extension extendee
-	0, // [0:8] is the sub-list for field type_name
+	8, // 4: understudy.v1.Kept.checksums:type_name -> understudy.v1.Checksums
+	2, // 5: understudy.v1.Kept.quarantine:type_name -> understudy.v1.Quarantine
+	1, // 6: understudy.v1.Kept.recovery_result:type_name -> understudy.v1.RecoveryResult
+	3, // 7: understudy.v1.Quarantine.state:type_name -> understudy.v1.Mismatch
+	3, // 8: understudy.v1.Quarantine.release:type_name -> understudy.v1.Mismatch
+	9, // [9:9] is the sub-list for method output_type
+	9, // [9:9] is the sub-list for method input_type
+	9, // [9:9] is the sub-list for extension type_name
+	9, // [9:9] is the sub-list for extension extendee
+	0, // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_journal_proto_init() }

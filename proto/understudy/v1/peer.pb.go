@@ -225,7 +225,9 @@ type FollowHello struct {
 	// A joiner's last transfer, from the replica of this name, has failed: another one is to give the snapshot, if there is one.
 	Avoid string `protobuf:"bytes,25,opt,name=avoid,proto3" json:"avoid,omitempty"`
 	// The joiner's turns have differed from the primary's, or its state was from who has: the primary itself is to give it.
-	Differed      bool `protobuf:"varint,26,opt,name=differed,proto3" json:"differed,omitempty"`
+	Differed bool `protobuf:"varint,26,opt,name=differed,proto3" json:"differed,omitempty"`
+	// The first entry whose checksum the backup needs, or 0 if it needs none.
+	ChecksumsFrom uint64 `protobuf:"varint,28,opt,name=checksums_from,json=checksumsFrom,proto3" json:"checksums_from,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -337,6 +339,13 @@ func (x *FollowHello) GetDiffered() bool {
 	return false
 }
 
+func (x *FollowHello) GetChecksumsFrom() uint64 {
+	if x != nil {
+		return x.ChecksumsFrom
+	}
+	return 0
+}
+
 type FollowResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// First message of the stream.
@@ -367,7 +376,9 @@ type FollowResponse struct {
 	// said, though it may not hear the source.
 	Streams []*Streams `protobuf:"bytes,14,rep,name=streams,proto3" json:"streams,omitempty"`
 	// The number of sessions that have a stream to the primary. Sent with turn_time_us.
-	Clients       uint32 `protobuf:"varint,20,opt,name=clients,proto3" json:"clients,omitempty"` // A heartbeat carries nothing else.
+	Clients uint32 `protobuf:"varint,20,opt,name=clients,proto3" json:"clients,omitempty"`
+	// Values are sent only to a backup that set checksums_from.
+	Checksums     *Checksums `protobuf:"bytes,28,opt,name=checksums,proto3" json:"checksums,omitempty"` // A heartbeat carries nothing else.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -500,6 +511,139 @@ func (x *FollowResponse) GetClients() uint32 {
 	return 0
 }
 
+func (x *FollowResponse) GetChecksums() *Checksums {
+	if x != nil {
+		return x.Checksums
+	}
+	return nil
+}
+
+// Checksums describes how primaries executed a range of entries, so that a replay can be verified.
+type Checksums struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The order number of the first value.
+	First uint64 `protobuf:"varint,1,opt,name=first,proto3" json:"first,omitempty"`
+	// One checksum of messages and status codes for each entry; 0 if it is unknown.
+	Values []uint64 `protobuf:"fixed64,2,rep,packed,name=values,proto3" json:"values,omitempty"`
+	// The releases that accepted the entries in the sender's log, oldest first.
+	Releases      []*Release `protobuf:"bytes,3,rep,name=releases,proto3" json:"releases,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Checksums) Reset() {
+	*x = Checksums{}
+	mi := &file_understudy_v1_peer_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Checksums) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Checksums) ProtoMessage() {}
+
+func (x *Checksums) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_peer_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Checksums.ProtoReflect.Descriptor instead.
+func (*Checksums) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Checksums) GetFirst() uint64 {
+	if x != nil {
+		return x.First
+	}
+	return 0
+}
+
+func (x *Checksums) GetValues() []uint64 {
+	if x != nil {
+		return x.Values
+	}
+	return nil
+}
+
+func (x *Checksums) GetReleases() []*Release {
+	if x != nil {
+		return x.Releases
+	}
+	return nil
+}
+
+// Release identifies the code that accepted the entries from `first` up to the next Release.
+type Release struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	First uint64                 `protobuf:"varint,1,opt,name=first,proto3" json:"first,omitempty"`
+	// A checksum of the executable and the version.
+	Build         uint64 `protobuf:"fixed64,2,opt,name=build,proto3" json:"build,omitempty"`
+	Version       string `protobuf:"bytes,3,opt,name=version,proto3" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Release) Reset() {
+	*x = Release{}
+	mi := &file_understudy_v1_peer_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Release) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Release) ProtoMessage() {}
+
+func (x *Release) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_peer_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Release.ProtoReflect.Descriptor instead.
+func (*Release) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *Release) GetFirst() uint64 {
+	if x != nil {
+		return x.First
+	}
+	return 0
+}
+
+func (x *Release) GetBuild() uint64 {
+	if x != nil {
+		return x.Build
+	}
+	return 0
+}
+
+func (x *Release) GetVersion() string {
+	if x != nil {
+		return x.Version
+	}
+	return ""
+}
+
 type Detached struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Session uint64                 `protobuf:"varint,1,opt,name=session,proto3" json:"session,omitempty"`
@@ -512,7 +656,7 @@ type Detached struct {
 
 func (x *Detached) Reset() {
 	*x = Detached{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[4]
+	mi := &file_understudy_v1_peer_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -524,7 +668,7 @@ func (x *Detached) String() string {
 func (*Detached) ProtoMessage() {}
 
 func (x *Detached) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[4]
+	mi := &file_understudy_v1_peer_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -537,7 +681,7 @@ func (x *Detached) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Detached.ProtoReflect.Descriptor instead.
 func (*Detached) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{4}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Detached) GetSession() uint64 {
@@ -584,7 +728,7 @@ type FollowWelcome struct {
 
 func (x *FollowWelcome) Reset() {
 	*x = FollowWelcome{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[5]
+	mi := &file_understudy_v1_peer_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -596,7 +740,7 @@ func (x *FollowWelcome) String() string {
 func (*FollowWelcome) ProtoMessage() {}
 
 func (x *FollowWelcome) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[5]
+	mi := &file_understudy_v1_peer_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -609,7 +753,7 @@ func (x *FollowWelcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FollowWelcome.ProtoReflect.Descriptor instead.
 func (*FollowWelcome) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{5}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *FollowWelcome) GetGroup() uint64 {
@@ -693,7 +837,7 @@ type LoggedMessage struct {
 
 func (x *LoggedMessage) Reset() {
 	*x = LoggedMessage{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[6]
+	mi := &file_understudy_v1_peer_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -705,7 +849,7 @@ func (x *LoggedMessage) String() string {
 func (*LoggedMessage) ProtoMessage() {}
 
 func (x *LoggedMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[6]
+	mi := &file_understudy_v1_peer_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -718,7 +862,7 @@ func (x *LoggedMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoggedMessage.ProtoReflect.Descriptor instead.
 func (*LoggedMessage) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{6}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *LoggedMessage) GetSession() uint64 {
@@ -791,7 +935,7 @@ type Outcome struct {
 
 func (x *Outcome) Reset() {
 	*x = Outcome{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[7]
+	mi := &file_understudy_v1_peer_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -803,7 +947,7 @@ func (x *Outcome) String() string {
 func (*Outcome) ProtoMessage() {}
 
 func (x *Outcome) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[7]
+	mi := &file_understudy_v1_peer_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -816,7 +960,7 @@ func (x *Outcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outcome.ProtoReflect.Descriptor instead.
 func (*Outcome) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{7}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Outcome) GetStatus() []byte {
@@ -892,7 +1036,7 @@ type GroupSession struct {
 
 func (x *GroupSession) Reset() {
 	*x = GroupSession{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[8]
+	mi := &file_understudy_v1_peer_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -904,7 +1048,7 @@ func (x *GroupSession) String() string {
 func (*GroupSession) ProtoMessage() {}
 
 func (x *GroupSession) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[8]
+	mi := &file_understudy_v1_peer_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -917,7 +1061,7 @@ func (x *GroupSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupSession.ProtoReflect.Descriptor instead.
 func (*GroupSession) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{8}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GroupSession) GetName() string {
@@ -974,7 +1118,7 @@ type AnswerRequest struct {
 
 func (x *AnswerRequest) Reset() {
 	*x = AnswerRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[9]
+	mi := &file_understudy_v1_peer_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -986,7 +1130,7 @@ func (x *AnswerRequest) String() string {
 func (*AnswerRequest) ProtoMessage() {}
 
 func (x *AnswerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[9]
+	mi := &file_understudy_v1_peer_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -999,7 +1143,7 @@ func (x *AnswerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnswerRequest.ProtoReflect.Descriptor instead.
 func (*AnswerRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{9}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *AnswerRequest) GetGroup() uint64 {
@@ -1043,7 +1187,7 @@ type AnswerResponse struct {
 
 func (x *AnswerResponse) Reset() {
 	*x = AnswerResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[10]
+	mi := &file_understudy_v1_peer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1055,7 +1199,7 @@ func (x *AnswerResponse) String() string {
 func (*AnswerResponse) ProtoMessage() {}
 
 func (x *AnswerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[10]
+	mi := &file_understudy_v1_peer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1068,7 +1212,7 @@ func (x *AnswerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnswerResponse.ProtoReflect.Descriptor instead.
 func (*AnswerResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{10}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *AnswerResponse) GetStarts() []*Start {
@@ -1123,7 +1267,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[11]
+	mi := &file_understudy_v1_peer_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1135,7 +1279,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[11]
+	mi := &file_understudy_v1_peer_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1148,7 +1292,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{11}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *FetchRequest) GetGroup() uint64 {
@@ -1175,7 +1319,7 @@ type MessageID struct {
 
 func (x *MessageID) Reset() {
 	*x = MessageID{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[12]
+	mi := &file_understudy_v1_peer_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1187,7 +1331,7 @@ func (x *MessageID) String() string {
 func (*MessageID) ProtoMessage() {}
 
 func (x *MessageID) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[12]
+	mi := &file_understudy_v1_peer_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1200,7 +1344,7 @@ func (x *MessageID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MessageID.ProtoReflect.Descriptor instead.
 func (*MessageID) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{12}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *MessageID) GetSession() uint64 {
@@ -1226,7 +1370,7 @@ type FetchResponse struct {
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[13]
+	mi := &file_understudy_v1_peer_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1238,7 +1382,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[13]
+	mi := &file_understudy_v1_peer_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1251,7 +1395,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{13}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *FetchResponse) GetMessages() []*LoggedMessage {
@@ -1272,7 +1416,7 @@ type HearsRequest struct {
 
 func (x *HearsRequest) Reset() {
 	*x = HearsRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[14]
+	mi := &file_understudy_v1_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1284,7 +1428,7 @@ func (x *HearsRequest) String() string {
 func (*HearsRequest) ProtoMessage() {}
 
 func (x *HearsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[14]
+	mi := &file_understudy_v1_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1297,7 +1441,7 @@ func (x *HearsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HearsRequest.ProtoReflect.Descriptor instead.
 func (*HearsRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{14}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *HearsRequest) GetGroup() uint64 {
@@ -1345,7 +1489,7 @@ type HearsResponse struct {
 
 func (x *HearsResponse) Reset() {
 	*x = HearsResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[15]
+	mi := &file_understudy_v1_peer_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1357,7 +1501,7 @@ func (x *HearsResponse) String() string {
 func (*HearsResponse) ProtoMessage() {}
 
 func (x *HearsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[15]
+	mi := &file_understudy_v1_peer_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1370,7 +1514,7 @@ func (x *HearsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HearsResponse.ProtoReflect.Descriptor instead.
 func (*HearsResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{15}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *HearsResponse) GetHears() bool {
@@ -1453,7 +1597,7 @@ type SnapshotRequest struct {
 
 func (x *SnapshotRequest) Reset() {
 	*x = SnapshotRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[16]
+	mi := &file_understudy_v1_peer_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1465,7 +1609,7 @@ func (x *SnapshotRequest) String() string {
 func (*SnapshotRequest) ProtoMessage() {}
 
 func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[16]
+	mi := &file_understudy_v1_peer_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1478,7 +1622,7 @@ func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{16}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SnapshotRequest) GetGroup() uint64 {
@@ -1533,7 +1677,7 @@ type FingerprintRequest struct {
 
 func (x *FingerprintRequest) Reset() {
 	*x = FingerprintRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[17]
+	mi := &file_understudy_v1_peer_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1545,7 +1689,7 @@ func (x *FingerprintRequest) String() string {
 func (*FingerprintRequest) ProtoMessage() {}
 
 func (x *FingerprintRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[17]
+	mi := &file_understudy_v1_peer_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1558,7 +1702,7 @@ func (x *FingerprintRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FingerprintRequest.ProtoReflect.Descriptor instead.
 func (*FingerprintRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{17}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *FingerprintRequest) GetSnapshot() *SnapshotRequest {
@@ -1582,7 +1726,7 @@ type FingerprintResponse struct {
 
 func (x *FingerprintResponse) Reset() {
 	*x = FingerprintResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[18]
+	mi := &file_understudy_v1_peer_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1594,7 +1738,7 @@ func (x *FingerprintResponse) String() string {
 func (*FingerprintResponse) ProtoMessage() {}
 
 func (x *FingerprintResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[18]
+	mi := &file_understudy_v1_peer_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1607,7 +1751,7 @@ func (x *FingerprintResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FingerprintResponse.ProtoReflect.Descriptor instead.
 func (*FingerprintResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{18}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *FingerprintResponse) GetExecuted() uint64 {
@@ -1643,7 +1787,7 @@ type LogRequest struct {
 
 func (x *LogRequest) Reset() {
 	*x = LogRequest{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[19]
+	mi := &file_understudy_v1_peer_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1655,7 +1799,7 @@ func (x *LogRequest) String() string {
 func (*LogRequest) ProtoMessage() {}
 
 func (x *LogRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[19]
+	mi := &file_understudy_v1_peer_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1668,7 +1812,7 @@ func (x *LogRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogRequest.ProtoReflect.Descriptor instead.
 func (*LogRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{19}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *LogRequest) GetGroup() uint64 {
@@ -1695,7 +1839,7 @@ type LogResponse struct {
 
 func (x *LogResponse) Reset() {
 	*x = LogResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[20]
+	mi := &file_understudy_v1_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1707,7 +1851,7 @@ func (x *LogResponse) String() string {
 func (*LogResponse) ProtoMessage() {}
 
 func (x *LogResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[20]
+	mi := &file_understudy_v1_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1720,7 +1864,7 @@ func (x *LogResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogResponse.ProtoReflect.Descriptor instead.
 func (*LogResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{20}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *LogResponse) GetRecord() []byte {
@@ -1742,7 +1886,7 @@ type SnapshotResponse struct {
 
 func (x *SnapshotResponse) Reset() {
 	*x = SnapshotResponse{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[21]
+	mi := &file_understudy_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1754,7 +1898,7 @@ func (x *SnapshotResponse) String() string {
 func (*SnapshotResponse) ProtoMessage() {}
 
 func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[21]
+	mi := &file_understudy_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1767,7 +1911,7 @@ func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{21}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SnapshotResponse) GetCut() []byte {
@@ -1798,15 +1942,17 @@ type History struct {
 	// The sum of the digests of what all turns have said.
 	Digest uint64 `protobuf:"fixed64,7,opt,name=digest,proto3" json:"digest,omitempty"`
 	// The sessions that the group has at others.
-	At            []*GroupSession `protobuf:"bytes,8,rep,name=at,proto3" json:"at,omitempty"`
-	Timers        []*Timer        `protobuf:"bytes,9,rep,name=timers,proto3" json:"timers,omitempty"`
+	At     []*GroupSession `protobuf:"bytes,8,rep,name=at,proto3" json:"at,omitempty"`
+	Timers []*Timer        `protobuf:"bytes,9,rep,name=timers,proto3" json:"timers,omitempty"`
+	// The newest store version that the replica had seen. The records that a checkpoint replaces also carry it.
+	Mark          *StoreMark `protobuf:"bytes,28,opt,name=mark,proto3" json:"mark,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *History) Reset() {
 	*x = History{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[22]
+	mi := &file_understudy_v1_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1818,7 +1964,7 @@ func (x *History) String() string {
 func (*History) ProtoMessage() {}
 
 func (x *History) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[22]
+	mi := &file_understudy_v1_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1831,7 +1977,7 @@ func (x *History) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use History.ProtoReflect.Descriptor instead.
 func (*History) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{22}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *History) GetExecuted() uint64 {
@@ -1897,6 +2043,13 @@ func (x *History) GetTimers() []*Timer {
 	return nil
 }
 
+func (x *History) GetMark() *StoreMark {
+	if x != nil {
+		return x.Mark
+	}
+	return nil
+}
+
 // Timer is a call that the group makes of itself.
 type Timer struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -1915,7 +2068,7 @@ type Timer struct {
 
 func (x *Timer) Reset() {
 	*x = Timer{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[23]
+	mi := &file_understudy_v1_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1927,7 +2080,7 @@ func (x *Timer) String() string {
 func (*Timer) ProtoMessage() {}
 
 func (x *Timer) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[23]
+	mi := &file_understudy_v1_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1940,7 +2093,7 @@ func (x *Timer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Timer.ProtoReflect.Descriptor instead.
 func (*Timer) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{23}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Timer) GetNumber() uint64 {
@@ -2027,7 +2180,7 @@ type StreamState struct {
 
 func (x *StreamState) Reset() {
 	*x = StreamState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[24]
+	mi := &file_understudy_v1_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2039,7 +2192,7 @@ func (x *StreamState) String() string {
 func (*StreamState) ProtoMessage() {}
 
 func (x *StreamState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[24]
+	mi := &file_understudy_v1_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2052,7 +2205,7 @@ func (x *StreamState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamState.ProtoReflect.Descriptor instead.
 func (*StreamState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{24}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *StreamState) GetSession() uint64 {
@@ -2228,7 +2381,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[25]
+	mi := &file_understudy_v1_peer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2240,7 +2393,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[25]
+	mi := &file_understudy_v1_peer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2253,7 +2406,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{25}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Output) GetPart() Part {
@@ -2315,7 +2468,7 @@ type Metadata struct {
 
 func (x *Metadata) Reset() {
 	*x = Metadata{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[26]
+	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2327,7 +2480,7 @@ func (x *Metadata) String() string {
 func (*Metadata) ProtoMessage() {}
 
 func (x *Metadata) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[26]
+	mi := &file_understudy_v1_peer_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2340,7 +2493,7 @@ func (x *Metadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Metadata.ProtoReflect.Descriptor instead.
 func (*Metadata) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{26}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Metadata) GetEntries() []*MetadataEntry {
@@ -2364,7 +2517,7 @@ type SessionState struct {
 
 func (x *SessionState) Reset() {
 	*x = SessionState{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[27]
+	mi := &file_understudy_v1_peer_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2376,7 +2529,7 @@ func (x *SessionState) String() string {
 func (*SessionState) ProtoMessage() {}
 
 func (x *SessionState) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[27]
+	mi := &file_understudy_v1_peer_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2389,7 +2542,7 @@ func (x *SessionState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionState.ProtoReflect.Descriptor instead.
 func (*SessionState) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{27}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SessionState) GetSession() uint64 {
@@ -2440,7 +2593,7 @@ type LoggedReply struct {
 
 func (x *LoggedReply) Reset() {
 	*x = LoggedReply{}
-	mi := &file_understudy_v1_peer_proto_msgTypes[28]
+	mi := &file_understudy_v1_peer_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2452,7 +2605,7 @@ func (x *LoggedReply) String() string {
 func (*LoggedReply) ProtoMessage() {}
 
 func (x *LoggedReply) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_peer_proto_msgTypes[28]
+	mi := &file_understudy_v1_peer_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2465,7 +2618,7 @@ func (x *LoggedReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoggedReply.ProtoReflect.Descriptor instead.
 func (*LoggedReply) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{28}
+	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *LoggedReply) GetSession() uint64 {
@@ -2544,7 +2697,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\tresyncing\x18! \x01(\bR\tresyncing\"=\n" +
 	"\tDetaching\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
-	"\x06number\x18\x02 \x01(\x04R\x06number\"\xd3\x02\n" +
+	"\x06number\x18\x02 \x01(\x04R\x06number\"\xfa\x02\n" +
 	"\vFollowHello\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\areplica\x18\x02 \x01(\tR\areplica\x12 \n" +
@@ -2556,7 +2709,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\bprotocol\x18\b \x01(\rR\bprotocol\x12,\n" +
 	"\x04mark\x18( \x01(\v2\x18.understudy.v1.StoreMarkR\x04mark\x12\x14\n" +
 	"\x05avoid\x18\x19 \x01(\tR\x05avoid\x12\x1a\n" +
-	"\bdiffered\x18\x1a \x01(\bR\bdiffered\"\xf0\x04\n" +
+	"\bdiffered\x18\x1a \x01(\bR\bdiffered\x12%\n" +
+	"\x0echecksums_from\x18\x1c \x01(\x04R\rchecksumsFrom\"\xa8\x05\n" +
 	"\x0eFollowResponse\x126\n" +
 	"\awelcome\x18\x01 \x01(\v2\x1c.understudy.v1.FollowWelcomeR\awelcome\x12:\n" +
 	"\vepoch_start\x18\x02 \x01(\v2\x19.understudy.v1.EpochStartR\n" +
@@ -2574,8 +2728,17 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"turnTimeUs\x88\x01\x01\x12\x1a\n" +
 	"\bsucceeds\x18\r \x01(\bR\bsucceeds\x120\n" +
 	"\astreams\x18\x0e \x03(\v2\x16.understudy.v1.StreamsR\astreams\x12\x18\n" +
-	"\aclients\x18\x14 \x01(\rR\aclientsB\x0f\n" +
-	"\r_turn_time_usJ\x04\b\x06\x10\aR\frequired_set\"Q\n" +
+	"\aclients\x18\x14 \x01(\rR\aclients\x126\n" +
+	"\tchecksums\x18\x1c \x01(\v2\x18.understudy.v1.ChecksumsR\tchecksumsB\x0f\n" +
+	"\r_turn_time_usJ\x04\b\x06\x10\aR\frequired_set\"m\n" +
+	"\tChecksums\x12\x14\n" +
+	"\x05first\x18\x01 \x01(\x04R\x05first\x12\x16\n" +
+	"\x06values\x18\x02 \x03(\x06R\x06values\x122\n" +
+	"\breleases\x18\x03 \x03(\v2\x16.understudy.v1.ReleaseR\breleases\"O\n" +
+	"\aRelease\x12\x14\n" +
+	"\x05first\x18\x01 \x01(\x04R\x05first\x12\x14\n" +
+	"\x05build\x18\x02 \x01(\x06R\x05build\x12\x18\n" +
+	"\aversion\x18\x03 \x01(\tR\aversion\"Q\n" +
 	"\bDetached\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\x12\x13\n" +
@@ -2675,7 +2838,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x06record\x18\x01 \x01(\fR\x06record\"A\n" +
 	"\x10SnapshotResponse\x12\x10\n" +
 	"\x03cut\x18\x01 \x01(\fR\x03cut\x12\x1b\n" +
-	"\twaits_for\x18\x02 \x01(\tR\bwaitsFor\"\x88\x03\n" +
+	"\twaits_for\x18\x02 \x01(\tR\bwaitsFor\"\xb6\x03\n" +
 	"\aHistory\x12\x1a\n" +
 	"\bexecuted\x18\x01 \x01(\x04R\bexecuted\x12,\n" +
 	"\x06starts\x18\x02 \x03(\v2\x14.understudy.v1.StartR\x06starts\x127\n" +
@@ -2685,7 +2848,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\astreams\x18\x06 \x03(\v2\x1a.understudy.v1.StreamStateR\astreams\x12\x16\n" +
 	"\x06digest\x18\a \x01(\x06R\x06digest\x12+\n" +
 	"\x02at\x18\b \x03(\v2\x1b.understudy.v1.GroupSessionR\x02at\x12,\n" +
-	"\x06timers\x18\t \x03(\v2\x14.understudy.v1.TimerR\x06timers\"\x9e\x01\n" +
+	"\x06timers\x18\t \x03(\v2\x14.understudy.v1.TimerR\x06timers\x12,\n" +
+	"\x04mark\x18\x1c \x01(\v2\x18.understudy.v1.StoreMarkR\x04mark\"\x9e\x01\n" +
 	"\x05Timer\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x0e\n" +
 	"\x02at\x18\x02 \x01(\x03R\x02at\x12\x16\n" +
@@ -2765,108 +2929,113 @@ func file_understudy_v1_peer_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_peer_proto_rawDescData
 }
 
-var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_understudy_v1_peer_proto_goTypes = []any{
 	(*FollowRequest)(nil),       // 0: understudy.v1.FollowRequest
 	(*Detaching)(nil),           // 1: understudy.v1.Detaching
 	(*FollowHello)(nil),         // 2: understudy.v1.FollowHello
 	(*FollowResponse)(nil),      // 3: understudy.v1.FollowResponse
-	(*Detached)(nil),            // 4: understudy.v1.Detached
-	(*FollowWelcome)(nil),       // 5: understudy.v1.FollowWelcome
-	(*LoggedMessage)(nil),       // 6: understudy.v1.LoggedMessage
-	(*Outcome)(nil),             // 7: understudy.v1.Outcome
-	(*GroupSession)(nil),        // 8: understudy.v1.GroupSession
-	(*AnswerRequest)(nil),       // 9: understudy.v1.AnswerRequest
-	(*AnswerResponse)(nil),      // 10: understudy.v1.AnswerResponse
-	(*FetchRequest)(nil),        // 11: understudy.v1.FetchRequest
-	(*MessageID)(nil),           // 12: understudy.v1.MessageID
-	(*FetchResponse)(nil),       // 13: understudy.v1.FetchResponse
-	(*HearsRequest)(nil),        // 14: understudy.v1.HearsRequest
-	(*HearsResponse)(nil),       // 15: understudy.v1.HearsResponse
-	(*SnapshotRequest)(nil),     // 16: understudy.v1.SnapshotRequest
-	(*FingerprintRequest)(nil),  // 17: understudy.v1.FingerprintRequest
-	(*FingerprintResponse)(nil), // 18: understudy.v1.FingerprintResponse
-	(*LogRequest)(nil),          // 19: understudy.v1.LogRequest
-	(*LogResponse)(nil),         // 20: understudy.v1.LogResponse
-	(*SnapshotResponse)(nil),    // 21: understudy.v1.SnapshotResponse
-	(*History)(nil),             // 22: understudy.v1.History
-	(*Timer)(nil),               // 23: understudy.v1.Timer
-	(*StreamState)(nil),         // 24: understudy.v1.StreamState
-	(*Output)(nil),              // 25: understudy.v1.Output
-	(*Metadata)(nil),            // 26: understudy.v1.Metadata
-	(*SessionState)(nil),        // 27: understudy.v1.SessionState
-	(*LoggedReply)(nil),         // 28: understudy.v1.LoggedReply
-	(*Acknowledgement)(nil),     // 29: understudy.v1.Acknowledgement
-	(Level)(0),                  // 30: understudy.v1.Level
-	(*StoreMark)(nil),           // 31: understudy.v1.StoreMark
-	(*EpochStart)(nil),          // 32: understudy.v1.EpochStart
-	(*Run)(nil),                 // 33: understudy.v1.Run
-	(*Streams)(nil),             // 34: understudy.v1.Streams
-	(*MetadataEntry)(nil),       // 35: understudy.v1.MetadataEntry
-	(*NewEpoch)(nil),            // 36: understudy.v1.NewEpoch
-	(*Start)(nil),               // 37: understudy.v1.Start
-	(Part)(0),                   // 38: understudy.v1.Part
+	(*Checksums)(nil),           // 4: understudy.v1.Checksums
+	(*Release)(nil),             // 5: understudy.v1.Release
+	(*Detached)(nil),            // 6: understudy.v1.Detached
+	(*FollowWelcome)(nil),       // 7: understudy.v1.FollowWelcome
+	(*LoggedMessage)(nil),       // 8: understudy.v1.LoggedMessage
+	(*Outcome)(nil),             // 9: understudy.v1.Outcome
+	(*GroupSession)(nil),        // 10: understudy.v1.GroupSession
+	(*AnswerRequest)(nil),       // 11: understudy.v1.AnswerRequest
+	(*AnswerResponse)(nil),      // 12: understudy.v1.AnswerResponse
+	(*FetchRequest)(nil),        // 13: understudy.v1.FetchRequest
+	(*MessageID)(nil),           // 14: understudy.v1.MessageID
+	(*FetchResponse)(nil),       // 15: understudy.v1.FetchResponse
+	(*HearsRequest)(nil),        // 16: understudy.v1.HearsRequest
+	(*HearsResponse)(nil),       // 17: understudy.v1.HearsResponse
+	(*SnapshotRequest)(nil),     // 18: understudy.v1.SnapshotRequest
+	(*FingerprintRequest)(nil),  // 19: understudy.v1.FingerprintRequest
+	(*FingerprintResponse)(nil), // 20: understudy.v1.FingerprintResponse
+	(*LogRequest)(nil),          // 21: understudy.v1.LogRequest
+	(*LogResponse)(nil),         // 22: understudy.v1.LogResponse
+	(*SnapshotResponse)(nil),    // 23: understudy.v1.SnapshotResponse
+	(*History)(nil),             // 24: understudy.v1.History
+	(*Timer)(nil),               // 25: understudy.v1.Timer
+	(*StreamState)(nil),         // 26: understudy.v1.StreamState
+	(*Output)(nil),              // 27: understudy.v1.Output
+	(*Metadata)(nil),            // 28: understudy.v1.Metadata
+	(*SessionState)(nil),        // 29: understudy.v1.SessionState
+	(*LoggedReply)(nil),         // 30: understudy.v1.LoggedReply
+	(*Acknowledgement)(nil),     // 31: understudy.v1.Acknowledgement
+	(Level)(0),                  // 32: understudy.v1.Level
+	(*StoreMark)(nil),           // 33: understudy.v1.StoreMark
+	(*EpochStart)(nil),          // 34: understudy.v1.EpochStart
+	(*Run)(nil),                 // 35: understudy.v1.Run
+	(*Streams)(nil),             // 36: understudy.v1.Streams
+	(*MetadataEntry)(nil),       // 37: understudy.v1.MetadataEntry
+	(*NewEpoch)(nil),            // 38: understudy.v1.NewEpoch
+	(*Start)(nil),               // 39: understudy.v1.Start
+	(Part)(0),                   // 40: understudy.v1.Part
 }
 var file_understudy_v1_peer_proto_depIdxs = []int32{
 	2,  // 0: understudy.v1.FollowRequest.hello:type_name -> understudy.v1.FollowHello
-	29, // 1: understudy.v1.FollowRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
+	31, // 1: understudy.v1.FollowRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
 	1,  // 2: understudy.v1.FollowRequest.detach:type_name -> understudy.v1.Detaching
-	30, // 3: understudy.v1.FollowHello.level:type_name -> understudy.v1.Level
-	31, // 4: understudy.v1.FollowHello.mark:type_name -> understudy.v1.StoreMark
-	5,  // 5: understudy.v1.FollowResponse.welcome:type_name -> understudy.v1.FollowWelcome
-	32, // 6: understudy.v1.FollowResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	33, // 7: understudy.v1.FollowResponse.source_order_info:type_name -> understudy.v1.Run
-	6,  // 8: understudy.v1.FollowResponse.messages:type_name -> understudy.v1.LoggedMessage
-	4,  // 9: understudy.v1.FollowResponse.detached:type_name -> understudy.v1.Detached
-	34, // 10: understudy.v1.FollowResponse.streams:type_name -> understudy.v1.Streams
-	31, // 11: understudy.v1.FollowWelcome.mark:type_name -> understudy.v1.StoreMark
-	35, // 12: understudy.v1.Outcome.header:type_name -> understudy.v1.MetadataEntry
-	35, // 13: understudy.v1.Outcome.trailer:type_name -> understudy.v1.MetadataEntry
-	8,  // 14: understudy.v1.Outcome.session:type_name -> understudy.v1.GroupSession
-	36, // 15: understudy.v1.AnswerRequest.new_epoch:type_name -> understudy.v1.NewEpoch
-	31, // 16: understudy.v1.AnswerRequest.mark:type_name -> understudy.v1.StoreMark
-	37, // 17: understudy.v1.AnswerResponse.starts:type_name -> understudy.v1.Start
-	33, // 18: understudy.v1.AnswerResponse.order:type_name -> understudy.v1.Run
-	31, // 19: understudy.v1.AnswerResponse.mark:type_name -> understudy.v1.StoreMark
-	12, // 20: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
-	6,  // 21: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
-	31, // 22: understudy.v1.HearsRequest.mark:type_name -> understudy.v1.StoreMark
-	31, // 23: understudy.v1.HearsResponse.mark:type_name -> understudy.v1.StoreMark
-	16, // 24: understudy.v1.FingerprintRequest.snapshot:type_name -> understudy.v1.SnapshotRequest
-	37, // 25: understudy.v1.History.starts:type_name -> understudy.v1.Start
-	27, // 26: understudy.v1.History.sessions:type_name -> understudy.v1.SessionState
-	28, // 27: understudy.v1.History.replies:type_name -> understudy.v1.LoggedReply
-	24, // 28: understudy.v1.History.streams:type_name -> understudy.v1.StreamState
-	8,  // 29: understudy.v1.History.at:type_name -> understudy.v1.GroupSession
-	23, // 30: understudy.v1.History.timers:type_name -> understudy.v1.Timer
-	25, // 31: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
-	35, // 32: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
-	35, // 33: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
-	35, // 34: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
-	28, // 35: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
-	38, // 36: understudy.v1.Output.part:type_name -> understudy.v1.Part
-	35, // 37: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
-	35, // 38: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
-	35, // 39: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
-	0,  // 40: understudy.v1.Peer.Follow:input_type -> understudy.v1.FollowRequest
-	9,  // 41: understudy.v1.Peer.Answer:input_type -> understudy.v1.AnswerRequest
-	11, // 42: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
-	14, // 43: understudy.v1.Peer.Hears:input_type -> understudy.v1.HearsRequest
-	16, // 44: understudy.v1.Peer.Snapshot:input_type -> understudy.v1.SnapshotRequest
-	19, // 45: understudy.v1.Peer.Log:input_type -> understudy.v1.LogRequest
-	17, // 46: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
-	3,  // 47: understudy.v1.Peer.Follow:output_type -> understudy.v1.FollowResponse
-	10, // 48: understudy.v1.Peer.Answer:output_type -> understudy.v1.AnswerResponse
-	13, // 49: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
-	15, // 50: understudy.v1.Peer.Hears:output_type -> understudy.v1.HearsResponse
-	21, // 51: understudy.v1.Peer.Snapshot:output_type -> understudy.v1.SnapshotResponse
-	20, // 52: understudy.v1.Peer.Log:output_type -> understudy.v1.LogResponse
-	18, // 53: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
-	47, // [47:54] is the sub-list for method output_type
-	40, // [40:47] is the sub-list for method input_type
-	40, // [40:40] is the sub-list for extension type_name
-	40, // [40:40] is the sub-list for extension extendee
-	0,  // [0:40] is the sub-list for field type_name
+	32, // 3: understudy.v1.FollowHello.level:type_name -> understudy.v1.Level
+	33, // 4: understudy.v1.FollowHello.mark:type_name -> understudy.v1.StoreMark
+	7,  // 5: understudy.v1.FollowResponse.welcome:type_name -> understudy.v1.FollowWelcome
+	34, // 6: understudy.v1.FollowResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	35, // 7: understudy.v1.FollowResponse.source_order_info:type_name -> understudy.v1.Run
+	8,  // 8: understudy.v1.FollowResponse.messages:type_name -> understudy.v1.LoggedMessage
+	6,  // 9: understudy.v1.FollowResponse.detached:type_name -> understudy.v1.Detached
+	36, // 10: understudy.v1.FollowResponse.streams:type_name -> understudy.v1.Streams
+	4,  // 11: understudy.v1.FollowResponse.checksums:type_name -> understudy.v1.Checksums
+	5,  // 12: understudy.v1.Checksums.releases:type_name -> understudy.v1.Release
+	33, // 13: understudy.v1.FollowWelcome.mark:type_name -> understudy.v1.StoreMark
+	37, // 14: understudy.v1.Outcome.header:type_name -> understudy.v1.MetadataEntry
+	37, // 15: understudy.v1.Outcome.trailer:type_name -> understudy.v1.MetadataEntry
+	10, // 16: understudy.v1.Outcome.session:type_name -> understudy.v1.GroupSession
+	38, // 17: understudy.v1.AnswerRequest.new_epoch:type_name -> understudy.v1.NewEpoch
+	33, // 18: understudy.v1.AnswerRequest.mark:type_name -> understudy.v1.StoreMark
+	39, // 19: understudy.v1.AnswerResponse.starts:type_name -> understudy.v1.Start
+	35, // 20: understudy.v1.AnswerResponse.order:type_name -> understudy.v1.Run
+	33, // 21: understudy.v1.AnswerResponse.mark:type_name -> understudy.v1.StoreMark
+	14, // 22: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
+	8,  // 23: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
+	33, // 24: understudy.v1.HearsRequest.mark:type_name -> understudy.v1.StoreMark
+	33, // 25: understudy.v1.HearsResponse.mark:type_name -> understudy.v1.StoreMark
+	18, // 26: understudy.v1.FingerprintRequest.snapshot:type_name -> understudy.v1.SnapshotRequest
+	39, // 27: understudy.v1.History.starts:type_name -> understudy.v1.Start
+	29, // 28: understudy.v1.History.sessions:type_name -> understudy.v1.SessionState
+	30, // 29: understudy.v1.History.replies:type_name -> understudy.v1.LoggedReply
+	26, // 30: understudy.v1.History.streams:type_name -> understudy.v1.StreamState
+	10, // 31: understudy.v1.History.at:type_name -> understudy.v1.GroupSession
+	25, // 32: understudy.v1.History.timers:type_name -> understudy.v1.Timer
+	33, // 33: understudy.v1.History.mark:type_name -> understudy.v1.StoreMark
+	27, // 34: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
+	37, // 35: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
+	37, // 36: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
+	37, // 37: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
+	30, // 38: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
+	40, // 39: understudy.v1.Output.part:type_name -> understudy.v1.Part
+	37, // 40: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
+	37, // 41: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
+	37, // 42: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
+	0,  // 43: understudy.v1.Peer.Follow:input_type -> understudy.v1.FollowRequest
+	11, // 44: understudy.v1.Peer.Answer:input_type -> understudy.v1.AnswerRequest
+	13, // 45: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
+	16, // 46: understudy.v1.Peer.Hears:input_type -> understudy.v1.HearsRequest
+	18, // 47: understudy.v1.Peer.Snapshot:input_type -> understudy.v1.SnapshotRequest
+	21, // 48: understudy.v1.Peer.Log:input_type -> understudy.v1.LogRequest
+	19, // 49: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
+	3,  // 50: understudy.v1.Peer.Follow:output_type -> understudy.v1.FollowResponse
+	12, // 51: understudy.v1.Peer.Answer:output_type -> understudy.v1.AnswerResponse
+	15, // 52: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
+	17, // 53: understudy.v1.Peer.Hears:output_type -> understudy.v1.HearsResponse
+	23, // 54: understudy.v1.Peer.Snapshot:output_type -> understudy.v1.SnapshotResponse
+	22, // 55: understudy.v1.Peer.Log:output_type -> understudy.v1.LogResponse
+	20, // 56: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
+	50, // [50:57] is the sub-list for method output_type
+	43, // [43:50] is the sub-list for method input_type
+	43, // [43:43] is the sub-list for extension type_name
+	43, // [43:43] is the sub-list for extension extendee
+	0,  // [0:43] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_peer_proto_init() }
@@ -2883,7 +3052,7 @@ func file_understudy_v1_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_peer_proto_rawDesc), len(file_understudy_v1_peer_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   29,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

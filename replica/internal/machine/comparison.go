@@ -38,6 +38,8 @@ type Difference struct {
 	What        string // has differed
 	// Significant is set if messages or status codes differ, not only error texts or metadata.
 	Significant bool
+	// Replayed is set if the verification of a replay found the mismatch.
+	Replayed bool
 	// OtherMethods lists the methods of further mismatches that the same comparison found.
 	OtherMethods []string
 }

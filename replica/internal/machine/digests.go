@@ -50,6 +50,7 @@ const MaxDigests = 4096
 type Digests struct {
 	// Of the present turn; it belongs to who has that.
 	turn    Digest
+	output  output
 	scratch []byte
 
 	mu    sync.Mutex          // guards what follows
@@ -75,11 +76,16 @@ func (d *Digests) replies(r *Reply) {
 	if r.canonical != nil {
 		payload, r.canonical = r.canonical, nil
 	}
-	d.turn = d.turn.plus(Digest{crc32.Checksum(payload, castagnoli), d.endsWith(0, r)<<codeBits + r.code()})
+	sum := crc32.Checksum(payload, castagnoli)
+	d.output.add(sum, payload, r.code())
+	d.turn = d.turn.plus(Digest{sum, d.endsWith(0, r)<<codeBits + r.code()})
 }
 
 // asks adds what the present turn asks for outside its group.
-func (d *Digests) asks(sum uint32) { d.turn.messages += sum }
+func (d *Digests) asks(sum uint32) {
+	d.turn.messages += sum
+	d.output.add(sum, nil, 0)
+}
 
 // endsWith is a digest of how a call has ended, and of its metadata; it begins with another one.
 func (d *Digests) endsWith(sum uint32, r *Reply) uint32 {
@@ -104,11 +110,13 @@ func (d *Digests) says(openedAt orderstate.OrderNum, number uint64, part pb.Part
 	d.scratch = binary.AppendUvarint(d.scratch, uint64(part))
 	sum := crc32.Update(crc32.Checksum(d.scratch, castagnoli), castagnoli, message)
 	if end != nil {
+		d.output.add(uint32(openedAt), nil, end.code())
 		sum = d.endsWith(sum, end)
 		d.turn.rest += (end.code() + 1) * (2*uint32(openedAt) + 1)
 	}
 	if part == pb.Part_PART_MESSAGE {
 		d.turn.messages += sum
+		d.output.add(sum, message, 0)
 	} else {
 		d.turn.rest += sum << codeBits
 	}
@@ -134,7 +142,7 @@ func (d *Digests) ends(k orderstate.OrderNum, method *string) {
 
 // begins makes it go on behind another replica's turn.
 func (d *Digests) begins(k orderstate.OrderNum, sum Digest) {
-	d.turn = Digest{}
+	d.turn, d.output = Digest{}, output{}
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.first, d.last = k, k

@@ -22,7 +22,9 @@ import (
 // Machine is the application in one life of a replica. Its methods may be called concurrently;
 // those that say "in a turn" only by who has taken one.
 type Machine struct {
-	Digests *Digests // constant
+	Digests   *Digests     // constant
+	Checksums *ChecksumLog // constant
+	Verify    func(Result) // called in the turn of each replayed entry; set before the first turn
 
 	app      *App
 	secret   []byte // the group's; set before the first turn, and constant then
@@ -31,14 +33,15 @@ type Machine struct {
 	turnTime atomic.Int64 // of all turns that executed a method
 	replies  *replyLog
 	streams  *streams
-	origin   Past // set by Import
+	origin   Past                // set by Import
+	reported orderstate.OrderNum // the last entry whose checksum was computed; guarded by the turn
 }
 
 // New returns a machine that has executed nothing, and counts in memory what it keeps for clients.
 func New(app *App, memory *budget.Budget) *Machine {
 	d := new(Digests)
 	out := newOutside(app, d, &memory.Timers)
-	m := &Machine{Digests: d, app: app, outside: out, replies: newReplyLog(memory),
+	m := &Machine{Digests: d, Checksums: &out.checksums, app: app, outside: out, replies: newReplyLog(memory),
 		streams: newStreams(app, d, out, &memory.Streams)}
 	m.streams.beforeRun = m.admitCleanup
 	return m
@@ -123,7 +126,7 @@ func (m *Machine) log(
 ) {
 	m.turnTime.Add(m.outside.worked(m.app.clock() - began))
 	m.Digests.replies(said)
-	m.Digests.ends(o.OrderNum, &method.Name)
+	m.endTurn(o.OrderNum, &method.Name)
 	m.replies.log(o.Message(), answeredUpTo, said)
 	m.executed.Store(uint64(max(o.OrderNum, m.outside.last)))
 }
@@ -217,7 +220,7 @@ func (m *Machine) Replay(ctx context.Context, turns *[]Entry, executed func([]En
 		r.present = r.n - 1
 		if t.Kind != orderstate.Request {
 			does(m, t.OrderInfo)
-			m.Digests.ends(t.OrderNum, m.app.turns.method.Load())
+			m.endTurn(t.OrderNum, m.app.turns.method.Load())
 			if t.Kind == orderstate.Mark {
 				break
 			}
@@ -247,6 +250,7 @@ func over(m *Machine, done []Entry, executed func([]Entry)) {
 // does does what an entry does that is no request.
 func does(m *Machine, o orderstate.OrderInfo) {
 	m.outside.timers.by = 0
+	m.Digests.output.aborted = o.Kind != orderstate.Timer
 	m.streams.own(o, m.secret)
 	if o.Kind == orderstate.Timer {
 		ok := m.outside.timers.fires(o, func(method *Method, timer *pb.Timer) error {
@@ -281,7 +285,7 @@ func (m *Machine) replay(t *Entry) {
 	defer func() { // however a handler ends
 		m.streams.guard.Leave()
 		m.Digests.replies(t.said)
-		m.Digests.ends(t.OrderNum, name)
+		m.endTurn(t.OrderNum, name)
 	}()
 	var method *Method
 	if *name != "" {
@@ -300,11 +304,13 @@ func (m *Machine) replay(t *Entry) {
 	if !m.admitCall(t.OrderInfo, body.Method) {
 		t.said.OrderNum = t.OrderNum
 		t.said.fails(errSkipped)
+		m.Digests.output.aborted = true
 		return
 	}
 	if method == nil { // the primary has executed it, so this replica runs another version of the service
 		m.app.log.Error("an ordered message of an unknown method: is this another version of the service?", "method",
 			body.Method, "orderNum", t.OrderNum)
+		m.Digests.output.defect = "this release does not have the method"
 		t.said.OrderNum = t.OrderNum
 		t.said.fails(status.Error(codes.Unimplemented, "unknown method "+body.Method))
 		return

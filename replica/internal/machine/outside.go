@@ -2,6 +2,7 @@ package machine
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -59,7 +60,9 @@ type outside struct {
 	timers timers
 	busy   map[string]bool // of these, those with a call
 
-	failed error // of one of own's that has panicked; nil: none has
+	failed      error // of one of own's that has panicked; nil: none has
+	checksums   ChecksumLog
+	interrupted bool // the incarnation ended while a turn waited for an effect result
 }
 
 func newOutside(app *App, d *Digests, timers *budget.Account) *outside {
@@ -267,8 +270,12 @@ func (out *outside) learns(ctx context.Context) {
 		e, err = out.orders(ctx)
 	}
 	if err != nil {
-		if ctx.Err() == nil && out.outcomes != nil { // else the turn is over, and one of its goroutines isn't
+		switch {
+		case errors.Is(err, errDiffers): // the quarantine withholds replies until it is resolved
+			out.digests.output.defect = "a side effect that the primary did not perform"
+		case ctx.Err() == nil && out.outcomes != nil: // else the turn is over, and one of its goroutines isn't
 			out.outcomes.Strays()
+			out.interrupted = true
 		}
 		for len(out.acts) > 0 {
 			out.ends(out.acts[0], err)
@@ -308,7 +315,7 @@ func (out *outside) ordered(ctx context.Context) (*Entry, error) {
 	}
 	for {
 		e, ok := r.learns()
-		if !ok || e == nil && out.outcomes == nil {
+		if !ok || e == nil && (out.outcomes == nil || out.endedWithoutEffect(r)) {
 			return nil, errDiffers
 		}
 		if e != nil {

@@ -99,6 +99,7 @@ func (m *Machine) replayInput(method *Method, o orderstate.OrderInfo, payload []
 		return st
 	}
 	m.streams.place.SkipEffects()
+	m.Digests.output.aborted = true
 	if st.breaks(errSkipped); st.openedAt == o.OrderNum {
 		st.abandon()
 	}

@@ -68,6 +68,7 @@ func (m *Machine) Import(ctx context.Context, h *pb.History) error {
 	m.outside.timers.begin(slices.Clone(replies.timers))
 	m.replies.begin(replies.log)
 	m.executed.Store(uint64(past.Executed))
+	m.Checksums.Reset(past.Executed)
 	m.Digests.begins(past.Executed, Digest{})
 	return nil
 }

@@ -29,6 +29,7 @@ type Past struct {
 	Starts   []orderstate.Start
 	Sessions []orderstate.SessionState
 	Absent   map[orderstate.Session]time.Duration // how long a session has had no stream; 0: it has one
+	Store    *pb.StoreMark                        // the newest store version seen; may be nil
 }
 
 // Snapshot is a state with its past, and with the replies that belong to it.
@@ -36,6 +37,9 @@ type Snapshot struct {
 	app     *App
 	history *pb.History
 	write   func(io.Writer) error
+
+	// LastTurn is the last entry with a digest. Only effect results follow it, up to Executed.
+	LastTurn orderstate.OrderNum
 }
 
 // What the watchdog calls turns that execute no method.
@@ -51,7 +55,7 @@ func (m *Machine) Snapshot(past Past) (*Snapshot, error) {
 		return nil, status.Errorf(codes.Internal, "understudy: %v", err)
 	}
 	_, sums := m.Digests.Newest(false, nil)
-	h.Digest = sums[0]
+	h.Digest, h.Mark = sums[0], past.Store
 	for _, name := range slices.Sorted(maps.Keys(m.outside.at)) {
 		h.At = append(h.At, sessionToProto(name, m.outside.at[name]))
 	}
@@ -60,7 +64,7 @@ func (m *Machine) Snapshot(past Past) (*Snapshot, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Snapshot{app: m.app, history: h, write: write}, nil
+	return &Snapshot{app: m.app, history: h, write: write, LastTurn: m.Digests.Last()}, nil
 }
 
 // snapshot calls the service's Snapshot. The caller must hold the turn.
@@ -106,6 +110,7 @@ func ReadHistory(h *pb.History) (Past, Replies, error) {
 	past := Past{
 		Executed: orderstate.OrderNum(h.GetExecuted()), LastTime: h.GetLastTime(),
 		Starts: wire.StartsFromProto(h.GetStarts()), Absent: map[orderstate.Session]time.Duration{},
+		Store: h.GetMark(),
 	}
 	log := newReplyLog(budget.Unbounded())
 	at := make(map[orderstate.Session]int, len(h.GetSessions()))
@@ -157,7 +162,7 @@ func (m *Machine) Restore(secret []byte, executed orderstate.OrderNum, replies R
 	if err != nil {
 		return fmt.Errorf("replica: Restore: %w", err)
 	}
-	m.secret = secret
+	m.secret, m.reported = secret, executed
 	m.outside.at = replies.at
 	m.outside.timers.begin(replies.timers)
 	m.replies.begin(replies.log)
@@ -199,7 +204,7 @@ func (l *replyLog) history(past Past) (*pb.History, error) {
 // split keeps each message on the stream within the chunk size, or at one entry.
 func split(h *pb.History) []*pb.History {
 	parts := []*pb.History{{Executed: h.GetExecuted(), LastTime: h.GetLastTime(), Starts: h.GetStarts(),
-		Digest: h.GetDigest(), At: h.GetAt()}}
+		Digest: h.GetDigest(), At: h.GetAt(), Mark: h.GetMark()}}
 	size := 0
 	part := func(bytes int) *pb.History {
 		if size+bytes > wire.ChunkSize && size > 0 {

@@ -99,7 +99,7 @@ func settle(m *Machine, mark bool) {
 	defer func() { m.streams.owned = m.streams.owned[:0] }()
 	for _, o := range m.streams.owned { // one after the other, as they are replayed
 		does(m, o)
-		m.Digests.ends(o.OrderNum, m.app.turns.method.Load())
+		m.endTurn(o.OrderNum, m.app.turns.method.Load())
 	}
 	m.executed.Store(uint64(max(m.Executed(), m.outside.last)))
 	if mark {

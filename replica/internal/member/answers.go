@@ -243,14 +243,20 @@ func (a Answers) past(e orderstate.Epoch) (machine.Past, error) {
 	if m.Quarantine.evidence().state != nil {
 		return machine.Past{}, ErrQuarantined
 	}
+	return m.executedPast(), nil
+}
+
+// executedPast returns the protocol state as of the last executed entry. The caller must hold the
+// turn and the mutex.
+func (m *Member) executedPast() machine.Past {
 	h, executed := m.role.history(), m.Machine.Executed()
 	past := machine.Past{
-		Executed: executed, LastTime: h.TimeAt(executed), Starts: h.Starts(),
+		Executed: executed, LastTime: h.TimeAt(executed), Starts: h.Starts(), Store: m.mark(),
 		Sessions: h.SessionStates(executed), Absent: make(map[orderstate.Session]time.Duration, len(m.sources.absent)),
 	}
 	now := m.Clock()
 	for s, since := range m.sources.absent {
 		past.Absent[s] = now - since
 	}
-	return past, nil
+	return past
 }

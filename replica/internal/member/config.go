@@ -82,6 +82,8 @@ type common struct {
 	raised  atomic.Int32  // the group's level; 0: Level is it
 	inForce atomic.Uint32 // the number of the protocol
 
+	replay replayRecord
+
 	// Set before the first role, and constant then.
 	group  uint64
 	secret []byte

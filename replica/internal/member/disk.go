@@ -47,6 +47,7 @@ func (d Disk) Write() {
 	defer d.m.mu.Unlock()
 	if d.m.ctx.Err() == nil {
 		d.m.keeper.wants(d.m.role.history())
+		d.m.keeper.writeChecksums()
 	}
 }
 

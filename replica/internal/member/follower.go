@@ -124,6 +124,9 @@ func (l *Leading) admits(other election.Member, hello *pb.FollowHello, cut conte
 		w.Donor, w.DonorAddr = rs.donor(hello)
 		f.donor = w.Donor
 	}
+	if from := orderstate.OrderNum(hello.GetChecksumsFrom()); from > 0 {
+		f.wantsChecksums, f.checksummed = true, max(from-1, f.keptAbove)
+	}
 	out := f.out.say()
 	out.Welcome, out.EpochStart = w, l.start
 	p.stream, p.lost = f, 0
@@ -203,6 +206,7 @@ func (f *Follower) Next() (parts []*pb.FollowResponse, last *pb.FollowResponse) 
 	if f.Leading.served { // until then its own state may prove to be the wrong one
 		f.tells(f.Leading.m.Machine.Digests, last)
 	}
+	f.sendChecksums(last)
 	f.tellCalls(f.Leading.m.sources.calls, last)
 	if f.Leading.m.bells.asking > 0 || !f.Leading.gate {
 		last.Acknowledge = uint64(f.Leading.primary.Last())
@@ -279,6 +283,7 @@ func (f *Follower) Leave() {
 // AwaitHeir waits for a joiner that is there, if nobody else is in-sync. It says whether this
 // primary stays the last one. From now on the floor is at least two.
 func (m *Member) AwaitHeir(ctx context.Context) (last bool) {
+	m.awaitSuccessorReplay(ctx)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.stopping = true

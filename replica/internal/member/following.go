@@ -27,7 +27,8 @@ type following struct {
 	resync   *Resync // the attempt in progress, or nil
 	heir     bool    // of who was in-sync, and may lack what others hold (D6)
 
-	primaryClients int // sessions connected to the primary, as it last reported
+	primaryClients int  // sessions connected to the primary, as it last reported
+	replaysEarly   bool // it has no primary, and verifies its log before it campaigns
 }
 
 func (*following) public() Role                   { return Following }
@@ -266,7 +267,8 @@ func (f *following) followed(u *upstream, resp *pb.FollowResponse) error {
 			return err
 		}
 		what.Moved = started
-		f.start = s
+		f.start, f.replaysEarly = s, false
+		f.m.dropSuperseded(f.history())
 		f.m.atLeast(understudy.Level(s.GetLevel()) - 1) // the store's word may come late
 		f.m.speaks(s.GetProtocol())
 		f.tellHeard()
@@ -289,6 +291,7 @@ func (f *following) followed(u *upstream, resp *pb.FollowResponse) error {
 	}
 	what.Moved = what.With(received)
 	what.Moved = what.With(f.backup.LearnStable(f.backup.Epoch(), orderstate.OrderNum(resp.GetStable())))
+	f.m.storeChecksums(resp.GetChecksums(), f.backup.Last()+maxLog)
 	if f.m.standby.hears(u, resp) {
 		what.begun = true
 	}

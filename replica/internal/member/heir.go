@@ -49,6 +49,10 @@ func NewHeir(m *Member, of journal.Owner, past machine.Past, view election.State
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.secret, m.seal = of.Secret, wire.NewSeal(of.Secret)
+	m.resetChecksums(history, b.Epoch())
+	if past.Store != nil && view.Group.ID == of.Group {
+		m.Store.Learn(markFromProto(of.Group, past.Store))
+	}
 	return &Heir{m: m, group: of.Group, backup: b, past: past, view: view}, nil
 }
 
@@ -95,7 +99,14 @@ func (h *Heir) Recall(record []byte) error {
 		}
 		h.same = true
 	}
-	return orderstate.Recall(h.backup, wire.StartsFromProto(kept.GetStarts()), order, messages)
+	if err := orderstate.Recall(h.backup, wire.StartsFromProto(kept.GetStarts()), order, messages); err != nil {
+		return err
+	}
+	h.m.mu.Lock()
+	defer h.m.mu.Unlock()
+	h.m.storeChecksums(kept.GetChecksums(), h.Last())
+	h.m.replay.recovered.Store(uint64(h.Last()))
+	return nil
 }
 
 // Last is the last turn that was ordered, of those that it knows.
@@ -131,6 +142,9 @@ func RecordEnds(record []byte) (orderstate.OrderNum, error) {
 	if runs := kept.GetOrder(); len(runs) > 0 {
 		last := runs[len(runs)-1]
 		return orderstate.OrderNum(last.GetFirst() + uint64(last.GetCount()) - 1), err
+	}
+	if c := kept.GetChecksums(); len(c.GetValues()) > 0 && len(kept.GetStarts()) == 0 {
+		return orderstate.OrderNum(c.GetFirst() + uint64(len(c.GetValues())) - 1), err
 	}
 	return 0, err
 }
@@ -168,7 +182,7 @@ func (h *Heir) Executes(ctx context.Context, later State) error {
 		m.standby.awake = true
 	}
 	m.after(moved{rare: true, begun: true})
-	return m.awaitProgress(ctx, func() bool { return m.Machine.Executed() >= h.backup.Last() })
+	return m.awaitProgress(ctx, func() bool { return m.Machine.Executed() >= h.backup.Last() && !m.Quarantined() })
 }
 
 // AwaitOthers waits until all that are in-sync are registered, as themselves or by their heirs.

@@ -35,6 +35,8 @@ type keeper struct {
 	cutAt  orderstate.OrderNum // the journal's cut is as of this turn, or a later one
 	logged int                 // bytes of the records after it
 
+	checksummed orderstate.OrderNum // the journal has the known checksums up to this entry
+
 	quarantine evidence // as last written
 	generation int      // incremented when the state is replaced, which invalidates checkpoints in progress
 }
@@ -68,6 +70,7 @@ func (k *keeper) begins(b *orderstate.Backup) {
 	k.startAt(b.History())
 	if k.journal != nil {
 		b.Durable(0, b.Last())
+		k.checksummed = k.Machine.Checksums.Last()
 	}
 }
 
@@ -92,6 +95,9 @@ func (k *keeper) begun(h *orderstate.History) bool {
 func (k *keeper) keeps(h *orderstate.History, alone bool) {
 	switch {
 	case !k.lacks(h):
+		if k.hasChecksums() {
+			signal(k.due)
+		}
 	case k.waits || alone || k.begun(h) || h.Logged() > k.held+lazyAckBytes:
 		k.wants(h)
 	default:
@@ -129,6 +135,8 @@ func (k *keeper) writes(h *orderstate.History) {
 		k.end(err)
 		return
 	}
+	k.dropSuperseded(h)
+	record.Checksums = k.nextChecksums(&k.checksummed, k.written.last)
 	parts := encodeKept(record, h, grown)
 	for _, part := range parts {
 		k.logged += len(part)

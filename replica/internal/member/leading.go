@@ -72,6 +72,8 @@ func newLeading(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers o
 	l.Roster = &Roster{m: m, l: l, peers: peers, Misses: make(chan struct{}, 1),
 		Passes: make(chan struct{}, 1), evictions: evictions{}}
 	m.role, m.leader = l, m.Self
+	m.dropSuperseded(p.History())
+	m.replay.addRelease(&pb.Release{First: uint64(p.First()), Build: m.Build, Version: m.version()})
 	now := m.Clock()
 	for _, s := range p.History().Sessions() {
 		if m.sources.bySession[s] != nil {
@@ -228,6 +230,9 @@ func (l *Leading) ownTurn(
 		l.m.mu.Lock()
 		defer l.m.mu.Unlock()
 		l.m.settling = false
+		if l.m.keeper.hasChecksums() {
+			signal(l.m.keeper.due)
+		}
 		if l.m.acting || !l.gate { // it has taken outcomes, too; or a handover waits for its end
 			l.m.acting = false
 			l.m.after(moved{executed: true})

@@ -35,6 +35,8 @@ type Member struct {
 	settling bool            // a turn of the group's own, which counts as executed, lets handlers go on
 	strays   bool            // a turn has gone on without what it was to learn: nothing that is said may leave
 	taken    []machine.Entry // from messageOrder, and not executed yet; the executor's
+
+	awaitsEffect bool // the executor waits for the primary to order the result of a side effect
 }
 
 // New returns a member without a state. Its life is ctx, which end ends, with the reason.
@@ -57,6 +59,7 @@ func (m *Member) Close() {
 	for h := m.role.history(); m.keeper.lacks(h); { // who begins anew with the journal has it
 		m.keeper.writes(h)
 	}
+	m.keeper.writeChecksums()
 	m.keeper.closed = true
 	m.role = ended{m.role}
 	m.Machine.Close()
@@ -143,6 +146,9 @@ func (m *Member) forget() {
 	}
 	if l := m.leading(); l != nil {
 		l.forget(executed)
+	}
+	if h := m.role.history(); h != nil {
+		m.compactChecksums(h.CutAt())
 	}
 }
 

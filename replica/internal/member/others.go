@@ -114,6 +114,9 @@ type follower struct {
 	wantsDigests bool                // it wants those of the turns before, too
 	askedDigests bool                // its last message asked for them
 	sums         []uint64            // the room of those that are told
+
+	wantsChecksums bool
+	checksummed    orderstate.OrderNum // the stream has carried the checksums up to this entry
 }
 
 // joins says whether a follower isn't in-sync yet: it gets messages with their order, and the log

@@ -39,8 +39,10 @@ func (o outcomes) Await(ctx context.Context, turns []machine.Entry, replays bool
 		case l == nil && !replays:
 			m.end(errActs)
 			return turns, errActs
-		case l == nil || l.Succession.offers || !l.primary.Held():
-			if err := m.rings(ctx, m.bells.changed, m.bells.work); err != nil {
+		case l == nil || l.Succession.offers || !l.primary.Held() || m.Quarantined():
+			m.awaitsEffect = true
+			err := m.rings(ctx, m.bells.changed, m.bells.work)
+			if m.awaitsEffect = false; err != nil {
 				return turns, m.gaveUp(ctx)
 			}
 			continue

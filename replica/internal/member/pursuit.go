@@ -50,6 +50,7 @@ func (m *Member) Upstream(cut context.CancelCauseFunc) (*Upstream, error) {
 			Group: m.view.Group.ID, Replica: m.Self.Name, Incarnation: m.Self.Incarnation,
 			Epoch: uint64(m.role.epoch()), Joining: f == nil || !f.inSync, Versions: m.Versions,
 			Level: pb.Level(m.level() + 1), Mark: m.mark(), Differed: m.Quarantine.Pending(),
+			ChecksumsFrom: m.checksumsFrom(),
 		},
 	}, nil
 }
@@ -118,6 +119,10 @@ func (u *Upstream) Join(
 	m.group, m.secret, m.seal = w.GetGroup(), w.GetSecret(), wire.NewSeal(w.GetSecret())
 	m.Learn(w.GetMark())
 	m.role = u.as
+	if b.Last() == b.History().CutAt() { // the state is a checkpoint, without entries from a journal
+		m.resetChecksums(b.History(), b.Epoch())
+	}
+	m.replay.recovered.Store(uint64(b.Last()))
 	m.keeper.begins(b)
 	m.Quarantine.replaced(noLimit) // a replica with a pending mismatch joins from the primary's checkpoint
 	m.saveQuarantine(true)
@@ -217,7 +222,7 @@ func (k *keptBack) drop() {
 func (k *keptBack) add(resp *pb.FollowResponse) error {
 	heartbeat := resp.GetWelcome() == nil && resp.GetEpochStart() == nil && !resp.GetInSync() &&
 		len(resp.GetSourceOrderInfo())+len(resp.GetMessages())+len(resp.GetDetached())+
-			len(resp.GetStreams()) == 0
+			len(resp.GetStreams()) == 0 && resp.GetChecksums() == nil
 	if heartbeat && k.heartbeat { // the newer one says all that this one did
 		k.responses[len(k.responses)-1] = resp
 		return nil

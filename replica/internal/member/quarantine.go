@@ -201,6 +201,9 @@ func (m *Member) saveQuarantine(repeat bool) uint64 {
 	if k.journal == nil || k.closed || m.role.history() == nil {
 		return 0
 	}
+	if e.state != nil && e.state.Replayed { // a restart verifies the entry again, perhaps with other settings
+		e.state = nil
+	}
 	now := evidence{state: e.state, release: e.release}
 	if now == k.quarantine && (!repeat || now == evidence{}) {
 		return 0

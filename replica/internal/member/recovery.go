@@ -70,14 +70,14 @@ func (r *Recovery) Finish(ctx context.Context) (*pb.History, error) {
 	return m.Machine.Export(past)
 }
 
-// Await implements machine.Outcomes. It never blocks.
+// Await implements machine.Outcomes. It blocks only while the state is quarantined.
 func (r *Recovery) Await(ctx context.Context, turns []machine.Entry, _ bool) ([]machine.Entry, error) {
 	r.m.mu.Lock()
 	defer r.m.mu.Unlock()
 	if more := r.m.next(turns, len(turns)+1, true); len(more) > len(turns) {
 		return more, nil
 	}
-	if r.m.ctx.Err() != nil {
+	if r.m.await(ctx, func() bool { return !r.m.Quarantined() }) != nil || r.m.ctx.Err() != nil {
 		return turns, r.m.gaveUp(ctx)
 	}
 	for _, e := range turns {

@@ -102,6 +102,8 @@ func (m *Member) Unready() (waitsFor string, joins bool) {
 			return "it has a state, and isn't in-sync yet", false
 		case !m.upstream.hears(m.Clock()):
 			return "it doesn't hear its primary", false
+		case m.standby == nil && uint64(m.Machine.Executed()) < m.replay.recovered.Load():
+			return "it is replaying its journal", false
 		}
 	case *TakingOver:
 		return "it leads, and executes no calls yet, or no more", false

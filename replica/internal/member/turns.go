@@ -44,6 +44,9 @@ func (m *Member) next(turns []machine.Entry, most int, begun bool) []machine.Ent
 			most = min(most, len(turns)+int(min(allowed, machine.AtOnce)))
 		}
 		messageOrder = role.backup
+		if role.replaysEarly {
+			messageOrder = heldEntries{role.backup}
+		}
 	case *Leading:
 		if role.tail == nil || m.standby.isBehind() {
 			return turns

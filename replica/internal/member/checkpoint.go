@@ -1,0 +1,122 @@
+package member
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/machine"
+)
+
+// ErrNoState is returned by FinalSnapshot on a replica that does not execute entries.
+var ErrNoState = errors.New("replica: a passive backup has no state of its own to checkpoint")
+
+var errUnconfirmed = errors.New("replica: the state is not confirmed by the primary")
+
+// HasLog reports whether there are entries after the journal's checkpoint.
+func (d Disk) HasLog() bool {
+	d.m.mu.Lock()
+	defer d.m.mu.Unlock()
+	h := d.m.role.history()
+	return h != nil && h.Last() > d.m.keeper.cutAt
+}
+
+// FinalSnapshot captures the state of a replica that is stopping, and returns it with the journal
+// position that it replaces. It waits up to Silence for execution, and again for confirmation. If
+// only the confirmation fails, it returns the snapshot with the error.
+func (d Disk) FinalSnapshot(ctx context.Context) (*machine.Snapshot, Mark, error) {
+	at, _ := d.CutDue()
+	if err := d.RetainQuarantine(ctx); err != nil { // not possible once the incarnation has ended
+		return nil, at, err
+	}
+	state, err := d.capture(ctx, at)
+	if err != nil {
+		return nil, at, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, Silence)
+	defer cancel()
+	return state, at, d.m.awaitConfirmed(ctx, state, state.Executed())
+}
+
+// AwaitConfirmed waits until the output of every entry in state has matched the primary's, and
+// fails after a mismatch. An earlier checkpoint could replace the only log from which the correct
+// state can be rebuilt.
+func (d Disk) AwaitConfirmed(ctx context.Context, state *machine.Snapshot) error {
+	return d.m.awaitConfirmed(ctx, state, 0)
+}
+
+// ConfirmDonation is AwaitConfirmed for a donor that runs another release than its primary. A
+// passive backup cannot verify the state that it receives.
+func (a Answers) ConfirmDonation(ctx context.Context, state *machine.Snapshot) error {
+	a.m.mu.Lock()
+	f := a.m.following()
+	mixed := f != nil && f.compared.build != a.m.Build
+	a.m.mu.Unlock()
+	if !mixed {
+		return nil
+	}
+	return a.m.awaitConfirmed(ctx, state, 0)
+}
+
+// awaitConfirmed also waits until the entries up to stable are stable. It polls, because signalling
+// each comparison would slow down replication.
+func (m *Member) awaitConfirmed(ctx context.Context, state *machine.Snapshot, stable orderstate.OrderNum) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for {
+		role := m.role
+		if e, ok := role.(ended); ok {
+			role = e.role
+		}
+		f, isBackup := role.(*following)
+		switch {
+		case m.Quarantine.evidence().state != nil:
+			return ErrQuarantined
+		case role.stable() >= stable && (!isBackup || f.compared.covers(state.LastTurn)):
+			return nil
+		case ctx.Err() != nil || m.ctx.Err() != nil:
+			return errUnconfirmed
+		}
+		poll, cancel := context.WithTimeout(ctx, Heartbeat/10)
+		_ = m.rings(poll, m.bells.changed, nil)
+		cancel()
+	}
+}
+
+// covers reports whether the entries up to k need no further comparison with the primary.
+func (c *comparison) covers(k orderstate.OrderNum) bool {
+	return k <= c.since || c.with != nil && k <= c.with.UpTo()
+}
+
+// capture takes a snapshot that includes at. Unlike a donor's snapshot it needs no current epoch,
+// which a primary no longer has after its handover.
+func (d Disk) capture(ctx context.Context, at Mark) (*machine.Snapshot, error) {
+	m := d.m
+	ctx, cancel := context.WithTimeout(ctx, Silence)
+	defer cancel()
+	m.mu.Lock()
+	err := ErrNoState
+	if executed := func() bool { return m.Machine.Executed() >= at.Last }; m.standby == nil ||
+		!m.standby.isBehind() && (m.leading() != nil || executed()) {
+		err = m.awaitProgress(ctx, executed)
+	}
+	m.mu.Unlock()
+	if err == nil {
+		err = m.Machine.Take(ctx)
+	}
+	if err != nil {
+		return nil, err
+	}
+	defer m.Machine.End()
+	if method, _ := m.Machine.Stays(); method != "" {
+		return nil, fmt.Errorf("replica: an open stream of %s cannot be resumed from a checkpoint", method)
+	}
+	m.mu.Lock()
+	past, usable := m.executedPast(), m.ctx.Err() == nil && !m.strays && !m.standby.isBehind()
+	m.mu.Unlock()
+	if !usable {
+		return nil, errUnconfirmed
+	}
+	return m.Machine.Snapshot(past)
+}

@@ -1,0 +1,284 @@
+package member
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"math"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/machine"
+)
+
+// replayRecord is what a replica needs to verify entries that it executes long after a primary
+// accepted them, possibly with different code: entries from a journal, and all entries of a passive
+// backup. It describes the primaries' execution, never this replica's replay, so a faulty release
+// cannot vouch for itself. The checksums are in Machine.Checksums.
+//
+// The member's mutex guards all fields except recovered.
+type replayRecord struct {
+	releases  []*pb.Release    // ascending by first entry; replaced, never modified in place
+	epoch     orderstate.Epoch // the checksums are consistent with the starts up to this epoch
+	recovered atomic.Uint64    // the last entry that came from a journal
+}
+
+const (
+	checksumBatch = 1 << 15 // checksums in one message or journal record
+	maxReleases   = 16      // changes of release that a replica remembers
+)
+
+// addRelease records the release that accepted the entries from r.First on.
+func (p *replayRecord) addRelease(r *pb.Release) {
+	all := p.releases
+	for len(all) > 0 && all[len(all)-1].GetFirst() >= r.GetFirst() {
+		all = all[:len(all)-1]
+	}
+	if len(all) == 0 || all[len(all)-1].GetBuild() != r.GetBuild() {
+		all = append(slices.Clip(all), r)
+	}
+	p.releases = all[max(0, len(all)-maxReleases):]
+}
+
+// otherRelease returns a release other than this replica's that accepted an entry in (after, upTo],
+// or nil if none is known.
+func (e *common) otherRelease(after, upTo orderstate.OrderNum) *pb.Release {
+	for _, r := range slices.Backward(e.replay.releases) {
+		if first := orderstate.OrderNum(r.GetFirst()); after < upTo && first <= upTo {
+			if r.GetBuild() != e.Build {
+				return r
+			}
+			upTo = max(first, 1) - 1
+		}
+	}
+	return nil
+}
+
+// version returns the value of this replica's Version option.
+func (e *common) version() string {
+	own, _, _ := strings.Cut(e.Versions, ",")
+	return own
+}
+
+// resetChecksums starts an empty record at the checkpoint of h.
+func (e *common) resetChecksums(h *orderstate.History, epoch orderstate.Epoch) {
+	e.Machine.Checksums.Reset(h.CutAt())
+	e.replay.releases, e.replay.epoch = nil, epoch
+}
+
+// dropSuperseded removes the checksums of entries that a new epoch has replaced. A backup can
+// receive a checksum and lose the primary before it receives the entry.
+func (e *common) dropSuperseded(h *orderstate.History) {
+	known := e.replay.epoch
+	for _, s := range slices.Backward(h.Starts()) {
+		if s.Epoch <= known {
+			return
+		}
+		e.Machine.Checksums.Truncate(s.First - 1)
+		e.replay.epoch = max(e.replay.epoch, s.Epoch)
+	}
+}
+
+// compactChecksums removes what describes only entries up to k.
+func (e *common) compactChecksums(k orderstate.OrderNum) {
+	e.Machine.Checksums.Compact(k)
+	for p := &e.replay; len(p.releases) > 1 && p.releases[1].GetFirst() <= uint64(k); {
+		p.releases = p.releases[1:]
+	}
+}
+
+// storeChecksums stores checksums from the primary or a journal, and ignores those after limit.
+func (e *common) storeChecksums(c *pb.Checksums, limit orderstate.OrderNum) {
+	for _, r := range c.GetReleases() {
+		e.replay.addRelease(r)
+	}
+	if first, values := orderstate.OrderNum(c.GetFirst()), c.GetValues(); first > 0 && first <= limit {
+		e.Machine.Checksums.Put(first, values[:min(uint64(len(values)), uint64(limit-first)+1)]...)
+	}
+}
+
+// nextChecksums returns the next batch of checksums in (*cursor, upTo], and advances the cursor.
+func (e *common) nextChecksums(cursor *orderstate.OrderNum, upTo orderstate.OrderNum) *pb.Checksums {
+	first, values := e.Machine.Checksums.Range(*cursor, upTo, checksumBatch)
+	*cursor = first - 1 + orderstate.OrderNum(len(values))
+	return &pb.Checksums{First: uint64(first), Values: values, Releases: e.replay.releases}
+}
+
+// checksumsFrom returns the first entry whose checksum this backup requests from its primary. It
+// returns 0 for a backup without a journal that executes at once, which never replays later.
+func (m *Member) checksumsFrom() uint64 {
+	if m.standby == nil && m.keeper.journal == nil {
+		return 0
+	}
+	if h := m.role.history(); h != nil {
+		return uint64(min(m.Machine.Checksums.Last(), h.Last())) + 1
+	}
+	return 1
+}
+
+// sendChecksums adds to resp the checksums that the backup has requested and not yet received.
+func (f *Follower) sendChecksums(resp *pb.FollowResponse) {
+	m := f.Leading.m
+	if resp.GetWelcome() != nil { // every backup may have to forward the releases later
+		resp.Checksums = &pb.Checksums{Releases: m.replay.releases}
+	}
+	if !f.wantsChecksums || m.Machine.Checksums.Last() <= f.checksummed {
+		return
+	}
+	resp.Checksums = m.nextChecksums(&f.checksummed, math.MaxUint64)
+	if len(resp.Checksums.Values) == checksumBatch {
+		signal(f.out.wake)
+	}
+}
+
+// verifies reports whether entry k is verified by its checksum. A backup that executes an entry at
+// once compares digests with its primary instead.
+func (e *common) verifies(k orderstate.OrderNum) bool {
+	return e.Standby != Executes || uint64(k) <= e.replay.recovered.Load()
+}
+
+// Verify compares a replayed entry with the primary's execution, and quarantines the state if they
+// differ. The executor calls it at the end of the entry's turn, without the mutex.
+func (m *Member) Verify(r machine.Result) {
+	if !m.verifies(r.OrderNum) && r.Defect == "" {
+		return
+	}
+	want := m.Machine.Checksums.Get(r.OrderNum)
+	if want == r.Checksum && r.Defect == "" {
+		return
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	other := m.otherRelease(r.OrderNum-1, r.OrderNum)
+	what := "messages or status code"
+	switch {
+	case m.ctx.Err() != nil:
+		return
+	case r.Defect != "":
+		what = r.Defect
+	case want == machine.NoChecksum:
+		// The primary failed before the checksum reached this replica, perhaps after it had
+		// acknowledged the call. Refusing every such entry would make most crashes during an
+		// upgrade an outage, so only a rejection by different code counts.
+		if other == nil || !r.Failed || m.primaryWillCompare(r.OrderNum) {
+			return
+		}
+		what = "this release rejects a request that may have succeeded"
+	case other == nil && machine.Reordered(want, r.Checksum):
+		m.rarely(slog.LevelWarn, "replayed reply has the same content in a different order; sort it in the handler",
+			"method", r.Method, "orderNum", uint64(r.OrderNum))
+		return
+	}
+	if other != nil {
+		what += fmt.Sprintf(" (accepted by version %q, build %x)", other.GetVersion(), other.GetBuild())
+	}
+	d := &machine.Difference{
+		First: r.OrderNum, Last: r.OrderNum, Method: r.Method, What: what, Significant: true, Replayed: true,
+	}
+	if m.Quarantine.evidence().state == nil { // later mismatches may only be consequences
+		m.Stats.Differing.Add(1)
+		m.Stats.Difference.CompareAndSwap(nil, d)
+		m.Log.Error("replay does not match the original execution; quarantining this replica",
+			"orderNum", uint64(d.First), "method", d.Method, "mismatch", what)
+		// A request accepted while this replica was running shows that the two releases cannot
+		// share a group. An older request may be one that no client sends any more.
+		proven := want != machine.NoChecksum || r.Defect != ""
+		if other != nil && proven && uint64(r.OrderNum) > m.replay.recovered.Load() {
+			m.Quarantine.setRelease(d)
+		}
+	}
+	m.quarantineState(d)
+}
+
+// AwaitQuarantine waits until the replica is quarantined.
+func (m *Member) AwaitQuarantine(ctx context.Context) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.await(ctx, m.Quarantined)
+}
+
+// primaryWillCompare reports whether this backup follows the primary that accepted entry k, and so
+// will receive the entry's digest.
+func (m *Member) primaryWillCompare(k orderstate.OrderNum) bool {
+	f := m.following()
+	return f != nil && !f.replaysEarly && f.start != nil && uint64(k) >= f.start.GetFirstOrderNum()
+}
+
+// ReplayBeforeCampaign starts to replay the entries that another release accepted, and reports
+// whether that is still in progress. An election removes other replicas from the in-sync set, and
+// those may run the only code that can replay the log.
+func (m *Member) ReplayBeforeCampaign() (pending bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	f := m.following()
+	if at := m.reached(m.standby); f == nil || !m.verifies(at+1) || m.otherRelease(at, f.backup.Last()) == nil {
+		return false
+	}
+	f.replaysEarly = true
+	if m.standby != nil {
+		m.standby.awake = true
+	}
+	m.after(moved{begun: true})
+	return !m.awaitsEffect // only a primary can complete an unfinished side effect
+}
+
+// awaitSuccessorReplay lets a passive successor replay its log before this primary stops. After a
+// mismatch the successor can then still fetch the primary's state. It leaves half of the time until
+// ctx's deadline for the handover.
+func (m *Member) awaitSuccessorReplay(ctx context.Context) {
+	m.mu.Lock()
+	l, passive := m.ordering(), false
+	if l != nil {
+		f := l.Roster.successor("")
+		passive = f != nil && l.Roster.idles(f)
+	}
+	m.mu.Unlock()
+	if !passive || ctx.Err() != nil {
+		return
+	}
+	timeout := TransferSilence
+	if deadline, ok := ctx.Deadline(); ok {
+		timeout = time.Until(deadline) / 2
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	_, _ = l.Succession.Successor(ctx, "") // a successor verifies the rest when it takes over
+}
+
+// heldEntries yields a backup's entries even if the start of its epoch is unknown.
+type heldEntries struct{ backup *orderstate.Backup }
+
+// Next returns the next entry to execute.
+func (h heldEntries) Next() (orderstate.Ordered, orderstate.Message, bool) {
+	return h.backup.NextHeld()
+}
+
+// CheckRelease returns an error if another release accepted any of the recovered entries.
+func (h *Heir) CheckRelease() error {
+	h.m.mu.Lock()
+	defer h.m.mu.Unlock()
+	if r := h.m.otherRelease(h.past.Executed, h.Last()); r != nil {
+		return fmt.Errorf("replica: the log has entries of another release (version %q, build %x)",
+			r.GetVersion(), r.GetBuild())
+	}
+	return nil
+}
+
+// hasChecksums reports whether there are new checksums of entries that the journal already holds.
+func (k *keeper) hasChecksums() bool {
+	return k.journal != nil && !k.closed && k.checksummed < min(k.written.last, k.Machine.Checksums.Last())
+}
+
+// writeChecksums appends the checksums that no later record of entries has carried. Nothing waits
+// for these records, and they do not delay the next write.
+func (k *keeper) writeChecksums() {
+	for k.hasChecksums() {
+		record := encodeKept(&pb.Kept{Checksums: k.nextChecksums(&k.checksummed, k.written.last)}, nil, nil)
+		k.logged += len(record[0])
+		k.journal.Append(record...)
+	}
+}
