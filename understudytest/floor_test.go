@@ -294,9 +294,7 @@ func TestTakeoverWithJoinerAndRetainedMember(t *testing.T) {
 			g.Link(2).Cut()
 			g.Kill(0)
 			g.Link(3 - loser).Mend()
-			for g.View().Primary.Name == "replica0" {
-				time.Sleep(10 * time.Millisecond)
-			}
+			g.Primary()
 			g.Link(loser).Mend()
 			g.wantCode(waiting, codes.OK)
 			g.wantWrites(2, 2)
