@@ -497,7 +497,7 @@ func (s *session) tellStreams() {
 	for _, l := range s.of.links {
 		if l.session == s && l.up {
 			l.sender.streams = true
-			l.sender.notify()
+			l.sender.hurry() // the next calls may need the quota that this frees
 		}
 	}
 }
