@@ -102,7 +102,13 @@ func (c *cutWriter) finish() (*cutFile, error) {
 			c.fails(c.j.folder.sync(cutsName))
 		}
 	}
-	return &cutFile{c.number, c.size, c.crc.Sum32()}, c.err
+	return &cutFile{c.number, c.size, c.crc.Sum32(), fileID(c.j.folder.at(cutsName, cutName(c.number)))}, c.err
+}
+
+// isCopy reports whether a checkpoint's file is known not to be the one that the journal wrote.
+func (d folder) isCopy(c *cutFile) bool {
+	id := fileID(d.at(cutsName, cutName(c.Number)))
+	return c.FileID != "" && id != "" && id != c.FileID
 }
 
 // Close implements journal.Cut.

@@ -12,7 +12,12 @@
 //	EXECUTING     the entry that the replica is executing, to detect crash loops; never synced
 //	BALLAST       room that is given up when the disk is full
 //	damaged-…/    what couldn't be trusted any more, and was put aside; nothing here reads it
+//	ahead-…/      a journal with entries that the group does not have; see [Journal.SetAside]
 //
-// Don't put an older copy of a directory back. It has forgotten what it has promised since, and if
-// the replica hasn't started meanwhile, nothing can tell.
+// Do not restore an older copy of a directory: it is missing writes that the replica acknowledged.
+// The group repairs such a replica only if an intact one takes part in the recovery.
+//
+// An open journal fails when its directory, or a file that it needs, is deleted, renamed, replaced,
+// unmounted or overwritten. It checks the files that it has written before it reports records as
+// durable, and all files every 250 ms. Damage in the middle of a file is found by the next Open.
 package disk

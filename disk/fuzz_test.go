@@ -15,7 +15,7 @@ func FuzzDecode(f *testing.F) {
 	}
 	f.Add(owner)
 	f.Add(withCRC([]byte(`{"Format":1,"Group":"0"}`)))
-	f.Add(state{Begun: 1, Above: 2, Lives: []uint64{1, 2}, Cut: &cutFile{3, 4, 5}}.encode())
+	f.Add(state{Begun: 1, Above: 2, Lives: []uint64{1, 2}, Cut: &cutFile{Number: 3, Size: 4, CRC: 5}}.encode())
 	f.Add(encodeMark(7))
 	f.Add(appendRecord(appendRecord(nil, []byte("a record")), nil))
 	f.Add(recordKey(8))

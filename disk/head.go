@@ -36,6 +36,7 @@ type cutFile struct {
 	Number uint64 // which names the file
 	Size   int64
 	CRC    uint32 // of Castagnoli's polynomial
+	FileID string `json:",omitempty"` // see fileID
 }
 
 func (s state) encode() []byte {

@@ -55,6 +55,7 @@ func (d folder) inspect(look func(journal.Past, string) error) error {
 	}
 	past.Lives, past.Records = found.state.Lives, log.past(found.state.Above)
 	if c := found.state.Cut; c != nil {
+		past.Copied = d.isCopy(c)
 		past.Cut = func() (journal.File, error) { return d.openCut(c.Number) }
 	}
 	return errors.Join(look(past, found.durability), log.db.Close())

@@ -34,6 +34,7 @@ type Journal struct {
 	failure *failure
 	damaged error // why the former state was put aside
 	room    *room
+	guard   *guard
 	lock    io.Closer
 
 	head  *head
@@ -66,6 +67,7 @@ func (j *Journal) Past() (journal.Past, error) {
 	}
 	p.Records = j.store.past(s.Above)
 	if s.Cut != nil {
+		p.Copied = j.folder.isCopy(s.Cut)
 		p.Cut = func() (journal.File, error) { return j.folder.openCut(s.Cut.Number) }
 	}
 	return p, nil
@@ -128,6 +130,7 @@ func (j *Journal) start() {
 	j.ended = make(chan struct{})
 	j.running.Go(j.write)
 	j.running.Go(j.flushes)
+	j.running.Go(j.watchStorage)
 }
 
 // write writes what was appended, in groups: nobody counts on what isn't written, so it waits until
@@ -146,6 +149,10 @@ func (j *Journal) write() {
 		var entries []entry
 		if entries, w.next = j.queue.take(spare); len(entries) > 0 {
 			if !w.all(entries) {
+				return
+			}
+			if err := j.guard.checkWritten(); err != nil {
+				j.failure.set(err)
 				return
 			}
 			j.queue.isDurable(w.next - 1)
@@ -216,6 +223,8 @@ func (j *Journal) end() {
 	if j.failure.get() != nil {
 		return
 	}
+	j.store.closing.Lock()
+	defer j.store.closing.Unlock()
 	err := errors.Join(j.store.db.Close(), j.mark.close(), j.lock.Close())
 	j.failure.set(errClosed)
 	j.err = err

@@ -247,6 +247,11 @@ func guarded(read func() error) (err error) {
 
 // load opens what was found, to go on with it.
 func load(d folder, found found, durability journal.Durability, f *failure) (*Journal, error) {
+	g, err := newGuard(d)
+	if err != nil {
+		return nil, err
+	}
+	d.fs = g
 	if err := d.make(cutsName); err != nil {
 		return nil, err
 	}
@@ -267,6 +272,7 @@ func load(d folder, found found, durability journal.Durability, f *failure) (*Jo
 	}
 	j := &Journal{folder: d, failure: f, mark: m, store: log, queue: newQueue(f, found.state.Begun > 0, found.last)}
 	j.head = &head{folder: d, durability: durability, queue: j.queue, owner: found.owner, state: found.state}
+	j.guard = g
 	j.cuts.Store(highest)
 	return j, nil
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"sync"
 
 	"github.com/cockroachdb/pebble/v2"
 
@@ -21,6 +22,7 @@ type store struct {
 	db      *pebble.DB
 	failure *failure
 	wal     *walFS
+	closing sync.Mutex // prevents closing db during a copy
 }
 
 var stateKey = []byte("s")

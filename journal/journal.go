@@ -57,6 +57,12 @@ type Journal interface {
 	Begin(owner Owner, life uint64, cut Cut) error
 	// Continue adds an incarnation to those whose state this is. It returns when that is durable.
 	Continue(life uint64) error
+	// SetAside makes a durable copy of the state, which later changes do not affect, and returns
+	// its location for an operator. A replica calls it before Begin would discard entries that the
+	// group does not have; entries is their number, or 0 if that is unknown. An implementation that
+	// limits the number of copies should retain those with the most entries. After an error the
+	// state is unchanged.
+	SetAside(entries uint64) (location string, err error)
 
 	// Append adds a record, and returns its number. Its parts are read back as one; they mustn't
 	// all be empty, nor change afterwards. Numbers grow, and are never used again. It never waits
@@ -123,6 +129,10 @@ type Past struct {
 	// Damaged says why the state that the journal had can't be trusted. It was put aside, and the
 	// journal has none.
 	Damaged error
+	// Copied reports that the journal's files were copied since its checkpoint was written, so it
+	// may be older than the state that the replica acknowledged. False is no proof of the opposite:
+	// the rollback of a whole volume leaves no trace.
+	Copied bool
 	// Cut opens the cut with which the journal begins; nil: it begins before the first turn.
 	Cut func() (File, error)
 	// Records are those after the cut, in their order. An error ends them. They must be read before

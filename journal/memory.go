@@ -35,6 +35,9 @@ func (m *Memory) Begin(_ Owner, _ uint64, cut Cut) error {
 // Continue implements Journal.
 func (m *Memory) Continue(uint64) error { return m.err() }
 
+// SetAside implements Journal. There is no state to copy.
+func (m *Memory) SetAside(uint64) (string, error) { return "", m.err() }
+
 // Append implements Journal.
 func (m *Memory) Append(...[]byte) uint64 {
 	m.mu.Lock()

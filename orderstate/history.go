@@ -302,6 +302,14 @@ func (h *History) prune() {
 			below = min(below, OrderNum(n)-1)
 		}
 	}
+	if h.durable.promised {
+		h.epochs.prune(0) // epochs without entries do not count toward retainedStarts
+		n := len(h.epochs.starts)
+		if n <= retainedStarts {
+			return
+		}
+		below = min(below, h.epochs.starts[n-retainedStarts].First-1)
+	}
 	h.epochs.prune(below)
 }
 

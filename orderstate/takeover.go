@@ -149,6 +149,15 @@ func (t *Takeover) Waiting() (peers []Replica, sessions []Session) {
 	return sorted(maps.Keys(t.peers)), sessions
 }
 
+// NextOrderNum returns the order number at which the epoch would start if Fix were called now.
+func (t *Takeover) NextOrderNum() OrderNum {
+	for k := t.b.Last() + 1; ; k++ {
+		if o, ok := t.b.pendingDestOrder[k]; !ok || !t.b.present(o.OrderInfo) {
+			return k
+		}
+	}
+}
+
 // Fix is R12.3: N is the longest prefix with no gap and every message present; the epoch starts at
 // N+1. The caller has no one left to wait for. It returns the new primary: (stable, N] is its
 // pendingSourceOrder, as first ordered, and members are the peers that answered. Only then may what

@@ -47,6 +47,9 @@ type env struct {
 	// replayed the old journal. It is nil before that, and once the group exists. Only
 	// incarnation.run uses it.
 	recovered *pb.History
+
+	behind member.BehindError // why the last takeover yielded to a peer; passed between incarnations
+
 }
 
 const secretSize = 32

@@ -26,7 +26,13 @@ func (pu pursuit) restore(
 	if start == nil || len(w.GetSecret()) != secretSize || w.GetGroup() == 0 {
 		return nil, errors.New("replica: the primary's welcome is malformed")
 	}
-	state, err = journaling{pu.in}.catchUp(ctx, p, w, start)
+	diverged, err := journaling{pu.in}.compareJournal(p, start)
+	if err != nil {
+		return nil, err
+	}
+	if err = errJournalAhead; diverged.entries == 0 {
+		state, err = journaling{pu.in}.catchUp(ctx, p, w, start)
+	}
 	switch {
 	case err == nil:
 		return state, nil
@@ -67,7 +73,7 @@ func (pu pursuit) restore(
 		err = pu.in.restore(ctx, p, w.GetSecret(), past.Executed, replies, snapshot)
 	}
 	if err == nil {
-		err = journaling{pu.in}.joins(spool, w)
+		err = journaling{pu.in}.joins(spool, w, diverged)
 	}
 	if err != nil {
 		return nil, err

@@ -90,6 +90,10 @@ func (in journaling) inherits(view election.State, begins bool) error {
 	}
 	in.loadQuarantine(past)
 	at := slices.IndexFunc(view.InSync, func(m election.Member) bool { return m.Name == in.self.Name })
+	if at >= 0 && !past.IsEmpty() && !slices.Contains(past.Lives, view.InSync[at].Incarnation) {
+		in.log.Warn("journal is from an earlier incarnation and cannot be used for a takeover",
+			"in_sync", view.InSync[at].String())
+	}
 	if at < 0 || !slices.Contains(past.Lives, view.InSync[at].Incarnation) || in.isLed(view) {
 		return nil
 	}
@@ -108,6 +112,10 @@ func (in journaling) inherits(view election.State, begins bool) error {
 	if err := in.onDisk(func() error { return in.r.config.journal.Continue(in.self.Incarnation) }); err != nil {
 		return err
 	}
+	if past.Copied {
+		in.log.Warn("journal is a copy and may be stale; it must be compared with all in-sync replicas")
+	}
+	heir.Staleness = member.Staleness{Copied: past.Copied, Behind: in.r.behind}
 	heir.Begins(state)
 	in.heir, in.was = heir, view.InSync[at].Incarnation
 	in.log.Info("has what it had", "was", view.InSync[at].String(), "within", in.r.clock()-began)
@@ -338,10 +346,13 @@ func (k *toKeep) Close() error {
 
 // joins lets the journal begin with the snapshot with which this replica joins: before that is
 // durable, it mustn't be in-sync (D3).
-func (in journaling) joins(from incoming, w *pb.FollowWelcome) error {
+func (in journaling) joins(from incoming, w *pb.FollowWelcome, d divergence) error {
 	k, ok := from.(*toKeep)
 	if !ok {
 		return nil
+	}
+	if err := in.setAsideIfAhead(d); err != nil {
+		return err
 	}
 	j, owner := in.r.config.journal, in.owner(w.GetGroup(), w.GetSecret())
 	former, retained := in.retainedIncarnation()

@@ -170,7 +170,8 @@ func Journal(j journal.Journal) Option {
 // AcceptDataLoss lets a group go on whose replicas have all ended, though some don't come back with
 // their disks, and may have more there than the others: an operator's act, for groups below Stable,
 // or with disk.Async. The others are waited for 10 s. Callers who have seen what is lost are told
-// DataLoss. With Stable and disk.Sync nothing can be lost, and it isn't needed.
+// DataLoss. With Stable and disk.Sync it is needed only if the journal is a copy, or is known to be
+// stale.
 func AcceptDataLoss() Option { return func(c *config) { c.acceptsLoss = true } }
 
 // Advertise is the host:port that clients dial; the default is the address of Serve's listener. It

@@ -73,7 +73,7 @@ func (c candidate) stand(epoch orderstate.Epoch, suspected time.Time) (*elected,
 	if c.in.m.Quarantined() {
 		return nil, c.in.awaitPromotion(epoch)
 	}
-	if c.yields(view) {
+	if c.in.m.DefersToPeer(view) || c.yields(view) {
 		return nil, c.in.later(epoch, nil)
 	}
 	if !vote.decide(ctx, view, epoch) {
@@ -82,7 +82,7 @@ func (c candidate) stand(epoch orderstate.Epoch, suspected time.Time) (*elected,
 	if err := c.in.r.store.Judge(view); err != nil { // a peer has seen more
 		return nil, c.in.later(epoch, err)
 	}
-	_, err = c.in.r.store.Elect(ctx, c.in.reg, view.Epoch, member.MayLack(c.in.m) || c.in.keepsFormer(view))
+	_, err = c.in.r.store.Elect(ctx, c.in.reg, view.Epoch, c.in.m.IsRecovering() || c.in.keepsFormer(view))
 	switch {
 	case err == nil || election.IsUnknown(err):
 		return c.outcome(epoch, e)

@@ -30,6 +30,9 @@ func (in *incarnation) takeOver(e elected) error {
 		in.goes(func() { to.askPeer(p) })
 	}
 	l, err := to.reconcile()
+	if errors.As(err, &in.r.behind) {
+		in.log.Warn("log is stale; yielding to a peer", "err", err)
+	}
 	if err != nil {
 		return err
 	}
@@ -66,11 +69,15 @@ func (to *takeover) askPeer(m election.Member) {
 			return
 		}
 		// A retained peer is asked until it answers, so that it can resume with its state.
-		if waited > patience && !to.t.Retain(m) {
+		if behind := errors.Is(err, member.ErrPeerBehind); behind || waited > patience && !to.t.Retain(m) {
 			if to.t.IsFixed() {
 				return
 			}
-			to.in.log.Info("an in-sync peer doesn't answer", "peer", m.String(), "error", err)
+			if behind {
+				to.in.log.Warn("evicting a peer whose log is stale", "peer", m.String(), "err", err)
+			} else {
+				to.in.log.Info("an in-sync peer doesn't answer", "peer", m.String(), "error", err)
+			}
 			ctx, cancel := context.WithTimeout(to.in.ctx, member.Authority)
 			err = to.in.shrink(ctx, to.e, m)
 			cancel()

@@ -32,6 +32,7 @@ type Disk struct {
 	hangs   bool
 	full    bool
 	crash   []byte // the crash record; a power cut keeps it, which is the harder case
+	aside   []*Disk
 }
 
 // state is what a journal has. It doesn't change, but for appends.
@@ -40,6 +41,7 @@ type state struct {
 	lives   []uint64
 	begun   uint64 // the number of what began it
 	cut     []byte
+	copied  bool // since the checkpoint was written
 	last    uint64
 	numbers []uint64
 	records [][]byte
@@ -210,7 +212,7 @@ func (j *Journal) Past() (journal.Past, error) {
 	j.disk.mu.Lock()
 	defer j.disk.mu.Unlock()
 	s := j.disk.written.clone()
-	p := journal.Past{Owner: s.owner, Lives: s.lives}
+	p := journal.Past{Owner: s.owner, Lives: s.lives, Copied: s.copied}
 	if p.IsEmpty() || j.err != nil {
 		return p, j.err
 	}
@@ -370,6 +372,7 @@ func (c *cut) Keep(upTo uint64) error {
 		}
 		n, _ := slices.BinarySearch(s.numbers, upTo+1)
 		s.cut, s.numbers, s.records = c.bytes(), s.numbers[n:], s.records[n:]
+		s.copied = false
 		return nil
 	})
 }

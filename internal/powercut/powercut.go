@@ -212,8 +212,12 @@ func rebuild(root, record, folder string, sizes map[int]int64, folders map[strin
 		if err != nil {
 			return err
 		}
-		content = content[:min(int64(len(content)), sizes[number])]
-		if err := os.WriteFile(filepath.Join(root, folder, name), content, 0o600); err != nil {
+		if path := filepath.Join(root, folder, name); int64(len(content)) <= sizes[number] {
+			err = os.Link(filepath.Join(record, strconv.Itoa(number)), path) // journals detect copies
+		} else {
+			err = os.WriteFile(path, content[:sizes[number]], 0o600)
+		}
+		if err != nil {
 			return err
 		}
 	}

@@ -47,6 +47,7 @@ func Run(t *testing.T, place func(t *testing.T) Place) {
 		{"a cut that isn't kept changes nothing", dropsCut},
 		{"a cut of a state that was replaced can't be kept", lateCut},
 		{"an incarnation is added", continues},
+		{"setting a state aside does not change it", setAside},
 		{"another owner is refused", otherOwner},
 		{"a closed one returns errors", closed},
 		{"a long history is there again", long},
@@ -371,4 +372,13 @@ func long(_ *testing.T, h *harness) {
 		h.ok(err)
 		h.ok(history.Check(p, len(history.states)-1))
 	}
+}
+
+func setAside(_ *testing.T, h *harness) {
+	h.ok(h.j.Begin(owner, 1, nil))
+	h.j.Append([]byte("before"))
+	_, err := h.j.SetAside(1)
+	h.ok(err)
+	h.j.Append([]byte("after"))
+	h.wants(h.again(), []uint64{1}, "", "before", "after")
 }

@@ -1177,7 +1177,7 @@ type AnswerResponse struct {
 	Done bool `protobuf:"varint,5,opt,name=done,proto3" json:"done,omitempty"`
 	// First message: the replica has all that is stable, up to here, and doesn't tell that.
 	HasUpTo uint64 `protobuf:"varint,6,opt,name=has_up_to,json=hasUpTo,proto3" json:"has_up_to,omitempty"`
-	// First message instead, of who may lack some of that: it may from here on. 0: it doesn't.
+	// First message: the order number after the end of the replica's log. Older releases may send 0.
 	LacksFrom uint64 `protobuf:"varint,7,opt,name=lacks_from,json=lacksFrom,proto3" json:"lacks_from,omitempty"`
 	// First message, when the caller's mark is refused: nothing else is said then.
 	Mark          *StoreMark `protobuf:"bytes,40,opt,name=mark,proto3" json:"mark,omitempty"`

@@ -52,7 +52,8 @@ func (m *Member) Hears(req *pb.HearsRequest) *pb.HearsResponse {
 	m.Learn(req.GetMark())
 	resp.Mark = m.mark()
 	f := m.following()
-	resp.MayLack = f != nil && f.mayLack() // in whichever epoch: else two heirs could wait for each other
+	// Set in every epoch, or two recovering replicas could wait for each other.
+	resp.MayLack = f != nil && (f.mayLack() || f.isBehind())
 	if req.GetEpoch() != resp.AcknowledgedEpoch {
 		return resp
 	}
@@ -107,11 +108,7 @@ func (a Answers) Answer(req *pb.AnswerRequest) ([]*pb.AnswerResponse, error) {
 		return nil, status.Error(codes.Internal, err.Error())
 	}
 	part, size := &pb.AnswerResponse{Starts: starts}, 0
-	if f.mayLack() {
-		part.LacksFrom = uint64(f.backup.Last()) + 1
-	} else {
-		part.HasUpTo = uint64(f.stable())
-	}
+	part.HasUpTo, part.LacksFrom = uint64(f.logBase()), uint64(f.backup.Last())+1
 	parts := []*pb.AnswerResponse{part}
 	for _, r := range runs {
 		if size += len(r.GetSealed()); size > wire.ChunkSize && len(part.Order) > 0 {

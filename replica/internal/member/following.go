@@ -29,6 +29,8 @@ type following struct {
 
 	primaryClients int  // sessions connected to the primary, as it last reported
 	replaysEarly   bool // it has no primary, and verifies its log before it campaigns
+
+	staleness Staleness // of the journal from which it is recovering
 }
 
 func (*following) public() Role                   { return Following }
@@ -263,6 +265,9 @@ func (f *following) followed(u *upstream, resp *pb.FollowResponse) error {
 	if s := resp.GetEpochStart(); s != nil && orderstate.Epoch(s.GetEpoch()) == f.backup.Epoch() {
 		started, err := f.backup.Start(orderstate.Epoch(s.GetEpoch()), orderstate.OrderNum(s.GetFirstOrderNum()),
 			wire.StartsFromProto(s.GetEarlier()))
+		if errors.As(err, new(*orderstate.DivergedError)) {
+			f.m.end(err) // before the start can reach the journal
+		}
 		if err != nil {
 			return err
 		}

@@ -23,6 +23,8 @@ import (
 // in-sync still (D4). It is a backup that knows of no epoch's start: it executes nothing before it
 // is told one, or was elected.
 type Heir struct {
+	Staleness Staleness // set before Begins
+
 	m      *Member
 	group  uint64
 	backup *orderstate.Backup
@@ -153,7 +155,7 @@ func RecordEnds(record []byte) (orderstate.OrderNum, error) {
 // if the application has it.
 func (h *Heir) Begins(later State) {
 	m, f := h.m, newFollowing(h.m, h.backup, nil)
-	f.inSync, f.heir = true, true
+	f.inSync, f.heir, f.staleness = true, true, h.Staleness
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	now := m.Clock()
@@ -210,9 +212,10 @@ func MayLack(m *Member) bool {
 }
 
 // mayLack is MayLack. All that was accepted is on each disk only at Stable, with journals that are
-// durable.
+// durable and not stale.
 func (f *following) mayLack() bool {
-	return f.heir && (f.m.level() != understudy.Stable || !f.m.keeper.outlastsPower()) && !f.m.AcceptsLoss
+	stale := f.staleness.Copied || f.isBehind()
+	return f.heir && (f.m.level() != understudy.Stable || !f.m.keeper.outlastsPower() || stale) && !f.m.AcceptsLoss
 }
 
 // GiveUp lets the takeover of an heir go on without an in-sync replica that may have more on its

@@ -1,6 +1,8 @@
 package member
 
 import (
+	"context"
+	"errors"
 	"time"
 
 	"google.golang.org/protobuf/encoding/protowire"
@@ -116,6 +118,12 @@ func (k *keeper) wants(h *orderstate.History) {
 func (k *keeper) writes(h *orderstate.History) {
 	record := new(pb.Kept)
 	if k.begun(h) {
+		if errors.As(context.Cause(k.ctx), new(*orderstate.DivergedError)) {
+			// The new epoch supersedes entries of this journal. With its start recorded, they
+			// could no longer be recovered.
+			k.closed = true
+			return
+		}
 		starts := h.Starts()
 		for starts[0].Epoch <= k.written.epoch {
 			starts = starts[1:]

@@ -3,7 +3,6 @@ package member
 import (
 	"context"
 	"errors"
-	"fmt"
 	"log/slog"
 	"slices"
 	"time"
@@ -100,14 +99,8 @@ func (t *TakingOver) Take(peer election.Member, resp *pb.AnswerResponse) (done b
 	if t.over() {
 		return true, nil
 	}
-	if has := orderstate.OrderNum(resp.GetHasUpTo()); t.former.mayLack() && has > t.state.Last() {
-		err := fmt.Errorf("replica: %v has what this replica's disk has lost, and is to lead", peer)
-		t.m.end(err) // D6
+	if err := t.compareLogs(peer, resp); err != nil {
 		return false, err
-	}
-	if lacks := orderstate.OrderNum(resp.GetLacksFrom()); lacks > 0 && lacks <= t.stable() && !t.former.mayLack() {
-		// What is stable isn't announced again. So it is evicted, and joins anew.
-		return false, fmt.Errorf("replica: the peer's disk has lost what was stable, from %d on", lacks)
 	}
 	err = t.state.PeerKnows(wire.StartsFromProto(resp.GetStarts()), runs)
 	switch {
@@ -244,6 +237,9 @@ func (t *TakingOver) heard(sessions []orderstate.Session) {
 
 // fix fixes N, and makes this replica the primary (R12.3).
 func (t *TakingOver) fix() (*Leading, error) {
+	if err := t.checkFetched(); err != nil {
+		return nil, err
+	}
 	primary, tail, err := t.state.Fix(t.m.pendingMax())
 	if err != nil {
 		return nil, err

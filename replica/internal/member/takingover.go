@@ -17,6 +17,7 @@ type TakingOver struct {
 	election Election
 	state    *orderstate.Takeover
 	peers    others                      // in-sync, and not evicted
+	peerLogs []peerLog                   // of the peers that have answered
 	without  []string                    // names of those whose disks an operator has given up
 	again    map[orderstate.Session]bool // asked to send all once more, and awaited; false: it has
 	awaited  int                         // sessions that may answer before Reconcile looks at all of them again

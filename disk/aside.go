@@ -1,0 +1,148 @@
+package disk
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+)
+
+const (
+	asideFormat = "ahead-%d-%d-entries" // a sequence number, and the argument of SetAside
+	asideTemp   = "ahead" + nextSuffix  // a copy that is not complete yet
+)
+
+// aside identifies a journal that was set aside.
+type aside struct{ sequence, entries uint64 }
+
+func (a aside) name() string { return fmt.Sprintf(asideFormat, a.sequence, a.entries) }
+
+// SetAside implements journal.Journal. The copy is a subdirectory that Open and Inspect accept. It
+// shares the checkpoint by a hard link where the file system supports that.
+//
+// At most two copies remain: the new one, and the earlier one with the most entries. Move or rename
+// a copy to keep it indefinitely.
+func (j *Journal) SetAside(entries uint64) (string, error) {
+	j.head.mu.Lock() // the checkpoint must not change during the copy
+	defer j.head.mu.Unlock()
+	if err := j.queue.flush(); err != nil {
+		return "", err
+	}
+	if j.head.state.Begun == 0 {
+		return "", errStateless
+	}
+	location, err := j.setAside(entries)
+	if err != nil {
+		return "", fmt.Errorf("disk: set aside the journal: %w", err)
+	}
+	return location, nil
+}
+
+func (j *Journal) setAside(entries uint64) (string, error) {
+	d := j.folder
+	earlier, err := d.listAside()
+	if err != nil {
+		return "", err
+	}
+	next := aside{1, entries}
+	for _, a := range earlier {
+		next.sequence = max(next.sequence, a.sequence+1)
+	}
+	temp := folder{d.fs, d.at(asideTemp)}
+	if err := d.fs.RemoveAll(temp.path); err != nil {
+		return "", err
+	}
+	if err := j.copyTo(temp); err != nil {
+		return "", errors.Join(err, d.fs.RemoveAll(temp.path))
+	}
+	if err := errors.Join(d.fs.Rename(temp.path, d.at(next.name())), d.sync()); err != nil {
+		return "", err
+	}
+	for _, a := range earlier[min(1, len(earlier)):] {
+		_ = d.fs.RemoveAll(d.at(a.name())) // the next call retries
+	}
+	return d.at(next.name()), nil
+}
+
+// listAside returns the journals that were set aside, the one with the most entries first.
+func (d folder) listAside() ([]aside, error) {
+	names, err := d.fs.List(d.path)
+	var all []aside
+	for _, name := range names {
+		var a aside
+		if _, err := fmt.Sscanf(name, asideFormat, &a.sequence, &a.entries); err == nil && a.name() == name {
+			all = append(all, a)
+		}
+	}
+	slices.SortFunc(all, func(a, b aside) int {
+		return cmp.Or(cmp.Compare(b.entries, a.entries), cmp.Compare(a.sequence, b.sequence))
+	})
+	return all, err
+}
+
+// copyTo writes a durable copy of the journal to a new directory. The caller holds j.head.mu.
+func (j *Journal) copyTo(to folder) error {
+	if err := to.isOurs(); err != nil {
+		return err
+	}
+	if err := to.writeOwner(j.head.owner, j.Durability()); err != nil {
+		return err
+	}
+	if err := to.make(cutsName); err != nil {
+		return err
+	}
+	if c := j.head.state.Cut; c != nil {
+		name := cutName(c.Number)
+		if err := vfs.LinkOrCopy(to.fs, j.folder.at(cutsName, name), to.at(cutsName, name)); err != nil {
+			return err
+		}
+		if err := to.sync(cutsName); err != nil {
+			return err
+		}
+	}
+	durable := j.queue.upTo()
+	if err := j.store.copyTo(to.at(logName)); err != nil {
+		return err
+	}
+	m, err := openMark(to)
+	if err != nil {
+		return err
+	}
+	return errors.Join(m.set(durable), m.close())
+}
+
+// copyTo writes a durable copy of the log to a new directory.
+func (s *store) copyTo(dir string) error {
+	s.closing.Lock()
+	defer s.closing.Unlock()
+	if err := s.failure.get(); err != nil {
+		return err
+	}
+	done := make(chan error, 1)
+	go func() { done <- guarded(func() error { return s.copyTables(dir) }) }() // see failure.park
+	select {
+	case err := <-done:
+		return err
+	case <-s.failure.happened:
+		return s.failure.err
+	}
+}
+
+// copyTables copies the log without the write-ahead files, which have 16 MiB even when empty.
+func (s *store) copyTables(dir string) error {
+	if err := s.db.Flush(); err != nil {
+		return err
+	}
+	if err := s.db.Checkpoint(dir); err != nil {
+		return err
+	}
+	names, err := s.wal.List(dir)
+	for _, name := range names {
+		if isWAL(name) {
+			err = errors.Join(err, s.wal.Remove(s.wal.PathJoin(dir, name)))
+		}
+	}
+	return err
+}

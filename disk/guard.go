@@ -1,0 +1,288 @@
+package disk
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+)
+
+const (
+	guardInterval = 250 * time.Millisecond // between checks of all files
+	sampleSize    = 256                    // bytes that are compared at each end of a file
+)
+
+// guard is a file layer that detects changes made behind the journal's back. Writes to an open file
+// still succeed after its directory was deleted, renamed, replaced or unmounted, but a restart
+// would not find them. So guard checks that each path still refers to the same file, and that the
+// file still has the first and the latest bytes that the journal wrote.
+//
+// It ignores files that do not belong to the operating system, and those outside the journal
+// proper, such as the ballast and copies that were set aside.
+type guard struct {
+	vfs.FS
+	dir string
+
+	mu    sync.Mutex // guards files and their fields
+	files map[string]*expectation
+}
+
+// expectation describes a file as the journal has left it.
+type expectation struct {
+	info       os.FileInfo
+	open       io.ReaderAt // nil unless the journal is appending to the file
+	head, tail sample
+	// checked is the tail at the last check, if the file has grown since. Appending after a
+	// rollback produces a correct tail, but leaves a hole here.
+	checked sample
+	dirty   bool // written since the last check
+}
+
+// sample is a part of a file's contents.
+type sample struct {
+	offset int64
+	size   int
+	data   [sampleSize]byte
+}
+
+func newSample(offset int64, b []byte) sample {
+	s := sample{offset: offset}
+	s.size = copy(s.data[:], b)
+	return s
+}
+
+func readSample(r io.ReaderAt, offset int64, size int) (s sample, err error) {
+	s.offset = offset
+	if s.size, err = r.ReadAt(s.data[:size], offset); errors.Is(err, io.EOF) {
+		err = nil
+	}
+	return s, err
+}
+
+// newGuard returns a guard for the files that d has now, and for those created through the guard.
+func newGuard(d folder) (*guard, error) {
+	g := &guard{FS: d.fs, dir: d.path, files: map[string]*expectation{}}
+	paths := []string{d.at(signName), d.at(lockName), d.at(groupName)}
+	for _, sub := range []string{logName, cutsName} {
+		entries, _ := os.ReadDir(d.at(sub)) // a new journal has neither
+		for _, e := range entries {
+			if e.Type().IsRegular() {
+				paths = append(paths, d.at(sub, e.Name()))
+			}
+		}
+	}
+	for _, path := range paths {
+		if err := g.addExisting(path); err != nil && !errors.Is(err, os.ErrNotExist) {
+			return nil, err
+		}
+	}
+	return g, nil
+}
+
+func (g *guard) addExisting(path string) error {
+	info, err := os.Stat(path)
+	if err != nil {
+		return err
+	}
+	e := &expectation{info: info}
+	g.put(path, e)
+	if filepath.Base(path) == lockName { // closing any descriptor of the file would release the lock
+		return nil
+	}
+	f, err := os.Open(path)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	if e.head, err = readSample(f, 0, sampleSize); err == nil {
+		e.tail, err = readSample(f, max(0, info.Size()-sampleSize), sampleSize)
+	}
+	return err
+}
+
+// put replaces the expectation for a path, and returns the previous one. Either may be nil.
+func (g *guard) put(path string, e *expectation) *expectation {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	previous := g.files[path]
+	delete(g.files, path)
+	if dir := filepath.Dir(path); e != nil && (dir == filepath.Clean(g.dir) ||
+		dir == filepath.Join(g.dir, logName) || dir == filepath.Join(g.dir, cutsName)) {
+		g.files[path] = e
+	}
+	return previous
+}
+
+// track opens a file for writing, and starts to check it.
+func (g *guard) track(path string, open func() (vfs.File, error)) (vfs.File, error) {
+	g.put(path, nil)
+	f, err := open()
+	if err != nil || f.Fd() == vfs.InvalidFd {
+		return f, err
+	}
+	info, err := os.Stat(path)
+	if err != nil {
+		return nil, errors.Join(err, f.Close())
+	}
+	e := &expectation{info: info, open: f}
+	g.put(path, e)
+	return &guardedFile{File: f, guard: g, expected: e}, nil
+}
+
+// Create implements vfs.FS.
+func (g *guard) Create(path string, c vfs.DiskWriteCategory) (vfs.File, error) {
+	return g.track(path, func() (vfs.File, error) { return g.FS.Create(path, c) })
+}
+
+// OpenReadWrite implements vfs.FS.
+func (g *guard) OpenReadWrite(path string, c vfs.DiskWriteCategory, opts ...vfs.OpenOption) (vfs.File, error) {
+	return g.track(path, func() (vfs.File, error) { return g.FS.OpenReadWrite(path, c, opts...) })
+}
+
+// ReuseForWrite implements vfs.FS.
+func (g *guard) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (vfs.File, error) {
+	g.put(from, nil)
+	return g.track(to, func() (vfs.File, error) { return g.FS.ReuseForWrite(from, to, c) })
+}
+
+// Rename implements vfs.FS.
+func (g *guard) Rename(from, to string) error {
+	e := g.put(from, nil)
+	g.put(to, nil)
+	err := g.FS.Rename(from, to)
+	if err == nil {
+		g.put(to, e)
+	}
+	return err
+}
+
+// Remove implements vfs.FS.
+func (g *guard) Remove(path string) error {
+	g.put(path, nil)
+	return g.FS.Remove(path)
+}
+
+// checkWritten checks the files that were written since their last check. It costs three system
+// calls for each, and precedes every report that records are durable.
+func (g *guard) checkWritten() error { return g.check(false) }
+
+// checkAll checks all files.
+func (g *guard) checkAll() error { return g.check(true) }
+
+func (g *guard) check(all bool) error {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	for path, e := range g.files {
+		var err error
+		switch {
+		case all:
+			err = e.check(path, &e.checked, &e.tail, &e.head)
+		case e.dirty:
+			err = e.check(path, &e.checked, &e.tail)
+		}
+		if err != nil {
+			return fmt.Errorf("disk: storage changed while the journal was open: %w; "+
+				"put the original directory back if it still exists, and restart the process", err)
+		}
+	}
+	return nil
+}
+
+// check returns an error unless path refers to the expected file, and the file has the samples.
+func (e *expectation) check(path string, samples ...*sample) error {
+	info, err := os.Stat(path)
+	switch {
+	case err != nil:
+		return err
+	case !os.SameFile(info, e.info):
+		return fmt.Errorf("%s was replaced", path)
+	case e.head.size == 0:
+		return nil
+	}
+	r := e.open
+	if r == nil {
+		f, err := os.Open(path)
+		if errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE) {
+			return nil // a lack of descriptors is no evidence of a change
+		}
+		if err != nil {
+			return err
+		}
+		defer f.Close()
+		r = f
+	}
+	for _, want := range samples {
+		got, err := readSample(r, want.offset, want.size)
+		if err != nil {
+			return err
+		}
+		if !bytes.Equal(got.data[:got.size], want.data[:want.size]) {
+			return fmt.Errorf("%s was overwritten", path)
+		}
+	}
+	e.checked, e.dirty = sample{}, false
+	return nil
+}
+
+// guardedFile samples the bytes that are appended to a file.
+type guardedFile struct {
+	vfs.File
+	guard    *guard
+	expected *expectation
+	offset   int64
+}
+
+// Write implements vfs.File.
+func (f *guardedFile) Write(b []byte) (int, error) {
+	skip := max(0, len(b)-sampleSize)
+	head, tail := newSample(f.offset, b), newSample(f.offset+int64(skip), b[skip:]) // Write may modify b
+	n, err := f.File.Write(b)
+	f.offset += int64(n)
+	if err != nil || n == 0 {
+		return n, err
+	}
+	f.guard.mu.Lock()
+	defer f.guard.mu.Unlock()
+	e := f.expected
+	if e.head.size == 0 {
+		e.head = head
+	}
+	if !e.dirty {
+		e.checked = e.tail
+	}
+	e.tail, e.dirty = tail, true
+	return n, nil
+}
+
+// Close implements vfs.File.
+func (f *guardedFile) Close() error {
+	f.guard.mu.Lock()
+	f.expected.open = nil
+	f.guard.mu.Unlock()
+	return f.File.Close()
+}
+
+// watchStorage fails the journal when any of its files changes, even if the journal is idle.
+func (j *Journal) watchStorage() {
+	t := time.NewTicker(guardInterval)
+	defer t.Stop()
+	for {
+		select {
+		case <-t.C:
+			if err := j.guard.checkAll(); err != nil {
+				j.failure.set(err)
+			}
+		case <-j.open.Done():
+			return
+		case <-j.failure.happened:
+			return
+		}
+	}
+}

@@ -1,0 +1,48 @@
+package orderstate
+
+import (
+	"errors"
+	"slices"
+)
+
+// retainedStarts is how many recent epoch starts a durable history retains even if it no longer
+// needs them itself. A replica that returns after an absence compares its journal with them.
+const retainedStarts = 64
+
+// EpochAt returns the epoch that ordered entry k, given epoch starts in any order. It returns 0 if
+// all of them are above k.
+func EpochAt(starts []Start, k OrderNum) Epoch {
+	var e Epoch
+	for _, s := range starts {
+		if s.First <= k {
+			e = max(e, s.Epoch)
+		}
+	}
+	return e
+}
+
+// CountDiverged returns how many entries at the end of a log are not in the group's history. The
+// log ends at last and has the epoch starts own. An epoch assigns each order number once, so two
+// histories are equal up to an entry that the same epoch ordered in both.
+//
+// The count is a lower bound if the histories diverged before the oldest known start. It is an
+// error if the log ends before the oldest start of the group.
+func CountDiverged(own []Start, last OrderNum, group []Start) (uint64, error) {
+	if last > 0 && EpochAt(group, last+1) == 0 {
+		return 0, errors.New("orderstate: the log ends before the oldest epoch that the group has retained")
+	}
+	all, common := slices.Concat(own, group), last
+	for common > 0 {
+		if a, b := EpochAt(own, common), EpochAt(group, common); a == b || a == 0 || b == 0 {
+			break
+		}
+		first := OrderNum(1) // of the range of entries in which neither history changes its epoch
+		for _, s := range all {
+			if s.First <= common {
+				first = max(first, s.First)
+			}
+		}
+		common = first - 1
+	}
+	return uint64(last - common), nil
+}

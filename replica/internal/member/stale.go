@@ -1,0 +1,122 @@
+package member
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// A replica that recovers from an older copy of its journal is in the in-sync set, but has only a
+// prefix of the entries that it acknowledged. A takeover therefore compares logs at every level of
+// durability. A gap can be filled from a peer's log, but not from its checkpoint.
+
+// BehindError ends the takeover of a replica that is missing stable entries which a peer can no
+// longer send. The zero value means that no such peer is known.
+type BehindError struct {
+	Peer   string
+	Epoch  orderstate.Epoch    // of the takeover
+	Stable orderstate.OrderNum // the peer has all entries up to here
+	Last   orderstate.OrderNum // the end of this replica's log
+}
+
+func (e BehindError) Error() string {
+	return fmt.Sprintf("replica: the log ends at entry %d, but %s has stable entries up to %d",
+		e.Last, e.Peer, e.Stable)
+}
+
+// ErrPeerBehind reports that a peer cannot catch up from this replica's log. The peer must be
+// evicted, so that it rejoins by a state transfer.
+var ErrPeerBehind = errors.New("replica: the peer's log is missing stable entries")
+
+// Staleness is the evidence that a recovered journal is older than the group's state.
+type Staleness struct {
+	Copied bool        // the journal's files were copied, perhaps from a backup
+	Behind BehindError // the result of an earlier takeover by this process
+}
+
+// IsRecovering reports whether the replica has loaded its journal and has not yet caught up with a
+// primary.
+func (m *Member) IsRecovering() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	f := m.following()
+	return f != nil && f.heir
+}
+
+// DefersToPeer reports whether the replica must not campaign, because an eligible peer is known to
+// have stable entries that this replica is missing.
+func (m *Member) DefersToPeer(view election.State) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	f := m.following()
+	if f == nil || !f.isBehind() {
+		return false
+	}
+	r, ok := view.Replica(f.staleness.Behind.Peer)
+	return ok && view.MayStand(r)
+}
+
+// isBehind reports whether a peer is known to have stable entries that this replica is missing.
+// That knowledge expires once the replica has taken part in a later epoch.
+func (f *following) isBehind() bool {
+	if !f.heir || f.history() == nil { // after a takeover the primary owns the history
+		return false
+	}
+	b, last := f.staleness.Behind, f.backup.Last()
+	return last < b.Stable && orderstate.EpochAt(f.history().Starts(), last+1) < b.Epoch
+}
+
+// logBase returns the order number up to which this replica no longer sends entries to its peers.
+// After a restart the stable point is unknown, but the checkpoint contains only stable entries.
+func (f *following) logBase() orderstate.OrderNum { return max(f.stable(), f.history().CutAt()) }
+
+// peerLog is the extent of a peer's log.
+type peerLog struct {
+	epoch orderstate.Epoch // of the last entry
+	last  orderstate.OrderNum
+}
+
+// compareLogs returns an error if the logs of this replica and a peer cannot be merged without a
+// gap. If this replica is the one behind, its incarnation ends. Only the first part of an answer
+// has the fields that are compared.
+func (t *TakingOver) compareLogs(peer election.Member, resp *pb.AnswerResponse) error {
+	if base := orderstate.OrderNum(resp.GetHasUpTo()); base > t.state.Last() {
+		err := BehindError{Peer: peer.Name, Epoch: t.election.Epoch, Stable: base, Last: t.state.Last()}
+		t.m.end(err)
+		return err
+	}
+	if resp.GetLacksFrom() == 0 {
+		return nil
+	}
+	last := orderstate.OrderNum(resp.GetLacksFrom() - 1)
+	if base := t.former.logBase(); last < base {
+		return fmt.Errorf("%w: %d to %d", ErrPeerBehind, last+1, base)
+	}
+	log := peerLog{orderstate.EpochAt(wire.StartsFromProto(resp.GetStarts()), last), last}
+	if !slices.Contains(t.peerLogs, log) {
+		t.peerLogs = append(t.peerLogs, log)
+	}
+	return nil
+}
+
+// checkFetched returns an error if a recovering replica would start its epoch without entries that
+// a peer has in its log: the peer failed after its answer, before it sent the requests. The
+// takeover must then start over and wait for that peer.
+func (t *TakingOver) checkFetched() error {
+	if !t.former.heir {
+		return nil
+	}
+	next := t.state.NextOrderNum()
+	for _, log := range t.peerLogs {
+		superseded := orderstate.EpochAt(t.history().Starts(), next) > log.epoch
+		if log.last >= next && !superseded {
+			return fmt.Errorf("replica: takeover: cannot fetch entries %d to %d from a peer", next, log.last)
+		}
+	}
+	return nil
+}

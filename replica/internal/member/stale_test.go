@@ -1,0 +1,29 @@
+package member
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// RecoverFrom rejects a journal that contains both entries and the epoch that supersedes them.
+func TestSupersedingEpochIsNotJournaled(t *testing.T) {
+	t.Parallel()
+	m, _ := joins(t, "a", clock.System())
+	follows(t, m)
+	w, f := keepsJournal(m), m.following()
+	m.keeper.begins(f.backup)
+	if _, err := f.backup.Answer(2); err != nil {
+		t.Fatal(err)
+	}
+	err := f.followed(m.upstream, &pb.FollowResponse{EpochStart: &pb.EpochStart{Epoch: 2, FirstOrderNum: 1}})
+	if !errors.As(err, new(*orderstate.DivergedError)) {
+		t.Fatalf("got %v, want a DivergedError", err)
+	}
+	if m.Close(); len(w.records) > 0 {
+		t.Errorf("the journal has %d new records, want none", len(w.records))
+	}
+}
