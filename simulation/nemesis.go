@@ -62,6 +62,9 @@ func (n *nemesis) rage() {
 		if f.Kind == "store restored" {
 			add(f.At-f.Extra, func() { old = n.backup() })
 		}
+		if f.Kind == staleDirectory {
+			add(f.At-f.Extra, n.snapshotDisks)
+		}
 		add(f.At, func() {
 			undo := n.begin(f, old)
 			if undo == nil {
@@ -114,6 +117,8 @@ func (n *nemesis) begin(f Fault, old *backup) (undo func()) {
 		return n.disturbDisk(number(hosts[0]), f.Kind)
 	case "crash", "stop", "power cut", "disk lost", "disk fails":
 		return n.crash(number(hosts[0]), f.Kind)
+	case staleDirectory:
+		return n.restoreDisks(hosts)
 	case "crash at":
 		return n.crashAt(f, simnet.Link{From: hosts[0], To: hosts[1]}, n.host("primary"))
 	case "pause":

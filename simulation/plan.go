@@ -79,7 +79,7 @@ func (f Fault) String() string {
 	switch f.Kind {
 	case "crash at":
 		s += fmt.Sprintf(" k=%d before=%v", f.K, f.Before)
-	case "slow", "clock", "store slow", "store restored":
+	case "slow", "clock", "store slow", "store restored", staleDirectory:
 		s += fmt.Sprintf(" by %v", f.Extra)
 	case "store keys", "handover":
 		s += " " + f.Way
@@ -162,6 +162,7 @@ func Draw(seed uint64, live bool) Plan {
 	}
 	p.drawIsolation(newDice(seed, 20))
 	p.stallBackups()
+	p.addStaleDirectories()
 	return p
 }
 

@@ -96,6 +96,8 @@ type disks struct {
 	runs   []process                // of each replica's process
 	needed bool                     // no in-sync replica was left at some time, but on disks
 	hit    bool                     // the power was cut, or a disk was lost
+
+	snapshots []*fakedisk.Disk // of each replica, for a staleDirectory fault
 }
 
 // process is when a replica's process began, and when one ended before whose last turns may not be

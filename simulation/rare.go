@@ -122,6 +122,7 @@ var Rare = []string{
 	passiveTookOver,
 	heir,
 	adopted,
+	"fault: " + staleDirectory,
 	caughtUp,
 	lossAccepted,
 	moved,
