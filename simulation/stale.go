@@ -23,6 +23,9 @@ func (p *Plan) addStaleDirectories() {
 	if p.Disks == journal.InMemory || p.Second != nil || !d.percent(40) {
 		return
 	}
+	if slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.Kind == isolate }) {
+		return // such a plan needs a healthy primary
+	}
 	p.Faults = slices.DeleteFunc(p.Faults, func(f Fault) bool { return f.At >= p.Heal })
 	for i, f := range p.Faults {
 		p.Faults[i].For = min(f.For, p.Heal-f.At)
