@@ -264,3 +264,12 @@ func TestEarlierIncarnationNeedsOperatorWithAsync(t *testing.T) {
 		c.checkIntact()
 	})
 }
+
+func TestStaleReplicaWaitsForMinInSync(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newRollbackCluster(t, understudy.Stable, disks.Sync, replica.MinInSync(2))
+		c.rollBack(true)
+		c.boot(20*time.Second, 2, 0, 1)
+		c.checkIntact()
+	})
+}

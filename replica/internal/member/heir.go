@@ -251,6 +251,9 @@ func (t *TakingOver) Patience(peer election.Member) time.Duration {
 	if r, ok := t.m.view.Replica(peer.Name); ok && !r.Is(peer) {
 		return Silence
 	}
+	if t.waitsForMinInSync(peer) {
+		return math.MaxInt64
+	}
 	return RecoverWait
 }
 

@@ -120,3 +120,15 @@ func (t *TakingOver) checkFetched() error {
 	}
 	return nil
 }
+
+// waitsForMinInSync reports whether a recovering replica keeps waiting for a peer because too few
+// replicas are running. Starting the epoch would not allow any write, and would supersede the
+// peer's entries if this journal is stale.
+func (t *TakingOver) waitsForMinInSync(peer election.Member) bool {
+	if t.over() || t.m.MinInSync <= 1 || t.m.AcceptsLoss || slices.Contains(t.without, peer.Name) {
+		return false
+	}
+	r, ok := t.m.view.Replica(peer.Name)
+	restarted := ok && r.Member != peer // and is about to be asked
+	return restarted || len(t.m.view.Replicas) < t.m.MinInSync
+}
