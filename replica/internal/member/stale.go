@@ -85,7 +85,9 @@ type peerLog struct {
 // gap. If this replica is the one behind, its incarnation ends. Only the first part of an answer
 // has the fields that are compared.
 func (t *TakingOver) compareLogs(peer election.Member, resp *pb.AnswerResponse) error {
-	if base := orderstate.OrderNum(resp.GetHasUpTo()); base > t.state.Last() {
+	// A member that never restarted has every acknowledged write, even if the floor has retained
+	// it and a joiner's checkpoint is ahead. Yielding would discard its state.
+	if base := orderstate.OrderNum(resp.GetHasUpTo()); t.former.heir && base > t.state.Last() {
 		err := BehindError{Peer: peer.Name, Epoch: t.election.Epoch, Stable: base, Last: t.state.Last()}
 		t.m.end(err)
 		return err
