@@ -298,12 +298,40 @@ func TestTakeoverWithJoinerAndRetainedMember(t *testing.T) {
 			g.Link(loser).Mend()
 			g.wantCode(waiting, codes.OK)
 			g.wantWrites(2, 2)
-		}, slow(func(host string, s *slowStore) {
-			if host == "replica0" {
-				s.remove = func(context.Context, uint64, election.Member) error { return io.ErrClosedPipe }
-			}
-		}))
+		}, firstPrimaryCannotEvict())
 	}
+}
+
+func firstPrimaryCannotEvict() understudytest.Option {
+	return slow(func(host string, s *slowStore) {
+		if host == "replica0" {
+			s.remove = func(context.Context, uint64, election.Member) error { return io.ErrClosedPipe }
+		}
+	})
+}
+
+// The retained member starts an epoch below the joiner's checkpoint while the joiner is down. After
+// both restart, they must not yield to each other.
+func TestRestartWithSupersededCheckpoint(t *testing.T) {
+	runFloor(t, "journal", 2, registerLedger, func(t *testing.T, g floorGroup) {
+		g.Link(1).Cut()
+		partition(g.Cluster, "replica0", "replica1")
+		cut(g.Cluster, "replica0", "client")
+		waiting := g.write()
+		g.wantPending(waiting)
+		g.Start(g.Grow())
+		g.AwaitInSync(2)
+		g.PowerCut(0, 2)
+		g.Link(1).Mend()
+		g.Primary()
+		time.Sleep(100 * time.Millisecond)
+		g.Kill(1)
+		g.Start(1)
+		g.Start(2)
+		g.AwaitInSync(2)
+		time.Sleep(15 * time.Second)
+		g.wantCode(g.write(), codes.OK)
+	}, firstPrimaryCannotEvict(), understudytest.Journals(disks.Sync))
 }
 
 // effectLedger counts a side effect for each write.

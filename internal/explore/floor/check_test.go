@@ -148,7 +148,7 @@ func TestBrokenVariantsAreCaught(t *testing.T) {
 		{model{2, 2, releaseRetained}, staleEligible},
 		{model{2, 3, joinNeedsStable}, deadlock},
 		{model{3, 2, joinNeedsEvicted}, deadlock},
-		{model{2, 4, yieldToSuperseded}, deadlock},
+		{model{2, 4, yieldToBehind}, deadlock},
 		{model{2, 3, effectWaits}, deadlock},
 		{model{2, 2, effectIgnores}, staleEligible},
 		{model{2, 2, campaignOnTimer}, primaryDeposed},

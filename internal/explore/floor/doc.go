@@ -11,7 +11,8 @@
 //
 //   - a write has MinInSync copies when it is acknowledged;
 //   - every eligible replica has every acknowledged write, and every write whose side effect ran;
-//   - some replica is eligible, unless eligibility was revoked to let a side effect finish;
+//   - some replica is eligible, unless eligibility was revoked to let a side effect finish, or
+//     from a peer whose log ends below the checkpoint of a new primary;
 //   - no live primary is deposed;
 //   - the group can acknowledge all pending writes without a lost machine.
 //

@@ -38,20 +38,20 @@ type state struct {
 type variant string
 
 const (
-	correct           variant = ""
-	admissionOnly     variant = "the floor is checked only on admission"
-	evictBelowFloor   variant = "replies wait, but failed members are evicted"
-	evictBeforeAdmit  variant = "retained members are evicted before the joiner is admitted"
-	dropFormer        variant = "an election always removes the former primary"
-	forgetFormer      variant = "a joiner's journal forgets its former incarnation"
-	releaseRetained   variant = "a retained member leaves the required set"
-	joinNeedsStable   variant = "a joiner waits for the stable point"
-	joinNeedsEvicted  variant = "a joiner waits for the eviction of its former incarnation"
-	yieldToSuperseded variant = "a candidate yields to a checkpoint that a later epoch superseded"
-	effectWaits       variant = "a side effect always waits for retained members"
-	effectIgnores     variant = "a side effect ignores retained members"
-	campaignOnTimer   variant = "a retained member campaigns while the primary is registered"
-	peersSuffice      variant = "isolated backups are witnesses enough for each other"
+	correct          variant = ""
+	admissionOnly    variant = "the floor is checked only on admission"
+	evictBelowFloor  variant = "replies wait, but failed members are evicted"
+	evictBeforeAdmit variant = "retained members are evicted before the joiner is admitted"
+	dropFormer       variant = "an election always removes the former primary"
+	forgetFormer     variant = "a joiner's journal forgets its former incarnation"
+	releaseRetained  variant = "a retained member leaves the required set"
+	joinNeedsStable  variant = "a joiner waits for the stable point"
+	joinNeedsEvicted variant = "a joiner waits for the eviction of its former incarnation"
+	yieldToBehind    variant = "a candidate yields to a peer that is behind its checkpoint"
+	effectWaits      variant = "a side effect always waits for retained members"
+	effectIgnores    variant = "a side effect ignores retained members"
+	campaignOnTimer  variant = "a retained member campaigns while the primary is registered"
+	peersSuffice     variant = "isolated backups are witnesses enough for each other"
 )
 
 // neverYield is correct too: a candidate that has not restarted starts its epoch below a joiner's
@@ -251,10 +251,12 @@ func (m model) mayCampaign(s state, r replica) bool {
 func (m model) campaign(s state, i int8, step stepFunc) {
 	c := s.replicas[i]
 	log := c.log
-	for _, p := range s.replicas {
+	var behind []int
+	for k, p := range s.replicas {
 		switch {
 		case c.isolated || !p.reachable() || !p.eligible():
-		case p.epoch < c.epoch && m.variant != yieldToSuperseded:
+		case !p.log.has(c.checkpoint) && m.variant != yieldToBehind:
+			behind = append(behind, k)
 		case !c.log.has(p.checkpoint) && m.variant == neverYield && p.log.has(c.log):
 		case !c.log.has(p.checkpoint), p.epoch > c.epoch && !p.log.has(c.log):
 			return // the candidate yields to p
@@ -268,6 +270,10 @@ func (m model) campaign(s state, i int8, step stepFunc) {
 		}
 		if i != s.primary && (s.count(isInSync) > m.minInSync || m.variant == dropFormer) {
 			evict(s, &s.replicas[s.primary])
+		}
+		for _, k := range behind {
+			evict(s, &s.replicas[k])
+			s.revoked = true
 		}
 		for k := range s.replicas {
 			r := &s.replicas[k]
