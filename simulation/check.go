@@ -40,6 +40,9 @@ func Check(rec *Record, patience time.Duration) []string {
 	if n := rec.Coverage.Counts()[tooLarge]; n > 0 {
 		v.find("R5: %d headers were too large", n)
 	}
+	if n := rec.Coverage.Counts()[mismatched]; n > 0 && rec.Plan.Upgrade == nil {
+		v.find("replay: %d mismatches were reported, although the code never changed", n)
+	}
 	if len(rec.Replicas) == 0 {
 		v.find("the group didn't come back")
 		return v.found

@@ -49,6 +49,8 @@ type Plan struct {
 	Disks journal.Durability `json:",omitempty"`
 	// another group, which this one's handlers call; nil: there is none
 	Second *Plan `json:",omitempty"`
+	// a deployment after the faults; nil if there is none
+	Upgrade *Upgrade `json:",omitempty"`
 }
 
 // Style bounds what the faults touch, so that stricter promises can be checked.
@@ -113,6 +115,9 @@ func (p Plan) String() string {
 	for _, f := range p.Faults {
 		fmt.Fprintf(&b, "  %v\n", f)
 	}
+	if p.Upgrade != nil {
+		fmt.Fprintf(&b, "  upgrade %+v\n", *p.Upgrade)
+	}
 	if p.Second != nil {
 		fmt.Fprintf(&b, "its handlers call the group of %v", p.Second)
 	}
@@ -163,6 +168,9 @@ func Draw(seed uint64, live bool) Plan {
 	p.drawIsolation(newDice(seed, 20))
 	p.stallBackups()
 	p.addStaleDirectories()
+	if d := newDice(seed, 28); p.Style != Backup && !p.Hostile && p.Second == nil && d.percent(30) {
+		p.drawUpgrade(d)
+	}
 	return p
 }
 

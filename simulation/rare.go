@@ -120,6 +120,8 @@ var Rare = []string{
 	handedOver,
 	handedOverAtEnd,
 	passiveTookOver,
+	upgraded,
+	rolledBack,
 	heir,
 	adopted,
 	"fault: " + staleDirectory,
@@ -164,6 +166,8 @@ func (l logged) Handle(ctx context.Context, r slog.Record) error {
 	switch r.Message {
 	case "took over", "evicted", "in-sync", "a session is open", suspected, "the store is believed again":
 		l.c.add(r.Message, 1)
+	case mismatched:
+		l.c.add(mismatched, 1)
 	case "has what it had":
 		l.c.add(heir, 1)
 	case "an in-sync peer is back, with what it has kept":

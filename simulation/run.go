@@ -56,6 +56,7 @@ func (m Moment) String() string { return fmt.Sprintf("%-12v %s", m.At, m.What) }
 
 // run is a plan that is being played.
 type run struct {
+	t        testing.TB
 	plan     Plan
 	cluster  *understudytest.Cluster
 	clients  []*client
@@ -69,6 +70,7 @@ type run struct {
 	disks    []*fakedisk.Disk
 	alive    time.Duration // when the group wasn't down any more, after all faults
 	deserted int           // handlers that run at the end
+	defect   string        // of the release that starts next; see Upgrade
 
 	first, second         *run  // the other group, if there is one
 	started, healed, over phase // what it waits for
@@ -117,6 +119,7 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 	ctx, cancel := context.WithCancel(context.Background())
 	r.ctx = ctx
 	judge := &problems{TB: t}
+	r.t = judge
 	defer func() {
 		cancel()
 		r.started.comes()
@@ -164,6 +167,10 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 	}
 	healed := r.elapsed()
 	workers.Wait()
+	if p.Upgrade != nil {
+		r.upgrade()
+		healed = r.elapsed()
+	}
 	if p.MinInSync > 1 {
 		r.cluster.AwaitInSync(p.Replicas)
 	}
@@ -258,6 +265,7 @@ func (r *run) start(t testing.TB, log io.Writer) {
 func (r *run) register(s grpc.ServiceRegistrar) replica.Snapshotter {
 	state := Register(r.plan, r.coverage)(s)
 	state.(*Service).abroad = r.goesAbroad()
+	state.(*Service).defect = r.defect
 	return state
 }
 
@@ -272,7 +280,7 @@ func (r *run) mode(host string) (mode []replica.Option) {
 	if r.nemesis.accepts() {
 		mode = append(mode, replica.AcceptDataLoss())
 	}
-	return mode
+	return append(mode, r.releaseOptions()...)
 }
 
 func (r *run) isPassive(host string) bool { return r.plan.Passive>>number(host)&1 == 1 }

@@ -122,6 +122,7 @@ type Service struct {
 	coverage Coverage
 	halfway  time.Duration // that a turn, or a read, pauses halfway, so that one shows that isn't alone
 	abroad   *abroad       // nil: there is no second group
+	defect   string        // see Upgrade; empty for the old release
 
 	mu     sync.Mutex // the checks read it, too
 	Cells  Cells
@@ -156,6 +157,9 @@ func (s *Service) do(ctx context.Context, in string) (string, error) {
 		return "", status.Error(codes.InvalidArgument, err.Error())
 	}
 	e.Request.Pad = ""
+	if err := s.applyDefect(&e.Request); err != nil {
+		return "", err
+	}
 	if e.Request.Op == "move" {
 		e.Told = s.abroad.move(ctx, e.Request)
 	}
