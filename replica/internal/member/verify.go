@@ -240,6 +240,7 @@ func (m *Member) awaitSuccessorReplay(ctx context.Context) {
 	if !passive || ctx.Err() != nil {
 		return
 	}
+	l.Succession.Leaves() // it must not evict its last backup while it waits
 	timeout := TransferSilence
 	if deadline, ok := ctx.Deadline(); ok {
 		timeout = time.Until(deadline) / 2
