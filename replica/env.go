@@ -24,6 +24,7 @@ import (
 type env struct {
 	config         config
 	group          string
+	processID      uint64
 	store          *trust.Store
 	log            *logs.Logger
 	clock          clock.Clock

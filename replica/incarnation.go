@@ -51,7 +51,7 @@ func newIncarnation(ctx context.Context, r *env) *incarnation {
 	in.ctx, in.end = context.WithCancelCause(ctx)
 	in.m = member.New(in.ctx, in.end, member.Config{
 		Self: in.self, PeerAddr: r.peerAddr, Level: r.config.level, Versions: r.config.versions.String(),
-		Build:     r.config.build,
+		Build: r.config.build, ProcessID: r.processID,
 		MinInSync: r.config.minInSync, MaxRequest: r.maxRequest,
 		Metadata: slices.Concat(r.config.metadata, []string{wire.ChainKey}),
 		Fits:     r.config.fits,

@@ -65,7 +65,7 @@ func Join(ctx context.Context, target string, kind Kind, opts ...Option) (*Repli
 		return nil, errors.New("replica: Join needs State or Stateless")
 	}
 	r := &Replica{
-		env:     env{wall: clock.Wall(ctx), cutting: make(chan struct{}, 1)},
+		env:     env{processID: newNumber(), wall: clock.Wall(ctx), cutting: make(chan struct{}, 1)},
 		served:  served{services: map[string]bool{}},
 		stopped: make(chan struct{}), lifeMade: make(chan struct{}),
 	}

@@ -228,6 +228,8 @@ type FollowHello struct {
 	Differed bool `protobuf:"varint,26,opt,name=differed,proto3" json:"differed,omitempty"`
 	// The first entry whose checksum the backup needs, or 0 if it needs none.
 	ChecksumsFrom uint64 `protobuf:"varint,28,opt,name=checksums_from,json=checksumsFrom,proto3" json:"checksums_from,omitempty"`
+	// A random ID that all incarnations of one process share.
+	ProcessId     uint64 `protobuf:"fixed64,9,opt,name=process_id,json=processId,proto3" json:"process_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -342,6 +344,13 @@ func (x *FollowHello) GetDiffered() bool {
 func (x *FollowHello) GetChecksumsFrom() uint64 {
 	if x != nil {
 		return x.ChecksumsFrom
+	}
+	return 0
+}
+
+func (x *FollowHello) GetProcessId() uint64 {
+	if x != nil {
+		return x.ProcessId
 	}
 	return 0
 }
@@ -2697,7 +2706,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\tresyncing\x18! \x01(\bR\tresyncing\"=\n" +
 	"\tDetaching\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
-	"\x06number\x18\x02 \x01(\x04R\x06number\"\xfa\x02\n" +
+	"\x06number\x18\x02 \x01(\x04R\x06number\"\x99\x03\n" +
 	"\vFollowHello\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\areplica\x18\x02 \x01(\tR\areplica\x12 \n" +
@@ -2710,7 +2719,9 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x04mark\x18( \x01(\v2\x18.understudy.v1.StoreMarkR\x04mark\x12\x14\n" +
 	"\x05avoid\x18\x19 \x01(\tR\x05avoid\x12\x1a\n" +
 	"\bdiffered\x18\x1a \x01(\bR\bdiffered\x12%\n" +
-	"\x0echecksums_from\x18\x1c \x01(\x04R\rchecksumsFrom\"\xa8\x05\n" +
+	"\x0echecksums_from\x18\x1c \x01(\x04R\rchecksumsFrom\x12\x1d\n" +
+	"\n" +
+	"process_id\x18\t \x01(\x06R\tprocessId\"\xa8\x05\n" +
 	"\x0eFollowResponse\x126\n" +
 	"\awelcome\x18\x01 \x01(\v2\x1c.understudy.v1.FollowWelcomeR\awelcome\x12:\n" +
 	"\vepoch_start\x18\x02 \x01(\v2\x19.understudy.v1.EpochStartR\n" +

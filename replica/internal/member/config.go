@@ -25,6 +25,7 @@ import (
 // Config is what a member is given. It is constant.
 type Config struct {
 	Self       election.Member
+	ProcessID  uint64           // shared by all incarnations of this process
 	PeerAddr   string           // where the others reach it
 	Level      understudy.Level // that it asks for: the group may have a higher one
 	Versions   string           // of the service: see election.Replica

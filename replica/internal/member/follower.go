@@ -103,6 +103,7 @@ func (l *Leading) admits(other election.Member, hello *pb.FollowHello, cut conte
 	if p == nil || !p.stage.isMember() {
 		p = rs.peers.add(other, empty)
 	}
+	p.process = hello.GetProcessId()
 	f := &follower{peer: p, calls: map[orderstate.Session]struct{}{},
 		out: newOutbox[pb.FollowResponse](&m.Memory.Queues, cut), heard: m.Clock(),
 		most: min(MaxQueueBytes, m.Memory.Bound()/4), sent: l.primary.Stable()}

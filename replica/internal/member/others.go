@@ -32,6 +32,7 @@ func (s stage) isRequired() bool { return s >= counted }
 type peer struct {
 	member  election.Member
 	id      orderstate.Replica
+	process uint64 // Config.ProcessID of the peer; 0 until it has connected
 	stage   stage
 	doubted bool          // its eviction may take place yet
 	lost    time.Duration // when a member's stream ended; 0: it has had none in this epoch

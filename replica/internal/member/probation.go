@@ -13,8 +13,9 @@ const (
 	maxProbation   = time.Minute
 )
 
-// evictions has the recent evictions by this primary, by replica name.
-type evictions map[string]eviction
+// evictions has the recent evictions by this primary, by process ID. A restarted process starts
+// without a record: delaying it would leave the group short of copies while processes are crashing.
+type evictions map[uint64]eviction
 
 type eviction struct {
 	at        time.Duration
@@ -22,17 +23,17 @@ type eviction struct {
 }
 
 // record adds an eviction, and returns the probation that follows from it.
-func (e evictions) record(name string, now time.Duration) time.Duration {
-	maps.DeleteFunc(e, func(_ string, old eviction) bool { return now-old.at > old.probation+evictionWindow })
+func (e evictions) record(process uint64, now time.Duration) time.Duration {
+	maps.DeleteFunc(e, func(_ uint64, old eviction) bool { return now-old.at > old.probation+evictionWindow })
 	next := eviction{at: now}
-	if last, ok := e[name]; ok {
+	if last, ok := e[process]; ok {
 		next.probation = min(max(2*last.probation, minProbation), maxProbation)
 	}
-	e[name] = next
+	e[process] = next
 	return next.probation
 }
 
 // onProbation reports whether a joiner must follow for longer before it enters the required set.
 func (rs *Roster) onProbation(f *follower) bool {
-	return f.heard-max(f.since, f.lapsed) < rs.evictions[f.peer.member.Name].probation && !rs.belowFloor()
+	return f.heard-max(f.since, f.lapsed) < rs.evictions[f.peer.process].probation && !rs.belowFloor()
 }

@@ -50,7 +50,7 @@ func (m *Member) Upstream(cut context.CancelCauseFunc) (*Upstream, error) {
 			Group: m.view.Group.ID, Replica: m.Self.Name, Incarnation: m.Self.Incarnation,
 			Epoch: uint64(m.role.epoch()), Joining: f == nil || !f.inSync, Versions: m.Versions,
 			Level: pb.Level(m.level() + 1), Mark: m.mark(), Differed: m.Quarantine.Pending(),
-			ChecksumsFrom: m.checksumsFrom(),
+			ChecksumsFrom: m.checksumsFrom(), ProcessId: m.ProcessID,
 		},
 	}, nil
 }

@@ -366,8 +366,8 @@ func (rs *Roster) Evicted(gone Leaving) {
 		rs.revoke(p)
 		return
 	}
-	if !errors.Is(gone.Because, errLeft) {
-		if d := rs.evictions.record(gone.Member.Name, rs.m.Clock()); d > 0 {
+	if p := rs.peers[replicaID(gone.Member)]; p != nil && p.process != 0 && !errors.Is(gone.Because, errLeft) {
+		if d := rs.evictions.record(p.process, rs.m.Clock()); d > 0 {
 			rs.m.Log.Warn("replica was evicted repeatedly; delaying its readmission", "member", gone.Member.String(),
 				"probation", d)
 		}
