@@ -154,6 +154,10 @@ func (all directories) table(w *strings.Builder) {
 		best := slices.MaxFunc(all, func(a, b *directory) int {
 			return cmp.Or(cmp.Compare(a.Epoch, b.Epoch), cmp.Compare(a.Last, b.Last))
 		})
+		if slices.ContainsFunc(all, func(d *directory) bool { return d.Lives > 0 && d.ID != best.ID }) {
+			fmt.Fprintln(w, "directories with different group IDs cannot be compared; each recovery creates a new ID")
+			return
+		}
 		fmt.Fprintf(w, "%s has most\n", best.Path)
 	}
 }

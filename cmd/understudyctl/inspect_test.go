@@ -1,0 +1,18 @@
+package main
+
+import (
+	"strings"
+	"testing"
+)
+
+// Epochs start again in a new etcd, so a directory from before a recovery can have the highest.
+func TestInspectDoesNotRankDifferentGroups(t *testing.T) {
+	var out strings.Builder
+	directories{
+		{Path: "before", ID: "1", Lives: 1, Epoch: 90, Last: 10},
+		{Path: "after", ID: "2", Lives: 1, Epoch: 3, Last: 500},
+	}.table(&out)
+	if got := out.String(); strings.Contains(got, "has most") || !strings.Contains(got, "different group IDs") {
+		t.Errorf("inspect printed:\n%s", got)
+	}
+}
