@@ -33,6 +33,11 @@ func (in *incarnation) run() error {
 	if err := (journaling{in}).inherits(view, begins); err != nil {
 		return err
 	}
+	if !begins && in.r.config.recovers != nil && in.heir == nil && view.IsDown() {
+		in.log.Warn("ignoring RecoverFrom: the journal's group was already replaced", "remedy", fmt.Sprintf(
+			"start or recover the replicas of group %x; to discard its writes and recover this journal instead, "+
+				"add replica.ReplaceGroup with that ID", view.Group.ID))
+	}
 	if err := in.register(view); err != nil {
 		return err
 	}

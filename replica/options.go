@@ -382,7 +382,8 @@ func RecoverFrom(old journal.Journal) Option {
 		if err == nil {
 			err = past.Damaged
 		}
-		c.check("RecoverFrom", err == nil && !past.IsEmpty(), fmt.Sprintf("the journal has no state: %v", err))
+		c.check("RecoverFrom", err == nil, fmt.Sprintf("the journal has no state: %v", err))
+		c.check("RecoverFrom", err != nil || !past.IsEmpty(), "the journal has no state: it is empty; check its path")
 		c.recoversGroup = past.Owner.Group
 		c.recovers, c.replace = old, cmp.Or(c.replace, strconv.FormatUint(past.Owner.Group, 16))
 	}

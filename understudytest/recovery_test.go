@@ -83,6 +83,12 @@ func (s *scriptService) run(ctx context.Context, in *script) (out *script, err e
 			err = s.callee.Invoke(ctx, scriptList, nested, out)
 		case "now":
 			out.Value = understudy.Now(ctx).Format(time.RFC3339)
+		case "code": // stands for code that changes between restarts
+			if steps := s.group.code.Load(); steps != nil {
+				_, err = s.run(ctx, steps)
+			}
+		case "reject":
+			err = status.Error(codes.InvalidArgument, "rejected")
 		case "die": // on every replica, or on the given one
 			if arg == "" || arg == fmt.Sprint(s.index) {
 				s.group.crash(s.index)
@@ -124,6 +130,8 @@ type scriptGroup struct {
 	skew    atomic.Int64 // of the wall clocks
 	keys    sync.Map     // the idempotency keys of all side effects
 	clients int
+
+	code atomic.Pointer[script] // what the step "code" runs
 }
 
 func newScriptGroup(t *testing.T, callee *scriptGroup, d disks.Durability, opts ...replica.Option) *scriptGroup {
