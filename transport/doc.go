@@ -40,7 +40,8 @@
 // A call of a method with the option understudy.v1.one_way returns once it is in the connection's
 // queue, which holds 8,192 calls or 16 MiB. Its context limits only the wait for room. Accepted
 // calls are retried until the connection is closed, and are executed once and in order. Call
-// [Flush] before Close to wait for them and to receive their failures.
+// [Flush] before Close to wait for them and to receive their failures. The first one-way call
+// waits up to 1 s for the client to connect.
 //
 // # How it fits with other options of grpc.NewClient
 //

@@ -111,6 +111,8 @@ func (c *client) post(
 		err = c.invoke(ctx, method, req, new(emptypb.Empty), conn, invoker, opts,
 			caller{source: c.source, oneWay: call, queued: release})
 	}
+	c.life.call()
+	c.source.AwaitFirstSession(ctx)
 	started, err := c.source.Enqueue(ctx, call)
 	if started && c.life.isReady() {
 		// gRPC starts no RPC during Close. If the call can be sent now, hand it to gRPC before

@@ -54,8 +54,14 @@ func (src *Source) Call(ctx context.Context, r *Request, a Attempt) error {
 // A read-only call has no seqNum, and nobody but the primary sees it.
 func (src *Source) begin(ctx context.Context, r *Request, reads bool, first *prepared) (*call, error) {
 	var p place
+	if o := r.OneWay; o != nil && o.predecessorTried != nil {
+		<-o.predecessorTried
+	}
 	for {
 		k, until, err := src.enter(ctx, r, reads, &p, first)
+		if r.OneWay != nil {
+			r.OneWay.markTried()
+		}
 		if k != nil || err != nil {
 			return k, err
 		}

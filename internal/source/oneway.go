@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"sync"
+	"time"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -16,6 +18,8 @@ const (
 	maxOneWayBytes = 16 << 20
 	// maxOneWayWindow bounds the calls in flight. It leaves a part of maxFlying to other calls.
 	maxOneWayWindow = 512
+	// firstSessionTimeout limits how long the first one-way calls wait for the client to connect.
+	firstSessionTimeout = time.Second
 )
 
 // oneWayQueue holds the one-way calls (¶45) that were accepted and have not finished.
@@ -23,7 +27,7 @@ const (
 // Calls are pipelined. They enter a session in queue order, and each attempt names its predecessor,
 // which the primary orders first. A failed attempt cancels the attempts behind it and shrinks the
 // window to one call, so an unavailable group receives retries of the oldest call only. Each
-// executed call widens the window by one.
+// executed call widens the window by one, or fully if it empties the queue.
 type oneWayQueue struct {
 	admission chan struct{} // semaphore that keeps small calls from starving a large one
 
@@ -53,6 +57,33 @@ type OneWay struct {
 	started bool
 	call    *call         // nil until the call enters a session
 	wake    chan struct{} // signals that the call may be able to proceed
+
+	// Calls make their first attempt to enter a session in queue order, so that a call never has to
+	// wait only because its goroutine ran before its predecessor's.
+	tried, predecessorTried chan struct{}
+	markTried               func()
+}
+
+// AwaitFirstSession gives a new client time to connect before it accepts its first one-way call,
+// because Close can deliver only calls that were already sent. It uses at most half of the time
+// that ctx has left, and does not wait once a call has been accepted.
+func (src *Source) AwaitFirstSession(ctx context.Context) {
+	src.mu.Lock()
+	accepted, begun := src.oneWay.accepted, src.session.begun
+	src.mu.Unlock()
+	if accepted > 0 {
+		return
+	}
+	timeout := firstSessionTimeout
+	if deadline, ok := ctx.Deadline(); ok {
+		timeout = min(timeout, time.Until(deadline)/2)
+	}
+	select {
+	case <-begun:
+	case <-time.After(timeout):
+	case <-ctx.Done():
+	case <-src.ctx.Done():
+	}
 }
 
 // Enqueue appends a one-way call to the queue, and reports whether it started Send at once. It
@@ -79,6 +110,11 @@ func (src *Source) Enqueue(ctx context.Context, o *OneWay) (started bool, err er
 	case !fits:
 		return false, errEnded(false, full+src.problem())
 	}
+	o.tried = make(chan struct{})
+	o.markTried = sync.OnceFunc(func() { close(o.tried) })
+	if n := len(q.calls); n > 0 {
+		o.predecessorTried = q.calls[n-1].tried
+	}
 	q.accepted++
 	o.number, o.wake = q.accepted, make(chan struct{}, 1)
 	q.calls, q.bytes = append(q.calls, o), q.bytes+o.Size
@@ -91,11 +127,15 @@ func (src *Source) Finish(o *OneWay, err error) {
 	src.mu.Lock()
 	defer src.mu.Unlock()
 	q := &src.oneWay
+	o.markTried()
 	if err != nil {
 		q.failed, q.lastErr = q.failed+1, err
 	}
 	if k := o.call; k != nil && k.reply.header != nil && k.reply.header.OrderNum > 0 {
 		q.window = min(q.window+1, maxOneWayWindow)
+		if len(q.calls) == 1 {
+			q.window = maxOneWayWindow
+		}
 	} else if k != nil {
 		q.stall(o)
 	}
