@@ -38,7 +38,7 @@ func (t *checkpointTimer) expired(now time.Duration, hasLog bool) bool {
 // checkpointAndEnd calls end, which stops the replica, and leaves the journal with a checkpoint of
 // the final state, so that the next process has nothing to replay. It calls end as soon as the
 // state is captured, and writes afterwards. If it fails or ctx ends, the journal keeps its log.
-func (in *incarnation) checkpointAndEnd(ctx context.Context, end func()) {
+func (in *incarnation) checkpointAndEnd(ctx context.Context, mayWait func() bool, end func()) {
 	defer end()
 	if !in.r.hasJournal() || in.ctx.Err() != nil || !member.NewDisk(in.m).HasLog() {
 		return
@@ -49,7 +49,7 @@ func (in *incarnation) checkpointAndEnd(ctx context.Context, end func()) {
 		defer cancel()
 	}
 	done := make(chan error, 1)
-	go func() { done <- in.writeFinalCheckpoint(ctx, end) }() // Snapshot or the disk may hang
+	go func() { done <- in.writeFinalCheckpoint(ctx, mayWait, end) }() // Snapshot or the disk may hang
 	var err error
 	select {
 	case err = <-done:
@@ -61,8 +61,14 @@ func (in *incarnation) checkpointAndEnd(ctx context.Context, end func()) {
 	}
 }
 
-func (in *incarnation) writeFinalCheckpoint(ctx context.Context, end func()) error {
-	state, at, err := member.NewDisk(in.m).FinalSnapshot(ctx)
+func (in *incarnation) writeFinalCheckpoint(ctx context.Context, mayWait func() bool, end func()) error {
+	// Stop's deadline extends the wait for a running handler, unless that would delay a failover.
+	busy := func() bool {
+		view := in.m.View()
+		return mayWait() && in.r.app.Executes() != "" && (view.Primary != in.self || len(view.InSync) == 1)
+	}
+	limit := func() (context.Context, func()) { return withIdleTimeout(ctx, member.Silence, busy) }
+	state, at, err := member.NewDisk(in.m).FinalSnapshot(ctx, limit)
 	if end(); err != nil {
 		if state != nil {
 			_ = state.Write(io.Discard) // lets the service release its snapshot

@@ -21,8 +21,9 @@ import (
 
 // Serve publishes the replica, joins the group (or makes it), and serves s on lis until ctx ends,
 // or Stop is called, or GracefulStop or Stop of s, which end as Stop does; then it returns nil. If
-// nobody else is in-sync by then, and a replica is joining, that one is waited for: up to 10 s, or
-// as long as Stop's own ctx lasts. A handler, or Restore, that doesn't return within a second of
+// nobody else is in-sync by then, and a replica is joining, that one is waited for until the join
+// succeeds or fails. Stop's ctx limits that wait. Without Stop, a replica that has a journal waits
+// for at most 10 s. A handler, or Restore, that doesn't return within a second of
 // the end is left behind, and Serve's error names it.
 //
 // It returns an error, too, when the replica can't be a member: a service of s that is neither
@@ -98,7 +99,7 @@ func (r *Replica) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) e
 				r.awaitsHeir(in)
 			}
 			in.resigns(r.stopMayWait)
-			in.checkpointAndEnd(r.stopContext(), func() { end(why) })
+			in.checkpointAndEnd(r.stopContext(), r.stopMayWait, func() { end(why) })
 		}
 		end(why)
 	}()
@@ -122,8 +123,12 @@ func (r *Replica) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) e
 // awaitsHeir lets a replica that joins have the state, if nobody else is in-sync, before this one
 // goes without Stop.
 func (r *Replica) awaitsHeir(in *incarnation) {
-	ctx, cancel := context.WithTimeout(in.ctx, heirTimeout)
-	defer cancel()
+	ctx := in.ctx
+	if r.hasJournal() { // otherwise a timeout would discard the only copy of the state
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, heirTimeout)
+		defer cancel()
+	}
 	if in.m.AwaitHeir(ctx) && !r.hasJournal() {
 		in.log.Error(ErrLastInSync.Error())
 	}

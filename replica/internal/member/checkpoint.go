@@ -23,14 +23,19 @@ func (d Disk) HasLog() bool {
 }
 
 // FinalSnapshot captures the state of a replica that is stopping, and returns it with the journal
-// position that it replaces. It waits up to Silence for execution, and again for confirmation. If
-// only the confirmation fails, it returns the snapshot with the error.
-func (d Disk) FinalSnapshot(ctx context.Context) (*machine.Snapshot, Mark, error) {
+// position that it replaces. It waits for execution within the context that limit returns, and up
+// to Silence for confirmation. If only the confirmation fails, it returns the snapshot with the
+// error.
+func (d Disk) FinalSnapshot(
+	ctx context.Context, limit func() (context.Context, func()),
+) (*machine.Snapshot, Mark, error) {
 	at, _ := d.CutDue()
 	if err := d.RetainQuarantine(ctx); err != nil { // not possible once the incarnation has ended
 		return nil, at, err
 	}
-	state, err := d.capture(ctx, at)
+	execution, stop := limit()
+	defer stop()
+	state, err := d.capture(execution, at)
 	if err != nil {
 		return nil, at, err
 	}
@@ -93,8 +98,6 @@ func (c *comparison) covers(k orderstate.OrderNum) bool {
 // which a primary no longer has after its handover.
 func (d Disk) capture(ctx context.Context, at Mark) (*machine.Snapshot, error) {
 	m := d.m
-	ctx, cancel := context.WithTimeout(ctx, Silence)
-	defer cancel()
 	m.mu.Lock()
 	err := ErrNoState
 	if executed := func() bool { return m.Machine.Executed() >= at.Last }; m.standby == nil ||

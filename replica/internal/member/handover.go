@@ -22,6 +22,14 @@ func (s *Succession) Successor(ctx context.Context, name string) (to election.Me
 			s.to = nil
 		}
 	}()
+	// A joiner is listed as in-sync before this primary has received etcd's response.
+	isAdding := func(p *peer) bool { return p.stage == adding && (name == "" || p.member.Name == name) }
+	for l.Roster.successor(name) == nil && l.Roster.peers.count(isAdding) > 0 && m.Clock() < l.authority &&
+		ctx.Err() == nil && m.ctx.Err() == nil {
+		wait, cancel := context.WithTimeout(ctx, Heartbeat/4)
+		_ = m.rings(wait, m.bells.changed, nil)
+		cancel()
+	}
 	for target := m.Machine.Executed(); ; {
 		f := l.Roster.successor(name)
 		switch {

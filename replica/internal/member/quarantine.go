@@ -317,7 +317,11 @@ func (rs *Roster) WarnIfUnprotected(began time.Duration) {
 // awaitResynced gives quarantined backups time to fetch the state of a primary that is about to
 // stop and has no other successor.
 func (rs *Roster) awaitResynced(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, TransferSilence)
+	timeout := TransferSilence
+	if deadline, ok := ctx.Deadline(); ok {
+		timeout = time.Until(deadline) * 3 / 4 // the rest is for the handover and the checkpoint
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	_ = rs.m.await(ctx, func() bool {
 		for _, p := range rs.peers {

@@ -1,0 +1,52 @@
+package replica_test
+
+import (
+	"context"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	disks "github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+// The last copy of the state outlives a slow transfer, but a hung joiner cannot block the shutdown.
+func TestLastReplicaWaitsForSlowJoiner(t *testing.T) {
+	t.Parallel()
+	for restore, joins := range map[time.Duration]bool{15 * time.Second: true, time.Minute: false} {
+		synctest.Test(t, func(t *testing.T) {
+			t.Cleanup(func() { time.Sleep(restore) }) // for an abandoned Restore
+			p := newPlace(t)
+			first, ended := p.start("a", &journal{})
+			until(t, "primary", func() bool { return inSync(first) })
+			joiner, _ := p.start("b", &lazy{takes: restore})
+			time.Sleep(time.Second)
+			start := time.Now()
+			p.servers[first].GracefulStop()
+			if err := <-ended; err != nil || time.Since(start) > 45*time.Second {
+				t.Errorf("Serve returned %v after %v", err, time.Since(start))
+			}
+			time.Sleep(time.Second)
+			if role := joiner.Status().Role; (role == replica.Leading) != joins {
+				t.Errorf("with a Restore of %v, the joiner is %v", restore, role)
+			}
+		})
+	}
+}
+
+func TestStopWaitsForResyncWithinDeadline(t *testing.T) {
+	withWallets(t, 2, disks.InMemory, func(t *testing.T, g *wallets) {
+		primary := g.wallet(0)
+		primary.noSnapshot.Store(true)
+		g.wallet(1).balance.Store(-100)
+		g.add(1, 1)
+		time.Sleep(2 * time.Second)
+		time.AfterFunc(12*time.Second, func() { primary.noSnapshot.Store(false) })
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		if err := g.Replica(0).Stop(ctx); err != nil {
+			t.Fatal(err)
+		}
+		g.add(1, 2)
+	})
+}
