@@ -74,6 +74,7 @@ type groupStatus struct {
 type replicaStatus struct {
 	Name       string
 	InSync     bool   // as etcd has it
+	Retained   bool   // the primary reports it as failed; MinInSync keeps it eligible
 	Gone       bool   // the process that etcd has in-sync isn't registered; another one of that name may be
 	Registered bool   // its process lives, as far as etcd knows
 	Addr       string // that clients dial
@@ -138,7 +139,19 @@ func (g *group) look(ctx context.Context) (*groupStatus, error) {
 		}
 	}
 	slices.SortFunc(s.Replicas, func(a, b replicaStatus) int { return cmp.Compare(a.Name, b.Name) })
+	s.markRetained()
 	return s, nil
+}
+
+// markRetained marks the members that the primary retains. etcd lists them like healthy members.
+func (s *groupStatus) markRetained() {
+	i := slices.IndexFunc(s.Replicas, func(r replicaStatus) bool { return r.Name == s.Primary && r.Status != nil })
+	if i < 0 {
+		return
+	}
+	for k, r := range s.Replicas {
+		s.Replicas[k].Retained = r.InSync && slices.Contains(s.Replicas[i].Status.Retained, r.Name)
+	}
 }
 
 // versionOf is a service's version, without those that do the same.
@@ -161,7 +174,7 @@ func (g *group) statusOf(ctx context.Context, r election.Replica) (*replica.Stat
 const columns = `The columns of the table:
   ROLE      what the replica does; where it wasn't asked, what etcd knows
   IN-SYNC   yes: it may be elected, since it holds all that any caller has seen; gone: its former process did, and no
-            other one has taken its place yet
+            other one has taken its place yet; retained: it has failed, and MinInSync keeps it eligible
   READY     yes: the next replica may be restarted; no: below the table is what this one waits for
   EXECUTED  the orderNum up to which calls are in its state
   LAG       how many calls it hasn't executed that others know of: never quite 0 while calls are made, since not all are
@@ -205,6 +218,10 @@ func (s *groupStatus) table(w *strings.Builder) {
 			"understudyctl protocol %s\n", s.Group)
 	}
 	for _, r := range s.Replicas {
+		if r.Retained {
+			fmt.Fprintf(w, "%s is retained for MinInSync: reconnect it, restart it with its directory, or add a "+
+				"replica\n", r.Name)
+		}
 		switch {
 		case r.Status == nil:
 			fmt.Fprintln(w, oneLine(r.Unknown))
@@ -240,6 +257,8 @@ func (r *replicaStatus) row(primary string) []string {
 	inSync, now := yes(r.InSync), r.Status
 	if r.Gone {
 		inSync = "gone"
+	} else if r.Retained {
+		inSync = "retained"
 	}
 	if now == nil {
 		role := "-"
@@ -258,7 +277,8 @@ func (r *replicaStatus) row(primary string) []string {
 	}
 	const mib = 1 << 20
 	return []string{
-		r.Name, string(now.Role), inSync, yes(now.WaitsFor == ""), strconv.FormatUint(now.Executed, 10), lag,
+		r.Name, string(now.Role), inSync, yes(now.WaitsFor == "" && !r.Retained),
+		strconv.FormatUint(now.Executed, 10), lag,
 		fmt.Sprintf("%.1f/%d MiB", float64(now.Memory.Taken())/mib, now.Memory.Bound/mib), strconv.Itoa(now.Sessions),
 	}
 }

@@ -1,0 +1,23 @@
+package main
+
+import (
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+func TestStatusShowsRetainedMembers(t *testing.T) {
+	s := groupStatus{Primary: "a", Replicas: []replicaStatus{
+		{Name: "a", InSync: true, Status: &replica.Status{Role: replica.Leading, Retained: []string{"b"}}},
+		{Name: "b", InSync: true, Status: &replica.Status{Role: replica.Following}},
+	}}
+	s.markRetained()
+	var out strings.Builder
+	s.table(&out)
+	want := regexp.MustCompile(`(?s)a +leading +yes.*b +following +retained +no.*b is retained`)
+	if !want.MatchString(out.String()) {
+		t.Errorf("output does not match %v:\n%s", want, &out)
+	}
+}
