@@ -85,7 +85,7 @@ func (l *Leading) Claim() (c trust.Claim, members []election.Member) {
 		if p.stage.isMember() {
 			members = append(members, p.member)
 		}
-		if p.stage == inSync && (p.stream != nil || byName[p.member.Name].IsZero()) {
+		if p.stage == inSync && !p.revoked && (p.stream != nil || byName[p.member.Name].IsZero()) {
 			byName[p.member.Name] = p.member
 		}
 	}
