@@ -1,14 +1,19 @@
 package replica
 
-import "github.com/understudy-rpc/understudy/election"
+import (
+	"slices"
+
+	"github.com/understudy-rpc/understudy/election"
+)
 
 // keepsFormer reports whether the primary of view must stay in the in-sync set when it is replaced.
 // That is so if too few replicas remain to acknowledge writes: its journal then stays one of the
-// copies that MinInSync promises.
-func (in *incarnation) keepsFormer(view election.State) bool {
+// copies that MinInSync promises. Only the replicas named in responsive count, because a
+// registration outlives its process.
+func (in *incarnation) keepsFormer(view election.State, responsive []string) bool {
 	remaining := 0
 	for _, r := range view.Replicas {
-		if r.Name != view.Primary.Name && view.MayStand(r) {
+		if r.Name != view.Primary.Name && view.MayStand(r) && slices.Contains(responsive, r.Name) {
 			remaining++
 		}
 	}

@@ -158,7 +158,8 @@ func (in *incarnation) resigns(mayWait func() bool) {
 	first, offerErr := l.Succession.Offer(ctx, true)
 	to, heirErr := l.Succession.Heir()
 	if err = errors.Join(err, offerErr, heirErr); err == nil {
-		err = (&reign{in, l}).offer(ctx, seen, to, first, !in.keepsFormer(seen), election.Group{})
+		leaves := !in.keepsFormer(seen, in.m.Status().InSync)
+		err = (&reign{in, l}).offer(ctx, seen, to, first, leaves, election.Group{})
 	}
 	if err != nil {
 		in.log.Info("goes without handing over", "error", err)

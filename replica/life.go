@@ -140,14 +140,7 @@ func (in *incarnation) register(view election.State) error {
 		var taken *election.NameTakenError
 		switch {
 		case err == nil:
-			in.reg = reg
-			in.goes(func() {
-				select {
-				case <-reg.Lost():
-					in.end(reg.Err())
-				case <-in.ctx.Done():
-				}
-			})
+			in.setRegistration(reg)
 			return nil
 		case !errors.As(err, &taken):
 			return err
@@ -173,6 +166,20 @@ func (in *incarnation) register(view election.State) error {
 			taken.Holder.Member.String())
 		displaces = taken.Holder.Member
 	}
+}
+
+// setRegistration records reg, and ends the incarnation if another process takes its name.
+func (in *incarnation) setRegistration(reg election.Registration) {
+	in.reg = reg
+	in.goes(func() {
+		select {
+		case <-reg.Lost():
+			if err := reg.Err(); !errors.Is(err, election.ErrClosed) {
+				in.end(err)
+			}
+		case <-in.ctx.Done():
+		}
+	})
 }
 
 // found makes the group, with this replica as its first primary, in the place of the one that an

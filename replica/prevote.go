@@ -5,11 +5,9 @@ import (
 	"log/slog"
 	"math"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -40,14 +38,8 @@ func (c candidate) startPreVote(known election.State) preVote {
 }
 
 // decide reports whether the candidate may campaign against the primary of view. Before it returns
-// false it pauses, so the caller can retry at once. epoch is the one the candidate acknowledged.
-func (v preVote) decide(ctx context.Context, view election.State, epoch orderstate.Epoch) bool {
-	peers, vetoed := v.pollPeers(ctx, view)
-	if vetoed {
-		v.suspicion.ResetWait()
-		_ = v.in.later(epoch, nil) // fails only if the incarnation has ended, which the caller checks
-		return false
-	}
+// false it pauses, so the caller can retry at once. peers is the number of peer witnesses.
+func (v preVote) decide(ctx context.Context, view election.State, peers int) bool {
 	clients := v.suspicion.Clients()
 	holder, nameHeld := view.Replica(view.Primary.Name)
 	registered := nameHeld && holder.Member == view.Primary
@@ -92,17 +84,16 @@ func (v preVote) awaitClients(ctx context.Context, n int) bool {
 	return v.suspicion.AwaitWitnesses(ctx, n)
 }
 
-// pollPeers asks the other in-sync replicas whether they are connected to the primary, and counts
-// the answers. One that is connected vetoes the campaign. A process that recovered a member's
+// pollPeers asks the other in-sync replicas whether they are connected to the primary, and returns
+// those that answer. One that is connected vetoes the campaign. A process that recovered a member's
 // journal, or took over the primary's name, is a witness but has no veto.
 //
 // A candidate whose recovered log may be incomplete also yields to any peer whose log may be
 // complete, including one that does not answer: that peer may have compacted the missing entries.
-func (v preVote) pollPeers(ctx context.Context, view election.State) (witnesses int, vetoed bool) {
+func (v preVote) pollPeers(ctx context.Context, view election.State) (witnesses []string, vetoed bool) {
 	incomplete := member.MayLack(v.in.m)
 	var polls sync.WaitGroup
-	var answers atomic.Int32
-	var veto atomic.Bool
+	var mu sync.Mutex
 	for _, m := range view.InSync {
 		r, ok := view.Replica(m.Name)
 		if !ok || m.Name == v.in.self.Name || r.Member == view.Primary || !r.Is(m) && m != view.Primary {
@@ -110,14 +101,44 @@ func (v preVote) pollPeers(ctx context.Context, view election.State) (witnesses 
 		}
 		polls.Go(func() {
 			resp, _ := v.in.hears(ctx, r, view.Epoch) // nil without an answer
+			mu.Lock()
+			defer mu.Unlock()
 			if resp.GetIncarnation() == r.Incarnation {
-				answers.Add(1)
+				witnesses = append(witnesses, r.Name)
 			}
 			if r.Member == m && (resp.GetHears() || incomplete && !resp.GetMayLack() && !resp.GetQuarantined()) {
-				veto.Store(true)
+				vetoed = true
 			}
 		})
 	}
 	polls.Wait()
-	return int(answers.Load()), veto.Load()
+	return witnesses, vetoed
+}
+
+// withdraw removes the candidate's registration briefly. A primary whose lease has expired waits
+// for every registered member, since one might have succeeded it before a rollback of etcd. The
+// withdrawal is how a backup that reaches only etcd confirms that it knows no later epoch than that
+// of view. The backup keeps its state and its place in the in-sync set.
+func (c candidate) withdraw(view election.State) error {
+	in, self := c.in, c.in.reg.Replica()
+	if _, ok := in.m.Registered(view.Primary); !ok || in.r.store.Judge(view) != nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(in.ctx, member.Authority)
+	_ = in.reg.Close(ctx) // after a failure, the next withdrawal is the retry
+	cancel()
+	ctx, cancel = context.WithTimeout(in.ctx, member.Silence)
+	in.m.AwaitPrimaryChange(ctx, view)
+	cancel()
+	for in.m.View().MayStand(self) {
+		reg, err := in.r.store.Register(in.ctx, self, election.Member{})
+		if err == nil {
+			in.setRegistration(reg)
+			return nil
+		}
+		if err := in.pause(member.Heartbeat); err != nil {
+			return err
+		}
+	}
+	return errEvicted
 }

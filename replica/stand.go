@@ -76,13 +76,24 @@ func (c candidate) stand(epoch orderstate.Epoch, suspected time.Time) (*elected,
 	if c.in.m.DefersToPeer(view) || c.yields(view) {
 		return nil, c.in.later(epoch, nil)
 	}
-	if !vote.decide(ctx, view, epoch) {
+	peers, vetoed := vote.pollPeers(ctx, view)
+	if vetoed {
+		vote.suspicion.ResetWait()
+		if err := c.in.later(epoch, nil); err != nil {
+			return nil, err
+		}
+	}
+	if vetoed || !vote.decide(ctx, view, len(peers)) {
+		if vote.suspicion.WithdrawalDue() {
+			return nil, c.withdraw(view)
+		}
 		return nil, context.Cause(c.in.ctx)
 	}
 	if err := c.in.r.store.Judge(view); err != nil { // a peer has seen more
 		return nil, c.in.later(epoch, err)
 	}
-	_, err = c.in.r.store.Elect(ctx, c.in.reg, view.Epoch, c.in.m.IsRecovering() || c.in.keepsFormer(view))
+	keep := c.in.m.IsRecovering() || c.in.keepsFormer(view, append(peers, c.in.self.Name))
+	_, err = c.in.r.store.Elect(ctx, c.in.reg, view.Epoch, keep)
 	switch {
 	case err == nil || election.IsUnknown(err):
 		return c.outcome(epoch, e)

@@ -443,3 +443,25 @@ func TestRepeatedEvictionDelaysReadmission(t *testing.T) {
 		g.wantCode(g.write(), codes.OK)
 	})
 }
+
+// A backup that fails with the primary is still registered during the election. It is no reason
+// to remove the former primary from the in-sync set.
+func TestFormerPrimaryStaysEligibleAfterDoubleFailure(t *testing.T) {
+	runFloor(t, "journal", 3, registerLedger, func(t *testing.T, g floorGroup) {
+		g.Crash(2)
+		g.Crash(0)
+		time.Sleep(3 * time.Second)
+		for i := range 3 {
+			g.Kill(i)
+		}
+		if !inSync(g.Cluster, "replica0") {
+			t.Fatal("replica0 lost its eligibility below the floor")
+		}
+		g.LoseDisk(1)
+		g.LoseDisk(2)
+		for i := range 3 {
+			g.Start(i)
+		}
+		g.wantWrites(3, 1)
+	}, understudytest.Journals(disks.Sync))
+}

@@ -221,3 +221,55 @@ func TestClientsWitnessExpiredPrimaryLease(t *testing.T) {
 		l.settle(others(2))
 	})
 }
+
+// A backup that reaches only etcd must not keep the primary from renewing an expired lease.
+func TestLeaseIsRenewedDespiteIsolatedBackup(t *testing.T) {
+	for i, tc := range []struct {
+		replicas, minInSync int
+		cutOff              []string
+	}{
+		{2, 1, []string{"replica0", "client"}},
+		{3, 2, []string{"replica0", "replica2", "client"}},
+		{3, 1, []string{"replica0"}}, // replica2 vetoes its campaign
+	} {
+		runFloor(t, fmt.Sprint(tc), tc.replicas, registerLedger, func(t *testing.T, g floorGroup) {
+			epoch := g.View().Epoch
+			g.Store().SetDown(true)
+			time.Sleep(1100 * time.Millisecond)
+			linkFaults[i].apply.between(g.Cluster, []string{"replica1"}, tc.cutOff)
+			g.Store().SetDown(false)
+			ctx, cancel := context.WithTimeout(t.Context(), 6*time.Second)
+			defer cancel()
+			if _, err := add(ctx, g.conn, "write"); err != nil || g.View().Epoch != epoch {
+				t.Fatalf("write returned %v in epoch %d, want success in epoch %d", err, g.View().Epoch, epoch)
+			}
+			linkFault(mend).between(g.Cluster, []string{"replica1"}, tc.cutOff)
+			g.wantWrites(tc.replicas, 2)
+		}, minInSync(tc.minInSync))
+	}
+}
+
+// The first client of a group is a witness without a session, unless it reaches the primary.
+func TestNewClientIsWitness(t *testing.T) {
+	for _, crashed := range []bool{true, false} {
+		t.Run(fmt.Sprint("crashed=", crashed), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := understudytest.New(t, 2, registerLedger, understudytest.Logger(verbose))
+				want, limit := "replica0", time.Second
+				if crashed {
+					want, limit = "replica1", 100*time.Millisecond
+					c.Crash(0)
+					defer c.Kill(0)
+				} else {
+					resetAtBackup(c, "replica1", "replica0")
+				}
+				time.Sleep(30 * time.Millisecond)
+				start := time.Now()
+				_, err := add(t.Context(), c.Dial("client"), "write")
+				if took, got := time.Since(start), c.View().Primary.Name; err != nil || took > limit || got != want {
+					t.Errorf("%s returned %v after %v, want success at %s within %v", got, err, took, want, limit)
+				}
+			})
+		})
+	}
+}

@@ -70,7 +70,7 @@ func (src *Source) believe(view election.State) error {
 	default:
 		src.replaced(now.ID)
 	}
-	g.inSync, g.epoch = view.InSync, view.Epoch
+	g.inSync, g.epoch, g.primary = view.InSync, view.Epoch, view.Primary
 	switch {
 	case !view.IsDown():
 		g.down = time.Time{}
@@ -236,6 +236,7 @@ func (src *Source) Reached(name, addr string, err error) {
 			}
 		}
 	}
+	src.refreshHellos()
 }
 
 // Reconnected is called when a new connection to a replica is there: what went over the old one

@@ -17,6 +17,8 @@ type probe struct {
 	stamp   uint64 // to return to the backup; 0 if there is no open request
 	primary *Link
 	pinging bool // a ping's timeout is pending
+
+	reported uint64 // Hello.UnreachablePrimary of the current stream
 }
 
 // startProbe checks the primary on behalf of the backup at the other end of l.
@@ -69,6 +71,31 @@ func (src *Source) confirmProbes(primary *Link) {
 	for _, l := range src.links {
 		if l.probe.primary == primary {
 			l.confirmProbe()
+		}
+	}
+}
+
+// unreachablePrimary returns the primary's incarnation if this client has no session and has failed
+// to connect to it, and otherwise 0.
+func (src *Source) unreachablePrimary() uint64 {
+	primary := src.group.primary
+	failed := func(l *Link) bool { return l.Name == primary.Name && l.dialled != nil }
+	if src.session.number == 0 && slices.ContainsFunc(src.links, failed) {
+		return primary.Incarnation
+	}
+	return 0
+}
+
+// refreshHellos restarts the streams to backups that wait for a first session with an outdated
+// report on the primary. Before the Welcome, the Hello is the only message that a backup reads.
+func (src *Source) refreshHellos() {
+	if src.session.number != 0 {
+		return
+	}
+	current := src.unreachablePrimary()
+	for _, l := range src.links {
+		if !l.up && l.restart != nil && l.Name != src.group.primary.Name && l.probe.reported != current {
+			l.restart()
 		}
 	}
 }

@@ -83,6 +83,8 @@ type group struct {
 	// epoch is that of the last trusted view. After a sign of a rollback it becomes minEpoch, below
 	// which no reply is accepted: a restored store can renew a deposed primary's lease.
 	epoch, minEpoch uint64
+
+	primary election.Member // in the latest view of the store
 }
 
 // late is how often calls in flight were looked for that take long (late.go).

@@ -32,6 +32,8 @@ func (l *Link) Begin(restart context.CancelFunc) *pb.Hello {
 	l.session, l.restart = s, restart
 	hello := &pb.Hello{Protocol: src.speaks, Nonce: s.nonce[:], Session: s.number, Group: src.group.id,
 		Mark: src.group.mark, ToldEpoch: uint64(s.told), SourceEpoch: src.speaksIn}
+	l.probe.reported = src.unreachablePrimary()
+	hello.UnreachablePrimary = l.probe.reported
 	if old := src.oneWay.expired; old != nil {
 		hello.ExpiredNonce = old.nonce[:]
 	}

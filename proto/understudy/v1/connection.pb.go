@@ -383,9 +383,12 @@ type Hello struct {
 	// How far the source has seen the store, as a replica has sealed it: one that has seen less holds the store suspect.
 	Mark *StoreMark `protobuf:"bytes,40,opt,name=mark,proto3" json:"mark,omitempty"`
 	// The nonce of the client's previous session, if that has expired. It requests Welcome.expired.
-	ExpiredNonce  []byte `protobuf:"bytes,44,opt,name=expired_nonce,json=expiredNonce,proto3" json:"expired_nonce,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ExpiredNonce []byte `protobuf:"bytes,44,opt,name=expired_nonce,json=expiredNonce,proto3" json:"expired_nonce,omitempty"`
+	// The incarnation of the primary, if the client has no session yet and has failed to connect to it; otherwise 0.
+	// It replaces the reply to a Probe, which a replica cannot send before its Welcome.
+	UnreachablePrimary uint64 `protobuf:"fixed64,23,opt,name=unreachable_primary,json=unreachablePrimary,proto3" json:"unreachable_primary,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Hello) Reset() {
@@ -472,6 +475,13 @@ func (x *Hello) GetExpiredNonce() []byte {
 		return x.ExpiredNonce
 	}
 	return nil
+}
+
+func (x *Hello) GetUnreachablePrimary() uint64 {
+	if x != nil {
+		return x.UnreachablePrimary
+	}
+	return 0
 }
 
 // StoreMark is how far somebody has seen the store with the group. On its way through a source it is sealed, since a source's word for it isn't taken.
@@ -1850,7 +1860,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\asession\x18\x03 \x01(\x04R\asession\"2\n" +
 	"\x05Ended\x12\x13\n" +
 	"\x05up_to\x18\x01 \x01(\x04R\x04upTo\x12\x14\n" +
-	"\x05above\x18\x02 \x01(\fR\x05above\"\x98\x02\n" +
+	"\x05above\x18\x02 \x01(\fR\x05above\"\xc9\x02\n" +
 	"\x05Hello\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x14\n" +
@@ -1860,7 +1870,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"told_epoch\x18\x14 \x01(\x04R\ttoldEpoch\x12!\n" +
 	"\fsource_epoch\x18\x15 \x01(\x04R\vsourceEpoch\x12,\n" +
 	"\x04mark\x18( \x01(\v2\x18.understudy.v1.StoreMarkR\x04mark\x12#\n" +
-	"\rexpired_nonce\x18, \x01(\fR\fexpiredNonceJ\x04\b\x04\x10\x05R\x12acknowledged_epoch\"e\n" +
+	"\rexpired_nonce\x18, \x01(\fR\fexpiredNonce\x12/\n" +
+	"\x13unreachable_primary\x18\x17 \x01(\x06R\x12unreachablePrimaryJ\x04\b\x04\x10\x05R\x12acknowledged_epoch\"e\n" +
 	"\tStoreMark\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x03R\brevision\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x14\n" +

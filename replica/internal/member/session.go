@@ -28,7 +28,8 @@ func (m *Member) Attachment(hello *pb.Hello, cut context.CancelCauseFunc) (*Atta
 	return &Attachment{
 		m: m, who: who{orderstate.Nonce(hello.GetNonce()), hello.GetSourceEpoch(), hello.GetProtocol()},
 		session: orderstate.Session(hello.GetSession()), expired: expired,
-		out: newOutbox[pb.AttachResponse](&m.Memory.Queues, cut), told: orderstate.Epoch(hello.GetToldEpoch()),
+		unreachablePrimary: hello.GetUnreachablePrimary(),
+		out:                newOutbox[pb.AttachResponse](&m.Memory.Queues, cut), told: orderstate.Epoch(hello.GetToldEpoch()),
 	}, nil
 }
 
@@ -40,6 +41,9 @@ func (a *Attachment) Attach(ctx context.Context) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	ss.attached[a] = struct{}{}
+	if m.suspicion != nil && a.unreachablePrimary != 0 {
+		signal(m.suspicion.confirmed)
+	}
 	if n := len(ss.attached) - len(ss.bySession); n > maxSessions && !ss.knows(a.nonce) {
 		return status.Errorf(codes.ResourceExhausted,
 			"understudy: %d streams wait for their sessions here, at most %d may: try again later", n, maxSessions)

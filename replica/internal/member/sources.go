@@ -52,6 +52,8 @@ type Attachment struct {
 	Offer
 	assembler wire.Assembler // of who receives, which takes it without mu
 
+	unreachablePrimary uint64 // from the Hello
+
 	gone         bool             // the stream has ended
 	bound        bool             // the session is known here, and the source was welcomed
 	told         orderstate.Epoch // the source knows where the epochs up to this one start

@@ -39,6 +39,9 @@ const (
 	// has evicted it, or a better connected backup has been elected.
 	WitnessTimeout = 3 * Silence
 	maxWitnessAge  = 2 * Silence // a client's reply counts for this long after the probe was sent
+	// withdrawInterval is how long pre-votes fail before a backup withdraws its registration. By
+	// then the registration of a dead primary has normally expired.
+	withdrawInterval = 2 * WitnessTimeout
 )
 
 // What a member bounds, besides its memory (Config.Memory).

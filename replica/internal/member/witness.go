@@ -23,6 +23,7 @@ type Suspicion struct {
 
 	waiting      bool
 	waitingSince time.Duration
+	withdrawAt   time.Duration // 0 until a pre-vote has failed
 }
 
 // Suspect returns the current suspicion of a primary, or starts one. It drops outdated witnesses,
@@ -111,12 +112,26 @@ func (s *Suspicion) AwaitWitnesses(ctx context.Context, n int) bool {
 	m := s.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for len(s.witnesses) < n {
+	for len(s.witnesses) < n && !s.hasNewClientWitness() {
 		if m.leader != s.primary || m.rings(ctx, m.bells.changed, s.confirmed) != nil {
 			return false
 		}
 	}
 	return true
+}
+
+// hasNewClientWitness reports whether a client that waits for its first session cannot connect to
+// the primary. It counts only in a group without other clients, whose writes would be at risk.
+func (s *Suspicion) hasNewClientWitness() bool {
+	if s.clients > 0 {
+		return false
+	}
+	for a := range s.m.sources.attached {
+		if !a.bound && a.unreachablePrimary == s.primary.Incarnation {
+			return true
+		}
+	}
+	return false
 }
 
 // ContinueWait returns how long the backup has waited for witnesses. The first call, and the first
@@ -136,4 +151,28 @@ func (s *Suspicion) ResetWait() {
 	s.m.mu.Lock()
 	defer s.m.mu.Unlock()
 	s.waiting = false
+}
+
+// WithdrawalDue records a failed pre-vote. It returns true once per withdrawInterval of failures.
+func (s *Suspicion) WithdrawalDue() bool {
+	s.m.mu.Lock()
+	defer s.m.mu.Unlock()
+	switch now := s.m.Clock(); {
+	case s.withdrawAt == 0:
+		s.withdrawAt = now + withdrawInterval
+	case now >= s.withdrawAt:
+		s.withdrawAt = 0
+		return true
+	}
+	return false
+}
+
+// AwaitPrimaryChange waits until the primary of view is replaced or unregistered, or ctx ends.
+func (m *Member) AwaitPrimaryChange(ctx context.Context, view election.State) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	_ = m.await(ctx, func() bool {
+		_, ok := registered(m.view, view.Primary)
+		return !ok || m.view.Epoch != view.Epoch
+	})
 }
