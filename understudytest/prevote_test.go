@@ -273,3 +273,17 @@ func TestNewClientIsWitness(t *testing.T) {
 		})
 	}
 }
+
+// The primary and its clients reach only etcd, and the floor retains the backups. New clients must
+// be able to start a failover, because the primary's registration never expires.
+func TestNewClientReplacesIsolatedPrimary(t *testing.T) {
+	runFloor(t, "stable", 3, registerLedger, func(t *testing.T, g floorGroup) {
+		linkFault(refuseBoth).between(g.Cluster, []string{"replica0", "client"}, []string{"replica1", "replica2"})
+		refuseBoth(g.Cluster, "replica0", "new")
+		ctx, cancel := context.WithTimeout(t.Context(), 8*time.Second)
+		defer cancel()
+		if n, err := get(ctx, g.Dial("new")); n != 1 || err != nil {
+			t.Errorf("read returned %d, %v, want 1", n, err)
+		}
+	})
+}

@@ -28,8 +28,8 @@ func (m *Member) Attachment(hello *pb.Hello, cut context.CancelCauseFunc) (*Atta
 	return &Attachment{
 		m: m, who: who{orderstate.Nonce(hello.GetNonce()), hello.GetSourceEpoch(), hello.GetProtocol()},
 		session: orderstate.Session(hello.GetSession()), expired: expired,
+		out: newOutbox[pb.AttachResponse](&m.Memory.Queues, cut), told: orderstate.Epoch(hello.GetToldEpoch()),
 		unreachablePrimary: hello.GetUnreachablePrimary(),
-		out:                newOutbox[pb.AttachResponse](&m.Memory.Queues, cut), told: orderstate.Epoch(hello.GetToldEpoch()),
 	}, nil
 }
 

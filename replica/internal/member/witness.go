@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -121,9 +122,11 @@ func (s *Suspicion) AwaitWitnesses(ctx context.Context, n int) bool {
 }
 
 // hasNewClientWitness reports whether a client that waits for its first session cannot connect to
-// the primary. It counts only in a group without other clients, whose writes would be at risk.
+// the primary. If the group has other clients, it counts only after WitnessTimeout and only at
+// Stable, where a takeover cannot lose their acknowledged writes.
 func (s *Suspicion) hasNewClientWitness() bool {
-	if s.clients > 0 {
+	timedOut := s.waiting && s.m.Clock()-s.waitingSince >= WitnessTimeout
+	if s.clients > 0 && (!timedOut || s.m.level() != understudy.Stable) {
 		return false
 	}
 	for a := range s.m.sources.attached {
