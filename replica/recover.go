@@ -32,6 +32,7 @@ func (in journaling) recovers(view election.State) error {
 	if err != nil {
 		return journalError{fmt.Errorf("replica: RecoverFrom: %w", err)}
 	}
+	in.loadQuarantine(past)
 	defer in.offerPromotion(view)()
 	heir, later, err := in.recall(in.ctx, nil, past, view, func(*member.Heir) error { return nil })
 	var recovery *member.Recovery

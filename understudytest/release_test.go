@@ -58,8 +58,19 @@ func (g *guestList) add(ctx context.Context, in *wrapperspb.StringValue) (*wrapp
 	switch {
 	case g.defect == "rejects" || name == "":
 		return nil, status.Errorf(codes.InvalidArgument, "version %s rejects %q", g.version, name)
+	case name == "slow":
+		_, _ = understudy.Once(ctx, func(ctx context.Context) ([]byte, error) {
+			select {
+			case <-time.After(time.Second):
+				g.d.effects.Add(1)
+			case <-ctx.Done():
+			}
+			return nil, nil
+		})
 	case g.defect == "lowers":
 		name = strings.ToLower(name)
+	case name == "Tardy":
+		time.Sleep(3 * time.Second)
 	case g.defect == "effect" || name == "Vip":
 		_, _ = understudy.Once(ctx, func(context.Context) ([]byte, error) { g.d.effects.Add(1); return nil, nil })
 	}
@@ -67,8 +78,14 @@ func (g *guestList) add(ctx context.Context, in *wrapperspb.StringValue) (*wrapp
 	return wrapperspb.String(name), nil
 }
 
+const timerDelay = 5 * time.Second
+
 // list returns the guests; on request in an order that depends on when it runs.
-func (g *guestList) list(_ context.Context, in *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {
+func (g *guestList) list(ctx context.Context, in *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {
+	if now := understudy.Now(ctx); in.GetValue() == "schedule" {
+		_ = understudy.At(ctx, now.Add(timerDelay), "/guests.Add/Do", wrapperspb.String("Late"))
+		_ = understudy.At(ctx, now.Add(2*timerDelay), "/guests.List/Do", wrapperspb.String(""))
+	}
 	guests := slices.Clone(g.guests)
 	if in.GetValue() == "unsorted" && g.d.reversed.Load() {
 		slices.Reverse(guests)

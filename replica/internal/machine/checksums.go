@@ -40,20 +40,18 @@ type output struct {
 	defect           string
 }
 
-// maxUnordered limits the cost of a checksum. Only the length of a larger message is part of the
-// order-independent half.
-const maxUnordered = 16 << 10
-
 // add adds a message, given its CRC, and the status code that accompanies it.
 func (o *output) add(crc uint32, message []byte, code uint32) {
 	const spread = 0x9e3779b1 // keeps a change of code from offsetting a change of length
 	o.failed = o.failed || code != 0
 	o.exact += crc + code*spread
 	sum := uint32(len(message)) + code*spread
-	if len(message) <= maxUnordered {
-		for _, b := range message {
-			sum += castagnoli[b]
-		}
+	t, m := castagnoli, message
+	for ; len(m) >= 8; m = m[8:] { // unrolled, because every reply passes through here
+		sum += t[m[0]] + t[m[1]] + t[m[2]] + t[m[3]] + t[m[4]] + t[m[5]] + t[m[6]] + t[m[7]]
+	}
+	for _, b := range m {
+		sum += t[b]
 	}
 	o.unordered += sum
 }

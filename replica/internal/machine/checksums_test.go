@@ -3,6 +3,7 @@ package machine
 import (
 	"math"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -19,6 +20,10 @@ func TestChecksumOfReply(t *testing.T) {
 	}
 	if a, b := of("ann bob"), of("bob ann"); a == b || !Reordered(a, b) {
 		t.Errorf("checksums of reordered replies: %#x and %#x", a, b)
+	}
+	long := strings.Repeat("x", 20<<10)
+	if Reordered(of("19"+long), of("28"+long)) || !Reordered(of("19"+long), of(long+"19")) {
+		t.Error("the checksum of a large reply ignores its content, or depends on the order")
 	}
 	if Reordered(of("19"), of("28")) {
 		t.Error("different replies count as reordered")

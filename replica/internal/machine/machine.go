@@ -264,6 +264,7 @@ func does(m *Machine, o orderstate.OrderInfo) {
 		})
 		if !ok {
 			m.Digests.asks(1) // this replica differs, and is told so
+			m.Digests.output.defect = "this replica does not have the timer or its method"
 		}
 	}
 	m.streams.settles()

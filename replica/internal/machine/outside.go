@@ -410,7 +410,12 @@ func (unary) isBroken() bool    { return false }
 
 // At implements turn.Outside.
 func (out *outside) At(t *turn.Turn, at int64, method string, message []byte) error {
-	return out.timers.add(t.Session(), t.OrderNum(), at, method, message)
+	err := out.timers.add(t.Session(), t.OrderNum(), at, method, message)
+	if err != nil { // a handler that ignores the error must still differ from one that set the timer
+		out.digests.asks(1)
+		out.digests.output.unordered++
+	}
+	return err
 }
 
 // Runs implements turn.Outside.

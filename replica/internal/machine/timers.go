@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"container/heap"
 	"math"
+	"slices"
 	"sync/atomic"
 
 	"google.golang.org/grpc/codes"
@@ -34,6 +35,10 @@ type timers struct {
 	of     map[uint64]timersOf // each session
 	by     uint64              // the session of the timer that has its turn; 0: none has
 	memory *budget.Account     // where they count
+
+	// missing holds the methods of restored timers that this release cannot call. Such timers stay
+	// pending until a release that has the method is the primary.
+	missing map[string]bool
 }
 
 // timersOf are those that one session's calls have asked for, or their timers in turn.
@@ -42,7 +47,7 @@ type timersOf struct{ number, size int }
 func (ts *timers) Len() int { return len(ts.all) }
 func (ts *timers) Less(i, j int) bool {
 	a, b := ts.all[i], ts.all[j]
-	return cmp.Or(cmp.Compare(a.At, b.At), cmp.Compare(a.Number, b.Number)) < 0
+	return cmp.Or(cmp.Compare(ts.dueAt(a), ts.dueAt(b)), cmp.Compare(a.Number, b.Number)) < 0
 }
 func (ts *timers) Swap(i, j int) { ts.all[i], ts.all[j] = ts.all[j], ts.all[i] }
 func (ts *timers) Push(t any)    { ts.all = append(ts.all, t.(*pb.Timer)) }
@@ -53,11 +58,19 @@ func (ts *timers) Pop() any {
 	return t
 }
 
+// dueAt returns when this release fires t as the primary.
+func (ts *timers) dueAt(t *pb.Timer) int64 {
+	if ts.missing[t.GetMethod()] {
+		return math.MaxInt64
+	}
+	return t.GetAt()
+}
+
 // moved notes when the first one runs out.
 func (ts *timers) moved() {
 	next := int64(math.MaxInt64)
 	if len(ts.all) > 0 {
-		next = ts.all[0].At
+		next = ts.dueAt(ts.all[0])
 	}
 	ts.next.Store(next)
 	ts.memory.Set(ts.size + timerSize*len(ts.all))
@@ -87,8 +100,14 @@ func (ts *timers) recount() {
 // begin makes them those of a snapshot.
 func (ts *timers) begin(all []*pb.Timer) {
 	ts.all, ts.size, ts.of = all, 0, map[uint64]timersOf{}
+	ts.missing = map[string]bool{}
 	for _, t := range all {
 		ts.counts(t, 1)
+		if m := ts.app.methods[t.GetMethod()]; (m == nil || m.IsStreaming()) && !ts.missing[t.GetMethod()] {
+			ts.missing[t.GetMethod()] = true
+			ts.app.log.Error("this release lacks the method of a pending timer; keeping the timer",
+				"method", t.GetMethod(), "orderNum", t.GetScheduledBy())
+		}
 	}
 	ts.recount()
 	heap.Init(ts)
@@ -121,22 +140,24 @@ func (ts *timers) add(s orderstate.Session, k orderstate.OrderNum, at int64, met
 }
 
 // fires makes the call of a timer that has run out, in its turn. It says false if this replica has
-// no such timer.
+// no such timer, or cannot call its method.
 func (ts *timers) fires(o orderstate.OrderInfo, call func(*Method, *pb.Timer) error) bool {
-	if len(ts.all) == 0 || ts.all[0].GetNumber() != uint64(o.SeqNum) {
+	// It is the first one, unless the primary's release has other methods.
+	i := slices.IndexFunc(ts.all, func(t *pb.Timer) bool { return t.GetNumber() == uint64(o.SeqNum) })
+	if i < 0 {
 		return false
 	}
-	t := heap.Pop(ts).(*pb.Timer)
+	t := heap.Remove(ts, i).(*pb.Timer)
 	ts.counts(t, -1)
 	if t.GetNumber() == ts.last {
 		ts.recount()
 	}
 	ts.moved()
 	m := ts.app.methods[t.GetMethod()]
-	if m == nil {
+	if ts.missing[t.GetMethod()] {
 		ts.app.log.Error("a timer is of an unknown method: is this another version of the service?", "method",
 			t.GetMethod(), "orderNum", o.OrderNum)
-		return true
+		return false
 	}
 	ts.by = t.GetSession()
 	over := make(chan struct{})

@@ -173,7 +173,7 @@ func (s *Succession) Offer(ctx context.Context, leaves bool) (first orderstate.O
 		var ok bool
 		first, ok = orderstate.HandsOver(l.primary)
 		// a turn that is yet to learn something couldn't go on as a backup's (N1)
-		over := leaves || m.Machine.Executed() == l.primary.Last() && !m.settling
+		over := leaves || l.effectWithheld || m.Machine.Executed() == l.primary.Last() && !m.settling
 		return l.over() || ok && over && !m.acting && m.Clock() < l.authority
 	})
 	switch {
@@ -226,7 +226,9 @@ func (s *Succession) deposed() {
 	f := newFollowing(m, b, l.start)
 	f.inSync = true
 	f.compared.begins(l.Epoch)
-	m.standby.begins(b.Last(), nil)
+	if m.standby.begins(b.Last(), nil); m.standby != nil {
+		m.standby.acts = m.awaitsEffect
+	}
 	m.role, l.gate, l.authority = f, false, 0
 	for _, p := range l.Roster.peers {
 		if f := p.stream; f != nil {

@@ -43,6 +43,10 @@ type Leading struct {
 
 	// successors holds the one-way calls that wait for a predecessor, by its ID.
 	successors map[orderstate.MessageID]chan struct{}
+
+	// effectWithheld is set while the replay has taken the whole log, and the quarantine keeps it
+	// from completing a side effect. The executor can then continue as a backup's.
+	effectWithheld bool
 }
 
 // CatchUp is what a replica that took over did before calls were taken.

@@ -26,20 +26,29 @@ func (o outcomes) Await(ctx context.Context, turns []machine.Entry, replays bool
 	m := o.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	defer func() {
+		if l := m.leading(); l != nil {
+			l.effectWithheld = false
+		}
+	}()
 	for sent := false; ; {
 		if replays {
 			if more := m.next(turns, len(turns)+1, true); len(more) > len(turns) {
 				return more, nil
 			}
 		}
-		l := m.leading()
+		l, quarantined := m.leading(), m.Quarantined()
+		if withheld := replays && quarantined; l != nil && l.effectWithheld != withheld {
+			l.effectWithheld = withheld
+			m.after(moved{rare: true})
+		}
 		switch {
 		case m.ctx.Err() != nil: // the handler may be on an error path that no other replica takes
 			return turns, m.gaveUp(ctx)
 		case l == nil && !replays:
 			m.end(errActs)
 			return turns, errActs
-		case l == nil || l.Succession.offers || !l.primary.Held() || m.Quarantined():
+		case l == nil || l.Succession.offers || !l.primary.Held() || quarantined:
 			m.awaitsEffect = true
 			err := m.rings(ctx, m.bells.changed, m.bells.work)
 			if m.awaitsEffect = false; err != nil {

@@ -51,11 +51,14 @@ func (m *Member) Found(group election.Group, secret []byte, e orderstate.Epoch) 
 func (l *Leading) Open(ctx context.Context) (first orderstate.OrderNum, before CatchUp, err error) {
 	l.m.mu.Lock()
 	defer l.m.mu.Unlock()
-	err = l.m.await(ctx, func() bool { return l.primary.Held() && l.m.Machine.Executed() >= l.primary.First()-1 })
+	err = l.m.await(ctx, func() bool {
+		replayed := l.m.Machine.Executed() >= l.primary.First()-1
+		return l.primary.Held() && (replayed || l.effectWithheld && l.m.Quarantined())
+	})
 	if err != nil {
 		return 0, before, err
 	}
-	if l.withheld = l.m.Quarantined(); l.withheld {
+	if l.withheld = l.effectWithheld || l.m.Quarantined(); l.withheld {
 		return 0, before, ErrQuarantined
 	}
 	l.served = true
