@@ -14,7 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/bench/counter"
-	"github.com/understudy-rpc/understudy/internal/process"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
 const (

@@ -7,7 +7,7 @@ import (
 	"io"
 	"time"
 
-	"github.com/understudy-rpc/understudy/internal/process"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
 // child is a process that runs this program, or that of another revision, with a subcommand.

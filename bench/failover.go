@@ -12,7 +12,7 @@ import (
 
 	"gonum.org/v1/plot/plotter"
 
-	"github.com/understudy-rpc/understudy/internal/etcdnode"
+	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
 // failoverConfig is what the subcommand failover can be told.

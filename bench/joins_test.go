@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/understudy-rpc/understudy/internal/etcdnode"
+	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
 // A replica comes back, and so do all, with the state that they had.

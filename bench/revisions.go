@@ -12,7 +12,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/understudy-rpc/understudy/internal/etcdnode"
+	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
 // revisionsConfig is what can be set of the subcommand revisions.

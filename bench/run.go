@@ -8,7 +8,7 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/understudy-rpc/understudy/internal/etcdnode"
+	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
 // maxRepeats is how many windows, or profiles, of one system at one number of callers may be

@@ -7,7 +7,7 @@ import (
 	"os"
 	"os/signal"
 
-	"github.com/understudy-rpc/understudy/internal/process"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
 // serverMain is the subcommand server: one server of a system, until stdin ends.

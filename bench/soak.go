@@ -18,7 +18,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy/interceptor"
-	"github.com/understudy-rpc/understudy/internal/etcdnode"
+	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
 // A soak is a group whose replicas have a cgroup each, and all defaults. It lives through the same

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/understudy-rpc/understudy/internal/etcdnode"
+	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
 // Callers with streams, one that reads slowly among them, make calls as others do, and go on when

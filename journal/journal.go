@@ -6,7 +6,7 @@
 // promises something waits for that. What the bytes mean is the replica's.
 //
 // [Memory] keeps nothing, and is what a replica has without a journal. The module
-// github.com/understudy-rpc/understudy/disk keeps it in a directory.
+// github.com/understudy-rpc/understudy/journal/disk keeps it in a directory.
 package journal
 
 import (

@@ -14,7 +14,7 @@ import (
 )
 
 // experimental is what of gRPC's experimental API this package uses, and why: a new use is a
-// decision. (internal/archtest keeps resolver and balancer to package route.)
+// decision. (test/arch keeps resolver and balancer to package route.)
 var experimental = map[string]string{
 	"google.golang.org/grpc/attributes": "resolver states carry it",
 	"google.golang.org/grpc/backoff":    "connections come back within a second, not two minutes",

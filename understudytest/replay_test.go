@@ -16,7 +16,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/internal/testservice"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
@@ -45,7 +45,8 @@ func converses(ctx context.Context, t *testing.T, conn *grpc.ClientConn) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	t.Cleanup(cancel)
 	for _, name := range []string{"ann", "bob"} {
-		stream, err := openStream(ctx, conn, "Talk")
+		stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true},
+			"/test.Room/Talk")
 		for i := 0; err == nil && i < 3; i++ {
 			if err = testservice.Send(stream, fmt.Sprint(name, i)); err == nil {
 				_, err = testservice.Receive(stream)
@@ -148,4 +149,10 @@ func TestReplayFinds(t *testing.T) {
 			}
 		})
 	}
+}
+
+func registerRoom(s grpc.ServiceRegistrar) replica.Snapshotter {
+	r := testservice.NewRoom()
+	s.RegisterService(&testservice.RoomDesc, r)
+	return r
 }

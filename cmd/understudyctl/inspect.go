@@ -11,9 +11,9 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/understudy-rpc/understudy/disk"
 	"github.com/understudy-rpc/understudy/internal/cut"
 	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/journal/disk"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 

@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
 // state is what a replica says of itself to the play: one of the accounts, or one of the ledger.
@@ -15,7 +15,7 @@ type state struct {
 }
 
 // audit compares what the callers were told with the accounts, the ledger and the notifier.
-func (n *notifier) audit(callers told, replicas map[string]state, _ string) stage.Verdict {
+func (n *notifier) audit(callers told, replicas map[string]state, _ string) demo.Verdict {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	a := auditor{Verdict: n.found}
@@ -40,7 +40,7 @@ func (n *notifier) audit(callers told, replicas map[string]state, _ string) stag
 	return a.Verdict
 }
 
-type auditor struct{ stage.Verdict }
+type auditor struct{ demo.Verdict }
 
 func (a *auditor) loses(format string, args ...any) {
 	a.Lost++

@@ -18,8 +18,8 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
-	"github.com/understudy-rpc/understudy/examples/internal/stage/stagetest"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
+	"github.com/understudy-rpc/understudy/examples/internal/demo/demotest"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -31,19 +31,19 @@ func TestMain(m *testing.M) {
 	if len(os.Args) > 1 && slices.Contains([]string{"replica", ledgers, "client"}, os.Args[1]) {
 		os.Exit(dispatch(os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
 	}
-	goleak.VerifyTestMain(m, goleak.IgnoreTopFunction("github.com/understudy-rpc/understudy/internal/process.startAll"))
+	goleak.VerifyTestMain(m, goleak.IgnoreTopFunction("github.com/understudy-rpc/understudy/internal/testutil/process.startAll"))
 }
 
 // The whole, with real processes: the primaries of both groups are killed and come back, and
 // nothing is amiss.
 func TestPlay(t *testing.T) {
 	play, stop, err := newPlay(runConfig{callers: 4,
-		Config: stage.Config{Duration: time.Minute, KillEvery: 1700 * time.Millisecond, Replicas: 3}})
+		Config: demo.Config{Duration: time.Minute, KillEvery: 1700 * time.Millisecond, Replicas: 3}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer stop()
-	stagetest.Survives(t, play)
+	demotest.Survives(t, play)
 }
 
 // bank is both groups and a notifier, in fake time.

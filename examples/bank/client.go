@@ -11,15 +11,15 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/transport"
 )
 
 // dial is an ordinary client with another target. Callers have it, and so have handlers of the
 // accounts, for the ledger.
-func dial(to stage.Part, group string, errOut io.Writer, more ...transport.Option) (*grpc.ClientConn, error) {
-	options := interceptor.DialOptions(append(more, transport.WithLogger(stage.Logger(errOut, to.Verbose)))...)
+func dial(to demo.Part, group string, errOut io.Writer, more ...transport.Option) (*grpc.ClientConn, error) {
+	options := interceptor.DialOptions(append(more, transport.WithLogger(demo.Logger(errOut, to.Verbose)))...)
 	return grpc.NewClient("replicated://"+to.Etcd+"/"+group,
 		append(options, grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 }

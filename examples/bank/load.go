@@ -13,7 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
 const (
@@ -27,7 +27,7 @@ const (
 
 // A load is callers who transfer money, and now and then read statements, or give standing orders.
 type load struct {
-	stage.Calls
+	demo.Calls
 	accounts bankpb.AccountsClient
 	callers  int
 
@@ -48,7 +48,7 @@ func newLoad(a bankpb.AccountsClient, callers int) *load {
 	return &load{accounts: a, callers: callers, stopping: make(chan struct{})}
 }
 
-// Start implements stage.Load.
+// Start implements demo.Load.
 func (l *load) Start() {
 	for caller := range l.callers {
 		l.calling.Go(func() {
@@ -82,7 +82,7 @@ func (l *load) stopped(d time.Duration) bool {
 	}
 }
 
-// Stop implements stage.Load: it returns the transfers that callers know to be made, when the last
+// Stop implements demo.Load: it returns the transfers that callers know to be made, when the last
 // standing order is over.
 func (l *load) Stop() any {
 	close(l.stopping)

@@ -9,7 +9,7 @@
 // kills the primaries of both groups again and again, and reports: see README.md.
 //
 // What replication asks of a server's author is in accounts.go, ledger.go and replica.go. The play
-// itself is in examples/internal/stage.
+// itself is in examples/internal/demo.
 package main
 
 import (
@@ -21,18 +21,18 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
 func main() { os.Exit(dispatch(os.Args[1:], os.Stdin, os.Stdout, os.Stderr)) }
 
 type (
 	runConfig struct {
-		stage.Config
+		demo.Config
 		callers int
 	}
 	replicaConfig struct {
-		stage.ReplicaConfig
+		demo.ReplicaConfig
 		journal string // empty: the state is in memory only
 	}
 	accountsConfig struct {
@@ -40,7 +40,7 @@ type (
 		notifier string
 	}
 	clientConfig struct {
-		stage.Part
+		demo.Part
 		callers int
 	}
 )
@@ -70,32 +70,32 @@ func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 		var cfg accountsConfig
 		cfg.Flags(flags, group)
 		flags.StringVar(&cfg.notifier, "notifier", "127.0.0.1:50070", "`host:port` of who is told of transfers")
-		err = stage.Parse(flags, args, func() error { return errors.Join(cfg.Check(), stage.Endpoints(cfg.notifier)) })
+		err = demo.Parse(flags, args, func() error { return errors.Join(cfg.Check(), demo.Endpoints(cfg.notifier)) })
 		run = func() int { return accountsMain(cfg, in, out, errOut) }
 	case ledgers:
 		var cfg replicaConfig
-		cfg.Flags(flags, stage.BehindName(group, ledgers))
-		err = stage.Parse(flags, args, cfg.Check)
+		cfg.Flags(flags, demo.BehindName(group, ledgers))
+		err = demo.Parse(flags, args, cfg.Check)
 		run = func() int { return ledgerMain(cfg, in, out, errOut) }
 	case "client":
 		var cfg clientConfig
 		cfg.Flags(flags, group)
 		callers(&cfg.callers)
-		err = stage.Parse(flags, args, cfg.Check)
+		err = demo.Parse(flags, args, cfg.Check)
 		run = func() int { return clientMain(cfg, in, out, errOut) }
 	case "etcd":
-		var cfg stage.Etcd
+		var cfg demo.Etcd
 		cfg.Flags(flags)
-		err = stage.Parse(flags, args, cfg.Check)
+		err = demo.Parse(flags, args, cfg.Check)
 		run = func() int { return cfg.Run(out, errOut) }
 	default:
 		var cfg runConfig
 		cfg.Flags(flags)
 		callers(&cfg.callers)
-		err = stage.Parse(flags, args, func() error {
-			return errors.Join(cfg.Check(), stage.Within("callers", cfg.callers, 1, 1000),
-				stage.Within("replicas", cfg.Replicas, 1, 13), // of each group, and all have a letter
-				stage.Complain(cfg.Async, "without waiting for their disks the groups would forget different calls: "+
+		err = demo.Parse(flags, args, func() error {
+			return errors.Join(cfg.Check(), demo.Within("callers", cfg.callers, 1, 1000),
+				demo.Within("replicas", cfg.Replicas, 1, 13), // of each group, and all have a letter
+				demo.Complain(cfg.Async, "without waiting for their disks the groups would forget different calls: "+
 					"leave out --async"))
 		})
 		run = func() int { return runMain(cfg, out, errOut) }
@@ -120,11 +120,11 @@ func runMain(cfg runConfig, out, errOut io.Writer) int {
 }
 
 // newPlay is the whole. The notifier serves until stop is called.
-func newPlay(cfg runConfig) (play *stage.Play, stop func(), err error) {
+func newPlay(cfg runConfig) (play *demo.Play, stop func(), err error) {
 	n := newNotifier()
 	addr, stop, err := n.serve()
-	return &stage.Play{
-		Config: cfg.Config, Group: group, Behind: ledgers, Disks: true, Judge: stage.Judging(n.audit),
+	return &demo.Play{
+		Config: cfg.Config, Group: group, Behind: ledgers, Disks: true, Judge: demo.Judging(n.audit),
 		Cast: fmt.Sprintf("%d callers", cfg.callers), Client: []string{"--callers", fmt.Sprint(cfg.callers)},
 		Replica: func(int) []string { return []string{"--notifier", addr} },
 	}, stop, err

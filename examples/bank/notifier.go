@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
 // notifier is an ordinary server. All that it knows of replication is that a call may come again,
@@ -21,7 +21,7 @@ type notifier struct {
 	mu    sync.Mutex        // guards what follows
 	told  map[string]string // the texts, by their calls' ids
 	again int               // calls came that had come before
-	found stage.Verdict     // of these, the ones with another text
+	found demo.Verdict      // of these, the ones with another text
 }
 
 func newNotifier() *notifier { return &notifier{told: map[string]string{}} }

@@ -9,10 +9,10 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
-	"github.com/understudy-rpc/understudy/disk"
 	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/journal/disk"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
 )
@@ -20,7 +20,7 @@ import (
 // accountsMain is the subcommand replica: one of the accounts. It has two connections for its
 // handlers.
 func accountsMain(cfg accountsConfig, in io.Reader, out, errOut io.Writer) int {
-	ledger, err := dial(cfg.Part, stage.BehindName(cfg.Group, ledgers), errOut, transport.FromTurns())
+	ledger, err := dial(cfg.Part, demo.BehindName(cfg.Group, ledgers), errOut, transport.FromTurns())
 	if err != nil {
 		fmt.Fprintln(errOut, err)
 		return 1
@@ -50,7 +50,7 @@ func serve(
 	cfg replicaConfig, in io.Reader, out, errOut io.Writer, service replica.Snapshotter, state func() any,
 	register func(grpc.ServiceRegistrar),
 ) int {
-	process := &stage.Replica{State: state}
+	process := &demo.Replica{State: state}
 	serves := func(ctx context.Context, told func(replica.Failover)) error {
 		lis, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
@@ -63,7 +63,7 @@ func serve(
 		}
 		defer peers.Close()
 		options := append(cfg.Options(), replica.Peers(peers, nil, nil), replica.OnFailover(told),
-			replica.Logger(stage.Logger(errOut, cfg.Verbose)))
+			replica.Logger(demo.Logger(errOut, cfg.Verbose)))
 		if cfg.journal != "" {
 			j, err := disk.Open(cfg.journal, disk.Sync)
 			if err != nil {

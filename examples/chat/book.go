@@ -6,7 +6,7 @@ import (
 	"sync"
 
 	"github.com/understudy-rpc/understudy/examples/chat/chatpb"
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
 // A book has what the guests of this process have heard, and finds where they disagree. Its methods
@@ -14,7 +14,7 @@ import (
 type book struct {
 	mu    sync.Mutex          // guards what follows
 	rooms map[string][]string // each line, as who was first to hear it wrote it down; empty: nobody has
-	found stage.Verdict
+	found demo.Verdict
 }
 
 func newBook() *book { return &book{rooms: map[string][]string{}} }
@@ -56,7 +56,7 @@ func (b *book) misses(who, room, heard, said string) {
 }
 
 // verdict is what was found until now.
-func (b *book) verdict() stage.Verdict {
+func (b *book) verdict() demo.Verdict {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.found
@@ -64,7 +64,7 @@ func (b *book) verdict() stage.Verdict {
 
 // judge adds to what the guests have found where replicas differ from the reference: by their
 // transcripts, room by room.
-func judge(found stage.Verdict, replicas map[string]map[string][]string, reference string) stage.Verdict {
+func judge(found demo.Verdict, replicas map[string]map[string][]string, reference string) demo.Verdict {
 	for _, name := range slices.Sorted(maps.Keys(replicas)) {
 		rooms := maps.Clone(replicas[reference])
 		maps.Copy(rooms, replicas[name])

@@ -5,7 +5,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
 func TestBookFindsWhatIsAmiss(t *testing.T) {
@@ -14,15 +14,15 @@ func TestBookFindsWhatIsAmiss(t *testing.T) {
 	for _, c := range []struct {
 		claim    string
 		ada, ben []heard
-		want     stage.Verdict
+		want     demo.Verdict
 	}{
 		{claim: "all is well", ada: []heard{hello(1), hello(2), hello(3)}, ben: []heard{hello(2), hello(3), hello(4)}},
-		{claim: "a line is missing", ada: []heard{hello(1), hello(4)}, want: stage.Verdict{Lost: 2,
+		{claim: "a line is missing", ada: []heard{hello(1), hello(4)}, want: demo.Verdict{Lost: 2,
 			Findings: []string{`lobby, ada: after line 1 comes "4 01:00:00 ben: hello"`}}},
-		{claim: "a line comes twice", ada: []heard{hello(1), hello(2), hello(2)}, want: stage.Verdict{Duplicated: 1,
+		{claim: "a line comes twice", ada: []heard{hello(1), hello(2), hello(2)}, want: demo.Verdict{Duplicated: 1,
 			Findings: []string{`lobby, ada: after line 2 comes "2 01:00:00 ben: hello"`}}},
 		{claim: "they have heard different things", ada: []heard{hello(7)}, ben: []heard{{7, "what?"}},
-			want: stage.Verdict{Lost: 1,
+			want: demo.Verdict{Lost: 1,
 				Findings: []string{`lobby: ben has heard "7 01:00:00 ben: what?", others "7 01:00:00 ben: hello"`}}},
 	} {
 		b := newBook()
@@ -56,11 +56,11 @@ func TestJudgeComparesReplicas(t *testing.T) {
 		"b": {"lobby": {"1 x", "2 y"}},
 		"c": {"lobby": {"1 x"}, "garden": {"1 z"}},
 	}
-	want := stage.Verdict{Lost: 3, Findings: []string{"found before",
+	want := demo.Verdict{Lost: 3, Findings: []string{"found before",
 		`garden: c has 1 lines, the last is "1 z"; a has 0, the last is ""`,
 		`lobby: c has 1 lines, the last is "1 x"; a has 2, the last is "2 y"`,
 	}}
-	got := judge(stage.Verdict{Lost: 1, Findings: []string{"found before"}}, replicas, "a")
+	got := judge(demo.Verdict{Lost: 1, Findings: []string{"found before"}}, replicas, "a")
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Error(diff)
 	}

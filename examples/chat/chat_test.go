@@ -18,8 +18,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/examples/chat/chatpb"
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
-	"github.com/understudy-rpc/understudy/examples/internal/stage/stagetest"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
+	"github.com/understudy-rpc/understudy/examples/internal/demo/demotest"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
@@ -29,13 +29,13 @@ func TestMain(m *testing.M) {
 	if len(os.Args) > 1 && (os.Args[1] == "replica" || os.Args[1] == "client") {
 		os.Exit(dispatch(os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
 	}
-	goleak.VerifyTestMain(m, goleak.IgnoreTopFunction("github.com/understudy-rpc/understudy/internal/process.startAll"))
+	goleak.VerifyTestMain(m, goleak.IgnoreTopFunction("github.com/understudy-rpc/understudy/internal/testutil/process.startAll"))
 }
 
 // The whole, with real processes: the primary is killed and comes back, and nothing is amiss.
 func TestPlay(t *testing.T) {
-	stagetest.Survives(t, newPlay(runConfig{guests: 8,
-		Config: stage.Config{Duration: time.Minute, KillEvery: 2700 * time.Millisecond, Replicas: 3}}))
+	demotest.Survives(t, newPlay(runConfig{guests: 8,
+		Config: demo.Config{Duration: time.Minute, KillEvery: 2700 * time.Millisecond, Replicas: 3}}))
 }
 
 // cluster is a chat of three replicas, in fake time.

@@ -12,14 +12,14 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/understudy-rpc/understudy/examples/chat/chatpb"
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/transport"
 )
 
 // dial is an ordinary client with another target.
-func dial(to stage.Part, errOut io.Writer) (*grpc.ClientConn, error) {
-	options := interceptor.DialOptions(transport.WithLogger(stage.Logger(errOut, to.Verbose)))
+func dial(to demo.Part, errOut io.Writer) (*grpc.ClientConn, error) {
+	options := interceptor.DialOptions(transport.WithLogger(demo.Logger(errOut, to.Verbose)))
 	return grpc.NewClient("replicated://"+to.Etcd+"/"+to.Group,
 		append(options, grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 }

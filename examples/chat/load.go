@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/examples/chat/chatpb"
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
 var rooms = []string{"lobby", "kitchen", "garden"}
@@ -28,7 +28,7 @@ const (
 
 // A load is guests who talk, and others who attach files and read histories meanwhile.
 type load struct {
-	stage.Calls
+	demo.Calls
 	chat   chatpb.ChatClient
 	guests int
 	book   *book
@@ -41,7 +41,7 @@ func newLoad(c chatpb.ChatClient, guests int) *load {
 	return &load{chat: c, guests: guests, book: newBook(), stopping: make(chan struct{})}
 }
 
-// Start implements stage.Load.
+// Start implements demo.Load.
 func (l *load) Start() {
 	for i := range l.guests {
 		g := &guest{load: l, name: fmt.Sprintf("guest%d", i), room: rooms[i%len(rooms)], stays: 1000}
@@ -54,7 +54,7 @@ func (l *load) Start() {
 	l.repeat(beside, l.read)
 }
 
-// Stop implements stage.Load: all guests leave, and hear the rest of what was said until then.
+// Stop implements demo.Load: all guests leave, and hear the rest of what was said until then.
 func (l *load) Stop() any {
 	close(l.stopping)
 	l.calling.Wait()

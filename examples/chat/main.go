@@ -7,7 +7,7 @@
 // and reports. With --serve the replicas wait for persons, who come with --talk: see README.md.
 //
 // What replication asks of a server's author is in chat.go, archive.go and replica.go, what of a
-// client's in client.go. The play itself is in examples/internal/stage.
+// client's in client.go. The play itself is in examples/internal/demo.
 package main
 
 import (
@@ -19,20 +19,20 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
 func main() { os.Exit(dispatch(os.Args[1:], os.Stdin, os.Stdout, os.Stderr)) }
 
 type (
 	runConfig struct {
-		stage.Config
+		demo.Config
 		guests int
 		serve  bool
 		talker
 	}
 	clientConfig struct {
-		stage.Part
+		demo.Part
 		guests int
 	}
 )
@@ -53,20 +53,20 @@ func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 	var run func() int
 	switch name {
 	case "replica":
-		var cfg stage.ReplicaConfig
+		var cfg demo.ReplicaConfig
 		cfg.Flags(flags, group)
-		err = stage.Parse(flags, args, cfg.Check)
+		err = demo.Parse(flags, args, cfg.Check)
 		run = func() int { return replicaMain(cfg, in, out, errOut) }
 	case "client":
 		var cfg clientConfig
 		cfg.Flags(flags, group)
 		guests(&cfg.guests)
-		err = stage.Parse(flags, args, cfg.Check)
+		err = demo.Parse(flags, args, cfg.Check)
 		run = func() int { return clientMain(cfg, in, out, errOut) }
 	case "etcd":
-		var cfg stage.Etcd
+		var cfg demo.Etcd
 		cfg.Flags(flags)
-		err = stage.Parse(flags, args, cfg.Check)
+		err = demo.Parse(flags, args, cfg.Check)
 		run = func() int { return cfg.Run(out, errOut) }
 	default:
 		var cfg runConfig
@@ -75,9 +75,9 @@ func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 		flags.BoolVar(&cfg.serve, "serve", false, "keep the replicas running for persons, and kill nobody")
 		flags.StringVar(&cfg.name, "talk", "", "talk yourself, by this `name`; --etcd says where")
 		flags.StringVar(&cfg.room, "room", rooms[0], "the `room` that --talk comes to")
-		err = stage.Parse(flags, args, func() error {
-			return errors.Join(cfg.Check(), stage.Within("guests", cfg.guests, 1, 1000),
-				stage.Complain(cfg.name != "" && cfg.Etcd == "", "--talk needs --etcd, which --serve has told"))
+		err = demo.Parse(flags, args, func() error {
+			return errors.Join(cfg.Check(), demo.Within("guests", cfg.guests, 1, 1000),
+				demo.Complain(cfg.name != "" && cfg.Etcd == "", "--talk needs --etcd, which --serve has told"))
 		})
 		run = func() int { return runMain(cfg, in, out, errOut) }
 	}
@@ -93,7 +93,7 @@ func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 func runMain(cfg runConfig, in io.Reader, out, errOut io.Writer) int {
 	switch {
 	case cfg.name != "":
-		return cfg.talk(stage.Part{Etcd: cfg.Etcd, Group: group}, in, out, errOut)
+		return cfg.talk(demo.Part{Etcd: cfg.Etcd, Group: group}, in, out, errOut)
 	case cfg.serve:
 		return newPlay(cfg).Serve(out, errOut, func(etcd string) {
 			fmt.Fprintf(out, "talk in other terminals:\n\n"+
@@ -104,9 +104,9 @@ func runMain(cfg runConfig, in io.Reader, out, errOut io.Writer) int {
 }
 
 // newPlay is the whole.
-func newPlay(cfg runConfig) *stage.Play {
-	return &stage.Play{
-		Config: cfg.Config, Group: group, Judge: stage.Judging(judge),
+func newPlay(cfg runConfig) *demo.Play {
+	return &demo.Play{
+		Config: cfg.Config, Group: group, Judge: demo.Judging(judge),
 		Cast: fmt.Sprintf("%d guests", cfg.guests), Client: []string{"--guests", fmt.Sprint(cfg.guests)},
 	}
 }

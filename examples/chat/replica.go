@@ -8,15 +8,15 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/examples/chat/chatpb"
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/replica"
 )
 
 // replicaMain is the subcommand replica: an ordinary gRPC server and four lines.
-func replicaMain(cfg stage.ReplicaConfig, in io.Reader, out, errOut io.Writer) int {
+func replicaMain(cfg demo.ReplicaConfig, in io.Reader, out, errOut io.Writer) int {
 	c := newChat()
-	process := &stage.Replica{State: func() any { return c.transcripts() }}
+	process := &demo.Replica{State: func() any { return c.transcripts() }}
 	return process.Run(cfg, in, out, errOut, func(ctx context.Context, told func(replica.Failover)) error {
 		lis, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
@@ -30,7 +30,7 @@ func replicaMain(cfg stage.ReplicaConfig, in io.Reader, out, errOut io.Writer) i
 		defer peers.Close()
 		r, err := replica.Join(ctx, "etcd://"+cfg.Etcd+"/"+cfg.Group, replica.State(c), append(cfg.Options(),
 			replica.Peers(peers, nil, nil), replica.OnFailover(told),
-			replica.Logger(stage.Logger(errOut, cfg.Verbose)))...)
+			replica.Logger(demo.Logger(errOut, cfg.Verbose)))...)
 		if err != nil {
 			return err
 		}

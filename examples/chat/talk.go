@@ -13,7 +13,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/examples/chat/chatpb"
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
 // talker is a person at a terminal.
@@ -21,7 +21,7 @@ type talker struct{ name, room string }
 
 // talk is an ordinary client of a bidirectional stream: it knows nothing of replicas, and of their
 // death. Ctrl-D leaves.
-func (t talker) talk(to stage.Part, in io.Reader, out, errOut io.Writer) int {
+func (t talker) talk(to demo.Part, in io.Reader, out, errOut io.Writer) int {
 	conn, err := dial(to, errOut)
 	if err != nil {
 		fmt.Fprintln(errOut, err)

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/transport"
 )
@@ -39,7 +39,7 @@ func clientMain(cfg clientConfig, in io.Reader, out, errOut io.Writer) int {
 		fmt.Fprintln(errOut, err)
 		return 1
 	}
-	ours := []transport.Option{transport.WithLogger(stage.Logger(errOut, cfg.Verbose)), transport.WithMonitor(monitor)}
+	ours := []transport.Option{transport.WithLogger(demo.Logger(errOut, cfg.Verbose)), transport.WithMonitor(monitor)}
 	if cfg.etcdTLS != "" {
 		etcd, err := cfg.etcdTLS.client()
 		if err != nil {

@@ -9,18 +9,18 @@ import (
 	"strings"
 	"time"
 
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
 // What can be set on the command line. See the flags' usage.
 type (
 	runConfig struct {
-		stage.Config
+		demo.Config
 		callers int
 		metrics string // empty: none
 	}
 	replicaConfig struct {
-		stage.ReplicaConfig
+		demo.ReplicaConfig
 		listen            string
 		advertise, health string // empty: the address of listen, and no probes
 		metrics           string // empty: none
@@ -31,7 +31,7 @@ type (
 		tls, etcdTLS      identity
 	}
 	clientConfig struct {
-		stage.Part
+		demo.Part
 		tls, etcdTLS identity
 		callers      int
 		metrics      string        // empty: none
@@ -45,12 +45,12 @@ const (
 	maxCallers     = 10000
 )
 
-// parse reads the flags of one subcommand: see stage.Parse.
+// parse reads the flags of one subcommand: see demo.Parse.
 func parse(subcommand string, args []string, errOut io.Writer, declare func(*flag.FlagSet), check func() error) error {
 	flags := flag.NewFlagSet(strings.TrimSpace("greeter "+subcommand), flag.ContinueOnError)
 	flags.SetOutput(errOut)
 	declare(flags)
-	return stage.Parse(flags, args, check)
+	return demo.Parse(flags, args, check)
 }
 
 func parseRun(args []string, errOut io.Writer) (cfg runConfig, err error) {
@@ -89,14 +89,14 @@ func parseClient(args []string, errOut io.Writer) (cfg clientConfig, err error) 
 	}, func() error {
 		return errors.Join(
 			checkCallers(cfg.callers),
-			stage.Complain(cfg.duration < 0, "--duration can't be negative"),
+			demo.Complain(cfg.duration < 0, "--duration can't be negative"),
 			cfg.Check(),
 		)
 	})
 	return cfg, err
 }
 
-func parseEtcd(args []string, errOut io.Writer) (cfg stage.Etcd, err error) {
+func parseEtcd(args []string, errOut io.Writer) (cfg demo.Etcd, err error) {
 	err = parse("etcd", args, errOut, cfg.Flags, cfg.Check)
 	return cfg, err
 }
@@ -105,7 +105,7 @@ func callersVar(f *flag.FlagSet, callers *int) {
 	f.IntVar(callers, "callers", defaultCallers, "how many callers, each with one call at a time")
 }
 
-func checkCallers(callers int) error { return stage.Within("callers", callers, 1, maxCallers) }
+func checkCallers(callers int) error { return demo.Within("callers", callers, 1, maxCallers) }
 
 func metricsVar(f *flag.FlagSet, metrics *string) {
 	f.StringVar(metrics, "metrics", "", "`host:port` where Prometheus finds metrics; none by default")
@@ -118,7 +118,7 @@ func checkMetrics(addr string) error {
 	}
 	_, port, err := net.SplitHostPort(addr)
 	n, notNumber := strconv.Atoi(port)
-	return stage.Complain(err != nil || notNumber != nil || n < 1 || n > 65000,
+	return demo.Complain(err != nil || notNumber != nil || n < 1 || n > 65000,
 		"--metrics: %q is no host:port with a port from 1 to 65000", addr)
 }
 

@@ -11,7 +11,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
 func TestFlags(t *testing.T) {
@@ -27,30 +27,30 @@ func TestFlags(t *testing.T) {
 		refused string // what is said of args that are no good
 	}{
 		{parse: run,
-			want: runConfig{Config: stage.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 3},
+			want: runConfig{Config: demo.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 3},
 				callers: 16}},
 		{parse: run, args: "--duration 1m --kill-every 1500ms --callers 4 --level direct --replicas 5 --etcd " +
 			"10.0.0.1:2379,etcd:2379 --no-kill --logs /tmp",
-			want: runConfig{Config: stage.Config{Duration: time.Minute, KillEvery: 1500 * time.Millisecond,
+			want: runConfig{Config: demo.Config{Duration: time.Minute, KillEvery: 1500 * time.Millisecond,
 				Level: understudy.Direct, Replicas: 5,
 				Etcd: "10.0.0.1:2379,etcd:2379", NoKill: true, Logs: "/tmp"}, callers: 4}},
 		{parse: run, args: "-level Stable",
-			want: runConfig{Config: stage.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 3,
+			want: runConfig{Config: demo.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 3,
 				Level: understudy.Stable}, callers: 16}},
 		{parse: run, args: "--level reflected --replicas 1 --no-kill",
-			want: runConfig{Config: stage.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 1,
+			want: runConfig{Config: demo.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 1,
 				NoKill: true}, callers: 16}},
 		{parse: run, args: "--scenario handover",
-			want: runConfig{Config: stage.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 3,
+			want: runConfig{Config: demo.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 3,
 				Scenario: "handover"}, callers: 16}},
 		{parse: run, args: "--metrics 127.0.0.1:9464",
-			want: runConfig{Config: stage.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 3},
+			want: runConfig{Config: demo.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 3},
 				callers: 16, metrics: "127.0.0.1:9464"}},
 		{parse: run, args: "--metrics :0", refused: `":0" is no host:port with a port`},
 		{parse: run, args: "--metrics 9464", refused: `"9464" is no host:port with a port`},
 		{parse: run, args: "--scenario flood", refused: `no --scenario "flood"`},
 		{parse: run, args: "--mode mixed",
-			want: runConfig{Config: stage.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 3,
+			want: runConfig{Config: demo.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 3,
 				Mode: "mixed"}, callers: 16}},
 		{parse: run, args: "--mode warm", refused: `no --mode "warm"`},
 		{parse: run, args: "--replicas 1", refused: "--no-kill"},
@@ -66,23 +66,23 @@ func TestFlags(t *testing.T) {
 		{parse: run, args: "--chaos", refused: "flag provided but not defined"},
 		{parse: run, args: "--no-kill replica", refused: `what is "replica"?`},
 		{parse: replica, args: "--name a",
-			want: replicaConfig{listen: "127.0.0.1:0", ReplicaConfig: stage.ReplicaConfig{
-				Name: "a", Peers: "127.0.0.1:0", Part: stage.Part{Etcd: "127.0.0.1:2379", Group: "greeter"}}}},
+			want: replicaConfig{listen: "127.0.0.1:0", ReplicaConfig: demo.ReplicaConfig{
+				Name: "a", Peers: "127.0.0.1:0", Part: demo.Part{Etcd: "127.0.0.1:2379", Group: "greeter"}}}},
 		{parse: replica, args: "--name b --listen :50051 --peers 10.0.0.1:50052 --etcd h:1 --group g --level stable " +
 			"--verbose --control",
-			want: replicaConfig{listen: ":50051", ReplicaConfig: stage.ReplicaConfig{Name: "b", Peers: "10.0.0.1:50052",
-				Level: understudy.Stable, Part: stage.Part{Etcd: "h:1", Group: "g", Verbose: true, Control: true}}}},
+			want: replicaConfig{listen: ":50051", ReplicaConfig: demo.ReplicaConfig{Name: "b", Peers: "10.0.0.1:50052",
+				Level: understudy.Stable, Part: demo.Part{Etcd: "h:1", Group: "g", Verbose: true, Control: true}}}},
 		{parse: replica, refused: "--name is missing"},
 		{parse: replica, args: "--name a --etcd=", refused: "no host:port"},
 		{parse: client,
-			want: clientConfig{Part: stage.Part{Etcd: "127.0.0.1:2379", Group: "greeter"}, callers: 16}},
+			want: clientConfig{Part: demo.Part{Etcd: "127.0.0.1:2379", Group: "greeter"}, callers: 16}},
 		{parse: client, args: "--callers 2 --duration 5s --etcd h:1 --group g --verbose --control",
-			want: clientConfig{Part: stage.Part{Etcd: "h:1", Group: "g", Verbose: true, Control: true},
+			want: clientConfig{Part: demo.Part{Etcd: "h:1", Group: "g", Verbose: true, Control: true},
 				callers: 2, duration: 5 * time.Second}},
 		{parse: client, args: "--duration -5s", refused: "--duration can't be negative"},
 		{parse: client, args: "--callers 10001", refused: "--callers must be"},
-		{parse: etcd, want: stage.Etcd{Listen: "127.0.0.1:2379"}},
-		{parse: etcd, args: "--listen 127.0.0.1:0", want: stage.Etcd{Listen: "127.0.0.1:0"}},
+		{parse: etcd, want: demo.Etcd{Listen: "127.0.0.1:2379"}},
+		{parse: etcd, args: "--listen 127.0.0.1:0", want: demo.Etcd{Listen: "127.0.0.1:0"}},
 		{parse: etcd, args: "--listen 2379", refused: "no host:port"},
 	} {
 		var said strings.Builder

@@ -8,7 +8,7 @@ import (
 	"sort"
 	"sync"
 
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
 // A ledger is what the callers of this process know: which numbers each name was given. Its methods
@@ -93,8 +93,8 @@ func (l *ledger) copy() map[string]account {
 // time later, so there is no upper bound. Missing numbers are matched with such calls so that as
 // few as possible are lost. A call that failed for certain without being executed accounts for
 // nothing.
-func judge(accounts map[string]account, states map[string]map[string]uint64, reference string) stage.Verdict {
-	var v stage.Verdict
+func judge(accounts map[string]account, states map[string]map[string]uint64, reference string) demo.Verdict {
+	var v demo.Verdict
 	names := map[string]bool{}
 	for name := range accounts {
 		names[name] = true

@@ -10,7 +10,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
 // set makes numbers.
@@ -219,7 +219,7 @@ func TestJudgeSaysWhat(t *testing.T) {
 		"ben": {Given: upTo(9)},
 	}
 	states := map[string]map[string]uint64{"a": {"ann": 4, "ben": 8}, "b": {"ann": 4, "ben": 7}}
-	want := stage.Verdict{Lost: 3, Duplicated: 1, Findings: []string{
+	want := demo.Verdict{Lost: 3, Duplicated: 1, Findings: []string{
 		"ann: 1 numbers were given more than once",
 		"ann: 1 of the numbers up to 4 were given to nobody",
 		"ben: 1 numbers up to 9 were given, but a has counted to 8 only",

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
 const (
@@ -24,7 +24,7 @@ const (
 // A load is callers, each with one call in flight at a time. Its methods may run concurrently, but
 // for Start and Stop: first Start, once, then Stop.
 type load struct {
-	stage.Calls
+	demo.Calls
 	ctx     context.Context // of every call
 	greeter helloworld.GreeterClient
 	callers int
@@ -42,14 +42,14 @@ func newLoad(ctx context.Context, g helloworld.GreeterClient, callers int) *load
 	}
 }
 
-// Start implements stage.Load.
+// Start implements demo.Load.
 func (l *load) Start() {
 	for caller := range l.callers {
 		l.calling.Go(func() { l.caller(caller) })
 	}
 }
 
-// Stop implements stage.Load: every caller ends its call, which takes callTimeout at most.
+// Stop implements demo.Load: every caller ends its call, which takes callTimeout at most.
 func (l *load) Stop() any {
 	close(l.stopping)
 	l.calling.Wait()

@@ -8,7 +8,7 @@
 // README.md.
 //
 // What replication asks of a server's author is in replica.go and greeter.go, what of a client's in
-// client.go. The play itself is in examples/internal/stage.
+// client.go. The play itself is in examples/internal/demo.
 package main
 
 import (
@@ -18,7 +18,7 @@ import (
 	"io"
 	"os"
 
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
 func main() { os.Exit(dispatch(os.Args[1:], os.Stdin, os.Stdout, os.Stderr)) }
@@ -57,9 +57,9 @@ func usage(err error, run func() int) int {
 }
 
 // newPlay is the whole.
-func newPlay(cfg runConfig) *stage.Play {
-	p := &stage.Play{
-		Config: cfg.Config, Group: defaultGroup, Judge: stage.Judging(judge), Disks: true,
+func newPlay(cfg runConfig) *demo.Play {
+	p := &demo.Play{
+		Config: cfg.Config, Group: defaultGroup, Judge: demo.Judging(judge), Disks: true,
 		Cast: fmt.Sprintf("%d callers", cfg.callers), Client: []string{"--callers", fmt.Sprint(cfg.callers)},
 	}
 	if cfg.metrics != "" {

@@ -11,7 +11,7 @@ import (
 	"go.opentelemetry.io/otel/sdk/metric"
 	"go.opentelemetry.io/otel/trace/noop"
 
-	understudyotel "github.com/understudy-rpc/understudy/otel"
+	"github.com/understudy-rpc/understudy/understudyotel"
 )
 
 // answerMetrics reports replicas and clients to Prometheus, which asks at addr; an empty one is for

@@ -28,10 +28,10 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 	"github.com/understudy-rpc/understudy/interceptor"
-	"github.com/understudy-rpc/understudy/internal/etcdnode"
 	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 	"github.com/understudy-rpc/understudy/transport"
 )
 
@@ -58,8 +58,8 @@ func TestManifestArgs(t *testing.T) {
 		t.Fatalf("%v, and said %s", err, said.String())
 	}
 	want := replicaConfig{
-		ReplicaConfig: stage.ReplicaConfig{Name: "greeter-0", Peers: "0.0.0.0:8444", Level: understudy.Stable,
-			Part: stage.Part{Group: "greeter", Etcd: "etcd-0.etcd:2379,etcd-1.etcd:2379"}},
+		ReplicaConfig: demo.ReplicaConfig{Name: "greeter-0", Peers: "0.0.0.0:8444", Level: understudy.Stable,
+			Part: demo.Part{Group: "greeter", Etcd: "etcd-0.etcd:2379,etcd-1.etcd:2379"}},
 		listen: "0.0.0.0:8443", advertise: "greeter-0.greeter.shop.svc.cluster.local:8443",
 		health: "0.0.0.0:8081", tls: "/etc/greeter/tls", etcdTLS: "/etc/greeter/etcd-tls",
 	}
@@ -170,13 +170,13 @@ func TestRollingRestartFailsNoCall(t *testing.T) {
 	}
 	var group []*running
 	for _, name := range []string{"a", "b", "c"} {
-		addrs, err := stage.FreeAddrs(3)
+		addrs, err := demo.FreeAddrs(3)
 		if err != nil {
 			t.Fatal(err)
 		}
 		group = append(group, start(replicaConfig{
-			ReplicaConfig: stage.ReplicaConfig{Name: name, Peers: addrs[1], Level: understudy.Stable,
-				Part: stage.Part{Group: "greeter", Etcd: etcd.Addr}},
+			ReplicaConfig: demo.ReplicaConfig{Name: name, Peers: addrs[1], Level: understudy.Stable,
+				Part: demo.Part{Group: "greeter", Etcd: etcd.Addr}},
 			tls: ca.identity("greeter", "127.0.0.1"), etcdTLS: ca.identity(),
 			listen: addrs[0], health: addrs[2],
 		}))

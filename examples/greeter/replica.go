@@ -9,11 +9,11 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/health"
 
-	"github.com/understudy-rpc/understudy/disk"
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/journal/disk"
 	"github.com/understudy-rpc/understudy/replica"
 )
 
@@ -21,19 +21,19 @@ import (
 func replicaMain(cfg replicaConfig, in io.Reader, out, errOut io.Writer) int {
 	s := newServed()
 	return s.Run(cfg.ReplicaConfig, in, out, errOut, func(ctx context.Context, told func(replica.Failover)) error {
-		return s.serve(ctx, cfg, stage.Logger(errOut, cfg.Verbose), told)
+		return s.serve(ctx, cfg, demo.Logger(errOut, cfg.Verbose), told)
 	})
 }
 
 // served is what this process serves.
 type served struct {
-	stage.Replica
+	demo.Replica
 	greeter *greeter
 }
 
 func newServed() *served {
 	g := newGreeter()
-	return &served{Replica: stage.Replica{State: func() any { return g.dump() }}, greeter: g}
+	return &served{Replica: demo.Replica{State: func() any { return g.dump() }}, greeter: g}
 }
 
 // serve serves the greeter until ctx ends: this is what replication asks of a server's author.

@@ -8,8 +8,8 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/understudy-rpc/understudy/examples/internal/stage"
-	"github.com/understudy-rpc/understudy/examples/internal/stage/stagetest"
+	"github.com/understudy-rpc/understudy/examples/internal/demo"
+	"github.com/understudy-rpc/understudy/examples/internal/demo/demotest"
 )
 
 // The test binary is also the program that runs as a child.
@@ -17,13 +17,13 @@ func TestMain(m *testing.M) {
 	if len(os.Args) > 1 && (os.Args[1] == "replica" || os.Args[1] == "client") {
 		os.Exit(dispatch(os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
 	}
-	goleak.VerifyTestMain(m, goleak.IgnoreTopFunction("github.com/understudy-rpc/understudy/internal/process.startAll"))
+	goleak.VerifyTestMain(m, goleak.IgnoreTopFunction("github.com/understudy-rpc/understudy/internal/testutil/process.startAll"))
 }
 
 // The whole, with real processes: the primary is killed and comes back, and nothing is amiss.
 func TestPlay(t *testing.T) {
-	stagetest.Survives(t, newPlay(runConfig{callers: 4,
-		Config: stage.Config{Duration: time.Minute, KillEvery: 2700 * time.Millisecond, Replicas: 3}}))
+	demotest.Survives(t, newPlay(runConfig{callers: 4,
+		Config: demo.Config{Duration: time.Minute, KillEvery: 2700 * time.Millisecond, Replicas: 3}}))
 }
 
 // Primaries hand over to each other, and nothing is amiss.
@@ -33,7 +33,7 @@ func TestHandoverPlay(t *testing.T) {
 	}
 	var out strings.Builder
 	ok, err := newPlay(runConfig{callers: 4,
-		Config: stage.Config{Duration: 5 * time.Second, Replicas: 3, Scenario: "handover"}},
+		Config: demo.Config{Duration: 5 * time.Second, Replicas: 3, Scenario: "handover"}},
 	).Run(t.Context(), t.Context(), &out)
 	if err != nil || !ok || !strings.Contains(out.String(), " failed=0 lost=0 duplicated=0 failovers=20 ") {
 		t.Errorf("ok %v, %v", ok, err)
@@ -43,8 +43,8 @@ func TestHandoverPlay(t *testing.T) {
 
 // Another version takes the place of all replicas, one by one, and nothing is amiss.
 func TestUpgradePlay(t *testing.T) {
-	stagetest.Survives(t, newPlay(runConfig{callers: 4,
-		Config: stage.Config{Duration: time.Minute, Replicas: 3, Scenario: "upgrade"}}))
+	demotest.Survives(t, newPlay(runConfig{callers: 4,
+		Config: demo.Config{Duration: time.Minute, Replicas: 3, Scenario: "upgrade"}}))
 }
 
 // The power is cut under all replicas at once, and nothing is amiss.
@@ -54,7 +54,7 @@ func TestPowerCutPlay(t *testing.T) {
 	}
 	var out strings.Builder
 	ok, err := newPlay(runConfig{callers: 4,
-		Config: stage.Config{Duration: 16 * time.Second, Replicas: 3, Scenario: "power-cut"}},
+		Config: demo.Config{Duration: 16 * time.Second, Replicas: 3, Scenario: "power-cut"}},
 	).Run(t.Context(), t.Context(), &out)
 	if err != nil || !ok || !strings.Contains(out.String(), " failed=0 lost=0 duplicated=0 failovers=3 ") {
 		t.Errorf("ok %v, %v", ok, err)

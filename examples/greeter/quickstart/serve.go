@@ -1,5 +1,5 @@
 // Package quickstart is the code of the README, so that what it shows compiles: TestReadme of
-// internal/archtest compares the two. serve.go is what replication asks of a server and of a
+// test/arch compares the two. serve.go is what replication asks of a server and of a
 // client, greeter.go what it asks of a service.
 package quickstart
 

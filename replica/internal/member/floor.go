@@ -15,7 +15,7 @@ import (
 // Otherwise it is retained: it stays in the in-sync set and in the required set. Nothing that it is
 // missing becomes stable, so it stays eligible for election, like an eligible leader replica in
 // Kafka's KIP-966. Retention ends when the member resumes, or when joiners have replaced it.
-// internal/explore/floor is a model of these rules.
+// test/modelcheck/floor is a model of these rules.
 
 const (
 	// responsiveInterval is how recent a backup's last message must be for it to justify the

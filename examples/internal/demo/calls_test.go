@@ -1,0 +1,87 @@
+package demo
+
+import (
+	"encoding/json"
+	"errors"
+	"io"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/google/go-cmp/cmp"
+)
+
+// scripted is a load whose callers have made their calls when it is started.
+type scripted struct {
+	Calls
+	calls []error
+}
+
+func (s *scripted) Start() {
+	for _, err := range s.calls {
+		s.Add(time.Now().Add(-time.Second), err)
+	}
+}
+
+func (s *scripted) Stop() any { return "all is well" }
+
+// The play's commands, through the pipe.
+func TestCallsAnswerThePlay(t *testing.T) {
+	t.Parallel()
+	l := &scripted{calls: []error{nil, status.Error(codes.DataLoss, "told"), nil, errors.New("what?"),
+		status.Error(codes.DataLoss, "told again")}}
+	commandsOut, commands := io.Pipe()
+	events, eventsIn := io.Pipe()
+	served := make(chan error, 1)
+	go func() { served <- l.Serve(t.Context(), commandsOut, eventsIn, l) }()
+	decoder := json.NewDecoder(events)
+	type answer struct {
+		ID    int
+		Error string
+		event
+	}
+	asked := 0
+	ask := func(c command) (a answer) {
+		t.Helper()
+		asked++
+		if err := json.NewEncoder(commands).Encode(struct {
+			ID int `json:"id"`
+			command
+		}{asked, c}); err != nil {
+			t.Fatal(err)
+		}
+		if err := decoder.Decode(&a); err != nil {
+			t.Fatal(err)
+		}
+		if a.ID != asked {
+			t.Fatalf("answer %d to command %d", a.ID, asked)
+		}
+		return a
+	}
+	before := time.Now()
+	ask(command{Do: doStart})
+	if e := ask(command{Do: doStats}); e.Stats == nil || e.Stats.Calls != 5 || e.Stats.Failed != 3 ||
+		e.Stats.At.Before(before) {
+		t.Errorf("stats: %+v", e.Stats)
+	}
+	want := &Tally{Calls: 5, Failed: 3, Known: json.RawMessage(`"all is well"`), Failures: map[string]Failure{
+		"DataLoss":         {2, "rpc error: code = DataLoss desc = told"},
+		"unreadable reply": {1, "what?"},
+	}}
+	if diff := cmp.Diff(want, ask(command{Do: doStop}).Tally); diff != "" {
+		t.Error(diff)
+	}
+	if e := ask(command{Do: doGaps, Marks: []time.Time{before, time.Now().Add(time.Hour)}}); len(e.Gaps) != 2 ||
+		e.Gaps[0].Took <= 0 || e.Gaps[1].Took != 0 {
+		t.Errorf("gaps: %v", e.Gaps)
+	}
+	if e := ask(command{Do: "dance"}); e.Error == "" {
+		t.Errorf("the load can dance: %+v", e)
+	}
+	commands.Close()
+	if err := <-served; err != nil {
+		t.Error(err)
+	}
+}

@@ -1,0 +1,37 @@
+package disk_test
+
+import (
+	"fmt"
+	"log"
+	"os"
+	"path/filepath"
+
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/journal/disk"
+)
+
+// A journal that was set aside is an ordinary journal: open it to pass it to replica.RecoverFrom.
+func ExampleJournal_SetAside() {
+	check := func(err error) {
+		if err != nil {
+			log.Panic(err)
+		}
+	}
+	dir, err := os.MkdirTemp("", "journal")
+	check(err)
+	defer os.RemoveAll(dir)
+	j, err := disk.Open(dir, disk.Sync)
+	check(err)
+	defer j.Close()
+	check(j.Begin(journal.Owner{Group: 7, Service: "greeter", Replica: "a"}, 1, nil))
+
+	location, err := j.SetAside(100)
+	check(err)
+	old, err := disk.Open(location, disk.Sync)
+	check(err)
+	defer old.Close()
+	past, err := old.Past()
+	check(err)
+	fmt.Println(filepath.Base(location), "belongs to", past.Owner)
+	// Output: ahead-1-100-entries belongs to a of group greeter (7)
+}

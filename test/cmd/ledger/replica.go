@@ -1,0 +1,181 @@
+package main
+
+import (
+	"context"
+	"log/slog"
+	"net"
+	"os"
+	"os/signal"
+	"reflect"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
+	"github.com/understudy-rpc/understudy/journal/disk"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/test/harness/ledger"
+	"github.com/understudy-rpc/understudy/transport"
+)
+
+// member is a replica's process.
+type member struct {
+	journal  *ledger.Journal
+	link     *ledger.Link
+	group    string
+	host     string
+	port     int    // of clients; 0 for a free one
+	peerPort int    // of the other replicas; 0 for a free one
+	relay    string // "" for none
+	tlsDir   string // "" for plaintext among the replicas
+	replaced string // "" for none
+	behind   string // another group; "" for none
+	folder   string // of what it keeps on disk; "" for none
+	keeps    string // Async or Sync
+	dialled  strands
+	replica  *replica.Replica
+}
+
+// serve serves the journal until ctx ends: a stock gRPC server and four lines.
+func (m *member) serve(
+	ctx context.Context, etcd, name string, level understudy.Level, minInSync int, log *slog.Logger,
+) error {
+	lis, err := m.listen(m.port)
+	if err != nil {
+		return err
+	}
+	defer lis.Close()
+	peers, err := m.listen(m.peerPort)
+	if err != nil {
+		return err
+	}
+	defer peers.Close()
+	client, server, err := ledger.ReadTLS(m.tlsDir)
+	if err != nil {
+		return err
+	}
+	options := []replica.Option{
+		replica.Name(name), replica.Level(level), replica.MinInSync(minInSync), replica.Logger(log),
+		replica.Peers(peers, client, server), replica.PeerDialer(m.dialled.dialer(dialTCP)),
+		replica.OnFailover(func(f replica.Failover) { m.link.Tell(ledger.Event{Failover: &f}) }),
+	}
+	if m.tlsDir == "" && !net.ParseIP(m.host).IsLoopback() {
+		options = append(options, replica.InsecurePeers())
+	}
+	if m.replaced != "" {
+		options = append(options, replica.ReplaceGroup(m.replaced))
+	}
+	if m.relay != "" {
+		client, err := via(m.relay).etcd(strings.Split(etcd, ","))
+		if err != nil {
+			return err
+		}
+		defer client.Close()
+		options = append(options, replica.PeerDialer(m.dialled.dialer(via(m.relay))),
+			replica.Store(election.NewEtcd(client, m.group)))
+	}
+	if m.folder != "" {
+		j, err := disk.Open(m.folder, durabilities[m.keeps])
+		if err != nil {
+			return err
+		}
+		defer j.Close()
+		options = append(options, replica.Journal(j))
+	}
+	if m.behind != "" {
+		conn, err := connect(etcd, m.behind, m.relay, m.dialled.dialer(via(m.relay)), transport.FromTurns(),
+			transport.WithLogger(log))
+		if err != nil {
+			return err
+		}
+		defer conn.Close()
+		m.journal.Asks(ledger.NewClient(conn), m.group)
+	}
+	m.replica, err = replica.Join(ctx, "etcd://"+etcd+"/"+m.group, replica.State(m.journal), options...)
+	if err != nil {
+		return err
+	}
+	s := grpc.NewServer(interceptor.ServerOptions(m.replica)...)
+	m.journal.Register(m.replica.Registrar(s))
+	m.link.Tell(ledger.Event{Addr: lis.Addr().String()})
+	go m.watch(ctx)
+	terminated := make(chan os.Signal, 1)
+	signal.Notify(terminated, syscall.SIGTERM)
+	go func() {
+		<-terminated
+		log.Info("terminated: the server stops gracefully")
+		s.GracefulStop()
+	}()
+	return m.replica.Serve(ctx, s, lis)
+}
+
+func (m *member) listen(port int) (net.Listener, error) {
+	return net.Listen("tcp", net.JoinHostPort(m.host, strconv.Itoa(port)))
+}
+
+// watch tells the test when this replica's part in the group changes.
+func (m *member) watch(ctx context.Context) {
+	var told replica.Status
+	tick := time.NewTicker(5 * time.Millisecond)
+	defer tick.Stop()
+	for {
+		now := m.replica.Status()
+		part := replica.Status{Role: now.Role, Name: now.Name, Primary: now.Primary, Epoch: now.Epoch,
+			InSync: now.InSync, Suspect: now.Suspect}
+		if !reflect.DeepEqual(part, told) {
+			m.link.Tell(ledger.Event{Status: &now})
+			told = part
+		}
+		select {
+		case <-tick.C:
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+func (m *member) answer(ctx context.Context, c ledger.Command) (ledger.Event, error) {
+	switch c.Do {
+	case ledger.DoDump:
+		d := m.journal.Dump()
+		return ledger.Event{Dump: &d}, nil
+	case ledger.DoDigest:
+		d := m.journal.Dump()
+		d.Entries = nil
+		return ledger.Event{Dump: &d}, nil
+	case ledger.DoExecuted:
+		return m.executed(ctx, c.Count)
+	case ledger.DoDisk:
+		return ledger.Event{}, disturb(*c.Disk)
+	case ledger.DoStrand:
+		m.dialled.strand()
+		return ledger.Event{}, nil
+	}
+	if c.Do == ledger.DoClock {
+		return answerClock(c)
+	}
+	return ledger.Event{}, process.Unknown(c)
+}
+
+// executed waits until this replica has executed so far.
+func (m *member) executed(ctx context.Context, count uint64) (ledger.Event, error) {
+	tick := time.NewTicker(5 * time.Millisecond)
+	defer tick.Stop()
+	for {
+		now := m.replica.Status()
+		if now.Executed >= count {
+			return ledger.Event{Status: &now}, nil
+		}
+		select {
+		case <-tick.C:
+		case <-ctx.Done():
+			return ledger.Event{Status: &now}, ctx.Err()
+		}
+	}
+}

@@ -1,0 +1,100 @@
+package main
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"strconv"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	_ "google.golang.org/grpc/encoding/gzip" // the server takes it, too
+
+	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/replica"
+	pb "github.com/understudy-rpc/understudy/test/conformance/generated/connectrpc/conformance/v1"
+	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
+)
+
+const group = "conformance"
+
+// serveGroup serves one group, with an etcd of its own, whose address is what the runner hands to
+// the client.
+func serveGroup(ctx context.Context) error {
+	var asks pb.ServerCompatRequest
+	if err := read(&asks); err != nil {
+		return err
+	}
+	creds, err := serverCredentials(&asks)
+	if err != nil {
+		return err
+	}
+	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
+	if err != nil {
+		return err
+	}
+	defer func() { _ = etcd.Stop() }()
+	ended := make(chan error, 3)
+	for i := range 3 {
+		r, err := replica.Join(ctx, "etcd://"+etcd.Addr+"/"+group, replica.State(stateless{}),
+			replica.Name(fmt.Sprint("replica", i)), replica.InsecurePeers(),
+			replica.IncomingMetadata("x-conformance-test"))
+		if err != nil {
+			return err
+		}
+		s := grpc.NewServer(append(interceptor.ServerOptions(r), grpc.Creds(creds))...)
+		pb.RegisterConformanceServiceServer(r.Registrar(s), service{})
+		lis, err := net.Listen("tcp", "127.0.0.1:0")
+		if err != nil {
+			return err
+		}
+		go func() { ended <- r.Serve(ctx, s, lis) }()
+		if err := r.Ready(ctx); err != nil {
+			return err
+		}
+	}
+	host, port, err := net.SplitHostPort(etcd.Addr)
+	if err != nil {
+		return err
+	}
+	n, err := strconv.ParseUint(port, 10, 16)
+	if err != nil {
+		return err
+	}
+	err = write(&pb.ServerCompatResponse{Host: host, Port: uint32(n), PemCert: asks.GetServerCreds().GetCert()})
+	if err != nil {
+		return err
+	}
+	return <-ended
+}
+
+func serverCredentials(asks *pb.ServerCompatRequest) (credentials.TransportCredentials, error) {
+	if !asks.GetUseTls() {
+		return insecure.NewCredentials(), nil
+	}
+	own, err := tls.X509KeyPair(asks.GetServerCreds().GetCert(), asks.GetServerCreds().GetKey())
+	if err != nil {
+		return nil, err
+	}
+	c := &tls.Config{Certificates: []tls.Certificate{own}, MinVersion: tls.VersionTLS12}
+	if cert := asks.GetClientTlsCert(); len(cert) > 0 {
+		c.ClientAuth, c.ClientCAs = tls.RequireAndVerifyClientCert, x509.NewCertPool()
+		if !c.ClientCAs.AppendCertsFromPEM(cert) {
+			return nil, errors.New("the client's certificate can't be read")
+		}
+	}
+	return credentials.NewTLS(c), nil
+}
+
+// stateless is the state of the service, which has none.
+type stateless struct{}
+
+func (stateless) Snapshot() (func(io.Writer) error, error) {
+	return func(io.Writer) error { return nil }, nil
+}
+func (stateless) Restore(io.Reader) error { return nil }

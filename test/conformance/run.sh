@@ -1,0 +1,27 @@
+#!/usr/bin/env bash
+# Runs connect's conformance runner. Its arguments are the command that runs buf.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+go -C test/conformance mod download connectrpc.com/conformance # else it has no folder yet
+module=$(go -C test/conformance list -m -f '{{.Dir}}' connectrpc.com/conformance)
+trap 'rm -rf test/conformance/generated' EXIT
+"$@" generate --template test/conformance/buf.gen.yaml "$module/proto"
+
+cd test/conformance
+tmp=$(mktemp -d)
+trap 'rm -rf "$tmp" generated' EXIT
+go vet .
+go build -o "$tmp/" . connectrpc.com/conformance/cmd/connectconformance
+run() {
+	"$tmp/connectconformance" --mode both --conf features.yaml "$@" \
+		-- "$tmp/conformance" client ---- "$tmp/conformance" server
+}
+run --known-failing 'Deadline Propagation/**'
+
+# These two are for a client alone, and for a server alone, and need nothing of the other side.
+for suite in client_cancellation server_empty; do
+	sed '/^mode:/d' "$module/internal/app/connectconformance/testsuites/data/$suite.yaml" >"$tmp/$suite.yaml"
+done
+run --test-file "$tmp/client_cancellation.yaml" --test-file "$tmp/server_empty.yaml" \
+	--known-flaky 'Client Cancellation/**/server-stream/cancel-after-responses' \
+	--known-flaky 'Client Cancellation/**/half-duplex/cancel-after-responses'

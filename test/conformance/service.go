@@ -1,0 +1,218 @@
+package main
+
+import (
+	"context"
+	"encoding/base64"
+	"errors"
+	"io"
+	"strings"
+	"time"
+
+	"google.golang.org/genproto/googleapis/rpc/status"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	grpcstatus "google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/anypb"
+
+	pb "github.com/understudy-rpc/understudy/test/conformance/generated/connectrpc/conformance/v1"
+)
+
+// service is the runner's: each request says what is to be answered, and an answer says what was
+// asked.
+type service struct {
+	pb.UnimplementedConformanceServiceServer
+}
+
+func (service) Unary(ctx context.Context, req *pb.UnaryRequest) (*pb.UnaryResponse, error) {
+	p, err := answer(ctx, req.GetResponseDefinition(), req)
+	return &pb.UnaryResponse{Payload: p}, err
+}
+
+func (service) ClientStream(stream pb.ConformanceService_ClientStreamServer) error {
+	var all []proto.Message
+	var def *pb.UnaryResponseDefinition
+	for {
+		req, err := stream.Recv()
+		if errors.Is(err, io.EOF) {
+			break
+		}
+		if err != nil {
+			return err
+		}
+		if all = append(all, req); len(all) == 1 {
+			def = req.GetResponseDefinition()
+		}
+	}
+	p, err := answer(stream.Context(), def, all...)
+	if err != nil {
+		return err
+	}
+	return stream.SendAndClose(&pb.ClientStreamResponse{Payload: p})
+}
+
+func (service) ServerStream(req *pb.ServerStreamRequest, stream pb.ConformanceService_ServerStreamServer) error {
+	a := answers{def: req.GetResponseDefinition(), send: func(p *pb.ConformancePayload) error {
+		return stream.Send(&pb.ServerStreamResponse{Payload: p})
+	}}
+	if err := setMetadata(stream.Context(), a.def); err != nil {
+		return err
+	}
+	return a.rest(asked(stream.Context(), req))
+}
+
+func (service) BidiStream(stream pb.ConformanceService_BidiStreamServer) error {
+	ctx := stream.Context()
+	a := answers{send: func(p *pb.ConformancePayload) error { return stream.Send(&pb.BidiStreamResponse{Payload: p}) }}
+	var all []proto.Message
+	for first, both := true, false; ; first = false {
+		req, err := stream.Recv()
+		if errors.Is(err, io.EOF) {
+			break
+		}
+		if err != nil {
+			return err
+		}
+		if all = append(all, req); first {
+			a.def, both = req.GetResponseDefinition(), req.GetFullDuplex()
+			if err := setMetadata(ctx, a.def); err != nil {
+				return err
+			}
+		}
+		if !both {
+			continue
+		}
+		if a.said == len(a.def.GetResponseData()) {
+			break
+		}
+		info := asked(ctx, all...)
+		if a.said > 0 {
+			info = &pb.ConformancePayload_RequestInfo{Requests: info.GetRequests()}
+		}
+		if err := a.next(info); err != nil {
+			return err
+		}
+		all = nil
+	}
+	return a.rest(asked(ctx, all...))
+}
+
+// answers are those of a stream.
+type answers struct {
+	def  *pb.StreamResponseDefinition
+	send func(*pb.ConformancePayload) error
+	said int
+}
+
+func (a *answers) next(info *pb.ConformancePayload_RequestInfo) error {
+	time.Sleep(time.Duration(a.def.GetResponseDelayMs()) * time.Millisecond)
+	a.said++
+	return a.send(&pb.ConformancePayload{Data: a.def.GetResponseData()[a.said-1], RequestInfo: info})
+}
+
+// rest says all that is left, and how the call ends. Only the first word of a call says what was
+// asked.
+func (a *answers) rest(info *pb.ConformancePayload_RequestInfo) error {
+	if a.said > 0 {
+		info = nil
+	}
+	for a.said < len(a.def.GetResponseData()) {
+		if err := a.next(info); err != nil {
+			return err
+		}
+		info = nil
+	}
+	return failure(a.def.GetError(), info)
+}
+
+// answer is that of a method without a server's stream.
+func answer(
+	ctx context.Context, def *pb.UnaryResponseDefinition, all ...proto.Message,
+) (*pb.ConformancePayload, error) {
+	if err := setMetadata(ctx, def); err != nil {
+		return nil, err
+	}
+	time.Sleep(time.Duration(def.GetResponseDelayMs()) * time.Millisecond)
+	info := asked(ctx, all...)
+	if err := failure(def.GetError(), info); err != nil {
+		return nil, err
+	}
+	return &pb.ConformancePayload{Data: def.GetResponseData(), RequestInfo: info}, nil
+}
+
+func setMetadata(ctx context.Context, def interface {
+	GetResponseHeaders() []*pb.Header
+	GetResponseTrailers() []*pb.Header
+}) error {
+	if err := grpc.SetHeader(ctx, toMetadata(def.GetResponseHeaders())); err != nil {
+		return err
+	}
+	return grpc.SetTrailer(ctx, toMetadata(def.GetResponseTrailers()))
+}
+
+// failure is an error with what was asked among its details.
+func failure(e *pb.Error, info *pb.ConformancePayload_RequestInfo) error {
+	if e == nil {
+		return nil
+	}
+	s := &status.Status{Code: int32(e.GetCode()), Message: e.GetMessage(), Details: e.GetDetails()}
+	if info != nil {
+		s.Details = append(s.Details, packed(info))
+	}
+	return grpcstatus.ErrorProto(s)
+}
+
+// asked is what the runner wants to hear of a request.
+func asked(ctx context.Context, all ...proto.Message) *pb.ConformancePayload_RequestInfo {
+	md, _ := metadata.FromIncomingContext(ctx)
+	info := &pb.ConformancePayload_RequestInfo{RequestHeaders: fromMetadata(md)}
+	if at, ok := ctx.Deadline(); ok {
+		info.TimeoutMs = proto.Int64(time.Until(at).Milliseconds())
+	}
+	for _, m := range all {
+		info.Requests = append(info.Requests, packed(m))
+	}
+	return info
+}
+
+func packed(m proto.Message) *anypb.Any {
+	a, err := anypb.New(m)
+	if err != nil {
+		panic(err) // it has come as such
+	}
+	return a
+}
+
+// Binary metadata is base64 in the runner's messages.
+
+func toMetadata(headers []*pb.Header) metadata.MD {
+	md := metadata.MD{}
+	for _, h := range headers {
+		for _, v := range h.GetValue() {
+			if strings.HasSuffix(strings.ToLower(h.GetName()), "-bin") {
+				b, err := base64.RawStdEncoding.DecodeString(strings.TrimRight(v, "="))
+				if err != nil {
+					panic(err)
+				}
+				v = string(b)
+			}
+			md.Append(h.GetName(), v)
+		}
+	}
+	return md
+}
+
+func fromMetadata(md metadata.MD) []*pb.Header {
+	var headers []*pb.Header
+	for name, values := range md {
+		h := &pb.Header{Name: name}
+		for _, v := range values {
+			if strings.HasSuffix(name, "-bin") {
+				v = base64.RawStdEncoding.EncodeToString([]byte(v))
+			}
+			h.Value = append(h.Value, v)
+		}
+		headers = append(headers, h)
+	}
+	return headers
+}

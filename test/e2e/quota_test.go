@@ -1,0 +1,97 @@
+package e2e
+
+import (
+	"context"
+	"testing"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/test/harness/etcdproc"
+)
+
+// fullKV is an etcd that has reached its quota.
+type fullKV struct {
+	clientv3.KV
+	does, full bool // it does the next transaction, by which it is full; or it is full by now
+}
+
+func (kv *fullKV) Txn(ctx context.Context) clientv3.Txn { return &fullTxn{kv.KV.Txn(ctx), kv, false} }
+
+type fullTxn struct {
+	clientv3.Txn
+	kv     *fullKV
+	writes bool
+}
+
+func (t *fullTxn) If(cs ...clientv3.Cmp) clientv3.Txn { t.Txn.If(cs...); return t }
+func (t *fullTxn) Then(ops ...clientv3.Op) clientv3.Txn {
+	t.Txn.Then(ops...)
+	t.writes = true
+	return t
+}
+func (t *fullTxn) Else(ops ...clientv3.Op) clientv3.Txn { t.Txn.Else(ops...); return t }
+func (t *fullTxn) Commit() (*clientv3.TxnResponse, error) {
+	if !t.writes || !t.kv.does && !t.kv.full {
+		return t.Txn.Commit()
+	}
+	if t.kv.does {
+		t.kv.does, t.kv.full = false, true
+		if _, err := t.Txn.Commit(); err != nil {
+			return nil, err
+		}
+	}
+	return nil, rpctypes.ErrNoSpace
+}
+
+// TestQuotaIsReached: etcd does the transaction by which it reaches its quota, and says that it has
+// no space. So that one's outcome isn't known; those that it refuses from then on never take place.
+func TestQuotaIsReached(t *testing.T) {
+	var addrs []string
+	for _, node := range etcdproc.StartMembers(t, 3) { // some lag behind
+		addrs = append(addrs, node.Addr())
+	}
+	client := dialEtcd(t, addrs...)
+	kv := &fullKV{KV: client.KV}
+	client.KV = kv
+	e := election.NewEtcd(client, "full")
+	member := func(name string) election.Replica {
+		return election.Replica{Member: election.Member{Name: name, Incarnation: 1}, Addr: name + ":1",
+			PeerAddr: name + ":2"}
+	}
+	var first election.Registration
+	for _, name := range []string{"c", "b", "a"} {
+		var err error
+		if first, err = e.Register(t.Context(), member(name), election.Member{}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	epoch, err := e.Create(t.Context(), election.Group{ID: 1, Protocol: 1, Level: "stable"}, first)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for range 100 {
+		kv.does = true
+		err := e.AddInSync(t.Context(), epoch, member("b").Member)
+		kv.full = false
+		now, readErr := e.Read(t.Context())
+		if readErr != nil || !now.IsInSync(member("b").Member) {
+			t.Fatalf("in-sync are %v, %v", now.InSync, readErr)
+		}
+		if !election.IsUnknown(err) {
+			t.Fatalf("a change that has taken place: %v, want that nobody knows", err)
+		}
+		if err := e.RemoveInSync(t.Context(), epoch, member("b").Member); err != nil {
+			t.Fatal(err)
+		}
+	}
+	kv.full = true
+	if err := e.AddInSync(t.Context(), epoch, member("c").Member); err == nil || election.IsUnknown(err) {
+		t.Errorf("a change that was refused: %v, want that it hasn't taken place", err)
+	}
+	now, err := e.Read(t.Context())
+	if err != nil || now.IsInSync(member("c").Member) {
+		t.Errorf("in-sync are %v, %v", now.InSync, err)
+	}
+}

@@ -1,0 +1,28 @@
+package e2e
+
+import (
+	"testing"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/test/harness/cluster"
+)
+
+// Replicas and clients are brought to the next version of the library one by one, under load, and
+// one replica back and forth. The two versions work together, and no call fails.
+func TestLibraryIsUpgraded(t *testing.T) {
+	atEachLevel(t, func(t *testing.T, l understudy.Level) {
+		c, x, y := threeUnderLoad(t, l)
+		late := c.StartClient("late", "-speaks", "2")
+		late.Load(cluster.Steady)
+		x.Rest()
+		for _, step := range [][2]string{{"a", "2"}, {"b", "2"}, {"b", "1"}, {"c", "2"}, {"b", "2"}} {
+			r := c.Replica(step[0])
+			r.Terminate()
+			r.StartWith("-speaks", step[1])
+			c.AwaitInSync("a", "b", "c")
+			y.Await(20)
+			late.Await(20)
+		}
+		c.Finish().NoneFailed()
+	})
+}

@@ -1,0 +1,59 @@
+package modelcheck
+
+import (
+	"slices"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+)
+
+// This file has passive backups (FIG. 2), in scopes with Passive: they take the states of others
+// instead of turns.
+
+// state is another replica's, after some turns, which a passive backup has received.
+type state struct {
+	executed []turn
+	in       epoch // as which has ordered them; 0: there is none
+}
+
+func (s state) appendTo(b []byte) []byte {
+	b = appendInts(b, uint64(s.in), uint64(len(s.executed)))
+	for _, t := range s.executed {
+		b = t.appendTo(b)
+	}
+	return b
+}
+
+// isPassive says so of a replica: of the last ones in a scope.
+func (w *world) isPassive(i int8) bool { return int(i) >= w.scope.Replicas-w.scope.Passive }
+
+// mayPull says whether a passive backup may ask a donor for its state: one that is in the same
+// epoch, which has started there.
+func (w *world) mayPull(i, donor int8) bool {
+	r, d := w.replicas[i], w.replicas[donor]
+	if i == donor || !w.isPassive(i) || r.fate != up || r.backup == nil || d.fate != up || !w.inSync(donor) ||
+		w.isOut(d) || len(d.executed) <= max(len(r.executed), len(r.pulled.executed)) {
+		return false
+	}
+	e := r.backup.Epoch()
+	return d.primary != nil && d.primary.Epoch() == e ||
+		d.backup != nil && d.backup.Started() && d.backup.Epoch() == e && !w.isPassive(donor)
+}
+
+// pull: a passive backup has received a donor's state.
+func (w *world) pull(i, donor int8) {
+	w.g().left.Pulls--
+	r := w.r(i)
+	r.pulled = state{slices.Clone(w.replicas[donor].executed), r.backup.Epoch()}
+}
+
+// restores makes the state that was received the backup's own, as soon as it counts (R15).
+func (w *world) restores(i int8) {
+	r := w.replicas[i]
+	if r.fate != up || r.backup == nil || r.pulled.in == 0 {
+		return
+	}
+	if r = w.r(i); orderstate.Restored(r.backup, orderNum(len(r.pulled.executed)), r.pulled.in) {
+		w.say("S%d has the state after %d", i+1, len(r.pulled.executed))
+		r.executed, r.pulled = r.pulled.executed, state{}
+	}
+}

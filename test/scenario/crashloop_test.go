@@ -1,0 +1,137 @@
+package scenario
+
+import (
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	disks "github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+// supervise restarts crashed replicas until done returns true.
+func (g *scriptGroup) supervise(what string, done func() bool) {
+	g.t.Helper()
+	for deadline := time.Now().Add(2 * time.Minute); !done(); time.Sleep(100 * time.Millisecond) {
+		if time.Now().After(deadline) {
+			g.t.Fatalf("timed out waiting for %s", what)
+		}
+		for i := range g.crashed {
+			if g.crashed[i].Load() {
+				g.kill(i)
+				g.Start(i)
+			}
+		}
+	}
+}
+
+// skipPoison waits until a replica names a poison entry, and skips it as an operator would.
+func (g *scriptGroup) skipPoison(kind, method string) {
+	g.t.Helper()
+	var s replica.Status
+	g.supervise("a poison entry", func() bool {
+		if s = g.Replica(0).Status(); s.Poison.ID == "" {
+			s = g.Replica(1).Status()
+		}
+		return s.Poison.ID != ""
+	})
+	if !strings.HasPrefix(s.Poison.ID, kind) || s.Poison.Method != method ||
+		!strings.Contains(s.WaitsFor, s.Poison.ID) {
+		g.t.Errorf("the replica reports %+v and %q, want a %s of %s", s.Poison, s.WaitsFor, kind, method)
+	}
+	if err := g.Store().Client("test").Skip(g.t.Context(), s.Poison.ID, true); err != nil {
+		g.t.Fatal(err)
+	}
+}
+
+func (g *scriptGroup) isReady() bool {
+	return g.Replica(0).Status().WaitsFor == "" && g.Replica(1).Status().WaitsFor == ""
+}
+
+func TestCrashLoopIsNamedAndSkipped(t *testing.T) {
+	for _, tc := range []struct {
+		name, kind, method string
+		poison             func(*scriptGroup)
+		items              string
+	}{
+		{"after Once", "call", scriptRun, func(g *scriptGroup) { g.begin("once:x die") }, "a z"},
+		{"timer", "timer", scriptRun, func(g *scriptGroup) { g.run("timer:die timer:add:b") }, "a b z"},
+		// The second Once makes the first result durable. The cleanup must not receive that result.
+		{"stream", "call", scriptOpen, func(g *scriptGroup) { g.openStream("once:b", "once:x once:y die") }, "a b z"},
+	} {
+		for mode, opts := range map[string][]replica.Option{
+			"active": nil, "warm": {replica.Passive()}, "cold": {replica.Passive(replica.Cold)},
+		} {
+			t.Run(tc.name+"/"+mode, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					g := newScriptGroup(t, nil, disks.Sync, opts...)
+					g.run("add:a")
+					tc.poison(g)
+					g.skipPoison(tc.kind, tc.method)
+					g.supervise("both replicas", g.isReady)
+					g.run("add:z")
+					g.restart() // the skip also applies to later replays
+					g.wantItems(tc.items)
+					g.kill(g.Primary())
+					g.wantItems(tc.items)
+				})
+			})
+		}
+	}
+}
+
+func TestCrashLoopInRecovery(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := newScriptGroup(t, nil, disks.Sync)
+		g.run("add:a")
+		g.openStream("once:b")
+		g.begin("once:x die")
+		g.startRecovery()
+		g.skipPoison("call", scriptRun)
+		g.finishRecovery()
+		g.wantItems("a b")
+	})
+}
+
+// The called group must not take the next call for a duplicate of the skipped entry's call.
+func TestSkipAfterNestedCall(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		back := newScriptGroup(t, nil, disks.Sync)
+		front := newScriptGroup(t, back, disks.Sync)
+		front.run("call:add:a")
+		front.begin("call:add:b die")
+		front.skipPoison("call", scriptRun)
+		front.supervise("both replicas", front.isReady)
+		front.run("call:add:c")
+		back.wantItems("a b c")
+	})
+}
+
+func TestKillsDuringOneEntryNeedNoOperator(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := newScriptGroup(t, nil, disks.Sync)
+		g.begin("once:a")
+		for range 4 {
+			g.keys.Clear()
+			g.restart()
+			g.supervise("the side effect", func() (started bool) {
+				for range g.keys.Range {
+					started = true
+				}
+				return started
+			})
+		}
+		g.wantItems("a")
+	})
+}
+
+func TestCrashLoopOfOneBackupNeedsNoOperator(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := newScriptGroup(t, nil, disks.Sync)
+		g.run("once:a die:1")
+		g.supervise("the backup", func() bool { return !g.crashed[1].Load() && g.isReady() })
+		g.kill(0)
+		g.wantItems("a")
+	})
+}

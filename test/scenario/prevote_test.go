@@ -1,0 +1,289 @@
+package scenario
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
+)
+
+// linkFault disconnects a backup from another host until the link is healed.
+type linkFault func(c *understudytest.Cluster, backup, other string)
+
+func refuseBoth(c *understudytest.Cluster, a, b string) {
+	c.Network().Refuse(simnet.Link{From: a, To: b})
+	c.Network().Refuse(simnet.Link{From: b, To: a})
+}
+
+// resetAtBackup is the worst case: the backup notices at once, the primary only by a timeout.
+func resetAtBackup(c *understudytest.Cluster, backup, other string) {
+	c.Network().ResetEnd(backup, other)
+	partition(c, backup, other)
+}
+
+var linkFaults = []struct {
+	name  string
+	apply linkFault
+}{
+	{"refused", refuseBoth},
+	{"reset at the backup", resetAtBackup},
+	{"black hole", partition},
+	{"outbound black hole", cut},
+	{"inbound black hole", func(c *understudytest.Cluster, backup, other string) { cut(c, other, backup) }},
+}
+
+func (f linkFault) between(c *understudytest.Cluster, side, rest []string) {
+	for _, a := range side {
+		for _, b := range rest {
+			f(c, a, b)
+		}
+	}
+}
+
+func hostNames(prefix string, n int) (names []string) {
+	for i := range n {
+		names = append(names, fmt.Sprint(prefix, i))
+	}
+	return names
+}
+
+// dialWitnesses connects n idle clients and returns their hosts. A test that needs a live primary
+// to be deposed disconnects them from it.
+func dialWitnesses(t *testing.T, c *understudytest.Cluster, n int) []string {
+	hosts := hostNames("witness", n)
+	for _, host := range hosts {
+		if _, err := get(t.Context(), c.Dial(host)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return hosts
+}
+
+// Backups that reach etcd and each other, but not the primary, are evicted and no call fails.
+func TestIsolatedBackupIsEvicted(t *testing.T) {
+	// Clients that send to every replica, that let the primary relay, and that are idle.
+	pauses := []time.Duration{10 * time.Millisecond, 300 * time.Millisecond, time.Hour}
+	for i, tc := range []struct{ replicas, isolated, clientsCutOff int }{
+		{2, 1, 2}, {2, 1, 0}, {3, 1, 2}, {3, 1, 0}, {3, 2, 2}, {3, 2, 1}, {3, 2, 0}, {5, 1, 2}, {5, 3, 2},
+	} {
+		for k, fault := range linkFaults {
+			level, pause := levels[(i+k/2)%len(levels)], pauses[(i+k)%len(pauses)]
+			t.Run(fmt.Sprintf("%v/%s/%v/%v", tc, fault.name, level, pause), func(t *testing.T) {
+				t.Parallel()
+				synctest.Test(t, func(t *testing.T) {
+					c := understudytest.New(t, tc.replicas, registerLedger, understudytest.Level(level),
+						understudytest.Logger(verbose))
+					l := startLoad(t, c, 2, pause)
+					time.Sleep(min(5*pause, 1500*time.Millisecond))
+					replicas, left := hostNames("replica", tc.replicas), tc.replicas-tc.isolated
+					side, rest := replicas[left:], slices.Concat(replicas[:left], hostNames("client", tc.clientsCutOff))
+					epoch := c.View().Epoch
+
+					fault.apply.between(c, side, rest)
+					time.Sleep(100 * time.Millisecond)
+					l.every(max(pause, 100*time.Millisecond))
+					time.Sleep(700 * time.Millisecond)
+					if view := c.View(); view.Epoch != epoch || len(view.InSync) != left {
+						t.Errorf("primary %v, in-sync %v; want %v evicted", view.Primary, view.InSync, side)
+					}
+					linkFault(mend).between(c, side, rest)
+					l.settle(others(tc.replicas))
+				})
+			})
+		}
+	}
+}
+
+// Backups that lost their clients earlier must not conclude that the group has none.
+func TestBackupsIsolatedInTwoStepsAreEvicted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose))
+		l := startLoad(t, c, 1, 50*time.Millisecond)
+		for _, other := range []string{"client0", "replica0"} {
+			time.Sleep(200 * time.Millisecond)
+			refuseBoth(c, "replica1", other)
+			refuseBoth(c, "replica2", other)
+		}
+		time.Sleep(200 * time.Millisecond)
+		if view := c.View(); view.Primary.Name != "replica0" || len(view.InSync) != 1 {
+			t.Errorf("primary %v, in-sync %v; want replica0 alone", view.Primary, view.InSync)
+		}
+		l.finish()
+		l.check([]int{0})
+	})
+}
+
+// timeToElection returns how long it takes until the store names a primary other than replica0.
+func timeToElection(c *understudytest.Cluster) time.Duration {
+	start := time.Now()
+	for c.View().Primary.Name == "replica0" && time.Since(start) < 10*time.Second {
+		time.Sleep(time.Millisecond)
+	}
+	return time.Since(start)
+}
+
+// Witnesses cost a failover no more than a round trip. A survivor without any still takes over.
+func TestPreVoteDelayAfterPrimaryFailure(t *testing.T) {
+	const ms = time.Millisecond
+	for _, tc := range []struct {
+		name                      string
+		replicas, failed, clients int
+		silently                  bool
+		min, max                  time.Duration
+	}{
+		{"one of two", 2, 1, 2, false, 0, 2 * ms},
+		{"one of three", 3, 1, 2, false, 0, 2 * ms},
+		{"one of three without clients", 3, 1, 0, false, 0, 2 * ms},
+		{"two of three", 3, 2, 2, false, 0, 2 * ms},
+		{"two of three with many clients", 3, 2, 40, false, 0, 2 * ms},
+		{"four of five", 5, 4, 1, false, 0, 2 * ms},
+		{"one of two silently", 2, 1, 2, true, 0, 660 * ms},
+		{"one of three silently", 3, 1, 2, true, 0, 660 * ms},
+		{"one of two without clients", 2, 1, 0, false, 1500 * ms, 1550 * ms},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				c := understudytest.New(t, tc.replicas, registerLedger, understudytest.Logger(verbose))
+				defer startLoad(t, c, tc.clients, time.Hour).finish()
+				time.Sleep(150 * ms)
+				for i := range tc.failed {
+					defer c.Kill(i)
+					if tc.silently {
+						c.Network().Pause(fmt.Sprint("replica", i))
+						c.Link(i).Cut()
+					} else {
+						c.Crash(i)
+					}
+				}
+				if took := timeToElection(c); took < tc.min || took > tc.max {
+					t.Errorf("the election took %v, want %v to %v", took, tc.min, tc.max)
+				}
+			})
+		})
+	}
+}
+
+// A backup that the primary does not evict waits for the primary's registration to expire, if the
+// MinInSync floor keeps it in-sync or if its election would abandon clients.
+func TestUnwitnessedBackupWaitsForPrimaryRegistration(t *testing.T) {
+	for _, tc := range []struct{ minInSync, clients int }{{2, 0}, {1, 1}} {
+		t.Run(fmt.Sprintf("%+v", tc), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := understudytest.New(t, 2, registerLedger, understudytest.Level(understudy.Stable),
+					understudytest.ReplicaOptions(replica.MinInSync(tc.minInSync)), understudytest.Logger(verbose),
+					slow(func(_ string, s *slowStore) {
+						s.remove = func(ctx context.Context, _ uint64, _ election.Member) error {
+							<-ctx.Done()
+							return ctx.Err()
+						}
+					}))
+				defer startLoad(t, c, tc.clients, time.Hour).finish()
+				time.Sleep(150 * time.Millisecond)
+				refuseBoth(c, "replica1", "replica0")
+				refuseBoth(c, "replica1", "client0")
+				time.Sleep(5 * time.Second)
+				if p := c.View().Primary; p.Name != "replica0" {
+					t.Errorf("%v deposed a registered primary", p)
+				}
+				c.Kill(0)
+				if took := timeToElection(c); took > 2100*time.Millisecond {
+					t.Errorf("the election took %v, longer than the primary's registration lease", took)
+				}
+			})
+		})
+	}
+}
+
+// After an etcd outage the primary cannot renew its lease while a backup is unreachable. Clients
+// that reach both are witnesses then, or the group would stall until the partition heals.
+func TestClientsWitnessExpiredPrimaryLease(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := understudytest.New(t, 2, registerLedger, understudytest.Logger(verbose))
+		l := startLoad(t, c, 2, 50*time.Millisecond)
+		time.Sleep(150 * time.Millisecond)
+		c.Store().SetDown(true)
+		time.Sleep(1100 * time.Millisecond)
+		refuseBoth(c, "replica1", "replica0")
+		c.Store().SetDown(false)
+		if took := timeToElection(c); took > time.Second {
+			t.Errorf("the election took %v", took)
+		}
+		mend(c, "replica1", "replica0")
+		l.settle(others(2))
+	})
+}
+
+// A backup that reaches only etcd must not keep the primary from renewing an expired lease.
+func TestLeaseIsRenewedDespiteIsolatedBackup(t *testing.T) {
+	for i, tc := range []struct {
+		replicas, minInSync int
+		cutOff              []string
+	}{
+		{2, 1, []string{"replica0", "client"}},
+		{3, 2, []string{"replica0", "replica2", "client"}},
+		{3, 1, []string{"replica0"}}, // replica2 vetoes its campaign
+	} {
+		runFloor(t, fmt.Sprint(tc), tc.replicas, registerLedger, func(t *testing.T, g floorGroup) {
+			epoch := g.View().Epoch
+			g.Store().SetDown(true)
+			time.Sleep(1100 * time.Millisecond)
+			linkFaults[i].apply.between(g.Cluster, []string{"replica1"}, tc.cutOff)
+			g.Store().SetDown(false)
+			ctx, cancel := context.WithTimeout(t.Context(), 6*time.Second)
+			defer cancel()
+			if _, err := add(ctx, g.conn, "write"); err != nil || g.View().Epoch != epoch {
+				t.Fatalf("write returned %v in epoch %d, want success in epoch %d", err, g.View().Epoch, epoch)
+			}
+			linkFault(mend).between(g.Cluster, []string{"replica1"}, tc.cutOff)
+			g.wantWrites(tc.replicas, 2)
+		}, minInSync(tc.minInSync))
+	}
+}
+
+// The first client of a group is a witness without a session, unless it reaches the primary.
+func TestNewClientIsWitness(t *testing.T) {
+	for _, crashed := range []bool{true, false} {
+		t.Run(fmt.Sprint("crashed=", crashed), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := understudytest.New(t, 2, registerLedger, understudytest.Logger(verbose))
+				want, limit := "replica0", time.Second
+				if crashed {
+					want, limit = "replica1", 100*time.Millisecond
+					c.Crash(0)
+					defer c.Kill(0)
+				} else {
+					resetAtBackup(c, "replica1", "replica0")
+				}
+				time.Sleep(30 * time.Millisecond)
+				start := time.Now()
+				_, err := add(t.Context(), c.Dial("client"), "write")
+				if took, got := time.Since(start), c.View().Primary.Name; err != nil || took > limit || got != want {
+					t.Errorf("%s returned %v after %v, want success at %s within %v", got, err, took, want, limit)
+				}
+			})
+		})
+	}
+}
+
+// The primary and its clients reach only etcd, and the floor retains the backups. New clients must
+// be able to start a failover, because the primary's registration never expires.
+func TestNewClientReplacesIsolatedPrimary(t *testing.T) {
+	runFloor(t, "stable", 3, registerLedger, func(t *testing.T, g floorGroup) {
+		linkFault(refuseBoth).between(g.Cluster, []string{"replica0", "client"}, []string{"replica1", "replica2"})
+		refuseBoth(g.Cluster, "replica0", "new")
+		ctx, cancel := context.WithTimeout(t.Context(), 8*time.Second)
+		defer cancel()
+		if n, err := get(ctx, g.Dial("new")); n != 1 || err != nil {
+			t.Errorf("read returned %d, %v, want 1", n, err)
+		}
+	})
+}

@@ -1,0 +1,221 @@
+package scenario
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
+	disks "github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+// restart stops replica i gracefully, and waits until it is ready with release r.
+func (d *deployment) restart(r release, i int) {
+	d.t.Helper()
+	d.stop(i)
+	d.start(r, i)
+	d.awaitReady(i)
+}
+
+// schedule sets timers that call Add after timerDelay, and List after twice that time.
+func (d *deployment) schedule() {
+	d.t.Helper()
+	if _, err := d.call("List", "schedule"); err != nil {
+		d.t.Fatal(err)
+	}
+}
+
+// startSlowEffect returns while the primary is inside a side effect.
+func (d *deployment) startSlowEffect() {
+	go func() { _, _ = d.call("Add", "slow") }()
+	time.Sleep(300 * time.Millisecond)
+}
+
+func TestReleaseKeepsTimerOfMissingMethod(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newDeployment(t, 2, disks.Sync)
+		d.schedule()
+		d.restart(release{"2", "drops"}, 1)
+		d.restart(release1, 0)
+		time.Sleep(3 * timerDelay) // the new release leads, and fires only the second timer
+		if s := d.Replica(0).Status(); s.Difference != nil {
+			t.Errorf("mismatch: %+v", s.Difference)
+		}
+		d.restart(release1, 1)
+		time.Sleep(time.Second)
+		d.wantGuests("Late")
+	})
+}
+
+func TestReleaseReplayDetectsRejectedTimer(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newDeployment(t, 1, disks.Sync)
+		d.schedule()
+		time.Sleep(time.Second)
+		d.PowerCut(0)
+		d.start(release{"2", "drops"}, 0)
+		time.Sleep(3 * time.Second)
+		if d.Replica(0).Status().Quarantine == "" {
+			t.Error("the replay lost a timer, and the replica is not quarantined")
+		}
+	})
+}
+
+func TestQuarantineAppliesToRecoverFrom(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		old, r := fakedisk.New(disks.Sync, time.Millisecond), release{"2", "lowers"}
+		defer old.Leave()
+		d := newDeployment(t, 2, disks.Sync)
+		d.options = []replica.Option{replica.Journal(old.Open())}
+		d.restart(r, 1)
+		d.add(2*time.Second, "Ann") // the primary's checkpoint leaves nothing to replay
+		group := d.View().Group.ID
+		d.Kill(1)
+		d.Kill(0)
+		old.Leave()
+		time.Sleep(5 * time.Second)
+		empty := fakedisk.New(disks.Sync, time.Millisecond)
+		defer empty.Leave()
+		d.options = []replica.Option{replica.Journal(empty.Open()), replica.RecoverFrom(old.Open())}
+		d.start(r, 1)
+		time.Sleep(3 * time.Second)
+		if q := d.Replica(1).Status().Quarantine; !strings.Contains(q, "/guests.Add/Do") || d.View().Group.ID != group {
+			t.Fatalf("quarantine = %q; want the mismatch, and the old group", q)
+		}
+		d.promote(1)
+		d.conn = d.Dial("another")
+		d.wantGuests("Ann")
+		d.Kill(1) // before its disk goes away
+	})
+}
+
+// The replica runs the primary's build, so it finds the mismatch only after its election.
+func TestQuarantinedPrimaryHandsOverInsideSideEffect(t *testing.T) {
+	for _, minInSync := range []int{1, 2} {
+		for _, standby := range []replica.Standby{replica.Warm, replica.Cold} {
+			for faulty := 1; faulty <= 2; faulty++ { // either backup may win the election
+				t.Run(fmt.Sprint(minInSync, standby, faulty), func(t *testing.T) {
+					synctest.Test(t, func(t *testing.T) {
+						d := newDeployment(t, 3, disks.Sync, replica.Passive(standby), replica.MinInSync(minInSync))
+						d.restart(release{"1", "lowers"}, faulty)
+						d.add(time.Second, "Ann")
+						d.startSlowEffect()
+						d.Kill(0)
+						d.wantGuests("Ann slow")
+						d.awaitReady(1, 2)
+						d.start(release1, 0)
+						d.awaitReady(0)
+						d.stop(0, 3-faulty)
+						d.start(release1, 0)
+						d.awaitReady(0)
+						d.wantGuests("Ann slow")
+						if n := d.effects.Load(); n != 1 {
+							t.Errorf("%d side effects, want 1", n)
+						}
+					})
+				})
+			}
+		}
+	}
+}
+
+func TestQuarantinedPrimaryPerformsNoSideEffect(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newDeployment(t, 1, disks.Sync)
+		d.add(time.Second, "Ann")
+		d.startSlowEffect()
+		d.PowerCut(0)
+		d.start(release{"1", "lowers"}, 0)
+		d.wantRefusal(0)
+		d.promote(0)
+		d.wantGuests("ann slow")
+		if n := d.effects.Load(); n != 1 {
+			t.Errorf("%d side effects, want 1", n)
+		}
+	})
+}
+
+func TestReleaseWritesNoCheckpointBeforeComparison(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newDeployment(t, 2, disks.Sync)
+		d.restart(release{"2", "lowers"}, 1)
+		d.wantGuests("")
+		go func() { _, _ = d.call("Add", "Tardy") }() // the backup finishes long before the primary
+		time.Sleep(300 * time.Millisecond)
+		d.stop(1)
+		time.Sleep(5 * time.Second)
+		d.start(release1, 1) // continues from its own journal
+		d.awaitReady(1)
+		time.Sleep(time.Second)
+		if s := d.Replica(1).Status(); s.Difference != nil {
+			t.Errorf("the journal held the faulty release's state: %+v", s.Difference)
+		}
+		d.PowerCut(0)
+		d.wantGuests("Tardy")
+	})
+}
+
+func TestQuarantinedBackupCountsTowardsMinInSync(t *testing.T) {
+	for _, promote := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			d := newDeployment(t, 2, disks.Sync, replica.MinInSync(2))
+			d.restart(release{"2", "lowers"}, 1)
+			d.add(2*time.Second, "Ann")
+			d.add(time.Second, "bob")
+			d.PowerCut(0)
+			d.wantRefusal(1)
+			if promote {
+				d.promote(1)
+			}
+			d.start(release1, 0)
+			d.awaitReady(0)
+			time.Sleep(time.Second)
+			d.wantGuests("Ann bob")
+		})
+	}
+}
+
+func TestStaleDirectoryDefersToQuarantinedPeer(t *testing.T) {
+	for _, minInSync := range []int{1, 2} {
+		for _, promote := range []bool{false, true} {
+			t.Run(fmt.Sprint(minInSync, promote), func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					disk, floor := fakedisk.New(disks.Sync, 0), replica.MinInSync(minInSync)
+					defer disk.Leave()
+					d, r := newDeployment(t, 2, disks.Sync, floor), release{"2", "lowers"}
+					d.options = []replica.Option{floor, replica.Journal(disk.Open())}
+					d.restart(release1, 1)
+					stale := disk.Snapshot()
+					defer stale.Leave()
+					d.add(31*time.Second, "Ann") // now in a checkpoint
+					d.add(time.Second, "Bob")
+					d.PowerCut(0, 1)
+					time.Sleep(3 * time.Second)
+					d.options = []replica.Option{floor, replica.Journal(stale.Open())}
+					d.start(release1, 1)
+					d.options = []replica.Option{floor}
+					d.start(r, 0)
+					time.Sleep(15 * time.Second)
+					if got, err := d.call("List", ""); err == nil {
+						t.Fatalf("the group serves %q", got)
+					}
+					want := "Ann Bob"
+					if promote {
+						d.promote(0)
+						want = "Ann bob"
+					} else {
+						d.stop(0)
+						time.Sleep(15 * time.Second) // longer than a takeover waits for an absent peer
+						d.start(release1, 0)
+					}
+					d.awaitReady(0, 1)
+					d.wantGuests(want)
+					d.Kill(1) // before its disk goes away
+				})
+			})
+		}
+	}
+}

@@ -1,0 +1,221 @@
+package scenario
+
+import (
+	"context"
+	"fmt"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
+	disks "github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+// forEachMode runs f on a group with one item. upgrade changes the release of later processes.
+func forEachMode(t *testing.T, f func(g *scriptGroup, upgrade func())) {
+	for name, mode := range map[string]replica.Option{
+		"active": replica.MinInSync(1), "floor": replica.MinInSync(2), "cold": replica.Passive(replica.Cold),
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				opts := []replica.Option{replica.Version("1"), replica.CompatibleWith("0"), mode}
+				g := newScriptGroup(t, nil, disks.Sync, opts...)
+				g.run("add:a")
+				f(g, func() { opts[0], opts[1] = replica.Version("2"), replica.CompatibleWith("1") })
+			})
+		})
+	}
+}
+
+// promoteQuarantined promotes the first quarantined replica that accepts it.
+func (g *scriptGroup) promoteQuarantined() {
+	g.t.Helper()
+	g.supervise("a promotion", func() bool {
+		ctx, cancel := context.WithTimeout(g.t.Context(), 30*time.Second)
+		defer cancel()
+		return g.Replica(0).Promote(ctx, false) == nil || g.Replica(1).Promote(ctx, false) == nil
+	})
+}
+
+// checkDurable checks that the group has the items, accepts a write, and survives an outage.
+func (g *scriptGroup) checkDurable(items string) {
+	g.t.Helper()
+	g.supervise("both replicas", g.isReady)
+	g.run("add:z")
+	g.restart()
+	g.wantItems(items + " z")
+}
+
+func (g *scriptGroup) awaitPoison() {
+	g.t.Helper()
+	g.supervise("a poison entry", func() bool {
+		return g.Replica(0).Status().Poison.ID != "" || g.Replica(1).Status().Poison.ID != ""
+	})
+}
+
+func TestRecoveryWithOverdueEffect(t *testing.T) {
+	forEachMode(t, func(g *scriptGroup, upgrade func()) {
+		g.openStream("add:b")
+		g.run("timer:once:c")
+		upgrade()
+		g.startRecovery()
+		time.Sleep(5 * time.Second)
+		g.finishRecovery()
+		time.Sleep(2 * time.Second)
+		g.checkDurable("a b c")
+	})
+}
+
+func TestRecoveryFromCheckpointTwice(t *testing.T) {
+	forEachMode(t, func(g *scriptGroup, _ func()) {
+		g.run("timer:add:b")
+		_ = g.Replica(1).Stop(g.t.Context())
+		_ = g.Replica(0).Stop(g.t.Context())
+		g.startRecovery()
+		g.finishRecovery()
+		g.restart()
+		time.Sleep(35 * time.Second)
+		g.startRecovery()
+		g.finishRecovery()
+		g.checkDurable("a b")
+	})
+}
+
+func TestStopDuringRecovery(t *testing.T) {
+	forEachMode(t, func(g *scriptGroup, _ func()) {
+		g.openStream("once:c")
+		g.begin("once:b")
+		g.startRecovery()
+		time.Sleep(800 * time.Millisecond)
+		_ = g.Replica(0).Stop(g.t.Context())
+		g.Kill(0)
+		g.closeDisks(0)
+		g.Start(0)
+		g.finishRecovery()
+		g.checkDurable("a b c")
+	})
+}
+
+func TestSkipSurvivesUpgrade(t *testing.T) {
+	for kind, steps := range map[string]string{"call": "once:x once:y die", "timer": "timer:once:x,once:y,die"} {
+		t.Run(kind, func(t *testing.T) {
+			forEachMode(t, func(g *scriptGroup, upgrade func()) {
+				g.begin(steps)
+				g.skipPoison(kind, scriptRun)
+				g.supervise("both replicas", g.isReady)
+				upgrade()
+				g.checkDurable("a")
+			})
+		})
+	}
+}
+
+func TestSkipOfAcknowledgedCallNeedsPromotion(t *testing.T) {
+	forEachMode(t, func(g *scriptGroup, _ func()) {
+		g.run("code add:x")
+		g.run("add:b")
+		time.Sleep(time.Second)
+		g.code.Store(wrapperspb.String("die"))
+		g.crash(0)
+		g.crash(1)
+		g.skipPoison("call", scriptRun)
+		g.promoteQuarantined()
+		g.checkDurable("a b")
+	})
+}
+
+func TestCrashLoopEndsWithFixedRelease(t *testing.T) {
+	for fix, items := range map[string]string{"once:b once:c": "a b c", "reject": "a"} {
+		t.Run(fix, func(t *testing.T) {
+			forEachMode(t, func(g *scriptGroup, upgrade func()) {
+				g.code.Store(wrapperspb.String("once:b once:c die"))
+				g.begin("code")
+				g.awaitPoison()
+				g.crash(0)
+				g.crash(1)
+				g.code.Store(wrapperspb.String(fix))
+				upgrade()
+				if fix == "reject" { // the call may have succeeded before the crash
+					g.promoteQuarantined()
+				}
+				g.checkDurable(items)
+			})
+		})
+	}
+}
+
+// A copy must not lose its mark by a checkpoint while it waits for the other replicas.
+func TestCopyWaitsAcrossStopAndUpgrade(t *testing.T) {
+	for _, age := range []time.Duration{0, 35 * time.Second} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newRollbackCluster(t, understudy.Stable, disks.Sync, replica.Version("1"))
+			time.Sleep(age)
+			old := c.disks[2].Copy()
+			c.write(5)
+			time.Sleep(age)
+			c.outage()
+			c.disks[2], c.options = old, []replica.Option{replica.Version("2"), replica.CompatibleWith("1")}
+			c.boot(35*time.Second, 2)
+			_ = c.Replica(2).Stop(c.t.Context())
+			c.Kill(2)
+			old.Leave()
+			c.boot(15*time.Second, 2, 0, 1)
+			c.checkIntact()
+		})
+	}
+}
+
+// After a shutdown only the last MinInSync replicas are in-sync. If all of those are stale, the
+// other journals can only be set aside.
+func TestStaleDirectoryOfLastReplicaToStop(t *testing.T) {
+	for _, minInSync := range []int{1, 2} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newRollbackCluster(t, understudy.Stable, disks.Sync, replica.MinInSync(minInSync))
+			old := c.disks[2].Copy()
+			c.write(5)
+			for i, d := range c.disks {
+				_ = c.Replica(i).Stop(t.Context())
+				c.Kill(i)
+				d.Leave()
+				time.Sleep(time.Second)
+			}
+			c.disks[2] = old
+			c.boot(2*time.Second, 2, 0, 1)
+			if minInSync > 1 {
+				c.checkIntact()
+			} else if len(c.disks[0].Aside()) != 1 || len(c.disks[1].Aside()) != 1 {
+				t.Error("the intact journals were not set aside")
+			}
+		})
+	}
+}
+
+func TestRepeatedRecoveryNamesTheRemedy(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newRollbackCluster(t, understudy.Stable, disks.Sync)
+		c.outage()
+		recoverFrom := func(old *fakedisk.Disk, opts ...replica.Option) {
+			old = old.Snapshot()
+			t.Cleanup(old.Leave)
+			c.disks[0], c.options = fakedisk.New(disks.Sync, 0), append(opts, replica.RecoverFrom(old.Open()))
+			c.boot(time.Second, 0)
+		}
+		kill := func() {
+			c.Kill(0)
+			c.disks[0].Leave()
+			time.Sleep(3 * time.Second)
+		}
+		recoverFrom(c.disks[1])
+		id := fmt.Sprintf("%x", c.View().Group.ID)
+		kill()
+		recoverFrom(c.disks[2])
+		c.log.wants(t, "ignoring RecoverFrom", id)
+		kill()
+		recoverFrom(c.disks[2], replica.ReplaceGroup(id))
+		c.write(1)
+	})
+}

@@ -1,0 +1,423 @@
+package scenario
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	disks "github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
+)
+
+// release is the code of one version of the guest list.
+type release struct {
+	version string
+	defect  string // how it handles Add: "rejects", "lowers", "drops" (the method), "effect" or ""
+}
+
+var (
+	release1 = release{version: "1"}
+	strict   = release{"2", "rejects"}
+	// faultyReleases includes one that changes its behaviour without changing build or version.
+	faultyReleases = []release{strict, {"2", "lowers"}, {"2", "drops"}, {"2", "effect"}, {"1", "lowers"}}
+)
+
+// guestList is a service whose behaviour depends on its release.
+type guestList struct {
+	release
+	d      *deployment
+	guests []string
+}
+
+func (g *guestList) Snapshot() (func(io.Writer) error, error) {
+	guests := slices.Clone(g.guests)
+	return func(w io.Writer) error { return json.NewEncoder(w).Encode(guests) }, nil
+}
+
+func (g *guestList) Restore(r io.Reader) error { return json.NewDecoder(r).Decode(&g.guests) }
+
+func (g *guestList) add(ctx context.Context, in *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {
+	name := in.GetValue()
+	time.Sleep(time.Millisecond) // the entry reaches the journals before its checksum exists
+	switch {
+	case g.defect == "rejects" || name == "":
+		return nil, status.Errorf(codes.InvalidArgument, "version %s rejects %q", g.version, name)
+	case name == "slow":
+		_, _ = understudy.Once(ctx, func(ctx context.Context) ([]byte, error) {
+			select {
+			case <-time.After(time.Second):
+				g.d.effects.Add(1)
+			case <-ctx.Done():
+			}
+			return nil, nil
+		})
+	case g.defect == "lowers":
+		name = strings.ToLower(name)
+	case name == "Tardy":
+		time.Sleep(3 * time.Second)
+	case g.defect == "effect" || name == "Vip":
+		_, _ = understudy.Once(ctx, func(context.Context) ([]byte, error) { g.d.effects.Add(1); return nil, nil })
+	}
+	g.guests = append(g.guests, name)
+	return wrapperspb.String(name), nil
+}
+
+const timerDelay = 5 * time.Second
+
+// list returns the guests; on request in an order that depends on when it runs.
+func (g *guestList) list(ctx context.Context, in *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {
+	if now := understudy.Now(ctx); in.GetValue() == "schedule" {
+		_ = understudy.At(ctx, now.Add(timerDelay), "/guests.Add/Do", wrapperspb.String("Late"))
+		_ = understudy.At(ctx, now.Add(2*timerDelay), "/guests.List/Do", wrapperspb.String(""))
+	}
+	guests := slices.Clone(g.guests)
+	if in.GetValue() == "unsorted" && g.d.reversed.Load() {
+		slices.Reverse(guests)
+	}
+	return wrapperspb.String(strings.Join(guests, " ")), nil
+}
+
+var (
+	guestAddDesc  = testservice.Describe("guests.Add", testservice.Unary("Do", (*guestList).add))
+	guestListDesc = testservice.Describe("guests.List", testservice.Unary("Do", (*guestList).list))
+)
+
+// deployment is a group of guest lists at Stable whose replicas can change their release.
+type deployment struct {
+	*understudytest.Cluster
+	t        *testing.T
+	conn     *grpc.ClientConn
+	next     release          // of the next process that starts
+	options  []replica.Option // of the next process that starts
+	effects  atomic.Int32
+	reversed atomic.Bool
+}
+
+func newDeployment(t *testing.T, n int, durability disks.Durability, opts ...replica.Option) *deployment {
+	d := &deployment{t: t, next: release1, options: opts}
+	d.Cluster = understudytest.New(t, n, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+		g := &guestList{release: d.next, d: d}
+		if s.RegisterService(&guestListDesc, g); g.defect != "drops" {
+			s.RegisterService(&guestAddDesc, g)
+		}
+		return g
+	}, understudytest.Level(understudy.Stable), understudytest.Journals(durability), understudytest.Logger(verbose),
+		understudytest.EachReplica(func(string) []replica.Option {
+			return append([]replica.Option{replica.Version(d.next.version), replica.CompatibleWith("0")}, d.options...)
+		}))
+	d.conn = d.Dial("client")
+	return d
+}
+
+func (d *deployment) call(service, request string) (string, error) {
+	ctx, cancel := context.WithTimeout(d.t.Context(), 5*time.Second)
+	defer cancel()
+	out := new(wrapperspb.StringValue)
+	err := d.conn.Invoke(ctx, "/guests."+service+"/Do", wrapperspb.String(request), out)
+	return out.GetValue(), err
+}
+
+// add adds guests, and then waits for the given time.
+func (d *deployment) add(wait time.Duration, names ...string) {
+	d.t.Helper()
+	for _, name := range names {
+		if _, err := d.call("Add", name); err != nil {
+			d.t.Fatal(err)
+		}
+	}
+	time.Sleep(wait)
+}
+
+func (d *deployment) stop(replicas ...int) {
+	for _, i := range replicas {
+		_ = d.Replica(i).Stop(d.t.Context())
+		if err := d.Ended(i); err != nil {
+			d.t.Fatal(err)
+		}
+	}
+}
+
+func (d *deployment) start(r release, replicas ...int) {
+	d.next = r
+	for _, i := range replicas {
+		d.Start(i)
+	}
+}
+
+func (d *deployment) awaitReady(replicas ...int) {
+	d.t.Helper()
+	ctx, cancel := context.WithTimeout(d.t.Context(), time.Minute)
+	defer cancel()
+	for _, i := range replicas {
+		if err := d.Replica(i).Ready(ctx); err != nil {
+			d.t.Fatal(err)
+		}
+	}
+}
+
+func (d *deployment) wantGuests(want string) {
+	d.t.Helper()
+	if got, err := d.call("List", ""); got != want || err != nil {
+		d.t.Fatalf("guests = %q, %v; want %q", got, err, want)
+	}
+}
+
+// wantRefusal checks that the group does not serve, and that replica i names the first Add.
+func (d *deployment) wantRefusal(i int) {
+	d.t.Helper()
+	time.Sleep(3 * time.Second)
+	if got, err := d.call("List", ""); err == nil {
+		d.t.Fatalf("the group serves %q", got)
+	}
+	if s := d.Replica(i).Status(); !strings.Contains(s.WaitsFor, "/guests.Add/Do") || s.Difference == nil ||
+		s.Difference.OrderNum != 2 {
+		d.t.Fatalf("replica %d: reason %q, mismatch %+v; want entry 2", i, s.WaitsFor, s.Difference)
+	}
+	if n := d.effects.Load(); n != 0 {
+		d.t.Errorf("the replay performed %d side effects", n)
+	}
+}
+
+func (d *deployment) promote(i int) {
+	d.t.Helper()
+	ctx, cancel := context.WithTimeout(d.t.Context(), time.Minute)
+	defer cancel()
+	if err := d.Replica(i).Promote(ctx, false); err != nil {
+		d.t.Fatal(err)
+	}
+}
+
+func forFaultyReleases(t *testing.T, f func(*testing.T, release)) {
+	for _, r := range faultyReleases {
+		t.Run(r.defect+r.version, func(t *testing.T) { synctest.Test(t, func(t *testing.T) { f(t, r) }) })
+	}
+}
+
+func TestReleaseRollingUpgradeKeepsOldWrites(t *testing.T) {
+	forFaultyReleases(t, func(t *testing.T, r release) {
+		d := newDeployment(t, 3, disks.Sync)
+		d.add(time.Second, "Ann", "Bob")
+		for _, i := range []int{2, 1, 0} {
+			d.PowerCut(i)
+			time.Sleep(time.Second)
+			d.start(r, i)
+			d.awaitReady(0, 1, 2)
+		}
+		d.wantGuests("Ann Bob")
+	})
+}
+
+func TestReleaseDoesNotReplayDonorLog(t *testing.T) {
+	forFaultyReleases(t, func(t *testing.T, r release) {
+		d := newDeployment(t, 2, disks.Sync)
+		d.wantGuests("")
+		d.stop(1)
+		d.add(0, "Ann", "Bob")
+		d.start(r, 1)
+		d.awaitReady(1)
+		d.PowerCut(0)
+		d.wantGuests("Ann Bob")
+	})
+}
+
+func TestReleaseStartsFromCheckpoint(t *testing.T) {
+	for name, end := range map[string]func(*deployment){
+		"primary stops last":  func(d *deployment) { d.stop(2, 1, 0) },
+		"primary stops first": func(d *deployment) { d.stop(0, 1, 2) },
+		"all stop together": func(d *deployment) {
+			for i := range 3 {
+				r := d.Replica(i)
+				go func() { _ = r.Stop(context.Background()) }()
+			}
+			d.stop(0, 1, 2)
+		},
+		"old log": func(d *deployment) { time.Sleep(31 * time.Second); d.PowerCut(0, 1, 2) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				d := newDeployment(t, 3, disks.Sync)
+				d.add(0, "Ann", "Bob")
+				end(d)
+				d.start(strict, 0, 1, 2)
+				d.awaitReady(0, 1, 2)
+				d.wantGuests("Ann Bob")
+			})
+		})
+	}
+}
+
+func TestReleaseRollbackAfterReplayMismatch(t *testing.T) {
+	forFaultyReleases(t, func(t *testing.T, r release) {
+		d := newDeployment(t, 3, disks.Sync)
+		d.add(time.Second, "Ann", "Bob")
+		d.PowerCut(0, 1, 2)
+		d.start(r, 1, 2)
+		time.Sleep(10 * time.Second) // a takeover waits this long for the third replica
+		d.wantRefusal(1)
+		time.Sleep(30 * time.Second) // neither age nor a graceful stop may checkpoint this state
+		d.stop(1, 2)
+		d.start(release1, 0, 1, 2)
+		d.awaitReady(0, 1, 2)
+		d.wantGuests("Ann Bob")
+	})
+}
+
+func TestReleaseRollbackOfOneReplicaRepairsGroup(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newDeployment(t, 3, disks.Sync)
+		d.add(0, "Ann") // the power fails before any journal has the checksum
+		d.PowerCut(0, 1, 2)
+		d.start(strict, 0, 1, 2)
+		d.wantRefusal(0)
+		d.stop(0)
+		d.start(release1, 0)
+		d.awaitReady(0, 1, 2)
+		d.PowerCut(0)
+		d.wantGuests("Ann")
+	})
+}
+
+func TestReleaseReplayAddsNoSideEffect(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newDeployment(t, 1, disks.Sync)
+		d.add(time.Second, "Ann")
+		d.PowerCut(0)
+		d.start(release{"2", "effect"}, 0)
+		d.wantRefusal(0)
+	})
+}
+
+func TestReleasePromoteAcceptsReplayedState(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d, r := newDeployment(t, 3, disks.Sync), release{"2", "lowers"}
+		d.add(time.Second, "Ann", "Bob")
+		d.PowerCut(0, 1, 2)
+		d.start(r, 0, 1, 2)
+		d.wantRefusal(1)
+		d.promote(1)
+		d.awaitReady(0, 1, 2)
+		d.wantGuests("ann bob")
+		time.Sleep(time.Second)
+		d.PowerCut(0, 1, 2)
+		d.start(r, 0, 1, 2)
+		d.awaitReady(0, 1, 2)
+		d.wantGuests("ann bob")
+	})
+}
+
+func TestReleaseCompatibleReplayServes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newDeployment(t, 3, disks.Sync)
+		if _, err := d.call("Add", ""); status.Code(err) != codes.InvalidArgument { // the text names the version
+			t.Fatal(err)
+		}
+		d.add(0, "Vip", "Ann")
+		d.PowerCut(0, 1, 2)
+		d.start(release{version: "2"}, 0, 1, 2)
+		d.awaitReady(0, 1, 2)
+		d.wantGuests("Vip Ann")
+		if n := d.effects.Load(); n != 1 {
+			t.Errorf("%d side effects, want 1", n)
+		}
+	})
+}
+
+func TestReleaseReplayToleratesMapOrder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newDeployment(t, 2, disks.Sync, replica.Passive())
+		d.add(0, "Ann", "Bob")
+		if _, err := d.call("List", "unsorted"); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second)
+		d.reversed.Store(true)
+		d.PowerCut(0)
+		d.wantGuests("Ann Bob")
+		d.PowerCut(1)
+		d.start(release1, 1)
+		d.awaitReady(1)
+		d.wantGuests("Ann Bob")
+	})
+}
+
+func TestReleaseOnPassiveBackup(t *testing.T) {
+	for _, standby := range []replica.Standby{replica.Warm, replica.Cold} {
+		run := func(name string, n int, f func(*deployment)) {
+			t.Run(fmt.Sprint(name, standby), func(t *testing.T) {
+				forFaultyReleases(t, func(t *testing.T, r release) {
+					d := newDeployment(t, n, disks.InMemory, replica.Passive(standby))
+					d.stop(1)
+					d.start(r, 1)
+					d.awaitReady(1)
+					d.add(time.Second, "Ann", "Bob")
+					f(d)
+				})
+			})
+		}
+		run("refuses", 2, func(d *deployment) { d.Kill(0); d.wantRefusal(1); d.promote(1) })
+		run("yields", 3, func(d *deployment) { d.Kill(0); d.wantGuests("Ann Bob") })
+		run("stop", 2, func(d *deployment) {
+			d.stop(0)
+			if d.next.version != release1.version { // it has the primary's state, but its release is known to differ
+				d.promote(1)
+			}
+			d.wantGuests("Ann Bob")
+		})
+		run("handover", 2, func(d *deployment) {
+			ctx, cancel := context.WithTimeout(d.t.Context(), 5*time.Second)
+			defer cancel()
+			_ = d.Replica(0).Handover(ctx, "replica1") // it may be refused
+			d.wantGuests("Ann Bob")
+		})
+	}
+}
+
+func TestReleaseRecoverFromVerifiesReplay(t *testing.T) {
+	for _, promote := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			old := fakedisk.New(disks.Sync, time.Millisecond)
+			defer old.Leave()
+			d := newDeployment(t, 1, disks.InMemory, replica.Journal(old.Open()))
+			d.add(time.Second, "Ann", "Bob")
+			d.Kill(0)
+			recoverWith := func(r release) {
+				old.Leave()
+				time.Sleep(5 * time.Second) // the registration expires
+				d.options = []replica.Option{replica.RecoverFrom(old.Open())}
+				d.start(r, 0)
+			}
+			recoverWith(release{"2", "lowers"})
+			d.wantRefusal(0)
+			want := "Ann Bob"
+			if promote {
+				if _, ok := d.View().Replica("replica0"); !ok {
+					t.Error("the replica is not registered, so understudyctl cannot reach it")
+				}
+				d.promote(0)
+				want = "ann bob"
+			} else {
+				d.stop(0)
+				recoverWith(release1)
+			}
+			d.awaitReady(0)
+			d.conn = d.Dial("another")
+			d.wantGuests(want)
+		})
+	}
+}

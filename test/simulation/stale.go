@@ -1,0 +1,111 @@
+package simulation
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
+	"github.com/understudy-rpc/understudy/journal"
+)
+
+// staleDirectory is a power cut after which the hosts start with the disks that they had
+// Fault.Extra earlier.
+const staleDirectory = "stale directory"
+
+// addStaleDirectories ends some plans with an outage, after which some but not all replicas have
+// older copies of their disks. The copies are taken during the other faults, so they can be from
+// earlier epochs and incarnations. The outage follows those faults, because an intact replica has
+// to be reachable.
+func (p *Plan) addStaleDirectories() {
+	d := newDice(p.Seed, 36)
+	if p.Disks == journal.InMemory || p.Second != nil || !d.percent(40) {
+		return
+	}
+	if slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.Kind == isolate }) {
+		return // such a plan needs a healthy primary
+	}
+	p.Faults = slices.DeleteFunc(p.Faults, func(f Fault) bool { return f.At >= p.Heal })
+	for i, f := range p.Faults {
+		p.Faults[i].For = min(f.For, p.Heal-f.At)
+	}
+	roles := []string{"primary"}
+	for i := range p.Replicas - 1 {
+		roles = append(roles, fmt.Sprintf("backup%d", i))
+	}
+	at := p.Heal + 4*time.Second
+	if d.percent(80) { // a full disk forces a checkpoint
+		for _, role := range roles {
+			p.Faults = append(p.Faults, Fault{At: at - 500*time.Millisecond, For: 100 * time.Millisecond,
+				Kind: "disk full", Hosts: []string{role}})
+		}
+	}
+	d.Shuffle(len(roles), func(i, j int) { roles[i], roles[j] = roles[j], roles[i] })
+	stale := 1 + d.IntN(p.Replicas-1)
+	const longest = 4 * time.Second // a replica that stays alone for 10 s may serve without the others
+	p.Faults = append(p.Faults, Fault{At: at, For: d.between(10*time.Millisecond, longest/2), Kind: staleDirectory,
+		Hosts: roles[:stale], Extra: d.between(time.Millisecond, oneOf(d, at, 3*time.Second))})
+	for _, role := range roles[stale:] {
+		if d.percent(90) {
+			p.Faults = append(p.Faults,
+				Fault{At: at, For: d.between(10*time.Millisecond, longest), Kind: "power cut", Hosts: []string{role}})
+		}
+	}
+	p.Load, p.Heal = p.Load+at+longest-p.Heal, at+longest
+}
+
+// snapshotDisks takes the copies for a later staleDirectory fault.
+func (n *nemesis) snapshotDisks() {
+	n.disks.snapshots = nil
+	for _, d := range n.r.disks {
+		n.disks.snapshots = append(n.disks.snapshots, d.Snapshot())
+	}
+}
+
+// restoreDisks kills the hosts and replaces their disks with the copies. It returns a function that
+// restarts them, or nil if the other replicas are not known to be intact.
+func (n *nemesis) restoreDisks(hosts []string) (undo func()) {
+	inSync := n.view().InSync
+	if !n.isLed() || len(inSync) < n.r.plan.Replicas || slices.ContainsFunc(inSync, n.hasEnded) {
+		return nil
+	}
+	var restarts []func()
+	for _, m := range inSync {
+		if !slices.Contains(hosts, m.Name) {
+			continue
+		}
+		i := number(m.Name)
+		restart := n.crash(i, "power cut")
+		if restart == nil {
+			continue
+		}
+		restarts = append(restarts, restart)
+		usable := hasIncarnation(n.disks.snapshots[i], m)
+		n.mu.Lock()
+		n.r.disks[i] = n.disks.snapshots[i]
+		if !usable {
+			n.disks.lost[m] = true
+		}
+		n.mu.Unlock()
+	}
+	return func() {
+		for _, restart := range restarts {
+			restart()
+		}
+	}
+}
+
+// hasEnded reports whether an incarnation has crashed.
+func (n *nemesis) hasEnded(m election.Member) bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.gone[m]
+}
+
+// hasIncarnation reports whether m has written the journal on a disk that is not in use.
+func hasIncarnation(d *fakedisk.Disk, m election.Member) bool {
+	defer d.Leave()
+	past, err := d.Open().Past()
+	return err == nil && slices.Contains(past.Lives, m.Incarnation)
+}

@@ -1,0 +1,35 @@
+package understudyotel_test
+
+import (
+	"os"
+	"regexp"
+	"slices"
+	"testing"
+
+	"github.com/understudy-rpc/understudy/understudyotel"
+)
+
+// TestDocs: the tables of docs/production.md have each metric that there is, and no other.
+func TestDocs(t *testing.T) {
+	t.Parallel()
+	text, err := os.ReadFile("../docs/production.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	names := understudyotel.Names()
+	rows := regexp.MustCompile("(?m)^\\| (`understudy\\.[^|]*) \\|")
+	metrics := regexp.MustCompile("`(understudy\\.[a-z_.]+)`")
+	for _, row := range rows.FindAllStringSubmatch(string(text), -1) {
+		for _, metric := range metrics.FindAllStringSubmatch(row[1], -1) {
+			i := slices.Index(names, metric[1])
+			if i < 0 {
+				t.Errorf("docs/production.md has %s, and there is no such metric", metric[1])
+				continue
+			}
+			names = slices.Delete(names, i, i+1)
+		}
+	}
+	if len(names) > 0 {
+		t.Errorf("docs/production.md doesn't have %v", names)
+	}
+}

@@ -1,0 +1,48 @@
+package understudyotel_test
+
+import (
+	"context"
+	"fmt"
+
+	"go.opentelemetry.io/otel/sdk/metric"
+	"go.opentelemetry.io/otel/sdk/metric/metricdata"
+	"go.opentelemetry.io/otel/trace/noop"
+
+	"github.com/understudy-rpc/understudy/election/memory"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudyotel"
+)
+
+// A replica that is reported, and somebody who collects. (The election is in memory; with etcd,
+// replica.Store goes.)
+func Example() {
+	ctx, reader := context.Background(), metric.NewManualReader()
+	observer, err := understudyotel.New(metric.NewMeterProvider(metric.WithReader(reader)), noop.NewTracerProvider())
+	if err != nil {
+		fmt.Println(err)
+		return
+	}
+	r, err := replica.Join(ctx, "etcd:///greeter", replica.Stateless(), replica.Name("a"),
+		replica.Store(memory.NewStore().Client("greeter")), replica.OnFailover(observer.Failover))
+	if err != nil {
+		fmt.Println(err)
+		return
+	}
+	defer r.Stop(ctx)
+	if err := observer.Replica(r); err != nil {
+		fmt.Println(err)
+		return
+	}
+
+	var all metricdata.ResourceMetrics
+	if err := reader.Collect(ctx, &all); err != nil {
+		fmt.Println(err)
+		return
+	}
+	for _, m := range all.ScopeMetrics[0].Metrics {
+		if ready, ok := m.Data.(metricdata.Sum[int64]); ok && m.Name == "understudy.replica.ready" {
+			fmt.Println(m.Name, ready.DataPoints[0].Value)
+		}
+	}
+	// Output: understudy.replica.ready 0
+}

@@ -1,0 +1,201 @@
+package understudyotel_test
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"go.opentelemetry.io/otel/attribute"
+	noopmetric "go.opentelemetry.io/otel/metric/noop"
+	"go.opentelemetry.io/otel/sdk/metric"
+	"go.opentelemetry.io/otel/sdk/metric/metricdata"
+	"go.opentelemetry.io/otel/sdk/trace"
+	"go.opentelemetry.io/otel/sdk/trace/tracetest"
+	nooptrace "go.opentelemetry.io/otel/trace/noop"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy/internal/testutil/hang"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudyotel"
+	"github.com/understudy-rpc/understudy/understudytest"
+)
+
+func TestMain(m *testing.M) { os.Exit(hang.Run(m)) }
+
+// echo is a service without a state.
+type echo struct{}
+
+func (echo) Snapshot() (func(io.Writer) error, error) {
+	return func(io.Writer) error { return nil }, nil
+}
+func (echo) Restore(io.Reader) error { return nil }
+
+var echoDesc = testservice.Describe("test.Echo", testservice.Unary("Say",
+	func(_ echo, _ context.Context, in *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {
+		return in, nil
+	}))
+
+func register(s grpc.ServiceRegistrar) replica.Snapshotter {
+	s.RegisterService(&echoDesc, echo{})
+	return echo{}
+}
+
+// TestFailover: of a takeover there is one trace, whose spans are its phases without a gap, and
+// what replicas and clients have counted is collected, before and after.
+func TestFailover(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		spans, collect := tracetest.NewSpanRecorder(), metric.NewManualReader()
+		observer, err := understudyotel.New(metric.NewMeterProvider(metric.WithReader(collect)),
+			trace.NewTracerProvider(trace.WithSpanProcessor(spans)))
+		if err != nil {
+			t.Fatal(err)
+		}
+		c := understudytest.New(t, 3, register,
+			understudytest.ReplicaOptions(replica.OnFailover(observer.Failover)))
+		conn := c.Dial("client")
+		for i := range 3 {
+			if err := observer.Replica(c.Replica(i)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if err := observer.Client("test", c.Monitor("client")); err != nil {
+			t.Fatal(err)
+		}
+		say := func() {
+			t.Helper()
+			in, out := wrapperspb.String("so"), new(wrapperspb.StringValue)
+			if err := conn.Invoke(t.Context(), "/test.Echo/Say", in, out); err != nil {
+				t.Fatal(err)
+			}
+		}
+		say()
+		c.AwaitInSync(3)
+		c.AwaitExecuted()
+		first, before := c.Primary(), numbers(t, collect)
+		c.Kill(first)
+		say()
+		synctest.Wait()
+		second, after := c.Primary(), numbers(t, collect)
+
+		name := func(i int) string { return fmt.Sprintf("understudy.replica.name=replica%d,", i) }
+		of := "understudy.group=test,"
+		for _, want := range []struct {
+			what          string
+			before, after float64
+		}{
+			{"understudy.replica.status " + of + name(first) + "understudy.replica.role=leading", 1, 0},
+			{"understudy.replica.status " + of + name(second) + "understudy.replica.role=leading", 0, 1},
+			{"understudy.replica.status " + of + name(second) + "understudy.replica.role=following", 1, 0},
+			{"understudy.replica.in_sync " + of + name(second), 3, 2},
+			{"understudy.replica.ready " + of + name(second), 1, 1},
+			{"understudy.replica.sessions " + of + name(second), 1, 1},
+			{"understudy.client.failovers " + of, 0, 1},
+			{"understudy.client.sessions " + of, 1, 1},
+			{"understudy.client.rejected " + of + "understudy.reply.reason=fenced", 0, 0},
+			{"understudy.failover.duration " + "understudy.failover.phase=takeover," + of + name(second), 0, 1},
+		} {
+			what := sorted(want.what)
+			if before[what] != want.before || after[what] != want.after {
+				t.Errorf("%s: %v before, %v after, and not %v, %v", what, before[what], after[what], want.before,
+					want.after)
+			}
+		}
+		if n := after[sorted("understudy.replica.turns "+of+name(second))]; n < 2 {
+			t.Errorf("the new primary has taken %v turns", n)
+		}
+
+		ended := spans.Ended()
+		if len(ended) != 3 {
+			t.Fatalf("%d spans", len(ended))
+		}
+		election, takeover, whole := ended[0], ended[1], ended[2]
+		if whole.Name() != "failover" || whole.Parent().IsValid() || election.Name() != "election" ||
+			takeover.Name() != "takeover" || !election.EndTime().Equal(takeover.StartTime()) ||
+			!election.StartTime().Equal(whole.StartTime()) || !takeover.EndTime().Equal(whole.EndTime()) {
+			t.Errorf("the spans are %v", ended)
+		}
+		for _, s := range ended[:2] {
+			if s.Parent().SpanID() != whole.SpanContext().SpanID() || s.EndTime().Before(s.StartTime()) {
+				t.Errorf("%s is no phase of the failover: %v", s.Name(), s)
+			}
+		}
+		if err := observer.Close(); err != nil {
+			t.Error(err)
+		}
+		if left := numbers(t, collect); left[sorted("understudy.client.sessions "+of)] != 0 {
+			t.Errorf("a closed observer reports: %v", left)
+		}
+	})
+}
+
+// numbers are what is collected: a metric's name and attributes, and a value; of a histogram how
+// many.
+func numbers(t *testing.T, from metric.Reader) map[string]float64 {
+	t.Helper()
+	var all metricdata.ResourceMetrics
+	if err := from.Collect(t.Context(), &all); err != nil {
+		t.Fatal(err)
+	}
+	got := map[string]float64{}
+	for _, scope := range all.ScopeMetrics {
+		for _, m := range scope.Metrics {
+			points := func(ps []metricdata.DataPoint[int64]) {
+				for _, p := range ps {
+					got[key(m.Name, p.Attributes)] = float64(p.Value)
+				}
+			}
+			switch data := m.Data.(type) {
+			case metricdata.Sum[int64]:
+				points(data.DataPoints)
+			case metricdata.Gauge[int64]:
+				points(data.DataPoints)
+			case metricdata.Gauge[float64]:
+				for _, p := range data.DataPoints {
+					got[key(m.Name, p.Attributes)] = p.Value
+				}
+			case metricdata.Histogram[float64]:
+				for _, p := range data.DataPoints {
+					got[key(m.Name, p.Attributes)] = float64(p.Count)
+				}
+			default:
+				t.Errorf("%s is a %T", m.Name, data)
+			}
+		}
+	}
+	return got
+}
+
+// TestNew: what can't be reported to is refused.
+func TestNew(t *testing.T) {
+	t.Parallel()
+	if _, err := understudyotel.New(nil, nooptrace.NewTracerProvider()); err == nil {
+		t.Error("nil is a provider")
+	}
+	if _, err := understudyotel.New(noopmetric.NewMeterProvider(), nil); err == nil {
+		t.Error("nil is a provider")
+	}
+}
+
+// key is a metric with its attributes, which are sorted.
+func key(name string, as attribute.Set) string {
+	b := name + " "
+	for _, a := range as.ToSlice() {
+		b += string(a.Key) + "=" + a.Value.String() + ","
+	}
+	return strings.TrimSuffix(b, ",")
+}
+
+// sorted is a key whose attributes come in any order.
+func sorted(what string) string {
+	name, of, _ := strings.Cut(what, " ")
+	as := strings.Split(strings.TrimSuffix(of, ","), ",")
+	slices.Sort(as)
+	return name + " " + strings.Join(as, ",")
+}
