@@ -136,9 +136,8 @@ bench-compare: ## the Go benchmarks of the root module at BASE=<commit> (HEAD) a
 bench-quick: ## within 2 minutes, name=value lines: ratios to plain gRPC and to hashicorp/raft
 	@go -C bench run . quick $(BENCHFLAGS)
 
-bench-streams: ## streaming calls against plain gRPC's, each figure beside its goal, over both carriers: 4 minutes
+bench-streams: ## streaming calls against plain gRPC's, each figure beside its goal: 2 minutes
 	@go -C bench run . streams $(BENCHFLAGS)
-	@go -C bench run . streams -system shared $(BENCHFLAGS)
 
 bench-revisions: ## calls at BASE=<commit> (HEAD) and as they are now, in turn: fails if they cost more, 4 minutes
 	@go -C bench run . revisions -base $(or $(BASE),HEAD) $(BENCHFLAGS)

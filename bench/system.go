@@ -72,7 +72,6 @@ var systems = []system{
 	understudyAt(understudy.Reflected, "reflected"),
 	understudyAt(understudy.Direct, "direct"),
 	understudyAt(understudy.Stable, "stable"),
-	understudyAt(understudy.Reflected, "metadata", transport.WithHeaderInMetadata()),
 	understudyAt(understudy.Reflected, "shared", transport.WithSharedStream()),
 	understudyAt(understudy.Direct, "shared-direct", transport.WithSharedStream()),
 	understudyAt(understudy.Stable, "shared-stable", transport.WithSharedStream()),

@@ -17,8 +17,10 @@ import (
 // its bytes, to the front door, which gives it its place, to its turn.
 type call struct {
 	request wire.Raw                    // its own bytes, as they were received
-	header  wire.Header                 // the request's, which its message or its metadata carries
+	header  wire.Header                 // the request's
 	chain   grpc.UnaryServerInterceptor // the server's
+
+	multiplexed bool // the call arrived on its session's stream
 
 	// The user's handler, the chain's last link, which is known at the chain's beginning, as is its
 	// request: as every replica has it, of the request's own bytes.
@@ -58,10 +60,6 @@ func callFrom(ctx context.Context) *call {
 
 // reads says whether the request is of a read-only method, and to be served without a turn.
 func (c *call) reads() bool { return c.header.SeqNum == 0 }
-
-// shares says whether the call shares its session's stream, which has what its reply depends on: an
-// RPC's request has room for its header.
-func (c *call) shares() bool { return c.request.Header == nil }
 
 // chained is what the rest of the chain has made of a call.
 type chained struct {

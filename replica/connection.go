@@ -53,7 +53,7 @@ func (c *connection) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb
 		return err
 	}
 	if c.r.sharesWith(ctx) {
-		a.Takes, a.Ctx = func() bool { return c.r.chain.Load() != nil }, ctx
+		a.Takes = func() bool { return c.r.chain.Load() != nil }
 	}
 	stop := context.AfterFunc(in.ctx, func() { cancel(context.Cause(in.ctx)) })
 	defer stop()
@@ -136,7 +136,6 @@ func (c *connection) receive(
 	ctx context.Context, a *member.Attachment, stream grpc.BidiStreamingServer[pb.AttachRequest, pb.AttachResponse],
 ) error {
 	calls := newSharers(ctx, c.r, a)
-	calls.input = (&inputs{r: c.r, ctx: ctx}).take
 	for {
 		req, err := stream.Recv()
 		if err != nil {

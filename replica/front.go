@@ -82,7 +82,7 @@ func (c *call) refusedBy(in *incarnation, err error) outcome {
 // leaves lets a reply leave, once it may, with its header.
 func (c *call) leaves(ctx context.Context, in *incarnation, at orderstate.OrderNum, o outcome) outcome {
 	c.replyHeader = wire.Header{OrderNum: at, Code: wire.StatusCode(uint32(status.Code(o.err)))}
-	if c.shares() {
+	if c.multiplexed {
 		return o
 	}
 	if err := c.asks.Reply(ctx, c.header.HeldUpTo, &c.replyHeader); err != nil {

@@ -53,37 +53,35 @@ func TestRequestsWithoutTheTokenAreRefused(t *testing.T) {
 			"its own, and more": s.token | 1<<63, "its own, less a bit": s.token ^ 1,
 		}
 		for what, token := range tokens {
-			for _, s.inMessage = range []bool{false, true} {
-				next := uint64(len(s.wrote) + 1) // of the good client, which has made all calls so far
-				for name, change := range map[string]func(*pb.Header){
-					"its next call":      func(h *pb.Header) { h.SeqNum = next },
-					"a call it has made": func(h *pb.Header) { h.SeqNum = next - 1 },
-					"a leap":             func(h *pb.Header) { h.SeqNum = 1 << 40 },
-					"all is answered":    func(h *pb.Header) { h.SeqNum = math.MaxUint64 },
-					"it holds all":       func(h *pb.Header) { h.SeqNum, h.HeldUpTo = next, math.MaxUint64 },
-					"a read, and holds all": func(h *pb.Header) {
-						h.SeqNum, h.Outstanding, h.HeldUpTo = 0, 0, math.MaxUint64
-					},
-				} {
-					h := s.header(0)
-					h.Session, h.Token = victim, token
-					change(h)
-					s.method = write
-					if h.SeqNum == 0 {
-						s.method = read
-					}
-					what := fmt.Sprintf("%s, with the token: %s, in the message: %v", name, what, s.inMessage)
-					got, err := s.call(0, h, "hostile")
-					wants(t, what, err, codes.PermissionDenied, "session 1 belongs to another source")
-					if got.GetRefusal() != 0 || got.GetOrderNum() != 0 || got.GetSourceEpoch() != s.epoch ||
-						len(got.GetSourceOrderInfo()) > 0 {
-						t.Errorf("%s: the reply's header is %v", what, got)
-					}
+			next := uint64(len(s.wrote) + 1) // of the good client, which has made all calls so far
+			for name, change := range map[string]func(*pb.Header){
+				"its next call":      func(h *pb.Header) { h.SeqNum = next },
+				"a call it has made": func(h *pb.Header) { h.SeqNum = next - 1 },
+				"a leap":             func(h *pb.Header) { h.SeqNum = 1 << 40 },
+				"all is answered":    func(h *pb.Header) { h.SeqNum = math.MaxUint64 },
+				"it holds all":       func(h *pb.Header) { h.SeqNum, h.HeldUpTo = next, math.MaxUint64 },
+				"a read, and holds all": func(h *pb.Header) {
+					h.SeqNum, h.Outstanding, h.HeldUpTo = 0, 0, math.MaxUint64
+				},
+			} {
+				h := s.header(0)
+				h.Session, h.Token = victim, token
+				change(h)
+				s.method = write
+				if h.SeqNum == 0 {
+					s.method = read
 				}
-				s.serves()
+				what := fmt.Sprintf("%s, with the token: %s", name, what)
+				got, err := s.call(0, h, "hostile")
+				wants(t, what, err, codes.PermissionDenied, "session 1 belongs to another source")
+				if got.GetRefusal() != 0 || got.GetOrderNum() != 0 || got.GetSourceEpoch() != s.epoch ||
+					len(got.GetSourceOrderInfo()) > 0 {
+					t.Errorf("%s: the reply's header is %v", what, got)
+				}
 			}
+			s.serves()
 		}
-		s.inMessage, s.method = false, read
+		s.method = read
 		h := s.header(0)
 		h.Outstanding = 0
 		if _, err := s.call(0, h, ""); err != nil {

@@ -20,7 +20,6 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
@@ -107,7 +106,6 @@ type siege struct {
 	method                string // what its RPCs call
 	attached              stream // to the primary
 	seqNum                uint64 // the last one
-	inMessage             bool   // RPCs carry their headers in the message
 }
 
 type stream = grpc.BidiStreamingClient[pb.AttachRequest, pb.AttachResponse]
@@ -275,31 +273,20 @@ func (s *siege) raw(i int, payload []byte, headers ...string) (*pb.Header, error
 	ctx, cancel := context.WithTimeout(s.t.Context(), 10*time.Second)
 	defer cancel()
 	for _, h := range headers {
-		if s.inMessage {
-			payload = append(protowire.AppendString(protowire.AppendTag(nil, protowire.MaxValidNumber,
-				protowire.BytesType), h), payload...)
-		} else {
-			ctx = metadata.AppendToOutgoingContext(ctx, wire.HeaderKey, h)
-		}
+		ctx = metadata.AppendToOutgoingContext(ctx, wire.HeaderKey, h)
 	}
 	var trailer metadata.MD
 	var reply []byte
 	err := s.conns[i].Invoke(ctx, s.method, payload, &reply, grpc.ForceCodec(bytesCodec{}), grpc.Trailer(&trailer))
-	header, _, parseErr := wire.CutHeader(reply)
-	if inMessage := header != nil; err == nil && inMessage != s.inMessage {
-		s.t.Errorf("the header of a reply is in its message: %v", inMessage)
+	if prefix, _, _ := wire.CutHeader(reply); prefix != nil {
+		s.t.Errorf("the reply's payload begins with a protocol header: %q", prefix)
 	}
-	if values := trailer.Get(wire.HeaderKey); len(values) > 0 {
-		header = []byte(values[0])
-	}
-	if header == nil {
+	values := trailer.Get(wire.HeaderKey)
+	if len(values) == 0 {
 		return nil, err
 	}
 	h := new(pb.Header)
-	if parseErr == nil {
-		parseErr = proto.Unmarshal(header, h)
-	}
-	if parseErr != nil {
+	if parseErr := proto.Unmarshal([]byte(values[0]), h); parseErr != nil {
 		s.t.Errorf("the reply's header: %v", parseErr)
 	}
 	return h, err

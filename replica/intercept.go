@@ -2,7 +2,6 @@ package replica
 
 import (
 	"context"
-	"errors"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -13,7 +12,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// This file carries the header between gRPC's messages or metadata and the front door.
+// This file carries the header between gRPC's metadata and the front door.
 
 // ServerOptions are what interceptor.ServerOptions returns, which says what they do. Serve refuses
 // to serve if nobody has asked for them. A server that was made without them all the same answers
@@ -50,17 +49,16 @@ func (r *Replica) interceptUnary(
 	return o.reply, o.err
 }
 
-// readHeader reads the header that the request's message or its metadata carries.
+// readHeader reads the protocol header from an RPC's metadata and validates it.
 func (c *call) readHeader(ctx context.Context) error {
-	if values := metadata.ValueFromIncomingContext(ctx, wire.HeaderKey); len(values) > 0 {
-		if c.request.Carried {
-			return errHeader(errors.New("a header in the metadata and one in the message"))
+	if !c.multiplexed {
+		values := metadata.ValueFromIncomingContext(ctx, wire.HeaderKey)
+		if len(values) == 0 {
+			return errPlainClient(c.invocation.Method.Name)
 		}
 		if err := c.header.FromMetadata(values); err != nil {
 			return errHeader(err)
 		}
-	} else if !c.request.Carried {
-		return errPlainClient(c.invocation.Method.Name)
 	}
 	if err := wire.CheckRequest(&c.header); err != nil {
 		return errHeader(err)
@@ -68,9 +66,8 @@ func (c *call) readHeader(ctx context.Context) error {
 	return nil
 }
 
-// send puts what the handler set, and our header, where the reply takes them along: the header in
-// the message, if the request's was in its own, or in the trailer, since a response header would
-// stop native retries.
+// send sets the reply's metadata. The protocol header goes in the trailer, because a response
+// header would disable gRPC's own retries.
 func (c *call) send(ctx context.Context, o *outcome) error {
 	if len(o.header) > 0 {
 		if err := grpc.SetHeader(ctx, o.header); err != nil {
@@ -78,7 +75,7 @@ func (c *call) send(ctx context.Context, o *outcome) error {
 		}
 	}
 	trailer := o.trailer
-	if !c.shares() && (!c.request.Carried || !o.carries(&c.replyHeader)) {
+	if !c.multiplexed {
 		ours := metadata.MD{wire.HeaderKey: {c.replyHeader.MetadataValue()}}
 		if len(trailer) == 0 {
 			trailer = ours
@@ -90,17 +87,6 @@ func (c *call) send(ctx context.Context, o *outcome) error {
 		return nil
 	}
 	return grpc.SetTrailer(ctx, trailer)
-}
-
-// carries lets the reply's message carry the header; false if it can't: it is an error, or an
-// interceptor's, or too large.
-func (o *outcome) carries(h *wire.Header) bool {
-	r, ok := o.reply.(*wire.Raw)
-	if !ok || o.err != nil || len(r.Bytes) > wire.MaxInMessage {
-		return false
-	}
-	r.Header = h
-	return true
 }
 
 // interceptStream serves Connection without the rest of the chain, whose authentication knows

@@ -158,12 +158,8 @@ func (r *Replica) wrap(m *machine.Method) grpc.MethodHandler {
 		r.learns(interceptor)
 		c := &call{invocation: machine.Invocation{Method: m}, chain: interceptor}
 		c.request.Hold(nil)
-		c.request.Header = &c.header
 		if err := dec(&c.request); err != nil {
 			return nil, err
-		}
-		if err := c.request.Malformed; err != nil {
-			return nil, errHeader(err)
 		}
 		returned := false
 		defer c.exits(ctx, &returned)

@@ -77,8 +77,7 @@ type sharers struct {
 	ctx context.Context // the stream's, with the metadata that all calls have
 	a   *member.Attachment
 
-	next  chan *sharing
-	input func(f *pb.Frame, heldUpTo uint64) error // takes a message of a streaming call
+	next chan *sharing
 
 	mu   sync.Mutex // guards what follows
 	open map[orderstate.SeqNum]*sharing
@@ -106,7 +105,7 @@ func (s *sharers) take(req *pb.AttachRequest) error {
 	if req.GetIssuedIn() == 0 {
 		return nil
 	}
-	if s.a.Ctx == nil {
+	if s.a.Takes == nil || !s.a.Takes() {
 		return errNoneTaken
 	}
 	own := req.GetMetadata() // of those calls that have some, in their order
@@ -116,15 +115,6 @@ func (s *sharers) take(req *pb.AttachRequest) error {
 			all, _ := metadata.FromIncomingContext(s.ctx)
 			with = metadata.NewIncomingContext(s.ctx, metadata.Join(all, wire.MetadataFromProto(own[0].GetEntries())))
 			own = own[1:]
-		}
-		if f.GetMethod() == "" {
-			if err := s.input(f, req.GetHeldUpTo()); err != nil {
-				return err
-			}
-			continue
-		}
-		if s.r.chain.Load() == nil {
-			return errNoneTaken
 		}
 		c := &sharing{of: s, frame: f, with: with}
 		c.header = wire.Header{
@@ -358,7 +348,7 @@ func (c *sharing) handle() (any, error) {
 	}
 	c.invocation.Method, c.chain = m, *c.of.r.chain.Load()
 	c.request.Hold(c.frame.GetMessage())
-	c.request.Carried = true
+	c.multiplexed = true
 	return c.of.r.serveUnary(grpc.NewContextWithServerTransportStream(c, c), &c.call)
 }
 

@@ -2,10 +2,7 @@ package replica_test
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"io"
-	"runtime"
 	"strings"
 	"sync"
 	"testing"
@@ -390,27 +387,6 @@ func nobodyReads(t *testing.T, closes bool) {
 	})
 }
 
-// sharesChat opens a streaming call whose messages share the hostile client's stream, and returns
-// what sends the next one there.
-func (s *siege) sharesChat() (c *chat, send func(size int) error) {
-	s.t.Helper()
-	s.seqNum++
-	h := s.header(s.seqNum)
-	h.Shares = 1
-	c = s.streams(talk, h)
-	c.sends(s.seqNum, wire.Input{Part: pb.Part_PART_OPEN, Number: 1}, "")
-	time.Sleep(10 * time.Millisecond) // fake: it has begun
-	c.number = 1
-	return c, func(size int) error {
-		s.seqNum++
-		c.number++
-		in := wire.Input{Part: pb.Part_PART_MESSAGE, Stream: orderstate.SeqNum(c.seqNum), Number: c.number}
-		f := s.frame(s.seqNum, "")
-		f.Method, f.Message, f.Outstanding = "", in.Wrap(make([]byte, size)), s.seqNum
-		return s.attached.Send(&pb.AttachRequest{IssuedIn: s.epoch, Frames: []*pb.Frame{f}})
-	}
-}
-
 // TestCancelledStreamsLeaveNothingBehind: their callers go while a message waits for its turn.
 func TestCancelledStreamsLeaveNothingBehind(t *testing.T) {
 	t.Parallel()
@@ -418,87 +394,18 @@ func TestCancelledStreamsLeaveNothingBehind(t *testing.T) {
 		s := besiegeChat(t, understudytest.ReplicaOptions(replica.SharedStream()))
 		for i := range uint64(10) {
 			say(t, s.attached, &pb.AttachRequest{Tick: 2 + i})
-			c, send := s.sharesChat()
+			s.seqNum++
+			c := s.streams(talk, s.header(s.seqNum))
+			c.sends(s.seqNum, wire.Input{Part: pb.Part_PART_OPEN, Number: 1}, "")
+			time.Sleep(10 * time.Millisecond)
 			slow := s.opens(list, "-1") // takes a second
 			time.Sleep(10 * time.Millisecond)
-			if err := send(0); err != nil {
-				t.Fatal(err)
-			}
+			s.seqNum++
+			c.sends(s.seqNum, wire.Input{Part: pb.Part_PART_MESSAGE, Stream: orderstate.SeqNum(c.seqNum), Number: 2}, "")
 			time.Sleep(10 * time.Millisecond)
 			c.cancel()
 			slow.ends("a slow call", codes.OK)
 		}
 		s.serves()
-	})
-}
-
-// TestWaitingInputsAreBounded: while a turn takes long, a source can't fill a primary's memory with
-// messages of a streaming call. What is too much is dropped, and the rest of the stream is read.
-func TestWaitingInputsAreBounded(t *testing.T) { // alone: it looks at the heap
-	synctest.Test(t, func(t *testing.T) {
-		s := besiegeChat(t, understudytest.ReplicaOptions(replica.SharedStream()))
-		_, send := s.sharesChat()
-		slow := s.opens(list, "-1") // takes a second
-		time.Sleep(10 * time.Millisecond)
-		heap := func() int {
-			var m runtime.MemStats
-			runtime.GC()
-			runtime.ReadMemStats(&m)
-			return int(m.HeapAlloc)
-		}
-		before := heap()
-		for range 1000 {
-			if err := send(60 << 10); err != nil {
-				t.Fatal(err)
-			}
-		}
-		time.Sleep(500 * time.Millisecond) // fake: all have arrived
-		if more := heap() - before; more > 8<<20 {
-			t.Errorf("%d bytes more are kept", more)
-		}
-		slow.ends("a slow call", codes.OK)
-		s.serves()
-	})
-}
-
-// TestStreamsShareTheStream: after its first messages, what a streaming call says in either
-// direction comes on the session's stream, until a message is large.
-func TestStreamsShareTheStream(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		s := newSharing(t, nil)
-		conn := s.dial(t)
-		stream, err := testpb.NewTestServiceClient(conn).PingStream(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
-		talk := func(n, size int) (native int) {
-			t.Helper()
-			before := s.rpcs.count("*stats.InPayload") + s.rpcs.count("*stats.OutPayload")
-			for range n {
-				value := strings.Repeat("x", size)
-				if err := stream.Send(&testpb.PingStreamRequest{Value: value}); err != nil {
-					t.Fatal(err)
-				}
-				if r, err := stream.Recv(); err != nil || r.Value != value {
-					t.Fatalf("%d bytes, %v", len(r.GetValue()), err)
-				}
-			}
-			return s.rpcs.count("*stats.InPayload") + s.rpcs.count("*stats.OutPayload") - before
-		}
-		talk(2, 10)
-		if native := talk(100, 10); native > 1 { // the RPC is told that the rest comes elsewhere
-			t.Errorf("%d of 200 messages have come by the RPC", native)
-		}
-		if native := talk(2, wire.MaxInMessage+1); native < 2 {
-			t.Errorf("%d large messages have come by the RPC", native)
-		}
-		talk(3, 10)
-		if err := stream.CloseSend(); err != nil {
-			t.Fatal(err)
-		}
-		if r, err := stream.Recv(); !errors.Is(err, io.EOF) {
-			t.Errorf("the end is %v, %v", r, err)
-		}
 	})
 }

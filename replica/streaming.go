@@ -43,8 +43,6 @@ type carriage struct {
 	got    arrival
 	closed bool // no message follows, but credits may
 
-	lane lane
-
 	resumes bool // the handler of a read-only call has asked for the last message
 	said    bool // how the call has ended is in the RPC's trailer
 
@@ -188,9 +186,6 @@ func (c *carriage) serve() (err error) {
 			st.Detach(c)
 		}
 	}()
-	if c.shares(ctx); c.lane.stream != nil {
-		defer context.AfterFunc(c.lane.stream, func() { cancel(member.ErrNotPrimary) })()
-	}
 	c.attach()
 	go c.receives(ctx) // ends with the RPC, when this returns
 	var later <-chan time.Time
@@ -206,7 +201,7 @@ func (c *carriage) serve() (err error) {
 		if c.lock(ctx) != nil {
 			return context.Cause(ctx)
 		}
-		end, untold, err := c.flush(ctx, later != nil, true)
+		end, untold, err := c.flush(ctx, later != nil)
 		if end != nil {
 			err = c.says(ctx, end)
 		}
@@ -265,21 +260,15 @@ func (c *carriage) Wake() {
 func (c *carriage) receives(ctx context.Context) {
 	err := status.Errorf(codes.Internal, "understudy: an interceptor of the server's has ended the goroutine of %s",
 		c.method.Name)
-	moved := false
 	defer func() {
 		if p := recover(); p != nil {
 			err = c.in.r.app.Panicked(p, c.method.Name)
 		}
-		if !moved {
-			c.breaks(err)
-		}
+		c.over <- err
 	}()
 	for {
 		if err = c.receive(); err != nil {
 			return
-		}
-		if moved = c.lane.stream != nil && c.got.input.Part == pb.Part_PART_MOVED; moved {
-			return // what comes now is taken from the lane
 		}
 		ended := false
 		if ended, err = c.takes(ctx, &c.got); err != nil {
@@ -304,7 +293,7 @@ func (c *carriage) takes(ctx context.Context, in *arrival) (ended bool, err erro
 		signal(c.wake)
 		return false, nil
 	}
-	end, untold, err := c.flush(ctx, false, false)
+	end, untold, err := c.flush(ctx, false)
 	c.unlock()
 	if err == nil && (end != nil || untold) {
 		signal(c.wake)
@@ -399,15 +388,13 @@ func (c *carriage) check() error {
 	switch {
 	case c.method.Reads:
 		return nil
-	case part == pb.Part_PART_MOVED && c.lane.stream != nil && stream == c.member.Call.SeqNum:
-		return nil
 	case stream != c.member.Call.SeqNum || in.header.SeqNum == 0 || in.header.Outstanding == 0 ||
 		in.header.Outstanding > in.header.SeqNum:
 		return errHeader(fmt.Errorf("message %d of streaming call %d comes on the stream of call %d",
 			in.header.SeqNum, stream, c.member.Call.SeqNum))
 	case part != pb.Part_PART_OPEN && c.isOthers(): // whose interceptors would not see it
 		return errHeader(fmt.Errorf("streaming call %d is none of %s", stream, c.method.Name))
-	case part == pb.Part_PART_LAST, part == pb.Part_PART_MOVED, closed && part != pb.Part_PART_CREDIT:
+	case part == pb.Part_PART_LAST, closed && part != pb.Part_PART_CREDIT:
 		return errHeader(errOutOfPlace(stream, part))
 	}
 	return nil
@@ -442,9 +429,7 @@ func (c *carriage) order(ctx context.Context, in *arrival) error {
 	if err != nil {
 		return err
 	}
-	if c.lane.stream == nil { // else its source's stream announces what it doesn't hold
-		c.member.Holds(h.HeldUpTo)
-	}
+	c.member.Holds(h.HeldUpTo)
 	if before == 0 {
 		method := ""
 		if !r.GoesOn {
@@ -486,9 +471,8 @@ const (
 
 // flush sends what the call has said and this stream hasn't carried. It returns the call's end,
 // when that comes next, and whether the source is to be told how far the call has come, though not
-// at once: late says that it is time. Unless it waits, something may be left that can't leave yet;
-// that is untold, too. In sending.
-func (c *carriage) flush(ctx context.Context, late, waits bool) (end *machine.Output, untold bool, err error) {
+// at once: late says that it is time. In sending.
+func (c *carriage) flush(ctx context.Context, late bool) (end *machine.Output, untold bool, err error) {
 	call := c.call.Load()
 	if call == nil {
 		return nil, false, nil
@@ -510,11 +494,7 @@ func (c *carriage) flush(ctx context.Context, late, waits bool) (end *machine.Ou
 				return nil, true, nil
 			}
 		}
-		if c.lane.stream != nil {
-			if ok, err := c.tells(ctx, &o, waits); !ok {
-				return nil, err == nil, err
-			}
-		} else if err := c.sends(ctx, &o); err != nil {
+		if err := c.sends(ctx, &o); err != nil {
 			return nil, false, err
 		}
 		c.sent, c.told = max(c.sent, o.Number), o.Progress
@@ -588,34 +568,4 @@ func (c *carriage) says(ctx context.Context, end *machine.Output) error {
 	h.Code = wire.StatusCode(uint32(status.Code(said.Err())))
 	c.ServerStream.SetTrailer(metadata.Join(said.Trailer, metadata.Pairs(wire.HeaderKey, h.MetadataValue())))
 	return said.Err()
-}
-
-// lane is what a carriage has of its source's stream, if that has the call's messages.
-type lane struct {
-	stream context.Context // ends with that stream; nil: the RPC has the messages
-	ctx    context.Context // ends with the RPC
-}
-
-// shares lets the call's messages share the source's stream, if both want that, and no interceptor
-// wants to see them.
-func (c *carriage) shares(ctx context.Context) {
-	if c.header.Shares != 0 && !c.header.Alone && c.isBare() {
-		c.lane = lane{stream: c.member.Lane(), ctx: ctx}
-	}
-}
-
-// tells queues an output on the lane. It says false if that may not leave yet, unless it waits.
-func (c *carriage) tells(ctx context.Context, o *machine.Output, waits bool) (ok bool, err error) {
-	return c.member.Says(ctx, &pb.Said{
-		Stream: uint64(c.member.Call.SeqNum), Attempt: c.header.Shares, Part: o.Part, Number: o.Number,
-		Accepted: o.Inputs, Received: o.Received, OrderNum: uint64(o.OrderNum), Message: o.Message,
-	}, o.Foreign, waits)
-}
-
-// breaks ends the RPC.
-func (c *carriage) breaks(err error) {
-	select {
-	case c.over <- err:
-	default: // it ends already
-	}
 }

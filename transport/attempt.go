@@ -33,7 +33,6 @@ type request struct {
 	conn              *grpc.ClientConn
 	invoker           grpc.UnaryInvoker
 	opts              []grpc.CallOption
-	inMetadata        bool      // where the header goes, whatever its size
 	answer            *pb.Reply // what came, if the call has shared its session's stream
 	watched           watched   // while it does
 	first             *attempt  // room for the first RPC; nil: it has been used, or there is none
@@ -68,25 +67,17 @@ func (r *request) marshal() (err error) {
 	return err
 }
 
-// attempt is one RPC of a call: the context under which it runs, the codec that puts its header in
-// front of the message and takes that of the reply off, and what has arrived.
-//
-// The header has two carriers. Metadata costs a call the more the longer the header is (HPACK,
-// base64, lists of strings); a field in front of the message's bytes hardly more than to copy it.
-// So that is the default, up to wire.MaxInMessage: beyond, metadata costs little beside the
-// message, and the header doesn't count in the limits of its size. The reply's header comes the
-// same way, or in the trailer if it is an error, or an interceptor's.
+// attempt is one RPC of a call. It is the RPC's context, which selects the replica, and its codec,
+// which sends the bytes that were marshalled once. The protocol header travels in the request's
+// metadata and in the reply's trailer.
 type attempt struct {
 	route.Choice
 	request *request
 
-	front   mem.SliceBuffer // the header, if the message carries it
-	buffers [2]mem.Buffer   // of the message, with the header in front
+	buffers [1]mem.Buffer // backs the result of Marshal
 
 	received wire.Header
 	size     uint32 // of the reply's message
-	arrived  bool   // a header has, in the reply's message
-	bad      error  // why it can't be read
 	trailer  metadata.MD
 }
 
@@ -102,18 +93,8 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) sou
 	if a.Picks = r.Queued; a.Picks != nil { // gRPC takes no RPC that begins while its ClientConn closes
 		defer a.Picks()
 	}
-	a.carry(ctx, &h)
+	a.In(metadata.AppendToOutgoingContext(ctx, wire.HeaderKey, h.MetadataValue()))
 	return a.invoke()
-}
-
-// carry makes the attempt carry its header.
-func (a *attempt) carry(ctx context.Context, h *wire.Header) {
-	if a.request.inMetadata || len(a.request.Message) > wire.MaxInMessage {
-		ctx = metadata.AppendToOutgoingContext(ctx, wire.HeaderKey, h.MetadataValue())
-	} else {
-		a.front = h.Front()
-	}
-	a.In(ctx)
 }
 
 // invoke makes the RPC.
@@ -122,16 +103,12 @@ func (a *attempt) invoke() source.Arrival {
 	opts := append(slices.Grow(r.opts[:len(r.opts):len(r.opts)], 2), grpc.ForceCodecV2(a), grpc.Trailer(&a.trailer))
 	err := r.invoker(a, r.Method, r.message, r.response, r.conn, opts...)
 	r.hideHeader()
+	end := source.Arrival{Err: err, Failure: failureOf(err), Sent: a.Picked(), Size: int(a.size)}
 	if values := a.trailer.Get(wire.HeaderKey); len(values) > 0 {
-		// an interceptor in front of the replica's may have asked it again
-		a.bad = a.received.FromMetadata(values[len(values)-1:])
-		a.arrived = true
-	} else if err != nil { // a message has come, its end hasn't: the error is no replica's
-		a.bad, a.arrived = nil, false
-	}
-	end := source.Arrival{Bad: a.bad, Err: err, Failure: failureOf(err), Sent: a.Picked(), Size: int(a.size)}
-	if a.arrived && a.bad == nil {
-		end.Header = &a.received
+		// A server interceptor that retries the handler adds several headers; the last one counts.
+		if end.Bad = a.received.FromMetadata(values[len(values)-1:]); end.Bad == nil {
+			end.Header = &a.received
+		}
 	}
 	return end
 }
@@ -169,27 +146,14 @@ func (a *attempt) Marshal(v any) (mem.BufferSlice, error) {
 	if v != a.request.message {
 		return nil, errors.New("understudy: an interceptor has replaced the request; it must come before Understudy's")
 	}
-	a.buffers = [2]mem.Buffer{&a.front, (*mem.SliceBuffer)(&a.request.Message)}
-	if len(a.front) == 0 {
-		return a.buffers[1:], nil
-	}
+	a.buffers[0] = (*mem.SliceBuffer)(&a.request.Message)
 	return a.buffers[:], nil
 }
 
 // Unmarshal implements encoding.CodecV2.
 func (a *attempt) Unmarshal(data mem.BufferSlice, v any) error {
-	m := messageOf(v)
-	if m == nil {
-		return standardCodec().Unmarshal(data, v) // says what is wrong
-	}
-	buffer := data.MaterializeToBuffer(mem.DefaultBufferPool())
-	defer buffer.Free()
-	a.size = uint32(buffer.Len())
-	message, carried, err := a.received.FromMessage(buffer.ReadOnlyData())
-	if a.arrived, a.bad = carried, err; err != nil {
-		return nil // an answer, and one that nobody has signed
-	}
-	return proto.Unmarshal(message, m)
+	a.size = uint32(data.Len())
+	return standardCodec().Unmarshal(data, v)
 }
 
 func messageOf(v any) proto.Message {
@@ -230,16 +194,6 @@ func (l limits) small() bool { return min(l.send, l.receive) < roomForHeader }
 
 // roomForHeader is for a message that carries our header.
 const roomForHeader = wire.MaxInMessage + 2*wire.MaxHeader
-
-// obey refuses a request that is larger than the caller lets it be, and keeps our header from
-// counting in the limits.
-func (r *request) obey(l limits) error {
-	if len(r.Message) > l.send {
-		return statusTooLarge(len(r.Message), l.send)
-	}
-	r.inMetadata = r.inMetadata || l.small()
-	return nil
-}
 
 // foreignCodec says whether a call has a codec of its own.
 func foreignCodec(opts []grpc.CallOption) bool {

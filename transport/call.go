@@ -66,10 +66,9 @@ func (c *client) invoke(
 		ctx, cancel = context.WithTimeout(callers, *timeout)
 		defer cancel()
 	}
-	shares := c.cfg.shares && !c.cfg.inMetadata && as.source == c.source && isLast(invoker)
+	shares := c.cfg.shares && as.source == c.source && isLast(invoker)
 	r := newRequest(shares)
 	r.message, r.response, r.conn, r.invoker, r.opts = req, resp, conn, invoker, opts
-	r.inMetadata = c.cfg.inMetadata
 	r.Method, r.Level, r.ReadOnly = method, c.levelOf(opts), wire.ReadOnly(method)
 	r.SeqNum, r.In, r.Again, r.Queued = as.seqNum, as.in, as.again, as.queued
 	r.OneWay, r.Nested = as.oneWay, as.nested
@@ -99,8 +98,10 @@ func (r *request) encode(l limits) error {
 		return statusMethod(r.Method)
 	case len(r.Message) > wire.MaxMessage:
 		return statusTooLarge(len(r.Message), wire.MaxMessage)
+	case len(r.Message) > l.send:
+		return statusTooLarge(len(r.Message), l.send)
 	}
-	return r.obey(l)
+	return nil
 }
 
 // finishing takes out of a call's options what is to be called once, and not for each attempt.

@@ -16,7 +16,6 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/structpb"
@@ -405,9 +404,9 @@ func (r *replica) half(_ any, ss grpc.ServerStream) error {
 	if err := ss.RecvMsg(message); err != nil {
 		return err
 	}
-	header, payload, err := wire.CutHeader(message.ProtoReflect().GetUnknown())
+	header := metadata.ValueFromIncomingContext(ss.Context(), wire.HeaderKey)[0]
 	q := &request{replica: r, ctx: ss.Context(), header: new(pb.Header)}
-	if err := errors.Join(err, proto.Unmarshal(header, q.header)); err != nil {
+	if err := proto.Unmarshal([]byte(header), q.header); err != nil {
 		return err
 	}
 	r.c.set(func() { r.c.calls = append(r.c.calls, q) })
@@ -415,8 +414,7 @@ func (r *replica) half(_ any, ss grpc.ServerStream) error {
 	if err != nil {
 		return err
 	}
-	front := protowire.AppendBytes(protowire.AppendTag(nil, protowire.MaxValidNumber, protowire.BytesType), signed)
-	message.ProtoReflect().SetUnknown(append(front, payload...))
+	ss.SetTrailer(metadata.Pairs(wire.HeaderKey, string(signed)))
 	if err := ss.SendMsg(message); err != nil || len(r.c.received()) > 1 {
 		return err
 	}
@@ -449,7 +447,7 @@ func TestReplyIsLostHere(t *testing.T) {
 	t.Parallel()
 	within(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b", "c")
-		conn := c.dial(transport.WithHeaderInMetadata())
+		conn := c.dial()
 		err := conn.Invoke(ctx, "/test.Echo/Call", wrapperspb.String(strings.Repeat("x", 20_000)),
 			new(wrapperspb.StringValue), grpc.MaxCallRecvMsgSize(10_000))
 		fails(t, err, codes.Internal, "the outcome is unknown: ResourceExhausted")
@@ -571,18 +569,10 @@ func TestUnknownOutcomesEndWithTheCall(t *testing.T) {
 // reply it has.
 func TestCallersOptionsKeepWorking(t *testing.T) {
 	t.Parallel()
-	t.Run("the header in the message", func(t *testing.T) {
-		within(t, func(t *testing.T, ctx context.Context) { callOptions(t, ctx, true) })
-	})
-	t.Run("in the metadata", func(t *testing.T) {
-		within(t, func(t *testing.T, ctx context.Context) {
-			callOptions(t, ctx, false, transport.WithHeaderInMetadata())
-		})
-	})
+	within(t, callOptions)
 }
 
-func callOptions(t *testing.T, ctx context.Context, inMessage bool, options ...transport.Option) {
-
+func callOptions(t *testing.T, ctx context.Context) {
 	c := newCluster(t, "a", "b")
 	c.answer = func(q *request) *answer {
 		if q.replica.member.Name == "a" {
@@ -592,7 +582,7 @@ func callOptions(t *testing.T, ctx context.Context, inMessage bool, options ...t
 		}
 		return nil
 	}
-	conn := c.dial(options...)
+	conn := c.dial()
 	var header, trailer metadata.MD
 	var from peer.Peer
 	ctx = metadata.AppendToOutgoingContext(ctx, "mine", "kept")
@@ -613,8 +603,7 @@ func callOptions(t *testing.T, ctx context.Context, inMessage bool, options ...t
 		t.Error("no peer")
 	}
 	for _, q := range c.received() {
-		if v := metadata.ValueFromIncomingContext(q.ctx, "mine"); len(v) != 1 || v[0] != "kept" ||
-			q.inMessage != inMessage {
+		if v := metadata.ValueFromIncomingContext(q.ctx, "mine"); len(v) != 1 || v[0] != "kept" {
 			t.Errorf("metadata %v", v)
 		}
 	}
@@ -755,26 +744,23 @@ func TestCloseEndsCallsAndGoroutines(t *testing.T) {
 	})
 }
 
-// TestLargeMessagesCarryNoHeader: beyond a size the metadata carries the header, so that it doesn't
-// count in the limits of a message's size.
-func TestLargeMessagesCarryNoHeader(t *testing.T) {
+func TestUnaryRPCHasPlainPayloadAndOrderInMetadata(t *testing.T) {
 	t.Parallel()
 	within(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		conn := c.dial()
-		const field = 4 // bytes of a StringValue besides its text, when that is so long
-		for _, n := range []int{1, wire.MaxInMessage - field, wire.MaxInMessage - field + 1} {
-			text := strings.Repeat("x", n)
+		for i, size := range []int{0, 1, wire.MaxInMessage + 1} {
+			text := strings.Repeat("x", size)
 			if reply, err := say(ctx, conn, text); err != nil || reply != text+" from a" {
-				t.Errorf("%d bytes: %v", n, err)
+				t.Fatalf("%d bytes: reply %.20q, %v", size, reply, err)
 			}
-			all := c.received()
-			if q := all[len(all)-1]; q.inMessage != (len(q.payload) <= wire.MaxInMessage) {
-				t.Errorf("%d bytes: the header is in the message: %v", len(q.payload), q.inMessage)
+			q := c.received()[i]
+			if want, _ := proto.Marshal(wrapperspb.String(text)); string(q.payload) != string(want) {
+				t.Errorf("%d bytes: payload = %.20q, want %.20q", size, q.payload, want)
 			}
-		}
-		if all := c.received(); !all[1].inMessage || all[2].inMessage {
-			t.Error("the bound isn't where it should be")
+			if q.header.GetSeqNum() != uint64(i+1) || q.header.GetSession() == 0 {
+				t.Errorf("%d bytes: header in metadata = %v, want a session and seqNum %d", size, q.header, i+1)
+			}
 		}
 	})
 }

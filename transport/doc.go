@@ -50,15 +50,15 @@
 // proxy environment variables aren't followed (grpc.WithNoProxy). The authority of the connection,
 // which TLS verifies, is the group's name unless grpc.WithAuthority or the credentials say
 // otherwise. Timeouts of the service config hold for a call, not for each attempt. The header of
-// the protocol, up to 2 KiB, is a field in front of the request's and the reply's own bytes; beyond
-// 64 KiB, where the caller's limit of a message's size is near that, or with WithHeaderInMetadata,
-// it is in gRPC metadata under understudy-bin. On a streaming call it is then a message of its own.
+// the protocol, up to 2 KiB, travels in gRPC metadata and the trailer under understudy-bin, so the
+// payload of a unary RPC is the caller's message. Each message of a streaming call has a header in
+// front of it.
 package transport
 
 // A ClientConn has one client, which drives the source of one session on the multicast connection
 // (internal/source). What the source knows, and decides, speaks no gRPC; here is what does:
 //
-//	call.go, attempt.go   one call, and one RPC of it: the bytes, and the header's two carriers
+//	call.go, attempt.go   one call, and one RPC of it
 //	stream.go             one stream to one replica (Connection.Attach)
 //	replicas.go           who the replicas are, from the group's election
 //	client.go, life.go    from the first call of a ClientConn to its end

@@ -20,7 +20,6 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
@@ -93,14 +92,13 @@ type replica struct {
 
 // request is a call as it arrived.
 type request struct {
-	replica   *replica
-	ctx       context.Context
-	header    *pb.Header
-	raw       string // the header's bytes
-	inMessage bool
-	method    string
-	payload   []byte
-	at        time.Time
+	replica *replica
+	ctx     context.Context
+	header  *pb.Header
+	raw     string // the header's bytes
+	method  string
+	payload []byte
+	at      time.Time
 }
 
 // answer is what a call gets.
@@ -522,12 +520,7 @@ func (r *replica) call(_ any, ctx context.Context, dec func(any) error, _ grpc.U
 	if err := dec(raw); err != nil {
 		return nil, err
 	}
-	header, payload, err := wire.CutHeader(raw.ProtoReflect().GetUnknown())
-	if err != nil {
-		return nil, status.Error(codes.InvalidArgument, err.Error())
-	}
-	q := &request{replica: r, at: time.Now(), ctx: ctx, payload: payload, method: echo, raw: string(header),
-		inMessage: header != nil}
+	q := &request{replica: r, at: time.Now(), ctx: ctx, payload: raw.ProtoReflect().GetUnknown(), method: echo}
 	if values := metadata.ValueFromIncomingContext(ctx, wire.HeaderKey); len(values) > 0 {
 		q.raw = values[0]
 	}
@@ -556,7 +549,6 @@ func (r *replica) call(_ any, ctx context.Context, dec func(any) error, _ grpc.U
 		case <-ctx.Done():
 		}
 	}
-	var front []byte
 	value := a.raw
 	if value == "" && a.header != nil {
 		b, err := proto.Marshal(a.header)
@@ -565,11 +557,7 @@ func (r *replica) call(_ any, ctx context.Context, dec func(any) error, _ grpc.U
 		}
 		value = string(b)
 	}
-	switch {
-	case value == "":
-	case q.inMessage && a.err == nil:
-		front = protowire.AppendString(protowire.AppendTag(nil, protowire.MaxValidNumber, protowire.BytesType), value)
-	default:
+	if value != "" {
 		_ = grpc.SetTrailer(ctx, metadata.Pairs(wire.HeaderKey, value))
 	}
 	_ = grpc.SetHeader(ctx, metadata.Pairs("from", r.member.Name))
@@ -580,7 +568,7 @@ func (r *replica) call(_ any, ctx context.Context, dec func(any) error, _ grpc.U
 	_ = proto.Unmarshal(q.payload, req) // or it is another message
 	b, err := proto.Marshal(wrapperspb.String(req.Value + " from " + r.member.Name))
 	reply := new(emptypb.Empty)
-	reply.ProtoReflect().SetUnknown(append(front, b...))
+	reply.ProtoReflect().SetUnknown(b)
 	return reply, err
 }
 

@@ -35,7 +35,6 @@ type config struct {
 	log           *logs.Logger
 	elapsed       clock.Clock
 	monitor       *Monitor
-	inMetadata    bool
 	fromTurns     bool            // calls must be handlers'
 	shares        bool            // calls, a stream
 	watchers      []stats.Handler // of those calls
@@ -139,12 +138,6 @@ func WithUnreplicated(services ...string) Option {
 		}
 	}
 }
-
-// WithHeaderInMetadata lets gRPC metadata carry the protocol's header of unary calls, under
-// understudy-bin, instead of a field in front of the request's and the reply's own bytes, which is
-// the default up to 64 KiB. It costs more (docs/performance.md), and is for who looks at metadata,
-// or has something on the way that takes messages apart.
-func WithHeaderInMetadata() Option { return func(c *config) { c.inMetadata = true } }
 
 // FromTurns refuses calls whose context isn't that of a handler's turn, with FailedPrecondition. It
 // is for a ClientConn that only handlers of a replicated service use: a call that they make with

@@ -35,9 +35,7 @@ import (
 // knows only of the stream. Give it here, too, and it is told of each call as gRPC would tell it;
 // one that goes on as an RPC was an attempt that ended as Unavailable, and gRPC tells of the next.
 //
-// A streaming call always has an RPC. When nothing but gRPC wants to see its messages (no
-// interceptor, no option), they share the stream after the first ones. One of more than 64 KiB
-// brings them back to an RPC, until that ends. Stats handlers see the RPC, and not those messages.
+// A streaming call always has its own RPC.
 func WithSharedStream(handlers ...stats.Handler) Option {
 	return func(c *config) {
 		c.check("WithSharedStream", !slices.Contains(handlers, nil), "a stats handler is nil")
@@ -92,12 +90,6 @@ func mayShare(opts []grpc.CallOption) (failFast, shares bool) {
 		}
 	}
 	return failFast, true
-}
-
-// lane says whether a streaming call's messages may share the session's stream.
-func (c *client) lane(dials grpc.Streamer, opts []grpc.CallOption) bool {
-	_, shares := mayShare(opts)
-	return shares && c.cfg.shares && !c.cfg.inMetadata && is(dials, "google.golang.org/grpc.newClientStream")
 }
 
 // Answered implements source.Sharer.

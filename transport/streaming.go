@@ -80,7 +80,6 @@ func (c *client) streaming(
 		s.giveUp = time.AfterFunc(c.cfg.giveUp, func() { s.cancel(errGaveUp) })
 	}
 	s.request = source.Request{Method: method, Level: c.levelOf(opts), ReadOnly: wire.ReadOnly(method)}
-	s.request.Lane = !s.request.ReadOnly && c.lane(dials, opts)
 	err := c.connect(s.ctx, conn)
 	if err == nil { // the service config is known
 		c.life.call()
@@ -242,13 +241,7 @@ func (s *streamingCall) Invoke(ctx context.Context, replica string, h wire.Heade
 	for err == nil {
 		err = s.receive(stream, replica, &raw)
 	}
-	end := s.arrival(stream, err, to)
-	// A message that is larger than the caller takes is lost here, and nothing is to be waited for.
-	lost := end.Err != nil && end.Header != nil && end.Header.Code == 0 && end.Header.OrderNum > 0
-	if end.Header != nil && !lost && !s.call.CatchUp(ctx, end.Header.Number) {
-		return source.Arrival{Err: errUseless, Failure: source.FailureExpired, Sent: true}
-	}
-	return end
+	return s.arrival(stream, err, to)
 }
 
 // receive takes one message of an attempt.
@@ -507,12 +500,6 @@ func (s *streamingCall) hears() (message []byte, isMessage bool, err error) {
 	part, message, err := s.receives()
 	isHeader := err == nil && part == pb.Part_PART_HEADER
 	if !s.isHeaded() { // else it is another one, of a read-only call that has begun anew
-		if err == nil { // it may have come on the session's stream, and overtaken the RPC's header
-			select {
-			case <-s.served:
-			case <-s.ctx.Done():
-			}
-		}
 		select {
 		case <-s.served:
 			s.header = s.fronts

@@ -273,12 +273,10 @@ func (k *call) arrived(a Arrival, sent time.Duration, from string) verdict {
 	k.reply = reply{header: a.Header, err: a.Err, sent: sent, size: a.Size}
 	if k.stream != nil {
 		k.stream.carrier = nil
-		k.stream.leavesLane()
 		if a.Header != nil && a.Header.OrderNum > 0 {
 			k.reply.sent, k.reply.ticked = src.ticks.when(a.Header.Tick), true
 		}
 	}
-	s.lanesGoOn()
 	k.verdict = k.judge(&a)
 	switch k.verdict {
 	case verdictWait:
@@ -455,7 +453,6 @@ func (k *call) prepare(p *prepared) {
 	}
 	p.header.PassOn = k.seqNum > s.frames.toAll
 	if k.stream != nil {
-		p.header.Streamed = &wire.Streamed{Part: pb.Part_PART_OPEN, Accepted: k.stream.heard,
-			Shares: k.stream.offers()}
+		p.header.Streamed = &wire.Streamed{Part: pb.Part_PART_OPEN, Accepted: k.stream.heard}
 	}
 }

@@ -56,14 +56,7 @@ func (s *session) examine() {
 			kept = append(kept, k)
 			continue
 		}
-		if k.try.held {
-			s.decided = append(s.decided, k)
-			continue
-		}
-		select {
-		case k.wake <- struct{}{}:
-		default:
-		}
+		notify(k.wake)
 	}
 	clear(s.waiting[len(kept):])
 	s.waiting = kept

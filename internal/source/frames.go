@@ -115,7 +115,7 @@ func (r *retained) issues() (metadata []*pb.MetadataEntry, yes bool) {
 	case r.frame == nil || k == nil:
 		return nil, false
 	default:
-		return k.Metadata, k.try.from != 0 && r.frame.SeqNum >= k.try.from
+		return k.Metadata, k.try.link != nil
 	}
 }
 

@@ -47,7 +47,6 @@ func (src *Source) lookForLate() {
 	}
 	src.late.timer.Reset(lateEvery)
 	if some {
-		src.session.lanesGoOn()
 		src.session.ticks()
 	}
 	if l := src.toPrimary(); l != nil && len(src.session.calls.open)+len(src.session.calls.reads) > 0 {

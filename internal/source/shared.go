@@ -23,7 +23,7 @@ func (s *session) shares(k *call) bool {
 		k.retained.frame.TimeoutUs = uint64(max(time.Until(deadline)/time.Microsecond, 1))
 	}
 	k.retained.frame.After = k.predecessor()
-	k.try = try{epoch: s.source.Epoch(), link: l, from: 1}
+	k.try = try{epoch: s.source.Epoch(), link: l}
 	k.wake = make(chan struct{}, 1)
 	k.attempted()
 	l.sender.hurry()
@@ -59,7 +59,7 @@ func (l *Link) answered(k *call, h *wire.Header, r *pb.Reply, sent time.Duration
 		k.session.withdraw(k)
 		return
 	}
-	k.try.link, k.try.from = nil, 0
+	k.try.link = nil
 	a := Arrival{Header: h, Sent: true}
 	a.Failure, a.Err = k.Shares.Answered(r, h)
 	k.reply = reply{header: h, err: a.Err, sent: sent, ticked: true, size: len(r.GetMessage())}
@@ -75,14 +75,6 @@ func (l *Link) answered(k *call, h *wire.Header, r *pb.Reply, sent time.Duration
 
 // parted is called when a link's stream has ended, in order or not.
 func (l *Link) parted(s *session, inOrder bool) {
-	for _, k := range s.calls.open {
-		switch ln := &k.stream.lane; {
-		case ln.caught != nil: // what is waited for is lost
-			k.stream.breaksOff()
-		case l.isPrimary() || ln.link == l:
-			ln.lost = true
-		}
-	}
 	for k := range s.frames.inFlight {
 		if k.try.link != l {
 			continue

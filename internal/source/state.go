@@ -117,7 +117,6 @@ type session struct {
 	announced orderstate.OrderNum
 	// waiting are the calls that hold a reply (R1, R1b).
 	waiting []*call
-	decided []*call // whose held replies have a verdict, and nobody waits to be woken
 	// suspects are calls with which two primaries have died, in the order in which they are issued,
 	// each alone.
 	suspects []*call
@@ -160,7 +159,6 @@ type Request struct {
 
 	Shares   Sharer              // nil: the call needs an RPC of its own
 	Metadata []*pb.MetadataEntry // of a call that shares its session's stream
-	Lane     bool                // a streaming call's messages may share it
 
 	// OneWay is the queue entry of a one-way call, and nil for other calls.
 	OneWay *OneWay
@@ -235,8 +233,6 @@ type try struct {
 	epoch  orderstate.Epoch
 	cancel context.CancelFunc // nil while there is none
 	link   *Link              // on whose stream it is; nil: an RPC's
-	from   uint64             // the frames from this seqNum on go to the primary on that stream; 0: none do
-	held   bool               // an output that came there is
 	fetch  bool               // its reply is there, for an RPC
 	cut    bool               // this source has cancelled it
 	look   uint64             // late.looks when it began
@@ -245,7 +241,7 @@ type try struct {
 // withdraw ends the attempt of a call that shares a stream; an RPC goes on with it.
 func (s *session) withdraw(k *call) {
 	k.maybe = k.maybe || k.try.link.hasSent(k)
-	k.try.link, k.try.from = nil, 0
+	k.try.link = nil
 	k.verdict = verdictRetry
 	notify(k.wake)
 }

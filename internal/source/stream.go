@@ -176,8 +176,6 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 	l.takesCalls = l.takesCalls || msg.TakesCalls
 	s.learned()
 	l.replied(s, msg.Replies)
-	l.said(s, msg.Replies)
-	s.lanesGoOn()
 	return nil
 }
 
@@ -228,7 +226,6 @@ func (l *Link) welcome(s *session, w *pb.Welcome) error {
 	out := &l.sender
 	out.question, out.queued, out.hail, out.ended = nil, 0, false, s.telling.last
 	l.reflect(true)
-	s.leaveLanes(l)
 	s.retains()
 	src.broadcast()
 	return nil

@@ -6,7 +6,6 @@ import (
 	"io"
 	"math"
 	"slices"
-	"time"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -34,8 +33,6 @@ type Stream struct {
 	carrier Carrier
 	sending bool        // somebody sends inputs on the carrier, and has the header
 	header  wire.Header // of the input that is sent
-	lane    lane
-	alone   bool // the next attempt has no lane
 
 	sendings
 	hearings
@@ -95,26 +92,6 @@ type Carrier interface {
 
 // ErrEnded is what Send says of a call that has ended; Receive has the reason.
 var ErrEnded = errors.New("the streaming call has ended")
-
-// lane is how far a streaming call's present attempt shares the session's stream.
-type lane struct {
-	attempt uint64        // its number, so that nothing is taken for another one's
-	offered bool          // to the replica
-	lost    bool          // the session's stream to it has ended
-	link    *Link         // on whose stream the outputs come; nil: none has come there
-	moved   bool          // the RPC is to say so
-	now     laneOutput    // the output that is judged, or held
-	behind  []laneOutput  // what has come behind it
-	caught  chan struct{} // has room for one: outputs were accepted, or won't be; nil: nobody waits
-}
-
-// laneOutput is an output that has come on a lane.
-type laneOutput struct {
-	header  wire.Header
-	of      wire.Streamed // the header's
-	message []byte
-	sent    time.Duration
-}
 
 // Stream begins a streaming call. Its first message is in r, if the method has one only. Run
 // carries it. The errors are those of Call.
@@ -184,14 +161,7 @@ func (st *Stream) flush() {
 	}
 	st.sending = true
 	defer func() { st.sending = false }()
-	if st.lane.moved && st.carrier != nil {
-		st.lane.moved = false
-		c, in := st.carrier, wire.Input{Part: pb.Part_PART_MOVED, Stream: orderstate.SeqNum(st.call.seqNum), Number: 2}
-		st.src.mu.Unlock()
-		_ = c.Send(&wire.Header{Streamed: new(wire.Streamed)}, in.Wrap(nil)) // else the RPC has broken off
-		st.src.mu.Lock()
-	}
-	for st.carrier != nil && st.call.try.from == 0 && st.sent < st.newest() {
+	for st.carrier != nil && st.sent < st.newest() {
 		c, next := st.carrier, max(st.sent+1, st.lowest)
 		in := &st.inputs[next-st.lowest]
 		st.sent = next
@@ -291,7 +261,6 @@ func (st *Stream) adds(part pb.Part, message []byte, size int) {
 	st.owed = 0
 	payload := in.Wrap(message)
 	st.waiting += size
-	st.moves(len(payload))
 	if st.call.reads() {
 		st.inputs = append(st.inputs, input{frame: &pb.Frame{Message: payload}, size: size})
 		return
@@ -479,7 +448,6 @@ func (st *Stream) leaves(how ending) {
 		}
 	}
 	delete(s.calls.open, k.seqNum)
-	st.leavesLane()
 	s.calls.ended++
 	s.calls.kept += st.said
 	if !hasEnded || s.calls.ended >= promptStreams || s.calls.kept >= promptEnded {
@@ -555,51 +523,6 @@ func (st *Stream) take() (o output, some bool, err error) {
 		st.flush()
 	}
 	return o, true, nil
-}
-
-// offers numbers the next attempt; 0: its messages are to have the RPC.
-func (st *Stream) offers() uint64 {
-	st.lane.attempt++
-	st.lane.offered, st.lane.lost, st.alone = st.request.Lane && !st.alone, false, false
-	if st.lane.offered {
-		return st.lane.attempt
-	}
-	return 0
-}
-
-// breaksOff ends the attempt; another one goes on with the call.
-func (st *Stream) breaksOff() {
-	st.carrier = nil
-	st.leavesLane()
-	st.call.stop()
-}
-
-// leavesLane forgets the attempt's lane, with what waits on it.
-func (st *Stream) leavesLane() {
-	if st.call.try.held {
-		st.call.dropWaiting()
-	}
-	if st.lane.caught != nil {
-		notify(st.lane.caught)
-	}
-	st.lane = lane{attempt: st.lane.attempt + 1}
-	st.call.try.held, st.call.try.from = false, 0
-}
-
-// moves decides whether the next input goes on the lane, which is of so many bytes.
-func (st *Stream) moves(size int) {
-	ln, try := &st.lane, &st.call.try
-	switch {
-	case ln.link == nil || st.carrier == nil:
-	case try.from != 0 && size > wire.MaxInMessage: // it would hold up others
-		st.alone = true
-		st.breaksOff()
-	case try.from == 0 && !st.sending && st.ordered == st.newest() && size <= wire.MaxInMessage:
-		try.from, ln.moved = st.call.session.frames.next(), true
-	}
-	if try.from != 0 {
-		ln.link.sender.hurry()
-	}
 }
 
 func notify(c chan struct{}) {

@@ -3,14 +3,12 @@ package source
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
-	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -23,7 +21,6 @@ type carried struct {
 	got      []orderstate.SeqNum // on the present attempt
 	passesOn int                 // so many of them, on all attempts, the primary is to pass on
 	refuses  int                 // so many messages come, and then the stream has failed
-	ended    chan uint64         // on the first attempt the call ends with this output; nil: it doesn't
 }
 
 // Invoke implements Attempt.
@@ -31,11 +28,7 @@ func (c *carried) Invoke(ctx context.Context, _ string, _ wire.Header) Arrival {
 	c.attempts++
 	c.got = nil
 	c.st.Carry(c)
-	select {
-	case number := <-c.ended:
-		c.st.CatchUp(ctx, number)
-	case <-ctx.Done():
-	}
+	<-ctx.Done()
 	return Arrival{Err: context.Canceled, Failure: FailureExpired, Sent: true}
 }
 
@@ -56,7 +49,7 @@ func carries(t *testing.T, src *Source, c *carried) (leave func()) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
 	var err error
-	if c.st, err = src.Stream(ctx, &Request{Method: "/a.B/C", Lane: c.ended != nil}); err != nil {
+	if c.st, err = src.Stream(ctx, &Request{Method: "/a.B/C"}); err != nil {
 		t.Fatal(err)
 	}
 	ended := make(chan error, 1)
@@ -238,46 +231,6 @@ func TestFailedSendEndsTheAttempt(t *testing.T) {
 			t.Errorf("attempt %d has brought %v", c.attempts, c.got)
 		}
 	})
-}
-
-// A call's end comes by its RPC, and what its handler has said before on the session's stream. If
-// that has ended meanwhile, what was said is lost there: another attempt brings it.
-func TestLostOutputsComeAgain(t *testing.T) {
-	t.Parallel()
-	for name, happens := range map[string]func(*Source, *Link){
-		"the stream has ended": func(_ *Source, l *Link) { l.End(StreamEnd{}) },
-		"in order":             func(_ *Source, l *Link) { l.End(StreamEnd{InOrder: true}) },
-		"another primary leads": func(src *Source, l *Link) {
-			src.mu.Lock()
-			src.session.newEpoch(20, election.Member{Name: "b", Incarnation: 1})
-			src.mu.Unlock()
-			l.End(StreamEnd{InOrder: true})
-		},
-	} {
-		for _, before := range []bool{false, true} {
-			t.Run(fmt.Sprint(name, before), func(t *testing.T) {
-				t.Parallel()
-				synctest.Test(t, func(t *testing.T) {
-					src, l := welcomed(t)
-					c := &carried{refuses: 10, ended: make(chan uint64, 1)}
-					carries(t, src, c)
-					if before {
-						happens(src, l)
-					}
-					c.ended <- 2
-					synctest.Wait()
-					if !before {
-						happens(src, l)
-					}
-					time.Sleep(time.Minute) // fake
-					synctest.Wait()
-					if c.attempts != 2 {
-						t.Errorf("attempt %d is the last", c.attempts)
-					}
-				})
-			})
-		}
-	}
 }
 
 // A new primary may have taken the opening of a call that goes on for answered, since it has lost

@@ -78,7 +78,6 @@ type Streamed struct {
 	Number, Accepted, Received uint64
 	Tick                       uint64
 	Alone, Resumes             bool
-	Shares                     uint64
 }
 
 // Announce makes a run the header's SourceOrderInfo.
@@ -111,7 +110,6 @@ const (
 	fieldTick
 	fieldAlone
 	fieldResumes
-	fieldShares
 	fieldPassOn
 	fieldAfter
 )
@@ -162,7 +160,6 @@ func (h *Header) appendNumbers(b []byte) []byte {
 		b = appendNumber(b, fieldTick, s.Tick)
 		b = appendNumber(b, fieldAlone, protowire.EncodeBool(s.Alone))
 		b = appendNumber(b, fieldResumes, protowire.EncodeBool(s.Resumes))
-		b = appendNumber(b, fieldShares, s.Shares)
 	}
 	b = appendNumber(b, fieldAfter, uint64(h.After))
 	return appendNumber(b, fieldPassOn, protowire.EncodeBool(h.PassOn))
@@ -325,8 +322,6 @@ func (s *Streamed) set(field protowire.Number, v uint64) {
 		s.Alone = protowire.DecodeBool(v)
 	case fieldResumes:
 		s.Resumes = protowire.DecodeBool(v)
-	case fieldShares:
-		s.Shares = v
 	}
 }
 
@@ -408,12 +403,6 @@ const headerField protowire.Number = protowire.MaxValidNumber
 
 // headerTag is how a message begins that carries a header.
 var headerTag = string(protowire.AppendTag(nil, headerField, protowire.BytesType))
-
-// Front returns what goes in front of a message's bytes to carry a header.
-func (h *Header) Front() []byte {
-	size := h.Size()
-	return h.AppendTo(appendFront(make([]byte, 0, len(headerTag)+protowire.SizeBytes(size)), size))
-}
 
 // appendFront appends what comes before a header of so many bytes.
 func appendFront(b []byte, size int) []byte {

@@ -31,7 +31,7 @@ func asProto(h *Header) *pb.Header {
 		RequiredSet: h.RequiredSet, AuthorityUs: uint64(h.AuthorityUs), Level: h.Level, Refusal: h.Refusal,
 		Code: uint32(h.Code), Token: h.Token,
 		Part: of.Part, Stream: uint64(of.Stream), Number: of.Number, Accepted: of.Accepted, Received: of.Received,
-		Tick: of.Tick, Alone: of.Alone, Resumes: of.Resumes, Shares: of.Shares, PassOn: h.PassOn,
+		Tick: of.Tick, Alone: of.Alone, Resumes: of.Resumes, PassOn: h.PassOn,
 		After: uint64(h.After),
 	}
 }
@@ -71,7 +71,7 @@ func full() *Header {
 		Level: pb.Level_LEVEL_STABLE, Refusal: pb.Refusal_REFUSAL_ANSWERED, Code: uint8(codes.DataLoss), Token: 11,
 		PassOn: true, After: 1,
 		Streamed: &Streamed{Part: pb.Part_PART_END, Stream: 12, Number: 13, Accepted: 14, Received: 15, Tick: 16,
-			Alone: true, Resumes: true, Shares: 12},
+			Alone: true, Resumes: true},
 		DestOrderInfo: []orderstate.Announcement{{Envelope: envelope},
 			{Envelope: orderstate.Envelope{Epoch: 9, EpochFirst: 9, First: math.MaxUint64, Count: 1}}},
 		SourceOrderInfo: []orderstate.Announcement{{Envelope: envelope, Sealed: []byte("sealed")}},
@@ -325,4 +325,10 @@ func BenchmarkHeader(b *testing.B) {
 			}
 		})
 	}
+}
+
+// Front returns what goes in front of a message's bytes to carry a header.
+func (h *Header) Front() []byte {
+	size := h.Size()
+	return h.AppendTo(appendFront(make([]byte, 0, len(headerTag)+protowire.SizeBytes(size)), size))
 }

@@ -62,7 +62,7 @@ func ParseInput(b []byte) (in Input, message []byte, err error) {
 	opens := in.Part == pb.Part_PART_OPEN
 	switch in.Part {
 	case pb.Part_PART_OPEN, pb.Part_PART_MESSAGE, pb.Part_PART_CLOSE, pb.Part_PART_CREDIT,
-		pb.Part_PART_LAST, pb.Part_PART_MOVED:
+		pb.Part_PART_LAST:
 	default:
 		carried = false
 	}

@@ -284,9 +284,9 @@ func TestFullBackupsLoseNothing(t *testing.T) {
 	}
 }
 
-// TestFullLanesLeaveOthersAlone: while a turn takes long, one ClientConn has more calls and
-// messages than the shared stream takes. Nobody on it fails for that.
-func TestFullLanesLeaveOthersAlone(t *testing.T) {
+// TestBusyStreamsDoNotFailMultiplexedCalls: streams and multiplexed calls queue up on one
+// connection during a slow turn, and none of them fails.
+func TestBusyStreamsDoNotFailMultiplexedCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerSizes, understudytest.Logger(verbose),
 			understudytest.ClientOptions(transport.WithSharedStream()),

@@ -476,13 +476,9 @@ func (p Plan) backupFault(d dice, f *Fault) {
 	}
 }
 
-// carrier is what carries the clients' calls: RPCs whose headers are in metadata with one seed of
-// four, and with one in the message; else the session's stream.
+// carrier returns the client options: half of the seeds multiplex their calls.
 func (p Plan) carrier() []transport.Option {
-	switch p.Seed % 4 {
-	case 0:
-		return []transport.Option{transport.WithHeaderInMetadata()}
-	case 1:
+	if p.Seed%4 < 2 {
 		return nil
 	}
 	return []transport.Option{transport.WithSharedStream()}

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc/stats"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -238,20 +237,10 @@ func (h *headers) HandleRPC(_ context.Context, s stats.RPCStats) {
 		if reply.FromMetadata(values) == nil && reply.Refusal == pb.Refusal_REFUSAL_ORDER_IT {
 			h.add(orderIt, 1)
 		}
-	case *stats.OutPayload:
-		h.measure(s.Length - size(s.Payload))
-	case *stats.InPayload:
-		h.measure(s.Length - size(s.Payload))
 	}
 	for _, v := range values {
 		h.measure(len(v))
 	}
-}
-
-// size is a message's without what the header in front of it takes.
-func size(payload any) int {
-	m, _ := payload.(proto.Message)
-	return proto.Size(m) + len((&wire.Header{}).Front()) + 1 // a header's length takes two bytes, if it is of interest
 }
 
 func (h *headers) measure(n int) {

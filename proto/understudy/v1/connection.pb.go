@@ -993,7 +993,6 @@ type Replies struct {
 	// What holds for all: source_epoch, first_order_num, required_set, authority_us and tick.
 	Common        *Header  `protobuf:"bytes,1,opt,name=common,proto3" json:"common,omitempty"`
 	Replies       []*Reply `protobuf:"bytes,2,rep,name=replies,proto3" json:"replies,omitempty"`
-	Said          []*Said  `protobuf:"bytes,3,rep,name=said,proto3" json:"said,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1042,126 +1041,6 @@ func (x *Replies) GetReplies() []*Reply {
 	return nil
 }
 
-func (x *Replies) GetSaid() []*Said {
-	if x != nil {
-		return x.Said
-	}
-	return nil
-}
-
-// Said is something that a streaming call has said, whose messages share the session's stream.
-type Said struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The seqNum of the call's opening.
-	Stream uint64 `protobuf:"varint,1,opt,name=stream,proto3" json:"stream,omitempty"`
-	// As the RPC that carries the call has it in shares.
-	Attempt uint64 `protobuf:"varint,2,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// The rest can't share the stream: the call is to go on with another RPC. Nothing else is set.
-	Alone bool `protobuf:"varint,3,opt,name=alone,proto3" json:"alone,omitempty"`
-	// These are as in Header.
-	Part          Part   `protobuf:"varint,4,opt,name=part,proto3,enum=understudy.v1.Part" json:"part,omitempty"`
-	Number        uint64 `protobuf:"varint,5,opt,name=number,proto3" json:"number,omitempty"`
-	Accepted      uint64 `protobuf:"varint,6,opt,name=accepted,proto3" json:"accepted,omitempty"`
-	Received      uint64 `protobuf:"varint,7,opt,name=received,proto3" json:"received,omitempty"`
-	OrderNum      uint64 `protobuf:"varint,8,opt,name=order_num,json=orderNum,proto3" json:"order_num,omitempty"`
-	Message       []byte `protobuf:"bytes,9,opt,name=message,proto3" json:"message,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Said) Reset() {
-	*x = Said{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[11]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Said) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Said) ProtoMessage() {}
-
-func (x *Said) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[11]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Said.ProtoReflect.Descriptor instead.
-func (*Said) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{11}
-}
-
-func (x *Said) GetStream() uint64 {
-	if x != nil {
-		return x.Stream
-	}
-	return 0
-}
-
-func (x *Said) GetAttempt() uint64 {
-	if x != nil {
-		return x.Attempt
-	}
-	return 0
-}
-
-func (x *Said) GetAlone() bool {
-	if x != nil {
-		return x.Alone
-	}
-	return false
-}
-
-func (x *Said) GetPart() Part {
-	if x != nil {
-		return x.Part
-	}
-	return Part_PART_UNSPECIFIED
-}
-
-func (x *Said) GetNumber() uint64 {
-	if x != nil {
-		return x.Number
-	}
-	return 0
-}
-
-func (x *Said) GetAccepted() uint64 {
-	if x != nil {
-		return x.Accepted
-	}
-	return 0
-}
-
-func (x *Said) GetReceived() uint64 {
-	if x != nil {
-		return x.Received
-	}
-	return 0
-}
-
-func (x *Said) GetOrderNum() uint64 {
-	if x != nil {
-		return x.OrderNum
-	}
-	return 0
-}
-
-func (x *Said) GetMessage() []byte {
-	if x != nil {
-		return x.Message
-	}
-	return nil
-}
-
 // Reply is what has become of one call.
 type Reply struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -1185,7 +1064,7 @@ type Reply struct {
 
 func (x *Reply) Reset() {
 	*x = Reply{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[12]
+	mi := &file_understudy_v1_connection_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1197,7 +1076,7 @@ func (x *Reply) String() string {
 func (*Reply) ProtoMessage() {}
 
 func (x *Reply) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[12]
+	mi := &file_understudy_v1_connection_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1210,7 +1089,7 @@ func (x *Reply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reply.ProtoReflect.Descriptor instead.
 func (*Reply) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{12}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Reply) GetSeqNum() uint64 {
@@ -1309,7 +1188,7 @@ type Welcome struct {
 
 func (x *Welcome) Reset() {
 	*x = Welcome{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[13]
+	mi := &file_understudy_v1_connection_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1321,7 +1200,7 @@ func (x *Welcome) String() string {
 func (*Welcome) ProtoMessage() {}
 
 func (x *Welcome) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[13]
+	mi := &file_understudy_v1_connection_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1334,7 +1213,7 @@ func (x *Welcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Welcome.ProtoReflect.Descriptor instead.
 func (*Welcome) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{13}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Welcome) GetSession() uint64 {
@@ -1456,7 +1335,7 @@ type ExpiredSession struct {
 
 func (x *ExpiredSession) Reset() {
 	*x = ExpiredSession{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[14]
+	mi := &file_understudy_v1_connection_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1468,7 +1347,7 @@ func (x *ExpiredSession) String() string {
 func (*ExpiredSession) ProtoMessage() {}
 
 func (x *ExpiredSession) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[14]
+	mi := &file_understudy_v1_connection_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1481,7 +1360,7 @@ func (x *ExpiredSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpiredSession.ProtoReflect.Descriptor instead.
 func (*ExpiredSession) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{14}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ExpiredSession) GetSession() uint64 {
@@ -1515,7 +1394,7 @@ type Acknowledgement struct {
 
 func (x *Acknowledgement) Reset() {
 	*x = Acknowledgement{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[15]
+	mi := &file_understudy_v1_connection_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1527,7 +1406,7 @@ func (x *Acknowledgement) String() string {
 func (*Acknowledgement) ProtoMessage() {}
 
 func (x *Acknowledgement) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[15]
+	mi := &file_understudy_v1_connection_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1540,7 +1419,7 @@ func (x *Acknowledgement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Acknowledgement.ProtoReflect.Descriptor instead.
 func (*Acknowledgement) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{15}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Acknowledgement) GetEpoch() uint64 {
@@ -1570,7 +1449,7 @@ type NewEpoch struct {
 
 func (x *NewEpoch) Reset() {
 	*x = NewEpoch{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[16]
+	mi := &file_understudy_v1_connection_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1582,7 +1461,7 @@ func (x *NewEpoch) String() string {
 func (*NewEpoch) ProtoMessage() {}
 
 func (x *NewEpoch) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[16]
+	mi := &file_understudy_v1_connection_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1595,7 +1474,7 @@ func (x *NewEpoch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NewEpoch.ProtoReflect.Descriptor instead.
 func (*NewEpoch) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{16}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *NewEpoch) GetEpoch() uint64 {
@@ -1643,7 +1522,7 @@ type EpochStart struct {
 
 func (x *EpochStart) Reset() {
 	*x = EpochStart{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[17]
+	mi := &file_understudy_v1_connection_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1655,7 +1534,7 @@ func (x *EpochStart) String() string {
 func (*EpochStart) ProtoMessage() {}
 
 func (x *EpochStart) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[17]
+	mi := &file_understudy_v1_connection_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1668,7 +1547,7 @@ func (x *EpochStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EpochStart.ProtoReflect.Descriptor instead.
 func (*EpochStart) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{17}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *EpochStart) GetEpoch() uint64 {
@@ -1723,7 +1602,7 @@ type Start struct {
 
 func (x *Start) Reset() {
 	*x = Start{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[18]
+	mi := &file_understudy_v1_connection_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1735,7 +1614,7 @@ func (x *Start) String() string {
 func (*Start) ProtoMessage() {}
 
 func (x *Start) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[18]
+	mi := &file_understudy_v1_connection_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1748,7 +1627,7 @@ func (x *Start) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Start.ProtoReflect.Descriptor instead.
 func (*Start) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{18}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Start) GetEpoch() uint64 {
@@ -1778,7 +1657,7 @@ type RequiredSet struct {
 
 func (x *RequiredSet) Reset() {
 	*x = RequiredSet{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[19]
+	mi := &file_understudy_v1_connection_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1790,7 +1669,7 @@ func (x *RequiredSet) String() string {
 func (*RequiredSet) ProtoMessage() {}
 
 func (x *RequiredSet) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[19]
+	mi := &file_understudy_v1_connection_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1803,7 +1682,7 @@ func (x *RequiredSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequiredSet.ProtoReflect.Descriptor instead.
 func (*RequiredSet) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{19}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RequiredSet) GetEpoch() uint64 {
@@ -1919,21 +1798,10 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x05Probe\x12\x14\n" +
 	"\x05stamp\x18\x01 \x01(\x04R\x05stamp\x12\x18\n" +
 	"\aprimary\x18\x02 \x01(\tR\aprimary\x12 \n" +
-	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\"\x91\x01\n" +
+	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\"h\n" +
 	"\aReplies\x12-\n" +
 	"\x06common\x18\x01 \x01(\v2\x15.understudy.v1.HeaderR\x06common\x12.\n" +
-	"\areplies\x18\x02 \x03(\v2\x14.understudy.v1.ReplyR\areplies\x12'\n" +
-	"\x04said\x18\x03 \x03(\v2\x13.understudy.v1.SaidR\x04said\"\xfe\x01\n" +
-	"\x04Said\x12\x16\n" +
-	"\x06stream\x18\x01 \x01(\x04R\x06stream\x12\x18\n" +
-	"\aattempt\x18\x02 \x01(\x04R\aattempt\x12\x14\n" +
-	"\x05alone\x18\x03 \x01(\bR\x05alone\x12'\n" +
-	"\x04part\x18\x04 \x01(\x0e2\x13.understudy.v1.PartR\x04part\x12\x16\n" +
-	"\x06number\x18\x05 \x01(\x04R\x06number\x12\x1a\n" +
-	"\baccepted\x18\x06 \x01(\x04R\baccepted\x12\x1a\n" +
-	"\breceived\x18\a \x01(\x04R\breceived\x12\x1b\n" +
-	"\torder_num\x18\b \x01(\x04R\borderNum\x12\x18\n" +
-	"\amessage\x18\t \x01(\fR\amessage\"\xbf\x02\n" +
+	"\areplies\x18\x02 \x03(\v2\x14.understudy.v1.ReplyR\areplies\"\xbf\x02\n" +
 	"\x05Reply\x12\x17\n" +
 	"\aseq_num\x18\x01 \x01(\x04R\x06seqNum\x12\x1b\n" +
 	"\torder_num\x18\x02 \x01(\x04R\borderNum\x120\n" +
@@ -2007,7 +1875,7 @@ func file_understudy_v1_connection_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_connection_proto_rawDescData
 }
 
-var file_understudy_v1_connection_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_understudy_v1_connection_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_understudy_v1_connection_proto_goTypes = []any{
 	(*AttachRequest)(nil),   // 0: understudy.v1.AttachRequest
 	(*CallMetadata)(nil),    // 1: understudy.v1.CallMetadata
@@ -2020,63 +1888,59 @@ var file_understudy_v1_connection_proto_goTypes = []any{
 	(*AttachResponse)(nil),  // 8: understudy.v1.AttachResponse
 	(*Probe)(nil),           // 9: understudy.v1.Probe
 	(*Replies)(nil),         // 10: understudy.v1.Replies
-	(*Said)(nil),            // 11: understudy.v1.Said
-	(*Reply)(nil),           // 12: understudy.v1.Reply
-	(*Welcome)(nil),         // 13: understudy.v1.Welcome
-	(*ExpiredSession)(nil),  // 14: understudy.v1.ExpiredSession
-	(*Acknowledgement)(nil), // 15: understudy.v1.Acknowledgement
-	(*NewEpoch)(nil),        // 16: understudy.v1.NewEpoch
-	(*EpochStart)(nil),      // 17: understudy.v1.EpochStart
-	(*Start)(nil),           // 18: understudy.v1.Start
-	(*RequiredSet)(nil),     // 19: understudy.v1.RequiredSet
-	(*Run)(nil),             // 20: understudy.v1.Run
-	(*MetadataEntry)(nil),   // 21: understudy.v1.MetadataEntry
-	(Level)(0),              // 22: understudy.v1.Level
-	(*Header)(nil),          // 23: understudy.v1.Header
-	(Part)(0),               // 24: understudy.v1.Part
-	(Refusal)(0),            // 25: understudy.v1.Refusal
+	(*Reply)(nil),           // 11: understudy.v1.Reply
+	(*Welcome)(nil),         // 12: understudy.v1.Welcome
+	(*ExpiredSession)(nil),  // 13: understudy.v1.ExpiredSession
+	(*Acknowledgement)(nil), // 14: understudy.v1.Acknowledgement
+	(*NewEpoch)(nil),        // 15: understudy.v1.NewEpoch
+	(*EpochStart)(nil),      // 16: understudy.v1.EpochStart
+	(*Start)(nil),           // 17: understudy.v1.Start
+	(*RequiredSet)(nil),     // 18: understudy.v1.RequiredSet
+	(*Run)(nil),             // 19: understudy.v1.Run
+	(*MetadataEntry)(nil),   // 20: understudy.v1.MetadataEntry
+	(Level)(0),              // 21: understudy.v1.Level
+	(*Header)(nil),          // 22: understudy.v1.Header
+	(Refusal)(0),            // 23: understudy.v1.Refusal
 }
 var file_understudy_v1_connection_proto_depIdxs = []int32{
 	4,  // 0: understudy.v1.AttachRequest.hello:type_name -> understudy.v1.Hello
 	6,  // 1: understudy.v1.AttachRequest.frames:type_name -> understudy.v1.Frame
-	20, // 2: understudy.v1.AttachRequest.dest_order_info:type_name -> understudy.v1.Run
+	19, // 2: understudy.v1.AttachRequest.dest_order_info:type_name -> understudy.v1.Run
 	7,  // 3: understudy.v1.AttachRequest.waiting_for:type_name -> understudy.v1.WaitingFor
 	3,  // 4: understudy.v1.AttachRequest.ended:type_name -> understudy.v1.Ended
 	2,  // 5: understudy.v1.AttachRequest.streams:type_name -> understudy.v1.Streams
 	1,  // 6: understudy.v1.AttachRequest.metadata:type_name -> understudy.v1.CallMetadata
-	21, // 7: understudy.v1.CallMetadata.entries:type_name -> understudy.v1.MetadataEntry
+	20, // 7: understudy.v1.CallMetadata.entries:type_name -> understudy.v1.MetadataEntry
 	5,  // 8: understudy.v1.Hello.mark:type_name -> understudy.v1.StoreMark
-	22, // 9: understudy.v1.Frame.level:type_name -> understudy.v1.Level
-	13, // 10: understudy.v1.AttachResponse.welcome:type_name -> understudy.v1.Welcome
-	15, // 11: understudy.v1.AttachResponse.acknowledgement:type_name -> understudy.v1.Acknowledgement
-	16, // 12: understudy.v1.AttachResponse.new_epoch:type_name -> understudy.v1.NewEpoch
-	17, // 13: understudy.v1.AttachResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	19, // 14: understudy.v1.AttachResponse.required_set:type_name -> understudy.v1.RequiredSet
-	20, // 15: understudy.v1.AttachResponse.source_order_info:type_name -> understudy.v1.Run
+	21, // 9: understudy.v1.Frame.level:type_name -> understudy.v1.Level
+	12, // 10: understudy.v1.AttachResponse.welcome:type_name -> understudy.v1.Welcome
+	14, // 11: understudy.v1.AttachResponse.acknowledgement:type_name -> understudy.v1.Acknowledgement
+	15, // 12: understudy.v1.AttachResponse.new_epoch:type_name -> understudy.v1.NewEpoch
+	16, // 13: understudy.v1.AttachResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	18, // 14: understudy.v1.AttachResponse.required_set:type_name -> understudy.v1.RequiredSet
+	19, // 15: understudy.v1.AttachResponse.source_order_info:type_name -> understudy.v1.Run
 	5,  // 16: understudy.v1.AttachResponse.mark:type_name -> understudy.v1.StoreMark
 	10, // 17: understudy.v1.AttachResponse.replies:type_name -> understudy.v1.Replies
 	9,  // 18: understudy.v1.AttachResponse.probe:type_name -> understudy.v1.Probe
-	23, // 19: understudy.v1.Replies.common:type_name -> understudy.v1.Header
-	12, // 20: understudy.v1.Replies.replies:type_name -> understudy.v1.Reply
-	11, // 21: understudy.v1.Replies.said:type_name -> understudy.v1.Said
-	24, // 22: understudy.v1.Said.part:type_name -> understudy.v1.Part
-	25, // 23: understudy.v1.Reply.refusal:type_name -> understudy.v1.Refusal
-	21, // 24: understudy.v1.Reply.header:type_name -> understudy.v1.MetadataEntry
-	21, // 25: understudy.v1.Reply.trailer:type_name -> understudy.v1.MetadataEntry
-	22, // 26: understudy.v1.Welcome.level:type_name -> understudy.v1.Level
-	16, // 27: understudy.v1.Welcome.primary:type_name -> understudy.v1.NewEpoch
-	17, // 28: understudy.v1.Welcome.epoch_start:type_name -> understudy.v1.EpochStart
-	19, // 29: understudy.v1.Welcome.required_set:type_name -> understudy.v1.RequiredSet
-	14, // 30: understudy.v1.Welcome.expired:type_name -> understudy.v1.ExpiredSession
-	18, // 31: understudy.v1.EpochStart.earlier:type_name -> understudy.v1.Start
-	22, // 32: understudy.v1.EpochStart.level:type_name -> understudy.v1.Level
-	0,  // 33: understudy.v1.Connection.Attach:input_type -> understudy.v1.AttachRequest
-	8,  // 34: understudy.v1.Connection.Attach:output_type -> understudy.v1.AttachResponse
-	34, // [34:35] is the sub-list for method output_type
-	33, // [33:34] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	22, // 19: understudy.v1.Replies.common:type_name -> understudy.v1.Header
+	11, // 20: understudy.v1.Replies.replies:type_name -> understudy.v1.Reply
+	23, // 21: understudy.v1.Reply.refusal:type_name -> understudy.v1.Refusal
+	20, // 22: understudy.v1.Reply.header:type_name -> understudy.v1.MetadataEntry
+	20, // 23: understudy.v1.Reply.trailer:type_name -> understudy.v1.MetadataEntry
+	21, // 24: understudy.v1.Welcome.level:type_name -> understudy.v1.Level
+	15, // 25: understudy.v1.Welcome.primary:type_name -> understudy.v1.NewEpoch
+	16, // 26: understudy.v1.Welcome.epoch_start:type_name -> understudy.v1.EpochStart
+	18, // 27: understudy.v1.Welcome.required_set:type_name -> understudy.v1.RequiredSet
+	13, // 28: understudy.v1.Welcome.expired:type_name -> understudy.v1.ExpiredSession
+	17, // 29: understudy.v1.EpochStart.earlier:type_name -> understudy.v1.Start
+	21, // 30: understudy.v1.EpochStart.level:type_name -> understudy.v1.Level
+	0,  // 31: understudy.v1.Connection.Attach:input_type -> understudy.v1.AttachRequest
+	8,  // 32: understudy.v1.Connection.Attach:output_type -> understudy.v1.AttachResponse
+	32, // [32:33] is the sub-list for method output_type
+	31, // [31:32] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_connection_proto_init() }
@@ -2091,7 +1955,7 @@ func file_understudy_v1_connection_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_connection_proto_rawDesc), len(file_understudy_v1_connection_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   20,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -45,8 +45,6 @@ const (
 	Part_PART_END Part = 7
 	// To the handler of a read-only call that goes on: the last message that its caller has.
 	Part_PART_LAST Part = 8
-	// On the RPC: what the caller sends from now on comes on the session's stream. It isn't an input.
-	Part_PART_MOVED Part = 9
 )
 
 // Enum value maps for Part.
@@ -61,7 +59,6 @@ var (
 		6: "PART_PROGRESS",
 		7: "PART_END",
 		8: "PART_LAST",
-		9: "PART_MOVED",
 	}
 	Part_value = map[string]int32{
 		"PART_UNSPECIFIED": 0,
@@ -73,7 +70,6 @@ var (
 		"PART_PROGRESS":    6,
 		"PART_END":         7,
 		"PART_LAST":        8,
-		"PART_MOVED":       9,
 	}
 )
 
@@ -231,9 +227,9 @@ func (Refusal) EnumDescriptor() ([]byte, []int) {
 	return file_understudy_v1_header_proto_rawDescGZIP(), []int{2}
 }
 
-// Header is the patent's messageHeader (FIG. 8). One message serves both directions, and has two carriers: a field in front of
-// the request's and the reply's own bytes, whose number is the highest there is, or gRPC metadata and the trailer under
-// `understudy-bin`. A reply comes as its request did, but for errors and what interceptors answer: these use the trailer.
+// Header is the patent's messageHeader (FIG. 8). One message serves both directions. A unary RPC carries it in gRPC metadata
+// and in the trailer, under `understudy-bin`. Each message of a streaming call carries it as a leading field with the highest
+// valid field number.
 //
 // In a request the source's epoch is 0 while the source isn't replicated; in a reply the destination's is.
 type Header struct {
@@ -289,14 +285,11 @@ type Header struct {
 	Alone bool `protobuf:"varint,24,opt,name=alone,proto3" json:"alone,omitempty"`
 	// Output of a read-only call: its handler has asked for the last message, so that the call can go on at another primary.
 	Resumes bool `protobuf:"varint,25,opt,name=resumes,proto3" json:"resumes,omitempty"`
-	// In the metadata of an RPC that carries a streaming call: the messages of this attempt may share the session's stream. It is
-	// the attempt's number.
-	Shares uint64 `protobuf:"varint,26,opt,name=shares,proto3" json:"shares,omitempty"`
 	// Request: the source sends this message to nobody else for now. The primary passes it on to the backups, with its place (R17). It
 	// is said only to who has said to do so (Welcome.passes_on).
-	PassOn bool `protobuf:"varint,27,opt,name=pass_on,json=passOn,proto3" json:"pass_on,omitempty"`
+	PassOn bool `protobuf:"varint,26,opt,name=pass_on,json=passOn,proto3" json:"pass_on,omitempty"`
 	// Request: seq_num minus that of the previous one-way call, which must be ordered first; 0: none. Less than outstanding.
-	After         uint64 `protobuf:"varint,28,opt,name=after,proto3" json:"after,omitempty"`
+	After         uint64 `protobuf:"varint,27,opt,name=after,proto3" json:"after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -506,13 +499,6 @@ func (x *Header) GetResumes() bool {
 	return false
 }
 
-func (x *Header) GetShares() uint64 {
-	if x != nil {
-		return x.Shares
-	}
-	return 0
-}
-
 func (x *Header) GetPassOn() bool {
 	if x != nil {
 		return x.PassOn
@@ -666,7 +652,7 @@ var File_understudy_v1_header_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_header_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\x80\a\n" +
+	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xe8\x06\n" +
 	"\x06Header\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12!\n" +
@@ -695,10 +681,9 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\breceived\x18\x16 \x01(\x04R\breceived\x12\x12\n" +
 	"\x04tick\x18\x17 \x01(\x04R\x04tick\x12\x14\n" +
 	"\x05alone\x18\x18 \x01(\bR\x05alone\x12\x18\n" +
-	"\aresumes\x18\x19 \x01(\bR\aresumes\x12\x16\n" +
-	"\x06shares\x18\x1a \x01(\x04R\x06shares\x12\x17\n" +
-	"\apass_on\x18\x1b \x01(\bR\x06passOn\x12\x14\n" +
-	"\x05after\x18\x1c \x01(\x04R\x05after\"\x80\x01\n" +
+	"\aresumes\x18\x19 \x01(\bR\aresumes\x12\x17\n" +
+	"\apass_on\x18\x1a \x01(\bR\x06passOn\x12\x14\n" +
+	"\x05after\x18\x1b \x01(\x04R\x05after\"\x80\x01\n" +
 	"\x03Run\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1f\n" +
 	"\vepoch_first\x18\x02 \x01(\x04R\n" +
@@ -708,7 +693,7 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\x06sealed\x18\x05 \x01(\fR\x06sealed\"9\n" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x16\n" +
-	"\x06values\x18\x02 \x03(\fR\x06values*\xaf\x01\n" +
+	"\x06values\x18\x02 \x03(\fR\x06values*\x9f\x01\n" +
 	"\x04Part\x12\x14\n" +
 	"\x10PART_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tPART_OPEN\x10\x01\x12\x10\n" +
@@ -719,9 +704,7 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\vPART_HEADER\x10\x05\x12\x11\n" +
 	"\rPART_PROGRESS\x10\x06\x12\f\n" +
 	"\bPART_END\x10\a\x12\r\n" +
-	"\tPART_LAST\x10\b\x12\x0e\n" +
-	"\n" +
-	"PART_MOVED\x10\t*W\n" +
+	"\tPART_LAST\x10\b*W\n" +
 	"\x05Level\x12\x15\n" +
 	"\x11LEVEL_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fLEVEL_REFLECTED\x10\x01\x12\x10\n" +

@@ -70,12 +70,6 @@ func (out *outbox) comes(in *wire.Input, at orderstate.OrderNum) (ok, takes bool
 	return true, true
 }
 
-func (out *outbox) follows(input uint64) bool {
-	out.mu.Lock()
-	defer out.mu.Unlock()
-	return input <= out.Inputs+1
-}
-
 // takes forgets the outputs up to one that the caller has taken.
 func (out *outbox) takes(upTo uint64) {
 	n := int(upTo - out.taken)

@@ -80,7 +80,7 @@ func (sg *stage) settles() {
 	sg.guard.Leave()
 	for i, st := range sg.news {
 		st.isNews, sg.news[i] = false, nil
-		if s := st.Sender(); s != nil {
+		if s := st.out.who(); s != nil {
 			s.Wake()
 		}
 	}
@@ -172,17 +172,11 @@ func (st *Stream) heads(asked bool) {
 	st.out.head(header, asked, st.says())
 }
 
-// Follows says whether all that the caller has sent before an input is in the order.
-func (st *Stream) Follows(input uint64) bool { return st.out.follows(input) }
-
 // Attach makes s the one who sends what the call says, and returns who did before; nil: nobody. It
 // says false if one with a higher number has come before.
 func (st *Stream) Attach(s Sender, number uint64) (before Sender, ok bool) {
 	return st.out.attach(s, number)
 }
-
-// Sender is who sends what the call says; nil: nobody.
-func (st *Stream) Sender() Sender { return st.out.who() }
 
 // Detach takes that back, unless another one sends by now.
 func (st *Stream) Detach(s Sender) { st.out.detach(s) }

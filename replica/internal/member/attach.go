@@ -350,16 +350,13 @@ func (a *Attachment) Next() *pb.AttachResponse {
 	}
 	later, stays := new(pb.Replies), 0
 	if now := a.out.next.GetReplies(); now != nil {
-		said := 0
 		now.Replies, later.Replies, stays = chunk(now.Replies, sizeOfReply)
-		now.Said, later.Said, said = chunk(now.Said, sizeOfSaid)
-		stays += said
 		if r := a.depends(a.out.next); r.Count > 0 {
 			a.announce(r)
 		}
 	}
 	out := a.out.take()
-	if len(later.Replies)+len(later.Said) > 0 {
+	if len(later.Replies) > 0 {
 		a.out.say().Replies = later
 	}
 	if out != nil {

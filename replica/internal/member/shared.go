@@ -87,8 +87,7 @@ func (a *Attachment) replies(reply *pb.Reply, logged bool) {
 	out.Replies.Replies = append(out.Replies.Replies, reply)
 }
 
-// queuedOverhead is what a reply takes in a queue besides its bytes, as does what a streaming call
-// has said.
+// queuedOverhead is what a reply takes in a queue besides its bytes.
 const queuedOverhead = 200
 
 // words is room for a word about each call that may be under way, though there is none for its
@@ -105,27 +104,6 @@ func sizeOfReply(r *pb.Reply) int {
 	return size
 }
 
-func sizeOfSaid(s *pb.Said) int { return queuedOverhead + len(s.Message) }
-
-// carries queues what a streaming call has said. Of a source that takes little of what is queued
-// for it, the call goes on with an RPC of its own, which has gRPC's flow control.
-func (a *Attachment) carries(said *pb.Said) {
-	size := sizeOfSaid(said)
-	if len(said.Message) > wire.MaxInMessage || a.out.size+size > a.m.Memory.Share()/2 {
-		said, size = alone(said), queuedOverhead
-	}
-	if !a.queues(size, words) {
-		return
-	}
-	out := a.out.say()
-	if out.Replies == nil {
-		out.Replies = new(pb.Replies)
-	}
-	out.Replies.Said = append(out.Replies.Said, said)
-}
-
-func alone(s *pb.Said) *pb.Said { return &pb.Said{Stream: s.Stream, Attempt: s.Attempt, Alone: true} }
-
 // depends adds to replies that leave now what they depend on. Without authority nothing leaves; the
 // source asks again by an RPC. What is left to announce is returned.
 func (a *Attachment) depends(out *pb.AttachResponse) (r orderstate.Run) {
@@ -134,18 +112,12 @@ func (a *Attachment) depends(out *pb.AttachResponse) (r orderstate.Run) {
 		for i, r := range out.Replies.Replies {
 			out.Replies.Replies[i] = &pb.Reply{SeqNum: r.SeqNum, Refusal: pb.Refusal_REFUSAL_NOT_PRIMARY}
 		}
-		for i, s := range out.Replies.Said {
-			out.Replies.Said[i] = alone(s)
-		}
 		out.Replies.Common = &pb.Header{SourceEpoch: uint64(a.m.role.epoch())}
 		return r
 	}
 	last := orderstate.OrderNum(0)
 	for _, r := range out.Replies.Replies {
 		last = max(last, orderstate.OrderNum(r.OrderNum))
-	}
-	for _, s := range out.Replies.Said {
-		last = max(last, orderstate.OrderNum(s.OrderNum))
 	}
 	h := wire.Header{OrderNum: last}
 	h.SetAuthority(l.authority - a.ticks.at)

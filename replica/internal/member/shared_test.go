@@ -13,12 +13,10 @@ func TestUnreadRepliesAreBounded(t *testing.T) {
 	large := make([]byte, memory/8)
 	metadata := []*pb.MetadataEntry{{Key: "key", Values: [][]byte{make([]byte, 1<<10)}}}
 	for name, queue := range map[string]func(*Attachment){
-		"a reply":         func(a *Attachment) { a.replies(new(pb.Reply), true) },
-		"a refusal":       func(a *Attachment) { a.replies(new(pb.Reply), false) },
-		"a large one":     func(a *Attachment) { a.replies(&pb.Reply{Message: large}, true) },
-		"metadata":        func(a *Attachment) { a.replies(&pb.Reply{Trailer: metadata}, false) },
-		"progress":        func(a *Attachment) { a.carries(new(pb.Said)) },
-		"a large message": func(a *Attachment) { a.carries(&pb.Said{Message: large}) },
+		"a reply":     func(a *Attachment) { a.replies(new(pb.Reply), true) },
+		"a refusal":   func(a *Attachment) { a.replies(new(pb.Reply), false) },
+		"a large one": func(a *Attachment) { a.replies(&pb.Reply{Message: large}, true) },
+		"metadata":    func(a *Attachment) { a.replies(&pb.Reply{Trailer: metadata}, false) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -103,10 +103,9 @@ func (r *replied) isQuiet(now time.Duration) bool {
 
 // Offer is what a stream has for calls that share it.
 type Offer struct {
-	Takes func() bool     // whether it takes any by now. Set before Attach, as is Ctx
-	Ctx   context.Context // ends with the stream; nil: it never takes any
-	told  bool            // the source knows
-	token uint64          // that the session's requests carry; constant once bound
+	Takes func() bool // whether it takes any by now; nil: never. Set before Attach
+	told  bool        // the source knows
+	token uint64      // that the session's requests carry; constant once bound
 }
 
 // Token is what the session's requests carry, once the source was welcomed.

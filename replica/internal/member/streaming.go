@@ -30,7 +30,6 @@ type Streaming struct {
 	heldUpTo orderstate.OrderNum // by the source, as it has said here, or was told here
 	stable   bool                // at level Stable
 	of       *knownSession       // that it counts for
-	lane     *Attachment         // the source's stream, if the call's messages share it
 }
 
 // Carry lets a source's stream carry a streaming call, whose header is of the RPC's metadata. It
@@ -80,41 +79,6 @@ func (s *Streaming) Close() {
 	defer s.m.mu.Unlock()
 	s.of.carriers = slices.DeleteFunc(s.of.carriers, func(other *carrier) bool { return other == s.rpc })
 	s.rpc.ends()
-}
-
-// Lane lets the call's messages share the source's stream, and returns what ends with that; nil: it
-// takes none.
-func (s *Streaming) Lane() context.Context {
-	s.m.mu.Lock()
-	defer s.m.mu.Unlock()
-	a := s.m.sources.bySession[s.Call.Session]
-	if a == nil || a.Ctx == nil {
-		return nil
-	}
-	s.lane = a
-	return a.Ctx
-}
-
-// Says queues an output for the source's stream, once it may leave. It says false if it may not
-// yet, unless it is to wait for that.
-func (s *Streaming) Says(ctx context.Context, said *pb.Said, foreign, waits bool) (ok bool, err error) {
-	m := s.m
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	ready := s.ready(orderstate.OrderNum(said.OrderNum), foreign)
-	if !ready() {
-		if !waits {
-			return false, nil
-		}
-		if m.awaitProgress(ctx, ready) != nil {
-			return false, GaveUp(ctx)
-		}
-	}
-	if s.l.over() || s.lane.gone {
-		return false, ErrNotPrimary
-	}
-	s.lane.carries(said)
-	return true, nil
 }
 
 // ready makes what says whether an output of some turn may leave; who may have handed over shows
