@@ -87,8 +87,8 @@ func TestOpeningsInTheLogStay(t *testing.T) {
 func TestWhatHasNoMessageIsExecutedWithoutOne(t *testing.T) {
 	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
 	order(t, p, message(1, 1, 0))
-	p.Break(1, 1, CallerGone, 1)
-	p.Mark(1)
+	p.OrderAbort(1, 1, CallerGone, 1)
+	p.OrderBarrier(1)
 	p.Expire(1, 1)
 	feed(t, b, p, 0)
 	b.Next()

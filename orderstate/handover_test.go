@@ -23,11 +23,11 @@ func handingPair(t *testing.T, lacks bool) (*Primary, *Backup) {
 
 func TestHandoverAndBack(t *testing.T) {
 	p, b := handingPair(t, false)
-	first, ok := HandsOver(p)
+	first, ok := p.HandoverPoint()
 	if !ok || first != 3 {
 		t.Fatalf("the next epoch starts at %d, %v", first, ok)
 	}
-	taken, err := HandedOver(b, 2, first, []Replica{"S1"})
+	taken, err := b.AcceptHandover(2, first, []Replica{"S1"})
 	must(t, err)
 	if peers, sessions := taken.Waiting(); len(peers)+len(sessions) > 0 {
 		t.Errorf("it waits for %v %v", peers, sessions)
@@ -39,7 +39,7 @@ func TestHandoverAndBack(t *testing.T) {
 			next.Held())
 	}
 
-	former, err := Demote(p)
+	former, err := p.Demote()
 	must(t, err)
 	must(t, former.Valid())
 	if e, k, ok := former.Acknowledgement(); e != 1 || k != 2 || !ok || former.Stable() != 2 {
@@ -62,8 +62,8 @@ func TestHandoverAndBack(t *testing.T) {
 	}
 	_, err = next.Acknowledge("S1", 2, former.Last())
 	must(t, err)
-	first, ok = HandsOver(next)
-	if _, err := HandedOver(former, 3, first, nil); err != nil || !ok {
+	first, ok = next.HandoverPoint()
+	if _, err := former.AcceptHandover(3, first, nil); err != nil || !ok {
 		t.Errorf("and back: %v, %v", ok, err)
 	}
 }
@@ -71,18 +71,18 @@ func TestHandoverAndBack(t *testing.T) {
 // Nothing is changed by what can't be a handover: then an election's takeover is right.
 func TestWhatIsNoHandover(t *testing.T) {
 	p, b := handingPair(t, true)
-	if _, ok := HandsOver(p); ok {
+	if _, ok := p.HandoverPoint(); ok {
 		t.Error("it hands over what only it holds")
 	}
-	if _, err := Demote(p); err == nil || p.Last() != 3 {
+	if _, err := p.Demote(); err == nil || p.Last() != 3 {
 		t.Errorf("Demote = %v, and the order ends at %d", err, p.Last())
 	}
 	for _, first := range []OrderNum{0, 2, 4} {
-		if _, err := HandedOver(b, 2, first, nil); err == nil {
+		if _, err := b.AcceptHandover(2, first, nil); err == nil {
 			t.Errorf("an epoch starts at %d, after 2", first)
 		}
 	}
-	if _, err := HandedOver(b, 1, 3, nil); !errors.As(err, new(*FencedError)) {
+	if _, err := b.AcceptHandover(1, 3, nil); !errors.As(err, new(*FencedError)) {
 		t.Errorf("an epoch that is over: %v", err)
 	}
 	if _, err := b.Elected(2, nil, true); err != nil {
@@ -92,7 +92,7 @@ func TestWhatIsNoHandover(t *testing.T) {
 	if _, err := asked.Answer(2); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := HandedOver(asked, 3, asked.Last()+1, nil); err == nil {
+	if _, err := asked.AcceptHandover(3, asked.Last()+1, nil); err == nil {
 		t.Error("it doesn't know where epoch 2 starts, and takes over without a question")
 	}
 }

@@ -7,10 +7,10 @@ import "fmt"
 // attached. So its takeover waits for every session (D7): no base is known to it.
 
 // NewHeir returns a backup that holds what a replica had kept: h is as of a state that was stable
-// (D1), and Recall adds what was ordered since. It has acknowledged epoch, and doesn't know where
+// (D1), and Replay adds what was ordered since. It has acknowledged epoch, and doesn't know where
 // that starts: so it executes and acknowledges nothing before it is told, or elected. durably says
 // that it may acknowledge only what is durable (D3).
-func NewHeir(h *History, epoch Epoch, durably bool) (*Backup, error) {
+func RecoverBackup(h *History, epoch Epoch, durably bool) (*Backup, error) {
 	b, err := NewBackup(h, epoch, 0)
 	if err == nil && durably {
 		b.Durable(h.epochs.newest(), h.Last())
@@ -21,11 +21,11 @@ func NewHeir(h *History, epoch Epoch, durably bool) (*Backup, error) {
 	return b, err
 }
 
-// Recall adds to an heir what has followed: where epochs start, and a part of the order, with the
+// Replay adds to an heir what has followed: where epochs start, and a part of the order, with the
 // messages of its entries. What is there already is compared: who has an entry that others have in
 // its place has all that they have below. An error says that this can't be what a replica has held;
 // a DivergedError, that it isn't what the group has ordered. Then the heir is of no use.
-func Recall(b *Backup, starts []Start, order []Ordered, messages []Message) error {
+func (b *Backup) Replay(starts []Start, order []Ordered, messages []Message) error {
 	h := b.h
 	of := make(map[MessageID]Message, len(messages))
 	for _, m := range messages {
@@ -38,7 +38,7 @@ func Recall(b *Backup, starts []Start, order []Ordered, messages []Message) erro
 			}
 			continue
 		}
-		if err := recall(h, o, of[o.Message()]); err != nil {
+		if err := h.restoreEntry(o, of[o.Message()]); err != nil {
 			return err
 		}
 	}
@@ -51,8 +51,8 @@ func Recall(b *Backup, starts []Start, order []Ordered, messages []Message) erro
 	return nil
 }
 
-// recall puts an entry at the end of the order, which was there before.
-func recall(h *History, o Ordered, m Message) error {
+// restoreEntry puts an entry at the end of the order, which was there before.
+func (h *History) restoreEntry(o Ordered, m Message) error {
 	switch {
 	case o.OrderNum != h.Last()+1 || o.check() != nil || !h.fits(o.OrderInfo):
 		return fmt.Errorf("orderstate: after %d, %v can't have been ordered", h.Last(), o)
@@ -73,7 +73,7 @@ func recall(h *History, o Ordered, m Message) error {
 }
 
 // Adopt lets a takeover wait for a peer's heir in that one's place.
-func Adopt(t *Takeover, peer, heir Replica) {
+func (t *Takeover) Adopt(peer, heir Replica) {
 	if t.peers[peer] {
 		delete(t.peers, peer)
 		t.peers[heir] = true

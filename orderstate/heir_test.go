@@ -32,7 +32,7 @@ func newHeir(t *testing.T) *Backup {
 	if err != nil {
 		t.Fatal(err)
 	}
-	b, err := NewHeir(h, 1, true)
+	b, err := RecoverBackup(h, 1, true)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -44,7 +44,7 @@ func TestAnHeirHasWhatWasKeptAndExecutesItWhenItIsElected(t *testing.T) {
 	order, messages := kept(t)
 	b := newHeir(t)
 	for i := range order { // in parts
-		if err := Recall(b, []Start{{1, 1}}, order[:i+1], messages[i:i+1]); err != nil {
+		if err := b.Replay([]Start{{1, 1}}, order[:i+1], messages[i:i+1]); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -79,15 +79,15 @@ func TestWhatCantHaveBeenHeldIsNoHeirs(t *testing.T) {
 	other := slices.Clone(messages)
 	other[1].Digest++
 	for what, recall := range map[string]func(*Backup) error{
-		"a gap":           func(b *Backup) error { return Recall(b, nil, order[1:], messages) },
-		"no message":      func(b *Backup) error { return Recall(b, nil, order, messages[:1]) },
-		"another message": func(b *Backup) error { return Recall(b, nil, order, other) },
+		"a gap":           func(b *Backup) error { return b.Replay(nil, order[1:], messages) },
+		"no message":      func(b *Backup) error { return b.Replay(nil, order, messages[:1]) },
+		"another message": func(b *Backup) error { return b.Replay(nil, order, other) },
 	} {
 		if err := recall(newHeir(t)); err == nil {
 			t.Errorf("%s is taken", what)
 		}
 	}
-	err := Recall(newHeir(t), []Start{{1, 1}, {2, 2}}, order, messages)
+	err := newHeir(t).Replay([]Start{{1, 1}, {2, 2}}, order, messages)
 	if !errors.As(err, new(*DivergedError)) {
 		t.Errorf("a void entry: %v", err)
 	}

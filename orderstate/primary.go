@@ -96,7 +96,7 @@ func NewPrimary(
 			}
 		}
 	}
-	p.outcomes = unstable(h, p.stable)
+	p.outcomes = h.unstableEffects(p.stable)
 	p.stabilise()
 	return p, nil
 }
@@ -189,7 +189,7 @@ func (p *Primary) Expire(n Session, now int64) (o OrderInfo, v Verdict, moved Mo
 // Break orders the end of one streaming call of a session, named by the seqNum of its opening. This
 // package doesn't know which calls are streaming: only a session that isn't open is Unknown. To
 // order it again does no harm.
-func (p *Primary) Break(n Session, call SeqNum, why Cause, now int64) (o OrderInfo, v Verdict, moved Moved) {
+func (p *Primary) OrderAbort(n Session, call SeqNum, why Cause, now int64) (o OrderInfo, v Verdict, moved Moved) {
 	if p.h.sessions.open(n) == nil || call == 0 {
 		return OrderInfo{}, Unknown, Moved{}
 	}
@@ -199,7 +199,7 @@ func (p *Primary) Break(n Session, call SeqNum, why Cause, now int64) (o OrderIn
 
 // Mark orders a place at which a snapshot may be taken. Somebody waits for it, and no member hears
 // the group as it does a session: so a null message is due at once.
-func (p *Primary) Mark(now int64) (o OrderInfo, v Verdict, moved Moved) {
+func (p *Primary) OrderBarrier(now int64) (o OrderInfo, v Verdict, moved Moved) {
 	o, moved = p.place(OrderInfo{Kind: Mark}, now)
 	return o, Fresh, moved
 }

@@ -189,7 +189,7 @@ func (t *Takeover) Fix(pendingSourceOrderMax int) (*Primary, *Tail, error) {
 	for n := range b.early {
 		b.endEarly(n, Open)
 	}
-	dropWaiting(p.h)
+	p.h.dropWaiting()
 	tail := newTail(b.h, b.executed)
 	*b, t.b = Backup{}, nil // the history is the primary's
 	return p, tail, nil
@@ -295,7 +295,7 @@ func (t *Takeover) Confirmed(n Session, number uint64, upTo OrderNum) { t.b.Conf
 
 // dropWaiting forgets the messages that nobody has ordered. A primary has what it orders from who
 // asks for it. Nobody would ask for those whose callers have given up: they took room for ever.
-func dropWaiting(h *History) {
+func (h *History) dropWaiting() {
 	for _, s := range h.sessions.known {
 		for q, k := range s.calls {
 			if k == 0 {

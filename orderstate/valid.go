@@ -143,7 +143,7 @@ func (h *History) replayed(k OrderNum) error {
 		return fmt.Errorf("H6: %w", err)
 	}
 	for _, o := range h.Above(k) {
-		if err := recall(c, o, h.messages.held[o.Message()]); err != nil {
+		if err := c.restoreEntry(o, h.messages.held[o.Message()]); err != nil {
 			return fmt.Errorf("H6: from a snapshot at %d on: %w", k, err)
 		}
 	}
@@ -184,7 +184,7 @@ func (p *Primary) Valid() error {
 		add(!p.h.epochs.void(o.Epoch, o.OrderNum), "P3", "%v of %d is void", o, o.Epoch)
 	}
 	add(p.pushed <= p.Last(), "R4", "pushed %d of %d", p.pushed, p.Last())
-	outcomes := unstable(p.h, p.stable)
+	outcomes := p.h.unstableEffects(p.stable)
 	add(slices.Equal(outcomes, p.outcomes), "N2", "%v are outcomes above %d, not %v", outcomes, p.stable, p.outcomes)
 	for n := range p.reflected {
 		add(p.h.Known(n), "P2", "session %d isn't open", n)

@@ -406,7 +406,7 @@ func (w *world) breakOff(name, label, _ string) error {
 	if r == nil || r.primary == nil || id.SeqNum == 0 {
 		return fmt.Errorf("%w: %s breaks %s off", errWorld, name, label)
 	}
-	o, v, moved := r.primary.Break(id.Session, id.SeqNum, CallerGone, w.tick())
+	o, v, moved := r.primary.OrderAbort(id.Session, id.SeqNum, CallerGone, w.tick())
 	if v != Fresh {
 		w.say("%s doesn't break %s off: its session is %v", name, label, v)
 		return nil
@@ -422,7 +422,7 @@ func (w *world) mark(name, _, _ string) error {
 	if r == nil || r.primary == nil {
 		return fmt.Errorf("%w: %s sets a mark", errWorld, name)
 	}
-	o, _, moved := r.primary.Mark(w.tick())
+	o, _, moved := r.primary.OrderBarrier(w.tick())
 	w.say("%s sets a mark as %d", name, o.OrderNum)
 	w.noted(r, o, moved)
 	return nil
@@ -436,7 +436,7 @@ func (w *world) learn(name, label, _ string) error {
 		return fmt.Errorf("%w: %s learns something", errWorld, name)
 	}
 	w.now++
-	o, moved := Learn(r.primary, uint64(w.now), nil, 1, w.now)
+	o, moved := r.primary.OrderEffect(uint64(w.now), nil, 1, w.now)
 	m, _ := r.primary.h.Has(o.Message())
 	w.names[o.Message()] = label
 	w.say("%s learns %s, as %d", name, label, o.OrderNum)
@@ -471,7 +471,7 @@ func (w *world) pull(name, donor, _ string) error {
 	if r == nil || r.dead || r.backup == nil || d == nil || d.dead || d == r {
 		return fmt.Errorf("%w: %s has %s's state", errWorld, name, donor)
 	}
-	if k := OrderNum(len(d.executed)); Restored(r.backup, k, d.history().epochs.newest()) {
+	if k := OrderNum(len(d.executed)); r.backup.AdoptCheckpoint(k, d.history().epochs.newest()) {
 		r.executed = slices.Clone(d.executed)
 		w.say("%s has the state of %s after %d, and is cut at %d", name, donor, k, r.history().CutAt())
 	} else {

@@ -40,7 +40,7 @@ func (t *checkpointTimer) expired(now time.Duration, hasLog bool) bool {
 // state is captured, and writes afterwards. If it fails or ctx ends, the journal keeps its log.
 func (in *incarnation) checkpointAndEnd(ctx context.Context, mayWait func() bool, end func()) {
 	defer end()
-	if !in.r.hasJournal() || in.ctx.Err() != nil || !member.NewDisk(in.m).HasLog() {
+	if !in.r.hasJournal() || in.ctx.Err() != nil || !in.m.HasLog() {
 		return
 	}
 	if _, ok := ctx.Deadline(); !ok {
@@ -68,7 +68,7 @@ func (in *incarnation) writeFinalCheckpoint(ctx context.Context, mayWait func() 
 		return mayWait() && in.r.app.Executes() != "" && (view.Primary != in.self || len(view.InSync) == 1)
 	}
 	limit := func() (context.Context, func()) { return withIdleTimeout(ctx, member.Silence, busy) }
-	state, at, err := member.NewDisk(in.m).FinalSnapshot(ctx, limit)
+	state, at, err := in.m.FinalSnapshot(ctx, limit)
 	if end(); err != nil {
 		if state != nil {
 			_ = state.Write(io.Discard) // lets the service release its snapshot

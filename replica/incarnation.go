@@ -62,7 +62,7 @@ func newIncarnation(ctx context.Context, r *env) *incarnation {
 	in.guard = &poisonGuard{in: in, history: r.crashes}
 	in.machine.SetGuard(in.guard)
 	in.machine.Verify = in.m.Verify
-	machine.LearnsFrom(in.machine, member.OutcomesOf(in.m))
+	in.machine.SetOutcomes(in.m)
 	return in
 }
 
@@ -110,7 +110,7 @@ func (in *incarnation) awaitGoroutines() {
 	done := make(chan struct{})
 	go func() {
 		in.wait()
-		member.PassiveOf(in.m).Close() // only now, because Restore may have been reading the checkpoint
+		in.m.CloseCheckpoint() // only now, because Restore may have been reading the checkpoint
 		close(done)
 	}()
 	for said := false; !endsWithin(member.Silence, done); said = true {

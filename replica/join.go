@@ -137,7 +137,7 @@ func (in *incarnation) receive(
 
 // sendSnapshot is the donor's side.
 func sendSnapshot(
-	ctx context.Context, donor member.Answers, req *pb.SnapshotRequest,
+	ctx context.Context, donor *member.Member, req *pb.SnapshotRequest,
 	stream grpc.ServerStreamingServer[pb.SnapshotResponse], p *patience,
 ) error {
 	snapshot, err := donor.Snapshot(ctx, req, func(method string) error {

@@ -383,9 +383,9 @@ const writeAfter = 25 * time.Millisecond
 
 // writes writes what nobody waits for.
 func (in journaling) writes() {
-	for disk := member.NewDisk(in.m); ; disk.Write() {
+	for ; ; in.m.FlushJournal() {
 		select {
-		case <-disk.Due():
+		case <-in.m.JournalDue():
 		case <-in.ctx.Done():
 			return
 		}
@@ -397,7 +397,6 @@ func (in journaling) writes() {
 
 // settles hears what has become durable.
 func (in journaling) settles() {
-	disk := member.NewDisk(in.m)
 	for upTo := uint64(0); ; {
 		var err error
 		if upTo, err = in.r.config.journal.Durable(in.ctx, upTo); err != nil {
@@ -406,7 +405,7 @@ func (in journaling) settles() {
 			}
 			return
 		}
-		disk.Settled(upTo)
+		in.m.SetDurable(upTo)
 	}
 }
 
@@ -417,7 +416,7 @@ func (in journaling) outlasts() {
 	for {
 		select {
 		case <-t.C:
-			member.NewDisk(in.m).Outlast()
+			in.m.CheckDiskStall()
 		case <-in.ctx.Done():
 			return
 		}
@@ -428,7 +427,6 @@ func (in journaling) outlasts() {
 func (in journaling) cuts() {
 	t := time.NewTicker(member.Heartbeat)
 	defer t.Stop()
-	disk := member.NewDisk(in.m)
 	age := checkpointTimer{since: in.r.clock()}
 	yielded := false                  // the others' disks may be full, too
 	for full := time.Duration(0); ; { // not looked at before
@@ -437,16 +435,16 @@ func (in journaling) cuts() {
 		case <-in.ctx.Done():
 			return
 		}
-		at, due := disk.CutDue()
+		at, due := in.m.CutDue()
 		if now := in.r.clock(); now >= full && in.isFull() {
 			in.log.Warn("the journal's disk is full: a cut may free some of it")
 			due, full = true, now+time.Second
 		}
 		began := in.r.clock()
-		if !age.expired(began, disk.HasLog()) && !due {
+		if !age.expired(began, in.m.HasLog()) && !due {
 			continue
 		}
-		if err := in.cut(disk, at); err != nil && in.ctx.Err() == nil {
+		if err := in.cut(at); err != nil && in.ctx.Err() == nil {
 			in.log.Warn("can't give the journal a cut", "error", err)
 		}
 		age = checkpointTimer{since: in.r.clock(), cost: in.r.clock() - began}
@@ -474,8 +472,8 @@ func (in journaling) isFull() bool {
 }
 
 // cut makes a cut, and lets the journal begin with it once its turns are stable (D1).
-func (in journaling) cut(disk member.Disk, at member.Mark) error {
-	state, err := disk.Snapshot(in.ctx, at.Last)
+func (in journaling) cut(at member.Mark) error {
+	state, err := in.m.JournalSnapshot(in.ctx, at.Last)
 	if err != nil || state == nil {
 		return err
 	}
@@ -487,7 +485,7 @@ func (in journaling) cut(disk member.Disk, at member.Mark) error {
 	if err := state.Write(c); err != nil {
 		return err
 	}
-	if err := disk.AwaitConfirmed(in.ctx, state); err != nil {
+	if err := in.m.AwaitConfirmed(in.ctx, state); err != nil {
 		return err
 	}
 	return in.keepWhenStable(c, state.Executed(), at)
@@ -495,7 +493,7 @@ func (in journaling) cut(disk member.Disk, at member.Mark) error {
 
 // keepWhenStable commits a checkpoint as of entry executed, once that entry is stable.
 func (in journaling) keepWhenStable(c journal.Cut, executed orderstate.OrderNum, at member.Mark) error {
-	for !member.NewDisk(in.m).IsStable(executed) {
+	for !in.m.IsStable(executed) {
 		if err := in.pause(member.Heartbeat); err != nil {
 			return err
 		}
@@ -517,17 +515,16 @@ func (in journaling) keep(ctx context.Context, c journal.Cut, at member.Mark) er
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
-	disk := member.NewDisk(in.m)
-	if !disk.Lacks(at) {
+	if !in.m.NeedsCheckpoint(at) {
 		return nil
 	}
-	if err := disk.RetainQuarantine(ctx); err != nil {
+	if err := in.m.RetainQuarantine(ctx); err != nil {
 		return err
 	}
 	if err := c.Keep(at.Number); err != nil {
 		return err
 	}
-	disk.HasCut(at)
+	in.m.RecordCheckpoint(at)
 	return nil
 }
 
@@ -632,7 +629,7 @@ func (in journaling) receiveLog(ctx context.Context, p *patience, w *pb.FollowWe
 // sendLog gives a replica that joins the journal's records from a turn on; or others, if the
 // journal is given another cut just then. That replica sees whether they go on where its own end.
 func (in journaling) sendLog(from orderstate.OrderNum, send func(record []byte) error) error {
-	if !member.NewDisk(in.m).Has(from) {
+	if !in.m.JournalHas(from) {
 		return status.Errorf(codes.FailedPrecondition, "understudy: turn %d isn't in this replica's journal", from)
 	}
 	past, err := in.past()

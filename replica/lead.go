@@ -8,7 +8,6 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -18,7 +17,7 @@ func (re *reign) lead(began time.Duration, report Failover) error {
 	re.in.storeReads.reset(re.in.r.clock())
 	re.in.goes(re.keepAuthority)
 	re.in.goes(re.pusher)
-	re.in.goes(func() { machine.Speaks(re.l.Reign, re.in.machine) })
+	re.in.goes(func() { re.in.machine.AnnouncePrimary(re.l.Reign) })
 	re.in.goes(func() { re.keepMembers(began) })
 	first, before, err := re.startServing()
 	if err != nil {
@@ -105,7 +104,7 @@ func (re *reign) add(m election.Member) error {
 func (re *reign) keepMembers(began time.Duration) {
 	t := time.NewTicker(member.Reconnect / 2)
 	defer t.Stop()
-	timers := member.TimersOf(re.l)
+	timers := re.l.NewTimers()
 	repairer := storeRepairer{in: re.in, l: re.l}
 	for {
 		select {

@@ -118,7 +118,7 @@ func (in *incarnation) executor() {
 		}
 	}()
 	for in.ctx.Err() == nil {
-		if state, secret := member.PassiveOf(in.m).Restores(); state != nil {
+		if state, secret := in.m.BeginRestore(); state != nil {
 			in.loads(state, secret)
 			continue
 		}

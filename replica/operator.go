@@ -11,7 +11,6 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
 // operatorServer serves Operator on the replicas' own listener.
@@ -71,7 +70,7 @@ func (o *operatorServer) GiveUp(ctx context.Context, req *pb.GiveUpRequest) (*pb
 	if in == nil {
 		return nil, errNotRunning
 	}
-	if err := member.GiveUp(in.m, req.GetReplica()); err != nil {
+	if err := in.m.GiveUp(req.GetReplica()); err != nil {
 		return nil, refusal(ctx, err)
 	}
 	in.log.Warn("goes on without what another replica may have on its disk, as an operator wants", "replica",
@@ -96,7 +95,7 @@ func (o *operatorServer) ReplaceGroup(
 	if err := (journaling{in}).mayFound(); err != nil { // else this replica would end of it
 		return nil, refusal(ctx, err)
 	}
-	if err := member.BeginAnew(in.m, req.GetReplaces()); err != nil {
+	if err := in.m.BeginAnew(req.GetReplaces()); err != nil {
 		return nil, refusal(ctx, err)
 	}
 	if err := o.r.Ready(ctx); err != nil {

@@ -24,7 +24,7 @@ func (in *incarnation) pulls() {
 		case <-in.ctx.Done():
 			return
 		}
-		donor, asks, due := member.PassiveOf(in.m).Due(in.r.clock() >= rests, avoid)
+		donor, asks, due := in.m.RefreshDue(in.r.clock() >= rests, avoid)
 		if !due {
 			continue
 		}
@@ -49,12 +49,12 @@ func (in *incarnation) pull(donor election.Replica, asks *pb.SnapshotRequest) (t
 		return 0, err
 	}
 	defer spool.Close()
-	at, _ := member.NewDisk(in.m).CutDue()
+	at, _ := in.m.CutDue()
 	asks.ExecutedAtLeast = max(asks.GetExecutedAtLeast(), uint64(at.Last)) // it replaces what the journal has by now
 	began := in.r.clock()
 	state, err := in.receive(ctx, p, spool, donor.PeerAddr, asks, func(method string) error {
 		began = in.r.clock() // it begins when the donor doesn't wait any more
-		return member.PassiveOf(in.m).Waits(asks, method)
+		return in.m.ReportRefreshBlocked(asks, method)
 	})
 	took = in.r.clock() - began
 	if err != nil {
@@ -62,7 +62,7 @@ func (in *incarnation) pull(donor election.Replica, asks *pb.SnapshotRequest) (t
 	}
 	p.moved()
 	whole := spool.Leave()
-	err = member.PassiveOf(in.m).Take(ctx, whole, orderstate.OrderNum(state.History.GetExecuted()),
+	err = in.m.AdoptCheckpoint(ctx, whole, orderstate.OrderNum(state.History.GetExecuted()),
 		orderstate.Epoch(asks.GetEpoch()))
 	if err != nil {
 		_ = whole.Close()
@@ -81,7 +81,7 @@ func (in *incarnation) loads(state member.State, secret []byte) {
 		in.handleRestoreError(err)
 		return
 	}
-	member.PassiveOf(in.m).Restored(in.r.clock() - began)
+	in.m.EndRestore(in.r.clock() - began)
 }
 
 // handleRestoreError ends the incarnation after a failed Restore, or pauses before a retry if this
@@ -89,7 +89,7 @@ func (in *incarnation) loads(state member.State, secret []byte) {
 func (in *incarnation) handleRestoreError(err error) {
 	switch {
 	case in.ctx.Err() != nil:
-	case member.PassiveOf(in.m).IsNeeded():
+	case in.m.HasLastCopy():
 		in.log.Error("can't restore the state, which no other replica has: trying again", "error", err)
 		_ = in.pause(member.Silence)
 	default:

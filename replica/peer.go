@@ -37,12 +37,12 @@ func newPeerServer(r *Replica, creds credentials.TransportCredentials) *grpc.Ser
 }
 
 // of returns what this replica answers to a peer of the same group.
-func (p *peerServer) of(group uint64) (member.Answers, error) {
+func (p *peerServer) of(group uint64) (*member.Member, error) {
 	in := p.r.current()
 	if in == nil {
-		return member.Answers{}, errNotRunning
+		return nil, errNotRunning
 	}
-	return in.m.Answers(group)
+	return in.m, in.m.CheckGroup(group)
 }
 
 var errNotRunning = status.Error(codes.Unavailable, "understudy: this replica isn't running")

@@ -116,7 +116,7 @@ func (g *poisonGuard) Enter(t machine.Task) bool {
 		}
 		if e.Crashes >= poisonCrashes && !g.isSkipped(t) && g.delay(t, e) != nil {
 			// The incarnation has ended. Its state lacks the task and must not be used.
-			member.OutcomesOf(g.in.m).Strays()
+			g.in.m.AbandonEffect()
 			g.current = ""
 			return false
 		}

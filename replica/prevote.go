@@ -91,7 +91,7 @@ func (v preVote) awaitClients(ctx context.Context, n int) bool {
 // A candidate whose recovered log may be incomplete also yields to any peer whose log may be
 // complete, including one that does not answer: that peer may have compacted the missing entries.
 func (v preVote) pollPeers(ctx context.Context, view election.State) (witnesses []string, vetoed bool) {
-	incomplete := member.MayLack(v.in.m)
+	incomplete := v.in.m.MayLack()
 	var polls sync.WaitGroup
 	var mu sync.Mutex
 	for _, m := range view.InSync {

@@ -40,9 +40,8 @@ func (r *Replica) Promote(ctx context.Context, force bool) error {
 		done := make(chan struct{})
 		in.goes(func() {
 			defer close(done)
-			disk := member.NewDisk(in.m)
-			at, _ := disk.CutDue()
-			if err := (journaling{in}).cut(disk, at); err != nil && in.ctx.Err() == nil {
+			at, _ := in.m.CutDue()
+			if err := (journaling{in}).cut(at); err != nil && in.ctx.Err() == nil {
 				in.log.Warn("cannot checkpoint the promoted state", "err", err)
 			}
 		})

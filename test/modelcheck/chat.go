@@ -213,10 +213,10 @@ func (w *world) note(a action) {
 	var moved orderstate.Moved
 	if a.do == setMark {
 		left.Marks--
-		o, _, moved = r.primary.Mark(now)
+		o, _, moved = r.primary.OrderBarrier(now)
 	} else {
 		left.Ends--
-		o, _, moved = r.primary.Break(sessionOf(a.y), 1, orderstate.CallerGone, now)
+		o, _, moved = r.primary.OrderAbort(sessionOf(a.y), 1, orderstate.CallerGone, now)
 	}
 	r.executed = append(r.executed, turned(orderstate.Ordered{OrderInfo: o}))
 	w.say("S%d orders %s", a.x+1, what(o))

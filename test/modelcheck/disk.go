@@ -216,16 +216,16 @@ func (w *world) beginsAgain(i int8) {
 
 func (w *world) heir(d *kept) *orderstate.Backup {
 	if d == nil {
-		b, err := orderstate.NewHeir(newHistory(), w.record.epoch, true)
+		b, err := orderstate.RecoverBackup(newHistory(), w.record.epoch, true)
 		must(err)
 		return b
 	}
 	state, err := orderstate.NewHistory(orderNum(len(d.executed)), d.state.LastTime(), d.state.Starts(),
 		d.state.SessionStates(d.state.Last()))
 	must(err)
-	b, err := orderstate.NewHeir(state, w.record.epoch, true)
+	b, err := orderstate.RecoverBackup(state, w.record.epoch, true)
 	must(err)
-	if err := orderstate.Recall(b, d.starts, d.order, d.messages); err != nil {
+	if err := b.Replay(d.starts, d.order, d.messages); err != nil {
 		w.fail("D4: what was kept can't be used: %w", err)
 	}
 	return b

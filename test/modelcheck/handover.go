@@ -1,7 +1,5 @@
 package modelcheck
 
-import "github.com/understudy-rpc/understudy/orderstate"
-
 // handing is how far a primary has come in handing over (R14).
 type handing struct {
 	to    int8
@@ -44,7 +42,7 @@ func (w *world) enabledHandover(i int8, as []action) []action {
 		return as
 	case r.hands.stage == shuts:
 		over := w.scope.Leaving || !w.isOut(r) || without(r14Over)
-		if _, ok := orderstate.HandsOver(r.primary); ok && over && r.learns == 0 {
+		if _, ok := r.primary.HandoverPoint(); ok && over && r.learns == 0 {
 			as = append(as, action{do: offerTo, x: i, y: r.hands.to, disturbs: true})
 		}
 	}
@@ -62,7 +60,7 @@ func (w *world) shutGate(i, to int8) {
 func (w *world) offerTo(i int8) {
 	r := w.r(i)
 	r.hands.stage = offers
-	first, _ := orderstate.HandsOver(r.primary)
+	first, _ := r.primary.HandoverPoint()
 	w.g().offer = offer{r.primary.Epoch(), r.hands.to, first}
 }
 
@@ -120,7 +118,7 @@ func (w *world) demote(i int8) {
 	if w.isOut(r) {
 		w.fail("R14: S%d has handed over in the middle of a turn, which can't go on as a backup's", i+1)
 	}
-	b, err := orderstate.Demote(r.primary)
+	b, err := r.primary.Demote()
 	if err != nil {
 		w.fail("S%d has handed over: %w", i+1, err)
 		return
@@ -143,6 +141,6 @@ func (w *world) succeed(i int8) {
 			return
 		}
 	}
-	t, err := orderstate.HandedOver(r.backup, g.epoch, g.first, w.peers(i))
+	t, err := r.backup.AcceptHandover(g.epoch, g.first, w.peers(i))
 	w.takeOver(i, t, err)
 }

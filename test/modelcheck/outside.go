@@ -77,7 +77,7 @@ func (w *world) learnOutside(i int8) {
 	if w.other != nil {
 		r.learns = w.answer(i)
 	}
-	o, _ := orderstate.Learn(r.primary, r.learns, nil, 1, w.clock(i))
+	o, _ := r.primary.OrderEffect(r.learns, nil, 1, w.clock(i))
 	r.learns = 0
 	r.executed = append(r.executed, turned(orderstate.Ordered{OrderInfo: o}))
 	m, _ := r.primary.History().Has(o.Message())

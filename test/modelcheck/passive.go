@@ -2,8 +2,6 @@ package modelcheck
 
 import (
 	"slices"
-
-	"github.com/understudy-rpc/understudy/orderstate"
 )
 
 // This file has passive backups (FIG. 2), in scopes with Passive: they take the states of others
@@ -52,7 +50,7 @@ func (w *world) restores(i int8) {
 	if r.fate != up || r.backup == nil || r.pulled.in == 0 {
 		return
 	}
-	if r = w.r(i); orderstate.Restored(r.backup, orderNum(len(r.pulled.executed)), r.pulled.in) {
+	if r = w.r(i); r.backup.AdoptCheckpoint(orderNum(len(r.pulled.executed)), r.pulled.in) {
 		w.say("S%d has the state after %d", i+1, len(r.pulled.executed))
 		r.executed, r.pulled = r.pulled.executed, state{}
 	}

@@ -48,22 +48,22 @@ func New(app *App, memory *budget.Budget) *Machine {
 }
 
 // NextTimer is when the next of a machine's timers runs out, in microseconds since 1970.
-func NextTimer(m *Machine) int64 { return m.outside.timers.next.Load() }
+func (m *Machine) NextTimer() int64 { return m.outside.timers.next.Load() }
 
 // FirstTimer names the next of a machine's timers; 0: there is none. In a turn.
-func FirstTimer(m *Machine) orderstate.SeqNum {
+func (m *Machine) FirstTimer() orderstate.SeqNum {
 	if ts := &m.outside.timers; len(ts.all) > 0 {
 		return orderstate.SeqNum(ts.all[0].GetNumber())
 	}
 	return 0
 }
 
-// LearnsFrom gives a machine what it has outcomes from, before its first turn.
-func LearnsFrom(m *Machine, o Outcomes) { m.outside.outcomes = o }
+// SetOutcomes gives a machine what it has outcomes from, before its first turn.
+func (m *Machine) SetOutcomes(o Outcomes) { m.outside.outcomes = o }
 
-// Speaks lets the groups that this one has called hear this replica, which leads now: else they may
+// AnnouncePrimary lets the groups that this one has called hear this replica, which leads now: else they may
 // wait for the former one (R12.2). It waits for a turn.
-func Speaks(ctx context.Context, m *Machine) {
+func (m *Machine) AnnouncePrimary(ctx context.Context) {
 	if m.Take(ctx) == nil {
 		m.outside.speaks()
 		m.End()
@@ -196,7 +196,7 @@ func (m *Machine) Replay(ctx context.Context, turns *[]Entry, executed func([]En
 	if m.app.turns.take(ctx) != nil {
 		return
 	}
-	r, began := &replay{turns: turns, over: func(done []Entry) { over(m, done, executed) }}, m.app.clock()
+	r, began := &replay{turns: turns, over: func(done []Entry) { m.finishReplay(done, executed) }}, m.app.clock()
 	m.outside.replay = r
 	defer func() {
 		m.outside.replay = nil
@@ -219,7 +219,7 @@ func (m *Machine) Replay(ctx context.Context, turns *[]Entry, executed func([]En
 		}
 		r.present = r.n - 1
 		if t.Kind != orderstate.Request {
-			does(m, t.OrderInfo)
+			m.executeControl(t.OrderInfo)
 			m.endTurn(t.OrderNum, m.app.turns.method.Load())
 			if t.Kind == orderstate.Mark {
 				break
@@ -233,8 +233,8 @@ func (m *Machine) Replay(ctx context.Context, turns *[]Entry, executed func([]En
 	}
 }
 
-// over ends turns of a replay, whose replies are logged then.
-func over(m *Machine, done []Entry, executed func([]Entry)) {
+// finishReplay ends turns of a replay, whose replies are logged then.
+func (m *Machine) finishReplay(done []Entry, executed func([]Entry)) {
 	m.replies.do(done)
 	m.executed.Store(uint64(done[len(done)-1].OrderNum))
 	executed(done)
@@ -247,8 +247,8 @@ func over(m *Machine, done []Entry, executed func([]Entry)) {
 	}
 }
 
-// does does what an entry does that is no request.
-func does(m *Machine, o orderstate.OrderInfo) {
+// executeControl does what an entry does that is no request.
+func (m *Machine) executeControl(o orderstate.OrderInfo) {
 	m.outside.timers.by = 0
 	m.Digests.output.aborted = o.Kind != orderstate.Timer
 	m.streams.own(o, m.secret)

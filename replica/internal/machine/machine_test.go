@@ -250,15 +250,17 @@ type alone struct {
 	last orderstate.OrderNum
 }
 
-func (*alone) Await(_ context.Context, turns []Entry, _ bool) ([]Entry, error) { return turns, nil }
-func (a *alone) Order(payload []byte) (Entry, error) {
+func (*alone) AwaitEffect(_ context.Context, turns []Entry, _ bool) ([]Entry, error) {
+	return turns, nil
+}
+func (a *alone) OrderEffect(payload []byte) (Entry, error) {
 	a.last++
 	e := Entry{Logged: orderstate.Message{Body: &Body{Payload: payload}}}
 	e.OrderInfo = orderstate.OrderInfo{OrderNum: a.last, Session: orderstate.Session(a.last), Kind: orderstate.Outcome}
 	return e, nil
 }
-func (*alone) Strays()                            {}
-func (*alone) Room() int                          { return 1 << 30 }
+func (*alone) AbandonEffect()                     {}
+func (*alone) EffectQuota() int                   { return 1 << 30 }
 func (*alone) Group() uint64                      { return 1 }
 func (a *alone) Reign() (context.Context, uint64) { return a.ctx, 1 }
 
@@ -274,11 +276,11 @@ func TestTimersCountAsTurns(t *testing.T) {
 			return new(wrapperspb.StringValue), err
 		}})
 		m.Settle(false)
-		LearnsFrom(m, &alone{t.Context(), 2})
+		m.SetOutcomes(&alone{t.Context(), 2})
 		if err := m.outside.timers.add(1, 2, 1, method, nil); err != nil {
 			t.Fatal(err)
 		}
-		m.Own(orderstate.OrderInfo{OrderNum: 2, SeqNum: FirstTimer(m), Kind: orderstate.Timer})
+		m.Own(orderstate.OrderInfo{OrderNum: 2, SeqNum: m.FirstTimer(), Kind: orderstate.Timer})
 		m.Settle(false)
 		if m.Executed() != 3 || m.TurnTime() != time.Second || m.outside.waited != 0 {
 			t.Errorf("%d is executed, in %v, and %v are to be taken off", m.Executed(), m.TurnTime(), m.outside.waited)
@@ -314,7 +316,7 @@ func TestTimersAreBounded(t *testing.T) {
 				if n := fills(m, 1); n > 0 {
 					t.Errorf("a session has %d more", n)
 				}
-				m.Own(orderstate.OrderInfo{OrderNum: 2, SeqNum: FirstTimer(m), Kind: orderstate.Timer})
+				m.Own(orderstate.OrderInfo{OrderNum: 2, SeqNum: m.FirstTimer(), Kind: orderstate.Timer})
 				m.Settle(false)
 				if n := fills(m, 0); n > 0 { // in the turn of one that the first session has asked for
 					t.Errorf("a session's timer has %d more", n)

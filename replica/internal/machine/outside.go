@@ -23,18 +23,18 @@ import (
 // Outcomes is where what turns learn from outside has its places (N1). Its errors are statuses, and
 // say that this life of the replica is over, or that ctx is.
 type Outcomes interface {
-	// Await returns turns with the next entry of the order behind them; or as they are, once this
+	// AwaitEffect returns turns with the next entry of the order behind them; or as they are, once this
 	// replica leads, has nothing more that is ordered, and all of that is stable: then it is to
 	// find out itself (N2).
-	Await(ctx context.Context, turns []Entry, replays bool) ([]Entry, error)
-	// Order gives an outcome the next place. It follows an Await that has brought nothing.
-	Order(outcome []byte) (Entry, error)
-	// Strays says that an outcome isn't waited for any more, so that this replica's turn goes on as
+	AwaitEffect(ctx context.Context, turns []Entry, replays bool) ([]Entry, error)
+	// OrderEffect gives an outcome the next place. It follows an Await that has brought nothing.
+	OrderEffect(outcome []byte) (Entry, error)
+	// AbandonEffect says that an outcome isn't waited for any more, so that this replica's turn goes on as
 	// no other's does. Then nothing that it says may leave.
-	Strays()
-	// Room is how many bytes the outcomes of one turn may have together: they are kept until it is
+	AbandonEffect()
+	// EffectQuota is how many bytes the outcomes of one turn may have together: they are kept until it is
 	// over.
-	Room() int
+	EffectQuota() int
 	// Group is the group's id.
 	Group() uint64
 	// Reign is the replica's, after such an Await.
@@ -274,7 +274,7 @@ func (out *outside) learns(ctx context.Context) {
 		case errors.Is(err, errDiffers): // the quarantine withholds replies until it is resolved
 			out.digests.output.defect = "a side effect that the primary did not perform"
 		case ctx.Err() == nil && out.outcomes != nil: // else the turn is over, and one of its goroutines isn't
-			out.outcomes.Strays()
+			out.outcomes.AbandonEffect()
 			out.interrupted = true
 		}
 		for len(out.acts) > 0 {
@@ -310,7 +310,7 @@ func (out *outside) ends(p *act, err error) {
 func (out *outside) ordered(ctx context.Context) (*Entry, error) {
 	r := out.replay
 	if r == nil {
-		_, err := out.outcomes.Await(ctx, nil, false)
+		_, err := out.outcomes.AwaitEffect(ctx, nil, false)
 		return nil, err
 	}
 	for {
@@ -323,7 +323,7 @@ func (out *outside) ordered(ctx context.Context) (*Entry, error) {
 		}
 		r.tells(r.present) // what came before needn't wait for this turn
 		known := len(*r.turns)
-		more, err := out.outcomes.Await(ctx, *r.turns, true)
+		more, err := out.outcomes.AwaitEffect(ctx, *r.turns, true)
 		if *r.turns = more; err != nil || len(more) == known {
 			return nil, err
 		}
@@ -343,7 +343,7 @@ func (out *outside) begins(ctx context.Context, p *act) {
 	p.doing.Reign, p.doing.Epoch = out.outcomes.Reign()
 	doing, stop := context.WithCancel(p.doing.Reign)
 	unhook := context.AfterFunc(ctx, stop)
-	full := out.learnt >= out.outcomes.Room() && !p.doing.Again // else it may have been done
+	full := out.learnt >= out.outcomes.EffectQuota() && !p.doing.Again // else it may have been done
 	go func() {
 		defer stop()
 		defer unhook()
@@ -381,7 +381,8 @@ func (out *outside) orders(ctx context.Context) (*Entry, error) {
 		if i < 0 || reign.Err() != nil {
 			return nil, errUnwound
 		}
-		e, err := out.outcomes.Order(encode(p, min(out.acts[i].Most, max(out.outcomes.Room()-out.learnt, 64<<10))))
+		limit := min(out.acts[i].Most, max(out.outcomes.EffectQuota()-out.learnt, 64<<10))
+		e, err := out.outcomes.OrderEffect(encode(p, limit))
 		if err != nil {
 			return nil, err
 		}

@@ -88,17 +88,17 @@ func (m *Machine) Settle(mark bool) {
 	settled := make(chan struct{})
 	go func() {
 		defer close(settled)
-		settle(m, mark)
+		m.settle(mark)
 	}()
 	<-settled
 }
 
-func settle(m *Machine, mark bool) {
+func (m *Machine) settle(mark bool) {
 	began := m.app.clock()
 	defer func() { m.turnTime.Add(m.outside.worked(m.app.clock() - began)) }()
 	defer func() { m.streams.owned = m.streams.owned[:0] }()
 	for _, o := range m.streams.owned { // one after the other, as they are replayed
-		does(m, o)
+		m.executeControl(o)
 		m.endTurn(o.OrderNum, m.app.turns.method.Load())
 	}
 	m.executed.Store(uint64(max(m.Executed(), m.outside.last)))

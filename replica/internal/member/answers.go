@@ -17,14 +17,12 @@ import (
 
 // This file has what a member answers to the other replicas.
 
-// Answers are what a member has to say to the other replicas of its group.
-type Answers struct{ m *Member }
-
-// Answers is for replicas of a group, if it is this one's.
-func (m *Member) Answers(group uint64) (Answers, error) {
+// CheckGroup returns an error unless this replica has the state of the given group. It must succeed
+// before a request of a peer is served.
+func (m *Member) CheckGroup(group uint64) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return Answers{m}, m.isOf(group)
+	return m.isOf(group)
 }
 
 // Asks is the question to another replica whether it hears the primary of an epoch.
@@ -69,8 +67,7 @@ func (m *Member) Hears(req *pb.HearsRequest) *pb.HearsResponse {
 // Answer tells who was elected all that this backup knows, in chunks, and acknowledges the epoch
 // (R9, R12.1).
 // A primary that a store from before has elected is told how far the store was seen.
-func (a Answers) Answer(req *pb.AnswerRequest) ([]*pb.AnswerResponse, error) {
-	m := a.m
+func (m *Member) Answer(req *pb.AnswerRequest) ([]*pb.AnswerResponse, error) {
 	elected := req.GetNewEpoch()
 	e := orderstate.Epoch(elected.GetEpoch())
 	seen := trust.Mark{Group: m.group, Epoch: uint64(e), Fence: elected.GetFence()}
@@ -122,8 +119,7 @@ func (a Answers) Answer(req *pb.AnswerRequest) ([]*pb.AnswerResponse, error) {
 }
 
 // Logged is a message of the log, in chunks; none if it isn't there (¶47).
-func (a Answers) Logged(id *pb.MessageID) []*pb.LoggedMessage {
-	m := a.m
+func (m *Member) Logged(id *pb.MessageID) []*pb.LoggedMessage {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	logged, ok := m.role.history().Has(orderstate.MessageID{
@@ -139,12 +135,12 @@ func (a Answers) Logged(id *pb.MessageID) []*pb.LoggedMessage {
 // the turn that it asks for. While streaming calls are open whose handlers can't be entered again,
 // it waits, and calls waits every second with the name of their method. If who asks isn't patient,
 // the primary breaks these calls in the end, and orders a mark (S15).
-func (a Answers) Snapshot(
+func (m *Member) Snapshot(
 	ctx context.Context, req *pb.SnapshotRequest, waits func(method string) error,
 ) (*machine.Snapshot, error) {
-	m, e := a.m, orderstate.Epoch(req.GetEpoch())
+	e := orderstate.Epoch(req.GetEpoch())
 	m.recordSnapshotRequest(req)
-	if err := a.awaitExecuted(ctx, e, orderstate.OrderNum(req.GetExecutedAtLeast())); err != nil {
+	if err := m.awaitExecuted(ctx, e, orderstate.OrderNum(req.GetExecutedAtLeast())); err != nil {
 		return nil, err
 	}
 	type result struct {
@@ -152,7 +148,7 @@ func (a Answers) Snapshot(
 		err      error
 	}
 	snapshot := func() (r result) {
-		past, err := a.past(e)
+		past, err := m.past(e)
 		if r.err = err; err == nil {
 			r.snapshot, r.err = m.Machine.Snapshot(past)
 		}
@@ -172,8 +168,8 @@ func (a Answers) Snapshot(
 		if n == 0 {
 			defer m.Machine.AtMark(func() { marked <- snapshot() })()
 			if !req.GetPatient() {
-				a.gives(1)
-				defer a.gives(-1)
+				m.gives(1)
+				defer m.gives(-1)
 			}
 		}
 		m.Machine.End()
@@ -208,8 +204,7 @@ func isIn(r role, e orderstate.Epoch) bool {
 }
 
 // awaitExecuted waits until this replica has executed so much, in an epoch.
-func (a Answers) awaitExecuted(ctx context.Context, e orderstate.Epoch, least orderstate.OrderNum) error {
-	m := a.m
+func (m *Member) awaitExecuted(ctx context.Context, e orderstate.Epoch, least orderstate.OrderNum) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	err := m.awaitProgress(ctx, func() bool {
@@ -222,16 +217,15 @@ func (a Answers) awaitExecuted(ctx context.Context, e orderstate.Epoch, least or
 }
 
 // gives counts the snapshots that wait for streaming calls.
-func (a Answers) gives(n int) {
-	a.m.mu.Lock()
-	defer a.m.mu.Unlock()
-	a.m.giving += n
+func (m *Member) gives(n int) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.giving += n
 }
 
 // past is what the protocol knows as of the last executed turn, if that is in an epoch's order. In
 // a turn. It takes mu.
-func (a Answers) past(e orderstate.Epoch) (machine.Past, error) {
-	m := a.m
+func (m *Member) past(e orderstate.Epoch) (machine.Past, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if !isIn(m.role, e) {

@@ -106,7 +106,7 @@ func (a *Attachment) Take(req *pb.AttachRequest) error {
 	}
 	a.says(req)
 	if l := m.leading(); l != nil && req.GetStreams() != nil {
-		passCalls(l.Roster, a.session)
+		l.Roster.passCalls(a.session)
 	}
 	return m.sources.has(a.session, req.GetStreams())
 }

@@ -15,53 +15,53 @@ var ErrNoState = errors.New("replica: a passive backup has no state of its own t
 var errUnconfirmed = errors.New("replica: the state is not confirmed by the primary")
 
 // HasLog reports whether there are entries after the journal's checkpoint.
-func (d Disk) HasLog() bool {
-	d.m.mu.Lock()
-	defer d.m.mu.Unlock()
-	h := d.m.role.history()
-	return h != nil && h.Last() > d.m.keeper.cutAt
+func (m *Member) HasLog() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	h := m.role.history()
+	return h != nil && h.Last() > m.keeper.cutAt
 }
 
 // FinalSnapshot captures the state of a replica that is stopping, and returns it with the journal
 // position that it replaces. It waits for execution within the context that limit returns, and up
 // to Silence for confirmation. If only the confirmation fails, it returns the snapshot with the
 // error.
-func (d Disk) FinalSnapshot(
+func (m *Member) FinalSnapshot(
 	ctx context.Context, limit func() (context.Context, func()),
 ) (*machine.Snapshot, Mark, error) {
-	at, _ := d.CutDue()
-	if err := d.RetainQuarantine(ctx); err != nil { // not possible once the incarnation has ended
+	at, _ := m.CutDue()
+	if err := m.RetainQuarantine(ctx); err != nil { // not possible once the incarnation has ended
 		return nil, at, err
 	}
 	execution, stop := limit()
 	defer stop()
-	state, err := d.capture(execution, at)
+	state, err := m.capture(execution, at)
 	if err != nil {
 		return nil, at, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, Silence)
 	defer cancel()
-	return state, at, d.m.awaitConfirmed(ctx, state, state.Executed())
+	return state, at, m.awaitConfirmed(ctx, state, state.Executed())
 }
 
 // AwaitConfirmed waits until the output of every entry in state has matched the primary's, and
 // fails after a mismatch. An earlier checkpoint could replace the only log from which the correct
 // state can be rebuilt.
-func (d Disk) AwaitConfirmed(ctx context.Context, state *machine.Snapshot) error {
-	return d.m.awaitConfirmed(ctx, state, 0)
+func (m *Member) AwaitConfirmed(ctx context.Context, state *machine.Snapshot) error {
+	return m.awaitConfirmed(ctx, state, 0)
 }
 
 // ConfirmDonation is AwaitConfirmed for a donor that runs another release than its primary. A
 // passive backup cannot verify the state that it receives.
-func (a Answers) ConfirmDonation(ctx context.Context, state *machine.Snapshot) error {
-	a.m.mu.Lock()
-	f := a.m.following()
-	mixed := f != nil && f.compared.build != a.m.Build
-	a.m.mu.Unlock()
+func (m *Member) ConfirmDonation(ctx context.Context, state *machine.Snapshot) error {
+	m.mu.Lock()
+	f := m.following()
+	mixed := f != nil && f.compared.build != m.Build
+	m.mu.Unlock()
 	if !mixed {
 		return nil
 	}
-	return a.m.awaitConfirmed(ctx, state, 0)
+	return m.awaitConfirmed(ctx, state, 0)
 }
 
 // awaitConfirmed also waits until the entries up to stable are stable. It polls, because signalling
@@ -96,8 +96,7 @@ func (c *comparison) covers(k orderstate.OrderNum) bool {
 
 // capture takes a snapshot that includes at. Unlike a donor's snapshot it needs no current epoch,
 // which a primary no longer has after its handover.
-func (d Disk) capture(ctx context.Context, at Mark) (*machine.Snapshot, error) {
-	m := d.m
+func (m *Member) capture(ctx context.Context, at Mark) (*machine.Snapshot, error) {
 	m.mu.Lock()
 	err := ErrNoState
 	if executed := func() bool { return m.Machine.Executed() >= at.Last }; m.standby == nil ||

@@ -9,15 +9,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/machine"
 )
 
-// Disk is a member for whoever drives its journal.
-type Disk struct{ m *Member }
-
-// NewDisk returns it.
-func NewDisk(m *Member) Disk { return Disk{m} }
-
-// Settled takes the number up to which the journal's records are durable.
-func (d Disk) Settled(upTo uint64) {
-	m := d.m
+// SetDurable takes the number up to which the journal's records are durable.
+func (m *Member) SetDurable(upTo uint64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	before, any := m.keeper.settles(upTo)
@@ -37,27 +30,26 @@ func (d Disk) Settled(upTo uint64) {
 	m.after(moved{Moved: what})
 }
 
-// Due tells when there is something for the journal that nobody waits for. It may be written a
+// JournalDue tells when there is something for the journal that nobody waits for. It may be written a
 // little later, with what comes meanwhile.
-func (d Disk) Due() <-chan struct{} { return d.m.keeper.due }
+func (m *Member) JournalDue() <-chan struct{} { return m.keeper.due }
 
-// Write writes it.
-func (d Disk) Write() {
-	d.m.mu.Lock()
-	defer d.m.mu.Unlock()
-	if d.m.ctx.Err() == nil {
-		d.m.keeper.wants(d.m.role.history())
-		d.m.keeper.writeChecksums()
+// FlushJournal writes it.
+func (m *Member) FlushJournal() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.ctx.Err() == nil {
+		m.keeper.wants(m.role.history())
+		m.keeper.writeChecksums()
 	}
 }
 
 // errDiskHangs is why a replica leaves whose disk takes nothing.
 var errDiskHangs = errors.New("replica: the journal's disk has taken nothing for too long")
 
-// Outlast ends this life if the disk has taken nothing for so long that the others are better off
+// CheckDiskStall ends this life if the disk has taken nothing for so long that the others are better off
 // without it (R6).
-func (d Disk) Outlast() {
-	m := d.m
+func (m *Member) CheckDiskStall() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if l := m.leading(); m.keeper.hangs() && (l == nil || !l.Roster.isLast()) {
@@ -76,8 +68,7 @@ type Mark struct {
 }
 
 // CutDue says whether the journal has enough behind its cut for another one.
-func (d Disk) CutDue() (Mark, bool) {
-	m := d.m
+func (m *Member) CutDue() (Mark, bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	k, least := &m.keeper, 1
@@ -88,19 +79,18 @@ func (d Disk) CutDue() (Mark, bool) {
 	return k.position(), due && m.role.stable() > k.cutAt
 }
 
-// Has says whether the journal has the entry of a turn behind its cut, with all that came then.
-func (d Disk) Has(k orderstate.OrderNum) bool {
-	d.m.mu.Lock()
-	defer d.m.mu.Unlock()
-	return d.m.keeper.journal != nil && d.m.keeper.cutAt < k && k <= d.m.keeper.written.last
+// JournalHas says whether the journal has the entry of a turn behind its cut, with all that came then.
+func (m *Member) JournalHas(k orderstate.OrderNum) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.keeper.journal != nil && m.keeper.cutAt < k && k <= m.keeper.written.last
 }
 
-// Snapshot gives the state after the turn least, or a later one, for a cut. A passive backup has
+// JournalSnapshot gives the state after the turn least, or a later one, for a cut. A passive backup has
 // none but those that it takes from others. While a streaming call is open whose handler can't be
 // entered again, it gives none, unless the log is at its bound: then the primary breaks such calls
 // (S15).
-func (d Disk) Snapshot(ctx context.Context, least orderstate.OrderNum) (*machine.Snapshot, error) {
-	m := d.m
+func (m *Member) JournalSnapshot(ctx context.Context, least orderstate.OrderNum) (*machine.Snapshot, error) {
 	m.mu.Lock()
 	k := &m.keeper
 	epoch, full := m.role.epoch(), k.logged >= m.Memory.Bound()/4*3 || k.written.last >= k.cutAt+4*cutTurns
@@ -119,30 +109,30 @@ func (d Disk) Snapshot(ctx context.Context, least orderstate.OrderNum) (*machine
 			return nil, nil
 		}
 	}
-	return Answers(d).Snapshot(ctx, &pb.SnapshotRequest{Epoch: uint64(epoch), ExecutedAtLeast: uint64(least)},
+	return m.Snapshot(ctx, &pb.SnapshotRequest{Epoch: uint64(epoch), ExecutedAtLeast: uint64(least)},
 		func(string) error { return nil })
 }
 
 // IsStable says whether the order is known to be stable up to a turn: only then may a cut as of
 // that be used (D1).
-func (d Disk) IsStable(k orderstate.OrderNum) bool {
-	d.m.mu.Lock()
-	defer d.m.mu.Unlock()
-	return d.m.role.stable() >= k
+func (m *Member) IsStable(k orderstate.OrderNum) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.role.stable() >= k
 }
 
-// Lacks says whether the journal begins with an earlier cut than one that replaces all up to a
+// NeedsCheckpoint says whether the journal begins with an earlier cut than one that replaces all up to a
 // mark.
-func (d Disk) Lacks(at Mark) bool {
-	d.m.mu.Lock()
-	defer d.m.mu.Unlock()
-	return at.Last >= d.m.keeper.cutAt && at.generation == d.m.keeper.generation
+func (m *Member) NeedsCheckpoint(at Mark) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return at.Last >= m.keeper.cutAt && at.generation == m.keeper.generation
 }
 
-// HasCut notes that the journal begins with a cut that replaces all up to a mark.
-func (d Disk) HasCut(at Mark) {
-	d.m.mu.Lock()
-	defer d.m.mu.Unlock()
-	d.m.keeper.cutAt = at.Last
-	d.m.keeper.logged -= at.logged
+// RecordCheckpoint notes that the journal begins with a cut that replaces all up to a mark.
+func (m *Member) RecordCheckpoint(at Mark) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.keeper.cutAt = at.Last
+	m.keeper.logged -= at.logged
 }

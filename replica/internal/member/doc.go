@@ -12,7 +12,6 @@
 //	Follower      the stream of a backup, or a joiner               follower.go
 //	TakingOver    who was elected, until it leads (R12)             takeover.go
 //	Leading       the primary, in its reign                         reign.go, roster.go
-//	Answers       what other replicas ask                           answers.go
 //
 // Inside, whoever changes something says what has moved, and Member.after alone knows who waits for
 // that.

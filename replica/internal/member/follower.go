@@ -43,7 +43,7 @@ func (m *Member) Follower(
 		p := m.role.others()[replicaID(other)]
 		// A retained member that missed the takeover is about to receive the new epoch.
 		missedTakeover := p != nil && p.retained && hello.GetEpoch() < uint64(m.role.epoch())
-		return m.takingOver() != nil || missedTakeover || hello.GetJoining() && countsOnFormer(m, other)
+		return m.takingOver() != nil || missedTakeover || hello.GetJoining() && m.countsOnFormer(other)
 	}
 	if notYet() {
 		ctx, cancel := context.WithTimeout(ctx, Heartbeat)
@@ -79,7 +79,7 @@ func (m *Member) Follower(
 // evicted first: the joiner may put another state in the journal's place, and a takeover after a
 // power cut would wait for what it had (D6).
 // A retained incarnation is not evicted first; the joiner's new journal can recover it instead.
-func countsOnFormer(m *Member, joiner election.Member) bool {
+func (m *Member) countsOnFormer(joiner election.Member) bool {
 	if m.keeper.journal == nil {
 		return false
 	}

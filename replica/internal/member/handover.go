@@ -122,7 +122,7 @@ func (rs *Roster) successor(name string) (best *follower) {
 // succeeds says whether calls wait less for one backup than for another one. Those of a source that
 // doesn't reach it would wait longest.
 func (rs *Roster) succeeds(f, other *follower) bool {
-	deaf, otherDeaf := missedBy(rs, f), missedBy(rs, other)
+	deaf, otherDeaf := rs.missedBy(f), rs.missedBy(other)
 	switch a, b := rs.idles(f), rs.idles(other); {
 	case deaf != otherDeaf:
 		return deaf < otherDeaf
@@ -136,7 +136,7 @@ func (rs *Roster) succeeds(f, other *follower) bool {
 }
 
 // missedBy is how many sessions that have a stream here a follower doesn't hear.
-func missedBy(rs *Roster, f *follower) (n int) {
+func (rs *Roster) missedBy(f *follower) (n int) {
 	for s := range rs.m.sources.bySession {
 		if !rs.l.primary.Hears(f.peer.id, s) {
 			n++
@@ -171,7 +171,7 @@ func (s *Succession) Offer(ctx context.Context, leaves bool) (first orderstate.O
 	}
 	err = m.awaitProgress(ctx, func() bool {
 		var ok bool
-		first, ok = orderstate.HandsOver(l.primary)
+		first, ok = l.primary.HandoverPoint()
 		// a turn that is yet to learn something couldn't go on as a backup's (N1)
 		over := leaves || l.effectWithheld || m.Machine.Executed() == l.primary.Last() && !m.settling
 		return l.over() || ok && over && !m.acting && m.Clock() < l.authority
@@ -218,7 +218,7 @@ func (s *Succession) deposed() {
 		m.end(ErrDeposed)
 		return
 	}
-	b, err := orderstate.Demote(l.primary)
+	b, err := l.primary.Demote()
 	if err != nil {
 		m.end(err)
 		return

@@ -44,7 +44,7 @@ func NewHeir(m *Member, of journal.Owner, past machine.Past, view election.State
 	if err != nil {
 		return nil, err
 	}
-	b, err := orderstate.NewHeir(history, orderstate.Epoch(view.Epoch), m.keeper.journal != nil)
+	b, err := orderstate.RecoverBackup(history, orderstate.Epoch(view.Epoch), m.keeper.journal != nil)
 	if err != nil {
 		return nil, err
 	}
@@ -101,7 +101,7 @@ func (h *Heir) Recall(record []byte) error {
 		}
 		h.same = true
 	}
-	if err := orderstate.Recall(h.backup, wire.StartsFromProto(kept.GetStarts()), order, messages); err != nil {
+	if err := h.backup.Replay(wire.StartsFromProto(kept.GetStarts()), order, messages); err != nil {
 		return err
 	}
 	h.m.mu.Lock()
@@ -204,7 +204,7 @@ func (h *Heir) AwaitOthers(ctx context.Context) {
 
 // MayLack says whether a replica is an heir that may lack what others have on their disks: so it
 // may leave nobody out, unless an operator accepts that (D6).
-func MayLack(m *Member) bool {
+func (m *Member) MayLack() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	f := m.following()
@@ -220,7 +220,7 @@ func (f *following) mayLack() bool {
 
 // GiveUp lets the takeover of an heir go on without an in-sync replica that may have more on its
 // disk, by an operator's act.
-func GiveUp(m *Member, name string) error {
+func (m *Member) GiveUp(name string) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	t := m.takingOver()
@@ -276,5 +276,5 @@ func (t *TakingOver) Adopt(peer, heir election.Member) {
 		return
 	}
 	delete(t.peers, replicaID(peer))
-	orderstate.Adopt(t.state, replicaID(peer), t.peers.add(heir, inSync).id)
+	t.state.Adopt(replicaID(peer), t.peers.add(heir, inSync).id)
 }

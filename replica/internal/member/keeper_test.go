@@ -132,7 +132,7 @@ func TestWhatAPrimaryHoldsAloneIsWrittenAtOnce(t *testing.T) {
 	if len(w.records) != 1 {
 		t.Errorf("%d records are written, and none is durable", len(w.records))
 	}
-	NewDisk(m).Settled(1)
+	m.SetDurable(1)
 	if last := w.recalls(t, m).Last(); last != 5 || len(w.records) != 2 {
 		t.Errorf("then %d records have the order up to %d", len(w.records), last)
 	}
@@ -145,7 +145,7 @@ func TestWhatWaitsForASlowDiskIsInTheLogAlone(t *testing.T) {
 	m := leadingAlone(t)
 	w := keepsJournal(m)
 	orders(t, m)
-	l, disk := m.leading(), NewDisk(m)
+	l := m.leading()
 	for q := range orderstate.SeqNum(12) {
 		m.mu.Lock()
 		id := orderstate.MessageID{Session: 1, SeqNum: 5 + q}
@@ -170,8 +170,8 @@ func TestWhatWaitsForASlowDiskIsInTheLogAlone(t *testing.T) {
 			t.Errorf("a record has %d bytes", size)
 		}
 		wrote = len(w.records)
-		disk.Settled(uint64(wrote))
-		disk.Write()
+		m.SetDurable(uint64(wrote))
+		m.FlushJournal()
 	}
 	h, again := l.history(), w.recalls(t, m).History()
 	if !reflect.DeepEqual(again.Above(0), h.Above(0)) || h.Last() != 17 || len(w.records) < 5 {
@@ -195,7 +195,7 @@ func TestWhoHasEndedWritesNothing(t *testing.T) {
 	l.Roster.awaited = true
 	m.mu.Unlock()
 	l.Null()
-	NewDisk(m).Write()
+	m.FlushJournal()
 	if len(w.records) > wrote {
 		t.Errorf("it has written %d records more", len(w.records)-wrote)
 	}
@@ -210,10 +210,10 @@ func TestWhoReadsItsJournalAnswersNobody(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, err = m.Answers(7)
+	err = m.CheckGroup(7)
 	wantCode(t, err, codes.Unavailable)
 	h.Begins(nil)
-	a, err := m.Answers(7)
+	a, err := m, m.CheckGroup(7)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -246,8 +246,8 @@ func TestAtSyncAReplyWaitsForThePrimarysOwnDisk(t *testing.T) {
 	w := keepsJournal(m)
 	l := m.leading()
 	l.primary.Durable(0, 0)
-	settle := func() { NewDisk(m).Settled(uint64(len(w.records))) }
-	NewDisk(m).Write()
+	settle := func() { m.SetDurable(uint64(len(w.records))) }
+	m.FlushJournal()
 	settle()
 	orders(t, m)
 	if _, err := l.primary.Acknowledge("backup", 1, 5); err != nil {

@@ -109,10 +109,10 @@ func (*Leading) logs() *following               { return nil }
 func (l *Leading) over() bool { return l.m.role != role(l) }
 
 // nullAwaited says whether somebody waits for what a primary's next null message tells.
-func nullAwaited(l *Leading) bool { return l != nil && l.Roster.awaited }
+func (l *Leading) nullAwaited() bool { return l != nil && l.Roster.awaited }
 
 // isAlone says whether a primary's backups have all gone.
-func isAlone(l *Leading) bool { return l != nil && l.Roster.peers.members() == 0 }
+func (l *Leading) isAlone() bool { return l != nil && l.Roster.peers.members() == 0 }
 
 // leaving is what is to be sent to a session's source, and depends on the order up to k.
 type leaving struct {
@@ -138,7 +138,7 @@ func (r leaving) isHeld() bool {
 // awaits waits until ready, which asks may. While only this replica's own disk lacks what must be
 // durable, nobody is asked to acknowledge it.
 func (r leaving) awaits(ctx context.Context, ready func() bool) error {
-	err := awaitDisk(ctx, r.m, func() bool { return ready() || !r.isHeld() })
+	err := r.m.awaitDisk(ctx, func() bool { return ready() || !r.isHeld() })
 	if err != nil {
 		return err
 	}
@@ -373,7 +373,7 @@ func (b *Breaker) Break(due Breaks) {
 	_, _ = l.ownTurn(l.m.ctx, func(at int64) (o orderstate.OrderInfo, push bool) {
 		breaks := func(calls []orderstate.MessageID, why orderstate.Cause) {
 			for _, id := range calls {
-				ordered, v, moved := l.primary.Break(id.Session, id.SeqNum, why, at)
+				ordered, v, moved := l.primary.OrderAbort(id.Session, id.SeqNum, why, at)
 				if v == orderstate.Fresh {
 					l.m.own(ordered)
 					o, push = ordered, push || moved.Push
@@ -388,7 +388,7 @@ func (b *Breaker) Break(due Breaks) {
 		l.m.Log.Warn("broke streaming calls, so that a replica can join: it can't enter their handlers again",
 			"method", method, "calls", len(calls))
 		breaks(calls, orderstate.ReplicaJoins)
-		o, _, _ = l.primary.Mark(at)
+		o, _, _ = l.primary.OrderBarrier(at)
 		l.m.own(o)
 		return o, true
 	})

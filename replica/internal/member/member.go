@@ -94,7 +94,7 @@ func newBells() bells {
 func (m *Member) after(what moved) {
 	l := m.leading()
 	if m.keeper.journal != nil && m.ctx.Err() == nil {
-		m.keeper.keeps(m.role.history(), isAlone(l))
+		m.keeper.keeps(m.role.history(), l.isAlone())
 	}
 	if f := m.role.logs(); f != nil && (what.Grown > 0 || what.Lacks) {
 		f.grows(what.Moved)
@@ -172,17 +172,17 @@ func (m *Member) awaitProgress(ctx context.Context, cond func() bool) error {
 	m.bells.asking++
 	defer func() { m.bells.asking-- }()
 	m.role.others().wake()
-	return awaitDisk(ctx, m, cond)
+	return m.awaitDisk(ctx, cond)
 }
 
 // awaitDisk is awaitProgress for what this replica's own disk decides: no member is asked.
-func awaitDisk(ctx context.Context, m *Member, cond func() bool) error {
+func (m *Member) awaitDisk(ctx context.Context, cond func() bool) error {
 	if cond() {
 		return nil
 	}
 	m.bells.waiting++
 	defer func() { m.bells.waiting-- }()
-	if !nullAwaited(m.leading()) { // else that sees to it
+	if !m.leading().nullAwaited() { // else that sees to it
 		m.keeper.wants(m.role.history())
 	}
 	for !cond() {

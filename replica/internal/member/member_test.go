@@ -232,7 +232,7 @@ func (w *members) joins(l *Leading, b *scripted) {
 
 // restores gives a joiner what the primary has, as of its last turn.
 func (w *members) restores(b *scripted) error {
-	past, err := Answers{w.primary.m}.past(w.primary.m.leading().Epoch)
+	past, err := w.primary.m.past(w.primary.m.leading().Epoch)
 	if err != nil {
 		return err
 	}

@@ -10,20 +10,12 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/machine"
 )
 
-// outcomes gives places to what turns learn from outside the group. They follow their turn's own at
-// once, as nothing is ordered but in a turn.
-type outcomes struct{ m *Member }
-
-// OutcomesOf is where the machine of a member has outcomes from.
-func OutcomesOf(m *Member) machine.Outcomes { return outcomes{m} }
-
 // errActs ends a life in which a turn goes on that was handed over.
 var errActs = status.Error(codes.Canceled,
 	"understudy: this replica has handed over in the middle of a turn that calls outside its group")
 
-// Await implements machine.Outcomes.
-func (o outcomes) Await(ctx context.Context, turns []machine.Entry, replays bool) ([]machine.Entry, error) {
-	m := o.m
+// AwaitEffect implements machine.Outcomes.
+func (m *Member) AwaitEffect(ctx context.Context, turns []machine.Entry, replays bool) ([]machine.Entry, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	defer func() {
@@ -80,9 +72,8 @@ func (e *common) gaveUp(ctx context.Context) error {
 	return status.Error(codes.Canceled, "understudy: this replica isn't a member of the group any more")
 }
 
-// Order implements machine.Outcomes.
-func (o outcomes) Order(payload []byte) (machine.Entry, error) {
-	m := o.m
+// OrderEffect implements machine.Outcomes.
+func (m *Member) OrderEffect(payload []byte) (machine.Entry, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	l := m.leading()
@@ -90,37 +81,37 @@ func (o outcomes) Order(payload []byte) (machine.Entry, error) {
 		return machine.Entry{}, ErrNotPrimary
 	}
 	logged := m.Message(orderstate.MessageID{Session: orderstate.Session(l.primary.Last() + 1)}, 0, "", payload)
-	info, what := orderstate.Learn(l.primary, logged.Digest, logged.Body, logged.Size, l.now())
+	info, what := l.primary.OrderEffect(logged.Digest, logged.Body, logged.Size, l.now())
 	l.Roster.sendOwn(info)
 	m.after(moved{Moved: what})
 	return machine.Entry{Ordered: orderstate.Ordered{OrderInfo: info, Epoch: l.Epoch}, Logged: logged}, nil
 }
 
-// Strays implements machine.Outcomes.
-func (o outcomes) Strays() {
-	o.m.mu.Lock()
-	defer o.m.mu.Unlock()
-	o.m.strays = true
+// AbandonEffect implements machine.Outcomes.
+func (m *Member) AbandonEffect() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.strays = true
 }
 
-// Room implements machine.Outcomes.
-func (o outcomes) Room() int {
-	o.m.mu.Lock()
-	defer o.m.mu.Unlock()
-	return o.m.Memory.ForLog() / 2
+// EffectQuota implements machine.Outcomes.
+func (m *Member) EffectQuota() int {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.Memory.ForLog() / 2
 }
 
 // Group implements machine.Outcomes.
-func (o outcomes) Group() uint64 { return o.m.group }
+func (m *Member) Group() uint64 { return m.group }
 
 // Reign implements machine.Outcomes.
-func (o outcomes) Reign() (context.Context, uint64) {
-	o.m.mu.Lock()
-	defer o.m.mu.Unlock()
-	if l := o.m.leading(); l != nil {
+func (m *Member) Reign() (context.Context, uint64) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if l := m.leading(); l != nil {
 		return l.Reign, uint64(l.Epoch)
 	}
-	return o.m.ctx, 0 // which has ended
+	return m.ctx, 0 // which has ended
 }
 
 // InSideEffect reports whether the current turn has started a side effect or a nested call here.

@@ -223,12 +223,12 @@ func (m *Member) saveQuarantine(repeat bool) uint64 {
 
 // RetainQuarantine appends the evidence again and waits until it is durable. It must precede the
 // commit of a checkpoint, which drops earlier records.
-func (d Disk) RetainQuarantine(ctx context.Context) (err error) {
-	d.m.mu.Lock()
-	number := d.m.saveQuarantine(true)
-	d.m.mu.Unlock()
+func (m *Member) RetainQuarantine(ctx context.Context) (err error) {
+	m.mu.Lock()
+	number := m.saveQuarantine(true)
+	m.mu.Unlock()
 	if number > 0 {
-		_, err = d.m.Journal.Durable(ctx, number-1)
+		_, err = m.Journal.Durable(ctx, number-1)
 	}
 	return err
 }

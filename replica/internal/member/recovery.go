@@ -25,7 +25,8 @@ const recoveryEpoch = math.MaxInt64
 // It appends their results to the old journal. A recovery that is interrupted and repeated reads
 // them back; otherwise it would repeat a nested call in a new session, without deduplication.
 type Recovery struct {
-	outcomes
+	machine.Outcomes
+	m       *Member
 	log     *Heir
 	journal journal.Journal
 
@@ -37,8 +38,8 @@ type Recovery struct {
 
 // NewRecovery prepares the recovery of log, which was read from old. Call it before log.Executes.
 func NewRecovery(log *Heir, old journal.Journal) *Recovery {
-	r := &Recovery{outcomes: outcomes{log.m}, log: log, journal: old, phase: log.m.ctx}
-	machine.LearnsFrom(log.m.Machine, r)
+	r := &Recovery{Outcomes: log.m, m: log.m, log: log, journal: old, phase: log.m.ctx}
+	log.m.Machine.SetOutcomes(r)
 	return r
 }
 
@@ -70,8 +71,8 @@ func (r *Recovery) Finish(ctx context.Context) (*pb.History, error) {
 	return m.Machine.Export(past)
 }
 
-// Await implements machine.Outcomes. It blocks only while the state is quarantined.
-func (r *Recovery) Await(ctx context.Context, turns []machine.Entry, _ bool) ([]machine.Entry, error) {
+// AwaitEffect implements machine.Outcomes. It blocks only while the state is quarantined.
+func (r *Recovery) AwaitEffect(ctx context.Context, turns []machine.Entry, _ bool) ([]machine.Entry, error) {
 	r.m.mu.Lock()
 	defer r.m.mu.Unlock()
 	if more := r.m.next(turns, len(turns)+1, true); len(more) > len(turns) {
@@ -93,8 +94,8 @@ func (r *Recovery) Await(ctx context.Context, turns []machine.Entry, _ bool) ([]
 	return turns, nil
 }
 
-// Order implements machine.Outcomes. It returns when the result is durable.
-func (r *Recovery) Order(outcome []byte) (machine.Entry, error) {
+// OrderEffect implements machine.Outcomes. It returns when the result is durable.
+func (r *Recovery) OrderEffect(outcome []byte) (machine.Entry, error) {
 	record, err := proto.Marshal(&pb.Kept{RecoveryResult: &pb.RecoveryResult{Turn: uint64(r.turn), Outcome: outcome}})
 	if err == nil {
 		n := r.journal.Append(record)

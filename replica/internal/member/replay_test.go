@@ -162,7 +162,7 @@ func TestNoStateReplacesATurn(t *testing.T) {
 			if err != nil {
 				t.Error(err)
 			}
-			took = PassiveOf(m).Take(m.ctx, nil, newest, 1)
+			took = m.AdoptCheckpoint(m.ctx, nil, newest, 1)
 			m.end(errEnds)
 		})
 		m.standby = &standby{common: m.common, awake: true}

@@ -144,17 +144,17 @@ func (r *Resync) End() {
 }
 
 // Fingerprint captures this replica's state for a backup that compares its own with it.
-func (a Answers) Fingerprint(ctx context.Context, req *pb.SnapshotRequest) (*machine.Fingerprint, error) {
+func (m *Member) Fingerprint(ctx context.Context, req *pb.SnapshotRequest) (*machine.Fingerprint, error) {
 	e := orderstate.Epoch(req.GetEpoch())
-	if err := a.awaitExecuted(ctx, e, orderstate.OrderNum(req.GetExecutedAtLeast())); err != nil {
+	if err := m.awaitExecuted(ctx, e, orderstate.OrderNum(req.GetExecutedAtLeast())); err != nil {
 		return nil, err
 	}
-	if err := a.m.Machine.Take(ctx); err != nil {
+	if err := m.Machine.Take(ctx); err != nil {
 		return nil, err
 	}
-	defer a.m.Machine.End()
-	if _, err := a.past(e); err != nil {
+	defer m.Machine.End()
+	if _, err := m.past(e); err != nil {
 		return nil, err
 	}
-	return a.m.Machine.Fingerprint()
+	return m.Machine.Fingerprint()
 }

@@ -156,7 +156,7 @@ func (f *follower) sendPassedOn(rs *Roster) {
 
 // passCalls lets the followers know what a source says of its streaming calls. One that they don't
 // hear could fill their memory.
-func passCalls(rs *Roster, s orderstate.Session) {
+func (rs *Roster) passCalls(s orderstate.Session) {
 	for _, p := range rs.peers {
 		if p.stream != nil {
 			p.stream.calls[s] = struct{}{}

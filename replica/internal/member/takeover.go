@@ -57,7 +57,7 @@ func (t *TakingOver) begin(peers []orderstate.Replica) (err error) {
 	waitForSessions := m.level() != understudy.Stable || m.Reads || e.View.First != 0
 	m.recorded(e.View.Group) // from now on
 	if e.View.First != 0 {
-		if t.state, err = orderstate.HandedOver(b, e.Epoch, orderstate.OrderNum(e.View.First), peers); err == nil {
+		if t.state, err = b.AcceptHandover(e.Epoch, orderstate.OrderNum(e.View.First), peers); err == nil {
 			return nil
 		}
 		m.Log.Error("can't begin where the former primary has said, and asks everybody", "error", err)

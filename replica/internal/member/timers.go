@@ -4,7 +4,6 @@ import (
 	"sync/atomic"
 
 	"github.com/understudy-rpc/understudy/orderstate"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
 )
 
 // Timers are the group's own, at the primary.
@@ -13,12 +12,12 @@ type Timers struct {
 	fires atomic.Bool
 }
 
-// TimersOf returns those of a reign.
-func TimersOf(l *Leading) *Timers { return &Timers{l: l} }
+// NewTimers returns those of a reign.
+func (l *Leading) NewTimers() *Timers { return &Timers{l: l} }
 
 // Due says whether one has run out, for Fire, which isn't called while it runs.
 func (t *Timers) Due() bool {
-	return machine.NextTimer(t.l.m.Machine) <= t.now() && t.fires.CompareAndSwap(false, true)
+	return t.l.m.Machine.NextTimer() <= t.now() && t.fires.CompareAndSwap(false, true)
 }
 
 func (t *Timers) now() int64 {
@@ -33,10 +32,10 @@ func (t *Timers) Fire() {
 	m := t.l.m
 	for more := true; more && t.mayOrder(); {
 		_, err := t.l.ownTurn(m.ctx, func(at int64) (o orderstate.OrderInfo, push bool) {
-			if more = machine.NextTimer(m.Machine) <= at; !more {
+			if more = m.Machine.NextTimer() <= at; !more {
 				return o, false
 			}
-			o, what := orderstate.Fire(t.l.primary, machine.FirstTimer(m.Machine), at)
+			o, what := t.l.primary.OrderTimer(m.Machine.FirstTimer(), at)
 			m.own(o)
 			return o, what.Push
 		})

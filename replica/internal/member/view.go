@@ -131,7 +131,7 @@ func (m *Member) FindLeader() (replaces uint64, err error) {
 
 // BeginAnew lets a replica that waits in FindLeader take the place of a group that is down, by an
 // operator's act. The error says why it mustn't. The store has the last word.
-func BeginAnew(m *Member, old uint64) error {
+func (m *Member) BeginAnew(old uint64) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
