@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
@@ -181,4 +182,16 @@ func (g *group) order(ctx context.Context, r election.Replica, do func(pb.Operat
 func isLoopback(addr string) bool {
 	host, _, _ := net.SplitHostPort(addr)
 	return host == "localhost" || net.ParseIP(host).IsLoopback()
+}
+
+// withGroup connects to a group and calls f, within the command's timeout.
+func (a *access) withGroup(cmd *cobra.Command, name string, f func(context.Context, *group) error) error {
+	ctx, cancel := context.WithTimeout(cmd.Context(), a.timeout)
+	defer cancel()
+	g, err := a.open(name)
+	if err != nil {
+		return err
+	}
+	defer g.close()
+	return f(ctx, g)
 }

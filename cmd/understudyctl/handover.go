@@ -168,27 +168,22 @@ It needs the certificate of a replica: see --peers-cert.`,
 			if err != nil {
 				return err
 			}
-			ctx, cancel := context.WithTimeout(cmd.Context(), a.timeout)
-			defer cancel()
-			g, err := a.open(args[0])
-			if err != nil {
-				return err
-			}
-			defer g.close()
-			view, err := g.read(ctx)
-			if err != nil {
-				return err
-			}
-			r, ok := view.Replica(args[1])
-			if !ok {
-				return fmt.Errorf("no replica %q is registered", args[1])
-			}
-			return g.order(ctx, r, func(c pb.OperatorClient) error {
-				resp, err := c.ReplaceGroup(ctx, &pb.ReplaceGroupRequest{Group: g.name, Replaces: id})
-				if err == nil {
-					fmt.Fprintf(cmd.OutOrStdout(), "%s leads the group %x\n", r.Name, resp.GetId())
+			return a.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
+				view, err := g.read(ctx)
+				if err != nil {
+					return err
 				}
-				return err
+				r, ok := view.Replica(args[1])
+				if !ok {
+					return fmt.Errorf("no replica %q is registered", args[1])
+				}
+				return g.order(ctx, r, func(c pb.OperatorClient) error {
+					resp, err := c.ReplaceGroup(ctx, &pb.ReplaceGroupRequest{Group: g.name, Replaces: id})
+					if err == nil {
+						fmt.Fprintf(cmd.OutOrStdout(), "%s leads the group %x\n", r.Name, resp.GetId())
+					}
+					return err
+				})
 			})
 		},
 	}

@@ -49,33 +49,28 @@ It needs the certificate of a replica: see --peers-cert.`,
 func (a *access) raise(
 	cmd *cobra.Command, name string, asks func(now election.State) (req *pb.HandoverRequest, what string),
 ) error {
-	ctx, cancel := context.WithTimeout(cmd.Context(), a.timeout)
-	defer cancel()
-	g, err := a.open(name)
-	if err != nil {
-		return err
-	}
-	defer g.close()
-	view, err := g.read(ctx)
-	if err != nil {
-		return err
-	}
-	primary, err := primaryOf(view)
-	if err != nil {
-		return err
-	}
-	req, what := asks(view)
-	if req == nil {
-		fmt.Fprintf(cmd.OutOrStdout(), "the group's %s\n", what)
-		return nil
-	}
-	req.Group = g.name
-	return g.order(ctx, primary, func(c pb.OperatorClient) error {
-		resp, err := c.Handover(ctx, req)
-		if err == nil {
-			fmt.Fprintf(cmd.OutOrStdout(), "the group's %s, from epoch %d on, which %s leads\n", what, resp.GetEpoch(),
-				resp.GetPrimary())
+	return a.withGroup(cmd, name, func(ctx context.Context, g *group) error {
+		view, err := g.read(ctx)
+		if err != nil {
+			return err
 		}
-		return err
+		primary, err := primaryOf(view)
+		if err != nil {
+			return err
+		}
+		req, what := asks(view)
+		if req == nil {
+			fmt.Fprintf(cmd.OutOrStdout(), "the group's %s\n", what)
+			return nil
+		}
+		req.Group = g.name
+		return g.order(ctx, primary, func(c pb.OperatorClient) error {
+			resp, err := c.Handover(ctx, req)
+			if err == nil {
+				fmt.Fprintf(cmd.OutOrStdout(), "the group's %s, from epoch %d on, which %s leads\n", what,
+					resp.GetEpoch(), resp.GetPrimary())
+			}
+			return err
+		})
 	})
 }

@@ -28,27 +28,22 @@ It needs the certificate of a replica: see --peers-cert.`,
 		Args:              usage(cobra.ExactArgs(2)),
 		ValidArgsFunction: a.completeReplica,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			ctx, cancel := context.WithTimeout(cmd.Context(), a.timeout)
-			defer cancel()
-			g, err := a.open(args[0])
-			if err != nil {
-				return err
-			}
-			defer g.close()
-			view, err := g.read(ctx)
-			if err != nil && !errors.Is(err, errNobodyLeads) { // during RecoverFrom etcd may have no group
-				return err
-			}
-			r, ok := view.Replica(args[1])
-			if !ok {
-				return fmt.Errorf("no replica %q is registered", args[1])
-			}
-			return g.order(ctx, r, func(c pb.OperatorClient) error {
-				resp, err := c.Promote(ctx, &pb.PromoteRequest{Group: g.name, Force: force})
-				if err == nil {
-					fmt.Fprintf(cmd.OutOrStdout(), "%s is the primary in epoch %d\n", r.Name, resp.GetEpoch())
+			return a.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
+				view, err := g.read(ctx)
+				if err != nil && !errors.Is(err, errNobodyLeads) { // during RecoverFrom etcd may have no group
+					return err
 				}
-				return err
+				r, ok := view.Replica(args[1])
+				if !ok {
+					return fmt.Errorf("no replica %q is registered", args[1])
+				}
+				return g.order(ctx, r, func(c pb.OperatorClient) error {
+					resp, err := c.Promote(ctx, &pb.PromoteRequest{Group: g.name, Force: force})
+					if err == nil {
+						fmt.Fprintf(cmd.OutOrStdout(), "%s is the primary in epoch %d\n", r.Name, resp.GetEpoch())
+					}
+					return err
+				})
 			})
 		},
 	}

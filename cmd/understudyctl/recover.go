@@ -33,29 +33,24 @@ It needs the certificate of a replica: see --peers-cert.`,
 			if without == "" {
 				return usageError{errors.New("--without names the replica whose disk is lost")}
 			}
-			ctx, cancel := context.WithTimeout(cmd.Context(), a.timeout)
-			defer cancel()
-			g, err := a.open(args[0])
-			if err != nil {
-				return err
-			}
-			defer g.close()
-			view, err := g.read(ctx)
-			if err != nil {
-				return err
-			}
-			elected, ok := view.Replica(view.Primary.Name)
-			if !ok || elected.Member != view.Primary {
-				return fmt.Errorf("%w, and nobody was elected who could: start the replicas that have their disks",
-					errNobodyLeads)
-			}
-			return g.order(ctx, elected, func(c pb.OperatorClient) error {
-				resp, err := c.GiveUp(ctx, &pb.GiveUpRequest{Group: g.name, Replica: without})
-				if err == nil {
-					fmt.Fprintf(cmd.OutOrStdout(), "%s leads, in epoch %d, without %s\n", elected.Name, resp.GetEpoch(),
-						without)
+			return a.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
+				view, err := g.read(ctx)
+				if err != nil {
+					return err
 				}
-				return err
+				elected, ok := view.Replica(view.Primary.Name)
+				if !ok || elected.Member != view.Primary {
+					return fmt.Errorf("%w, and nobody was elected who could: start the replicas that have their disks",
+						errNobodyLeads)
+				}
+				return g.order(ctx, elected, func(c pb.OperatorClient) error {
+					resp, err := c.GiveUp(ctx, &pb.GiveUpRequest{Group: g.name, Replica: without})
+					if err == nil {
+						fmt.Fprintf(cmd.OutOrStdout(), "%s leads, in epoch %d, without %s\n", elected.Name,
+							resp.GetEpoch(), without)
+					}
+					return err
+				})
 			})
 		},
 	}

@@ -35,21 +35,16 @@ func newStatus(a *access) *cobra.Command {
 			if err := s.check(); err != nil {
 				return err
 			}
-			ctx, cancel := context.WithTimeout(cmd.Context(), a.timeout)
-			defer cancel()
-			g, err := a.open(args[0])
-			if err != nil {
-				return err
-			}
-			defer g.close()
-			now, err := g.look(ctx)
-			if err != nil {
-				return err
-			}
-			if err := s.write(cmd.OutOrStdout(), now, "  "); err != nil || now.Leads {
-				return err
-			}
-			return errNobodyLeads
+			return a.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
+				now, err := g.look(ctx)
+				if err != nil {
+					return err
+				}
+				if err := s.write(cmd.OutOrStdout(), now, "  "); err != nil || now.Leads {
+					return err
+				}
+				return errNobodyLeads
+			})
 		},
 	}
 	s.flags(cmd)

@@ -334,11 +334,11 @@ func TestRunFromProtoRefusesWhatIsOutOfBounds(t *testing.T) {
 			t.Errorf("%s: the envelope is %v", name, e)
 		}
 	}
-	if as, err := RunsFromProto(nil); as != nil || err != nil || RunsToProto(nil, false) != nil {
+	if as, err := RunsFromProto(nil); as != nil || err != nil || runsToProto(nil, false) != nil {
 		t.Errorf("no runs are %v, %v", as, err)
 	}
 	as, err := RunsFromProto([]*pb.Run{good, good})
-	if err != nil || len(RunsToProto(as, true)) != 2 ||
+	if err != nil || len(runsToProto(as, true)) != 2 ||
 		!slices.Equal(Envelopes(as), []orderstate.Envelope{as[0].Envelope, as[0].Envelope}) {
 		t.Errorf("two are %v, %v", as, err)
 	}

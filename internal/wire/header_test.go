@@ -26,7 +26,7 @@ func asProto(h *Header) *pb.Header {
 	return &pb.Header{
 		Session: uint64(h.Session), SeqNum: uint64(h.SeqNum), SourceEpoch: uint64(h.SourceEpoch),
 		DestEpoch: uint64(h.DestEpoch), HeldUpTo: uint64(h.HeldUpTo), Outstanding: uint64(h.Outstanding),
-		DestOrderInfo: RunsToProto(h.DestOrderInfo, false), SourceOrderInfo: RunsToProto(h.SourceOrderInfo, false),
+		DestOrderInfo: runsToProto(h.DestOrderInfo, false), SourceOrderInfo: runsToProto(h.SourceOrderInfo, false),
 		OrderNum: uint64(h.OrderNum), FirstOrderNum: uint64(h.FirstOrderNum), Stable: uint64(h.Stable),
 		RequiredSet: h.RequiredSet, AuthorityUs: uint64(h.AuthorityUs), Level: h.Level, Refusal: h.Refusal,
 		Code: uint32(h.Code), Token: h.Token,
@@ -331,4 +331,16 @@ func BenchmarkHeader(b *testing.B) {
 func (h *Header) Front() []byte {
 	size := h.Size()
 	return h.AppendTo(appendFront(make([]byte, 0, len(headerTag)+protowire.SizeBytes(size)), size))
+}
+
+// runsToProto wraps several.
+func runsToProto(as []orderstate.Announcement, envelope bool) []*pb.Run {
+	if len(as) == 0 {
+		return nil
+	}
+	rs := make([]*pb.Run, len(as))
+	for i, a := range as {
+		rs[i] = RunToProto(a, envelope)
+	}
+	return rs
 }

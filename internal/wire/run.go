@@ -324,18 +324,6 @@ func RunToProto(a orderstate.Announcement, envelope bool) *pb.Run {
 	return r
 }
 
-// RunsToProto wraps several.
-func RunsToProto(as []orderstate.Announcement, envelope bool) []*pb.Run {
-	if len(as) == 0 {
-		return nil
-	}
-	rs := make([]*pb.Run, len(as))
-	for i, a := range as {
-		rs[i] = RunToProto(a, envelope)
-	}
-	return rs
-}
-
 // RunFromProto checks a run's bounds. The seal isn't looked at.
 func RunFromProto(r *pb.Run) (orderstate.Announcement, error) {
 	a := orderstate.Announcement{

@@ -96,19 +96,10 @@ func (cs *coroutines) runs(c *coroutine) {
 // sibling returns one that may go on, of those that one handler has begun: all but what waits for a
 // change of the state.
 func (cs *coroutines) sibling(of caller) *coroutine {
-	if i := slices.IndexFunc(cs.ready, func(c *coroutine) bool { return c.of == of }); i >= 0 {
-		c := cs.ready[i]
-		cs.ready = slices.Delete(cs.ready, i, i+1)
+	if c := removeFirst(&cs.ready, func(c *coroutine) bool { return c.of == of }); c != nil {
 		return c
 	}
-	if i := slices.IndexFunc(cs.waiting, func(c *coroutine) bool {
-		return c.of == of && c.patient && c.holds()
-	}); i >= 0 {
-		c := cs.waiting[i]
-		cs.waiting = slices.Delete(cs.waiting, i, i+1)
-		return c
-	}
-	return nil
+	return removeFirst(&cs.waiting, func(c *coroutine) bool { return c.of == of && c.patient && c.holds() })
 }
 
 // begin is a coroutine's goroutine.
@@ -140,17 +131,19 @@ func (cs *coroutines) begin(c *coroutine, f func()) {
 }
 
 func (cs *coroutines) next() *coroutine {
-	if len(cs.ready) > 0 {
-		c := cs.ready[0]
-		cs.ready = slices.Delete(cs.ready, 0, 1)
+	if c := removeFirst(&cs.ready, func(*coroutine) bool { return true }); c != nil {
 		return c
 	}
-	if i := slices.IndexFunc(cs.waiting, (*coroutine).holds); i >= 0 {
-		c := cs.waiting[i]
-		cs.waiting = slices.Delete(cs.waiting, i, i+1)
-		return c
+	return removeFirst(&cs.waiting, (*coroutine).holds)
+}
+
+// removeFirst removes and returns the first coroutine that matches, or returns nil.
+func removeFirst(queue *[]*coroutine, match func(*coroutine) bool) (c *coroutine) {
+	if i := slices.IndexFunc(*queue, match); i >= 0 {
+		c = (*queue)[i]
+		*queue = slices.Delete(*queue, i, i+1)
 	}
-	return nil
+	return c
 }
 
 // starts lets a new coroutine run in this turn.

@@ -37,14 +37,7 @@ func (h handler) begins() {
 	st := h.st
 	var err error
 	st.threads = append(st.threads, st.stage.starts(st, func() {
-		returned := false
-		defer func() { // however it ends
-			if !returned {
-				err = st.stage.app.brokeOff(st.turn, recover())
-			}
-		}()
-		err = st.Method.serve(st.Method.service, h)
-		returned = true
+		st.stage.app.protect(st.turn, &err, func() { err = st.Method.serve(st.Method.service, h) })
 	}, func(inTurn bool) {
 		if !inTurn {
 			st.stage.app.log.Error("a streaming handler has returned outside of its turns", "method", st.Method.Name)
@@ -232,16 +225,7 @@ func (h handler) Go(f func()) (wait func()) {
 		return func() {}
 	}
 	var err error
-	begun := st.stage.starts(st, func() {
-		returned := false
-		defer func() {
-			if !returned {
-				err = st.stage.app.brokeOff(st.turn, recover())
-			}
-		}()
-		f()
-		returned = true
-	}, func(bool) {
+	begun := st.stage.starts(st, func() { st.stage.app.protect(st.turn, &err, f) }, func(bool) {
 		if err != nil {
 			st.breaks(err)
 		}

@@ -424,16 +424,7 @@ func (out *outside) Runs() bool { return out.threads.running.Load() != nil }
 
 // Begin implements turn.Outside.
 func (out *outside) Begin(t *turn.Turn, f func()) (wait func()) {
-	c := out.threads.starts(unary{t}, func() {
-		returned := false
-		defer func() {
-			if !returned {
-				out.failed = out.app.brokeOff(t, recover())
-			}
-		}()
-		f()
-		returned = true
-	}, func(bool) {})
+	c := out.threads.starts(unary{t}, func() { out.app.protect(t, &out.failed, f) }, func(bool) {})
 	out.own = append(out.own, c)
 	over := func() bool { return c.over }
 	return func() {

@@ -95,17 +95,23 @@ func (a *App) Read(m *Method, t *turn.Turn, stream grpc.ServerStream) (ended <-c
 	how := make(chan error, 1)
 	go func() {
 		var err error
-		returned := false
-		defer func() {
-			if !returned {
-				err = a.brokeOff(t, recover())
-			}
-			how <- err
-		}()
-		err = m.serve(m.service, stream)
-		returned = true
+		defer func() { how <- err }()
+		a.protect(t, &err, func() { err = m.serve(m.service, stream) })
 	}()
 	return how
+}
+
+// protect calls f, and sets *err if f panics or calls runtime.Goexit. After Goexit it does not
+// return, so the error cannot be a result.
+func (a *App) protect(t *turn.Turn, err *error, f func()) {
+	returned := false
+	defer func() {
+		if !returned {
+			*err = a.brokeOff(t, recover())
+		}
+	}()
+	f()
+	returned = true
 }
 
 // errExits is why user code brought no result.

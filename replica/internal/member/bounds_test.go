@@ -243,7 +243,7 @@ func TestQueuesOfStreamsAreBounded(t *testing.T) {
 	}
 
 	ctx, cut := context.WithCancelCause(t.Context())
-	f := &follower{out: newOutbox[pb.FollowResponse](nil, cut), most: MaxQueueBytes}
+	f := &Follower{out: newOutbox[pb.FollowResponse](nil, cut), most: MaxQueueBytes}
 	f.say(MaxQueueBytes)
 	if ctx.Err() != nil {
 		t.Error("a follower's stream was cut at its bound, not beyond it")

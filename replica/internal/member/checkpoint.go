@@ -83,9 +83,7 @@ func (m *Member) awaitConfirmed(ctx context.Context, state *machine.Snapshot, st
 		case ctx.Err() != nil || m.ctx.Err() != nil:
 			return errUnconfirmed
 		}
-		poll, cancel := context.WithTimeout(ctx, Heartbeat/10)
-		_ = m.rings(poll, m.bells.changed, nil)
-		cancel()
+		_ = m.awaitChange(ctx, Heartbeat/10)
 	}
 }
 

@@ -38,7 +38,7 @@ func (c *comparison) hears(e orderstate.Epoch, resp *pb.FollowResponse) error {
 }
 
 // receiveDigests compares the digests in a message of the primary.
-func (f *following) receiveDigests(u *upstream, resp *pb.FollowResponse) error {
+func (f *following) receiveDigests(u *Upstream, resp *pb.FollowResponse) error {
 	if err := f.compared.hears(f.epoch(), resp); err != nil {
 		return err
 	}

@@ -37,15 +37,6 @@ func (m *Member) floor() int {
 	return m.MinInSync
 }
 
-func (o others) count(match func(*peer) bool) (n int) {
-	for _, p := range o {
-		if match(p) {
-			n++
-		}
-	}
-	return n
-}
-
 func (p *peer) isRetained() bool  { return p.retained }
 func (p *peer) isAvailable() bool { return p.stage == inSync && !p.retained }
 
@@ -55,7 +46,7 @@ func (rs *Roster) available() int { return 1 + rs.peers.count((*peer).isAvailabl
 func (rs *Roster) belowFloor() bool { return rs.m.floor() > 1 && rs.available() < rs.m.floor() }
 
 func (rs *Roster) hasRetained() bool {
-	return rs.m.floor() > 1 && rs.peers.count((*peer).isRetained) > 0
+	return rs.m.floor() > 1 && rs.peers.contains((*peer).isRetained)
 }
 
 // floorAllows reports whether a reply that depends on the entries up to k may be sent.
@@ -77,7 +68,7 @@ func (rs *Roster) floorError() error {
 		return nil
 	}
 	err := errMinInSync(rs.available(), rs.m.MinInSync)
-	if rs.peers.count(func(p *peer) bool { return p.retained && !p.inEpoch }) > 0 {
+	if rs.peers.contains(func(p *peer) bool { return p.retained && !p.inEpoch }) {
 		return err // that member may have an earlier attempt of the call in its log
 	}
 	return err.GRPCStatus().Err()

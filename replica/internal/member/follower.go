@@ -18,7 +18,39 @@ import (
 type Follower struct {
 	Member  election.Member
 	Leading *Leading
-	*follower
+
+	// The member's mu guards the remaining fields.
+	peer *peer
+	out  outbox[pb.FollowResponse]
+	most int                 // bytes that may be queued in it; constant
+	sent orderstate.OrderNum // the stream has carried the order up to here
+	// passedOn are messages that it gets from nobody else, and with the order (R17)
+	passedOn []orderstate.MessageID
+	calls    map[orderstate.Session]struct{} // whose streaming calls it is to be told of
+	heard    time.Duration
+
+	lapsed     time.Duration // when its last gap longer than the heartbeat timeout ended
+	snapshotAt time.Duration // when it requested this replica's snapshot; 0 if it has not
+
+	since     time.Duration       // when it first said to have a state; 0: it hasn't yet
+	donor     string              // while joining: who gives the snapshot
+	keptAbove orderstate.OrderNum // while joining: the log is kept from here on
+	executed  orderstate.OrderNum // what it says to have executed
+	moved     time.Duration       // when that has moved, or wasn't less than what was executed here
+	gave      time.Duration       // when it was seen to give a joiner its snapshot; 0: never
+	full      bool                // it says that it keeps too much that it hasn't executed
+	owes      orderstate.OrderNum // what it has to acknowledge within fullSilence, since owesSince; 0: nothing
+	owesSince time.Duration
+	wantsMark bool // a snapshot that it is to give waits for streaming calls
+	resyncing bool // it has yet to compare or replace its state
+
+	digested     orderstate.OrderNum // the turn up to which it was told the digest
+	wantsDigests bool                // it wants those of the turns before, too
+	askedDigests bool                // its last message asked for them
+	sums         []uint64            // the room of those that are told
+
+	wantsChecksums bool
+	checksummed    orderstate.OrderNum // the stream has carried the checksums up to this entry
 }
 
 // Follower makes a stream a follower's, if this replica leads. cut ends the stream. While this
@@ -80,15 +112,9 @@ func (m *Member) Follower(
 // power cut would wait for what it had (D6).
 // A retained incarnation is not evicted first; the joiner's new journal can recover it instead.
 func (m *Member) countsOnFormer(joiner election.Member) bool {
-	if m.keeper.journal == nil {
-		return false
-	}
-	for _, p := range m.role.others() {
-		if p.member.Name == joiner.Name && p.member != joiner && p.stage.isMember() && !p.retained {
-			return true
-		}
-	}
-	return false
+	return m.keeper.journal != nil && m.role.others().contains(func(p *peer) bool {
+		return p.member.Name == joiner.Name && p.member != joiner && p.stage.isMember() && !p.retained
+	})
 }
 
 // admits makes a stream of another replica a follower's: a backup's, or a joiner's, whose snapshot
@@ -104,7 +130,7 @@ func (l *Leading) admits(other election.Member, hello *pb.FollowHello, cut conte
 		p = rs.peers.add(other, empty)
 	}
 	p.process = hello.GetProcessId()
-	f := &follower{peer: p, calls: map[orderstate.Session]struct{}{},
+	f := &Follower{Member: other, Leading: l, peer: p, calls: map[orderstate.Session]struct{}{},
 		out: newOutbox[pb.FollowResponse](&m.Memory.Queues, cut), heard: m.Clock(),
 		most: min(MaxQueueBytes, m.Memory.Bound()/4), sent: l.primary.Stable()}
 	for s := range m.sources.calls {
@@ -133,7 +159,7 @@ func (l *Leading) admits(other election.Member, hello *pb.FollowHello, cut conte
 	p.stream, p.lost = f, 0
 	f.passedOn = m.sources.passedOn(l.primary.PendingSourceOrder()) // it may have been lost with the stream before
 	rs.catchUp(f)
-	return &Follower{other, l, f}
+	return f
 }
 
 // Take takes a follower's word for what it holds (R3), and whom it hears. It says whether a joiner
@@ -147,7 +173,7 @@ func (f *Follower) Take(req *pb.FollowRequest) (grows bool, err error) {
 		f.lapsed = now
 	}
 	f.heard = now
-	if l.over() || p.stream != f.follower {
+	if l.over() || p.stream != f {
 		return false, errNotFollower
 	}
 	if f.since == 0 && req.GetRestored() {
@@ -159,7 +185,7 @@ func (f *Follower) Take(req *pb.FollowRequest) (grows bool, err error) {
 		p.quarantined, f.resyncing = req.GetQuarantined(), req.GetResyncing()
 		m.after(moved{rare: true})
 	}
-	l.Roster.heardBy(f.follower, req)
+	l.Roster.heardBy(f, req)
 	a := req.GetAcknowledgement()
 	if a == nil || orderstate.Epoch(a.GetEpoch()) != l.Epoch {
 		return false, nil
@@ -173,12 +199,12 @@ func (f *Follower) Take(req *pb.FollowRequest) (grows bool, err error) {
 		if p.stage < restored || k < f.keptAbove || k > l.primary.Last() {
 			return false, nil
 		}
-		if l.Roster.onProbation(f.follower) {
+		if l.Roster.onProbation(f) {
 			f.keptAbove = k // or the log would fill up meanwhile
 			m.after(moved{kept: true})
 			return false, nil
 		}
-		if f.heard-f.since < Silence && !l.Roster.hearsAll(f.follower) { // replies to the others will wait for it (R11)
+		if f.heard-f.since < Silence && !l.Roster.hearsAll(f) { // replies to the others will wait for it (R11)
 			return false, nil
 		}
 		// R13, grow: count it first; its acknowledgements so far count from now on.
@@ -203,7 +229,7 @@ func (f *Follower) Next() (parts []*pb.FollowResponse, last *pb.FollowResponse) 
 	last = f.out.take()
 	last.TurnTimeUs = proto.Uint64(uint64(f.Leading.m.Machine.TurnTime() / time.Microsecond))
 	last.Clients = uint32(len(f.Leading.m.sources.bySession))
-	last.Succeeds = f.Leading.Succession.to == f.follower
+	last.Succeeds = f.Leading.Succession.to == f
 	if f.Leading.served { // until then its own state may prove to be the wrong one
 		f.tells(f.Leading.m.Machine.Digests, last)
 	}
@@ -222,20 +248,20 @@ func (f *Follower) AwaitHeld(ctx context.Context) bool {
 	l, p := f.Leading, f.peer
 	l.m.mu.Lock()
 	defer l.m.mu.Unlock()
-	if p.stream != f.follower {
+	if p.stream != f {
 		return false // who removed it has released it
 	}
 	// What was stable before it was counted, it may lack: nothing else sends it that. And its
 	// snapshot may hold turns that another backup doesn't yet; from a joiner that led, that one
 	// couldn't get them. So everyone must hold all of it first.
-	l.Roster.catchUp(f.follower)
+	l.Roster.catchUp(f)
 	target := l.primary.Last()
 	err := l.m.awaitProgress(ctx, func() bool {
 		held, _ := l.primary.Acknowledged(p.id)
-		return p.stream != f.follower ||
+		return p.stream != f ||
 			held >= target && l.Roster.mayAdmit(target) && l.m.Clock() < l.authority
 	})
-	if err != nil || p.stream != f.follower {
+	if err != nil || p.stream != f {
 		return false // as above
 	}
 	// From here on it may be in-sync, whatever becomes of its stream: so it stays in the required
@@ -258,7 +284,7 @@ func (f *Follower) Added(err error) (settled bool) {
 		signal(l.Roster.Misses) // retained members may be evicted now
 		m.Log.Info("in-sync", "joiner", p.member.String())
 		m.after(moved{kept: true, rare: true})
-	case err != nil && election.IsUnknown(err) && p.stream == f.follower:
+	case err != nil && election.IsUnknown(err) && p.stream == f:
 		return false
 	case err == nil || election.IsUnknown(err):
 		p.stage = inSync // unknown counts as not done, and may be
@@ -276,7 +302,7 @@ func (f *Follower) Leave() {
 	m := f.Leading.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if f.Leading.Roster.parted(f.follower) {
+	if f.Leading.Roster.parted(f) {
 		m.after(moved{kept: true})
 	}
 }

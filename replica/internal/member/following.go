@@ -229,7 +229,7 @@ func (f *following) holds(before, last orderstate.OrderNum) {
 }
 
 // says is what a backup says now.
-func (f *following) says(u *upstream) *pb.FollowRequest {
+func (f *following) says(u *Upstream) *pb.FollowRequest {
 	req := &pb.FollowRequest{
 		Restored: true, Executed: uint64(f.m.reached(f.m.standby)),
 		Full: f.isFull(), WantsMark: f.m.giving > 0, WantsDigests: f.compared.wants(),
@@ -247,7 +247,7 @@ func (f *following) says(u *upstream) *pb.FollowRequest {
 func (f *following) isFull() bool { return f.m.Memory.Log.Bytes() >= f.m.Memory.ForLog()/4*3 }
 
 // followed takes one message of the primary. It takes mu.
-func (f *following) followed(u *upstream, resp *pb.FollowResponse) error {
+func (f *following) followed(u *Upstream, resp *pb.FollowResponse) error {
 	announced, err := wire.RunsFromProto(resp.GetSourceOrderInfo())
 	if err != nil {
 		return err

@@ -24,11 +24,9 @@ func (s *Succession) Successor(ctx context.Context, name string) (to election.Me
 	}()
 	// A joiner is listed as in-sync before this primary has received etcd's response.
 	isAdding := func(p *peer) bool { return p.stage == adding && (name == "" || p.member.Name == name) }
-	for l.Roster.successor(name) == nil && l.Roster.peers.count(isAdding) > 0 && m.Clock() < l.authority &&
+	for l.Roster.successor(name) == nil && l.Roster.peers.contains(isAdding) && m.Clock() < l.authority &&
 		ctx.Err() == nil && m.ctx.Err() == nil {
-		wait, cancel := context.WithTimeout(ctx, Heartbeat/4)
-		_ = m.rings(wait, m.bells.changed, nil)
-		cancel()
+		_ = m.awaitChange(ctx, Heartbeat/4)
 	}
 	for target := m.Machine.Executed(); ; {
 		f := l.Roster.successor(name)
@@ -48,9 +46,7 @@ func (s *Succession) Successor(ctx context.Context, name string) (to election.Me
 			s.to = f
 			signal(f.out.wake)
 		}
-		wait, cancel := context.WithTimeout(ctx, Heartbeat/4) // each heartbeat says how far it is
-		err := m.rings(wait, m.bells.changed, nil)
-		cancel()
+		err := m.awaitChange(ctx, Heartbeat/4) // each heartbeat says how far it is
 		switch {
 		case m.ctx.Err() != nil:
 			return election.Member{}, err
@@ -104,12 +100,11 @@ func (m *Member) Leads() *Leading {
 }
 
 // successor is who may be handed over to: a passive backup if it is named, or there is no other.
-func (rs *Roster) successor(name string) (best *follower) {
+func (rs *Roster) successor(name string) (best *Follower) {
 	now := rs.m.Clock()
 	for _, p := range rs.peers {
 		f := p.stream
-		if p.stage != inSync || p.quarantined || f == nil || now-f.heard > Silence ||
-			name != "" && p.member.Name != name {
+		if p.stage != inSync || p.quarantined || !p.isConnected(now) || name != "" && p.member.Name != name {
 			continue
 		}
 		if best == nil || rs.succeeds(f, best) {
@@ -121,7 +116,7 @@ func (rs *Roster) successor(name string) (best *follower) {
 
 // succeeds says whether calls wait less for one backup than for another one. Those of a source that
 // doesn't reach it would wait longest.
-func (rs *Roster) succeeds(f, other *follower) bool {
+func (rs *Roster) succeeds(f, other *Follower) bool {
 	deaf, otherDeaf := rs.missedBy(f), rs.missedBy(other)
 	switch a, b := rs.idles(f), rs.idles(other); {
 	case deaf != otherDeaf:
@@ -136,7 +131,7 @@ func (rs *Roster) succeeds(f, other *follower) bool {
 }
 
 // missedBy is how many sessions that have a stream here a follower doesn't hear.
-func (rs *Roster) missedBy(f *follower) (n int) {
+func (rs *Roster) missedBy(f *Follower) (n int) {
 	for s := range rs.m.sources.bySession {
 		if !rs.l.primary.Hears(f.peer.id, s) {
 			n++
@@ -146,7 +141,7 @@ func (rs *Roster) missedBy(f *follower) (n int) {
 }
 
 // idles says whether a follower is passive.
-func (rs *Roster) idles(f *follower) bool {
+func (rs *Roster) idles(f *Follower) bool {
 	r, _ := registered(rs.m.view, f.peer.member)
 	return r.Passive
 }

@@ -69,8 +69,8 @@ func follows(t testing.TB, m *Member) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	m.upstream = newUpstream(0, nil)
 	m.role, m.group, m.seal = newFollowing(m, b, nil), 7, wire.NewSeal(make([]byte, secretSize))
+	m.upstream = newUpstream(m, nil)
 }
 
 // leadingAlone returns a member that leads a group whose backup, "backup", acknowledges when it is
@@ -94,9 +94,9 @@ func leadingAlone(t testing.TB) *Member {
 
 // streams gives another replica a stream at a primary.
 func streams(m *Member, p *peer, cut context.CancelCauseFunc) *Follower {
-	p.stream = &follower{peer: p, out: newOutbox[pb.FollowResponse](nil, cut)}
+	p.stream = &Follower{Member: p.member, Leading: m.leading(), peer: p, out: newOutbox[pb.FollowResponse](nil, cut)}
 	m.leading().Roster.peers[p.id] = p
-	return &Follower{p.member, m.leading(), p.stream}
+	return p.stream
 }
 
 func wantCode(t *testing.T, err error, code codes.Code) {

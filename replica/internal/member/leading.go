@@ -108,12 +108,6 @@ func (*Leading) logs() *following               { return nil }
 // over says whether the reign has ended.
 func (l *Leading) over() bool { return l.m.role != role(l) }
 
-// nullAwaited says whether somebody waits for what a primary's next null message tells.
-func (l *Leading) nullAwaited() bool { return l != nil && l.Roster.awaited }
-
-// isAlone says whether a primary's backups have all gone.
-func (l *Leading) isAlone() bool { return l != nil && l.Roster.peers.members() == 0 }
-
 // leaving is what is to be sent to a session's source, and depends on the order up to k.
 type leaving struct {
 	*Leading
@@ -304,7 +298,7 @@ type Succession struct {
 	l      *Leading
 	end    context.CancelCauseFunc // of the reign
 	offers bool                    // the store was asked to make another one primary: it may have done so
-	to     *follower               // who is to succeed: a passive one executes meanwhile
+	to     *Follower               // who is to succeed: a passive one executes meanwhile
 }
 
 // Breaker finds streaming calls that are to be broken (S10, S15), and breaks them.

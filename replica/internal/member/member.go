@@ -3,6 +3,7 @@ package member
 import (
 	"context"
 	"sync"
+	"time"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -22,7 +23,7 @@ type Member struct {
 
 	leader   election.Member // of the acknowledged epoch
 	fence    int64           // as the leader has read it since its election (pb.NewEpoch)
-	upstream *upstream       // to the primary; nil without one
+	upstream *Upstream       // to the primary; nil without one
 
 	suspicion *Suspicion // of the primary; nil while its messages arrive
 	stopping  bool       // a graceful stop has begun
@@ -44,7 +45,8 @@ func New(ctx context.Context, end context.CancelCauseFunc, c Config) *Member {
 	if c.Quarantine == nil {
 		c.Quarantine = new(Quarantine)
 	}
-	m := &Member{common: &common{Config: c, ctx: ctx, end: end}, bells: newBells(), role: joining{}}
+	m := &Member{common: &common{Config: c, ctx: ctx, end: end}, role: joining{}}
+	m.bells = bells{changed: make(chan struct{}), progress: make(chan struct{}), work: make(chan struct{}, 1)}
 	m.keeper, m.sources = newKeeper(m.common), newSources(m)
 	if c.Standby != Executes {
 		m.standby = &standby{common: m.common}
@@ -86,15 +88,11 @@ type bells struct {
 	work     chan struct{} // capacity 1: there may be something to execute
 }
 
-func newBells() bells {
-	return bells{changed: make(chan struct{}), progress: make(chan struct{}), work: make(chan struct{}, 1)}
-}
-
 // after does what follows when something has moved.
 func (m *Member) after(what moved) {
 	l := m.leading()
 	if m.keeper.journal != nil && m.ctx.Err() == nil {
-		m.keeper.keeps(m.role.history(), l.isAlone())
+		m.keeper.keeps(m.role.history(), l != nil && l.Roster.peers.members() == 0)
 	}
 	if f := m.role.logs(); f != nil && (what.Grown > 0 || what.Lacks) {
 		f.grows(what.Moved)
@@ -182,7 +180,7 @@ func (m *Member) awaitDisk(ctx context.Context, cond func() bool) error {
 	}
 	m.bells.waiting++
 	defer func() { m.bells.waiting-- }()
-	if !m.leading().nullAwaited() { // else that sees to it
+	if l := m.leading(); l == nil || !l.Roster.awaited { // otherwise the next null message flushes the journal
 		m.keeper.wants(m.role.history())
 	}
 	for !cond() {
@@ -191,6 +189,13 @@ func (m *Member) awaitDisk(ctx context.Context, cond func() bool) error {
 		}
 	}
 	return nil
+}
+
+// awaitChange releases mu until bells.changed is signalled or the timeout expires.
+func (m *Member) awaitChange(ctx context.Context, timeout time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	return m.rings(ctx, m.bells.changed, nil)
 }
 
 // rings gives up mu until one of two bells has rung.

@@ -223,9 +223,8 @@ func (w *members) group(a *scripted) error {
 
 func (w *members) joins(l *Leading, b *scripted) {
 	b.at = l.admits(b.m.Self, nil, w.cut(b.name))
-	b.m.upstream = newUpstream(w.now, w.cut(b.name))
-	b.up = &Upstream{upstream: b.m.upstream, m: b.m, as: b.m.following(),
-		kept: keptBack{memory: b.m.Memory}}
+	b.m.upstream = newUpstream(b.m, w.cut(b.name))
+	b.up = b.m.upstream
 	b.up.Opened()
 	w.roster(l)
 }

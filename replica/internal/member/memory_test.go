@@ -27,9 +27,9 @@ func TestMemberThatHoldsUpTheLogIsEvicted(t *testing.T) {
 		elapses(m)
 		m.seal = wire.NewSeal(make([]byte, secretSize))
 		l := m.leading()
-		follows := func(name string) *follower {
+		follows := func(name string) *Follower {
 			p := l.Roster.peers.add(memberOf(name), inSync)
-			f := streams(m, p, nil).follower
+			f := streams(m, p, nil)
 			f.since = 1
 			m.after(moved{Moved: l.primary.Require(p.id)})
 			return f
@@ -110,7 +110,7 @@ func TestFullBackupGoesOnlyIfItIsBehind(t *testing.T) {
 	defer p.mu.Unlock()
 	o, _, _ := p.leading().primary.Open(orderstate.Nonce{1}, 1, nil, p.leading().now())
 	p.own(o)
-	at := streams(p, &peer{id: "backup", stage: inSync}, nil).follower
+	at := streams(p, &peer{id: "backup", stage: inSync}, nil)
 	at.since = 1
 	at.executes(1, &pb.FollowRequest{Full: true})
 	if err := p.leading().Roster.stuck(at, 0); err != nil {
@@ -128,7 +128,7 @@ func TestFullBackupGoesOnlyIfItIsBehind(t *testing.T) {
 func TestFullBackupFetchesNothing(t *testing.T) {
 	t.Parallel()
 	m := backup(t)
-	u := &Upstream{upstream: m.upstream, m: m, as: m.following()}
+	u := m.upstream
 	m.mu.Lock()
 	f := m.following()
 	logs := func(q orderstate.SeqNum, orders int) {
@@ -233,7 +233,7 @@ func TestLogHasItsPartBesideWhatClientsLeave(t *testing.T) {
 	defer m.mu.Unlock()
 	l := m.leading()
 	dropped := false
-	joiner := streams(m, &peer{id: "joiner", stage: empty}, func(error) { dropped = true }).follower
+	joiner := streams(m, &peer{id: "joiner", stage: empty}, func(error) { dropped = true })
 	o, _, _ := l.primary.Open(orderstate.Nonce{1}, 1, nil, l.now())
 	m.own(o)
 	order := func(size int) {
@@ -264,7 +264,7 @@ func TestNothingIsQueuedAfterAHandover(t *testing.T) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	l := m.leading()
-	joiner := streams(m, &peer{id: "joiner", stage: empty}, func(error) {}).follower
+	joiner := streams(m, &peer{id: "joiner", stage: empty}, func(error) {})
 	joiner.most, joiner.out.kept = memory, &m.Memory.Queues
 	joiner.say(1 << 20)
 	o, _, _ := l.primary.Open(orderstate.Nonce{1}, 1, nil, l.now())

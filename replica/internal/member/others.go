@@ -36,7 +36,7 @@ type peer struct {
 	stage   stage
 	doubted bool          // its eviction may take place yet
 	lost    time.Duration // when a member's stream ended; 0: it has had none in this epoch
-	stream  *follower     // nil without one
+	stream  *Follower     // nil without one
 
 	quarantined bool // as it last reported
 	inEpoch     bool // it has sent an acknowledgement in this epoch
@@ -59,13 +59,7 @@ func (o others) add(m election.Member, s stage) *peer {
 
 // members is how many may be in-sync.
 func (o others) members() int {
-	n := 0
-	for _, p := range o {
-		if p.stage.isMember() {
-			n++
-		}
-	}
-	return n
+	return o.count(func(p *peer) bool { return p.stage.isMember() })
 }
 
 // hasLeft says whether a member's stream has ended, and a view of the store doesn't list it any
@@ -84,48 +78,12 @@ func (o others) wake() {
 	}
 }
 
-// follower is a backup's, or a joiner's, stream at the primary. Its fields are guarded by the
-// member's mu.
-type follower struct {
-	peer *peer
-	out  outbox[pb.FollowResponse]
-	most int                 // bytes that may be queued in it; constant
-	sent orderstate.OrderNum // the stream has carried the order up to here
-	// passedOn are messages that it gets from nobody else, and with the order (R17)
-	passedOn []orderstate.MessageID
-	calls    map[orderstate.Session]struct{} // whose streaming calls it is to be told of
-	heard    time.Duration
-
-	lapsed     time.Duration // when its last gap longer than the heartbeat timeout ended
-	snapshotAt time.Duration // when it requested this replica's snapshot; 0 if it has not
-
-	since     time.Duration       // when it first said to have a state; 0: it hasn't yet
-	donor     string              // while joining: who gives the snapshot
-	keptAbove orderstate.OrderNum // while joining: the log is kept from here on
-	executed  orderstate.OrderNum // what it says to have executed
-	moved     time.Duration       // when that has moved, or wasn't less than what was executed here
-	gave      time.Duration       // when it was seen to give a joiner its snapshot; 0: never
-	full      bool                // it says that it keeps too much that it hasn't executed
-	owes      orderstate.OrderNum // what it has to acknowledge within fullSilence, since owesSince; 0: nothing
-	owesSince time.Duration
-	wantsMark bool // a snapshot that it is to give waits for streaming calls
-	resyncing bool // it has yet to compare or replace its state
-
-	digested     orderstate.OrderNum // the turn up to which it was told the digest
-	wantsDigests bool                // it wants those of the turns before, too
-	askedDigests bool                // its last message asked for them
-	sums         []uint64            // the room of those that are told
-
-	wantsChecksums bool
-	checksummed    orderstate.OrderNum // the stream has carried the checksums up to this entry
-}
-
 // joins says whether a follower isn't in-sync yet: it gets messages with their order, and the log
 // is kept for it.
-func (f *follower) joins() bool { return f.peer.stage < inSync }
+func (f *Follower) joins() bool { return f.peer.stage < inSync }
 
 // tells says what this replica's turns have said, if there were more since.
-func (f *follower) tells(d *machine.Digests, resp *pb.FollowResponse) {
+func (f *Follower) tells(d *machine.Digests, resp *pb.FollowResponse) {
 	if d.Last() > f.digested || f.wantsDigests {
 		last, sums := d.Newest(f.wantsDigests, f.sums) // what was told before is sent
 		resp.Executed, resp.Digests, f.sums = uint64(last), sums, sums
@@ -134,7 +92,7 @@ func (f *follower) tells(d *machine.Digests, resp *pb.FollowResponse) {
 }
 
 // tellCalls passes on what sources have said of their streaming calls since.
-func (f *follower) tellCalls(said map[orderstate.Session]*pb.Streams, resp *pb.FollowResponse) {
+func (f *Follower) tellCalls(said map[orderstate.Session]*pb.Streams, resp *pb.FollowResponse) {
 	for s := range f.calls {
 		if len(resp.Streams) == callsAtOnce {
 			return // the next heartbeat goes on
@@ -151,7 +109,7 @@ const callsAtOnce = 64
 
 // say returns what the follower is sent next, to be added to. Bytes beyond the queue's bound cut
 // the stream (R6).
-func (f *follower) say(bytes int) *pb.FollowResponse {
+func (f *Follower) say(bytes int) *pb.FollowResponse {
 	f.out.grows(bytes)
 	if f.out.size > f.most {
 		f.out.cut(errors.New("replica: a follower's queue is full"))
@@ -160,7 +118,23 @@ func (f *follower) say(bytes int) *pb.FollowResponse {
 }
 
 // sayRun queues a part of the order.
-func (f *follower) sayRun(sealed *pb.Run) {
+func (f *Follower) sayRun(sealed *pb.Run) {
 	out := f.say(len(sealed.Sealed))
 	out.SourceOrderInfo = append(out.SourceOrderInfo, sealed)
+}
+
+func (o others) count(match func(*peer) bool) (n int) {
+	for _, p := range o {
+		if match(p) {
+			n++
+		}
+	}
+	return n
+}
+
+func (o others) contains(match func(*peer) bool) bool { return o.count(match) > 0 }
+
+// isConnected reports whether the peer has a stream that is within the heartbeat timeout.
+func (p *peer) isConnected(now time.Duration) bool {
+	return p.stream != nil && now-p.stream.heard <= Silence
 }

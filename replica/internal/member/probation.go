@@ -34,6 +34,6 @@ func (e evictions) record(process uint64, now time.Duration) time.Duration {
 }
 
 // onProbation reports whether a joiner must follow for longer before it enters the required set.
-func (rs *Roster) onProbation(f *follower) bool {
+func (rs *Roster) onProbation(f *Follower) bool {
 	return f.heard-max(f.since, f.lapsed) < rs.evictions[f.peer.process].probation && !rs.belowFloor()
 }

@@ -27,7 +27,7 @@ var (
 // stuck says why a follower that is heard can't stay: it executes nothing though there is something
 // to execute; or what it hasn't executed is more than a log may have; or it holds up the log of
 // all. A slow one that moves stays.
-func (rs *Roster) stuck(f *follower, now time.Duration) error {
+func (rs *Roster) stuck(f *Follower, now time.Duration) error {
 	if f.peer.stage == empty || f.since == 0 {
 		return nil
 	}
@@ -52,7 +52,7 @@ func (rs *Roster) stuck(f *follower, now time.Duration) error {
 // three quarters full, and for a while it hasn't acknowledged what was ordered by then, which is
 // noted here. Or they wait already, since the gate does, for a passive one that comes to hold no
 // more: what it lacks may be forgotten here, and a state is only given once the gate is open.
-func (f *follower) lags(l *Leading, held orderstate.OrderNum, now time.Duration) error {
+func (f *Follower) lags(l *Leading, held orderstate.OrderNum, now time.Duration) error {
 	owes, limit, why := l.primary.Last(), fullSilence, errOwes
 	waits := !l.gate && l.Roster.idles(f)
 	if waits {
@@ -70,13 +70,10 @@ func (f *follower) lags(l *Leading, held orderstate.OrderNum, now time.Duration)
 }
 
 // gives says whether a follower is giving a joiner its snapshot.
-func (rs *Roster) gives(f *follower) bool {
-	for _, p := range rs.peers {
-		if p.stage == empty && p.stream != nil && p.stream.donor == f.peer.member.Name {
-			return true
-		}
-	}
-	return false
+func (rs *Roster) gives(f *Follower) bool {
+	return rs.peers.contains(func(p *peer) bool {
+		return p.stage == empty && p.stream != nil && p.stream.donor == f.peer.member.Name
+	})
 }
 
 // Gone lists the members that aren't there, or don't move. began is when the epoch did: peers that

@@ -19,16 +19,36 @@ import (
 type Upstream struct {
 	Primary election.Replica
 	Hello   *pb.FollowHello
-	*upstream
-	m *Member
+	m       *Member
+
+	// The member's mu guards the fields up to detach.
+	cut      context.CancelCauseFunc
+	heard    time.Duration // when the primary was last heard, or the stream begun
+	hearing  bool          // it was heard on this stream
+	serving  bool          // the primary has sent digests, so it has started serving
+	incoming parts
+	turnTime time.Duration // how long the primary says that its turns have taken
+
+	due    chan struct{}       // capacity 1: an acknowledgement is
+	acked  orderstate.OrderNum // told to the primary
+	asked  orderstate.OrderNum // the primary waits for what is held up to here: each step is acknowledged at once
+	attach map[orderstate.Session]bool
+	detach map[orderstate.Session]uint64 // as which number
 
 	// of who reads
 	as   *following // nil: a joiner that has no state yet
 	kept keptBack
 
 	// of who fetches
-	since map[orderstate.MessageID]time.Duration // when it was seen first that a message is lacked
-	asked map[orderstate.MessageID]bool          // the last time
+	since   map[orderstate.MessageID]time.Duration // when it was seen first that a message is lacked
+	fetched map[orderstate.MessageID]bool          // the last time
+}
+
+func newUpstream(m *Member, cut context.CancelCauseFunc) *Upstream {
+	return &Upstream{
+		m: m, as: m.following(), kept: keptBack{memory: m.Memory}, cut: cut, heard: m.Clock(),
+		due: make(chan struct{}, 1), attach: map[orderstate.Session]bool{}, detach: map[orderstate.Session]uint64{},
+	}
 }
 
 // Upstream begins a stream to the primary that is known. cut ends the stream; Leave must follow.
@@ -43,16 +63,15 @@ func (m *Member) Upstream(cut context.CancelCauseFunc) (*Upstream, error) {
 		return nil, errors.New("replica: the primary isn't registered")
 	}
 	f := m.following()
-	m.upstream = newUpstream(m.Clock(), cut) // a peer that asks isn't told that the primary is heard until it is
-	return &Upstream{
-		Primary: r, upstream: m.upstream, m: m, as: f, kept: keptBack{memory: m.Memory},
-		Hello: &pb.FollowHello{
-			Group: m.view.Group.ID, Replica: m.Self.Name, Incarnation: m.Self.Incarnation,
-			Epoch: uint64(m.role.epoch()), Joining: f == nil || !f.inSync, Versions: m.Versions,
-			Level: pb.Level(m.level() + 1), Mark: m.mark(), Differed: m.Quarantine.Pending(),
-			ChecksumsFrom: m.checksumsFrom(), ProcessId: m.ProcessID,
-		},
-	}, nil
+	m.upstream = newUpstream(m, cut)
+	m.upstream.Primary = r
+	m.upstream.Hello = &pb.FollowHello{
+		Group: m.view.Group.ID, Replica: m.Self.Name, Incarnation: m.Self.Incarnation,
+		Epoch: uint64(m.role.epoch()), Joining: f == nil || !f.inSync, Versions: m.Versions,
+		Level: pb.Level(m.level() + 1), Mark: m.mark(), Differed: m.Quarantine.Pending(),
+		ChecksumsFrom: m.checksumsFrom(), ProcessId: m.ProcessID,
+	}
+	return m.upstream, nil
 }
 
 // Opened begins anew with the primary: there no session is attached but those that are told from
@@ -95,7 +114,7 @@ func (u *Upstream) IsSilent() bool {
 // Take takes one message of the primary. A joiner keeps it until it has its state.
 func (u *Upstream) Take(resp *pb.FollowResponse) error {
 	if u.as != nil {
-		return u.as.followed(u.upstream, resp)
+		return u.as.followed(u, resp)
 	}
 	u.m.mu.Lock()
 	u.isHeard(u.m.Clock())
@@ -130,7 +149,7 @@ func (u *Upstream) Join(
 	m.after(moved{rare: true})
 	m.mu.Unlock()
 	for _, resp := range u.kept.responses {
-		if err := u.as.followed(u.upstream, resp); err != nil {
+		if err := u.as.followed(u, resp); err != nil {
 			return err
 		}
 	}
@@ -150,7 +169,7 @@ func (u *Upstream) Next() *pb.FollowRequest {
 	case joining:
 		return &pb.FollowRequest{}
 	case *following:
-		return role.says(u.upstream)
+		return role.says(u)
 	}
 	return nil
 }
@@ -197,10 +216,10 @@ func (u *Upstream) AwaitLate(ctx context.Context) ([]orderstate.MessageID, error
 		}
 	}
 	late := slices.DeleteFunc(lacked, func(id orderstate.MessageID) bool { return !f.late(id, u.since[id], now) })
-	f.missed(late, u.asked)
-	u.asked = make(map[orderstate.MessageID]bool, len(late))
+	f.missed(late, u.fetched)
+	u.fetched = make(map[orderstate.MessageID]bool, len(late))
 	for _, id := range late {
-		u.asked[id] = true
+		u.fetched[id] = true
 	}
 	return late, nil
 }

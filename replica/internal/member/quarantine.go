@@ -158,12 +158,6 @@ func (m *Member) Quarantined() bool {
 	return (e.state != nil || e.release != nil) && !e.promoted
 }
 
-// quarantineState quarantines the replica, in any role, until its state is replaced or accepted.
-func (m *Member) quarantineState(d *machine.Difference) {
-	m.Quarantine.add(d, m.Machine.Executed(), true)
-	m.quarantineChanged()
-}
-
 // quarantineChanged notifies the journal, the primary and all waiters.
 func (m *Member) quarantineChanged() {
 	m.saveQuarantine(false)
@@ -325,21 +319,12 @@ func (rs *Roster) awaitResynced(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	_ = rs.m.await(ctx, func() bool {
-		for _, p := range rs.peers {
-			if p.quarantined && p.stream != nil && p.stream.resyncing {
-				return !rs.l.gate || rs.successor("") != nil
-			}
-		}
-		return true
+		resyncing := func(p *peer) bool { return p.quarantined && p.stream != nil && p.stream.resyncing }
+		return !rs.peers.contains(resyncing) || !rs.l.gate || rs.successor("") != nil
 	})
 }
 
 // hasQuarantined reports whether the named backup is quarantined, or any backup if name is empty.
 func (rs *Roster) hasQuarantined(name string) bool {
-	for _, p := range rs.peers {
-		if p.quarantined && (name == "" || p.member.Name == name) {
-			return true
-		}
-	}
-	return false
+	return rs.peers.contains(func(p *peer) bool { return p.quarantined && (name == "" || p.member.Name == name) })
 }

@@ -69,7 +69,7 @@ func (rs *Roster) sendNewest() {
 
 // catchUp queues what a follower's stream hasn't carried; a joiner gets the messages, too, since
 // sources may not send it theirs yet.
-func (rs *Roster) catchUp(f *follower) {
+func (rs *Roster) catchUp(f *Follower) {
 	f.sendPassedOn(rs)
 	if !f.joins() {
 		f.sent = max(f.sent, rs.l.primary.Stable())
@@ -94,7 +94,7 @@ func (rs *Roster) catchUp(f *follower) {
 }
 
 // sendMessage queues one message of the log.
-func (rs *Roster) sendMessage(f *follower, id orderstate.MessageID) {
+func (rs *Roster) sendMessage(f *Follower, id orderstate.MessageID) {
 	if m, ok := rs.l.primary.History().Has(id); ok {
 		out := f.say(m.Size)
 		out.Messages = append(out.Messages, loggedMessage(m))
@@ -103,7 +103,7 @@ func (rs *Roster) sendMessage(f *follower, id orderstate.MessageID) {
 
 // sendMessages queues the pending messages of some sessions, which their sources can't send; a
 // joiner has them with their order.
-func (rs *Roster) sendMessages(f *follower, of func(orderstate.Session) bool) {
+func (rs *Roster) sendMessages(f *Follower, of func(orderstate.Session) bool) {
 	if f.joins() {
 		return
 	}
@@ -145,7 +145,7 @@ func (rs *Roster) passOn(r *Request, lingers bool) {
 
 // sendPassedOn queues what is to be passed on. A joiner has all messages with the order. Who takes
 // little of what is queued fetches the rest.
-func (f *follower) sendPassedOn(rs *Roster) {
+func (f *Follower) sendPassedOn(rs *Roster) {
 	for _, id := range f.passedOn {
 		if !f.joins() && f.out.size < f.most/2 {
 			rs.sendMessage(f, id)
@@ -177,7 +177,7 @@ func (rs *Roster) pushSession(s orderstate.Session) {
 
 // heardBy is the primary's side: whom a follower hears, and whom it doesn't any more. All that may
 // have been sent to a session goes to the follower before the confirmation.
-func (rs *Roster) heardBy(f *follower, req *pb.FollowRequest) {
+func (rs *Roster) heardBy(f *Follower, req *pb.FollowRequest) {
 	var what orderstate.Moved
 	for _, s := range req.GetAttach() {
 		what = what.With(rs.l.primary.Attach(f.peer.id, orderstate.Session(s)))
@@ -205,7 +205,7 @@ func (rs *Roster) heardBy(f *follower, req *pb.FollowRequest) {
 }
 
 // hearsAll says whether a follower hears every session that has a stream here.
-func (rs *Roster) hearsAll(f *follower) bool {
+func (rs *Roster) hearsAll(f *Follower) bool {
 	for s := range rs.m.sources.bySession {
 		if !rs.l.primary.Hears(f.peer.id, s) {
 			return false
@@ -215,7 +215,7 @@ func (rs *Roster) hearsAll(f *follower) bool {
 }
 
 // parted takes a follower out of the followers, if it is one still.
-func (rs *Roster) parted(f *follower) bool {
+func (rs *Roster) parted(f *Follower) bool {
 	p := f.peer
 	if p.stream != f {
 		return false
@@ -244,12 +244,7 @@ func (rs *Roster) remove(p *peer) {
 		f.out.cut(errNotFollower)
 		f.out.drop()
 	}
-	rs.release(p.id)
-}
-
-// release takes a replica out of the required set, and tells the sources.
-func (rs *Roster) release(id orderstate.Replica) {
-	rs.m.after(moved{Moved: rs.l.primary.Release(id), rare: true})
+	rs.m.after(moved{Moved: rs.l.primary.Release(p.id), rare: true})
 }
 
 // BackAgain lists the members that are there, and whose eviction was tried with an unknown outcome:
@@ -275,7 +270,7 @@ func (rs *Roster) dropPinning() {
 }
 
 // drop cuts a joiner's stream, and forgets it at once: whoever sends to it may notice late.
-func (rs *Roster) drop(f *follower, why error) {
+func (rs *Roster) drop(f *Follower, why error) {
 	rs.m.Log.Warn("cut a joiner's stream", "joiner", f.peer.member.String(), "because", why)
 	f.out.cut(why)
 	rs.parted(f)
@@ -303,31 +298,20 @@ func (rs *Roster) donor(hello *pb.FollowHello) (name, addr string) {
 
 // isLast says whether nobody else is in-sync.
 func (rs *Roster) isLast() bool {
-	if rs.m.ctx.Err() != nil || rs.l.over() {
-		return false
-	}
 	now := rs.m.Clock()
-	for _, p := range rs.peers {
-		if p.stage == inSync && p.stream != nil && now-p.stream.heard <= Silence {
-			return false
-		}
-	}
-	return true
+	return rs.m.ctx.Err() == nil && !rs.l.over() &&
+		!rs.peers.contains(func(p *peer) bool { return p.stage == inSync && p.isConnected(now) })
 }
 
 // hasJoiner says whether somebody is joining, who can be written to in-sync.
 func (rs *Roster) hasJoiner() bool {
 	now := rs.m.Clock()
-	for _, p := range rs.peers {
-		if f := p.stream; f != nil && f.joins() && now-f.heard <= Silence && now < rs.l.authority {
-			return true
-		}
-	}
-	return false
+	return now < rs.l.authority &&
+		rs.peers.contains(func(p *peer) bool { return p.isConnected(now) && p.stream.joins() })
 }
 
 // executes notes how far a follower says to be.
-func (f *follower) executes(here orderstate.OrderNum, req *pb.FollowRequest) {
+func (f *Follower) executes(here orderstate.OrderNum, req *pb.FollowRequest) {
 	k := orderstate.OrderNum(req.GetExecuted())
 	if k > f.executed || k >= here || req.GetQuarantined() && req.GetResyncing() {
 		f.moved = f.heard
@@ -341,12 +325,7 @@ func (f *follower) executes(here orderstate.OrderNum, req *pb.FollowRequest) {
 
 // wantsMark says whether a backup is to give a snapshot, and waits for streaming calls.
 func (rs *Roster) wantsMark() bool {
-	for _, p := range rs.peers {
-		if p.stream != nil && p.stream.wantsMark {
-			return true
-		}
-	}
-	return false
+	return rs.peers.contains(func(p *peer) bool { return p.stream != nil && p.stream.wantsMark })
 }
 
 // Kept notes that a member was written to in-sync again: no removal from before can take place.
@@ -362,11 +341,12 @@ func (rs *Roster) Kept(other election.Member) {
 func (rs *Roster) Evicted(gone Leaving) {
 	rs.m.mu.Lock()
 	defer rs.m.mu.Unlock()
-	if p := rs.peers[replicaID(gone.Member)]; p != nil && errors.Is(gone.Because, errBlocksJoiner) {
+	p := rs.peers[replicaID(gone.Member)]
+	if p != nil && errors.Is(gone.Because, errBlocksJoiner) {
 		rs.revoke(p)
 		return
 	}
-	if p := rs.peers[replicaID(gone.Member)]; p != nil && p.process != 0 && !errors.Is(gone.Because, errLeft) {
+	if p != nil && p.process != 0 && !errors.Is(gone.Because, errLeft) {
 		if d := rs.evictions.record(p.process, rs.m.Clock()); d > 0 {
 			rs.m.Log.Warn("replica was evicted repeatedly; delaying its readmission", "member", gone.Member.String(),
 				"probation", d)
@@ -374,7 +354,7 @@ func (rs *Roster) Evicted(gone Leaving) {
 	}
 	rs.m.Log.Info("evicted", "member", gone.Member.String(), "because", gone.Because)
 	rs.lastLoss = fmt.Sprintf("%s was evicted: %v", gone.Member.Name, gone.Because)
-	if p := rs.peers[replicaID(gone.Member)]; p != nil {
+	if p != nil {
 		rs.remove(p)
 	}
 	rs.m.after(moved{kept: true, rare: true}) // its next incarnation may wait to join

@@ -43,7 +43,7 @@ func (s *standby) begins(at orderstate.OrderNum, state State) {
 
 // hears takes how long the primary's turns have taken since it began, and whether this backup is to
 // succeed it. It says whether that has changed.
-func (s *standby) hears(u *upstream, resp *pb.FollowResponse) (changed bool) {
+func (s *standby) hears(u *Upstream, resp *pb.FollowResponse) (changed bool) {
 	if s == nil || resp.TurnTimeUs == nil {
 		return false
 	}

@@ -160,13 +160,11 @@ func (t *TakingOver) Reconcile(fetched []orderstate.MessageID) (
 			break
 		}
 		useless = false
-		ctx, cancel := context.WithTimeout(t.m.ctx, max(wait, time.Millisecond))
 		if len(peers) > 0 {
-			cancel()
-			ctx, cancel = context.WithCancel(t.m.ctx)
+			_ = t.m.rings(t.m.ctx, t.m.bells.changed, nil)
+		} else {
+			_ = t.m.awaitChange(t.m.ctx, max(wait, time.Millisecond))
 		}
-		_ = t.m.rings(ctx, t.m.bells.changed, nil)
-		cancel()
 		if t.m.ctx.Err() != nil {
 			return nil, nil, context.Cause(t.m.ctx)
 		}

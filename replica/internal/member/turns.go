@@ -31,9 +31,7 @@ func (m *Member) Replay() {
 // before the epoch. A passive backup takes nothing, but what a turn waits for that has begun: it
 // was to succeed the primary then.
 func (m *Member) next(turns []machine.Entry, most int, begun bool) []machine.Entry {
-	var messageOrder interface {
-		Next() (orderstate.Ordered, orderstate.Message, bool)
-	}
+	var next func() (orderstate.Ordered, orderstate.Message, bool)
 	switch role := m.role.(type) {
 	case *following:
 		if m.standby.idles() && !begun && !role.resync.paused() || m.standby.isBehind() {
@@ -43,20 +41,20 @@ func (m *Member) next(turns []machine.Entry, most int, begun bool) []machine.Ent
 			allowed := role.resync.limit - min(role.resync.limit, role.backup.Taken())
 			most = min(most, len(turns)+int(min(allowed, machine.AtOnce)))
 		}
-		messageOrder = role.backup
+		next = role.backup.Next
 		if role.replaysEarly {
-			messageOrder = heldEntries{role.backup}
+			next = role.backup.NextHeld
 		}
 	case *Leading:
 		if role.tail == nil || m.standby.isBehind() {
 			return turns
 		}
-		messageOrder = role.tail
+		next = role.tail.Next
 	default:
 		return turns
 	}
 	for m.ctx.Err() == nil && len(turns) < most {
-		o, m, ok := messageOrder.Next()
+		o, m, ok := next()
 		if !ok {
 			break
 		}

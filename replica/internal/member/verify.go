@@ -191,7 +191,8 @@ func (m *Member) Verify(r machine.Result) {
 			m.Quarantine.setRelease(d)
 		}
 	}
-	m.quarantineState(d)
+	m.Quarantine.add(d, m.Machine.Executed(), true)
+	m.quarantineChanged()
 }
 
 // AwaitQuarantine waits until the replica is quarantined.
@@ -248,14 +249,6 @@ func (m *Member) awaitSuccessorReplay(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	_, _ = l.Succession.Successor(ctx, "") // a successor verifies the rest when it takes over
-}
-
-// heldEntries yields a backup's entries even if the start of its epoch is unknown.
-type heldEntries struct{ backup *orderstate.Backup }
-
-// Next returns the next entry to execute.
-func (h heldEntries) Next() (orderstate.Ordered, orderstate.Message, bool) {
-	return h.backup.NextHeld()
 }
 
 // CheckRelease returns an error if another release accepted any of the recovered entries.
