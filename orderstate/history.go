@@ -321,3 +321,13 @@ func (h *History) clone() *History {
 	c.sessions = h.sessions.clone()
 	return &c
 }
+
+// unstableEffects are the places of the outcomes above a stable point.
+func (h *History) unstableEffects(stable OrderNum) (outcomes []OrderNum) {
+	for _, o := range h.Above(stable) {
+		if o.Kind == Outcome {
+			outcomes = append(outcomes, o.OrderNum)
+		}
+	}
+	return outcomes
+}

@@ -435,3 +435,17 @@ func (p *Primary) Clone() *Primary {
 	}
 	return &c
 }
+
+// OrderEffect orders an outcome (N1): what the present turn of a primary has learnt from outside, as a
+// message of that size. The backups have it from this primary alone, which sends it at once. now is
+// in microseconds since 1970.
+func (p *Primary) OrderEffect(digest uint64, body any, size int, now int64) (o OrderInfo, moved Moved) {
+	name := Session(p.Last() + 1)
+	p.h.messages.keep(nil, Message{MessageID: MessageID{name, 0}, Digest: digest, Body: body, Size: size})
+	return p.place(OrderInfo{Session: name, Kind: Outcome, Digest: digest}, now)
+}
+
+// OrderTimer orders a timer of the group's own that has run out.
+func (p *Primary) OrderTimer(timer SeqNum, now int64) (OrderInfo, Moved) {
+	return p.place(OrderInfo{SeqNum: timer, Kind: Timer}, now)
+}

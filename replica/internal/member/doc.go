@@ -8,10 +8,10 @@
 //
 //	Request       a call, or a stream's message, at the primary     door.go
 //	Attachment    a source's stream                                 session.go, attach.go
-//	Upstream      the stream to the primary                         pursuit.go
+//	Upstream      the stream to the primary                         upstream.go
 //	Follower      the stream of a backup, or a joiner               follower.go
 //	TakingOver    who was elected, until it leads (R12)             takeover.go
-//	Leading       the primary, in its reign                         reign.go, roster.go
+//	Leading       the primary, in its reign                         primary.go, tracker.go
 //
 // Inside, whoever changes something says what has moved, and Member.after alone knows who waits for
 // that.

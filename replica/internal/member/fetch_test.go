@@ -53,7 +53,7 @@ func TestOnlyNewFramesAreHeard(t *testing.T) {
 func TestMessagesOnTheirWayArentFetched(t *testing.T) {
 	const lacked = time.Hour
 	on := func(change func(*Attachment)) *Attachment {
-		a := &Attachment{came: came{frames: 6, heard: lacked}}
+		a := &Attachment{frames: 6, heard: lacked}
 		change(a)
 		return a
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/machine"
 )
 
 // Follower is the stream of a backup, or a joiner, for whoever serves it at the primary.
@@ -337,4 +338,62 @@ func (m *Member) Doubt(other election.Member) {
 	if p := m.role.others()[replicaID(other)]; p != nil {
 		p.doubted = true
 	}
+}
+
+// joins says whether a follower isn't in-sync yet: it gets messages with their order, and the log
+// is kept for it.
+func (f *Follower) joins() bool { return f.peer.stage < inSync }
+
+// tells says what this replica's turns have said, if there were more since.
+func (f *Follower) tells(d *machine.Digests, resp *pb.FollowResponse) {
+	if d.Last() > f.digested || f.wantsDigests {
+		last, sums := d.Newest(f.wantsDigests, f.sums) // what was told before is sent
+		resp.Executed, resp.Digests, f.sums = uint64(last), sums, sums
+		f.digested, f.wantsDigests = last, false
+	}
+}
+
+// tellCalls passes on what sources have said of their streaming calls since.
+func (f *Follower) tellCalls(said map[orderstate.Session]*pb.Streams, resp *pb.FollowResponse) {
+	for s := range f.calls {
+		if len(resp.Streams) == callsAtOnce {
+			return // the next heartbeat goes on
+		}
+		delete(f.calls, s)
+		if t := said[s]; t != nil { // else the session has ended
+			resp.Streams = append(resp.Streams, t)
+		}
+	}
+}
+
+// callsAtOnce is of how many sessions one message tells: each may have wire.MaxStreams calls.
+const callsAtOnce = 64
+
+// say returns what the follower is sent next, to be added to. Bytes beyond the queue's bound cut
+// the stream (R6).
+func (f *Follower) say(bytes int) *pb.FollowResponse {
+	f.out.grows(bytes)
+	if f.out.size > f.most {
+		f.out.cut(errors.New("replica: a follower's queue is full"))
+	}
+	return f.out.say()
+}
+
+// sayRun queues a part of the order.
+func (f *Follower) sayRun(sealed *pb.Run) {
+	out := f.say(len(sealed.Sealed))
+	out.SourceOrderInfo = append(out.SourceOrderInfo, sealed)
+}
+
+// executes notes how far a follower says to be.
+func (f *Follower) executes(here orderstate.OrderNum, req *pb.FollowRequest) {
+	k := orderstate.OrderNum(req.GetExecuted())
+	if k > f.executed || k >= here || req.GetQuarantined() && req.GetResyncing() {
+		f.moved = f.heard
+	}
+	f.executed, f.full, f.wantsMark = max(f.executed, k), req.GetFull(), req.GetWantsMark()
+	if req.GetWantsDigests() && !f.askedDigests {
+		signal(f.out.wake)
+	}
+	f.wantsDigests, f.askedDigests = req.GetWantsDigests(), req.GetWantsDigests()
 }

@@ -8,7 +8,13 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// This file has how a primary hands over to another in-sync replica (R14), and is a backup then.
+// Succession is how a primary hands over to another replica (R14).
+type Succession struct {
+	l      *Leading
+	end    context.CancelCauseFunc // of the reign
+	offers bool                    // the store was asked to make another one primary: it may have done so
+	to     *Follower               // who is to succeed: a passive one executes meanwhile
+}
 
 // Successor returns the in-sync replica of a name, or of no name the one that has executed most,
 // once that has executed what this one had when it was asked: so that callers don't wait for one

@@ -26,7 +26,7 @@ func (m *Member) Attachment(hello *pb.Hello, cut context.CancelCauseFunc) (*Atta
 	var expired orderstate.Nonce
 	copy(expired[:], hello.GetExpiredNonce())
 	return &Attachment{
-		m: m, who: who{orderstate.Nonce(hello.GetNonce()), hello.GetSourceEpoch(), hello.GetProtocol()},
+		m: m, nonce: orderstate.Nonce(hello.GetNonce()), speaksIn: hello.GetSourceEpoch(), protocol: hello.GetProtocol(),
 		session: orderstate.Session(hello.GetSession()), expired: expired,
 		out: newOutbox[pb.AttachResponse](&m.Memory.Queues, cut), told: orderstate.Epoch(hello.GetToldEpoch()),
 		unreachablePrimary: hello.GetUnreachablePrimary(),

@@ -35,12 +35,12 @@ func (e *common) checkCalls(frames []*pb.Frame, metadata []*pb.CallMetadata) err
 }
 
 // issued notes calls that the source has sent here, which are of its session.
-func (c *came) issued(session orderstate.Session, calls []*pb.Frame) error {
+func (a *Attachment) issued(session orderstate.Session, calls []*pb.Frame) error {
 	for _, f := range calls {
 		if orderstate.Session(f.GetSession()) != session {
 			return errors.New("a call of another session")
 		}
-		c.frames = max(c.frames, orderstate.SeqNum(f.GetSeqNum()))
+		a.frames = max(a.frames, orderstate.SeqNum(f.GetSeqNum()))
 	}
 	return nil
 }

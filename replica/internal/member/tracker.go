@@ -6,12 +6,97 @@ import (
 	"log/slog"
 	"math"
 	"slices"
+	"time"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
+
+// stage is how far another replica has come into in-sync (R13).
+type stage int
+
+const (
+	empty    stage = iota // it has a stream, and no state yet
+	restored              // it has its snapshot
+	counted               // it is in the required set, and not in-sync: that comes first
+	adding                // it is being written to in-sync: it may be, whatever becomes of its stream
+	inSync
+)
+
+// isMember says whether a replica of this stage may be in-sync, as far as etcd is concerned.
+func (s stage) isMember() bool { return s >= adding }
+
+// isRequired says whether a replica of this stage is in the required set.
+func (s stage) isRequired() bool { return s >= counted }
+
+// peer is another replica, as the primary knows it: one that may be in-sync, or has a stream here.
+// It is guarded by the member's mu.
+type peer struct {
+	member  election.Member
+	id      orderstate.Replica
+	process uint64 // Config.ProcessID of the peer; 0 until it has connected
+	stage   stage
+	doubted bool          // its eviction may take place yet
+	lost    time.Duration // when a member's stream ended; 0: it has had none in this epoch
+	stream  *Follower     // nil without one
+
+	quarantined bool // as it last reported
+	inEpoch     bool // it has sent an acknowledgement in this epoch
+	retained    bool // it has failed, and stays a member because of the floor
+	revoked     bool // it is retained, but no longer in etcd's in-sync set
+}
+
+// others has the other replicas of the group. While taking over, they are those that are in-sync.
+type others map[orderstate.Replica]*peer
+
+// replicaID is how a member is called in acknowledgements and required sets.
+func replicaID(m election.Member) orderstate.Replica { return orderstate.Replica(m.String()) }
+
+// add makes a record for a replica.
+func (o others) add(m election.Member, s stage) *peer {
+	p := &peer{member: m, id: replicaID(m), stage: s}
+	o[p.id] = p
+	return p
+}
+
+// members is how many may be in-sync.
+func (o others) members() int {
+	return o.count(func(p *peer) bool { return p.stage.isMember() })
+}
+
+// hasLeft says whether a member's stream has ended, and a view of the store doesn't list it any
+// more: most likely it was stopped in order. It doesn't come back as who it was.
+func (p *peer) hasLeft(view election.State) bool {
+	r, _ := view.Replica(p.member.Name)
+	return p.stage == inSync && p.stream == nil && p.lost != 0 && r.Member != p.member && view.IsInSync(p.member)
+}
+
+// wake lets all streams say what is asked of their followers.
+func (o others) wake() {
+	for _, p := range o {
+		if p.stream != nil {
+			signal(p.stream.out.wake)
+		}
+	}
+}
+
+func (o others) count(match func(*peer) bool) (n int) {
+	for _, p := range o {
+		if match(p) {
+			n++
+		}
+	}
+	return n
+}
+
+func (o others) contains(match func(*peer) bool) bool { return o.count(match) > 0 }
+
+// isConnected reports whether the peer has a stream that is within the heartbeat timeout.
+func (p *peer) isConnected(now time.Duration) bool {
+	return p.stream != nil && now-p.stream.heard <= Silence
+}
 
 // Roster is the primary's side of the streams to the other replicas.
 type Roster struct {
@@ -122,36 +207,6 @@ func (rs *Roster) sendToDeaf(id orderstate.MessageID) {
 			rs.sendMessage(p.stream, id)
 		}
 	}
-}
-
-// passOn lets the backups have a message that has just been ordered, if its source sends it to
-// nobody else (R17): with the order, which nothing else pushes if it lingers. Who doesn't hear the
-// source has it already.
-func (rs *Roster) passOn(r *Request, lingers bool) {
-	if !r.of.passesOn(r.SeqNum) {
-		return
-	}
-	rs.m.Stats.PassedOn.Add(1)
-	for _, p := range rs.peers {
-		if f := p.stream; f != nil && (f.joins() || rs.l.primary.Hears(p.id, r.Session)) {
-			f.passedOn = append(f.passedOn, r.MessageID)
-		}
-	}
-	if lingers && !rs.passes {
-		rs.passes = true
-		signal(rs.Passes)
-	}
-}
-
-// sendPassedOn queues what is to be passed on. A joiner has all messages with the order. Who takes
-// little of what is queued fetches the rest.
-func (f *Follower) sendPassedOn(rs *Roster) {
-	for _, id := range f.passedOn {
-		if !f.joins() && f.out.size < f.most/2 {
-			rs.sendMessage(f, id)
-		}
-	}
-	f.passedOn = f.passedOn[:0]
 }
 
 // passCalls lets the followers know what a source says of its streaming calls. One that they don't
@@ -308,19 +363,6 @@ func (rs *Roster) hasJoiner() bool {
 	now := rs.m.Clock()
 	return now < rs.l.authority &&
 		rs.peers.contains(func(p *peer) bool { return p.isConnected(now) && p.stream.joins() })
-}
-
-// executes notes how far a follower says to be.
-func (f *Follower) executes(here orderstate.OrderNum, req *pb.FollowRequest) {
-	k := orderstate.OrderNum(req.GetExecuted())
-	if k > f.executed || k >= here || req.GetQuarantined() && req.GetResyncing() {
-		f.moved = f.heard
-	}
-	f.executed, f.full, f.wantsMark = max(f.executed, k), req.GetFull(), req.GetWantsMark()
-	if req.GetWantsDigests() && !f.askedDigests {
-		signal(f.out.wake)
-	}
-	f.wantsDigests, f.askedDigests = req.GetWantsDigests(), req.GetWantsDigests()
 }
 
 // wantsMark says whether a backup is to give a snapshot, and waits for streaming calls.

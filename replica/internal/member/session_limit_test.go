@@ -32,7 +32,7 @@ func crowded(t *testing.T) *Member {
 // opens opens one more session.
 func opens(t *testing.T, m *Member, n byte) error {
 	t.Helper()
-	a := &Attachment{m: m, who: who{nonce: orderstate.Nonce{n, n, 2}}, out: newOutbox[pb.AttachResponse](nil, nil)}
+	a := &Attachment{m: m, nonce: orderstate.Nonce{n, n, 2}, out: newOutbox[pb.AttachResponse](nil, nil)}
 	return a.Attach(t.Context())
 }
 

@@ -151,10 +151,6 @@ func (f *following) missed(ids []orderstate.MessageID, before map[orderstate.Mes
 	}
 }
 
-// isPassedOn says whether the primary passes on the session's messages, as far as this backup can
-// tell: then it isn't the source's stream that lacks them (R17).
-func (c *came) isPassedOn(now time.Duration) bool { return c.passed != 0 && now-c.passed < passesFor }
-
 // forgive tries again with those whose time is over.
 func (f *following) forgive() {
 	now := f.m.Clock()

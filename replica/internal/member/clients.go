@@ -44,11 +44,23 @@ func newSources(m *Member) sources {
 // Attachment is one source's stream at this replica.
 type Attachment struct {
 	m *Member
-	who
+
+	nonce    orderstate.Nonce
+	speaksIn uint64 // the epoch of a group, for which its primary speaks; 0: it is a client
+	protocol uint32 // the newest that it speaks
+
 	expired orderstate.Nonce   // of the client's previous session; zero if it named none
 	session orderstate.Session // 0 until bound, if the source doesn't know it
 	out     outbox[pb.AttachResponse]
-	came
+
+	frames  orderstate.SeqNum // held up to here, of those that were sent
+	newest  orderstate.SeqNum // of all whole ones that came on the stream
+	heard   time.Duration     // when a frame above all that had come, or a part of one, came
+	missed  time.Duration     // since when this backup has had to fetch the session's messages; 0: frames come
+	passed  time.Duration     // when the primary passed on a message of the session last (R17); 0: never
+	dropped bool              // one was dropped: nothing above it may be acknowledged on this stream
+	partial int               // bytes of a frame that isn't whole yet
+
 	Offer
 	assembler wire.Assembler // of who receives, which takes it without mu
 
@@ -63,42 +75,21 @@ type Attachment struct {
 	ended        *pb.Ended     // what the source has said last of its calls; nil once that has taken effect
 	endedAt      time.Duration // when something of that took effect
 	framesTold   orderstate.SeqNum
-	replied
-	announced orderstate.OrderNum // leading: what the source hadn't said to hold, up to here, is on this stream (R5)
-}
 
-// who the source is, as its hello has said.
-type who struct {
-	nonce    orderstate.Nonce
-	speaksIn uint64 // the epoch of a group, for which its primary speaks; 0: it is a client
-	protocol uint32 // the newest that it speaks
-}
-
-// came is what a stream has brought of its session's frames.
-type came struct {
-	frames  orderstate.SeqNum // held up to here, of those that were sent
-	newest  orderstate.SeqNum // of all whole ones that came on the stream
-	heard   time.Duration     // when a frame above all that had come, or a part of one, came
-	missed  time.Duration     // since when this backup has had to fetch the session's messages; 0: frames come
-	passed  time.Duration     // when the primary passed on a message of the session last (R17); 0: never
-	dropped bool              // one was dropped: nothing above it may be acknowledged on this stream
-	partial int               // bytes of a frame that isn't whole yet
-}
-
-// replied is what a source was told last.
-type replied struct {
 	lastOrder  orderstate.OrderNum // of a reply to it
 	stableTold orderstate.OrderNum
 	seen       orderstate.OrderNum // lastOrder, at a lazy look
 	seenAt     time.Duration       // when that was seen first
+
+	announced orderstate.OrderNum // leading: what the source hadn't said to hold, up to here, is on this stream (R5)
 }
 
 // isQuiet says whether no reply has left for some seconds.
-func (r *replied) isQuiet(now time.Duration) bool {
-	if r.lastOrder != r.seen {
-		r.seen, r.seenAt = r.lastOrder, now
+func (a *Attachment) isQuiet(now time.Duration) bool {
+	if a.lastOrder != a.seen {
+		a.seen, a.seenAt = a.lastOrder, now
 	}
-	return now-r.seenAt >= stableAfter
+	return now-a.seenAt >= stableAfter
 }
 
 // Offer is what a stream has for calls that share it.
@@ -132,33 +123,6 @@ func (a *Attachment) queues(size, beside int) bool {
 	}
 	a.out.grows(size)
 	return true
-}
-
-// says notes whether a request is to be passed on. A source that sends one to every replica sends
-// them those before it, too.
-func (s *knownSession) says(q orderstate.SeqNum, passOn bool) {
-	switch {
-	case s == nil || q == 0:
-	case passOn && (s.passedFrom == 0 || q < s.passedFrom):
-		s.passedFrom = q
-	case !passOn && s.passedFrom != 0 && q >= s.passedFrom:
-		s.passedFrom = q + 1
-	}
-}
-
-// passesOn says whether one is.
-func (s *knownSession) passesOn(q orderstate.SeqNum) bool {
-	return s != nil && s.passedFrom != 0 && q >= s.passedFrom
-}
-
-// passedOn names the messages of an order that the primary was to pass on.
-func (ss *sources) passedOn(order []orderstate.Ordered) (ids []orderstate.MessageID) {
-	for _, o := range order {
-		if o.Kind == orderstate.Request && ss.known[o.Session].passesOn(o.SeqNum) {
-			ids = append(ids, o.Message())
-		}
-	}
-	return ids
 }
 
 // coming is an opening that streams wait for.

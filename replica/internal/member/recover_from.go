@@ -1,0 +1,123 @@
+package member
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/machine"
+)
+
+// recoveryEpoch is the last epoch of a group that is being recovered. It is higher than any elected
+// epoch, so other groups accept its nested calls and reject those of former primaries.
+const recoveryEpoch = math.MaxInt64
+
+// Recovery replays the journal of a lost group and completes the work that the group left
+// unfinished. It implements machine.Outcomes: the group has no primary, so this replica performs
+// the side effects whose results are not in the log, under their original idempotency keys.
+//
+// It appends their results to the old journal. A recovery that is interrupted and repeated reads
+// them back; otherwise it would repeat a nested call in a new session, without deduplication.
+type Recovery struct {
+	machine.Outcomes
+	m       *Member
+	log     *Heir
+	journal journal.Journal
+
+	// The holder of the turn owns the remaining fields.
+	phase context.Context     // scopes the connections to other groups
+	turn  orderstate.OrderNum // the entry that waits for a result
+	last  orderstate.OrderNum // the newest entry, including results
+}
+
+// NewRecovery prepares the recovery of log, which was read from old. Call it before log.Executes.
+func NewRecovery(log *Heir, old journal.Journal) *Recovery {
+	r := &Recovery{Outcomes: log.m, m: log.m, log: log, journal: old, phase: log.m.ctx}
+	log.m.Machine.SetOutcomes(r)
+	return r
+}
+
+// Finish ends the streaming calls of the old group's clients and returns the library state for
+// machine.Import. Call it after the log has been executed.
+func (r *Recovery) Finish(ctx context.Context) (*pb.History, error) {
+	m := r.m
+	m.mu.Lock()
+	h := r.log.backup.History()
+	past := machine.Past{LastTime: h.LastTime(), Sessions: h.SessionStates(h.Last())}
+	m.mu.Unlock()
+
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	if err := m.Machine.Take(ctx); err != nil {
+		return nil, err
+	}
+	r.phase = ctx // the transport caches sessions by this context, and the cleanup needs new ones
+	m.Machine.End()
+	if err := m.Machine.AbortStreams(ctx, recoveryEpoch, past.LastTime); err != nil {
+		return nil, err
+	}
+
+	if err := m.Machine.Take(ctx); err != nil {
+		return nil, err
+	}
+	defer m.Machine.End()
+	past.Executed = m.Machine.Executed()
+	return m.Machine.Export(past)
+}
+
+// AwaitEffect implements machine.Outcomes. It blocks only while the state is quarantined.
+func (r *Recovery) AwaitEffect(ctx context.Context, turns []machine.Entry, _ bool) ([]machine.Entry, error) {
+	r.m.mu.Lock()
+	defer r.m.mu.Unlock()
+	if more := r.m.next(turns, len(turns)+1, true); len(more) > len(turns) {
+		return more, nil
+	}
+	if r.m.await(ctx, func() bool { return !r.m.Quarantined() }) != nil || r.m.ctx.Err() != nil {
+		return turns, r.m.gaveUp(ctx)
+	}
+	for _, e := range turns {
+		if r.last = e.OrderNum; e.Kind != orderstate.Outcome {
+			r.turn = e.OrderNum
+		}
+	}
+	saved := r.log.results
+	if i := slices.IndexFunc(saved, func(s *pb.RecoveryResult) bool { return s.GetTurn() == uint64(r.turn) }); i >= 0 {
+		turns = append(turns, r.nextEntry(saved[i].GetOutcome()))
+		r.log.results = saved[i+1:]
+	}
+	return turns, nil
+}
+
+// OrderEffect implements machine.Outcomes. It returns when the result is durable.
+func (r *Recovery) OrderEffect(outcome []byte) (machine.Entry, error) {
+	record, err := proto.Marshal(&pb.Kept{RecoveryResult: &pb.RecoveryResult{Turn: uint64(r.turn), Outcome: outcome}})
+	if err == nil {
+		n := r.journal.Append(record)
+		r.journal.Sync()
+		_, err = r.journal.Durable(r.m.ctx, n-1)
+	}
+	if err != nil {
+		r.m.end(fmt.Errorf("replica: RecoverFrom: %w", err))
+		return machine.Entry{}, ErrNotPrimary
+	}
+	return r.nextEntry(outcome), nil
+}
+
+// nextEntry assigns the next order number to a result.
+func (r *Recovery) nextEntry(outcome []byte) machine.Entry {
+	r.last++
+	o := orderstate.OrderInfo{OrderNum: r.last, Session: orderstate.Session(r.last), Kind: orderstate.Outcome}
+	return machine.Entry{
+		Ordered: orderstate.Ordered{OrderInfo: o, Epoch: recoveryEpoch},
+		Logged:  r.m.Message(o.Message(), 0, "", outcome),
+	}
+}
+
+// Reign implements machine.Outcomes.
+func (r *Recovery) Reign() (context.Context, uint64) { return r.phase, recoveryEpoch }
