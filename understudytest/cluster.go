@@ -206,7 +206,10 @@ func (c *Cluster) Start(i int) {
 	n.state = c.register(n.r.Registrar(s))
 	late.Snapshotter = n.state
 	r, ended := n.r, n.ended
-	go func() { ended <- r.Serve(context.Background(), s, lis) }()
+	go func() {
+		ended <- r.Serve(context.Background(), s, lis)
+		close(ended) // a replica may be killed after it has ended
+	}()
 }
 
 // lateState is the state of a service that is made after Join.
@@ -224,7 +227,7 @@ func (c *Cluster) Grow() int {
 }
 
 // Kill ends a replica as SIGKILL does: what it has sent arrives, nothing else of it ever does, and
-// its lease runs out by itself.
+// its lease runs out by itself. The replica may have ended already.
 func (c *Cluster) Kill(i int) {
 	c.t.Helper()
 	n := c.nodes[i]
