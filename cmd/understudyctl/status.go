@@ -24,7 +24,8 @@ func newStatus(a *access) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status GROUP",
 		Short: "Show a group and its replicas",
-		Long: `status shows a group and its replicas. Its exit code is 3 if nobody leads the group.
+		Long: `status shows a group and its replicas. Its exit code is 3 if nobody leads the group,
+or if the primary is waiting in a crash loop.
 
 ` + columns,
 		Example: `  understudyctl status greeter
@@ -115,7 +116,7 @@ func (g *group) look(ctx context.Context) (*groupStatus, error) {
 			s.Leads = s.Leads || r.InSync && r.Name == view.Primary.Name
 			continue
 		}
-		s.Leads = s.Leads || r.Status.Role == replica.Leading
+		s.Leads = s.Leads || r.Status.Role == replica.Leading && r.Status.Poison.ID == ""
 		ordered = max(ordered, r.Status.Ordered, r.Status.Executed)
 	}
 	for i, r := range s.Replicas {
