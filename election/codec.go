@@ -28,6 +28,7 @@ func keysOf(group string) keys { return keys{prefix: "/understudy/" + group + "/
 func (k keys) id() string                 { return k.prefix + "id" }
 func (k keys) primary() string            { return k.prefix + "primary" }
 func (k keys) scratch() string            { return k.prefix + "scratch" }
+func (k keys) watermark() string          { return k.prefix + "watermark" }
 func (k keys) inSync(name string) string  { return k.prefix + "insync/" + name }
 func (k keys) replica(name string) string { return k.prefix + "replicas/" + name }
 func (k keys) skip(entry string) string   { return k.prefix + "skip/" + entry }
@@ -61,6 +62,8 @@ func (k keys) state(all entries, revision int64) (s State, skipped []*MalformedE
 		case rest == "primary":
 			s.Primary, s.Versions, s.First, err = decodePrimary(e.value)
 			s.Epoch = e.epoch()
+		case rest == "watermark":
+			s.Watermark, err = decodeWatermark(e.value)
 		case inFolder && folder == "insync":
 			var m Member
 			m, err = decodeInSync(name, e.value)

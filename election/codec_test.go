@@ -162,6 +162,9 @@ func FuzzDecode(f *testing.F) {
 		for _, r := range s.Replicas {
 			put(k.replica(r.Name), encodeReplica(r))
 		}
+		if !s.Watermark.Member.IsZero() {
+			again[k.watermark()] = newEntry([]byte(encodeWatermark(s.Watermark)), 1, 0)
+		}
 		got, skipped, err := k.state(again, 1)
 		if err != nil || len(skipped) > 0 || !reflect.DeepEqual(got, s) {
 			t.Errorf("%q = %q decodes to %+v, which encodes and decodes to %+v, %v, %v", rest, value, s, got, skipped,

@@ -11,6 +11,7 @@
 //	insync/<name>    who may be elected                  no lease   Create, Elect, AddInSync, RemoveInSync, Handover
 //	replicas/<name>  who is alive, and where             lease      Register
 //	skip/<entry>     a poison entry to skip              no lease   Skip
+//	watermark        how far one journal is durable      no lease   SetWatermark
 //
 // Repair rewrites the keys without a lease after a rollback. It keeps the epoch by recording
 // it in the value of `primary`, and advances the revision by writing a temporary key, `scratch`.
@@ -225,6 +226,8 @@ type State struct {
 	// Skipped lists the IDs of the entries that replicas must not execute, sorted. See
 	// Election.Skip.
 	Skipped []string
+	// Watermark is the last one that was set, or zero. Its member may no longer be in sync.
+	Watermark Watermark
 	// Suspect says why the store isn't believed now: all else is what it said before. Nil: it is
 	// believed. No election of this package's sets it: who remembers what it has read does.
 	Suspect error
@@ -416,6 +419,10 @@ type Election interface {
 	// that it has not skipped: otherwise replays diverge. The group need not exist. A malformed ID
 	// is an *InvalidError. Skip is idempotent; retry it after an unknown outcome.
 	Skip(ctx context.Context, entry string, skip bool) error
+
+	// SetWatermark replaces State.Watermark, and changes neither the epoch nor the fence. It
+	// returns ErrNotInSync unless w.Member is in sync. Retry it after an unknown outcome.
+	SetWatermark(ctx context.Context, w Watermark) error
 
 	// Repair replaces seen, the group's record in a store that was rolled back, with the Group,
 	// Primary, Epoch, First, Versions, InSync and Skipped of want, in one transaction. It first

@@ -101,10 +101,18 @@ func (in journaling) inherits(view election.State, begins bool) error {
 		return err
 	}
 	began := in.r.clock()
-	heir, state, err := in.recall(in.ctx, nil, past, view, func(*member.Heir) error { return nil })
+	heir, state, err := in.recall(in.ctx, nil, past, view, func(h *member.Heir) error {
+		return in.checkWatermark(view, h.Last())
+	})
 	switch {
 	case in.ctx.Err() != nil:
 		return context.Cause(in.ctx)
+	case errors.Is(err, errBelowWatermark):
+		in.log.Error("journal of the only in-sync replica is stale; refusing to serve", "err", err,
+			"remedy", "to keep the data, restart with the current directory, or stop all replicas and use "+
+				"replica.RecoverFrom with the newest directory (see understudyctl inspect); to discard the "+
+				"missing writes, restart this replica with replica.AcceptDataLoss")
+		return nil
 	case err != nil:
 		in.log.Error("can't go on with what the journal has, and joins", "error", err)
 		return nil
@@ -375,6 +383,7 @@ func (in journaling) begins() {
 		in.goes(in.settles)
 		in.goes(in.cuts)
 		in.goes(in.outlasts)
+		in.goes(in.maintainWatermark)
 	}
 }
 

@@ -100,6 +100,7 @@ func (r *Replica) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) e
 			}
 			in.resigns(r.stopMayWait)
 			in.checkpointAndEnd(r.stopContext(), r.stopMayWait, func() { end(why) })
+			journaling{in}.recordFinalWatermark(r.stopContext())
 		}
 		end(why)
 	}()

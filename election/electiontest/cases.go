@@ -37,6 +37,7 @@ var contract = []testCase{
 	{"handover raises the protocol", handoverRaisesTheProtocol},
 	{"an heir is elected", heirs},
 	{"skipped entries are stored", skippedEntries},
+	{"only an in-sync member sets the watermark", watermark},
 	{"repair", repair},
 	{"unknown outcome of create", unknownCreate},
 	{"unknown outcome of elect", unknownElect},

@@ -310,6 +310,21 @@ func (c *Client) Skip(ctx context.Context, entry string, skip bool) error {
 	})
 }
 
+// SetWatermark implements election.Election.
+func (c *Client) SetWatermark(ctx context.Context, w election.Watermark) error {
+	if err := w.Member.Validate(); err != nil {
+		return err
+	}
+	return c.do(ctx, "set watermark", true, func(g *group) error {
+		if g.inSync[w.Member.Name] != w.Member {
+			return election.ErrNotInSync
+		}
+		g.watermark = w
+		c.store.changed(g)
+		return nil
+	})
+}
+
 // Repair implements election.Election.
 func (c *Client) Repair(ctx context.Context, seen, want election.State) error {
 	if err := seen.CheckRepair(want); err != nil {

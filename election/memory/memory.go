@@ -173,7 +173,7 @@ func cloneGroups(groups map[string]*group) map[string]*group {
 	for name, g := range groups {
 		clone := newGroup()
 		clone.what, clone.fence, clone.primary, clone.epoch, clone.first = g.what, g.fence, g.primary, g.epoch, g.first
-		clone.versions, clone.skipped = g.versions, maps.Clone(g.skipped)
+		clone.versions, clone.skipped, clone.watermark = g.versions, maps.Clone(g.skipped), g.watermark
 		for _, m := range g.inSync {
 			clone.inSync[m.Name] = m
 		}
@@ -195,6 +195,7 @@ type group struct {
 	// registrations are those alive, by name.
 	registrations map[string]*registration
 	watchers      []*watcher
+	watermark     election.Watermark
 }
 
 func newGroup() *group {
@@ -214,7 +215,8 @@ func (s *Store) group(name string) *group {
 
 func (s *Store) state(g *group) election.State {
 	state := election.State{Revision: s.rev, Group: g.what, Primary: g.primary, Epoch: uint64(g.epoch),
-		First: g.first, Versions: g.versions, Fence: g.fence, Skipped: slices.Sorted(maps.Keys(g.skipped))}
+		First: g.first, Versions: g.versions, Fence: g.fence, Skipped: slices.Sorted(maps.Keys(g.skipped)),
+		Watermark: g.watermark}
 	for _, m := range g.inSync {
 		state.InSync = append(state.InSync, m)
 	}

@@ -169,29 +169,86 @@ func TestCopyWaitsAcrossStopAndUpgrade(t *testing.T) {
 	}
 }
 
-// After a shutdown only the last MinInSync replicas are in-sync. If all of those are stale, the
-// other journals can only be set aside.
+// shutDown stops or kills the replicas one after the other.
+func (c *rollbackCluster) shutDown(graceful bool, order ...int) {
+	for _, i := range order {
+		if graceful {
+			_ = c.Replica(i).Stop(c.t.Context())
+		}
+		c.Kill(i)
+		c.disks[i].Leave()
+		if !graceful {
+			time.Sleep(3 * time.Second)
+		}
+	}
+}
+
+// wantRefusal checks that the group stays down and that no journal was replaced.
+func (c *rollbackCluster) wantRefusal() {
+	c.t.Helper()
+	if !c.View().IsDown() || len(c.log.lines("set aside")) > 0 {
+		c.t.Fatal("the stale replica took over")
+	}
+	c.log.wants(c.t, "level=ERROR", "only in-sync replica is stale", "RecoverFrom", "AcceptDataLoss")
+}
+
+// After a shutdown only the last MinInSync replicas are in-sync.
 func TestStaleDirectoryOfLastReplicaToStop(t *testing.T) {
-	for _, minInSync := range []int{1, 2} {
-		synctest.Test(t, func(t *testing.T) {
-			c := newRollbackCluster(t, understudy.Stable, disks.Sync, replica.MinInSync(minInSync))
-			old := c.disks[2].Copy()
-			c.write(5)
-			for i, d := range c.disks {
-				_ = c.Replica(i).Stop(t.Context())
-				c.Kill(i)
-				d.Leave()
-				time.Sleep(time.Second)
-			}
-			c.disks[2] = old
-			c.boot(2*time.Second, 2, 0, 1)
-			if minInSync > 1 {
-				c.checkIntact()
-			} else if len(c.disks[0].Aside()) != 1 || len(c.disks[1].Aside()) != 1 {
-				t.Error("the intact journals were not set aside")
-			}
+	for _, tc := range []struct {
+		minInSync  int
+		graceful   bool
+		durability disks.Durability
+		order      []int // replica 0 is the first primary
+	}{
+		{1, true, disks.Sync, []int{0, 1, 2}},
+		{1, true, disks.Async, []int{2, 1, 0}},
+		{1, false, disks.Sync, []int{2, 1, 0}},
+		{1, false, disks.Async, []int{0, 1, 2}},
+		{2, true, disks.Sync, []int{0, 1, 2}},
+	} {
+		t.Run(fmt.Sprint(tc), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := newRollbackCluster(t, understudy.Stable, tc.durability, replica.MinInSync(tc.minInSync))
+				last := tc.order[2]
+				old := c.disks[last].Snapshot()
+				c.write(5)
+				c.shutDown(tc.graceful, tc.order...)
+				c.disks[last] = old
+				c.boot(5*time.Second, last, tc.order[0], 1)
+				if tc.minInSync > 1 {
+					c.checkIntact()
+					return
+				}
+				c.wantRefusal()
+				c.outage()
+				intact := c.disks[1]
+				t.Cleanup(intact.Leave)
+				c.disks[1] = fakedisk.New(tc.durability, 0)
+				c.options = []replica.Option{replica.RecoverFrom(intact.Open())}
+				c.boot(time.Second, 1)
+				c.write(1)
+			})
 		})
 	}
+}
+
+func TestStaleSoleReplicaNeedsAcceptDataLoss(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newRollbackCluster(t, understudy.Stable, disks.Sync)
+		c.shutDown(false, 2, 1)
+		old := c.disks[0].Snapshot()
+		c.write(5) // only the watermark of the graceful stop covers these
+		c.shutDown(true, 0)
+		c.disks[0] = old
+		c.boot(2*time.Second, 0)
+		c.wantRefusal()
+		c.count -= 5
+		for _, c.options = range [][]replica.Option{{replica.AcceptDataLoss()}, nil} {
+			c.outage() // also kills replicas that are already dead
+			c.boot(2*time.Second, 0)
+			c.write(1)
+		}
+	})
 }
 
 func TestRepeatedRecoveryNamesTheRemedy(t *testing.T) {

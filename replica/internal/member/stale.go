@@ -134,3 +134,10 @@ func (t *TakingOver) waitsForMinInSync(peer election.Member) bool {
 	restarted := ok && r.Member != peer // and is about to be asked
 	return restarted || len(t.m.view.Replicas) < t.m.MinInSync
 }
+
+// LastDurable returns the last entry that the journal has reported as durable.
+func (m *Member) LastDurable() orderstate.OrderNum {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.keeper.durable.last
+}

@@ -1,0 +1,51 @@
+package election
+
+import (
+	"cmp"
+	"context"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// A Watermark is a lower bound of the end of one member's journal. A journal of that incarnation
+// that ends earlier is stale. A watermark applies to no other incarnation, so it remains true after
+// elections, after a rollback of the store, and when the group is replaced.
+type Watermark struct {
+	// Member is the incarnation that wrote the journal.
+	Member Member
+	// OrderNum is the order number up to which the journal is durable.
+	OrderNum uint64
+}
+
+// SetWatermark implements Election.
+func (e *etcd) SetWatermark(ctx context.Context, w Watermark) error {
+	if err := cmp.Or(e.invalid, w.Member.Validate()); err != nil {
+		return err
+	}
+	inSync := clientv3.Compare(clientv3.Value(e.keys.inSync(w.Member.Name)), "=", encodeInSync(w.Member))
+	put := clientv3.OpPut(e.keys.watermark(), encodeWatermark(w))
+	resp, err := e.commit(ctx, "set watermark", clientv3.OpTxn([]clientv3.Cmp{inSync}, []clientv3.Op{put}, nil))
+	if err == nil && !resp.Succeeded {
+		return ErrNotInSync
+	}
+	return err
+}
+
+type watermarkJSON struct {
+	Name        string `json:"name"`
+	Incarnation string `json:"incarnation"`
+	OrderNum    uint64 `json:"orderNum"`
+}
+
+func encodeWatermark(w Watermark) string {
+	return encode(watermarkJSON{w.Member.Name, encodeHex(w.Member.Incarnation), w.OrderNum})
+}
+
+func decodeWatermark(value []byte) (Watermark, error) {
+	var j watermarkJSON
+	if err := decode(value, &j); err != nil {
+		return Watermark{}, err
+	}
+	m, err := decodeMember(j.Name, j.Incarnation)
+	return Watermark{Member: m, OrderNum: j.OrderNum}, err
+}
