@@ -1,4 +1,6 @@
-package main
+//go:build unix
+
+package cli
 
 import (
 	"context"
@@ -35,8 +37,8 @@ import (
 type place struct {
 	t    *testing.T
 	etcd *etcdnode.Node
-	own  certificates
-	tls  *tls.Config // for both ends
+	own  struct{ ca, cert, key string } // PEM files
+	tls  *tls.Config                    // for both ends
 }
 
 func newPlace(t *testing.T) *place {
@@ -86,10 +88,14 @@ func (p *place) certify() {
 	}
 	p.own.cert, p.own.key = write("tls.crt", "CERTIFICATE", cert), write("tls.key", "PRIVATE KEY", private)
 	p.own.ca = p.own.cert
-	if p.tls, err = p.own.config(); err != nil {
+	pair, err := tls.LoadX509KeyPair(p.own.cert, p.own.key)
+	if err != nil {
 		p.t.Fatal(err)
 	}
-	p.tls.ClientCAs, p.tls.ClientAuth = p.tls.RootCAs, tls.RequireAndVerifyClientCert
+	roots := x509.NewCertPool()
+	roots.AddCert(pair.Leaf)
+	p.tls = &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: roots, ClientCAs: roots,
+		ClientAuth: tls.RequireAndVerifyClientCert}
 }
 
 // service says its replica's name in one method, which is what no service should.
