@@ -73,14 +73,10 @@ var layers = []layer{
 		"a whole cluster in one process"},
 	{"internal/testutil/fakedisk", []string{"journal"},
 		"a journal for tests in fake time"},
-	{"test/modelcheck", []string{"orderstate"},
-		"drives the protocol's state as a runtime would, and nothing else"},
 	{"internal/testutil/testservice", []string{".", "proto/understudy/v1"},
 		"services of tests, whose handlers call what users' handlers call"},
 	{"internal/turn", []string{"orderstate"},
 		"what a turn's context holds, an orderNum among it: handlers and replicas meet here"},
-	{"tools", nil,
-		"it reads the library, and is none of it"},
 	{"internal", nil,
 		"a helper is a leaf: what needs a layer of ours belongs in a layer, with a row here"},
 }
@@ -112,7 +108,7 @@ var bans = []ban{
 	{imports: []string{"go.etcd.io/etcd/client/v3/concurrency"}, tests: true,
 		why: "its Election can lead without a lease (etcd#19597) and forget its key (etcd#22123)"},
 	{imports: []string{"go.etcd.io/etcd/server", "go.etcd.io/etcd/tests"}, tests: true,
-		why: "an embedded etcd costs users 40 modules: examples, bench and e2e have modules of their own"},
+		why: "an embedded etcd costs users 40 modules: examples, bench and test have modules of their own"},
 }
 
 // standardOnly names the folders that import the standard library only.
