@@ -1,12 +1,11 @@
-# `make generate`: the code lies beside its .proto. Both plugins are built from
-# tools/gen, so that their versions are pinned by its go.mod.
+# make generate writes the code next to each .proto file. tools/go.mod pins the plugins.
 version: v2
 inputs:
   - directory: proto
 plugins:
-  - local: [go, tool, -modfile=tools/gen/go.mod, protoc-gen-go]
+  - local: [go, tool, -modfile=tools/go.mod, protoc-gen-go]
     out: proto
     opt: paths=source_relative
-  - local: [go, tool, -modfile=tools/gen/go.mod, protoc-gen-go-grpc]
+  - local: [go, tool, -modfile=tools/go.mod, protoc-gen-go-grpc]
     out: proto
     opt: paths=source_relative

@@ -10,6 +10,6 @@ lint:
     - SERVICE_SUFFIX
 breaking:
   use:
-    # What must not break is what two processes of different versions say to
-    # each other. Names in the generated code are free until v1.0.0.
+    # Different versions must stay compatible on the wire. Names in the generated
+    # code may change until v1.0.0.
     - WIRE

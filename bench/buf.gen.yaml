@@ -3,9 +3,9 @@ version: v2
 inputs:
   - directory: .
 plugins:
-  - local: [go, tool, -modfile=../tools/gen/go.mod, protoc-gen-go]
+  - local: [go, tool, -modfile=../tools/go.mod, protoc-gen-go]
     out: .
     opt: paths=source_relative
-  - local: [go, tool, -modfile=../tools/gen/go.mod, protoc-gen-go-grpc]
+  - local: [go, tool, -modfile=../tools/go.mod, protoc-gen-go-grpc]
     out: .
     opt: paths=source_relative

@@ -1,11 +1,10 @@
 #!/usr/bin/env bash
-# Compares proto/ with what others already run, by buf breaking. Its arguments
-# are the command that runs buf.
+# Checks proto/ for changes that break wire compatibility. The arguments are the command that
+# runs buf.
 #
-# What others run is BREAKING_AGAINST if set; else where HEAD left main (or
-# origin/main); else, on main itself, the last release; else, before there is
-# one, the commit before HEAD. A commit since then with a line "Breaks-Wire: why"
-# says that the break is meant.
+# The baseline is the first of these that exists: BREAKING_AGAINST, the commit at which HEAD
+# branched from main, the latest release, the parent of HEAD. The check is skipped if a commit
+# after the baseline has the trailer "Breaks-Wire: reason".
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -36,20 +35,20 @@ base() {
 	commit "$ref" || true
 }
 
-[ -n "$(find proto -name '*.proto' 2>/dev/null)" ] || skip "no .proto here"
+[ -n "$(find proto -name '*.proto' 2>/dev/null)" ] || skip "no .proto files"
 against=$(base)
-[ -n "$against" ] || skip "this commit has none before it"
+[ -n "$against" ] || skip "HEAD has no parent"
 old=$(mktemp -d)
 trap 'rm -rf "$old"' EXIT
 [ -n "$(git ls-tree -r --name-only "$against" proto | grep '\.proto$' || true)" ] ||
 	skip "no .proto in $(git rev-parse --short "$against")"
-meant=$(git log -1 --format='%h %(trailers:key=Breaks-Wire,separator=%x2C)' --grep '^Breaks-Wire: ' "$against..HEAD")
-[ -z "$meant" ] || skip "$meant"
-# A plain copy, and not buf's own git input, works in linked worktrees too.
+waiver=$(git log -1 --format='%h %(trailers:key=Breaks-Wire,separator=%x2C)' --grep '^Breaks-Wire: ' "$against..HEAD")
+[ -z "$waiver" ] || skip "$waiver"
+# Use a copy, because buf's git input does not work in linked worktrees.
 git archive "$against" proto | tar -x -C "$old"
 cp buf.yaml "$old"
 "$@" breaking --against "$old" || {
 	echo "breaking: compared with $(git log -1 --format='%h (%s)' "$against")." \
-		"If the break is meant, end the commit's message with the line: Breaks-Wire: why" >&2
+		"If the break is intended, end the commit message with: Breaks-Wire: reason" >&2
 	exit 1
 }

@@ -1,11 +1,10 @@
 #!/usr/bin/env bash
-# Generates the code of proto/ into a temporary directory and compares it with
-# what lies in the tree. Its arguments are the command that runs buf.
+# Fails if the generated code in proto/ is out of date. The arguments are the command that runs buf.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 if [ -z "$(find proto -name '*.proto' 2>/dev/null)" ]; then
-	echo "check-generated: skipped: no .proto here"
+	echo "check-generated: skipped: no .proto files"
 	exit 0
 fi
 tmp=$(mktemp -d)
@@ -14,6 +13,6 @@ mkdir "$tmp/tree" "$tmp/generated"
 find proto -name '*.pb.go' -print0 | tar -c --null -T - | tar -x -C "$tmp/tree"
 "$@" generate -o "$tmp/generated"
 if ! diff -ruN "$tmp/tree" "$tmp/generated"; then
-	echo "check-generated: the generated code isn't current: run make generate"
+	echo "check-generated: the generated code is out of date; run make generate"
 	exit 1
 fi

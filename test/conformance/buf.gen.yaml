@@ -1,4 +1,4 @@
-# The code of the runner's .proto files, which its module has. It isn't committed: they aren't ours.
+# Generates code from the runner's .proto files. They are third-party, so it is not committed.
 version: v2
 managed:
   enabled: true
@@ -6,9 +6,9 @@ managed:
     - file_option: go_package_prefix
       value: github.com/understudy-rpc/understudy/test/conformance/generated
 plugins:
-  - local: [go, tool, -modfile=tools/gen/go.mod, protoc-gen-go]
+  - local: [go, tool, -modfile=tools/go.mod, protoc-gen-go]
     out: test/conformance/generated
     opt: paths=source_relative
-  - local: [go, tool, -modfile=tools/gen/go.mod, protoc-gen-go-grpc]
+  - local: [go, tool, -modfile=tools/go.mod, protoc-gen-go-grpc]
     out: test/conformance/generated
     opt: paths=source_relative

@@ -1,3 +1,5 @@
+// This is a separate module because it only builds after run.sh has generated its protobuf code,
+// and because the runner has many dependencies.
 module github.com/understudy-rpc/understudy/test/conformance
 
 go 1.26.0

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Runs connect's conformance runner. Its arguments are the command that runs buf.
+# Runs the Connect conformance suite. The arguments are the command that runs buf.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-go -C test/conformance mod download connectrpc.com/conformance # else it has no folder yet
+go -C test/conformance mod download connectrpc.com/conformance # go list needs the directory
 module=$(go -C test/conformance list -m -f '{{.Dir}}' connectrpc.com/conformance)
 trap 'rm -rf test/conformance/generated' EXIT
 "$@" generate --template test/conformance/buf.gen.yaml "$module/proto"
@@ -18,7 +18,7 @@ run() {
 }
 run --known-failing 'Deadline Propagation/**'
 
-# These two are for a client alone, and for a server alone, and need nothing of the other side.
+# These suites are marked client-only and server-only, but also work with both sides under test.
 for suite in client_cancellation server_empty; do
 	sed '/^mode:/d' "$module/internal/app/connectconformance/testsuites/data/$suite.yaml" >"$tmp/$suite.yaml"
 done

@@ -1,4 +1,4 @@
-// Package monitoring checks the alerts and the dashboard of docs/monitoring, by Prometheus' own
-// parser and engine, and against what the greeter shows. It is a module of its own, so that nobody
-// else requires Prometheus; its tests are run by make monitoring.
+// Package monitoring checks the alerts and the dashboard in docs/monitoring with the Prometheus
+// parser and query engine, against the metrics that the greeter exports. Run it with make
+// monitoring.
 package monitoring

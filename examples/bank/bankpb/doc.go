@@ -3,4 +3,4 @@
 package bankpb
 
 // buf finds its template and its module in the folder above.
-//go:generate sh -c "cd .. && go tool -modfile=../../tools/buf/go.mod buf generate"
+//go:generate sh -c "cd .. && go tool -modfile=../../tools/buf.mod buf generate"

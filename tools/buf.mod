@@ -1,4 +1,6 @@
-module github.com/understudy-rpc/understudy/tools/buf
+// buf is pinned separately so that its many dependencies do not constrain the other tools.
+// To upgrade it: go -C tools get -modfile=buf.mod -tool github.com/bufbuild/buf/cmd/buf@VERSION
+module github.com/understudy-rpc/understudy/tools
 
 go 1.26.7
 

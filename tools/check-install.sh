@@ -1,0 +1,97 @@
+#!/usr/bin/env bash
+# Checks that users can install PUBLIC_MODULES. Usage: make check-install
+#
+# It releases HEAD in a temporary repository, serves the tags from a file:// module proxy, and runs
+# each install command in an empty directory. Then it cross-compiles the modules for PLATFORMS, a
+# list of GOOS/GOARCH pairs that may be empty. Uncommitted changes are not checked.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+platforms=${PLATFORMS-darwin/arm64 windows/amd64}
+root=$(go list -m)
+cache=$(go env GOMODCACHE)
+tmp=$(mktemp -d)
+
+# The check uses the normal module cache, so that dependencies are not downloaded or compiled again.
+# A unique version ensures that the modules under test cannot come from that cache.
+version=v0.0.1-check.$(date +%s).$$
+
+cleanup() {
+	rm -rf "$tmp"
+	for dir in $PUBLIC_MODULES; do
+		module=$root/$dir
+		module=${module%/.}
+		[ ! -d "$cache/$module@$version" ] || chmod -R u+w "$cache/$module@$version"
+		# The go command rebuilds the list of cached versions on its next download.
+		rm -rf "${cache:?}/$module@$version" "$cache/cache/download/$module/@v/"{"$version".*,list}
+	done
+}
+trap cleanup EXIT
+
+run() {
+	echo "check-install: $*"
+	"$@" >"$tmp/log" 2>&1 || {
+		cat "$tmp/log" >&2
+		exit 1
+	}
+}
+
+# Make a trial release, ignoring the user's git hooks and signing configuration.
+mkdir "$tmp/repo"
+git archive HEAD | tar -x -C "$tmp/repo"
+cd "$tmp/repo"
+export GIT_CONFIG_GLOBAL=/dev/null GIT_CONFIG_NOSYSTEM=1 GOWORK=off
+git init --quiet
+git config user.name check-install
+git config user.email check-install@example.com
+git add --all --force
+git commit --quiet --message snapshot
+run tools/release.sh "$version"
+
+# Publish each tag. A module's archive excludes the modules nested in it.
+modules=()
+for dir in $PUBLIC_MODULES; do
+	module=$root/$dir tree=$dir/$version:$dir
+	[ "$dir" != . ] || module=$root tree=$version
+	modules+=("$module")
+	paths=(.)
+	for file in $(git ls-tree -r --name-only "$tree" | grep '/go\.mod$'); do
+		paths+=(":(exclude)${file%/go.mod}")
+	done
+	out=$tmp/proxy/$module/@v
+	mkdir -p "$out"
+	echo "$version" >"$out/list"
+	echo "{\"Version\": \"$version\"}" >"$out/$version.info"
+	git show "$(git rev-parse "$tree"):go.mod" >"$out/$version.mod"
+	git archive --prefix "$module@$version/" --output "$out/$version.zip" "$tree" "${paths[@]}"
+done
+
+# Third-party modules still come from the configured proxy.
+upstream=$(go env GOPROXY)
+GONOSUMDB=$root,$(go env GONOSUMDB)
+export GOPROXY=file://$tmp/proxy,${upstream%,direct} GONOPROXY=none GONOSUMDB GOBIN=$tmp/bin
+
+# Each command gets its own module, so that it cannot rely on an earlier go get.
+for module in "${modules[@]}"; do
+	cd "$(mktemp -d "$tmp/user.XXXXXX")"
+	if [[ $module == "$root"/cmd/* ]]; then
+		run go install "$module@$version"
+		run "$GOBIN/${module##*/}" --help
+	else
+		go mod init example.com/user 2>/dev/null
+		run go get "$module@$version"
+		# -mod=mod adds the checksums that go mod tidy would add for the module's other packages.
+		run go build -mod=mod "$module/..."
+	fi
+done
+
+# One module requires all of them here, so that shared dependencies compile once per platform.
+if [ -n "$platforms" ]; then
+	cd "$(mktemp -d "$tmp/user.XXXXXX")"
+	go mod init example.com/user 2>/dev/null
+	run go get "${modules[@]/%/@$version}"
+	for platform in $platforms; do
+		run env GOOS="${platform%/*}" GOARCH="${platform#*/}" CGO_ENABLED=0 go build -mod=mod "$root/..."
+	done
+fi
+echo "check-install: ok"
