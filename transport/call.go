@@ -71,7 +71,7 @@ func (c *client) invoke(
 	r.message, r.response, r.conn, r.invoker, r.opts = req, resp, conn, invoker, opts
 	r.Method, r.Level, r.ReadOnly = method, c.levelOf(opts), wire.ReadOnly(method)
 	r.SeqNum, r.In, r.Again, r.Queued = as.seqNum, as.in, as.again, as.queued
-	r.OneWay, r.Nested = as.oneWay, as.nested
+	r.OneWay, r.Nested, r.FanOut = as.oneWay, as.nested, c.cfg.fanOut
 	limits := limitsOf(opts, config.MaxReqSize, config.MaxRespSize)
 	if err := r.encode(limits); err != nil {
 		return err

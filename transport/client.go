@@ -33,8 +33,8 @@ type client struct {
 
 	mu      sync.Mutex // guards what follows
 	store   io.Closer
-	trust   *trust.Store                  // nil until opened
-	groups  map[spokenFor]*source.Speaker // whose primaries this process has
+	trust   *trust.Store                 // nil until opened
+	groups  map[spokenFor]*source.Source // whose primaries this process has
 	listing listing
 	redials *redials // of all who share the store
 }
@@ -231,7 +231,7 @@ type spokenFor struct {
 }
 
 // speaksFor returns the source that speaks for a group which this process leads: until it doesn't.
-func (c *client) speaksFor(d turn.Doing, at source.Session) *source.Speaker {
+func (c *client) speaksFor(d turn.Doing, at source.Session) *source.Source {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	key := spokenFor{d.Reign, d.On}
@@ -244,9 +244,9 @@ func (c *client) speaksFor(d turn.Doing, at source.Session) *source.Speaker {
 		cancel()
 		return speaker
 	}
-	speaker.Source.Trust(c.trust)
+	speaker.Trust(c.trust)
 	if c.groups == nil {
-		c.groups = map[spokenFor]*source.Speaker{}
+		c.groups = map[spokenFor]*source.Source{}
 	}
 	c.groups[key] = speaker
 	context.AfterFunc(d.Reign, func() {
@@ -256,7 +256,7 @@ func (c *client) speaksFor(d turn.Doing, at source.Session) *source.Speaker {
 		delete(c.groups, key)
 	})
 	trusted := c.trust
-	c.work.Go(func() { c.follow(ctx, speaker.Source, trusted) })
+	c.work.Go(func() { c.follow(ctx, speaker, trusted) })
 	return speaker
 }
 
@@ -266,7 +266,7 @@ func (c *client) sources() []*source.Source {
 	defer c.mu.Unlock()
 	all := []*source.Source{c.source}
 	for _, speaker := range c.groups {
-		all = append(all, speaker.Source)
+		all = append(all, speaker)
 	}
 	return all
 }

@@ -35,6 +35,7 @@ type config struct {
 	log           *logs.Logger
 	elapsed       clock.Clock
 	monitor       *Monitor
+	fanOut        bool
 	fromTurns     bool            // calls must be handlers'
 	shares        bool            // calls, a stream
 	watchers      []stats.Handler // of those calls
@@ -138,6 +139,14 @@ func WithUnreplicated(services ...string) Option {
 		}
 	}
 }
+
+// WithFanOut makes the client send every ordered request to every replica itself (FIG. 8).
+//
+// By default, a client that makes fewer than 1,000 calls per second (10,000 at Stable) soon sends
+// its requests to the primary only, which relays them to the backups in batches. The guarantees are
+// the same either way. Fanning out saves the primary's outgoing bandwidth, but costs the group more
+// CPU when there are many low-rate clients.
+func WithFanOut() Option { return func(c *config) { c.fanOut = true } }
 
 // FromTurns refuses calls whose context isn't that of a handler's turn, with FailedPrecondition. It
 // is for a ClientConn that only handlers of a replicated service use: a call that they make with

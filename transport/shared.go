@@ -63,7 +63,7 @@ func (r *request) share(ctx context.Context, c *client) {
 	if !shares {
 		return
 	}
-	if len(c.cfg.watchers) > 0 && c.source.Stats().TakesCalls {
+	if len(c.cfg.watchers) > 0 && c.source.CanMultiplex() {
 		ctx = r.watched.begins(ctx, c.cfg.watchers, &stats.RPCTagInfo{FullMethodName: r.Method, FailFast: failFast},
 			r.message, len(r.Message))
 	}

@@ -79,7 +79,8 @@ func (c *client) streaming(
 	if _, ok := ctx.Deadline(); !ok && c.cfg.giveUp > 0 { // while no replica carries the call
 		s.giveUp = time.AfterFunc(c.cfg.giveUp, func() { s.cancel(errGaveUp) })
 	}
-	s.request = source.Request{Method: method, Level: c.levelOf(opts), ReadOnly: wire.ReadOnly(method)}
+	s.request = source.Request{Method: method, Level: c.levelOf(opts), ReadOnly: wire.ReadOnly(method),
+		FanOut: c.cfg.fanOut}
 	err := c.connect(s.ctx, conn)
 	if err == nil { // the service config is known
 		c.life.call()

@@ -58,7 +58,7 @@ func (c *client) inTurn(
 			at := sessionOf(d.At)
 			speaker := c.speaksFor(d, at)
 			o.Err = c.invoke(ctx, method, req, resp, conn, invoker, opts,
-				caller{source: speaker.Source, seqNum: d.At.Calls, in: at, again: d.Again})
+				caller{source: speaker, seqNum: d.At.Calls, in: at, again: d.Again})
 			o.Ended, o.Unheard = !speaker.Has(at), o.Err == errUnheard
 		}
 	})

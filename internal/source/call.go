@@ -9,8 +9,11 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// askAfter is how long a reply has waited under R1 when this source asks.
-const askAfter = 5 * time.Millisecond
+// This file follows one unary call from top to bottom:
+//
+//	Call → begin → prepare → carrier.roundTrip → decide → return, or retry
+//
+// A streaming call takes the same path; its round trip lasts as long as its RPC.
 
 // An Attempt carries a request to a replica.
 type Attempt interface {
@@ -28,9 +31,6 @@ func (src *Source) Call(ctx context.Context, r *Request, a Attempt) error {
 		k, err := src.begin(ctx, r, reads, &first)
 		if err != nil {
 			return err
-		}
-		if r.Queued != nil && (first.shared || first.ctx == nil) { // else the attempt says it
-			r.Queued()
 		}
 		switch v, err := k.run(a, &first); v {
 		case verdictMove:
@@ -65,9 +65,7 @@ func (src *Source) begin(ctx context.Context, r *Request, reads bool, first *pre
 		if k != nil || err != nil {
 			return k, err
 		}
-		if r.Queued != nil {
-			r.Queued()
-		}
+		r.notifyQueued()
 		if err := src.awaitEntrance(ctx, until, r.Again); err != nil {
 			src.giveUp(&p)
 			return nil, err
@@ -121,50 +119,87 @@ func (src *Source) enter(ctx context.Context, r *Request, reads bool, p *place, 
 	if r.OneWay != nil {
 		src.oneWay.bind(k)
 	}
-	if first.shared = s.shares(k); !first.shared {
-		k.prepare(first)
-	}
+	k.prepare(first, true)
 	return k, until, nil
 }
 
-// awaitEntrance waits. It fails when the call ends first, which maybe was made before.
-func (src *Source) awaitEntrance(ctx context.Context, until entrance, maybe bool) error {
-	var after <-chan time.Time
-	if until.after > 0 {
-		after = time.After(until.after)
-	}
-	select {
-	case <-until.opens:
-	case <-until.changed:
-	case <-until.refused:
-		if !maybe {
-			return errorf(Down, "understudy: nothing was sent: %s", src.why())
-		}
-	case <-after:
-	case <-src.ctx.Done():
-		return ErrClosed
-	case <-ctx.Done():
-		why := "too much is outstanding on the connection, or a call that may end its replica is alone there"
-		if !until.full {
-			why = src.why()
-		}
-		return errEnded(maybe, why)
-	}
-	return nil
+// A carrier takes one attempt to the primary and brings back the reply.
+type carrier interface {
+	// roundTrip blocks until the attempt ends and returns its verdict. The caller must not hold the
+	// lock. p is passed by value so that it stays off the heap.
+	roundTrip(k *call, a Attempt, p prepared) verdict
 }
 
-// why is problem, for a call that ends.
-func (src *Source) why() string {
-	src.mu.Lock()
-	defer src.mu.Unlock()
-	return src.problem()
+type (
+	rpc struct{} // carries an attempt as an RPC of its own
+	mux struct{} // multiplexes an attempt on the session's stream
+)
+
+// prepared is an attempt whose carrier has been chosen.
+type prepared struct {
+	carrier carrier // nil if there is no primary or the session has ended
+
+	// Set for rpc only.
+	ctx     context.Context
+	replica string
+	header  wire.Header
 }
 
-// giveUp is for a call that doesn't begin.
-func (src *Source) giveUp(p *place) {
-	src.mu.Lock()
-	defer src.mu.Unlock()
-	p.leave()
+// prepare chooses the carrier of the next attempt. Only the first attempt can be multiplexed,
+// because the session's stream sends each frame once, in seqNum order.
+func (k *call) prepare(p *prepared, first bool) {
+	src := k.session.of
+	switch l := src.toPrimary(); {
+	case first && k.canMultiplex(l):
+		p.carrier = mux{}
+		k.prepareMux(l)
+	case k.session.over == nil && !src.primary.IsZero():
+		p.carrier = rpc{}
+		k.prepareRPC(p)
+	default:
+		p.carrier = nil
+	}
+}
+
+// canMultiplex reports whether the call can use l, the link to the primary, which may be nil.
+func (k *call) canMultiplex(l *Link) bool {
+	return k.Shares != nil && !k.reads() && len(k.Message) <= wire.MaxInMessage && len(k.session.suspects) == 0 &&
+		l != nil && l.session == k.session && l.takesCalls && l.sender.answer == 0 && l.cursor.isFlushed()
+}
+
+// prepareMux queues the call's frame on l.
+func (k *call) prepareMux(l *Link) {
+	if deadline, ok := k.ctx.Deadline(); ok {
+		k.retained.frame.TimeoutUs = uint64(max(time.Until(deadline)/time.Microsecond, 1))
+	}
+	k.retained.frame.After = k.predecessor()
+	k.try = try{epoch: k.session.source.Epoch(), link: l}
+	k.wake = make(chan struct{}, 1)
+	k.attempted()
+	l.sender.hurry()
+}
+
+// prepareRPC builds the context and the header of an attempt that is its own RPC (FIG. 8).
+func (k *call) prepareRPC(p *prepared) {
+	s := k.session
+	src := s.of
+	p.ctx, k.try.cancel = context.WithCancel(k.ctx)
+	p.replica = src.primary.Name
+	k.try.epoch, k.try.cut = s.source.Epoch(), false
+	k.attempted()
+	p.header = wire.Header{
+		Session: orderstate.Session(s.number), SeqNum: orderstate.SeqNum(k.seqNum), DestEpoch: k.try.epoch,
+		Outstanding: orderstate.SeqNum(k.outstanding), Level: k.level, Token: s.token,
+		After: wire.Distance(k.predecessor()),
+	}
+	if src.speaksIn == 0 { // else the next process in this session may hold less (N3)
+		held := s.source.HeldUpTo()
+		p.header.HeldUpTo, p.header.DestOrderInfo = held, s.envelopes(held)
+	}
+	p.header.PassOn = s.frames.isRelayed(k.seqNum)
+	if k.stream != nil {
+		p.header.Streamed = &wire.Streamed{Part: pb.Part_PART_OPEN, Accepted: k.stream.heard}
+	}
 }
 
 // run makes attempts, of which the first is prepared, until one decides. verdictMove and
@@ -182,30 +217,19 @@ func (k *call) run(a Attempt, p *prepared) (v verdict, err error) {
 	return v, err
 }
 
-// abandon ends a call whose goroutine doesn't come back.
-func (k *call) abandon() {
-	k.session.of.mu.Lock()
-	defer k.session.of.mu.Unlock()
-	k.stop()
-	k.dropWaiting()
-	k.leave(endAbandoned)
-}
-
+// attempts is the retry loop.
 func (k *call) attempts(a Attempt, p *prepared) (verdict, error) {
 	src := k.session.of
 	pause := Pauses{Base: 5 * time.Millisecond, Max: 100 * time.Millisecond, spread: spread(k.session.nonce, k.seqNum)}
 	for made := 0; ; k.next(p) {
 		v := verdictRetry
-		if p.shared {
-			p.shared = false
-			made++
-			v = k.session.awaitShared(k)
-		} else if p.ctx != nil {
+		if p.carrier != nil {
 			if made++; made > 1 {
 				src.counts.reissued.Add(1)
 			}
-			sent := src.elapsed()
-			v = k.arrived(a.Invoke(p.ctx, p.replica, p.header), sent, p.replica)
+			v = p.carrier.roundTrip(k, a, *p)
+		} else {
+			k.notifyQueued()
 		}
 		if v == verdictWait {
 			v = k.await()
@@ -246,6 +270,47 @@ func (k *call) attempts(a Attempt, p *prepared) (verdict, error) {
 	}
 }
 
+// next prepares another attempt.
+func (k *call) next(p *prepared) {
+	k.session.of.mu.Lock()
+	defer k.session.of.mu.Unlock()
+	k.prepare(p, false)
+}
+
+// roundTrip waits for Link.answered, which processes the replies of a batch under one lock.
+func (mux) roundTrip(k *call, _ Attempt, _ prepared) verdict {
+	s := k.session
+	k.notifyQueued()
+	select {
+	case <-k.wake:
+		if k.handed {
+			return verdictAccept
+		}
+	case <-k.ctx.Done():
+	case <-s.of.ctx.Done():
+	}
+	s.of.mu.Lock()
+	defer s.of.mu.Unlock()
+	switch l := k.try.link; {
+	case k.handed:
+		return verdictAccept
+	case l != nil: // nothing has come
+		if s.withdraw(k); l.hasSent(k) {
+			l.sender.cancelled = append(l.sender.cancelled, k.seqNum)
+			l.sender.notify()
+		}
+		return verdictEnded
+	case k.verdict == verdictAccept: // it was held
+		k.accepts()
+	}
+	return k.verdict
+}
+
+func (rpc) roundTrip(k *call, a Attempt, p prepared) verdict {
+	sent := k.session.of.elapsed()
+	return k.arrived(a.Invoke(p.ctx, p.replica, p.header), sent, p.replica)
+}
+
 // arrived is FIG. 9, whether or not the reply will be accepted, and then the first judgement of it.
 func (k *call) arrived(a Arrival, sent time.Duration, from string) verdict {
 	s := k.session
@@ -277,21 +342,55 @@ func (k *call) arrived(a Arrival, sent time.Duration, from string) verdict {
 			k.reply.sent, k.reply.ticked = src.ticks.when(a.Header.Tick), true
 		}
 	}
-	k.verdict = k.judge(&a)
-	switch k.verdict {
-	case verdictWait:
-		k.holds()
-	case verdictAccept:
-		k.accepts()
-	}
-	return k.verdict
+	return k.apply(k.judge(&a))
 }
 
-// next prepares another attempt.
-func (k *call) next(p *prepared) {
-	k.session.of.mu.Lock()
-	defer k.session.of.mu.Unlock()
-	k.prepare(p)
+// decide is R1, R1b, R9 and R10 for the reply that the call holds.
+func (k *call) decide(now time.Duration) verdict {
+	h, s := k.reply.header, k.session
+	// R10. An interceptor's own answer, which had no turn, has no authority either.
+	left := time.Duration(h.AuthorityUs) * time.Microsecond
+	if k.reply.ticked {
+		left -= left / driftPart // it counts from a tick (S11)
+	}
+	if (left > 0 || h.OrderNum > 0) && now-k.reply.sent >= left {
+		s.of.counts.expired.Add(1)
+		return verdictRetry
+	}
+	switch s.source.Accept(orderstate.Reply{
+		Epoch: h.SourceEpoch, OrderNum: h.OrderNum, Number: h.RequiredSet, Stable: k.isStable(),
+	}) {
+	case orderstate.Accept:
+		if uint64(s.source.Epoch()) >= s.of.group.minEpoch {
+			return verdictAccept
+		}
+	case orderstate.Drop:
+		s.of.counts.fenced.Add(1)
+		return verdictRetry
+	}
+	if s.over != nil { // nothing more will be learnt on this session
+		k.reply = reply{err: endOf(s.number, s.over)}
+		return verdictUnknown
+	}
+	return verdictWait
+}
+
+// apply records v, accepts or holds the reply accordingly, and returns v.
+func (k *call) apply(v verdict) verdict {
+	switch k.verdict = v; v {
+	case verdictAccept:
+		k.accepts()
+	case verdictWait:
+		k.holds()
+	}
+	return v
+}
+
+// accepts hands over what the call holds: its reply, or something that a streaming call has said.
+func (k *call) accepts() {
+	if k.stream == nil || !k.stream.hears(k.reply.header) {
+		k.leave(endAccepted)
+	}
 }
 
 // end ends the call with another verdict than verdictAccept.
@@ -301,158 +400,11 @@ func (k *call) end(how ending) {
 	k.leave(how)
 }
 
-// await holds a reply until there is a verdict (R1, R1b), or the call ends.
-func (k *call) await() verdict {
-	timer := time.NewTimer(askAfter)
-	defer timer.Stop()
-	for {
-		late, over := false, false
-		select {
-		case <-k.wake:
-		case <-timer.C:
-			late = true
-			timer.Reset(askEvery)
-		case <-k.ctx.Done():
-			over = true
-		case <-k.session.of.ctx.Done():
-			over = true
-		}
-		if v := k.look(late, over); v != verdictWait {
-			return v
-		}
-	}
-}
-
-// look says what became of the reply that is held. late: ask for what it waits for.
-func (k *call) look(late, over bool) verdict {
-	s := k.session
-	s.of.mu.Lock()
-	defer s.of.mu.Unlock()
-	if k.verdict == verdictWait {
-		now := s.of.elapsed()
-		switch k.verdict = k.decide(now); {
-		case k.verdict != verdictWait:
-		case over:
-			k.verdict = verdictEnded
-		default:
-			if late {
-				s.ask(k.reply.header.OrderNum, now)
-			}
-			return verdictWait
-		}
-		k.dropWaiting()
-	}
-	if k.verdict == verdictAccept {
-		k.accepts()
-	}
-	return k.verdict
-}
-
-// pause waits until another attempt may do better: at once in another epoch, else after a change,
-// or a while.
-func (k *call) pause(b *Pauses) verdict {
-	src := k.session.of
-	v, changed := k.mayRetry()
-	switch {
-	case v != verdictRetry:
-		return v
-	case changed == nil:
-		b.Reset()
-		return verdictRetry
-	}
-	timer := time.NewTimer(b.Next())
-	defer timer.Stop()
-	select {
-	case <-changed:
-		b.Reset()
-	case <-timer.C:
-	case <-k.ctx.Done():
-		return verdictEnded
-	case <-src.ctx.Done():
-		return verdictEnded
-	}
-	return verdictRetry
-}
-
-// mayRetry says whether there may be another attempt: at once, or after what it returns.
-func (k *call) mayRetry() (v verdict, after <-chan struct{}) {
-	s := k.session
-	src := s.of
-	src.mu.Lock()
-	defer src.mu.Unlock()
-	switch {
-	case s.over != nil && !k.maybe && (isUnknownSession(s.over) || k.OneWay != nil):
-		return verdictMove, nil
-	case s.over != nil:
-		k.reply = reply{err: endOf(s.number, s.over)}
-		return verdictUnknown, nil
-	}
-	if down := src.unavailable(); down != nil && !k.maybe && k.OneWay == nil {
-		k.reply = reply{err: down}
-		return verdictRefused, nil
-	}
-	if k.stream != nil && k.reads() && !k.stream.reopens() {
-		k.reply = reply{err: errCantGoOn(k.Method)}
-		return verdictUnknown, nil
-	}
-	if !src.primary.IsZero() && s.source.Epoch() != k.try.epoch {
-		return verdictRetry, nil
-	}
-	return verdictRetry, src.changed
-}
-
-// suspected holds a call back with which two primaries have died, until it is alone.
-func (k *call) suspected() verdict {
-	src := k.session.of
-	for {
-		src.mu.Lock()
-		v := k.suspect()
-		changed := src.changed
-		src.mu.Unlock()
-		if v != verdictWait {
-			return v
-		}
-		select {
-		case <-changed:
-		case <-k.ctx.Done():
-		case <-src.ctx.Done():
-		}
-		if k.ctx.Err() != nil || src.ctx.Err() != nil {
-			return verdictEnded
-		}
-	}
-}
-
-// prepared is an attempt that is to be made.
-type prepared struct {
-	shared  bool            // on the session's stream, where it is already
-	ctx     context.Context // nil: none, without a primary, or session
-	replica string
-	header  wire.Header
-}
-
-// prepare prepares an attempt: FIG. 8.
-func (k *call) prepare(p *prepared) {
-	s := k.session
-	src := s.of
-	if p.ctx = nil; s.over != nil || src.primary.IsZero() {
-		return
-	}
-	p.ctx, k.try.cancel = context.WithCancel(k.ctx)
-	p.replica = src.primary.Name
-	k.try.epoch, k.try.cut = s.source.Epoch(), false
-	k.attempted()
-	p.header = wire.Header{
-		Session: orderstate.Session(s.number), SeqNum: orderstate.SeqNum(k.seqNum), DestEpoch: k.try.epoch,
-		Outstanding: orderstate.SeqNum(k.outstanding), Level: k.level, Token: s.token,
-		After: wire.Distance(k.predecessor()),
-	}
-	if src.speaksIn == 0 { // else the next process in this session may hold less (N3)
-		held := s.source.HeldUpTo()
-		p.header.HeldUpTo, p.header.DestOrderInfo = held, s.envelopes(held)
-	}
-	p.header.PassOn = k.seqNum > s.frames.toAll
-	if k.stream != nil {
-		p.header.Streamed = &wire.Streamed{Part: pb.Part_PART_OPEN, Accepted: k.stream.heard}
-	}
+// abandon ends a call whose goroutine doesn't come back.
+func (k *call) abandon() {
+	k.session.of.mu.Lock()
+	defer k.session.of.mu.Unlock()
+	k.stop()
+	k.dropWaiting()
+	k.leave(endAbandoned)
 }

@@ -46,7 +46,7 @@ func (c *cursor) take(f *frames, toPrimary *orderstate.Source) (msgs []*pb.Attac
 			return msgs, false
 		case toPrimary != nil:
 			return c.issue(f, toPrimary)
-		case c.next > f.toAll:
+		case f.isRelayed(c.next):
 			return msgs, true
 		}
 		if r.frame == nil {

@@ -42,13 +42,9 @@ type frames struct {
 	base uint64 // the seqNum of list[0]
 	list []*retained
 	mark uint64 // every seqNum up to here has its reply handed over, or was abandoned
-	// Up to here they go to every replica; the primary passes on what is above (R17).
-	toAll uint64
-	pace  pace
-	// unshown: a call was passed on at Stable since the backups were asked whether they hear.
-	unshown bool
-	bytes   int
-	most    int // bytes
+	relay
+	bytes int
+	most  int // bytes
 	// flying is how many of list have unary calls.
 	flying int
 	// accepted and not known stable, lowest orderNum first.

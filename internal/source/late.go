@@ -1,7 +1,6 @@
 package source
 
 import (
-	"slices"
 	"time"
 )
 
@@ -64,20 +63,6 @@ func (src *Source) lookForLate() {
 			l.renew()
 		}
 	}
-}
-
-// asksAll says whether the backups are asked, too. At Stable a call would wait for one that doesn't
-// hear, and no frame shows that while the primary passes calls on (R17). So they are asked when a
-// call is late, and once there was none for a while, until all have answered.
-func (l *late) asksAll(s *session, some, late bool) bool {
-	f := &s.frames
-	quiet := !some && f.next() == l.next
-	l.next = f.next()
-	if f.unshown && (late || quiet) {
-		f.unshown = false
-		return true
-	}
-	return slices.ContainsFunc(s.of.links, func(l *Link) bool { return l.hailed != 0 && !l.isPrimary() })
 }
 
 // someLate says whether attempts are under way, and whether one of them is late.

@@ -3,7 +3,6 @@ package source
 import (
 	"time"
 
-	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -18,27 +17,6 @@ func (l *Link) enqueued(urgent bool) {
 	if l.up && !l.isPrimary() {
 		l.sender.enqueued(urgent)
 	}
-}
-
-// toAll lets a session's frames up to one go to every replica, if they don't yet (R17).
-func toAll(s *session, upTo uint64, urgent bool) {
-	if upTo <= s.frames.toAll {
-		return
-	}
-	s.frames.toAll = upTo
-	for _, l := range s.of.links {
-		if l.session == s {
-			l.enqueued(urgent)
-		}
-	}
-}
-
-// passesOn says whether the primary can pass on a request of so many bytes. It can't for a group:
-// who speaks for that may die with the request. And the backups don't hear from it that one call's
-// level is above the group's, which they are to acknowledge at once.
-func (l *Link) passesOn(k *call, size int) bool {
-	return l != nil && l.session == k.session && l.peer.passes && l.source.speaksIn == 0 &&
-		k.level == 0 && size <= wire.MaxInMessage
 }
 
 // reflect makes the link send the frames that it hasn't sent yet, or all that are retained, then

@@ -120,13 +120,51 @@ func (s *session) newCall(ctx context.Context, r *Request, reads bool) *call {
 // unless that is to pass it on.
 func (k *call) enqueue(method string, message []byte) *retained {
 	s := k.session
-	passOn := s.frames.pace.calls(s.of.elapsed(), k.isStable()) && s.of.toPrimary().passesOn(k, len(message))
+	passOn := k.chooseRelay(len(message))
 	r := s.frames.add(&pb.Frame{Group: s.of.group.id, Session: s.number, Method: method, Message: message,
 		Level: k.level, PassOn: passOn}, k)
 	if !passOn {
-		toAll(s, r.frame.SeqNum, k.isStable())
-	} else if k.isStable() {
-		s.frames.unshown = true
+		s.fanOut(r.frame.SeqNum, k.isStable())
 	}
 	return r
+}
+
+// awaitEntrance waits. It fails when the call ends first, which maybe was made before.
+func (src *Source) awaitEntrance(ctx context.Context, until entrance, maybe bool) error {
+	var after <-chan time.Time
+	if until.after > 0 {
+		after = time.After(until.after)
+	}
+	select {
+	case <-until.opens:
+	case <-until.changed:
+	case <-until.refused:
+		if !maybe {
+			return errorf(Down, "understudy: nothing was sent: %s", src.why())
+		}
+	case <-after:
+	case <-src.ctx.Done():
+		return ErrClosed
+	case <-ctx.Done():
+		why := "too much is outstanding on the connection, or a call that may end its replica is alone there"
+		if !until.full {
+			why = src.why()
+		}
+		return errEnded(maybe, why)
+	}
+	return nil
+}
+
+// why is problem, for a call that ends.
+func (src *Source) why() string {
+	src.mu.Lock()
+	defer src.mu.Unlock()
+	return src.problem()
+}
+
+// giveUp is for a call that doesn't begin.
+func (src *Source) giveUp(p *place) {
+	src.mu.Lock()
+	defer src.mu.Unlock()
+	p.leave()
 }

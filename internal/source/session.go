@@ -234,13 +234,6 @@ func (s *session) envelopes(held orderstate.OrderNum) (runs []orderstate.Announc
 	return runs
 }
 
-// accepts hands over what the call holds: its reply, or something that a streaming call has said.
-func (k *call) accepts() {
-	if k.stream == nil || !k.stream.hears(k.reply.header) {
-		k.leave(endAccepted)
-	}
-}
-
 // leave takes the call out of its session's flight.
 func (k *call) leave(how ending) {
 	s := k.session
@@ -267,15 +260,15 @@ func (k *call) leave(how ending) {
 	if k.retained.reply = k.reply.size; how == endAbandoned {
 		k.retained.reply = lazyEnded // who knows
 	}
-	ends(s, k.retained, how, order)
+	s.endRequest(k.retained, how, order)
 	s.tellOfEnds()
 	s.makeRoom()
 }
 
-// ends notes how a request has ended. An abandoned one is retained until every replica has it.
-func ends(s *session, r *retained, how ending, order orderstate.OrderNum) {
+// endRequest notes how a request has ended. An abandoned one is retained until every replica has it.
+func (s *session) endRequest(r *retained, how ending, order orderstate.OrderNum) {
 	if how == endAbandoned {
-		toAll(s, r.frame.SeqNum, false)
+		s.fanOut(r.frame.SeqNum, false)
 	}
 	s.frames.end(r, how, order, s.source.Stable())
 }

@@ -7,28 +7,23 @@ import (
 	"github.com/understudy-rpc/understudy/internal/logs"
 )
 
-// A Speaker calls another group for one whose primary this process has. The next primary goes on
-// with the same session (N3). There is one session: when it is over, calls fail with an Error of
-// the kind Over.
-type Speaker struct{ Source *Source }
-
-// NewSpeaker returns one, as New does, for a primary in an epoch of its group's own. It goes on
-// with the session at, unless that is zero.
+// NewSpeaker returns a Source that calls another group on behalf of the group whose primary this
+// process is in epoch. It resumes the session at, unless that is zero. It has only one session:
+// when that ends, calls fail with an Error of the kind Over.
 func NewSpeaker(
 	ctx context.Context, log *logs.Logger, elapsed clock.Clock, prefix Prefix, epoch uint64, at Session,
-) *Speaker {
+) *Source {
 	src := New(ctx, log, elapsed, prefix)
 	if src.speaksIn = epoch; at.Number != 0 {
 		s := src.session
 		s.nonce, s.number, s.token = at.Nonce, at.Number, at.Token
 		src.group.id, src.group.adopted = at.Group, true
 	}
-	return &Speaker{src}
+	return src
 }
 
 // Open waits until there is a session.
-func (sp *Speaker) Open(ctx context.Context) (at Session, err error) {
-	src := sp.Source
+func (src *Source) Open(ctx context.Context) (at Session, err error) {
 	for {
 		src.mu.Lock()
 		s := src.session
@@ -45,8 +40,8 @@ func (sp *Speaker) Open(ctx context.Context) (at Session, err error) {
 }
 
 // Has says whether a session isn't over.
-func (sp *Speaker) Has(at Session) bool {
-	sp.Source.mu.Lock()
-	defer sp.Source.mu.Unlock()
-	return sp.Source.session.nonce == at.Nonce && sp.Source.group.over == nil
+func (src *Source) Has(at Session) bool {
+	src.mu.Lock()
+	defer src.mu.Unlock()
+	return src.session.nonce == at.Nonce && src.group.over == nil
 }

@@ -21,7 +21,7 @@ func TestCallOfAGroupStaysInItsSession(t *testing.T) {
 	for again, want := range map[bool]Kind{true: Unknown, false: Over} {
 		synctest.Test(t, func(t *testing.T) {
 			at := Session{Group: 1, Number: 1, Token: 1, Nonce: orderstate.Nonce{1}}
-			src := NewSpeaker(t.Context(), logs.New(nil), clock.System(), nil, 2, at).Source
+			src := NewSpeaker(t.Context(), logs.New(nil), clock.System(), nil, 2, at)
 			src.group.trust = trust.New(nil)
 			l := src.Relink(map[string]Address{"a": {Name: "a", Addr: "a:1"}})[0]
 			welcome := func(session uint64) {

@@ -8,21 +8,21 @@
 // (package transport).
 //
 // Everything is under one lock, which is Source.mu and never held across anything that can block.
-// Exported methods take it, and so does what waits (call.go) and what timers call; every other
+// Exported methods take it, and so does what waits (call.go, wait.go) and what timers call; every other
 // method is called with it held. From the bottom up:
 //
-//	pace.go                who calls seldom
+//	relay.go               fan-out or relay through the primary
 //	frames.go              requests that may have to be sent again
 //	cursor.go, sender.go   what goes on one stream next (FIG. 8), and how soon
 //	state.go               what the lock guards
 //	link.go                one stream's way out
 //	ended.go               which calls have ended, for replicas that keep their replies
-//	decide.go              whether a reply may be handed over (FIG. 9, R1, R9, R10)
 //	session.go             epochs, announcements, and how a session ends
 //	group.go, stream.go    what the store says, and a replica on its stream
 //	late.go, poison.go     calls that take long, and calls that kill
 //	arrival.go             what becomes of an attempt
-//	room.go, call.go       one call
+//	room.go, wait.go       admission, held replies and backoff
+//	call.go                one call, from top to bottom
 //	oneway.go              the queue of one-way calls
 package source
 
@@ -155,6 +155,7 @@ type Request struct {
 	Message  []byte   // every frame and attempt carries the same bytes, which a digest binds to the order
 	Level    pb.Level // a lower one than the group's changes nothing
 	ReadOnly bool     // the method is
+	FanOut   bool     // never ask the primary to relay the request
 	Nested   bool     // another group's handler calls, outside that group's session
 
 	Shares   Sharer              // nil: the call needs an RPC of its own
@@ -174,7 +175,13 @@ type Request struct {
 	stream   *Stream // nil: the call is unary
 }
 
-// Session is what the next Speaker must know of a session.
+func (r *Request) notifyQueued() {
+	if r.Queued != nil {
+		r.Queued()
+	}
+}
+
+// Session is what the next primary must know of a session.
 type Session struct {
 	Group, Number, Token uint64
 	Nonce                orderstate.Nonce
@@ -310,18 +317,32 @@ type counters struct {
 	reissued, fenced, expired, failovers, malformed, lost atomic.Uint64
 }
 
-// Stats is what a Source knows and has counted; package transport says what each is.
+// Stats is what a ClientConn to a group knows, and has counted since it began.
 type Stats struct {
-	Primary         string
-	Epoch, Session  uint64
-	Retained        int
-	Reissued        uint64
+	// Primary is the primary as the client knows it, empty while it knows none, and Epoch the epoch
+	// that it has acknowledged.
+	Primary string
+	Epoch   uint64
+	// Session is the session's number; 0 while it isn't open.
+	Session uint64
+	// Retained is the number of bytes that may have to be sent again.
+	Retained int
+	// OneWayQueued is the number of one-way calls that were accepted and have not finished.
+	OneWayQueued int
+
+	// Calls were begun; Reissued counts every further attempt of one.
+	Calls, Reissued uint64
+	// Fenced replies were from an epoch that was over, Expired ones came too late to be known as
+	// the primary's.
 	Fenced, Expired uint64
-	Failovers       uint64
-	Malformed, Lost uint64
-	OneWayQueued    int
-	OneWayFailed    uint64
-	TakesCalls      bool // the primary does, on the session's stream
+	// Failovers counts primaries that took the place of another.
+	Failovers uint64
+	// Malformed counts messages and trailers that could not be understood.
+	Malformed uint64
+	// Lost counts sessions that ended with DataLoss.
+	Lost uint64
+	// OneWayFailed counts one-way calls that have failed after they had returned.
+	OneWayFailed uint64
 }
 
 // New returns a Source that ends with ctx: every call fails with ErrClosed then. elapsed is the
@@ -338,15 +359,21 @@ func New(ctx context.Context, log *logs.Logger, elapsed clock.Clock, prefix Pref
 func (src *Source) Stats() Stats {
 	src.mu.Lock()
 	defer src.mu.Unlock()
-	l := src.toPrimary()
 	return Stats{
-		TakesCalls: l != nil && l.takesCalls,
-		Primary:    src.primary.Name, Epoch: uint64(src.session.source.Epoch()), Session: src.session.number,
+		Primary: src.primary.Name, Epoch: uint64(src.session.source.Epoch()), Session: src.session.number,
 		Retained: src.session.frames.bytes, Reissued: src.counts.reissued.Load(), Fenced: src.counts.fenced.Load(),
 		Expired: src.counts.expired.Load(), Failovers: src.counts.failovers.Load(),
 		Malformed: src.counts.malformed.Load(), Lost: src.counts.lost.Load(),
 		OneWayQueued: len(src.oneWay.calls), OneWayFailed: src.oneWay.failed,
 	}
+}
+
+// CanMultiplex reports whether the primary accepts calls on the session's stream.
+func (src *Source) CanMultiplex() bool {
+	src.mu.Lock()
+	defer src.mu.Unlock()
+	l := src.toPrimary()
+	return l != nil && l.takesCalls
 }
 
 // Primary is the name of the primary, empty while none is known.

@@ -170,7 +170,7 @@ func (st *Stream) flush() {
 		st.header = wire.Header{SeqNum: orderstate.SeqNum(in.frame.SeqNum),
 			Outstanding: orderstate.SeqNum(in.frame.Outstanding),
 			HeldUpTo:    held, DestOrderInfo: s.envelopes(held), Streamed: st.header.Streamed,
-			PassOn: in.frame.SeqNum > s.frames.toAll}
+			PassOn: s.frames.isRelayed(in.frame.SeqNum)}
 		message, last := in.frame.Message, st.lastBehind(next)
 		st.src.mu.Unlock()
 		err := c.Send(&st.header, message)
@@ -354,13 +354,7 @@ func (st *Stream) judge(h *wire.Header, message []byte, from string) verdict {
 	s.learned()
 	st.arrived = output{h.Part, message}
 	k.reply = reply{header: h, sent: src.ticks.when(h.Tick), ticked: true, size: len(message)}
-	switch k.verdict = k.decide(src.elapsed()); k.verdict {
-	case verdictAccept:
-		k.accepts()
-	case verdictWait:
-		k.holds()
-	}
-	return k.verdict
+	return k.apply(k.decide(src.elapsed()))
 }
 
 // hears takes an output that is accepted. It says false of the end, which is the call's reply.
@@ -443,7 +437,7 @@ func (st *Stream) leaves(how ending) {
 	}
 	for i := range st.inputs {
 		if r := st.inputs[i].retained; r != nil {
-			ends(s, r, how, 0)
+			s.endRequest(r, how, 0)
 			st.inputs[i].retained = nil
 		}
 	}

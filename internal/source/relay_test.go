@@ -136,7 +136,7 @@ func TestWhatIsHeldBackGoesWhenItIsMissed(t *testing.T) {
 			a.peer.passes, src.session.frames.pace = true, pace{shown: src.elapsed()}
 			k := src.session.newCall(t.Context(), &Request{Method: "/a/b"}, false)
 			var p prepared
-			k.prepare(&p)
+			k.prepare(&p, true)
 			src.mu.Unlock()
 			if early := framesTo(b); !p.header.PassOn || len(early) > 0 {
 				t.Fatalf("it is to be passed on: %v; b is sent %v", p.header.PassOn, early)
