@@ -66,7 +66,7 @@ func (c *client) invoke(
 		ctx, cancel = context.WithTimeout(callers, *timeout)
 		defer cancel()
 	}
-	shares := c.cfg.shares && as.source == c.source && isLast(invoker)
+	shares := c.cfg.shares && as.source == c.source && c.prober.IsFinalInvoker(invoker)
 	r := newRequest(shares)
 	r.message, r.response, r.conn, r.invoker, r.opts = req, resp, conn, invoker, opts
 	r.Method, r.Level, r.ReadOnly = method, c.levelOf(opts), wire.ReadOnly(method)

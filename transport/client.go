@@ -12,6 +12,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
 
+	"github.com/understudy-rpc/understudy/internal/grpcprobe"
+	"github.com/understudy-rpc/understudy/internal/locator"
 	"github.com/understudy-rpc/understudy/internal/source"
 	"github.com/understudy-rpc/understudy/internal/trust"
 	"github.com/understudy-rpc/understudy/internal/turn"
@@ -29,6 +31,7 @@ type client struct {
 	calls  atomic.Uint64 // begun
 	life   *lifecycle
 	source *source.Source
+	prober grpcprobe.Prober
 	work   sync.WaitGroup
 
 	mu      sync.Mutex // guards what follows
@@ -41,6 +44,7 @@ type client struct {
 
 func newClient(opts ...Option) *client {
 	c := &client{cfg: newConfig(opts), redials: new(redials)}
+	c.prober.Warn = c.cfg.log.Warn
 	c.life = newLifecycle(c.cfg.log)
 	c.source = source.New(c.life.ctx, c.cfg.log, c.cfg.elapsed, prefix)
 	c.cfg.monitor.client.Store(c)
@@ -119,8 +123,8 @@ func (c *client) limited(ctx context.Context) (context.Context, func()) {
 func (c *client) routes() *route.Client {
 	return &route.Client{
 		Group: func(target string) (string, error) {
-			t, err := parseTarget(target)
-			return t.group, err
+			t, err := locator.Parse(route.Scheme, target)
+			return t.Group, err
 		},
 		Open: c.open, Balanced: c.life.balanced, Close: c.close,
 		Lost: func(addr string, connect func()) { c.sharedRedials().lost(addr, connect) },
@@ -148,7 +152,7 @@ func (c *client) sharedRedials() *redials {
 
 // open starts the client. publish gives the replicas to the ClientConn.
 func (c *client) open(target string, publish func([]route.Address) error) error {
-	t, err := parseTarget(target)
+	t, err := locator.Parse(route.Scheme, target)
 	if err != nil {
 		c.life.fail(err)
 		return err

@@ -52,7 +52,7 @@ func TestWrongTargetsAreTold(t *testing.T) {
 					must(t, "hello from a", r)
 					return
 				}
-				fails(t, r.err, codes.FailedPrecondition, "transport: the target")
+				fails(t, r.err, codes.FailedPrecondition, `target "`)
 			})
 		})
 	}

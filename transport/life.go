@@ -8,7 +8,9 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
 
+	"github.com/understudy-rpc/understudy/internal/locator"
 	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
 
 // lifecycle is how far a client has come. Each step is taken once:
@@ -59,7 +61,7 @@ func (l *lifecycle) serve(conn *grpc.ClientConn) (ready bool, err error) {
 		return false, l.failed
 	case l.conn == nil:
 		// What gRPC has made of the target may be another one: a resolver sees a URL, taken apart.
-		if _, err := parseTarget(conn.Target()); err != nil {
+		if _, err := locator.Parse(route.Scheme, conn.Target()); err != nil {
 			l.failLocked(err)
 			return false, l.failed
 		}

@@ -16,6 +16,7 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/internal/locator"
 	"github.com/understudy-rpc/understudy/internal/logs"
 )
 
@@ -24,9 +25,9 @@ import (
 type Option func(*config)
 
 type config struct {
-	wrong         []error     // what options were given
-	etcd          *etcdAccess // nil: plaintext, and no user
-	elect         func(target) (election.Election, io.Closer, error)
+	wrong         []error              // what options were given
+	etcd          *locator.Credentials // nil: plaintext, and no user
+	elect         func(locator.Target) (election.Election, io.Closer, error)
 	level         understudy.Level
 	serviceConfig string
 	giveUp        time.Duration
@@ -63,8 +64,8 @@ func newConfig(opts []Option) config {
 	}
 	cfg.check("WithEtcd", cfg.elect == nil || cfg.etcd == nil, "WithStore replaces etcd: give one of them")
 	if cfg.elect == nil {
-		as := *cmp.Or(cfg.etcd, &etcdAccess{})
-		cfg.elect = func(t target) (election.Election, io.Closer, error) { return etcds.elect(t, as) }
+		as := *cmp.Or(cfg.etcd, &locator.Credentials{})
+		cfg.elect = func(t locator.Target) (election.Election, io.Closer, error) { return etcds.elect(t, as) }
 	}
 	return cfg
 }
@@ -87,7 +88,7 @@ func WithEtcd(tls *tls.Config, username, password string) Option {
 	return func(c *config) {
 		c.check("WithEtcd", (username == "") == (password == ""),
 			"a user has a name and a password: one of them is empty")
-		c.etcd = &etcdAccess{tls, username, password}
+		c.etcd = &locator.Credentials{TLS: tls, Username: username, Password: password}
 	}
 }
 
@@ -98,7 +99,7 @@ func WithEtcd(tls *tls.Config, username, password string) Option {
 func WithStore(e election.Election) Option {
 	return func(c *config) {
 		c.check("WithStore", e != nil, isNil)
-		c.elect = func(target) (election.Election, io.Closer, error) { return e, nil, nil }
+		c.elect = func(locator.Target) (election.Election, io.Closer, error) { return e, nil, nil }
 	}
 }
 

@@ -3,8 +3,6 @@ package transport
 import (
 	"context"
 	"errors"
-	"reflect"
-	"runtime"
 	"slices"
 
 	spb "google.golang.org/genproto/googleapis/rpc/status"
@@ -41,16 +39,6 @@ func WithSharedStream(handlers ...stats.Handler) Option {
 		c.check("WithSharedStream", !slices.Contains(handlers, nil), "a stats handler is nil")
 		c.shares, c.watchers = true, handlers
 	}
-}
-
-// isLast says whether no interceptor comes after ours, which would miss calls that share a stream:
-// then gRPC's own function is what ours calls next. TestInterceptorsOwnEndIsGivenBack notices if
-// that has another name.
-func isLast(invoker grpc.UnaryInvoker) bool { return is(invoker, "google.golang.org/grpc.invoke") }
-
-func is(f any, name string) bool {
-	named := runtime.FuncForPC(reflect.ValueOf(f).Pointer())
-	return named != nil && named.Name() == name
 }
 
 // share lets the call share its session's stream, unless it has something that only an RPC can

@@ -2,7 +2,6 @@ package transport
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"io"
 	"slices"
@@ -10,6 +9,7 @@ import (
 	"sync"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/locator"
 )
 
 // stores are the groups' stores as dialled from targets. The ClientConns of one process that name
@@ -17,7 +17,7 @@ import (
 // the store a message, and the process a wake-up of many goroutines, for each of them, just when a
 // failover needs both.
 type stores struct {
-	dial func(target, etcdAccess) (election.Election, io.Closer, error) // must not block
+	dial func(locator.Target, locator.Credentials) (election.Election, io.Closer, error) // must not block
 
 	mu   sync.Mutex // guards open, and the users of each
 	open map[storeKey]*store
@@ -26,28 +26,22 @@ type stores struct {
 // etcds is shared by the process; it is empty while no ClientConn is connected.
 var etcds = stores{dial: dialEtcd, open: map[storeKey]*store{}}
 
-// etcdAccess is how etcd is entered; the zero value is in plaintext, as nobody.
-type etcdAccess struct {
-	tls                *tls.Config
-	username, password string
-}
-
 // dialEtcd is the default of WithStore.
-func dialEtcd(t target, as etcdAccess) (election.Election, io.Closer, error) {
-	if len(t.endpoints) == 0 {
+func dialEtcd(t locator.Target, as locator.Credentials) (election.Election, io.Closer, error) {
+	if len(t.Endpoints) == 0 {
 		return nil, nil, errors.New("transport: the target names no endpoint of etcd")
 	}
-	client, err := election.DialAs(t.endpoints, as.tls, as.username, as.password)
+	client, err := election.DialAs(t.Endpoints, as.TLS, as.Username, as.Password)
 	if err != nil {
 		return nil, nil, err
 	}
-	return election.NewEtcd(client, t.group), client, nil
+	return election.NewEtcd(client, t.Group), client, nil
 }
 
 // storeKey tells stores apart.
 type storeKey struct {
 	target string
-	as     etcdAccess
+	as     locator.Credentials
 }
 
 type store struct {
@@ -71,8 +65,8 @@ type watching struct {
 }
 
 // elect makes one more use of the store that a target names; it is the default of WithStore.
-func (all *stores) elect(t target, as etcdAccess) (election.Election, io.Closer, error) {
-	key := storeKey{strings.Join(t.endpoints, ",") + "/" + t.group, as}
+func (all *stores) elect(t locator.Target, as locator.Credentials) (election.Election, io.Closer, error) {
+	key := storeKey{strings.Join(t.Endpoints, ",") + "/" + t.Group, as}
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	s := all.open[key]

@@ -10,13 +10,14 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/memory"
+	"github.com/understudy-rpc/understudy/internal/locator"
 )
 
 // dialled is what stores dial in tests: how often, and how often it was closed.
 type dialled struct{ opened, closed atomic.Int32 }
 
 func (d *dialled) stores(below func() election.Election) *stores {
-	return &stores{open: map[storeKey]*store{}, dial: func(target, etcdAccess) (election.Election, io.Closer, error) {
+	return &stores{open: map[storeKey]*store{}, dial: func(locator.Target, locator.Credentials) (election.Election, io.Closer, error) {
 		d.opened.Add(1)
 		return below(), closer(func() error { d.closed.Add(1); return nil }), nil
 	}}
@@ -28,13 +29,15 @@ func TestStoresAreShared(t *testing.T) {
 	d := &dialled{}
 	group := memory.NewStore()
 	all := d.stores(func() election.Election { return group.Client("greeter") })
-	targets := []target{
-		{[]string{"a:1", "b:1"}, "greeter"}, {[]string{"a:1", "b:1"}, "greeter"},
-		{[]string{"a:1"}, "greeter"}, {[]string{"a:1", "b:1"}, "other"},
+	targets := []locator.Target{
+		{Endpoints: []string{"a:1", "b:1"}, Group: "greeter"},
+		{Endpoints: []string{"a:1", "b:1"}, Group: "greeter"},
+		{Endpoints: []string{"a:1"}, Group: "greeter"},
+		{Endpoints: []string{"a:1", "b:1"}, Group: "other"},
 	}
 	var leave []io.Closer
 	for _, to := range targets {
-		_, c, err := all.elect(to, etcdAccess{})
+		_, c, err := all.elect(to, locator.Credentials{})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -50,12 +53,12 @@ func TestStoresAreShared(t *testing.T) {
 			t.Errorf("after %d have left: opened %d, closed %d", i+1, opened, closed)
 		}
 	}
-	_, other, _ := all.elect(targets[0], etcdAccess{username: "somebody", password: "else"})
+	_, other, _ := all.elect(targets[0], locator.Credentials{Username: "somebody", Password: "else"})
 	defer func() { _ = other.Close() }()
 	if d.opened.Load() != 4 || len(all.open) != 1 {
 		t.Errorf("somebody else: opened %d", d.opened.Load())
 	}
-	if _, c, _ := all.elect(targets[0], etcdAccess{}); d.opened.Load() != 5 || c.Close() != nil || len(all.open) != 1 {
+	if _, c, _ := all.elect(targets[0], locator.Credentials{}); d.opened.Load() != 5 || c.Close() != nil || len(all.open) != 1 {
 		t.Errorf("used again: opened %d, and %d are left", d.opened.Load(), len(all.open))
 	}
 }
@@ -90,7 +93,7 @@ func TestWatchersShareOneWatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		group := memory.NewStore()
 		below := &watchCounter{Election: group.Client("greeter")}
-		e, c, _ := new(dialled).stores(func() election.Election { return below }).elect(target{}, etcdAccess{})
+		e, c, _ := new(dialled).stores(func() election.Election { return below }).elect(locator.Target{}, locator.Credentials{})
 		defer c.Close()
 		self, err := below.Register(t.Context(),
 			election.Replica{Member: election.Member{Name: "a", Incarnation: 1}, Addr: "a:1"}, election.Member{})
@@ -138,7 +141,7 @@ func TestStoresConcurrently(t *testing.T) {
 	for range 8 {
 		using.Go(func() {
 			for range 100 {
-				e, c, err := all.elect(target{}, etcdAccess{})
+				e, c, err := all.elect(locator.Target{}, locator.Credentials{})
 				if err != nil {
 					t.Error(err)
 					return

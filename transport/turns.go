@@ -15,9 +15,11 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/locator"
 	"github.com/understudy-rpc/understudy/internal/source"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
 
 // This file has calls that handlers of a replicated service make in their turns (FIG. 1). Every
@@ -63,11 +65,11 @@ func (c *client) inTurn(
 		}
 	})
 	if !c.cfg.isUnreplicated(method) && !wire.ReadOnly(method) {
-		target, err := parseTarget(conn.Target())
+		target, err := locator.Parse(route.Scheme, conn.Target())
 		if err != nil {
 			return statusMisused(err)
 		}
-		act.On, act.Open = target.group, func(ctx context.Context, d turn.Doing) (at turn.Session, err error) {
+		act.On, act.Open = target.Group, func(ctx context.Context, d turn.Doing) (at turn.Session, err error) {
 			ctx, cancel := n.withDeadline(ctx)
 			defer cancel()
 			ctx, stop, err := c.connectInTurn(ctx, conn, method)

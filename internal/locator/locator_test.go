@@ -1,4 +1,4 @@
-package transport
+package locator
 
 import (
 	"slices"
@@ -8,11 +8,11 @@ import (
 
 func TestParseTarget(t *testing.T) {
 	t.Parallel()
-	for text, want := range map[string]target{
-		"replicated://127.0.0.1:2379/greeter":          {endpoints: []string{"127.0.0.1:2379"}, group: "greeter"},
-		"replicated://a:1,b:2/greeter":                 {endpoints: []string{"a:1", "b:2"}, group: "greeter"},
-		"replicated://[::1]:1,[::2]:2/g":               {endpoints: []string{"[::1]:1", "[::2]:2"}, group: "g"},
-		"replicated:///greeter":                        {group: "greeter"},
+	for text, want := range map[string]Target{
+		"replicated://127.0.0.1:2379/greeter":          {Endpoints: []string{"127.0.0.1:2379"}, Group: "greeter"},
+		"replicated://a:1,b:2/greeter":                 {Endpoints: []string{"a:1", "b:2"}, Group: "greeter"},
+		"replicated://[::1]:1,[::2]:2/g":               {Endpoints: []string{"[::1]:1", "[::2]:2"}, Group: "g"},
+		"replicated:///greeter":                        {Group: "greeter"},
 		"replicated://127.0.0.1:2379/":                 {},
 		"replicated://127.0.0.1:2379":                  {},
 		"replicated://127.0.0.1/greeter":               {},
@@ -25,9 +25,9 @@ func TestParseTarget(t *testing.T) {
 		"replicated://a:1/" + strings.Repeat("x", 200): {},
 		"": {},
 	} {
-		got, err := parseTarget(text)
-		if (err == nil) != (want.group != "") || got.group != want.group ||
-			!slices.Equal(got.endpoints, want.endpoints) {
+		got, err := Parse("replicated", text)
+		if (err == nil) != (want.Group != "") || got.Group != want.Group ||
+			!slices.Equal(got.Endpoints, want.Endpoints) {
 			t.Errorf("%s: %+v, %v", text, got, err)
 		}
 	}
@@ -37,7 +37,7 @@ func TestParseTarget(t *testing.T) {
 func FuzzTarget(f *testing.F) {
 	f.Add("replicated://127.0.0.1:2379,[::1]:1/greeter")
 	f.Fuzz(func(t *testing.T, s string) {
-		if target, err := parseTarget(s); err == nil && target.group == "" {
+		if target, err := Parse("replicated", s); err == nil && target.Group == "" {
 			t.Errorf("%+v", target)
 		}
 	})

@@ -1,0 +1,65 @@
+// Package grpcprobe reads by reflection what grpc-go does not export. If a new version of grpc-go
+// renames something, the probe logs a warning and returns a conservative result.
+package grpcprobe
+
+import (
+	"math"
+	"reflect"
+	"runtime"
+	"strings"
+	"sync"
+
+	"google.golang.org/grpc"
+)
+
+// A Prober runs probes and warns of the first one that fails. It is safe for concurrent use.
+type Prober struct {
+	Warn func(msg string, args ...any) // as slog.Logger.Warn
+	once sync.Once
+}
+
+// IsFinalInvoker reports whether invoker sends the RPC without calling another interceptor.
+func (p *Prober) IsFinalInvoker(invoker grpc.UnaryInvoker) bool {
+	return p.isFinal(runtime.FuncForPC(reflect.ValueOf(invoker).Pointer()).Name())
+}
+
+func (p *Prober) isFinal(function string) bool {
+	name, inGRPC := strings.CutPrefix(function, "google.golang.org/grpc")
+	final := name == ".invoke"
+	if inGRPC && !final && !strings.Contains(name, "getChainUnaryInvoker") {
+		p.warn(function, "multiplexing is disabled")
+	}
+	return final
+}
+
+// Limits are the limits of a server. A limit that cannot be read is Unknown.
+type Limits struct{ MaxConcurrentStreams, MaxSendMsgSize, MaxRecvMsgSize int64 }
+
+// Unknown is the value of a limit that cannot be read. It compares as unlimited.
+const Unknown = math.MaxInt64
+
+// ServerLimits returns the limits that s was created with.
+func (p *Prober) ServerLimits(s *grpc.Server) Limits {
+	return Limits{p.option(s, "maxConcurrentStreams"), p.option(s, "maxSendMessageSize"),
+		p.option(s, "maxReceiveMessageSize")}
+}
+
+func (p *Prober) option(s *grpc.Server, name string) int64 {
+	if opts := reflect.ValueOf(s).Elem().FieldByName("opts"); opts.Kind() == reflect.Struct {
+		switch v := opts.FieldByName(name); {
+		case v.CanInt():
+			return v.Int()
+		case v.CanUint():
+			return int64(v.Uint())
+		}
+	}
+	p.warn("Server.opts."+name, "server limits are not checked")
+	return Unknown
+}
+
+func (p *Prober) warn(name, effect string) {
+	p.once.Do(func() {
+		p.Warn("cannot inspect this version of grpc-go; upgrade Understudy or downgrade grpc-go",
+			"grpc_version", grpc.Version, "name", name, "effect", effect)
+	})
+}

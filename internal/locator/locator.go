@@ -1,0 +1,46 @@
+// Package locator describes where a group is registered in etcd, for clients and replicas.
+package locator
+
+import (
+	"crypto/tls"
+	"fmt"
+	"net"
+	"strings"
+
+	"github.com/understudy-rpc/understudy/election"
+)
+
+// Credentials authenticate a connection to etcd. The zero value is plaintext without a user.
+type Credentials struct {
+	TLS                *tls.Config
+	Username, Password string
+}
+
+// A Target names a group and its etcd cluster.
+type Target struct {
+	Endpoints []string // host:port; may be empty
+	Group     string
+}
+
+// Parse parses a target of the form scheme://host:port[,host:port]/group.
+func Parse(scheme, text string) (Target, error) {
+	const form = "://host:port[,host:port]/group"
+	rest, ok := strings.CutPrefix(text, scheme+"://")
+	if !ok {
+		return Target{}, fmt.Errorf("target %q isn't of the form %s", text, scheme+form)
+	}
+	hosts, group, _ := strings.Cut(rest, "/")
+	if err := election.ValidName(group); err != nil {
+		return Target{}, fmt.Errorf("target %q names no group: %w; use %s", text, err, scheme+form)
+	}
+	t := Target{Group: group}
+	if hosts != "" {
+		t.Endpoints = strings.Split(hosts, ",")
+	}
+	for _, e := range t.Endpoints {
+		if _, port, err := net.SplitHostPort(e); err != nil || port == "" {
+			return Target{}, fmt.Errorf("target %q: %q isn't host:port", text, e)
+		}
+	}
+	return t, nil
+}
