@@ -6,9 +6,28 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// DialOptions are the options of grpc.NewClient for a target of the form
-// replicated://host:port[,host:port]/group. They serve one ClientConn: a second one makes the calls
-// of both fail with FailedPrecondition.
+// UnaryClientInterceptor returns an interceptor that sends unary calls to a group and retries them
+// across failovers without executing them twice (FIG. 8 and 9). Pass the same r to
+// grpc.WithResolvers; otherwise calls fail with FailedPrecondition.
+//
+// Earlier interceptors in the chain see each call once. Later ones see each attempt, must not
+// replace the request, and disable multiplexing.
+func UnaryClientInterceptor(r *transport.Resolver) grpc.UnaryClientInterceptor {
+	return r.UnaryInterceptor()
+}
+
+// StreamClientInterceptor returns an interceptor that resumes streaming calls across failovers.
+// Pass the same r to grpc.WithResolvers; otherwise calls fail with FailedPrecondition.
+//
+// Earlier interceptors in the chain see each call once. Later ones see each attempt, with encoded
+// messages. All of them also see the session's own streams.
+func StreamClientInterceptor(r *transport.Resolver) grpc.StreamClientInterceptor {
+	return r.StreamInterceptor()
+}
+
+// DialOptions is shorthand for a resolver, both client interceptors and [transport.ConnOptions],
+// for a target of the form replicated://host:port[,host:port]/group. The options serve one
+// ClientConn: using them for a second one makes the calls of both fail with FailedPrecondition.
 //
 // Interceptors given before them see a call once, those given after them each attempt. See package
 // transport for what a caller can rely on.

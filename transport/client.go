@@ -28,6 +28,7 @@ import (
 // close stops them all, and waits. Only one-way calls in flight have a goroutine each.
 type client struct {
 	cfg    config
+	manual bool          // the user installs the resolver and the interceptors separately
 	calls  atomic.Uint64 // begun
 	life   *lifecycle
 	source *source.Source
@@ -64,6 +65,9 @@ func (c *client) connect(ctx context.Context, conn *grpc.ClientConn) error {
 		conn.Connect() // has called open when it returns, unless the ClientConn is closed
 		if conn.GetState() == connectivity.Shutdown {
 			return statusClosing()
+		}
+		if c.manual && !c.life.isOpen() {
+			c.life.fail(route.ErrNoResolver)
 		}
 	}
 	// Diagnose the store while the call waits, so that the diagnosis cannot outlast its deadline.
@@ -126,7 +130,7 @@ func (c *client) routes() *route.Client {
 			t, err := locator.Parse(route.Scheme, target)
 			return t.Group, err
 		},
-		Open: c.open, Balanced: c.life.balanced, Close: c.close,
+		Open: c.open, Balanced: c.life.balanced, Close: c.close, Fail: c.life.fail,
 		Lost: func(addr string, connect func()) { c.sharedRedials().lost(addr, connect) },
 		Reached: func(name, addr string, err error) {
 			if err == nil {
@@ -175,6 +179,9 @@ func (c *client) open(target string, publish func([]route.Address) error) error 
 	}
 	c.mu.Unlock()
 	c.work.Go(func() { c.follow(c.life.ctx, c.source, trusted) })
+	if c.manual {
+		c.work.Go(c.preventIdle)
+	}
 	return nil
 }
 

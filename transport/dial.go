@@ -7,23 +7,27 @@ import (
 	"google.golang.org/grpc/backoff"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
 
-// DialOptions are what interceptor.DialOptions returns, which says what they do. They serve one
-// ClientConn: the replicated: scheme, the load-balancing policy, connections that never go idle and
-// come back within a second, windows of flow control of a fixed size (1 MiB for a stream, 4 MiB for
-// a connection), and the interceptors. Options of the same kind that come after these take their
-// place. Nothing happens before a ClientConn uses them.
+// DialOptions returns the options for one ClientConn to a group: a resolver, both interceptors and
+// [ConnOptions]. Later options of the same kind override these. Nothing is started until a
+// ClientConn uses them.
 func DialOptions(opts ...Option) []grpc.DialOption {
 	c := newClient(opts...)
-	return append(c.dialOptions(), grpc.WithChainUnaryInterceptor(c.unary), grpc.WithChainStreamInterceptor(c.stream))
+	return append(ConnOptions(), grpc.WithResolvers(route.Resolvers(c.routes())...),
+		// As a default, so that a competing grpc.WithDefaultServiceConfig is detected, not ignored.
+		grpc.WithDefaultServiceConfig(c.serviceConfig()),
+		grpc.WithChainUnaryInterceptor(c.unary), grpc.WithChainStreamInterceptor(c.stream))
 }
 
-// dialOptions are those of DialOptions besides the interceptors.
-func (c *client) dialOptions() []grpc.DialOption {
-	opts := []grpc.DialOption{
-		grpc.WithResolvers(route.Resolvers(c.routes())...),
+// ConnOptions returns the connection settings that are recommended with [NewResolver]: no proxy, no
+// idle timeout, a reconnect backoff of at most 1 s, and fixed flow-control windows (1 MiB per
+// stream, 4 MiB per connection). They are required if HTTPS_PROXY is set, or if the program calls
+// ClientConn.Connect and may make no call within gRPC's idle timeout.
+func ConnOptions() []grpc.DialOption {
+	return []grpc.DialOption{
 		grpc.WithNoProxy(),
 		grpc.WithIdleTimeout(0),
 		grpc.WithStaticStreamWindowSize(wire.StreamWindow), grpc.WithStaticConnWindowSize(wire.ConnWindow),
@@ -35,10 +39,68 @@ func (c *client) dialOptions() []grpc.DialOption {
 			MinConnectTimeout: time.Second,
 		}),
 	}
+}
+
+// serviceConfig returns the connection's service config. An invalid one fails the client.
+func (c *client) serviceConfig() string {
 	json, err := route.ServiceConfig(c.cfg.serviceConfig)
 	if err != nil {
 		c.life.fail(err)
-		return opts
+		return "{}"
 	}
-	return append(opts, grpc.WithDefaultServiceConfig(json))
+	return json
+}
+
+// A Resolver resolves targets of the form replicated://host:port[,host:port]/group to the group's
+// replicas, and holds the session that the client interceptors share. It implements gRPC's
+// resolver.Builder. It serves one ClientConn and is closed with it; do not register it globally.
+type Resolver struct {
+	builder
+	client *client
+}
+
+type builder = route.Builder
+
+// NewResolver returns a resolver to pass to grpc.WithResolvers, interceptor.UnaryClientInterceptor
+// and interceptor.StreamClientInterceptor. A call that needs a missing piece fails with an error
+// that names it. See also [ConnOptions], and [DialOptions] for a shorthand.
+//
+// The resolver supplies the service config, so gRPC ignores grpc.WithDefaultServiceConfig: use
+// [WithServiceConfig]. The target must be a valid URL; a list of IPv6 addresses needs DialOptions.
+func NewResolver(opts ...Option) *Resolver {
+	c := newClient(opts...)
+	c.manual = true
+	routes := c.routes()
+	routes.ServiceConfig = c.serviceConfig()
+	return &Resolver{route.NewBuilder(routes), c}
+}
+
+// UnaryInterceptor implements interceptor.UnaryClientInterceptor, for programs that do not want to
+// link the server side.
+func (r *Resolver) UnaryInterceptor() grpc.UnaryClientInterceptor { return r.clientOrFailed().unary }
+
+// StreamInterceptor implements interceptor.StreamClientInterceptor, for programs that do not want
+// to link the server side.
+func (r *Resolver) StreamInterceptor() grpc.StreamClientInterceptor { return r.clientOrFailed().stream }
+
+// clientOrFailed returns r's client, or one that fails every call if r is nil or zero.
+func (r *Resolver) clientOrFailed() *client {
+	if r != nil && r.client != nil {
+		return r.client
+	}
+	c := newClient()
+	c.life.fail(route.ErrNoResolver)
+	return c
+}
+
+// preventIdle keeps an RPC pending until the client closes, because gRPC closes the resolver of an
+// idle ClientConn. The RPC names no replica, so it is never sent. A backup needs this: it opens no
+// stream on a connection for nested calls until it becomes the primary.
+func (c *client) preventIdle() {
+	select {
+	case <-c.life.bound:
+		ctx := (&route.Choice{Wait: true}).In(c.life.ctx)
+		_, _ = pb.NewConnectionClient(c.life.clientConn()).Attach(ctx, grpc.WaitForReady(true))
+	case <-c.life.ctx.Done():
+	}
 }

@@ -1,7 +1,10 @@
 package transport
 
 import (
+	"context"
 	"io"
+
+	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/locator"
@@ -12,4 +15,9 @@ func WithDialled(dial func(endpoints []string, group string) (election.Election,
 	return func(c *config) {
 		c.elect = func(t locator.Target) (election.Election, io.Closer, error) { return dial(t.Endpoints, t.Group) }
 	}
+}
+
+// Connect binds r to conn without opening a session, as a backup's nested call does.
+func (r *Resolver) Connect(ctx context.Context, conn *grpc.ClientConn) error {
+	return r.client.connect(ctx, conn)
 }

@@ -26,6 +26,7 @@ import (
 type lifecycle struct {
 	ctx    context.Context // ends when the client has failed, or is closed
 	cancel context.CancelCauseFunc
+	bound  chan struct{} // closed when conn is set
 	called chan struct{} // closed when it is
 	ready  chan struct{} // closed when it is, or has failed
 	log    *logs.Logger
@@ -38,14 +39,14 @@ type lifecycle struct {
 }
 
 func newLifecycle(log *logs.Logger) *lifecycle {
-	l := &lifecycle{called: make(chan struct{}), ready: make(chan struct{}), log: log}
+	l := &lifecycle{bound: make(chan struct{}), called: make(chan struct{}), ready: make(chan struct{}), log: log}
 	l.ctx, l.cancel = context.WithCancelCause(context.Background())
 	return l
 }
 
 var errTwice = errors.New(
-	"transport: the options of one interceptor.DialOptions serve one ClientConn, which doesn't go idle " +
-		"(grpc.WithIdleTimeout)",
+	"transport: DialOptions and NewResolver each serve one ClientConn, which must not go idle; " +
+		"call them once per connection, and set grpc.WithIdleTimeout(0)",
 )
 
 // serve makes sure that the client serves conn, which it does if that has made the first call. It
@@ -66,6 +67,7 @@ func (l *lifecycle) serve(conn *grpc.ClientConn) (ready bool, err error) {
 			return false, l.failed
 		}
 		l.conn = conn
+		close(l.bound)
 	}
 	if l.ctx.Err() != nil {
 		return false, statusClosing()

@@ -15,7 +15,7 @@ import (
 
 var errPolicy = errors.New(
 	"transport: the ClientConn has another load-balancing policy: give the service config to WithServiceConfig, not " +
-		"to grpc.WithDefaultServiceConfig",
+		"to grpc.WithDefaultServiceConfig; with NewResolver, add ConnOptions and omit grpc.WithDisableServiceConfig",
 )
 
 // listing is what gRPC is told of the replicas: what the sources say of them, together.

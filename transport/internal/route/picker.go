@@ -73,7 +73,8 @@ func (p picker) Pick(info balancer.PickInfo) (balancer.PickResult, error) {
 	ch := choiceOf(info.Ctx)
 	if ch == nil {
 		return balancer.PickResult{},
-			status.Error(codes.Internal, "understudy: a call that didn't pass Understudy's interceptor")
+			status.Error(codes.Internal, "understudy: the call bypassed the client interceptor; install "+
+				"interceptor.UnaryClientInterceptor and StreamClientInterceptor, or use interceptor.DialOptions")
 	}
 	conn, known := p.conns[ch.Replica]
 	switch {

@@ -2,6 +2,7 @@ package route
 
 import (
 	"errors"
+	"fmt"
 
 	"google.golang.org/grpc/attributes"
 	"google.golang.org/grpc/resolver"
@@ -9,9 +10,9 @@ import (
 
 func init() { resolver.Register(bareScheme{}) }
 
-// errBare is for a ClientConn with our scheme, and without our options.
-var errBare = errors.New("transport: a target of the scheme " + Scheme +
-	" needs interceptor.DialOptions() among the options of grpc.NewClient")
+// ErrNoResolver reports a ClientConn that has our scheme or interceptors, but not their resolver.
+var ErrNoResolver = errors.New("transport: the resolver is missing; pass one transport.NewResolver to both " +
+	"grpc.WithResolvers and the client interceptors, or use interceptor.DialOptions()")
 
 // bareScheme stands for the scheme's resolver in a ClientConn that has none of ours, to say what is
 // missing.
@@ -20,25 +21,29 @@ type bareScheme struct{}
 func (bareScheme) Scheme() string { return Scheme }
 
 func (bareScheme) Build(resolver.Target, resolver.ClientConn, resolver.BuildOptions) (resolver.Resolver, error) {
-	return nil, errBare
+	return nil, ErrNoResolver
 }
 
-// resolverBuilder gives one ClientConn its Client's replicas. It stands in for dns and passthrough
+// Builder gives one ClientConn its Client's replicas. It stands in for dns and passthrough
 // too: gRPC chooses these when it can't parse a target as a URL, as with a list of IPv6 addresses.
-type resolverBuilder struct {
+type Builder struct {
 	client *Client
 	scheme string
 }
 
+// NewBuilder returns the builder for Scheme.
+func NewBuilder(c *Client) Builder { return Builder{c, Scheme} }
+
 // Resolvers are for grpc.WithResolvers, in the ClientConn that the Client serves.
 func Resolvers(c *Client) []resolver.Builder {
-	return []resolver.Builder{resolverBuilder{c, Scheme}, resolverBuilder{c, "dns"}, resolverBuilder{c, "passthrough"}}
+	return []resolver.Builder{NewBuilder(c), Builder{c, "dns"}, Builder{c, "passthrough"}}
 }
 
-func (b resolverBuilder) Scheme() string { return b.scheme }
+// Scheme implements resolver.Builder.
+func (b Builder) Scheme() string { return b.scheme }
 
 // written is the target as the program has written it.
-func (b resolverBuilder) written(t resolver.Target) string {
+func (b Builder) written(t resolver.Target) string {
 	if t.URL.Scheme == Scheme {
 		return Scheme + "://" + t.URL.Host + "/" + t.Endpoint()
 	}
@@ -46,7 +51,7 @@ func (b resolverBuilder) written(t resolver.Target) string {
 }
 
 // OverrideAuthority makes the group's name the connection's authority.
-func (b resolverBuilder) OverrideAuthority(t resolver.Target) string {
+func (b Builder) OverrideAuthority(t resolver.Target) string {
 	group, err := b.client.Group(b.written(t))
 	if err != nil {
 		return t.Endpoint()
@@ -54,7 +59,8 @@ func (b resolverBuilder) OverrideAuthority(t resolver.Target) string {
 	return group
 }
 
-func (b resolverBuilder) Build(
+// Build implements resolver.Builder.
+func (b Builder) Build(
 	t resolver.Target, cc resolver.ClientConn, _ resolver.BuildOptions,
 ) (resolver.Resolver, error) {
 	err := b.client.Open(b.written(t), func(all []Address) error { return publish(b.client, cc, all) })
@@ -86,6 +92,11 @@ type rosterKey struct{}
 func publish(c *Client, cc resolver.ClientConn, all []Address) error {
 	r := &roster{client: c, all: all}
 	state := resolver.State{Attributes: attributes.New(rosterKey{}, r)}
+	if c.ServiceConfig != "" {
+		if state.ServiceConfig = cc.ParseServiceConfig(c.ServiceConfig); state.ServiceConfig.Err != nil {
+			c.Fail(fmt.Errorf("transport: WithServiceConfig: %w", state.ServiceConfig.Err))
+		}
+	}
 	for _, a := range all {
 		state.Endpoints = append(state.Endpoints, resolver.Endpoint{Addresses: []resolver.Address{{Addr: a.Addr}}})
 	}

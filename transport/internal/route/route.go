@@ -38,6 +38,9 @@ type Client struct {
 	Reconnected func(name string)
 	// Close is called when the ClientConn is closed.
 	Close func()
+	// ServiceConfig, if not empty, is published with the replicas. Fail is called if it is invalid.
+	ServiceConfig string
+	Fail          func(error)
 }
 
 // Address is where one replica is reached, on the how-manieth connection: who wants another one
