@@ -41,6 +41,8 @@ type share struct {
 
 const library = "github.com/understudy-rpc/understudy/"
 
+const nodePackage = library + "replica/internal/node."
+
 // shares go from what is the same wherever it happens to what is told apart by where it happens.
 var shares = []share{
 	{"garbage collection",
@@ -67,17 +69,17 @@ var shares = []share{
 	}},
 	{"frames to backups", []string{library + "transport.(*link)", library + "replica.(*attachment)"}},
 	{"null messages, heartbeats, acks",
-		[]string{library + "replica.(*incarnation).sendTo", library + "replica.(*incarnation).pusher", library +
-			"replica.(*incarnation).followOnce", library + "replica.(*incarnation).acknowledged", library +
-			"replica.(*incarnation).startAcks", library + "replica.(*peerServer)"}},
+		[]string{nodePackage + "(*incarnation).sendTo", nodePackage + "(*incarnation).pusher",
+			nodePackage + "(*incarnation).followOnce", nodePackage + "(*incarnation).acknowledged",
+			nodePackage + "(*incarnation).startAcks", nodePackage + "(*peerServer)"}},
 	{"the handler, and its turn",
-		[]string{library + "replica.(*incarnation).execute", library + "bench.(*adder)", "main.(*adder)"}},
+		[]string{nodePackage + "(*incarnation).execute", library + "bench.(*adder)", "main.(*adder)"}},
 }
 
 // owners tell apart what no share fits: by the innermost function that one of them has.
 var owners = []share{
 	{"the rest of the library",
-		[]string{library + "replica.", library + "transport.", library + "interceptor.", library + "internal/",
+		[]string{library + "replica", library + "transport.", library + "interceptor.", library + "internal/",
 			library + "election."}},
 	{"protobuf of the application's messages",
 		[]string{"google.golang.org/protobuf/", "google.golang.org/grpc/encoding/proto"}},

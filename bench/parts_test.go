@@ -122,7 +122,7 @@ func TestShares(t *testing.T) {
 			[]string{"google.golang.org/protobuf/proto.Marshal", grpc + ".(*clientStream).SendMsg", library +
 				"transport.(*link).send"}},
 		{"the handler, and its turn",
-			[]string{"main.(*adder).Add", library + "replica.(*incarnation).execute", grpc + ".(*Server).processRPC"}},
+			[]string{"main.(*adder).Add", nodePackage + "(*incarnation).execute", grpc + ".(*Server).processRPC"}},
 		{"the rest of the library",
 			[]string{"context.WithCancel", library + "transport.(*call).next", grpc + ".(*ClientConn).Invoke"}},
 		{"the rest of gRPC",

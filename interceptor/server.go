@@ -3,21 +3,39 @@ package interceptor
 import (
 	"google.golang.org/grpc"
 
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// ServerOptions returns the options for the grpc.NewServer whose replicated services are registered
-// with r.Registrar: ChainUnaryInterceptor and ChainStreamInterceptor, and windows of flow control
-// of a fixed size, 1 MiB for a stream and 4 MiB for a connection, which options that come after
-// these can change.
+// UnaryServerInterceptor returns the interceptor that orders and deduplicates the unary calls of
+// services registered through r.Registrar. Calls of other services pass through. Install it once,
+// together with [StreamServerInterceptor]; if one is missing, Serve or the call fails with an error
+// that names it.
 //
-// List them before the options of other interceptors; the package's documentation draws where each
-// is. An interceptor after these sees each request once, however often its source issues it again.
-// One before these sees every copy, and replies as their bytes only (a proto.Message of no
-// particular type). Neither runs on the backups; those of replica.InTurn do.
+// It normally comes first in grpc.ChainUnaryInterceptor. Later interceptors see each request once,
+// however often the client retries. Earlier ones see every attempt, and see replies as opaque
+// messages. Neither run on backups; use [replica.InTurn] for that.
 //
-// No interceptor may change the request. One that hands down another is refused. One that changes
-// it in place lets replicas differ.
+// No interceptor may change the request, because backups execute the bytes that the client sent.
+// Replacing it fails the call, and modifying it in place makes the replicas diverge.
+func UnaryServerInterceptor(r *replica.Replica) grpc.UnaryServerInterceptor {
+	return r.UnaryServerInterceptor()
+}
+
+// StreamServerInterceptor is the counterpart of [UnaryServerInterceptor] for
+// grpc.ChainStreamInterceptor. It is required even without streaming methods, because it also
+// serves each client's session stream. Later interceptors do not see that stream; authenticate it
+// with [replica.AuthenticateSession].
+func StreamServerInterceptor(r *replica.Replica) grpc.StreamServerInterceptor {
+	return r.StreamServerInterceptor()
+}
+
+// ServerOptions is shorthand for chaining [UnaryServerInterceptor] and [StreamServerInterceptor].
+// It also sets static flow-control windows of 1 MiB per stream and 4 MiB per connection, which
+// later options can override. List it before the options that add other interceptors.
 func ServerOptions(r *replica.Replica) []grpc.ServerOption {
-	return r.ServerOptions()
+	return []grpc.ServerOption{
+		grpc.ChainUnaryInterceptor(UnaryServerInterceptor(r)), grpc.ChainStreamInterceptor(StreamServerInterceptor(r)),
+		grpc.StaticStreamWindowSize(wire.StreamWindow), grpc.StaticConnWindowSize(wire.ConnWindow),
+	}
 }

@@ -12,28 +12,11 @@
 // where greeter's handlers keep the determinism contract of package understudy, which has rules for
 // streaming methods, too; and greeter can write and read its state. docs/guarantees.md says what is
 // promised, and what isn't.
+//
+// # Lifecycle
+//
+// [Join] validates the options and sends nothing. [Replica.Serve] registers the replica in etcd,
+// then joins or creates the group. [Replica.Ready] waits until the replica is in-sync, and
+// [Replica.Status] reports its role and progress. [Replica.Stop] shuts it down; a primary first
+// hands over to a backup, as [Replica.Handover] does.
 package replica
-
-// How a request goes through it, at the primary:
-//
-//	interceptUnary       the header                intercept.go
-//	handle (front door)  FIG. 9, duplicates        front.go
-//	turn                 FIG. 7, the handler       turn.go
-//	handle               FIG. 8, the reply         front.go
-//
-// Each message of a streaming call goes the same way (streaming.go), and what handlers say goes
-// back on the stream of the call (reading.go has the read-only ones).
-//
-// (read-only methods, too), and at a backup:
-//
-//	Attach               frames to the log         connection.go
-//	executor             the handler               incarnation.go
-//
-// What a replica is in its group is package internal/member: roles, sources, the other replicas,
-// and the one lock that guards them. The application and its turns are package internal/machine.
-// The files here drive the two. They have the RPCs, the streams, and what is asked of etcd.
-//
-// A replica's life is a sequence of incarnations (life.go): each joins its group with a state
-// transfer (join.go), follows the primary (follow.go), and may stand for election (stand.go), take
-// over (takeover.go) and reign (lead.go) until it is deposed. Replicas speak to each other on a
-// listener of their own (peer.go).

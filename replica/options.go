@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"net"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -21,11 +22,11 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/node"
 )
 
 // Snapshotter is the state of a replicated service, as the library needs it.
@@ -67,42 +68,10 @@ func (stateless) Restore(io.Reader) error { return nil }
 type Option func(*config)
 
 type config struct {
-	metadata        []string // keys that handlers may read
-	inTurn          []grpc.UnaryServerInterceptor
-	inTurnStream    []grpc.StreamServerInterceptor
-	wrong           []error // what options were given
-	name            string
-	versions        versions
-	advertise       string
-	advertisePeers  string
-	spool           string // a folder; empty: the system's for such
-	standby         member.Standby
-	level           understudy.Level
-	minInSync       int
-	memory          int // bytes
-	peers           net.Listener
-	peerCreds       credentials.TransportCredentials
-	peerServerCreds credentials.TransportCredentials
-	insecurePeers   bool
-	unreplicated    map[string]bool
-	log             *logs.Logger
-	replace         string
-	replaces        uint64 // the group's id, from replace
-	onFailover      func(Failover)
-	authenticate    func(context.Context) error
-	store           election.Election
-	etcd            *etcdAccess // nil: plaintext, and no user
-	dial            func(context.Context, string) (net.Conn, error)
-	clock           clock.Clock
-	health          *health.Server
-	build           uint64          // which program this is
-	protocol        uint32          // the newest that it speaks
-	shares          bool            // calls may share their session's stream
-	watchers        []stats.Handler // of those calls
-	journal         journal.Journal
-	acceptsLoss     bool
-	recovers        journal.Journal // nil: none
-	recoversGroup   uint64          // the ID of the group that wrote recovers
+	node.Config
+	wrong   []error     // from invalid options
+	replace string      // Replaces, before it is parsed
+	etcd    *etcdAccess // nil for plaintext without a user
 }
 
 // check notes an error of Join's when an option can't be what it was given.
@@ -110,37 +79,6 @@ func (c *config) check(option string, ok bool, why string) {
 	if !ok {
 		c.wrong = append(c.wrong, fmt.Errorf("replica: %s: %s", option, why))
 	}
-}
-
-// fits compares the replica with a group that it is to join.
-func (c *config) fits(view election.State) error {
-	switch g := view.Group; {
-	case !wire.Speaks(c.protocol, g.Protocol):
-		return mismatchedProtocol(c.protocol, g.Protocol)
-	case !c.hasLevel(g):
-		return &MismatchError{Field: "level", Mine: c.level.String(), Group: g.Level}
-	case !member.GoTogether(c.versions.String(), view.Versions):
-		group, _, _ := strings.Cut(view.Versions, ",")
-		return &MismatchError{Field: "version", Mine: c.versions.own, Group: group}
-	case g.Durability != durabilityOf(c.journal):
-		return &MismatchError{Field: "durability", Mine: durabilityOf(c.journal), Group: g.Durability}
-	}
-	return nil
-}
-
-// hasLevel says whether a group's level is one that this replica may take part in: what it asks for
-// itself, or a higher one.
-func (c *config) hasLevel(g election.Group) bool {
-	level, err := understudy.ParseLevel(g.Level)
-	return err == nil && level >= c.level
-}
-
-// durabilityOf is what a group's record says of its replicas' journals.
-func durabilityOf(j journal.Journal) string {
-	if j.Durability() == journal.InMemory {
-		return ""
-	}
-	return j.Durability().String()
 }
 
 const isNil = "it is nil: leave the option out to have the default"
@@ -151,7 +89,7 @@ func Name(name string) Option {
 	return func(c *config) {
 		err := election.ValidName(name)
 		c.check("Name", err == nil, fmt.Sprint(err))
-		c.name = name
+		c.Name = name
 	}
 }
 
@@ -163,7 +101,7 @@ func Name(name string) Option {
 func Journal(j journal.Journal) Option {
 	return func(c *config) {
 		c.check("Journal", j != nil, isNil)
-		c.journal = j
+		c.Journal = j
 	}
 }
 
@@ -172,15 +110,15 @@ func Journal(j journal.Journal) Option {
 // or with disk.Async. The others are waited for 10 s. Callers who have seen what is lost are told
 // DataLoss. With Stable and disk.Sync it is needed only if the journal is a copy, or is known to be
 // stale.
-func AcceptDataLoss() Option { return func(c *config) { c.acceptsLoss = true } }
+func AcceptDataLoss() Option { return func(c *config) { c.AcceptsLoss = true } }
 
 // Advertise is the host:port that clients dial; the default is the address of Serve's listener. It
 // is needed where that is [::] or 0.0.0.0, which is no address that another host can dial.
 func Advertise(addr string) Option {
 	return func(c *config) {
-		err := dialable(addr)
+		err := node.CheckAddress(addr)
 		c.check("Advertise", err == nil, fmt.Sprint(err))
-		c.advertise = addr
+		c.Advertise = addr
 	}
 }
 
@@ -188,9 +126,9 @@ func Advertise(addr string) Option {
 // listener of Peers, with the host that clients dial where the listener's own is [::] or 0.0.0.0.
 func AdvertisePeers(addr string) Option {
 	return func(c *config) {
-		err := dialable(addr)
+		err := node.CheckAddress(addr)
 		c.check("AdvertisePeers", err == nil, fmt.Sprint(err))
-		c.advertisePeers = addr
+		c.AdvertisePeers = addr
 	}
 }
 
@@ -200,7 +138,7 @@ func AdvertisePeers(addr string) Option {
 func Level(l understudy.Level) Option {
 	return func(c *config) {
 		c.check("Level", l >= understudy.Reflected && l <= understudy.Stable, fmt.Sprintf("there is no level %v", l))
-		c.level = l
+		c.Level = l
 	}
 }
 
@@ -209,8 +147,8 @@ func Level(l understudy.Level) Option {
 // unless one of them is declared to be [CompatibleWith] the other.
 func Version(v string) Option {
 	return func(c *config) {
-		c.versions.check(c, "Version", v)
-		c.versions.own = v
+		c.checkVersion("Version", v)
+		c.Versions.Own = v
 	}
 }
 
@@ -222,30 +160,21 @@ func Version(v string) Option {
 func CompatibleWith(others ...string) Option {
 	return func(c *config) {
 		for _, v := range others {
-			c.versions.check(c, "CompatibleWith", v)
+			c.checkVersion("CompatibleWith", v)
 		}
 		c.check("CompatibleWith", len(others) <= mostVersions, fmt.Sprintf("%d versions: at most %d", len(others),
 			mostVersions))
-		c.versions.others = others
+		c.Versions.Others = others
 	}
-}
-
-// versions are the service's own, and those that do the same.
-type versions struct {
-	own    string
-	others []string
 }
 
 const mostVersions = 3 // besides the own one: what the store takes
 
-func (v *versions) check(c *config, option, version string) {
+func (c *config) checkVersion(option, version string) {
 	err := election.Group{ID: 1, Level: version}.Validate() // a text of the same kind
 	c.check(option, err == nil, fmt.Sprint(err))
 	c.check(option, !strings.Contains(version, ","), fmt.Sprintf("%q has a comma", version))
 }
-
-// String is how the store has them.
-func (v *versions) String() string { return strings.Join(append([]string{v.own}, v.others...), ",") }
 
 // MinInSync sets the minimum number of in-sync replicas, including the primary. The default is 1:
 // the primary serves alone. Give all replicas the same value; the primary's applies.
@@ -258,7 +187,7 @@ func (v *versions) String() string { return strings.Join(append([]string{v.own},
 func MinInSync(n int) Option {
 	return func(c *config) {
 		c.check("MinInSync", n >= 1, fmt.Sprintf("%d replicas: at least the primary is in-sync, so the least is 1", n))
-		c.minInSync = n
+		c.MinInSync = n
 	}
 }
 
@@ -276,7 +205,7 @@ func MinInSync(n int) Option {
 func Memory(bytes int) Option {
 	return func(c *config) {
 		c.check("Memory", bytes >= leastMemory, fmt.Sprintf("%d bytes: the least is %d", bytes, leastMemory))
-		c.memory = bytes
+		c.Memory = bytes
 	}
 }
 
@@ -300,13 +229,13 @@ func Peers(lis net.Listener, client, server credentials.TransportCredentials) Op
 		c.check("Peers", lis != nil, "its listener is nil")
 		c.check("Peers", (client == nil) == (server == nil),
 			"its credentials for clients or for servers are nil: give both, or neither")
-		c.peers, c.peerCreds, c.peerServerCreds = lis, client, server
+		c.Peers, c.PeerCreds, c.PeerServerCreds = lis, client, server
 	}
 }
 
 // InsecurePeers lets the replicas speak to each other in plaintext on any address: whoever reaches
 // the port can read and change the group's state.
-func InsecurePeers() Option { return func(c *config) { c.insecurePeers = true } }
+func InsecurePeers() Option { return func(c *config) { c.InsecurePeers = true } }
 
 // Unreplicated declares services, by their full names, that are served by each replica for itself.
 // Health and reflection are declared already.
@@ -315,7 +244,7 @@ func Unreplicated(services ...string) Option {
 		for _, s := range services {
 			c.check("Unreplicated", protoreflect.FullName(s).IsValid(),
 				fmt.Sprintf("%q isn't the full name of a service", s))
-			c.unreplicated[s] = true
+			c.Server.Unreplicated[s] = true
 		}
 	}
 }
@@ -326,7 +255,7 @@ func Unreplicated(services ...string) Option {
 func Logger(l *slog.Logger) Option {
 	return func(c *config) {
 		c.check("Logger", l != nil, isNil)
-		c.log = logs.New(l)
+		c.Log = logs.New(l)
 	}
 }
 
@@ -335,7 +264,7 @@ func Logger(l *slog.Logger) Option {
 func OnFailover(f func(Failover)) Option {
 	return func(c *config) {
 		c.check("OnFailover", f != nil, isNil)
-		c.onFailover = f
+		c.OnFailover = func(report node.Failover) { f(Failover(report)) }
 	}
 }
 
@@ -346,7 +275,7 @@ func OnFailover(f func(Failover)) Option {
 func AuthenticateSession(f func(context.Context) error) Option {
 	return func(c *config) {
 		c.check("AuthenticateSession", f != nil, isNil)
-		c.authenticate = f
+		c.Server.Authenticate = f
 	}
 }
 
@@ -384,8 +313,8 @@ func RecoverFrom(old journal.Journal) Option {
 		}
 		c.check("RecoverFrom", err == nil, fmt.Sprintf("the journal has no state: %v", err))
 		c.check("RecoverFrom", err != nil || !past.IsEmpty(), "the journal has no state: it is empty; check its path")
-		c.recoversGroup = past.Owner.Group
-		c.recovers, c.replace = old, cmp.Or(c.replace, strconv.FormatUint(past.Owner.Group, 16))
+		c.RecoversGroup = past.Owner.Group
+		c.Recovers, c.replace = old, cmp.Or(c.replace, strconv.FormatUint(past.Owner.Group, 16))
 	}
 }
 
@@ -427,11 +356,11 @@ const (
 func Passive(standby ...Standby) Option {
 	return func(c *config) {
 		c.check("Passive", len(standby) < 2, "give one standby, or none")
-		c.standby = member.Warm
+		c.Standby = member.Warm
 		for _, s := range standby {
 			c.check("Passive", s == Warm || s == Cold, fmt.Sprintf("there is no standby %d", s))
 			if s == Cold {
-				c.standby = member.Cold
+				c.Standby = member.Cold
 			}
 		}
 	}
@@ -445,7 +374,7 @@ func Spool(folder string) Option {
 	return func(c *config) {
 		info, err := os.Stat(folder)
 		c.check("Spool", err == nil && info.IsDir(), fmt.Sprintf("%q is no folder", folder))
-		c.spool = folder
+		c.Spool = folder
 	}
 }
 
@@ -454,7 +383,7 @@ func Spool(folder string) Option {
 func Store(e election.Election) Option {
 	return func(c *config) {
 		c.check("Store", e != nil, isNil)
-		c.store = e
+		c.Store = e
 	}
 }
 
@@ -462,7 +391,7 @@ func Store(e election.Election) Option {
 func PeerDialer(dial func(ctx context.Context, addr string) (net.Conn, error)) Option {
 	return func(c *config) {
 		c.check("PeerDialer", dial != nil, isNil)
-		c.dial = dial
+		c.Dial = dial
 	}
 }
 
@@ -473,7 +402,7 @@ func PeerDialer(dial func(ctx context.Context, addr string) (net.Conn, error)) O
 func Clock(elapsed func() time.Duration) Option {
 	return func(c *config) {
 		c.check("Clock", elapsed != nil, isNil)
-		c.clock = elapsed
+		c.Clock = elapsed
 	}
 }
 
@@ -490,19 +419,54 @@ func Clock(elapsed func() time.Duration) Option {
 func Health(h *health.Server) Option {
 	return func(c *config) {
 		c.check("Health", h != nil, isNil)
-		c.health = h
+		c.Health = h
 	}
 }
 
-// The times of the protocol that aren't a member's, as docs/concepts.md lists them.
-const (
-	hearsTimeout   = 100 * time.Millisecond // a peer that doesn't answer counts as not hearing
-	idle           = 50 * time.Millisecond  // R4: the idle interval
-	passOnAfter    = 3 * time.Millisecond   // how long what is passed on waits for more (R17)
-	lazily         = 250 * time.Millisecond // how often sources hear what nothing else tells them
-	lazyParts      = 10                     // of the sessions, who hear lazily one part after the other
-	slowTurn       = time.Second            // the watchdog names the method of a longer turn
-	restoreSilence = 30 * time.Second       // a Restore that neither reads nor returns has failed
-	joinDoublings  = 8                      // of the pause after an attempt to join that has failed: up to 12.8 s
-	joinTroubles   = 5                      // so many attempts to join that have failed are an error, fewer a warning
-)
+// IncomingMetadata lets handlers read these keys of their callers' metadata, as
+// metadata.FromIncomingContext has them; the default is none. All replicas must be given the same.
+// It can't be authorization, nor a key of gRPC's own. Callers set them before the call, with
+// metadata.AppendToOutgoingContext. What is added later, by per-RPC credentials or an interceptor
+// behind interceptor.DialOptions, isn't in what the replicas have, and such a call is refused.
+//
+// What is there is the caller's word. The server's interceptors see the same values, where a call
+// arrives, and nothing is executed, on any replica, that they haven't let pass: so they can compare
+// them with who the caller has proved to be, and refuse. Without such an interceptor nothing may be
+// allowed by these values.
+func IncomingMetadata(keys ...string) Option {
+	return func(c *config) {
+		for _, k := range keys {
+			if k = strings.ToLower(k); k == "" || k == "authorization" || strings.HasPrefix(k, "grpc-") ||
+				k == wire.HeaderKey {
+				c.wrong = append(c.wrong, fmt.Errorf("replica: IncomingMetadata: handlers can't be given %q", k))
+			}
+			c.Server.Metadata = append(c.Server.Metadata, k)
+		}
+	}
+}
+
+// InTurn are interceptors that run around the handler of each unary method, on every replica, the
+// first outermost: they must keep the determinism contract. The default is none.
+func InTurn(interceptors ...grpc.UnaryServerInterceptor) Option {
+	return func(c *config) { c.Server.InTurn = append(c.Server.InTurn, interceptors...) }
+}
+
+// InTurnStream is InTurn for streaming methods.
+func InTurnStream(interceptors ...grpc.StreamServerInterceptor) Option {
+	return func(c *config) { c.Server.InTurnStream = append(c.Server.InTurnStream, interceptors...) }
+}
+
+// SharedStream lets clients that have transport.WithSharedStream send their calls on one stream,
+// many in one message, and gives them the replies so: calls then cost much less. The default is an
+// RPC for each.
+//
+// The server's interceptors see every call as ever, with its deadline and its metadata. What gRPC
+// itself does for an RPC it doesn't do for such a call: a tap, channelz, MaxConcurrentStreams and
+// the server's stats handlers (grpc.StatsHandler) know only of the stream. Give the stats handlers
+// here, too, and they are told of each call as gRPC would tell them.
+func SharedStream(handlers ...stats.Handler) Option {
+	return func(c *config) {
+		c.check("SharedStream", !slices.Contains(handlers, nil), "a stats handler is nil")
+		c.Server.Multiplexing, c.Server.StatsHandlers = true, handlers
+	}
+}

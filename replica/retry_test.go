@@ -13,8 +13,10 @@ import (
 	"github.com/grpc-ecosystem/go-grpc-middleware/v2/testing/testpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
@@ -30,7 +32,7 @@ type arrivals struct {
 // note is a server interceptor for before ours.
 func (a *arrivals) note(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	var seqNum uint64
-	if h := replica.RequestHeader(ctx); h != nil {
+	if h := new(wire.Header); h.FromMetadata(metadata.ValueFromIncomingContext(ctx, wire.HeaderKey)) == nil {
 		seqNum = uint64(h.SeqNum)
 	}
 	resp, err := handler(ctx, req)

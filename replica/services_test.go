@@ -237,6 +237,26 @@ func TestServeMissesForgottenServerOptions(t *testing.T) {
 	})
 }
 
+func TestServeNamesMissingInterceptor(t *testing.T) {
+	t.Parallel()
+	for missing, option := range map[string]func(*replica.Replica) grpc.ServerOption{
+		"UnaryServerInterceptor": func(r *replica.Replica) grpc.ServerOption {
+			return grpc.ChainStreamInterceptor(interceptor.StreamServerInterceptor(r))
+		},
+		"StreamServerInterceptor": func(r *replica.Replica) grpc.ServerOption {
+			return grpc.ChainUnaryInterceptor(interceptor.UnaryServerInterceptor(r))
+		},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			p := &ping{}
+			r, lis := newLab(t).join("replica0", p)
+			s := grpc.NewServer(option(r))
+			testpb.RegisterTestServiceServer(r.Registrar(s), p)
+			mentions(t, "Serve", r.Serve(t.Context(), s, lis), "interceptor."+missing)
+		})
+	}
+}
+
 // TestServerWithoutOptionsServesNothing: a server made without ServerOptions, which were given
 // to another one, serves nothing that is replicated, and says what is missing; with another
 // interceptor or none.

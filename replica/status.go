@@ -149,3 +149,43 @@ type Status struct {
 	Poison PoisonEntry `json:",omitzero"`
 	Counters
 }
+
+// PoisonEntry describes an entry during which this replica's process has repeatedly died.
+type PoisonEntry struct {
+	// ID is the argument for understudyctl skip and [election.Election.Skip]. It is the same on all
+	// replicas, and starts with the kind of entry: call, timer, or cleanup (of a streaming
+	// handler).
+	ID      string
+	Method  string // the full name of the handler's method
+	Crashes int    // how many consecutive processes died in it
+}
+
+// Status returns the replica's current status. It may be called before, during and after Serve.
+func (r *Replica) Status() Status {
+	now := r.node.Status()
+	counts := now.Stats
+	s := Status{
+		Group: r.config.Group, Name: r.config.Name, Role: roles[now.Role], WaitsFor: now.WaitsFor,
+		Primary: now.Primary, Epoch: uint64(now.Epoch), InSync: now.InSync, Retained: now.Retained,
+		Sessions: now.Sessions, Detached: now.Detached, Lag: now.Lag, Memory: memoryStatus(now.Memory),
+		Ordered: uint64(now.Ordered), Executed: uint64(now.Executed), Stable: uint64(now.Stable),
+		Quarantine: now.Quarantine, JoinFailure: now.JoinFailure,
+		LastFailover: Failover(now.LastFailover), Poison: PoisonEntry(now.Poison),
+		Counters: Counters{
+			Turns: counts.Turns.Load(), Duplicates: counts.Duplicates.Load(), Refused: counts.Refused.Load(),
+			Forged: counts.Forged.Load(), Dropped: counts.Dropped.Load(), PassedOn: counts.PassedOn.Load(),
+			Compared: counts.Compared.Load(), Differing: counts.Differing.Load(),
+		},
+	}
+	s.LastProblem.At, s.LastProblem.Text = r.config.Log.LastProblem()
+	if d := counts.Difference.Load(); d != nil {
+		s.Difference = &Difference{uint64(d.First), d.Method, d.What}
+	}
+	if now.Suspect != nil {
+		s.Suspect = now.Suspect.Error()
+	}
+	if r.config.Standby != member.Executes {
+		s.Passive = &PassiveStatus{Behind: now.Behind, KeptOffBy: now.KeptOff}
+	}
+	return s
+}

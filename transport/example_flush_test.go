@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy/election/memory"
+	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	server "github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
@@ -67,7 +68,7 @@ func serveAudit(ctx context.Context, store *memory.Store) (stop func()) {
 	if err != nil {
 		log.Fatal(err)
 	}
-	s := grpc.NewServer(r.ServerOptions()...)
+	s := grpc.NewServer(interceptor.ServerOptions(r)...)
 	r.Registrar(s).RegisterService(&auditDesc, auditLog{})
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

@@ -18,7 +18,8 @@ const manual = "docs/production.md"
 
 // speaks names the folders whose log lines and errors users see.
 var speaks = []string{"election", "internal/trust", "internal/turn", "internal/source", "transport",
-	"transport/internal/route", "replica", "replica/internal/machine", "replica/internal/member", "interceptor"}
+	"transport/internal/route", "replica", "replica/internal/machine", "replica/internal/member",
+	"replica/internal/node", "replica/internal/server", "interceptor"}
 
 // TestManual checks that the manual has every log line at Warn and above, and every error's text,
 // and no other.

@@ -186,7 +186,7 @@ func TestStopWaitsForUnreplicatedCallWithinDeadline(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		s := grpc.NewServer(r.ServerOptions()...)
+		s := grpc.NewServer(interceptor.ServerOptions(r)...)
 		healthpb.RegisterHealthServer(s, slowHealth{})
 		served := make(chan error, 1)
 		go func() { served <- r.Serve(t.Context(), s, lis) }()

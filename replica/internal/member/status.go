@@ -67,6 +67,9 @@ func (m *Member) Status() Status {
 	return s
 }
 
+// Context returns a context that ends with the incarnation.
+func (m *Member) Context() context.Context { return m.ctx }
+
 // AwaitState waits until this replica has a state that clients may attach to. The state of a
 // group that is being recovered does not count.
 func (m *Member) AwaitState(ctx context.Context) error {

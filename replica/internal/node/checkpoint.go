@@ -1,0 +1,203 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"io"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+const (
+	// checkpointAge is how long an entry stays in the journal's log before a checkpoint replaces
+	// it. It limits what a new release has to replay after a crash.
+	checkpointAge = 30 * time.Second
+	// checkpointSpacing raises that age to a multiple of the duration of the last checkpoint, so
+	// that a large state is not written continuously. The age never exceeds 10 minutes.
+	checkpointSpacing = 20
+	// stopCheckpointTimeout limits the checkpoint of a graceful stop that has no deadline.
+	stopCheckpointTimeout = 20 * time.Second
+)
+
+// checkpointTimer decides when the age of the log calls for a checkpoint.
+type checkpointTimer struct {
+	since time.Duration // when the log was last empty, or a checkpoint was last attempted
+	cost  time.Duration // the duration of that attempt
+}
+
+// expired reports whether a checkpoint is due at the time now.
+func (t *checkpointTimer) expired(now time.Duration, hasLog bool) bool {
+	if !hasLog {
+		t.since = now
+	}
+	return now-t.since >= max(checkpointAge, checkpointSpacing*min(t.cost, checkpointAge))
+}
+
+// checkpointAndEnd calls end, which stops the replica, and leaves the journal with a checkpoint of
+// the final state, so that the next process has nothing to replay. It calls end as soon as the
+// state is captured, and writes afterwards. If it fails or ctx ends, the journal keeps its log.
+func (in *incarnation) checkpointAndEnd(ctx context.Context, mayWait func() bool, end func()) {
+	defer end()
+	if !in.n.hasJournal() || in.ctx.Err() != nil || !in.m.HasLog() {
+		return
+	}
+	if _, ok := ctx.Deadline(); !ok {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, stopCheckpointTimeout)
+		defer cancel()
+	}
+	done := make(chan error, 1)
+	go func() { done <- in.writeFinalCheckpoint(ctx, mayWait, end) }() // Snapshot or the disk may hang
+	var err error
+	select {
+	case err = <-done:
+	case <-ctx.Done():
+		err = context.Cause(ctx)
+	}
+	if err != nil && !errors.Is(err, member.ErrNoState) {
+		in.log.Warn("stopping without a checkpoint; the next start replays the journal", "err", err)
+	}
+}
+
+func (in *incarnation) writeFinalCheckpoint(ctx context.Context, mayWait func() bool, end func()) error {
+	// Stop's deadline extends the wait for a running handler, unless that would delay a failover.
+	busy := func() bool {
+		view := in.m.View()
+		return mayWait() && in.n.app.Executes() != "" && (view.Primary != in.self || len(view.InSync) == 1)
+	}
+	limit := func() (context.Context, func()) { return withIdleTimeout(ctx, member.Silence, busy) }
+	state, at, err := in.m.FinalSnapshot(ctx, limit)
+	if end(); err != nil {
+		if state != nil {
+			_ = state.Write(io.Discard) // lets the service release its snapshot
+		}
+		return err
+	}
+	c, err := in.n.config.Journal.Cut()
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	if err := state.Write(c); err != nil {
+		return err
+	}
+	return in.keep(ctx, c, at)
+}
+
+// cuts gives the journal a new cut, when it has enough behind the one that it has.
+func (in *incarnation) cuts() {
+	t := time.NewTicker(member.Heartbeat)
+	defer t.Stop()
+	age := checkpointTimer{since: in.n.clock()}
+	yielded := false                  // the others' disks may be full, too
+	for full := time.Duration(0); ; { // not looked at before
+		select {
+		case <-t.C:
+		case <-in.ctx.Done():
+			return
+		}
+		at, due := in.m.CutDue()
+		if now := in.n.clock(); now >= full && in.isFull() {
+			in.log.Warn("the journal's disk is full: a cut may free some of it")
+			due, full = true, now+time.Second
+		}
+		began := in.n.clock()
+		if !age.expired(began, in.m.HasLog()) && !due {
+			continue
+		}
+		if err := in.cut(at); err != nil && in.ctx.Err() == nil {
+			in.log.Warn("can't give the journal a cut", "error", err)
+		}
+		age = checkpointTimer{since: in.n.clock(), cost: in.n.clock() - began}
+		if l := in.m.Leads(); l != nil && !yielded && in.isFull() {
+			yielded = true
+			in.handOverOnFullDisk(l)
+		}
+	}
+}
+
+// handOverOnFullDisk lets another replica lead, since this one's journal is about to fail.
+func (in *incarnation) handOverOnFullDisk(l *member.Leading) {
+	ctx, cancel := context.WithTimeout(in.ctx, member.Authority)
+	defer cancel()
+	if err := (&reign{in, l}).handOver(ctx, "", election.Group{}); err != nil {
+		in.log.Warn("leads on, though its journal's disk is full", "error", err)
+	}
+}
+
+// isFull says whether the journal's disk is: it lives on what it has kept back for that, and fails
+// when that is used up.
+func (in *incarnation) isFull() bool {
+	j, ok := in.n.config.Journal.(interface{ Full() bool })
+	return ok && j.Full()
+}
+
+// cut makes a cut, and lets the journal begin with it once its turns are stable (D1).
+func (in *incarnation) cut(at member.Mark) error {
+	state, err := in.m.JournalSnapshot(in.ctx, at.Last)
+	if err != nil || state == nil {
+		return err
+	}
+	c, err := in.n.config.Journal.Cut()
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	if err := state.Write(c); err != nil {
+		return err
+	}
+	if err := in.m.AwaitConfirmed(in.ctx, state); err != nil {
+		return err
+	}
+	return in.keepWhenStable(c, state.Executed(), at)
+}
+
+// keepWhenStable commits a checkpoint as of entry executed, once that entry is stable.
+func (in *incarnation) keepWhenStable(c journal.Cut, executed orderstate.OrderNum, at member.Mark) error {
+	for !in.m.IsStable(executed) {
+		if err := in.pause(member.Heartbeat); err != nil {
+			return err
+		}
+	}
+	return in.keep(in.ctx, c, at)
+}
+
+// keep lets the journal begin with a cut whose turns are stable, in the place of all up to a mark.
+func (in *incarnation) keep(ctx context.Context, c journal.Cut, at member.Mark) error {
+	// At Async others may have it on disk a little later.
+	select {
+	case <-time.After(member.Heartbeat):
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+	select {
+	case in.n.cutting <- struct{}{}:
+		defer func() { <-in.n.cutting }()
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+	if !in.m.NeedsCheckpoint(at) {
+		return nil
+	}
+	if err := in.m.RetainQuarantine(ctx); err != nil {
+		return err
+	}
+	if err := c.Keep(at.Number); err != nil {
+		return err
+	}
+	in.m.RecordCheckpoint(at)
+	return nil
+}
+
+// pulled is keep for the state that a passive backup has taken.
+func (in *incarnation) pulled(from incoming, at member.Mark) {
+	if k, ok := from.(*toKeep); ok {
+		if err := in.keep(in.ctx, k.in, at); err != nil && in.ctx.Err() == nil {
+			in.log.Warn("can't give the journal a cut", "error", err)
+		}
+	}
+}

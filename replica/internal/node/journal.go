@@ -1,0 +1,264 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/cut"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+// onDisk does what waits for the journal's disk. It doesn't wait longer than this life lasts.
+func (in *incarnation) onDisk(f func() error) error {
+	done := make(chan error, 1)
+	go func() { done <- f() }()
+	select {
+	case err := <-done:
+		if err != nil {
+			return journalError{fmt.Errorf("replica: the journal: %w", err)}
+		}
+		return nil
+	case <-in.ctx.Done():
+		return context.Cause(in.ctx)
+	}
+}
+
+// past reads what the journal holds.
+func (in *incarnation) past() (journal.Past, error) {
+	var past journal.Past
+	err := in.onDisk(func() (err error) {
+		past, err = in.n.config.Journal.Past()
+		return err
+	})
+	if err != nil { // it may still be read
+		return journal.Past{}, err
+	}
+	return past, nil
+}
+
+func (in *incarnation) owner(group uint64, secret []byte) journal.Owner {
+	return journal.Owner{Group: group, Service: in.n.group, Replica: in.self.Name, Secret: secret}
+}
+
+// mayFound says why this replica can't make a group: its journal is of one already.
+func (in *incarnation) mayFound() error {
+	if !in.n.hasJournal() {
+		return nil
+	}
+	past, err := in.past()
+	if err == nil && past.Owner.Group != 0 {
+		err = startError{fmt.Errorf("replica: the journal is %v's, and a new group needs an empty one: stop all "+
+			"replicas of the old one, and move their directories away. To keep the data, then start one replica "+
+			"with replica.RecoverFrom and the newest of them (see understudyctl inspect); without that option the "+
+			"new group starts without the data", past.Owner)}
+	}
+	return err
+}
+
+// founds lets the journal of a group's first replica begin, with the state that it has.
+func (in *incarnation) founds(group uint64, secret []byte) error {
+	if !in.n.hasJournal() {
+		return nil
+	}
+	if err := in.machine.Take(in.ctx); err != nil {
+		return err
+	}
+	state, err := in.machine.Snapshot(in.machine.Origin())
+	in.machine.End()
+	if err != nil {
+		return err
+	}
+	return in.onDisk(func() error {
+		c, err := in.n.config.Journal.Cut()
+		if err != nil {
+			return err
+		}
+		defer c.Close()
+		if err := state.Write(c); err != nil {
+			return err
+		}
+		return in.n.config.Journal.Begin(in.owner(group, secret), in.self.Incarnation, c)
+	})
+}
+
+// resetJournal lets the journal begin with the snapshot with which this replica joins: before that is
+// durable, it mustn't be in-sync (D3).
+func (in *incarnation) resetJournal(from incoming, w *pb.FollowWelcome, d divergence) error {
+	k, ok := from.(*toKeep)
+	if !ok {
+		return nil
+	}
+	if err := in.setAsideIfAhead(d); err != nil {
+		return err
+	}
+	j, owner := in.n.config.Journal, in.owner(w.GetGroup(), w.GetSecret())
+	former, retained := in.retainedIncarnation()
+	return in.onDisk(func() error {
+		if !retained {
+			return j.Begin(owner, in.self.Incarnation, k.in)
+		}
+		// The snapshot has every acknowledged write, so the journal stays eligible for a takeover.
+		if err := j.Begin(owner, former, k.in); err != nil {
+			return err
+		}
+		return j.Continue(in.self.Incarnation)
+	})
+}
+
+// startJournal begins what a journal needs of this life.
+func (in *incarnation) startJournal() {
+	if in.n.hasJournal() {
+		in.goes(in.writes)
+		in.goes(in.settles)
+		in.goes(in.cuts)
+		in.goes(in.outlasts)
+		in.goes(in.maintainWatermark)
+	}
+}
+
+// writeAfter is how long what is held may wait to be written, if nobody waits for it.
+const writeAfter = 25 * time.Millisecond
+
+// writes writes what nobody waits for.
+func (in *incarnation) writes() {
+	for ; ; in.m.FlushJournal() {
+		select {
+		case <-in.m.JournalDue():
+		case <-in.ctx.Done():
+			return
+		}
+		if in.pause(writeAfter) != nil {
+			return
+		}
+	}
+}
+
+// settles hears what has become durable.
+func (in *incarnation) settles() {
+	for upTo := uint64(0); ; {
+		var err error
+		if upTo, err = in.n.config.Journal.Durable(in.ctx, upTo); err != nil {
+			if in.ctx.Err() == nil {
+				in.end(journalError{fmt.Errorf("replica: the journal: %w", err)})
+			}
+			return
+		}
+		in.m.SetDurable(upTo)
+	}
+}
+
+// outlasts sees when the disk takes nothing any more. Who makes a cut may wait for it.
+func (in *incarnation) outlasts() {
+	t := time.NewTicker(member.Heartbeat)
+	defer t.Stop()
+	for {
+		select {
+		case <-t.C:
+			in.m.CheckDiskStall()
+		case <-in.ctx.Done():
+			return
+		}
+	}
+}
+
+// errJournalAhead prevents a joiner from appending the group's log to a different history.
+var errJournalAhead = errors.New("replica: the journal has entries that the group does not have")
+
+// divergence is the result of comparing a journal with the history of the group.
+type divergence struct {
+	last    orderstate.OrderNum // the journal's last entry
+	entries uint64              // how many entries the group is known not to have
+	unknown error               // why the comparison was inconclusive, or nil
+}
+
+// compareJournal compares the journal with the history of the primary that sent start.
+func (in *incarnation) compareJournal(p *patience, start *pb.EpochStart) (divergence, error) {
+	if !in.n.hasJournal() {
+		return divergence{}, nil
+	}
+	past, err := in.past()
+	if err != nil || past.IsEmpty() {
+		return divergence{}, err
+	}
+	own, last, unreadable := readEpochs(p, past)
+	d := divergence{last: last, unknown: unreadable}
+	if unreadable == nil {
+		d.entries, d.unknown = orderstate.CountDiverged(own, last, wire.StartsFromProto(start.GetEarlier()))
+	}
+	return d, nil
+}
+
+// readEpochs returns the starts of the epochs that ordered a journal's entries, and the order
+// number of the last entry.
+func readEpochs(p *patience, past journal.Past) (starts []orderstate.Start, last orderstate.OrderNum, err error) {
+	if past.Cut != nil {
+		file, err := past.Cut()
+		if err != nil {
+			return nil, 0, err
+		}
+		defer file.Close()
+		checkpoint, err := cut.Open(movingFile{file, p}, file.Size())
+		if err != nil {
+			return nil, 0, err
+		}
+		h := checkpoint.History
+		starts, last = wire.StartsFromProto(h.GetStarts()), orderstate.OrderNum(h.GetExecuted())
+	}
+	for b, err := range past.Records {
+		var record pb.Kept
+		if err == nil {
+			err = proto.Unmarshal(b, &record)
+		}
+		if err != nil {
+			return nil, 0, err
+		}
+		p.moved()
+		for _, run := range record.GetOrder() {
+			s := orderstate.Start{
+				Epoch: orderstate.Epoch(run.GetEpoch()), First: orderstate.OrderNum(run.GetEpochFirst()),
+			}
+			if len(starts) == 0 || starts[len(starts)-1] != s {
+				starts = append(starts, s)
+			}
+			last = max(last, orderstate.OrderNum(run.GetFirst()+uint64(run.GetCount())-1))
+		}
+	}
+	return starts, last, nil
+}
+
+// setAsideIfAhead preserves the journal unless the group is known to have all its entries. It must
+// succeed before the journal is overwritten.
+func (in *incarnation) setAsideIfAhead(d divergence) error {
+	if d.entries == 0 && d.unknown == nil {
+		return nil
+	}
+	var location string
+	var failure error // ends only this attempt to join: the journal itself is intact
+	if err := in.onDisk(func() error {
+		location, failure = in.n.config.Journal.SetAside(d.entries)
+		return nil
+	}); err != nil {
+		return err
+	}
+	switch {
+	case failure != nil:
+		return fmt.Errorf("replica: cannot set aside a journal that is ahead of the group: %w; "+
+			"free disk space, or stop the replica and move its directory", failure)
+	case d.unknown != nil:
+		in.log.Warn("journal cannot be compared with the group and was set aside",
+			"location", location, "last", d.last, "err", d.unknown)
+	default:
+		in.log.Error("journal is ahead of the group and was set aside",
+			"location", location, "entries", d.entries, "last", d.last,
+			"remedy", "if writes are missing, restore them with replica.RecoverFrom; otherwise delete the copy")
+	}
+	return nil
+}

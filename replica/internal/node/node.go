@@ -1,0 +1,134 @@
+// Package node runs a replica's goroutines and its connections to etcd, its peers and its journal.
+// It drives package member, which holds the protocol state, and gives each new member to package
+// server, which serves the clients.
+//
+// A node runs a sequence of incarnations (serve.go, lifecycle.go). Each obtains the state from a
+// peer (join.go) or its journal (recovery.go) and replicates from the primary (backup.go). If the
+// primary fails, it may campaign (campaign.go), take over (takeover.go) and serve as the primary
+// (primary.go, lease.go) until it is deposed.
+package node
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/binary"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/rehearsal"
+	"github.com/understudy-rpc/understudy/internal/trust"
+	"github.com/understudy-rpc/understudy/journal"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+	"github.com/understudy-rpc/understudy/replica/internal/server"
+)
+
+// Node runs a replica's incarnations, and holds the state that outlives them. The fields up to
+// maxRequest are constant once Serve has started.
+type Node struct {
+	Server *server.Server
+
+	config         Config
+	group          string
+	processID      uint64
+	store          *trust.Store
+	log            *logs.Logger
+	clock          clock.Clock
+	wall           func() time.Time
+	app            *machine.App
+	addr, peerAddr string // published
+	maxRequest     int    // bytes that the server takes; 0: not known
+
+	joins    joins
+	cutting  chan struct{} // capacity 1; full while the journal is given a cut, which waits for the disk
+	stats    member.Stats
+	failover atomic.Pointer[Failover] // the last one by this replica; nil: none
+
+	quarantine member.Quarantine
+
+	crashes *crashHistory // of config.Journal
+	// recovered is the library state that belongs to the service's state after RecoverFrom has
+	// replayed the old journal. It is nil before that, and once the group exists. Only
+	// incarnation.run uses it.
+	recovered *pb.History
+
+	behind member.BehindError // why the last takeover yielded to a peer; passed between incarnations
+
+	life    atomic.Pointer[incarnation] // the current incarnation; nil before Serve
+	stopped chan struct{}               // closed when Serve returns, or by a Stop before Serve
+
+	mu      sync.Mutex // guards the fields below
+	serving bool
+	over    bool // Stop was called before Serve
+	stop    context.CancelCauseFunc
+	stopCtx context.Context // of the latest Stop, or nil
+}
+
+// New returns a node that does nothing until Serve is called. ctx only supplies test hooks.
+func New(ctx context.Context, c Config) *Node {
+	n := &Node{
+		config: c, group: c.Group, log: c.Log, clock: c.Clock, wall: clock.Wall(ctx), processID: newNumber(),
+		cutting: make(chan struct{}, 1), stopped: make(chan struct{}),
+	}
+	n.store = trust.New(c.Store)
+	n.store.OnDiverged = func(err error) {
+		n.log.Error("the group's history has diverged after a store rollback; acknowledged writes may be lost",
+			"err", err)
+	}
+	n.crashes = loadCrashHistory(n.config.Journal, n.wall())
+	n.app = machine.NewApp(c.State, n.log, n.clock)
+	if n.config.Journal.Durability() == journal.Async {
+		n.app.Forgets()
+	}
+	if test := rehearsal.From(ctx); test != nil {
+		n.app.Rehearse(test)
+	}
+	n.Server = server.New(c.Server, n.app, n.log, n.stopped)
+	return n
+}
+
+func (n *Node) current() *incarnation {
+	return n.life.Load()
+}
+
+func (n *Node) hasJournal() bool { return n.config.Journal.Durability() != journal.InMemory }
+
+const secretSize = 32
+
+func newSecret() []byte {
+	b := make([]byte, secretSize)
+	_, _ = rand.Read(b) // never fails, says its documentation
+	return b
+}
+
+// newNumber is random and never 0.
+func newNumber() uint64 {
+	for {
+		if n := binary.LittleEndian.Uint64(newSecret()); n != 0 {
+			return n
+		}
+	}
+}
+
+// signal rings a bell of capacity 1, unless it rings already.
+func signal(c chan struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}
+
+func endsWithin(d time.Duration, done <-chan struct{}) bool {
+	timer := time.NewTimer(d)
+	defer timer.Stop()
+	select {
+	case <-done:
+		return true
+	case <-timer.C:
+		return false
+	}
+}

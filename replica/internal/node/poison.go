@@ -1,0 +1,159 @@
+package node
+
+import (
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+// A poison entry kills every process that executes it. To find one, a replica records in its
+// journal which task it is running, and the next process reads that record. The record cannot
+// distinguish a crash from kill -9, so the replica only reports the entry and delays the next
+// attempt. Skipping is an operator's decision. It is stored in etcd, so it also applies to replicas
+// that are down, are passive, or replay the entry much later.
+const (
+	poisonCrashes  = 2           // consecutive crashes in one task before it is reported
+	minPoisonDelay = time.Second // the delay quadruples with each further crash
+	maxPoisonDelay = time.Minute
+)
+
+// crashHistory is a process's access to the crash record of one journal.
+type crashHistory struct {
+	recorder journal.CrashRecorder       // nil if the journal has none
+	previous atomic.Pointer[PoisonEntry] // the task in which the previous process died, until it completes
+
+	// Calls ordered after this time, in microseconds since 1970, are not recorded. They cannot have
+	// killed the previous process, and normal operation should not pay for the record.
+	horizon atomic.Int64
+}
+
+func loadCrashHistory(j journal.Journal, now time.Time) *crashHistory {
+	h := new(crashHistory)
+	h.horizon.Store(now.UnixMicro())
+	if h.recorder, _ = j.(journal.CrashRecorder); h.recorder == nil {
+		return h
+	}
+	var e PoisonEntry
+	if _, err := fmt.Sscan(string(h.recorder.CrashRecord()), &e.ID, &e.Crashes); err == nil {
+		h.previous.Store(&e)
+	}
+	return h
+}
+
+// record stores the crash count that applies if the process dies now.
+func (h *crashHistory) record(id string, crashes int) {
+	h.recorder.SetCrashRecord(fmt.Appendf(nil, "%s %d", id, crashes))
+}
+
+func (h *crashHistory) clearRecord() {
+	if h.recorder != nil {
+		h.recorder.SetCrashRecord(nil)
+	}
+}
+
+// cover extends the horizon to a log's last entry, whose primary's clock may have been ahead.
+func (h *crashHistory) cover(last int64) { h.horizon.Store(max(h.horizon.Load(), last)) }
+
+func (h *crashHistory) isLooping() bool {
+	e := h.previous.Load()
+	return e != nil && e.Crashes >= poisonCrashes
+}
+
+// poisonGuard implements machine.Guard for one incarnation.
+type poisonGuard struct {
+	in      *incarnation
+	history *crashHistory
+	skipped atomic.Pointer[skipList]
+	delayed atomic.Pointer[PoisonEntry] // nil unless Enter is waiting
+	current string                      // the recorded task; owned by the holder of the turn
+}
+
+// skipList indexes IDs by order number, so that other tasks need not compute theirs.
+type skipList map[uint64][]string
+
+// update takes the operator's decisions from a view of the store.
+func (g *poisonGuard) update(view election.State) {
+	list := skipList{}
+	for _, id := range view.Skipped {
+		if orderNum, err := election.ParseEntryID(id); err == nil {
+			list[orderNum] = append(list[orderNum], id)
+		}
+	}
+	g.skipped.Store(&list)
+}
+
+func (g *poisonGuard) isSkipped(t machine.Task) bool {
+	list := g.skipped.Load()
+	if list == nil {
+		return false
+	}
+	ids := (*list)[uint64(t.OrderNum)]
+	return len(ids) > 0 && slices.Contains(ids, t.ID())
+}
+
+// Enter implements machine.Guard.
+func (g *poisonGuard) Enter(t machine.Task) bool {
+	if h := g.history; h.recorder != nil && (t.Kind != machine.CallTask || t.Time <= h.horizon.Load()) {
+		e := PoisonEntry{ID: t.ID(), Method: t.Method}
+		if previous := h.previous.Load(); previous != nil && previous.ID == e.ID {
+			e.Crashes = previous.Crashes
+		}
+		if e.Crashes >= poisonCrashes && !g.isSkipped(t) && g.delay(t, e) != nil {
+			// The incarnation has ended. Its state lacks the task and must not be used.
+			g.in.m.AbandonEffect()
+			g.current = ""
+			return false
+		}
+		g.current = e.ID
+		h.record(e.ID, e.Crashes+1)
+	}
+	if g.isSkipped(t) {
+		g.in.log.Warn("skipped an entry at an operator's request", "entry", t.ID(), "method", t.Method)
+		return false
+	}
+	return true
+}
+
+// Leave implements machine.Guard.
+func (g *poisonGuard) Leave() {
+	id, h := g.current, g.history
+	if id == "" {
+		return
+	}
+	g.current = ""
+	h.clearRecord()
+	if previous := h.previous.Load(); previous != nil && previous.ID == id && g.in.ctx.Err() == nil {
+		h.previous.Store(nil)
+	}
+}
+
+// delay reports a poison entry and waits until an operator skips it or the next attempt is due. It
+// returns an error if the incarnation ends first.
+func (g *poisonGuard) delay(t machine.Task, e PoisonEntry) error {
+	wait := minPoisonDelay
+	for n := poisonCrashes; n < e.Crashes && wait < maxPoisonDelay; n++ {
+		wait = min(4*wait, maxPoisonDelay)
+	}
+	g.history.record(e.ID, e.Crashes) // a restart while waiting neither counts nor resets the count
+	g.in.log.Error("crash loop: the process died repeatedly while executing one entry", "entry", e.ID,
+		"method", e.Method, "crashes", e.Crashes, "retryIn", wait, "remedy", g.remedy(e))
+	g.delayed.Store(&e)
+	defer g.delayed.Store(nil)
+	for ; wait > 0 && !g.isSkipped(t); wait -= member.Heartbeat {
+		if err := g.in.pause(member.Heartbeat); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (g *poisonGuard) remedy(e PoisonEntry) string {
+	return fmt.Sprintf("to keep all data, restart with a fixed handler or more memory; to drop only this entry, "+
+		"run: understudyctl skip %s %s", g.in.n.group, e.ID)
+}

@@ -1,0 +1,144 @@
+package node
+
+import (
+	"context"
+	"log/slog"
+	"math"
+	"sync"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+// probeSample is how many clients a candidate probes per attempt if one witness is enough. Probing
+// thousands would compete with the takeover for CPU.
+const probeSample = 16
+
+// preVote is one attempt of a candidate to tell a failed primary from its own isolation. etcd
+// elects any in-sync replica that asks, and an isolated one would abandon the clients, and with
+// them the acknowledged writes that it has not received. So a candidate needs witnesses: peers and
+// clients that answer it and have lost the primary too. A reset, a refusal or a timeout is no
+// answer. The pre-vote only delays elections; their safety does not depend on it.
+type preVote struct {
+	in        *incarnation
+	suspicion *member.Suspicion
+	began     time.Duration
+}
+
+// startPreVote probes clients, so that they check the primary while the candidate does.
+func (in *incarnation) startPreVote(known election.State) preVote {
+	v := preVote{in, in.m.Suspect(known.Primary), in.n.clock()}
+	if len(known.InSync) > 2 {
+		v.suspicion.Probe(probeSample)
+	} else {
+		v.suspicion.Probe(math.MaxInt)
+	}
+	return v
+}
+
+// decide reports whether the candidate may campaign against the primary of view. Before it returns
+// false it pauses, so the caller can retry at once. peers is the number of peer witnesses.
+func (v preVote) decide(ctx context.Context, view election.State, peers int) bool {
+	clients := v.suspicion.Clients()
+	holder, nameHeld := view.Replica(view.Primary.Name)
+	registered := nameHeld && holder.Member == view.Primary
+	restarted := nameHeld && !registered
+
+	// A majority of the replicas can be isolated together, so it needs one client to agree.
+	needed := 1
+	switch majority := 2*(1+peers) > len(view.InSync); {
+	case majority && (clients == 0 || restarted):
+		return true
+	case !majority:
+		needed = clients/2 + 1
+		v.suspicion.Probe(math.MaxInt)
+	}
+
+	// A live primary normally evicts the candidate within WitnessTimeout, but not if its writes to
+	// etcd are slow or MinInSync forbids it. Its registration shows that it is still running.
+	timedOut := v.suspicion.ContinueWait() >= member.WitnessTimeout
+	hasFloor := v.in.n.config.MinInSync > 1
+	if timedOut && (!registered || clients == 0 && !hasFloor) {
+		v.in.log.Rarely(v.in.n.clock(), slog.LevelInfo, "campaigning without witnesses", "clients", clients)
+		return true
+	}
+	witnessed := v.awaitClients(ctx, needed)
+	if timedOut && !witnessed {
+		v.in.log.Rarely(v.in.n.clock(), slog.LevelWarn,
+			"primary is unreachable but still registered; check this replica's network",
+			"primary", view.Primary.String(), "peer_witnesses", peers, "clients", clients)
+	}
+	return witnessed
+}
+
+// awaitClients reports whether n clients are witnesses. After a reset it waits only briefly, to let
+// the backup reconnect before it is evicted. After a timeout the clients need their timeout too.
+func (v preVote) awaitClients(ctx context.Context, n int) bool {
+	timeout := member.Reconnect / 2
+	if v.in.n.clock()-v.began >= member.Reconnect {
+		timeout = 2 * hearsTimeout
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	return v.suspicion.AwaitWitnesses(ctx, n)
+}
+
+// pollPeers asks the other in-sync replicas whether they are connected to the primary, and returns
+// those that answer. One that is connected vetoes the campaign. A process that recovered a member's
+// journal, or took over the primary's name, is a witness but has no veto.
+//
+// A candidate whose recovered log may be incomplete also yields to any peer whose log may be
+// complete, including one that does not answer: that peer may have compacted the missing entries.
+func (v preVote) pollPeers(ctx context.Context, view election.State) (witnesses []string, vetoed bool) {
+	incomplete := v.in.m.MayLack()
+	var polls sync.WaitGroup
+	var mu sync.Mutex
+	for _, m := range view.InSync {
+		r, ok := view.Replica(m.Name)
+		if !ok || m.Name == v.in.self.Name || r.Member == view.Primary || !r.Is(m) && m != view.Primary {
+			continue
+		}
+		polls.Go(func() {
+			resp, _ := v.in.hears(ctx, r, view.Epoch) // nil without an answer
+			mu.Lock()
+			defer mu.Unlock()
+			if resp.GetIncarnation() == r.Incarnation {
+				witnesses = append(witnesses, r.Name)
+			}
+			if r.Member == m && (resp.GetHears() || incomplete && !resp.GetMayLack() && !resp.GetQuarantined()) {
+				vetoed = true
+			}
+		})
+	}
+	polls.Wait()
+	return witnesses, vetoed
+}
+
+// withdraw removes the candidate's registration briefly. A primary whose lease has expired waits
+// for every registered member, since one might have succeeded it before a rollback of etcd. The
+// withdrawal is how a backup that reaches only etcd confirms that it knows no later epoch than that
+// of view. The backup keeps its state and its place in the in-sync set.
+func (in *incarnation) withdraw(view election.State) error {
+	self := in.reg.Replica()
+	if _, ok := in.m.Registered(view.Primary); !ok || in.n.store.Judge(view) != nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(in.ctx, member.Authority)
+	_ = in.reg.Close(ctx) // after a failure, the next withdrawal is the retry
+	cancel()
+	ctx, cancel = context.WithTimeout(in.ctx, member.Silence)
+	in.m.AwaitPrimaryChange(ctx, view)
+	cancel()
+	for in.m.View().MayStand(self) {
+		reg, err := in.n.store.Register(in.ctx, self, election.Member{})
+		if err == nil {
+			in.setRegistration(reg)
+			return nil
+		}
+		if err := in.pause(member.Heartbeat); err != nil {
+			return err
+		}
+	}
+	return errEvicted
+}

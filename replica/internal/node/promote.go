@@ -1,0 +1,157 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+// Promote lifts the quarantine and makes this node the primary.
+func (n *Node) Promote(ctx context.Context, force bool) error {
+	in, reason := n.current(), n.quarantine.Reason()
+	if in == nil || reason == "" {
+		return fmt.Errorf("replica: Promote: %s is not quarantined; use handover to change the primary", n.config.Name)
+	}
+	if in.recovering.Load() { // the next incarnation creates the group, with a checkpoint
+		defer in.m.SuspendQuarantine()()
+		in.log.Warn("an operator promoted this quarantined replica", "quarantine", reason)
+		return n.Ready(ctx)
+	}
+	if err := in.promote(ctx, force); err != nil {
+		return fmt.Errorf("replica: Promote: %w", err)
+	}
+	in.log.Warn("an operator promoted this quarantined replica", "quarantine", reason)
+	if n.hasJournal() { // without a checkpoint, a restart would replay the mismatch
+		done := make(chan struct{})
+		in.goes(func() {
+			defer close(done)
+			at, _ := in.m.CutDue()
+			if err := in.cut(at); err != nil && in.ctx.Err() == nil {
+				in.log.Warn("cannot checkpoint the promoted state", "err", err)
+			}
+		})
+		select {
+		case <-done:
+		case <-ctx.Done():
+		case <-in.ctx.Done():
+		}
+	}
+	return nil
+}
+
+// promote suspends the quarantine until this replica serves.
+func (in *incarnation) promote(ctx context.Context, force bool) error {
+	view, err := in.n.store.Read(ctx)
+	if err != nil {
+		return err
+	}
+	if me, _ := view.Replica(in.self.Name); !view.IsInSync(in.self) && (me.Member != in.self || !view.MayStand(me)) {
+		return errors.New("the replica is not in-sync and may lack acknowledged requests; promote one that is")
+	}
+	if !force {
+		if name := in.findEligiblePeer(ctx, view); name != "" {
+			return fmt.Errorf("%s is in-sync and not quarantined; let it serve, or force the promotion", name)
+		}
+	}
+	defer in.m.SuspendQuarantine()()
+	for in.m.Leads() == nil {
+		if ctx.Err() != nil {
+			return errors.Join(context.Cause(ctx), err)
+		}
+		// Without force no request is needed: the replica campaigns, or a quarantined primary hands
+		// over by itself.
+		if force {
+			err = in.requestHandover(ctx)
+		}
+		if err := in.pause(member.Reconnect); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// findEligiblePeer returns the name of an in-sync peer that responds and can serve, or "".
+func (in *incarnation) findEligiblePeer(ctx context.Context, view election.State) string {
+	for _, r := range view.Replicas {
+		if r.Name == in.self.Name || !view.MayStand(r) {
+			continue
+		}
+		resp, err := in.hears(ctx, r, view.Epoch)
+		if err == nil && resp.GetIncarnation() == r.Incarnation && !resp.GetQuarantined() && !resp.GetMayLack() {
+			return r.Name
+		}
+	}
+	return ""
+}
+
+// requestHandover asks the primary, if another replica is registered as such, to hand over to this
+// one.
+func (in *incarnation) requestHandover(ctx context.Context) error {
+	primary, ok := in.m.Registered(in.m.View().Primary)
+	if !ok || primary.Member == in.self {
+		return nil
+	}
+	conn, err := in.peers.conn(primary.PeerAddr)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, member.TransferSilence) // the caller retries
+	defer cancel()
+	_, err = pb.NewOperatorClient(conn).Handover(ctx, &pb.HandoverRequest{Group: in.n.group, To: in.self.Name})
+	return err
+}
+
+// awaitPromotion reports that this quarantined replica cannot replace the primary, and waits
+// briefly for an operator or for a primary of an epoch above epoch.
+func (in *incarnation) awaitPromotion(epoch orderstate.Epoch) error {
+	in.log.Rarely(in.n.clock(), slog.LevelError, "quarantined replica will not serve as primary",
+		"quarantine", in.n.quarantine.Reason())
+	ctx, cancel := context.WithTimeout(in.ctx, member.Heartbeat)
+	defer cancel()
+	in.m.AwaitEligible(ctx, epoch)
+	return context.Cause(in.ctx)
+}
+
+// offerPromotion registers this replica if the replay of RecoverFrom quarantines it, so that an
+// operator can reach it. The old group is not replaced yet, so the recovery can also be repeated
+// with another release. The returned function ends the incarnation.
+func (in *incarnation) offerPromotion(view election.State) (end func()) {
+	in.recovering.Store(true)
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		if in.m.AwaitQuarantine(in.ctx) != nil {
+			return
+		}
+		_ = in.awaitPromotion(0) // logs the remedy
+		if err := in.register(view); err != nil {
+			in.end(err)
+		}
+	}()
+	return func() {
+		in.end(errRecovered)
+		<-done
+	}
+}
+
+// startServing waits until the new primary may serve. A primary that is quarantined hands over to
+// a backup that is not, or waits for an operator.
+func (re *reign) startServing() (first orderstate.OrderNum, before member.CatchUp, err error) {
+	for {
+		if first, before, err = re.l.Open(re.l.Reign); !errors.Is(err, member.ErrQuarantined) {
+			return first, before, err
+		}
+		if re.handOver(re.l.Reign, "", election.Group{}) != nil {
+			_ = re.in.awaitPromotion(re.l.Epoch) // the end of the incarnation also ends the epoch
+		}
+		if err := context.Cause(re.l.Reign); err != nil {
+			return 0, before, err
+		}
+	}
+}

@@ -1,0 +1,183 @@
+package node
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/trust"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+const (
+	// repairDelay is how long the store must be stale before the primary overwrites it. In that
+	// time every running replica registers in the restored store, so that the primary can ask it.
+	repairDelay = 10 * time.Second
+	// repairInterval is the pause between two attempts, and repairTimeout bounds each.
+	repairInterval = time.Second
+	repairTimeout  = 5 * time.Second
+	// maxReadGap is the longest interval between two of the primary's reads of the store that
+	// counts as uninterrupted contact.
+	maxReadGap = authorityRefresh * 3 / 2
+)
+
+// storeRepairer writes the primary's record back into a store that was rolled back. It runs on the
+// goroutine that evicts, so it cannot undo a concurrent eviction.
+type storeRepairer struct {
+	in   *incarnation
+	l    *member.Leading
+	next time.Duration // of the next attempt; 0 while the store is trusted
+}
+
+// poll attempts a repair if one is due.
+func (s *storeRepairer) poll() {
+	switch now := s.in.n.clock(); {
+	case !s.in.m.StoreIsStale():
+		s.next = 0
+	case s.next == 0:
+		s.next = now + repairDelay
+	case now >= s.next:
+		if err := s.repair(); err != nil {
+			s.in.log.Rarely(now, slog.LevelError, "cannot repair the group's record in the store", "err", err)
+		}
+		s.next = s.in.n.clock() + repairInterval
+	}
+}
+
+// repair overwrites a stale record if this primary is certain that it was not deposed in the
+// history that the store has lost. Only a member could have succeeded it, so all must respond.
+func (s *storeRepairer) repair() error {
+	ctx, cancel := context.WithTimeout(s.l.Reign, repairTimeout)
+	defer cancel()
+	store, view := s.in.n.store, s.in.m.View()
+	stale, err := store.Election.Read(ctx)
+	if err != nil {
+		return err
+	}
+	if stale.Group.ID != view.Group.ID || stale.Primary.IsZero() || store.Judge(stale) == nil {
+		return nil // not a rollback: an operator may have removed the group on purpose
+	}
+	if stale.Epoch > uint64(s.l.Epoch) {
+		return trust.ErrDiverged // sending this replica's version would stop the other primary too
+	}
+	claim, members := s.l.Claim()
+	replicas := slices.Concat(stale.Replicas, view.Replicas)
+	responses := s.in.exchangeMarks(ctx, replicas, member.Silence)
+	for _, resp := range responses {
+		claim.Revision = max(claim.Revision, resp.GetMark().GetRevision())
+	}
+	for _, m := range members {
+		confirms := func(r election.Replica) bool { return s.confirms(m, r, responses[r.PeerAddr]) }
+		if !slices.ContainsFunc(replicas, confirms) {
+			return fmt.Errorf("replica: no confirmation of the epoch from %v; reconnect that replica, or restore "+
+				"the store's latest data", m)
+		}
+	}
+	if err := store.Reassert(ctx, stale, claim); err != nil {
+		return err
+	}
+	s.in.log.Warn("repaired the group's record in a store that was rolled back", "epoch", claim.Epoch,
+		"staleEpoch", stale.Epoch, "inSync", fmt.Sprint(claim.InSync), "staleInSync", fmt.Sprint(stale.InSync))
+	return nil
+}
+
+// confirms reports whether resp, which came from r's address and may be nil, accounts for m's copy
+// of the state. Another incarnation at m's address proves that m has stopped. That suffices only
+// without a journal, which could hold a later epoch.
+func (s *storeRepairer) confirms(m election.Member, r election.Replica, resp *pb.HearsResponse) bool {
+	return resp.GetReplica() == m.Name &&
+		(resp.GetIncarnation() == m.Incarnation || r.Member == m && !s.in.n.hasJournal())
+}
+
+// exchangeMarks sends this replica's store version to the given replicas and learns theirs. It
+// returns the responses that arrive within the timeout, by peer address.
+func (in *incarnation) exchangeMarks(
+	ctx context.Context, replicas []election.Replica, timeout time.Duration,
+) map[string]*pb.HearsResponse {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	var (
+		wg        sync.WaitGroup
+		mu        sync.Mutex
+		responses = map[string]*pb.HearsResponse{}
+		asked     = map[string]bool{in.n.peerAddr: true}
+	)
+	for _, r := range replicas {
+		if asked[r.PeerAddr] {
+			continue
+		}
+		asked[r.PeerAddr] = true
+		wg.Go(func() {
+			peer, err := in.peers.client(r.PeerAddr)
+			if err != nil {
+				return
+			}
+			resp, err := peer.Hears(ctx, in.m.Asks(0), grpc.WaitForReady(true))
+			if err != nil || resp.GetMark() == nil {
+				return
+			}
+			in.m.Learn(resp.GetMark())
+			mu.Lock()
+			defer mu.Unlock()
+			responses[r.PeerAddr] = resp
+		})
+	}
+	wg.Wait()
+	return responses
+}
+
+// checkEpoch returns an error if this replica knows of a later epoch than e. After a gap in its
+// reads of the store it asks the other replicas first: an election and a rollback that both fall
+// into the gap leave no trace in the store. Without a gap it does not wait.
+func (in *incarnation) checkEpoch(ctx context.Context, e uint64) error {
+	if in.storeReads.hasRecentGap(in.n.clock()) {
+		in.exchangeMarks(ctx, in.m.View().Replicas, hearsTimeout)
+	}
+	if latest := in.n.store.Known().Epoch; latest > e {
+		return fmt.Errorf("replica: epoch %d was superseded by epoch %d", e, latest)
+	}
+	return nil
+}
+
+// gapDetector finds interruptions in the primary's periodic reads of the store.
+type gapDetector struct {
+	mu     sync.Mutex
+	last   time.Duration // when the last read completed
+	recent time.Duration // until when the last gap counts as recent
+}
+
+// reset starts a new sequence of reads.
+func (g *gapDetector) reset(now time.Duration) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.last, g.recent = now, 0
+}
+
+// record notes that a read has completed.
+func (g *gapDetector) record(now time.Duration) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if now-g.last > maxReadGap {
+		g.recent = now + member.Authority // a backup that left during the gap times out before that
+	}
+	g.last = now
+}
+
+func (g *gapDetector) isInGap(now time.Duration) bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return now-g.last > maxReadGap
+}
+
+func (g *gapDetector) hasRecentGap(now time.Duration) bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return now-g.last > maxReadGap || now < g.recent
+}

@@ -1,0 +1,164 @@
+package node
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+
+	"github.com/understudy-rpc/understudy/internal/budget"
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+// Status extends the current member's status with what only the node knows.
+type Status struct {
+	member.Status
+	WaitsFor, JoinFailure, Quarantine string
+	Executed                          orderstate.OrderNum
+	Stats                             *member.Stats
+	Memory                            *budget.Budget
+	LastFailover                      Failover
+	Poison                            PoisonEntry
+}
+
+// Failover converts to replica.Failover, which documents the fields.
+type Failover struct {
+	Group, From, To                                 string
+	Epoch                                           uint64
+	Suspected, Elected, Opened                      time.Time
+	PeersAnswered, SessionsAwaited, SessionsGivenUp int
+	FirstOrderNum                                   uint64
+	Replayed                                        int
+	Restore, Replay                                 time.Duration
+}
+
+// PoisonEntry converts to replica.PoisonEntry, which documents the fields.
+type PoisonEntry struct {
+	ID, Method string
+	Crashes    int
+}
+
+// Status returns the node's current status.
+func (n *Node) Status() Status {
+	s := Status{WaitsFor: n.unready(), Quarantine: n.quarantine.Reason(), Stats: &n.stats}
+	if f := n.failover.Load(); f != nil {
+		s.LastFailover = *f
+	}
+	if in := n.current(); in == nil {
+		s.Role, s.Memory = member.Joining, budget.New(n.config.Memory)
+	} else {
+		s.Status, s.Executed, s.Memory = in.m.Status(), in.machine.Executed(), in.memory
+		s.Ordered = max(s.Ordered, s.Executed) // Executed was read later
+		if e := in.guard.delayed.Load(); e != nil {
+			s.Poison = *e
+		}
+	}
+	if !s.Joined {
+		s.JoinFailure = n.joins.failure()
+	}
+	return s
+}
+
+// Ready waits until the node is a connected in-sync backup or a serving primary.
+func (n *Node) Ready(ctx context.Context) error {
+	t := time.NewTicker(member.Reconnect)
+	defer t.Stop()
+	for {
+		waitsFor := n.unready()
+		if waitsFor == "" {
+			return nil
+		}
+		select {
+		case <-n.stopped:
+			return fmt.Errorf("replica: %s isn't ready: Serve has ended, and its error says why", n.config.Name)
+		default:
+		}
+		select {
+		case <-t.C:
+		case <-n.stopped:
+		case <-ctx.Done():
+			return fmt.Errorf("replica: %s isn't ready: %s: %w", n.config.Name, waitsFor, context.Cause(ctx))
+		}
+	}
+}
+
+// unready says what this replica waits for; it is empty when it is ready.
+func (n *Node) unready() string {
+	in := n.current()
+	if in == nil {
+		return "it isn't served yet"
+	}
+	if e := in.guard.delayed.Load(); e != nil {
+		return fmt.Sprintf("crash loop: the process died %d times in %s; %s", e.Crashes, e.Method, in.guard.remedy(*e))
+	}
+	waitsFor, joins := in.m.Unready()
+	if why := n.joins.failure(); joins && why != "" {
+		waitsFor += " (the last attempt to join failed: " + why + ")"
+	}
+	return waitsFor
+}
+
+// reporter keeps a health server's statuses as this replica's readiness is. It looks at each
+// heartbeat: what makes ready is spread over role, stream and clock, and no probe asks more often.
+type reporter struct {
+	n     *Node
+	stop  context.CancelFunc
+	ended chan struct{}
+	once  sync.Once
+}
+
+// reportHealth begins to report, if there is a health server.
+func (n *Node) reportHealth() *reporter {
+	ctx, stop := context.WithCancel(context.Background())
+	p := &reporter{n: n, stop: stop, ended: make(chan struct{})}
+	if n.config.Health == nil {
+		close(p.ended)
+		return p
+	}
+	p.set(false)
+	go func() {
+		defer close(p.ended)
+		t := time.NewTicker(member.Heartbeat)
+		defer t.Stop()
+		for was := false; ; {
+			if ready := n.unready() == ""; ready != was {
+				p.set(ready)
+				was = ready
+			}
+			select {
+			case <-t.C:
+			case <-ctx.Done():
+				return
+			}
+		}
+	}()
+	return p
+}
+
+// end reports that the replica isn't ready, and nothing after. It may be called again.
+func (p *reporter) end() {
+	p.once.Do(func() {
+		p.stop()
+		<-p.ended
+		p.set(false)
+	})
+}
+
+// set sets the status of the whole server, and of each replicated service.
+func (p *reporter) set(ready bool) {
+	h := p.n.config.Health
+	if h == nil {
+		return
+	}
+	s := healthpb.HealthCheckResponse_NOT_SERVING
+	if ready {
+		s = healthpb.HealthCheckResponse_SERVING
+	}
+	h.SetServingStatus("", s)
+	for name := range p.n.Server.Services() {
+		h.SetServingStatus(name, s)
+	}
+}

@@ -1,0 +1,169 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+// Stop ends Serve gracefully, or immediately if ctx has ended.
+func (n *Node) Stop(ctx context.Context) error {
+	n.mu.Lock()
+	stop, serving, over := n.stop, n.serving, n.over
+	n.over, n.stopCtx = n.over || !serving, ctx
+	n.mu.Unlock()
+	if !serving {
+		if !over {
+			n.release()
+			close(n.stopped)
+		}
+		return nil
+	}
+	var last error
+	if in := n.current(); in != nil && in.m.AwaitHeir(ctx) && !n.hasJournal() {
+		last = ErrLastInSync
+	}
+	why := errStopped
+	if ctx.Err() != nil {
+		why = errAtOnce
+	}
+	stop(why)
+	select {
+	case <-n.stopped:
+		return last
+	case <-ctx.Done():
+		if last != nil {
+			return fmt.Errorf("%w (%w)", last, ctx.Err())
+		}
+		return ctx.Err()
+	}
+}
+
+// stopContext returns the context that limits a graceful stop.
+func (n *Node) stopContext() context.Context {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return cmp.Or(n.stopCtx, context.Background())
+}
+
+// awaitsHeir lets a replica that joins have the state, if nobody else is in-sync, before this one
+// goes without Stop.
+func (n *Node) awaitsHeir(in *incarnation) {
+	ctx := in.ctx
+	if n.hasJournal() { // otherwise a timeout would discard the only copy of the state
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, heirTimeout)
+		defer cancel()
+	}
+	if in.m.AwaitHeir(ctx) && !n.hasJournal() {
+		in.log.Error(ErrLastInSync.Error())
+	}
+}
+
+const heirTimeout = 10 * time.Second
+
+// release closes what was given to Join, and what that has made, however Serve ends, or without it.
+func (n *Node) release() {
+	if n.config.Peers != nil {
+		_ = n.config.Peers.Close()
+	}
+	if n.config.EtcdClient != nil {
+		_ = n.config.EtcdClient.Close()
+	}
+}
+
+// errHangs is Serve's error when it has ended without user code that doesn't return.
+func (n *Node) errHangs(drained bool) error {
+	switch m := n.app.Executes(); {
+	case m != "":
+		return fmt.Errorf("replica: Serve has ended while %s didn't return", m)
+	case !drained:
+		return errors.New("replica: Serve has ended while a handler of the server's didn't return")
+	}
+	return nil
+}
+
+// noted is the listener of Serve's, which notes when the server closes it: first of all that
+// GracefulStop and Stop do.
+type noted struct {
+	net.Listener
+	once   sync.Once
+	closed chan struct{}
+}
+
+func newNoted(lis net.Listener) *noted { return &noted{Listener: lis, closed: make(chan struct{})} }
+
+func (n *noted) isClosed() bool {
+	select {
+	case <-n.closed:
+		return true
+	default:
+		return false
+	}
+}
+
+// Close implements net.Listener.
+func (n *noted) Close() error {
+	n.once.Do(func() { close(n.closed) })
+	return n.Listener.Close()
+}
+
+// drainServer lets replies that are being sent leave; streams of ours have ended with the
+// incarnation. It says false of a server that doesn't end, because a handler hangs. Its timeouts
+// start when no handler is running, or when Stop has no time left.
+func (n *Node) drainServer(s *grpc.Server) bool {
+	done := make(chan struct{})
+	go func() {
+		s.GracefulStop()
+		close(done)
+	}()
+	for n.stopMayWait() && (n.app.Executes() != "" || n.Server.HasUnreplicatedCalls()) {
+		time.Sleep(stopPollInterval)
+	}
+	if endsWithin(member.Silence, done) {
+		return true
+	}
+	go s.Stop() // may wait for handlers, too
+	return endsWithin(member.Silence, done)
+}
+
+const (
+	// stopReserve is the part of Stop's deadline that is kept for the handover and the shutdown.
+	stopReserve      = 2 * time.Second
+	stopPollInterval = 10 * time.Millisecond
+)
+
+// stopMayWait reports whether Stop was given a deadline that leaves time to wait for user code.
+func (n *Node) stopMayWait() bool {
+	n.mu.Lock()
+	ctx := n.stopCtx
+	n.mu.Unlock()
+	if ctx == nil || ctx.Err() != nil {
+		return false
+	}
+	deadline, ok := ctx.Deadline()
+	return ok && time.Until(deadline) > stopReserve
+}
+
+// withIdleTimeout returns a context that ends once busy has reported false for the whole timeout.
+func withIdleTimeout(ctx context.Context, timeout time.Duration, busy func() bool) (context.Context, func()) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	timer := time.AfterFunc(timeout, func() { cancel(context.DeadlineExceeded) })
+	go func() {
+		defer timer.Stop()
+		for !endsWithin(stopPollInterval, ctx.Done()) {
+			if busy() {
+				timer.Reset(timeout)
+			}
+		}
+	}()
+	return ctx, func() { cancel(nil) }
+}

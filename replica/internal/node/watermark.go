@@ -1,0 +1,79 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+// The only in-sync replica has no peer to compare its journal with after a restart. It therefore
+// records the end of its journal in the store, and compares with that watermark instead.
+
+var errBelowWatermark = errors.New("replica: the journal ends below its watermark")
+
+// isOnlyInSync reports whether the in-sync set consists of m.
+func isOnlyInSync(view election.State, m election.Member) bool {
+	return len(view.InSync) == 1 && view.InSync[0] == m
+}
+
+// checkWatermark returns errBelowWatermark if the journal of the only in-sync replica, which ends
+// at last, is missing entries that were durable.
+func (in *incarnation) checkWatermark(view election.State, last orderstate.OrderNum) error {
+	w := view.Watermark
+	if !isOnlyInSync(view, w.Member) || uint64(last) >= w.OrderNum || in.n.config.AcceptsLoss {
+		return nil
+	}
+	return fmt.Errorf("%w: entries %d to %d are missing", errBelowWatermark, last+1, w.OrderNum)
+}
+
+// maintainWatermark records a watermark whenever this replica becomes the only in-sync one, and
+// again after a takeover or a repair of the store. Neither failovers nor calls wait for it.
+func (in *incarnation) maintainWatermark() {
+	type membership struct {
+		epoch   uint64
+		fence   int64
+		leading bool
+	}
+	var recorded membership
+	for in.pause(member.Heartbeat) == nil {
+		view := in.m.View()
+		current := membership{view.Epoch, view.Fence, in.m.Leads() != nil}
+		if current != recorded && in.recordWatermark(in.ctx, view) == nil {
+			recorded = current
+		}
+	}
+}
+
+// recordFinalWatermark records a watermark at the end of a graceful stop.
+func (in *incarnation) recordFinalWatermark(ctx context.Context) {
+	if err := in.recordWatermark(ctx, in.m.View()); err != nil {
+		in.log.Info("stopping without updating the watermark", "err", err)
+	}
+}
+
+// recordWatermark writes the end of the journal to the store if no other replica is in-sync.
+func (in *incarnation) recordWatermark(ctx context.Context, view election.State) error {
+	w := election.Watermark{Member: in.self, OrderNum: uint64(in.m.LastDurable())}
+	if !in.n.hasJournal() || !isOnlyInSync(view, in.self) || w.OrderNum == 0 || w == view.Watermark {
+		return nil
+	}
+	if view.Suspect != nil {
+		return view.Suspect
+	}
+	ctx, cancel := context.WithTimeout(ctx, member.Silence)
+	defer cancel()
+	if in.n.config.Journal.Durability() == journal.Async { // a power cut may still lose the entries
+		select {
+		case <-time.After(member.Heartbeat):
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+	return in.n.store.SetWatermark(ctx, w)
+}

@@ -1,0 +1,140 @@
+package server
+
+import (
+	"fmt"
+	"slices"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/machine"
+)
+
+// Registrar returns a registrar that registers replicated services on gs.
+func (s *Server) Registrar(gs grpc.ServiceRegistrar) grpc.ServiceRegistrar {
+	g := &registrar{server: s, s: gs}
+	registered := g.registered()
+	_, connected := registered[pb.Connection_ServiceDesc.ServiceName]
+	g.another = connected && !s.connected
+	// not in Serve: gRPC ends a process that registers after the server has begun with another
+	// listener
+	if !connected && (registered != nil || !s.connected) {
+		gs.RegisterService(&pb.Connection_ServiceDesc, s)
+		s.connected = true
+	}
+	return g
+}
+
+type registrar struct {
+	server *Server
+	s      grpc.ServiceRegistrar
+
+	another bool // another replica has the server
+}
+
+// RegisterService implements grpc.ServiceRegistrar.
+func (g *registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
+	if !g.fits(desc.ServiceName) {
+		return
+	}
+	d := *desc
+	d.Methods = slices.Clone(desc.Methods)
+	inTurn := machine.ChainInTurn(g.server.config.InTurn)
+	for i := range d.Methods {
+		name := "/" + desc.ServiceName + "/" + desc.Methods[i].MethodName
+		m := machine.NewMethod(name, impl, desc.Methods[i].Handler, inTurn)
+		if !wire.ValidMethod(name) {
+			g.server.isUnfit(fmt.Errorf(
+				"replica: method %q can't be replicated: its name isn't UTF-8, or has more than %d bytes", name,
+				wire.MaxMethod,
+			))
+		}
+		d.Methods[i].Handler = g.server.wrap(m)
+		g.server.app.Register(m)
+	}
+	d.Streams = slices.Clone(desc.Streams)
+	for i := range d.Streams {
+		name := "/" + desc.ServiceName + "/" + desc.Streams[i].StreamName
+		g.server.app.Register(machine.NewStreaming(name, impl, &desc.Streams[i], g.server.config.InTurnStream))
+		// gRPC would count messages otherwise, and callers send credits, too
+		d.Streams[i] = grpc.StreamDesc{StreamName: desc.Streams[i].StreamName, Handler: serveStream,
+			ClientStreams: true, ServerStreams: true}
+	}
+	g.server.services[desc.ServiceName] = true
+	if err := checkOptions(desc.ServiceName); err != nil {
+		g.server.isUnfit(err)
+	}
+	g.s.RegisterService(&d, impl)
+}
+
+// fits says whether a service may be registered; where gRPC would end the process, or this replica
+// would, Serve returns an error.
+func (g *registrar) fits(service string) bool {
+	s := g.server
+	s.mu.Lock()
+	abort := s.abort
+	s.mu.Unlock()
+	switch _, twice := g.registered()[service]; {
+	case abort != nil:
+		abort(fmt.Errorf("replica: service %s was registered after Serve was called: register all services before",
+			service))
+	case g.another:
+		s.isUnfit(
+			fmt.Errorf(
+				"replica: service %s is registered on a server that serves another replica: each replica needs a "+
+					"grpc.Server of its own", service,
+			),
+		)
+	case twice:
+		s.isUnfit(fmt.Errorf("replica: service %s is registered twice on one server", service))
+	default:
+		return true
+	}
+	return false
+}
+
+// registered are the services of the server, if that tells.
+func (g *registrar) registered() map[string]grpc.ServiceInfo {
+	if s, ok := g.s.(interface {
+		GetServiceInfo() map[string]grpc.ServiceInfo
+	}); ok {
+		return s.GetServiceInfo()
+	}
+	return nil
+}
+
+// checkOptions finds method options whose promise can't be kept.
+func checkOptions(service string) error {
+	found, err := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(service))
+	if err != nil {
+		return nil // a service without a registered descriptor has no options either
+	}
+	sd, ok := found.(protoreflect.ServiceDescriptor)
+	if !ok {
+		return nil
+	}
+	for i := range sd.Methods().Len() {
+		m := sd.Methods().Get(i)
+		if proto.HasExtension(m.Options(), pb.E_Key) {
+			return fmt.Errorf("replica: method %s has option %s, which isn't supported yet", m.FullName(),
+				pb.E_Key.TypeDescriptor().FullName())
+		}
+		name := "/" + service + "/" + string(m.Name())
+		if wire.OneWay(name) && (m.Output().FullName() != "google.protobuf.Empty" || m.IsStreamingClient() ||
+			m.IsStreamingServer() || wire.ReadOnly(name)) {
+			return fmt.Errorf("replica: method %s has option %s: it must be unary, return google.protobuf.Empty, and "+
+				"have side effects", m.FullName(), pb.E_OneWay.TypeDescriptor().FullName())
+		}
+	}
+	return nil
+}
+
+func (s *Server) isUnfit(err error) {
+	if s.unfit == nil {
+		s.unfit = err
+	}
+}

@@ -1,0 +1,235 @@
+// Package server is the client-facing gRPC side of a replica. It serves unary calls (unary.go),
+// which arrive as RPCs (rpc.go) or multiplexed (mux.go) on a client's session stream (session.go),
+// and streaming calls (stream.go, stream_readonly.go). Package member makes all protocol decisions.
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+	"maps"
+	"reflect"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/stats"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+// Config holds the options of package replica that concern clients.
+type Config struct {
+	Metadata      []string // keys that handlers may read
+	InTurn        []grpc.UnaryServerInterceptor
+	InTurnStream  []grpc.StreamServerInterceptor
+	Unreplicated  map[string]bool // by service name
+	Authenticate  func(context.Context) error
+	Multiplexing  bool
+	StatsHandlers []stats.Handler // for multiplexed calls
+}
+
+// Server serves a replica's clients, across all its incarnations.
+type Server struct {
+	pb.UnimplementedConnectionServer
+	config  Config
+	app     *machine.App
+	log     *logs.Logger
+	stopped <-chan struct{}
+
+	// Constant after CloseRegistration.
+	services  map[string]bool // the replicated ones
+	unfit     error           // the first registration error
+	connected bool            // the Connection service is registered
+
+	hasUnary, hasStream atomic.Bool                                 // the interceptor was requested
+	chain               atomic.Pointer[grpc.UnaryServerInterceptor] // nil until the first unary RPC
+	member              atomic.Pointer[member.Member]               // nil until SetMember
+	unreplicatedCalls   atomic.Int64                                // unary calls in progress
+
+	mu            sync.Mutex    // guards the fields below
+	memberChanged chan struct{} // closed and replaced by SetMember
+	abort         func(error)   // nil until CloseRegistration
+}
+
+// New returns a server that rejects calls until SetMember. Closing stopped fails the session
+// streams that are waiting for a member.
+func New(c Config, app *machine.App, log *logs.Logger, stopped <-chan struct{}) *Server {
+	return &Server{config: c, app: app, log: log, stopped: stopped, services: map[string]bool{},
+		memberChanged: make(chan struct{})}
+}
+
+// SetMember directs new calls and sessions to the member of a new incarnation.
+func (s *Server) SetMember(m *member.Member) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.member.Store(m)
+	close(s.memberChanged)
+	s.memberChanged = make(chan struct{})
+}
+
+// awaitState waits for a member that has a state to which a session can attach.
+func (s *Server) awaitState(ctx context.Context) (*member.Member, error) {
+	for ctx.Err() == nil {
+		s.mu.Lock()
+		m, changed := s.member.Load(), s.memberChanged
+		s.mu.Unlock()
+		if m != nil && m.AwaitState(ctx) == nil && m.Context().Err() == nil {
+			return m, nil
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+		case <-s.stopped:
+			return nil, status.Error(codes.Unavailable, "replica: stopped")
+		}
+	}
+	return nil, status.FromContextError(ctx.Err()).Err()
+}
+
+// CloseRegistration makes any later registration of a service call abort.
+func (s *Server) CloseRegistration(abort func(error)) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.abort = abort
+}
+
+// Services returns the names of the replicated services.
+func (s *Server) Services() iter.Seq[string] { return maps.Keys(s.services) }
+
+// HasUnreplicatedCalls reports whether a unary call of an unreplicated service is in progress.
+func (s *Server) HasUnreplicatedCalls() bool { return s.unreplicatedCalls.Load() > 0 }
+
+// UnaryInterceptor returns the interceptor for unary calls.
+func (s *Server) UnaryInterceptor() grpc.UnaryServerInterceptor {
+	s.hasUnary.Store(true)
+	return s.interceptUnary
+}
+
+// StreamInterceptor returns the interceptor for streaming calls and session streams.
+func (s *Server) StreamInterceptor() grpc.StreamServerInterceptor {
+	s.hasStream.Store(true)
+	return s.interceptStream
+}
+
+// Check verifies the limits, services and interceptors of gs. It returns the maximum request size
+// in bytes, or 0 if that is unknown.
+func (s *Server) Check(gs *grpc.Server) (int, error) {
+	maxRequest, err := checkLimits(gs)
+	if err != nil {
+		return 0, err
+	}
+	services := gs.GetServiceInfo()
+	_, connected := services[pb.Connection_ServiceDesc.ServiceName]
+	switch {
+	case s.unfit != nil:
+		return 0, s.unfit
+	case len(s.services) > 0 && !connected:
+		return 0, errors.New(
+			"replica: the services are registered on another server: Serve takes the one that was given to Registrar",
+		)
+	case len(s.services) > 0 && !s.hasUnary.Load():
+		return 0, errors.New("replica: " + missingInterceptor("Unary"))
+	case len(s.services) > 0 && !s.hasStream.Load():
+		return 0, errors.New("replica: " + missingInterceptor("Stream"))
+	}
+	for name := range services {
+		if !s.services[name] && !s.config.Unreplicated[name] {
+			return 0, fmt.Errorf(
+				"replica: service %s is neither registered through Replica.Registrar nor declared with "+
+					"replica.Unreplicated", name,
+			)
+		}
+	}
+	if len(s.services) == 0 {
+		s.log.Warn("no service is registered, so nobody can call anything: use Replica.Registrar")
+	}
+	return maxRequest, nil
+}
+
+// least is the least that a server's limits of a message's size may be: our own streams, on which
+// it serves sources, carry messages of nearly this size.
+const least = 1 << 20
+
+// checkLimits refuses a server whose limits would cut the sources' streams again and again, and
+// says how many bytes of a request it takes; 0: that isn't known.
+func checkLimits(s *grpc.Server) (maxRequest int, err error) {
+	if n, ok := serverOption(s, "maxConcurrentStreams"); ok && n < 2 {
+		return 0, fmt.Errorf(
+			"replica: the server was made with grpc.MaxConcurrentStreams(%d): a client's session is a stream, and "+
+				"leaves none for its calls: give at least 2", n,
+		)
+	}
+	if n, ok := serverOption(s, "maxSendMessageSize"); ok && n < least {
+		return 0, fmt.Errorf(
+			"replica: the server was made with grpc.MaxSendMsgSize(%d): the streams of clients' sessions need at "+
+				"least %d", n, least,
+		)
+	}
+	n, ok := serverOption(s, "maxReceiveMessageSize")
+	if ok && n < least {
+		return 0, fmt.Errorf(
+			"replica: the server was made with grpc.MaxRecvMsgSize(%d): the streams of clients' sessions need at "+
+				"least %d", n, least,
+		)
+	}
+	return int(n), nil
+}
+
+// serverOption reads what a server was made with, which gRPC tells nobody. ok is false if this gRPC
+// calls it otherwise: then nothing is known.
+func serverOption(s *grpc.Server, name string) (n int64, ok bool) {
+	opts := reflect.ValueOf(s).Elem().FieldByName("opts")
+	if opts.Kind() != reflect.Struct {
+		return 0, false
+	}
+	switch v := opts.FieldByName(name); {
+	case v.CanInt():
+		return v.Int(), true
+	case v.CanUint():
+		return int64(v.Uint()), true
+	}
+	return 0, false
+}
+
+// caller is what handlers may read of the metadata that came with an RPC.
+func (c *Config) caller(rpc context.Context) metadata.MD {
+	var md metadata.MD
+	for _, k := range c.Metadata {
+		if values := metadata.ValueFromIncomingContext(rpc, k); len(values) > 0 {
+			if md == nil {
+				md = metadata.MD{}
+			}
+			md[k] = values
+		}
+	}
+	return md
+}
+
+// checkCaller refuses a request that carries something else for its handler, and so for every
+// replica, than came with its RPC, which the server's interceptors see.
+func (c *Config) checkCaller(rpc context.Context, carried metadata.MD) error {
+	if _, ok := carried[wire.ChainKey]; ok { // it permits nothing
+		carried = maps.Clone(carried)
+		delete(carried, wire.ChainKey)
+	}
+	came := c.caller(rpc)
+	for _, k := range slices.Sorted(maps.Keys(metadata.Join(came, carried))) {
+		if !slices.Equal(came[k], carried[k]) {
+			return status.Errorf(codes.PermissionDenied,
+				"understudy: the request has other metadata for its handler than its RPC has: %q. Set it before the "+
+					"call, with metadata.AppendToOutgoingContext: per-RPC credentials, and interceptors behind "+
+					"interceptor.DialOptions, come too late", k)
+		}
+	}
+	return nil
+}

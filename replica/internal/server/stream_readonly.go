@@ -1,0 +1,189 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"io"
+	"sync/atomic"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+// reading is the handler's end of a read-only streaming call (S17). The primary alone runs the
+// handler, in the RPC's goroutine, beside the turns, and in any Go style. Each message that it
+// sends leaves as the reply of a read-only method does.
+type reading struct {
+	grpc.ServerStream // of the server's interceptors
+	c                 *carriage
+	ctx               context.Context
+	turn              *turn.Turn
+	ended             bool        // nothing more will be received
+	headed            atomic.Bool // the header metadata was sent
+}
+
+// reads serves a read-only streaming call.
+func (c *carriage) reads() error {
+	ctx, cancel := context.WithCancelCause(c.ServerStream.Context())
+	defer cancel(nil)
+	stop := context.AfterFunc(c.member.Reign, func() { cancel(member.ErrNotPrimary) })
+	defer stop()
+	r := &reading{ServerStream: c.chain, c: c}
+	r.turn = turn.NewReading(c.method.Name, r)
+	r.ctx = machine.WithCaller(r.turn.ReadContext(ctx), c.server.config.caller(ctx))
+	select {
+	case err := <-c.server.app.Read(c.method, r.turn, r):
+		if c.lock(ctx) != nil {
+			return context.Cause(ctx)
+		}
+		if err := r.heads(false); err != nil {
+			return err
+		}
+		return c.says(ctx,
+			&machine.Output{Number: c.sent + 1, Part: pb.Part_PART_END, End: machine.EndOf(c.method, r.turn, err)})
+	case <-c.member.Reign.Done(): // the handler may wait for a client that doesn't read, until the RPC ends
+		return member.ErrNotPrimary
+	}
+}
+
+// Context implements grpc.ServerStream. It ends as the RPC does, and when this replica doesn't lead
+// any more.
+func (r *reading) Context() context.Context { return r.ctx }
+
+// SetHeader implements grpc.ServerStream: gRPC's own header has left already.
+func (r *reading) SetHeader(md metadata.MD) error { return r.turn.SetHeader(md) }
+
+// SetTrailer implements grpc.ServerStream.
+func (r *reading) SetTrailer(md metadata.MD) { _ = r.turn.SetTrailer(md) }
+
+// SendHeader implements grpc.ServerStream.
+func (r *reading) SendHeader(md metadata.MD) error {
+	if err := r.turn.SetHeader(md); err != nil {
+		return err
+	}
+	if err := r.c.lock(r.ctx); err != nil {
+		return err
+	}
+	defer r.c.unlock()
+	return r.heads(true)
+}
+
+// IsHeaded implements turn.Streaming.
+func (r *reading) IsHeaded() bool { return r.headed.Load() }
+
+// heads sends the header metadata, unless it was sent; if there is none, only when that is asked
+// for. It has no number: at another primary the call begins anew while no message has come. In
+// sending.
+func (r *reading) heads(asked bool) error {
+	if r.headed.Swap(true) {
+		return nil
+	}
+	header, _ := r.turn.Metadata()
+	if !asked && len(header) == 0 {
+		return nil
+	}
+	return r.c.sends(r.ctx, &machine.Output{Part: pb.Part_PART_HEADER, Message: machine.HeaderBytes(header),
+		Progress: r.c.told})
+}
+
+// SendMsg implements grpc.ServerStream.
+func (r *reading) SendMsg(v any) error {
+	message, err := machine.Marshal(v)
+	if err != nil {
+		return err
+	}
+	c := r.c
+	if err := c.lock(r.ctx); err != nil {
+		return err
+	}
+	defer c.unlock()
+	if err := r.heads(false); err != nil {
+		return err
+	}
+	o := machine.Output{Number: c.sent + 1, Part: pb.Part_PART_MESSAGE, Message: message, Progress: c.told}
+	if err := c.sends(r.ctx, &o); err != nil {
+		return err
+	}
+	c.sent++
+	return nil
+}
+
+// RecvMsg implements grpc.ServerStream.
+func (r *reading) RecvMsg(v any) error {
+	if r.ended {
+		return io.EOF
+	}
+	err := r.ServerStream.RecvMsg(v)
+	r.ended = errors.Is(err, io.EOF) || err == nil && !r.c.method.ClientStreams
+	if err != nil {
+		return err
+	}
+	return r.tells()
+}
+
+// tells lets the caller send more, now and then.
+func (r *reading) tells() error {
+	c := r.c
+	if !c.method.ClientStreams {
+		return nil
+	}
+	if err := c.lock(r.ctx); err != nil {
+		return err
+	}
+	defer c.unlock()
+	n := c.got.input.Number
+	p := machine.Progress{Inputs: n, Received: n, Bytes: c.told.Bytes + uint64(wire.InWindow(len(c.got.message)))}
+	if n-c.told.Inputs < tellInputs && p.Bytes < tellBytes {
+		c.told.Bytes = p.Bytes
+		return nil
+	}
+	p.Bytes = 0
+	c.told = p
+	return c.sends(r.ctx, &machine.Output{Part: pb.Part_PART_PROGRESS, Progress: p})
+}
+
+// Last implements turn.Streaming.
+func (r *reading) Last(m proto.Message) bool {
+	c := r.c
+	c.resumes = true
+	if c.header.Accepted == 0 || c.read() != nil {
+		return false
+	}
+	if c.got.input.Part == pb.Part_PART_OPEN && c.read() != nil { // it brings no message, so nobody has received it
+		return false
+	}
+	if c.got.input.Part != pb.Part_PART_LAST {
+		return false
+	}
+	return machine.Unmarshal(c.got.message, m) == nil
+}
+
+// ID implements turn.Streaming, as do the others here: they are for handlers that take turns.
+func (*reading) ID() uint64 { return 0 }
+
+// Local does nothing.
+func (*reading) Local(proto.Message) bool { return false }
+
+// Wait is refused.
+func (*reading) Wait(func() bool) error {
+	return status.Error(codes.FailedPrecondition, "understudy: a read-only handler waits as any Go code does")
+}
+
+// Go runs f in a goroutine of its own.
+func (*reading) Go(f func()) (wait func()) {
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		f()
+	}()
+	return func() { <-done }
+}

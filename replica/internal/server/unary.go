@@ -1,0 +1,266 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"sync/atomic"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+// A unary call takes these steps at the primary:
+//
+//	decode → admit → the user's interceptors → order → execute → release → encode
+
+// carrier is the transport of one attempt of a unary call: rpcCarrier or muxCarrier.
+type carrier interface {
+	// decode fills in c.header.
+	decode(ctx context.Context, c *call) error
+	// release waits until the carrier may take the reply, and completes c.replyHeader.
+	release(ctx context.Context, c *call) error
+	// encode returns the trailer to send, given the handler's.
+	encode(c *call, trailer metadata.MD) metadata.MD
+}
+
+// call is one RPC on its way through the chain of interceptors: from the wrapped handler, which has
+// its bytes, to the front door, which gives it its place, to its turn.
+type call struct {
+	carrier carrier
+	request []byte                      // as received
+	header  wire.Header                 // the request's
+	chain   grpc.UnaryServerInterceptor // the server's
+
+	// The user's handler, the chain's last link, which is known at the chain's beginning, as is its
+	// request: as every replica has it, of the request's own bytes.
+	invocation machine.Invocation
+
+	// What it is for the group's member, once the front door has let it in.
+	asks member.Request
+
+	// What the turn has brought, once it has: an interceptor may not wait for that. It is set once.
+	result atomic.Pointer[result]
+	turned result // what it points to, unless it was a read
+
+	raw         wire.Raw // passes bytes through the gRPC codec: first the request, then the reply
+	replyHeader wire.Header
+}
+
+// result is what a turn, or a read, has brought.
+type result struct {
+	said  *machine.Reply
+	value any // what the handler returned, while nobody in the chain replaced it
+}
+
+// callKey passes the call through the context, the only way across gRPC's interceptor chain.
+type callKey struct{}
+
+func callFrom(ctx context.Context) *call {
+	c, _ := ctx.Value(callKey{}).(*call)
+	return c
+}
+
+// reads says whether the request is of a read-only method, and to be served without a turn.
+func (c *call) reads() bool { return c.header.SeqNum == 0 }
+
+// serveUnary takes a call, whose bytes are there, through the server's chain to its turn.
+func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
+	caller, message, err := wire.CutMetadata(c.request)
+	if err != nil {
+		return nil, errHeader(err)
+	}
+	if err := s.config.checkCaller(ctx, caller); err != nil {
+		return nil, err
+	}
+	c.invocation.Caller = caller
+	return c.invocation.Method.Through(ctx, message, throughChain)
+}
+
+// throughChain runs the server's chain around a call's turn.
+func throughChain(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	c := callFrom(ctx)
+	c.invocation.Req, c.invocation.Handler = req, handler
+	return c.chain(ctx, req, info, c.turn)
+}
+
+// interceptUnary is the library's link in the server's interceptor chain.
+func (s *Server) interceptUnary(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
+) (any, error) {
+	if s.app.Method(info.FullMethod) == nil {
+		s.unreplicatedCalls.Add(1)
+		defer s.unreplicatedCalls.Add(-1)
+		return next(ctx, req)
+	}
+	c := callFrom(ctx)
+	if c == nil {
+		return nil, status.Error(codes.Internal, "understudy: the service wasn't registered through Replica.Registrar")
+	}
+	if err := c.carrier.decode(ctx, c); err != nil {
+		return nil, err
+	}
+	if err := wire.CheckRequest(&c.header); err != nil {
+		return nil, errHeader(err)
+	}
+	m := s.member.Load()
+	res, err := c.process(ctx, m, req, next)
+	return c.respond(ctx, m, res, err)
+}
+
+// process admits the request (FIG. 9). It passes a new request down the chain to turn, and answers
+// a duplicate from the reply log. The result has no recorded reply if the attempt was rejected.
+//
+// If ctx ends before the request is ordered, it is never executed. Afterwards only the reply is lost.
+func (c *call) process(ctx context.Context, m *member.Member, req any, next grpc.UnaryHandler) (result, error) {
+	method, payload := c.invocation.Method, c.request
+	switch {
+	case m == nil:
+		return result{}, member.ErrNotPrimary
+	case len(payload) > wire.MaxMessage: // too large to send between replicas
+		return result{}, errRequestTooLarge(len(payload))
+	case c.reads() && !method.Reads:
+		return result{}, errHeader(errors.New("a request without a seqNum, of a method that isn't read-only"))
+	}
+	orderedAt, err := m.Admit(ctx, &c.asks, &c.header, len(payload))
+	if err != nil {
+		return result{}, err
+	}
+	if orderedAt > 0 {
+		m.Stats.Duplicates.Add(1)
+		return c.awaitLogged(ctx, m, orderedAt)
+	}
+	if !c.reads() {
+		c.asks.Message = m.Message(c.asks.MessageID, c.asks.AnsweredUpTo, method.Name, payload)
+	}
+	value, dropped, err := c.runInterceptors(ctx, req, next)
+	switch executed := c.result.Load(); {
+	case executed != nil:
+		if err == nil && value == executed.value { // not replaced, so reuse the marshalled bytes
+			c.raw.Hold(executed.said.Payload)
+			value = &c.raw
+		}
+		return result{executed.said, value}, err
+	case dropped: // an interceptor answered instead of the handler
+		return result{value: value}, err
+	default: // an interceptor returned while the handler is still running
+		return c.awaitLogged(ctx, m, 0)
+	}
+}
+
+// runInterceptors calls the rest of the chain. However that ends, a request that is not ordered by
+// then is dropped.
+func (c *call) runInterceptors(
+	ctx context.Context, req any, next grpc.UnaryHandler,
+) (value any, dropped bool, err error) {
+	returned := false
+	defer func() {
+		if !returned || c.result.Load() == nil {
+			dropped = c.asks.Drop()
+		}
+	}()
+	value, err = next(ctx, req)
+	returned = true
+	return value, false, err
+}
+
+// turn is the innermost link of the chain: it waits for its turn, in which the message is ordered
+// (FIG. 7), and executes the handler.
+func (c *call) turn(ctx context.Context, req any) (any, error) {
+	switch {
+	case !c.asks.Admitted():
+		return nil, errMissingInterceptor("Unary")
+	case req != c.invocation.Req:
+		return nil, errRequestReplaced(c.invocation.Method.Name)
+	case c.reads():
+		return c.read(ctx)
+	}
+	o, err := c.asks.TakeTurn(ctx)
+	if err != nil {
+		if first := c.result.Load(); first != nil { // an interceptor calls its handler once more
+			return first.value, first.said.Err()
+		}
+		return nil, err
+	}
+	c.turned.said = new(machine.Reply)
+	defer func() { // however the handler ends
+		c.result.Store(&c.turned)
+		c.asks.EndTurn()
+	}()
+	c.turned.value = c.asks.Execute(&c.invocation, o, c.turned.said)
+	return c.turned.value, c.turned.said.Err()
+}
+
+// read executes a read-only method between turns.
+func (c *call) read(ctx context.Context) (any, error) {
+	var has struct {
+		result
+		reply machine.Reply
+	}
+	has.said = &has.reply
+	value, err := c.asks.Read(ctx, &c.invocation, has.said)
+	if err != nil {
+		return nil, err
+	}
+	has.value = value
+	if !c.result.CompareAndSwap(nil, &has.result) {
+		first := c.result.Load() // of an interceptor that calls its handler once more
+		return first.value, first.said.Err()
+	}
+	return has.value, has.said.Err()
+}
+
+// awaitLogged waits until the reply log has the result of an ordered request.
+func (c *call) awaitLogged(ctx context.Context, m *member.Member, at orderstate.OrderNum) (result, error) {
+	switch logged := m.Machine.Await(ctx, c.asks.MessageID, at); {
+	case logged == nil:
+		return result{}, member.GaveUp(ctx)
+	case logged.Ended:
+		return result{}, member.ErrNotKept
+	default:
+		c.raw.Hold(logged.Payload)
+		return result{logged, &c.raw}, logged.Err()
+	}
+}
+
+// respond releases the reply (FIG. 8) or rejects the attempt, and sets the response metadata.
+func (c *call) respond(ctx context.Context, m *member.Member, res result, err error) (any, error) {
+	var header, trailer metadata.MD
+	if res.said == nil {
+		err = c.reject(m, err)
+	} else {
+		c.replyHeader = wire.Header{OrderNum: res.said.OrderNum, Code: wire.StatusCode(uint32(status.Code(err)))}
+		if releaseErr := c.carrier.release(ctx, c); releaseErr != nil {
+			res.value, err = nil, c.reject(m, releaseErr)
+		} else {
+			header, trailer = res.said.Header, res.said.Trailer
+		}
+	}
+	mdErr := grpc.SetHeader(ctx, header)
+	if mdErr == nil {
+		mdErr = grpc.SetTrailer(ctx, c.carrier.encode(c, trailer))
+	}
+	if mdErr != nil {
+		return nil, status.Errorf(codes.Internal, "understudy: %v", mdErr)
+	}
+	return res.value, err
+}
+
+// reject puts the reason and the current epoch into the reply header, and returns the call's error.
+func (c *call) reject(m *member.Member, err error) error {
+	c.replyHeader = wire.Header{}
+	if m != nil {
+		c.replyHeader.SourceEpoch = m.Refuse(&c.asks)
+	}
+	if r, ok := err.(*member.RefusedError); ok {
+		c.replyHeader.Refusal = r.Refusal
+		return r.GRPCStatus().Err()
+	}
+	return err
+}

@@ -1,0 +1,80 @@
+package server
+
+import (
+	"context"
+	"testing"
+	"time"
+	"unsafe"
+
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/memory"
+	"github.com/understudy-rpc/understudy/internal/budget"
+	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/trust"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+// TestCallIsOneBlock: a call, with its two headers, fits in the allocator's block of 768 bytes, of
+// which eight are its own; the next larger one has 896.
+func TestCallIsOneBlock(t *testing.T) {
+	t.Parallel()
+	if size := unsafe.Sizeof(call{}); size > 768-8 {
+		t.Errorf("a call has %d bytes", size)
+	}
+}
+
+// BenchmarkFrontDoor is what a call costs at a primary without backups, between gRPC and the
+// handler.
+func BenchmarkFrontDoor(b *testing.B) {
+	ctx, end := context.WithCancelCause(b.Context())
+	defer end(nil)
+	now, log, limit := clock.System(), logs.Default(), budget.New(128<<20)
+	m := member.New(ctx, end, member.Config{
+		Self: election.Member{Name: "a", Incarnation: 1}, MinInSync: 1, Clock: now, Wall: time.Now, Log: log,
+		Store: trust.New(memory.NewStore().Client("test")), Machine: machine.New(machine.NewApp(nil, log, now), limit),
+		Memory: limit, Stats: new(member.Stats), Journal: new(journal.Memory), Quarantine: new(member.Quarantine),
+	})
+	l, err := m.Found(election.Group{ID: 7, Protocol: 1}, make([]byte, 32), 1)
+	if err != nil {
+		b.Fatal(err)
+	}
+	l.Extend(now()+time.Hour, true)
+	if _, _, err := l.Open(b.Context()); err != nil {
+		b.Fatal(err)
+	}
+	source, err := m.Attachment(&pb.Hello{Nonce: make([]byte, 16)}, nil)
+	if err == nil {
+		err = source.Attach(b.Context())
+	}
+	if err != nil {
+		b.Fatal(err)
+	}
+	welcome := source.Next().GetWelcome()
+	source.Detach()
+	reply := new(emptypb.Empty)
+	invocation := machine.Invocation{
+		Method:  machine.NewMethod("/a.B/C", nil, nil, machine.ChainInTurn(nil)),
+		Req:     reply,
+		Handler: func(context.Context, any) (any, error) { return reply, nil },
+	}
+	payload := make([]byte, 100)
+	b.ReportAllocs()
+	for n := uint64(1); b.Loop(); n++ {
+		c := &call{invocation: invocation}
+		c.header = wire.Header{Session: orderstate.Session(welcome.GetSession()), SeqNum: orderstate.SeqNum(n),
+			Outstanding: 1, DestEpoch: 1,
+			Token: welcome.GetToken(), HeldUpTo: orderstate.OrderNum(n)}
+		c.request = payload
+		if _, err := c.process(ctx, m, reply, c.turn); err != nil {
+			b.Fatal(err)
+		}
+	}
+}
