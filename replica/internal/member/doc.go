@@ -6,7 +6,7 @@
 // done next. It starts no goroutine; where a method waits, it says so. Each exported method is one
 // step: what it does is done at once for everybody else, unless it waits.
 //
-//	Request       a call, or a stream's message, at the primary     door.go
+//	Request       a call, or a stream's message, at the primary     request.go
 //	Attachment    a source's stream                                 session.go, attach.go
 //	Upstream      the stream to the primary                         upstream.go
 //	Follower      the stream of a backup, or a joiner               follower.go

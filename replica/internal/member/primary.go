@@ -113,37 +113,6 @@ func (*Leading) logs() *following               { return nil }
 // over says whether the reign has ended.
 func (l *Leading) over() bool { return l.m.role != role(l) }
 
-// leaving is what is to be sent to a session's source, and depends on the order up to k.
-type leaving struct {
-	*Leading
-	session       orderstate.Session
-	k             orderstate.OrderNum
-	stable, reads bool
-}
-
-// may says whether it may be sent (R11). What must be durable is, here, too (D3).
-func (r leaving) may() bool { return r.isHeld() && (!r.stable || r.m.keeper.has(r.k)) }
-
-// isHeld says whether the others let it. At Stable, a member that can't hear the session can't
-// acknowledge to its source either (R1b): so the reply waits until all members have acknowledged
-// here, and says so by its stable point. So does what a read-only method has seen at Stable, which
-// nobody acknowledges to its source. Nothing leaves once a turn has strayed.
-func (r leaving) isHeld() bool {
-	p := r.primary
-	return !r.m.strays && p.MayLeave(r.session, r.k) && r.Roster.floorAllows(r.k, r.stable) &&
-		(!r.stable || p.Stable() >= r.k || !r.reads && p.Attached(r.session))
-}
-
-// awaits waits until ready, which asks may. While only this replica's own disk lacks what must be
-// durable, nobody is asked to acknowledge it.
-func (r leaving) awaits(ctx context.Context, ready func() bool) error {
-	err := r.m.awaitDisk(ctx, func() bool { return ready() || !r.isHeld() })
-	if err != nil {
-		return err
-	}
-	return r.m.awaitProgress(ctx, ready)
-}
-
 // room waits while the log has all that it may, and refuses when that lasts: the backups don't
 // acknowledge, and etcd, without which they can't be evicted, is away. While less than half is
 // free, a session beyond its share waits alone.

@@ -16,7 +16,7 @@ import (
 )
 
 // This file has what streaming calls need besides: what their callers send are requests like any
-// (door.go), and what they say leaves as replies do.
+// (request.go), and what they say leaves as replies do.
 
 // Streaming is one gRPC stream that carries a streaming call, at the primary.
 type Streaming struct {
@@ -81,18 +81,6 @@ func (s *Streaming) Close() {
 	s.rpc.ends()
 }
 
-// ready makes what says whether an output of some turn may leave; who may have handed over shows
-// nothing (R14).
-func (s *Streaming) ready(k orderstate.OrderNum, foreign bool) func() bool {
-	l, m, reads := s.l, s.m, s.Call.SeqNum == 0
-	said := leaving{l, s.Call.Session, k, s.stable, foreign || reads}
-	return func() bool {
-		now := m.Clock()
-		return l.over() || now < l.authority && said.may() &&
-			m.sources.ticked(s.Call.Session, now) && (!reads || l.gate && l.primary.Attached(s.Call.Session))
-	}
-}
-
 // Fits refuses a message of so many bytes while too much is kept for the session's streaming calls:
 // what it has sent that their handlers haven't received, and what these have said that it hasn't
 // taken (S18). It may have half as much as is left of a quarter of the memory, so that something
@@ -140,20 +128,15 @@ func (s *Streaming) Holds(upTo orderstate.OrderNum) {
 func (s *Streaming) Leaves(ctx context.Context, h *wire.Header, foreign bool) error {
 	l, m := s.l, s.m
 	m.mu.Lock()
-	reads := s.Call.SeqNum == 0
-	if reads {
-		h.OrderNum = l.primary.Last()
+	kind := streamOutput
+	if s.Call.SeqNum == 0 {
+		kind, h.OrderNum = readOnlyOutput, l.primary.Last()
 	}
 	k := h.OrderNum
-	if ready := s.ready(k, foreign); !ready() {
-		if err := m.awaitProgress(ctx, ready); err != nil {
-			m.mu.Unlock()
-			return GaveUp(ctx)
-		}
-	}
-	if l.over() {
+	output := leaving{l, s.Call.Session, k, s.stable, foreign || kind == readOnlyOutput}
+	if err := output.awaitRelease(ctx, kind, nil); err != nil {
 		m.mu.Unlock()
-		return ErrNotPrimary
+		return err
 	}
 	source := m.sources.bySession[s.Call.Session]
 	h.Tick = source.ticks.newest

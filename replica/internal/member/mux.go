@@ -53,16 +53,7 @@ func (a *Attachment) Reply(ctx context.Context, r *Request, reply *pb.Reply, log
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if l, k := r.leads, orderstate.OrderNum(reply.OrderNum); l != nil && k > 0 {
-		leaves := leaving{l, r.Session, k, r.stable, false}
-		ready := func() bool { return l.over() || leaves.may() }
-		if !ready() {
-			m.sources.waitsOn(r)
-			if leaves.awaits(ctx, ready) != nil {
-				m.sources.goesOn(r)
-				return
-			}
-		}
-		if l.over() {
+		if (leaving{l, r.Session, k, r.stable, false}).awaitRelease(ctx, muxReply, r) != nil {
 			reply = &pb.Reply{SeqNum: reply.SeqNum, Refusal: pb.Refusal_REFUSAL_NOT_PRIMARY}
 		}
 	}
@@ -108,7 +99,7 @@ func sizeOfReply(r *pb.Reply) int {
 // source asks again by an RPC. What is left to announce is returned.
 func (a *Attachment) depends(out *pb.AttachResponse) (r orderstate.Run) {
 	l := a.m.leading()
-	if l == nil || a.m.Clock() >= l.authority {
+	if (leaving{Leading: l}).release(muxBatch) != nil { // waiting would block the whole session stream
 		for i, r := range out.Replies.Replies {
 			out.Replies.Replies[i] = &pb.Reply{SeqNum: r.SeqNum, Refusal: pb.Refusal_REFUSAL_NOT_PRIMARY}
 		}
