@@ -6,6 +6,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/understudy-rpc/understudy/internal/testutil/netfault"
 )
 
 // A meter counts what goes over a process's connections, each of which it hands out itself, and
@@ -58,7 +60,17 @@ func (m *meter) dialInto(ctx context.Context, addr string, f *flow) (net.Conn, e
 	return m.conn(conn, f), nil
 }
 
-func (m *meter) conn(conn net.Conn, f *flow) net.Conn { return &meteredConn{delay(conn, m.delay), f} }
+func (m *meter) conn(conn net.Conn, f *flow) net.Conn {
+	return &meteredConn{netfault.Delay(conn, m.delay), f}
+}
+
+// startProxy delays and counts peer traffic to target, for systems whose connections cannot be
+// wrapped (dragonboat and etcd). The extra hop costs CPU, so use it only when there is a delay.
+func (m *meter) startProxy(target string) (*netfault.Proxy, error) {
+	return netfault.NewProxy(target, &netfault.Link{Wrap: func(client, server net.Conn) (net.Conn, net.Conn) {
+		return m.conn(client, &m.peers), netfault.Delay(server, m.delay)
+	}})
+}
 
 // listen counts what is accepted.
 func (m *meter) listen(lis net.Listener) net.Listener { return &meteredListener{lis, m, &m.accepted} }

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/bench/counter"
+	"github.com/understudy-rpc/understudy/internal/testutil/netfault"
 )
 
 // boat is a node of dragonboat: its log database tan in a file system in memory, its own transport
@@ -28,7 +29,7 @@ type boat struct {
 	*adder
 	host    *dragonboat.NodeHost
 	session *client.Session
-	relay   *relay // nil: there is no delay
+	relay   *netfault.Proxy // nil: there is no delay
 	self    uint64
 	nodes   int
 }
@@ -54,10 +55,10 @@ func startDragonboat(cfg serverConfig, app *adder, m *meter) (string, startNode,
 	addr := listen
 	n := &boat{adder: app}
 	if m.delay > 0 {
-		if n.relay, err = startRelay(m, listen); err != nil {
+		if n.relay, err = m.startProxy(listen); err != nil {
 			return "", nil, err
 		}
-		addr = n.relay.addr()
+		addr = n.relay.Addr()
 	}
 	tick := uint64(boatTick)
 	if cfg.tight {
@@ -117,7 +118,7 @@ func (n *boat) standing() standing {
 func (n *boat) close() {
 	n.host.Close()
 	if n.relay != nil {
-		n.relay.close()
+		n.relay.Close()
 	}
 }
 

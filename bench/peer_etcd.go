@@ -15,6 +15,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/understudy-rpc/understudy/bench/counter"
+	"github.com/understudy-rpc/understudy/internal/testutil/netfault"
 )
 
 // member is a member of a cluster of etcd, embedded, at its default settings, but for fsync. The
@@ -32,7 +33,7 @@ import (
 type member struct {
 	etcd   *embed.Etcd
 	client *clientv3.Client
-	relay  *relay // nil: there is no delay
+	relay  *netfault.Proxy // nil: there is no delay
 	nodes  int
 
 	mu   sync.Mutex // guards keys
@@ -64,10 +65,10 @@ func newEtcdMember(cfg serverConfig, m *meter, syncs bool) (string, startNode, e
 	addr := listen
 	n := &member{keys: map[string]*knownKey{}}
 	if m.delay > 0 {
-		if n.relay, err = startRelay(m, listen); err != nil {
+		if n.relay, err = m.startProxy(listen); err != nil {
 			return "", nil, err
 		}
-		addr = n.relay.addr()
+		addr = n.relay.Addr()
 	}
 	return addr, func(ctx context.Context, self peer, all []peer) (_ consensus, err error) {
 		n.nodes = len(all)
@@ -180,6 +181,6 @@ func (n *member) close() {
 	n.client.Close()
 	n.etcd.Server.HardStop()
 	if n.relay != nil {
-		n.relay.close()
+		n.relay.Close()
 	}
 }

@@ -3,47 +3,40 @@
 package chaos
 
 import (
-	"bufio"
+	"errors"
 	"fmt"
 	"net"
 	"os"
 	"slices"
-	"strings"
-	"sync"
+
+	"github.com/understudy-rpc/understudy/internal/testutil/netfault"
 )
 
-// relays are a network for a machine that allows no namespaces: hosts are addresses of the
-// loopback, and whoever dials goes through a relay of its own host, to which it says where to. What
-// is cut waits in the relay until it heals, connections' ends too. Nodes of etcd know no relays, so
-// that they hear each other always.
+// relays is the network for machines that do not allow namespaces. Each host is a loopback address
+// and dials through its own proxy, which holds back partitioned traffic until the network heals.
+// etcd nodes connect to each other directly and cannot be partitioned.
 type relays struct {
-	hosts     []string
-	listeners map[string]net.Listener
-	work      sync.WaitGroup // each listener's goroutine, and three for each connection
-
-	mu      sync.Mutex // guards what follows
-	changed chan struct{}
-	cut     map[pair]bool
-	conns   map[*relayed]struct{}
-	closed  bool
-}
-
-// relayed is one connection.
-type relayed struct {
-	from, to  string
-	near, far net.Conn // far is nil while the way there is cut
+	hosts   []string
+	routers map[string]*netfault.Proxy
+	links   map[pair]*netfault.Link // keyed by dialing and listening host
 }
 
 func newRelays(hosts ...string) (*relays, error) {
-	r := &relays{hosts: hosts, listeners: map[string]net.Listener{}, changed: make(chan struct{}), cut: map[pair]bool{},
-		conns: map[*relayed]struct{}{}}
-	for _, h := range hosts {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			return nil, err
+	r := &relays{hosts: hosts, routers: map[string]*netfault.Proxy{}, links: map[pair]*netfault.Link{}}
+	for _, from := range hosts {
+		byIP := map[string]*netfault.Link{}
+		for _, to := range hosts {
+			link := new(netfault.Link)
+			r.links[pair{from, to}], byIP[r.addr(to)] = link, link
 		}
-		r.listeners[h] = l
-		r.work.Go(func() { r.accept(h, l) })
+		router, err := netfault.NewRouter(func(target string) *netfault.Link {
+			ip, _, _ := net.SplitHostPort(target)
+			return byIP[ip]
+		})
+		if err != nil {
+			return nil, errors.Join(err, r.close())
+		}
+		r.routers[from] = router
 	}
 	return r, nil
 }
@@ -60,140 +53,32 @@ func (r *relays) addr(host string) string {
 }
 
 func (r *relays) on(string) []string     { return nil }
-func (r *relays) via(host string) string { return r.listeners[host].Addr().String() }
+func (r *relays) via(host string) string { return r.routers[host].Addr() }
 
 func (r *relays) drop(pairs []pair) error {
-	r.change(func() {
-		for _, p := range pairs {
-			r.cut[p] = true
-		}
-	})
+	for _, p := range pairs {
+		r.links[p].StallRequests()
+		r.links[pair{p.to, p.from}].StallReplies()
+	}
 	return nil
 }
 
 func (r *relays) heal() error {
-	r.change(func() { clear(r.cut) })
+	for _, link := range r.links {
+		link.Resume()
+	}
 	return nil
 }
 
 func (r *relays) reset(a, b string) error {
-	r.change(func() {
-		for c := range r.conns {
-			if c.from == a && c.to == b || c.from == b && c.to == a {
-				for _, end := range []net.Conn{c.near, c.far} {
-					_ = end.(*net.TCPConn).SetLinger(0) // it fails when the end is closed: then it was broken before
-					end.Close()
-				}
-			}
-		}
-	})
+	r.links[pair{a, b}].Reset()
+	r.links[pair{b, a}].Reset()
 	return nil
 }
 
 func (r *relays) close() error {
-	r.change(func() {
-		r.closed = true
-		for c := range r.conns {
-			c.near.Close()
-			c.far.Close()
-		}
-	})
-	for _, l := range r.listeners {
-		l.Close()
+	for _, router := range r.routers {
+		router.Close()
 	}
-	r.work.Wait()
 	return nil
-}
-
-func (r *relays) change(f func()) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	f()
-	close(r.changed)
-	r.changed = make(chan struct{})
-}
-
-// open waits until none of these directions is cut, and reports whether the network is still there.
-func (r *relays) open(directions ...pair) bool {
-	for {
-		r.mu.Lock()
-		closed, changed := r.closed, r.changed
-		cut := slices.ContainsFunc(directions, func(p pair) bool { return r.cut[p] })
-		r.mu.Unlock()
-		if closed || !cut {
-			return !closed
-		}
-		<-changed
-	}
-}
-
-func (r *relays) accept(from string, l net.Listener) {
-	for {
-		near, err := l.Accept()
-		if err != nil {
-			return
-		}
-		r.work.Go(func() { r.connect(from, near) })
-	}
-}
-
-// connect reads where to, and relays from there on until either end closes.
-func (r *relays) connect(from string, near net.Conn) {
-	defer near.Close()
-	in := bufio.NewReader(near)
-	target, err := in.ReadString('\n')
-	if err != nil {
-		return
-	}
-	target = strings.TrimSpace(target)
-	ip, _, _ := net.SplitHostPort(target)
-	i := slices.IndexFunc(r.hosts, func(h string) bool { return r.addr(h) == ip })
-	if i < 0 {
-		return
-	}
-	to := r.hosts[i]
-	if !r.open(pair{from, to}, pair{to, from}) {
-		return
-	}
-	far, err := net.Dial("tcp", target)
-	if err != nil {
-		return
-	}
-	defer far.Close()
-	c := &relayed{from, to, near, far}
-	r.mu.Lock()
-	closed := r.closed
-	r.conns[c] = struct{}{}
-	r.mu.Unlock()
-	defer r.change(func() { delete(r.conns, c) })
-	if closed {
-		return
-	}
-	back := make(chan struct{})
-	r.work.Go(func() {
-		defer close(back)
-		r.pump(far, near, pair{to, from})
-	})
-	r.pump(in, far, pair{from, to})
-	<-back
-}
-
-// pump copies one direction until its end, and then closes the other.
-func (r *relays) pump(from interface{ Read([]byte) (int, error) }, to net.Conn, d pair) {
-	piece := make([]byte, 32<<10)
-	for {
-		n, err := from.Read(piece)
-		if !r.open(d) {
-			break
-		}
-		if n > 0 {
-			if _, werr := to.Write(piece[:n]); werr != nil {
-				break
-			}
-		}
-		if err != nil {
-			break
-		}
-	}
-	to.Close()
 }

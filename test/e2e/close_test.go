@@ -145,7 +145,7 @@ func TestCloseWithoutEtcd(t *testing.T) {
 // client closes at once. They leave nothing.
 func TestStopWhileEtcdHangs(t *testing.T) {
 	etcd := etcdproc.Start(t)
-	link := etcdproc.NewLink(t, etcd.Addr())
+	link := newProxy(t, etcd.Addr())
 	type served struct {
 		r     *replica.Replica
 		ended chan error

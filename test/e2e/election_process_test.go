@@ -156,7 +156,7 @@ func TestElectionEtcdStopped(t *testing.T) {
 func TestElectionMemberHangs(t *testing.T) {
 	ctx := electionContext(t)
 	etcd := etcdproc.Start(t)
-	links := []*etcdproc.Link{etcdproc.NewLink(t, etcd.Addr()), etcdproc.NewLink(t, etcd.Addr())}
+	links := []*proxy{newProxy(t, etcd.Addr()), newProxy(t, etcd.Addr())}
 	e := election.NewEtcd(dialEtcd(t, links[0].Addr(), links[1].Addr()), "greeter", election.WithTTL(briefTTL))
 	rs, epoch := foundElection(t, ctx, e, memberA, memberB, memberC)
 	for range 10 { // both connections are there

@@ -62,12 +62,12 @@ func dialEtcd(t *testing.T, addrs ...string) *clientv3.Client {
 // etcdElection is one process's handle: an etcd client behind a link of its own.
 type etcdElection struct {
 	election.Election
-	link *etcdproc.Link
+	link *proxy
 	kv   *holdingKV
 }
 
 func newEtcdElection(t *testing.T, addr, group string, ttl time.Duration) *etcdElection {
-	link := etcdproc.NewLink(t, addr)
+	link := newProxy(t, addr)
 	client := dialEtcd(t, link.Addr())
 	kv := &holdingKV{KV: client.KV}
 	client.KV = kv
@@ -131,7 +131,7 @@ func openEtcd(t *testing.T) electiontest.Factory {
 	addr := embeddedEtcd(t)
 	direct := dialEtcd(t, addr)
 	var mu sync.Mutex // guards:
-	var links []*etcdproc.Link
+	var links []*proxy
 	client := func(ttl time.Duration) func(*testing.T, string) electiontest.Client {
 		return func(t *testing.T, group string) electiontest.Client {
 			e := newEtcdElection(t, addr, group, ttl)
@@ -303,7 +303,7 @@ func TestElectionCompaction(t *testing.T) {
 	rs, first := foundElection(t, ctx, e, memberA, memberB)
 
 	log := &countingHandler{counts: map[string]int{}}
-	link := etcdproc.NewLink(t, addr)
+	link := newProxy(t, addr)
 	away := election.NewEtcd(dialEtcd(t, link.Addr()), "greeter", election.WithTTL(electionTTL),
 		election.WithLogger(slog.New(log)))
 	displaced := registered(t, ctx, away, memberC)
@@ -311,7 +311,7 @@ func TestElectionCompaction(t *testing.T) {
 	states := away.Watch(ctx)
 	<-states
 	// Not stalled but cut: a connection that only stalls brings what it missed, compacted or not.
-	link.Cut()
+	link.Partition()
 	second, err := e.Elect(ctx, rs[1], first, false)
 	if err != nil {
 		t.Fatal(err)
@@ -327,7 +327,7 @@ func TestElectionCompaction(t *testing.T) {
 	if _, err := direct.Compact(ctx, s.Revision); err != nil {
 		t.Fatal(err)
 	}
-	link.Mend()
+	link.Heal()
 	for got := range states {
 		if got.Epoch == second && got.IsInSync(memberA) {
 			break
@@ -388,7 +388,7 @@ func TestElectionAbandoned(t *testing.T) {
 	dead := newEtcdElection(t, addr, "greeter", briefTTL)
 	registered(t, ctx, dead, memberB)
 	begin := time.Now()
-	dead.link.Cut()
+	dead.link.Partition()
 	awaitElection(t, ctx, e, "b's expiry", func(s election.State) bool { _, ok := s.Replica("b"); return !ok })
 	if took := time.Since(begin); took > 10*briefTTL {
 		t.Errorf("a lease of %v took %v to expire", briefTTL, took)

@@ -108,7 +108,7 @@ func TestPrimaryStopped(t *testing.T) {
 		stopped := old.Stop()
 		for name, link := range links {
 			if name != old.Name {
-				link.Cut()
+				link.Partition()
 			}
 		}
 		next := c.AwaitPrimary(epoch)
@@ -125,7 +125,7 @@ func TestPrimaryStopped(t *testing.T) {
 			t.Error("no late reply was refused")
 		}
 		for _, link := range links {
-			link.Mend()
+			link.Heal()
 		}
 		x.Await(20)
 		y.Await(20)
@@ -435,13 +435,13 @@ func TestConnectionHalfOpen(t *testing.T) {
 		c, links, x := behindLinks(t, l)
 		p := c.Primary()
 		from := c.Now()
-		links[p.Name].Strand()
+		links[p.Name].HalfOpen()
 		c.Last(time.Second)
 		links[p.Name].Reset()
 		x.Await(50)
 
 		p = c.Primary()
-		links[p.Name].Strand()
+		links[p.Name].HalfOpen()
 		c.Last(100 * time.Millisecond)
 		at := p.Kill()
 		x.Await(50)
@@ -457,7 +457,7 @@ func TestConnectionHalfOpen(t *testing.T) {
 // nearly without a pause.
 func behindLinks(
 	t *testing.T, l understudy.Level,
-) (c *cluster.Cluster, links map[string]*etcdproc.Link, x *cluster.Client) {
+) (c *cluster.Cluster, links map[string]*proxy, x *cluster.Client) {
 	t.Helper()
 	c = cluster.New(t, l)
 	c.StartReplicas("a", "b")
@@ -472,12 +472,12 @@ func behindLinks(
 
 // linksTo puts a link between a client and each replica. A replica that is started again is reached
 // without.
-func linksTo(t *testing.T, c *cluster.Cluster, x *cluster.Client, names ...string) map[string]*etcdproc.Link {
+func linksTo(t *testing.T, c *cluster.Cluster, x *cluster.Client, names ...string) map[string]*proxy {
 	t.Helper()
-	links, routes := map[string]*etcdproc.Link{}, map[string]string{}
+	links, routes := map[string]*proxy{}, map[string]string{}
 	for _, name := range names {
 		addr := c.Replica(name).Addr()
-		links[name] = etcdproc.NewLink(t, addr)
+		links[name] = newProxy(t, addr)
 		routes[addr] = links[name].Addr()
 	}
 	x.Route(routes)

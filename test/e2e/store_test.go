@@ -171,7 +171,7 @@ func TestGroupIsReplaced(t *testing.T) {
 	}
 	c.AwaitInSync("a", "b", "c")
 	if now := c.Group(); now.Group == had.Group {
-		t.Fatalf("the group is still %x", now.Group)
+		t.Fatalf("the group is still %x", now.Group.ID)
 	}
 	for _, client := range []*cluster.Client{x, y} {
 		client.Load(cluster.Steady)

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/netfault"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 	"github.com/understudy-rpc/understudy/transport"
@@ -25,8 +26,8 @@ type client struct {
 	conn    *grpc.ClientConn
 	monitor transport.Monitor
 	link    *ledger.Link
-	direct  dialer
-	dialled strands
+	direct  netfault.Dialer
+	dialled netfault.ConnSet
 	callers sync.WaitGroup
 
 	mu       sync.Mutex // guards what follows
@@ -39,7 +40,8 @@ type client struct {
 }
 
 func newClient(etcd, group, name, relay string, link *ledger.Link, log *slog.Logger) (*client, error) {
-	c := &client{name: name, link: link, direct: via(relay), resting: make(chan struct{}), news: make(chan struct{})}
+	c := &client{name: name, link: link, direct: netfault.Via(relay),
+		resting: make(chan struct{}), news: make(chan struct{})}
 	var err error
 	c.conn, err = connect(etcd, group, relay, c.dial, transport.WithMonitor(&c.monitor), transport.WithLogger(log))
 	return c, err
@@ -56,7 +58,7 @@ func (c *client) dial(ctx context.Context, addr string) (net.Conn, error) {
 	if to == "" {
 		return nil, fmt.Errorf("the test allows no way to %s", addr)
 	}
-	return c.dialled.dialer(c.direct)(ctx, to)
+	return c.dialled.Track(c.direct)(ctx, to)
 }
 
 func (c *client) answer(ctx context.Context, cmd ledger.Command) (ledger.Event, error) {
@@ -97,7 +99,7 @@ func (c *client) answer(ctx context.Context, cmd ledger.Command) (ledger.Event, 
 		c.routes = cmd.Routes
 		return ledger.Event{}, nil
 	case ledger.DoStrand:
-		c.dialled.strand()
+		c.dialled.HalfOpen()
 		return ledger.Event{}, nil
 	case ledger.DoStats:
 		s := c.monitor.Stats()

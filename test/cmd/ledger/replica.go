@@ -17,6 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/testutil/netfault"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/journal/disk"
 	"github.com/understudy-rpc/understudy/replica"
@@ -38,7 +39,7 @@ type member struct {
 	behind   string // another group; "" for none
 	folder   string // of what it keeps on disk; "" for none
 	keeps    string // Async or Sync
-	dialled  strands
+	dialled  netfault.ConnSet
 	replica  *replica.Replica
 }
 
@@ -62,7 +63,7 @@ func (m *member) serve(
 	}
 	options := []replica.Option{
 		replica.Name(name), replica.Level(level), replica.MinInSync(minInSync), replica.Logger(log),
-		replica.Peers(peers, client, server), replica.PeerDialer(m.dialled.dialer(dialTCP)),
+		replica.Peers(peers, client, server), replica.PeerDialer(m.dialled.Track(netfault.DialTCP)),
 		replica.OnFailover(func(f replica.Failover) { m.link.Tell(ledger.Event{Failover: &f}) }),
 	}
 	if m.tlsDir == "" && !net.ParseIP(m.host).IsLoopback() {
@@ -72,12 +73,12 @@ func (m *member) serve(
 		options = append(options, replica.ReplaceGroup(m.replaced))
 	}
 	if m.relay != "" {
-		client, err := via(m.relay).etcd(strings.Split(etcd, ","))
+		client, err := dialEtcd(m.relay, strings.Split(etcd, ","))
 		if err != nil {
 			return err
 		}
 		defer client.Close()
-		options = append(options, replica.PeerDialer(m.dialled.dialer(via(m.relay))),
+		options = append(options, replica.PeerDialer(m.dialled.Track(netfault.Via(m.relay))),
 			replica.Store(election.NewEtcd(client, m.group)))
 	}
 	if m.folder != "" {
@@ -89,7 +90,7 @@ func (m *member) serve(
 		options = append(options, replica.Journal(j))
 	}
 	if m.behind != "" {
-		conn, err := connect(etcd, m.behind, m.relay, m.dialled.dialer(via(m.relay)), transport.FromTurns(),
+		conn, err := connect(etcd, m.behind, m.relay, m.dialled.Track(netfault.Via(m.relay)), transport.FromTurns(),
 			transport.WithLogger(log))
 		if err != nil {
 			return err
@@ -154,7 +155,7 @@ func (m *member) answer(ctx context.Context, c ledger.Command) (ledger.Event, er
 	case ledger.DoDisk:
 		return ledger.Event{}, disturb(*c.Disk)
 	case ledger.DoStrand:
-		m.dialled.strand()
+		m.dialled.HalfOpen()
 		return ledger.Event{}, nil
 	}
 	if c.Do == ledger.DoClock {

@@ -1,9 +1,6 @@
 package main
 
 import (
-	"context"
-	"fmt"
-	"net"
 	"strings"
 	"time"
 
@@ -14,37 +11,14 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/testutil/netfault"
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-type dialer func(ctx context.Context, addr string) (net.Conn, error)
-
-func dialTCP(ctx context.Context, addr string) (net.Conn, error) {
-	return new(net.Dialer).DialContext(ctx, "tcp", addr)
-}
-
-// via dials everything through a relay, which is told where to in the first line; "" is no relay.
-func via(relay string) dialer {
-	if relay == "" {
-		return dialTCP
-	}
-	return func(ctx context.Context, addr string) (net.Conn, error) {
-		conn, err := dialTCP(ctx, relay)
-		if err != nil {
-			return nil, err
-		}
-		if _, err := fmt.Fprintln(conn, addr); err != nil {
-			conn.Close()
-			return nil, err
-		}
-		return conn, nil
-	}
-}
-
 // connect is a stock client of a group. Replicas are dialled by dial, and etcd through the relay.
-func connect(etcd, group, relay string, dial dialer, own ...transport.Option) (*grpc.ClientConn, error) {
+func connect(etcd, group, relay string, dial netfault.Dialer, own ...transport.Option) (*grpc.ClientConn, error) {
 	if relay != "" {
-		client, err := via(relay).etcd(strings.Split(etcd, ",")) // open until the process ends
+		client, err := dialEtcd(relay, strings.Split(etcd, ",")) // open until the process ends
 		if err != nil {
 			return nil, err
 		}
@@ -54,14 +28,14 @@ func connect(etcd, group, relay string, dial dialer, own ...transport.Option) (*
 		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(dial))...)
 }
 
-// etcd is election.Dial but for how it dials.
-func (d dialer) etcd(endpoints []string) (*clientv3.Client, error) {
+// dialEtcd is like election.Dial, but connects through a relay.
+func dialEtcd(relay string, endpoints []string) (*clientv3.Client, error) {
 	return clientv3.New(clientv3.Config{
 		Endpoints:            endpoints,
 		DialTimeout:          time.Second,
 		DialKeepAliveTime:    10 * time.Second,
 		DialKeepAliveTimeout: 3 * time.Second,
 		Logger:               zap.NewNop(),
-		DialOptions:          []grpc.DialOption{grpc.WithIdleTimeout(0), grpc.WithContextDialer(d)},
+		DialOptions:          []grpc.DialOption{grpc.WithIdleTimeout(0), grpc.WithContextDialer(netfault.Via(relay))},
 	})
 }

@@ -11,8 +11,7 @@
 //	etcd.Continue()  // SIGCONT: what was sent meanwhile is answered now
 //
 // It is for tests in packages of the e2e module: the process is its cmd/etcd, built by the go
-// command when the first test needs it. A Link puts a relay that stalls or breaks before any TCP
-// server.
+// command when the first test needs it.
 package etcdproc
 
 import (

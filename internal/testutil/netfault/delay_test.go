@@ -1,4 +1,4 @@
-package main
+package netfault
 
 import (
 	"bytes"
@@ -26,7 +26,7 @@ func pair(t *testing.T, d time.Duration) (server, client net.Conn) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	server, client = delay(accepted, d), delay(dialled, d)
+	server, client = Delay(accepted, d), Delay(dialled, d)
 	t.Cleanup(func() {
 		server.Close()
 		client.Close()
@@ -110,49 +110,5 @@ func TestDelayedError(t *testing.T) {
 		if time.Now().After(deadline) {
 			t.Fatal("writes still succeed")
 		}
-	}
-}
-
-// Through a relay, each way is delayed once and counted once.
-func TestRelay(t *testing.T) {
-	t.Parallel()
-	const d = 10 * time.Millisecond
-	target, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer target.Close()
-	go func() {
-		conn, err := target.Accept()
-		if err != nil {
-			return
-		}
-		defer conn.Close()
-		_, _ = io.Copy(onlyWriter{conn}, conn)
-	}()
-	m := newMeter(d)
-	r, err := startRelay(m, target.Addr().String())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer r.close()
-	conn, err := net.Dial("tcp", r.addr())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer conn.Close()
-	begun := time.Now()
-	if _, err := conn.Write([]byte("hello")); err != nil {
-		t.Fatal(err)
-	}
-	got := make([]byte, 5)
-	if _, err := io.ReadFull(conn, got); err != nil || string(got) != "hello" {
-		t.Errorf("%q, %v", got, err)
-	}
-	if took := time.Since(begun); took < 2*d || took > 10*d {
-		t.Errorf("there and back took %v", took)
-	}
-	if f := m.flows().Peers; f.In != 5 || f.Out != 5 {
-		t.Errorf("counted %+v", f)
 	}
 }

@@ -1,4 +1,4 @@
-package main
+package netfault
 
 import (
 	"errors"
@@ -7,9 +7,8 @@ import (
 	"time"
 )
 
-// delayed is a connection whose writes arrive later, each by the same time and in their order: a
-// longer wire, of any width. Both ends of every connection of a system are given one (meter.go), so
-// that each way takes that long; only connecting isn't delayed.
+// delayed adds a fixed latency to writes without reordering them or limiting bandwidth. Wrap both
+// ends of a connection to delay both directions.
 //
 // It is used instead of netem, which isn't there on every machine and would need root.
 type delayed struct {
@@ -37,8 +36,8 @@ const (
 	flushGrace  = time.Second // after Close, for what is under way
 )
 
-// delay returns conn itself when d is 0.
-func delay(conn net.Conn, d time.Duration) net.Conn {
+// Delay returns a connection that delivers each write to conn after d, or conn itself if d is 0.
+func Delay(conn net.Conn, d time.Duration) net.Conn {
 	if d == 0 {
 		return conn
 	}

@@ -1,0 +1,93 @@
+package netfault
+
+import (
+	"context"
+	"io"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+// A ConnSet tracks dialed connections so that they can be made half-open, as when a NAT drops its
+// mappings. The zero value is an empty set. Its methods are safe for concurrent use.
+type ConnSet struct {
+	mu    sync.Mutex // guards conns
+	conns map[*trackedConn]struct{}
+}
+
+// Track returns a Dialer that dials with d and adds each connection to the set.
+func (s *ConnSet) Track(d Dialer) Dialer {
+	return func(ctx context.Context, addr string) (net.Conn, error) {
+		conn, err := d(ctx, addr)
+		if err != nil {
+			return nil, err
+		}
+		c := &trackedConn{Conn: conn, of: s, closed: make(chan struct{})}
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		if s.conns == nil {
+			s.conns = map[*trackedConn]struct{}{}
+		}
+		s.conns[c] = struct{}{}
+		return c, nil
+	}
+}
+
+// HalfOpen is like [Link.HalfOpen] for the connections in the set.
+func (s *ConnSet) HalfOpen() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for c := range s.conns {
+		c.halfOpen.Store(true)
+		_ = c.SetReadDeadline(time.Now()) // it fails only when the connection is closed
+	}
+	clear(s.conns)
+}
+
+// trackedConn has one reader, as gRPC's connections do.
+type trackedConn struct {
+	net.Conn
+	of        *ConnSet
+	halfOpen  atomic.Bool
+	once      sync.Once
+	closed    chan struct{}
+	swallowed bool // the reader's
+}
+
+// Read reads nothing more when the connection is half-open. The other end may still send as much as
+// it likes.
+func (c *trackedConn) Read(b []byte) (int, error) {
+	n, err := c.Conn.Read(b)
+	if !c.halfOpen.Load() {
+		return n, err
+	}
+	if !c.swallowed {
+		c.swallowed = true
+		go func() {
+			_ = c.SetReadDeadline(time.Time{})
+			_, _ = io.Copy(io.Discard, c.Conn)
+		}()
+	}
+	<-c.closed
+	return 0, net.ErrClosed
+}
+
+func (c *trackedConn) Write(b []byte) (int, error) {
+	if c.halfOpen.Load() {
+		return len(b), nil
+	}
+	return c.Conn.Write(b)
+}
+
+// Close keeps the socket of a half-open connection open, else the kernel would tell the other end.
+func (c *trackedConn) Close() error {
+	c.of.mu.Lock()
+	delete(c.of.conns, c)
+	c.of.mu.Unlock()
+	c.once.Do(func() { close(c.closed) })
+	if c.halfOpen.Load() {
+		return nil
+	}
+	return c.Conn.Close()
+}
