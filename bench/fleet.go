@@ -9,6 +9,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
 // A fleet is the processes of one system: its servers, and one client whose callers call them.
@@ -51,7 +53,7 @@ func startFleet(ctx context.Context, s system, cfg config, etcd string) (f *flee
 		count = cfg.Replicas
 	}
 	for i := range count {
-		peers, err := freeAddr()
+		peers, err := process.FreeAddr()
 		if err != nil {
 			return f, err
 		}

@@ -3,8 +3,6 @@ package main
 import (
 	"context"
 	"errors"
-	"fmt"
-	"math/rand/v2"
 	"net"
 	"sync/atomic"
 
@@ -156,19 +154,4 @@ func (s *consensusServer) state() state {
 		return (*node).state()
 	}
 	return s.adder.state()
-}
-
-// freeAddr is one that was free a moment ago: for who can't be given a listener. Its port is none
-// of those that systems give to who asks for any, and to connections: one of these may have it
-// next.
-func freeAddr() (string, error) {
-	var lis net.Listener
-	var err error
-	for range 100 {
-		addr := fmt.Sprintf("127.0.0.1:%d", 10_000+rand.IntN(20_000))
-		if lis, err = net.Listen("tcp", addr); err == nil {
-			return addr, lis.Close()
-		}
-	}
-	return "", err
 }

@@ -18,6 +18,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/bench/counter"
 	"github.com/understudy-rpc/understudy/internal/testutil/netfault"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
 // boat is a node of dragonboat: its log database tan in a file system in memory, its own transport
@@ -48,7 +49,7 @@ func startDragonboat(cfg serverConfig, app *adder, m *meter) (string, startNode,
 		"registry", "logdb", "LogDB", "transport", "tan"} {
 		logger.GetLogger(name).SetLevel(logger.ERROR)
 	}
-	listen, err := freeAddr()
+	listen, err := process.FreeAddr()
 	if err != nil {
 		return "", nil, err
 	}

@@ -16,6 +16,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/bench/counter"
 	"github.com/understudy-rpc/understudy/internal/testutil/netfault"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
 // member is a member of a cluster of etcd, embedded, at its default settings, but for fsync. The
@@ -58,7 +59,7 @@ func startEtcdMemberOnDisk(cfg serverConfig, _ *adder, m *meter) (string, startN
 }
 
 func newEtcdMember(cfg serverConfig, m *meter, syncs bool) (string, startNode, error) {
-	listen, err := freeAddr()
+	listen, err := process.FreeAddr()
 	if err != nil {
 		return "", nil, err
 	}

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
@@ -101,13 +102,13 @@ func (s *soak) begin(ctx context.Context) error {
 		}
 		r := &soaked{name: name, cell: c}
 		s.replicas = append(s.replicas, r)
-		if r.peers, err = freeAddr(); err != nil {
+		if r.peers, err = process.FreeAddr(); err != nil {
 			return err
 		}
 	}
 	var err, noPeers, noFolder error
-	s.etcdAt.Listen, err = freeAddr()
-	s.etcdAt.Peers, noPeers = freeAddr()
+	s.etcdAt.Listen, err = process.FreeAddr()
+	s.etcdAt.Peers, noPeers = process.FreeAddr()
 	s.etcdAt.Dir, noFolder = os.MkdirTemp("", "soak-")
 	if err := errors.Join(err, noPeers, noFolder); err != nil {
 		return err

@@ -30,6 +30,7 @@ import (
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
 	"github.com/understudy-rpc/understudy/examples/internal/demo"
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 	"github.com/understudy-rpc/understudy/transport"
@@ -170,9 +171,11 @@ func TestRollingRestartFailsNoCall(t *testing.T) {
 	}
 	var group []*running
 	for _, name := range []string{"a", "b", "c"} {
-		addrs, err := demo.FreeAddrs(3)
-		if err != nil {
-			t.Fatal(err)
+		var addrs [3]string
+		for i := range addrs {
+			if addrs[i], err = process.FreeAddr(); err != nil {
+				t.Fatal(err)
+			}
 		}
 		group = append(group, start(replicaConfig{
 			ReplicaConfig: demo.ReplicaConfig{Name: name, Peers: addrs[1], Level: understudy.Stable,

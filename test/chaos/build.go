@@ -3,6 +3,7 @@
 package chaos
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
 	"os"
@@ -10,21 +11,20 @@ import (
 	"path/filepath"
 	"runtime"
 	"strings"
+
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
 // Build builds the processes' binaries into dir. With clocks, those of replicas and clients have
 // clocks of their own, which can be stepped. Without a rule, as make mutants names it, the protocol
 // must break promises, and a run must notice.
 func Build(dir string, clocks bool, without string) error {
-	var args []string
+	args := []string{process.RaceFlag}
 	tags := []string{"disturbed"} // disks, see journal.Disk
 	if without != "" {
 		tags = append(tags, "mutants")
 		args = append(args, "-ldflags",
 			fmt.Sprintf("-X 'github.com/understudy-rpc/understudy/orderstate.Without=%s'", without))
-	}
-	if race {
-		args = append(args, "-race")
 	}
 	if clocks {
 		overlay, err := stepClocks(dir)
@@ -42,12 +42,8 @@ func Build(dir string, clocks bool, without string) error {
 }
 
 func build(dir, name string, args ...string) error {
-	args = append(append([]string{"build", "-o", dir + string(filepath.Separator)}, args...),
-		"github.com/understudy-rpc/understudy/test/cmd/"+name)
-	if out, err := exec.Command("go", args...).CombinedOutput(); err != nil {
-		return fmt.Errorf("chaos: build %s: %w\n%s", name, err, out)
-	}
-	return nil
+	return process.Build(context.Background(), filepath.Join(dir, name),
+		"github.com/understudy-rpc/understudy/test/cmd/"+name, args...)
 }
 
 // stepClocks returns an overlay in which time.Now is off by what time.Step has said: the wall clock

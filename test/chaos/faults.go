@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
 // A kind is a kind of fault. make makes one in a phase, and says what it did; "" means that it
@@ -238,7 +240,7 @@ func (p *phase) stopNode(n *node) (string, error) {
 // hurt notes who can't be counted on.
 func (p *phase) hurt(host string) {
 	if slices.Contains(clientHosts, host) && p.clientAway == 0 {
-		p.clientAway = now()
+		p.clientAway = process.Now()
 	}
 	p.replicaHurt = p.replicaHurt || slices.Contains(replicaHosts, host)
 }

@@ -92,7 +92,7 @@ func terminate(ctx context.Context, p *phase) (string, error) {
 	if r == nil || !p.survive(ctx, r) {
 		return "", nil
 	}
-	asked := now()
+	asked := process.Now()
 	if err := r.process.Terminate(); err != nil {
 		return "", err
 	}
@@ -109,7 +109,7 @@ func terminate(ctx context.Context, p *phase) (string, error) {
 		return "", context.Cause(ctx)
 	}
 	p.replicaHurt = true
-	took := now() - asked
+	took := process.Now() - asked
 	r.kill()
 	return fmt.Sprintf("%s ends within %v", r.host, took.Round(time.Millisecond)), nil
 }

@@ -16,6 +16,8 @@ import (
 	"syscall"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
 // insideVariable tells a process that it is the one inside.
@@ -118,7 +120,7 @@ func newLab(hosts ...string) (*lab, error) {
 			return nil, err
 		}
 	}
-	return l, poll(context.Background(), recovery, l.up)
+	return l, process.Poll(context.Background(), recovery, l.up)
 }
 
 // up says why the bridge doesn't reach every host yet: the kernel notices later that links have a

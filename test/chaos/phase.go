@@ -15,6 +15,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/test/harness/cluster"
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
@@ -54,7 +55,7 @@ func (p *phase) run(ctx context.Context) error {
 	if err := p.cameBack(ctx); err != nil { // again: who wasn't heard in the last phase is evicted half a second later
 		return err
 	}
-	from := now()
+	from := process.Now()
 	var before []election.State
 	for _, g := range p.w.groups {
 		before = append(before, g.inSync)
@@ -80,7 +81,7 @@ func (p *phase) run(ctx context.Context) error {
 	if err == nil {
 		err = p.judge(ctx, from, before)
 	}
-	to := now()
+	to := process.Now()
 	for i := range p.faults {
 		p.w.mu.Lock()
 		for _, l := range p.w.ledgers() {
@@ -109,7 +110,7 @@ func (p *phase) hurtAll(ctx context.Context) error {
 	for tries := 0; len(p.faults) < count && tries < 10; tries++ {
 		p.group = p.w.groups[p.rng.IntN(len(p.w.groups))]
 		k := draw(p.rng, p.kinds)
-		at := now()
+		at := process.Now()
 		what, err := k.make(ctx, p)
 		if err != nil {
 			return fmt.Errorf("%s: %w", k.name, err)
@@ -203,7 +204,7 @@ func (p *phase) heal(ctx context.Context) error {
 		}
 	}
 	for _, n := range launched {
-		if err := n.begun(ctx); err != nil {
+		if err := n.process.AwaitStart(ctx, recovery); err != nil {
 			return err
 		}
 		if n.isClient() {
@@ -217,7 +218,7 @@ func (p *phase) heal(ctx context.Context) error {
 			return err
 		}
 	}
-	p.healed = now()
+	p.healed = process.Now()
 	p.log("healed")
 	return nil
 }
@@ -225,7 +226,7 @@ func (p *phase) heal(ctx context.Context) error {
 // cameBack waits until each client's calls are answered again, and all replicas are in-sync.
 func (p *phase) cameBack(ctx context.Context) error {
 	for _, x := range p.w.clients {
-		err := poll(ctx, recovery, func() error {
+		err := process.Poll(ctx, recovery, func() error {
 			if err := p.w.supervise(ctx); err != nil {
 				return err
 			}
@@ -245,7 +246,7 @@ func (p *phase) cameBack(ctx context.Context) error {
 			return err
 		}
 	}
-	return poll(ctx, recovery, func() error { return errors.Join(p.w.supervise(ctx), p.w.whole(ctx)) })
+	return process.Poll(ctx, recovery, func() error { return errors.Join(p.w.supervise(ctx), p.w.whole(ctx)) })
 }
 
 // judge lets the clients rest, compares the replicas' states, and the replies with what was
@@ -285,7 +286,8 @@ func (p *phase) judge(ctx context.Context, from time.Duration, before []election
 // compare compares what a group's replicas have executed, and what its callers were told.
 func (p *phase) compare(ctx context.Context, g *group) error {
 	var history *ledger.Dump
-	if err := poll(ctx, recovery, func() (err error) { history, err = g.settled(ctx); return err }); err != nil {
+	settle := func() (err error) { history, err = g.settled(ctx); return err }
+	if err := process.Poll(ctx, recovery, settle); err != nil {
 		if errors.Is(err, errDiffers) {
 			p.w.differ++
 		}

@@ -26,6 +26,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
 // A network is what the hosts are on. Its methods are called from one goroutine.
@@ -82,9 +83,9 @@ func Run(ctx context.Context, c Config) (r Report, err error) {
 		return r, err
 	}
 	defer func() { err = errors.Join(err, n.close()) }()
-	begun := now()
+	begun := process.Now()
 	log := func(format string, args ...any) {
-		fmt.Fprintf(c.Out, "%7.1f s  %s\n", (now() - begun).Seconds(), fmt.Sprintf(format, args...))
+		fmt.Fprintf(c.Out, "%7.1f s  %s\n", (process.Now() - begun).Seconds(), fmt.Sprintf(format, args...))
 	}
 	log("seed %d, %v", c.Seed, n)
 	rng := rand.New(rand.NewPCG(c.Seed, 0))
@@ -144,8 +145,8 @@ func (r *Report) at(
 		return err
 	}
 	log("%v", s)
-	until := now() + c.Duration/time.Duration(len(c.Levels))
-	for now() < until {
+	until := process.Now() + c.Duration/time.Duration(len(c.Levels))
+	for process.Now() < until {
 		p := &phase{w: w, kinds: drawn, rng: rng, log: log}
 		err := p.run(ctx)
 		r.faults = append(r.faults, p.faults...)

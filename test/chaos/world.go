@@ -16,7 +16,6 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"golang.org/x/sys/unix"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
@@ -126,7 +125,7 @@ func newWorld(
 		}
 	}
 	for _, n := range w.etcds {
-		if err := n.begun(ctx); err != nil {
+		if err := n.process.AwaitStart(ctx, recovery); err != nil {
 			return w, err
 		}
 	}
@@ -141,13 +140,13 @@ func newWorld(
 				return w, err
 			}
 			if i == 0 { // it makes the group
-				if err := poll(ctx, recovery, func() error { _, err := g.leader(); return err }); err != nil {
+				if err := process.Poll(ctx, recovery, func() error { _, err := g.leader(); return err }); err != nil {
 					return w, err
 				}
 			}
 		}
 	}
-	if err := poll(ctx, recovery, func() error { return w.whole(ctx) }); err != nil {
+	if err := process.Poll(ctx, recovery, func() error { return w.whole(ctx) }); err != nil {
 		return w, err
 	}
 	for _, n := range w.clients {
@@ -354,26 +353,12 @@ func (n *node) said(s *replica.Status) {
 	}
 }
 
-// begun waits for the first word of the process; an etcd node says it when it serves.
-func (n *node) begun(ctx context.Context) error {
-	select {
-	case <-n.process.Begun:
-		return nil
-	case <-n.process.Done:
-		return fmt.Errorf("%s ended by itself: %w", n.process.Name, n.process.Err)
-	case <-time.After(recovery):
-		return fmt.Errorf("%s doesn't begin: %s", n.process.Name, n.process.State())
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	}
-}
-
 // start starts a process, and a client's callers.
 func (n *node) start(ctx context.Context) error {
 	if err := n.launch(); err != nil {
 		return err
 	}
-	if err := n.begun(ctx); err != nil {
+	if err := n.process.AwaitStart(ctx, recovery); err != nil {
 		return err
 	}
 	if n.isClient() {
@@ -433,33 +418,6 @@ func (w *world) describe() string {
 		fmt.Fprintf(&b, "%s %+v; ", r.host, r.status)
 	}
 	return b.String()
-}
-
-// now is the machine's monotonic clock, as the ledgers read it.
-func now() time.Duration {
-	var ts unix.Timespec
-	if err := unix.ClockGettime(unix.CLOCK_MONOTONIC, &ts); err != nil {
-		panic(err)
-	}
-	return time.Duration(ts.Nano())
-}
-
-// poll asks until there is no error, and returns the last one when it has asked for so long.
-func poll(ctx context.Context, limit time.Duration, ask func() error) error {
-	deadline := time.After(limit)
-	for tick := time.Tick(20 * time.Millisecond); ; {
-		err := ask()
-		if err == nil {
-			return nil
-		}
-		select {
-		case <-tick:
-		case <-deadline:
-			return fmt.Errorf("after %v: %w", limit, err)
-		case <-ctx.Done():
-			return context.Cause(ctx)
-		}
-	}
 }
 
 // load makes a client's callers begin, or go on after a rest.

@@ -14,6 +14,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/test/harness/etcdproc"
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
@@ -85,14 +86,8 @@ func appendHere(ctx context.Context, conn *grpc.ClientConn, call uint64, limit t
 // awaitHere asks again and again until there is no error.
 func awaitHere(t *testing.T, ask func() error) {
 	t.Helper()
-	for end := time.Now().Add(10*time.Second + busy); ; time.Sleep(5 * time.Millisecond) {
-		err := ask()
-		if err == nil {
-			return
-		}
-		if time.Now().After(end) {
-			t.Fatalf("in vain: %v", err)
-		}
+	if err := process.Poll(context.Background(), 10*time.Second+busy, ask); err != nil {
+		t.Fatal(err)
 	}
 }
 

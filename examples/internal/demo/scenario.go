@@ -4,11 +4,11 @@ import (
 	"context"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/replica"
 )
 
@@ -62,11 +62,7 @@ func (s *scenery) compile(ctx context.Context) (program string, err error) {
 	s.disks = folder
 	s.ends = slices.Insert(s.ends, 0, func() { os.RemoveAll(folder) })
 	program = filepath.Join(folder, "replica")
-	build := exec.CommandContext(ctx, "go", "build", "-tags", "powercut", "-o", program, ".")
-	if out, err := build.CombinedOutput(); err != nil {
-		return "", fmt.Errorf("go build, which the scenario needs: %w: %s", err, out)
-	}
-	return program, nil
+	return program, process.Build(ctx, program, ".", "-tags", "powercut")
 }
 
 // cutPower kills all replicas of a group at once. On their disks they find what was synced.

@@ -5,12 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"os"
 	"path/filepath"
 	"slices"
 	"sync"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
@@ -53,18 +53,19 @@ func (s *scenery) build(ctx context.Context, p *Play, name string) error {
 		total *= 2
 	}
 	s.groups = make([]group, total/cfg.Replicas)
-	peers, err := FreeAddrs(total)
-	if err != nil {
-		return err
-	}
 	for i := range total {
+		// A restarted replica reuses its peer address, which lets it reclaim its name immediately.
+		peers, err := process.FreeAddr()
+		if err != nil {
+			return err
+		}
 		m := &member{name: string(rune('a' + i)), event: p.unasked, say: p.say, rest: restartAfter,
 			program: program}
 		subcommand, group, of := "replica", name, i/cfg.Replicas
 		if of > 0 {
 			subcommand, group = p.Behind, BehindName(name, p.Behind)
 		}
-		m.args = s.args(subcommand, group, "--name", m.name, "--peers", peers[i], "--level", cfg.Level.String())
+		m.args = s.args(subcommand, group, "--name", m.name, "--peers", peers, "--level", cfg.Level.String())
 		if cfg.Scenario == upgrade {
 			m.args = append(m.args, "--version", "1")
 		}
@@ -144,17 +145,3 @@ func (s *scenery) await(ctx, early context.Context) error {
 
 // BehindName is what Play.Behind is called in etcd, when the first group has that name.
 func BehindName(group, behind string) string { return group + "-" + behind }
-
-// FreeAddrs are n addresses. All processes of one name have one for the other replicas: so the next
-// process has the name at once, since it is itself who answers where the last one was.
-func FreeAddrs(n int) (addrs []string, err error) {
-	for range n {
-		lis, failed := net.Listen("tcp", "127.0.0.1:0")
-		if failed != nil {
-			return nil, failed
-		}
-		defer func() { err = errors.Join(err, lis.Close()) }() // else the next one may be the same
-		addrs = append(addrs, lis.Addr().String())
-	}
-	return addrs, nil
-}

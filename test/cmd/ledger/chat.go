@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
@@ -61,7 +62,7 @@ func (m *chatter) chat(load ledger.Load, resting <-chan struct{}) {
 	cancel()
 	speaks.Wait()
 	for _, call := range m.said { // it isn't known what became of these
-		call.End, call.Code, call.Text = now(), status.Code(err), err.Error()
+		call.End, call.Code, call.Text = process.Now(), status.Code(err), err.Error()
 		if errors.Is(err, io.EOF) {
 			call.Code = codes.Internal
 		}
@@ -99,12 +100,12 @@ func (m *chatter) begins() ledger.Entry {
 	m.c.mu.Unlock()
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.said[e.Call] = ledger.Call{Call: e.Call, Start: now(), Said: true}
+	m.said[e.Call] = ledger.Call{Call: e.Call, Start: process.Now(), Said: true}
 	return e
 }
 
 func (m *chatter) hears(l ledger.Line) {
-	at := now()
+	at := process.Now()
 	m.c.link.Tell(ledger.Event{Heard: &ledger.Heard{Member: m.number, At: at, Line: l}})
 	m.mu.Lock()
 	call, own := m.said[l.Entry.Call]

@@ -9,7 +9,6 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sys/unix"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -143,9 +142,9 @@ func (c *client) caller(load ledger.Load, resting <-chan struct{}) {
 
 		ctx, cancel := context.WithTimeout(context.Background(), load.Deadline)
 		var err error
-		call.Start = now()
+		call.Start = process.Now()
 		call.Place, err = calls.Append(ctx, ledger.Entry{Client: c.name, Call: call.Call}, padding)
-		call.End = now()
+		call.End = process.Now()
 		cancel()
 		if err != nil {
 			call.Code, call.Text = status.Code(err), err.Error()
@@ -166,13 +165,4 @@ func (c *client) accepts() {
 	c.accepted++
 	close(c.news)
 	c.news = make(chan struct{})
-}
-
-// now is the machine's monotonic clock, the same in all its processes.
-func now() time.Duration {
-	var ts unix.Timespec
-	if err := unix.ClockGettime(unix.CLOCK_MONOTONIC, &ts); err != nil {
-		panic(err)
-	}
-	return time.Duration(ts.Nano())
 }

@@ -2,12 +2,11 @@ package cluster
 
 import (
 	"context"
-	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"sync"
-	"time"
+
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
 // build returns the path of cmd/journal's binary, built once for a test process, in a directory
@@ -19,18 +18,8 @@ var build = sync.OnceValues(func() (string, error) {
 	}
 	built = dir
 	binary := filepath.Join(dir, "ledger")
-	args := []string{"build", "-o", binary}
-	if race {
-		args = append(args, "-race")
-	}
-	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute)
-	defer cancel()
-	out, err := exec.CommandContext(ctx, "go",
-		append(args, "github.com/understudy-rpc/understudy/test/cmd/ledger")...).CombinedOutput()
-	if err != nil {
-		return "", fmt.Errorf("build cmd/journal: %w\n%s", err, out)
-	}
-	return binary, nil
+	return binary, process.Build(context.Background(), binary,
+		"github.com/understudy-rpc/understudy/test/cmd/ledger", process.RaceFlag)
 })
 
 var built string // the directory; set by build

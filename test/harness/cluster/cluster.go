@@ -30,10 +30,10 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"golang.org/x/sys/unix"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/test/harness/etcdproc"
 )
@@ -263,25 +263,16 @@ func (c *Cluster) describe() string {
 
 // did notes a fault, and returns when.
 func (c *Cluster) did(format string, args ...any) time.Duration {
-	f := fault{now(), fmt.Sprintf(format, args...)}
+	f := fault{process.Now(), fmt.Sprintf(format, args...)}
 	c.broadcast(func() { c.faults = append(c.faults, f) })
 	return f.at
-}
-
-// now is the machine's monotonic clock, as the processes read it.
-func now() time.Duration {
-	var ts unix.Timespec
-	if err := unix.ClockGettime(unix.CLOCK_MONOTONIC, &ts); err != nil {
-		panic(err)
-	}
-	return time.Duration(ts.Nano())
 }
 
 // Level is the group's.
 func (c *Cluster) Level() understudy.Level { return c.level }
 
 // Now is the clock of the ledgers.
-func (c *Cluster) Now() time.Duration { return now() }
+func (c *Cluster) Now() time.Duration { return process.Now() }
 
 // Last is how long a fault lasts: the test's goroutine does nothing meanwhile.
 func (c *Cluster) Last(d time.Duration) { time.Sleep(d) }

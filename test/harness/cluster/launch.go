@@ -3,7 +3,6 @@
 package cluster
 
 import (
-	"context"
 	"os"
 	"path/filepath"
 	"time"
@@ -29,18 +28,15 @@ func (c *Cluster) launch(name string, args []string, unasked func(ledger.Event))
 		if err != nil {
 			c.t.Fatal(err)
 		}
-		select {
-		case <-p.Begun:
+		if err = p.AwaitStart(c.ctx, beginLimit); err == nil {
 			return p
-		case <-p.Done:
-			c.t.Logf("%v\n%s", p.Why(), c.log(name))
+		}
+		c.t.Logf("%v\n%s", err, c.log(name))
+		if p.Ended() {
 			return p
-		case <-time.After(beginLimit):
-			c.t.Logf("%s is started again: it hasn't begun, and is %s", name, p.State())
-			p.KillAndWait()
-		case <-c.ctx.Done():
-			c.t.Logf("killing %s during startup: %v; process state: %s", name, context.Cause(c.ctx), p.State())
-			p.KillAndWait()
+		}
+		p.KillAndWait()
+		if c.ctx.Err() != nil {
 			c.vain(name + " begins")
 		}
 	}

@@ -4,10 +4,12 @@ package cluster
 
 import (
 	"fmt"
+	"net"
 	"os"
 	"strings"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
@@ -18,7 +20,7 @@ type Replica struct {
 
 	c        *Cluster
 	args     []string
-	peerPort int             // of all its processes
+	peerPort string          // of all its processes
 	process  *ledger.Process // nil while there is none; written with Cluster.mu held
 	stopped  bool
 
@@ -32,10 +34,7 @@ type Replica struct {
 func (c *Cluster) StartReplica(name string, args ...string) *Replica {
 	c.t.Helper()
 	r := &Replica{Name: name, c: c, args: append([]string{"-level", c.level.String()}, args...)}
-	var err error
-	if r.peerPort, err = freePort(); err != nil {
-		c.t.Fatal(err)
-	}
+	r.peerPort = c.freePort()
 	c.mu.Lock()
 	c.replicas = append(c.replicas, r)
 	c.mu.Unlock()
@@ -46,11 +45,17 @@ func (c *Cluster) StartReplica(name string, args ...string) *Replica {
 // StartReplicaOnItsPort is StartReplica, where clients find all its processes at one address, too.
 func (c *Cluster) StartReplicaOnItsPort(name string) *Replica {
 	c.t.Helper()
-	port, err := freePort()
+	return c.StartReplica(name, "-port", c.freePort())
+}
+
+func (c *Cluster) freePort() string {
+	c.t.Helper()
+	addr, err := process.FreeAddr()
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	return c.StartReplica(name, "-port", fmt.Sprint(port))
+	_, port, _ := net.SplitHostPort(addr)
+	return port
 }
 
 // Replica returns a replica that was started.
@@ -107,9 +112,9 @@ func (r *Replica) start() *ledger.Process {
 	return p
 }
 
-func (r *Replica) arguments(peerPort int) []string {
+func (r *Replica) arguments(peerPort string) []string {
 	return append([]string{
-		"replica", "-etcd", r.c.endpoints(), "-name", r.Name, "-peer-port", fmt.Sprint(peerPort),
+		"replica", "-etcd", r.c.endpoints(), "-name", r.Name, "-peer-port", peerPort,
 	}, r.args...)
 }
 
@@ -130,7 +135,7 @@ func (r *Replica) said(e ledger.Event) {
 // waits until the rival has ended, and returns its log and how it ended.
 func (r *Replica) Rival() (log string, err error) {
 	r.c.t.Helper()
-	rival := r.Beside("rival", r.arguments(0)...)
+	rival := r.Beside("rival", r.arguments("0")...)
 	defer rival.Kill()
 	select {
 	case <-rival.process.Done:
@@ -166,7 +171,7 @@ func (r *Replica) Beside(word string, args ...string) *Other {
 // Twin starts another process of the same name, on ports of its own, with further arguments.
 func (r *Replica) Twin(word string, args ...string) *Other {
 	r.c.t.Helper()
-	return r.Beside(word, append(r.arguments(0), args...)...)
+	return r.Beside(word, append(r.arguments("0"), args...)...)
 }
 
 // Squat starts a replica of another group, of the same name and on the same ports; this one's
@@ -291,7 +296,7 @@ func (r *Replica) Terminate() (at, took time.Duration) {
 	case <-r.c.ctx.Done():
 		r.c.vain(r.Name + " ends")
 	}
-	took = now() - at
+	took = process.Now() - at
 	if err := r.process.Err; err != nil {
 		r.c.t.Errorf("%s was terminated, and ends with %v", r.Name, err)
 	}

@@ -17,9 +17,7 @@ package etcdproc
 import (
 	"context"
 	"fmt"
-	"net"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"sync"
@@ -61,21 +59,16 @@ func StartMembers(t testing.TB, n int) []*Server {
 	t.Helper()
 	var members []*Server
 	var nodes []string
-	var ports []net.Listener // until each has its own
 	for i := range n {
-		lis, err := net.Listen("tcp", "127.0.0.1:0")
+		peer, err := process.FreeAddr()
 		if err != nil {
 			t.Fatalf("etcdproc: %v", err)
 		}
-		ports = append(ports, lis)
-		name, peer := fmt.Sprintf("etcd%d", i+1), lis.Addr().String()
+		name := fmt.Sprintf("etcd%d", i+1)
 		nodes = append(nodes, name+"=http://"+peer)
 		members = append(members, &Server{t: t, dir: t.TempDir(), more: []string{
 			"-name", name, "-peer", peer, "-tick", "30", "-election", "300",
 		}})
-	}
-	for _, lis := range ports {
-		lis.Close()
 	}
 	started := make(chan error, n)
 	for _, s := range members {
@@ -195,13 +188,8 @@ func (s *Server) start() error {
 		return err
 	}
 	s.now = p
-	select {
-	case <-p.Begun:
-	case <-p.Done:
-		s.now = nil
-		return p.Why()
-	case <-time.After(startLimit):
-		return fmt.Errorf("not ready after %v", startLimit)
+	if err := p.AwaitStart(context.Background(), startLimit); err != nil {
+		return err
 	}
 	var ok bool
 	if s.addr, ok = strings.CutPrefix(p.FirstLine(), "ready "); !ok {
@@ -240,12 +228,6 @@ var build = sync.OnceValues(func() (string, error) {
 		return "", err
 	}
 	binary := filepath.Join(dir, "etcd")
-	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute)
-	defer cancel()
-	out, err := exec.CommandContext(ctx, "go", "build", "-o", binary,
-		"github.com/understudy-rpc/understudy/test/cmd/etcd").CombinedOutput()
-	if err != nil {
-		return "", fmt.Errorf("build cmd/etcd: %w\n%s", err, out)
-	}
-	return binary, nil
+	return binary, process.Build(context.Background(), binary,
+		"github.com/understudy-rpc/understudy/test/cmd/etcd")
 })

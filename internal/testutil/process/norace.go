@@ -1,0 +1,6 @@
+//go:build !race
+
+package process
+
+// RaceFlag is the Build flag that enables the race detector if this program runs with it.
+const RaceFlag = "-race=false"
