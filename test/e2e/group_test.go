@@ -229,8 +229,8 @@ func TestBackupsKilled(t *testing.T) {
 	})
 }
 
-// With MinInSync a primary that is alone refuses calls, as never to be executed, until a backup is
-// back.
+// Below MinInSync the primary rejects new calls without executing them. Calls in progress wait, and
+// complete when a backup rejoins.
 func TestMinInSync(t *testing.T) {
 	t.Parallel()
 	c := cluster.New(t, understudy.Stable)
@@ -243,9 +243,14 @@ func TestMinInSync(t *testing.T) {
 	x.Await(20)
 	b := c.Replica("b")
 	b.Kill()
-	x.AwaitFailed(10)
+	// All of x's callers may now be blocked in a call, so a second client makes the new calls.
+	c.Replica("a").AwaitLog("min_in_sync=2")
+	y := c.StartClient("y")
+	y.Load(cluster.Steady)
+	y.AwaitFailed(10)
 	b.Start()
 	c.AwaitInSync("a", "b")
+	y.Await(20)
 	x.Await(20)
 	c.Finish().FailedOnly(codes.Unavailable)
 }
