@@ -3,16 +3,40 @@ package main
 import (
 	"bytes"
 	"fmt"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 
 	"github.com/google/go-cmp/cmp"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
 )
+
+// TestGreeterSurvives kills the primary between two calls: the second one still counts as second.
+func TestGreeterSurvives(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+			g := newGreeter()
+			helloworld.RegisterGreeterServer(s, g)
+			return g
+		})
+		client := helloworld.NewGreeterClient(c.Dial("client"))
+		for n, want := range []string{"Hello Ada, greeting 1", "Hello Ada, greeting 2"} {
+			reply, err := client.SayHello(t.Context(), &helloworld.HelloRequest{Name: "Ada"})
+			if err != nil || reply.GetMessage() != want {
+				t.Errorf("call %d: %q, %v", n, reply.GetMessage(), err)
+			}
+			c.Kill(c.Primary())
+		}
+	})
+}
 
 func greet(t *testing.T, g *greeter, name string) uint64 {
 	t.Helper()
@@ -20,7 +44,7 @@ func greet(t *testing.T, g *greeter, name string) uint64 {
 	if err != nil {
 		t.Fatal(err)
 	}
-	n, err := parseGreeting(name, reply.GetMessage())
+	n, err := strconv.ParseUint(strings.TrimPrefix(reply.GetMessage(), "Hello "+name+", greeting "), 10, 64)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -40,35 +64,8 @@ func TestSayHelloCountsEachName(t *testing.T) {
 	if _, err := g.SayHello(t.Context(), &helloworld.HelloRequest{}); status.Code(err) != codes.InvalidArgument {
 		t.Errorf("greeting nobody: %v", err)
 	}
-	if diff := cmp.Diff(map[string]uint64{"ann": 3, "ben": 2}, g.dump()); diff != "" {
+	if diff := cmp.Diff(map[string]uint64{"ann": 3, "ben": 2}, g.counts); diff != "" {
 		t.Error(diff)
-	}
-}
-
-func TestParseGreeting(t *testing.T) {
-	t.Parallel()
-	for _, c := range []struct {
-		name, message string
-		want          uint64 // 0: refused
-	}{
-		{"ann", "Hello ann, greeting 1", 1},
-		{"ann", "Hello ann, greeting 18446744073709551615", 1<<64 - 1},
-		{"ann, greeting 7", "Hello ann, greeting 7, greeting 8", 8},
-		{"", "Hello , greeting 3", 3},
-		{"ann", "Hello ann, greeting 0", 0},
-		{"ann", "Hello ann, greeting 01", 0},
-		{"ann", "Hello ann, greeting +1", 0},
-		{"ann", "Hello ann, greeting 1 ", 0},
-		{"ann", "Hello ann, greeting ", 0},
-		{"ann", "Hello ann, greeting 18446744073709551616", 0},
-		{"ann", "Hello ben, greeting 1", 0},
-		{"ann", "Hello ann", 0},
-		{"ann", "", 0},
-	} {
-		n, err := parseGreeting(c.name, c.message)
-		if n != c.want || (err == nil) != (c.want > 0) {
-			t.Errorf("parseGreeting(%q, %q) = %d, %v", c.name, c.message, n, err)
-		}
 	}
 }
 
@@ -90,7 +87,7 @@ func TestRestoreReplacesTheState(t *testing.T) {
 	if err := to.Restore(&b); err != nil {
 		t.Fatal(err)
 	}
-	if diff := cmp.Diff(map[string]uint64{"ann": 2}, to.dump()); diff != "" {
+	if diff := cmp.Diff(map[string]uint64{"ann": 2}, to.counts); diff != "" {
 		t.Error(diff)
 	}
 	if n := greet(t, to, "ann"); n != 3 {
@@ -127,7 +124,7 @@ func TestRestoreRefusesAndKeeps(t *testing.T) {
 		if err := g.Restore(strings.NewReader(bad)); err == nil {
 			t.Errorf("Restore(%q) was accepted", bad)
 		}
-		if diff := cmp.Diff(map[string]uint64{"ann": 1}, g.dump()); diff != "" {
+		if diff := cmp.Diff(map[string]uint64{"ann": 1}, g.counts); diff != "" {
 			t.Errorf("Restore(%q) changed the state: %s", bad, diff)
 		}
 	}

@@ -1,70 +1,35 @@
-// Command greeter shows the stock gRPC greeter, replicated: clients see no error when the primary
-// is killed, and no greeting is lost or counted twice.
+// Command greeter is gRPC's hello world service with replicated state. The service is in
+// greeter.go, the server in server.go and the client in client.go.
 //
-//	go -C examples/greeter run .
+//	greeter etcd         run a local etcd
+//	greeter serve NAME   run one replica
+//	greeter hello NAME   make one call
+//	greeter              run the demo: three replicas under load, with the primary killed every 3 s
 //
-// starts an etcd, three replicas and a client, kills the primary every three seconds, and reports.
-// The subcommands replica, client and etcd are its parts, for a person with some terminals: see
-// README.md.
-//
-// What replication asks of a server's author is in replica.go and greeter.go, what of a client's in
-// client.go. The play itself is in examples/internal/demo.
+// README.md describes the demo's flags and its replica and client subcommands.
 package main
 
 import (
-	"errors"
-	"flag"
-	"fmt"
-	"io"
+	"context"
+	"log"
 	"os"
 
-	"github.com/understudy-rpc/understudy/examples/internal/demo"
+	"github.com/understudy-rpc/understudy/examples/internal/greeterdemo"
 )
 
-func main() { os.Exit(dispatch(os.Args[1:], os.Stdin, os.Stdout, os.Stderr)) }
+const localEtcd = "127.0.0.1:2379"
 
-// dispatch runs the subcommand that args begin with, and returns the exit code: 2 when args can't
-// be understood.
-func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
-	name := ""
-	if len(args) > 0 {
-		name = args[0]
-	}
-	switch name {
-	case "replica":
-		cfg, err := parseReplica(args[1:], errOut)
-		return usage(err, func() int { return replicaMain(cfg, in, out, errOut) })
-	case "client":
-		cfg, err := parseClient(args[1:], errOut)
-		return usage(err, func() int { return clientMain(cfg, in, out, errOut) })
-	case "etcd":
-		cfg, err := parseEtcd(args[1:], errOut)
-		return usage(err, func() int { return cfg.Run(out, errOut) })
+func main() {
+	var err error
+	switch args := os.Args[1:]; {
+	case len(args) == 2 && args[0] == "serve":
+		err = serve(context.Background(), localEtcd, args[1])
+	case len(args) == 2 && args[0] == "hello":
+		err = hello(context.Background(), localEtcd, args[1], os.Stdout)
 	default:
-		cfg, err := parseRun(args, errOut)
-		return usage(err, func() int { return newPlay(cfg).Main(out, errOut) })
+		os.Exit(greeterdemo.Main(newGreeter(), args, os.Stdin, os.Stdout, os.Stderr))
 	}
-}
-
-func usage(err error, run func() int) int {
-	switch {
-	case errors.Is(err, flag.ErrHelp):
-		return 0
-	case err != nil:
-		return 2
+	if err != nil {
+		log.Fatal(err)
 	}
-	return run()
-}
-
-// newPlay is the whole.
-func newPlay(cfg runConfig) *demo.Play {
-	p := &demo.Play{
-		Config: cfg.Config, Group: defaultGroup, Judge: demo.Judging(judge), Disks: true,
-		Cast: fmt.Sprintf("%d callers", cfg.callers), Client: []string{"--callers", fmt.Sprint(cfg.callers)},
-	}
-	if cfg.metrics != "" {
-		p.Client = append(p.Client, "--metrics", cfg.metrics)
-		p.Replica = func(i int) []string { return []string{"--metrics", portAfter(cfg.metrics, 1+i)} }
-	}
-	return p
 }

@@ -1,4 +1,4 @@
-package main
+package greeterdemo
 
 import (
 	"context"
@@ -17,9 +17,9 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// replicaMain is the subcommand replica: an ordinary gRPC server and four lines.
-func replicaMain(cfg replicaConfig, in io.Reader, out, errOut io.Writer) int {
-	s := newServed()
+// replicaMain is the subcommand replica.
+func replicaMain(service Service, cfg replicaConfig, in io.Reader, out, errOut io.Writer) int {
+	s := newServed(service)
 	return s.Run(cfg.ReplicaConfig, in, out, errOut, func(ctx context.Context, told func(replica.Failover)) error {
 		return s.serve(ctx, cfg, demo.Logger(errOut, cfg.Verbose), told)
 	})
@@ -28,15 +28,15 @@ func replicaMain(cfg replicaConfig, in io.Reader, out, errOut io.Writer) int {
 // served is what this process serves.
 type served struct {
 	demo.Replica
-	greeter *greeter
+	greeter *lockedService
 }
 
-func newServed() *served {
-	g := newGreeter()
-	return &served{Replica: demo.Replica{State: func() any { return g.dump() }}, greeter: g}
+func newServed(service Service) *served {
+	g := &lockedService{Service: service}
+	return &served{Replica: demo.Replica{State: func() any { return g }}, greeter: g}
 }
 
-// serve serves the greeter until ctx ends: this is what replication asks of a server's author.
+// serve serves the greeter until ctx ends, with TLS, probes, metrics and a journal as configured.
 func (s *served) serve(ctx context.Context, cfg replicaConfig, log *slog.Logger, told func(replica.Failover)) error {
 	lis, err := net.Listen("tcp", cfg.listen)
 	if err != nil {

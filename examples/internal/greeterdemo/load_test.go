@@ -1,4 +1,4 @@
-package main
+package greeterdemo
 
 import (
 	"context"
@@ -15,7 +15,7 @@ import (
 
 // direct is a client without a network: call is asked what becomes of the nth call, from 1.
 type direct struct {
-	server *greeter
+	server *lockedService
 	calls  atomic.Int64
 	call   func(n int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply, error)
 }
@@ -99,7 +99,7 @@ func TestLoadBooksEachOutcome(t *testing.T) {
 			<-enough
 			l.Stop()
 			got := l.Tally()
-			v := judge(l.ledger.copy(), map[string]map[string]uint64{"a": server.dump()}, "a")
+			v := judge(l.ledger.copy(), map[string]map[string]uint64{"a": readCounts(t, server)}, "a")
 			if got.Calls < 100 || got.Failed != c.failed || v.Lost != c.lost || v.Duplicated != c.duplicated {
 				t.Errorf("%d calls, %d failed, %d lost, %d duplicated: %q", got.Calls, got.Failed, v.Lost, v.Duplicated,
 					v.Findings)

@@ -1,4 +1,4 @@
-package main
+package greeterdemo
 
 import (
 	"errors"
@@ -120,7 +120,7 @@ func TestDispatchRefuses(t *testing.T) {
 	t.Parallel()
 	for args, want := range map[string]int{"--help": 0, "replica -h": 0, "client --chaos": 2, "etcd x": 2,
 		"replicas": 2, "replica": 2} {
-		if got := dispatch(strings.Fields(args), strings.NewReader(""), io.Discard, io.Discard); got != want {
+		if got := Main(nil, strings.Fields(args), strings.NewReader(""), io.Discard, io.Discard); got != want {
 			t.Errorf("%s: %d, want %d", args, got, want)
 		}
 	}

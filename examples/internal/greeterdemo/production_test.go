@@ -1,4 +1,4 @@
-package main
+package greeterdemo
 
 import (
 	"bytes"
@@ -39,7 +39,7 @@ import (
 // TestManifestArgs: the arguments in the StatefulSet are flags of this program.
 func TestManifestArgs(t *testing.T) {
 	t.Parallel()
-	file, err := os.ReadFile("kubernetes/greeter.yaml")
+	file, err := os.ReadFile("../../greeter/kubernetes/greeter.yaml")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -158,7 +158,7 @@ func TestRollingRestartFailsNoCall(t *testing.T) {
 	}
 	start := func(cfg replicaConfig) *running {
 		ctx, stop := context.WithCancel(ctx)
-		r := &running{cfg, newServed(), stop, make(chan error, 1)}
+		r := &running{cfg, newServed(newGreeter()), stop, make(chan error, 1)}
 		go func() { r.done <- r.s.serve(ctx, cfg, slog.New(slog.DiscardHandler), func(replica.Failover) {}) }()
 		serving(ctx, t, cfg.health)
 		return r
@@ -249,7 +249,7 @@ func TestRollingRestartFailsNoCall(t *testing.T) {
 		for r.s.Status().Executed < group[0].s.Status().Executed && ctx.Err() == nil {
 			time.Sleep(time.Millisecond)
 		}
-		if got := r.s.greeter.dump(); !maps.Equal(got, map[string]uint64{"Ada": want}) {
+		if got := readCounts(t, r.s.greeter); !maps.Equal(got, map[string]uint64{"Ada": want}) {
 			t.Errorf("%s has counted %v, the client %d", r.cfg.Name, got, want)
 		}
 	}

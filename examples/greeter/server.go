@@ -1,0 +1,31 @@
+package main
+
+import (
+	"context"
+	"net"
+
+	"google.golang.org/grpc"
+
+	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
+	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+// serve runs one replica until ctx is done. Each replica of the group needs a unique name. Any port
+// will do, because clients discover the replicas through etcd.
+func serve(ctx context.Context, etcd, name string) error {
+	lis, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		return err
+	}
+	defer lis.Close()
+
+	g := newGreeter()
+	r, err := replica.Join(ctx, "etcd://"+etcd+"/greeter", replica.State(g), replica.Name(name))
+	if err != nil {
+		return err
+	}
+	s := grpc.NewServer(interceptor.ServerOptions(r)...)
+	helloworld.RegisterGreeterServer(r.Registrar(s), g)
+	return r.Serve(ctx, s, lis)
+}
