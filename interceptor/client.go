@@ -7,7 +7,7 @@ import (
 )
 
 // UnaryClientInterceptor returns an interceptor that sends unary calls to a group and retries them
-// across failovers without executing them twice (FIG. 8 and 9). Pass the same r to
+// across failovers without executing them twice. Pass the same r to
 // grpc.WithResolvers; otherwise calls fail with FailedPrecondition.
 //
 // Earlier interceptors in the chain see each call once. Later ones see each attempt, must not

@@ -22,6 +22,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/locator"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
@@ -69,9 +70,9 @@ type Option func(*config)
 
 type config struct {
 	node.Config
-	wrong   []error     // from invalid options
-	replace string      // Replaces, before it is parsed
-	etcd    *etcdAccess // nil for plaintext without a user
+	wrong   []error              // from invalid options
+	replace string               // Replaces, before it is parsed
+	etcd    *locator.Credentials // nil for plaintext without a user
 }
 
 // check notes an error of Join's when an option can't be what it was given.
@@ -325,13 +326,8 @@ func RecoverFrom(old journal.Journal) Option {
 func Etcd(tls *tls.Config, username, password string) Option {
 	return func(c *config) {
 		c.check("Etcd", (username == "") == (password == ""), "a user has a name and a password: one of them is empty")
-		c.etcd = &etcdAccess{tls, username, password}
+		c.etcd = &locator.Credentials{TLS: tls, Username: username, Password: password}
 	}
-}
-
-type etcdAccess struct {
-	tls                *tls.Config
-	username, password string
 }
 
 // Standby says how a passive replica is kept ready.

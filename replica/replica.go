@@ -11,7 +11,6 @@ import (
 	"os"
 	"runtime/debug"
 	"strconv"
-	"strings"
 	"sync"
 
 	"github.com/KimMachineGun/automemlimit/memlimit"
@@ -20,6 +19,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/internal/locator"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
@@ -180,11 +180,11 @@ func (r *Replica) Stop(ctx context.Context) error {
 
 // complete fills in the defaults, and checks.
 func (c *config) complete(target string) error {
-	endpoints, group, err := parseTarget(target)
+	t, err := locator.Parse("etcd", target)
 	if err != nil {
-		return err
+		return fmt.Errorf("replica: %w", err)
 	}
-	c.Group = group
+	c.Group = t.Group
 	if c.Name == "" {
 		if c.Name, err = os.Hostname(); err != nil {
 			return fmt.Errorf("replica: no name was given, and the host has none: %w", err)
@@ -201,7 +201,7 @@ func (c *config) complete(target string) error {
 	if c.Log == nil {
 		c.Log = logs.Default()
 	}
-	c.Log = c.Log.With("group", group)
+	c.Log = c.Log.With("group", t.Group)
 	if c.Clock == nil {
 		c.Clock = clock.System()
 	}
@@ -211,14 +211,14 @@ func (c *config) complete(target string) error {
 		return errors.New("replica: Etcd says how etcd is entered, and Store replaces it: give one of them")
 	}
 	if c.Store == nil {
-		if len(endpoints) == 0 {
+		if len(t.Endpoints) == 0 {
 			return fmt.Errorf("replica: target %q names no etcd: it is etcd://host:port[,host:port]/group", target)
 		}
-		access := cmp.Or(c.etcd, &etcdAccess{})
-		if c.EtcdClient, err = election.DialAs(endpoints, access.tls, access.username, access.password); err != nil {
+		creds := cmp.Or(c.etcd, &locator.Credentials{})
+		if c.EtcdClient, err = election.DialAs(t.Endpoints, creds.TLS, creds.Username, creds.Password); err != nil {
 			return err
 		}
-		c.Store = election.NewEtcd(c.EtcdClient, group)
+		c.Store = election.NewEtcd(c.EtcdClient, t.Group)
 	}
 	if c.Memory == 0 {
 		c.Memory = defaultMemory(debug.SetMemoryLimit(-1), memlimit.FromCgroup)
@@ -227,29 +227,6 @@ func (c *config) complete(target string) error {
 		c.Health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
 	}
 	return nil
-}
-
-// parseTarget takes etcd://host:port[,host:port]/group apart.
-func parseTarget(target string) (endpoints []string, group string, err error) {
-	rest, ok := strings.CutPrefix(target, "etcd://")
-	if !ok {
-		return nil, "", fmt.Errorf("replica: target %q isn't of the form etcd://host:port[,host:port]/group", target)
-	}
-	hosts, group, _ := strings.Cut(rest, "/")
-	if err := election.ValidName(group); err != nil {
-		return nil, "", fmt.Errorf("replica: target %q names no group (%w): it is etcd://host:port[,host:port]/group",
-			target, err)
-	}
-	if hosts == "" {
-		return nil, group, nil
-	}
-	endpoints = strings.Split(hosts, ",")
-	for _, e := range endpoints {
-		if _, port, err := net.SplitHostPort(e); err != nil || port == "" {
-			return nil, "", fmt.Errorf("replica: target %q: %q isn't host:port", target, e)
-		}
-	}
-	return endpoints, group, nil
 }
 
 // thisBuild says which program this process runs: by its file's size and checksum; 0 if that can't

@@ -59,15 +59,15 @@ func TestWrongTargetsAreRefused(t *testing.T) {
 		mentions(t, fmt.Sprintf("Join(%q)", target), err, words)
 	}
 	for target, words := range map[string]string{
-		"replicated://127.0.0.1:2379":     "the group",
-		"replicated://127.0.0.1:2379/":    "the group",
+		"replicated://127.0.0.1:2379":     "names no group",
+		"replicated://127.0.0.1:2379/":    "names no group",
 		"replicated://127.0.0.1/greeter":  `"127.0.0.1" isn't host:port`,
 		"replicated://,/greeter":          "isn't host:port",
 		"replicated:///greeter":           "no endpoint",
 		"etcd://127.0.0.1:2379/greeter":   "replicated://host:port[,host:port]/group",
 		"127.0.0.1:2379":                  "replicated://host:port[,host:port]/group",
 		"passthrough:///127.0.0.1:2379":   "replicated://host:port[,host:port]/group",
-		"replicated://127.0.0.1:2379/a/b": "the group",
+		"replicated://127.0.0.1:2379/a/b": "names no group",
 		"replicated://127.0.0.1:1/g?v=2":  "contains '?'",
 		"replicated://127.0.0.1:1/g#blue": "contains '#'",
 		"replicated://127.0.0.1:1/a%20b":  "contains '%'",

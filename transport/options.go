@@ -141,7 +141,7 @@ func WithUnreplicated(services ...string) Option {
 	}
 }
 
-// WithFanOut makes the client send every ordered request to every replica itself (FIG. 8).
+// WithFanOut makes the client send every ordered request to every replica itself.
 //
 // By default, a client that makes fewer than 1,000 calls per second (10,000 at Stable) soon sends
 // its requests to the primary only, which relays them to the backups in batches. The guarantees are

@@ -17,7 +17,9 @@ import (
 type dialled struct{ opened, closed atomic.Int32 }
 
 func (d *dialled) stores(below func() election.Election) *stores {
-	return &stores{open: map[storeKey]*store{}, dial: func(locator.Target, locator.Credentials) (election.Election, io.Closer, error) {
+	return &stores{open: map[storeKey]*store{}, dial: func(
+		locator.Target, locator.Credentials,
+	) (election.Election, io.Closer, error) {
 		d.opened.Add(1)
 		return below(), closer(func() error { d.closed.Add(1); return nil }), nil
 	}}
@@ -58,7 +60,8 @@ func TestStoresAreShared(t *testing.T) {
 	if d.opened.Load() != 4 || len(all.open) != 1 {
 		t.Errorf("somebody else: opened %d", d.opened.Load())
 	}
-	if _, c, _ := all.elect(targets[0], locator.Credentials{}); d.opened.Load() != 5 || c.Close() != nil || len(all.open) != 1 {
+	if _, c, _ := all.elect(targets[0], locator.Credentials{}); d.opened.Load() != 5 || c.Close() != nil ||
+		len(all.open) != 1 {
 		t.Errorf("used again: opened %d, and %d are left", d.opened.Load(), len(all.open))
 	}
 }
@@ -93,7 +96,8 @@ func TestWatchersShareOneWatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		group := memory.NewStore()
 		below := &watchCounter{Election: group.Client("greeter")}
-		e, c, _ := new(dialled).stores(func() election.Election { return below }).elect(locator.Target{}, locator.Credentials{})
+		e, c, _ := new(dialled).stores(func() election.Election { return below }).
+			elect(locator.Target{}, locator.Credentials{})
 		defer c.Close()
 		self, err := below.Register(t.Context(),
 			election.Replica{Member: election.Member{Name: "a", Incarnation: 1}, Addr: "a:1"}, election.Member{})

@@ -29,7 +29,7 @@ func (k *call) judge(a *Arrival) verdict {
 	}
 	fenced := h.SourceEpoch != 0 && h.SourceEpoch < s.source.Epoch()
 	if fenced {
-		s.of.counts.fenced.Add(1)
+		s.of.Counts.Fenced.Add(1)
 	}
 	before := k.maybe
 	k.maybe = true

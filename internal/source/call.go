@@ -225,7 +225,7 @@ func (k *call) attempts(a Attempt, p *prepared) (verdict, error) {
 		v := verdictRetry
 		if p.carrier != nil {
 			if made++; made > 1 {
-				src.counts.reissued.Add(1)
+				src.Counts.Reissued.Add(1)
 			}
 			v = p.carrier.roundTrip(k, a, *p)
 		} else {
@@ -327,7 +327,7 @@ func (k *call) arrived(a Arrival, sent time.Duration, from string) verdict {
 		}
 	}
 	if a.Bad != nil {
-		src.counts.malformed.Add(1)
+		src.Counts.Malformed.Add(1)
 		src.log.Error("a reply's header is malformed", "method", k.Method, "replica", from, "err", a.Bad)
 		a.Header = nil
 	}
@@ -354,7 +354,7 @@ func (k *call) decide(now time.Duration) verdict {
 		left -= left / driftPart // it counts from a tick (S11)
 	}
 	if (left > 0 || h.OrderNum > 0) && now-k.reply.sent >= left {
-		s.of.counts.expired.Add(1)
+		s.of.Counts.Expired.Add(1)
 		return verdictRetry
 	}
 	switch s.source.Accept(orderstate.Reply{
@@ -365,7 +365,7 @@ func (k *call) decide(now time.Duration) verdict {
 			return verdictAccept
 		}
 	case orderstate.Drop:
-		s.of.counts.fenced.Add(1)
+		s.of.Counts.Fenced.Add(1)
 		return verdictRetry
 	}
 	if s.over != nil { // nothing more will be learnt on this session

@@ -55,8 +55,9 @@ func TestCallOutlivesItsPrimary(t *testing.T) {
 		if err != nil || len(to) < 2 || to[0] != "a" || to[len(to)-1] != "b" {
 			t.Errorf("%v, issued to %v", err, to)
 		}
-		if s := src.Stats(); s.Primary != "b" || s.Failovers != 1 || int(s.Reissued) != len(to)-1 {
-			t.Errorf("%+v", s)
+		failovers, retries := src.Counts.Failovers.Load(), int(src.Counts.Reissued.Load())
+		if src.Primary() != "b" || failovers != 1 || retries != len(to)-1 {
+			t.Errorf("primary %s after %d failovers and %d retries", src.Primary(), failovers, retries)
 		}
 	})
 }

@@ -95,7 +95,7 @@ func (src *Source) replaced(by uint64) {
 		return
 	}
 	why := &replacedError{old: g.id, by: by}
-	src.counts.lost.Add(1)
+	src.Counts.Lost.Add(1)
 	src.loss, g.over = errReplaced(why), errGone(why)
 	src.session.end(why)
 }

@@ -31,7 +31,7 @@ func (src *Source) resume(id uint64) {
 		s.nonce, s.number = old.nonce, old.number // the Welcome brings the new token
 		return
 	}
-	src.counts.lost.Add(1)
+	src.Counts.Lost.Add(1)
 	src.loss = errRecovered
 }
 

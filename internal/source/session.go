@@ -29,7 +29,7 @@ func (s *session) newEpoch(epoch orderstate.Epoch, p election.Member) {
 	src.primary = p
 	s.announced = 0
 	if !before.IsZero() && before != p {
-		src.counts.failovers.Add(1)
+		src.Counts.Failovers.Add(1)
 		src.log.Info("another primary", "primary", p.String(), "epoch", uint64(epoch), "was", before.String())
 	}
 	for of := s; of != nil; of = of.before {
@@ -71,7 +71,7 @@ func (s *session) start(e *pb.EpochStart, earlier []orderstate.Start) error {
 	case errors.As(err, &fenced):
 		return nil // old news; and NewEpoch comes before the start of its epoch
 	case errors.As(err, &lost):
-		s.of.counts.lost.Add(1)
+		s.of.Counts.Lost.Add(1)
 		s.of.loss = errLost(lost)
 		s.of.log.Error("the session is lost", "session", s.number, "err", err)
 		s.end(err)

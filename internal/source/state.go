@@ -49,7 +49,7 @@ type Source struct {
 	elapsed clock.Clock // R10's
 	prefix  Prefix
 	speaks  uint32 // the newest: see wire.Protocol
-	counts  counters
+	Counts  Counters
 	stale   chan struct{} // see Stale
 
 	mu      sync.Mutex // guards what follows, and all that it leads to
@@ -312,37 +312,9 @@ type peer struct {
 	passes bool               // requests on, as the primary (R17)
 }
 
-// counters are those of Stats; they are counted without a lock.
-type counters struct {
-	reissued, fenced, expired, failovers, malformed, lost atomic.Uint64
-}
-
-// Stats is what a ClientConn to a group knows, and has counted since it began.
-type Stats struct {
-	// Primary is the primary as the client knows it, empty while it knows none, and Epoch the epoch
-	// that it has acknowledged.
-	Primary string
-	Epoch   uint64
-	// Session is the session's number; 0 while it isn't open.
-	Session uint64
-	// Retained is the number of bytes that may have to be sent again.
-	Retained int
-	// OneWayQueued is the number of one-way calls that were accepted and have not finished.
-	OneWayQueued int
-
-	// Calls were begun; Reissued counts every further attempt of one.
-	Calls, Reissued uint64
-	// Fenced replies were from an epoch that was over, Expired ones came too late to be known as
-	// the primary's.
-	Fenced, Expired uint64
-	// Failovers counts primaries that took the place of another.
-	Failovers uint64
-	// Malformed counts messages and trailers that could not be understood.
-	Malformed uint64
-	// Lost counts sessions that ended with DataLoss.
-	Lost uint64
-	// OneWayFailed counts one-way calls that have failed after they had returned.
-	OneWayFailed uint64
+// Counters count events without a lock. transport.Stats documents them.
+type Counters struct {
+	Reissued, Fenced, Expired, Failovers, Malformed, Lost atomic.Uint64
 }
 
 // New returns a Source that ends with ctx: every call fails with ErrClosed then. elapsed is the
@@ -355,17 +327,18 @@ func New(ctx context.Context, log *logs.Logger, elapsed clock.Clock, prefix Pref
 	return s
 }
 
-// Stats returns what was counted until now.
-func (src *Source) Stats() Stats {
+// Current returns the primary's name, its epoch and the session's number, each zero if unknown.
+func (src *Source) Current() (primary string, epoch, session uint64) {
 	src.mu.Lock()
 	defer src.mu.Unlock()
-	return Stats{
-		Primary: src.primary.Name, Epoch: uint64(src.session.source.Epoch()), Session: src.session.number,
-		Retained: src.session.frames.bytes, Reissued: src.counts.reissued.Load(), Fenced: src.counts.fenced.Load(),
-		Expired: src.counts.expired.Load(), Failovers: src.counts.failovers.Load(),
-		Malformed: src.counts.malformed.Load(), Lost: src.counts.lost.Load(),
-		OneWayQueued: len(src.oneWay.calls), OneWayFailed: src.oneWay.failed,
-	}
+	return src.primary.Name, uint64(src.session.source.Epoch()), src.session.number
+}
+
+// Backlog returns the bytes retained for retries and the counts of queued and failed one-way calls.
+func (src *Source) Backlog() (retained, queued int, failed uint64) {
+	src.mu.Lock()
+	defer src.mu.Unlock()
+	return src.session.frames.bytes, len(src.oneWay.calls), src.oneWay.failed
 }
 
 // CanMultiplex reports whether the primary accepts calls on the session's stream.

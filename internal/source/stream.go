@@ -86,7 +86,7 @@ func (l *Link) End(e StreamEnd) {
 		src.broadcast()
 	}
 	if bad := new(malformedError); errors.As(e.Err, &bad) {
-		src.counts.malformed.Add(1)
+		src.Counts.Malformed.Add(1)
 		src.log.Error("a stream was cut", "replica", l.Name, "addr", l.Addr, "err", e.Err)
 	}
 }

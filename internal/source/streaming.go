@@ -346,7 +346,7 @@ func (st *Stream) judge(h *wire.Header, message []byte, from string) verdict {
 		bad = malformed("output %d at %d comes after %d", h.Number, h.OrderNum, st.heard)
 	}
 	if bad != nil {
-		src.counts.malformed.Add(1)
+		src.Counts.Malformed.Add(1)
 		src.log.Error("an output's header is malformed", "method", k.Method, "replica", from, "err", bad)
 		return verdictRetry
 	}

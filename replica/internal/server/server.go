@@ -9,7 +9,6 @@ import (
 	"fmt"
 	"iter"
 	"maps"
-	"reflect"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -20,6 +19,7 @@ import (
 	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -124,7 +124,8 @@ func (s *Server) StreamInterceptor() grpc.StreamServerInterceptor {
 // Check verifies the limits, services and interceptors of gs. It returns the maximum request size
 // in bytes, or 0 if that is unknown.
 func (s *Server) Check(gs *grpc.Server) (int, error) {
-	maxRequest, err := checkLimits(gs)
+	prober := grpcprobe.Prober{Warn: s.log.Warn}
+	maxRequest, err := checkLimits(prober.ServerLimits(gs))
 	if err != nil {
 		return 0, err
 	}
@@ -162,43 +163,30 @@ const least = 1 << 20
 
 // checkLimits refuses a server whose limits would cut the sources' streams again and again, and
 // says how many bytes of a request it takes; 0: that isn't known.
-func checkLimits(s *grpc.Server) (maxRequest int, err error) {
-	if n, ok := serverOption(s, "maxConcurrentStreams"); ok && n < 2 {
+func checkLimits(l grpcprobe.Limits) (maxRequest int, err error) {
+	if n := l.MaxConcurrentStreams; n < 2 {
 		return 0, fmt.Errorf(
 			"replica: the server was made with grpc.MaxConcurrentStreams(%d): a client's session is a stream, and "+
 				"leaves none for its calls: give at least 2", n,
 		)
 	}
-	if n, ok := serverOption(s, "maxSendMessageSize"); ok && n < least {
+	if n := l.MaxSendMsgSize; n < least {
 		return 0, fmt.Errorf(
 			"replica: the server was made with grpc.MaxSendMsgSize(%d): the streams of clients' sessions need at "+
 				"least %d", n, least,
 		)
 	}
-	n, ok := serverOption(s, "maxReceiveMessageSize")
-	if ok && n < least {
+	n := l.MaxRecvMsgSize
+	if n == grpcprobe.Unknown {
+		return 0, nil
+	}
+	if n < least {
 		return 0, fmt.Errorf(
 			"replica: the server was made with grpc.MaxRecvMsgSize(%d): the streams of clients' sessions need at "+
 				"least %d", n, least,
 		)
 	}
 	return int(n), nil
-}
-
-// serverOption reads what a server was made with, which gRPC tells nobody. ok is false if this gRPC
-// calls it otherwise: then nothing is known.
-func serverOption(s *grpc.Server, name string) (n int64, ok bool) {
-	opts := reflect.ValueOf(s).Elem().FieldByName("opts")
-	if opts.Kind() != reflect.Struct {
-		return 0, false
-	}
-	switch v := opts.FieldByName(name); {
-	case v.CanInt():
-		return v.Int(), true
-	case v.CanUint():
-		return int64(v.Uint()), true
-	}
-	return 0, false
 }
 
 // caller is what handlers may read of the metadata that came with an RPC.
