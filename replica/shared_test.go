@@ -401,7 +401,8 @@ func TestCancelledStreamsLeaveNothingBehind(t *testing.T) {
 			slow := s.opens(list, "-1") // takes a second
 			time.Sleep(10 * time.Millisecond)
 			s.seqNum++
-			c.sends(s.seqNum, wire.Input{Part: pb.Part_PART_MESSAGE, Stream: orderstate.SeqNum(c.seqNum), Number: 2}, "")
+			c.sends(s.seqNum,
+				wire.Input{Part: pb.Part_PART_MESSAGE, Stream: orderstate.SeqNum(c.seqNum), Number: 2}, "")
 			time.Sleep(10 * time.Millisecond)
 			c.cancel()
 			slow.ends("a slow call", codes.OK)

@@ -37,7 +37,8 @@ func TestResolverAndInterceptorsSurviveFailover(t *testing.T) {
 	within(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		r := transport.NewResolver(c.options()...)
-		conn := c.dialManually(grpc.WithResolvers(r), unaryOf(r), grpc.WithChainStreamInterceptor(r.StreamInterceptor()))
+		conn := c.dialManually(grpc.WithResolvers(r), unaryOf(r),
+			grpc.WithChainStreamInterceptor(r.StreamInterceptor()))
 		must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
 		c.crash("a")
 		call := sayLater(ctx, conn, "again")

@@ -265,7 +265,7 @@ func (k *call) leave(how ending) {
 	s.makeRoom()
 }
 
-// endRequest notes how a request has ended. An abandoned one is retained until every replica has it.
+// endRequest records how a request ended. An abandoned one is retained until every replica has it.
 func (s *session) endRequest(r *retained, how ending, order orderstate.OrderNum) {
 	if how == endAbandoned {
 		s.fanOut(r.frame.SeqNum, false)

@@ -8,7 +8,7 @@
 // (package transport).
 //
 // Everything is under one lock, which is Source.mu and never held across anything that can block.
-// Exported methods take it, and so does what waits (call.go, wait.go) and what timers call; every other
+// Exported methods take it, and so does what waits (wait.go) and what timers call; every other
 // method is called with it held. From the bottom up:
 //
 //	relay.go               fan-out or relay through the primary
