@@ -96,8 +96,8 @@ func Name(name string) Option {
 
 // Journal is where this replica keeps what it holds, so that the group comes back when all its
 // replicas have ended; the default is journal.Memory, which keeps nothing. Module
-// github.com/understudy-rpc/understudy/journal/disk has one in a directory. All replicas of a group must
-// promise the same of theirs. Serve returns an error when the journal fails, or is another
+// github.com/understudy-rpc/understudy/journal/disk has one in a directory. All replicas of a group
+// must promise the same of theirs. Serve returns an error when the journal fails, or is another
 // replica's. The caller closes it when Serve has returned.
 func Journal(j journal.Journal) Option {
 	return func(c *config) {

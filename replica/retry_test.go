@@ -34,6 +34,8 @@ func (a *arrivals) note(ctx context.Context, req any, _ *grpc.UnaryServerInfo, h
 	var seqNum uint64
 	if h := new(wire.Header); h.FromMetadata(metadata.ValueFromIncomingContext(ctx, wire.HeaderKey)) == nil {
 		seqNum = uint64(h.SeqNum)
+	} else if c, ok := grpc.ServerTransportStreamFromContext(ctx).(interface{ SeqNum() uint64 }); ok {
+		seqNum = c.SeqNum() // a multiplexed call has no header in its metadata
 	}
 	resp, err := handler(ctx, req)
 	if r, ok := req.(*testpb.PingRequest); ok {

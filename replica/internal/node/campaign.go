@@ -123,9 +123,9 @@ func (in *incarnation) yields(view election.State) bool {
 	return false
 }
 
-// electionOutcome reads how an election ended. From here on only this replica changes in-sync: the view
-// before may lack a joiner that the former primary wrote at the last moment. And only now does it
-// see its own election, since when the former one's authority runs out (R12.2).
+// electionOutcome reads how an election ended. From here on only this replica changes in-sync: the
+// view before may lack a joiner that the former primary wrote at the last moment. And only now does
+// it see its own election, since when the former one's authority runs out (R12.2).
 func (in *incarnation) electionOutcome(epoch orderstate.Epoch, e elected) (*elected, error) {
 	for {
 		began := in.n.clock()

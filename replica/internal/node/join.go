@@ -20,8 +20,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// fetchState takes a snapshot from the donor that the primary named. What was ordered since comes on
-// the stream to the primary (R13).
+// fetchState takes a snapshot from the donor that the primary named. What was ordered since comes
+// on the stream to the primary (R13).
 func (in *incarnation) fetchState(
 	ctx context.Context, p *patience, w *pb.FollowWelcome, start *pb.EpochStart,
 ) (state *restored, err error) {

@@ -89,8 +89,8 @@ func (in *incarnation) founds(group uint64, secret []byte) error {
 	})
 }
 
-// resetJournal lets the journal begin with the snapshot with which this replica joins: before that is
-// durable, it mustn't be in-sync (D3).
+// resetJournal lets the journal begin with the snapshot with which this replica joins: before that
+// is durable, it mustn't be in-sync (D3).
 func (in *incarnation) resetJournal(from incoming, w *pb.FollowWelcome, d divergence) error {
 	k, ok := from.(*toKeep)
 	if !ok {

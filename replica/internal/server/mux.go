@@ -137,7 +137,7 @@ func (s *sharers) begin(c *sharing) error {
 	}
 	if len(s.open) >= member.MaxRPCsOfSession { // some whose callers have gone are here still: an RPC goes on
 		s.mu.Unlock()
-		s.a.Reply(s.ctx, new(member.Request), &pb.Reply{SeqNum: c.frame.GetSeqNum(), Alone: true}, false)
+		s.a.Reply(s.ctx, new(member.Request), &pb.Reply{SeqNum: c.SeqNum(), Alone: true}, false)
 		return nil
 	}
 	s.open[c.header.SeqNum] = c
@@ -194,6 +194,9 @@ type sharing struct {
 	gone          bool               // the caller has
 	head, trailer metadata.MD        // of the reply
 }
+
+// SeqNum returns the sequence number of the call in its session.
+func (c *sharing) SeqNum() uint64 { return c.frame.GetSeqNum() }
 
 // Method implements grpc.ServerTransportStream.
 func (c *sharing) Method() string { return c.frame.GetMethod() }
@@ -347,7 +350,7 @@ func (c *sharing) handle() (any, error) {
 func (c *sharing) reply(value any, err error, inLog bool) {
 	c.leaves()
 	h := &c.replyHeader
-	reply := &pb.Reply{SeqNum: c.frame.GetSeqNum(), OrderNum: uint64(h.OrderNum), Refusal: h.Refusal,
+	reply := &pb.Reply{SeqNum: c.SeqNum(), OrderNum: uint64(h.OrderNum), Refusal: h.Refusal,
 		Foreign: h.OrderNum == 0 && h.SourceEpoch == 0 && h.Refusal == pb.Refusal_REFUSAL_UNSPECIFIED}
 	logged := false
 	if err == nil {

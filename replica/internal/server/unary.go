@@ -117,7 +117,8 @@ func (s *Server) interceptUnary(
 // process admits the request (FIG. 9). It passes a new request down the chain to turn, and answers
 // a duplicate from the reply log. The result has no recorded reply if the attempt was rejected.
 //
-// If ctx ends before the request is ordered, it is never executed. Afterwards only the reply is lost.
+// If ctx ends before the request is ordered, it is never executed. Afterwards only the reply is
+// lost.
 func (c *call) process(ctx context.Context, m *member.Member, req any, next grpc.UnaryHandler) (result, error) {
 	method, payload := c.invocation.Method, c.request
 	switch {
