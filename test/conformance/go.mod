@@ -14,7 +14,6 @@ replace (
 
 require (
 	github.com/understudy-rpc/understudy v0.0.0-00010101000000-000000000000
-	github.com/understudy-rpc/understudy/journal/disk v0.0.0-00010101000000-000000000000
 	github.com/understudy-rpc/understudy/test v0.0.0-00010101000000-000000000000
 	google.golang.org/genproto/googleapis/rpc v0.0.0-20260817212433-ac3dfec99bb1
 	google.golang.org/grpc v1.85.0

@@ -29,7 +29,8 @@ func TestRun(t *testing.T) {
 	cmd.Env = append(os.Environ(), hangs+"=1")
 	out, _ := cmd.CombinedOutput() // its exit code says it
 	if code := cmd.ProcessState.ExitCode(); code != 2 ||
-		!strings.HasSuffix(string(out), "   1  sync.Mutex.Lock: internal/testutil/hang.TestRun.func1.1\na test hangs\n") {
+		!strings.HasSuffix(string(out),
+			"   1  sync.Mutex.Lock: internal/testutil/hang.TestRun.func1.1\na test hangs\n") {
 		t.Errorf("ended with %d: %s", code, out)
 	}
 }
