@@ -66,10 +66,11 @@ for dir in $PUBLIC_MODULES; do
 	git archive --prefix "$module@$version/" --output "$out/$version.zip" "$tree" "${paths[@]}"
 done
 
-# Third-party modules still come from the configured proxy.
+# Third-party modules still come from the configured proxy. GONOPROXY must be empty: with any value,
+# go get finds the root module in the cache and does not query the proxy for a nested module.
 upstream=$(go env GOPROXY)
 GONOSUMDB=$root,$(go env GONOSUMDB)
-export GOPROXY=file://$tmp/proxy,${upstream%,direct} GONOPROXY=none GONOSUMDB GOBIN=$tmp/bin
+export GOPROXY=file://$tmp/proxy,${upstream%,direct} GONOPROXY= GOPRIVATE= GONOSUMDB GOBIN=$tmp/bin
 
 # Each command gets its own module, so that it cannot rely on an earlier go get.
 for module in "${modules[@]}"; do
