@@ -24,7 +24,7 @@ import (
 	"github.com/understudy-rpc/understudy/election/memory"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/clock"
-	"github.com/understudy-rpc/understudy/internal/rehearsal"
+	"github.com/understudy-rpc/understudy/internal/replay"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
@@ -238,7 +238,7 @@ func (l *lab) join(host string, s replica.Snapshotter, opts ...replica.Option) (
 	if err != nil {
 		l.t.Fatal(err)
 	}
-	if rehearsal.Shared {
+	if replay.Shared {
 		opts = append(opts, replica.SharedStream())
 	}
 	r, err := replica.Join(l.t.Context(), "etcd:///lab", replica.State(s), append([]replica.Option{
@@ -280,7 +280,7 @@ func (l *lab) dial(host string, opts ...grpc.DialOption) *grpc.ClientConn {
 	l.t.Helper()
 	with := []transport.Option{
 		transport.WithStore(l.store.Client("lab")), transport.WithClock(l.clock), transport.WithLogger(verbose)}
-	if rehearsal.Shared {
+	if replay.Shared {
 		with = append(with, transport.WithSharedStream())
 	}
 	ours := interceptor.DialOptions(with...)

@@ -26,7 +26,7 @@ import (
 	"github.com/understudy-rpc/understudy/election/memory"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/clock"
-	"github.com/understudy-rpc/understudy/internal/rehearsal"
+	"github.com/understudy-rpc/understudy/internal/replay"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
@@ -121,7 +121,7 @@ func (p *place) linked(
 	if err != nil {
 		p.t.Fatal(err)
 	}
-	if rehearsal.Shared {
+	if replay.Shared {
 		opts = append(opts, replica.SharedStream())
 	}
 	link := p.store.Client("test")
@@ -490,7 +490,7 @@ func (p *place) dialTCP() *grpc.ClientConn {
 
 func (p *place) dialWith(opts []transport.Option, more ...grpc.DialOption) *grpc.ClientConn {
 	p.t.Helper()
-	if rehearsal.Shared {
+	if replay.Shared {
 		opts = append(opts, transport.WithSharedStream())
 	}
 	conn, err := grpc.NewClient("replicated://store:1/test",

@@ -19,7 +19,7 @@ import (
 	"google.golang.org/protobuf/protoadapt"
 	"google.golang.org/protobuf/types/known/emptypb"
 
-	"github.com/understudy-rpc/understudy/internal/source"
+	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/transport/internal/route"
@@ -28,7 +28,7 @@ import (
 // request is one unary call, and carries itself to whatever replica the source says. It was
 // marshalled once, so that frames, the RPC and every further attempt carry the same bytes.
 type request struct {
-	source.Request
+	client.Request
 	message, response any
 	conn              *grpc.ClientConn
 	invoker           grpc.UnaryInvoker
@@ -82,7 +82,7 @@ type attempt struct {
 }
 
 // Invoke implements source.Attempt.
-func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) source.Arrival {
+func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) client.Arrival {
 	r.watched.ends(nil, nil, errGoesOn)
 	r.answer = nil
 	a := r.first
@@ -98,12 +98,12 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) sou
 }
 
 // invoke makes the RPC.
-func (a *attempt) invoke() source.Arrival {
+func (a *attempt) invoke() client.Arrival {
 	r := a.request
 	opts := append(slices.Grow(r.opts[:len(r.opts):len(r.opts)], 2), grpc.ForceCodecV2(a), grpc.Trailer(&a.trailer))
 	err := r.invoker(a, r.Method, r.message, r.response, r.conn, opts...)
 	r.hideHeader()
-	end := source.Arrival{Err: err, Failure: failureOf(err), Sent: a.Picked(), Size: int(a.size)}
+	end := client.Arrival{Err: err, Failure: failureOf(err), Sent: a.Picked(), Size: int(a.size)}
 	if values := a.trailer.Get(wire.HeaderKey); len(values) > 0 {
 		// A server interceptor that retries the handler adds several headers; the last one counts.
 		if end.Bad = a.received.FromMetadata(values[len(values)-1:]); end.Bad == nil {
@@ -113,16 +113,16 @@ func (a *attempt) invoke() source.Arrival {
 	return end
 }
 
-func failureOf(err error) source.Failure {
+func failureOf(err error) client.Failure {
 	switch status.Code(err) {
 	case codes.Canceled, codes.DeadlineExceeded:
-		return source.FailureExpired
+		return client.FailureExpired
 	case codes.Unavailable:
-		return source.FailureGone
+		return client.FailureGone
 	case codes.ResourceExhausted:
-		return source.FailureFull
+		return client.FailureFull
 	}
-	return source.FailureOther
+	return client.FailureOther
 }
 
 // hideHeader takes our key out of the metadata that the caller asked for.

@@ -8,14 +8,14 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/internal/source"
+	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
 
 // unreplicated sends a call to the primary's address, or to any.
-func (c *client) unreplicated(ctx context.Context, conn *grpc.ClientConn) (context.Context, error) {
+func (c *groupConn) unreplicated(ctx context.Context, conn *grpc.ClientConn) (context.Context, error) {
 	connecting, stop := c.limited(ctx)
 	defer stop()
 	if err := c.connect(connecting, conn); err != nil {
@@ -27,17 +27,17 @@ func (c *client) unreplicated(ctx context.Context, conn *grpc.ClientConn) (conte
 
 // caller is for whom a call is made: this process, or a group, which numbers its calls itself.
 type caller struct {
-	source *source.Source
+	source *client.Source
 	seqNum uint64         // 0: the source's next one
-	in     source.Session // … is of this session
+	in     client.Session // … is of this session
 	nested bool           // see source.Request
 	again  bool           // another process may have made the call
-	oneWay *source.OneWay // see source.Request
+	oneWay *client.OneWay // see source.Request
 	queued func()         // see source.Request
 }
 
 // invoke makes one call.
-func (c *client) invoke(
+func (c *groupConn) invoke(
 	ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 	opts []grpc.CallOption, as caller,
 ) (err error) {
@@ -121,11 +121,11 @@ func finishing(opts []grpc.CallOption) (others []grpc.CallOption, finish []func(
 }
 
 // statusOf is what a caller is told of the end of a call.
-func (c *client) statusOf(ctx context.Context, err error) error {
-	if err == source.ErrClosed {
+func (c *groupConn) statusOf(ctx context.Context, err error) error {
+	if err == client.ErrClosed {
 		return c.life.ended()
 	}
-	if e, ok := err.(*source.Error); ok {
+	if e, ok := err.(*client.Error); ok {
 		return statusOf(ctx, e)
 	}
 	return err // a handler's, or an interceptor's
@@ -154,7 +154,7 @@ func prefix(ctx context.Context, keys []string) []byte {
 	return b
 }
 
-func (c *client) levelOf(opts []grpc.CallOption) pb.Level {
+func (c *groupConn) levelOf(opts []grpc.CallOption) pb.Level {
 	level := c.cfg.level
 	for _, o := range opts {
 		if o, ok := o.(levelOption); ok {

@@ -12,10 +12,10 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
 
+	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/locator"
-	"github.com/understudy-rpc/understudy/internal/source"
-	"github.com/understudy-rpc/understudy/internal/trust"
+	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
@@ -26,28 +26,28 @@ import (
 // Its goroutines are one that follows the election (replicas.go), and for each replica one that
 // keeps a stream and reads it (stream.go), with a second one that sends while the stream is open.
 // close stops them all, and waits. Only one-way calls in flight have a goroutine each.
-type client struct {
+type groupConn struct {
 	cfg    config
 	manual bool          // the user installs the resolver and the interceptors separately
 	calls  atomic.Uint64 // begun
 	life   *lifecycle
-	source *source.Source
+	source *client.Source
 	prober grpcprobe.Prober
 	work   sync.WaitGroup
 
 	mu      sync.Mutex // guards what follows
 	store   io.Closer
-	trust   *trust.Store                 // nil until opened
-	groups  map[spokenFor]*source.Source // whose primaries this process has
+	trust   *storeguard.Store            // nil until opened
+	groups  map[spokenFor]*client.Source // whose primaries this process has
 	listing listing
 	redials *redials // of all who share the store
 }
 
-func newClient(opts ...Option) *client {
-	c := &client{cfg: newConfig(opts), redials: new(redials)}
+func newClient(opts ...Option) *groupConn {
+	c := &groupConn{cfg: newConfig(opts), redials: new(redials)}
 	c.prober.Warn = c.cfg.log.Warn
 	c.life = newLifecycle(c.cfg.log)
-	c.source = source.New(c.life.ctx, c.cfg.log, c.cfg.elapsed, prefix)
+	c.source = client.New(c.life.ctx, c.cfg.log, c.cfg.elapsed, prefix)
 	c.cfg.monitor.client.Store(c)
 	if err := errors.Join(c.cfg.wrong...); err != nil {
 		c.life.fail(err)
@@ -57,7 +57,7 @@ func newClient(opts ...Option) *client {
 
 // connect makes sure that this client serves conn, and waits until its replicas are known for the
 // first time. Only ctx limits the wait.
-func (c *client) connect(ctx context.Context, conn *grpc.ClientConn) error {
+func (c *groupConn) connect(ctx context.Context, conn *grpc.ClientConn) error {
 	if ready, err := c.life.serve(conn); ready || err != nil {
 		return err
 	}
@@ -93,7 +93,7 @@ func (c *client) connect(ctx context.Context, conn *grpc.ClientConn) error {
 }
 
 // storeProblem says why the store hasn't, if it knows that at once.
-func (c *client) storeProblem(ctx context.Context) string {
+func (c *groupConn) storeProblem(ctx context.Context) string {
 	c.mu.Lock()
 	trust := c.trust
 	c.mu.Unlock()
@@ -114,7 +114,7 @@ func (c *client) storeProblem(ctx context.Context) string {
 
 // limited gives a call without a deadline the end of WithGiveUp. It isn't made a deadline, which
 // servers would see.
-func (c *client) limited(ctx context.Context) (context.Context, func()) {
+func (c *groupConn) limited(ctx context.Context) (context.Context, func()) {
 	if _, ok := ctx.Deadline(); ok || c.cfg.giveUp <= 0 {
 		return ctx, func() {}
 	}
@@ -124,7 +124,7 @@ func (c *client) limited(ctx context.Context) (context.Context, func()) {
 }
 
 // routes is the client as gRPC's resolver and balancer see it.
-func (c *client) routes() *route.Client {
+func (c *groupConn) routes() *route.Client {
 	return &route.Client{
 		Group: func(target string) (string, error) {
 			t, err := locator.Parse(route.Scheme, target)
@@ -148,14 +148,14 @@ func (c *client) routes() *route.Client {
 	}
 }
 
-func (c *client) sharedRedials() *redials {
+func (c *groupConn) sharedRedials() *redials {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.redials
 }
 
 // open starts the client. publish gives the replicas to the ClientConn.
-func (c *client) open(target string, publish func([]route.Address) error) error {
+func (c *groupConn) open(target string, publish func([]route.Address) error) error {
 	t, err := locator.Parse(route.Scheme, target)
 	if err != nil {
 		c.life.fail(err)
@@ -170,7 +170,7 @@ func (c *client) open(target string, publish func([]route.Address) error) error 
 		c.life.fail(err)
 		return err
 	}
-	trusted := trust.New(elect)
+	trusted := storeguard.New(elect)
 	c.source.Trust(trusted)
 	c.mu.Lock()
 	c.store, c.trust, c.listing.publish = use, trusted, publish
@@ -187,7 +187,7 @@ func (c *client) open(target string, publish func([]route.Address) error) error 
 
 // close ends the client with its ClientConn: calls in flight fail as gRPC's do, and no goroutine is
 // left.
-func (c *client) close() {
+func (c *groupConn) close() {
 	defer c.cfg.log.Flush(farewell)
 	c.drainOneWay()
 	c.goodbye()
@@ -210,7 +210,7 @@ func (c *client) close() {
 
 // works says that something goes on for which close waits, until over is called. What begins later
 // ends by itself.
-func (c *client) works() (over func()) {
+func (c *groupConn) works() (over func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.life.ctx.Err() != nil {
@@ -222,7 +222,7 @@ func (c *client) works() (over func()) {
 
 // goodbye tells the primary that the session is over. It takes a round trip, and no longer than
 // farewell.
-func (c *client) goodbye() {
+func (c *groupConn) goodbye() {
 	gone := c.source.Goodbye()
 	if gone == nil {
 		return
@@ -242,7 +242,7 @@ type spokenFor struct {
 }
 
 // speaksFor returns the source that speaks for a group which this process leads: until it doesn't.
-func (c *client) speaksFor(d turn.Doing, at source.Session) *source.Source {
+func (c *groupConn) speaksFor(d turn.Doing, at client.Session) *client.Source {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	key := spokenFor{d.Reign, d.On}
@@ -250,14 +250,14 @@ func (c *client) speaksFor(d turn.Doing, at source.Session) *source.Source {
 		return speaker
 	}
 	ctx, cancel := context.WithCancel(c.life.ctx)
-	speaker := source.NewSpeaker(ctx, c.cfg.log, c.cfg.elapsed, prefix, d.Epoch, at)
+	speaker := client.NewSpeaker(ctx, c.cfg.log, c.cfg.elapsed, prefix, d.Epoch, at)
 	if ctx.Err() != nil || c.trust == nil { // close doesn't wait for what begins now; or it was before open
 		cancel()
 		return speaker
 	}
 	speaker.Trust(c.trust)
 	if c.groups == nil {
-		c.groups = map[spokenFor]*source.Source{}
+		c.groups = map[spokenFor]*client.Source{}
 	}
 	c.groups[key] = speaker
 	context.AfterFunc(d.Reign, func() {
@@ -272,10 +272,10 @@ func (c *client) speaksFor(d turn.Doing, at source.Session) *source.Source {
 }
 
 // sources are all that call on the ClientConn.
-func (c *client) sources() []*source.Source {
+func (c *groupConn) sources() []*client.Source {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	all := []*source.Source{c.source}
+	all := []*client.Source{c.source}
 	for _, speaker := range c.groups {
 		all = append(all, speaker)
 	}

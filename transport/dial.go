@@ -42,7 +42,7 @@ func ConnOptions() []grpc.DialOption {
 }
 
 // serviceConfig returns the connection's service config. An invalid one fails the client.
-func (c *client) serviceConfig() string {
+func (c *groupConn) serviceConfig() string {
 	json, err := route.ServiceConfig(c.cfg.serviceConfig)
 	if err != nil {
 		c.life.fail(err)
@@ -56,7 +56,7 @@ func (c *client) serviceConfig() string {
 // resolver.Builder. It serves one ClientConn and is closed with it; do not register it globally.
 type Resolver struct {
 	builder
-	client *client
+	client *groupConn
 }
 
 type builder = route.Builder
@@ -84,7 +84,7 @@ func (r *Resolver) UnaryInterceptor() grpc.UnaryClientInterceptor { return r.cli
 func (r *Resolver) StreamInterceptor() grpc.StreamClientInterceptor { return r.clientOrFailed().stream }
 
 // clientOrFailed returns r's client, or one that fails every call if r is nil or zero.
-func (r *Resolver) clientOrFailed() *client {
+func (r *Resolver) clientOrFailed() *groupConn {
 	if r != nil && r.client != nil {
 		return r.client
 	}
@@ -96,7 +96,7 @@ func (r *Resolver) clientOrFailed() *client {
 // preventIdle keeps an RPC pending until the client closes, because gRPC closes the resolver of an
 // idle ClientConn. The RPC names no replica, so it is never sent. A backup needs this: it opens no
 // stream on a connection for nested calls until it becomes the primary.
-func (c *client) preventIdle() {
+func (c *groupConn) preventIdle() {
 	select {
 	case <-c.life.bound:
 		ctx := (&route.Choice{Wait: true}).In(c.life.ctx)

@@ -56,7 +56,7 @@
 package transport
 
 // A ClientConn has one client, which drives the source of one session on the multicast connection
-// (internal/source). What the source knows, and decides, speaks no gRPC; here is what does:
+// (internal/client). What the source knows, and decides, speaks no gRPC; here is what does:
 //
 //	call.go, attempt.go   one call, and one RPC of it
 //	stream.go             one stream to one replica (Connection.Attach)

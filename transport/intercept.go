@@ -14,7 +14,7 @@ import (
 )
 
 // unary is a grpc.UnaryClientInterceptor.
-func (c *client) unary(
+func (c *groupConn) unary(
 	ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 	opts ...grpc.CallOption,
 ) error {
@@ -44,7 +44,7 @@ func (c *client) unary(
 }
 
 // stream is a grpc.StreamClientInterceptor.
-func (c *client) stream(
+func (c *groupConn) stream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, streamer grpc.Streamer,
 	opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {

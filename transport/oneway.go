@@ -12,7 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 
-	"github.com/understudy-rpc/understudy/internal/source"
+	"github.com/understudy-rpc/understudy/internal/client"
 )
 
 // Flush waits until every one-way call that conn accepted before Flush has been executed or has
@@ -36,7 +36,7 @@ func Flush(ctx context.Context, conn *grpc.ClientConn) error {
 	if !ok {
 		return nil
 	}
-	c := found.(*client)
+	c := found.(*groupConn)
 	failed, err := c.source.Flush(ctx)
 	err = c.statusOf(ctx, err)
 	if failed > 0 {
@@ -68,7 +68,7 @@ func (e *FlushError) Unwrap() error { return e.Err }
 var oneWayClients sync.Map
 
 // post accepts a one-way call into the queue. ctx limits only the wait for room in the queue.
-func (c *client) post(
+func (c *groupConn) post(
 	ctx context.Context, method string, req any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 	opts []grpc.CallOption,
 ) (err error) {
@@ -86,7 +86,7 @@ func (c *client) post(
 	if err := c.registerOneWay(conn); err != nil {
 		return err
 	}
-	r := request{Request: source.Request{Method: method}, message: req, opts: opts}
+	r := request{Request: client.Request{Method: method}, message: req, opts: opts}
 	if err := r.encode(limitsOf(opts, conn.GetMethodConfig(method).MaxReqSize, nil)); err != nil {
 		return err
 	}
@@ -98,7 +98,7 @@ func (c *client) post(
 
 	dispatched := make(chan struct{})
 	release := sync.OnceFunc(func() { close(dispatched) })
-	call := &source.OneWay{Size: len(r.Message) + metadataSize(md)}
+	call := &client.OneWay{Size: len(r.Message) + metadataSize(md)}
 	call.Send = func() {
 		err := statusExited(method) // if an interceptor calls runtime.Goexit
 		defer func() {
@@ -126,7 +126,7 @@ func (c *client) post(
 }
 
 // registerOneWay starts to connect, without waiting, and lets Flush find the client.
-func (c *client) registerOneWay(conn *grpc.ClientConn) error {
+func (c *groupConn) registerOneWay(conn *grpc.ClientConn) error {
 	if _, err := c.life.serve(conn); err != nil {
 		return err
 	}
@@ -146,7 +146,7 @@ func (c *client) registerOneWay(conn *grpc.ClientConn) error {
 }
 
 // finishOneWay records the result of an accepted call.
-func (c *client) finishOneWay(call *source.OneWay, method string, err error) {
+func (c *groupConn) finishOneWay(call *client.OneWay, method string, err error) {
 	if err != nil {
 		c.cfg.log.Rarely(c.cfg.elapsed(), slog.LevelWarn, "a one-way call has failed", "method", method, "err", err)
 		err = fmt.Errorf("%s: %w", method, err)
@@ -155,7 +155,7 @@ func (c *client) finishOneWay(call *source.OneWay, method string, err error) {
 }
 
 // drainOneWay waits briefly for the one-way calls of a connection that is closing.
-func (c *client) drainOneWay() {
+func (c *groupConn) drainOneWay() {
 	ctx, cancel := context.WithTimeout(context.Background(), farewell)
 	defer cancel()
 	c.source.Drain(ctx)

@@ -9,7 +9,7 @@ import (
 	"sync"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/source"
+	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
 
@@ -23,16 +23,16 @@ type listing struct {
 	publish func([]route.Address) error
 
 	mu  sync.Mutex // held while gRPC is told
-	all map[*source.Source]map[string]source.Address
+	all map[*client.Source]map[string]client.Address
 }
 
 // tells publishes what a source says of the replicas; nil: nothing any more. The newest connection
 // that one of the sources wants is made.
-func (l *listing) tells(src *source.Source, addrs map[string]source.Address) error {
+func (l *listing) tells(src *client.Source, addrs map[string]client.Address) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.all == nil {
-		l.all = map[*source.Source]map[string]source.Address{}
+		l.all = map[*client.Source]map[string]client.Address{}
 	}
 	if addrs == nil {
 		delete(l.all, src)
@@ -53,10 +53,10 @@ func (l *listing) tells(src *source.Source, addrs map[string]source.Address) err
 }
 
 // follow tells gRPC the replicas until ctx ends, and keeps a stream of the source to each.
-func (c *client) follow(ctx context.Context, src *source.Source, elect election.Election) {
+func (c *groupConn) follow(ctx context.Context, src *client.Source, elect election.Election) {
 	defer func() { _ = c.listing.tells(src, nil) }()
 	var seen election.State
-	var told map[string]source.Address
+	var told map[string]client.Address
 	var toldGroup uint64
 	views := elect.Watch(ctx)
 	for {

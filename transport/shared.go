@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/understudy-rpc/understudy/internal/source"
+	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -43,7 +43,7 @@ func WithSharedStream(handlers ...stats.Handler) Option {
 
 // share lets the call share its session's stream, unless it has something that only an RPC can
 // have.
-func (r *request) share(ctx context.Context, c *client) {
+func (r *request) share(ctx context.Context, c *groupConn) {
 	if r.ReadOnly || len(r.Message) > wire.MaxInMessage {
 		return
 	}
@@ -81,7 +81,7 @@ func mayShare(opts []grpc.CallOption) (failFast, shares bool) {
 }
 
 // Answered implements source.Sharer.
-func (r *request) Answered(reply *pb.Reply, h *wire.Header) (f source.Failure, err error) {
+func (r *request) Answered(reply *pb.Reply, h *wire.Header) (f client.Failure, err error) {
 	r.answer = reply
 	if len(reply.GetStatus()) == 0 {
 		return f, nil

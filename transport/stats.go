@@ -35,7 +35,7 @@ type Stats struct {
 // A Monitor reads what one ClientConn counts: give it to WithMonitor. The zero value is ready. It
 // may be used concurrently, and after the ClientConn was closed.
 type Monitor struct {
-	client atomic.Pointer[client]
+	client atomic.Pointer[groupConn]
 }
 
 // Stats returns what was counted until now; zeros for a Monitor that no ClientConn has.

@@ -7,7 +7,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/understudy-rpc/understudy/internal/source"
+	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
@@ -39,7 +39,7 @@ func statusMisused(err error) error {
 }
 
 func statusRefused(why error) error {
-	if e := new(source.Error); errors.As(why, &e) {
+	if e := new(client.Error); errors.As(why, &e) {
 		why = status.Error(codeOf[e.Kind], e.Error())
 	}
 	return status.Errorf(status.Code(why), "understudy: every replica refuses this client; nothing was sent (%v)",
@@ -121,27 +121,27 @@ func statusForeign(err error) error {
 }
 
 // codeOf says how a call ends that the source has ended.
-var codeOf = map[source.Kind]codes.Code{
-	source.Down:       codes.Unavailable,
-	source.TooLarge:   codes.ResourceExhausted,
-	source.TooMany:    codes.ResourceExhausted,
-	source.Lost:       codes.DataLoss,
-	source.Replaced:   codes.FailedPrecondition,
-	source.Mismatched: codes.FailedPrecondition,
-	source.Unknown:    codes.Unknown,
-	source.Broken:     codes.Internal,
+var codeOf = map[client.Kind]codes.Code{
+	client.Down:       codes.Unavailable,
+	client.TooLarge:   codes.ResourceExhausted,
+	client.TooMany:    codes.ResourceExhausted,
+	client.Lost:       codes.DataLoss,
+	client.Replaced:   codes.FailedPrecondition,
+	client.Mismatched: codes.FailedPrecondition,
+	client.Unknown:    codes.Unknown,
+	client.Broken:     codes.Internal,
 }
 
 // statusOf turns what the source says into a status.
-func statusOf(ctx context.Context, e *source.Error) error {
+func statusOf(ctx context.Context, e *client.Error) error {
 	switch e.Kind {
-	case source.Over:
+	case client.Over:
 		return errUnheard
-	case source.Ended:
+	case client.Ended:
 		return statusEnded(ctx, e.Sent, e.Error())
-	case source.Refused:
+	case client.Refused:
 		return statusRefused(e.Cause)
-	case source.Foreign:
+	case client.Foreign:
 		return statusForeign(e.Cause)
 	}
 	return status.Error(codeOf[e.Kind], e.Error())

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/understudy-rpc/understudy/internal/source"
+	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/transport/internal/route"
@@ -27,8 +27,8 @@ const (
 )
 
 // keep keeps a stream to one replica, made anew whenever it ends, until the link does.
-func (c *client) keep(l *source.Link) {
-	pause := source.Pauses{Base: 10 * time.Millisecond, Max: time.Second}
+func (c *groupConn) keep(l *client.Link) {
+	pause := client.Pauses{Base: 10 * time.Millisecond, Max: time.Second}
 	for l.Ctx.Err() == nil {
 		welcomed, err := c.attach(l)
 		if l.Ctx.Err() != nil {
@@ -48,7 +48,7 @@ func (c *client) keep(l *source.Link) {
 }
 
 // attach keeps one stream, until it ends. It says whether the replica welcomed it.
-func (c *client) attach(l *source.Link) (welcomed bool, err error) {
+func (c *groupConn) attach(l *client.Link) (welcomed bool, err error) {
 	ctx, cancel := context.WithCancel(l.Ctx)
 	defer cancel()
 	hello := l.Begin(cancel)
@@ -57,7 +57,7 @@ func (c *client) attach(l *source.Link) (welcomed bool, err error) {
 	defer func() {
 		cancel()
 		sender.Wait()
-		l.End(source.StreamEnd{
+		l.End(client.StreamEnd{
 			Err: err, InOrder: refusal == pb.Refusal_REFUSAL_NOT_PRIMARY,
 			Unknown: refusal == pb.Refusal_REFUSAL_UNKNOWN_SESSION && hello.Session != 0,
 			Refused: refusal == pb.Refusal_REFUSAL_PROTOCOL || isRefusal(err),
@@ -83,7 +83,7 @@ func (c *client) attach(l *source.Link) (welcomed bool, err error) {
 		_, err = receive() // has the reason
 		return false, err
 	}
-	hung := time.AfterFunc(source.Unheard, l.Renew)
+	hung := time.AfterFunc(client.Unheard, l.Renew)
 	_, _ = stream.Header() // comes at once; if it doesn't, Recv knows why
 	hung.Stop()
 	for {
@@ -104,15 +104,15 @@ func (c *client) attach(l *source.Link) (welcomed bool, err error) {
 // isRefusal says whether a stream has ended since the client isn't let in, or doesn't go together
 // with the replica.
 func isRefusal(err error) bool {
-	e := new(source.Error)
+	e := new(client.Error)
 	code := status.Code(err)
 	return code == codes.Unauthenticated || code == codes.PermissionDenied ||
-		errors.As(err, &e) && e.Kind == source.Mismatched
+		errors.As(err, &e) && e.Kind == client.Mismatched
 }
 
 // send is the sender of one stream. It ends with ctx, or when the stream doesn't take anything any
 // more, as the receiver will notice.
-func send(ctx context.Context, l *source.Link, stream pb.Connection_AttachClient) {
+func send(ctx context.Context, l *client.Link, stream pb.Connection_AttachClient) {
 	timer := time.NewTimer(linger)
 	defer timer.Stop()
 	for {

@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/understudy-rpc/understudy/internal/source"
+	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/transport/internal/route"
@@ -24,7 +24,7 @@ import (
 // a gRPC stream of its own; one goroutine makes them, and reads what they bring, as long as the
 // call lasts.
 type streamingCall struct {
-	c      *client
+	c      *groupConn
 	ctx    context.Context // the caller's, with the limits of the call
 	cancel context.CancelCauseFunc
 	desc   *grpc.StreamDesc
@@ -35,8 +35,8 @@ type streamingCall struct {
 	limits limits
 	giveUp *time.Timer // nil: the caller has a deadline
 
-	request source.Request
-	call    *source.Stream // nil until the call begins
+	request client.Request
+	call    *client.Stream // nil until the call begins
 	begun   chan struct{}  // closed then, or when it can't
 	failed  error          // why it can't
 
@@ -66,7 +66,7 @@ func newHeard() heard {
 }
 
 // streaming begins a streaming call. A method without a client's stream begins with its message.
-func (c *client) streaming(
+func (c *groupConn) streaming(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, dials grpc.Streamer,
 	opts []grpc.CallOption,
 ) (grpc.ClientStream, error) {
@@ -79,7 +79,7 @@ func (c *client) streaming(
 	if _, ok := ctx.Deadline(); !ok && c.cfg.giveUp > 0 { // while no replica carries the call
 		s.giveUp = time.AfterFunc(c.cfg.giveUp, func() { s.cancel(errGaveUp) })
 	}
-	s.request = source.Request{Method: method, Level: c.levelOf(opts), ReadOnly: wire.ReadOnly(method),
+	s.request = client.Request{Method: method, Level: c.levelOf(opts), ReadOnly: wire.ReadOnly(method),
 		FanOut: c.cfg.fanOut}
 	err := c.connect(s.ctx, conn)
 	if err == nil { // the service config is known
@@ -190,7 +190,7 @@ func (s *streamingCall) run(over func()) {
 // statusOf is what the caller is told of the end. Which messages have come says what was executed,
 // so that a code needn't: gRPC's own, and an interceptor's, stay as they are.
 func (s *streamingCall) statusOf(err error) error {
-	if e, ok := err.(*source.Error); ok && e.Kind == source.Foreign {
+	if e, ok := err.(*client.Error); ok && e.Kind == client.Foreign {
 		return e.Cause
 	}
 	return s.c.statusOf(s.ctx, err)
@@ -213,7 +213,7 @@ func (s *streamingCall) ends(err error) {
 
 // Invoke implements source.Attempt: it carries the call until the stream breaks off, or the call
 // ends.
-func (s *streamingCall) Invoke(ctx context.Context, replica string, h wire.Header) source.Arrival {
+func (s *streamingCall) Invoke(ctx context.Context, replica string, h wire.Header) client.Arrival {
 	to := &route.Choice{Replica: replica}
 	config := s.conn.GetMethodConfig(s.request.Method)
 	h.Alone = limitsOf(nil, config.MaxReqSize, config.MaxRespSize).small()
@@ -223,7 +223,7 @@ func (s *streamingCall) Invoke(ctx context.Context, replica string, h wire.Heade
 	both := &grpc.StreamDesc{StreamName: s.desc.StreamName, ClientStreams: true, ServerStreams: true}
 	stream, err := s.dials(ctx, both, s.conn, s.request.Method, s.opts...)
 	if err != nil {
-		return source.Arrival{Err: err, Failure: failureOf(err), Sent: to.Picked()}
+		return client.Arrival{Err: err, Failure: failureOf(err), Sent: to.Picked()}
 	}
 	s.call.Carry(&carrier{of: s, stream: stream, alone: h.Alone})
 	if header, err := stream.Header(); err == nil && header != nil { // it comes at once, if the stream is served
@@ -275,11 +275,11 @@ var (
 )
 
 // arrival is how an attempt has ended. That the call has is in the trailer.
-func (s *streamingCall) arrival(stream grpc.ClientStream, err error, to *route.Choice) source.Arrival {
-	a := source.Arrival{Err: err, Sent: to.Picked()}
+func (s *streamingCall) arrival(stream grpc.ClientStream, err error, to *route.Choice) client.Arrival {
+	a := client.Arrival{Err: err, Sent: to.Picked()}
 	switch {
 	case errors.Is(err, errUseless):
-		a.Failure = source.FailureExpired // by this source
+		a.Failure = client.FailureExpired // by this source
 		return a
 	case errors.Is(err, errNoHeader):
 		a.Err, a.Bad = nil, err
@@ -317,7 +317,7 @@ func (c *carrier) Send(h *wire.Header, message []byte) error {
 	if err == nil || errors.Is(err, io.EOF) { // what ails the stream is told to who receives
 		return err
 	}
-	if f := failureOf(err); f != source.FailureGone && f != source.FailureExpired {
+	if f := failureOf(err); f != client.FailureGone && f != client.FailureExpired {
 		_ = c.of.aborts(err) // gRPC, or an interceptor after ours, won't send it on any other stream
 	}
 	return err

@@ -15,8 +15,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/locator"
-	"github.com/understudy-rpc/understudy/internal/source"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/transport/internal/route"
@@ -29,7 +29,7 @@ import (
 const turnGiveUp = 10 * time.Second
 
 // inTurn makes a call of a handler's.
-func (c *client) inTurn(
+func (c *groupConn) inTurn(
 	ctx context.Context, t *turn.Turn, method string, req, resp any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 	opts []grpc.CallOption,
 ) error {
@@ -80,7 +80,7 @@ func (c *client) inTurn(
 			if _, ok := chained(ctx, n.ctx, d, c.source.Group()); !ok {
 				return at, statusChain(method)
 			}
-			s, err := c.speaksFor(d, source.Session{}).Open(ctx)
+			s, err := c.speaksFor(d, client.Session{}).Open(ctx)
 			if err != nil {
 				return at, c.statusOf(ctx, err)
 			}
@@ -91,8 +91,8 @@ func (c *client) inTurn(
 	return n.brings(t.Act(act))
 }
 
-func sessionOf(at turn.Session) source.Session {
-	return source.Session{Group: at.Group, Number: at.Number, Token: at.Token, Nonce: at.Nonce}
+func sessionOf(at turn.Session) client.Session {
+	return client.Session{Group: at.Group, Number: at.Number, Token: at.Token, Nonce: at.Nonce}
 }
 
 // callIDKey is where an ordinary server finds what understudy.CallID says.
@@ -132,7 +132,7 @@ func OutsideDialOptions() []grpc.DialOption {
 
 // connectInTurn connects, and returns the context for a handler's call. A timeout in the service
 // config, which gRPC provides only once it is connected, replaces the default one.
-func (c *client) connectInTurn(
+func (c *groupConn) connectInTurn(
 	ctx context.Context, conn *grpc.ClientConn, method string,
 ) (_ context.Context, stop func(), err error) {
 	limited, stop := c.limitedInTurn(ctx)
@@ -145,7 +145,7 @@ func (c *client) connectInTurn(
 }
 
 // limitedInTurn is limited for a handler's call.
-func (c *client) limitedInTurn(ctx context.Context) (context.Context, func()) {
+func (c *groupConn) limitedInTurn(ctx context.Context) (context.Context, func()) {
 	if _, ok := ctx.Deadline(); ok || c.cfg.giveUpSet {
 		return c.limited(ctx)
 	}
@@ -166,7 +166,7 @@ func chained(ctx, handler context.Context, d turn.Doing, called uint64) (context
 
 // inRead names in the metadata of a read-only handler's call the groups that wait for it: turns of
 // its own group do, too.
-func (c *client) inRead(
+func (c *groupConn) inRead(
 	ctx context.Context, t *turn.Turn, method string, conn *grpc.ClientConn,
 ) (context.Context, error) {
 	connecting, stop := c.limited(ctx)

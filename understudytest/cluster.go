@@ -39,7 +39,7 @@ import (
 	"github.com/understudy-rpc/understudy/election/memory"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/clock"
-	"github.com/understudy-rpc/understudy/internal/rehearsal"
+	"github.com/understudy-rpc/understudy/internal/replay"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
@@ -70,7 +70,7 @@ type Cluster struct {
 	clock    func(host string) func() time.Duration
 	wall     func(host string) func() time.Time
 	monitors map[string]*transport.Monitor
-	test     map[string]*rehearsal.Rehearsal // of some hosts
+	test     map[string]*replay.Rehearsal // of some hosts
 	durably  journal.Durability
 }
 
@@ -176,7 +176,7 @@ func (c *Cluster) Start(i int) {
 	}
 	late := &lateState{}
 	var shared []replica.Option
-	if rehearsal.Shared {
+	if replay.Shared {
 		shared = append(shared, replica.SharedStream())
 	}
 	store := election.Election(n.link)
@@ -188,7 +188,7 @@ func (c *Cluster) Start(i int) {
 		ctx = clock.WithWall(ctx, c.wall(n.host))
 	}
 	if test := c.test[n.host]; test != nil {
-		ctx = rehearsal.With(ctx, test)
+		ctx = replay.With(ctx, test)
 	}
 	var kept []replica.Option
 	if n.disk != nil {
@@ -349,7 +349,7 @@ func (c *Cluster) Dial(host string, opts ...grpc.DialOption) *grpc.ClientConn {
 	c.t.Helper()
 	c.monitors[host] = new(transport.Monitor)
 	var shared []transport.Option
-	if rehearsal.Shared {
+	if replay.Shared {
 		shared = append(shared, transport.WithSharedStream())
 	}
 	ours := interceptor.DialOptions(append([]transport.Option{

@@ -14,7 +14,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election/memory"
 	"github.com/understudy-rpc/understudy/interceptor"
-	"github.com/understudy-rpc/understudy/internal/rehearsal"
+	"github.com/understudy-rpc/understudy/internal/replay"
 	"github.com/understudy-rpc/understudy/replica"
 )
 
@@ -35,13 +35,13 @@ func Replay(t *testing.T, register Register, calls func(ctx context.Context, con
 	synctest.Test(t, func(t *testing.T) {
 		r := &rehearsing{t: t, strays: map[string]bool{}}
 		backup := r.test()
-		backup.Heard = func(turn rehearsal.Turn) {
+		backup.Heard = func(turn replay.Turn) {
 			r.mu.Lock()
 			defer r.mu.Unlock()
 			r.turns = append(r.turns, turn)
 		}
 		r.c = New(t, 2, register, append(opts, func(c *Cluster) {
-			c.test = map[string]*rehearsal.Rehearsal{"replica0": r.test(), "replica1": backup}
+			c.test = map[string]*replay.Rehearsal{"replica0": r.test(), "replica1": backup}
 		})...)
 		calls(t.Context(), r.c.Dial("client"))
 		r.c.AwaitExecuted()
@@ -74,20 +74,20 @@ type rehearsing struct {
 	c *Cluster
 
 	mu     sync.Mutex // guards what follows
-	turns  []rehearsal.Turn
+	turns  []replay.Turn
 	strays map[string]bool // methods that were named
 }
 
 // played is what came of the turns once.
 type played struct {
-	said   []rehearsal.Said
+	said   []replay.Said
 	state  []byte
 	varies bool // Snapshot writes the same state in more than one way
 }
 
 // test is a rehearsal that finds goroutines.
-func (r *rehearsing) test() *rehearsal.Rehearsal {
-	return &rehearsal.Rehearsal{Strays: func(method string) {
+func (r *rehearsing) test() *replay.Rehearsal {
+	return &replay.Rehearsal{Strays: func(method string) {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		if !r.strays[method] {
@@ -99,9 +99,9 @@ func (r *rehearsing) test() *rehearsal.Rehearsal {
 }
 
 // stage is a replica's application that isn't served.
-func (r *rehearsing) stage() rehearsal.Stage {
+func (r *rehearsing) stage() replay.Stage {
 	test, late := r.test(), &lateState{}
-	joined, err := replica.Join(rehearsal.With(context.Background(), test), "etcd:///"+group, replica.State(late),
+	joined, err := replica.Join(replay.With(context.Background(), test), "etcd:///"+group, replica.State(late),
 		append([]replica.Option{replica.Name("replay"), replica.Store(memory.NewStore().Client(group)),
 			replica.Logger(r.c.log)}, r.c.replica...)...)
 	if err != nil {
@@ -114,7 +114,7 @@ func (r *rehearsing) stage() rehearsal.Stage {
 
 // plays executes the turns. Whoever asks for the time has another answer each time that it is
 // called.
-func (r *rehearsing) plays(turns []rehearsal.Turn, how manner) (p played) {
+func (r *rehearsing) plays(turns []replay.Turn, how manner) (p played) {
 	r.t.Helper()
 	time.Sleep(time.Second) // fake
 	stage := r.stage()

@@ -11,7 +11,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/understudy-rpc/understudy/internal/cut"
+	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/journal/disk"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -112,7 +112,7 @@ func (d *directory) readCut(open func() (journal.File, error)) error {
 		return err
 	}
 	defer file.Close()
-	state, err := cut.Open(file, file.Size())
+	state, err := checkpoint.Open(file, file.Size())
 	if err != nil {
 		return fmt.Errorf("%s: %w", d.Path, err)
 	}

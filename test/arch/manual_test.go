@@ -17,8 +17,8 @@ import (
 const manual = "docs/production.md"
 
 // speaks names the folders whose log lines and errors users see.
-var speaks = []string{"election", "internal/trust", "internal/turn", "internal/source", "transport",
-	"transport/internal/route", "replica", "replica/internal/machine", "replica/internal/member",
+var speaks = []string{"election", "internal/storeguard", "internal/turn", "internal/client", "transport",
+	"transport/internal/route", "replica", "replica/internal/executor", "replica/internal/member",
 	"replica/internal/node", "replica/internal/server", "interceptor"}
 
 // TestManual checks that the manual has every log line at Warn and above, and every error's text,

@@ -136,7 +136,7 @@ var seen = [][2]string{
 }
 
 // Tested is each rule of how a replica runs streaming calls, which exploration has no part in, with
-// the test of replica/internal/machine that shows it to be needed.
+// the test of replica/internal/executor that shows it to be needed.
 var Tested = [][2]string{
 	{"S2", "TestInputsWaitForTheirHandler"},
 	{"S5", "TestOutputsAreKeptUntilTheyAreTaken"},

@@ -18,7 +18,7 @@ func TestEveryRuleHasItsSwitch(t *testing.T) {
 		rows[m[1]] = true
 	}
 	rules := map[string]bool{}
-	for _, folder := range []string{".", "../../orderstate", "../../replica/internal/machine"} {
+	for _, folder := range []string{".", "../../orderstate", "../../replica/internal/executor"} {
 		source := readAll(t, folder+"/*.go")
 		if found := regexp.MustCompile(`without\("[A-Z][^"]*"\)`).FindString(source); found != "" {
 			t.Errorf("%s: %s has a name that isn't in rules.go", folder, found)

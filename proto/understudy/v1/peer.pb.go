@@ -1883,7 +1883,7 @@ func (x *LogResponse) GetRecord() []byte {
 	return nil
 }
 
-// SnapshotResponse is one chunk of a cut, whose form package internal/cut has. An empty one says that the donor waits.
+// SnapshotResponse is one chunk of a cut, whose form package internal/checkpoint has. An empty one says that the donor waits.
 type SnapshotResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Cut   []byte                 `protobuf:"bytes,1,opt,name=cut,proto3" json:"cut,omitempty"`

@@ -6,7 +6,7 @@ import (
 	"fmt"
 
 	"github.com/understudy-rpc/understudy/orderstate"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // ErrNoState is returned by FinalSnapshot on a replica that does not execute entries.
@@ -28,7 +28,7 @@ func (m *Member) HasLog() bool {
 // error.
 func (m *Member) FinalSnapshot(
 	ctx context.Context, limit func() (context.Context, func()),
-) (*machine.Snapshot, Mark, error) {
+) (*executor.Snapshot, Mark, error) {
 	at, _ := m.CutDue()
 	if err := m.RetainQuarantine(ctx); err != nil { // not possible once the incarnation has ended
 		return nil, at, err
@@ -47,13 +47,13 @@ func (m *Member) FinalSnapshot(
 // AwaitConfirmed waits until the output of every entry in state has matched the primary's, and
 // fails after a mismatch. An earlier checkpoint could replace the only log from which the correct
 // state can be rebuilt.
-func (m *Member) AwaitConfirmed(ctx context.Context, state *machine.Snapshot) error {
+func (m *Member) AwaitConfirmed(ctx context.Context, state *executor.Snapshot) error {
 	return m.awaitConfirmed(ctx, state, 0)
 }
 
 // ConfirmDonation is AwaitConfirmed for a donor that runs another release than its primary. A
 // passive backup cannot verify the state that it receives.
-func (m *Member) ConfirmDonation(ctx context.Context, state *machine.Snapshot) error {
+func (m *Member) ConfirmDonation(ctx context.Context, state *executor.Snapshot) error {
 	m.mu.Lock()
 	f := m.following()
 	mixed := f != nil && f.compared.build != m.Build
@@ -66,7 +66,7 @@ func (m *Member) ConfirmDonation(ctx context.Context, state *machine.Snapshot) e
 
 // awaitConfirmed also waits until the entries up to stable are stable. It polls, because signalling
 // each comparison would slow down replication.
-func (m *Member) awaitConfirmed(ctx context.Context, state *machine.Snapshot, stable orderstate.OrderNum) error {
+func (m *Member) awaitConfirmed(ctx context.Context, state *executor.Snapshot, stable orderstate.OrderNum) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for {
@@ -94,7 +94,7 @@ func (c *comparison) covers(k orderstate.OrderNum) bool {
 
 // capture takes a snapshot that includes at. Unlike a donor's snapshot it needs no current epoch,
 // which a primary no longer has after its handover.
-func (m *Member) capture(ctx context.Context, at Mark) (*machine.Snapshot, error) {
+func (m *Member) capture(ctx context.Context, at Mark) (*executor.Snapshot, error) {
 	m.mu.Lock()
 	err := ErrNoState
 	if executed := func() bool { return m.Machine.Executed() >= at.Last }; m.standby == nil ||

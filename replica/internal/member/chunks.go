@@ -8,7 +8,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // This file has how large messages travel between replicas: in chunks, so that whoever waits for
@@ -127,7 +127,7 @@ func (e *common) Message(
 ) orderstate.Message {
 	return orderstate.Message{
 		MessageID: id, AnsweredUpTo: answeredUpTo, Digest: e.seal.Digest(id, answeredUpTo, method, payload),
-		Body: &machine.Body{Method: method, Payload: payload}, Size: entryOverhead + len(payload),
+		Body: &executor.Body{Method: method, Payload: payload}, Size: entryOverhead + len(payload),
 	}
 }
 
@@ -141,7 +141,7 @@ func loggedMessage(m orderstate.Message) *pb.LoggedMessage {
 // wraps makes p the wrapping of a message of the log.
 func wraps(p *pb.LoggedMessage, m orderstate.Message) {
 	p.Session, p.SeqNum, p.Outstanding = uint64(m.Session), uint64(m.SeqNum), uint64(m.SeqNum-m.AnsweredUpTo)
-	if body, ok := m.Body.(*machine.Body); ok {
+	if body, ok := m.Body.(*executor.Body); ok {
 		p.Method, p.Message, p.Outcome = body.Method, body.Payload, m.SeqNum == 0
 	} else {
 		p.Method, p.Message, p.Outcome = "", m.Nonce[:], false

@@ -15,11 +15,11 @@ import (
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
-	"github.com/understudy-rpc/understudy/internal/trust"
+	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // Config is what a member is given. It is constant.
@@ -39,12 +39,12 @@ type Config struct {
 	Wall        func() time.Time
 	Log         *logs.Logger
 	Store       Marks
-	Journal     journal.Journal  // nil: none
-	AcceptsLoss bool             // an heir goes on without who may have more
-	Machine     *machine.Machine // the application in this life
-	Memory      *budget.Budget   // of this life, the machine's among it
-	Reads       bool             // the application has a method that is read-only
-	Standby     Standby          // what this replica does while it follows
+	Journal     journal.Journal   // nil: none
+	AcceptsLoss bool              // an heir goes on without who may have more
+	Machine     *executor.Machine // the application in this life
+	Memory      *budget.Budget    // of this life, the machine's among it
+	Reads       bool              // the application has a method that is read-only
+	Standby     Standby           // what this replica does while it follows
 	Stats       *Stats
 	Quarantine  *Quarantine // shared by all incarnations
 	Stateless   bool        // the service has no snapshot to compare
@@ -61,17 +61,17 @@ const (
 
 // Marks remembers how far the store was seen, and judges by that: a trust.Store.
 type Marks interface {
-	Known() trust.Mark
-	Learn(trust.Mark)
-	Relearn(trust.Mark)
-	JudgeMark(trust.Mark) error
+	Known() storeguard.Mark
+	Learn(storeguard.Mark)
+	Relearn(storeguard.Mark)
+	JudgeMark(storeguard.Mark) error
 }
 
 // Stats count what has happened since the process started.
 type Stats struct {
 	Turns, Duplicates, Refused, Forged, Dropped, PassedOn, Compared, Differing atomic.Uint64
 
-	Difference atomic.Pointer[machine.Difference] // the first one; nil: none was found
+	Difference atomic.Pointer[executor.Difference] // the first one; nil: none was found
 }
 
 // common is what all parts of a member share, and which doesn't change.

@@ -5,17 +5,17 @@ import (
 
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // comparison is how a backup finds that its turns have said something else than the primary's: its
 // state may be another one, so it mustn't be elected (R7).
 type comparison struct {
 	*common
-	epoch orderstate.Epoch    // the primary's
-	build uint64              // which program that is
-	since orderstate.OrderNum // later entries were ordered while this replica was a backup
-	with  *machine.Comparison // nil before the first message of an epoch
+	epoch orderstate.Epoch     // the primary's
+	build uint64               // which program that is
+	since orderstate.OrderNum  // later entries were ordered while this replica was a backup
+	with  *executor.Comparison // nil before the first message of an epoch
 }
 
 // begins makes a backup of an epoch's own primary compare with the next one.
@@ -83,7 +83,7 @@ func (f *following) reportUnlocated() {
 }
 
 // reportMismatch logs a mismatch with the primary and records it in the quarantine.
-func (f *following) reportMismatch(d *machine.Difference) {
+func (f *following) reportMismatch(d *executor.Difference) {
 	c := &f.compared
 	c.Stats.Differing.Add(1)
 	c.Stats.Difference.CompareAndSwap(nil, d)

@@ -7,7 +7,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/orderstate"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // errActs ends a life in which a turn goes on that was handed over.
@@ -15,7 +15,7 @@ var errActs = status.Error(codes.Canceled,
 	"understudy: this replica has handed over in the middle of a turn that calls outside its group")
 
 // AwaitEffect implements machine.Outcomes.
-func (m *Member) AwaitEffect(ctx context.Context, turns []machine.Entry, replays bool) ([]machine.Entry, error) {
+func (m *Member) AwaitEffect(ctx context.Context, turns []executor.Entry, replays bool) ([]executor.Entry, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	defer func() {
@@ -73,18 +73,18 @@ func (e *common) gaveUp(ctx context.Context) error {
 }
 
 // OrderEffect implements machine.Outcomes.
-func (m *Member) OrderEffect(payload []byte) (machine.Entry, error) {
+func (m *Member) OrderEffect(payload []byte) (executor.Entry, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	l := m.leading()
 	if l == nil {
-		return machine.Entry{}, ErrNotPrimary
+		return executor.Entry{}, ErrNotPrimary
 	}
 	logged := m.Message(orderstate.MessageID{Session: orderstate.Session(l.primary.Last() + 1)}, 0, "", payload)
 	info, what := l.primary.OrderEffect(logged.Digest, logged.Body, logged.Size, l.now())
 	l.Roster.sendOwn(info)
 	m.after(moved{Moved: what})
-	return machine.Entry{Ordered: orderstate.Ordered{OrderInfo: info, Epoch: l.Epoch}, Logged: logged}, nil
+	return executor.Entry{Ordered: orderstate.Ordered{OrderInfo: info, Epoch: l.Epoch}, Logged: logged}, nil
 }
 
 // AbandonEffect implements machine.Outcomes.

@@ -12,7 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // Follower is the stream of a backup, or a joiner, for whoever serves it at the primary.
@@ -345,7 +345,7 @@ func (m *Member) Doubt(other election.Member) {
 func (f *Follower) joins() bool { return f.peer.stage < inSync }
 
 // tells says what this replica's turns have said, if there were more since.
-func (f *Follower) tells(d *machine.Digests, resp *pb.FollowResponse) {
+func (f *Follower) tells(d *executor.Digests, resp *pb.FollowResponse) {
 	if d.Last() > f.digested || f.wantsDigests {
 		last, sums := d.Newest(f.wantsDigests, f.sums) // what was told before is sent
 		resp.Executed, resp.Digests, f.sums = uint64(last), sums, sums

@@ -14,11 +14,11 @@ import (
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
-	"github.com/understudy-rpc/understudy/internal/trust"
+	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 const (
@@ -36,15 +36,15 @@ func (stateless) Snapshot() (func(io.Writer) error, error) {
 func (stateless) Restore(io.Reader) error { return nil }
 
 // joins returns a member without a state, and its application.
-func joins(t testing.TB, name string, c clock.Clock) (*Member, *machine.App) {
+func joins(t testing.TB, name string, c clock.Clock) (*Member, *executor.App) {
 	t.Helper()
 	log, budget := logs.New(nil), budget.New(memory)
-	app := machine.NewApp(stateless{}, log, c)
+	app := executor.NewApp(stateless{}, log, c)
 	ctx, end := context.WithCancelCause(t.Context())
 	t.Cleanup(func() { end(errEnds) })
 	return New(ctx, end, Config{
-		Self: election.Member{Name: name, Incarnation: 1}, Clock: c, Wall: time.Now, Log: log, Store: trust.New(nil),
-		Machine: machine.New(app, budget), Memory: budget, Stats: new(Stats),
+		Self: election.Member{Name: name, Incarnation: 1}, Clock: c, Wall: time.Now, Log: log, Store: storeguard.New(nil),
+		Machine: executor.New(app, budget), Memory: budget, Stats: new(Stats),
 	}), app
 }
 

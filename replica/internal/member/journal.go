@@ -12,7 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // keeper writes to the replica's journal what it comes to hold, whatever its role: the order as it
@@ -312,7 +312,7 @@ func (m *Member) JournalHas(k orderstate.OrderNum) bool {
 // none but those that it takes from others. While a streaming call is open whose handler can't be
 // entered again, it gives none, unless the log is at its bound: then the primary breaks such calls
 // (S15).
-func (m *Member) JournalSnapshot(ctx context.Context, least orderstate.OrderNum) (*machine.Snapshot, error) {
+func (m *Member) JournalSnapshot(ctx context.Context, least orderstate.OrderNum) (*executor.Snapshot, error) {
 	m.mu.Lock()
 	k := &m.keeper
 	epoch, full := m.role.epoch(), k.logged >= m.Memory.Bound()/4*3 || k.written.last >= k.cutAt+4*cutTurns

@@ -14,7 +14,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // written is a journal whose records are durable when the test says so.
@@ -113,8 +113,8 @@ func TestAJournalHasWhatThePrimaryHolds(t *testing.T) {
 	for _, o := range h.Above(0) {
 		a, _ := again.Has(o.Message())
 		b, _ := h.Has(o.Message())
-		want, _ := b.Body.(*machine.Body)
-		got, _ := a.Body.(*machine.Body)
+		want, _ := b.Body.(*executor.Body)
+		got, _ := a.Body.(*executor.Body)
 		if want != nil && (got.Method != want.Method || !bytes.Equal(got.Payload, want.Payload)) ||
 			a.Nonce != b.Nonce || a.Digest != b.Digest {
 			t.Errorf("the journal has another message for %v", o)
@@ -206,7 +206,7 @@ func TestWhoReadsItsJournalAnswersNobody(t *testing.T) {
 	t.Parallel()
 	m, _ := joins(t, "a", clock.System())
 	of := journal.Owner{Group: 7, Service: "s", Replica: "a", Secret: make([]byte, secretSize)}
-	h, err := NewHeir(m, of, machine.Past{}, election.State{Epoch: 1, Group: election.Group{ID: 7}})
+	h, err := NewHeir(m, of, executor.Past{}, election.State{Epoch: 1, Group: election.Group{ID: 7}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -228,7 +228,7 @@ func TestAnHeirSaysThatItMayLackSomethingInAnyEpoch(t *testing.T) {
 	t.Parallel()
 	m, _ := joins(t, "a", clock.System())
 	of := journal.Owner{Group: 7, Service: "s", Replica: "a", Secret: make([]byte, secretSize)}
-	h, err := NewHeir(m, of, machine.Past{}, election.State{Epoch: 1, Group: election.Group{ID: 7}})
+	h, err := NewHeir(m, of, executor.Past{}, election.State{Epoch: 1, Group: election.Group{ID: 7}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -7,7 +7,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // Member is what a replica is in its group, in one life: all that one lock guards.
@@ -30,12 +30,12 @@ type Member struct {
 
 	keeper   keeper
 	sources  sources
-	anew     uint64          // the group whose place an operator has this replica take; 0: none
-	giving   int             // snapshots that wait for streaming calls whose handlers can't be entered again
-	acting   bool            // the primary's turn has begun to find something out, and orders it
-	settling bool            // a turn of the group's own, which counts as executed, lets handlers go on
-	strays   bool            // a turn has gone on without what it was to learn: nothing that is said may leave
-	taken    []machine.Entry // from messageOrder, and not executed yet; the executor's
+	anew     uint64           // the group whose place an operator has this replica take; 0: none
+	giving   int              // snapshots that wait for streaming calls whose handlers can't be entered again
+	acting   bool             // the primary's turn has begun to find something out, and orders it
+	settling bool             // a turn of the group's own, which counts as executed, lets handlers go on
+	strays   bool             // a turn has gone on without what it was to learn: nothing that is said may leave
+	taken    []executor.Entry // from messageOrder, and not executed yet; the executor's
 
 	awaitsEffect bool // the executor waits for the primary to order the result of a side effect
 }

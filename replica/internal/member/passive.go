@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/cut"
+	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -14,7 +14,7 @@ import (
 // State is another replica's, which has come whole. The application is given it later, maybe never.
 type State interface {
 	// Cut is the state. It can be used until Close, and read again.
-	Cut() (*cut.Cut, error)
+	Cut() (*checkpoint.Cut, error)
 	Close() error
 }
 

@@ -8,11 +8,11 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/trust"
+	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // This file has what a member answers to the other replicas.
@@ -70,7 +70,7 @@ func (m *Member) Hears(req *pb.HearsRequest) *pb.HearsResponse {
 func (m *Member) Answer(req *pb.AnswerRequest) ([]*pb.AnswerResponse, error) {
 	elected := req.GetNewEpoch()
 	e := orderstate.Epoch(elected.GetEpoch())
-	seen := trust.Mark{Group: m.group, Epoch: uint64(e), Fence: elected.GetFence()}
+	seen := storeguard.Mark{Group: m.group, Epoch: uint64(e), Fence: elected.GetFence()}
 	if err := m.Store.JudgeMark(seen); err != nil {
 		m.Log.Error("refused a primary that a store from before has elected", "primary",
 			elected.GetPrimary(), "error", err)
@@ -137,14 +137,14 @@ func (m *Member) Logged(id *pb.MessageID) []*pb.LoggedMessage {
 // the primary breaks these calls in the end, and orders a mark (S15).
 func (m *Member) Snapshot(
 	ctx context.Context, req *pb.SnapshotRequest, waits func(method string) error,
-) (*machine.Snapshot, error) {
+) (*executor.Snapshot, error) {
 	e := orderstate.Epoch(req.GetEpoch())
 	m.recordSnapshotRequest(req)
 	if err := m.awaitExecuted(ctx, e, orderstate.OrderNum(req.GetExecutedAtLeast())); err != nil {
 		return nil, err
 	}
 	type result struct {
-		snapshot *machine.Snapshot
+		snapshot *executor.Snapshot
 		err      error
 	}
 	snapshot := func() (r result) {
@@ -225,23 +225,23 @@ func (m *Member) gives(n int) {
 
 // past is what the protocol knows as of the last executed turn, if that is in an epoch's order. In
 // a turn. It takes mu.
-func (m *Member) past(e orderstate.Epoch) (machine.Past, error) {
+func (m *Member) past(e orderstate.Epoch) (executor.Past, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if !isIn(m.role, e) {
-		return machine.Past{}, errStale
+		return executor.Past{}, errStale
 	}
 	if m.Quarantine.evidence().state != nil {
-		return machine.Past{}, ErrQuarantined
+		return executor.Past{}, ErrQuarantined
 	}
 	return m.executedPast(), nil
 }
 
 // executedPast returns the protocol state as of the last executed entry. The caller must hold the
 // turn and the mutex.
-func (m *Member) executedPast() machine.Past {
+func (m *Member) executedPast() executor.Past {
 	h, executed := m.role.history(), m.Machine.Executed()
-	past := machine.Past{
+	past := executor.Past{
 		Executed: executed, LastTime: h.TimeAt(executed), Starts: h.Starts(), Store: m.mark(),
 		Sessions: h.SessionStates(executed), Absent: make(map[orderstate.Session]time.Duration, len(m.sources.absent)),
 	}

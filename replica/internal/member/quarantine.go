@@ -16,7 +16,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // Quarantine records the evidence that a replica differs from its group. A quarantined replica
@@ -34,20 +34,20 @@ type Quarantine struct {
 	// quarantine: a frequent listing in map order would otherwise leave no electable backup.
 	harmless map[string]bool
 	// release shows that this build behaves unlike the primary's. A new state does not change that.
-	release *machine.Difference
+	release *executor.Difference
 	// promotions counts the Promote calls in progress, which suspend the quarantine.
 	promotions int
 }
 
 // mismatch summarises the pending mismatches of one method.
 type mismatch struct {
-	first   *machine.Difference
+	first   *executor.Difference
 	upTo    orderstate.OrderNum // a state verified or replaced at this entry or later resolves them
 	replace bool                // comparing the state cannot resolve them
 }
 
 // add records a mismatch that was found with the entries up to upTo executed.
-func (q *Quarantine) add(d *machine.Difference, upTo orderstate.OrderNum, replace bool) {
+func (q *Quarantine) add(d *executor.Difference, upTo orderstate.OrderNum, replace bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.pending == nil {
@@ -60,7 +60,7 @@ func (q *Quarantine) add(d *machine.Difference, upTo orderstate.OrderNum, replac
 }
 
 // setRelease records the first evidence against this build, or withdraws it if d is nil.
-func (q *Quarantine) setRelease(d *machine.Difference) {
+func (q *Quarantine) setRelease(d *executor.Difference) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.release == nil || d == nil {
@@ -106,8 +106,8 @@ func (q *Quarantine) Clear() {
 
 // evidence is a consistent view of a Quarantine.
 type evidence struct {
-	state    *machine.Difference // the first mismatch that makes the state suspect, or nil
-	release  *machine.Difference
+	state    *executor.Difference // the first mismatch that makes the state suspect, or nil
+	release  *executor.Difference
 	pending  bool // the state must be compared or replaced
 	replace  bool // it must be replaced
 	promoted bool
@@ -259,18 +259,18 @@ func (m *Member) LoadQuarantine(saved *pb.Quarantine, checkpoint orderstate.Orde
 	}
 }
 
-func mismatchToProto(d *machine.Difference) *pb.Mismatch {
+func mismatchToProto(d *executor.Difference) *pb.Mismatch {
 	if d == nil {
 		return nil
 	}
 	return &pb.Mismatch{First: uint64(d.First), Last: uint64(d.Last), Method: d.Method, Description: d.What}
 }
 
-func mismatchFromProto(p *pb.Mismatch) *machine.Difference {
+func mismatchFromProto(p *pb.Mismatch) *executor.Difference {
 	if p == nil {
 		return nil
 	}
-	return &machine.Difference{
+	return &executor.Difference{
 		First: orderstate.OrderNum(p.GetFirst()), Last: orderstate.OrderNum(p.GetLast()), Method: p.GetMethod(),
 		What: p.GetDescription(),
 	}

@@ -11,7 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // recoveryEpoch is the last epoch of a group that is being recovered. It is higher than any elected
@@ -25,7 +25,7 @@ const recoveryEpoch = math.MaxInt64
 // It appends their results to the old journal. A recovery that is interrupted and repeated reads
 // them back; otherwise it would repeat a nested call in a new session, without deduplication.
 type Recovery struct {
-	machine.Outcomes
+	executor.Outcomes
 	m       *Member
 	log     *Heir
 	journal journal.Journal
@@ -49,7 +49,7 @@ func (r *Recovery) Finish(ctx context.Context) (*pb.History, error) {
 	m := r.m
 	m.mu.Lock()
 	h := r.log.backup.History()
-	past := machine.Past{LastTime: h.LastTime(), Sessions: h.SessionStates(h.Last())}
+	past := executor.Past{LastTime: h.LastTime(), Sessions: h.SessionStates(h.Last())}
 	m.mu.Unlock()
 
 	ctx, cancel := context.WithCancel(ctx)
@@ -72,7 +72,7 @@ func (r *Recovery) Finish(ctx context.Context) (*pb.History, error) {
 }
 
 // AwaitEffect implements machine.Outcomes. It blocks only while the state is quarantined.
-func (r *Recovery) AwaitEffect(ctx context.Context, turns []machine.Entry, _ bool) ([]machine.Entry, error) {
+func (r *Recovery) AwaitEffect(ctx context.Context, turns []executor.Entry, _ bool) ([]executor.Entry, error) {
 	r.m.mu.Lock()
 	defer r.m.mu.Unlock()
 	if more := r.m.next(turns, len(turns)+1, true); len(more) > len(turns) {
@@ -95,7 +95,7 @@ func (r *Recovery) AwaitEffect(ctx context.Context, turns []machine.Entry, _ boo
 }
 
 // OrderEffect implements machine.Outcomes. It returns when the result is durable.
-func (r *Recovery) OrderEffect(outcome []byte) (machine.Entry, error) {
+func (r *Recovery) OrderEffect(outcome []byte) (executor.Entry, error) {
 	record, err := proto.Marshal(&pb.Kept{RecoveryResult: &pb.RecoveryResult{Turn: uint64(r.turn), Outcome: outcome}})
 	if err == nil {
 		n := r.journal.Append(record)
@@ -104,16 +104,16 @@ func (r *Recovery) OrderEffect(outcome []byte) (machine.Entry, error) {
 	}
 	if err != nil {
 		r.m.end(fmt.Errorf("replica: RecoverFrom: %w", err))
-		return machine.Entry{}, ErrNotPrimary
+		return executor.Entry{}, ErrNotPrimary
 	}
 	return r.nextEntry(outcome), nil
 }
 
 // nextEntry assigns the next order number to a result.
-func (r *Recovery) nextEntry(outcome []byte) machine.Entry {
+func (r *Recovery) nextEntry(outcome []byte) executor.Entry {
 	r.last++
 	o := orderstate.OrderInfo{OrderNum: r.last, Session: orderstate.Session(r.last), Kind: orderstate.Outcome}
-	return machine.Entry{
+	return executor.Entry{
 		Ordered: orderstate.Ordered{OrderInfo: o, Epoch: recoveryEpoch},
 		Logged:  r.m.Message(o.Message(), 0, "", outcome),
 	}

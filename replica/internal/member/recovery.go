@@ -16,7 +16,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // Heir is a replica that has from its journal what an earlier incarnation of it has held, which is
@@ -28,7 +28,7 @@ type Heir struct {
 	m      *Member
 	group  uint64
 	backup *orderstate.Backup
-	past   machine.Past
+	past   executor.Past
 	view   election.State
 
 	own  orderstate.OrderNum // what its own journal has
@@ -39,7 +39,7 @@ type Heir struct {
 
 // NewHeir makes one of a member that has nothing yet, as of the journal's cut. Recall adds what was
 // ordered since; then Begins must follow, or nothing.
-func NewHeir(m *Member, of journal.Owner, past machine.Past, view election.State) (*Heir, error) {
+func NewHeir(m *Member, of journal.Owner, past executor.Past, view election.State) (*Heir, error) {
 	history, err := orderstate.NewHistory(past.Executed, past.LastTime, past.Starts, past.Sessions)
 	if err != nil {
 		return nil, err

@@ -2,7 +2,7 @@ package member
 
 import (
 	"github.com/understudy-rpc/understudy/orderstate"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // This file has the turns of what was ordered elsewhere, or is the group's own.
@@ -12,7 +12,7 @@ import (
 // calls it again and again; when a handler has ended that one, another goes on.
 func (m *Member) Replay() {
 	m.mu.Lock()
-	m.taken = m.next(m.taken, machine.AtOnce, false)
+	m.taken = m.next(m.taken, executor.AtOnce, false)
 	if m.standby != nil {
 		m.standby.acts = len(m.taken) > 0
 	}
@@ -30,7 +30,7 @@ func (m *Member) Replay() {
 // next takes from messageOrder, until there are so many turns; while leading what was ordered
 // before the epoch. A passive backup takes nothing, but what a turn waits for that has begun: it
 // was to succeed the primary then.
-func (m *Member) next(turns []machine.Entry, most int, begun bool) []machine.Entry {
+func (m *Member) next(turns []executor.Entry, most int, begun bool) []executor.Entry {
 	var next func() (orderstate.Ordered, orderstate.Message, bool)
 	switch role := m.role.(type) {
 	case *following:
@@ -39,7 +39,7 @@ func (m *Member) next(turns []machine.Entry, most int, begun bool) []machine.Ent
 		}
 		if role.resync.paused() && !begun {
 			allowed := role.resync.limit - min(role.resync.limit, role.backup.Taken())
-			most = min(most, len(turns)+int(min(allowed, machine.AtOnce)))
+			most = min(most, len(turns)+int(min(allowed, executor.AtOnce)))
 		}
 		next = role.backup.Next
 		if role.replaysEarly {
@@ -58,13 +58,13 @@ func (m *Member) next(turns []machine.Entry, most int, begun bool) []machine.Ent
 		if !ok {
 			break
 		}
-		turns = append(turns, machine.Entry{Ordered: o, Logged: m})
+		turns = append(turns, executor.Entry{Ordered: o, Logged: m})
 	}
 	return turns
 }
 
 // replayed acts on turns that were executed. In their turn. It takes mu.
-func (m *Member) replayed(turns []machine.Entry) {
+func (m *Member) replayed(turns []executor.Entry) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, t := range turns {

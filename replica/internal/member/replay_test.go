@@ -13,7 +13,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/orderstate"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // replaying is a backup that holds one batch of messages, and their order; handler is what executes
@@ -22,7 +22,7 @@ func replaying(t *testing.T, handler func(m *Member)) *Member {
 	t.Helper()
 	m, app := joins(t, "a", clock.System())
 	follows(t, m)
-	app.Register(machine.NewMethod("/a/b", nil,
+	app.Register(executor.NewMethod("/a/b", nil,
 		func(any, context.Context, func(any) error, grpc.UnaryServerInterceptor) (any, error) {
 			handler(m)
 			return new(emptypb.Empty), nil
@@ -30,12 +30,12 @@ func replaying(t *testing.T, handler func(m *Member)) *Member {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.Machine.Own(orderstate.OrderInfo{OrderNum: 1, Session: 1, Kind: orderstate.Open})
-	run := orderstate.Run{Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: 2, Count: machine.AtOnce}}
-	for i := range machine.AtOnce {
+	run := orderstate.Run{Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: 2, Count: executor.AtOnce}}
+	for i := range executor.AtOnce {
 		q := orderstate.SeqNum(i + 1)
 		(&Attachment{m: m, session: 1}).logFrame(orderstate.Message{
 			MessageID: orderstate.MessageID{Session: 1, SeqNum: q}, Digest: uint64(q),
-			Body: &machine.Body{Method: "/a/b"},
+			Body: &executor.Body{Method: "/a/b"},
 		})
 		run.Entries = append(run.Entries,
 			orderstate.OrderInfo{OrderNum: orderstate.OrderNum(i + 2), Session: 1, SeqNum: q, First: 1,
@@ -49,13 +49,13 @@ func replaying(t *testing.T, handler func(m *Member)) *Member {
 
 // executes executes what a member has ordered, until its life ends.
 func executes(m *Member) *sync.WaitGroup {
-	var executor sync.WaitGroup
-	executor.Go(func() {
+	var running sync.WaitGroup
+	running.Go(func() {
 		for m.ctx.Err() == nil {
 			m.Replay()
 		}
 	})
-	return &executor
+	return &running
 }
 
 // executed checks that the first n messages are recorded as executed, with their replies, and no
@@ -67,7 +67,7 @@ func executed(t *testing.T, m *Member, n int) {
 	if m.Machine.Executed() != orderstate.OrderNum(n)+1 || m.Stats.Turns.Load() != uint64(n) {
 		t.Errorf("executed up to %d, %d turns; want %d, %d", m.Machine.Executed(), m.Stats.Turns.Load(), n+1, n)
 	}
-	for i := range machine.AtOnce {
+	for i := range executor.AtOnce {
 		said := m.Machine.Await(noWait, orderstate.MessageID{Session: 1, SeqNum: orderstate.SeqNum(i + 1)}, 0)
 		if logged := said != nil; logged != (i < n) {
 			t.Errorf("the reply to message %d is logged: %v, %v", i+1, logged, said)
@@ -102,10 +102,10 @@ func TestReplayWaitsForNoTurnAfterItsEnd(t *testing.T) {
 		if err := m.Machine.Take(t.Context()); err != nil {
 			t.Fatal(err)
 		}
-		executor := executes(m)
+		running := executes(m)
 		synctest.Wait()
 		m.end(errEnds)
-		executor.Wait()
+		running.Wait()
 		m.Machine.End()
 		executed(t, m, 0)
 	})
@@ -118,7 +118,7 @@ func TestReplayLetsOthersIn(t *testing.T) {
 	for _, each := range []time.Duration{4 * time.Millisecond, time.Second} {
 		synctest.Test(t, func(t *testing.T) {
 			m := replaying(t, func(*Member) { time.Sleep(each) })
-			executor := executes(m)
+			running := executes(m)
 			synctest.Wait()
 			began := time.Now()
 			if err := m.Machine.Take(t.Context()); err != nil {
@@ -130,11 +130,11 @@ func TestReplayLetsOthersIn(t *testing.T) {
 				t.Errorf("waited %v for handlers of %v", waited, each)
 			}
 			executed(t, m, int(waited/each))
-			time.Sleep(machine.AtOnce * each) // fake: what the batch takes
+			time.Sleep(executor.AtOnce * each) // fake: what the batch takes
 			synctest.Wait()
-			executed(t, m, machine.AtOnce)
+			executed(t, m, executor.AtOnce)
 			m.end(errEnds)
-			executor.Wait()
+			running.Wait()
 		})
 	}
 }
@@ -144,13 +144,13 @@ func TestReplayLetsOthersIn(t *testing.T) {
 func TestNoStateReplacesATurn(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		const newest = machine.AtOnce + 2
+		const newest = executor.AtOnce + 2
 		var took error
 		m := replaying(t, func(m *Member) {
 			m.mu.Lock()
 			(&Attachment{m: m, session: 1}).logFrame(orderstate.Message{
 				MessageID: orderstate.MessageID{Session: 1, SeqNum: newest - 1}, Digest: newest,
-				Body: &machine.Body{Method: "/a/b"},
+				Body: &executor.Body{Method: "/a/b"},
 			})
 			_, err := m.following().receive([]orderstate.Run{{
 				Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: newest, Count: 1},

@@ -11,7 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // Request is a request on its way through the primary, from when it is admitted until its reply may
@@ -271,7 +271,7 @@ func (r *Request) order() (orderstate.OrderInfo, error) {
 }
 
 // Execute runs the handler of a call that has its turn.
-func (r *Request) Execute(i *machine.Invocation, o orderstate.OrderInfo, said *machine.Reply) (value any) {
+func (r *Request) Execute(i *executor.Invocation, o orderstate.OrderInfo, said *executor.Reply) (value any) {
 	return r.leads.m.Machine.Execute(i, o, r.AnsweredUpTo, said)
 }
 
@@ -286,7 +286,7 @@ func (r *Request) EndTurn() {
 }
 
 // Read executes a read-only method between turns, of which it has seen all up to its orderNum.
-func (r *Request) Read(ctx context.Context, i *machine.Invocation, said *machine.Reply) (value any, err error) {
+func (r *Request) Read(ctx context.Context, i *executor.Invocation, said *executor.Reply) (value any, err error) {
 	l, m := r.leads, r.leads.m
 	place, err := m.Machine.TakeRead(ctx, i.Method)
 	if err != nil {

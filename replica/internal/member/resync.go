@@ -7,7 +7,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // Resync is one attempt to resolve a mismatch, by comparing a backup's state with the primary's or
@@ -144,7 +144,7 @@ func (r *Resync) End() {
 }
 
 // Fingerprint captures this replica's state for a backup that compares its own with it.
-func (m *Member) Fingerprint(ctx context.Context, req *pb.SnapshotRequest) (*machine.Fingerprint, error) {
+func (m *Member) Fingerprint(ctx context.Context, req *pb.SnapshotRequest) (*executor.Fingerprint, error) {
 	e := orderstate.Epoch(req.GetEpoch())
 	if err := m.awaitExecuted(ctx, e, orderstate.OrderNum(req.GetExecutedAtLeast())); err != nil {
 		return nil, err

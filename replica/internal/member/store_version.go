@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/trust"
+	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -15,12 +15,12 @@ import (
 // store.
 
 // markToProto is a mark as it travels between replicas.
-func markToProto(m trust.Mark) *pb.StoreMark {
+func markToProto(m storeguard.Mark) *pb.StoreMark {
 	return &pb.StoreMark{Revision: m.Revision, Epoch: m.Epoch, Fence: m.Fence}
 }
 
-func markFromProto(group uint64, m *pb.StoreMark) trust.Mark {
-	return trust.Mark{Group: group, Revision: m.GetRevision(), Epoch: m.GetEpoch(), Fence: m.GetFence()}
+func markFromProto(group uint64, m *pb.StoreMark) storeguard.Mark {
+	return storeguard.Mark{Group: group, Revision: m.GetRevision(), Epoch: m.GetEpoch(), Fence: m.GetFence()}
 }
 
 // newEpochToProto is what sources and peers are told of an epoch.
@@ -75,10 +75,10 @@ func (m *Member) StoreIsStale() bool {
 
 // Claim returns the record that the store should hold, and the other replicas that may have been
 // electable in this epoch. Those include joiners whose admission has an unknown outcome.
-func (l *Leading) Claim() (c trust.Claim, members []election.Member) {
+func (l *Leading) Claim() (c storeguard.Claim, members []election.Member) {
 	l.m.mu.Lock()
 	defer l.m.mu.Unlock()
-	c = trust.Claim{Epoch: uint64(l.Epoch), ElectionFence: l.m.fence}
+	c = storeguard.Claim{Epoch: uint64(l.Epoch), ElectionFence: l.m.fence}
 	// The store holds one incarnation per name. Until its eviction, a former one is a peer too.
 	byName := map[string]election.Member{}
 	for _, p := range l.Roster.peers {

@@ -12,7 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // This file has what streaming calls need besides: what their callers send are requests like any
@@ -98,7 +98,7 @@ func (s *Streaming) Fits(bytes int) error {
 
 // Deliver gives a message of a streaming call, which has its turn, to the call's handler, and ends
 // the turn.
-func (r *Request) Deliver(method *machine.Method, o orderstate.OrderInfo) {
+func (r *Request) Deliver(method *executor.Method, o orderstate.OrderInfo) {
 	l, m := r.leads, r.leads.m
 	defer func() { // whatever user code does
 		m.mu.Lock()
@@ -108,7 +108,7 @@ func (r *Request) Deliver(method *machine.Method, o orderstate.OrderInfo) {
 		m.mu.Unlock()
 		m.Machine.End()
 	}()
-	m.Machine.Deliver(method, o, r.AnsweredUpTo, r.Body.(*machine.Body))
+	m.Machine.Deliver(method, o, r.AnsweredUpTo, r.Body.(*executor.Body))
 }
 
 // Holds notes up to where the source says to hold the order.

@@ -11,7 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // What is kept for streaming calls has a bound, of which each session may have half of what is left
@@ -21,7 +21,7 @@ func TestBytesOfStreamingCallsAreBoundedAndShared(t *testing.T) {
 	m, app := joins(t, "a", clock.Monotonic())
 	const name = "/a.B/Talk"
 	message := make([]byte, 15<<20) // it is kept as it is, not copied
-	method := machine.NewStreaming(name, nil, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true,
+	method := executor.NewStreaming(name, nil, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true,
 		Handler: func(_ any, stream grpc.ServerStream) error {
 			return understudy.Wait(stream.Context(), func() bool { return false })
 		}}, nil)
@@ -31,7 +31,7 @@ func TestBytesOfStreamingCallsAreBoundedAndShared(t *testing.T) {
 	orders := func(s orderstate.Session, q orderstate.SeqNum, in wire.Input, message []byte) {
 		k++
 		m.Machine.Deliver(method, orderstate.OrderInfo{OrderNum: k, Session: s, SeqNum: q}, 0,
-			&machine.Body{Method: name, Payload: in.Wrap(message)})
+			&executor.Body{Method: name, Payload: in.Wrap(message)})
 	}
 	fits := func(s orderstate.Session, want codes.Code) {
 		t.Helper()
@@ -61,7 +61,7 @@ func TestBytesOfStreamingCallsAreBoundedAndShared(t *testing.T) {
 	m.Machine.Own(orderstate.OrderInfo{OrderNum: k, Session: 2, SeqNum: 1, Kind: orderstate.Break})
 	m.Machine.Settle(false)
 	m.Machine.Keep(2, 1, nil)
-	if own, all := m.Machine.Streams(2); own != (machine.Load{}) || all != (machine.Load{}) {
+	if own, all := m.Machine.Streams(2); own != (executor.Load{}) || all != (executor.Load{}) {
 		t.Errorf("of calls that have ended %+v are kept, and %+v for all", own, all)
 	}
 	fits(1, codes.OK)

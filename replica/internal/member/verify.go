@@ -12,7 +12,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // replayRecord is what a replica needs to verify entries that it executes long after a primary
@@ -143,7 +143,7 @@ func (e *common) verifies(k orderstate.OrderNum) bool {
 
 // Verify compares a replayed entry with the primary's execution, and quarantines the state if they
 // differ. The executor calls it at the end of the entry's turn, without the mutex.
-func (m *Member) Verify(r machine.Result) {
+func (m *Member) Verify(r executor.Result) {
 	if !m.verifies(r.OrderNum) && r.Defect == "" {
 		return
 	}
@@ -160,7 +160,7 @@ func (m *Member) Verify(r machine.Result) {
 		return
 	case r.Defect != "":
 		what = r.Defect
-	case want == machine.NoChecksum:
+	case want == executor.NoChecksum:
 		// The primary failed before the checksum reached this replica, perhaps after it had
 		// acknowledged the call. Refusing every such entry would make most crashes during an
 		// upgrade an outage, so only a rejection by different code counts.
@@ -168,7 +168,7 @@ func (m *Member) Verify(r machine.Result) {
 			return
 		}
 		what = "this release rejects a request that may have succeeded"
-	case other == nil && machine.Reordered(want, r.Checksum):
+	case other == nil && executor.Reordered(want, r.Checksum):
 		m.rarely(slog.LevelWarn, "replayed reply has the same content in a different order; sort it in the handler",
 			"method", r.Method, "orderNum", uint64(r.OrderNum))
 		return
@@ -176,7 +176,7 @@ func (m *Member) Verify(r machine.Result) {
 	if other != nil {
 		what += fmt.Sprintf(" (accepted by version %q, build %x)", other.GetVersion(), other.GetBuild())
 	}
-	d := &machine.Difference{
+	d := &executor.Difference{
 		First: r.OrderNum, Last: r.OrderNum, Method: r.Method, What: what, Significant: true, Replayed: true,
 	}
 	if m.Quarantine.evidence().state == nil { // later mismatches may only be consequences
@@ -186,7 +186,7 @@ func (m *Member) Verify(r machine.Result) {
 			"orderNum", uint64(d.First), "method", d.Method, "mismatch", what)
 		// A request accepted while this replica was running shows that the two releases cannot
 		// share a group. An older request may be one that no client sends any more.
-		proven := want != machine.NoChecksum || r.Defect != ""
+		proven := want != executor.NoChecksum || r.Defect != ""
 		if other != nil && proven && uint64(r.OrderNum) > m.replay.recovered.Load() {
 			m.Quarantine.setRelease(d)
 		}

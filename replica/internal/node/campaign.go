@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/trust"
+	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
@@ -35,7 +35,7 @@ func (in *incarnation) stand(epoch orderstate.Epoch, suspected time.Time) (*elec
 		return nil, nil
 	}
 	view, err := in.n.store.Read(ctx)
-	if trust.IsSuspect(err) {
+	if storeguard.IsSuspect(err) {
 		view.Suspect = err
 		in.m.Viewed(view)
 	}

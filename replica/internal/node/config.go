@@ -16,7 +16,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/server"
 )
@@ -24,7 +24,7 @@ import (
 // Config is the validated result of package replica's options, which document the fields.
 type Config struct {
 	Group      string
-	State      machine.State
+	State      executor.State
 	Stateless  bool
 	Server     server.Config
 	Status     func() any       // returns the public status, which operators receive as JSON

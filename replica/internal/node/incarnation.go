@@ -12,7 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -22,8 +22,8 @@ type incarnation struct {
 	n       *Node
 	self    election.Member
 	log     *logs.Logger
-	machine *machine.Machine // the application in this life
-	memory  *budget.Budget   // what it keeps in this life
+	machine *executor.Machine // the application in this life
+	memory  *budget.Budget    // what it keeps in this life
 	m       *member.Member
 	guard   *poisonGuard
 
@@ -45,7 +45,7 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 	memory := budget.New(n.config.Memory)
 	in := &incarnation{
 		n: n, self: election.Member{Name: n.config.Name, Incarnation: newNumber()},
-		machine: machine.New(n.app, memory), memory: memory, life: ctx, peers: newPeers(n),
+		machine: executor.New(n.app, memory), memory: memory, life: ctx, peers: newPeers(n),
 	}
 	in.log = n.log.With("replica", in.self.String())
 	in.ctx, in.end = context.WithCancelCause(ctx)

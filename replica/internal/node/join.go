@@ -12,11 +12,11 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/understudy-rpc/understudy/internal/cut"
+	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -57,7 +57,7 @@ func (in *incarnation) fetchState(
 		return nil, fmt.Errorf("replica: the snapshot of %s: %w", w.GetDonor(), err)
 	}
 	in.n.joins.avoids("")
-	past, replies, err := machine.ReadHistory(snapshot.History)
+	past, replies, err := executor.ReadHistory(snapshot.History)
 	if err != nil {
 		return nil, err
 	}
@@ -89,8 +89,8 @@ func (in *incarnation) fetchState(
 
 // restore makes the application's state that of a snapshot, in a turn.
 func (in *incarnation) restore(
-	ctx context.Context, p *patience, secret []byte, executed orderstate.OrderNum, replies machine.Replies,
-	snapshot *cut.Cut,
+	ctx context.Context, p *patience, secret []byte, executed orderstate.OrderNum, replies executor.Replies,
+	snapshot *checkpoint.Cut,
 ) error {
 	p.now(member.TransferSilence, &errTurnHangs)
 	if err := in.machine.Take(ctx); err != nil {
@@ -106,7 +106,7 @@ func (in *incarnation) restore(
 func (in *incarnation) receive(
 	ctx context.Context, p *patience, into incoming, donor string, asks *pb.SnapshotRequest,
 	waits func(method string) error,
-) (*cut.Cut, error) {
+) (*checkpoint.Cut, error) {
 	peer, err := in.peers.client(donor)
 	if err != nil {
 		return nil, err

@@ -8,7 +8,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/understudy-rpc/understudy/internal/cut"
+	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -205,7 +205,7 @@ func readEpochs(p *patience, past journal.Past) (starts []orderstate.Start, last
 			return nil, 0, err
 		}
 		defer file.Close()
-		checkpoint, err := cut.Open(movingFile{file, p}, file.Size())
+		checkpoint, err := checkpoint.Open(movingFile{file, p}, file.Size())
 		if err != nil {
 			return nil, 0, err
 		}

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/trust"
+	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -262,7 +262,7 @@ func (in *incarnation) found(view election.State, old uint64) error {
 func (in *incarnation) firstView() (election.State, error) {
 	for {
 		view, err := in.n.store.Read(in.ctx)
-		if !trust.IsSuspect(err) {
+		if !storeguard.IsSuspect(err) {
 			return view, err
 		}
 		in.m.Viewed(election.State{Suspect: err})

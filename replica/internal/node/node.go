@@ -18,11 +18,11 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
-	"github.com/understudy-rpc/understudy/internal/rehearsal"
-	"github.com/understudy-rpc/understudy/internal/trust"
+	"github.com/understudy-rpc/understudy/internal/replay"
+	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/server"
 )
@@ -35,11 +35,11 @@ type Node struct {
 	config         Config
 	group          string
 	processID      uint64
-	store          *trust.Store
+	store          *storeguard.Store
 	log            *logs.Logger
 	clock          clock.Clock
 	wall           func() time.Time
-	app            *machine.App
+	app            *executor.App
 	addr, peerAddr string // published
 	maxRequest     int    // bytes that the server takes; 0: not known
 
@@ -74,17 +74,17 @@ func New(ctx context.Context, c Config) *Node {
 		config: c, group: c.Group, log: c.Log, clock: c.Clock, wall: clock.Wall(ctx), processID: newNumber(),
 		cutting: make(chan struct{}, 1), stopped: make(chan struct{}),
 	}
-	n.store = trust.New(c.Store)
+	n.store = storeguard.New(c.Store)
 	n.store.OnDiverged = func(err error) {
 		n.log.Error("the group's history has diverged after a store rollback; acknowledged writes may be lost",
 			"err", err)
 	}
 	n.crashes = loadCrashHistory(n.config.Journal, n.wall())
-	n.app = machine.NewApp(c.State, n.log, n.clock)
+	n.app = executor.NewApp(c.State, n.log, n.clock)
 	if n.config.Journal.Durability() == journal.Async {
 		n.app.Forgets()
 	}
-	if test := rehearsal.From(ctx); test != nil {
+	if test := replay.From(ctx); test != nil {
 		n.app.Rehearse(test)
 	}
 	n.Server = server.New(c.Server, n.app, n.log, n.stopped)

@@ -6,7 +6,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -102,7 +102,7 @@ func (in *incarnation) load(state member.State, secret []byte) error {
 	if err != nil {
 		return err
 	}
-	past, replies, err := machine.ReadHistory(whole.History)
+	past, replies, err := executor.ReadHistory(whole.History)
 	if err != nil {
 		return err
 	}

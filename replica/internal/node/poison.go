@@ -8,7 +8,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/journal"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -88,7 +88,7 @@ func (g *poisonGuard) update(view election.State) {
 	g.skipped.Store(&list)
 }
 
-func (g *poisonGuard) isSkipped(t machine.Task) bool {
+func (g *poisonGuard) isSkipped(t executor.Task) bool {
 	list := g.skipped.Load()
 	if list == nil {
 		return false
@@ -98,8 +98,8 @@ func (g *poisonGuard) isSkipped(t machine.Task) bool {
 }
 
 // Enter implements machine.Guard.
-func (g *poisonGuard) Enter(t machine.Task) bool {
-	if h := g.history; h.recorder != nil && (t.Kind != machine.CallTask || t.Time <= h.horizon.Load()) {
+func (g *poisonGuard) Enter(t executor.Task) bool {
+	if h := g.history; h.recorder != nil && (t.Kind != executor.CallTask || t.Time <= h.horizon.Load()) {
 		e := PoisonEntry{ID: t.ID(), Method: t.Method}
 		if previous := h.previous.Load(); previous != nil && previous.ID == e.ID {
 			e.Crashes = previous.Crashes
@@ -135,7 +135,7 @@ func (g *poisonGuard) Leave() {
 
 // delay reports a poison entry and waits until an operator skips it or the next attempt is due. It
 // returns an error if the incarnation ends first.
-func (g *poisonGuard) delay(t machine.Task, e PoisonEntry) error {
+func (g *poisonGuard) delay(t executor.Task, e PoisonEntry) error {
 	wait := minPoisonDelay
 	for n := poisonCrashes; n < e.Crashes && wait < maxPoisonDelay; n++ {
 		wait = min(4*wait, maxPoisonDelay)

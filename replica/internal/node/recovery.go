@@ -9,10 +9,10 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/cut"
+	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -114,11 +114,11 @@ func (in *incarnation) recall(
 			_ = file.Close()
 		}
 	}()
-	state, err := cut.Open(movingFile{file, p}, file.Size())
+	state, err := checkpoint.Open(movingFile{file, p}, file.Size())
 	if err != nil {
 		return nil, nil, err
 	}
-	known, replies, err := machine.ReadHistory(state.History)
+	known, replies, err := executor.ReadHistory(state.History)
 	if err != nil {
 		return nil, nil, err
 	}

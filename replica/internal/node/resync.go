@@ -7,11 +7,11 @@ import (
 	"math"
 	"time"
 
-	"github.com/understudy-rpc/understudy/internal/cut"
+	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -88,7 +88,7 @@ func (in *incarnation) compareState(r *member.Resync) (equal bool, err error) {
 	}
 	p.moved()
 	k := orderstate.OrderNum(resp.GetExecuted())
-	var own *machine.Fingerprint
+	var own *executor.Fingerprint
 	var snapshotErr error
 	err = r.AtEntry(ctx, k, func() {
 		own, snapshotErr = in.machine.Fingerprint()
@@ -127,7 +127,7 @@ func (in *incarnation) replaceState(r *member.Resync) error {
 		return err
 	}
 	defer spool.Close()
-	checkpoint, err := in.receive(ctx, p, spool, r.Primary.PeerAddr, r.Request, func(method string) error {
+	checkpointAt, err := in.receive(ctx, p, spool, r.Primary.PeerAddr, r.Request, func(method string) error {
 		if r.Request.GetPatient() {
 			return fmt.Errorf("replica: open streaming calls prevent a checkpoint: %s", method)
 		}
@@ -136,13 +136,13 @@ func (in *incarnation) replaceState(r *member.Resync) error {
 	if err != nil {
 		return err
 	}
-	past, replies, err := machine.ReadHistory(checkpoint.History)
+	past, replies, err := executor.ReadHistory(checkpointAt.History)
 	if err != nil {
 		return err
 	}
 	err = r.AtEntry(ctx, past.Executed, func() {
 		for in.ctx.Err() == nil {
-			err := in.machine.Restore(r.Secret, past.Executed, replies, movingReader{in.ctx, checkpoint.State(), nil})
+			err := in.machine.Restore(r.Secret, past.Executed, replies, movingReader{in.ctx, checkpointAt.State(), nil})
 			if err == nil {
 				return
 			}
@@ -183,14 +183,14 @@ func (in *incarnation) loadQuarantine(past journal.Past) {
 			saved = q
 		}
 	}
-	checkpoint := orderstate.OrderNum(math.MaxUint64)
+	checkpointAt := orderstate.OrderNum(math.MaxUint64)
 	if saved.GetState() != nil && past.Cut != nil {
 		if file, err := past.Cut(); err == nil {
 			defer file.Close()
-			if c, err := cut.Open(file, file.Size()); err == nil {
-				checkpoint = orderstate.OrderNum(c.History.GetExecuted())
+			if c, err := checkpoint.Open(file, file.Size()); err == nil {
+				checkpointAt = orderstate.OrderNum(c.History.GetExecuted())
 			}
 		}
 	}
-	in.m.LoadQuarantine(saved, checkpoint)
+	in.m.LoadQuarantine(saved, checkpointAt)
 }

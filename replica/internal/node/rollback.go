@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/trust"
+	"github.com/understudy-rpc/understudy/internal/storeguard"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
@@ -65,7 +65,7 @@ func (s *storeRepairer) repair() error {
 		return nil // not a rollback: an operator may have removed the group on purpose
 	}
 	if stale.Epoch > uint64(s.l.Epoch) {
-		return trust.ErrDiverged // sending this replica's version would stop the other primary too
+		return storeguard.ErrDiverged // sending this replica's version would stop the other primary too
 	}
 	claim, members := s.l.Claim()
 	replicas := slices.Concat(stale.Replicas, view.Replicas)

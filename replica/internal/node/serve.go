@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/trust"
+	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -146,7 +146,7 @@ func (n *Node) reach(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	_, err := n.store.Read(ctx)
-	if err == nil || trust.IsSuspect(err) { // what is suspect may make sense again
+	if err == nil || storeguard.IsSuspect(err) { // what is suspect may make sense again
 		return nil
 	}
 	if p, ok := n.config.Store.(interface{ Problem(context.Context) error }); ok {

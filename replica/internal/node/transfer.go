@@ -8,7 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/understudy-rpc/understudy/internal/cut"
+	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
@@ -90,7 +90,7 @@ func (f movingFile) ReadAt(b []byte, at int64) (int, error) {
 type incoming interface {
 	io.WriteCloser
 	// Cut is the snapshot, if it is whole.
-	Cut() (*cut.Cut, error)
+	Cut() (*checkpoint.Cut, error)
 	// Leave is the snapshot, when it is whole, for who restores it later. Close doesn't end that.
 	Leave() member.State
 }
@@ -107,13 +107,13 @@ func (in *incarnation) newIncoming() (incoming, error) {
 }
 
 // spool returns one for a snapshot that comes.
-func (in *incarnation) spool() *cut.Spool {
-	return cut.NewSpool(in.n.config.Spool, min(in.memory.Bound()/8, 16<<20), &in.memory.Transfer)
+func (in *incarnation) spool() *checkpoint.Spool {
+	return checkpoint.NewSpool(in.n.config.Spool, min(in.memory.Bound()/8, 16<<20), &in.memory.Transfer)
 }
 
 // spooled is a snapshot in a spool.
 type spooled struct {
-	*cut.Spool
+	*checkpoint.Spool
 	left bool
 }
 
@@ -135,7 +135,7 @@ func (s *spooled) Close() error {
 type kept struct{ journal.File }
 
 // Cut implements member.State.
-func (k kept) Cut() (*cut.Cut, error) { return cut.Open(k, k.Size()) }
+func (k kept) Cut() (*checkpoint.Cut, error) { return checkpoint.Open(k, k.Size()) }
 
 // toKeep is a snapshot in the journal.
 type toKeep struct {
@@ -147,13 +147,13 @@ type toKeep struct {
 func (k *toKeep) Write(b []byte) (int, error) { return k.in.Write(b) }
 
 // Cut implements incoming.
-func (k *toKeep) Cut() (*cut.Cut, error) {
+func (k *toKeep) Cut() (*checkpoint.Cut, error) {
 	file, err := k.in.Read()
 	if err != nil {
 		return nil, err
 	}
 	k.file = file
-	return cut.Open(file, file.Size())
+	return checkpoint.Open(file, file.Size())
 }
 
 // Leave implements incoming.

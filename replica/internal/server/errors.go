@@ -12,7 +12,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -77,7 +77,7 @@ func errAuthenticate(ctx context.Context, err error) error {
 	switch {
 	case ctx.Err() != nil:
 		return status.FromContextError(ctx.Err()).Err()
-	case machine.Broke(err):
+	case executor.Broke(err):
 		return status.Error(codes.Internal, "understudy: AuthenticateSession has panicked, or ended its goroutine")
 	default:
 		return err

@@ -20,7 +20,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -324,7 +324,7 @@ func (c *sharing) serve() {
 	returned := false
 	defer func() { // user code may have ended the goroutine; if it panics, the process ends, as ever
 		if !returned {
-			err = machine.ErrExited(c.frame.GetMethod())
+			err = executor.ErrExited(c.frame.GetMethod())
 		}
 		c.reply(value, err, !returned && c.asks.IsOrdered())
 	}()
@@ -357,7 +357,7 @@ func (c *sharing) reply(value any, err error, inLog bool) {
 		if raw, ok := value.(*wire.Raw); ok {
 			reply.Message, logged = raw.Bytes, h.OrderNum > 0
 		} else {
-			reply.Message, err = machine.Marshal(value)
+			reply.Message, err = executor.Marshal(value)
 		}
 	}
 	if err != nil {

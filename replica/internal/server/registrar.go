@@ -11,7 +11,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // Registrar returns a registrar that registers replicated services on gs.
@@ -43,10 +43,10 @@ func (g *registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	}
 	d := *desc
 	d.Methods = slices.Clone(desc.Methods)
-	inTurn := machine.ChainInTurn(g.server.config.InTurn)
+	inTurn := executor.ChainInTurn(g.server.config.InTurn)
 	for i := range d.Methods {
 		name := "/" + desc.ServiceName + "/" + desc.Methods[i].MethodName
-		m := machine.NewMethod(name, impl, desc.Methods[i].Handler, inTurn)
+		m := executor.NewMethod(name, impl, desc.Methods[i].Handler, inTurn)
 		if !wire.ValidMethod(name) {
 			g.server.isUnfit(fmt.Errorf(
 				"replica: method %q can't be replicated: its name isn't UTF-8, or has more than %d bytes", name,
@@ -59,7 +59,7 @@ func (g *registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	d.Streams = slices.Clone(desc.Streams)
 	for i := range d.Streams {
 		name := "/" + desc.ServiceName + "/" + desc.Streams[i].StreamName
-		g.server.app.Register(machine.NewStreaming(name, impl, &desc.Streams[i], g.server.config.InTurnStream))
+		g.server.app.Register(executor.NewStreaming(name, impl, &desc.Streams[i], g.server.config.InTurnStream))
 		// gRPC would count messages otherwise, and callers send credits, too
 		d.Streams[i] = grpc.StreamDesc{StreamName: desc.Streams[i].StreamName, Handler: serveStream,
 			ClientStreams: true, ServerStreams: true}

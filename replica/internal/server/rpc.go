@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
 // rpcCarrier carries a unary call as its own RPC, with the protocol header in gRPC metadata.
@@ -41,14 +41,14 @@ func (rpcCarrier) encode(c *call, trailer metadata.MD) metadata.MD {
 
 // wrap puts the turn innermost, wherever the user lists interceptors: the generated handler calls
 // what it is given as the interceptor with the user's handler as the last link of the chain.
-func (s *Server) wrap(m *machine.Method) grpc.MethodHandler {
+func (s *Server) wrap(m *executor.Method) grpc.MethodHandler {
 	return func(_ any, ctx context.Context, dec func(any) error, interceptor grpc.UnaryServerInterceptor) (any,
 		error) {
 		if interceptor == nil {
 			return nil, errMissingInterceptor("Unary")
 		}
 		s.learns(interceptor)
-		c := &call{carrier: rpcCarrier{}, invocation: machine.Invocation{Method: m}, chain: interceptor}
+		c := &call{carrier: rpcCarrier{}, invocation: executor.Invocation{Method: m}, chain: interceptor}
 		c.raw.Hold(nil)
 		if err := dec(&c.raw); err != nil {
 			return nil, err
@@ -76,7 +76,7 @@ func (c *call) exits(ctx context.Context, returned *bool) {
 	if p := recover(); p != nil {
 		panic(p) // an interceptor's: as without us
 	}
-	said := status.Convert(machine.ErrExited(c.invocation.Method.Name))
+	said := status.Convert(executor.ErrExited(c.invocation.Method.Name))
 	if c.asks.IsOrdered() {
 		said = status.New(codes.Unavailable, said.Message())
 	}

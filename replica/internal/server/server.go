@@ -23,7 +23,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -42,7 +42,7 @@ type Config struct {
 type Server struct {
 	pb.UnimplementedConnectionServer
 	config  Config
-	app     *machine.App
+	app     *executor.App
 	log     *logs.Logger
 	stopped <-chan struct{}
 
@@ -63,7 +63,7 @@ type Server struct {
 
 // New returns a server that rejects calls until SetMember. Closing stopped fails the session
 // streams that are waiting for a member.
-func New(c Config, app *machine.App, log *logs.Logger, stopped <-chan struct{}) *Server {
+func New(c Config, app *executor.App, log *logs.Logger, stopped <-chan struct{}) *Server {
 	return &Server{config: c, app: app, log: log, stopped: stopped, services: map[string]bool{},
 		memberChanged: make(chan struct{})}
 }

@@ -17,7 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -51,7 +51,7 @@ type carriage struct {
 	grpc.ServerStream // gRPC's own
 	server            *Server
 	m                 *member.Member // nil before the first incarnation
-	method            *machine.Method
+	method            *executor.Method
 	header            wire.Header       // of the RPC's metadata
 	chain             grpc.ServerStream // what the interceptors have made of this one; itself, if nothing
 	member            *member.Streaming
@@ -67,10 +67,10 @@ type carriage struct {
 	wake   chan struct{} // has room for one: there may be something to send
 	inTurn atomic.Bool   // of who receives, who sends then
 
-	call    atomic.Pointer[machine.Stream] // nil: the call hasn't begun here
-	sending chan struct{}                  // has room for who sends, and owns what follows
-	sent    uint64                         // outputs up to here
-	told    machine.Progress
+	call    atomic.Pointer[executor.Stream] // nil: the call hasn't begun here
+	sending chan struct{}                   // has room for who sends, and owns what follows
+	sent    uint64                          // outputs up to here
+	told    executor.Progress
 	out     saying
 }
 
@@ -97,7 +97,7 @@ type carriageKey struct{}
 
 // carry serves a streaming call's RPC, as the first of the server's interceptors.
 func (s *Server) carry(
-	srv any, ss grpc.ServerStream, m *machine.Method, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
+	srv any, ss grpc.ServerStream, m *executor.Method, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
 ) error {
 	c := &carriage{ServerStream: ss, method: m, server: s, m: s.member.Load(),
 		header: wire.Header{Streamed: new(wire.Streamed)}, over: make(chan error, 1),
@@ -341,7 +341,7 @@ func (c *carriage) RecvMsg(v any) error {
 		case part == pb.Part_PART_CLOSE:
 			return io.EOF
 		case part == pb.Part_PART_MESSAGE, part == pb.Part_PART_OPEN && !c.method.ClientStreams:
-			return machine.Unmarshal(c.got.message, v)
+			return executor.Unmarshal(c.got.message, v)
 		case c.method.Reads: // nothing of it is ordered
 			continue
 		}
@@ -491,7 +491,7 @@ const (
 // flush sends what the call has said and this stream hasn't carried. It returns the call's end,
 // when that comes next, and whether the source is to be told how far the call has come, though not
 // at once: late says that it is time. In sending.
-func (c *carriage) flush(ctx context.Context, late bool) (end *machine.Output, untold bool, err error) {
+func (c *carriage) flush(ctx context.Context, late bool) (end *executor.Output, untold bool, err error) {
 	call := c.call.Load()
 	if call == nil {
 		return nil, false, nil
@@ -522,7 +522,7 @@ func (c *carriage) flush(ctx context.Context, late bool) (end *machine.Output, u
 }
 
 // leaves makes the header of an output, once that may leave. In sending.
-func (c *carriage) leaves(ctx context.Context, o *machine.Output) error {
+func (c *carriage) leaves(ctx context.Context, o *executor.Output) error {
 	c.out.streamed = wire.Streamed{Part: o.Part, Number: o.Number, Accepted: o.Inputs, Received: o.Received,
 		Resumes: c.resumes}
 	c.out.header = wire.Header{OrderNum: o.OrderNum, Streamed: &c.out.streamed}
@@ -530,7 +530,7 @@ func (c *carriage) leaves(ctx context.Context, o *machine.Output) error {
 }
 
 // sends sends an output, through the interceptors if it is a message of the user's. In sending.
-func (c *carriage) sends(ctx context.Context, o *machine.Output) error {
+func (c *carriage) sends(ctx context.Context, o *executor.Output) error {
 	if err := c.leaves(ctx, o); err != nil {
 		return err
 	}
@@ -551,7 +551,7 @@ func (c *carriage) sends(ctx context.Context, o *machine.Output) error {
 func (c *carriage) SendMsg(v any) error {
 	if m, ok := v.(proto.Message); !ok || m != c.out.typed {
 		var err error
-		if c.out.message, err = machine.Marshal(v); err != nil {
+		if c.out.message, err = executor.Marshal(v); err != nil {
 			return err
 		}
 	}
@@ -578,7 +578,7 @@ func (c *carriage) write() error {
 }
 
 // says says how the call has ended: by the RPC's own end, whose trailer has the header. In sending.
-func (c *carriage) says(ctx context.Context, end *machine.Output) error {
+func (c *carriage) says(ctx context.Context, end *executor.Output) error {
 	if err := c.leaves(ctx, end); err != nil {
 		return err
 	}

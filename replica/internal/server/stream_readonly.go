@@ -15,7 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -39,7 +39,7 @@ func (c *carriage) reads() error {
 	defer stop()
 	r := &reading{ServerStream: c.chain, c: c}
 	r.turn = turn.NewReading(c.method.Name, r)
-	r.ctx = machine.WithCaller(r.turn.ReadContext(ctx), c.server.config.caller(ctx))
+	r.ctx = executor.WithCaller(r.turn.ReadContext(ctx), c.server.config.caller(ctx))
 	select {
 	case err := <-c.server.app.Read(c.method, r.turn, r):
 		if c.lock(ctx) != nil {
@@ -49,7 +49,7 @@ func (c *carriage) reads() error {
 			return err
 		}
 		return c.says(ctx,
-			&machine.Output{Number: c.sent + 1, Part: pb.Part_PART_END, End: machine.EndOf(c.method, r.turn, err)})
+			&executor.Output{Number: c.sent + 1, Part: pb.Part_PART_END, End: executor.EndOf(c.method, r.turn, err)})
 	case <-c.member.Reign.Done(): // the handler may wait for a client that doesn't read, until the RPC ends
 		return member.ErrNotPrimary
 	}
@@ -91,13 +91,13 @@ func (r *reading) heads(asked bool) error {
 	if !asked && len(header) == 0 {
 		return nil
 	}
-	return r.c.sends(r.ctx, &machine.Output{Part: pb.Part_PART_HEADER, Message: machine.HeaderBytes(header),
+	return r.c.sends(r.ctx, &executor.Output{Part: pb.Part_PART_HEADER, Message: executor.HeaderBytes(header),
 		Progress: r.c.told})
 }
 
 // SendMsg implements grpc.ServerStream.
 func (r *reading) SendMsg(v any) error {
-	message, err := machine.Marshal(v)
+	message, err := executor.Marshal(v)
 	if err != nil {
 		return err
 	}
@@ -109,7 +109,7 @@ func (r *reading) SendMsg(v any) error {
 	if err := r.heads(false); err != nil {
 		return err
 	}
-	o := machine.Output{Number: c.sent + 1, Part: pb.Part_PART_MESSAGE, Message: message, Progress: c.told}
+	o := executor.Output{Number: c.sent + 1, Part: pb.Part_PART_MESSAGE, Message: message, Progress: c.told}
 	if err := c.sends(r.ctx, &o); err != nil {
 		return err
 	}
@@ -141,14 +141,14 @@ func (r *reading) tells() error {
 	}
 	defer c.unlock()
 	n := c.got.input.Number
-	p := machine.Progress{Inputs: n, Received: n, Bytes: c.told.Bytes + uint64(wire.InWindow(len(c.got.message)))}
+	p := executor.Progress{Inputs: n, Received: n, Bytes: c.told.Bytes + uint64(wire.InWindow(len(c.got.message)))}
 	if n-c.told.Inputs < tellInputs && p.Bytes < tellBytes {
 		c.told.Bytes = p.Bytes
 		return nil
 	}
 	p.Bytes = 0
 	c.told = p
-	return c.sends(r.ctx, &machine.Output{Part: pb.Part_PART_PROGRESS, Progress: p})
+	return c.sends(r.ctx, &executor.Output{Part: pb.Part_PART_PROGRESS, Progress: p})
 }
 
 // Last implements turn.Streaming.
@@ -164,7 +164,7 @@ func (r *reading) Last(m proto.Message) bool {
 	if c.got.input.Part != pb.Part_PART_LAST {
 		return false
 	}
-	return machine.Unmarshal(c.got.message, m) == nil
+	return executor.Unmarshal(c.got.message, m) == nil
 }
 
 // ID implements turn.Streaming, as do the others here: they are for handlers that take turns.

@@ -12,7 +12,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -40,7 +40,7 @@ type call struct {
 
 	// The user's handler, the chain's last link, which is known at the chain's beginning, as is its
 	// request: as every replica has it, of the request's own bytes.
-	invocation machine.Invocation
+	invocation executor.Invocation
 
 	// What it is for the group's member, once the front door has let it in.
 	asks member.Request
@@ -55,7 +55,7 @@ type call struct {
 
 // result is what a turn, or a read, has brought.
 type result struct {
-	said  *machine.Reply
+	said  *executor.Reply
 	value any // what the handler returned, while nobody in the chain replaced it
 }
 
@@ -189,7 +189,7 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 		}
 		return nil, err
 	}
-	c.turned.said = new(machine.Reply)
+	c.turned.said = new(executor.Reply)
 	defer func() { // however the handler ends
 		c.result.Store(&c.turned)
 		c.asks.EndTurn()
@@ -202,7 +202,7 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 func (c *call) read(ctx context.Context) (any, error) {
 	var has struct {
 		result
-		reply machine.Reply
+		reply executor.Reply
 	}
 	has.said = &has.reply
 	value, err := c.asks.Read(ctx, &c.invocation, has.said)

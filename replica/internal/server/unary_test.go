@@ -13,12 +13,12 @@ import (
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
-	"github.com/understudy-rpc/understudy/internal/trust"
+	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/machine"
+	"github.com/understudy-rpc/understudy/replica/internal/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
@@ -39,7 +39,7 @@ func BenchmarkFrontDoor(b *testing.B) {
 	now, log, limit := clock.System(), logs.Default(), budget.New(128<<20)
 	m := member.New(ctx, end, member.Config{
 		Self: election.Member{Name: "a", Incarnation: 1}, MinInSync: 1, Clock: now, Wall: time.Now, Log: log,
-		Store: trust.New(memory.NewStore().Client("test")), Machine: machine.New(machine.NewApp(nil, log, now), limit),
+		Store: storeguard.New(memory.NewStore().Client("test")), Machine: executor.New(executor.NewApp(nil, log, now), limit),
 		Memory: limit, Stats: new(member.Stats), Journal: new(journal.Memory), Quarantine: new(member.Quarantine),
 	})
 	l, err := m.Found(election.Group{ID: 7, Protocol: 1}, make([]byte, 32), 1)
@@ -60,8 +60,8 @@ func BenchmarkFrontDoor(b *testing.B) {
 	welcome := source.Next().GetWelcome()
 	source.Detach()
 	reply := new(emptypb.Empty)
-	invocation := machine.Invocation{
-		Method:  machine.NewMethod("/a.B/C", nil, nil, machine.ChainInTurn(nil)),
+	invocation := executor.Invocation{
+		Method:  executor.NewMethod("/a.B/C", nil, nil, executor.ChainInTurn(nil)),
 		Req:     reply,
 		Handler: func(context.Context, any) (any, error) { return reply, nil },
 	}

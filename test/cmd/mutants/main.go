@@ -49,7 +49,7 @@ func main() {
 // fails says whether a test fails without a rule.
 func fails(rule, test string) bool {
 	c := exec.Command("go", "test", "-tags", "mutants", "-run", "^"+test+"$",
-		"github.com/understudy-rpc/understudy/replica/internal/machine")
+		"github.com/understudy-rpc/understudy/replica/internal/executor")
 	c.Env = append(os.Environ(), "UNDERSTUDY_WITHOUT="+rule)
 	out, _ := c.CombinedOutput()
 	failed, what := strings.Contains(string(out), "--- FAIL: "+test), "NOT CAUGHT: "+string(out)

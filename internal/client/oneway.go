@@ -1,0 +1,340 @@
+package client
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+const (
+	// maxOneWayCalls and maxOneWayBytes bound the queue, including the calls in flight. An empty
+	// queue accepts a call of any size.
+	maxOneWayCalls = 8192
+	maxOneWayBytes = 16 << 20
+	// maxOneWayWindow bounds the calls in flight. It leaves a part of maxFlying to other calls.
+	maxOneWayWindow = 512
+	// firstSessionTimeout limits how long the first one-way calls wait for the client to connect.
+	firstSessionTimeout = time.Second
+)
+
+// oneWayQueue holds the one-way calls (¶45) that were accepted and have not finished.
+//
+// Calls are pipelined. They enter a session in queue order, and each attempt names its predecessor,
+// which the primary orders first. A failed attempt cancels the attempts behind it and shrinks the
+// window to one call, so an unavailable group receives retries of the oldest call only. Each
+// executed call widens the window by one, or fully if it empties the queue.
+type oneWayQueue struct {
+	admission chan struct{} // semaphore that keeps small calls from starving a large one
+
+	calls    []*OneWay // oldest first
+	bytes    int
+	window   int           // only calls[:window] may start an attempt
+	accepted uint64        // number of the newest call
+	progress chan struct{} // closed when a call finishes; nil without a waiter
+
+	failed, reported uint64 // failed calls: all of them, and those that Flush has returned
+	lastErr          error  // of the most recent failure
+	loss             error  // data loss that may include finished calls, until Flush returns it
+
+	// expired is the last session that the group forgot, until its successor is open.
+	expired *session
+}
+
+// A OneWay is an entry of a Source's queue of one-way calls.
+type OneWay struct {
+	// Size is the number of bytes that the call counts against the queue's limit.
+	Size int
+	// Send runs once, in its own goroutine. It must pass the entry to Call in Request.OneWay, and
+	// then to Finish.
+	Send func()
+
+	number  uint64
+	started bool
+	call    *call         // nil until the call enters a session
+	wake    chan struct{} // signals that the call may be able to proceed
+
+	// Calls make their first attempt to enter a session in queue order, so that a call never has to
+	// wait only because its goroutine ran before its predecessor's.
+	tried, predecessorTried chan struct{}
+	markTried               func()
+}
+
+// AwaitFirstSession gives a new client time to connect before it accepts its first one-way call,
+// because Close can deliver only calls that were already sent. It uses at most half of the time
+// that ctx has left, and does not wait once a call has been accepted.
+func (src *Source) AwaitFirstSession(ctx context.Context) {
+	src.mu.Lock()
+	accepted, begun := src.oneWay.accepted, src.session.begun
+	src.mu.Unlock()
+	if accepted > 0 {
+		return
+	}
+	timeout := firstSessionTimeout
+	if deadline, ok := ctx.Deadline(); ok {
+		timeout = min(timeout, time.Until(deadline)/2)
+	}
+	select {
+	case <-begun:
+	case <-time.After(timeout):
+	case <-ctx.Done():
+	case <-src.ctx.Done():
+	}
+}
+
+// Enqueue appends a one-way call to the queue, and reports whether it started Send at once. It
+// blocks while the queue is full. After an error the call is never sent.
+func (src *Source) Enqueue(ctx context.Context, o *OneWay) (started bool, err error) {
+	const full = "the queue of one-way calls is full; "
+	q := &src.oneWay
+	select {
+	case q.admission <- struct{}{}:
+		defer func() { <-q.admission }()
+	case <-ctx.Done():
+		return false, errEnded(false, full+src.why())
+	}
+	src.mu.Lock()
+	defer src.mu.Unlock()
+	fits := src.awaitOneWay(ctx, func() bool {
+		return len(q.calls) == 0 || len(q.calls) < maxOneWayCalls && q.bytes+o.Size <= maxOneWayBytes
+	})
+	switch {
+	case src.ctx.Err() != nil:
+		return false, ErrClosed
+	case src.group.over != nil:
+		return false, src.group.over
+	case !fits:
+		return false, errEnded(false, full+src.problem())
+	}
+	o.tried = make(chan struct{})
+	o.markTried = sync.OnceFunc(func() { close(o.tried) })
+	if n := len(q.calls); n > 0 {
+		o.predecessorTried = q.calls[n-1].tried
+	}
+	q.accepted++
+	o.number, o.wake = q.accepted, make(chan struct{}, 1)
+	q.calls, q.bytes = append(q.calls, o), q.bytes+o.Size
+	q.resume(len(q.calls) - 1)
+	return o.started, nil
+}
+
+// Finish removes a call from the queue. A non-nil err is counted, and reported by Flush.
+func (src *Source) Finish(o *OneWay, err error) {
+	src.mu.Lock()
+	defer src.mu.Unlock()
+	q := &src.oneWay
+	o.markTried()
+	if err != nil {
+		q.failed, q.lastErr = q.failed+1, err
+	}
+	if k := o.call; k != nil && k.reply.header != nil && k.reply.header.OrderNum > 0 {
+		q.window = min(q.window+1, maxOneWayWindow)
+		if len(q.calls) == 1 {
+			q.window = maxOneWayWindow
+		}
+	} else if k != nil {
+		q.stall(o)
+	}
+	i := q.index(o)
+	copy(q.calls[1:], q.calls[:i])
+	q.calls[0] = nil
+	q.calls, q.bytes = q.calls[1:], q.bytes-o.Size
+	// The successor has a new predecessor, and up to two calls have moved into the window.
+	q.resume(i)
+	q.resume(q.window - 2)
+	q.resume(q.window - 1)
+	if q.progress != nil {
+		close(q.progress)
+		q.progress = nil
+	}
+}
+
+// Flush waits for the one-way calls accepted so far. It returns the number of failures that had not
+// been reported when it started, and the most recent one. With a count of zero, an error is the end
+// of ctx or a loss of data.
+func (src *Source) Flush(ctx context.Context) (failed int, err error) {
+	src.mu.Lock()
+	defer src.mu.Unlock()
+	q := &src.oneWay
+	reported := q.reported
+	if !src.drainOneWay(ctx) {
+		return 0, errEnded(true, fmt.Sprintf("%d one-way calls remain queued; %s", len(q.calls), src.problem()))
+	}
+	failed, q.reported = int(q.failed-reported), q.failed
+	if err, q.loss = q.loss, nil; err == nil && failed > 0 {
+		err = q.lastErr
+	}
+	return failed, err
+}
+
+// Drain waits like Flush, but leaves failures unreported.
+func (src *Source) Drain(ctx context.Context) {
+	src.mu.Lock()
+	defer src.mu.Unlock()
+	src.drainOneWay(ctx)
+}
+
+// drainOneWay reports whether the calls accepted so far finished before ctx ended.
+func (src *Source) drainOneWay(ctx context.Context) bool {
+	q := &src.oneWay
+	last := q.accepted
+	return src.awaitOneWay(ctx, func() bool { return len(q.calls) == 0 || q.calls[0].number > last })
+}
+
+// awaitOneWay reports whether done became true before ctx ended. It releases mu while it waits.
+func (src *Source) awaitOneWay(ctx context.Context, done func() bool) bool {
+	q := &src.oneWay
+	for !done() {
+		if ctx.Err() != nil {
+			return false
+		}
+		if q.progress == nil {
+			q.progress = make(chan struct{})
+		}
+		progress := q.progress
+		src.mu.Unlock()
+		select {
+		case <-progress:
+		case <-ctx.Done():
+		}
+		src.mu.Lock()
+	}
+	return true
+}
+
+// index returns the position of a started call, which is below maxOneWayWindow.
+func (q *oneWayQueue) index(o *OneWay) int { return slices.Index(q.calls, o) }
+
+// resume starts or wakes the call at position i, if the window contains one there.
+func (q *oneWayQueue) resume(i int) {
+	if i < 0 || i >= min(q.window, len(q.calls)) {
+		return
+	}
+	if o := q.calls[i]; o.started {
+		notify(o.wake)
+	} else {
+		o.started = true
+		go o.Send()
+	}
+}
+
+// stall shrinks the window and cancels the attempts that wait for o at the primary.
+func (q *oneWayQueue) stall(o *OneWay) {
+	q.window = 1
+	for _, next := range q.calls[q.index(o)+1:] {
+		if next.call == nil {
+			return
+		}
+		next.call.stop()
+	}
+}
+
+// admitOneWay is admit for a one-way call. The call waits while the group is down or rejects the
+// client, and leaves a pending DataLoss error to a call that has a caller.
+func (src *Source) admitOneWay(size int) (until entrance, err error) {
+	if src.group.over != nil {
+		return until, src.group.over
+	}
+	return entrance{opens: src.session.begun, changed: src.changed}, src.checkSize(size)
+}
+
+// mayEnter reports whether o may take the next seqNum of s.
+func (q *oneWayQueue) mayEnter(o *OneWay, s *session) bool {
+	i := q.index(o)
+	return i == 0 || i < q.window && q.calls[i-1].call != nil && q.calls[i-1].call.session == s
+}
+
+// bind records that a one-way call has entered a session, so that its successor can follow.
+func (q *oneWayQueue) bind(k *call) {
+	k.OneWay.call = k
+	q.resume(q.index(k.OneWay) + 1)
+}
+
+// recordLoss keeps a loss of data for Flush, if it can have affected a one-way call.
+func (q *oneWayQueue) recordLoss(err error) {
+	if q.accepted > 0 {
+		q.loss = err
+	}
+}
+
+// predecessor returns the distance in seqNums to the call that must be ordered before k, or 0.
+func (k *call) predecessor() uint64 {
+	if k.OneWay == nil {
+		return 0
+	}
+	q := &k.session.of.oneWay
+	if i := q.index(k.OneWay); i > 0 {
+		if d := k.seqNum - q.calls[i-1].call.seqNum; d < k.outstanding { // otherwise it has ended
+			return d
+		}
+	}
+	return 0
+}
+
+// retriesAfter reports whether k is a one-way call and the primary's rejection may be temporary.
+func (k *call) retriesAfter(f Failure) bool {
+	return k.OneWay != nil && f != FailureOther && len(k.Message) <= wire.MaxMessage
+}
+
+// awaitWindow holds a one-way call whose attempt failed until it may retry, and reports whether it
+// had to wait.
+func (k *call) awaitWindow() (v verdict, held bool) {
+	src := k.session.of
+	q := &src.oneWay
+	src.mu.Lock()
+	defer src.mu.Unlock()
+	q.stall(k.OneWay)
+	for ; ; held = true {
+		// A call that may have crashed primaries runs alone, so it cannot precede its predecessors.
+		if i := q.index(k.OneWay); i == 0 || i < q.window && len(k.deaths) < 2 {
+			return verdictRetry, held
+		}
+		if !src.awaitSignal(k.OneWay.wake) {
+			return verdictEnded, held
+		}
+	}
+}
+
+// resolveExpired decides a one-way call with an unknown outcome if its session has expired. The
+// primary that opens the next session reports which calls of the expired one were ordered.
+func (k *call) resolveExpired() verdict {
+	s := k.session
+	src := s.of
+	src.mu.Lock()
+	defer src.mu.Unlock()
+	for src.oneWay.expired == s && src.group.over == nil {
+		if !src.awaitSignal(src.changed) {
+			return verdictEnded
+		}
+	}
+	switch {
+	case s.outcome == nil || k.seqNum <= s.outcome.GetAnsweredUpTo():
+		return verdictUnknown
+	case !wasOrdered(s.outcome, k.seqNum):
+		return verdictMove
+	}
+	k.reply = reply{}
+	k.leave(endAccepted)
+	return verdictAccept
+}
+
+// wasOrdered reports whether e lists seqNum, which is above its low-water mark.
+func wasOrdered(e *pb.ExpiredSession, seqNum uint64) bool {
+	i := seqNum - e.GetAnsweredUpTo() - 1
+	return i/8 < uint64(len(e.GetOrdered())) && e.GetOrdered()[i/8]&(1<<(i%8)) != 0
+}
+
+// awaitSignal releases mu until c is ready. It returns false if the Source has ended.
+func (src *Source) awaitSignal(c <-chan struct{}) bool {
+	src.mu.Unlock()
+	defer src.mu.Lock()
+	select {
+	case <-c:
+	case <-src.ctx.Done():
+	}
+	return src.ctx.Err() == nil
+}

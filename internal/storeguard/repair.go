@@ -1,0 +1,94 @@
+package storeguard
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/understudy-rpc/understudy/election"
+)
+
+// A Claim is a primary's own knowledge of the group's record.
+type Claim struct {
+	Epoch uint64
+	// ElectionFence is the group's fence at the start of the epoch.
+	ElectionFence int64
+	// InSync lists the primary and the backups that hold every acknowledged write.
+	InSync []election.Member
+	// Revision is the highest store revision that any of the replicas has seen.
+	Revision int64
+}
+
+// ErrDiverged means that the group was changed independently in two copies of the store.
+var ErrDiverged = errors.New("election: the group was changed independently in two copies of the store")
+
+// Reassert overwrites stale, an outdated record that was read from the underlying store, with the
+// primary's claim. The caller must have established that no member of its epoch has seen a later
+// one. Reassert refuses a record that is not an ancestor of the claim, because another primary may
+// have acknowledged writes under it.
+func (t *Store) Reassert(ctx context.Context, stale election.State, c Claim) error {
+	want, err := t.planRepair(stale, c)
+	if err != nil {
+		return err
+	}
+	return t.write(ctx, "repair", want, func() error { return t.Election.Repair(ctx, stale, want) })
+}
+
+// planRepair returns the record that replaces stale.
+func (t *Store) planRepair(stale election.State, c Claim) (election.State, error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	want := t.newest
+	// A fence that this primary has neither read nor written is another primary's. Either of the
+	// two may be the product of a restored store. This one wins only if the operator has chosen it,
+	// by putting its epoch back after a rollback.
+	foreignFence := t.known.Fence > want.Fence && t.wroteAfter < want.Fence
+	chosen := t.rolledBackEpoch == c.Epoch && stale.Epoch == c.Epoch
+	switch latest := max(t.known.Epoch, stale.Epoch); {
+	case latest > c.Epoch || want.Epoch != c.Epoch:
+		return want, fmt.Errorf("election: epoch %d was superseded by epoch %d", c.Epoch, latest)
+	case stale.Epoch < c.Epoch && stale.Fence > c.ElectionFence,
+		stale.Epoch == c.Epoch && stale.Primary != want.Primary,
+		foreignFence && !chosen:
+		return want, ErrDiverged
+	}
+	want.InSync = c.InSync
+	want.Revision = max(stale.Revision, t.known.Revision, t.known.Fence, c.Revision)
+	return want, nil
+}
+
+// write runs a transaction that moves the fence above the revision of before. It records that
+// lower bound at once, because the store may be rolled back before it can be read again.
+func (t *Store) write(ctx context.Context, op string, before election.State, transaction func() error) error {
+	err := transaction()
+	if err == nil || election.IsUnknown(err) {
+		t.mu.Lock()
+		t.wroteAfter = max(t.wroteAfter, before.Revision)
+		t.mu.Unlock()
+	}
+	if err == nil {
+		t.Learn(Mark{Group: before.Group.ID, Fence: before.Revision + 1})
+	}
+	return t.confirm(ctx, op, err)
+}
+
+// compareEpochs looks for signs of a rollback in s, which was read after before was known.
+func (t *Store) compareEpochs(before Mark, s election.State) {
+	t.mu.Lock()
+	last, diverged := t.newest, false
+	switch {
+	case s.Group.ID != last.Group.ID || s.Primary.IsZero():
+	case s.Epoch < last.Epoch && before.Epoch == last.Epoch:
+		t.rolledBackEpoch = last.Epoch
+	case s.Epoch > last.Epoch && s.Epoch != t.divergedEpoch:
+		// In a single history an election follows, and includes, every change of the epoch before.
+		if diverged = s.Fence < last.Fence || int64(s.Epoch) <= last.Fence; diverged {
+			t.divergedEpoch = s.Epoch
+		}
+	}
+	t.mu.Unlock()
+	if diverged && t.OnDiverged != nil {
+		t.OnDiverged(fmt.Errorf("%w: by %v in epoch %d and by %v in epoch %d", ErrDiverged,
+			last.Primary, last.Epoch, s.Primary, s.Epoch))
+	}
+}

@@ -1,0 +1,59 @@
+package storeguard_test
+
+import (
+	"context"
+	"errors"
+	"testing"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/memory"
+	"github.com/understudy-rpc/understudy/internal/storeguard"
+)
+
+// forgetfulStore is rolled back immediately after each eviction.
+type forgetfulStore struct {
+	election.Election
+	store *memory.Store
+}
+
+func (f forgetfulStore) RemoveInSync(ctx context.Context, epoch uint64, m election.Member) error {
+	defer f.store.Restore(f.store.Backup())
+	return f.Election.RemoveInSync(ctx, epoch, m)
+}
+
+func TestRollbackOfUnreadWriteIsDetected(t *testing.T) {
+	t.Parallel()
+	store := memory.NewStore()
+	client, epoch := group(t, store)
+	trusted := storeguard.New(forgetfulStore{client, store})
+	if err := trusted.RemoveInSync(t.Context(), epoch, member("b")); !election.IsUnknown(err) {
+		t.Fatalf("RemoveInSync = %v, but the replica can still be elected", err)
+	}
+	stale := store.State("g")
+	if err := trusted.Reassert(t.Context(), stale, storeguard.Claim{Epoch: epoch, InSync: stale.InSync}); err != nil {
+		t.Errorf("Reassert = %v", err)
+	}
+}
+
+func TestReassertRefusesAnotherHistory(t *testing.T) {
+	t.Parallel()
+	for name, diverge := range map[string]func(*storeguard.Store, *election.State){
+		"the predecessor wrote after the election": func(_ *storeguard.Store, s *election.State) { s.Epoch--; s.Fence++ },
+		"another primary has the same epoch":       func(_ *storeguard.Store, s *election.State) { s.Primary = member("b") },
+		"the election missed an eviction": func(trusted *storeguard.Store, s *election.State) {
+			trusted.Learn(storeguard.Mark{Group: s.Group.ID, Epoch: s.Epoch - 1, Fence: s.Fence + 1})
+		},
+	} {
+		client, epoch := group(t, memory.NewStore())
+		trusted := storeguard.New(client)
+		s, err := trusted.Read(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		claim := storeguard.Claim{Epoch: epoch, ElectionFence: s.Fence, InSync: s.InSync}
+		diverge(trusted, &s)
+		if err := trusted.Reassert(t.Context(), s, claim); !errors.Is(err, storeguard.ErrDiverged) {
+			t.Errorf("%s: Reassert = %v", name, err)
+		}
+	}
+}

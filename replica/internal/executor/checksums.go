@@ -1,0 +1,196 @@
+package executor
+
+import (
+	"slices"
+	"sync"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+)
+
+// A checksum summarizes the output of one log entry, so that a later replay can be verified. The
+// high 32 bits cover messages and status codes. The low 32 bits cover the same, but ignore the
+// order of the bytes in a message. Error text and metadata are excluded because they vary between
+// compatible builds. Journals store checksums: changing their definition changes the disk format.
+const (
+	// NoChecksum marks an entry whose checksum is unknown.
+	NoChecksum uint64 = 0
+	// deferredChecksum marks an entry whose output depends on the results of side effects. The
+	// checksum belongs to the last of those results, so that a failover loses both or neither.
+	deferredChecksum uint64 = 2
+)
+
+// Reordered reports whether the outputs behind two checksums differ only in the order of their
+// bytes, as two listings of the same map do.
+func Reordered(a, b uint64) bool { return uint32(a) == uint32(b) }
+
+// Result describes the output of a replayed entry.
+type Result struct {
+	OrderNum orderstate.OrderNum
+	Method   string // empty if the entry ran no method
+	Checksum uint64
+	Failed   bool   // a handler returned an error
+	Defect   string // if not empty, why the replay cannot match, whatever the checksum
+}
+
+// output accumulates the checksum of the current turn.
+type output struct {
+	exact, unordered uint32
+	aborted          bool // the library or an operator ended the call, so an error is expected
+	failed           bool
+	defect           string
+}
+
+// add adds a message, given its CRC, and the status code that accompanies it.
+func (o *output) add(crc uint32, message []byte, code uint32) {
+	const spread = 0x9e3779b1 // keeps a change of code from offsetting a change of length
+	o.failed = o.failed || code != 0
+	o.exact += crc + code*spread
+	sum := uint32(len(message)) + code*spread
+	t, m := castagnoli, message
+	for ; len(m) >= 8; m = m[8:] { // unrolled, because every reply passes through here
+		sum += t[m[0]] + t[m[1]] + t[m[2]] + t[m[3]] + t[m[4]] + t[m[5]] + t[m[6]] + t[m[7]]
+	}
+	for _, b := range m {
+		sum += t[b]
+	}
+	o.unordered += sum
+}
+
+// checksum is always odd, which distinguishes it from the markers.
+func (o *output) checksum() uint64 { return uint64(o.exact)<<32 | uint64(o.unordered<<1|1) }
+
+// endTurn completes the digest and the checksum of entry k. The checksum is recorded if this
+// replica accepted the entry as primary, and verified otherwise. Verification precedes any change
+// of Executed, so a mismatch is known before the state can be served or copied.
+func (m *Machine) endTurn(k orderstate.OrderNum, method *string) {
+	out := m.Digests.output
+	m.Digests.output = output{}
+	r := Result{OrderNum: k, Checksum: out.checksum(), Failed: out.failed && !out.aborted, Defect: out.defect}
+	if method != nil {
+		r.Method = *method
+	}
+	if last := m.outside.last; last > k {
+		m.report(Result{OrderNum: k, Method: r.Method, Checksum: deferredChecksum})
+		r.OrderNum = last
+	}
+	if r.OrderNum > m.reported { // several stream aborts can precede the same effect result
+		m.reported = r.OrderNum
+		m.report(r)
+	}
+	m.Digests.ends(k, method)
+}
+
+// endedWithoutEffect reports whether the primary completed the current turn of r without a further
+// side effect. The replay must then neither wait for a result nor perform the effect.
+func (out *outside) endedWithoutEffect(r *replayState) bool {
+	e := &(*r.turns)[r.present]
+	if n := len(e.learnt); n > 0 {
+		e = &e.learnt[n-1]
+	}
+	sum := out.checksums.Get(e.OrderNum)
+	return sum != NoChecksum && sum != deferredChecksum
+}
+
+func (m *Machine) report(r Result) {
+	switch {
+	case m.outside.interrupted: // no other replica would produce this output
+	case m.outside.replay == nil:
+		m.Checksums.Put(r.OrderNum, r.Checksum)
+	case m.Verify != nil:
+		m.Verify(r)
+	}
+}
+
+// ChecksumLog holds the checksums that primaries computed for a range of entries. It is safe for
+// concurrent use.
+type ChecksumLog struct {
+	mu     sync.Mutex
+	base   orderstate.OrderNum // values[0] belongs to entry base+1
+	values []uint64
+}
+
+// checksumSlack is how many checksums outlive their entries. An entry can leave the log before its
+// checksum has been sent or journaled.
+const checksumSlack = 1 << 13
+
+func (l *ChecksumLog) last() orderstate.OrderNum { return l.base + orderstate.OrderNum(len(l.values)) }
+
+// Last returns the order number at which the log ends.
+func (l *ChecksumLog) Last() orderstate.OrderNum {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.last()
+}
+
+// maxGap is the largest gap that Put fills: twice the entries that a replica's log can hold.
+const maxGap = 1 << 19
+
+// Put stores the checksums of consecutive entries. It never replaces a known checksum.
+func (l *ChecksumLog) Put(first orderstate.OrderNum, values ...uint64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for i, v := range values {
+		k := first + orderstate.OrderNum(i)
+		if k <= l.base {
+			continue
+		}
+		if k > l.last() && k-l.last() > maxGap {
+			l.base, l.values = k-1, nil
+		}
+		for l.last() < k {
+			l.values = append(l.values, NoChecksum)
+		}
+		if p := &l.values[k-l.base-1]; *p == NoChecksum {
+			*p = v
+		}
+	}
+}
+
+// Get returns the checksum of entry k, or NoChecksum.
+func (l *ChecksumLog) Get(k orderstate.OrderNum) uint64 {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if k <= l.base || k > l.last() {
+		return NoChecksum
+	}
+	return l.values[k-l.base-1]
+}
+
+// Range returns a copy of at most limit checksums of the entries in (after, upTo], and the order
+// number of the first.
+func (l *ChecksumLog) Range(after, upTo orderstate.OrderNum, limit int) (orderstate.OrderNum, []uint64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	after, upTo = max(after, l.base), min(upTo, l.last())
+	if after >= upTo {
+		return after + 1, nil
+	}
+	values := l.values[after-l.base : upTo-l.base]
+	return after + 1, slices.Clone(values[:min(len(values), limit)])
+}
+
+// Reset empties the log, which then continues after entry k.
+func (l *ChecksumLog) Reset(k orderstate.OrderNum) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.base, l.values = k, nil
+}
+
+// Truncate removes the checksums of the entries after k.
+func (l *ChecksumLog) Truncate(k orderstate.OrderNum) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if k < l.last() {
+		l.values = l.values[:max(k, l.base)-l.base]
+	}
+}
+
+// Compact removes the checksums that precede entry k by more than checksumSlack.
+func (l *ChecksumLog) Compact(k orderstate.OrderNum) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if k >= l.base+2*checksumSlack {
+		k -= checksumSlack
+		l.base, l.values = k, slices.Delete(l.values, 0, int(min(k, l.last())-l.base))
+	}
+}

@@ -1,0 +1,77 @@
+package executor
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// Fingerprint is the state that determines future turns, captured for comparison with another
+// replica: the service's snapshot, timers, sessions at other groups, and open streaming calls. It
+// excludes past replies. Unlike a Snapshot, it can be taken while any streaming call is open.
+type Fingerprint struct {
+	Executed orderstate.OrderNum // the last entry that the state includes
+	Digest   uint64              // the sum of the reply digests up to Executed
+
+	app     *App
+	timers  []*pb.Timer
+	library []byte // sessions and streaming calls
+	write   func(io.Writer) error
+}
+
+// Fingerprint captures the current state. The caller must hold the turn.
+func (m *Machine) Fingerprint() (f *Fingerprint, err error) {
+	_, sums := m.Digests.Newest(false, nil)
+	f = &Fingerprint{Executed: m.Executed(), Digest: sums[0], app: m.app, timers: slices.Clone(m.outside.timers.all)}
+	for _, name := range slices.Sorted(maps.Keys(m.outside.at)) {
+		f.library = fmt.Appendln(f.library, name, m.outside.at[name].Number, m.outside.at[name].Calls)
+	}
+	for _, st := range m.streams.all() {
+		if st.out.hasEnded() {
+			continue
+		}
+		var local []byte
+		if st.again.local != nil {
+			local, _ = Marshal(st.again.local) // a value that cannot be encoded is in no snapshot either
+			local = wire.Canonical(st.again.local, local)
+		}
+		f.library = fmt.Appendln(f.library, st.openedAt, len(st.in.queue), st.out.count(), sha256.Sum256(local))
+	}
+	f.write, err = m.app.snapshot()
+	return f, err
+}
+
+// Sum returns the SHA-256 hash of the state, and copies the hashed bytes to progress, whose error
+// aborts it. It must be called at most once, and may run concurrently with later turns.
+func (f *Fingerprint) Sum(progress io.Writer) ([]byte, error) {
+	h := sha256.New()
+	h.Write(f.library)
+	slices.SortFunc(f.timers, func(a, b *pb.Timer) int { return cmp.Compare(a.GetNumber(), b.GetNumber()) })
+	for _, t := range f.timers {
+		fmt.Fprintln(h, t.GetNumber(), t.GetAt(), t.GetMethod(), t.GetSession(), len(t.GetMessage()))
+		h.Write(t.GetMessage())
+	}
+	err := f.app.Apart(context.Background(), "writing a snapshot", func() error {
+		return f.write(io.MultiWriter(h, progress))
+	})
+	return h.Sum(nil), err
+}
+
+// AdoptDigest continues the sum of the reply digests from another replica's sum at the last
+// executed entry, so that earlier mismatches are not reported again. The caller must hold the turn.
+func (m *Machine) AdoptDigest(sum uint64) { m.Digests.begins(m.Executed(), digestOf(sum)) }
+
+// count returns the number of outputs that the call has produced.
+func (out *outbox) count() uint64 {
+	out.mu.Lock()
+	defer out.mu.Unlock()
+	return out.taken + uint64(len(out.outputs))
+}

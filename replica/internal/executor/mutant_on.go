@@ -1,0 +1,7 @@
+//go:build mutants
+
+package executor
+
+import "github.com/understudy-rpc/understudy/orderstate"
+
+func without(r rule) bool { return string(r) == orderstate.Without }

@@ -1,0 +1,132 @@
+package executor
+
+import (
+	"crypto/hmac"
+	"crypto/sha256"
+	"fmt"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// TaskKind is the origin of a Task.
+type TaskKind string
+
+// Timers and cleanups are not identified by the log entry that triggers them: if they crash the
+// primary before that entry is replicated, the next primary orders a different entry.
+const (
+	CallTask    TaskKind = "call"    // a logged request, or a logged message of a streaming call
+	TimerTask   TaskKind = "timer"   // the call that a timer makes
+	CleanupTask TaskKind = "cleanup" // the rest of a streaming handler after its call was aborted
+)
+
+// Task is user code that a replica runs again after a restart, without a client that retries. A
+// task that kills the process therefore causes a crash loop.
+type Task struct {
+	Kind   TaskKind
+	Method string
+	// OrderNum is that of the request, of the turn that scheduled the timer, or of the stream's
+	// opening.
+	OrderNum orderstate.OrderNum
+	Time     int64 // when a call was ordered, in microseconds since 1970
+
+	details [2]uint64 // distinguish tasks with the same order number
+	secret  []byte    // distinguishes groups
+}
+
+// ID returns the task's name, which is the same on all replicas: kind, order number and checksum,
+// as in "call-42-9f3a61c0". Because of the checksum a mistyped ID matches no task.
+func (t Task) ID() string {
+	mac := hmac.New(sha256.New, t.secret)
+	fmt.Fprintf(mac, "task %s %d %d", t.Kind, t.OrderNum, t.details)
+	return fmt.Sprintf("%s-%d-%x", t.Kind, t.OrderNum, mac.Sum(nil)[:4])
+}
+
+// Guard supervises tasks. The holder of the turn calls its methods.
+type Guard interface {
+	// Enter is called before a task, and returns false to skip it. It may block. A cleanup can
+	// start within another task, and replaces it as the current one.
+	Enter(Task) bool
+	// Leave is called when no task is running any more. It may be called without Enter.
+	Leave()
+}
+
+// SetGuard installs g before the first turn. By default every task runs.
+func (m *Machine) SetGuard(g Guard) { m.streams.guard = g }
+
+type noGuard struct{}
+
+func (noGuard) Enter(Task) bool { return true }
+func (noGuard) Leave()          {}
+
+var errSkipped = status.Error(codes.Aborted,
+	"understudy: an operator skipped this call because it crashed the replicas; its side effects may have happened")
+
+// admit asks the guard whether to run a task. If not, it steps over the numbers that the task may
+// have used outside the group before it crashed, so that later calls are not taken for duplicates.
+func (m *Machine) admit(t Task) bool {
+	if t.secret = m.secret; m.streams.guard.Enter(t) {
+		return true
+	}
+	for name, session := range m.outside.at {
+		session.Calls += turn.MostActs
+		m.outside.at[name] = session
+	}
+	m.outside.learnt = 0
+	m.Digests.asks(1) // a replica that ran the task reports a mismatch
+	return false
+}
+
+func (m *Machine) admitCall(o orderstate.OrderInfo, method string) bool {
+	return m.admit(Task{Kind: CallTask, Method: method, OrderNum: o.OrderNum, Time: o.Time,
+		details: [2]uint64{uint64(o.First), o.Digest}})
+}
+
+func (m *Machine) admitTimer(t *pb.Timer) bool {
+	return m.admit(Task{Kind: TimerTask, Method: t.GetMethod(), OrderNum: orderstate.OrderNum(t.GetScheduledBy()),
+		details: [2]uint64{t.GetNumber(), uint64(t.GetAt())}})
+}
+
+// replayInput is streams.deliver under the guard. Skipping a message aborts its streaming call, and
+// the handler cleans up as usual. After a skipped opening the handler never starts.
+func (m *Machine) replayInput(method *Method, o orderstate.OrderInfo, payload []byte) *Stream {
+	st := m.streams.deliver(method, o, payload) // runs no user code yet
+	if st == nil || m.admitCall(o, st.Method.Name) {
+		return st
+	}
+	m.streams.place.SkipEffects()
+	m.Digests.output.aborted = true
+	if st.breaks(errSkipped); st.openedAt == o.OrderNum {
+		st.abandon()
+	}
+	return st
+}
+
+// admitCleanup consults the guard when the handler of an aborted call is first about to resume.
+func (m *Machine) admitCleanup(c *coroutine) {
+	st, ok := c.of.(*Stream)
+	if !ok || st.broken == nil || st.cleaning || st.out.hasEnded() {
+		return
+	}
+	st.cleaning = true
+	if !m.admit(Task{Kind: CleanupTask, Method: st.Method.Name, OrderNum: st.openedAt,
+		details: [2]uint64{uint64(st.ID.Session), uint64(st.ID.SeqNum)}}) {
+		m.streams.place.SkipEffects()
+		m.streams.skippedAt = m.streams.place.Now().UnixMicro()
+		st.abandon()
+	}
+}
+
+// abandon ends an aborted call without resuming its handler. Goroutines that have started stay
+// parked until the process exits, because ending them would run their deferred functions.
+func (st *Stream) abandon() {
+	for _, c := range st.threads {
+		c.begins, c.over = nil, true
+		c.gone.Store(true)
+	}
+	handler{st}.ends(errSkipped)
+}

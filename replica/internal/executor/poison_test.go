@@ -1,0 +1,60 @@
+package executor
+
+import (
+	"slices"
+	"testing"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy/orderstate"
+)
+
+// skipGuard skips the task of each kind that has the given order number.
+type skipGuard map[TaskKind]orderstate.OrderNum
+
+func (g skipGuard) Enter(t Task) bool { return g[t.Kind] != t.OrderNum }
+func (skipGuard) Leave()              {}
+
+func TestSkipInStreamingCall(t *testing.T) {
+	handler := func(r *room, stream grpc.ServerStream) error {
+		r.lines = append(r.lines, "start")
+		defer func() { r.lines = append(r.lines, "cleanup") }()
+		for m := new(wrapperspb.StringValue); ; r.lines = append(r.lines, m.Value) {
+			if err := stream.RecvMsg(m); err != nil {
+				return err
+			}
+		}
+	}
+	primary := talks(t, true, handler)
+	id := primary.opens(1, "") // order number 3
+	primary.says(id, "message")
+	primary.ends(id, orderstate.Break)
+
+	for _, tc := range []struct {
+		name  string
+		skip  skipGuard
+		lines []string
+		code  string
+	}{
+		{"opening", skipGuard{CallTask: 3}, nil, "Aborted"},
+		{"message", skipGuard{CallTask: 4}, []string{"start", "cleanup"}, "Aborted"},
+		{"cleanup", skipGuard{CleanupTask: 3}, []string{"start", "message"}, "Canceled"},
+		{"message and cleanup", skipGuard{CallTask: 4, CleanupTask: 3}, []string{"start"}, "Aborted"},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			s := talks(t, true, handler)
+			s.SetGuard(tc.skip)
+			for turns := slices.Clone(primary.ordered); len(turns) > 0; {
+				s.Replay(t.Context(), &turns, func([]Entry) {})
+			}
+			if method, _ := s.Stays(); method != "" {
+				t.Error("the call still prevents snapshots")
+			}
+			s.Unwind()
+			if code := s.hears(id); code != tc.code || !slices.Equal(s.room.lines, tc.lines) {
+				t.Errorf("the call ended with %s after %q, want %s after %q", code, s.room.lines, tc.code, tc.lines)
+			}
+		})
+	}
+}

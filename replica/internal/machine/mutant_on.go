@@ -1,7 +1,0 @@
-//go:build mutants
-
-package machine
-
-import "github.com/understudy-rpc/understudy/orderstate"
-
-func without(r rule) bool { return string(r) == orderstate.Without }
