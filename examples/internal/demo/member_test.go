@@ -28,7 +28,8 @@ func TestMain(m *testing.M) {
 			os.Exit(playClient(os.Args[2:]))
 		}
 	}
-	goleak.VerifyTestMain(m, goleak.IgnoreTopFunction("github.com/understudy-rpc/understudy/internal/testutil/process.startAll"))
+	goleak.VerifyTestMain(m,
+		goleak.IgnoreTopFunction("github.com/understudy-rpc/understudy/internal/testutil/process.startAll"))
 }
 
 // playChild answers doStatus, says one event unasked, and fails when it is told to.
