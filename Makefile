@@ -106,7 +106,7 @@ monitoring: ## test the alerts and the dashboard in docs/monitoring; the first b
 	cd tools/monitoring && go vet ./... && go test -count=1 ./...
 
 flips: ## test the disk journal against every power failure, I/O error and bit flip (10 minutes)
-	cd journal/disk && UNDERSTUDY_EVERY=1 go test -timeout 60m -v -run 'PowerCut|Fails|Flipped' .
+	cd journal/disk && UNDERSTUDY_EVERY=1 go test -timeout 60m -v -run 'PowerLoss|FailedOperation|Fails|Flipped' .
 
 conformance: ## run the Connect conformance suite against a replicated service (2 minutes)
 	@test/conformance/run.sh $(BUF)

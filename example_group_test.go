@@ -21,10 +21,10 @@ type group struct {
 }
 
 // join starts a replica, and returns when it is ready.
-func (g group) join(name string) (leave func()) {
+func (g group) join(name string) (stopReplica func()) {
 	ctx := context.Background()
-	r, err := replica.Join(ctx, "etcd:///example", replica.Stateless(), replica.Name(name),
-		replica.Store(g.etcd.Client("example")))
+	r, err := replica.New(ctx, "etcd:///example", replica.Stateless(), replica.WithName(name),
+		replica.WithElection(g.etcd.Client("example")))
 	must(err)
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)
 	g.register(r.Registrar(s))
@@ -41,7 +41,7 @@ func (g group) join(name string) (leave func()) {
 
 func (g group) dial() *grpc.ClientConn {
 	conn, err := grpc.NewClient("replicated:///example", append(interceptor.DialOptions(
-		transport.WithStore(g.etcd.Client("example"))), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+		transport.WithElection(g.etcd.Client("example"))), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 	must(err)
 	return conn
 }
@@ -49,10 +49,10 @@ func (g group) dial() *grpc.ClientConn {
 // serve runs a group of one replica.
 func serve(s *service) (client testpb.TestServiceClient, stop func()) {
 	g := group{memory.NewStore(), s.register}
-	leave, conn := g.join("alone"), g.dial()
+	stopReplica, conn := g.join("alone"), g.dial()
 	return testpb.NewTestServiceClient(conn), func() {
 		must(conn.Close())
-		leave()
+		stopReplica()
 	}
 }
 
@@ -62,7 +62,7 @@ type service struct {
 	ping   func(*testpb.PingRequest)
 	list   func(grpc.ServerStreamingServer[testpb.PingListResponse]) error
 	upload func(grpc.ClientStreamingServer[testpb.PingClientStreamRequest, testpb.PingClientStreamResponse]) error
-	talk   func(grpc.BidiStreamingServer[testpb.PingStreamRequest, testpb.PingStreamResponse]) error
+	chat   func(grpc.BidiStreamingServer[testpb.PingStreamRequest, testpb.PingStreamResponse]) error
 }
 
 func (s *service) register(to grpc.ServiceRegistrar) { testpb.RegisterTestServiceServer(to, s) }
@@ -87,7 +87,7 @@ func (s *service) PingClientStream(
 func (s *service) PingStream(
 	stream grpc.BidiStreamingServer[testpb.PingStreamRequest, testpb.PingStreamResponse],
 ) error {
-	return s.talk(stream)
+	return s.chat(stream)
 }
 
 func must(err error) {

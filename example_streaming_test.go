@@ -19,16 +19,16 @@ import (
 
 // One call waits for what others say.
 func ExampleWait() {
-	var said []string // the service's state
+	var messages []string // the service's state
 	client, stop := serve(&service{
-		ping: func(req *testpb.PingRequest) { said = append(said, req.GetValue()) },
+		ping: func(req *testpb.PingRequest) { messages = append(messages, req.GetValue()) },
 		list: func(stream grpc.ServerStreamingServer[testpb.PingListResponse]) error {
-			for heard := 0; ; heard++ {
-				err := understudy.Wait(stream.Context(), func() bool { return len(said) > heard })
+			for next := 0; ; next++ {
+				err := understudy.Wait(stream.Context(), func() bool { return len(messages) > next })
 				if err != nil {
 					return err // the client has gone
 				}
-				if err := stream.Send(&testpb.PingListResponse{Value: said[heard]}); err != nil {
+				if err := stream.Send(&testpb.PingListResponse{Value: messages[next]}); err != nil {
 					return err
 				}
 			}
@@ -43,8 +43,8 @@ func ExampleWait() {
 	for _, line := range []string{"hello", "is anybody there?"} {
 		_, err := client.Ping(ctx, &testpb.PingRequest{Value: line})
 		must(err)
-		heard, err := stream.Recv()
-		fmt.Println(heard.GetValue(), err)
+		next, err := stream.Recv()
+		fmt.Println(next.GetValue(), err)
 	}
 	// Output:
 	// hello <nil>
@@ -55,17 +55,17 @@ func ExampleWait() {
 // mutex.
 func ExampleGo() {
 	client, stop := serve(&service{
-		talk: func(stream grpc.BidiStreamingServer[testpb.PingStreamRequest, testpb.PingStreamResponse]) error {
-			var asked []string
-			over := false
-			answered := understudy.Go(stream.Context(), func(ctx context.Context) {
+		chat: func(stream grpc.BidiStreamingServer[testpb.PingStreamRequest, testpb.PingStreamResponse]) error {
+			var questions []string
+			closed := false
+			wait := understudy.Go(stream.Context(), func(ctx context.Context) {
 				for {
-					err := understudy.Wait(ctx, func() bool { return len(asked) > 0 || over })
-					if err != nil || len(asked) == 0 {
+					err := understudy.Wait(ctx, func() bool { return len(questions) > 0 || closed })
+					if err != nil || len(questions) == 0 {
 						return
 					}
-					answer := &testpb.PingStreamResponse{Value: asked[0] + " Yes."}
-					asked = asked[1:]
+					answer := &testpb.PingStreamResponse{Value: questions[0] + " Yes."}
+					questions = questions[1:]
 					if stream.Send(answer) != nil {
 						return
 					}
@@ -74,14 +74,14 @@ func ExampleGo() {
 			for {
 				question, err := stream.Recv()
 				if errors.Is(err, io.EOF) {
-					over = true
-					answered() // waits until the goroutine has returned
+					closed = true
+					wait() // waits until the goroutine has returned
 					return nil
 				}
 				if err != nil {
 					return err
 				}
-				asked = append(asked, question.GetValue())
+				questions = append(questions, question.GetValue())
 			}
 		},
 	})
@@ -107,12 +107,12 @@ func ExampleGo() {
 }
 
 // An upload goes on at a replica that has joined in the middle of it.
-func ExampleLocal() {
+func ExampleStreamState() {
 	s := &service{upload: func(
 		stream grpc.ClientStreamingServer[testpb.PingClientStreamRequest, testpb.PingClientStreamResponse],
 	) error {
 		received := new(testpb.PingClientStreamResponse)
-		understudy.Local(stream.Context(), received) // where another replica was, received has its count
+		understudy.StreamState(stream.Context(), received) // where another replica was, received has its count
 		for {
 			_, err := stream.Recv()
 			if errors.Is(err, io.EOF) {
@@ -125,7 +125,7 @@ func ExampleLocal() {
 		}
 	}}
 	g := group{memory.NewStore(), s.register}
-	leave := g.join("first")
+	stopReplica := g.join("first")
 	conn := g.dial()
 	defer conn.Close()
 
@@ -134,7 +134,7 @@ func ExampleLocal() {
 	must(stream.Send(new(testpb.PingClientStreamRequest)))
 	must(stream.Send(new(testpb.PingClientStreamRequest)))
 	defer g.join("second")()
-	leave()
+	stopReplica()
 	must(stream.Send(new(testpb.PingClientStreamRequest)))
 	reply, err := stream.CloseAndRecv()
 	fmt.Println(reply.GetCounter(), err)
@@ -144,19 +144,19 @@ func ExampleLocal() {
 // All who are there hear what one says.
 func ExampleStreamID() {
 	type guest = grpc.BidiStreamingServer[testpb.PingStreamRequest, testpb.PingStreamResponse]
-	there := map[uint64]guest{}
+	members := map[uint64]guest{}
 	client, stop := serve(&service{
-		talk: func(stream guest) error {
-			me := understudy.StreamID(stream.Context())
-			there[me] = stream
-			defer delete(there, me)
+		chat: func(stream guest) error {
+			self := understudy.StreamID(stream.Context())
+			members[self] = stream
+			defer delete(members, self)
 			for {
-				said, err := stream.Recv()
+				req, err := stream.Recv()
 				if err != nil {
 					return err
 				}
-				for _, id := range slices.Sorted(maps.Keys(there)) { // a map's own order differs on each replica
-					_ = there[id].Send(&testpb.PingStreamResponse{Value: said.GetValue()}) // who can't hear is told
+				for _, id := range slices.Sorted(maps.Keys(members)) { // a map's own order differs on each replica
+					_ = members[id].Send(&testpb.PingStreamResponse{Value: req.GetValue()}) // who can't hear is told
 				}
 			}
 		},
@@ -168,15 +168,15 @@ func ExampleStreamID() {
 	ann, err := client.PingStream(ctx)
 	must(err)
 	must(ann.Send(&testpb.PingStreamRequest{Value: "Ann is here"}))
-	heard, err := ann.Recv()
-	fmt.Println("Ann hears:", heard.GetValue(), err)
+	resp, err := ann.Recv()
+	fmt.Println("Ann hears:", resp.GetValue(), err)
 	bob, err := client.PingStream(ctx)
 	must(err)
 	must(bob.Send(&testpb.PingStreamRequest{Value: "So is Bob"}))
-	heard, err = ann.Recv()
-	fmt.Println("Ann hears:", heard.GetValue(), err)
-	heard, err = bob.Recv()
-	fmt.Println("Bob hears:", heard.GetValue(), err)
+	resp, err = ann.Recv()
+	fmt.Println("Ann hears:", resp.GetValue(), err)
+	resp, err = bob.Recv()
+	fmt.Println("Bob hears:", resp.GetValue(), err)
 	// Output:
 	// Ann hears: Ann is here <nil>
 	// Ann hears: So is Bob <nil>
@@ -185,7 +185,7 @@ func ExampleStreamID() {
 
 // A countdown is read-only: the primary alone runs it. When that one stops, the next one goes on
 // behind the last number that the client has.
-func ExampleLast() {
+func ExampleLastDelivered() {
 	type number = wrapperspb.Int32Value
 	liftOff := make(chan struct{}) // read-only handlers may wait for anything
 	// as generated: rpc Count(Int32Value) returns (stream Int32Value), with option
@@ -196,27 +196,27 @@ func ExampleLast() {
 			if err := stream.RecvMsg(from); err != nil {
 				return err
 			}
-			at := new(number)
-			if !understudy.Last(stream.Context(), at) {
-				at.Value = from.Value + 1
+			count := new(number)
+			if !understudy.LastDelivered(stream.Context(), count) {
+				count.Value = from.Value + 1
 			}
-			for at.Value > 0 {
-				if at.Value == 1 {
+			for count.Value > 0 {
+				if count.Value == 1 {
 					select {
 					case <-liftOff:
 					case <-stream.Context().Done():
 						return stream.Context().Err()
 					}
 				}
-				at.Value--
-				if err := stream.SendMsg(at); err != nil {
+				count.Value--
+				if err := stream.SendMsg(count); err != nil {
 					return err
 				}
 			}
 			return nil
 		}).ReadOnly())
 	g := group{memory.NewStore(), func(to grpc.ServiceRegistrar) { to.RegisterService(&countdown, struct{}{}) }}
-	leave := g.join("first")
+	stopReplica := g.join("first")
 	defer g.join("second")()
 	conn := g.dial()
 	defer conn.Close()
@@ -226,14 +226,14 @@ func ExampleLast() {
 	must(stream.SendMsg(wrapperspb.Int32(3)))
 	must(stream.CloseSend())
 	for {
-		at := new(number)
-		if err := stream.RecvMsg(at); err != nil {
+		count := new(number)
+		if err := stream.RecvMsg(count); err != nil {
 			fmt.Println(err)
 			return
 		}
-		fmt.Println(at.Value)
-		if at.Value == 1 {
-			leave()
+		fmt.Println(count.Value)
+		if count.Value == 1 {
+			stopReplica()
 			close(liftOff)
 		}
 	}

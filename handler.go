@@ -62,32 +62,32 @@ func Rand(ctx context.Context) *rand.Rand {
 // More than 64 KiB are the error ResourceExhausted, on every replica. A panic of f's is
 // Internal. A handler does one such thing at a time. Outside of a turn, and in a read-only method,
 // Once just calls f.
-func Once(ctx context.Context, f func(ctx context.Context) ([]byte, error)) ([]byte, error) {
+func SideEffect(ctx context.Context, f func(ctx context.Context) ([]byte, error)) ([]byte, error) {
 	t := turn.FromContext(ctx)
-	if t == nil || t.Outside == nil {
+	if t == nil || t.Effects == nil {
 		return f(ctx)
 	}
-	o, err := t.Act(&turn.Act{What: "understudy.Once", Asks: once, Most: 64 << 10,
-		Do: func(ctx context.Context, d turn.Doing) (o turn.Outcome) {
-			o.Message, o.Err = f(context.WithValue(ctx, callID{}, d.ID))
-			return o
+	result, err := t.Perform(&turn.Effect{Name: "understudy.Once", Digest: sideEffectDigest, MaxBytes: 64 << 10,
+		Do: func(ctx context.Context, info turn.EffectInfo) (result turn.EffectResult) {
+			result.Message, result.Err = f(context.WithValue(ctx, idempotencyKey{}, info.ID))
+			return result
 		}})
 	if err != nil {
 		return nil, err
 	}
-	return o.Message, o.Err
+	return result.Message, result.Err
 }
 
-var once = crc32.ChecksumIEEE([]byte("understudy.Once"))
+var sideEffectDigest = crc32.ChecksumIEEE([]byte("understudy.Once"))
 
-type callID struct{}
+type idempotencyKey struct{}
 
 // CallID names what a turn does outside its group, in the context that [Once] gives its function.
 // It is the same each time the function is called for this turn, whichever replica does it; and no
 // other turn has it, of any group. So it serves as the idempotency key of what is called. Elsewhere
 // it is empty.
-func CallID(ctx context.Context) string {
-	id, _ := ctx.Value(callID{}).(string)
+func IdempotencyKey(ctx context.Context) string {
+	id, _ := ctx.Value(idempotencyKey{}).(string)
 	return id
 }
 
@@ -107,16 +107,16 @@ func CallID(ctx context.Context) string {
 // at most, with 64 MiB together. One client's calls, and their timers in turn, may have half as
 // many as are left: a third, if nobody else has any. FailedPrecondition says that ctx isn't a
 // turn's: a read-only method's isn't.
-func At(ctx context.Context, t time.Time, method string, m proto.Message) error {
-	in := turn.FromContext(ctx)
-	if in == nil || in.Outside == nil {
+func Schedule(ctx context.Context, t time.Time, method string, m proto.Message) error {
+	current := turn.FromContext(ctx)
+	if current == nil || current.Effects == nil {
 		return status.Error(codes.FailedPrecondition, "understudy: At was called outside of a turn")
 	}
 	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
 	if err != nil {
 		return status.Errorf(codes.Internal, "understudy: At: marshalling the message: %v", err)
 	}
-	return in.Outside.At(in, t.UnixMicro(), method, b)
+	return current.Effects.Schedule(current, t.UnixMicro(), method, b)
 }
 
 // Wait lets a streaming handler wait until cond holds: a change of the service's state, which
@@ -150,8 +150,8 @@ func Go(ctx context.Context, f func(context.Context)) (wait func()) {
 	if s := streaming(ctx); s != nil {
 		return s.Go(func() { f(ctx) })
 	}
-	if t := turn.FromContext(ctx); t != nil && t.Outside != nil {
-		return t.Outside.Begin(t, func() { f(ctx) })
+	if t := turn.FromContext(ctx); t != nil && t.Effects != nil {
+		return t.Effects.Spawn(t, func() { f(ctx) })
 	}
 	done := make(chan struct{})
 	go func() {
@@ -185,9 +185,9 @@ func Go(ctx context.Context, f func(context.Context)) (wait func()) {
 // is with a message of more than 512 KiB.
 //
 // Outside of a streaming handler's turn it does nothing, and returns false.
-func Local(ctx context.Context, m proto.Message) (again bool) {
+func StreamState(ctx context.Context, m proto.Message) (resumed bool) {
 	if s := streaming(ctx); s != nil {
-		return s.Local(m)
+		return s.StreamState(m)
 	}
 	return false
 }
@@ -200,9 +200,9 @@ func Local(ctx context.Context, m proto.Message) (again bool) {
 // Call it once, before anything is sent. Without it the client is told Unavailable when the primary
 // dies, unless nothing had come yet. In other handlers it does nothing, and returns false: their
 // calls go on by themselves.
-func Last(ctx context.Context, m proto.Message) (again bool) {
+func LastDelivered(ctx context.Context, m proto.Message) (resumed bool) {
 	if s := streaming(ctx); s != nil {
-		return s.Last(m)
+		return s.LastDelivered(m)
 	}
 	return false
 }

@@ -70,7 +70,7 @@ func (a *adder) Add(ctx context.Context, r *counter.AddRequest) (*counter.AddRep
 // AddEach implements counter.StreamsServer. Its place is the same whenever it waits, so a replica
 // that joins can enter it again.
 func (a *adder) AddEach(stream grpc.BidiStreamingServer[counter.AddRequest, counter.AddReply]) error {
-	understudy.Local(stream.Context(), new(counter.AddReply))
+	understudy.StreamState(stream.Context(), new(counter.AddReply))
 	for {
 		r, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
@@ -87,7 +87,7 @@ func (a *adder) AddEach(stream grpc.BidiStreamingServer[counter.AddRequest, coun
 
 // Repeat implements counter.StreamsServer. It returns when its caller has gone.
 func (a *adder) Repeat(r *counter.AddRequest, stream grpc.ServerStreamingServer[counter.AddReply]) error {
-	understudy.Local(stream.Context(), new(counter.AddReply))
+	understudy.StreamState(stream.Context(), new(counter.AddReply))
 	for {
 		if err := stream.Send(&counter.AddReply{Value: a.value(r.GetKey()), Padding: r.GetPadding()}); err != nil {
 			return err

@@ -12,12 +12,12 @@ import (
 
 // child is a process that runs this program, or that of another revision, with a subcommand.
 type child struct {
-	*process.Partner[command, event]
+	*process.Child[command, event]
 }
 
 // startChild runs program with args; an empty program is this one.
 func startChild(program, name string, args ...string) (*child, error) {
-	p, err := process.Talk[command](process.Spec{Name: name, Program: program, Args: args}, func(event) {})
+	p, err := process.StartChild[command](process.Spec{Name: name, Program: program, Args: args}, func(event) {})
 	return &child{p}, err
 }
 
@@ -26,9 +26,9 @@ func startChild(program, name string, args ...string) (*child, error) {
 func (c *child) ask(ctx context.Context, cmd command, timeout time.Duration) (event, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("no answer within %v", timeout))
 	defer cancel()
-	e, err := c.Ask(ctx, cmd)
-	if errors.Is(err, process.ErrEnded) {
-		err = fmt.Errorf("%w: %w", err, c.Why())
+	e, err := c.Call(ctx, cmd)
+	if errors.Is(err, process.ErrExited) {
+		err = fmt.Errorf("%w: %w", err, c.ExitError())
 	}
 	return e, err
 }

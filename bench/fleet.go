@@ -168,7 +168,7 @@ func nameOf(i int) string { return string(rune('a' + i)) }
 func (f *fleet) stop() {
 	var stopping sync.WaitGroup
 	for _, p := range f.processes() {
-		stopping.Go(func() { p.End(stopGrace) })
+		stopping.Go(func() { p.Shutdown(stopGrace) })
 	}
 	stopping.Wait()
 	if f.folder != "" {
@@ -271,7 +271,7 @@ func (f *fleet) await(ctx context.Context, accept func(view) error) (view, error
 		for _, p := range f.servers {
 			select {
 			case <-p.Done:
-				return v, p.Why()
+				return v, p.ExitError()
 			default:
 			}
 		}

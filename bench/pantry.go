@@ -146,8 +146,8 @@ func pantryMain(args []string, in io.Reader, out, errOut io.Writer) error {
 	if err != nil {
 		return err
 	}
-	r, err := replica.Join(ctx, target, replica.State(p), replica.Name(name), replica.Level(understudy.Stable),
-		replica.Peers(others, nil, nil), replica.Logger(slog.New(slog.NewTextHandler(os.Stderr, nil))))
+	r, err := replica.New(ctx, target, replica.State(p), replica.WithName(name), replica.WithLevel(understudy.Stable),
+		replica.WithPeerListener(others, nil, nil), replica.WithLogger(slog.New(slog.NewTextHandler(os.Stderr, nil))))
 	if err != nil {
 		return err
 	}
@@ -162,8 +162,8 @@ func pantryMain(args []string, in io.Reader, out, errOut io.Writer) error {
 			return event{}, nil
 		case doStanding:
 			now := r.Status()
-			return event{Memory: uint64(now.Memory.Taken()), Server: &serverReport{Standing: standing{
-				Leads: now.Role == replica.Leading, Epoch: now.Epoch, Members: len(now.InSync)}}}, nil
+			return event{Memory: uint64(now.Memory.Used()), Server: &serverReport{Standing: standing{
+				Leads: now.Role == replica.RolePrimary, Epoch: now.Epoch, Members: len(now.InSync)}}}, nil
 		}
 		return event{}, process.Unknown(c)
 	}

@@ -176,8 +176,8 @@ func (s *soak) await(ctx context.Context, n int) error {
 			return nil
 		}
 		for _, r := range s.replicas {
-			if r.child != nil && r.child.Ended() {
-				return r.child.Why()
+			if r.child != nil && r.child.Exited() {
+				return r.child.ExitError()
 			}
 		}
 		select {
@@ -265,7 +265,7 @@ func (s *soak) cycle(ctx context.Context, ends time.Time) error {
 	if err := s.await(ctx, 4); err != nil {
 		return err
 	}
-	joiner.child.End(askTimeout)
+	joiner.child.Shutdown(askTimeout)
 	joiner.child = nil
 
 	if err := s.etcd.Stop(); err != nil {

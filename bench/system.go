@@ -72,9 +72,9 @@ var systems = []system{
 	understudyAt(understudy.Reflected, "reflected"),
 	understudyAt(understudy.Direct, "direct"),
 	understudyAt(understudy.Stable, "stable"),
-	understudyAt(understudy.Reflected, "shared", transport.WithSharedStream()),
-	understudyAt(understudy.Direct, "shared-direct", transport.WithSharedStream()),
-	understudyAt(understudy.Stable, "shared-stable", transport.WithSharedStream()),
+	understudyAt(understudy.Reflected, "shared", transport.WithMultiplexing()),
+	understudyAt(understudy.Direct, "shared-direct", transport.WithMultiplexing()),
+	understudyAt(understudy.Stable, "shared-stable", transport.WithMultiplexing()),
 	consensusOf("hashicorp", startHashicorp),
 	consensusOf("etcdraft", startEtcdraft),
 	consensusOf("dragonboat", startDragonboat),
@@ -82,8 +82,8 @@ var systems = []system{
 	understudyIn(mode{passive: true}, "passive"),
 	understudyIn(mode{disk: journal.Async}, "async"),
 	understudyIn(mode{level: understudy.Stable, disk: journal.Sync}, "sync"),
-	understudyIn(mode{disk: journal.Async}, "shared-async", transport.WithSharedStream()),
-	understudyIn(mode{level: understudy.Stable, disk: journal.Sync}, "shared-sync", transport.WithSharedStream()),
+	understudyIn(mode{disk: journal.Async}, "shared-async", transport.WithMultiplexing()),
+	understudyIn(mode{level: understudy.Stable, disk: journal.Sync}, "shared-sync", transport.WithMultiplexing()),
 	nestedIn(system{server: newPlain, dial: dialPlain}, "nested-plain"),
 	nestedIn(understudyAt(understudy.Reflected, ""), "nested"),
 	nestedIn(understudyAt(understudy.Stable, ""), "nested-stable"),
@@ -193,7 +193,7 @@ type replicaServer struct {
 func newReplica(cfg serverConfig, is mode, app *adder, m *meter) (server, error) {
 	logged, took := &eventLog{}, &atomic.Pointer[failover]{}
 	tookOver := func(f replica.Failover) {
-		took.Store(&failover{Epoch: f.Epoch, Suspected: f.Suspected, Elected: f.Elected, Opened: f.Opened})
+		took.Store(&failover{Epoch: f.Epoch, Suspected: f.SuspectedAt, Elected: f.ElectedAt, Opened: f.ServingAt})
 	}
 	peers, err := net.Listen("tcp", cfg.peers)
 	if err != nil {
@@ -205,13 +205,13 @@ func newReplica(cfg serverConfig, is mode, app *adder, m *meter) (server, error)
 			return nil, err
 		}
 	}
-	options := []replica.Option{replica.Journal(kept), replica.Name(cfg.name), replica.Level(is.level),
-		replica.Peers(m.listenPeers(peers), nil, nil), replica.PeerDialer(m.dialPeer), replica.SharedStream(),
-		replica.Logger(slog.New(slog.NewTextHandler(logged, nil))), replica.OnFailover(tookOver)}
+	options := []replica.Option{replica.WithJournal(kept), replica.WithName(cfg.name), replica.WithLevel(is.level),
+		replica.WithPeerListener(m.listenPeers(peers), nil, nil), replica.WithPeerDialer(m.dialPeer), replica.WithMultiplexing(),
+		replica.WithLogger(slog.New(slog.NewTextHandler(logged, nil))), replica.WithFailoverHook(tookOver)}
 	if is.passive {
-		options = append(options, replica.Passive())
+		options = append(options, replica.WithPassive(replica.Warm))
 	}
-	r, err := replica.Join(context.Background(), "etcd://"+cfg.etcd+"/"+cfg.group, replica.State(app), options...)
+	r, err := replica.New(context.Background(), "etcd://"+cfg.etcd+"/"+cfg.group, replica.State(app), options...)
 	if err != nil {
 		return nil, errors.Join(err, kept.Close())
 	}
@@ -228,9 +228,9 @@ func (s *replicaServer) lastFailover() *failover { return s.took.Load() }
 
 func (s *replicaServer) standing() standing {
 	now := s.replica.Status()
-	st := standing{Leads: now.Role == replica.Leading, Epoch: now.Epoch,
-		Events: s.logged.events.Load() + now.Dropped + now.Forged + now.Refused, Holds: now.Ordered,
-		Ready: now.WaitsFor == ""}
+	st := standing{Leads: now.Role == replica.RolePrimary, Epoch: now.Epoch,
+		Events: s.logged.events.Load() + now.Dropped + now.AuthFailures + now.Rejected, Holds: now.Ordered,
+		Ready: now.NotReadyReason == ""}
 	if st.Leads {
 		st.Members = len(now.InSync)
 	}

@@ -55,22 +55,22 @@ func (k keys) state(all entries, revision int64) (s State, skipped []*MalformedE
 	s.Revision = revision
 	for key, e := range all {
 		rest := strings.TrimPrefix(key, k.prefix)
-		switch folder, name, inFolder := strings.Cut(rest, "/"); {
+		switch dir, name, inDir := strings.Cut(rest, "/"); {
 		case rest == "id":
 			s.Group, err = decodeGroup(e.value)
-			s.Fence = e.mod
+			s.InSyncRevision = e.mod
 		case rest == "primary":
-			s.Primary, s.Versions, s.First, err = decodePrimary(e.value)
+			s.Primary, s.Versions, s.FirstOrderNum, err = decodePrimary(e.value)
 			s.Epoch = e.epoch()
 		case rest == "watermark":
 			s.Watermark, err = decodeWatermark(e.value)
-		case inFolder && folder == "insync":
+		case inDir && dir == "insync":
 			var m Member
 			m, err = decodeInSync(name, e.value)
 			s.InSync = append(s.InSync, m)
-		case inFolder && folder == "skip":
+		case inDir && dir == "skip":
 			s.Skipped = append(s.Skipped, name)
-		case inFolder && folder == "replicas":
+		case inDir && dir == "replicas":
 			r, bad := decodeReplica(name, e.value)
 			if bad != nil {
 				skipped = append(skipped, malformed(key, bad))
@@ -123,13 +123,13 @@ type (
 		Metadata metadataJSON
 	}
 	metadataJSON struct {
-		Incarnation string `json:"incarnation"`
-		Peer        string `json:"peer"`
-		Host        string `json:"host,omitempty"`
-		Was         string `json:"was,omitempty"`
-		Passive     bool   `json:"passive,omitempty"`
-		Versions    string `json:"versions,omitempty"`
-		Protocol    uint32 `json:"protocol,omitempty"`
+		Incarnation   string `json:"incarnation"`
+		Peer          string `json:"peer"`
+		Host          string `json:"host,omitempty"`
+		RecoveredFrom string `json:"recoveredFrom,omitempty"`
+		Passive       bool   `json:"passive,omitempty"`
+		Versions      string `json:"versions,omitempty"`
+		Protocol      uint32 `json:"protocol,omitempty"`
 	}
 )
 
@@ -157,7 +157,7 @@ func encodePrimary(r Replica, first uint64) string {
 }
 
 func encodeRepairedPrimary(s State) string {
-	return encode(primaryJSON{Name: s.Primary.Name, Incarnation: encodeHex(s.Primary.Incarnation), First: s.First,
+	return encode(primaryJSON{Name: s.Primary.Name, Incarnation: encodeHex(s.Primary.Incarnation), First: s.FirstOrderNum,
 		Versions: s.Versions, Epoch: s.Epoch})
 }
 
@@ -195,8 +195,8 @@ func decodeInSync(name string, value []byte) (Member, error) {
 func encodeReplica(r Replica) string {
 	j := replicaJSON{Addr: r.Addr, Metadata: metadataJSON{Incarnation: encodeHex(r.Incarnation), Peer: r.PeerAddr,
 		Host: r.Host, Passive: r.Passive, Versions: r.Versions, Protocol: r.Protocol}}
-	if r.Was != 0 {
-		j.Metadata.Was = encodeHex(r.Was)
+	if r.RecoveredFrom != 0 {
+		j.Metadata.RecoveredFrom = encodeHex(r.RecoveredFrom)
 	}
 	return encode(j)
 }
@@ -215,8 +215,8 @@ func decodeReplica(name string, value []byte) (Replica, error) {
 	}
 	r := Replica{Member: m, Addr: j.Addr, PeerAddr: j.Metadata.Peer, Host: j.Metadata.Host,
 		Passive: j.Metadata.Passive, Versions: j.Metadata.Versions, Protocol: j.Metadata.Protocol}
-	if j.Metadata.Was != "" {
-		if r.Was, err = decodeHex(j.Metadata.Was); err != nil {
+	if j.Metadata.RecoveredFrom != "" {
+		if r.RecoveredFrom, err = decodeHex(j.Metadata.RecoveredFrom); err != nil {
 			return Replica{}, err
 		}
 	}

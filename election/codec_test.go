@@ -31,21 +31,21 @@ func TestStateRoundTrip(t *testing.T) {
 	t.Parallel()
 	k := keysOf("greeter")
 	want := State{
-		Revision: 42,
-		Group:    Group{ID: math.MaxUint64, Level: "stable"},
-		Primary:  Member{"b", 0xb1},
-		Epoch:    17,
-		First:    math.MaxUint64,
-		Versions: `2 "quoted",1`,
-		Fence:    3,
-		InSync:   []Member{{"a", math.MaxUint64}, {"b", 0xb1}},
+		Revision:       42,
+		Group:          Group{ID: math.MaxUint64, Level: "stable"},
+		Primary:        Member{"b", 0xb1},
+		Epoch:          17,
+		FirstOrderNum:  math.MaxUint64,
+		Versions:       `2 "quoted",1`,
+		InSyncRevision: 3,
+		InSync:         []Member{{"a", math.MaxUint64}, {"b", 0xb1}},
 		Replicas: []Replica{{Member{"a", 7}, "host:1", "host:2", "machine", 9, true, "2,1", 2},
 			{Member{"c", 1}, "[::1]:3", "", "", 0, false, "", 0}},
 	}
 	all := entries{
 		k.id(): {value: []byte(encodeGroup(want.Group)), mod: 3},
 		k.primary(): {value: []byte(encodePrimary(Replica{Member: want.Primary,
-			Versions: want.Versions}, want.First)), mod: 17},
+			Versions: want.Versions}, want.FirstOrderNum)), mod: 17},
 		k.prefix + "future": {value: []byte("\xff")},
 	}
 	for _, m := range want.InSync {
@@ -61,7 +61,7 @@ func TestStateRoundTrip(t *testing.T) {
 }
 
 // The spelling in the store is a contract with other versions and tools.
-func TestSpelling(t *testing.T) {
+func TestStoredFormat(t *testing.T) {
 	t.Parallel()
 	for got, want := range map[string]string{
 		encodeGroup(Group{ID: 255, Protocol: 1, Level: "direct"}): `{"id":"ff","protocol":1,"level":"direct"}`,
@@ -154,7 +154,7 @@ func FuzzDecode(f *testing.F) {
 			put(k.id(), encodeGroup(s.Group))
 		}
 		if !s.Primary.IsZero() {
-			put(k.primary(), encodePrimary(Replica{Member: s.Primary, Versions: s.Versions}, s.First))
+			put(k.primary(), encodePrimary(Replica{Member: s.Primary, Versions: s.Versions}, s.FirstOrderNum))
 		}
 		for _, m := range s.InSync {
 			put(k.inSync(m.Name), encodeInSync(m))

@@ -38,7 +38,7 @@ func DialAs(endpoints []string, tls *tls.Config, username, password string) (*cl
 	if username != "" {
 		token = "none yet" // New doesn't ask for one then; the first request does, since etcd doesn't take this one
 	}
-	login := new(login)
+	tokens := new(tokenCache)
 	client, err := clientv3.New(clientv3.Config{
 		TLS:                  tls,
 		Token:                token,
@@ -51,8 +51,8 @@ func DialAs(endpoints []string, tls *tls.Config, username, password string) (*cl
 		DialOptions: []grpc.DialOption{
 			grpc.WithIdleTimeout(0),
 			grpc.WithNoProxy(),
-			grpc.WithChainUnaryInterceptor(login.unary),
-			grpc.WithChainStreamInterceptor(login.stream),
+			grpc.WithChainUnaryInterceptor(tokens.unary),
+			grpc.WithChainStreamInterceptor(tokens.stream),
 			grpc.WithConnectParams(grpc.ConnectParams{
 				Backoff: backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2,
 					MaxDelay: time.Second},
@@ -64,6 +64,6 @@ func DialAs(endpoints []string, tls *tls.Config, username, password string) (*cl
 		return nil, err
 	}
 	client.Token, client.Username, client.Password = "", username, password
-	login.Auth, client.Auth = client.Auth, login
+	tokens.Auth, client.Auth = client.Auth, tokens
 	return client, nil
 }

@@ -91,7 +91,7 @@ type Replica struct {
 	Host string
 	// Was is an earlier incarnation of the same name, whose state this one has from its disk: it is
 	// that one's heir, and may be elected in its place. 0: it has none.
-	Was uint64
+	RecoveredFrom uint64
 	// Passive says that it executes nothing as a backup: so it is elected only if nobody else is.
 	Passive bool
 	// Versions are the service's version that it runs, and those that do the same as that one,
@@ -104,7 +104,7 @@ type Replica struct {
 
 // Is reports whether r is m, or its heir.
 func (r Replica) Is(m Member) bool {
-	return r.Name == m.Name && (r.Incarnation == m.Incarnation || r.Was != 0 && r.Was == m.Incarnation)
+	return r.Name == m.Name && (r.Incarnation == m.Incarnation || r.RecoveredFrom != 0 && r.RecoveredFrom == m.Incarnation)
 }
 
 // Validate returns an *InvalidError unless r can be registered.
@@ -213,12 +213,12 @@ type State struct {
 	Epoch uint64
 	// First is the first place of the epoch, as the former primary has promised who handed over to
 	// this one (Handover); 0 when the primary was elected.
-	First uint64
+	FirstOrderNum uint64
 	// Versions are those of the primary, as it was registered.
 	Versions string
 	// Fence is the ModRevision of `id`: it grows with each change of InSync by AddInSync or
 	// RemoveInSync, and with each Handover. 0 when there is no group.
-	Fence int64
+	InSyncRevision int64
 	// InSync are those who may be elected, and the primary itself, sorted by name.
 	InSync []Member
 	// Replicas are those alive under their lease, sorted by name.
@@ -230,22 +230,22 @@ type State struct {
 	Watermark Watermark
 	// Suspect says why the store isn't believed now: all else is what it said before. Nil: it is
 	// believed. No election of this package's sets it: who remembers what it has read does.
-	Suspect error
+	StoreError error
 }
 
 // IsDown reports whether there is a group, none of whose members that are in sync is alive, nor an
 // heir of one.
 func (s State) IsDown() bool {
-	return !s.Group.IsZero() && !slices.ContainsFunc(s.Replicas, s.MayStand)
+	return !s.Group.IsZero() && !slices.ContainsFunc(s.Replicas, s.Eligible)
 }
 
 // MayStand reports whether a replica is in sync, or the heir of one that is: then it may be
 // elected.
-func (s State) MayStand(r Replica) bool { return slices.ContainsFunc(s.InSync, r.Is) }
+func (s State) Eligible(r Replica) bool { return slices.ContainsFunc(s.InSync, r.Is) }
 
 // MayHandOver returns why the primary of s can't make a member primary by a Handover, which needs
 // no store to say so.
-func (s State) MayHandOver(to Member, first uint64, raise Group) error {
+func (s State) CheckHandover(to Member, first uint64, raise Group) error {
 	if err := to.Validate(); err != nil {
 		return err
 	}
@@ -265,7 +265,7 @@ func (s State) MayHandOver(to Member, first uint64, raise Group) error {
 	case !ok || r.Member != to:
 		return ErrNotRegistered
 	}
-	return s.speaks(raise.Protocol)
+	return s.checkProtocol(raise.Protocol)
 }
 
 // maxRevisionGap bounds the writes with which Repair advances the store's revision.
@@ -292,7 +292,7 @@ func (s State) CheckRepair(want State) error {
 }
 
 // speaks returns ErrOutdated unless all who are in sync, or registered, speak a protocol.
-func (s State) speaks(protocol uint32) error {
+func (s State) checkProtocol(protocol uint32) error {
 	if protocol == 0 {
 		return nil
 	}
@@ -381,7 +381,7 @@ type Election interface {
 	// the transaction took place (and nobody was elected since). While it isn't, the transaction
 	// may still take place, unless Elect with the same seen is called again: then at most one of
 	// them does, and ErrLost says to Read.
-	Elect(ctx context.Context, self Registration, seen uint64, keeps bool) (epoch uint64, err error)
+	Elect(ctx context.Context, self Registration, seen uint64, keepFormer bool) (epoch uint64, err error)
 
 	// AddInSync is half of R13: it puts insync/<m>, if `primary` still has ModRevision epoch (else
 	// ErrDeposed) and replicas/<m> is registered with that incarnation (else ErrNotRegistered).
@@ -411,7 +411,7 @@ type Election interface {
 	// RemoveInSync in the same epoch returns nil: then it hasn't, and never will. ErrDeposed from
 	// one of these says that somebody else is primary, by this or by an election.
 	Handover(
-		ctx context.Context, seen State, to Member, first uint64, leaves bool, raise Group,
+		ctx context.Context, seen State, to Member, first uint64, removeFormer bool, raise Group,
 	) (epoch uint64, err error)
 
 	// Skip adds the ID of a poison entry, as a replica has logged it, to State.Skipped, or removes
@@ -466,13 +466,13 @@ var (
 	// ErrExists: the group was created before.
 	ErrExists = errors.New("election: the group exists")
 	// ErrLost: somebody else was elected since the epoch that was seen.
-	ErrLost = errors.New("election: the primary has changed since it was seen")
+	ErrElectionLost = errors.New("election: the primary has changed since it was seen")
 	// ErrNotInSync: this incarnation may not be elected.
 	ErrNotInSync = errors.New("election: not in sync")
 	// ErrNotRegistered: this incarnation isn't alive under its lease now.
 	ErrNotRegistered = errors.New("election: not registered")
 	// ErrMoved: who is in sync, or a registration, has changed since it was seen.
-	ErrMoved = errors.New("election: who is in sync, or registered, has changed since it was seen")
+	ErrStaleView = errors.New("election: who is in sync, or registered, has changed since it was seen")
 	// ErrDeposed: the epoch in whose name a change was asked for is over.
 	ErrDeposed = errors.New("election: deposed, the epoch is over")
 	// ErrPrimary: that can't be done by, or to, the primary itself.
@@ -498,22 +498,22 @@ func (e *NameTakenError) Error() string {
 }
 
 // An UnknownError says that a transaction may have taken place, or may still.
-type UnknownError struct {
+type UnknownOutcomeError struct {
 	// Op is the method that failed, in lower case.
 	Op  string
 	Err error
 }
 
-func (e *UnknownError) Error() string {
+func (e *UnknownOutcomeError) Error() string {
 	return fmt.Sprintf("election: %s: outcome unknown: %v", e.Op, e.Err)
 }
 
 // Unwrap returns the cause: a deadline, a lost connection.
-func (e *UnknownError) Unwrap() error { return e.Err }
+func (e *UnknownOutcomeError) Unwrap() error { return e.Err }
 
 // IsUnknown reports whether err leaves open if the transaction took place.
 func IsUnknown(err error) bool {
-	var unknown *UnknownError
+	var unknown *UnknownOutcomeError
 	return errors.As(err, &unknown)
 }
 

@@ -109,7 +109,7 @@ func (e *etcd) Primary(ctx context.Context) (Member, uint64, error) {
 }
 
 func (e *etcd) Create(ctx context.Context, g Group, self Registration) (uint64, error) {
-	r, err := e.own(self)
+	r, err := e.checkRegistration(self)
 	if err != nil {
 		return 0, err
 	}
@@ -122,7 +122,7 @@ func (e *etcd) Create(ctx context.Context, g Group, self Registration) (uint64, 
 	vacant := []clientv3.Cmp{absent(e.keys.id()), absent(e.keys.primary()), absent(e.keys.inSync("")).WithPrefix()}
 	var former []clientv3.Op
 	if g.Replaces != "" {
-		if vacant, former, err = e.replace(ctx, g, m.Name, vacant); err != nil {
+		if vacant, former, err = e.planReplacement(ctx, g, m.Name, vacant); err != nil {
 			return 0, err
 		}
 	}
@@ -145,7 +145,7 @@ func (e *etcd) Create(ctx context.Context, g Group, self Registration) (uint64, 
 		return uint64(resp.Header.Revision), nil
 	case found(resp, 0):
 		return 0, ErrExists
-	case !stillUnder(resp, 1, lease):
+	case !hasLease(resp, 1, lease):
 		return 0, ErrNotRegistered
 	default:
 		return 0, malformed(e.keys.id(), errors.New("is missing, though the group has a primary or somebody in sync"))
@@ -154,7 +154,7 @@ func (e *etcd) Create(ctx context.Context, g Group, self Registration) (uint64, 
 
 // replace returns what must hold, and what is deleted, for g to take the place of the group that is
 // there; vacant, and nothing, if none is.
-func (e *etcd) replace(
+func (e *etcd) planReplacement(
 	ctx context.Context, g Group, self string, vacant []clientv3.Cmp,
 ) ([]clientv3.Cmp, []clientv3.Op, error) {
 	all, revision, err := e.list(ctx)
@@ -182,18 +182,18 @@ func (e *etcd) replace(
 		}
 	}
 	// A change of who is in sync puts `id` again; so does an election `primary`.
-	unmoved := append(absent, e.recordUnchanged(s)...)
-	return unmoved, former, nil
+	conditions := append(absent, e.recordUnchanged(s)...)
+	return conditions, former, nil
 }
 
-func (e *etcd) Elect(ctx context.Context, self Registration, seen uint64, keeps bool) (uint64, error) {
-	r, err := e.own(self)
+func (e *etcd) Elect(ctx context.Context, self Registration, seen uint64, keepFormer bool) (uint64, error) {
+	r, err := e.checkRegistration(self)
 	if err != nil {
 		return 0, err
 	}
-	epoch, err := e.elect(ctx, r, seen, r.replica.Member, keeps)
-	if was := r.replica.Was; was != 0 && errors.Is(err, ErrNotInSync) {
-		return e.elect(ctx, r, seen, Member{r.replica.Name, was}, true)
+	epoch, err := e.elect(ctx, r, seen, r.replica.Member, keepFormer)
+	if previous := r.replica.RecoveredFrom; previous != 0 && errors.Is(err, ErrNotInSync) {
+		return e.elect(ctx, r, seen, Member{r.replica.Name, previous}, true)
 	}
 	return epoch, err
 }
@@ -202,7 +202,7 @@ func (e *etcd) Elect(ctx context.Context, self Registration, seen uint64, keeps 
 // its `replicas/<name>` alive under its lease → put `primary`, remove the former primary from
 // `insync`. The revision is the epoch. An heir takes its forerunner's place there, and keeps the
 // former primary (D5).
-func (e *etcd) elect(ctx context.Context, r *registration, seen uint64, as Member, keeps bool) (uint64, error) {
+func (e *etcd) elect(ctx context.Context, r *registration, seen uint64, as Member, keepFormer bool) (uint64, error) {
 	m, key, lease := r.replica.Member, r.key(), r.leaseID()
 	// Whom to remove is read first; the transaction then compares the ModRevision, hence the value
 	// too.
@@ -211,12 +211,12 @@ func (e *etcd) elect(ctx context.Context, r *registration, seen uint64, as Membe
 	case err != nil:
 		return 0, fmt.Errorf("election: elect: %w", err)
 	case entry.mod == 0 || entry.epoch() != seen:
-		return 0, ErrLost
+		return 0, ErrElectionLost
 	case former == m:
 		return 0, ErrPrimary
 	}
-	inSync := e.leave(former)
-	if keeps {
+	inSync := e.removeInSyncOp(former)
+	if keepFormer {
 		inSync = clientv3.OpPut(e.keys.inSync(m.Name), encodeInSync(m))
 	}
 	resp, err := e.commit(ctx, "elect", clientv3.OpTxn(
@@ -241,9 +241,9 @@ func (e *etcd) elect(ctx context.Context, r *registration, seen uint64, as Membe
 		return 0, err
 	case resp.Succeeded:
 		return uint64(resp.Header.Revision), nil
-	case !unmoved(resp, 0, entry.mod), !found(resp, 2):
-		return 0, ErrLost
-	case !stillUnder(resp, 1, lease):
+	case !hasModRevision(resp, 0, entry.mod), !found(resp, 2):
+		return 0, ErrElectionLost
+	case !hasLease(resp, 1, lease):
 		return 0, ErrNotRegistered
 	default:
 		return 0, ErrNotInSync
@@ -260,8 +260,8 @@ func (e *etcd) AddInSync(ctx context.Context, epoch uint64, m Member) error {
 			return change{}, ErrNotRegistered
 		}
 		return change{
-			unless: []clientv3.Cmp{unchanged(key, registered.mod)},
-			op:     clientv3.OpPut(e.keys.inSync(m.Name), encodeInSync(m)),
+			conditions: []clientv3.Cmp{unchanged(key, registered.mod)},
+			op:         clientv3.OpPut(e.keys.inSync(m.Name), encodeInSync(m)),
 		}, nil
 	})
 }
@@ -272,18 +272,18 @@ func (e *etcd) RemoveInSync(ctx context.Context, epoch uint64, m Member) error {
 		if m == primary {
 			return change{}, ErrPrimary
 		}
-		return change{op: e.leave(m)}, nil
+		return change{op: e.removeInSyncOp(m)}, nil
 	})
 }
 
 // R14.
 func (e *etcd) Handover(
-	ctx context.Context, seen State, to Member, first uint64, leaves bool, raise Group,
+	ctx context.Context, seen State, to Member, first uint64, removeFormer bool, raise Group,
 ) (uint64, error) {
 	if e.invalid != nil {
 		return 0, e.invalid
 	}
-	if err := seen.MayHandOver(to, first, raise); err != nil {
+	if err := seen.CheckHandover(to, first, raise); err != nil {
 		return 0, err
 	}
 	r, _ := seen.Replica(to.Name)
@@ -293,8 +293,8 @@ func (e *etcd) Handover(
 		id = clientv3.OpPut(e.keys.id(), encodeGroup(seen.Group.Raised(raise)))
 	}
 	ops := []clientv3.Op{clientv3.OpPut(e.keys.primary(), encodePrimary(r, first)), id}
-	if leaves {
-		ops = append(ops, e.leave(seen.Primary))
+	if removeFormer {
+		ops = append(ops, e.removeInSyncOp(seen.Primary))
 	}
 	// Another version may have written more into its registration than this one reads: so the value
 	// can't be compared.
@@ -317,15 +317,15 @@ func (e *etcd) Handover(
 		return uint64(resp.Header.Revision), nil
 	case !hasEpoch(resp, 0, seen.Epoch):
 		return 0, ErrDeposed
-	case !unmoved(resp, 1, seen.Fence), found(resp, 2): // which has registered again
-		return 0, ErrMoved
+	case !hasModRevision(resp, 1, seen.InSyncRevision), found(resp, 2): // which has registered again
+		return 0, ErrStaleView
 	default:
 		return 0, ErrNotRegistered
 	}
 }
 
 // leave takes an incarnation out of insync/, and no later one of its name.
-func (e *etcd) leave(m Member) clientv3.Op {
+func (e *etcd) removeInSyncOp(m Member) clientv3.Op {
 	key := e.keys.inSync(m.Name)
 	return clientv3.OpTxn(
 		[]clientv3.Cmp{clientv3.Compare(clientv3.Value(key), "=", encodeInSync(m))},
@@ -336,8 +336,8 @@ func (e *etcd) leave(m Member) clientv3.Op {
 
 // A change of insync/, and what must not have moved since it was decided.
 type change struct {
-	unless []clientv3.Cmp
-	op     clientv3.Op
+	conditions []clientv3.Cmp
+	op         clientv3.Op
 }
 
 // changeInSync makes one change of insync/ in the name of epoch (R13).
@@ -370,16 +370,16 @@ func (e *etcd) changeInSync(
 		if err := checkSize(id.value); err != nil {
 			return malformed(e.keys.id(), err)
 		}
-		who, _, _, err := decodePrimary(primary.value)
+		primaryMember, _, _, err := decodePrimary(primary.value)
 		if err != nil {
 			return malformed(e.keys.primary(), err)
 		}
-		change, err := decide(all, who)
+		change, err := decide(all, primaryMember)
 		if err != nil {
 			return err
 		}
 		resp, err := e.commit(ctx, op, clientv3.OpTxn(
-			append(change.unless, unchanged(e.keys.primary(), primary.mod), unchanged(e.keys.id(), id.mod)),
+			append(change.conditions, unchanged(e.keys.primary(), primary.mod), unchanged(e.keys.id(), id.mod)),
 			[]clientv3.Op{clientv3.OpPut(e.keys.id(), string(id.value)), change.op},
 			nil,
 		))
@@ -397,23 +397,23 @@ func (e *etcd) list(ctx context.Context) (entries, int64, error) {
 		return nil, 0, err
 	}
 	if resp.More {
-		return nil, 0, e.tooMany()
+		return nil, 0, e.tooManyKeysError()
 	}
 	all := make(entries, len(resp.Kvs))
 	for _, kv := range resp.Kvs {
-		if e.sane(string(kv.Key)) {
+		if e.isValidKeyLength(string(kv.Key)) {
 			all[string(kv.Key)] = newEntry(kv.Value, kv.ModRevision, kv.Lease)
 		}
 	}
 	return all, resp.Header.Revision, nil
 }
 
-func (e *etcd) tooMany() error {
+func (e *etcd) tooManyKeysError() error {
 	return malformed(e.keys.prefix, fmt.Errorf("has more than %d keys under it", maxKeys))
 }
 
 // sane reports whether a key is short enough to be one of ours; its value is of no interest if not.
-func (e *etcd) sane(key string) bool {
+func (e *etcd) isValidKeyLength(key string) bool {
 	return len(key) <= len(e.keys.replica(""))+maxName
 }
 
@@ -421,13 +421,13 @@ func (e *etcd) sane(key string) bool {
 func (e *etcd) decode(all entries, revision int64) (State, error) {
 	s, skipped, err := e.keys.state(all, revision)
 	for _, bad := range skipped {
-		e.report(bad, all[bad.Key].mod)
+		e.logMalformed(bad, all[bad.Key].mod)
 	}
 	return s, err
 }
 
 // report logs a malformed key, once for each ModRevision it has.
-func (e *etcd) report(bad *MalformedError, mod int64) {
+func (e *etcd) logMalformed(bad *MalformedError, mod int64) {
 	e.reported.Lock()
 	defer e.reported.Unlock()
 	if e.reported.mods[bad.Key] == mod {
@@ -455,7 +455,7 @@ func (e *etcd) readPrimary(ctx context.Context) (Member, entry, error) {
 }
 
 // own returns a registration that this package made for this group.
-func (e *etcd) own(self Registration) (*registration, error) {
+func (e *etcd) checkRegistration(self Registration) (*registration, error) {
 	if e.invalid != nil {
 		return nil, e.invalid
 	}
@@ -477,33 +477,33 @@ func (e *etcd) commit(ctx context.Context, op string, txn clientv3.Op) (*clientv
 		return nil, fmt.Errorf("election: %s: %w", op, err) // nothing was sent
 	}
 	ifs, thens, elses := txn.Txn()
-	resp, how, err := ask(ctx, func(ctx context.Context) (*clientv3.TxnResponse, error) {
+	resp, counts, err := hedge(ctx, func(ctx context.Context) (*clientv3.TxnResponse, error) {
 		return e.client.Txn(ctx).If(ifs...).Then(thens...).Else(elses...).Commit()
-	}, func(resp *clientv3.TxnResponse, err error) verdict {
+	}, func(resp *clientv3.TxnResponse, err error) attemptOutcome {
 		switch {
 		case err == nil && resp.Succeeded:
-			return settled
-		case err == nil || refused(err):
-			return final
+			return attemptSucceeded
+		case err == nil || isRejected(err):
+			return attemptRejected
 		default:
-			return open
+			return attemptInconclusive
 		}
 	})
 	switch {
-	case err == nil && (resp.Succeeded || how.begun == how.final):
+	case err == nil && (resp.Succeeded || counts.started == counts.rejected):
 		return resp, nil
 	case err == nil:
-		return nil, &UnknownError{Op: op, Err: errTwice}
-	case refused(err) && how.begun == how.final && (!errors.Is(err, rpctypes.ErrNoSpace) || e.hold(ctx, ifs)):
+		return nil, &UnknownOutcomeError{Op: op, Err: errAmbiguousRetry}
+	case isRejected(err) && counts.started == counts.rejected && (!errors.Is(err, rpctypes.ErrNoSpace) || e.conditionsHold(ctx, ifs)):
 		return nil, fmt.Errorf("election: %s: %w", op, err)
 	}
-	return nil, &UnknownError{Op: op, Err: err}
+	return nil, &UnknownOutcomeError{Op: op, Err: err}
 }
 
 // hold says whether all still is as a transaction wants it, so that it hasn't taken place. One with
 // which etcd reaches its quota does, and is answered with ErrNoSpace all the same.
-func (e *etcd) hold(ctx context.Context, ifs []clientv3.Cmp) bool {
-	resp, err := fetch(ctx, func(ctx context.Context) (*clientv3.TxnResponse, error) {
+func (e *etcd) conditionsHold(ctx context.Context, ifs []clientv3.Cmp) bool {
+	resp, err := hedgeIdempotent(ctx, func(ctx context.Context) (*clientv3.TxnResponse, error) {
 		// without a read etcd would let a member answer that lags behind
 		return e.client.Txn(ctx).If(ifs...).Else(clientv3.OpGet(e.keys.id(), clientv3.WithCountOnly())).Commit()
 	})
@@ -511,16 +511,16 @@ func (e *etcd) hold(ctx context.Context, ifs []clientv3.Cmp) bool {
 }
 
 // errTwice is why the outcome of a transaction that was made again is unknown.
-var errTwice = errors.New("etcd didn't answer in time, and when asked again said that what it depends on had changed")
+var errAmbiguousRetry = errors.New("etcd didn't answer in time, and when asked again said that what it depends on had changed")
 
 // refused reports whether etcd itself answered that it didn't and won't run a transaction. All else
 // (deadline, lost connection, lost leader) leaves it open.
-func refused(err error) bool {
-	var answer rpctypes.EtcdError
-	if !errors.As(err, &answer) {
+func isRejected(err error) bool {
+	var resp rpctypes.EtcdError
+	if !errors.As(err, &resp) {
 		return false
 	}
-	switch answer.Code() {
+	switch resp.Code() {
 	case codes.InvalidArgument, codes.NotFound, codes.FailedPrecondition, codes.OutOfRange, codes.ResourceExhausted,
 		codes.PermissionDenied, codes.Unauthenticated:
 		return true
@@ -535,7 +535,7 @@ func found(resp *clientv3.TxnResponse, i int) bool {
 }
 
 // unmoved reports whether the i-th read of a failed transaction found its key at this ModRevision.
-func unmoved(resp *clientv3.TxnResponse, i int, mod int64) bool {
+func hasModRevision(resp *clientv3.TxnResponse, i int, mod int64) bool {
 	return found(resp, i) && resp.Responses[i].GetResponseRange().Kvs[0].ModRevision == mod
 }
 
@@ -546,7 +546,7 @@ func hasEpoch(resp *clientv3.TxnResponse, i int, epoch uint64) bool {
 }
 
 // stillUnder reports whether the i-th read of a failed transaction found its key under this lease.
-func stillUnder(resp *clientv3.TxnResponse, i int, lease clientv3.LeaseID) bool {
+func hasLease(resp *clientv3.TxnResponse, i int, lease clientv3.LeaseID) bool {
 	return found(resp, i) && resp.Responses[i].GetResponseRange().Kvs[0].Lease == int64(lease)
 }
 

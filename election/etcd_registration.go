@@ -22,7 +22,7 @@ func (e *etcd) Register(ctx context.Context, replica Replica, displaces Member) 
 	if err != nil {
 		return nil, err
 	}
-	life, stop := context.WithCancel(context.Background())
+	runCtx, stop := context.WithCancel(context.Background())
 	r := &registration{
 		e:       e,
 		replica: replica,
@@ -32,7 +32,7 @@ func (e *etcd) Register(ctx context.Context, replica Replica, displaces Member) 
 		lease:   l.id,
 		newest:  l.rev,
 	}
-	go r.run(life, l)
+	go r.run(runCtx, l)
 	return r, nil
 }
 
@@ -48,11 +48,11 @@ type lease struct {
 // displaces.
 func (e *etcd) publish(ctx context.Context, replica Replica, displaces Member) (*lease, error) {
 	key := e.keys.replica(replica.Name)
-	mod, err := e.vacancy(ctx, key, replica, displaces)
+	mod, err := e.checkNameAvailable(ctx, key, replica, displaces)
 	if err != nil {
 		return nil, err
 	}
-	began := time.Now()
+	start := time.Now()
 	grant, err := e.grant(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("election: register: lease: %w", err)
@@ -65,10 +65,10 @@ func (e *etcd) publish(ctx context.Context, replica Replica, displaces Member) (
 		))
 		if err == nil && resp.Succeeded {
 			ttl := time.Duration(grant.TTL) * time.Second
-			return &lease{id: grant.ID, ttl: ttl, renewed: began, rev: resp.Header.Revision}, nil
+			return &lease{id: grant.ID, ttl: ttl, renewed: start, rev: resp.Header.Revision}, nil
 		}
-		if err == nil || errors.Is(err, errTwice) { // somebody moved it between, or it is ours already
-			mod, err = e.vacancy(ctx, key, replica, displaces)
+		if err == nil || errors.Is(err, errAmbiguousRetry) { // somebody moved it between, or it is ours already
+			mod, err = e.checkNameAvailable(ctx, key, replica, displaces)
 		}
 		if err != nil {
 			return nil, err // the lease expires by itself
@@ -78,7 +78,7 @@ func (e *etcd) publish(ctx context.Context, replica Replica, displaces Member) (
 
 // vacancy returns the ModRevision at which a key may be overwritten by replica (0: while it doesn't
 // exist).
-func (e *etcd) vacancy(ctx context.Context, key string, replica Replica, displaces Member) (int64, error) {
+func (e *etcd) checkNameAvailable(ctx context.Context, key string, replica Replica, displaces Member) (int64, error) {
 	holder, held, err := e.readReplica(ctx, key, replica.Name)
 	switch {
 	case err != nil:
@@ -149,11 +149,11 @@ func (r *registration) Close(ctx context.Context) error {
 }
 
 // lose records why the registration is over, once, and returns why it was over before.
-func (r *registration) lose(why error) (before error) {
+func (r *registration) lose(cause error) (before error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.err == nil {
-		r.err = why
+		r.err = cause
 		close(r.lost)
 		return nil
 	}
@@ -179,12 +179,12 @@ func (r *registration) key() string { return r.e.keys.replica(r.replica.Name) }
 func (r *registration) run(ctx context.Context, l *lease) {
 	defer close(r.stopped)
 	for {
-		err := r.keep(ctx, l)
-		if ctx.Err() != nil || r.lostTo(err) {
+		err := r.keepAlive(ctx, l)
+		if ctx.Err() != nil || r.loseIfNameTaken(err) {
 			return
 		}
 		r.e.log.Warn("registering again", "replica", r.replica.Member, "reason", err)
-		if l = r.again(ctx); l == nil {
+		if l = r.reregister(ctx); l == nil {
 			return
 		}
 	}
@@ -192,8 +192,8 @@ func (r *registration) run(ctx context.Context, l *lease) {
 
 // again registers the same incarnation under a new lease. It returns nil when the registration is
 // over.
-func (r *registration) again(ctx context.Context) *lease {
-	for delay := (retry{}); ; delay.wait(ctx) {
+func (r *registration) reregister(ctx context.Context) *lease {
+	for delay := (retryBackoff{}); ; delay.wait(ctx) {
 		attempt, cancel := context.WithTimeout(ctx, r.e.ttl)
 		l, err := r.e.publish(attempt, r.replica, Member{})
 		cancel()
@@ -203,7 +203,7 @@ func (r *registration) again(ctx context.Context) *lease {
 			r.mu.Unlock()
 			return l
 		}
-		if ctx.Err() != nil || r.lostTo(err) {
+		if ctx.Err() != nil || r.loseIfNameTaken(err) {
 			return nil
 		}
 		r.e.log.Warn("could not register again yet", "replica", r.replica.Member, "reason", err)
@@ -211,7 +211,7 @@ func (r *registration) again(ctx context.Context) *lease {
 }
 
 // lostTo loses the registration if err says who took the name.
-func (r *registration) lostTo(err error) bool {
+func (r *registration) loseIfNameTaken(err error) bool {
 	var taken *NameTakenError
 	if !errors.As(err, &taken) {
 		return false
@@ -229,7 +229,7 @@ func (r *registration) lostTo(err error) bool {
 // keep keeps the lease alive until it is over, and says why: a *NameTakenError when somebody else
 // has the key. It looks at the key as often: a watch would be on one member, which may be one that
 // says nothing any more.
-func (r *registration) keep(ctx context.Context, l *lease) error {
+func (r *registration) keepAlive(ctx context.Context, l *lease) error {
 	t := time.NewTicker(min(l.ttl/3, time.Second))
 	defer t.Stop()
 	for {
@@ -238,24 +238,24 @@ func (r *registration) keep(ctx context.Context, l *lease) error {
 		case <-ctx.Done():
 			return ctx.Err()
 		}
-		began := time.Now()
+		start := time.Now()
 		attempt, done := context.WithDeadline(ctx, l.renewed.Add(l.ttl))
 		err := r.e.renew(attempt, l.id)
 		if err == nil {
-			l.renewed = began
+			l.renewed = start
 		}
-		holder, held, unread := r.e.readReplica(attempt, r.key(), r.replica.Name)
+		holder, held, keyErr := r.e.readReplica(attempt, r.key(), r.replica.Name)
 		done()
-		if unread == nil {
-			unread = r.check(l, holder, held)
-		} else if !errors.As(unread, new(*MalformedError)) {
-			unread = nil // it isn't known who has the key
+		if keyErr == nil {
+			keyErr = r.check(l, holder, held)
+		} else if !errors.As(keyErr, new(*MalformedError)) {
+			keyErr = nil // it isn't known who has the key
 		}
 		switch {
 		case ctx.Err() != nil:
 			return ctx.Err()
-		case unread != nil:
-			return unread
+		case keyErr != nil:
+			return keyErr
 		}
 		if errors.Is(err, rpctypes.ErrLeaseNotFound) || time.Since(l.renewed) >= l.ttl {
 			return errExpired

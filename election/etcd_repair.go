@@ -47,7 +47,7 @@ func (e *etcd) Repair(ctx context.Context, seen, want State) error {
 	}
 	resp, err := e.commit(ctx, "repair", clientv3.OpTxn(e.recordUnchanged(seen), ops, nil))
 	if err == nil && !resp.Succeeded {
-		return ErrMoved
+		return ErrStaleView
 	}
 	return err
 }
@@ -58,8 +58,8 @@ func (e *etcd) Repair(ctx context.Context, seen, want State) error {
 func (e *etcd) recordUnchanged(seen State) []clientv3.Cmp {
 	primary, epoch := clientv3.ModRevision(e.keys.primary()), int64(seen.Epoch)
 	return []clientv3.Cmp{
-		unchanged(e.keys.id(), seen.Fence),
+		unchanged(e.keys.id(), seen.InSyncRevision),
 		clientv3.Compare(primary, ">", epoch-1),
-		clientv3.Compare(primary, "<", max(epoch, seen.Fence)+1),
+		clientv3.Compare(primary, "<", max(epoch, seen.InSyncRevision)+1),
 	}
 }

@@ -13,7 +13,7 @@ import (
 // relist is how often a Watch lists although its watch seems to work. A watch that asks for a
 // revision above that of a store restored from a backup, or one behind a connection that died
 // silently, would stay silent for ever.
-const relist = 5 * time.Second
+const relistInterval = 5 * time.Second
 
 // listTimeout bounds one list, so that a store that hangs is asked again; watchTimeout how long a
 // member may take to make a watch.
@@ -43,7 +43,7 @@ func (w *watcher) run(ctx context.Context) {
 		<-ctx.Done()
 		return
 	}
-	for delay := (retry{}); ctx.Err() == nil; {
+	for delay := (retryBackoff{}); ctx.Err() == nil; {
 		all, revision, err := w.list(ctx)
 		if err == nil {
 			if err = w.follow(ctx, all, revision); err == nil {
@@ -66,17 +66,17 @@ func (w *watcher) list(ctx context.Context) (entries, int64, error) {
 // follow sends what was listed and then every change. It returns nil when it is time to list again.
 func (w *watcher) follow(ctx context.Context, all entries, revision int64) error {
 	w.send(all, revision)
-	round, cancel := context.WithTimeout(clientv3.WithRequireLeader(ctx), relist)
+	round, cancel := context.WithTimeout(clientv3.WithRequireLeader(ctx), relistInterval)
 	defer cancel()
 	// A watcher of its own has a stream of its own: on whichever member comes next, if the last one
 	// says nothing.
 	watcher := clientv3.NewWatcher(w.e.client)
 	defer watcher.Close()
-	silent := time.AfterFunc(watchTimeout, cancel) // Watch returns when the member has made the watch
+	createTimer := time.AfterFunc(watchTimeout, cancel) // Watch returns when the member has made the watch
 	watch := watcher.Watch(round, w.e.keys.prefix, clientv3.WithPrefix(), clientv3.WithRev(revision+1),
 		clientv3.WithPrevKV())
-	if !silent.Stop() {
-		return errSilent
+	if !createTimer.Stop() {
+		return errWatchTimeout
 	}
 	for {
 		select {
@@ -99,17 +99,17 @@ func (w *watcher) follow(ctx context.Context, all entries, revision int64) error
 			for _, event := range resp.Events {
 				revision = event.Kv.ModRevision
 				key := string(event.Kv.Key)
-				switch sane := w.e.sane(key); {
-				case sane && !all.precede(event):
-					return errOtherStore
+				switch relevant := w.e.isValidKeyLength(key); {
+				case relevant && !all.precede(event):
+					return errStoreReplaced
 				case event.Type == clientv3.EventTypeDelete:
 					delete(all, key)
-				case sane:
+				case relevant:
 					all[key] = newEntry(event.Kv.Value, event.Kv.ModRevision, event.Kv.Lease)
 				}
 			}
 			if len(all) > maxKeys {
-				return w.e.tooMany()
+				return w.e.tooManyKeysError()
 			}
 			w.send(all, revision)
 		}
@@ -129,9 +129,9 @@ func (all entries) precede(event *clientv3.Event) bool {
 }
 
 var (
-	errWatchClosed = errors.New("the watch was closed")
-	errSilent      = errors.New("etcd doesn't answer")
-	errOtherStore  = errors.New("another store answers than was listed")
+	errWatchClosed   = errors.New("the watch was closed")
+	errWatchTimeout  = errors.New("etcd doesn't answer")
+	errStoreReplaced = errors.New("another store answers than was listed")
 )
 
 // send replaces what waits in out, unless nothing but the revision has changed.

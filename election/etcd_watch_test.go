@@ -9,7 +9,7 @@ import (
 
 // TestEventsFollowWhatWasListed: an event of another store, in which etcd's client has resumed a
 // watch, isn't mixed with what was listed in the first one.
-func TestEventsFollowWhatWasListed(t *testing.T) {
+func TestWatchDetectsEventsFromReplacedStore(t *testing.T) {
 	t.Parallel()
 	listed := entries{"/g/primary": newEntry([]byte("a"), 6, 0)}
 	for _, test := range []struct {

@@ -14,7 +14,7 @@ func ExampleElection_repair() {
 	a, b := election.Member{Name: "a", Incarnation: 1}, election.Member{Name: "b", Incarnation: 1}
 	store := memory.NewStore()
 	store.Tamper("greeter", func(s *election.State) {
-		s.Group.ID, s.Primary, s.Epoch, s.Fence, s.InSync = 1, a, 2, 2, []election.Member{a, b}
+		s.Group.ID, s.Primary, s.Epoch, s.InSyncRevision, s.InSync = 1, a, 2, 2, []election.Member{a, b}
 	})
 
 	stale := store.State("greeter")
@@ -24,6 +24,6 @@ func ExampleElection_repair() {
 		log.Fatal(err)
 	}
 	repaired := store.State("greeter")
-	fmt.Println(repaired.InSync, "epoch", repaired.Epoch, "fence", repaired.Fence)
+	fmt.Println(repaired.InSync, "epoch", repaired.Epoch, "fence", repaired.InSyncRevision)
 	// Output: [a#1] epoch 2 fence 11
 }

@@ -7,14 +7,14 @@ import (
 )
 
 // A retry spaces attempts: 50 ms, doubled up to 1 s, each ± 20 %.
-type retry struct {
+type retryBackoff struct {
 	last time.Duration
 }
 
-func (r *retry) reset() { r.last = 0 }
+func (r *retryBackoff) reset() { r.last = 0 }
 
 // wait waits for the next attempt, or until ctx ends.
-func (r *retry) wait(ctx context.Context) {
+func (r *retryBackoff) wait(ctx context.Context) {
 	r.last = min(max(2*r.last, 50*time.Millisecond), time.Second)
 	timer := time.NewTimer(jitter(r.last))
 	defer timer.Stop()

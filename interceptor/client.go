@@ -44,4 +44,4 @@ func DialOptions(opts ...transport.Option) []grpc.DialOption {
 // A call times out after 10 s unless its context has a deadline or the service config a timeout. In
 // a turn streaming methods are refused with FailedPrecondition. Calls with another context than a
 // turn's are made as if without these options.
-func OutsideDialOptions() []grpc.DialOption { return transport.OutsideDialOptions() }
+func ExternalDialOptions() []grpc.DialOption { return transport.ExternalDialOptions() }

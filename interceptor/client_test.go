@@ -30,7 +30,7 @@ func TestFanOutDisablesRelay(t *testing.T) {
 				time.Sleep(time.Second)
 			}
 			c.AwaitExecuted()
-			if relayed := c.Replica(c.Primary()).Status().PassedOn; (relayed == 0) != fanOut {
+			if relayed := c.Replica(c.Primary()).Status().Relayed; (relayed == 0) != fanOut {
 				t.Errorf("fan-out %v: the primary relayed %d requests", fanOut, relayed)
 			}
 		})

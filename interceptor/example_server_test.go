@@ -19,7 +19,7 @@ import (
 // The interceptors chain with other middleware.
 func ExampleUnaryServerInterceptor() {
 	ctx, store, service := context.Background(), memory.NewStore(), &visits{}
-	r, err := replica.Join(ctx, "etcd:///visits", replica.State(service), replica.Store(store.Client("visits")))
+	r, err := replica.New(ctx, "etcd:///visits", replica.State(service), replica.WithElection(store.Client("visits")))
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -38,7 +38,7 @@ func ExampleUnaryServerInterceptor() {
 	}
 	go func() { _ = r.Serve(ctx, s, lis) }()
 
-	opts := append(interceptor.DialOptions(transport.WithStore(store.Client("visits"))),
+	opts := append(interceptor.DialOptions(transport.WithElection(store.Client("visits"))),
 		grpc.WithTransportCredentials(insecure.NewCredentials()))
 	conn, err := grpc.NewClient("replicated:///visits", opts...)
 	if err != nil {
@@ -56,7 +56,7 @@ func ExampleUnaryServerInterceptor() {
 // A server needs both interceptors, even if it has no streaming methods.
 func ExampleStreamServerInterceptor() {
 	ctx, store, service := context.Background(), memory.NewStore(), &visits{}
-	r, err := replica.Join(ctx, "etcd:///visits", replica.State(service), replica.Store(store.Client("visits")))
+	r, err := replica.New(ctx, "etcd:///visits", replica.State(service), replica.WithElection(store.Client("visits")))
 	if err != nil {
 		log.Fatal(err)
 	}

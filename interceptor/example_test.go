@@ -50,7 +50,7 @@ func Example() {
 
 	// The server: a stock grpc-go service, and four lines.
 	service := &visits{}
-	r, err := replica.Join(ctx, "etcd:///visits", replica.State(service), replica.Store(etcd.Client("visits")))
+	r, err := replica.New(ctx, "etcd:///visits", replica.State(service), replica.WithElection(etcd.Client("visits")))
 	if err != nil {
 		fmt.Println(err)
 		return
@@ -61,7 +61,7 @@ func Example() {
 	go func() { served <- r.Serve(ctx, s, lis) }()
 
 	// The client: a stock client, another target.
-	opts := append(interceptor.DialOptions(transport.WithStore(etcd.Client("visits"))),
+	opts := append(interceptor.DialOptions(transport.WithElection(etcd.Client("visits"))),
 		grpc.WithTransportCredentials(insecure.NewCredentials()))
 	conn, err := grpc.NewClient("replicated:///visits", opts...)
 	if err != nil {

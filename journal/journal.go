@@ -49,14 +49,14 @@ type Journal interface {
 	Durability() Durability
 
 	// Past is what the journal holds. The zero Past is of one that has no state.
-	Past() (Past, error)
+	Load() (Contents, error)
 	// Begin replaces the state by another one, of which life is the first incarnation; cut is nil
 	// for the state before the first turn. Records that were appended before are forgotten. It
 	// returns when all that is durable; a crash before leaves the old state or the new one. The
 	// first owner is the only one: another gets an *[OwnerError], and nothing is changed.
-	Begin(owner Owner, life uint64, cut Cut) error
+	Reset(owner Owner, incarnation uint64, checkpoint CheckpointWriter) error
 	// Continue adds an incarnation to those whose state this is. It returns when that is durable.
-	Continue(life uint64) error
+	AddIncarnation(incarnation uint64) error
 	// SetAside makes a durable copy of the state, which later changes do not affect, and returns
 	// its location for an operator. A replica calls it before Begin would discard entries that the
 	// group does not have; entries is their number, or 0 if that is unknown. An implementation that
@@ -70,26 +70,26 @@ type Journal interface {
 	Append(parts ...[]byte) uint64
 	// Sync asks for all that was appended to become durable now, and doesn't wait for that. Unasked
 	// it does within 50 ms.
-	Sync()
+	RequestSync()
 	// Durable waits until more than the records up to above are durable, and returns the number up
 	// to which they are. At Async these outlast the process, and 50 ms later a power cut, too.
-	Durable(ctx context.Context, above uint64) (uint64, error)
+	WaitDurable(ctx context.Context, above uint64) (uint64, error)
 
 	// Cut begins a cut.
-	Cut() (Cut, error)
+	NewCheckpoint() (CheckpointWriter, error)
 	// Close makes durable what was appended, and ends the journal.
 	Close() error
 }
 
 // Cut is the state of a replica after some turn, while it is written. It must be closed.
-type Cut interface {
+type CheckpointWriter interface {
 	io.Writer
 	// Read opens what was written until now. It may be used after the cut is closed.
 	Read() (File, error)
 	// Keep makes the journal begin with this cut, in the place of the one that it has. Records up
 	// to the number upTo are forgotten. It returns when all that is durable; a crash before leaves
 	// the older cut with all its records, or this one.
-	Keep(upTo uint64) error
+	Commit(upTo uint64) error
 	// Close forgets the cut, unless it was kept, by Keep or by Journal.Begin.
 	Close() error
 }
@@ -121,20 +121,20 @@ func (e *OwnerError) Error() string {
 }
 
 // Past is what a journal holds.
-type Past struct {
+type Contents struct {
 	Owner Owner // the zero value: nobody yet
 	// Lives are the incarnations whose state this is, the oldest first. Whoever was one of them is
 	// what this replica was.
-	Lives []uint64
+	Incarnations []uint64
 	// Damaged says why the state that the journal had can't be trusted. It was put aside, and the
 	// journal has none.
-	Damaged error
+	Corrupt error
 	// Copied reports that the journal's files were copied since its checkpoint was written, so it
 	// may be older than the state that the replica acknowledged. False is no proof of the opposite:
 	// the rollback of a whole volume leaves no trace.
 	Copied bool
 	// Cut opens the cut with which the journal begins; nil: it begins before the first turn.
-	Cut func() (File, error)
+	Checkpoint func() (File, error)
 	// Records are those after the cut, in their order. An error ends them. They must be read before
 	// the journal is closed. Who reads them after the next Begin or Keep may get an error, or later
 	// ones only.
@@ -142,4 +142,4 @@ type Past struct {
 }
 
 // IsEmpty says whether there is no state.
-func (p Past) IsEmpty() bool { return len(p.Lives) == 0 }
+func (c Contents) IsEmpty() bool { return len(c.Incarnations) == 0 }

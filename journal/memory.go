@@ -10,10 +10,10 @@ import (
 // Memory keeps nothing: what is appended counts as durable at once, and there is never a past. The
 // zero value is ready.
 type Memory struct {
-	mu     sync.Mutex
-	last   uint64
-	closed bool
-	moved  chan struct{} // closed when one of these changes; nil: nobody waits
+	mu      sync.Mutex
+	last    uint64
+	closed  bool
+	changed chan struct{} // closed when one of these changes; nil: nobody waits
 }
 
 var errClosed = errors.New("journal: closed")
@@ -22,18 +22,18 @@ var errClosed = errors.New("journal: closed")
 func (*Memory) Durability() Durability { return InMemory }
 
 // Past implements Journal.
-func (*Memory) Past() (Past, error) { return Past{}, nil }
+func (*Memory) Load() (Contents, error) { return Contents{}, nil }
 
 // Begin implements Journal.
-func (m *Memory) Begin(_ Owner, _ uint64, cut Cut) error {
-	if cut != nil {
-		return cut.Keep(0)
+func (m *Memory) Reset(_ Owner, _ uint64, checkpoint CheckpointWriter) error {
+	if checkpoint != nil {
+		return checkpoint.Commit(0)
 	}
 	return m.err()
 }
 
 // Continue implements Journal.
-func (m *Memory) Continue(uint64) error { return m.err() }
+func (m *Memory) AddIncarnation(uint64) error { return m.err() }
 
 // SetAside implements Journal. There is no state to copy.
 func (m *Memory) SetAside(uint64) (string, error) { return "", m.err() }
@@ -43,22 +43,22 @@ func (m *Memory) Append(...[]byte) uint64 {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.last++
-	m.moves()
+	m.notify()
 	return m.last
 }
 
 // Sync implements Journal.
-func (*Memory) Sync() {}
+func (*Memory) RequestSync() {}
 
 // Durable implements Journal.
-func (m *Memory) Durable(ctx context.Context, above uint64) (uint64, error) {
+func (m *Memory) WaitDurable(ctx context.Context, above uint64) (uint64, error) {
 	for {
 		m.mu.Lock()
 		last, closed := m.last, m.closed
-		if m.moved == nil {
-			m.moved = make(chan struct{})
+		if m.changed == nil {
+			m.changed = make(chan struct{})
 		}
-		moved := m.moved
+		changed := m.changed
 		m.mu.Unlock()
 		switch {
 		case closed:
@@ -67,7 +67,7 @@ func (m *Memory) Durable(ctx context.Context, above uint64) (uint64, error) {
 			return last, nil
 		}
 		select {
-		case <-moved:
+		case <-changed:
 		case <-ctx.Done():
 			return 0, context.Cause(ctx)
 		}
@@ -75,14 +75,16 @@ func (m *Memory) Durable(ctx context.Context, above uint64) (uint64, error) {
 }
 
 // Cut implements Journal.
-func (m *Memory) Cut() (Cut, error) { return &memoryCut{of: m}, m.err() }
+func (m *Memory) NewCheckpoint() (CheckpointWriter, error) {
+	return &memoryCheckpoint{journal: m}, m.err()
+}
 
 // Close implements Journal.
 func (m *Memory) Close() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.closed = true
-	m.moves()
+	m.notify()
 	return nil
 }
 
@@ -96,29 +98,29 @@ func (m *Memory) err() error {
 }
 
 // moves wakes who waits.
-func (m *Memory) moves() {
-	if m.moved != nil {
-		close(m.moved)
-		m.moved = nil
+func (m *Memory) notify() {
+	if m.changed != nil {
+		close(m.changed)
+		m.changed = nil
 	}
 }
 
 // memoryCut has what was written until it is closed, and no longer.
-type memoryCut struct {
+type memoryCheckpoint struct {
 	written bytes.Buffer
-	of      *Memory
+	journal *Memory
 }
 
 // Write implements io.Writer.
-func (c *memoryCut) Write(b []byte) (int, error) { return c.written.Write(b) }
+func (c *memoryCheckpoint) Write(b []byte) (int, error) { return c.written.Write(b) }
 
-func (c *memoryCut) Read() (File, error) {
-	return memoryFile{bytes.NewReader(c.written.Bytes())}, c.of.err()
+func (c *memoryCheckpoint) Read() (File, error) {
+	return memoryFile{bytes.NewReader(c.written.Bytes())}, c.journal.err()
 }
 
-func (c *memoryCut) Keep(uint64) error { return c.of.err() }
+func (c *memoryCheckpoint) Commit(uint64) error { return c.journal.err() }
 
-func (c *memoryCut) Close() error {
+func (c *memoryCheckpoint) Close() error {
 	c.written = bytes.Buffer{}
 	return nil
 }

@@ -11,11 +11,11 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-func TestMemoryIsAJournal(t *testing.T) {
+func TestMemoryConformance(t *testing.T) {
 	t.Parallel()
-	journaltest.Run(t, func(*testing.T) journaltest.Place {
-		return journaltest.Place{
-			Open: func() (journal.Journal, error) { return new(journal.Memory), nil }, Forgets: true,
+	journaltest.Run(t, func(*testing.T) journaltest.Storage {
+		return journaltest.Storage{
+			Open: func() (journal.Journal, error) { return new(journal.Memory), nil }, Volatile: true,
 		}
 	})
 }

@@ -28,7 +28,7 @@ type Backup struct {
 	pendingDestOrder map[OrderNum]Ordered
 	// named finds pending entries by their messages: nil until somebody asks, and again when
 	// nothing is pending.
-	named map[MessageID]OrderNum
+	pendingByID map[MessageID]OrderNum
 	// early holds, by session, the messages whose session isn't known yet: its opening, or what
 	// follows an opening that is pending.
 	early map[Session][]SeqNum
@@ -41,9 +41,9 @@ type Backup struct {
 	diverged OrderNum
 	// attached holds the sessions that a takeover waits for, until the next epoch starts (R11),
 	// once all up to base is held; detachings numbers what was asked.
-	attached   map[Session]attachment
-	base       OrderNum
-	detachings uint64
+	attached       map[Session]attachment
+	base           OrderNum
+	detachRequests uint64
 }
 
 // NewBackup returns a backup whose application state holds what h says was executed (its cut), and
@@ -53,7 +53,7 @@ type Backup struct {
 func NewBackup(h *History, epoch Epoch, start OrderNum) (*Backup, error) {
 	b := &Backup{
 		h: h, acknowledged: epoch, pendingDestOrder: map[OrderNum]Ordered{}, early: map[Session][]SeqNum{},
-		validIn: h.epochs.newest(), executed: h.cut,
+		validIn: h.epochs.newest(), executed: h.compacted,
 		attached: map[Session]attachment{}, base: unknownBase,
 	}
 	if start != 0 {
@@ -87,65 +87,65 @@ func (b *Backup) Stable() OrderNum { return b.stable }
 // Message logs a message that a source, or a peer, has sent, and says whether the backup holds it
 // now: false for one that its session has answered, or of a session not known here. Bytes that fit
 // what is announced are never given up for others.
-func (b *Backup) Message(m Message) (held bool, moved Moved) {
-	if old, ok := b.h.messages.held[m.MessageID]; ok && (old.Digest == m.Digest || b.Announces(old)) {
-		return true, Moved{}
+func (b *Backup) AddMessage(m Message) (held bool, changes Changes) {
+	if old, ok := b.h.messages.held[m.MessageID]; ok && (old.Digest == m.Digest || b.IsAnnounced(old)) {
+		return true, Changes{}
 	}
 	if !b.h.log(m) && !b.logEarly(m) {
-		return false, Moved{}
+		return false, Changes{}
 	}
 	last := b.Last()
 	// Should what is released now not fit, then Receive will say it.
 	_ = b.advance()
 	if b.Last() == last {
-		return true, Moved{}
+		return true, Changes{}
 	}
-	return true, b.moved(last)
+	return true, b.changesSince(last)
 }
 
 // moved is what has moved since the order ended at last.
-func (b *Backup) moved(last OrderNum) Moved {
-	return Moved{Grown: int(b.Last() - last), Lacks: b.lacks()}
+func (b *Backup) changesSince(last OrderNum) Changes {
+	return Changes{Appended: int(b.Last() - last), Missing: b.hasMissing()}
 }
 
 // Announces says whether a message is the one that a pending entry orders: with it the order may go
 // on.
-func (b *Backup) Announces(m Message) bool {
+func (b *Backup) IsAnnounced(m Message) bool {
 	if len(b.pendingDestOrder) == 0 {
 		return false
 	}
-	if b.named == nil {
-		b.named = make(map[MessageID]OrderNum, len(b.pendingDestOrder))
+	if b.pendingByID == nil {
+		b.pendingByID = make(map[MessageID]OrderNum, len(b.pendingDestOrder))
 		for k, o := range b.pendingDestOrder {
-			b.name(k, o)
+			b.indexPending(k, o)
 		}
 	}
-	o, ok := b.pendingDestOrder[b.named[m.MessageID]]
+	o, ok := b.pendingDestOrder[b.pendingByID[m.MessageID]]
 	return ok && o.Kind.HasMessage() && o.Message() == m.MessageID && o.Digest == m.Digest
 }
 
-func (b *Backup) name(k OrderNum, o Ordered) {
+func (b *Backup) indexPending(k OrderNum, o Ordered) {
 	if o.Kind.HasMessage() {
-		b.named[o.Message()] = k
+		b.pendingByID[o.Message()] = k
 	}
 }
 
 // pend and unpend change pendingDestOrder.
-func (b *Backup) pend(o Ordered) {
+func (b *Backup) addPending(o Ordered) {
 	b.pendingDestOrder[o.OrderNum] = o
-	if b.named != nil {
-		b.name(o.OrderNum, o)
+	if b.pendingByID != nil {
+		b.indexPending(o.OrderNum, o)
 	}
 }
 
-func (b *Backup) unpend(o Ordered) {
+func (b *Backup) removePending(o Ordered) {
 	delete(b.pendingDestOrder, o.OrderNum)
 	switch {
-	case b.named == nil:
+	case b.pendingByID == nil:
 	case len(b.pendingDestOrder) == 0:
-		b.named = nil
-	case b.named[o.Message()] == o.OrderNum:
-		delete(b.named, o.Message())
+		b.pendingByID = nil
+	case b.pendingByID[o.Message()] == o.OrderNum:
+		delete(b.pendingByID, o.Message())
 	}
 }
 
@@ -161,7 +161,7 @@ func (b *Backup) logEarly(m Message) bool {
 	if _, ok := b.h.messages.held[m.MessageID]; !ok {
 		b.early[m.Session] = append(b.early[m.Session], m.SeqNum)
 	}
-	b.h.messages.keep(nil, m)
+	b.h.messages.add(nil, m)
 	return true
 }
 
@@ -171,28 +171,28 @@ func (b *Backup) logEarly(m Message) bool {
 // deposed, a newer one isn't acknowledged yet. One of the acknowledged epoch that comes before
 // Start waits for it. A malformed one is an error, and changes nothing. A DivergedError says that
 // what is held here, or may come next, isn't what the group ordered.
-func (b *Backup) Receive(r Run) (Moved, error) {
+func (b *Backup) Receive(r Run) (Changes, error) {
 	if r.Epoch != b.acknowledged && !without(r9Backup) || r.Count == 0 {
-		return Moved{}, nil
+		return Changes{}, nil
 	}
 	if err := r.check(); err != nil {
-		return Moved{}, err
+		return Changes{}, err
 	}
 	if err := b.learn(Start{r.Epoch, r.EpochFirst}); err != nil {
-		return Moved{}, err
+		return Changes{}, err
 	}
 	if err := b.insert(r); err != nil {
-		return Moved{}, err
+		return Changes{}, err
 	}
 	last := b.Last()
 	err := b.advance()
-	return b.moved(last), err
+	return b.changesSince(last), err
 }
 
 // insert is FIG. 10's outer loop.
 func (b *Backup) insert(r Run) error {
 	for _, o := range r.Entries {
-		if b.h.epochs.void(r.Epoch, o.OrderNum) {
+		if b.h.epochs.superseded(r.Epoch, o.OrderNum) {
 			continue
 		}
 		if mine, ok := b.h.at(o.OrderNum); ok {
@@ -210,7 +210,7 @@ func (b *Backup) insert(r Run) error {
 			(old.Epoch >= r.Epoch || without(r123Highest)) {
 			continue
 		}
-		b.pend(Ordered{o, r.Epoch})
+		b.addPending(Ordered{o, r.Epoch})
 	}
 	return nil
 }
@@ -241,24 +241,24 @@ func (b *Backup) release() error {
 		if !ok {
 			return nil
 		}
-		if !b.h.fits(o.OrderInfo) {
+		if !b.h.canAppend(o.OrderInfo) {
 			return b.diverge(nextOrderNum)
 		}
 		if !b.present(o.OrderInfo) {
 			return nil
 		}
-		b.unpend(o)
+		b.removePending(o)
 		b.h.append(o)
 		if o.Kind == Expire {
 			delete(b.attached, o.Session)
 		}
-		b.endEarly(Session(nextOrderNum), o.Kind)
+		b.resolveEarly(Session(nextOrderNum), o.Kind)
 	}
 }
 
 // endEarly ends the wait of the messages of a session that would have been opened where the order
 // has got to: it was, or their session isn't one, or something else has its name there.
-func (b *Backup) endEarly(n Session, ordered Kind) {
+func (b *Backup) resolveEarly(n Session, ordered Kind) {
 	early, ok := b.early[n]
 	if !ok {
 		return
@@ -267,7 +267,7 @@ func (b *Backup) endEarly(n Session, ordered Kind) {
 	s := b.h.sessions.open(n)
 	for _, q := range early {
 		switch {
-		case q == 0 && ordered == Outcome:
+		case q == 0 && ordered == EffectResult:
 		case s == nil:
 			b.h.messages.drop(nil, MessageID{n, q})
 		case q != 0:
@@ -307,7 +307,7 @@ func (b *Backup) present(o OrderInfo) bool {
 
 // Lacks returns up to limit messages that are ordered and not held (¶47), lowest orderNum first.
 // What lies beyond a gap in orderNum can wait.
-func (b *Backup) Lacks(limit int) []MessageID {
+func (b *Backup) Missing(limit int) []MessageID {
 	var ids []MessageID
 	for k := b.Last() + 1; len(ids) < limit; k++ {
 		o, ok := b.pendingDestOrder[k]
@@ -322,7 +322,7 @@ func (b *Backup) Lacks(limit int) []MessageID {
 }
 
 // lacks says whether Lacks has something to name.
-func (b *Backup) lacks() bool {
+func (b *Backup) hasMissing() bool {
 	if len(b.pendingDestOrder) == 0 {
 		return false
 	}
@@ -358,19 +358,19 @@ func (b *Backup) NextHeld() (Ordered, Message, bool) {
 }
 
 // Taken returns the last entry that Next has returned, or that a restored state includes.
-func (b *Backup) Taken() OrderNum { return b.executed }
+func (b *Backup) Dispatched() OrderNum { return b.executed }
 
 // Executed says that the application has executed the order up to k; what is executed and stable is
 // forgotten. A k above what Next has handed out counts as that.
-func (b *Backup) Executed(k OrderNum) { b.h.forget(min(k, b.stable, b.executed)) }
+func (b *Backup) Compact(k OrderNum) { b.h.compact(min(k, b.stable, b.executed)) }
 
 // LearnStable takes the primary's word for the stable point, in an epoch.
-func (b *Backup) LearnStable(epoch Epoch, stable OrderNum) Moved {
+func (b *Backup) LearnStable(epoch Epoch, stable OrderNum) Changes {
 	if stable = min(stable, b.Last()); epoch != b.acknowledged || !b.started || stable <= b.stable {
-		return Moved{}
+		return Changes{}
 	}
 	b.stable, b.stableIn = stable, epoch
-	return Moved{Stable: true}
+	return Changes{Stable: true}
 }
 
 // Acknowledgement is what this backup may tell: it holds order and messages up to here, in this
@@ -383,20 +383,20 @@ func (b *Backup) Acknowledgement() (Epoch, OrderNum, bool) {
 	if without(r121Acknowledged) {
 		return b.acknowledged, b.Last(), true
 	}
-	known := b.started && b.diverged == 0 && b.h.durable.starts(b.acknowledged)
+	known := b.started && b.diverged == 0 && b.h.durable.hasStart(b.acknowledged)
 	return b.acknowledged, b.h.durable.order(b.Last()), known
 }
 
 // Durable says that the order is durable here up to k, with its messages, and where the epochs up
 // to e start. From the first call on nothing else is acknowledged (D3). It goes with the history,
 // if this backup is elected.
-func (b *Backup) Durable(e Epoch, k OrderNum) { b.h.durable.learn(e, k) }
+func (b *Backup) SetDurable(e Epoch, k OrderNum) { b.h.durable.learn(e, k) }
 
 // Answer acknowledges a new epoch (R9, R12.1): from now on nothing from below it is accepted, and
 // nothing is executed or acknowledged until Start. It returns what this backup knows of the order
 // above the stable point, by orderNum; its messages are for the asking. An older epoch is refused
 // (FencedError); who has diverged has nothing to tell (DivergedError).
-func (b *Backup) Answer(e Epoch) ([]Ordered, error) {
+func (b *Backup) Prepare(e Epoch) ([]Ordered, error) {
 	if e < b.acknowledged {
 		return nil, &FencedError{Epoch: e, Acknowledged: b.acknowledged}
 	}
@@ -417,45 +417,45 @@ func (b *Backup) Answer(e Epoch) ([]Ordered, error) {
 // dropped (R9). A backup that holds an entry from there on has diverged: it must join again as a
 // new incarnation, and till then neither executes nor acknowledges. Any other error changes
 // nothing: an UnstableError says that what is stable isn't in the epoch.
-func (b *Backup) Start(e Epoch, first OrderNum, earlier []Start) (Moved, error) {
+func (b *Backup) Start(e Epoch, first OrderNum, earlier []Start) (Changes, error) {
 	if e < b.acknowledged {
-		return Moved{}, &FencedError{Epoch: e, Acknowledged: b.acknowledged}
+		return Changes{}, &FencedError{Epoch: e, Acknowledged: b.acknowledged}
 	}
 	table, err := b.h.epochs.with(append(slices.Clone(earlier), Start{e, first})...)
 	if err != nil {
-		return Moved{}, err
+		return Changes{}, err
 	}
 	if newest := table.newest(); newest > e {
-		return Moved{}, fmt.Errorf("orderstate: epoch %d can't know that epoch %d starts", e, newest)
+		return Changes{}, fmt.Errorf("orderstate: epoch %d can't know that epoch %d starts", e, newest)
 	}
 	if e == b.acknowledged && b.started {
-		return Moved{}, nil
+		return Changes{}, nil
 	}
-	if err := b.keepsStable(table); err != nil {
-		return Moved{}, err
+	if err := b.checkStable(table); err != nil {
+		return Changes{}, err
 	}
 	b.acknowledged, b.started = e, false
 	if err := b.adopt(table); err != nil {
-		return Moved{}, err
+		return Changes{}, err
 	}
 	b.h.prune()
 	b.started, b.validIn, b.base = true, e, first-1
 	clear(b.attached)
 	last := b.Last()
 	err = b.advance()
-	return b.moved(last), err
+	return b.changesSince(last), err
 }
 
 // learn adds starts of epochs, and looks for what is void by them.
 func (b *Backup) learn(starts ...Start) error {
-	if !slices.ContainsFunc(starts, b.h.epochs.isNews) {
+	if !slices.ContainsFunc(starts, b.h.epochs.isNew) {
 		return nil
 	}
 	table, err := b.h.epochs.with(starts...)
 	if err != nil {
 		return err
 	}
-	if err := b.keepsStable(table); err != nil {
+	if err := b.checkStable(table); err != nil {
 		return err
 	}
 	return b.adopt(table)
@@ -463,8 +463,8 @@ func (b *Backup) learn(starts ...Start) error {
 
 // keepsStable refuses an epoch that begins at or below what was stable before: every in-sync
 // replica holds that, so whoever has begun the epoch wasn't one.
-func (b *Backup) keepsStable(table epochTable) error {
-	if b.stable == 0 || !table.void(b.stableIn, b.stable) ||
+func (b *Backup) checkStable(table epochTable) error {
+	if b.stable == 0 || !table.superseded(b.stableIn, b.stable) ||
 		without(i5BackupRefuses) {
 		return nil
 	}
@@ -476,18 +476,18 @@ func (b *Backup) keepsStable(table epochTable) error {
 func (b *Backup) adopt(table epochTable) error {
 	b.h.epochs = table
 	for k, o := range b.pendingDestOrder {
-		if table.void(o.Epoch, k) && !without(r9DropsVoid) {
-			b.unpend(o)
+		if table.superseded(o.Epoch, k) && !without(r9Superseded) {
+			b.removePending(o)
 		}
 	}
 	b.dropEarly()
 	for _, s := range table.starts {
-		if b.validIn != 0 && s.Epoch > b.validIn && s.First <= b.h.cut {
+		if b.validIn != 0 && s.Epoch > b.validIn && s.First <= b.h.compacted {
 			return b.diverge(s.First)
 		}
 	}
-	for _, o := range b.h.Above(b.h.cut) {
-		if table.void(o.Epoch, o.OrderNum) {
+	for _, o := range b.h.Above(b.h.compacted) {
+		if table.superseded(o.Epoch, o.OrderNum) {
 			return b.diverge(o.OrderNum)
 		}
 	}
@@ -498,7 +498,7 @@ func (b *Backup) adopt(table epochTable) error {
 func (b *Backup) Clone() *Backup {
 	c := *b
 	c.h = b.h.clone()
-	c.pendingDestOrder, c.named = maps.Clone(b.pendingDestOrder), nil
+	c.pendingDestOrder, c.pendingByID = maps.Clone(b.pendingDestOrder), nil
 	c.early = make(map[Session][]SeqNum, len(b.early))
 	for n, early := range b.early {
 		c.early[n] = slices.Clone(early)
@@ -516,10 +516,10 @@ func (b *Backup) AdoptCheckpoint(k OrderNum, in Epoch) bool {
 	if without(r15Stable) {
 		stable = b.Last()
 	}
-	if k <= b.executed || k > stable || b.h.epochs.void(in, k) && !without(r15Void) {
+	if k <= b.executed || k > stable || b.h.epochs.superseded(in, k) && !without(r15Superseded) {
 		return false
 	}
 	b.executed = k
-	b.h.forget(k)
+	b.h.compact(k)
 	return true
 }

@@ -22,7 +22,7 @@ func TestSnapshotBeyondTheNewEpochHasDiverged(t *testing.T) {
 	var diverged *DivergedError
 
 	b := join()
-	_, err := b.Answer(2)
+	_, err := b.Prepare(2)
 	must(t, err)
 	if _, err := b.Start(2, 3, []Start{{1, 1}}); !errors.As(err, &diverged) {
 		t.Errorf("holding 3, it follows an epoch that starts at 3: %v", err)
@@ -32,14 +32,14 @@ func TestSnapshotBeyondTheNewEpochHasDiverged(t *testing.T) {
 	}
 
 	b = join()
-	_, err = b.Answer(2)
+	_, err = b.Prepare(2)
 	must(t, err)
-	taken, err := b.Elected(3, []Replica{"S3"}, false)
+	taken, err := b.BeginTakeover(3, []Replica{"S3"}, false)
 	must(t, err)
-	err = taken.PeerKnows([]Start{{1, 1}, {2, 3}}, nil)
-	taken.PeerAnswered("S3")
+	err = taken.MergePeer([]Start{{1, 1}, {2, 3}}, nil)
+	taken.FinishPeer("S3")
 	if err == nil {
-		_, _, err = taken.Fix(32)
+		_, _, err = taken.Complete(32)
 	}
 	if !errors.As(err, &diverged) {
 		t.Errorf("holding a void 3, it becomes primary: %v", err)
@@ -47,9 +47,9 @@ func TestSnapshotBeyondTheNewEpochHasDiverged(t *testing.T) {
 
 	// Nor does an announcement that overtakes the start hide it.
 	b = join()
-	_, err = b.Answer(3)
+	_, err = b.Prepare(3)
 	must(t, err)
-	moves(t)(b.Receive(Run{Envelope{3, 5, 4, 1}, []OrderInfo{{OrderNum: 4, Session: 1, SeqNum: 9, First: 2}}}))
+	mustChange(t)(b.Receive(Run{Envelope{3, 5, 4, 1}, []OrderInfo{{OrderNum: 4, Session: 1, SeqNum: 9, First: 2}}}))
 	if _, err := b.Start(3, 5, []Start{{1, 1}, {2, 3}}); !errors.As(err, &diverged) {
 		t.Errorf("holding a void 3, it follows: %v", err)
 	}
@@ -59,32 +59,32 @@ func TestSnapshotBeyondTheNewEpochHasDiverged(t *testing.T) {
 	must(t, err)
 	b, err = NewBackup(h, 4, 3)
 	must(t, err)
-	_, err = b.Answer(5)
+	_, err = b.Prepare(5)
 	must(t, err)
-	moves(t)(b.Start(5, 4, []Start{{2, 2}, {4, 3}}))
+	mustChange(t)(b.Start(5, 4, []Start{{2, 2}, {4, 3}}))
 }
 
-func TestOpeningsInTheLogStay(t *testing.T) {
+func TestOrderedOpenMessageIsNotOverwritten(t *testing.T) {
 	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
 	feed(t, b, p, 0)
-	b.Message(opening(1, 'z'))
-	if m, _ := b.h.Has(MessageID{1, 0}); m.Nonce != (Nonce{'a'}) {
+	b.AddMessage(opening(1, 'z'))
+	if m, _ := b.h.Lookup(MessageID{1, 0}); m.Nonce != (Nonce{'a'}) {
 		t.Errorf("the opening of session 1 has become %v", m)
 	}
-	b.Message(opening(2, 'z')) // 2 is something else
+	b.AddMessage(opening(2, 'z')) // 2 is something else
 	order(t, p, message(1, 1, 0))
 	feed(t, b, p, 0)
-	if m, ok := b.h.Has(MessageID{2, 0}); ok {
+	if m, ok := b.h.Lookup(MessageID{2, 0}); ok {
 		t.Errorf("%v is no opening, and held", m)
 	}
-	b.Executed(b.Last())
-	b.Message(opening(1, 'z'))
-	if m, ok := b.h.Has(MessageID{1, 0}); ok && m.Nonce == (Nonce{'z'}) {
+	b.Compact(b.Last())
+	b.AddMessage(opening(1, 'z'))
+	if m, ok := b.h.Lookup(MessageID{1, 0}); ok && m.Nonce == (Nonce{'z'}) {
 		t.Errorf("%v", m)
 	}
 }
 
-func TestWhatHasNoMessageIsExecutedWithoutOne(t *testing.T) {
+func TestNextReturnsEntriesWithoutMessages(t *testing.T) {
 	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
 	order(t, p, message(1, 1, 0))
 	p.OrderAbort(1, 1, CallerGone, 1)
@@ -93,42 +93,42 @@ func TestWhatHasNoMessageIsExecutedWithoutOne(t *testing.T) {
 	feed(t, b, p, 0)
 	b.Next()
 	b.Next()
-	for _, kind := range []Kind{Break, Mark, Expire} {
+	for _, kind := range []Kind{Abort, Barrier, Expire} {
 		if o, m, ok := b.Next(); !ok || o.Kind != kind || m != (Message{}) {
 			t.Errorf("%v: %v %v %v", kind, o, m, ok)
 		}
 	}
 }
 
-func TestNothingIsCutBeforeNextHasHandedItOut(t *testing.T) {
+func TestCompactKeepsUndispatchedEntries(t *testing.T) {
 	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
 	feed(t, b, p, 0)
 	b.LearnStable(1, 1)
-	b.Executed(1)
+	b.Compact(1)
 	if _, _, ok := b.Next(); !ok {
 		t.Error("1 was never handed out")
 	}
 }
 
-func TestRunThatOvertakesTheStartWaitsForIt(t *testing.T) {
+func TestEarlyRunWaitsForEpochStart(t *testing.T) {
 	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
-	_, err := b.Answer(2)
+	_, err := b.Prepare(2)
 	must(t, err)
 	p2, err := NewPrimary(p.h, 2, 0, []Replica{"S2"}, 32)
 	must(t, err)
-	b.Message(opening(1, 'a'))
-	moves(t)(b.Receive(p2.Push(0)))
+	b.AddMessage(opening(1, 'a'))
+	mustChange(t)(b.Receive(p2.Push(0)))
 	if b.Last() != 0 {
 		t.Errorf("grows to %d before the start (R12.1)", b.Last())
 	}
 	// Were there another election now, it would have to say where the epoch of this announcement
 	// starts.
-	known, err := b.Clone().Answer(3)
+	known, err := b.Clone().Prepare(3)
 	must(t, err)
 	if first, ok := b.h.StartOf(2); len(known) != 1 || known[0].Epoch != 2 || !ok || first != 2 {
 		t.Errorf("answers %v, of an epoch that starts at %d", known, first)
 	}
-	moves(t)(b.Start(2, p2.First(), nil))
+	mustChange(t)(b.Start(2, p2.First(), nil))
 	if b.Last() != 1 {
 		t.Errorf("holds %d", b.Last())
 	}
@@ -155,12 +155,12 @@ func TestMalformedRunsAreRefused(t *testing.T) {
 		"opening 1":       one(OrderInfo{Session: 2, SeqNum: 1, Kind: Open, First: 1}),
 		"expiry 1":        one(OrderInfo{Session: 1, SeqNum: 1, Kind: Expire, First: 1}),
 		"future session":  one(OrderInfo{Session: 2, SeqNum: 1, First: 1}),
-		"break 0":         one(OrderInfo{Session: 1, Kind: Break, First: 1}),
-		"break of nobody": one(OrderInfo{SeqNum: 1, Kind: Break, First: 1}),
-		"future break":    one(OrderInfo{Session: 2, SeqNum: 1, Kind: Break, First: 1}),
-		"session's mark":  one(OrderInfo{Session: 1, Kind: Mark, First: 1}),
-		"mark 1":          one(OrderInfo{SeqNum: 1, Kind: Mark, First: 1}),
-		"outcome":         one(OrderInfo{SeqNum: 1, Kind: Outcome, First: 1}),
+		"break 0":         one(OrderInfo{Session: 1, Kind: Abort, First: 1}),
+		"break of nobody": one(OrderInfo{SeqNum: 1, Kind: Abort, First: 1}),
+		"future break":    one(OrderInfo{Session: 2, SeqNum: 1, Kind: Abort, First: 1}),
+		"session's mark":  one(OrderInfo{Session: 1, Kind: Barrier, First: 1}),
+		"mark 1":          one(OrderInfo{SeqNum: 1, Kind: Barrier, First: 1}),
+		"outcome":         one(OrderInfo{SeqNum: 1, Kind: EffectResult, First: 1}),
 		"timer 0":         one(OrderInfo{Kind: Timer, First: 1}),
 		"session's timer": one(OrderInfo{Session: 1, SeqNum: 1, Kind: Timer, First: 1}),
 	} {
@@ -174,20 +174,20 @@ func TestMalformedRunsAreRefused(t *testing.T) {
 	}
 }
 
-func TestRightBytesStay(t *testing.T) {
+func TestMessageWithOrderedDigestIsNotReplaced(t *testing.T) {
 	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
 	feed(t, b, p, 0)
 	order(t, p, message(1, 1, 0)) // 2
 	order(t, p, message(1, 2, 0)) // 3
-	moves(t)(b.Receive(p.Multicast(0, 1, 3, nil)))
+	mustChange(t)(b.Receive(p.Multicast(0, 1, 3, nil)))
 	wrong := message(1, 2, 0)
 	wrong.Digest++
-	b.Message(wrong)
-	b.Message(message(1, 2, 0))
-	b.Message(wrong)
-	b.Message(message(1, 1, 0))
+	b.AddMessage(wrong)
+	b.AddMessage(message(1, 2, 0))
+	b.AddMessage(wrong)
+	b.AddMessage(message(1, 1, 0))
 	if b.Last() != 3 {
-		t.Errorf("stays at %d, lacks %v", b.Last(), b.Lacks(9))
+		t.Errorf("stays at %d, lacks %v", b.Last(), b.Missing(9))
 	}
 }
 
@@ -196,13 +196,13 @@ func TestBackupOfACorruptPrimaryDiverges(t *testing.T) {
 		"twice":           {OrderNum: 3, Session: 1, SeqNum: 1, First: 1, Time: 1, Digest: message(1, 1, 0).Digest},
 		"time goes back":  {OrderNum: 3, Session: 1, SeqNum: 2, First: 1, Time: 0, Digest: message(1, 2, 0).Digest},
 		"expired unknown": {OrderNum: 3, Session: 2, Kind: Expire, First: 1, Time: 1},
-		"broken unknown":  {OrderNum: 3, Session: 2, SeqNum: 1, Kind: Break, First: 1, Time: 1},
-		"earlier mark":    {OrderNum: 3, Kind: Mark, First: 1, Time: 0},
+		"broken unknown":  {OrderNum: 3, Session: 2, SeqNum: 1, Kind: Abort, First: 1, Time: 1},
+		"earlier mark":    {OrderNum: 3, Kind: Barrier, First: 1, Time: 0},
 	} {
 		p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
 		order(t, p, message(1, 1, 0))
 		feed(t, b, p, 0)
-		b.Message(message(1, 2, 0))
+		b.AddMessage(message(1, 2, 0))
 		_, err := b.Receive(Run{Envelope{1, 1, 3, 1}, []OrderInfo{second}})
 		var diverged *DivergedError
 		if b.Last() != 2 || !errors.As(err, &diverged) {
@@ -216,12 +216,12 @@ func TestBackupOfACorruptPrimaryDiverges(t *testing.T) {
 func TestEpochBelowTheStablePointIsRefused(t *testing.T) {
 	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
 	for q := range SeqNum(2) {
-		b.Message(message(1, q+1, 0))
+		b.AddMessage(message(1, q+1, 0))
 		order(t, p, message(1, q+1, 0)) // 2 and 3
 	}
 	feed(t, b, p, 0)
 	b.LearnStable(1, 3)
-	_, err := b.Answer(2)
+	_, err := b.Prepare(2)
 	must(t, err)
 	state := b.AppendTo(nil)
 	var unstable *UnstableError
@@ -236,22 +236,22 @@ func TestEpochBelowTheStablePointIsRefused(t *testing.T) {
 	if !bytes.Equal(state, b.AppendTo(nil)) {
 		t.Error("the refusals have changed it")
 	}
-	moves(t)(b.Start(2, 5, []Start{{1, 1}}))
+	mustChange(t)(b.Start(2, 5, []Start{{1, 1}}))
 }
 
 // A backup finds what it is told of an announced message, however much is pending, and whatever has
 // come or gone since it was asked first.
-func TestAnnouncesFindsAnnouncedMessages(t *testing.T) {
+func TestIsAnnouncedTracksPendingEntries(t *testing.T) {
 	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
 	feed(t, b, p, 0)
 	announced := func(when string, want ...SeqNum) {
 		t.Helper()
 		for q := SeqNum(1); q <= 4; q++ {
 			m := message(1, q, 0)
-			if got := b.Announces(m); got != slices.Contains(want, q) {
+			if got := b.IsAnnounced(m); got != slices.Contains(want, q) {
 				t.Errorf("%s: message %d is announced: %v", when, q, got)
 			}
-			if m.Digest++; b.Announces(m) {
+			if m.Digest++; b.IsAnnounced(m) {
 				t.Errorf("%s: message %d is announced with other bytes", when, q)
 			}
 		}
@@ -260,14 +260,14 @@ func TestAnnouncesFindsAnnouncedMessages(t *testing.T) {
 	for q := SeqNum(1); q <= 3; q++ {
 		order(t, p, message(1, q, 0))
 	}
-	moves(t)(b.Receive(p.Multicast(0, 1, 3, nil)))
+	mustChange(t)(b.Receive(p.Multicast(0, 1, 3, nil)))
 	announced("two are", 1, 2)
-	moves(t)(b.Receive(p.Multicast(0, 3, 4, nil)))
+	mustChange(t)(b.Receive(p.Multicast(0, 3, 4, nil)))
 	announced("three are", 1, 2, 3)
-	b.Message(message(1, 1, 0))
+	b.AddMessage(message(1, 1, 0))
 	announced("the first has come", 2, 3)
-	b.Message(message(1, 3, 0))
-	b.Message(message(1, 2, 0))
+	b.AddMessage(message(1, 3, 0))
+	b.AddMessage(message(1, 2, 0))
 	announced("all have")
 	must(t, b.Valid())
 }

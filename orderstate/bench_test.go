@@ -17,9 +17,9 @@ func newSteady(tb testing.TB, window OrderNum) *steady {
 	g.s.NewEpoch(1)
 	must(tb, g.s.Start(1, 1, 0, nil))
 	for _, m := range g.p.h.messages.held {
-		g.b.Message(m)
+		g.b.AddMessage(m)
 	}
-	moves(tb)(g.b.Receive(g.p.Push(0)))
+	mustChange(tb)(g.b.Receive(g.p.Push(0)))
 	must(tb, g.s.Receive(Announcement{Envelope: g.p.Push(0).Envelope}))
 	g.p.Attach("S2", 1)
 	g.p.Attach("S3", 1)
@@ -30,12 +30,12 @@ func newSteady(tb testing.TB, window OrderNum) *steady {
 func (g *steady) call(tb testing.TB) Run {
 	g.q++
 	m := Message{MessageID: MessageID{1, g.q}, AnsweredUpTo: g.q - 1}
-	g.b.Message(m)
-	o, v, moved := g.p.Order(m, int64(g.q))
+	g.b.AddMessage(m)
+	o, v, changes := g.p.Order(m, int64(g.q))
 	if v != Fresh {
 		tb.Fatal(v)
 	}
-	if moved.Push {
+	if changes.Push {
 		g.p.Null()
 	}
 	return g.p.Multicast(0, o.OrderNum-1, o.OrderNum, nil)
@@ -72,9 +72,9 @@ func (g *steady) stabilise(tb testing.TB) {
 			tb.Fatal(err)
 		}
 	}
-	g.p.Executed(k)
+	g.p.Compact(k)
 	g.b.LearnStable(1, stable)
-	g.b.Executed(k)
+	g.b.Compact(k)
 	g.s.LearnStable(1, stable)
 }
 
@@ -111,11 +111,11 @@ func BenchmarkOrder(b *testing.B) {
 		for b.Loop() {
 			g.q++
 			o, _, _ := g.p.Order(Message{MessageID: MessageID{1, g.q}, AnsweredUpTo: g.q - 1}, 1)
-			g.p.MayLeave(1, o.OrderNum)
+			g.p.CanReply(1, o.OrderNum)
 			stable := g.p.Last() - g.window
 			_, _ = g.p.Acknowledge("S2", 1, stable)
 			_, _ = g.p.Acknowledge("S3", 1, stable)
-			g.p.Executed(stable)
+			g.p.Compact(stable)
 		}
 	})
 }
@@ -138,12 +138,12 @@ func BenchmarkBackupReceive(b *testing.B) {
 		for b.Loop() {
 			g.q++
 			m := Message{MessageID: MessageID{1, g.q}, AnsweredUpTo: g.q - 1}
-			g.b.Message(m)
+			g.b.AddMessage(m)
 			r.First = g.b.Last() + 1
 			r.Entries[0] = OrderInfo{OrderNum: r.First, SeqNum: g.q, Session: 1, First: 1, Time: int64(g.q)}
 			g.backup(b, r)
 			g.b.LearnStable(1, r.First-g.window)
-			g.b.Executed(r.First - g.window)
+			g.b.Compact(r.First - g.window)
 		}
 	})
 }
@@ -189,12 +189,12 @@ func TestNoAllocationInTheSteadyState(t *testing.T) {
 		"Order": func() {
 			g.q++
 			o, _, _ := g.p.Order(Message{MessageID: MessageID{1, g.q}, AnsweredUpTo: g.q - 1}, 1)
-			if !g.p.MayLeave(1, o.OrderNum) || g.p.DetachedAt(1) != nil {
+			if !g.p.CanReply(1, o.OrderNum) || g.p.DetachedAt(1) != nil {
 				t.Error("a reply waits")
 			}
 			_, _ = g.p.Acknowledge("S2", 1, g.p.Last()-g.window)
 			_, _ = g.p.Acknowledge("S3", 1, g.p.Last()-g.window)
-			g.p.Executed(g.p.Last())
+			g.p.Compact(g.p.Last())
 		},
 		"Source.Receive": func() {
 			k++
@@ -203,12 +203,12 @@ func TestNoAllocationInTheSteadyState(t *testing.T) {
 		},
 		"Backup.Receive": func() {
 			q := SeqNum(g.b.Last()) // one message of the session per order, but its opening
-			g.b.Message(Message{MessageID: MessageID{1, q}, AnsweredUpTo: q - 1})
+			g.b.AddMessage(Message{MessageID: MessageID{1, q}, AnsweredUpTo: q - 1})
 			r.First = g.b.Last() + 1
 			r.Entries[0] = OrderInfo{OrderNum: r.First, SeqNum: q, Session: 1, First: 1, Time: int64(q)}
 			g.backup(t, r)
 			g.b.LearnStable(1, r.First-g.window)
-			g.b.Executed(r.First)
+			g.b.Compact(r.First)
 		},
 	} {
 		if n := testing.AllocsPerRun(5000, f); n > 0 {

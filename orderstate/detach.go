@@ -72,8 +72,8 @@ func (b *Backup) Detach(n Session) (number uint64, ok bool) {
 		return 0, false
 	}
 	if a.number == 0 {
-		b.detachings++ // never used again
-		a = attachment{number: b.detachings, confirmed: without(r11Confirmed)}
+		b.detachRequests++ // never used again
+		a = attachment{number: b.detachRequests, confirmed: without(r11Confirmed)}
 		b.attached[n] = a
 	}
 	return a.number, true
@@ -96,7 +96,7 @@ func (b *Backup) Attached() []Session {
 
 // Confirmed takes the primary's confirmation of what Detach asked as number. One of what isn't
 // asked any more is passed over.
-func (b *Backup) Confirmed(n Session, number uint64, upTo OrderNum) {
+func (b *Backup) ConfirmDetach(n Session, number uint64, upTo OrderNum) {
 	a, ok := b.attached[n]
 	if !ok || a.confirmed || (a.number != number || number == 0) && !without(r11Number) {
 		return
@@ -119,30 +119,30 @@ func (b *Backup) Detached(n Session) bool {
 }
 
 // hearing holds, by follower, the sessions that it has attached.
-type hearing map[Replica]map[Session]bool
+type attachments map[Replica]map[Session]bool
 
-func (h hearing) begin(r Replica, n Session) {
-	if h[r] == nil {
-		h[r] = map[Session]bool{}
+func (a attachments) add(r Replica, n Session) {
+	if a[r] == nil {
+		a[r] = map[Session]bool{}
 	}
-	h[r][n] = true
+	a[r][n] = true
 }
 
-func (h hearing) end(r Replica, n Session) {
-	if delete(h[r], n); len(h[r]) == 0 {
-		delete(h, r)
+func (a attachments) remove(r Replica, n Session) {
+	if delete(a[r], n); len(a[r]) == 0 {
+		delete(a, r)
 	}
 }
 
 // Attach: a follower hears a session, and its takeover would wait for it. Who joins may say so
 // before it is counted.
-func (p *Primary) Attach(r Replica, n Session) Moved {
-	if p.h.sessions.open(n) == nil || p.Hears(r, n) {
-		return Moved{}
+func (p *Primary) Attach(r Replica, n Session) Changes {
+	if p.h.sessions.open(n) == nil || p.AttachedAt(r, n) {
+		return Changes{}
 	}
-	p.attached.begin(r, n)
+	p.attached.add(r, n)
 	_, member := p.members[r]
-	return Moved{Leave: member}
+	return Changes{Replies: member}
 }
 
 // Detach: a follower can't hear a session any more. From now on replies to the session wait for it,
@@ -153,7 +153,7 @@ func (p *Primary) Detach(r Replica, n Session) (upTo OrderNum, ok bool) {
 	if p.h.sessions.open(n) == nil {
 		return 0, false
 	}
-	p.attached.end(r, n)
+	p.attached.remove(r, n)
 	return p.Last(), true
 }
 
@@ -165,16 +165,16 @@ func (p *Primary) DetachAll(r Replica) {
 }
 
 // Hears says whether a follower has attached a session.
-func (p *Primary) Hears(r Replica, n Session) bool { return p.attached[r][n] }
+func (p *Primary) AttachedAt(r Replica, n Session) bool { return p.attached[r][n] }
 
 // deaf says whether some session is detached at a member.
-func (p *Primary) deaf(r Replica) bool { return len(p.attached[r]) < len(p.h.sessions.byNonce) }
+func (p *Primary) hasDetached(r Replica) bool { return len(p.attached[r]) < len(p.h.sessions.byNonce) }
 
 // Attached says whether a session is attached at every member, so that no reply to it waits for
 // one.
 func (p *Primary) Attached(n Session) bool {
 	for r := range p.members {
-		if !p.Hears(r, n) {
+		if !p.AttachedAt(r, n) {
 			return false
 		}
 	}
@@ -189,7 +189,7 @@ func (p *Primary) DetachedAt(n Session) []Replica {
 	}
 	return sorted(func(yield func(Replica) bool) {
 		for r := range maps.Keys(p.members) {
-			if !p.Hears(r, n) && !yield(r) {
+			if !p.AttachedAt(r, n) && !yield(r) {
 				return
 			}
 		}
@@ -199,12 +199,12 @@ func (p *Primary) DetachedAt(n Session) []Replica {
 // MayLeave says whether a reply to a session, which depends on the order up to k, may be sent:
 // every member hears the session, or holds that (R11), and every outcome up to there is stable
 // (N2). A reply that may not is asked about again after Acknowledge, Release and Attach.
-func (p *Primary) MayLeave(n Session, k OrderNum) bool {
-	if len(p.outcomes) > 0 && p.outcomes[0] <= k && !without(n2Replies) {
+func (p *Primary) CanReply(n Session, k OrderNum) bool {
+	if len(p.effects) > 0 && p.effects[0] <= k && !without(n2Replies) {
 		return false
 	}
 	for r, a := range p.members {
-		if a.upTo < k && !p.Hears(r, n) && !without(r11Replies) {
+		if a.upTo < k && !p.AttachedAt(r, n) && !without(r11Replies) {
 			return false
 		}
 	}

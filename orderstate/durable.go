@@ -8,21 +8,21 @@ package orderstate
 // durable is how much of a history is durable at this replica. The zero value is of one that
 // promises nothing of the kind: all that is held counts as durable.
 type durable struct {
-	promised bool
-	epoch    Epoch    // the newest one whose start is
-	upTo     OrderNum // the order, with its messages, is up to here
+	enabled bool
+	epoch   Epoch    // the newest one whose start is
+	upTo    OrderNum // the order, with its messages, is up to here
 }
 
 // order is up to where the order is durable, of one that ends at last.
 func (d durable) order(last OrderNum) OrderNum {
-	if !d.promised || without(d3) {
+	if !d.enabled || without(d3) {
 		return last
 	}
 	return min(last, d.upTo)
 }
 
 // starts says whether it is durable where an epoch starts.
-func (d durable) starts(e Epoch) bool { return !d.promised || d.epoch >= e || without(d3) }
+func (d durable) hasStart(e Epoch) bool { return !d.enabled || d.epoch >= e || without(d3) }
 
 // learn takes what has become durable since.
 func (d *durable) learn(e Epoch, k OrderNum) {

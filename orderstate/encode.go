@@ -15,8 +15,8 @@ import (
 // AppendTo appends the canonical encoding of the state.
 func (s *Source) AppendTo(b []byte) []byte {
 	b = appendUints(append(b, 'S'), uint64(s.epoch), uint64(s.first), uint64(s.stable), uint64(s.stableIn),
-		uint64(s.untold), uint64(s.held), s.arrivals, s.number)
-	b = appendBools(b, s.started, s.told)
+		uint64(s.deferredStable), uint64(s.held), s.arrivals, s.number)
+	b = appendBools(b, s.started, s.verified)
 	b = s.epochs.appendTo(b)
 	b = appendUints(b, uint64(s.pendingRemoteOrder.len()))
 	for _, r := range s.pendingRemoteOrder.all() {
@@ -37,13 +37,13 @@ func (p *Primary) AppendTo(b []byte) []byte {
 	b = p.h.appendTo(append(b, 'P'))
 	b = appendUints(b, uint64(p.epoch), uint64(p.first), p.number, uint64(p.stable), uint64(p.pushed), uint64(p.max))
 	b = appendMap(b, p.members, appendString, func(b []byte, a acknowledgement) []byte {
-		return appendBools(appendUint(b, a.upTo), a.any, a.joined)
+		return appendBools(appendUint(b, a.upTo), a.started, a.joined)
 	})
 	b = appendMap(b, p.reflected, appendUint, appendUint)
 	b = appendMap(b, p.held, appendUint, appendUint)
 	b = appendMap(b, p.declared, appendUint, appendUint)
-	b = appendUint(b, len(p.outcomes))
-	for _, k := range p.outcomes {
+	b = appendUint(b, len(p.effects))
+	for _, k := range p.effects {
 		b = appendUint(b, k)
 	}
 	return appendMap(b, p.attached, appendString, func(b []byte, sessions map[Session]bool) []byte {
@@ -60,7 +60,7 @@ func (b *Backup) appendTo(buf []byte) []byte {
 		uint64(b.executed), uint64(b.diverged))
 	buf = appendBools(buf, b.started)
 	buf = appendMap(buf, b.pendingDestOrder, appendUint, appendOrdered)
-	buf = appendUints(buf, uint64(b.base), b.detachings)
+	buf = appendUints(buf, uint64(b.base), b.detachRequests)
 	buf = appendMap(buf, b.attached, appendUint, func(buf []byte, a attachment) []byte {
 		return appendBool(appendUints(buf, a.number, uint64(a.upTo)), a.confirmed)
 	})
@@ -85,8 +85,8 @@ func (t *Takeover) AppendTo(b []byte) []byte {
 func (h *History) appendTo(b []byte) []byte {
 	b = h.epochs.appendTo(b)
 	b = h.messages.appendTo(b)
-	b = appendUints(b, uint64(h.cut), uint64(h.cutTime), uint64(h.lastTime), uint64(h.order.len()))
-	b = appendUints(appendBool(b, h.durable.promised), uint64(h.durable.epoch), uint64(h.durable.upTo))
+	b = appendUints(b, uint64(h.compacted), uint64(h.compactedTime), uint64(h.lastTime), uint64(h.order.len()))
+	b = appendUints(appendBool(b, h.durable.enabled), uint64(h.durable.epoch), uint64(h.durable.upTo))
 	for _, o := range h.order.all() {
 		b = appendOrdered(b, o)
 	}
@@ -106,7 +106,7 @@ func (l *messageLog) appendTo(b []byte) []byte {
 func (t *sessionTable) appendTo(b []byte) []byte {
 	b = appendMap(b, t.known, appendUint, func(b []byte, s *session) []byte {
 		b = append(b, s.nonce[:]...)
-		b = appendUints(b, uint64(s.answered), uint64(s.atCut), uint64(s.expired))
+		b = appendUints(b, uint64(s.answered), uint64(s.compactedMark), uint64(s.expired))
 		return appendMap(b, s.calls, appendUint, appendUint)
 	})
 	byNonce := make(map[string]Session, len(t.byNonce))

@@ -36,7 +36,7 @@ type change[T any] struct {
 
 // differ checks that each change shows in the encoding, and in no two ways alike, and that there is
 // one for each field of T, but for those that are derived.
-func differ[T encoded](t *testing.T, state T, derived []string, changes []change[T]) {
+func checkEncoding[T encoded](t *testing.T, state T, derived []string, changes []change[T]) {
 	t.Helper()
 	seen := map[string]string{string(state.AppendTo(nil)): "nothing"}
 	fields := map[string]bool{}
@@ -77,14 +77,14 @@ func TestEncodeSource(t *testing.T) {
 	s.Require(3, 1, []Replica{"S2", "S3"})
 	s.Acknowledge("S2", 3, 4)
 	run := func(s *Source) *pendingRun { return &s.pendingRemoteOrder.all()[0] }
-	differ(t, s, nil, []change[*Source]{
+	checkEncoding(t, s, nil, []change[*Source]{
 		{"epoch", func(s *Source) { s.epoch++ }},
 		{"started", func(s *Source) { s.started = false }},
 		{"first", func(s *Source) { s.first++ }},
-		{"told", func(s *Source) { s.told = false }},
+		{"told", func(s *Source) { s.verified = false }},
 		{"stable", func(s *Source) { s.stable++ }},
 		{"stableIn", func(s *Source) { s.stableIn++ }},
-		{"untold", func(s *Source) { s.untold++ }},
+		{"untold", func(s *Source) { s.deferredStable++ }},
 		{"held", func(s *Source) { s.held++ }},
 		{"epochs", func(s *Source) { s.epochs.starts[0].First++ }},
 		{"pendingRemoteOrder", func(s *Source) { s.pendingRemoteOrder.drop(1) }},
@@ -105,7 +105,7 @@ func TestEncodeSource(t *testing.T) {
 }
 
 // ofHistory changes what roles have in common.
-func ofHistory[T any](h func(T) *History) []change[T] {
+func historyChanges[T any](h func(T) *History) []change[T] {
 	c := func(do func(*History)) change[T] { return change[T]{"h", func(r T) { do(h(r)) }} }
 	id := MessageID{1, 1}
 	message := func(do func(*Message)) change[T] {
@@ -119,8 +119,8 @@ func ofHistory[T any](h func(T) *History) []change[T] {
 		message(func(m *Message) { m.Digest++ }),
 		message(func(m *Message) { m.Nonce[3]++ }),
 		message(func(m *Message) { m.Size++ }),
-		c(func(h *History) { h.cut++ }),
-		c(func(h *History) { h.cutTime++ }),
+		c(func(h *History) { h.compacted++ }),
+		c(func(h *History) { h.compactedTime++ }),
 		c(func(h *History) { h.lastTime++ }),
 		c(func(h *History) { h.order.drop(1) }),
 		entry(func(o *Ordered) { o.OrderNum++ }),
@@ -133,7 +133,7 @@ func ofHistory[T any](h func(T) *History) []change[T] {
 		entry(func(o *Ordered) { o.Epoch++ }),
 		c(func(h *History) { h.sessions.known[1].nonce[0]++ }),
 		c(func(h *History) { h.sessions.known[1].answered++ }),
-		c(func(h *History) { h.sessions.known[1].atCut++ }),
+		c(func(h *History) { h.sessions.known[1].compactedMark++ }),
 		c(func(h *History) { h.sessions.known[1].expired++ }),
 		c(func(h *History) { h.sessions.known[1].calls[7]++ }),
 		c(func(h *History) { h.sessions.known[7] = &session{} }),
@@ -145,19 +145,19 @@ func TestEncodePrimary(t *testing.T) {
 	p := newPrimary(t, []Replica{"S2", "S3"}, 'a')
 	order(t, p, message(1, 1, 0))
 	p.Receive(1, 1, []Envelope{{1, 1, 1, 1}})
-	p.Judge(MessageID{1, 1}, 1)
+	p.Classify(MessageID{1, 1}, 1)
 	p.Attach("S2", 1)
-	differ(t, p, nil, append(ofHistory(func(p *Primary) *History { return p.h }), []change[*Primary]{
+	checkEncoding(t, p, nil, append(historyChanges(func(p *Primary) *History { return p.h }), []change[*Primary]{
 		{"epoch", func(p *Primary) { p.epoch++ }},
 		{"first", func(p *Primary) { p.first++ }},
 		{"members", func(p *Primary) { p.members["S2"] = acknowledgement{upTo: 1} }},
-		{"members", func(p *Primary) { p.members["S2"] = acknowledgement{any: true} }},
+		{"members", func(p *Primary) { p.members["S2"] = acknowledgement{started: true} }},
 		{"members", func(p *Primary) { p.members["S2"] = acknowledgement{joined: true} }},
 		{"members", func(p *Primary) { delete(p.members, "S3") }},
 		{"number", func(p *Primary) { p.number++ }},
 		{"stable", func(p *Primary) { p.stable++ }},
 		{"pushed", func(p *Primary) { p.pushed++ }},
-		{"outcomes", func(p *Primary) { p.outcomes = append(p.outcomes, 1) }},
+		{"outcomes", func(p *Primary) { p.effects = append(p.effects, 1) }},
 		{"max", func(p *Primary) { p.max++ }},
 		{"reflected", func(p *Primary) { p.reflected[1]++ }},
 		{"held", func(p *Primary) { p.held[1]++ }},
@@ -169,15 +169,15 @@ func TestEncodePrimary(t *testing.T) {
 }
 
 // ofBackup is a backup with something in each field.
-func ofBackup(t *testing.T) *Backup {
+func populatedBackup(t *testing.T) *Backup {
 	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
 	order(t, p, message(1, 1, 0))
 	feed(t, b, p, 0)
 	order(t, p, message(1, 2, 0)) // 3: not held
 	p.Open(Nonce{'b'}, 0, nil, 1) // 4
 	order(t, p, message(4, 1, 0)) // 5: early
-	moves(t)(b.Receive(p.Push(2)))
-	b.Message(message(4, 1, 0))
+	mustChange(t)(b.Receive(p.Push(2)))
+	b.AddMessage(message(4, 1, 0))
 	b.Next()
 	b.Attach(1)
 	b.Detach(1)
@@ -185,7 +185,7 @@ func ofBackup(t *testing.T) *Backup {
 }
 
 func backupChanges[T encoded](of func(T) *Backup) []change[T] {
-	changes := ofHistory(func(r T) *History { return of(r).h })
+	changes := historyChanges(func(r T) *History { return of(r).h })
 	for _, c := range []change[*Backup]{
 		{"acknowledged", func(b *Backup) { b.acknowledged++ }},
 		{"started", func(b *Backup) { b.started = !b.started }},
@@ -198,7 +198,7 @@ func backupChanges[T encoded](of func(T) *Backup) []change[T] {
 		{"executed", func(b *Backup) { b.executed++ }},
 		{"validIn", func(b *Backup) { b.validIn++ }},
 		{"diverged", func(b *Backup) { b.diverged++ }},
-		{"detachings", func(b *Backup) { b.detachings++ }},
+		{"detachings", func(b *Backup) { b.detachRequests++ }},
 		{"base", func(b *Backup) { b.base++ }},
 		{"attached", func(b *Backup) { b.attached[1] = attachment{} }},
 		{"attached", func(b *Backup) { b.attached[1] = attachment{number: 1, confirmed: true} }},
@@ -211,15 +211,15 @@ func backupChanges[T encoded](of func(T) *Backup) []change[T] {
 }
 
 func TestEncodeBackup(t *testing.T) {
-	differ(t, ofBackup(t), []string{"named"}, backupChanges(func(b *Backup) *Backup { return b }))
+	checkEncoding(t, populatedBackup(t), []string{"named"}, backupChanges(func(b *Backup) *Backup { return b }))
 }
 
 func TestEncodeTakeover(t *testing.T) {
-	taken, err := ofBackup(t).Elected(2, []Replica{"S3", "S4"}, true)
+	taken, err := populatedBackup(t).BeginTakeover(2, []Replica{"S3", "S4"}, true)
 	must(t, err)
-	taken.PeerAnswered("S4")
+	taken.FinishPeer("S4")
 	changes := backupChanges(func(t *Takeover) *Backup { return t.b })
-	differ(t, taken, []string{"b"}, append(changes, []change[*Takeover]{
+	checkEncoding(t, taken, []string{"b"}, append(changes, []change[*Takeover]{
 		{"epoch", func(t *Takeover) { t.epoch++ }},
 		{"peers", func(t *Takeover) { delete(t.peers, "S3") }},
 		{"inSync", func(t *Takeover) { delete(t.inSync, "S4") }},
@@ -228,21 +228,21 @@ func TestEncodeTakeover(t *testing.T) {
 }
 
 // Each role says which it is; and how a state came about doesn't show.
-func TestEncodingIsOfTheState(t *testing.T) {
+func TestEncodingDependsOnlyOnState(t *testing.T) {
 	a, b := newBackup(t), newBackup(t)
 	p := newPrimary(t, []Replica{"S2"}, 'a')
 	order(t, p, message(1, 1, 0))
 	order(t, p, message(1, 2, 0))
 	for _, q := range []SeqNum{1, 2, 1} {
-		a.Message(message(1, q, 0)) // nothing yet: its session isn't known
+		a.AddMessage(message(1, q, 0)) // nothing yet: its session isn't known
 	}
 	feed(t, a, p, 0)
 	for k := OrderNum(3); k > 0; k-- {
-		moves(t)(b.Receive(p.Multicast(0, k-1, k, nil)))
+		mustChange(t)(b.Receive(p.Multicast(0, k-1, k, nil)))
 	}
-	b.Message(opening(1, 'a'))
-	b.Message(message(1, 2, 0))
-	b.Message(message(1, 1, 0))
+	b.AddMessage(opening(1, 'a'))
+	b.AddMessage(message(1, 2, 0))
+	b.AddMessage(message(1, 1, 0))
 	am, bm := a.h.messages.held[MessageID{1, 0}], b.h.messages.held[MessageID{1, 0}]
 	if am.Digest != bm.Digest || string(a.AppendTo(nil)) != string(b.AppendTo(nil)) {
 		t.Errorf("%q\n%q", a.AppendTo(nil), b.AppendTo(nil))
@@ -258,7 +258,7 @@ func TestEncodingIsOfTheState(t *testing.T) {
 
 // A field that is added to what roles are made of must be encoded, or be derived from others, or be
 // the caller's.
-func TestEncodingKnowsEveryField(t *testing.T) {
+func TestEncodingCoversEveryField(t *testing.T) {
 	for typ, known := range map[reflect.Type][]string{
 		reflect.TypeFor[History](): {"epochs", "messages", "cut", "cutTime", "order", "sessions", "lastTime",
 			"durable"},

@@ -47,7 +47,7 @@ func (t *epochTable) first(e Epoch) (OrderNum, bool) {
 
 // void says whether an entry that epoch a announced for k is void: a later epoch starts at or
 // before k (R12.3).
-func (t *epochTable) void(a Epoch, k OrderNum) bool {
+func (t *epochTable) superseded(a Epoch, k OrderNum) bool {
 	if without(r123Table) {
 		return false
 	}
@@ -85,7 +85,7 @@ func (t *epochTable) newest() Epoch {
 }
 
 // isNews says whether the table doesn't have a start.
-func (t *epochTable) isNews(s Start) bool {
+func (t *epochTable) isNew(s Start) bool {
 	first, ok := t.first(s.Epoch)
 	return !ok || first != s.First
 }

@@ -37,7 +37,7 @@ func TestPruneAgainstAnUnprunedTable(t *testing.T) {
 			must(t, pruned.valid())
 			for a := Epoch(0); a <= epoch+1; a++ {
 				for k := above + 1; k <= 12; k++ {
-					if want, got := whole.void(a, k), pruned.void(a, k); want != got {
+					if want, got := whole.superseded(a, k), pruned.superseded(a, k); want != got {
 						t.Fatalf("seed %d: Void(%d, %d) is %v of %v, %v of %v pruned at %d", seed, a, k, want,
 							whole.starts, got, pruned.starts, above)
 					}
@@ -84,7 +84,7 @@ func TestNoEpochStartsTwice(t *testing.T) {
 
 // Epochs in which nothing was ordered, or nothing that is left, are forgotten, however many they
 // are.
-func TestPruneForgetsWhatDecidesNothing(t *testing.T) {
+func TestPruneDropsEmptyEpochs(t *testing.T) {
 	var table epochTable
 	for e := Epoch(1); e <= 2000; e++ {
 		must(t, table.learn(Start{e, 7}))

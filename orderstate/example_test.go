@@ -34,9 +34,9 @@ func Example() {
 	if _, err := backup.Receive(primary.Push(0)); err != nil {
 		panic(err)
 	}
-	for _, id := range backup.Lacks(10) {
-		m, _ := primary.History().Has(id)
-		backup.Message(m)
+	for _, id := range backup.Missing(10) {
+		m, _ := primary.History().Lookup(id)
+		backup.AddMessage(m)
 	}
 	_, held, _ := backup.Acknowledgement()
 	if _, err := primary.Acknowledge("S2", 1, held); err != nil {
@@ -54,8 +54,8 @@ func Example() {
 	// The primary receives m1 and m2; the backup m2 and m1.
 	primary.Order(m1, 2000)
 	last, _, _ := primary.Order(m2, 3000)
-	backup.Message(m2)
-	backup.Message(m1)
+	backup.AddMessage(m2)
+	backup.AddMessage(m1)
 
 	// The reply to m2 carries the order of both: its source held neither. internal/wire seals it;
 	// here the run travels beside.

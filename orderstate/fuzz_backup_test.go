@@ -10,9 +10,9 @@ import (
 )
 
 // hostile reads numbers from bytes: small ones, mostly, and those at which arithmetic breaks.
-type hostile struct{ data []byte }
+type fuzzInput struct{ data []byte }
 
-func (h *hostile) byte() int {
+func (h *fuzzInput) byte() int {
 	if len(h.data) == 0 {
 		return 0
 	}
@@ -21,7 +21,7 @@ func (h *hostile) byte() int {
 	return int(b)
 }
 
-func (h *hostile) number() uint64 {
+func (h *fuzzInput) number() uint64 {
 	b := h.byte()
 	switch {
 	case b < 200:
@@ -40,10 +40,10 @@ func (h *hostile) number() uint64 {
 }
 
 // rarely is true one time in n.
-func (h *hostile) rarely(n int) bool { return h.byte()%n == n-1 }
+func (h *fuzzInput) rarely(n int) bool { return h.byte()%n == n-1 }
 
 // session is one that the backup knows, mostly.
-func (h *hostile) session(b *Backup) Session {
+func (h *fuzzInput) session(b *Backup) Session {
 	open := b.h.Sessions()
 	if len(open) == 0 || h.rarely(6) {
 		return Session(h.number())
@@ -51,14 +51,14 @@ func (h *hostile) session(b *Backup) Session {
 	return open[h.byte()%len(open)]
 }
 
-func (h *hostile) digest() uint64 {
+func (h *fuzzInput) digest() uint64 {
 	if h.rarely(12) {
 		return 1
 	}
 	return 0
 }
 
-func (h *hostile) message(b *Backup) Message {
+func (h *fuzzInput) message(b *Backup) Message {
 	m := Message{MessageID: MessageID{h.session(b), SeqNum(1 + h.byte()%8)}, Digest: h.digest(),
 		Nonce: Nonce{byte(h.byte())}, Size: h.byte()}
 	if h.rarely(3) {
@@ -73,7 +73,7 @@ func (h *hostile) message(b *Backup) Message {
 	return m
 }
 
-func (h *hostile) run(b *Backup, epoch Epoch) Run {
+func (h *fuzzInput) run(b *Backup, epoch Epoch) Run {
 	r := Run{Envelope: Envelope{Epoch: epoch, EpochFirst: 1, First: b.Last() + 1 + OrderNum(h.byte()%3)}}
 	if first, ok := b.h.epochs.first(epoch); ok {
 		r.EpochFirst = first
@@ -93,9 +93,9 @@ func (h *hostile) run(b *Backup, epoch Epoch) Run {
 			o.Kind, o.SeqNum, o.Time, o.First = Kind(h.byte()%8), SeqNum(h.number()), int64(h.byte()%3),
 				Epoch(h.number())
 		case 5:
-			o.Kind = Break
+			o.Kind = Abort
 		case 6:
-			o.Kind, o.Session, o.SeqNum = Mark, 0, 0
+			o.Kind, o.Session, o.SeqNum = Barrier, 0, 0
 		}
 		r.Entries = append(r.Entries, o)
 	}
@@ -107,8 +107,8 @@ func (h *hostile) run(b *Backup, epoch Epoch) Run {
 }
 
 type backupRole interface {
-	Receive(Run) (Moved, error)
-	Start(Epoch, OrderNum, []Start) (Moved, error)
+	Receive(Run) (Changes, error)
+	Start(Epoch, OrderNum, []Start) (Changes, error)
 	AppendTo([]byte) []byte
 	Valid() error
 }
@@ -124,22 +124,22 @@ func FuzzBackup(f *testing.F) {
 		}
 		f.Add(data)
 	}
-	f.Fuzz(func(t *testing.T, data []byte) { assail(t, data[:min(len(data), 1500)]) })
+	f.Fuzz(func(t *testing.T, data []byte) { fuzzBackup(t, data[:min(len(data), 1500)]) })
 }
 
-func TestBackupsKeepTheirInvariantsWhateverComes(t *testing.T) {
+func TestBackupInvariantsHoldForRandomInput(t *testing.T) {
 	for seed := range uint64(600) {
 		random := rand.New(rand.NewPCG(seed, 2))
 		data := make([]byte, random.IntN(700))
 		for i := range data {
 			data[i] = byte(random.Uint32())
 		}
-		assail(t, data)
+		fuzzBackup(t, data)
 	}
 }
 
-func assail(t *testing.T, data []byte) {
-	h := &hostile{data}
+func fuzzBackup(t *testing.T, data []byte) {
+	h := &fuzzInput{data}
 	history, err := NewHistory(OrderNum(h.byte()%3), 0, []Start{{1, 1}},
 		[]SessionState{{Session: Session(h.byte() % 2)}})
 	if err != nil {
@@ -158,11 +158,11 @@ func assail(t *testing.T, data []byte) {
 	for len(h.data) > 0 {
 		state, copied := role().AppendTo(nil), clone(role())
 		before := b.Last()
-		wasStarted, lacked, stable := b.Started(), len(b.Lacks(1)) > 0, b.Stable()
-		var moved Moved // what the caller is told
+		wasStarted, missing, stable := b.Started(), len(b.Missing(1)) > 0, b.Stable()
+		var changes Changes // what the caller is told
 		message := func(m Message) {
-			_, more := b.Message(m)
-			moved = moved.With(more)
+			_, more := b.AddMessage(m)
+			changes = changes.Merge(more)
 			messages++
 		}
 		switch h.byte() % 16 {
@@ -171,16 +171,16 @@ func assail(t *testing.T, data []byte) {
 		case 4, 5, 6, 7:
 			r := h.run(b, b.Epoch())
 			entries += len(r.Entries)
-			moved, _ = role().Receive(r)
+			changes, _ = role().Receive(r)
 		case 8:
-			for _, id := range b.Lacks(h.byte()) { // as it should be
+			for _, id := range b.Missing(h.byte()) { // as it should be
 				m := h.message(b)
 				m.MessageID = id
 				message(m)
 			}
 		case 9:
-			moved = b.LearnStable(Epoch(h.number()), OrderNum(h.number()))
-			moved = moved.With(b.LearnStable(b.Epoch(), OrderNum(h.number())))
+			changes = b.LearnStable(Epoch(h.number()), OrderNum(h.number()))
+			changes = changes.Merge(b.LearnStable(b.Epoch(), OrderNum(h.number())))
 		case 10:
 			if o, m, ok := b.Next(); ok {
 				executed++
@@ -188,10 +188,10 @@ func assail(t *testing.T, data []byte) {
 					t.Fatalf("executes %v with %v as %d", o, m, executed)
 				}
 			}
-			b.Executed(OrderNum(h.number()))
+			b.Compact(OrderNum(h.number()))
 		case 11:
 			if h.rarely(3) {
-				_, _ = b.Answer(Epoch(h.number()))
+				_, _ = b.Prepare(Epoch(h.number()))
 			}
 		case 12:
 			first := b.Last() + 1
@@ -202,30 +202,30 @@ func assail(t *testing.T, data []byte) {
 			if h.rarely(4) {
 				earlier = []Start{{Epoch(h.number()), OrderNum(h.number())}}
 			}
-			moved, _ = role().Start(b.Epoch(), first, earlier)
+			changes, _ = role().Start(b.Epoch(), first, earlier)
 		case 13:
 			if taken == nil && h.byte()%4 == 0 {
-				taken, _ = b.Elected(b.Epoch()+Epoch(h.byte()%3), []Replica{"S2"}[:h.byte()%2], h.byte()%2 == 0)
+				taken, _ = b.BeginTakeover(b.Epoch()+Epoch(h.byte()%3), []Replica{"S2"}[:h.byte()%2], h.byte()%2 == 0)
 			}
 		case 14:
 			if taken != nil {
 				r := h.run(b, b.Epoch()-1)
 				entries += len(r.Entries)
-				_ = taken.PeerKnows(slices.Clone(b.h.epochs.starts), []Run{r})
+				_ = taken.MergePeer(slices.Clone(b.h.epochs.starts), []Run{r})
 				if h.rarely(4) {
-					_ = taken.PeerKnows([]Start{{Epoch(h.number()), OrderNum(h.number())}}, nil)
+					_ = taken.MergePeer([]Start{{Epoch(h.number()), OrderNum(h.number())}}, nil)
 				}
-				_ = taken.SessionKnows([]Run{h.run(b, b.Epoch()-1)})
+				_ = taken.MergeSession([]Run{h.run(b, b.Epoch()-1)})
 				entries += 5
-				taken.Lacks(h.byte())
+				taken.Missing(h.byte())
 			}
 		case 15:
 			if taken != nil && h.byte()%4 == 0 {
-				taken.PeerAnswered("S2")
+				taken.FinishPeer("S2")
 				for _, n := range b.h.Sessions() {
-					taken.SessionAnswered(n)
+					taken.FinishSession(n)
 				}
-				p, _, err := taken.Fix(32)
+				p, _, err := taken.Complete(32)
 				if diverged := (*DivergedError)(nil); errors.As(err, &diverged) {
 					return // this replica's state is of no use any more
 				}
@@ -240,10 +240,10 @@ func assail(t *testing.T, data []byte) {
 		if !wasStarted && !b.Started() && b.Last() != before {
 			t.Fatalf("B3: grows from %d to %d before the epoch starts", before, b.Last())
 		}
-		if moved.Grown != int(b.Last()-before) || moved.Stable != (b.Stable() > stable) ||
-			taken == nil && !lacked && !moved.Lacks && len(b.Lacks(1)) > 0 {
+		if changes.Appended != int(b.Last()-before) || changes.Stable != (b.Stable() > stable) ||
+			taken == nil && !missing && !changes.Missing && len(b.Missing(1)) > 0 {
 			t.Fatalf("from %d to %d, stable from %d to %d, lacks %v: the caller is told %+v", before, b.Last(), stable,
-				b.Stable(), b.Lacks(1), moved)
+				b.Stable(), b.Missing(1), changes)
 		}
 		if err := role().Valid(); err != nil {
 			t.Fatal(err)
@@ -252,9 +252,9 @@ func assail(t *testing.T, data []byte) {
 		for _, qs := range b.early {
 			early += len(qs)
 		}
-		if b.h.Held() > messages || len(b.pendingDestOrder)+b.h.order.len() > entries || early > messages ||
+		if b.h.MessageCount() > messages || len(b.pendingDestOrder)+b.h.order.len() > entries || early > messages ||
 			len(b.h.epochs.starts) > 2*len(data) {
-			t.Fatalf("holds %d messages of %d, %d entries of %d, %d early, %d starts", b.h.Held(), messages,
+			t.Fatalf("holds %d messages of %d, %d entries of %d, %d early, %d starts", b.h.MessageCount(), messages,
 				len(b.pendingDestOrder)+b.h.order.len(), entries, early, len(b.h.epochs.starts))
 		}
 		if once, again := role().AppendTo(nil), role().AppendTo(nil); string(once) != string(again) {

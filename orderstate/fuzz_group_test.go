@@ -11,7 +11,7 @@ import (
 )
 
 // budget bounds how much of each there is in one run.
-type budget struct{ calls, crashes, elections, evictions, joins, giveUps, expiries, notes int }
+type budget struct{ calls, crashes, elections, evictions, joins, timeouts, expiries, controls int }
 
 // enabled returns the commands that may be given now, always in one order.
 func (w *world) enabled(left budget) []string {
@@ -29,7 +29,7 @@ func (w *world) enabled(left budget) []string {
 	}
 	for _, name := range sorted(maps.Keys(w.sources)) {
 		s := w.sources[name]
-		if s.dead || s.told != nil {
+		if s.dead || s.sessionErr != nil {
 			continue
 		}
 		if left.calls > 0 {
@@ -54,20 +54,20 @@ func (w *world) enabled(left budget) []string {
 		if left.crashes > 0 && (alive > 1 || !w.inSync[name]) {
 			add("crash %s", name)
 		}
-		if left.elections > 0 && w.mayStand(r) {
+		if left.elections > 0 && w.eligible(r) {
 			add("elect %s", name)
 		}
 		if r.primary != nil {
-			for _, o := range r.owed {
+			for _, o := range r.replies {
 				add("reply %s %s", name, w.names[o.id])
 			}
 			add("null %s", name)
 			add("push %s", name)
 			add("gate %s", name)
-			if left.expiries > 0 && r.primary.Held() {
+			if left.expiries > 0 && r.primary.ReadyToServe() {
 				add("expire %s C2", name)
 			}
-			if left.notes > 0 && r.primary.Held() {
+			if left.controls > 0 && r.primary.ReadyToServe() {
 				add("mark %s", name)
 				for _, s := range sorted(maps.Keys(w.sources)) {
 					if len(w.sources[s].calls) > 0 {
@@ -93,7 +93,7 @@ func (w *world) enabled(left budget) []string {
 				}
 				add("stream %s", name)
 			}
-			if len(r.backup.Lacks(1)) > 0 {
+			if len(r.backup.Missing(1)) > 0 {
 				add("fetch %s", name)
 			}
 		}
@@ -104,7 +104,7 @@ func (w *world) enabled(left budget) []string {
 			add("fix %s", name)
 			_, sessions := r.takeover.Waiting()
 			for _, n := range sessions {
-				if left.giveUps > 0 {
+				if left.timeouts > 0 {
 					add("giveup %s C%d", name, n)
 				}
 			}
@@ -144,8 +144,8 @@ func choose(commands []string, n int) string {
 
 func (b *budget) spend(command string) {
 	for prefix, left := range map[string]*int{"call": &b.calls, "crash": &b.crashes, "elect": &b.elections,
-		"evict": &b.evictions, "join": &b.joins, "giveup": &b.giveUps, "expire": &b.expiries,
-		"break": &b.notes, "mark": &b.notes} {
+		"evict": &b.evictions, "join": &b.joins, "giveup": &b.timeouts, "expire": &b.expiries,
+		"break": &b.controls, "mark": &b.controls} {
 		if strings.HasPrefix(command, prefix) {
 			*left--
 		}
@@ -159,21 +159,21 @@ func explore(data []byte) (script []string, err error) {
 		return nil, nil
 	}
 	level := []string{"reflected", "direct", "stable"}[data[0]%3]
-	most := 0
+	maxPending := 0
 	if level == "reflected" {
-		most = 1 + int(data[0]>>2)%4
+		maxPending = 1 + int(data[0]>>2)%4
 	}
-	w := newWorld(level, most, []Replica{"S1", "S2", "S3"}, []string{"C1", "C2"}, data[0]&64 != 0)
+	w := newWorld(level, maxPending, []Replica{"S1", "S2", "S3"}, []string{"C1", "C2"}, data[0]&64 != 0)
 	script = append(script, "# level="+w.level)
-	left := budget{calls: 8, crashes: 2, elections: 3, evictions: 1, joins: 1, giveUps: 1, expiries: 1, notes: 3}
+	left := budget{calls: 8, crashes: 2, elections: 3, evictions: 1, joins: 1, timeouts: 1, expiries: 1, controls: 3}
 	if data[0]&128 != 0 {
-		left.giveUps, left.expiries = 0, 0
+		left.timeouts, left.expiries = 0, 0
 	}
 	do := func(command string) bool {
 		script = append(script, command)
-		var said string
-		said, err = w.do(command)
-		for line := range strings.Lines(said) {
+		var output string
+		output, err = w.do(command)
+		for line := range strings.Lines(output) {
 			script = append(script, "    "+strings.TrimSuffix(line, "\n"))
 		}
 		return err == nil
@@ -185,14 +185,14 @@ func explore(data []byte) (script []string, err error) {
 			return script, err
 		}
 	}
-	stuck := rest(w, do)
+	stuck := quiesce(w, do)
 	return script, errors.Join(err, stuck)
 }
 
 // rest brings the group to rest with no more faults, and checks that it lives: every call of a live
 // source is answered, and all replicas hold the same.
-func rest(w *world, do func(string) bool) error {
-	var unrest error
+func quiesce(w *world, do func(string) bool) error {
+	var pending error
 	for range 40 {
 		for _, link := range sorted(maps.Keys(w.links)) {
 			for range len(w.links[link]) {
@@ -201,7 +201,7 @@ func rest(w *world, do func(string) bool) error {
 				}
 			}
 		}
-		if unrest = w.unrest(); unrest == nil {
+		if pending = w.pendingWork(); pending == nil {
 			return nil
 		}
 		var commands []string
@@ -209,7 +209,7 @@ func rest(w *world, do func(string) bool) error {
 		p := w.replicas[w.primary]
 		if p.dead || p.takeover != nil && p.primary == nil && p.takeover.Epoch() != w.epoch {
 			i := slices.IndexFunc(sorted(maps.Keys(w.inSync)), func(name Replica) bool {
-				return w.mayStand(w.replicas[name])
+				return w.eligible(w.replicas[name])
 			})
 			if i < 0 {
 				return nil // the group is down
@@ -224,7 +224,7 @@ func rest(w *world, do func(string) bool) error {
 			if p.primary == nil {
 				_, sessions := p.takeover.Waiting()
 				for _, n := range sessions {
-					if s := w.sources[fmt.Sprint("C", n)]; s.dead || s.told != nil {
+					if s := w.sources[fmt.Sprint("C", n)]; s.dead || s.sessionErr != nil {
 						add("giveup %s %s", p.name, s.name)
 					}
 				}
@@ -236,7 +236,7 @@ func rest(w *world, do func(string) bool) error {
 				}
 				add("gate %s", p.name)
 				add("push %s", p.name)
-				for _, o := range p.owed {
+				for _, o := range p.replies {
 					add("reply %s %s", p.name, w.names[o.id])
 				}
 				for _, name := range sorted(maps.Keys(w.replicas)) {
@@ -247,7 +247,7 @@ func rest(w *world, do func(string) bool) error {
 			}
 		}
 		for _, name := range sorted(maps.Keys(w.sources)) {
-			if s := w.sources[name]; !s.dead && s.told == nil {
+			if s := w.sources[name]; !s.dead && s.sessionErr == nil {
 				for r := range w.replicas {
 					if !w.replicas[r].dead {
 						add("reconnect %s %s", name, r)
@@ -268,11 +268,11 @@ func rest(w *world, do func(string) bool) error {
 			}
 		}
 	}
-	return fmt.Errorf("for ever: %w", unrest)
+	return fmt.Errorf("for ever: %w", pending)
 }
 
 // unrest says what is still to come.
-func (w *world) unrest() error {
+func (w *world) pendingWork() error {
 	p := w.replicas[w.primary]
 	switch {
 	case p.dead:
@@ -283,7 +283,7 @@ func (w *world) unrest() error {
 	}
 	for _, s := range w.sources {
 		for _, c := range s.calls {
-			if !c.done && !s.dead && s.told == nil && p.primary.h.Known(s.session) {
+			if !c.done && !s.dead && s.sessionErr == nil && p.primary.h.Known(s.session) {
 				return fmt.Errorf("%s waits for %s", s.name, w.names[c.message.MessageID])
 			}
 		}
@@ -315,7 +315,7 @@ func FuzzPrimaryBackups(f *testing.F) {
 }
 
 // TestGroupsAgreeWhateverHappens explores as FuzzPrimaryBackups does, from seeds.
-func TestGroupsAgreeWhateverHappens(t *testing.T) {
+func TestReplicasAgreeUnderRandomFaults(t *testing.T) {
 	for seed := range uint64(300) {
 		random := rand.New(rand.NewPCG(seed, 0))
 		data := make([]byte, 40+random.IntN(260))

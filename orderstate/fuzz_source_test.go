@@ -10,26 +10,26 @@ import (
 
 // oracle is a source that keeps everything, and derives what a source says by its definition.
 type oracle struct {
-	epoch    Epoch
-	first    OrderNum // 0: not known
-	told     bool
-	stable   OrderNum
-	stableIn Epoch
-	untold   OrderNum // of this epoch
-	starts   map[Epoch]OrderNum
-	arrived  []pendingRun
-	arrivals uint64
-	accepted map[Epoch]OrderNum
-	required []Replica
-	number   uint64
-	acked    map[Replica]OrderNum
+	epoch          Epoch
+	first          OrderNum // 0: not known
+	verified       bool
+	stable         OrderNum
+	stableIn       Epoch
+	deferredStable OrderNum // of this epoch
+	starts         map[Epoch]OrderNum
+	arrived        []pendingRun
+	arrivals       uint64
+	accepted       map[Epoch]OrderNum
+	required       []Replica
+	number         uint64
+	acked          map[Replica]OrderNum
 }
 
 func newOracle() *oracle {
 	return &oracle{starts: map[Epoch]OrderNum{}, accepted: map[Epoch]OrderNum{}, acked: map[Replica]OrderNum{}}
 }
 
-func (o *oracle) void(a Epoch, k OrderNum) bool {
+func (o *oracle) superseded(a Epoch, k OrderNum) bool {
 	for b, first := range o.starts {
 		if b > a && first <= k {
 			return true
@@ -40,7 +40,7 @@ func (o *oracle) void(a Epoch, k OrderNum) bool {
 
 // holds says whether an announcement of k in epoch e has arrived, and isn't void.
 func (o *oracle) holds(e Epoch, k OrderNum) bool {
-	return !o.void(e, k) && slices.ContainsFunc(o.arrived, func(r pendingRun) bool {
+	return !o.superseded(e, k) && slices.ContainsFunc(o.arrived, func(r pendingRun) bool {
 		return r.Epoch == e && r.First <= k && k <= r.Last()
 	})
 }
@@ -58,17 +58,17 @@ func (o *oracle) heldUpTo() OrderNum {
 
 func (o *oracle) lost() bool {
 	for a, k := range o.accepted {
-		if o.void(a, k) {
+		if o.superseded(a, k) {
 			return true
 		}
 	}
-	return o.stable > 0 && o.void(o.stableIn, o.stable)
+	return o.stable > 0 && o.superseded(o.stableIn, o.stable)
 }
 
 func (o *oracle) learnStable(k OrderNum) {
 	switch {
-	case !o.told:
-		o.untold = max(o.untold, k)
+	case !o.verified:
+		o.deferredStable = max(o.deferredStable, k)
 	case k > o.stable:
 		o.stable, o.stableIn = k, o.epoch
 	}
@@ -81,7 +81,7 @@ func (o *oracle) accept(r Reply) Decision {
 	if r.OrderNum == 0 {
 		return Accept
 	}
-	if o.heldUpTo() < r.OrderNum || !o.told {
+	if o.heldUpTo() < r.OrderNum || !o.verified {
 		return Wait
 	}
 	if r.Stable && o.stable < r.OrderNum {
@@ -112,7 +112,7 @@ func FuzzSource(f *testing.F) {
 	f.Fuzz(func(t *testing.T, data []byte) { compareSources(t, data[:min(len(data), 400)]) })
 }
 
-func TestSourcesKeepWhatASimplerOneKeeps(t *testing.T) {
+func TestSourceMatchesReferenceModel(t *testing.T) {
 	for seed := range uint64(1500) {
 		random := rand.New(rand.NewPCG(seed, 1))
 		data := make([]byte, random.IntN(250))
@@ -153,7 +153,7 @@ func compareSources(t *testing.T, data []byte) {
 			e := s.Epoch() + Epoch(next()%3)
 			log = append(log, fmt.Sprintf("NewEpoch(%d)", e))
 			if s.NewEpoch(e) {
-				o.epoch, o.first, o.told, o.untold = e, 0, len(o.accepted) == 0 && o.stable == 0, 0
+				o.epoch, o.first, o.verified, o.deferredStable = e, 0, len(o.accepted) == 0 && o.stable == 0, 0
 				o.number, o.required = 0, nil
 				clear(o.acked)
 			}
@@ -175,8 +175,8 @@ func compareSources(t *testing.T, data []byte) {
 			if o.lost() {
 				lost = &LostError{}
 			} else {
-				o.told = true
-				o.learnStable(max(stable, o.untold))
+				o.verified = true
+				o.learnStable(max(stable, o.deferredStable))
 			}
 		case 2, 3: // the stable point
 			stable := OrderNum(next() % orders)
@@ -263,7 +263,7 @@ func same(t *testing.T, s *Source, o *oracle, log []string) {
 	if err := s.Valid(); err != nil {
 		t.Fatalf("%v\n%v", log, err)
 	}
-	if o.told {
+	if o.verified {
 		maps.DeleteFunc(o.accepted, func(_ Epoch, k OrderNum) bool { return k <= o.stable })
 	}
 	if s.HeldUpTo() != o.heldUpTo() || s.Stable() != o.stable || !maps.Equal(s.accepted, o.accepted) {
@@ -276,7 +276,7 @@ func same(t *testing.T, s *Source, o *oracle, log []string) {
 			got := slices.ContainsFunc(list, func(a Announcement) bool {
 				return a.Epoch == e && a.First <= k && k <= a.Last()
 			})
-			if want := o.holds(e, k); want != got && (want || !o.void(e, k)) {
+			if want := o.holds(e, k); want != got && (want || !o.superseded(e, k)) {
 				t.Fatalf("%v\n%d of epoch %d: covered is %v, not %v: %v", log, k, e, got, want, list)
 			}
 		}

@@ -16,7 +16,7 @@ import "fmt"
 // HandoverPoint returns where the next epoch may start, if its primary needn't ask anybody: all of the
 // order is stable. That holds as long as nothing is ordered.
 func (p *Primary) HandoverPoint() (first OrderNum, ok bool) {
-	return p.Last() + 1, p.Held() && p.stable == p.Last() || without(r14Stable)
+	return p.Last() + 1, p.ReadyToServe() && p.stable == p.Last() || without(r14Stable)
 }
 
 // Demote makes a backup of a primary that may have handed over. It follows the same epoch, which
@@ -53,7 +53,7 @@ func (b *Backup) AcceptHandover(e Epoch, first OrderNum, peers []Replica) (*Take
 		return nil, fmt.Errorf("orderstate: epoch %d was handed over at %d, and this replica holds the order up to %d",
 			e, first, last)
 	}
-	t, err := b.Elected(e, nil, false)
+	t, err := b.BeginTakeover(e, nil, false)
 	if err != nil {
 		return nil, err
 	}

@@ -7,7 +7,7 @@ import (
 
 // handingPair is a primary of epoch 1 whose backup S2 holds all that it has ordered, and is stable
 // but for the last message if lacks is set.
-func handingPair(t *testing.T, lacks bool) (*Primary, *Backup) {
+func handoverPair(t *testing.T, lagging bool) (*Primary, *Backup) {
 	t.Helper()
 	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
 	order(t, p, message(1, 1, 0))
@@ -15,14 +15,14 @@ func handingPair(t *testing.T, lacks bool) (*Primary, *Backup) {
 	if _, err := p.Acknowledge("S2", 1, b.Last()); err != nil {
 		t.Fatal(err)
 	}
-	if lacks {
+	if lagging {
 		order(t, p, message(1, 2, 0))
 	}
 	return p, b
 }
 
 func TestHandoverAndBack(t *testing.T) {
-	p, b := handingPair(t, false)
+	p, b := handoverPair(t, false)
 	first, ok := p.HandoverPoint()
 	if !ok || first != 3 {
 		t.Fatalf("the next epoch starts at %d, %v", first, ok)
@@ -32,11 +32,11 @@ func TestHandoverAndBack(t *testing.T) {
 	if peers, sessions := taken.Waiting(); len(peers)+len(sessions) > 0 {
 		t.Errorf("it waits for %v %v", peers, sessions)
 	}
-	next, _, err := taken.Fix(32)
+	next, _, err := taken.Complete(32)
 	must(t, err)
-	if next.First() != first || next.Stable() != first-1 || next.Held() {
+	if next.First() != first || next.Stable() != first-1 || next.ReadyToServe() {
 		t.Errorf("epoch 2 starts at %d, stable is %d, and its gate is open: %v", next.First(), next.Stable(),
-			next.Held())
+			next.ReadyToServe())
 	}
 
 	former, err := p.Demote()
@@ -51,7 +51,7 @@ func TestHandoverAndBack(t *testing.T) {
 	if p.Last() != 2 || p.Push(0).Count != 0 || len(p.PendingSourceOrder()) != 0 {
 		t.Errorf("what is left of the primary has something to say: %v", p.Push(0))
 	}
-	_, err = former.Answer(2)
+	_, err = former.Prepare(2)
 	must(t, err)
 	_, err = former.Start(2, first, next.History().Starts())
 	must(t, err)
@@ -69,8 +69,8 @@ func TestHandoverAndBack(t *testing.T) {
 }
 
 // Nothing is changed by what can't be a handover: then an election's takeover is right.
-func TestWhatIsNoHandover(t *testing.T) {
-	p, b := handingPair(t, true)
+func TestInvalidHandoverIsRejected(t *testing.T) {
+	p, b := handoverPair(t, true)
 	if _, ok := p.HandoverPoint(); ok {
 		t.Error("it hands over what only it holds")
 	}
@@ -85,11 +85,11 @@ func TestWhatIsNoHandover(t *testing.T) {
 	if _, err := b.AcceptHandover(1, 3, nil); !errors.As(err, new(*FencedError)) {
 		t.Errorf("an epoch that is over: %v", err)
 	}
-	if _, err := b.Elected(2, nil, true); err != nil {
+	if _, err := b.BeginTakeover(2, nil, true); err != nil {
 		t.Error(err)
 	}
 	asked := newBackup(t)
-	if _, err := asked.Answer(2); err != nil {
+	if _, err := asked.Prepare(2); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := asked.AcceptHandover(3, asked.Last()+1, nil); err == nil {

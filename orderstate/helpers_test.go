@@ -32,8 +32,8 @@ func must(t testing.TB, err error) {
 }
 
 // moves is must, of an event that says what it has moved.
-func moves(t testing.TB) func(Moved, error) Moved {
-	return func(m Moved, err error) Moved {
+func mustChange(t testing.TB) func(Changes, error) Changes {
+	return func(m Changes, err error) Changes {
 		t.Helper()
 		must(t, err)
 		return m
@@ -79,11 +79,11 @@ func order(t testing.TB, p *Primary, m Message) OrderNum {
 // feed gives a backup all that a primary holds above k: announcements, and the messages.
 func feed(t testing.TB, b *Backup, p *Primary, k OrderNum) {
 	t.Helper()
-	moves(t)(b.Receive(p.run(k, p.Last(), nil)))
+	mustChange(t)(b.Receive(p.run(k, p.Last(), nil)))
 	for i := 0; i < 3; i++ {
-		for _, id := range b.Lacks(100) {
-			if m, ok := p.h.Has(id); ok {
-				b.Message(m)
+		for _, id := range b.Missing(100) {
+			if m, ok := p.h.Lookup(id); ok {
+				b.AddMessage(m)
 			}
 		}
 	}

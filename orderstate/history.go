@@ -20,14 +20,14 @@ import (
 //	    that is answered, expired or cut
 //	H6  the sessions are known as of every turn from the cut on
 type History struct {
-	epochs   epochTable
-	messages messageLog
-	cut      OrderNum
-	cutTime  int64           // the recorded time at the cut
-	order    window[Ordered] // cut+1, cut+2, …
-	sessions sessionTable
-	lastTime int64
-	durable  durable
+	epochs        epochTable
+	messages      messageLog
+	compacted     OrderNum
+	compactedTime int64           // the recorded time at the cut
+	order         window[Ordered] // cut+1, cut+2, …
+	sessions      sessionTable
+	lastTime      int64
+	durable       durable
 }
 
 // NewHistory returns the history of a replica whose state holds every turn up to executed: nothing
@@ -38,7 +38,7 @@ type History struct {
 // of that.
 func NewHistory(executed OrderNum, lastTime int64, starts []Start, sessions []SessionState) (*History, error) {
 	h := &History{
-		cut: executed, cutTime: lastTime, lastTime: lastTime,
+		compacted: executed, compactedTime: lastTime, lastTime: lastTime,
 		messages: messageLog{held: map[MessageID]Message{}},
 		sessions: sessionTable{map[Session]*session{}, map[Nonce]Session{}},
 	}
@@ -59,7 +59,7 @@ func NewHistory(executed OrderNum, lastTime int64, starts []Start, sessions []Se
 }
 
 // Last is the orderNum up to which order and messages are held without a gap.
-func (h *History) Last() OrderNum { return h.cut + OrderNum(h.order.len()) }
+func (h *History) Last() OrderNum { return h.compacted + OrderNum(h.order.len()) }
 
 // LastTime is the recorded time of the last entry, in microseconds since 1970.
 func (h *History) LastTime() int64 { return h.lastTime }
@@ -70,7 +70,7 @@ func (h *History) TimeAt(k OrderNum) int64 {
 	if o, ok := h.at(min(k, h.Last())); ok {
 		return o.Time
 	}
-	return h.cutTime
+	return h.compactedTime
 }
 
 // Starts returns the table of epoch starts, by growing epoch. The caller must not change it.
@@ -112,7 +112,7 @@ func (h *History) Expired(n Session) (SessionState, bool) {
 }
 
 // Place is where a message of an open session is ordered; 0 if it isn't, or isn't known any more.
-func (h *History) Place(id MessageID) OrderNum {
+func (h *History) OrderNumOf(id MessageID) OrderNum {
 	if s := h.sessions.open(id.Session); s != nil {
 		return s.calls[id.SeqNum]
 	}
@@ -126,9 +126,9 @@ func (h *History) Sessions() []Session { return h.sessions.numbers() }
 // ordered after it doesn't count. executed is from CutAt to Last; others count as the nearer of
 // these.
 func (h *History) SessionStates(executed OrderNum) []SessionState {
-	executed = min(max(executed, h.cut), h.Last())
+	executed = min(max(executed, h.compacted), h.Last())
 	marks := map[Session]SeqNum{} // declared after the cut
-	for _, o := range h.order.all()[:executed-h.cut] {
+	for _, o := range h.order.all()[:executed-h.compacted] {
 		if o.Kind == Request {
 			marks[o.Session] = max(marks[o.Session], h.messages.held[o.Message()].AnsweredUpTo)
 		}
@@ -139,7 +139,7 @@ func (h *History) SessionStates(executed OrderNum) []SessionState {
 		if OrderNum(n) > executed || s.expired != 0 && s.expired <= executed {
 			continue
 		}
-		state := SessionState{Session: n, Nonce: s.nonce, AnsweredUpTo: max(s.atCut, marks[n]),
+		state := SessionState{Session: n, Nonce: s.nonce, AnsweredUpTo: max(s.compactedMark, marks[n]),
 			Ordered: map[SeqNum]OrderNum{}}
 		for q, k := range s.calls {
 			if k != 0 && k <= executed && q > state.AnsweredUpTo {
@@ -152,7 +152,7 @@ func (h *History) SessionStates(executed OrderNum) []SessionState {
 }
 
 // Has returns a message that is held: ordered above the cut, or waiting for its order.
-func (h *History) Has(id MessageID) (Message, bool) {
+func (h *History) Lookup(id MessageID) (Message, bool) {
 	m, ok := h.messages.held[id]
 	return m, ok
 }
@@ -164,7 +164,7 @@ func (h *History) Bytes() int { return h.messages.bytes() }
 func (h *History) Logged() int { return h.messages.logged }
 
 // Of is what one session has in this history. The zero value is of a session that isn't open.
-type Of struct {
+type SessionUsage struct {
 	Waiting, WaitingBytes int    // messages that are held, and that nobody has ordered
 	Outstanding           int    // messages that are ordered, above the session's low-water mark
 	Logged                int    // bytes of its messages that are ordered, above the cut
@@ -172,26 +172,26 @@ type Of struct {
 }
 
 // Of returns what an open session has in this history.
-func (h *History) Of(n Session) Of {
+func (h *History) Usage(n Session) SessionUsage {
 	s := h.sessions.open(n)
 	if s == nil {
-		return Of{}
+		return SessionUsage{}
 	}
-	return Of{s.waiting.messages, s.waiting.bytes, s.ordered, s.logged, s.answered}
+	return SessionUsage{s.waiting.messages, s.waiting.bytes, s.ordered, s.logged, s.answered}
 }
 
 // OpenSessions is how many sessions are open.
 func (h *History) OpenSessions() int { return len(h.sessions.byNonce) }
 
 // Held is how many messages are held.
-func (h *History) Held() int { return len(h.messages.held) }
+func (h *History) MessageCount() int { return len(h.messages.held) }
 
 // at returns the entry for an orderNum above the cut.
 func (h *History) at(k OrderNum) (Ordered, bool) {
-	if k <= h.cut || k > h.Last() {
+	if k <= h.compacted || k > h.Last() {
 		return Ordered{}, false
 	}
-	return h.order.all()[k-h.cut-1], true
+	return h.order.all()[k-h.compacted-1], true
 }
 
 // Above returns the order above k, or above the cut if that is higher. The caller must not change
@@ -200,7 +200,7 @@ func (h *History) Above(k OrderNum) []Ordered {
 	if k >= h.Last() {
 		return nil
 	}
-	return h.order.all()[max(k, h.cut)-h.cut:]
+	return h.order.all()[max(k, h.compacted)-h.compacted:]
 }
 
 // Newest returns the last n entries of the order, or what there is of them above the cut. The
@@ -219,14 +219,14 @@ func (h *History) log(m Message) bool {
 	}
 	if s.calls[m.SeqNum] == 0 {
 		s.calls[m.SeqNum] = 0
-		h.messages.keep(s, m)
+		h.messages.add(s, m)
 	}
 	return true
 }
 
 // fits says whether an entry may be the next of the order, as far as can be said without its
 // message: H2, H3, H4.
-func (h *History) fits(o OrderInfo) bool {
+func (h *History) canAppend(o OrderInfo) bool {
 	if last, ok := h.at(h.Last()); ok && o.Time < last.Time {
 		return false
 	}
@@ -235,11 +235,11 @@ func (h *History) fits(o OrderInfo) bool {
 		m, held := h.messages.held[o.Message()]
 		_, opened := h.sessions.byNonce[m.Nonce]
 		return s == nil && !(held && opened)
-	case Expire, Break:
+	case Expire, Abort:
 		return s != nil
-	case Mark, Timer:
+	case Barrier, Timer:
 		return true
-	case Outcome:
+	case EffectResult:
 		return s == nil
 	default:
 		return s != nil && o.SeqNum > s.answered && s.calls[o.SeqNum] == 0
@@ -261,48 +261,48 @@ func (h *History) append(o Ordered) {
 		s.calls[o.SeqNum] = o.OrderNum
 		s.ordered++
 		s.answer(m.AnsweredUpTo, &h.messages)
-	case Outcome:
+	case EffectResult:
 		h.messages.order(nil, o.Message())
 	}
 }
 
 // forget cuts the order up to k, with its messages: they are executed here, and held by every
 // in-sync replica. A k above Last counts as Last.
-func (h *History) forget(k OrderNum) {
-	if k <= h.cut {
+func (h *History) compact(k OrderNum) {
+	if k <= h.compacted {
 		return
 	}
-	n := min(k, h.Last()) - h.cut
+	n := min(k, h.Last()) - h.compacted
 	for _, o := range h.order.all()[:n] {
-		h.cutTime = o.Time
+		h.compactedTime = o.Time
 		switch o.Kind {
-		case Open, Outcome:
-			h.messages.cut(nil, o.Message())
+		case Open, EffectResult:
+			h.messages.compact(nil, o.Message())
 		case Expire:
 			delete(h.sessions.known, o.Session)
 		case Request:
 			s := h.sessions.known[o.Session]
-			s.cut(h.messages.cut(s, o.Message()).AnsweredUpTo)
+			s.compact(h.messages.compact(s, o.Message()).AnsweredUpTo)
 		}
 	}
 	h.order.drop(int(n))
-	h.cut += n
+	h.compacted += n
 }
 
 // CutAt is the orderNum up to which the order was forgotten.
-func (h *History) CutAt() OrderNum { return h.cut }
+func (h *History) CompactedTo() OrderNum { return h.compacted }
 
 // prune forgets epoch starts that tell neither entries above the cut apart, nor what an open
 // session can have accepted, however long it was away (I5): nothing below its opening. It is called
 // once an epoch.
 func (h *History) prune() {
-	below := h.cut
+	below := h.compacted
 	for n, s := range h.sessions.known {
 		if s.expired == 0 {
 			below = min(below, OrderNum(n)-1)
 		}
 	}
-	if h.durable.promised {
+	if h.durable.enabled {
 		h.epochs.prune(0) // epochs without entries do not count toward retainedStarts
 		n := len(h.epochs.starts)
 		if n <= retainedStarts {
@@ -323,11 +323,11 @@ func (h *History) clone() *History {
 }
 
 // unstableEffects are the places of the outcomes above a stable point.
-func (h *History) unstableEffects(stable OrderNum) (outcomes []OrderNum) {
+func (h *History) unstableEffects(stable OrderNum) (effects []OrderNum) {
 	for _, o := range h.Above(stable) {
-		if o.Kind == Outcome {
-			outcomes = append(outcomes, o.OrderNum)
+		if o.Kind == EffectResult {
+			effects = append(effects, o.OrderNum)
 		}
 	}
-	return outcomes
+	return effects
 }

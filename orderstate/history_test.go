@@ -5,30 +5,30 @@ import (
 	"testing"
 )
 
-func TestLeapingMarkKeepsOrderedMessages(t *testing.T) {
+func TestLowWaterMarkJumpKeepsOrderedMessages(t *testing.T) {
 	p := newPrimary(t, []Replica{"S2"}, 'a')
 	order(t, p, message(1, 1, 0))
 	order(t, p, message(1, 2, 1))
 	order(t, p, message(1, 100, 99))
 	for _, q := range []SeqNum{1, 2, 100} {
-		if _, ok := p.h.Has(MessageID{1, q}); !ok {
+		if _, ok := p.h.Lookup(MessageID{1, q}); !ok {
 			t.Errorf("message 1/%d is ordered above the cut, and gone", q)
 		}
 	}
 }
 
-func TestMarkAtTheEndOfNumbers(t *testing.T) {
+func TestMaximumLowWaterMarkDoesNotOverflow(t *testing.T) {
 	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
 	order(t, p, message(1, math.MaxUint64-1, math.MaxUint64-2))
 	feed(t, b, p, 0)
 	// No honest primary orders this, since it is answered by itself.
 	m := message(1, math.MaxUint64, math.MaxUint64)
-	b.Message(m)
+	b.AddMessage(m)
 	_, _ = b.Receive(Run{Envelope{1, 1, 3, 1},
 		[]OrderInfo{{OrderNum: 3, Session: 1, SeqNum: m.SeqNum, Digest: m.Digest, First: 1, Time: 1}}})
 }
 
-func TestSnapshotIsAsOfItsTurn(t *testing.T) {
+func TestSessionStatesExcludeLaterEntries(t *testing.T) {
 	p := newPrimary(t, []Replica{"S2"}, 'a', 'b') // 1, 2
 	order(t, p, message(1, 1, 0))                 // 3
 	k := p.Last()
@@ -43,6 +43,6 @@ func TestSnapshotIsAsOfItsTurn(t *testing.T) {
 	feed(t, joiner, p, k)
 	if joiner.Last() != p.Last() {
 		t.Errorf("from the snapshot at %d the joiner gets to %d of %d; it lacks %v", k, joiner.Last(), p.Last(),
-			joiner.Lacks(10))
+			joiner.Missing(10))
 	}
 }

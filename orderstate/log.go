@@ -23,13 +23,13 @@ func (l *load) add(messages, bytes int) {
 func (l *messageLog) bytes() int { return l.waiting.bytes + l.logged }
 
 // keep takes a message that waits, in place of one of its name.
-func (l *messageLog) keep(s *session, m Message) {
+func (l *messageLog) add(s *session, m Message) {
 	old, held := l.held[m.MessageID]
 	n := 1
 	if held {
 		n = 0
 	}
-	l.waits(s, n, m.Size-old.Size)
+	l.countWaiting(s, n, m.Size-old.Size)
 	l.held[m.MessageID] = m
 }
 
@@ -39,14 +39,14 @@ func (l *messageLog) drop(s *session, id MessageID) {
 	if !held {
 		return
 	}
-	l.waits(s, -1, -m.Size)
+	l.countWaiting(s, -1, -m.Size)
 	delete(l.held, id)
 }
 
 // order says that a message that waited is ordered, and returns it.
 func (l *messageLog) order(s *session, id MessageID) Message {
 	m := l.held[id]
-	l.waits(s, -1, -m.Size)
+	l.countWaiting(s, -1, -m.Size)
 	l.logged += m.Size
 	if s != nil {
 		s.logged += m.Size
@@ -55,7 +55,7 @@ func (l *messageLog) order(s *session, id MessageID) Message {
 }
 
 // cut forgets a message that is ordered, and returns it.
-func (l *messageLog) cut(s *session, id MessageID) Message {
+func (l *messageLog) compact(s *session, id MessageID) Message {
 	m := l.held[id]
 	l.logged -= m.Size
 	if s != nil {
@@ -66,7 +66,7 @@ func (l *messageLog) cut(s *session, id MessageID) Message {
 }
 
 // waits counts what begins to wait, or less than nothing for what doesn't any more.
-func (l *messageLog) waits(s *session, messages, bytes int) {
+func (l *messageLog) countWaiting(s *session, messages, bytes int) {
 	l.waiting.add(messages, bytes)
 	if s != nil {
 		s.waiting.add(messages, bytes)

@@ -17,7 +17,7 @@ func TestMulticastStaysWithinTheOrder(t *testing.T) {
 	}
 }
 
-func TestMalformedReflectionsArePassedOver(t *testing.T) {
+func TestPrimaryIgnoresMalformedEnvelopes(t *testing.T) {
 	for name, e := range malformed {
 		p := newPrimary(t, []Replica{"S2"}, 'a')
 		p.Receive(1, 0, []Envelope{e})
@@ -29,7 +29,7 @@ func TestMalformedReflectionsArePassedOver(t *testing.T) {
 
 // TestMulticastSkipsWhatIsHeld: a reply leaves out what any request of its session has said is
 // held, and what another session's has isn't (R2).
-func TestMulticastSkipsWhatIsHeld(t *testing.T) {
+func TestMulticastOmitsEntriesHeldBySession(t *testing.T) {
 	t.Parallel()
 	p := newPrimary(t, []Replica{"S2"}, 'a', 'b')
 	for q := SeqNum(1); p.Last() < 9; q++ {

@@ -13,7 +13,7 @@ import "fmt"
 func RecoverBackup(h *History, epoch Epoch, durably bool) (*Backup, error) {
 	b, err := NewBackup(h, epoch, 0)
 	if err == nil && durably {
-		b.Durable(h.epochs.newest(), h.Last())
+		b.SetDurable(h.epochs.newest(), h.Last())
 	}
 	if without(d7) {
 		b.base = 0
@@ -27,9 +27,9 @@ func RecoverBackup(h *History, epoch Epoch, durably bool) (*Backup, error) {
 // a DivergedError, that it isn't what the group has ordered. Then the heir is of no use.
 func (b *Backup) Replay(starts []Start, order []Ordered, messages []Message) error {
 	h := b.h
-	of := make(map[MessageID]Message, len(messages))
+	byID := make(map[MessageID]Message, len(messages))
 	for _, m := range messages {
-		of[m.MessageID] = m
+		byID[m.MessageID] = m
 	}
 	for _, o := range order {
 		if o.OrderNum <= h.Last() {
@@ -38,15 +38,15 @@ func (b *Backup) Replay(starts []Start, order []Ordered, messages []Message) err
 			}
 			continue
 		}
-		if err := h.restoreEntry(o, of[o.Message()]); err != nil {
+		if err := h.restoreEntry(o, byID[o.Message()]); err != nil {
 			return err
 		}
 	}
 	if err := b.learn(starts...); err != nil {
 		return err
 	}
-	if h.durable.promised {
-		b.Durable(h.epochs.newest(), h.Last())
+	if h.durable.enabled {
+		b.SetDurable(h.epochs.newest(), h.Last())
 	}
 	return nil
 }
@@ -54,15 +54,15 @@ func (b *Backup) Replay(starts []Start, order []Ordered, messages []Message) err
 // restoreEntry puts an entry at the end of the order, which was there before.
 func (h *History) restoreEntry(o Ordered, m Message) error {
 	switch {
-	case o.OrderNum != h.Last()+1 || o.check() != nil || !h.fits(o.OrderInfo):
+	case o.OrderNum != h.Last()+1 || o.check() != nil || !h.canAppend(o.OrderInfo):
 		return fmt.Errorf("orderstate: after %d, %v can't have been ordered", h.Last(), o)
 	case o.Kind.HasMessage() && (m.MessageID != o.Message() || m.Digest != o.Digest):
 		return fmt.Errorf("orderstate: the message of %v was kept as %v", o, m)
-	case o.Kind == Outcome:
-		h.messages.keep(nil, m)
+	case o.Kind == EffectResult:
+		h.messages.add(nil, m)
 	case o.Kind == Open:
-		h.messages.keep(nil, m)
-		if !h.fits(o.OrderInfo) { // its nonce has a session
+		h.messages.add(nil, m)
+		if !h.canAppend(o.OrderInfo) { // its nonce has a session
 			return fmt.Errorf("orderstate: %v opens a session again", o)
 		}
 	case o.Kind == Request && !h.log(m):
@@ -73,9 +73,9 @@ func (h *History) restoreEntry(o Ordered, m Message) error {
 }
 
 // Adopt lets a takeover wait for a peer's heir in that one's place.
-func (t *Takeover) Adopt(peer, heir Replica) {
+func (t *Takeover) ReplacePeer(peer, recovered Replica) {
 	if t.peers[peer] {
 		delete(t.peers, peer)
-		t.peers[heir] = true
+		t.peers[recovered] = true
 	}
 }

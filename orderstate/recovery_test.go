@@ -7,7 +7,7 @@ import (
 )
 
 // kept is what a replica has kept of an order: the opening of a session, and a call of it.
-func kept(t *testing.T) (order []Ordered, messages []Message) {
+func journaled(t *testing.T) (order []Ordered, messages []Message) {
 	t.Helper()
 	h, err := NewHistory(0, 0, nil, nil)
 	if err != nil {
@@ -20,13 +20,13 @@ func kept(t *testing.T) (order []Ordered, messages []Message) {
 	p.Open(Nonce{1}, 7, nil, 1)
 	p.Order(Message{MessageID: MessageID{1, 1}, Digest: 8}, 2)
 	for _, o := range h.Above(0) {
-		m, _ := h.Has(o.Message())
+		m, _ := h.Lookup(o.Message())
 		messages = append(messages, m)
 	}
 	return slices.Clone(h.Above(0)), messages
 }
 
-func newHeir(t *testing.T) *Backup {
+func newRecovered(t *testing.T) *Backup {
 	t.Helper()
 	h, err := NewHistory(0, 0, nil, nil)
 	if err != nil {
@@ -39,10 +39,10 @@ func newHeir(t *testing.T) *Backup {
 	return b
 }
 
-func TestAnHeirHasWhatWasKeptAndExecutesItWhenItIsElected(t *testing.T) {
+func TestRecoveredBackupExecutesJournalAfterElection(t *testing.T) {
 	t.Parallel()
-	order, messages := kept(t)
-	b := newHeir(t)
+	order, messages := journaled(t)
+	b := newRecovered(t)
 	for i := range order { // in parts
 		if err := b.Replay([]Start{{1, 1}}, order[:i+1], messages[i:i+1]); err != nil {
 			t.Fatal(err)
@@ -57,25 +57,25 @@ func TestAnHeirHasWhatWasKeptAndExecutesItWhenItIsElected(t *testing.T) {
 	if err := b.Valid(); err != nil {
 		t.Error(err)
 	}
-	take, err := b.Elected(2, nil, false)
+	take, err := b.BeginTakeover(2, nil, false)
 	if err != nil {
 		t.Fatal(err)
 	}
-	p, tail, err := take.Fix(0)
-	if err != nil || p.First() != 3 || p.Held() || p.Stable() != 2 {
-		t.Fatalf("epoch 2 starts at %v, %v; its gate opens before that is durable: %v", p.First(), err, p.Held())
+	p, tail, err := take.Complete(0)
+	if err != nil || p.First() != 3 || p.ReadyToServe() || p.Stable() != 2 {
+		t.Fatalf("epoch 2 starts at %v, %v; its gate opens before that is durable: %v", p.First(), err, p.ReadyToServe())
 	}
 	if o, m, ok := tail.Next(); !ok || o.OrderNum != 1 || m.Nonce != (Nonce{1}) {
 		t.Errorf("it executes %v, %v first", o, m)
 	}
-	if p.Durable(2, 2); !p.Held() {
+	if p.SetDurable(2, 2); !p.ReadyToServe() {
 		t.Error("the gate stays shut")
 	}
 }
 
-func TestWhatCantHaveBeenHeldIsNoHeirs(t *testing.T) {
+func TestReplayRejectsInconsistentJournal(t *testing.T) {
 	t.Parallel()
-	order, messages := kept(t)
+	order, messages := journaled(t)
 	other := slices.Clone(messages)
 	other[1].Digest++
 	for what, recall := range map[string]func(*Backup) error{
@@ -83,11 +83,11 @@ func TestWhatCantHaveBeenHeldIsNoHeirs(t *testing.T) {
 		"no message":      func(b *Backup) error { return b.Replay(nil, order, messages[:1]) },
 		"another message": func(b *Backup) error { return b.Replay(nil, order, other) },
 	} {
-		if err := recall(newHeir(t)); err == nil {
+		if err := recall(newRecovered(t)); err == nil {
 			t.Errorf("%s is taken", what)
 		}
 	}
-	err := newHeir(t).Replay([]Start{{1, 1}, {2, 2}}, order, messages)
+	err := newRecovered(t).Replay([]Start{{1, 1}, {2, 2}}, order, messages)
 	if !errors.As(err, new(*DivergedError)) {
 		t.Errorf("a void entry: %v", err)
 	}

@@ -33,8 +33,8 @@ func TestScenarios(t *testing.T) {
 					w = newGroup(d)
 				}
 				for command := range strings.Lines(d.Input) {
-					said, err := w.do(command)
-					if out.WriteString(said); err != nil {
+					output, err := w.do(command)
+					if out.WriteString(output); err != nil {
 						d.Fatalf(t, "%s: %v", command, err)
 					}
 				}
@@ -54,15 +54,15 @@ func newGroup(d *datadriven.TestData) *world {
 	for i, r := range args["replicas"] {
 		replicas[i] = Replica(r)
 	}
-	most := 32 // pendingSourceOrderMax
+	maxPending := 32 // pendingSourceOrderMax
 	if level != "reflected" {
-		most = 0 // the primary multicasts to its own backups
+		maxPending = 0 // the primary multicasts to its own backups
 	}
 	if len(args["max"]) > 0 {
-		most = must1(strconv.Atoi(args["max"][0]))
+		maxPending = must1(strconv.Atoi(args["max"][0]))
 	}
 	_, detached := args["detached"]
-	w := newWorld(level, most, replicas, args["sources"], detached)
+	w := newWorld(level, maxPending, replicas, args["sources"], detached)
 	for _, r := range args["passive"] {
 		w.replicas[Replica(r)].passive = true
 	}

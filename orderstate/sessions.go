@@ -14,11 +14,11 @@ type sessionTable struct {
 
 // session is what is known of one session.
 type session struct {
-	number   Session
-	nonce    Nonce
-	answered SeqNum   // the low-water mark that ordered messages have declared
-	atCut    SeqNum   // the same, as of the cut
-	expired  OrderNum // where it ended; 0 while it is open
+	number        Session
+	nonce         Nonce
+	answered      SeqNum   // the low-water mark that ordered messages have declared
+	compactedMark SeqNum   // the same, as of the cut
+	expired       OrderNum // where it ended; 0 while it is open
 	// calls holds the orderNums of its messages above atCut, 0 for one that is held and not
 	// ordered, which is above answered.
 	calls map[SeqNum]OrderNum
@@ -45,7 +45,7 @@ func (t *sessionTable) learn(s SessionState, executed OrderNum) error {
 		return fmt.Errorf("orderstate: session %d can't be in a state of %d turns, or is in it twice", s.Session,
 			executed)
 	}
-	known := &session{number: s.Session, nonce: s.Nonce, answered: s.AnsweredUpTo, atCut: s.AnsweredUpTo,
+	known := &session{number: s.Session, nonce: s.Nonce, answered: s.AnsweredUpTo, compactedMark: s.AnsweredUpTo,
 		calls: make(map[SeqNum]OrderNum, len(s.Ordered))}
 	for q, k := range s.Ordered {
 		if k <= OrderNum(s.Session) || k > executed || q <= s.AnsweredUpTo {
@@ -119,12 +119,12 @@ func (s *session) answer(mark SeqNum, log *messageLog) {
 }
 
 // cut moves the low-water mark as of the cut, and forgets what is at or below it.
-func (s *session) cut(mark SeqNum) {
-	if mark <= s.atCut {
+func (s *session) compact(mark SeqNum) {
+	if mark <= s.compactedMark {
 		return
 	}
-	s.between(s.atCut, mark, func(q SeqNum, _ OrderNum) { delete(s.calls, q) })
-	s.atCut = mark
+	s.between(s.compactedMark, mark, func(q SeqNum, _ OrderNum) { delete(s.calls, q) })
+	s.compactedMark = mark
 }
 
 // between calls f with each of a session's messages in (low, high]. It takes no more steps than

@@ -24,14 +24,14 @@ type Source struct {
 	started bool // the epoch's first orderNum is known
 	first   OrderNum
 	// told: what was accepted in earlier epochs is known to be in this one.
-	told   bool
-	stable OrderNum // in any epoch: what is stable stays
+	verified bool
+	stable   OrderNum // in any epoch: what is stable stays
 	// stableIn is the epoch in which stable was learned: no later one may begin at or below it.
 	stableIn Epoch
 	// untold is what was said of the stable point in this epoch before told.
-	untold OrderNum
-	held   OrderNum // HeldUpTo
-	epochs epochTable
+	deferredStable OrderNum
+	held           OrderNum // HeldUpTo
+	epochs         epochTable
 	// pendingRemoteOrder holds announcements not known stable, by epoch, then by first orderNum,
 	// and so, in an epoch, by last orderNum.
 	pendingRemoteOrder window[pendingRun]
@@ -75,8 +75,8 @@ func (s *Source) NewEpoch(e Epoch) bool {
 	if !without(r2HeldFromZero) {
 		s.held = 0
 	}
-	s.told = len(s.accepted) == 0 && s.stable == 0
-	s.untold = 0
+	s.verified = len(s.accepted) == 0 && s.stable == 0
+	s.deferredStable = 0
 	s.number, s.required = 0, nil
 	if !without(r1bInEpoch) {
 		clear(s.acked)
@@ -102,8 +102,8 @@ func (s *Source) Start(e Epoch, first, stable OrderNum, earlier []Start) error {
 	if err := s.lost(); err != nil {
 		return err
 	}
-	s.told = true
-	s.LearnStable(e, max(stable, s.untold))
+	s.verified = true
+	s.LearnStable(e, max(stable, s.deferredStable))
 	s.forgetStable()
 	return nil
 }
@@ -115,7 +115,7 @@ func (s *Source) learn(first OrderNum, starts ...Start) error {
 		return err
 	}
 	s.epochs = table
-	s.pendingRemoteOrder.filter(s.done)
+	s.pendingRemoteOrder.deleteFunc(s.obsolete)
 	if !s.started {
 		s.started, s.first = true, first
 		if !without(r2HeldFromZero) {
@@ -129,11 +129,11 @@ func (s *Source) learn(first OrderNum, starts ...Start) error {
 func (s *Source) lost() error {
 	var lost *LostError
 	for a, k := range s.accepted {
-		if s.epochs.void(a, k) && (lost == nil || k > lost.OrderNum) {
+		if s.epochs.superseded(a, k) && (lost == nil || k > lost.OrderNum) {
 			lost = &LostError{OrderNum: k, Epoch: a}
 		}
 	}
-	if s.epochs.void(s.stableIn, s.stable) && s.stable > 0 && !without(i5Stable) {
+	if s.epochs.superseded(s.stableIn, s.stable) && s.stable > 0 && !without(i5Stable) {
 		lost = &LostError{OrderNum: s.stable, Epoch: s.stableIn, Stable: true}
 	}
 	if lost == nil {
@@ -174,19 +174,19 @@ func (s *Source) LearnStable(e Epoch, stable OrderNum) {
 	if e != s.epoch || e == 0 || stable <= s.stable {
 		return
 	}
-	if !s.told {
-		s.untold = max(s.untold, stable)
+	if !s.verified {
+		s.deferredStable = max(s.deferredStable, stable)
 		return
 	}
 	s.stable, s.stableIn = stable, e
 	s.forgetStable()
 	list, n := s.pendingRemoteOrder.all(), 0
-	for n < len(list) && s.done(n, list[n]) {
+	for n < len(list) && s.obsolete(n, list[n]) {
 		n++
 	}
 	s.pendingRemoteOrder.drop(n)
 	if n < len(list) && list[n].Epoch != s.epoch { // those of earlier epochs come first
-		s.pendingRemoteOrder.filter(s.done)
+		s.pendingRemoteOrder.deleteFunc(s.obsolete)
 	}
 	if s.started && stable > s.held {
 		s.held = stable
@@ -196,7 +196,7 @@ func (s *Source) LearnStable(e Epoch, stable OrderNum) {
 
 // forgetStable forgets what stability makes sure of, once the losses are known.
 func (s *Source) forgetStable() {
-	if !s.told {
+	if !s.verified {
 		return
 	}
 	for a, k := range s.accepted {
@@ -209,8 +209,8 @@ func (s *Source) forgetStable() {
 
 // done says whether the run at place i, above the stable point, is void (R12.3), or covered by that
 // point and the next run.
-func (s *Source) done(i int, r pendingRun) bool {
-	if r.Last() <= s.stable || s.epochs.void(r.Epoch, max(r.First, s.stable+1)) {
+func (s *Source) obsolete(i int, r pendingRun) bool {
+	if r.Last() <= s.stable || s.epochs.superseded(r.Epoch, max(r.First, s.stable+1)) {
 		return true
 	}
 	list := s.pendingRemoteOrder.all()
@@ -345,7 +345,7 @@ func (s *Source) Accept(r Reply) Decision {
 		return Drop
 	case r.OrderNum == 0:
 		return Accept
-	case s.held < r.OrderNum && !without(r1) || !s.told:
+	case s.held < r.OrderNum && !without(r1) || !s.verified:
 		return Wait
 	case r.Stable && s.stable < r.OrderNum && !s.acknowledged(r) && !without(r1b):
 		return Wait

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestNothingOvertakesTheLoss(t *testing.T) {
+func TestEarlyMessagesDoNotHideLostReply(t *testing.T) {
 	for name, overtakes := range map[string]func(s *Source) error{
 		"nothing":          func(s *Source) error { return nil },
 		"the stable point": func(s *Source) error { s.LearnStable(3, 12); return nil },
@@ -70,7 +70,7 @@ func TestMalformedAnnouncementsAreRefused(t *testing.T) {
 	}
 }
 
-func TestWhatIsStableCoversRuns(t *testing.T) {
+func TestLearnStableDropsRedundantRuns(t *testing.T) {
 	s := NewSource()
 	s.NewEpoch(1)
 	must(t, s.Receive(Announcement{Envelope: Envelope{1, 1, 1, 4}}))

@@ -35,7 +35,7 @@ type Takeover struct {
 // detached here is waited for only while an announcement names a message of its that is lacked
 // (R12.2): all that its replies depend on is here. The takeover owns the backup from now on. A
 // FencedError, or a DivergedError, changes nothing.
-func (b *Backup) Elected(e Epoch, peers []Replica, waitForSessions bool) (*Takeover, error) {
+func (b *Backup) BeginTakeover(e Epoch, peers []Replica, waitForSessions bool) (*Takeover, error) {
 	if e <= b.acknowledged {
 		return nil, &FencedError{Epoch: e, Acknowledged: b.acknowledged}
 	}
@@ -62,17 +62,17 @@ func (b *Backup) Elected(e Epoch, peers []Replica, waitForSessions bool) (*Takeo
 
 // Receive refuses announcements of its own epoch, in which there are none yet; for others it is
 // Backup.Receive.
-func (t *Takeover) Receive(r Run) (Moved, error) {
+func (t *Takeover) Receive(r Run) (Changes, error) {
 	if r.Epoch == t.epoch {
-		return Moved{}, nil
+		return Changes{}, nil
 	}
 	return t.b.Receive(r)
 }
 
 // Start refuses to be told where its own epoch starts; for others it is Backup.Start.
-func (t *Takeover) Start(e Epoch, first OrderNum, earlier []Start) (Moved, error) {
+func (t *Takeover) Start(e Epoch, first OrderNum, earlier []Start) (Changes, error) {
 	if e == t.epoch {
-		return Moved{}, fmt.Errorf("orderstate: epoch %d is this replica's to start", e)
+		return Changes{}, fmt.Errorf("orderstate: epoch %d is this replica's to start", e)
 	}
 	return t.b.Start(e, first, earlier)
 }
@@ -80,7 +80,7 @@ func (t *Takeover) Start(e Epoch, first OrderNum, earlier []Start) (Moved, error
 // PeerKnows merges a part of what a peer answers: its table of epochs, and its order. A FencedError
 // says that there is a newer epoch; a DivergedError that
 // what is held here isn't in the order, so that this replica can't take over.
-func (t *Takeover) PeerKnows(starts []Start, order []Run) error {
+func (t *Takeover) MergePeer(starts []Start, order []Run) error {
 	for _, s := range starts {
 		if s.Epoch >= t.epoch {
 			return &FencedError{Epoch: t.epoch, Acknowledged: s.Epoch}
@@ -94,7 +94,7 @@ func (t *Takeover) PeerKnows(starts []Start, order []Run) error {
 
 // PeerAnswered ends a peer's answer; it stays in-sync. What it may have executed must be in the new
 // order, so the caller has asked it for Missing by then, and logged (Message) what it had.
-func (t *Takeover) PeerAnswered(r Replica) {
+func (t *Takeover) FinishPeer(r Replica) {
 	if t.peers[r] {
 		delete(t.peers, r)
 		t.inSync[r] = true
@@ -102,17 +102,17 @@ func (t *Takeover) PeerAnswered(r Replica) {
 }
 
 // Evicted: a peer was taken out of in-sync in etcd.
-func (t *Takeover) Evicted(r Replica) {
+func (t *Takeover) RemovePeer(r Replica) {
 	delete(t.peers, r)
 	delete(t.inSync, r)
 }
 
 // SessionKnows merges announcements that a session still holds (its pendingRemoteOrder). Errors as
 // of PeerKnows.
-func (t *Takeover) SessionKnows(order []Run) error { return t.merge(order) }
+func (t *Takeover) MergeSession(order []Run) error { return t.merge(order) }
 
 // SessionAnswered: a session has acknowledged the epoch, and sent all that it has, or was given up.
-func (t *Takeover) SessionAnswered(n Session) { delete(t.sessions, n) }
+func (t *Takeover) FinishSession(n Session) { delete(t.sessions, n) }
 
 // merge takes entries of any earlier epoch; the table decides which are void, and among the others
 // the highest epoch wins (R12.3).
@@ -136,12 +136,12 @@ func (t *Takeover) merge(order []Run) error {
 
 // Waiting returns whom the takeover waits for, sorted.
 func (t *Takeover) Waiting() (peers []Replica, sessions []Session) {
-	lacked := map[Session]bool{}
-	for _, id := range t.Lacks(len(t.b.pendingDestOrder)) {
-		lacked[id.Session] = true
+	missing := map[Session]bool{}
+	for _, id := range t.Missing(len(t.b.pendingDestOrder)) {
+		missing[id.Session] = true
 	}
 	for n, attached := range t.sessions {
-		if attached || lacked[n] && !without(r122Lacked) {
+		if attached || missing[n] && !without(r122Missing) {
 			sessions = append(sessions, n)
 		}
 	}
@@ -164,7 +164,7 @@ func (t *Takeover) NextOrderNum() OrderNum {
 // is up to N be executed: the tail hands it out. Nothing may be asked of the takeover afterwards. A
 // FencedError says that a newer epoch was acknowledged meanwhile, and changes nothing; a
 // DivergedError that what is held here can't be the order's: nothing may be asked then, either.
-func (t *Takeover) Fix(pendingSourceOrderMax int) (*Primary, *Tail, error) {
+func (t *Takeover) Complete(pendingSourceOrderMax int) (*Primary, *Tail, error) {
 	if t.b == nil {
 		return nil, nil, fmt.Errorf("orderstate: epoch %d is fixed already", t.epoch)
 	}
@@ -187,7 +187,7 @@ func (t *Takeover) Fix(pendingSourceOrderMax int) (*Primary, *Tail, error) {
 		return nil, nil, err
 	}
 	for n := range b.early {
-		b.endEarly(n, Open)
+		b.resolveEarly(n, Open)
 	}
 	p.h.dropWaiting()
 	tail := newTail(b.h, b.executed)
@@ -205,11 +205,11 @@ func (t *Takeover) Clone() *Takeover {
 
 // Tail is what was ordered before an epoch, and isn't executed yet where that was taken over.
 type Tail struct {
-	left []ready
+	left []tailEntry
 }
 
 // ready is an entry with its message.
-type ready struct {
+type tailEntry struct {
 	entry   Ordered
 	message Message
 }
@@ -218,7 +218,7 @@ type ready struct {
 func newTail(h *History, executed OrderNum) *Tail {
 	t := &Tail{}
 	for _, o := range h.Above(executed) {
-		next := ready{entry: o}
+		next := tailEntry{entry: o}
 		if o.Kind.HasMessage() {
 			next.message = h.messages.held[o.Message()]
 		}
@@ -241,7 +241,7 @@ func (t *Tail) Next() (Ordered, Message, bool) {
 		return Ordered{}, Message{}, false
 	}
 	next := t.left[0]
-	t.left[0] = ready{}
+	t.left[0] = tailEntry{}
 	t.left = t.left[1:]
 	return next.entry, next.message, true
 }
@@ -258,28 +258,28 @@ func (t *Takeover) Last() OrderNum { return t.b.Last() }
 func (t *Takeover) Epoch() Epoch { return t.b.acknowledged }
 
 // Message is Backup.Message.
-func (t *Takeover) Message(m Message) (held bool, moved Moved) { return t.b.Message(m) }
+func (t *Takeover) AddMessage(m Message) (held bool, changes Changes) { return t.b.AddMessage(m) }
 
 // Announces is Backup.Announces.
-func (t *Takeover) Announces(m Message) bool { return t.b.Announces(m) }
+func (t *Takeover) IsAnnounced(m Message) bool { return t.b.IsAnnounced(m) }
 
 // Lacks is Backup.Lacks, of the merged order: what is to be fetched from peers (¶47).
-func (t *Takeover) Lacks(limit int) []MessageID { return t.b.Lacks(limit) }
+func (t *Takeover) Missing(limit int) []MessageID { return t.b.Missing(limit) }
 
 // Executed is Backup.Executed: what Next handed out before the election may be executed since.
-func (t *Takeover) Executed(k OrderNum) { t.b.Executed(k) }
+func (t *Takeover) Compact(k OrderNum) { t.b.Compact(k) }
 
 // Durable is Backup.Durable.
-func (t *Takeover) Durable(e Epoch, k OrderNum) { t.b.Durable(e, k) }
+func (t *Takeover) SetDurable(e Epoch, k OrderNum) { t.b.SetDurable(e, k) }
 
 // What a takeover does when a newer epoch is begun: it answers, and follows. Before that starts
 // there is nothing in these.
 
 // Answer is Backup.Answer: this replica won't lead the epoch in which it was elected.
-func (t *Takeover) Answer(e Epoch) ([]Ordered, error) { return t.b.Answer(e) }
+func (t *Takeover) Prepare(e Epoch) ([]Ordered, error) { return t.b.Prepare(e) }
 
 // LearnStable is Backup.LearnStable.
-func (t *Takeover) LearnStable(e Epoch, stable OrderNum) Moved { return t.b.LearnStable(e, stable) }
+func (t *Takeover) LearnStable(e Epoch, stable OrderNum) Changes { return t.b.LearnStable(e, stable) }
 
 // Next is Backup.Next.
 func (t *Takeover) Next() (Ordered, Message, bool) { return t.b.Next() }
@@ -291,7 +291,9 @@ func (t *Takeover) Acknowledgement() (Epoch, OrderNum, bool) { return t.b.Acknow
 func (t *Takeover) Attach(n Session) bool { return t.b.Attach(n) }
 
 // Confirmed is Backup.Confirmed.
-func (t *Takeover) Confirmed(n Session, number uint64, upTo OrderNum) { t.b.Confirmed(n, number, upTo) }
+func (t *Takeover) ConfirmDetach(n Session, number uint64, upTo OrderNum) {
+	t.b.ConfirmDetach(n, number, upTo)
+}
 
 // dropWaiting forgets the messages that nobody has ordered. A primary has what it orders from who
 // asks for it. Nobody would ask for those whose callers have given up: they took room for ever.

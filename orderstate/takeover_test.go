@@ -15,12 +15,12 @@ func TestSnapshotIsNotStable(t *testing.T) {
 	if joiner.Stable() > p.Stable() {
 		t.Errorf("the joiner says %d is stable, the primary %d", joiner.Stable(), p.Stable())
 	}
-	taken, err := joiner.Elected(2, []Replica{"S2"}, false)
+	taken, err := joiner.BeginTakeover(2, []Replica{"S2"}, false)
 	must(t, err)
-	taken.PeerAnswered("S2")
-	np, _, err := taken.Fix(32)
+	taken.FinishPeer("S2")
+	np, _, err := taken.Complete(32)
 	must(t, err)
-	if np.Held() {
+	if np.ReadyToServe() {
 		t.Errorf("the gate is open, and S2 has acknowledged nothing")
 	}
 	if o, ok := np.Unpushed(); ok {
@@ -32,7 +32,7 @@ func TestSnapshotIsNotStable(t *testing.T) {
 	}
 }
 
-func TestReturningSessionIsTold(t *testing.T) {
+func TestSessionDetectsLossAfterMissingAnEpoch(t *testing.T) {
 	p := newPrimary(t, nil, 'a')
 	order(t, p, message(1, 1, 0)) // 2
 	s := NewSource()
@@ -49,7 +49,7 @@ func TestReturningSessionIsTold(t *testing.T) {
 	p3, err := NewPrimary(p2.h, 3, 3, nil, 32)
 	must(t, err)
 	order(t, p3, message(1, 9, 0)) // 4
-	p3.Executed(4)
+	p3.Compact(4)
 
 	s.NewEpoch(3)
 	var lost *LostError
@@ -58,56 +58,56 @@ func TestReturningSessionIsTold(t *testing.T) {
 	}
 }
 
-func TestFencedTakeoverIsOver(t *testing.T) {
+func TestFencedTakeoverCannotComplete(t *testing.T) {
 	b := newBackup(t)
-	taken, err := b.Elected(2, nil, false)
+	taken, err := b.BeginTakeover(2, nil, false)
 	must(t, err)
-	if _, err := taken.Answer(3); err != nil {
+	if _, err := taken.Prepare(3); err != nil {
 		t.Fatal(err)
 	}
 	var fenced *FencedError
-	if p, _, err := taken.Fix(32); !errors.As(err, &fenced) {
+	if p, _, err := taken.Complete(32); !errors.As(err, &fenced) {
 		t.Errorf("primary of epoch %d: %v", p.Epoch(), err)
 	}
 }
 
-func TestTakeoverHoldsMessagesOfSessionsItLearns(t *testing.T) {
+func TestTakeoverKeepsMessagesOfNewlyDiscoveredSessions(t *testing.T) {
 	p := newPrimary(t, []Replica{"S2", "S3"}, 'a')
 	order(t, p, message(1, 1, 0))
-	taken, err := newBackup(t).Elected(2, []Replica{"S3"}, false)
+	taken, err := newBackup(t).BeginTakeover(2, []Replica{"S3"}, false)
 	must(t, err)
-	must(t, taken.PeerKnows(p.History().Starts(), []Run{p.Push(0)}))
+	must(t, taken.MergePeer(p.History().Starts(), []Run{p.Push(0)}))
 	for range 3 {
-		for _, id := range taken.Lacks(10) {
-			m, _ := p.h.Has(id)
-			taken.Message(m)
+		for _, id := range taken.Missing(10) {
+			m, _ := p.h.Lookup(id)
+			taken.AddMessage(m)
 		}
 	}
-	if missing := taken.Lacks(10); len(missing) > 0 {
+	if missing := taken.Missing(10); len(missing) > 0 {
 		t.Errorf("was sent %v, and misses it", missing)
 	}
-	taken.PeerAnswered("S3")
-	np, _, err := taken.Fix(32)
+	taken.FinishPeer("S3")
+	np, _, err := taken.Complete(32)
 	must(t, err)
 	if np.First() != 3 {
 		t.Errorf("the epoch starts at %d", np.First())
 	}
-	if _, ok := np.h.Has(MessageID{1, 1}); !ok {
+	if _, ok := np.h.Lookup(MessageID{1, 1}); !ok {
 		t.Error("1/1 is ordered and gone")
 	}
 }
 
 // R12.4: that all up to N was stable before isn't enough: every peer must know where the epoch
 // starts, too.
-func TestGateWaitsForEveryPeer(t *testing.T) {
+func TestReadyToServeWaitsForEveryPeer(t *testing.T) {
 	p, b := newPrimary(t, []Replica{"S2", "S3"}, 'a'), newBackup(t)
 	feed(t, b, p, 0)
 	b.LearnStable(1, 1)
-	taken, err := b.Elected(2, []Replica{"S3", "S4"}, false)
+	taken, err := b.BeginTakeover(2, []Replica{"S3", "S4"}, false)
 	must(t, err)
-	taken.PeerAnswered("S3")
-	taken.PeerAnswered("S4")
-	np, _, err := taken.Fix(32)
+	taken.FinishPeer("S3")
+	taken.FinishPeer("S4")
+	np, _, err := taken.Complete(32)
 	must(t, err)
 	if np.Stable() != 1 || np.First() != 2 {
 		t.Fatal(np.Stable(), np.First())
@@ -115,37 +115,37 @@ func TestGateWaitsForEveryPeer(t *testing.T) {
 	for _, r := range []Replica{"S3", "S4"} { // so that no reply waits for what they acknowledge
 		np.Attach(r, 1)
 	}
-	if np.Held() {
+	if np.ReadyToServe() {
 		t.Error("the gate is open, and nobody has acknowledged")
 	}
-	moved, err := np.Acknowledge("S3", 2, 1)
+	changes, err := np.Acknowledge("S3", 2, 1)
 	must(t, err)
-	if np.Held() || moved != (Moved{}) {
+	if np.ReadyToServe() || changes != (Changes{}) {
 		t.Error("the gate is open, and S4 hasn't acknowledged")
 	}
-	if moved = np.Clone().Release("S4"); !moved.Gate {
+	if changes = np.Clone().Release("S4"); !changes.Ready {
 		t.Error("nobody is told that the gate may open, S4 being evicted")
 	}
-	moved, err = np.Acknowledge("S4", 2, 1)
+	changes, err = np.Acknowledge("S4", 2, 1)
 	must(t, err)
-	if !np.Held() || !moved.Gate {
+	if !np.ReadyToServe() || !changes.Ready {
 		t.Error("the gate stays closed, or nobody is told that it may open")
 	}
-	if np.Require("S1"); !np.Held() {
+	if np.Require("S1"); !np.ReadyToServe() {
 		t.Error("a joiner closes the gate")
 	}
 }
 
 // An epoch that starts at 1, with nothing before it: an acknowledgement of nothing is one.
-func TestGateOfAnEmptyGroup(t *testing.T) {
+func TestReadyToServeWithEmptyLog(t *testing.T) {
 	np, err := NewPrimary(newHistory(t), 2, 0, []Replica{"S3"}, 32)
 	must(t, err)
-	if np.Held() {
+	if np.ReadyToServe() {
 		t.Error("the gate is open")
 	}
-	moved, err := np.Acknowledge("S3", 2, 0)
+	changes, err := np.Acknowledge("S3", 2, 0)
 	must(t, err)
-	if !np.Held() || !moved.Gate {
+	if !np.ReadyToServe() || !changes.Ready {
 		t.Error("the gate stays closed")
 	}
 }

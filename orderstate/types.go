@@ -47,20 +47,20 @@ const (
 	Expire
 	// Break ends a streaming call: in its turn the call's handler gets an error, on every replica.
 	// What is no streaming call, or has ended, isn't changed by it.
-	Break
+	Abort
 	// Mark changes nothing: it is a place at which a snapshot may be taken.
-	Mark
+	Barrier
 	// Outcome is what a turn has learnt from outside: the reply to a nested call, say (N1).
-	Outcome
+	EffectResult
 	// Timer is where a timer of the group's own has run out: in its turn a method is called.
 	Timer
 )
 
 // IsNote says whether an entry of this kind orders what no source has sent.
-func (k Kind) IsNote() bool { return k >= Break }
+func (k Kind) IsControl() bool { return k >= Abort }
 
 // HasMessage says whether there is a message to an entry of this kind.
-func (k Kind) HasMessage() bool { return k == Request || k == Open || k == Outcome }
+func (k Kind) HasMessage() bool { return k == Request || k == Open || k == EffectResult }
 
 func (k Kind) String() string {
 	names := [...]string{"request", "open", "expire", "break", "mark", "outcome", "timer"}
@@ -111,11 +111,11 @@ func (o OrderInfo) check() error {
 		return nil
 	case o.Kind == Expire && o.SeqNum == 0 && o.Session > 0 && OrderNum(o.Session) < o.OrderNum:
 		return nil
-	case o.Kind == Break && o.SeqNum > 0 && o.Session > 0 && OrderNum(o.Session) < o.OrderNum:
+	case o.Kind == Abort && o.SeqNum > 0 && o.Session > 0 && OrderNum(o.Session) < o.OrderNum:
 		return nil
-	case o.Kind == Mark && o.SeqNum == 0 && o.Session == 0:
+	case o.Kind == Barrier && o.SeqNum == 0 && o.Session == 0:
 		return nil
-	case o.Kind == Outcome && o.SeqNum == 0 && OrderNum(o.Session) == o.OrderNum:
+	case o.Kind == EffectResult && o.SeqNum == 0 && OrderNum(o.Session) == o.OrderNum:
 		return nil
 	case o.Kind == Timer && o.SeqNum > 0 && o.Session == 0:
 		return nil
@@ -132,7 +132,7 @@ func (o OrderInfo) String() string {
 		return fmt.Sprintf("%d:open", o.OrderNum)
 	case Expire:
 		return fmt.Sprintf("%d:expire %d", o.OrderNum, o.Session)
-	case Mark, Outcome:
+	case Barrier, EffectResult:
 		return fmt.Sprintf("%d:%v", o.OrderNum, o.Kind)
 	default:
 		return fmt.Sprintf("%d:%v %d/%d", o.OrderNum, o.Kind, o.Session, o.SeqNum)

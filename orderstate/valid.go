@@ -13,10 +13,10 @@ func (h *History) valid(early map[Session][]SeqNum) error {
 	add := func(ok bool, invariant, format string, args ...any) {
 		errs = append(errs, check(ok, invariant, format, args...))
 	}
-	add(h.Last() >= h.cut, "H1", "the order ends at %d, and is cut at %d", h.Last(), h.cut)
+	add(h.Last() >= h.compacted, "H1", "the order ends at %d, and is cut at %d", h.Last(), h.compacted)
 	seen, ended := map[MessageID]OrderNum{}, map[Session]OrderNum{}
 	for i, o := range h.order.all() {
-		k := h.cut + OrderNum(i) + 1
+		k := h.compacted + OrderNum(i) + 1
 		add(o.OrderNum == k, "H1", "%v is at place %d", o, k)
 		errs = append(errs, o.check())
 		if i > 0 {
@@ -24,10 +24,10 @@ func (h *History) valid(early map[Session][]SeqNum) error {
 		}
 		add(o.Time <= h.lastTime, "H3", "the last time is %d, at %v it is %d", h.lastTime, o, o.Time)
 		s := h.sessions.known[o.Session]
-		if o.Kind == Mark || o.Kind == Timer {
+		if o.Kind == Barrier || o.Kind == Timer {
 			continue
 		}
-		if s == nil && o.Kind != Outcome {
+		if s == nil && o.Kind != EffectResult {
 			return fmt.Errorf("H4: %v is of no session", o)
 		}
 		add(ended[o.Session] == 0, "H4", "%v is after the end of its session", o)
@@ -42,22 +42,22 @@ func (h *History) valid(early map[Session][]SeqNum) error {
 		add(seen[o.Message()] == 0, "H2", "%v is ordered at %d too", o, seen[o.Message()])
 		seen[o.Message()] = k
 		if o.Kind == Request {
-			add(s.calls[o.SeqNum] == k || o.SeqNum <= s.atCut, "H2", "%v is taken for %d", o, s.calls[o.SeqNum])
+			add(s.calls[o.SeqNum] == k || o.SeqNum <= s.compactedMark, "H2", "%v is taken for %d", o, s.calls[o.SeqNum])
 		}
 	}
-	add(h.cutTime <= h.lastTime, "H3", "the cut is at %d, the end at %d", h.cutTime, h.lastTime)
+	add(h.compactedTime <= h.lastTime, "H3", "the cut is at %d, the end at %d", h.compactedTime, h.lastTime)
 
 	waiting := map[MessageID]bool{}
 	for n, s := range h.sessions.known {
 		add(s.number == n, "H6", "session %d is known as %d", s.number, n)
 		add(OrderNum(n) <= h.Last(), "H4", "session %d is opened beyond %d", n, h.Last())
-		add(s.expired == ended[n] && (s.expired == 0 || s.expired > h.cut), "H5", "session %d ends at %d, and at %d", n,
+		add(s.expired == ended[n] && (s.expired == 0 || s.expired > h.compacted), "H5", "session %d ends at %d, and at %d", n,
 			s.expired, ended[n])
 		if s.expired == 0 {
 			opened, _ := h.Opened(s.nonce)
 			add(opened == n, "H6", "nonce %v opened %d, and %d", s.nonce, n, opened)
 		}
-		add(s.atCut <= s.answered, "H6", "session %d had answered %d at the cut, and has %d", n, s.atCut, s.answered)
+		add(s.compactedMark <= s.answered, "H6", "session %d had answered %d at the cut, and has %d", n, s.compactedMark, s.answered)
 		for q, k := range s.calls {
 			id := MessageID{n, q}
 			switch {
@@ -65,10 +65,10 @@ func (h *History) valid(early map[Session][]SeqNum) error {
 				waiting[id] = true
 				_, held := h.messages.held[id]
 				add(held && q > s.answered && s.expired == 0, "H5", "%v waits", id)
-			case k > h.cut:
+			case k > h.compacted:
 				add(seen[id] == k, "H2", "%v is at %d, and at %d", id, k, seen[id])
 			default:
-				add(q > s.atCut, "H5", "%v was answered at the cut", id)
+				add(q > s.compactedMark, "H5", "%v was answered at the cut", id)
 			}
 		}
 	}
@@ -84,21 +84,21 @@ func (h *History) valid(early map[Session][]SeqNum) error {
 	for id := range h.messages.held {
 		add(seen[id] != 0 || waiting[id], "H5", "%v is held for nothing", id)
 	}
-	errs = append(errs, h.messages.counted(h.sessions.known, seen))
+	errs = append(errs, h.messages.checkCounters(h.sessions.known, seen))
 	for id := range waiting {
 		_, held := h.messages.held[id]
 		add(held, "H5", "%v waits, and isn't held", id)
 	}
 	// H6, by the definition: a replica that starts from a snapshot, and is given the rest, ends
 	// here.
-	for k := h.cut; k <= h.Last() && errors.Join(errs...) == nil; k++ {
-		errs = append(errs, h.replayed(k))
+	for k := h.compacted; k <= h.Last() && errors.Join(errs...) == nil; k++ {
+		errs = append(errs, h.checkReplay(k))
 	}
 	return errors.Join(errs...)
 }
 
 // counted checks what is counted of the messages, those that are ordered above the cut among them.
-func (l *messageLog) counted(sessions map[Session]*session, ordered map[MessageID]OrderNum) error {
+func (l *messageLog) checkCounters(sessions map[Session]*session, ordered map[MessageID]OrderNum) error {
 	var waiting load
 	logged, of := 0, map[Session]*session{}
 	for n, s := range sessions {
@@ -137,7 +137,7 @@ func (l *messageLog) counted(sessions map[Session]*session, ordered map[MessageI
 }
 
 // replayed checks that a snapshot at k, and the order after it, lead to what h is.
-func (h *History) replayed(k OrderNum) error {
+func (h *History) checkReplay(k OrderNum) error {
 	c, err := NewHistory(k, h.TimeAt(k), h.epochs.starts, h.SessionStates(k))
 	if err != nil {
 		return fmt.Errorf("H6: %w", err)
@@ -169,23 +169,23 @@ func (p *Primary) Valid() error {
 	own := p.h.durable.order(p.Last())
 	add(len(p.members) > 0 || p.stable >= own, "P1", "nobody need acknowledge, and stable is %d of %d", p.stable, own)
 	for r, a := range p.members {
-		add(a.upTo <= p.Last() && (a.any || a.upTo == 0), "P1", "%s acknowledges %+v of %d", r, a, p.Last())
+		add(a.upTo <= p.Last() && (a.started || a.upTo == 0), "P1", "%s acknowledges %+v of %d", r, a, p.Last())
 	}
 	joiners := slices.ContainsFunc(slices.Collect(maps.Values(p.members)), func(a acknowledgement) bool {
 		return a.joined
 	})
-	add(!p.Held() || joiners || p.stable >= p.first-1, "P1", "the gate is open: stable is %d, the epoch starts at %d",
+	add(!p.ReadyToServe() || joiners || p.stable >= p.first-1, "P1", "the gate is open: stable is %d, the epoch starts at %d",
 		p.stable, p.first)
-	add(p.h.cut <= max(p.stable, p.first-1), "P2", "stable is %d, cut at %d", p.stable, p.h.cut)
+	add(p.h.compacted <= max(p.stable, p.first-1), "P2", "stable is %d, cut at %d", p.stable, p.h.compacted)
 	for _, o := range p.h.order.all() {
 		add((o.OrderNum >= p.first) == (o.Epoch == p.epoch) && (o.OrderNum < p.first || o.First == p.epoch) &&
 			o.First <= o.Epoch, "P3", "%v of %d, first ordered in %d: epoch %d "+
 			"starts at %d", o, o.Epoch, o.First, p.epoch, p.first)
-		add(!p.h.epochs.void(o.Epoch, o.OrderNum), "P3", "%v of %d is void", o, o.Epoch)
+		add(!p.h.epochs.superseded(o.Epoch, o.OrderNum), "P3", "%v of %d is void", o, o.Epoch)
 	}
 	add(p.pushed <= p.Last(), "R4", "pushed %d of %d", p.pushed, p.Last())
-	outcomes := p.h.unstableEffects(p.stable)
-	add(slices.Equal(outcomes, p.outcomes), "N2", "%v are outcomes above %d, not %v", outcomes, p.stable, p.outcomes)
+	effects := p.h.unstableEffects(p.stable)
+	add(slices.Equal(effects, p.effects), "N2", "%v are outcomes above %d, not %v", effects, p.stable, p.effects)
 	for n := range p.reflected {
 		add(p.h.Known(n), "P2", "session %d isn't open", n)
 	}
@@ -215,22 +215,22 @@ func (b *Backup) Valid() error {
 	for k, o := range b.pendingDestOrder {
 		add(o.OrderNum == k && k > b.Last(), "B2", "%v is pending at %d, and %d are held", o, k, b.Last())
 		add(o.Epoch <= b.acknowledged, "B1", "%v of epoch %d is pending in %d", o, o.Epoch, b.acknowledged)
-		add(!b.h.epochs.void(o.Epoch, k), "B2", "%v of epoch %d is void, and pending", o, o.Epoch)
+		add(!b.h.epochs.superseded(o.Epoch, k), "B2", "%v of epoch %d is void, and pending", o, o.Epoch)
 		errs = append(errs, o.check())
 	}
 	if o, ok := b.pendingDestOrder[b.Last()+1]; ok && b.started && b.diverged == 0 {
 		add(!b.present(o.OrderInfo), "B3", "%v could be released", o)
 	}
 	for _, o := range b.h.order.all() {
-		add(b.diverged != 0 || !b.h.epochs.void(o.Epoch, o.OrderNum), "B5", "%v of %d is void, and held", o, o.Epoch)
+		add(b.diverged != 0 || !b.h.epochs.superseded(o.Epoch, o.OrderNum), "B5", "%v of %d is void, and held", o, o.Epoch)
 	}
 	add(b.stable <= b.Last(), "B4", "stable is %d of %d", b.stable, b.Last())
 	for n, a := range b.attached {
-		add(b.h.Known(n) && a.number <= b.detachings && (!a.confirmed || a.number != 0) && (a.confirmed || a.upTo == 0),
+		add(b.h.Known(n) && a.number <= b.detachRequests && (!a.confirmed || a.number != 0) && (a.confirmed || a.upTo == 0),
 			"R11", "session %d is attached: %+v", n, a)
 	}
 	add(!b.started || b.base != unknownBase, "R11", "epoch %d has started, and isn't known where", b.acknowledged)
-	add(b.h.cut <= b.executed && b.executed <= b.Last(), "B4", "cut at %d, executed up to %d, of %d", b.h.cut,
+	add(b.h.compacted <= b.executed && b.executed <= b.Last(), "B4", "cut at %d, executed up to %d, of %d", b.h.compacted,
 		b.executed, b.Last())
 	return errors.Join(errs...)
 }

@@ -33,7 +33,7 @@ func (w *window[T]) replace(i, j int, v T) {
 }
 
 // filter keeps what keep says.
-func (w *window[T]) filter(drop func(i int, v T) bool) {
+func (w *window[T]) deleteFunc(drop func(i int, v T) bool) {
 	list, n := w.all(), 0
 	for i, v := range list {
 		if !drop(i, v) {

@@ -9,7 +9,7 @@ import (
 // call: a source issues a call, to all replicas (FIG. 6).
 func (w *world) call(name, label, _ string) error {
 	s := w.sources[name]
-	if s == nil || s.dead || s.told != nil {
+	if s == nil || s.dead || s.sessionErr != nil {
 		return fmt.Errorf("%w: %s calls", errWorld, name)
 	}
 	m := message(s.session, SeqNum(len(s.calls)+1), s.answered())
@@ -53,11 +53,11 @@ func (w *world) issue(s *source, m Message) {
 func (w *world) request(r *replica, s *source, m Message, epoch Epoch, held OrderNum, list []Announcement) bool {
 	p := r.primary
 	if epoch != p.Epoch() {
-		w.say("%s refuses %s of epoch %d", r.name, w.names[m.MessageID], epoch)
+		w.logf("%s refuses %s of epoch %d", r.name, w.names[m.MessageID], epoch)
 		return true
 	}
-	if !p.Held() {
-		w.say("%s holds %s up: its gate is closed", r.name, w.names[m.MessageID])
+	if !p.ReadyToServe() {
+		w.logf("%s holds %s up: its gate is closed", r.name, w.names[m.MessageID])
 		return false
 	}
 	envelopes := make([]Envelope, len(list))
@@ -65,20 +65,20 @@ func (w *world) request(r *replica, s *source, m Message, epoch Epoch, held Orde
 		envelopes[i] = a.Envelope
 	}
 	p.Receive(s.session, held, envelopes)
-	o, v, moved := p.Order(m, w.tick())
+	o, v, changes := p.Order(m, w.tick())
 	switch v {
 	case Fresh:
-		w.say("%s orders %s as %d, and executes it", r.name, w.names[m.MessageID], o.OrderNum)
+		w.logf("%s orders %s as %d, and executes it", r.name, w.names[m.MessageID], o.OrderNum)
 		w.executeOne(r, Ordered{OrderInfo: o})
 	case Duplicate:
 		o.OrderNum = r.turnOf(w.label(Ordered{OrderInfo: OrderInfo{Session: m.Session, SeqNum: m.SeqNum}}))
-		w.say("%s has executed %s as %d", r.name, w.names[m.MessageID], o.OrderNum)
+		w.logf("%s has executed %s as %d", r.name, w.names[m.MessageID], o.OrderNum)
 	default:
-		w.say("%s refuses %s: %v", r.name, w.names[m.MessageID], v)
+		w.logf("%s refuses %s: %v", r.name, w.names[m.MessageID], v)
 		return true
 	}
-	r.owed = append(r.owed, owed{s, m.MessageID, o.OrderNum, held})
-	if moved.Push {
+	r.replies = append(r.replies, pendingReply{s, m.MessageID, o.OrderNum, held})
+	if changes.Push {
 		w.nullFrom(r)
 	}
 	return true
@@ -120,15 +120,15 @@ func (w *world) executeAll(r *replica, messageOrder interface {
 		if o.Kind == Request && m.Digest != o.Digest {
 			panic("executes other bytes than were ordered")
 		}
-		w.say("%s executes %s as %d", r.name, w.name(o.OrderInfo), o.OrderNum)
+		w.logf("%s executes %s as %d", r.name, w.name(o.OrderInfo), o.OrderNum)
 		w.executeOne(r, o)
 	}
 }
 
 // frame: a message and reflected announcements at a backup: FIG. 10.
 func (w *world) frame(r *replica, m Message, list []Announcement) bool {
-	if held, _ := r.backup.Message(m); !held {
-		w.say("%s has no place for %s", r.name, w.names[m.MessageID])
+	if held, _ := r.backup.AddMessage(m); !held {
+		w.logf("%s has no place for %s", r.name, w.names[m.MessageID])
 	}
 	for _, a := range list {
 		w.received(r, w.unseal(a))
@@ -146,7 +146,7 @@ func (w *world) received(r *replica, run Run) {
 		_, err = r.backup.Receive(run)
 	}
 	if err != nil {
-		w.say("%s: %v", r.name, err)
+		w.logf("%s: %v", r.name, err)
 	}
 	if run.Epoch < r.backup.Epoch() && string(before) != string(r.backup.AppendTo(nil)) {
 		panic("I6: a backup takes an announcement from below its epoch")
@@ -159,39 +159,39 @@ func (w *world) reply(name, label, _ string) error {
 	if r == nil || r.dead || r.primary == nil {
 		return fmt.Errorf("%w: %s replies", errWorld, name)
 	}
-	i := slices.IndexFunc(r.owed, func(o owed) bool { return w.names[o.id] == label })
+	i := slices.IndexFunc(r.replies, func(o pendingReply) bool { return w.names[o.id] == label })
 	if i < 0 {
 		return fmt.Errorf("%w: %s owes no reply to %s", errWorld, name, label)
 	}
-	o := r.owed[i]
-	if !r.primary.MayLeave(o.id.Session, o.orderNum) && r.primary.Attached(o.id.Session) {
-		w.say("%s keeps the reply to %s: an outcome before it isn't stable", name, label)
+	o := r.replies[i]
+	if !r.primary.CanReply(o.id.Session, o.orderNum) && r.primary.Attached(o.id.Session) {
+		w.logf("%s keeps the reply to %s: an outcome before it isn't stable", name, label)
 		return nil
 	}
-	if !r.primary.MayLeave(o.id.Session, o.orderNum) {
-		w.say("%s keeps the reply to %s: %v can't hear %s", name, label, r.primary.DetachedAt(o.id.Session), o.to.name)
+	if !r.primary.CanReply(o.id.Session, o.orderNum) {
+		w.logf("%s keeps the reply to %s: %v can't hear %s", name, label, r.primary.DetachedAt(o.id.Session), o.to.name)
 		return nil
 	}
-	r.owed = slices.Delete(r.owed, i, i+1)
+	r.replies = slices.Delete(r.replies, i, i+1)
 	p := r.primary
 	run := p.Multicast(o.id.Session, o.held, o.orderNum, nil)
 	a := w.seal(run)
 	number, members := p.Required()
 	reply := Reply{Epoch: p.Epoch(), OrderNum: o.orderNum, Number: number, Stable: w.level == "stable"}
 	stable := p.Stable()
-	w.say("%s replies to %s with %s", name, label, w.run(run))
+	w.logf("%s replies to %s with %s", name, label, w.run(run))
 	w.send(name, o.to.name, "reply to "+label, func() bool {
 		w.sourceReceives(o.to, a, stable)
 		o.to.state.Require(reply.Epoch, number, members)
 		c := o.to.calls[o.id.SeqNum-1]
 		if reply.Epoch < o.to.at {
-			w.say("%s drops the reply to %s: its primary has no authority", o.to.name, label)
+			w.logf("%s drops the reply to %s: its primary has no authority", o.to.name, label)
 			return true
 		}
 		if !slices.Contains(c.replies, reply) {
 			c.replies = append(c.replies, reply)
 		}
-		w.handOver(o.to)
+		w.deliverReplies(o.to)
 		return true
 	})
 	return nil
@@ -209,12 +209,12 @@ func (w *world) sourceReceives(s *source, a Announcement, stable OrderNum) {
 }
 
 func (w *world) end(s *source, err error) {
-	w.say("%s is told: %v", s.name, err)
-	s.told = err
+	w.logf("%s is told: %v", s.name, err)
+	s.sessionErr = err
 }
 
 // handOver hands over the replies that may be.
-func (w *world) handOver(s *source) {
+func (w *world) deliverReplies(s *source) {
 	for _, c := range s.calls {
 		label := w.names[c.message.MessageID]
 		c.replies = slices.DeleteFunc(c.replies, func(r Reply) bool {
@@ -225,9 +225,9 @@ func (w *world) handOver(s *source) {
 			if d == Accept {
 				c.done = true
 				s.accepted = append(s.accepted, accepted{r.Epoch, r.OrderNum, c.message.MessageID})
-				w.externalised(s, r)
+				w.checkAccepted(s, r)
 			}
-			w.say("%s: %v the reply to %s", s.name, d, label)
+			w.logf("%s: %v the reply to %s", s.name, d, label)
 			return d != Wait
 		})
 	}
@@ -245,7 +245,7 @@ func (w *world) null(name, _, _ string) error {
 
 func (w *world) nullFrom(r *replica) {
 	run := r.primary.Null()
-	w.say("%s multicasts a null message with %s", r.name, w.run(run))
+	w.logf("%s multicasts a null message with %s", r.name, w.run(run))
 	w.toBackups(r, "null "+w.run(run), run, nil)
 }
 
@@ -270,7 +270,7 @@ func (w *world) toBackups(r *replica, label string, run Run, messages []Message)
 				return true
 			}
 			for _, m := range messages {
-				b.backup.Message(m)
+				b.backup.AddMessage(m)
 			}
 			w.received(b, run)
 			w.execute(b)
@@ -295,10 +295,10 @@ func (w *world) nested(name, label, to string) error {
 	}
 	run := r.primary.Multicast(s.session, s.state.HeldUpTo(), r.primary.Last(), nil)
 	a, stable := w.seal(run), r.primary.Stable()
-	w.say("%s sends %s to %s with %s", name, label, to, w.run(run))
+	w.logf("%s sends %s to %s with %s", name, label, to, w.run(run))
 	w.send(name, to, label, func() bool {
 		w.sourceReceives(s, a, stable)
-		w.say("%s executes %s", to, label)
+		w.logf("%s executes %s", to, label)
 		return true
 	})
 	return nil
@@ -338,10 +338,10 @@ func (w *world) ack(name, _, _ string) error {
 	}
 	epoch, k, ok := r.backup.Acknowledgement()
 	if !ok {
-		w.say("%s acknowledges nothing", name)
+		w.logf("%s acknowledges nothing", name)
 		return nil
 	}
-	w.say("%s acknowledges %d", name, k)
+	w.logf("%s acknowledges %d", name, k)
 	for _, to := range sorted(maps.Keys(w.replicas)) {
 		p := w.replicas[to]
 		if p == r {
@@ -356,7 +356,7 @@ func (w *world) ack(name, _, _ string) error {
 				panic(err)
 			}
 			if stable := p.primary.Stable(); stable > before {
-				w.say("%s: stable up to %d", p.name, stable)
+				w.logf("%s: stable up to %d", p.name, stable)
 			}
 			return true
 		})
@@ -365,7 +365,7 @@ func (w *world) ack(name, _, _ string) error {
 		s := w.sources[to]
 		w.send(name, to, fmt.Sprint("ack ", k), func() bool {
 			s.state.Acknowledge(r.name, epoch, k)
-			w.handOver(s)
+			w.deliverReplies(s)
 			return true
 		})
 	}
@@ -378,13 +378,13 @@ func (w *world) fetch(name, _, _ string) error {
 	if r == nil || r.dead || r.backup == nil || r.primary != nil {
 		return fmt.Errorf("%w: %s fetches", errWorld, name)
 	}
-	for _, id := range r.backup.Lacks(100) {
+	for _, id := range r.backup.Missing(100) {
 		from, m, ok := w.holder(r, id)
 		if !ok {
 			continue
 		}
-		if held, _ := r.backup.Message(m); held {
-			w.say("%s fetches %s from %s", name, w.names[id], from)
+		if held, _ := r.backup.AddMessage(m); held {
+			w.logf("%s fetches %s from %s", name, w.names[id], from)
 		}
 	}
 	w.execute(r)
@@ -397,7 +397,7 @@ func (w *world) holder(not *replica, id MessageID) (string, Message, bool) {
 		if r == not || r.dead {
 			continue
 		}
-		if m, ok := r.history().Has(id); ok {
+		if m, ok := r.history().Lookup(id); ok {
 			return string(name), m, true
 		}
 	}
@@ -417,16 +417,16 @@ func (r *replica) history() *History {
 }
 
 // cut: a replica forgets what is executed and stable.
-func (w *world) cut(name, _, _ string) error {
+func (w *world) compact(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead {
 		return fmt.Errorf("%w: %s forgets", errWorld, name)
 	}
 	if r.primary != nil {
-		r.primary.Executed(OrderNum(len(r.executed)))
+		r.primary.Compact(OrderNum(len(r.executed)))
 	} else {
-		r.backup.Executed(OrderNum(len(r.executed)))
+		r.backup.Compact(OrderNum(len(r.executed)))
 	}
-	w.say("%s is cut at %d", name, r.history().CutAt())
+	w.logf("%s is cut at %d", name, r.history().CompactedTo())
 	return nil
 }

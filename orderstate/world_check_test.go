@@ -10,8 +10,8 @@ import (
 )
 
 // externalised checks I3 and I6 where a reply is handed over: one announcement after the other.
-func (w *world) externalised(s *source, r Reply) {
-	if r.Epoch != s.state.Epoch() || s.told != nil {
+func (w *world) checkAccepted(s *source, r Reply) {
+	if r.Epoch != s.state.Epoch() || s.sessionErr != nil {
 		panic("I6: a reply of another epoch is accepted")
 	}
 	for k := s.state.Stable() + 1; k <= r.OrderNum; k++ {
@@ -65,8 +65,8 @@ func (w *world) check() error {
 			}
 		}
 		if h := r.history(); OrderNum(len(r.executed)) > h.Last() || r.joining == 0 &&
-			OrderNum(len(r.executed)) < h.CutAt() {
-			bad("I2: %s has executed %d, and holds the order from %d to %d", name, len(r.executed), h.CutAt(), h.Last())
+			OrderNum(len(r.executed)) < h.CompactedTo() {
+			bad("I2: %s has executed %d, and holds the order from %d to %d", name, len(r.executed), h.CompactedTo(), h.Last())
 		}
 		for _, p := range w.replicas { // what is called stable is held (R3)
 			if p.primary != nil && !p.dead && r.history().Last() < p.primary.Stable() {
@@ -74,7 +74,7 @@ func (w *world) check() error {
 			}
 		}
 		for _, s := range w.sources {
-			if r.history().Last() < s.state.Stable() && !w.oldStored {
+			if r.history().Last() < s.state.Stable() && !w.storeRestored {
 				bad("R3: to %s %d is stable, %s holds %d", s.name, s.state.Stable(), name, r.history().Last())
 			}
 		}
@@ -85,17 +85,17 @@ func (w *world) check() error {
 			continue
 		}
 		errs = append(errs, wrap(name, s.state.Valid()))
-		if s.told != nil && !w.excused {
-			bad("I5: %s is told %v, and there was one fault at a time", name, s.told)
+		if s.sessionErr != nil && !w.lossAllowed {
+			bad("I5: %s is told %v, and there was one fault at a time", name, s.sessionErr)
 		}
 		p := w.replicas[w.primary]
-		if s.told != nil || p.dead || p.primary == nil || !s.state.started || !s.state.told ||
+		if s.sessionErr != nil || p.dead || p.primary == nil || !s.state.started || !s.state.verified ||
 			s.state.Epoch() != p.primary.Epoch() {
 			continue
 		}
 		for _, a := range s.accepted {
 			at := int(a.orderNum)
-			for at <= len(p.executed) && strings.HasSuffix(p.executed[at-1].what, Outcome.String()) {
+			for at <= len(p.executed) && strings.HasSuffix(p.executed[at-1].what, EffectResult.String()) {
 				at-- // its turn is the one before
 			}
 			if k := int(a.orderNum); k > len(p.executed) || p.executed[at-1].what != a.id.String() {

@@ -3,40 +3,40 @@ package orderstate
 import "fmt"
 
 // hearing finds a backup and a source.
-func (w *world) hearing(name, whom string) (*replica, *source, error) {
-	r, s := w.replicas[Replica(name)], w.sources[whom]
+func (w *world) backupAndSource(name, target string) (*replica, *source, error) {
+	r, s := w.replicas[Replica(name)], w.sources[target]
 	if r == nil || r.dead || r.backup == nil || r.takeover != nil || s == nil {
-		return nil, nil, fmt.Errorf("%w: %s hears %s", errWorld, name, whom)
+		return nil, nil, fmt.Errorf("%w: %s hears %s", errWorld, name, target)
 	}
 	return r, s, nil
 }
 
 // detach: a backup can't hear a source any more, and tells its primary; the confirmation follows
 // all that the source's replies depend on (R11).
-func (w *world) detach(name, whom, _ string) error {
-	r, s, err := w.hearing(name, whom)
+func (w *world) detach(name, target, _ string) error {
+	r, s, err := w.backupAndSource(name, target)
 	if err != nil {
 		return err
 	}
 	number, ok := r.backup.Detach(s.session)
 	if !ok {
-		w.say("%s has nothing to detach", name)
+		w.logf("%s has nothing to detach", name)
 		return nil
 	}
-	w.tells(r, "detach "+whom, func(p *replica) {
+	w.sendToPrimary(r, "detach "+target, func(p *replica) {
 		upTo, ok := p.primary.Detach(r.name, s.session)
 		if !ok {
 			return
 		}
-		w.say("%s confirms that %s can't hear %s, after what is ordered up to %d", p.name, name, whom, upTo)
+		w.logf("%s confirms that %s can't hear %s, after what is ordered up to %d", p.name, name, target, upTo)
 		w.toBackups(p, "push", p.primary.Push(p.primary.Stable()), messages(p.primary.h))
 		w.send(string(p.name), name, "confirmation", func() bool {
 			if r.backup == nil {
 				return true
 			}
-			r.backup.Confirmed(s.session, number, upTo)
+			r.backup.ConfirmDetach(s.session, number, upTo)
 			if r.backup.Detached(s.session) {
-				w.say("%s is detached at %s", whom, name)
+				w.logf("%s is detached at %s", target, name)
 			}
 			return true
 		})
@@ -45,10 +45,10 @@ func (w *world) detach(name, whom, _ string) error {
 }
 
 // attach: a backup hears a source, which has sent again what it holds.
-func (w *world) attach(name, whom, _ string) error {
-	r, s, err := w.hearing(name, whom)
+func (w *world) attach(name, target, _ string) error {
+	r, s, err := w.backupAndSource(name, target)
 	if err == nil && r.backup.Attach(s.session) {
-		w.tells(r, "attach "+whom, func(p *replica) { p.primary.Attach(r.name, s.session) })
+		w.sendToPrimary(r, "attach "+target, func(p *replica) { p.primary.Attach(r.name, s.session) })
 	}
 	return err
 }
@@ -60,7 +60,7 @@ func (w *world) stream(name, _, _ string) error {
 	if r == nil || r.dead || r.backup == nil || r.takeover != nil {
 		return fmt.Errorf("%w: %s has a stream", errWorld, name)
 	}
-	w.tells(r, "hello", func(p *replica) { p.primary.DetachAll(r.name) })
+	w.sendToPrimary(r, "hello", func(p *replica) { p.primary.DetachAll(r.name) })
 	for _, n := range r.backup.Attached() {
 		again := w.attach
 		if r.backup.attached[n].number != 0 {
@@ -74,18 +74,18 @@ func (w *world) stream(name, _, _ string) error {
 }
 
 // tells sends what the primary takes in order: not after what was told later.
-func (w *world) tells(r *replica, label string, deliver func(p *replica)) {
+func (w *world) sendToPrimary(r *replica, label string, deliver func(p *replica)) {
 	p := w.replicas[w.primary]
-	r.told++
-	at, epoch := r.told, r.backup.Epoch()
+	r.sent++
+	at, epoch := r.sent, r.backup.Epoch()
 	w.send(string(r.name), string(p.name), label, func() bool {
-		if p.primary == nil || p.primary.Epoch() != epoch || p.heard[r.name] >= at {
+		if p.primary == nil || p.primary.Epoch() != epoch || p.received[r.name] >= at {
 			return true
 		}
-		if p.heard == nil {
-			p.heard = map[Replica]int{}
+		if p.received == nil {
+			p.received = map[Replica]int{}
 		}
-		p.heard[r.name] = at
+		p.received[r.name] = at
 		deliver(p)
 		return true
 	})

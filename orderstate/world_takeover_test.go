@@ -13,7 +13,7 @@ func (w *world) crash(name, _, _ string) error {
 		return nil
 	}
 	if s := w.sources[name]; s != nil {
-		s.dead, w.excused = true, true
+		s.dead, w.lossAllowed = true, true
 		return nil
 	}
 	return fmt.Errorf("%w: %s crashes", errWorld, name)
@@ -22,43 +22,43 @@ func (w *world) crash(name, _, _ string) error {
 // elect is R8 and the first step of R12.
 func (w *world) elect(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
-	if r == nil || !w.mayStand(r) {
+	if r == nil || !w.eligible(r) {
 		return fmt.Errorf("%w: %s stands for election", errWorld, name)
 	}
 	delete(w.inSync, w.primary)
 	w.epoch, w.primary = w.epoch+1, r.name
-	t, err := r.backup.Elected(w.epoch, w.peers(r), w.level != "stable")
+	t, err := r.backup.BeginTakeover(w.epoch, w.peers(r), w.level != "stable")
 	if err != nil {
 		return fmt.Errorf("an in-sync replica can't take over: %w", err)
 	}
 	r.takeover = t
-	w.say("%s is elected in epoch %d", name, w.epoch)
-	w.tellEpoch(r, w.peers(r), sorted(maps.Keys(w.sources)))
+	w.logf("%s is elected in epoch %d", name, w.epoch)
+	w.sendEpoch(r, w.peers(r), sorted(maps.Keys(w.sources)))
 	return nil
 }
 
-func (w *world) tellEpoch(r *replica, peers []Replica, sources []string) {
+func (w *world) sendEpoch(r *replica, peers []Replica, sources []string) {
 	epoch := r.takeover.epoch
 	for _, peer := range peers {
 		w.send(string(r.name), string(peer), fmt.Sprint("epoch ", epoch), func() bool {
-			return w.peerAnswers(w.replicas[peer], r, epoch)
+			return w.preparePeer(w.replicas[peer], r, epoch)
 		})
 	}
 	for _, to := range sources {
 		w.send(string(r.name), to, fmt.Sprint("epoch ", epoch), func() bool {
-			return w.sourceAnswers(w.sources[to], r, epoch)
+			return w.prepareSource(w.sources[to], r, epoch)
 		})
 	}
 }
 
 // tell: who takes over, or has taken over, tells the epoch, or its start, again.
-func (w *world) tell(name, _, _ string) error {
+func (w *world) resend(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.takeover == nil {
 		return fmt.Errorf("%w: %s tells its epoch", errWorld, name)
 	}
 	if r.primary != nil {
-		w.tellStart(r)
+		w.sendStart(r)
 		return nil
 	}
 	peers, sessions := r.takeover.Waiting()
@@ -70,11 +70,11 @@ func (w *world) tell(name, _, _ string) error {
 			}
 		}
 	}
-	w.tellEpoch(r, peers, sources)
+	w.sendEpoch(r, peers, sources)
 	return nil
 }
 
-func (w *world) mayStand(r *replica) bool {
+func (w *world) eligible(r *replica) bool {
 	return !r.dead && w.inSync[r.name] && r.takeover == nil && r.primary == nil && w.primary != r.name
 }
 
@@ -82,27 +82,27 @@ func (w *world) peers(r *replica) []Replica {
 	return slices.DeleteFunc(sorted(maps.Keys(w.inSync)), func(p Replica) bool { return p == r.name })
 }
 
-func (w *world) peerAnswers(p, r *replica, epoch Epoch) bool {
+func (w *world) preparePeer(p, r *replica, epoch Epoch) bool {
 	if p.backup == nil || p.primary != nil {
 		return true
 	}
-	known, err := p.backup.Answer(epoch)
+	known, err := p.backup.Prepare(epoch)
 	if err != nil {
-		w.say("%s: %v", p.name, err)
+		w.logf("%s: %v", p.name, err)
 		return true
 	}
 	starts, messages := slices.Clone(p.backup.History().Starts()), slices.Collect(maps.Values(p.backup.h.messages.held))
 	rs := runs(known, p.backup.h)
-	w.say("%s answers epoch %d with %s", p.name, epoch, w.list(rs))
+	w.logf("%s answers epoch %d with %s", p.name, epoch, w.list(rs))
 	w.send(string(p.name), string(r.name), fmt.Sprint("answer ", epoch), func() bool {
 		if r.primary != nil || r.takeover.Epoch() != epoch {
 			return true
 		}
-		if err := r.takeover.PeerKnows(starts, rs); err != nil {
+		if err := r.takeover.MergePeer(starts, rs); err != nil {
 			panic(fmt.Sprintf("%s: of %s: %v", r.name, p.name, err))
 		}
 		w.logAll(r, messages)
-		r.takeover.PeerAnswered(p.name)
+		r.takeover.FinishPeer(p.name)
 		return true
 	})
 	return true
@@ -113,12 +113,12 @@ func (w *world) peerAnswers(p, r *replica, epoch Epoch) bool {
 func (w *world) logAll(r *replica, messages []Message) {
 	for range 2 {
 		for _, m := range messages {
-			r.takeover.Message(m)
+			r.takeover.AddMessage(m)
 		}
 	}
 }
 
-func (w *world) sourceAnswers(s *source, r *replica, epoch Epoch) bool {
+func (w *world) prepareSource(s *source, r *replica, epoch Epoch) bool {
 	if s.state.NewEpoch(epoch) {
 		s.at = epoch
 		for _, c := range s.calls {
@@ -132,16 +132,16 @@ func (w *world) sourceAnswers(s *source, r *replica, epoch Epoch) bool {
 		rs = append(rs, w.unseal(a))
 	}
 	messages := s.messages()
-	w.say("%s answers epoch %d with %s", s.name, epoch, w.list(rs))
+	w.logf("%s answers epoch %d with %s", s.name, epoch, w.list(rs))
 	w.send(s.name, string(r.name), fmt.Sprint("answer ", epoch), func() bool {
 		if r.primary != nil || r.takeover.Epoch() != epoch {
 			return true
 		}
-		if err := r.takeover.SessionKnows(rs); err != nil {
+		if err := r.takeover.MergeSession(rs); err != nil {
 			panic(fmt.Sprintf("%s: of %s: %v", r.name, s.name, err))
 		}
 		w.logAll(r, messages)
-		r.takeover.SessionAnswered(s.session)
+		r.takeover.FinishSession(s.session)
 		return true
 	})
 	return true
@@ -157,22 +157,22 @@ func (s *source) messages() []Message {
 
 // giveUp: the takeover waits no longer for a session; A has passed, so its source accepts nothing
 // of an older epoch any more (R10).
-func (w *world) giveUp(name, whom, _ string) error {
-	r, s := w.replicas[Replica(name)], w.sources[whom]
+func (w *world) timeOut(name, target, _ string) error {
+	r, s := w.replicas[Replica(name)], w.sources[target]
 	if r == nil || r.takeover == nil || r.primary != nil || s == nil {
-		return fmt.Errorf("%w: %s gives %s up", errWorld, name, whom)
+		return fmt.Errorf("%w: %s gives %s up", errWorld, name, target)
 	}
-	w.excused = w.excused || w.level != "stable"
+	w.lossAllowed = w.lossAllowed || w.level != "stable"
 	s.at = max(s.at, r.takeover.Epoch())
-	r.takeover.SessionAnswered(s.session)
+	r.takeover.FinishSession(s.session)
 	return nil
 }
 
 // evict: the primary, or who is taking over, takes a replica out of in-sync: etcd first (R13).
-func (w *world) evict(name, whom, _ string) error {
-	r, out := w.replicas[Replica(name)], Replica(whom)
+func (w *world) evict(name, target, _ string) error {
+	r, out := w.replicas[Replica(name)], Replica(target)
 	if r == nil || r.dead || w.primary != r.name || out == r.name || w.replicas[out] == nil {
-		return fmt.Errorf("%w: %s evicts %s", errWorld, name, whom)
+		return fmt.Errorf("%w: %s evicts %s", errWorld, name, target)
 	}
 	delete(w.inSync, out)
 	switch {
@@ -180,68 +180,68 @@ func (w *world) evict(name, whom, _ string) error {
 		if _, member := r.primary.Acknowledged(out); !member {
 			return nil
 		}
-		if moved := r.primary.Release(out); moved.Stable {
-			w.say("%s: stable up to %d", name, r.primary.Stable())
+		if changes := r.primary.Release(out); changes.Stable {
+			w.logf("%s: stable up to %d", name, r.primary.Stable())
 		}
-		w.requires(r)
+		w.sendRequired(r)
 	default:
-		r.takeover.Evicted(out)
+		r.takeover.RemovePeer(out)
 	}
 	return nil
 }
 
 // oldStore puts a replica in-sync that was evicted, as a store does that was restored from before.
-func (w *world) oldStore(whom, _, _ string) error {
-	r := w.replicas[Replica(whom)]
+func (w *world) oldStore(target, _, _ string) error {
+	r := w.replicas[Replica(target)]
 	if r == nil || w.inSync[r.name] {
-		return fmt.Errorf("%w: an old store has %s in-sync", errWorld, whom)
+		return fmt.Errorf("%w: an old store has %s in-sync", errWorld, target)
 	}
-	w.inSync[r.name], w.oldStored, w.excused = true, true, true
+	w.inSync[r.name], w.storeRestored, w.lossAllowed = true, true, true
 	return nil
 }
 
 // requires tells the sources the required set.
-func (w *world) requires(r *replica) {
+func (w *world) sendRequired(r *replica) {
 	number, members := r.primary.Required()
 	epoch := r.primary.Epoch()
-	w.say("%s: required set %d is %v", r.name, number, members)
+	w.logf("%s: required set %d is %v", r.name, number, members)
 	for _, to := range sorted(maps.Keys(w.sources)) {
 		s := w.sources[to]
 		w.send(string(r.name), to, fmt.Sprint("required ", members), func() bool {
 			s.state.Require(epoch, number, members)
-			w.handOver(s)
+			w.deliverReplies(s)
 			return true
 		})
 	}
 }
 
 // fix is R12.3.
-func (w *world) fix(name, _, _ string) error {
+func (w *world) complete(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.takeover == nil || r.primary != nil {
 		return fmt.Errorf("%w: %s fixes N", errWorld, name)
 	}
 	if peers, sessions := r.takeover.Waiting(); len(peers)+len(sessions) > 0 {
-		w.say("%s waits for %v %v", name, peers, sessions)
+		w.logf("%s waits for %v %v", name, peers, sessions)
 		return nil
 	}
-	p, tail, err := r.takeover.Fix(w.max)
+	p, tail, err := r.takeover.Complete(w.max)
 	if fenced := (*FencedError)(nil); errors.As(err, &fenced) {
-		w.say("%s: %v", name, err)
+		w.logf("%s: %v", name, err)
 		return nil
 	}
 	if err != nil {
 		return fmt.Errorf("an in-sync replica can't take over: %w", err)
 	}
 	r.primary, r.backup = p, nil
-	w.say("%s: epoch %d starts at %d", name, p.Epoch(), p.First())
+	w.logf("%s: epoch %d starts at %d", name, p.Epoch(), p.First())
 	w.executeAll(r, tail)
-	w.tellStart(r)
+	w.sendStart(r)
 	return nil
 }
 
 // tellStart tells the peers where the epoch starts, with the order and the messages up to there.
-func (w *world) tellStart(r *replica) {
+func (w *world) sendStart(r *replica) {
 	p := r.primary
 	epoch, first, push, starts, messages := p.Epoch(), p.First(), p.Push(p.Stable()), slices.Clone(p.h.Starts()),
 		slices.Collect(maps.Values(p.h.messages.held))
@@ -256,11 +256,11 @@ func (w *world) tellStart(r *replica) {
 				if d := (*DivergedError)(nil); errors.As(err, &d) && w.inSync[b.name] {
 					panic(fmt.Sprintf("%s is in-sync: %v", b.name, err))
 				}
-				w.say("%s: %v", b.name, err)
+				w.logf("%s: %v", b.name, err)
 				return true
 			}
 			for _, m := range messages {
-				b.backup.Message(m)
+				b.backup.AddMessage(m)
 			}
 			w.received(b, push)
 			w.execute(b)
@@ -272,14 +272,14 @@ func (w *world) tellStart(r *replica) {
 
 // gate is R12.4: once every in-sync peer holds what is up to N, calls are taken, and the sessions
 // learn N.
-func (w *world) gate(name, _, _ string) error {
+func (w *world) serve(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.primary == nil {
 		return fmt.Errorf("%w: %s opens its gate", errWorld, name)
 	}
 	p := r.primary
-	if !p.Held() {
-		w.say("%s keeps its gate closed", name)
+	if !p.ReadyToServe() {
+		w.logf("%s keeps its gate closed", name)
 		return nil
 	}
 	epoch, first, stable, starts := p.Epoch(), p.First(), p.Stable(), slices.Clone(p.History().Starts())
@@ -296,7 +296,7 @@ func (w *world) gate(name, _, _ string) error {
 				w.end(s, err)
 				return true
 			}
-			w.handOver(s)
+			w.deliverReplies(s)
 			for _, c := range s.calls {
 				if !c.done {
 					w.issue(s, c.message)
@@ -311,7 +311,7 @@ func (w *world) gate(name, _, _ string) error {
 // reconnect: a source's stream to a replica is a new one: it reflects all, and sends all again.
 func (w *world) reconnect(name, to, _ string) error {
 	s, r := w.sources[name], w.replicas[Replica(to)]
-	if s == nil || s.dead || s.told != nil || r == nil {
+	if s == nil || s.dead || s.sessionErr != nil || r == nil {
 		return fmt.Errorf("%w: %s connects to %s", errWorld, name, to)
 	}
 	list, now := s.state.Multicast(0)
@@ -321,7 +321,7 @@ func (w *world) reconnect(name, to, _ string) error {
 			return true
 		}
 		for _, m := range s.messages() {
-			r.backup.Message(m)
+			r.backup.AddMessage(m)
 		}
 		for _, a := range list {
 			w.received(r, w.unseal(a))
@@ -340,7 +340,7 @@ func (w *world) join(name, primary, donor string) error {
 		return fmt.Errorf("%w: %s joins", errWorld, name)
 	}
 	r.primary.Require(Replica(name))
-	w.requires(r)
+	w.sendRequired(r)
 	h, k := d.history(), OrderNum(len(d.executed))
 	joined := &replica{
 		name: Replica(name), executed: slices.Clone(d.executed), joining: k,
@@ -348,7 +348,7 @@ func (w *world) join(name, primary, donor string) error {
 			r.primary.First())),
 	}
 	w.replicas[joined.name] = joined
-	w.say("%s joins with %s's snapshot at %d", name, donor, k)
+	w.logf("%s joins with %s's snapshot at %d", name, donor, k)
 	// The log after it: what the donor holds is the order of the epoch that it follows.
 	log := Run{Envelope: Envelope{Epoch: w.epoch, EpochFirst: r.primary.First(), First: k + 1}}
 	for _, o := range h.Above(k) {
@@ -358,7 +358,7 @@ func (w *world) join(name, primary, donor string) error {
 	w.received(joined, log)
 	for range 2 {
 		for _, m := range h.messages.held {
-			joined.backup.Message(m)
+			joined.backup.AddMessage(m)
 		}
 	}
 	w.execute(joined)
@@ -374,29 +374,29 @@ func (w *world) admit(name, primary, _ string) error {
 	}
 	if k, ok := r.primary.Acknowledged(j.name); ok && k >= r.primary.Last() && r.primary.Stable() >= j.joining {
 		w.inSync[j.name] = true
-		w.say("%s is in-sync", name)
+		w.logf("%s is in-sync", name)
 	} else {
-		w.say("%s holds %d, of %d; its snapshot is at %d, stable is %d", name, k, r.primary.Last(), j.joining,
+		w.logf("%s holds %d, of %d; its snapshot is at %d, stable is %d", name, k, r.primary.Last(), j.joining,
 			r.primary.Stable())
 	}
 	return nil
 }
 
 // expire ends a session.
-func (w *world) expire(name, whom, _ string) error {
-	r, s := w.replicas[Replica(name)], w.sources[whom]
+func (w *world) expire(name, target, _ string) error {
+	r, s := w.replicas[Replica(name)], w.sources[target]
 	if r == nil || r.primary == nil || s == nil {
-		return fmt.Errorf("%w: %s expires %s", errWorld, name, whom)
+		return fmt.Errorf("%w: %s expires %s", errWorld, name, target)
 	}
 	if o, v, _ := r.primary.Expire(s.session, w.tick()); v == Fresh {
-		w.say("%s ends %s's session as %d", name, whom, o.OrderNum)
+		w.logf("%s ends %s's session as %d", name, target, o.OrderNum)
 		w.executeOne(r, Ordered{OrderInfo: o})
 	}
 	return nil
 }
 
 // breakOff ends the streaming call that a message has opened.
-func (w *world) breakOff(name, label, _ string) error {
+func (w *world) abort(name, label, _ string) error {
 	r, id := w.replicas[Replica(name)], MessageID{}
 	for named, as := range w.names {
 		if as == label {
@@ -406,42 +406,42 @@ func (w *world) breakOff(name, label, _ string) error {
 	if r == nil || r.primary == nil || id.SeqNum == 0 {
 		return fmt.Errorf("%w: %s breaks %s off", errWorld, name, label)
 	}
-	o, v, moved := r.primary.OrderAbort(id.Session, id.SeqNum, CallerGone, w.tick())
+	o, v, changes := r.primary.OrderAbort(id.Session, id.SeqNum, CallerGone, w.tick())
 	if v != Fresh {
-		w.say("%s doesn't break %s off: its session is %v", name, label, v)
+		w.logf("%s doesn't break %s off: its session is %v", name, label, v)
 		return nil
 	}
-	w.say("%s breaks %s off as %d", name, label, o.OrderNum)
-	w.noted(r, o, moved)
+	w.logf("%s breaks %s off as %d", name, label, o.OrderNum)
+	w.executeControl(r, o, changes)
 	return nil
 }
 
 // mark sets a place for a snapshot.
-func (w *world) mark(name, _, _ string) error {
+func (w *world) barrier(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.primary == nil {
 		return fmt.Errorf("%w: %s sets a mark", errWorld, name)
 	}
-	o, _, moved := r.primary.OrderBarrier(w.tick())
-	w.say("%s sets a mark as %d", name, o.OrderNum)
-	w.noted(r, o, moved)
+	o, _, changes := r.primary.OrderBarrier(w.tick())
+	w.logf("%s sets a mark as %d", name, o.OrderNum)
+	w.executeControl(r, o, changes)
 	return nil
 }
 
 // learn: the primary's turn has learnt something outside. It alone has that, and sends it to the
 // others.
-func (w *world) learn(name, label, _ string) error {
+func (w *world) effect(name, label, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.primary == nil {
 		return fmt.Errorf("%w: %s learns something", errWorld, name)
 	}
 	w.now++
-	o, moved := r.primary.OrderEffect(uint64(w.now), nil, 1, w.now)
-	m, _ := r.primary.h.Has(o.Message())
+	o, changes := r.primary.OrderEffect(uint64(w.now), nil, 1, w.now)
+	m, _ := r.primary.h.Lookup(o.Message())
 	w.names[o.Message()] = label
-	w.say("%s learns %s, as %d", name, label, o.OrderNum)
-	if n := len(r.owed); n > 0 { // it is the newest call's turn
-		r.owed[n-1].orderNum = o.OrderNum
+	w.logf("%s learns %s, as %d", name, label, o.OrderNum)
+	if n := len(r.replies); n > 0 { // it is the newest call's turn
+		r.replies[n-1].orderNum = o.OrderNum
 	}
 	for _, to := range sorted(maps.Keys(w.replicas)) {
 		if other := w.replicas[to]; other != r {
@@ -453,14 +453,14 @@ func (w *world) learn(name, label, _ string) error {
 			})
 		}
 	}
-	w.noted(r, o, moved)
+	w.executeControl(r, o, changes)
 	return nil
 }
 
 // noted: the primary has ordered a note, and executes it.
-func (w *world) noted(r *replica, o OrderInfo, moved Moved) {
+func (w *world) executeControl(r *replica, o OrderInfo, changes Changes) {
 	w.executeOne(r, Ordered{OrderInfo: o})
-	if moved.Push {
+	if changes.Push {
 		w.nullFrom(r)
 	}
 }
@@ -473,9 +473,9 @@ func (w *world) pull(name, donor, _ string) error {
 	}
 	if k := OrderNum(len(d.executed)); r.backup.AdoptCheckpoint(k, d.history().epochs.newest()) {
 		r.executed = slices.Clone(d.executed)
-		w.say("%s has the state of %s after %d, and is cut at %d", name, donor, k, r.history().CutAt())
+		w.logf("%s has the state of %s after %d, and is cut at %d", name, donor, k, r.history().CompactedTo())
 	} else {
-		w.say("%s can't use the state of %s after %d", name, donor, k)
+		w.logf("%s can't use the state of %s after %d", name, donor, k)
 	}
 	return nil
 }

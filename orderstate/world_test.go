@@ -32,10 +32,10 @@ type world struct {
 	inSync  map[Replica]bool
 
 	// excused: two faults at once, after which what was accepted may be lost, if it is told.
-	excused bool
+	lossAllowed bool
 	// oldStored: the store has gone back, and what was stable may be lost, if it is told.
-	oldStored bool
-	said      strings.Builder
+	storeRestored bool
+	output        strings.Builder
 }
 
 type replica struct {
@@ -46,10 +46,10 @@ type replica struct {
 	takeover *Takeover
 	primary  *Primary
 	executed []execution // from orderNum 1
-	owed     []owed
+	replies  []pendingReply
 	joining  OrderNum // the turn of the snapshot that a joiner came with
-	told     int      // what it has told its primaries of whom it hears is numbered, as it is on a stream
-	heard    map[Replica]int
+	sent     int      // what it has told its primaries of whom it hears is numbered, as it is on a stream
+	received map[Replica]int
 	state    []byte  // as of the last check
 	clone    encoded // the same
 }
@@ -62,7 +62,7 @@ type execution struct {
 }
 
 // owed is a reply that the primary hasn't sent yet.
-type owed struct {
+type pendingReply struct {
 	to       *source
 	id       MessageID
 	orderNum OrderNum
@@ -70,15 +70,15 @@ type owed struct {
 }
 
 type source struct {
-	name      string
-	session   Session
-	state     *Source
-	dead      bool
-	told      error // what ended the session
-	at        Epoch // it accepts nothing of an older one (R10: its primary's authority has run out)
-	calls     []*call
-	reflected map[Replica]uint64
-	accepted  []accepted
+	name       string
+	session    Session
+	state      *Source
+	dead       bool
+	sessionErr error // what ended the session
+	at         Epoch // it accepts nothing of an older one (R10: its primary's authority has run out)
+	calls      []*call
+	reflected  map[Replica]uint64
+	accepted   []accepted
 }
 
 type call struct {
@@ -100,14 +100,14 @@ type packet struct {
 
 var errWorld = errors.New("the script is wrong")
 
-func newWorld(level string, most int, replicas []Replica, sources []string, detached bool) *world {
+func newWorld(level string, maxPending int, replicas []Replica, sources []string, detached bool) *world {
 	w := &world{
 		detached: detached,
-		level:    level, max: most, replicas: map[Replica]*replica{}, sources: map[string]*source{},
+		level:    level, max: maxPending, replicas: map[Replica]*replica{}, sources: map[string]*source{},
 		links: map[string][]packet{}, names: map[MessageID]string{},
 		epoch: 1, primary: replicas[0], inSync: map[Replica]bool{},
 	}
-	p, _ := NewPrimary(must1(NewHistory(0, 0, nil, nil)), 1, 0, replicas[1:], most)
+	p, _ := NewPrimary(must1(NewHistory(0, 0, nil, nil)), 1, 0, replicas[1:], maxPending)
 	for i, name := range replicas {
 		r := &replica{name: name}
 		if w.replicas[name], w.inSync[name] = r, true; i == 0 {
@@ -126,7 +126,7 @@ func newWorld(level string, most int, replicas []Replica, sources []string, deta
 	for _, name := range replicas[1:] {
 		b := w.replicas[name].backup
 		for _, m := range p.h.messages.held {
-			b.Message(m)
+			b.AddMessage(m)
 		}
 		_, _ = b.Receive(p.Push(0))
 	}
@@ -146,7 +146,7 @@ func newWorld(level string, most int, replicas []Replica, sources []string, deta
 		w.attachAll(w.replicas[name])
 	}
 	p.Null()
-	w.said.Reset()
+	w.output.Reset()
 	return w
 }
 
@@ -159,25 +159,25 @@ func must1[T any](v T, err error) T {
 
 func (w *world) tick() int64 { w.now++; return w.now }
 
-func (w *world) say(format string, args ...any) { fmt.Fprintf(&w.said, format+"\n", args...) }
+func (w *world) logf(format string, args ...any) { fmt.Fprintf(&w.output, format+"\n", args...) }
 
 // do runs one command, and returns what happened. An error is either errWorld, or a rule that was
 // broken.
-func (w *world) do(command string) (said string, err error) {
-	w.said.Reset()
+func (w *world) do(command string) (output string, err error) {
+	w.output.Reset()
 	defer func() {
 		if broken := recover(); broken != nil {
-			said, err = w.said.String(), fmt.Errorf("%v", broken)
+			output, err = w.output.String(), fmt.Errorf("%v", broken)
 		}
 	}()
 	words := append(strings.Fields(command), "", "", "")
 	on, ok := map[string]func(a, b, c string) error{
 		"call": w.call, "deliver": w.deliver, "repeat": w.repeat, "lose": w.lose, "reply": w.reply, "null": w.null,
 		"push": w.push, "nested": w.nested, "reflect": w.reflect,
-		"ack": w.ack, "fetch": w.fetch, "cut": w.cut, "crash": w.crash, "elect": w.elect, "tell": w.tell, "fix": w.fix,
-		"gate": w.gate, "evict": w.evict, "oldstore": w.oldStore, "giveup": w.giveUp, "reconnect": w.reconnect,
+		"ack": w.ack, "fetch": w.fetch, "cut": w.compact, "crash": w.crash, "elect": w.elect, "tell": w.resend, "fix": w.complete,
+		"gate": w.serve, "evict": w.evict, "oldstore": w.oldStore, "giveup": w.timeOut, "reconnect": w.reconnect,
 		"detach": w.detach, "attach": w.attach, "stream": w.stream, "join": w.join, "admit": w.admit,
-		"expire": w.expire, "break": w.breakOff, "mark": w.mark, "learn": w.learn, "pull": w.pull, "show": w.show,
+		"expire": w.expire, "break": w.abort, "mark": w.barrier, "learn": w.effect, "pull": w.pull, "show": w.show,
 	}[words[0]]
 	if !ok {
 		return "", fmt.Errorf("%w: %s?", errWorld, command)
@@ -185,7 +185,7 @@ func (w *world) do(command string) (said string, err error) {
 	if err = on(words[1], words[2], words[3]); err == nil {
 		err = w.check()
 	}
-	return w.said.String(), err
+	return w.output.String(), err
 }
 
 func (w *world) send(from, to, label string, deliver func() bool) {
@@ -212,9 +212,9 @@ func (w *world) run(r Run) string {
 
 func (w *world) name(o OrderInfo) string {
 	switch o.Kind {
-	case Open, Expire, Mark:
+	case Open, Expire, Barrier:
 		return o.Kind.String()
-	case Break:
+	case Abort:
 		return w.names[o.Message()] + "'s break"
 	}
 	return w.names[o.Message()]
@@ -252,8 +252,8 @@ func (w *world) handle(link, which string, remove bool) error {
 	p := w.links[link][i]
 	_, to, _ := strings.Cut(link, ">")
 	taken := true
-	if r, s := w.replicas[Replica(to)], w.sources[to]; r != nil && r.dead || s != nil && (s.dead || s.told != nil) {
-		w.say("%s is gone", to)
+	if r, s := w.replicas[Replica(to)], w.sources[to]; r != nil && r.dead || s != nil && (s.dead || s.sessionErr != nil) {
+		w.logf("%s is gone", to)
 	} else {
 		taken = p.deliver()
 	}
@@ -293,13 +293,13 @@ func (w *world) show(name, _, _ string) error {
 	if name == "network" {
 		for _, link := range sorted(maps.Keys(w.links)) {
 			for _, p := range w.links[link] {
-				w.say("%s: %s", link, p.label)
+				w.logf("%s: %s", link, p.label)
 			}
 		}
 		return nil
 	}
 	if s := w.sources[name]; s != nil {
-		w.say("%s: pendingRemoteOrder %s; held up to %d; stable %d", name,
+		w.logf("%s: pendingRemoteOrder %s; held up to %d; stable %d", name,
 			orNone(w.announcements(s.state.PendingRemoteOrder())), s.state.HeldUpTo(), s.state.Stable())
 		return nil
 	}
@@ -308,11 +308,11 @@ func (w *world) show(name, _, _ string) error {
 	case r == nil:
 		return fmt.Errorf("%w: %s?", errWorld, name)
 	case r.primary != nil:
-		w.say("%s: pendingSourceOrder %s; stable %d", name, orNone(w.ordered(r.primary.PendingSourceOrder())),
+		w.logf("%s: pendingSourceOrder %s; stable %d", name, orNone(w.ordered(r.primary.PendingSourceOrder())),
 			r.primary.Stable())
 		for _, s := range sorted(maps.Keys(w.sources)) {
 			if k := r.primary.reflected[w.sources[s].session]; k > 0 {
-				w.say("    %s has reflected the order up to %d", s, k)
+				w.logf("    %s has reflected the order up to %d", s, k)
 			}
 		}
 	default:
@@ -321,8 +321,8 @@ func (w *world) show(name, _, _ string) error {
 		for _, k := range sorted(maps.Keys(pending)) {
 			list = append(list, pending[k])
 		}
-		w.say("%s: pendingDestOrder %s; held up to %d; lacks %s", name, orNone(w.ordered(list)), r.backup.Last(),
-			orNone(w.ids(r.backup.Lacks(100))))
+		w.logf("%s: pendingDestOrder %s; held up to %d; lacks %s", name, orNone(w.ordered(list)), r.backup.Last(),
+			orNone(w.ids(r.backup.Missing(100))))
 	}
 	return nil
 }

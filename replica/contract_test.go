@@ -25,13 +25,13 @@ import (
 
 // TestNowAndRandAreTheSameEverywhere: Now and Rand are the same wherever a turn is taken, in the
 // primary that died as in those that took over, and Now never goes back.
-func TestNowAndRandAreTheSameEverywhere(t *testing.T) {
+func TestNowAndRandMatchOnAllReplicas(t *testing.T) {
 	t.Parallel()
 	for _, level := range []understudy.Level{understudy.Reflected, understudy.Direct, understudy.Stable} {
 		t.Run(level.String(), func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				c := group(t, func(context.Context, string) error {
+				c := newPingCluster(t, func(context.Context, string) error {
 					time.Sleep(time.Millisecond)
 					return nil
 				}, understudytest.Level(level))
@@ -50,8 +50,8 @@ func TestNowAndRandAreTheSameEverywhere(t *testing.T) {
 				}
 				time.Sleep(10 * time.Millisecond)
 				dead := c.Primary()
-				var took []pinged // and a caller has seen it
-				for _, p := range c.State(dead).(*ping).took() {
+				var took []turnRecord // and a caller has seen it
+				for _, p := range c.State(dead).(*ping).history() {
 					if _, ok := accepted.Load(p.Value); ok {
 						took = append(took, p)
 					}
@@ -62,14 +62,14 @@ func TestNowAndRandAreTheSameEverywhere(t *testing.T) {
 				c.AwaitInSync(3)
 				values = append(values, "at the end")
 				mustSend(t, first, "at the end")
-				turns := agreed(t, c, 0, 1, 2)
-				once(t, turns, values...)
+				turns := agreedTurns(t, c, 0, 1, 2)
+				wantExecutedOnce(t, turns, values...)
 
-				if !slices.IsSortedFunc(turns, func(a, b pinged) int { return a.Now.Compare(b.Now) }) {
+				if !slices.IsSortedFunc(turns, func(a, b turnRecord) int { return a.Now.Compare(b.Now) }) {
 					t.Errorf("Now went back: %v", turns)
 				}
 				rands := map[uint64]bool{}
-				byValue := map[string]pinged{}
+				byValue := map[string]turnRecord{}
 				for _, p := range turns {
 					rands[p.Rand], byValue[p.Value] = true, p
 				}
@@ -80,7 +80,7 @@ func TestNowAndRandAreTheSameEverywhere(t *testing.T) {
 					t.Errorf("the primary had taken only %d turns that callers have seen", len(took))
 				}
 				for _, p := range took {
-					if now := byValue[p.Value]; !same(now, p) {
+					if now := byValue[p.Value]; !equalTurns(now, p) {
 						t.Errorf("the dead primary took %+v, the others %+v", p, now)
 					}
 				}
@@ -92,10 +92,10 @@ func TestNowAndRandAreTheSameEverywhere(t *testing.T) {
 // TestTurnOutlivesItsCaller: a client that cancels in the middle of a turn, or whose deadline
 // passes. The turn has neither cancellation nor deadline, finishes, and is there on every replica,
 // and after a failover.
-func TestTurnOutlivesItsCaller(t *testing.T) {
+func TestRunningHandlerIgnoresCallerCancellation(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := group(t, func(ctx context.Context, value string) error {
+		c := newPingCluster(t, func(ctx context.Context, value string) error {
 			time.Sleep(300 * time.Millisecond)
 			if _, ok := ctx.Deadline(); ok || ctx.Done() != nil || ctx.Err() != nil {
 				t.Errorf("in the turn of %q the context can end: %v", value, ctx.Err())
@@ -106,37 +106,37 @@ func TestTurnOutlivesItsCaller(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		time.AfterFunc(100*time.Millisecond, cancel)
 		_, err := send(ctx, conn, "cancelled")
-		wants(t, "the call", err, codes.Canceled, "the outcome is unknown")
+		wantStatus(t, "the call", err, codes.Canceled, "the outcome is unknown")
 		ctx, cancel = context.WithTimeout(t.Context(), 500*time.Millisecond) // its turn begins after 200
 		defer cancel()
 		_, err = send(ctx, conn, "expired")
-		wants(t, "the call", err, codes.DeadlineExceeded, "the outcome is unknown")
-		once(t, agreed(t, c, 0, 1, 2), "cancelled", "expired")
+		wantStatus(t, "the call", err, codes.DeadlineExceeded, "the outcome is unknown")
+		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "cancelled", "expired")
 		c.Kill(c.Primary())
 		mustSend(t, conn, "after")
-		once(t, agreed(t, c, c.Primary()), "cancelled", "expired", "after")
+		wantExecutedOnce(t, agreedTurns(t, c, c.Primary()), "cancelled", "expired", "after")
 	})
 }
 
 // TestNoTurnForWhoHasGone: a message whose caller has gone before its turn is never executed,
 // whether it waits for the turn, or for an interceptor, or finds the turn free when it comes.
-func TestNoTurnForWhoHasGone(t *testing.T) {
+func TestCallCanceledWhileQueuedIsNotExecuted(t *testing.T) {
 	t.Parallel()
-	deaf := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	delay := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 		if p, ok := req.(*testpb.PingRequest); ok && strings.HasPrefix(p.Value, "held up") {
 			time.Sleep(200 * time.Millisecond) // whatever the context says
 		}
 		return handler(ctx, req)
 	}
 	synctest.Test(t, func(t *testing.T) {
-		c := group(t, func(_ context.Context, value string) error {
+		c := newPingCluster(t, func(_ context.Context, value string) error {
 			if value == "long" {
 				time.Sleep(time.Second)
 			}
 			return nil
-		}, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(deaf)))
+		}, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(delay)))
 		conn := c.Dial("client")
-		gone := func(value string, cancel bool, after time.Duration) {
+		abandon := func(value string, cancel bool, after time.Duration) {
 			ctx, stop := context.WithTimeout(t.Context(), after)
 			defer stop()
 			want := codes.DeadlineExceeded
@@ -146,34 +146,34 @@ func TestNoTurnForWhoHasGone(t *testing.T) {
 				want = codes.Canceled
 			}
 			_, err := send(ctx, conn, value)
-			wants(t, "the call", err, want)
+			wantStatus(t, "the call", err, want)
 		}
 		mustSend(t, conn, "first")
 		var calls sync.WaitGroup
 		calls.Go(func() { mustSend(t, conn, "long") })
 		time.Sleep(10 * time.Millisecond)
-		calls.Go(func() { gone("queued, cancelled", true, 100*time.Millisecond) })
-		calls.Go(func() { gone("queued, expired", false, 110*time.Millisecond) })
+		calls.Go(func() { abandon("queued, cancelled", true, 100*time.Millisecond) })
+		calls.Go(func() { abandon("queued, expired", false, 110*time.Millisecond) })
 		calls.Wait()
-		gone("held up, cancelled", true, 50*time.Millisecond)
-		gone("held up, expired", false, 60*time.Millisecond)
+		abandon("held up, cancelled", true, 50*time.Millisecond)
+		abandon("held up, expired", false, 60*time.Millisecond)
 		time.Sleep(time.Second)
 		mustSend(t, conn, "last")
-		once(t, agreed(t, c, 0, 1, 2), "first", "long", "last")
+		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first", "long", "last")
 		c.Kill(c.Primary())
 		mustSend(t, conn, "after")
-		once(t, agreed(t, c, c.Primary()), "first", "long", "last", "after")
+		wantExecutedOnce(t, agreedTurns(t, c, c.Primary()), "first", "long", "last", "after")
 	})
 }
 
 // TestPanicInAHandlerIsTheSameErrorEverywhere: Internal on every replica, with one text, and the
 // state as the handler left it.
-func TestPanicInAHandlerIsTheSameErrorEverywhere(t *testing.T) {
+func TestHandlerPanicGivesSameErrorOnAllReplicas(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := &loss{value: "lost", kill: true}
-		l.c = group(t, func(ctx context.Context, value string) error {
-			_ = l.within(ctx, value)
+		l := &replyLoss{value: "lost", kill: true}
+		l.c = newPingCluster(t, func(ctx context.Context, value string) error {
+			_ = l.hook(ctx, value)
 			if value == "bad" || value == "lost" {
 				panic(fmt.Sprintf("at %p", &value)) // on each replica another text
 			}
@@ -183,15 +183,15 @@ func TestPanicInAHandlerIsTheSameErrorEverywhere(t *testing.T) {
 		conn := c.Dial("client")
 		mustSend(t, conn, "first")
 		_, bad := send(t.Context(), conn, "bad")
-		wants(t, "the bad one", bad, codes.Internal, "Ping panicked")
+		wantStatus(t, "the bad one", bad, codes.Internal, "Ping panicked")
 		_, lost := send(t.Context(), conn, "lost") // from a backup's reply log
-		wants(t, "the lost one", lost, codes.Internal, "Ping panicked")
+		wantStatus(t, "the lost one", lost, codes.Internal, "Ping panicked")
 		l.dead.Wait()
 		if bad.Error() != lost.Error() {
 			t.Errorf("the first primary said %q, the second one %q", bad, lost)
 		}
 		mustSend(t, conn, "last")
-		once(t, agreed(t, c, 1, 2), "first", "bad", "lost", "last")
+		wantExecutedOnce(t, agreedTurns(t, c, 1, 2), "first", "bad", "lost", "last")
 		if d := c.Replica(c.Primary()).Status().Duplicates; d == 0 {
 			t.Error("the reply didn't come from the log")
 		}
@@ -200,9 +200,9 @@ func TestPanicInAHandlerIsTheSameErrorEverywhere(t *testing.T) {
 
 // TestReplyMetadataArrivesFromEveryReplica: what a handler says besides its reply arrives from
 // its first execution, from the reply log, and from another replica's.
-func TestReplyMetadataArrivesFromEveryReplica(t *testing.T) {
+func TestReplyMetadataSurvivesRetryAndFailover(t *testing.T) {
 	t.Parallel()
-	for name, l := range map[string]*loss{
+	for name, l := range map[string]*replyLoss{
 		"at once":             {},
 		"from the reply log":  {value: "said"},
 		"from another's log":  {value: "said", kill: true},
@@ -212,8 +212,8 @@ func TestReplyMetadataArrivesFromEveryReplica(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				*l = loss{value: l.value, kill: l.kill}
-				l.c = group(t, func(ctx context.Context, value string) error {
+				*l = replyLoss{value: l.value, kill: l.kill}
+				l.c = newPingCluster(t, func(ctx context.Context, value string) error {
 					if err := grpc.SetHeader(ctx, metadata.Pairs("first", value, "bytes-bin", "\x00\xff")); err != nil {
 						t.Errorf("SetHeader: %v", err)
 					}
@@ -227,7 +227,7 @@ func TestReplyMetadataArrivesFromEveryReplica(t *testing.T) {
 					if m, ok := grpc.Method(ctx); !ok || m == "" {
 						t.Error("no method")
 					}
-					return l.within(ctx, value)
+					return l.hook(ctx, value)
 				}, understudytest.Level(understudy.Direct))
 				c := l.c
 				conn := c.Dial("client")
@@ -238,7 +238,7 @@ func TestReplyMetadataArrivesFromEveryReplica(t *testing.T) {
 						&testpb.PingErrorRequest{Value: "said",
 							ErrorCodeReturned: uint32(codes.AlreadyExists)}, grpc.Header(&header),
 						grpc.Trailer(&trailer))
-					failsAsAsked(t, err)
+					checkPingError(t, err)
 				} else if resp, err := send(
 					t.Context(), conn, "said", grpc.Header(&header), grpc.Trailer(&trailer),
 				); err != nil || resp.GetValue() != "said" || resp.GetCounter() != 2 {
@@ -257,7 +257,7 @@ func TestReplyMetadataArrivesFromEveryReplica(t *testing.T) {
 				if (c.Replica(c.Primary()).Status().Duplicates > 0) != (l.value != "") {
 					t.Errorf("it came from the wrong place: %+v", c.Replica(c.Primary()).Status())
 				}
-				once(t, agreed(t, c, 1, 2), "first", "said")
+				wantExecutedOnce(t, agreedTurns(t, c, 1, 2), "first", "said")
 			})
 		})
 	}
@@ -265,7 +265,7 @@ func TestReplyMetadataArrivesFromEveryReplica(t *testing.T) {
 
 // TestReplyComesFromASnapshot: the reply to a call is lost, and with it, one after the other, every
 // replica that has executed the call. Who leads then has its reply log from a snapshot.
-func TestReplyComesFromASnapshot(t *testing.T) {
+func TestReplyLogSurvivesStateTransfer(t *testing.T) {
 	t.Parallel()
 	for _, failing := range []bool{false, true} {
 		t.Run(fmt.Sprint("failing: ", failing), func(t *testing.T) {
@@ -273,9 +273,9 @@ func TestReplyComesFromASnapshot(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				var c *understudytest.Cluster
 				var executing sync.Once // by the primary
-				c = group(t, func(ctx context.Context, value string) error {
+				c = newPingCluster(t, func(ctx context.Context, value string) error {
 					if value == "said" {
-						executing.Do(func() { c.Network().Cut(simnet.Link{From: "replica0", To: "client"}) })
+						executing.Do(func() { c.Network().Partition(simnet.Link{From: "replica0", To: "client"}) })
 					}
 					_ = grpc.SetTrailer(ctx, metadata.Pairs("last", value))
 					return grpc.SetHeader(ctx, metadata.Pairs("first", value, "bytes-bin", "\x00\xff"))
@@ -290,7 +290,7 @@ func TestReplyComesFromASnapshot(t *testing.T) {
 							&testpb.PingErrorRequest{Value: "said",
 								ErrorCodeReturned: uint32(codes.AlreadyExists)}, grpc.Header(&header),
 							grpc.Trailer(&trailer))
-						failsAsAsked(t, err)
+						checkPingError(t, err)
 					} else if resp, err := send(
 						t.Context(), conn, "said", grpc.Header(&header), grpc.Trailer(&trailer),
 					); err != nil || resp.GetValue() != "said" || resp.GetCounter() != 2 {
@@ -304,7 +304,7 @@ func TestReplyComesFromASnapshot(t *testing.T) {
 					c.Start(i)
 					c.AwaitInSync(3)
 				}
-				c.Network().Mend(simnet.Link{From: "replica0", To: "client"})
+				c.Network().Heal(simnet.Link{From: "replica0", To: "client"})
 				call.Wait()
 				if got := append(header.Get("first"), trailer.Get("last")...); !slices.Equal(got,
 					[]string{"said", "said"}) {
@@ -313,7 +313,7 @@ func TestReplyComesFromASnapshot(t *testing.T) {
 				if got := header.Get("bytes-bin"); !slices.Equal(got, []string{"\x00\xff"}) {
 					t.Errorf("binary header: %q", got)
 				}
-				once(t, agreed(t, c, 0, 1, 2), "first", "said")
+				wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first", "said")
 			})
 		})
 	}
@@ -321,7 +321,7 @@ func TestReplyComesFromASnapshot(t *testing.T) {
 
 // TestErrorsOfHandlersAreAsInPlainGRPC: errors that aren't gRPC's become what they do without
 // us, and are the same from the log.
-func TestErrorsOfHandlersAreAsInPlainGRPC(t *testing.T) {
+func TestHandlerErrorsMatchPlainGRPC(t *testing.T) {
 	t.Parallel()
 	failures := map[string]error{
 		"plain":      fmt.Errorf("plain"),
@@ -337,9 +337,9 @@ func TestErrorsOfHandlersAreAsInPlainGRPC(t *testing.T) {
 		"expired":   codes.DeadlineExceeded,
 		"exhausted": codes.ResourceExhausted, "aborted": codes.Aborted, "unknown 99": 99, "lost": codes.DataLoss}
 	synctest.Test(t, func(t *testing.T) {
-		l := &loss{value: "lost", kill: true}
-		l.c = group(t, func(ctx context.Context, value string) error {
-			_ = l.within(ctx, value)
+		l := &replyLoss{value: "lost", kill: true}
+		l.c = newPingCluster(t, func(ctx context.Context, value string) error {
+			_ = l.hook(ctx, value)
 			return failures[value]
 		}, understudytest.Level(understudy.Direct))
 		conn := l.c.Dial("client")
@@ -352,13 +352,13 @@ func TestErrorsOfHandlersAreAsInPlainGRPC(t *testing.T) {
 		values = append(values, "lost")
 		for _, v := range values {
 			_, err := send(t.Context(), conn, v)
-			wants(t, "the call", err, want[v])
+			wantStatus(t, "the call", err, want[v])
 			if text := status.Convert(err).Message(); text != failures[v].Error() &&
 				text != status.Convert(failures[v]).Message() {
 				t.Errorf("%s: %q", v, text)
 			}
 		}
 		l.dead.Wait()
-		once(t, agreed(t, l.c, 1, 2), values...)
+		wantExecutedOnce(t, agreedTurns(t, l.c, 1, 2), values...)
 	})
 }

@@ -16,7 +16,7 @@ import (
 )
 
 // anyOrder answers as its maps come.
-func anyOrder(_ context.Context, value string) error {
+func mapOrderError(_ context.Context, value string) error {
 	if value != "keys" {
 		return nil
 	}
@@ -36,8 +36,8 @@ func anyOrder(_ context.Context, value string) error {
 func TestMismatchNamesMethodAndEntry(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		var log lines
-		c := group(t, anyOrder, understudytest.Logger(slog.New(slog.NewTextHandler(&log, nil))))
+		var log logBuffer
+		c := newPingCluster(t, mapOrderError, understudytest.Logger(slog.New(slog.NewTextHandler(&log, nil))))
 		conn := c.Dial("client")
 		mustSend(t, conn, "first")
 		before := c.View().InSync
@@ -47,7 +47,7 @@ func TestMismatchNamesMethodAndEntry(t *testing.T) {
 		time.Sleep(time.Second)
 		c.AwaitInSync(3)
 		for i := range 3 {
-			if n := c.Replica(i).Status().Differing; n != uint64(min(i, 1)) {
+			if n := c.Replica(i).Status().Mismatches; n != uint64(min(i, 1)) {
 				t.Errorf("replica %d has found %d differences", i, n)
 			}
 		}
@@ -56,12 +56,12 @@ func TestMismatchNamesMethodAndEntry(t *testing.T) {
 				t.Errorf("%v was evicted", m)
 			}
 		}
-		if got := log.with("level=WARN", "a turn has said something else", "/testing.testpb.v1.TestService/Ping",
+		if got := log.grep("level=WARN", "a turn has said something else", "/testing.testpb.v1.TestService/Ping",
 			"orderNum=3 ", `differs="status or metadata"`, "anotherBuild=false"); len(got) != 2 {
 			t.Errorf("the log has %q", got)
 		}
 		mustSend(t, conn, "last")
-		once(t, agreed(t, c, 0, 1, 2), "first", "keys", "last")
+		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first", "keys", "last")
 	})
 }
 
@@ -69,10 +69,10 @@ func TestMismatchNamesMethodAndEntry(t *testing.T) {
 func TestOtherBuildMayDifferInErrorText(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		var log lines
-		c := group(t, anyOrder, understudytest.Logger(slog.New(slog.NewTextHandler(&log, nil))),
+		var log logBuffer
+		c := newPingCluster(t, mapOrderError, understudytest.Logger(slog.New(slog.NewTextHandler(&log, nil))),
 			understudytest.EachReplica(func(host string) []replica.Option {
-				return []replica.Option{replica.Build(uint64(len(host)) + uint64(host[len(host)-1]))}
+				return []replica.Option{replica.WithBuild(uint64(len(host)) + uint64(host[len(host)-1]))}
 			}))
 		conn, before := c.Dial("client"), fmt.Sprint(c.View().InSync)
 		for range 3 {
@@ -83,15 +83,15 @@ func TestOtherBuildMayDifferInErrorText(t *testing.T) {
 			t.Errorf("in-sync were %s, and are %s", before, after)
 		}
 		for i := range 3 {
-			if n := c.Replica(i).Status().Differing; n != uint64(min(i, 1)*3) {
+			if n := c.Replica(i).Status().Mismatches; n != uint64(min(i, 1)*3) {
 				t.Errorf("replica %d has found %d differences", i, n)
 			}
 		}
-		if d := c.Replica(1).Status().Difference; d == nil || d.OrderNum != 2 || d.What != "status or metadata" ||
+		if d := c.Replica(1).Status().FirstMismatch; d == nil || d.OrderNum != 2 || d.Detail != "status or metadata" ||
 			d.Method != "/testing.testpb.v1.TestService/Ping" {
 			t.Errorf("the first difference is %+v", d)
 		}
-		if got := log.with("level=ERROR", "a turn has said something else", "anotherBuild=true"); len(got) != 6 {
+		if got := log.grep("level=ERROR", "a turn has said something else", "anotherBuild=true"); len(got) != 6 {
 			t.Errorf("the log has %d lines: %s", len(got), strings.Join(got, ""))
 		}
 		// Whoever leads next differs from the others by what was said before, and that is no news.
@@ -102,11 +102,11 @@ func TestOtherBuildMayDifferInErrorText(t *testing.T) {
 }
 
 // with are the lines that have all the words.
-func (l *lines) with(words ...string) (found []string) {
+func (l *logBuffer) grep(substr ...string) (found []string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for line := range strings.Lines(l.b.String()) {
-		if !slices.ContainsFunc(words, func(w string) bool { return !strings.Contains(line, w) }) {
+		if !slices.ContainsFunc(substr, func(w string) bool { return !strings.Contains(line, w) }) {
 			found = append(found, line)
 		}
 	}

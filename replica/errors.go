@@ -14,7 +14,7 @@ var ErrLastInSync = node.ErrLastInSync
 // its group's. Retrying with the same configuration does not help.
 type MismatchError struct {
 	Field string // "protocol", "level", "version" or "durability"
-	Mine  string // this replica's value
+	Local string // this replica's value
 	Group string // the group's value
 
 	cause error
@@ -22,5 +22,5 @@ type MismatchError struct {
 
 // Error describes the mismatch.
 func (e *MismatchError) Error() string {
-	return cmp.Or[error](e.cause, &node.MismatchError{Field: e.Field, Mine: e.Mine, Group: e.Group}).Error()
+	return cmp.Or[error](e.cause, &node.MismatchError{Field: e.Field, Local: e.Local, Group: e.Group}).Error()
 }

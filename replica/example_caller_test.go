@@ -33,7 +33,7 @@ func (diary) Ping(ctx context.Context, _ *testpb.PingRequest) (*testpb.PingRespo
 
 // isWhoTheySay refuses callers whose x-user isn't who they have proved to be. It runs once, where a
 // call arrives. With mutual TLS the proof is in the peer's certificate; here it is a token.
-func isWhoTheySay(
+func verifyUser(
 	ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
 	tokens := map[string]string{"secret of ada": "ada", "secret of eve": "eve"}
@@ -47,7 +47,7 @@ func isWhoTheySay(
 
 // Handlers on all replicas authorise by who calls. What they read is the caller's word, so an
 // interceptor of the server compares it with who the caller has proved to be.
-func ExampleIncomingMetadata() {
+func ExampleWithIncomingMetadata() {
 	ctx, stop := context.WithCancel(context.Background())
 	defer stop()
 	etcd := memory.NewStore()
@@ -56,29 +56,29 @@ func ExampleIncomingMetadata() {
 		fmt.Println(err)
 		return
 	}
-	r, err := replica.Join(ctx, "etcd:///diary", replica.Stateless(), replica.Store(etcd.Client("diary")),
-		replica.IncomingMetadata("x-user"))
+	r, err := replica.New(ctx, "etcd:///diary", replica.Stateless(), replica.WithElection(etcd.Client("diary")),
+		replica.WithIncomingMetadata("x-user"))
 	if err != nil {
 		fmt.Println(err)
 		return
 	}
-	s := grpc.NewServer(append(interceptor.ServerOptions(r), grpc.ChainUnaryInterceptor(isWhoTheySay))...)
+	s := grpc.NewServer(append(interceptor.ServerOptions(r), grpc.ChainUnaryInterceptor(verifyUser))...)
 	testpb.RegisterTestServiceServer(r.Registrar(s), diary{})
 	served := make(chan error, 1)
 	go func() { served <- r.Serve(ctx, s, lis) }()
 
 	conn, err := grpc.NewClient("replicated:///diary", append(interceptor.DialOptions(
-		transport.WithStore(etcd.Client("diary"))), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+		transport.WithElection(etcd.Client("diary"))), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 	if err != nil {
 		fmt.Println(err)
 		return
 	}
-	for _, says := range []struct{ user, token string }{
+	for _, caller := range []struct{ user, token string }{
 		{"ada", "secret of ada"}, {"eve", "secret of eve"}, {"ada", "secret of eve"},
 	} {
-		ctx := metadata.AppendToOutgoingContext(ctx, "x-user", says.user, "authorization", says.token)
+		ctx := metadata.AppendToOutgoingContext(ctx, "x-user", caller.user, "authorization", caller.token)
 		reply, err := testpb.NewTestServiceClient(conn).Ping(ctx, &testpb.PingRequest{})
-		fmt.Println(says.user, reply.GetValue(), status.Code(err))
+		fmt.Println(caller.user, reply.GetValue(), status.Code(err))
 	}
 
 	_ = conn.Close()

@@ -17,39 +17,39 @@ import (
 )
 
 // parrot says what it hears.
-type parrot struct {
+type echoService struct {
 	testpb.UnimplementedTestServiceServer
 }
 
-func (parrot) Ping(_ context.Context, req *testpb.PingRequest) (*testpb.PingResponse, error) {
+func (echoService) Ping(_ context.Context, req *testpb.PingRequest) (*testpb.PingResponse, error) {
 	return &testpb.PingResponse{Value: req.GetValue()}, nil
 }
 
-func (parrot) PingStream(stream grpc.BidiStreamingServer[testpb.PingStreamRequest, testpb.PingStreamResponse]) error {
+func (echoService) PingStream(stream grpc.BidiStreamingServer[testpb.PingStreamRequest, testpb.PingStreamResponse]) error {
 	for {
-		heard, err := stream.Recv()
+		req, err := stream.Recv()
 		if err != nil {
 			return err
 		}
-		if err := stream.Send(&testpb.PingStreamResponse{Value: heard.GetValue()}); err != nil {
+		if err := stream.Send(&testpb.PingStreamResponse{Value: req.GetValue()}); err != nil {
 			return err
 		}
 	}
 }
 
 // serveParrot runs a group of one replica.
-func serveParrot(opt replica.Option) (client testpb.TestServiceClient, stop func()) {
+func serveEcho(opt replica.Option) (client testpb.TestServiceClient, stop func()) {
 	ctx, etcd := context.Background(), memory.NewStore()
-	r, err := replica.Join(ctx, "etcd:///parrot", replica.Stateless(), replica.Store(etcd.Client("parrot")), opt)
+	r, err := replica.New(ctx, "etcd:///parrot", replica.Stateless(), replica.WithElection(etcd.Client("parrot")), opt)
 	if err != nil {
 		panic(err)
 	}
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)
-	testpb.RegisterTestServiceServer(r.Registrar(s), parrot{})
+	testpb.RegisterTestServiceServer(r.Registrar(s), echoService{})
 	lis, served := listen(), make(chan error, 1)
 	go func() { served <- r.Serve(ctx, s, lis) }()
 	conn, err := grpc.NewClient("replicated:///parrot", append(interceptor.DialOptions(
-		transport.WithStore(etcd.Client("parrot"))), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+		transport.WithElection(etcd.Client("parrot"))), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 	if err != nil {
 		panic(err)
 	}
@@ -62,16 +62,16 @@ func serveParrot(opt replica.Option) (client testpb.TestServiceClient, stop func
 
 // Each value may be said once. What was said is part of the state, so the interceptor runs on every
 // replica, in the call's turn.
-func ExampleInTurn() {
-	said := map[string]bool{}
-	client, stop := serveParrot(replica.InTurn(func(
+func ExampleWithReplicatedUnaryInterceptor() {
+	seen := map[string]bool{}
+	client, stop := serveEcho(replica.WithReplicatedUnaryInterceptor(func(
 		ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 	) (any, error) {
 		value := req.(*testpb.PingRequest).GetValue()
-		if said[value] {
+		if seen[value] {
 			return nil, status.Errorf(codes.AlreadyExists, "%s was said before", value)
 		}
-		said[value] = true
+		seen[value] = true
 		return handler(ctx, req)
 	}))
 	defer stop()
@@ -86,9 +86,9 @@ func ExampleInTurn() {
 }
 
 // One streaming call is served at a time. All replicas refuse the same ones.
-func ExampleInTurnStream() {
+func ExampleWithReplicatedStreamInterceptor() {
 	busy := false
-	client, stop := serveParrot(replica.InTurnStream(func(
+	client, stop := serveEcho(replica.WithReplicatedStreamInterceptor(func(
 		srv any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, handler grpc.StreamHandler,
 	) error {
 		if busy {

@@ -36,8 +36,8 @@ func ExampleReplica_Promote() {
 	defer stop()
 	etcd := memory.NewStore()
 	start := func(text string, opts ...replica.Option) *replica.Replica {
-		r, err := replica.Join(ctx, "etcd:///greeter", replica.Stateless(), append(opts,
-			replica.Store(etcd.Client("greeter")), replica.Logger(slog.New(slog.DiscardHandler)))...)
+		r, err := replica.New(ctx, "etcd:///greeter", replica.Stateless(), append(opts,
+			replica.WithElection(etcd.Client("greeter")), replica.WithLogger(slog.New(slog.DiscardHandler)))...)
 		if err != nil {
 			log.Fatal(err)
 		}
@@ -49,11 +49,11 @@ func ExampleReplica_Promote() {
 		}
 		return r
 	}
-	start("hello", replica.Name("a"), replica.Version("1"))
-	b := start("welcome", replica.Name("b"), replica.Version("2"), replica.CompatibleWith("1"))
+	start("hello", replica.WithName("a"), replica.WithVersion("1"))
+	b := start("welcome", replica.WithName("b"), replica.WithVersion("2"), replica.WithCompatibleVersions("1"))
 
 	conn, err := grpc.NewClient("replicated:///greeter", append(interceptor.DialOptions(
-		transport.WithStore(etcd.Client("greeter"))), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+		transport.WithElection(etcd.Client("greeter"))), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 	if err != nil {
 		log.Fatal(err)
 	}

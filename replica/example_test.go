@@ -18,18 +18,18 @@ import (
 // A replica that answers probes on a port of their own, which needs no certificate, and a process
 // that waits until it is ready. (The election is in memory; with etcd, replica.Store goes, and the
 // target is etcd://127.0.0.1:2379/journal.)
-func ExampleHealth() {
+func ExampleWithHealthServer() {
 	ctx := context.Background()
 	statuses := health.NewServer()
-	state := &journal{}
-	r, err := replica.Join(ctx, "etcd:///journal", replica.State(state), replica.Health(statuses),
-		replica.Store(memory.NewStore().Client("journal")))
+	state := &recorder{}
+	r, err := replica.New(ctx, "etcd:///journal", replica.State(state), replica.WithHealthServer(statuses),
+		replica.WithElection(memory.NewStore().Client("journal")))
 	if err != nil {
 		fmt.Println(err)
 		return
 	}
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)
-	r.Registrar(s).RegisterService(&journalDesc, state) // generated: pb.RegisterJournalServer(r.Registrar(s), state)
+	r.Registrar(s).RegisterService(&recorderDesc, state) // generated: pb.RegisterJournalServer(r.Registrar(s), state)
 
 	probes := grpc.NewServer()
 	healthpb.RegisterHealthServer(probes, statuses)

@@ -11,4 +11,4 @@ func (r *Replica) Waiting() int {
 }
 
 // Build is which program the replica runs, for a test that has only one.
-func Build(b uint64) Option { return func(c *config) { c.Build = b } }
+func WithBuild(b uint64) Option { return func(c *config) { c.Build = b } }

@@ -23,10 +23,10 @@ import (
 )
 
 // valued is a front door with something to say to calls of one value only.
-func valued(value string, say grpc.UnaryServerInterceptor) grpc.UnaryServerInterceptor {
+func interceptValue(value string, intercept grpc.UnaryServerInterceptor) grpc.UnaryServerInterceptor {
 	return func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 		if p, ok := req.(*testpb.PingRequest); ok && p.Value == value {
-			return say(ctx, req, info, handler)
+			return intercept(ctx, req, info, handler)
 		}
 		return handler(ctx, req)
 	}
@@ -34,13 +34,13 @@ func valued(value string, say grpc.UnaryServerInterceptor) grpc.UnaryServerInter
 
 // TestInterceptorThatAnswersExecutesNothing: an interceptor after ours that answers by itself.
 // Nothing is executed, and a failover makes nothing of it.
-func TestInterceptorThatAnswersExecutesNothing(t *testing.T) {
+func TestShortCircuitedCallIsNotExecuted(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		answers := valued("known", func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
+		answers := interceptValue("known", func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
 			return &testpb.PingResponse{Value: "known", Counter: -1}, nil
 		})
-		c := group(t, nil, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(answers)))
+		c := newPingCluster(t, nil, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(answers)))
 		conn := c.Dial("client")
 		mustSend(t, conn, "first")
 		var trailer metadata.MD
@@ -51,7 +51,7 @@ func TestInterceptorThatAnswersExecutesNothing(t *testing.T) {
 		mustSend(t, conn, "second")
 		c.Kill(c.Primary())
 		mustSend(t, conn, "third")
-		once(t, agreed(t, c, c.Primary()), "first", "second", "third")
+		wantExecutedOnce(t, agreedTurns(t, c, c.Primary()), "first", "second", "third")
 		if resp, err := send(t.Context(), conn, "known"); err != nil || resp.GetCounter() != -1 {
 			t.Errorf("after the failover: got %v, %v", resp, err)
 		}
@@ -60,18 +60,18 @@ func TestInterceptorThatAnswersExecutesNothing(t *testing.T) {
 
 // TestAnswersWithoutOurHeaderAreNotBelieved: one that answers before ours. The client can't tell
 // what became of the call, and says so.
-func TestAnswersWithoutOurHeaderAreNotBelieved(t *testing.T) {
+func TestReplyWithoutProtocolHeaderIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		answers := valued("known", func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
+		answers := interceptValue("known", func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
 			return &testpb.PingResponse{Value: "known", Counter: -1}, nil
 		})
-		c := group(t, nil, understudytest.ServerOptions(grpc.UnaryInterceptor(answers)))
+		c := newPingCluster(t, nil, understudytest.ServerOptions(grpc.UnaryInterceptor(answers)))
 		conn := c.Dial("client")
 		_, err := send(t.Context(), conn, "known")
-		wants(t, "the call", err, codes.Internal, "without a valid header")
+		wantStatus(t, "the call", err, codes.Internal, "without a valid header")
 		mustSend(t, conn, "other")
-		once(t, agreed(t, c, 0, 1, 2), "other")
+		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "other")
 	})
 }
 
@@ -80,10 +80,10 @@ func TestAnswersWithoutOurHeaderAreNotBelieved(t *testing.T) {
 func TestInterceptorThatPanicsLeavesNoCallInFlight(t *testing.T) {
 	t.Parallel()
 	recovered := recovery.UnaryServerInterceptor(recovery.WithRecoveryHandlerContext(new(counter).recovered))
-	early := valued("bad", func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
+	early := interceptValue("bad", func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
 		panic("early")
 	})
-	late := valued("bad",
+	late := interceptValue("bad",
 		func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 			_, _ = handler(ctx, req)
 			panic("late")
@@ -100,9 +100,9 @@ func TestInterceptorThatPanicsLeavesNoCallInFlight(t *testing.T) {
 			grpc.ChainUnaryInterceptor(late)}, true},
 		"late, recovery after": {[]grpc.ServerOption{grpc.ChainUnaryInterceptor(recovered, late)},
 			true},
-		"early, all before ours": {[]grpc.ServerOption{grpc.UnaryInterceptor(chained(recovered, early))},
+		"early, all before ours": {[]grpc.ServerOption{grpc.UnaryInterceptor(chainTwo(recovered, early))},
 			false},
-		"late, all before ours": {[]grpc.ServerOption{grpc.UnaryInterceptor(chained(recovered, late))},
+		"late, all before ours": {[]grpc.ServerOption{grpc.UnaryInterceptor(chainTwo(recovered, late))},
 			true},
 		"late, recovery both before and after": {[]grpc.ServerOption{grpc.UnaryInterceptor(recovered),
 			grpc.ChainUnaryInterceptor(recovered, late)}, true},
@@ -110,24 +110,24 @@ func TestInterceptorThatPanicsLeavesNoCallInFlight(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				c := group(t, nil, understudytest.ServerOptions(tt.options...))
+				c := newPingCluster(t, nil, understudytest.ServerOptions(tt.options...))
 				conn := c.Dial("client")
 				values := []string{"first"}
 				mustSend(t, conn, "first")
-				began := time.Now()
+				start := time.Now()
 				_, err := send(t.Context(), conn, "bad")
-				wants(t, "the call", err, codes.Internal, "recovered")
-				if took := time.Since(began); took > time.Second {
+				wantStatus(t, "the call", err, codes.Internal, "recovered")
+				if took := time.Since(start); took > time.Second {
 					t.Errorf("the error took %v", took)
 				}
 				if tt.executed {
 					values = append(values, "bad")
 				}
 				mustSend(t, conn, "second")
-				once(t, agreed(t, c, 0, 1, 2), append(values, "second")...)
+				wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), append(values, "second")...)
 				c.Kill(c.Primary())
 				mustSend(t, conn, "third")
-				once(t, agreed(t, c, c.Primary()), append(values, "second", "third")...)
+				wantExecutedOnce(t, agreedTurns(t, c, c.Primary()), append(values, "second", "third")...)
 			})
 		})
 	}
@@ -135,7 +135,7 @@ func TestInterceptorThatPanicsLeavesNoCallInFlight(t *testing.T) {
 
 // TestInterceptorThatDoesNotWaitLosesNoReply: an interceptor that answers while the call has its
 // turn, or before it has: then it never has.
-func TestInterceptorThatDoesNotWaitLosesNoReply(t *testing.T) {
+func TestInterceptorReturningEarlyLosesNoReply(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
 		before   time.Duration // the turn
@@ -147,7 +147,7 @@ func TestInterceptorThatDoesNotWaitLosesNoReply(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				impatient := valued("slow",
+				impatient := interceptValue("slow",
 					func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any,
 						error) {
 						go func() {
@@ -163,7 +163,7 @@ func TestInterceptorThatDoesNotWaitLosesNoReply(t *testing.T) {
 					}
 					return nil
 				}
-				c := group(t, slow, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(impatient)))
+				c := newPingCluster(t, slow, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(impatient)))
 				conn := c.Dial("client")
 				values := []string{"first"}
 				mustSend(t, conn, "first")
@@ -174,11 +174,11 @@ func TestInterceptorThatDoesNotWaitLosesNoReply(t *testing.T) {
 						t.Errorf("executed, and told: %v, %v", resp, err)
 					}
 				} else {
-					wants(t, "the call", err, codes.Unavailable, "too slow")
+					wantStatus(t, "the call", err, codes.Unavailable, "too slow")
 				}
 				time.Sleep(5 * time.Second) // fake: a turn that comes late would have come
 				mustSend(t, conn, "second")
-				once(t, agreed(t, c, 0, 1, 2), append(values, "second")...)
+				wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), append(values, "second")...)
 			})
 		})
 	}
@@ -186,14 +186,14 @@ func TestInterceptorThatDoesNotWaitLosesNoReply(t *testing.T) {
 
 // TestPanicBeforeTheTurnIsIssuedAgain: a panic that somebody before ours tells as Unavailable.
 // The client issues the call again, under the same seqNum, and it has its turn.
-func TestPanicBeforeTheTurnIsIssuedAgain(t *testing.T) {
+func TestCallIsRetriedAfterInterceptorPanic(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		recovered := recovery.UnaryServerInterceptor(recovery.WithRecoveryHandler(func(p any) error {
 			return status.Errorf(codes.Unavailable, "%v", p)
 		}))
 		a, panicked := new(arrivals), false
-		once1 := valued("bad",
+		once1 := interceptValue("bad",
 			func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 				if !panicked {
 					panicked = true
@@ -201,18 +201,18 @@ func TestPanicBeforeTheTurnIsIssuedAgain(t *testing.T) {
 				}
 				return handler(ctx, req)
 			})
-		c := group(t, nil, understudytest.ServerOptions(grpc.UnaryInterceptor(chained(a.note, recovered)),
+		c := newPingCluster(t, nil, understudytest.ServerOptions(grpc.UnaryInterceptor(chainTwo(a.record, recovered)),
 			grpc.ChainUnaryInterceptor(once1)))
 		mustSend(t, c.Dial("client"), "bad")
-		if times, q := a.of("bad"); times != 2 || q != 1 {
+		if times, q := a.count("bad"); times != 2 || q != 1 {
 			t.Errorf("it arrived %d times, under %d seqNums", times, q)
 		}
-		once(t, agreed(t, c, 0, 1, 2), "bad")
+		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "bad")
 	})
 }
 
 // chained makes one interceptor of two.
-func chained(outer, inner grpc.UnaryServerInterceptor) grpc.UnaryServerInterceptor {
+func chainTwo(outer, inner grpc.UnaryServerInterceptor) grpc.UnaryServerInterceptor {
 	return func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 		return outer(ctx, req, info, func(ctx context.Context, req any) (any, error) {
 			return inner(ctx, req, info, handler)
@@ -222,30 +222,30 @@ func chained(outer, inner grpc.UnaryServerInterceptor) grpc.UnaryServerIntercept
 
 // TestCallsWithoutATokenAreExecutedNowhere: calls without the right token are refused, and
 // executed nowhere; the session's stream isn't the chain's business.
-func TestCallsWithoutATokenAreExecutedNowhere(t *testing.T) {
+func TestUnauthenticatedCallsAreNotExecuted(t *testing.T) {
 	t.Parallel()
-	for place, where := range places {
+	for pos, where := range positions {
 		t.Run(where, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				c := group(t, nil, understudytest.ServerOptions(serverSide(new(counter))["auth"][place],
+				c := newPingCluster(t, nil, understudytest.ServerOptions(serverSide(new(counter))["auth"][pos],
 					grpc.ChainStreamInterceptor(auth.StreamServerInterceptor(checkToken))))
 				good, bad, none := c.Dial("good", grpc.WithPerRPCCredentials(token("good"))),
 					c.Dial("bad", grpc.WithPerRPCCredentials(token("bad"))), c.Dial("none")
 				mustSend(t, good, "first")
 				for range 3 {
 					_, err := send(t.Context(), bad, "bad")
-					wants(t, "the call", err, codes.Unauthenticated, "a bad token")
+					wantStatus(t, "the call", err, codes.Unauthenticated, "a bad token")
 					_, err = send(t.Context(), none, "none")
-					wants(t, "the call", err, codes.Unauthenticated, "with bearer")
+					wantStatus(t, "the call", err, codes.Unauthenticated, "with bearer")
 				}
 				mustSend(t, good, "second")
-				once(t, agreed(t, c, 0, 1, 2), "first", "second")
+				wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first", "second")
 				c.Kill(c.Primary())
 				_, err := send(t.Context(), bad, "bad")
-				wants(t, "the call", err, codes.Unauthenticated, "a bad token")
+				wantStatus(t, "the call", err, codes.Unauthenticated, "a bad token")
 				mustSend(t, good, "third")
-				once(t, agreed(t, c, c.Primary()), "first", "second", "third")
+				wantExecutedOnce(t, agreedTurns(t, c, c.Primary()), "first", "second", "third")
 			})
 		})
 	}
@@ -253,30 +253,30 @@ func TestCallsWithoutATokenAreExecutedNowhere(t *testing.T) {
 
 // TestAuthBeforeOursOnStreams: an auth interceptor for streams that is listed before ours sees the
 // session's stream. With a token there all is well; without one the caller is told at once.
-func TestAuthBeforeOursOnStreams(t *testing.T) {
+func TestOuterAuthInterceptorSeesSessionStream(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := group(
+		c := newPingCluster(
 			t, nil, understudytest.ServerOptions(grpc.StreamInterceptor(auth.StreamServerInterceptor(checkToken))),
 		)
 		mustSend(t, c.Dial("good", grpc.WithPerRPCCredentials(token("good"))), "first")
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 		defer cancel()
 		_, err := send(ctx, c.Dial("none"), "none")
-		wants(t, "the call", err, codes.Unauthenticated, "nothing was sent",
+		wantStatus(t, "the call", err, codes.Unauthenticated, "nothing was sent",
 			"every replica refuses this client", "with bearer")
 		if ctx.Err() != nil {
 			t.Error("the call waited for its deadline")
 		}
-		once(t, agreed(t, c, 0, 1, 2), "first")
+		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first")
 	})
 }
 
 // TestAuthenticateSessionRefusesStreams: the hook for the session's stream.
-func TestAuthenticateSessionRefusesStreams(t *testing.T) {
+func TestSessionAuthRejectsBadToken(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := group(t, nil, understudytest.ReplicaOptions(replica.AuthenticateSession(func(ctx context.Context) error {
+		c := newPingCluster(t, nil, understudytest.ReplicaOptions(replica.WithSessionAuth(func(ctx context.Context) error {
 			_, err := checkToken(ctx)
 			return err
 		})))
@@ -284,16 +284,16 @@ func TestAuthenticateSessionRefusesStreams(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 		defer cancel()
 		_, err := send(ctx, c.Dial("bad", grpc.WithPerRPCCredentials(token("bad"))), "bad")
-		wants(t, "the call", err, codes.Unauthenticated, "nothing was sent", "a bad token")
+		wantStatus(t, "the call", err, codes.Unauthenticated, "nothing was sent", "a bad token")
 		if ctx.Err() != nil {
 			t.Error("the call waited for its deadline")
 		}
-		once(t, agreed(t, c, 0, 1, 2), "first")
+		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first")
 	})
 }
 
 // TestServerOptionsMayStandAnywhere: grpc.NewServer with ours first, last, and between.
-func TestServerOptionsMayStandAnywhere(t *testing.T) {
+func TestServerOptionsWorkInAnyPosition(t *testing.T) {
 	t.Parallel()
 	guard := []grpc.ServerOption{grpc.ChainUnaryInterceptor(auth.UnaryServerInterceptor(checkToken)),
 		grpc.ChainStreamInterceptor(auth.StreamServerInterceptor(checkToken))}
@@ -301,11 +301,11 @@ func TestServerOptionsMayStandAnywhere(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				l := newLab(t)
+				l := newServerEnv(t)
 				var states []*ping
 				for n := range 3 {
 					p := &ping{}
-					r, lis := l.join(fmt.Sprint("replica", n), p)
+					r, lis := l.newReplica(fmt.Sprint("replica", n), p)
 					ours := interceptor.ServerOptions(r)
 					options := [][]grpc.ServerOption{append(ours, guard...),
 						append(append([]grpc.ServerOption(nil), guard...),
@@ -318,10 +318,10 @@ func TestServerOptionsMayStandAnywhere(t *testing.T) {
 				good := l.dial("good", grpc.WithPerRPCCredentials(token("good")))
 				mustSend(t, good, "x")
 				_, err := send(t.Context(), l.dial("bad", grpc.WithPerRPCCredentials(sessionOnly{token("good")})), "y")
-				wants(t, "the call", err, codes.Unauthenticated, "with bearer")
+				wantStatus(t, "the call", err, codes.Unauthenticated, "with bearer")
 				time.Sleep(time.Second) // fake: until the backups have executed
 				for _, p := range states {
-					once(t, p.took(), "x")
+					wantExecutedOnce(t, p.history(), "x")
 				}
 			})
 		})
@@ -341,23 +341,23 @@ func (k sessionOnly) GetRequestMetadata(ctx context.Context, uri ...string) (map
 
 // TestInterceptorsAfterOursSeeACallOnce: an interceptor before ours sees every copy of a call,
 // one after it the call once.
-func TestInterceptorsAfterOursSeeACallOnce(t *testing.T) {
+func TestInnerInterceptorSeesRetriedCallOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		before, after := new(arrivals), new(arrivals)
-		l := &loss{value: "x"}
-		l.c = group(t, l.within,
-			understudytest.ServerOptions(grpc.UnaryInterceptor(before.note), grpc.ChainUnaryInterceptor(after.note)))
+		l := &replyLoss{value: "x"}
+		l.c = newPingCluster(t, l.hook,
+			understudytest.ServerOptions(grpc.UnaryInterceptor(before.record), grpc.ChainUnaryInterceptor(after.record)))
 		c := l.c
 		conn := c.Dial("client")
 		mustSend(t, conn, "first")
 		mustSend(t, conn, "x")
-		if times, q := before.of("x"); times != 2 || q != 1 {
+		if times, q := before.count("x"); times != 2 || q != 1 {
 			t.Errorf("before ours it was seen %d times under %d seqNums, want 2 under 1", times, q)
 		}
-		if times, _ := after.of("x"); times != 1 {
+		if times, _ := after.count("x"); times != 1 {
 			t.Errorf("after ours it was seen %d times, want once", times)
 		}
-		once(t, agreed(t, c, 0, 1, 2), "first", "x")
+		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first", "x")
 	})
 }

@@ -25,15 +25,15 @@ import (
 
 // TestHandlerThatExitsIsTheSameErrorEverywhere: a handler that ends its goroutine, as testing's
 // FailNow does, is the same error from each replica, at once, and holds nobody up.
-func TestHandlerThatExitsIsTheSameErrorEverywhere(t *testing.T) {
+func TestHandlerGoexitGivesSameErrorOnAllReplicas(t *testing.T) {
 	t.Parallel()
 	for _, level := range []understudy.Level{understudy.Reflected, understudy.Stable} {
 		t.Run(level.String(), func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				l := &loss{value: "lost", kill: true}
-				l.c = group(t, func(ctx context.Context, value string) error {
-					_ = l.within(ctx, value)
+				l := &replyLoss{value: "lost", kill: true}
+				l.c = newPingCluster(t, func(ctx context.Context, value string) error {
+					_ = l.hook(ctx, value)
 					if value != "first" && value != "innocent" {
 						runtime.Goexit()
 					}
@@ -42,30 +42,30 @@ func TestHandlerThatExitsIsTheSameErrorEverywhere(t *testing.T) {
 				c := l.c
 				conn, other := c.Dial("client"), c.Dial("other")
 				mustSend(t, other, "first")
-				began := time.Now()
+				start := time.Now()
 				_, bad := send(t.Context(), conn, "bad")
-				wants(t, "the bad one", bad, codes.Internal, "Ping has ended its goroutine")
-				if took := time.Since(began); took > time.Second {
+				wantStatus(t, "the bad one", bad, codes.Internal, "Ping has ended its goroutine")
+				if took := time.Since(start); took > time.Second {
 					t.Errorf("its caller was told after %v", took)
 				}
 				mustSend(t, other, "innocent")
-				once(t, agreed(t, c, 0, 1, 2), "first", "bad", "innocent")
+				wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first", "bad", "innocent")
 				_, lost := send(t.Context(), conn, "lost") // from a backup's reply log, or its execution
 				l.dead.Wait()
 				if lost == nil || bad.Error() != lost.Error() {
 					t.Errorf("the first primary said %q, the second one %q", bad, lost)
 				}
-				once(t, agreed(t, c, 1, 2), "first", "bad", "innocent", "lost")
+				wantExecutedOnce(t, agreedTurns(t, c, 1, 2), "first", "bad", "innocent", "lost")
 			})
 		})
 	}
 }
 
 // TestABackupExecutesOnThroughHandlersThatExit: those of one batch that a backup executes.
-func TestABackupExecutesOnThroughHandlersThatExit(t *testing.T) {
+func TestBackupContinuesBatchAfterHandlerGoexit(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := group(t, func(_ context.Context, value string) error {
+		c := newPingCluster(t, func(_ context.Context, value string) error {
 			if strings.HasSuffix(value, "0") || strings.HasSuffix(value, "1") {
 				runtime.Goexit()
 			}
@@ -84,19 +84,19 @@ func TestABackupExecutesOnThroughHandlersThatExit(t *testing.T) {
 			})
 		}
 		calls.Wait()
-		once(t, agreed(t, c, 0, 1, 2), values...)
+		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), values...)
 	})
 }
 
 // TestInterceptorThatExitsIsAnError: an interceptor of the server's ends the RPC's goroutine.
 // Before the turn the call isn't executed, after it the handler's reply is the one.
-func TestInterceptorThatExitsIsAnError(t *testing.T) {
+func TestServerInterceptorGoexit(t *testing.T) {
 	t.Parallel()
-	early := valued("bad", func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
+	early := interceptValue("bad", func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
 		runtime.Goexit()
 		return nil, nil
 	})
-	late := valued("bad",
+	late := interceptValue("bad",
 		func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 			_, _ = handler(ctx, req)
 			runtime.Goexit()
@@ -109,7 +109,7 @@ func TestInterceptorThatExitsIsAnError(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				c := group(t, nil, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(tt.exits)))
+				c := newPingCluster(t, nil, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(tt.exits)))
 				conn := c.Dial("client")
 				resp, err := send(t.Context(), conn, "bad")
 				values := []string{"good"}
@@ -119,10 +119,10 @@ func TestInterceptorThatExitsIsAnError(t *testing.T) {
 						t.Errorf("executed, and told: %v, %v", resp, err)
 					}
 				} else {
-					wants(t, "the call", err, codes.Internal, "has ended its goroutine")
+					wantStatus(t, "the call", err, codes.Internal, "has ended its goroutine")
 				}
 				mustSend(t, conn, "good")
-				once(t, agreed(t, c, 0, 1, 2), values...)
+				wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), values...)
 			})
 		})
 	}
@@ -132,29 +132,29 @@ func TestInterceptorThatExitsIsAnError(t *testing.T) {
 func TestPanicIsLoggedWithItsStack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		logged := &lines{}
-		c := group(t, func(_ context.Context, value string) error {
+		logged := &logBuffer{}
+		c := newPingCluster(t, func(_ context.Context, value string) error {
 			if value == "bad" {
-				thePanic()
+				panicInHandler()
 			}
 			return nil
 		}, understudytest.Logger(slog.New(slog.NewTextHandler(logged, nil))))
 		_, err := send(t.Context(), c.Dial("client"), "bad")
-		wants(t, "the call", err, codes.Internal, "Ping panicked")
+		wantStatus(t, "the call", err, codes.Internal, "Ping panicked")
 		synctest.Wait()
-		for _, words := range []string{"Ping", "no such thing", "thePanic", "handlers_test.go"} {
-			if !logged.have(words) {
-				t.Errorf("the log doesn't mention %q", words)
+		for _, substr := range []string{"Ping", "no such thing", "thePanic", "handlers_test.go"} {
+			if !logged.contains(substr) {
+				t.Errorf("the log doesn't mention %q", substr)
 			}
 		}
 	})
 }
 
-func thePanic() { panic("no such thing") }
+func panicInHandler() { panic("no such thing") }
 
 // TestANilReplyIsAnEmptyMessage: a handler that returns neither a reply nor an error has said
 // what gRPC sends then, an empty message.
-func TestANilReplyIsAnEmptyMessage(t *testing.T) {
+func TestNilReplyIsSentAsEmptyMessage(t *testing.T) {
 	t.Parallel()
 	for name, reply := range map[string]any{"typed": (*wrapperspb.StringValue)(nil), "untyped": nil} {
 		t.Run(name, func(t *testing.T) {
@@ -177,7 +177,7 @@ func TestANilReplyIsAnEmptyMessage(t *testing.T) {
 				}}}
 				c := understudytest.New(t, 2, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 					s.RegisterService(&desc, nil)
-					return nothing{}
+					return noState{}
 				})
 				conn := c.Dial("client")
 				for range 2 {
@@ -196,19 +196,19 @@ func TestANilReplyIsAnEmptyMessage(t *testing.T) {
 }
 
 // nothing is a service's state that has nothing.
-type nothing struct{}
+type noState struct{}
 
-func (nothing) Snapshot() (func(io.Writer) error, error) {
+func (noState) Snapshot() (func(io.Writer) error, error) {
 	return func(io.Writer) error { return nil }, nil
 }
-func (nothing) Restore(io.Reader) error { return nil }
+func (noState) Restore(io.Reader) error { return nil }
 
 // TestAuthenticateSessionThatPanicsRefuses: a hook that panics, or ends its goroutine, refuses,
 // and the process lives; one that blocks holds up nobody else.
-func TestAuthenticateSessionThatPanicsRefuses(t *testing.T) {
+func TestSessionAuthPanicRejectsSession(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := group(t, nil, understudytest.ReplicaOptions(replica.AuthenticateSession(func(ctx context.Context) error {
+		c := newPingCluster(t, nil, understudytest.ReplicaOptions(replica.WithSessionAuth(func(ctx context.Context) error {
 			_, err := checkToken(ctx)
 			switch {
 			case err == nil:
@@ -225,18 +225,18 @@ func TestAuthenticateSessionThatPanicsRefuses(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 			_, err := send(ctx, conn, "bad")
 			cancel()
-			wants(t, "the call", err, codes.DeadlineExceeded, "nothing was sent", "AuthenticateSession has panicked")
+			wantStatus(t, "the call", err, codes.DeadlineExceeded, "nothing was sent", "AuthenticateSession has panicked")
 			if strings.Contains(err.Error(), "secret") {
 				t.Errorf("the caller is told what was panicked with: %v", err)
 			}
 		}
-		once(t, agreed(t, c, 0, 1, 2), "first")
+		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first")
 	})
 }
 
 // TestOnFailoverThatPanicsHarmsNobody: a hook that blocks, or panics, holds up neither calls nor
 // the replica's end.
-func TestOnFailoverThatPanicsHarmsNobody(t *testing.T) {
+func TestFailoverHookMayBlockOrPanic(t *testing.T) {
 	t.Parallel()
 	for name, hook := range map[string]func(chan struct{}){
 		"blocks": func(over chan struct{}) { <-over },
@@ -248,14 +248,14 @@ func TestOnFailoverThatPanicsHarmsNobody(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				over := make(chan struct{})
 				t.Cleanup(func() { close(over) }) // after the cluster's, which stops the replicas
-				c := group(t, nil, understudytest.ReplicaOptions(replica.OnFailover(func(replica.Failover) {
+				c := newPingCluster(t, nil, understudytest.ReplicaOptions(replica.WithFailoverHook(func(replica.Failover) {
 					hook(over)
 				})))
 				conn := c.Dial("client")
 				mustSend(t, conn, "first")
 				c.Kill(c.Primary())
 				mustSend(t, conn, "second")
-				once(t, agreed(t, c, c.Primary()), "first", "second")
+				wantExecutedOnce(t, agreedTurns(t, c, c.Primary()), "first", "second")
 			})
 		})
 	}

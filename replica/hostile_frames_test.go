@@ -17,14 +17,14 @@ import (
 
 // withholds makes a call of the hostile client, whose frames no backup gets, while it goes on to
 // send an old one.
-func (s *siege) withholds(seqNum uint64, streams []stream) {
-	s.t.Helper()
-	ctx, stop := context.WithCancel(s.t.Context())
+func (env *hostileEnv) writeWithholdingFrames(seqNum uint64, streams []stream) {
+	env.t.Helper()
+	ctx, stop := context.WithCancel(env.t.Context())
 	var junk sync.WaitGroup
 	for _, st := range streams {
 		junk.Go(func() {
 			for ctx.Err() == nil {
-				_ = st.Send(&pb.AttachRequest{Frames: []*pb.Frame{{Group: s.group, Session: s.session, SeqNum: 1 << 40,
+				_ = st.Send(&pb.AttachRequest{Frames: []*pb.Frame{{Group: env.group, Session: env.session, SeqNum: 1 << 40,
 					Outstanding: 1 << 40, Method: write, Message: []byte("x")}}})
 				time.Sleep(5 * time.Millisecond)
 			}
@@ -32,18 +32,18 @@ func (s *siege) withholds(seqNum uint64, streams []stream) {
 	}
 	defer junk.Wait()
 	defer stop()
-	s.writes(seqNum, fmt.Sprint("withheld ", seqNum))
+	env.mustWrite(seqNum, fmt.Sprint("withheld ", seqNum))
 }
 
 // attacks opens the hostile client's streams to the backups, which hear it.
-func (s *siege) attacks() (streams []stream) {
-	s.t.Helper()
+func (env *hostileEnv) attachToBackups() (streams []stream) {
+	env.t.Helper()
 	for i := 1; i < 3; i++ {
-		st := s.mine(i)
-		say(s.t, st, &pb.AttachRequest{AcknowledgedEpoch: s.epoch})
+		st := env.attachOwn(i)
+		sendAttach(env.t, st, &pb.AttachRequest{AcknowledgedEpoch: env.epoch})
 		streams = append(streams, st)
 	}
-	for s.c.Replica(0).Status().Detached > 0 {
+	for env.c.Replica(0).Status().Detached > 0 {
 		time.Sleep(time.Millisecond)
 	}
 	return streams
@@ -51,22 +51,22 @@ func (s *siege) attacks() (streams []stream) {
 
 // A client that withholds its frames from the backups, and sends others, makes nobody else's calls
 // at Stable wait but for a few times.
-func TestWithheldFramesHoldUpNobody(t *testing.T) {
+func TestWithheldFramesRarelyDelayOtherClients(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiege(t, understudytest.Level(understudy.Stable))
-		streams := s.attacks()
+		s := newHostileEnv(t, understudytest.Level(understudy.Stable))
+		streams := s.attachToBackups()
 		slow := 0
 		for q := range uint64(20) {
 			var hostile sync.WaitGroup
-			hostile.Go(func() { s.withholds(q+1, streams) })
+			hostile.Go(func() { s.writeWithholdingFrames(q+1, streams) })
 			time.Sleep(time.Millisecond) // it is ordered
-			began := time.Now()
+			start := time.Now()
 			if err := s.good.Invoke(t.Context(), write, wrapperspb.String("good"),
 				new(wrapperspb.Int64Value)); err != nil {
 				t.Fatal(err)
 			}
-			if took := time.Since(began); took > 5*time.Millisecond {
+			if took := time.Since(start); took > 5*time.Millisecond {
 				slow++
 				if took > 50*time.Millisecond {
 					t.Errorf("a good call took %v", took)
@@ -82,16 +82,16 @@ func TestWithheldFramesHoldUpNobody(t *testing.T) {
 }
 
 // Nor does it make anybody lose a reply in a crash of the primary.
-func TestWithheldFramesLoseNothing(t *testing.T) {
+func TestWithheldFramesCauseNoDataLoss(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiege(t)
-		streams := s.attacks()
+		s := newHostileEnv(t)
+		streams := s.attachToBackups()
 		for q := range uint64(3) {
-			s.withholds(q+1, streams)
+			s.writeWithholdingFrames(q+1, streams)
 			time.Sleep(200 * time.Millisecond) // it is announced, and fetched
 		}
-		s.withholds(4, streams)
+		s.writeWithholdingFrames(4, streams)
 		n := new(wrapperspb.Int64Value)
 		if err := s.good.Invoke(t.Context(), write, wrapperspb.String("good"), n); err != nil {
 			t.Fatal(err)
@@ -99,6 +99,6 @@ func TestWithheldFramesLoseNothing(t *testing.T) {
 		s.wrote = append(s.wrote, "good")
 		time.Sleep(time.Millisecond)
 		s.c.Kill(0)
-		s.servesOn(1, 2)
+		s.checkServingOn(1, 2)
 	})
 }

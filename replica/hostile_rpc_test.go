@@ -20,10 +20,10 @@ import (
 
 // TestHostileHeadersAreRefused: headers that can't be, to the primary and to a backup. Each is
 // refused with what is wrong, nothing is executed, nobody is deposed.
-func TestHostileHeadersAreRefused(t *testing.T) {
+func TestInvalidHeadersAreRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiege(t)
+		s := newHostileEnv(t)
 		good, err := marshalHeader(s.header(1))
 		if err != nil {
 			t.Fatal(err)
@@ -45,8 +45,8 @@ func TestHostileHeadersAreRefused(t *testing.T) {
 			name    string
 			headers []string
 			code    codes.Code
-			words   string
-			refusal pb.Refusal
+			substr  string
+			refusal pb.RejectReason
 		}
 		malformed := []hostile{
 			{"garbage", []string{"\xff\xff\xff"}, codes.InvalidArgument, "the header is malformed", 0},
@@ -90,7 +90,7 @@ func TestHostileHeadersAreRefused(t *testing.T) {
 			malformed = append(malformed,
 				hostile{fmt.Sprint("truncated at ", n), []string{good[:n]}, codes.InvalidArgument, "understudy: ", 0})
 		}
-		const notPrimary, unknown = pb.Refusal_REFUSAL_NOT_PRIMARY, pb.Refusal_REFUSAL_UNKNOWN_SESSION
+		const notPrimary, unknown = pb.RejectReason_REJECT_REASON_NOT_PRIMARY, pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION
 		atPrimary := []hostile{
 			{"no epoch", []string{marshal(func(h *pb.Header) {
 				h.DestEpoch = 0
@@ -130,40 +130,40 @@ func TestHostileHeadersAreRefused(t *testing.T) {
 		for i, tests := range [][]hostile{append(malformed, atPrimary...), malformed, malformed} {
 			for _, tt := range tests {
 				what := fmt.Sprintf("replica %d, %s", i, tt.name)
-				h, err := s.raw(i, payload, tt.headers...)
-				wants(t, what, err, tt.code, tt.words, "understudy: ")
-				if h.GetRefusal() != tt.refusal || h.GetOrderNum() != 0 {
+				h, err := s.callRaw(i, payload, tt.headers...)
+				wantStatus(t, what, err, tt.code, tt.substr, "understudy: ")
+				if h.GetRejectReason() != tt.refusal || h.GetOrderNum() != 0 {
 					t.Errorf("%s: the reply's header is %v, want refusal %v", what, h, tt.refusal)
 				}
 			}
-			s.serves()
+			s.checkServing()
 		}
-		h, err := s.raw(1, payload, good)
-		wants(t, "a good header at a backup", err, codes.Unavailable, "isn't the primary")
-		if h.GetRefusal() != notPrimary || h.GetSourceEpoch() != s.epoch {
+		h, err := s.callRaw(1, payload, good)
+		wantStatus(t, "a good header at a backup", err, codes.Unavailable, "isn't the primary")
+		if h.GetRejectReason() != notPrimary || h.GetSourceEpoch() != s.epoch {
 			t.Errorf("a backup's header is %v", h)
 		}
-		h, err = s.raw(0, []byte{0xff}, good)
-		wants(t, "no request", err, codes.Internal, "can't be unmarshalled")
+		h, err = s.callRaw(0, []byte{0xff}, good)
+		wantStatus(t, "no request", err, codes.Internal, "can't be unmarshalled")
 		if h != nil {
 			t.Errorf("bytes that are no request have the header %v", h)
 		}
-		if st := s.c.Replica(0).Status(); st.Role != replica.Leading || st.Epoch != s.epoch {
+		if st := s.c.Replica(0).Status(); st.Role != replica.RolePrimary || st.Epoch != s.epoch {
 			t.Errorf("the primary is now %+v", st)
 		}
-		s.serves()
-		s.writes(1, "mine") // after all that it is still the session's first
-		s.serves()
+		s.checkServing()
+		s.mustWrite(1, "mine") // after all that it is still the session's first
+		s.checkServing()
 	})
 }
 
 // TestHostileNumbersHarmNobodyElse: numbers that are within the rules and far from what a client
 // does. The session may ruin itself, nobody else.
-func TestHostileNumbersHarmNobodyElse(t *testing.T) {
+func TestExtremeHeaderValuesDoNotAffectOtherClients(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiege(t)
-		s.writes(1, "first")
+		s := newHostileEnv(t)
+		s.mustWrite(1, "first")
 		h := s.header(2)
 		h.HeldUpTo = math.MaxUint64 // all announcements there will ever be
 		if h, err := s.call(0, h, "holds all"); err != nil || len(h.GetSourceOrderInfo()) > 0 {
@@ -180,28 +180,28 @@ func TestHostileNumbersHarmNobodyElse(t *testing.T) {
 			t.Error(err)
 		}
 		s.wrote = append(s.wrote, "reflects all")
-		s.serves()
+		s.checkServing()
 		h = s.header(1 << 40)
 		h.Outstanding = 1 << 39
 		if _, err := s.call(0, h, "leaps"); err != nil {
 			t.Error(err)
 		}
 		s.wrote = append(s.wrote, "leaps")
-		s.serves()
+		s.checkServing()
 		h = s.header(4)
 		reply, err := s.call(0, h, "too late")
-		wants(t, "too late", err, codes.FailedPrecondition, "low-water mark")
-		if reply.GetRefusal() != pb.Refusal_REFUSAL_ANSWERED {
+		wantStatus(t, "too late", err, codes.FailedPrecondition, "low-water mark")
+		if reply.GetRejectReason() != pb.RejectReason_REJECT_REASON_ANSWERED {
 			t.Errorf("got %v", reply)
 		}
-		s.writes(math.MaxUint64, "the last there is")
-		s.serves()
+		s.mustWrite(math.MaxUint64, "the last there is")
+		s.checkServing()
 		s.c.Kill(0)
 		n := len(s.wrote)
 		s.c.AwaitInSync(2)
 		s.c.Start(0)
 		s.c.AwaitInSync(3)
-		s.serves()
+		s.checkServing()
 		if len(s.wrote) != n+1 {
 			t.Error("a write was forgotten")
 		}
@@ -210,11 +210,11 @@ func TestHostileNumbersHarmNobodyElse(t *testing.T) {
 
 // TestReplayedRequestsHaveTheirReplyAgain: a request that is sent again has its reply again,
 // whatever bytes it comes with now, and is executed once.
-func TestReplayedRequestsHaveTheirReplyAgain(t *testing.T) {
+func TestDuplicateRequestGetsOriginalReply(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiege(t)
-		first := s.writes(1, "once")
+		s := newHostileEnv(t)
+		first := s.mustWrite(1, "once")
 		for _, v := range []string{"once", "something else", strings.Repeat("long", 1000)} {
 			h, err := s.call(0, s.header(1), v)
 			if err != nil || h.GetOrderNum() != first.GetOrderNum() {
@@ -224,22 +224,22 @@ func TestReplayedRequestsHaveTheirReplyAgain(t *testing.T) {
 		if d := s.c.Replica(0).Status().Duplicates; d != 3 {
 			t.Errorf("%d duplicates were counted, want 3", d)
 		}
-		s.serves()
+		s.checkServing()
 	})
 }
 
 // TestRequestTooLargeToBeSent: a server that takes requests of any size orders none that replicas
 // can't send each other: it would never be stable.
-func TestRequestTooLargeToBeSent(t *testing.T) {
+func TestRequestTooLargeToReplicateIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiege(t, understudytest.ServerOptions(grpc.MaxRecvMsgSize(math.MaxInt32)))
+		s := newHostileEnv(t, understudytest.ServerOptions(grpc.MaxRecvMsgSize(math.MaxInt32)))
 		h, err := s.call(0, s.header(1), strings.Repeat("x", wire.MaxMessage))
-		wants(t, "the request", err, codes.ResourceExhausted, "the request has", "at most 67108864 are taken")
+		wantStatus(t, "the request", err, codes.ResourceExhausted, "the request has", "at most 67108864 are taken")
 		if h.GetSourceEpoch() != s.epoch || h.GetOrderNum() != 0 {
 			t.Errorf("the reply's header is %v", h)
 		}
-		s.serves()
+		s.checkServing()
 		s.c.AwaitExecuted()
 	})
 }

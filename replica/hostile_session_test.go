@@ -21,12 +21,12 @@ const read = "/test.Reader/Read"
 
 // readerDesc has a method that is read-only, as its descriptor says, of the same journal.
 var readerDesc = testservice.Describe("test.Reader", testservice.Unary("Read",
-	func(j *journal, _ context.Context, _ *wrapperspb.StringValue) (*wrapperspb.Int64Value, error) {
+	func(j *recorder, _ context.Context, _ *wrapperspb.StringValue) (*wrapperspb.Int64Value, error) {
 		return wrapperspb.Int64(int64(len(j.read()))), nil
 	}).ReadOnly())
 
 func registerReader(s grpc.ServiceRegistrar) replica.Snapshotter {
-	j := registerJournal(s)
+	j := registerRecorder(s)
 	s.RegisterService(&readerDesc, j)
 	return j
 }
@@ -34,12 +34,12 @@ func registerReader(s grpc.ServiceRegistrar) replica.Snapshotter {
 // TestRequestsWithoutTheTokenAreRefused: RPCs in the session of another, whose number is easily
 // guessed, without its token. Nothing of them is executed, answered or believed, and the session
 // goes on as if they had never been.
-func TestRequestsWithoutTheTokenAreRefused(t *testing.T) {
+func TestRequestWithWrongSessionTokenIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiegeService(t, registerReader)
+		s := newHostileEnvWith(t, registerReader)
 		for i := 1; i < 3; i++ {
-			say(t, s.mine(i), &pb.AttachRequest{AcknowledgedEpoch: s.epoch})
+			sendAttach(t, s.attachOwn(i), &pb.AttachRequest{AcknowledgedEpoch: s.epoch})
 		}
 		for s.c.Replica(0).Status().Detached > 0 { // a read of a session that a backup doesn't hear is refused
 			time.Sleep(time.Millisecond)
@@ -73,13 +73,13 @@ func TestRequestsWithoutTheTokenAreRefused(t *testing.T) {
 				}
 				what := fmt.Sprintf("%s, with the token: %s", name, what)
 				got, err := s.call(0, h, "hostile")
-				wants(t, what, err, codes.PermissionDenied, "session 1 belongs to another source")
-				if got.GetRefusal() != 0 || got.GetOrderNum() != 0 || got.GetSourceEpoch() != s.epoch ||
+				wantStatus(t, what, err, codes.PermissionDenied, "session 1 belongs to another source")
+				if got.GetRejectReason() != 0 || got.GetOrderNum() != 0 || got.GetSourceEpoch() != s.epoch ||
 					len(got.GetSourceOrderInfo()) > 0 {
 					t.Errorf("%s: the reply's header is %v", what, got)
 				}
 			}
-			s.serves()
+			s.checkServing()
 		}
 		s.method = read
 		h := s.header(0)
@@ -88,21 +88,21 @@ func TestRequestsWithoutTheTokenAreRefused(t *testing.T) {
 			t.Errorf("a read in its own session: %v", err)
 		}
 		s.method = write
-		s.writes(1, "mine")
-		s.serves()
+		s.mustWrite(1, "mine")
+		s.checkServing()
 	})
 }
 
 // TestASessionHasOneTokenEverywhere: a session has one token, at each replica: where it was
 // opened, where its opening was executed later, where it came with a snapshot, and after
 // takeovers by each of them.
-func TestASessionHasOneTokenEverywhere(t *testing.T) {
+func TestSessionTokenIsSameOnAllReplicas(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiege(t)
-		s.writes(1, "in the first epoch")
+		s := newHostileEnv(t)
+		s.mustWrite(1, "in the first epoch")
 		for i := range 3 {
-			s.mine(i) // says if its token is another
+			s.attachOwn(i) // says if its token is another
 		}
 		seqNum := uint64(1)
 		for range 4 { // until one leads that has the session from a snapshot of one that has it from one
@@ -111,9 +111,9 @@ func TestASessionHasOneTokenEverywhere(t *testing.T) {
 			s.c.AwaitInSync(2)
 			s.c.Start(dead)
 			s.c.AwaitInSync(3)
-			s.serves()
+			s.checkServing()
 			for i := range 3 {
-				s.mine(i)
+				s.attachOwn(i)
 			}
 			p := s.c.Primary()
 			s.epoch = s.c.Replica(p).Status().Epoch
@@ -121,13 +121,13 @@ func TestASessionHasOneTokenEverywhere(t *testing.T) {
 			h := s.header(seqNum)
 			h.Token ^= 2
 			_, err := s.call(p, h, "hostile")
-			wants(t, "another token", err, codes.PermissionDenied, "belongs to another source")
+			wantStatus(t, "another token", err, codes.PermissionDenied, "belongs to another source")
 			value := fmt.Sprint("in epoch ", s.epoch)
 			if got, err := s.call(p, s.header(seqNum), value); err != nil || got.GetOrderNum() == 0 {
 				t.Fatalf("in epoch %d: got %v, %v", s.epoch, got, err)
 			}
 			s.wrote = append(s.wrote, value)
-			s.serves()
+			s.checkServing()
 		}
 	})
 }

@@ -22,21 +22,21 @@ import (
 )
 
 // frame is one that a good client would send.
-func (s *siege) frame(seqNum uint64, value string) *pb.Frame {
+func (env *hostileEnv) frame(seqNum uint64, value string) *pb.Frame {
 	b, err := proto.Marshal(wrapperspb.String(value))
 	if err != nil {
-		s.t.Fatal(err)
+		env.t.Fatal(err)
 	}
-	return &pb.Frame{Group: s.group, Session: s.session, SeqNum: seqNum, Outstanding: 1, Method: write, Message: b}
+	return &pb.Frame{Group: env.group, Session: env.session, SeqNum: seqNum, Outstanding: 1, Method: write, Message: b}
 }
 
 func frames(f ...*pb.Frame) *pb.AttachRequest { return &pb.AttachRequest{Frames: f} }
 
 // TestHostileHellosAreRefused: streams that don't begin as they should.
-func TestHostileHellosAreRefused(t *testing.T) {
+func TestInvalidSessionHandshakeIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiege(t)
+		s := newHostileEnv(t)
 		hello := func(change func(*pb.Hello)) *pb.AttachRequest {
 			h := &pb.Hello{Protocol: wire.Protocol, Nonce: s.nonce, Session: s.session, Group: s.group}
 			change(h)
@@ -44,10 +44,10 @@ func TestHostileHellosAreRefused(t *testing.T) {
 		}
 		for i := range 3 {
 			for _, tt := range []struct {
-				name  string
-				first *pb.AttachRequest
-				code  codes.Code
-				words string
+				name   string
+				first  *pb.AttachRequest
+				code   codes.Code
+				substr string
 			}{
 				{"another protocol", hello(func(h *pb.Hello) {
 					h.Protocol, h.Nonce = 3, nil // it may mean other things by all else
@@ -89,63 +89,63 @@ func TestHostileHellosAreRefused(t *testing.T) {
 				}(), codes.InvalidArgument, "nothing else"},
 			} {
 				st := s.open(i)
-				say(t, st, tt.first)
+				sendAttach(t, st, tt.first)
 				what := fmt.Sprintf("replica %d, %s", i, tt.name)
-				ends(t, what, st, tt.code, tt.words)
-				refusal := pb.Refusal_REFUSAL_UNSPECIFIED
+				wantStreamError(t, what, st, tt.code, tt.substr)
+				refusal := pb.RejectReason_REJECT_REASON_UNSPECIFIED
 				switch {
-				case strings.Contains(tt.words, "speaks"):
-					refusal = pb.Refusal_REFUSAL_PROTOCOL
+				case strings.Contains(tt.substr, "speaks"):
+					refusal = pb.RejectReason_REJECT_REASON_PROTOCOL
 				case tt.code == codes.NotFound:
-					refusal = pb.Refusal_REFUSAL_UNKNOWN_SESSION
+					refusal = pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION
 				}
-				refuses(t, what, st.Trailer(), refusal)
+				wantRejectReason(t, what, st.Trailer(), refusal)
 			}
 			st := s.open(i)
 			if err := st.CloseSend(); err != nil {
 				t.Error(err)
 			}
-			ends(t, "a stream that says nothing", st, codes.InvalidArgument, "begins with a hello")
-			s.serves()
+			wantStreamError(t, "a stream that says nothing", st, codes.InvalidArgument, "begins with a hello")
+			s.checkServing()
 		}
 		for i := range 3 {
-			st := s.mine(i)
-			say(t, st, hello(func(*pb.Hello) {}))
-			ends(t, "a second hello", st, codes.InvalidArgument, "second hello")
+			st := s.attachOwn(i)
+			sendAttach(t, st, hello(func(*pb.Hello) {}))
+			wantStreamError(t, "a second hello", st, codes.InvalidArgument, "second hello")
 
-			first := s.mine(i)
-			_ = s.mine(i)
-			ends(t, "a stream after which another came", first, codes.Aborted, "attached by another stream")
+			first := s.attachOwn(i)
+			_ = s.attachOwn(i)
+			wantStreamError(t, "a stream after which another came", first, codes.Aborted, "attached by another stream")
 		}
 		// A session that nobody has heard of yet: the replica waits for it, and so does the source,
 		// as long as it likes.
 		st := s.open(1)
-		say(t, st, hello(func(h *pb.Hello) { h.Session = math.MaxUint64; h.Nonce = []byte("nobody's nonce..") }))
-		s.serves()
+		sendAttach(t, st, hello(func(h *pb.Hello) { h.Session = math.MaxUint64; h.Nonce = []byte("nobody's nonce..") }))
+		s.checkServing()
 		s.c.Kill(1)
-		ends(t, "a session to come", st, codes.Unavailable)
+		wantStreamError(t, "a session to come", st, codes.Unavailable)
 		s.c.AwaitInSync(2)
 		s.c.Start(1)
 		s.c.AwaitInSync(3)
-		s.serves()
+		s.checkServing()
 	})
 }
 
 // TestHostileFramesEndTheirStream: frames that can't be, on a stream that was welcomed. The
 // stream ends, and says why.
-func TestHostileFramesEndTheirStream(t *testing.T) {
+func TestInvalidFrameClosesSessionStream(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiege(t)
+		s := newHostileEnv(t)
 		change := func(c func(*pb.Frame)) *pb.AttachRequest {
 			f := s.frame(1, "hostile")
 			c(f)
 			return frames(f)
 		}
-		chunk := func(n, more int) *pb.Frame { return &pb.Frame{Message: make([]byte, n), More: uint32(more)} }
+		chunk := func(n, more int) *pb.Frame { return &pb.Frame{Message: make([]byte, n), RemainingBytes: uint32(more)} }
 		first := func(more uint32) *pb.Frame {
 			f := s.frame(1, "hostile")
-			f.More = more
+			f.RemainingBytes = more
 			return f
 		}
 		for i := range 3 {
@@ -177,43 +177,43 @@ func TestHostileFramesEndTheirStream(t *testing.T) {
 				{"a chunk of nothing", frames(first(10), chunk(0, 10)), "doesn't continue"},
 				{"a chunk of no frame", frames(chunk(10, 0)), "needs a session and a seqNum"},
 			} {
-				refused := s.c.Replica(i).Status().Refused
-				st := s.mine(i)
-				say(t, st, tt.req)
-				ends(t, fmt.Sprintf("replica %d, %s", i, tt.name), st, codes.InvalidArgument, tt.word)
-				if s.c.Replica(i).Status().Refused != refused+1 {
+				refused := s.c.Replica(i).Status().Rejected
+				st := s.attachOwn(i)
+				sendAttach(t, st, tt.req)
+				wantStreamError(t, fmt.Sprintf("replica %d, %s", i, tt.name), st, codes.InvalidArgument, tt.word)
+				if s.c.Replica(i).Status().Rejected != refused+1 {
 					t.Errorf("replica %d, %s: it wasn't counted", i, tt.name)
 				}
 			}
-			s.serves()
+			s.checkServing()
 		}
 		// Before the welcome.
 		st := s.open(1)
-		say(t, st, &pb.AttachRequest{Hello: &pb.Hello{Protocol: wire.Protocol, Nonce: []byte("a second session")}})
-		say(t, st, frames(s.frame(1, "x")))
-		ends(t, "frames before the welcome", st, codes.InvalidArgument, "wait for its welcome")
-		s.serves()
+		sendAttach(t, st, &pb.AttachRequest{Hello: &pb.Hello{Protocol: wire.Protocol, Nonce: []byte("a second session")}})
+		sendAttach(t, st, frames(s.frame(1, "x")))
+		wantStreamError(t, "frames before the welcome", st, codes.InvalidArgument, "wait for its welcome")
+		s.checkServing()
 	})
 }
 
 // TestHostileRunsAreNotBelieved: announcements that no primary has made, reflected to a backup,
 // to the primary, and in a takeover.
-func TestHostileRunsAreNotBelieved(t *testing.T) {
+func TestForgedOrderEntriesAreRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiege(t)
+		s := newHostileEnv(t)
 		for i := range 2 { // or its reply would wait for the backups, and bring no announcement (R11)
-			say(t, s.mine(1+i), &pb.AttachRequest{AcknowledgedEpoch: s.epoch})
+			sendAttach(t, s.attachOwn(1+i), &pb.AttachRequest{AcknowledgedEpoch: s.epoch})
 		}
 		time.Sleep(10 * time.Millisecond) // fake
-		genuine := s.writes(1, "mine").GetSourceOrderInfo()[0]
-		s.serves()
+		genuine := s.mustWrite(1, "mine").GetSourceOrderInfo()[0]
+		s.checkServing()
 		with := func(change func(*pb.Run)) *pb.Run {
 			r := proto.Clone(genuine).(*pb.Run)
 			change(r)
 			return r
 		}
-		lie := wire.NewSeal([]byte(strings.Repeat("another's secret", 2))).Close(orderstate.Run{
+		foreign := wire.NewSeal([]byte(strings.Repeat("another's secret", 2))).Close(orderstate.Run{
 			Envelope: orderstate.Envelope{Epoch: orderstate.Epoch(s.epoch), EpochFirst: 1,
 				First: orderstate.OrderNum(genuine.First), Count: 1},
 			Entries: []orderstate.OrderInfo{{OrderNum: orderstate.OrderNum(genuine.First), Kind: orderstate.Expire,
@@ -230,7 +230,7 @@ func TestHostileRunsAreNotBelieved(t *testing.T) {
 			"the largest count":          with(func(r *pb.Run) { r.Count = wire.MaxRun }),
 			"no seal":                    with(func(r *pb.Run) { r.Sealed = nil }),
 			"a short seal":               with(func(r *pb.Run) { r.Sealed = r.Sealed[:15] }),
-			"another group's secret":     wire.RunToProto(lie, false),
+			"another group's secret":     wire.RunToProto(foreign, false),
 		}
 		malformed := map[string]*pb.Run{
 			"nothing":        {},
@@ -245,107 +245,107 @@ func TestHostileRunsAreNotBelieved(t *testing.T) {
 		}
 		for i := range 3 {
 			for name, r := range forged {
-				st := s.mine(i)
-				before := s.c.Replica(i).Status().Forged
-				say(t, st, &pb.AttachRequest{DestOrderInfo: []*pb.Run{r}})
+				st := s.attachOwn(i)
+				before := s.c.Replica(i).Status().AuthFailures
+				sendAttach(t, st, &pb.AttachRequest{DestOrderInfo: []*pb.Run{r}})
 				time.Sleep(10 * time.Millisecond) // fake
-				if n := s.c.Replica(i).Status().Forged - before; n != 1 {
+				if n := s.c.Replica(i).Status().AuthFailures - before; n != 1 {
 					t.Errorf("replica %d, %s: counted %d times", i, name, n)
 				}
-				ends(t, fmt.Sprintf("replica %d, %s", i, name), st, codes.InvalidArgument, "seals don't fit")
+				wantStreamError(t, fmt.Sprintf("replica %d, %s", i, name), st, codes.InvalidArgument, "seals don't fit")
 			}
-			st := s.mine(i)
+			st := s.attachOwn(i)
 			for range 3 { // a genuine one may be reflected as often as one likes
-				before := s.c.Replica(i).Status().Forged
-				say(t, st, &pb.AttachRequest{DestOrderInfo: []*pb.Run{genuine}})
+				before := s.c.Replica(i).Status().AuthFailures
+				sendAttach(t, st, &pb.AttachRequest{DestOrderInfo: []*pb.Run{genuine}})
 				time.Sleep(10 * time.Millisecond)
-				if s.c.Replica(i).Status().Forged != before {
+				if s.c.Replica(i).Status().AuthFailures != before {
 					t.Errorf("replica %d: a genuine run was called forged", i)
 				}
 			}
-			s.serves()
+			s.checkServing()
 			for name, r := range malformed {
-				st := s.mine(i)
-				say(t, st, &pb.AttachRequest{DestOrderInfo: []*pb.Run{r}})
-				ends(t, fmt.Sprintf("replica %d, %s", i, name), st, codes.InvalidArgument, "wire: run")
+				st := s.attachOwn(i)
+				sendAttach(t, st, &pb.AttachRequest{DestOrderInfo: []*pb.Run{r}})
+				wantStreamError(t, fmt.Sprintf("replica %d, %s", i, name), st, codes.InvalidArgument, "wire: run")
 			}
-			s.serves()
+			s.checkServing()
 		}
 
 		// While a takeover asks the sessions what they know.
-		streams := []stream{s.mine(1), s.mine(2)}
+		streams := []stream{s.attachOwn(1), s.attachOwn(2)}
 		s.c.Kill(0)
 		for i, st := range streams {
 			for _, r := range forged {
-				say(t, st, &pb.AttachRequest{DestOrderInfo: []*pb.Run{r}})
-				st = s.mine(1 + i)
+				sendAttach(t, st, &pb.AttachRequest{DestOrderInfo: []*pb.Run{r}})
+				st = s.attachOwn(1 + i)
 			}
-			say(t, st, &pb.AttachRequest{DestOrderInfo: []*pb.Run{genuine}, AcknowledgedEpoch: math.MaxUint64})
+			sendAttach(t, st, &pb.AttachRequest{DestOrderInfo: []*pb.Run{genuine}, AcknowledgedEpoch: math.MaxUint64})
 		}
 		s.c.AwaitInSync(2)
 		s.c.Start(0)
 		s.c.AwaitInSync(3)
-		s.serves()
+		s.checkServing()
 
 		// What the dead primary has announced is old news now.
-		say(t, streams[1], &pb.AttachRequest{DestOrderInfo: []*pb.Run{genuine}})
-		say(t, streams[0], &pb.AttachRequest{DestOrderInfo: []*pb.Run{genuine}})
-		s.serves()
+		sendAttach(t, streams[1], &pb.AttachRequest{DestOrderInfo: []*pb.Run{genuine}})
+		sendAttach(t, streams[0], &pb.AttachRequest{DestOrderInfo: []*pb.Run{genuine}})
+		s.checkServing()
 	})
 }
 
 // TestOtherBytesToTheBackups: the primary executes what it was sent, and the backups, who were sent
 // something else, execute the same.
-func TestOtherBytesToTheBackups(t *testing.T) {
+func TestBackupsIgnoreRequestsThatDifferFromPrimary(t *testing.T) {
 	t.Parallel()
 	for _, level := range []understudy.Level{understudy.Reflected, understudy.Direct, understudy.Stable} {
 		t.Run(level.String(), func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				s := besiege(t, understudytest.Level(level))
-				backups := []stream{s.mine(1), s.mine(2)}
-				lie := func(f *pb.Frame) {
+				s := newHostileEnv(t, understudytest.Level(level))
+				backups := []stream{s.attachOwn(1), s.attachOwn(2)}
+				sendToBackups := func(f *pb.Frame) {
 					for _, st := range backups {
-						say(t, st, frames(f))
+						sendAttach(t, st, frames(f))
 					}
 					time.Sleep(5 * time.Millisecond) // fake: they have arrived
 				}
-				lie(s.frame(1, "a lie"))
-				s.writes(1, "the truth")
-				s.serves()
+				sendToBackups(s.frame(1, "a lie"))
+				s.mustWrite(1, "the truth")
+				s.checkServing()
 
-				s.writes(2, "the truth first")
-				lie(s.frame(2, "and then a lie"))
-				s.serves()
+				s.mustWrite(2, "the truth first")
+				sendToBackups(s.frame(2, "and then a lie"))
+				s.checkServing()
 
 				f := s.frame(3, "another method")
 				f.Method = "/test.Journal/Nothing"
-				lie(f)
-				s.writes(3, "another method")
-				s.serves()
+				sendToBackups(f)
+				s.mustWrite(3, "another method")
+				s.checkServing()
 
 				f = s.frame(4, "another mark")
 				f.Outstanding = 4
-				lie(f)
-				s.writes(4, "another mark")
-				s.serves()
+				sendToBackups(f)
+				s.mustWrite(4, "another mark")
+				s.checkServing()
 
 				f = s.frame(5, "no request")
 				f.Message = []byte{0xff}
-				lie(f)
-				s.writes(5, "no request")
-				s.serves()
+				sendToBackups(f)
+				s.mustWrite(5, "no request")
+				s.checkServing()
 
 				// One truth to each backup, and none to the primary.
-				say(t, backups[0], frames(s.frame(6, "for one")))
-				say(t, backups[1], frames(s.frame(6, "for the other")))
-				s.serves()
+				sendAttach(t, backups[0], frames(s.frame(6, "for one")))
+				sendAttach(t, backups[1], frames(s.frame(6, "for the other")))
+				s.checkServing()
 				s.c.Kill(0)
 				s.c.AwaitInSync(2)
 				s.c.Start(0)
 				s.c.AwaitInSync(3)
-				s.serves()
-				if slices.Contains(s.c.State(s.c.Primary()).(*journal).read(), "for one") {
+				s.checkServing()
+				if slices.Contains(s.c.State(s.c.Primary()).(*recorder).read(), "for one") {
 					t.Error("a frame was executed that nobody ordered")
 				}
 			})
@@ -355,26 +355,26 @@ func TestOtherBytesToTheBackups(t *testing.T) {
 
 // TestAcknowledgedFutureEpochsHoldUpNobody: a source that has acknowledged epochs to come, from
 // its welcome on. When they come it counts as having answered, and nobody waits for it.
-func TestAcknowledgedFutureEpochsHoldUpNobody(t *testing.T) {
+func TestFutureEpochAckDoesNotDelayFailover(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiege(t)
+		s := newHostileEnv(t)
 		for i := range 3 {
 			st, w := s.attach(i, &pb.Hello{Protocol: wire.Protocol, Nonce: s.nonce, Session: s.session})
 			if w.Primary.Epoch != s.epoch {
 				t.Errorf("replica %d believes in epoch %d", i, w.Primary.Epoch)
 			}
-			say(t, st, &pb.AttachRequest{AcknowledgedEpoch: s.epoch + 1})
-			say(t, st, &pb.AttachRequest{AcknowledgedEpoch: math.MaxUint64})
+			sendAttach(t, st, &pb.AttachRequest{AcknowledgedEpoch: s.epoch + 1})
+			sendAttach(t, st, &pb.AttachRequest{AcknowledgedEpoch: math.MaxUint64})
 		}
-		s.serves()
-		if st := s.c.Replica(0).Status(); st.Epoch != s.epoch || st.Role != replica.Leading {
+		s.checkServing()
+		if st := s.c.Replica(0).Status(); st.Epoch != s.epoch || st.Role != replica.RolePrimary {
 			t.Errorf("the primary is now %+v", st)
 		}
-		began := time.Now()
+		start := time.Now()
 		s.c.Kill(0)
-		s.servesOn(1, 2)
-		if took := time.Since(began); took > time.Second {
+		s.checkServingOn(1, 2)
+		if took := time.Since(start); took > time.Second {
 			t.Errorf("the failover took %v", took)
 		}
 	})
@@ -382,15 +382,15 @@ func TestAcknowledgedFutureEpochsHoldUpNobody(t *testing.T) {
 
 // TestQuestionsWithoutEnd: a source that asks again and again, for what there is, what there isn't,
 // and in other epochs, and reads no answer.
-func TestQuestionsWithoutEnd(t *testing.T) {
+func TestOrderRequestFloodDoesNotBlockGroup(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiege(t)
-		s.writes(1, "mine")
+		s := newHostileEnv(t)
+		s.mustWrite(1, "mine")
 		for i := range 3 {
-			st := s.mine(i)
+			st := s.attachOwn(i)
 			for n := range 2000 {
-				q := &pb.WaitingFor{Epoch: s.epoch, HeldUpTo: uint64(n % 4)}
+				q := &pb.OrderRequest{Epoch: s.epoch, HeldUpTo: uint64(n % 4)}
 				switch n % 5 {
 				case 1:
 					q.Epoch = math.MaxUint64
@@ -399,20 +399,20 @@ func TestQuestionsWithoutEnd(t *testing.T) {
 				case 3:
 					q.HeldUpTo = math.MaxUint64
 				}
-				say(t, st, &pb.AttachRequest{WaitingFor: q})
+				sendAttach(t, st, &pb.AttachRequest{OrderRequest: q})
 			}
-			s.serves()
+			s.checkServing()
 		}
 	})
 }
 
 // TestFramesThatNobodyOrdersAreInNobodysWay: they are held, never executed, and in nobody's way.
 // TestLogBounds has their bound.
-func TestFramesThatNobodyOrdersAreInNobodysWay(t *testing.T) {
+func TestUnorderedFramesAreNeverExecuted(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiege(t)
-		for _, st := range []stream{s.mine(1), s.mine(2)} {
+		s := newHostileEnv(t)
+		for _, st := range []stream{s.attachOwn(1), s.attachOwn(2)} {
 			for n := range uint64(4000) {
 				f := s.frame(1+n, fmt.Sprint("unordered ", n))
 				if n%2 == 0 {
@@ -421,14 +421,14 @@ func TestFramesThatNobodyOrdersAreInNobodysWay(t *testing.T) {
 				if n%3 == 0 {
 					f.Outstanding = f.SeqNum
 				}
-				say(t, st, frames(f))
+				sendAttach(t, st, frames(f))
 			}
 		}
-		s.serves()
+		s.checkServing()
 		s.c.Kill(0)
-		s.servesOn(1, 2)
+		s.checkServingOn(1, 2)
 		s.c.Kill(s.c.Primary())
 		s.c.AwaitInSync(1)
-		s.servesOn(s.c.Primary())
+		s.checkServingOn(s.c.Primary())
 	})
 }

@@ -32,38 +32,38 @@ import (
 
 // chatDesc is a service of the same journal, with streams that do what they are told.
 var chatDesc = testservice.Describe("test.Chat",
-	chats("Talk", true, true, (*journal).talk),
-	chats("List", false, true, (*journal).list),
-	chats("Count", true, false, (*journal).count),
-	chats("Watch", false, true, (*journal).watch).ReadOnly(),
-	chats("Echo", true, true, (*journal).echo).ReadOnly(),
-	testservice.Streaming[*journal, *wrapperspb.StringValue, *wrapperspb.Int64Value]("Ticks", true, true,
-		(*journal).ticks).ReadOnly())
+	stringStreamMethod("Talk", true, true, (*recorder).talk),
+	stringStreamMethod("List", false, true, (*recorder).list),
+	stringStreamMethod("Count", true, false, (*recorder).count),
+	stringStreamMethod("Watch", false, true, (*recorder).watch).ReadOnly(),
+	stringStreamMethod("Echo", true, true, (*recorder).echo).ReadOnly(),
+	testservice.Streaming[*recorder, *wrapperspb.StringValue, *wrapperspb.Int64Value]("Ticks", true, true,
+		(*recorder).ticks).ReadOnly())
 
 const (
-	talk  = "/test.Chat/Talk"
-	list  = "/test.Chat/List"
-	count = "/test.Chat/Count"
-	watch = "/test.Chat/Watch"
-	back  = "/test.Chat/Echo"
+	talk       = "/test.Chat/Talk"
+	list       = "/test.Chat/List"
+	count      = "/test.Chat/Count"
+	watch      = "/test.Chat/Watch"
+	echoMethod = "/test.Chat/Echo"
 
 	many = 200 // messages of 1 kB, more than a window
 )
 
-func chats(name string, client, server bool, do func(*journal, grpc.ServerStream) error) testservice.Method {
-	return testservice.Streaming[*journal, *wrapperspb.StringValue, *wrapperspb.StringValue](name, client, server, do)
+func stringStreamMethod(name string, client, server bool, do func(*recorder, grpc.ServerStream) error) testservice.Method {
+	return testservice.Streaming[*recorder, *wrapperspb.StringValue, *wrapperspb.StringValue](name, client, server, do)
 }
 
 func registerChat(s grpc.ServiceRegistrar) replica.Snapshotter {
-	j := registerJournal(s)
+	j := registerRecorder(s)
 	s.RegisterService(&chatDesc, j)
 	return j
 }
 
 // talk does what each message says, and says so; other words go to the journal.
-func (j *journal) talk(stream grpc.ServerStream) error {
+func (rec *recorder) talk(stream grpc.ServerStream) error {
 	ctx := stream.Context()
-	understudy.Local(ctx, new(wrapperspb.StringValue))
+	understudy.StreamState(ctx, new(wrapperspb.StringValue))
 	for {
 		line, err := testservice.Receive(stream)
 		if errors.Is(err, io.EOF) {
@@ -72,7 +72,7 @@ func (j *journal) talk(stream grpc.ServerStream) error {
 		if err != nil {
 			return err
 		}
-		if err := j.does(ctx, stream, line); err != nil {
+		if err := rec.runCommand(ctx, stream, line); err != nil {
 			return err
 		}
 		if err := testservice.Send(stream, line); err != nil {
@@ -81,7 +81,7 @@ func (j *journal) talk(stream grpc.ServerStream) error {
 	}
 }
 
-func (j *journal) does(ctx context.Context, stream grpc.ServerStream, line string) error {
+func (rec *recorder) runCommand(ctx context.Context, stream grpc.ServerStream, line string) error {
 	switch line {
 	case "panic":
 		panic(line)
@@ -97,7 +97,7 @@ func (j *journal) does(ctx context.Context, stream grpc.ServerStream, line strin
 		})
 	case "wait for an exit":
 		return understudy.Wait(ctx, func() bool {
-			if j.exits.Load() {
+			if rec.exits.Load() {
 				runtime.Goexit()
 			}
 			return false
@@ -117,8 +117,8 @@ func (j *journal) does(ctx context.Context, stream grpc.ServerStream, line strin
 			_ = testservice.Send(stream, strings.Repeat("x", 1000))
 		}
 	case "wait for a write":
-		n := len(j.read())
-		return understudy.Wait(ctx, func() bool { return len(j.read()) > n })
+		n := len(rec.read())
+		return understudy.Wait(ctx, func() bool { return len(rec.read()) > n })
 	case "send later":
 		go func() {
 			<-ctx.Done() // it has returned
@@ -128,13 +128,13 @@ func (j *journal) does(ctx context.Context, stream grpc.ServerStream, line strin
 		}()
 		return errors.New("returned")
 	default:
-		j.add(line)
+		rec.add(line)
 	}
 	return nil
 }
 
 // count says how many messages came.
-func (*journal) count(stream grpc.ServerStream) error {
+func (*recorder) count(stream grpc.ServerStream) error {
 	for n := 0; ; n++ {
 		_, err := testservice.Receive(stream)
 		if errors.Is(err, io.EOF) {
@@ -147,7 +147,7 @@ func (*journal) count(stream grpc.ServerStream) error {
 }
 
 // list says as many messages of 1 kB as it is told.
-func (*journal) list(stream grpc.ServerStream) error {
+func (*recorder) list(stream grpc.ServerStream) error {
 	line, err := testservice.Receive(stream)
 	if err != nil {
 		return err
@@ -164,20 +164,20 @@ func (*journal) list(stream grpc.ServerStream) error {
 }
 
 // watch does what it is told, beside the turns.
-func (j *journal) watch(stream grpc.ServerStream) error {
+func (rec *recorder) watch(stream grpc.ServerStream) error {
 	line, err := testservice.Receive(stream)
 	if err != nil {
 		return err
 	}
-	if err := j.does(stream.Context(), stream, line); err != nil {
+	if err := rec.runCommand(stream.Context(), stream, line); err != nil {
 		return err
 	}
 	return testservice.Send(stream, line)
 }
 
 // chat is a streaming call of the hostile client's.
-type chat struct {
-	s        *siege
+type hostileCall struct {
+	env      *hostileEnv
 	stream   grpc.ClientStream
 	cancel   context.CancelFunc
 	seqNum   uint64 // of its opening
@@ -186,85 +186,85 @@ type chat struct {
 }
 
 // besiegeChat is besiege with streams; the backups hear the hostile client.
-func besiegeChat(t *testing.T, opts ...understudytest.Option) *siege {
+func newHostileChatEnv(t *testing.T, opts ...understudytest.Option) *hostileEnv {
 	t.Helper()
-	s := besiegeService(t, registerChat, opts...)
-	s.attacks()
-	say(t, s.attached, &pb.AttachRequest{Tick: 1}) // what it is sent counts from there (S11)
+	s := newHostileEnvWith(t, registerChat, opts...)
+	s.attachToBackups()
+	sendAttach(t, s.attached, &pb.AttachRequest{Tick: 1}) // what it is sent counts from there (S11)
 	return s
 }
 
 // streams begins an RPC for a streaming call, and says nothing on it.
-func (s *siege) streams(method string, h *pb.Header) *chat {
-	s.t.Helper()
-	h.Part, h.Outstanding = pb.Part_PART_OPEN, h.SeqNum // they may overtake each other
+func (env *hostileEnv) startRPC(method string, h *pb.Header) *hostileCall {
+	env.t.Helper()
+	h.Type, h.Outstanding = pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, h.SeqNum // they may overtake each other
 	v, err := marshalHeader(h)
 	if err != nil {
-		s.t.Fatal(err)
+		env.t.Fatal(err)
 	}
-	ctx, cancel := context.WithTimeout(s.t.Context(), time.Minute)
-	s.t.Cleanup(cancel)
-	st, err := s.conns[0].NewStream(metadata.AppendToOutgoingContext(ctx, wire.HeaderKey, v),
+	ctx, cancel := context.WithTimeout(env.t.Context(), time.Minute)
+	env.t.Cleanup(cancel)
+	st, err := env.conns[0].NewStream(metadata.AppendToOutgoingContext(ctx, wire.HeaderKey, v),
 		&grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method, grpc.ForceCodec(bytesCodec{}))
 	if err != nil {
-		s.t.Fatal(err)
+		env.t.Fatal(err)
 	}
-	return &chat{s: s, stream: st, cancel: cancel, seqNum: h.SeqNum}
+	return &hostileCall{env: env, stream: st, cancel: cancel, seqNum: h.SeqNum}
 }
 
 // opens begins a streaming call.
-func (s *siege) opens(method, text string) *chat {
-	s.t.Helper()
-	s.seqNum++
-	c := s.streams(method, s.header(s.seqNum))
-	c.sends(s.seqNum, wire.Input{Part: pb.Part_PART_OPEN, Number: 1}, text)
+func (env *hostileEnv) openCall(method, text string) *hostileCall {
+	env.t.Helper()
+	env.seqNum++
+	c := env.startRPC(method, env.header(env.seqNum))
+	c.sendInput(env.seqNum, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}, text)
 	c.number = 1
 	return c
 }
 
 // says sends the next message, as a good client would.
-func (c *chat) says(part pb.Part, text string) {
-	c.s.t.Helper()
+func (c *hostileCall) sendNext(part pb.StreamMessageType, text string) {
+	c.env.t.Helper()
 	c.number++
-	c.s.seqNum++
-	c.sends(c.s.seqNum, wire.Input{Part: part, Stream: orderstate.SeqNum(c.seqNum), Number: c.number,
+	c.env.seqNum++
+	c.sendInput(c.env.seqNum, wire.Input{Type: part, Stream: orderstate.SeqNum(c.seqNum), Number: c.number,
 		Accepted: c.accepted}, text)
 }
 
 // sends sends an input under whatever seqNum.
-func (c *chat) sends(seqNum uint64, in wire.Input, text string) {
-	c.s.t.Helper()
+func (c *hostileCall) sendInput(seqNum uint64, in wire.Input, text string) {
+	c.env.t.Helper()
 	b, err := proto.Marshal(wrapperspb.String(text))
 	if err != nil {
-		c.s.t.Fatal(err)
+		c.env.t.Fatal(err)
 	}
-	c.sendsRaw(seqNum, in.Wrap(b))
+	c.sendRaw(seqNum, in.Wrap(b))
 }
 
-func (c *chat) sendsRaw(seqNum uint64, payload []byte) {
-	c.s.t.Helper()
+func (c *hostileCall) sendRaw(seqNum uint64, payload []byte) {
+	c.env.t.Helper()
 	h, err := marshalHeader(&pb.Header{SeqNum: seqNum, Outstanding: seqNum})
 	if err != nil {
-		c.s.t.Fatal(err)
+		c.env.t.Fatal(err)
 	}
 	field := protowire.AppendTag(nil, protowire.MaxValidNumber, protowire.BytesType)
 	b := append(protowire.AppendString(field, h), payload...)
 	if err := c.stream.SendMsg(b); err != nil && !errors.Is(err, io.EOF) {
-		c.s.t.Fatal(err)
+		c.env.t.Fatal(err)
 	}
 }
 
 // hears returns the next message; progress isn't one.
-func (c *chat) hears() (string, error) {
+func (c *hostileCall) recv() (string, error) {
 	for {
 		var b []byte
 		if err := c.stream.RecvMsg(&b); err != nil {
 			return "", err
 		}
-		header, message, err := wire.CutHeader(b)
+		header, message, err := wire.SplitHeader(b)
 		h, text := new(pb.Header), new(wrapperspb.StringValue)
 		if err := errors.Join(err, proto.Unmarshal(header, h), proto.Unmarshal(message, text)); err != nil {
-			c.s.t.Fatalf("an output can't be read: %v", err)
+			c.env.t.Fatalf("an output can't be read: %v", err)
 		}
 		if h.Number > 0 {
 			c.accepted = h.Number
@@ -274,14 +274,14 @@ func (c *chat) hears() (string, error) {
 }
 
 // ends checks how the call ends, after whatever it still says.
-func (c *chat) ends(what string, code codes.Code, words ...string) {
-	c.s.t.Helper()
+func (c *hostileCall) wantEnd(what string, code codes.Code, substr ...string) {
+	c.env.t.Helper()
 	for {
-		if _, err := c.hears(); err != nil {
+		if _, err := c.recv(); err != nil {
 			if errors.Is(err, io.EOF) {
 				err = nil
 			}
-			wants(c.s.t, what, err, code, words...)
+			wantStatus(c.env.t, what, err, code, substr...)
 			return
 		}
 	}
@@ -289,102 +289,104 @@ func (c *chat) ends(what string, code codes.Code, words ...string) {
 
 // TestHostileStreamsEndAlone: what a streaming call can't bring ends it, and says why. Nobody else
 // notices.
-func TestHostileStreamsEndAlone(t *testing.T) {
+func TestInvalidStreamMessageFailsOnlyItsCall(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiegeChat(t)
-		input := func(c *chat, change func(*wire.Input)) {
+		s := newHostileChatEnv(t)
+		input := func(c *hostileCall, change func(*wire.Input)) {
 			s.seqNum++
-			in := wire.Input{Part: pb.Part_PART_MESSAGE, Stream: orderstate.SeqNum(c.seqNum), Number: 2}
+			in := wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: orderstate.SeqNum(c.seqNum), Number: 2}
 			change(&in)
-			c.sends(s.seqNum, in, "hostile")
+			c.sendInput(s.seqNum, in, "hostile")
 		}
 		for _, tt := range []struct {
-			name  string
-			does  func(*chat)
-			code  codes.Code
-			words string
+			name   string
+			act    func(*hostileCall)
+			code   codes.Code
+			substr string
 		}{
-			{"a number skipped", func(c *chat) {
+			{"a number skipped", func(c *hostileCall) {
 				input(c, func(in *wire.Input) { in.Number = 3 })
 			}, codes.InvalidArgument, "left out a message"},
-			{"a number repeated", func(c *chat) {
-				c.says(pb.Part_PART_CREDIT, "")
+			{"a number repeated", func(c *hostileCall) {
+				c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, "")
 				input(c, func(in *wire.Input) { in.Number = 2 })
 			}, codes.InvalidArgument, "left out a message"},
-			{"the last number", func(c *chat) {
+			{"the last number", func(c *hostileCall) {
 				input(c, func(in *wire.Input) { in.Number = math.MaxUint64 })
 			}, codes.InvalidArgument, "left out a message"},
-			{"credit for what was never sent", func(c *chat) {
-				input(c, func(in *wire.Input) { in.Part, in.Accepted = pb.Part_PART_CREDIT, 7 })
+			{"credit for what was never sent", func(c *hostileCall) {
+				input(c, func(in *wire.Input) { in.Type, in.Accepted = pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, 7 })
 			}, codes.InvalidArgument, "takes what was never sent"},
-			{"all credit there is", func(c *chat) {
-				input(c, func(in *wire.Input) { in.Part, in.Accepted = pb.Part_PART_CREDIT, math.MaxUint64 })
+			{"all credit there is", func(c *hostileCall) {
+				input(c, func(in *wire.Input) {
+					in.Type, in.Accepted = pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, math.MaxUint64
+				})
 			}, codes.InvalidArgument, "takes what was never sent"},
-			{"more than a window", func(c *chat) {
-				c.says(pb.Part_PART_MESSAGE, "wait")
+			{"more than a window", func(c *hostileCall) {
+				c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "wait")
 				for range 3 {
-					c.says(pb.Part_PART_MESSAGE, strings.Repeat("x", wire.Window/2))
+					c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, strings.Repeat("x", wire.Window/2))
 				}
 			}, codes.ResourceExhausted, "sends more than its window"},
-			{"a message after the half-close", func(c *chat) {
-				c.says(pb.Part_PART_MESSAGE, "wait")
-				c.says(pb.Part_PART_CLOSE, "")
-				c.says(pb.Part_PART_MESSAGE, "hostile")
+			{"a message after the half-close", func(c *hostileCall) {
+				c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "wait")
+				c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE, "")
+				c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "hostile")
 			}, codes.InvalidArgument, "after its last"},
-			{"a message after a half-close that was none", func(c *chat) { // the interceptors would not see it
-				again := wire.Input{Part: pb.Part_PART_CLOSE, Stream: orderstate.SeqNum(c.seqNum), Number: 2}
-				c.sends(c.seqNum, again, "")
-				c.says(pb.Part_PART_MESSAGE, "hostile")
+			{"a message after a half-close that was none", func(c *hostileCall) { // the interceptors would not see it
+				again := wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE, Stream: orderstate.SeqNum(c.seqNum), Number: 2}
+				c.sendInput(c.seqNum, again, "")
+				c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "hostile")
 			}, codes.InvalidArgument, "after its last"},
-			{"another call's message", func(c *chat) {
+			{"another call's message", func(c *hostileCall) {
 				input(c, func(in *wire.Input) { in.Stream++ })
 			}, codes.InvalidArgument, "comes on the stream of call"},
-			{"a second opening", func(c *chat) {
-				input(c, func(in *wire.Input) { *in = wire.Input{Part: pb.Part_PART_OPEN, Number: 1} })
+			{"a second opening", func(c *hostileCall) {
+				input(c, func(in *wire.Input) { *in = wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1} })
 			}, codes.InvalidArgument, "comes on the stream of call"},
-			{"the last message, which only reads have", func(c *chat) {
-				input(c, func(in *wire.Input) { in.Part = pb.Part_PART_LAST })
+			{"the last message, which only reads have", func(c *hostileCall) {
+				input(c, func(in *wire.Input) { in.Type = pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST })
 			}, codes.InvalidArgument, "understudy: "},
-			{"an output", func(c *chat) {
-				input(c, func(in *wire.Input) { in.Part = pb.Part_PART_END })
+			{"an output", func(c *hostileCall) {
+				input(c, func(in *wire.Input) { in.Type = pb.StreamMessageType_STREAM_MESSAGE_TYPE_END })
 			}, codes.InvalidArgument, "has no message that is"},
-			{"no seqNum", func(c *chat) {
-				c.sends(0, wire.Input{Part: pb.Part_PART_MESSAGE, Stream: orderstate.SeqNum(c.seqNum), Number: 2}, "")
+			{"no seqNum", func(c *hostileCall) {
+				c.sendInput(0, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: orderstate.SeqNum(c.seqNum), Number: 2}, "")
 			}, codes.InvalidArgument, "comes on the stream of call"},
-			{"no header", func(c *chat) {
+			{"no header", func(c *hostileCall) {
 				if err := c.stream.SendMsg([]byte("\x0a\x01x")); err != nil {
 					t.Error(err)
 				}
 			}, codes.InvalidArgument, "has no header"},
-			{"no input", func(c *chat) {
+			{"no input", func(c *hostileCall) {
 				s.seqNum++
-				c.sendsRaw(s.seqNum, []byte("\x0a\x01x"))
+				c.sendRaw(s.seqNum, []byte("\x0a\x01x"))
 			}, codes.InvalidArgument, "understudy: "},
-			{"the end of the RPC's own stream", func(c *chat) {
+			{"the end of the RPC's own stream", func(c *hostileCall) {
 				if err := c.stream.CloseSend(); err != nil {
 					t.Error(err)
 				}
 			}, codes.InvalidArgument, "understudy: "},
-			{"no message", func(c *chat) {
+			{"no message", func(c *hostileCall) {
 				s.seqNum++
-				in := wire.Input{Part: pb.Part_PART_MESSAGE, Stream: orderstate.SeqNum(c.seqNum), Number: 2}
-				c.sendsRaw(s.seqNum, in.Wrap([]byte{0xff}))
+				in := wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: orderstate.SeqNum(c.seqNum), Number: 2}
+				c.sendRaw(s.seqNum, in.Wrap([]byte{0xff}))
 			}, codes.Internal, "can't be unmarshalled"},
 		} {
-			c := s.opens(talk, "")
-			tt.does(c)
-			c.ends(tt.name, tt.code, tt.words)
-			s.serves()
+			c := s.openCall(talk, "")
+			tt.act(c)
+			c.wantEnd(tt.name, tt.code, tt.substr)
+			s.checkServing()
 		}
 	})
 }
 
 // TestHostileOpeningsAreRefused: RPCs of streaming calls that can't begin.
-func TestHostileOpeningsAreRefused(t *testing.T) {
+func TestInvalidStreamOpenIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiegeChat(t)
+		s := newHostileChatEnv(t)
 		s.seqNum++
 		header := func(change func(*pb.Header)) *pb.Header {
 			h := s.header(s.seqNum)
@@ -396,7 +398,7 @@ func TestHostileOpeningsAreRefused(t *testing.T) {
 			method string
 			header *pb.Header
 			code   codes.Code
-			words  string
+			substr string
 		}{
 			{"another's session", talk, header(func(h *pb.Header) { h.Session = 1 }), codes.PermissionDenied,
 				"belongs to another source"},
@@ -409,119 +411,119 @@ func TestHostileOpeningsAreRefused(t *testing.T) {
 			{"a seqNum for what only reads", watch, header(func(*pb.Header) {}), codes.InvalidArgument,
 				"without its opening"},
 		} {
-			s.streams(tt.method, tt.header).ends(tt.name, tt.code, tt.words)
+			s.startRPC(tt.method, tt.header).wantEnd(tt.name, tt.code, tt.substr)
 		}
 		for name, prefix := range map[string][]byte{
 			"malformed": append(protowire.AppendTag(nil, protowire.MaxValidNumber-1, protowire.BytesType), 0xff),
 			"no metadata": protowire.AppendString(protowire.AppendTag(nil, protowire.MaxValidNumber-1,
 				protowire.BytesType), "\xff\xff"),
 		} {
-			c := s.streams(talk, s.header(s.seqNum))
-			in := wire.Input{Part: pb.Part_PART_OPEN, Number: 1}
-			c.sendsRaw(s.seqNum, append(prefix, in.Wrap(nil)...))
-			c.ends("a prefix that is "+name, codes.InvalidArgument, "understudy: ")
+			c := s.startRPC(talk, s.header(s.seqNum))
+			in := wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}
+			c.sendRaw(s.seqNum, append(prefix, in.Wrap(nil)...))
+			c.wantEnd("a prefix that is "+name, codes.InvalidArgument, "understudy: ")
 		}
-		huge, err := wire.PutMetadata(metadata.Pairs("x", strings.Repeat("y", 1<<20)))
+		huge, err := wire.MetadataPrefix(metadata.Pairs("x", strings.Repeat("y", 1<<20)))
 		if err != nil {
 			t.Fatal(err)
 		}
-		c := s.streams(talk, s.header(s.seqNum))
-		in := wire.Input{Part: pb.Part_PART_OPEN, Number: 1}
-		c.sendsRaw(s.seqNum, append(huge, in.Wrap(nil)...))
-		c.ends("a prefix of 1 MiB", codes.PermissionDenied, "other metadata")
-		s.serves()
-		s.opens(talk, "").says(pb.Part_PART_MESSAGE, "mine") // after all that nothing has begun
+		c := s.startRPC(talk, s.header(s.seqNum))
+		in := wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}
+		c.sendRaw(s.seqNum, append(huge, in.Wrap(nil)...))
+		c.wantEnd("a prefix of 1 MiB", codes.PermissionDenied, "other metadata")
+		s.checkServing()
+		s.openCall(talk, "").sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "mine") // after all that nothing has begun
 		s.wrote = append(s.wrote, "mine")
 		time.Sleep(time.Millisecond) // fake
-		s.serves()
+		s.checkServing()
 	})
 }
 
 // TestMessagesPassTheirMethodsInterceptors: another method's RPC can't bring them.
-func TestMessagesPassTheirMethodsInterceptors(t *testing.T) {
+func TestStreamMessageOnOtherMethodsRPCIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiegeChat(t)
-		c := s.opens(talk, "")
-		c.says(pb.Part_PART_MESSAGE, "wait")
+		s := newHostileChatEnv(t)
+		c := s.openCall(talk, "")
+		c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "wait")
 		time.Sleep(10 * time.Millisecond) // fake
-		other := s.streams(count, s.header(c.seqNum))
+		other := s.startRPC(count, s.header(c.seqNum))
 		other.number = c.number
-		other.says(pb.Part_PART_MESSAGE, "smuggled")
-		other.ends("a message of another method's call", codes.InvalidArgument, "is none of /test.Chat/Count")
-		s.serves()
+		other.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "smuggled")
+		other.wantEnd("a message of another method's call", codes.InvalidArgument, "is none of /test.Chat/Count")
+		s.checkServing()
 	})
 }
 
 // TestNobodyWaitsForWhatHasNoReply: a call that has a message's number is told so at once.
-func TestNobodyWaitsForWhatHasNoReply(t *testing.T) {
+func TestUnaryCallReusingStreamSeqNumFailsFast(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiegeChat(t)
-		c := s.opens(talk, "")
-		c.says(pb.Part_PART_MESSAGE, "wait")
+		s := newHostileChatEnv(t)
+		c := s.openCall(talk, "")
+		c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "wait")
 		time.Sleep(10 * time.Millisecond) // fake
-		began := time.Now()
+		start := time.Now()
 		_, err := s.call(0, s.header(s.seqNum), "hostile")
-		wants(t, "a call with a message's number", err, codes.FailedPrecondition, "reply")
-		if took := time.Since(began); took > time.Second {
+		wantStatus(t, "a call with a message's number", err, codes.FailedPrecondition, "reply")
+		if took := time.Since(start); took > time.Second {
 			t.Errorf("it has taken %v", took)
 		}
-		s.serves()
+		s.checkServing()
 	})
 }
 
 // TestHandlersThatBreakEndTheirCallAlone: on every replica alike.
-func TestHandlersThatBreakEndTheirCallAlone(t *testing.T) {
+func TestStreamHandlerPanicFailsOnlyItsCall(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiegeChat(t)
-		for line, words := range map[string]string{
+		s := newHostileChatEnv(t)
+		for line, substr := range map[string]string{
 			"panic": "panicked", "exit": "ended its goroutine", "wait for a panic": "panicked",
 		} {
-			c := s.opens(talk, "")
-			c.says(pb.Part_PART_MESSAGE, line)
-			s.serves() // in another turn
-			c.ends(line, codes.Internal, words)
-			s.serves()
+			c := s.openCall(talk, "")
+			c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, line)
+			s.checkServing() // in another turn
+			c.wantEnd(line, codes.Internal, substr)
+			s.checkServing()
 		}
-		c := s.opens(talk, "")
-		c.says(pb.Part_PART_MESSAGE, "send later")
-		c.ends("send later", codes.Unknown, "returned")
-		s.serves()
+		c := s.openCall(talk, "")
+		c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "send later")
+		c.wantEnd("send later", codes.Unknown, "returned")
+		s.checkServing()
 	})
 }
 
 // TestConditionsThatExitEndTheirCall: a new client comes, and the turn of its session's opening is
 // where the condition ends the goroutine.
-func TestConditionsThatExitEndTheirCall(t *testing.T) {
+func TestGoexitInWaitConditionFailsItsCall(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiegeChat(t)
-		c := s.opens(talk, "")
-		c.says(pb.Part_PART_MESSAGE, "wait for an exit")
+		s := newHostileChatEnv(t)
+		c := s.openCall(talk, "")
+		c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "wait for an exit")
 		time.Sleep(100 * time.Millisecond) // fake: until it waits
 		for i := range 3 {
-			s.c.State(i).(*journal).exits.Store(true)
+			s.c.State(i).(*recorder).exits.Store(true)
 		}
 		mustWrite(t, s.c.Dial("new"), "x")
 		s.wrote = append(s.wrote, "x")
-		c.ends("its call", codes.Internal, "ended its goroutine")
-		s.serves()
+		c.wantEnd("its call", codes.Internal, "ended its goroutine")
+		s.checkServing()
 	})
 }
 
 // TestReadOnlyHandlersThatBreakEndTheirCallAlone: the primary lives.
-func TestReadOnlyHandlersThatBreakEndTheirCallAlone(t *testing.T) {
+func TestReadOnlyHandlerPanicFailsOnlyItsCall(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiegeChat(t)
-		for line, words := range map[string]string{
+		s := newHostileChatEnv(t)
+		for line, substr := range map[string]string{
 			"panic": "panicked", "exit": "ended its goroutine", "wait": "waits as any Go code does",
 			"send later": "returned",
 		} {
-			c := s.streams(watch, s.header(0))
-			c.sends(0, wire.Input{Part: pb.Part_PART_OPEN, Number: 1}, line)
+			c := s.startRPC(watch, s.header(0))
+			c.sendInput(0, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}, line)
 			code := codes.Internal
 			switch line {
 			case "wait":
@@ -529,8 +531,8 @@ func TestReadOnlyHandlersThatBreakEndTheirCallAlone(t *testing.T) {
 			case "send later":
 				code = codes.Unknown
 			}
-			c.ends(line, code, words)
-			s.serves()
+			c.wantEnd(line, code, substr)
+			s.checkServing()
 		}
 		if n := s.c.Replica(0).Status().Epoch; n != s.epoch {
 			t.Errorf("epoch %d has begun", n)
@@ -540,7 +542,7 @@ func TestReadOnlyHandlersThatBreakEndTheirCallAlone(t *testing.T) {
 
 // TestUnreadStreamsEndWithTheirPrimary: a client that lets streams run, and reads nothing, so that
 // gRPC has no room for more. When the primary is deposed, its RPCs end all the same.
-func TestUnreadStreamsEndWithTheirPrimary(t *testing.T) {
+func TestBlockedStreamsEndWhenPrimaryIsDeposed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var run atomic.Int32
@@ -551,57 +553,57 @@ func TestUnreadStreamsEndWithTheirPrimary(t *testing.T) {
 			}
 			return handler(srv, ss)
 		}
-		s := besiegeChat(t, understudytest.ServerOptions(grpc.StreamInterceptor(counts)))
-		c := s.opens(list, "100000")
+		s := newHostileChatEnv(t, understudytest.ServerOptions(grpc.StreamInterceptor(counts)))
+		c := s.openCall(list, "100000")
 		for range 20 { // what it has said by now
 			time.Sleep(time.Millisecond) // fake
 			c.accepted += 60
-			c.says(pb.Part_PART_CREDIT, "")
+			c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, "")
 		}
-		s.streams(watch, s.header(0)).sends(0, wire.Input{Part: pb.Part_PART_OPEN, Number: 1}, "flood")
+		s.startRPC(watch, s.header(0)).sendInput(0, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}, "flood")
 		time.Sleep(time.Second)
-		s.serves()
+		s.checkServing()
 		if n := run.Load(); n != 2 {
 			t.Fatalf("%d RPCs run", n)
 		}
-		s.c.Link(0).Cut()
+		s.c.Link(0).Partition()
 		for _, peer := range []string{"replica1", "replica2"} {
-			s.c.Network().Cut(simnet.Link{From: "replica0", To: peer})
-			s.c.Network().Cut(simnet.Link{From: peer, To: "replica0"})
+			s.c.Network().Partition(simnet.Link{From: "replica0", To: peer})
+			s.c.Network().Partition(simnet.Link{From: peer, To: "replica0"})
 		}
 		time.Sleep(5 * time.Second) // until another leads
-		s.c.Link(0).Mend()
+		s.c.Link(0).Heal()
 		for _, peer := range []string{"replica1", "replica2"} {
-			s.c.Network().Mend(simnet.Link{From: "replica0", To: peer})
-			s.c.Network().Mend(simnet.Link{From: peer, To: "replica0"})
+			s.c.Network().Heal(simnet.Link{From: "replica0", To: peer})
+			s.c.Network().Heal(simnet.Link{From: peer, To: "replica0"})
 		}
 		time.Sleep(time.Second)
-		if n := run.Load(); n != 0 || s.c.Replica(0).Status().Role == replica.Leading {
+		if n := run.Load(); n != 0 || s.c.Replica(0).Status().Role == replica.RolePrimary {
 			t.Errorf("%d RPCs run at %+v", n, s.c.Replica(0).Status())
 		}
 		s.c.AwaitInSync(3)
-		s.serves()
+		s.checkServing()
 	})
 }
 
 // TestOpeningsWithoutEndAreRefused: a session has a bound for its streaming calls, and for the RPCs
 // that carry some, or none.
-func TestOpeningsWithoutEndAreRefused(t *testing.T) {
+func TestStreamsPerSessionAreLimited(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiegeChat(t)
+		s := newHostileChatEnv(t)
 		const most = 2 * wire.MaxStreams // as those that have ended are told now and then
-		fills := func(what, refused string, begins func() *chat) {
-			var open []*chat
+		fill := func(what, refused string, startCall func() *hostileCall) {
+			var open []*hostileCall
 			for i := range most {
-				open = append(open, begins())
+				open = append(open, startCall())
 				if i%100 == 0 { // or too many wait for their turns
 					time.Sleep(time.Millisecond) // fake
 				}
 			}
 			time.Sleep(time.Second) // fake
-			begins().ends(what, codes.ResourceExhausted, refused)
-			s.serves()
+			startCall().wantEnd(what, codes.ResourceExhausted, refused)
+			s.checkServing()
 			for _, c := range open {
 				c.cancel()
 			}
@@ -609,29 +611,29 @@ func TestOpeningsWithoutEndAreRefused(t *testing.T) {
 		}
 		const rpcs = "the session has too many RPCs of streaming calls" // their source tries again
 		const calls = "the session has 2000 streaming calls"
-		fills("an RPC beside those that say nothing", rpcs, func() *chat {
+		fill("an RPC beside those that say nothing", rpcs, func() *hostileCall {
 			s.seqNum++
-			return s.streams(talk, s.header(s.seqNum))
+			return s.startRPC(talk, s.header(s.seqNum))
 		})
-		fills("an RPC beside those that only read", rpcs, func() *chat {
-			c := s.streams(watch, s.header(0))
-			c.sends(0, wire.Input{Part: pb.Part_PART_OPEN, Number: 1}, "sleep")
+		fill("an RPC beside those that only read", rpcs, func() *hostileCall {
+			c := s.startRPC(watch, s.header(0))
+			c.sendInput(0, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}, "sleep")
 			return c
 		})
-		fills("an RPC beside those of calls", calls, func() *chat { return s.opens(talk, "") })
-		s.opens(talk, "").ends("a call beside those that nobody has ended", codes.ResourceExhausted, calls)
-		s.serves()
+		fill("an RPC beside those of calls", calls, func() *hostileCall { return s.openCall(talk, "") })
+		s.openCall(talk, "").wantEnd("a call beside those that nobody has ended", codes.ResourceExhausted, calls)
+		s.checkServing()
 	})
 }
 
 // TestStreamsMakeRoomForTheirSuccessors: what is left at the primary of connections that are gone,
 // which nobody tells it, isn't in the way of the same calls on a new one.
-func TestStreamsMakeRoomForTheirSuccessors(t *testing.T) {
+func TestHalfOpenStreamsDoNotExhaustStreamLimit(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiegeChat(t)
+		s := newHostileChatEnv(t)
 		conn := s.c.Dial("client")
-		begins := func(line string) grpc.ClientStream {
+		startCall := func(line string) grpc.ClientStream {
 			stream, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true}, watch)
 			if err == nil {
 				err = errors.Join(testservice.Send(stream, line), stream.CloseSend())
@@ -644,7 +646,7 @@ func TestStreamsMakeRoomForTheirSuccessors(t *testing.T) {
 		var ended atomic.Int32
 		const watches = 900
 		for range watches {
-			stream := begins("sleep")
+			stream := startCall("sleep")
 			go func() {
 				if _, err := testservice.Receive(stream); t.Context().Err() == nil {
 					t.Logf("a watch has ended: %v", err)
@@ -654,10 +656,10 @@ func TestStreamsMakeRoomForTheirSuccessors(t *testing.T) {
 		}
 		for range 2 {
 			time.Sleep(10 * time.Second) // fake
-			s.c.Network().Strand("client", "replica0")
+			s.c.Network().HalfOpen("client", "replica0")
 		}
 		time.Sleep(10 * time.Second) // fake
-		if line, err := testservice.Receive(begins("hi")); line != "hi" {
+		if line, err := testservice.Receive(startCall("hi")); line != "hi" {
 			t.Errorf("another watch: %q, %v", line, err)
 		}
 		if n := ended.Load(); n > 0 {

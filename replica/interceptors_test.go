@@ -25,7 +25,7 @@ import (
 
 // TestInterceptorsOwnEndIsGivenBack: an interceptor that answers with DeadlineExceeded or Canceled,
 // whose call has neither expired nor been cancelled, is asked once.
-func TestInterceptorsOwnEndIsGivenBack(t *testing.T) {
+func TestInterceptorContextErrorIsNotRetried(t *testing.T) {
 	t.Parallel()
 	for _, code := range []codes.Code{codes.DeadlineExceeded, codes.Canceled} {
 		var asked atomic.Int64
@@ -33,7 +33,7 @@ func TestInterceptorsOwnEndIsGivenBack(t *testing.T) {
 			asked.Add(1)
 			return status.Error(code, "no time for this")
 		}
-		server := valued("x", func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
+		server := interceptValue("x", func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
 			return nil, own()
 		})
 		client := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn,
@@ -53,21 +53,21 @@ func TestInterceptorsOwnEndIsGivenBack(t *testing.T) {
 		} {
 			t.Run(fmt.Sprint(code, "/", name), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					c := group(t, nil, understudytest.ServerOptions(tt.server...))
+					c := newPingCluster(t, nil, understudytest.ServerOptions(tt.server...))
 					conn := c.Dial("client", tt.client...)
 					mustSend(t, conn, "first")
 					asked.Store(0)
-					began := time.Now()
+					start := time.Now()
 					_, err := send(t.Context(), conn, "x")
-					wants(t, "the call", err, code, "no time for this")
+					wantStatus(t, "the call", err, code, "no time for this")
 					// without a deadline
 					_, err = testpb.NewTestServiceClient(conn).Ping(t.Context(), &testpb.PingRequest{Value: "x"})
-					wants(t, "the call", err, code, "no time for this")
-					if n, took := asked.Load(), time.Since(began); n != 2 || took > time.Second {
+					wantStatus(t, "the call", err, code, "no time for this")
+					if n, took := asked.Load(), time.Since(start); n != 2 || took > time.Second {
 						t.Errorf("for two calls it was asked %d times, in %v", n, took)
 					}
 					mustSend(t, conn, "second")
-					once(t, agreed(t, c, 0, 1, 2), "first", "second")
+					wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first", "second")
 				})
 			})
 		}
@@ -76,9 +76,9 @@ func TestInterceptorsOwnEndIsGivenBack(t *testing.T) {
 
 // TestInterceptorsTimeoutIsGivenBack: one that gives what is behind it less time than the caller
 // has.
-func TestInterceptorsTimeoutIsGivenBack(t *testing.T) {
+func TestInterceptorTimeoutReachesCaller(t *testing.T) {
 	t.Parallel()
-	hurried := valued("x",
+	hurried := interceptValue("x",
 		func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 			ctx, cancel := context.WithTimeout(ctx, time.Second)
 			defer cancel()
@@ -90,25 +90,25 @@ func TestInterceptorsTimeoutIsGivenBack(t *testing.T) {
 		}
 		return nil
 	}
-	for place, where := range places {
+	for pos, where := range positions {
 		t.Run(where, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				c := group(t, slow, understudytest.ServerOptions([2]grpc.ServerOption{grpc.UnaryInterceptor(hurried),
-					grpc.ChainUnaryInterceptor(hurried)}[place]))
+				c := newPingCluster(t, slow, understudytest.ServerOptions([2]grpc.ServerOption{grpc.UnaryInterceptor(hurried),
+					grpc.ChainUnaryInterceptor(hurried)}[pos]))
 				conn := c.Dial("client")
 				var calls sync.WaitGroup
 				calls.Go(func() { mustSend(t, conn, "slow") })
 				time.Sleep(100 * time.Millisecond) // fake: it has its turn
-				began := time.Now()
+				start := time.Now()
 				_, err := send(t.Context(), conn, "x") // waits for its own
-				wants(t, "the call", err, codes.DeadlineExceeded)
-				if took := time.Since(began); took > 1100*time.Millisecond {
+				wantStatus(t, "the call", err, codes.DeadlineExceeded)
+				if took := time.Since(start); took > 1100*time.Millisecond {
 					t.Errorf("it took %v", took)
 				}
 				calls.Wait()
 				mustSend(t, conn, "second")
-				once(t, agreed(t, c, 0, 1, 2), "slow", "second")
+				wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "slow", "second")
 			})
 		})
 	}
@@ -116,7 +116,7 @@ func TestInterceptorsTimeoutIsGivenBack(t *testing.T) {
 
 // TestHandlerCalledTwiceHasOneTurn: an interceptor that calls its handler once more, after the
 // first call or beside it, gets what the first one got, and the call has one turn.
-func TestHandlerCalledTwiceHasOneTurn(t *testing.T) {
+func TestHandlerCalledTwiceExecutesOnce(t *testing.T) {
 	t.Parallel()
 	after := func(ctx context.Context, req any, handler grpc.UnaryHandler) (first, second any, err1, err2 error) {
 		first, err1 = handler(ctx, req)
@@ -157,7 +157,7 @@ func TestHandlerCalledTwiceHasOneTurn(t *testing.T) {
 					}
 					return first, err1
 				}
-				c := group(t, func(_ context.Context, value string) error {
+				c := newPingCluster(t, func(_ context.Context, value string) error {
 					time.Sleep(time.Millisecond)
 					if value == "bad" {
 						return status.Error(codes.Aborted, "bad")
@@ -167,10 +167,10 @@ func TestHandlerCalledTwiceHasOneTurn(t *testing.T) {
 				conn := c.Dial("client")
 				mustSend(t, conn, "first")
 				_, err := send(t.Context(), conn, "bad")
-				wants(t, "the call", err, codes.Aborted, "bad")
+				wantStatus(t, "the call", err, codes.Aborted, "bad")
 				last = true
 				mustSend(t, conn, "second")
-				once(t, agreed(t, c, 0, 1, 2), "first", "bad", "second")
+				wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first", "bad", "second")
 			})
 		})
 	}
@@ -178,26 +178,26 @@ func TestHandlerCalledTwiceHasOneTurn(t *testing.T) {
 
 // TestRequestReplacedIsRefused: an interceptor that hands down another request, wherever it is
 // listed. Backups execute the caller's bytes, so that the primary mustn't execute others.
-func TestRequestReplacedIsRefused(t *testing.T) {
+func TestInterceptorMayNotReplaceRequest(t *testing.T) {
 	t.Parallel()
-	changes := valued("x",
+	changes := interceptValue("x",
 		func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 			other := proto.Clone(req.(proto.Message)).(*testpb.PingRequest)
 			other.Value = "y"
 			return handler(ctx, other)
 		})
-	for place, where := range places {
+	for pos, where := range positions {
 		t.Run(where, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				c := group(t, nil, understudytest.ServerOptions([2]grpc.ServerOption{grpc.UnaryInterceptor(changes),
-					grpc.ChainUnaryInterceptor(changes)}[place]))
+				c := newPingCluster(t, nil, understudytest.ServerOptions([2]grpc.ServerOption{grpc.UnaryInterceptor(changes),
+					grpc.ChainUnaryInterceptor(changes)}[pos]))
 				conn := c.Dial("client")
 				mustSend(t, conn, "first")
 				_, err := send(t.Context(), conn, "x")
-				wants(t, "the call", err, codes.Internal, "replaced the request", "Registrar")
+				wantStatus(t, "the call", err, codes.Internal, "replaced the request", "Registrar")
 				mustSend(t, conn, "second")
-				once(t, agreed(t, c, 0, 1, 2), "first", "second")
+				wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first", "second")
 			})
 		})
 	}
@@ -205,7 +205,7 @@ func TestRequestReplacedIsRefused(t *testing.T) {
 
 // TestHeaderKeyIsOurs: what handlers and interceptors say under our key doesn't become a header of
 // the protocol, and callers don't see ours.
-func TestHeaderKeyIsOurs(t *testing.T) {
+func TestProtocolMetadataKeyIsReserved(t *testing.T) {
 	t.Parallel()
 	theirs := metadata.MD{wire.HeaderKey: {"\x08\x01 nonsense"}, "mine": {"seen"}}
 	synctest.Test(t, func(t *testing.T) {
@@ -226,13 +226,13 @@ func TestHeaderKeyIsOurs(t *testing.T) {
 			}
 			return handler(ctx, req)
 		}
-		c := group(t, within, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(talks)))
+		c := newPingCluster(t, within, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(talks)))
 		conn := c.Dial("client")
 		for _, value := range []string{"x", "bad", strings.Repeat("large", wire.MaxInMessage/5+1)} {
 			var header, trailer metadata.MD
 			resp, err := send(t.Context(), conn, value, grpc.Header(&header), grpc.Trailer(&trailer))
 			if value == "bad" {
-				wants(t, "the call", err, codes.Aborted, "bad")
+				wantStatus(t, "the call", err, codes.Aborted, "bad")
 			} else if err != nil || resp.GetValue() != value {
 				t.Errorf("%.10s: %.50v, %v", value, resp, err)
 			}

@@ -8,7 +8,7 @@ import (
 
 // A replica takes a quarter of what its process may have, however that is said, and no more than
 // 128 MiB unasked.
-func TestMemoryByDefault(t *testing.T) {
+func TestDefaultMemoryLimit(t *testing.T) {
 	t.Parallel()
 	const mib = 1 << 20
 	for name, tt := range map[string]struct {
@@ -24,7 +24,7 @@ func TestMemoryByDefault(t *testing.T) {
 		"a container without enough": {math.MaxInt64, 20 * mib, 16 * mib},
 		"a large one":                {math.MaxInt64, 64 << 30, 128 * mib},
 	} {
-		got := defaultMemory(tt.runtime, func() (uint64, error) {
+		got := defaultMemoryLimit(tt.runtime, func() (uint64, error) {
 			if tt.cgroup == 0 {
 				return 0, errors.New("none")
 			}

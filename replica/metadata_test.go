@@ -20,12 +20,12 @@ import (
 )
 
 // headsDesc is a service whose streaming methods say metadata in each way that gRPC has.
-var headsDesc = testservice.Describe("test.Heads",
-	chats("Order", true, true, (*journal).heads),
-	chats("Read", true, true, (*journal).heads).ReadOnly())
+var metadataDesc = testservice.Describe("test.Heads",
+	stringStreamMethod("Order", true, true, (*recorder).setMetadata),
+	stringStreamMethod("Read", true, true, (*recorder).setMetadata).ReadOnly())
 
 // heads says metadata as its first message wants it, and then a message for each other.
-func (*journal) heads(stream grpc.ServerStream) error {
+func (*recorder) setMetadata(stream grpc.ServerStream) error {
 	ctx := stream.Context()
 	how, err := testservice.Receive(stream)
 	if err != nil {
@@ -61,7 +61,7 @@ func (*journal) heads(stream grpc.ServerStream) error {
 
 // TestMetadataOfStreamsIsAsInPlainGRPC: header and trailer arrive when they do without us, from
 // handlers and from the server's interceptors.
-func TestMetadataOfStreamsIsAsInPlainGRPC(t *testing.T) {
+func TestStreamMetadataMatchesPlainGRPC(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		front := grpc.ChainStreamInterceptor(func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo,
@@ -74,9 +74,9 @@ func TestMetadataOfStreamsIsAsInPlainGRPC(t *testing.T) {
 			ss.SetTrailer(metadata.Pairs("e", "in front"))
 			return errors.Join(err, handler(srv, ss))
 		})
-		c, plain := besidePlain(t, func(s grpc.ServiceRegistrar) replica.Snapshotter {
-			j := registerJournal(s)
-			s.RegisterService(&headsDesc, j)
+		c, plain := newClusterAndPlainServer(t, func(s grpc.ServiceRegistrar) replica.Snapshotter {
+			j := registerRecorder(s)
+			s.RegisterService(&metadataDesc, j)
 			return j
 		}, []grpc.ServerOption{front})
 		replicated := c.Dial("client")
@@ -102,14 +102,14 @@ func metadataOf(t *testing.T, conn *grpc.ClientConn, method, how string) (of [3]
 	if err != nil {
 		t.Fatal(err)
 	}
-	says := func(line string) {
+	sendLine := func(line string) {
 		if err := testservice.Send(stream, line); err != nil && !errors.Is(err, io.EOF) {
 			t.Fatal(err)
 		}
 	}
-	says(how)
+	sendLine(how)
 	if how == "set" { // it leaves with the first message
-		says("a message")
+		sendLine("a message")
 	}
 	if how == "nothing follows" {
 		_ = stream.CloseSend()

@@ -30,13 +30,13 @@ const streamed = 12 // messages of each streaming call
 
 // streamings are the streaming calls of the middleware's service, by their methods. Each lasts some
 // 40 ms, and returns what is wrong with what it has brought.
-var streamings = map[string]func(context.Context, testpb.TestServiceClient) error{
+var streamingCalls = map[string]func(context.Context, testpb.TestServiceClient) error{
 	"PingStream": func(ctx context.Context, client testpb.TestServiceClient) error {
 		stream, err := client.PingStream(ctx)
 		for i := 0; err == nil && i < streamed; i++ {
 			want := &testpb.PingStreamResponse{Value: fmt.Sprint("ping ", i), Counter: int32(i)}
 			if err = stream.Send(&testpb.PingStreamRequest{Value: want.Value}); err == nil {
-				err = brings(want)(stream.Recv())
+				err = expectMessage(want)(stream.Recv())
 			}
 			time.Sleep(3 * time.Millisecond) // fake
 		}
@@ -46,7 +46,7 @@ var streamings = map[string]func(context.Context, testpb.TestServiceClient) erro
 		if err != nil {
 			return err
 		}
-		return isOver(stream.Recv())
+		return expectEOF(stream.Recv())
 	},
 	"PingClientStream": func(ctx context.Context, client testpb.TestServiceClient) error {
 		stream, err := client.PingClientStream(ctx)
@@ -57,18 +57,18 @@ var streamings = map[string]func(context.Context, testpb.TestServiceClient) erro
 		if err != nil {
 			return err
 		}
-		return brings(&testpb.PingClientStreamResponse{Counter: streamed})(stream.CloseAndRecv())
+		return expectMessage(&testpb.PingClientStreamResponse{Counter: streamed})(stream.CloseAndRecv())
 	},
 	"PingList": func(ctx context.Context, client testpb.TestServiceClient) error {
 		stream, err := client.PingList(ctx, &testpb.PingListRequest{Value: "x"})
 		for i := 0; err == nil && i < testpb.ListResponseCount; i++ {
-			err = brings(&testpb.PingListResponse{Value: "x", Counter: int32(i)})(stream.Recv())
+			err = expectMessage(&testpb.PingListResponse{Value: "x", Counter: int32(i)})(stream.Recv())
 			time.Sleep(400 * time.Microsecond)
 		}
 		if err != nil {
 			return err
 		}
-		return isOver(stream.Recv())
+		return expectEOF(stream.Recv())
 	},
 	"PingList that fails": func(ctx context.Context, client testpb.TestServiceClient) error {
 		stream, err := client.PingList(ctx, &testpb.PingListRequest{ErrorCodeReturned: uint32(codes.AlreadyExists)})
@@ -76,7 +76,7 @@ var streamings = map[string]func(context.Context, testpb.TestServiceClient) erro
 			return err
 		}
 		_, err = stream.Recv()
-		if said := status.Convert(err); said.Code() != codes.AlreadyExists || said.Message() != "foobar" {
+		if st := status.Convert(err); st.Code() != codes.AlreadyExists || st.Message() != "foobar" {
 			return fmt.Errorf("the call has ended with %w", err)
 		}
 		return nil
@@ -84,7 +84,7 @@ var streamings = map[string]func(context.Context, testpb.TestServiceClient) erro
 }
 
 // brings checks what a call has brought.
-func brings[M proto.Message](want M) func(M, error) error {
+func expectMessage[M proto.Message](want M) func(M, error) error {
 	return func(got M, err error) error {
 		if err == nil && !proto.Equal(got, want) {
 			err = fmt.Errorf("%v has come instead of %v", got, want)
@@ -94,7 +94,7 @@ func brings[M proto.Message](want M) func(M, error) error {
 }
 
 // isOver checks that nothing more comes.
-func isOver[M proto.Message](got M, err error) error {
+func expectEOF[M proto.Message](got M, err error) error {
 	if errors.Is(err, io.EOF) {
 		return nil
 	}
@@ -107,7 +107,7 @@ func mustStream(t *testing.T, conn grpc.ClientConnInterface) {
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
 	var calls sync.WaitGroup
-	for name, call := range streamings {
+	for name, call := range streamingCalls {
 		calls.Go(func() {
 			if err := call(ctx, testpb.NewTestServiceClient(conn)); err != nil {
 				t.Errorf("%s: %v", name, err)
@@ -119,26 +119,26 @@ func mustStream(t *testing.T, conn grpc.ClientConnInterface) {
 
 // accounts are what an interceptor is told of streaming calls: what has come, what was sent, and
 // how each has ended.
-type accounts struct {
+type callReports struct {
 	mu    sync.Mutex
-	calls []*account
+	calls []*callReport
 }
 
-type account struct {
-	all                  *accounts
+type callReport struct {
+	all                  *callReports
 	method               string
 	received, sent, ends []string
 }
 
-func (r *accounts) report(ctx context.Context, c interceptors.CallMeta) (interceptors.Reporter, context.Context) {
+func (r *callReports) report(ctx context.Context, c interceptors.CallMeta) (interceptors.Reporter, context.Context) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	call := &account{all: r, method: c.Method}
+	call := &callReport{all: r, method: c.Method}
 	r.calls = append(r.calls, call)
 	return call, ctx
 }
 
-func (c *account) note(to *[]string, message any, err error) {
+func (c *callReport) record(to *[]string, message any, err error) {
 	c.all.mu.Lock()
 	defer c.all.mu.Unlock()
 	if err != nil {
@@ -147,16 +147,18 @@ func (c *account) note(to *[]string, message any, err error) {
 	*to = append(*to, fmt.Sprintf("%T %v", message, message))
 }
 
-func (c *account) PostCall(err error, _ time.Duration) { c.note(&c.ends, status.Code(err), nil) }
+func (c *callReport) PostCall(err error, _ time.Duration) { c.record(&c.ends, status.Code(err), nil) }
 
-func (c *account) PostMsgSend(message any, err error, _ time.Duration) { c.note(&c.sent, message, err) }
+func (c *callReport) PostMsgSend(message any, err error, _ time.Duration) {
+	c.record(&c.sent, message, err)
+}
 
-func (c *account) PostMsgReceive(message any, err error, _ time.Duration) {
-	c.note(&c.received, message, err)
+func (c *callReport) PostMsgReceive(message any, err error, _ time.Duration) {
+	c.record(&c.received, message, err)
 }
 
 // of returns what was said of the calls of the service, sorted.
-func (r *accounts) of() []string {
+func (r *callReports) summaries() []string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	var all []string
@@ -172,13 +174,13 @@ func (r *accounts) of() []string {
 // TestChainsSeeStreamsAsInPlainGRPC: interceptors of the client before ours, and of the server
 // after ours, are told of a streaming call what they are told without us. A failover changes
 // nothing for the client's.
-func TestChainsSeeStreamsAsInPlainGRPC(t *testing.T) {
+func TestStreamInterceptorEventsMatchPlainGRPC(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		told := map[string]*accounts{}
+		reports := map[string]*callReports{}
 		report := func(name string) interceptors.CommonReportableFunc {
-			told[name] = new(accounts)
-			return told[name].report
+			reports[name] = new(callReports)
+			return reports[name].report
 		}
 		server := func(name string) grpc.ServerOption {
 			return grpc.ChainStreamInterceptor(interceptors.StreamServerInterceptor(report(name)))
@@ -186,7 +188,7 @@ func TestChainsSeeStreamsAsInPlainGRPC(t *testing.T) {
 		client := func(name string) grpc.DialOption {
 			return grpc.WithStreamInterceptor(interceptors.StreamClientInterceptor(report(name)))
 		}
-		c := group(t, nil, understudytest.ServerOptions(server("server")))
+		c := newPingCluster(t, nil, understudytest.ServerOptions(server("server")))
 
 		s := grpc.NewServer(server("plain server"))
 		testpb.RegisterTestServiceServer(s, new(testpb.TestPingService))
@@ -205,8 +207,8 @@ func TestChainsSeeStreamsAsInPlainGRPC(t *testing.T) {
 		mustStream(t, plain)
 
 		mustStream(t, c.Dial("client", client("client")))
-		toldAsPlain(t, "client", told["client"].of(), told["plain client"].of())
-		toldAsPlain(t, "server", told["server"].of(), told["plain server"].of())
+		compareReports(t, "client", reports["client"].summaries(), reports["plain client"].summaries())
+		compareReports(t, "server", reports["server"].summaries(), reports["plain server"].summaries())
 
 		conn := c.Dial("another", client("client that sees a death"))
 		go func() {
@@ -214,27 +216,27 @@ func TestChainsSeeStreamsAsInPlainGRPC(t *testing.T) {
 			c.Crash(0)
 		}()
 		mustStream(t, conn)
-		c.Bury(0)
-		toldAsPlain(t, "client that sees a death", told["client that sees a death"].of(), told["plain client"].of())
+		c.Reap(0)
+		compareReports(t, "client that sees a death", reports["client that sees a death"].summaries(), reports["plain client"].summaries())
 	})
 }
 
-func toldAsPlain(t *testing.T, who string, got, want []string) {
+func compareReports(t *testing.T, side string, got, want []string) {
 	t.Helper()
 	if len(got) != len(want) {
-		t.Errorf("the %s's interceptor has seen %d calls, want %d", who, len(got), len(want))
+		t.Errorf("the %s's interceptor has seen %d calls, want %d", side, len(got), len(want))
 		return
 	}
 	for i := range want {
 		if got[i] != want[i] {
-			t.Errorf("the %s's interceptor was told\n%s\nwhere plain gRPC tells\n%s", who, got[i], want[i])
+			t.Errorf("the %s's interceptor was told\n%s\nwhere plain gRPC tells\n%s", side, got[i], want[i])
 		}
 	}
 }
 
 // TestRefusedStreamsEndEverywhere: an interceptor after ours refuses a streaming call, or a message
 // of one. The caller has its status, and no replica's handler goes on.
-func TestRefusedStreamsEndEverywhere(t *testing.T) {
+func TestRejectedStreamEndsOnAllReplicas(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
 		refuses grpc.StreamServerInterceptor
@@ -249,7 +251,7 @@ func TestRefusedStreamsEndEverywhere(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				c := group(t, nil, understudytest.ServerOptions(grpc.ChainStreamInterceptor(
+				c := newPingCluster(t, nil, understudytest.ServerOptions(grpc.ChainStreamInterceptor(
 					recovery.StreamServerInterceptor(recovery.WithRecoveryHandlerContext(new(counter).recovered)),
 					tt.refuses)))
 				conn := c.Dial("client")
@@ -266,10 +268,10 @@ func TestRefusedStreamsEndEverywhere(t *testing.T) {
 				}
 				_ = stream.Send(&testpb.PingStreamRequest{Value: "bad", SleepTimeMs: 1e6})
 				_, err = stream.Recv()
-				wants(t, "the call", err, tt.code)
+				wantStatus(t, "the call", err, tt.code)
 				time.Sleep(time.Second) // fake: until the replicas were told
 				mustSend(t, conn, "second")
-				once(t, agreed(t, c, 0, 1, 2), "first", "second")
+				wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first", "second")
 				for i := range 3 {
 					if n := c.State(i).(*ping).streams.Load(); n != 0 {
 						t.Errorf("replica %d has %d handlers that run", i, n)

@@ -82,8 +82,8 @@ func (c *counter) recovered(context.Context, any) error {
 var (
 	events = logging.WithLogOnEvents(logging.StartCall, logging.FinishCall, logging.PayloadReceived,
 		logging.PayloadSent)
-	always = selector.MatchFunc(func(context.Context, interceptors.CallMeta) bool { return true })
-	often  = []retry.CallOption{retry.WithMax(4), retry.WithBackoff(retry.BackoffLinear(10 * time.Millisecond))}
+	always       = selector.MatchFunc(func(context.Context, interceptors.CallMeta) bool { return true })
+	retryOptions = []retry.CallOption{retry.WithMax(4), retry.WithBackoff(retry.BackoffLinear(10 * time.Millisecond))}
 )
 
 // serverSide are the middleware's server interceptors. Before ours they are the server's one
@@ -116,9 +116,9 @@ func serverSide(c *counter) map[string][2]grpc.ServerOption {
 // clientSide are the middleware's client interceptors, as serverSide.
 func clientSide(c *counter) map[string][2]grpc.DialOption {
 	unary := map[string]grpc.UnaryClientInterceptor{
-		"retry":     retry.UnaryClientInterceptor(often...),
+		"retry":     retry.UnaryClientInterceptor(retryOptions...),
 		"logging":   logging.UnaryClientInterceptor(logging.LoggerFunc(c.log), events),
-		"selector":  selector.UnaryClientInterceptor(retry.UnaryClientInterceptor(often...), always),
+		"selector":  selector.UnaryClientInterceptor(retry.UnaryClientInterceptor(retryOptions...), always),
 		"timeout":   timeout.UnaryClientInterceptor(10 * time.Second),
 		"validator": validator.UnaryClientInterceptor(),
 	}
@@ -136,19 +136,19 @@ func clientSide(c *counter) map[string][2]grpc.DialOption {
 	return sides
 }
 
-var places = [2]string{"before", "after"}
+var positions = [2]string{"before", "after"}
 
 // TestServerMiddlewareWorksBeforeAndAfter has each of the middleware's server interceptors
 // before ours and after it, and kills the primary while calls are in flight.
-func TestServerMiddlewareWorksBeforeAndAfter(t *testing.T) {
+func TestServerMiddlewareWorksInEitherChainPosition(t *testing.T) {
 	t.Parallel()
 	for name := range serverSide(new(counter)) {
-		for place, where := range places {
+		for pos, where := range positions {
 			t.Run(name+"/"+where, func(t *testing.T) {
 				t.Parallel()
 				synctest.Test(t, func(t *testing.T) {
 					c := new(counter)
-					ordinary(t, understudytest.ServerOptions(serverSide(c)[name][place]),
+					runFailoverScenario(t, understudytest.ServerOptions(serverSide(c)[name][pos]),
 						grpc.WithPerRPCCredentials(token("good")))
 					counts := !strings.HasPrefix(name, "recovery") && !strings.HasPrefix(name, "validator")
 					if counts && c.n.Load() == 0 {
@@ -165,14 +165,14 @@ func TestServerMiddlewareWorksBeforeAndAfter(t *testing.T) {
 }
 
 // TestClientMiddlewareWorksBeforeAndAfter is the same at the client.
-func TestClientMiddlewareWorksBeforeAndAfter(t *testing.T) {
+func TestClientMiddlewareWorksInEitherChainPosition(t *testing.T) {
 	t.Parallel()
 	for name := range clientSide(new(counter)) {
-		for place, where := range places {
+		for pos, where := range positions {
 			t.Run(name+"/"+where, func(t *testing.T) {
 				t.Parallel()
 				synctest.Test(t, func(t *testing.T) {
-					ordinary(t, func(*understudytest.Cluster) {}, clientSide(new(counter))[name][place])
+					runFailoverScenario(t, func(*understudytest.Cluster) {}, clientSide(new(counter))[name][pos])
 				})
 			})
 		}
@@ -181,8 +181,8 @@ func TestClientMiddlewareWorksBeforeAndAfter(t *testing.T) {
 
 // ordinary is what must hold whatever interceptors are there: right replies, right errors, and each
 // call executed once on every replica, a primary's death among them. Streaming calls go on, too.
-func ordinary(t *testing.T, opt understudytest.Option, dial ...grpc.DialOption) {
-	c := group(t, func(context.Context, string) error {
+func runFailoverScenario(t *testing.T, opt understudytest.Option, dial ...grpc.DialOption) {
+	c := newPingCluster(t, func(context.Context, string) error {
 		time.Sleep(3 * time.Millisecond) // so that calls are in flight at any moment
 		return nil
 	}, opt)
@@ -195,7 +195,7 @@ func ordinary(t *testing.T, opt understudytest.Option, dial ...grpc.DialOption) 
 	}
 	_, err := client.PingError(t.Context(),
 		&testpb.PingErrorRequest{Value: "failing", ErrorCodeReturned: uint32(codes.AlreadyExists)})
-	failsAsAsked(t, err)
+	checkPingError(t, err)
 	values = append(values, "failing")
 
 	primary := c.Primary()
@@ -212,7 +212,7 @@ func ordinary(t *testing.T, opt understudytest.Option, dial ...grpc.DialOption) 
 		time.Sleep(8 * time.Millisecond)
 		_, err := client.PingError(t.Context(),
 			&testpb.PingErrorRequest{Value: "failing as it falls", ErrorCodeReturned: uint32(codes.AlreadyExists)})
-		failsAsAsked(t, err)
+		checkPingError(t, err)
 	})
 	values = append(values, "failing as it falls")
 	calls.Go(func() { mustStream(t, conn) })
@@ -224,13 +224,13 @@ func ordinary(t *testing.T, opt understudytest.Option, dial ...grpc.DialOption) 
 	c.AwaitInSync(3)
 	values = append(values, "at the end")
 	mustSend(t, conn, "at the end")
-	once(t, agreed(t, c, 0, 1, 2), values...)
+	wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), values...)
 }
 
 // failsAsAsked checks an error of PingError.
-func failsAsAsked(t *testing.T, err error) {
+func checkPingError(t *testing.T, err error) {
 	t.Helper()
-	wants(t, "the call", err, codes.AlreadyExists, "Userspace error")
+	wantStatus(t, "the call", err, codes.AlreadyExists, "Userspace error")
 	details := status.Convert(err).Details()
 	if len(details) != 1 || !proto.Equal(details[0].(proto.Message), durationpb.New(42*time.Second)) {
 		t.Errorf("the error has the details %v", details)

@@ -49,7 +49,7 @@ var walletDesc = testservice.Describe("test.Wallet",
 	}),
 	testservice.Unary("Schedule", func(a *wallet, ctx context.Context, in *amount) (*amount, error) {
 		at := understudy.Now(ctx).Add(time.Duration(a.id) * time.Hour)
-		return wrapperspb.Int64(a.id), understudy.At(ctx, at, "/test.Wallet/Add", in)
+		return wrapperspb.Int64(a.id), understudy.Schedule(ctx, at, "/test.Wallet/Add", in)
 	}),
 	testservice.Unary("Pack", func(*wallet, context.Context, *amount) (*anypb.Any, error) { return packMap(), nil }),
 	testservice.Streaming[*wallet, *amount, *anypb.Any]("Watch", true, true,
@@ -59,9 +59,9 @@ var walletDesc = testservice.Describe("test.Wallet",
 			return nil
 		}),
 	testservice.Streaming[*wallet, *amount, *amount]("Deposit", true, true, func(a *wallet, s grpc.ServerStream) error {
-		understudy.Local(s.Context(), new(amount))
+		understudy.StreamState(s.Context(), new(amount))
 		for s.RecvMsg(new(amount)) == nil {
-			n, err := understudy.Once(s.Context(), func(context.Context) ([]byte, error) { return []byte{0}, nil })
+			n, err := understudy.SideEffect(s.Context(), func(context.Context) ([]byte, error) { return []byte{0}, nil })
 			if err := errors.Join(err, s.SendMsg(wrapperspb.Int64(a.balance.Add(int64(len(n)))))); err != nil {
 				return err
 			}
@@ -105,7 +105,7 @@ type wallets struct {
 	*understudytest.Cluster
 	t      *testing.T
 	conn   *grpc.ClientConn
-	log    lines
+	log    logBuffer
 	builds map[string]uint64 // by host, from its next start
 }
 
@@ -121,12 +121,12 @@ func withWallets(t *testing.T, n int, d disks.Durability, test func(*testing.T, 
 			return a
 		}, understudytest.Logger(slog.New(slog.NewTextHandler(&g.log, nil))), understudytest.Journals(d),
 			understudytest.Level(understudy.Stable), understudytest.EachReplica(func(host string) []replica.Option {
-				return []replica.Option{replica.Build(1 + g.builds[host])}
+				return []replica.Option{replica.WithBuild(1 + g.builds[host])}
 			}))
 		g.conn = g.Dial("client")
 		defer func() {
 			if t.Failed() {
-				t.Log(g.log.with())
+				t.Log(g.log.grep())
 			}
 		}()
 		test(t, g)
@@ -168,15 +168,15 @@ func (g *wallets) deploy(i int, fee int64) {
 
 func (g *wallets) wantReady(i int, want bool) {
 	g.t.Helper()
-	if s := g.Replica(i).Status(); (s.WaitsFor == "") != want {
-		g.t.Fatalf("replica %d is %s and waits for %q; want ready = %v", i, s.Role, s.WaitsFor, want)
+	if s := g.Replica(i).Status(); (s.NotReadyReason == "") != want {
+		g.t.Fatalf("replica %d is %s and waits for %q; want ready = %v", i, s.Role, s.NotReadyReason, want)
 	}
 }
 
-func (g *wallets) wantLog(words ...string) {
+func (g *wallets) wantLog(substr ...string) {
 	g.t.Helper()
-	if len(g.log.with(words...)) == 0 {
-		g.t.Errorf("no log line has %q", words)
+	if len(g.log.grep(substr...)) == 0 {
+		g.t.Errorf("no log line has %q", substr)
 	}
 }
 
@@ -221,7 +221,7 @@ func TestMapInsideAnyIsNoMismatch(t *testing.T) {
 		g.mustCall("Pack")
 		g.watch()()
 		time.Sleep(time.Second)
-		if d := g.Replica(1).Status().Difference; d != nil {
+		if d := g.Replica(1).Status().FirstMismatch; d != nil {
 			t.Errorf("mismatch: %+v", d)
 		}
 	})
@@ -312,7 +312,7 @@ func TestStateComparisonIncludesTimers(t *testing.T) {
 	})
 }
 
-func TestDifferingReleaseIsNotElected(t *testing.T) {
+func TestMismatchingReleaseIsNotElected(t *testing.T) {
 	for _, method := range []string{"Add", "Fail"} {
 		t.Run(method, func(t *testing.T) {
 			withWallets(t, 3, disks.InMemory, func(t *testing.T, g *wallets) {
@@ -324,7 +324,7 @@ func TestDifferingReleaseIsNotElected(t *testing.T) {
 					t.Fatal("the primary handed over to a quarantined backup")
 				}
 				g.deploy(2, 0)
-				if failed := g.log.with("can't join"); len(failed) > 0 {
+				if failed := g.log.grep("can't join"); len(failed) > 0 {
 					t.Errorf("the quarantined backup was chosen as donor: %s", failed)
 				}
 				g.Kill(0)
@@ -358,7 +358,7 @@ func TestPrimaryWarnsWhenLastBackupIsLost(t *testing.T) {
 		for i := range 2 {
 			g.Kill(i + 1)
 			time.Sleep(time.Second)
-			if got := g.log.with("no backup that can take over"); len(got) != i {
+			if got := g.log.grep("no backup that can take over"); len(got) != i {
 				t.Errorf("after %d kills: %q", i+1, got)
 			}
 		}

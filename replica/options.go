@@ -70,23 +70,23 @@ type Option func(*config)
 
 type config struct {
 	node.Config
-	wrong   []error              // from invalid options
+	errs    []error              // from invalid options
 	replace string               // Replaces, before it is parsed
 	etcd    *locator.Credentials // nil for plaintext without a user
 }
 
 // check notes an error of Join's when an option can't be what it was given.
-func (c *config) check(option string, ok bool, why string) {
+func (c *config) check(option string, ok bool, reason string) {
 	if !ok {
-		c.wrong = append(c.wrong, fmt.Errorf("replica: %s: %s", option, why))
+		c.errs = append(c.errs, fmt.Errorf("replica: %s: %s", option, reason))
 	}
 }
 
-const isNil = "it is nil: leave the option out to have the default"
+const msgNil = "it is nil: leave the option out to have the default"
 
 // Name is the replica's name, which outlives its processes; the default is the host's name. Two
 // live replicas of a group can't have one name.
-func Name(name string) Option {
+func WithName(name string) Option {
 	return func(c *config) {
 		err := election.ValidName(name)
 		c.check("Name", err == nil, fmt.Sprint(err))
@@ -99,9 +99,9 @@ func Name(name string) Option {
 // github.com/understudy-rpc/understudy/journal/disk has one in a directory. All replicas of a group
 // must promise the same of theirs. Serve returns an error when the journal fails, or is another
 // replica's. The caller closes it when Serve has returned.
-func Journal(j journal.Journal) Option {
+func WithJournal(j journal.Journal) Option {
 	return func(c *config) {
-		c.check("Journal", j != nil, isNil)
+		c.check("Journal", j != nil, msgNil)
 		c.Journal = j
 	}
 }
@@ -111,11 +111,11 @@ func Journal(j journal.Journal) Option {
 // or with disk.Async. The others are waited for 10 s. Callers who have seen what is lost are told
 // DataLoss. With Stable and disk.Sync it is needed only if the journal is a copy, or is known to be
 // stale.
-func AcceptDataLoss() Option { return func(c *config) { c.AcceptsLoss = true } }
+func WithForceRecovery() Option { return func(c *config) { c.AcceptDataLoss = true } }
 
 // Advertise is the host:port that clients dial; the default is the address of Serve's listener. It
 // is needed where that is [::] or 0.0.0.0, which is no address that another host can dial.
-func Advertise(addr string) Option {
+func WithAdvertiseAddr(addr string) Option {
 	return func(c *config) {
 		err := node.CheckAddress(addr)
 		c.check("Advertise", err == nil, fmt.Sprint(err))
@@ -125,7 +125,7 @@ func Advertise(addr string) Option {
 
 // AdvertisePeers is the host:port that the other replicas dial; the default is the address of the
 // listener of Peers, with the host that clients dial where the listener's own is [::] or 0.0.0.0.
-func AdvertisePeers(addr string) Option {
+func WithAdvertisePeerAddr(addr string) Option {
 	return func(c *config) {
 		err := node.CheckAddress(addr)
 		c.check("AdvertisePeers", err == nil, fmt.Sprint(err))
@@ -136,7 +136,7 @@ func AdvertisePeers(addr string) Option {
 // Level is the group's level, if this replica makes the group; the default is understudy.Reflected.
 // Otherwise it is the least that the group must have. An operator can raise a group's level
 // (understudyctl level).
-func Level(l understudy.Level) Option {
+func WithLevel(l understudy.Level) Option {
 	return func(c *config) {
 		c.check("Level", l >= understudy.Reflected && l <= understudy.Stable, fmt.Sprintf("there is no level %v", l))
 		c.Level = l
@@ -146,7 +146,7 @@ func Level(l understudy.Level) Option {
 // Version names what the service does with its calls: at most 128 bytes of printable UTF-8, without
 // a comma; the default is empty. While a group is led by another version, this replica is refused,
 // unless one of them is declared to be [CompatibleWith] the other.
-func Version(v string) Option {
+func WithVersion(v string) Option {
 	return func(c *config) {
 		c.checkVersion("Version", v)
 		c.Versions.Own = v
@@ -158,18 +158,18 @@ func Version(v string) Option {
 // reads the other's snapshots. This replica can then be in one group with them, so that they are
 // replaced one by one. That it's true is the caller's word. A backup compares what it says with
 // what the primary says: see Counters.
-func CompatibleWith(others ...string) Option {
+func WithCompatibleVersions(others ...string) Option {
 	return func(c *config) {
 		for _, v := range others {
 			c.checkVersion("CompatibleWith", v)
 		}
-		c.check("CompatibleWith", len(others) <= mostVersions, fmt.Sprintf("%d versions: at most %d", len(others),
-			mostVersions))
-		c.Versions.Others = others
+		c.check("CompatibleWith", len(others) <= maxCompatibleVersions, fmt.Sprintf("%d versions: at most %d", len(others),
+			maxCompatibleVersions))
+		c.Versions.Compatible = others
 	}
 }
 
-const mostVersions = 3 // besides the own one: what the store takes
+const maxCompatibleVersions = 3 // besides the own one: what the store takes
 
 func (c *config) checkVersion(option, version string) {
 	err := election.Group{ID: 1, Level: version}.Validate() // a text of the same kind
@@ -185,7 +185,7 @@ func (c *config) checkVersion(option, version string) {
 // Members that fail meanwhile are not evicted: they stay eligible for election until they resume
 // or other replicas have joined (see Status.Retained). A primary that is stopping uses at least 2,
 // and makes calls wait instead of failing them.
-func MinInSync(n int) Option {
+func WithMinInSync(n int) Option {
 	return func(c *config) {
 		c.check("MinInSync", n >= 1, fmt.Sprintf("%d replicas: at least the primary is in-sync, so the least is 1", n))
 		c.MinInSync = n
@@ -203,44 +203,44 @@ func MinInSync(n int) Option {
 // and at most 128 MiB: a container of 512 MiB is enough for a replica with a small state. The
 // service's own state doesn't count, nor what gRPC and the garbage collector need besides. Several
 // replicas in a process need a bound each that fits there together.
-func Memory(bytes int) Option {
+func WithMemoryLimit(bytes int) Option {
 	return func(c *config) {
-		c.check("Memory", bytes >= leastMemory, fmt.Sprintf("%d bytes: the least is %d", bytes, leastMemory))
-		c.Memory = bytes
+		c.check("Memory", bytes >= minMemoryLimit, fmt.Sprintf("%d bytes: the least is %d", bytes, minMemoryLimit))
+		c.MemoryLimit = bytes
 	}
 }
 
-const leastMemory, mostByDefault = 16 << 20, 128 << 20
+const minMemoryLimit, maxDefaultMemoryLimit = 16 << 20, 128 << 20
 
 // defaultMemory is a quarter of what the process may have, as far as that is known.
-func defaultMemory(runtime int64, cgroup func() (uint64, error)) int {
+func defaultMemoryLimit(runtime int64, cgroup func() (uint64, error)) int {
 	limit := uint64(runtime)
 	if c, err := cgroup(); err == nil { // else there is no limit, or nothing that tells it
 		limit = min(limit, c)
 	}
-	return int(max(leastMemory, min(limit/4, mostByDefault)))
+	return int(max(minMemoryLimit, min(limit/4, maxDefaultMemoryLimit)))
 }
 
 // Peers is the listener on which the replicas speak to each other, and the mutual TLS by which they
 // know each other; client and server credentials are usually made from one certificate. The default
 // listener has port 0 on the host of Serve's listener, and is used without TLS on a loopback
 // address only. Credentials are both given, or both nil: plaintext.
-func Peers(lis net.Listener, client, server credentials.TransportCredentials) Option {
+func WithPeerListener(lis net.Listener, client, server credentials.TransportCredentials) Option {
 	return func(c *config) {
 		c.check("Peers", lis != nil, "its listener is nil")
 		c.check("Peers", (client == nil) == (server == nil),
 			"its credentials for clients or for servers are nil: give both, or neither")
-		c.Peers, c.PeerCreds, c.PeerServerCreds = lis, client, server
+		c.PeerListener, c.PeerCreds, c.PeerServerCreds = lis, client, server
 	}
 }
 
 // InsecurePeers lets the replicas speak to each other in plaintext on any address: whoever reaches
 // the port can read and change the group's state.
-func InsecurePeers() Option { return func(c *config) { c.InsecurePeers = true } }
+func WithInsecurePeers() Option { return func(c *config) { c.InsecurePeers = true } }
 
 // Unreplicated declares services, by their full names, that are served by each replica for itself.
 // Health and reflection are declared already.
-func Unreplicated(services ...string) Option {
+func WithUnreplicated(services ...string) Option {
 	return func(c *config) {
 		for _, s := range services {
 			c.check("Unreplicated", protoreflect.FullName(s).IsValid(),
@@ -253,18 +253,18 @@ func Unreplicated(services ...string) Option {
 // Logger is where the replica logs; the default is slog.Default, since a replica that waits for
 // something says so there. Its handler is called in a goroutine of its own, and may do what it
 // likes; one that is too slow loses lines, and is told how many.
-func Logger(l *slog.Logger) Option {
+func WithLogger(l *slog.Logger) Option {
 	return func(c *config) {
-		c.check("Logger", l != nil, isNil)
+		c.check("Logger", l != nil, msgNil)
 		c.Log = logs.New(l)
 	}
 }
 
 // OnFailover is called when this replica has taken over, once its gate is open, in a goroutine of
 // its own: whatever it does holds nothing up.
-func OnFailover(f func(Failover)) Option {
+func WithFailoverHook(f func(Failover)) Option {
 	return func(c *config) {
-		c.check("OnFailover", f != nil, isNil)
+		c.check("OnFailover", f != nil, msgNil)
 		c.OnFailover = func(report node.Failover) { f(Failover(report)) }
 	}
 }
@@ -273,9 +273,9 @@ func OnFailover(f func(Failover)) Option {
 // or attached; an error refuses it; a panic is one. It may be called concurrently, and take until
 // its context ends, after which it isn't waited for. (The user's interceptors don't see that
 // stream.)
-func AuthenticateSession(f func(context.Context) error) Option {
+func WithSessionAuth(f func(context.Context) error) Option {
 	return func(c *config) {
-		c.check("AuthenticateSession", f != nil, isNil)
+		c.check("AuthenticateSession", f != nil, msgNil)
 		c.Server.Authenticate = f
 	}
 }
@@ -288,7 +288,7 @@ func AuthenticateSession(f func(context.Context) error) Option {
 // registered, or once it was replaced: so the option may stay while all replicas are started.
 //
 // If a journal of the group is left, use [RecoverFrom] instead, which keeps the data.
-func ReplaceGroup(id string) Option { return func(c *config) { c.replace = id } }
+func WithReplaceGroup(id string) Option { return func(c *config) { c.replace = id } }
 
 // RecoverFrom re-creates the group from one of its journals, when etcd or all in-sync replicas are
 // lost. Writes that only other journals hold are lost, so choose the newest one. The new group
@@ -303,19 +303,19 @@ func ReplaceGroup(id string) Option { return func(c *config) { c.replace = id } 
 //
 // The new group replaces the journal's group. If etcd holds another group by now, stop that group
 // and also pass its ID to [ReplaceGroup].
-func RecoverFrom(old journal.Journal) Option {
+func WithRecoverFrom(old journal.Journal) Option {
 	return func(c *config) {
-		if c.check("RecoverFrom", old != nil, isNil); old == nil {
+		if c.check("RecoverFrom", old != nil, msgNil); old == nil {
 			return
 		}
-		past, err := old.Past()
+		contents, err := old.Load()
 		if err == nil {
-			err = past.Damaged
+			err = contents.Corrupt
 		}
 		c.check("RecoverFrom", err == nil, fmt.Sprintf("the journal has no state: %v", err))
-		c.check("RecoverFrom", err != nil || !past.IsEmpty(), "the journal has no state: it is empty; check its path")
-		c.RecoversGroup = past.Owner.Group
-		c.Recovers, c.replace = old, cmp.Or(c.replace, strconv.FormatUint(past.Owner.Group, 16))
+		c.check("RecoverFrom", err != nil || !contents.IsEmpty(), "the journal has no state: it is empty; check its path")
+		c.RecoverGroupID = contents.Owner.Group
+		c.RecoverFrom, c.replace = old, cmp.Or(c.replace, strconv.FormatUint(contents.Owner.Group, 16))
 	}
 }
 
@@ -323,7 +323,7 @@ func RecoverFrom(old journal.Journal) Option {
 // username is empty; the default is plaintext, and no user. The user needs the right to read and
 // write the keys under /understudy/<group>/, as a prefix, and no other. Clients have
 // transport.WithEtcd.
-func Etcd(tls *tls.Config, username, password string) Option {
+func WithEtcd(tls *tls.Config, username, password string) Option {
 	return func(c *config) {
 		c.check("Etcd", (username == "") == (password == ""), "a user has a name and a password: one of them is empty")
 		c.etcd = &locator.Credentials{TLS: tls, Username: username, Password: password}
@@ -349,7 +349,7 @@ const (
 //
 // Replicas of a group may differ in that. A passive one is elected if no other is there; then it
 // does what any primary does.
-func Passive(standby ...Standby) Option {
+func WithPassive(standby ...Standby) Option {
 	return func(c *config) {
 		c.check("Passive", len(standby) < 2, "give one standby, or none")
 		c.Standby = member.Warm
@@ -366,27 +366,27 @@ func Passive(standby ...Standby) Option {
 // if that has more than 16 MiB, or more than an eighth of its Memory. The default is os.TempDir's.
 // The folder needs room for one snapshot, and should be on a disk: many a /tmp is memory. The file
 // has no name, and is gone with the process.
-func Spool(folder string) Option {
+func WithSpoolDir(dir string) Option {
 	return func(c *config) {
-		info, err := os.Stat(folder)
-		c.check("Spool", err == nil && info.IsDir(), fmt.Sprintf("%q is no folder", folder))
-		c.Spool = folder
+		info, err := os.Stat(dir)
+		c.check("Spool", err == nil && info.IsDir(), fmt.Sprintf("%q is no folder", dir))
+		c.SpoolDir = dir
 	}
 }
 
 // Store replaces etcd: election/memory in tests, or an etcd client of one's own. The target of Join
 // then needs a group only. Clients have transport.WithStore.
-func Store(e election.Election) Option {
+func WithElection(e election.Election) Option {
 	return func(c *config) {
-		c.check("Store", e != nil, isNil)
+		c.check("Store", e != nil, msgNil)
 		c.Store = e
 	}
 }
 
 // PeerDialer is how this replica reaches the others; the default dials TCP.
-func PeerDialer(dial func(ctx context.Context, addr string) (net.Conn, error)) Option {
+func WithPeerDialer(dial func(ctx context.Context, addr string) (net.Conn, error)) Option {
 	return func(c *config) {
-		c.check("PeerDialer", dial != nil, isNil)
+		c.check("PeerDialer", dial != nil, msgNil)
 		c.Dial = dial
 	}
 }
@@ -395,9 +395,9 @@ func PeerDialer(dial func(ctx context.Context, addr string) (net.Conn, error)) O
 // lets no reply leave. It must count the time during which the machine is suspended, and never go
 // back; the default is CLOCK_BOOTTIME on Linux, elsewhere time.Now. Tests in fake time give one
 // that is based on time.Now.
-func Clock(elapsed func() time.Duration) Option {
+func WithClock(elapsed func() time.Duration) Option {
 	return func(c *config) {
-		c.check("Clock", elapsed != nil, isNil)
+		c.check("Clock", elapsed != nil, msgNil)
 		c.Clock = elapsed
 	}
 }
@@ -412,9 +412,9 @@ func Clock(elapsed func() time.Duration) Option {
 // It is for readiness. A replica that isn't ready may be joining, or wait for etcd or for the
 // others: whoever kills it for that, makes it worse. Let a liveness probe see whether the port
 // accepts.
-func Health(h *health.Server) Option {
+func WithHealthServer(h *health.Server) Option {
 	return func(c *config) {
-		c.check("Health", h != nil, isNil)
+		c.check("Health", h != nil, msgNil)
 		c.Health = h
 	}
 }
@@ -429,12 +429,12 @@ func Health(h *health.Server) Option {
 // arrives, and nothing is executed, on any replica, that they haven't let pass: so they can compare
 // them with who the caller has proved to be, and refuse. Without such an interceptor nothing may be
 // allowed by these values.
-func IncomingMetadata(keys ...string) Option {
+func WithIncomingMetadata(keys ...string) Option {
 	return func(c *config) {
 		for _, k := range keys {
 			if k = strings.ToLower(k); k == "" || k == "authorization" || strings.HasPrefix(k, "grpc-") ||
 				k == wire.HeaderKey {
-				c.wrong = append(c.wrong, fmt.Errorf("replica: IncomingMetadata: handlers can't be given %q", k))
+				c.errs = append(c.errs, fmt.Errorf("replica: IncomingMetadata: handlers can't be given %q", k))
 			}
 			c.Server.Metadata = append(c.Server.Metadata, k)
 		}
@@ -443,13 +443,13 @@ func IncomingMetadata(keys ...string) Option {
 
 // InTurn are interceptors that run around the handler of each unary method, on every replica, the
 // first outermost: they must keep the determinism contract. The default is none.
-func InTurn(interceptors ...grpc.UnaryServerInterceptor) Option {
-	return func(c *config) { c.Server.InTurn = append(c.Server.InTurn, interceptors...) }
+func WithReplicatedUnaryInterceptor(interceptors ...grpc.UnaryServerInterceptor) Option {
+	return func(c *config) { c.Server.ReplicatedUnary = append(c.Server.ReplicatedUnary, interceptors...) }
 }
 
 // InTurnStream is InTurn for streaming methods.
-func InTurnStream(interceptors ...grpc.StreamServerInterceptor) Option {
-	return func(c *config) { c.Server.InTurnStream = append(c.Server.InTurnStream, interceptors...) }
+func WithReplicatedStreamInterceptor(interceptors ...grpc.StreamServerInterceptor) Option {
+	return func(c *config) { c.Server.ReplicatedStream = append(c.Server.ReplicatedStream, interceptors...) }
 }
 
 // SharedStream lets clients that have transport.WithSharedStream send their calls on one stream,
@@ -460,7 +460,7 @@ func InTurnStream(interceptors ...grpc.StreamServerInterceptor) Option {
 // itself does for an RPC it doesn't do for such a call: a tap, channelz, MaxConcurrentStreams and
 // the server's stats handlers (grpc.StatsHandler) know only of the stream. Give the stats handlers
 // here, too, and they are told of each call as gRPC would tell them.
-func SharedStream(handlers ...stats.Handler) Option {
+func WithMultiplexing(handlers ...stats.Handler) Option {
 	return func(c *config) {
 		c.check("SharedStream", !slices.Contains(handlers, nil), "a stats handler is nil")
 		c.Server.Multiplexing, c.Server.StatsHandlers = true, handlers

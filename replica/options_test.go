@@ -18,7 +18,7 @@ import (
 )
 
 // TestWrongOptionsEndJoin: each of them is told by its name, and all of them at once.
-func TestWrongOptionsEndJoin(t *testing.T) {
+func TestNewRejectsInvalidOptions(t *testing.T) {
 	t.Parallel()
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -27,72 +27,72 @@ func TestWrongOptionsEndJoin(t *testing.T) {
 	defer lis.Close()
 	creds := insecure.NewCredentials()
 	join := func(kind replica.Kind, opts ...replica.Option) error {
-		ours := []replica.Option{replica.Name("a"), replica.Store(memory.NewStore().Client("greeter"))}
-		_, err := replica.Join(t.Context(), "etcd:///greeter", kind, append(ours, opts...)...)
+		ours := []replica.Option{replica.WithName("a"), replica.WithElection(memory.NewStore().Client("greeter"))}
+		_, err := replica.New(t.Context(), "etcd:///greeter", kind, append(ours, opts...)...)
 		return err
 	}
 	for _, tt := range []struct {
 		option replica.Option
-		words  []string
+		substr []string
 	}{
 		{nil, []string{"option 2", "nil"}},
-		{replica.Name(""), []string{"Name", "is empty"}},
-		{replica.Name("a/b"), []string{"Name", "'/'"}},
-		{replica.Advertise(""), []string{"Advertise", "host:port"}},
-		{replica.Advertise(":50051"), []string{"Advertise", "names no host"}},
-		{replica.Advertise("host1"), []string{"Advertise", "isn't host:port"}},
-		{replica.Advertise("host1:0"), []string{"Advertise", "its port"}},
-		{replica.Advertise("host1:65536"), []string{"Advertise", "its port"}},
-		{replica.Advertise("host1:https"), []string{"Advertise", "its port"}},
-		{replica.Advertise("dns:///host1:50051"), []string{"Advertise", "isn't host:port"}},
-		{replica.Advertise("0.0.0.0:50051"), []string{"Advertise", "from another host"}},
-		{replica.Advertise("[::]:50051"), []string{"Advertise", "from another host"}},
-		{replica.Advertise("[::ffff:0.0.0.0]:50051"), []string{"Advertise", "from another host"}},
-		{replica.AdvertisePeers("[::]:50051"), []string{"AdvertisePeers", "from another host"}},
-		{replica.Level(7), []string{"Level", "Level(7)"}},
-		{replica.Level(-1), []string{"Level"}},
-		{replica.Version("a\nb"), []string{"Version", "unprintable"}},
-		{replica.MinInSync(0), []string{"MinInSync", "0 replicas"}},
-		{replica.MinInSync(-3), []string{"MinInSync", "-3 replicas"}},
-		{replica.Memory(1 << 20), []string{"Memory", "1048576 bytes", "the least is 16777216"}},
-		{replica.Passive(replica.Warm, replica.Cold), []string{"Passive", "one standby"}},
-		{replica.Passive(7), []string{"Passive", "no standby 7"}},
-		{replica.Peers(nil, creds, creds), []string{"Peers", "listener is nil"}},
-		{replica.Peers(lis, creds, nil), []string{"Peers", "credentials"}},
-		{replica.Peers(lis, nil, creds), []string{"Peers", "credentials"}},
-		{replica.Unreplicated("/grpc.health.v1.Health"), []string{"Unreplicated", "full name"}},
-		{replica.Unreplicated(""), []string{"Unreplicated", "full name"}},
-		{replica.Logger(nil), []string{"Logger", "nil"}},
-		{replica.Health(nil), []string{"Health", "nil"}},
-		{replica.OnFailover(nil), []string{"OnFailover", "nil"}},
-		{replica.AuthenticateSession(nil), []string{"AuthenticateSession", "nil"}},
-		{replica.Etcd(nil, "me", ""), []string{"Etcd", "one of them is empty"}},
-		{replica.Etcd(nil, "", ""), []string{"Etcd", "give one of them"}}, // besides Store
-		{replica.Store(nil), []string{"Store", "nil"}},
-		{replica.PeerDialer(nil), []string{"PeerDialer", "nil"}},
-		{replica.Health(nil), []string{"Health", "nil"}},
-		{replica.Clock(nil), []string{"Clock", "nil"}},
+		{replica.WithName(""), []string{"Name", "is empty"}},
+		{replica.WithName("a/b"), []string{"Name", "'/'"}},
+		{replica.WithAdvertiseAddr(""), []string{"Advertise", "host:port"}},
+		{replica.WithAdvertiseAddr(":50051"), []string{"Advertise", "names no host"}},
+		{replica.WithAdvertiseAddr("host1"), []string{"Advertise", "isn't host:port"}},
+		{replica.WithAdvertiseAddr("host1:0"), []string{"Advertise", "its port"}},
+		{replica.WithAdvertiseAddr("host1:65536"), []string{"Advertise", "its port"}},
+		{replica.WithAdvertiseAddr("host1:https"), []string{"Advertise", "its port"}},
+		{replica.WithAdvertiseAddr("dns:///host1:50051"), []string{"Advertise", "isn't host:port"}},
+		{replica.WithAdvertiseAddr("0.0.0.0:50051"), []string{"Advertise", "from another host"}},
+		{replica.WithAdvertiseAddr("[::]:50051"), []string{"Advertise", "from another host"}},
+		{replica.WithAdvertiseAddr("[::ffff:0.0.0.0]:50051"), []string{"Advertise", "from another host"}},
+		{replica.WithAdvertisePeerAddr("[::]:50051"), []string{"AdvertisePeers", "from another host"}},
+		{replica.WithLevel(7), []string{"Level", "Level(7)"}},
+		{replica.WithLevel(-1), []string{"Level"}},
+		{replica.WithVersion("a\nb"), []string{"Version", "unprintable"}},
+		{replica.WithMinInSync(0), []string{"MinInSync", "0 replicas"}},
+		{replica.WithMinInSync(-3), []string{"MinInSync", "-3 replicas"}},
+		{replica.WithMemoryLimit(1 << 20), []string{"Memory", "1048576 bytes", "the least is 16777216"}},
+		{replica.WithPassive(replica.Warm, replica.Cold), []string{"Passive", "one standby"}},
+		{replica.WithPassive(7), []string{"Passive", "no standby 7"}},
+		{replica.WithPeerListener(nil, creds, creds), []string{"Peers", "listener is nil"}},
+		{replica.WithPeerListener(lis, creds, nil), []string{"Peers", "credentials"}},
+		{replica.WithPeerListener(lis, nil, creds), []string{"Peers", "credentials"}},
+		{replica.WithUnreplicated("/grpc.health.v1.Health"), []string{"Unreplicated", "full name"}},
+		{replica.WithUnreplicated(""), []string{"Unreplicated", "full name"}},
+		{replica.WithLogger(nil), []string{"Logger", "nil"}},
+		{replica.WithHealthServer(nil), []string{"Health", "nil"}},
+		{replica.WithFailoverHook(nil), []string{"OnFailover", "nil"}},
+		{replica.WithSessionAuth(nil), []string{"AuthenticateSession", "nil"}},
+		{replica.WithEtcd(nil, "me", ""), []string{"Etcd", "one of them is empty"}},
+		{replica.WithEtcd(nil, "", ""), []string{"Etcd", "give one of them"}}, // besides Store
+		{replica.WithElection(nil), []string{"Store", "nil"}},
+		{replica.WithPeerDialer(nil), []string{"PeerDialer", "nil"}},
+		{replica.WithHealthServer(nil), []string{"Health", "nil"}},
+		{replica.WithClock(nil), []string{"Clock", "nil"}},
 	} {
-		mentions(t, tt.words[0], join(replica.Stateless(), tt.option), tt.words...)
+		wantErrorContains(t, tt.substr[0], join(replica.Stateless(), tt.option), tt.substr...)
 	}
-	mentions(t, "two", join(replica.Stateless(), replica.MinInSync(-1), replica.Clock(nil)), "MinInSync", "Clock")
-	mentions(t, "no kind", join(replica.Kind{}), "State or Stateless")
-	mentions(t, "no state", join(replica.State(nil)), "State or Stateless")
+	wantErrorContains(t, "two", join(replica.Stateless(), replica.WithMinInSync(-1), replica.WithClock(nil)), "MinInSync", "Clock")
+	wantErrorContains(t, "no kind", join(replica.Kind{}), "State or Stateless")
+	wantErrorContains(t, "no state", join(replica.State(nil)), "State or Stateless")
 	for _, addr := range []string{"host1:50051", "10.1.2.3:1", "[fd00::1]:65535", "[fe80::1%eth0]:50051"} {
-		if err := join(replica.Stateless(), replica.Advertise(addr), replica.AdvertisePeers(addr),
-			replica.Level(understudy.Stable)); err != nil {
+		if err := join(replica.Stateless(), replica.WithAdvertiseAddr(addr), replica.WithAdvertisePeerAddr(addr),
+			replica.WithLevel(understudy.Stable)); err != nil {
 			t.Errorf("%s: %v", addr, err)
 		}
 	}
 }
 
 // TestJoinDoesNothingOnceItsContextHasEnded, and says why.
-func TestJoinDoesNothingOnceItsContextHasEnded(t *testing.T) {
+func TestNewFailsWithCanceledContext(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithCancelCause(t.Context())
 	why := errors.New("the process ends")
 	cancel(why)
-	r, err := replica.Join(ctx, "etcd://127.0.0.1:1/greeter", replica.Stateless(), replica.Name("a"))
+	r, err := replica.New(ctx, "etcd://127.0.0.1:1/greeter", replica.Stateless(), replica.WithName("a"))
 	if r != nil || !errors.Is(err, why) {
 		t.Errorf("got %v, %v", r, err)
 	}
@@ -106,21 +106,21 @@ func TestPublishedAddressesCanBeDialled(t *testing.T) {
 		clients, peers string // peers: "" for the default
 		opts           []replica.Option
 		addr, peerAddr string // "" for the listener's own
-		words          []string
+		substr         []string
 	}{
-		"all addresses": {clients: ":0", words: []string{"replica.Advertise", "[::]"}},
-		"all of IPv4":   {clients: "0.0.0.0:0", words: []string{"replica.Advertise", "from another host"}},
+		"all addresses": {clients: ":0", substr: []string{"replica.Advertise", "[::]"}},
+		"all of IPv4":   {clients: "0.0.0.0:0", substr: []string{"replica.Advertise", "from another host"}},
 		"Advertise": {
-			clients: ":0", opts: []replica.Option{replica.Advertise("host1:50051")}, addr: "host1:50051",
+			clients: ":0", opts: []replica.Option{replica.WithAdvertiseAddr("host1:50051")}, addr: "host1:50051",
 			peerAddr: "host1:",
 		},
 		"Advertise, IPv6": {
-			clients: ":0", opts: []replica.Option{replica.Advertise("[fd00::1]:50051")}, addr: "[fd00::1]:50051",
+			clients: ":0", opts: []replica.Option{replica.WithAdvertiseAddr("[fd00::1]:50051")}, addr: "[fd00::1]:50051",
 			peerAddr: "[fd00::1]:",
 		},
 		"both advertised": {
 			clients: ":0", peers: ":0",
-			opts: []replica.Option{replica.Advertise("host1:1"), replica.AdvertisePeers("host2:2")},
+			opts: []replica.Option{replica.WithAdvertiseAddr("host1:1"), replica.WithAdvertisePeerAddr("host2:2")},
 			addr: "host1:1", peerAddr: "host2:2",
 		},
 		"all addresses for peers": {clients: "127.0.0.1:0", peers: "0.0.0.0:0", peerAddr: "127.0.0.1:"},
@@ -136,17 +136,17 @@ func TestPublishedAddressesCanBeDialled(t *testing.T) {
 				t.Skip(err) // no IPv6 here
 			}
 			own := ""
-			opts := append([]replica.Option{replica.Name("a"), replica.Store(store.Client("g")),
-				replica.InsecurePeers()}, tt.opts...)
+			opts := append([]replica.Option{replica.WithName("a"), replica.WithElection(store.Client("g")),
+				replica.WithInsecurePeers()}, tt.opts...)
 			if tt.peers != "" {
 				peers, err := net.Listen("tcp", tt.peers)
 				if err != nil {
 					t.Fatal(err)
 				}
 				own = peers.Addr().String()
-				opts = append(opts, replica.Peers(peers, nil, nil))
+				opts = append(opts, replica.WithPeerListener(peers, nil, nil))
 			}
-			r, err := replica.Join(ctx, "etcd:///g", replica.Stateless(), opts...)
+			r, err := replica.New(ctx, "etcd:///g", replica.Stateless(), opts...)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -167,7 +167,7 @@ func TestPublishedAddressesCanBeDialled(t *testing.T) {
 				if err := <-ended; err != nil {
 					t.Error(err)
 				}
-				if tt.words != nil {
+				if tt.substr != nil {
 					t.Fatalf("published: %+v", m)
 				}
 				is := func(what, got, want, own string) {
@@ -183,10 +183,10 @@ func TestPublishedAddressesCanBeDialled(t *testing.T) {
 				is("clients", m.Addr, tt.addr, lis.Addr().String())
 				is("peers", m.PeerAddr, tt.peerAddr, own)
 			case err := <-ended:
-				if tt.words == nil {
+				if tt.substr == nil {
 					t.Fatal(err)
 				}
-				mentions(t, name, err, tt.words...)
+				wantErrorContains(t, name, err, tt.substr...)
 				if len(store.State("g").Replicas) > 0 {
 					t.Error("it was published")
 				}
@@ -209,14 +209,14 @@ func TestIPv6AddressesWork(t *testing.T) {
 		if err != nil {
 			t.Skip(err)
 		}
-		j := &journal{}
-		r, err := replica.Join(ctx, "etcd:///test", replica.State(j), replica.Name(name),
-			replica.Store(store.Client("test")))
+		j := &recorder{}
+		r, err := replica.New(ctx, "etcd:///test", replica.State(j), replica.WithName(name),
+			replica.WithElection(store.Client("test")))
 		if err != nil {
 			t.Fatal(err)
 		}
 		server := grpc.NewServer(interceptor.ServerOptions(r)...)
-		r.Registrar(server).RegisterService(&journalDesc, j)
+		r.Registrar(server).RegisterService(&recorderDesc, j)
 		ended := make(chan error, 1)
 		go func() { ended <- r.Serve(ctx, server, lis) }()
 		stop[name] = func() {
@@ -235,7 +235,7 @@ func TestIPv6AddressesWork(t *testing.T) {
 			}
 		})
 	}
-	p := &place{t: t, store: store}
+	p := &testEnv{t: t, store: store}
 	conn := p.dialTCP()
 	mustWrite(t, conn, "first")
 	stop["a"]()

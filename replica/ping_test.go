@@ -38,32 +38,32 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // order.
 type ping struct {
 	testpb.TestPingService
-	within within
+	hook turnHook
 
 	streams atomic.Int64 // handlers of PingStream that run
 
 	mu    sync.Mutex // guards turns: tests read them, too
-	turns []pinged
+	turns []turnRecord
 }
 
 // within is what a test does in each turn, on every replica.
-type within func(ctx context.Context, value string) error
+type turnHook func(ctx context.Context, value string) error
 
 // pinged is one turn.
-type pinged struct {
+type turnRecord struct {
 	Value    string
 	OrderNum uint64
 	Now      time.Time
 	Rand     uint64
 }
 
-func (p pinged) String() string { return fmt.Sprintf("%d:%s", p.OrderNum, p.Value) }
+func (p turnRecord) String() string { return fmt.Sprintf("%d:%s", p.OrderNum, p.Value) }
 
 // theirs guards a variable of package testpb that every Ping writes.
-var theirs sync.Mutex
+var testpbMu sync.Mutex
 
-func (p *ping) take(ctx context.Context, value string) (int, error) {
-	t := pinged{Value: value, Now: understudy.Now(ctx), Rand: understudy.Rand(ctx).Uint64()}
+func (p *ping) record(ctx context.Context, value string) (int, error) {
+	t := turnRecord{Value: value, Now: understudy.Now(ctx), Rand: understudy.Rand(ctx).Uint64()}
 	if turn := turn.FromContext(ctx); turn != nil {
 		t.OrderNum = uint64(turn.OrderNum())
 	}
@@ -71,19 +71,19 @@ func (p *ping) take(ctx context.Context, value string) (int, error) {
 	p.turns = append(p.turns, t)
 	n := len(p.turns)
 	p.mu.Unlock()
-	if p.within == nil {
+	if p.hook == nil {
 		return n, nil
 	}
-	return n, p.within(ctx, value)
+	return n, p.hook(ctx, value)
 }
 
 func (p *ping) Ping(ctx context.Context, req *testpb.PingRequest) (*testpb.PingResponse, error) {
-	n, err := p.take(ctx, req.Value)
+	n, err := p.record(ctx, req.Value)
 	if err != nil {
 		return nil, err
 	}
-	theirs.Lock()
-	defer theirs.Unlock()
+	testpbMu.Lock()
+	defer testpbMu.Unlock()
 	resp, err := p.TestPingService.Ping(ctx, req)
 	if err == nil {
 		resp.Counter = int32(n)
@@ -99,7 +99,7 @@ func (p *ping) PingStream(stream testpb.TestService_PingStreamServer) error {
 
 // PingError returns the error asked for, with a detail.
 func (p *ping) PingError(ctx context.Context, req *testpb.PingErrorRequest) (*testpb.PingErrorResponse, error) {
-	if _, err := p.take(ctx, req.Value); err != nil {
+	if _, err := p.record(ctx, req.Value); err != nil {
 		return nil, err
 	}
 	_, err := p.TestPingService.PingError(ctx, req)
@@ -111,7 +111,7 @@ func (p *ping) PingError(ctx context.Context, req *testpb.PingErrorRequest) (*te
 }
 
 func (p *ping) Snapshot() (func(io.Writer) error, error) {
-	b, err := json.Marshal(p.took())
+	b, err := json.Marshal(p.history())
 	return func(w io.Writer) error {
 		_, err := w.Write(b)
 		return err
@@ -124,17 +124,17 @@ func (p *ping) Restore(r io.Reader) error {
 	return json.NewDecoder(r).Decode(&p.turns)
 }
 
-func (p *ping) took() []pinged {
+func (p *ping) history() []turnRecord {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return slices.Clone(p.turns)
 }
 
 // group starts three replicas of ping.
-func group(t *testing.T, w within, opts ...understudytest.Option) *understudytest.Cluster {
+func newPingCluster(t *testing.T, w turnHook, opts ...understudytest.Option) *understudytest.Cluster {
 	t.Helper()
 	return understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
-		p := &ping{within: w}
+		p := &ping{hook: w}
 		testpb.RegisterTestServiceServer(s, p)
 		return p
 	}, append([]understudytest.Option{understudytest.Logger(verbose)}, opts...)...)
@@ -142,27 +142,27 @@ func group(t *testing.T, w within, opts ...understudytest.Option) *understudytes
 
 // agreed waits until the replicas named have executed the same, says so if they haven't (I1), and
 // returns their turns.
-func agreed(t *testing.T, c *understudytest.Cluster, replicas ...int) []pinged {
+func agreedTurns(t *testing.T, c *understudytest.Cluster, replicas ...int) []turnRecord {
 	t.Helper()
 	c.AwaitExecuted()
-	var first []pinged
+	var first []turnRecord
 	for n, i := range replicas {
-		turns := c.State(i).(*ping).took()
+		turns := c.State(i).(*ping).history()
 		if n == 0 {
 			first = turns
-		} else if !slices.EqualFunc(first, turns, same) {
+		} else if !slices.EqualFunc(first, turns, equalTurns) {
 			t.Errorf("replica %d took the turns\n%v\nreplica %d\n%v", replicas[0], first, i, turns)
 		}
 	}
 	return first
 }
 
-func same(a, b pinged) bool {
+func equalTurns(a, b turnRecord) bool {
 	return a.Value == b.Value && a.OrderNum == b.OrderNum && a.Now.Equal(b.Now) && a.Rand == b.Rand
 }
 
 // executed says how many turns each value had.
-func executed(turns []pinged) map[string]int {
+func countByValue(turns []turnRecord) map[string]int {
 	n := map[string]int{}
 	for _, t := range turns {
 		n[t.Value]++
@@ -171,9 +171,9 @@ func executed(turns []pinged) map[string]int {
 }
 
 // once checks that each value had one turn, and that there are no others (I4).
-func once(t *testing.T, turns []pinged, values ...string) {
+func wantExecutedOnce(t *testing.T, turns []turnRecord, values ...string) {
 	t.Helper()
-	n := executed(turns)
+	n := countByValue(turns)
 	for _, v := range values {
 		if n[v] != 1 {
 			t.Errorf("%q was executed %d times", v, n[v])
@@ -203,7 +203,7 @@ func mustSend(t *testing.T, conn grpc.ClientConnInterface, value string) {
 }
 
 // plain connects to one replica as a client without the middleware does.
-func plain(t *testing.T, network *simnet.Network, addr string) *grpc.ClientConn {
+func dialPlain(t *testing.T, network *simnet.Network, addr string) *grpc.ClientConn {
 	t.Helper()
 	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(network.Dialer("plain")))
@@ -216,19 +216,19 @@ func plain(t *testing.T, network *simnet.Network, addr string) *grpc.ClientConn 
 
 // lab is what a test needs to start replicas with servers of its own making. It is used inside a
 // synctest bubble.
-type lab struct {
+type serverEnv struct {
 	t     *testing.T
 	net   *simnet.Network
 	store *memory.Store
 	clock clock.Clock
 }
 
-func newLab(t *testing.T) *lab {
-	return &lab{t, simnet.New(), memory.NewStore(memory.Latency(100 * time.Microsecond)), clock.Monotonic()}
+func newServerEnv(t *testing.T) *serverEnv {
+	return &serverEnv{t, simnet.New(), memory.NewStore(memory.Latency(100 * time.Microsecond)), clock.Monotonic()}
 }
 
 // join prepares a replica, and its listener.
-func (l *lab) join(host string, s replica.Snapshotter, opts ...replica.Option) (*replica.Replica, net.Listener) {
+func (l *serverEnv) newReplica(host string, s replica.Snapshotter, opts ...replica.Option) (*replica.Replica, net.Listener) {
 	l.t.Helper()
 	lis, err := l.net.Listen(host)
 	if err != nil {
@@ -238,13 +238,13 @@ func (l *lab) join(host string, s replica.Snapshotter, opts ...replica.Option) (
 	if err != nil {
 		l.t.Fatal(err)
 	}
-	if replay.Shared {
-		opts = append(opts, replica.SharedStream())
+	if replay.Multiplexed {
+		opts = append(opts, replica.WithMultiplexing())
 	}
-	r, err := replica.Join(l.t.Context(), "etcd:///lab", replica.State(s), append([]replica.Option{
-		replica.Name(host), replica.Store(l.store.Client("lab")), replica.Clock(l.clock),
-		replica.Peers(peers, nil, nil), replica.InsecurePeers(),
-		replica.PeerDialer(l.net.Dialer(host)), replica.Logger(verbose),
+	r, err := replica.New(l.t.Context(), "etcd:///lab", replica.State(s), append([]replica.Option{
+		replica.WithName(host), replica.WithElection(l.store.Client("lab")), replica.WithClock(l.clock),
+		replica.WithPeerListener(peers, nil, nil), replica.WithInsecurePeers(),
+		replica.WithPeerDialer(l.net.Dialer(host)), replica.WithLogger(verbose),
 	}, opts...)...)
 	if err != nil {
 		l.t.Fatal(err)
@@ -253,7 +253,7 @@ func (l *lab) join(host string, s replica.Snapshotter, opts ...replica.Option) (
 }
 
 // serve serves until the test ends, and waits until the replica has a role.
-func (l *lab) serve(r *replica.Replica, s *grpc.Server, lis net.Listener) {
+func (l *serverEnv) serve(r *replica.Replica, s *grpc.Server, lis net.Listener) {
 	l.t.Helper()
 	ended := make(chan error, 1)
 	go func() { ended <- r.Serve(context.Background(), s, lis) }()
@@ -267,7 +267,7 @@ func (l *lab) serve(r *replica.Replica, s *grpc.Server, lis net.Listener) {
 	})
 	for range 10_000 {
 		st := r.Status()
-		if st.Role == replica.Leading || st.Role == replica.Following && slices.Contains(st.InSync, st.Name) {
+		if st.Role == replica.RolePrimary || st.Role == replica.RoleBackup && slices.Contains(st.InSync, st.Name) {
 			return
 		}
 		time.Sleep(time.Millisecond) // fake
@@ -276,12 +276,12 @@ func (l *lab) serve(r *replica.Replica, s *grpc.Server, lis net.Listener) {
 }
 
 // dial connects a client of the group.
-func (l *lab) dial(host string, opts ...grpc.DialOption) *grpc.ClientConn {
+func (l *serverEnv) dial(host string, opts ...grpc.DialOption) *grpc.ClientConn {
 	l.t.Helper()
 	with := []transport.Option{
-		transport.WithStore(l.store.Client("lab")), transport.WithClock(l.clock), transport.WithLogger(verbose)}
-	if replay.Shared {
-		with = append(with, transport.WithSharedStream())
+		transport.WithElection(l.store.Client("lab")), transport.WithClock(l.clock), transport.WithLogger(verbose)}
+	if replay.Multiplexed {
+		with = append(with, transport.WithMultiplexing())
 	}
 	ours := interceptor.DialOptions(with...)
 	conn, err := grpc.NewClient("replicated://store:1/lab", append(append(ours,
@@ -296,7 +296,7 @@ func (l *lab) dial(host string, opts ...grpc.DialOption) *grpc.ClientConn {
 
 // loss loses the reply to a value's first turn: from that turn on nothing that replica 0 sends
 // reaches the client, until 50 ms later the connection is reset, or the replica killed.
-type loss struct {
+type replyLoss struct {
 	value string
 	kill  bool
 	c     *understudytest.Cluster
@@ -304,17 +304,17 @@ type loss struct {
 	dead  sync.WaitGroup
 }
 
-func (l *loss) within(_ context.Context, value string) error {
+func (l *replyLoss) hook(_ context.Context, value string) error {
 	if value == l.value {
 		l.once.Do(func() {
 			link := simnet.Link{From: "replica0", To: "client"}
-			l.c.Network().Cut(link)
+			l.c.Network().Partition(link)
 			l.dead.Go(func() {
 				time.Sleep(50 * time.Millisecond) // fake
 				if l.kill {
 					l.c.Kill(0)
 				}
-				l.c.Network().Mend(link)
+				l.c.Network().Heal(link)
 			})
 		})
 	}

@@ -31,7 +31,7 @@ import (
 // What callers of plain gRPC are used to, held against it.
 
 // besidePlain is a group, and a connection to an ordinary server with the same service.
-func besidePlain(
+func newClusterAndPlainServer(
 	t *testing.T, register understudytest.Register, server []grpc.ServerOption, opts ...understudytest.Option,
 ) (c *understudytest.Cluster, plain *grpc.ClientConn) {
 	t.Helper()
@@ -54,17 +54,17 @@ func besidePlain(
 }
 
 // obeyDesc is a service whose handlers do what they are told.
-var obeyDesc = testservice.Describe("test.Obey", chats("Both", true, true, (*journal).obey),
-	chats("Client", true, false, (*journal).obey), chats("Server", false, true, (*journal).obey),
-	chats("Reads", true, true, (*journal).obey).ReadOnly())
+var scriptDesc = testservice.Describe("test.Obey", stringStreamMethod("Both", true, true, (*recorder).runScript),
+	stringStreamMethod("Client", true, false, (*recorder).runScript), stringStreamMethod("Server", false, true, (*recorder).runScript),
+	stringStreamMethod("Reads", true, true, (*recorder).runScript).ReadOnly())
 
-func registerObey(s grpc.ServiceRegistrar) replica.Snapshotter {
-	j := registerJournal(s)
-	s.RegisterService(&obeyDesc, j)
+func registerScript(s grpc.ServiceRegistrar) replica.Snapshotter {
+	j := registerRecorder(s)
+	s.RegisterService(&scriptDesc, j)
 	return j
 }
 
-func (*journal) obey(stream grpc.ServerStream) error {
+func (*recorder) runScript(stream grpc.ServerStream) error {
 	stream.SetTrailer(metadata.Pairs("trailer", "t"))
 	for {
 		line, err := testservice.Receive(stream)
@@ -100,7 +100,7 @@ func (*journal) obey(stream grpc.ServerStream) error {
 }
 
 // play does what a caller does, and says what that has brought.
-func play(t *testing.T, conn *grpc.ClientConn, method, steps string, opts ...grpc.CallOption) (brought []string) {
+func runSteps(t *testing.T, conn *grpc.ClientConn, method, steps string, opts ...grpc.CallOption) (results []string) {
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
 	stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: method != "Server",
@@ -110,7 +110,7 @@ func play(t *testing.T, conn *grpc.ClientConn, method, steps string, opts ...grp
 	}
 	for step := range strings.SplitSeq(steps, ", ") {
 		what, text, _ := strings.Cut(step, " ")
-		said, began := "", time.Now()
+		value, start := "", time.Now()
 		switch what {
 		case "send":
 			err = testservice.Send(stream, text)
@@ -121,15 +121,15 @@ func play(t *testing.T, conn *grpc.ClientConn, method, steps string, opts ...grp
 		case "close":
 			err = stream.CloseSend()
 		case "receive":
-			if said, err = testservice.Receive(stream); len(said) > 20 {
-				said = fmt.Sprint(len(said), " bytes")
+			if value, err = testservice.Receive(stream); len(value) > 20 {
+				value = fmt.Sprint(len(value), " bytes")
 			}
 		case "header":
 			var md metadata.MD
 			md, err = stream.Header()
-			said = strings.Join(md.Get("header"), " ")
+			value = strings.Join(md.Get("header"), " ")
 		case "trailer":
-			said = strings.Join(stream.Trailer().Get("trailer"), " ")
+			value = strings.Join(stream.Trailer().Get("trailer"), " ")
 		case "sleep":
 			time.Sleep(time.Second) // fake
 		case "cancel":
@@ -142,26 +142,26 @@ func play(t *testing.T, conn *grpc.ClientConn, method, steps string, opts ...grp
 		} else if err != nil {
 			how = fmt.Sprint(s.Code(), " with ", len(s.Details()), " details")
 		}
-		if time.Since(began) > 5*time.Second {
+		if time.Since(start) > 5*time.Second {
 			how += ", after a long time"
 		}
-		brought = append(brought, strings.Join([]string{step, said, how}, ": "))
+		results = append(results, strings.Join([]string{step, value, how}, ": "))
 	}
-	return brought
+	return results
 }
 
 // TestCallersSeeStreamsAsInPlainGRPC plays the same calls with and without us.
-func TestCallersSeeStreamsAsInPlainGRPC(t *testing.T) {
+func TestClientStreamsMatchPlainGRPC(t *testing.T) {
 	t.Parallel()
 	for name, opts := range map[string][]understudytest.Option{
 		"an RPC each": nil,
-		"a shared stream": {understudytest.ClientOptions(transport.WithSharedStream()),
-			understudytest.ReplicaOptions(replica.SharedStream())},
+		"a shared stream": {understudytest.ClientOptions(transport.WithMultiplexing()),
+			understudytest.ReplicaOptions(replica.WithMultiplexing())},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				c, plain := besidePlain(t, registerObey, nil, opts...)
+				c, plain := newClusterAndPlainServer(t, registerScript, nil, opts...)
 				replicated := c.Dial("client")
 				mustWrite(t, replicated, "x")
 				small := []grpc.CallOption{grpc.MaxCallRecvMsgSize(80_000)}
@@ -188,13 +188,13 @@ func TestCallersSeeStreamsAsInPlainGRPC(t *testing.T) {
 					{method: "Server", steps: "send large, close, receive", opts: small},
 					{method: "Server", steps: "close, receive"},
 				} {
-					want := play(t, plain, tt.method, tt.steps, tt.opts...)
+					want := runSteps(t, plain, tt.method, tt.steps, tt.opts...)
 					methods := []string{tt.method}
 					if tt.method == "Both" {
 						methods = append(methods, "Reads")
 					}
 					for _, method := range methods {
-						if got := play(t, replicated, method, tt.steps, tt.opts...); !slices.Equal(got, want) {
+						if got := runSteps(t, replicated, method, tt.steps, tt.opts...); !slices.Equal(got, want) {
 							t.Errorf("%s:\n%q, where plain gRPC has\n%q", method, got, want)
 						}
 					}
@@ -206,14 +206,14 @@ func TestCallersSeeStreamsAsInPlainGRPC(t *testing.T) {
 
 // TestCallersAreToldOnceAndInTime: of the header, while somebody else receives; of the end by the
 // call's options, before whoever receives hears of it, and once.
-func TestCallersAreToldOnceAndInTime(t *testing.T) {
+func TestHeaderAndOnFinishTimingMatchesPlainGRPC(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c, plain := besidePlain(t, registerObey, nil)
+		c, plain := newClusterAndPlainServer(t, registerScript, nil)
 		for name, conn := range map[string]*grpc.ClientConn{"plain gRPC": plain, "a group": c.Dial("client")} {
 			var trailer metadata.MD
 			var finished atomic.Int32
-			stream, err := conn.NewStream(t.Context(), &obeyDesc.Streams[0], "/test.Obey/Both", grpc.Trailer(&trailer),
+			stream, err := conn.NewStream(t.Context(), &scriptDesc.Streams[0], "/test.Obey/Both", grpc.Trailer(&trailer),
 				grpc.OnFinish(func(error) {
 					finished.Add(1)
 					_ = conn.Close()
@@ -244,7 +244,7 @@ func TestCallersAreToldOnceAndInTime(t *testing.T) {
 // TestEndsLoseNothing: of the header that an option wants, when the call is over before anything is
 // received; of the messages before the end, when an interceptor fails a call that has ended well;
 // and of the connection, when a handler sends more than its method says.
-func TestEndsLoseNothing(t *testing.T) {
+func TestStreamTerminationMatchesPlainGRPC(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		failing := grpc.ChainStreamInterceptor(func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo,
@@ -254,19 +254,19 @@ func TestEndsLoseNothing(t *testing.T) {
 			}
 			return status.Error(codes.ResourceExhausted, "quota")
 		})
-		c, plain := besidePlain(t, registerObey, []grpc.ServerOption{failing},
-			understudytest.ClientOptions(transport.WithSharedStream()),
-			understudytest.ReplicaOptions(replica.SharedStream()))
+		c, plain := newClusterAndPlainServer(t, registerScript, []grpc.ServerOption{failing},
+			understudytest.ClientOptions(transport.WithMultiplexing()),
+			understudytest.ReplicaOptions(replica.WithMultiplexing()))
 		replicated := c.Dial("client")
 		mustWrite(t, replicated, "x")
 		for name, conn := range map[string]*grpc.ClientConn{"plain gRPC": plain, "a group": replicated} {
 			var header metadata.MD
-			got := play(t, conn, "Both", "send header, send reply a, sleep, receive, receive", grpc.Header(&header))
+			got := runSteps(t, conn, "Both", "send header, send reply a, sleep, receive, receive", grpc.Header(&header))
 			if len(header.Get("header")) != 1 || got[3] != "receive: a: OK" {
 				t.Errorf("%s: %q, and the header is %v", name, got, header)
 			}
 			for range 100 {
-				got := play(t, conn, "Both", "send a, send b, send reply c, receive, receive, receive, receive")
+				got := runSteps(t, conn, "Both", "send a, send b, send reply c, receive, receive, receive, receive")
 				if got[5] != "receive: c: OK" || got[6] != "receive: : ResourceExhausted with 0 details" {
 					t.Fatalf("%s: %q", name, got)
 				}
@@ -288,10 +288,10 @@ func TestEndsLoseNothing(t *testing.T) {
 }
 
 // TestUnaryCallsFinishOnce: however many attempts there are.
-func TestUnaryCallsFinishOnce(t *testing.T) {
+func TestOnFinishRunsOnceAcrossRetries(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := group(t, func(context.Context, string) error {
+		c := newPingCluster(t, func(context.Context, string) error {
 			time.Sleep(100 * time.Millisecond) // fake: the primary dies meanwhile
 			return nil
 		})
@@ -303,13 +303,13 @@ func TestUnaryCallsFinishOnce(t *testing.T) {
 		if err != nil || len(finished) != 1 || finished[0] != nil {
 			t.Errorf("the call: %v; OnFinish was called with %v", err, finished)
 		}
-		c.Bury(0)
+		c.Reap(0)
 	})
 }
 
 // TestEndsOfCallsWithoutDeadline: the service config's time is the call's; without one it is given
 // up after 30 s, as long as nobody serves it, however often somebody before the replicas refuses.
-func TestEndsOfCallsWithoutDeadline(t *testing.T) {
+func TestCallsWithoutDeadlineTimeOut(t *testing.T) {
 	t.Parallel()
 	for config, want := range map[string]struct {
 		code codes.Code
@@ -320,7 +320,7 @@ func TestEndsOfCallsWithoutDeadline(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			away := status.Error(codes.Unavailable, "away")
-			c := understudytest.New(t, 3, registerObey,
+			c := understudytest.New(t, 3, registerScript,
 				understudytest.ClientOptions(transport.WithServiceConfig(config)),
 				understudytest.ServerOptions(
 					grpc.UnaryInterceptor(func(context.Context, any, *grpc.UnaryServerInfo,
@@ -340,16 +340,16 @@ func TestEndsOfCallsWithoutDeadline(t *testing.T) {
 					return conn.Invoke(t.Context(), write, wrapperspb.String("x"), new(wrapperspb.Int64Value))
 				},
 				"streaming": func() error {
-					stream, err := conn.NewStream(t.Context(), &obeyDesc.Streams[0], "/test.Obey/Both")
+					stream, err := conn.NewStream(t.Context(), &scriptDesc.Streams[0], "/test.Obey/Both")
 					if err == nil {
 						_, err = testservice.Receive(stream)
 					}
 					return err
 				},
 			} {
-				began := time.Now()
+				start := time.Now()
 				err := calls()
-				if took := time.Since(began); status.Code(err) != want.code || took.Round(time.Second) != want.took {
+				if took := time.Since(start); status.Code(err) != want.code || took.Round(time.Second) != want.took {
 					t.Errorf("%s, %s: %v after %v, want %v after %v", config, name, err, took, want.code, want.took)
 				}
 			}
@@ -358,10 +358,10 @@ func TestEndsOfCallsWithoutDeadline(t *testing.T) {
 }
 
 // TestCallsWithoutARequest: nil is an empty message, to a group whose handlers read metadata, too.
-func TestCallsWithoutARequest(t *testing.T) {
+func TestNilRequestIsSentAsEmptyMessage(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerObey, understudytest.ReplicaOptions(replica.IncomingMetadata("user")))
+		c := understudytest.New(t, 3, registerScript, understudytest.ReplicaOptions(replica.WithIncomingMetadata("user")))
 		conn, ctx := c.Dial("client"), metadata.AppendToOutgoingContext(t.Context(), "user", "me")
 		for range 2 {
 			if err := conn.Invoke(ctx, write, nil, new(wrapperspb.Int64Value)); err != nil {
@@ -373,10 +373,10 @@ func TestCallsWithoutARequest(t *testing.T) {
 
 // TestInterceptorsThatExitEndTheirStream: one of the client's, after ours, which runs in a
 // goroutine that nobody sees.
-func TestInterceptorsThatExitEndTheirStream(t *testing.T) {
+func TestClientInterceptorGoexitFailsStream(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		conn := understudytest.New(t, 3, registerObey).Dial("client", grpc.WithChainStreamInterceptor(
+		conn := understudytest.New(t, 3, registerScript).Dial("client", grpc.WithChainStreamInterceptor(
 			func(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string,
 				streamer grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
 				if method == "/test.Obey/Both" {
@@ -384,12 +384,12 @@ func TestInterceptorsThatExitEndTheirStream(t *testing.T) {
 				}
 				return streamer(ctx, desc, cc, method, opts...)
 			}))
-		stream, err := conn.NewStream(t.Context(), &obeyDesc.Streams[0], "/test.Obey/Both")
+		stream, err := conn.NewStream(t.Context(), &scriptDesc.Streams[0], "/test.Obey/Both")
 		if err != nil {
 			t.Fatal(err)
 		}
 		_, err = testservice.Receive(stream)
-		wants(t, "the call", err, codes.Internal, "an interceptor has exited its goroutine")
+		wantStatus(t, "the call", err, codes.Internal, "an interceptor has exited its goroutine")
 		mustWrite(t, conn, "x")
 	})
 }

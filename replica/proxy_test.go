@@ -25,11 +25,11 @@ const proxied = "UNDERSTUDY_TEST_PROXIED"
 // TestProxyIsNotFollowed: HTTPS_PROXY, as it is set on many hosts, catches neither what goes
 // between replicas nor what goes to etcd. (Nothing goes through a proxy to loopback addresses, so
 // that this takes one for documentation.)
-func TestProxyIsNotFollowed(t *testing.T) {
+func TestPeerAndEtcdConnectionsIgnoreProxy(t *testing.T) {
 	t.Parallel()
-	const nobody = "192.0.2.1:2379"
+	const unreachable = "192.0.2.1:2379"
 	if os.Getenv(proxied) != "" {
-		dialNobody(t, nobody)
+		dialUnreachable(t, unreachable)
 		return
 	}
 	proxy, err := net.Listen("tcp", "127.0.0.1:0")
@@ -63,7 +63,7 @@ func TestProxyIsNotFollowed(t *testing.T) {
 }
 
 // dialNobody lets a replica and an etcd client dial an address at which nobody is.
-func dialNobody(t *testing.T, addr string) {
+func dialUnreachable(t *testing.T, addr string) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
 	client, err := election.Dial([]string{addr})
@@ -90,8 +90,8 @@ func dialNobody(t *testing.T, addr string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	r, err := replica.Join(t.Context(), "etcd:///test", replica.Stateless(), replica.Name("b"),
-		replica.Store(store.Client("test")))
+	r, err := replica.New(t.Context(), "etcd:///test", replica.Stateless(), replica.WithName("b"),
+		replica.WithElection(store.Client("test")))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -21,7 +21,7 @@ import (
 )
 
 // echo says what it hears, beside the turns. It asks for the end twice, as any handler may.
-func (*journal) echo(stream grpc.ServerStream) error {
+func (*recorder) echo(stream grpc.ServerStream) error {
 	for ends := 0; ends < 2; {
 		line, err := testservice.Receive(stream)
 		switch {
@@ -44,7 +44,7 @@ func TestReadOnlyMethodsReceiveStreams(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn := understudytest.New(t, 3, registerChat).Dial("client")
 		for _, lines := range []int{0, 1, 3 * many} {
-			stream, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, back)
+			stream, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, echoMethod)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -74,40 +74,40 @@ func TestReadOnlyMethodsReceiveStreams(t *testing.T) {
 // TestReadOnlyCallsOrderNothing: whatever a client sends on a read-only call has no turn. Else its
 // handler, which waits as any Go code does, would hold up all; and messages would get to another
 // call that its interceptors haven't seen.
-func TestReadOnlyCallsOrderNothing(t *testing.T) {
+func TestReadOnlyStreamMessagesAreNeverOrdered(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiegeChat(t)
-		victim := s.opens(talk, "")
-		victim.says(pb.Part_PART_MESSAGE, "seen")
-		if got, err := victim.hears(); got != "seen" || err != nil {
+		s := newHostileChatEnv(t)
+		victim := s.openCall(talk, "")
+		victim.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "seen")
+		if got, err := victim.recv(); got != "seen" || err != nil {
 			t.Fatal(got, err)
 		}
 		s.wrote = append(s.wrote, "seen")
 		ordered := s.c.Replica(0).Status().Ordered
-		for _, method := range []string{back, watch} {
-			for part := range pb.Part_name {
+		for _, method := range []string{echoMethod, watch} {
+			for part := range pb.StreamMessageType_name {
 				for _, call := range []uint64{0, victim.seqNum} {
-					c := s.streams(method, s.header(0))
+					c := s.startRPC(method, s.header(0))
 					s.seqNum++
-					c.sends(s.seqNum, wire.Input{Part: pb.Part(part), Stream: orderstate.SeqNum(call),
+					c.sendInput(s.seqNum, wire.Input{Type: pb.StreamMessageType(part), Stream: orderstate.SeqNum(call),
 						Number: victim.number + 1}, "sleep")
 					time.Sleep(100 * time.Millisecond)
 					if now := s.c.Replica(0).Status().Ordered; now != ordered {
-						t.Fatalf("%s: %v of call %d was ordered", method, pb.Part(part), call)
+						t.Fatalf("%s: %v of call %d was ordered", method, pb.StreamMessageType(part), call)
 					}
 					c.cancel()
 				}
 			}
 		}
-		s.serves()
+		s.checkServing()
 	})
 }
 
 // ticks counts, a number each second, and goes on where it was.
-func (*journal) ticks(stream grpc.ServerStream) error {
+func (*recorder) ticks(stream grpc.ServerStream) error {
 	last, next := new(wrapperspb.Int64Value), int64(0)
-	if understudy.Last(stream.Context(), last) {
+	if understudy.LastDelivered(stream.Context(), last) {
 		next = last.Value + 1
 	}
 	for ; ; next++ {
@@ -123,7 +123,7 @@ func (*journal) ticks(stream grpc.ServerStream) error {
 }
 
 // TestReadOnlyStreamsToWhichClientsStreamGoOn: behind the last message, when the primary dies.
-func TestReadOnlyStreamsToWhichClientsStreamGoOn(t *testing.T) {
+func TestReadOnlyBidiStreamResumesAfterFailover(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerChat)

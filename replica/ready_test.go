@@ -25,7 +25,7 @@ import (
 var healthNames = []string{"", "test.Journal"}
 
 // reports waits for a status of all names, as long as a probe would at most.
-func reports(t *testing.T, what string, h *health.Server, want healthpb.HealthCheckResponse_ServingStatus) {
+func wantHealth(t *testing.T, what string, h *health.Server, want healthpb.HealthCheckResponse_ServingStatus) {
 	t.Helper()
 	for _, name := range healthNames {
 		var got *healthpb.HealthCheckResponse
@@ -44,7 +44,7 @@ func reports(t *testing.T, what string, h *health.Server, want healthpb.HealthCh
 }
 
 // now is Ready without waiting.
-func now(r *replica.Replica) error {
+func readyNow(r *replica.Replica) error {
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
 	return r.Ready(ctx)
@@ -52,15 +52,15 @@ func now(r *replica.Replica) error {
 
 // slowRestore is a state whose Restore waits until it may go on.
 type slowRestore struct {
-	journal
-	once       sync.Once
-	begun, may chan struct{}
+	recorder
+	once             sync.Once
+	started, release chan struct{}
 }
 
 func (s *slowRestore) Restore(r io.Reader) error {
-	s.once.Do(func() { close(s.begun) })
-	<-s.may
-	return s.journal.Restore(r)
+	s.once.Do(func() { close(s.started) })
+	<-s.release
+	return s.recorder.Restore(r)
 }
 
 // TestReadyOnceInSync: a joiner is ready, and says SERVING, when it is in-sync, and not before; the
@@ -68,66 +68,66 @@ func (s *slowRestore) Restore(r io.Reader) error {
 func TestReadyOnceInSync(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		p := newPlace(t)
+		p := newTestEnv(t)
 		ha, hb := health.NewServer(), health.NewServer()
-		a, _, link := p.linked("a", &journal{}, replica.Health(ha), replica.MinInSync(2))
+		a, _, link := p.startWithLink("a", &recorder{}, replica.WithHealthServer(ha), replica.WithMinInSync(2))
 		if err := a.Ready(t.Context()); err != nil || !inSync(a) {
 			t.Fatalf("the first replica: %v, %+v", err, a.Status())
 		}
-		reports(t, "the first replica", ha, healthpb.HealthCheckResponse_SERVING)
+		wantHealth(t, "the first replica", ha, healthpb.HealthCheckResponse_SERVING)
 
-		state := &slowRestore{begun: make(chan struct{}), may: make(chan struct{})}
-		b, _ := p.start("b", state, replica.Health(hb), replica.MinInSync(2))
-		<-state.begun
-		reports(t, "a joiner", hb, healthpb.HealthCheckResponse_NOT_SERVING)
-		mentions(t, "a joiner", now(b), "b isn't ready", "waits for a primary and its state", "context canceled")
+		state := &slowRestore{started: make(chan struct{}), release: make(chan struct{})}
+		b, _ := p.start("b", state, replica.WithHealthServer(hb), replica.WithMinInSync(2))
+		<-state.started
+		wantHealth(t, "a joiner", hb, healthpb.HealthCheckResponse_NOT_SERVING)
+		wantErrorContains(t, "a joiner", readyNow(b), "b isn't ready", "waits for a primary and its state", "context canceled")
 		ctx, cancel := context.WithTimeoutCause(t.Context(), 300*time.Millisecond, errors.New("patience ends"))
 		defer cancel()
-		mentions(t, "a joiner", b.Ready(ctx), "waits for a primary and its state", "patience ends")
-		link.Cut() // so that the primary can't write that the joiner is in-sync
-		close(state.may)
-		until(t, "state", func() bool { return b.Status().Role == replica.Following })
-		mentions(t, "a joiner with a state", now(b), "isn't in-sync yet")
-		reports(t, "a joiner with a state", hb, healthpb.HealthCheckResponse_NOT_SERVING)
-		link.Mend()
+		wantErrorContains(t, "a joiner", b.Ready(ctx), "waits for a primary and its state", "patience ends")
+		link.Partition() // so that the primary can't write that the joiner is in-sync
+		close(state.release)
+		waitFor(t, "state", func() bool { return b.Status().Role == replica.RoleBackup })
+		wantErrorContains(t, "a joiner with a state", readyNow(b), "isn't in-sync yet")
+		wantHealth(t, "a joiner with a state", hb, healthpb.HealthCheckResponse_NOT_SERVING)
+		link.Heal()
 		if err := b.Ready(t.Context()); err != nil || !inSync(b) || len(b.Status().InSync) != 2 {
 			t.Errorf("the joiner: %v, %+v", err, b.Status())
 		}
-		if err := now(b); err != nil {
+		if err := readyNow(b); err != nil {
 			t.Errorf("with a ctx that has ended, a replica that is ready: %v", err)
 		}
-		reports(t, "the joiner", hb, healthpb.HealthCheckResponse_SERVING)
+		wantHealth(t, "the joiner", hb, healthpb.HealthCheckResponse_SERVING)
 	})
 }
 
 // TestNotReadyWithoutAWord: who hears from nobody isn't ready, whatever it was told before; it
 // isn't ended for that, and is ready when it hears again.
-func TestNotReadyWithoutAWord(t *testing.T) {
+func TestNotReadyWhileDisconnected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		p := newPlace(t)
+		p := newTestEnv(t)
 		ha, hb := health.NewServer(), health.NewServer()
-		a, endedA := p.start("a", &journal{}, replica.Health(ha))
-		until(t, "primary", func() bool { return now(a) == nil })
-		b, endedB := p.start("b", &journal{}, replica.Health(hb))
-		until(t, "backup", func() bool { return now(b) == nil })
+		a, endedA := p.start("a", &recorder{}, replica.WithHealthServer(ha))
+		waitFor(t, "primary", func() bool { return readyNow(a) == nil })
+		b, endedB := p.start("b", &recorder{}, replica.WithHealthServer(hb))
+		waitFor(t, "backup", func() bool { return readyNow(b) == nil })
 
-		reports(t, "the primary", ha, healthpb.HealthCheckResponse_SERVING)
-		reports(t, "the backup", hb, healthpb.HealthCheckResponse_SERVING)
+		wantHealth(t, "the primary", ha, healthpb.HealthCheckResponse_SERVING)
+		wantHealth(t, "the backup", hb, healthpb.HealthCheckResponse_SERVING)
 		p.store.SetDown(true)
-		reports(t, "a primary without etcd", ha, healthpb.HealthCheckResponse_NOT_SERVING)
-		mentions(t, "a primary without etcd", now(a), "etcd hasn't said so for too long")
-		if err := now(b); err != nil {
+		wantHealth(t, "a primary without etcd", ha, healthpb.HealthCheckResponse_NOT_SERVING)
+		wantErrorContains(t, "a primary without etcd", readyNow(a), "etcd hasn't said so for too long")
+		if err := readyNow(b); err != nil {
 			t.Errorf("a backup that hears its primary, without etcd: %v", err)
 		}
 		for _, l := range []simnet.Link{{From: "a", To: "b"}, {From: "b", To: "a"}} {
-			p.net.Cut(l)
+			p.net.Partition(l)
 		}
-		reports(t, "a backup that hears nobody", hb, healthpb.HealthCheckResponse_NOT_SERVING)
-		mentions(t, "a backup that hears nobody", now(b), "doesn't hear its primary")
+		wantHealth(t, "a backup that hears nobody", hb, healthpb.HealthCheckResponse_NOT_SERVING)
+		wantErrorContains(t, "a backup that hears nobody", readyNow(b), "doesn't hear its primary")
 		time.Sleep(time.Minute) // fake
 		for _, l := range []simnet.Link{{From: "a", To: "b"}, {From: "b", To: "a"}} {
-			p.net.Mend(l)
+			p.net.Heal(l)
 		}
 		p.store.SetDown(false)
 		for _, r := range []*replica.Replica{a, b} {
@@ -135,17 +135,17 @@ func TestNotReadyWithoutAWord(t *testing.T) {
 				t.Error(err)
 			}
 		}
-		reports(t, "a", ha, healthpb.HealthCheckResponse_SERVING)
-		reports(t, "b", hb, healthpb.HealthCheckResponse_SERVING)
+		wantHealth(t, "a", ha, healthpb.HealthCheckResponse_SERVING)
+		wantHealth(t, "b", hb, healthpb.HealthCheckResponse_SERVING)
 		backup := p.store.Backup()
 		p.store.Restore(nil)
 		for name, h := range map[string]*health.Server{"a": ha, "b": hb} {
-			reports(t, name+" with a store that was emptied", h, healthpb.HealthCheckResponse_NOT_SERVING)
+			wantHealth(t, name+" with a store that was emptied", h, healthpb.HealthCheckResponse_NOT_SERVING)
 		}
-		mentions(t, "a backup with a store that was emptied", now(b), "the store is suspect")
+		wantErrorContains(t, "a backup with a store that was emptied", readyNow(b), "the store is suspect")
 		p.store.Restore(backup)
 		for name, h := range map[string]*health.Server{"a": ha, "b": hb} {
-			reports(t, name+" with its store again", h, healthpb.HealthCheckResponse_SERVING)
+			wantHealth(t, name+" with its store again", h, healthpb.HealthCheckResponse_SERVING)
 		}
 		for _, ended := range []<-chan error{endedA, endedB} {
 			select {
@@ -158,22 +158,22 @@ func TestNotReadyWithoutAWord(t *testing.T) {
 }
 
 // closing is a listener that says when it is closed.
-type closing struct {
+type closeHookListener struct {
 	net.Listener
 	closed func()
 }
 
-func (c closing) Close() error {
+func (c closeHookListener) Close() error {
 	c.closed()
 	return c.Listener.Close()
 }
 
 // TestNotReadyBeforeTheEnd: a replica that stops says NOT_SERVING before its listener closes, and
 // whoever waits for it is told that it has ended.
-func TestNotReadyBeforeTheEnd(t *testing.T) {
+func TestNotServingBeforeListenerCloses(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		p := newPlace(t)
+		p := newTestEnv(t)
 		h := health.NewServer()
 		check := func() healthpb.HealthCheckResponse_ServingStatus {
 			got, err := h.Check(context.Background(), &healthpb.HealthCheckRequest{})
@@ -191,28 +191,28 @@ func TestNotReadyBeforeTheEnd(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		r, err := replica.Join(t.Context(), "etcd:///test", replica.State(&journal{}), replica.Name("a"),
-			replica.Store(p.store.Client("test")),
-			replica.Clock(p.clock), replica.Peers(peers, nil, nil), replica.InsecurePeers(), replica.Health(h))
+		r, err := replica.New(t.Context(), "etcd:///test", replica.State(&recorder{}), replica.WithName("a"),
+			replica.WithElection(p.store.Client("test")),
+			replica.WithClock(p.clock), replica.WithPeerListener(peers, nil, nil), replica.WithInsecurePeers(), replica.WithHealthServer(h))
 		if err != nil {
 			t.Fatal(err)
 		}
 		if got := check(); got != healthpb.HealthCheckResponse_NOT_SERVING {
 			t.Errorf("after Join: %v", got)
 		}
-		mentions(t, "before Serve", now(r), "a isn't ready", "isn't served yet")
+		wantErrorContains(t, "before Serve", readyNow(r), "a isn't ready", "isn't served yet")
 		waited := make(chan error, 1)
 		go func() { waited <- r.Ready(context.Background()) }()
 		s := grpc.NewServer(interceptor.ServerOptions(r)...)
-		r.Registrar(s).RegisterService(&journalDesc, &journal{})
+		r.Registrar(s).RegisterService(&recorderDesc, &recorder{})
 		ended := make(chan error, 1)
 		go func() {
-			ended <- r.Serve(context.Background(), s, closing{lis, func() { atClose = append(atClose, check()) }})
+			ended <- r.Serve(context.Background(), s, closeHookListener{lis, func() { atClose = append(atClose, check()) }})
 		}()
 		if err := <-waited; err != nil {
 			t.Errorf("who waited since before Serve: %v", err)
 		}
-		reports(t, "it", h, healthpb.HealthCheckResponse_SERVING)
+		wantHealth(t, "it", h, healthpb.HealthCheckResponse_SERVING)
 		if err := r.Stop(context.Background()); !errors.Is(err, replica.ErrLastInSync) {
 			t.Error(err)
 		}
@@ -222,21 +222,21 @@ func TestNotReadyBeforeTheEnd(t *testing.T) {
 		if len(atClose) == 0 || slices.Contains(atClose, healthpb.HealthCheckResponse_SERVING) {
 			t.Errorf("when its listener was closed, it said %v", atClose)
 		}
-		reports(t, "in the end", h, healthpb.HealthCheckResponse_NOT_SERVING)
-		mentions(t, "in the end", r.Ready(context.Background()), "a isn't ready", "Serve has ended")
+		wantHealth(t, "in the end", h, healthpb.HealthCheckResponse_NOT_SERVING)
+		wantErrorContains(t, "in the end", r.Ready(context.Background()), "a isn't ready", "Serve has ended")
 	})
 }
 
 // TestReadyOfOneThatCantBeAMember: whoever waits for a replica that is refused isn't left waiting.
-func TestReadyOfOneThatCantBeAMember(t *testing.T) {
+func TestReadyFailsIfReplicaIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		p := newPlace(t)
-		a, _ := p.start("a", &journal{})
-		until(t, "primary", func() bool { return now(a) == nil })
-		b, ended := p.start("b", &journal{}, replica.Version("2"))
-		mentions(t, "the one refused", b.Ready(context.Background()), "b isn't ready", "Serve has ended")
-		mentions(t, "Serve", <-ended, "version")
+		p := newTestEnv(t)
+		a, _ := p.start("a", &recorder{})
+		waitFor(t, "primary", func() bool { return readyNow(a) == nil })
+		b, ended := p.start("b", &recorder{}, replica.WithVersion("2"))
+		wantErrorContains(t, "the one refused", b.Ready(context.Background()), "b isn't ready", "Serve has ended")
+		wantErrorContains(t, "Serve", <-ended, "version")
 	})
 }
 
@@ -246,13 +246,13 @@ func TestReadyOfOneThatCantBeAMember(t *testing.T) {
 func TestRollingUpgradeFailsNoCall(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		p := newPlace(t)
+		p := newTestEnv(t)
 		names := []string{"a", "b", "c"}
-		replicas, states := map[string]*replica.Replica{}, map[string]*journal{}
+		replicas, states := map[string]*replica.Replica{}, map[string]*recorder{}
 		start := func(name string, version int) {
-			states[name] = &journal{}
-			replicas[name], _ = p.start(name, states[name], replica.Version(fmt.Sprint(version)),
-				replica.CompatibleWith(fmt.Sprint(version-1)))
+			states[name] = &recorder{}
+			replicas[name], _ = p.start(name, states[name], replica.WithVersion(fmt.Sprint(version)),
+				replica.WithCompatibleVersions(fmt.Sprint(version-1)))
 			if err := replicas[name].Ready(t.Context()); err != nil {
 				t.Fatal(err)
 			}
@@ -288,19 +288,19 @@ func TestRollingUpgradeFailsNoCall(t *testing.T) {
 		time.Sleep(time.Second)
 		close(stop)
 		want := <-wrote
-		until(t, "agreement", func() bool {
+		waitFor(t, "agreement", func() bool {
 			return !slices.ContainsFunc(names, func(n string) bool { return !slices.Equal(states[n].read(), want) })
 		})
 		if len(want) < 100 {
 			t.Errorf("only %d calls were made", len(want))
 		}
 		for _, r := range replicas {
-			if s := r.Status(); s.Role == replica.Following && (s.Compared < 100 || s.Difference != nil) {
-				t.Errorf("%s has compared %d turns, and found %v", s.Name, s.Compared, s.Difference)
+			if s := r.Status(); s.Role == replica.RoleBackup && (s.Compared < 100 || s.FirstMismatch != nil) {
+				t.Errorf("%s has compared %d turns, and found %v", s.Name, s.Compared, s.FirstMismatch)
 			}
 		}
-		_, ended := p.start("d", &journal{}, replica.Version("1"))
-		mentions(t, "the first version", <-ended, `the group's version is "3"`, `replica.CompatibleWith("3")`)
+		_, ended := p.start("d", &recorder{}, replica.WithVersion("1"))
+		wantErrorContains(t, "the first version", <-ended, `the group's version is "3"`, `replica.CompatibleWith("3")`)
 		start("d", 2)
 	})
 }

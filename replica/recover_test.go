@@ -18,21 +18,21 @@ import (
 
 // TestRecoverFromADisk: etcd is lost, with all replicas. The group begins anew in another one, with
 // what a disk has, and its old callers are told.
-func TestRecoverFromADisk(t *testing.T) {
+func TestRecoverFromJournalAfterEtcdLoss(t *testing.T) {
 	t.Parallel()
 	for name, mode := range map[string]replica.Option{
-		"executes": replica.MinInSync(1), "warm": replica.Passive(), "cold": replica.Passive(replica.Cold),
+		"executes": replica.WithMinInSync(1), "warm": replica.WithPassive(replica.Warm), "cold": replica.WithPassive(replica.Cold),
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				opens := func(d *fakedisk.Disk) disks.Journal {
-					t.Cleanup(d.Leave)
+					t.Cleanup(d.Crash)
 					return d.Open()
 				}
-				p, old := newPlace(t), fakedisk.New(disks.Sync, 0)
-				a, ended := p.start("a", &journal{}, replica.Journal(opens(old)))
-				until(t, "primary", func() bool { return inSync(a) })
+				p, old := newTestEnv(t), fakedisk.New(disks.Sync, 0)
+				a, ended := p.start("a", &recorder{}, replica.WithJournal(opens(old)))
+				waitFor(t, "primary", func() bool { return inSync(a) })
 				conn := p.dial("client")
 				var want []string
 				for i := range 100 {
@@ -44,9 +44,9 @@ func TestRecoverFromADisk(t *testing.T) {
 				old.CutPower()
 
 				p.store.Restore(nil)
-				state := &journal{}
-				b, _ := p.start("b", state, replica.Journal(opens(fakedisk.New(disks.Sync, 0))),
-					replica.RecoverFrom(opens(old)), mode)
+				state := &recorder{}
+				b, _ := p.start("b", state, replica.WithJournal(opens(fakedisk.New(disks.Sync, 0))),
+					replica.WithRecoverFrom(opens(old)), mode)
 				if err := b.Ready(t.Context()); err != nil {
 					t.Fatal(err)
 				}
@@ -59,12 +59,12 @@ func TestRecoverFromADisk(t *testing.T) {
 					t.Errorf("an old caller is told %v", err)
 				}
 				mustWrite(t, p.dial("another"), "last")
-				joins := &journal{}
-				c, _ := p.start("c", joins, replica.Journal(opens(fakedisk.New(disks.Sync, 0))))
+				joins := &recorder{}
+				c, _ := p.start("c", joins, replica.WithJournal(opens(fakedisk.New(disks.Sync, 0))))
 				if err := c.Ready(t.Context()); err != nil {
 					t.Fatal(err)
 				}
-				until(t, "agreement", func() bool { return slices.Equal(joins.read(), append(want, "last")) })
+				waitFor(t, "agreement", func() bool { return slices.Equal(joins.read(), append(want, "last")) })
 			})
 		})
 	}

@@ -41,7 +41,7 @@ type Replica struct {
 // Join sends nothing, and doesn't wait. When ctx has ended, it does nothing, and its error wraps
 // ctx's cause. Any other error means that the target or an option is wrong. An etcd that doesn't
 // answer is noticed in Serve.
-func Join(ctx context.Context, target string, kind Kind, opts ...Option) (*Replica, error) {
+func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replica, error) {
 	if ctx.Err() != nil {
 		return nil, fmt.Errorf("replica: Join was called with a context that has ended: %w", context.Cause(ctx))
 	}
@@ -50,7 +50,7 @@ func Join(ctx context.Context, target string, kind Kind, opts ...Option) (*Repli
 	}
 	r := new(Replica)
 	c := &r.config
-	c.MinInSync, c.Build, c.Journal = 1, thisBuild(), new(journal.Memory)
+	c.MinInSync, c.Build, c.Journal = 1, buildID(), new(journal.Memory)
 	c.Protocol = wire.Protocol
 	c.Server.Unreplicated = map[string]bool{
 		pb.Connection_ServiceDesc.ServiceName: true, "grpc.health.v1.Health": true,
@@ -62,7 +62,7 @@ func Join(ctx context.Context, target string, kind Kind, opts ...Option) (*Repli
 		}
 		o(c)
 	}
-	if err := errors.Join(c.wrong...); err != nil {
+	if err := errors.Join(c.errs...); err != nil {
 		return nil, err
 	}
 	if err := c.complete(target); err != nil {
@@ -114,7 +114,7 @@ func (r *Replica) StreamServerInterceptor() grpc.StreamServerInterceptor {
 func (r *Replica) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) error {
 	err := r.node.Serve(ctx, s, lis)
 	if m := new(node.MismatchError); errors.As(err, &m) {
-		return &MismatchError{Field: m.Field, Mine: m.Mine, Group: m.Group, cause: err}
+		return &MismatchError{Field: m.Field, Local: m.Local, Group: m.Group, cause: err}
 	}
 	return err
 }
@@ -220,8 +220,8 @@ func (c *config) complete(target string) error {
 		}
 		c.Store = election.NewEtcd(c.EtcdClient, t.Group)
 	}
-	if c.Memory == 0 {
-		c.Memory = defaultMemory(debug.SetMemoryLimit(-1), memlimit.FromCgroup)
+	if c.MemoryLimit == 0 {
+		c.MemoryLimit = defaultMemoryLimit(debug.SetMemoryLimit(-1), memlimit.FromCgroup)
 	}
 	if c.Health != nil {
 		c.Health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
@@ -231,7 +231,7 @@ func (c *config) complete(target string) error {
 
 // thisBuild says which program this process runs: by its file's size and checksum; 0 if that can't
 // be read. The file may be replaced while the process runs, so it is read early.
-var thisBuild = sync.OnceValue(func() uint64 {
+var buildID = sync.OnceValue(func() uint64 {
 	path, err := os.Executable()
 	if err != nil {
 		return 0

@@ -26,18 +26,18 @@ var largeDesc = testservice.Describe("test.Large", testservice.Unary("Get",
 	}))
 
 func registerLarge(s grpc.ServiceRegistrar) replica.Snapshotter {
-	j := registerJournal(s)
+	j := registerRecorder(s)
 	s.RegisterService(&largeDesc, j)
 	return j
 }
 
 // keep checks what each replica keeps of replies.
-func keep(t *testing.T, when string, c *understudytest.Cluster, least, most int) {
+func wantReplyBytes(t *testing.T, when string, c *understudytest.Cluster, lo, hi int) {
 	t.Helper()
 	c.AwaitExecuted()
 	for i := range 3 {
-		if n := c.Replica(i).Status().Memory.Replies; n < least || n > most {
-			t.Errorf("%s replica %d keeps %d bytes of replies, want from %d to %d", when, i, n, least, most)
+		if n := c.Replica(i).Status().Memory.Replies; n < lo || n > hi {
+			t.Errorf("%s replica %d keeps %d bytes of replies, want from %d to %d", when, i, n, lo, hi)
 		}
 	}
 }
@@ -53,36 +53,36 @@ func header(t *testing.T, h *pb.Header) string {
 
 // A client that never says that it has its replies is refused when they are a session's share,
 // before anything is executed; nobody else notices.
-func TestRepliesThatNobodyTakesAreBounded(t *testing.T) {
+func TestUnacknowledgedRepliesAreLimitedByQuota(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiegeService(t, registerLarge)
+		s := newHostileEnvWith(t, registerLarge)
 		s.method = large
-		const share = 8 << 20
+		const quota = 8 << 20
 		var err error
 		calls := uint64(0)
 		for ; err == nil && calls < 100; calls++ {
 			h := s.header(calls + 1)
 			h.Outstanding, h.HeldUpTo = calls+1, 1<<62
-			_, err = s.raw(0, []byte{0x08, 0x80, 0x80, 0x40}, header(t, h)) // 1 MiB
+			_, err = s.callRaw(0, []byte{0x08, 0x80, 0x80, 0x40}, header(t, h)) // 1 MiB
 		}
-		wants(t, "beyond the share", err, codes.ResourceExhausted, "of replies are kept for the session", "sixteenth",
+		wantStatus(t, "beyond the share", err, codes.ResourceExhausted, "of replies are kept for the session", "sixteenth",
 			"make fewer calls at once")
-		keep(t, "beyond the share", s.c, share, share+2<<20)
-		s.serves()
+		wantReplyBytes(t, "beyond the share", s.c, quota, quota+2<<20)
+		s.checkServing()
 		// With the mark of a good client the same session goes on.
 		h := s.header(calls + 1)
 		h.HeldUpTo = 1 << 62
-		if _, err := s.raw(0, []byte{0x08, 0x01}, header(t, h)); err != nil {
+		if _, err := s.callRaw(0, []byte{0x08, 0x01}, header(t, h)); err != nil {
 			t.Errorf("with its replies: %v", err)
 		}
-		keep(t, "with its replies", s.c, 1, 1<<10)
+		wantReplyBytes(t, "with its replies", s.c, 1, 1<<10)
 	})
 }
 
 // Replies that a source has are dropped, though it makes no further call, or a slow one holds its
 // low-water mark back.
-func TestRepliesThatASourceHasAreDropped(t *testing.T) {
+func TestDeliveredRepliesAreFreed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		held := make(chan struct{})
@@ -102,9 +102,9 @@ func TestRepliesThatASourceHasAreDropped(t *testing.T) {
 			}
 		}
 		get(100 << 10)
-		keep(t, "after a call", c, 100<<10, 101<<10)
+		wantReplyBytes(t, "after a call", c, 100<<10, 101<<10)
 		time.Sleep(2 * time.Second)
-		keep(t, "without another call", c, 0, 1<<10)
+		wantReplyBytes(t, "without another call", c, 0, 1<<10)
 
 		var slow sync.WaitGroup
 		slow.Go(func() {
@@ -118,13 +118,13 @@ func TestRepliesThatASourceHasAreDropped(t *testing.T) {
 			get(1 << 20)
 		}
 		time.Sleep(2 * time.Second)
-		keep(t, "beside a slow call", c, 0, 10<<10)
+		wantReplyBytes(t, "beside a slow call", c, 0, 10<<10)
 
 		// A replica that joins has what the others keep.
 		c.Kill(2)
 		c.Start(2)
 		time.Sleep(5 * time.Second)
-		keep(t, "after a join", c, 0, 10<<10)
+		wantReplyBytes(t, "after a join", c, 0, 10<<10)
 		close(held)
 		slow.Wait()
 
@@ -141,7 +141,7 @@ func TestRepliesThatASourceHasAreDropped(t *testing.T) {
 
 // A good client never has so many RPCs at a replica that some are refused: the others wait at home,
 // in the order in which they came.
-func TestManyCallsAtOnceAreNeverRefused(t *testing.T) {
+func TestClientQueuesExcessConcurrentCalls(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex

@@ -30,7 +30,7 @@ type arrivals struct {
 }
 
 // note is a server interceptor for before ours.
-func (a *arrivals) note(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+func (a *arrivals) record(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	var seqNum uint64
 	if h := new(wire.Header); h.FromMetadata(metadata.ValueFromIncomingContext(ctx, wire.HeaderKey)) == nil {
 		seqNum = uint64(h.SeqNum)
@@ -51,7 +51,7 @@ func (a *arrivals) note(ctx context.Context, req any, _ *grpc.UnaryServerInfo, h
 }
 
 // of returns how often a value arrived, and under how many seqNums.
-func (a *arrivals) of(value string) (times, seqNums int) {
+func (a *arrivals) count(value string) (times, seqNums int) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	q := slices.Sorted(slices.Values(a.seqNums[value]))
@@ -59,14 +59,14 @@ func (a *arrivals) of(value string) (times, seqNums int) {
 }
 
 // refuser is a front door that refuses the first arrivals of each value, executing nothing.
-type refuser struct {
+type rejecter struct {
 	mu    sync.Mutex
 	seen  map[string]int
 	first int
 	code  codes.Code
 }
 
-func (r *refuser) refuse(
+func (r *rejecter) reject(
 	ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
 	if p, ok := req.(*testpb.PingRequest); ok {
@@ -86,9 +86,9 @@ func (r *refuser) refuse(
 
 // TestRefusalsAreRetriedAsCallsOrAttempts: a front door that refuses, before ours or after it,
 // and the retry interceptor, inside ours, outside of it, or not there.
-func TestRefusalsAreRetriedAsCallsOrAttempts(t *testing.T) {
+func TestRetryAfterInterceptorRejection(t *testing.T) {
 	t.Parallel()
-	retries := retry.UnaryClientInterceptor(often...)
+	retries := retry.UnaryClientInterceptor(retryOptions...)
 	outside, inside, none := grpc.WithUnaryInterceptor(retries), grpc.WithChainUnaryInterceptor(retries),
 		grpc.EmptyDialOption{}
 	for _, tt := range []struct {
@@ -114,17 +114,17 @@ func TestRefusalsAreRetriedAsCallsOrAttempts(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				a, r := new(arrivals), &refuser{first: 2, code: tt.code}
-				chain := []grpc.ServerOption{grpc.UnaryInterceptor(a.note), grpc.ChainUnaryInterceptor(r.refuse)}
+				a, r := new(arrivals), &rejecter{first: 2, code: tt.code}
+				chain := []grpc.ServerOption{grpc.UnaryInterceptor(a.record), grpc.ChainUnaryInterceptor(r.reject)}
 				if tt.before {
 					chain = []grpc.ServerOption{grpc.UnaryInterceptor(func(ctx context.Context, req any,
 						info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-						return a.note(ctx, req, info, func(ctx context.Context, req any) (any, error) {
-							return r.refuse(ctx, req, info, handler)
+						return a.record(ctx, req, info, func(ctx context.Context, req any) (any, error) {
+							return r.reject(ctx, req, info, handler)
 						})
 					})}
 				}
-				c := group(t, nil, understudytest.ServerOptions(chain...))
+				c := newPingCluster(t, nil, understudytest.ServerOptions(chain...))
 				conn := c.Dial("client", tt.retries)
 				var values []string
 				for i := range 3 {
@@ -136,16 +136,16 @@ func TestRefusalsAreRetriedAsCallsOrAttempts(t *testing.T) {
 					if tt.want == codes.OK {
 						values = append(values, v)
 					}
-					if _, q := a.of(v); q != tt.seqNums {
+					if _, q := a.count(v); q != tt.seqNums {
 						t.Errorf("it arrived under %d seqNums, want %d", q, tt.seqNums)
 					}
 				}
-				once(t, agreed(t, c, 0, 1, 2), values...)
+				wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), values...)
 				c.Kill(c.Primary()) // what was refused stays so
 				r.first = 0
 				mustSend(t, conn, "at the end")
 				p := c.Primary()
-				once(t, agreed(t, c, p), append(values, "at the end")...)
+				wantExecutedOnce(t, agreedTurns(t, c, p), append(values, "at the end")...)
 			})
 		})
 	}
@@ -153,7 +153,7 @@ func TestRefusalsAreRetriedAsCallsOrAttempts(t *testing.T) {
 
 // TestAHandlersUnavailableIsAReply: a handler's own Unavailable is a reply. A retry interceptor
 // outside of ours makes a new call of it, one inside gets it from the reply log.
-func TestAHandlersUnavailableIsAReply(t *testing.T) {
+func TestHandlerUnavailableIsRecordedAsReply(t *testing.T) {
 	t.Parallel()
 	for where, want := range map[string]struct {
 		code  codes.Code
@@ -162,26 +162,26 @@ func TestAHandlersUnavailableIsAReply(t *testing.T) {
 		t.Run(where, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				retries := retry.UnaryClientInterceptor(often...)
+				retries := retry.UnaryClientInterceptor(retryOptions...)
 				option := grpc.WithUnaryInterceptor(retries)
 				if where == "inside" {
 					option = grpc.WithChainUnaryInterceptor(retries)
 				}
 				a := new(arrivals)
 				c := understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
-					r := &reluctant{ping: &ping{}}
+					r := &flakyPing{ping: &ping{}}
 					testpb.RegisterTestServiceServer(s, r)
 					return r.ping
-				}, understudytest.ServerOptions(grpc.UnaryInterceptor(a.note)))
+				}, understudytest.ServerOptions(grpc.UnaryInterceptor(a.record)))
 				conn := c.Dial("client", option)
 				_, err := send(t.Context(), conn, "x")
 				if status.Code(err) != want.code {
 					t.Errorf("%v, want %v", err, want.code)
 				}
-				if n := executed(agreed(t, c, 0, 1, 2))["x"]; n != want.turns {
+				if n := countByValue(agreedTurns(t, c, 0, 1, 2))["x"]; n != want.turns {
 					t.Errorf("%d turns, want %d", n, want.turns)
 				}
-				if _, q := a.of("x"); q != want.turns {
+				if _, q := a.count("x"); q != want.turns {
 					t.Errorf("%d seqNums, want %d", q, want.turns)
 				}
 			})
@@ -190,11 +190,11 @@ func TestAHandlersUnavailableIsAReply(t *testing.T) {
 }
 
 // reluctant refuses the first two turns of each value, in its handler.
-type reluctant struct{ *ping }
+type flakyPing struct{ *ping }
 
-func (r *reluctant) Ping(ctx context.Context, req *testpb.PingRequest) (*testpb.PingResponse, error) {
+func (r *flakyPing) Ping(ctx context.Context, req *testpb.PingRequest) (*testpb.PingResponse, error) {
 	resp, err := r.ping.Ping(ctx, req)
-	if executed(r.took())[req.Value] < 3 {
+	if countByValue(r.history())[req.Value] < 3 {
 		return nil, status.Error(codes.Unavailable, "not yet")
 	}
 	return resp, err
@@ -202,21 +202,21 @@ func (r *reluctant) Ping(ctx context.Context, req *testpb.PingRequest) (*testpb.
 
 // TestATryJoinsTheTurnOfTheOneBefore: a retry interceptor inside ours that gives each of its
 // tries less time than the turn takes. The turn finishes, once, and a try joins it.
-func TestATryJoinsTheTurnOfTheOneBefore(t *testing.T) {
+func TestRetryWaitsForRunningExecution(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		a := new(arrivals)
-		c := group(t, func(context.Context, string) error {
+		c := newPingCluster(t, func(context.Context, string) error {
 			time.Sleep(200 * time.Millisecond)
 			return nil
-		}, understudytest.ServerOptions(grpc.UnaryInterceptor(a.note)))
+		}, understudytest.ServerOptions(grpc.UnaryInterceptor(a.record)))
 		conn := c.Dial("client", grpc.WithChainUnaryInterceptor(retry.UnaryClientInterceptor(
 			retry.WithMax(10), retry.WithPerRetryTimeout(50*time.Millisecond),
 			retry.WithBackoff(retry.BackoffLinear(time.Millisecond)))))
 		mustSend(t, conn, "slow")
-		if times, q := a.of("slow"); times < 4 || q != 1 {
+		if times, q := a.count("slow"); times < 4 || q != 1 {
 			t.Errorf("it arrived %d times under %d seqNums", times, q)
 		}
-		once(t, agreed(t, c, 0, 1, 2), "slow")
+		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "slow")
 	})
 }

@@ -35,9 +35,9 @@ import (
 
 // TestWrongTargetsAreRefused: what isn't a target is refused by Join, and by the first call of a
 // client, with what a target is.
-func TestWrongTargetsAreRefused(t *testing.T) {
+func TestInvalidTargetsAreRejected(t *testing.T) {
 	t.Parallel()
-	for target, words := range map[string]string{
+	for target, substr := range map[string]string{
 		"":                                    "etcd://host:port[,host:port]/group",
 		"greeter":                             "etcd://host:port[,host:port]/group",
 		"127.0.0.1:2379/greeter":              "etcd://host:port[,host:port]/group",
@@ -55,10 +55,10 @@ func TestWrongTargetsAreRefused(t *testing.T) {
 		"etcd://127.0.0.1:2379,other/greeter": `"other" isn't host:port`,
 		"etcd://127.0.0.1:/greeter":           "isn't host:port",
 	} {
-		_, err := replica.Join(t.Context(), target, replica.Stateless(), replica.Name("a"))
-		mentions(t, fmt.Sprintf("Join(%q)", target), err, words)
+		_, err := replica.New(t.Context(), target, replica.Stateless(), replica.WithName("a"))
+		wantErrorContains(t, fmt.Sprintf("Join(%q)", target), err, substr)
 	}
-	for target, words := range map[string]string{
+	for target, substr := range map[string]string{
 		"replicated://127.0.0.1:2379":     "names no group",
 		"replicated://127.0.0.1:2379/":    "names no group",
 		"replicated://127.0.0.1/greeter":  `"127.0.0.1" isn't host:port`,
@@ -80,85 +80,85 @@ func TestWrongTargetsAreRefused(t *testing.T) {
 			cancel()
 			_ = conn.Close()
 		}
-		mentions(t, fmt.Sprintf("NewClient(%q)", target), err, words)
+		wantErrorContains(t, fmt.Sprintf("NewClient(%q)", target), err, substr)
 	}
 }
 
 // place is where tests start replicas with options that a cluster wouldn't give them.
-type place struct {
+type testEnv struct {
 	t     *testing.T
 	net   *simnet.Network
 	store *memory.Store
 	clock clock.Clock
 
-	servers map[*replica.Replica]*grpc.Server
-	before  func(*grpc.Server) // Serve
-	life    context.Context    // Serve's; nil: it doesn't end
+	servers     map[*replica.Replica]*grpc.Server
+	beforeServe func(*grpc.Server) // Serve
+	serveCtx    context.Context    // Serve's; nil: it doesn't end
 }
 
-func newPlace(t *testing.T) *place {
-	return &place{t, simnet.New(), memory.NewStore(memory.Latency(100 * time.Microsecond)), clock.Monotonic(),
+func newTestEnv(t *testing.T) *testEnv {
+	return &testEnv{t, simnet.New(), memory.NewStore(memory.Latency(100 * time.Microsecond)), clock.Monotonic(),
 		map[*replica.Replica]*grpc.Server{}, nil, nil}
 }
 
 // start starts a replica, whose end comes on the channel.
-func (p *place) start(host string, s replica.Snapshotter, opts ...replica.Option) (*replica.Replica, <-chan error) {
-	p.t.Helper()
-	r, ended, _ := p.linked(host, s, opts...)
+func (env *testEnv) start(host string, s replica.Snapshotter, opts ...replica.Option) (*replica.Replica, <-chan error) {
+	env.t.Helper()
+	r, ended, _ := env.startWithLink(host, s, opts...)
 	return r, ended
 }
 
-func (p *place) linked(
+func (env *testEnv) startWithLink(
 	host string, s replica.Snapshotter, opts ...replica.Option,
 ) (*replica.Replica, <-chan error, *memory.Client) {
-	p.t.Helper()
-	p.net.Revive(host)
-	lis, err := p.net.Listen(host)
+	env.t.Helper()
+	env.net.Revive(host)
+	lis, err := env.net.Listen(host)
 	if err != nil {
-		p.t.Fatal(err)
+		env.t.Fatal(err)
 	}
-	peers, err := p.net.Listen(host)
+	peers, err := env.net.Listen(host)
 	if err != nil {
-		p.t.Fatal(err)
+		env.t.Fatal(err)
 	}
-	if replay.Shared {
-		opts = append(opts, replica.SharedStream())
+	if replay.Multiplexed {
+		opts = append(opts, replica.WithMultiplexing())
 	}
-	link := p.store.Client("test")
-	r, err := replica.Join(p.t.Context(), "etcd:///test", replica.State(s), append([]replica.Option{
-		replica.Name(host), replica.Store(link), replica.Clock(p.clock), replica.Peers(peers, nil, nil),
-		replica.InsecurePeers(),
-		replica.PeerDialer(p.net.Dialer(host)), replica.Logger(verbose),
+	link := env.store.Client("test")
+	r, err := replica.New(env.t.Context(), "etcd:///test", replica.State(s), append([]replica.Option{
+		replica.WithName(host), replica.WithElection(link), replica.WithClock(env.clock), replica.WithPeerListener(peers, nil, nil),
+		replica.WithInsecurePeers(),
+		replica.WithPeerDialer(env.net.Dialer(host)), replica.WithLogger(verbose),
 	}, opts...)...)
 	if err != nil {
-		p.t.Fatal(err)
+		env.t.Fatal(err)
 	}
 	server := grpc.NewServer(interceptor.ServerOptions(r)...)
-	service := &journalDesc
+	service := &recorderDesc
 	if _, ok := s.(*testservice.Room); ok {
 		service = &testservice.RoomDesc
 	}
 	r.Registrar(server).RegisterService(service, s)
-	p.servers[r] = server
-	if p.before != nil {
-		p.before(server)
+	env.servers[r] = server
+	if env.beforeServe != nil {
+		env.beforeServe(server)
 	}
 	ended := make(chan error, 1)
-	life := p.life
-	if life == nil {
-		life = context.Background()
+	serveCtx := env.serveCtx
+	if serveCtx == nil {
+		serveCtx = context.Background()
 	}
-	go func() { ended <- r.Serve(life, server, lis) }()
-	p.t.Cleanup(func() {
+	go func() { ended <- r.Serve(serveCtx, server, lis) }()
+	env.t.Cleanup(func() {
 		if err := r.Stop(context.Background()); err != nil && !errors.Is(err, replica.ErrLastInSync) {
-			p.t.Error(err)
+			env.t.Error(err)
 		}
 	})
 	return r, ended, link
 }
 
 // until waits, in fake time.
-func until(t *testing.T, what string, cond func() bool) {
+func waitFor(t *testing.T, what string, cond func() bool) {
 	t.Helper()
 	for range 60_000 {
 		if cond() {
@@ -171,37 +171,37 @@ func until(t *testing.T, what string, cond func() bool) {
 
 func inSync(r *replica.Replica) bool {
 	s := r.Status()
-	return s.Role == replica.Leading || s.Role == replica.Following && slices.Contains(s.InSync, s.Name)
+	return s.Role == replica.RolePrimary || s.Role == replica.RoleBackup && slices.Contains(s.InSync, s.Name)
 }
 
 // TestANameHasOneLiveReplica: a second replica of a name is refused while the first one lives,
 // and has the name at once when that is dead, whatever its lease says.
-func TestANameHasOneLiveReplica(t *testing.T) {
+func TestDuplicateReplicaNameIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		p := newPlace(t)
-		first, _, link := p.linked("a", &journal{})
-		until(t, "primary", func() bool { return inSync(first) })
-		other, _ := p.start("b", &journal{})
-		until(t, "backup", func() bool { return inSync(other) })
+		p := newTestEnv(t)
+		first, _, link := p.startWithLink("a", &recorder{})
+		waitFor(t, "primary", func() bool { return inSync(first) })
+		other, _ := p.start("b", &recorder{})
+		waitFor(t, "backup", func() bool { return inSync(other) })
 		for _, host := range []string{"c", "d"} {
-			_, ended := p.start(host, &journal{}, replica.Name("a"))
+			_, ended := p.start(host, &recorder{}, replica.WithName("a"))
 			err := <-ended
 			var taken *election.NameTakenError
 			if !errors.As(err, &taken) || taken.Holder.Name != "a" {
 				t.Errorf("a second one got %v", err)
 			}
-			mentions(t, "a second one", err, `"a"`)
+			wantErrorContains(t, "a second one", err, `"a"`)
 		}
-		if first.Status().Role != replica.Leading {
+		if first.Status().Role != replica.RolePrimary {
 			t.Errorf("the first one is now %+v", first.Status())
 		}
-		link.Cut()
+		link.Partition()
 		p.net.Kill("a")
-		began := time.Now()
-		again, ended := p.start("a", &journal{})
-		until(t, "replica of the dead one's name", func() bool { return inSync(again) })
-		if took := time.Since(began); took > election.DefaultTTL/2 {
+		start := time.Now()
+		again, ended := p.start("a", &recorder{})
+		waitFor(t, "replica of the dead one's name", func() bool { return inSync(again) })
+		if took := time.Since(start); took > election.DefaultTTL/2 {
 			t.Errorf("it took %v to have the name", took)
 		}
 		select {
@@ -213,16 +213,16 @@ func TestANameHasOneLiveReplica(t *testing.T) {
 }
 
 // TestServeGivesUpWithoutAStore: Serve gives up after 10 s, and says on whom.
-func TestServeGivesUpWithoutAStore(t *testing.T) {
+func TestServeTimesOutWithoutStore(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		p := newPlace(t)
+		p := newTestEnv(t)
 		p.store.SetDown(true)
-		began := time.Now()
-		_, ended := p.start("a", &journal{})
+		start := time.Now()
+		_, ended := p.start("a", &recorder{})
 		err := <-ended
-		mentions(t, "no store", err, "the election store doesn't answer")
-		if took := time.Since(began); took != 10*time.Second {
+		wantErrorContains(t, "no store", err, "the election store doesn't answer")
+		if took := time.Since(start); took != 10*time.Second {
 			t.Errorf("it took %v", took)
 		}
 	})
@@ -233,23 +233,23 @@ func TestServeGivesUpWithoutAStore(t *testing.T) {
 func TestMismatchedReplicasAreRefused(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		p := newPlace(t)
-		first, _ := p.start("a", &journal{}, replica.Version("1"))
-		until(t, "primary", func() bool { return inSync(first) })
+		p := newTestEnv(t)
+		first, _ := p.start("a", &recorder{}, replica.WithVersion("1"))
+		waitFor(t, "primary", func() bool { return inSync(first) })
 		for field, opts := range map[string][]replica.Option{
-			"level":   {replica.Level(understudy.Stable), replica.Version("1")},
-			"version": {replica.Version("2")},
+			"level":   {replica.WithLevel(understudy.Stable), replica.WithVersion("1")},
+			"version": {replica.WithVersion("2")},
 		} {
-			_, ended := p.start(field, &journal{}, opts...)
+			_, ended := p.start(field, &recorder{}, opts...)
 			err := <-ended
 			var mismatch *replica.MismatchError
 			if !errors.As(err, &mismatch) || mismatch.Field != field {
 				t.Errorf("another %s: %v", field, err)
 			}
-			mentions(t, field, err, "the group's "+field, mismatch.Group, mismatch.Mine)
+			wantErrorContains(t, field, err, "the group's "+field, mismatch.Group, mismatch.Local)
 		}
-		good, _ := p.start("b", &journal{}, replica.Version("1"))
-		until(t, "backup", func() bool { return inSync(good) })
+		good, _ := p.start("b", &recorder{}, replica.WithVersion("1"))
+		waitFor(t, "backup", func() bool { return inSync(good) })
 		if view, err := p.store.Client("test").Read(t.Context()); err != nil || len(view.Replicas) != 2 {
 			t.Errorf("registered are %v, %v", view.Replicas, err)
 		}
@@ -258,11 +258,11 @@ func TestMismatchedReplicasAreRefused(t *testing.T) {
 
 // TestGroupOfAnotherProtocolIsRefused: a replica refuses a group that speaks another protocol,
 // by name.
-func TestGroupOfAnotherProtocolIsRefused(t *testing.T) {
+func TestUnsupportedGroupProtocolIsRejected(t *testing.T) {
 	t.Parallel()
 	for _, protocol := range []uint32{0, 2} {
 		synctest.Test(t, func(t *testing.T) {
-			p := newPlace(t)
+			p := newTestEnv(t)
 			etcd := p.store.Client("test")
 			old, err := etcd.Register(t.Context(), election.Replica{
 				Member: election.Member{Name: "old", Incarnation: 1}, Addr: "old:1", PeerAddr: "old:2",
@@ -276,12 +276,12 @@ func TestGroupOfAnotherProtocolIsRefused(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			_, ended := p.start("a", &journal{})
+			_, ended := p.start("a", &recorder{})
 			err = <-ended
 			if mismatch := new(replica.MismatchError); !errors.As(err, &mismatch) || mismatch.Field != "protocol" {
 				t.Errorf("got %v", err)
 			}
-			mentions(t, "protocol", err, "the group's protocol", strconv.FormatUint(uint64(protocol), 10),
+			wantErrorContains(t, "protocol", err, "the group's protocol", strconv.FormatUint(uint64(protocol), 10),
 				"this replica speaks 1")
 		})
 	}
@@ -289,7 +289,7 @@ func TestGroupOfAnotherProtocolIsRefused(t *testing.T) {
 
 // TestPeersInPlaintextStayOnThisHost: the replicas' own listener in plaintext, where others can
 // reach it.
-func TestPeersInPlaintextStayOnThisHost(t *testing.T) {
+func TestPlaintextPeerListenerRequiresLoopback(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		network := simnet.New()
@@ -301,55 +301,55 @@ func TestPeersInPlaintextStayOnThisHost(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		r, err := replica.Join(t.Context(), "etcd:///test", replica.Stateless(), replica.Name("a"),
-			replica.Store(memory.NewStore().Client("test")), replica.Peers(peers, nil, nil))
+		r, err := replica.New(t.Context(), "etcd:///test", replica.Stateless(), replica.WithName("a"),
+			replica.WithElection(memory.NewStore().Client("test")), replica.WithPeerListener(peers, nil, nil))
 		if err != nil {
 			t.Fatal(err)
 		}
 		err = r.Serve(t.Context(), grpc.NewServer(interceptor.ServerOptions(r)...), lis)
-		mentions(t, "a listener", err, "a:2", "mutual TLS", "replica.Peers", "replica.InsecurePeers")
-		mentions(t, "a second Serve", r.Serve(t.Context(), grpc.NewServer(), lis), "Serve was called before")
+		wantErrorContains(t, "a listener", err, "a:2", "mutual TLS", "replica.Peers", "replica.InsecurePeers")
+		wantErrorContains(t, "a second Serve", r.Serve(t.Context(), grpc.NewServer(), lis), "Serve was called before")
 	})
 }
 
 // moody is a state that fails in one way, for as long as it is told to.
-type moody struct {
-	journal
-	how   atomic.Pointer[string]
+type faultyState struct {
+	recorder
+	fault atomic.Pointer[string]
 	tries atomic.Int64
 }
 
-func (m *moody) is(how string) bool {
-	h := m.how.Load()
+func (m *faultyState) hasFault(how string) bool {
+	h := m.fault.Load()
 	return h != nil && *h == how
 }
 
-func (m *moody) Snapshot() (func(io.Writer) error, error) {
+func (m *faultyState) Snapshot() (func(io.Writer) error, error) {
 	switch {
-	case m.is("Snapshot fails"):
+	case m.hasFault("Snapshot fails"):
 		m.tries.Add(1)
 		return nil, errors.New("no snapshot today")
-	case m.is("Snapshot panics"):
+	case m.hasFault("Snapshot panics"):
 		m.tries.Add(1)
 		panic("no snapshot today")
-	case m.is("Snapshot exits"):
+	case m.hasFault("Snapshot exits"):
 		m.tries.Add(1)
 		runtime.Goexit()
-	case m.is("Snapshot returns nothing"):
+	case m.hasFault("Snapshot returns nothing"):
 		m.tries.Add(1)
 		return nil, nil
 	}
-	f, err := m.journal.Snapshot()
+	f, err := m.recorder.Snapshot()
 	return func(w io.Writer) error {
 		switch {
-		case m.is("write fails"):
+		case m.hasFault("write fails"):
 			m.tries.Add(1)
 			_, _ = w.Write(make([]byte, 1<<20))
 			return errors.New("no write today")
-		case m.is("write panics"):
+		case m.hasFault("write panics"):
 			m.tries.Add(1)
 			panic("no write today")
-		case m.is("write exits"):
+		case m.hasFault("write exits"):
 			m.tries.Add(1)
 			runtime.Goexit()
 		}
@@ -357,27 +357,27 @@ func (m *moody) Snapshot() (func(io.Writer) error, error) {
 	}, err
 }
 
-func (m *moody) Restore(r io.Reader) error {
+func (m *faultyState) Restore(r io.Reader) error {
 	switch {
-	case m.is("Restore fails"):
+	case m.hasFault("Restore fails"):
 		m.tries.Add(1)
 		return errors.New("no restore today")
-	case m.is("Restore panics"):
+	case m.hasFault("Restore panics"):
 		m.tries.Add(1)
 		panic("no restore today")
-	case m.is("Restore exits"):
+	case m.hasFault("Restore exits"):
 		m.tries.Add(1)
 		runtime.Goexit()
 	}
-	return m.journal.Restore(r)
+	return m.recorder.Restore(r)
 }
 
 // TestAStateThatFailsForAWhileDelaysJoinersOnly: a state that can't be written or read, for a
 // while. Nobody joins meanwhile, the log says why, the group goes on, and then the joiner is
 // there.
-func TestAStateThatFailsForAWhileDelaysJoinersOnly(t *testing.T) {
+func TestSnapshotFailureOnlyDelaysJoin(t *testing.T) {
 	t.Parallel()
-	for how, words := range map[string]string{
+	for how, substr := range map[string]string{
 		"Snapshot fails":           "no snapshot today",
 		"Snapshot panics":          "no snapshot today",
 		"Snapshot exits":           "it has ended its goroutine",
@@ -392,22 +392,22 @@ func TestAStateThatFailsForAWhileDelaysJoinersOnly(t *testing.T) {
 		t.Run(how, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				p := newPlace(t)
-				logged := &lines{}
-				log := replica.Logger(slog.New(slog.NewTextHandler(io.MultiWriter(logged, echo), nil)))
-				var states []*moody
+				p := newTestEnv(t)
+				logged := &logBuffer{}
+				log := replica.WithLogger(slog.New(slog.NewTextHandler(io.MultiWriter(logged, logOutput), nil)))
+				var states []*faultyState
 				var replicas []*replica.Replica
 				for i := range 2 {
-					m := &moody{}
+					m := &faultyState{}
 					r, _ := p.start(fmt.Sprint("replica", i), m, log)
-					until(t, "replica", func() bool { return inSync(r) })
+					waitFor(t, "replica", func() bool { return inSync(r) })
 					states, replicas = append(states, m), append(replicas, r)
 				}
 				conn := p.dial("client")
 				mustWrite(t, conn, "first")
-				joiner := &moody{}
+				joiner := &faultyState{}
 				for _, m := range append(states, joiner) {
-					m.how.Store(&how)
+					m.fault.Store(&how)
 				}
 				tries := func() (n int64) {
 					for _, m := range append(states, joiner) {
@@ -416,25 +416,25 @@ func TestAStateThatFailsForAWhileDelaysJoinersOnly(t *testing.T) {
 					return n
 				}
 				late, ended := p.start("late", joiner, log)
-				until(t, "try to take the state", func() bool { return tries() > 2 })
+				waitFor(t, "try to take the state", func() bool { return tries() > 2 })
 				mustWrite(t, conn, "second")
 				time.Sleep(300 * time.Millisecond)
-				if s := late.Status(); s.Role != replica.Joining && s.Role != replica.Ended ||
+				if s := late.Status(); s.Role != replica.RoleJoining && s.Role != replica.RoleStopped ||
 					len(replicas[0].Status().InSync) != 2 {
 					t.Errorf("the joiner is %+v", s)
 				}
-				if !logged.have(words) {
-					t.Errorf("nobody has logged %q", words)
+				if !logged.contains(substr) {
+					t.Errorf("nobody has logged %q", substr)
 				}
 				if n := tries(); n > 40 {
 					t.Errorf("it was tried %d times within half a second", n)
 				}
 				for _, m := range append(states, joiner) {
-					m.how.Store(nil)
+					m.fault.Store(nil)
 				}
-				until(t, "third replica", func() bool { return inSync(late) })
+				waitFor(t, "third replica", func() bool { return inSync(late) })
 				mustWrite(t, conn, "third")
-				until(t, "agreement", func() bool {
+				waitFor(t, "agreement", func() bool {
 					return slices.Equal(joiner.read(), []string{"first", "second", "third"}) &&
 						slices.Equal(states[0].read(), joiner.read()) && slices.Equal(states[1].read(), joiner.read())
 				})
@@ -449,58 +449,58 @@ func TestAStateThatFailsForAWhileDelaysJoinersOnly(t *testing.T) {
 }
 
 // lines is a log that can be asked.
-type lines struct {
+type logBuffer struct {
 	mu sync.Mutex
 	b  strings.Builder
 }
 
-func (l *lines) Write(b []byte) (int, error) {
+func (l *logBuffer) Write(b []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.b.Write(b)
 }
 
-func (l *lines) have(words string) bool {
+func (l *logBuffer) contains(substr string) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return strings.Contains(l.b.String(), words)
+	return strings.Contains(l.b.String(), substr)
 }
 
 // echo shows what is logged.
-var echo = io.Discard
+var logOutput = io.Discard
 
 func init() {
 	if os.Getenv("UNDERSTUDY_LOG") != "" {
-		echo = os.Stderr
+		logOutput = os.Stderr
 	}
 }
 
 // dial connects a client of the group.
-func (p *place) dial(host string, opts ...transport.Option) *grpc.ClientConn {
-	p.t.Helper()
-	return p.dialWith(append([]transport.Option{transport.WithClock(p.clock)}, opts...),
-		grpc.WithContextDialer(p.net.Dialer(host)))
+func (env *testEnv) dial(host string, opts ...transport.Option) *grpc.ClientConn {
+	env.t.Helper()
+	return env.dialWith(append([]transport.Option{transport.WithClock(env.clock)}, opts...),
+		grpc.WithContextDialer(env.net.Dialer(host)))
 }
 
 // dialTCP connects one to replicas that are on no network of the test's own.
-func (p *place) dialTCP() *grpc.ClientConn {
-	p.t.Helper()
-	return p.dialWith(nil)
+func (env *testEnv) dialTCP() *grpc.ClientConn {
+	env.t.Helper()
+	return env.dialWith(nil)
 }
 
-func (p *place) dialWith(opts []transport.Option, more ...grpc.DialOption) *grpc.ClientConn {
-	p.t.Helper()
-	if replay.Shared {
-		opts = append(opts, transport.WithSharedStream())
+func (env *testEnv) dialWith(opts []transport.Option, more ...grpc.DialOption) *grpc.ClientConn {
+	env.t.Helper()
+	if replay.Multiplexed {
+		opts = append(opts, transport.WithMultiplexing())
 	}
 	conn, err := grpc.NewClient("replicated://store:1/test",
 		append(append(interceptor.DialOptions(append([]transport.Option{
-			transport.WithStore(p.store.Client("test")), transport.WithLogger(verbose),
+			transport.WithElection(env.store.Client("test")), transport.WithLogger(verbose),
 		}, opts...)...), grpc.WithTransportCredentials(insecure.NewCredentials())), more...)...)
 	if err != nil {
-		p.t.Fatal(err)
+		env.t.Fatal(err)
 	}
-	p.t.Cleanup(func() { _ = conn.Close() })
+	env.t.Cleanup(func() { _ = conn.Close() })
 	return conn
 }
 

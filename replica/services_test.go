@@ -37,11 +37,11 @@ import (
 
 // TestServeRefusesServicesByName: services that one replica alone would execute, and methods
 // whose option promises what isn't there, are refused by name before anything is served.
-func TestServeRefusesServicesByName(t *testing.T) {
+func TestServeRejectsInvalidServices(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
 		register func(*replica.Replica, *grpc.Server)
-		words    []string
+		substr   []string
 	}{
 		"a service past the Registrar": {
 			func(_ *replica.Replica, s *grpc.Server) { testpb.RegisterTestServiceServer(s, &ping{}) },
@@ -50,13 +50,13 @@ func TestServeRefusesServicesByName(t *testing.T) {
 		"one of two past the Registrar": {
 			func(r *replica.Replica, s *grpc.Server) {
 				testpb.RegisterTestServiceServer(r.Registrar(s), &ping{})
-				s.RegisterService(optional("test.Past", nil), nil)
+				s.RegisterService(serviceWithOptions("test.Past", nil), nil)
 			},
 			[]string{"service test.Past", "Replica.Registrar", "replica.Unreplicated"},
 		},
 		"key": {
 			func(r *replica.Replica, s *grpc.Server) {
-				r.Registrar(s).RegisterService(optional("test.Keyed", func(o *descriptorpb.MethodOptions) {
+				r.Registrar(s).RegisterService(serviceWithOptions("test.Keyed", func(o *descriptorpb.MethodOptions) {
 					proto.SetExtension(o, understudyv1.E_Key, "name")
 				}), nil)
 			},
@@ -64,7 +64,7 @@ func TestServeRefusesServicesByName(t *testing.T) {
 		},
 		"one_way": {
 			func(r *replica.Replica, s *grpc.Server) {
-				r.Registrar(s).RegisterService(optional("test.OneWay", func(o *descriptorpb.MethodOptions) {
+				r.Registrar(s).RegisterService(serviceWithOptions("test.OneWay", func(o *descriptorpb.MethodOptions) {
 					proto.SetExtension(o, understudyv1.E_OneWay, true)
 					o.IdempotencyLevel = descriptorpb.MethodOptions_NO_SIDE_EFFECTS.Enum()
 				}), nil)
@@ -75,14 +75,14 @@ func TestServeRefusesServicesByName(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				l := newLab(t)
-				r, lis := l.join("replica0", &ping{})
+				l := newServerEnv(t)
+				r, lis := l.newReplica("replica0", &ping{})
 				s := grpc.NewServer(interceptor.ServerOptions(r)...)
 				tt.register(r, s)
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 				defer cancel()
 				err := r.Serve(ctx, s, lis)
-				mentions(t, "Serve", err, tt.words...)
+				wantErrorContains(t, "Serve", err, tt.substr...)
 				if err := r.Stop(t.Context()); err != nil {
 					t.Errorf("Stop: %v", err)
 				}
@@ -95,7 +95,7 @@ func TestServeRefusesServicesByName(t *testing.T) {
 }
 
 // optional describes, and registers with protobuf, a service with one method that has options.
-func optional(name string, set func(*descriptorpb.MethodOptions)) *grpc.ServiceDesc {
+func serviceWithOptions(name string, set func(*descriptorpb.MethodOptions)) *grpc.ServiceDesc {
 	options := &descriptorpb.MethodOptions{}
 	if set != nil {
 		set(options)
@@ -125,11 +125,11 @@ func optional(name string, set func(*descriptorpb.MethodOptions)) *grpc.ServiceD
 func TestUnreplicatedServicesAreServedByEachReplica(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := newLab(t)
+		l := newServerEnv(t)
 		var states []*ping
 		for n := range 3 {
 			p := &ping{}
-			r, lis := l.join(fmt.Sprint("replica", n), p, replica.Unreplicated("test.Declared"))
+			r, lis := l.newReplica(fmt.Sprint("replica", n), p, replica.WithUnreplicated("test.Declared"))
 			s := grpc.NewServer(interceptor.ServerOptions(r)...)
 			testpb.RegisterTestServiceServer(r.Registrar(s), p)
 			h := health.NewServer()
@@ -144,96 +144,96 @@ func TestUnreplicatedServicesAreServedByEachReplica(t *testing.T) {
 		mustSend(t, client, "first")
 		conns := map[string]*grpc.ClientConn{"the group": client}
 		for i := range 3 {
-			conns[fmt.Sprint("replica ", i)] = plain(t, l.net, fmt.Sprintf("replica%d:1", i))
+			conns[fmt.Sprint("replica ", i)] = dialPlain(t, l.net, fmt.Sprintf("replica%d:1", i))
 		}
-		for who, conn := range conns {
+		for target, conn := range conns {
 			resp, err := healthpb.NewHealthClient(conn).Check(t.Context(),
 				&healthpb.HealthCheckRequest{Service: "ping"})
 			if err != nil || resp.Status != healthpb.HealthCheckResponse_SERVING {
-				t.Errorf("%s: health: %v, %v", who, resp, err)
+				t.Errorf("%s: health: %v, %v", target, resp, err)
 			}
 			stream, err := reflectionpb.NewServerReflectionClient(conn).ServerReflectionInfo(t.Context())
 			if err != nil {
-				t.Fatalf("%s: reflection: %v", who, err)
+				t.Fatalf("%s: reflection: %v", target, err)
 			}
 			if err := stream.Send(
 				&reflectionpb.ServerReflectionRequest{
 					MessageRequest: &reflectionpb.ServerReflectionRequest_ListServices{}},
 			); err != nil {
-				t.Errorf("%s: reflection: %v", who, err)
+				t.Errorf("%s: reflection: %v", target, err)
 			}
 			list, err := stream.Recv()
 			if err != nil {
-				t.Fatalf("%s: reflection: %v", who, err)
+				t.Fatalf("%s: reflection: %v", target, err)
 			}
 			var names []string
 			for _, s := range list.GetListServicesResponse().GetService() {
 				names = append(names, s.Name)
 			}
 			if !slices.Contains(names, testpb.TestServiceFullName) || !slices.Contains(names, "test.Declared") {
-				t.Errorf("%s: reflection lists %v", who, names)
+				t.Errorf("%s: reflection lists %v", target, names)
 			}
 			_ = stream.CloseSend()
 			if _, err := stream.Recv(); !errors.Is(err, io.EOF) {
-				t.Errorf("%s: reflection ends with %v", who, err)
+				t.Errorf("%s: reflection ends with %v", target, err)
 			}
 		}
 		for _, p := range states {
-			once(t, p.took(), "first")
+			wantExecutedOnce(t, p.history(), "first")
 		}
 	})
 }
 
 // TestPlainClientsCantStream: a streaming call without the middleware is refused, and says how to
 // dial.
-func TestPlainClientsCantStream(t *testing.T) {
+func TestPlainClientStreamIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := group(t, nil)
+		c := newPingCluster(t, nil)
 		mustSend(t, c.Dial("client"), "first")
 		for i := range 2 {
-			ping := testpb.NewTestServiceClient(plain(t, c.Network(), fmt.Sprintf("replica%d:1", i)))
+			ping := testpb.NewTestServiceClient(dialPlain(t, c.Network(), fmt.Sprintf("replica%d:1", i)))
 			both, err := ping.PingStream(t.Context())
 			if err == nil {
 				_, err = both.Recv()
 			}
-			wants(t, "the call", err, codes.FailedPrecondition, "PingStream is replicated", "interceptor.DialOptions()")
+			wantStatus(t, "the call", err, codes.FailedPrecondition, "PingStream is replicated", "interceptor.DialOptions()")
 		}
-		once(t, agreed(t, c, 0, 1, 2), "first")
+		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first")
 	})
 }
 
 // TestPlainClientsAreToldHowToDial: who calls a replicated method without the middleware is told
 // how to, and nothing is executed, whatever else its metadata has.
-func TestPlainClientsAreToldHowToDial(t *testing.T) {
+func TestPlainClientErrorExplainsHowToDial(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := group(t, nil)
+		c := newPingCluster(t, nil)
 		for i := range 3 {
-			conn := plain(t, c.Network(), fmt.Sprintf("replica%d:1", i))
+			conn := dialPlain(t, c.Network(), fmt.Sprintf("replica%d:1", i))
 			_, err := send(t.Context(), conn, "plain")
-			wants(t, "the call", err, codes.FailedPrecondition, "/testing.testpb.v1.TestService/Ping is replicated",
+			wantStatus(t, "the call", err, codes.FailedPrecondition, "/testing.testpb.v1.TestService/Ping is replicated",
 				"replicated://", "interceptor.DialOptions()")
 			_, err = send(metadata.AppendToOutgoingContext(t.Context(), "understudy", "x"), conn, "plain")
-			wants(t, "the call", err, codes.FailedPrecondition, "interceptor.DialOptions()")
+			wantStatus(t, "the call", err, codes.FailedPrecondition, "interceptor.DialOptions()")
 			_, err = send(metadata.AppendToOutgoingContext(t.Context(), wire.HeaderKey, "\xff"), conn, "plain")
-			wants(t, "the call", err, codes.InvalidArgument, "understudy", "header")
+			wantStatus(t, "the call", err, codes.InvalidArgument, "understudy", "header")
 		}
 		mustSend(t, c.Dial("client"), "ours")
-		once(t, agreed(t, c, 0, 1, 2), "ours")
+		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "ours")
 	})
 }
 
 // TestServeMissesForgottenServerOptions: Serve says what is missing.
-func TestServeMissesForgottenServerOptions(t *testing.T) {
+func TestServeReportsMissingServerOptions(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := newLab(t)
+		l := newServerEnv(t)
 		p := &ping{}
-		r, lis := l.join("replica0", p)
+		r, lis := l.newReplica("replica0", p)
 		s := grpc.NewServer()
 		testpb.RegisterTestServiceServer(r.Registrar(s), p)
-		mentions(t, "Serve", r.Serve(t.Context(), s, lis), "interceptor.ServerOptions")
+		wantErrorContains(t, "Serve", r.Serve(t.Context(), s, lis), "interceptor.ServerOptions")
 	})
 }
 
@@ -249,10 +249,10 @@ func TestServeNamesMissingInterceptor(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			p := &ping{}
-			r, lis := newLab(t).join("replica0", p)
+			r, lis := newServerEnv(t).newReplica("replica0", p)
 			s := grpc.NewServer(option(r))
 			testpb.RegisterTestServiceServer(r.Registrar(s), p)
-			mentions(t, "Serve", r.Serve(t.Context(), s, lis), "interceptor."+missing)
+			wantErrorContains(t, "Serve", r.Serve(t.Context(), s, lis), "interceptor."+missing)
 		})
 	}
 }
@@ -260,35 +260,35 @@ func TestServeNamesMissingInterceptor(t *testing.T) {
 // TestServerWithoutOptionsServesNothing: a server made without ServerOptions, which were given
 // to another one, serves nothing that is replicated, and says what is missing; with another
 // interceptor or none.
-func TestServerWithoutOptionsServesNothing(t *testing.T) {
+func TestServerWithoutInterceptorsRejectsCalls(t *testing.T) {
 	t.Parallel()
 	for name, options := range map[string][]grpc.ServerOption{"no interceptor": nil,
 		"another's": {grpc.ChainUnaryInterceptor(recovery.UnaryServerInterceptor())}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				l := newLab(t)
+				l := newServerEnv(t)
 				p := &ping{}
-				r, lis := l.join("replica0", p)
+				r, lis := l.newReplica("replica0", p)
 				_ = grpc.NewServer(interceptor.ServerOptions(r)...)
 				s := grpc.NewServer(options...)
 				testpb.RegisterTestServiceServer(r.Registrar(s), p)
 				l.serve(r, s, lis)
-				_, err := send(t.Context(), plain(t, l.net, "replica0:1"), "plain")
-				wants(t, "the call", err, codes.Internal, "interceptor.ServerOptions")
+				_, err := send(t.Context(), dialPlain(t, l.net, "replica0:1"), "plain")
+				wantStatus(t, "the call", err, codes.Internal, "interceptor.ServerOptions")
 				_, err = send(t.Context(), l.dial("client"), "ours")
-				wants(t, "the call", err, codes.Internal, "interceptor.ServerOptions")
-				once(t, p.took())
+				wantStatus(t, "the call", err, codes.Internal, "interceptor.ServerOptions")
+				wantExecutedOnce(t, p.history())
 			})
 		})
 	}
 }
 
 // TestInterceptorsInTurn: they run in every replica's turn, the first outermost.
-func TestInterceptorsInTurn(t *testing.T) {
+func TestReplicatedInterceptorsRunOnAllReplicas(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := newLab(t)
+		l := newServerEnv(t)
 		var mu sync.Mutex
 		ran := map[string][]string{}
 		var states []*ping
@@ -311,7 +311,7 @@ func TestInterceptorsInTurn(t *testing.T) {
 					return resp, err
 				}
 			}
-			r, lis := l.join(host, p, replica.InTurn(inTurn("outer"), inTurn("inner")))
+			r, lis := l.newReplica(host, p, replica.WithReplicatedUnaryInterceptor(inTurn("outer"), inTurn("inner")))
 			s := grpc.NewServer(interceptor.ServerOptions(r)...)
 			testpb.RegisterTestServiceServer(r.Registrar(s), p)
 			l.serve(r, s, lis)
@@ -324,9 +324,9 @@ func TestInterceptorsInTurn(t *testing.T) {
 		mu.Lock()
 		defer mu.Unlock()
 		for n, p := range states {
-			once(t, p.took(), "a", "b")
+			wantExecutedOnce(t, p.history(), "a", "b")
 			got := ran[fmt.Sprint("replica", n)]
-			k := p.took()[0].OrderNum
+			k := p.history()[0].OrderNum
 			want := []string{fmt.Sprintf("inner %d a", k), fmt.Sprintf("outer %d a", k), fmt.Sprintf("inner %d b", k+1),
 				fmt.Sprintf("outer %d b", k+1)}
 			if !slices.Equal(got, want) {
@@ -338,7 +338,7 @@ func TestInterceptorsInTurn(t *testing.T) {
 
 // TestServeLeavesNothing: a Serve that refuses closes the etcd client that Join has made (TestMain
 // looks for its goroutines), and both listeners.
-func TestServeLeavesNothing(t *testing.T) {
+func TestFailedServeReleasesResources(t *testing.T) {
 	t.Parallel()
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -348,14 +348,14 @@ func TestServeLeavesNothing(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	r, err := replica.Join(t.Context(), "etcd://127.0.0.1:1/lab", replica.Stateless(), replica.Name("replica0"),
-		replica.Peers(peers, nil, nil))
+	r, err := replica.New(t.Context(), "etcd://127.0.0.1:1/lab", replica.Stateless(), replica.WithName("replica0"),
+		replica.WithPeerListener(peers, nil, nil))
 	if err != nil {
 		t.Fatal(err)
 	}
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)
 	testpb.RegisterTestServiceServer(s, &ping{})
-	mentions(t, "Serve", r.Serve(t.Context(), s, lis), "Replica.Registrar")
+	wantErrorContains(t, "Serve", r.Serve(t.Context(), s, lis), "Replica.Registrar")
 	for name, l := range map[string]net.Listener{"server": lis, "peers": peers} {
 		if err := l.Close(); !errors.Is(err, net.ErrClosed) {
 			t.Errorf("the listener of the %s was left open", name)
@@ -368,13 +368,13 @@ func TestServeLeavesNothing(t *testing.T) {
 func TestCallerMetadata(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := newLab(t)
+		l := newServerEnv(t)
 		var mu sync.Mutex
 		var users []string
 		for n := range 3 {
 			p := &ping{}
-			r, lis := l.join(fmt.Sprint("replica", n), p, replica.IncomingMetadata("x-user"),
-				replica.InTurn(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, h grpc.UnaryHandler) (any,
+			r, lis := l.newReplica(fmt.Sprint("replica", n), p, replica.WithIncomingMetadata("x-user"),
+				replica.WithReplicatedUnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, h grpc.UnaryHandler) (any,
 					error) {
 					md, _ := metadata.FromIncomingContext(ctx)
 					mu.Lock()

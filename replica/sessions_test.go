@@ -29,7 +29,7 @@ func (empty) Restore(io.Reader) error { return nil }
 
 // A source that has its session opened, and dies before it is welcomed, leaves nothing behind for
 // ever (R11).
-func TestSessionWhoseSourceWasNeverWelcomed(t *testing.T) {
+func TestSessionAbandonedDuringHandshakeExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 2, func(grpc.ServiceRegistrar) replica.Snapshotter { return empty{} })
 		conn, err := grpc.NewClient("passthrough:///replica0:1", grpc.WithContextDialer(c.Network().Dialer("client")),
@@ -69,17 +69,17 @@ func TestSessionWhoseSourceWasNeverWelcomed(t *testing.T) {
 }
 
 // crowd is a group of two with a primary at the first, and streams that any client may open.
-type crowd struct {
+type sessionEnv struct {
 	t *testing.T
 	c *understudytest.Cluster
 }
 
-func newCrowd(t *testing.T) *crowd {
-	return &crowd{t, understudytest.New(t, 2, registerJournal, understudytest.Logger(verbose))}
+func newSessionEnv(t *testing.T) *sessionEnv {
+	return &sessionEnv{t, understudytest.New(t, 2, registerRecorder, understudytest.Logger(verbose))}
 }
 
 // attach opens a stream to a replica, and doesn't wait for its welcome.
-func (c *crowd) attach(i int, hello *pb.Hello) (st stream, leave func()) {
+func (c *sessionEnv) attach(i int, hello *pb.Hello) (st stream, leave func()) {
 	c.t.Helper()
 	conn, err := grpc.NewClient(fmt.Sprintf("passthrough:///replica%d:1", i),
 		grpc.WithContextDialer(c.c.Network().Dialer("crowd")), grpc.WithTransportCredentials(insecure.NewCredentials()))
@@ -92,18 +92,18 @@ func (c *crowd) attach(i int, hello *pb.Hello) (st stream, leave func()) {
 	if st, err = pb.NewConnectionClient(conn).Attach(ctx); err != nil {
 		c.t.Fatal(err)
 	}
-	say(c.t, st, &pb.AttachRequest{Hello: hello})
+	sendAttach(c.t, st, &pb.AttachRequest{Hello: hello})
 	return st, cancel
 }
 
 // A stream that names a session to come waits at a backup, whose order may lag, for 3 s, and is
 // woken by its opening only; who leads knows all sessions.
-func TestABackupWaitsForASessionToCome(t *testing.T) {
+func TestBackupWaitsForUnknownSessionToOpen(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := newCrowd(t)
+		c := newSessionEnv(t)
 		st, _ := c.attach(0, &pb.Hello{Protocol: wire.Protocol, Nonce: []byte("never opened ..."), Session: 1 << 40})
-		ends(t, "at the primary", st, codes.NotFound, "is unknown")
+		wantStreamError(t, "at the primary", st, codes.NotFound, "is unknown")
 
 		mine := []byte("opened later ...")
 		waits, _ := c.attach(1, &pb.Hello{Protocol: wire.Protocol, Nonce: mine})
@@ -116,13 +116,13 @@ func TestABackupWaitsForASessionToCome(t *testing.T) {
 		if _, err := opens.Recv(); err != nil {
 			t.Fatal(err)
 		}
-		began := time.Now()
+		start := time.Now()
 		if resp, err := waits.Recv(); err != nil || resp.GetWelcome() == nil ||
-			time.Since(began) > 10*time.Millisecond {
-			t.Errorf("after %v: %v, %v", time.Since(began), resp, err)
+			time.Since(start) > 10*time.Millisecond {
+			t.Errorf("after %v: %v, %v", time.Since(start), resp, err)
 		}
 		time.Sleep(5 * time.Second)
-		ends(t, "at a backup, for long", other, codes.Unavailable, "attach again")
+		wantStreamError(t, "at a backup, for long", other, codes.Unavailable, "attach again")
 		if n := c.c.Replica(1).Waiting(); n != 0 {
 			t.Errorf("%d streams wait, want none", n)
 		}
@@ -135,7 +135,7 @@ func TestABackupWaitsForASessionToCome(t *testing.T) {
 func TestSessionExpiresAcrossFailovers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := newCrowd(t)
+		c := newSessionEnv(t)
 		st, leave := c.attach(0, &pb.Hello{Protocol: wire.Protocol, Nonce: []byte("soon without any")})
 		if _, err := st.Recv(); err != nil {
 			t.Fatal(err)

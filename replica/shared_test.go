@@ -31,20 +31,20 @@ import (
 
 // watcher is a stats handler that counts the RPCs of the test's service, or of calls, and how each
 // has ended.
-type watcher struct {
+type statsRecorder struct {
 	mu    sync.Mutex // guards what follows
 	ended map[string][]codes.Code
 	saw   map[string]int // events, by their type
 }
 
-type watchedKey struct{}
+type methodKey struct{}
 
-func (w *watcher) TagRPC(ctx context.Context, info *stats.RPCTagInfo) context.Context {
-	return context.WithValue(ctx, watchedKey{}, info.FullMethodName)
+func (w *statsRecorder) TagRPC(ctx context.Context, info *stats.RPCTagInfo) context.Context {
+	return context.WithValue(ctx, methodKey{}, info.FullMethodName)
 }
 
-func (w *watcher) HandleRPC(ctx context.Context, s stats.RPCStats) {
-	method, _ := ctx.Value(watchedKey{}).(string)
+func (w *statsRecorder) HandleRPC(ctx context.Context, s stats.RPCStats) {
+	method, _ := ctx.Value(methodKey{}).(string)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.ended == nil {
@@ -58,18 +58,20 @@ func (w *watcher) HandleRPC(ctx context.Context, s stats.RPCStats) {
 	}
 }
 
-func (w *watcher) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context { return ctx }
-func (w *watcher) HandleConn(context.Context, stats.ConnStats)                       {}
+func (w *statsRecorder) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context {
+	return ctx
+}
+func (w *statsRecorder) HandleConn(context.Context, stats.ConnStats) {}
 
 // count says how many events of a type there were.
-func (w *watcher) count(event string) int {
+func (w *statsRecorder) count(event string) int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.saw[event]
 }
 
 // pings are how the pings have ended since the last question.
-func (w *watcher) pings() []codes.Code {
+func (w *statsRecorder) pings() []codes.Code {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	ended := w.ended[testpb.TestService_Ping_FullMethodName]
@@ -79,27 +81,27 @@ func (w *watcher) pings() []codes.Code {
 
 // sharing is a group whose calls share streams, and who has seen them: gRPC itself, on the server,
 // and the stats handlers given to us on either side.
-type sharing struct {
+type muxEnv struct {
 	c                        *understudytest.Cluster
-	rpcs, served, calls, own watcher
+	rpcs, served, calls, own statsRecorder
 }
 
-func newSharing(t *testing.T, w within, opts ...understudytest.Option) *sharing {
+func newMuxEnv(t *testing.T, w turnHook, opts ...understudytest.Option) *muxEnv {
 	t.Helper()
-	s := new(sharing)
-	s.c = group(t, w, append([]understudytest.Option{understudytest.ServerOptions(grpc.StatsHandler(&s.rpcs)),
-		understudytest.ReplicaOptions(replica.SharedStream(&s.served)),
-		understudytest.ClientOptions(transport.WithSharedStream(&s.calls))}, opts...)...)
+	s := new(muxEnv)
+	s.c = newPingCluster(t, w, append([]understudytest.Option{understudytest.ServerOptions(grpc.StatsHandler(&s.rpcs)),
+		understudytest.ReplicaOptions(replica.WithMultiplexing(&s.served)),
+		understudytest.ClientOptions(transport.WithMultiplexing(&s.calls))}, opts...)...)
 	return s
 }
 
 // dial connects a client, whose calls share its stream from now on.
-func (s *sharing) dial(t *testing.T, opts ...grpc.DialOption) *grpc.ClientConn {
+func (s *muxEnv) dial(t *testing.T, opts ...grpc.DialOption) *grpc.ClientConn {
 	t.Helper()
 	conn := s.c.Dial("client", append(opts, grpc.WithStatsHandler(&s.own))...)
 	mustSend(t, conn, "first")
 	time.Sleep(10 * time.Millisecond) // fake: the client hears that the primary knows the chain
-	for _, w := range []*watcher{&s.rpcs, &s.served, &s.calls, &s.own} {
+	for _, w := range []*statsRecorder{&s.rpcs, &s.served, &s.calls, &s.own} {
 		w.pings()
 	}
 	return conn
@@ -107,10 +109,10 @@ func (s *sharing) dial(t *testing.T, opts ...grpc.DialOption) *grpc.ClientConn {
 
 // TestCallsShareTheStream: which calls do, and that stats handlers are told of each, by gRPC or by
 // us.
-func TestCallsShareTheStream(t *testing.T) {
+func TestMultiplexingEligibilityAndStats(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := newSharing(t, nil)
+		s := newMuxEnv(t, nil)
 		conn := s.dial(t)
 		sent := 0
 		for name, tt := range map[string]struct {
@@ -122,7 +124,7 @@ func TestCallsShareTheStream(t *testing.T) {
 			"for the header":  {opts: []grpc.CallOption{grpc.Header(&metadata.MD{})}},
 			"its size":        {opts: []grpc.CallOption{grpc.MaxCallRecvMsgSize(1 << 20)}},
 			"ready":           {opts: []grpc.CallOption{grpc.WaitForReady(true)}},
-			"its level":       {opts: []grpc.CallOption{transport.AtLeast(3)}},
+			"its level":       {opts: []grpc.CallOption{transport.CallLevel(3)}},
 			"a compressor":    {rpcs: 1, opts: []grpc.CallOption{grpc.UseCompressor(gzip.Name)}},
 			"credentials":     {rpcs: 1, opts: []grpc.CallOption{grpc.PerRPCCredentials(token("x"))}},
 			"the peer":        {rpcs: 1, opts: []grpc.CallOption{grpc.Peer(new(peer.Peer))}},
@@ -134,20 +136,20 @@ func TestCallsShareTheStream(t *testing.T) {
 			}
 			sent++
 			time.Sleep(time.Millisecond) // fake: stats handlers have heard
-			for who, has := range map[string][2]int{
+			for side, has := range map[string][2]int{
 				"gRPC's server": {len(s.rpcs.pings()), tt.rpcs}, "gRPC's client": {len(s.own.pings()), tt.rpcs},
 				"our server": {len(s.served.pings()), 1 - tt.rpcs}, "our client": {len(s.calls.pings()), 1 - tt.rpcs},
 			} {
 				if has[0] != has[1] {
-					t.Errorf("%s: %s has told of %d calls, want %d", name, who, has[0], has[1])
+					t.Errorf("%s: %s has told of %d calls, want %d", name, side, has[0], has[1])
 				}
 			}
 		}
-		if n := len(agreed(t, s.c, 0, 1, 2)); n != sent+1 {
+		if n := len(agreedTurns(t, s.c, 0, 1, 2)); n != sent+1 {
 			t.Errorf("%d turns for %d calls", n, sent+1)
 		}
 		// a client's events are those of an RPC, and so are a server's
-		for _, side := range [][2]*watcher{{&s.calls, &s.own}, {&s.served, &s.rpcs}} {
+		for _, side := range [][2]*statsRecorder{{&s.calls, &s.own}, {&s.served, &s.rpcs}} {
 			for event := range side[1].saw {
 				if side[0].saw[event] == 0 && event != "*stats.DelayedPickComplete" {
 					t.Errorf("gRPC tells of a %s, and we don't", event)
@@ -159,17 +161,17 @@ func TestCallsShareTheStream(t *testing.T) {
 
 // TestSharedCallsEndWithTheirCaller: a caller that has gone ends what interceptors wait for, though
 // the stream goes on; so does its deadline; and neither ends others.
-func TestSharedCallsEndWithTheirCaller(t *testing.T) {
+func TestMultiplexedCallPropagatesCancellation(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ended := make(chan error, 1)
-		waits := valued("waits", func(ctx context.Context, _ any, _ *grpc.UnaryServerInfo,
+		waits := interceptValue("waits", func(ctx context.Context, _ any, _ *grpc.UnaryServerInfo,
 			_ grpc.UnaryHandler) (any, error) {
 			<-ctx.Done()
 			ended <- ctx.Err()
 			return nil, status.FromContextError(ctx.Err()).Err()
 		})
-		s := newSharing(t, nil, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(waits)))
+		s := newMuxEnv(t, nil, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(waits)))
 		conn := s.dial(t)
 		for _, tt := range []struct {
 			name   string
@@ -187,31 +189,31 @@ func TestSharedCallsEndWithTheirCaller(t *testing.T) {
 			}, context.DeadlineExceeded, codes.DeadlineExceeded},
 		} {
 			ctx, cancel := tt.within(t.Context())
-			began := time.Now()
+			start := time.Now()
 			var others sync.WaitGroup
 			others.Go(func() { mustSend(t, conn, tt.name) })
 			_, err := send(ctx, conn, "waits")
 			cancel()
-			wants(t, tt.name, err, tt.code)
+			wantStatus(t, tt.name, err, tt.code)
 			if err := <-ended; err != tt.err {
 				t.Errorf("%s: the interceptor's context ended as %v", tt.name, err)
 			}
-			if took := time.Since(began); took > 1100*time.Millisecond {
+			if took := time.Since(start); took > 1100*time.Millisecond {
 				t.Errorf("%s: it took %v", tt.name, took)
 			}
 			others.Wait()
 		}
 		mustSend(t, conn, "last")
-		once(t, agreed(t, s.c, 0, 1, 2), "first", "cancelled", "late", "last")
+		wantExecutedOnce(t, agreedTurns(t, s.c, 0, 1, 2), "first", "cancelled", "late", "last")
 	})
 }
 
 // TestLargeRepliesHoldUpNobody: a reply that is large for the stream is fetched by an RPC, unless
 // an interceptor has made it, since that isn't in the log.
-func TestLargeRepliesHoldUpNobody(t *testing.T) {
+func TestLargeMultiplexedReplyIsFetchedByRPC(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := newSharing(t, nil, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(
+		s := newMuxEnv(t, nil, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(
 			func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 				reply, err := handler(ctx, req)
 				n := 0
@@ -233,7 +235,7 @@ func TestLargeRepliesHoldUpNobody(t *testing.T) {
 		} {
 			r, err := send(t.Context(), conn, tt.request)
 			if tt.err != "" {
-				wants(t, tt.request, err, codes.Internal, tt.err)
+				wantStatus(t, tt.request, err, codes.Internal, tt.err)
 			} else if err != nil || len(r.GetValue()) != tt.size {
 				t.Errorf("%.20s: %d bytes, %v", tt.request, len(r.GetValue()), err)
 			}
@@ -246,10 +248,10 @@ func TestLargeRepliesHoldUpNobody(t *testing.T) {
 
 // TestRepliesAreQueuedInParts: many replies at once are more than a message may have, and one after
 // the other more than may be queued.
-func TestRepliesAreQueuedInParts(t *testing.T) {
+func TestMultiplexedRepliesAreSplitIntoBatches(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := newSharing(t, nil)
+		s := newMuxEnv(t, nil)
 		conn := s.dial(t)
 		for round := range 4 {
 			var callers sync.WaitGroup
@@ -270,10 +272,10 @@ func TestRepliesAreQueuedInParts(t *testing.T) {
 }
 
 // TestCredentialsAtDialTimeNeedRPCs: those of each RPC may be other ones tomorrow.
-func TestCredentialsAtDialTimeNeedRPCs(t *testing.T) {
+func TestPerRPCCredentialsDisableMultiplexing(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := newSharing(t, nil)
+		s := newMuxEnv(t, nil)
 		conn := s.dial(t, grpc.WithPerRPCCredentials(token("x")))
 		mustSend(t, conn, "second")
 		if n := len(s.rpcs.pings()); n != 1 {
@@ -283,10 +285,10 @@ func TestCredentialsAtDialTimeNeedRPCs(t *testing.T) {
 }
 
 // TestSharedCallsSurviveTheirPrimary: calls that are on the stream when the primary dies.
-func TestSharedCallsSurviveTheirPrimary(t *testing.T) {
+func TestMultiplexedCallsSurviveFailover(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := newSharing(t, nil)
+		s := newMuxEnv(t, nil)
 		conn := s.dial(t)
 		var callers sync.WaitGroup
 		values := []string{"first"}
@@ -300,29 +302,29 @@ func TestSharedCallsSurviveTheirPrimary(t *testing.T) {
 		time.Sleep(time.Millisecond) // fake
 		s.c.Kill(0)
 		callers.Wait()
-		once(t, agreed(t, s.c, 1, 2), values...)
+		wantExecutedOnce(t, agreedTurns(t, s.c, 1, 2), values...)
 	})
 }
 
 // TestHostileCallsEndTheirStream: calls on a session's stream that can't be.
-func TestHostileCallsEndTheirStream(t *testing.T) {
+func TestInvalidMultiplexedCallClosesStream(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiege(t, understudytest.ReplicaOptions(replica.SharedStream()))
+		s := newHostileEnv(t, understudytest.ReplicaOptions(replica.WithMultiplexing()))
 		calls := func(change func(*pb.AttachRequest)) *pb.AttachRequest {
 			req := frames(s.frame(1, "x"))
-			req.IssuedIn = s.epoch
+			req.CallEpoch = s.epoch
 			change(req)
 			return req
 		}
 		for _, tt := range []struct {
-			name  string
-			req   *pb.AttachRequest
-			words string
+			name   string
+			req    *pb.AttachRequest
+			substr string
 		}{
 			{"another session's", calls(func(r *pb.AttachRequest) { r.Frames[0].Session = 1 }), "another session"},
 			{"another group's", calls(func(r *pb.AttachRequest) { r.Frames[0].Group++ }), "can't be a call"},
-			{"a part", calls(func(r *pb.AttachRequest) { r.Frames[0].More = 5 }), "can't be a call"},
+			{"a part", calls(func(r *pb.AttachRequest) { r.Frames[0].RemainingBytes = 5 }), "can't be a call"},
 			{"a large one", calls(func(r *pb.AttachRequest) {
 				r.Frames[0].Message = make([]byte, wire.MaxInMessage+1)
 			}), "can't be a call"},
@@ -334,43 +336,43 @@ func TestHostileCallsEndTheirStream(t *testing.T) {
 				r.Metadata = []*pb.CallMetadata{{SeqNum: 1}, {SeqNum: 1}}
 			}), "metadata"},
 		} {
-			st := s.mine(0)
-			say(t, st, tt.req)
-			ends(t, tt.name, st, codes.InvalidArgument, tt.words)
-			s.serves()
+			st := s.attachOwn(0)
+			sendAttach(t, st, tt.req)
+			wantStreamError(t, tt.name, st, codes.InvalidArgument, tt.substr)
+			s.checkServing()
 		}
 		// One that comes twice ends the stream, unless it has been served by then. It is executed
 		// once.
-		say(t, s.mine(0), calls(func(r *pb.AttachRequest) { r.Frames = append(r.Frames, r.Frames[0]) }))
+		sendAttach(t, s.attachOwn(0), calls(func(r *pb.AttachRequest) { r.Frames = append(r.Frames, r.Frames[0]) }))
 		time.Sleep(time.Second)
-		if s.c.AwaitExecuted(); len(s.c.State(0).(*journal).read()) > len(s.wrote) {
+		if s.c.AwaitExecuted(); len(s.c.State(0).(*recorder).read()) > len(s.wrote) {
 			s.wrote = append(s.wrote, "x")
 		}
-		s.serves()
-		st := s.mine(1) // a backup
-		say(t, st, calls(func(*pb.AttachRequest) {}))
-		ends(t, "calls to a replica that takes none", st, codes.InvalidArgument, "takes none")
-		s.serves()
+		s.checkServing()
+		st := s.attachOwn(1) // a backup
+		sendAttach(t, st, calls(func(*pb.AttachRequest) {}))
+		wantStreamError(t, "calls to a replica that takes none", st, codes.InvalidArgument, "takes none")
+		s.checkServing()
 	})
 }
 
 // TestStreamsThatNobodyReadsEnd: their source makes calls, and doesn't read what becomes of them.
 // gRPC takes no more for it then, so that who sends waits; and the replica keeps nothing for it.
 // Nor does it when the source closes its end.
-func TestStreamsThatNobodyReadsEnd(t *testing.T) {
+func TestUnreadSessionStreamReleasesMemory(t *testing.T) {
 	t.Parallel()
-	t.Run("open", func(t *testing.T) { nobodyReads(t, false) })
-	t.Run("closed", func(t *testing.T) { nobodyReads(t, true) })
+	t.Run("open", func(t *testing.T) { testUnreadSessionStream(t, false) })
+	t.Run("closed", func(t *testing.T) { testUnreadSessionStream(t, true) })
 }
 
-func nobodyReads(t *testing.T, closes bool) {
+func testUnreadSessionStream(t *testing.T, closes bool) {
 	synctest.Test(t, func(t *testing.T) {
-		s := besiege(t, understudytest.ReplicaOptions(replica.SharedStream(), replica.Memory(16<<20)))
-		st := s.mine(0)
+		s := newHostileEnv(t, understudytest.ReplicaOptions(replica.WithMultiplexing(), replica.WithMemoryLimit(16<<20)))
+		st := s.attachOwn(0)
 		for q := range uint64(1500) {
 			f := s.frame(1+q, "")
 			f.Method = "/" + strings.Repeat("x", 1000) // which its refusal has, too
-			say(t, st, &pb.AttachRequest{IssuedIn: s.epoch, Frames: []*pb.Frame{f}})
+			sendAttach(t, st, &pb.AttachRequest{CallEpoch: s.epoch, Frames: []*pb.Frame{f}})
 			time.Sleep(time.Millisecond) // fake
 			if closes && q == 300 {
 				if err := st.CloseSend(); err != nil {
@@ -383,30 +385,30 @@ func nobodyReads(t *testing.T, closes bool) {
 		if n := s.c.Replica(0).Status().Memory.Queues; n > 1<<10 {
 			t.Errorf("%d bytes are queued", n)
 		}
-		s.serves()
+		s.checkServing()
 	})
 }
 
 // TestCancelledStreamsLeaveNothingBehind: their callers go while a message waits for its turn.
-func TestCancelledStreamsLeaveNothingBehind(t *testing.T) {
+func TestCanceledStreamsDoNotLeak(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := besiegeChat(t, understudytest.ReplicaOptions(replica.SharedStream()))
+		s := newHostileChatEnv(t, understudytest.ReplicaOptions(replica.WithMultiplexing()))
 		for i := range uint64(10) {
-			say(t, s.attached, &pb.AttachRequest{Tick: 2 + i})
+			sendAttach(t, s.attached, &pb.AttachRequest{Tick: 2 + i})
 			s.seqNum++
-			c := s.streams(talk, s.header(s.seqNum))
-			c.sends(s.seqNum, wire.Input{Part: pb.Part_PART_OPEN, Number: 1}, "")
+			c := s.startRPC(talk, s.header(s.seqNum))
+			c.sendInput(s.seqNum, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}, "")
 			time.Sleep(10 * time.Millisecond)
-			slow := s.opens(list, "-1") // takes a second
+			slow := s.openCall(list, "-1") // takes a second
 			time.Sleep(10 * time.Millisecond)
 			s.seqNum++
-			c.sends(s.seqNum,
-				wire.Input{Part: pb.Part_PART_MESSAGE, Stream: orderstate.SeqNum(c.seqNum), Number: 2}, "")
+			c.sendInput(s.seqNum,
+				wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: orderstate.SeqNum(c.seqNum), Number: 2}, "")
 			time.Sleep(10 * time.Millisecond)
 			c.cancel()
-			slow.ends("a slow call", codes.OK)
+			slow.wantEnd("a slow call", codes.OK)
 		}
-		s.serves()
+		s.checkServing()
 	})
 }

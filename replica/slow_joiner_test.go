@@ -16,10 +16,10 @@ func TestLastReplicaWaitsForSlowJoiner(t *testing.T) {
 	for restore, joins := range map[time.Duration]bool{15 * time.Second: true, time.Minute: false} {
 		synctest.Test(t, func(t *testing.T) {
 			t.Cleanup(func() { time.Sleep(restore) }) // for an abandoned Restore
-			p := newPlace(t)
-			first, ended := p.start("a", &journal{})
-			until(t, "primary", func() bool { return inSync(first) })
-			joiner, _ := p.start("b", &lazy{takes: restore})
+			p := newTestEnv(t)
+			first, ended := p.start("a", &recorder{})
+			waitFor(t, "primary", func() bool { return inSync(first) })
+			joiner, _ := p.start("b", &delayedRestore{delay: restore})
 			time.Sleep(time.Second)
 			start := time.Now()
 			p.servers[first].GracefulStop()
@@ -27,7 +27,7 @@ func TestLastReplicaWaitsForSlowJoiner(t *testing.T) {
 				t.Errorf("Serve returned %v after %v", err, time.Since(start))
 			}
 			time.Sleep(time.Second)
-			if role := joiner.Status().Role; (role == replica.Leading) != joins {
+			if role := joiner.Status().Role; (role == replica.RolePrimary) != joins {
 				t.Errorf("with a Restore of %v, the joiner is %v", restore, role)
 			}
 		})

@@ -13,33 +13,33 @@ type Role string
 // The roles, in the order in which a replica may come to them.
 const (
 	// Joining waits for a primary, and for the group's state.
-	Joining Role = "joining"
+	RoleJoining Role = "joining"
 	// Following has a state, and does what its primary has ordered.
-	Following Role = "following"
+	RoleBackup Role = "following"
 	// TakingOver was elected, and asks the others what they have seen of the former primary.
-	TakingOver Role = "taking over"
+	RoleTakingOver Role = "taking over"
 	// Leading orders the group's calls, and answers them.
-	Leading Role = "leading"
+	RolePrimary Role = "leading"
 	// Ended has lost its role, and will join anew, or Serve has ended.
-	Ended Role = "ended"
+	RoleStopped Role = "ended"
 )
 
 var roles = [...]Role{
-	member.Joining: Joining, member.Following: Following, member.TakesOver: TakingOver, member.Leads: Leading,
-	member.Ended: Ended,
+	member.RoleJoining: RoleJoining, member.RoleBackup: RoleBackup, member.RoleTakingOver: RoleTakingOver, member.RolePrimary: RolePrimary,
+	member.RoleStopped: RoleStopped,
 }
 
 // Failover reports a takeover by this replica. The times are of this replica's wall clock.
 type Failover struct {
-	Group, From, To string
-	Epoch           uint64
-	Suspected       time.Time // the old primary was suspected
-	Elected         time.Time // this replica was elected
-	Opened          time.Time // its gate opened: calls are executed again
-	PeersAnswered   int
-	SessionsAwaited int
-	SessionsGivenUp int
-	FirstOrderNum   uint64
+	Group, From, To  string
+	Epoch            uint64
+	SuspectedAt      time.Time // the old primary was suspected
+	ElectedAt        time.Time // this replica was elected
+	ServingAt        time.Time // its gate opened: calls are executed again
+	PeersAnswered    int
+	SessionsAwaited  int
+	SessionsTimedOut int
+	FirstOrderNum    uint64
 	// What the replica hadn't executed yet: how many turns, and how long it took for that. Below
 	// Restore is how long the service took to restore its state before; 0 if it had that.
 	Replayed        int
@@ -49,7 +49,7 @@ type Failover struct {
 // MemoryStatus is what a replica keeps in memory for its group, in bytes, as the option Memory
 // bounds it.
 type MemoryStatus struct {
-	Bound    int
+	Limit    int
 	Waiting  int // requests that nobody has ordered yet
 	Log      int // requests that are ordered, until they are executed, and every in-sync replica has them
 	Replies  int // until their clients have them
@@ -61,45 +61,45 @@ type MemoryStatus struct {
 
 func memoryStatus(b *budget.Budget) MemoryStatus {
 	return MemoryStatus{
-		Bound: b.Bound(), Waiting: b.Waiting.Bytes(), Log: b.Log.Bytes(), Replies: b.Replies.Bytes(),
+		Limit: b.Limit(), Waiting: b.Waiting.Bytes(), Log: b.Log.Bytes(), Replies: b.Replies.Bytes(),
 		Streams: b.Streams.Bytes(), Queues: b.Queues.Bytes(), Transfer: b.Transfer.Bytes(),
 		Timers: b.Timers.Bytes(),
 	}
 }
 
 // Taken is all that is kept.
-func (m MemoryStatus) Taken() int {
+func (m MemoryStatus) Used() int {
 	return m.Waiting + m.Log + m.Replies + m.Streams + m.Queues + m.Transfer + m.Timers
 }
 
 // Problem is a line that a replica has logged at Warn or above. docs/production.md has a table of
 // these.
-type Problem struct {
+type Warning struct {
 	At   time.Time
 	Text string // at most 1 KiB
 }
 
 // Counters count since the process started.
 type Counters struct {
-	Turns, Duplicates, Refused, Forged, Dropped uint64
+	Turns, Duplicates, Rejected, AuthFailures, Dropped uint64
 	// PassedOn are requests that this replica, as the primary, has sent to the backups for clients
 	// that call seldom.
-	PassedOn uint64
+	Relayed uint64
 	// Compared are turns of which this replica, as a backup, has compared what they have said with
 	// what the primary's have.
 	Compared uint64
 	// Differing is how often turns were found to have said something else here than at the primary:
 	// their handlers aren't deterministic.
-	Differing uint64
+	Mismatches uint64
 	// Difference is the first of these turns; nil: there was none.
-	Difference *Difference `json:",omitempty"`
+	FirstMismatch *DigestMismatch `json:",omitempty"`
 }
 
 // Difference is a turn that has said something else here than at the primary.
-type Difference struct {
+type DigestMismatch struct {
 	OrderNum uint64 // if the turn isn't known any more, the first that it may be
 	Method   string // empty: it isn't known
-	What     string // has differed, in words
+	Detail   string // has differed, in words
 }
 
 // PassiveStatus is of a replica that executes nothing while it follows.
@@ -107,19 +107,19 @@ type PassiveStatus struct {
 	// Behind is how long it would execute calls before it leads. It grows while the streaming calls
 	// of the method KeptOffBy keep it from taking a newer state: see understudy.Local.
 	Behind    time.Duration
-	KeptOffBy string
+	BlockedBy string
 }
 
 // Status is what a replica says of itself. As JSON, with the names that its fields have here, it is
 // what understudyctl shows.
 type Status struct {
-	Group    string
-	Role     Role
-	Name     string
-	WaitsFor string // why this replica isn't ready, as Ready says; empty: it is
-	Primary  string // as this replica knows it
-	Epoch    uint64 // acknowledged
-	InSync   []string
+	Group          string
+	Role           Role
+	Name           string
+	NotReadyReason string // why this replica isn't ready, as Ready says; empty: it is
+	Primary        string // as this replica knows it
+	Epoch          uint64 // acknowledged
+	InSync         []string
 	// Retained lists the failed members that stay eligible for election because of MinInSync. Only
 	// the primary reports them, and it omits them from InSync.
 	Retained []string `json:",omitempty"`
@@ -128,9 +128,9 @@ type Status struct {
 	Executed uint64   // every turn up to here is in the state
 	// Lag is how much time lies between the first turn that isn't executed here, and the last one
 	// that is held here: 0 if it is one at most.
-	Lag     time.Duration
-	Stable  uint64 // every in-sync replica holds order and messages up to here, as far as this replica knows
-	Suspect string // why the store isn't believed: calls wait, and the state is kept; empty: it is believed
+	Lag        time.Duration
+	Stable     uint64 // every in-sync replica holds order and messages up to here, as far as this replica knows
+	StoreError string // why the store isn't believed: calls wait, and the state is kept; empty: it is believed
 	// Quarantine names the mismatch for which this replica is quarantined, or is empty. Such a
 	// replica stays in-sync, but is not ready and becomes primary only through [Replica.Promote].
 	Quarantine string `json:",omitempty"`
@@ -143,7 +143,7 @@ type Status struct {
 	Detached     int
 	Memory       MemoryStatus
 	LastFailover Failover `json:",omitzero"` // by which this replica became primary last; zero: none
-	LastProblem  Problem  `json:",omitzero"` // zero: none
+	LastWarning  Warning  `json:",omitzero"` // zero: none
 	// Poison is the entry that this replica is delaying because of a crash loop; zero if there is
 	// none.
 	Poison PoisonEntry `json:",omitzero"`
@@ -162,30 +162,30 @@ type PoisonEntry struct {
 
 // Status returns the replica's current status. It may be called before, during and after Serve.
 func (r *Replica) Status() Status {
-	now := r.node.Status()
-	counts := now.Stats
+	st := r.node.Status()
+	counts := st.Stats
 	s := Status{
-		Group: r.config.Group, Name: r.config.Name, Role: roles[now.Role], WaitsFor: now.WaitsFor,
-		Primary: now.Primary, Epoch: uint64(now.Epoch), InSync: now.InSync, Retained: now.Retained,
-		Sessions: now.Sessions, Detached: now.Detached, Lag: now.Lag, Memory: memoryStatus(now.Memory),
-		Ordered: uint64(now.Ordered), Executed: uint64(now.Executed), Stable: uint64(now.Stable),
-		Quarantine: now.Quarantine, JoinFailure: now.JoinFailure,
-		LastFailover: Failover(now.LastFailover), Poison: PoisonEntry(now.Poison),
+		Group: r.config.Group, Name: r.config.Name, Role: roles[st.Role], NotReadyReason: st.NotReadyReason,
+		Primary: st.Primary, Epoch: uint64(st.Epoch), InSync: st.InSync, Retained: st.Retained,
+		Sessions: st.Sessions, Detached: st.Detached, Lag: st.Lag, Memory: memoryStatus(st.Memory),
+		Ordered: uint64(st.Ordered), Executed: uint64(st.Executed), Stable: uint64(st.Stable),
+		Quarantine: st.Quarantine, JoinFailure: st.JoinFailure,
+		LastFailover: Failover(st.LastFailover), Poison: PoisonEntry(st.Poison),
 		Counters: Counters{
-			Turns: counts.Turns.Load(), Duplicates: counts.Duplicates.Load(), Refused: counts.Refused.Load(),
-			Forged: counts.Forged.Load(), Dropped: counts.Dropped.Load(), PassedOn: counts.PassedOn.Load(),
-			Compared: counts.Compared.Load(), Differing: counts.Differing.Load(),
+			Turns: counts.Turns.Load(), Duplicates: counts.Duplicates.Load(), Rejected: counts.Rejected.Load(),
+			AuthFailures: counts.AuthFailures.Load(), Dropped: counts.Dropped.Load(), Relayed: counts.Relayed.Load(),
+			Compared: counts.Compared.Load(), Mismatches: counts.Mismatches.Load(),
 		},
 	}
-	s.LastProblem.At, s.LastProblem.Text = r.config.Log.LastProblem()
-	if d := counts.Difference.Load(); d != nil {
-		s.Difference = &Difference{uint64(d.First), d.Method, d.What}
+	s.LastWarning.At, s.LastWarning.Text = r.config.Log.LastWarning()
+	if d := counts.FirstMismatch.Load(); d != nil {
+		s.FirstMismatch = &DigestMismatch{uint64(d.First), d.Method, d.Detail}
 	}
-	if now.Suspect != nil {
-		s.Suspect = now.Suspect.Error()
+	if st.StoreError != nil {
+		s.StoreError = st.StoreError.Error()
 	}
-	if r.config.Standby != member.Executes {
-		s.Passive = &PassiveStatus{Behind: now.Behind, KeptOffBy: now.KeptOff}
+	if r.config.Standby != member.SemiActive {
+		s.Passive = &PassiveStatus{Behind: st.Behind, BlockedBy: st.BlockedBy}
 	}
 	return s
 }

@@ -24,36 +24,36 @@ import (
 )
 
 // slow is a journal that takes its time over some values.
-type slow struct {
-	journal
+type slowRecorder struct {
+	recorder
 	block chan struct{} // for "blocks"
 }
 
-func (s *slow) add(value string) int64 {
+func (s *slowRecorder) add(value string) int64 {
 	switch value {
 	case "takes 3 s":
 		time.Sleep(3 * time.Second)
 	case "blocks":
 		<-s.block
 	}
-	return s.journal.add(value)
+	return s.recorder.add(value)
 }
 
 // stops are the ways to stop a replica in order.
-var stops = map[string]func(*grpc.Server, *replica.Replica){
+var stopFuncs = map[string]func(*grpc.Server, *replica.Replica){
 	"GracefulStop": func(s *grpc.Server, _ *replica.Replica) { s.GracefulStop() },
 	"Stop":         func(s *grpc.Server, _ *replica.Replica) { s.Stop() },
 	"Replica.Stop": func(_ *grpc.Server, r *replica.Replica) { _ = r.Stop(context.Background()) },
 }
 
 // three starts three replicas; the first leads.
-func (p *place) three(
+func (env *testEnv) startThree(
 	s func() replica.Snapshotter, opts ...replica.Option,
 ) (all []*replica.Replica, ended []<-chan error) {
-	p.t.Helper()
+	env.t.Helper()
 	for _, host := range []string{"a", "b", "c"} {
-		r, end := p.start(host, s(), opts...)
-		until(p.t, "replica", func() bool { return inSync(r) })
+		r, end := env.start(host, s(), opts...)
+		waitFor(env.t, "replica", func() bool { return inSync(r) })
 		all, ended = append(all, r), append(ended, end)
 	}
 	return all, ended
@@ -61,17 +61,17 @@ func (p *place) three(
 
 // busy lets so many clients write, one value after the other, until over is called. longest is how
 // long a call took at most since it was asked last.
-func (p *place) busy(clients int) (longest func() time.Duration, over func()) {
+func (env *testEnv) startLoad(clients int) (longest func() time.Duration, over func()) {
 	var callers sync.WaitGroup
 	var most atomic.Int64
 	done := make(chan struct{})
 	for i := range clients {
-		conn := p.dial(fmt.Sprint("client", i))
+		conn := env.dial(fmt.Sprint("client", i))
 		callers.Go(func() {
 			for {
-				began := time.Now()
-				mustWrite(p.t, conn, "something")
-				if took := int64(time.Since(began)); took > most.Load() {
+				start := time.Now()
+				mustWrite(env.t, conn, "something")
+				if took := int64(time.Since(start)); took > most.Load() {
 					most.Store(took)
 				}
 				select {
@@ -88,34 +88,34 @@ func (p *place) busy(clients int) (longest func() time.Duration, over func()) {
 	}
 }
 
-func newSlow() replica.Snapshotter { return &slow{} }
+func newSlow() replica.Snapshotter { return &slowRecorder{} }
 
 // TestStoppingTheServerEndsTheReplicaInOrder: the usual ways to stop a stock server are orderly
 // ends of the replica. Others take over at once, and clients go on.
-func TestStoppingTheServerEndsTheReplicaInOrder(t *testing.T) {
+func TestStoppingServerStopsReplicaGracefully(t *testing.T) {
 	t.Parallel()
 	for name, stop := range map[string]func(*grpc.Server){"GracefulStop": (*grpc.Server).GracefulStop,
 		"Stop": (*grpc.Server).Stop} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				p := newPlace(t)
-				all, ended := p.three(newSlow)
+				p := newTestEnv(t)
+				all, ended := p.startThree(newSlow)
 				conn := p.dial("client")
 				mustWrite(t, conn, "first")
 				for i, r := range all[:2] {
-					began := time.Now()
+					start := time.Now()
 					stop(p.servers[r])
-					if took := time.Since(began); took > time.Second {
+					if took := time.Since(start); took > time.Second {
 						t.Errorf("it took %v", took)
 					}
 					if err := <-ended[i]; err != nil {
 						t.Errorf("Serve: %v", err)
 					}
-					began = time.Now()
+					start = time.Now()
 					mustWrite(t, conn, "known")
 					mustWrite(t, p.dial("a new client"), "new")
-					if took := time.Since(began); took > time.Second {
+					if took := time.Since(start); took > time.Second {
 						t.Errorf("two calls took %v", took)
 					}
 				}
@@ -126,42 +126,42 @@ func TestStoppingTheServerEndsTheReplicaInOrder(t *testing.T) {
 
 // TestStopMovesStreams: however a replica is stopped in order, its streaming calls go on at the
 // next one, and hold up nobody.
-func TestStopMovesStreams(t *testing.T) {
+func TestStreamsResumeAfterGracefulStop(t *testing.T) {
 	t.Parallel()
-	for name, stop := range stops {
+	for name, stop := range stopFuncs {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				p := newPlace(t)
-				all, ended := p.three(func() replica.Snapshotter { return testservice.NewRoom() })
+				p := newTestEnv(t)
+				all, ended := p.startThree(func() replica.Snapshotter { return testservice.NewRoom() })
 				stream, err := p.dial("client").NewStream(t.Context(), &testservice.RoomDesc.Streams[0],
 					"/test.Room/Talk")
 				if err != nil {
 					t.Fatal(err)
 				}
-				hears := func(says, want string) {
+				roundTrip := func(line, want string) {
 					t.Helper()
-					began := time.Now()
-					err := testservice.Send(stream, says)
-					heard := ""
+					start := time.Now()
+					err := testservice.Send(stream, line)
+					got := ""
 					if err == nil {
-						heard, err = testservice.Receive(stream)
+						got, err = testservice.Receive(stream)
 					}
-					if took := time.Since(began); heard != want || err != nil || took > time.Second {
-						t.Errorf("heard %q, %v, after %v; want %q", heard, err, took, want)
+					if took := time.Since(start); got != want || err != nil || took > time.Second {
+						t.Errorf("heard %q, %v, after %v; want %q", got, err, took, want)
 					}
 				}
-				hears("ada", "ada comes")
+				roundTrip("ada", "ada comes")
 				for i, r := range all[:2] {
-					began := time.Now()
+					start := time.Now()
 					stop(p.servers[r], r)
-					if took := time.Since(began); took > time.Second {
+					if took := time.Since(start); took > time.Second {
 						t.Errorf("it took %v", took)
 					}
 					if err := <-ended[i]; err != nil {
 						t.Errorf("Serve: %v", err)
 					}
-					hears(fmt.Sprint(i), fmt.Sprint("ada: ", i))
+					roundTrip(fmt.Sprint(i), fmt.Sprint("ada: ", i))
 				}
 				if err := stream.CloseSend(); err != nil {
 					t.Error(err)
@@ -175,20 +175,20 @@ func TestStopMovesStreams(t *testing.T) {
 // held up for long, though a client has vanished, for which a takeover would wait.
 func TestStoppedPrimaryHandsOver(t *testing.T) {
 	t.Parallel()
-	for name, stop := range stops {
+	for name, stop := range stopFuncs {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				p := newPlace(t)
-				all, ended := p.three(newSlow)
+				p := newTestEnv(t)
+				all, ended := p.startThree(newSlow)
 				mustWrite(t, p.dial("vanishes"), "something")
-				longest, over := p.busy(8)
+				longest, over := p.startLoad(8)
 				time.Sleep(50 * time.Millisecond)
 				longest()
 				p.net.Kill("vanishes")
 				for range 2 {
 					i := slices.IndexFunc(all[:], func(r *replica.Replica) bool {
-						return r.Status().Role == replica.Leading
+						return r.Status().Role == replica.RolePrimary
 					})
 					stop(p.servers[all[i]], all[i])
 					if err := <-ended[i]; err != nil {
@@ -207,15 +207,15 @@ func TestStoppedPrimaryHandsOver(t *testing.T) {
 
 // TestStoppedBackupHoldsUpNobody: however a backup is stopped in order, calls don't wait for it any
 // more once it has gone, though each must be held by every in-sync replica.
-func TestStoppedBackupHoldsUpNobody(t *testing.T) {
+func TestStoppedBackupDoesNotDelayCalls(t *testing.T) {
 	t.Parallel()
-	for name, stop := range stops {
+	for name, stop := range stopFuncs {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				p := newPlace(t)
-				all, ended := p.three(newSlow, replica.Level(understudy.Stable))
-				longest, over := p.busy(8)
+				p := newTestEnv(t)
+				all, ended := p.startThree(newSlow, replica.WithLevel(understudy.Stable))
+				longest, over := p.startLoad(8)
 				time.Sleep(50 * time.Millisecond)
 				longest()
 				for i, r := range all[1:] {
@@ -238,8 +238,8 @@ func TestStoppedBackupHoldsUpNobody(t *testing.T) {
 func TestGracefulStopWaitsForRPCs(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		p := newPlace(t)
-		all, ended := p.three(newSlow)
+		p := newTestEnv(t)
+		all, ended := p.startThree(newSlow)
 		conn := p.dial("client")
 		done := make(chan error, 1)
 		go func() {
@@ -248,9 +248,9 @@ func TestGracefulStopWaitsForRPCs(t *testing.T) {
 			done <- conn.Invoke(ctx, write, wrapperspb.String("takes 3 s"), new(wrapperspb.Int64Value))
 		}()
 		time.Sleep(time.Second)
-		began := time.Now()
+		start := time.Now()
 		p.servers[all[0]].GracefulStop()
-		if took := time.Since(began); took < 2*time.Second || took > 3*time.Second {
+		if took := time.Since(start); took < 2*time.Second || took > 3*time.Second {
 			t.Errorf("it took %v, the RPC 2 s more", took)
 		}
 		if err := <-ended[0]; err != nil {
@@ -263,12 +263,12 @@ func TestGracefulStopWaitsForRPCs(t *testing.T) {
 }
 
 // TestServeEndsThoughAHandlerHangs: and names it, at the primary and at a backup.
-func TestServeEndsThoughAHandlerHangs(t *testing.T) {
+func TestServeReturnsDespiteHungHandler(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		p := newPlace(t)
+		p := newTestEnv(t)
 		block := make(chan struct{})
-		all, ended := p.three(func() replica.Snapshotter { return &slow{block: block} })
+		all, ended := p.startThree(func() replica.Snapshotter { return &slowRecorder{block: block} })
 		t.Cleanup(func() { close(block) })
 		conn := p.dial("client")
 		go func() {
@@ -278,12 +278,12 @@ func TestServeEndsThoughAHandlerHangs(t *testing.T) {
 		}()
 		time.Sleep(time.Second)
 		for _, i := range []int{2, 0} {
-			began := time.Now()
+			start := time.Now()
 			_ = all[i].Stop(context.Background())
-			if took := time.Since(began); took > 2*time.Second {
+			if took := time.Since(start); took > 2*time.Second {
 				t.Errorf("%d: Stop took %v", i, took)
 			}
-			mentions(t, "Serve", <-ended[i], "while "+write+" didn't return")
+			wantErrorContains(t, "Serve", <-ended[i], "while "+write+" didn't return")
 		}
 	})
 }
@@ -292,13 +292,13 @@ func TestServeEndsThoughAHandlerHangs(t *testing.T) {
 func TestStopBeforeServe(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		p := newPlace(t)
+		p := newTestEnv(t)
 		lis, err := p.net.Listen("a")
 		if err != nil {
 			t.Fatal(err)
 		}
-		r, err := replica.Join(t.Context(), "etcd:///test", replica.Stateless(), replica.Name("a"),
-			replica.Store(memory.NewStore().Client("test")))
+		r, err := replica.New(t.Context(), "etcd:///test", replica.Stateless(), replica.WithName("a"),
+			replica.WithElection(memory.NewStore().Client("test")))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -307,10 +307,10 @@ func TestStopBeforeServe(t *testing.T) {
 				t.Error(err)
 			}
 		}
-		began := time.Now()
+		start := time.Now()
 		if err := r.Serve(t.Context(), grpc.NewServer(interceptor.ServerOptions(r)...), lis); err != nil ||
-			time.Since(began) > 0 {
-			t.Errorf("Serve ended after %v with %v", time.Since(began), err)
+			time.Since(start) > 0 {
+			t.Errorf("Serve ended after %v with %v", time.Since(start), err)
 		}
 		if _, err := lis.Accept(); !errors.Is(err, net.ErrClosed) {
 			t.Errorf("the listener: %v", err)
@@ -319,14 +319,14 @@ func TestStopBeforeServe(t *testing.T) {
 }
 
 // TestJoinWithoutServe: Stop releases what Join has made. TestMain looks for its goroutines.
-func TestJoinWithoutServe(t *testing.T) {
+func TestStopWithoutServeReleasesResources(t *testing.T) {
 	t.Parallel()
 	peers, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	r, err := replica.Join(t.Context(), "etcd://127.0.0.1:1/test", replica.Stateless(), replica.Name("a"),
-		replica.Peers(peers, nil, nil))
+	r, err := replica.New(t.Context(), "etcd://127.0.0.1:1/test", replica.Stateless(), replica.WithName("a"),
+		replica.WithPeerListener(peers, nil, nil))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -344,7 +344,7 @@ func TestServerMayServeOtherListeners(t *testing.T) {
 	t.Parallel()
 	for _, before := range []bool{true, false} {
 		synctest.Test(t, func(t *testing.T) {
-			p := newPlace(t)
+			p := newTestEnv(t)
 			other, err := p.net.Listen("a")
 			if err != nil {
 				t.Fatal(err)
@@ -353,10 +353,10 @@ func TestServerMayServeOtherListeners(t *testing.T) {
 			var ended <-chan error
 			serveOther := func(s *grpc.Server) { go func() { _ = s.Serve(other) }(); synctest.Wait() }
 			if before {
-				p.before = serveOther
+				p.beforeServe = serveOther
 			}
-			r, ended = p.start("a", &journal{})
-			until(t, "replica", func() bool { return inSync(r) })
+			r, ended = p.start("a", &recorder{})
+			waitFor(t, "replica", func() bool { return inSync(r) })
 			if !before {
 				serveOther(p.servers[r])
 			}
@@ -376,36 +376,36 @@ func TestServerMayServeOtherListeners(t *testing.T) {
 }
 
 // TestServeSaysWhatIsWrongWithItsServer: Serve says what to change, and the process lives.
-func TestServeSaysWhatIsWrongWithItsServer(t *testing.T) {
+func TestServeReportsMisconfiguredServer(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
 		register func(r, other *replica.Replica, s *grpc.Server)
-		words    []string
+		substr   []string
 	}{
 		"another replica's": {func(r, other *replica.Replica, s *grpc.Server) {
-			other.Registrar(s).RegisterService(&journalDesc, &journal{})
-			r.Registrar(s).RegisterService(&journalDesc, &journal{})
+			other.Registrar(s).RegisterService(&recorderDesc, &recorder{})
+			r.Registrar(s).RegisterService(&recorderDesc, &recorder{})
 		}, []string{"test.Journal", "a grpc.Server of its own"}},
 		"twice": {func(r, _ *replica.Replica, s *grpc.Server) {
-			r.Registrar(s).RegisterService(&journalDesc, &journal{})
-			r.Registrar(s).RegisterService(&journalDesc, &journal{})
+			r.Registrar(s).RegisterService(&recorderDesc, &recorder{})
+			r.Registrar(s).RegisterService(&recorderDesc, &recorder{})
 		}, []string{"test.Journal", "registered twice"}},
 		"registered elsewhere": {func(r, _ *replica.Replica, s *grpc.Server) {
-			r.Registrar(grpc.NewServer(interceptor.ServerOptions(r)...)).RegisterService(&journalDesc, &journal{})
+			r.Registrar(grpc.NewServer(interceptor.ServerOptions(r)...)).RegisterService(&recorderDesc, &recorder{})
 		}, []string{"registered on another server"}},
 		"stopped": {func(r, _ *replica.Replica, s *grpc.Server) {
-			r.Registrar(s).RegisterService(&journalDesc, &journal{})
+			r.Registrar(s).RegisterService(&recorderDesc, &recorder{})
 			s.Stop()
 		}, []string{grpc.ErrServerStopped.Error()}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				p := newPlace(t)
-				r, s, lis := p.join("a")
-				other, _, _ := p.join("b")
+				p := newTestEnv(t)
+				r, s, lis := p.newReplica("a")
+				other, _, _ := p.newReplica("b")
 				tt.register(r, other, s)
-				mentions(t, "Serve", r.Serve(t.Context(), s, lis), tt.words...)
+				wantErrorContains(t, "Serve", r.Serve(t.Context(), s, lis), tt.substr...)
 				_ = other.Stop(t.Context())
 			})
 		})
@@ -416,82 +416,82 @@ func TestServeSaysWhatIsWrongWithItsServer(t *testing.T) {
 func TestServiceRegisteredLateEndsServe(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		p := newPlace(t)
-		r, s, lis := p.join("a")
+		p := newTestEnv(t)
+		r, s, lis := p.newReplica("a")
 		registrar := r.Registrar(s)
 		ended := make(chan error, 1)
 		go func() { ended <- r.Serve(context.Background(), s, lis) }()
-		until(t, "replica", func() bool { return inSync(r) })
-		registrar.RegisterService(&journalDesc, &journal{})
-		mentions(t, "Serve", <-ended, "test.Journal was registered after Serve", "register all services before")
+		waitFor(t, "replica", func() bool { return inSync(r) })
+		registrar.RegisterService(&recorderDesc, &recorder{})
+		wantErrorContains(t, "Serve", <-ended, "test.Journal was registered after Serve", "register all services before")
 	})
 }
 
 // join prepares a replica, its server, and a listener.
-func (p *place) join(host string) (*replica.Replica, *grpc.Server, net.Listener) {
-	p.t.Helper()
-	lis, err := p.net.Listen(host)
+func (env *testEnv) newReplica(host string) (*replica.Replica, *grpc.Server, net.Listener) {
+	env.t.Helper()
+	lis, err := env.net.Listen(host)
 	if err != nil {
-		p.t.Fatal(err)
+		env.t.Fatal(err)
 	}
-	peers, err := p.net.Listen(host)
+	peers, err := env.net.Listen(host)
 	if err != nil {
-		p.t.Fatal(err)
+		env.t.Fatal(err)
 	}
-	r, err := replica.Join(p.t.Context(), "etcd:///test", replica.Stateless(), replica.Name(host),
-		replica.Store(p.store.Client("test")),
-		replica.Clock(p.clock), replica.Peers(peers, nil,
-			nil), replica.InsecurePeers(), replica.PeerDialer(p.net.Dialer(host)))
+	r, err := replica.New(env.t.Context(), "etcd:///test", replica.Stateless(), replica.WithName(host),
+		replica.WithElection(env.store.Client("test")),
+		replica.WithClock(env.clock), replica.WithPeerListener(peers, nil,
+			nil), replica.WithInsecurePeers(), replica.WithPeerDialer(env.net.Dialer(host)))
 	if err != nil {
-		p.t.Fatal(err)
+		env.t.Fatal(err)
 	}
 	return r, grpc.NewServer(interceptor.ServerOptions(r)...), lis
 }
 
 // lazy is a journal whose Restore takes its time.
-type lazy struct {
-	journal
-	takes time.Duration
+type delayedRestore struct {
+	recorder
+	delay time.Duration
 }
 
-func (l *lazy) Restore(r io.Reader) error {
-	time.Sleep(l.takes)
-	return l.journal.Restore(r)
+func (l *delayedRestore) Restore(r io.Reader) error {
+	time.Sleep(l.delay)
+	return l.recorder.Restore(r)
 }
 
 // TestLastInSyncReplicaWaitsForAnHeir: its error says that the state goes. It waits for a
 // replica that is joining, which then has the state; not for ever.
-func TestLastInSyncReplicaWaitsForAnHeir(t *testing.T) {
+func TestLastInSyncReplicaWaitsForSuccessor(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		t.Cleanup(func() { time.Sleep(5 * time.Second) }) // fake: until Restore has returned, which is left behind
-		p := newPlace(t)
-		first, _ := p.start("a", &journal{})
-		until(t, "primary", func() bool { return inSync(first) })
+		p := newTestEnv(t)
+		first, _ := p.start("a", &recorder{})
+		waitFor(t, "primary", func() bool { return inSync(first) })
 		conn := p.dial("client")
 		mustWrite(t, conn, "first")
-		heir, _ := p.start("b", &lazy{takes: 2 * time.Second})
+		successor, _ := p.start("b", &delayedRestore{delay: 2 * time.Second})
 		time.Sleep(time.Second) // fake: it is joining
 		if err := first.Stop(t.Context()); err != nil {
 			t.Errorf("with somebody who joins: %v", err)
 		}
 		mustWrite(t, conn, "second")
-		if got := heir.Status(); got.Role != replica.Leading {
+		if got := successor.Status(); got.Role != replica.RolePrimary {
 			t.Errorf("the heir is %+v", got)
 		}
-		p.start("c", &lazy{takes: 4 * time.Second})
+		p.start("c", &delayedRestore{delay: 4 * time.Second})
 		time.Sleep(time.Second)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		if err := heir.Stop(ctx); !errors.Is(err, replica.ErrLastInSync) || !errors.Is(err, context.DeadlineExceeded) {
+		if err := successor.Stop(ctx); !errors.Is(err, replica.ErrLastInSync) || !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("with somebody who is too slow: %v", err)
 		}
-		began := time.Now()
-		alone := newPlace(t)
-		last, ended := alone.start("a", &journal{})
-		until(t, "primary", func() bool { return inSync(last) })
-		if err := last.Stop(t.Context()); !errors.Is(err, replica.ErrLastInSync) || time.Since(began) > time.Second {
-			t.Errorf("with nobody: %v, after %v", err, time.Since(began))
+		start := time.Now()
+		alone := newTestEnv(t)
+		last, ended := alone.start("a", &recorder{})
+		waitFor(t, "primary", func() bool { return inSync(last) })
+		if err := last.Stop(t.Context()); !errors.Is(err, replica.ErrLastInSync) || time.Since(start) > time.Second {
+			t.Errorf("with nobody: %v, after %v", err, time.Since(start))
 		}
 		if err := <-ended; err != nil {
 			t.Errorf("Serve: %v", err)
@@ -501,7 +501,7 @@ func TestLastInSyncReplicaWaitsForAnHeir(t *testing.T) {
 
 // TestEachOrderlyEndWaitsForAnHeir: however the last in-sync replica is stopped, one that is
 // joining has the state then, and Serve returns nil.
-func TestEachOrderlyEndWaitsForAnHeir(t *testing.T) {
+func TestEveryGracefulStopWaitsForSuccessor(t *testing.T) {
 	t.Parallel()
 	type ends = func(r *replica.Replica, s *grpc.Server, end context.CancelCauseFunc)
 	for name, stop := range map[string]ends{
@@ -517,33 +517,33 @@ func TestEachOrderlyEndWaitsForAnHeir(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				p := newPlace(t)
-				life, end := context.WithCancelCause(context.Background())
+				p := newTestEnv(t)
+				serveCtx, end := context.WithCancelCause(context.Background())
 				defer end(nil)
-				p.life = life
-				first, ended := p.start("a", &journal{})
-				until(t, "primary", func() bool { return inSync(first) })
+				p.serveCtx = serveCtx
+				first, ended := p.start("a", &recorder{})
+				waitFor(t, "primary", func() bool { return inSync(first) })
 				mustWrite(t, p.dial("client"), "first")
-				p.life = nil
-				heir, _ := p.start("b", &lazy{takes: 2 * time.Second})
+				p.serveCtx = nil
+				successor, _ := p.start("b", &delayedRestore{delay: 2 * time.Second})
 				time.Sleep(time.Second) // fake: it is joining
 				stop(first, p.servers[first], end)
 				if err := <-ended; err != nil {
 					t.Errorf("Serve: %v", err)
 				}
-				until(t, "heir that leads", func() bool { return heir.Status().Role == replica.Leading })
+				waitFor(t, "heir that leads", func() bool { return successor.Status().Role == replica.RolePrimary })
 			})
 		})
 	}
 }
 
 // TestStopWhileNoStoreAnswersIsNoError: the program was started, and is to end again.
-func TestStopWhileNoStoreAnswersIsNoError(t *testing.T) {
+func TestStopSucceedsWhileStoreIsDown(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		p := newPlace(t)
+		p := newTestEnv(t)
 		p.store.SetDown(true)
-		r, ended := p.start("a", &journal{})
+		r, ended := p.start("a", &recorder{})
 		time.Sleep(time.Second) // fake
 		if err := errors.Join(r.Stop(t.Context()), <-ended); err != nil {
 			t.Error(err)

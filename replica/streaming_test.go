@@ -28,13 +28,13 @@ import (
 // What gRPC's own options do to streaming calls.
 
 // sized is a value with which a message of the test service has so many bytes.
-func sized(n int) string {
+func valueOfSize(n int) string {
 	framing := proto.Size(&testpb.PingStreamRequest{Value: strings.Repeat("m", n-5)}) - (n - 5)
 	return strings.Repeat("m", n-framing)
 }
 
 // echoed sends one message, and returns what has come back.
-func echoed(
+func echoOnce(
 	t *testing.T, conn *grpc.ClientConn, value string, opts ...grpc.CallOption,
 ) (*testpb.PingStreamResponse, error) {
 	t.Helper()
@@ -52,7 +52,7 @@ func echoed(
 
 // TestLimitsOfStreamsAreExact: a message of exactly the limit passes, one of a byte more doesn't,
 // whoever has set it.
-func TestLimitsOfStreamsAreExact(t *testing.T) {
+func TestStreamMessageSizeLimitsAreExact(t *testing.T) {
 	t.Parallel()
 	const mega = 1 << 20 // what a server must let messages have
 	config := func(limit string) understudytest.Option {
@@ -82,15 +82,15 @@ func TestLimitsOfStreamsAreExact(t *testing.T) {
 				if tt.calls == nil {
 					tt.calls = grpc.EmptyCallOption{}
 				}
-				c := group(t, nil, tt.group)
+				c := newPingCluster(t, nil, tt.group)
 				conn := c.Dial("client")
-				value := sized(tt.limit)
-				if r, err := echoed(t, conn, value, tt.calls); err != nil || r.Value != value {
+				value := valueOfSize(tt.limit)
+				if r, err := echoOnce(t, conn, value, tt.calls); err != nil || r.Value != value {
 					t.Errorf("a message at the limit: %v", err)
 				}
-				_, err := echoed(t, conn, value+"x", tt.calls)
-				wants(t, "a message above the limit", err, codes.ResourceExhausted)
-				if r, err := echoed(t, conn, "x", tt.calls); err != nil || r.Value != "x" {
+				_, err := echoOnce(t, conn, value+"x", tt.calls)
+				wantStatus(t, "a message above the limit", err, codes.ResourceExhausted)
+				if r, err := echoOnce(t, conn, "x", tt.calls); err != nil || r.Value != "x" {
 					t.Errorf("the next call: %v", err)
 				}
 			})
@@ -99,22 +99,22 @@ func TestLimitsOfStreamsAreExact(t *testing.T) {
 }
 
 // renewed are credentials that are good once.
-type renewed struct{ given atomic.Int64 }
+type oneTimeCreds struct{ given atomic.Int64 }
 
-func (k *renewed) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+func (k *oneTimeCreds) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
 	return map[string]string{"authorization": fmt.Sprint("bearer ", k.given.Add(1))}, nil
 }
-func (*renewed) RequireTransportSecurity() bool { return false }
+func (*oneTimeCreds) RequireTransportSecurity() bool { return false }
 
 // TestStreamsRenewTheirCredentials: a streaming call that goes on at another primary asks for new
 // credentials, and is let in with them.
 func TestStreamsRenewTheirCredentials(t *testing.T) {
 	t.Parallel()
-	for name, of := range map[string]func(*renewed) (grpc.DialOption, grpc.CallOption){
-		"of the connection": func(k *renewed) (grpc.DialOption, grpc.CallOption) {
+	for name, of := range map[string]func(*oneTimeCreds) (grpc.DialOption, grpc.CallOption){
+		"of the connection": func(k *oneTimeCreds) (grpc.DialOption, grpc.CallOption) {
 			return grpc.WithPerRPCCredentials(k), grpc.EmptyCallOption{}
 		},
-		"of the call": func(k *renewed) (grpc.DialOption, grpc.CallOption) {
+		"of the call": func(k *oneTimeCreds) (grpc.DialOption, grpc.CallOption) {
 			return grpc.EmptyDialOption{}, grpc.PerRPCCredentials(k)
 		},
 	} {
@@ -131,10 +131,10 @@ func TestStreamsRenewTheirCredentials(t *testing.T) {
 					calls.Add(1)
 					return ctx, err
 				}
-				c := group(t, nil, understudytest.ServerOptions(
+				c := newPingCluster(t, nil, understudytest.ServerOptions(
 					grpc.ChainStreamInterceptor(auth.StreamServerInterceptor(checks))))
-				dial, call := of(new(renewed))
-				goesOn(t, c, c.Dial("client", dial), call)
+				dial, call := of(new(oneTimeCreds))
+				streamAcrossFailover(t, c, c.Dial("client", dial), call)
 				if n := calls.Load(); n != 2 {
 					t.Errorf("credentials were looked at %d times", n)
 				}
@@ -144,7 +144,7 @@ func TestStreamsRenewTheirCredentials(t *testing.T) {
 }
 
 // goesOn makes a streaming call during which the primary dies.
-func goesOn(t *testing.T, c *understudytest.Cluster, conn *grpc.ClientConn, opts ...grpc.CallOption) {
+func streamAcrossFailover(t *testing.T, c *understudytest.Cluster, conn *grpc.ClientConn, opts ...grpc.CallOption) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
@@ -167,7 +167,7 @@ func goesOn(t *testing.T, c *understudytest.Cluster, conn *grpc.ClientConn, opts
 	if err := stream.CloseSend(); err != nil {
 		t.Error(err)
 	}
-	if err := isOver(stream.Recv()); err != nil {
+	if err := expectEOF(stream.Recv()); err != nil {
 		t.Error(err)
 	}
 }
@@ -194,11 +194,11 @@ func TestStreamsAreCompressed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		client, server := new(payloads), new(payloads)
-		c := group(t, nil, understudytest.ServerOptions(grpc.StatsHandler(server)))
-		goesOn(t, c, c.Dial("client", grpc.WithStatsHandler(client)), grpc.UseCompressor(gzip.Name))
-		for who, p := range map[string]*payloads{"client": client, "server": server} {
+		c := newPingCluster(t, nil, understudytest.ServerOptions(grpc.StatsHandler(server)))
+		streamAcrossFailover(t, c, c.Dial("client", grpc.WithStatsHandler(client)), grpc.UseCompressor(gzip.Name))
+		for side, p := range map[string]*payloads{"client": client, "server": server} {
 			if bytes, sent := p.bytes.Load(), p.sent.Load(); bytes < 120_000 || sent > bytes/10 {
-				t.Errorf("the %s has sent %d bytes as %d", who, bytes, sent)
+				t.Errorf("the %s has sent %d bytes as %d", side, bytes, sent)
 			}
 		}
 	})
@@ -206,42 +206,42 @@ func TestStreamsAreCompressed(t *testing.T) {
 
 // TestServiceConfigHoldsForStreams: its timeout ends a streaming call as a whole, from the first
 // call on, and its retry policy makes no second call of one.
-func TestServiceConfigHoldsForStreams(t *testing.T) {
+func TestServiceConfigAppliesToStreams(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := group(t, nil, understudytest.ClientOptions(transport.WithServiceConfig(`{"methodConfig": [{"name": [{}],
+		c := newPingCluster(t, nil, understudytest.ClientOptions(transport.WithServiceConfig(`{"methodConfig": [{"name": [{}],
 			"timeout": "2s", "retryPolicy": {"maxAttempts": 4, "initialBackoff": "0.01s", "maxBackoff": "0.1s",
 			"backoffMultiplier": 2, "retryableStatusCodes": ["UNAVAILABLE", "ALREADY_EXISTS"]}}]}`)))
 		conn := c.Dial("client")
-		began := time.Now()
+		start := time.Now()
 		stream, err := testpb.NewTestServiceClient(conn).PingStream(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
 		_, err = stream.Recv()
-		wants(t, "a call that lasts", err, codes.DeadlineExceeded)
-		if took := time.Since(began); took > 2100*time.Millisecond {
+		wantStatus(t, "a call that lasts", err, codes.DeadlineExceeded)
+		if took := time.Since(start); took > 2100*time.Millisecond {
 			t.Errorf("it took %v", took)
 		}
-		goesOn(t, c, conn)
+		streamAcrossFailover(t, c, conn)
 		mustStream(t, conn)
 		list, err := testpb.NewTestServiceClient(conn).PingList(t.Context(),
 			&testpb.PingListRequest{ErrorCodeReturned: uint32(codes.AlreadyExists)})
 		if err == nil {
 			_, err = list.Recv()
 		}
-		wants(t, "a call that fails", err, codes.AlreadyExists, "foobar")
+		wantStatus(t, "a call that fails", err, codes.AlreadyExists, "foobar")
 	})
 }
 
 // sends is a client's stream whose messages an interceptor looks at.
-type sends struct {
+type filteredStream struct {
 	grpc.ClientStream
-	refuses func(any) error
+	filter func(any) error
 }
 
-func (s *sends) SendMsg(m any) error {
-	if err := s.refuses(m); err != nil {
+func (s *filteredStream) SendMsg(m any) error {
+	if err := s.filter(m); err != nil {
 		return err
 	}
 	return s.ClientStream.SendMsg(m)
@@ -249,13 +249,13 @@ func (s *sends) SendMsg(m any) error {
 
 // TestMessageRefusedByTheClient: an interceptor of the client's that doesn't send a message ends
 // the call with its own error, before ours and after.
-func TestMessageRefusedByTheClient(t *testing.T) {
+func TestClientInterceptorSendErrorFailsStream(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		refuses := func(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string,
 			streamer grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
 			stream, err := streamer(ctx, desc, cc, method, opts...)
-			return &sends{stream, func(m any) error {
+			return &filteredStream{stream, func(m any) error {
 				if m, ok := m.(proto.Message); ok && method == testpb.TestService_PingStream_FullMethodName &&
 					proto.Size(m) > 1000 {
 					return status.Error(codes.PermissionDenied, "not this one")
@@ -263,16 +263,16 @@ func TestMessageRefusedByTheClient(t *testing.T) {
 				return nil
 			}}, err
 		}
-		c := group(t, nil)
-		for place, option := range []grpc.DialOption{
+		c := newPingCluster(t, nil)
+		for pos, option := range []grpc.DialOption{
 			grpc.WithStreamInterceptor(refuses), grpc.WithChainStreamInterceptor(refuses),
 		} {
-			conn := c.Dial(places[place], option)
-			if _, err := echoed(t, conn, "x"); err != nil {
+			conn := c.Dial(positions[pos], option)
+			if _, err := echoOnce(t, conn, "x"); err != nil {
 				t.Error(err)
 			}
-			_, err := echoed(t, conn, strings.Repeat("x", 1000))
-			wants(t, "the call", err, codes.PermissionDenied, "not this one")
+			_, err := echoOnce(t, conn, strings.Repeat("x", 1000))
+			wantStatus(t, "the call", err, codes.PermissionDenied, "not this one")
 		}
 	})
 }

@@ -23,15 +23,15 @@ import (
 )
 
 // chatting is three replicas, and a streaming call of a good client.
-func chatting(t *testing.T, method string, opts ...understudytest.Option) (
+func startChat(t *testing.T, method string, opts ...understudytest.Option) (
 	stream grpc.ClientStream, finished *atomic.Int32,
 ) {
 	t.Helper()
-	return chattingIn(t, understudytest.New(t, 3, registerChat,
+	return startChatIn(t, understudytest.New(t, 3, registerChat,
 		append([]understudytest.Option{understudytest.Logger(verbose)}, opts...)...), method)
 }
 
-func chattingIn(t *testing.T, c *understudytest.Cluster, method string) (
+func startChatIn(t *testing.T, c *understudytest.Cluster, method string) (
 	stream grpc.ClientStream, finished *atomic.Int32,
 ) {
 	t.Helper()
@@ -70,7 +70,7 @@ func (w wrapped) RecvMsg(m any) error {
 }
 
 // wraps is an interceptor that wraps streams, and how often they were used too late.
-func wraps() (understudytest.Option, *atomic.Int32) {
+func wrapStreams() (understudytest.Option, *atomic.Int32) {
 	late := new(atomic.Int32)
 	return understudytest.ServerOptions(grpc.ChainStreamInterceptor(
 		func(srv any, ss grpc.ServerStream, _ *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
@@ -81,11 +81,11 @@ func wraps() (understudytest.Option, *atomic.Int32) {
 }
 
 // TestCallersTakeMoreThanAWindow: of one answer, while an interceptor wraps the stream.
-func TestCallersTakeMoreThanAWindow(t *testing.T) {
+func TestWrappedStreamDeliversMoreThanOneWindow(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		wraps, _ := wraps()
-		stream, _ := chatting(t, talk, wraps)
+		wraps, _ := wrapStreams()
+		stream, _ := startChat(t, talk, wraps)
 		err := testservice.Send(stream, "many")
 		for i := 0; err == nil && i <= many; i++ {
 			if _, err = testservice.Receive(stream); err != nil {
@@ -97,16 +97,16 @@ func TestCallersTakeMoreThanAWindow(t *testing.T) {
 
 // TestInterceptorsStreamsRestWhenTheyReturn: a call ends with the answer to its last message; then
 // nobody uses the interceptors' streams any more.
-func TestInterceptorsStreamsRestWhenTheyReturn(t *testing.T) {
+func TestWrappedStreamIsUnusedAfterInterceptorReturns(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		wraps, late := wraps()
-		stream, _ := chatting(t, talk, wraps)
+		wraps, late := wrapStreams()
+		stream, _ := startChat(t, talk, wraps)
 		if err := testservice.Send(stream, "send later"); err != nil {
 			t.Fatal(err)
 		}
 		_, err := testservice.Receive(stream)
-		wants(t, "the call", err, codes.Unknown, "returned")
+		wantStatus(t, "the call", err, codes.Unknown, "returned")
 		synctest.Wait()
 		if n := late.Load(); n > 0 {
 			t.Errorf("it was used %d times", n)
@@ -116,10 +116,10 @@ func TestInterceptorsStreamsRestWhenTheyReturn(t *testing.T) {
 
 // TestCallersOfOneReplyNeedNotAskForTheEnd: who calls a method without a server's stream receives
 // once, and the call is over.
-func TestCallersOfOneReplyNeedNotAskForTheEnd(t *testing.T) {
+func TestClientStreamingCallFinishesAfterOneRecv(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		stream, finished := chatting(t, count)
+		stream, finished := startChat(t, count)
 		for range 100 { // gRPC would count them
 			if err := testservice.Send(stream, "x"); err != nil {
 				t.Fatal(err)
@@ -139,10 +139,10 @@ func TestCallersOfOneReplyNeedNotAskForTheEnd(t *testing.T) {
 }
 
 // TestMessagesAtTheLimitPass: gRPC's default limit holds for the message, not for what we add.
-func TestMessagesAtTheLimitPass(t *testing.T) {
+func TestDefaultSizeLimitExcludesProtocolHeader(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		stream, _ := chatting(t, talk)
+		stream, _ := startChat(t, talk)
 		text := strings.Repeat("x", 4<<20-5) // and its field's number and length
 		if err := testservice.Send(stream, text); err != nil {
 			t.Fatal(err)
@@ -154,13 +154,13 @@ func TestMessagesAtTheLimitPass(t *testing.T) {
 			t.Fatal(err)
 		}
 		_, err := testservice.Receive(stream)
-		wants(t, "one that is larger", err, codes.ResourceExhausted, "larger than max")
+		wantStatus(t, "one that is larger", err, codes.ResourceExhausted, "larger than max")
 	})
 }
 
 // TestEchoOfOurHeaderIsNoAnswer: a service that no replica serves sends back what it gets, with our
 // field in it.
-func TestEchoOfOurHeaderIsNoAnswer(t *testing.T) {
+func TestEchoedProtocolHeaderIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		echoes := func(_ any, ss grpc.ServerStream) error {
@@ -176,11 +176,11 @@ func TestEchoOfOurHeaderIsNoAnswer(t *testing.T) {
 				}
 			}
 		}
-		stream, _ := chatting(t, "/test.Plain/Echo", understudytest.ServerOptions(grpc.UnknownServiceHandler(echoes)))
-		began := time.Now()
+		stream, _ := startChat(t, "/test.Plain/Echo", understudytest.ServerOptions(grpc.UnknownServiceHandler(echoes)))
+		start := time.Now()
 		_, err := testservice.Receive(stream)
-		wants(t, "the call", err, codes.Internal, "without a valid header")
-		if took := time.Since(began); took > time.Second {
+		wantStatus(t, "the call", err, codes.Internal, "without a valid header")
+		if took := time.Since(start); took > time.Second {
 			t.Errorf("the error took %v", took)
 		}
 	})
@@ -188,37 +188,37 @@ func TestEchoOfOurHeaderIsNoAnswer(t *testing.T) {
 
 // TestOpeningsThatComeTwiceAreOneCall: the RPC that brought it is gone, or isn't, while the call
 // has its first turn. The next one carries the call.
-func TestOpeningsThatComeTwiceAreOneCall(t *testing.T) {
+func TestDuplicateStreamOpenResumesSameCall(t *testing.T) {
 	t.Parallel()
 	for _, isGone := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			s := besiegeChat(t)
-			first := s.opens(list, "-3")
+			s := newHostileChatEnv(t)
+			first := s.openCall(list, "-3")
 			time.Sleep(200 * time.Millisecond) // fake: it has its turn, which takes a second
 			if isGone {
 				first.cancel()
 				time.Sleep(200 * time.Millisecond)
 			}
-			second := s.streams(list, s.header(first.seqNum))
-			second.sends(first.seqNum, wire.Input{Part: pb.Part_PART_OPEN, Number: 1}, "-3")
+			second := s.startRPC(list, s.header(first.seqNum))
+			second.sendInput(first.seqNum, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}, "-3")
 			for i := range 3 {
-				if _, err := second.hears(); err != nil {
+				if _, err := second.recv(); err != nil {
 					t.Fatalf("the first is gone: %v; after %d messages: %v", isGone, i, err)
 				}
 			}
-			second.ends("the call", codes.OK)
-			s.serves()
+			second.wantEnd("the call", codes.OK)
+			s.checkServing()
 		})
 	}
 }
 
 // TestCallersThatWereAwayAreTold: who is away for more than 3 s loses its streaming calls (S10),
 // and hears so when it is back.
-func TestCallersThatWereAwayAreTold(t *testing.T) {
+func TestStreamIsCanceledAfterLongDisconnect(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerChat, understudytest.Logger(verbose))
-		stream, _ := chattingIn(t, c, talk)
+		stream, _ := startChatIn(t, c, talk)
 		if err := testservice.Send(stream, "here"); err != nil {
 			t.Fatal(err)
 		}
@@ -227,20 +227,20 @@ func TestCallersThatWereAwayAreTold(t *testing.T) {
 		}
 		for i := range 3 {
 			host := fmt.Sprint("replica", i)
-			c.Network().Cut(simnet.Link{From: host, To: "client"})
-			c.Network().Cut(simnet.Link{From: "client", To: host})
+			c.Network().Partition(simnet.Link{From: host, To: "client"})
+			c.Network().Partition(simnet.Link{From: "client", To: host})
 			c.Network().Reset(host, "client")
 		}
 		time.Sleep(5 * time.Second) // fake
 		for i := range 3 {
 			host := fmt.Sprint("replica", i)
-			c.Network().Mend(simnet.Link{From: host, To: "client"})
-			c.Network().Mend(simnet.Link{From: "client", To: host})
+			c.Network().Heal(simnet.Link{From: host, To: "client"})
+			c.Network().Heal(simnet.Link{From: "client", To: host})
 		}
-		began := time.Now()
+		start := time.Now()
 		_, err := testservice.Receive(stream)
-		wants(t, "the call", err, codes.Canceled, "the caller has gone")
-		if took := time.Since(began); took > 3*time.Second {
+		wantStatus(t, "the call", err, codes.Canceled, "the caller has gone")
+		if took := time.Since(start); took > 3*time.Second {
 			t.Errorf("that took %v", took)
 		}
 	})
@@ -248,7 +248,7 @@ func TestCallersThatWereAwayAreTold(t *testing.T) {
 
 // TestCallersThatNeverSendLeaveNothing: a call that is cancelled before its only message is over,
 // and a message that comes all the same is refused.
-func TestCallersThatNeverSendLeaveNothing(t *testing.T) {
+func TestStreamCanceledBeforeFirstSendFinishesOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerChat, understudytest.Logger(verbose))
@@ -265,7 +265,7 @@ func TestCallersThatNeverSendLeaveNothing(t *testing.T) {
 			t.Errorf("OnFinish was called %d times", n)
 		}
 		for range 2 {
-			wants(t, "a message", testservice.Send(stream, "1"), codes.Canceled)
+			wantStatus(t, "a message", testservice.Send(stream, "1"), codes.Canceled)
 		}
 		if n := finished.Load(); n != 1 {
 			t.Errorf("OnFinish was called %d times", n)
@@ -274,11 +274,11 @@ func TestCallersThatNeverSendLeaveNothing(t *testing.T) {
 }
 
 // TestHandlersWaitForCallsWithoutStreams: a unary call makes the condition true.
-func TestHandlersWaitForCallsWithoutStreams(t *testing.T) {
+func TestUnaryCallWakesWaitingStreamHandler(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerChat, understudytest.Logger(verbose))
-		stream, _ := chattingIn(t, c, talk)
+		stream, _ := startChatIn(t, c, talk)
 		if err := testservice.Send(stream, "wait for a write"); err != nil {
 			t.Fatal(err)
 		}

@@ -13,21 +13,21 @@ import (
 )
 
 // calledBack is a slog.Handler that does what a test wants for each line.
-type calledBack func()
+type callbackHandler func()
 
-func (f calledBack) Enabled(context.Context, slog.Level) bool  { f(); return true }
-func (f calledBack) Handle(context.Context, slog.Record) error { f(); return nil }
-func (f calledBack) WithAttrs([]slog.Attr) slog.Handler        { f(); return f }
-func (f calledBack) WithGroup(string) slog.Handler             { f(); return f }
-func callsBack(f func()) (replica.Option, transport.Option) {
-	l := slog.New(calledBack(f))
-	return replica.Logger(l), transport.WithLogger(l)
+func (f callbackHandler) Enabled(context.Context, slog.Level) bool  { f(); return true }
+func (f callbackHandler) Handle(context.Context, slog.Record) error { f(); return nil }
+func (f callbackHandler) WithAttrs([]slog.Attr) slog.Handler        { f(); return f }
+func (f callbackHandler) WithGroup(string) slog.Handler             { f(); return f }
+func callbackLoggers(f func()) (replica.Option, transport.Option) {
+	l := slog.New(callbackHandler(f))
+	return replica.WithLogger(l), transport.WithLogger(l)
 }
 
 // TestLogHandlersMayAskBlockOrPanic: a user's log handler that asks who logs for its state, one
 // that blocks for ever, and one that panics, for replicas and clients, through joining, calls,
 // and a failover.
-func TestLogHandlersMayAskBlockOrPanic(t *testing.T) {
+func TestLogHandlerMayReenterBlockOrPanic(t *testing.T) {
 	t.Parallel()
 	for name, how := range map[string]func(ask func(), over chan struct{}){
 		"asks":   func(ask func(), _ chan struct{}) { ask() },
@@ -42,7 +42,7 @@ func TestLogHandlersMayAskBlockOrPanic(t *testing.T) {
 				var replicas [3]atomic.Pointer[replica.Replica]
 				var m transport.Monitor
 				var lines atomic.Int64
-				onReplica, onClient := callsBack(func() {
+				onReplica, onClient := callbackLoggers(func() {
 					lines.Add(1)
 					how(func() {
 						for i := range replicas {
@@ -53,25 +53,25 @@ func TestLogHandlersMayAskBlockOrPanic(t *testing.T) {
 						_ = m.Stats()
 					}, over)
 				})
-				p := newPlace(t)
+				p := newTestEnv(t)
 				for i, host := range []string{"a", "b", "c"} {
-					r, _ := p.start(host, &journal{}, onReplica)
+					r, _ := p.start(host, &recorder{}, onReplica)
 					replicas[i].Store(r)
-					until(t, "replica", func() bool { return inSync(r) })
+					waitFor(t, "replica", func() bool { return inSync(r) })
 				}
 				conn := p.dial("client", onClient, transport.WithMonitor(&m))
 				mustWrite(t, conn, "first")
-				began := time.Now()
+				start := time.Now()
 				if err := replicas[0].Load().Stop(t.Context()); err != nil {
 					t.Error(err)
 				}
-				if took := time.Since(began); took > time.Second {
+				if took := time.Since(start); took > time.Second {
 					t.Errorf("Stop took %v", took)
 				}
 				mustWrite(t, conn, "second")
-				began = time.Now()
+				start = time.Now()
 				_ = conn.Close()
-				if took := time.Since(began); took > time.Second {
+				if took := time.Since(start); took > time.Second {
 					t.Errorf("Close took %v", took)
 				}
 				if lines.Load() == 0 {

@@ -33,14 +33,14 @@ type request struct {
 	conn              *grpc.ClientConn
 	invoker           grpc.UnaryInvoker
 	opts              []grpc.CallOption
-	answer            *pb.Reply // what came, if the call has shared its session's stream
-	watched           watched   // while it does
+	muxReply          *pb.Reply // what came, if the call has shared its session's stream
+	stats             muxStats  // while it does
 	first             *attempt  // room for the first RPC; nil: it has been used, or there is none
 }
 
 // newRequest makes one. A call that most likely needs an RPC has room for it.
-func newRequest(shares bool) *request {
-	if shares {
+func newRequest(multiplex bool) *request {
+	if multiplex {
 		return new(request)
 	}
 	r := new(struct {
@@ -82,31 +82,31 @@ type attempt struct {
 }
 
 // Invoke implements source.Attempt.
-func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) client.Arrival {
-	r.watched.ends(nil, nil, errGoesOn)
-	r.answer = nil
+func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) client.AttemptResult {
+	r.stats.end(nil, nil, errRetriedAsRPC)
+	r.muxReply = nil
 	a := r.first
 	if r.first = nil; a == nil {
 		a = new(attempt)
 	}
 	a.request, a.Replica = r, replica
-	if a.Picks = r.Queued; a.Picks != nil { // gRPC takes no RPC that begins while its ClientConn closes
-		defer a.Picks()
+	if a.OnPick = r.Queued; a.OnPick != nil { // gRPC takes no RPC that begins while its ClientConn closes
+		defer a.OnPick()
 	}
-	a.In(metadata.AppendToOutgoingContext(ctx, wire.HeaderKey, h.MetadataValue()))
+	a.WithParent(metadata.AppendToOutgoingContext(ctx, wire.HeaderKey, h.MetadataValue()))
 	return a.invoke()
 }
 
 // invoke makes the RPC.
-func (a *attempt) invoke() client.Arrival {
+func (a *attempt) invoke() client.AttemptResult {
 	r := a.request
 	opts := append(slices.Grow(r.opts[:len(r.opts):len(r.opts)], 2), grpc.ForceCodecV2(a), grpc.Trailer(&a.trailer))
 	err := r.invoker(a, r.Method, r.message, r.response, r.conn, opts...)
 	r.hideHeader()
-	end := client.Arrival{Err: err, Failure: failureOf(err), Sent: a.Picked(), Size: int(a.size)}
+	end := client.AttemptResult{Err: err, Failure: failureOf(err), Sent: a.Picked(), Size: int(a.size)}
 	if values := a.trailer.Get(wire.HeaderKey); len(values) > 0 {
 		// A server interceptor that retries the handler adds several headers; the last one counts.
-		if end.Bad = a.received.FromMetadata(values[len(values)-1:]); end.Bad == nil {
+		if end.HeaderErr = a.received.FromMetadata(values[len(values)-1:]); end.HeaderErr == nil {
 			end.Header = &a.received
 		}
 	}
@@ -116,11 +116,11 @@ func (a *attempt) invoke() client.Arrival {
 func failureOf(err error) client.Failure {
 	switch status.Code(err) {
 	case codes.Canceled, codes.DeadlineExceeded:
-		return client.FailureExpired
+		return client.FailureCanceled
 	case codes.Unavailable:
-		return client.FailureGone
+		return client.FailureUnavailable
 	case codes.ResourceExhausted:
-		return client.FailureFull
+		return client.FailureExhausted
 	}
 	return client.FailureOther
 }
@@ -190,13 +190,13 @@ func limitsOf(opts []grpc.CallOption, maxRequest, maxReply *int) limits {
 }
 
 // small says whether a message may have no room for our header.
-func (l limits) small() bool { return min(l.send, l.receive) < roomForHeader }
+func (l limits) tooSmallForHeader() bool { return min(l.send, l.receive) < maxSizeWithHeader }
 
 // roomForHeader is for a message that carries our header.
-const roomForHeader = wire.MaxInMessage + 2*wire.MaxHeader
+const maxSizeWithHeader = wire.MaxInMessage + 2*wire.MaxHeader
 
 // foreignCodec says whether a call has a codec of its own.
-func foreignCodec(opts []grpc.CallOption) bool {
+func hasCustomCodec(opts []grpc.CallOption) bool {
 	for _, o := range opts {
 		switch o := o.(type) {
 		case grpc.ForceCodecCallOption, grpc.ForceCodecV2CallOption, grpc.CustomCodecCallOption:

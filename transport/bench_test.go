@@ -13,12 +13,12 @@ import (
 // BenchmarkCall compares a call through this package, to a fake group of three, with the same call
 // to the same server without it: what is between is the client's cost, and the header's.
 func BenchmarkCall(b *testing.B) {
-	for _, callers := range []int{1, 64} {
+	for _, callerCtx := range []int{1, 64} {
 		for name, opts := range map[string][]transport.Option{"plain": {transport.WithUnreplicated("test.Echo")},
 			"replicated": nil} {
-			b.Run(name+"/"+map[int]string{1: "1 caller", 64: "64 callers"}[callers], func(b *testing.B) {
+			b.Run(name+"/"+map[int]string{1: "1 caller", 64: "64 callers"}[callerCtx], func(b *testing.B) {
 				c := newCluster(b, "a", "b", "c")
-				c.forgetful = true
+				c.noRecording = true
 				if name == "plain" {
 					c.answer = func(*request) *answer { return &answer{} }
 				}
@@ -30,15 +30,15 @@ func BenchmarkCall(b *testing.B) {
 				}
 				defer c.stop()
 				defer func() { _ = conn.Close() }()
-				if _, err := say(context.Background(), conn, "hello"); err != nil {
+				if _, err := callEcho(context.Background(), conn, "hello"); err != nil {
 					b.Fatal(err)
 				}
-				b.SetParallelism(callers)
+				b.SetParallelism(callerCtx)
 				b.ReportAllocs()
 				b.ResetTimer()
 				b.RunParallel(func(next *testing.PB) {
 					for next.Next() {
-						if _, err := say(context.Background(), conn, "hello"); err != nil {
+						if _, err := callEcho(context.Background(), conn, "hello"); err != nil {
 							b.Error(err)
 							return
 						}

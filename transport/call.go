@@ -15,71 +15,71 @@ import (
 )
 
 // unreplicated sends a call to the primary's address, or to any.
-func (c *groupConn) unreplicated(ctx context.Context, conn *grpc.ClientConn) (context.Context, error) {
-	connecting, stop := c.limited(ctx)
+func (c *groupConn) routeUnreplicated(ctx context.Context, conn *grpc.ClientConn) (context.Context, error) {
+	connecting, stop := c.withDefaultTimeout(ctx)
 	defer stop()
 	if err := c.connect(connecting, conn); err != nil {
 		return nil, err
 	}
-	c.life.call()
-	return (&route.Choice{Replica: c.source.Primary(), Any: true}).In(ctx), nil
+	c.lifecycle.markCalled()
+	return (&route.Choice{Replica: c.client.Primary(), Any: true}).WithParent(ctx), nil
 }
 
 // caller is for whom a call is made: this process, or a group, which numbers its calls itself.
 type caller struct {
-	source *client.Source
-	seqNum uint64         // 0: the source's next one
-	in     client.Session // … is of this session
-	nested bool           // see source.Request
-	again  bool           // another process may have made the call
-	oneWay *client.OneWay // see source.Request
-	queued func()         // see source.Request
+	client        *client.Client
+	seqNum        uint64         // 0: the source's next one
+	session       client.Session // … is of this session
+	nested        bool           // see source.Request
+	maybeExecuted bool           // another process may have made the call
+	oneWay        *client.OneWay // see source.Request
+	queued        func()         // see source.Request
 }
 
 // invoke makes one call.
 func (c *groupConn) invoke(
 	ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
-	opts []grpc.CallOption, as caller,
+	opts []grpc.CallOption, from caller,
 ) (err error) {
 	c.calls.Add(1)
-	opts, finish := finishing(opts)
+	opts, finish := splitOnFinish(opts)
 	defer func() {
 		for _, f := range finish {
 			f(err)
 		}
 	}()
-	callers := ctx
-	if as.oneWay == nil { // a one-way call is retried until the connection closes
+	callerCtx := ctx
+	if from.oneWay == nil { // a one-way call is retried until the connection closes
 		var stop func()
-		ctx, stop = c.limited(ctx)
+		ctx, stop = c.withDefaultTimeout(ctx)
 		defer stop()
 	}
 	if err := c.connect(ctx, conn); err != nil {
 		return err
 	}
-	if as.source == c.source {
-		c.life.call()
+	if from.client == c.client {
+		c.lifecycle.markCalled()
 	}
 	config := conn.GetMethodConfig(method)
-	if timeout := config.Timeout; timeout != nil && as.oneWay == nil { // for all attempts together
+	if timeout := config.Timeout; timeout != nil && from.oneWay == nil { // for all attempts together
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(callers, *timeout)
+		ctx, cancel = context.WithTimeout(callerCtx, *timeout)
 		defer cancel()
 	}
-	shares := c.cfg.shares && as.source == c.source && c.prober.IsFinalInvoker(invoker)
-	r := newRequest(shares)
+	multiplex := c.cfg.multiplex && from.client == c.client && c.prober.IsFinalInvoker(invoker)
+	r := newRequest(multiplex)
 	r.message, r.response, r.conn, r.invoker, r.opts = req, resp, conn, invoker, opts
 	r.Method, r.Level, r.ReadOnly = method, c.levelOf(opts), wire.ReadOnly(method)
-	r.SeqNum, r.In, r.Again, r.Queued = as.seqNum, as.in, as.again, as.queued
-	r.OneWay, r.Nested, r.FanOut = as.oneWay, as.nested, c.cfg.fanOut
+	r.SeqNum, r.Session, r.MaybeExecuted, r.Queued = from.seqNum, from.session, from.maybeExecuted, from.queued
+	r.OneWay, r.Nested, r.FanOut = from.oneWay, from.nested, c.cfg.fanOut
 	limits := limitsOf(opts, config.MaxReqSize, config.MaxRespSize)
 	if err := r.encode(limits); err != nil {
 		return err
 	}
-	if shares {
-		r.share(ctx, c)
+	if multiplex {
+		r.enableMux(ctx, c)
 	}
-	err = as.source.Call(ctx, &r.Request, r)
+	err = from.client.Call(ctx, &r.Request, r)
 	if err != nil {
 		err = c.statusOf(ctx, err)
 	}
@@ -88,7 +88,7 @@ func (c *groupConn) invoke(
 
 // encode marshals the request, and returns a status if it can never be sent.
 func (r *request) encode(l limits) error {
-	if foreignCodec(r.opts) {
+	if hasCustomCodec(r.opts) {
 		return statusCodec(r.Method)
 	}
 	switch err := r.marshal(); {
@@ -105,7 +105,7 @@ func (r *request) encode(l limits) error {
 }
 
 // finishing takes out of a call's options what is to be called once, and not for each attempt.
-func finishing(opts []grpc.CallOption) (others []grpc.CallOption, finish []func(error)) {
+func splitOnFinish(opts []grpc.CallOption) (others []grpc.CallOption, finish []func(error)) {
 	isFinish := func(o grpc.CallOption) bool { _, ok := o.(grpc.OnFinishCallOption); return ok }
 	if !slices.ContainsFunc(opts, isFinish) {
 		return opts, nil
@@ -123,7 +123,7 @@ func finishing(opts []grpc.CallOption) (others []grpc.CallOption, finish []func(
 // statusOf is what a caller is told of the end of a call.
 func (c *groupConn) statusOf(ctx context.Context, err error) error {
 	if err == client.ErrClosed {
-		return c.life.ended()
+		return c.lifecycle.err()
 	}
 	if e, ok := err.(*client.Error); ok {
 		return statusOf(ctx, e)
@@ -133,7 +133,7 @@ func (c *groupConn) statusOf(ctx context.Context, err error) error {
 
 // prefix puts metadata of the caller's in front of a request, for handlers that may read these
 // keys.
-func prefix(ctx context.Context, keys []string) []byte {
+func metadataPrefix(ctx context.Context, keys []string) []byte {
 	outgoing, _ := metadata.FromOutgoingContext(ctx)
 	var md metadata.MD // mostly there is none
 	for _, k := range keys {
@@ -147,7 +147,7 @@ func prefix(ctx context.Context, keys []string) []byte {
 	if len(md) == 0 {
 		return nil
 	}
-	b, err := wire.PutMetadata(md)
+	b, err := wire.MetadataPrefix(md)
 	if err != nil { // gRPC refuses it, too
 		return nil
 	}

@@ -28,7 +28,7 @@ import (
 )
 
 // must fails the test unless the call had this reply.
-func must(t *testing.T, want string, r result) {
+func wantReply(t *testing.T, want string, r result) {
 	t.Helper()
 	if r.err != nil || r.reply != want {
 		t.Fatalf("%q, %v; want %q", r.reply, r.err, want)
@@ -36,24 +36,24 @@ func must(t *testing.T, want string, r result) {
 }
 
 // fails fails the test unless the call failed with this code, and a text that contains says.
-func fails(t *testing.T, err error, code codes.Code, says ...string) {
+func wantStatus(t *testing.T, err error, code codes.Code, want ...string) {
 	t.Helper()
-	unsaid := func(words string) bool { return !strings.Contains(status.Convert(err).Message(), words) }
-	if status.Code(err) != code || slices.ContainsFunc(says, unsaid) {
-		t.Fatalf("%v; want %v, saying %q", err, code, says)
+	missing := func(words string) bool { return !strings.Contains(status.Convert(err).Message(), words) }
+	if status.Code(err) != code || slices.ContainsFunc(want, missing) {
+		t.Fatalf("%v; want %v, saying %q", err, code, want)
 	}
 }
 
-func TestHeadersSayWhatTheSourceHolds(t *testing.T) {
+func TestRequestHeaderReportsHeldUpTo(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b", "c")
 		conn := c.dial()
 		for range 3 {
-			reply, err := say(ctx, conn, "hello")
-			must(t, "hello from a", result{reply: reply, err: err})
+			reply, err := callEcho(ctx, conn, "hello")
+			wantReply(t, "hello from a", result{reply: reply, err: err})
 		}
-		if s := c.mon.Stats(); s.Calls != 3 || s.Reissued != 0 || s.Primary != "a" || s.Session == 0 || s.Epoch != 10 {
+		if s := c.mon.Stats(); s.Calls != 3 || s.Retries != 0 || s.Primary != "a" || s.Session == 0 || s.Epoch != 10 {
 			t.Errorf("%+v", s)
 		}
 		for i, q := range c.received() {
@@ -70,17 +70,17 @@ func TestHeadersSayWhatTheSourceHolds(t *testing.T) {
 // bytes and the mark that the call was given at first.
 func TestEveryAttemptCarriesTheSameBytes(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b", "c")
 		conn := c.dial()
-		if _, err := say(ctx, conn, "first"); err != nil {
+		if _, err := callEcho(ctx, conn, "first"); err != nil {
 			t.Fatal(err)
 		}
 		tries := 0
 		c.set(func() {
 			c.answer = func(q *request) *answer {
 				if strings.Contains(string(q.payload), "slow") { // keeps the mark at 1
-					a := honestly(q)
+					a := defaultAnswer(q)
 					a.delay = 100 * time.Millisecond
 					return a
 				}
@@ -90,10 +90,10 @@ func TestEveryAttemptCarriesTheSameBytes(t *testing.T) {
 				return nil
 			}
 		})
-		slow := sayLater(ctx, conn, "slow")
+		slow := callEchoAsync(ctx, conn, "slow")
 		synctest.Wait()
-		must(t, "large"+strings.Repeat("x", 1<<20)+" from a", <-sayLater(ctx, conn, "large"+strings.Repeat("x", 1<<20)))
-		must(t, "slow from a", <-slow)
+		wantReply(t, "large"+strings.Repeat("x", 1<<20)+" from a", <-callEchoAsync(ctx, conn, "large"+strings.Repeat("x", 1<<20)))
+		wantReply(t, "slow from a", <-slow)
 		time.Sleep(time.Millisecond)
 
 		sent := map[uint64][]byte{}
@@ -123,16 +123,16 @@ func TestEveryAttemptCarriesTheSameBytes(t *testing.T) {
 		if frames := c.stream("a").frames(); len(frames) != 0 {
 			t.Errorf("%d frames for the primary", len(frames))
 		}
-		if s := c.mon.Stats(); s.Reissued != 2 {
+		if s := c.mon.Stats(); s.Retries != 2 {
 			t.Errorf("%+v", s)
 		}
 	})
 }
 
 // TestMarshalledOnce: a message that has many encodings has one here.
-func TestMarshalledOnce(t *testing.T) {
+func TestRequestIsMarshalledOnce(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		tries := 0
 		c.answer = func(q *request) *answer {
@@ -165,21 +165,21 @@ func TestMarshalledOnce(t *testing.T) {
 
 // TestRepliesWaitForWhatIsBeforeThem is R1: a reply is held until everything before it is
 // announced; after 5 ms this source asks for it, and every 20 ms.
-func TestRepliesWaitForWhatIsBeforeThem(t *testing.T) {
+func TestReplyWaitsForEarlierOrderEntries(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		c.answer = func(q *request) *answer {
 			return &answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 5, Stable: 1, RequiredSet: 1,
-				AuthorityUs: 1e6}}
+				LeaseRemainingUs: 1e6}}
 		}
 		conn := c.dial()
-		call := sayLater(ctx, conn, "hello")
+		call := callEchoAsync(ctx, conn, "hello")
 		time.Sleep(2 * time.Millisecond)
-		second := sayLater(ctx, conn, "hello") // waits for the same
+		second := callEchoAsync(ctx, conn, "hello") // waits for the same
 		asked := func() (n int) {
 			for _, msg := range c.stream("a").sent() {
-				if w := msg.WaitingFor; w != nil {
+				if w := msg.OrderRequest; w != nil {
 					if w.Epoch != 10 || w.HeldUpTo != 1 {
 						t.Errorf("asks for %v", w)
 					}
@@ -198,16 +198,16 @@ func TestRepliesWaitForWhatIsBeforeThem(t *testing.T) {
 				t.Fatalf("asked %d times; want %d", n, step.asked)
 			}
 		}
-		c.tell(&pb.AttachResponse{SourceOrderInfo: []*pb.Run{c.run(2, 4)}})
+		c.broadcast(&pb.AttachResponse{SourceOrderInfo: []*pb.Run{c.run(2, 4)}})
 		synctest.Wait()
 		select {
 		case r := <-call:
 			t.Fatalf("accepted with a gap: %+v", r)
 		default:
 		}
-		c.tell(&pb.AttachResponse{SourceOrderInfo: []*pb.Run{c.run(5, 5)}})
-		must(t, "hello from a", <-call)
-		must(t, "hello from a", <-second)
+		c.broadcast(&pb.AttachResponse{SourceOrderInfo: []*pb.Run{c.run(5, 5)}})
+		wantReply(t, "hello from a", <-call)
+		wantReply(t, "hello from a", <-second)
 	})
 }
 
@@ -222,28 +222,28 @@ func TestStableRepliesWaitForTheRequiredSet(t *testing.T) {
 	}{
 		"group":  {level: pb.Level_LEVEL_STABLE},
 		"client": {level: pb.Level_LEVEL_REFLECTED, conn: []transport.Option{transport.WithLevel(understudy.Stable)}},
-		"call":   {level: pb.Level_LEVEL_DIRECT, call: []grpc.CallOption{transport.AtLeast(understudy.Stable)}},
+		"call":   {level: pb.Level_LEVEL_DIRECT, call: []grpc.CallOption{transport.CallLevel(understudy.Stable)}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			within(t, func(t *testing.T, ctx context.Context) {
+			runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 				c := newCluster(t, "a", "b", "c")
 				c.level = opts.level
 				conn := c.dial(opts.conn...)
-				call := sayLater(ctx, conn, "hello", opts.call...)
-				waits := func(why string) {
+				call := callEchoAsync(ctx, conn, "hello", opts.call...)
+				waits := func(reason string) {
 					t.Helper()
 					synctest.Wait()
 					select {
 					case r := <-call:
-						t.Fatalf("%s: accepted: %+v", why, r)
+						t.Fatalf("%s: accepted: %+v", reason, r)
 					default:
 					}
 				}
 				waits("nobody has acknowledged")
-				asks := c.received()[0].header.Level
-				if (asks == pb.Level_LEVEL_STABLE) != (opts.level != pb.Level_LEVEL_STABLE) {
-					t.Errorf("the header asks for %v of a group at %v", asks, opts.level)
+				digest := c.received()[0].header.Level
+				if (digest == pb.Level_LEVEL_STABLE) != (opts.level != pb.Level_LEVEL_STABLE) {
+					t.Errorf("the header asks for %v of a group at %v", digest, opts.level)
 				}
 				if f := c.stream("b").frames(); len(f) != 1 || f[0].Level != c.received()[0].header.Level {
 					t.Errorf("no frame, or one that lingers: %v", f)
@@ -259,8 +259,8 @@ func TestStableRepliesWaitForTheRequiredSet(t *testing.T) {
 				ack("c", 10, 1)
 				waits("c has acknowledged less")
 				c.set(func() { c.number, c.required = 2, c.required[:1] }) // c is evicted
-				c.tell(&pb.AttachResponse{RequiredSet: c.requiredSet()})
-				must(t, "hello from a", <-call)
+				c.broadcast(&pb.AttachResponse{RequiredSet: c.requiredSet()})
+				wantReply(t, "hello from a", <-call)
 			})
 		})
 	}
@@ -270,23 +270,23 @@ func TestStableRepliesWaitForTheRequiredSet(t *testing.T) {
 // issued again under its seqNum.
 func TestRepliesOfOlderEpochsAreDropped(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b", "c")
 		c.answer = func(q *request) *answer {
 			if q.replica.member.Name == "a" { // too late, and after the client has cancelled it
-				a := honestly(q)
+				a := defaultAnswer(q)
 				<-q.ctx.Done()
 				return a
 			}
 			return nil
 		}
 		conn := c.dial()
-		first, second := sayLater(ctx, conn, "first"), sayLater(ctx, conn, "second")
+		first, second := callEchoAsync(ctx, conn, "first"), callEchoAsync(ctx, conn, "second")
 		synctest.Wait()
 		c.elect("b", 2)
-		c.open()
-		must(t, "first from b", <-first)
-		must(t, "second from b", <-second)
+		c.startServing()
+		wantReply(t, "first from b", <-first)
+		wantReply(t, "second from b", <-second)
 		seqNums := map[string]map[uint64]bool{"a": {}, "b": {}}
 		for _, q := range c.received() {
 			seqNums[q.replica.member.Name][q.header.SeqNum] = true
@@ -297,7 +297,7 @@ func TestRepliesOfOlderEpochsAreDropped(t *testing.T) {
 		if fmt.Sprint(seqNums["a"]) != fmt.Sprint(seqNums["b"]) {
 			t.Errorf("issued under %v, and then under %v", seqNums["a"], seqNums["b"])
 		}
-		if s := c.mon.Stats(); s.Failovers != 1 || s.Primary != "b" || s.Reissued != 2 {
+		if s := c.mon.Stats(); s.Failovers != 1 || s.Primary != "b" || s.Retries != 2 {
 			t.Errorf("%+v", s)
 		}
 	})
@@ -307,28 +307,28 @@ func TestRepliesOfOlderEpochsAreDropped(t *testing.T) {
 // dropped, and one that arrives later.
 func TestNewEpochsDropHeldReplies(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b", "c")
 		c.answer = func(q *request) *answer {
 			if q.replica.member.Name == "a" {
-				return &answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 9, AuthorityUs: 60e6}} // held: a gap
+				return &answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 9, LeaseRemainingUs: 60e6}} // held: a gap
 			}
 			c.mu.Lock()
 			again := q.header.SeqNum == 1 && len(c.calls) < 4
 			c.mu.Unlock()
 			if again { // from an older epoch, with everything that it takes
-				h := &pb.Header{SourceEpoch: 10, OrderNum: 2, AuthorityUs: 60e6, Stable: 9}
+				h := &pb.Header{SourceEpoch: 10, OrderNum: 2, LeaseRemainingUs: 60e6, Stable: 9}
 				return &answer{header: h}
 			}
 			return nil
 		}
 		conn := c.dial()
-		call := sayLater(ctx, conn, "hello")
+		call := callEchoAsync(ctx, conn, "hello")
 		time.Sleep(time.Millisecond)
 		elected := time.Now()
 		c.elect("b", 2)
-		c.open()
-		must(t, "hello from b", <-call)
+		c.startServing()
+		wantReply(t, "hello from b", <-call)
 		if at := c.received()[1].at; at != elected {
 			t.Errorf("issued again %v after the news", at.Sub(elected))
 		}
@@ -343,15 +343,15 @@ func TestNewEpochsDropHeldReplies(t *testing.T) {
 
 // TestRepliesBeyondTheAuthorityAreDropped is R10: a reply that comes, or is still held, when the
 // primary's authority may have ended is dropped.
-func TestRepliesBeyondTheAuthorityAreDropped(t *testing.T) {
+func TestRepliesAfterLeaseExpiryAreDropped(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		tries := 0
 		c.answer = func(q *request) *answer {
 			tries++
-			a := honestly(q)
-			a.header.AuthorityUs = 50_000
+			a := defaultAnswer(q)
+			a.header.LeaseRemainingUs = 50_000
 			switch tries {
 			case 1:
 				a.delay = 50 * time.Millisecond
@@ -362,9 +362,9 @@ func TestRepliesBeyondTheAuthorityAreDropped(t *testing.T) {
 			return a
 		}
 		conn := c.dial()
-		call := <-sayLater(ctx, conn, "hello")
-		must(t, "hello from a", call)
-		if s := c.mon.Stats(); s.Expired != 2 || s.Reissued != 2 {
+		call := <-callEchoAsync(ctx, conn, "hello")
+		wantReply(t, "hello from a", call)
+		if s := c.mon.Stats(); s.Expired != 2 || s.Retries != 2 {
 			t.Errorf("%+v", s)
 		}
 		if call.took < 100*time.Millisecond || call.took > 200*time.Millisecond {
@@ -375,22 +375,22 @@ func TestRepliesBeyondTheAuthorityAreDropped(t *testing.T) {
 
 // TestRefusedCallsGoToTheNextPrimary: a refusal sends the call to the primary of the next epoch, as
 // soon as it is known.
-func TestRefusedCallsGoToTheNextPrimary(t *testing.T) {
+func TestRejectedCallIsRetriedAtNextPrimary(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		conn := c.dial()
-		if _, err := say(ctx, conn, "hello"); err != nil {
+		if _, err := callEcho(ctx, conn, "hello"); err != nil {
 			t.Fatal(err)
 		}
 		c.crash("a")
-		call := sayLater(ctx, conn, "again")
+		call := callEchoAsync(ctx, conn, "again")
 		time.Sleep(400 * time.Millisecond)
 		synctest.Wait()
 		c.elect("b", 3)
-		c.open()
+		c.startServing()
 		r := <-call
-		must(t, "again from b", r)
+		wantReply(t, "again from b", r)
 		if r.took > 401*time.Millisecond { // by the stream's word, not by the backoff's
 			t.Errorf("took %v", r.took)
 		}
@@ -399,7 +399,7 @@ func TestRefusedCallsGoToTheNextPrimary(t *testing.T) {
 
 // half serves a unary call of a primary that dies when the reply's message has been received,
 // before its end.
-func (r *replica) half(_ any, ss grpc.ServerStream) error {
+func (r *replica) crashBeforeTrailer(_ any, ss grpc.ServerStream) error {
 	message := new(emptypb.Empty)
 	if err := ss.RecvMsg(message); err != nil {
 		return err
@@ -410,7 +410,7 @@ func (r *replica) half(_ any, ss grpc.ServerStream) error {
 		return err
 	}
 	r.c.set(func() { r.c.calls = append(r.c.calls, q) })
-	signed, err := proto.Marshal(r.honest(q).header)
+	signed, err := proto.Marshal(r.defaultAnswer(q).header)
 	if err != nil {
 		return err
 	}
@@ -426,15 +426,15 @@ func (r *replica) half(_ any, ss grpc.ServerStream) error {
 
 // TestReplyIsCutOff: a reply's header counts when all of the reply has come. Else the connection's
 // error would be the call's, and say that it wasn't executed.
-func TestReplyIsCutOff(t *testing.T) {
+func TestTruncatedReplyHasUnknownOutcome(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b", "c")
 		conn := c.dial()
 		ctx, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()
 		err := conn.Invoke(ctx, "/test.Echo/Half", wrapperspb.String("once"), new(wrapperspb.StringValue))
-		fails(t, err, codes.DeadlineExceeded, "the outcome is unknown") // nobody takes over here
+		wantStatus(t, err, codes.DeadlineExceeded, "the outcome is unknown") // nobody takes over here
 		if n := len(c.received()); n != 1 {
 			t.Errorf("%d attempts have arrived", n)
 		}
@@ -443,26 +443,26 @@ func TestReplyIsCutOff(t *testing.T) {
 
 // TestReplyIsLostHere: a reply that the primary has sent, and this process can't receive, isn't an
 // error that says that the call wasn't executed.
-func TestReplyIsLostHere(t *testing.T) {
+func TestOversizedReplyHasUnknownOutcome(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b", "c")
 		conn := c.dial()
 		err := conn.Invoke(ctx, "/test.Echo/Call", wrapperspb.String(strings.Repeat("x", 20_000)),
 			new(wrapperspb.StringValue), grpc.MaxCallRecvMsgSize(10_000))
-		fails(t, err, codes.Internal, "the outcome is unknown: ResourceExhausted")
+		wantStatus(t, err, codes.Internal, "the outcome is unknown: ResourceExhausted")
 	})
 }
 
 // TestRefusalsEndTheCall: what the primary says isn't executed goes to the caller as it is, with no
 // attempt more.
-func TestRefusalsEndTheCall(t *testing.T) {
+func TestFinalErrorsAreNotRetried(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
 		name   string
 		answer answer
 		code   codes.Code
-		says   string
+		want   string
 		tries  int
 	}{
 		{"unavailable", answer{header: &pb.Header{SourceEpoch: 10}, err: status.Error(codes.Unavailable, "not now")},
@@ -476,26 +476,26 @@ func TestRefusalsEndTheCall(t *testing.T) {
 			"who?", 1},
 		{"exhausted, by whom?", answer{err: status.Error(codes.ResourceExhausted, "too large")}, codes.Internal,
 			"too large", 1},
-		{"answered", answer{header: &pb.Header{SourceEpoch: 10, Refusal: pb.Refusal_REFUSAL_ANSWERED},
+		{"answered", answer{header: &pb.Header{SourceEpoch: 10, RejectReason: pb.RejectReason_REJECT_REASON_ANSWERED},
 			err: status.Error(codes.FailedPrecondition, "")}, codes.Internal, "seqNum 1 of session 1", 1},
 		{"no header", answer{}, codes.Internal, "without a valid header", 1},
 		{"malformed header", answer{raw: "\xff"}, codes.Internal, "without a valid header", 1},
-		{"malformed run", answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 2, AuthorityUs: 1e6,
+		{"malformed run", answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 2, LeaseRemainingUs: 1e6,
 			SourceOrderInfo: []*pb.Run{{Epoch: 10}}}}, codes.Internal, "without a valid header", 1},
-		{"another start", answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 2, AuthorityUs: 1e6,
+		{"another start", answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 2, LeaseRemainingUs: 1e6,
 			SourceOrderInfo: []*pb.Run{{Epoch: 10, EpochFirst: 2, First: 2, Count: 1}}}}, codes.Internal,
 			"without a valid header", 1},
-		{"by the handler", answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 2, Stable: 2, AuthorityUs: 1e6,
+		{"by the handler", answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 2, Stable: 2, LeaseRemainingUs: 1e6,
 			Code: uint32(codes.Unavailable)}, err: status.Error(codes.Unavailable, "the handler's")}, codes.Unavailable,
 			"the handler's", 1},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
-			within(t, func(t *testing.T, ctx context.Context) {
+			runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 				c := newCluster(t, "a", "b")
 				c.answer = func(*request) *answer { return &tt.answer }
-				_, err := say(ctx, c.dial(), "hello")
-				fails(t, err, tt.code, tt.says)
+				_, err := callEcho(ctx, c.dial(), "hello")
+				wantStatus(t, err, tt.code, tt.want)
 				if n := len(c.received()); n != tt.tries {
 					t.Errorf("%d attempts", n)
 				}
@@ -506,7 +506,7 @@ func TestRefusalsEndTheCall(t *testing.T) {
 
 // TestUnknownOutcomesEndWithTheCall: an unknown outcome ends as the call's own Canceled or
 // DeadlineExceeded, or without a deadline as Unknown; the next message declares it abandoned.
-func TestUnknownOutcomesEndWithTheCall(t *testing.T) {
+func TestCanceledCallReportsUnknownOutcome(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
 		name string
@@ -529,7 +529,7 @@ func TestUnknownOutcomesEndWithTheCall(t *testing.T) {
 		for _, where := range []string{"in flight", "held", "re-issued"} {
 			t.Run(tt.name+" "+where, func(t *testing.T) {
 				t.Parallel()
-				within(t, func(t *testing.T, ctx context.Context) {
+				runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 					c := newCluster(t, "a", "b")
 					c.answer = func(q *request) *answer {
 						switch {
@@ -539,7 +539,7 @@ func TestUnknownOutcomesEndWithTheCall(t *testing.T) {
 							<-q.ctx.Done()
 							return &answer{err: q.ctx.Err()}
 						case where == "held":
-							return &answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 99, AuthorityUs: 60e6}}
+							return &answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 99, LeaseRemainingUs: 60e6}}
 						default:
 							return &answer{err: status.Error(codes.Unavailable, "no")}
 						}
@@ -547,12 +547,12 @@ func TestUnknownOutcomesEndWithTheCall(t *testing.T) {
 					conn := c.dial()
 					one, cancel := tt.ctx(ctx)
 					defer cancel()
-					r := <-sayLater(one, conn, "hello")
-					fails(t, r.err, tt.code, "the outcome is unknown")
+					r := <-callEchoAsync(one, conn, "hello")
+					wantStatus(t, r.err, tt.code, "the outcome is unknown")
 					if r.took < tt.took || r.took > tt.took+time.Millisecond {
 						t.Errorf("took %v", r.took)
 					}
-					if _, err := say(ctx, conn, "next"); err != nil {
+					if _, err := callEcho(ctx, conn, "next"); err != nil {
 						t.Fatal(err)
 					}
 					all := c.received()
@@ -567,16 +567,16 @@ func TestUnknownOutcomesEndWithTheCall(t *testing.T) {
 
 // TestCallersOptionsKeepWorking: those of the caller keep working, and tell of the attempt whose
 // reply it has.
-func TestCallersOptionsKeepWorking(t *testing.T) {
+func TestCallOptionsSurviveFailover(t *testing.T) {
 	t.Parallel()
-	within(t, callOptions)
+	runInFakeTime(t, callOptions)
 }
 
 func callOptions(t *testing.T, ctx context.Context) {
 	c := newCluster(t, "a", "b")
 	c.answer = func(q *request) *answer {
 		if q.replica.member.Name == "a" {
-			a := honestly(q)
+			a := defaultAnswer(q)
 			<-q.ctx.Done()
 			return a
 		}
@@ -588,11 +588,11 @@ func callOptions(t *testing.T, ctx context.Context) {
 	ctx = metadata.AppendToOutgoingContext(ctx, "mine", "kept")
 	opts := []grpc.CallOption{grpc.Header(&header), grpc.Trailer(&trailer), grpc.Peer(&from), grpc.WaitForReady(true),
 		grpc.UseCompressor(gzip.Name)}
-	call := sayLater(ctx, conn, "hello", opts...)
+	call := callEchoAsync(ctx, conn, "hello", opts...)
 	synctest.Wait()
 	c.elect("b", 2)
-	c.open()
-	must(t, "hello from b", <-call)
+	c.startServing()
+	wantReply(t, "hello from b", <-call)
 	if v := header.Get("from"); len(v) != 1 || v[0] != "b" {
 		t.Errorf("header %v", header)
 	}
@@ -612,9 +612,9 @@ func callOptions(t *testing.T, ctx context.Context) {
 // TestInterceptorsBehindSeeEachAttempt: those before ours see a call once, those behind it each
 // attempt; a request that is replaced behind it is refused, since its bytes would differ from the
 // frames'.
-func TestInterceptorsBehindSeeEachAttempt(t *testing.T) {
+func TestInnerInterceptorsSeeEachAttempt(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		c.answer = func(q *request) *answer {
 			c.mu.Lock()
@@ -640,38 +640,38 @@ func TestInterceptorsBehindSeeEachAttempt(t *testing.T) {
 				return invoker(ctx, method, req, reply, cc, opts...)
 			}),
 		})
-		reply, err := say(ctx, conn, "hello")
-		must(t, "hello from a", result{reply: reply, err: err})
+		reply, err := callEcho(ctx, conn, "hello")
+		wantReply(t, "hello from a", result{reply: reply, err: err})
 		if before != 1 || behind != 2 {
 			t.Errorf("%d before, %d behind", before, behind)
 		}
-		_, err = say(ctx, conn, "hello")
-		fails(t, err, codes.Internal, "must come before")
+		_, err = callEcho(ctx, conn, "hello")
+		wantStatus(t, err, codes.Internal, "must come before")
 	})
 }
 
 // TestNothingIsSentOfBadRequests: nothing is sent of what can't be a replicated call.
-func TestNothingIsSentOfBadRequests(t *testing.T) {
+func TestInvalidRequestsAreNotSent(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a")
 		conn := c.dial()
 		reply := new(wrapperspb.StringValue)
-		fails(t, conn.Invoke(ctx, echo, "not a message", reply), codes.Internal, "marshal")
-		_, err := say(ctx, conn, "hello", grpc.CallContentSubtype("json"))
-		fails(t, err, codes.Unimplemented, "codec of its own")
-		_, err = say(ctx, conn, strings.Repeat("x", wire.MaxMessage))
-		fails(t, err, codes.ResourceExhausted, "at most")
+		wantStatus(t, conn.Invoke(ctx, echo, "not a message", reply), codes.Internal, "marshal")
+		_, err := callEcho(ctx, conn, "hello", grpc.CallContentSubtype("json"))
+		wantStatus(t, err, codes.Unimplemented, "codec of its own")
+		_, err = callEcho(ctx, conn, strings.Repeat("x", wire.MaxMessage))
+		wantStatus(t, err, codes.ResourceExhausted, "at most")
 		_, err = conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true}, "/test.Echo/Many",
 			grpc.CallContentSubtype("json"))
-		fails(t, err, codes.Unimplemented, "codec of its own")
+		wantStatus(t, err, codes.Unimplemented, "codec of its own")
 		_, err = pb.NewConnectionClient(conn).Attach(ctx)
-		fails(t, err, codes.Unimplemented, "its own")
+		wantStatus(t, err, codes.Unimplemented, "its own")
 		if n := len(c.received()); n != 0 {
 			t.Errorf("%d calls arrived", n)
 		}
 		// an empty message is one, and so is none
-		must(t, " from a", <-sayLater(ctx, conn, ""))
+		wantReply(t, " from a", <-callEchoAsync(ctx, conn, ""))
 		if err := conn.Invoke(ctx, echo, nil, reply); err != nil || reply.Value != " from a" {
 			t.Errorf("%v, %v", reply, err)
 		}
@@ -681,17 +681,17 @@ func TestNothingIsSentOfBadRequests(t *testing.T) {
 // TestHeadersAreSmall: metadata is the dearest thing on the path of a call.
 func TestHeadersAreSmall(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		const big = 1<<49 - 1000
 		c.epoch, c.first, c.order, c.stable = big, big-5000, big-10, big-10
 		conn := c.dial()
 		calls := make([]<-chan result, 100)
 		for i := range calls {
-			calls[i] = sayLater(ctx, conn, "hello")
+			calls[i] = callEchoAsync(ctx, conn, "hello")
 		}
 		for _, call := range calls {
-			must(t, "hello from a", <-call)
+			wantReply(t, "hello from a", <-call)
 		}
 		for _, q := range c.received() {
 			if len(q.raw) > 48 {
@@ -705,38 +705,38 @@ func TestHeadersAreSmall(t *testing.T) {
 // no goroutine is left.
 func TestCloseEndsCallsAndGoroutines(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		c.answer = func(q *request) *answer {
 			switch q.header.SeqNum {
 			case 1:
-				return &answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 99, AuthorityUs: 60e6}} // held
+				return &answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 99, LeaseRemainingUs: 60e6}} // held
 			default:
 				<-q.ctx.Done()
 				return &answer{err: errors.New("late")}
 			}
 		}
 		conn := c.dial()
-		held := sayLater(ctx, conn, "held")
+		held := callEchoAsync(ctx, conn, "held")
 		synctest.Wait()
-		flying := sayLater(ctx, conn, "flying")
+		inFlight := callEchoAsync(ctx, conn, "flying")
 		synctest.Wait()
 		if err := conn.Close(); err != nil {
 			t.Fatal(err)
 		}
-		fails(t, (<-held).err, codes.Canceled, "closing")
-		fails(t, (<-flying).err, codes.Canceled, "closing")
-		_, err := say(ctx, conn, "late")
-		fails(t, err, codes.Canceled, "closing")
+		wantStatus(t, (<-held).err, codes.Canceled, "closing")
+		wantStatus(t, (<-inFlight).err, codes.Canceled, "closing")
+		_, err := callEcho(ctx, conn, "late")
+		wantStatus(t, err, codes.Canceled, "closing")
 	})
-	within(t, func(t *testing.T, ctx context.Context) { // never used
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) { // never used
 		c := newCluster(t, "a")
 		conn := c.dial()
 		_ = conn.Close()
-		_, err := say(ctx, conn, "late")
-		fails(t, err, codes.Canceled, "closing")
+		_, err := callEcho(ctx, conn, "late")
+		wantStatus(t, err, codes.Canceled, "closing")
 	})
-	within(t, func(t *testing.T, ctx context.Context) { // connected, and never called
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) { // connected, and never called
 		c := newCluster(t, "a")
 		conn := c.dial()
 		conn.Connect()
@@ -746,12 +746,12 @@ func TestCloseEndsCallsAndGoroutines(t *testing.T) {
 
 func TestUnaryRPCHasPlainPayloadAndOrderInMetadata(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		conn := c.dial()
 		for i, size := range []int{0, 1, wire.MaxInMessage + 1} {
 			text := strings.Repeat("x", size)
-			if reply, err := say(ctx, conn, text); err != nil || reply != text+" from a" {
+			if reply, err := callEcho(ctx, conn, text); err != nil || reply != text+" from a" {
 				t.Fatalf("%d bytes: reply %.20q, %v", size, reply, err)
 			}
 			q := c.received()[i]

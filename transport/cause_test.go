@@ -25,12 +25,12 @@ import (
 )
 
 // listed is an election that lists replicas at some addresses.
-type listed struct {
+type staticElection struct {
 	election.Election
 	replicas []election.Replica
 }
 
-func (l listed) Read(context.Context) (election.State, error) {
+func (l staticElection) Read(context.Context) (election.State, error) {
 	primary := l.replicas[0].Member
 	return election.State{
 		Revision: 1, Group: election.Group{ID: groupID, Protocol: wire.Protocol}, Primary: primary, Epoch: 1,
@@ -38,7 +38,7 @@ func (l listed) Read(context.Context) (election.State, error) {
 	}, nil
 }
 
-func (l listed) Watch(ctx context.Context) <-chan election.State {
+func (l staticElection) Watch(ctx context.Context) <-chan election.State {
 	out := make(chan election.State, 1)
 	view, _ := l.Read(ctx)
 	out <- view
@@ -47,7 +47,7 @@ func (l listed) Watch(ctx context.Context) <-chan election.State {
 }
 
 // TestErrorsSayWhyEachReplicaWasNotReached: over TCP, whose errors are the point.
-func TestErrorsSayWhyEachReplicaWasNotReached(t *testing.T) {
+func TestErrorListsDialFailureOfEachReplica(t *testing.T) {
 	t.Parallel()
 	tls := httptest.NewUnstartedServer(http.NotFoundHandler()) // of nobody whom this client trusts
 	tls.EnableHTTP2, tls.Config.ErrorLog = true, log.New(io.Discard, "", 0)
@@ -69,13 +69,13 @@ func TestErrorsSayWhyEachReplicaWasNotReached(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			var l listed
+			var l staticElection
 			for addr := range tt.addrs {
 				l.replicas = append(l.replicas,
 					election.Replica{Member: election.Member{Name: strings.ReplaceAll(addr, ".", "-"), Incarnation: 1},
 						Addr: addr})
 			}
-			conn, err := grpc.NewClient(target, append(transport.DialOptions(transport.WithStore(l)),
+			conn, err := grpc.NewClient(target, append(transport.DialOptions(transport.WithElection(l)),
 				grpc.WithTransportCredentials(tt.creds))...)
 			if err != nil {
 				t.Fatal(err)
@@ -84,7 +84,7 @@ func TestErrorsSayWhyEachReplicaWasNotReached(t *testing.T) {
 			var missing []string
 			for range 10 { // a try may take longer than a call waits
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-				_, err = say(ctx, conn, "hello")
+				_, err = callEcho(ctx, conn, "hello")
 				cancel()
 				missing = nil
 				for addr, words := range tt.addrs {
@@ -99,7 +99,7 @@ func TestErrorsSayWhyEachReplicaWasNotReached(t *testing.T) {
 					break
 				}
 			}
-			fails(t, err, codes.DeadlineExceeded, "nothing was sent")
+			wantStatus(t, err, codes.DeadlineExceeded, "nothing was sent")
 			if missing != nil {
 				t.Errorf("%v doesn't say %q", err, missing)
 			}
@@ -109,9 +109,9 @@ func TestErrorsSayWhyEachReplicaWasNotReached(t *testing.T) {
 
 // TestRefusedByAll: a call ends at once when every replica refuses the client, and goes on when one
 // of them may not.
-func TestRefusedByAll(t *testing.T) {
+func TestCallFailsFastWhenAllReplicasRejectClient(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		refuse := map[string]error{
 			"a": status.Error(codes.PermissionDenied, "not you"),
 			"b": status.Error(codes.Unauthenticated, "who are you?"),
@@ -126,35 +126,35 @@ func TestRefusedByAll(t *testing.T) {
 			return err != nil
 		}
 		conn := c.dial()
-		began := time.Now()
+		start := time.Now()
 		for range 3 {
-			_, err := say(ctx, conn, "hello")
+			_, err := callEcho(ctx, conn, "hello")
 			if code := status.Code(err); code != codes.PermissionDenied && code != codes.Unauthenticated ||
 				!strings.Contains(err.Error(), "every replica refuses this client; nothing was sent") {
 				t.Errorf("got %v", err)
 			}
 		}
-		if took := time.Since(began); took > 100*time.Millisecond {
+		if took := time.Since(start); took > 100*time.Millisecond {
 			t.Errorf("it took %v", took)
 		}
 		c.set(func() { refuse["a"] = status.Error(codes.Unavailable, "later, perhaps") })
 		time.Sleep(2 * time.Second) // fake: the links try again
 		short, cancel := context.WithTimeout(ctx, time.Second)
-		_, err := say(short, conn, "hello")
+		_, err := callEcho(short, conn, "hello")
 		cancel()
-		fails(t, err, codes.DeadlineExceeded, "later, perhaps", "who are you?")
+		wantStatus(t, err, codes.DeadlineExceeded, "later, perhaps", "who are you?")
 		c.set(func() { clear(refuse) })
-		must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 	})
 }
 
 // TestNoDialOptions: a target of ours in a ClientConn without our options.
-func TestNoDialOptions(t *testing.T) {
+func TestMissingDialOptionsAreReported(t *testing.T) {
 	t.Parallel()
 	conn, err := grpc.NewClient(target, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err == nil {
 		defer conn.Close()
-		_, err = say(t.Context(), conn, "hello")
+		_, err = callEcho(t.Context(), conn, "hello")
 	}
 	if err == nil || !strings.Contains(err.Error(), "interceptor.DialOptions()") {
 		t.Errorf("got %v", err)
@@ -162,7 +162,7 @@ func TestNoDialOptions(t *testing.T) {
 }
 
 // TestNoEtcdIsSaidWithItsCause: where it is looked for, and what becomes of that.
-func TestNoEtcdIsSaidWithItsCause(t *testing.T) {
+func TestUnreachableEtcdIsReportedWithCause(t *testing.T) {
 	t.Parallel()
 	closed, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -177,6 +177,6 @@ func TestNoEtcdIsSaidWithItsCause(t *testing.T) {
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
-	_, err = say(ctx, conn, "hello")
-	fails(t, err, codes.DeadlineExceeded, "nothing was sent", "etcd at "+closed.Addr().String(), "connection refused")
+	_, err = callEcho(ctx, conn, "hello")
+	wantStatus(t, err, codes.DeadlineExceeded, "nothing was sent", "etcd at "+closed.Addr().String(), "connection refused")
 }

@@ -24,7 +24,7 @@ import (
 
 // TestWrongTargetsAreTold: gRPC's own idea of a target doesn't get in the way, and a wrong one is
 // told before anything is sent.
-func TestWrongTargetsAreTold(t *testing.T) {
+func TestInvalidTargetFailsCalls(t *testing.T) {
 	t.Parallel()
 	for target, ok := range map[string]bool{
 		"replicated://127.0.0.1:2379,127.0.0.1:2380/greeter": true,
@@ -37,7 +37,7 @@ func TestWrongTargetsAreTold(t *testing.T) {
 	} {
 		t.Run(target, func(t *testing.T) {
 			t.Parallel()
-			within(t, func(t *testing.T, ctx context.Context) {
+			runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 				c := newCluster(t, "a")
 				conn, err := grpc.NewClient(target,
 					append(transport.DialOptions(c.options()...), c.dialer(),
@@ -47,12 +47,12 @@ func TestWrongTargetsAreTold(t *testing.T) {
 				}
 				defer c.stop()
 				defer func() { _ = conn.Close() }()
-				r := <-sayLater(ctx, conn, "hello")
+				r := <-callEchoAsync(ctx, conn, "hello")
 				if ok {
-					must(t, "hello from a", r)
+					wantReply(t, "hello from a", r)
 					return
 				}
-				fails(t, r.err, codes.FailedPrecondition, `target "`)
+				wantStatus(t, r.err, codes.FailedPrecondition, `target "`)
 			})
 		})
 	}
@@ -62,7 +62,7 @@ func TestWrongTargetsAreTold(t *testing.T) {
 // is told to both.
 func TestOptionsServeOneClientConn(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a")
 		opts := append(transport.DialOptions(c.options()...), c.dialer(),
 			grpc.WithTransportCredentials(insecure.NewCredentials()))
@@ -76,10 +76,10 @@ func TestOptionsServeOneClientConn(t *testing.T) {
 			defer func() { _ = conn.Close() }()
 			conns = append(conns, conn)
 		}
-		must(t, "hello from a", <-sayLater(ctx, conns[0], "hello"))
+		wantReply(t, "hello from a", <-callEchoAsync(ctx, conns[0], "hello"))
 		for _, conn := range []*grpc.ClientConn{conns[1], conns[0]} {
-			_, err := say(ctx, conn, "hello")
-			fails(t, err, codes.FailedPrecondition, "serve one ClientConn")
+			_, err := callEcho(ctx, conn, "hello")
+			wantStatus(t, err, codes.FailedPrecondition, "serve one ClientConn")
 		}
 	})
 }
@@ -88,19 +88,19 @@ func TestOptionsServeOneClientConn(t *testing.T) {
 // call, and not for our streams.
 func TestUsersServiceConfigIsMerged(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a")
 		c.answer = func(q *request) *answer {
 			if q.header.SeqNum > 1 {
-				return &answer{header: &pb.Header{SourceEpoch: 10, Refusal: pb.Refusal_REFUSAL_NOT_PRIMARY},
+				return &answer{header: &pb.Header{SourceEpoch: 10, RejectReason: pb.RejectReason_REJECT_REASON_NOT_PRIMARY},
 					delay: 900 * time.Millisecond, err: status.Error(codes.Unavailable, "tries another attempt")}
 			}
 			return nil
 		}
 		conn := c.dial(transport.WithServiceConfig(`{"methodConfig": [{"name": [{}], "timeout": "2s"}]}`))
-		must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
-		r := <-sayLater(ctx, conn, "slow")
-		fails(t, r.err, codes.DeadlineExceeded, "")
+		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
+		r := <-callEchoAsync(ctx, conn, "slow")
+		wantStatus(t, r.err, codes.DeadlineExceeded, "")
 		if r.took != 2*time.Second {
 			t.Errorf("took %v", r.took)
 		}
@@ -114,33 +114,33 @@ func TestUsersServiceConfigIsMerged(t *testing.T) {
 
 // TestReplacedPolicyIsTold: a service config that takes our policy away is told by the first call,
 // before anything is sent.
-func TestReplacedPolicyIsTold(t *testing.T) {
+func TestReplacedBalancerPolicyFailsCalls(t *testing.T) {
 	t.Parallel()
 	for name, opts := range map[string]struct {
 		more []grpc.DialOption
 		ours []transport.Option
-		says string
+		want string
 	}{
 		"gRPC's option": {more: []grpc.DialOption{grpc.WithDefaultServiceConfig(
-			`{"loadBalancingConfig": [{"round_robin": {}}]}`)}, says: "WithServiceConfig"},
-		"no policy": {more: []grpc.DialOption{grpc.WithDefaultServiceConfig(`{}`)}, says: "WithServiceConfig"},
+			`{"loadBalancingConfig": [{"round_robin": {}}]}`)}, want: "WithServiceConfig"},
+		"no policy": {more: []grpc.DialOption{grpc.WithDefaultServiceConfig(`{}`)}, want: "WithServiceConfig"},
 		"ours": {ours: []transport.Option{transport.WithServiceConfig(
-			`{"loadBalancingConfig": [{"round_robin": {}}]}`)}, says: "loadBalancingConfig would replace"},
+			`{"loadBalancingConfig": [{"round_robin": {}}]}`)}, want: "loadBalancingConfig would replace"},
 		"policy": {ours: []transport.Option{transport.WithServiceConfig(
-			`{"loadBalancingPolicy": "round_robin"}`)}, says: "loadBalancingPolicy would replace"},
-		"JSON": {ours: []transport.Option{transport.WithServiceConfig(`{`)}, says: "WithServiceConfig"},
+			`{"loadBalancingPolicy": "round_robin"}`)}, want: "loadBalancingPolicy would replace"},
+		"JSON": {ours: []transport.Option{transport.WithServiceConfig(`{`)}, want: "WithServiceConfig"},
 		"methods": {ours: []transport.Option{transport.WithServiceConfig(`{"methodConfig": 1}`)},
-			says: "methodConfig"},
+			want: "methodConfig"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			within(t, func(t *testing.T, ctx context.Context) {
+			runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 				c := newCluster(t, "a", "b")
 				conn := c.dialWith(opts.more, opts.ours...)
-				_, err := say(ctx, conn, "hello")
-				fails(t, err, codes.FailedPrecondition, opts.says)
+				_, err := callEcho(ctx, conn, "hello")
+				wantStatus(t, err, codes.FailedPrecondition, opts.want)
 				_, err = healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{})
-				fails(t, err, codes.FailedPrecondition, opts.says)
+				wantStatus(t, err, codes.FailedPrecondition, opts.want)
 				if n := len(c.received()) + len(c.streams()); n != 0 {
 					t.Errorf("%d calls and streams arrived", n)
 				}
@@ -160,9 +160,9 @@ func (k *secret) RequireTransportSecurity() bool { return false }
 
 // TestCredentialsHoldForStreams: per-RPC credentials and stream interceptors hold for our streams
 // too.
-func TestCredentialsHoldForStreams(t *testing.T) {
+func TestCredentialsApplyToSessionStreams(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		var intercepted atomic.Int32
 		conn := c.dialWith([]grpc.DialOption{
@@ -174,7 +174,7 @@ func TestCredentialsHoldForStreams(t *testing.T) {
 			}),
 			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(100)), // not for our streams
 		})
-		must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		for _, s := range c.streams() {
 			for key, want := range map[string]string{"authorization": "secret",
 				"seen": pb.Connection_Attach_FullMethodName} {
@@ -203,7 +203,7 @@ func TestCredentialsHoldForStreams(t *testing.T) {
 // untouched, or while none is known to any replica.
 func TestUnreplicatedCallsGoToThePrimary(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		c.hello = func(*stream, *pb.Hello) bool { return true } // no Welcome: no primary
 		conn := c.dial(transport.WithUnreplicated("test.Echo"))
@@ -226,7 +226,7 @@ func TestUnreplicatedCallsGoToThePrimary(t *testing.T) {
 		}
 		time.Sleep(time.Second)
 		for range 10 {
-			must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+			wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		}
 		for _, q := range c.received() {
 			if q.header != nil {
@@ -235,7 +235,7 @@ func TestUnreplicatedCallsGoToThePrimary(t *testing.T) {
 		}
 		c.crash("a")
 		time.Sleep(time.Second)
-		must(t, "hello from b", <-sayLater(ctx, conn, "hello"))
+		wantReply(t, "hello from b", <-callEchoAsync(ctx, conn, "hello"))
 	})
 }
 
@@ -243,34 +243,34 @@ func TestUnreplicatedCallsGoToThePrimary(t *testing.T) {
 // working without it.
 func TestCallsWaitForTheStore(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a")
-		conn := c.dial(transport.WithStore(store{c: c, away: true}))
+		conn := c.dial(transport.WithElection(store{c: c, away: true}))
 		one, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()
-		_, err := say(one, conn, "hello")
-		fails(t, err, codes.DeadlineExceeded, "nothing was sent (the store hasn't told who the replicas are)")
-		r := <-sayLater(context.Background(), conn, "hello")
-		fails(t, r.err, codes.Unknown, "gave up")
+		_, err := callEcho(one, conn, "hello")
+		wantStatus(t, err, codes.DeadlineExceeded, "nothing was sent (the store hasn't told who the replicas are)")
+		r := <-callEchoAsync(context.Background(), conn, "hello")
+		wantStatus(t, r.err, codes.Unknown, "gave up")
 	})
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a")
-		conn := c.dial(transport.WithDialled(func([]string, string) (election.Election, io.Closer, error) {
+		conn := c.dial(transport.WithElectionDialer(func([]string, string) (election.Election, io.Closer, error) {
 			return nil, nil, errors.New("no such store")
 		}))
-		_, err := say(ctx, conn, "hello")
-		fails(t, err, codes.FailedPrecondition, "no such store")
+		_, err := callEcho(ctx, conn, "hello")
+		wantStatus(t, err, codes.FailedPrecondition, "no such store")
 	})
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a")
 		closed := &closer{}
-		conn := c.dial(transport.WithDialled(func(at []string, group string) (election.Election, io.Closer, error) {
+		conn := c.dial(transport.WithElectionDialer(func(at []string, group string) (election.Election, io.Closer, error) {
 			if group != "greeter" || !slices.Equal(at, []string{"127.0.0.1:2379"}) {
 				t.Errorf("%q at %q", group, at)
 			}
 			return store{c: c}, closed, nil
 		}))
-		must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		_ = conn.Close()
 		if closed.times != 1 {
 			t.Errorf("the store's client was closed %d times", closed.times)
@@ -284,16 +284,16 @@ func (c *closer) Close() error { c.times++; return nil }
 
 // TestReplicasAreSpokenToWhileTheirStreamLives: who has left the election is still spoken to while
 // the stream lives, and no longer; who has another address is found there; who is new is found.
-func TestReplicasAreSpokenToWhileTheirStreamLives(t *testing.T) {
+func TestClientTracksMembershipChanges(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		conn := c.dial()
-		must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		c.stream("b")
 		c.list() // the store has lost them
 		time.Sleep(time.Second)
-		must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		if n := len(c.streams()); n != 2 {
 			t.Fatalf("%d streams", n)
 		}
@@ -331,7 +331,7 @@ func TestReplicasAreSpokenToWhileTheirStreamLives(t *testing.T) {
 		good := c.now
 		for _, bad := range []election.State{{Revision: good.Revision - 1},
 			{Revision: good.Revision + 1, Group: election.Group{ID: 1}}} {
-			c.show(bad)
+			c.publish(bad)
 			c.stream("c").kill(nil)
 			time.Sleep(time.Second)
 			c.stream("c")
@@ -341,12 +341,12 @@ func TestReplicasAreSpokenToWhileTheirStreamLives(t *testing.T) {
 
 // TestReplicasThatReturnAreSpokenTo: a replica that was away is spoken to within about a second of
 // its return, however long it was away.
-func TestReplicasThatReturnAreSpokenTo(t *testing.T) {
+func TestClientReconnectsToRestartedReplica(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		conn := c.dial()
-		must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		c.crash("b")
 		time.Sleep(40 * time.Second)
 		c.start("b", "b:1", 9)
@@ -357,39 +357,39 @@ func TestReplicasThatReturnAreSpokenTo(t *testing.T) {
 
 // TestCloseTellsThePrimary: closing tells the primary that the session is over, unless calls are in
 // flight; it doesn't wait long for the answer.
-func TestCloseTellsThePrimary(t *testing.T) {
+func TestCloseEndsSessionAtPrimary(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
-		name             string
-		deaf, calls, bye bool
-		took             time.Duration
+		name                          string
+		ignoreClose, calls, wantClose bool
+		took                          time.Duration
 	}{
-		{name: "idle", bye: true},
-		{name: "unanswered", bye: true, deaf: true, took: 100 * time.Millisecond},
+		{name: "idle", wantClose: true},
+		{name: "unanswered", wantClose: true, ignoreClose: true, took: 100 * time.Millisecond},
 		{name: "with a call in flight", calls: true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
-			within(t, func(t *testing.T, ctx context.Context) {
+			runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 				c := newCluster(t, "a", "b")
-				c.deaf = tt.deaf
+				c.ignoreClose = tt.ignoreClose
 				conn := c.dial()
-				must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+				wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 				if tt.calls {
-					c.set(func() { c.answer = silentA })
-					sayLater(ctx, conn, "hello")
+					c.set(func() { c.answer = hangAtA })
+					callEchoAsync(ctx, conn, "hello")
 				}
 				a, b := c.stream("a"), c.stream("b")
-				began := time.Now()
+				start := time.Now()
 				_ = conn.Close()
-				if took := time.Since(began); took != tt.took {
+				if took := time.Since(start); took != tt.took {
 					t.Errorf("took %v", took)
 				}
 				synctest.Wait()
 				for _, s := range []*stream{a, b} {
 					s.mu.Lock()
-					if want := tt.bye && s == a; s.goodbye != want {
-						t.Errorf("%s: goodbye %v", s.replica.member.Name, s.goodbye)
+					if want := tt.wantClose && s == a; s.closedGracefully != want {
+						t.Errorf("%s: goodbye %v", s.replica.member.Name, s.closedGracefully)
 					}
 					s.mu.Unlock()
 				}
@@ -401,13 +401,13 @@ func TestCloseTellsThePrimary(t *testing.T) {
 // TestUnacknowledgedStreamsBeginAnew: a stream on which nothing that was sent is acknowledged
 // begins anew, with all of it; one on which all is acknowledged stays, however long nothing is
 // sent.
-func TestUnacknowledgedStreamsBeginAnew(t *testing.T) {
+func TestStreamReconnectsAfterAckTimeout(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
-		c.silent = true
+		c.noAcks = true
 		conn := c.dial()
-		must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		first := c.stream("b")
 		time.Sleep(1500 * time.Millisecond) // it has begun anew once
 		again := c.stream("b")

@@ -15,7 +15,7 @@ import (
 // [ConnOptions]. Later options of the same kind override these. Nothing is started until a
 // ClientConn uses them.
 func DialOptions(opts ...Option) []grpc.DialOption {
-	c := newClient(opts...)
+	c := newGroupConn(opts...)
 	return append(ConnOptions(), grpc.WithResolvers(route.Resolvers(c.routes())...),
 		// As a default, so that a competing grpc.WithDefaultServiceConfig is detected, not ignored.
 		grpc.WithDefaultServiceConfig(c.serviceConfig()),
@@ -45,7 +45,7 @@ func ConnOptions() []grpc.DialOption {
 func (c *groupConn) serviceConfig() string {
 	json, err := route.ServiceConfig(c.cfg.serviceConfig)
 	if err != nil {
-		c.life.fail(err)
+		c.lifecycle.fail(err)
 		return "{}"
 	}
 	return json
@@ -68,7 +68,7 @@ type builder = route.Builder
 // The resolver supplies the service config, so gRPC ignores grpc.WithDefaultServiceConfig: use
 // [WithServiceConfig]. The target must be a valid URL; a list of IPv6 addresses needs DialOptions.
 func NewResolver(opts ...Option) *Resolver {
-	c := newClient(opts...)
+	c := newGroupConn(opts...)
 	c.manual = true
 	routes := c.routes()
 	routes.ServiceConfig = c.serviceConfig()
@@ -88,8 +88,8 @@ func (r *Resolver) clientOrFailed() *groupConn {
 	if r != nil && r.client != nil {
 		return r.client
 	}
-	c := newClient()
-	c.life.fail(route.ErrNoResolver)
+	c := newGroupConn()
+	c.lifecycle.fail(route.ErrNoResolver)
 	return c
 }
 
@@ -98,9 +98,9 @@ func (r *Resolver) clientOrFailed() *groupConn {
 // stream on a connection for nested calls until it becomes the primary.
 func (c *groupConn) preventIdle() {
 	select {
-	case <-c.life.bound:
-		ctx := (&route.Choice{Wait: true}).In(c.life.ctx)
-		_, _ = pb.NewConnectionClient(c.life.clientConn()).Attach(ctx, grpc.WaitForReady(true))
-	case <-c.life.ctx.Done():
+	case <-c.lifecycle.bound:
+		ctx := (&route.Choice{Wait: true}).WithParent(c.lifecycle.ctx)
+		_, _ = pb.NewConnectionClient(c.lifecycle.clientConn()).Attach(ctx, grpc.WaitForReady(true))
+	case <-c.lifecycle.ctx.Done():
 	}
 }

@@ -34,24 +34,24 @@ func unaryOf(r *transport.Resolver) grpc.DialOption {
 
 func TestResolverAndInterceptorsSurviveFailover(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		r := transport.NewResolver(c.options()...)
 		conn := c.dialManually(grpc.WithResolvers(r), unaryOf(r),
 			grpc.WithChainStreamInterceptor(r.StreamInterceptor()))
-		must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		c.crash("a")
-		call := sayLater(ctx, conn, "again")
+		call := callEchoAsync(ctx, conn, "again")
 		synctest.Wait()
 		c.elect("b", 3)
-		c.open()
-		must(t, "again from b", <-call)
+		c.startServing()
+		wantReply(t, "again from b", <-call)
 	})
 }
 
 func TestResolverWithoutStreamsDoesNotGoIdle(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a")
 		r := transport.NewResolver(c.options()...)
 		conn := c.dialManually(grpc.WithResolvers(r), unaryOf(r), grpc.WithIdleTimeout(time.Second))
@@ -59,21 +59,21 @@ func TestResolverWithoutStreamsDoesNotGoIdle(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(5 * time.Second)
-		must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 	})
 }
 
 func TestErrorNamesMissingPiece(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a")
 		resolver := func(opts ...transport.Option) *transport.Resolver {
 			return transport.NewResolver(c.options(opts...)...)
 		}
 		check := func(code codes.Code, want string, opts ...grpc.DialOption) {
 			t.Helper()
-			_, err := say(ctx, c.dialManually(opts...), "hello")
-			fails(t, err, code, want)
+			_, err := callEcho(ctx, c.dialManually(opts...), "hello")
+			wantStatus(t, err, code, want)
 		}
 		check(codes.Unavailable, "grpc.WithResolvers")
 		check(codes.FailedPrecondition, "grpc.WithResolvers", unaryOf(resolver()))
@@ -90,6 +90,6 @@ func TestErrorNamesMissingPiece(t *testing.T) {
 		r = resolver()
 		conn := c.dialManually(unaryOf(r), grpc.WithResolvers(r))
 		_, err := conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, echo)
-		fails(t, err, codes.Internal, "StreamClientInterceptor")
+		wantStatus(t, err, codes.Internal, "StreamClientInterceptor")
 	})
 }

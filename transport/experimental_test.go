@@ -59,7 +59,7 @@ func TestExperimentalUsesAreListed(t *testing.T) {
 				continue
 			}
 			if marks[path] == nil {
-				marks[path] = marked(t, path)
+				marks[path] = experimentalNames(t, path)
 			}
 			if marks[path][""] {
 				used[path] = true
@@ -103,7 +103,7 @@ func isConn(x ast.Expr) bool {
 
 // marked returns the names in a package of gRPC's whose comments say that they are experimental; ""
 // is the package itself.
-func marked(t *testing.T, path string) map[string]bool {
+func experimentalNames(t *testing.T, path string) map[string]bool {
 	t.Helper()
 	pkg, err := build.Import(path, ".", build.FindOnly)
 	if err != nil {

@@ -11,9 +11,9 @@ import (
 )
 
 // WithDialled replaces how the store that a target names is dialled.
-func WithDialled(dial func(endpoints []string, group string) (election.Election, io.Closer, error)) Option {
+func WithElectionDialer(dial func(endpoints []string, group string) (election.Election, io.Closer, error)) Option {
 	return func(c *config) {
-		c.elect = func(t locator.Target) (election.Election, io.Closer, error) { return dial(t.Endpoints, t.Group) }
+		c.openElection = func(t locator.Target) (election.Election, io.Closer, error) { return dial(t.Endpoints, t.Group) }
 	}
 }
 

@@ -47,28 +47,28 @@ type cluster struct {
 	conn *grpc.ClientConn
 	mon  transport.Monitor
 
-	mu       sync.Mutex
-	replicas map[string]*replica // by address
-	primary  string
-	epoch    uint64
-	first    uint64
-	order    uint64
-	stable   uint64
-	number   uint64
-	required []string
-	level    pb.Level
-	protocol uint32            // that is in force; 0: not said
-	raised   uint32            // what is in force from the next epoch on
-	sessions map[string]uint64 // by nonce
-	ordered  map[uint64]uint64 // seqNum to orderNum
-	calls    []*request
+	mu           sync.Mutex
+	replicas     map[string]*replica // by address
+	primary      string
+	epoch        uint64
+	first        uint64
+	order        uint64
+	stable       uint64
+	number       uint64
+	required     []string
+	level        pb.Level
+	protocol     uint32            // that is in force; 0: not said
+	nextProtocol uint32            // what is in force from the next epoch on
+	sessions     map[string]uint64 // by nonce
+	ordered      map[uint64]uint64 // seqNum to orderNum
+	calls        []*request
 	// forgetful: neither calls nor streams are recorded, and everything is stable at once.
-	forgetful bool
+	noRecording bool
 	// silent: no frame is acknowledged.
-	silent bool
+	noAcks bool
 	// deaf: nobody answers a goodbye.
-	deaf bool
-	gate chan struct{} // closed when the epoch's is open
+	ignoreClose bool
+	serving     chan struct{} // closed when the epoch's is open
 
 	// answer replaces the honest answer to a call; it returns nil to have that.
 	answer func(*request) *answer
@@ -115,18 +115,18 @@ type stream struct {
 	kill    context.CancelCauseFunc
 	out     chan *pb.AttachResponse
 
-	mu      sync.Mutex
-	got     []*pb.AttachRequest
-	goodbye bool // the client has ended the stream in an orderly way
+	mu               sync.Mutex
+	got              []*pb.AttachRequest
+	closedGracefully bool // the client has ended the stream in an orderly way
 }
 
 func newCluster(t testing.TB, names ...string) *cluster {
 	c := &cluster{
 		t: t, replicas: map[string]*replica{}, primary: names[0], epoch: 10, first: 1, number: 1,
 		level:    pb.Level_LEVEL_REFLECTED,
-		sessions: map[string]uint64{}, ordered: map[uint64]uint64{}, gate: make(chan struct{}),
+		sessions: map[string]uint64{}, ordered: map[uint64]uint64{}, serving: make(chan struct{}),
 	}
-	close(c.gate)
+	close(c.serving)
 	for i, name := range names {
 		c.start(name, name+":1", uint64(i+1))
 	}
@@ -146,7 +146,7 @@ func (c *cluster) start(name, addr string, incarnation uint64) *replica {
 	r.srv.RegisterService(&grpc.ServiceDesc{
 		ServiceName: "test.Echo", HandlerType: (*any)(nil),
 		Methods: []grpc.MethodDesc{{MethodName: "Call", Handler: r.call}},
-		Streams: []grpc.StreamDesc{{StreamName: "Half", ServerStreams: true, Handler: r.half},
+		Streams: []grpc.StreamDesc{{StreamName: "Half", ServerStreams: true, Handler: r.crashBeforeTrailer},
 			{StreamName: "Many", ServerStreams: true, Handler: func(any, grpc.ServerStream) error {
 				panic("unreachable")
 			}}},
@@ -190,12 +190,12 @@ func (c *cluster) list(names ...string) {
 		view.InSync = append(view.InSync, r.member)
 	}
 	view.Revision = c.now.Revision + 1
-	view.Fence = view.Revision
-	c.show(view)
+	view.InSyncRevision = view.Revision
+	c.publish(view)
 }
 
 // show has the election say something.
-func (c *cluster) show(view election.State) {
+func (c *cluster) publish(view election.State) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.now = view
@@ -248,7 +248,7 @@ func (s store) Watch(ctx context.Context) <-chan election.State {
 // options are those that every client of the cluster has.
 func (c *cluster) options(opts ...transport.Option) []transport.Option {
 	return append([]transport.Option{
-		transport.WithStore(store{c: c}),
+		transport.WithElection(store{c: c}),
 		transport.WithClock(clock.Monotonic()),
 		transport.WithMonitor(&c.mon),
 	}, opts...)
@@ -310,28 +310,28 @@ func (c *cluster) crash(name string) {
 // elect makes a replica primary of the next epoch, which starts at first, and tells every stream.
 func (c *cluster) elect(name string, first uint64) {
 	c.mu.Lock()
-	c.primary, c.epoch, c.first, c.number, c.protocol = name, c.epoch+10, first, 1, c.raised
+	c.primary, c.epoch, c.first, c.number, c.protocol = name, c.epoch+10, first, 1, c.nextProtocol
 	c.order = first - 1
-	c.required, c.gate = nil, make(chan struct{})
+	c.required, c.serving = nil, make(chan struct{})
 	c.mu.Unlock()
-	c.tell(&pb.AttachResponse{NewEpoch: c.newEpoch()})
+	c.broadcast(&pb.AttachResponse{NewEpoch: c.newEpoch()})
 }
 
 // open says where the epoch starts.
-func (c *cluster) open() {
+func (c *cluster) startServing() {
 	c.mu.Lock()
 	msg := &pb.AttachResponse{EpochStart: c.epochStart(), RequiredSet: c.requiredSet()}
 	select {
-	case <-c.gate:
+	case <-c.serving:
 	default:
-		close(c.gate)
+		close(c.serving)
 	}
 	c.mu.Unlock()
-	c.tell(msg)
+	c.broadcast(msg)
 }
 
 // tell sends to every stream.
-func (c *cluster) tell(msg *pb.AttachResponse) {
+func (c *cluster) broadcast(msg *pb.AttachResponse) {
 	for _, s := range c.streams() {
 		s.send(msg)
 	}
@@ -371,10 +371,10 @@ func (c *cluster) newEpochLocked() *pb.NewEpoch {
 	for _, r := range c.replicas {
 		if r.member.Name == c.primary {
 			return &pb.NewEpoch{Epoch: c.epoch, Primary: r.member.Name, Incarnation: r.member.Incarnation,
-				Fence: newest}
+				InSyncRevision: newest}
 		}
 	}
-	return &pb.NewEpoch{Epoch: c.epoch, Primary: c.primary, Incarnation: 1, Fence: newest}
+	return &pb.NewEpoch{Epoch: c.epoch, Primary: c.primary, Incarnation: 1, InSyncRevision: newest}
 }
 
 func (c *cluster) epochStart() *pb.EpochStart {
@@ -446,24 +446,24 @@ func (r *replica) Attach(srv pb.Connection_AttachServer) error {
 			msg, err := srv.Recv()
 			if err != nil {
 				s.mu.Lock()
-				s.goodbye = err == io.EOF
+				s.closedGracefully = err == io.EOF
 				s.mu.Unlock()
-				if !s.goodbye || !c.deaf {
+				if !s.closedGracefully || !c.ignoreClose {
 					kill(err)
 				}
 				return
 			}
-			if msg.Hail {
-				s.send(&pb.AttachResponse{Hailed: true})
-				msg.Hail = false
+			if msg.Ping {
+				s.send(&pb.AttachResponse{Pong: true})
+				msg.Ping = false
 			}
-			if c.forgetful || proto.Size(msg) == 0 {
+			if c.noRecording || proto.Size(msg) == 0 {
 				continue
 			}
 			s.mu.Lock()
 			s.got = append(s.got, msg)
 			s.mu.Unlock()
-			if n := len(msg.Frames); !c.silent && n > 0 && msg.Frames[n-1].More == 0 {
+			if n := len(msg.Frames); !c.noAcks && n > 0 && msg.Frames[n-1].RemainingBytes == 0 {
 				s.send(&pb.AttachResponse{FramesUpTo: msg.Frames[n-1].SeqNum})
 			}
 		}
@@ -475,9 +475,9 @@ func (r *replica) Attach(srv pb.Connection_AttachServer) error {
 				return err
 			}
 		case <-ctx.Done():
-			if why := new(refusal); errors.As(context.Cause(ctx), &why) {
-				srv.SetTrailer(metadata.Pairs(wire.HeaderKey, (&wire.Header{Refusal: why.why}).MetadataValue()))
-				return why.error
+			if reason := new(refusal); errors.As(context.Cause(ctx), &reason) {
+				srv.SetTrailer(metadata.Pairs(wire.HeaderKey, (&wire.Header{RejectReason: reason.why}).MetadataValue()))
+				return reason.error
 			}
 			if _, ok := status.FromError(context.Cause(ctx)); ok {
 				return context.Cause(ctx)
@@ -490,7 +490,7 @@ func (r *replica) Attach(srv pb.Connection_AttachServer) error {
 // refusal kills a stream with a replica's own word in the trailer.
 type refusal struct {
 	error
-	why pb.Refusal
+	why pb.RejectReason
 }
 
 // welcome opens the session, if it isn't.
@@ -531,7 +531,7 @@ func (r *replica) call(_ any, ctx context.Context, dec func(any) error, _ grpc.U
 		}
 	}
 	r.c.mu.Lock()
-	if !r.c.forgetful {
+	if !r.c.noRecording {
 		r.c.calls = append(r.c.calls, q)
 	}
 	script := r.c.answer
@@ -541,7 +541,7 @@ func (r *replica) call(_ any, ctx context.Context, dec func(any) error, _ grpc.U
 		a = script(q)
 	}
 	if a == nil {
-		a = r.honest(q)
+		a = r.defaultAnswer(q)
 	}
 	if a.delay > 0 {
 		select {
@@ -573,10 +573,10 @@ func (r *replica) call(_ any, ctx context.Context, dec func(any) error, _ grpc.U
 }
 
 // honest orders the call, once, if this replica is the primary.
-func (r *replica) honest(q *request) *answer {
+func (r *replica) defaultAnswer(q *request) *answer {
 	c := r.c
 	c.mu.Lock()
-	gate := c.gate
+	gate := c.serving
 	c.mu.Unlock()
 	select {
 	case <-gate:
@@ -585,7 +585,7 @@ func (r *replica) honest(q *request) *answer {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if r.member.Name != c.primary || q.header.DestEpoch != c.epoch {
-		return &answer{header: &pb.Header{SourceEpoch: c.epoch, Refusal: pb.Refusal_REFUSAL_NOT_PRIMARY},
+		return &answer{header: &pb.Header{SourceEpoch: c.epoch, RejectReason: pb.RejectReason_REJECT_REASON_NOT_PRIMARY},
 			err: status.Error(codes.Unavailable, "not the primary")}
 	}
 	if q.header.Token != tokenOf(q.header.Session) {
@@ -596,7 +596,7 @@ func (r *replica) honest(q *request) *answer {
 	if !ok {
 		c.order++
 		k = c.order
-		if c.forgetful {
+		if c.noRecording {
 			c.stable = k - min(k-1, 32)
 		} else {
 			c.ordered[q.header.SeqNum] = k
@@ -608,7 +608,7 @@ func (r *replica) honest(q *request) *answer {
 // header is that of a reply with an orderNum: what the session lacks up to there is announced.
 func (c *cluster) header(q *request, k uint64) *pb.Header {
 	h := &pb.Header{SourceEpoch: c.epoch, FirstOrderNum: c.first, OrderNum: k, Stable: c.stable, RequiredSet: c.number,
-		AuthorityUs: 1e6}
+		LeaseRemainingUs: 1e6}
 	if above := max(q.header.HeldUpTo, c.stable); above < k {
 		h.SourceOrderInfo = []*pb.Run{c.run(above+1, k)}
 	}
@@ -621,7 +621,7 @@ func (c *cluster) run(first, last uint64) *pb.Run {
 }
 
 // honestly is the honest answer, for scripts.
-func honestly(q *request) *answer { return q.replica.honest(q) }
+func defaultAnswer(q *request) *answer { return q.replica.defaultAnswer(q) }
 
 // received are the calls that arrived.
 func (c *cluster) received() []*request {
@@ -631,7 +631,7 @@ func (c *cluster) received() []*request {
 }
 
 // say makes a call.
-func say(ctx context.Context, conn *grpc.ClientConn, text string, opts ...grpc.CallOption) (string, error) {
+func callEcho(ctx context.Context, conn *grpc.ClientConn, text string, opts ...grpc.CallOption) (string, error) {
 	reply := new(wrapperspb.StringValue)
 	err := conn.Invoke(ctx, echo, wrapperspb.String(text), reply, opts...)
 	return reply.Value, err
@@ -644,18 +644,18 @@ type result struct {
 	took  time.Duration
 }
 
-func sayLater(ctx context.Context, conn *grpc.ClientConn, text string, opts ...grpc.CallOption) <-chan result {
+func callEchoAsync(ctx context.Context, conn *grpc.ClientConn, text string, opts ...grpc.CallOption) <-chan result {
 	ch := make(chan result, 1)
-	began := time.Now()
+	start := time.Now()
 	go func() {
-		reply, err := say(ctx, conn, text, opts...)
-		ch <- result{reply, err, time.Since(began)}
+		reply, err := callEcho(ctx, conn, text, opts...)
+		ch <- result{reply, err, time.Since(start)}
 	}()
 	return ch
 }
 
 // within runs a test in fake time, with a deadline on everything.
-func within(t *testing.T, f func(t *testing.T, ctx context.Context)) {
+func runInFakeTime(t *testing.T, f func(t *testing.T, ctx context.Context)) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()

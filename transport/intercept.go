@@ -19,24 +19,24 @@ func (c *groupConn) unary(
 	opts ...grpc.CallOption,
 ) error {
 	t := turn.FromContext(ctx)
-	if t != nil && t.Outside != nil {
-		return c.inTurn(ctx, t, method, req, reply, conn, invoker, opts)
-	} else if t == nil && c.cfg.fromTurns {
+	if t != nil && t.Effects != nil {
+		return c.invokeNested(ctx, t, method, req, reply, conn, invoker, opts)
+	} else if t == nil && c.cfg.handlerCallsOnly {
 		return statusNoTurn(method)
 	} else if t != nil && t.Group != 0 {
 		var err error
-		if ctx, err = c.inRead(ctx, t, method, conn); err != nil {
+		if ctx, err = c.extendReadChain(ctx, t, method, conn); err != nil {
 			return err
 		}
 	}
 	switch {
 	case c.cfg.isUnreplicated(method):
 	case wire.OneWay(method):
-		return c.post(ctx, method, req, conn, invoker, opts)
+		return c.invokeOneWay(ctx, method, req, conn, invoker, opts)
 	default:
-		return c.invoke(ctx, method, req, reply, conn, invoker, opts, caller{source: c.source, nested: t != nil})
+		return c.invoke(ctx, method, req, reply, conn, invoker, opts, caller{client: c.client, nested: t != nil})
 	}
-	ctx, err := c.unreplicated(ctx, conn)
+	ctx, err := c.routeUnreplicated(ctx, conn)
 	if err != nil {
 		return err
 	}
@@ -54,15 +54,15 @@ func (c *groupConn) stream(
 	if method == pb.Connection_Attach_FullMethodName {
 		return nil, status.Errorf(codes.Unimplemented, "understudy: %s is its own", method)
 	}
-	if t := turn.FromContext(ctx); t != nil && t.Outside != nil {
+	if t := turn.FromContext(ctx); t != nil && t.Effects != nil {
 		return nil, statusStreamInTurn(method)
-	} else if t == nil && c.cfg.fromTurns {
+	} else if t == nil && c.cfg.handlerCallsOnly {
 		return nil, statusNoTurn(method)
 	}
 	if !c.cfg.isUnreplicated(method) {
-		return c.streaming(ctx, desc, conn, method, streamer, opts)
+		return c.newStream(ctx, desc, conn, method, streamer, opts)
 	}
-	ctx, err := c.unreplicated(ctx, conn)
+	ctx, err := c.routeUnreplicated(ctx, conn)
 	if err != nil {
 		return nil, err
 	}

@@ -37,7 +37,7 @@ func Flush(ctx context.Context, conn *grpc.ClientConn) error {
 		return nil
 	}
 	c := found.(*groupConn)
-	failed, err := c.source.Flush(ctx)
+	failed, err := c.client.Flush(ctx)
 	err = c.statusOf(ctx, err)
 	if failed > 0 {
 		return &FlushError{Failed: failed, Err: err}
@@ -68,20 +68,20 @@ func (e *FlushError) Unwrap() error { return e.Err }
 var oneWayClients sync.Map
 
 // post accepts a one-way call into the queue. ctx limits only the wait for room in the queue.
-func (c *groupConn) post(
+func (c *groupConn) invokeOneWay(
 	ctx context.Context, method string, req any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 	opts []grpc.CallOption,
 ) (err error) {
 	defer func() {
 		if err != nil { // invoke finishes an accepted call
-			_, finish := finishing(opts)
+			_, finish := splitOnFinish(opts)
 			for _, f := range finish {
 				f(err)
 			}
 		}
 	}()
 	if ctx.Err() != nil {
-		return statusEnded(ctx, false, "the one-way call was not accepted")
+		return statusCanceled(ctx, false, "the one-way call was not accepted")
 	}
 	if err := c.registerOneWay(conn); err != nil {
 		return err
@@ -92,7 +92,7 @@ func (c *groupConn) post(
 	}
 
 	// The caller may modify its arguments once post returns.
-	req, opts = proto.Clone(messageOf(r.message)), withoutAnswers(opts)
+	req, opts = proto.Clone(messageOf(r.message)), withoutResultOptions(opts)
 	md, _ := metadata.FromOutgoingContext(ctx)
 	detached := metadata.NewOutgoingContext(context.WithoutCancel(ctx), md)
 
@@ -107,14 +107,14 @@ func (c *groupConn) post(
 		}()
 		ctx, cancel := context.WithCancel(detached)
 		defer cancel()
-		defer context.AfterFunc(c.life.ctx, cancel)()
+		defer context.AfterFunc(c.lifecycle.ctx, cancel)()
 		err = c.invoke(ctx, method, req, new(emptypb.Empty), conn, invoker, opts,
-			caller{source: c.source, oneWay: call, queued: release})
+			caller{client: c.client, oneWay: call, queued: release})
 	}
-	c.life.call()
-	c.source.AwaitFirstSession(ctx)
-	started, err := c.source.Enqueue(ctx, call)
-	if started && c.life.isReady() {
+	c.lifecycle.markCalled()
+	c.client.AwaitFirstSession(ctx)
+	started, err := c.client.Enqueue(ctx, call)
+	if started && c.lifecycle.isReady() {
 		// gRPC starts no RPC during Close. If the call can be sent now, hand it to gRPC before
 		// returning, so that a Close that follows still delivers it.
 		select {
@@ -127,10 +127,10 @@ func (c *groupConn) post(
 
 // registerOneWay starts to connect, without waiting, and lets Flush find the client.
 func (c *groupConn) registerOneWay(conn *grpc.ClientConn) error {
-	if _, err := c.life.serve(conn); err != nil {
+	if _, err := c.lifecycle.bind(conn); err != nil {
 		return err
 	}
-	if !c.life.isOpen() {
+	if !c.lifecycle.isOpen() {
 		conn.Connect()
 	}
 	if conn.GetState() == connectivity.Shutdown {
@@ -138,7 +138,7 @@ func (c *groupConn) registerOneWay(conn *grpc.ClientConn) error {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if err := c.life.ended(); err != nil { // close may have removed the entry already
+	if err := c.lifecycle.err(); err != nil { // close may have removed the entry already
 		return err
 	}
 	oneWayClients.LoadOrStore(conn, c)
@@ -148,17 +148,17 @@ func (c *groupConn) registerOneWay(conn *grpc.ClientConn) error {
 // finishOneWay records the result of an accepted call.
 func (c *groupConn) finishOneWay(call *client.OneWay, method string, err error) {
 	if err != nil {
-		c.cfg.log.Rarely(c.cfg.elapsed(), slog.LevelWarn, "a one-way call has failed", "method", method, "err", err)
+		c.cfg.log.RateLimited(c.cfg.elapsed(), slog.LevelWarn, "a one-way call has failed", "method", method, "err", err)
 		err = fmt.Errorf("%s: %w", method, err)
 	}
-	c.source.Finish(call, err)
+	c.client.Finish(call, err)
 }
 
 // drainOneWay waits briefly for the one-way calls of a connection that is closing.
 func (c *groupConn) drainOneWay() {
-	ctx, cancel := context.WithTimeout(context.Background(), farewell)
+	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
-	c.source.Drain(ctx)
+	c.client.Drain(ctx)
 }
 
 func metadataSize(md metadata.MD) (size int) {

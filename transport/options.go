@@ -25,29 +25,29 @@ import (
 type Option func(*config)
 
 type config struct {
-	wrong         []error              // what options were given
-	etcd          *locator.Credentials // nil: plaintext, and no user
-	elect         func(locator.Target) (election.Election, io.Closer, error)
-	level         understudy.Level
-	serviceConfig string
-	giveUp        time.Duration
-	giveUpSet     bool // by WithGiveUp
-	unreplicated  map[string]bool
-	log           *logs.Logger
-	elapsed       clock.Clock
-	monitor       *Monitor
-	fanOut        bool
-	fromTurns     bool            // calls must be handlers'
-	shares        bool            // calls, a stream
-	watchers      []stats.Handler // of those calls
+	errs             []error              // what options were given
+	etcd             *locator.Credentials // nil: plaintext, and no user
+	openElection     func(locator.Target) (election.Election, io.Closer, error)
+	level            understudy.Level
+	serviceConfig    string
+	timeout          time.Duration
+	timeoutSet       bool // by WithGiveUp
+	unreplicated     map[string]bool
+	log              *logs.Logger
+	elapsed          clock.Clock
+	monitor          *Monitor
+	fanOut           bool
+	handlerCallsOnly bool            // calls must be handlers'
+	multiplex        bool            // calls, a stream
+	statsHandlers    []stats.Handler // of those calls
 }
 
 // defaultGiveUp is how long a call without a deadline goes on.
-const defaultGiveUp = 30 * time.Second
+const defaultCallTimeout = 30 * time.Second
 
 func newConfig(opts []Option) config {
 	cfg := config{
-		giveUp:       defaultGiveUp,
+		timeout:      defaultCallTimeout,
 		unreplicated: map[string]bool{},
 		log:          logs.New(nil),
 		elapsed:      clock.System(),
@@ -62,24 +62,24 @@ func newConfig(opts []Option) config {
 		}
 		opt(&cfg)
 	}
-	cfg.check("WithEtcd", cfg.elect == nil || cfg.etcd == nil, "WithStore replaces etcd: give one of them")
-	if cfg.elect == nil {
-		as := *cmp.Or(cfg.etcd, &locator.Credentials{})
-		cfg.elect = func(t locator.Target) (election.Election, io.Closer, error) { return etcds.elect(t, as) }
+	cfg.check("WithEtcd", cfg.openElection == nil || cfg.etcd == nil, "WithStore replaces etcd: give one of them")
+	if cfg.openElection == nil {
+		creds := *cmp.Or(cfg.etcd, &locator.Credentials{})
+		cfg.openElection = func(t locator.Target) (election.Election, io.Closer, error) { return etcds.acquire(t, creds) }
 	}
 	return cfg
 }
 
 // check says whether an option can be what it was given. If it can't, every call fails, and says
 // so.
-func (c *config) check(option string, ok bool, why string) bool {
+func (c *config) check(option string, ok bool, reason string) bool {
 	if !ok {
-		c.wrong = append(c.wrong, fmt.Errorf("transport: %s: %s", option, why))
+		c.errs = append(c.errs, fmt.Errorf("transport: %s: %s", option, reason))
 	}
 	return ok
 }
 
-const isNil = "it is nil: leave the option out to have the default"
+const nilArgument = "it is nil: leave the option out to have the default"
 
 // WithEtcd is how the client enters etcd: with TLS, unless that is nil, and as a user of etcd,
 // unless username is empty; the default is plaintext, and no user. The user needs the right to read
@@ -96,10 +96,10 @@ func WithEtcd(tls *tls.Config, username, password string) Option {
 // of one's own, which the ClientConn's Close doesn't close. The target then needs a group only
 // (replicated:///group). The default is shared by the ClientConns of the process that have one
 // target. Replicas have replica.Store.
-func WithStore(e election.Election) Option {
+func WithElection(e election.Election) Option {
 	return func(c *config) {
-		c.check("WithStore", e != nil, isNil)
-		c.elect = func(locator.Target) (election.Election, io.Closer, error) { return e, nil, nil }
+		c.check("WithStore", e != nil, nilArgument)
+		c.openElection = func(locator.Target) (election.Election, io.Closer, error) { return e, nil, nil }
 	}
 }
 
@@ -121,10 +121,10 @@ func WithServiceConfig(json string) Option { return func(c *config) { c.serviceC
 // WithGiveUp is how long a call without a deadline goes on before it ends as Unknown; the default
 // is 30 s, and 0 is for ever. Of a streaming call only the time counts in which no replica carries
 // it. It does not apply to queued one-way calls.
-func WithGiveUp(d time.Duration) Option {
+func WithDefaultTimeout(d time.Duration) Option {
 	return func(c *config) {
 		c.check("WithGiveUp", d >= 0, fmt.Sprintf("%v is no time to wait; 0 is for ever", d))
-		c.giveUp, c.giveUpSet = d, true
+		c.timeout, c.timeoutSet = d, true
 	}
 }
 
@@ -152,14 +152,14 @@ func WithFanOut() Option { return func(c *config) { c.fanOut = true } }
 // FromTurns refuses calls whose context isn't that of a handler's turn, with FailedPrecondition. It
 // is for a ClientConn that only handlers of a replicated service use: a call that they make with
 // another context (context.Background, say) would be made by each replica.
-func FromTurns() Option { return func(c *config) { c.fromTurns = true } }
+func WithHandlerCallsOnly() Option { return func(c *config) { c.handlerCallsOnly = true } }
 
 // WithLogger is where the client reports failovers, refused streams and malformed messages; the
 // default discards. Its handler is called in a goroutine of its own, and may do what it likes; one
 // that is too slow loses lines, and is told how many.
 func WithLogger(log *slog.Logger) Option {
 	return func(c *config) {
-		if c.check("WithLogger", log != nil, isNil) {
+		if c.check("WithLogger", log != nil, nilArgument) {
 			c.log = logs.New(log)
 		}
 	}
@@ -171,7 +171,7 @@ func WithLogger(log *slog.Logger) Option {
 // give one that is based on time.Now.
 func WithClock(elapsed func() time.Duration) Option {
 	return func(c *config) {
-		if c.check("WithClock", elapsed != nil, isNil) {
+		if c.check("WithClock", elapsed != nil, nilArgument) {
 			c.elapsed = elapsed
 		}
 	}
@@ -180,7 +180,7 @@ func WithClock(elapsed func() time.Duration) Option {
 // WithMonitor lets m read what the client counts.
 func WithMonitor(m *Monitor) Option {
 	return func(c *config) {
-		if c.check("WithMonitor", m != nil, isNil) {
+		if c.check("WithMonitor", m != nil, nilArgument) {
 			c.monitor = m
 		}
 	}
@@ -188,7 +188,7 @@ func WithMonitor(m *Monitor) Option {
 
 // AtLeast raises the level of one call. A level below the group's or the ClientConn's changes
 // nothing.
-func AtLeast(l understudy.Level) grpc.CallOption { return levelOption{level: l} }
+func CallLevel(l understudy.Level) grpc.CallOption { return levelOption{level: l} }
 
 type levelOption struct {
 	grpc.EmptyCallOption

@@ -17,25 +17,25 @@ import (
 
 // TestWrongOptionsFailCalls: an option that can't be what it was given is told by its name, and
 // nothing is dialled.
-func TestWrongOptionsFailCalls(t *testing.T) {
+func TestInvalidOptionsFailCalls(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
 		option transport.Option
 		words  []string
 	}{
 		{nil, []string{"option 1", "nil"}},
-		{transport.WithStore(nil), []string{"WithStore", "nil"}},
+		{transport.WithElection(nil), []string{"WithStore", "nil"}},
 		{transport.WithLevel(understudy.Level(7)), []string{"WithLevel", "Level(7)"}},
 		{transport.WithEtcd(nil, "", "secret"), []string{"WithEtcd", "one of them is empty"}},
 		{transport.WithEtcd(nil, "", ""), []string{"WithEtcd", "give one of them"}}, // besides WithStore
 		{transport.WithLevel(-1), []string{"WithLevel"}},
-		{transport.WithGiveUp(-time.Second), []string{"WithGiveUp", "-1s"}},
+		{transport.WithDefaultTimeout(-time.Second), []string{"WithGiveUp", "-1s"}},
 		{transport.WithUnreplicated("/a.B/C"), []string{"WithUnreplicated", "/a.B/C"}},
 		{transport.WithLogger(nil), []string{"WithLogger", "nil"}},
 		{transport.WithClock(nil), []string{"WithClock", "nil"}},
 		{transport.WithMonitor(nil), []string{"WithMonitor", "nil"}},
 	} {
-		elect := transport.WithDialled(func([]string, string) (election.Election, io.Closer, error) {
+		elect := transport.WithElectionDialer(func([]string, string) (election.Election, io.Closer, error) {
 			t.Errorf("%v: the store was dialled", tt.words)
 			return nil, nil, io.EOF
 		})
@@ -48,8 +48,8 @@ func TestWrongOptionsFailCalls(t *testing.T) {
 			if connected {
 				conn.Connect()
 			}
-			_, err = say(t.Context(), conn, "hello")
-			fails(t, err, codes.FailedPrecondition, tt.words...)
+			_, err = callEcho(t.Context(), conn, "hello")
+			wantStatus(t, err, codes.FailedPrecondition, tt.words...)
 			_ = conn.Close()
 		}
 	}
@@ -57,7 +57,7 @@ func TestWrongOptionsFailCalls(t *testing.T) {
 
 // TestGroupsAreWhatTargetsSay: gRPC takes a target apart as a URL. The group that a client finds is
 // the one that is written, or none.
-func TestGroupsAreWhatTargetsSay(t *testing.T) {
+func TestURLParsingDoesNotAlterGroupName(t *testing.T) {
 	t.Parallel()
 	for group, ok := range map[string]bool{
 		"greeter": true, "a b": true, "ü": true, "..": true, "a&b": true, "a;b": true, "[x": true, "a:b": true,
@@ -67,7 +67,7 @@ func TestGroupsAreWhatTargetsSay(t *testing.T) {
 	} {
 		for _, connected := range []bool{false, true} {
 			found := make(chan string, 1)
-			elect := transport.WithDialled(func(_ []string, group string) (election.Election, io.Closer, error) {
+			elect := transport.WithElectionDialer(func(_ []string, group string) (election.Election, io.Closer, error) {
 				found <- group
 				return nil, nil, io.EOF
 			})
@@ -83,11 +83,11 @@ func TestGroupsAreWhatTargetsSay(t *testing.T) {
 				conn.Connect()
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
-			_, err = say(ctx, conn, "hello")
+			_, err = callEcho(ctx, conn, "hello")
 			cancel()
 			_ = conn.Close()
 			if !ok {
-				fails(t, err, codes.FailedPrecondition)
+				wantStatus(t, err, codes.FailedPrecondition)
 				if !connected && len(found) > 0 {
 					t.Errorf("%q: the group %q was asked for", group, <-found)
 				}

@@ -16,38 +16,38 @@ type redials struct {
 
 // redial is one address that somebody dials.
 type redial struct {
-	began time.Time
-	later []func() // guarded by redials.mu: those that wait for it
+	start   time.Time
+	waiters []func() // guarded by redials.mu: those that wait for it
 }
 
 // redialWait is how long the others wait at most: who dials may be closed, or can't get through by
 // itself. It is as long as the longest pause between two attempts.
-const redialWait = time.Second
+const redialTimeout = time.Second
 
 // lost is called with what connects anew. The first to lose an address does so at once, the others
 // when somebody has reached it.
-func (r *redials) lost(addr string, connect func()) {
+func (r *redials) handleDisconnect(addr string, connect func()) {
 	r.mu.Lock()
 	first := r.pending[addr]
-	if first != nil && time.Since(first.began) < redialWait {
-		if len(first.later) == 0 {
-			time.AfterFunc(redialWait, func() { r.release(first) })
+	if first != nil && time.Since(first.start) < redialTimeout {
+		if len(first.waiters) == 0 {
+			time.AfterFunc(redialTimeout, func() { r.release(first) })
 		}
-		first.later = append(first.later, connect)
+		first.waiters = append(first.waiters, connect)
 		r.mu.Unlock()
 		return
 	}
 	if r.pending == nil {
 		r.pending = map[string]*redial{}
 	}
-	maps.DeleteFunc(r.pending, func(_ string, old *redial) bool { return time.Since(old.began) >= redialWait })
-	r.pending[addr] = &redial{began: time.Now()}
+	maps.DeleteFunc(r.pending, func(_ string, old *redial) bool { return time.Since(old.start) >= redialTimeout })
+	r.pending[addr] = &redial{start: time.Now()}
 	r.mu.Unlock()
 	connect()
 }
 
 // reached is called when there is a connection to an address.
-func (r *redials) reached(addr string) {
+func (r *redials) handleConnect(addr string) {
 	r.mu.Lock()
 	first := r.pending[addr]
 	delete(r.pending, addr)
@@ -59,8 +59,8 @@ func (r *redials) reached(addr string) {
 
 func (r *redials) release(first *redial) {
 	r.mu.Lock()
-	later := first.later
-	first.later = nil
+	later := first.waiters
+	first.waiters = nil
 	r.mu.Unlock()
 	for _, connect := range later {
 		connect()

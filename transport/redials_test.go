@@ -11,7 +11,7 @@ import (
 
 // TestOneRedialsForAll: the others follow when it has got through, or after a while; and nobody
 // waits for what was long ago.
-func TestOneRedialsForAll(t *testing.T) {
+func TestRedialsAreCoalesced(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var r redials
@@ -19,7 +19,7 @@ func TestOneRedialsForAll(t *testing.T) {
 		var dialled []string
 		lose := func(addr string, names ...string) {
 			for _, name := range names {
-				r.lost(addr, func() {
+				r.handleDisconnect(addr, func() {
 					mu.Lock()
 					defer mu.Unlock()
 					dialled = append(dialled, name)
@@ -39,19 +39,19 @@ func TestOneRedialsForAll(t *testing.T) {
 		lose("x", "a", "b", "c")
 		lose("y", "d")
 		expect("a", "d")
-		r.reached("x")
+		r.handleConnect("x")
 		expect("b", "c")
 		lose("x", "a", "b")
 		expect("a")
-		time.Sleep(redialWait)
+		time.Sleep(redialTimeout)
 		expect("b")
 		lose("x", "c", "a")
 		expect("c")
-		time.Sleep(redialWait)
+		time.Sleep(redialTimeout)
 		expect("a")
 		for i := range 10 {
 			lose(fmt.Sprint(i), "a")
-			time.Sleep(redialWait)
+			time.Sleep(redialTimeout)
 		}
 		if len(r.pending) != 1 {
 			t.Errorf("%d addresses are remembered", len(r.pending))

@@ -19,45 +19,45 @@ var errPolicy = errors.New(
 )
 
 // listing is what gRPC is told of the replicas: what the sources say of them, together.
-type listing struct {
+type addressPublisher struct {
 	publish func([]route.Address) error
 
 	mu  sync.Mutex // held while gRPC is told
-	all map[*client.Source]map[string]client.Address
+	all map[*client.Client]map[string]client.Address
 }
 
 // tells publishes what a source says of the replicas; nil: nothing any more. The newest connection
 // that one of the sources wants is made.
-func (l *listing) tells(src *client.Source, addrs map[string]client.Address) error {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.all == nil {
-		l.all = map[*client.Source]map[string]client.Address{}
+func (p *addressPublisher) update(cl *client.Client, addrs map[string]client.Address) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.all == nil {
+		p.all = map[*client.Client]map[string]client.Address{}
 	}
 	if addrs == nil {
-		delete(l.all, src)
+		delete(p.all, cl)
 		return nil
 	}
-	l.all[src] = addrs
+	p.all[cl] = addrs
 	var all []route.Address
 	for name, a := range addrs {
-		for _, others := range l.all {
+		for _, others := range p.all {
 			if b := others[name]; b.Addr == a.Addr {
-				a.Connection = max(a.Connection, b.Connection)
+				a.Generation = max(a.Generation, b.Generation)
 			}
 		}
 		all = append(all, route.Address(a))
 	}
 	slices.SortFunc(all, func(a, b route.Address) int { return cmp.Compare(a.Name, b.Name) })
-	return l.publish(all)
+	return p.publish(all)
 }
 
 // follow tells gRPC the replicas until ctx ends, and keeps a stream of the source to each.
-func (c *groupConn) follow(ctx context.Context, src *client.Source, elect election.Election) {
-	defer func() { _ = c.listing.tells(src, nil) }()
+func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, elect election.Election) {
+	defer func() { _ = c.addresses.update(cl, nil) }()
 	var seen election.State
-	var told map[string]client.Address
-	var toldGroup uint64
+	var published map[string]client.Address
+	var publishedGroup uint64
 	views := elect.Watch(ctx)
 	for {
 		select {
@@ -66,15 +66,15 @@ func (c *groupConn) follow(ctx context.Context, src *client.Source, elect electi
 				views = nil
 				continue
 			}
-			believed, err := src.Viewed(view)
+			trusted, err := cl.ObserveView(view)
 			if err != nil {
-				c.life.fail(err)
+				c.lifecycle.fail(err)
 			}
-			if !believed || err != nil {
+			if !trusted || err != nil {
 				continue
 			}
 			seen = view
-		case <-src.Stale():
+		case <-cl.AddressesChanged():
 		case <-ctx.Done():
 			if views != nil {
 				for range views { // until the watch has ended
@@ -82,30 +82,30 @@ func (c *groupConn) follow(ctx context.Context, src *client.Source, elect electi
 			}
 			return
 		}
-		addrs := src.Addresses(seen)
-		group := src.Group()
-		if seen.Revision == 0 || told != nil && maps.Equal(addrs, told) && group == toldGroup {
+		addrs := cl.Addresses(seen)
+		group := cl.Group()
+		if seen.Revision == 0 || published != nil && maps.Equal(addrs, published) && group == publishedGroup {
 			continue
 		}
-		if err := c.listing.tells(src, addrs); err != nil {
+		if err := c.addresses.update(cl, addrs); err != nil {
 			c.cfg.log.Error("gRPC refused the replicas", "err", err)
 		}
-		if !c.life.hasPolicy() {
-			c.life.fail(errPolicy)
+		if !c.lifecycle.hasPolicy() {
+			c.lifecycle.fail(errPolicy)
 			continue
 		}
-		for _, l := range src.Relink(addrs) {
+		for _, l := range cl.UpdateLinks(addrs) {
 			c.work.Go(func() {
-				if src == c.source {
+				if cl == c.client {
 					select {
-					case <-c.life.called: // a session that nobody uses would only be waited for (R12.2)
+					case <-c.lifecycle.called: // a session that nobody uses would only be waited for (R12.2)
 					case <-l.Ctx.Done():
 						return
 					}
 				}
-				c.keep(l)
+				c.maintainStream(l)
 			})
 		}
-		told, toldGroup = addrs, group
+		published, publishedGroup = addrs, group
 	}
 }

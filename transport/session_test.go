@@ -18,7 +18,7 @@ import (
 // says so, whoever else has welcomed the source; until then calls wait.
 func TestOnlyThePrimaryOpensASession(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		hellos := map[string][]*pb.Hello{}
 		c.hello = func(s *stream, h *pb.Hello) bool {
@@ -29,7 +29,7 @@ func TestOnlyThePrimaryOpensASession(t *testing.T) {
 			return name == "a" && len(hellos["a"]) == 1 // a's first Welcome comes later
 		}
 		conn := c.dial()
-		call := sayLater(ctx, conn, "hello")
+		call := callEchoAsync(ctx, conn, "hello")
 		synctest.Wait()
 		if n := len(c.received()); n != 0 || c.mon.Stats().Session != 0 {
 			t.Fatalf("%d calls before the session is open", n)
@@ -38,7 +38,7 @@ func TestOnlyThePrimaryOpensASession(t *testing.T) {
 		a, b := hellos["a"][0], hellos["b"][0]
 		c.mu.Unlock()
 		c.stream("a").send(&pb.AttachResponse{Welcome: c.named("a").welcome(a)})
-		must(t, "hello from a", <-call)
+		wantReply(t, "hello from a", <-call)
 		if len(a.Nonce) != 16 || string(a.Nonce) != string(b.Nonce) || a.Session != 0 {
 			t.Errorf("%v, %v", a, b)
 		}
@@ -55,9 +55,9 @@ func TestOnlyThePrimaryOpensASession(t *testing.T) {
 
 // TestFormerEpochsOpenNoSession: a Welcome of an epoch that is over, or of a takeover that isn't,
 // opens nothing; the streams ask again.
-func TestFormerEpochsOpenNoSession(t *testing.T) {
+func TestWelcomeFromOldEpochOpensNoSession(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b", "c")
 		c.crash("a") // its opening reached b and c, which say so
 		c.hello = func(s *stream, h *pb.Hello) bool {
@@ -69,22 +69,22 @@ func TestFormerEpochsOpenNoSession(t *testing.T) {
 			return true
 		}
 		conn := c.dial()
-		call := sayLater(ctx, conn, "hello")
+		call := callEchoAsync(ctx, conn, "hello")
 		time.Sleep(time.Second)
 		c.set(func() { c.epoch, c.primary = 20, "b" })
-		c.tell(&pb.AttachResponse{NewEpoch: c.newEpoch()})
+		c.broadcast(&pb.AttachResponse{NewEpoch: c.newEpoch()})
 		time.Sleep(time.Second)
 		if s := c.mon.Stats(); s.Session != 0 || s.Epoch != 20 {
 			t.Fatalf("%+v", s)
 		}
 		// the opening was lost: it gets another number
-		c.set(func() { c.first, c.order, c.sessions, c.gate = 7, 6, map[string]uint64{}, make(chan struct{}) })
+		c.set(func() { c.first, c.order, c.sessions, c.serving = 7, 6, map[string]uint64{}, make(chan struct{}) })
 		b, other := c.stream("b"), c.stream("c")
 		c.mu.Lock()
-		close(c.gate)
+		close(c.serving)
 		c.mu.Unlock()
 		b.send(&pb.AttachResponse{EpochStart: c.epochStart()})
-		must(t, "hello from b", <-call)
+		wantReply(t, "hello from b", <-call)
 		time.Sleep(time.Second)
 		if other == c.stream("c") {
 			t.Error("a stream goes on that was welcomed to another session")
@@ -103,13 +103,13 @@ func TestFormerEpochsOpenNoSession(t *testing.T) {
 
 // TestNewStreamsBeginWithAllThatIsNeeded: a new stream to a replica begins with every frame that
 // may be needed, and all of pendingRemoteOrder.
-func TestNewStreamsBeginWithAllThatIsNeeded(t *testing.T) {
+func TestNewStreamResendsUnstableFramesAndOrder(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		conn := c.dial()
 		for range 3 {
-			if _, err := say(ctx, conn, "hello"); err != nil {
+			if _, err := callEcho(ctx, conn, "hello"); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -123,20 +123,20 @@ func TestNewStreamsBeginWithAllThatIsNeeded(t *testing.T) {
 		if c.stream("b") == before {
 			t.Fatal("the old stream")
 		}
-		checkAnswer(t, c.stream("b"), []uint64{1, 2, 3}, []uint64{2, 3, 4}, 10)
+		checkEpochAck(t, c.stream("b"), []uint64{1, 2, 3}, []uint64{2, 3, 4}, 10)
 
 		// What is stable isn't sent again.
-		c.tell(&pb.AttachResponse{Stable: 3, StableEpoch: 10})
+		c.broadcast(&pb.AttachResponse{Stable: 3, StableEpoch: 10})
 		synctest.Wait()
 		c.stream("b").kill(nil)
 		time.Sleep(time.Second)
-		checkAnswer(t, c.stream("b"), []uint64{3}, []uint64{4}, 10)
+		checkEpochAck(t, c.stream("b"), []uint64{3}, []uint64{4}, 10)
 	})
 }
 
 // checkAnswer checks what R12 asks of a stream: the frames, then the announcements (by their last
 // orderNum), and not before both that the epoch is acknowledged.
-func checkAnswer(t *testing.T, s *stream, frames, runs []uint64, epoch uint64) {
+func checkEpochAck(t *testing.T, s *stream, frames, runs []uint64, epoch uint64) {
 	t.Helper()
 	var gotFrames, gotRuns []uint64
 	for _, msg := range s.sent() {
@@ -173,7 +173,7 @@ func equal(a, b []uint64) bool {
 }
 
 // silentA is a script: a answers no call.
-func silentA(q *request) *answer {
+func hangAtA(q *request) *answer {
 	if q.replica.member.Name == "a" {
 		<-q.ctx.Done()
 		return &answer{err: status.Error(codes.Unavailable, "")}
@@ -186,12 +186,12 @@ func silentA(q *request) *answer {
 // acknowledged; what is issued later doesn't delay it.
 func TestEpochsAreAcknowledgedAfterAllFrames(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b", "c")
 		conn := c.dial()
 		c.set(func() {
 			c.answer = func(q *request) *answer {
-				a := honestly(q)
+				a := defaultAnswer(q)
 				if q.header.SeqNum == 3 {
 					a.header.SourceOrderInfo = nil // so that a's stream has something to say
 				}
@@ -199,29 +199,29 @@ func TestEpochsAreAcknowledgedAfterAllFrames(t *testing.T) {
 			}
 		})
 		for range 2 {
-			must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+			wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 			time.Sleep(100 * time.Millisecond)
 		}
-		held := sayLater(ctx, conn, "held")
+		held := callEchoAsync(ctx, conn, "held")
 		time.Sleep(100 * time.Millisecond)
-		c.tell(&pb.AttachResponse{SourceOrderInfo: []*pb.Run{c.run(4, 4)}})
-		must(t, "held from a", <-held)
+		c.broadcast(&pb.AttachResponse{SourceOrderInfo: []*pb.Run{c.run(4, 4)}})
+		wantReply(t, "held from a", <-held)
 		if n := len(c.stream("a").frames()); n != 0 {
 			t.Errorf("%d frames for the primary", n)
 		}
-		c.set(func() { c.answer = silentA })
+		c.set(func() { c.answer = hangAtA })
 		large := strings.Repeat("x", 200<<10) // one message of a stream has room for one
-		first, second := sayLater(ctx, conn, large), sayLater(ctx, conn, large)
+		first, second := callEchoAsync(ctx, conn, large), callEchoAsync(ctx, conn, large)
 		time.Sleep(100 * time.Microsecond) // their frames linger
 		c.elect("b", 5)
 		synctest.Wait()
-		checkAnswer(t, c.stream("b"), []uint64{1, 2, 3, 4, 5}, []uint64{2, 3, 2, 3, 4}, 20)
-		checkAnswer(t, c.stream("c"), []uint64{1, 2, 3, 4, 5}, []uint64{2, 3, 2, 3, 4}, 20)
-		checkAnswer(t, c.stream("a"), []uint64{1, 2, 3, 4, 5}, []uint64{2, 3, 2, 3, 4}, 20)
-		c.open()
-		must(t, large+" from b", <-first)
-		must(t, large+" from b", <-second)
-		must(t, "later from b", <-sayLater(ctx, conn, "later"))
+		checkEpochAck(t, c.stream("b"), []uint64{1, 2, 3, 4, 5}, []uint64{2, 3, 2, 3, 4}, 20)
+		checkEpochAck(t, c.stream("c"), []uint64{1, 2, 3, 4, 5}, []uint64{2, 3, 2, 3, 4}, 20)
+		checkEpochAck(t, c.stream("a"), []uint64{1, 2, 3, 4, 5}, []uint64{2, 3, 2, 3, 4}, 20)
+		c.startServing()
+		wantReply(t, large+" from b", <-first)
+		wantReply(t, large+" from b", <-second)
+		wantReply(t, "later from b", <-callEchoAsync(ctx, conn, "later"))
 		time.Sleep(100 * time.Millisecond)
 		if n := len(c.stream("b").frames()); n != 5 {
 			t.Errorf("%d frames for the new primary; want those before its epoch", n)
@@ -234,25 +234,25 @@ func TestEpochsAreAcknowledgedAfterAllFrames(t *testing.T) {
 
 // TestLossIsToldToEveryCallInFlight: where what a caller has seen can't be kept, every call in
 // flight is told, and the next one; then there is another session.
-func TestLossIsToldToEveryCallInFlight(t *testing.T) {
+func TestDataLossFailsEveryCallInFlight(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		conn := c.dial()
 		for range 3 { // orderNums 2 to 4, accepted
-			if _, err := say(ctx, conn, "hello"); err != nil {
+			if _, err := callEcho(ctx, conn, "hello"); err != nil {
 				t.Fatal(err)
 			}
 		}
-		c.set(func() { c.answer = silentA })
-		flying := sayLater(ctx, conn, "flying")
+		c.set(func() { c.answer = hangAtA })
+		inFlight := callEchoAsync(ctx, conn, "flying")
 		synctest.Wait()
 		c.elect("b", 4)
-		c.open() // b's reply overtakes its word on the stream: the call may not be accepted before that
-		fails(t, (<-flying).err, codes.DataLoss, "orderNum 4 of epoch 10")
-		_, err := say(ctx, conn, "next")
-		fails(t, err, codes.DataLoss, "orderNum 4 of epoch 10")
-		must(t, "after from b", <-sayLater(ctx, conn, "after"))
+		c.startServing() // b's reply overtakes its word on the stream: the call may not be accepted before that
+		wantStatus(t, (<-inFlight).err, codes.DataLoss, "orderNum 4 of epoch 10")
+		_, err := callEcho(ctx, conn, "next")
+		wantStatus(t, err, codes.DataLoss, "orderNum 4 of epoch 10")
+		wantReply(t, "after from b", <-callEchoAsync(ctx, conn, "after"))
 		all := c.received()
 		if h := all[len(all)-1].header; h.Session == 1 || h.SeqNum != 1 {
 			t.Errorf("the call after has %v", h)
@@ -267,7 +267,7 @@ func TestLossIsToldToEveryCallInFlight(t *testing.T) {
 // one that was may have been executed.
 func TestUnsentCallsMoveToANewSession(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		var expired uint64
 		c.answer = func(q *request) *answer {
@@ -277,13 +277,13 @@ func TestUnsentCallsMoveToANewSession(t *testing.T) {
 				if q.header.SeqNum == 2 && len(c.calls) < 3 {
 					return &answer{err: status.Error(codes.Unavailable, "lost")}
 				}
-				return &answer{header: &pb.Header{SourceEpoch: 10, Refusal: pb.Refusal_REFUSAL_UNKNOWN_SESSION},
+				return &answer{header: &pb.Header{SourceEpoch: 10, RejectReason: pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION},
 					err: status.Error(codes.FailedPrecondition, "unknown")}
 			}
 			return nil
 		}
 		conn := c.dial()
-		must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		expire := func(number uint64) {
 			c.mu.Lock()
 			defer c.mu.Unlock()
@@ -292,12 +292,12 @@ func TestUnsentCallsMoveToANewSession(t *testing.T) {
 			clear(c.ordered)
 		}
 		expire(1)
-		_, err := say(ctx, conn, "twice")
-		fails(t, err, codes.Unknown, "session 1")
-		must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+		_, err := callEcho(ctx, conn, "twice")
+		wantStatus(t, err, codes.Unknown, "session 1")
+		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		open := c.mon.Stats().Session
 		expire(open)
-		must(t, "moved from a", <-sayLater(ctx, conn, "moved"))
+		wantReply(t, "moved from a", <-callEchoAsync(ctx, conn, "moved"))
 		if s := c.mon.Stats(); s.Session == open {
 			t.Errorf("%+v", s)
 		}
@@ -306,22 +306,22 @@ func TestUnsentCallsMoveToANewSession(t *testing.T) {
 
 // TestIdleSourcesHearThatTheirSessionIsGone: an idle source whose session has expired hears it on
 // its streams, when no primary can say it.
-func TestIdleSourcesHearThatTheirSessionIsGone(t *testing.T) {
+func TestIdleClientDetectsExpiredSession(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b", "c")
 		c.hello = func(s *stream, h *pb.Hello) bool {
 			c.mu.Lock()
 			defer c.mu.Unlock()
 			if h.Session == 1 && c.epoch > 10 {
 				s.kill(&refusal{status.Error(codes.NotFound, "session 1 is unknown"),
-					pb.Refusal_REFUSAL_UNKNOWN_SESSION})
+					pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION})
 				return true
 			}
 			return false
 		}
 		conn := c.dial()
-		must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		c.mu.Lock()
 		c.primary, c.epoch, c.first = "b", 20, 3
 		c.sessions = map[string]uint64{}
@@ -332,24 +332,24 @@ func TestIdleSourcesHearThatTheirSessionIsGone(t *testing.T) {
 		c.crash("a")
 		c.list("b", "c")
 		time.Sleep(time.Second)
-		must(t, "hello from b", <-sayLater(ctx, conn, "hello"))
+		wantReply(t, "hello from b", <-callEchoAsync(ctx, conn, "hello"))
 	})
 }
 
 // TestSessionIsLostByTheReplicasOwnWord: a status that anything on the way can make up ends a
 // stream, and no session.
-func TestSessionIsLostByTheReplicasOwnWord(t *testing.T) {
+func TestBareStatusDoesNotEndSession(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		conn := c.dial()
-		must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		open := c.mon.Stats().Session
 		for _, s := range c.streams() {
 			s.kill(status.Error(codes.NotFound, "session 1 is unknown"))
 		}
 		time.Sleep(time.Second)
-		must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		if s := c.mon.Stats(); s.Session != open {
 			t.Errorf("session %d was open, and now %d is", open, s.Session)
 		}
@@ -358,7 +358,7 @@ func TestSessionIsLostByTheReplicasOwnWord(t *testing.T) {
 
 // TestAnotherProtocolIsRefusedByName, wherever it shows: in the group's record, in a replica's
 // welcome, and from a replica that refuses this client's.
-func TestAnotherProtocolIsRefusedByName(t *testing.T) {
+func TestProtocolMismatchIsReported(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
 		show  func(c *cluster)
@@ -368,7 +368,7 @@ func TestAnotherProtocolIsRefusedByName(t *testing.T) {
 			view := c.now
 			view.Revision++
 			view.Group.Protocol = 2
-			c.show(view)
+			c.publish(view)
 		}, []string{"the group's protocol is 2", "this client speaks 1"}},
 		"welcome": {func(c *cluster) {
 			c.hello = func(s *stream, h *pb.Hello) bool {
@@ -384,18 +384,18 @@ func TestAnotherProtocolIsRefusedByName(t *testing.T) {
 					t.Errorf("the hello has protocol %d", h.Protocol)
 				}
 				s.kill(&refusal{status.Error(codes.FailedPrecondition, "the source speaks protocol 1"),
-					pb.Refusal_REFUSAL_PROTOCOL})
+					pb.RejectReason_REJECT_REASON_PROTOCOL})
 				return true
 			}
 		}, []string{"nothing was sent", "every replica refuses this client", "the source speaks protocol 1"}},
 	} {
-		within(t, func(t *testing.T, ctx context.Context) {
+		runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 			c := newCluster(t, "a", "b")
 			tt.show(c)
-			began := time.Now()
-			_, err := say(ctx, c.dial(), "hello")
-			fails(t, err, codes.FailedPrecondition, tt.words...)
-			if took := time.Since(began); took > time.Second {
+			start := time.Now()
+			_, err := callEcho(ctx, c.dial(), "hello")
+			wantStatus(t, err, codes.FailedPrecondition, tt.words...)
+			if took := time.Since(start); took > time.Second {
 				t.Errorf("%s: it took %v", name, took)
 			}
 		})
@@ -404,16 +404,16 @@ func TestAnotherProtocolIsRefusedByName(t *testing.T) {
 
 // TestClientEndsWithItsProtocol: when a protocol is put in force that a client doesn't speak, its
 // calls end by name, also those that wait. It takes nothing of the epoch that begins with it.
-func TestClientEndsWithItsProtocol(t *testing.T) {
+func TestUpgradeToUnsupportedProtocolFailsCalls(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		conn := c.dial()
-		must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
-		c.set(func() { c.raised = 2 })
+		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
+		c.set(func() { c.nextProtocol = 2 })
 		c.elect("b", 3)
-		c.open()
-		waits := sayLater(ctx, conn, "again")
+		c.startServing()
+		waits := callEchoAsync(ctx, conn, "again")
 		time.Sleep(time.Second)
 		if len(waits) > 0 {
 			t.Fatalf("a call of the new epoch has ended: %v", <-waits)
@@ -421,9 +421,9 @@ func TestClientEndsWithItsProtocol(t *testing.T) {
 		view := c.now
 		view.Revision++
 		view.Group.Protocol = 2
-		c.show(view)
-		for _, err := range []error{(<-waits).err, (<-sayLater(ctx, conn, "later")).err} {
-			fails(t, err, codes.FailedPrecondition, "the group's protocol is 2", "this client speaks 1")
+		c.publish(view)
+		for _, err := range []error{(<-waits).err, (<-callEchoAsync(ctx, conn, "later")).err} {
+			wantStatus(t, err, codes.FailedPrecondition, "the group's protocol is 2", "this client speaks 1")
 		}
 	})
 }
@@ -454,10 +454,10 @@ func TestMalformedMessagesEndTheirStream(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			within(t, func(t *testing.T, ctx context.Context) {
+			runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 				c := newCluster(t, "a", "b")
 				conn := c.dial()
-				must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+				wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 				before := c.stream("b")
 				before.send(msg)
 				time.Sleep(time.Second)
@@ -467,7 +467,7 @@ func TestMalformedMessagesEndTheirStream(t *testing.T) {
 				if s := c.mon.Stats(); s.Malformed != 1 || s.Primary != "a" || s.Epoch != 10 {
 					t.Errorf("%+v", s)
 				}
-				must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+				wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 			})
 		})
 	}
@@ -483,7 +483,7 @@ func TestMalformedMessagesEndTheirStream(t *testing.T) {
 	} {
 		t.Run("welcome with bad "+name, func(t *testing.T) {
 			t.Parallel()
-			within(t, func(t *testing.T, ctx context.Context) {
+			runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 				c := newCluster(t, "a")
 				tries := 0
 				c.hello = func(s *stream, h *pb.Hello) bool {
@@ -494,7 +494,7 @@ func TestMalformedMessagesEndTheirStream(t *testing.T) {
 					s.send(&pb.AttachResponse{Welcome: w})
 					return true
 				}
-				must(t, "hello from a", <-sayLater(ctx, c.dial(), "hello"))
+				wantReply(t, "hello from a", <-callEchoAsync(ctx, c.dial(), "hello"))
 				if s := c.mon.Stats(); s.Malformed != 1 {
 					t.Errorf("%+v", s)
 				}
@@ -503,7 +503,7 @@ func TestMalformedMessagesEndTheirStream(t *testing.T) {
 	}
 	t.Run("welcome to another session", func(t *testing.T) {
 		t.Parallel()
-		within(t, func(t *testing.T, ctx context.Context) {
+		runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 			c := newCluster(t, "a", "b")
 			tries := 0
 			var wrong *stream
@@ -520,7 +520,7 @@ func TestMalformedMessagesEndTheirStream(t *testing.T) {
 				return true
 			}
 			conn := c.dial()
-			must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+			wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 			c.stream("b").kill(nil)
 			time.Sleep(time.Second)
 			c.mu.Lock()
@@ -533,7 +533,7 @@ func TestMalformedMessagesEndTheirStream(t *testing.T) {
 	})
 	t.Run("no welcome", func(t *testing.T) {
 		t.Parallel()
-		within(t, func(t *testing.T, ctx context.Context) {
+		runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 			c := newCluster(t, "a")
 			tries := 0
 			c.hello = func(s *stream, h *pb.Hello) bool {
@@ -543,7 +543,7 @@ func TestMalformedMessagesEndTheirStream(t *testing.T) {
 				s.send(&pb.AttachResponse{FramesUpTo: 1})
 				return true
 			}
-			must(t, "hello from a", <-sayLater(ctx, c.dial(), "hello"))
+			wantReply(t, "hello from a", <-callEchoAsync(ctx, c.dial(), "hello"))
 			if s := c.mon.Stats(); s.Malformed != 1 {
 				t.Errorf("%+v", s)
 			}
@@ -553,17 +553,17 @@ func TestMalformedMessagesEndTheirStream(t *testing.T) {
 
 // TestFramesWaitForOthers: below Stable a frame waits up to 3 ms for others, or until 128 are
 // there; I9 counts on it.
-func TestFramesWaitForOthers(t *testing.T) {
+func TestFramesAreBatched(t *testing.T) {
 	t.Parallel()
-	within(t, func(t *testing.T, ctx context.Context) {
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
 		conn := c.dial()
-		must(t, "hello from a", <-sayLater(ctx, conn, "hello"))
+		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		time.Sleep(time.Second)
 		messages := func() int { return len(c.stream("b").sent()) }
 		before := messages()
 		for range 10 {
-			if _, err := say(ctx, conn, "hello"); err != nil {
+			if _, err := callEcho(ctx, conn, "hello"); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -578,7 +578,7 @@ func TestFramesWaitForOthers(t *testing.T) {
 		}
 		before = messages()
 		for range 128 {
-			if _, err := say(ctx, conn, "hello"); err != nil {
+			if _, err := callEcho(ctx, conn, "hello"); err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -18,7 +18,7 @@ type Stats struct {
 	OneWayQueued int
 
 	// Calls were begun; Reissued counts every further attempt of one.
-	Calls, Reissued uint64
+	Calls, Retries uint64
 	// Fenced replies were from an epoch that was over, Expired ones came too late to be known as
 	// the primary's.
 	Fenced, Expired uint64
@@ -44,10 +44,10 @@ func (m *Monitor) Stats() Stats {
 	if c == nil {
 		return Stats{}
 	}
-	n := &c.source.Counts
-	s := Stats{Calls: c.calls.Load(), Reissued: n.Reissued.Load(), Fenced: n.Fenced.Load(), Expired: n.Expired.Load(),
+	n := &c.client.Counts
+	s := Stats{Calls: c.calls.Load(), Retries: n.Retries.Load(), Fenced: n.Fenced.Load(), Expired: n.Expired.Load(),
 		Failovers: n.Failovers.Load(), Malformed: n.Malformed.Load(), Lost: n.Lost.Load()}
-	s.Primary, s.Epoch, s.Session = c.source.Current()
-	s.Retained, s.OneWayQueued, s.OneWayFailed = c.source.Backlog()
+	s.Primary, s.Epoch, s.Session = c.client.Current()
+	s.Retained, s.OneWayQueued, s.OneWayFailed = c.client.Backlog()
 	return s
 }

@@ -15,7 +15,7 @@ import (
 // ResourceExhausted mean that the call wasn't executed, and never will be.
 
 // errGaveUp is the cause with which the context of a call ends by WithGiveUp.
-var errGaveUp = errors.New("understudy: gave up")
+var errDefaultTimeout = errors.New("understudy: gave up")
 
 // abortedError is the cause with which the context of a streaming call ends that this side can't go
 // on with.
@@ -23,10 +23,10 @@ type abortedError struct{ error }
 
 // errGoesOn is how an attempt on the session's stream has ended to stats handlers, when another
 // follows.
-var errGoesOn = status.Error(codes.Unavailable, "understudy: an RPC goes on with the call")
+var errRetriedAsRPC = status.Error(codes.Unavailable, "understudy: an RPC goes on with the call")
 
 // errUnheard ends a group's call in a session that is over: it opens another one.
-var errUnheard = status.Error(codes.Unavailable,
+var errSessionExpired = status.Error(codes.Unavailable,
 	"understudy: the called group has forgotten the session of this one")
 
 func statusClosing() error {
@@ -38,12 +38,12 @@ func statusMisused(err error) error {
 	return status.Error(codes.FailedPrecondition, err.Error())
 }
 
-func statusRefused(why error) error {
-	if e := new(client.Error); errors.As(why, &e) {
-		why = status.Error(codeOf[e.Kind], e.Error())
+func statusRejected(reason error) error {
+	if e := new(client.Error); errors.As(reason, &e) {
+		reason = status.Error(codeOf[e.Kind], e.Error())
 	}
-	return status.Errorf(status.Code(why), "understudy: every replica refuses this client; nothing was sent (%v)",
-		status.Convert(why).Message())
+	return status.Errorf(status.Code(reason), "understudy: every replica refuses this client; nothing was sent (%v)",
+		status.Convert(reason).Message())
 }
 
 func statusNoTurn(method string) error {
@@ -61,7 +61,7 @@ func statusStreamInTurn(method string) error {
 		"understudy: %s is a streaming method: handlers of a replicated service can't call such", method)
 }
 
-func statusChain(method string) error {
+func statusCallCycle(method string) error {
 	return status.Errorf(codes.FailedPrecondition, "understudy: %s is of a group that waits for this call itself",
 		method)
 }
@@ -96,7 +96,7 @@ func statusReplyTooLarge(size, limit int) error {
 
 // statusEnded is the end of a call by its own context, or by WithGiveUp. why says what it waited
 // for.
-func statusEnded(ctx context.Context, sent bool, why string) error {
+func statusCanceled(ctx context.Context, sent bool, reason string) error {
 	if aborted := new(abortedError); errors.As(context.Cause(ctx), &aborted) {
 		return aborted.error
 	}
@@ -104,16 +104,16 @@ func statusEnded(ctx context.Context, sent bool, why string) error {
 	if sent {
 		outcome = "the outcome is unknown"
 	}
-	if errors.Is(context.Cause(ctx), errGaveUp) {
-		return status.Errorf(codes.Unknown, "understudy: gave up on a call without a deadline; %s (%s)", outcome, why)
+	if errors.Is(context.Cause(ctx), errDefaultTimeout) {
+		return status.Errorf(codes.Unknown, "understudy: gave up on a call without a deadline; %s (%s)", outcome, reason)
 	}
 	err := ctx.Err()
-	return status.Errorf(status.FromContextError(err).Code(), "understudy: %v; %s (%s)", err, outcome, why)
+	return status.Errorf(status.FromContextError(err).Code(), "understudy: %v; %s (%s)", err, outcome, reason)
 }
 
 // statusForeign is for an error that doesn't come from a replica's middleware. ResourceExhausted
 // would say that the call wasn't executed, which nobody knows.
-func statusForeign(err error) error {
+func statusExternal(err error) error {
 	if s := status.Convert(err); s.Code() == codes.ResourceExhausted {
 		return status.Errorf(codes.Internal, "understudy: the outcome is unknown: %v: %s", s.Code(), s.Message())
 	}
@@ -122,27 +122,27 @@ func statusForeign(err error) error {
 
 // codeOf says how a call ends that the source has ended.
 var codeOf = map[client.Kind]codes.Code{
-	client.Down:       codes.Unavailable,
-	client.TooLarge:   codes.ResourceExhausted,
-	client.TooMany:    codes.ResourceExhausted,
-	client.Lost:       codes.DataLoss,
-	client.Replaced:   codes.FailedPrecondition,
-	client.Mismatched: codes.FailedPrecondition,
-	client.Unknown:    codes.Unknown,
-	client.Broken:     codes.Internal,
+	client.Down:              codes.Unavailable,
+	client.TooLarge:          codes.ResourceExhausted,
+	client.TooManyStreams:    codes.ResourceExhausted,
+	client.DataLoss:          codes.DataLoss,
+	client.Replaced:          codes.FailedPrecondition,
+	client.ProtocolMismatch:  codes.FailedPrecondition,
+	client.Unknown:           codes.Unknown,
+	client.ProtocolViolation: codes.Internal,
 }
 
 // statusOf turns what the source says into a status.
 func statusOf(ctx context.Context, e *client.Error) error {
 	switch e.Kind {
-	case client.Over:
-		return errUnheard
-	case client.Ended:
-		return statusEnded(ctx, e.Sent, e.Error())
-	case client.Refused:
-		return statusRefused(e.Cause)
-	case client.Foreign:
-		return statusForeign(e.Cause)
+	case client.SessionExpired:
+		return errSessionExpired
+	case client.Canceled:
+		return statusCanceled(ctx, e.Sent, e.Error())
+	case client.Rejected:
+		return statusRejected(e.Cause)
+	case client.External:
+		return statusExternal(e.Cause)
 	}
 	return status.Error(codeOf[e.Kind], e.Error())
 }

@@ -27,11 +27,11 @@ type stores struct {
 var etcds = stores{dial: dialEtcd, open: map[storeKey]*store{}}
 
 // dialEtcd is the default of WithStore.
-func dialEtcd(t locator.Target, as locator.Credentials) (election.Election, io.Closer, error) {
+func dialEtcd(t locator.Target, creds locator.Credentials) (election.Election, io.Closer, error) {
 	if len(t.Endpoints) == 0 {
 		return nil, nil, errors.New("transport: the target names no endpoint of etcd")
 	}
-	client, err := election.DialAs(t.Endpoints, as.TLS, as.Username, as.Password)
+	client, err := election.DialAs(t.Endpoints, creds.TLS, creds.Username, creds.Password)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -41,12 +41,12 @@ func dialEtcd(t locator.Target, as locator.Credentials) (election.Election, io.C
 // storeKey tells stores apart.
 type storeKey struct {
 	target string
-	as     locator.Credentials
+	creds  locator.Credentials
 }
 
 type store struct {
 	election.Election // but for Watch
-	of                *stores
+	pool              *stores
 	key               storeKey
 	client            io.Closer
 	redials           redials // of its users
@@ -54,32 +54,32 @@ type store struct {
 
 	mu       sync.Mutex // guards what follows
 	watchers map[chan election.State]struct{}
-	watching *watching // nil without a watcher
+	shared   *sharedWatch // nil without a watcher
 }
 
 // watching is the one watch of a store.
-type watching struct {
+type sharedWatch struct {
 	cancel context.CancelFunc
 	ended  chan struct{} // closed when it has
 	newest election.State
 }
 
 // elect makes one more use of the store that a target names; it is the default of WithStore.
-func (all *stores) elect(t locator.Target, as locator.Credentials) (election.Election, io.Closer, error) {
-	key := storeKey{strings.Join(t.Endpoints, ",") + "/" + t.Group, as}
+func (all *stores) acquire(t locator.Target, creds locator.Credentials) (election.Election, io.Closer, error) {
+	key := storeKey{strings.Join(t.Endpoints, ",") + "/" + t.Group, creds}
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	s := all.open[key]
 	if s == nil {
-		e, client, err := all.dial(t, as)
+		e, client, err := all.dial(t, creds)
 		if err != nil {
 			return nil, nil, err
 		}
-		s = &store{Election: e, of: all, key: key, client: client, watchers: map[chan election.State]struct{}{}}
+		s = &store{Election: e, pool: all, key: key, client: client, watchers: map[chan election.State]struct{}{}}
 		all.open[key] = s
 	}
 	s.users++
-	return s, closer(sync.OnceValue(s.leave)), nil
+	return s, closer(sync.OnceValue(s.release)), nil
 }
 
 type closer func() error
@@ -88,27 +88,27 @@ type closer func() error
 func (c closer) Close() error { return c() }
 
 // problematic is an election that can say why it doesn't answer.
-type problematic interface {
+type diagnoser interface {
 	Problem(context.Context) error
 }
 
 // Problem is the election's own.
 func (s *store) Problem(ctx context.Context) error {
-	if p, ok := s.Election.(problematic); ok {
+	if p, ok := s.Election.(diagnoser); ok {
 		return p.Problem(ctx)
 	}
 	return nil
 }
 
 // leave ends one use of the store, and the store with the last one.
-func (s *store) leave() error {
-	s.of.mu.Lock()
+func (s *store) release() error {
+	s.pool.mu.Lock()
 	s.users--
 	last := s.users == 0
 	if last {
-		delete(s.of.open, s.key)
+		delete(s.pool.open, s.key)
 	}
-	s.of.mu.Unlock()
+	s.pool.mu.Unlock()
 	if !last {
 		return nil
 	}
@@ -124,33 +124,33 @@ func (s *store) Watch(ctx context.Context) <-chan election.State {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.watchers[out] = struct{}{}
-	if w := s.watching; w == nil {
-		s.watching = s.watch()
+	if w := s.shared; w == nil {
+		s.shared = s.watch()
 	} else if w.newest.Revision != 0 {
-		out <- owned(w.newest)
+		out <- cloneState(w.newest)
 	}
 	context.AfterFunc(ctx, func() { s.unwatch(out) })
 	return out
 }
 
 // watch begins the one watch. What it brings is told to nobody before the caller has noted it.
-func (s *store) watch() *watching {
+func (s *store) watch() *sharedWatch {
 	ctx, cancel := context.WithCancel(context.Background())
-	w := &watching{cancel: cancel, ended: make(chan struct{})}
+	w := &sharedWatch{cancel: cancel, ended: make(chan struct{})}
 	go func() {
 		defer close(w.ended)
 		for view := range s.Election.Watch(ctx) {
-			s.tell(w, view)
+			s.broadcast(w, view)
 		}
 	}()
 	return w
 }
 
 // tell replaces what a watcher hasn't received yet.
-func (s *store) tell(w *watching, view election.State) {
+func (s *store) broadcast(w *sharedWatch, view election.State) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.watching != w { // another one has begun since
+	if s.shared != w { // another one has begun since
 		return
 	}
 	w.newest = view
@@ -159,7 +159,7 @@ func (s *store) tell(w *watching, view election.State) {
 		case <-out:
 		default:
 		}
-		out <- owned(view)
+		out <- cloneState(view)
 	}
 }
 
@@ -168,10 +168,10 @@ func (s *store) tell(w *watching, view election.State) {
 func (s *store) unwatch(out chan election.State) {
 	s.mu.Lock()
 	delete(s.watchers, out)
-	w := s.watching
+	w := s.shared
 	last := len(s.watchers) == 0
 	if last {
-		s.watching = nil
+		s.shared = nil
 	}
 	s.mu.Unlock()
 	if last {
@@ -182,7 +182,7 @@ func (s *store) unwatch(out chan election.State) {
 }
 
 // owned is a watcher's own copy.
-func owned(s election.State) election.State {
+func cloneState(s election.State) election.State {
 	s.InSync, s.Replicas = slices.Clone(s.InSync), slices.Clone(s.Replicas)
 	return s
 }

@@ -14,9 +14,9 @@ import (
 )
 
 // dialled is what stores dial in tests: how often, and how often it was closed.
-type dialled struct{ opened, closed atomic.Int32 }
+type dialCounter struct{ opened, closed atomic.Int32 }
 
-func (d *dialled) stores(below func() election.Election) *stores {
+func (d *dialCounter) stores(below func() election.Election) *stores {
 	return &stores{open: map[storeKey]*store{}, dial: func(
 		locator.Target, locator.Credentials,
 	) (election.Election, io.Closer, error) {
@@ -28,7 +28,7 @@ func (d *dialled) stores(below func() election.Election) *stores {
 // TestStoresAreShared: by those who name the same target, until the last one has left.
 func TestStoresAreShared(t *testing.T) {
 	t.Parallel()
-	d := &dialled{}
+	d := &dialCounter{}
 	group := memory.NewStore()
 	all := d.stores(func() election.Election { return group.Client("greeter") })
 	targets := []locator.Target{
@@ -39,7 +39,7 @@ func TestStoresAreShared(t *testing.T) {
 	}
 	var leave []io.Closer
 	for _, to := range targets {
-		_, c, err := all.elect(to, locator.Credentials{})
+		_, c, err := all.acquire(to, locator.Credentials{})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -55,12 +55,12 @@ func TestStoresAreShared(t *testing.T) {
 			t.Errorf("after %d have left: opened %d, closed %d", i+1, opened, closed)
 		}
 	}
-	_, other, _ := all.elect(targets[0], locator.Credentials{Username: "somebody", Password: "else"})
+	_, other, _ := all.acquire(targets[0], locator.Credentials{Username: "somebody", Password: "else"})
 	defer func() { _ = other.Close() }()
 	if d.opened.Load() != 4 || len(all.open) != 1 {
 		t.Errorf("somebody else: opened %d", d.opened.Load())
 	}
-	if _, c, _ := all.elect(targets[0], locator.Credentials{}); d.opened.Load() != 5 || c.Close() != nil ||
+	if _, c, _ := all.acquire(targets[0], locator.Credentials{}); d.opened.Load() != 5 || c.Close() != nil ||
 		len(all.open) != 1 {
 		t.Errorf("used again: opened %d, and %d are left", d.opened.Load(), len(all.open))
 	}
@@ -96,8 +96,8 @@ func TestWatchersShareOneWatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		group := memory.NewStore()
 		below := &watchCounter{Election: group.Client("greeter")}
-		e, c, _ := new(dialled).stores(func() election.Election { return below }).
-			elect(locator.Target{}, locator.Credentials{})
+		e, c, _ := new(dialCounter).stores(func() election.Election { return below }).
+			acquire(locator.Target{}, locator.Credentials{})
 		defer c.Close()
 		self, err := below.Register(t.Context(),
 			election.Replica{Member: election.Member{Name: "a", Incarnation: 1}, Addr: "a:1"}, election.Member{})
@@ -138,14 +138,14 @@ func TestWatchersShareOneWatch(t *testing.T) {
 // TestStoresConcurrently is for the race detector.
 func TestStoresConcurrently(t *testing.T) {
 	t.Parallel()
-	d := &dialled{}
+	d := &dialCounter{}
 	group := memory.NewStore()
 	all := d.stores(func() election.Election { return group.Client("greeter") })
 	var using sync.WaitGroup
 	for range 8 {
 		using.Go(func() {
 			for range 100 {
-				e, c, err := all.elect(locator.Target{}, locator.Credentials{})
+				e, c, err := all.acquire(locator.Target{}, locator.Credentials{})
 				if err != nil {
 					t.Error(err)
 					return

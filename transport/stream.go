@@ -23,22 +23,22 @@ const (
 	// maxStreamMessage bounds one message of a stream, received or sent: chunks and their runs.
 	maxStreamMessage = 4 << 20
 	// farewell bounds how long closing waits for the primary to have ended the session.
-	farewell = 100 * time.Millisecond
+	closeTimeout = 100 * time.Millisecond
 )
 
 // keep keeps a stream to one replica, made anew whenever it ends, until the link does.
-func (c *groupConn) keep(l *client.Link) {
-	pause := client.Pauses{Base: 10 * time.Millisecond, Max: time.Second}
+func (c *groupConn) maintainStream(l *client.Link) {
+	backoff := client.Backoff{Base: 10 * time.Millisecond, Max: time.Second}
 	for l.Ctx.Err() == nil {
 		welcomed, err := c.attach(l)
 		if l.Ctx.Err() != nil {
 			break
 		}
 		if welcomed {
-			pause.Reset()
+			backoff.Reset()
 		}
 		c.cfg.log.Info("a stream ended", "replica", l.Name, "addr", l.Addr, "err", err)
-		timer := time.NewTimer(pause.Next())
+		timer := time.NewTimer(backoff.Next())
 		select {
 		case <-timer.C:
 		case <-l.Ctx.Done():
@@ -53,21 +53,21 @@ func (c *groupConn) attach(l *client.Link) (welcomed bool, err error) {
 	defer cancel()
 	hello := l.Begin(cancel)
 	var sender sync.WaitGroup
-	var refusal pb.Refusal // the replica's own word for the end, which nothing on the way can say
+	var refusal pb.RejectReason // the replica's own word for the end, which nothing on the way can say
 	defer func() {
 		cancel()
 		sender.Wait()
 		l.End(client.StreamEnd{
-			Err: err, InOrder: refusal == pb.Refusal_REFUSAL_NOT_PRIMARY,
-			Unknown: refusal == pb.Refusal_REFUSAL_UNKNOWN_SESSION && hello.Session != 0,
-			Refused: refusal == pb.Refusal_REFUSAL_PROTOCOL || isRefusal(err),
+			Err: err, Graceful: refusal == pb.RejectReason_REJECT_REASON_NOT_PRIMARY,
+			SessionUnknown: refusal == pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION && hello.Session != 0,
+			Rejected:       refusal == pb.RejectReason_REJECT_REASON_PROTOCOL || isRejection(err),
 
-			UnderReplicated: refusal == pb.Refusal_REFUSAL_UNDER_REPLICATED,
+			UnderReplicated: refusal == pb.RejectReason_REJECT_REASON_UNDER_REPLICATED,
 		})
 	}()
 
 	to := &route.Choice{Replica: l.Name, Wait: true}
-	stream, err := pb.NewConnectionClient(c.life.conn).Attach(to.In(ctx), grpc.MaxCallRecvMsgSize(maxStreamMessage),
+	stream, err := pb.NewConnectionClient(c.lifecycle.conn).Attach(to.WithParent(ctx), grpc.MaxCallRecvMsgSize(maxStreamMessage),
 		grpc.MaxCallSendMsgSize(maxStreamMessage), grpc.CallContentSubtype(wire.CodecName))
 	if err != nil {
 		return false, err
@@ -75,7 +75,7 @@ func (c *groupConn) attach(l *client.Link) (welcomed bool, err error) {
 	receive := func() (*pb.AttachResponse, error) {
 		msg, err := stream.Recv()
 		if err != nil {
-			refusal = wire.RefusalIn(stream.Trailer().Get(wire.HeaderKey))
+			refusal = wire.RejectReasonIn(stream.Trailer().Get(wire.HeaderKey))
 		}
 		return msg, err
 	}
@@ -83,7 +83,7 @@ func (c *groupConn) attach(l *client.Link) (welcomed bool, err error) {
 		_, err = receive() // has the reason
 		return false, err
 	}
-	hung := time.AfterFunc(client.Unheard, l.Renew)
+	hung := time.AfterFunc(client.AckTimeout, l.Reconnect)
 	_, _ = stream.Header() // comes at once; if it doesn't, Recv knows why
 	hung.Stop()
 	for {
@@ -103,11 +103,11 @@ func (c *groupConn) attach(l *client.Link) (welcomed bool, err error) {
 
 // isRefusal says whether a stream has ended since the client isn't let in, or doesn't go together
 // with the replica.
-func isRefusal(err error) bool {
+func isRejection(err error) bool {
 	e := new(client.Error)
 	code := status.Code(err)
 	return code == codes.Unauthenticated || code == codes.PermissionDenied ||
-		errors.As(err, &e) && e.Kind == client.Mismatched
+		errors.As(err, &e) && e.Kind == client.ProtocolMismatch
 }
 
 // send is the sender of one stream. It ends with ctx, or when the stream doesn't take anything any
@@ -138,12 +138,12 @@ func send(ctx context.Context, l *client.Link, stream pb.Connection_AttachClient
 					return
 				}
 				if i > 0 {
-					l.Moved()
+					l.ExtendAckTimeout()
 				}
 			}
-			l.Sent()
+			l.MarkSent()
 		}
-		if l.Leaves() {
+		if l.IsClosing() {
 			_ = stream.CloseSend() // never fails, says its documentation; the receiver sees the end
 			return
 		}

@@ -24,16 +24,16 @@ import (
 // a gRPC stream of its own; one goroutine makes them, and reads what they bring, as long as the
 // call lasts.
 type streamingCall struct {
-	c      *groupConn
-	ctx    context.Context // the caller's, with the limits of the call
-	cancel context.CancelCauseFunc
-	desc   *grpc.StreamDesc
-	conn   *grpc.ClientConn
-	dials  grpc.Streamer
-	opts   []grpc.CallOption // for each attempt
-	finish []func(error)     // what the caller wants to have called, once
-	limits limits
-	giveUp *time.Timer // nil: the caller has a deadline
+	c        *groupConn
+	ctx      context.Context // the caller's, with the limits of the call
+	cancel   context.CancelCauseFunc
+	desc     *grpc.StreamDesc
+	conn     *grpc.ClientConn
+	streamer grpc.Streamer
+	opts     []grpc.CallOption // for each attempt
+	finish   []func(error)     // what the caller wants to have called, once
+	limits   limits
+	timeout  *time.Timer // nil: the caller has a deadline
 
 	request client.Request
 	call    *client.Stream // nil until the call begins
@@ -42,79 +42,79 @@ type streamingCall struct {
 
 	closed    bool          // the caller sends no more
 	receiving chan struct{} // has room for who receives, and owns what follows
-	heard
+	recvState
 
 	mu      sync.Mutex // guards what follows
-	begins  bool       // or never will
+	claimed bool       // or never will
 	trailer metadata.MD
 }
 
 // heard is what has come.
-type heard struct {
-	served  chan struct{} // closed when the first replica carries the call
-	fronts  metadata.MD   // header metadata of its server's interceptors; constant then
-	headed  chan struct{}
-	header  metadata.MD    // that, and the handler's; constant once headed is closed
-	wanted  []*metadata.MD // of grpc.Header: filled before that
-	next    [][]byte       // a message that came when the header was asked for
-	replied bool           // the one message of a method that sends one was received
-	told    chan struct{}  // closed when the call's options have been told how it has ended
+type recvState struct {
+	served            chan struct{} // closed when the first replica carries the call
+	interceptorHeader metadata.MD   // header metadata of its server's interceptors; constant then
+	headerReady       chan struct{}
+	header            metadata.MD    // that, and the handler's; constant once headed is closed
+	headerDests       []*metadata.MD // of grpc.Header: filled before that
+	next              [][]byte       // a message that came when the header was asked for
+	replied           bool           // the one message of a method that sends one was received
+	finished          chan struct{}  // closed when the call's options have been told how it has ended
 }
 
-func newHeard() heard {
-	return heard{served: make(chan struct{}), headed: make(chan struct{}), told: make(chan struct{})}
+func newRecvState() recvState {
+	return recvState{served: make(chan struct{}), headerReady: make(chan struct{}), finished: make(chan struct{})}
 }
 
 // streaming begins a streaming call. A method without a client's stream begins with its message.
-func (c *groupConn) streaming(
-	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, dials grpc.Streamer,
+func (c *groupConn) newStream(
+	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, streamer grpc.Streamer,
 	opts []grpc.CallOption,
 ) (grpc.ClientStream, error) {
 	c.calls.Add(1)
-	s := &streamingCall{c: c, desc: desc, conn: conn, dials: dials, begun: make(chan struct{}),
-		receiving: make(chan struct{}, 1), heard: newHeard()}
+	s := &streamingCall{c: c, desc: desc, conn: conn, streamer: streamer, begun: make(chan struct{}),
+		receiving: make(chan struct{}, 1), recvState: newRecvState()}
 	s.ctx, s.cancel = context.WithCancelCause(ctx)
-	closes := context.AfterFunc(c.life.ctx, func() { s.cancel(nil) })
-	s.finish = append(s.finish, func(error) { closes() })
-	if _, ok := ctx.Deadline(); !ok && c.cfg.giveUp > 0 { // while no replica carries the call
-		s.giveUp = time.AfterFunc(c.cfg.giveUp, func() { s.cancel(errGaveUp) })
+	stop := context.AfterFunc(c.lifecycle.ctx, func() { s.cancel(nil) })
+	s.finish = append(s.finish, func(error) { stop() })
+	if _, ok := ctx.Deadline(); !ok && c.cfg.timeout > 0 { // while no replica carries the call
+		s.timeout = time.AfterFunc(c.cfg.timeout, func() { s.cancel(errDefaultTimeout) })
 	}
 	s.request = client.Request{Method: method, Level: c.levelOf(opts), ReadOnly: wire.ReadOnly(method),
 		FanOut: c.cfg.fanOut}
 	err := c.connect(s.ctx, conn)
 	if err == nil { // the service config is known
-		c.life.call()
-		err = s.obey(opts)
+		c.lifecycle.markCalled()
+		err = s.configure(opts)
 	}
 	if err == nil && desc.ClientStreams {
 		err = s.begin(nil)
 	}
 	if err != nil {
-		s.ends(err)
+		s.end(err)
 		return nil, err
 	}
 	if !desc.ClientStreams {
-		context.AfterFunc(s.ctx, func() { s.neverBegins(statusEnded(s.ctx, false, "nothing was sent yet")) })
+		context.AfterFunc(s.ctx, func() { s.failBeforeStart(statusCanceled(s.ctx, false, "nothing was sent yet")) })
 	}
 	return s, nil
 }
 
 // obey takes the call's options, and its method's.
-func (s *streamingCall) obey(opts []grpc.CallOption) error {
+func (s *streamingCall) configure(opts []grpc.CallOption) error {
 	config := s.conn.GetMethodConfig(s.request.Method)
 	if config.Timeout != nil {
 		var stop context.CancelFunc
 		s.ctx, stop = context.WithTimeout(s.ctx, *config.Timeout)
 		s.finish = append(s.finish, func(error) { stop() })
-		if s.giveUp != nil { // it has a deadline after all
-			s.giveUp.Stop()
-			s.giveUp = nil
+		if s.timeout != nil { // it has a deadline after all
+			s.timeout.Stop()
+			s.timeout = nil
 		}
 	}
 	s.takeOptions(opts)
 	s.limits = limitsOf(opts, config.MaxReqSize, config.MaxRespSize)
 	switch {
-	case foreignCodec(opts):
+	case hasCustomCodec(opts):
 		return statusCodec(s.request.Method)
 	case !wire.ValidMethod(s.request.Method):
 		return statusMethod(s.request.Method)
@@ -123,20 +123,20 @@ func (s *streamingCall) obey(opts []grpc.CallOption) error {
 }
 
 // neverBegins ends a call whose caller gives up before its only message.
-func (s *streamingCall) neverBegins(why error) {
-	if s.isFirst() {
-		s.failed = why
+func (s *streamingCall) failBeforeStart(reason error) {
+	if s.claimStart() {
+		s.failed = reason
 		close(s.begun)
-		s.ends(s.failed)
+		s.end(s.failed)
 	}
 }
 
 // isFirst says whether nobody has begun the call, nor ended it before that.
-func (s *streamingCall) isFirst() bool {
+func (s *streamingCall) claimStart() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	first := !s.begins
-	s.begins = true
+	first := !s.claimed
+	s.claimed = true
 	return first
 }
 
@@ -145,14 +145,14 @@ func (s *streamingCall) takeOptions(opts []grpc.CallOption) {
 	for _, o := range opts {
 		switch o := o.(type) {
 		case grpc.HeaderCallOption:
-			s.wanted = append(s.wanted, o.HeaderAddr)
+			s.headerDests = append(s.headerDests, o.HeaderAddr)
 		case grpc.TrailerCallOption:
 			s.finish = append(s.finish, func(error) { *o.TrailerAddr = s.trailer })
 		case grpc.OnFinishCallOption:
 			s.finish = append(s.finish, o.OnFinish)
 		case grpc.MaxSendMsgSizeCallOption: // SendMsg obeys it
 		case grpc.MaxRecvMsgSizeCallOption: // RecvMsg obeys it where our header would count
-			s.opts = append(s.opts, grpc.MaxCallRecvMsgSize(max(o.MaxRecvMsgSize, roomForHeader)))
+			s.opts = append(s.opts, grpc.MaxCallRecvMsgSize(max(o.MaxRecvMsgSize, maxSizeWithHeader)))
 		default:
 			s.opts = append(s.opts, o)
 		}
@@ -162,7 +162,7 @@ func (s *streamingCall) takeOptions(opts []grpc.CallOption) {
 // begin begins the call, with its message if the method has one only.
 func (s *streamingCall) begin(message []byte) error {
 	s.request.Message = message
-	call, err := s.c.source.Stream(s.ctx, &s.request)
+	call, err := s.c.client.Stream(s.ctx, &s.request)
 	if err != nil {
 		err = s.statusOf(err)
 		s.failed = err
@@ -171,18 +171,18 @@ func (s *streamingCall) begin(message []byte) error {
 	}
 	s.call = call
 	close(s.begun)
-	over := s.c.works()
-	go s.run(over)
+	done := s.c.addWork()
+	go s.run(done)
 	return nil
 }
 
 // run carries the call, and tells the caller's options how it has ended: that may close the
 // ClientConn, which waits for what is over by then.
-func (s *streamingCall) run(over func()) {
+func (s *streamingCall) run(done func()) {
 	err := statusExited(s.request.Method) // unless it returns
 	defer func() {
-		over()
-		s.ends(err)
+		done()
+		s.end(err)
 	}()
 	err = s.call.Run(s)
 }
@@ -190,21 +190,21 @@ func (s *streamingCall) run(over func()) {
 // statusOf is what the caller is told of the end. Which messages have come says what was executed,
 // so that a code needn't: gRPC's own, and an interceptor's, stay as they are.
 func (s *streamingCall) statusOf(err error) error {
-	if e, ok := err.(*client.Error); ok && e.Kind == client.Foreign {
+	if e, ok := err.(*client.Error); ok && e.Kind == client.External {
 		return e.Cause
 	}
 	return s.c.statusOf(s.ctx, err)
 }
 
 // ends is called once.
-func (s *streamingCall) ends(err error) {
-	if s.giveUp != nil {
-		s.giveUp.Stop()
+func (s *streamingCall) end(err error) {
+	if s.timeout != nil {
+		s.timeout.Stop()
 	}
 	if err != nil {
 		err = s.statusOf(err)
 	}
-	defer close(s.told)
+	defer close(s.finished)
 	for _, f := range slices.Backward(s.finish) {
 		f(err)
 	}
@@ -213,76 +213,76 @@ func (s *streamingCall) ends(err error) {
 
 // Invoke implements source.Attempt: it carries the call until the stream breaks off, or the call
 // ends.
-func (s *streamingCall) Invoke(ctx context.Context, replica string, h wire.Header) client.Arrival {
+func (s *streamingCall) Invoke(ctx context.Context, replica string, h wire.Header) client.AttemptResult {
 	to := &route.Choice{Replica: replica}
 	config := s.conn.GetMethodConfig(s.request.Method)
-	h.Alone = limitsOf(nil, config.MaxReqSize, config.MaxRespSize).small()
-	ctx = metadata.AppendToOutgoingContext(to.In(ctx), wire.HeaderKey, h.MetadataValue())
+	h.BodyFollows = limitsOf(nil, config.MaxReqSize, config.MaxRespSize).tooSmallForHeader()
+	ctx = metadata.AppendToOutgoingContext(to.WithParent(ctx), wire.HeaderKey, h.MetadataValue())
 	// as one in which both send any number of messages, since gRPC counts them, and credits are
 	// sent, too
 	both := &grpc.StreamDesc{StreamName: s.desc.StreamName, ClientStreams: true, ServerStreams: true}
-	stream, err := s.dials(ctx, both, s.conn, s.request.Method, s.opts...)
+	stream, err := s.streamer(ctx, both, s.conn, s.request.Method, s.opts...)
 	if err != nil {
-		return client.Arrival{Err: err, Failure: failureOf(err), Sent: to.Picked()}
+		return client.AttemptResult{Err: err, Failure: failureOf(err), Sent: to.Picked()}
 	}
-	s.call.Carry(&carrier{of: s, stream: stream, alone: h.Alone})
+	s.call.SetCarrier(&carrier{call: s, stream: stream, separateBody: h.BodyFollows})
 	if header, err := stream.Header(); err == nil && header != nil { // it comes at once, if the stream is served
 		select {
 		case <-s.served:
 		default:
-			s.fronts = header
+			s.interceptorHeader = header
 			close(s.served)
 		}
-		if s.giveUp != nil {
-			s.giveUp.Stop()
-			defer s.giveUp.Reset(s.c.cfg.giveUp)
+		if s.timeout != nil {
+			s.timeout.Stop()
+			defer s.timeout.Reset(s.c.cfg.timeout)
 		}
 	}
-	raw := wire.Raw{Header: &wire.Header{Streamed: new(wire.Streamed)}} // of one message after the other
+	raw := wire.Raw{Header: &wire.Header{StreamFields: new(wire.StreamFields)}} // of one message after the other
 	for err == nil {
 		err = s.receive(stream, replica, &raw)
 	}
-	return s.arrival(stream, err, to)
+	return s.attemptResult(stream, err, to)
 }
 
 // receive takes one message of an attempt.
 func (s *streamingCall) receive(stream grpc.ClientStream, replica string, raw *wire.Raw) error {
 	h := raw.Header
-	raw.Hold(nil)
+	raw.Init(nil)
 	raw.Header = h
 	if err := stream.RecvMsg(raw); err != nil {
 		return err
 	}
-	if !raw.Carried || raw.Malformed != nil || h.SourceEpoch == 0 { // or it is ours, sent back
+	if !raw.HasHeader || raw.Malformed != nil || h.SourceEpoch == 0 { // or it is ours, sent back
 		return errNoHeader
 	}
-	if h.Alone {
-		raw.Hold(nil)
+	if h.BodyFollows {
+		raw.Init(nil)
 		if err := stream.RecvMsg(raw); err != nil {
 			return err
 		}
 		raw.Header = h
 	}
-	if !s.call.Hear(h, raw.Bytes, replica) {
-		return errUseless
+	if !s.call.HandleOutput(h, raw.Bytes, replica) {
+		return errAttemptAbandoned
 	}
 	return nil
 }
 
 var (
-	errNoHeader = errors.New("a message without a header that can be read: is the service served by a replica?")
-	errUseless  = errors.New("the stream can't carry the call any more")
+	errNoHeader         = errors.New("a message without a header that can be read: is the service served by a replica?")
+	errAttemptAbandoned = errors.New("the stream can't carry the call any more")
 )
 
 // arrival is how an attempt has ended. That the call has is in the trailer.
-func (s *streamingCall) arrival(stream grpc.ClientStream, err error, to *route.Choice) client.Arrival {
-	a := client.Arrival{Err: err, Sent: to.Picked()}
+func (s *streamingCall) attemptResult(stream grpc.ClientStream, err error, to *route.Choice) client.AttemptResult {
+	a := client.AttemptResult{Err: err, Sent: to.Picked()}
 	switch {
-	case errors.Is(err, errUseless):
-		a.Failure = client.FailureExpired // by this source
+	case errors.Is(err, errAttemptAbandoned):
+		a.Failure = client.FailureCanceled // by this source
 		return a
 	case errors.Is(err, errNoHeader):
-		a.Err, a.Bad = nil, err
+		a.Err, a.HeaderErr = nil, err
 		return a
 	case errors.Is(err, io.EOF):
 		a.Err = nil
@@ -293,8 +293,8 @@ func (s *streamingCall) arrival(stream grpc.ClientStream, err error, to *route.C
 	if len(values) == 0 {
 		return a
 	}
-	h := wire.Header{Streamed: new(wire.Streamed)}
-	if a.Bad = h.FromMetadata(values[len(values)-1:]); a.Bad == nil {
+	h := wire.Header{StreamFields: new(wire.StreamFields)}
+	if a.HeaderErr = h.FromMetadata(values[len(values)-1:]); a.HeaderErr == nil {
 		a.Header = &h
 	}
 	delete(trailer, wire.HeaderKey)
@@ -306,9 +306,9 @@ func (s *streamingCall) arrival(stream grpc.ClientStream, err error, to *route.C
 
 // carrier is an attempt's gRPC stream, for what the caller sends.
 type carrier struct {
-	of     *streamingCall
-	stream grpc.ClientStream
-	alone  bool // the service config leaves messages no room for a header
+	call         *streamingCall
+	stream       grpc.ClientStream
+	separateBody bool // the service config leaves messages no room for a header
 }
 
 // Send implements source.Carrier.
@@ -317,16 +317,16 @@ func (c *carrier) Send(h *wire.Header, message []byte) error {
 	if err == nil || errors.Is(err, io.EOF) { // what ails the stream is told to who receives
 		return err
 	}
-	if f := failureOf(err); f != client.FailureGone && f != client.FailureExpired {
-		_ = c.of.aborts(err) // gRPC, or an interceptor after ours, won't send it on any other stream
+	if f := failureOf(err); f != client.FailureUnavailable && f != client.FailureCanceled {
+		_ = c.call.abort(err) // gRPC, or an interceptor after ours, won't send it on any other stream
 	}
 	return err
 }
 
 func (c *carrier) send(h *wire.Header, message []byte) error {
 	var raw wire.Raw
-	if h.Alone = c.alone || len(message) > wire.MaxInMessage; !h.Alone {
-		raw.Hold(message)
+	if h.BodyFollows = c.separateBody || len(message) > wire.MaxInMessage; !h.BodyFollows {
+		raw.Init(message)
 		raw.Header = h
 		return c.stream.SendMsg(&raw)
 	}
@@ -334,12 +334,12 @@ func (c *carrier) send(h *wire.Header, message []byte) error {
 	if err != nil {
 		return err
 	}
-	raw.Hold(message[:len(message)-len(own)])
+	raw.Init(message[:len(message)-len(own)])
 	raw.Header = h
 	if err := c.stream.SendMsg(&raw); err != nil {
 		return err
 	}
-	raw.Hold(own)
+	raw.Init(own)
 	return c.stream.SendMsg(&raw)
 }
 
@@ -354,36 +354,36 @@ func (s *streamingCall) SendMsg(v any) error {
 	}
 	m := messageOf(v)
 	if m == nil && v != nil { // nil is an empty one, as to gRPC
-		return s.aborts(statusMarshal(errors.New("it is no protobuf message")))
+		return s.abort(statusMarshal(errors.New("it is no protobuf message")))
 	}
 	message, err := proto.Marshal(m)
 	switch {
 	case err != nil:
-		return s.aborts(statusMarshal(err))
+		return s.abort(statusMarshal(err))
 	case len(message) > min(s.limits.send, wire.MaxMessage):
-		return s.aborts(statusTooLarge(len(message), min(s.limits.send, wire.MaxMessage)))
+		return s.abort(statusTooLarge(len(message), min(s.limits.send, wire.MaxMessage)))
 	case s.closed:
-		return s.aborts(status.Error(codes.Internal, "understudy: SendMsg was called after CloseSend"))
+		return s.abort(status.Error(codes.Internal, "understudy: SendMsg was called after CloseSend"))
 	case s.desc.ClientStreams:
 		if s.call.Send(s.ctx, message) != nil {
 			return io.EOF
 		}
 		return nil
-	case !s.isFirst():
+	case !s.claimStart():
 		if <-s.begun; s.failed != nil {
 			return s.failed
 		}
-		return s.aborts(status.Errorf(codes.Internal, "understudy: %s takes one message", s.request.Method))
+		return s.abort(status.Errorf(codes.Internal, "understudy: %s takes one message", s.request.Method))
 	}
 	if err := s.begin(message); err != nil {
-		s.ends(err)
+		s.end(err)
 		return err
 	}
 	return nil
 }
 
 // aborts ends the call with an error that is made here, as gRPC does.
-func (s *streamingCall) aborts(err error) error {
+func (s *streamingCall) abort(err error) error {
 	s.cancel(&abortedError{err})
 	return err
 }
@@ -394,7 +394,7 @@ func (s *streamingCall) CloseSend() error {
 		s.closed = true
 		s.call.Close()
 	} else {
-		s.neverBegins(status.Errorf(codes.Internal, "understudy: %s takes one message", s.request.Method))
+		s.failBeforeStart(status.Errorf(codes.Internal, "understudy: %s takes one message", s.request.Method))
 	}
 	return nil
 }
@@ -403,22 +403,22 @@ func (s *streamingCall) CloseSend() error {
 // else may receive that. How the call has ended RecvMsg says.
 func (s *streamingCall) Header() (metadata.MD, error) {
 	select {
-	case <-s.headed:
+	case <-s.headerReady:
 		return s.header, nil
 	case s.receiving <- struct{}{}:
 	}
 	defer func() { <-s.receiving }()
-	if !s.isHeaded() {
-		if message, isMessage, _ := s.hears(); isMessage {
+	if !s.hasHeader() {
+		if message, isMessage, _ := s.recvOutput(); isMessage {
 			s.next = append(s.next, message)
 		}
 	}
 	return s.header, nil
 }
 
-func (s *streamingCall) isHeaded() bool {
+func (s *streamingCall) hasHeader() bool {
 	select {
-	case <-s.headed:
+	case <-s.headerReady:
 		return true
 	default:
 		return false
@@ -439,15 +439,15 @@ func (s *streamingCall) RecvMsg(v any) error {
 		return err
 	}
 	if len(message) > s.limits.receive {
-		return s.aborts(status.Errorf(codes.ResourceExhausted,
+		return s.abort(status.Errorf(codes.ResourceExhausted,
 			"understudy: a message has %d bytes; at most %d are received", len(message), s.limits.receive))
 	}
 	m := messageOf(v)
 	if m == nil {
-		return s.aborts(statusUnmarshal(errors.New("there is no protobuf message to put it into")))
+		return s.abort(statusUnmarshal(errors.New("there is no protobuf message to put it into")))
 	}
 	if err := proto.Unmarshal(message, m); err != nil {
-		return s.aborts(statusUnmarshal(err))
+		return s.abort(statusUnmarshal(err))
 	}
 	return nil
 }
@@ -473,7 +473,7 @@ func (s *streamingCall) receiveMessage() (message []byte, err error) {
 	}
 	switch _, err = s.nextMessage(); {
 	case err == nil:
-		return nil, s.aborts(status.Errorf(codes.Internal, "understudy: %s has sent more than one message",
+		return nil, s.abort(status.Errorf(codes.Internal, "understudy: %s has sent more than one message",
 			s.request.Method))
 	case errors.Is(err, io.EOF):
 		return message, nil
@@ -490,50 +490,50 @@ func (s *streamingCall) nextMessage() ([]byte, error) {
 		return message, nil
 	}
 	for {
-		if message, isMessage, err := s.hears(); isMessage || err != nil {
+		if message, isMessage, err := s.recvOutput(); isMessage || err != nil {
 			return message, err
 		}
 	}
 }
 
 // hears takes what the handler has said next: a message, or its header metadata. In receiving.
-func (s *streamingCall) hears() (message []byte, isMessage bool, err error) {
-	part, message, err := s.receives()
-	isHeader := err == nil && part == pb.Part_PART_HEADER
-	if !s.isHeaded() { // else it is another one, of a read-only call that has begun anew
+func (s *streamingCall) recvOutput() (message []byte, isMessage bool, err error) {
+	part, message, err := s.awaitOutput()
+	isHeader := err == nil && part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER
+	if !s.hasHeader() { // else it is another one, of a read-only call that has begun anew
 		select {
 		case <-s.served:
-			s.header = s.fronts
+			s.header = s.interceptorHeader
 		default:
 		}
 		if isHeader {
 			var handlers metadata.MD
-			handlers, err = wire.MetadataOf(message)
+			handlers, err = wire.UnmarshalMetadata(message)
 			s.header = metadata.Join(s.header, handlers)
 		}
-		for _, to := range s.wanted {
+		for _, to := range s.headerDests {
 			*to = s.header
 		}
-		close(s.headed)
+		close(s.headerReady)
 		if err != nil && isHeader {
 			return nil, false, status.Errorf(codes.Internal, "understudy: the header metadata can't be read: %v", err)
 		}
 	}
 	if err != nil {
-		<-s.told
+		<-s.finished
 	}
 	return message, err == nil && !isHeader, err
 }
 
 // receives is Receive of the call, once that has begun.
-func (s *streamingCall) receives() (part pb.Part, message []byte, err error) {
+func (s *streamingCall) awaitOutput() (part pb.StreamMessageType, message []byte, err error) {
 	select {
 	case <-s.begun:
 	default:
 		select {
 		case <-s.begun:
 		case <-s.ctx.Done():
-			return part, nil, statusEnded(s.ctx, false, "nothing was sent yet")
+			return part, nil, statusCanceled(s.ctx, false, "nothing was sent yet")
 		}
 	}
 	if s.failed != nil {

@@ -10,7 +10,7 @@ import (
 )
 
 // TestDocs: the tables of docs/production.md have each metric that there is, and no other.
-func TestDocs(t *testing.T) {
+func TestDocsListAllMetrics(t *testing.T) {
 	t.Parallel()
 	text, err := os.ReadFile("../docs/production.md")
 	if err != nil {

@@ -22,8 +22,8 @@ func Example() {
 		fmt.Println(err)
 		return
 	}
-	r, err := replica.Join(ctx, "etcd:///greeter", replica.Stateless(), replica.Name("a"),
-		replica.Store(memory.NewStore().Client("greeter")), replica.OnFailover(observer.Failover))
+	r, err := replica.New(ctx, "etcd:///greeter", replica.Stateless(), replica.WithName("a"),
+		replica.WithElection(memory.NewStore().Client("greeter")), replica.WithFailoverHook(observer.Failover))
 	if err != nil {
 		fmt.Println(err)
 		return

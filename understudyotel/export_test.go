@@ -3,10 +3,10 @@ package understudyotel
 // Names are those of all metrics.
 func Names() []string {
 	names := []string{failoverDuration}
-	for _, r := range ofReplica {
+	for _, r := range replicaMetrics {
 		names = append(names, r.name)
 	}
-	for _, r := range ofClient {
+	for _, r := range clientMetrics {
 		names = append(names, r.name)
 	}
 	return names

@@ -15,21 +15,21 @@ import (
 // own, whose spans are its phases: election, from the suspicion on, and takeover, until calls are
 // executed again.
 func (o *Observer) Failover(f replica.Failover) {
-	who := []attribute.KeyValue{Group.String(f.Group), Name.String(f.To)}
-	ctx, whole := o.tracer.Start(context.Background(), "failover", trace.WithNewRoot(),
-		trace.WithTimestamp(f.Suspected), trace.WithAttributes(append(who,
+	attrs := []attribute.KeyValue{Group.String(f.Group), Name.String(f.To)}
+	ctx, root := o.tracer.Start(context.Background(), "failover", trace.WithNewRoot(),
+		trace.WithTimestamp(f.SuspectedAt), trace.WithAttributes(append(attrs,
 			attribute.String("understudy.failover.from", f.From),
 			attribute.Int64("understudy.epoch", int64(f.Epoch)),
 			attribute.Int64("understudy.failover.first_order_num", int64(f.FirstOrderNum)))...))
-	phase := func(name string, from, to time.Time, about ...attribute.KeyValue) {
-		_, s := o.tracer.Start(ctx, name, trace.WithTimestamp(from), trace.WithAttributes(about...))
+	phase := func(name string, from, to time.Time, extra ...attribute.KeyValue) {
+		_, s := o.tracer.Start(ctx, name, trace.WithTimestamp(from), trace.WithAttributes(extra...))
 		s.End(trace.WithTimestamp(to))
-		o.failovers.Record(ctx, to.Sub(from).Seconds(), metric.WithAttributes(append(who, Phase.String(name))...))
+		o.failovers.Record(ctx, to.Sub(from).Seconds(), metric.WithAttributes(append(attrs, Phase.String(name))...))
 	}
-	phase("election", f.Suspected, f.Elected)
-	phase("takeover", f.Elected, f.Opened,
+	phase("election", f.SuspectedAt, f.ElectedAt)
+	phase("takeover", f.ElectedAt, f.ServingAt,
 		attribute.Int("understudy.failover.peers_answered", f.PeersAnswered),
 		attribute.Int("understudy.failover.sessions_awaited", f.SessionsAwaited),
-		attribute.Int("understudy.failover.sessions_given_up", f.SessionsGivenUp))
-	whole.End(trace.WithTimestamp(f.Opened))
+		attribute.Int("understudy.failover.sessions_given_up", f.SessionsTimedOut))
+	root.End(trace.WithTimestamp(f.ServingAt))
 }

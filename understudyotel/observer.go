@@ -40,11 +40,11 @@ type Observer struct {
 	tracer    trace.Tracer
 	meter     metric.Meter
 	failovers metric.Float64Histogram
-	replicas  readings[replica.Status]
-	clients   readings[transport.Stats]
+	replicas  metricSet[replica.Status]
+	clients   metricSet[transport.Stats]
 
-	mu    sync.Mutex // guards what follows
-	stops []metric.Registration
+	mu            sync.Mutex // guards what follows
+	registrations []metric.Registration
 }
 
 // New makes an Observer. Neither provider may be nil: go.opentelemetry.io/otel has the process's
@@ -54,23 +54,23 @@ func New(meters metric.MeterProvider, tracers trace.TracerProvider) (*Observer, 
 		return nil, errors.New("understudyotel: a provider is nil: OpenTelemetry's noop packages have one")
 	}
 	o := &Observer{tracer: tracers.Tracer(scope), meter: meters.Meter(scope)}
-	var err, failed error
+	var err, errs error
 	o.failovers, err = o.meter.Float64Histogram(failoverDuration, metric.WithUnit("s"),
 		metric.WithDescription("How long the phases of this replica's takeovers took."),
 		metric.WithExplicitBucketBoundaries(.001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10))
-	failed = errors.Join(failed, err)
-	o.replicas, err = instruments(o.meter, ofReplica)
-	failed = errors.Join(failed, err)
-	o.clients, err = instruments(o.meter, ofClient)
-	if failed = errors.Join(failed, err); failed != nil {
-		return nil, fmt.Errorf("understudyotel: %w", failed)
+	errs = errors.Join(errs, err)
+	o.replicas, err = newMetricSet(o.meter, replicaMetrics)
+	errs = errors.Join(errs, err)
+	o.clients, err = newMetricSet(o.meter, clientMetrics)
+	if errs = errors.Join(errs, err); errs != nil {
+		return nil, fmt.Errorf("understudyotel: %w", errs)
 	}
 	return o, nil
 }
 
 // Replica reports what a replica says of itself, until Close.
 func (o *Observer) Replica(r *replica.Replica) error {
-	return o.register(o.replicas.all, func(_ context.Context, to metric.Observer) error {
+	return o.register(o.replicas.instruments, func(_ context.Context, to metric.Observer) error {
 		s := r.Status()
 		o.replicas.observe(to, s, Group.String(s.Group), Name.String(s.Name))
 		return nil
@@ -80,7 +80,7 @@ func (o *Observer) Replica(r *replica.Replica) error {
 // Client reports what a ClientConn to a group counts, until Close. A process with several to one
 // group needs an Observer for each, whose meters have a resource or a scope that tells them apart.
 func (o *Observer) Client(group string, m *transport.Monitor) error {
-	return o.register(o.clients.all, func(_ context.Context, to metric.Observer) error {
+	return o.register(o.clients.instruments, func(_ context.Context, to metric.Observer) error {
 		o.clients.observe(to, m.Stats(), Group.String(group))
 		return nil
 	})
@@ -93,7 +93,7 @@ func (o *Observer) register(of []metric.Observable, f metric.Callback) error {
 	}
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	o.stops = append(o.stops, stop)
+	o.registrations = append(o.registrations, stop)
 	return nil
 }
 
@@ -101,10 +101,10 @@ func (o *Observer) register(of []metric.Observable, f metric.Callback) error {
 func (o *Observer) Close() error {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	var failed error
-	for _, s := range o.stops {
-		failed = errors.Join(failed, s.Unregister())
+	var errs error
+	for _, s := range o.registrations {
+		errs = errors.Join(errs, s.Unregister())
 	}
-	o.stops = nil
-	return failed
+	o.registrations = nil
+	return errs
 }

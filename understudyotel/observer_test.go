@@ -58,7 +58,7 @@ func TestFailover(t *testing.T) {
 			t.Fatal(err)
 		}
 		c := understudytest.New(t, 3, register,
-			understudytest.ReplicaOptions(replica.OnFailover(observer.Failover)))
+			understudytest.ReplicaOptions(replica.WithFailoverHook(observer.Failover)))
 		conn := c.Dial("client")
 		for i := range 3 {
 			if err := observer.Replica(c.Replica(i)); err != nil {
@@ -68,21 +68,21 @@ func TestFailover(t *testing.T) {
 		if err := observer.Client("test", c.Monitor("client")); err != nil {
 			t.Fatal(err)
 		}
-		say := func() {
+		call := func() {
 			t.Helper()
 			in, out := wrapperspb.String("so"), new(wrapperspb.StringValue)
 			if err := conn.Invoke(t.Context(), "/test.Echo/Say", in, out); err != nil {
 				t.Fatal(err)
 			}
 		}
-		say()
+		call()
 		c.AwaitInSync(3)
 		c.AwaitExecuted()
-		first, before := c.Primary(), numbers(t, collect)
+		first, before := c.Primary(), collectValues(t, collect)
 		c.Kill(first)
-		say()
+		call()
 		synctest.Wait()
-		second, after := c.Primary(), numbers(t, collect)
+		second, after := c.Primary(), collectValues(t, collect)
 
 		name := func(i int) string { return fmt.Sprintf("understudy.replica.name=replica%d,", i) }
 		of := "understudy.group=test,"
@@ -115,21 +115,21 @@ func TestFailover(t *testing.T) {
 		if len(ended) != 3 {
 			t.Fatalf("%d spans", len(ended))
 		}
-		election, takeover, whole := ended[0], ended[1], ended[2]
-		if whole.Name() != "failover" || whole.Parent().IsValid() || election.Name() != "election" ||
+		election, takeover, root := ended[0], ended[1], ended[2]
+		if root.Name() != "failover" || root.Parent().IsValid() || election.Name() != "election" ||
 			takeover.Name() != "takeover" || !election.EndTime().Equal(takeover.StartTime()) ||
-			!election.StartTime().Equal(whole.StartTime()) || !takeover.EndTime().Equal(whole.EndTime()) {
+			!election.StartTime().Equal(root.StartTime()) || !takeover.EndTime().Equal(root.EndTime()) {
 			t.Errorf("the spans are %v", ended)
 		}
 		for _, s := range ended[:2] {
-			if s.Parent().SpanID() != whole.SpanContext().SpanID() || s.EndTime().Before(s.StartTime()) {
+			if s.Parent().SpanID() != root.SpanContext().SpanID() || s.EndTime().Before(s.StartTime()) {
 				t.Errorf("%s is no phase of the failover: %v", s.Name(), s)
 			}
 		}
 		if err := observer.Close(); err != nil {
 			t.Error(err)
 		}
-		if left := numbers(t, collect); left[sorted("understudy.client.sessions "+of)] != 0 {
+		if left := collectValues(t, collect); left[sorted("understudy.client.sessions "+of)] != 0 {
 			t.Errorf("a closed observer reports: %v", left)
 		}
 	})
@@ -137,7 +137,7 @@ func TestFailover(t *testing.T) {
 
 // numbers are what is collected: a metric's name and attributes, and a value; of a histogram how
 // many.
-func numbers(t *testing.T, from metric.Reader) map[string]float64 {
+func collectValues(t *testing.T, from metric.Reader) map[string]float64 {
 	t.Helper()
 	var all metricdata.ResourceMetrics
 	if err := from.Collect(t.Context(), &all); err != nil {
@@ -173,7 +173,7 @@ func numbers(t *testing.T, from metric.Reader) map[string]float64 {
 }
 
 // TestNew: what can't be reported to is refused.
-func TestNew(t *testing.T) {
+func TestNewRejectsNilProvider(t *testing.T) {
 	t.Parallel()
 	if _, err := understudyotel.New(nil, nooptrace.NewTracerProvider()); err == nil {
 		t.Error("nil is a provider")

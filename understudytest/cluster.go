@@ -55,23 +55,23 @@ type Register func(grpc.ServiceRegistrar) replica.Snapshotter
 // Cluster is a group, its clients and what connects them. Its methods are called from the test's
 // goroutine.
 type Cluster struct {
-	t        testing.TB
-	net      *simnet.Network
-	store    *memory.Store
-	register Register
-	level    understudy.Level
-	server   []grpc.ServerOption
-	replica  []replica.Option
-	each     func(host string) []replica.Option
-	client   []transport.Option
-	log      *slog.Logger
-	between  func(host string, e election.Election) election.Election
-	nodes    []*node
-	clock    func(host string) func() time.Duration
-	wall     func(host string) func() time.Time
-	monitors map[string]*transport.Monitor
-	test     map[string]*replay.Rehearsal // of some hosts
-	durably  journal.Durability
+	t            testing.TB
+	net          *simnet.Network
+	store        *memory.Store
+	register     Register
+	level        understudy.Level
+	server       []grpc.ServerOption
+	replica      []replica.Option
+	each         func(host string) []replica.Option
+	client       []transport.Option
+	log          *slog.Logger
+	wrapElection func(host string, e election.Election) election.Election
+	nodes        []*node
+	clock        func(host string) func() time.Duration
+	wall         func(host string) func() time.Time
+	monitors     map[string]*transport.Monitor
+	hooks        map[string]*replay.Hooks // of some hosts
+	durability   journal.Durability
 }
 
 type node struct {
@@ -108,7 +108,7 @@ func ClientOptions(opts ...transport.Option) Option { return func(c *Cluster) { 
 func Logger(l *slog.Logger) Option { return func(c *Cluster) { c.log = l } }
 
 // Journals gives each replica a journal that promises so much, on a disk whose syncs take 200 µs.
-func Journals(d journal.Durability) Option { return func(c *Cluster) { c.durably = d } }
+func Journals(d journal.Durability) Option { return func(c *Cluster) { c.durability = d } }
 
 // Clocks gives each host, replica or client, its own clock of elapsed time; the default is that
 // they all have one.
@@ -124,8 +124,8 @@ func WallClocks(of func(host string) func() time.Time) Option {
 
 // Between puts something between each replica and the election, to delay or fail what it asks of
 // it.
-func Between(wrap func(host string, e election.Election) election.Election) Option {
-	return func(c *Cluster) { c.between = wrap }
+func WrapElection(wrap func(host string, e election.Election) election.Election) Option {
+	return func(c *Cluster) { c.wrapElection = wrap }
 }
 
 // New starts n replicas and waits until all are in-sync. Everything is stopped when the test ends.
@@ -151,7 +151,7 @@ func New(t testing.TB, n int, register Register, opts ...Option) *Cluster {
 		}
 	})
 	for i := range n {
-		c.Start(c.Grow())
+		c.Start(c.AddReplica())
 		c.AwaitInSync(i + 1) // one after the other: the first makes the group
 	}
 	return c
@@ -175,30 +175,30 @@ func (c *Cluster) Start(i int) {
 		c.t.Fatal(err)
 	}
 	late := &lateState{}
-	var shared []replica.Option
-	if replay.Shared {
-		shared = append(shared, replica.SharedStream())
+	var muxOpts []replica.Option
+	if replay.Multiplexed {
+		muxOpts = append(muxOpts, replica.WithMultiplexing())
 	}
 	store := election.Election(n.link)
-	if c.between != nil {
-		store = c.between(n.host, store)
+	if c.wrapElection != nil {
+		store = c.wrapElection(n.host, store)
 	}
 	ctx := context.Background()
 	if c.wall != nil {
 		ctx = clock.WithWall(ctx, c.wall(n.host))
 	}
-	if test := c.test[n.host]; test != nil {
-		ctx = replay.With(ctx, test)
+	if test := c.hooks[n.host]; test != nil {
+		ctx = replay.NewContext(ctx, test)
 	}
-	var kept []replica.Option
+	var journalOpts []replica.Option
 	if n.disk != nil {
-		kept = append(kept, replica.Journal(n.disk.Open()))
+		journalOpts = append(journalOpts, replica.WithJournal(n.disk.Open()))
 	}
-	n.r, err = replica.Join(ctx, "etcd:///"+group, replica.State(late), append([]replica.Option{
-		replica.Name(n.host), replica.Level(c.level), replica.Store(store), replica.Peers(peers, nil, nil),
-		replica.InsecurePeers(), replica.Memory(128 << 20), // wherever the test runs
-		replica.PeerDialer(c.net.Dialer(n.host)), replica.Clock(c.clock(n.host)), replica.Logger(c.log),
-	}, slices.Concat(shared, kept, c.replica, c.each(n.host))...)...)
+	n.r, err = replica.New(ctx, "etcd:///"+group, replica.State(late), append([]replica.Option{
+		replica.WithName(n.host), replica.WithLevel(c.level), replica.WithElection(store), replica.WithPeerListener(peers, nil, nil),
+		replica.WithInsecurePeers(), replica.WithMemoryLimit(128 << 20), // wherever the test runs
+		replica.WithPeerDialer(c.net.Dialer(n.host)), replica.WithClock(c.clock(n.host)), replica.WithLogger(c.log),
+	}, slices.Concat(muxOpts, journalOpts, c.replica, c.each(n.host))...)...)
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -216,11 +216,11 @@ func (c *Cluster) Start(i int) {
 type lateState struct{ replica.Snapshotter }
 
 // Grow adds a replica to the cluster, and returns its number. It isn't started.
-func (c *Cluster) Grow() int {
+func (c *Cluster) AddReplica() int {
 	i := len(c.nodes)
 	n := &node{host: fmt.Sprintf("replica%d", i), dead: true}
-	if c.durably != journal.InMemory {
-		n.disk = fakedisk.New(c.durably, diskLatency)
+	if c.durability != journal.InMemory {
+		n.disk = fakedisk.New(c.durability, diskLatency)
 	}
 	c.nodes = append(c.nodes, n)
 	return i
@@ -231,7 +231,7 @@ func (c *Cluster) Grow() int {
 func (c *Cluster) Kill(i int) {
 	c.t.Helper()
 	n := c.nodes[i]
-	n.link.Cut()
+	n.link.Partition()
 	c.net.Kill(n.host)
 	n.dead = true
 	c.stop(i, true)
@@ -252,7 +252,7 @@ func (c *Cluster) PowerCut(replicas ...int) {
 }
 
 // LoseDisk empties the disk of a replica that isn't running.
-func (c *Cluster) LoseDisk(i int) { c.nodes[i].disk = fakedisk.New(c.durably, diskLatency) }
+func (c *Cluster) LoseDisk(i int) { c.nodes[i].disk = fakedisk.New(c.durability, diskLatency) }
 
 const diskLatency = 200 * time.Microsecond
 
@@ -260,10 +260,10 @@ const diskLatency = 200 * time.Microsecond
 // network's. Bury does the rest, later, from the test's goroutine.
 func (c *Cluster) Crash(i int) {
 	n := c.nodes[i]
-	n.link.Cut()
+	n.link.Partition()
 	c.net.Kill(n.host)
 	if n.disk != nil {
-		n.disk.Leave()
+		n.disk.Crash()
 	}
 }
 
@@ -285,7 +285,7 @@ func (c *Cluster) KillWhen(i int, link simnet.Link, k int, before bool) {
 }
 
 // Bury ends the goroutines of a replica that a trigger has killed.
-func (c *Cluster) Bury(i int) {
+func (c *Cluster) Reap(i int) {
 	c.net.OnWrite(nil)
 	c.Kill(i)
 }
@@ -305,18 +305,18 @@ func (c *Cluster) stop(i int, killed bool) {
 		c.t.Errorf("replica %d: Serve: %v", i, err)
 	}
 	if n.disk != nil {
-		n.disk.Leave()
+		n.disk.Crash()
 	}
 }
 
 // Ended waits until a replica's Serve has returned by itself, and returns its error.
-func (c *Cluster) Ended(i int) error {
+func (c *Cluster) AwaitExit(i int) error {
 	n := c.nodes[i]
 	n.dead = true
 	err := <-n.ended
 	_ = n.r.Stop(context.Background())
 	if n.disk != nil {
-		n.disk.Leave()
+		n.disk.Crash()
 	}
 	return err
 }
@@ -348,14 +348,14 @@ func (c *Cluster) State(i int) replica.Snapshotter { return c.nodes[i].state }
 func (c *Cluster) Dial(host string, opts ...grpc.DialOption) *grpc.ClientConn {
 	c.t.Helper()
 	c.monitors[host] = new(transport.Monitor)
-	var shared []transport.Option
-	if replay.Shared {
-		shared = append(shared, transport.WithSharedStream())
+	var muxOpts []transport.Option
+	if replay.Multiplexed {
+		muxOpts = append(muxOpts, transport.WithMultiplexing())
 	}
 	ours := interceptor.DialOptions(append([]transport.Option{
-		transport.WithStore(c.store.Client(group)), transport.WithClock(c.clock(host)),
+		transport.WithElection(c.store.Client(group)), transport.WithClock(c.clock(host)),
 		transport.WithLogger(c.log.With("client", host)), transport.WithMonitor(c.monitors[host]),
-	}, append(shared, c.client...)...)...)
+	}, append(muxOpts, c.client...)...)...)
 	ours = append(ours,
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
@@ -373,17 +373,17 @@ func (c *Cluster) Dial(host string, opts ...grpc.DialOption) *grpc.ClientConn {
 // Primary returns the number of the replica that leads, once one does.
 func (c *Cluster) Primary() int {
 	c.t.Helper()
-	var leads int
+	var primary int
 	c.await("a primary", func() bool {
 		for i, n := range c.nodes {
-			if !n.dead && n.r.Status().Role == replica.Leading {
-				leads = i
+			if !n.dead && n.r.Status().Role == replica.RolePrimary {
+				primary = i
 				return true
 			}
 		}
 		return false
 	})
-	return leads
+	return primary
 }
 
 // AwaitInSync waits until n replicas are in-sync, and all that are see it so. Failed members that
@@ -405,7 +405,7 @@ func (c *Cluster) AwaitInSync(n int) {
 		}
 		return !slices.ContainsFunc(view.InSync, func(m election.Member) bool {
 			return !slices.ContainsFunc(c.nodes, func(n *node) bool {
-				return !n.dead && n.host == m.Name && n.r.Status().Role != replica.Joining
+				return !n.dead && n.host == m.Name && n.r.Status().Role != replica.RoleJoining
 			})
 		})
 	})

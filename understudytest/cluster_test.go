@@ -52,7 +52,7 @@ func add(ctx context.Context, conn grpc.ClientConnInterface, name string) (int64
 	return out.GetValue(), err
 }
 
-func TestCallsGoOnThroughAFailover(t *testing.T) {
+func TestCallsSurviveFailover(t *testing.T) {
 	for _, level := range []understudy.Level{understudy.Reflected, understudy.Direct, understudy.Stable} {
 		t.Run(level.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

@@ -33,15 +33,15 @@ import (
 func Replay(t *testing.T, register Register, calls func(ctx context.Context, conn *grpc.ClientConn), opts ...Option) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		r := &rehearsing{t: t, strays: map[string]bool{}}
-		backup := r.test()
-		backup.Heard = func(turn replay.Turn) {
+		r := &replayer{t: t, strays: map[string]bool{}}
+		backup := r.newHooks()
+		backup.OnTurn = func(turn replay.Turn) {
 			r.mu.Lock()
 			defer r.mu.Unlock()
 			r.turns = append(r.turns, turn)
 		}
 		r.c = New(t, 2, register, append(opts, func(c *Cluster) {
-			c.test = map[string]*replay.Rehearsal{"replica0": r.test(), "replica1": backup}
+			c.hooks = map[string]*replay.Hooks{"replica0": r.newHooks(), "replica1": backup}
 		})...)
 		calls(t.Context(), r.c.Dial("client"))
 		r.c.AwaitExecuted()
@@ -50,26 +50,26 @@ func Replay(t *testing.T, register Register, calls func(ctx context.Context, con
 		r.mu.Unlock()
 
 		defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
-		one := r.plays(turns, calmly)
+		one := r.run(turns, modeSettled)
 		runtime.GOMAXPROCS(8)
-		r.compares("on eight processors, a second later: does its handler ask for the time, go through a map, or "+
-			"begin a goroutine?", one, r.plays(turns, hastily))
-		r.compares("after a replica has joined: does Snapshot write, and Restore read, all that its handler uses?", one,
-			r.plays(turns, joining))
+		r.compare("on eight processors, a second later: does its handler ask for the time, go through a map, or "+
+			"begin a goroutine?", one, r.run(turns, modeRacing))
+		r.compare("after a replica has joined: does Snapshot write, and Restore read, all that its handler uses?", one,
+			r.run(turns, modeRestoring))
 	})
 }
 
 // manner is how turns are played.
-type manner int
+type replayMode int
 
 const (
-	calmly  manner = iota // goroutines that shouldn't be there have ended before the next turn
-	hastily               // they may not have
-	joining               // as calmly, and another replica goes on after each turn
+	modeSettled   replayMode = iota // goroutines that shouldn't be there have ended before the next turn
+	modeRacing                      // they may not have
+	modeRestoring                   // as calmly, and another replica goes on after each turn
 )
 
 // rehearsing is what Replay does.
-type rehearsing struct {
+type replayer struct {
 	t *testing.T
 	c *Cluster
 
@@ -79,15 +79,15 @@ type rehearsing struct {
 }
 
 // played is what came of the turns once.
-type played struct {
-	said   []replay.Said
-	state  []byte
-	varies bool // Snapshot writes the same state in more than one way
+type replayResult struct {
+	outputs []replay.Output
+	state   []byte
+	varies  bool // Snapshot writes the same state in more than one way
 }
 
 // test is a rehearsal that finds goroutines.
-func (r *rehearsing) test() *replay.Rehearsal {
-	return &replay.Rehearsal{Strays: func(method string) {
+func (r *replayer) newHooks() *replay.Hooks {
+	return &replay.Hooks{OnUnmanagedGoroutine: func(method string) {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		if !r.strays[method] {
@@ -99,50 +99,50 @@ func (r *rehearsing) test() *replay.Rehearsal {
 }
 
 // stage is a replica's application that isn't served.
-func (r *rehearsing) stage() replay.Stage {
-	test, late := r.test(), &lateState{}
-	joined, err := replica.Join(replay.With(context.Background(), test), "etcd:///"+group, replica.State(late),
-		append([]replica.Option{replica.Name("replay"), replica.Store(memory.NewStore().Client(group)),
-			replica.Logger(r.c.log)}, r.c.replica...)...)
+func (r *replayer) newExecutor() replay.Replayer {
+	test, late := r.newHooks(), &lateState{}
+	joined, err := replica.New(replay.NewContext(context.Background(), test), "etcd:///"+group, replica.State(late),
+		append([]replica.Option{replica.WithName("replay"), replica.WithElection(memory.NewStore().Client(group)),
+			replica.WithLogger(r.c.log)}, r.c.replica...)...)
 	if err != nil {
 		r.t.Fatal(err)
 	}
 	s := grpc.NewServer(interceptor.ServerOptions(joined)...)
 	late.Snapshotter = r.c.register(joined.Registrar(s))
-	return test.Stage
+	return test.Replayer
 }
 
 // plays executes the turns. Whoever asks for the time has another answer each time that it is
 // called.
-func (r *rehearsing) plays(turns []replay.Turn, how manner) (p played) {
+func (r *replayer) run(turns []replay.Turn, mode replayMode) (p replayResult) {
 	r.t.Helper()
 	time.Sleep(time.Second) // fake
-	stage := r.stage()
-	defer func() { stage.End() }()
+	exec := r.newExecutor()
+	defer func() { exec.Close() }()
 	for _, turn := range turns {
-		said := stage.Take(turn)
-		if how != hastily {
+		output := exec.Execute(turn)
+		if mode != modeRacing {
 			synctest.Wait()
 		}
-		p.said = append(p.said, said)
-		if how != joining {
+		p.outputs = append(p.outputs, output)
+		if mode != modeRestoring {
 			continue
 		}
-		next := r.stage()
-		ok, err := next.Enter(stage)
+		next := r.newExecutor()
+		ok, err := next.RestoreFrom(exec)
 		if err != nil {
-			next.End()
-			r.t.Errorf("no replica can join after turn %d, of %s: %v", said.OrderNum, said.Method, err)
+			next.Close()
+			r.t.Errorf("no replica can join after turn %d, of %s: %v", output.OrderNum, output.Method, err)
 			return p
 		}
 		if ok {
-			stage.End()
-			stage = next
+			exec.Close()
+			exec = next
 		}
 	}
 	synctest.Wait()
 	for i := range 3 {
-		state, err := stage.State()
+		state, err := exec.State()
 		if err != nil {
 			r.t.Errorf("Snapshot: %v", err)
 		}
@@ -153,24 +153,24 @@ func (r *rehearsing) plays(turns []replay.Turn, how manner) (p played) {
 }
 
 // compares names the first turn that has said something else.
-func (r *rehearsing) compares(when string, one, other played) {
+func (r *replayer) compare(when string, one, other replayResult) {
 	r.t.Helper()
-	for i, said := range other.said {
-		if said != one.said[i] {
-			r.t.Errorf("turn %d, of %s, has said something else %s", said.OrderNum, said.Method, when)
+	for i, output := range other.outputs {
+		if output != one.outputs[i] {
+			r.t.Errorf("turn %d, of %s, has said something else %s", output.OrderNum, output.Method, when)
 			return
 		}
 	}
-	if len(one.said) == len(other.said) && !one.varies && !other.varies && !bytes.Equal(one.state, other.state) {
-		r.t.Errorf("the state is another one %s\n%s\nand it was\n%s", when, short(other.state), short(one.state))
+	if len(one.outputs) == len(other.outputs) && !one.varies && !other.varies && !bytes.Equal(one.state, other.state) {
+		r.t.Errorf("the state is another one %s\n%s\nand it was\n%s", when, truncate(other.state), truncate(one.state))
 	}
 }
 
 // short is the beginning of a state, for people.
-func short(state []byte) string {
-	const most = 500
-	if len(state) > most {
-		return fmt.Sprintf("%q… (%d bytes)", state[:most], len(state))
+func truncate(state []byte) string {
+	const maxLen = 500
+	if len(state) > maxLen {
+		return fmt.Sprintf("%q… (%d bytes)", state[:maxLen], len(state))
 	}
 	return fmt.Sprintf("%q", state)
 }

@@ -36,12 +36,12 @@ func TestExampleOfReplay(t *testing.T) {
 // A chat's handlers are deterministic, and are entered again after each turn.
 func TestReplayOfStreams(t *testing.T) {
 	understudytest.Replay(t, registerRoom, func(ctx context.Context, conn *grpc.ClientConn) {
-		converses(ctx, t, conn)
+		runChat(ctx, t, conn)
 	})
 }
 
 // converses has two callers say something.
-func converses(ctx context.Context, t *testing.T, conn *grpc.ClientConn) {
+func runChat(ctx context.Context, t *testing.T, conn *grpc.ClientConn) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	t.Cleanup(cancel)
 	for _, name := range []string{"ann", "bob"} {
@@ -65,19 +65,19 @@ func converses(ctx context.Context, t *testing.T, conn *grpc.ClientConn) {
 }
 
 // careless is a service whose handler does what it mustn't.
-type careless struct {
+type faultyService struct {
 	*testservice.Room
-	how   string
+	fault string
 	later atomic.Int64
 }
 
-var carelessDesc = testservice.Describe("test.Careless",
-	testservice.Streaming[*careless, *wrapperspb.StringValue, *wrapperspb.StringValue]("Talk", true, true,
-		(*careless).talk))
+var faultyDesc = testservice.Describe("test.Careless",
+	testservice.Streaming[*faultyService, *wrapperspb.StringValue, *wrapperspb.StringValue]("Talk", true, true,
+		(*faultyService).talk))
 
-func (c *careless) talk(stream grpc.ServerStream) error {
-	again, n := understudy.Local(stream.Context(), new(wrapperspb.Int64Value)), 0
-	if c.how == "goroutine" && !again {
+func (c *faultyService) talk(stream grpc.ServerStream) error {
+	resumed, n := understudy.StreamState(stream.Context(), new(wrapperspb.Int64Value)), 0
+	if c.fault == "goroutine" && !resumed {
 		go func() { _ = testservice.Send(stream, "hello") }()
 	}
 	for {
@@ -85,7 +85,7 @@ func (c *careless) talk(stream grpc.ServerStream) error {
 		if err != nil {
 			return err
 		}
-		switch c.how {
+		switch c.fault {
 		case "local": // which it should have put there
 			n++
 			text += fmt.Sprint(n)
@@ -110,17 +110,17 @@ func (c *careless) talk(stream grpc.ServerStream) error {
 }
 
 // What Replay finds fails its test: so the test runs in a process of its own.
-func TestReplayFinds(t *testing.T) {
+func TestReplayDetectsNondeterminism(t *testing.T) {
 	const how = "UNDERSTUDY_CARELESS"
 	if os.Getenv(how) != "" {
 		understudytest.Replay(t, func(s grpc.ServiceRegistrar) replica.Snapshotter {
-			c := &careless{Room: testservice.NewRoom(), how: os.Getenv(how)}
-			s.RegisterService(&carelessDesc, c)
+			c := &faultyService{Room: testservice.NewRoom(), fault: os.Getenv(how)}
+			s.RegisterService(&faultyDesc, c)
 			return c
 		}, func(ctx context.Context, conn *grpc.ClientConn) {
 			ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 			defer cancel()
-			stream, err := conn.NewStream(ctx, &carelessDesc.Streams[0], "/test.Careless/Talk")
+			stream, err := conn.NewStream(ctx, &faultyDesc.Streams[0], "/test.Careless/Talk")
 			for i := 0; err == nil && i < 50; i++ {
 				if err = testservice.Send(stream, "line"); err == nil {
 					_, err = testservice.Receive(stream)
@@ -132,17 +132,17 @@ func TestReplayFinds(t *testing.T) {
 		})
 		return
 	}
-	for careless, words := range map[string]string{
+	for fault, words := range map[string]string{
 		"map":       "of /test.Careless/Talk, has said something else on eight processors",
 		"clock":     "of /test.Careless/Talk, has said something else on eight processors, a second later",
 		"later":     "of /test.Careless/Talk, has said something else on eight processors",
 		"goroutine": "/test.Careless/Talk uses its stream in a goroutine that isn't its handler's",
 		"local":     "of /test.Careless/Talk, has said something else after a replica has joined",
 	} {
-		t.Run(careless, func(t *testing.T) {
+		t.Run(fault, func(t *testing.T) {
 			t.Parallel()
 			test := exec.CommandContext(t.Context(), os.Args[0], "-test.run", "^TestReplayFinds$")
-			test.Env = append(os.Environ(), how+"="+careless)
+			test.Env = append(os.Environ(), how+"="+fault)
 			out, err := test.CombinedOutput()
 			if err == nil || !strings.Contains(string(out), words) {
 				t.Errorf("%v, and not %q:\n%s", err, words, out)

@@ -24,40 +24,40 @@ import (
 )
 
 // access is how etcd and the replicas are entered, as the flags say.
-type access struct {
+type globalFlags struct {
 	etcd               []string // host:port
-	etcdTLS            certificates
+	etcdTLS            tlsFiles
 	user, passwordFile string
-	peersTLS           certificates
+	peersTLS           tlsFiles
 	insecurePeers      bool
 	timeout            time.Duration
 }
 
-func (a *access) flags(f *pflag.FlagSet) {
-	f.StringSliceVar(&a.etcd, "etcd", []string{"127.0.0.1:2379"}, "`host:port` of etcd's members, separated by commas")
-	a.etcdTLS.flags(f, "etcd", "etcd")
-	f.StringVar(&a.user, "etcd-user", "", "the `name` of a user of etcd, who may read /understudy/<group>/")
-	f.StringVar(&a.passwordFile, "etcd-password-file", "", "the `file` with that user's password")
-	a.peersTLS.flags(f, "peers", "the replicas, on their own port")
-	f.BoolVar(&a.insecurePeers, "insecure-peers", false,
+func (flags *globalFlags) register(f *pflag.FlagSet) {
+	f.StringSliceVar(&flags.etcd, "etcd", []string{"127.0.0.1:2379"}, "`host:port` of etcd's members, separated by commas")
+	flags.etcdTLS.register(f, "etcd", "etcd")
+	f.StringVar(&flags.user, "etcd-user", "", "the `name` of a user of etcd, who may read /understudy/<group>/")
+	f.StringVar(&flags.passwordFile, "etcd-password-file", "", "the `file` with that user's password")
+	flags.peersTLS.register(f, "peers", "the replicas, on their own port")
+	f.BoolVar(&flags.insecurePeers, "insecure-peers", false,
 		"speak to the replicas in plaintext without a certificate, wherever they are, and not on this host only")
-	f.DurationVar(&a.timeout, "timeout", 5*time.Second, "how long a command, or one look of watch, may take")
+	f.DurationVar(&flags.timeout, "timeout", 5*time.Second, "how long a command, or one look of watch, may take")
 }
 
 // certificates are files in PEM: who one is, and who the other end may be. Without any of them one
 // speaks in plaintext.
-type certificates struct{ ca, cert, key string }
+type tlsFiles struct{ ca, cert, key string }
 
-func (c *certificates) flags(f *pflag.FlagSet, prefix, whom string) {
+func (c *tlsFiles) register(f *pflag.FlagSet, prefix, server string) {
 	f.StringVar(&c.ca, prefix+"-ca", "",
-		"the `file` with the CA's certificate of "+whom+" (default: the system's CAs)")
-	f.StringVar(&c.cert, prefix+"-cert", "", "the `file` with the certificate to show to "+whom)
+		"the `file` with the CA's certificate of "+server+" (default: the system's CAs)")
+	f.StringVar(&c.cert, prefix+"-cert", "", "the `file` with the certificate to show to "+server)
 	f.StringVar(&c.key, prefix+"-key", "", "the `file` with its key")
 }
 
-func (c *certificates) given() bool { return *c != certificates{} }
+func (c *tlsFiles) isSet() bool { return *c != tlsFiles{} }
 
-func (c *certificates) config() (*tls.Config, error) {
+func (c *tlsFiles) config() (*tls.Config, error) {
 	config := &tls.Config{MinVersion: tls.VersionTLS12}
 	if c.ca != "" {
 		b, err := os.ReadFile(c.ca)
@@ -78,7 +78,7 @@ func (c *certificates) config() (*tls.Config, error) {
 
 // A group is one group in etcd, and its replicas.
 type group struct {
-	*access
+	*globalFlags
 	name  string
 	store election.Election
 	etcd  *clientv3.Client
@@ -86,32 +86,32 @@ type group struct {
 }
 
 // open makes ready what a command needs of a group; close it.
-func (a *access) open(name string) (*group, error) {
+func (flags *globalFlags) open(name string) (*group, error) {
 	if err := election.ValidName(name); err != nil {
 		return nil, usageError{fmt.Errorf("%q can't be a group: %w", name, err)}
 	}
-	g := &group{access: a, name: name}
+	g := &group{globalFlags: flags, name: name}
 	var etcdTLS *tls.Config
 	var password []byte
 	var err error
-	if a.etcdTLS.given() {
-		if etcdTLS, err = a.etcdTLS.config(); err != nil {
+	if flags.etcdTLS.isSet() {
+		if etcdTLS, err = flags.etcdTLS.config(); err != nil {
 			return nil, usageError{fmt.Errorf("etcd's certificates: %w", err)}
 		}
 	}
-	if a.peersTLS.given() {
-		peersTLS, err := a.peersTLS.config()
+	if flags.peersTLS.isSet() {
+		peersTLS, err := flags.peersTLS.config()
 		if err != nil {
 			return nil, usageError{fmt.Errorf("the replicas' certificates: %w", err)}
 		}
 		g.peers = credentials.NewTLS(peersTLS)
 	}
-	if a.passwordFile != "" {
-		if password, err = os.ReadFile(a.passwordFile); err != nil {
+	if flags.passwordFile != "" {
+		if password, err = os.ReadFile(flags.passwordFile); err != nil {
 			return nil, usageError{err}
 		}
 	}
-	g.etcd, err = election.DialAs(a.etcd, etcdTLS, a.user, strings.TrimRight(string(password), "\r\n"))
+	g.etcd, err = election.DialAs(flags.etcd, etcdTLS, flags.user, strings.TrimRight(string(password), "\r\n"))
 	if err != nil {
 		return nil, usageError{err}
 	}
@@ -141,7 +141,7 @@ func (g *group) read(ctx context.Context) (election.State, error) {
 		return view, fmt.Errorf("can't read the group: %w", err)
 	}
 	if view.Group.IsZero() {
-		return view, fmt.Errorf("%w: etcd has no group %q", errNobodyLeads, g.name)
+		return view, fmt.Errorf("%w: etcd has no group %q", errNoPrimary, g.name)
 	}
 	return view, nil
 }
@@ -150,7 +150,7 @@ var errNoCertificate = errors.New(
 	"wasn't asked: that takes a replica's certificate (--peers-cert, --peers-key, --peers-ca)")
 
 // ask asks a replica for something.
-func (g *group) ask(r election.Replica, do func(pb.OperatorClient) error) error {
+func (g *group) callAdmin(r election.Replica, do func(pb.AdminClient) error) error {
 	creds, plain := g.peers, ""
 	if creds == nil {
 		if !g.insecurePeers && !isLoopback(r.PeerAddr) {
@@ -163,7 +163,7 @@ func (g *group) ask(r election.Replica, do func(pb.OperatorClient) error) error 
 		return err
 	}
 	defer conn.Close()
-	if err = do(pb.NewOperatorClient(conn)); err != nil {
+	if err = do(pb.NewAdminClient(conn)); err != nil {
 		return fmt.Errorf("%s at %s%s: %s", r.Name, r.PeerAddr, plain, status.Convert(err).Message())
 	}
 	return nil
@@ -171,8 +171,8 @@ func (g *group) ask(r election.Replica, do func(pb.OperatorClient) error) error 
 
 // order asks a replica to change something. If ctx ends before it has answered, nobody knows
 // whether it does, and the error says so.
-func (g *group) order(ctx context.Context, r election.Replica, do func(pb.OperatorClient) error) error {
-	err := g.ask(r, do)
+func (g *group) mutate(ctx context.Context, r election.Replica, do func(pb.AdminClient) error) error {
+	err := g.callAdmin(r, do)
 	if err != nil && ctx.Err() != nil {
 		err = fmt.Errorf("%w; it may still take place: status says what has become of it", err)
 	}
@@ -185,10 +185,10 @@ func isLoopback(addr string) bool {
 }
 
 // withGroup connects to a group and calls f, within the command's timeout.
-func (a *access) withGroup(cmd *cobra.Command, name string, f func(context.Context, *group) error) error {
-	ctx, cancel := context.WithTimeout(cmd.Context(), a.timeout)
+func (flags *globalFlags) withGroup(cmd *cobra.Command, name string, f func(context.Context, *group) error) error {
+	ctx, cancel := context.WithTimeout(cmd.Context(), flags.timeout)
 	defer cancel()
-	g, err := a.open(name)
+	g, err := flags.open(name)
 	if err != nil {
 		return err
 	}

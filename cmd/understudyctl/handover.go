@@ -15,7 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-func newHandover(a *access) *cobra.Command {
+func newHandover(a *globalFlags) *cobra.Command {
 	turns := uint64(0)
 	cmd := &cobra.Command{
 		Use:   "handover GROUP [REPLICA]",
@@ -48,7 +48,7 @@ It needs the certificate of a replica: see --peers-cert.`,
 				return err
 			}
 			defer g.close()
-			if err := g.proves(cmd.Context(), to, turns, cmd.ErrOrStderr()); err != nil {
+			if err := g.verifyTurns(cmd.Context(), to, turns, cmd.ErrOrStderr()); err != nil {
 				return err
 			}
 			ctx, cancel := context.WithTimeout(cmd.Context(), a.timeout)
@@ -65,7 +65,7 @@ It needs the certificate of a replica: see --peers-cert.`,
 				fmt.Fprintf(cmd.OutOrStdout(), "%s leads already, in epoch %d\n", to, view.Epoch)
 				return nil
 			}
-			return g.order(ctx, primary, func(c pb.OperatorClient) error {
+			return g.mutate(ctx, primary, func(c pb.AdminClient) error {
 				resp, err := c.Handover(ctx, &pb.HandoverRequest{Group: g.name, To: to})
 				if err == nil {
 					fmt.Fprintf(cmd.OutOrStdout(), "%s leads, in epoch %d\n", resp.GetPrimary(), resp.GetEpoch())
@@ -82,7 +82,7 @@ It needs the certificate of a replica: see --peers-cert.`,
 func primaryOf(view election.State) (election.Replica, error) {
 	primary, ok := view.Replica(view.Primary.Name)
 	if !ok || primary.Member != view.Primary {
-		return primary, fmt.Errorf("%w: the process of its last primary, %s, is gone", errNobodyLeads,
+		return primary, fmt.Errorf("%w: the process of its last primary, %s, is gone", errNoPrimary,
 			view.Primary.Name)
 	}
 	return primary, nil
@@ -90,29 +90,29 @@ func primaryOf(view election.State) (election.Replica, error) {
 
 // proves waits until a backup has compared so many turns with the primary's, and returns an error
 // if one has differed. Now and then it says how many it has.
-func (g *group) proves(ctx context.Context, name string, turns uint64, tell io.Writer) error {
-	for told := (time.Time{}); turns > 0; {
-		now, err := g.statusOfName(ctx, name)
+func (g *group) verifyTurns(ctx context.Context, name string, turns uint64, progress io.Writer) error {
+	for lastReport := (time.Time{}); turns > 0; {
+		st, err := g.statusOfName(ctx, name)
 		if err != nil {
 			return err
 		}
-		switch d := now.Difference; {
-		case now.Role == replica.Leading: // which is for who calls this to say
+		switch d := st.FirstMismatch; {
+		case st.Role == replica.RolePrimary: // which is for who calls this to say
 			return nil
-		case now.Passive != nil:
+		case st.Passive != nil:
 			return fmt.Errorf("%s is passive: it executes nothing that could be compared", name)
-		case now.Quarantine != "":
-			return fmt.Errorf("%s is quarantined: %s", name, oneLine(now.Quarantine))
+		case st.Quarantine != "":
+			return fmt.Errorf("%s is quarantined: %s", name, oneLine(st.Quarantine))
 		case d != nil:
 			return fmt.Errorf("%s has said something else than the primary in turn %d, of %s: its %s; %d turns were "+
 				"compared, and %d such were found. It remembers that until it is started again", name, d.OrderNum,
-				oneLine(d.Method), d.What, now.Compared, now.Differing)
-		case now.Compared >= turns:
+				oneLine(d.Method), d.Detail, st.Compared, st.Mismatches)
+		case st.Compared >= turns:
 			return nil
 		}
-		if time.Since(told) > 10*time.Second {
-			fmt.Fprintf(tell, "%s has compared %d turns of %d\n", name, now.Compared, turns)
-			told = time.Now()
+		if time.Since(lastReport) > 10*time.Second {
+			fmt.Fprintf(progress, "%s has compared %d turns of %d\n", name, st.Compared, turns)
+			lastReport = time.Now()
 		}
 		select {
 		case <-time.After(100 * time.Millisecond):
@@ -138,7 +138,7 @@ func (g *group) statusOfName(ctx context.Context, name string) (*replica.Status,
 	return g.statusOf(ctx, r)
 }
 
-func newNewGroup(a *access) *cobra.Command {
+func newReplaceGroup(a *globalFlags) *cobra.Command {
 	replaces := ""
 	cmd := &cobra.Command{
 		Use:   "new-group GROUP REPLICA --replaces ID",
@@ -177,7 +177,7 @@ It needs the certificate of a replica: see --peers-cert.`,
 				if !ok {
 					return fmt.Errorf("no replica %q is registered", args[1])
 				}
-				return g.order(ctx, r, func(c pb.OperatorClient) error {
+				return g.mutate(ctx, r, func(c pb.AdminClient) error {
 					resp, err := c.ReplaceGroup(ctx, &pb.ReplaceGroupRequest{Group: g.name, Replaces: id})
 					if err == nil {
 						fmt.Fprintf(cmd.OutOrStdout(), "%s leads the group %x\n", r.Name, resp.GetId())
@@ -200,16 +200,16 @@ func parseID(s string) (uint64, error) {
 }
 
 // completeReplica completes the second argument, if etcd answers.
-func (a *access) completeReplica(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
+func (flags *globalFlags) completeReplica(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
 	if len(args) != 1 || fromEnvironment(cmd.Flags()) != nil {
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}
-	g, err := a.open(args[0])
+	g, err := flags.open(args[0])
 	if err != nil {
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}
 	defer g.close()
-	ctx, cancel := context.WithTimeout(context.Background(), a.timeout)
+	ctx, cancel := context.WithTimeout(context.Background(), flags.timeout)
 	defer cancel()
 	var view election.State
 	if view, err = g.read(ctx); err != nil {

@@ -18,7 +18,7 @@ import (
 )
 
 func newInspect() *cobra.Command {
-	s := &show{}
+	s := &printer{}
 	cmd := &cobra.Command{
 		Use:   "inspect DIR...",
 		Short: "Show what journals have on disk",
@@ -45,68 +45,68 @@ It needs neither etcd nor certificates.`,
 			if err := s.write(cmd.OutOrStdout(), all, "  "); err != nil {
 				return err
 			}
-			if slices.ContainsFunc(all, func(d *directory) bool { return d.Damaged != "" }) {
-				return errDamaged
+			if slices.ContainsFunc(all, func(d *directory) bool { return d.Corrupt != "" }) {
+				return errCorrupt
 			}
 			return nil
 		},
 	}
-	s.flags(cmd)
+	s.register(cmd)
 	return cmd
 }
 
-var errDamaged = errors.New("something is damaged: a replica that is started with it puts that aside, and joins anew")
+var errCorrupt = errors.New("something is damaged: a replica that is started with it puts that aside, and joins anew")
 
 // A directory is what a journal's has.
 type directory struct {
-	Path       string
-	Group, ID  string // of whom it is; empty: nobody's. ID is in hexadecimal
-	Replica    string
-	Durability string
-	Damaged    string // why nothing of it can be used; empty: it can
-	Lives      int    // of the replica, whose state this is; 0: there is none
-	CutAt      uint64 // the turn that the cut is after
-	CutBytes   int64
-	Sessions   int    // as of the cut
-	Last       uint64 // the order is there up to this turn
-	Epoch      uint64 // the last one of which something is there
+	Path            string
+	Group, ID       string // of whom it is; empty: nobody's. ID is in hexadecimal
+	Replica         string
+	Durability      string
+	Corrupt         string // why nothing of it can be used; empty: it can
+	Incarnations    int    // of the replica, whose state this is; 0: there is none
+	Checkpoint      uint64 // the turn that the cut is after
+	CheckpointBytes int64
+	Sessions        int    // as of the cut
+	LastEntry       uint64 // the order is there up to this turn
+	Epoch           uint64 // the last one of which something is there
 }
 
 type directories []*directory
 
-func (d *directory) read(past journal.Past, durability string) error {
+func (d *directory) read(contents journal.Contents, durability string) error {
 	d.Durability = durability
-	if of := past.Owner; of.Group != 0 {
-		d.Group, d.ID, d.Replica = of.Service, strconv.FormatUint(of.Group, 16), of.Replica
+	if owner := contents.Owner; owner.Group != 0 {
+		d.Group, d.ID, d.Replica = owner.Service, strconv.FormatUint(owner.Group, 16), owner.Replica
 	}
-	if past.Damaged != nil {
-		d.Damaged = past.Damaged.Error()
+	if contents.Corrupt != nil {
+		d.Corrupt = contents.Corrupt.Error()
 	}
-	if d.Lives = len(past.Lives); d.Lives == 0 {
+	if d.Incarnations = len(contents.Incarnations); d.Incarnations == 0 {
 		return nil
 	}
-	if past.Cut != nil {
-		if err := d.readCut(past.Cut); err != nil {
+	if contents.Checkpoint != nil {
+		if err := d.readCheckpoint(contents.Checkpoint); err != nil {
 			return err
 		}
 	}
-	for record, err := range past.Records {
+	for record, err := range contents.Records {
 		if err != nil {
 			return err
 		}
-		var kept pb.Kept
-		if err := proto.Unmarshal(record, &kept); err != nil {
+		var rec pb.JournalRecord
+		if err := proto.Unmarshal(record, &rec); err != nil {
 			return fmt.Errorf("%s has a record that isn't a replica's: %w", d.Path, err)
 		}
-		d.starts(kept.GetStarts())
-		for _, r := range kept.GetOrder() {
-			d.Last, d.Epoch = max(d.Last, r.GetFirst()+uint64(r.GetCount())-1), max(d.Epoch, r.GetEpoch())
+		d.observeEpochs(rec.GetStarts())
+		for _, r := range rec.GetOrder() {
+			d.LastEntry, d.Epoch = max(d.LastEntry, r.GetFirst()+uint64(r.GetCount())-1), max(d.Epoch, r.GetEpoch())
 		}
 	}
 	return nil
 }
 
-func (d *directory) readCut(open func() (journal.File, error)) error {
+func (d *directory) readCheckpoint(open func() (journal.File, error)) error {
 	file, err := open()
 	if err != nil {
 		return err
@@ -117,12 +117,12 @@ func (d *directory) readCut(open func() (journal.File, error)) error {
 		return fmt.Errorf("%s: %w", d.Path, err)
 	}
 	h := state.History
-	d.CutAt, d.CutBytes, d.Sessions, d.Last = h.GetExecuted(), file.Size(), len(h.GetSessions()), h.GetExecuted()
-	d.starts(h.GetStarts())
+	d.Checkpoint, d.CheckpointBytes, d.Sessions, d.LastEntry = h.GetExecuted(), file.Size(), len(h.GetSessions()), h.GetExecuted()
+	d.observeEpochs(h.GetStarts())
 	return nil
 }
 
-func (d *directory) starts(all []*pb.Start) {
+func (d *directory) observeEpochs(all []*pb.Start) {
 	for _, s := range all {
 		d.Epoch = max(d.Epoch, s.GetEpoch())
 	}
@@ -132,9 +132,9 @@ func (all directories) table(w *strings.Builder) {
 	rows := [][]string{{"DIRECTORY", "REPLICA", "GROUP", "ID", "DISK", "EPOCH", "CUT AT", "ORDER UP TO"}}
 	for _, d := range all {
 		row := []string{d.Path, d.Replica, d.Group, d.ID, d.Durability}
-		if d.Lives > 0 {
-			row = append(row, strconv.FormatUint(d.Epoch, 10), fmt.Sprintf("%d (%.1f MiB)", d.CutAt,
-				float64(d.CutBytes)/(1<<20)), strconv.FormatUint(d.Last, 10))
+		if d.Incarnations > 0 {
+			row = append(row, strconv.FormatUint(d.Epoch, 10), fmt.Sprintf("%d (%.1f MiB)", d.Checkpoint,
+				float64(d.CheckpointBytes)/(1<<20)), strconv.FormatUint(d.LastEntry, 10))
 		}
 		for i := range rows[0] {
 			if i == len(row) {
@@ -146,15 +146,15 @@ func (all directories) table(w *strings.Builder) {
 	}
 	align(w, rows)
 	for _, d := range all {
-		if d.Damaged != "" {
-			fmt.Fprintln(w, d.Damaged)
+		if d.Corrupt != "" {
+			fmt.Fprintln(w, d.Corrupt)
 		}
 	}
 	if len(all) > 1 {
 		best := slices.MaxFunc(all, func(a, b *directory) int {
-			return cmp.Or(cmp.Compare(a.Epoch, b.Epoch), cmp.Compare(a.Last, b.Last))
+			return cmp.Or(cmp.Compare(a.Epoch, b.Epoch), cmp.Compare(a.LastEntry, b.LastEntry))
 		})
-		if slices.ContainsFunc(all, func(d *directory) bool { return d.Lives > 0 && d.ID != best.ID }) {
+		if slices.ContainsFunc(all, func(d *directory) bool { return d.Incarnations > 0 && d.ID != best.ID }) {
 			fmt.Fprintln(w, "directories with different group IDs cannot be compared; each recovery creates a new ID")
 			return
 		}

@@ -9,8 +9,8 @@ import (
 func TestInspectDoesNotRankDifferentGroups(t *testing.T) {
 	var out strings.Builder
 	directories{
-		{Path: "before", ID: "1", Lives: 1, Epoch: 90, Last: 10},
-		{Path: "after", ID: "2", Lives: 1, Epoch: 3, Last: 500},
+		{Path: "before", ID: "1", Incarnations: 1, Epoch: 90, LastEntry: 10},
+		{Path: "after", ID: "2", Incarnations: 1, Epoch: 3, LastEntry: 500},
 	}.table(&out)
 	if got := out.String(); strings.Contains(got, "has most") || !strings.Contains(got, "different group IDs") {
 		t.Errorf("inspect printed:\n%s", got)

@@ -11,7 +11,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-func newLevel(a *access) *cobra.Command {
+func newRaiseLevel(a *globalFlags) *cobra.Command {
 	return &cobra.Command{
 		Use:   "level GROUP LEVEL",
 		Short: "Raise a group's level",
@@ -34,8 +34,8 @@ It needs the certificate of a replica: see --peers-cert.`,
 			if err != nil {
 				return usageError{err}
 			}
-			return a.raise(cmd, args[0], func(now election.State) (*pb.HandoverRequest, string) {
-				if now.Group.Level == level.String() {
+			return a.raise(cmd, args[0], func(st election.State) (*pb.HandoverRequest, string) {
+				if st.Group.Level == level.String() {
 					return nil, fmt.Sprintf("level is %v already", level)
 				}
 				return &pb.HandoverRequest{Level: pb.Level(level + 1)}, fmt.Sprint("level is ", level)
@@ -46,10 +46,10 @@ It needs the certificate of a replica: see --peers-cert.`,
 
 // raise lets the primary hand over, and change the group by that as asks says, with what is so
 // then; nil: it is so now.
-func (a *access) raise(
-	cmd *cobra.Command, name string, asks func(now election.State) (req *pb.HandoverRequest, what string),
+func (flags *globalFlags) raise(
+	cmd *cobra.Command, name string, plan func(st election.State) (req *pb.HandoverRequest, result string),
 ) error {
-	return a.withGroup(cmd, name, func(ctx context.Context, g *group) error {
+	return flags.withGroup(cmd, name, func(ctx context.Context, g *group) error {
 		view, err := g.read(ctx)
 		if err != nil {
 			return err
@@ -58,16 +58,16 @@ func (a *access) raise(
 		if err != nil {
 			return err
 		}
-		req, what := asks(view)
+		req, result := plan(view)
 		if req == nil {
-			fmt.Fprintf(cmd.OutOrStdout(), "the group's %s\n", what)
+			fmt.Fprintf(cmd.OutOrStdout(), "the group's %s\n", result)
 			return nil
 		}
 		req.Group = g.name
-		return g.order(ctx, primary, func(c pb.OperatorClient) error {
+		return g.mutate(ctx, primary, func(c pb.AdminClient) error {
 			resp, err := c.Handover(ctx, req)
 			if err == nil {
-				fmt.Fprintf(cmd.OutOrStdout(), "the group's %s, from epoch %d on, which %s leads\n", what,
+				fmt.Fprintf(cmd.OutOrStdout(), "the group's %s, from epoch %d on, which %s leads\n", result,
 					resp.GetEpoch(), resp.GetPrimary())
 			}
 			return err

@@ -30,17 +30,17 @@ func main() {
 
 // The exit codes.
 const (
-	exitDone = iota
+	exitOK = iota
 	exitFailed
 	exitUsage
-	exitNobodyLeads
+	exitNoPrimary
 )
 
 // usageError says that the command line is wrong.
 type usageError struct{ error }
 
 // errNobodyLeads says that there is nobody to be asked, or to answer calls.
-var errNobodyLeads = errors.New("nobody leads the group: calls wait, or fail")
+var errNoPrimary = errors.New("nobody leads the group: calls wait, or fail")
 
 // run runs one command, and returns its exit code.
 func run(ctx context.Context, args []string, out, errOut io.Writer) int {
@@ -50,21 +50,21 @@ func run(ctx context.Context, args []string, out, errOut io.Writer) int {
 	root.SetErr(errOut)
 	err := root.ExecuteContext(ctx)
 	if err == nil {
-		return exitDone
+		return exitOK
 	}
 	fmt.Fprintln(errOut, "understudyctl:", err)
 	switch {
 	case errors.As(err, new(usageError)):
 		fmt.Fprintln(errOut, "understudyctl --help says how it is used")
 		return exitUsage
-	case errors.Is(err, errNobodyLeads):
-		return exitNobodyLeads
+	case errors.Is(err, errNoPrimary):
+		return exitNoPrimary
 	}
 	return exitFailed
 }
 
 func newRoot() *cobra.Command {
-	a := &access{}
+	a := &globalFlags{}
 	root := &cobra.Command{
 		Use:   "understudyctl",
 		Short: "Shows replicated groups, and hands over",
@@ -83,9 +83,9 @@ Exit codes: 0 done, 1 failed, 2 wrong command line, 3 nobody leads the group.`,
 		RunE:              func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
 	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return usageError{err} })
-	a.flags(root.PersistentFlags())
-	root.AddCommand(newStatus(a), newWatch(a), newHandover(a), newNewGroup(a), newInspect(), newRecover(a), newLevel(a),
-		newProtocol(a), newSkip(a), newPromote(a))
+	a.register(root.PersistentFlags())
+	root.AddCommand(newStatus(a), newWatch(a), newHandover(a), newReplaceGroup(a), newInspect(), newForceRecover(a), newRaiseLevel(a),
+		newFinalizeUpgrade(a), newSkip(a), newPromote(a))
 	return root
 }
 
@@ -104,8 +104,8 @@ func fromEnvironment(flags *pflag.FlagSet) (err error) {
 	flags.VisitAll(func(f *pflag.Flag) {
 		name := "UNDERSTUDYCTL_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))
 		if value, ok := os.LookupEnv(name); ok && !f.Changed && err == nil {
-			if wrong := flags.Set(f.Name, value); wrong != nil {
-				err = usageError{fmt.Errorf("%s: %w", name, wrong)}
+			if setErr := flags.Set(f.Name, value); setErr != nil {
+				err = usageError{fmt.Errorf("%s: %w", name, setErr)}
 			}
 		}
 	})

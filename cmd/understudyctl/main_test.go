@@ -23,7 +23,7 @@ func ctl(args ...string) (code int, out, errOut string) {
 
 // wants runs a command, and compares its exit code and what it writes, on either way, with a
 // pattern.
-func wants(t *testing.T, code int, pattern string, args ...string) {
+func wantOutput(t *testing.T, code int, pattern string, args ...string) {
 	t.Helper()
 	got, out, errOut := ctl(args...)
 	if got != code || !regexp.MustCompile(`(?s)`+pattern).MatchString(out+errOut) {
@@ -33,9 +33,9 @@ func wants(t *testing.T, code int, pattern string, args ...string) {
 }
 
 // A wrong command line has an exit code of its own, and says what is wrong.
-func TestWrongCommandLines(t *testing.T) {
+func TestUsageErrors(t *testing.T) {
 	t.Parallel()
-	for _, tt := range []struct{ args, says string }{
+	for _, tt := range []struct{ args, want string }{
 		{"dance", `unknown command "dance"`},
 		{"status", "accepts 1 arg"},
 		{"status a/b", "can't be a group"},
@@ -53,16 +53,16 @@ func TestWrongCommandLines(t *testing.T) {
 		{"handover test --after-turns 5", "--after-turns needs a REPLICA"},
 		{"new-group test a", `--replaces "" is no group's id`},
 	} {
-		wants(t, exitUsage, regexp.QuoteMeta(tt.says), strings.Fields(tt.args)...)
+		wantOutput(t, exitUsage, regexp.QuoteMeta(tt.want), strings.Fields(tt.args)...)
 	}
-	wants(t, exitFailed, "can't read the group: etcd at 127.0.0.1:1: ", "status", "test", "--etcd", "127.0.0.1:1",
+	wantOutput(t, exitFailed, "can't read the group: etcd at 127.0.0.1:1: ", "status", "test", "--etcd", "127.0.0.1:1",
 		"--timeout", "100ms")
-	wants(t, exitDone, "Usage:.*handover.*new-group.*status.*watch", "--help")
-	wants(t, exitDone, "bash completion", "completion", "bash")
+	wantOutput(t, exitOK, "Usage:.*handover.*new-group.*status.*watch", "--help")
+	wantOutput(t, exitOK, "bash completion", "completion", "bash")
 }
 
 // Where a replica can be reached by others, it isn't spoken to in plaintext unasked.
-func TestPlaintextStaysOnThisHost(t *testing.T) {
+func TestPlaintextRequiresLoopback(t *testing.T) {
 	t.Parallel()
 	for addr, here := range map[string]bool{
 		"127.0.0.1:1": true, "[::1]:1": true, "localhost:1": true,
@@ -72,8 +72,8 @@ func TestPlaintextStaysOnThisHost(t *testing.T) {
 			t.Errorf("%q: %v", addr, !here)
 		}
 	}
-	g := &group{access: &access{}}
-	err := g.ask(election.Replica{PeerAddr: "10.0.0.1:1"}, func(pb.OperatorClient) error {
+	g := &group{globalFlags: &globalFlags{}}
+	err := g.callAdmin(election.Replica{PeerAddr: "10.0.0.1:1"}, func(pb.AdminClient) error {
 		t.Error("it is spoken to")
 		return nil
 	})
@@ -84,7 +84,7 @@ func TestPlaintextStaysOnThisHost(t *testing.T) {
 
 // Whoever gives up on a replica that doesn't answer hears that it may do all the same what it was
 // told to: to begin a group anew, say.
-func TestOrdersOfUnknownOutcome(t *testing.T) {
+func TestTimedOutMutationReportsUnknownOutcome(t *testing.T) {
 	t.Parallel()
 	silent, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -93,8 +93,8 @@ func TestOrdersOfUnknownOutcome(t *testing.T) {
 	defer silent.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 	defer cancel()
-	g := &group{access: &access{}}
-	err = g.order(ctx, election.Replica{PeerAddr: silent.Addr().String()}, func(c pb.OperatorClient) error {
+	g := &group{globalFlags: &globalFlags{}}
+	err = g.mutate(ctx, election.Replica{PeerAddr: silent.Addr().String()}, func(c pb.AdminClient) error {
 		_, err := c.ReplaceGroup(ctx, new(pb.ReplaceGroupRequest))
 		return err
 	})
@@ -104,7 +104,7 @@ func TestOrdersOfUnknownOutcome(t *testing.T) {
 }
 
 // What a replica says of itself can have come from anybody: a terminal isn't to obey it.
-func TestTextsStayOnTheirLine(t *testing.T) {
+func TestOneLineReplacesControlCharacters(t *testing.T) {
 	t.Parallel()
 	if got := oneLine("a\x1b[2J\nb ä"); got != "a [2J b ä" {
 		t.Errorf("%q", got)

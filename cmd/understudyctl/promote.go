@@ -10,7 +10,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-func newPromote(a *access) *cobra.Command {
+func newPromote(a *globalFlags) *cobra.Command {
 	force := false
 	cmd := &cobra.Command{
 		Use:   "promote GROUP REPLICA",
@@ -30,14 +30,14 @@ It needs the certificate of a replica: see --peers-cert.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
 				view, err := g.read(ctx)
-				if err != nil && !errors.Is(err, errNobodyLeads) { // during RecoverFrom etcd may have no group
+				if err != nil && !errors.Is(err, errNoPrimary) { // during RecoverFrom etcd may have no group
 					return err
 				}
 				r, ok := view.Replica(args[1])
 				if !ok {
 					return fmt.Errorf("no replica %q is registered", args[1])
 				}
-				return g.order(ctx, r, func(c pb.OperatorClient) error {
+				return g.mutate(ctx, r, func(c pb.AdminClient) error {
 					resp, err := c.Promote(ctx, &pb.PromoteRequest{Group: g.name, Force: force})
 					if err == nil {
 						fmt.Fprintf(cmd.OutOrStdout(), "%s is the primary in epoch %d\n", r.Name, resp.GetEpoch())

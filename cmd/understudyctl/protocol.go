@@ -10,7 +10,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-func newProtocol(a *access) *cobra.Command {
+func newFinalizeUpgrade(a *globalFlags) *cobra.Command {
 	return &cobra.Command{
 		Use:   "protocol GROUP",
 		Short: "End an upgrade of the library",
@@ -27,9 +27,9 @@ It needs the certificate of a replica: see --peers-cert.`,
 		Args:              usage(cobra.ExactArgs(1)),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.raise(cmd, args[0], func(now election.State) (*pb.HandoverRequest, string) {
-				next := now.Group.Protocol + 1
-				if !slices.ContainsFunc(now.Replicas, func(r election.Replica) bool { return r.Protocol >= next }) {
+			return a.raise(cmd, args[0], func(st election.State) (*pb.HandoverRequest, string) {
+				next := st.Group.Protocol + 1
+				if !slices.ContainsFunc(st.Replicas, func(r election.Replica) bool { return r.Protocol >= next }) {
 					return nil, fmt.Sprintf("protocol is %d, the newest that its replicas speak", next-1)
 				}
 				return &pb.HandoverRequest{Protocol: next}, fmt.Sprint("protocol is ", next)

@@ -10,7 +10,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-func newRecover(a *access) *cobra.Command {
+func newForceRecover(a *globalFlags) *cobra.Command {
 	without := ""
 	cmd := &cobra.Command{
 		Use:   "recover GROUP --without REPLICA",
@@ -41,10 +41,10 @@ It needs the certificate of a replica: see --peers-cert.`,
 				elected, ok := view.Replica(view.Primary.Name)
 				if !ok || elected.Member != view.Primary {
 					return fmt.Errorf("%w, and nobody was elected who could: start the replicas that have their disks",
-						errNobodyLeads)
+						errNoPrimary)
 				}
-				return g.order(ctx, elected, func(c pb.OperatorClient) error {
-					resp, err := c.GiveUp(ctx, &pb.GiveUpRequest{Group: g.name, Replica: without})
+				return g.mutate(ctx, elected, func(c pb.AdminClient) error {
+					resp, err := c.ForceRecover(ctx, &pb.ForceRecoverRequest{Group: g.name, Replica: without})
 					if err == nil {
 						fmt.Fprintf(cmd.OutOrStdout(), "%s leads, in epoch %d, without %s\n", elected.Name,
 							resp.GetEpoch(), without)

@@ -10,8 +10,8 @@ import (
 
 func TestStatusShowsRetainedMembers(t *testing.T) {
 	s := groupStatus{Primary: "a", Replicas: []replicaStatus{
-		{Name: "a", InSync: true, Status: &replica.Status{Role: replica.Leading, Retained: []string{"b"}}},
-		{Name: "b", InSync: true, Status: &replica.Status{Role: replica.Following}},
+		{Name: "a", InSync: true, Status: &replica.Status{Role: replica.RolePrimary, Retained: []string{"b"}}},
+		{Name: "b", InSync: true, Status: &replica.Status{Role: replica.RoleBackup}},
 	}}
 	s.markRetained()
 	var out strings.Builder

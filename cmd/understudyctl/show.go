@@ -12,30 +12,30 @@ import (
 )
 
 // show is how something is shown.
-type show struct{ output string }
+type printer struct{ output string }
 
-func (s *show) flags(cmd *cobra.Command) {
-	cmd.Flags().StringVarP(&s.output, "output", "o", "table", "table or json")
+func (p *printer) register(cmd *cobra.Command) {
+	cmd.Flags().StringVarP(&p.output, "output", "o", "table", "table or json")
 	_ = cmd.RegisterFlagCompletionFunc("output", cobra.FixedCompletions([]string{"table", "json"},
 		cobra.ShellCompDirectiveNoFileComp))
 }
 
-func (s *show) check() error {
-	if s.output != "table" && s.output != "json" {
+func (p *printer) check() error {
+	if p.output != "table" && p.output != "json" {
 		return usageError{errOutput}
 	}
 	return nil
 }
 
 // write writes something at once, the JSON with an indent.
-func (s *show) write(w io.Writer, now interface{ table(*strings.Builder) }, indent string) error {
+func (p *printer) write(w io.Writer, st interface{ table(*strings.Builder) }, indent string) error {
 	var b strings.Builder
-	if s.output == "table" {
-		now.table(&b)
+	if p.output == "table" {
+		st.table(&b)
 	} else {
 		e := json.NewEncoder(&b)
 		e.SetIndent("", indent)
-		if err := e.Encode(now); err != nil {
+		if err := e.Encode(st); err != nil {
 			return err
 		}
 	}

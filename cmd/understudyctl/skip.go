@@ -11,7 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-func newSkip(a *access) *cobra.Command {
+func newSkip(a *globalFlags) *cobra.Command {
 	var undo, force bool
 	cmd := &cobra.Command{
 		Use:   "skip GROUP ENTRY",
@@ -64,15 +64,15 @@ executed the entry; this check needs the certificate of a replica (see --peers-c
 func (g *group) checkNotServing(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, g.timeout)
 	defer cancel()
-	now, err := g.look(ctx)
-	if errors.Is(err, errNobodyLeads) { // etcd has no group until RecoverFrom has finished
+	st, err := g.collectStatus(ctx)
+	if errors.Is(err, errNoPrimary) { // etcd has no group until RecoverFrom has finished
 		return nil
 	}
 	if err != nil {
 		return err
 	}
-	for _, r := range now.Replicas {
-		if s := r.Status; s != nil && s.Role == replica.Leading && s.WaitsFor == "" {
+	for _, r := range st.Replicas {
+		if s := r.Status; s != nil && s.Role == replica.RolePrimary && s.NotReadyReason == "" {
 			return fmt.Errorf("%s is serving and may have executed the entry; if it still crashes, use --force", r.Name)
 		}
 	}

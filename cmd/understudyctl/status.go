@@ -19,8 +19,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-func newStatus(a *access) *cobra.Command {
-	s := &show{}
+func newStatus(a *globalFlags) *cobra.Command {
+	s := &printer{}
 	cmd := &cobra.Command{
 		Use:   "status GROUP",
 		Short: "Show a group and its replicas",
@@ -37,18 +37,18 @@ or if the primary is waiting in a crash loop.
 				return err
 			}
 			return a.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
-				now, err := g.look(ctx)
+				st, err := g.collectStatus(ctx)
 				if err != nil {
 					return err
 				}
-				if err := s.write(cmd.OutOrStdout(), now, "  "); err != nil || now.Leads {
+				if err := s.write(cmd.OutOrStdout(), st, "  "); err != nil || st.HasPrimary {
 					return err
 				}
-				return errNobodyLeads
+				return errNoPrimary
 			})
 		},
 	}
-	s.flags(cmd)
+	s.register(cmd)
 	return cmd
 }
 
@@ -60,7 +60,7 @@ type groupStatus struct {
 	Protocol       uint32 // the number that is in force
 	Epoch          uint64
 	Primary        string // as etcd has it
-	Leads          bool   // it executes calls, or, if it wasn't asked, is registered
+	HasPrimary     bool   // it executes calls, or, if it wasn't asked, is registered
 	Down           bool   // no in-sync replica is registered
 	Replicas       []replicaStatus
 	Skipped        []string // the poison entries that an operator has skipped
@@ -68,22 +68,22 @@ type groupStatus struct {
 
 // A replicaStatus is what is known of a replica that is registered, or in-sync, or both.
 type replicaStatus struct {
-	Name       string
-	InSync     bool   // as etcd has it
-	Retained   bool   // the primary reports it as failed; MinInSync keeps it eligible
-	Gone       bool   // the process that etcd has in-sync isn't registered; another one of that name may be
-	Registered bool   // its process lives, as far as etcd knows
-	Addr       string // that clients dial
-	PeerAddr   string // that the other replicas dial, and this program
-	Version    string // of the service
-	Protocol   uint32 // the newest that it speaks, besides the one before; 0: it isn't registered
-	Status     *replica.Status
-	Unknown    string // why there is no Status
-	Behind     uint64 // calls that any replica has in order, and that this one hasn't executed
+	Name        string
+	InSync      bool   // as etcd has it
+	Retained    bool   // the primary reports it as failed; MinInSync keeps it eligible
+	Gone        bool   // the process that etcd has in-sync isn't registered; another one of that name may be
+	Registered  bool   // its process lives, as far as etcd knows
+	Addr        string // that clients dial
+	PeerAddr    string // that the other replicas dial, and this program
+	Version     string // of the service
+	Protocol    uint32 // the newest that it speaks, besides the one before; 0: it isn't registered
+	Status      *replica.Status
+	StatusError string // why there is no Status
+	Behind      uint64 // calls that any replica has in order, and that this one hasn't executed
 }
 
 // look reads the group in etcd, and asks its replicas, all at once.
-func (g *group) look(ctx context.Context) (*groupStatus, error) {
+func (g *group) collectStatus(ctx context.Context) (*groupStatus, error) {
 	view, err := g.read(ctx)
 	if err != nil {
 		return nil, err
@@ -98,25 +98,25 @@ func (g *group) look(ctx context.Context) (*groupStatus, error) {
 			Addr: r.Addr, PeerAddr: r.PeerAddr, Version: versionOf(r.Versions),
 			Protocol: r.Protocol})
 	}
-	var asked sync.WaitGroup
+	var wg sync.WaitGroup
 	for i, r := range view.Replicas {
-		asked.Go(func() {
+		wg.Go(func() {
 			status, err := g.statusOf(ctx, r)
 			if err != nil {
-				s.Replicas[i].Unknown = err.Error()
+				s.Replicas[i].StatusError = err.Error()
 				return
 			}
 			s.Replicas[i].Status = status
 		})
 	}
-	asked.Wait()
+	wg.Wait()
 	var ordered uint64
 	for _, r := range s.Replicas {
 		if r.Status == nil {
-			s.Leads = s.Leads || r.InSync && r.Name == view.Primary.Name
+			s.HasPrimary = s.HasPrimary || r.InSync && r.Name == view.Primary.Name
 			continue
 		}
-		s.Leads = s.Leads || r.Status.Role == replica.Leading && r.Status.Poison.ID == ""
+		s.HasPrimary = s.HasPrimary || r.Status.Role == replica.RolePrimary && r.Status.Poison.ID == ""
 		ordered = max(ordered, r.Status.Ordered, r.Status.Executed)
 	}
 	for i, r := range s.Replicas {
@@ -129,7 +129,7 @@ func (g *group) look(ctx context.Context) (*groupStatus, error) {
 		switch {
 		case i < 0:
 			s.Replicas = append(s.Replicas, replicaStatus{Name: m.Name, InSync: true, Gone: true,
-				Unknown: m.Name + "'s process is gone, or doesn't reach etcd"})
+				StatusError: m.Name + "'s process is gone, or doesn't reach etcd"})
 		case view.Replicas[i].Member != m:
 			s.Replicas[i].InSync, s.Replicas[i].Gone = true, true
 		}
@@ -158,7 +158,7 @@ func versionOf(versions string) string {
 
 func (g *group) statusOf(ctx context.Context, r election.Replica) (*replica.Status, error) {
 	s := &replica.Status{}
-	return s, g.ask(r, func(c pb.OperatorClient) error {
+	return s, g.callAdmin(r, func(c pb.AdminClient) error {
 		resp, err := c.Status(ctx, &pb.StatusRequest{Group: g.name})
 		if err != nil {
 			return err
@@ -220,9 +220,9 @@ func (s *groupStatus) table(w *strings.Builder) {
 		}
 		switch {
 		case r.Status == nil:
-			fmt.Fprintln(w, oneLine(r.Unknown))
-		case r.Status.WaitsFor != "":
-			fmt.Fprintf(w, "%s isn't ready: %s\n", r.Name, oneLine(r.Status.WaitsFor))
+			fmt.Fprintln(w, oneLine(r.StatusError))
+		case r.Status.NotReadyReason != "":
+			fmt.Fprintf(w, "%s isn't ready: %s\n", r.Name, oneLine(r.Status.NotReadyReason))
 		}
 	}
 	var last replica.Failover
@@ -230,16 +230,16 @@ func (s *groupStatus) table(w *strings.Builder) {
 		if r.Status == nil {
 			continue
 		}
-		if p := r.Status.LastProblem; !p.At.IsZero() {
+		if p := r.Status.LastWarning; !p.At.IsZero() {
 			fmt.Fprintf(w, "%s at %s: %s\n", r.Name, clockTime(p.At), oneLine(p.Text))
 		}
-		if f := r.Status.LastFailover; f.Opened.After(last.Opened) {
+		if f := r.Status.LastFailover; f.ServingAt.After(last.ServingAt) {
 			last = f
 		}
 	}
-	if !last.Opened.IsZero() {
-		fmt.Fprintf(w, "last failover at %s: from %s to %s, within %v\n", clockTime(last.Opened), last.From, last.To,
-			last.Opened.Sub(last.Suspected).Round(100*time.Microsecond))
+	if !last.ServingAt.IsZero() {
+		fmt.Fprintf(w, "last failover at %s: from %s to %s, within %v\n", clockTime(last.ServingAt), last.From, last.To,
+			last.ServingAt.Sub(last.SuspectedAt).Round(100*time.Microsecond))
 	}
 }
 
@@ -250,13 +250,13 @@ func (r *replicaStatus) row(primary string) []string {
 		}
 		return "no"
 	}
-	inSync, now := yes(r.InSync), r.Status
+	inSync, st := yes(r.InSync), r.Status
 	if r.Gone {
 		inSync = "gone"
 	} else if r.Retained {
 		inSync = "retained"
 	}
-	if now == nil {
+	if st == nil {
 		role := "-"
 		switch {
 		case r.Gone || !r.InSync:
@@ -268,14 +268,14 @@ func (r *replicaStatus) row(primary string) []string {
 		return []string{r.Name, role, inSync, "-", "-", "-", "-", "-"}
 	}
 	lag := strconv.FormatUint(r.Behind, 10)
-	if now.Lag > 0 {
-		lag += fmt.Sprintf(" (%v)", now.Lag.Round(time.Millisecond))
+	if st.Lag > 0 {
+		lag += fmt.Sprintf(" (%v)", st.Lag.Round(time.Millisecond))
 	}
 	const mib = 1 << 20
 	return []string{
-		r.Name, string(now.Role), inSync, yes(now.WaitsFor == "" && !r.Retained),
-		strconv.FormatUint(now.Executed, 10), lag,
-		fmt.Sprintf("%.1f/%d MiB", float64(now.Memory.Taken())/mib, now.Memory.Bound/mib), strconv.Itoa(now.Sessions),
+		r.Name, string(st.Role), inSync, yes(st.NotReadyReason == "" && !r.Retained),
+		strconv.FormatUint(st.Executed, 10), lag,
+		fmt.Sprintf("%.1f/%d MiB", float64(st.Memory.Used())/mib, st.Memory.Limit/mib), strconv.Itoa(st.Sessions),
 	}
 }
 

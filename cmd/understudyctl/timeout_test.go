@@ -14,12 +14,12 @@ import (
 )
 
 // deadlineOperator records the deadline of a status request.
-type deadlineOperator struct {
-	pb.UnimplementedOperatorServer
+type deadlineAdmin struct {
+	pb.UnimplementedAdminServer
 	deadline chan time.Time
 }
 
-func (o deadlineOperator) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusResponse, error) {
+func (o deadlineAdmin) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusResponse, error) {
 	deadline, _ := ctx.Deadline()
 	o.deadline <- deadline
 	return &pb.StatusResponse{Status: []byte("{}")}, nil
@@ -30,14 +30,14 @@ func TestStatusRequestHasTheWholeTimeout(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s, operator := grpc.NewServer(), deadlineOperator{deadline: make(chan time.Time, 1)}
-	pb.RegisterOperatorServer(s, operator)
+	s, operator := grpc.NewServer(), deadlineAdmin{deadline: make(chan time.Time, 1)}
+	pb.RegisterAdminServer(s, operator)
 	go func() { _ = s.Serve(lis) }()
 	defer s.Stop()
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 	defer cancel()
-	g := &group{access: new(access)}
+	g := &group{globalFlags: new(globalFlags)}
 	if _, err := g.statusOf(ctx, election.Replica{PeerAddr: lis.Addr().String()}); err != nil {
 		t.Fatal(err)
 	}

@@ -9,8 +9,8 @@ import (
 	"github.com/spf13/cobra"
 )
 
-func newWatch(a *access) *cobra.Command {
-	s, every := &show{}, time.Second
+func newWatch(a *globalFlags) *cobra.Command {
+	s, interval := &printer{}, time.Second
 	cmd := &cobra.Command{
 		Use:   "watch GROUP",
 		Short: "Show a group again and again, until Ctrl-C",
@@ -24,29 +24,29 @@ func newWatch(a *access) *cobra.Command {
 			if err := s.check(); err != nil {
 				return err
 			}
-			if every <= 0 {
-				return usageError{fmt.Errorf("--every %v isn't positive", every)}
+			if interval <= 0 {
+				return usageError{fmt.Errorf("--every %v isn't positive", interval)}
 			}
 			g, err := a.open(args[0])
 			if err != nil {
 				return err
 			}
 			defer g.close()
-			return g.watch(cmd.Context(), s, every, cmd.OutOrStdout(), cmd.ErrOrStderr())
+			return g.watch(cmd.Context(), s, interval, cmd.OutOrStdout(), cmd.ErrOrStderr())
 		},
 	}
-	s.flags(cmd)
-	cmd.Flags().DurationVar(&every, "every", every, "how often to look")
+	s.register(cmd)
+	cmd.Flags().DurationVar(&interval, "every", interval, "how often to look")
 	return cmd
 }
 
 // watch shows a group until ctx ends, or nobody reads.
-func (g *group) watch(ctx context.Context, s *show, every time.Duration, out, errOut io.Writer) error {
-	t := time.NewTicker(every)
+func (g *group) watch(ctx context.Context, s *printer, interval time.Duration, out, errOut io.Writer) error {
+	t := time.NewTicker(interval)
 	defer t.Stop()
 	for {
-		looking, cancel := context.WithTimeout(ctx, g.timeout)
-		now, err := g.look(looking)
+		pollCtx, cancel := context.WithTimeout(ctx, g.timeout)
+		st, err := g.collectStatus(pollCtx)
 		cancel()
 		if ctx.Err() != nil {
 			return nil
@@ -56,7 +56,7 @@ func (g *group) watch(ctx context.Context, s *show, every time.Duration, out, er
 		}
 		if err != nil {
 			fmt.Fprintln(errOut, time.Now().Format(time.DateTime), err)
-		} else if err := s.write(out, now, ""); err != nil {
+		} else if err := s.write(out, st, ""); err != nil {
 			return err
 		}
 		select {

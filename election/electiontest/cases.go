@@ -17,11 +17,11 @@ import (
 var contract = []testCase{
 	{"no group", noGroup},
 	{"create", create},
-	{"create is won by one", createIsWonByOne},
+	{"create is won by one", createHasOneWinner},
 	{"create needs a live registration", createNeedsLiveRegistration},
-	{"create in the place of another", replacing},
+	{"create in the place of another", replaceGroup},
 	{"elect", elect},
-	{"elect is won by one", electIsWonByOne},
+	{"elect is won by one", electHasOneWinner},
 	{"elect needs to be in sync", electNeedsInSync},
 	{"elect needs a live registration", electNeedsLiveRegistration},
 	{"elect needs the lease of this registration", electNeedsThisLease},
@@ -35,31 +35,31 @@ var contract = []testCase{
 	{"handover needs a successor", handoverNeedsASuccessor},
 	{"handover or election", handoverOrElection},
 	{"handover raises the protocol", handoverRaisesTheProtocol},
-	{"an heir is elected", heirs},
+	{"an heir is elected", electRecoveredReplica},
 	{"skipped entries are stored", skippedEntries},
 	{"only an in-sync member sets the watermark", watermark},
 	{"repair", repair},
 	{"unknown outcome of create", unknownCreate},
 	{"unknown outcome of elect", unknownElect},
 	{"unknown outcome of add", unknownAdd},
-	{"unknown outcome of add, of the past", unknownAddOfThePast},
+	{"unknown outcome of add, of the past", unknownAddOfOldIncarnation},
 	{"unknown outcome of remove", unknownRemove},
 	{"unknown outcome of handover", unknownHandover},
 	{"unknown outcome of register", unknownRegister},
 	{"name taken", nameTaken},
-	{"name is won by one", nameIsWonByOne},
-	{"name is displaced by one", nameIsDisplacedByOne},
+	{"name is won by one", registerHasOneWinner},
+	{"name is displaced by one", displaceHasOneWinner},
 	{"name displaced", nameDisplaced},
-	{"name taken while away", nameTakenWhileAway},
+	{"name taken while away", nameTakenDuringPartition},
 	{"same incarnation registers again", sameIncarnation},
-	{"close", closing},
-	{"close while away", closingWhileAway},
+	{"close", closeRegistration},
+	{"close while away", closeDuringPartition},
 	{"lease lost and replaced", leaseReplaced},
 	{"watch", watch},
 	{"watch is coalesced", watchCoalesced},
-	{"watch survives a cut", watchSurvivesCut},
-	{"store away", storeAway},
-	{"groups are apart", groupsApart},
+	{"watch survives a cut", watchSurvivesPartition},
+	{"store away", storeUnavailable},
+	{"groups are apart", groupsAreIsolated},
 	{"invalid arguments", invalidArguments},
 }
 
@@ -78,7 +78,7 @@ func noGroup(t *testing.T, h *harness) {
 	}
 	n := h.node(t, "a", 1)
 	_, err := n.Elect(h.ctx, n.self, 0, false)
-	wantErr(t, "Elect without a group", err, election.ErrLost)
+	wantErr(t, "Elect without a group", err, election.ErrElectionLost)
 	wantErr(t, "AddInSync without a group", n.AddInSync(h.ctx, 0, n.me), election.ErrDeposed)
 	wantErr(t, "RemoveInSync without a group", n.RemoveInSync(h.ctx, 0, n.me), election.ErrDeposed)
 }
@@ -91,8 +91,8 @@ func create(t *testing.T, h *harness) {
 	}
 	epoch := n.create()
 	s := n.read()
-	if s.Group != what {
-		t.Errorf("group is %+v, want %+v", s.Group, what)
+	if s.Group != testGroup {
+		t.Errorf("group is %+v, want %+v", s.Group, testGroup)
 	}
 	wantPrimary(t, s, n.me, epoch)
 	wantInSync(t, s, n.me)
@@ -105,7 +105,7 @@ func create(t *testing.T, h *harness) {
 	}
 	_, err = n.Create(h.ctx, election.Group{ID: 2}, n.self)
 	wantErr(t, "Create again", err, election.ErrExists)
-	if again := n.read(); again.Group != what {
+	if again := n.read(); again.Group != testGroup {
 		t.Errorf("group is %+v after a second Create", again.Group)
 	}
 }
@@ -125,7 +125,7 @@ func race(nodes []*node, f func(i int, n *node)) {
 }
 
 // oneWon checks that one racer won and the others got want, and returns the winner's index.
-func oneWon(t *testing.T, call string, errs []error, want error) int {
+func wantOneWinner(t *testing.T, call string, errs []error, want error) int {
 	t.Helper()
 	winner := -1
 	for i, err := range errs {
@@ -144,13 +144,13 @@ func oneWon(t *testing.T, call string, errs []error, want error) int {
 	return winner
 }
 
-func createIsWonByOne(t *testing.T, h *harness) {
+func createHasOneWinner(t *testing.T, h *harness) {
 	nodes := []*node{h.node(t, "a", 1), h.node(t, "b", 2), h.node(t, "c", 3)}
 	epochs, errs := make([]uint64, len(nodes)), make([]error, len(nodes))
 	race(nodes, func(i int, n *node) {
 		epochs[i], errs[i] = n.Create(h.ctx, election.Group{ID: n.me.Incarnation}, n.self)
 	})
-	w := oneWon(t, "Create", errs, election.ErrExists)
+	w := wantOneWinner(t, "Create", errs, election.ErrExists)
 	s := nodes[0].read()
 	wantPrimary(t, s, nodes[w].me, epochs[w])
 	wantInSync(t, s, nodes[w].me)
@@ -164,7 +164,7 @@ func createNeedsLiveRegistration(t *testing.T, h *harness) {
 	if err := n.self.Close(h.ctx); err != nil {
 		t.Fatal(err)
 	}
-	_, err := n.Create(h.ctx, what, n.self)
+	_, err := n.Create(h.ctx, testGroup, n.self)
 	wantErr(t, "Create by a closed registration", err, election.ErrNotRegistered)
 	if s := n.read(); !s.Group.IsZero() || !s.Primary.IsZero() || len(s.InSync) > 0 {
 		t.Errorf("a failed Create left %+v", s)
@@ -173,7 +173,7 @@ func createNeedsLiveRegistration(t *testing.T, h *harness) {
 
 // R8.
 func elect(t *testing.T, h *harness) {
-	nodes, first := h.founded(t, "a", "b", "c")
+	nodes, first := h.bootstrap(t, "a", "b", "c")
 	a, b, c := nodes[0], nodes[1], nodes[2]
 	before := a.read()
 	second := b.elect(first)
@@ -188,7 +188,7 @@ func elect(t *testing.T, h *harness) {
 		t.Errorf("Primary = %v, %d, %v, want %v in %d", m, e, err, b.me, second)
 	}
 	_, err = c.Elect(h.ctx, c.self, first, false)
-	wantErr(t, "Elect in an old epoch", err, election.ErrLost)
+	wantErr(t, "Elect in an old epoch", err, election.ErrElectionLost)
 	_, err = b.Elect(h.ctx, b.self, second, false)
 	wantErr(t, "Elect by the primary", err, election.ErrPrimary)
 	_, err = a.Elect(h.ctx, a.self, second, false)
@@ -200,8 +200,8 @@ func elect(t *testing.T, h *harness) {
 	wantInSync(t, s, c.me)
 }
 
-func electIsWonByOne(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b", "c", "d")
+func electHasOneWinner(t *testing.T, h *harness) {
+	nodes, epoch := h.bootstrap(t, "a", "b", "c", "d")
 	for range 5 {
 		// The former primary comes back each time, so that there is always a race of three.
 		var racers []*node
@@ -213,7 +213,7 @@ func electIsWonByOne(t *testing.T, h *harness) {
 		}
 		epochs, errs := make([]uint64, len(racers)), make([]error, len(racers))
 		race(racers, func(i int, n *node) { epochs[i], errs[i] = n.Elect(h.ctx, n.self, epoch, false) })
-		w := oneWon(t, "Elect", errs, election.ErrLost)
+		w := wantOneWinner(t, "Elect", errs, election.ErrElectionLost)
 		if epochs[w] <= epoch {
 			t.Fatalf("epoch %d follows %d", epochs[w], epoch)
 		}
@@ -229,7 +229,7 @@ func electIsWonByOne(t *testing.T, h *harness) {
 }
 
 func electNeedsInSync(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b")
+	nodes, epoch := h.bootstrap(t, "a", "b")
 	d := h.node(t, "d", 4)
 	_, err := d.Elect(h.ctx, d.self, epoch, false)
 	wantErr(t, "Elect by one who never was in sync", err, election.ErrNotInSync)
@@ -249,16 +249,16 @@ func electNeedsInSync(t *testing.T, h *harness) {
 
 // The lease is over, and the registration doesn't know.
 func electNeedsLiveRegistration(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a")
-	a, b := nodes[0], h.brief(t, "b", 2)
+	nodes, epoch := h.bootstrap(t, "a")
+	a, b := nodes[0], h.shortLeaseNode(t, "b", 2)
 	a.addAlive(epoch, b.me)
-	b.Cut()
+	b.Partition()
 	await(t, h.ctx, a, "b's expiry", alive(b.me, false))
 	_, err := a.Elect(h.ctx, b.self, epoch, false)
 	wantErr(t, "Elect without a lease", err, election.ErrNotRegistered)
 	wantPrimary(t, a.read(), a.me, epoch)
 
-	b.Mend()
+	b.Heal()
 	await(t, h.ctx, a, "b's return", alive(b.me, true))
 	// The store shows the new lease before the registration has heard that it has it.
 	second := b.electAlive(epoch)
@@ -266,7 +266,7 @@ func electNeedsLiveRegistration(t *testing.T, h *harness) {
 }
 
 func electNeedsThisLease(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b")
+	nodes, epoch := h.bootstrap(t, "a", "b")
 	b := nodes[1]
 	again := h.node(t, "b", b.me.Incarnation) // the same incarnation: the newest registration counts
 	_, err := b.Elect(h.ctx, b.self, epoch, false)
@@ -275,7 +275,7 @@ func electNeedsThisLease(t *testing.T, h *harness) {
 }
 
 func electRemovesOnlyFormer(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b")
+	nodes, epoch := h.bootstrap(t, "a", "b")
 	a, b := nodes[0], nodes[1]
 	if err := a.self.Close(h.ctx); err != nil {
 		t.Fatal(err)
@@ -293,7 +293,7 @@ func electRemovesOnlyFormer(t *testing.T, h *harness) {
 }
 
 func epochsGrow(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b")
+	nodes, epoch := h.bootstrap(t, "a", "b")
 	other := h.Client(t, "other")
 	r, err := other.Register(h.ctx, replica(member("a", 1)), election.Member{})
 	if err != nil {
@@ -322,7 +322,7 @@ func epochsGrow(t *testing.T, h *harness) {
 
 // R13.
 func inSync(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a")
+	nodes, epoch := h.bootstrap(t, "a")
 	a, b, c := nodes[0], h.node(t, "b", 2), h.node(t, "c", 3)
 	a.add(epoch, c.me)
 	a.add(epoch, b.me)
@@ -338,13 +338,13 @@ func inSync(t *testing.T, h *harness) {
 	s := a.read()
 	wantInSync(t, s, a.me, c.me)
 	wantPrimary(t, s, a.me, epoch) // no change of insync is a new epoch
-	if s.Group != what {
+	if s.Group != testGroup {
 		t.Errorf("group is %+v", s.Group)
 	}
 }
 
 func inSyncDeposed(t *testing.T, h *harness) {
-	nodes, first := h.founded(t, "a", "b", "c")
+	nodes, first := h.bootstrap(t, "a", "b", "c")
 	a, b, c := nodes[0], nodes[1], nodes[2]
 	d := h.node(t, "d", 4)
 	second := b.elect(first)
@@ -358,7 +358,7 @@ func inSyncDeposed(t *testing.T, h *harness) {
 		wantErr(t, "RemoveInSync", a.RemoveInSync(h.ctx, epoch, c.me), election.ErrDeposed)
 		wantErr(t, "RemoveInSync of an absent member", a.RemoveInSync(h.ctx, epoch, d.me), election.ErrDeposed)
 		_, err := c.Elect(h.ctx, c.self, epoch, false)
-		wantErr(t, "Elect", err, election.ErrLost)
+		wantErr(t, "Elect", err, election.ErrElectionLost)
 	}
 	wantInSync(t, b.read(), b.me, c.me)
 	b.add(second, d.me)
@@ -366,7 +366,7 @@ func inSyncDeposed(t *testing.T, h *harness) {
 }
 
 func inSyncConcurrently(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a")
+	nodes, epoch := h.bootstrap(t, "a")
 	a := nodes[0]
 	joiners := []*node{h.node(t, "b", 2), h.node(t, "c", 3), h.node(t, "d", 4), h.node(t, "e", 5)}
 	race(joiners, func(i int, n *node) {
@@ -384,7 +384,7 @@ func inSyncConcurrently(t *testing.T, h *harness) {
 }
 
 func inSyncIncarnations(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b")
+	nodes, epoch := h.bootstrap(t, "a", "b")
 	a, b1 := nodes[0], nodes[1]
 	if err := b1.self.Close(h.ctx); err != nil {
 		t.Fatal(err)
@@ -404,22 +404,22 @@ func inSyncIncarnations(t *testing.T, h *harness) {
 func unknownCreate(t *testing.T, h *harness) {
 	n := h.node(t, "a", 1)
 	release := n.HoldNext()
-	_, err := n.Create(h.ctx, what, n.self)
+	_, err := n.Create(h.ctx, testGroup, n.self)
 	wantUnknown(t, "Create", err)
 	if s := n.read(); !s.Group.IsZero() {
 		t.Fatalf("there is a group already: %+v", s)
 	}
 	release()
 	s := n.read()
-	if s.Group != what || s.Primary != n.me {
+	if s.Group != testGroup || s.Primary != n.me {
 		t.Errorf("after the transaction arrived: %+v", s)
 	}
-	_, err = n.Create(h.ctx, what, n.self)
+	_, err = n.Create(h.ctx, testGroup, n.self)
 	wantErr(t, "Create again", err, election.ErrExists)
 }
 
 func unknownElect(t *testing.T, h *harness) {
-	nodes, first := h.founded(t, "a", "b", "c")
+	nodes, first := h.bootstrap(t, "a", "b", "c")
 	b, c := nodes[1], nodes[2]
 
 	// It arrives, and Read says so.
@@ -434,7 +434,7 @@ func unknownElect(t *testing.T, h *harness) {
 	}
 	wantInSync(t, s, b.me, c.me)
 	_, err = b.Elect(h.ctx, b.self, first, false)
-	wantErr(t, "Elect again", err, election.ErrLost)
+	wantErr(t, "Elect again", err, election.ErrElectionLost)
 
 	// It arrives too late: another try was faster.
 	second := s.Epoch
@@ -449,7 +449,7 @@ func unknownElect(t *testing.T, h *harness) {
 // A member that was removed stays out, even if an AddInSync of it is still on its way: else it
 // could be elected without what was acknowledged after its removal.
 func unknownAdd(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a")
+	nodes, epoch := h.bootstrap(t, "a")
 	a, b, c := nodes[0], h.node(t, "b", 2), h.node(t, "c", 3)
 
 	release := a.HoldNext()
@@ -482,8 +482,8 @@ func unknownAdd(t *testing.T, h *harness) {
 }
 
 // What was decided of one incarnation isn't done to the next.
-func unknownAddOfThePast(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a")
+func unknownAddOfOldIncarnation(t *testing.T, h *harness) {
+	nodes, epoch := h.bootstrap(t, "a")
 	a, b := nodes[0], h.node(t, "b", 2)
 	release := a.HoldNext()
 	wantUnknown(t, "AddInSync", a.AddInSync(h.ctx, epoch, b.me))
@@ -496,7 +496,7 @@ func unknownAddOfThePast(t *testing.T, h *harness) {
 }
 
 func unknownRemove(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b")
+	nodes, epoch := h.bootstrap(t, "a", "b")
 	a, b := nodes[0], nodes[1]
 
 	release := a.HoldNext()
@@ -517,7 +517,7 @@ func unknownRemove(t *testing.T, h *harness) {
 func unknownRegister(t *testing.T, h *harness) {
 	other := h.Client(t, group)
 	m := member("a", 1)
-	c := h.Brief(t, group)
+	c := h.ShortLeaseClient(t, group)
 	before := read(t, h.ctx, other)
 	release := c.HoldNext()
 	_, err := c.Register(h.ctx, replica(m), election.Member{})
@@ -544,18 +544,18 @@ func nameTaken(t *testing.T, h *harness) {
 	wantTaken(t, "Register", err, replica(a.me))
 	_, err = b.Register(h.ctx, replica(member("a", 2)), member("a", 3))
 	wantTaken(t, "Register, displacing another", err, replica(a.me))
-	notLost(t, a.self)
+	wantNotLost(t, a.self)
 	if err := a.self.Close(h.ctx); err != nil {
 		t.Fatal(err)
 	}
 	h.node(t, "a", 2)
 }
 
-func nameIsWonByOne(t *testing.T, h *harness) {
+func registerHasOneWinner(t *testing.T, h *harness) {
 	registerRace(t, h, election.Member{})
 }
 
-func nameIsDisplacedByOne(t *testing.T, h *harness) {
+func displaceHasOneWinner(t *testing.T, h *harness) {
 	registerRace(t, h, h.node(t, "a", 9).me)
 }
 
@@ -601,7 +601,7 @@ func nameDisplaced(t *testing.T, h *harness) {
 		t.Fatalf("Register, displacing %v = %v", a.me, err)
 	}
 	closeLater(t, a2)
-	wantTaken(t, "Err", lost(t, h.ctx, a.self), a2.Replica())
+	wantTaken(t, "Err", awaitLost(t, h.ctx, a.self), a2.Replica())
 	// One transaction: nobody sees the name free.
 	for s := range seen {
 		if _, ok := s.Replica("a"); !ok {
@@ -624,21 +624,21 @@ func nameDisplaced(t *testing.T, h *harness) {
 	if s := read(t, h.ctx, c); !alive(a2.Replica().Member, true)(s) {
 		t.Errorf("after the displaced one's Close: %+v", s)
 	}
-	notLost(t, a2)
+	wantNotLost(t, a2)
 	_, err = c.Register(h.ctx, replica(a.me), member("a", 3))
 	wantTaken(t, "Register by the displaced one", err, a2.Replica())
 }
 
-func nameTakenWhileAway(t *testing.T, h *harness) {
-	a := h.brief(t, "a", 1)
-	a.Cut()
+func nameTakenDuringPartition(t *testing.T, h *harness) {
+	a := h.shortLeaseNode(t, "a", 1)
+	a.Partition()
 	c := h.Client(t, group)
 	await(t, h.ctx, c, "a's expiry", alive(a.me, false))
 	a2 := h.nodeAt(t, c, "a", 2)
-	notLost(t, a.self)
-	a.Mend()
-	wantTaken(t, "Err", lost(t, h.ctx, a.self), replica(a2.me))
-	notLost(t, a2.self)
+	wantNotLost(t, a.self)
+	a.Heal()
+	wantTaken(t, "Err", awaitLost(t, h.ctx, a.self), replica(a2.me))
+	wantNotLost(t, a2.self)
 	if s := a2.read(); !alive(a2.me, true)(s) {
 		t.Errorf("after a's return: %+v", s)
 	}
@@ -654,20 +654,20 @@ func sameIncarnation(t *testing.T, h *harness) {
 		t.Fatalf("Register of the same incarnation = %v", err)
 	}
 	closeLater(t, r)
-	wantTaken(t, "Err", lost(t, h.ctx, a.self), moved)
+	wantTaken(t, "Err", awaitLost(t, h.ctx, a.self), moved)
 	if s := read(t, h.ctx, c); !slices.Equal(s.Replicas, []election.Replica{moved}) {
 		t.Errorf("replicas are %v, want %v", s.Replicas, moved)
 	}
-	notLost(t, r)
+	wantNotLost(t, r)
 }
 
-func closing(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b")
+func closeRegistration(t *testing.T, h *harness) {
+	nodes, epoch := h.bootstrap(t, "a", "b")
 	a, b := nodes[0], nodes[1]
 	if err := b.self.Close(h.ctx); err != nil {
 		t.Errorf("Close = %v", err)
 	}
-	if err := lost(t, h.ctx, b.self); err != election.ErrClosed {
+	if err := awaitLost(t, h.ctx, b.self); err != election.ErrClosed {
 		t.Errorf("Err = %v, want ErrClosed", err)
 	}
 	if err := b.self.Close(h.ctx); err != nil {
@@ -685,44 +685,44 @@ func closing(t *testing.T, h *harness) {
 	}
 }
 
-func closingWhileAway(t *testing.T, h *harness) {
-	a, b, c := h.node(t, "a", 1), h.brief(t, "b", 2), h.node(t, "c", 3)
-	const patience = 50 * time.Millisecond
+func closeDuringPartition(t *testing.T, h *harness) {
+	a, b, c := h.node(t, "a", 1), h.shortLeaseNode(t, "b", 2), h.node(t, "c", 3)
+	const timeout = 50 * time.Millisecond
 	for _, n := range []*node{b, c} { // c's lease would last far longer than that
-		n.Cut()
-		ctx, cancel := context.WithTimeout(h.ctx, patience)
+		n.Partition()
+		ctx, cancel := context.WithTimeout(h.ctx, timeout)
 		begin := time.Now()
 		if err := n.self.Close(ctx); !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("Close = %v, want the deadline", err)
 		}
-		if took := time.Since(begin); took > patience+slack {
-			t.Errorf("Close took %v, with %v to do it", took, patience)
+		if took := time.Since(begin); took > timeout+slack {
+			t.Errorf("Close took %v, with %v to do it", took, timeout)
 		}
 		cancel()
-		if err := lost(t, h.ctx, n.self); err != election.ErrClosed {
+		if err := awaitLost(t, h.ctx, n.self); err != election.ErrClosed {
 			t.Errorf("Err = %v, want ErrClosed", err)
 		}
 	}
 	await(t, h.ctx, a, "b's expiry", alive(b.me, false))
-	b.Mend()
+	b.Heal()
 	if s := a.read(); !alive(b.me, false)(s) {
 		t.Errorf("a closed registration came back: %+v", s)
 	}
 }
 
 func leaseReplaced(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a")
-	a, b := nodes[0], h.brief(t, "b", 2)
+	nodes, epoch := h.bootstrap(t, "a")
+	a, b := nodes[0], h.shortLeaseNode(t, "b", 2)
 	a.addAlive(epoch, b.me)
 	for range 2 {
-		b.Cut()
+		b.Partition()
 		await(t, h.ctx, a, "b's expiry", alive(b.me, false))
-		b.Mend()
+		b.Heal()
 		s := await(t, h.ctx, a, "b's return", alive(b.me, true))
 		if r, _ := s.Replica("b"); r != replica(b.me) {
 			t.Errorf("b returned as %v", r)
 		}
-		notLost(t, b.self)
+		wantNotLost(t, b.self)
 		wantInSync(t, s, a.me, b.me)
 	}
 }
@@ -753,7 +753,7 @@ func watch(t *testing.T, h *harness) {
 	// All of one revision.
 	wantPrimary(t, s, a.me, first)
 	wantInSync(t, s, a.me)
-	if s.Group != what || s.Revision < int64(first) {
+	if s.Group != testGroup || s.Revision < int64(first) {
 		t.Errorf("the group's first State is %+v", s)
 	}
 	b := h.node(t, "b", 2)
@@ -780,7 +780,7 @@ func watch(t *testing.T, h *harness) {
 // A receiver that is slow gets the newest State, with nothing before it but what it had not yet
 // received.
 func watchCoalesced(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b")
+	nodes, epoch := h.bootstrap(t, "a", "b")
 	a, b := nodes[0], nodes[1]
 	slow, cancel := context.WithCancel(h.ctx)
 	defer cancel()
@@ -804,15 +804,15 @@ func watchCoalesced(t *testing.T, h *harness) {
 	}
 }
 
-func watchSurvivesCut(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b")
+func watchSurvivesPartition(t *testing.T, h *harness) {
+	nodes, epoch := h.bootstrap(t, "a", "b")
 	a, b := nodes[0], nodes[1]
 	c := h.Client(t, group)
 	ctx, cancel := context.WithCancel(h.ctx)
 	defer cancel()
 	states := c.Watch(ctx)
 	<-states
-	c.Cut()
+	c.Partition()
 	second := b.elect(epoch)
 	b.add(second, a.me)
 	third := a.elect(second)
@@ -821,7 +821,7 @@ func watchSurvivesCut(t *testing.T, h *harness) {
 		t.Errorf("through a cut link came %+v", s)
 	default:
 	}
-	c.Mend()
+	c.Heal()
 	for s := range states {
 		if s.Epoch == third {
 			wantPrimary(t, s, a.me, third)
@@ -832,16 +832,16 @@ func watchSurvivesCut(t *testing.T, h *harness) {
 }
 
 // Every method ends with its context, and says what it must about the outcome.
-func storeAway(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b")
+func storeUnavailable(t *testing.T, h *harness) {
+	nodes, epoch := h.bootstrap(t, "a", "b")
 	a, b := nodes[0], nodes[1]
 	fresh := h.Client(t, group) // without a connection yet
 	later := a.read()
 	later.Epoch++ // what arrives after all must change nothing
 	h.SetDown(true)
-	const patience = 100 * time.Millisecond
+	const timeout = 100 * time.Millisecond
 	within := func(call string, f func(ctx context.Context) error) {
-		ctx, cancel := context.WithTimeout(h.ctx, patience)
+		ctx, cancel := context.WithTimeout(h.ctx, timeout)
 		defer cancel()
 		begin := time.Now()
 		err := f(ctx)
@@ -850,8 +850,8 @@ func storeAway(t *testing.T, h *harness) {
 		} else if !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("%s = %v, want the deadline", call, err)
 		}
-		if took := time.Since(begin); took > patience+slack {
-			t.Errorf("%s took %v, with %v to do it", call, took, patience)
+		if took := time.Since(begin); took > timeout+slack {
+			t.Errorf("%s took %v, with %v to do it", call, took, timeout)
 		}
 	}
 	for _, c := range []Client{a, fresh} {
@@ -861,7 +861,7 @@ func storeAway(t *testing.T, h *harness) {
 			_, err := c.Register(ctx, replica(member("c", 3)), election.Member{})
 			return err
 		})
-		within("Create", func(ctx context.Context) error { _, err := c.Create(ctx, what, a.self); return err })
+		within("Create", func(ctx context.Context) error { _, err := c.Create(ctx, testGroup, a.self); return err })
 		within("Elect", func(ctx context.Context) error { _, err := c.Elect(ctx, b.self, epoch+1, false); return err })
 		within("AddInSync", func(ctx context.Context) error { return c.AddInSync(ctx, epoch, b.me) })
 		within("Handover", func(ctx context.Context) error {
@@ -872,7 +872,7 @@ func storeAway(t *testing.T, h *harness) {
 	}
 	ended, cancel := context.WithCancel(h.ctx)
 	cancel()
-	_, err := a.Create(ended, what, a.self)
+	_, err := a.Create(ended, testGroup, a.self)
 	wantErr(t, "Create with a context that has ended", err, context.Canceled)
 	for range fresh.Watch(ended) {
 		t.Error("Watch sent while the store is away")
@@ -884,13 +884,13 @@ func storeAway(t *testing.T, h *harness) {
 		t.Errorf("after the return: %+v, %v", s, ok)
 	}
 	await(t, h.ctx, fresh, "both", func(s election.State) bool { return alive(a.me, true)(s) && alive(b.me, true)(s) })
-	notLost(t, a.self)
-	notLost(t, b.self)
+	wantNotLost(t, a.self)
+	wantNotLost(t, b.self)
 	wantPrimary(t, a.read(), a.me, epoch)
 }
 
-func groupsApart(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b")
+func groupsAreIsolated(t *testing.T, h *harness) {
+	nodes, epoch := h.bootstrap(t, "a", "b")
 	for _, name := range []string{"greete", "greeters", "Greeter"} {
 		if s := read(t, h.ctx, h.Client(t, name)); !s.Group.IsZero() || len(s.Replicas) > 0 {
 			t.Errorf("group %q has %+v", name, s)
@@ -898,7 +898,7 @@ func groupsApart(t *testing.T, h *harness) {
 	}
 	other := h.Client(t, "greeters")
 	var invalid *election.InvalidError
-	if _, err := other.Create(h.ctx, what, nodes[0].self); !errors.As(err, &invalid) {
+	if _, err := other.Create(h.ctx, testGroup, nodes[0].self); !errors.As(err, &invalid) {
 		t.Errorf("Create with another group's registration = %v", err)
 	}
 	if _, err := other.Elect(h.ctx, nodes[0].self, epoch, false); !errors.As(err, &invalid) {
@@ -951,7 +951,7 @@ func invalidArguments(t *testing.T, h *harness) {
 		_, err := c.Create(h.ctx, g, a.self)
 		want("Create", err)
 	}
-	_, err := c.Create(h.ctx, what, nil)
+	_, err := c.Create(h.ctx, testGroup, nil)
 	want("Create by nobody", err)
 	_, err = c.Elect(h.ctx, nil, 1, false)
 	want("Elect of nobody", err)

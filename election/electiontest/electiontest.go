@@ -25,7 +25,7 @@ type Factory struct {
 	// so that none expires that isn't meant to.
 	Client func(t *testing.T, group string) Client
 	// Brief is Client with leases that expire soon, for those that are meant to. Nil: Client's do.
-	Brief func(t *testing.T, group string) Client
+	ShortLeaseClient func(t *testing.T, group string) Client
 	// SetDown takes the store away from every client, and brings it back.
 	SetDown func(down bool)
 	// Put writes keys and their values, for RunMalformed. Nil if the store has no keys.
@@ -36,16 +36,16 @@ type Factory struct {
 type Client interface {
 	election.Election
 	// Cut lets nothing through until Mend. Leases expire at the store, operations wait.
-	Cut()
-	Mend()
+	Partition()
+	Heal()
 	// HoldNext holds the next transaction: its caller is told that the outcome is unknown, and
 	// release lets it arrive at the store. Release returns when the store has answered.
 	HoldNext() (release func())
 }
 
 const (
-	limit = 2 * time.Minute // ends a case whose State never comes
-	slack = 5 * time.Second // how late a call may return after its deadline, on a busy machine
+	caseTimeout = 2 * time.Minute // ends a case whose State never comes
+	slack       = 5 * time.Second // how late a call may return after its deadline, on a busy machine
 )
 
 // Run runs the contract; open is called once for each case.
@@ -67,11 +67,11 @@ func run(t *testing.T, cases []testCase, in func(*testing.T, func(*testing.T)), 
 	for _, c := range cases {
 		t.Run(c.name, func(t *testing.T) {
 			in(t, func(t *testing.T) {
-				ctx, cancel := context.WithTimeout(t.Context(), limit)
+				ctx, cancel := context.WithTimeout(t.Context(), caseTimeout)
 				defer cancel()
 				h := &harness{ctx: ctx, Factory: open(t)}
-				if h.Brief == nil {
-					h.Brief = h.Client
+				if h.ShortLeaseClient == nil {
+					h.ShortLeaseClient = h.Client
 				}
 				c.f(t, h)
 			})
@@ -88,7 +88,7 @@ type harness struct {
 // group is the group of most cases.
 const group = "greeter"
 
-var what = election.Group{ID: 0xfeed, Protocol: 3, Level: "stable"}
+var testGroup = election.Group{ID: 0xfeed, Protocol: 3, Level: "stable"}
 
 func member(name string, incarnation uint64) election.Member {
 	return election.Member{Name: name, Incarnation: incarnation}
@@ -96,7 +96,7 @@ func member(name string, incarnation uint64) election.Member {
 
 func replica(m election.Member) election.Replica {
 	return election.Replica{Member: m, Addr: m.Name + ".example:1", PeerAddr: m.Name + ".example:2",
-		Versions: m.Name + " 2,1", Protocol: what.Protocol + uint32(m.Incarnation&1)}
+		Versions: m.Name + " 2,1", Protocol: testGroup.Protocol + uint32(m.Incarnation&1)}
 }
 
 // A node is one process: its client and its registration.
@@ -136,13 +136,13 @@ func closeLater(t *testing.T, r election.Registration) {
 
 // brief registers one more process, whose lease expires soon. On a slow machine it may do so before
 // its time; it comes back, and addAlive and electAlive wait for that.
-func (h *harness) brief(t *testing.T, name string, incarnation uint64) *node {
+func (h *harness) shortLeaseNode(t *testing.T, name string, incarnation uint64) *node {
 	t.Helper()
-	return h.nodeAt(t, h.Brief(t, group), name, incarnation)
+	return h.nodeAt(t, h.ShortLeaseClient(t, group), name, incarnation)
 }
 
 // founded returns a group of these nodes, all in sync, the first being primary, and its epoch.
-func (h *harness) founded(t *testing.T, names ...string) (nodes []*node, epoch uint64) {
+func (h *harness) bootstrap(t *testing.T, names ...string) (nodes []*node, epoch uint64) {
 	t.Helper()
 	for i, name := range names {
 		n := h.node(t, name, 0xa0+uint64(i))
@@ -187,7 +187,7 @@ func (n *node) retry(call string, f func() error) {
 
 func (n *node) create() uint64 {
 	n.t.Helper()
-	epoch, err := n.Create(n.h.ctx, what, n.self)
+	epoch, err := n.Create(n.h.ctx, testGroup, n.self)
 	if err != nil {
 		n.t.Fatalf("Create by %v = %v", n.me, err)
 	}
@@ -304,7 +304,7 @@ func wantPrimary(t *testing.T, s election.State, m election.Member, epoch uint64
 }
 
 // lost waits for the loss of a registration.
-func lost(t *testing.T, ctx context.Context, r election.Registration) error {
+func awaitLost(t *testing.T, ctx context.Context, r election.Registration) error {
 	t.Helper()
 	select {
 	case <-r.Lost():
@@ -317,7 +317,7 @@ func lost(t *testing.T, ctx context.Context, r election.Registration) error {
 	return r.Err()
 }
 
-func notLost(t *testing.T, r election.Registration) {
+func wantNotLost(t *testing.T, r election.Registration) {
 	t.Helper()
 	select {
 	case <-r.Lost():

@@ -21,23 +21,23 @@ func (n *node) handOver(to election.Member, first uint64) (epoch uint64) {
 func wantFirst(t *testing.T, s election.State, m election.Member, epoch, first uint64) {
 	t.Helper()
 	wantPrimary(t, s, m, epoch)
-	if s.First != first {
-		t.Errorf("epoch %d starts at %d, want %d", epoch, s.First, first)
+	if s.FirstOrderNum != first {
+		t.Errorf("epoch %d starts at %d, want %d", epoch, s.FirstOrderNum, first)
 	}
 }
 
 // R14.
 func handover(t *testing.T, h *harness) {
-	nodes, _ := h.founded(t, "a", "b", "c")
+	nodes, _ := h.bootstrap(t, "a", "b", "c")
 	a, b, c := nodes[0], nodes[1], nodes[2]
 	before := a.read()
 	second := a.handOver(b.me, 7)
 	s := a.read()
 	wantFirst(t, s, b.me, second, 7)
 	wantInSync(t, s, a.me, b.me, c.me)
-	if second <= uint64(before.Revision) || s.Revision != int64(second) || s.Fence != int64(second) {
+	if second <= uint64(before.Revision) || s.Revision != int64(second) || s.InSyncRevision != int64(second) {
 		t.Errorf("epoch %d, after revision %d; now that is %d, and the fence %d", second, before.Revision, s.Revision,
-			s.Fence)
+			s.InSyncRevision)
 	}
 	if m, e, err := c.Primary(h.ctx); m != b.me || e != second || err != nil {
 		t.Errorf("Primary = %v, %d, %v, want %v in %d", m, e, err, b.me, second)
@@ -55,7 +55,7 @@ func handover(t *testing.T, h *harness) {
 		t.Fatalf("Handover by who leaves = %v", err)
 	}
 	s = c.read()
-	raised := what
+	raised := testGroup
 	if raised.Level = "higher"; s.Group != raised {
 		t.Errorf("the group is %+v, want %+v", s.Group, raised)
 	}
@@ -72,7 +72,7 @@ func handover(t *testing.T, h *harness) {
 }
 
 func handoverNeedsASuccessor(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b", "c")
+	nodes, epoch := h.bootstrap(t, "a", "b", "c")
 	a, b, d := nodes[0], nodes[1], h.node(t, "d", 4)
 	seen := a.read()
 	_, err := a.Handover(h.ctx, seen, d.me, 7, false, election.Group{})
@@ -81,7 +81,7 @@ func handoverNeedsASuccessor(t *testing.T, h *harness) {
 	wantErr(t, "Handover to another incarnation", err, election.ErrNotInSync)
 	a.add(epoch, d.me)
 	_, err = a.Handover(h.ctx, seen, b.me, 7, false, election.Group{})
-	wantErr(t, "Handover after a change of who is in sync", err, election.ErrMoved)
+	wantErr(t, "Handover after a change of who is in sync", err, election.ErrStaleView)
 	a.remove(epoch, d.me)
 	seen = a.read()
 	if err := b.self.Close(h.ctx); err != nil {
@@ -100,7 +100,7 @@ func handoverNeedsASuccessor(t *testing.T, h *harness) {
 func handoverRaisesTheProtocol(t *testing.T, h *harness) {
 	a, b := h.node(t, "a", 1), h.node(t, "b", 3)
 	a.add(a.create(), b.me)
-	raise := election.Group{Protocol: what.Protocol + 1}
+	raise := election.Group{Protocol: testGroup.Protocol + 1}
 	refused := func(call, name string) {
 		t.Helper()
 		_, err := a.Handover(h.ctx, a.read(), b.me, 7, false, raise)
@@ -123,7 +123,7 @@ func handoverRaisesTheProtocol(t *testing.T, h *harness) {
 	if _, err := a.Handover(h.ctx, a.read(), b.me, 7, false, raise); err != nil {
 		t.Fatalf("Handover = %v", err)
 	}
-	want := what
+	want := testGroup
 	want.Protocol++
 	if s := a.read(); s.Group != want || s.Primary != b.me {
 		t.Errorf("the group is %+v, and %v leads", s.Group, s.Primary)
@@ -131,7 +131,7 @@ func handoverRaisesTheProtocol(t *testing.T, h *harness) {
 }
 
 func handoverOrElection(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b", "c")
+	nodes, epoch := h.bootstrap(t, "a", "b", "c")
 	for range 5 {
 		s := nodes[0].read()
 		var now, next, other *node
@@ -157,7 +157,7 @@ func handoverOrElection(t *testing.T, h *harness) {
 		s = nodes[0].read()
 		switch {
 		case errs[0] == nil:
-			wantErr(t, "Elect", errs[1], election.ErrLost)
+			wantErr(t, "Elect", errs[1], election.ErrElectionLost)
 			wantFirst(t, s, next.me, epochs[0], 7)
 			epoch = epochs[0]
 		case errs[1] == nil:
@@ -174,7 +174,7 @@ func handoverOrElection(t *testing.T, h *harness) {
 // A handover that is still on its way can't take place once its primary has changed who is in sync,
 // though that has changed nothing: so that one may go on.
 func unknownHandover(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b", "c")
+	nodes, epoch := h.bootstrap(t, "a", "b", "c")
 	a, b := nodes[0], nodes[1]
 
 	release := a.HoldNext()

@@ -23,7 +23,7 @@ var malformedKeys = []testCase{
 	{"unknown keys", unknownKeys},
 	{"handover to a later version", handoverToALaterVersion},
 	{"too many keys", tooManyKeys},
-	{"id is gone", idIsGone},
+	{"id is gone", missingID},
 	{"only somebody in sync", onlyInSync},
 	{"only id", onlyID},
 }
@@ -51,7 +51,7 @@ func wantMalformed(t *testing.T, call string, err error, key string) {
 
 // handoverToALaterVersion, whose registration has more in it than this one knows of.
 func handoverToALaterVersion(t *testing.T, h *harness) {
-	nodes, _ := h.founded(t, "a", "b")
+	nodes, _ := h.bootstrap(t, "a", "b")
 	a, b := nodes[0], nodes[1]
 	h.put(t, prefix+"replicas/b", fmt.Sprintf(`{"Op":0,"Addr":"h:1","Metadata":{"incarnation":"%x","new":{"is":1}}}`,
 		b.me.Incarnation))
@@ -59,7 +59,7 @@ func handoverToALaterVersion(t *testing.T, h *harness) {
 }
 
 func malformedReplica(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b")
+	nodes, epoch := h.bootstrap(t, "a", "b")
 	a, b := nodes[0], nodes[1]
 	for name, value := range map[string]string{
 		"c": "", "d": "{", "e": long, "f": `{"Op":0,"Addr":"h:1","Metadata":null}`, "g/h": `{}`, "": "{}", "\x00": "{}",
@@ -80,7 +80,7 @@ func malformedReplica(t *testing.T, h *harness) {
 }
 
 func malformedPrimary(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b")
+	nodes, epoch := h.bootstrap(t, "a", "b")
 	a, b := nodes[0], nodes[1]
 	for _, value := range []string{"", "[]", long, `{"name":"a/b","incarnation":"1"}`} {
 		h.put(t, prefix+"primary", value)
@@ -104,7 +104,7 @@ func malformedPrimary(t *testing.T, h *harness) {
 }
 
 func malformedInSync(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b")
+	nodes, epoch := h.bootstrap(t, "a", "b")
 	a, b := nodes[0], nodes[1]
 	for _, value := range []string{"", "0", "A1", "00a1", long} { // a1 is b's, spelt wrongly
 		h.put(t, prefix+"insync/b", value)
@@ -121,19 +121,19 @@ func malformedInSync(t *testing.T, h *harness) {
 }
 
 func malformedID(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b")
+	nodes, epoch := h.bootstrap(t, "a", "b")
 	a, b := nodes[0], nodes[1]
 	h.put(t, prefix+"id", `{"id":"0"}`)
 	_, err := a.Read(h.ctx)
 	wantMalformed(t, "Read", err, prefix+"id")
-	_, err = a.Create(h.ctx, what, a.self)
+	_, err = a.Create(h.ctx, testGroup, a.self)
 	wantErr(t, "Create", err, election.ErrExists)
 	h.put(t, prefix+"id", long)
 	wantMalformed(t, "AddInSync", a.AddInSync(h.ctx, epoch, b.me), prefix+"id")
 }
 
 func unknownKeys(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b")
+	nodes, epoch := h.bootstrap(t, "a", "b")
 	want := nodes[0].read()
 	for _, rest := range []string{"", "insync", "replicas", "id/x", "primary/", "later", "later/x", long[:10_000],
 		"\xff"} {
@@ -148,7 +148,7 @@ func unknownKeys(t *testing.T, h *harness) {
 }
 
 func tooManyKeys(t *testing.T, h *harness) {
-	nodes, epoch := h.founded(t, "a", "b")
+	nodes, epoch := h.bootstrap(t, "a", "b")
 	many := map[string]string{}
 	for i := range 1030 {
 		many[fmt.Sprint(prefix, "zzz/", i)] = ""
@@ -161,10 +161,10 @@ func tooManyKeys(t *testing.T, h *harness) {
 }
 
 // A group that lost its id isn't made anew over who is in sync.
-func idIsGone(t *testing.T, h *harness) {
+func missingID(t *testing.T, h *harness) {
 	n := h.node(t, "a", 1)
 	h.put(t, prefix+"primary", `{"name":"a","incarnation":"1"}`)
-	_, err := n.Create(h.ctx, what, n.self)
+	_, err := n.Create(h.ctx, testGroup, n.self)
 	wantMalformed(t, "Create over a primary", err, prefix+"id")
 	_, epoch, err := n.Primary(h.ctx)
 	if err != nil {
@@ -176,19 +176,19 @@ func idIsGone(t *testing.T, h *harness) {
 		t.Fatal(err)
 	}
 	_, err = n.Elect(h.ctx, n.self, epoch, false)
-	wantErr(t, "Elect", err, election.ErrLost)
+	wantErr(t, "Elect", err, election.ErrElectionLost)
 }
 
 func onlyInSync(t *testing.T, h *harness) {
 	n := h.node(t, "a", 1)
 	h.put(t, prefix+"insync/b", "1")
-	_, err := n.Create(h.ctx, what, n.self)
+	_, err := n.Create(h.ctx, testGroup, n.self)
 	wantMalformed(t, "Create over somebody in sync", err, prefix+"id")
 }
 
 func onlyID(t *testing.T, h *harness) {
 	n := h.node(t, "a", 1)
 	h.put(t, prefix+"id", `{"id":"ff"}`)
-	_, err := n.Create(h.ctx, what, n.self)
+	_, err := n.Create(h.ctx, testGroup, n.self)
 	wantErr(t, "Create over an id", err, election.ErrExists)
 }

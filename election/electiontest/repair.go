@@ -12,7 +12,7 @@ import (
 // repair checks that Repair restores a record with its epoch, and that the other transactions work
 // on the result.
 func repair(t *testing.T, h *harness) {
-	nodes, first := h.founded(t, "a", "b", "c")
+	nodes, first := h.bootstrap(t, "a", "b", "c")
 	a, b, c := nodes[0], nodes[1], nodes[2]
 	// restore writes the record of an election of b that the store has lost.
 	restore := func() election.State {
@@ -21,17 +21,17 @@ func repair(t *testing.T, h *harness) {
 		want := seen
 		want.Revision, want.Epoch = seen.Revision+5, uint64(seen.Revision+3)
 		want.Primary, want.InSync = b.me, []election.Member{b.me, c.me}
-		want.Versions, want.First = replica(b.me).Versions, 0
+		want.Versions, want.FirstOrderNum = replica(b.me).Versions, 0
 		want.Skipped = []string{fmt.Sprint("entry", seen.Revision)}
 		if err := b.Repair(h.ctx, seen, want); err != nil {
 			t.Fatalf("Repair = %v", err)
 		}
-		wantErr(t, "Repair of an outdated view", b.Repair(h.ctx, seen, want), election.ErrMoved)
+		wantErr(t, "Repair of an outdated view", b.Repair(h.ctx, seen, want), election.ErrStaleView)
 		got := b.read()
 		wantPrimary(t, got, b.me, want.Epoch)
 		wantInSync(t, got, b.me, c.me)
-		if got.Fence <= want.Revision {
-			t.Errorf("Fence = %d, want more than %d", got.Fence, want.Revision)
+		if got.InSyncRevision <= want.Revision {
+			t.Errorf("Fence = %d, want more than %d", got.InSyncRevision, want.Revision)
 		}
 		if !slices.Equal(got.Skipped, want.Skipped) {
 			t.Errorf("Skipped = %q, want %q", got.Skipped, want.Skipped)
@@ -46,14 +46,14 @@ func repair(t *testing.T, h *harness) {
 	wantErr(t, "RemoveInSync in the overwritten epoch", a.RemoveInSync(h.ctx, first, c.me), election.ErrDeposed)
 	b.add(s.Epoch, a.me)
 	_, err := b.Handover(h.ctx, s, c.me, 1, false, election.Group{})
-	wantErr(t, "Handover of an outdated view", err, election.ErrMoved)
+	wantErr(t, "Handover of an outdated view", err, election.ErrStaleView)
 	if _, err := b.Handover(h.ctx, b.read(), c.me, 1, false, election.Group{}); err != nil {
 		t.Fatalf("Handover = %v", err)
 	}
 
 	s = restore()
 	c.elect(s.Epoch)
-	wantErr(t, "Repair after an election", b.Repair(h.ctx, s, s), election.ErrMoved)
+	wantErr(t, "Repair after an election", b.Repair(h.ctx, s, s), election.ErrStaleView)
 	for name, change := range map[string]func(*election.State){
 		"an earlier epoch":   func(s *election.State) { s.Epoch-- },
 		"another group":      func(s *election.State) { s.Group.ID++ },

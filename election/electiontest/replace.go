@@ -8,20 +8,20 @@ import (
 
 // replacing: a group takes the place of another one, whoever is in sync there; only of the one that
 // it names.
-func replacing(t *testing.T, h *harness) {
+func replaceGroup(t *testing.T, h *harness) {
 	a, b, c := h.node(t, "a", 1), h.node(t, "b", 2), h.node(t, "c", 3)
 	first := a.create()
 	if err := a.AddInSync(h.ctx, first, b.me); err != nil {
 		t.Fatal(err)
 	}
 	before := a.read()
-	if before.Fence <= int64(first) {
-		t.Errorf("after epoch %d and a change of who is in sync, the fence is %d", first, before.Fence)
+	if before.InSyncRevision <= int64(first) {
+		t.Errorf("after epoch %d and a change of who is in sync, the fence is %d", first, before.InSyncRevision)
 	}
-	other := election.Group{ID: 7, Level: what.Level}
+	other := election.Group{ID: 7, Level: testGroup.Level}
 	_, err := c.Create(h.ctx, other.Replacing(6, election.Group{}), c.self)
 	wantErr(t, "Create in the place of a group that isn't there", err, election.ErrExists)
-	_, err = c.Create(h.ctx, other.Replacing(what.ID, before.Group), c.self)
+	_, err = c.Create(h.ctx, other.Replacing(testGroup.ID, before.Group), c.self)
 	wantErr(t, "Create in the place of a group that is alive", err, election.ErrAlive)
 	for _, n := range []*node{a, b} {
 		if err := n.self.Close(h.ctx); err != nil {
@@ -29,18 +29,18 @@ func replacing(t *testing.T, h *harness) {
 		}
 	}
 	b = h.node(t, "b", 4) // another incarnation of one who was in sync
-	epoch, err := b.Create(h.ctx, other.Replacing(what.ID, before.Group), b.self)
+	epoch, err := b.Create(h.ctx, other.Replacing(testGroup.ID, before.Group), b.self)
 	if err != nil {
 		t.Fatalf("Create in the place of another: %v", err)
 	}
 	s := b.read()
 	wantPrimary(t, s, b.me, epoch)
 	wantInSync(t, s, b.me)
-	if s.Group.ID != 7 || !s.Group.HasReplaced(what.ID) || s.Group.HasReplaced(7) || s.Fence != int64(epoch) {
-		t.Errorf("the group is %+v, fence %d, epoch %d", s.Group, s.Fence, epoch)
+	if s.Group.ID != 7 || !s.Group.HasReplaced(testGroup.ID) || s.Group.HasReplaced(7) || s.InSyncRevision != int64(epoch) {
+		t.Errorf("the group is %+v, fence %d, epoch %d", s.Group, s.InSyncRevision, epoch)
 	}
 	wantErr(t, "AddInSync in the old group's name", a.AddInSync(h.ctx, first, c.me), election.ErrDeposed)
-	_, err = c.Create(h.ctx, other.Replacing(what.ID, election.Group{}), c.self)
+	_, err = c.Create(h.ctx, other.Replacing(testGroup.ID, election.Group{}), c.self)
 	wantErr(t, "Create in the place of a group that was replaced", err, election.ErrExists)
 	// Once more: it names both.
 	if err := b.self.Close(h.ctx); err != nil {
@@ -50,7 +50,7 @@ func replacing(t *testing.T, h *harness) {
 	if _, err := c.Create(h.ctx, third, c.self); err != nil {
 		t.Fatal(err)
 	}
-	if g := c.read().Group; !g.HasReplaced(7) || !g.HasReplaced(what.ID) {
+	if g := c.read().Group; !g.HasReplaced(7) || !g.HasReplaced(testGroup.ID) {
 		t.Errorf("the group is %+v", g)
 	}
 }

@@ -22,7 +22,7 @@ type Client struct {
 	name  string
 
 	// Guarded by store.mu:
-	cut           bool
+	partitioned   bool
 	registrations []*registration // neither lost nor closed
 	holding       bool            // the next transaction is to be held
 	held          []func()        // transactions that are on their way
@@ -32,18 +32,18 @@ var _ election.Election = (*Client)(nil)
 
 // Cut breaks the link between this client and the store: operations wait for the end of their
 // context or for Mend, watches are silent, and registrations expire after their TTL.
-func (c *Client) Cut() { c.setCut(true) }
+func (c *Client) Partition() { c.setPartitioned(true) }
 
 // Mend restores the link. Registrations that had expired come back at once, those whose name was
 // taken are lost.
-func (c *Client) Mend() { c.setCut(false) }
+func (c *Client) Heal() { c.setPartitioned(false) }
 
-func (c *Client) setCut(cut bool) {
+func (c *Client) setPartitioned(partitioned bool) {
 	c.store.mu.Lock()
 	defer c.store.mu.Unlock()
-	if c.cut != cut {
-		c.cut = cut
-		c.store.linksChanged()
+	if c.partitioned != partitioned {
+		c.partitioned = partitioned
+		c.store.handleLinkChange()
 	}
 }
 
@@ -114,7 +114,7 @@ func (c *Client) Register(
 		}
 		err := c.do(ctx, "register", true, func(g *group) error {
 			if g.registrations[replica.Name] != seen {
-				return errMoved
+				return errConflict
 			}
 			// Until the caller has it, it is nobody's, and lives no longer than its TTL.
 			r.orphan = true
@@ -124,7 +124,7 @@ func (c *Client) Register(
 		if err == nil {
 			break
 		}
-		if err != errMoved {
+		if err != errConflict {
 			return nil, err
 		}
 	}
@@ -132,37 +132,37 @@ func (c *Client) Register(
 	defer c.store.mu.Unlock()
 	r.orphan = false
 	c.registrations = append(c.registrations, r)
-	r.linkChanged()
+	r.updateLeaseTimer()
 	if c.reachable() {
-		r.comeBack()
+		r.reregister()
 	}
 	return r, nil
 }
 
 // Create implements election.Election.
-func (c *Client) Create(ctx context.Context, what election.Group, self election.Registration) (uint64, error) {
-	r, err := c.own(self)
+func (c *Client) Create(ctx context.Context, record election.Group, self election.Registration) (uint64, error) {
+	r, err := c.checkRegistration(self)
 	if err != nil {
 		return 0, err
 	}
-	if err := what.Validate(); err != nil {
+	if err := record.Validate(); err != nil {
 		return 0, err
 	}
 	var epoch uint64 // not a result: a held transaction writes it late
 	err = c.do(ctx, "create", true, func(g *group) error {
 		switch {
-		case !g.what.IsZero() && !strings.HasPrefix(what.Replaces+",", strconv.FormatUint(g.what.ID, 16)+","):
+		case !g.record.IsZero() && !strings.HasPrefix(record.Replaces+",", strconv.FormatUint(g.record.ID, 16)+","):
 			return election.ErrExists
-		case !g.what.IsZero() && !c.store.state(g).IsDown():
+		case !g.record.IsZero() && !c.store.state(g).IsDown():
 			return election.ErrAlive
 		case !r.alive(g):
 			return election.ErrNotRegistered
 		}
 		clear(g.inSync)
-		g.what = what
+		g.record = record
 		g.inSync[r.replica.Name] = r.replica.Member
 		c.newEpoch(g, r.replica, 0)
-		g.fence = g.epoch
+		g.inSyncRevision = g.epoch
 		epoch = uint64(g.epoch)
 		return nil
 	})
@@ -173,8 +173,8 @@ func (c *Client) Create(ctx context.Context, what election.Group, self election.
 }
 
 // Elect implements election.Election.
-func (c *Client) Elect(ctx context.Context, self election.Registration, seen uint64, keeps bool) (uint64, error) {
-	r, err := c.own(self)
+func (c *Client) Elect(ctx context.Context, self election.Registration, seen uint64, keepFormer bool) (uint64, error) {
+	r, err := c.checkRegistration(self)
 	if err != nil {
 		return 0, err
 	}
@@ -184,7 +184,7 @@ func (c *Client) Elect(ctx context.Context, self election.Registration, seen uin
 	seenPrimary := func(g *group) error {
 		switch {
 		case g.epoch == 0 || uint64(g.epoch) != seen:
-			return election.ErrLost
+			return election.ErrElectionLost
 		case g.primary == me:
 			return election.ErrPrimary
 		}
@@ -199,16 +199,16 @@ func (c *Client) Elect(ctx context.Context, self election.Registration, seen uin
 			return err
 		}
 		switch {
-		case g.what.ID == 0:
-			return election.ErrLost
+		case g.record.ID == 0:
+			return election.ErrElectionLost
 		case !r.alive(g):
 			return election.ErrNotRegistered
 		case g.inSync[me.Name] != me && !r.replica.Is(g.inSync[me.Name]):
 			return election.ErrNotInSync
 		case g.inSync[me.Name] != me: // its heir, who removes nobody
 			g.inSync[me.Name] = me
-		case !keeps:
-			g.leave(g.primary)
+		case !keepFormer:
+			g.removeInSync(g.primary)
 		}
 		c.newEpoch(g, r.replica, 0)
 		epoch = uint64(g.epoch)
@@ -223,18 +223,18 @@ func (c *Client) Elect(ctx context.Context, self election.Registration, seen uin
 // newEpoch ends a transaction that puts `primary`.
 func (c *Client) newEpoch(g *group, primary election.Replica, first uint64) {
 	g.primary, g.versions, g.first, g.epoch = primary.Member, primary.Versions, first, c.store.rev+1
-	c.store.changed(g)
+	c.store.commit(g)
 }
 
 // leave takes an incarnation out of those in sync, and no later one of its name.
-func (g *group) leave(m election.Member) {
+func (g *group) removeInSync(m election.Member) {
 	if g.inSync[m.Name] == m {
 		delete(g.inSync, m.Name)
 	}
 }
 
 // registered reports whether an incarnation is.
-func (g *group) registered(m election.Member) error {
+func (g *group) checkRegistered(m election.Member) error {
 	if r := g.registrations[m.Name]; r == nil || r.replica.Member != m {
 		return election.ErrNotRegistered
 	}
@@ -244,7 +244,7 @@ func (g *group) registered(m election.Member) error {
 // AddInSync implements election.Election.
 func (c *Client) AddInSync(ctx context.Context, epoch uint64, m election.Member) error {
 	return c.changeInSync(ctx, "add in sync", epoch, m,
-		func(g *group) error { return g.registered(m) },
+		func(g *group) error { return g.checkRegistered(m) },
 		func(g *group) { g.inSync[m.Name] = m },
 	)
 }
@@ -258,15 +258,15 @@ func (c *Client) RemoveInSync(ctx context.Context, epoch uint64, m election.Memb
 			}
 			return nil
 		},
-		func(g *group) { g.leave(m) },
+		func(g *group) { g.removeInSync(m) },
 	)
 }
 
 // Handover implements election.Election.
 func (c *Client) Handover(
-	ctx context.Context, seen election.State, to election.Member, first uint64, leaves bool, raise election.Group,
+	ctx context.Context, seen election.State, to election.Member, first uint64, removeFormer bool, raise election.Group,
 ) (uint64, error) {
-	if err := seen.MayHandOver(to, first, raise); err != nil {
+	if err := seen.CheckHandover(to, first, raise); err != nil {
 		return 0, err
 	}
 	var epoch uint64 // not a result: a held transaction writes it late
@@ -274,16 +274,16 @@ func (c *Client) Handover(
 		switch {
 		case uint64(g.epoch) != seen.Epoch:
 			return election.ErrDeposed
-		case g.fence != seen.Fence:
-			return election.ErrMoved
-		case g.registered(to) != nil:
+		case g.inSyncRevision != seen.InSyncRevision:
+			return election.ErrStaleView
+		case g.checkRegistered(to) != nil:
 			return election.ErrNotRegistered
 		}
-		if leaves {
-			g.leave(g.primary)
+		if removeFormer {
+			g.removeInSync(g.primary)
 		}
-		g.what = g.what.Raised(raise)
-		g.fence = c.store.rev + 1
+		g.record = g.record.Raised(raise)
+		g.inSyncRevision = c.store.rev + 1
 		c.newEpoch(g, g.registrations[to.Name].replica, first)
 		epoch = uint64(g.epoch)
 		return nil
@@ -305,7 +305,7 @@ func (c *Client) Skip(ctx context.Context, entry string, skip bool) error {
 		} else {
 			delete(g.skipped, entry)
 		}
-		c.store.changed(g)
+		c.store.commit(g)
 		return nil
 	})
 }
@@ -320,7 +320,7 @@ func (c *Client) SetWatermark(ctx context.Context, w election.Watermark) error {
 			return election.ErrNotInSync
 		}
 		g.watermark = w
-		c.store.changed(g)
+		c.store.commit(g)
 		return nil
 	})
 }
@@ -331,12 +331,12 @@ func (c *Client) Repair(ctx context.Context, seen, want election.State) error {
 		return err
 	}
 	return c.do(ctx, "repair", true, func(g *group) error {
-		if uint64(g.epoch) != seen.Epoch || g.fence != seen.Fence {
-			return election.ErrMoved
+		if uint64(g.epoch) != seen.Epoch || g.inSyncRevision != seen.InSyncRevision {
+			return election.ErrStaleView
 		}
 		c.store.rev = max(c.store.rev, want.Revision)
-		g.what, g.fence = want.Group, c.store.rev+1
-		g.primary, g.epoch, g.first, g.versions = want.Primary, int64(want.Epoch), want.First, want.Versions
+		g.record, g.inSyncRevision = want.Group, c.store.rev+1
+		g.primary, g.epoch, g.first, g.versions = want.Primary, int64(want.Epoch), want.FirstOrderNum, want.Versions
 		clear(g.inSync)
 		for _, m := range want.InSync {
 			g.inSync[m.Name] = m
@@ -345,12 +345,12 @@ func (c *Client) Repair(ctx context.Context, seen, want election.State) error {
 		for _, entry := range want.Skipped {
 			g.skipped[entry] = true
 		}
-		c.store.changed(g)
+		c.store.commit(g)
 		return nil
 	})
 }
 
-var errMoved = errors.New("another change came between")
+var errConflict = errors.New("another change came between")
 
 // changeInSync decides and then changes, as two operations, because etcd takes two; the fence lets
 // no held change take place once a later one has.
@@ -360,7 +360,7 @@ func (c *Client) changeInSync(
 	if err := m.Validate(); err != nil {
 		return err
 	}
-	may := func(g *group) error {
+	check := func(g *group) error {
 		if g.epoch == 0 || uint64(g.epoch) != epoch {
 			return election.ErrDeposed
 		}
@@ -369,23 +369,23 @@ func (c *Client) changeInSync(
 	for {
 		var seen int64
 		if err := c.do(ctx, op, false, func(g *group) error {
-			seen = g.fence
-			return may(g)
+			seen = g.inSyncRevision
+			return check(g)
 		}); err != nil {
 			return err
 		}
 		err := c.do(ctx, op, true, func(g *group) error {
-			if g.fence != seen {
-				return errMoved
+			if g.inSyncRevision != seen {
+				return errConflict
 			}
-			if err := may(g); err != nil {
+			if err := check(g); err != nil {
 				return err
 			}
 			change(g)
-			g.fence = c.store.changed(g)
+			g.inSyncRevision = c.store.commit(g)
 			return nil
 		})
-		if err != errMoved {
+		if err != errConflict {
 			return err
 		}
 	}
@@ -403,7 +403,7 @@ func (c *Client) Watch(ctx context.Context) <-chan election.State {
 	defer s.mu.Unlock()
 	g := s.group(c.name)
 	g.watchers = append(g.watchers, w)
-	s.tell(w, g)
+	s.notifyWatcher(w, g)
 	context.AfterFunc(ctx, func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -416,7 +416,7 @@ func (c *Client) Watch(ctx context.Context) <-chan election.State {
 }
 
 // own returns a registration that this store made for this group.
-func (c *Client) own(self election.Registration) (*registration, error) {
+func (c *Client) checkRegistration(self election.Registration) (*registration, error) {
 	r, ok := self.(*registration)
 	if !ok || r.client.store != c.store || r.client.name != c.name {
 		return nil, &election.InvalidError{Field: "registration", Reason: "is not of this group"}
@@ -432,7 +432,7 @@ func (c *Client) invalid() error {
 }
 
 // reachable reports whether this client reaches the store.
-func (c *Client) reachable() bool { return !c.cut && !c.store.down }
+func (c *Client) reachable() bool { return !c.partitioned && !c.store.down }
 
 // do runs f in the store, there and back taking the latency, and as long as the link is cut or the
 // store down. A transaction that ctx cuts short has an unknown outcome.
@@ -445,34 +445,34 @@ func (c *Client) do(ctx context.Context, op string, transaction bool, f func(*gr
 	}
 	failed := func(err error) error {
 		if transaction {
-			return &election.UnknownError{Op: op, Err: err}
+			return &election.UnknownOutcomeError{Op: op, Err: err}
 		}
 		return fmt.Errorf("election: %s: %w", op, err)
 	}
-	var answer error
+	var result error
 	late := false // f is done when the test releases it
-	if err := c.travel(ctx, func() {
+	if err := c.transmit(ctx, func() {
 		if late = transaction && c.holding; late {
 			c.holding = false
 			c.held = append(c.held, func() { _ = f(c.store.group(c.name)) })
 			return
 		}
-		answer = f(c.store.group(c.name))
+		result = f(c.store.group(c.name))
 	}); err != nil {
 		return failed(err)
 	}
 	if late {
 		return failed(context.DeadlineExceeded)
 	}
-	if err := c.travel(ctx, func() {}); err != nil {
+	if err := c.transmit(ctx, func() {}); err != nil {
 		return failed(err)
 	}
-	return answer
+	return result
 }
 
 // travel takes the latency, waits until the store is reachable, and then calls arrived, which has
 // the store to itself; or returns the context's error.
-func (c *Client) travel(ctx context.Context, arrived func()) error {
+func (c *Client) transmit(ctx context.Context, deliver func()) error {
 	if c.store.latency > 0 {
 		timer := time.NewTimer(c.store.latency)
 		defer timer.Stop()
@@ -483,12 +483,12 @@ func (c *Client) travel(ctx context.Context, arrived func()) error {
 		}
 	}
 	for {
-		moved, ok := c.arrive(arrived)
+		linkChange, ok := c.tryDeliver(deliver)
 		if ok {
 			return nil
 		}
 		select {
-		case <-moved:
+		case <-linkChange:
 		case <-ctx.Done():
 			return ctx.Err()
 		}
@@ -496,12 +496,12 @@ func (c *Client) travel(ctx context.Context, arrived func()) error {
 }
 
 // arrive calls arrived if the store is reachable; else moved is closed when that may have changed.
-func (c *Client) arrive(arrived func()) (moved <-chan struct{}, ok bool) {
+func (c *Client) tryDeliver(deliver func()) (linkChange <-chan struct{}, ok bool) {
 	c.store.mu.Lock()
 	defer c.store.mu.Unlock()
 	if !c.reachable() {
-		return c.store.moved, false
+		return c.store.linkChange, false
 	}
-	arrived()
+	deliver()
 	return nil, true
 }

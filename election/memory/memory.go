@@ -41,17 +41,17 @@ type Store struct {
 	ttl     time.Duration
 	latency time.Duration
 
-	mu      sync.Mutex // guards all below, and every field of group, registration, watcher and Client
-	rev     int64      // grows by one with each transaction that changes something
-	down    bool
-	groups  map[string]*group
-	clients []*Client
-	moved   chan struct{} // closed, and made anew, when the store or a link comes back
+	mu         sync.Mutex // guards all below, and every field of group, registration, watcher and Client
+	rev        int64      // grows by one with each transaction that changes something
+	down       bool
+	groups     map[string]*group
+	clients    []*Client
+	linkChange chan struct{} // closed, and made anew, when the store or a link comes back
 }
 
 // NewStore returns an empty store that is up.
 func NewStore(opts ...Option) *Store {
-	s := &Store{ttl: election.DefaultTTL, rev: 1, groups: map[string]*group{}, moved: make(chan struct{})}
+	s := &Store{ttl: election.DefaultTTL, rev: 1, groups: map[string]*group{}, linkChange: make(chan struct{})}
 	for _, opt := range opts {
 		opt(s)
 	}
@@ -80,7 +80,7 @@ func (s *Store) SetDown(down bool) {
 		return
 	}
 	s.down = down
-	s.linksChanged()
+	s.handleLinkChange()
 }
 
 // Revision returns the newest revision.
@@ -131,7 +131,7 @@ func (s *Store) Restore(b *Backup) {
 	for name, ws := range watchers {
 		s.group(name).watchers = ws
 	}
-	s.linksChanged()
+	s.handleLinkChange()
 }
 
 // Delete takes the group's id, its primary and who is in sync away, as whoever deletes keys does;
@@ -140,7 +140,7 @@ func (s *Store) Delete(name string, keys ...string) {
 	gone := func(key string) bool { return len(keys) == 0 || slices.Contains(keys, key) }
 	s.Tamper(name, func(state *election.State) {
 		if gone("id") {
-			state.Group, state.Fence = election.Group{}, 0
+			state.Group, state.InSyncRevision = election.Group{}, 0
 		}
 		if gone("primary") {
 			state.Primary, state.Epoch = election.Member{}, 0
@@ -159,20 +159,20 @@ func (s *Store) Tamper(name string, change func(*election.State)) {
 	g := s.group(name)
 	state := s.state(g)
 	change(&state)
-	g.what, g.primary, g.epoch, g.fence = state.Group, state.Primary, int64(state.Epoch), state.Fence
-	g.first, g.versions = state.First, state.Versions
+	g.record, g.primary, g.epoch, g.inSyncRevision = state.Group, state.Primary, int64(state.Epoch), state.InSyncRevision
+	g.first, g.versions = state.FirstOrderNum, state.Versions
 	clear(g.inSync)
 	for _, m := range state.InSync {
 		g.inSync[m.Name] = m
 	}
-	s.changed(g)
+	s.commit(g)
 }
 
 func cloneGroups(groups map[string]*group) map[string]*group {
 	clones := map[string]*group{}
 	for name, g := range groups {
 		clone := newGroup()
-		clone.what, clone.fence, clone.primary, clone.epoch, clone.first = g.what, g.fence, g.primary, g.epoch, g.first
+		clone.record, clone.inSyncRevision, clone.primary, clone.epoch, clone.first = g.record, g.inSyncRevision, g.primary, g.epoch, g.first
 		clone.versions, clone.skipped, clone.watermark = g.versions, maps.Clone(g.skipped), g.watermark
 		for _, m := range g.inSync {
 			clone.inSync[m.Name] = m
@@ -184,14 +184,14 @@ func cloneGroups(groups map[string]*group) map[string]*group {
 
 // A group is what the keys of one group hold.
 type group struct {
-	what     election.Group
-	fence    int64 // ModRevision of `id`: see election.Election.AddInSync
-	primary  election.Member
-	epoch    int64
-	first    uint64 // see election.State
-	versions string
-	skipped  map[string]bool
-	inSync   map[string]election.Member
+	record         election.Group
+	inSyncRevision int64 // ModRevision of `id`: see election.Election.AddInSync
+	primary        election.Member
+	epoch          int64
+	first          uint64 // see election.State
+	versions       string
+	skipped        map[string]bool
+	inSync         map[string]election.Member
 	// registrations are those alive, by name.
 	registrations map[string]*registration
 	watchers      []*watcher
@@ -214,8 +214,8 @@ func (s *Store) group(name string) *group {
 }
 
 func (s *Store) state(g *group) election.State {
-	state := election.State{Revision: s.rev, Group: g.what, Primary: g.primary, Epoch: uint64(g.epoch),
-		First: g.first, Versions: g.versions, Fence: g.fence, Skipped: slices.Sorted(maps.Keys(g.skipped)),
+	state := election.State{Revision: s.rev, Group: g.record, Primary: g.primary, Epoch: uint64(g.epoch),
+		FirstOrderNum: g.first, Versions: g.versions, InSyncRevision: g.inSyncRevision, Skipped: slices.Sorted(maps.Keys(g.skipped)),
 		Watermark: g.watermark}
 	for _, m := range g.inSync {
 		state.InSync = append(state.InSync, m)
@@ -229,7 +229,7 @@ func (s *Store) state(g *group) election.State {
 }
 
 // changed ends a transaction that changed g: it takes a revision, and tells the watchers.
-func (s *Store) changed(g *group) int64 {
+func (s *Store) commit(g *group) int64 {
 	s.rev++
 	s.notify(g)
 	return s.rev
@@ -237,32 +237,32 @@ func (s *Store) changed(g *group) int64 {
 
 func (s *Store) notify(g *group) {
 	for _, w := range g.watchers {
-		s.tell(w, g)
+		s.notifyWatcher(w, g)
 	}
 }
 
 // linksChanged follows a change of down or of any client's cut: leases run or rest, those who can
 // come back do, and waiting operations look again.
-func (s *Store) linksChanged() {
+func (s *Store) handleLinkChange() {
 	// Everything in an order of its own: what happens at one instant mustn't depend on a map's.
 	for _, name := range slices.Sorted(maps.Keys(s.groups)) {
 		g := s.groups[name]
 		for _, name := range slices.Sorted(maps.Keys(g.registrations)) {
-			g.registrations[name].linkChanged()
+			g.registrations[name].updateLeaseTimer()
 		}
 	}
 	for _, c := range s.clients {
 		if c.reachable() {
 			for _, r := range slices.Clone(c.registrations) {
-				r.comeBack()
+				r.reregister()
 			}
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(s.groups)) {
 		s.notify(s.groups[name])
 	}
-	close(s.moved)
-	s.moved = make(chan struct{})
+	close(s.linkChange)
+	s.linkChange = make(chan struct{})
 }
 
 // A watcher is one Watch.
@@ -271,30 +271,30 @@ type watcher struct {
 	out    chan election.State // holds the newest State that wasn't received yet
 	sent   *election.State     // what was sent last
 	done   bool                // out is closed
-	turn   uint64              // the newest notification
+	seq    uint64              // the newest notification
 	seen   uint64              // the newest that has arrived
 }
 
 // tell sends w what g is now, after the latency, if w's client is reachable then.
-func (s *Store) tell(w *watcher, g *group) {
-	w.turn++
-	turn, state := w.turn, s.state(g)
+func (s *Store) notifyWatcher(w *watcher, g *group) {
+	w.seq++
+	seq, state := w.seq, s.state(g)
 	if s.latency == 0 {
-		w.arrive(turn, state)
+		w.deliver(seq, state)
 		return
 	}
 	time.AfterFunc(s.latency, func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		w.arrive(turn, state)
+		w.deliver(seq, state)
 	})
 }
 
-func (w *watcher) arrive(turn uint64, state election.State) {
-	if w.done || turn <= w.seen || !w.client.reachable() {
+func (w *watcher) deliver(seq uint64, state election.State) {
+	if w.done || seq <= w.seen || !w.client.reachable() {
 		return // when the link is mended, everybody is told again
 	}
-	w.seen = turn
+	w.seen = seq
 	if w.sent != nil {
 		same := state
 		same.Revision = w.sent.Revision
@@ -315,13 +315,13 @@ func (w *watcher) arrive(turn uint64, state election.State) {
 // A registration is alive while group.registrations holds it. Else it is on its way back, lost or
 // closed.
 type registration struct {
-	client  *Client
-	replica election.Replica
-	lost    chan struct{}
-	err     error
-	orphan  bool // its maker never learnt of it, so nobody keeps it alive
-	timer   *time.Timer
-	run     int // counts the timer's starts: a timer that fires late finds another one
+	client     *Client
+	replica    election.Replica
+	lost       chan struct{}
+	err        error
+	orphan     bool // its maker never learnt of it, so nobody keeps it alive
+	timer      *time.Timer
+	generation int // counts the timer's starts: a timer that fires late finds another one
 }
 
 var _ election.Registration = (*registration)(nil)
@@ -345,7 +345,7 @@ func (r *registration) Close(ctx context.Context) error {
 	}
 	r.lose(election.ErrClosed)
 	r.orphan = true // if the revocation fails, the lease expires
-	r.linkChanged()
+	r.updateLeaseTimer()
 	s.mu.Unlock()
 
 	ctx, cancel := context.WithTimeout(ctx, s.ttl)
@@ -373,8 +373,8 @@ func (r *registration) put(g *group) {
 		}
 	}
 	g.registrations[r.replica.Name] = r
-	r.linkChanged()
-	r.client.store.changed(g)
+	r.updateLeaseTimer()
+	r.client.store.commit(g)
 }
 
 // withdraw takes r out of g, if it stands there.
@@ -382,12 +382,12 @@ func (r *registration) withdraw(g *group) {
 	r.stopTimer()
 	if r.alive(g) {
 		delete(g.registrations, r.replica.Name)
-		r.client.store.changed(g)
+		r.client.store.commit(g)
 	}
 }
 
 // comeBack puts r back after its lease expired, or loses it to who took the name meanwhile.
-func (r *registration) comeBack() {
+func (r *registration) reregister() {
 	if r.err != nil || r.orphan {
 		return
 	}
@@ -405,9 +405,9 @@ func (r *registration) loseTo(holder *registration) {
 	r.lose(&election.NameTakenError{Holder: holder.replica})
 }
 
-func (r *registration) lose(why error) {
+func (r *registration) lose(cause error) {
 	if r.err == nil {
-		r.err = why
+		r.err = cause
 		close(r.lost)
 	}
 	r.client.registrations = slices.DeleteFunc(r.client.registrations, func(other *registration) bool {
@@ -417,7 +417,7 @@ func (r *registration) lose(why error) {
 
 // linkChanged starts the TTL when nobody keeps r alive, and stops it when somebody does or the
 // store is down.
-func (r *registration) linkChanged() {
+func (r *registration) updateLeaseTimer() {
 	s := r.client.store
 	g := s.group(r.client.name)
 	if !r.alive(g) || s.down || (!r.orphan && r.client.reachable()) {
@@ -427,12 +427,12 @@ func (r *registration) linkChanged() {
 	if r.timer != nil {
 		return
 	}
-	r.run++
-	run := r.run
+	r.generation++
+	generation := r.generation
 	r.timer = time.AfterFunc(s.ttl, func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		if r.timer != nil && r.run == run {
+		if r.timer != nil && r.generation == generation {
 			r.withdraw(s.group(r.client.name))
 		}
 	})

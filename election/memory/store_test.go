@@ -49,7 +49,7 @@ func TestLeaseExpires(t *testing.T) {
 		if !alive(t, b, "a") {
 			t.Fatal("a lease expired though nothing was cut")
 		}
-		a.Cut()
+		a.Partition()
 		settle(4*time.Second - 1)
 		if !alive(t, b, "a") {
 			t.Error("the lease expired too early")
@@ -58,14 +58,14 @@ func TestLeaseExpires(t *testing.T) {
 		if alive(t, b, "a") {
 			t.Error("the lease did not expire")
 		}
-		a.Mend()
+		a.Heal()
 		if !alive(t, b, "a") {
 			t.Error("the registration did not come back")
 		}
-		a.Cut()
+		a.Partition()
 		settle(3 * time.Second)
-		a.Mend()
-		a.Cut()
+		a.Heal()
+		a.Partition()
 		settle(3 * time.Second)
 		if !alive(t, b, "a") {
 			t.Error("the TTL did not begin anew with the second cut")
@@ -75,14 +75,14 @@ func TestLeaseExpires(t *testing.T) {
 
 // While the store is down no lease expires, and when it comes back each has its whole TTL: of who
 // is cut off, and of who closed without being heard.
-func TestLeaseRestsWhileDown(t *testing.T) {
+func TestLeaseDoesNotExpireWhileStoreIsDown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := memory.NewStore(memory.TTL(4 * time.Second))
 		a, b, c := store.Client("g"), store.Client("g"), store.Client("g")
 		register(t, a, "a")
 		closed := register(t, b, "b")
-		a.Cut()
-		b.Cut()
+		a.Partition()
+		b.Partition()
 		soon, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		if err := closed.Close(soon); err == nil {
@@ -104,12 +104,12 @@ func TestLeaseRestsWhileDown(t *testing.T) {
 }
 
 // A transaction whose answer is lost has taken place.
-func TestAnswerLost(t *testing.T) {
+func TestTransactionCommitsDespiteLostResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := memory.NewStore(memory.Latency(10 * time.Millisecond))
 		a, b := store.Client("g"), store.Client("g")
 		self := register(t, a, "a")
-		time.AfterFunc(15*time.Millisecond, a.Cut)
+		time.AfterFunc(15*time.Millisecond, a.Partition)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		begin := time.Now()
@@ -128,11 +128,11 @@ func TestAnswerLost(t *testing.T) {
 }
 
 // A registration whose maker never learnt of it expires.
-func TestRegisterAnswerLost(t *testing.T) {
+func TestRegistrationExpiresAfterLostResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := memory.NewStore(memory.Latency(10*time.Millisecond), memory.TTL(4*time.Second))
 		a, b := store.Client("g"), store.Client("g")
-		time.AfterFunc(35*time.Millisecond, a.Cut) // one operation there and back, another there
+		time.AfterFunc(35*time.Millisecond, a.Partition) // one operation there and back, another there
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		if _, err := a.Register(ctx, election.Replica{Member: member("a"), Addr: "a:1"},
@@ -142,7 +142,7 @@ func TestRegisterAnswerLost(t *testing.T) {
 		if !alive(t, b, "a") {
 			t.Error("the registration did not take place")
 		}
-		a.Mend()
+		a.Heal()
 		settle(4 * time.Second)
 		if alive(t, b, "a") {
 			t.Error("nobody's registration lives on")
@@ -173,7 +173,7 @@ func TestLatency(t *testing.T) {
 
 // A restored store goes back in revisions, its leases are gone, and those who reach it register
 // again.
-func TestBackup(t *testing.T) {
+func TestRestoreRollsBackStore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := memory.NewStore()
 		a, b := store.Client("g"), store.Client("g")
@@ -198,7 +198,7 @@ func TestBackup(t *testing.T) {
 			}
 		}
 		after := store.Revision()
-		b.Cut()
+		b.Partition()
 		store.Restore(backup)
 		synctest.Wait()
 		s := <-states
@@ -208,7 +208,7 @@ func TestBackup(t *testing.T) {
 		if !alive(t, a, "a") || alive(t, a, "b") {
 			t.Error("after the restore, who reaches the store isn't who is alive")
 		}
-		b.Mend()
+		b.Heal()
 		second, err := b.Elect(t.Context(), selfB, first, false)
 		if err != nil || second <= first {
 			t.Errorf("Elect = %d, %v", second, err)
@@ -257,7 +257,7 @@ func Example() {
 
 // Whoever has asked before somebody deletes the group's id is elected by a store that isn't the
 // group's any more.
-func TestNobodyIsElectedWithoutAGroup(t *testing.T) {
+func TestElectFailsAfterGroupIDIsDeleted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := memory.NewStore()
 		a, b := store.Client("g"), store.Client("g")

@@ -118,7 +118,7 @@ func describe(p *bankpb.Posting) string {
 // next one goes on after the last entry that the client has.
 func (a *accounts) Statement(req *bankpb.StatementRequest, stream grpc.ServerStreamingServer[bankpb.Entry]) error {
 	last := new(bankpb.Entry)
-	understudy.Last(stream.Context(), last)
+	understudy.LastDelivered(stream.Context(), last)
 	entries, err := a.after(req.GetAccount(), last.Number)
 	if err != nil {
 		return err

@@ -74,7 +74,7 @@ func newBank(t *testing.T) *bank {
 	b.accounts = understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 		host := fmt.Sprint("accounts", hosts)
 		hosts++
-		notifier, err := grpc.NewClient("passthrough:///"+lis.Addr().String(), append(interceptor.OutsideDialOptions(),
+		notifier, err := grpc.NewClient("passthrough:///"+lis.Addr().String(), append(interceptor.ExternalDialOptions(),
 			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(net.Dialer(host)))...)
 		if err != nil {
 			t.Fatal(err)
@@ -134,9 +134,9 @@ func TestLedgerCatchesUp(t *testing.T) {
 				f(simnet.Link{From: its, To: mine})
 			}
 		}
-		cut(b.ledger.Network().Cut)
+		cut(b.ledger.Network().Partition)
 		pays("meanwhile")
-		cut(b.ledger.Network().Mend)
+		cut(b.ledger.Network().Heal)
 		time.Sleep(2 * time.Second)
 		pays("after")
 		b.agree(t, callers, 0, 1, 2)

@@ -32,7 +32,7 @@ func (a *accounts) Order(ctx context.Context, o *bankpb.StandingOrder) (*emptypb
 // goesOn sets the timer for the next payment. a.mu is held.
 func (a *accounts) goesOn(ctx context.Context, o *bankpb.StandingOrder) error {
 	memo := o.GetTransfer().GetMemo()
-	err := understudy.At(ctx, understudy.Now(ctx).Add(o.GetEvery().AsDuration()), bankpb.Accounts_Pay_FullMethodName,
+	err := understudy.Schedule(ctx, understudy.Now(ctx).Add(o.GetEvery().AsDuration()), bankpb.Accounts_Pay_FullMethodName,
 		&bankpb.PayRequest{Memo: memo})
 	if err == nil {
 		a.books.Orders[memo] = o

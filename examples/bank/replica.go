@@ -20,14 +20,14 @@ import (
 // accountsMain is the subcommand replica: one of the accounts. It has two connections for its
 // handlers.
 func accountsMain(cfg accountsConfig, in io.Reader, out, errOut io.Writer) int {
-	ledger, err := dial(cfg.Part, demo.BehindName(cfg.Group, ledgers), errOut, transport.FromTurns())
+	ledger, err := dial(cfg.Part, demo.BehindName(cfg.Group, ledgers), errOut, transport.WithHandlerCallsOnly())
 	if err != nil {
 		fmt.Fprintln(errOut, err)
 		return 1
 	}
 	defer ledger.Close()
 	notifier, err := grpc.NewClient(cfg.notifier,
-		append(interceptor.OutsideDialOptions(), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+		append(interceptor.ExternalDialOptions(), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 	if err != nil {
 		fmt.Fprintln(errOut, err)
 		return 1
@@ -62,17 +62,17 @@ func serve(
 			return err
 		}
 		defer peers.Close()
-		options := append(cfg.Options(), replica.Peers(peers, nil, nil), replica.OnFailover(told),
-			replica.Logger(demo.Logger(errOut, cfg.Verbose)))
+		options := append(cfg.Options(), replica.WithPeerListener(peers, nil, nil), replica.WithFailoverHook(told),
+			replica.WithLogger(demo.Logger(errOut, cfg.Verbose)))
 		if cfg.journal != "" {
 			j, err := disk.Open(cfg.journal, disk.Sync)
 			if err != nil {
 				return err
 			}
 			defer j.Close()
-			options = append(options, replica.Journal(j))
+			options = append(options, replica.WithJournal(j))
 		}
-		r, err := replica.Join(ctx, "etcd://"+cfg.Etcd+"/"+cfg.Group, replica.State(service), options...)
+		r, err := replica.New(ctx, "etcd://"+cfg.Etcd+"/"+cfg.Group, replica.State(service), options...)
 		if err != nil {
 			return err
 		}

@@ -36,7 +36,7 @@ const mostUnheard = 10_000
 // fills me in, and Talk goes to where it waited.
 func (c *chat) Talk(stream grpc.BidiStreamingServer[chatpb.TalkRequest, chatpb.Line]) error {
 	ctx, me := stream.Context(), new(chatpb.Guest)
-	understudy.Local(ctx, me)
+	understudy.StreamState(ctx, me)
 	c.guests[understudy.StreamID(ctx)] = me
 	defer c.leave(ctx, me)
 	understudy.Go(ctx, func(ctx context.Context) { c.listen(ctx, me, stream) })
@@ -101,7 +101,7 @@ func (c *chat) leave(ctx context.Context, me *chatpb.Guest) {
 // next one goes on after the last line that the client has.
 func (c *chat) History(req *chatpb.HistoryRequest, stream grpc.ServerStreamingServer[chatpb.Line]) error {
 	last := new(chatpb.Line)
-	understudy.Last(stream.Context(), last)
+	understudy.LastDelivered(stream.Context(), last)
 	for _, line := range c.after(req.GetRoom(), last.Number) {
 		if err := stream.Send(line); err != nil {
 			return err
@@ -113,7 +113,7 @@ func (c *chat) History(req *chatpb.HistoryRequest, stream grpc.ServerStreamingSe
 // Attach keeps in its Local what it will reply: so a replica can join in the middle of a file.
 func (c *chat) Attach(stream grpc.ClientStreamingServer[chatpb.Piece, chatpb.Attachment]) error {
 	ctx, got := stream.Context(), new(chatpb.Attachment)
-	understudy.Local(ctx, got)
+	understudy.StreamState(ctx, got)
 	for {
 		piece, err := stream.Recv()
 		if errors.Is(err, io.EOF) {

@@ -28,9 +28,9 @@ func replicaMain(cfg demo.ReplicaConfig, in io.Reader, out, errOut io.Writer) in
 			return err
 		}
 		defer peers.Close()
-		r, err := replica.Join(ctx, "etcd://"+cfg.Etcd+"/"+cfg.Group, replica.State(c), append(cfg.Options(),
-			replica.Peers(peers, nil, nil), replica.OnFailover(told),
-			replica.Logger(demo.Logger(errOut, cfg.Verbose)))...)
+		r, err := replica.New(ctx, "etcd://"+cfg.Etcd+"/"+cfg.Group, replica.State(c), append(cfg.Options(),
+			replica.WithPeerListener(peers, nil, nil), replica.WithFailoverHook(told),
+			replica.WithLogger(demo.Logger(errOut, cfg.Verbose)))...)
 		if err != nil {
 			return err
 		}

@@ -21,7 +21,7 @@ func serve(ctx context.Context, etcd, name string) error {
 	defer lis.Close()
 
 	g := newGreeter()
-	r, err := replica.Join(ctx, "etcd://"+etcd+"/greeter", replica.State(g), replica.Name(name))
+	r, err := replica.New(ctx, "etcd://"+etcd+"/greeter", replica.State(g), replica.WithName(name))
 	if err != nil {
 		return err
 	}

@@ -18,16 +18,16 @@ import (
 // Account is how many bytes are kept for one purpose. The zero value is ready. Its methods may be
 // called concurrently; those of nil do nothing.
 type Account struct {
-	bytes atomic.Int64
-	in    *Account // that these count for, too; nil: none
+	bytes  atomic.Int64
+	parent *Account // that these count for, too; nil: none
 }
 
 // Within returns an account whose bytes count for another one, too.
-func Within(a *Account) Account { return Account{in: a} }
+func SubAccount(a *Account) Account { return Account{parent: a} }
 
 // Add counts more bytes, or less than nothing for what isn't kept any more.
 func (a *Account) Add(bytes int) {
-	for ; a != nil && bytes != 0; a = a.in {
+	for ; a != nil && bytes != 0; a = a.parent {
 		a.bytes.Add(int64(bytes))
 	}
 }
@@ -44,7 +44,7 @@ func (a *Account) Bytes() int { return int(a.bytes.Load()) }
 
 // Budget is what a replica may keep in one of its lives, and what it does.
 type Budget struct {
-	bound    int
+	limit    int
 	sessions atomic.Int32 // among which the last eighth is divided
 
 	Waiting  Account // requests that nobody has ordered yet
@@ -57,64 +57,64 @@ type Budget struct {
 }
 
 // New returns a budget of so many bytes.
-func New(bound int) *Budget { return &Budget{bound: bound} }
+func New(limit int) *Budget { return &Budget{limit: limit} }
 
 // Unbounded returns a budget that only counts.
 func Unbounded() *Budget { return New(math.MaxInt) }
 
 // Shared says among how many sessions the memory is shared.
-func (b *Budget) Shared(sessions int) {
+func (b *Budget) SetSessions(sessions int) {
 	if n := int32(sessions); b.sessions.Load() != n {
 		b.sessions.Store(n)
 	}
 }
 
 // Bound is how many bytes may be kept.
-func (b *Budget) Bound() int { return b.bound }
+func (b *Budget) Limit() int { return b.limit }
 
 // ForClients is what is kept since clients haven't taken it, or may ask for it again.
-func (b *Budget) ForClients() int { return b.Replies.Bytes() + b.Streams.Bytes() + b.Queues.Bytes() }
+func (b *Budget) ClientBytes() int { return b.Replies.Bytes() + b.Streams.Bytes() + b.Queues.Bytes() }
 
 // Taken is all that is kept.
-func (b *Budget) Taken() int {
-	return b.Waiting.Bytes() + b.Log.Bytes() + b.Transfer.Bytes() + b.Timers.Bytes() + b.ForClients()
+func (b *Budget) Used() int {
+	return b.Waiting.Bytes() + b.Log.Bytes() + b.Transfer.Bytes() + b.Timers.Bytes() + b.ClientBytes()
 }
 
 // stays is what timers have, which can't give way. More than half of the bound isn't counted when
 // others ask what is left: they may have been accepted by replicas with more memory.
-func (b *Budget) stays() int { return min(b.Timers.Bytes(), b.bound/2) }
+func (b *Budget) timerBytes() int { return min(b.Timers.Bytes(), b.limit/2) }
 
 // ForLog is how many bytes the log may have, beside what else is kept; always an eighth of the
 // bound.
-func (b *Budget) ForLog() int {
-	return max(b.bound/8, b.bound/8*5-b.ForClients()-b.Transfer.Bytes()-b.stays())
+func (b *Budget) LogLimit() int {
+	return max(b.limit/8, b.limit/8*5-b.ClientBytes()-b.Transfer.Bytes()-b.timerBytes())
 }
 
 // Fits says whether a session of which so much waits here may have more: up to Fair, or half of
 // what is left. Who has nothing may have one request that takes all that is left.
-func (b *Budget) Fits(mine, more int) bool {
-	return mine+more <= b.share(b.Fair(), b.left()) || mine == 0 && more <= b.left()
+func (b *Budget) FitsRequest(pending, size int) bool {
+	return pending+size <= b.quota(b.RequestQuota(), b.available()) || pending == 0 && size <= b.available()
 }
 
 // Fair is how much of one session may wait while half of the bound is free.
-func (b *Budget) Fair() int { return b.bound / 8 }
+func (b *Budget) RequestQuota() int { return b.limit / 8 }
 
 // Share is how much may be kept for one session's client, of its replies, or of what it doesn't
 // read: a sixteenth of the bound, or half of what is left, or left for clients.
-func (b *Budget) Share() int {
-	return b.share(b.bound/16, min(b.left(), b.bound/8*3-b.ForClients()))
+func (b *Budget) ReplyQuota() int {
+	return b.quota(b.limit/16, min(b.available(), b.limit/8*3-b.ClientBytes()))
 }
 
 // left is what anyone may take: not the last eighth.
-func (b *Budget) left() int { return b.bound/8*7 - b.Taken() + b.Timers.Bytes() - b.stays() }
+func (b *Budget) available() int { return b.limit/8*7 - b.Used() + b.Timers.Bytes() - b.timerBytes() }
 
 // share is what one session may have of something: so much at most, and half of what is left of it;
 // but always its part of the last eighth of the bound: half of that for what waits, and half for
 // what is kept.
-func (b *Budget) share(most, left int) int {
-	return max(min(most, left/2), b.bound/16/(int(b.sessions.Load())+8))
+func (b *Budget) quota(ceiling, available int) int {
+	return max(min(ceiling, available/2), b.limit/16/(int(b.sessions.Load())+8))
 }
 
 // Keeps says whether another reply of so many bytes can be kept beside what is for clients already.
 // One may take more than a session's share, but not all that the log needs.
-func (b *Budget) Keeps(reply int) bool { return b.ForClients()+reply <= b.bound/16*9 }
+func (b *Budget) FitsReply(reply int) bool { return b.ClientBytes()+reply <= b.limit/16*9 }

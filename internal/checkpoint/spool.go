@@ -13,32 +13,32 @@ import (
 // Spool keeps a cut while it comes: a small one in memory, a larger one in a file that nobody else
 // sees, and that is gone with the process. It isn't safe for concurrent use.
 type Spool struct {
-	folder string
-	most   int // in memory, in bytes
-	counts *budget.Account
-	memory [][]byte // parts of memoryPart bytes, all but the last of them full
-	file   *os.File // nil: all is in memory
-	named  bool     // the system can't remove a file that is open: Close does
-	size   int64
-	sum    uint32
+	dir           string
+	maxMemory     int // in memory, in bytes
+	account       *budget.Account
+	memory        [][]byte // parts of memoryPart bytes, all but the last of them full
+	file          *os.File // nil: all is in memory
+	removeOnClose bool     // the system can't remove a file that is open: Close does
+	size          int64
+	sum           uint32
 }
 
 // NewSpool returns an empty spool, which keeps so many bytes in memory at most, and counts these in
 // an account; nil: nowhere. Its file, if it needs one, is in folder; the default is os.TempDir's.
 // Close must follow.
-func NewSpool(folder string, most int, counts *budget.Account) *Spool {
-	return &Spool{folder: folder, most: most, counts: counts}
+func NewSpool(dir string, memoryLimit int, account *budget.Account) *Spool {
+	return &Spool{dir: dir, maxMemory: memoryLimit, account: account}
 }
 
 // Write implements io.Writer. After an error the spool is of no use.
 func (s *Spool) Write(b []byte) (n int, err error) {
-	if s.file == nil && int(s.size)+len(b) > s.most {
+	if s.file == nil && int(s.size)+len(b) > s.maxMemory {
 		if err := s.spill(); err != nil {
-			return 0, fmt.Errorf("cut: more than %d bytes need a file: %w", s.most, err)
+			return 0, fmt.Errorf("cut: more than %d bytes need a file: %w", s.maxMemory, err)
 		}
 	}
 	if s.file == nil {
-		n = s.keep(b)
+		n = s.buffer(b)
 	} else {
 		n, err = s.file.Write(b)
 	}
@@ -48,18 +48,18 @@ func (s *Spool) Write(b []byte) (n int, err error) {
 }
 
 // memoryPart is small beside what a replica holds, and most states fit into one.
-const memoryPart = 256 << 10
+const blockSize = 256 << 10
 
 // keep keeps bytes in memory, and copies nothing that it has.
-func (s *Spool) keep(b []byte) int {
-	s.counts.Add(len(b))
+func (s *Spool) buffer(b []byte) int {
+	s.account.Add(len(b))
 	for rest := b; len(rest) > 0; {
 		last := len(s.memory) - 1
-		if last < 0 || len(s.memory[last]) == memoryPart {
+		if last < 0 || len(s.memory[last]) == blockSize {
 			s.memory = append(s.memory, nil)
 			last++
 		}
-		n := min(len(rest), memoryPart-len(s.memory[last]))
+		n := min(len(rest), blockSize-len(s.memory[last]))
 		s.memory[last] = append(s.memory[last], rest[:n]...)
 		rest = rest[n:]
 	}
@@ -67,59 +67,59 @@ func (s *Spool) keep(b []byte) int {
 }
 
 // inMemory reads what is there.
-type inMemory [][]byte
+type blocks [][]byte
 
 // ReadAt implements io.ReaderAt.
-func (m inMemory) ReadAt(b []byte, at int64) (n int, err error) {
-	for ; n < len(b); at += int64(memoryPart) - at%memoryPart {
-		part := at / memoryPart
-		if part >= int64(len(m)) || at%memoryPart >= int64(len(m[part])) {
+func (m blocks) ReadAt(b []byte, off int64) (n int, err error) {
+	for ; n < len(b); off += int64(blockSize) - off%blockSize {
+		part := off / blockSize
+		if part >= int64(len(m)) || off%blockSize >= int64(len(m[part])) {
 			return n, io.EOF
 		}
-		n += copy(b[n:], m[part][at%memoryPart:])
+		n += copy(b[n:], m[part][off%blockSize:])
 	}
 	return n, nil
 }
 
 // spill moves what is in memory to a file.
 func (s *Spool) spill() error {
-	f, err := os.CreateTemp(s.folder, "understudy-*.cut")
+	f, err := os.CreateTemp(s.dir, "understudy-*.cut")
 	if err != nil {
 		return err
 	}
-	s.file, s.named = f, os.Remove(f.Name()) != nil
+	s.file, s.removeOnClose = f, os.Remove(f.Name()) != nil
 	for _, part := range s.memory {
 		if _, err := f.Write(part); err != nil {
 			return err
 		}
 	}
-	s.forget()
+	s.freeMemory()
 	return nil
 }
 
 // Cut returns the cut, if it is whole. It can be used until Close; nothing may be written any more.
-func (s *Spool) Cut() (*Cut, error) {
+func (s *Spool) Checkpoint() (*Checkpoint, error) {
 	if s.file != nil {
 		return open(s.file, s.size, s.sum)
 	}
-	return open(inMemory(s.memory), s.size, s.sum)
+	return open(blocks(s.memory), s.size, s.sum)
 }
 
-func (s *Spool) forget() {
+func (s *Spool) freeMemory() {
 	for _, part := range s.memory {
-		s.counts.Add(-len(part))
+		s.account.Add(-len(part))
 	}
 	s.memory = nil
 }
 
 // Close gives up what is kept.
 func (s *Spool) Close() error {
-	s.forget()
+	s.freeMemory()
 	if s.file == nil {
 		return nil
 	}
 	err := s.file.Close()
-	if s.named {
+	if s.removeOnClose {
 		err = errors.Join(err, os.Remove(s.file.Name()))
 	}
 	return err

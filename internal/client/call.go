@@ -19,31 +19,31 @@ import (
 type Attempt interface {
 	// Invoke makes one attempt, and returns when it has ended, or ctx has. There is one at a time,
 	// and each may have to carry the request again.
-	Invoke(ctx context.Context, replica string, h wire.Header) Arrival
+	Invoke(ctx context.Context, replica string, h wire.Header) AttemptResult
 }
 
 // Call makes one call: FIG. 8 on the way out, FIG. 9 on the way back. It returns nil when the last
 // attempt's response is to be handed over; else that attempt's error, if it is the outcome, an
 // *Error, or ErrClosed. The message mustn't change, even later: it may have to be sent again.
-func (src *Source) Call(ctx context.Context, r *Request, a Attempt) error {
+func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 	var first prepared
-	for reads := r.ReadOnly; ; {
-		k, err := src.begin(ctx, r, reads, &first)
+	for readOnly := r.ReadOnly; ; {
+		c, err := cl.begin(ctx, r, readOnly, &first)
 		if err != nil {
 			return err
 		}
-		switch v, err := k.run(a, &first); v {
-		case verdictMove:
-			if src.speaksIn != 0 {
-				return errUnheard
+		switch v, err := c.run(a, &first); v {
+		case verdictNewSession:
+			if cl.callerEpoch != 0 {
+				return errGroupSessionExpired
 			}
-		case verdictOrder:
-			reads = false
+		case verdictRetryOrdered:
+			readOnly = false
 		default:
 			if !r.survivesRecovery(err) {
 				return err
 			}
-			r.Again = r.SeqNum != 0 && k.maybe
+			r.MaybeExecuted = r.SeqNum != 0 && c.maybeExecuted
 		}
 	}
 }
@@ -52,49 +52,49 @@ func (src *Source) Call(ctx context.Context, r *Request, a Attempt) error {
 // the primary, and prepares the first attempt. In that order, seqNums leave on every stream.
 //
 // A read-only call has no seqNum, and nobody but the primary sees it.
-func (src *Source) begin(ctx context.Context, r *Request, reads bool, first *prepared) (*call, error) {
-	var p place
+func (cl *Client) begin(ctx context.Context, r *Request, readOnly bool, first *prepared) (*call, error) {
+	var p ticket
 	if o := r.OneWay; o != nil && o.predecessorTried != nil {
 		<-o.predecessorTried
 	}
 	for {
-		k, until, err := src.enter(ctx, r, reads, &p, first)
+		c, until, err := cl.tryBegin(ctx, r, readOnly, &p, first)
 		if r.OneWay != nil {
 			r.OneWay.markTried()
 		}
-		if k != nil || err != nil {
-			return k, err
+		if c != nil || err != nil {
+			return c, err
 		}
 		r.notifyQueued()
-		if err := src.awaitEntrance(ctx, until, r.Again); err != nil {
-			src.giveUp(&p)
+		if err := cl.awaitAdmission(ctx, until, r.MaybeExecuted); err != nil {
+			cl.cancelAdmission(&p)
 			return nil, err
 		}
 	}
 }
 
 // enter begins the call if it can begin now.
-func (src *Source) enter(ctx context.Context, r *Request, reads bool, p *place, first *prepared) (
-	k *call, until entrance, err error,
+func (cl *Client) tryBegin(ctx context.Context, r *Request, readOnly bool, p *ticket, first *prepared) (
+	c *call, until admissionWait, err error,
 ) {
-	src.mu.Lock()
-	defer src.mu.Unlock()
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
 	s := p.session
-	if s == nil || s.over != nil {
-		s = src.session
+	if s == nil || s.endErr != nil {
+		s = cl.session
 		switch {
 		case r.Nested:
-			until, err = src.admitNested(len(r.Message))
+			until, err = cl.admitNested(len(r.Message))
 		case r.OneWay == nil:
-			until, err = src.admit(len(r.Message), r.Again)
-		case src.oneWay.mayEnter(r.OneWay, s):
-			until, err = src.admitOneWay(len(r.Message))
+			until, err = cl.admit(len(r.Message), r.MaybeExecuted)
+		case cl.oneWay.mayEnter(r.OneWay, s):
+			until, err = cl.admitOneWay(len(r.Message))
 		default:
-			return nil, entrance{opens: r.OneWay.wake}, nil
+			return nil, admissionWait{ready: r.OneWay.wake}, nil
 		}
-		if err == nil && r.SeqNum != 0 && s.nonce != r.In.Nonce {
-			if err = errUnheard; r.Again {
-				err = errDisowned(r.In.Number)
+		if err == nil && r.SeqNum != 0 && s.nonce != r.Session.Nonce {
+			if err = errGroupSessionExpired; r.MaybeExecuted {
+				err = errSessionExpired(r.Session.Number)
 			}
 		}
 		if err != nil || !s.isOpen() {
@@ -104,30 +104,30 @@ func (src *Source) enter(ctx context.Context, r *Request, reads bool, p *place, 
 	if r.stream != nil && len(s.calls.open)+len(s.calls.reads) >= wire.MaxStreams {
 		return nil, until, errTooMany()
 	}
-	who := entrantCall
-	if reads {
-		who = entrantRead
+	kind := kindCall
+	if readOnly {
+		kind = kindRead
 	}
-	if until = p.enter(s, len(r.Message), who); until.full {
+	if until = p.acquire(s, len(r.Message), kind); until.full {
 		return nil, until, nil
 	}
-	p.leave()
+	p.release()
 	if r.SeqNum != 0 && r.SeqNum < s.frames.next() {
-		return nil, until, errorf(Broken, "understudy: call %d of the group's session was made before", r.SeqNum)
+		return nil, until, errorf(ProtocolViolation, "understudy: call %d of the group's session was made before", r.SeqNum)
 	}
-	k = s.newCall(ctx, r, reads)
+	c = s.newCall(ctx, r, readOnly)
 	if r.OneWay != nil {
-		src.oneWay.bind(k)
+		cl.oneWay.bind(c)
 	}
-	k.prepare(first, true)
-	return k, until, nil
+	c.prepare(first, true)
+	return c, until, nil
 }
 
 // A carrier takes one attempt to the primary and brings back the reply.
 type carrier interface {
 	// roundTrip blocks until the attempt ends and returns its verdict. The caller must not hold the
 	// lock. p is passed by value so that it stays off the heap.
-	roundTrip(k *call, a Attempt, p prepared) verdict
+	roundTrip(c *call, a Attempt, p prepared) verdict
 }
 
 type (
@@ -147,264 +147,264 @@ type prepared struct {
 
 // prepare chooses the carrier of the next attempt. Only the first attempt can be multiplexed,
 // because the session's stream sends each frame once, in seqNum order.
-func (k *call) prepare(p *prepared, first bool) {
-	src := k.session.of
-	switch l := src.toPrimary(); {
-	case first && k.canMultiplex(l):
+func (c *call) prepare(p *prepared, first bool) {
+	cl := c.session.client
+	switch l := cl.primaryLink(); {
+	case first && c.canMultiplex(l):
 		p.carrier = mux{}
-		k.prepareMux(l)
-	case k.session.over == nil && !src.primary.IsZero():
+		c.prepareMux(l)
+	case c.session.endErr == nil && !cl.primary.IsZero():
 		p.carrier = rpc{}
-		k.prepareRPC(p)
+		c.prepareRPC(p)
 	default:
 		p.carrier = nil
 	}
 }
 
 // canMultiplex reports whether the call can use l, the link to the primary, which may be nil.
-func (k *call) canMultiplex(l *Link) bool {
-	return k.Shares != nil && !k.reads() && len(k.Message) <= wire.MaxInMessage && len(k.session.suspects) == 0 &&
-		l != nil && l.session == k.session && l.takesCalls && l.sender.answer == 0 && l.cursor.isFlushed()
+func (c *call) canMultiplex(l *Link) bool {
+	return c.Mux != nil && !c.isReadOnly() && len(c.Message) <= wire.MaxInMessage && len(c.session.poison) == 0 &&
+		l != nil && l.session == c.session && l.supportsMux && l.sender.ackEpoch == 0 && l.cursor.isFlushed()
 }
 
 // prepareMux queues the call's frame on l.
-func (k *call) prepareMux(l *Link) {
-	if deadline, ok := k.ctx.Deadline(); ok {
-		k.retained.frame.TimeoutUs = uint64(max(time.Until(deadline)/time.Microsecond, 1))
+func (c *call) prepareMux(l *Link) {
+	if deadline, ok := c.ctx.Deadline(); ok {
+		c.retained.frame.TimeoutUs = uint64(max(time.Until(deadline)/time.Microsecond, 1))
 	}
-	k.retained.frame.After = k.predecessor()
-	k.try = try{epoch: k.session.source.Epoch(), link: l}
-	k.wake = make(chan struct{}, 1)
-	k.attempted()
-	l.sender.hurry()
+	c.retained.frame.After = c.predecessor()
+	c.attempt = attemptState{epoch: c.session.order.Epoch(), link: l}
+	c.wake = make(chan struct{}, 1)
+	c.startKeepalive()
+	l.sender.flush()
 }
 
 // prepareRPC builds the context and the header of an attempt that is its own RPC (FIG. 8).
-func (k *call) prepareRPC(p *prepared) {
-	s := k.session
-	src := s.of
-	p.ctx, k.try.cancel = context.WithCancel(k.ctx)
-	p.replica = src.primary.Name
-	k.try.epoch, k.try.cut = s.source.Epoch(), false
-	k.attempted()
+func (c *call) prepareRPC(p *prepared) {
+	s := c.session
+	cl := s.client
+	p.ctx, c.attempt.cancel = context.WithCancel(c.ctx)
+	p.replica = cl.primary.Name
+	c.attempt.epoch, c.attempt.canceled = s.order.Epoch(), false
+	c.startKeepalive()
 	p.header = wire.Header{
-		Session: orderstate.Session(s.number), SeqNum: orderstate.SeqNum(k.seqNum), DestEpoch: k.try.epoch,
-		Outstanding: orderstate.SeqNum(k.outstanding), Level: k.level, Token: s.token,
-		After: wire.Distance(k.predecessor()),
+		Session: orderstate.Session(s.number), SeqNum: orderstate.SeqNum(c.seqNum), DestEpoch: c.attempt.epoch,
+		Outstanding: orderstate.SeqNum(c.outstanding), Level: c.level, Token: s.token,
+		After: wire.Distance(c.predecessor()),
 	}
-	if src.speaksIn == 0 { // else the next process in this session may hold less (N3)
-		held := s.source.HeldUpTo()
+	if cl.callerEpoch == 0 { // else the next process in this session may hold less (N3)
+		held := s.order.HeldUpTo()
 		p.header.HeldUpTo, p.header.DestOrderInfo = held, s.envelopes(held)
 	}
-	p.header.PassOn = s.frames.isRelayed(k.seqNum)
-	if k.stream != nil {
-		p.header.Streamed = &wire.Streamed{Part: pb.Part_PART_OPEN, Accepted: k.stream.heard}
+	p.header.Relay = s.frames.isRelayed(c.seqNum)
+	if c.stream != nil {
+		p.header.StreamFields = &wire.StreamFields{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Accepted: c.stream.accepted}
 	}
 }
 
 // run makes attempts, of which the first is prepared, until one decides. verdictMove and
 // verdictOrder say that nothing was executed, nor will be, and that the call is to be made on
 // another session, or as one that is ordered; any other verdict that the call has ended.
-func (k *call) run(a Attempt, p *prepared) (v verdict, err error) {
+func (c *call) run(a Attempt, p *prepared) (v verdict, err error) {
 	returned := false
 	defer func() { // code of the user's may panic in Invoke, and a caller's caller recover
 		if !returned {
-			k.abandon()
+			c.abandon()
 		}
 	}()
-	v, err = k.attempts(a, p)
+	v, err = c.retryLoop(a, p)
 	returned = true
 	return v, err
 }
 
 // attempts is the retry loop.
-func (k *call) attempts(a Attempt, p *prepared) (verdict, error) {
-	src := k.session.of
-	pause := Pauses{Base: 5 * time.Millisecond, Max: 100 * time.Millisecond, spread: spread(k.session.nonce, k.seqNum)}
-	for made := 0; ; k.next(p) {
+func (c *call) retryLoop(a Attempt, p *prepared) (verdict, error) {
+	cl := c.session.client
+	backoff := Backoff{Base: 5 * time.Millisecond, Max: 100 * time.Millisecond, seed: jitterSeed(c.session.nonce, c.seqNum)}
+	for made := 0; ; c.prepareRetry(p) {
 		v := verdictRetry
 		if p.carrier != nil {
 			if made++; made > 1 {
-				src.Counts.Reissued.Add(1)
+				cl.Counts.Retries.Add(1)
 			}
-			v = p.carrier.roundTrip(k, a, *p)
+			v = p.carrier.roundTrip(c, a, *p)
 		} else {
-			k.notifyQueued()
+			c.notifyQueued()
 		}
 		if v == verdictWait {
-			v = k.await()
+			v = c.await()
 		}
 		held := false // a call that has waited for its predecessors needs no further backoff
-		if v == verdictRetry && k.OneWay != nil {
-			v, held = k.awaitWindow()
+		if v == verdictRetry && c.OneWay != nil {
+			v, held = c.awaitWindow()
 		}
-		if v == verdictRetry && !k.try.fetch && !held {
-			v = k.pause(&pause)
+		if v == verdictRetry && !c.attempt.fetch && !held {
+			v = c.backOff(&backoff)
 		}
-		if v == verdictRetry && len(k.deaths) > 1 {
-			v = k.suspected()
+		if v == verdictRetry && len(c.crashes) > 1 {
+			v = c.awaitIsolation()
 		}
-		if v == verdictUnknown && k.OneWay != nil {
-			v = k.resolveExpired()
+		if v == verdictUnknown && c.OneWay != nil {
+			v = c.resolveExpired()
 		}
 		switch v {
 		case verdictRetry:
-		case verdictMove, verdictOrder:
-			k.end(endRefused)
+		case verdictNewSession, verdictRetryOrdered:
+			c.end(endRejected)
 			return v, nil
 		case verdictAccept:
-			return v, k.reply.err
-		case verdictRefused:
-			k.end(endRefused)
-			return v, k.reply.err
+			return v, c.reply.err
+		case verdictRejected:
+			c.end(endRejected)
+			return v, c.reply.err
 		case verdictUnknown:
-			k.end(endAbandoned)
-			return v, k.reply.err
-		case verdictEnded:
-			k.end(endAbandoned)
-			if src.ctx.Err() != nil {
+			c.end(endAbandoned)
+			return v, c.reply.err
+		case verdictCanceled:
+			c.end(endAbandoned)
+			if cl.ctx.Err() != nil {
 				return v, ErrClosed
 			}
-			return v, errEnded(k.maybe, src.why())
+			return v, errCanceled(c.maybeExecuted, cl.diagnose())
 		}
 	}
 }
 
 // next prepares another attempt.
-func (k *call) next(p *prepared) {
-	k.session.of.mu.Lock()
-	defer k.session.of.mu.Unlock()
-	k.prepare(p, false)
+func (c *call) prepareRetry(p *prepared) {
+	c.session.client.mu.Lock()
+	defer c.session.client.mu.Unlock()
+	c.prepare(p, false)
 }
 
 // roundTrip waits for Link.answered, which processes the replies of a batch under one lock.
-func (mux) roundTrip(k *call, _ Attempt, _ prepared) verdict {
-	s := k.session
-	k.notifyQueued()
+func (mux) roundTrip(c *call, _ Attempt, _ prepared) verdict {
+	s := c.session
+	c.notifyQueued()
 	select {
-	case <-k.wake:
-		if k.handed {
+	case <-c.wake:
+		if c.delivered {
 			return verdictAccept
 		}
-	case <-k.ctx.Done():
-	case <-s.of.ctx.Done():
+	case <-c.ctx.Done():
+	case <-s.client.ctx.Done():
 	}
-	s.of.mu.Lock()
-	defer s.of.mu.Unlock()
-	switch l := k.try.link; {
-	case k.handed:
+	s.client.mu.Lock()
+	defer s.client.mu.Unlock()
+	switch l := c.attempt.link; {
+	case c.delivered:
 		return verdictAccept
 	case l != nil: // nothing has come
-		if s.withdraw(k); l.hasSent(k) {
-			l.sender.cancelled = append(l.sender.cancelled, k.seqNum)
+		if s.withdrawMux(c); l.hasSent(c) {
+			l.sender.cancelled = append(l.sender.cancelled, c.seqNum)
 			l.sender.notify()
 		}
-		return verdictEnded
-	case k.verdict == verdictAccept: // it was held
-		k.accepts()
+		return verdictCanceled
+	case c.verdict == verdictAccept: // it was held
+		c.accept()
 	}
-	return k.verdict
+	return c.verdict
 }
 
-func (rpc) roundTrip(k *call, a Attempt, p prepared) verdict {
-	sent := k.session.of.elapsed()
-	return k.arrived(a.Invoke(p.ctx, p.replica, p.header), sent, p.replica)
+func (rpc) roundTrip(c *call, a Attempt, p prepared) verdict {
+	sent := c.session.client.elapsed()
+	return c.handleResult(a.Invoke(p.ctx, p.replica, p.header), sent, p.replica)
 }
 
 // arrived is FIG. 9, whether or not the reply will be accepted, and then the first judgement of it.
-func (k *call) arrived(a Arrival, sent time.Duration, from string) verdict {
-	s := k.session
-	src := s.of
-	src.mu.Lock()
-	defer src.mu.Unlock()
-	k.try.cancel()
-	k.try.cancel = nil
-	if a.Bad == nil && a.Header != nil {
-		for _, run := range a.Header.SourceOrderInfo {
-			if a.Bad == nil {
-				a.Bad = s.announce(run)
+func (c *call) handleResult(result AttemptResult, sent time.Duration, from string) verdict {
+	s := c.session
+	cl := s.client
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	c.attempt.cancel()
+	c.attempt.cancel = nil
+	if result.HeaderErr == nil && result.Header != nil {
+		for _, run := range result.Header.SourceOrderInfo {
+			if result.HeaderErr == nil {
+				result.HeaderErr = s.announce(run)
 			}
 		}
 	}
-	if a.Bad != nil {
-		src.Counts.Malformed.Add(1)
-		src.log.Error("a reply's header is malformed", "method", k.Method, "replica", from, "err", a.Bad)
-		a.Header = nil
+	if result.HeaderErr != nil {
+		cl.Counts.Malformed.Add(1)
+		cl.log.Error("a reply's header is malformed", "method", c.Method, "replica", from, "err", result.HeaderErr)
+		result.Header = nil
 	}
-	if h := a.Header; h != nil {
-		s.source.LearnStable(h.SourceEpoch, h.Stable)
-		s.learned()
+	if h := result.Header; h != nil {
+		s.order.LearnStable(h.SourceEpoch, h.Stable)
+		s.advance()
 	}
-	k.reply = reply{header: a.Header, err: a.Err, sent: sent, size: a.Size}
-	if k.stream != nil {
-		k.stream.carrier = nil
-		if a.Header != nil && a.Header.OrderNum > 0 {
-			k.reply.sent, k.reply.ticked = src.ticks.when(a.Header.Tick), true
+	c.reply = reply{header: result.Header, err: result.Err, sent: sent, size: result.Size}
+	if c.stream != nil {
+		c.stream.carrier = nil
+		if result.Header != nil && result.Header.OrderNum > 0 {
+			c.reply.sent, c.reply.ticked = cl.ticks.sentAt(result.Header.Tick), true
 		}
 	}
-	return k.apply(k.judge(&a))
+	return c.apply(c.classify(&result))
 }
 
 // decide is R1, R1b, R9 and R10 for the reply that the call holds.
-func (k *call) decide(now time.Duration) verdict {
-	h, s := k.reply.header, k.session
+func (c *call) decide(now time.Duration) verdict {
+	h, s := c.reply.header, c.session
 	// R10. An interceptor's own answer, which had no turn, has no authority either.
-	left := time.Duration(h.AuthorityUs) * time.Microsecond
-	if k.reply.ticked {
-		left -= left / driftPart // it counts from a tick (S11)
+	left := time.Duration(h.LeaseRemainingUs) * time.Microsecond
+	if c.reply.ticked {
+		left -= left / driftDivisor // it counts from a tick (S11)
 	}
-	if (left > 0 || h.OrderNum > 0) && now-k.reply.sent >= left {
-		s.of.Counts.Expired.Add(1)
+	if (left > 0 || h.OrderNum > 0) && now-c.reply.sent >= left {
+		s.client.Counts.Expired.Add(1)
 		return verdictRetry
 	}
-	switch s.source.Accept(orderstate.Reply{
-		Epoch: h.SourceEpoch, OrderNum: h.OrderNum, Number: h.RequiredSet, Stable: k.isStable(),
+	switch s.order.Accept(orderstate.Reply{
+		Epoch: h.SourceEpoch, OrderNum: h.OrderNum, Number: h.RequiredSet, Stable: c.isStable(),
 	}) {
 	case orderstate.Accept:
-		if uint64(s.source.Epoch()) >= s.of.group.minEpoch {
+		if uint64(s.order.Epoch()) >= s.client.group.minEpoch {
 			return verdictAccept
 		}
 	case orderstate.Drop:
-		s.of.Counts.Fenced.Add(1)
+		s.client.Counts.Fenced.Add(1)
 		return verdictRetry
 	}
-	if s.over != nil { // nothing more will be learnt on this session
-		k.reply = reply{err: endOf(s.number, s.over)}
+	if s.endErr != nil { // nothing more will be learnt on this session
+		c.reply = reply{err: sessionError(s.number, s.endErr)}
 		return verdictUnknown
 	}
 	return verdictWait
 }
 
 // apply records v, accepts or holds the reply accordingly, and returns v.
-func (k *call) apply(v verdict) verdict {
-	switch k.verdict = v; v {
+func (c *call) apply(v verdict) verdict {
+	switch c.verdict = v; v {
 	case verdictAccept:
-		k.accepts()
+		c.accept()
 	case verdictWait:
-		k.holds()
+		c.hold()
 	}
 	return v
 }
 
 // accepts hands over what the call holds: its reply, or something that a streaming call has said.
-func (k *call) accepts() {
-	if k.stream == nil || !k.stream.hears(k.reply.header) {
-		k.leave(endAccepted)
+func (c *call) accept() {
+	if c.stream == nil || !c.stream.acceptOutput(c.reply.header) {
+		c.endLocked(endAccepted)
 	}
 }
 
 // end ends the call with another verdict than verdictAccept.
-func (k *call) end(how ending) {
-	k.session.of.mu.Lock()
-	defer k.session.of.mu.Unlock()
-	k.leave(how)
+func (c *call) end(outcome callOutcome) {
+	c.session.client.mu.Lock()
+	defer c.session.client.mu.Unlock()
+	c.endLocked(outcome)
 }
 
 // abandon ends a call whose goroutine doesn't come back.
-func (k *call) abandon() {
-	k.session.of.mu.Lock()
-	defer k.session.of.mu.Unlock()
-	k.stop()
-	k.dropWaiting()
-	k.leave(endAbandoned)
+func (c *call) abandon() {
+	c.session.client.mu.Lock()
+	defer c.session.client.mu.Unlock()
+	c.cancelAttempt()
+	c.dropWaiting()
+	c.endLocked(endAbandoned)
 }

@@ -13,33 +13,33 @@ import (
 )
 
 // attempts is an Attempt that a test answers.
-type attempts func(replica string, h wire.Header) Arrival
+type attemptFunc func(replica string, h wire.Header) AttemptResult
 
-func (a attempts) Invoke(_ context.Context, replica string, h wire.Header) Arrival {
+func (a attemptFunc) Invoke(_ context.Context, replica string, h wire.Header) AttemptResult {
 	return a(replica, h)
 }
 
 // ordered is a primary's signed answer: the call is the first of its epoch, and 2 is its orderNum.
-func ordered(epoch orderstate.Epoch) Arrival {
-	h := &wire.Header{SourceEpoch: epoch, OrderNum: 2, AuthorityUs: uint32(time.Second / time.Microsecond)}
+func orderedResult(epoch orderstate.Epoch) AttemptResult {
+	h := &wire.Header{SourceEpoch: epoch, OrderNum: 2, LeaseRemainingUs: uint32(time.Second / time.Microsecond)}
 	h.Announce(orderstate.Announcement{Envelope: orderstate.Envelope{Epoch: epoch, EpochFirst: 2, First: 2, Count: 1}})
-	return Arrival{Header: h, Sent: true}
+	return AttemptResult{Header: h, Sent: true}
 }
 
 // TestCallOutlivesItsPrimary: it is issued again, under its seqNum, to the one that another
 // replica's stream names.
-func TestCallOutlivesItsPrimary(t *testing.T) {
+func TestCallIsRetriedAtNewPrimary(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		src, l := welcomed(t)
+		cl, l := newOpenClient(t)
 		var to []string
-		err := src.Call(t.Context(), &Request{Method: "/a/b"}, attempts(func(replica string, h wire.Header) Arrival {
+		err := cl.Call(t.Context(), &Request{Method: "/a/b"}, attemptFunc(func(replica string, h wire.Header) AttemptResult {
 			to = append(to, replica)
 			if h.SeqNum != 1 || h.Session != 1 || h.Token != 1 {
 				t.Errorf("issued with %+v", h)
 			}
 			if replica == "b" {
-				return ordered(20)
+				return orderedResult(20)
 			}
 			time.AfterFunc(time.Second, func() {
 				err := l.Receive(&pb.AttachResponse{
@@ -50,50 +50,50 @@ func TestCallOutlivesItsPrimary(t *testing.T) {
 					t.Error(err)
 				}
 			})
-			return Arrival{Err: errors.New("it is gone"), Failure: FailureGone, Sent: true}
+			return AttemptResult{Err: errors.New("it is gone"), Failure: FailureUnavailable, Sent: true}
 		}))
 		if err != nil || len(to) < 2 || to[0] != "a" || to[len(to)-1] != "b" {
 			t.Errorf("%v, issued to %v", err, to)
 		}
-		failovers, retries := src.Counts.Failovers.Load(), int(src.Counts.Reissued.Load())
-		if src.Primary() != "b" || failovers != 1 || retries != len(to)-1 {
-			t.Errorf("primary %s after %d failovers and %d retries", src.Primary(), failovers, retries)
+		failovers, retries := cl.Counts.Failovers.Load(), int(cl.Counts.Retries.Load())
+		if cl.Primary() != "b" || failovers != 1 || retries != len(to)-1 {
+			t.Errorf("primary %s after %d failovers and %d retries", cl.Primary(), failovers, retries)
 		}
 	})
 }
 
 // TestErrorsSayWhetherACallWasExecuted: by their kind, whatever ends the call.
-func TestErrorsSayWhetherACallWasExecuted(t *testing.T) {
+func TestErrorKindAfterPossibleExecution(t *testing.T) {
 	t.Parallel()
 	broken := errors.New("broken")
-	refusal := func(r pb.Refusal) Arrival {
-		return Arrival{Header: &wire.Header{SourceEpoch: 10, Refusal: r}, Err: broken, Sent: true}
+	refusal := func(r pb.RejectReason) AttemptResult {
+		return AttemptResult{Header: &wire.Header{SourceEpoch: 10, RejectReason: r}, Err: broken, Sent: true}
 	}
 	for name, tt := range map[string]struct {
-		end  Arrival
+		end  AttemptResult
 		kind Kind
 	}{
-		"nobody has signed an error":       {Arrival{Err: broken, Sent: true}, Foreign},
-		"nobody has signed a response":     {Arrival{Sent: true}, Broken},
-		"it was answered before":           {refusal(pb.Refusal_REFUSAL_ANSWERED), Broken},
-		"its session is unknown meanwhile": {refusal(pb.Refusal_REFUSAL_UNKNOWN_SESSION), Unknown},
-		"every attempt may arrive":         {Arrival{Err: broken, Failure: FailureGone, Sent: true}, Ended},
+		"nobody has signed an error":       {AttemptResult{Err: broken, Sent: true}, External},
+		"nobody has signed a response":     {AttemptResult{Sent: true}, ProtocolViolation},
+		"it was answered before":           {refusal(pb.RejectReason_REJECT_REASON_ANSWERED), ProtocolViolation},
+		"its session is unknown meanwhile": {refusal(pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION), Unknown},
+		"every attempt may arrive":         {AttemptResult{Err: broken, Failure: FailureUnavailable, Sent: true}, Canceled},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				src, _ := welcomed(t)
+				cl, _ := newOpenClient(t)
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 				defer cancel()
 				made := 0
-				err := src.Call(ctx, &Request{Method: "/a/b"}, attempts(func(string, wire.Header) Arrival {
+				err := cl.Call(ctx, &Request{Method: "/a/b"}, attemptFunc(func(string, wire.Header) AttemptResult {
 					if made++; made == 1 { // it may have been executed
-						return Arrival{Err: broken, Failure: FailureGone, Sent: true}
+						return AttemptResult{Err: broken, Failure: FailureUnavailable, Sent: true}
 					}
 					return tt.end
 				}))
-				var why *Error
-				if !errors.As(err, &why) || why.Kind != tt.kind || why.Kind == Ended && !why.Sent {
+				var cause *Error
+				if !errors.As(err, &cause) || cause.Kind != tt.kind || cause.Kind == Canceled && !cause.Sent {
 					t.Errorf("%+v; want the kind %d", err, tt.kind)
 				}
 			})

@@ -11,13 +11,13 @@ import (
 // cursor is FIG. 8 for one stream: how far the session's frames, and pendingRemoteOrder, have gone
 // there. The zero value has sent nothing.
 type cursor struct {
-	next      uint64      // the seqNum of the next frame to send
-	flushTo   uint64      // frames up to here are sent even to the primary (R12), and if it passes them on
-	reflected uint64      // as orderstate.Source.Multicast counts
-	sent      uint64      // the seqNum of the last frame that was taken for sending
-	held      uint64      // the replica has acknowledged frames up to here
-	awaits    bool        // patience runs: one that was sent isn't acknowledged
-	patience  *time.Timer // nil until it is first needed, and one for all frames
+	next        uint64      // the seqNum of the next frame to send
+	flushTo     uint64      // frames up to here are sent even to the primary (R12), and if it passes them on
+	reflected   uint64      // as orderstate.Source.Multicast counts
+	sent        uint64      // the seqNum of the last frame that was taken for sending
+	acked       uint64      // the replica has acknowledged frames up to here
+	awaitingAck bool        // patience runs: one that was sent isn't acknowledged
+	ackTimer    *time.Timer // nil until it is first needed, and one for all frames
 }
 
 // rewind makes it go over all of pendingRemoteOrder again, and over the frames that the stream
@@ -45,7 +45,7 @@ func (c *cursor) take(f *frames, toPrimary *orderstate.Source) (msgs []*pb.Attac
 		case toPrimary != nil && len(msgs) > 0:
 			return msgs, false
 		case toPrimary != nil:
-			return c.issue(f, toPrimary)
+			return c.takeMux(f, toPrimary)
 		case f.isRelayed(c.next):
 			return msgs, true
 		}
@@ -73,12 +73,12 @@ func (c *cursor) take(f *frames, toPrimary *orderstate.Source) (msgs []*pb.Attac
 }
 
 // issue moves the cursor over new frames, and takes those of calls that share the primary's stream.
-func (c *cursor) issue(f *frames, s *orderstate.Source) (msgs []*pb.AttachRequest, all bool) {
+func (c *cursor) takeMux(f *frames, s *orderstate.Source) (msgs []*pb.AttachRequest, all bool) {
 	var msg *pb.AttachRequest
 	size := 0
 	for _, r := range f.from(c.next) {
-		metadata, issues := r.issues()
-		if !issues {
+		metadata, ok := r.muxMetadata()
+		if !ok {
 			c.next++
 			continue
 		}
@@ -86,7 +86,7 @@ func (c *cursor) issue(f *frames, s *orderstate.Source) (msgs []*pb.AttachReques
 			return msgs, false
 		}
 		if msg == nil {
-			msg = &pb.AttachRequest{IssuedIn: uint64(s.Epoch()), HeldUpTo: uint64(s.HeldUpTo())}
+			msg = &pb.AttachRequest{CallEpoch: uint64(s.Epoch()), HeldUpTo: uint64(s.HeldUpTo())}
 			msgs = []*pb.AttachRequest{msg}
 		}
 		c.next++
@@ -118,9 +118,9 @@ func (c *cursor) takeRuns(s *orderstate.Source, msgs []*pb.AttachRequest) []*pb.
 }
 
 // calm ends the wait for an acknowledgement.
-func (c *cursor) calm() {
-	if c.awaits {
-		c.patience.Stop()
-		c.awaits = false
+func (c *cursor) stopAckTimer() {
+	if c.awaitingAck {
+		c.ackTimer.Stop()
+		c.awaitingAck = false
 	}
 }

@@ -12,8 +12,8 @@ const (
 	maxOutstanding = 8192
 	// maxRetained bounds the bytes that a session retains; a replica with less memory says how many
 	// it takes, of which leastRetained are believed.
-	maxRetained   = 16 << 20
-	leastRetained = 1 << 20
+	maxRetained = 16 << 20
+	minRetained = 1 << 20
 	// frameOverhead is what a retained frame is counted for besides its message.
 	frameOverhead = 256
 )
@@ -28,38 +28,38 @@ const (
 //	           acknowledged the frame, or when a later message,
 //	           by whose mark it can't be ordered any more, is stable itself
 type retained struct {
-	frame *pb.Frame // nil: forgotten
-	call  *call     // nil: ended; an input of a streaming call ends when its place is known
-	mark  uint64    // the low-water mark that it declares
-	order orderstate.OrderNum
-	reply int // bytes of the reply, once the call has ended, while replicas may keep it
+	frame      *pb.Frame // nil: forgotten
+	call       *call     // nil: ended; an input of a streaming call ends when its place is known
+	lowWater   uint64    // the low-water mark that it declares
+	order      orderstate.OrderNum
+	replyBytes int // bytes of the reply, once the call has ended, while replicas may keep it
 }
 
 func (r *retained) size() int { return len(r.frame.GetMessage()) + frameOverhead }
 
 // frames are the requests of one session, from the lowest that is retained, with no gap in seqNum.
 type frames struct {
-	base uint64 // the seqNum of list[0]
-	list []*retained
-	mark uint64 // every seqNum up to here has its reply handed over, or was abandoned
+	base     uint64 // the seqNum of list[0]
+	list     []*retained
+	lowWater uint64 // every seqNum up to here has its reply handed over, or was abandoned
 	relay
-	bytes int
-	most  int // bytes
+	bytes    int
+	maxBytes int // bytes
 	// flying is how many of list have unary calls.
-	flying int
+	unaryInFlight int
 	// accepted and not known stable, lowest orderNum first.
 	accepted byOrder
 	// abandoned and not forgotten, lowest seqNum first.
 	abandoned []*retained
 	// unsaid are the bytes of replies to calls that have ended, as far as replicas haven't been
 	// told that; below are those up to mark, which the next request tells.
-	unsaid, below int
+	unreported, belowLowWater int
 	// settled is the highest mark of a message that is stable: nothing up to it will be ordered any
 	// more.
 	settled uint64
 }
 
-func newFrames() frames { return frames{base: 1, most: maxRetained} }
+func newFrames() frames { return frames{base: 1, maxBytes: maxRetained} }
 
 // next is the next seqNum.
 func (f *frames) next() uint64 { return f.base + uint64(len(f.list)) }
@@ -68,7 +68,7 @@ func (f *frames) next() uint64 { return f.base + uint64(len(f.list)) }
 // never began.
 func (f *frames) skipTo(seqNum uint64) {
 	if len(f.list) == 0 {
-		f.base, f.mark = seqNum, seqNum-1
+		f.base, f.lowWater = seqNum, seqNum-1
 		return
 	}
 	for f.next() < seqNum {
@@ -79,21 +79,21 @@ func (f *frames) skipTo(seqNum uint64) {
 
 // fits says whether a request of so many bytes may be added now. One that is alone always does.
 func (f *frames) fits(size int) bool {
-	return f.next()-f.mark <= maxOutstanding && !f.full(size)
+	return f.next()-f.lowWater <= maxOutstanding && !f.isFull(size)
 }
 
 // full says whether so many bytes are too many to retain besides what is.
-func (f *frames) full(size int) bool { return f.bytes > 0 && f.bytes+size+frameOverhead > f.most }
+func (f *frames) isFull(size int) bool { return f.bytes > 0 && f.bytes+size+frameOverhead > f.maxBytes }
 
 // add gives the frame its seqNum, and its mark.
-func (f *frames) add(frame *pb.Frame, k *call) *retained {
+func (f *frames) add(frame *pb.Frame, c *call) *retained {
 	frame.SeqNum = f.next()
-	frame.Outstanding = frame.SeqNum - f.mark
-	f.unsaid, f.below = f.unsaid-f.below, 0
-	if k.stream == nil {
-		f.flying++
+	frame.Outstanding = frame.SeqNum - f.lowWater
+	f.unreported, f.belowLowWater = f.unreported-f.belowLowWater, 0
+	if c.stream == nil {
+		f.unaryInFlight++
 	}
-	r := &retained{frame: frame, call: k, mark: f.mark}
+	r := &retained{frame: frame, call: c, lowWater: f.lowWater}
 	f.list = append(f.list, r)
 	f.bytes += r.size()
 	return r
@@ -106,18 +106,18 @@ func (f *frames) from(seqNum uint64) []*retained {
 
 // issues says whether the frame goes to the primary as a call that shares the stream, with its
 // metadata.
-func (r *retained) issues() (metadata []*pb.MetadataEntry, yes bool) {
-	switch k := r.call; {
-	case r.frame == nil || k == nil:
+func (r *retained) muxMetadata() (metadata []*pb.MetadataEntry, ok bool) {
+	switch c := r.call; {
+	case r.frame == nil || c == nil:
 		return nil, false
 	default:
-		return k.Metadata, k.try.link != nil
+		return c.Metadata, c.attempt.link != nil
 	}
 }
 
 // inFlight are the unary calls that haven't ended.
 func (f *frames) inFlight(yield func(*call) bool) {
-	for _, r := range f.from(f.mark + 1) {
+	for _, r := range f.from(f.lowWater + 1) {
 		if r.call != nil && r.call.stream == nil && !yield(r.call) {
 			return
 		}
@@ -125,26 +125,26 @@ func (f *frames) inFlight(yield func(*call) bool) {
 }
 
 // How a call ended.
-type ending uint8
+type callOutcome uint8
 
 const (
-	endAbandoned ending = iota // the outcome is unknown
-	endRefused                 // not executed, and never will be
-	endAccepted                // its reply was handed over
+	endAbandoned callOutcome = iota // the outcome is unknown
+	endRejected                     // not executed, and never will be
+	endAccepted                     // its reply was handed over
 )
 
 // end says how the call with this frame has ended; order is its orderNum, if it was accepted.
-func (f *frames) end(r *retained, how ending, order, stable orderstate.OrderNum) {
+func (f *frames) end(r *retained, outcome callOutcome, order, stable orderstate.OrderNum) {
 	if r.call.stream == nil {
-		f.flying--
+		f.unaryInFlight--
 	}
 	r.call, r.order = nil, order
-	f.unsaid += r.reply
+	f.unreported += r.replyBytes
 	switch {
-	case how == endAbandoned:
+	case outcome == endAbandoned:
 		f.abandoned = append(f.abandoned, r)
-	case how == endRefused || order == 0:
-		f.forget(r)
+	case outcome == endRejected || order == 0:
+		f.release(r)
 	default:
 		heap.Push(&f.accepted, r)
 	}
@@ -154,20 +154,20 @@ func (f *frames) end(r *retained, how ending, order, stable orderstate.OrderNum)
 
 // advance moves the mark over the calls that have ended.
 func (f *frames) advance() {
-	for _, r := range f.from(f.mark + 1) {
+	for _, r := range f.from(f.lowWater + 1) {
 		if r.call != nil {
 			break
 		}
-		f.mark++
-		f.below += r.reply
-		r.reply = 0
+		f.lowWater++
+		f.belowLowWater += r.replyBytes
+		r.replyBytes = 0
 	}
 }
 
 // ended is what replicas are told of the calls that have ended.
-func (f *frames) ended() *pb.Ended {
-	e := &pb.Ended{UpTo: f.mark}
-	for i, r := range f.from(f.mark + 1) {
+func (f *frames) takeCompleted() *pb.CompletedCalls {
+	e := &pb.CompletedCalls{UpTo: f.lowWater}
+	for i, r := range f.from(f.lowWater + 1) {
 		if r.call != nil {
 			continue
 		}
@@ -175,9 +175,9 @@ func (f *frames) ended() *pb.Ended {
 			e.Above = append(e.Above, 0)
 		}
 		e.Above[i/8] |= 1 << (i % 8)
-		r.reply = 0
+		r.replyBytes = 0
 	}
-	f.unsaid, f.below = 0, 0
+	f.unreported, f.belowLowWater = 0, 0
 	return e
 }
 
@@ -186,8 +186,8 @@ func (f *frames) ended() *pb.Ended {
 func (f *frames) sweep(stable orderstate.OrderNum, acknowledged func() uint64) {
 	for len(f.accepted) > 0 && f.accepted[0].order <= stable {
 		r := heap.Pop(&f.accepted).(*retained)
-		f.settled = max(f.settled, r.mark)
-		f.forget(r)
+		f.settled = max(f.settled, r.lowWater)
+		f.release(r)
 	}
 	if len(f.abandoned) > 0 {
 		upTo := f.settled
@@ -197,7 +197,7 @@ func (f *frames) sweep(stable orderstate.OrderNum, acknowledged func() uint64) {
 		kept := f.abandoned[:0]
 		for _, r := range f.abandoned {
 			if r.frame.SeqNum <= upTo {
-				f.forget(r)
+				f.release(r)
 			} else {
 				kept = append(kept, r)
 			}
@@ -214,7 +214,7 @@ func (f *frames) sweep(stable orderstate.OrderNum, acknowledged func() uint64) {
 	f.base += uint64(n)
 }
 
-func (f *frames) forget(r *retained) {
+func (f *frames) release(r *retained) {
 	f.bytes -= r.size()
 	r.frame = nil
 }

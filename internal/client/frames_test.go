@@ -13,7 +13,7 @@ import (
 
 // TestFramesAreForgottenWhenNobodyNeedsThem: which requests are retained, after each of these
 // steps.
-func TestFramesAreForgottenWhenNobodyNeedsThem(t *testing.T) {
+func TestFramesAreReleasedWhenNoLongerNeeded(t *testing.T) {
 	t.Parallel()
 	const none = 0
 	for _, tt := range []struct {
@@ -33,7 +33,7 @@ func TestFramesAreForgottenWhenNobodyNeedsThem(t *testing.T) {
 			f.end(r[1], endAccepted, 11, 9)
 			f.sweep(11, nil)
 		}, "[1 3 4] 0"},
-		{"refused", func(f *frames, r []*retained) { f.end(r[1], endRefused, none, 0) }, "[1 3 4] 0"},
+		{"refused", func(f *frames, r []*retained) { f.end(r[1], endRejected, none, 0) }, "[1 3 4] 0"},
 		{"accepted without an orderNum", func(f *frames, r []*retained) {
 			f.end(r[0], endAccepted, none, 0)
 		}, "[2 3 4] 1"},
@@ -48,13 +48,13 @@ func TestFramesAreForgottenWhenNobodyNeedsThem(t *testing.T) {
 		}, "[1 3 4] 0"},
 		{"abandoned, a later mark is accepted", func(f *frames, r []*retained) {
 			f.end(r[0], endAbandoned, none, 0)
-			f.end(f.add(new(pb.Frame), unary(nil)), endAccepted, 20, 19) // declares mark 1
+			f.end(f.add(new(pb.Frame), newUnaryCall(nil)), endAccepted, 20, 19) // declares mark 1
 		}, "[1 2 3 4 5] 1"},
 		{"abandoned, a later mark is stable", func(f *frames, r []*retained) {
 			f.end(r[0], endAbandoned, none, 0)
 			f.end(r[1], endAbandoned, none, 0)
 			f.end(r[2], endAccepted, 19, 18) // declares 0
-			later := f.add(new(pb.Frame), unary(nil))
+			later := f.add(new(pb.Frame), newUnaryCall(nil))
 			if later.frame.SeqNum != 5 || later.frame.Outstanding != 2 {
 				t.Errorf("%v", later.frame)
 			}
@@ -65,7 +65,7 @@ func TestFramesAreForgottenWhenNobodyNeedsThem(t *testing.T) {
 			f := newFrames()
 			var r []*retained
 			for range 4 {
-				r = append(r, f.add(new(pb.Frame), unary(nil)))
+				r = append(r, f.add(new(pb.Frame), newUnaryCall(nil)))
 			}
 			tt.do(&f, r)
 			var left []uint64
@@ -74,7 +74,7 @@ func TestFramesAreForgottenWhenNobodyNeedsThem(t *testing.T) {
 					left = append(left, r.frame.SeqNum)
 				}
 			}
-			if got := fmt.Sprint(left, " ", f.mark); got != tt.want {
+			if got := fmt.Sprint(left, " ", f.lowWater); got != tt.want {
 				t.Errorf("retained, mark: %s; want %s", got, tt.want)
 			}
 			if f.bytes != len(left)*frameOverhead {
@@ -85,21 +85,21 @@ func TestFramesAreForgottenWhenNobodyNeedsThem(t *testing.T) {
 }
 
 // TestFramesAddUp ends random calls at random, and checks what must hold after every step.
-func TestFramesAddUp(t *testing.T) {
+func TestFrameAccountingUnderRandomOperations(t *testing.T) {
 	t.Parallel()
 	rng := rand.New(rand.NewPCG(1, 2))
 	f := newFrames()
-	flying := map[*retained]bool{}
+	inFlight := map[*retained]bool{}
 	var order, stable orderstate.OrderNum
 	for range 20_000 {
 		switch n := rng.IntN(10); {
 		case n < 4 && f.fits(10):
-			flying[f.add(&pb.Frame{Message: make([]byte, 10)}, unary(nil))] = true
+			inFlight[f.add(&pb.Frame{Message: make([]byte, 10)}, newUnaryCall(nil))] = true
 		case n < 8:
-			for r := range flying {
+			for r := range inFlight {
 				order++
-				f.end(r, ending(rng.IntN(3)), order, stable)
-				delete(flying, r)
+				f.end(r, callOutcome(rng.IntN(3)), order, stable)
+				delete(inFlight, r)
 				break
 			}
 		default:
@@ -110,8 +110,8 @@ func TestFramesAddUp(t *testing.T) {
 		for i, r := range f.list {
 			if r.call != nil {
 				seen++
-				if f.base+uint64(i) <= f.mark {
-					t.Fatalf("seqNum %d is in flight, the mark is %d", f.base+uint64(i), f.mark)
+				if f.base+uint64(i) <= f.lowWater {
+					t.Fatalf("seqNum %d is in flight, the mark is %d", f.base+uint64(i), f.lowWater)
 				}
 				if r.frame == nil {
 					t.Fatalf("seqNum %d is in flight, and forgotten", f.base+uint64(i))
@@ -125,49 +125,49 @@ func TestFramesAddUp(t *testing.T) {
 				}
 			}
 		}
-		if bytes != f.bytes || seen != len(flying) || len(f.list) > 0 && f.list[0].frame == nil {
-			t.Fatalf("%d bytes of %d, %d in flight of %d", f.bytes, bytes, seen, len(flying))
+		if bytes != f.bytes || seen != len(inFlight) || len(f.list) > 0 && f.list[0].frame == nil {
+			t.Fatalf("%d bytes of %d, %d in flight of %d", f.bytes, bytes, seen, len(inFlight))
 		}
 	}
 }
 
 // TestEndsAreToldOnce: what replicas are told of the calls that have ended, and what the next
 // request tells them anyway.
-func TestEndsAreToldOnce(t *testing.T) {
+func TestCompletedCallsAreReportedOnce(t *testing.T) {
 	f := newFrames()
 	var r []*retained
 	for range 12 {
-		r = append(r, f.add(&pb.Frame{}, unary(nil)))
+		r = append(r, f.add(&pb.Frame{}, newUnaryCall(nil)))
 	}
 	end := func(q int, bytes int) {
-		r[q-1].reply = bytes
+		r[q-1].replyBytes = bytes
 		f.end(r[q-1], endAccepted, orderstate.OrderNum(q), 0)
 	}
-	unsaid := func(when string, want int) {
+	wantUnreported := func(when string, want int) {
 		t.Helper()
-		if f.unsaid != want {
-			t.Errorf("%s: %d bytes are unsaid, want %d", when, f.unsaid, want)
+		if f.unreported != want {
+			t.Errorf("%s: %d bytes are unsaid, want %d", when, f.unreported, want)
 		}
 	}
 	end(1, 10)
 	end(2, 20)
 	end(4, 40)
-	unsaid("three have ended", 70)
-	f.add(&pb.Frame{}, unary(nil))
-	unsaid("a request has declared two", 40)
+	wantUnreported("three have ended", 70)
+	f.add(&pb.Frame{}, newUnaryCall(nil))
+	wantUnreported("a request has declared two", 40)
 	end(11, 110)
 	end(5, 50)
-	if e := f.ended(); e.UpTo != 2 || !slices.Equal(e.Above, []byte{0b110, 0b1}) {
+	if e := f.takeCompleted(); e.UpTo != 2 || !slices.Equal(e.Above, []byte{0b110, 0b1}) {
 		t.Errorf("told %v", e)
 	}
-	unsaid("all is told", 0)
+	wantUnreported("all is told", 0)
 	end(3, 30)
-	unsaid("one more", 30)
-	if e := f.ended(); e.UpTo != 5 || !slices.Equal(e.Above, []byte{0b100000}) {
+	wantUnreported("one more", 30)
+	if e := f.takeCompleted(); e.UpTo != 5 || !slices.Equal(e.Above, []byte{0b100000}) {
 		t.Errorf("told %v", e)
 	}
-	f.add(&pb.Frame{}, unary(nil))
-	unsaid("what was told isn't again", 0)
+	f.add(&pb.Frame{}, newUnaryCall(nil))
+	wantUnreported("what was told isn't again", 0)
 }
 
 // TestFramesAreBounded: in number, and in the bytes that are retained; a request alone always has
@@ -182,21 +182,21 @@ func TestFramesAreBounded(t *testing.T) {
 		if !f.fits(1) {
 			t.Fatal("no room")
 		}
-		f.add(new(pb.Frame), unary(nil))
+		f.add(new(pb.Frame), newUnaryCall(nil))
 	}
 	if f.fits(1) {
 		t.Error("more are outstanding than may be")
 	}
 	f = newFrames()
-	big := f.add(&pb.Frame{Message: make([]byte, maxRetained/2)}, unary(nil))
+	big := f.add(&pb.Frame{Message: make([]byte, maxRetained/2)}, newUnaryCall(nil))
 	if f.fits(maxRetained / 2) {
 		t.Error("more is retained than may be")
 	}
-	f.end(big, endRefused, 0, 0)
+	f.end(big, endRejected, 0, 0)
 	if !f.fits(maxRetained / 2) {
 		t.Error("no room")
 	}
 }
 
 // unary is a unary call of a session.
-func unary(s *session) *call { return &call{Request: new(Request), session: s} }
+func newUnaryCall(s *session) *call { return &call{Request: new(Request), session: s} }

@@ -67,10 +67,10 @@ type OneWay struct {
 // AwaitFirstSession gives a new client time to connect before it accepts its first one-way call,
 // because Close can deliver only calls that were already sent. It uses at most half of the time
 // that ctx has left, and does not wait once a call has been accepted.
-func (src *Source) AwaitFirstSession(ctx context.Context) {
-	src.mu.Lock()
-	accepted, begun := src.oneWay.accepted, src.session.begun
-	src.mu.Unlock()
+func (cl *Client) AwaitFirstSession(ctx context.Context) {
+	cl.mu.Lock()
+	accepted, begun := cl.oneWay.accepted, cl.session.begun
+	cl.mu.Unlock()
 	if accepted > 0 {
 		return
 	}
@@ -82,33 +82,33 @@ func (src *Source) AwaitFirstSession(ctx context.Context) {
 	case <-begun:
 	case <-time.After(timeout):
 	case <-ctx.Done():
-	case <-src.ctx.Done():
+	case <-cl.ctx.Done():
 	}
 }
 
 // Enqueue appends a one-way call to the queue, and reports whether it started Send at once. It
 // blocks while the queue is full. After an error the call is never sent.
-func (src *Source) Enqueue(ctx context.Context, o *OneWay) (started bool, err error) {
+func (cl *Client) Enqueue(ctx context.Context, o *OneWay) (started bool, err error) {
 	const full = "the queue of one-way calls is full; "
-	q := &src.oneWay
+	q := &cl.oneWay
 	select {
 	case q.admission <- struct{}{}:
 		defer func() { <-q.admission }()
 	case <-ctx.Done():
-		return false, errEnded(false, full+src.why())
+		return false, errCanceled(false, full+cl.diagnose())
 	}
-	src.mu.Lock()
-	defer src.mu.Unlock()
-	fits := src.awaitOneWay(ctx, func() bool {
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	fits := cl.awaitOneWay(ctx, func() bool {
 		return len(q.calls) == 0 || len(q.calls) < maxOneWayCalls && q.bytes+o.Size <= maxOneWayBytes
 	})
 	switch {
-	case src.ctx.Err() != nil:
+	case cl.ctx.Err() != nil:
 		return false, ErrClosed
-	case src.group.over != nil:
-		return false, src.group.over
+	case cl.group.replacedErr != nil:
+		return false, cl.group.replacedErr
 	case !fits:
-		return false, errEnded(false, full+src.problem())
+		return false, errCanceled(false, full+cl.diagnoseLocked())
 	}
 	o.tried = make(chan struct{})
 	o.markTried = sync.OnceFunc(func() { close(o.tried) })
@@ -123,20 +123,20 @@ func (src *Source) Enqueue(ctx context.Context, o *OneWay) (started bool, err er
 }
 
 // Finish removes a call from the queue. A non-nil err is counted, and reported by Flush.
-func (src *Source) Finish(o *OneWay, err error) {
-	src.mu.Lock()
-	defer src.mu.Unlock()
-	q := &src.oneWay
+func (cl *Client) Finish(o *OneWay, err error) {
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	q := &cl.oneWay
 	o.markTried()
 	if err != nil {
 		q.failed, q.lastErr = q.failed+1, err
 	}
-	if k := o.call; k != nil && k.reply.header != nil && k.reply.header.OrderNum > 0 {
+	if c := o.call; c != nil && c.reply.header != nil && c.reply.header.OrderNum > 0 {
 		q.window = min(q.window+1, maxOneWayWindow)
 		if len(q.calls) == 1 {
 			q.window = maxOneWayWindow
 		}
-	} else if k != nil {
+	} else if c != nil {
 		q.stall(o)
 	}
 	i := q.index(o)
@@ -156,13 +156,13 @@ func (src *Source) Finish(o *OneWay, err error) {
 // Flush waits for the one-way calls accepted so far. It returns the number of failures that had not
 // been reported when it started, and the most recent one. With a count of zero, an error is the end
 // of ctx or a loss of data.
-func (src *Source) Flush(ctx context.Context) (failed int, err error) {
-	src.mu.Lock()
-	defer src.mu.Unlock()
-	q := &src.oneWay
+func (cl *Client) Flush(ctx context.Context) (failed int, err error) {
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	q := &cl.oneWay
 	reported := q.reported
-	if !src.drainOneWay(ctx) {
-		return 0, errEnded(true, fmt.Sprintf("%d one-way calls remain queued; %s", len(q.calls), src.problem()))
+	if !cl.drainOneWay(ctx) {
+		return 0, errCanceled(true, fmt.Sprintf("%d one-way calls remain queued; %s", len(q.calls), cl.diagnoseLocked()))
 	}
 	failed, q.reported = int(q.failed-reported), q.failed
 	if err, q.loss = q.loss, nil; err == nil && failed > 0 {
@@ -172,22 +172,22 @@ func (src *Source) Flush(ctx context.Context) (failed int, err error) {
 }
 
 // Drain waits like Flush, but leaves failures unreported.
-func (src *Source) Drain(ctx context.Context) {
-	src.mu.Lock()
-	defer src.mu.Unlock()
-	src.drainOneWay(ctx)
+func (cl *Client) Drain(ctx context.Context) {
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	cl.drainOneWay(ctx)
 }
 
 // drainOneWay reports whether the calls accepted so far finished before ctx ended.
-func (src *Source) drainOneWay(ctx context.Context) bool {
-	q := &src.oneWay
+func (cl *Client) drainOneWay(ctx context.Context) bool {
+	q := &cl.oneWay
 	last := q.accepted
-	return src.awaitOneWay(ctx, func() bool { return len(q.calls) == 0 || q.calls[0].number > last })
+	return cl.awaitOneWay(ctx, func() bool { return len(q.calls) == 0 || q.calls[0].number > last })
 }
 
 // awaitOneWay reports whether done became true before ctx ended. It releases mu while it waits.
-func (src *Source) awaitOneWay(ctx context.Context, done func() bool) bool {
-	q := &src.oneWay
+func (cl *Client) awaitOneWay(ctx context.Context, done func() bool) bool {
+	q := &cl.oneWay
 	for !done() {
 		if ctx.Err() != nil {
 			return false
@@ -196,12 +196,12 @@ func (src *Source) awaitOneWay(ctx context.Context, done func() bool) bool {
 			q.progress = make(chan struct{})
 		}
 		progress := q.progress
-		src.mu.Unlock()
+		cl.mu.Unlock()
 		select {
 		case <-progress:
 		case <-ctx.Done():
 		}
-		src.mu.Lock()
+		cl.mu.Lock()
 	}
 	return true
 }
@@ -229,17 +229,17 @@ func (q *oneWayQueue) stall(o *OneWay) {
 		if next.call == nil {
 			return
 		}
-		next.call.stop()
+		next.call.cancelAttempt()
 	}
 }
 
 // admitOneWay is admit for a one-way call. The call waits while the group is down or rejects the
 // client, and leaves a pending DataLoss error to a call that has a caller.
-func (src *Source) admitOneWay(size int) (until entrance, err error) {
-	if src.group.over != nil {
-		return until, src.group.over
+func (cl *Client) admitOneWay(size int) (until admissionWait, err error) {
+	if cl.group.replacedErr != nil {
+		return until, cl.group.replacedErr
 	}
-	return entrance{opens: src.session.begun, changed: src.changed}, src.checkSize(size)
+	return admissionWait{ready: cl.session.begun, changed: cl.changed}, cl.checkSize(size)
 }
 
 // mayEnter reports whether o may take the next seqNum of s.
@@ -249,9 +249,9 @@ func (q *oneWayQueue) mayEnter(o *OneWay, s *session) bool {
 }
 
 // bind records that a one-way call has entered a session, so that its successor can follow.
-func (q *oneWayQueue) bind(k *call) {
-	k.OneWay.call = k
-	q.resume(q.index(k.OneWay) + 1)
+func (q *oneWayQueue) bind(c *call) {
+	c.OneWay.call = c
+	q.resume(q.index(c.OneWay) + 1)
 }
 
 // recordLoss keeps a loss of data for Flush, if it can have affected a one-way call.
@@ -262,13 +262,13 @@ func (q *oneWayQueue) recordLoss(err error) {
 }
 
 // predecessor returns the distance in seqNums to the call that must be ordered before k, or 0.
-func (k *call) predecessor() uint64 {
-	if k.OneWay == nil {
+func (c *call) predecessor() uint64 {
+	if c.OneWay == nil {
 		return 0
 	}
-	q := &k.session.of.oneWay
-	if i := q.index(k.OneWay); i > 0 {
-		if d := k.seqNum - q.calls[i-1].call.seqNum; d < k.outstanding { // otherwise it has ended
+	q := &c.session.client.oneWay
+	if i := q.index(c.OneWay); i > 0 {
+		if d := c.seqNum - q.calls[i-1].call.seqNum; d < c.outstanding { // otherwise it has ended
 			return d
 		}
 	}
@@ -276,49 +276,49 @@ func (k *call) predecessor() uint64 {
 }
 
 // retriesAfter reports whether k is a one-way call and the primary's rejection may be temporary.
-func (k *call) retriesAfter(f Failure) bool {
-	return k.OneWay != nil && f != FailureOther && len(k.Message) <= wire.MaxMessage
+func (c *call) isRetryable(f Failure) bool {
+	return c.OneWay != nil && f != FailureOther && len(c.Message) <= wire.MaxMessage
 }
 
 // awaitWindow holds a one-way call whose attempt failed until it may retry, and reports whether it
 // had to wait.
-func (k *call) awaitWindow() (v verdict, held bool) {
-	src := k.session.of
-	q := &src.oneWay
-	src.mu.Lock()
-	defer src.mu.Unlock()
-	q.stall(k.OneWay)
+func (c *call) awaitWindow() (v verdict, held bool) {
+	cl := c.session.client
+	q := &cl.oneWay
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	q.stall(c.OneWay)
 	for ; ; held = true {
 		// A call that may have crashed primaries runs alone, so it cannot precede its predecessors.
-		if i := q.index(k.OneWay); i == 0 || i < q.window && len(k.deaths) < 2 {
+		if i := q.index(c.OneWay); i == 0 || i < q.window && len(c.crashes) < 2 {
 			return verdictRetry, held
 		}
-		if !src.awaitSignal(k.OneWay.wake) {
-			return verdictEnded, held
+		if !cl.awaitSignal(c.OneWay.wake) {
+			return verdictCanceled, held
 		}
 	}
 }
 
 // resolveExpired decides a one-way call with an unknown outcome if its session has expired. The
 // primary that opens the next session reports which calls of the expired one were ordered.
-func (k *call) resolveExpired() verdict {
-	s := k.session
-	src := s.of
-	src.mu.Lock()
-	defer src.mu.Unlock()
-	for src.oneWay.expired == s && src.group.over == nil {
-		if !src.awaitSignal(src.changed) {
-			return verdictEnded
+func (c *call) resolveExpired() verdict {
+	s := c.session
+	cl := s.client
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	for cl.oneWay.expired == s && cl.group.replacedErr == nil {
+		if !cl.awaitSignal(cl.changed) {
+			return verdictCanceled
 		}
 	}
 	switch {
-	case s.outcome == nil || k.seqNum <= s.outcome.GetAnsweredUpTo():
+	case s.outcome == nil || c.seqNum <= s.outcome.GetAnsweredUpTo():
 		return verdictUnknown
-	case !wasOrdered(s.outcome, k.seqNum):
-		return verdictMove
+	case !wasOrdered(s.outcome, c.seqNum):
+		return verdictNewSession
 	}
-	k.reply = reply{}
-	k.leave(endAccepted)
+	c.reply = reply{}
+	c.endLocked(endAccepted)
 	return verdictAccept
 }
 
@@ -329,12 +329,12 @@ func wasOrdered(e *pb.ExpiredSession, seqNum uint64) bool {
 }
 
 // awaitSignal releases mu until c is ready. It returns false if the Source has ended.
-func (src *Source) awaitSignal(c <-chan struct{}) bool {
-	src.mu.Unlock()
-	defer src.mu.Lock()
+func (cl *Client) awaitSignal(c <-chan struct{}) bool {
+	cl.mu.Unlock()
+	defer cl.mu.Lock()
 	select {
 	case <-c:
-	case <-src.ctx.Done():
+	case <-cl.ctx.Done():
 	}
-	return src.ctx.Err() == nil
+	return cl.ctx.Err() == nil
 }

@@ -11,29 +11,29 @@ import (
 
 // away is how long a primary's stream stays away before the last death of a suspect counts, while
 // no other primary is known.
-const away = time.Second
+const crashConfirmTimeout = time.Second
 
 // brokeOff notes that the connection broke with an attempt of the present epoch.
-func (k *call) brokeOff() {
-	src := k.session.of
-	if k.stream != nil && k.stream.isQuiet() {
+func (c *call) recordCrash() {
+	cl := c.session.client
+	if c.stream != nil && c.stream.isIdle() {
 		return
 	}
-	if n := len(k.deaths); src.primary.IsZero() || k.try.epoch != k.session.source.Epoch() || n > 0 &&
-		k.deaths[n-1].epoch == k.try.epoch {
+	if n := len(c.crashes); cl.primary.IsZero() || c.attempt.epoch != c.session.order.Epoch() || n > 0 &&
+		c.crashes[n-1].epoch == c.attempt.epoch {
 		return
 	}
-	k.deaths = append(k.deaths, death{k.try.epoch, src.primary, src.elapsed()})
+	c.crashes = append(c.crashes, crash{c.attempt.epoch, cl.primary, cl.elapsed()})
 }
 
 // died names the primaries whose processes have died with this call: not those whose stream is
 // there, nor those that have ended it in order (a stop, an eviction, another primary).
-func (k *call) died() (names []string) {
-	src := k.session.of
-	for i, d := range k.deaths {
-		lives := slices.ContainsFunc(src.links, func(l *Link) bool { return l.up && l.peer.member == d.primary })
-		early := i == len(k.deaths)-1 && d.epoch == k.session.source.Epoch() && src.elapsed()-d.at < away
-		if lives || src.parted[d.primary] || early && i >= 2 {
+func (c *call) crashedPrimaries() (names []string) {
+	cl := c.session.client
+	for i, d := range c.crashes {
+		alive := slices.ContainsFunc(cl.links, func(l *Link) bool { return l.up && l.peer.member == d.primary })
+		early := i == len(c.crashes)-1 && d.epoch == c.session.order.Epoch() && cl.elapsed()-d.at < crashConfirmTimeout
+		if alive || cl.closedGracefully[d.primary] || early && i >= 2 {
 			continue
 		}
 		names = append(names, d.primary.Name)
@@ -44,39 +44,39 @@ func (k *call) died() (names []string) {
 // suspect says what becomes of a call with which primaries may have died. With two it is held back
 // until the session's others have ended, but for those that are held back, too; then it is issued
 // alone. With a third one it has ended.
-func (k *call) suspect() verdict {
-	s := k.session
-	switch died := k.died(); {
-	case len(died) > 2:
-		k.reply = reply{err: errPoison(k.Method, died)}
+func (c *call) checkPoison() verdict {
+	s := c.session
+	switch crashed := c.crashedPrimaries(); {
+	case len(crashed) > 2:
+		c.reply = reply{err: errPoison(c.Method, crashed)}
 		return verdictUnknown
-	case len(died) < 2 || s.over != nil:
-		k.trust()
+	case len(crashed) < 2 || s.endErr != nil:
+		c.clearPoison()
 		return verdictRetry
 	}
-	if !slices.Contains(s.suspects, k) {
-		s.suspects = append(s.suspects, k)
+	if !slices.Contains(s.poison, c) {
+		s.poison = append(s.poison, c)
 		for _, other := range s.calls.open {
-			notify(other.stream.room) // its messages may pass others now
+			notify(other.stream.writable) // its messages may pass others now
 		}
-		s.of.broadcast() // the others may be alone now
+		s.client.broadcast() // the others may be alone now
 	}
-	if k.isAlone() {
+	if c.isIsolated() {
 		return verdictRetry
 	}
 	return verdictWait
 }
 
 // isAlone says whether it is a suspect's turn.
-func (k *call) isAlone() bool {
-	s := k.session
+func (c *call) isIsolated() bool {
+	s := c.session
 	for other := range s.inFlight {
 		if other.predecessor() != 0 { // it cannot run before the oldest one-way call
 			continue
 		}
-		if !slices.Contains(s.suspects, other) && (other.stream == nil || !other.stream.isQuiet()) {
+		if !slices.Contains(s.poison, other) && (other.stream == nil || !other.stream.isIdle()) {
 			return false
 		}
 	}
-	return s.suspects[0] == k
+	return s.poison[0] == c
 }

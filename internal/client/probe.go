@@ -23,17 +23,17 @@ type probe struct {
 
 // startProbe checks the primary on behalf of the backup at the other end of l.
 func (l *Link) startProbe(req *pb.Probe) {
-	src := l.source
+	cl := l.client
 	l.probe.stamp = req.GetStamp()
-	i := slices.IndexFunc(src.links, func(other *Link) bool { return other.Name == req.GetPrimary() })
+	i := slices.IndexFunc(cl.links, func(other *Link) bool { return other.Name == req.GetPrimary() })
 	if i < 0 {
 		l.confirmProbe()
 		return
 	}
-	primary := src.links[i]
+	primary := cl.links[i]
 	l.probe.primary = primary
 	switch {
-	case !primary.up && primary.problem == nil && primary.dialled == nil && src.session.number == 0:
+	case !primary.up && primary.streamErr == nil && primary.dialErr == nil && cl.session.number == 0:
 		// A healthy primary delays a new session's Welcome until it has evicted this backup.
 	case !primary.up || primary.peer.member.Incarnation != req.GetIncarnation():
 		l.confirmProbe()
@@ -44,12 +44,12 @@ func (l *Link) startProbe(req *pb.Probe) {
 
 // pingPrimary confirms l's probe unless a message arrives from the primary within probeTimeout.
 func (l *Link) pingPrimary(primary *Link) {
-	l.probe.pinging, primary.sender.hail = true, true
-	primary.sender.hurry()
+	l.probe.pinging, primary.sender.ping = true, true
+	primary.sender.flush()
 	received := primary.received
 	time.AfterFunc(probeTimeout, func() {
-		l.source.mu.Lock()
-		defer l.source.mu.Unlock()
+		l.client.mu.Lock()
+		defer l.client.mu.Unlock()
 		l.probe.pinging = false
 		if l.probe.primary == primary && primary.received == received {
 			l.confirmProbe()
@@ -61,14 +61,14 @@ func (l *Link) pingPrimary(primary *Link) {
 func (l *Link) confirmProbe() {
 	if l.probe.stamp != 0 {
 		l.sender.witness, l.probe.stamp = l.probe.stamp, 0
-		l.sender.hurry()
+		l.sender.flush()
 	}
 }
 
 // confirmProbes confirms every open probe of a primary. A probe stays open after the primary has
 // sent a message, because that message may have been its last; backups ignore outdated stamps.
-func (src *Source) confirmProbes(primary *Link) {
-	for _, l := range src.links {
+func (cl *Client) confirmProbes(primary *Link) {
+	for _, l := range cl.links {
 		if l.probe.primary == primary {
 			l.confirmProbe()
 		}
@@ -77,10 +77,10 @@ func (src *Source) confirmProbes(primary *Link) {
 
 // unreachablePrimary returns the primary's incarnation if this client has no session and has failed
 // to connect to it, and otherwise 0.
-func (src *Source) unreachablePrimary() uint64 {
-	primary := src.group.primary
-	failed := func(l *Link) bool { return l.Name == primary.Name && l.dialled != nil }
-	if src.session.number == 0 && slices.ContainsFunc(src.links, failed) {
+func (cl *Client) unreachablePrimary() uint64 {
+	primary := cl.group.primary
+	failed := func(l *Link) bool { return l.Name == primary.Name && l.dialErr != nil }
+	if cl.session.number == 0 && slices.ContainsFunc(cl.links, failed) {
 		return primary.Incarnation
 	}
 	return 0
@@ -88,13 +88,13 @@ func (src *Source) unreachablePrimary() uint64 {
 
 // refreshHellos restarts the streams to backups that wait for a first session with an outdated
 // report on the primary. Before the Welcome, the Hello is the only message that a backup reads.
-func (src *Source) refreshHellos() {
-	if src.session.number != 0 {
+func (cl *Client) refreshHellos() {
+	if cl.session.number != 0 {
 		return
 	}
-	current := src.unreachablePrimary()
-	for _, l := range src.links {
-		if !l.up && l.restart != nil && l.Name != src.group.primary.Name && l.probe.reported != current {
+	current := cl.unreachablePrimary()
+	for _, l := range cl.links {
+		if !l.up && l.restart != nil && l.Name != cl.group.primary.Name && l.probe.reported != current {
 			l.restart()
 		}
 	}

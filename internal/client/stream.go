@@ -25,16 +25,16 @@ const (
 
 // Begin begins a stream, with its first message. restart ends it.
 func (l *Link) Begin(restart context.CancelFunc) *pb.Hello {
-	src := l.source
-	src.mu.Lock()
-	defer src.mu.Unlock()
-	s := src.session
+	cl := l.client
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	s := cl.session
 	l.session, l.restart = s, restart
-	hello := &pb.Hello{Protocol: src.speaks, Nonce: s.nonce[:], Session: s.number, Group: src.group.id,
-		Mark: src.group.mark, ToldEpoch: uint64(s.told), SourceEpoch: src.speaksIn}
-	l.probe.reported = src.unreachablePrimary()
+	hello := &pb.Hello{Protocol: cl.protocol, Nonce: s.nonce[:], Session: s.number, Group: cl.group.id,
+		StoreVersion: cl.group.version, KnownEpoch: uint64(s.knownEpoch), SourceEpoch: cl.callerEpoch}
+	l.probe.reported = cl.unreachablePrimary()
 	hello.UnreachablePrimary = l.probe.reported
-	if old := src.oneWay.expired; old != nil {
+	if old := cl.oneWay.expired; old != nil {
 		hello.ExpiredNonce = old.nonce[:]
 	}
 	return hello
@@ -43,83 +43,83 @@ func (l *Link) Begin(restart context.CancelFunc) *pb.Hello {
 // StreamEnd is how a stream has ended. That it ended in order, and that the session is unknown,
 // must be the replica's own word: a bare status could come from anything on the way.
 type StreamEnd struct {
-	Err     error
-	InOrder bool // the replica has ended it, which lives
-	Refused bool // the replica doesn't let this client in
-	Unknown bool // the replica doesn't know the session of the Hello
+	Err            error
+	Graceful       bool // the replica has ended it, which lives
+	Rejected       bool // the replica doesn't let this client in
+	SessionUnknown bool // the replica doesn't know the session of the Hello
 
 	UnderReplicated bool // the primary has too few replicas to open a session
 }
 
 // End is called when a stream has ended.
 func (l *Link) End(e StreamEnd) {
-	src := l.source
-	src.mu.Lock()
-	defer src.mu.Unlock()
+	cl := l.client
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
 	s := l.session
 	if l.up {
-		if e.InOrder {
-			src.parts(l.peer.member)
+		if e.Graceful {
+			cl.recordGracefulClose(l.peer.member)
 		}
-		src.lookAgain()
+		cl.refreshAddresses()
 	}
-	l.cursor.calm()
+	l.cursor.stopAckTimer()
 	if s != nil {
-		l.parted(s, e.InOrder)
+		l.withdrawCalls(s, e.Graceful)
 	}
-	l.restart, l.session, l.up, l.problem, l.refused = nil, nil, false, e.Err, e.Refused
+	l.restart, l.session, l.up, l.streamErr, l.rejected = nil, nil, false, e.Err, e.Rejected
 	l.probe.stamp, l.sender.witness = 0, 0
-	src.confirmProbes(l)
+	cl.confirmProbes(l)
 	if e.UnderReplicated && s != nil {
-		close(s.openRefused)
-		s.openRefused = make(chan struct{})
+		close(s.openRejected)
+		s.openRejected = make(chan struct{})
 	}
-	if l.gone != nil {
-		close(l.gone)
-		l.gone = nil
+	if l.closed != nil {
+		close(l.closed)
+		l.closed = nil
 		l.stop()
 	}
-	if e.Unknown {
-		l.disowned(s)
+	if e.SessionUnknown {
+		l.handleUnknownSession(s)
 	}
-	if src.refused() != nil {
-		src.broadcast()
+	if cl.checkRejected() != nil {
+		cl.broadcast()
 	}
 	if bad := new(malformedError); errors.As(e.Err, &bad) {
-		src.Counts.Malformed.Add(1)
-		src.log.Error("a stream was cut", "replica", l.Name, "addr", l.Addr, "err", e.Err)
+		cl.Counts.Malformed.Add(1)
+		cl.log.Error("a stream was cut", "replica", l.Name, "addr", l.Addr, "err", e.Err)
 	}
 }
 
 // parts notes that a replica has ended its stream in order: what breaks off with it has broken off
 // for that reason.
-func (src *Source) parts(m election.Member) {
-	const most = 1 << 10
-	if len(src.parted) >= most {
-		clear(src.parted)
+func (cl *Client) recordGracefulClose(m election.Member) {
+	const maxEntries = 1 << 10
+	if len(cl.closedGracefully) >= maxEntries {
+		clear(cl.closedGracefully)
 	}
-	src.parted[m] = true
+	cl.closedGracefully[m] = true
 }
 
 // disowned ends the session when the primary says on its stream that it doesn't know it (R11), or
 // when no replica is left that does.
-func (l *Link) disowned(s *session) {
-	if l.source.session != s {
+func (l *Link) handleUnknownSession(s *session) {
+	if l.client.session != s {
 		return
 	}
-	l.unknown = true
-	known := func(l *Link) bool { return !l.unknown }
-	if l.Name == l.source.primary.Name || !slices.ContainsFunc(l.source.links, known) {
+	l.sessionUnknown = true
+	known := func(l *Link) bool { return !l.sessionUnknown }
+	if l.Name == l.client.primary.Name || !slices.ContainsFunc(l.client.links, known) {
 		s.end(errUnknownSession)
 	}
 }
 
 // Receive takes one message. An error ends the stream.
 func (l *Link) Receive(msg *pb.AttachResponse) error {
-	if w := msg.Welcome; w != nil && !wire.Speaks(l.source.speaks, w.Protocol) { // the rest may mean something else
-		return errProtocol(l.source.speaks, w.Protocol)
+	if w := msg.Welcome; w != nil && !wire.Supports(l.client.protocol, w.Protocol) { // the rest may mean something else
+		return errProtocol(l.client.protocol, w.Protocol)
 	}
-	n, err := parseNews(msg.NewEpoch, msg.EpochStart, msg.RequiredSet)
+	n, err := parseEpochUpdate(msg.NewEpoch, msg.EpochStart, msg.RequiredSet)
 	if err != nil {
 		return err
 	}
@@ -127,13 +127,13 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 	if err != nil {
 		return malformed("%w", err)
 	}
-	l.source.mu.Lock()
-	defer l.source.mu.Unlock()
+	l.client.mu.Lock()
+	defer l.client.mu.Unlock()
 	s := l.session
-	if s.over != nil {
-		return errSession
+	if s.endErr != nil {
+		return errWrongSession
 	}
-	l.hailed = 0
+	l.pingedAt = 0
 	l.received++
 	switch {
 	case msg.Welcome != nil && l.up:
@@ -141,22 +141,22 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 	case msg.Welcome == nil && !l.up:
 		return malformed("a message before the Welcome")
 	case msg.Welcome != nil:
-		if err := l.welcome(s, msg.Welcome); err != nil {
+		if err := l.handleWelcome(s, msg.Welcome); err != nil {
 			return err
 		}
 	}
-	if err := s.take(n); err != nil {
+	if err := s.applyUpdate(n); err != nil {
 		return err
 	}
-	s.of.group.marked(msg.Mark)
+	s.client.group.observeVersion(msg.StoreVersion)
 	if msg.Probe != nil {
 		l.startProbe(msg.Probe)
 	}
 	if msg.LeaseExpired {
-		l.source.confirmProbes(l)
+		l.client.confirmProbes(l)
 	}
 	if n.start != nil && s.number == 0 {
-		return errOpened
+		return errEpochStarted
 	}
 	for _, run := range runs {
 		if err := s.announce(run); err != nil {
@@ -164,79 +164,79 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 		}
 	}
 	if msg.StableEpoch != 0 {
-		s.source.LearnStable(orderstate.Epoch(msg.StableEpoch), orderstate.OrderNum(msg.Stable))
+		s.order.LearnStable(orderstate.Epoch(msg.StableEpoch), orderstate.OrderNum(msg.Stable))
 	}
 	if a := msg.Acknowledgement; a != nil {
-		s.source.Acknowledge(l.peer.id, orderstate.Epoch(a.Epoch), orderstate.OrderNum(a.OrderNum))
+		s.order.Acknowledge(l.peer.id, orderstate.Epoch(a.Epoch), orderstate.OrderNum(a.OrderNum))
 	}
 	if msg.FramesUpTo >= s.frames.next() {
 		return malformed("seqNum %d is acknowledged, which was never sent", msg.FramesUpTo)
 	}
-	l.acknowledged(msg.FramesUpTo)
-	l.takesCalls = l.takesCalls || msg.TakesCalls
-	s.learned()
-	l.replied(s, msg.Replies)
+	l.handleAck(msg.FramesUpTo)
+	l.supportsMux = l.supportsMux || msg.SupportsMultiplexing
+	s.advance()
+	l.handleReplies(s, msg.Replies)
 	return nil
 }
 
 // welcome takes the first message of a stream. What it says of the group's primary comes before
 // this source sends anything on the stream.
-func (l *Link) welcome(s *session, w *pb.Welcome) error {
-	src := l.source
-	speaker := election.Member{Name: w.Replica, Incarnation: w.Incarnation}
-	n, err := parseNews(w.Primary, w.EpochStart, w.RequiredSet)
-	switch group := src.group.id; {
+func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
+	cl := l.client
+	member := election.Member{Name: w.Replica, Incarnation: w.Incarnation}
+	n, err := parseEpochUpdate(w.Primary, w.EpochStart, w.RequiredSet)
+	switch group := cl.group.id; {
 	case err != nil:
 		return err
-	case w.Session == 0 || w.Token == 0 || w.Group == 0 || speaker.Validate() != nil || w.Level < 0 ||
+	case w.Session == 0 || w.Token == 0 || w.Group == 0 || member.Validate() != nil || w.Level < 0 ||
 		w.Level > pb.Level_LEVEL_STABLE || len(w.Metadata) > maxKeys:
-		return malformed("a Welcome by %v to session %d of group %d at level %d", speaker, w.Session, w.Group, w.Level)
+		return malformed("a Welcome by %v to session %d of group %d at level %d", member, w.Session, w.Group, w.Level)
 	case w.Group != group || w.Replica != l.Name:
 		return fmt.Errorf("transport: %s's address %s is answered by %s of group %x; the store has %s of group "+
 			"%x there (do several replicas advertise one address?)", l.Name, l.Addr, w.Replica, w.Group, l.Name, group)
 	case s.number != 0 && w.Session != s.number:
-		return errSession
+		return errWrongSession
 	}
-	src.level, src.keys = max(src.level, w.Level), w.Metadata // a backup may not know yet that it was raised
-	l.peer = peer{speaker, orderstate.Replica(speaker.String()), w.MaxRequest, w.MaxWaiting,
-		w.PassesOn}
+	cl.level, cl.keys = max(cl.level, w.Level), w.Metadata // a backup may not know yet that it was raised
+	l.peer = peer{member, orderstate.Replica(member.String()), w.MaxRequest, w.MaxWaiting,
+		w.SupportsRelay}
 	l.number = w.Session
 	if s.number != 0 && s.token == 0 { // the session continues at a recovered group
 		s.token = w.Token
 	}
-	if n.epoch == s.source.Epoch() && n.primary != speaker && n.primary != src.primary {
+	if n.epoch == s.order.Epoch() && n.primary != member && n.primary != cl.primary {
 		n.epoch = 0 // a backup's word of who leads, which it may be about to learn anew
 	}
-	if err := s.take(n); err != nil {
+	if err := s.applyUpdate(n); err != nil {
 		return err
 	}
 	// R11: the session is open when the primary of the acknowledged epoch says so, once its gate is
 	// open.
-	if e := s.source.Epoch(); s.number == 0 && n.primary == speaker && n.epoch == e && n.start != nil &&
+	if e := s.order.Epoch(); s.number == 0 && n.primary == member && n.epoch == e && n.start != nil &&
 		orderstate.Epoch(n.start.Epoch) == e {
 		s.adopt(w.Session, w.Token)
 		// The opening is stable, and so is the expiry before it: the record is final.
-		if old := src.oneWay.expired; old != nil && old.number == w.GetExpired().GetSession() {
+		if old := cl.oneWay.expired; old != nil && old.number == w.GetExpired().GetSession() {
 			old.outcome = w.Expired
 		}
-		src.oneWay.expired = nil
+		cl.oneWay.expired = nil
 	}
-	l.up, l.problem, l.refused, l.unknown, l.takesCalls = true, nil, false, false, false
-	l.cursor.held, l.cursor.sent = 0, 0
+	l.up, l.streamErr, l.rejected, l.sessionUnknown, l.supportsMux = true, nil, false, false, false
+	l.cursor.acked, l.cursor.sent = 0, 0
 	out := &l.sender
-	out.question, out.queued, out.hail, out.ended = nil, 0, false, s.telling.last
+	out.orderRequest, out.queued, out.ping, out.completed = nil, 0, false, s.report.last
 	l.reflect(true)
-	s.retains()
-	src.broadcast()
+	s.updateBufferLimit()
+	cl.broadcast()
 	return nil
 }
 
 // retains finds out how many bytes the session may retain: no more than any of its replicas takes.
-func (s *session) retains() {
-	s.frames.most = maxRetained
-	for _, l := range s.of.links {
-		if l.up && l.session == s && l.peer.waits > 0 {
-			s.frames.most = int(max(leastRetained, min(l.peer.waits, uint64(s.frames.most))))
+func (s *session) updateBufferLimit() {
+	s.frames.maxBytes = maxRetained
+	for _, l := range s.client.links {
+		if l.up && l.session == s && l.peer.maxWaiting > 0 {
+			s.frames.maxBytes = int(max(minRetained, min(l.peer.maxWaiting, uint64(s.frames.maxBytes))))
 		}
 	}
 }
@@ -244,20 +244,20 @@ func (s *session) retains() {
 // adopt takes the session's number and token. A stream that was welcomed to another one, whose
 // opening was lost, begins anew.
 func (s *session) adopt(number, token uint64) {
-	src := s.of
-	s.number, s.token, src.group.adopted = number, token, true
-	s.frames.pace.begins(src.elapsed())
+	cl := s.client
+	s.number, s.token, cl.group.hadSession = number, token, true
+	s.frames.rate.reset(cl.elapsed())
 	close(s.begun)
-	for _, l := range src.links {
+	for _, l := range cl.links {
 		if l.up && l.session == s && l.number != number {
 			l.restart()
 		}
 	}
-	src.log.Info("a session is open", "session", number, "group", fmt.Sprintf("%x", src.group.id))
+	cl.log.Info("a session is open", "session", number, "group", fmt.Sprintf("%x", cl.group.id))
 }
 
 // news is what a Welcome, or any later message, says of the group's primary.
-type news struct {
+type epochUpdate struct {
 	epoch    orderstate.Epoch // another one; 0: no
 	primary  election.Member  // of that epoch
 	fence    int64            // as the primary has read it since its election
@@ -267,9 +267,9 @@ type news struct {
 	required []orderstate.Replica
 }
 
-func parseNews(newEpoch *pb.NewEpoch, start *pb.EpochStart, set *pb.RequiredSet) (n news, err error) {
+func parseEpochUpdate(newEpoch *pb.NewEpoch, start *pb.EpochStart, set *pb.RequiredSet) (n epochUpdate, err error) {
 	if newEpoch != nil {
-		n.epoch, n.fence = orderstate.Epoch(newEpoch.Epoch), newEpoch.Fence
+		n.epoch, n.fence = orderstate.Epoch(newEpoch.Epoch), newEpoch.InSyncRevision
 		n.primary = election.Member{Name: newEpoch.Primary, Incarnation: newEpoch.Incarnation}
 		if n.epoch == 0 || n.primary.Validate() != nil {
 			return n, malformed("epoch %d of %q", n.epoch, newEpoch.Primary)
@@ -297,17 +297,17 @@ func parseNews(newEpoch *pb.NewEpoch, start *pb.EpochStart, set *pb.RequiredSet)
 }
 
 // take learns the news, in the order in which they hold.
-func (s *session) take(n news) error {
-	src := s.of
+func (s *session) applyUpdate(n epochUpdate) error {
+	cl := s.client
 	if n.epoch != 0 {
-		mark := storeguard.Mark{Group: src.group.id, Epoch: uint64(n.epoch), Fence: n.fence}
-		if err := src.group.trust.JudgeMark(mark); err != nil {
+		mark := storeguard.Version{Group: cl.group.id, Epoch: uint64(n.epoch), InSyncRevision: n.fence}
+		if err := cl.group.guard.CheckElection(mark); err != nil {
 			return err
 		}
-		if n.epoch == s.source.Epoch() && !src.primary.IsZero() && n.primary != src.primary {
+		if n.epoch == s.order.Epoch() && !cl.primary.IsZero() && n.primary != cl.primary {
 			return fmt.Errorf(
 				"transport: epoch %d is %v's, and %v has it, too: the store was restored from before, and has "+
-					"elected again", n.epoch, src.primary, n.primary,
+					"elected again", n.epoch, cl.primary, n.primary,
 			)
 		}
 		s.newEpoch(n.epoch, n.primary)
@@ -318,7 +318,7 @@ func (s *session) take(n news) error {
 		}
 	}
 	if n.set != nil {
-		s.source.Require(orderstate.Epoch(n.set.Epoch), n.set.Number, n.required)
+		s.order.Require(orderstate.Epoch(n.set.Epoch), n.set.Number, n.required)
 	}
 	return nil
 }

@@ -19,27 +19,27 @@ import (
 //
 // Send, Close and Receive may be called concurrently, each by one goroutine at a time.
 type Stream struct {
-	src     *Source
-	request Request
-	news    chan struct{} // has room for one: Receive may have something
-	room    chan struct{} // has room for one: the window may
-	drained chan struct{} // has room for one: the caller has taken something that a read-only call has brought
+	client   *Client
+	request  Request
+	readable chan struct{} // has room for one: Receive may have something
+	writable chan struct{} // has room for one: the window may
+	drained  chan struct{} // has room for one: the caller has taken something that a read-only call has brought
 
 	// Guarded by the source's lock, and call nil before it has begun:
 	call    *call
 	first   prepared // its first attempt
-	over    bool     // nothing may be added
-	end     error    // how it has ended, once that is told; io.EOF: the handler has returned nil
+	ended   bool     // nothing may be added
+	endErr  error    // how it has ended, once that is told; io.EOF: the handler has returned nil
 	carrier Carrier
 	sending bool        // somebody sends inputs on the carrier, and has the header
 	header  wire.Header // of the input that is sent
 
-	sendings
-	hearings
+	sendState
+	recvState
 }
 
 // sendings are a streaming call's inputs, by their numbers.
-type sendings struct {
+type sendState struct {
 	inputs   []input // those that the handler isn't known to have received
 	lowest   uint64  // the number of the first of them
 	ordered  uint64  // the inputs up to here are known to be in the order
@@ -50,15 +50,15 @@ type sendings struct {
 }
 
 // hearings are its outputs.
-type hearings struct {
-	heard   uint64   // the outputs up to here are accepted
-	arrived output   // the one that is being judged
-	last    []byte   // of a read-only call that can go on at another primary: the last message; nil: it can't
-	resumes bool     // its handler has said so
-	outputs []output // accepted, and not taken by the caller
-	said    int      // bytes of all of them
-	taken   uint64   // the caller has taken the outputs up to here
-	owed    int      // what it has taken since it last said so; of a read-only call, what it hasn't taken
+type recvState struct {
+	accepted   uint64   // the outputs up to here are accepted
+	arrived    output   // the one that is being judged
+	last       []byte   // of a read-only call that can go on at another primary: the last message; nil: it can't
+	resumable  bool     // its handler has said so
+	outputs    []output // accepted, and not taken by the caller
+	totalBytes int      // bytes of all of them
+	taken      uint64   // the caller has taken the outputs up to here
+	windowUsed int      // what it has taken since it last said so; of a read-only call, what it hasn't taken
 }
 
 // input is one message of the caller's.
@@ -70,17 +70,17 @@ type input struct {
 
 // output is one message of the handler's.
 type output struct {
-	part    pb.Part
+	part    pb.StreamMessageType
 	message []byte
 }
 
 // streamingCalls are a session's.
 type streamingCalls struct {
-	open  map[uint64]*call   // by their openings' seqNums
-	reads map[*call]struct{} // read-only ones, of which only the primary knows
-	some  bool               // there were any but those
-	ended int                // which replicas haven't been told
-	kept  int                // bytes that they may keep of what those have said
+	open          map[uint64]*call   // by their openings' seqNums
+	reads         map[*call]struct{} // read-only ones, of which only the primary knows
+	used          bool               // there were any but those
+	ended         int                // which replicas haven't been told
+	retainedBytes int                // bytes that they may keep of what those have said
 }
 
 // A Carrier is one attempt's gRPC stream to the primary. Send is called by one goroutine at a time;
@@ -95,47 +95,47 @@ var ErrEnded = errors.New("the streaming call has ended")
 
 // Stream begins a streaming call. Its first message is in r, if the method has one only. Run
 // carries it. The errors are those of Call.
-func (src *Source) Stream(ctx context.Context, r *Request) (*Stream, error) {
-	st := &Stream{src: src, request: *r, news: make(chan struct{}, 1), room: make(chan struct{}, 1),
-		drained: make(chan struct{}, 1), header: wire.Header{Streamed: new(wire.Streamed)},
-		sendings: sendings{lowest: 1}}
-	opening := wire.Input{Part: pb.Part_PART_OPEN, Number: 1}
+func (cl *Client) Stream(ctx context.Context, r *Request) (*Stream, error) {
+	st := &Stream{client: cl, request: *r, readable: make(chan struct{}, 1), writable: make(chan struct{}, 1),
+		drained: make(chan struct{}, 1), header: wire.Header{StreamFields: new(wire.StreamFields)},
+		sendState: sendState{lowest: 1}}
+	opening := wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}
 	st.request.Message = opening.Wrap(r.Message)
 	st.request.stream = st
-	if _, err := src.begin(ctx, &st.request, r.ReadOnly, &st.first); err != nil {
+	if _, err := cl.begin(ctx, &st.request, r.ReadOnly, &st.first); err != nil {
 		return nil, err
 	}
 	return st, nil
 }
 
 // begins is called when the call has its session, and its opening a seqNum.
-func (st *Stream) begins(k *call) {
-	st.call = k
-	of := &k.session.calls
-	if k.reads() {
-		of.reads[k] = struct{}{}
-		st.inputs = append(st.inputs, input{frame: &pb.Frame{Message: k.Message}})
-		k.session.ticks()
+func (st *Stream) bind(c *call) {
+	st.call = c
+	calls := &c.session.calls
+	if c.isReadOnly() {
+		calls.reads[c] = struct{}{}
+		st.inputs = append(st.inputs, input{frame: &pb.Frame{Message: c.Message}})
+		c.session.refreshTick()
 		return
 	}
-	of.open[k.seqNum], of.some = k, true
-	st.inputs = append(st.inputs, input{retained: k.retained, frame: k.retained.frame})
-	k.session.ticks()
+	calls.open[c.seqNum], calls.used = c, true
+	st.inputs = append(st.inputs, input{retained: c.retained, frame: c.retained.frame})
+	c.session.refreshTick()
 }
 
 // Run makes attempts until the call has ended, and says how: nil, if the handler has returned nil.
 // It is called once, in a goroutine of its own. An attempt that ends that goroutine ends the call.
 func (st *Stream) Run(a Attempt) error {
-	end := error(errorf(Broken, "understudy: an interceptor has exited its goroutine in %s", st.request.Method))
+	end := error(errorf(ProtocolViolation, "understudy: an interceptor has exited its goroutine in %s", st.request.Method))
 	defer func() {
-		st.src.mu.Lock()
-		defer st.src.mu.Unlock()
-		st.over, st.end = true, end
-		notify(st.news)
-		notify(st.room)
+		st.client.mu.Lock()
+		defer st.client.mu.Unlock()
+		st.ended, st.endErr = true, end
+		notify(st.readable)
+		notify(st.writable)
 	}()
 	v, err := st.call.run(a, &st.first)
-	if v == verdictMove || v == verdictOrder {
+	if v == verdictNewSession || v == verdictRetryOrdered {
 		err = errorf(Down, "understudy: the session ended before the call began; it wasn't executed")
 	}
 	if end = err; err == nil {
@@ -145,17 +145,17 @@ func (st *Stream) Run(a Attempt) error {
 }
 
 // Carry lets an attempt's stream carry what isn't known to be in the order, and what follows.
-func (st *Stream) Carry(c Carrier) {
-	st.src.mu.Lock()
+func (st *Stream) SetCarrier(c Carrier) {
+	st.client.mu.Lock()
 	st.carrier, st.sent = c, max(st.ordered, st.lowest-1)
-	st.src.mu.Unlock()
+	st.client.mu.Unlock()
 	st.flush()
 }
 
 // flush sends the inputs that the present attempt hasn't carried, unless somebody does already.
 func (st *Stream) flush() {
-	st.src.mu.Lock()
-	defer st.src.mu.Unlock()
+	st.client.mu.Lock()
+	defer st.client.mu.Unlock()
 	if st.sending {
 		return
 	}
@@ -166,36 +166,36 @@ func (st *Stream) flush() {
 		in := &st.inputs[next-st.lowest]
 		st.sent = next
 		s := st.call.session
-		held := s.source.HeldUpTo()
+		held := s.order.HeldUpTo()
 		st.header = wire.Header{SeqNum: orderstate.SeqNum(in.frame.SeqNum),
 			Outstanding: orderstate.SeqNum(in.frame.Outstanding),
-			HeldUpTo:    held, DestOrderInfo: s.envelopes(held), Streamed: st.header.Streamed,
-			PassOn: s.frames.isRelayed(in.frame.SeqNum)}
-		message, last := in.frame.Message, st.lastBehind(next)
-		st.src.mu.Unlock()
+			HeldUpTo:    held, DestOrderInfo: s.envelopes(held), StreamFields: st.header.StreamFields,
+			Relay: s.frames.isRelayed(in.frame.SeqNum)}
+		message, last := in.frame.Message, st.resumeMessage(next)
+		st.client.mu.Unlock()
 		err := c.Send(&st.header, message)
 		if err == nil && last != nil {
-			err = c.Send(&wire.Header{Streamed: new(wire.Streamed)}, last)
+			err = c.Send(&wire.Header{StreamFields: new(wire.StreamFields)}, last)
 		}
-		st.src.mu.Lock()
+		st.client.mu.Lock()
 		switch {
 		case err == nil || st.carrier != c:
 		case errors.Is(err, io.EOF): // it has ended, and what it has brought says how: the handler may have returned
 			st.sent = math.MaxUint64
 		default:
 			st.carrier = nil
-			st.call.stop()
+			st.call.cancelAttempt()
 		}
 	}
 }
 
 // lastBehind is what follows the opening of a read-only call that goes on at another primary: the
 // last message that has come.
-func (st *Stream) lastBehind(input uint64) []byte {
-	if input != 1 || !st.call.reads() || st.heard == 0 {
+func (st *Stream) resumeMessage(input uint64) []byte {
+	if input != 1 || !st.call.isReadOnly() || st.accepted == 0 {
 		return nil
 	}
-	in := wire.Input{Part: pb.Part_PART_LAST, Stream: 1, Number: 2}
+	in := wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST, Stream: 1, Number: 2}
 	return in.Wrap(st.last)
 }
 
@@ -205,20 +205,20 @@ func (st *Stream) newest() uint64 { return st.lowest + uint64(len(st.inputs)) - 
 // Send sends a message. It waits while the handler hasn't received what was sent, or the session
 // has no room. It returns ErrEnded when the call has ended, or ctx's cause.
 func (st *Stream) Send(ctx context.Context, message []byte) error {
-	var p place
+	var p ticket
 	defer func() {
-		st.src.mu.Lock()
-		defer st.src.mu.Unlock()
-		p.leave()
+		st.client.mu.Lock()
+		defer st.client.mu.Unlock()
+		p.release()
 	}()
 	for {
-		room, err := st.enters(&p, message)
-		if err != nil || room == nil {
+		ready, err := st.trySend(&p, message)
+		if err != nil || ready == nil {
 			return err
 		}
 		select {
-		case <-room:
-		case <-st.room:
+		case <-ready:
+		case <-st.writable:
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
@@ -226,28 +226,28 @@ func (st *Stream) Send(ctx context.Context, message []byte) error {
 }
 
 // enters adds a message, or says what it waits for besides the window.
-func (st *Stream) enters(p *place, message []byte) (until <-chan struct{}, err error) {
-	st.src.mu.Lock()
-	size := wire.InWindow(len(message))
+func (st *Stream) trySend(p *ticket, message []byte) (until <-chan struct{}, err error) {
+	st.client.mu.Lock()
+	size := wire.WindowCost(len(message))
 	switch {
-	case st.over:
+	case st.ended:
 		err = ErrEnded
-	case st.waiting > 0 && st.waiting+size > wire.Window && (!st.call.reads() || st.waiting >= wire.Window/4):
-		until = st.room // a read-only call's handler doesn't tell of less than a quarter of the window
+	case st.waiting > 0 && st.waiting+size > wire.Window && (!st.call.isReadOnly() || st.waiting >= wire.Window/4):
+		until = st.writable // a read-only call's handler doesn't tell of less than a quarter of the window
 	default:
-		who := entrantInput
-		if slices.Contains(st.call.session.suspects, st.call) {
-			who = entrantSuspect
+		kind := kindInput
+		if slices.Contains(st.call.session.poison, st.call) {
+			kind = kindPoisonInput
 		}
-		if e := p.enter(st.call.session, len(message), who); e.full {
-			until = e.opens
+		if e := p.acquire(st.call.session, len(message), kind); e.full {
+			until = e.ready
 			break
 		}
-		st.adds(pb.Part_PART_MESSAGE, message, size)
-		p.leave()
-		*p = place{}
+		st.addInput(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, message, size)
+		p.release()
+		*p = ticket{}
 	}
-	st.src.mu.Unlock()
+	st.client.mu.Unlock()
 	if err == nil && until == nil {
 		st.flush()
 	}
@@ -255,39 +255,39 @@ func (st *Stream) enters(p *place, message []byte) (until <-chan struct{}, err e
 }
 
 // adds adds an input, which says what the caller has taken.
-func (st *Stream) adds(part pb.Part, message []byte, size int) {
-	in := wire.Input{Part: part, Stream: orderstate.SeqNum(max(st.call.seqNum, 1)), Number: st.newest() + 1,
+func (st *Stream) addInput(part pb.StreamMessageType, message []byte, size int) {
+	in := wire.Input{Type: part, Stream: orderstate.SeqNum(max(st.call.seqNum, 1)), Number: st.newest() + 1,
 		Accepted: st.taken}
-	st.owed = 0
+	st.windowUsed = 0
 	payload := in.Wrap(message)
 	st.waiting += size
-	if st.call.reads() {
+	if st.call.isReadOnly() {
 		st.inputs = append(st.inputs, input{frame: &pb.Frame{Message: payload}, size: size})
 		return
 	}
 	r := st.call.enqueue("", payload)
 	st.inputs = append(st.inputs, input{retained: r, frame: r.frame, size: size})
 	if st.ordered == in.Number-1 { // it is the only one that is waited for
-		st.call.try.look = st.src.late.looks
+		st.call.attempt.startCheck = st.client.keepalive.checks
 	}
 }
 
 // Close says that no message follows. It never waits, and may be called again.
 func (st *Stream) Close() {
-	st.src.mu.Lock()
-	if !st.over && !st.closed {
+	st.client.mu.Lock()
+	if !st.ended && !st.closed {
 		st.closed = true
-		st.adds(pb.Part_PART_CLOSE, nil, 0)
+		st.addInput(pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE, nil, 0)
 	}
-	st.src.mu.Unlock()
+	st.client.mu.Unlock()
 	st.flush()
 }
 
 // Hear takes what the present attempt brings, and returns when it is accepted, or never will be:
 // then h may be used again, if it says true. It says false when the attempt is of no use any more.
 // from is the replica.
-func (st *Stream) Hear(h *wire.Header, message []byte, from string) bool {
-	v := st.judge(h, message, from)
+func (st *Stream) HandleOutput(h *wire.Header, message []byte, from string) bool {
+	v := st.classify(h, message, from)
 	if v == verdictWait {
 		v = st.call.await()
 	}
@@ -295,10 +295,10 @@ func (st *Stream) Hear(h *wire.Header, message []byte, from string) bool {
 		st.awaitReader()
 		return true
 	}
-	st.src.mu.Lock()
-	defer st.src.mu.Unlock()
+	st.client.mu.Lock()
+	defer st.client.mu.Unlock()
 	st.carrier = nil
-	st.call.stop()
+	st.call.cancelAttempt()
 	return false
 }
 
@@ -315,65 +315,65 @@ func (st *Stream) awaitReader() {
 }
 
 func (st *Stream) isFull() bool {
-	st.src.mu.Lock()
-	defer st.src.mu.Unlock()
-	return st.call.reads() && st.owed > wire.Window
+	st.client.mu.Lock()
+	defer st.client.mu.Unlock()
+	return st.call.isReadOnly() && st.windowUsed > wire.Window
 }
 
 // reopens says whether a read-only call can go on at another primary: from its beginning, while
 // nothing has come, or behind the last message, if its handler has asked for that.
-func (st *Stream) reopens() bool {
-	return st.lowest == 1 && (st.heard == 0 || st.last != nil && len(st.inputs) == 1)
+func (st *Stream) canResume() bool {
+	return st.lowest == 1 && (st.accepted == 0 || st.last != nil && len(st.inputs) == 1)
 }
 
 // judge is the first look at an output: FIG. 9, and whether it may be accepted.
-func (st *Stream) judge(h *wire.Header, message []byte, from string) verdict {
-	k, src := st.call, st.src
-	src.mu.Lock()
-	defer src.mu.Unlock()
+func (st *Stream) classify(h *wire.Header, message []byte, from string) verdict {
+	c, cl := st.call, st.client
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
 	if st.carrier == nil {
 		return verdictRetry
 	}
-	k.try.look = src.late.looks
-	s := k.session
+	c.attempt.startCheck = cl.keepalive.checks
+	s := c.session
 	var bad error
 	for _, run := range h.SourceOrderInfo {
 		if bad == nil {
 			bad = s.announce(run)
 		}
 	}
-	if h.Number > st.heard+1 || h.OrderNum == 0 {
-		bad = malformed("output %d at %d comes after %d", h.Number, h.OrderNum, st.heard)
+	if h.Number > st.accepted+1 || h.OrderNum == 0 {
+		bad = malformed("output %d at %d comes after %d", h.Number, h.OrderNum, st.accepted)
 	}
 	if bad != nil {
-		src.Counts.Malformed.Add(1)
-		src.log.Error("an output's header is malformed", "method", k.Method, "replica", from, "err", bad)
+		cl.Counts.Malformed.Add(1)
+		cl.log.Error("an output's header is malformed", "method", c.Method, "replica", from, "err", bad)
 		return verdictRetry
 	}
-	s.source.LearnStable(h.SourceEpoch, h.Stable)
-	s.learned()
-	st.arrived = output{h.Part, message}
-	k.reply = reply{header: h, sent: src.ticks.when(h.Tick), ticked: true, size: len(message)}
-	return k.apply(k.decide(src.elapsed()))
+	s.order.LearnStable(h.SourceEpoch, h.Stable)
+	s.advance()
+	st.arrived = output{h.Type, message}
+	c.reply = reply{header: h, sent: cl.ticks.sentAt(h.Tick), ticked: true, size: len(message)}
+	return c.apply(c.decide(cl.elapsed()))
 }
 
 // hears takes an output that is accepted. It says false of the end, which is the call's reply.
-func (st *Stream) hears(h *wire.Header) bool {
-	if h == nil || h.Part == pb.Part_PART_END || h.OrderNum == 0 {
+func (st *Stream) acceptOutput(h *wire.Header) bool {
+	if h == nil || h.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_END || h.OrderNum == 0 {
 		return false
 	}
-	st.progress(h)
-	if st.isNews(h.Number) { // else it came again
-		st.heard = max(st.heard, h.Number)
+	st.applyProgress(h)
+	if st.isNextOutput(h.Number) { // else it came again
+		st.accepted = max(st.accepted, h.Number)
 		st.outputs = append(st.outputs, st.arrived)
-		st.said += len(st.arrived.message)
-		if st.call.reads() {
-			st.owed += wire.InWindow(len(st.arrived.message))
+		st.totalBytes += len(st.arrived.message)
+		if st.call.isReadOnly() {
+			st.windowUsed += wire.WindowCost(len(st.arrived.message))
 		}
-		if st.resumes = st.resumes || h.Resumes; st.resumes && st.arrived.part == pb.Part_PART_MESSAGE {
+		if st.resumable = st.resumable || h.Resumable; st.resumable && st.arrived.part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE {
 			st.last = st.arrived.message
 		}
-		notify(st.news)
+		notify(st.readable)
 	}
 	st.arrived = output{}
 	return true
@@ -381,29 +381,29 @@ func (st *Stream) hears(h *wire.Header) bool {
 
 // isNews says whether the output that is accepted is one for the caller, and the next. A read-only
 // call's header has no number.
-func (st *Stream) isNews(number uint64) bool {
-	return st.arrived.part != pb.Part_PART_PROGRESS && number == st.heard+1 ||
-		st.arrived.part == pb.Part_PART_HEADER && number == 0 && st.call.reads()
+func (st *Stream) isNextOutput(number uint64) bool {
+	return st.arrived.part != pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS && number == st.accepted+1 ||
+		st.arrived.part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER && number == 0 && st.call.isReadOnly()
 }
 
 // progress takes what an accepted output says of the inputs: the place of those that are in the
 // order is told as a reply would be (S7), and what the handler has received makes room.
-func (st *Stream) progress(h *wire.Header) {
+func (st *Stream) applyProgress(h *wire.Header) {
 	s := st.call.session
 	if upTo := min(h.Accepted, st.newest()); upTo > st.ordered {
 		for n := max(st.ordered+1, st.lowest); n <= upTo; n++ {
 			if in := &st.inputs[n-st.lowest]; in.retained != nil {
-				s.frames.end(in.retained, endAccepted, h.OrderNum, s.source.Stable())
+				s.frames.end(in.retained, endAccepted, h.OrderNum, s.order.Stable())
 				in.retained = nil
 			}
 		}
 		st.ordered = upTo
-		st.call.deaths = nil // that primary has executed them, and lives
-		if len(s.suspects) > 0 {
-			st.call.trust()
-			s.of.broadcast() // who may be alone now
+		st.call.crashes = nil // that primary has executed them, and lives
+		if len(s.poison) > 0 {
+			st.call.clearPoison()
+			s.client.broadcast() // who may be alone now
 		}
-		s.makeRoom()
+		s.wakeNext()
 	}
 	if upTo := min(h.Received, st.ordered); upTo > st.received {
 		st.received = upTo
@@ -417,56 +417,56 @@ func (st *Stream) progress(h *wire.Header) {
 			}
 			st.lowest++
 		}
-		notify(st.room)
+		notify(st.writable)
 	}
 }
 
 // isQuiet says whether the call has sent nothing whose place isn't known.
-func (st *Stream) isQuiet() bool { return st.ordered == st.newest() || st.call.reads() }
+func (st *Stream) isIdle() bool { return st.ordered == st.newest() || st.call.isReadOnly() }
 
 // leaves takes the call out of its session's flight. What it has sent beyond the last input that
 // was told may be ordered, or not.
-func (st *Stream) leaves(how ending) {
-	st.over = true // what came now nobody would end, and the session's mark would stay there
-	k := st.call
-	s := k.session
-	hasEnded := how == endAccepted && k.reply.header.OrderNum > 0 // else its handler may run
-	if how == endAccepted {
-		st.progress(k.reply.header)
-		how = endAbandoned
+func (st *Stream) finish(outcome callOutcome) {
+	st.ended = true // what came now nobody would end, and the session's mark would stay there
+	c := st.call
+	s := c.session
+	hasEnded := outcome == endAccepted && c.reply.header.OrderNum > 0 // else its handler may run
+	if outcome == endAccepted {
+		st.applyProgress(c.reply.header)
+		outcome = endAbandoned
 	}
 	for i := range st.inputs {
 		if r := st.inputs[i].retained; r != nil {
-			s.endRequest(r, how, 0)
+			s.endRequest(r, outcome, 0)
 			st.inputs[i].retained = nil
 		}
 	}
-	delete(s.calls.open, k.seqNum)
+	delete(s.calls.open, c.seqNum)
 	s.calls.ended++
-	s.calls.kept += st.said
-	if !hasEnded || s.calls.ended >= promptStreams || s.calls.kept >= promptEnded {
-		s.tellStreams()
+	s.calls.retainedBytes += st.totalBytes
+	if !hasEnded || s.calls.ended >= promptReportStreams || s.calls.retainedBytes >= promptReportBytes {
+		s.reportStreams()
 	}
 }
 
 // promptStreams is how many streaming calls may end before the replicas are told at once.
-const promptStreams = 100
+const promptReportStreams = 100
 
 // tellStreams tells every replica which streaming calls there are: the primary ends the others, and
 // all forget what those have said.
-func (s *session) tellStreams() {
-	s.calls.ended, s.calls.kept = 0, 0
-	for _, l := range s.of.links {
+func (s *session) reportStreams() {
+	s.calls.ended, s.calls.retainedBytes = 0, 0
+	for _, l := range s.client.links {
 		if l.session == s && l.up {
 			l.sender.streams = true
-			l.sender.hurry() // the next calls may need the quota that this frees
+			l.sender.flush() // the next calls may need the quota that this frees
 		}
 	}
 }
 
 // streams is what tellStreams tells.
-func (s *session) streams() *pb.Streams {
-	t := &pb.Streams{UpTo: s.frames.next() - 1}
+func (s *session) openStreams() *pb.OpenStreams {
+	t := &pb.OpenStreams{UpTo: s.frames.next() - 1}
 	for seqNum := range s.calls.open {
 		t.Open = append(t.Open, seqNum)
 	}
@@ -475,23 +475,23 @@ func (s *session) streams() *pb.Streams {
 
 // Receive returns the next message of the handler's, or its header metadata. It returns how the
 // call has ended when all was received: io.EOF, if the handler has returned nil.
-func (st *Stream) Receive() (part pb.Part, message []byte, err error) {
+func (st *Stream) Receive() (part pb.StreamMessageType, message []byte, err error) {
 	for {
-		o, some, err := st.take()
-		if some || err != nil {
+		o, ok, err := st.take()
+		if ok || err != nil {
 			return o.part, o.message, err
 		}
-		<-st.news // Run returns when the call's context ends, and says so
+		<-st.readable // Run returns when the call's context ends, and says so
 	}
 }
 
 // take takes an output, and lets the handler go on when half of the window is free that it hasn't
 // been told of (S8).
-func (st *Stream) take() (o output, some bool, err error) {
-	st.src.mu.Lock()
+func (st *Stream) take() (o output, ok bool, err error) {
+	st.client.mu.Lock()
 	if len(st.outputs) == 0 {
-		defer st.src.mu.Unlock()
-		return o, false, st.end
+		defer st.client.mu.Unlock()
+		return o, false, st.endErr
 	}
 	o = st.outputs[0]
 	st.outputs[0] = output{}
@@ -501,18 +501,18 @@ func (st *Stream) take() (o output, some bool, err error) {
 		st.outputs = st.outputs[1:]
 	}
 	st.taken++
-	if st.call.reads() {
-		st.owed -= wire.InWindow(len(o.message))
+	if st.call.isReadOnly() {
+		st.windowUsed -= wire.WindowCost(len(o.message))
 		notify(st.drained)
-		st.src.mu.Unlock()
+		st.client.mu.Unlock()
 		return o, true, nil
 	}
-	st.owed += wire.InWindow(len(o.message))
-	credits := st.owed >= wire.Window/2 && !st.over
+	st.windowUsed += wire.WindowCost(len(o.message))
+	credits := st.windowUsed >= wire.Window/2 && !st.ended
 	if credits {
-		st.adds(pb.Part_PART_CREDIT, nil, 0)
+		st.addInput(pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, nil, 0)
 	}
-	st.src.mu.Unlock()
+	st.client.mu.Unlock()
 	if credits {
 		st.flush()
 	}
@@ -527,13 +527,13 @@ func notify(c chan struct{}) {
 }
 
 // ticks lets the primary have a tick, if its last one is old.
-func (s *session) ticks() {
-	l := s.of.toPrimary()
+func (s *session) refreshTick() {
+	l := s.client.primaryLink()
 	if l == nil || l.session != s || len(s.calls.open)+len(s.calls.reads) == 0 {
 		return
 	}
-	if s.of.elapsed()-l.sender.ticked >= tickEvery {
+	if s.client.elapsed()-l.sender.lastTick >= tickInterval {
 		l.sender.tick = true
-		l.sender.hurry()
+		l.sender.flush()
 	}
 }

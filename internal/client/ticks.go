@@ -9,8 +9,8 @@ import (
 // tickEvery is how often the primary is sent a tick while there are streaming calls. Clocks drift,
 // by a part of the time since then: what is left of the authority is taken for so much less.
 const (
-	tickEvery = 5 * time.Second
-	driftPart = 12
+	tickInterval = 5 * time.Second
+	driftDivisor = 12
 )
 
 // ticks are R10 for what nobody has asked for (S11). The source numbers ticks, and sends them to
@@ -29,9 +29,9 @@ func (t *ticks) next(now time.Duration) uint64 {
 }
 
 // when says when a tick was sent. One that isn't known any more was sent too long ago.
-func (t *ticks) when(n uint64) time.Duration {
+func (t *ticks) sentAt(n uint64) time.Duration {
 	if n == 0 || n > t.n || t.n-n >= uint64(len(t.at)) {
-		return -wire.MaxAuthority
+		return -wire.MaxLease
 	}
 	return t.at[n%uint64(len(t.at))]
 }

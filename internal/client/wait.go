@@ -5,86 +5,86 @@ import "time"
 // This file has the slow paths of a call: holding a reply, and backing off before a retry.
 
 // askAfter is how long a reply has waited under R1 when this source asks.
-const askAfter = 5 * time.Millisecond
+const orderRequestDelay = 5 * time.Millisecond
 
 // holds notes that the call holds a reply, about which examine decides later.
-func (k *call) holds() {
-	if k.wake == nil {
-		k.wake = make(chan struct{}, 1)
+func (c *call) hold() {
+	if c.wake == nil {
+		c.wake = make(chan struct{}, 1)
 	}
-	k.session.waiting = append(k.session.waiting, k)
+	c.session.waiting = append(c.session.waiting, c)
 }
 
 // examine decides about the replies that wait.
-func (s *session) examine() {
+func (s *session) recheckHeld() {
 	if len(s.waiting) == 0 {
 		return
 	}
-	now := s.of.elapsed()
-	kept := s.waiting[:0]
-	for _, k := range s.waiting {
-		if k.verdict = k.decide(now); k.verdict == verdictWait {
-			kept = append(kept, k)
+	now := s.client.elapsed()
+	remaining := s.waiting[:0]
+	for _, c := range s.waiting {
+		if c.verdict = c.decide(now); c.verdict == verdictWait {
+			remaining = append(remaining, c)
 			continue
 		}
-		notify(k.wake)
+		notify(c.wake)
 	}
-	clear(s.waiting[len(kept):])
-	s.waiting = kept
+	clear(s.waiting[len(remaining):])
+	s.waiting = remaining
 }
 
 // await holds a reply until there is a verdict (R1, R1b), or the call ends.
-func (k *call) await() verdict {
-	timer := time.NewTimer(askAfter)
+func (c *call) await() verdict {
+	timer := time.NewTimer(orderRequestDelay)
 	defer timer.Stop()
 	for {
-		late, over := false, false
+		late, canceled := false, false
 		select {
-		case <-k.wake:
+		case <-c.wake:
 		case <-timer.C:
 			late = true
-			timer.Reset(askEvery)
-		case <-k.ctx.Done():
-			over = true
-		case <-k.session.of.ctx.Done():
-			over = true
+			timer.Reset(orderRequestInterval)
+		case <-c.ctx.Done():
+			canceled = true
+		case <-c.session.client.ctx.Done():
+			canceled = true
 		}
-		if v := k.look(late, over); v != verdictWait {
+		if v := c.recheck(late, canceled); v != verdictWait {
 			return v
 		}
 	}
 }
 
 // look says what became of the reply that is held. late: ask for what it waits for.
-func (k *call) look(late, over bool) verdict {
-	s := k.session
-	s.of.mu.Lock()
-	defer s.of.mu.Unlock()
-	if k.verdict == verdictWait {
-		now := s.of.elapsed()
-		switch k.verdict = k.decide(now); {
-		case k.verdict != verdictWait:
-		case over:
-			k.verdict = verdictEnded
+func (c *call) recheck(late, canceled bool) verdict {
+	s := c.session
+	s.client.mu.Lock()
+	defer s.client.mu.Unlock()
+	if c.verdict == verdictWait {
+		now := s.client.elapsed()
+		switch c.verdict = c.decide(now); {
+		case c.verdict != verdictWait:
+		case canceled:
+			c.verdict = verdictCanceled
 		default:
 			if late {
-				s.ask(k.reply.header.OrderNum, now)
+				s.requestOrder(c.reply.header.OrderNum, now)
 			}
 			return verdictWait
 		}
-		k.dropWaiting()
+		c.dropWaiting()
 	}
-	if k.verdict == verdictAccept {
-		k.accepts()
+	if c.verdict == verdictAccept {
+		c.accept()
 	}
-	return k.verdict
+	return c.verdict
 }
 
 // pause waits until another attempt may do better: at once in another epoch, else after a change,
 // or a while.
-func (k *call) pause(b *Pauses) verdict {
-	src := k.session.of
-	v, changed := k.mayRetry()
+func (c *call) backOff(b *Backoff) verdict {
+	cl := c.session.client
+	v, changed := c.mayRetry()
 	switch {
 	case v != verdictRetry:
 		return v
@@ -98,59 +98,59 @@ func (k *call) pause(b *Pauses) verdict {
 	case <-changed:
 		b.Reset()
 	case <-timer.C:
-	case <-k.ctx.Done():
-		return verdictEnded
-	case <-src.ctx.Done():
-		return verdictEnded
+	case <-c.ctx.Done():
+		return verdictCanceled
+	case <-cl.ctx.Done():
+		return verdictCanceled
 	}
 	return verdictRetry
 }
 
 // mayRetry says whether there may be another attempt: at once, or after what it returns.
-func (k *call) mayRetry() (v verdict, after <-chan struct{}) {
-	s := k.session
-	src := s.of
-	src.mu.Lock()
-	defer src.mu.Unlock()
+func (c *call) mayRetry() (v verdict, after <-chan struct{}) {
+	s := c.session
+	cl := s.client
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
 	switch {
-	case s.over != nil && !k.maybe && (isUnknownSession(s.over) || k.OneWay != nil):
-		return verdictMove, nil
-	case s.over != nil:
-		k.reply = reply{err: endOf(s.number, s.over)}
+	case s.endErr != nil && !c.maybeExecuted && (isUnknownSession(s.endErr) || c.OneWay != nil):
+		return verdictNewSession, nil
+	case s.endErr != nil:
+		c.reply = reply{err: sessionError(s.number, s.endErr)}
 		return verdictUnknown, nil
 	}
-	if down := src.unavailable(); down != nil && !k.maybe && k.OneWay == nil {
-		k.reply = reply{err: down}
-		return verdictRefused, nil
+	if down := cl.checkAvailable(); down != nil && !c.maybeExecuted && c.OneWay == nil {
+		c.reply = reply{err: down}
+		return verdictRejected, nil
 	}
-	if k.stream != nil && k.reads() && !k.stream.reopens() {
-		k.reply = reply{err: errCantGoOn(k.Method)}
+	if c.stream != nil && c.isReadOnly() && !c.stream.canResume() {
+		c.reply = reply{err: errNotResumable(c.Method)}
 		return verdictUnknown, nil
 	}
-	if !src.primary.IsZero() && s.source.Epoch() != k.try.epoch {
+	if !cl.primary.IsZero() && s.order.Epoch() != c.attempt.epoch {
 		return verdictRetry, nil
 	}
-	return verdictRetry, src.changed
+	return verdictRetry, cl.changed
 }
 
 // suspected holds a call back with which two primaries have died, until it is alone.
-func (k *call) suspected() verdict {
-	src := k.session.of
+func (c *call) awaitIsolation() verdict {
+	cl := c.session.client
 	for {
-		src.mu.Lock()
-		v := k.suspect()
-		changed := src.changed
-		src.mu.Unlock()
+		cl.mu.Lock()
+		v := c.checkPoison()
+		changed := cl.changed
+		cl.mu.Unlock()
 		if v != verdictWait {
 			return v
 		}
 		select {
 		case <-changed:
-		case <-k.ctx.Done():
-		case <-src.ctx.Done():
+		case <-c.ctx.Done():
+		case <-cl.ctx.Done():
 		}
-		if k.ctx.Err() != nil || src.ctx.Err() != nil {
-			return verdictEnded
+		if c.ctx.Err() != nil || cl.ctx.Err() != nil {
+			return verdictCanceled
 		}
 	}
 }

@@ -17,7 +17,7 @@ import (
 func System() Clock {
 	start := time.Now()
 	wallStart := start.UnixNano()
-	c := &suspending{
+	c := &bootClock{
 		monotonic: func() (elapsed, wall time.Duration) {
 			now := time.Now()
 			return now.Sub(start), time.Duration(now.UnixNano() - wallStart)
@@ -39,16 +39,16 @@ const tolerance = time.Millisecond
 
 // suspending is the monotonic clock, and how far CLOCK_BOOTTIME was ahead of it when that was last
 // read.
-type suspending struct {
+type bootClock struct {
 	monotonic func() (elapsed, wall time.Duration) // since one moment; only the first never jumps
 	boottime  func() (time.Duration, error)
-	last      atomic.Pointer[reading]
+	last      atomic.Pointer[offsets]
 }
 
 // reading is how far two clocks were ahead of the monotonic one, at some moment.
-type reading struct{ boottime, wall time.Duration }
+type offsets struct{ boottime, wall time.Duration }
 
-func (c *suspending) elapsed() time.Duration {
+func (c *bootClock) elapsed() time.Duration {
 	elapsed, wall := c.monotonic()
 	last := c.last.Load()
 	if moved := wall - elapsed - last.wall; moved > tolerance || moved < -tolerance {
@@ -60,15 +60,15 @@ func (c *suspending) elapsed() time.Duration {
 
 // measure reads CLOCK_BOOTTIME between two readings of the others, which tell how wrong it may be;
 // who was preempted there reads again.
-func (c *suspending) measure() *reading {
-	var best *reading
+func (c *bootClock) measure() *offsets {
+	var best *offsets
 	var least time.Duration
 	for range 10 {
 		before, _ := c.monotonic()
 		b, err := c.boottime()
 		elapsed, wall := c.monotonic()
 		if took := elapsed - before; err == nil && (best == nil || took < least) { // it fails never, or always
-			best, least = &reading{boottime: b - elapsed, wall: wall - elapsed}, took
+			best, least = &offsets{boottime: b - elapsed, wall: wall - elapsed}, took
 		}
 		if least < tolerance/10 {
 			break

@@ -7,11 +7,11 @@ import (
 
 // TestSuspendCounts: what the machine sleeps through has elapsed at the first reading after it, and
 // to set the wall clock is no sleep.
-func TestSuspendCounts(t *testing.T) {
+func TestElapsedTimeIncludesSuspend(t *testing.T) {
 	t.Parallel()
 	var mono, wall, suspended time.Duration
 	reads := 0
-	c := &suspending{
+	c := &bootClock{
 		monotonic: func() (time.Duration, time.Duration) { return mono, wall },
 		boottime: func() (time.Duration, error) {
 			reads++
@@ -43,11 +43,11 @@ func TestSuspendCounts(t *testing.T) {
 }
 
 // TestPreempted: a reading that took long is taken again, so that the clock doesn't run ahead.
-func TestPreempted(t *testing.T) {
+func TestMeasureRetriesAfterPreemption(t *testing.T) {
 	t.Parallel()
 	var mono time.Duration
 	delays := []time.Duration{time.Second, 20 * time.Millisecond, 0}
-	c := &suspending{
+	c := &bootClock{
 		monotonic: func() (time.Duration, time.Duration) { return mono, mono },
 		boottime: func() (time.Duration, error) {
 			b := mono
@@ -64,9 +64,9 @@ func TestPreempted(t *testing.T) {
 }
 
 // TestSystem: the real clock goes on with the real time, and not back.
-func TestSystem(t *testing.T) {
+func TestSystemTracksRealTime(t *testing.T) {
 	t.Parallel()
-	const most = 5 * time.Millisecond // that it may be wrong by
+	const maxError = 5 * time.Millisecond // that it may be wrong by
 	system, start := System(), time.Now()
 	first := system()
 	inner := time.Now()
@@ -79,7 +79,7 @@ func TestSystem(t *testing.T) {
 	}
 	least := time.Since(inner) // this test may be preempted between any two lines
 	d := system() - first
-	if atMost := time.Since(start); d < least-most || d > atMost+most {
+	if atMost := time.Since(start); d < least-maxError || d > atMost+maxError {
 		t.Errorf("it says %v of %v to %v", d, least, atMost)
 	}
 }

@@ -26,8 +26,8 @@ func NewSteady(wall func() time.Time, elapsed Clock) *Steady {
 
 // Next tells the time in microseconds since 1970: nothing below what it told before, nor below what
 // another has.
-func (s *Steady) Next(told int64) int64 {
-	s.last = max(s.last, told)
+func (s *Steady) Next(floor int64) int64 {
+	s.last = max(s.last, floor)
 	wall := s.wall().UnixMicro()
 	if wall >= s.last {
 		s.last, s.behind = wall, false

@@ -13,7 +13,7 @@ import (
 )
 
 // limit is how many lines may wait for the user's handler. Those beyond are dropped, and counted.
-const limit = 1024
+const maxQueued = 1024
 
 // Logger hands lines to a user's logger, in the order in which they were logged. Its methods never
 // wait, and may be called concurrently, under any lock. What they are given mustn't change
@@ -21,17 +21,17 @@ const limit = 1024
 type Logger struct {
 	*slog.Logger
 	queue   *queue // nil: discards
-	problem *problem
-	rare    *rareLines
+	warning *lastWarning
+	limiter *rateLimiter
 }
 
 // New returns a Logger for the user's; nil discards.
 func New(user *slog.Logger) *Logger {
-	h := &handler{problem: &problem{}}
+	h := &handler{warning: &lastWarning{}}
 	if user != nil && user.Handler() != slog.DiscardHandler {
-		h.queue, h.made = &queue{}, user.Handler()
+		h.queue, h.user = &queue{}, user.Handler()
 	}
-	return &Logger{slog.New(h), h.queue, h.problem, &rareLines{}}
+	return &Logger{slog.New(h), h.queue, h.warning, &rateLimiter{}}
 }
 
 // Default returns a Logger for the program's default one.
@@ -39,17 +39,17 @@ func Default() *Logger { return New(slog.Default()) }
 
 // With is slog.Logger's.
 func (l *Logger) With(args ...any) *Logger {
-	return &Logger{l.Logger.With(args...), l.queue, l.problem, l.rare}
+	return &Logger{l.Logger.With(args...), l.queue, l.warning, l.limiter}
 }
 
 // Flush waits until the user's handler has had all lines, for so long at most. It must not be
 // called under a lock.
-func (l *Logger) Flush(within time.Duration) {
+func (l *Logger) Flush(timeout time.Duration) {
 	if l.queue == nil {
 		return
 	}
 	done := l.queue.drained()
-	timer := time.NewTimer(within)
+	timer := time.NewTimer(timeout)
 	defer timer.Stop()
 	select {
 	case <-done:
@@ -61,10 +61,10 @@ func (l *Logger) Flush(within time.Duration) {
 // is needed: to derive it is the user's code, too.
 type handler struct {
 	queue   *queue // nil: discards
-	problem *problem
-	from    *handler // nil: this is the user's own
-	with    func(slog.Handler) slog.Handler
-	made    slog.Handler // used by the queue's goroutine alone, but for the user's own
+	warning *lastWarning
+	parent  *handler // nil: this is the user's own
+	derive  func(slog.Handler) slog.Handler
+	user    slog.Handler // used by the queue's goroutine alone, but for the user's own
 }
 
 // Enabled implements slog.Handler. Whether the user's is, is asked later.
@@ -74,7 +74,7 @@ func (h *handler) Enabled(_ context.Context, l slog.Level) bool {
 
 // Handle implements slog.Handler.
 func (h *handler) Handle(_ context.Context, r slog.Record) error {
-	h.problem.note(r)
+	h.warning.record(r)
 	if h.queue != nil {
 		h.queue.add(line{h, r.Clone(), 0})
 	}
@@ -92,29 +92,29 @@ func (h *handler) WithGroup(name string) slog.Handler {
 }
 
 func (h *handler) derived(with func(slog.Handler) slog.Handler) *handler {
-	return &handler{queue: h.queue, problem: h.problem, from: h, with: with}
+	return &handler{queue: h.queue, warning: h.warning, parent: h, derive: with}
 }
 
 // users is the user's handler.
-func (h *handler) users() slog.Handler {
-	if h.made == nil {
-		h.made = h.with(h.from.users())
+func (h *handler) userHandler() slog.Handler {
+	if h.user == nil {
+		h.user = h.derive(h.parent.userHandler())
 	}
-	return h.made
+	return h.user
 }
 
 // line is one line that waits.
 type line struct {
 	handler *handler
 	record  slog.Record
-	lost    int // before it
+	dropped int // before it
 }
 
 // queue has the lines that wait. Its goroutine ends when there are none, and is started again.
 type queue struct {
 	mu      sync.Mutex // guards what follows; never held while the user's handler is called
 	lines   []line
-	lost    int      // since the last line
+	dropped int      // since the last line
 	last    *handler // of the last line that was handled
 	running bool
 	empty   chan struct{} // closed when all lines are handled; nil while nobody waits for that
@@ -123,11 +123,11 @@ type queue struct {
 func (q *queue) add(l line) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if len(q.lines) >= limit {
-		q.lost++
+	if len(q.lines) >= maxQueued {
+		q.dropped++
 		return
 	}
-	l.lost, q.lost = q.lost, 0
+	l.dropped, q.dropped = q.dropped, 0
 	q.lines = append(q.lines, l)
 	if !q.running {
 		q.running = true
@@ -164,8 +164,8 @@ func (q *queue) run() {
 		case !ok:
 			done = true
 			return
-		case l.lost > 0:
-			l.handler.say(lostLine(l.lost))
+		case l.dropped > 0:
+			l.handler.emit(droppedRecord(l.dropped))
 		default:
 			q.handle(l)
 		}
@@ -180,16 +180,16 @@ func (q *queue) next() (line, bool) {
 	case len(q.lines) > 0:
 		l := q.lines[0]
 		q.last = l.handler
-		if l.lost > 0 {
-			q.lines[0].lost = 0
-			return line{handler: l.handler, lost: l.lost}, true
+		if l.dropped > 0 {
+			q.lines[0].dropped = 0
+			return line{handler: l.handler, dropped: l.dropped}, true
 		}
 		q.lines[0] = line{}
 		q.lines = q.lines[1:]
 		return l, true
-	case q.lost > 0:
-		l := line{handler: q.last, lost: q.lost}
-		q.lost = 0
+	case q.dropped > 0:
+		l := line{handler: q.last, dropped: q.dropped}
+		q.dropped = 0
 		return l, true
 	}
 	q.lines, q.last, q.running = nil, nil, false
@@ -207,24 +207,24 @@ func (q *queue) handle(l line) {
 		if !handled {
 			q.mu.Lock()
 			defer q.mu.Unlock()
-			q.lost++
+			q.dropped++
 		}
 	}()
-	handled = l.handler.say(l.record)
+	handled = l.handler.emit(l.record)
 }
 
 // say calls the user's handler, and returns false if that has panicked. What it returns as an error
 // nobody can be told.
-func (h *handler) say(r slog.Record) (said bool) {
+func (h *handler) emit(r slog.Record) (ok bool) {
 	defer func() { _ = recover() }()
 	ctx := context.Background()
-	if user := h.users(); user.Enabled(ctx, r.Level) {
+	if user := h.userHandler(); user.Enabled(ctx, r.Level) {
 		_ = user.Handle(ctx, r)
 	}
 	return true
 }
 
-func lostLine(n int) slog.Record {
+func droppedRecord(n int) slog.Record {
 	r := slog.NewRecord(time.Now(), slog.LevelWarn,
 		"lines were dropped: the log's handler is too slow, or it has panicked", 0)
 	r.Add("lines", n)

@@ -16,13 +16,15 @@ import (
 
 // sink is a user's handler: it notes the lines, after it has done what a test wants.
 type sink struct {
-	on    func(message string)
+	hook  func(message string)
 	with  string
 	lines *[]string
 	mu    *sync.Mutex // guards lines
 }
 
-func newSink(on func(string)) *sink { return &sink{on: on, lines: new([]string), mu: new(sync.Mutex)} }
+func newSink(on func(string)) *sink {
+	return &sink{hook: on, lines: new([]string), mu: new(sync.Mutex)}
+}
 
 func (s *sink) Enabled(_ context.Context, l slog.Level) bool { return l >= slog.LevelInfo }
 func (s *sink) WithGroup(string) slog.Handler                { return s }
@@ -33,8 +35,8 @@ func (s *sink) WithAttrs(attrs []slog.Attr) slog.Handler {
 }
 
 func (s *sink) Handle(_ context.Context, r slog.Record) error {
-	if s.on != nil {
-		s.on(r.Message)
+	if s.hook != nil {
+		s.hook(r.Message)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -50,7 +52,7 @@ func (s *sink) got() []string {
 	return slices.Clone(*s.lines)
 }
 
-func (s *sink) wants(t *testing.T, lines ...string) {
+func (s *sink) expect(t *testing.T, lines ...string) {
 	t.Helper()
 	synctest.Wait()
 	if got := s.got(); !slices.Equal(got, lines) {
@@ -58,7 +60,7 @@ func (s *sink) wants(t *testing.T, lines ...string) {
 	}
 }
 
-func TestLinesKeepTheirOrder(t *testing.T) {
+func TestRecordsAreHandledInOrder(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newSink(nil)
@@ -68,7 +70,7 @@ func TestLinesKeepTheirOrder(t *testing.T) {
 		other.Warn("two")
 		l.Debug("isn't enabled")
 		other.With("b", 2).Error("three")
-		s.wants(t, "one n=1", "two[a=1]", "three[a=1][b=2]")
+		s.expect(t, "one n=1", "two[a=1]", "three[a=1][b=2]")
 	})
 }
 
@@ -88,7 +90,7 @@ func TestLoggingUnderALock(t *testing.T) {
 }
 
 // TestBlockedSinkHoldsUpNobody: what it can't take is dropped, and counted where it is missing.
-func TestBlockedSinkHoldsUpNobody(t *testing.T) {
+func TestBlockedHandlerDoesNotBlockLogging(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		unblock := make(chan struct{})
@@ -96,7 +98,7 @@ func TestBlockedSinkHoldsUpNobody(t *testing.T) {
 		l := New(slog.New(s))
 		l.Info("blocks")
 		synctest.Wait()
-		for range limit + 5 {
+		for range maxQueued + 5 {
 			l.Info("waits")
 		}
 		began := time.Now()
@@ -109,14 +111,14 @@ func TestBlockedSinkHoldsUpNobody(t *testing.T) {
 		l.Info("after")
 		synctest.Wait()
 		got := s.got()
-		if len(got) != 1+limit+2 || !strings.HasSuffix(got[1+limit], "lines=5") || got[2+limit] != "after" {
+		if len(got) != 1+maxQueued+2 || !strings.HasSuffix(got[1+maxQueued], "lines=5") || got[2+maxQueued] != "after" {
 			t.Errorf("%d lines, at last %q", len(got), got[max(len(got)-3, 0):])
 		}
 	})
 }
 
 // TestHandlerThatBreaks: panics and ends of its goroutine cost their lines, no others.
-func TestHandlerThatBreaks(t *testing.T) {
+func TestHandlerPanicDropsOnlyThatRecord(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newSink(func(m string) {
@@ -133,7 +135,7 @@ func TestHandlerThatBreaks(t *testing.T) {
 			l.Flush(time.Second)
 		}
 		const lost = "lines were dropped: the log's handler is too slow, or it has panicked lines=1"
-		s.wants(t, "one", lost, "two", lost, "three")
+		s.expect(t, "one", lost, "two", lost, "three")
 	})
 }
 
@@ -149,7 +151,7 @@ func TestHandlerThatAlwaysPanics(t *testing.T) {
 	})
 }
 
-func TestDiscards(t *testing.T) {
+func TestDiscardingLoggerDoesNotAllocate(t *testing.T) {
 	for _, l := range []*Logger{New(nil), New(slog.New(slog.DiscardHandler)).With("a", 1)} {
 		if n := testing.AllocsPerRun(10, func() { l.Info("nobody") }); n > 0 {
 			t.Errorf("%v allocations", n)
@@ -159,21 +161,21 @@ func TestDiscards(t *testing.T) {
 }
 
 // The last line at Warn or above can be asked for, also where nobody reads the log.
-func TestLastProblem(t *testing.T) {
+func TestLastWarning(t *testing.T) {
 	t.Parallel()
 	for _, user := range []*slog.Logger{nil, slog.New(newSink(func(string) {}))} {
 		l := New(user)
-		if at, text := l.LastProblem(); text != "" || !at.IsZero() {
+		if at, text := l.LastWarning(); text != "" || !at.IsZero() {
 			t.Errorf("before any: %q at %v", text, at)
 		}
 		began := time.Now()
 		l.With("replica", "a").Warn("can't join", "because", errors.New("a is b"), "stack", "goroutine 1")
 		l.Info("joined")
-		if at, text := l.LastProblem(); text != "can't join because=a is b" || at.Before(began) {
+		if at, text := l.LastWarning(); text != "can't join because=a is b" || at.Before(began) {
 			t.Errorf("%q at %v", text, at)
 		}
-		l.Error(strings.Repeat("ä", maxProblem))
-		if _, text := l.LastProblem(); text != strings.Repeat("ä", maxProblem/2) {
+		l.Error(strings.Repeat("ä", maxWarningLen))
+		if _, text := l.LastWarning(); text != strings.Repeat("ä", maxWarningLen/2) {
 			t.Errorf("%d bytes of a long one", len(text))
 		}
 	}

@@ -12,7 +12,7 @@ import (
 type Claim struct {
 	Epoch uint64
 	// ElectionFence is the group's fence at the start of the epoch.
-	ElectionFence int64
+	InSyncRevision int64
 	// InSync lists the primary and the backups that hold every acknowledged write.
 	InSync []election.Member
 	// Revision is the highest store revision that any of the replicas has seen.
@@ -26,69 +26,69 @@ var ErrDiverged = errors.New("election: the group was changed independently in t
 // primary's claim. The caller must have established that no member of its epoch has seen a later
 // one. Reassert refuses a record that is not an ancestor of the claim, because another primary may
 // have acknowledged writes under it.
-func (t *Store) Reassert(ctx context.Context, stale election.State, c Claim) error {
-	want, err := t.planRepair(stale, c)
+func (g *Store) Reassert(ctx context.Context, stale election.State, c Claim) error {
+	want, err := g.planRepair(stale, c)
 	if err != nil {
 		return err
 	}
-	return t.write(ctx, "repair", want, func() error { return t.Election.Repair(ctx, stale, want) })
+	return g.write(ctx, "repair", want, func() error { return g.Election.Repair(ctx, stale, want) })
 }
 
 // planRepair returns the record that replaces stale.
-func (t *Store) planRepair(stale election.State, c Claim) (election.State, error) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	want := t.newest
+func (g *Store) planRepair(stale election.State, c Claim) (election.State, error) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	want := g.newest
 	// A fence that this primary has neither read nor written is another primary's. Either of the
 	// two may be the product of a restored store. This one wins only if the operator has chosen it,
 	// by putting its epoch back after a rollback.
-	foreignFence := t.known.Fence > want.Fence && t.wroteAfter < want.Fence
-	chosen := t.rolledBackEpoch == c.Epoch && stale.Epoch == c.Epoch
-	switch latest := max(t.known.Epoch, stale.Epoch); {
+	foreignChange := g.known.InSyncRevision > want.InSyncRevision && g.wroteAfter < want.InSyncRevision
+	chosen := g.rolledBackEpoch == c.Epoch && stale.Epoch == c.Epoch
+	switch latest := max(g.known.Epoch, stale.Epoch); {
 	case latest > c.Epoch || want.Epoch != c.Epoch:
 		return want, fmt.Errorf("election: epoch %d was superseded by epoch %d", c.Epoch, latest)
-	case stale.Epoch < c.Epoch && stale.Fence > c.ElectionFence,
+	case stale.Epoch < c.Epoch && stale.InSyncRevision > c.InSyncRevision,
 		stale.Epoch == c.Epoch && stale.Primary != want.Primary,
-		foreignFence && !chosen:
+		foreignChange && !chosen:
 		return want, ErrDiverged
 	}
 	want.InSync = c.InSync
-	want.Revision = max(stale.Revision, t.known.Revision, t.known.Fence, c.Revision)
+	want.Revision = max(stale.Revision, g.known.Revision, g.known.InSyncRevision, c.Revision)
 	return want, nil
 }
 
 // write runs a transaction that moves the fence above the revision of before. It records that
 // lower bound at once, because the store may be rolled back before it can be read again.
-func (t *Store) write(ctx context.Context, op string, before election.State, transaction func() error) error {
+func (g *Store) write(ctx context.Context, op string, before election.State, transaction func() error) error {
 	err := transaction()
 	if err == nil || election.IsUnknown(err) {
-		t.mu.Lock()
-		t.wroteAfter = max(t.wroteAfter, before.Revision)
-		t.mu.Unlock()
+		g.mu.Lock()
+		g.wroteAfter = max(g.wroteAfter, before.Revision)
+		g.mu.Unlock()
 	}
 	if err == nil {
-		t.Learn(Mark{Group: before.Group.ID, Fence: before.Revision + 1})
+		g.Learn(Version{Group: before.Group.ID, InSyncRevision: before.Revision + 1})
 	}
-	return t.confirm(ctx, op, err)
+	return g.confirm(ctx, op, err)
 }
 
 // compareEpochs looks for signs of a rollback in s, which was read after before was known.
-func (t *Store) compareEpochs(before Mark, s election.State) {
-	t.mu.Lock()
-	last, diverged := t.newest, false
+func (g *Store) compareEpochs(before Version, s election.State) {
+	g.mu.Lock()
+	last, diverged := g.newest, false
 	switch {
 	case s.Group.ID != last.Group.ID || s.Primary.IsZero():
 	case s.Epoch < last.Epoch && before.Epoch == last.Epoch:
-		t.rolledBackEpoch = last.Epoch
-	case s.Epoch > last.Epoch && s.Epoch != t.divergedEpoch:
+		g.rolledBackEpoch = last.Epoch
+	case s.Epoch > last.Epoch && s.Epoch != g.divergedEpoch:
 		// In a single history an election follows, and includes, every change of the epoch before.
-		if diverged = s.Fence < last.Fence || int64(s.Epoch) <= last.Fence; diverged {
-			t.divergedEpoch = s.Epoch
+		if diverged = s.InSyncRevision < last.InSyncRevision || int64(s.Epoch) <= last.InSyncRevision; diverged {
+			g.divergedEpoch = s.Epoch
 		}
 	}
-	t.mu.Unlock()
-	if diverged && t.OnDiverged != nil {
-		t.OnDiverged(fmt.Errorf("%w: by %v in epoch %d and by %v in epoch %d", ErrDiverged,
+	g.mu.Unlock()
+	if diverged && g.OnDiverged != nil {
+		g.OnDiverged(fmt.Errorf("%w: by %v in epoch %d and by %v in epoch %d", ErrDiverged,
 			last.Primary, last.Epoch, s.Primary, s.Epoch))
 	}
 }

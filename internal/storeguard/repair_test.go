@@ -25,12 +25,12 @@ func TestRollbackOfUnreadWriteIsDetected(t *testing.T) {
 	t.Parallel()
 	store := memory.NewStore()
 	client, epoch := group(t, store)
-	trusted := storeguard.New(forgetfulStore{client, store})
-	if err := trusted.RemoveInSync(t.Context(), epoch, member("b")); !election.IsUnknown(err) {
+	guard := storeguard.New(forgetfulStore{client, store})
+	if err := guard.RemoveInSync(t.Context(), epoch, member("b")); !election.IsUnknown(err) {
 		t.Fatalf("RemoveInSync = %v, but the replica can still be elected", err)
 	}
 	stale := store.State("g")
-	if err := trusted.Reassert(t.Context(), stale, storeguard.Claim{Epoch: epoch, InSync: stale.InSync}); err != nil {
+	if err := guard.Reassert(t.Context(), stale, storeguard.Claim{Epoch: epoch, InSync: stale.InSync}); err != nil {
 		t.Errorf("Reassert = %v", err)
 	}
 }
@@ -38,21 +38,21 @@ func TestRollbackOfUnreadWriteIsDetected(t *testing.T) {
 func TestReassertRefusesAnotherHistory(t *testing.T) {
 	t.Parallel()
 	for name, diverge := range map[string]func(*storeguard.Store, *election.State){
-		"the predecessor wrote after the election": func(_ *storeguard.Store, s *election.State) { s.Epoch--; s.Fence++ },
+		"the predecessor wrote after the election": func(_ *storeguard.Store, s *election.State) { s.Epoch--; s.InSyncRevision++ },
 		"another primary has the same epoch":       func(_ *storeguard.Store, s *election.State) { s.Primary = member("b") },
-		"the election missed an eviction": func(trusted *storeguard.Store, s *election.State) {
-			trusted.Learn(storeguard.Mark{Group: s.Group.ID, Epoch: s.Epoch - 1, Fence: s.Fence + 1})
+		"the election missed an eviction": func(guard *storeguard.Store, s *election.State) {
+			guard.Learn(storeguard.Version{Group: s.Group.ID, Epoch: s.Epoch - 1, InSyncRevision: s.InSyncRevision + 1})
 		},
 	} {
 		client, epoch := group(t, memory.NewStore())
-		trusted := storeguard.New(client)
-		s, err := trusted.Read(t.Context())
+		guard := storeguard.New(client)
+		s, err := guard.Read(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
-		claim := storeguard.Claim{Epoch: epoch, ElectionFence: s.Fence, InSync: s.InSync}
-		diverge(trusted, &s)
-		if err := trusted.Reassert(t.Context(), s, claim); !errors.Is(err, storeguard.ErrDiverged) {
+		claim := storeguard.Claim{Epoch: epoch, InSyncRevision: s.InSyncRevision, InSync: s.InSync}
+		diverge(guard, &s)
+		if err := guard.Reassert(t.Context(), s, claim); !errors.Is(err, storeguard.ErrDiverged) {
 			t.Errorf("%s: Reassert = %v", name, err)
 		}
 	}

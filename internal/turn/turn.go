@@ -23,14 +23,14 @@ import (
 // also the grpc.ServerTransportStream of the context, so that grpc.SetHeader and grpc.SetTrailer
 // work on every replica, and are recorded.
 type Turn struct {
-	*Place
-	own    Place // which it is, but for a streaming call
-	method string
-	stream Streaming // nil: the method is unary
-	acts   acts
+	*Position
+	position Position // which it is, but for a streaming call
+	method   string
+	stream   Streaming // nil: the method is unary
+	guard    effectGuard
 
 	// Outside is set before the handler has the turn; nil: nothing that it learns is ordered.
-	Outside Outside
+	Effects Effects
 	// Group is the id of the group whose turns wait for this unary read; 0: none do.
 	Group uint64
 
@@ -41,8 +41,8 @@ type Turn struct {
 // New returns the turn in which a message of a method takes its place in the order. secret is the
 // group's.
 func New(method string, order orderstate.OrderInfo, secret []byte) *Turn {
-	t := &Turn{method: method, own: Place{secret: secret, order: order}}
-	t.Place = &t.own
+	t := &Turn{method: method, position: Position{secret: secret, order: order}}
+	t.Position = &t.position
 	return t
 }
 
@@ -51,22 +51,22 @@ type Streaming interface {
 	ID() uint64
 	Wait(until func() bool) error
 	Go(f func()) (wait func())
-	Local(m proto.Message) bool
-	Last(m proto.Message) bool
+	StreamState(m proto.Message) bool
+	LastDelivered(m proto.Message) bool
 	SendHeader(md metadata.MD) error
-	IsHeaded() bool // the header metadata was sent
+	HeaderSent() bool // the header metadata was sent
 }
 
 // NewStreaming returns the turns of a streaming call's handler: place is always the present one's.
-func NewStreaming(method string, place *Place, stream Streaming) *Turn {
-	return &Turn{Place: place, method: method, stream: stream}
+func NewStreaming(method string, pos *Position, stream Streaming) *Turn {
+	return &Turn{Position: pos, method: method, stream: stream}
 }
 
 // NewReading returns what the handler of a read-only streaming method has in the place of turns: it
 // runs beside them.
-func NewReading(method string, stream Streaming) *Turn {
+func NewStreamingRead(method string, stream Streaming) *Turn {
 	t := NewRead(method, orderstate.OrderInfo{})
-	t.stream, t.own.reads = stream, true
+	t.stream, t.position.wallTime = stream, true
 	return t
 }
 
@@ -79,7 +79,7 @@ func NewRead(method string, seen orderstate.OrderInfo) *Turn {
 	t := New(method, seen, nil)
 	var seed [32]byte
 	_, _ = crand.Read(seed[:]) // never fails, says its documentation
-	t.own.rand = rand.New(rand.NewChaCha8(seed))
+	t.position.rand = rand.New(rand.NewChaCha8(seed))
 	return t
 }
 
@@ -88,44 +88,44 @@ type key struct{}
 // Context returns the context that a handler gets: it carries the turn and nothing else, is never
 // cancelled, and has no deadline (R7).
 func (t *Turn) Context() context.Context {
-	return grpc.NewContextWithServerTransportStream(carrier{t}, t)
+	return grpc.NewContextWithServerTransportStream(turnContext{t}, t)
 }
 
 // ReadContext returns the context that a read-only handler gets: it carries the turn, and ends as
 // rpc does. No replica's state depends on a read.
 func (t *Turn) ReadContext(rpc context.Context) context.Context {
-	return grpc.NewContextWithServerTransportStream(readCarrier{carrier{t}, rpc}, t)
+	return grpc.NewContextWithServerTransportStream(readContext{turnContext{t}, rpc}, t)
 }
 
 // readCarrier is a carrier that ends.
-type readCarrier struct {
-	carrier
+type readContext struct {
+	turnContext
 	rpc context.Context
 }
 
 // Deadline implements context.Context.
-func (c readCarrier) Deadline() (time.Time, bool) { return c.rpc.Deadline() }
+func (c readContext) Deadline() (time.Time, bool) { return c.rpc.Deadline() }
 
 // Done implements context.Context.
-func (c readCarrier) Done() <-chan struct{} { return c.rpc.Done() }
+func (c readContext) Done() <-chan struct{} { return c.rpc.Done() }
 
 // Err implements context.Context.
-func (c readCarrier) Err() error { return c.rpc.Err() }
+func (c readContext) Err() error { return c.rpc.Err() }
 
 // carrier is the context that carries a turn.
-type carrier struct{ *Turn }
+type turnContext struct{ *Turn }
 
 // Deadline implements context.Context.
-func (carrier) Deadline() (time.Time, bool) { return time.Time{}, false }
+func (turnContext) Deadline() (time.Time, bool) { return time.Time{}, false }
 
 // Done implements context.Context.
-func (carrier) Done() <-chan struct{} { return nil }
+func (turnContext) Done() <-chan struct{} { return nil }
 
 // Err implements context.Context.
-func (carrier) Err() error { return nil }
+func (turnContext) Err() error { return nil }
 
 // Value implements context.Context.
-func (c carrier) Value(k any) any {
+func (c turnContext) Value(k any) any {
 	if k == (key{}) {
 		return c.Turn
 	}
@@ -143,7 +143,7 @@ func (t *Turn) Method() string { return t.method }
 
 // SetHeader implements grpc.ServerTransportStream: it records. What can't be sent is refused.
 func (t *Turn) SetHeader(md metadata.MD) error {
-	if t.stream != nil && t.stream.IsHeaded() {
+	if t.stream != nil && t.stream.HeaderSent() {
 		return status.Error(codes.Internal, "understudy: the header was sent already")
 	}
 	if err := CheckMetadata(md); err != nil {
@@ -182,7 +182,7 @@ func (t *Turn) Metadata() (header, trailer metadata.MD) {
 }
 
 // Restore makes this what the handler has set, whatever that is.
-func (t *Turn) Restore(header, trailer metadata.MD) {
+func (t *Turn) RestoreMetadata(header, trailer metadata.MD) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.header, t.trailer = header, trailer

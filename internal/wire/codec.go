@@ -32,7 +32,7 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 	if !ok {
 		return c.CodecV2.Marshal(v)
 	}
-	encoded, err := parts(req)
+	encoded, err := marshalParts(req)
 	switch {
 	case err != nil:
 		return nil, err
@@ -51,15 +51,15 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
 	m, ok := v.(proto.Message)
 	size := data.Len()
-	part, isPart := v.(*pb.SnapshotResponse)
-	if !ok || size <= pooledByGRPC && !isPart || size > mostPooled {
+	chunk, isChunk := v.(*pb.FetchCheckpointResponse)
+	if !ok || size <= pooledByGRPC && !isChunk || size > maxPooled {
 		return c.CodecV2.Unmarshal(data, v)
 	}
 	buf := buffers.Get().(*[]byte)
 	defer buffers.Put(buf)
 	*buf = slices.Grow((*buf)[:0], size)[:size]
 	data.CopyTo(*buf)
-	if isPart && reuse(part, *buf) {
+	if isChunk && unmarshalChunk(chunk, *buf) {
 		return nil
 	}
 	return proto.Unmarshal(*buf, m)
@@ -67,17 +67,17 @@ func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
 
 // reuse reads a part of a cut into the room that m has from the one before: a state is many of
 // them, and would else be as much garbage. It returns false if there is anything else.
-func reuse(m *pb.SnapshotResponse, b []byte) bool {
-	const cutField = 1
+func unmarshalChunk(m *pb.FetchCheckpointResponse, b []byte) bool {
+	const chunkField = 1
 	field, kind, n := protowire.ConsumeTag(b)
-	if n < 0 || field != cutField || kind != protowire.BytesType {
+	if n < 0 || field != chunkField || kind != protowire.BytesType {
 		return false
 	}
 	part, size := protowire.ConsumeBytes(b[n:])
 	if size != len(b)-n {
 		return false
 	}
-	m.Cut, m.WaitsFor = append(m.Cut[:0], part...), ""
+	m.Chunk, m.BlockingMethod = append(m.Chunk[:0], part...), ""
 	return true
 }
 
@@ -86,5 +86,5 @@ var buffers = sync.Pool{New: func() any { return new([]byte) }}
 
 const (
 	pooledByGRPC = 32 << 10
-	mostPooled   = ChunkSize + MaxInMessage
+	maxPooled    = ChunkSize + MaxInMessage
 )

@@ -22,11 +22,11 @@ func framed(b []byte) (data mem.BufferSlice) {
 }
 
 // TestCodecReadsWhatItWrites, of each size, and what it has read before stays as it was.
-func TestCodecReadsWhatItWrites(t *testing.T) {
+func TestCodecRoundTrip(t *testing.T) {
 	t.Parallel()
 	codec := encoding.GetCodecV2(CodecName)
 	var before []*pb.AttachRequest
-	for i, size := range []int{0, 100, pooledByGRPC, 100 << 10, ChunkSize, ChunkSize / 2, mostPooled} {
+	for i, size := range []int{0, 100, pooledByGRPC, 100 << 10, ChunkSize, ChunkSize / 2, maxPooled} {
 		f := goodFrame(size)
 		for at := range f.Message {
 			f.Message[at] = byte(i)
@@ -53,32 +53,32 @@ func TestCodecReadsWhatItWrites(t *testing.T) {
 }
 
 // TestStateIsReadIntoTheSameRoom: part after part, and what isn't one comes as it is.
-func TestStateIsReadIntoTheSameRoom(t *testing.T) {
+func TestCheckpointChunksReuseBuffer(t *testing.T) {
 	t.Parallel()
 	codec := encoding.GetCodecV2(CodecName)
-	got := new(pb.SnapshotResponse)
-	read := func(want *pb.SnapshotResponse) {
+	got := new(pb.FetchCheckpointResponse)
+	read := func(want *pb.FetchCheckpointResponse) {
 		t.Helper()
 		data, err := codec.Marshal(want)
 		if err != nil {
 			t.Fatal(err)
 		}
 		if err := codec.Unmarshal(data, got); err != nil || !proto.Equal(got, want) {
-			t.Errorf("%d bytes, %q come as %d bytes, %q: %v", len(want.GetCut()), want.GetWaitsFor(), len(got.GetCut()),
-				got.GetWaitsFor(), err)
+			t.Errorf("%d bytes, %q come as %d bytes, %q: %v", len(want.GetChunk()), want.GetBlockingMethod(), len(got.GetChunk()),
+				got.GetBlockingMethod(), err)
 		}
 	}
-	read(&pb.SnapshotResponse{WaitsFor: "Talk"})
-	part := &pb.SnapshotResponse{Cut: bytes.Repeat([]byte{1}, 32<<10)}
+	read(&pb.FetchCheckpointResponse{BlockingMethod: "Talk"})
+	part := &pb.FetchCheckpointResponse{Chunk: bytes.Repeat([]byte{1}, 32<<10)}
 	read(part)
-	room := &got.Cut[0]
-	read(&pb.SnapshotResponse{Cut: []byte{2}})
-	if &got.Cut[0] != room {
+	buffer := &got.Chunk[0]
+	read(&pb.FetchCheckpointResponse{Chunk: []byte{2}})
+	if &got.Chunk[0] != buffer {
 		t.Error("the next part has taken other room")
 	}
-	read(&pb.SnapshotResponse{WaitsFor: "Talk"})
-	read(&pb.SnapshotResponse{})
-	read(&pb.SnapshotResponse{Cut: []byte{3}, WaitsFor: "both"})
+	read(&pb.FetchCheckpointResponse{BlockingMethod: "Talk"})
+	read(&pb.FetchCheckpointResponse{})
+	read(&pb.FetchCheckpointResponse{Chunk: []byte{3}, BlockingMethod: "both"})
 	if err := codec.Unmarshal(framed([]byte{0xff}), got); err == nil {
 		t.Error("what is no message was read")
 	}

@@ -22,10 +22,10 @@ func Chunks(f *pb.Frame) []*pb.Frame {
 	rest := f.GetMessage()
 	for first := true; len(rest) > 0; first = false {
 		n := min(len(rest), ChunkSize)
-		c := &pb.Frame{Message: rest[:n], More: uint32(len(rest) - n)}
+		c := &pb.Frame{Message: rest[:n], RemainingBytes: uint32(len(rest) - n)}
 		if first {
-			c = bare(f)
-			c.Message, c.More = rest[:n], uint32(len(rest)-n)
+			c = withoutMessage(f)
+			c.Message, c.RemainingBytes = rest[:n], uint32(len(rest)-n)
 		}
 		chunks = append(chunks, c)
 		rest = rest[n:]
@@ -34,18 +34,18 @@ func Chunks(f *pb.Frame) []*pb.Frame {
 }
 
 // bare is a frame without its message.
-func bare(f *pb.Frame) *pb.Frame {
+func withoutMessage(f *pb.Frame) *pb.Frame {
 	return &pb.Frame{Group: f.Group, Session: f.Session, SeqNum: f.SeqNum, Outstanding: f.Outstanding, Method: f.Method,
-		More: f.More, Level: f.Level, TimeoutUs: f.TimeoutUs, PassOn: f.PassOn, After: f.After}
+		RemainingBytes: f.RemainingBytes, Level: f.Level, TimeoutUs: f.TimeoutUs, Relay: f.Relay, After: f.After}
 }
 
 // byReference is from how many bytes on a frame's message isn't copied to be sent.
-const byReference = 4 << 10
+const minZeroCopy = 4 << 10
 
 // parts encodes a source's message in parts, of which large messages of frames are their own bytes;
 // nil if it has none.
-func parts(req *pb.AttachRequest) ([][]byte, error) {
-	if !slices.ContainsFunc(req.GetFrames(), func(f *pb.Frame) bool { return len(f.GetMessage()) >= byReference }) {
+func marshalParts(req *pb.AttachRequest) ([][]byte, error) {
+	if !slices.ContainsFunc(req.GetFrames(), func(f *pb.Frame) bool { return len(f.GetMessage()) >= minZeroCopy }) {
 		return nil, nil
 	}
 	var parts [][]byte
@@ -53,10 +53,10 @@ func parts(req *pb.AttachRequest) ([][]byte, error) {
 	whole := proto.MarshalOptions{UseCachedSize: true}
 	for _, f := range req.GetFrames() {
 		message := f.GetMessage()
-		if len(message) < byReference {
+		if len(message) < minZeroCopy {
 			message = nil
 		} else {
-			f = bare(f)
+			f = withoutMessage(f)
 		}
 		size := proto.Size(f)
 		if message != nil {
@@ -95,7 +95,7 @@ const (
 )
 
 // growth is by how much a frame's room may exceed what has come of it.
-const growth = 8
+const maxGrowth = 8
 
 // Assembler puts the frames of one stream together from their chunks. The zero value is ready.
 type Assembler struct {
@@ -104,7 +104,7 @@ type Assembler struct {
 }
 
 // Held is how many bytes are kept of a frame that isn't whole yet.
-func (a *Assembler) Held() int {
+func (a *Assembler) Buffered() int {
 	if a.partial == nil {
 		return 0
 	}
@@ -112,7 +112,9 @@ func (a *Assembler) Held() int {
 }
 
 // Begun is the seqNum of the frame that isn't whole yet; 0 if there is none.
-func (a *Assembler) Begun() orderstate.SeqNum { return orderstate.SeqNum(a.partial.GetSeqNum()) }
+func (a *Assembler) PendingSeqNum() orderstate.SeqNum {
+	return orderstate.SeqNum(a.partial.GetSeqNum())
+}
 
 // Drop gives up the frame that isn't whole yet, if there is one. What is to come of it is checked,
 // and passed over.
@@ -129,7 +131,7 @@ func (a *Assembler) Add(f *pb.Frame) (*pb.Frame, error) {
 		if err := CheckFrame(f); err != nil {
 			return nil, err
 		}
-		if f.GetMore() == 0 {
+		if f.GetRemainingBytes() == 0 {
 			return f, nil
 		}
 		a.partial = f
@@ -137,22 +139,22 @@ func (a *Assembler) Add(f *pb.Frame) (*pb.Frame, error) {
 	}
 	p := a.partial
 	if f.GetMethod() != "" || f.GetSession() != 0 || len(f.GetMessage()) == 0 ||
-		uint64(len(f.GetMessage()))+uint64(f.GetMore()) != uint64(p.More) {
+		uint64(len(f.GetMessage()))+uint64(f.GetRemainingBytes()) != uint64(p.RemainingBytes) {
 		return nil, errors.New("wire: a chunk doesn't continue its frame")
 	}
 	if a.dropped {
-		if p.More = f.GetMore(); p.More == 0 {
+		if p.RemainingBytes = f.GetRemainingBytes(); p.RemainingBytes == 0 {
 			a.partial, a.dropped = nil, false
 		}
 		return nil, nil
 	}
-	if whole := len(p.Message) + int(p.More); cap(p.Message)-len(p.Message) < len(f.GetMessage()) {
+	if whole := len(p.Message) + int(p.RemainingBytes); cap(p.Message)-len(p.Message) < len(f.GetMessage()) {
 		// Room for what is declared, but never more than some times what has come.
-		p.Message = append(make([]byte, 0, min(whole, growth*(len(p.Message)+len(f.GetMessage())))), p.Message...)
+		p.Message = append(make([]byte, 0, min(whole, maxGrowth*(len(p.Message)+len(f.GetMessage())))), p.Message...)
 	}
 	p.Message = append(p.Message, f.GetMessage()...)
-	p.More = f.GetMore()
-	if p.More > 0 {
+	p.RemainingBytes = f.GetRemainingBytes()
+	if p.RemainingBytes > 0 {
 		return nil, nil
 	}
 	a.partial = nil
@@ -166,13 +168,13 @@ func CheckFrame(f *pb.Frame) error {
 		return errors.New("wire: a frame needs a session and a seqNum")
 	case f.GetOutstanding() == 0 || f.GetOutstanding() > f.GetSeqNum():
 		return fmt.Errorf("wire: seqNum %d can't have %d outstanding", f.GetSeqNum(), f.GetOutstanding())
-	case f.GetMethod() == "" && !carriesHeader(f.GetMessage()):
+	case f.GetMethod() == "" && !hasHeader(f.GetMessage()):
 		return errors.New("wire: a frame without a method doesn't go on with a streaming call")
 	case len(f.GetMethod()) > MaxMethod:
 		return fmt.Errorf("wire: a frame's method has %d bytes", len(f.GetMethod()))
-	case uint64(len(f.GetMessage()))+uint64(f.GetMore()) > MaxMessage:
+	case uint64(len(f.GetMessage()))+uint64(f.GetRemainingBytes()) > MaxMessage:
 		return fmt.Errorf("wire: a frame of %d bytes; at most %d are taken",
-			uint64(len(f.GetMessage()))+uint64(f.GetMore()), MaxMessage)
+			uint64(len(f.GetMessage()))+uint64(f.GetRemainingBytes()), MaxMessage)
 	}
 	return nil
 }

@@ -26,12 +26,12 @@ func pattern(n int) []byte {
 
 func goodFrame(n int) *pb.Frame {
 	return &pb.Frame{Group: 9, Session: 1, SeqNum: 7, Outstanding: 3, Method: "/m", Message: pattern(n),
-		Level: pb.Level_LEVEL_STABLE, TimeoutUs: 4, PassOn: true, After: 1}
+		Level: pb.Level_LEVEL_STABLE, TimeoutUs: 4, Relay: true, After: 1}
 }
 
 // TestChunkedFramesAreThemselvesAgain: a frame of any size is itself again, whatever fields it has,
 // and no chunk is beyond its bound.
-func TestChunkedFramesAreThemselvesAgain(t *testing.T) {
+func TestChunkedFrameRoundTrip(t *testing.T) {
 	t.Parallel()
 	fields := (&pb.Frame{}).ProtoReflect().Descriptor().Fields()
 	for i := range fields.Len() { // a field that is new must be carried, too
@@ -78,12 +78,12 @@ func TestChunkedFramesAreThemselvesAgain(t *testing.T) {
 }
 
 // Parts are a message's encoding, whatever it has, and large messages in them aren't copies.
-func TestPartsAreTheMessagesEncoding(t *testing.T) {
+func TestMarshalPartsDoesNotCopyLargeMessages(t *testing.T) {
 	rest := &pb.AttachRequest{
 		Hello: &pb.Hello{Nonce: pattern(16)}, DestOrderInfo: []*pb.Run{{Epoch: 3, Sealed: pattern(40)}},
-		AcknowledgedEpoch: 4, WaitingFor: &pb.WaitingFor{Epoch: 5, HeldUpTo: 6},
-		Ended: &pb.Ended{UpTo: 7, Above: pattern(3)}, ToldEpoch: 8, Hail: true, Tick: 9,
-		Streams: &pb.Streams{UpTo: 10, Open: []uint64{11}}, IssuedIn: 12, HeldUpTo: 13, Cancelled: []uint64{14},
+		AcknowledgedEpoch: 4, OrderRequest: &pb.OrderRequest{Epoch: 5, HeldUpTo: 6},
+		Completed: &pb.CompletedCalls{UpTo: 7, Above: pattern(3)}, KnownEpoch: 8, Ping: true, Tick: 9,
+		OpenStreams: &pb.OpenStreams{UpTo: 10, Open: []uint64{11}}, CallEpoch: 12, HeldUpTo: 13, Cancelled: []uint64{14},
 		Metadata: []*pb.CallMetadata{{SeqNum: 15}}, Witness: 16,
 	}
 	if fields := rest.ProtoReflect().Descriptor().Fields().Len(); fields != 15 {
@@ -92,15 +92,15 @@ func TestPartsAreTheMessagesEncoding(t *testing.T) {
 	if fields := new(pb.Frame).ProtoReflect().Descriptor().Fields().Len(); fields != 11 {
 		t.Errorf("Frame has %d fields: parts knows 11", fields)
 	}
-	more := goodFrame(byReference)
-	more.More = 8
-	for _, sizes := range [][]int{nil, {0}, {byReference - 1, 10}, {byReference},
-		{100, 2 * byReference, 0, byReference, 5}, {ChunkSize}} {
+	more := goodFrame(minZeroCopy)
+	more.RemainingBytes = 8
+	for _, sizes := range [][]int{nil, {0}, {minZeroCopy - 1, 10}, {minZeroCopy},
+		{100, 2 * minZeroCopy, 0, minZeroCopy, 5}, {ChunkSize}} {
 		req := proto.CloneOf(rest)
 		var large [][]byte
 		for _, n := range sizes {
 			req.Frames = append(req.Frames, goodFrame(n))
-			if n >= byReference {
+			if n >= minZeroCopy {
 				large = append(large, req.Frames[len(req.Frames)-1].Message)
 			}
 		}
@@ -110,7 +110,7 @@ func TestPartsAreTheMessagesEncoding(t *testing.T) {
 			if len(req.Frames) > 0 && req.Frames[0] == more {
 				large = append([][]byte{more.Message}, large...)
 			}
-			encoded, err := parts(req)
+			encoded, err := marshalParts(req)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -136,18 +136,18 @@ func TestPartsAreTheMessagesEncoding(t *testing.T) {
 }
 
 // TestAssemblerRefusesOtherChunks: chunks that aren't.
-func TestAssemblerRefusesOtherChunks(t *testing.T) {
+func TestAssemblerRejectsMalformedChunks(t *testing.T) {
 	t.Parallel()
 	change := func(c func(*pb.Frame)) *pb.Frame {
 		f := goodFrame(10)
 		c(f)
 		return f
 	}
-	chunk := func(n int, more uint32) *pb.Frame { return &pb.Frame{Message: pattern(n), More: more} }
-	begin := change(func(f *pb.Frame) { f.More = 20 })
+	chunk := func(n int, more uint32) *pb.Frame { return &pb.Frame{Message: pattern(n), RemainingBytes: more} }
+	begin := change(func(f *pb.Frame) { f.RemainingBytes = 20 })
 	for name, tt := range map[string]struct {
-		chunks []*pb.Frame
-		words  string
+		chunks  []*pb.Frame
+		wantErr string
 	}{
 		"nil": {[]*pb.Frame{nil}, "needs a session and a seqNum"},
 		"no session": {[]*pb.Frame{change(func(f *pb.Frame) {
@@ -167,10 +167,10 @@ func TestAssemblerRefusesOtherChunks(t *testing.T) {
 			f.Method = strings.Repeat("m", MaxMethod+1)
 		})}, "method has 1025 bytes"},
 		"too large": {[]*pb.Frame{change(func(f *pb.Frame) {
-			f.More = MaxMessage - 9
+			f.RemainingBytes = MaxMessage - 9
 		})}, "a frame of 67108865 bytes; at most 67108864 are taken"},
 		"4 GiB": {[]*pb.Frame{change(func(f *pb.Frame) {
-			f.More = math.MaxUint32
+			f.RemainingBytes = math.MaxUint32
 		})}, "a frame of 4294967305 bytes"},
 		"another frame begins":       {[]*pb.Frame{begin, goodFrame(20)}, "doesn't continue"},
 		"a session in a later chunk": {[]*pb.Frame{begin, {Session: 1, Message: pattern(20)}}, "doesn't continue"},
@@ -190,15 +190,15 @@ func TestAssemblerRefusesOtherChunks(t *testing.T) {
 				if err != nil {
 					t.Fatalf("%s: chunk %d: %v", name, i, err)
 				}
-			} else if err == nil || !strings.Contains(err.Error(), tt.words) || f != nil {
-				t.Errorf("%s: got %v, %v, want %q", name, f, err, tt.words)
+			} else if err == nil || !strings.Contains(err.Error(), tt.wantErr) || f != nil {
+				t.Errorf("%s: got %v, %v, want %q", name, f, err, tt.wantErr)
 			}
 		}
 	}
 	var a Assembler
 	if f, err := a.Add(change(func(f *pb.Frame) {
 		f.Method = strings.Repeat("m", MaxMethod)
-		f.More = MaxMessage - 10
+		f.RemainingBytes = MaxMessage - 10
 	})); f != nil || err != nil {
 		t.Errorf("at the bounds: %v, %v", f, err)
 	}
@@ -213,7 +213,7 @@ func TestAssemblerRefusesOtherChunks(t *testing.T) {
 
 // TestDroppedFramesArePassedOver: the rest of a frame that was given up is checked, and isn't kept;
 // the next frame is.
-func TestDroppedFramesArePassedOver(t *testing.T) {
+func TestAssemblerSkipsDroppedFrame(t *testing.T) {
 	t.Parallel()
 	var a Assembler
 	add := func(f *pb.Frame, want *pb.Frame) {
@@ -224,18 +224,18 @@ func TestDroppedFramesArePassedOver(t *testing.T) {
 	}
 	begin := func() *pb.Frame {
 		f := goodFrame(10)
-		f.More = 20
+		f.RemainingBytes = 20
 		return f
 	}
 	a.Drop() // nothing
 	add(begin(), nil)
-	if a.Held() < 10 {
-		t.Errorf("%d bytes are kept of 10", a.Held())
+	if a.Buffered() < 10 {
+		t.Errorf("%d bytes are kept of 10", a.Buffered())
 	}
 	a.Drop()
-	add(&pb.Frame{Message: pattern(15), More: 5}, nil)
-	if a.Held() != 0 {
-		t.Errorf("%d bytes are kept of a frame that was dropped", a.Held())
+	add(&pb.Frame{Message: pattern(15), RemainingBytes: 5}, nil)
+	if a.Buffered() != 0 {
+		t.Errorf("%d bytes are kept of a frame that was dropped", a.Buffered())
 	}
 	add(&pb.Frame{Message: pattern(5)}, nil)
 	add(goodFrame(3), goodFrame(3))
@@ -246,7 +246,7 @@ func TestDroppedFramesArePassedOver(t *testing.T) {
 
 	add(begin(), nil)
 	a.Drop()
-	if _, err := a.Add(&pb.Frame{Message: pattern(15), More: 6}); err == nil {
+	if _, err := a.Add(&pb.Frame{Message: pattern(15), RemainingBytes: 6}); err == nil {
 		t.Error("a chunk that doesn't continue a dropped frame was taken")
 	}
 }
@@ -266,7 +266,7 @@ func FuzzAssembler(f *testing.F) {
 			n, more, what := int(data[0])|int(data[1])<<8,
 				uint32(data[2])|uint32(data[3])<<8|uint32(data[4])<<16|uint32(data[5])<<24, data[6]
 			data = data[7:]
-			c := &pb.Frame{Message: pattern(n), More: more}
+			c := &pb.Frame{Message: pattern(n), RemainingBytes: more}
 			if what&1 != 0 {
 				c.Session, c.SeqNum, c.Outstanding, c.Method = 1, 7, uint64(what>>1), "/m"
 			}
@@ -283,7 +283,7 @@ func FuzzAssembler(f *testing.F) {
 			}
 			sent = append(sent, pattern(n)...)
 			if got != nil && (more != 0 || !bytes.Equal(got.GetMessage(), sent) || got.GetSession() != 1 ||
-				got.GetMore() != 0) {
+				got.GetRemainingBytes() != 0) {
 				t.Fatalf("got %v, %d bytes were sent", got, len(sent))
 			}
 			if got == nil && (more == 0 || cap(a.partial.Message) > 2*len(sent)+4096 ||
@@ -295,12 +295,12 @@ func FuzzAssembler(f *testing.F) {
 }
 
 // TestRunFromProtoRefusesWhatIsOutOfBounds: what an envelope may say.
-func TestRunFromProtoRefusesWhatIsOutOfBounds(t *testing.T) {
+func TestRunFromProtoChecksBounds(t *testing.T) {
 	t.Parallel()
 	good := &pb.Run{Epoch: 1, EpochFirst: 2, First: 3, Count: 4, Sealed: []byte("sealed")}
 	for name, tt := range map[string]struct {
-		run   *pb.Run
-		words string
+		run     *pb.Run
+		wantErr string
 	}{
 		"good":          {good, ""},
 		"longest":       {&pb.Run{Epoch: 1, EpochFirst: 1, First: 1, Count: MaxRun}, ""},
@@ -318,9 +318,9 @@ func TestRunFromProtoRefusesWhatIsOutOfBounds(t *testing.T) {
 			"overflows"},
 	} {
 		a, err := RunFromProto(tt.run)
-		if tt.words != "" {
-			if err == nil || !strings.Contains(err.Error(), tt.words) {
-				t.Errorf("%s: got %v, want %q", name, err, tt.words)
+		if tt.wantErr != "" {
+			if err == nil || !strings.Contains(err.Error(), tt.wantErr) {
+				t.Errorf("%s: got %v, want %q", name, err, tt.wantErr)
 			}
 			if as, err := RunsFromProto([]*pb.Run{good, tt.run}); err == nil || as != nil {
 				t.Errorf("%s, with a good one: got %v, %v", name, as, err)

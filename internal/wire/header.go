@@ -58,30 +58,30 @@ type Header struct {
 	OrderNum              orderstate.OrderNum
 	FirstOrderNum, Stable orderstate.OrderNum
 	RequiredSet           uint64
-	AuthorityUs           uint32 // at most MaxAuthority
+	LeaseRemainingUs      uint32 // at most MaxAuthority
 	Level                 pb.Level
-	Refusal               pb.Refusal
+	RejectReason          pb.RejectReason
 	After                 uint16 // a distance between seqNums
 	Code                  uint8  // a codes.Code, of which there are 17
-	PassOn                bool
+	Relay                 bool
 	Token                 uint64
-	*Streamed             // nil: of a unary call, whose header hasn't these fields
+	*StreamFields         // nil: of a unary call, whose header hasn't these fields
 
-	one [1]orderstate.Announcement // the room of SourceOrderInfo, while one run is all it has
+	inlineRun [1]orderstate.Announcement // the room of SourceOrderInfo, while one run is all it has
 }
 
 // Streamed are the fields of streaming calls' headers. Whoever reads such a header gives it room
 // for them.
-type Streamed struct {
-	Part                       pb.Part
+type StreamFields struct {
+	Type                       pb.StreamMessageType
 	Stream                     orderstate.SeqNum
 	Number, Accepted, Received uint64
 	Tick                       uint64
-	Alone, Resumes             bool
+	BodyFollows, Resumable     bool
 }
 
 // Announce makes a run the header's SourceOrderInfo.
-func (h *Header) Announce(a orderstate.Announcement) { h.SourceOrderInfo = append(h.one[:0], a) }
+func (h *Header) Announce(a orderstate.Announcement) { h.SourceOrderInfo = append(h.inlineRun[:0], a) }
 
 // The numbers of the fields in header.proto.
 const (
@@ -97,20 +97,20 @@ const (
 	fieldFirstOrderNum
 	fieldStable
 	fieldRequiredSet
-	fieldAuthorityUs
+	fieldLeaseRemainingUs
 	fieldLevel
-	fieldRefusal
+	fieldRejectReason
 	fieldCode
 	fieldToken
-	fieldPart
+	fieldType
 	fieldStream
 	fieldNumber
 	fieldAccepted
 	fieldReceived
 	fieldTick
-	fieldAlone
-	fieldResumes
-	fieldPassOn
+	fieldBodyFollows
+	fieldResumable
+	fieldRelay
 	fieldAfter
 )
 
@@ -146,29 +146,29 @@ func (h *Header) appendNumbers(b []byte) []byte {
 	b = appendNumber(b, fieldFirstOrderNum, uint64(h.FirstOrderNum))
 	b = appendNumber(b, fieldStable, uint64(h.Stable))
 	b = appendNumber(b, fieldRequiredSet, h.RequiredSet)
-	b = appendNumber(b, fieldAuthorityUs, uint64(h.AuthorityUs))
+	b = appendNumber(b, fieldLeaseRemainingUs, uint64(h.LeaseRemainingUs))
 	b = appendNumber(b, fieldLevel, uint64(h.Level))
-	b = appendNumber(b, fieldRefusal, uint64(h.Refusal))
+	b = appendNumber(b, fieldRejectReason, uint64(h.RejectReason))
 	b = appendNumber(b, fieldCode, uint64(h.Code))
 	b = appendNumber(b, fieldToken, h.Token)
-	if s := h.Streamed; s != nil {
-		b = appendNumber(b, fieldPart, uint64(s.Part))
+	if s := h.StreamFields; s != nil {
+		b = appendNumber(b, fieldType, uint64(s.Type))
 		b = appendNumber(b, fieldStream, uint64(s.Stream))
 		b = appendNumber(b, fieldNumber, s.Number)
 		b = appendNumber(b, fieldAccepted, s.Accepted)
 		b = appendNumber(b, fieldReceived, s.Received)
 		b = appendNumber(b, fieldTick, s.Tick)
-		b = appendNumber(b, fieldAlone, protowire.EncodeBool(s.Alone))
-		b = appendNumber(b, fieldResumes, protowire.EncodeBool(s.Resumes))
+		b = appendNumber(b, fieldBodyFollows, protowire.EncodeBool(s.BodyFollows))
+		b = appendNumber(b, fieldResumable, protowire.EncodeBool(s.Resumable))
 	}
 	b = appendNumber(b, fieldAfter, uint64(h.After))
-	return appendNumber(b, fieldPassOn, protowire.EncodeBool(h.PassOn))
+	return appendNumber(b, fieldRelay, protowire.EncodeBool(h.Relay))
 }
 
 // Size is the number of bytes that AppendTo adds.
 func (h *Header) Size() int {
-	var room [mostNumbers]byte
-	n := len(h.appendNumbers(room[:0]))
+	var buf [maxNumbersSize]byte
+	n := len(h.appendNumbers(buf[:0]))
 	for _, a := range h.DestOrderInfo {
 		n += 1 + protowire.SizeBytes(sizeRun(a))
 	}
@@ -179,7 +179,7 @@ func (h *Header) Size() int {
 }
 
 // mostNumbers is what the fields that are numbers take at most.
-const mostNumbers = fieldAfter * (2 + binary.MaxVarintLen64)
+const maxNumbersSize = fieldAfter * (2 + binary.MaxVarintLen64)
 
 // appendNumber appends a field, unless it is 0.
 func appendNumber(b []byte, field protowire.Number, v uint64) []byte {
@@ -215,9 +215,9 @@ func appendRun(b []byte, field protowire.Number, a orderstate.Announcement) []by
 }
 
 // MaxAuthority is the most that a header says is left of a primary's authority.
-const MaxAuthority = time.Hour
+const MaxLease = time.Hour
 
-func authorityUs(v uint64) uint32 { return uint32(min(v, uint64(MaxAuthority/time.Microsecond))) }
+func clampLeaseUs(v uint64) uint32 { return uint32(min(v, uint64(MaxLease/time.Microsecond))) }
 
 // StatusCode converts a status code to Header.Code. A code that is too large saturates.
 func StatusCode(code uint32) uint8 { return uint8(min(code, math.MaxUint8)) }
@@ -226,8 +226,8 @@ func StatusCode(code uint32) uint8 { return uint8(min(code, math.MaxUint8)) }
 func Distance(v uint64) uint16 { return uint16(min(v, math.MaxUint16)) }
 
 // SetAuthority says how much is left of the primary's authority.
-func (h *Header) SetAuthority(left time.Duration) {
-	h.AuthorityUs = authorityUs(uint64(max(left, 0) / time.Microsecond))
+func (h *Header) SetLeaseRemaining(left time.Duration) {
+	h.LeaseRemainingUs = clampLeaseUs(uint64(max(left, 0) / time.Microsecond))
 }
 
 var errMalformedHeader = errors.New("wire: the header is malformed")
@@ -239,11 +239,11 @@ func (h *Header) Parse(b []byte) error {
 	if len(b) > maxHeaderRead {
 		return fmt.Errorf("wire: a header of %d bytes; at most %d are read", len(b), maxHeaderRead)
 	}
-	*h = Header{Streamed: h.Streamed}
-	if h.Streamed != nil {
-		*h.Streamed = Streamed{}
+	*h = Header{StreamFields: h.StreamFields}
+	if h.StreamFields != nil {
+		*h.StreamFields = StreamFields{}
 	}
-	return fields(b, func(field protowire.Number, v uint64) {
+	return rangeFields(b, func(field protowire.Number, v uint64) {
 		h.set(field, v)
 	}, func(field protowire.Number, v []byte) error {
 		if field != fieldSourceOrderInfo && field != fieldDestOrderInfo {
@@ -284,30 +284,30 @@ func (h *Header) set(field protowire.Number, v uint64) {
 		h.Stable = orderstate.OrderNum(v)
 	case fieldRequiredSet:
 		h.RequiredSet = v
-	case fieldAuthorityUs:
-		h.AuthorityUs = authorityUs(v)
+	case fieldLeaseRemainingUs:
+		h.LeaseRemainingUs = clampLeaseUs(v)
 	case fieldLevel:
 		h.Level = pb.Level(int32(v))
-	case fieldRefusal:
-		h.Refusal = pb.Refusal(int32(v))
+	case fieldRejectReason:
+		h.RejectReason = pb.RejectReason(int32(v))
 	case fieldCode:
 		h.Code = StatusCode(uint32(v))
 	case fieldToken:
 		h.Token = v
 	case fieldAfter:
 		h.After = Distance(v)
-	case fieldPassOn:
-		h.PassOn = protowire.DecodeBool(v)
+	case fieldRelay:
+		h.Relay = protowire.DecodeBool(v)
 	}
-	if h.Streamed != nil {
-		h.Streamed.set(field, v)
+	if h.StreamFields != nil {
+		h.StreamFields.set(field, v)
 	}
 }
 
-func (s *Streamed) set(field protowire.Number, v uint64) {
+func (s *StreamFields) set(field protowire.Number, v uint64) {
 	switch field {
-	case fieldPart:
-		s.Part = pb.Part(int32(v))
+	case fieldType:
+		s.Type = pb.StreamMessageType(int32(v))
 	case fieldStream:
 		s.Stream = orderstate.SeqNum(v)
 	case fieldNumber:
@@ -318,17 +318,17 @@ func (s *Streamed) set(field protowire.Number, v uint64) {
 		s.Received = v
 	case fieldTick:
 		s.Tick = v
-	case fieldAlone:
-		s.Alone = protowire.DecodeBool(v)
-	case fieldResumes:
-		s.Resumes = protowire.DecodeBool(v)
+	case fieldBodyFollows:
+		s.BodyFollows = protowire.DecodeBool(v)
+	case fieldResumable:
+		s.Resumable = protowire.DecodeBool(v)
 	}
 }
 
 // parseRun reads one announcement, and checks its bounds. The seal isn't looked at.
 func parseRun(b []byte) (a orderstate.Announcement, err error) {
 	var count uint32
-	err = fields(b, func(field protowire.Number, v uint64) {
+	err = rangeFields(b, func(field protowire.Number, v uint64) {
 		switch field {
 		case runEpoch:
 			a.Epoch = orderstate.Epoch(v)
@@ -354,7 +354,7 @@ func parseRun(b []byte) (a orderstate.Announcement, err error) {
 
 // fields calls number or bytes for each field of a message. A field of another type is passed over,
 // as an unknown one is.
-func fields(b []byte, number func(protowire.Number, uint64), bytes func(protowire.Number, []byte) error) error {
+func rangeFields(b []byte, number func(protowire.Number, uint64), bytes func(protowire.Number, []byte) error) error {
 	for len(b) > 0 {
 		field, kind, n := protowire.ConsumeTag(b)
 		if n < 0 || field > protowire.MaxValidNumber {
@@ -405,18 +405,18 @@ const headerField protowire.Number = protowire.MaxValidNumber
 var headerTag = string(protowire.AppendTag(nil, headerField, protowire.BytesType))
 
 // appendFront appends what comes before a header of so many bytes.
-func appendFront(b []byte, size int) []byte {
+func appendPrefix(b []byte, size int) []byte {
 	return protowire.AppendVarint(append(b, headerTag...), uint64(size))
 }
 
-func carriesHeader(b []byte) bool {
+func hasHeader(b []byte) bool {
 	return len(b) >= len(headerTag) && string(b[:len(headerTag)]) == headerTag
 }
 
 // CutHeader splits a message into the bytes of the header that it carries, nil if it has none, and
 // its own.
-func CutHeader(b []byte) (header, message []byte, err error) {
-	if !carriesHeader(b) {
+func SplitHeader(b []byte) (header, message []byte, err error) {
+	if !hasHeader(b) {
 		return nil, b, nil
 	}
 	header, n := protowire.ConsumeBytes(b[len(headerTag):])
@@ -429,7 +429,7 @@ func CutHeader(b []byte) (header, message []byte, err error) {
 // FromMessage reads the header that a message carries, if it does, and returns the message's own
 // bytes, which alias b.
 func (h *Header) FromMessage(b []byte) (message []byte, carried bool, err error) {
-	header, message, err := CutHeader(b)
+	header, message, err := SplitHeader(b)
 	if err != nil || header == nil {
 		return message, false, err
 	}

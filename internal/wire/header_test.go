@@ -19,19 +19,19 @@ import (
 
 // asProto is the same header as the protobuf library has it.
 func asProto(h *Header) *pb.Header {
-	of := h.Streamed
-	if of == nil {
-		of = new(Streamed)
+	stream := h.StreamFields
+	if stream == nil {
+		stream = new(StreamFields)
 	}
 	return &pb.Header{
 		Session: uint64(h.Session), SeqNum: uint64(h.SeqNum), SourceEpoch: uint64(h.SourceEpoch),
 		DestEpoch: uint64(h.DestEpoch), HeldUpTo: uint64(h.HeldUpTo), Outstanding: uint64(h.Outstanding),
 		DestOrderInfo: runsToProto(h.DestOrderInfo, false), SourceOrderInfo: runsToProto(h.SourceOrderInfo, false),
 		OrderNum: uint64(h.OrderNum), FirstOrderNum: uint64(h.FirstOrderNum), Stable: uint64(h.Stable),
-		RequiredSet: h.RequiredSet, AuthorityUs: uint64(h.AuthorityUs), Level: h.Level, Refusal: h.Refusal,
+		RequiredSet: h.RequiredSet, LeaseRemainingUs: uint64(h.LeaseRemainingUs), Level: h.Level, RejectReason: h.RejectReason,
 		Code: uint32(h.Code), Token: h.Token,
-		Part: of.Part, Stream: uint64(of.Stream), Number: of.Number, Accepted: of.Accepted, Received: of.Received,
-		Tick: of.Tick, Alone: of.Alone, Resumes: of.Resumes, PassOn: h.PassOn,
+		Type: stream.Type, Stream: uint64(stream.Stream), Number: stream.Number, Accepted: stream.Accepted, Received: stream.Received,
+		Tick: stream.Tick, BodyFollows: stream.BodyFollows, Resumable: stream.Resumable, Relay: h.Relay,
 		After: uint64(h.After),
 	}
 }
@@ -46,7 +46,7 @@ func marshal(t testing.TB, h *pb.Header) string {
 }
 
 // roomy has room for all fields.
-func roomy() *Header { return &Header{Streamed: new(Streamed)} }
+func newStreamHeader() *Header { return &Header{StreamFields: new(StreamFields)} }
 
 // same compares what two headers say.
 func same(a, b *Header) bool { return proto.Equal(asProto(a), asProto(b)) }
@@ -57,8 +57,8 @@ var (
 		Token: 1<<48 - 1}
 	reply = &Header{
 		SourceEpoch: 1 << 20, OrderNum: 1 << 27, FirstOrderNum: 1 << 26, Stable: 1<<27 - 100, RequiredSet: 3,
-		AuthorityUs:     900_000,
-		SourceOrderInfo: []orderstate.Announcement{testSeal().Close(run(7, 1000, ordinary(16, 4)...))},
+		LeaseRemainingUs: 900_000,
+		SourceOrderInfo:  []orderstate.Announcement{testSeal().Close(run(7, 1000, typicalEntries(16, 4)...))},
 	}
 )
 
@@ -67,11 +67,11 @@ func full() *Header {
 	envelope := orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: 2, Count: 3}
 	return &Header{
 		Session: 1, SeqNum: 2, SourceEpoch: 3, DestEpoch: 4, HeldUpTo: 5, Outstanding: 1, OrderNum: 6, FirstOrderNum: 7,
-		Stable: 8, RequiredSet: 9, AuthorityUs: 10,
-		Level: pb.Level_LEVEL_STABLE, Refusal: pb.Refusal_REFUSAL_ANSWERED, Code: uint8(codes.DataLoss), Token: 11,
-		PassOn: true, After: 1,
-		Streamed: &Streamed{Part: pb.Part_PART_END, Stream: 12, Number: 13, Accepted: 14, Received: 15, Tick: 16,
-			Alone: true, Resumes: true},
+		Stable: 8, RequiredSet: 9, LeaseRemainingUs: 10,
+		Level: pb.Level_LEVEL_STABLE, RejectReason: pb.RejectReason_REJECT_REASON_ANSWERED, Code: uint8(codes.DataLoss), Token: 11,
+		Relay: true, After: 1,
+		StreamFields: &StreamFields{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_END, Stream: 12, Number: 13, Accepted: 14, Received: 15, Tick: 16,
+			BodyFollows: true, Resumable: true},
 		DestOrderInfo: []orderstate.Announcement{{Envelope: envelope},
 			{Envelope: orderstate.Envelope{Epoch: 9, EpochFirst: 9, First: math.MaxUint64, Count: 1}}},
 		SourceOrderInfo: []orderstate.Announcement{{Envelope: envelope, Sealed: []byte("sealed")}},
@@ -80,7 +80,7 @@ func full() *Header {
 
 // TestHeaderIsProtobuf: every field is where header.proto has it, in both directions; Size is what
 // AppendTo adds.
-func TestHeaderIsProtobuf(t *testing.T) {
+func TestHeaderEncodingMatchesProtobuf(t *testing.T) {
 	t.Parallel()
 	v := reflect.ValueOf(full()).Elem()
 	for i := range v.NumField() {
@@ -92,9 +92,9 @@ func TestHeaderIsProtobuf(t *testing.T) {
 	for _, h := range []*Header{
 		{}, request, reply, full(),
 		{Session: most, SeqNum: most, SourceEpoch: most, DestEpoch: most, HeldUpTo: most, Outstanding: most,
-			OrderNum: most, FirstOrderNum: most, Stable: most, RequiredSet: most, AuthorityUs: authorityUs(most),
+			OrderNum: most, FirstOrderNum: most, Stable: most, RequiredSet: most, LeaseRemainingUs: clampLeaseUs(most),
 			Token: most},
-		{Level: -1, Refusal: math.MaxInt32, Code: math.MaxUint8},
+		{Level: -1, RejectReason: math.MaxInt32, Code: math.MaxUint8},
 	} {
 		b := h.AppendTo([]byte("before"))[len("before"):]
 		if len(b) != h.Size() {
@@ -104,7 +104,7 @@ func TestHeaderIsProtobuf(t *testing.T) {
 		if err := proto.Unmarshal(b, p); err != nil || !proto.Equal(p, asProto(h)) {
 			t.Errorf("the protobuf library reads %+v as %v, %v", h, p, err)
 		}
-		again := roomy()
+		again := newStreamHeader()
 		if err := again.Parse([]byte(marshal(t, asProto(h)))); err != nil || !same(again, h) {
 			t.Errorf("%+v is read as %+v, %v", h, again, err)
 		}
@@ -126,7 +126,7 @@ func TestRequestHeaderSize(t *testing.T) {
 }
 
 // TestHeadersThatAreReadAndThatArent: what is read, and what isn't.
-func TestHeadersThatAreReadAndThatArent(t *testing.T) {
+func TestFromMetadataValidatesHeader(t *testing.T) {
 	t.Parallel()
 	value := full().MetadataValue()
 	padding := func(n int) string { // a header of exactly n bytes
@@ -140,13 +140,13 @@ func TestHeadersThatAreReadAndThatArent(t *testing.T) {
 		t.Fatalf("no header has %d bytes", n)
 		return ""
 	}
-	h := roomy()
+	h := newStreamHeader()
 	if err := h.FromMetadata([]string{padding(maxHeaderRead)}); err != nil || h.Session != 1 {
 		t.Errorf("at the bound: %v", err)
 	}
 	for name, tt := range map[string]struct {
-		values []string
-		words  string
+		values  []string
+		wantErr string
 	}{
 		"none":           {nil, "0 headers under understudy-bin, there must be one"},
 		"two":            {[]string{value, value}, "2 headers under understudy-bin, there must be one"},
@@ -164,23 +164,23 @@ func TestHeadersThatAreReadAndThatArent(t *testing.T) {
 		"an unknown one": {[]string{"\xf8\x07\x01"}, ""},
 	} {
 		err := h.FromMetadata(tt.values)
-		if tt.words == "" {
+		if tt.wantErr == "" {
 			if err != nil || h.Session != 0 {
 				t.Errorf("%s: got %v, %v; unknown fields are no error", name, h, err)
 			}
-		} else if err == nil || !strings.Contains(err.Error(), tt.words) {
-			t.Errorf("%s: got %v, want %q", name, err, tt.words)
+		} else if err == nil || !strings.Contains(err.Error(), tt.wantErr) {
+			t.Errorf("%s: got %v, want %q", name, err, tt.wantErr)
 		}
 	}
 }
 
 // TestHeaderComesOffAMessageAgain: a header goes in front of a message and comes off again,
 // whatever the message is; one without stays as it is.
-func TestHeaderComesOffAMessageAgain(t *testing.T) {
+func TestHeaderPrefixRoundTrip(t *testing.T) {
 	t.Parallel()
-	for _, message := range []string{"", "x", headerTag, string(full().Front()) + "again"} {
-		h := roomy()
-		rest, carried, err := h.FromMessage(append(full().Front(), message...))
+	for _, message := range []string{"", "x", headerTag, string(full().Prefix()) + "again"} {
+		h := newStreamHeader()
+		rest, carried, err := h.FromMessage(append(full().Prefix(), message...))
 		if err != nil || !carried || !same(h, full()) || string(rest) != message {
 			t.Errorf("got %+v, %q, %v", h, rest, err)
 		}
@@ -203,17 +203,17 @@ func TestHeaderComesOffAMessageAgain(t *testing.T) {
 	}
 	// To whoever doesn't know the field it is an unknown one.
 	p := new(pb.MessageID)
-	if err := proto.Unmarshal(append(full().Front(), "\x08\x07"...), p); err != nil || p.Session != 7 {
+	if err := proto.Unmarshal(append(full().Prefix(), "\x08\x07"...), p); err != nil || p.Session != 7 {
 		t.Errorf("got %v, %v", p, err)
 	}
 }
 
 // TestRequestsSayWhoTheyAre: a request must say who it is.
-func TestRequestsSayWhoTheyAre(t *testing.T) {
+func TestCheckRequest(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
-		h     *Header
-		words string
+		h       *Header
+		wantErr string
 	}{
 		"good": {&Header{Session: 1, SeqNum: 1, Outstanding: 1}, ""},
 		"the largest": {&Header{Session: math.MaxUint64, SeqNum: math.MaxUint64, Outstanding: math.MaxUint64,
@@ -230,8 +230,8 @@ func TestRequestsSayWhoTheyAre(t *testing.T) {
 		"the highest level": {&Header{Session: 1, SeqNum: 1, Outstanding: 1, Level: math.MaxInt32}, "unknown level"},
 	} {
 		err := CheckRequest(tt.h)
-		if (err == nil) != (tt.words == "") || err != nil && !strings.Contains(err.Error(), tt.words) {
-			t.Errorf("%s: got %v, want %q", name, err, tt.words)
+		if (err == nil) != (tt.wantErr == "") || err != nil && !strings.Contains(err.Error(), tt.wantErr) {
+			t.Errorf("%s: got %v, want %q", name, err, tt.wantErr)
 		}
 	}
 	id, mark := (&Header{Session: 3, SeqNum: 10, Outstanding: 4}).Request()
@@ -241,7 +241,7 @@ func TestRequestsSayWhoTheyAre(t *testing.T) {
 }
 
 // TestStartsAreReadAsWritten: a table of epochs goes there and back.
-func TestStartsAreReadAsWritten(t *testing.T) {
+func TestEpochStartsRoundTrip(t *testing.T) {
 	t.Parallel()
 	for _, want := range [][]orderstate.Start{{}, {{Epoch: 1, First: 1}},
 		{{Epoch: 3, First: 1}, {Epoch: math.MaxUint64, First: math.MaxUint64}, {}}} {
@@ -255,13 +255,13 @@ func TestStartsAreReadAsWritten(t *testing.T) {
 // reads, and its own bytes are read as that header; one that passes CheckRequest names a message
 // above its mark.
 func FuzzParseHeader(f *testing.F) {
-	for _, h := range []*Header{{}, request, reply, full(), {SourceEpoch: 3, OrderNum: 9, Refusal: 1, Level: -5}} {
+	for _, h := range []*Header{{}, request, reply, full(), {SourceEpoch: 3, OrderNum: 9, RejectReason: 1, Level: -5}} {
 		f.Add(h.MetadataValue(), false)
 		f.Add(marshal(f, asProto(h)), true)
 	}
 	f.Add("\x3a\xff\xff\xff\xff\x0f", false)
 	f.Fuzz(func(t *testing.T, value string, inMessage bool) {
-		h := roomy() // what is read replaces what it has
+		h := newStreamHeader() // what is read replaces what it has
 		h.Session, h.SourceOrderInfo, h.Number = 77, make([]orderstate.Announcement, 3), 7
 		var err error
 		if inMessage {
@@ -279,7 +279,7 @@ func FuzzParseHeader(f *testing.F) {
 		}
 		p := new(pb.Header)
 		known := proto.UnmarshalOptions{DiscardUnknown: true}.Unmarshal([]byte(value), p)
-		p.AuthorityUs, p.Code = uint64(authorityUs(p.AuthorityUs)), uint32(StatusCode(p.Code))
+		p.LeaseRemainingUs, p.Code = uint64(clampLeaseUs(p.LeaseRemainingUs)), uint32(StatusCode(p.Code))
 		p.After = uint64(Distance(p.After))
 		if err != nil {
 			_, dest := RunsFromProto(p.DestOrderInfo)
@@ -293,7 +293,7 @@ func FuzzParseHeader(f *testing.F) {
 			t.Fatalf("%+v; the protobuf library reads %v, %v", h, p, known)
 		}
 		b := h.AppendTo(nil)
-		again := roomy()
+		again := newStreamHeader()
 		if err := again.Parse(b); len(b) != h.Size() || err != nil || !bytes.Equal(again.AppendTo(nil), b) {
 			t.Fatalf("%+v is read again as %+v, %v", h, again, err)
 		}
@@ -311,13 +311,13 @@ func BenchmarkHeader(b *testing.B) {
 		b.Run(name+"/write", func(b *testing.B) {
 			b.ReportAllocs()
 			for b.Loop() {
-				h.Front()
+				h.Prefix()
 			}
 		})
 		b.Run(name+"/read", func(b *testing.B) {
-			message := h.Front()
+			message := h.Prefix()
 			b.ReportAllocs()
-			h := roomy()
+			h := newStreamHeader()
 			for b.Loop() {
 				if _, _, err := h.FromMessage(message); err != nil {
 					b.Fatal(err)
@@ -328,9 +328,9 @@ func BenchmarkHeader(b *testing.B) {
 }
 
 // Front returns what goes in front of a message's bytes to carry a header.
-func (h *Header) Front() []byte {
+func (h *Header) Prefix() []byte {
 	size := h.Size()
-	return h.AppendTo(appendFront(make([]byte, 0, len(headerTag)+protowire.SizeBytes(size)), size))
+	return h.AppendTo(appendPrefix(make([]byte, 0, len(headerTag)+protowire.SizeBytes(size)), size))
 }
 
 // runsToProto wraps several.

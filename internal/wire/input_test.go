@@ -13,27 +13,27 @@ import (
 
 // TestInputsAreHeaders: what stands in front of a streaming call's message is a Header, whatever
 // its numbers are, and is read again.
-func TestInputsAreHeaders(t *testing.T) {
+func TestInputPrefixIsValidHeader(t *testing.T) {
 	t.Parallel()
 	message := []byte("\x0a\x05hello")
 	for _, in := range []Input{
-		{Part: pb.Part_PART_OPEN, Number: 1},
-		{Part: pb.Part_PART_MESSAGE, Stream: 7, Number: 2},
-		{Part: pb.Part_PART_CREDIT, Stream: orderstate.SeqNum(math.MaxUint64), Number: math.MaxUint64,
+		{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1},
+		{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: 7, Number: 2},
+		{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, Stream: orderstate.SeqNum(math.MaxUint64), Number: math.MaxUint64,
 			Accepted: math.MaxUint64},
 	} {
 		b := in.Wrap(message)
 		if cap(b) != len(b) {
 			t.Errorf("%+v: %d bytes have room for %d", in, len(b), cap(b))
 		}
-		front, own, err := CutHeader(b)
-		h, want := new(pb.Header), &pb.Header{Part: in.Part, Stream: uint64(in.Stream), Number: in.Number,
+		front, own, err := SplitHeader(b)
+		h, want := new(pb.Header), &pb.Header{Type: in.Type, Stream: uint64(in.Stream), Number: in.Number,
 			Accepted: in.Accepted}
 		if err != nil || proto.Unmarshal(front, h) != nil || !proto.Equal(h, want) || !bytes.Equal(own, message) {
 			t.Errorf("%+v: got %v, %q, %v", in, h, own, err)
 		}
 		again, own, err := ParseInput(b)
-		if err != nil || again.Part != in.Part || again.Stream != in.Stream || again.Number != in.Number ||
+		if err != nil || again.Type != in.Type || again.Stream != in.Stream || again.Number != in.Number ||
 			again.Accepted != in.Accepted || !bytes.Equal(own, message) {
 			t.Errorf("%+v: read as %+v, %q, %v", in, again, own, err)
 		}

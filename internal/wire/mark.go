@@ -8,24 +8,24 @@ import (
 )
 
 // CloseMark seals a mark of the store, for its way through a source.
-func (s *Seal) CloseMark(m *pb.StoreMark) {
+func (s *Seal) SignStoreVersion(m *pb.StoreVersion) {
 	c := s.macs.Get().(*mac)
 	defer s.macs.Put(c)
-	m.Mac = append([]byte(nil), c.mark(m)...)
+	m.Mac = append([]byte(nil), c.storeVersionTag(m)...)
 }
 
 // OpenMark says whether a mark was sealed by a replica of this group.
-func (s *Seal) OpenMark(m *pb.StoreMark) bool {
+func (s *Seal) VerifyStoreVersion(m *pb.StoreVersion) bool {
 	c := s.macs.Get().(*mac)
 	defer s.macs.Put(c)
-	return hmac.Equal(m.GetMac(), c.mark(m))
+	return hmac.Equal(m.GetMac(), c.storeVersionTag(m))
 }
 
-func (m *mac) mark(of *pb.StoreMark) []byte {
-	b := append(m.buf[:0], domainMark)
-	b = binary.AppendVarint(b, of.GetRevision())
-	b = binary.AppendUvarint(b, of.GetEpoch())
-	b = binary.AppendVarint(b, of.GetFence())
+func (m *mac) storeVersionTag(v *pb.StoreVersion) []byte {
+	b := append(m.buf[:0], domainStoreVersion)
+	b = binary.AppendVarint(b, v.GetRevision())
+	b = binary.AppendUvarint(b, v.GetEpoch())
+	b = binary.AppendVarint(b, v.GetInSyncRevision())
 	m.h.Reset()
 	m.h.Write(b)
 	m.buf = b

@@ -47,13 +47,13 @@ func MetadataFromProto(es []*pb.MetadataEntry) metadata.MD {
 var metadataTag = string(protowire.AppendTag(nil, headerField-1, protowire.BytesType))
 
 // PutMetadata returns what goes in front of a message to carry metadata.
-func PutMetadata(md metadata.MD) ([]byte, error) {
-	b, err := MetadataBytes(md)
+func MetadataPrefix(md metadata.MD) ([]byte, error) {
+	b, err := MarshalMetadata(md)
 	return protowire.AppendBytes([]byte(metadataTag), b), err
 }
 
 // CutMetadata splits a message into the metadata that it carries, if it does, and the rest.
-func CutMetadata(b []byte) (md metadata.MD, message []byte, err error) {
+func SplitMetadata(b []byte) (md metadata.MD, message []byte, err error) {
 	if len(b) < len(metadataTag) || string(b[:len(metadataTag)]) != metadataTag {
 		return nil, b, nil
 	}
@@ -61,17 +61,17 @@ func CutMetadata(b []byte) (md metadata.MD, message []byte, err error) {
 	if n < 0 {
 		return nil, nil, errMalformedHeader
 	}
-	md, err = MetadataOf(carried)
+	md, err = UnmarshalMetadata(carried)
 	return md, b[len(metadataTag)+n:], err
 }
 
 // MetadataBytes is what an output of a streaming call has that is its header metadata.
-func MetadataBytes(md metadata.MD) ([]byte, error) {
+func MarshalMetadata(md metadata.MD) ([]byte, error) {
 	return proto.MarshalOptions{Deterministic: true}.Marshal(&pb.Metadata{Entries: MetadataToProto(md)})
 }
 
 // MetadataOf is the inverse of MetadataBytes.
-func MetadataOf(b []byte) (metadata.MD, error) {
+func UnmarshalMetadata(b []byte) (metadata.MD, error) {
 	var m pb.Metadata
 	if err := proto.Unmarshal(b, &m); err != nil {
 		return nil, err

@@ -19,37 +19,37 @@ func ValidMethod(fullMethod string) bool {
 }
 
 // promises is what a method's descriptor says of it.
-type promises struct{ readOnly, oneWay bool }
+type methodOptions struct{ readOnly, oneWay bool }
 
 // known remembers promises, by full method name.
-var known sync.Map
+var optionsCache sync.Map
 
 // ReadOnly says whether a method, by its full name, is declared to have no side effects (option
 // idempotency_level = NO_SIDE_EFFECTS). A method whose descriptor isn't linked into this process
 // isn't known to be: it is ordered, which is always right.
-func ReadOnly(fullMethod string) bool { return promisesOf(fullMethod).readOnly }
+func ReadOnly(fullMethod string) bool { return lookupOptions(fullMethod).readOnly }
 
 // OneWay says whether a method, by its full name, is declared to be one that nobody waits for
 // (option understudy.v1.one_way). Without a descriptor its callers wait.
-func OneWay(fullMethod string) bool { return promisesOf(fullMethod).oneWay }
+func OneWay(fullMethod string) bool { return lookupOptions(fullMethod).oneWay }
 
-func promisesOf(fullMethod string) promises {
-	if p, ok := known.Load(fullMethod); ok {
-		return p.(promises)
+func lookupOptions(fullMethod string) methodOptions {
+	if p, ok := optionsCache.Load(fullMethod); ok {
+		return p.(methodOptions)
 	}
 	found, err := protoregistry.GlobalFiles.FindDescriptorByName(
 		protoreflect.FullName(strings.ReplaceAll(strings.TrimPrefix(fullMethod, "/"), "/", ".")),
 	)
 	if err != nil {
-		return promises{}
+		return methodOptions{}
 	}
-	var p promises
+	var p methodOptions
 	if m, ok := found.(protoreflect.MethodDescriptor); ok {
 		options, ok := m.Options().(*descriptorpb.MethodOptions)
 		p.readOnly = ok && options.GetIdempotencyLevel() == descriptorpb.MethodOptions_NO_SIDE_EFFECTS
 		p.oneWay = ok && proto.GetExtension(options, pb.E_OneWay).(bool)
 	}
-	known.Store(fullMethod, p)
+	optionsCache.Store(fullMethod, p)
 	return p
 }
 

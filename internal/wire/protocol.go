@@ -23,30 +23,30 @@ var Protocol uint32 = 1
 
 // Speaks reports whether a build, whose newest number that is, can take part where a number is in
 // force.
-func Speaks(newest, inForce uint32) bool {
-	return inForce != 0 && (newest == inForce || newest == inForce+1)
+func Supports(newest, active uint32) bool {
+	return active != 0 && (newest == active || newest == active+1)
 }
 
 // Spoken are the numbers of a build that can't, given its newest, and what is to be done: in words,
 // for an error.
-func Spoken(newest, inForce uint32) string {
+func DescribeUnsupported(newest, active uint32) string {
 	numbers := fmt.Sprint(newest)
 	if newest > 1 {
 		numbers = fmt.Sprintf("%d and %d", newest-1, newest)
 	}
-	if newest < inForce {
+	if newest < active {
 		return numbers + ": build it with a newer version of Understudy"
 	}
 	return fmt.Sprintf("%s: first bring all that take part to a version that speaks %d, and put that in force: see "+
-		"understudyctl protocol", numbers, inForce+1)
+		"understudyctl protocol", numbers, active+1)
 }
 
 // RefusalIn returns what a header says in the trailer of a stream, of which values is what stands
 // under HeaderKey. Without a header that can be read, nobody of ours has refused anything.
-func RefusalIn(values []string) pb.Refusal {
+func RejectReasonIn(values []string) pb.RejectReason {
 	var h Header
 	if len(values) == 0 || h.FromMetadata(values) != nil {
-		return pb.Refusal_REFUSAL_UNSPECIFIED
+		return pb.RejectReason_REJECT_REASON_UNSPECIFIED
 	}
-	return h.Refusal
+	return h.RejectReason
 }

@@ -20,12 +20,12 @@ type Raw struct {
 	size   uint32 // the encoded header's, once it is known: gRPC asks twice before it marshals
 
 	// Of an unmarshalled one.
-	Carried   bool  // there was a header
+	HasHeader bool  // there was a header
 	Malformed error // it can't be read
 }
 
 // Hold makes r the message of some bytes, without a header.
-func (r *Raw) Hold(b []byte) { *r = Raw{Message: noMessage, Bytes: b} }
+func (r *Raw) Init(b []byte) { *r = Raw{Message: noMessage, Bytes: b} }
 
 // noMessage has what nobody calls of a Raw's protoreflect.Message.
 var noMessage = (*emptypb.Empty)(nil).ProtoReflect()
@@ -65,7 +65,7 @@ var rawMethods = protoiface.Methods{
 	Marshal: func(in protoiface.MarshalInput) (protoiface.MarshalOutput, error) {
 		r := in.Message.(*Raw)
 		if r.Header != nil {
-			in.Buf = r.Header.AppendTo(appendFront(in.Buf, r.headerSize()))
+			in.Buf = r.Header.AppendTo(appendPrefix(in.Buf, r.headerSize()))
 		}
 		return protoiface.MarshalOutput{Buf: append(in.Buf, r.Bytes...)}, nil
 	},
@@ -73,7 +73,7 @@ var rawMethods = protoiface.Methods{
 		r := in.Message.(*Raw)
 		message := in.Buf
 		if r.Header != nil {
-			message, r.Carried, r.Malformed = r.Header.FromMessage(in.Buf)
+			message, r.HasHeader, r.Malformed = r.Header.FromMessage(in.Buf)
 		}
 		// gRPC takes its buffer back; and the log, which counts a message's own bytes, should keep
 		// no others

@@ -12,14 +12,14 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-func TestRawIsItsBytes(t *testing.T) {
+func TestRawPreservesBytes(t *testing.T) {
 	t.Parallel()
 	want, err := proto.Marshal(wrapperspb.String("hello"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	r := new(Raw)
-	r.Hold(nil)
+	r.Init(nil)
 	if err := proto.Unmarshal(want, r); err != nil {
 		t.Fatal(err)
 	}
@@ -37,21 +37,21 @@ func TestRawIsItsBytes(t *testing.T) {
 
 // TestRequestKeepsNothingOfItsHeader: the log pins a request's bytes, and counts its message's
 // only; and gRPC takes back the buffer that both came in.
-func TestRequestKeepsNothingOfItsHeader(t *testing.T) {
+func TestRawDoesNotRetainReceiveBuffer(t *testing.T) {
 	t.Parallel()
 	sealed := bytes.Repeat([]byte("s"), 4<<10)
 	h := Header{Session: 7, SeqNum: 9, Outstanding: 1}
 	h.Announce(orderstate.Announcement{Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: 1, Count: 1},
 		Sealed: bytes.Clone(sealed)})
-	front := h.Front()
+	front := h.Prefix()
 	for _, message := range []string{"", "hello"} {
 		buf := append(bytes.Clone(front), message...)
 		var got Header
 		r := received(t, buf, &got)
 		clear(buf)
 		switch {
-		case r.Malformed != nil || !r.Carried || string(r.Bytes) != message:
-			t.Errorf("%q was received as %q, with a header: %v, %v", message, r.Bytes, r.Carried, r.Malformed)
+		case r.Malformed != nil || !r.HasHeader || string(r.Bytes) != message:
+			t.Errorf("%q was received as %q, with a header: %v, %v", message, r.Bytes, r.HasHeader, r.Malformed)
 		case cap(r.Bytes) > 32:
 			t.Errorf("a message of %d bytes keeps %d", len(message), cap(r.Bytes))
 		case got.SeqNum != 9 || len(got.SourceOrderInfo) != 1 || !bytes.Equal(got.SourceOrderInfo[0].Sealed, sealed):
@@ -59,8 +59,8 @@ func TestRequestKeepsNothingOfItsHeader(t *testing.T) {
 		}
 
 		var none Header
-		if r := received(t, []byte(message), &none); r.Malformed != nil || r.Carried || string(r.Bytes) != message {
-			t.Errorf("%q was received as %q, with a header: %v, %v", message, r.Bytes, r.Carried, r.Malformed)
+		if r := received(t, []byte(message), &none); r.Malformed != nil || r.HasHeader || string(r.Bytes) != message {
+			t.Errorf("%q was received as %q, with a header: %v, %v", message, r.Bytes, r.HasHeader, r.Malformed)
 		}
 	}
 	for _, cut := range []int{len(front) - 1, 10} {
@@ -74,7 +74,7 @@ func TestRequestKeepsNothingOfItsHeader(t *testing.T) {
 func received(t *testing.T, b []byte, h *Header) *Raw {
 	t.Helper()
 	r := new(Raw)
-	r.Hold(nil)
+	r.Init(nil)
 	r.Header = h
 	if err := proto.Unmarshal(b, r); err != nil {
 		t.Fatal(err)
@@ -85,13 +85,13 @@ func received(t *testing.T, b []byte, h *Header) *Raw {
 // BenchmarkReceive is what it costs to read a request, whose header it carries.
 func BenchmarkReceive(b *testing.B) {
 	h := Header{Session: 7, SeqNum: 9, Outstanding: 1, SourceEpoch: 1, DestEpoch: 1, HeldUpTo: 100}
-	buf := append(h.Front(), make([]byte, 100)...)
+	buf := append(h.Prefix(), make([]byte, 100)...)
 	b.ReportAllocs()
 	for range b.N {
 		r, got := new(Raw), new(Header)
-		r.Hold(nil)
+		r.Init(nil)
 		r.Header = got
-		if err := proto.Unmarshal(buf, r); err != nil || !r.Carried {
+		if err := proto.Unmarshal(buf, r); err != nil || !r.HasHeader {
 			b.Fatal(err)
 		}
 	}
@@ -104,7 +104,7 @@ func BenchmarkSend(b *testing.B) {
 	b.ReportAllocs()
 	for b.Loop() {
 		var r Raw
-		r.Hold(message)
+		r.Init(message)
 		r.Header = reply
 		data, err := codec.Marshal(&r)
 		if err != nil {

@@ -27,17 +27,17 @@ const (
 )
 
 // MostEntries is how many entries of a run fit at most in some sealed bytes.
-func MostEntries(bytes int) int { return (bytes - macSize) / minEntry }
+func MaxEntries(bytes int) int { return (bytes - macSize) / minEntry }
 
 // FewestEntries is how many entries of a run fit at least in some sealed bytes.
-func FewestEntries(bytes int) int { return (bytes - macSize) / maxEntry }
+func MinEntries(bytes int) int { return (bytes - macSize) / maxEntry }
 
 // ErrForged says that a run's seal doesn't fit: some source changed it, or it is from another
 // group.
 var ErrForged = errors.New("wire: a run's seal doesn't fit")
 
 // ErrUnknownNote says that a run has a note of a kind that this version doesn't know.
-var ErrUnknownNote = errors.New("wire: a note of an unknown kind: another version has sealed it")
+var ErrUnknownControl = errors.New("wire: a note of an unknown kind: another version has sealed it")
 
 // Seal keys the MACs of one group (docs/concepts.md, "seal"). It may be used concurrently.
 type Seal struct {
@@ -58,11 +58,11 @@ type mac struct {
 
 // Domains keep a MAC of one kind from serving as another's.
 const (
-	domainRun     = 'r'
-	domainMessage = 'm'
-	domainOpening = 'o'
-	domainToken   = 't'
-	domainMark    = 's'
+	domainRun          = 'r'
+	domainMessage      = 'm'
+	domainOpening      = 'o'
+	domainToken        = 't'
+	domainStoreVersion = 's'
 )
 
 // Digest binds a message to its bytes. method and payload are what will be executed.
@@ -152,13 +152,13 @@ func (s *Seal) Open(a orderstate.Announcement) (orderstate.Run, error) {
 //
 // All numbers are varints. The table has tableSize places, used in turn.
 const (
-	flagKind  = 3
-	kindNote  = 3 // of flagKind: what the sub-kind says, from 1 to lastNote
-	lastNote  = byte(orderstate.Timer-orderstate.Break) + 1
-	flagKnown = 1 << 2
-	flagNext  = 1 << 3
-	flagFirst = 1 << 4
-	tableSize = 32
+	flagKind    = 3
+	kindControl = 3 // of flagKind: what the sub-kind says, from 1 to lastNote
+	lastControl = byte(orderstate.Timer-orderstate.Abort) + 1
+	flagKnown   = 1 << 2
+	flagNext    = 1 << 3
+	flagFirst   = 1 << 4
+	tableSize   = 32
 )
 
 type table struct {
@@ -176,7 +176,7 @@ func (t *table) find(s orderstate.Session) (int, bool) {
 	return 0, false
 }
 
-func (t *table) enter(s orderstate.Session) int {
+func (t *table) add(s orderstate.Session) int {
 	i := t.n % tableSize
 	t.n++
 	t.sessions[i], t.last[i] = s, 0
@@ -187,12 +187,12 @@ func pack(b []byte, r orderstate.Run) []byte {
 	var t table
 	var time int64
 	for _, o := range r.Entries {
-		flags := min(byte(o.Kind), kindNote)
+		flags := min(byte(o.Kind), kindControl)
 		i, known := t.find(o.Session)
 		if known {
 			flags |= flagKnown
 		} else {
-			i = t.enter(o.Session)
+			i = t.add(o.Session)
 		}
 		if o.SeqNum == t.last[i]+1 {
 			flags |= flagNext
@@ -201,8 +201,8 @@ func pack(b []byte, r orderstate.Run) []byte {
 			flags |= flagFirst
 		}
 		b = append(b, flags)
-		if o.Kind.IsNote() {
-			b = append(b, byte(o.Kind-orderstate.Break)+1)
+		if o.Kind.IsControl() {
+			b = append(b, byte(o.Kind-orderstate.Abort)+1)
 		}
 		if known {
 			b = binary.AppendUvarint(b, uint64(i))
@@ -235,12 +235,12 @@ func unpack(e orderstate.Envelope, b []byte) (orderstate.Run, error) {
 		flags := rd.byte()
 		o := orderstate.OrderInfo{OrderNum: e.First + orderstate.OrderNum(n), Kind: orderstate.Kind(flags & flagKind),
 			First: e.Epoch}
-		if o.Kind == kindNote {
+		if o.Kind == kindControl {
 			sub := rd.byte()
-			if !rd.short && (sub == 0 || sub > lastNote) {
-				return orderstate.Run{}, fmt.Errorf("%w: %d, entry %d of run %v", ErrUnknownNote, sub, n, e)
+			if !rd.short && (sub == 0 || sub > lastControl) {
+				return orderstate.Run{}, fmt.Errorf("%w: %d, entry %d of run %v", ErrUnknownControl, sub, n, e)
 			}
-			o.Kind = orderstate.Break + orderstate.Kind(sub) - 1
+			o.Kind = orderstate.Abort + orderstate.Kind(sub) - 1
 		}
 		var i int
 		if flags&flagKnown != 0 {
@@ -252,7 +252,7 @@ func unpack(e orderstate.Envelope, b []byte) (orderstate.Run, error) {
 			o.Session = t.sessions[i]
 		} else {
 			o.Session = orderstate.Session(rd.uvarint())
-			i = t.enter(o.Session)
+			i = t.add(o.Session)
 		}
 		if flags&flagNext != 0 {
 			o.SeqNum = t.last[i] + 1

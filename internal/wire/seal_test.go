@@ -33,7 +33,7 @@ func equal(a, b orderstate.Run) bool {
 
 // ordinary makes n entries of so many sessions, as a primary does: seqNums in order, times a few
 // microseconds apart.
-func ordinary(n, sessions int) []orderstate.OrderInfo {
+func typicalEntries(n, sessions int) []orderstate.OrderInfo {
 	rng := rand.New(rand.NewPCG(1, 2))
 	next := make([]orderstate.SeqNum, sessions)
 	time := int64(1_700_000_000_000_000)
@@ -51,7 +51,7 @@ func ordinary(n, sessions int) []orderstate.OrderInfo {
 const digestMax = 1<<48 - 1
 
 // TestWhatIsSealedOpensAsItWas: what is closed is what is opened.
-func TestWhatIsSealedOpensAsItWas(t *testing.T) {
+func TestSealRoundTrip(t *testing.T) {
 	t.Parallel()
 	open := func(s orderstate.Session) orderstate.OrderInfo {
 		return orderstate.OrderInfo{Kind: orderstate.Open, Session: s, First: 7, Time: 5, Digest: 1}
@@ -61,12 +61,12 @@ func TestWhatIsSealedOpensAsItWas(t *testing.T) {
 	least := orderstate.OrderInfo{Time: math.MinInt64}
 	for name, r := range map[string]orderstate.Run{
 		"nothing":              run(7, 1),
-		"one":                  run(7, 1, ordinary(1, 1)...),
-		"one session":          run(7, 100, ordinary(100, 1)...),
-		"as many as the table": run(7, 100, ordinary(1000, tableSize)...),
-		"one more":             run(7, 100, ordinary(1000, tableSize+1)...),
-		"twice the table":      run(7, 100, ordinary(1000, 2*tableSize)...),
-		"a session each":       run(7, 100, ordinary(3000, 2000)...),
+		"one":                  run(7, 1, typicalEntries(1, 1)...),
+		"one session":          run(7, 100, typicalEntries(100, 1)...),
+		"as many as the table": run(7, 100, typicalEntries(1000, tableSize)...),
+		"one more":             run(7, 100, typicalEntries(1000, tableSize+1)...),
+		"twice the table":      run(7, 100, typicalEntries(1000, 2*tableSize)...),
+		"a session each":       run(7, 100, typicalEntries(3000, 2000)...),
 		"openings and requests": run(7, 3, open(3), open(4),
 			orderstate.OrderInfo{Session: 3, SeqNum: 1, First: 7, Time: 6, Digest: 2}, open(6),
 			orderstate.OrderInfo{Session: 6, SeqNum: 1, First: 7, Time: 6, Digest: 2}),
@@ -74,9 +74,9 @@ func TestWhatIsSealedOpensAsItWas(t *testing.T) {
 			orderstate.OrderInfo{Kind: orderstate.Expire, Session: 3, First: 7, Time: 6},
 			orderstate.OrderInfo{Kind: orderstate.Expire, Session: 2, First: 7, Time: 6}),
 		"notes": run(7, 3, open(3),
-			orderstate.OrderInfo{Kind: orderstate.Break, Session: 3, SeqNum: 1, First: 7, Time: 6},
-			orderstate.OrderInfo{Kind: orderstate.Mark, First: 7, Time: 6},
-			orderstate.OrderInfo{Kind: orderstate.Outcome, SeqNum: 1, First: 7, Time: 6, Digest: 2},
+			orderstate.OrderInfo{Kind: orderstate.Abort, Session: 3, SeqNum: 1, First: 7, Time: 6},
+			orderstate.OrderInfo{Kind: orderstate.Barrier, First: 7, Time: 6},
+			orderstate.OrderInfo{Kind: orderstate.EffectResult, SeqNum: 1, First: 7, Time: 6, Digest: 2},
 			orderstate.OrderInfo{Kind: orderstate.Timer, SeqNum: 2, First: 6, Time: 7}),
 		"first ordered before": run(7, 3,
 			orderstate.OrderInfo{Session: 1, SeqNum: 9, First: 6, Time: 6, Digest: 2},
@@ -88,7 +88,7 @@ func TestWhatIsSealedOpensAsItWas(t *testing.T) {
 			orderstate.OrderInfo{Session: 1, SeqNum: 4}, orderstate.OrderInfo{Session: 1, SeqNum: 4}),
 		"seqNum 1 of sessions that have left the table": run(7, 1,
 			slices.Repeat([]orderstate.OrderInfo{{Session: 1, SeqNum: 1}, {Session: 2, SeqNum: 1}}, 2)...),
-		"as long as can be": run(7, 1, ordinary(MaxRun, 5)...),
+		"as long as can be": run(7, 1, typicalEntries(MaxRun, 5)...),
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -125,21 +125,21 @@ func TestPackedBytes(t *testing.T) {
 }
 
 // TestBusySessionsEntriesTakeADozenBytes: an entry of a busy session takes about a dozen bytes.
-func TestBusySessionsEntriesTakeADozenBytes(t *testing.T) {
+func TestPackedEntrySize(t *testing.T) {
 	t.Parallel()
 	for _, sessions := range []int{1, 10, tableSize} {
 		const n = 64
-		if got := len(testSeal().Close(run(7, 1000, ordinary(n, sessions)...)).Sealed); got > 13*n+10*sessions+macSize {
+		if got := len(testSeal().Close(run(7, 1000, typicalEntries(n, sessions)...)).Sealed); got > 13*n+10*sessions+macSize {
 			t.Errorf("%d entries of %d sessions take %d bytes", n, sessions, got)
 		}
 	}
 }
 
 // TestForgeries: nothing can be changed in a sealed run, nor can it be opened with another key.
-func TestForgeries(t *testing.T) {
+func TestOpenRejectsForgedRuns(t *testing.T) {
 	t.Parallel()
 	s := testSeal()
-	a := s.Close(run(7, 100, ordinary(20, 3)...))
+	a := s.Close(run(7, 100, typicalEntries(20, 3)...))
 	forged := func(what string, a orderstate.Announcement) {
 		t.Helper()
 		if r, err := s.Open(a); !errors.Is(err, ErrForged) || len(r.Entries) > 0 {
@@ -191,16 +191,16 @@ func sealed(s *Seal, e orderstate.Envelope, packed []byte) orderstate.Announceme
 
 // TestMalformedRunsAreRefused: what a key's holder has packed wrongly is an error, and nothing is
 // allocated for what it declares.
-func TestMalformedRunsAreRefused(t *testing.T) {
+func TestOpenRejectsMalformedRuns(t *testing.T) {
 	t.Parallel()
 	s := testSeal()
 	digest := []byte{1, 2, 3, 4, 5, 6}
 	entry := func(b ...byte) []byte { return append(b, digest...) }
 	good := entry(flagNext|flagFirst, 9, 0)
 	for name, tt := range map[string]struct {
-		count  int
-		packed []byte
-		words  string
+		count   int
+		packed  []byte
+		wantErr string
 	}{
 		"more entries than bytes":  {2, good, "can't have 2 entries in 9 bytes"},
 		"a count below 0":          {-1, good, "can't have"},
@@ -212,12 +212,12 @@ func TestMalformedRunsAreRefused(t *testing.T) {
 		"a place far away": {1,
 			entry(flagKnown|flagNext|flagFirst, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01, 0),
 			"refers to session place"},
-		"a note before the first": {1, entry(kindNote|flagNext|flagFirst, 0, 9, 0), "note of an unknown kind"},
-		"a note after the last": {1, entry(kindNote|flagNext|flagFirst, 5, 9, 0),
+		"a note before the first": {1, entry(kindControl|flagNext|flagFirst, 0, 9, 0), "note of an unknown kind"},
+		"a note after the last": {1, entry(kindControl|flagNext|flagFirst, 5, 9, 0),
 			"unknown kind: another version has sealed it: 5, entry 0"},
-		"the highest note": {1, entry(kindNote|flagNext|flagFirst, 255, 9, 0), "note of an unknown kind"},
+		"the highest note": {1, entry(kindControl|flagNext|flagFirst, 255, 9, 0), "note of an unknown kind"},
 		"a note without its kind": {2, append(entry(flagNext|flagFirst, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff,
-			0xff, 0x01, 0), flagNext|flagFirst|kindNote), "malformed at entry 1"},
+			0xff, 0x01, 0), flagNext|flagFirst|kindControl), "malformed at entry 1"},
 		"a varint that doesn't end": {1,
 			entry(flagNext|flagFirst, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff),
 			"malformed at entry 0"},
@@ -231,8 +231,8 @@ func TestMalformedRunsAreRefused(t *testing.T) {
 	} {
 		e := orderstate.Envelope{Epoch: 7, EpochFirst: 1, First: 1, Count: tt.count}
 		r, err := s.Open(sealed(s, e, tt.packed))
-		if err == nil || !strings.Contains(err.Error(), tt.words) || errors.Is(err, ErrForged) || len(r.Entries) > 0 {
-			t.Errorf("%s: got %v, %v, want %q", name, r, err, tt.words)
+		if err == nil || !strings.Contains(err.Error(), tt.wantErr) || errors.Is(err, ErrForged) || len(r.Entries) > 0 {
+			t.Errorf("%s: got %v, %v, want %q", name, r, err, tt.wantErr)
 		}
 	}
 	if r, err := s.Open(sealed(s, orderstate.Envelope{Epoch: 7, EpochFirst: 1, First: 5, Count: 1},
@@ -245,7 +245,7 @@ func TestMalformedRunsAreRefused(t *testing.T) {
 
 // TestDigestDependsOnAllThatIsExecuted: it depends on all that is executed, on the key, and on what
 // it is a digest of.
-func TestDigestDependsOnAllThatIsExecuted(t *testing.T) {
+func TestDigestDependsOnEveryInput(t *testing.T) {
 	t.Parallel()
 	s := testSeal()
 	id := orderstate.MessageID{Session: 1, SeqNum: 2}
@@ -277,7 +277,7 @@ func TestDigestDependsOnAllThatIsExecuted(t *testing.T) {
 
 // TestTokenIsOfSessionNonceAndKey: it depends on the session, its nonce and the key, is no digest,
 // and never 0.
-func TestTokenIsOfSessionNonceAndKey(t *testing.T) {
+func TestTokenDependsOnSessionNonceAndKey(t *testing.T) {
 	t.Parallel()
 	s := testSeal()
 	nonce := orderstate.Nonce([]byte("sixteen bytes..."))
@@ -310,7 +310,7 @@ func TestSealConcurrently(t *testing.T) {
 	for i := range 8 {
 		all.Go(func() {
 			for k := range 50 {
-				r := run(7, orderstate.OrderNum(1+k), ordinary(1+i*k, 1+i)...)
+				r := run(7, orderstate.OrderNum(1+k), typicalEntries(1+i*k, 1+i)...)
 				if got, err := s.Open(s.Close(r)); err != nil || !equal(got, r) {
 					t.Errorf("got %v, %v, want %v", got, err, r)
 				}
@@ -376,7 +376,7 @@ func entriesOf(data []byte) []orderstate.OrderInfo {
 // more than its bytes can hold, and what is a run packs to the same run again.
 func FuzzUnpack(f *testing.F) {
 	s := testSeal()
-	for _, r := range []orderstate.Run{run(7, 1), run(7, 100, ordinary(5, 2)...), run(7, 1, ordinary(100, 40)...)} {
+	for _, r := range []orderstate.Run{run(7, 1), run(7, 100, typicalEntries(5, 2)...), run(7, 1, typicalEntries(100, 40)...)} {
 		a := s.Close(r)
 		f.Add(uint32(r.Count), a.Sealed[:len(a.Sealed)-macSize])
 	}
@@ -406,7 +406,7 @@ func FuzzUnpack(f *testing.F) {
 func BenchmarkSealClose(b *testing.B) {
 	for _, n := range []int{1, 16, 64} {
 		b.Run(fmt.Sprint(n), func(b *testing.B) {
-			s, r := testSeal(), run(7, 1000, ordinary(n, 4)...)
+			s, r := testSeal(), run(7, 1000, typicalEntries(n, 4)...)
 			b.ReportAllocs()
 			for b.Loop() {
 				s.Close(r)
@@ -419,7 +419,7 @@ func BenchmarkSealOpen(b *testing.B) {
 	for _, n := range []int{1, 16, 64} {
 		b.Run(fmt.Sprint(n), func(b *testing.B) {
 			s := testSeal()
-			a := s.Close(run(7, 1000, ordinary(n, 4)...))
+			a := s.Close(run(7, 1000, typicalEntries(n, 4)...))
 			b.ReportAllocs()
 			for b.Loop() {
 				if _, err := s.Open(a); err != nil {
@@ -446,9 +446,9 @@ func BenchmarkDigest(b *testing.B) {
 
 // TestEntriesFit: so many entries fit however large they are, and one more doesn't if they are as
 // small as can be.
-func TestEntriesFit(t *testing.T) {
+func TestMinAndMaxEntries(t *testing.T) {
 	t.Parallel()
-	const room = 1000
+	const limit = 1000
 	size := func(n int, entry func(i int) orderstate.OrderInfo) int {
 		r := orderstate.Run{Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: 1, Count: n}}
 		for i := range n {
@@ -460,13 +460,13 @@ func TestEntriesFit(t *testing.T) {
 		return orderstate.OrderInfo{Session: math.MaxUint64 - orderstate.Session(i), SeqNum: math.MaxUint64,
 			First: math.MaxUint64, Time: math.MaxInt64 * int64(i%2*2-1)}
 	}
-	if n := FewestEntries(room); n < room/60 || size(n, largest) > room {
+	if n := MinEntries(limit); n < limit/60 || size(n, largest) > limit {
 		t.Errorf("%d of the largest entries have %d bytes", n, size(n, largest))
 	}
 	smallest := func(i int) orderstate.OrderInfo {
 		return orderstate.OrderInfo{SeqNum: orderstate.SeqNum(i + 1), First: 1}
 	}
-	if n := MostEntries(room); size(n+1, smallest) <= room {
+	if n := MaxEntries(limit); size(n+1, smallest) <= limit {
 		t.Errorf("%d of the smallest entries have %d bytes", n+1, size(n+1, smallest))
 	}
 }

@@ -30,8 +30,8 @@ func (j *Journal) SetAside(entries uint64) (string, error) {
 	if err := j.queue.flush(); err != nil {
 		return "", err
 	}
-	if j.head.state.Begun == 0 {
-		return "", errStateless
+	if j.head.state.ResetAt == 0 {
+		return "", errEmpty
 	}
 	location, err := j.setAside(entries)
 	if err != nil {
@@ -41,7 +41,7 @@ func (j *Journal) SetAside(entries uint64) (string, error) {
 }
 
 func (j *Journal) setAside(entries uint64) (string, error) {
-	d := j.folder
+	d := j.dir
 	earlier, err := d.listAside()
 	if err != nil {
 		return "", err
@@ -50,24 +50,24 @@ func (j *Journal) setAside(entries uint64) (string, error) {
 	for _, a := range earlier {
 		next.sequence = max(next.sequence, a.sequence+1)
 	}
-	temp := folder{d.fs, d.at(asideTemp)}
+	temp := directory{d.fs, d.join(asideTemp)}
 	if err := d.fs.RemoveAll(temp.path); err != nil {
 		return "", err
 	}
 	if err := j.copyTo(temp); err != nil {
 		return "", errors.Join(err, d.fs.RemoveAll(temp.path))
 	}
-	if err := errors.Join(d.fs.Rename(temp.path, d.at(next.name())), d.sync()); err != nil {
+	if err := errors.Join(d.fs.Rename(temp.path, d.join(next.name())), d.sync()); err != nil {
 		return "", err
 	}
 	for _, a := range earlier[min(1, len(earlier)):] {
-		_ = d.fs.RemoveAll(d.at(a.name())) // the next call retries
+		_ = d.fs.RemoveAll(d.join(a.name())) // the next call retries
 	}
-	return d.at(next.name()), nil
+	return d.join(next.name()), nil
 }
 
 // listAside returns the journals that were set aside, the one with the most entries first.
-func (d folder) listAside() ([]aside, error) {
+func (d directory) listAside() ([]aside, error) {
 	names, err := d.fs.List(d.path)
 	var all []aside
 	for _, name := range names {
@@ -83,30 +83,30 @@ func (d folder) listAside() ([]aside, error) {
 }
 
 // copyTo writes a durable copy of the journal to a new directory. The caller holds j.head.mu.
-func (j *Journal) copyTo(to folder) error {
-	if err := to.isOurs(); err != nil {
+func (j *Journal) copyTo(to directory) error {
+	if err := to.claim(); err != nil {
 		return err
 	}
 	if err := to.writeOwner(j.head.owner, j.Durability()); err != nil {
 		return err
 	}
-	if err := to.make(cutsName); err != nil {
+	if err := to.mkdir(checkpointsName); err != nil {
 		return err
 	}
-	if c := j.head.state.Cut; c != nil {
-		name := cutName(c.Number)
-		if err := vfs.LinkOrCopy(to.fs, j.folder.at(cutsName, name), to.at(cutsName, name)); err != nil {
+	if c := j.head.state.Checkpoint; c != nil {
+		name := checkpointName(c.Number)
+		if err := vfs.LinkOrCopy(to.fs, j.dir.join(checkpointsName, name), to.join(checkpointsName, name)); err != nil {
 			return err
 		}
-		if err := to.sync(cutsName); err != nil {
+		if err := to.sync(checkpointsName); err != nil {
 			return err
 		}
 	}
-	durable := j.queue.upTo()
-	if err := j.store.copyTo(to.at(logName)); err != nil {
+	durable := j.queue.durableUpTo()
+	if err := j.store.copyTo(to.join(logName)); err != nil {
 		return err
 	}
-	m, err := openMark(to)
+	m, err := openDurableIndex(to)
 	if err != nil {
 		return err
 	}
@@ -121,11 +121,11 @@ func (s *store) copyTo(dir string) error {
 		return err
 	}
 	done := make(chan error, 1)
-	go func() { done <- guarded(func() error { return s.copyTables(dir) }) }() // see failure.park
+	go func() { done <- catchPanic(func() error { return s.copyTables(dir) }) }() // see failure.park
 	select {
 	case err := <-done:
 		return err
-	case <-s.failure.happened:
+	case <-s.failure.done:
 		return s.failure.err
 	}
 }

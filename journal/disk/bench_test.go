@@ -11,7 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-func begun(b *testing.B, d journal.Durability) *Journal {
+func openForBenchmark(b *testing.B, d journal.Durability) *Journal {
 	b.Helper()
 	j, err := Open(filepath.Join(b.TempDir(), "journal"), d)
 	if err != nil {
@@ -22,7 +22,7 @@ func begun(b *testing.B, d journal.Durability) *Journal {
 			b.Error(err)
 		}
 	})
-	if err := j.Begin(testOwner, 1, nil); err != nil {
+	if err := j.Reset(testOwner, 1, nil); err != nil {
 		b.Fatal(err)
 	}
 	return j
@@ -33,7 +33,7 @@ func begun(b *testing.B, d journal.Durability) *Journal {
 func BenchmarkDurable(b *testing.B) {
 	for _, c := range groups {
 		b.Run(c.String(), func(b *testing.B) {
-			j := begun(b, Sync)
+			j := openForBenchmark(b, Sync)
 			record := make([]byte, c.size)
 			b.SetBytes(int64(c.size * c.records))
 			for b.Loop() {
@@ -41,8 +41,8 @@ func BenchmarkDurable(b *testing.B) {
 				for range c.records {
 					n = j.Append(record)
 				}
-				j.Sync()
-				if _, err := j.Durable(b.Context(), n-1); err != nil {
+				j.RequestSync()
+				if _, err := j.WaitDurable(b.Context(), n-1); err != nil {
 					b.Fatal(err)
 				}
 			}
@@ -58,8 +58,8 @@ func BenchmarkDisk(b *testing.B) {
 				b.Fatal(err)
 			}
 			defer f.Close()
-			const room = 16 << 20 // as a log has: its size doesn't change with each write
-			if err := unix.Fallocate(int(f.Fd()), 0, 0, room); err != nil {
+			const fileSize = 16 << 20 // as a log has: its size doesn't change with each write
+			if err := unix.Fallocate(int(f.Fd()), 0, 0, fileSize); err != nil {
 				b.Skip(err)
 			}
 			group, at := make([]byte, c.size*c.records), int64(0)
@@ -71,7 +71,7 @@ func BenchmarkDisk(b *testing.B) {
 				if err := unix.Fdatasync(int(f.Fd())); err != nil {
 					b.Fatal(err)
 				}
-				if at += int64(len(group)); at+int64(len(group)) > room {
+				if at += int64(len(group)); at+int64(len(group)) > fileSize {
 					at = 0
 				}
 			}
@@ -87,13 +87,13 @@ var groups = []batchOf{{1, 200}, {64, 200}, {4, 128 << 10}}
 
 // BenchmarkAppend is what a record costs that nobody waits for.
 func BenchmarkAppend(b *testing.B) {
-	j := begun(b, Async)
+	j := openForBenchmark(b, Async)
 	record := make([]byte, 200)
 	var n uint64
 	for i := 0; b.Loop(); i++ {
 		n = j.Append(record)
 		if i%64 == 0 { // as a replica does, which isn't ahead for long
-			if _, err := j.Durable(b.Context(), max(n, 65_536)-65_536); err != nil {
+			if _, err := j.WaitDurable(b.Context(), max(n, 65_536)-65_536); err != nil {
 				b.Fatal(err)
 			}
 		}

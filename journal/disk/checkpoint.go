@@ -16,118 +16,118 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-const cutsName = "cuts"
+const checkpointsName = "cuts"
 
-func cutName(number uint64) string { return strconv.FormatUint(number, 10) + ".cut" }
+func checkpointName(number uint64) string { return strconv.FormatUint(number, 10) + ".cut" }
 
 // cutWriter is a cut that is written, in a file of its own. Nothing refers to it until it is whole
 // and durable.
-type cutWriter struct {
-	j      *Journal
-	begun  uint64 // the state that it is of
-	number uint64
+type checkpointWriter struct {
+	j       *Journal
+	resetAt uint64 // the state that it is of
+	number  uint64
 
-	file  vfs.File
-	buf   *bufio.Writer
-	crc   hash.Hash32
-	size  int64
-	err   error // of the file; what it has is useless then
-	whole bool  // the file is durable, and closed
-	given bool  // the journal may refer to it
+	file      vfs.File
+	buf       *bufio.Writer
+	crc       hash.Hash32
+	size      int64
+	err       error // of the file; what it has is useless then
+	finished  bool  // the file is durable, and closed
+	committed bool  // the journal may refer to it
 }
 
-func newCut(j *Journal, begun, number uint64) (*cutWriter, error) {
-	f, err := j.folder.fs.Create(j.folder.at(cutsName, cutName(number)), vfs.WriteCategoryUnspecified)
+func newCheckpointWriter(j *Journal, resetAt, number uint64) (*checkpointWriter, error) {
+	f, err := j.dir.fs.Create(j.dir.join(checkpointsName, checkpointName(number)), vfs.WriteCategoryUnspecified)
 	if err != nil {
 		return nil, fmt.Errorf("disk: %w", err)
 	}
 	// A large cut would else hold up the log's next fsync.
 	f = vfs.NewSyncingFile(f, vfs.SyncingFileOptions{BytesPerSync: 1 << 20})
-	return &cutWriter{
-		j: j, begun: begun, number: number, file: f, buf: bufio.NewWriterSize(f, 64<<10), crc: crc32.New(castagnoli),
+	return &checkpointWriter{
+		j: j, resetAt: resetAt, number: number, file: f, buf: bufio.NewWriterSize(f, 64<<10), crc: crc32.New(castagnoli),
 	}, nil
 }
 
 // Write implements journal.Cut.
-func (c *cutWriter) Write(b []byte) (int, error) {
-	if c.whole {
+func (c *checkpointWriter) Write(b []byte) (int, error) {
+	if c.finished {
 		return 0, errors.New("disk: the cut is complete")
 	}
 	_, _ = c.crc.Write(b)
 	n, err := c.buf.Write(b)
 	c.size += int64(n)
-	c.fails(err)
+	c.setErr(err)
 	return n, c.err
 }
 
-func (c *cutWriter) fails(err error) {
+func (c *checkpointWriter) setErr(err error) {
 	if err != nil && c.err == nil {
 		c.err = fmt.Errorf("disk: the cut can't be written: %w", err)
 	}
 }
 
 // Read implements journal.Cut.
-func (c *cutWriter) Read() (journal.File, error) {
-	if !c.whole {
-		c.fails(c.buf.Flush())
+func (c *checkpointWriter) Read() (journal.File, error) {
+	if !c.finished {
+		c.setErr(c.buf.Flush())
 	}
 	if c.err != nil {
 		return nil, c.err
 	}
-	return c.j.folder.openCut(c.number)
+	return c.j.dir.openCheckpoint(c.number)
 }
 
 // Keep implements journal.Cut.
-func (c *cutWriter) Keep(upTo uint64) error {
+func (c *checkpointWriter) Commit(upTo uint64) error {
 	file, err := c.finish()
 	if err != nil {
 		return err
 	}
-	err = c.j.head.cut(c.begun, file, upTo)
-	c.given = !errors.Is(err, errStateless) && !errors.Is(err, errReplaced)
-	c.j.room.returns(err)
+	err = c.j.head.commit(c.resetAt, file, upTo)
+	c.committed = !errors.Is(err, errEmpty) && !errors.Is(err, errReplaced)
+	c.j.ballast.restore(err)
 	return err
 }
 
 // finish makes the file durable.
-func (c *cutWriter) finish() (*cutFile, error) {
-	if !c.whole {
-		c.whole = true
-		c.fails(c.buf.Flush())
+func (c *checkpointWriter) finish() (*checkpointFile, error) {
+	if !c.finished {
+		c.finished = true
+		c.setErr(c.buf.Flush())
 		if c.err == nil {
-			c.fails(c.file.Sync())
+			c.setErr(c.file.Sync())
 		}
-		c.fails(c.file.Close())
+		c.setErr(c.file.Close())
 		if c.err == nil {
-			c.fails(c.j.folder.sync(cutsName))
+			c.setErr(c.j.dir.sync(checkpointsName))
 		}
 	}
-	return &cutFile{c.number, c.size, c.crc.Sum32(), fileID(c.j.folder.at(cutsName, cutName(c.number)))}, c.err
+	return &checkpointFile{c.number, c.size, c.crc.Sum32(), fileID(c.j.dir.join(checkpointsName, checkpointName(c.number)))}, c.err
 }
 
 // isCopy reports whether a checkpoint's file is known not to be the one that the journal wrote.
-func (d folder) isCopy(c *cutFile) bool {
-	id := fileID(d.at(cutsName, cutName(c.Number)))
+func (d directory) isCopy(c *checkpointFile) bool {
+	id := fileID(d.join(checkpointsName, checkpointName(c.Number)))
 	return c.FileID != "" && id != "" && id != c.FileID
 }
 
 // Close implements journal.Cut.
-func (c *cutWriter) Close() error {
-	if !c.whole {
-		c.whole = true
-		c.fails(errors.New("closed"))
+func (c *checkpointWriter) Close() error {
+	if !c.finished {
+		c.finished = true
+		c.setErr(errors.New("closed"))
 		_ = c.file.Close()
 	}
-	if !c.given {
-		c.given = true
-		c.j.folder.removeCut(c.number)
+	if !c.committed {
+		c.committed = true
+		c.j.dir.removeCheckpoint(c.number)
 	}
 	return nil
 }
 
 // openCut opens a cut to read it.
-func (d folder) openCut(number uint64) (journal.File, error) {
-	f, err := d.fs.Open(d.at(cutsName, cutName(number)), vfs.SequentialReadsOption)
+func (d directory) openCheckpoint(number uint64) (journal.File, error) {
+	f, err := d.fs.Open(d.join(checkpointsName, checkpointName(number)), vfs.SequentialReadsOption)
 	if err != nil {
 		return nil, fmt.Errorf("the cut can't be read: %w", err)
 	}
@@ -147,11 +147,13 @@ type file struct {
 func (f file) Size() int64 { return f.size }
 
 // removeCut removes a cut to which nothing refers. If it can't, the next start does.
-func (d folder) removeCut(number uint64) { _ = d.fs.Remove(d.at(cutsName, cutName(number))) }
+func (d directory) removeCheckpoint(number uint64) {
+	_ = d.fs.Remove(d.join(checkpointsName, checkpointName(number)))
+}
 
 // verify reads a cut, and says what is wrong with it.
-func (d folder) verify(c *cutFile) error {
-	f, err := d.openCut(c.Number)
+func (d directory) verify(c *checkpointFile) error {
+	f, err := d.openCheckpoint(c.Number)
 	if err != nil {
 		return err
 	}
@@ -161,26 +163,26 @@ func (d folder) verify(c *cutFile) error {
 	case err != nil:
 		return err
 	case size != c.Size || crc.Sum32() != c.CRC:
-		return fmt.Errorf("the cut %s is damaged", cutName(c.Number))
+		return fmt.Errorf("the cut %s is damaged", checkpointName(c.Number))
 	}
 	return nil
 }
 
 // onlyCut removes what is left of cuts that weren't kept, and returns the highest number of any.
-func (d folder) onlyCut(kept *cutFile) (highest uint64, err error) {
-	names, err := d.fs.List(d.at(cutsName))
+func (d directory) pruneCheckpoints(kept *checkpointFile) (highest uint64, err error) {
+	names, err := d.fs.List(d.join(checkpointsName))
 	if err != nil {
 		return 0, err
 	}
 	slices.Sort(names)
 	for _, name := range names {
 		number, err := strconv.ParseUint(strings.TrimSuffix(name, ".cut"), 10, 64)
-		if err != nil || name != cutName(number) {
+		if err != nil || name != checkpointName(number) {
 			continue // it isn't ours
 		}
 		highest = max(highest, number)
 		if kept == nil || number != kept.Number {
-			d.removeCut(number)
+			d.removeCheckpoint(number)
 		}
 	}
 	return highest, nil

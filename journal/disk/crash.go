@@ -34,7 +34,7 @@ func (j *Journal) SetCrashRecord(record []byte) {
 		return
 	}
 	if c.file == nil {
-		file, err := j.folder.fs.OpenReadWrite(j.folder.at(crashName), vfs.WriteCategoryUnspecified)
+		file, err := j.dir.fs.OpenReadWrite(j.dir.join(crashName), vfs.WriteCategoryUnspecified)
 		if err != nil {
 			return
 		}
@@ -50,7 +50,7 @@ func (j *Journal) SetCrashRecord(record []byte) {
 func (j *Journal) CrashRecord() []byte {
 	j.crash.mu.Lock()
 	defer j.crash.mu.Unlock()
-	b, err := j.folder.read(crashName)
+	b, err := j.dir.read(crashName)
 	if err != nil || len(b) != crashSize || b[4] > journal.MaxCrashRecord ||
 		binary.BigEndian.Uint32(b) != crc32.Checksum(b[4:], castagnoli) {
 		return nil

@@ -20,18 +20,18 @@ import (
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // folder is the directory, but for what Pebble does in log/.
-type folder struct {
+type directory struct {
 	fs   vfs.FS
 	path string
 }
 
-func (d folder) at(names ...string) string {
+func (d directory) join(names ...string) string {
 	return d.fs.PathJoin(append([]string{d.path}, names...)...)
 }
 
 // has says whether there is a file of that name.
-func (d folder) has(name string) (bool, error) {
-	_, err := d.fs.Stat(d.at(name))
+func (d directory) has(name string) (bool, error) {
+	_, err := d.fs.Stat(d.join(name))
 	if errors.Is(err, fs.ErrNotExist) {
 		return false, nil
 	}
@@ -39,14 +39,14 @@ func (d folder) has(name string) (bool, error) {
 }
 
 // makeAll makes the directory, and those above it that aren't there.
-func (d folder) makeAll() error {
+func (d directory) mkdirAll() error {
 	var made []string
 	for path := d.path; ; path = d.fs.PathDir(path) {
-		there, err := folder{d.fs, path}.has("")
+		exists, err := directory{d.fs, path}.has("")
 		if err != nil {
 			return err
 		}
-		if there || path == d.fs.PathDir(path) {
+		if exists || path == d.fs.PathDir(path) {
 			break
 		}
 		made = append(made, path)
@@ -55,7 +55,7 @@ func (d folder) makeAll() error {
 		return err
 	}
 	for _, path := range made {
-		if err := (folder{d.fs, d.fs.PathDir(path)}).sync(); err != nil {
+		if err := (directory{d.fs, d.fs.PathDir(path)}).sync(); err != nil {
 			return err
 		}
 	}
@@ -63,16 +63,16 @@ func (d folder) makeAll() error {
 }
 
 // make makes a folder below.
-func (d folder) make(name string) error {
-	if err := d.fs.MkdirAll(d.at(name), 0o700); err != nil {
+func (d directory) mkdir(name string) error {
+	if err := d.fs.MkdirAll(d.join(name), 0o700); err != nil {
 		return err
 	}
 	return d.sync()
 }
 
 // sync makes durable which files there are in a folder.
-func (d folder) sync(below ...string) error {
-	dir, err := d.fs.OpenDir(d.at(below...))
+func (d directory) sync(below ...string) error {
+	dir, err := d.fs.OpenDir(d.join(below...))
 	if err != nil {
 		return err
 	}
@@ -80,8 +80,8 @@ func (d folder) sync(below ...string) error {
 }
 
 // read reads a small file.
-func (d folder) read(name string) ([]byte, error) {
-	f, err := d.fs.Open(d.at(name))
+func (d directory) read(name string) ([]byte, error) {
+	f, err := d.fs.Open(d.join(name))
 	if err != nil {
 		return nil, err
 	}
@@ -94,8 +94,8 @@ const nextSuffix = ".next"
 
 // write replaces a small file, which nobody else may read. After a crash it is the old one, or the
 // new one.
-func (d folder) write(name string, content []byte) error {
-	next := d.at(name + nextSuffix)
+func (d directory) write(name string, content []byte) error {
+	next := d.join(name + nextSuffix)
 	f, err := d.fs.Create(next, vfs.WriteCategoryUnspecified)
 	if err != nil {
 		return err
@@ -112,14 +112,14 @@ func (d folder) write(name string, content []byte) error {
 	if err = errors.Join(err, f.Close()); err != nil {
 		return err
 	}
-	if err := d.fs.Rename(next, d.at(name)); err != nil {
+	if err := d.fs.Rename(next, d.join(name)); err != nil {
 		return err
 	}
 	return d.sync()
 }
 
 // group is what GROUP has: a line of JSON, and its CRC.
-type group struct {
+type groupFile struct {
 	Format     int
 	Group      string // in hexadecimal, as in the log and in errors
 	Service    string
@@ -133,7 +133,7 @@ const format = 1
 
 const groupName = "GROUP"
 
-func (d folder) writeOwner(o journal.Owner, durability journal.Durability) error {
+func (d directory) writeOwner(o journal.Owner, durability journal.Durability) error {
 	b, err := encodeOwner(o, durability)
 	if err != nil {
 		return err
@@ -142,7 +142,7 @@ func (d folder) writeOwner(o journal.Owner, durability journal.Durability) error
 }
 
 func encodeOwner(o journal.Owner, durability journal.Durability) ([]byte, error) {
-	b, err := json.Marshal(group{
+	b, err := json.Marshal(groupFile{
 		Format: format, Group: strconv.FormatUint(o.Group, 16), Service: o.Service, Replica: o.Replica,
 		Secret: o.Secret, Durability: durability.String(),
 	})
@@ -157,9 +157,9 @@ func withCRC(line []byte) []byte {
 }
 
 // newerError says that a later version wrote the directory. That isn't damage.
-type newerError int
+type newerFormatError int
 
-func (e newerError) Error() string {
+func (e newerFormatError) Error() string {
 	return fmt.Sprintf("the directory has format %d, and this version reads up to %d: use a later one", int(e), format)
 }
 
@@ -168,12 +168,12 @@ func decodeOwner(b []byte) (o journal.Owner, durability string, err error) {
 	if !ok || string(crc) != fmt.Sprintf("%08x\n", crc32.Checksum(line, castagnoli)) {
 		return o, "", errors.New("GROUP is damaged")
 	}
-	var g group
+	var g groupFile
 	if err := json.Unmarshal(line, &g); err != nil {
 		return o, "", fmt.Errorf("GROUP is malformed: %w", err)
 	}
 	if g.Format > format {
-		return o, "", newerError(g.Format)
+		return o, "", newerFormatError(g.Format)
 	}
 	id, err := strconv.ParseUint(g.Group, 16, 64)
 	if err != nil || id == 0 {
@@ -183,15 +183,15 @@ func decodeOwner(b []byte) (o journal.Owner, durability string, err error) {
 }
 
 // putAside moves what can't be trusted out of the way. Nothing is deleted.
-func (d folder) putAside(names []string) error {
+func (d directory) quarantine(names []string) error {
 	to := "damaged-" + time.Now().UTC().Format("2006-01-02T15.04.05.000000000")
-	if err := d.make(to); err != nil {
+	if err := d.mkdir(to); err != nil {
 		return err
 	}
 	for _, name := range names {
-		there, err := d.has(name)
-		if there {
-			err = d.fs.Rename(d.at(name), d.at(to, name))
+		exists, err := d.has(name)
+		if exists {
+			err = d.fs.Rename(d.join(name), d.join(to, name))
 		}
 		if err != nil {
 			return err

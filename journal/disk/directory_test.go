@@ -22,14 +22,14 @@ import (
 	"github.com/understudy-rpc/understudy/journal/journaltest"
 )
 
-func TestADirectoryIsAJournal(t *testing.T) {
+func TestConformance(t *testing.T) {
 	t.Parallel()
 	for _, d := range []journal.Durability{Async, Sync} {
 		t.Run(d.String(), func(t *testing.T) {
 			t.Parallel()
-			journaltest.Run(t, func(t *testing.T) journaltest.Place {
+			journaltest.Run(t, func(t *testing.T) journaltest.Storage {
 				dir := filepath.Join(t.TempDir(), "some", "where")
-				return journaltest.Place{Open: func() (journal.Journal, error) { return Open(dir, d) }}
+				return journaltest.Storage{Open: func() (journal.Journal, error) { return Open(dir, d) }}
 			})
 		})
 	}
@@ -37,11 +37,11 @@ func TestADirectoryIsAJournal(t *testing.T) {
 
 // TestWhatIsMissingIsNamedAndPutAside takes away, or cuts short, one file after the other of a
 // directory.
-func TestWhatIsMissingIsNamedAndPutAside(t *testing.T) {
+func TestMissingFileIsReportedAndRestIsQuarantined(t *testing.T) {
 	t.Parallel()
 	full := vfs.NewCrashableMem()
-	small(t, full)
-	for _, c := range []struct{ file, says string }{
+	writeFixture(t, full)
+	for _, c := range []struct{ file, want string }{
 		{"GROUP", "GROUP is missing"},
 		{"cuts/1.cut", "1.cut"},
 		{"log", "does not exist"},
@@ -60,15 +60,15 @@ func TestWhatIsMissingIsNamedAndPutAside(t *testing.T) {
 				}
 			}
 			must(t, fs.RemoveAll(gone))
-			if _, damaged, err := inspected(t, fs); err != nil || !strings.Contains(fmt.Sprint(damaged), c.says) {
-				t.Errorf("without %s Inspect says %v, %v", gone, damaged, err)
+			if _, corrupt, err := inspectMem(t, fs); err != nil || !strings.Contains(fmt.Sprint(corrupt), c.want) {
+				t.Errorf("without %s Inspect says %v, %v", gone, corrupt, err)
 			}
 			j, err := openIn(fs, Sync)
 			must(t, err)
 			defer j.Close()
-			p, err := j.Past()
+			p, err := j.Load()
 			must(t, err)
-			if p.Damaged == nil || !strings.Contains(p.Damaged.Error(), c.says) || !p.IsEmpty() {
+			if p.Corrupt == nil || !strings.Contains(p.Corrupt.Error(), c.want) || !p.IsEmpty() {
 				t.Fatalf("without %s the journal has %+v", gone, p)
 			}
 			names, err := fs.List(testDir)
@@ -85,61 +85,61 @@ func TestWhatIsMissingIsNamedAndPutAside(t *testing.T) {
 					t.Errorf("%s was deleted", path)
 				}
 			}
-			must(t, j.Begin(testOwner, 3, nil)) // it goes on
+			must(t, j.Reset(testOwner, 3, nil)) // it goes on
 		})
 	}
 }
 
 // inspected is what Inspect says of a directory in memory, which mustn't change.
-func inspected(t *testing.T, fs *vfs.MemFS) (h held, damaged, err error) {
+func inspectMem(t *testing.T, fs *vfs.MemFS) (h loaded, corrupt, err error) {
 	t.Helper()
 	before := fs.String()
-	err = folder{unchanging{fs}, testDir}.inspect(func(p journal.Past, durability string) (err error) {
+	err = directory{readOnlyFS{fs}, testDir}.inspect(func(p journal.Contents, durability string) (err error) {
 		if p.Owner.Group != 0 && durability != "sync" {
 			t.Errorf("its durability is %q", durability)
 		}
-		h, damaged, err = readPast(p)
+		h, corrupt, err = readContents(p)
 		return err
 	})
 	if after := fs.String(); after != before {
 		t.Errorf("the directory was\n%s\nand is\n%s", before, after)
 	}
-	return h, damaged, err
+	return h, corrupt, err
 }
 
 func TestInspectChangesNothing(t *testing.T) {
 	t.Parallel()
 	mem := vfs.NewCrashableMem()
-	if _, _, err := inspected(t, mem); err == nil {
+	if _, _, err := inspectMem(t, mem); err == nil {
 		t.Error("a directory that isn't there was inspected")
 	}
-	small(t, mem)
-	if got, damaged, err := inspected(t, mem.CrashClone(vfs.CrashCloneCfg{})); damaged != nil || err != nil ||
-		!reflect.DeepEqual(got, inSmall) {
-		t.Errorf("it has %+v, %v, %v; want %+v", got, damaged, err, inSmall)
+	writeFixture(t, mem)
+	if got, corrupt, err := inspectMem(t, mem.CrashClone(vfs.CrashCloneCfg{})); corrupt != nil || err != nil ||
+		!reflect.DeepEqual(got, fixtureContents) {
+		t.Errorf("it has %+v, %v, %v; want %+v", got, corrupt, err, fixtureContents)
 	}
 	fs := vfs.NewCrashableMem()
 	j, err := openIn(fs, Sync)
 	must(t, errors.Join(err, j.Close()))
-	if got, damaged, err := inspected(t, fs); damaged != nil || err != nil || got.Owner.Group != 0 {
-		t.Errorf("a new directory has %+v, %v, %v", got, damaged, err)
+	if got, corrupt, err := inspectMem(t, fs); corrupt != nil || err != nil || got.Owner.Group != 0 {
+		t.Errorf("a new directory has %+v, %v, %v", got, corrupt, err)
 	}
 }
 
 // TestAFullDiskHasRoomForACut lets a disk be full until the ballast is gone.
-func TestAFullDiskHasRoomForACut(t *testing.T) {
+func TestFullDiskReleasesBallastUntilCheckpoint(t *testing.T) {
 	t.Parallel()
 	mem := vfs.NewCrashableMem()
 	ballast := mem.PathJoin(testDir, ballastName)
 	full := errorfs.Toggle{Injector: errorfs.InjectorFunc(func(op errorfs.Op) error {
-		if _, err := mem.Stat(ballast); slices.Contains(takesRoom, op.Kind) && err == nil {
+		if _, err := mem.Stat(ballast); slices.Contains(allocatingOps, op.Kind) && err == nil {
 			return &os.PathError{Op: "write", Path: op.Path, Err: syscall.ENOSPC}
 		}
 		return nil
 	})}
 	j, err := openIn(errorfs.Wrap(mem, &full), Sync)
 	must(t, err)
-	must(t, j.Begin(testOwner, 1, nil))
+	must(t, j.Reset(testOwner, 1, nil))
 	if j.Full() {
 		t.Fatal("the disk isn't full yet")
 	}
@@ -150,9 +150,9 @@ func TestAFullDiskHasRoomForACut(t *testing.T) {
 		t.Fatal("nobody is told that the disk is full")
 	}
 	full.Off()
-	c, err := j.Cut()
+	c, err := j.NewCheckpoint()
 	must(t, err)
-	must(t, errors.Join(c.Keep(n), c.Close()))
+	must(t, errors.Join(c.Commit(n), c.Close()))
 	if j.Full() {
 		t.Error("there is room again, and it isn't kept back")
 	}
@@ -161,27 +161,27 @@ func TestAFullDiskHasRoomForACut(t *testing.T) {
 
 // TestACutThatIsRefusedLeavesNoFile makes one of a state that is replaced meanwhile: it is as large
 // as that was.
-func TestACutThatIsRefusedLeavesNoFile(t *testing.T) {
+func TestRejectedCheckpointLeavesNoFile(t *testing.T) {
 	t.Parallel()
 	mem := vfs.NewCrashableMem()
 	j, err := openIn(mem, Sync)
 	must(t, err)
-	must(t, j.Begin(testOwner, 1, nil))
-	c, err := j.Cut()
+	must(t, j.Reset(testOwner, 1, nil))
+	c, err := j.NewCheckpoint()
 	must(t, err)
-	must(t, j.Begin(testOwner, 2, nil))
-	if err := c.Keep(0); err == nil {
+	must(t, j.Reset(testOwner, 2, nil))
+	if err := c.Commit(0); err == nil {
 		t.Error("it is kept")
 	}
 	must(t, c.Close())
-	if left := files(t, mem, mem.PathJoin(testDir, cutsName)); len(left) > 0 {
+	if left := files(t, mem, mem.PathJoin(testDir, checkpointsName)); len(left) > 0 {
 		t.Errorf("there is %v", left)
 	}
 	must(t, j.Close())
 }
 
 // TestAFailedJournalStaysLocked tells that what is beneath may still write.
-func TestAFailedJournalStaysLocked(t *testing.T) {
+func TestFailedJournalStaysLocked(t *testing.T) {
 	t.Parallel()
 	mem := vfs.NewCrashableMem()
 	broken := errorfs.Toggle{Injector: errorfs.InjectorFunc(func(op errorfs.Op) error {
@@ -192,18 +192,18 @@ func TestAFailedJournalStaysLocked(t *testing.T) {
 	})}
 	j, err := openIn(errorfs.Wrap(mem, &broken), Sync)
 	must(t, err)
-	must(t, j.Begin(testOwner, 1, nil))
+	must(t, j.Reset(testOwner, 1, nil))
 	broken.On()
 	n := j.Append([]byte("x"))
-	j.Sync()
-	_, err = j.Durable(t.Context(), n-1)
+	j.RequestSync()
+	_, err = j.WaitDurable(t.Context(), n-1)
 	broken.Off()
 	if !errors.Is(err, syscall.EIO) {
 		t.Fatalf("a record whose sync has failed is durable: %v", err)
 	}
 	for what, again := range map[string]error{
-		"Begin": j.Begin(testOwner, 2, nil), "Continue": j.Continue(2), "Close": j.Close(), "Durable": func() error {
-			_, err := j.Durable(t.Context(), 0)
+		"Begin": j.Reset(testOwner, 2, nil), "Continue": j.AddIncarnation(2), "Close": j.Close(), "Durable": func() error {
+			_, err := j.WaitDurable(t.Context(), 0)
 			return err
 		}(),
 	} {
@@ -216,10 +216,10 @@ func TestAFailedJournalStaysLocked(t *testing.T) {
 	}
 }
 
-func TestAnotherDurabilityIsRefused(t *testing.T) {
+func TestDurabilityMismatchIsRejected(t *testing.T) {
 	t.Parallel()
 	fs := vfs.NewCrashableMem()
-	small(t, fs)
+	writeFixture(t, fs)
 	fs = fs.CrashClone(vfs.CrashCloneCfg{})
 	_, err := openIn(fs, Async)
 	if err == nil || !strings.Contains(err.Error(), "for sync, and can't be opened for async") {
@@ -228,39 +228,39 @@ func TestAnotherDurabilityIsRefused(t *testing.T) {
 	if _, err := openIn(fs, journal.InMemory); err == nil {
 		t.Error("a directory was opened for memory")
 	}
-	stillHas(t, fs)
+	checkFixture(t, fs)
 }
 
-func stillHas(t *testing.T, fs vfs.FS) {
+func checkFixture(t *testing.T, fs vfs.FS) {
 	t.Helper()
 	j, err := openIn(fs, Sync)
 	must(t, err)
-	got, damaged, err := readAll(j)
-	must(t, errors.Join(damaged, err, j.Close()))
-	if !reflect.DeepEqual(got, inSmall) {
-		t.Errorf("the journal has %+v, want %+v", got, inSmall)
+	got, corrupt, err := readAll(j)
+	must(t, errors.Join(corrupt, err, j.Close()))
+	if !reflect.DeepEqual(got, fixtureContents) {
+		t.Errorf("the journal has %+v, want %+v", got, fixtureContents)
 	}
 }
 
 // TestALaterFormatIsRefused changes nothing, so that the later version can still use it.
-func TestALaterFormatIsRefused(t *testing.T) {
+func TestNewerFormatIsRejected(t *testing.T) {
 	t.Parallel()
 	fs := vfs.NewCrashableMem()
-	small(t, fs)
+	writeFixture(t, fs)
 	fs = fs.CrashClone(vfs.CrashCloneCfg{})
-	d := folder{fs, testDir}
+	d := directory{fs, testDir}
 	now, err := d.read(groupName)
 	must(t, err)
 	line, _, _ := strings.Cut(string(now), "\n")
 	must(t, d.write(groupName, withCRC([]byte(strings.Replace(line, `"Format":1`, `"Format":2`, 1)))))
-	if _, err := openIn(fs, Sync); !errors.As(err, new(newerError)) {
+	if _, err := openIn(fs, Sync); !errors.As(err, new(newerFormatError)) {
 		t.Errorf("a directory of a later format was opened: %v", err)
 	}
 	must(t, d.write(groupName, now))
-	stillHas(t, fs)
+	checkFixture(t, fs)
 }
 
-func TestAForeignDirectoryIsLeftAlone(t *testing.T) {
+func TestUnrelatedDirectoryIsNotModified(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	must(t, os.MkdirAll(filepath.Join(dir, "log"), 0o755))
@@ -274,18 +274,18 @@ func TestAForeignDirectoryIsLeftAlone(t *testing.T) {
 }
 
 // TestOnlyTheOwnerReadsTheJournal: also where the directory was there before, as systemd makes it.
-func TestOnlyTheOwnerReadsTheJournal(t *testing.T) {
+func TestFilePermissionsAreOwnerOnly(t *testing.T) {
 	t.Parallel()
-	for _, there := range []bool{false, true} {
+	for _, exists := range []bool{false, true} {
 		dir, top := filepath.Join(t.TempDir(), "journal"), os.FileMode(0o700)
-		if there {
+		if exists {
 			top = 0o755
 			must(t, errors.Join(os.Mkdir(dir, top), os.Chmod(dir, top)))
 		}
 		j, err := Open(dir, Sync)
 		must(t, err)
-		must(t, errors.Join(j.Begin(testOwner, 1, nil), j.Close()))
-		for name, want := range map[string]os.FileMode{"": top, groupName: 0o600, logName: 0o700, cutsName: 0o700} {
+		must(t, errors.Join(j.Reset(testOwner, 1, nil), j.Close()))
+		for name, want := range map[string]os.FileMode{"": top, groupName: 0o600, logName: 0o700, checkpointsName: 0o700} {
 			info, err := os.Stat(filepath.Join(dir, name))
 			must(t, err)
 			if got := info.Mode().Perm(); got != want {
@@ -296,7 +296,7 @@ func TestOnlyTheOwnerReadsTheJournal(t *testing.T) {
 }
 
 // TestACopyHasRoomKeptBack: whoever copies a directory copies the room's file without its blocks.
-func TestACopyHasRoomKeptBack(t *testing.T) {
+func TestCopiedBallastIsReallocated(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	ballast := filepath.Join(dir, ballastName)
@@ -317,19 +317,19 @@ func TestACopyHasRoomKeptBack(t *testing.T) {
 
 // TestASecondProcessIsToldOfTheFirst begins this program anew, as the process that has the
 // directory.
-func TestASecondProcessIsToldOfTheFirst(t *testing.T) {
+func TestLockErrorNamesHolder(t *testing.T) {
 	t.Parallel()
-	const asks = "UNDERSTUDY_HOLDS"
-	if dir := os.Getenv(asks); dir != "" {
+	const dirEnv = "UNDERSTUDY_HOLDS"
+	if dir := os.Getenv(dirEnv); dir != "" {
 		j, err := Open(dir, Sync)
-		must(t, errors.Join(err, j.Begin(testOwner, 1, nil)))
+		must(t, errors.Join(err, j.Reset(testOwner, 1, nil)))
 		fmt.Println("open")
 		_, _ = io.Copy(io.Discard, os.Stdin) // until it is killed
 		return
 	}
 	dir := t.TempDir()
 	first := exec.CommandContext(t.Context(), os.Args[0], "-test.run", "^"+t.Name()+"$")
-	first.Env = append(os.Environ(), asks+"="+dir)
+	first.Env = append(os.Environ(), dirEnv+"="+dir)
 	out, err := first.StdoutPipe()
 	must(t, err)
 	in, err := first.StdinPipe()
@@ -338,25 +338,25 @@ func TestASecondProcessIsToldOfTheFirst(t *testing.T) {
 	must(t, first.Start())
 	for lines := bufio.NewScanner(out); lines.Scan() && lines.Text() != "open"; {
 	}
-	_, err = open(folder{vfs.Default, dir}, Sync, 0)
+	_, err = open(directory{vfs.Default, dir}, Sync, 0)
 	if pid := fmt.Sprintf("process %d on ", first.Process.Pid); err == nil || !strings.Contains(err.Error(), pid) {
 		t.Errorf("two processes have one directory; the second was told: %v", err)
 	}
-	lives := func(p journal.Past, _ string) error { return fmt.Errorf("lives %d", p.Lives) }
+	report := func(p journal.Contents, _ string) error { return fmt.Errorf("lives %d", p.Incarnations) }
 	used := fmt.Sprintf("in use by process %d on ", first.Process.Pid)
-	if err := Inspect(dir, lives); !strings.Contains(err.Error(), used) {
+	if err := Inspect(dir, report); !strings.Contains(err.Error(), used) {
 		t.Errorf("Inspect of a directory in use: %v", err)
 	}
 	must(t, first.Process.Kill())
 	_ = first.Wait()
-	if err := Inspect(dir, lives); err.Error() != "lives [1]" {
+	if err := Inspect(dir, report); err.Error() != "lives [1]" {
 		t.Errorf("Inspect: %v", err)
 	}
 	j, err := Open(dir, Sync)
 	must(t, err)
-	got, damaged, err := readAll(j)
-	must(t, errors.Join(damaged, err, j.Close()))
-	if !slices.Equal(got.Lives, []uint64{1}) {
+	got, corrupt, err := readAll(j)
+	must(t, errors.Join(corrupt, err, j.Close()))
+	if !slices.Equal(got.Incarnations, []uint64{1}) {
 		t.Errorf("what the killed process had is gone: %+v", got)
 	}
 }
@@ -364,11 +364,11 @@ func TestASecondProcessIsToldOfTheFirst(t *testing.T) {
 var golden = flag.Bool("golden", false, "write testdata/format<n> for the format that there is now")
 
 // TestEachFormatIsRead opens directories as the versions have written them.
-func TestEachFormatIsRead(t *testing.T) {
+func TestSupportedFormatsAreReadable(t *testing.T) {
 	t.Parallel()
 	if *golden {
 		mem := vfs.NewCrashableMem()
-		small(t, mem)
+		writeFixture(t, mem)
 		dir := fmt.Sprintf("testdata/format%d", format)
 		must(t, os.RemoveAll(dir))
 		must(t, mem.Remove(mem.PathJoin(testDir, holderName))) // this process, on this machine
@@ -377,12 +377,12 @@ func TestEachFormatIsRead(t *testing.T) {
 	}
 	for n := 1; n <= format; n++ {
 		mem := vfs.NewCrashableMem()
-		there, err := vfs.Clone(vfs.Default, mem, fmt.Sprintf("testdata/format%d", n), testDir)
+		exists, err := vfs.Clone(vfs.Default, mem, fmt.Sprintf("testdata/format%d", n), testDir)
 		must(t, err)
-		if !there {
+		if !exists {
 			t.Errorf("there is no directory of format %d", n)
 			continue
 		}
-		stillHas(t, mem)
+		checkFixture(t, mem)
 	}
 }

@@ -14,39 +14,39 @@ import (
 // finds such damage only if there is a later block of 32 KiB, and drops the last changes of its
 // manifest without a word. The mark has two places, and writes them in turn, so that a torn write
 // leaves the other.
-type mark struct {
-	file  vfs.File
-	upTo  uint64
-	place int64
+type durableIndex struct {
+	file vfs.File
+	upTo uint64
+	slot int64
 }
 
 const (
-	markName  = "MARK"
-	markPlace = 4096 // bytes between the two places
+	durableName = "MARK"
+	slotStride  = 4096 // bytes between the two places
 )
 
 // openMark opens the mark, or makes it.
-func openMark(d folder) (*mark, error) {
-	there, err := d.has(markName)
+func openDurableIndex(d directory) (*durableIndex, error) {
+	exists, err := d.has(durableName)
 	if err != nil {
 		return nil, err
 	}
-	f, err := d.fs.OpenReadWrite(d.at(markName), vfs.WriteCategoryUnspecified)
+	f, err := d.fs.OpenReadWrite(d.join(durableName), vfs.WriteCategoryUnspecified)
 	if err != nil {
 		return nil, err
 	}
-	m := &mark{file: f}
-	for place := int64(0); place < 2; place++ {
-		var b [markSize]byte
-		n, err := f.ReadAt(b[:], place*markPlace)
+	m := &durableIndex{file: f}
+	for slot := int64(0); slot < 2; slot++ {
+		var b [slotSize]byte
+		n, err := f.ReadAt(b[:], slot*slotStride)
 		if err != nil && !errors.Is(err, io.EOF) {
 			return nil, errors.Join(err, f.Close())
 		}
-		if upTo, ok := decodeMark(b[:n]); ok && upTo >= m.upTo {
-			m.upTo, m.place = upTo, 1-place
+		if upTo, ok := decodeSlot(b[:n]); ok && upTo >= m.upTo {
+			m.upTo, m.slot = upTo, 1-slot
 		}
 	}
-	if !there {
+	if !exists {
 		if err := d.sync(); err != nil {
 			return nil, errors.Join(err, f.Close())
 		}
@@ -55,32 +55,32 @@ func openMark(d folder) (*mark, error) {
 }
 
 // set marks that the log is durable up to a number.
-func (m *mark) set(upTo uint64) error {
-	if upTo == m.upTo {
+func (x *durableIndex) set(upTo uint64) error {
+	if upTo == x.upTo {
 		return nil
 	}
-	if _, err := m.file.WriteAt(encodeMark(upTo), m.place*markPlace); err != nil {
+	if _, err := x.file.WriteAt(encodeSlot(upTo), x.slot*slotStride); err != nil {
 		return err
 	}
-	if err := m.file.SyncData(); err != nil {
+	if err := x.file.SyncData(); err != nil {
 		return err
 	}
-	m.upTo, m.place = upTo, 1-m.place
+	x.upTo, x.slot = upTo, 1-x.slot
 	return nil
 }
 
-func (m *mark) close() error { return m.file.Close() }
+func (x *durableIndex) close() error { return x.file.Close() }
 
 // markSize is 8 bytes of the number, and 4 of their CRC.
-const markSize = 12
+const slotSize = 12
 
-func encodeMark(upTo uint64) []byte {
+func encodeSlot(upTo uint64) []byte {
 	b := binary.BigEndian.AppendUint64(nil, upTo)
 	return binary.BigEndian.AppendUint32(b, crc32.Checksum(b, castagnoli))
 }
 
-func decodeMark(b []byte) (upTo uint64, ok bool) {
-	if len(b) != markSize || crc32.Checksum(b[:8], castagnoli) != binary.BigEndian.Uint32(b[8:]) {
+func decodeSlot(b []byte) (upTo uint64, ok bool) {
+	if len(b) != slotSize || crc32.Checksum(b[:8], castagnoli) != binary.BigEndian.Uint32(b[8:]) {
 		return 0, false
 	}
 	return binary.BigEndian.Uint64(b), true

@@ -23,15 +23,15 @@ func ExampleJournal_SetAside() {
 	j, err := disk.Open(dir, disk.Sync)
 	check(err)
 	defer j.Close()
-	check(j.Begin(journal.Owner{Group: 7, Service: "greeter", Replica: "a"}, 1, nil))
+	check(j.Reset(journal.Owner{Group: 7, Service: "greeter", Replica: "a"}, 1, nil))
 
 	location, err := j.SetAside(100)
 	check(err)
 	old, err := disk.Open(location, disk.Sync)
 	check(err)
 	defer old.Close()
-	past, err := old.Past()
+	contents, err := old.Load()
 	check(err)
-	fmt.Println(filepath.Base(location), "belongs to", past.Owner)
+	fmt.Println(filepath.Base(location), "belongs to", contents.Owner)
 	// Output: ahead-1-100-entries belongs to a of group greeter (7)
 }

@@ -8,24 +8,24 @@ import (
 // failure is the first thing that went wrong with a directory, or its end. There is no second: the
 // store beneath isn't touched any more.
 type failure struct {
-	once     sync.Once
-	happened chan struct{}
-	err      error // constant once it has happened
+	once sync.Once
+	done chan struct{}
+	err  error // constant once it has happened
 }
 
-func newFailure() *failure { return &failure{happened: make(chan struct{})} }
+func newFailure() *failure { return &failure{done: make(chan struct{})} }
 
 func (f *failure) set(err error) {
 	f.once.Do(func() {
 		f.err = err
-		close(f.happened)
+		close(f.done)
 	})
 }
 
 // get returns it, or nil.
 func (f *failure) get() error {
 	select {
-	case <-f.happened:
+	case <-f.done:
 		return f.err
 	default:
 		return nil

@@ -24,7 +24,7 @@ var testOwner = journal.Owner{Group: 7, Service: "greeter", Replica: "a", Secret
 const testDir = "/journal"
 
 // every is which share of the cases a test takes: one in UNDERSTUDY_EVERY. make flips takes all.
-func every(t *testing.T) int {
+func testStride(t *testing.T) int {
 	s := os.Getenv("UNDERSTUDY_EVERY")
 	if s == "" {
 		return 13
@@ -37,26 +37,26 @@ func every(t *testing.T) int {
 }
 
 func openIn(fs vfs.FS, d journal.Durability) (*Journal, error) {
-	return open(folder{fs, testDir}, d, 0)
+	return open(directory{fs, testDir}, d, 0)
 }
 
 // checked opens what a crash has left, and says what is wrong with it. It goes on from there, and
 // looks again after another crash.
-func checked(fs *vfs.MemFS, d journal.Durability, h *journaltest.History, promised int) error {
+func checkRecovery(fs *vfs.MemFS, d journal.Durability, h *journaltest.History, guaranteed int) error {
 	j, err := openIn(fs, d)
 	if err != nil {
 		return err
 	}
 	defer j.Close()
-	p, err := j.Past()
+	p, err := j.Load()
 	if err == nil {
-		err = h.Check(p, promised)
+		err = h.Check(p, guaranteed)
 	}
 	if err != nil {
 		return err
 	}
 	if p.IsEmpty() {
-		if err := j.Begin(testOwner, 1, nil); err != nil {
+		if err := j.Reset(testOwner, 1, nil); err != nil {
 			return err
 		}
 	}
@@ -65,8 +65,8 @@ func checked(fs *vfs.MemFS, d journal.Durability, h *journaltest.History, promis
 		return err
 	}
 	n := j.Append([]byte("after"))
-	j.Sync()
-	if _, err := j.Durable(context.Background(), n-1); err != nil {
+	j.RequestSync()
+	if _, err := j.WaitDurable(context.Background(), n-1); err != nil {
 		return err
 	}
 	if err := j.store.wal.sync(); err != nil { // at Async nobody waits for that
@@ -84,9 +84,9 @@ func checked(fs *vfs.MemFS, d journal.Durability, h *journaltest.History, promis
 }
 
 func count(j *Journal) (n int, err error) {
-	p, err := j.Past()
+	p, err := j.Load()
 	if err != nil || p.IsEmpty() {
-		return 0, errors.Join(err, p.Damaged)
+		return 0, errors.Join(err, p.Corrupt)
 	}
 	for _, err := range p.Records {
 		if err != nil {
@@ -99,13 +99,13 @@ func count(j *Journal) (n int, err error) {
 
 // TestAPowerCutAtAnyOperationLosesNothingDurable cuts the power before each operation that changes
 // a file or a folder. What wasn't synced is gone, is there, or is there in part.
-func TestAPowerCutAtAnyOperationLosesNothingDurable(t *testing.T) {
+func TestPowerLossAtAnyOperationKeepsDurableData(t *testing.T) {
 	t.Parallel()
 	for _, d := range []journal.Durability{Async, Sync} {
 		t.Run(d.String(), func(t *testing.T) {
 			t.Parallel()
 			var mu sync.Mutex
-			cuts, ops, share := 0, 0, every(t)
+			crashes, ops, stride := 0, 0, testStride(t)
 			rng := rand.New(rand.NewPCG(1, 2))
 			h := journaltest.NewHistory(testOwner, 2)
 			mem := vfs.NewCrashableMem()
@@ -115,17 +115,17 @@ func TestAPowerCutAtAnyOperationLosesNothingDurable(t *testing.T) {
 				}
 				mu.Lock()
 				defer mu.Unlock()
-				if ops++; ops%share != 0 || t.Failed() {
+				if ops++; ops%stride != 0 || t.Failed() {
 					return nil
 				}
 				for _, kept := range []int{0, 50, 100} {
-					promised := h.Promised(kept < 100)
+					guaranteed := h.Guaranteed(kept < 100)
 					left := mem.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: kept, RNG: rng})
-					if err := checked(left, d, h, promised); err != nil {
+					if err := checkRecovery(left, d, h, guaranteed); err != nil {
 						t.Errorf("power cut before operation %d, with %d %% of what wasn't synced: %v", ops, kept, err)
 						return nil
 					}
-					cuts++
+					crashes++
 				}
 				return nil
 			}))
@@ -136,29 +136,29 @@ func TestAPowerCutAtAnyOperationLosesNothingDurable(t *testing.T) {
 			if err := errors.Join(h.Play(j, 150), j.Close()); err != nil {
 				t.Fatal(err)
 			}
-			t.Logf("%d power cuts at %d operations", cuts, ops)
+			t.Logf("%d power cuts at %d operations", crashes, ops)
 		})
 	}
 }
 
 // TestAnOperationThatFailsIsNeverTakenForDone lets one operation after the other fail, once, and
 // then kills the process, or cuts the power.
-func TestAnOperationThatFailsIsNeverTakenForDone(t *testing.T) {
+func TestFailedOperationIsNeverReportedDurable(t *testing.T) {
 	t.Parallel()
 	for _, errno := range []syscall.Errno{syscall.EIO, syscall.ENOSPC} {
 		t.Run(errno.Error(), func(t *testing.T) {
 			t.Parallel()
-			harmless, share := 0, every(t)
-			for i := 1; !t.Failed(); i += share {
-				what, passed := failing(t, errno, i)
-				if what == "" {
+			harmless, stride := 0, testStride(t)
+			for i := 1; !t.Failed(); i += stride {
+				failedOp, passed := failNthOp(t, errno, i)
+				if failedOp == "" {
 					t.Logf("%d operations, %d failed without harm", i-1, harmless)
 					return
 				}
 				if passed {
 					harmless++
 				} else if errno == syscall.ENOSPC {
-					t.Errorf("the disk was full at operation %d (%s), then had room, and the journal ended", i, what)
+					t.Errorf("the disk was full at operation %d (%s), then had room, and the journal ended", i, failedOp)
 				}
 			}
 		})
@@ -167,18 +167,18 @@ func TestAnOperationThatFailsIsNeverTakenForDone(t *testing.T) {
 
 // takesRoom are the operations that a full disk fails. When it says so of a sync, nobody knows what
 // is lost.
-var takesRoom = []errorfs.OpKind{errorfs.OpCreate, errorfs.OpMkdirAll, errorfs.OpRename, errorfs.OpReuseForWrite,
+var allocatingOps = []errorfs.OpKind{errorfs.OpCreate, errorfs.OpMkdirAll, errorfs.OpRename, errorfs.OpReuseForWrite,
 	errorfs.OpFileWrite, errorfs.OpFileWriteAt, errorfs.OpFilePreallocate}
 
 // failing lets the i-th operation fail, and says which one that was, if there were so many, and
 // whether the journal went on.
-func failing(t *testing.T, errno syscall.Errno, i int) (what string, passed bool) {
+func failNthOp(t *testing.T, errno syscall.Errno, i int) (failedOp string, passed bool) {
 	var mu sync.Mutex
 	ops := 0
 	h := journaltest.NewHistory(testOwner, 3)
 	mem := vfs.NewCrashableMem()
 	fs := errorfs.Wrap(mem, errorfs.InjectorFunc(func(op errorfs.Op) error {
-		if errno == syscall.ENOSPC && !slices.Contains(takesRoom, op.Kind) {
+		if errno == syscall.ENOSPC && !slices.Contains(allocatingOps, op.Kind) {
 			return nil
 		}
 		mu.Lock()
@@ -186,7 +186,7 @@ func failing(t *testing.T, errno syscall.Errno, i int) (what string, passed bool
 		if ops++; ops != i {
 			return nil
 		}
-		what = fmt.Sprintf("kind %d, %s", op.Kind, op.Path)
+		failedOp = fmt.Sprintf("kind %d, %s", op.Kind, op.Path)
 		return &os.PathError{Op: "test", Path: op.Path, Err: errno}
 	}))
 	j, err := openIn(fs, Sync)
@@ -196,11 +196,11 @@ func failing(t *testing.T, errno syscall.Errno, i int) (what string, passed bool
 	mu.Lock()
 	defer mu.Unlock()
 	for _, kept := range []int{0, 100} {
-		promised := h.Promised(true)
+		guaranteed := h.Guaranteed(true)
 		left := mem.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: kept, RNG: rand.New(rand.NewPCG(4, 4))})
-		if err := checked(left, Sync, h, promised); err != nil {
-			t.Errorf("operation %d (%s) failed, and %d %% of what wasn't synced is there: %v", i, what, kept, err)
+		if err := checkRecovery(left, Sync, h, guaranteed); err != nil {
+			t.Errorf("operation %d (%s) failed, and %d %% of what wasn't synced is there: %v", i, failedOp, kept, err)
 		}
 	}
-	return what, err == nil
+	return failedOp, err == nil
 }

@@ -16,28 +16,28 @@ import (
 )
 
 // held is all that a journal gives back.
-type held struct {
-	Owner   journal.Owner
-	Lives   []uint64
-	Cut     string
-	Records []string
+type loaded struct {
+	Owner        journal.Owner
+	Incarnations []uint64
+	Checkpoint   string
+	Records      []string
 }
 
-func readAll(j *Journal) (h held, damaged, err error) {
-	p, err := j.Past()
+func readAll(j *Journal) (h loaded, corrupt, err error) {
+	p, err := j.Load()
 	if err != nil {
-		return held{}, nil, err
+		return loaded{}, nil, err
 	}
-	return readPast(p)
+	return readContents(p)
 }
 
-func readPast(p journal.Past) (h held, damaged, err error) {
+func readContents(p journal.Contents) (h loaded, corrupt, err error) {
 	if p.IsEmpty() {
-		return held{Owner: p.Owner}, p.Damaged, nil
+		return loaded{Owner: p.Owner}, p.Corrupt, nil
 	}
-	h = held{Owner: p.Owner, Lives: p.Lives}
-	if p.Cut != nil {
-		f, err := p.Cut()
+	h = loaded{Owner: p.Owner, Incarnations: p.Incarnations}
+	if p.Checkpoint != nil {
+		f, err := p.Checkpoint()
 		if err != nil {
 			return h, nil, err
 		}
@@ -45,7 +45,7 @@ func readPast(p journal.Past) (h held, damaged, err error) {
 		if err = errors.Join(err, f.Close()); err != nil {
 			return h, nil, err
 		}
-		h.Cut = string(b)
+		h.Checkpoint = string(b)
 	}
 	for r, err := range p.Records {
 		if err != nil {
@@ -53,46 +53,46 @@ func readPast(p journal.Past) (h held, damaged, err error) {
 		}
 		h.Records = append(h.Records, string(r))
 	}
-	return h, p.Damaged, nil
+	return h, p.Corrupt, nil
 }
 
 // inSmall is what small has written.
-var inSmall = held{testOwner, []uint64{1, 2}, "the state after some turn", []string{"first", "second", "third"}}
+var fixtureContents = loaded{testOwner, []uint64{1, 2}, "the state after some turn", []string{"first", "second", "third"}}
 
 // small fills a directory with a little of everything: a cut, records that Pebble has sorted away,
 // and records in its log.
-func small(t *testing.T, fs vfs.FS) {
+func writeFixture(t *testing.T, fs vfs.FS) {
 	t.Helper()
 	j, err := openIn(fs, Sync)
 	must(t, err)
-	must(t, j.Begin(testOwner, 1, nil))
+	must(t, j.Reset(testOwner, 1, nil))
 	n := j.Append([]byte("below the cut"))
-	c, err := j.Cut()
+	c, err := j.NewCheckpoint()
 	must(t, err)
 	_, err = io.WriteString(c, "the state after some turn")
 	must(t, err)
-	must(t, errors.Join(c.Keep(n), c.Close()))
+	must(t, errors.Join(c.Commit(n), c.Close()))
 	j.Append([]byte("first"))
 	must(t, j.Close())
 
 	j, err = openIn(fs, Sync)
 	must(t, err)
 	t.Cleanup(func() { _ = j.Close() }) // until then its process was killed
-	must(t, j.Continue(2))
+	must(t, j.AddIncarnation(2))
 	j.Append([]byte("second"))
 	must(t, j.queue.flush())
 	j.Append([]byte("third"))
 	must(t, j.queue.flush())
-	for marked := uint64(0); marked < j.queue.upTo(); time.Sleep(time.Millisecond) { // a goroutine marks it
-		m, err := openMark(j.folder)
+	for durable := uint64(0); durable < j.queue.durableUpTo(); time.Sleep(time.Millisecond) { // a goroutine marks it
+		m, err := openDurableIndex(j.dir)
 		must(t, err)
-		marked = m.upTo
+		durable = m.upTo
 		must(t, m.close())
 	}
-	h, damaged, err := readAll(j)
-	must(t, errors.Join(damaged, err))
-	if !reflect.DeepEqual(h, inSmall) {
-		t.Fatalf("the directory has %+v, want %+v", h, inSmall)
+	h, corrupt, err := readAll(j)
+	must(t, errors.Join(corrupt, err))
+	if !reflect.DeepEqual(h, fixtureContents) {
+		t.Fatalf("the directory has %+v, want %+v", h, fixtureContents)
 	}
 }
 
@@ -123,13 +123,13 @@ func files(t *testing.T, fs vfs.FS, dir string) (found []string) {
 
 // TestEachFlippedBitIsNamedOrHarmless flips one bit after the other of all files. It asks the mark
 // first, so nothing is left that may be lost.
-func TestEachFlippedBitIsNamedOrHarmless(t *testing.T) {
+func TestEachFlippedBitIsDetectedOrHarmless(t *testing.T) {
 	t.Parallel()
 	mem := vfs.NewCrashableMem()
-	small(t, mem)
-	share, bits, named := every(t), 0, 0
-	if share > 1 {
-		share *= 97 // there are many, and most are alike
+	writeFixture(t, mem)
+	stride, bits, detected := testStride(t), 0, 0
+	if stride > 1 {
+		stride *= 97 // there are many, and most are alike
 	}
 	for _, path := range files(t, mem, testDir) {
 		lost := 0
@@ -137,38 +137,38 @@ func TestEachFlippedBitIsNamedOrHarmless(t *testing.T) {
 		must(t, err)
 		for bit := range len(content) * 8 {
 			footer := strings.HasSuffix(path, ".sst") && bit/8 >= len(content)-53 // about some of it Pebble panics
-			if bits++; bits%share != 0 && !footer {
+			if bits++; bits%stride != 0 && !footer {
 				continue
 			}
 			left := mem.CrashClone(vfs.CrashCloneCfg{})
 			b, err := left.UnsafeGetFileDataBuffer(path)
 			must(t, err)
 			b[bit/8] ^= 1 << (bit % 8)
-			what, err := flipped(left)
+			what, err := openFlipped(left)
 			if err != nil {
 				if lost++; lost < 4 {
 					t.Errorf("bit %d of byte %d of %s: %v", bit%8, bit/8, path, err)
 				}
 			}
 			if what != nil {
-				named++
+				detected++
 			}
 		}
 		t.Logf("%s: %d bytes, %d flips lose something silently", path, len(content), lost)
 	}
-	t.Logf("%d bits, every %d. flipped, %d named", bits, share, named)
+	t.Logf("%d bits, every %d. flipped, %d named", bits, stride, detected)
 }
 
-func flipped(fs vfs.FS) (named, lost error) {
+func openFlipped(fs vfs.FS) (detected, lost error) {
 	j, err := openIn(fs, Sync)
 	if err != nil {
 		return err, nil
 	}
-	got, damaged, err := readAll(j)
-	if err = errors.Join(damaged, err); err != nil {
+	got, corrupt, err := readAll(j)
+	if err = errors.Join(corrupt, err); err != nil {
 		return err, j.Close()
 	}
-	if !reflect.DeepEqual(got, inSmall) {
+	if !reflect.DeepEqual(got, fixtureContents) {
 		return nil, errors.Join(fmt.Errorf("the journal has %+v", got), j.Close())
 	}
 	return nil, j.Close()

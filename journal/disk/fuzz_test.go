@@ -15,8 +15,8 @@ func FuzzDecode(f *testing.F) {
 	}
 	f.Add(owner)
 	f.Add(withCRC([]byte(`{"Format":1,"Group":"0"}`)))
-	f.Add(state{Begun: 1, Above: 2, Lives: []uint64{1, 2}, Cut: &cutFile{Number: 3, Size: 4, CRC: 5}}.encode())
-	f.Add(encodeMark(7))
+	f.Add(state{ResetAt: 1, CompactedTo: 2, Incarnations: []uint64{1, 2}, Checkpoint: &checkpointFile{Number: 3, Size: 4, CRC: 5}}.encode())
+	f.Add(encodeSlot(7))
 	f.Add(appendRecord(appendRecord(nil, []byte("a record")), nil))
 	f.Add(recordKey(8))
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -32,14 +32,14 @@ func FuzzDecode(f *testing.F) {
 				t.Errorf("%+v became %+v: %v", s, s2, err)
 			}
 		}
-		if upTo, ok := decodeMark(b); ok && !bytes.Equal(encodeMark(upTo), b) {
-			t.Errorf("the mark %x became %x", b, encodeMark(upTo))
+		if upTo, ok := decodeSlot(b); ok && !bytes.Equal(encodeSlot(upTo), b) {
+			t.Errorf("the mark %x became %x", b, encodeSlot(upTo))
 		}
-		if n, err := firstOf(b); err == nil && !bytes.Equal(recordKey(n), b) {
+		if n, err := parseRecordKey(b); err == nil && !bytes.Equal(recordKey(n), b) {
 			t.Errorf("the key %x became %x", b, recordKey(n))
 		}
 		for rest := b; len(rest) > 0; {
-			record, next, err := cutRecord(rest)
+			record, next, err := splitRecord(rest)
 			if err != nil {
 				break
 			}

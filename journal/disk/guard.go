@@ -67,14 +67,14 @@ func readSample(r io.ReaderAt, offset int64, size int) (s sample, err error) {
 }
 
 // newGuard returns a guard for the files that d has now, and for those created through the guard.
-func newGuard(d folder) (*guard, error) {
+func newGuard(d directory) (*guard, error) {
 	g := &guard{FS: d.fs, dir: d.path, files: map[string]*expectation{}}
-	paths := []string{d.at(signName), d.at(lockName), d.at(groupName)}
-	for _, sub := range []string{logName, cutsName} {
-		entries, _ := os.ReadDir(d.at(sub)) // a new journal has neither
+	paths := []string{d.join(markerName), d.join(lockName), d.join(groupName)}
+	for _, sub := range []string{logName, checkpointsName} {
+		entries, _ := os.ReadDir(d.join(sub)) // a new journal has neither
 		for _, e := range entries {
 			if e.Type().IsRegular() {
-				paths = append(paths, d.at(sub, e.Name()))
+				paths = append(paths, d.join(sub, e.Name()))
 			}
 		}
 	}
@@ -114,7 +114,7 @@ func (g *guard) put(path string, e *expectation) *expectation {
 	previous := g.files[path]
 	delete(g.files, path)
 	if dir := filepath.Dir(path); e != nil && (dir == filepath.Clean(g.dir) ||
-		dir == filepath.Join(g.dir, logName) || dir == filepath.Join(g.dir, cutsName)) {
+		dir == filepath.Join(g.dir, logName) || dir == filepath.Join(g.dir, checkpointsName)) {
 		g.files[path] = e
 	}
 	return previous
@@ -281,7 +281,7 @@ func (j *Journal) watchStorage() {
 			}
 		case <-j.open.Done():
 			return
-		case <-j.failure.happened:
+		case <-j.failure.done:
 			return
 		}
 	}

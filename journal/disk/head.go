@@ -14,7 +14,7 @@ import (
 // head is whose the journal is, and where it begins. Changes follow one another, and each returns
 // when it is durable.
 type head struct {
-	folder     folder
+	dir        directory
 	durability journal.Durability
 	queue      *queue
 
@@ -25,14 +25,14 @@ type head struct {
 
 // state is where the journal begins. The zero value is of one without a state.
 type state struct {
-	Begun uint64   // number of the change that began it; 0: it is to be the next one
-	Above uint64   // the records up to here are forgotten
-	Lives []uint64 // of the replica whose state it is
-	Cut   *cutFile `json:",omitempty"`
+	ResetAt      uint64          // number of the change that began it; 0: it is to be the next one
+	CompactedTo  uint64          // the records up to here are forgotten
+	Incarnations []uint64        // of the replica whose state it is
+	Checkpoint   *checkpointFile `json:",omitempty"`
 }
 
 // cutFile is a cut that is durable.
-type cutFile struct {
+type checkpointFile struct {
 	Number uint64 // which names the file
 	Size   int64
 	CRC    uint32 // of Castagnoli's polynomial
@@ -51,15 +51,15 @@ func decodeState(b []byte) (s state, err error) {
 	if err := json.Unmarshal(b, &s); err != nil {
 		return s, fmt.Errorf("the log's state is malformed: %w", err)
 	}
-	if s.Begun == 0 || s.Above < s.Begun || len(s.Lives) == 0 || s.Cut != nil && s.Cut.Size < 0 {
+	if s.ResetAt == 0 || s.CompactedTo < s.ResetAt || len(s.Incarnations) == 0 || s.Checkpoint != nil && s.Checkpoint.Size < 0 {
 		return s, fmt.Errorf("the log's state is malformed: %s", b)
 	}
 	return s, nil
 }
 
 var (
-	errStateless = errors.New("disk: the journal has no state")
-	errReplaced  = errors.New("disk: the cut is of a state that was replaced")
+	errEmpty    = errors.New("disk: the journal has no state")
+	errReplaced = errors.New("disk: the cut is of a state that was replaced")
 )
 
 // read returns owner and state, which the caller mustn't change.
@@ -70,34 +70,34 @@ func (h *head) read() (journal.Owner, state) {
 }
 
 // begin replaces the state.
-func (h *head) begin(owner journal.Owner, life uint64, cut *cutFile) error {
+func (h *head) reset(owner journal.Owner, incarnation uint64, checkpoint *checkpointFile) error {
 	return h.change(func(s *state) error {
-		*s = state{Lives: []uint64{life}, Cut: cut}
-		return h.belongsTo(owner)
+		*s = state{Incarnations: []uint64{incarnation}, Checkpoint: checkpoint}
+		return h.setOwner(owner)
 	})
 }
 
 // goOn adds an incarnation.
-func (h *head) goOn(life uint64) error {
+func (h *head) addIncarnation(incarnation uint64) error {
 	return h.change(func(s *state) error {
-		if len(s.Lives) == 0 {
-			return errStateless
+		if len(s.Incarnations) == 0 {
+			return errEmpty
 		}
-		s.Lives = append(slices.Clone(s.Lives), life)
+		s.Incarnations = append(slices.Clone(s.Incarnations), incarnation)
 		return nil
 	})
 }
 
 // cut replaces the cut of a state that has begun there.
-func (h *head) cut(begun uint64, cut *cutFile, upTo uint64) error {
+func (h *head) commit(resetAt uint64, checkpoint *checkpointFile, upTo uint64) error {
 	return h.change(func(s *state) error {
 		switch {
-		case s.Begun == 0:
-			return errStateless
-		case s.Begun != begun:
+		case s.ResetAt == 0:
+			return errEmpty
+		case s.ResetAt != resetAt:
 			return errReplaced
 		}
-		s.Above, s.Cut = max(s.Above, upTo), cut
+		s.CompactedTo, s.Checkpoint = max(s.CompactedTo, upTo), checkpoint
 		return nil
 	})
 }
@@ -106,35 +106,35 @@ func (h *head) cut(begun uint64, cut *cutFile, upTo uint64) error {
 func (h *head) change(edit func(*state) error) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	next, before := h.state, h.state.Cut
+	next, before := h.state, h.state.Checkpoint
 	if err := edit(&next); err != nil {
 		return err
 	}
-	n := h.queue.adds(func(n uint64) *change {
-		if next.Begun == 0 {
-			next.Begun, next.Above = n, n
+	n := h.queue.addChange(func(n uint64) *change {
+		if next.ResetAt == 0 {
+			next.ResetAt, next.CompactedTo = n, n
 		}
-		next.Above = min(next.Above, n)
-		return &change{next.encode(), next.Above}
+		next.CompactedTo = min(next.CompactedTo, n)
+		return &change{next.encode(), next.CompactedTo}
 	})
-	h.queue.hurries()
-	if _, err := h.queue.waits(context.Background(), n-1); err != nil {
+	h.queue.requestSync()
+	if _, err := h.queue.waitDurable(context.Background(), n-1); err != nil {
 		return err
 	}
 	h.state = next
-	if before != nil && before != next.Cut {
-		h.folder.removeCut(before.Number)
+	if before != nil && before != next.Checkpoint {
+		h.dir.removeCheckpoint(before.Number)
 	}
 	return nil
 }
 
 // belongsTo makes the directory an owner's, or says whose it is.
-func (h *head) belongsTo(owner journal.Owner) error {
+func (h *head) setOwner(owner journal.Owner) error {
 	switch has := h.owner; {
 	case owner.Group == 0:
 		return errors.New("disk: the owner has no group")
 	case has.Group == 0:
-		if err := h.folder.writeOwner(owner, h.durability); err != nil {
+		if err := h.dir.writeOwner(owner, h.durability); err != nil {
 			return err
 		}
 		h.owner = owner

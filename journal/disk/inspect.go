@@ -16,60 +16,60 @@ import (
 // nothing there. look is given what the journal's replica would find: what Journal.Past says, which
 // can be read until look returns, and what the directory promises: "async", "sync", or nothing
 // while it is nobody's. Its error is Inspect's.
-func Inspect(dir string, look func(past journal.Past, durability string) error) error {
-	d := folder{unchanging{vfs.Default}, dir}
-	var seen error
-	err := d.isUsed()
+func Inspect(dir string, visit func(contents journal.Contents, durability string) error) error {
+	d := directory{readOnlyFS{vfs.Default}, dir}
+	var visitErr error
+	err := d.checkUnlocked()
 	if err == nil {
-		err = d.inspect(func(past journal.Past, durability string) error {
-			seen = look(past, durability)
-			return seen
+		err = d.inspect(func(contents journal.Contents, durability string) error {
+			visitErr = visit(contents, durability)
+			return visitErr
 		})
 	}
-	if err != nil && seen == nil {
+	if err != nil && visitErr == nil {
 		return fmt.Errorf("disk: %w", err)
 	}
-	return seen
+	return visitErr
 }
 
-func (d folder) inspect(look func(journal.Past, string) error) error {
+func (d directory) inspect(visit func(journal.Contents, string) error) error {
 	names, err := d.fs.List(d.path)
 	if err != nil {
 		return err
 	}
-	if !slices.Contains(names, signName) {
-		return fmt.Errorf("%s isn't a journal's directory: it has no file %s", d.path, signName)
+	if !slices.Contains(names, markerName) {
+		return fmt.Errorf("%s isn't a journal's directory: it has no file %s", d.path, markerName)
 	}
-	found, err := d.find("")
-	past := journal.Past{Owner: found.owner}
-	if damage := (*damageError)(nil); errors.As(err, &damage) {
-		past.Damaged = damage
-		return look(past, found.durability)
+	found, err := d.scan("")
+	contents := journal.Contents{Owner: found.owner}
+	if corruption := (*corruptionError)(nil); errors.As(err, &corruption) {
+		contents.Corrupt = corruption
+		return visit(contents, found.durability)
 	}
-	if err != nil || found.state.Begun == 0 {
-		return errors.Join(err, look(past, found.durability))
+	if err != nil || found.state.ResetAt == 0 {
+		return errors.Join(err, visit(contents, found.durability))
 	}
 	log, err := readStore(d)
 	if err != nil {
 		return err
 	}
-	past.Lives, past.Records = found.state.Lives, log.past(found.state.Above)
-	if c := found.state.Cut; c != nil {
-		past.Copied = d.isCopy(c)
-		past.Cut = func() (journal.File, error) { return d.openCut(c.Number) }
+	contents.Incarnations, contents.Records = found.state.Incarnations, log.payloads(found.state.CompactedTo)
+	if c := found.state.Checkpoint; c != nil {
+		contents.Copied = d.isCopy(c)
+		contents.Checkpoint = func() (journal.File, error) { return d.openCheckpoint(c.Number) }
 	}
-	return errors.Join(look(past, found.durability), log.db.Close())
+	return errors.Join(visit(contents, found.durability), log.db.Close())
 }
 
 // unchanging are files that are only read.
-type unchanging struct{ vfs.FS }
+type readOnlyFS struct{ vfs.FS }
 
 // errChanges would be a bug: nothing here is to be changed.
-var errChanges = errors.New("the directory is only read")
+var errReadOnly = errors.New("the directory is only read")
 
 // OpenReadWrite implements vfs.FS. A file that isn't there is an empty one.
-func (u unchanging) OpenReadWrite(name string, _ vfs.DiskWriteCategory, opts ...vfs.OpenOption) (vfs.File, error) {
-	f, err := u.Open(name, opts...)
+func (r readOnlyFS) OpenReadWrite(name string, _ vfs.DiskWriteCategory, opts ...vfs.OpenOption) (vfs.File, error) {
+	f, err := r.Open(name, opts...)
 	if errors.Is(err, os.ErrNotExist) {
 		return vfs.NewMem().Create(name, vfs.WriteCategoryUnspecified)
 	}
@@ -77,27 +77,27 @@ func (u unchanging) OpenReadWrite(name string, _ vfs.DiskWriteCategory, opts ...
 }
 
 // Lock implements vfs.FS: isUsed has looked whether there is one.
-func (unchanging) Lock(string) (io.Closer, error) { return io.NopCloser(nil), nil }
+func (readOnlyFS) Lock(string) (io.Closer, error) { return io.NopCloser(nil), nil }
 
 // Create implements vfs.FS.
-func (unchanging) Create(string, vfs.DiskWriteCategory) (vfs.File, error) { return nil, errChanges }
+func (readOnlyFS) Create(string, vfs.DiskWriteCategory) (vfs.File, error) { return nil, errReadOnly }
 
 // Link implements vfs.FS.
-func (unchanging) Link(string, string) error { return errChanges }
+func (readOnlyFS) Link(string, string) error { return errReadOnly }
 
 // Remove implements vfs.FS.
-func (unchanging) Remove(string) error { return errChanges }
+func (readOnlyFS) Remove(string) error { return errReadOnly }
 
 // RemoveAll implements vfs.FS.
-func (unchanging) RemoveAll(string) error { return errChanges }
+func (readOnlyFS) RemoveAll(string) error { return errReadOnly }
 
 // Rename implements vfs.FS.
-func (unchanging) Rename(string, string) error { return errChanges }
+func (readOnlyFS) Rename(string, string) error { return errReadOnly }
 
 // ReuseForWrite implements vfs.FS.
-func (unchanging) ReuseForWrite(string, string, vfs.DiskWriteCategory) (vfs.File, error) {
-	return nil, errChanges
+func (readOnlyFS) ReuseForWrite(string, string, vfs.DiskWriteCategory) (vfs.File, error) {
+	return nil, errReadOnly
 }
 
 // MkdirAll implements vfs.FS.
-func (unchanging) MkdirAll(string, os.FileMode) error { return errChanges }
+func (readOnlyFS) MkdirAll(string, os.FileMode) error { return errReadOnly }

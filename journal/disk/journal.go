@@ -24,25 +24,25 @@ const (
 
 // flushEvery is for how long what was appended may not be durable, and for how long what is durable
 // may not be marked as that.
-const flushEvery = 50 * time.Millisecond
+const flushInterval = 50 * time.Millisecond
 
 var errClosed = errors.New("disk: the journal is closed")
 
 // Journal is a journal in a directory. Open makes it.
 type Journal struct {
-	folder  folder
+	dir     directory
 	failure *failure
-	damaged error // why the former state was put aside
-	room    *room
+	corrupt error // why the former state was put aside
+	ballast *ballast
 	guard   *guard
 	lock    io.Closer
 
-	head  *head
-	queue *queue
-	store *store
-	mark  *mark
-	crash crashFile
-	cuts  atomic.Uint64 // the highest number of a cut
+	head           *head
+	queue          *queue
+	store          *store
+	index          *durableIndex
+	crash          crashFile
+	lastCheckpoint atomic.Uint64 // the highest number of a cut
 
 	open    context.Context // until Close
 	close   context.CancelFunc
@@ -56,29 +56,29 @@ type Journal struct {
 func (j *Journal) Durability() journal.Durability { return j.head.durability }
 
 // Past implements journal.Journal. What was appended before is in it.
-func (j *Journal) Past() (journal.Past, error) {
+func (j *Journal) Load() (journal.Contents, error) {
 	if err := j.queue.flush(); err != nil {
-		return journal.Past{}, err
+		return journal.Contents{}, err
 	}
 	owner, s := j.head.read()
-	p := journal.Past{Owner: owner, Lives: slices.Clone(s.Lives), Damaged: j.damaged}
+	p := journal.Contents{Owner: owner, Incarnations: slices.Clone(s.Incarnations), Corrupt: j.corrupt}
 	if p.IsEmpty() {
 		return p, nil
 	}
-	p.Records = j.store.past(s.Above)
-	if s.Cut != nil {
-		p.Copied = j.folder.isCopy(s.Cut)
-		p.Cut = func() (journal.File, error) { return j.folder.openCut(s.Cut.Number) }
+	p.Records = j.store.payloads(s.CompactedTo)
+	if s.Checkpoint != nil {
+		p.Copied = j.dir.isCopy(s.Checkpoint)
+		p.Checkpoint = func() (journal.File, error) { return j.dir.openCheckpoint(s.Checkpoint.Number) }
 	}
 	return p, nil
 }
 
 // Begin implements journal.Journal.
-func (j *Journal) Begin(owner journal.Owner, life uint64, cut journal.Cut) error {
-	if cut == nil {
-		return j.head.begin(owner, life, nil)
+func (j *Journal) Reset(owner journal.Owner, incarnation uint64, checkpoint journal.CheckpointWriter) error {
+	if checkpoint == nil {
+		return j.head.reset(owner, incarnation, nil)
 	}
-	c, ok := cut.(*cutWriter)
+	c, ok := checkpoint.(*checkpointWriter)
 	if !ok || c.j != j {
 		return errors.New("disk: the cut isn't this journal's")
 	}
@@ -86,33 +86,33 @@ func (j *Journal) Begin(owner journal.Owner, life uint64, cut journal.Cut) error
 	if err != nil {
 		return err
 	}
-	err = j.head.begin(owner, life, file)
-	c.given = !errors.As(err, new(*journal.OwnerError))
-	j.room.returns(err)
+	err = j.head.reset(owner, incarnation, file)
+	c.committed = !errors.As(err, new(*journal.OwnerError))
+	j.ballast.restore(err)
 	return err
 }
 
 // Continue implements journal.Journal.
-func (j *Journal) Continue(life uint64) error { return j.head.goOn(life) }
+func (j *Journal) AddIncarnation(incarnation uint64) error { return j.head.addIncarnation(incarnation) }
 
 // Append implements journal.Journal.
 func (j *Journal) Append(parts ...[]byte) uint64 { return j.queue.add(parts) }
 
 // Sync implements journal.Journal.
-func (j *Journal) Sync() { j.queue.hurries() }
+func (j *Journal) RequestSync() { j.queue.requestSync() }
 
 // Durable implements journal.Journal.
-func (j *Journal) Durable(ctx context.Context, above uint64) (uint64, error) {
-	return j.queue.waits(ctx, above)
+func (j *Journal) WaitDurable(ctx context.Context, above uint64) (uint64, error) {
+	return j.queue.waitDurable(ctx, above)
 }
 
 // Cut implements journal.Journal.
-func (j *Journal) Cut() (journal.Cut, error) {
+func (j *Journal) NewCheckpoint() (journal.CheckpointWriter, error) {
 	if err := j.failure.get(); err != nil {
 		return nil, err
 	}
 	_, s := j.head.read()
-	c, err := newCut(j, s.Begun, j.cuts.Add(1))
+	c, err := newCheckpointWriter(j, s.ResetAt, j.lastCheckpoint.Add(1))
 	if err != nil {
 		return nil, err
 	}
@@ -122,40 +122,40 @@ func (j *Journal) Cut() (journal.Cut, error) {
 // Full says that the disk was full, and that the journal lives on what it had kept back for that:
 // 64 MiB. A cut frees the log, and keeps room back again if there is some; else the journal will
 // fail.
-func (j *Journal) Full() bool { return j.room.gone.Load() }
+func (j *Journal) Full() bool { return j.ballast.released.Load() }
 
 // start starts the goroutines that write what is appended, and that see it become durable.
 func (j *Journal) start() {
 	j.open, j.close = context.WithCancel(context.Background())
 	j.ended = make(chan struct{})
-	j.running.Go(j.write)
-	j.running.Go(j.flushes)
+	j.running.Go(j.writeLoop)
+	j.running.Go(j.flushLoop)
 	j.running.Go(j.watchStorage)
 }
 
 // write writes what was appended, in groups: nobody counts on what isn't written, so it waits until
 // somebody wants that, and takes all that has come meanwhile.
-func (j *Journal) write() {
+func (j *Journal) writeLoop() {
 	var spare []entry
 	w := writer{store: j.store}
 	for open := true; open; {
 		select {
-		case <-j.queue.hurry:
+		case <-j.queue.syncRequested:
 		case <-j.open.Done():
 			open = false
-		case <-j.failure.happened:
+		case <-j.failure.done:
 			return
 		}
 		var entries []entry
 		if entries, w.next = j.queue.take(spare); len(entries) > 0 {
-			if !w.all(entries) {
+			if !w.writeAll(entries) {
 				return
 			}
 			if err := j.guard.checkWritten(); err != nil {
 				j.failure.set(err)
 				return
 			}
-			j.queue.isDurable(w.next - 1)
+			j.queue.setDurable(w.next - 1)
 		}
 		clear(entries)
 		spare = entries
@@ -164,7 +164,7 @@ func (j *Journal) write() {
 
 // flushes makes durable what was appended a while ago, whether somebody wants that or not. It marks
 // that, too.
-func (j *Journal) flushes() {
+func (j *Journal) flushLoop() {
 	for {
 		select {
 		case <-j.queue.filled:
@@ -172,25 +172,25 @@ func (j *Journal) flushes() {
 			return
 		}
 		select {
-		case <-time.After(flushEvery / 2): // to sync takes some time, too
+		case <-time.After(flushInterval / 2): // to sync takes some time, too
 		case <-j.open.Done():
 			return
 		}
 		if j.queue.flush() != nil {
 			return
 		}
-		j.marks()
+		j.updateIndex()
 	}
 }
 
 // marks makes durable what is written, and marks it.
-func (j *Journal) marks() {
-	upTo, err := j.queue.upTo(), error(nil)
+func (j *Journal) updateIndex() {
+	upTo, err := j.queue.durableUpTo(), error(nil)
 	if j.Durability() == Async {
 		err = j.store.wal.sync()
 	}
 	if err == nil {
-		err = j.mark.set(upTo)
+		err = j.index.set(upTo)
 	}
 	if err != nil {
 		j.failure.set(fmt.Errorf("disk: %w", err))
@@ -201,11 +201,11 @@ func (j *Journal) marks() {
 // the process ends, since what is beneath may still write there.
 func (j *Journal) Close() error {
 	j.close()
-	j.once.Do(func() { go j.end() })
+	j.once.Do(func() { go j.shutdown() })
 	select {
 	case <-j.ended:
 		return j.err
-	case <-j.failure.happened:
+	case <-j.failure.done:
 		if err := j.failure.get(); !errors.Is(err, errClosed) {
 			return err
 		}
@@ -214,18 +214,18 @@ func (j *Journal) Close() error {
 	}
 }
 
-func (j *Journal) end() {
+func (j *Journal) shutdown() {
 	j.running.Wait()
 	j.crash.close()
 	if j.failure.get() == nil {
-		j.marks()
+		j.updateIndex()
 	}
 	if j.failure.get() != nil {
 		return
 	}
 	j.store.closing.Lock()
 	defer j.store.closing.Unlock()
-	err := errors.Join(j.store.db.Close(), j.mark.close(), j.lock.Close())
+	err := errors.Join(j.store.db.Close(), j.index.close(), j.lock.Close())
 	j.failure.set(errClosed)
 	j.err = err
 	close(j.ended)

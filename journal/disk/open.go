@@ -14,17 +14,17 @@ import (
 )
 
 // lockWait is how long Open waits for a process that is about to die.
-const lockWait = 5 * time.Second
+const lockTimeout = 5 * time.Second
 
 const (
-	signName   = "UNDERSTUDY"
+	markerName = "UNDERSTUDY"
 	lockName   = "LOCK"
 	holderName = "HOLDER"
 	logName    = "log"
 )
 
 // sign is what makes a directory ours: without it nothing there is touched.
-const sign = "This is the journal of a replica of an Understudy group: github.com/understudy-rpc/understudy.\n" +
+const markerText = "This is the journal of a replica of an Understudy group: github.com/understudy-rpc/understudy.\n" +
 	"Don't change, copy or put back what is in it.\n"
 
 // Open opens the journal in a directory, or makes both. durability is Async or Sync, and stays what
@@ -37,10 +37,10 @@ const sign = "This is the journal of a replica of an Understudy group: github.co
 //
 // It waits for 5 s for another process that uses the directory, and then says which one does.
 func Open(dir string, durability journal.Durability) (*Journal, error) {
-	fs, err := beneath(dir)
+	fs, err := newFS(dir)
 	var j *Journal
 	if err == nil {
-		j, err = open(folder{fs, dir}, durability, lockWait)
+		j, err = open(directory{fs, dir}, durability, lockTimeout)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("disk: %w", err)
@@ -48,24 +48,24 @@ func Open(dir string, durability journal.Durability) (*Journal, error) {
 	return j, nil
 }
 
-func open(d folder, durability journal.Durability, wait time.Duration) (*Journal, error) {
+func open(d directory, durability journal.Durability, wait time.Duration) (*Journal, error) {
 	if durability != Async && durability != Sync {
 		return nil, fmt.Errorf("a journal is Async or Sync, and not %v", durability)
 	}
-	f, reserve := newFailure(), &room{folder: d}
-	d.fs = reserve.given()
-	if err := d.isOurs(); err != nil {
+	f, reserve := newFailure(), &ballast{dir: d}
+	d.fs = reserve.wrapFS()
+	if err := d.claim(); err != nil {
 		return nil, err
 	}
 	lock, err := d.lock(wait)
 	if err != nil {
 		return nil, err
 	}
-	found, err := d.find(durability.String())
-	damage := (*damageError)(nil)
+	found, err := d.scan(durability.String())
+	corruption := (*corruptionError)(nil)
 	switch {
-	case errors.As(err, &damage):
-		err = d.putAside(damage.what)
+	case errors.As(err, &corruption):
+		err = d.quarantine(corruption.names)
 	case err == nil && found.owner.Group == 0:
 		err = d.clean()
 	}
@@ -74,7 +74,7 @@ func open(d folder, durability journal.Durability, wait time.Duration) (*Journal
 		j, err = load(d, found, durability, f)
 	}
 	if err == nil {
-		err = reserve.keep()
+		err = reserve.reserve()
 	}
 	if err != nil {
 		if f.get() == nil { // else something may still write there
@@ -82,36 +82,36 @@ func open(d folder, durability journal.Durability, wait time.Duration) (*Journal
 		}
 		return nil, err
 	}
-	j.lock, j.room = lock, reserve
-	if damage != nil {
-		j.damaged = damage
+	j.lock, j.ballast = lock, reserve
+	if corruption != nil {
+		j.corrupt = corruption
 	}
 	j.start()
 	return j, nil
 }
 
 // isOurs makes a directory ours, unless it is somebody else's.
-func (d folder) isOurs() error {
-	if err := d.makeAll(); err != nil {
+func (d directory) claim() error {
+	if err := d.mkdirAll(); err != nil {
 		return err
 	}
 	names, err := d.fs.List(d.path)
-	if err != nil || slices.Contains(names, signName) {
+	if err != nil || slices.Contains(names, markerName) {
 		return err
 	}
 	for _, name := range names {
-		if name != signName+nextSuffix && name != "lost+found" {
+		if name != markerName+nextSuffix && name != "lost+found" {
 			return fmt.Errorf("%s has a file %s and isn't a journal's directory: name an empty one", d.path, name)
 		}
 	}
-	return d.write(signName, []byte(sign))
+	return d.write(markerName, []byte(markerText))
 }
 
 // lock locks the directory.
-func (d folder) lock(wait time.Duration) (io.Closer, error) {
+func (d directory) lock(wait time.Duration) (io.Closer, error) {
 	const pause = 100 * time.Millisecond
 	for {
-		lock, err := d.fs.Lock(d.at(lockName))
+		lock, err := d.fs.Lock(d.join(lockName))
 		if err == nil {
 			host, _ := os.Hostname()
 			err := d.write(holderName, fmt.Appendf(nil, "process %d on %s, since %s\n", os.Getpid(), host,
@@ -131,26 +131,28 @@ func (d folder) lock(wait time.Duration) (io.Closer, error) {
 }
 
 // damageError says what can't be trusted any more.
-type damageError struct {
-	dir  string
-	why  error
-	what []string // the names of all that depends on it
+type corruptionError struct {
+	dir   string
+	cause error
+	names []string // the names of all that depends on it
 }
 
-func (e *damageError) Error() string { return fmt.Sprintf("disk: %s is damaged: %v", e.dir, e.why) }
-func (e *damageError) Unwrap() error { return e.why }
+func (e *corruptionError) Error() string {
+	return fmt.Sprintf("disk: %s is damaged: %v", e.dir, e.cause)
+}
+func (e *corruptionError) Unwrap() error { return e.cause }
 
 // damaged says that something is, unless the system has said no more than that it can't be read
 // now.
-func (d folder) damaged(err error, what ...string) error {
+func (d directory) asCorruption(err error, names ...string) error {
 	if errno := syscall.Errno(0); errors.As(err, &errno) && errno != syscall.ENOENT {
 		return err
 	}
-	return &damageError{d.path, err, append(what, logName, cutsName, markName)}
+	return &corruptionError{d.path, err, append(names, logName, checkpointsName, durableName)}
 }
 
 // found is what a directory has.
-type found struct {
+type scanResult struct {
 	owner      journal.Owner // nobody, while there was no state
 	durability string        // empty: there is no owner
 	state      state
@@ -160,83 +162,83 @@ type found struct {
 // find reads all that there is, opens nothing, and changes nothing but a mark that isn't there.
 // With a damageError it returns what can be used still. The directory must be for a durability,
 // unless that is empty.
-func (d folder) find(durability string) (found, error) {
-	owner, was, err := d.whose(durability)
+func (d directory) scan(durability string) (scanResult, error) {
+	owner, stored, err := d.readOwner(durability)
 	if err != nil {
-		return found{}, err
+		return scanResult{}, err
 	}
-	m, err := openMark(d)
+	m, err := openDurableIndex(d)
 	if err != nil {
-		return found{}, err
+		return scanResult{}, err
 	}
 	if err := m.close(); err != nil {
-		return found{}, err
+		return scanResult{}, err
 	}
 	if owner.Group == 0 && m.upTo > 0 {
-		return found{}, d.damaged(errors.New("GROUP is missing"))
+		return scanResult{}, d.asCorruption(errors.New("GROUP is missing"))
 	}
 	if owner.Group == 0 {
-		return found{}, nil
+		return scanResult{}, nil
 	}
 	s, last, err := d.check(m.upTo)
 	if err != nil {
-		return found{owner: owner, durability: was}, d.damaged(err)
+		return scanResult{owner: owner, durability: stored}, d.asCorruption(err)
 	}
-	return found{owner, was, s, last}, nil
+	return scanResult{owner, stored, s, last}, nil
 }
 
 // whose reads whose the directory is: nobody's, while it has no state.
-func (d folder) whose(durability string) (owner journal.Owner, was string, err error) {
-	there, err := d.has(groupName)
-	if err != nil || !there {
+func (d directory) readOwner(durability string) (owner journal.Owner, stored string, err error) {
+	exists, err := d.has(groupName)
+	if err != nil || !exists {
 		return owner, "", err
 	}
 	b, err := d.read(groupName)
 	if err != nil {
 		return owner, "", err
 	}
-	owner, was, err = decodeOwner(b)
+	owner, stored, err = decodeOwner(b)
 	switch {
-	case errors.As(err, new(newerError)):
-		return owner, was, err
+	case errors.As(err, new(newerFormatError)):
+		return owner, stored, err
 	case err != nil:
-		return owner, was, d.damaged(err, groupName)
-	case durability != "" && durability != was:
-		return owner, was, fmt.Errorf("%s is a directory for %s, and can't be opened for %s", d.path, was, durability)
+		return owner, stored, d.asCorruption(err, groupName)
+	case durability != "" && durability != stored:
+		return owner, stored, fmt.Errorf("%s is a directory for %s, and can't be opened for %s", d.path, stored, durability)
 	}
-	return owner, was, nil
+	return owner, stored, nil
 }
 
 // clean removes what a start has left that came to nothing. Whose a directory is, is written before
 // its first state.
-func (d folder) clean() error {
-	return errors.Join(d.fs.RemoveAll(d.at(logName)), d.fs.RemoveAll(d.at(cutsName)), d.sync())
+func (d directory) clean() error {
+	return errors.Join(d.fs.RemoveAll(d.join(logName)), d.fs.RemoveAll(d.join(checkpointsName)), d.sync())
 }
 
 // check reads the log and the cut, and returns where the log begins and ends.
-func (d folder) check(marked uint64) (s state, last uint64, err error) {
+func (d directory) check(durable uint64) (s state, last uint64, err error) {
 	log, err := readStore(d)
 	if err != nil {
 		return s, 0, err
 	}
-	err = guarded(func() error {
+	err = catchPanic(func() error {
 		s, last, err = log.check()
 		return err
 	})
-	switch err = errors.Join(err, guarded(log.db.Close)); {
+	switch err = errors.Join(err, catchPanic(log.db.Close)); {
 	case err != nil:
 		return s, 0, err
-	case last < marked:
-		return s, 0, fmt.Errorf("the log ends at record %d, and was durable up to %d", last, marked)
-	case s.Cut != nil:
-		return s, last, d.verify(s.Cut)
+	case last < durable:
+		return s, 0, fmt.Errorf("the log ends at record %d, and was durable up to %d", last, durable)
+	case s.Checkpoint != nil:
+		return s, last, d.verify(s.Checkpoint)
 	}
 	return s, last, nil
 }
 
 // guarded returns what Pebble panics with: it does about damage that no checksum shows, as in where
 // a block is.
-func guarded(read func() error) (err error) {
+func catchPanic(read func() error) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
 			err = fmt.Errorf("the log can't be read: %v", p)
@@ -246,33 +248,33 @@ func guarded(read func() error) (err error) {
 }
 
 // load opens what was found, to go on with it.
-func load(d folder, found found, durability journal.Durability, f *failure) (*Journal, error) {
+func load(d directory, found scanResult, durability journal.Durability, f *failure) (*Journal, error) {
 	g, err := newGuard(d)
 	if err != nil {
 		return nil, err
 	}
 	d.fs = g
-	if err := d.make(cutsName); err != nil {
+	if err := d.mkdir(checkpointsName); err != nil {
 		return nil, err
 	}
-	highest, err := d.onlyCut(found.state.Cut)
+	highest, err := d.pruneCheckpoints(found.state.Checkpoint)
 	if err != nil {
 		return nil, err
 	}
-	if err := d.make(logName); err != nil { // Pebble would let others read what is there
+	if err := d.mkdir(logName); err != nil { // Pebble would let others read what is there
 		return nil, err
 	}
 	log, err := openStore(d, durability, f)
 	if err != nil {
 		return nil, err
 	}
-	m, err := openMark(d)
+	m, err := openDurableIndex(d)
 	if err != nil {
 		return nil, errors.Join(err, log.db.Close())
 	}
-	j := &Journal{folder: d, failure: f, mark: m, store: log, queue: newQueue(f, found.state.Begun > 0, found.last)}
-	j.head = &head{folder: d, durability: durability, queue: j.queue, owner: found.owner, state: found.state}
+	j := &Journal{dir: d, failure: f, index: m, store: log, queue: newQueue(f, found.state.ResetAt > 0, found.last)}
+	j.head = &head{dir: d, durability: durability, queue: j.queue, owner: found.owner, state: found.state}
 	j.guard = g
-	j.cuts.Store(highest)
+	j.lastCheckpoint.Store(highest)
 	return j, nil
 }

@@ -9,15 +9,15 @@ import (
 type queue struct {
 	failure *failure
 
-	mu      sync.Mutex
-	entries []entry // that nobody writes yet
-	bytes   int     // of these
-	begun   bool    // there is a state: without one nobody needs a record
-	last    uint64  // number of the last one that was appended
-	durable uint64
-	moved   chan struct{} // closed when durable moves; nil: nobody waits
+	mu       sync.Mutex
+	entries  []entry // that nobody writes yet
+	bytes    int     // of these
+	hasState bool    // there is a state: without one nobody needs a record
+	last     uint64  // number of the last one that was appended
+	durable  uint64
+	advanced chan struct{} // closed when durable moves; nil: nobody waits
 
-	filled, hurry chan struct{} // capacity 1: there are entries; somebody waits for them
+	filled, syncRequested chan struct{} // capacity 1: there are entries; somebody waits for them
 }
 
 // entry is a record, or a change of the state, which has a number, too.
@@ -32,10 +32,10 @@ type change struct {
 	upTo  uint64
 }
 
-func newQueue(f *failure, begun bool, last uint64) *queue {
+func newQueue(f *failure, hasState bool, last uint64) *queue {
 	return &queue{
-		failure: f, begun: begun, last: last, durable: last,
-		filled: make(chan struct{}, 1), hurry: make(chan struct{}, 1),
+		failure: f, hasState: hasState, last: last, durable: last,
+		filled: make(chan struct{}, 1), syncRequested: make(chan struct{}, 1),
 	}
 }
 
@@ -50,7 +50,7 @@ func signal(c chan struct{}) {
 func (q *queue) add(record [][]byte) uint64 {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if !q.begun {
+	if !q.hasState {
 		return q.last
 	}
 	return q.append(entry{record: record})
@@ -69,26 +69,26 @@ func (q *queue) append(e entry) uint64 {
 	if len(q.entries) == 1 {
 		signal(q.filled)
 	}
-	if q.bytes > packMost {
-		signal(q.hurry)
+	if q.bytes > maxPackSize {
+		signal(q.syncRequested)
 	}
 	return q.last
 }
 
 // adds appends a change, which knows the number that it has.
-func (q *queue) adds(c func(number uint64) *change) uint64 {
+func (q *queue) addChange(c func(number uint64) *change) uint64 {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.begun = true
+	q.hasState = true
 	return q.append(entry{change: c(q.last + 1)})
 }
 
 // hurries asks for what is there to be written now.
-func (q *queue) hurries() {
+func (q *queue) requestSync() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if len(q.entries) > 0 {
-		signal(q.hurry)
+		signal(q.syncRequested)
 	}
 }
 
@@ -101,21 +101,21 @@ func (q *queue) take(into []entry) (entries []entry, first uint64) {
 }
 
 // isDurable notes that the entries up to a number are.
-func (q *queue) isDurable(upTo uint64) {
+func (q *queue) setDurable(upTo uint64) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.failure.get() != nil { // before that was noted, nobody knows
 		return
 	}
 	q.durable = upTo
-	if q.moved != nil {
-		close(q.moved)
-		q.moved = nil
+	if q.advanced != nil {
+		close(q.advanced)
+		q.advanced = nil
 	}
 }
 
 // upTo is the number up to which entries are durable.
-func (q *queue) upTo() uint64 {
+func (q *queue) durableUpTo() uint64 {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.durable
@@ -129,30 +129,30 @@ func (q *queue) flush() error {
 	if last == durable {
 		return q.failure.get()
 	}
-	q.hurries()
-	_, err := q.waits(context.Background(), last-1)
+	q.requestSync()
+	_, err := q.waitDurable(context.Background(), last-1)
 	return err
 }
 
 // waits waits until more than the entries up to above are durable.
-func (q *queue) waits(ctx context.Context, above uint64) (uint64, error) {
+func (q *queue) waitDurable(ctx context.Context, above uint64) (uint64, error) {
 	for {
 		if err := q.failure.get(); err != nil {
 			return 0, err
 		}
 		q.mu.Lock()
 		durable := q.durable
-		if q.moved == nil {
-			q.moved = make(chan struct{})
+		if q.advanced == nil {
+			q.advanced = make(chan struct{})
 		}
-		moved := q.moved
+		moved := q.advanced
 		q.mu.Unlock()
 		if durable > above {
 			return durable, nil
 		}
 		select {
 		case <-moved:
-		case <-q.failure.happened:
+		case <-q.failure.done:
 		case <-ctx.Done():
 			return 0, context.Cause(ctx)
 		}

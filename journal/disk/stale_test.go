@@ -30,10 +30,10 @@ func openWithState(t *testing.T, dir string, d journal.Durability) *Journal {
 
 func resetState(t *testing.T, j *Journal, state string) {
 	t.Helper()
-	c, err := j.Cut()
+	c, err := j.NewCheckpoint()
 	must(t, err)
 	_, err = io.WriteString(c, state)
-	must(t, errors.Join(err, j.Begin(testOwner, 1, c), c.Close(), appendDurably(j, "after "+state)))
+	must(t, errors.Join(err, j.Reset(testOwner, 1, c), c.Close(), appendDurably(j, "after "+state)))
 }
 
 func appendDurably(j *Journal, record string) error {
@@ -68,7 +68,7 @@ func TestChangedStorageFailsJournal(t *testing.T) {
 		}},
 		{"overwritten", false, func(dir, old string) error { return overwrite(old, dir, "log/*.log") }},
 		{"overwritten while idle", true, func(dir, old string) error { return overwrite(old, dir, "log/*.log") }},
-		{"checkpoint deleted", true, func(dir, _ string) error { return os.RemoveAll(filepath.Join(dir, cutsName)) }},
+		{"checkpoint deleted", true, func(dir, _ string) error { return os.RemoveAll(filepath.Join(dir, checkpointsName)) }},
 		{"owner truncated", true, func(dir, _ string) error { return os.Truncate(filepath.Join(dir, groupName), 0) }},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
@@ -77,15 +77,15 @@ func TestChangedStorageFailsJournal(t *testing.T) {
 			j := openWithState(t, dir, []journal.Durability{Sync, Async}[i%2])
 			must(t, os.CopyFS(old, os.DirFS(dir)))
 			must(t, appendDurably(j, "not in the copy"))
-			durable := j.queue.upTo()
+			durable := j.queue.durableUpTo()
 			must(t, tc.change(dir, old))
 			if !tc.idle {
 				j.Append([]byte("must not be acknowledged"))
-				j.Sync()
+				j.RequestSync()
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 			defer cancel()
-			if _, err := j.Durable(ctx, durable); err == nil || !strings.Contains(err.Error(), "storage changed") {
+			if _, err := j.WaitDurable(ctx, durable); err == nil || !strings.Contains(err.Error(), "storage changed") {
 				t.Errorf("Durable returned %v", err)
 			}
 		})
@@ -115,11 +115,11 @@ func TestCopiedDirectoryIsDetected(t *testing.T) {
 	for path, want := range map[string]bool{dir + ".copy": true, dir + ".moved": false} {
 		j, err := Open(path, Sync)
 		must(t, err)
-		if p, err := j.Past(); p.Copied != want || err != nil {
+		if p, err := j.Load(); p.Copied != want || err != nil {
 			t.Errorf("%s: Copied = %v, %v; want %v", path, p.Copied, err, want)
 		}
 		resetState(t, j, "second")
-		if p, err := j.Past(); p.Copied || err != nil {
+		if p, err := j.Load(); p.Copied || err != nil {
 			t.Errorf("%s after a checkpoint: Copied = %v, %v", path, p.Copied, err)
 		}
 		must(t, j.Close())
@@ -132,7 +132,7 @@ func TestSetAsideRetainsNewestAndLargest(t *testing.T) {
 		dir := t.TempDir()
 		j := openWithState(t, dir, d)
 		var locations []string
-		var states []held
+		var states []loaded
 		for i, entries := range []uint64{1, 100, 3, 2} {
 			state, _, err := readAll(j)
 			must(t, err)
@@ -148,8 +148,8 @@ func TestSetAsideRetainsNewestAndLargest(t *testing.T) {
 		for _, i := range []int{1, 3} {
 			old, err := Open(locations[i], d)
 			must(t, err)
-			got, damaged, err := readAll(old)
-			must(t, errors.Join(damaged, err, old.Close()))
+			got, corrupt, err := readAll(old)
+			must(t, errors.Join(corrupt, err, old.Close()))
 			if !reflect.DeepEqual(got, states[i]) {
 				t.Errorf("%s has %+v, want %+v", locations[i], got, states[i])
 			}

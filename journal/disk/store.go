@@ -30,7 +30,7 @@ var stateKey = []byte("s")
 func recordKey(n uint64) []byte { return binary.BigEndian.AppendUint64([]byte("r"), n) }
 
 // firstOf is what recordKey has made a key of.
-func firstOf(key []byte) (uint64, error) {
+func parseRecordKey(key []byte) (uint64, error) {
 	if len(key) != 9 || key[0] != 'r' {
 		return 0, fmt.Errorf("the log has a key %q", key)
 	}
@@ -40,7 +40,7 @@ func firstOf(key []byte) (uint64, error) {
 const memTableSize = 16 << 20
 
 // options are Pebble's.
-func (d folder) options(f *failure, durability journal.Durability) *pebble.Options {
+func (d directory) options(f *failure, durability journal.Durability) *pebble.Options {
 	opts := &pebble.Options{
 		FS: d.fs, Logger: f, MaxOpenFiles: 100, CacheSize: 1 << 20,
 		MemTableSize: memTableSize, MemTableStopWritesThreshold: 4,
@@ -60,7 +60,7 @@ func (d folder) options(f *failure, durability journal.Durability) *pebble.Optio
 }
 
 // openStore opens Pebble, or makes it.
-func openStore(d folder, durability journal.Durability, f *failure) (*store, error) {
+func openStore(d directory, durability journal.Durability, f *failure) (*store, error) {
 	wal := newWALFS(d.fs, f, durability == Async)
 	opts := d.options(f, durability)
 	opts.FS = wal
@@ -72,7 +72,7 @@ func openStore(d folder, durability journal.Durability, f *failure) (*store, err
 }
 
 // readStore opens Pebble without changing anything.
-func readStore(d folder) (*store, error) {
+func readStore(d directory) (*store, error) {
 	f := newFailure()
 	opts := d.options(f, Async)
 	opts.ReadOnly = true
@@ -80,7 +80,7 @@ func readStore(d folder) (*store, error) {
 }
 
 // openPebble opens Pebble in a goroutine of its own, since that is where it stops if it fails.
-func openPebble(d folder, opts *pebble.Options, f *failure) (*store, error) {
+func openPebble(d directory, opts *pebble.Options, f *failure) (*store, error) {
 	type result struct {
 		db  *pebble.DB
 		err error
@@ -94,7 +94,7 @@ func openPebble(d folder, opts *pebble.Options, f *failure) (*store, error) {
 			}
 			done <- r
 		}()
-		r.db, r.err = pebble.Open(d.at(logName), opts)
+		r.db, r.err = pebble.Open(d.join(logName), opts)
 	}()
 	select {
 	case r := <-done:
@@ -102,7 +102,7 @@ func openPebble(d folder, opts *pebble.Options, f *failure) (*store, error) {
 			return nil, r.err
 		}
 		return &store{db: r.db, failure: f}, nil
-	case <-f.happened:
+	case <-f.done:
 		return nil, f.err
 	}
 }
@@ -116,18 +116,18 @@ func (s *store) check() (state, uint64, error) {
 	if err != nil {
 		return state{}, 0, err
 	}
-	begins, err := decodeState(v)
+	current, err := decodeState(v)
 	if err = errors.Join(err, closer.Close()); err != nil {
 		return state{}, 0, err
 	}
-	last := begins.Above
-	for r, err := range s.records(begins.Above) {
+	last := current.CompactedTo
+	for r, err := range s.records(current.CompactedTo) {
 		if err != nil {
 			return state{}, 0, err
 		}
 		last = r.number
 	}
-	return begins, last, nil
+	return current, last, nil
 }
 
 // write applies a batch, and says whether the log has it: what Sync promises is durable then, and
@@ -160,7 +160,7 @@ func appendRecord(pack []byte, parts ...[]byte) []byte {
 }
 
 // cutRecord takes the first record from those of a key.
-func cutRecord(pack []byte) (record, rest []byte, err error) {
+func splitRecord(pack []byte) (record, rest []byte, err error) {
 	n, k := binary.Uvarint(pack)
 	if k <= 0 || n > uint64(len(pack)-k) {
 		return nil, nil, errors.New("the log has a malformed record")
@@ -196,7 +196,7 @@ func (s *store) scan(above uint64, yield func(record) bool) error {
 		ok = it.First()
 	}
 	for ; ok; ok = it.Next() {
-		n, err := firstOf(it.Key())
+		n, err := parseRecordKey(it.Key())
 		if err != nil {
 			return err
 		}
@@ -207,7 +207,7 @@ func (s *store) scan(above uint64, yield func(record) bool) error {
 		pack := append([]byte(nil), v...)
 		for ; len(pack) > 0; n++ {
 			var data []byte
-			if data, pack, err = cutRecord(pack); err != nil {
+			if data, pack, err = splitRecord(pack); err != nil {
 				return err
 			}
 			switch {
@@ -226,7 +226,7 @@ func (s *store) scan(above uint64, yield func(record) bool) error {
 }
 
 // forget removes the records up to a number, but for those that share a key with later ones.
-func (s *store) forget(b *pebble.Batch, upTo uint64) error {
+func (s *store) compact(b *pebble.Batch, upTo uint64) error {
 	it, err := s.db.NewIter(&pebble.IterOptions{LowerBound: recordKey(0), UpperBound: []byte("s")})
 	if err != nil {
 		return err
@@ -239,7 +239,7 @@ func (s *store) forget(b *pebble.Batch, upTo uint64) error {
 }
 
 // past is records as a journal gives them back.
-func (s *store) past(above uint64) iter.Seq2[[]byte, error] {
+func (s *store) payloads(above uint64) iter.Seq2[[]byte, error] {
 	return func(yield func([]byte, error) bool) {
 		for r, err := range s.records(above) {
 			if err != nil {

@@ -13,7 +13,7 @@ import (
 var Disturb = func() error { return nil }
 
 // beneath is the file layer beneath a directory.
-func beneath(string) (vfs.FS, error) {
+func newFS(string) (vfs.FS, error) {
 	return errorfs.Wrap(vfs.Default, errorfs.InjectorFunc(func(op errorfs.Op) error {
 		if op.Kind.ReadOrWrite() != errorfs.OpIsWrite {
 			return nil

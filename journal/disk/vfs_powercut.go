@@ -12,7 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/powercut"
 )
 
-func beneath(dir string) (vfs.FS, error) {
+func newFS(dir string) (vfs.FS, error) {
 	r, err := powercut.NewRecorder(dir)
 	return recorded{vfs.Default, r}, err
 }
@@ -60,7 +60,7 @@ func (l recorded) OpenDir(name string) (vfs.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	return recordedFolder{f, l.r, name}, nil
+	return recordedDir{f, l.r, name}, nil
 }
 
 func (l recorded) Link(from, to string) error {
@@ -96,7 +96,7 @@ func (l recorded) RemoveAll(name string) error {
 }
 
 func (l recorded) MkdirAll(name string, perm os.FileMode) error {
-	return errors.Join(l.FS.MkdirAll(name, perm), l.r.MadeFolder(name))
+	return errors.Join(l.FS.MkdirAll(name, perm), l.r.CreatedDir(name))
 }
 
 type recordedFile struct {
@@ -137,16 +137,16 @@ func (f *recordedFile) SyncTo(length int64) (full bool, err error) {
 	return full, err
 }
 
-type recordedFolder struct {
+type recordedDir struct {
 	vfs.File
 	r    *powercut.Recorder
 	name string
 }
 
-func (f recordedFolder) Sync() error {
+func (f recordedDir) Sync() error {
 	err := f.File.Sync()
 	if err == nil {
-		err = f.r.SyncedFolder(f.name)
+		err = f.r.SyncedDir(f.name)
 	}
 	return err
 }

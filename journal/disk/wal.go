@@ -19,7 +19,7 @@ import (
 type walFS struct {
 	vfs.FS
 	failure *failure
-	later   bool // at Async
+	async   bool // at Async
 
 	mu   sync.Mutex // held by who syncs or closes one of these
 	open map[*walFile]struct{}
@@ -27,15 +27,15 @@ type walFS struct {
 
 type walFile struct {
 	vfs.File
-	of *walFS
+	fs *walFS
 }
 
-func newWALFS(fs vfs.FS, f *failure, later bool) *walFS {
-	return &walFS{FS: fs, failure: f, later: later, open: map[*walFile]struct{}{}}
+func newWALFS(fs vfs.FS, f *failure, async bool) *walFS {
+	return &walFS{FS: fs, failure: f, async: async, open: map[*walFile]struct{}{}}
 }
 
 // works returns only if there is no error.
-func (w *walFS) works(err error) {
+func (w *walFS) parkOnError(err error) {
 	if err != nil {
 		w.failure.park(fmt.Errorf("disk: the log can't be written: %w", err))
 	}
@@ -49,11 +49,11 @@ func (w *walFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	if !isWAL(name) {
 		return f, err
 	}
-	w.works(err)
+	w.parkOnError(err)
 	if f.Fd() != vfs.InvalidFd {
 		_ = os.Truncate(name, memTableSize) // else each sync would have to write the file's size, too
 	}
-	return w.opened(f), nil
+	return w.track(f), nil
 }
 
 // ReuseForWrite implements vfs.FS.
@@ -62,11 +62,11 @@ func (w *walFS) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (vfs.Fil
 	if !isWAL(to) {
 		return f, err
 	}
-	w.works(err)
-	return w.opened(f), nil
+	w.parkOnError(err)
+	return w.track(f), nil
 }
 
-func (w *walFS) opened(f vfs.File) vfs.File {
+func (w *walFS) track(f vfs.File) vfs.File {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	opened := &walFile{f, w}
@@ -89,14 +89,14 @@ func (w *walFS) sync() error {
 // Write implements vfs.File.
 func (f *walFile) Write(b []byte) (int, error) {
 	n, err := f.File.Write(b)
-	f.of.works(err)
+	f.fs.parkOnError(err)
 	return n, nil
 }
 
 // SyncData implements vfs.File.
 func (f *walFile) SyncData() error {
-	if !f.of.later {
-		f.of.works(f.File.SyncData())
+	if !f.fs.async {
+		f.fs.parkOnError(f.File.SyncData())
 	}
 	return nil
 }
@@ -106,14 +106,14 @@ func (f *walFile) Sync() error { return f.SyncData() }
 
 // Close implements vfs.File. Pebble takes what is in a closed one for synced.
 func (f *walFile) Close() error {
-	f.of.works(f.closes())
+	f.fs.parkOnError(f.syncAndClose())
 	return nil
 }
 
-func (f *walFile) closes() error {
-	f.of.mu.Lock()
-	defer f.of.mu.Unlock()
-	delete(f.of.open, f)
+func (f *walFile) syncAndClose() error {
+	f.fs.mu.Lock()
+	defer f.fs.mu.Unlock()
+	delete(f.fs.open, f)
 	return errors.Join(f.File.SyncData(), f.File.Close())
 }
 
@@ -123,16 +123,16 @@ func (w *walFS) OpenDir(name string) (vfs.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	return walFolder{f, w}, nil
+	return walDir{f, w}, nil
 }
 
-type walFolder struct {
+type walDir struct {
 	vfs.File
-	of *walFS
+	fs *walFS
 }
 
 // Sync implements vfs.File.
-func (f walFolder) Sync() error {
-	f.of.works(f.File.Sync())
+func (f walDir) Sync() error {
+	f.fs.parkOnError(f.File.Sync())
 	return nil
 }

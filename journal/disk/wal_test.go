@@ -15,7 +15,7 @@ import (
 
 // TestADiskThatFailsBetweenTwoLogsEndsTheJournal, and not the process, as Pebble does when it can't
 // close a log, or begin the next one.
-func TestADiskThatFailsBetweenTwoLogsEndsTheJournal(t *testing.T) {
+func TestWALRotationErrorFailsJournalNotProcess(t *testing.T) {
 	t.Parallel()
 	for what, kind := range map[string]errorfs.OpKind{
 		"create": errorfs.OpCreate, "sync": errorfs.OpFileSyncData,
@@ -31,12 +31,12 @@ func TestADiskThatFailsBetweenTwoLogsEndsTheJournal(t *testing.T) {
 					return nil
 				})), d)
 				must(t, err)
-				must(t, j.Begin(testOwner, 1, nil))
+				must(t, j.Reset(testOwner, 1, nil))
 				fails.Store(true)
 				for range 2 * memTableSize >> 20 {
 					n := j.Append(make([]byte, 1<<20))
-					j.Sync()
-					if _, err = j.Durable(t.Context(), n-1); err != nil {
+					j.RequestSync()
+					if _, err = j.WaitDurable(t.Context(), n-1); err != nil {
 						break
 					}
 				}

@@ -7,7 +7,7 @@ import (
 )
 
 // packMost is how many bytes of records may share a key before the last one that does.
-const packMost = 1 << 20
+const maxPackSize = 1 << 20
 
 // writer writes entries in a batch. A change of the state has one of its own, behind what was there
 // before, and is durable whatever the journal promises.
@@ -20,7 +20,7 @@ type writer struct {
 	first uint64 // and its number
 }
 
-func (w *writer) all(entries []entry) bool {
+func (w *writer) writeAll(entries []entry) bool {
 	for _, e := range entries {
 		if e.change != nil && !w.commit() {
 			return false
@@ -34,7 +34,7 @@ func (w *writer) all(entries []entry) bool {
 }
 
 func (w *writer) add(record [][]byte) {
-	if len(w.pack) > packMost {
+	if len(w.pack) > maxPackSize {
 		w.put()
 	}
 	if len(w.pack) == 0 {
@@ -58,7 +58,7 @@ func (w *writer) put() {
 
 func (w *writer) change(c *change) bool {
 	w.put()
-	if err := w.store.forget(w.batch, c.upTo); err != nil {
+	if err := w.store.compact(w.batch, c.upTo); err != nil {
 		w.store.failure.set(fmt.Errorf("disk: the log can't be read: %w", err))
 		return false
 	}

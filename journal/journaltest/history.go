@@ -21,17 +21,17 @@ type History struct {
 
 	mu      sync.Mutex
 	states  []content // after each step
-	kept    int       // of these, the last that outlasts the process
+	written int       // of these, the last that outlasts the process
 	durable int       // and the last that outlasts a power cut, too
 }
 
 // content is what a journal holds.
 type content struct {
-	last    uint64 // the number of its last record, or a little more
-	lives   []uint64
-	cut     []byte // nil: none
-	records []string
-	numbers []uint64 // of the records
+	last         uint64 // the number of its last record, or a little more
+	incarnations []uint64
+	checkpoint   []byte // nil: none
+	records      []string
+	numbers      []uint64 // of the records
 }
 
 // NewHistory begins a history with an empty journal. The seed decides what is written.
@@ -41,32 +41,32 @@ func NewHistory(owner journal.Owner, seed uint64) *History {
 
 // Promised is how many of the steps can't be undone from now on: by the process's death, or by a
 // power cut.
-func (h *History) Promised(powerCut bool) int {
+func (h *History) Guaranteed(powerLoss bool) int {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if powerCut {
+	if powerLoss {
 		return h.durable
 	}
-	return h.kept
+	return h.written
 }
 
 // steps adds a state, whose durability is unknown.
-func (h *History) steps(next content) int {
+func (h *History) addState(next content) int {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.states = append(h.states, next)
 	return len(h.states) - 1
 }
 
-func (h *History) promises(step int, powerCut bool) {
+func (h *History) guarantee(step int, powerLoss bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.kept = max(h.kept, step); powerCut {
+	if h.written = max(h.written, step); powerLoss {
 		h.durable = max(h.durable, step)
 	}
 }
 
-func (h *History) now() content {
+func (h *History) current() content {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.states[len(h.states)-1]
@@ -84,29 +84,29 @@ func (h *History) Play(j journal.Journal, steps int) error {
 }
 
 func (h *History) step(j journal.Journal) error {
-	now, life := h.now(), h.rng.Uint64()
+	now, incarnation := h.current(), h.rng.Uint64()
 	switch k := h.rng.IntN(20); {
-	case len(now.lives) == 0:
-		return h.begin(j, life, nil)
+	case len(now.incarnations) == 0:
+		return h.reset(j, incarnation, nil)
 	case k == 0:
-		return h.begin(j, life, h.bytes())
+		return h.reset(j, incarnation, h.randomBytes())
 	case k == 1:
 		next := now
-		next.lives = append(slices.Clone(now.lives), life)
-		step := h.steps(next)
-		return h.settled(step, j.Continue(life))
+		next.incarnations = append(slices.Clone(now.incarnations), incarnation)
+		step := h.addState(next)
+		return h.recordCommit(step, j.AddIncarnation(incarnation))
 	case k < 5:
-		return h.cut(j, now)
+		return h.checkpoint(j, now)
 	case k < 10:
-		return h.Settle(j)
+		return h.WaitDurable(j)
 	default:
-		h.appends(j, now)
+		h.appendRecord(j, now)
 		return nil
 	}
 }
 
 // bytes are those of a record, or a cut: mostly few, sometimes some blocks.
-func (h *History) bytes() []byte {
+func (h *History) randomBytes() []byte {
 	b := make([]byte, 1+h.rng.IntN(200))
 	if h.rng.IntN(8) == 0 {
 		b = make([]byte, 1+h.rng.IntN(100_000))
@@ -117,8 +117,8 @@ func (h *History) bytes() []byte {
 	return b
 }
 
-func (h *History) appends(j journal.Journal, now content) {
-	b, next := h.bytes(), now
+func (h *History) appendRecord(j journal.Journal, now content) {
+	b, next := h.randomBytes(), now
 	next.records = append(slices.Clone(now.records), string(b))
 	next.numbers = append(slices.Clone(now.numbers), 0)
 	h.mu.Lock() // a crash finds the record with the step
@@ -129,107 +129,107 @@ func (h *History) appends(j journal.Journal, now content) {
 }
 
 // Settle waits until all that was appended is as durable as the journal promises.
-func (h *History) Settle(j journal.Journal) error {
+func (h *History) WaitDurable(j journal.Journal) error {
 	h.mu.Lock()
 	step, last := len(h.states)-1, h.states[len(h.states)-1].last
 	h.mu.Unlock()
 	if last == 0 {
 		return nil
 	}
-	j.Sync()
-	upTo, err := j.Durable(context.Background(), last-1)
+	j.RequestSync()
+	upTo, err := j.WaitDurable(context.Background(), last-1)
 	if err == nil && upTo < last {
 		return fmt.Errorf("Durable(%d) returned %d", last-1, upTo)
 	}
 	if err == nil {
-		h.promises(step, j.Durability() == journal.Sync)
+		h.guarantee(step, j.Durability() == journal.Sync)
 	}
 	return err
 }
 
 // settled is what follows a change of the state.
-func (h *History) settled(step int, err error) error {
+func (h *History) recordCommit(step int, err error) error {
 	if err == nil {
-		h.promises(step, true)
+		h.guarantee(step, true)
 	}
 	return err
 }
 
-func (h *History) begin(j journal.Journal, life uint64, state []byte) (err error) {
-	var cut journal.Cut
+func (h *History) reset(j journal.Journal, incarnation uint64, state []byte) (err error) {
+	var checkpoint journal.CheckpointWriter
 	if state != nil {
-		if cut, err = writeCut(j, state); err != nil {
+		if checkpoint, err = writeCheckpoint(j, state); err != nil {
 			return err
 		}
-		defer func() { err = errors.Join(err, cut.Close()) }()
+		defer func() { err = errors.Join(err, checkpoint.Close()) }()
 	}
-	step := h.steps(content{last: h.now().last, lives: []uint64{life}, cut: state})
-	return h.settled(step, j.Begin(h.owner, life, cut))
+	step := h.addState(content{last: h.current().last, incarnations: []uint64{incarnation}, checkpoint: state})
+	return h.recordCommit(step, j.Reset(h.owner, incarnation, checkpoint))
 }
 
 // cut keeps a cut below which some of the records are forgotten.
-func (h *History) cut(j journal.Journal, now content) error {
-	state := h.bytes()
-	cut, err := writeCut(j, state)
+func (h *History) checkpoint(j journal.Journal, now content) error {
+	state := h.randomBytes()
+	checkpoint, err := writeCheckpoint(j, state)
 	if err != nil {
 		return err
 	}
-	forgotten := 0
+	discarded := 0
 	if n := len(now.records); n > 0 {
-		forgotten = h.rng.IntN(n + 1)
+		discarded = h.rng.IntN(n + 1)
 	}
 	next, upTo := now, uint64(0)
-	next.cut, next.records, next.numbers = state, now.records[forgotten:], now.numbers[forgotten:]
-	if forgotten > 0 {
-		upTo = now.numbers[forgotten-1]
+	next.checkpoint, next.records, next.numbers = state, now.records[discarded:], now.numbers[discarded:]
+	if discarded > 0 {
+		upTo = now.numbers[discarded-1]
 	}
 	if h.rng.IntN(4) == 0 {
-		return cut.Close() // it came to nothing
+		return checkpoint.Close() // it came to nothing
 	}
-	step := h.steps(next)
-	return h.settled(step, errors.Join(cut.Keep(upTo), cut.Close()))
+	step := h.addState(next)
+	return h.recordCommit(step, errors.Join(checkpoint.Commit(upTo), checkpoint.Close()))
 }
 
-func writeCut(j journal.Journal, state []byte) (journal.Cut, error) {
-	cut, err := j.Cut()
+func writeCheckpoint(j journal.Journal, state []byte) (journal.CheckpointWriter, error) {
+	checkpoint, err := j.NewCheckpoint()
 	if err != nil {
 		return nil, err
 	}
 	for rest := state; len(rest) > 0; {
 		n := min(len(rest), 10_000)
-		if _, err := cut.Write(rest[:n]); err != nil {
-			return nil, errors.Join(err, cut.Close())
+		if _, err := checkpoint.Write(rest[:n]); err != nil {
+			return nil, errors.Join(err, checkpoint.Close())
 		}
 		rest = rest[n:]
 	}
-	return cut, nil
+	return checkpoint, nil
 }
 
 // Check says what is wrong with what a journal has after a crash, when at least so many steps were
 // promised. The history goes on from there.
-func (h *History) Check(p journal.Past, promised int) error {
+func (h *History) Check(p journal.Contents, guaranteed int) error {
 	found, err := read(p)
 	if err != nil {
 		return err
 	}
-	if p.Damaged != nil {
-		return fmt.Errorf("a crash was taken for damage: %w", p.Damaged)
+	if p.Corrupt != nil {
+		return fmt.Errorf("a crash was taken for damage: %w", p.Corrupt)
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	for step := promised; step < len(h.states); step++ {
+	for step := guaranteed; step < len(h.states); step++ {
 		s := h.states[step]
-		if slices.Equal(s.lives, found.lives) && slices.Equal(s.records, found.records) &&
-			(s.cut == nil) == (found.cut == nil) && bytes.Equal(s.cut, found.cut) {
+		if slices.Equal(s.incarnations, found.incarnations) && slices.Equal(s.records, found.records) &&
+			(s.checkpoint == nil) == (found.checkpoint == nil) && bytes.Equal(s.checkpoint, found.checkpoint) {
 			return nil
 		}
 	}
-	return fmt.Errorf("the journal has %v, as after none of the steps %d to %d; the last one had %v", found, promised,
+	return fmt.Errorf("the journal has %v, as after none of the steps %d to %d; the last one had %v", found, guaranteed,
 		len(h.states)-1, h.states[len(h.states)-1])
 }
 
 func (c content) String() string {
-	return fmt.Sprintf("%d incarnations, a cut of %d bytes (%v) and %d records", len(c.lives), len(c.cut), c.cut != nil,
+	return fmt.Sprintf("%d incarnations, a cut of %d bytes (%v) and %d records", len(c.incarnations), len(c.checkpoint), c.checkpoint != nil,
 		len(c.records))
 }
 
@@ -240,14 +240,14 @@ func readFile(f journal.File) ([]byte, error) {
 }
 
 // read reads all that a past has.
-func read(p journal.Past) (c content, err error) {
-	c.lives = p.Lives
-	if p.Cut != nil {
-		f, err := p.Cut()
+func read(p journal.Contents) (c content, err error) {
+	c.incarnations = p.Incarnations
+	if p.Checkpoint != nil {
+		f, err := p.Checkpoint()
 		if err != nil {
 			return c, err
 		}
-		if c.cut, err = readFile(f); err != nil {
+		if c.checkpoint, err = readFile(f); err != nil {
 			return c, err
 		}
 	}

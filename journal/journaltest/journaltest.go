@@ -20,40 +20,40 @@ import (
 )
 
 // Place is where a journal is kept.
-type Place struct {
+type Storage struct {
 	// Open opens the journal, or opens it again after Close.
 	Open func() (journal.Journal, error)
 	// Forgets says that nothing is there when it is opened again.
-	Forgets bool
+	Volatile bool
 }
 
 var owner = journal.Owner{Group: 7, Service: "greeter", Replica: "a", Secret: []byte("secret")}
 
 // Run runs the contract; place is called once for each case, and returns an empty place.
-func Run(t *testing.T, place func(t *testing.T) Place) {
+func Run(t *testing.T, newStorage func(t *testing.T) Storage) {
 	for _, c := range []struct {
 		claim string
 		f     func(t *testing.T, h *harness)
 	}{
-		{"an empty one has no past", empty},
-		{"what was appended is there again", again},
-		{"records are in the order of their numbers", ordered},
-		{"durable is waited for", waits},
-		{"a wait ends with its context, and with the journal", waitsEnd},
-		{"a state replaces the one before", replaces},
-		{"a cut replaces the records up to a number", cuts},
-		{"records that are forgotten before they are read are missed", readsLate},
-		{"a cut can be read while it is written", readsCut},
-		{"a cut that isn't kept changes nothing", dropsCut},
-		{"a cut of a state that was replaced can't be kept", lateCut},
-		{"an incarnation is added", continues},
-		{"setting a state aside does not change it", setAside},
-		{"another owner is refused", otherOwner},
-		{"a closed one returns errors", closed},
-		{"a long history is there again", long},
+		{"an empty one has no past", testEmpty},
+		{"what was appended is there again", testReopen},
+		{"records are in the order of their numbers", testOrder},
+		{"durable is waited for", testWaitDurable},
+		{"a wait ends with its context, and with the journal", testWaitDurableEnds},
+		{"a state replaces the one before", testReset},
+		{"a cut replaces the records up to a number", testCommit},
+		{"records that are forgotten before they are read are missed", testReadAfterCommit},
+		{"a cut can be read while it is written", testReadCheckpoint},
+		{"a cut that isn't kept changes nothing", testDiscardCheckpoint},
+		{"a cut of a state that was replaced can't be kept", testStaleCheckpoint},
+		{"an incarnation is added", testAddIncarnation},
+		{"setting a state aside does not change it", testSetAside},
+		{"another owner is refused", testOtherOwner},
+		{"a closed one returns errors", testClosed},
+		{"a long history is there again", testLongHistory},
 	} {
 		t.Run(c.claim, func(t *testing.T) {
-			h := &harness{T: t, Place: place(t)}
+			h := &harness{T: t, Storage: newStorage(t)}
 			h.open()
 			defer func() { _ = h.j.Close() }()
 			c.f(t, h)
@@ -63,7 +63,7 @@ func Run(t *testing.T, place func(t *testing.T) Place) {
 
 type harness struct {
 	*testing.T
-	Place
+	Storage
 	j journal.Journal
 }
 
@@ -75,16 +75,16 @@ func (h *harness) open() {
 }
 
 // again closes the journal, opens it, and returns what it has then.
-func (h *harness) again() content {
+func (h *harness) reopen() content {
 	h.Helper()
 	h.ok(h.j.Close())
 	h.open()
-	return h.has()
+	return h.load()
 }
 
-func (h *harness) has() content {
+func (h *harness) load() content {
 	h.Helper()
-	p, err := h.j.Past()
+	p, err := h.j.Load()
 	h.ok(err)
 	c, err := read(p)
 	h.ok(err)
@@ -99,54 +99,54 @@ func (h *harness) ok(err error) {
 }
 
 // wants compares what there is; what is forgotten isn't.
-func (h *harness) wants(got content, lives []uint64, cut string, records ...string) {
+func (h *harness) expect(got content, incarnations []uint64, checkpoint string, records ...string) {
 	h.Helper()
-	if h.Forgets {
-		lives, cut, records = nil, "", nil
+	if h.Volatile {
+		incarnations, checkpoint, records = nil, "", nil
 	}
-	if !slices.Equal(got.lives, lives) || string(got.cut) != cut || !slices.Equal(got.records, records) {
-		h.Errorf("the journal has the incarnations %v, the cut %q, the records %q; want %v, %q, %q", got.lives, got.cut,
-			got.records, lives, cut, records)
+	if !slices.Equal(got.incarnations, incarnations) || string(got.checkpoint) != checkpoint || !slices.Equal(got.records, records) {
+		h.Errorf("the journal has the incarnations %v, the cut %q, the records %q; want %v, %q, %q", got.incarnations, got.checkpoint,
+			got.records, incarnations, checkpoint, records)
 	}
 }
 
-func (h *harness) cut(state string) journal.Cut {
+func (h *harness) checkpoint(state string) journal.CheckpointWriter {
 	h.Helper()
-	c, err := writeCut(h.j, []byte(state))
+	c, err := writeCheckpoint(h.j, []byte(state))
 	h.ok(err)
 	return c
 }
 
-func empty(t *testing.T, h *harness) {
-	p, err := h.j.Past()
+func testEmpty(t *testing.T, h *harness) {
+	p, err := h.j.Load()
 	h.ok(err)
-	if !p.IsEmpty() || p.Owner.Group != 0 || p.Damaged != nil {
+	if !p.IsEmpty() || p.Owner.Group != 0 || p.Corrupt != nil {
 		t.Errorf("the empty journal has %+v", p)
 	}
 }
 
-func again(_ *testing.T, h *harness) {
-	h.ok(h.j.Begin(owner, 1, nil))
+func testReopen(_ *testing.T, h *harness) {
+	h.ok(h.j.Reset(owner, 1, nil))
 	h.j.Append([]byte("x"))
 	h.j.Append([]byte("in "), nil, []byte("parts"))
-	h.wants(h.has(), []uint64{1}, "", "x", "in parts")
-	h.wants(h.again(), []uint64{1}, "", "x", "in parts")
+	h.expect(h.load(), []uint64{1}, "", "x", "in parts")
+	h.expect(h.reopen(), []uint64{1}, "", "x", "in parts")
 	h.j.Append([]byte("z"))
-	h.wants(h.again(), []uint64{1}, "", "x", "in parts", "z")
+	h.expect(h.reopen(), []uint64{1}, "", "x", "in parts", "z")
 }
 
-func ordered(t *testing.T, h *harness) {
-	h.ok(h.j.Begin(owner, 1, nil))
+func testOrder(t *testing.T, h *harness) {
+	h.ok(h.j.Reset(owner, 1, nil))
 	var mu sync.Mutex
 	numbers := map[string]uint64{}
 	var wg sync.WaitGroup
-	for _, who := range []string{"a", "b", "c", "d"} {
+	for _, writer := range []string{"a", "b", "c", "d"} {
 		wg.Go(func() {
 			for i := range 100 {
-				record := who + strings.Repeat("x", i)
+				record := writer + strings.Repeat("x", i)
 				n := h.j.Append([]byte(record))
 				if i%2 == 0 {
-					h.j.Sync()
+					h.j.RequestSync()
 				}
 				mu.Lock()
 				numbers[record] = n
@@ -155,8 +155,8 @@ func ordered(t *testing.T, h *harness) {
 		})
 	}
 	wg.Wait()
-	got := h.again()
-	if len(got.records) != 400 && !h.Forgets {
+	got := h.reopen()
+	if len(got.records) != 400 && !h.Volatile {
 		t.Errorf("%d records are there, want 400", len(got.records))
 	}
 	for last := uint64(0); len(got.records) > 0; got.records = got.records[1:] {
@@ -168,18 +168,18 @@ func ordered(t *testing.T, h *harness) {
 	}
 }
 
-func waits(t *testing.T, h *harness) {
-	h.ok(h.j.Begin(owner, 1, nil))
+func testWaitDurable(t *testing.T, h *harness) {
+	h.ok(h.j.Reset(owner, 1, nil))
 	n := h.j.Append([]byte("x"))
-	h.j.Sync()
-	upTo, err := h.j.Durable(t.Context(), n-1)
+	h.j.RequestSync()
+	upTo, err := h.j.WaitDurable(t.Context(), n-1)
 	h.ok(err)
 	if upTo != n {
 		t.Errorf("durable up to %d, want %d", upTo, n)
 	}
 	later := make(chan uint64)
 	go func() {
-		upTo, _ := h.j.Durable(t.Context(), n)
+		upTo, _ := h.j.WaitDurable(t.Context(), n)
 		later <- upTo
 	}()
 	next := h.j.Append([]byte("y")) // nobody asks for it: it is durable all the same
@@ -188,18 +188,18 @@ func waits(t *testing.T, h *harness) {
 	}
 }
 
-func waitsEnd(t *testing.T, h *harness) {
-	h.ok(h.j.Begin(owner, 1, nil))
+func testWaitDurableEnds(t *testing.T, h *harness) {
+	h.ok(h.j.Reset(owner, 1, nil))
 	n := h.j.Append([]byte("x"))
-	why := errors.New("the test's")
+	cause := errors.New("the test's")
 	ctx, cancel := context.WithCancelCause(t.Context())
-	cancel(why)
-	if _, err := h.j.Durable(ctx, n+1); !errors.Is(err, why) {
-		t.Errorf("the wait ended with %v, want %v", err, why)
+	cancel(cause)
+	if _, err := h.j.WaitDurable(ctx, n+1); !errors.Is(err, cause) {
+		t.Errorf("the wait ended with %v, want %v", err, cause)
 	}
 	done := make(chan error)
 	go func() {
-		_, err := h.j.Durable(t.Context(), n+1)
+		_, err := h.j.WaitDurable(t.Context(), n+1)
 		done <- err
 	}()
 	h.ok(h.j.Close())
@@ -209,57 +209,57 @@ func waitsEnd(t *testing.T, h *harness) {
 	h.open()
 }
 
-func replaces(_ *testing.T, h *harness) {
-	h.ok(h.j.Begin(owner, 1, nil))
+func testReset(_ *testing.T, h *harness) {
+	h.ok(h.j.Reset(owner, 1, nil))
 	h.j.Append([]byte("x"))
-	c := h.cut("state")
-	h.ok(h.j.Begin(owner, 2, c))
+	c := h.checkpoint("state")
+	h.ok(h.j.Reset(owner, 2, c))
 	h.ok(c.Close())
 	h.j.Append([]byte("y"))
-	h.wants(h.has(), []uint64{2}, "state", "y")
-	h.wants(h.again(), []uint64{2}, "state", "y")
-	h.ok(h.j.Begin(owner, 3, nil))
-	h.wants(h.again(), []uint64{3}, "")
+	h.expect(h.load(), []uint64{2}, "state", "y")
+	h.expect(h.reopen(), []uint64{2}, "state", "y")
+	h.ok(h.j.Reset(owner, 3, nil))
+	h.expect(h.reopen(), []uint64{3}, "")
 }
 
-func cuts(_ *testing.T, h *harness) {
-	h.ok(h.j.Begin(owner, 1, nil))
+func testCommit(_ *testing.T, h *harness) {
+	h.ok(h.j.Reset(owner, 1, nil))
 	h.j.Append([]byte("x"))
 	n := h.j.Append([]byte("y"))
 	h.j.Append([]byte("z"))
-	c := h.cut("state")
-	h.ok(c.Keep(n))
+	c := h.checkpoint("state")
+	h.ok(c.Commit(n))
 	h.ok(c.Close())
-	h.wants(h.has(), []uint64{1}, "state", "z")
-	h.wants(h.again(), []uint64{1}, "state", "z")
+	h.expect(h.load(), []uint64{1}, "state", "z")
+	h.expect(h.reopen(), []uint64{1}, "state", "z")
 	last := h.j.Append([]byte("w"))
-	c = h.cut("next")
-	h.ok(c.Keep(last))
+	c = h.checkpoint("next")
+	h.ok(c.Commit(last))
 	h.ok(c.Close())
-	h.wants(h.again(), []uint64{1}, "next")
+	h.expect(h.reopen(), []uint64{1}, "next")
 }
 
 // readsLate: whatever comes is what was appended, without a gap.
-func readsLate(_ *testing.T, h *harness) {
-	h.ok(h.j.Begin(owner, 1, nil))
+func testReadAfterCommit(_ *testing.T, h *harness) {
+	h.ok(h.j.Reset(owner, 1, nil))
 	all := []string{"one", "two", "three"}
 	h.j.Append([]byte(all[0]))
 	upTo := h.j.Append([]byte(all[1]))
 	h.j.Append([]byte(all[2]))
-	p, err := h.j.Past()
+	p, err := h.j.Load()
 	h.ok(err)
-	c := h.cut("after two")
-	h.ok(c.Keep(upTo))
+	c := h.checkpoint("after two")
+	h.ok(c.Commit(upTo))
 	h.ok(c.Close())
-	if got, err := read(p); err == nil && !h.Forgets && !slices.Equal(got.records, all) &&
+	if got, err := read(p); err == nil && !h.Volatile && !slices.Equal(got.records, all) &&
 		!slices.Equal(got.records, all[2:]) {
 		h.Errorf("the records are %q", got.records)
 	}
 }
 
-func readsCut(t *testing.T, h *harness) {
-	h.ok(h.j.Begin(owner, 1, nil))
-	c := h.cut("some")
+func testReadCheckpoint(t *testing.T, h *harness) {
+	h.ok(h.j.Reset(owner, 1, nil))
+	c := h.checkpoint("some")
 	f, err := c.Read()
 	h.ok(err)
 	got, err := readFile(f)
@@ -279,106 +279,106 @@ func readsCut(t *testing.T, h *harness) {
 	}
 }
 
-func dropsCut(_ *testing.T, h *harness) {
-	h.ok(h.j.Begin(owner, 1, nil))
-	c := h.cut("state")
-	h.ok(c.Keep(0))
+func testDiscardCheckpoint(_ *testing.T, h *harness) {
+	h.ok(h.j.Reset(owner, 1, nil))
+	c := h.checkpoint("state")
+	h.ok(c.Commit(0))
 	h.ok(c.Close())
 	h.j.Append([]byte("x"))
-	h.ok(h.cut("other").Close())
-	h.wants(h.again(), []uint64{1}, "state", "x")
+	h.ok(h.checkpoint("other").Close())
+	h.expect(h.reopen(), []uint64{1}, "state", "x")
 }
 
-func lateCut(t *testing.T, h *harness) {
-	if h.Forgets {
+func testStaleCheckpoint(t *testing.T, h *harness) {
+	if h.Volatile {
 		t.Skip("it has no state")
 	}
-	h.ok(h.j.Begin(owner, 1, nil))
-	late := h.cut("late")
-	h.ok(h.j.Begin(owner, 2, nil))
-	if err := late.Keep(0); err == nil {
+	h.ok(h.j.Reset(owner, 1, nil))
+	late := h.checkpoint("late")
+	h.ok(h.j.Reset(owner, 2, nil))
+	if err := late.Commit(0); err == nil {
 		t.Error("a cut was kept whose state was replaced")
 	}
 	h.ok(late.Close())
-	h.wants(h.again(), []uint64{2}, "")
+	h.expect(h.reopen(), []uint64{2}, "")
 }
 
-func continues(t *testing.T, h *harness) {
-	if err := h.j.Continue(1); err == nil && !h.Forgets {
+func testAddIncarnation(t *testing.T, h *harness) {
+	if err := h.j.AddIncarnation(1); err == nil && !h.Volatile {
 		t.Error("a journal without a state was continued")
 	}
-	h.ok(h.j.Begin(owner, 1, nil))
+	h.ok(h.j.Reset(owner, 1, nil))
 	h.j.Append([]byte("x"))
-	h.ok(h.j.Continue(2))
+	h.ok(h.j.AddIncarnation(2))
 	h.j.Append([]byte("y"))
-	h.wants(h.again(), []uint64{1, 2}, "", "x", "y")
+	h.expect(h.reopen(), []uint64{1, 2}, "", "x", "y")
 }
 
-func otherOwner(t *testing.T, h *harness) {
-	if h.Forgets {
+func testOtherOwner(t *testing.T, h *harness) {
+	if h.Volatile {
 		t.Skip("it is nobody's")
 	}
-	h.ok(h.j.Begin(owner, 1, nil))
+	h.ok(h.j.Reset(owner, 1, nil))
 	h.j.Append([]byte("x"))
-	h.wants(h.again(), []uint64{1}, "", "x")
+	h.expect(h.reopen(), []uint64{1}, "", "x")
 	for _, other := range []journal.Owner{
 		{Group: 8, Service: owner.Service, Replica: owner.Replica},
 		{Group: owner.Group, Service: owner.Service, Replica: "b"},
 	} {
-		err := h.j.Begin(other, 2, nil)
+		err := h.j.Reset(other, 2, nil)
 		if e := (*journal.OwnerError)(nil); !errors.As(err, &e) || e.Has.String() != owner.String() ||
 			e.Wants.String() != other.String() {
 			t.Errorf("%v began a state in the journal of %v: %v", other, owner, err)
 		}
 	}
-	h.wants(h.again(), []uint64{1}, "", "x")
-	p, err := h.j.Past()
+	h.expect(h.reopen(), []uint64{1}, "", "x")
+	p, err := h.j.Load()
 	h.ok(err)
 	if p.Owner.String() != owner.String() || string(p.Owner.Secret) != string(owner.Secret) {
 		t.Errorf("the journal is of %v, want %v", p.Owner, owner)
 	}
 }
 
-func closed(t *testing.T, h *harness) {
-	h.ok(h.j.Begin(owner, 1, nil))
+func testClosed(t *testing.T, h *harness) {
+	h.ok(h.j.Reset(owner, 1, nil))
 	h.ok(h.j.Close())
 	h.ok(h.j.Close())
 	h.j.Append([]byte("x"))
-	h.j.Sync()
-	if err := h.j.Begin(owner, 2, nil); err == nil {
+	h.j.RequestSync()
+	if err := h.j.Reset(owner, 2, nil); err == nil {
 		t.Error("a closed journal began a state")
 	}
-	if err := h.j.Continue(2); err == nil {
+	if err := h.j.AddIncarnation(2); err == nil {
 		t.Error("a closed journal went on")
 	}
-	if _, err := h.j.Cut(); err == nil {
+	if _, err := h.j.NewCheckpoint(); err == nil {
 		t.Error("a closed journal made a cut")
 	}
 	h.open()
-	h.wants(h.has(), []uint64{1}, "")
+	h.expect(h.load(), []uint64{1}, "")
 }
 
-func long(_ *testing.T, h *harness) {
+func testLongHistory(_ *testing.T, h *harness) {
 	history := NewHistory(owner, 1)
 	for range 5 {
 		h.ok(history.Play(h.j, 40))
 		h.ok(h.j.Close())
 		h.open()
-		if h.Forgets {
+		if h.Volatile {
 			history = NewHistory(owner, 1)
 			continue
 		}
-		p, err := h.j.Past()
+		p, err := h.j.Load()
 		h.ok(err)
 		h.ok(history.Check(p, len(history.states)-1))
 	}
 }
 
-func setAside(_ *testing.T, h *harness) {
-	h.ok(h.j.Begin(owner, 1, nil))
+func testSetAside(_ *testing.T, h *harness) {
+	h.ok(h.j.Reset(owner, 1, nil))
 	h.j.Append([]byte("before"))
 	_, err := h.j.SetAside(1)
 	h.ok(err)
 	h.j.Append([]byte("after"))
-	h.wants(h.again(), []uint64{1}, "", "before", "after")
+	h.expect(h.reopen(), []uint64{1}, "", "before", "after")
 }

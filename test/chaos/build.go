@@ -54,8 +54,8 @@ func stepClocks(dir string) (overlay string, err error) {
 	if err != nil {
 		return "", fmt.Errorf("chaos: go env: %w", err)
 	}
-	folder := filepath.Join(strings.TrimSpace(string(out)), "src", "time")
-	source, err := os.ReadFile(filepath.Join(folder, "time.go"))
+	subdir := filepath.Join(strings.TrimSpace(string(out)), "src", "time")
+	source, err := os.ReadFile(filepath.Join(subdir, "time.go"))
 	if err != nil {
 		return "", err
 	}
@@ -73,7 +73,7 @@ func stepClocks(dir string) (overlay string, err error) {
 		if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
 			return "", err
 		}
-		replace[filepath.Join(folder, name)] = file
+		replace[filepath.Join(subdir, name)] = file
 	}
 	text, err := json.Marshal(map[string]any{"Replace": replace})
 	if err != nil {

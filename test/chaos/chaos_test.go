@@ -25,7 +25,7 @@ func inside(t *testing.T, args ...string) bool {
 	if Inside() {
 		return true
 	}
-	if err := Possible(); err != nil {
+	if err := CheckNamespaces(); err != nil {
 		t.Skip(err)
 	}
 	if err := Enter(append([]string{"-test.run=^" + t.Name() + "$", "-test.v"}, args...)); err != nil {
@@ -35,7 +35,7 @@ func inside(t *testing.T, args ...string) bool {
 }
 
 // A share of what make chaos does, in namespaces if there are any; and over relays, shorter then.
-func TestShare(t *testing.T) {
+func TestShortChaosRun(t *testing.T) {
 	c := Config{
 		Seed: 11, Duration: 4 * time.Second, Bin: *dir, Dir: *dir, Out: t.Output(), // two groups, and then one
 		Levels: []understudy.Level{understudy.Reflected, understudy.Stable},
@@ -45,7 +45,7 @@ func TestShare(t *testing.T) {
 		if err := Build(c.Bin, false, ""); err != nil {
 			t.Fatal(err)
 		}
-		if err := Possible(); err == nil {
+		if err := CheckNamespaces(); err == nil {
 			inside(t, "-chaos.dir="+c.Bin)
 			c.Duration, c.Levels, c.Groups = 2*time.Second, c.Levels[1:], 1
 		} else {
@@ -62,11 +62,11 @@ func TestShare(t *testing.T) {
 
 // A direction that is dropped is silent, on connections that there are too, and the other one
 // isn't; what was sent arrives when it heals. A reset is seen at both ends.
-func TestLab(t *testing.T) {
+func TestNamespaceNetworkDropsAndResets(t *testing.T) {
 	if !inside(t) {
 		return
 	}
-	l, err := newLab("p", "q")
+	l, err := newNamespaceNet("p", "q")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -76,7 +76,7 @@ func TestLab(t *testing.T) {
 		t.Fatal(err)
 	}
 	dial := func() (conn net.Conn, err error) {
-		on(t, "q", func() { conn, err = net.DialTimeout("tcp", listener.Addr().String(), dialLimit) })
+		on(t, "q", func() { conn, err = net.DialTimeout("tcp", listener.Addr().String(), dialTimeout) })
 		return conn, err
 	}
 	near, err := dial()
@@ -131,7 +131,7 @@ func TestLab(t *testing.T) {
 }
 
 // dialLimit is longer than it takes to send a lost SYN again.
-const dialLimit = 3 * time.Second
+const dialTimeout = 3 * time.Second
 
 // read says whether a byte arrives in time.
 func read(t *testing.T, conn net.Conn, within time.Duration) bool {

@@ -27,25 +27,25 @@ import (
 const diskSize = 256 << 20
 
 // ailment is what a phase has done to a replica's disk.
-type ailment struct {
-	struck bool // it is, or was in this phase
-	filler *os.File
-	fills  chan struct{} // closed to end who takes all that becomes free; nil: nobody does
-	filled chan struct{} // closed when that has ended
+type diskFault struct {
+	diskFaulty bool // it is, or was in this phase
+	filler     *os.File
+	stopFill   chan struct{} // closed to end who takes all that becomes free; nil: nobody does
+	fillDone   chan struct{} // closed when that has ended
 }
 
 func (n *node) disk() string { return filepath.Join(n.w.dir, n.host+".disk") }
 
 // diskArguments are those of a process that keeps its state in this folder of a disk.
-func (n *node) diskArguments(folder string) []string {
+func (n *node) diskArguments(subdir string) []string {
 	if n.w.disks == "" {
 		return nil
 	}
-	return []string{"-disk", filepath.Join(n.disk(), folder), "-durability", n.w.disks}
+	return []string{"-disk", filepath.Join(n.disk(), subdir), "-durability", n.w.disks}
 }
 
 // giveDisks gives each replica a disk. Without namespaces it is a folder, which is never full.
-func (w *world) giveDisks() error {
+func (w *world) mountDisks() error {
 	for _, n := range w.replicas {
 		if err := os.MkdirAll(n.disk(), 0o755); err != nil {
 			return err
@@ -61,9 +61,9 @@ func (w *world) giveDisks() error {
 }
 
 // takeDisks gives the memory back.
-func (w *world) takeDisks() (err error) {
+func (w *world) unmountDisks() (err error) {
 	for _, n := range w.replicas {
-		n.empties()
+		n.freeDisk()
 		if Inside() {
 			err = errors.Join(err, unix.Unmount(n.disk(), unix.MNT_DETACH))
 		}
@@ -100,14 +100,14 @@ func (n *node) fill() error {
 
 // keepFull takes what becomes free, too, until the disk is emptied.
 func (n *node) keepFull() {
-	n.fills, n.filled = make(chan struct{}), make(chan struct{})
+	n.stopFill, n.fillDone = make(chan struct{}), make(chan struct{})
 	go func() {
-		defer close(n.filled)
+		defer close(n.fillDone)
 		for tick := time.Tick(time.Millisecond); ; {
 			select {
 			case <-tick:
 				_ = n.fill() // there is room again, or there isn't
-			case <-n.fills:
+			case <-n.stopFill:
 				return
 			}
 		}
@@ -115,46 +115,46 @@ func (n *node) keepFull() {
 }
 
 // empties makes room again.
-func (n *node) empties() {
-	if n.fills != nil {
-		close(n.fills)
-		<-n.filled
+func (n *node) freeDisk() {
+	if n.stopFill != nil {
+		close(n.stopFill)
+		<-n.fillDone
 	}
 	if n.filler != nil {
 		n.filler.Close()
 		_ = os.Remove(n.filler.Name()) // else it is full still, which is noticed
 	}
-	n.fills, n.filled, n.filler = nil, nil, nil
+	n.stopFill, n.fillDone, n.filler = nil, nil, nil
 }
 
 // killAll kills all replicas of a group, if what they hold is on their disks.
 func killAll(_ context.Context, p *phase) (string, error) {
-	if p.w.kept || !p.group.keepsAll() {
+	if p.w.etcdStale || !p.group.isDurable() {
 		return "", nil
 	}
 	var killed []string
 	for _, r := range p.group.replicas {
-		if r.runs() {
+		if r.isRunning() {
 			r.kill()
 			killed = append(killed, r.host)
 		}
 	}
-	p.replicaHurt, p.group.down, p.group.wasDown = true, true, true
+	p.replicaImpaired, p.group.down, p.group.wasDown = true, true, true
 	return strings.Join(killed, " "), nil
 }
 
 // fillDisk fills a replica's disk: once, or for good, so that its journal fails when it has used
 // what it has kept back.
 func fillDisk(ctx context.Context, p *phase) (string, error) {
-	r := p.diskOf()
+	r := p.pickHealthyDisk()
 	if r == nil || !Inside() {
 		return "", nil
 	}
 	if p.rng.IntN(2) == 0 {
-		r.struck, p.replicaHurt = true, true
+		r.diskFaulty, p.replicaImpaired = true, true
 		return r.host + "'s", r.fill()
 	}
-	if !p.mayFail(ctx, r) {
+	if !p.allowDiskFailure(ctx, r) {
 		return "", nil
 	}
 	if err := r.fill(); err != nil {
@@ -166,66 +166,66 @@ func fillDisk(ctx context.Context, p *phase) (string, error) {
 
 // diskOf draws a replica that runs, and has a disk to which nothing has happened yet: the primary,
 // or any.
-func (p *phase) diskOf() *node {
+func (p *phase) pickHealthyDisk() *node {
 	r := p.primary()
 	if p.rng.IntN(2) == 0 {
-		r = p.pick(p.group.replicas, (*node).runs)
+		r = p.pick(p.group.replicas, (*node).isRunning)
 	}
-	if p.w.disks == "" || r == nil || r.struck {
+	if p.w.disks == "" || r == nil || r.diskFaulty {
 		return nil
 	}
 	return r
 }
 
 // mayFail notes that a replica will end by itself, unless the group needs it.
-func (p *phase) mayFail(ctx context.Context, r *node) bool {
-	r.struck = true
-	r.struck = p.survive(ctx, r)
-	p.replicaHurt = p.replicaHurt || r.struck
-	return r.struck
+func (p *phase) allowDiskFailure(ctx context.Context, r *node) bool {
+	r.diskFaulty = true
+	r.diskFaulty = p.allowLoss(ctx, r)
+	p.replicaImpaired = p.replicaImpaired || r.diskFaulty
+	return r.diskFaulty
 }
 
 // keepsAll says whether a group has on its disks all that it must, though all its processes die
 // now. At Async that is so while no disk is in trouble.
-func (g *group) keepsAll() bool {
+func (g *group) isDurable() bool {
 	return g.w.disks == "Sync" ||
-		g.w.disks == "Async" && !slices.ContainsFunc(g.replicas, func(n *node) bool { return n.struck })
+		g.w.disks == "Async" && !slices.ContainsFunc(g.replicas, func(n *node) bool { return n.diskFaulty })
 }
 
 // ail makes a replica's disk slow, lets it hang, or lets it fail.
-func ail(d func(*phase) (ledger.Disk, string)) func(context.Context, *phase) (string, error) {
+func injectDiskFault(d func(*phase) (ledger.Disk, string)) func(context.Context, *phase) (string, error) {
 	return func(ctx context.Context, p *phase) (string, error) {
-		r := p.diskOf()
-		disk, what := d(p)
-		if r == nil || disk.Fails && !p.mayFail(ctx, r) {
+		r := p.pickHealthyDisk()
+		disk, detail := d(p)
+		if r == nil || disk.Fails && !p.allowDiskFailure(ctx, r) {
 			return "", nil
 		}
-		r.struck, p.replicaHurt = true, true
-		return r.host + what, r.ask(ctx, ledger.Command{Do: ledger.DoDisk, Disk: &disk})
+		r.diskFaulty, p.replicaImpaired = true, true
+		return r.host + detail, r.command(ctx, ledger.Command{Do: ledger.DoDisk, Disk: &disk})
 	}
 }
 
-func slow(p *phase) (ledger.Disk, string) {
-	takes := time.Duration(1+p.rng.IntN(100)) * time.Millisecond
-	return ledger.Disk{Takes: takes}, fmt.Sprintf("'s, by %v", takes)
+func slowDisk(p *phase) (ledger.Disk, string) {
+	delay := time.Duration(1+p.rng.IntN(100)) * time.Millisecond
+	return ledger.Disk{Delay: delay}, fmt.Sprintf("'s, by %v", delay)
 }
 
 // hangs: after 5 s a replica is given up for it (docs/production.md).
-func hangs(p *phase) (ledger.Disk, string) {
+func hungDisk(p *phase) (ledger.Disk, string) {
 	if p.rng.IntN(3) == 0 {
 		p.hold = max(p.hold, time.Duration(5000+p.rng.IntN(3000))*time.Millisecond)
 	}
 	return ledger.Disk{Hangs: true}, "'s"
 }
 
-func fails(*phase) (ledger.Disk, string) { return ledger.Disk{Fails: true}, "'s" }
+func failingDisk(*phase) (ledger.Disk, string) { return ledger.Disk{Fails: true}, "'s" }
 
 // failed says whether the process has ended by itself, as it does when its disk is full or broken.
-func (n *node) failed() bool { return n.struck && n.process != nil && n.process.Ended() }
+func (n *node) failed() bool { return n.diskFaulty && n.process != nil && n.process.Exited() }
 
 // mend ends what the process plays.
-func (n *node) mend(ctx context.Context) error {
-	err := n.ask(ctx, ledger.Command{Do: ledger.DoDisk, Disk: new(ledger.Disk)})
+func (n *node) repairDisk(ctx context.Context) error {
+	err := n.command(ctx, ledger.Command{Do: ledger.DoDisk, Disk: new(ledger.Disk)})
 	if n.failed() {
 		return nil
 	}

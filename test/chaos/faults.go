@@ -15,21 +15,21 @@ import (
 
 // A kind is a kind of fault. make makes one in a phase, and says what it did; "" means that it
 // can't be made now.
-type kind struct {
+type faultKind struct {
 	name   string
 	weight int // 0: it is drawn only where it is asked for by name
-	make   func(context.Context, *phase) (what string, err error)
+	inject func(context.Context, *phase) (detail string, err error)
 }
 
 // spares says whether a fault of this kind leaves every replica as it is: who leads, leads on, and
 // no incarnation ends.
-func (k kind) spares() bool {
+func (k faultKind) sparesReplicas() bool {
 	return strings.HasPrefix(k.name, "etcd") || strings.HasPrefix(k.name, "client") && k.name != clientAndPrimary &&
-		k.name != clientLeft ||
-		k.name == keysDeleted || k.name == twinStarted
+		k.name != clientIsolated ||
+		k.name == keysDeleted || k.name == duplicateStarted
 }
 
-var kinds = []kind{
+var kinds = []faultKind{
 	{"primary killed", 5, func(ctx context.Context, p *phase) (string, error) {
 		return p.killReplica(ctx, p.primary(), nil)
 	}},
@@ -50,19 +50,19 @@ var kinds = []kind{
 	{"partition of two sets", 4, func(_ context.Context, p *phase) (string, error) {
 		return p.partition(p.twoSets(p.w.hosts()))
 	}},
-	{"primary cut off from backups", 3, cutFromBackups},
-	{"primary cut off from etcd", 3, cutFromEtcd},
+	{"primary cut off from backups", 3, partitionFromBackups},
+	{"primary cut off from etcd", 3, partitionFromEtcd},
 	{"replica cut off from all", 3, func(_ context.Context, p *phase) (string, error) {
 		r := p.replica()
 		return p.partition([]string{r}, others(p.w.hosts(), r))
 	}},
-	{clientLeft, 3, leaveClient},
+	{clientIsolated, 3, isolateClientWithPrimary},
 	{etcdPartitioned, 2, func(_ context.Context, p *phase) (string, error) {
 		return p.partition(p.twoSets(etcdHosts))
 	}},
 	{"one-way drop", 5, oneWay},
 	{"connections reset", 4, resetConnections},
-	{stepped, 5, stepClock},
+	{clockStepped, 5, stepClock},
 	{"etcd node killed", 2, func(_ context.Context, p *phase) (string, error) {
 		return p.loseEtcd(p.etcdNode(), true)
 	}},
@@ -80,31 +80,31 @@ var kinds = []kind{
 	{"etcd restored", 3, restoreEtcd},
 	{keysDeleted, 3, deleteKeys},
 	{"primary killed, an etcd node hangs", 2, stopEtcdAndKill},
-	{twinStarted, 3, twin},
+	{duplicateStarted, 3, startDuplicate},
 	{"replica terminated", 4, terminate},
 	{"address reused", 2, reuseAddress},
-	{"connections half-open", 3, strand},
+	{"connections half-open", 3, makeHalfOpen},
 	{"all replicas killed", 4, killAll},
 	{"disk full", 5, fillDisk},
-	{"disk slow", 4, ail(slow)},
-	{"disk hangs", 4, ail(hangs)},
-	{"disk fails", 4, ail(fails)},
+	{"disk slow", 4, injectDiskFault(slowDisk)},
+	{"disk hangs", 4, injectDiskFault(hungDisk)},
+	{"disk fails", 4, injectDiskFault(failingDisk)},
 }
 
 const (
-	stepped          = "clock stepped"
+	clockStepped     = "clock stepped"
 	etcdPartitioned  = "etcd partitioned"
 	clientAndPrimary = "client killed with the primary"
-	clientLeft       = "client left with the primary"
+	clientIsolated   = "client left with the primary"
 	keysDeleted      = "keys deleted"
-	twinStarted      = "twin started"
+	duplicateStarted = "twin started"
 )
 
 // named returns the kinds of these names, or without names those that are drawn by themselves.
-func named(names []string) ([]kind, error) {
-	var of []kind
+func kindsByName(names []string) ([]faultKind, error) {
+	var of []faultKind
 	for _, name := range names {
-		i := slices.IndexFunc(kinds, func(k kind) bool { return k.name == name })
+		i := slices.IndexFunc(kinds, func(k faultKind) bool { return k.name == name })
 		if i < 0 {
 			return nil, fmt.Errorf("there is no fault %q", name)
 		}
@@ -113,13 +113,13 @@ func named(names []string) ([]kind, error) {
 		of = append(of, k)
 	}
 	if len(names) == 0 {
-		of = slices.DeleteFunc(slices.Clone(kinds), func(k kind) bool { return k.weight == 0 })
+		of = slices.DeleteFunc(slices.Clone(kinds), func(k faultKind) bool { return k.weight == 0 })
 	}
 	return of, nil
 }
 
 // draw draws a kind of fault.
-func draw(rng *rand.Rand, kinds []kind) kind {
+func draw(rng *rand.Rand, kinds []faultKind) faultKind {
 	sum := 0
 	for _, k := range kinds {
 		sum += k.weight
@@ -143,19 +143,19 @@ func (p *phase) pick(nodes []*node, ok func(*node) bool) *node {
 }
 
 func (p *phase) primary() *node {
-	leader, err := p.group.leader()
+	primary, err := p.group.primary()
 	if err != nil {
 		return nil
 	}
-	return leader
+	return primary
 }
 
 func (p *phase) backup() *node {
-	leader := p.primary()
-	return p.pick(p.group.replicas, func(n *node) bool { return n.runs() && n != leader })
+	primary := p.primary()
+	return p.pick(p.group.replicas, func(n *node) bool { return n.isRunning() && n != primary })
 }
 
-func (p *phase) client() *node { return p.pick(p.group.clients, (*node).runs) }
+func (p *phase) client() *node { return p.pick(p.group.clients, (*node).isRunning) }
 
 // replica draws a replica's host, whether it runs or not.
 func (p *phase) replica() string { return p.group.replicas[p.rng.IntN(len(p.group.replicas))].host }
@@ -170,18 +170,18 @@ func (p *phase) killReplica(ctx context.Context, r, client *node) (string, error
 	if err := r.stop(); err != nil {
 		return "", err
 	}
-	if !p.survive(ctx, r) {
-		return "", r.proceed()
+	if !p.allowLoss(ctx, r) {
+		return "", r.resume()
 	}
-	what := r.host + " is killed"
+	detail := r.host + " is killed"
 	if client != nil {
-		what = fmt.Sprintf("%s and %s are killed", client.host, r.host)
+		detail = fmt.Sprintf("%s and %s are killed", client.host, r.host)
 		client.kill()
 		p.clientKilled = true
 	}
 	r.kill()
-	p.replicaHurt = true
-	return what, nil
+	p.replicaImpaired = true
+	return detail, nil
 }
 
 // killBoth kills the primary whose handlers call, and the one that they call.
@@ -191,12 +191,12 @@ func killBoth(ctx context.Context, p *phase) (string, error) {
 	}
 	var killed []string
 	for _, p.group = range p.w.groups {
-		what, err := p.killReplica(ctx, p.primary(), nil)
+		detail, err := p.killReplica(ctx, p.primary(), nil)
 		if err != nil {
 			return "", err
 		}
-		if what != "" {
-			killed = append(killed, what)
+		if detail != "" {
+			killed = append(killed, detail)
 		}
 	}
 	return strings.Join(killed, ", "), nil
@@ -204,16 +204,16 @@ func killBoth(ctx context.Context, p *phase) (string, error) {
 
 // survive says whether the group can do without a replica's process: another one is in-sync, and
 // has a process, or all is on disks. Then it may be down until the phase heals.
-func (p *phase) survive(ctx context.Context, r *node) bool {
-	if p.w.kept { // what etcd says isn't so
+func (p *phase) allowLoss(ctx context.Context, r *node) bool {
+	if p.w.etcdStale { // what etcd says isn't so
 		return false
 	}
 	s, err := r.group.read(ctx)
 	others := err == nil && slices.ContainsFunc(r.group.replicas, func(n *node) bool {
 		now, ok := s.Replica(n.host)
-		return n != r && n.process != nil && !n.struck && ok && s.IsInSync(now.Member)
+		return n != r && n.process != nil && !n.diskFaulty && ok && s.IsInSync(now.Member)
 	})
-	if !others && r.group.keepsAll() {
+	if !others && r.group.isDurable() {
 		r.group.down, r.group.wasDown = true, true
 		return true
 	}
@@ -233,26 +233,26 @@ func (p *phase) stopNode(n *node) (string, error) {
 	if n == nil {
 		return "", nil
 	}
-	p.hurt(n.host)
+	p.markImpaired(n.host)
 	return n.host + " is stopped", n.stop()
 }
 
 // hurt notes who can't be counted on.
-func (p *phase) hurt(host string) {
-	if slices.Contains(clientHosts, host) && p.clientAway == 0 {
-		p.clientAway = process.Now()
+func (p *phase) markImpaired(host string) {
+	if slices.Contains(clientHosts, host) && p.clientImpairedAt == 0 {
+		p.clientImpairedAt = process.Now()
 	}
-	p.replicaHurt = p.replicaHurt || slices.Contains(replicaHosts, host)
+	p.replicaImpaired = p.replicaImpaired || slices.Contains(replicaHosts, host)
 }
 
 // drop loses what goes in these directions, and notes who doesn't hear whom.
 func (p *phase) drop(pairs []pair) error {
 	for _, d := range pairs {
 		if !slices.Contains(etcdHosts, d.from) && !slices.Contains(etcdHosts, d.to) {
-			p.hurt(d.from)
-			p.hurt(d.to)
+			p.markImpaired(d.from)
+			p.markImpaired(d.to)
 		} else if slices.Contains(replicaHosts, d.from) || slices.Contains(replicaHosts, d.to) {
-			p.replicaHurt = true
+			p.replicaImpaired = true
 		}
 	}
 	return p.w.net.drop(pairs)
@@ -285,7 +285,7 @@ func (p *phase) twoSets(hosts []string) (a, b []string) {
 	return slices.Sorted(slices.Values(hosts[:n])), slices.Sorted(slices.Values(hosts[n:]))
 }
 
-func cutFromBackups(_ context.Context, p *phase) (string, error) {
+func partitionFromBackups(_ context.Context, p *phase) (string, error) {
 	r := p.primary()
 	if r == nil {
 		return "", nil
@@ -293,7 +293,7 @@ func cutFromBackups(_ context.Context, p *phase) (string, error) {
 	return p.partition([]string{r.host}, others(hosts(p.group.replicas), r.host))
 }
 
-func cutFromEtcd(_ context.Context, p *phase) (string, error) {
+func partitionFromEtcd(_ context.Context, p *phase) (string, error) {
 	r := p.primary()
 	if r == nil {
 		return "", nil
@@ -303,7 +303,7 @@ func cutFromEtcd(_ context.Context, p *phase) (string, error) {
 
 // leaveClient leaves one client on the primary's side of a partition, and everybody else on the
 // other.
-func leaveClient(_ context.Context, p *phase) (string, error) {
+func isolateClientWithPrimary(_ context.Context, p *phase) (string, error) {
 	r, x := p.primary(), p.client()
 	if r == nil || x == nil {
 		return "", nil
@@ -344,7 +344,7 @@ func resetConnections(_ context.Context, p *phase) (string, error) {
 // stepClock steps the wall clock of a replica or a client, by up to a minute in either way; healing
 // steps it back.
 func stepClock(ctx context.Context, p *phase) (string, error) {
-	n := p.pick(slices.Concat(p.group.replicas, p.group.clients), (*node).runs)
+	n := p.pick(slices.Concat(p.group.replicas, p.group.clients), (*node).isRunning)
 	if p.rng.IntN(2) == 0 {
 		n = p.primary()
 	}
@@ -358,16 +358,16 @@ func stepClock(ctx context.Context, p *phase) (string, error) {
 	if p.rng.IntN(2) == 0 {
 		off = -off
 	}
-	n.off = true
+	n.clockSkewed = true
 	return fmt.Sprintf("%s by %v", n.host, off.Round(time.Millisecond)), n.stepClock(ctx, off)
 }
 
-func (p *phase) etcdNode() *node { return p.pick(p.w.etcds, (*node).runs) }
+func (p *phase) etcdNode() *node { return p.pick(p.w.etcds, (*node).isRunning) }
 
 // etcdLeader is the node that its nodes elected, or nil.
 func (p *phase) etcdLeader(ctx context.Context) *node {
 	for _, n := range p.w.etcds {
-		if !n.runs() {
+		if !n.isRunning() {
 			continue
 		}
 		ctx, cancel := context.WithTimeout(ctx, 300*time.Millisecond)
@@ -382,7 +382,7 @@ func (p *phase) etcdLeader(ctx context.Context) *node {
 
 // loseEtcd kills or stops a node, unless another is lost: quorums are lost by loseQuorum.
 func (p *phase) loseEtcd(n *node, kill bool) (string, error) {
-	if n == nil || slices.ContainsFunc(p.w.etcds, func(n *node) bool { return !n.runs() }) {
+	if n == nil || slices.ContainsFunc(p.w.etcds, func(n *node) bool { return !n.isRunning() }) {
 		return "", nil
 	}
 	if kill {
@@ -395,23 +395,23 @@ func (p *phase) loseEtcd(n *node, kill bool) (string, error) {
 // loseQuorum kills or stops two nodes or all three, for longer than a primary may go on without
 // etcd (A).
 func loseQuorum(_ context.Context, p *phase) (string, error) {
-	if slices.ContainsFunc(p.w.etcds, func(n *node) bool { return !n.runs() }) {
+	if slices.ContainsFunc(p.w.etcds, func(n *node) bool { return !n.isRunning() }) {
 		return "", nil
 	}
 	nodes := slices.Clone(p.w.etcds)
 	p.rng.Shuffle(len(nodes), func(i, j int) { nodes[i], nodes[j] = nodes[j], nodes[i] })
-	var what []string
+	var detail []string
 	for _, n := range nodes[:2+p.rng.IntN(2)] {
 		if p.rng.IntN(2) == 0 {
 			n.kill()
-			what = append(what, n.host+" is killed")
+			detail = append(detail, n.host+" is killed")
 			continue
 		}
 		if err := n.stop(); err != nil {
 			return "", err
 		}
-		what = append(what, n.host+" is stopped")
+		detail = append(detail, n.host+" is stopped")
 	}
-	p.hold = max(p.hold, authority+time.Duration(200+p.rng.IntN(2800))*time.Millisecond)
-	return strings.Join(what, ", "), nil
+	p.hold = max(p.hold, primaryLease+time.Duration(200+p.rng.IntN(2800))*time.Millisecond)
+	return strings.Join(detail, ", "), nil
 }

@@ -35,38 +35,38 @@ type group struct {
 }
 
 // leader is the replica that leads in the highest epoch.
-func (g *group) leader() (*node, error) {
+func (g *group) primary() (*node, error) {
 	g.w.mu.Lock()
 	defer g.w.mu.Unlock()
-	var leader *node
+	var primary *node
 	for _, r := range g.replicas {
-		if r.runs() && r.status.Role == replica.Leading && (leader == nil || r.status.Epoch > leader.status.Epoch) {
-			leader = r
+		if r.isRunning() && r.status.Role == replica.RolePrimary && (primary == nil || r.status.Epoch > primary.status.Epoch) {
+			primary = r
 		}
 	}
-	if leader == nil {
+	if primary == nil {
 		return nil, fmt.Errorf("no replica of %s leads: %s", g.name, g.w.describe())
 	}
-	return leader, nil
+	return primary, nil
 }
 
 // whole says why the replicas aren't all in-sync, their processes of now, with one that leads and
 // others that follow it.
-func (g *group) whole(ctx context.Context) error {
-	leader, err := g.leader()
+func (g *group) checkHealthy(ctx context.Context) error {
+	primary, err := g.primary()
 	if err != nil {
 		return err
 	}
 	for _, r := range g.replicas {
-		if r.process != nil && r.process.Ended() {
+		if r.process != nil && r.process.Exited() {
 			return fmt.Errorf("%s has ended by itself: %w", r.host, r.process.Err)
 		}
 	}
 	g.w.mu.Lock()
-	epoch := leader.status.Epoch
+	epoch := primary.status.Epoch
 	for _, r := range g.replicas {
-		if r != leader && (!r.runs() || r.status.Role != replica.Following || r.status.Epoch != epoch) {
-			err = fmt.Errorf("%s doesn't follow %s: %s", r.host, leader.host, g.w.describe())
+		if r != primary && (!r.isRunning() || r.status.Role != replica.RoleBackup || r.status.Epoch != epoch) {
+			err = fmt.Errorf("%s doesn't follow %s: %s", r.host, primary.host, g.w.describe())
 		}
 	}
 	g.w.mu.Unlock()
@@ -99,33 +99,33 @@ var errDiffers = errors.New("differs from the primary")
 
 // settled waits until all replicas have executed the same turns, compares their states, and returns
 // what they are.
-func (g *group) settled(ctx context.Context) (*ledger.Dump, error) {
-	ctx, cancel := context.WithTimeout(ctx, recovery)
+func (g *group) awaitConvergence(ctx context.Context) (*ledger.Dump, error) {
+	ctx, cancel := context.WithTimeout(ctx, recoveryTimeout)
 	defer cancel()
-	leader, err := g.leader()
+	primary, err := g.primary()
 	if err != nil {
 		return nil, err
 	}
-	e, err := leader.partner.Ask(ctx, ledger.Command{Do: ledger.DoExecuted})
+	e, err := primary.child.Call(ctx, ledger.Command{Do: ledger.DoExecuted})
 	if err != nil {
 		return nil, err
 	}
 	executed := e.Status.Executed
-	if e, err = leader.partner.Ask(ctx, ledger.Command{Do: ledger.DoDump}); err != nil {
+	if e, err = primary.child.Call(ctx, ledger.Command{Do: ledger.DoDump}); err != nil {
 		return nil, err
 	}
 	reference := e.Dump
 	for _, r := range g.replicas {
 		// Sessions may expire meanwhile, which are turns that leave the journal as it is.
-		if _, err := r.partner.Ask(ctx, ledger.Command{Do: ledger.DoExecuted, Count: executed}); err != nil {
+		if _, err := r.child.Call(ctx, ledger.Command{Do: ledger.DoExecuted, Count: executed}); err != nil {
 			return nil, err
 		}
-		e, err := r.partner.Ask(ctx, ledger.Command{Do: ledger.DoDigest})
+		e, err := r.child.Call(ctx, ledger.Command{Do: ledger.DoDigest})
 		if err != nil {
 			return nil, err
 		}
 		if e.Dump.Digest != reference.Digest || e.Dump.Backward != reference.Backward {
-			return nil, fmt.Errorf("%s %w %s, with %d calls executed", r.host, errDiffers, leader.host,
+			return nil, fmt.Errorf("%s %w %s, with %d calls executed", r.host, errDiffers, primary.host,
 				len(reference.Entries))
 		}
 	}
@@ -137,7 +137,7 @@ func (g *group) settled(ctx context.Context) (*ledger.Dump, error) {
 //
 // What all replicas had executed when all of them were well is there for ever: that a client was
 // told of a loss, or died, excuses no loss of it.
-func (g *group) judge(history *ledger.Dump) cluster.Verdict {
+func (g *group) checkHistory(history *ledger.Dump) cluster.Verdict {
 	g.w.mu.Lock()
 	defer g.w.mu.Unlock()
 	for i, e := range g.history.Entries {
@@ -151,16 +151,16 @@ func (g *group) judge(history *ledger.Dump) cluster.Verdict {
 		ledgers = append(ledgers, *l)
 	}
 	if g.caller != nil {
-		ledgers = append(ledgers, g.caller.asked())
+		ledgers = append(ledgers, g.caller.nestedLedger())
 	}
-	g.verdict = cluster.Judge(history.Entries, ledgers)
+	g.verdict = cluster.Check(history.Entries, ledgers)
 	return g.verdict
 }
 
 // asked are the calls that the group's handlers have made: one client's, to whom nothing is
 // forgiven. Nobody knows when they were.
-func (g *group) asked() cluster.Ledger {
-	l := cluster.Ledger{Client: g.name, Begun: uint64(len(g.history.Entries)), Calls: slices.Clone(g.history.Asked)}
+func (g *group) nestedLedger() cluster.Ledger {
+	l := cluster.Ledger{Client: g.name, Started: uint64(len(g.history.Entries)), Calls: slices.Clone(g.history.NestedCalls)}
 	for i := range l.Calls {
 		l.Calls[i].End = math.MaxInt64
 	}
@@ -169,22 +169,22 @@ func (g *group) asked() cluster.Ledger {
 
 // misled says which calls to this group, by handlers of the other one, have failed, or were
 // executed in another order than they were made.
-func (g *group) misled() (broken []error) {
+func (g *group) checkNestedCalls() (violations []error) {
 	if g.caller == nil {
 		return nil
 	}
 	last, front := uint64(0), g.caller.name
-	for _, c := range g.caller.history.Asked {
+	for _, c := range g.caller.history.NestedCalls {
 		switch {
 		case c.Code == codes.Unavailable && g.wasDown: // it wasn't executed, which judge sees
 		case c.Code != codes.OK:
-			broken = append(broken, fmt.Errorf("a call of the handler at %d of %s failed: %v: %s", c.Call, front,
+			violations = append(violations, fmt.Errorf("a call of the handler at %d of %s failed: %v: %s", c.Call, front,
 				c.Code, c.Text))
-		case c.Place <= last:
-			broken = append(broken, fmt.Errorf("what the handler at %d of %s has asked for stands at %d, behind %d",
-				c.Call, front, c.Place, last))
+		case c.Position <= last:
+			violations = append(violations, fmt.Errorf("what the handler at %d of %s has asked for stands at %d, behind %d",
+				c.Call, front, c.Position, last))
 		}
-		last = max(last, c.Place)
+		last = max(last, c.Position)
 	}
-	return broken[:min(len(broken), 5)]
+	return violations[:min(len(violations), 5)]
 }

@@ -21,15 +21,15 @@ import (
 )
 
 const (
-	authority = time.Second      // A of the design (R10)
-	recovery  = 30 * time.Second // after which a healed group is said not to come back
+	primaryLease    = time.Second      // A of the design (R10)
+	recoveryTimeout = 30 * time.Second // after which a healed group is said not to come back
 )
 
 // A fault is one that was made.
 type fault struct {
-	kind, what string
-	at         time.Duration
-	held       time.Duration // the longest of the calls in flight from then until the phase's end
+	kind, detail string
+	at           time.Duration
+	maxLatency   time.Duration // the longest of the calls in flight from then until the phase's end
 }
 
 // A phase makes a few faults at once, lets them last, heals everything, and sees whether the group
@@ -37,7 +37,7 @@ type fault struct {
 type phase struct {
 	w      *world
 	group  *group // that is hit next
-	kinds  []kind
+	kinds  []faultKind
 	rng    *rand.Rand
 	log    func(format string, args ...any)
 	faults []fault
@@ -46,13 +46,13 @@ type phase struct {
 
 	// Whether a replica died, stood still, or was out of somebody's reach; whether a client died;
 	// and since when one stood still or was out of somebody's reach.
-	replicaHurt, clientKilled bool
-	clientAway, healed        time.Duration
+	replicaImpaired, clientKilled bool
+	clientImpairedAt, healed      time.Duration
 }
 
 // run is a phase. An error is a promise not kept, unless it is context's.
 func (p *phase) run(ctx context.Context) error {
-	if err := p.cameBack(ctx); err != nil { // again: who wasn't heard in the last phase is evicted half a second later
+	if err := p.awaitRecovery(ctx); err != nil { // again: who wasn't heard in the last phase is evicted half a second later
 		return err
 	}
 	from := process.Now()
@@ -69,23 +69,23 @@ func (p *phase) run(ctx context.Context) error {
 	}
 	p.spared = true
 	for _, r := range p.w.replicas {
-		r.struck, r.group.down = false, false
+		r.diskFaulty, r.group.down = false, false
 	}
-	if err := p.hurtAll(ctx); err != nil {
+	if err := p.injectFaults(ctx); err != nil {
 		return err
 	}
 	if err := p.heal(ctx); err != nil {
 		return fmt.Errorf("%s: %w", p, err)
 	}
-	err := p.cameBack(ctx)
+	err := p.awaitRecovery(ctx)
 	if err == nil {
-		err = p.judge(ctx, from, before)
+		err = p.verify(ctx, from, before)
 	}
 	to := process.Now()
 	for i := range p.faults {
 		p.w.mu.Lock()
 		for _, l := range p.w.ledgers() {
-			p.faults[i].held = max(p.faults[i].held, cluster.Longest([]cluster.Ledger{*l}, p.faults[i].at, to))
+			p.faults[i].maxLatency = max(p.faults[i].maxLatency, cluster.Longest([]cluster.Ledger{*l}, p.faults[i].at, to))
 		}
 		p.w.mu.Unlock()
 	}
@@ -96,41 +96,41 @@ func (p *phase) run(ctx context.Context) error {
 }
 
 func (p *phase) String() string {
-	var what []string
+	var detail []string
 	for _, f := range p.faults {
-		what = append(what, fmt.Sprintf("%s (%s)", f.kind, f.what))
+		detail = append(detail, fmt.Sprintf("%s (%s)", f.kind, f.detail))
 	}
-	return "after " + strings.Join(what, ", ")
+	return "after " + strings.Join(detail, ", ")
 }
 
 // hurtAll makes the faults, and waits as long as they last.
-func (p *phase) hurtAll(ctx context.Context) error {
+func (p *phase) injectFaults(ctx context.Context) error {
 	count := 1 + min(p.rng.IntN(3), p.rng.IntN(3)) // one in five ninths, two in three, three in one
-	p.hold = p.lasting()
+	p.hold = p.drawDuration()
 	for tries := 0; len(p.faults) < count && tries < 10; tries++ {
 		p.group = p.w.groups[p.rng.IntN(len(p.w.groups))]
 		k := draw(p.rng, p.kinds)
 		at := process.Now()
-		what, err := k.make(ctx, p)
+		detail, err := k.inject(ctx, p)
 		if err != nil {
 			return fmt.Errorf("%s: %w", k.name, err)
 		}
-		if what == "" {
+		if detail == "" {
 			continue
 		}
-		p.faults = append(p.faults, fault{kind: k.name, what: what, at: at})
-		p.spared = p.spared && k.spares()
-		p.log("%s: %s", k.name, what)
-		if err := last(ctx, time.Duration(p.rng.IntN(700))*time.Millisecond); err != nil {
+		p.faults = append(p.faults, fault{kind: k.name, detail: detail, at: at})
+		p.spared = p.spared && k.sparesReplicas()
+		p.log("%s: %s", k.name, detail)
+		if err := sleep(ctx, time.Duration(p.rng.IntN(700))*time.Millisecond); err != nil {
 			return err
 		}
 	}
-	return last(ctx, p.hold)
+	return sleep(ctx, p.hold)
 }
 
 // lasting draws for how long faults last: mostly shorter than what the protocol waits for anything,
 // and sometimes longer than all of it (ReconcileTimeout is 3 s).
-func (p *phase) lasting() time.Duration {
+func (p *phase) drawDuration() time.Duration {
 	least, most := 50, 600
 	switch at := p.rng.IntN(10); {
 	case at >= 9:
@@ -142,7 +142,7 @@ func (p *phase) lasting() time.Duration {
 }
 
 // last is how long a fault lasts: the program does nothing meanwhile.
-func last(ctx context.Context, d time.Duration) error {
+func sleep(ctx context.Context, d time.Duration) error {
 	select {
 	case <-time.After(d):
 		return nil
@@ -154,29 +154,29 @@ func last(ctx context.Context, d time.Duration) error {
 // heal ends all faults, in any order, and starts what was killed.
 func (p *phase) heal(ctx context.Context) error {
 	for _, r := range p.w.replicas {
-		if err := r.evict(ctx); err != nil {
+		if err := r.stopForeign(ctx); err != nil {
 			return err
 		}
 	}
 	var seen int64
-	if p.w.kept {
+	if p.w.etcdStale {
 		var err error
-		if seen, err = p.w.putBack(ctx); err != nil {
+		if seen, err = p.w.restoreLatest(ctx); err != nil {
 			return err
 		}
 	}
 	for _, r := range p.w.replicas {
-		r.empties()
+		r.freeDisk()
 		if r.failed() {
 			r.kill()
 		}
 	}
 	nodes := slices.Concat(p.w.etcds, p.w.replicas, p.w.clients)
 	p.rng.Shuffle(len(nodes), func(i, j int) { nodes[i], nodes[j] = nodes[j], nodes[i] })
-	mend := p.rng.IntN(len(nodes))
+	healAt := p.rng.IntN(len(nodes))
 	var launched []*node
 	for i, n := range nodes {
-		if i == mend {
+		if i == healAt {
 			if err := p.w.net.heal(); err != nil {
 				return err
 			}
@@ -188,23 +188,23 @@ func (p *phase) heal(ctx context.Context) error {
 			launched = append(launched, n)
 			continue
 		}
-		if err := n.proceed(); err != nil {
+		if err := n.resume(); err != nil {
 			return err
 		}
-		if n.struck {
-			if err := n.mend(ctx); err != nil {
+		if n.diskFaulty {
+			if err := n.repairDisk(ctx); err != nil {
 				return err
 			}
 		}
-		if n.off {
+		if n.clockSkewed {
 			if err := n.stepClock(ctx, 0); err != nil {
 				return err
 			}
-			n.off = false
+			n.clockSkewed = false
 		}
 	}
 	for _, n := range launched {
-		if err := n.process.AwaitStart(ctx, recovery); err != nil {
+		if err := n.process.AwaitStart(ctx, recoveryTimeout); err != nil {
 			return err
 		}
 		if n.isClient() {
@@ -214,7 +214,7 @@ func (p *phase) heal(ctx context.Context) error {
 		}
 	}
 	if seen > 0 {
-		if err := p.w.advance(ctx, seen); err != nil {
+		if err := p.w.bumpRevision(ctx, seen); err != nil {
 			return err
 		}
 	}
@@ -224,9 +224,9 @@ func (p *phase) heal(ctx context.Context) error {
 }
 
 // cameBack waits until each client's calls are answered again, and all replicas are in-sync.
-func (p *phase) cameBack(ctx context.Context) error {
+func (p *phase) awaitRecovery(ctx context.Context) error {
 	for _, x := range p.w.clients {
-		err := process.Poll(ctx, recovery, func() error {
+		err := process.Poll(ctx, recoveryTimeout, func() error {
 			if err := p.w.supervise(ctx); err != nil {
 				return err
 			}
@@ -236,7 +236,7 @@ func (p *phase) cameBack(ctx context.Context) error {
 				if c.Start < p.healed {
 					break
 				}
-				if c.Code == codes.OK && !c.Said {
+				if c.Code == codes.OK && !c.IsChat {
 					return nil
 				}
 			}
@@ -246,34 +246,34 @@ func (p *phase) cameBack(ctx context.Context) error {
 			return err
 		}
 	}
-	return process.Poll(ctx, recovery, func() error { return errors.Join(p.w.supervise(ctx), p.w.whole(ctx)) })
+	return process.Poll(ctx, recoveryTimeout, func() error { return errors.Join(p.w.supervise(ctx), p.w.checkHealthy(ctx)) })
 }
 
 // judge lets the clients rest, compares the replicas' states, and the replies with what was
 // executed.
-func (p *phase) judge(ctx context.Context, from time.Duration, before []election.State) error {
-	if err := p.w.rest(ctx); err != nil {
+func (p *phase) verify(ctx context.Context, from time.Duration, before []election.State) error {
+	if err := p.w.drainClients(ctx); err != nil {
 		return err
 	}
-	var broken []error
+	var violations []error
 	for i, g := range p.w.groups { // calls that handlers make end before those that they are made in
 		if err := p.compare(ctx, g); err != nil {
-			broken = append(broken, err)
+			violations = append(violations, err)
 		}
 		if after := g.inSync; p.spared && (after.Epoch != before[i].Epoch ||
 			!slices.Equal(after.InSync, before[i].InSync)) {
 			p.w.gone++
-			broken = append(broken,
+			violations = append(violations,
 				fmt.Errorf("a replica that was healthy is gone: in-sync were %v in epoch %d, and are %v in epoch %d",
 					before[i].InSync, before[i].Epoch, after.InSync, after.Epoch))
 		}
 	}
 	if p.w.undone > 0 {
-		broken = append(broken,
+		violations = append(violations,
 			fmt.Errorf("%d calls of earlier phases aren't where they were on all replicas", p.w.undone))
 	}
-	if broken = append(broken, p.failures(from)...); len(broken) > 0 {
-		return errors.Join(broken...)
+	if violations = append(violations, p.failures(from)...); len(violations) > 0 {
+		return errors.Join(violations...)
 	}
 	for _, x := range p.w.clients {
 		if err := x.load(ctx, p.rng); err != nil {
@@ -286,50 +286,50 @@ func (p *phase) judge(ctx context.Context, from time.Duration, before []election
 // compare compares what a group's replicas have executed, and what its callers were told.
 func (p *phase) compare(ctx context.Context, g *group) error {
 	var history *ledger.Dump
-	settle := func() (err error) { history, err = g.settled(ctx); return err }
-	if err := process.Poll(ctx, recovery, settle); err != nil {
+	settle := func() (err error) { history, err = g.awaitConvergence(ctx); return err }
+	if err := process.Poll(ctx, recoveryTimeout, settle); err != nil {
 		if errors.Is(err, errDiffers) {
-			p.w.differ++
+			p.w.mismatches++
 		}
 		return err
 	}
-	told := g.verdict.Told
-	v := g.judge(history)
-	if v.Told != told {
-		p.log("%d calls are lost in two faults at once, and their callers told or dead", v.Told-told)
+	excused := g.verdict.Excused
+	v := g.checkHistory(history)
+	if v.Excused != excused {
+		p.log("%d calls are lost in two faults at once, and their callers told or dead", v.Excused-excused)
 	}
-	broken := g.misled()
-	if !v.Sound() {
-		broken = append(broken, fmt.Errorf("%s: %v: %s", g.name, v, strings.Join(v.Findings, "; ")))
+	violations := g.checkNestedCalls()
+	if !v.OK() {
+		violations = append(violations, fmt.Errorf("%s: %v: %s", g.name, v, strings.Join(v.Findings, "; ")))
 	}
 	if history.Backward > 0 {
-		broken = append(broken, fmt.Errorf("time went back %d times in %s", history.Backward, g.name))
+		violations = append(violations, fmt.Errorf("time went back %d times in %s", history.Backward, g.name))
 	}
-	return errors.Join(broken...)
+	return errors.Join(violations...)
 }
 
 // twoFaults says whether callers may be told of a loss: below Stable, when a replica was hurt, and
 // a client at the same time. A client that is away is one only after a takeover may go on without
 // it (R12.2).
-func (p *phase) twoFaults() bool {
-	away := p.clientAway != 0 && p.healed-p.clientAway > authority+authority/10
-	return p.w.level < understudy.Stable && p.replicaHurt && (p.clientKilled || away)
+func (p *phase) isDoubleFault() bool {
+	away := p.clientImpairedAt != 0 && p.healed-p.clientImpairedAt > primaryLease+primaryLease/10
+	return p.w.level < understudy.Stable && p.replicaImpaired && (p.clientKilled || away)
 }
 
 // leaves says whether a member may be out of the chat: others have sent it more than its window at
 // once (S8), or it was away for too long (S10).
-func (p *phase) leaves(code codes.Code) bool {
-	const alone = 3 * time.Second
+func (p *phase) isExpectedChatError(code codes.Code) bool {
+	const streamTimeout = 3 * time.Second
 	return code == codes.ResourceExhausted ||
-		code == codes.Canceled && p.clientAway != 0 && p.healed-p.clientAway > alone
+		code == codes.Canceled && p.clientImpairedAt != 0 && p.healed-p.clientImpairedAt > streamTimeout
 }
 
 // failures says which calls failed though the level masks the phase's faults: the only errors that
 // there may be are DataLoss, after two faults, and Unavailable, while the group was down.
-func (p *phase) failures(from time.Duration) (broken []error) {
+func (p *phase) failures(from time.Duration) (violations []error) {
 	p.w.mu.Lock()
 	defer p.w.mu.Unlock()
-	excused := p.twoFaults()
+	excused := p.isDoubleFault()
 	for _, g := range p.w.groups {
 		for _, l := range g.ledgers {
 			for _, c := range slices.Backward(l.Calls) {
@@ -337,16 +337,16 @@ func (p *phase) failures(from time.Duration) (broken []error) {
 					break
 				}
 				if c.Code == codes.OK || c.Code == codes.DataLoss && excused || c.Code == codes.Unavailable && g.down ||
-					c.Said && p.leaves(c.Code) {
+					c.IsChat && p.isExpectedChatError(c.Code) {
 					continue
 				}
 				if c.Code == codes.DataLoss {
 					p.w.unmasked++
 				}
-				broken = append(broken, fmt.Errorf("%s/%d failed after %v, at %v: %v: %s", l.Client, c.Call,
+				violations = append(violations, fmt.Errorf("%s/%d failed after %v, at %v: %v: %s", l.Client, c.Call,
 					c.End-c.Start, c.End, c.Code, c.Text))
 			}
 		}
 	}
-	return broken[:min(len(broken), 5)]
+	return violations[:min(len(violations), 5)]
 }

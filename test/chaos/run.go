@@ -58,26 +58,26 @@ type Config struct {
 
 // A Report is what a run has seen.
 type Report struct {
-	faults                                      []fault
-	calls, lost, duplicated, contradicted, told int
-	gone                                        int // replicas that were healthy
+	faults                                         []fault
+	calls, lost, duplicated, contradicted, excused int
+	gone                                           int // replicas that were healthy
 }
 
 // Run makes faults until the duration is over, a promise is broken, or ctx ends; the last two are
 // errors. Without relays it must run in the process that Enter has started.
 func Run(ctx context.Context, c Config) (r Report, err error) {
-	drawn, err := named(c.Faults)
+	drawn, err := kindsByName(c.Faults)
 	if err != nil {
 		return r, err
 	}
-	drawn = slices.DeleteFunc(drawn, func(k kind) bool {
-		return k.name == stepped && !c.Clocks || k.name == etcdPartitioned && c.Relays // relays can't
+	drawn = slices.DeleteFunc(drawn, func(k faultKind) bool {
+		return k.name == clockStepped && !c.Clocks || k.name == etcdPartitioned && c.Relays // relays can't
 	})
 	var n network
 	if c.Relays {
 		n, err = newRelays(allHosts()...)
 	} else {
-		n, err = newLab(allHosts()...)
+		n, err = newNamespaceNet(allHosts()...)
 	}
 	if err != nil {
 		return r, err
@@ -89,8 +89,8 @@ func Run(ctx context.Context, c Config) (r Report, err error) {
 	}
 	log("seed %d, %v", c.Seed, n)
 	rng := rand.New(rand.NewPCG(c.Seed, 0))
-	for _, s := range c.scenes(rng) {
-		if err := r.at(ctx, c, s, drawn, n, rng, log); err != nil {
+	for _, s := range c.scenarios(rng) {
+		if err := r.runScenario(ctx, c, s, drawn, n, rng, log); err != nil {
 			return r, fmt.Errorf("%v: %w", s, err)
 		}
 	}
@@ -98,13 +98,13 @@ func Run(ctx context.Context, c Config) (r Report, err error) {
 }
 
 // A scene is what plays for a share of the time.
-type scene struct {
+type scenario struct {
 	level  understudy.Level
 	second bool   // there is a second group, which the first one's handlers call
 	disks  string // Async or Sync; empty: the replicas have none
 }
 
-func (s scene) String() string {
+func (s scenario) String() string {
 	text := "a group"
 	if s.second {
 		text = "two groups"
@@ -116,10 +116,10 @@ func (s scene) String() string {
 }
 
 // scenes draws one for each level. Of three, two have a second group, and each has other disks.
-func (c Config) scenes(rng *rand.Rand) (all []scene) {
+func (c Config) scenarios(rng *rand.Rand) (all []scenario) {
 	seconds, disks := rng.Perm(3), rng.Perm(3)
 	for i, level := range c.Levels {
-		s := scene{level, c.Groups == 2 || c.Groups == 0 && seconds[i%3] > 0, c.Disks}
+		s := scenario{level, c.Groups == 2 || c.Groups == 0 && seconds[i%3] > 0, c.Disks}
 		switch s.disks {
 		case "":
 			s.disks = []string{"", "Async", "Sync"}[disks[i%3]]
@@ -132,8 +132,8 @@ func (c Config) scenes(rng *rand.Rand) (all []scene) {
 }
 
 // at makes faults in one scene for its share of the time.
-func (r *Report) at(
-	ctx context.Context, c Config, s scene, drawn []kind, n network, rng *rand.Rand,
+func (r *Report) runScenario(
+	ctx context.Context, c Config, s scenario, drawn []faultKind, n network, rng *rand.Rand,
 	log func(string, ...any),
 ) (err error) {
 	w, err := newWorld(ctx, n, rng, s, c.Bin, filepath.Join(c.Dir, s.level.String()))
@@ -152,7 +152,7 @@ func (r *Report) at(
 		r.faults = append(r.faults, p.faults...)
 		if err != nil {
 			if ctx.Err() == nil {
-				w.quit()
+				w.dumpStacks()
 			}
 			return err
 		}
@@ -169,20 +169,20 @@ func (r *Report) add(w *world) {
 		v := g.verdict
 		r.calls += v.Calls
 		r.lost += v.Lost
-		r.told += v.Told
+		r.excused += v.Excused
 		r.duplicated += v.Duplicated
 		r.contradicted += v.Contradicted + v.Reordered + v.Refused + v.Stray
 	}
 	r.lost += w.unmasked + w.undone
 	r.gone += w.gone
-	r.contradicted += w.differ
+	r.contradicted += w.mismatches
 }
 
 // Write writes the table, and the line that sums up.
 func (r Report) Write(out io.Writer) {
 	held := map[string][]time.Duration{}
 	for _, f := range r.faults {
-		held[f.kind] = append(held[f.kind], f.held)
+		held[f.kind] = append(held[f.kind], f.maxLatency)
 	}
 	fmt.Fprintf(out, "\n%-32s %6s  %s\n%-32s %6s %8s %8s\n", "", "", "longest call held up", "fault", "made", "p50",
 		"max")
@@ -194,8 +194,8 @@ func (r Report) Write(out io.Writer) {
 		slices.Sort(h)
 		fmt.Fprintf(out, "%-32s %6d %6.2f s %6.2f s\n", k.name, len(h), h[len(h)/2].Seconds(), h[len(h)-1].Seconds())
 	}
-	if r.told > 0 {
-		fmt.Fprintf(out, "%d calls were lost in two faults at once, and their callers told or killed\n", r.told)
+	if r.excused > 0 {
+		fmt.Fprintf(out, "%d calls were lost in two faults at once, and their callers told or killed\n", r.excused)
 	}
 	fmt.Fprintf(out, "faults=%d calls=%d lost=%d duplicated=%d contradicted=%d gone=%d\n",
 		len(r.faults), r.calls, r.lost, r.duplicated, r.contradicted, r.gone)

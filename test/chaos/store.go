@@ -37,7 +37,7 @@ func (w *world) copyData(from, to func(host string) string) error {
 }
 
 // inFolder names the copies of the nodes' data in one folder.
-func (w *world) inFolder(name string) func(host string) string {
+func (w *world) backupPath(name string) func(host string) string {
 	return func(host string) string { return filepath.Join(w.dir, name, host) }
 }
 
@@ -45,7 +45,7 @@ func (w *world) inFolder(name string) func(host string) string {
 func (w *world) save(name string) error {
 	defer func() {
 		for _, n := range w.etcds {
-			_ = n.proceed() // it fails only when the process has ended, which is noticed elsewhere
+			_ = n.resume() // it fails only when the process has ended, which is noticed elsewhere
 		}
 	}()
 	for _, n := range w.etcds {
@@ -53,7 +53,7 @@ func (w *world) save(name string) error {
 			return err
 		}
 	}
-	return w.copyData(w.data, w.inFolder(name))
+	return w.copyData(w.data, w.backupPath(name))
 }
 
 const (
@@ -62,8 +62,8 @@ const (
 )
 
 // etcdWhole says whether every node runs, on the data of now.
-func (w *world) etcdWhole() bool {
-	return !w.kept && !slices.ContainsFunc(w.etcds, func(n *node) bool { return !n.runs() })
+func (w *world) isEtcdHealthy() bool {
+	return !w.etcdStale && !slices.ContainsFunc(w.etcds, func(n *node) bool { return !n.isRunning() })
 }
 
 // replaceData lets etcd run on other data until the phase heals: on a copy, or on none.
@@ -72,17 +72,17 @@ func (p *phase) replaceData(copied string) error {
 	for _, n := range w.etcds {
 		n.kill()
 	}
-	if err := w.copyData(w.data, w.inFolder(newest)); err != nil {
+	if err := w.copyData(w.data, w.backupPath(newest)); err != nil {
 		return err
 	}
-	w.kept = true
+	w.etcdStale = true
 	for _, n := range w.etcds {
 		if err := os.RemoveAll(w.data(n.host)); err != nil {
 			return err
 		}
 	}
 	if copied != "" {
-		if err := w.copyData(w.inFolder(copied), w.data); err != nil {
+		if err := w.copyData(w.backupPath(copied), w.data); err != nil {
 			return err
 		}
 	}
@@ -91,19 +91,19 @@ func (p *phase) replaceData(copied string) error {
 			return err
 		}
 	}
-	p.hold = max(p.hold, authority+time.Duration(1000+p.rng.IntN(3000))*time.Millisecond)
+	p.hold = max(p.hold, primaryLease+time.Duration(1000+p.rng.IntN(3000))*time.Millisecond)
 	return nil
 }
 
 func emptyEtcd(_ context.Context, p *phase) (string, error) {
-	if !p.w.etcdWhole() {
+	if !p.w.isEtcdHealthy() {
 		return "", nil
 	}
 	return "its data is gone", p.replaceData("")
 }
 
 func restoreEtcd(_ context.Context, p *phase) (string, error) {
-	if !p.w.etcdWhole() || p.w.savedIn == 0 || p.w.savedIn == p.w.phases {
+	if !p.w.isEtcdHealthy() || p.w.savedIn == 0 || p.w.savedIn == p.w.phases {
 		return "", nil
 	}
 	return fmt.Sprintf("as it was %d phases ago", p.w.phases-p.w.savedIn), p.replaceData(earlier)
@@ -113,7 +113,7 @@ func restoreEtcd(_ context.Context, p *phase) (string, error) {
 // its replicas would have seen what the copy doesn't have.
 func deleteKeys(ctx context.Context, p *phase) (string, error) {
 	w := p.w
-	if !w.etcdWhole() {
+	if !w.isEtcdHealthy() {
 		return "", nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
@@ -142,14 +142,14 @@ func deleteKeys(ctx context.Context, p *phase) (string, error) {
 	}
 	// Replicas register again by themselves, and the group goes on meanwhile: to put back the data
 	// of before would be another fault, which nobody has asked for.
-	w.kept = which != "replicas/" // also if the outcome isn't known
-	p.hold = max(p.hold, authority+time.Duration(500+p.rng.IntN(2500))*time.Millisecond)
+	w.etcdStale = which != "replicas/" // also if the outcome isn't known
+	p.hold = max(p.hold, primaryLease+time.Duration(500+p.rng.IntN(2500))*time.Millisecond)
 	return keys + "*/" + which, nil
 }
 
 // putBack kills etcd's nodes, and puts the data of before the fault in place. They are to be
 // launched. It returns up to which revision anyone may have seen the store.
-func (w *world) putBack(ctx context.Context) (seen int64, err error) {
+func (w *world) restoreLatest(ctx context.Context) (seen int64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 300*time.Millisecond)
 	defer cancel()
 	if got, err := w.etcd.Get(ctx, keys); err == nil {
@@ -160,13 +160,13 @@ func (w *world) putBack(ctx context.Context) (seen int64, err error) {
 			n.kill()
 		}
 	}
-	w.kept = false
-	return seen, w.copyData(w.inFolder(newest), w.data)
+	w.etcdStale = false
+	return seen, w.copyData(w.backupPath(newest), w.data)
 }
 
 // advance brings the store's revision above what anyone has seen, as who restores an etcd has to.
-func (w *world) advance(ctx context.Context, seen int64) error {
-	ctx, cancel := context.WithTimeout(ctx, recovery)
+func (w *world) bumpRevision(ctx context.Context, seen int64) error {
+	ctx, cancel := context.WithTimeout(ctx, recoveryTimeout)
 	defer cancel()
 	for {
 		put, err := w.etcd.Put(ctx, "/restored", "")
@@ -182,7 +182,7 @@ func (w *world) advance(ctx context.Context, seen int64) error {
 // stopEtcdAndKill lets one node of etcd hang, and kills the primary: an election must not wait for
 // that node.
 func stopEtcdAndKill(ctx context.Context, p *phase) (string, error) {
-	if !p.w.etcdWhole() {
+	if !p.w.isEtcdHealthy() {
 		return "", nil
 	}
 	etcd, err := p.loseEtcd(p.etcdNode(), false)

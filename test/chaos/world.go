@@ -42,13 +42,13 @@ const (
 )
 
 // deadline is that of each call. Only a hang exceeds it.
-const deadline = 30 * time.Second
+const callTimeout = 30 * time.Second
 
 // drawLoad draws what a client does in one phase: it leaves two processors time to spare, on
 // average.
 func drawLoad(rng *rand.Rand) ledger.Load {
 	l := ledger.Load{Callers: 1 + rng.IntN(8), Pause: time.Duration(1+rng.IntN(30)) * time.Millisecond,
-		Deadline: deadline, Chats: 1}
+		Deadline: callTimeout, Chats: 1}
 	switch rng.IntN(6) {
 	case 0:
 		l.Padding = rng.IntN(20_000)
@@ -61,17 +61,17 @@ func drawLoad(rng *rand.Rand) ledger.Load {
 // A node is a host and the process on it. All but what is said of mu belongs to the goroutine that
 // makes the faults.
 type node struct {
-	w       *world
-	group   *group // whose replica or client it is; nil for etcd
-	host    string
-	process *process.Process // nil: it was killed, and not started again
-	partner *ledger.Process  // the same, of a replica or a client
-	stopped bool
-	off     bool // its clock was stepped
-	started int  // processes until now
+	w           *world
+	group       *group // whose replica or client it is; nil for etcd
+	host        string
+	process     *process.Process // nil: it was killed, and not started again
+	child       *ledger.Process  // the same, of a replica or a client
+	stopped     bool
+	clockSkewed bool // its clock was stepped
+	started     int  // processes until now
 
-	squatter *ledger.Process // of another group, where this one's was; nil for none
-	ailment
+	foreign *ledger.Process // of another group, where this one's was; nil for none
+	diskFault
 
 	// Guarded by world.mu:
 	status replica.Status  // of a replica
@@ -82,7 +82,7 @@ type node struct {
 type world struct {
 	net network
 	rng *rand.Rand
-	scene
+	scenario
 	bin  string // where the binaries are
 	dir  string // for logs and etcd's data
 	etcd *clientv3.Client
@@ -90,32 +90,32 @@ type world struct {
 	etcds, replicas, clients []*node  // of all groups
 	groups                   []*group // handlers of the first one call the second one
 
-	phases  int  // until now
-	savedIn int  // the phase in which etcd's data was copied as earlier; 0 for none
-	kept    bool // etcd runs on other data than the groups', which is kept as newest
-	others  int  // groups that were started where one of ours was
+	phases        int  // until now
+	savedIn       int  // the phase in which etcd's data was copied as earlier; 0 for none
+	etcdStale     bool // etcd runs on other data than the groups', which is kept as newest
+	foreignGroups int  // groups that were started where one of ours was
 
 	mu sync.Mutex // guards what nodes and clients say
 
-	unmasked int // calls that failed as lost (DataLoss) though no two faults explain it
-	differ   int // comparisons in which replicas differed
-	undone   int // calls that all replicas had executed, and that aren't there any more
-	gone     int // phases after which a replica was gone that nothing had happened to
+	unmasked   int // calls that failed as lost (DataLoss) though no two faults explain it
+	mismatches int // comparisons in which replicas differed
+	undone     int // calls that all replicas had executed, and that aren't there any more
+	gone       int // phases after which a replica was gone that nothing had happened to
 }
 
 // newWorld starts everything, and returns when the replicas are in-sync. close ends it, also after
 // an error.
 func newWorld(
-	ctx context.Context, net network, rng *rand.Rand, s scene, bin, dir string,
+	ctx context.Context, net network, rng *rand.Rand, s scenario, bin, dir string,
 ) (*world, error) {
-	w := &world{net: net, rng: rng, scene: s, bin: bin, dir: dir}
+	w := &world{net: net, rng: rng, scenario: s, bin: bin, dir: dir}
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return w, err
 	}
 	w.etcds = w.nodes(nil, etcdHosts)
-	w.found()
+	w.assignGroups()
 	if w.disks != "" {
-		if err := w.giveDisks(); err != nil {
+		if err := w.mountDisks(); err != nil {
 			return w, err
 		}
 	}
@@ -125,7 +125,7 @@ func newWorld(
 		}
 	}
 	for _, n := range w.etcds {
-		if err := n.process.AwaitStart(ctx, recovery); err != nil {
+		if err := n.process.AwaitStart(ctx, recoveryTimeout); err != nil {
 			return w, err
 		}
 	}
@@ -140,13 +140,13 @@ func newWorld(
 				return w, err
 			}
 			if i == 0 { // it makes the group
-				if err := process.Poll(ctx, recovery, func() error { _, err := g.leader(); return err }); err != nil {
+				if err := process.Poll(ctx, recoveryTimeout, func() error { _, err := g.primary(); return err }); err != nil {
 					return w, err
 				}
 			}
 		}
 	}
-	if err := process.Poll(ctx, recovery, func() error { return w.whole(ctx) }); err != nil {
+	if err := process.Poll(ctx, recoveryTimeout, func() error { return w.checkHealthy(ctx) }); err != nil {
 		return w, err
 	}
 	for _, n := range w.clients {
@@ -158,17 +158,17 @@ func newWorld(
 }
 
 // found says who is of which group: of one, or of two.
-func (w *world) found() {
+func (w *world) assignGroups() {
 	g := &group{w: w, name: "chaos"}
 	w.groups = []*group{g}
 	g.replicas, g.clients = w.nodes(g, replicaHosts[:3]), w.nodes(g, clientHosts)
 	if w.second {
-		behind := &group{w: w, name: "behind", caller: g, replicas: w.nodes(nil, replicaHosts[3:])}
-		g.clients, behind.clients = g.clients[:2], g.clients[2:]
-		for _, n := range slices.Concat(behind.replicas, behind.clients) {
-			n.group = behind
+		downstream := &group{w: w, name: "behind", caller: g, replicas: w.nodes(nil, replicaHosts[3:])}
+		g.clients, downstream.clients = g.clients[:2], g.clients[2:]
+		for _, n := range slices.Concat(downstream.replicas, downstream.clients) {
+			n.group = downstream
 		}
-		w.groups = append(w.groups, behind)
+		w.groups = append(w.groups, downstream)
 	}
 	for _, g := range w.groups {
 		w.replicas, w.clients = append(w.replicas, g.replicas...), append(w.clients, g.clients...)
@@ -201,9 +201,9 @@ func hosts(nodes []*node) (names []string) {
 }
 
 // whole says why the replicas of some group aren't all in-sync.
-func (w *world) whole(ctx context.Context) error {
+func (w *world) checkHealthy(ctx context.Context) error {
 	for _, g := range w.groups {
-		if err := g.whole(ctx); err != nil {
+		if err := g.checkHealthy(ctx); err != nil {
 			return err
 		}
 	}
@@ -211,9 +211,9 @@ func (w *world) whole(ctx context.Context) error {
 }
 
 // quit makes the processes log what their goroutines do: something hangs, or is wrong.
-func (w *world) quit() {
+func (w *world) dumpStacks() {
 	for _, n := range slices.Concat(w.replicas, w.clients) {
-		if n.runs() {
+		if n.isRunning() {
 			n.process.Quit()
 		}
 	}
@@ -225,13 +225,13 @@ func (w *world) close() error {
 		if n.process != nil {
 			n.process.KillAndWait()
 		}
-		if n.squatter != nil {
-			n.squatter.KillAndWait()
+		if n.foreign != nil {
+			n.foreign.KillAndWait()
 		}
 	}
 	err := w.searchLogs()
 	if w.disks != "" {
-		err = errors.Join(err, w.takeDisks())
+		err = errors.Join(err, w.unmountDisks())
 	}
 	if w.etcd != nil {
 		err = errors.Join(err, w.etcd.Close())
@@ -301,7 +301,7 @@ func (n *node) launch() error {
 			"-election", "300")
 		n.process, err = process.Start(spec(n.host, argv, log))
 	case n.isReplica():
-		n.said(&replica.Status{})
+		n.setStatus(&replica.Status{})
 		argv = append(argv, binary("ledger"), "replica", "-etcd", n.w.endpoints(), "-via", n.w.net.via(n.host),
 			"-group", n.group.name, "-name", n.host, "-host", addr, "-port", replicaPort, "-peer-port", peerPort,
 			"-level", n.w.level.String())
@@ -309,7 +309,7 @@ func (n *node) launch() error {
 		if n.w.second && n.group == n.w.groups[0] {
 			argv = append(argv, "-behind", n.w.groups[1].name)
 		}
-		return n.talk(spec(n.host, argv, log), func(e ledger.Event) { n.said(e.Status) })
+		return n.startChild(spec(n.host, argv, log), func(e ledger.Event) { n.setStatus(e.Status) })
 	default:
 		history := &cluster.Ledger{Client: fmt.Sprintf("%s%d", n.host, n.started)}
 		n.w.mu.Lock()
@@ -318,14 +318,14 @@ func (n *node) launch() error {
 		n.w.mu.Unlock()
 		argv = append(argv, binary("ledger"), "client", "-etcd", n.w.endpoints(), "-via", n.w.net.via(n.host),
 			"-group", n.group.name, "-name", history.Client)
-		return n.talk(spec(history.Client, argv, log), func(e ledger.Event) {
+		return n.startChild(spec(history.Client, argv, log), func(e ledger.Event) {
 			n.w.mu.Lock()
 			defer n.w.mu.Unlock()
 			if e.Call != nil {
 				history.Calls = append(history.Calls, *e.Call)
 			}
-			if e.Heard != nil {
-				history.Heard = append(history.Heard, *e.Heard)
+			if e.Received != nil {
+				history.Received = append(history.Received, *e.Received)
 			}
 		})
 	}
@@ -333,10 +333,10 @@ func (n *node) launch() error {
 }
 
 // talk starts a process of the journal.
-func (n *node) talk(s process.Spec, unasked func(ledger.Event)) error {
-	p, err := process.Talk[ledger.Command](s, unasked)
+func (n *node) startChild(s process.Spec, onEvent func(ledger.Event)) error {
+	p, err := process.StartChild[ledger.Command](s, onEvent)
 	if err == nil {
-		n.process, n.partner = p.Process, p
+		n.process, n.child = p.Process, p
 	}
 	return err
 }
@@ -345,7 +345,7 @@ func spec(name string, argv []string, log *os.File) process.Spec {
 	return process.Spec{Name: name, Program: argv[0], Args: argv[1:], Stderr: log}
 }
 
-func (n *node) said(s *replica.Status) {
+func (n *node) setStatus(s *replica.Status) {
 	if s != nil {
 		n.w.mu.Lock()
 		n.status = *s
@@ -358,7 +358,7 @@ func (n *node) start(ctx context.Context) error {
 	if err := n.launch(); err != nil {
 		return err
 	}
-	if err := n.process.AwaitStart(ctx, recovery); err != nil {
+	if err := n.process.AwaitStart(ctx, recoveryTimeout); err != nil {
 		return err
 	}
 	if n.isClient() {
@@ -370,12 +370,12 @@ func (n *node) start(ctx context.Context) error {
 // kill is kill -9.
 func (n *node) kill() {
 	n.process.KillAndWait()
-	n.process, n.partner, n.stopped, n.off = nil, nil, false, false
+	n.process, n.child, n.stopped, n.clockSkewed = nil, nil, false, false
 	n.w.mu.Lock()
 	defer n.w.mu.Unlock()
 	n.status = replica.Status{}
 	if n.isClient() {
-		n.ledger.Killed, n.ledger.Forgiven = true, n.w.level < understudy.Stable
+		n.ledger.Killed, n.ledger.LossAllowed = true, n.w.level < understudy.Stable
 	}
 }
 
@@ -391,7 +391,7 @@ func (n *node) stop() error {
 	return err
 }
 
-func (n *node) proceed() error {
+func (n *node) resume() error {
 	if !n.stopped {
 		return nil
 	}
@@ -405,11 +405,11 @@ func (n *node) proceed() error {
 
 // stepClock sets by how much the process's clock is off.
 func (n *node) stepClock(ctx context.Context, off time.Duration) error {
-	return n.ask(ctx, ledger.Command{Do: ledger.DoClock, Off: off})
+	return n.command(ctx, ledger.Command{Do: ledger.DoClock, Offset: off})
 }
 
 // runs says whether the node's process lives and isn't stopped.
-func (n *node) runs() bool { return n.process != nil && !n.stopped && !n.failed() }
+func (n *node) isRunning() bool { return n.process != nil && !n.stopped && !n.failed() }
 
 // describe says what the replicas last said of themselves. mu is held.
 func (w *world) describe() string {
@@ -423,12 +423,12 @@ func (w *world) describe() string {
 // load makes a client's callers begin, or go on after a rest.
 func (n *node) load(ctx context.Context, rng *rand.Rand) error {
 	l := drawLoad(rng)
-	return n.ask(ctx, ledger.Command{Do: ledger.DoLoad, Load: &l})
+	return n.command(ctx, ledger.Command{Do: ledger.DoLoad, Load: &l})
 }
 
-func (n *node) ask(ctx context.Context, c ledger.Command) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, recovery, errors.New("no answer"))
+func (n *node) command(ctx context.Context, c ledger.Command) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, recoveryTimeout, errors.New("no answer"))
 	defer cancel()
-	_, err := n.partner.Ask(ctx, c)
+	_, err := n.child.Call(ctx, c)
 	return err
 }

@@ -34,22 +34,22 @@ import (
 )
 
 // place has an etcd and replicas, real ones, which know each other by one certificate.
-type place struct {
+type testEnv struct {
 	t    *testing.T
 	etcd *etcdnode.Node
-	own  struct{ ca, cert, key string } // PEM files
+	pem  struct{ ca, cert, key string } // PEM files
 	tls  *tls.Config                    // for both ends
 }
 
-func newPlace(t *testing.T) *place {
+func newTestEnv(t *testing.T) *testEnv {
 	t.Helper()
-	p := &place{t: t}
-	p.certify()
+	p := &testEnv{t: t}
+	p.generateCert()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	var err error
-	p.etcd, err = etcdnode.Start(ctx, etcdnode.Config{TLS: transport.TLSInfo{CertFile: p.own.cert, KeyFile: p.own.key,
-		TrustedCAFile: p.own.ca, ClientCertAuth: true}})
+	p.etcd, err = etcdnode.Start(ctx, etcdnode.Config{TLS: transport.TLSInfo{CertFile: p.pem.cert, KeyFile: p.pem.key,
+		TrustedCAFile: p.pem.ca, ClientCertAuth: true}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -58,11 +58,11 @@ func newPlace(t *testing.T) *place {
 }
 
 // certify makes a certificate that is its own CA, and is good for everything on this host.
-func (p *place) certify() {
-	p.t.Helper()
+func (env *testEnv) generateCert() {
+	env.t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
-		p.t.Fatal(err)
+		env.t.Fatal(err)
 	}
 	c := &x509.Certificate{
 		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "understudyctl's test"},
@@ -73,28 +73,28 @@ func (p *place) certify() {
 	}
 	cert, err := x509.CreateCertificate(rand.Reader, c, c, key.Public(), key)
 	if err != nil {
-		p.t.Fatal(err)
+		env.t.Fatal(err)
 	}
 	private, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
-		p.t.Fatal(err)
+		env.t.Fatal(err)
 	}
 	write := func(name, kind string, der []byte) string {
-		file := filepath.Join(p.t.TempDir(), name)
+		file := filepath.Join(env.t.TempDir(), name)
 		if err := os.WriteFile(file, pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), 0o600); err != nil {
-			p.t.Fatal(err)
+			env.t.Fatal(err)
 		}
 		return file
 	}
-	p.own.cert, p.own.key = write("tls.crt", "CERTIFICATE", cert), write("tls.key", "PRIVATE KEY", private)
-	p.own.ca = p.own.cert
-	pair, err := tls.LoadX509KeyPair(p.own.cert, p.own.key)
+	env.pem.cert, env.pem.key = write("tls.crt", "CERTIFICATE", cert), write("tls.key", "PRIVATE KEY", private)
+	env.pem.ca = env.pem.cert
+	pair, err := tls.LoadX509KeyPair(env.pem.cert, env.pem.key)
 	if err != nil {
-		p.t.Fatal(err)
+		env.t.Fatal(err)
 	}
 	roots := x509.NewCertPool()
 	roots.AddCert(pair.Leaf)
-	p.tls = &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: roots, ClientCAs: roots,
+	env.tls = &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: roots, ClientCAs: roots,
 		ClientAuth: tls.RequireAndVerifyClientCert}
 }
 
@@ -116,25 +116,25 @@ var echo = testservice.Describe("test.Echo",
 )
 
 // start starts a replica, and returns how to stop it.
-func (p *place) start(name string, opts ...replica.Option) (stop func()) {
-	p.t.Helper()
+func (env *testEnv) start(name string, opts ...replica.Option) (stop func()) {
+	env.t.Helper()
 	listen := func() net.Listener {
 		lis, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
-			p.t.Fatal(err)
+			env.t.Fatal(err)
 		}
 		return lis
 	}
-	creds := credentials.NewTLS(p.tls)
-	r, err := replica.Join(p.t.Context(), "etcd://"+p.etcd.Addr+"/test", replica.Stateless(), append(opts,
-		replica.Name(name), replica.Etcd(p.tls, "", ""), replica.Peers(listen(), creds, creds))...)
+	creds := credentials.NewTLS(env.tls)
+	r, err := replica.New(env.t.Context(), "etcd://"+env.etcd.Addr+"/test", replica.Stateless(), append(opts,
+		replica.WithName(name), replica.WithEtcd(env.tls, "", ""), replica.WithPeerListener(listen(), creds, creds))...)
 	if err != nil {
-		p.t.Fatal(err)
+		env.t.Fatal(err)
 	}
 	s := grpc.NewServer(append(interceptor.ServerOptions(r), grpc.Creds(creds))...)
 	r.Registrar(s).RegisterService(&echo, service(name))
 	ended := make(chan error, 1)
-	go func() { ended <- r.Serve(context.WithoutCancel(p.t.Context()), s, listen()) }()
+	go func() { ended <- r.Serve(context.WithoutCancel(env.t.Context()), s, listen()) }()
 	stopped := false
 	stop = func() {
 		if stopped {
@@ -145,31 +145,31 @@ func (p *place) start(name string, opts ...replica.Option) (stop func()) {
 		cancel()
 		_ = r.Stop(gone) // at once
 		if err := <-ended; err != nil {
-			p.t.Errorf("%s: %v", name, err)
+			env.t.Errorf("%s: %v", name, err)
 		}
 	}
-	p.t.Cleanup(stop)
+	env.t.Cleanup(stop)
 	return stop
 }
 
 // call makes calls of the group.
-func (p *place) call(n int) { p.callThe("Echo", n) }
+func (env *testEnv) call(n int) { env.callMethod("Echo", n) }
 
-func (p *place) callThe(method string, n int) {
-	p.t.Helper()
-	conn, err := grpc.NewClient("replicated://"+p.etcd.Addr+"/test",
-		append(interceptor.DialOptions(clients.WithEtcd(p.tls, "", "")),
-			grpc.WithTransportCredentials(credentials.NewTLS(p.tls)))...)
+func (env *testEnv) callMethod(method string, n int) {
+	env.t.Helper()
+	conn, err := grpc.NewClient("replicated://"+env.etcd.Addr+"/test",
+		append(interceptor.DialOptions(clients.WithEtcd(env.tls, "", "")),
+			grpc.WithTransportCredentials(credentials.NewTLS(env.tls)))...)
 	if err != nil {
-		p.t.Fatal(err)
+		env.t.Fatal(err)
 	}
 	defer conn.Close()
-	ctx, cancel := context.WithTimeout(p.t.Context(), 30*time.Second)
+	ctx, cancel := context.WithTimeout(env.t.Context(), 30*time.Second)
 	defer cancel()
 	for range n {
 		err := conn.Invoke(ctx, "/test.Echo/"+method, new(emptypb.Empty), new(emptypb.Empty))
 		if err != nil && status.Code(err) != codes.Unknown {
-			p.t.Fatal(err)
+			env.t.Fatal(err)
 		}
 	}
 }

@@ -22,16 +22,16 @@ import (
 
 // The documented exit codes of understudyctl.
 const (
-	exitDone = iota
+	exitOK = iota
 	exitFailed
 	exitUsage
-	exitNobodyLeads
+	exitNoPrimary
 )
 
 // statusOutput is the part of the status command's JSON output that the tests check.
 type statusOutput struct {
 	ID, Primary string
-	Leads       bool
+	HasPrimary  bool
 	Replicas    []struct{ Status *replica.Status }
 }
 

@@ -26,11 +26,11 @@ const group = "conformance"
 // serveGroup serves one group, with an etcd of its own, whose address is what the runner hands to
 // the client.
 func serveGroup(ctx context.Context) error {
-	var asks pb.ServerCompatRequest
-	if err := read(&asks); err != nil {
+	var spec pb.ServerCompatRequest
+	if err := read(&spec); err != nil {
 		return err
 	}
-	creds, err := serverCredentials(&asks)
+	creds, err := serverCredentials(&spec)
 	if err != nil {
 		return err
 	}
@@ -41,9 +41,9 @@ func serveGroup(ctx context.Context) error {
 	defer func() { _ = etcd.Stop() }()
 	ended := make(chan error, 3)
 	for i := range 3 {
-		r, err := replica.Join(ctx, "etcd://"+etcd.Addr+"/"+group, replica.State(stateless{}),
-			replica.Name(fmt.Sprint("replica", i)), replica.InsecurePeers(),
-			replica.IncomingMetadata("x-conformance-test"))
+		r, err := replica.New(ctx, "etcd://"+etcd.Addr+"/"+group, replica.State(stateless{}),
+			replica.WithName(fmt.Sprint("replica", i)), replica.WithInsecurePeers(),
+			replica.WithIncomingMetadata("x-conformance-test"))
 		if err != nil {
 			return err
 		}
@@ -66,23 +66,23 @@ func serveGroup(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	err = write(&pb.ServerCompatResponse{Host: host, Port: uint32(n), PemCert: asks.GetServerCreds().GetCert()})
+	err = write(&pb.ServerCompatResponse{Host: host, Port: uint32(n), PemCert: spec.GetServerCreds().GetCert()})
 	if err != nil {
 		return err
 	}
 	return <-ended
 }
 
-func serverCredentials(asks *pb.ServerCompatRequest) (credentials.TransportCredentials, error) {
-	if !asks.GetUseTls() {
+func serverCredentials(spec *pb.ServerCompatRequest) (credentials.TransportCredentials, error) {
+	if !spec.GetUseTls() {
 		return insecure.NewCredentials(), nil
 	}
-	own, err := tls.X509KeyPair(asks.GetServerCreds().GetCert(), asks.GetServerCreds().GetKey())
+	own, err := tls.X509KeyPair(spec.GetServerCreds().GetCert(), spec.GetServerCreds().GetKey())
 	if err != nil {
 		return nil, err
 	}
 	c := &tls.Config{Certificates: []tls.Certificate{own}, MinVersion: tls.VersionTLS12}
-	if cert := asks.GetClientTlsCert(); len(cert) > 0 {
+	if cert := spec.GetClientTlsCert(); len(cert) > 0 {
 		c.ClientAuth, c.ClientCAs = tls.RequireAndVerifyClientCert, x509.NewCertPool()
 		if !c.ClientCAs.AppendCertsFromPEM(cert) {
 			return nil, errors.New("the client's certificate can't be read")

@@ -25,7 +25,7 @@ type service struct {
 }
 
 func (service) Unary(ctx context.Context, req *pb.UnaryRequest) (*pb.UnaryResponse, error) {
-	p, err := answer(ctx, req.GetResponseDefinition(), req)
+	p, err := unaryResponse(ctx, req.GetResponseDefinition(), req)
 	return &pb.UnaryResponse{Payload: p}, err
 }
 
@@ -44,7 +44,7 @@ func (service) ClientStream(stream pb.ConformanceService_ClientStreamServer) err
 			def = req.GetResponseDefinition()
 		}
 	}
-	p, err := answer(stream.Context(), def, all...)
+	p, err := unaryResponse(stream.Context(), def, all...)
 	if err != nil {
 		return err
 	}
@@ -52,20 +52,20 @@ func (service) ClientStream(stream pb.ConformanceService_ClientStreamServer) err
 }
 
 func (service) ServerStream(req *pb.ServerStreamRequest, stream pb.ConformanceService_ServerStreamServer) error {
-	a := answers{def: req.GetResponseDefinition(), send: func(p *pb.ConformancePayload) error {
+	a := responder{def: req.GetResponseDefinition(), send: func(p *pb.ConformancePayload) error {
 		return stream.Send(&pb.ServerStreamResponse{Payload: p})
 	}}
 	if err := setMetadata(stream.Context(), a.def); err != nil {
 		return err
 	}
-	return a.rest(asked(stream.Context(), req))
+	return a.finish(requestInfo(stream.Context(), req))
 }
 
 func (service) BidiStream(stream pb.ConformanceService_BidiStreamServer) error {
 	ctx := stream.Context()
-	a := answers{send: func(p *pb.ConformancePayload) error { return stream.Send(&pb.BidiStreamResponse{Payload: p}) }}
+	a := responder{send: func(p *pb.ConformancePayload) error { return stream.Send(&pb.BidiStreamResponse{Payload: p}) }}
 	var all []proto.Message
-	for first, both := true, false; ; first = false {
+	for first, fullDuplex := true, false; ; first = false {
 		req, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
 			break
@@ -74,19 +74,19 @@ func (service) BidiStream(stream pb.ConformanceService_BidiStreamServer) error {
 			return err
 		}
 		if all = append(all, req); first {
-			a.def, both = req.GetResponseDefinition(), req.GetFullDuplex()
+			a.def, fullDuplex = req.GetResponseDefinition(), req.GetFullDuplex()
 			if err := setMetadata(ctx, a.def); err != nil {
 				return err
 			}
 		}
-		if !both {
+		if !fullDuplex {
 			continue
 		}
-		if a.said == len(a.def.GetResponseData()) {
+		if a.sent == len(a.def.GetResponseData()) {
 			break
 		}
-		info := asked(ctx, all...)
-		if a.said > 0 {
+		info := requestInfo(ctx, all...)
+		if a.sent > 0 {
 			info = &pb.ConformancePayload_RequestInfo{Requests: info.GetRequests()}
 		}
 		if err := a.next(info); err != nil {
@@ -94,29 +94,29 @@ func (service) BidiStream(stream pb.ConformanceService_BidiStreamServer) error {
 		}
 		all = nil
 	}
-	return a.rest(asked(ctx, all...))
+	return a.finish(requestInfo(ctx, all...))
 }
 
-// answers are those of a stream.
-type answers struct {
+// responder are those of a stream.
+type responder struct {
 	def  *pb.StreamResponseDefinition
 	send func(*pb.ConformancePayload) error
-	said int
+	sent int
 }
 
-func (a *answers) next(info *pb.ConformancePayload_RequestInfo) error {
+func (a *responder) next(info *pb.ConformancePayload_RequestInfo) error {
 	time.Sleep(time.Duration(a.def.GetResponseDelayMs()) * time.Millisecond)
-	a.said++
-	return a.send(&pb.ConformancePayload{Data: a.def.GetResponseData()[a.said-1], RequestInfo: info})
+	a.sent++
+	return a.send(&pb.ConformancePayload{Data: a.def.GetResponseData()[a.sent-1], RequestInfo: info})
 }
 
 // rest says all that is left, and how the call ends. Only the first word of a call says what was
 // asked.
-func (a *answers) rest(info *pb.ConformancePayload_RequestInfo) error {
-	if a.said > 0 {
+func (a *responder) finish(info *pb.ConformancePayload_RequestInfo) error {
+	if a.sent > 0 {
 		info = nil
 	}
-	for a.said < len(a.def.GetResponseData()) {
+	for a.sent < len(a.def.GetResponseData()) {
 		if err := a.next(info); err != nil {
 			return err
 		}
@@ -126,14 +126,14 @@ func (a *answers) rest(info *pb.ConformancePayload_RequestInfo) error {
 }
 
 // answer is that of a method without a server's stream.
-func answer(
+func unaryResponse(
 	ctx context.Context, def *pb.UnaryResponseDefinition, all ...proto.Message,
 ) (*pb.ConformancePayload, error) {
 	if err := setMetadata(ctx, def); err != nil {
 		return nil, err
 	}
 	time.Sleep(time.Duration(def.GetResponseDelayMs()) * time.Millisecond)
-	info := asked(ctx, all...)
+	info := requestInfo(ctx, all...)
 	if err := failure(def.GetError(), info); err != nil {
 		return nil, err
 	}
@@ -163,7 +163,7 @@ func failure(e *pb.Error, info *pb.ConformancePayload_RequestInfo) error {
 }
 
 // asked is what the runner wants to hear of a request.
-func asked(ctx context.Context, all ...proto.Message) *pb.ConformancePayload_RequestInfo {
+func requestInfo(ctx context.Context, all ...proto.Message) *pb.ConformancePayload_RequestInfo {
 	md, _ := metadata.FromIncomingContext(ctx)
 	info := &pb.ConformancePayload_RequestInfo{RequestHeaders: fromMetadata(md)}
 	if at, ok := ctx.Deadline(); ok {

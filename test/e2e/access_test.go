@@ -32,7 +32,7 @@ import (
 )
 
 // certificate makes one of 127.0.0.1's, in files, and what a client needs to trust it.
-func certificate(t *testing.T) (cert, key string, trusting *tls.Config) {
+func certificate(t *testing.T) (cert, key string, clientTLS *tls.Config) {
 	t.Helper()
 	k, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -69,11 +69,11 @@ func certificate(t *testing.T) (cert, key string, trusting *tls.Config) {
 // TestEtcdWithTLSAndUsers: replicas and clients enter an etcd with TLS and users, whose rights are
 // for the keys of their group only: a client's to read them.
 func TestEtcdWithTLSAndUsers(t *testing.T) {
-	cert, key, trusting := certificate(t)
+	cert, key, clientTLS := certificate(t)
 	etcd, err := etcdnode.Start(t.Context(), etcdnode.Config{
 		Dir: t.TempDir(), TLS: etcdtls.TLSInfo{CertFile: cert, KeyFile: key},
 		Change: func(cfg *embed.Config) {
-			quick(cfg)
+			useFastTimings(cfg)
 			cfg.BcryptCost = 4 // the least: under the race detector the default takes seconds for each login
 		},
 	})
@@ -85,7 +85,7 @@ func TestEtcdWithTLSAndUsers(t *testing.T) {
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	admin, err := election.DialAs([]string{addr}, trusting, "", "")
+	admin, err := election.DialAs([]string{addr}, clientTLS, "", "")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -118,8 +118,8 @@ func TestEtcdWithTLSAndUsers(t *testing.T) {
 			t.Fatal(err)
 		}
 		j := ledger.New(0)
-		r, err := replica.Join(ctx, "etcd://"+addr+"/"+group, replica.State(j), replica.Name(name),
-			replica.Etcd(tls, "replica", password))
+		r, err := replica.New(ctx, "etcd://"+addr+"/"+group, replica.State(j), replica.WithName(name),
+			replica.WithEtcd(tls, "replica", password))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -131,15 +131,15 @@ func TestEtcdWithTLSAndUsers(t *testing.T) {
 		return r, ended
 	}
 	for words, try := range map[string]func() <-chan error{
-		"authentication failed": func() <-chan error { _, e := serve("x", "journal", "wrong", trusting); return e },
-		"permission denied":     func() <-chan error { _, e := serve("x", "other", "secret", trusting); return e },
+		"authentication failed": func() <-chan error { _, e := serve("x", "journal", "wrong", clientTLS); return e },
+		"permission denied":     func() <-chan error { _, e := serve("x", "other", "secret", clientTLS); return e },
 	} {
 		if err := <-try(); err == nil || !strings.Contains(err.Error(), words) {
 			t.Errorf("got %v, want %q", err, words)
 		}
 	}
 
-	watcher, err := election.DialAs([]string{addr}, trusting, "client", "secret")
+	watcher, err := election.DialAs([]string{addr}, clientTLS, "client", "secret")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -154,12 +154,12 @@ func TestEtcdWithTLSAndUsers(t *testing.T) {
 		}
 		t.Fatalf("never %d in-sync", n)
 	}
-	first, _ := serve("a", "journal", "secret", trusting)
+	first, _ := serve("a", "journal", "secret", clientTLS)
 	inSync(1)
-	serve("b", "journal", "secret", trusting)
+	serve("b", "journal", "secret", clientTLS)
 	inSync(2)
 	conn, err := grpc.NewClient("replicated://"+addr+"/journal",
-		append(interceptor.DialOptions(transport.WithEtcd(trusting, "client", "secret")),
+		append(interceptor.DialOptions(transport.WithEtcd(clientTLS, "client", "secret")),
 			grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 	if err != nil {
 		t.Fatal(err)
@@ -176,12 +176,12 @@ func TestEtcdWithTLSAndUsers(t *testing.T) {
 
 // TestUsersLogInOnce: what a user of etcd does costs no further login, which are dear, until etcd
 // has forgotten who it is.
-func TestUsersLogInOnce(t *testing.T) {
+func TestEtcdAuthTokenIsReused(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	dir := t.TempDir()
 	change := func(cfg *embed.Config) {
-		quick(cfg)
+		useFastTimings(cfg)
 		cfg.BcryptCost = 4
 	}
 	etcd, err := etcdnode.Start(ctx, etcdnode.Config{Dir: dir, Change: change})

@@ -47,11 +47,11 @@ func blackhole(t *testing.T) (addr string) {
 }
 
 // serveHere serves a replica in this process until ctx ends; ended has what Serve returned.
-func serveHere(t *testing.T, ctx context.Context, etcd, name string) (r *replica.Replica, ended chan error) {
+func serveInProcess(t *testing.T, ctx context.Context, etcd, name string) (r *replica.Replica, ended chan error) {
 	t.Helper()
 	j := ledger.New(0)
-	r, err := replica.Join(ctx, "etcd://"+etcd+"/journal", replica.State(j), replica.Name(name),
-		replica.Level(understudy.Stable))
+	r, err := replica.New(ctx, "etcd://"+etcd+"/journal", replica.State(j), replica.WithName(name),
+		replica.WithLevel(understudy.Stable))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -66,7 +66,7 @@ func serveHere(t *testing.T, ctx context.Context, etcd, name string) (r *replica
 	return r, ended
 }
 
-func dialHere(t *testing.T, etcd string) *grpc.ClientConn {
+func dialInProcess(t *testing.T, etcd string) *grpc.ClientConn {
 	t.Helper()
 	conn, err := grpc.NewClient("replicated://"+etcd+"/journal",
 		append(interceptor.DialOptions(), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
@@ -76,7 +76,7 @@ func dialHere(t *testing.T, etcd string) *grpc.ClientConn {
 	return conn
 }
 
-func appendHere(ctx context.Context, conn *grpc.ClientConn, call uint64, limit time.Duration) error {
+func appendEntry(ctx context.Context, conn *grpc.ClientConn, call uint64, limit time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	_, err := ledger.NewClient(conn).Append(ctx, ledger.Entry{Client: "here", Call: call}, "")
@@ -84,17 +84,17 @@ func appendHere(ctx context.Context, conn *grpc.ClientConn, call uint64, limit t
 }
 
 // awaitHere asks again and again until there is no error.
-func awaitHere(t *testing.T, ask func() error) {
+func eventually(t *testing.T, check func() error) {
 	t.Helper()
-	if err := process.Poll(context.Background(), 10*time.Second+busy, ask); err != nil {
+	if err := process.Poll(context.Background(), 10*time.Second+slack, check); err != nil {
 		t.Fatal(err)
 	}
 }
 
 // nothingIsLeft waits until no goroutine of the library is left in this process.
-func nothingIsLeft(t *testing.T) {
+func awaitNoGoroutines(t *testing.T) {
 	t.Helper()
-	awaitHere(t, func() error {
+	eventually(t, func() error {
 		stacks := make([]byte, 4<<20)
 		for g := range strings.SplitSeq(string(stacks[:runtime.Stack(stacks, true)]), "\n\n") {
 			for _, of := range []string{"replica", "transport", "election", "interceptor"} {
@@ -108,13 +108,13 @@ func nothingIsLeft(t *testing.T) {
 }
 
 // soon fails the test if f takes long.
-func soon(t *testing.T, what string, f func()) {
+func wantFast(t *testing.T, what string, f func()) {
 	t.Helper()
 	began := time.Now()
 	f()
 	took := time.Since(began).Round(time.Millisecond)
 	t.Logf("%s takes %v", what, took)
-	if took > 2*time.Second+busy/4 {
+	if took > 2*time.Second+slack/4 {
 		t.Errorf("%s takes %v", what, took)
 	}
 }
@@ -123,17 +123,17 @@ func soon(t *testing.T, what string, f func()) {
 // its context. Neither leaves anything.
 func TestCloseWithoutEtcd(t *testing.T) {
 	hole := blackhole(t)
-	conn := dialHere(t, hole)
-	if err := appendHere(t.Context(), conn, 1, 300*time.Millisecond); err == nil {
+	conn := dialInProcess(t, hole)
+	if err := appendEntry(t.Context(), conn, 1, 300*time.Millisecond); err == nil {
 		t.Error("a call was answered")
 	}
-	soon(t, "Close", func() { conn.Close() })
+	wantFast(t, "Close", func() { conn.Close() })
 
 	ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
 	defer cancel()
-	_, ended := serveHere(t, ctx, hole, "a")
-	soon(t, "Serve, with a context of 500 ms,", func() { <-ended })
-	soon(t, "the end of every goroutine", func() { nothingIsLeft(t) })
+	_, ended := serveInProcess(t, ctx, hole, "a")
+	wantFast(t, "Serve, with a context of 500 ms,", func() { <-ended })
+	wantFast(t, "the end of every goroutine", func() { awaitNoGoroutines(t) })
 }
 
 // While etcd hangs, a primary stops soon, and so do those that stand for election in its place; a
@@ -146,10 +146,10 @@ func TestStopWhileEtcdHangs(t *testing.T) {
 		ended chan error
 	}
 	replicas := map[string]served{}
-	lead := func(inSync int) func() error {
+	hasPrimary := func(inSync int) func() error {
 		return func() error {
 			for _, s := range replicas {
-				if now := s.r.Status(); now.Role == replica.Leading && len(now.InSync) == inSync {
+				if now := s.r.Status(); now.Role == replica.RolePrimary && len(now.InSync) == inSync {
 					return nil
 				}
 			}
@@ -157,18 +157,18 @@ func TestStopWhileEtcdHangs(t *testing.T) {
 		}
 	}
 	for i, name := range []string{"a", "b", "c"} {
-		r, ended := serveHere(t, context.WithoutCancel(t.Context()), link.Addr(), name)
+		r, ended := serveInProcess(t, context.WithoutCancel(t.Context()), link.Addr(), name)
 		replicas[name] = served{r, ended}
-		awaitHere(t, lead(i+1))
+		eventually(t, hasPrimary(i+1))
 	}
-	conn := dialHere(t, link.Addr())
-	if err := appendHere(t.Context(), conn, 1, 10*time.Second+busy); err != nil {
+	conn := dialInProcess(t, link.Addr())
+	if err := appendEntry(t.Context(), conn, 1, 10*time.Second+slack); err != nil {
 		t.Fatal(err)
 	}
 	link.Stall()
 	time.Sleep(1500 * time.Millisecond) // for which etcd hangs: nobody has authority any more
 	stop := func(name string, s served) {
-		soon(t, fmt.Sprintf("Stop of %s, which is %s,", name, s.r.Status().Role), func() {
+		wantFast(t, fmt.Sprintf("Stop of %s, which is %s,", name, s.r.Status().Role), func() {
 			ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 			defer cancel()
 			if err := s.r.Stop(ctx); err != nil {
@@ -179,7 +179,7 @@ func TestStopWhileEtcdHangs(t *testing.T) {
 		delete(replicas, name)
 	}
 	for name, s := range replicas {
-		if s.r.Status().Role == replica.Leading {
+		if s.r.Status().Role == replica.RolePrimary {
 			stop(name, s)
 		}
 	}
@@ -187,7 +187,7 @@ func TestStopWhileEtcdHangs(t *testing.T) {
 	for name, s := range replicas {
 		stop(name, s)
 	}
-	soon(t, "Close", func() { conn.Close() })
+	wantFast(t, "Close", func() { conn.Close() })
 	link.Resume()
-	soon(t, "the end of every goroutine", func() { nothingIsLeft(t) })
+	wantFast(t, "the end of every goroutine", func() { awaitNoGoroutines(t) })
 }

@@ -16,7 +16,7 @@ import (
 
 // The election in memory is what tests in virtual time stand on: step by step it answers as etcd
 // does.
-func TestElectionMemoryIsLikeEtcd(t *testing.T) {
+func TestElectionMemoryMatchesEtcd(t *testing.T) {
 	t.Parallel()
 	const steps = 300
 	addr := embeddedEtcd(t)
@@ -25,29 +25,29 @@ func TestElectionMemoryIsLikeEtcd(t *testing.T) {
 			ctx := electionContext(t)
 			group := fmt.Sprintf("model-%d", seed)
 			store := memory.NewStore()
-			sides := []*side{
+			backends := []*backend{
 				{name: "etcd", client: newEtcdElection(t, addr, group, electionTTL)},
 				{name: "memory", client: store.Client(group)},
 			}
 			rng := rand.New(rand.NewPCG(seed, 1))
 			for step := range steps {
 				op := drawOp(rng)
-				for _, s := range sides {
+				for _, s := range backends {
 					s.do(t, ctx, op)
 				}
-				real, model := sides[0].answers[step], sides[1].answers[step]
+				real, model := backends[0].results[step], backends[1].results[step]
 				if real != model {
 					t.Fatalf("step %d, %v:\netcd   %s\nmemory %s\nbefore:\n%s", step, op, real, model,
-						strings.Join(sides[0].answers[max(0, step-20):step], "\n"))
+						strings.Join(backends[0].results[max(0, step-20):step], "\n"))
 				}
 			}
 			kinds := map[string]int{}
-			for _, a := range sides[0].answers {
+			for _, a := range backends[0].results {
 				kind, _, _ := strings.Cut(a, ";")
 				kinds[kind]++
 			}
 			t.Log(kinds)
-			for _, s := range sides {
+			for _, s := range backends {
 				s.end(ctx)
 			}
 		})
@@ -57,7 +57,7 @@ func TestElectionMemoryIsLikeEtcd(t *testing.T) {
 // An op is one step; numbers choose among what a side has, so that it means the same on both.
 type op struct {
 	kind      string
-	who       election.Member
+	member    election.Member
 	displaces election.Member
 	slot      int  // of a registration
 	ofSlot    bool // who is to be added is the slot's
@@ -70,7 +70,7 @@ func drawOp(rng *rand.Rand) op {
 	}
 	kinds := []string{"register", "register", "close", "create", "elect", "elect", "elect", "add", "add", "add",
 		"remove", "hold", "release"}
-	o := op{kind: kinds[rng.IntN(len(kinds))], who: draw(), slot: rng.IntN(4), ofSlot: rng.IntN(2) == 0}
+	o := op{kind: kinds[rng.IntN(len(kinds))], member: draw(), slot: rng.IntN(4), ofSlot: rng.IntN(2) == 0}
 	if rng.IntN(2) == 0 {
 		o.displaces = draw()
 	}
@@ -81,21 +81,21 @@ func drawOp(rng *rand.Rand) op {
 }
 
 // A side is one implementation under the same steps.
-type side struct {
+type backend struct {
 	name     string
 	client   electiontest.Client
 	slots    [4]election.Registration
 	epochs   []uint64
 	releases []func()
 	holding  bool
-	answers  []string
+	results  []string
 }
 
 // do takes a step, and notes what came of it and what the group is then, epochs being numbered from
 // 0.
-func (s *side) do(t *testing.T, ctx context.Context, o op) {
+func (s *backend) do(t *testing.T, ctx context.Context, o op) {
 	t.Helper()
-	answer := s.take(t, ctx, o)
+	answer := s.apply(t, ctx, o)
 	state, err := s.client.Read(ctx)
 	if err != nil {
 		t.Fatalf("%s: Read = %v", s.name, err)
@@ -112,12 +112,12 @@ func (s *side) do(t *testing.T, ctx context.Context, o op) {
 			lost = append(lost, fmt.Sprint(i))
 		}
 	}
-	s.answers = append(s.answers,
+	s.results = append(s.results,
 		fmt.Sprintf("%s %s; group %x, primary %v in epoch %d, in sync %v, alive %v, lost %v", o.kind, answer,
 			state.Group.ID, state.Primary, len(s.epochs), state.InSync, state.Replicas, lost))
 }
 
-func (s *side) take(t *testing.T, ctx context.Context, o op) string {
+func (s *backend) apply(t *testing.T, ctx context.Context, o op) string {
 	var epoch uint64
 	if i := len(s.epochs) - 1 - o.epoch; i >= 0 {
 		epoch = s.epochs[i]
@@ -128,7 +128,7 @@ func (s *side) take(t *testing.T, ctx context.Context, o op) string {
 		if s.holding { // its lease would make the outcome a matter of time
 			return "not now"
 		}
-		r, err := s.client.Register(ctx, election.Replica{Member: o.who, Addr: "h:1"}, o.displaces)
+		r, err := s.client.Register(ctx, election.Replica{Member: o.member, Addr: "h:1"}, o.displaces)
 		if err == nil {
 			if self != nil {
 				_ = self.Close(ctx)
@@ -150,11 +150,11 @@ func (s *side) take(t *testing.T, ctx context.Context, o op) string {
 		if self == nil {
 			return "nobody"
 		} else if o.kind == "create" {
-			began, err = s.client.Create(ctx, election.Group{ID: 1 + o.who.Incarnation}, self)
+			began, err = s.client.Create(ctx, election.Group{ID: 1 + o.member.Incarnation}, self)
 		} else {
 			began, err = s.client.Elect(ctx, self, epoch, false)
 		}
-		s.sent(err)
+		s.noteHeld(err)
 		if err == nil {
 			s.epochs = append(s.epochs, began)
 		}
@@ -162,15 +162,15 @@ func (s *side) take(t *testing.T, ctx context.Context, o op) string {
 	case "add", "remove":
 		var err error
 		if o.kind == "add" {
-			who := o.who
+			member := o.member
 			if o.ofSlot && self != nil {
-				who = self.Replica().Member
+				member = self.Replica().Member
 			}
-			err = s.client.AddInSync(ctx, epoch, who)
+			err = s.client.AddInSync(ctx, epoch, member)
 		} else {
-			err = s.client.RemoveInSync(ctx, epoch, o.who)
+			err = s.client.RemoveInSync(ctx, epoch, o.member)
 		}
-		s.sent(err)
+		s.noteHeld(err)
 		return classify(err)
 	case "hold":
 		if s.holding || len(s.epochs) == 0 {
@@ -189,14 +189,14 @@ func (s *side) take(t *testing.T, ctx context.Context, o op) string {
 }
 
 // sent notes that a held transaction is on its way.
-func (s *side) sent(err error) {
+func (s *backend) noteHeld(err error) {
 	if election.IsUnknown(err) {
 		s.holding = false
 	}
 }
 
 // settle waits until those whose name r has taken know it, which takes etcd a moment.
-func (s *side) settle(t *testing.T, ctx context.Context, r election.Registration) {
+func (s *backend) settle(t *testing.T, ctx context.Context, r election.Registration) {
 	for _, other := range s.slots {
 		if other == nil || other == r || other.Replica().Name != r.Replica().Name {
 			continue
@@ -209,7 +209,7 @@ func (s *side) settle(t *testing.T, ctx context.Context, r election.Registration
 	}
 }
 
-func (s *side) end(ctx context.Context) {
+func (s *backend) end(ctx context.Context) {
 	for _, r := range s.slots {
 		if r != nil {
 			_ = r.Close(ctx)

@@ -16,23 +16,23 @@ import (
 
 func etcdAt(t *testing.T, addr string) election.Election {
 	t.Helper()
-	return election.NewEtcd(dialEtcd(t, addr), "greeter", election.WithTTL(briefTTL))
+	return election.NewEtcd(dialEtcd(t, addr), "greeter", election.WithTTL(shortTTL))
 }
 
 // mustFail runs f with a deadline, while etcd is away.
 func mustFail(
-	t *testing.T, ctx context.Context, patience time.Duration, call string, f func(context.Context) error,
+	t *testing.T, ctx context.Context, timeout time.Duration, call string, f func(context.Context) error,
 ) error {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	begin := time.Now()
 	err := f(ctx)
 	if err == nil {
 		t.Errorf("%s = nil while etcd is away", call)
 	}
-	if took := time.Since(begin); took > patience+3*time.Second {
-		t.Errorf("%s took %v, with %v to do it", call, took, patience)
+	if took := time.Since(begin); took > timeout+3*time.Second {
+		t.Errorf("%s took %v, with %v to do it", call, took, timeout)
 	}
 	return err
 }
@@ -43,7 +43,7 @@ func TestElectionEtcdKilled(t *testing.T) {
 	ctx := electionContext(t)
 	etcd := etcdproc.Start(t)
 	e := etcdAt(t, etcd.Addr())
-	rs, first := foundElection(t, ctx, e, memberA, memberB)
+	rs, first := bootstrapGroup(t, ctx, e, memberA, memberB)
 	states := e.Watch(ctx)
 	before := <-states
 
@@ -77,7 +77,7 @@ func TestElectionEtcdKilled(t *testing.T) {
 		t.Errorf("etcd came back with %+v, it had %+v", s, before)
 	}
 	awaitElection(t, ctx, e, "both alive", func(s election.State) bool { return len(s.Replicas) == 2 })
-	second := electSoon(t, ctx, e, rs[1], first)
+	second := electWhenRegistered(t, ctx, e, rs[1], first)
 	for s := range states {
 		if s.Epoch == second {
 			break
@@ -94,7 +94,7 @@ func TestElectionEtcdKilled(t *testing.T) {
 }
 
 // electSoon elects r as soon as its lease is back.
-func electSoon(
+func electWhenRegistered(
 	t *testing.T, ctx context.Context, e election.Election, r election.Registration, seen uint64,
 ) (epoch uint64) {
 	t.Helper()
@@ -112,7 +112,7 @@ func TestElectionEtcdStopped(t *testing.T) {
 	ctx := electionContext(t)
 	etcd := etcdproc.Start(t)
 	e := etcdAt(t, etcd.Addr())
-	rs, first := foundElection(t, ctx, e, memberA, memberB, memberC)
+	rs, first := bootstrapGroup(t, ctx, e, memberA, memberB, memberC)
 
 	etcd.Stop()
 	mustFail(t, ctx, 200*time.Millisecond, "Primary", func(ctx context.Context) error {
@@ -124,7 +124,7 @@ func TestElectionEtcdStopped(t *testing.T) {
 			return e.AddInSync(ctx, first, memberB)
 		})
 	}
-	err := mustFail(t, ctx, 2*briefTTL, "Create", func(ctx context.Context) error {
+	err := mustFail(t, ctx, 2*shortTTL, "Create", func(ctx context.Context) error {
 		_, err := e.Create(ctx, election.Group{ID: 1}, rs[0])
 		return err
 	})
@@ -137,7 +137,7 @@ func TestElectionEtcdStopped(t *testing.T) {
 	if s.Primary != memberA || s.Epoch != first || len(s.InSync) != 3 {
 		t.Errorf("etcd went on with %+v", s)
 	}
-	second := electSoon(t, ctx, e, rs[1], first)
+	second := electWhenRegistered(t, ctx, e, rs[1], first)
 	s = awaitElection(t, ctx, e, "the election", func(s election.State) bool { return s.Epoch == second })
 	if s.Primary != memberB || s.IsInSync(memberA) {
 		t.Errorf("after the election: %+v", s)
@@ -157,8 +157,8 @@ func TestElectionMemberHangs(t *testing.T) {
 	ctx := electionContext(t)
 	etcd := etcdproc.Start(t)
 	links := []*proxy{newProxy(t, etcd.Addr()), newProxy(t, etcd.Addr())}
-	e := election.NewEtcd(dialEtcd(t, links[0].Addr(), links[1].Addr()), "greeter", election.WithTTL(briefTTL))
-	rs, epoch := foundElection(t, ctx, e, memberA, memberB, memberC)
+	e := election.NewEtcd(dialEtcd(t, links[0].Addr(), links[1].Addr()), "greeter", election.WithTTL(shortTTL))
+	rs, epoch := bootstrapGroup(t, ctx, e, memberA, memberB, memberC)
 	for range 10 { // both connections are there
 		if _, err := e.Read(ctx); err != nil {
 			t.Fatal(err)
@@ -204,7 +204,7 @@ func TestElectionMemberHangs(t *testing.T) {
 			}
 		}
 		quick("the watch", 10*time.Second)
-		for until := time.Now().Add(3 * briefTTL); time.Now().Before(until); {
+		for until := time.Now().Add(3 * shortTTL); time.Now().Before(until); {
 			s, err := e.Read(ctx)
 			if err != nil || len(s.Replicas) != 3 {
 				t.Fatalf("with a member that hangs: %v, %+v", err, s.Replicas)
@@ -231,7 +231,7 @@ func TestElectionEtcdReplaced(t *testing.T) {
 	ctx := electionContext(t)
 	etcd := etcdproc.Start(t)
 	e := etcdAt(t, etcd.Addr())
-	rs, first := foundElection(t, ctx, e, memberA, memberB)
+	rs, first := bootstrapGroup(t, ctx, e, memberA, memberB)
 	for range 20 { // so that the revision is well above what the new etcd reaches at once
 		if err := e.AddInSync(ctx, first, memberB); err != nil {
 			t.Fatal(err)
@@ -256,18 +256,18 @@ func TestElectionEtcdReplaced(t *testing.T) {
 		t.Error("the watch that was there before never saw that etcd was replaced")
 	}
 	_, err := e.Elect(ctx, rs[1], first, false)
-	if !errors.Is(err, election.ErrLost) {
+	if !errors.Is(err, election.ErrElectionLost) {
 		t.Errorf("Elect in an etcd without the group = %v", err)
 	}
 
 	etcd.Kill()
 	etcd.Load(backup)
 	etcd.Restart()
-	second := electSoon(t, ctx, e, rs[1], first)
+	second := electWhenRegistered(t, ctx, e, rs[1], first)
 	if err := e.AddInSync(ctx, second, memberA); err != nil {
 		t.Error(err)
 	}
-	electSoon(t, ctx, e, rs[0], second)
+	electWhenRegistered(t, ctx, e, rs[0], second)
 	for _, r := range rs {
 		if r.Err() != nil {
 			t.Errorf("%v is lost: %v", r.Replica().Member, r.Err())
@@ -281,11 +281,11 @@ func TestElectionEtcdRestored(t *testing.T) {
 	ctx := electionContext(t)
 	etcd := etcdproc.Start(t)
 	e := etcdAt(t, etcd.Addr())
-	rs, first := foundElection(t, ctx, e, memberA, memberB)
+	rs, first := bootstrapGroup(t, ctx, e, memberA, memberB)
 	etcd.Kill()
 	backup := etcd.Save()
 	etcd.Restart()
-	second := electSoon(t, ctx, e, rs[1], first)
+	second := electWhenRegistered(t, ctx, e, rs[1], first)
 	after, err := e.Read(ctx)
 	if err != nil {
 		t.Fatal(err)
@@ -312,8 +312,8 @@ func TestElectionUnderKills(t *testing.T) {
 	members := []election.Member{memberA, memberB, memberC}
 	history := &electionHistory{primaries: map[uint64]election.Member{}}
 	founder := etcdAt(t, etcd.Addr())
-	rs, first := foundElection(t, ctx, founder, members...)
-	history.saw(t, first, memberA, "create")
+	rs, first := bootstrapGroup(t, ctx, founder, members...)
+	history.observe(t, first, memberA, "create")
 
 	enough, stop := context.WithCancel(ctx)
 	defer stop()
@@ -334,7 +334,7 @@ func TestElectionUnderKills(t *testing.T) {
 		work.Go(func() { // sees what is there
 			var last election.State
 			for s := range e.Watch(enough) {
-				history.saw(t, s.Epoch, s.Primary, "watch of "+m.Name)
+				history.observe(t, s.Epoch, s.Primary, "watch of "+m.Name)
 				if s.Revision < last.Revision || s.Epoch < last.Epoch {
 					t.Errorf("%v saw %+v after %+v", m, s, last)
 				}
@@ -376,7 +376,7 @@ func (h *electionHistory) len() int {
 	return len(h.primaries)
 }
 
-func (h *electionHistory) saw(t *testing.T, epoch uint64, m election.Member, where string) {
+func (h *electionHistory) observe(t *testing.T, epoch uint64, m election.Member, where string) {
 	t.Helper()
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -394,20 +394,20 @@ func (h *electionHistory) step(t *testing.T, ctx context.Context, e election.Ele
 	if err != nil {
 		return
 	}
-	h.saw(t, s.Epoch, s.Primary, "read by "+me.Name)
+	h.observe(t, s.Epoch, s.Primary, "read by "+me.Name)
 	if s.Primary == me {
 		for _, r := range s.Replicas {
 			if !s.IsInSync(r.Member) {
-				h.note(t, fmt.Sprintf("AddInSync by %v", me), e.AddInSync(ctx, s.Epoch, r.Member), election.ErrDeposed,
+				h.checkError(t, fmt.Sprintf("AddInSync by %v", me), e.AddInSync(ctx, s.Epoch, r.Member), election.ErrDeposed,
 					election.ErrNotRegistered)
 			}
 		}
 		return
 	}
 	epoch, err := e.Elect(ctx, self, s.Epoch, false)
-	h.note(t, fmt.Sprintf("Elect of %v", me), err, election.ErrLost, election.ErrNotInSync, election.ErrNotRegistered)
+	h.checkError(t, fmt.Sprintf("Elect of %v", me), err, election.ErrElectionLost, election.ErrNotInSync, election.ErrNotRegistered)
 	if err == nil {
-		h.saw(t, epoch, me, "elect")
+		h.observe(t, epoch, me, "elect")
 		if epoch <= s.Epoch {
 			t.Errorf("epoch %d follows %d", epoch, s.Epoch)
 		}
@@ -415,7 +415,7 @@ func (h *electionHistory) step(t *testing.T, ctx context.Context, e election.Ele
 }
 
 // note counts unknown outcomes, and checks that a known one has a reason that it may have.
-func (h *electionHistory) note(t *testing.T, call string, err error, may ...error) {
+func (h *electionHistory) checkError(t *testing.T, call string, err error, allowed ...error) {
 	if election.IsUnknown(err) {
 		h.mu.Lock()
 		defer h.mu.Unlock()
@@ -425,7 +425,7 @@ func (h *electionHistory) note(t *testing.T, call string, err error, may ...erro
 	if err == nil || errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled) {
 		return
 	}
-	for _, want := range may {
+	for _, want := range allowed {
 		if errors.Is(err, want) {
 			return
 		}

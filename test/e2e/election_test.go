@@ -22,19 +22,19 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdproc"
 )
 
-const electionLimit = 2 * time.Minute // ends a test whose State never comes
+const electionTestTimeout = 2 * time.Minute // ends a test whose State never comes
 
 // Two TTLs: a busy machine keeps no brief lease alive, so leases are brief only where they are
 // meant to expire.
 const (
 	electionTTL = 20 * time.Second
-	briefTTL    = 2 * time.Second
+	shortTTL    = 2 * time.Second
 )
 
 // embeddedEtcd starts an etcd inside this process, and returns its host:port.
 func embeddedEtcd(t *testing.T) string {
 	t.Helper()
-	etcd, err := etcdnode.Start(t.Context(), etcdnode.Config{Dir: t.TempDir(), Change: quick})
+	etcd, err := etcdnode.Start(t.Context(), etcdnode.Config{Dir: t.TempDir(), Change: useFastTimings})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -43,7 +43,7 @@ func embeddedEtcd(t *testing.T) string {
 }
 
 // quick are the timings of an etcd of these tests. It doesn't fsync.
-func quick(cfg *embed.Config) {
+func useFastTimings(cfg *embed.Config) {
 	cfg.TickMs, cfg.ElectionMs = 10, 100
 	cfg.UnsafeNoFsync = true
 }
@@ -78,8 +78,8 @@ func newEtcdElection(t *testing.T, addr, group string, ttl time.Duration) *etcdE
 	}
 }
 
-func (e *etcdElection) Cut()                       { e.link.Stall() }
-func (e *etcdElection) Mend()                      { e.link.Resume() }
+func (e *etcdElection) Partition()                 { e.link.Stall() }
+func (e *etcdElection) Heal()                      { e.link.Resume() }
 func (e *etcdElection) HoldNext() (release func()) { return e.kv.holdNext() }
 
 // holdingKV holds a transaction on its way to etcd, as a slow network or a slow server would.
@@ -142,8 +142,8 @@ func openEtcd(t *testing.T) electiontest.Factory {
 		}
 	}
 	return electiontest.Factory{
-		Client: client(electionTTL),
-		Brief:  client(briefTTL),
+		Client:           client(electionTTL),
+		ShortLeaseClient: client(shortTTL),
 		SetDown: func(down bool) {
 			mu.Lock()
 			defer mu.Unlock()
@@ -186,12 +186,12 @@ func TestElectionMalformed(t *testing.T) {
 }
 
 // registered registers a replica, and withdraws it with the test.
-func registered(t *testing.T, ctx context.Context, e election.Election, m election.Member) election.Registration {
+func register(t *testing.T, ctx context.Context, e election.Election, m election.Member) election.Registration {
 	t.Helper()
-	return registeredOver(t, ctx, e, m, election.Member{})
+	return registerOver(t, ctx, e, m, election.Member{})
 }
 
-func registeredOver(
+func registerOver(
 	t *testing.T, ctx context.Context, e election.Election, m, displaces election.Member,
 ) election.Registration {
 	t.Helper()
@@ -208,12 +208,12 @@ func registeredOver(
 }
 
 // foundElection makes a group of which all are in sync and the first is primary.
-func foundElection(
+func bootstrapGroup(
 	t *testing.T, ctx context.Context, e election.Election, ms ...election.Member,
 ) (rs []election.Registration, epoch uint64) {
 	t.Helper()
 	for i, m := range ms {
-		r := registered(t, ctx, e, m)
+		r := register(t, ctx, e, m)
 		rs = append(rs, r)
 		untilRegistered(t, func() (err error) {
 			if i > 0 {
@@ -264,7 +264,7 @@ var (
 )
 
 func electionContext(t *testing.T) context.Context {
-	ctx, cancel := context.WithTimeout(t.Context(), electionLimit)
+	ctx, cancel := context.WithTimeout(t.Context(), electionTestTimeout)
 	t.Cleanup(cancel)
 	return ctx
 }
@@ -275,7 +275,7 @@ func TestElectionNamingEndpoints(t *testing.T) {
 	ctx := electionContext(t)
 	client := dialEtcd(t, embeddedEtcd(t))
 	e := election.NewEtcd(client, "greeter", election.WithTTL(electionTTL))
-	registered(t, ctx, e, memberA)
+	register(t, ctx, e, memberA)
 	manager, err := endpoints.NewManager(client, "/understudy/greeter/replicas")
 	if err != nil {
 		t.Fatal(err)
@@ -300,14 +300,14 @@ func TestElectionCompaction(t *testing.T) {
 	addr := embeddedEtcd(t)
 	direct := dialEtcd(t, addr)
 	e := election.NewEtcd(direct, "greeter", election.WithTTL(electionTTL))
-	rs, first := foundElection(t, ctx, e, memberA, memberB)
+	rs, first := bootstrapGroup(t, ctx, e, memberA, memberB)
 
 	log := &countingHandler{counts: map[string]int{}}
 	link := newProxy(t, addr)
 	away := election.NewEtcd(dialEtcd(t, link.Addr()), "greeter", election.WithTTL(electionTTL),
 		election.WithLogger(slog.New(log)))
-	displaced := registered(t, ctx, away, memberC)
-	stays := registered(t, ctx, away, election.Member{Name: "d", Incarnation: 0xd})
+	displaced := register(t, ctx, away, memberC)
+	stays := register(t, ctx, away, election.Member{Name: "d", Incarnation: 0xd})
 	states := away.Watch(ctx)
 	<-states
 	// Not stalled but cut: a connection that only stalls brings what it missed, compacted or not.
@@ -319,7 +319,7 @@ func TestElectionCompaction(t *testing.T) {
 	if err := e.AddInSync(ctx, second, memberA); err != nil {
 		t.Fatal(err)
 	}
-	registeredOver(t, ctx, e, election.Member{Name: "c", Incarnation: 2}, memberC)
+	registerOver(t, ctx, e, election.Member{Name: "c", Incarnation: 2}, memberC)
 	s, err := e.Read(ctx)
 	if err != nil {
 		t.Fatal(err)
@@ -343,9 +343,9 @@ func TestElectionCompaction(t *testing.T) {
 	}
 	// While another one's lease expires, the one that stays has time to find that it has gone, were
 	// that what it sees.
-	abandoned := newEtcdElection(t, addr, "greeter", briefTTL)
-	registered(t, ctx, abandoned, election.Member{Name: "e", Incarnation: 0xe})
-	abandoned.Cut()
+	abandoned := newEtcdElection(t, addr, "greeter", shortTTL)
+	register(t, ctx, abandoned, election.Member{Name: "e", Incarnation: 0xe})
+	abandoned.Partition()
 	awaitElection(t, ctx, e, "an expiry", func(s election.State) bool { _, ok := s.Replica("e"); return !ok })
 	if err := stays.Err(); err != nil {
 		t.Errorf("the registration that nobody displaced is lost: %v", err)
@@ -379,19 +379,19 @@ func (h *countingHandler) count(message string) int {
 }
 
 // A process that dies without a word is gone after its TTL.
-func TestElectionAbandoned(t *testing.T) {
+func TestElectionAbandonedRegistrationExpires(t *testing.T) {
 	t.Parallel()
 	ctx := electionContext(t)
 	addr := embeddedEtcd(t)
 	e := election.NewEtcd(dialEtcd(t, addr), "greeter", election.WithTTL(electionTTL))
-	foundElection(t, ctx, e, memberA)
-	dead := newEtcdElection(t, addr, "greeter", briefTTL)
-	registered(t, ctx, dead, memberB)
+	bootstrapGroup(t, ctx, e, memberA)
+	dead := newEtcdElection(t, addr, "greeter", shortTTL)
+	register(t, ctx, dead, memberB)
 	begin := time.Now()
 	dead.link.Partition()
 	awaitElection(t, ctx, e, "b's expiry", func(s election.State) bool { _, ok := s.Replica("b"); return !ok })
-	if took := time.Since(begin); took > 10*briefTTL {
-		t.Errorf("a lease of %v took %v to expire", briefTTL, took)
+	if took := time.Since(begin); took > 10*shortTTL {
+		t.Errorf("a lease of %v took %v to expire", shortTTL, took)
 	}
 	s, err := e.Read(ctx)
 	if err != nil || !slices.Equal(s.InSync, []election.Member{memberA}) {
@@ -400,7 +400,7 @@ func TestElectionAbandoned(t *testing.T) {
 }
 
 // Nothing runs on after the registrations are closed and the watches' contexts have ended.
-func TestElectionLeavesNothing(t *testing.T) {
+func TestElectionLeaksNoGoroutines(t *testing.T) {
 	addr := etcdproc.Start(t).Addr() // embedded, it would start goroutines of its own at any time
 	ctx := electionContext(t)
 	before := goleak.IgnoreCurrent()
@@ -411,7 +411,7 @@ func TestElectionLeavesNothing(t *testing.T) {
 	e := election.NewEtcd(client, "greeter", election.WithTTL(electionTTL))
 	watching, stop := context.WithCancel(ctx)
 	states := e.Watch(watching)
-	rs, epoch := foundElection(t, ctx, e, memberA, memberB)
+	rs, epoch := bootstrapGroup(t, ctx, e, memberA, memberB)
 	if _, err := e.Register(ctx, election.Replica{Member: election.Member{Name: "a", Incarnation: 2}, Addr: "a:1"},
 		memberC); err == nil {
 		t.Error("a taken name was registered")

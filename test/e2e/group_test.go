@@ -19,9 +19,9 @@ import (
 // The times of the design that bounds are made of. What a test allows beyond them is for a machine
 // that is busy with something else.
 const (
-	authority = time.Second            // A
-	silence   = 500 * time.Millisecond // then a replica is suspected
-	busy      = 8 * time.Second
+	primaryLease     = time.Second            // A
+	heartbeatTimeout = 500 * time.Millisecond // then a replica is suspected
+	slack            = 8 * time.Second
 )
 
 func TestMain(m *testing.M) {
@@ -68,13 +68,13 @@ func TestPrimaryKilled(t *testing.T) {
 			c.AwaitPrimary(epoch)
 			x.Await(20)
 			y.Await(20)
-			c.Last(time.Second)
+			c.Sleep(time.Second)
 			p.Start()
 			c.AwaitInSync("a", "b", "c")
 		}
 		r := c.Finish().NoneFailed()
 		for i := range at {
-			r.HeldUp(fmt.Sprintf("kill %d", i+1), at[i], at[i]+time.Second)
+			r.MaxLatency(fmt.Sprintf("kill %d", i+1), at[i], at[i]+time.Second)
 		}
 	})
 }
@@ -104,7 +104,7 @@ func TestPrimaryStopped(t *testing.T) {
 		links[old.Name].StallReplies()
 		links[old.Name].Refuse()
 		y.AwaitHeld(old, cluster.Steady.Callers)
-		c.Last(50 * time.Millisecond)
+		c.Sleep(50 * time.Millisecond)
 		stopped := old.Stop()
 		for name, link := range links {
 			if name != old.Name {
@@ -113,10 +113,10 @@ func TestPrimaryStopped(t *testing.T) {
 		}
 		next := c.AwaitPrimary(epoch)
 		x.Await(20)
-		c.Last(3*time.Second - (c.Now() - stopped))
+		c.Sleep(3*time.Second - (c.Now() - stopped))
 		continued := old.Continue()
 		links[old.Name].Resume()
-		old.AwaitRole(replica.Following, epoch)
+		old.AwaitRole(replica.RoleBackup, epoch)
 		c.AwaitInSync("a", "b", "c")
 
 		refused := y.Stats()
@@ -138,31 +138,31 @@ func TestPrimaryStopped(t *testing.T) {
 		} else {
 			r.FailedOnly(codes.DataLoss)
 		}
-		r.HeldUp("x, when the primary stopped", stopped, stopped+time.Second, x)
-		r.HeldUp("x, when it went on", continued, continued+time.Second, x)
+		r.MaxLatency("x, when the primary stopped", stopped, stopped+time.Second, x)
+		r.MaxLatency("x, when it went on", continued, continued+time.Second, x)
 	})
 }
 
 // While etcd is away calls are held up, and nobody takes over from anybody; then they complete.
-func TestEtcdAway(t *testing.T) {
+func TestEtcdOutageDelaysCalls(t *testing.T) {
 	t.Parallel()
-	for _, away := range []struct {
-		name        string
-		fail, mend  func(*etcdproc.Server)
-		description string
+	for _, fault := range []struct {
+		name         string
+		fail, repair func(*etcdproc.Server)
+		description  string
 	}{
 		{"Stopped", (*etcdproc.Server).Stop, (*etcdproc.Server).Continue, "it stands still"},
 		{"Killed", (*etcdproc.Server).Kill, (*etcdproc.Server).Restart, "it is killed, and restarted on its data"},
 	} {
-		t.Run(away.name, func(t *testing.T) {
+		t.Run(fault.name, func(t *testing.T) {
 			t.Parallel()
 			const outage = 5 * time.Second
 			c, x, y := threeUnderLoad(t, understudy.Reflected)
 			epoch := c.Primary().Epoch()
 			from := c.Now()
-			away.fail(c.Etcd)
-			c.Last(outage)
-			away.mend(c.Etcd)
+			fault.fail(c.Etcd)
+			c.Sleep(outage)
+			fault.repair(c.Etcd)
 			to := c.Now()
 			x.Await(20)
 			y.Await(20)
@@ -170,7 +170,7 @@ func TestEtcdAway(t *testing.T) {
 			if now := c.Primary().Epoch(); now != epoch {
 				t.Errorf("the epoch was %d, and is %d", epoch, now)
 			}
-			if held := r.HeldUp("while etcd was away", from, to); held > to-from+authority+busy {
+			if held := r.MaxLatency("while etcd was away", from, to); held > to-from+primaryLease+slack {
 				t.Errorf("a call was held up for %v, etcd was away for %v", held, to-from)
 			}
 		})
@@ -200,7 +200,7 @@ func TestClientAndPrimaryKilled(t *testing.T) {
 			r.FailedOnly(codes.DataLoss) // z's last message may have died with all its holders
 		}
 		t.Logf("%+v", next.Failovers())
-		if held := r.HeldUp("takeover", at, at+time.Second); held > authority+authority/10+busy {
+		if held := r.MaxLatency("takeover", at, at+time.Second); held > primaryLease+primaryLease/10+slack {
 			t.Errorf("a call was held up for %v", held)
 		}
 	})
@@ -222,7 +222,7 @@ func TestBackupsKilled(t *testing.T) {
 		y.Await(50)
 		c.AwaitInSync(p.Name)
 		r := c.Finish().NoneFailed()
-		r.HeldUp("the backups' death", at-100*time.Millisecond, at+time.Second)
+		r.MaxLatency("the backups' death", at-100*time.Millisecond, at+time.Second)
 		if now := c.Primary(); now != p {
 			t.Errorf("the primary is %s, it was %s", now.Name, p.Name)
 		}
@@ -272,7 +272,7 @@ func TestSuccessorKilled(t *testing.T) {
 		second.Start()
 		c.AwaitInSync("a", "b", "c")
 		r := c.Finish().NoneFailed()
-		r.HeldUp("both takeovers", at, at+time.Second)
+		r.MaxLatency("both takeovers", at, at+time.Second)
 	})
 }
 
@@ -295,7 +295,7 @@ func TestAllKilled(t *testing.T) {
 	a.AwaitLog("the group is down")
 	x.AwaitFailed(4) // they may have begun before
 	x.AwaitFailed(4)
-	x.Rest()
+	x.Finish()
 	waited, refused := 0, 0
 	for _, call := range x.Calls() {
 		switch {
@@ -307,7 +307,7 @@ func TestAllKilled(t *testing.T) {
 		default:
 			t.Errorf("x/%d: %v: %s", call.Call, call.Code, call.Text)
 		}
-		if held := call.End - call.Start; held > 2*time.Second+busy {
+		if held := call.End - call.Start; held > 2*time.Second+slack {
 			t.Errorf("x/%d took %v, its deadline was 2 s", call.Call, held)
 		}
 	}
@@ -336,15 +336,15 @@ func TestBackupStopped(t *testing.T) {
 		x.Await(50)
 		y.Await(50)
 		evicted := c.Now()
-		c.Last(2*time.Second - (c.Now() - at))
+		c.Sleep(2*time.Second - (c.Now() - at))
 		b.Continue()
 		c.AwaitInSync("a", "b", "c")
 		r := c.Finish().NoneFailed()
-		bound := busy
+		bound := slack
 		if l == understudy.Stable {
-			bound += silence + authority
+			bound += heartbeatTimeout + primaryLease
 		}
-		if held := r.HeldUp("until it was evicted", at, evicted); held > bound {
+		if held := r.MaxLatency("until it was evicted", at, evicted); held > bound {
 			t.Errorf("a call was held up for %v", held)
 		}
 		if now := c.Primary().Epoch(); now != epoch {
@@ -364,19 +364,19 @@ func othersOf(name string) (others []string) {
 
 // A process that is started again has its name at once, whatever is left of the one before it; and
 // of two live processes the second can't have the name of the first.
-func TestName(t *testing.T) {
+func TestReplicaNameIsExclusiveAndReusable(t *testing.T) {
 	t.Parallel()
 	c, x, _ := threeUnderLoad(t, understudy.Direct)
 	for _, r := range []*cluster.Replica{c.Primary(), c.Replica("c")} {
 		at := r.Kill()
 		r.Start()
-		r.AwaitRole(replica.Following, 0)
+		r.AwaitRole(replica.RoleBackup, 0)
 		t.Logf("%s follows %v after its predecessor's death", r.Name, (c.Now() - at).Round(time.Millisecond))
 		c.AwaitInSync("a", "b", "c")
 	}
 	x.Await(20)
 	for _, r := range []*cluster.Replica{c.Primary(), c.Replica("b")} {
-		log, err := r.Rival()
+		log, err := r.RunDuplicate()
 		if err == nil {
 			t.Errorf("a second %s ended without an error", r.Name)
 		}
@@ -390,7 +390,7 @@ func TestName(t *testing.T) {
 }
 
 // A replica joins with a state of 20 MiB while calls go on, and then leads.
-func TestBigState(t *testing.T) {
+func TestJoinWithLargeState(t *testing.T) {
 	atEachLevel(t, func(t *testing.T, l understudy.Level) {
 		if l == understudy.Direct {
 			t.Skip("nothing is different at Direct, and transfers are slow with the race detector")
@@ -416,8 +416,8 @@ func TestBigState(t *testing.T) {
 		c.AwaitInSync("a", "b")
 		r := c.Finish().NoneFailed()
 		t.Logf("b was in-sync after %v", (to - from).Round(time.Millisecond))
-		r.HeldUp("while it joined", from, to)
-		r.HeldUp("while it took over", at, at+time.Second)
+		r.MaxLatency("while it joined", from, to)
+		r.MaxLatency("while it took over", at, at+time.Second)
 	})
 }
 
@@ -441,20 +441,20 @@ func TestConnectionHalfOpen(t *testing.T) {
 		p := c.Primary()
 		from := c.Now()
 		links[p.Name].HalfOpen()
-		c.Last(time.Second)
+		c.Sleep(time.Second)
 		links[p.Name].Reset()
 		x.Await(50)
 
 		p = c.Primary()
 		links[p.Name].HalfOpen()
-		c.Last(100 * time.Millisecond)
+		c.Sleep(100 * time.Millisecond)
 		at := p.Kill()
 		x.Await(50)
 		p.Start()
 		c.AwaitInSync("a", "b")
 		r := c.Finish().NoneFailed()
-		r.HeldUp("half-open for a second", from, from+time.Second)
-		r.HeldUp("half-open, and then the primary dies", at, at+time.Second)
+		r.MaxLatency("half-open for a second", from, from+time.Second)
+		r.MaxLatency("half-open, and then the primary dies", at, at+time.Second)
 	})
 }
 

@@ -15,7 +15,7 @@ import (
 // Whichever process stands still for 300 ms, nobody is deposed or evicted for it.
 //
 // It isn't parallel: what else runs here would make it stand still for longer.
-func TestStall(t *testing.T) {
+func TestShortPauseCausesNoFailover(t *testing.T) {
 	const stall = 300 * time.Millisecond
 	c, x, y := threeUnderLoad(t, understudy.Stable)
 	p := c.Primary()
@@ -23,28 +23,28 @@ func TestStall(t *testing.T) {
 	if b == p {
 		b = c.Replica("b")
 	}
-	for _, of := range []struct {
+	for _, target := range []struct {
 		name         string
-		stop, goesOn func()
+		stop, resume func()
 	}{
 		{"the primary", func() { p.Stop() }, func() { p.Continue() }},
 		{"a backup", func() { b.Stop() }, func() { b.Continue() }},
 		{"a client", x.Stop, x.Continue},
 		{"etcd", c.Etcd.Stop, c.Etcd.Continue},
 	} {
-		had := c.Group()
+		initial := c.Group()
 		for range 2 {
 			at := c.Now()
-			of.stop()
-			c.Last(stall - (c.Now() - at))
-			of.goesOn()
+			target.stop()
+			c.Sleep(stall - (c.Now() - at))
+			target.resume()
 			x.Await(20)
 			y.Await(20)
-			c.Last(stall)
+			c.Sleep(stall)
 		}
-		if has := c.Group(); has.Epoch != had.Epoch || !slices.Equal(has.InSync, had.InSync) {
+		if current := c.Group(); current.Epoch != initial.Epoch || !slices.Equal(current.InSync, initial.InSync) {
 			t.Errorf("%s stood still for %v: in-sync were %v in epoch %d, and are %v in epoch %d",
-				of.name, stall, had.InSync, had.Epoch, has.InSync, has.Epoch)
+				target.name, stall, initial.InSync, initial.Epoch, current.InSync, current.Epoch)
 		}
 	}
 	c.Finish().NoneFailed()
@@ -55,7 +55,7 @@ func TestStall(t *testing.T) {
 func TestAddressReused(t *testing.T) {
 	t.Parallel()
 	c := cluster.New(t, understudy.Stable)
-	c.StartReplicaOnItsPort("a")
+	c.StartReplicaOnFixedPort("a")
 	c.AwaitPrimary(0)
 	c.StartReplica("b")
 	c.AwaitInSync("a", "b")
@@ -65,10 +65,10 @@ func TestAddressReused(t *testing.T) {
 	a := c.Replica("a")
 	epoch := a.Epoch()
 	a.Kill()
-	other := a.Squat("another")
+	other := a.StartForeign("another")
 	y := c.StartClient("y")
 	y.Load(cluster.Steady)
-	other.AwaitRole(replica.Leading)
+	other.AwaitRole(replica.RolePrimary)
 	c.AwaitPrimary(epoch)
 	x.Await(50)
 	y.Await(50)
@@ -85,14 +85,14 @@ func TestAddressReused(t *testing.T) {
 
 // A name is its process's as long as that lives: further processes of all names, with the group's
 // credentials or with others, change nothing.
-func TestTwins(t *testing.T) {
+func TestDuplicateReplicasAreRejected(t *testing.T) {
 	t.Parallel()
 	for _, credentials := range []string{"Same", "Others"} {
 		t.Run(credentials, func(t *testing.T) {
 			t.Parallel()
 			group, others := t.TempDir(), t.TempDir()
-			for _, folder := range []string{group, others} {
-				if err := ledger.WriteTLS(folder); err != nil {
+			for _, dir := range []string{group, others} {
+				if err := ledger.WriteTLS(dir); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -107,48 +107,48 @@ func TestTwins(t *testing.T) {
 			x := c.StartClient("x")
 			x.Load(cluster.Steady)
 			x.Await(20)
-			had := c.Group()
-			var twins []*cluster.Other
+			initial := c.Group()
+			var duplicates []*cluster.Extra
 			for _, name := range []string{"a", "b", "c"} {
 				r := c.Replica(name)
 				if credentials == "Same" {
-					twins = append(twins, r.Twin("twin"))
+					duplicates = append(duplicates, r.StartDuplicate("twin"))
 				} else {
-					twins = append(twins, r.Twin("twin", "-peer-tls", others))
+					duplicates = append(duplicates, r.StartDuplicate("twin", "-peer-tls", others))
 				}
 			}
-			c.Last(2 * election.DefaultTTL)
-			for _, twin := range twins {
-				if role := twin.Role(); role != "" && role != replica.Joining && role != replica.Ended {
+			c.Sleep(2 * election.DefaultTTL)
+			for _, duplicate := range duplicates {
+				if role := duplicate.Role(); role != "" && role != replica.RoleJoining && role != replica.RoleStopped {
 					t.Errorf("a twin is %s", role)
 				}
-				twin.Kill()
+				duplicate.Kill()
 			}
 			x.Await(20)
 			c.Finish().NoneFailed()
-			unharmed(t, c, had)
+			wantGroupUnchanged(t, c, initial)
 		})
 	}
 }
 
 // A replica that is terminated, and so stops its server gracefully, hands over what it has ordered,
 // and ends soon. Nobody notices.
-func TestTerminated(t *testing.T) {
+func TestGracefulStopFailsNoCalls(t *testing.T) {
 	atEachLevel(t, func(t *testing.T, l understudy.Level) {
 		c, x, y := threeUnderLoad(t, l)
-		for _, leads := range []bool{true, false} {
+		for _, isPrimary := range []bool{true, false} {
 			p := c.Primary()
 			epoch := p.Epoch()
 			r := p
-			if !leads {
+			if !isPrimary {
 				r = c.Replica(othersOf(p.Name)[0])
 			}
 			at, took := r.Terminate()
-			t.Logf("%s (leads: %t) ends within %v", r.Name, leads, took.Round(time.Millisecond))
-			if took > time.Second+busy {
+			t.Logf("%s (leads: %t) ends within %v", r.Name, isPrimary, took.Round(time.Millisecond))
+			if took > time.Second+slack {
 				t.Errorf("%s ends only after %v", r.Name, took)
 			}
-			if leads {
+			if isPrimary {
 				c.AwaitPrimary(epoch)
 			}
 			x.Await(20)
@@ -163,7 +163,7 @@ func TestTerminated(t *testing.T) {
 
 // A client whose connections a NAT has forgotten, while it was idle, makes new ones: its next call
 // is answered, and others' calls aren't held up.
-func TestConnectionsForgotten(t *testing.T) {
+func TestIdleClientRecoversFromHalfOpenConnections(t *testing.T) {
 	atEachLevel(t, func(t *testing.T, l understudy.Level) {
 		c := cluster.New(t, l)
 		c.StartReplicas("a", "b", "c")
@@ -172,15 +172,15 @@ func TestConnectionsForgotten(t *testing.T) {
 		x.Load(cluster.Steady)
 		x.Await(20)
 		x.Idle()
-		at := x.Strand()
+		at := x.HalfOpen()
 		x.Load(ledger.Load{Callers: 2, Pause: 10 * time.Millisecond, Deadline: 20 * time.Second})
 		x.Await(20)
 		y.Await(20)
 		r := c.Finish().NoneFailed()
-		if held := r.HeldUp("x, after its connections are half-open", at, at+time.Second,
-			x); held > 5*time.Second+busy {
+		if held := r.MaxLatency("x, after its connections are half-open", at, at+time.Second,
+			x); held > 5*time.Second+slack {
 			t.Errorf("a call was held up for %v", held)
 		}
-		r.HeldUp("y", at, at+time.Second, y)
+		r.MaxLatency("y", at, at+time.Second, y)
 	})
 }

@@ -14,7 +14,7 @@ import (
 // fullKV is an etcd that has reached its quota.
 type fullKV struct {
 	clientv3.KV
-	does, full bool // it does the next transaction, by which it is full; or it is full by now
+	fillOnNext, full bool // it does the next transaction, by which it is full; or it is full by now
 }
 
 func (kv *fullKV) Txn(ctx context.Context) clientv3.Txn { return &fullTxn{kv.KV.Txn(ctx), kv, false} }
@@ -33,11 +33,11 @@ func (t *fullTxn) Then(ops ...clientv3.Op) clientv3.Txn {
 }
 func (t *fullTxn) Else(ops ...clientv3.Op) clientv3.Txn { t.Txn.Else(ops...); return t }
 func (t *fullTxn) Commit() (*clientv3.TxnResponse, error) {
-	if !t.writes || !t.kv.does && !t.kv.full {
+	if !t.writes || !t.kv.fillOnNext && !t.kv.full {
 		return t.Txn.Commit()
 	}
-	if t.kv.does {
-		t.kv.does, t.kv.full = false, true
+	if t.kv.fillOnNext {
+		t.kv.fillOnNext, t.kv.full = false, true
 		if _, err := t.Txn.Commit(); err != nil {
 			return nil, err
 		}
@@ -47,7 +47,7 @@ func (t *fullTxn) Commit() (*clientv3.TxnResponse, error) {
 
 // TestQuotaIsReached: etcd does the transaction by which it reaches its quota, and says that it has
 // no space. So that one's outcome isn't known; those that it refuses from then on never take place.
-func TestQuotaIsReached(t *testing.T) {
+func TestEtcdQuotaErrorHasUnknownOutcome(t *testing.T) {
 	var addrs []string
 	for _, node := range etcdproc.StartMembers(t, 3) { // some lag behind
 		addrs = append(addrs, node.Addr())
@@ -72,7 +72,7 @@ func TestQuotaIsReached(t *testing.T) {
 		t.Fatal(err)
 	}
 	for range 100 {
-		kv.does = true
+		kv.fillOnNext = true
 		err := e.AddInSync(t.Context(), epoch, member("b").Member)
 		kv.full = false
 		now, readErr := e.Read(t.Context())

@@ -18,32 +18,32 @@ import (
 
 // unharmed fails the test unless the group has the replicas, their processes and incarnations, that
 // it had, and the same one leads.
-func unharmed(t *testing.T, c *cluster.Cluster, had election.State) {
+func wantGroupUnchanged(t *testing.T, c *cluster.Cluster, initial election.State) {
 	t.Helper()
-	has := c.Group()
-	if has.Group != had.Group || has.Epoch != had.Epoch || has.Primary != had.Primary ||
-		!slices.Equal(has.InSync, had.InSync) {
-		t.Errorf("the group was %+v\nand is %+v", had, has)
+	current := c.Group()
+	if current.Group != initial.Group || current.Epoch != initial.Epoch || current.Primary != initial.Primary ||
+		!slices.Equal(current.InSync, initial.InSync) {
+		t.Errorf("the group was %+v\nand is %+v", initial, current)
 	}
 }
 
 // While etcd isn't the one that the group knows, calls are held up, nobody gives up anything, and
 // every replica says so. When etcd is right again, all goes on: no call has failed, and none is
 // lost.
-func TestEtcdIsWrong(t *testing.T) {
+func TestStaleEtcdBlocksCallsUntilRepaired(t *testing.T) {
 	t.Parallel()
-	for _, wrong := range []struct {
+	for _, fault := range []struct {
 		name string
 		// prepare may change the group. make makes it wrong, and returns how it is put right.
 		prepare func(c *cluster.Cluster) (data string)
-		make    func(c *cluster.Cluster, data string) (mend func())
+		inject  func(c *cluster.Cluster, data string) (repair func())
 	}{
 		{"Emptied", nil, func(c *cluster.Cluster, _ string) func() {
-			newest := c.Replace("")
-			return func() { c.Replace(newest) }
+			newest := c.ReplaceEtcdData("")
+			return func() { c.ReplaceEtcdData(newest) }
 		}},
 		{"Restored", func(c *cluster.Cluster) string {
-			earlier := c.Data()
+			earlier := c.BackUpEtcd()
 			p := c.Primary()
 			epoch := p.Epoch()
 			p.Kill()
@@ -52,45 +52,45 @@ func TestEtcdIsWrong(t *testing.T) {
 			c.AwaitInSync("a", "b", "c")
 			return earlier
 		}, func(c *cluster.Cluster, earlier string) func() {
-			newest := c.Replace(earlier)
-			return func() { c.Replace(newest) }
+			newest := c.ReplaceEtcdData(earlier)
+			return func() { c.ReplaceEtcdData(newest) }
 		}},
-		{"KeysDeleted", (*cluster.Cluster).Data, func(c *cluster.Cluster, whole string) func() {
+		{"KeysDeleted", (*cluster.Cluster).BackUpEtcd, func(c *cluster.Cluster, whole string) func() {
 			c.DeleteKeys()
 			return func() {
 				seen := c.Revision()
-				c.Replace(whole)
-				c.Advance(seen)
+				c.ReplaceEtcdData(whole)
+				c.BumpRevision(seen)
 			}
 		}},
 	} {
-		t.Run(wrong.name, func(t *testing.T) {
+		t.Run(fault.name, func(t *testing.T) {
 			t.Parallel()
 			const outage = 4 * time.Second
 			c, x, y := threeUnderLoad(t, understudy.Stable)
 			data := ""
-			if wrong.prepare != nil {
-				data = wrong.prepare(c)
+			if fault.prepare != nil {
+				data = fault.prepare(c)
 			}
 			x.Await(20)
-			had := c.Group()
+			initial := c.Group()
 			at := c.Now()
-			mend := wrong.make(c, data)
+			repair := fault.inject(c, data)
 			for _, name := range []string{"a", "b", "c"} {
-				c.Replica(name).AwaitSuspect()
+				c.Replica(name).AwaitStoreError()
 			}
-			c.Last(outage - (c.Now() - at))
+			c.Sleep(outage - (c.Now() - at))
 			before := len(x.Calls())
-			c.Last(200 * time.Millisecond)
+			c.Sleep(200 * time.Millisecond)
 			if n := len(x.Calls()) - before; n > 0 {
 				t.Errorf("%d calls ended while etcd was wrong", n)
 			}
-			mend()
+			repair()
 			x.Await(20)
 			y.Await(20)
 			r := c.Finish().NoneFailed()
-			unharmed(t, c, had)
-			r.HeldUp("while etcd was wrong", at, at+outage)
+			wantGroupUnchanged(t, c, initial)
+			r.MaxLatency("while etcd was wrong", at, at+outage)
 		})
 	}
 }
@@ -109,12 +109,12 @@ func TestPrimaryRepairsRestoredEtcd(t *testing.T) {
 		c.AwaitInSync("a", "b", "c")
 		x.Await(20)
 	}
-	earlier := c.Data()
+	earlier := c.BackUpEtcd()
 	failOver()
 	epoch := c.Group().Epoch
-	c.Replace(earlier)
-	c.Primary().AwaitSuspect()
-	c.Last(2 * time.Second) // the primary's lease expires
+	c.ReplaceEtcdData(earlier)
+	c.Primary().AwaitStoreError()
+	c.Sleep(2 * time.Second) // the primary's lease expires
 	x.Await(20)
 	if got := c.Group().Epoch; got != epoch {
 		t.Fatalf("etcd has epoch %d, want %d", got, epoch)
@@ -129,21 +129,21 @@ func TestPrimaryRepairsRestoredEtcd(t *testing.T) {
 func TestAnotherGroupInAnEmptyEtcd(t *testing.T) {
 	t.Parallel()
 	c, x, y := threeUnderLoad(t, understudy.Stable)
-	had := c.Group()
-	newest := c.Replace("")
-	other := c.Replica("a").Beside("other", "replica", "-etcd", c.Etcd.Addr(), "-name", "d", "-level",
+	initial := c.Group()
+	newest := c.ReplaceEtcdData("")
+	other := c.Replica("a").StartExtra("other", "replica", "-etcd", c.Etcd.Addr(), "-name", "d", "-level",
 		c.Level().String())
-	other.AwaitRole(replica.Leading)
-	c.Last(2 * time.Second)
+	other.AwaitRole(replica.RolePrimary)
+	c.Sleep(2 * time.Second)
 	if n := other.Executed(); n > 0 {
 		t.Errorf("%d calls of the group that was there were executed by another one", n)
 	}
 	other.Kill()
-	c.Replace(newest)
+	c.ReplaceEtcdData(newest)
 	x.Await(20)
 	y.Await(20)
 	c.Finish().NoneFailed()
-	unharmed(t, c, had)
+	wantGroupUnchanged(t, c, initial)
 }
 
 // A group whose processes are all dead is begun anew by an operator's act only. Then its clients
@@ -153,35 +153,35 @@ func TestGroupIsReplaced(t *testing.T) {
 	c, x, y := threeUnderLoad(t, understudy.Stable)
 	x.Idle()
 	y.Idle()
-	had := c.Group()
+	initial := c.Group()
 	for _, name := range []string{"a", "b", "c"} {
 		c.Replica(name).Kill()
 	}
 	b := c.Replica("b")
 	b.Start()
-	c.Last(4 * time.Second)                       // longer than the leases of the dead
-	if now := c.Group(); now.Group != had.Group { // one may have been elected before it died
-		t.Fatalf("the group was %+v, and is %+v, and nobody has said so", had, now)
+	c.Sleep(4 * time.Second)                          // longer than the leases of the dead
+	if now := c.Group(); now.Group != initial.Group { // one may have been elected before it died
+		t.Fatalf("the group was %+v, and is %+v, and nobody has said so", initial, now)
 	}
 	b.Kill()
-	b.Replace(had.Group.ID)
+	b.ReplaceGroup(initial.Group.ID)
 	c.AwaitInSync("b")
 	for _, name := range []string{"a", "c"} {
-		c.Replica(name).Replace(had.Group.ID) // which is no longer there
+		c.Replica(name).ReplaceGroup(initial.Group.ID) // which is no longer there
 	}
 	c.AwaitInSync("a", "b", "c")
-	if now := c.Group(); now.Group == had.Group {
+	if now := c.Group(); now.Group == initial.Group {
 		t.Fatalf("the group is still %x", now.Group.ID)
 	}
 	for _, client := range []*cluster.Client{x, y} {
 		client.Load(cluster.Steady)
 		client.AwaitFailed(20)
-		client.Rest()
+		client.Finish()
 		failed := slices.DeleteFunc(client.Calls(), func(c ledger.Call) bool { return c.Code == codes.OK })
 		slices.SortFunc(failed, func(a, b ledger.Call) int { return cmp.Compare(a.End, b.End) })
-		told := slices.IndexFunc(failed, func(c ledger.Call) bool { return c.Code == codes.DataLoss })
-		if told < 0 || failed[told].Start > failed[0].End { // one of those that began at once is told
-			t.Errorf("%s isn't told at once that something is lost, but by failed call %d", client.Name, told)
+		firstLoss := slices.IndexFunc(failed, func(c ledger.Call) bool { return c.Code == codes.DataLoss })
+		if firstLoss < 0 || failed[firstLoss].Start > failed[0].End { // one of those that began at once is told
+			t.Errorf("%s isn't told at once that something is lost, but by failed call %d", client.Name, firstLoss)
 		}
 		if last := failed[len(failed)-1].Code; last != codes.FailedPrecondition {
 			t.Errorf("%s's calls ended as %v in the end", client.Name, last)
@@ -210,7 +210,7 @@ func TestEtcdNodeHangs(t *testing.T) {
 		x.Await(20)
 		took := c.Now() - at
 		t.Logf("node %d hangs: calls are answered %v after the primary's death", i+1, took.Round(time.Millisecond))
-		if took > 2*time.Second+busy {
+		if took > 2*time.Second+slack {
 			t.Errorf("node %d hangs: calls are answered %v after the primary's death", i+1, took)
 		}
 		node.Continue()

@@ -9,12 +9,12 @@ import (
 
 // Replicas and clients are brought to the next version of the library one by one, under load, and
 // one replica back and forth. The two versions work together, and no call fails.
-func TestLibraryIsUpgraded(t *testing.T) {
+func TestRollingLibraryUpgrade(t *testing.T) {
 	atEachLevel(t, func(t *testing.T, l understudy.Level) {
 		c, x, y := threeUnderLoad(t, l)
 		late := c.StartClient("late", "-speaks", "2")
 		late.Load(cluster.Steady)
-		x.Rest()
+		x.Finish()
 		for _, step := range [][2]string{{"a", "2"}, {"b", "2"}, {"b", "1"}, {"c", "2"}, {"b", "2"}} {
 			r := c.Replica(step[0])
 			r.Terminate()

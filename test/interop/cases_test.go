@@ -12,16 +12,16 @@ import (
 )
 
 // simple makes a case of what needs a stub only.
-func simple(do func(context.Context, testgrpc.TestServiceClient, ...grpc.CallOption)) do {
+func simple(do func(context.Context, testgrpc.TestServiceClient, ...grpc.CallOption)) testCase {
 	return func(ctx context.Context, c *understudytest.Cluster) {
 		do(ctx, testgrpc.NewTestServiceClient(c.Dial("client")))
 	}
 }
 
-type do func(context.Context, *understudytest.Cluster)
+type testCase func(context.Context, *understudytest.Cluster)
 
 // cases are gRPC's own, by the names of their description.
-var cases = map[string]do{
+var cases = map[string]testCase{
 	"empty_unary":                 simple(interop.DoEmptyUnaryCall),
 	"large_unary":                 simple(interop.DoLargeUnaryCall),
 	"client_streaming":            simple(interop.DoClientStreaming),

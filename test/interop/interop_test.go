@@ -25,18 +25,18 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	grpclog.SetLoggerV2(failures{grpclog.NewLoggerV2(io.Discard, io.Discard, io.Discard)})
+	grpclog.SetLoggerV2(panicLogger{grpclog.NewLoggerV2(io.Discard, io.Discard, io.Discard)})
 	os.Exit(m.Run())
 }
 
 // failures is gRPC's logger. Its test cases end the process when they fail: here they panic first.
-type failures struct{ grpclog.LoggerV2 }
+type panicLogger struct{ grpclog.LoggerV2 }
 
 type failure string
 
-func (failures) Fatal(args ...any)                 { panic(failure(fmt.Sprint(args...))) }
-func (failures) Fatalln(args ...any)               { panic(failure(fmt.Sprintln(args...))) }
-func (failures) Fatalf(format string, args ...any) { panic(failure(fmt.Sprintf(format, args...))) }
+func (panicLogger) Fatal(args ...any)                 { panic(failure(fmt.Sprint(args...))) }
+func (panicLogger) Fatalln(args ...any)               { panic(failure(fmt.Sprintln(args...))) }
+func (panicLogger) Fatalf(format string, args ...any) { panic(failure(fmt.Sprintf(format, args...))) }
 
 // stateless is the state of gRPC's test server, which has none.
 type stateless struct{}
@@ -67,9 +67,9 @@ var toClient = simnet.Link{From: "replica0", To: "client"}
 
 // run runs a case on a new group. The primary dies at the k-th message that it sends to the client;
 // 0: it doesn't. It returns how many it has sent.
-func run(t *testing.T, f do, level understudy.Level, k int) (sent int) {
+func run(t *testing.T, f testCase, level understudy.Level, k int) (sent int) {
 	c := understudytest.New(t, 3, register, understudytest.Level(level), understudytest.ReplicaOptions(
-		replica.IncomingMetadata("x-grpc-test-echo-initial", "x-grpc-test-echo-trailing-bin")))
+		replica.WithIncomingMetadata("x-grpc-test-echo-initial", "x-grpc-test-echo-trailing-bin")))
 	if k > 0 {
 		c.KillWhen(0, toClient, k, k%2 == 0)
 	}
@@ -84,7 +84,7 @@ func run(t *testing.T, f do, level understudy.Level, k int) (sent int) {
 			panic(p)
 		}
 		if k > 0 {
-			c.Bury(0)
+			c.Reap(0)
 		}
 	}()
 	f(ctx, c)

@@ -35,20 +35,20 @@ func TestSpansOfStreams(t *testing.T) {
 		sent := c.Network().Writes()[toClient]
 		c.KillWhen(0, toClient, sent+4, false)
 		interop.DoPingPong(ctx, client)
-		c.Bury(0)
+		c.Reap(0)
 		caller.End()
 		synctest.Wait()
 
-		of := map[string][]trace.ReadOnlySpan{} // by their parents
+		children := map[string][]trace.ReadOnlySpan{} // by their parents
 		for _, s := range spans.Ended() {
 			if s.SpanContext().TraceID() == caller.SpanContext().TraceID() {
 				parent := s.Parent().SpanID().String()
-				of[parent] = append(of[parent], s)
+				children[parent] = append(children[parent], s)
 			}
 		}
 		served := 0
-		for _, attempt := range of[caller.SpanContext().SpanID().String()] {
-			for _, s := range of[attempt.SpanContext().SpanID().String()] {
+		for _, attempt := range children[caller.SpanContext().SpanID().String()] {
+			for _, s := range children[attempt.SpanContext().SpanID().String()] {
 				if served++; s.Name() != "grpc.testing.TestService/FullDuplexCall" || s.Name() != attempt.Name() {
 					t.Errorf("%s has served %s", s.Name(), attempt.Name())
 				}
@@ -62,15 +62,15 @@ func TestSpansOfStreams(t *testing.T) {
 
 // TestSpansOfSharedCalls: OpenTelemetry's stats handlers see a call that shares its session's
 // stream as an RPC like any, in the caller's trace on both sides.
-func TestSpansOfSharedCalls(t *testing.T) {
+func TestSpansOfMultiplexedCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		spans := tracetest.NewSpanRecorder()
 		provider := trace.NewTracerProvider(trace.WithSpanProcessor(spans))
 		opts := []otelgrpc.Option{otelgrpc.WithTracerProvider(provider),
 			otelgrpc.WithPropagators(propagation.TraceContext{})}
 		c := understudytest.New(t, 3, register,
-			understudytest.ReplicaOptions(replica.SharedStream(otelgrpc.NewServerHandler(opts...))),
-			understudytest.ClientOptions(transport.WithSharedStream(otelgrpc.NewClientHandler(opts...))))
+			understudytest.ReplicaOptions(replica.WithMultiplexing(otelgrpc.NewServerHandler(opts...))),
+			understudytest.ClientOptions(transport.WithMultiplexing(otelgrpc.NewClientHandler(opts...))))
 		client := testgrpc.NewTestServiceClient(c.Dial("client"))
 		interop.DoEmptyUnaryCall(t.Context(), client) // an RPC
 		synctest.Wait()

@@ -7,7 +7,7 @@ type action struct {
 	do   verb
 	x, y int8
 	// disturbs: it is a fault, or what need not happen; whatever waits must come without it.
-	disturbs bool
+	optional bool
 	other    bool   // it is the called group's
 	number   uint16 // of these
 }
@@ -22,44 +22,44 @@ const (
 	idle
 	ask
 	fetch
-	seeEnd
+	detectExit
 	crash
-	vanish
-	cut
+	dropPackets
+	resetStream
 	elect
-	giveUp
+	timeOutSession
 	evict
 	restore
 	join
 	admit
-	sever
-	mend
-	look
-	shown
-	pass
-	hear
-	breakOff
-	setMark
+	partition
+	heal
+	startRead
+	deliverRead
+	expireLease
+	deliverOutput
+	abortStream
+	orderBarrier
 	wait
-	remind
-	hand
-	offerTo
-	passOn
-	makeSure
-	succeed
-	flushes
-	starting
-	startingAnew
-	pulls
-	acts
-	learns
-	lapses
+	sendTick
+	startHandover
+	proposeHandover
+	commitHandover
+	resolveHandover
+	acceptHandover
+	flushDisk
+	restart
+	restartEmpty
+	pullCheckpoint
+	runEffect
+	finishEffect
+	timeOutCall
 )
 
 func (a action) String() string {
 	if a.other {
 		a.other = false
-		return inOther.Replace(a.String())
+		return calledNames.Replace(a.String())
 	}
 	c := fmt.Sprintf("c%d.%d", a.x+1, a.y+1)
 	switch a.do {
@@ -77,17 +77,17 @@ func (a action) String() string {
 		return fmt.Sprintf("C%d asks for announcements", a.x+1)
 	case fetch:
 		return fmt.Sprintf("S%d fetches", a.x+1)
-	case seeEnd:
+	case detectExit:
 		return fmt.Sprintf("S%d sees that C%d is gone", a.x+1, a.y+1)
 	case crash:
 		return nodeName(a.x) + " dies"
-	case vanish:
+	case dropPackets:
 		return fmt.Sprintf("lost: what %s had sent to %s", nodeName(a.x), nodeName(a.y))
-	case cut:
+	case resetStream:
 		return fmt.Sprintf("cut: %s–%s, and connected again", nodeName(a.x), nodeName(a.y))
 	case elect:
 		return fmt.Sprintf("S%d is elected", a.x+1)
-	case giveUp:
+	case timeOutSession:
 		return fmt.Sprintf("S%d gives C%d up", a.x+1, a.y+1)
 	case evict:
 		return fmt.Sprintf("S%d evicts S%d", a.x+1, a.y+1)
@@ -97,47 +97,47 @@ func (a action) String() string {
 		return fmt.Sprintf("S%d joins with S%d's snapshot", a.x+1, a.y+1)
 	case admit:
 		return fmt.Sprintf("S%d is written to in-sync", a.x+1)
-	case sever:
+	case partition:
 		return fmt.Sprintf("S%d can't hear C%d", a.x+1, a.y+1)
-	case look:
+	case startRead:
 		return fmt.Sprintf("C%d reads", a.x+1)
-	case shown:
+	case deliverRead:
 		return fmt.Sprintf("RPC of C%d's read", a.x+1)
-	case pass:
+	case expireLease:
 		return "A passes"
-	case hear:
+	case deliverOutput:
 		return fmt.Sprintf("C%d's stream", a.x+1)
-	case breakOff:
+	case abortStream:
 		return fmt.Sprintf("S%d breaks C%d's stream off", a.x+1, a.y+1)
-	case setMark:
+	case orderBarrier:
 		return fmt.Sprintf("S%d sets a mark", a.x+1)
 	case wait:
 		return "time passes"
-	case remind:
+	case sendTick:
 		return fmt.Sprintf("C%d sends a tick", a.x+1)
-	case hand:
+	case startHandover:
 		return fmt.Sprintf("S%d shuts its gate, to hand over to S%d", a.x+1, a.y+1)
-	case offerTo:
+	case proposeHandover:
 		return fmt.Sprintf("S%d asks the store to make S%d primary", a.x+1, a.y+1)
-	case passOn:
+	case commitHandover:
 		return fmt.Sprintf("the store has what S%d asked for", a.x+1)
-	case makeSure:
+	case resolveHandover:
 		return fmt.Sprintf("S%d makes sure whether it is primary", a.x+1)
-	case succeed:
+	case acceptHandover:
 		return fmt.Sprintf("S%d sees that it is primary", a.x+1)
-	case flushes:
+	case flushDisk:
 		return fmt.Sprintf("S%d's disk has all", a.x+1)
-	case starting:
+	case restart:
 		return fmt.Sprintf("S%d is started again", a.x+1)
-	case startingAnew:
+	case restartEmpty:
 		return fmt.Sprintf("S%d is started again with an empty disk", a.x+1)
-	case pulls:
+	case pullCheckpoint:
 		return fmt.Sprintf("S%d receives S%d's state", a.x+1, a.y+1)
-	case acts:
+	case runEffect:
 		return fmt.Sprintf("S%d's turn does something outside", a.x+1)
-	case learns:
+	case finishEffect:
 		return fmt.Sprintf("S%d's turn learns what has come of it", a.x+1)
-	case lapses:
+	case timeOutCall:
 		return fmt.Sprintf("S%d's turn gives its call up", a.x+1)
 	default:
 		return fmt.Sprintf("S%d hears C%d again", a.x+1, a.y+1)
@@ -161,10 +161,10 @@ func (w *world) enabledNetwork(as []action) []action {
 			}
 			as = append(as, action{do: deliver, x: from, y: to})
 			if !w.alive(from) {
-				as = append(as, action{do: vanish, x: from, y: to, disturbs: true})
+				as = append(as, action{do: dropPackets, x: from, y: to, optional: true})
 			}
-			if left.Cuts > 0 && w.alive(from) && (from < to || len(w.links[between(to, from)].packets) == 0) {
-				as = append(as, action{do: cut, x: min(from, to), y: max(from, to), disturbs: true})
+			if left.Resets > 0 && w.alive(from) && (from < to || len(w.links[between(to, from)].packets) == 0) {
+				as = append(as, action{do: resetStream, x: min(from, to), y: max(from, to), optional: true})
 			}
 		}
 	}
@@ -175,7 +175,7 @@ func (w *world) enabledSources(as []action) []action {
 	left := &w.record.left
 	for j := range int8(w.scope.Sources) {
 		s := w.sources[j]
-		if s.fate != up {
+		if s.status != up {
 			continue
 		}
 		waiting := 0
@@ -187,39 +187,39 @@ func (w *world) enabledSources(as []action) []action {
 				continue
 			}
 			if c.flight.kind == reply ||
-				w.leads(c.to, c.flight.epoch) && w.serves(c.to) && (!w.scope.Chat || s.isNext(i)) {
+				w.matchesEpoch(c.to, c.flight.epoch) && w.serves(c.to) && (!w.scope.Chat || s.isNext(i)) {
 				as = append(as, action{do: arrive, x: j, y: int8(i)})
 			}
 			if left.Losses > 0 {
-				as = append(as, action{do: lose, x: j, y: int8(i), disturbs: true})
+				as = append(as, action{do: lose, x: j, y: int8(i), optional: true})
 			}
 		}
-		if !w.speaks(j) && len(s.calls) < w.scope.Calls[j] && waiting < w.scope.Outstanding && s.ready {
-			as = append(as, action{do: issue, x: j, disturbs: true})
+		if !w.isGroupClient(j) && len(s.calls) < w.scope.Calls[j] && waiting < w.scope.Outstanding && s.ready {
+			as = append(as, action{do: issue, x: j, optional: true})
 		}
 		if s.reads < w.scope.Reads && !s.read.asked && s.ready {
-			as = append(as, action{do: look, x: j, disturbs: true})
+			as = append(as, action{do: startRead, x: j, optional: true})
 		}
-		if f := s.read.flight; f != nil && (f.kind == reply || w.leads(s.read.to, f.epoch) && w.shows(s.read.to, j)) {
-			as = append(as, action{do: shown, x: j})
+		if f := s.read.flight; f != nil && (f.kind == reply || w.matchesEpoch(s.read.to, f.epoch) && w.canServeRead(s.read.to, j)) {
+			as = append(as, action{do: deliverRead, x: j})
 		}
 		if s.chat.flight != nil {
-			as = append(as, action{do: hear, x: j})
+			as = append(as, action{do: deliverOutput, x: j})
 		}
 		if n := len(s.chat.ticks); n > 0 && s.chat.ticks[n-1] < w.record.now && s.ready {
-			as = append(as, action{do: remind, x: j, disturbs: true})
+			as = append(as, action{do: sendTick, x: j, optional: true})
 		}
-		if w.lacks(j) {
+		if w.needsOrder(j) {
 			as = append(as, action{do: ask, x: j})
 		}
-		if left.Deaths > 0 && !w.speaks(j) {
-			as = append(as, action{do: crash, x: node(j), disturbs: true})
+		if left.ClientCrashes > 0 && !w.isGroupClient(j) {
+			as = append(as, action{do: crash, x: node(j), optional: true})
 		}
 		for i := range int8(w.scope.Replicas) {
-			if w.cutOff(i, node(j)) {
-				as = append(as, action{do: mend, x: i, y: j, disturbs: w.record.primary != i}) // calls go on without it
-			} else if left.Breaks > 0 && w.alive(i) && w.inSync(i) && w.replicas[i].backup != nil {
-				as = append(as, action{do: sever, x: i, y: j, disturbs: true})
+			if w.partitioned(i, node(j)) {
+				as = append(as, action{do: heal, x: i, y: j, optional: w.record.primary != i}) // calls go on without it
+			} else if left.Partitions > 0 && w.alive(i) && w.inSync(i) && w.replicas[i].backup != nil {
+				as = append(as, action{do: partition, x: i, y: j, optional: true})
 			}
 		}
 	}
@@ -234,46 +234,46 @@ func (w *world) enabledReplicas(as []action) []action {
 			others++
 		}
 	}
-	primaryLives := w.alive(w.record.primary) && !w.idles(w.record.primary)
-	if w.scope.Reads > 0 && w.record.passed < w.record.epoch && w.record.epoch > 1 {
-		as = append(as, action{do: pass})
+	primaryLives := w.alive(w.record.primary) && !w.isRecovering(w.record.primary)
+	if w.scope.Reads > 0 && w.record.expiredBelow < w.record.epoch && w.record.epoch > 1 {
+		as = append(as, action{do: expireLease})
 	}
 	if w.record.offer != (offer{}) {
-		as = append(as, action{do: passOn, x: w.record.primary, disturbs: true})
+		as = append(as, action{do: commitHandover, x: w.record.primary, optional: true})
 	}
 	if w.record.now < w.scope.Time {
 		as = append(as, action{do: wait})
 	}
 	for i := range int8(w.scope.Replicas) {
 		r := w.replicas[i]
-		if r.fate == absent {
+		if r.status == absent {
 			for donor := range int8(w.scope.Replicas) {
 				if donor != i && w.mayJoin(i, donor) {
-					as = append(as, action{do: join, x: i, y: donor, disturbs: true})
+					as = append(as, action{do: join, x: i, y: donor, optional: true})
 				}
 			}
 			continue
 		}
-		if r.fate == asleep && left.Restores > 0 {
-			as = append(as, action{do: restore, x: i, disturbs: true})
+		if r.status == isolated && left.Restores > 0 {
+			as = append(as, action{do: restore, x: i, optional: true})
 		}
-		if r.fate == gone && w.scope.Disks && left.Restarts > 0 {
-			as = append(as, action{do: starting, x: i, disturbs: true})
-			if left.Lost > 0 {
-				as = append(as, action{do: startingAnew, x: i, disturbs: true})
+		if r.status == gone && w.scope.Disks && left.Restarts > 0 {
+			as = append(as, action{do: restart, x: i, optional: true})
+			if left.LostDisks > 0 {
+				as = append(as, action{do: restartEmpty, x: i, optional: true})
 			}
 		}
-		if r.fate != up {
+		if r.status != up {
 			continue
 		}
 		if !r.disk.isDurable() {
-			as = append(as, action{do: flushes, x: i})
+			as = append(as, action{do: flushDisk, x: i})
 		}
 		if left.Crashes > 0 && (others > 1 || !w.inSync(i) || w.scope.Disks) {
-			as = append(as, action{do: crash, x: i, disturbs: true})
+			as = append(as, action{do: crash, x: i, optional: true})
 		}
-		if w.mayStand(i) && (!primaryLives || left.Depositions > 0) {
-			as = append(as, action{do: elect, x: i, disturbs: primaryLives})
+		if w.eligible(i) && (!primaryLives || left.Depositions > 0) {
+			as = append(as, action{do: elect, x: i, optional: primaryLives})
 		}
 		if w.mayAdmit(i) {
 			as = append(as, action{do: admit, x: i})
@@ -282,31 +282,31 @@ func (w *world) enabledReplicas(as []action) []action {
 			if _, ok := r.primary.Unpushed(); ok && !without(r4) {
 				as = append(as, action{do: idle, x: i})
 			}
-		} else if r.backup != nil && len(r.backup.Lacks(1)) > 0 {
+		} else if r.backup != nil && len(r.backup.Missing(1)) > 0 {
 			as = append(as, action{do: fetch, x: i})
 		}
 		for j := range int8(w.scope.Sources) {
-			if r.primary != nil && w.sources[j].fate == gone && r.ended&(1<<j) == 0 {
-				as = append(as, action{do: seeEnd, x: i, y: j})
+			if r.primary != nil && w.sources[j].status == gone && r.ended&(1<<j) == 0 {
+				as = append(as, action{do: detectExit, x: i, y: j})
 			}
-			if j < maxSessions && w.waitsFor(i, j) && (!w.lives(j) || left.Skips > 0) &&
-				(w.scope.Time == 0 || w.record.passed == w.record.epoch) {
-				as = append(as, action{do: giveUp, x: i, y: j, disturbs: w.lives(j)})
+			if j < maxSessions && w.waitsFor(i, j) && (!w.sessionAlive(j) || left.Skips > 0) &&
+				(w.scope.Time == 0 || w.record.expiredBelow == w.record.epoch) {
+				as = append(as, action{do: timeOutSession, x: i, y: j, optional: w.sessionAlive(j)})
 			}
 		}
-		as = w.enabledNotes(i, as)
+		as = w.enabledControl(i, as)
 		as = w.enabledHandover(i, as)
-		as = w.enabledOutside(i, as)
+		as = w.enabledEffects(i, as)
 		for donor := range int8(w.scope.Replicas) {
 			if left.Pulls > 0 && w.mayPull(i, donor) {
-				as = append(as, action{do: pulls, x: i, y: donor, disturbs: true})
+				as = append(as, action{do: pullCheckpoint, x: i, y: donor, optional: true})
 			}
 		}
 		if w.record.primary == i && r.backup == nil {
 			for out := range int8(w.scope.Replicas) {
-				gone := !w.alive(out) || w.idles(out) && r.primary != nil
-				if out != i && w.counted(i, out) && (gone || left.Evictions > 0) && !w.waitsForHeirs(i) {
-					as = append(as, action{do: evict, x: i, y: out, disturbs: !gone})
+				gone := !w.alive(out) || w.isRecovering(out) && r.primary != nil
+				if out != i && w.counted(i, out) && (gone || left.Evictions > 0) && !w.waitsForRecovery(i) {
+					as = append(as, action{do: evict, x: i, y: out, optional: !gone})
 				}
 			}
 		}
@@ -318,7 +318,7 @@ func (w *world) enabledReplicas(as []action) []action {
 func (w *world) apply(a action) (to *world) {
 	c := *w
 	to = &c
-	c.owned, c.broken = 0, nil
+	c.owned, c.violation = 0, nil
 	defer func() {
 		if p := recover(); p != nil {
 			c.fail("panic: %v", p)
@@ -330,7 +330,7 @@ func (w *world) apply(a action) (to *world) {
 		return to
 	case c.other != nil:
 		c.step(a)
-		c.speakers()
+		c.updateCallers()
 	default:
 		c.step(a)
 	}
@@ -341,17 +341,17 @@ func (w *world) apply(a action) (to *world) {
 // settle is what follows a step at once.
 func (w *world) settle() {
 	if w.scope.Disks {
-		w.writes()
+		w.writeJournals()
 	}
 	for i := range int8(w.scope.Replicas) {
 		if w.owned&(1<<(ownReplica+int(i))) != 0 {
 			w.acknowledge(i)
-			w.restores(i)
+			w.adoptCheckpoint(i)
 		}
 	}
 	for i := range int8(w.scope.Replicas) {
 		if w.scope.Chat {
-			w.speak(i)
+			w.sendOutputs(i)
 		}
 	}
 	if w.scope.Truncate {
@@ -368,7 +368,7 @@ func (w *world) step(a action) {
 		w.deliver(a.x, a.y)
 	case arrive:
 		if w.sources[a.x].calls[a.y].flight.kind == reply {
-			w.replied(a.x, int(a.y))
+			w.receiveReply(a.x, int(a.y))
 		} else {
 			w.serve(a.x, int(a.y))
 		}
@@ -383,18 +383,18 @@ func (w *world) step(a action) {
 		w.ask(a.x)
 	case fetch:
 		w.fetch(a.x)
-	case seeEnd:
-		w.gonePush(a.x, a.y)
+	case detectExit:
+		w.detectExit(a.x, a.y)
 	case crash:
 		w.crash(a.x)
-	case vanish:
+	case dropPackets:
 		w.setLink(between(a.x, a.y), nil)
-	case cut:
-		w.cut(a.x, a.y)
+	case resetStream:
+		w.resetStream(a.x, a.y)
 	case elect:
 		w.elect(a.x)
-	case giveUp:
-		w.giveUp(a.x, a.y)
+	case timeOutSession:
+		w.timeOutSession(a.x, a.y)
 	case evict:
 		w.evict(a.x, a.y)
 	case restore:
@@ -403,50 +403,50 @@ func (w *world) step(a action) {
 		w.join(a.x, a.y)
 	case admit:
 		w.admit(a.x)
-	case sever:
-		w.sever(a.x, a.y)
-	case mend:
-		w.mend(a.x, a.y)
-	case look:
+	case partition:
+		w.partition(a.x, a.y)
+	case heal:
+		w.heal(a.x, a.y)
+	case startRead:
 		w.issueRead(a.x)
-	case shown:
+	case deliverRead:
 		if w.sources[a.x].read.flight.kind == reply {
-			w.readReplied(a.x)
+			w.receiveRead(a.x)
 		} else {
 			w.serveRead(a.x)
 		}
-	case pass:
-		w.authorityEnds()
-	case hear:
-		w.hears(a.x)
-	case breakOff, setMark:
-		w.note(a)
+	case expireLease:
+		w.expireLease()
+	case deliverOutput:
+		w.receiveOutput(a.x)
+	case abortStream, orderBarrier:
+		w.orderControl(a)
 	case wait:
-		w.timePasses()
-	case remind:
-		w.ticks(a.x)
-	case hand:
-		w.shutGate(a.x, a.y)
-	case offerTo:
-		w.offerTo(a.x)
-	case passOn:
-		w.passOn()
-	case makeSure:
-		w.makeSure(a.x)
-	case succeed:
-		w.succeed(a.x)
-	case flushes:
+		w.advanceTime()
+	case sendTick:
+		w.sendTick(a.x)
+	case startHandover:
+		w.startHandover(a.x, a.y)
+	case proposeHandover:
+		w.proposeHandover(a.x)
+	case commitHandover:
+		w.commitHandover()
+	case resolveHandover:
+		w.resolveHandover(a.x)
+	case acceptHandover:
+		w.acceptHandover(a.x)
+	case flushDisk:
 		w.flush(a.x)
-	case starting, startingAnew:
-		w.restart(a.x, a.do == startingAnew)
-	case pulls:
+	case restart, restartEmpty:
+		w.restart(a.x, a.do == restartEmpty)
+	case pullCheckpoint:
 		w.pull(a.x, a.y)
-	case acts:
-		w.act(a.x)
-	case learns:
-		w.learnOutside(a.x)
-	case lapses:
-		w.giveCallUp(a.x)
+	case runEffect:
+		w.runEffect(a.x)
+	case finishEffect:
+		w.finishEffect(a.x)
+	case timeOutCall:
+		w.timeOutCall(a.x)
 	}
 }
 
@@ -455,49 +455,49 @@ func (w *world) deliver(from, to int8) {
 	packets := w.links[between(from, to)].packets
 	p := packets[0]
 	w.setLink(between(from, to), packets[1:])
-	w.say("%v", p)
+	w.logf("%v", p)
 	if to >= maxReplicas {
 		w.toSource(to-maxReplicas, from, p)
 		return
 	}
-	if from >= maxReplicas && !w.hearsSpeaker(to, from-maxReplicas) {
+	if from >= maxReplicas && !w.admitCaller(to, from-maxReplicas) {
 		return
 	}
 	switch p.kind {
 	case frame:
-		w.taken(to, unsealAll(p.sealed), p.list)
+		w.replicate(to, unsealAll(p.sealed), p.list)
 	case hello:
-		w.taken(to, unsealAll(p.sealed), p.list)
-		w.answers(to, from-maxReplicas, p.epoch)
+		w.replicate(to, unsealAll(p.sealed), p.list)
+		w.receiveHello(to, from-maxReplicas, p.epoch)
 	case ack:
-		w.acknowledged(to, from, p)
+		w.receiveAck(to, from, p)
 	case push:
-		w.taken(to, p.runs, p.list)
-		if f := w.r(to).follows(); f != nil {
+		w.replicate(to, p.runs, p.list)
+		if f := w.r(to).asBackup(); f != nil {
 			f.LearnStable(p.epoch, p.stable)
 		}
 	case newEpoch:
-		w.peerAnswers(to, from, p.epoch)
-	case peerKnows:
-		w.peerAnswered(to, from, p)
-	case sessionHas:
-		w.sessionAnswered(to, from-maxReplicas, p)
-	case starts:
-		w.started(to, from, p)
-	case deaf:
+		w.preparePeer(to, from, p.epoch)
+	case peerState:
+		w.mergePeer(to, from, p)
+	case sessionState:
+		w.mergeSession(to, from-maxReplicas, p)
+	case epochStart:
+		w.startBackup(to, from, p)
+	case detachRequest:
 		w.confirm(to, from, p)
 	case confirmed:
-		if f := w.r(to).follows(); f != nil {
-			f.Confirmed(p.session, p.number, p.k)
+		if f := w.r(to).asBackup(); f != nil {
+			f.ConfirmDetach(p.session, p.number, p.k)
 		}
-	case ticks:
+	case clockTick:
 		if r := w.r(to); r.ticked[from-maxReplicas].number < p.tick {
 			r.ticked[from-maxReplicas] = tick{p.tick, w.record.now}
 		}
-	case hears:
+	case attachRequest:
 		if r := w.r(to); r.primary != nil {
 			r.primary.Attach(replicaName(from), p.session)
-			w.pay(to)
+			w.releaseReplies(to)
 		}
 	}
 }
@@ -505,21 +505,21 @@ func (w *world) deliver(from, to int8) {
 func (w *world) toSource(j, from int8, p *packet) {
 	switch p.kind {
 	case ack:
-		if w.speaks(j) { // who has just come learns of the epoch by any stream's welcome
-			w.moveOn(w.s(j), p.epoch)
+		if w.isGroupClient(j) { // who has just come learns of the epoch by any stream's welcome
+			w.enterEpoch(w.s(j), p.epoch)
 		}
 		w.s(j).state.Acknowledge(replicaName(from), p.epoch, p.k)
-		w.handOver(j)
+		w.acceptReplies(j)
 	case newEpoch:
-		w.sessionAnswers(j, from, p.epoch)
+		w.prepareSession(j, from, p.epoch)
 	case push:
 		w.learn(j, p)
-		w.handOver(j)
-	case starts:
-		w.resumes(j, from, p)
-	case requires:
+		w.acceptReplies(j)
+	case epochStart:
+		w.resumeClient(j, from, p)
+	case requiredSet:
 		w.s(j).state.Require(p.epoch, p.number, p.members)
-		w.handOver(j)
+		w.acceptReplies(j)
 	}
 }
 
@@ -528,18 +528,18 @@ func (w *world) toSource(j, from int8, p *packet) {
 func (w *world) fetch(i int8) {
 	r := w.r(i)
 	var list []message
-	for _, id := range r.follows().Lacks(len(w.ids())) {
+	for _, id := range r.asBackup().Missing(len(w.ids())) {
 		for n := range int8(w.scope.Replicas) {
 			if n == i || !w.alive(n) || r.takeover != nil && !w.inSync(n) {
 				continue
 			}
-			if m, ok := w.replicas[n].history().Has(id); ok {
+			if m, ok := w.replicas[n].history().Lookup(id); ok {
 				list = append(list, m)
 			}
 		}
 		for j := range int8(w.scope.Sources) {
-			if sessionOf(j) != id.Session || r.takeover != nil || !w.alive(node(j)) || w.cutOff(node(j), i) ||
-				w.holdsBack(j) {
+			if sessionOf(j) != id.Session || r.takeover != nil || !w.alive(node(j)) || w.partitioned(node(j), i) ||
+				w.usesRelay(j) {
 				continue
 			}
 			for _, m := range w.sources[j].messages() {
@@ -549,5 +549,5 @@ func (w *world) fetch(i int8) {
 			}
 		}
 	}
-	w.taken(i, nil, list)
+	w.replicate(i, nil, list)
 }

@@ -22,7 +22,7 @@ func (w *world) issueAs(j int8, m message) {
 	s := w.s(j)
 	s.calls = append(s.calls, call{message: m})
 	for i := range int8(w.scope.Replicas) {
-		if i != s.leader && w.alive(i) && !w.cutOff(i, node(j)) && !w.holdsBack(j) {
+		if i != s.primaryID && w.alive(i) && !w.partitioned(i, node(j)) && !w.usesRelay(j) {
 			w.send(node(j), i, &packet{kind: frame, list: []message{m}, sealed: w.reflect(s, i)})
 		}
 	}
@@ -34,15 +34,15 @@ func (w *world) issueAs(j int8, m message) {
 
 // holdsBack says whether a source sends its messages to the primary alone, which passes them on
 // with their order, until somebody asks for them (R17).
-func (w *world) holdsBack(j int8) bool { return int(j) < w.scope.Sparse }
+func (w *world) usesRelay(j int8) bool { return int(j) < w.scope.Relayed }
 
 // passesOn is the messages of an order that the backups get from nobody else (R17).
-func (w *world) passesOn(i int8, order run) (list []message) {
+func (w *world) relayedMessages(i int8, order run) (list []message) {
 	for _, o := range order.Entries {
-		if o.Kind != orderstate.Request || !w.holdsBack(sourceOf(o.Session)) || without(r17) {
+		if o.Kind != orderstate.Request || !w.usesRelay(sourceOf(o.Session)) || without(r17) {
 			continue
 		}
-		if m, ok := w.replicas[i].history().Has(o.Message()); ok {
+		if m, ok := w.replicas[i].history().Lookup(o.Message()); ok {
 			list = append(list, m)
 		}
 	}
@@ -50,8 +50,8 @@ func (w *world) passesOn(i int8, order run) (list []message) {
 }
 
 // tells is the messages that a source sends who asks, and on a new stream.
-func (w *world) tells(j int8) []message {
-	if w.holdsBack(j) && without(r17Asked) {
+func (w *world) messagesToResend(j int8) []message {
+	if w.usesRelay(j) && without(r17Asked) {
 		return nil
 	}
 	return w.sources[j].messages()
@@ -59,8 +59,8 @@ func (w *world) tells(j int8) []message {
 
 // reflect is FIG. 8 at the source: what the next message to a replica reflects.
 func (w *world) reflect(s *source, to int8) []orderstate.Announcement {
-	list, now := s.state.Multicast(s.marks[to])
-	s.marks[to] = now
+	list, now := s.state.Multicast(s.reflected[to])
+	s.reflected[to] = now
 	return list
 }
 
@@ -68,16 +68,16 @@ func (w *world) reflect(s *source, to int8) []orderstate.Announcement {
 func (w *world) request(j int8, i int) {
 	s := w.s(j)
 	c := &s.calls[i]
-	c.flight, c.waiting, c.to = nil, orderstate.Reply{}, s.leader
-	if !w.alive(s.leader) || w.cutOff(s.leader, node(j)) {
+	c.flight, c.waiting, c.to = nil, orderstate.Reply{}, s.primaryID
+	if !w.alive(s.primaryID) || w.partitioned(s.primaryID, node(j)) {
 		return // it is issued again in the next epoch, or when the connection is there
 	}
-	c.flight = w.intern(&packet{kind: request, epoch: s.state.Epoch(), k: w.tellsHeld(j),
-		list: []message{c.message}, sealed: w.reflect(s, s.leader)})
+	c.flight = w.intern(&packet{kind: request, epoch: s.state.Epoch(), k: w.reportedHeld(j),
+		list: []message{c.message}, sealed: w.reflect(s, s.primaryID)})
 }
 
 // reissue sends the RPCs of all calls that have no reply.
-func (w *world) reissue(j int8) {
+func (w *world) retry(j int8) {
 	for i, c := range w.sources[j].calls {
 		if !c.done {
 			w.request(j, i)
@@ -86,7 +86,7 @@ func (w *world) reissue(j int8) {
 	if w.sources[j].read.asked {
 		w.requestRead(j)
 	}
-	w.beginsStream(j)
+	w.reopenStream(j)
 }
 
 // serve: the RPC arrives at the primary: FIG. 9, FIG. 7, the turn, and FIG. 8.
@@ -105,39 +105,39 @@ func (w *world) serve(j int8, i int) {
 	}
 	r.primary.Receive(sessionOf(j), p.k, envelopes)
 	m := p.list[0]
-	o, v, moved := r.primary.Order(m, w.clock(to))
+	o, v, changes := r.primary.Order(m, w.clock(to))
 	switch v {
 	case orderstate.Fresh:
-		r.executed = append(r.executed, w.taking(turned(orderstate.Ordered{OrderInfo: o})))
-		w.say("S%d orders %s as %d, and executes it", to+1, called(m.MessageID), o.OrderNum)
+		r.executed = append(r.executed, w.executeTurn(newTurn(orderstate.Ordered{OrderInfo: o})))
+		w.logf("S%d orders %s as %d, and executes it", to+1, formatID(m.MessageID), o.OrderNum)
 	case orderstate.Duplicate:
 		o.OrderNum = r.turnOf(m.MessageID)
-		w.say("S%d has executed %s as %d", to+1, called(m.MessageID), o.OrderNum)
+		w.logf("S%d has executed %s as %d", to+1, formatID(m.MessageID), o.OrderNum)
 	default:
 		if c.done { // it was given up, and others have come after it
 			return
 		}
-		if w.spokenFor(j) {
-			c.done, c.learnt.learnt = true, refused // the next primary has gone on
+		if w.isReplaced(j) {
+			c.done, c.effect.result = true, rejected // the next primary has gone on
 			return
 		}
-		w.fail("S%d says that %s is %v, and it has no reply", to+1, called(m.MessageID), v)
+		w.fail("S%d says that %s is %v, and it has no reply", to+1, formatID(m.MessageID), v)
 		return
 	}
-	for _, deaf := range r.primary.DetachedAt(m.Session) { // it has this message from nobody else (R11)
-		w.send(to, replicaNumber(deaf), &packet{kind: push, epoch: p.epoch, list: []message{m}})
+	for _, backup := range r.primary.DetachedAt(m.Session) { // it has this message from nobody else (R11)
+		w.send(to, replicaNumber(backup), &packet{kind: push, epoch: p.epoch, list: []message{m}})
 	}
-	if moved.Push {
+	if changes.Push {
 		w.null(to)
 	}
-	if w.isOut(r) {
+	if w.awaitsEffect(r) {
 		w.multicast(to, r.primary.Push(r.primary.Stable()), []message{m})
 	}
-	if w.goesOut(r.executed[o.OrderNum-1]) {
+	if w.hasEffect(r.executed[o.OrderNum-1]) {
 		o.OrderNum++ // what has come of it
 	}
-	r.owed = append(r.owed, owed{j, m.SeqNum, o.OrderNum, p.k})
-	w.pay(to)
+	r.replies = append(r.replies, pendingReply{j, m.SeqNum, o.OrderNum, p.k})
+	w.releaseReplies(to)
 }
 
 // clock is a primary's: no two have the same.
@@ -155,18 +155,18 @@ func (r *replica) turnOf(id orderstate.MessageID) orderNum {
 
 // pay sends the replies that may leave (R11): FIG. 8 at the primary. One whose RPC has ended
 // meanwhile goes nowhere.
-func (w *world) pay(i int8) {
-	mayLeave := func(o owed) bool {
+func (w *world) releaseReplies(i int8) {
+	canReply := func(o pendingReply) bool {
 		p := w.replicas[i].primary
-		return o.orderNum <= p.Last() && p.MayLeave(sessionOf(o.source), o.orderNum) && w.isKept(i, o.orderNum)
+		return o.orderNum <= p.Last() && p.CanReply(sessionOf(o.source), o.orderNum) && w.isDurable(i, o.orderNum)
 	}
-	if !slices.ContainsFunc(w.replicas[i].owed, mayLeave) {
+	if !slices.ContainsFunc(w.replicas[i].replies, canReply) {
 		return
 	}
 	r := w.r(i)
 	p := r.primary
-	r.owed = slices.DeleteFunc(r.owed, func(o owed) bool {
-		if !mayLeave(o) {
+	r.replies = slices.DeleteFunc(r.replies, func(o pendingReply) bool {
+		if !canReply(o) {
 			return false
 		}
 		if !w.alive(node(o.source)) {
@@ -187,15 +187,15 @@ func (w *world) pay(i int8) {
 			kind: reply, epoch: p.Epoch(), k: o.orderNum, stable: p.Stable(), number: number, members: members,
 			sealed: []orderstate.Announcement{seal(run)}, turn: w.dependsOn(r, o),
 		})
-		w.bringsAll(i, o, run)
-		w.say("S%d replies to %s with %s", i+1,
-			called(orderstate.MessageID{Session: sessionOf(o.source), SeqNum: o.seqNum}), inWords(run))
+		w.checkPiggyback(i, o, run)
+		w.logf("S%d replies to %s with %s", i+1,
+			formatID(orderstate.MessageID{Session: sessionOf(o.source), SeqNum: o.seqNum}), formatRun(run))
 		return true
 	})
 }
 
 // trim leaves a reply what fits its header, and puts the rest on the session's stream (R5).
-func (w *world) trim(i int8, o owed, r run) run {
+func (w *world) trim(i int8, o pendingReply, r run) run {
 	p, n := w.replicas[i].primary, w.scope.Header
 	if n == 0 || r.Count <= n {
 		return r
@@ -206,7 +206,7 @@ func (w *world) trim(i int8, o owed, r run) run {
 }
 
 // replied: the reply arrives at the source: FIG. 9.
-func (w *world) replied(j int8, i int) {
+func (w *world) receiveReply(j int8, i int) {
 	s := w.s(j)
 	c := &s.calls[i]
 	p := c.flight
@@ -220,18 +220,18 @@ func (w *world) replied(j int8, i int) {
 	}
 	w.learn(j, p)
 	s.state.Require(p.epoch, p.number, p.members)
-	if w.scope.Header == 0 && !w.speaks(j) && p.epoch == s.state.Epoch() && s.state.HeldUpTo() < p.k {
-		w.fail("R2: the reply to %s depends on %d, and C%d holds the order up to %d only", called(c.message.MessageID),
+	if w.scope.Header == 0 && !w.isGroupClient(j) && p.epoch == s.state.Epoch() && s.state.HeldUpTo() < p.k {
+		w.fail("R2: the reply to %s depends on %d, and C%d holds the order up to %d only", formatID(c.message.MessageID),
 			p.k, j+1, s.state.HeldUpTo())
 	}
-	if p.epoch < w.record.passed && !without(r10) {
-		w.say("C%d drops the reply to %s: its primary has no authority", j+1, called(c.message.MessageID))
+	if p.epoch < w.record.expiredBelow && !without(r10) {
+		w.logf("C%d drops the reply to %s: its primary has no authority", j+1, formatID(c.message.MessageID))
 		return
 	}
 	c.waiting = orderstate.Reply{Epoch: p.epoch, OrderNum: p.k, Number: p.number,
-		Stable: w.stableIn(p.epoch) || w.speaks(j) && !without(n2Stable)}
-	c.learnt = p.turn
-	w.handOver(j)
+		Stable: w.stableIn(p.epoch) || w.isGroupClient(j) && !without(n2Stable)}
+	c.effect = p.turn
+	w.acceptReplies(j)
 }
 
 // learn takes announcements, and the stable point.
@@ -246,7 +246,7 @@ func (w *world) learn(j int8, p *packet) {
 }
 
 // handOver hands over the replies that may be.
-func (w *world) handOver(j int8) {
+func (w *world) acceptReplies(j int8) {
 	s := w.s(j)
 	for i := range s.calls {
 		c := &s.calls[i]
@@ -254,13 +254,13 @@ func (w *world) handOver(j int8) {
 			continue
 		}
 		d := s.state.Accept(c.waiting)
-		w.say("C%d: %v the reply to %s", j+1, d, called(c.message.MessageID))
+		w.logf("C%d: %v the reply to %s", j+1, d, formatID(c.message.MessageID))
 		switch d {
 		case orderstate.Accept:
-			w.externalised(j, c.waiting)
-			w.relies(c.learnt)
+			w.checkAccepted(j, c.waiting)
+			w.observeEffect(c.effect)
 			c.done, c.epoch, c.orderNum = true, c.waiting.Epoch, c.waiting.OrderNum
-			w.saysAnswered(j, i)
+			w.releaseReplyEarly(j, i)
 			if c.waiting = (orderstate.Reply{}); w.scope.Reads > 0 {
 				w.g().accepted = max(w.record.accepted, c.orderNum)
 			}
@@ -268,30 +268,30 @@ func (w *world) handOver(j int8) {
 			c.waiting = orderstate.Reply{}
 		}
 	}
-	w.handOverRead(j)
-	w.handOverOutput(j)
+	w.acceptRead(j)
+	w.acceptOutput(j)
 }
 
 // ask: a source that waits under R1 asks for the announcements that it lacks.
 func (w *world) ask(j int8) {
 	s := w.s(j)
-	r := w.replicas[s.leader]
+	r := w.replicas[s.primaryID]
 	p, held := r.primary, s.state.HeldUpTo()
 	if without(r2Sent) {
 		held = max(held, r.sent[j])
 	}
 	w.learn(j, &packet{epoch: p.Epoch(), stable: p.Stable(),
 		sealed: []orderstate.Announcement{seal(p.Multicast(sessionOf(j), held, p.Last(), nil))}})
-	w.handOver(j)
+	w.acceptReplies(j)
 }
 
 // lacks says whether a source waits under R1, and could ask.
-func (w *world) lacks(j int8) bool {
+func (w *world) needsOrder(j int8) bool {
 	s := w.sources[j]
-	r := w.replicas[s.leader]
+	r := w.replicas[s.primaryID]
 	held := s.state.HeldUpTo()
-	return s.ready && r.fate == up && r.primary != nil && r.primary.Epoch() == s.state.Epoch() &&
-		!w.cutOff(s.leader, node(j)) &&
+	return s.ready && r.status == up && r.primary != nil && r.primary.Epoch() == s.state.Epoch() &&
+		!w.partitioned(s.primaryID, node(j)) &&
 		(s.read.waiting.OrderNum > held || s.chat.waiting.reply.OrderNum > held ||
 			slices.ContainsFunc(s.calls, func(c call) bool {
 				return c.waiting.Epoch != 0 && c.waiting.OrderNum > held
@@ -302,8 +302,8 @@ func (w *world) lacks(j int8) bool {
 func (w *world) null(i int8) {
 	r := w.r(i)
 	order := r.primary.Null()
-	w.say("S%d multicasts a null message with %s", i+1, inWords(order))
-	w.multicast(i, order, w.passesOn(i, order))
+	w.logf("S%d multicasts a null message with %s", i+1, formatRun(order))
+	w.multicast(i, order, w.relayedMessages(i, order))
 }
 
 // multicast sends order, and messages, to the members of the required set.
@@ -317,22 +317,22 @@ func (w *world) multicast(i int8, order run, list []message) {
 }
 
 // taken: a backup, or a takeover, is given messages and order: FIG. 10.
-func (w *world) taken(i int8, rs []run, list []message) {
+func (w *world) replicate(i int8, rs []run, list []message) {
 	r := w.r(i)
-	f := r.follows()
+	f := r.asBackup()
 	if f == nil {
 		return
 	}
 	for range 2 { // some make the session of others known
 		for _, m := range list {
-			f.Message(m)
+			f.AddMessage(m)
 		}
 	}
 	for _, order := range rs {
 		w.receive(i, order)
 	}
 	for _, m := range list {
-		f.Message(m)
+		f.AddMessage(m)
 	}
 	if !w.isPassive(i) {
 		w.execute(r, f)
@@ -342,30 +342,30 @@ func (w *world) taken(i int8, rs []run, list []message) {
 // receive is FIG. 10, with I6.
 func (w *world) receive(i int8, order run) {
 	r := w.r(i)
-	f := r.follows()
+	f := r.asBackup()
 	var before []byte
 	old := order.Epoch < f.Epoch()
 	if old {
 		before = r.appendTo(nil)
 	}
 	_, err := f.Receive(order)
-	w.diverged(i, err)
+	w.checkBackupError(i, err)
 	if old && string(before) != string(r.appendTo(nil)) {
-		w.fail("I6: S%d is in epoch %d, and takes %s", i+1, f.Epoch(), inWords(order))
+		w.fail("I6: S%d is in epoch %d, and takes %s", i+1, f.Epoch(), formatRun(order))
 	}
 }
 
 // diverged: an in-sync replica can't have.
-func (w *world) diverged(i int8, err error) {
+func (w *world) checkBackupError(i int8, err error) {
 	if errors.As(err, new(*orderstate.UnstableError)) && w.record.restored {
-		w.say("S%d refuses: %v", i+1, err)
+		w.logf("S%d refuses: %v", i+1, err)
 		return
 	}
 	d := (*orderstate.DivergedError)(nil)
 	if errors.As(err, &d) && w.inSync(i) {
 		w.fail("S%d is in-sync: %w", i+1, err)
 	} else if err != nil {
-		w.say("S%d: %v", i+1, err)
+		w.logf("S%d: %v", i+1, err)
 	}
 }
 
@@ -377,8 +377,8 @@ func (w *world) execute(r *replica, messageOrder interface {
 		if o.Kind.HasMessage() && m.Digest != o.Digest {
 			w.fail("I1: %v is executed with other bytes than were ordered", o)
 		}
-		w.inTurn(r, o)
-		r.executed = append(r.executed, w.taking(turned(o)))
+		w.checkEffectOrder(r, o)
+		r.executed = append(r.executed, w.executeTurn(newTurn(o)))
 	}
 }
 
@@ -386,15 +386,15 @@ func (w *world) execute(r *replica, messageOrder interface {
 // sources.
 func (w *world) acknowledge(i int8) {
 	r := w.replicas[i]
-	if r.fate != up || r.backup == nil {
+	if r.status != up || r.backup == nil {
 		return
 	}
 	e, k, ok := r.backup.Acknowledgement()
 	if before, now := r.acked, (acked{e, k}); ok && now != before {
 		w.r(i).acked = now
-		w.acknowledgeTo(i, r.leader)
+		w.acknowledgeTo(i, r.primaryID)
 		for j := range int8(w.scope.Sources) {
-			if (w.stableIn(e) || w.speaks(j)) && (!w.scope.Chat || e != before.epoch || r.hasNew(j, before.k)) {
+			if (w.stableIn(e) || w.isGroupClient(j)) && (!w.scope.Chat || e != before.epoch || r.hasNew(j, before.k)) {
 				w.acknowledgeTo(i, node(j))
 			}
 		}
@@ -410,13 +410,13 @@ func (r *replica) hasNew(j int8, k orderNum) bool {
 }
 
 func (w *world) acknowledgeTo(i, to int8) {
-	if e, k, ok := w.replicas[i].follows().Acknowledgement(); ok && i != to {
+	if e, k, ok := w.replicas[i].asBackup().Acknowledgement(); ok && i != to {
 		w.send(i, to, &packet{kind: ack, epoch: e, k: k})
 	}
 }
 
 // acknowledged: the primary hears it.
-func (w *world) acknowledged(i, from int8, p *packet) {
+func (w *world) receiveAck(i, from int8, p *packet) {
 	r := w.r(i)
 	if r.primary == nil {
 		return
@@ -424,11 +424,11 @@ func (w *world) acknowledged(i, from int8, p *packet) {
 	if _, err := r.primary.Acknowledge(replicaName(from), p.epoch, p.k); err != nil {
 		w.fail("S%d: %w", i+1, err)
 	}
-	w.moved(i)
+	w.advance(i)
 }
 
 // moved: the stable point has moved, or the required set has changed.
-func (w *world) moved(i int8) {
-	w.gate(i)
-	w.pay(i)
+func (w *world) advance(i int8) {
+	w.startServing(i)
+	w.releaseReplies(i)
 }

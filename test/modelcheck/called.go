@@ -24,7 +24,7 @@ func nested(s, called Scope) Scope {
 		}
 	}
 	called.Sources = maxSources
-	s.Outside, s.Called, s.Bound = true, &called, 2e6
+	s.Effects, s.Called, s.Bound = true, &called, 2e6
 	return s
 }
 
@@ -42,12 +42,12 @@ var (
 type calledGroup struct {
 	*universe
 	ids    map[vector]uint32
-	states []*reached
+	states []*calledState
 }
 
 // reached is a state of a called group. What it does by itself doesn't depend on the other group:
 // so each step is done once.
-type reached struct {
+type calledState struct {
 	world *world
 	as    []action
 	to    []uint32 // by action; 0: not done yet, as nothing leads to the first state
@@ -61,42 +61,42 @@ func newCalledGroup(scope *Scope) *calledGroup {
 }
 
 // inOther tells of the called group: its replicas are T1…, its client is D, and S1 and S2 call it.
-var inOther = strings.NewReplacer("S1", "T1", "S2", "T2", "S3", "T3", "C1", "D", "C2", "S1", "C3", "S2",
+var calledNames = strings.NewReplacer("S1", "T1", "S2", "T2", "S3", "T3", "C1", "D", "C2", "S1", "C3", "S2",
 	"c1.", "d.", "c2.", "n.", "c3.", "n.")
 
 // called returns the called group to be changed.
 func (w *world) called() *world {
 	if !w.take(ownOther) {
 		c := *w.other
-		c.owned, c.broken = 0, nil
+		c.owned, c.violation = 0, nil
 		w.other = &c
 	}
-	if w.said != nil && w.other.said == nil {
-		w.other.said = new(strings.Builder)
+	if w.log != nil && w.other.log == nil {
+		w.other.log = new(strings.Builder)
 	}
 	return w.other
 }
 
 // keepOther interns the state of the called group, and checks one that is new.
-func (w *world) keepOther() uint32 {
+func (w *world) internOther() uint32 {
 	if w.owned&(1<<ownOther) == 0 {
 		return w.otherID
 	}
 	c, g := w.other, w.universe.called
 	v := c.vector()
 	id, ok := g.ids[v]
-	if !ok && c.broken == nil {
+	if !ok && c.violation == nil {
 		id = uint32(len(g.states))
 		g.ids[v] = id
-		g.states = append(g.states, &reached{world: c})
+		g.states = append(g.states, &calledState{world: c})
 		c.check()
 	}
-	if c.broken != nil {
-		w.fail("%s", inOther.Replace(c.broken.Error()))
+	if c.violation != nil {
+		w.fail("%s", calledNames.Replace(c.violation.Error()))
 	}
-	if c.said != nil {
-		w.said.WriteString(inOther.Replace(c.said.String()))
-		c.said = nil
+	if c.log != nil {
+		w.log.WriteString(calledNames.Replace(c.log.String()))
+		c.log = nil
 	}
 	w.other, w.otherID = g.states[id].world, id
 	return id
@@ -120,7 +120,7 @@ func (w *world) enabledOther(as []action) []action {
 // stepOther is a step of the called group by itself.
 func (w *world) stepOther(a action) {
 	state := w.universe.called.states[w.otherID]
-	if to := state.to[a.number]; to != 0 && w.said == nil {
+	if to := state.to[a.number]; to != 0 && w.log == nil {
 		w.other, w.otherID = w.universe.called.states[to].world, to
 		return
 	}
@@ -128,27 +128,27 @@ func (w *world) stepOther(a action) {
 	a.other, a.number = false, 0
 	c.step(a)
 	c.settle()
-	if to := w.keepOther(); w.broken == nil {
+	if to := w.internOther(); w.violation == nil {
 		state.to[n] = to
 	}
 	w.owned &^= 1 << ownOther
 }
 
 // speakers lets the called group hear who leads this one, and hear no more who doesn't.
-func (w *world) speakers() {
+func (w *world) updateCallers() {
 	for i := range int8(maxSources - 1) {
-		r, fate := w.replicas[i], w.other.sources[i+1].fate
+		r, fate := w.replicas[i], w.other.sources[i+1].status
 		switch {
 		case fate == up && r.primary == nil:
 			w.called().end(node(i+1), gone)
-		case fate == absent && r.fate == up && r.primary != nil:
-			w.called().hearsNext(i + 1)
+		case fate == absent && r.status == up && r.primary != nil:
+			w.called().connectNextCaller(i + 1)
 		}
 	}
 }
 
 // hearsNext: another process goes on with the calling group's session. It opens its streams.
-func (w *world) hearsNext(j int8) {
+func (w *world) connectNextCaller(j int8) {
 	w.take(ownSource + int(j))
 	w.sources[j] = &source{state: orderstate.NewSource()}
 	for i := range int8(w.scope.Replicas) {
@@ -159,56 +159,56 @@ func (w *world) hearsNext(j int8) {
 }
 
 // speaks says whether a source is the calling group's.
-func (w *world) speaks(j int8) bool { return j > 0 && w.scope.Sources == maxSources }
+func (w *world) isGroupClient(j int8) bool { return j > 0 && w.scope.Sources == maxSources }
 
 // spokenFor says whether another process has gone on with a source's session.
-func (w *world) spokenFor(j int8) bool {
-	return w.speaks(j) && j < maxSessions && (w.sources[j].fate == gone || w.sources[maxSessions].fate != absent)
+func (w *world) isReplaced(j int8) bool {
+	return w.isGroupClient(j) && j < maxSessions && (w.sources[j].status == gone || w.sources[maxSessions].status != absent)
 }
 
 // lives says whether anybody does who speaks for a source's session.
-func (w *world) lives(j int8) bool {
-	return w.alive(node(j)) || w.speaks(j) && w.alive(node(maxSessions))
+func (w *world) sessionAlive(j int8) bool {
+	return w.alive(node(j)) || w.isGroupClient(j) && w.alive(node(maxSessions))
 }
 
 // hearsSpeaker: a replica takes nothing, on streams, from who has led the calling group before the
 // one that it hears (N3).
-func (w *world) hearsSpeaker(i, j int8) bool {
-	if !w.speaks(j) || w.replicas[i].hears == j {
+func (w *world) admitCaller(i, j int8) bool {
+	if !w.isGroupClient(j) || w.replicas[i].caller == j {
 		return true
 	}
-	if w.replicas[i].hears > j {
+	if w.replicas[i].caller > j {
 		return false
 	}
-	w.r(i).hears = j
+	w.r(i).caller = j
 	return true
 }
 
 // tellsHeld is up to where a source says that it holds the order. One that speaks for a group
 // doesn't say so: the next one may not hold that (N3).
-func (w *world) tellsHeld(j int8) orderNum {
-	if w.speaks(j) && !without(n3Holds) {
+func (w *world) reportedHeld(j int8) orderNum {
+	if w.isGroupClient(j) && !without(n3Holds) {
 		return 0
 	}
 	return w.sources[j].state.HeldUpTo()
 }
 
 // hearsAnother says whether a replica has ended its stream to a source, since it hears the next.
-func (w *world) hearsAnother(from, to int8) bool {
-	return from < maxReplicas && to >= maxReplicas && w.speaks(to-maxReplicas) &&
-		w.replicas[from].hears > to-maxReplicas
+func (w *world) callerFenced(from, to int8) bool {
+	return from < maxReplicas && to >= maxReplicas && w.isGroupClient(to-maxReplicas) &&
+		w.replicas[from].caller > to-maxReplicas
 }
 
 // What a turn has learnt that has no answer; answers are higher.
 const (
-	lapsed  = 2 // it has given its call up
-	refused = 3 // another primary has gone on since
+	timedOut = 2 // it has given its call up
+	rejected = 3 // another primary has gone on since
 )
 
 // learnt is how many outcomes a replica's turns have taken.
-func (r *replica) learnt() (n int) {
+func (r *replica) effectCount() (n int) {
 	for _, t := range r.executed {
-		if t.kind == orderstate.Outcome {
+		if t.kind == orderstate.EffectResult {
 			n++
 		}
 	}
@@ -237,16 +237,16 @@ func (w *world) callFor(j int8, q seqNum, k orderNum, t turn) {
 
 // caller is the turn that has made a call.
 func caller(t turn) (k orderNum, id orderstate.MessageID) {
-	return orderNum(t.learnt >> 24), orderstate.MessageID{Session: session(t.learnt >> 16 & 255),
-		SeqNum: seqNum(t.learnt >> 8 & 255)}
+	return orderNum(t.result >> 24), orderstate.MessageID{Session: session(t.result >> 16 & 255),
+		SeqNum: seqNum(t.result >> 8 & 255)}
 }
 
 func (w *world) enabledCall(i int8, as []action) []action {
 	if w.answer(i) != 0 {
-		return append(as, action{do: learns, x: i, disturbs: w.record.primary != i})
+		return append(as, action{do: finishEffect, x: i, optional: w.record.primary != i})
 	}
 	if w.record.left.Timeouts > 0 {
-		as = append(as, action{do: lapses, x: i, disturbs: true})
+		as = append(as, action{do: timeOutCall, x: i, optional: true})
 	}
 	return as
 }
@@ -255,41 +255,41 @@ func (w *world) enabledCall(i int8, as []action) []action {
 func (w *world) answer(i int8) uint64 {
 	calls := w.other.sources[i+1].calls
 	if c := calls[len(calls)-1]; c.done {
-		return c.learnt.learnt
+		return c.effect.result
 	}
 	return 0
 }
 
-func (w *world) giveCallUp(i int8) {
+func (w *world) timeOutCall(i int8) {
 	w.g().left.Timeouts--
 	s := w.called().s(i + 1)
 	c := &s.calls[len(s.calls)-1]
-	c.done, c.waiting, c.learnt = true, orderstate.Reply{}, turn{learnt: lapsed}
+	c.done, c.waiting, c.effect = true, orderstate.Reply{}, turn{result: timedOut}
 }
 
 // dependsOn is what a reply brings besides: the newest outcome that it depends on; or, if a group
 // is called, what it answers, which depends on all that was executed before.
-func (w *world) dependsOn(r *replica, o owed) turn {
-	if w.speaks(o.source) {
-		return turn{learnt: r.says(o.orderNum)}
+func (w *world) dependsOn(r *replica, o pendingReply) turn {
+	if w.isGroupClient(o.source) {
+		return turn{result: r.resultAt(o.orderNum)}
 	}
-	return r.newestOutcome(o.orderNum)
+	return r.lastEffect(o.orderNum)
 }
 
 // says is what a called group answers as k.
-func (r *replica) says(k orderNum) uint64 {
+func (r *replica) resultAt(k orderNum) uint64 {
 	h := uint64(0)
 	for _, t := range r.executed[:k] {
-		h = mix(h^uint64(t.session)<<8^uint64(t.seqNum)^t.learnt<<16, 0xff51afd7ed558ccd)
+		h = mix(h^uint64(t.session)<<8^uint64(t.seqNum)^t.result<<16, 0xff51afd7ed558ccd)
 	}
 	return h | 1<<63
 }
 
 // bringsAll is R2 for who goes on with a session: what its primary leaves out of a reply is held by
 // that process, not by the one before.
-func (w *world) bringsAll(i int8, o owed, r run) {
+func (w *world) checkPiggyback(i int8, o pendingReply, r run) {
 	s := w.sources[o.source]
-	if w.speaks(o.source) && w.replicas[i].hears == o.source && s.state.Epoch() == r.Epoch &&
+	if w.isGroupClient(o.source) && w.replicas[i].caller == o.source && s.state.Epoch() == r.Epoch &&
 		r.First-1 > max(s.state.HeldUpTo(), w.replicas[i].primary.Stable()) {
 		w.fail("R2: a reply to C%d leaves out what is below %d, and that holds the order up to %d only", o.source+1,
 			r.First, s.state.HeldUpTo())
@@ -297,41 +297,41 @@ func (w *world) bringsAll(i int8, o owed, r run) {
 }
 
 // saysAnswered takes N4 away: a source that has its answer says so before its group knows.
-func (w *world) saysAnswered(j int8, i int) {
-	if s := w.sources[j]; w.speaks(j) && without(n4) && w.replicas[s.leader].primary != nil {
-		w.r(s.leader).primary.Judge(s.calls[i].message.MessageID, s.calls[i].message.SeqNum)
+func (w *world) releaseReplyEarly(j int8, i int) {
+	if s := w.sources[j]; w.isGroupClient(j) && without(n4) && w.replicas[s.primaryID].primary != nil {
+		w.r(s.primaryID).primary.Classify(s.calls[i].message.MessageID, s.calls[i].message.SeqNum)
 	}
 }
 
 // keepsCalls is what holds between the two groups: a call was executed at most once, for a turn
 // that the calling group has; and what that has learnt is what the other one has said, and still
 // would.
-func (w *world) keepsCalls(p *replica) {
+func (w *world) checkNestedCalls(p *replica) {
 	if w.other == nil {
 		return
 	}
 	t := w.other.replicas[w.other.record.primary]
-	if t.fate != up || t.primary == nil {
+	if t.status != up || t.primary == nil {
 		return
 	}
 	var calls []turn
-	var said []uint64
+	var output []uint64
 	for n, c := range t.executed {
 		if c.kind != orderstate.Request || c.session != maxSessions {
 			continue
 		}
 		k, id := caller(c)
 		if int(k) > len(p.executed) || !p.executed[k-1].is(id) {
-			w.fail("N2: the called group has executed a call for %s as %d, which isn't there in epoch %d", called(id),
+			w.fail("N2: the called group has executed a call for %s as %d, which isn't there in epoch %d", formatID(id),
 				k, p.primary.Epoch())
 		}
-		if slices.ContainsFunc(calls, func(o turn) bool { return o.learnt>>8 == c.learnt>>8 }) {
-			w.fail("I4: the called group has executed the call of %s twice", called(id))
+		if slices.ContainsFunc(calls, func(o turn) bool { return o.result>>8 == c.result>>8 }) {
+			w.fail("I4: the called group has executed the call of %s twice", formatID(id))
 		}
-		calls, said = append(calls, c), append(said, t.says(orderNum(n+1)))
+		calls, output = append(calls, c), append(output, t.resultAt(orderNum(n+1)))
 	}
 	for _, o := range p.executed {
-		if o.kind == orderstate.Outcome && o.learnt > refused && !slices.Contains(said, o.learnt) {
+		if o.kind == orderstate.EffectResult && o.result > rejected && !slices.Contains(output, o.result) {
 			w.fail("N2: the outcome %d is what the called group doesn't say any more", o.session)
 		}
 	}

@@ -11,10 +11,10 @@ import (
 // anybody says is put out on every stream that is open: so a turn sends outputs that its own source
 // hasn't asked for (S6).
 type chat struct {
-	flight  *packet // the next output, on its way
-	waiting output  // arrived, and not accepted yet (R1)
-	heard   []output
-	ticks   []uint8 // when each was sent, in scopes with Time (S11)
+	flight   *packet // the next output, on its way
+	waiting  output  // arrived, and not accepted yet (R1)
+	accepted []output
+	ticks    []uint8 // when each was sent, in scopes with Time (S11)
 }
 
 // output is what a turn has put out on a stream.
@@ -28,8 +28,8 @@ func (o output) appendTo(b []byte) []byte {
 }
 
 func (c *chat) appendTo(b []byte) []byte {
-	b = c.waiting.appendTo(appendInts(b, len(c.heard)))
-	for _, o := range c.heard {
+	b = c.waiting.appendTo(appendInts(b, len(c.accepted)))
+	for _, o := range c.accepted {
 		b = o.appendTo(b)
 	}
 	b = append(appendInts(b, len(c.ticks)), c.ticks...)
@@ -40,52 +40,52 @@ func (c *chat) appendTo(b []byte) []byte {
 }
 
 func (c chat) clone() chat {
-	c.heard, c.ticks = slices.Clone(c.heard), slices.Clone(c.ticks)
+	c.accepted, c.ticks = slices.Clone(c.accepted), slices.Clone(c.ticks)
 	return c
 }
 
 // outputs returns the turns of a replica that have put something out on a source's stream, and
 // whether the handler is still at work. It ends with a break. Who has joined has no handler for
 // what was open at its snapshot (S15).
-func (r *replica) outputs(j int8) (turns []orderNum, lives bool) {
+func (r *replica) outputs(j int8) (turns []orderNum, running bool) {
 	for i, t := range r.executed {
 		its := t.session == sessionOf(j) && t.seqNum == 1
-		lives = lives && orderNum(i) != r.entered || its && t.kind == orderstate.Request
-		if lives && (t.kind == orderstate.Request || its && t.kind == orderstate.Break) {
+		running = running && orderNum(i) != r.joinedAt || its && t.kind == orderstate.Request
+		if running && (t.kind == orderstate.Request || its && t.kind == orderstate.Abort) {
 			turns = append(turns, orderNum(i+1))
-			lives = t.kind == orderstate.Request
+			running = t.kind == orderstate.Request
 		}
 	}
-	return turns, lives
+	return turns, running
 }
 
 // speak sends each source the next output of its stream, if that may leave.
-func (w *world) speak(i int8) {
+func (w *world) sendOutputs(i int8) {
 	r := w.replicas[i]
-	if r.fate != up || r.primary == nil || !r.open {
+	if r.status != up || r.primary == nil || !r.serving {
 		return
 	}
 	for j := range int8(w.scope.Sources) {
 		s := w.sources[j]
-		if s.fate != up || !s.ready || s.leader != i || s.state.Epoch() != r.primary.Epoch() || w.cutOff(i, node(j)) ||
+		if s.status != up || !s.ready || s.primaryID != i || s.state.Epoch() != r.primary.Epoch() || w.partitioned(i, node(j)) ||
 			s.chat.flight != nil || s.chat.waiting.reply.Epoch != 0 {
 			continue
 		}
-		if turns, _ := r.outputs(j); len(turns) > len(s.chat.heard) {
-			w.putOut(i, j, turns[len(s.chat.heard)])
+		if turns, _ := r.outputs(j); len(turns) > len(s.chat.accepted) {
+			w.sendOutput(i, j, turns[len(s.chat.accepted)])
 		}
 	}
 }
 
 // putOut sends what the turn k has put out on a source's stream.
-func (w *world) putOut(i, j int8, k orderNum) {
+func (w *world) sendOutput(i, j int8, k orderNum) {
 	p, t := w.replicas[i].primary, w.replicas[i].executed[k-1]
 	number, members := p.Required()
-	out := &packet{kind: says, epoch: p.Epoch(), k: k, stable: p.Stable(), number: number, members: members, turn: t}
+	out := &packet{kind: streamOutput, epoch: p.Epoch(), k: k, stable: p.Stable(), number: number, members: members, turn: t}
 	switch {
-	case t.kind == orderstate.Break && without(s6End):
+	case t.kind == orderstate.Abort && without(s6End):
 		out.k = 0
-	case !p.MayLeave(sessionOf(j), k) && !without(r11Outputs):
+	case !p.CanReply(sessionOf(j), k) && !without(r11Outputs):
 		return
 	case w.scope.Level == Stable && t.session != sessionOf(j) && p.Stable() < k && !without(s12):
 		return // backups acknowledge to the source whose message it was
@@ -93,36 +93,36 @@ func (w *world) putOut(i, j int8, k orderNum) {
 		out.sealed = []orderstate.Announcement{seal(p.Multicast(sessionOf(j), 0, k, nil))}
 	}
 	if w.scope.Time > 0 {
-		heard, until := w.replicas[i].ticked[j], w.authority(i)
+		latest, until := w.replicas[i].ticked[j], w.leaseExpiry(i)
 		if until <= w.record.now {
 			return
 		}
-		out.tick, out.left = heard.number, until-heard.at
+		out.tick, out.left = latest.number, until-latest.at
 	}
-	w.say("S%d says on C%d's stream what %d has put out", i+1, j+1, k)
+	w.logf("S%d says on C%d's stream what %d has put out", i+1, j+1, k)
 	w.s(j).chat.flight = w.intern(out)
 }
 
 // hears: an output arrives at its source.
-func (w *world) hears(j int8) {
+func (w *world) receiveOutput(j int8) {
 	s := w.s(j)
 	p := s.chat.flight
 	s.chat.flight = nil
 	w.learn(j, p)
 	s.state.Require(p.epoch, p.number, p.members)
-	if !w.inAuthority(s, p) {
-		w.say("C%d drops it: its primary has no authority", j+1)
-		w.beginsStream(j) // which has the output again
+	if !w.leaseValid(s, p) {
+		w.logf("C%d drops it: its primary has no authority", j+1)
+		w.reopenStream(j) // which has the output again
 		return
 	}
 	s.chat.waiting = output{
 		orderstate.Reply{Epoch: p.epoch, OrderNum: p.k, Number: p.number, Stable: w.scope.Level == Stable}, p.turn,
 	}
-	w.handOver(j)
+	w.acceptReplies(j)
 }
 
 // handOverOutput is S6: an output is accepted as a reply is.
-func (w *world) handOverOutput(j int8) {
+func (w *world) acceptOutput(j int8) {
 	s := w.s(j)
 	o := s.chat.waiting
 	if o.reply.Epoch == 0 {
@@ -130,13 +130,13 @@ func (w *world) handOverOutput(j int8) {
 	}
 	switch d := s.state.Accept(o.reply); d {
 	case orderstate.Accept:
-		w.say("C%d accepts what %d has put out", j+1, o.reply.OrderNum)
-		w.externalised(j, o.reply)
-		if w.scope.Time > 0 && o.reply.Epoch < w.record.passed {
+		w.logf("C%d accepts what %d has put out", j+1, o.reply.OrderNum)
+		w.checkAccepted(j, o.reply)
+		if w.scope.Time > 0 && o.reply.Epoch < w.record.expiredBelow {
 			w.fail("R10: C%d accepts an output of epoch %d, and A has passed since the next was elected", j+1,
 				o.reply.Epoch)
 		}
-		s.chat.heard, s.chat.waiting = append(s.chat.heard, o), output{}
+		s.chat.accepted, s.chat.waiting = append(s.chat.accepted, o), output{}
 	case orderstate.Drop:
 		s.chat.waiting = output{}
 	}
@@ -144,14 +144,14 @@ func (w *world) handOverOutput(j int8) {
 
 // continues is I5 for streams: what a source has heard is what the primary's handler has put out,
 // from the first on.
-func (w *world) continues(i, j int8) {
-	heard := w.sources[j].chat.heard
-	if len(heard) == 0 {
+func (w *world) checkOutputsPreserved(i, j int8) {
+	accepted := w.sources[j].chat.accepted
+	if len(accepted) == 0 {
 		return
 	}
 	r := w.replicas[i]
 	turns, _ := r.outputs(j)
-	for n, o := range heard {
+	for n, o := range accepted {
 		if n >= len(turns) || r.executed[turns[n]-1] != o.turn {
 			w.fail("I5: C%d has heard what %d had put out in epoch %d; in epoch %d its stream goes on otherwise, and "+
 				"nobody has said so", j+1, o.reply.OrderNum, o.reply.Epoch, r.primary.Epoch())
@@ -160,7 +160,7 @@ func (w *world) continues(i, j int8) {
 }
 
 // speakAlike is I1 for streams: replicas that have executed the same have put out the same.
-func (w *world) speakAlike(n, i int8) {
+func (w *world) checkOutputsAgree(n, i int8) {
 	for j := range int8(w.scope.Sources) {
 		one, _ := w.replicas[n].outputs(j)
 		if other, _ := w.replicas[i].outputs(j); !slices.Equal(one, other) {
@@ -170,7 +170,7 @@ func (w *world) speakAlike(n, i int8) {
 }
 
 // inputsFollow: no replica executes an input without those before it.
-func (w *world) inputsFollow(i int8) {
+func (w *world) checkInputOrder(i int8) {
 	var last [maxSources]seqNum
 	for _, t := range w.replicas[i].executed {
 		if t.kind != orderstate.Request {
@@ -186,99 +186,99 @@ func (w *world) inputsFollow(i int8) {
 
 // enabledNotes appends the notes that a primary may order now: a mark only where no handler is at
 // work, since none can be begun again here (S15).
-func (w *world) enabledNotes(i int8, as []action) []action {
+func (w *world) enabledControl(i int8, as []action) []action {
 	left := &w.record.left
-	if r := w.replicas[i]; left.Ends+left.Marks == 0 || r.primary == nil || !w.serves(i) {
+	if r := w.replicas[i]; left.Aborts+left.Barriers == 0 || r.primary == nil || !w.serves(i) {
 		return as
 	}
 	quiet := true
 	for j := range int8(w.scope.Sources) {
-		if _, lives := w.replicas[i].outputs(j); lives {
-			if quiet = false; left.Ends > 0 {
-				as = append(as, action{do: breakOff, x: i, y: j, disturbs: true})
+		if _, running := w.replicas[i].outputs(j); running {
+			if quiet = false; left.Aborts > 0 {
+				as = append(as, action{do: abortStream, x: i, y: j, optional: true})
 			}
 		}
 	}
-	if quiet && left.Marks > 0 {
-		as = append(as, action{do: setMark, x: i, disturbs: true})
+	if quiet && left.Barriers > 0 {
+		as = append(as, action{do: orderBarrier, x: i, optional: true})
 	}
 	return as
 }
 
 // note orders the break of a source's streaming call, or a mark.
-func (w *world) note(a action) {
+func (w *world) orderControl(a action) {
 	r, left := w.r(a.x), &w.g().left
 	now := w.clock(a.x)
 	var o orderstate.OrderInfo
-	var moved orderstate.Moved
-	if a.do == setMark {
-		left.Marks--
-		o, _, moved = r.primary.OrderBarrier(now)
+	var changes orderstate.Changes
+	if a.do == orderBarrier {
+		left.Barriers--
+		o, _, changes = r.primary.OrderBarrier(now)
 	} else {
-		left.Ends--
-		o, _, moved = r.primary.OrderAbort(sessionOf(a.y), 1, orderstate.CallerGone, now)
+		left.Aborts--
+		o, _, changes = r.primary.OrderAbort(sessionOf(a.y), 1, orderstate.CallerGone, now)
 	}
-	r.executed = append(r.executed, turned(orderstate.Ordered{OrderInfo: o}))
-	w.say("S%d orders %s", a.x+1, what(o))
-	if moved.Push {
+	r.executed = append(r.executed, newTurn(orderstate.Ordered{OrderInfo: o}))
+	w.logf("S%d orders %s", a.x+1, formatEntry(o))
+	if changes.Push {
 		w.null(a.x)
 	}
 }
 
 // atMark is S15: a snapshot is taken where the last turn was a mark.
-func (w *world) atMark(donor *replica) bool {
+func (w *world) atBarrier(donor *replica) bool {
 	n := len(donor.executed)
-	return !w.scope.Chat || n > 0 && donor.executed[n-1].kind == orderstate.Mark || without(s15)
+	return !w.scope.Chat || n > 0 && donor.executed[n-1].kind == orderstate.Barrier || without(s15)
 }
 
 // authorityLasts is A in scopes with Time, where all clocks run at one speed.
-const authorityLasts = 2
+const leaseDuration = 2
 
 // tick is the newest one that a replica has had of a source, and when that arrived (S11).
 type tick struct{ number, at uint8 }
 
 // authority is until when a replica has authority: it reads the store as often as can be.
-func (w *world) authority(i int8) uint8 {
+func (w *world) leaseExpiry(i int8) uint8 {
 	if w.record.primary == i {
-		return w.record.now + authorityLasts
+		return w.record.now + leaseDuration
 	}
-	return w.record.elected + authorityLasts
+	return w.record.elected + leaseDuration
 }
 
 // timePasses: when a primary was elected for A, none before it has authority (R10).
-func (w *world) timePasses() {
+func (w *world) advanceTime() {
 	g := w.g()
-	if g.now++; g.epoch > 1 && g.now >= g.elected+authorityLasts {
-		g.passed = g.epoch
+	if g.now++; g.epoch > 1 && g.now >= g.elected+leaseDuration {
+		g.expiredBelow = g.epoch
 	}
 }
 
 // ticks: a source sends the next one to whom it takes for the primary.
-func (w *world) ticks(j int8) {
+func (w *world) sendTick(j int8) {
 	s := w.s(j)
 	if n := len(s.chat.ticks); without(s11Numbered) {
 		s.chat.ticks = s.chat.ticks[:n-1]
 	}
 	s.chat.ticks = append(s.chat.ticks, w.record.now)
-	w.send(node(j), s.leader, &packet{kind: ticks, tick: uint8(len(s.chat.ticks))})
+	w.send(node(j), s.primaryID, &packet{kind: clockTick, tick: uint8(len(s.chat.ticks))})
 }
 
 // beginsStream: a source has opened its stream anew, and its opening has brought a tick.
-func (w *world) beginsStream(j int8) {
+func (w *world) reopenStream(j int8) {
 	s := w.s(j)
-	if s.chat.flight = nil; w.scope.Time == 0 || !w.alive(s.leader) {
+	if s.chat.flight = nil; w.scope.Time == 0 || !w.alive(s.primaryID) {
 		return
 	}
 	s.chat.ticks = append(s.chat.ticks, w.record.now)
-	w.r(s.leader).ticked[j] = tick{uint8(len(s.chat.ticks)), w.record.now}
+	w.r(s.primaryID).ticked[j] = tick{uint8(len(s.chat.ticks)), w.record.now}
 }
 
 // inAuthority says whether a source may accept an output, as far as authority goes (S11). Where no
 // time passes that is idealised, as for replies.
-func (w *world) inAuthority(s *source, p *packet) bool {
+func (w *world) leaseValid(s *source, p *packet) bool {
 	switch {
 	case w.scope.Time == 0:
-		return p.epoch >= w.record.passed || without(r10)
+		return p.epoch >= w.record.expiredBelow || without(r10)
 	case without(s11):
 		return true
 	case without(s11Named):

@@ -8,7 +8,7 @@ import (
 
 // disk is what is left of a replica when its process has ended, in scopes with Disks.
 type disk struct {
-	written, durable *kept // nil: nothing
+	written, durable *journal // nil: nothing
 }
 
 // isDurable says whether all that was written is.
@@ -18,14 +18,14 @@ func (d disk) isDurable() bool {
 }
 
 // idles says whether a replica is an heir whom nobody counts yet, as what it is now.
-func (w *world) idles(i int8) bool {
+func (w *world) isRecovering(i int8) bool {
 	r := w.replicas[i]
-	return r.fate == up && r.heir && r.backup != nil
+	return r.status == up && r.recovering && r.backup != nil
 }
 
 // kept is what a replica has written: a cut, which is the state after some turns, and what was
 // ordered since. It doesn't change.
-type kept struct {
+type journal struct {
 	state    *orderstate.History // as of the cut
 	executed []turn              // up to there
 	starts   []orderstate.Start
@@ -33,55 +33,55 @@ type kept struct {
 	messages []message
 }
 
-func (k *kept) appendTo(b []byte) []byte {
-	if k == nil {
+func (j *journal) appendTo(b []byte) []byte {
+	if j == nil {
 		return append(b, 0)
 	}
-	b = appendInts(b, uint64(len(k.executed))+1, uint64(len(k.order)), uint64(len(k.starts)))
-	for _, t := range k.executed {
+	b = appendInts(b, uint64(len(j.executed))+1, uint64(len(j.order)), uint64(len(j.starts)))
+	for _, t := range j.executed {
 		b = t.appendTo(b)
 	}
-	for _, o := range k.order {
-		b = appendInts(turned(o).appendTo(b), uint64(o.Epoch), o.Digest)
+	for _, o := range j.order {
+		b = appendInts(newTurn(o).appendTo(b), uint64(o.Epoch), o.Digest)
 	}
-	for _, s := range k.starts {
+	for _, s := range j.starts {
 		b = appendInts(b, uint64(s.Epoch), uint64(s.First))
 	}
 	return b
 }
 
 // has says whether a message was kept, or executed.
-func (k *kept) has(id orderstate.MessageID) bool {
-	return k != nil && (slices.ContainsFunc(k.executed, func(t turn) bool { return t.is(id) }) ||
-		slices.ContainsFunc(k.messages, func(m message) bool { return m.MessageID == id }))
+func (j *journal) has(id orderstate.MessageID) bool {
+	return j != nil && (slices.ContainsFunc(j.executed, func(t turn) bool { return t.is(id) }) ||
+		slices.ContainsFunc(j.messages, func(m message) bool { return m.MessageID == id }))
 }
 
 // last is up to where the order was kept.
-func (k *kept) last() orderNum {
-	if k == nil {
+func (j *journal) last() orderNum {
+	if j == nil {
 		return 0
 	}
-	return orderNum(len(k.executed) + len(k.order))
+	return orderNum(len(j.executed) + len(j.order))
 }
 
 // cutAt is what a replica's disk has of the state after so many turns, and of what was ordered
 // since.
-func (r *replica) cutAt(k orderNum) *kept {
+func (r *replica) checkpointAt(k orderNum) *journal {
 	h := r.history()
 	state, err := orderstate.NewHistory(k, h.TimeAt(k), h.Starts(), h.SessionStates(k))
 	must(err)
-	d := &kept{state: state, executed: slices.Clone(r.executed[:k]), starts: slices.Clone(h.Starts())}
+	d := &journal{state: state, executed: slices.Clone(r.executed[:k]), starts: slices.Clone(h.Starts())}
 	return d.with(h)
 }
 
 // with is what was kept, and what a history has since.
-func (k *kept) with(h *orderstate.History) *kept {
-	c := *k
+func (j *journal) with(h *orderstate.History) *journal {
+	c := *j
 	c.starts = slices.Clone(h.Starts())
-	c.order, c.messages = slices.Clone(k.order), slices.Clone(k.messages)
-	for _, o := range h.Above(k.last()) {
+	c.order, c.messages = slices.Clone(j.order), slices.Clone(j.messages)
+	for _, o := range h.Above(j.last()) {
 		c.order = append(c.order, o)
-		if m, ok := h.Has(o.Message()); ok {
+		if m, ok := h.Lookup(o.Message()); ok {
 			c.messages = append(c.messages, m)
 		}
 	}
@@ -89,28 +89,28 @@ func (k *kept) with(h *orderstate.History) *kept {
 }
 
 // writes: each replica writes at once what it comes to hold.
-func (w *world) writes() {
+func (w *world) writeJournals() {
 	for i := range int8(w.scope.Replicas) {
-		if w.owned&(1<<(ownReplica+int(i))) == 0 || w.replicas[i].fate != up {
+		if w.owned&(1<<(ownReplica+int(i))) == 0 || w.replicas[i].status != up {
 			continue
 		}
 		r := w.r(i)
 		if r.disk.written == nil { // it has just joined, or begun
-			r.disk.written = r.cutAt(orderNum(len(r.executed)))
-			if r.entered == 0 || !without(d3Joiner) {
+			r.disk.written = r.checkpointAt(orderNum(len(r.executed)))
+			if r.joinedAt == 0 || !without(d3Joiner) {
 				r.disk.durable = r.disk.written
 			}
-			w.settles(i)
+			w.reportDurable(i)
 			continue
 		}
 		if h := r.history(); h.Last() > r.disk.written.last() || !slices.Equal(h.Starts(), r.disk.written.starts) {
 			r.disk.written = r.disk.written.with(h)
 		}
-		if k := orderNum(len(r.executed)); w.scope.Truncate && !w.isOut(r) &&
+		if k := orderNum(len(r.executed)); w.scope.Truncate && !w.awaitsEffect(r) &&
 			k > orderNum(len(r.disk.written.executed)) && (k <= r.stable() || without(d1)) {
-			r.disk.written = r.cutAt(k)
+			r.disk.written = r.checkpointAt(k)
 			r.disk.durable = r.disk.written // a cut is used when it is durable, with all that was written before
-			w.settles(i)
+			w.reportDurable(i)
 		}
 	}
 }
@@ -119,12 +119,12 @@ func (r *replica) epoch() epoch {
 	if r.primary != nil {
 		return r.primary.Epoch()
 	}
-	return r.follows().Epoch()
+	return r.asBackup().Epoch()
 }
 
 // allJoin says whether all replicas live, and none has a state.
 func (w *world) allJoin() bool {
-	return !slices.ContainsFunc(w.replicas[:w.scope.Replicas], func(r *replica) bool { return r.fate != absent })
+	return !slices.ContainsFunc(w.replicas[:w.scope.Replicas], func(r *replica) bool { return r.status != absent })
 }
 
 // waitsFor says whether a takeover waits for a peer.
@@ -148,18 +148,18 @@ func (r *replica) stable() orderNum {
 func (w *world) flush(i int8) {
 	r := w.r(i)
 	r.disk.durable = r.disk.written
-	w.settles(i)
+	w.reportDurable(i)
 }
 
 // settles: what is durable may be acknowledged (D3).
-func (w *world) settles(i int8) {
+func (w *world) reportDurable(i int8) {
 	r := w.r(i)
 	d := r.disk.durable
 	switch {
 	case d == nil && without(d3Joiner):
 		d = r.disk.written
 	case d == nil:
-		d = new(kept)
+		d = new(journal)
 	}
 	var e epoch
 	if n := len(d.starts); n > 0 {
@@ -167,17 +167,17 @@ func (w *world) settles(i int8) {
 	}
 	switch {
 	case r.primary != nil:
-		r.primary.Durable(e, d.last())
-		w.moved(i)
+		r.primary.SetDurable(e, d.last())
+		w.advance(i)
 	case r.takeover != nil:
-		r.takeover.Durable(e, d.last())
+		r.takeover.SetDurable(e, d.last())
 	default:
-		r.backup.Durable(e, d.last())
+		r.backup.SetDurable(e, d.last())
 	}
 }
 
 // isKept says whether a reply's turn is durable at the primary itself, where that is promised (D3).
-func (w *world) isKept(i int8, k orderNum) bool {
+func (w *world) isDurable(i int8, k orderNum) bool {
 	return !w.scope.Disks || w.scope.Level != Stable || without(d3Primary) || w.replicas[i].disk.durable.last() >= k
 }
 
@@ -187,22 +187,22 @@ func (w *world) restart(i int8, lost bool) {
 	g, r := w.g(), w.r(i)
 	g.left.Restarts--
 	if lost {
-		g.left.Lost--
+		g.left.LostDisks--
 		r.disk = disk{}
 	}
-	w.beginsAgain(i)
+	w.newIncarnation(i)
 }
 
 // beginsAgain begins another life of a replica. A process that lives has all that it has written.
-func (w *world) beginsAgain(i int8) {
+func (w *world) newIncarnation(i int8) {
 	g, r := w.record, w.r(i)
 	d := r.disk.written
-	*r = replica{fate: absent}
+	*r = replica{status: absent}
 	if !w.inSync(i) || d == nil && !without(d4) {
 		return
 	}
-	*r = replica{fate: up, heir: true, lacks: w.scope.Level != Stable, leader: g.primary, disk: disk{d, d}}
-	r.backup = w.heir(d)
+	*r = replica{status: up, recovering: true, logIncomplete: w.scope.Level != Stable, primaryID: g.primary, disk: disk{d, d}}
+	r.backup = w.recoverBackup(d)
 	if d != nil {
 		r.executed = slices.Clone(d.executed)
 	}
@@ -214,7 +214,7 @@ func (w *world) beginsAgain(i int8) {
 	}
 }
 
-func (w *world) heir(d *kept) *orderstate.Backup {
+func (w *world) recoverBackup(d *journal) *orderstate.Backup {
 	if d == nil {
 		b, err := orderstate.RecoverBackup(newHistory(), w.record.epoch, true)
 		must(err)
@@ -233,18 +233,18 @@ func (w *world) heir(d *kept) *orderstate.Backup {
 
 // asked: who leads, or takes over, and is asked by an heir that was elected in its place, is its
 // own heir then.
-func (w *world) asked(i int8, e epoch) {
+func (w *world) restartIfDeposed(i int8, e epoch) {
 	if r := w.replicas[i]; w.scope.Disks && r.backup == nil && r.epoch() < e {
-		w.say("S%d is deposed, and begins again", i+1)
+		w.logf("S%d is deposed, and begins again", i+1)
 		w.end(i, gone)
 		w.r(i).disk = r.disk
-		w.beginsAgain(i)
+		w.newIncarnation(i)
 	}
 }
 
 // waitsForHeirs says whether a takeover waits for who is in-sync and dead: an heir below Stable may
 // lack what that has (D6).
-func (w *world) waitsForHeirs(i int8) bool {
+func (w *world) waitsForRecovery(i int8) bool {
 	r := w.replicas[i]
-	return r.lacks && r.takeover != nil && !without(d6Waits)
+	return r.logIncomplete && r.takeover != nil && !without(d6Waits)
 }

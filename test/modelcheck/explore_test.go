@@ -7,12 +7,12 @@ import (
 )
 
 // TestAShareOfEachScopeHolds visits a share of each scope; make explore visits the rest.
-func TestAShareOfEachScopeHolds(t *testing.T) {
+func TestInvariantsHoldInBoundedSearch(t *testing.T) {
 	t.Parallel()
 	for _, scope := range Scopes {
 		t.Run(scope.Name, func(t *testing.T) {
 			t.Parallel()
-			if r := Search(scope, Limits{States: 3000}); r.Broken != nil || r.States < 3000 && !r.Complete {
+			if r := Search(scope, Limits{States: 3000}); r.Violation != nil || r.States < 3000 && !r.Complete {
 				t.Error(r)
 			}
 		})
@@ -25,7 +25,7 @@ func TestCompleteSearchesVisitTheSameStates(t *testing.T) {
 	scope := Scope{Name: "small", Level: Reflected, Replicas: 2, Sources: 2, Calls: [2]int{1, 1}, Outstanding: 1,
 		Max: 8, Epochs: 2, Faults: Faults{Crashes: 1}}
 	first := Search(scope, Limits{})
-	if first.Broken != nil || !first.Complete || first.States < 5000 {
+	if first.Violation != nil || !first.Complete || first.States < 5000 {
 		t.Error(first)
 	}
 	if again := Search(scope, Limits{}); again.States != first.States || again.Depth != first.Depth {
@@ -35,22 +35,22 @@ func TestCompleteSearchesVisitTheSameStates(t *testing.T) {
 
 // TestNotesHoldInEveryState visits all of a scope in which the primary breaks a streaming call,
 // sets a mark, and dies.
-func TestNotesHoldInEveryState(t *testing.T) {
+func TestControlEntriesPreserveInvariants(t *testing.T) {
 	t.Parallel()
 	i := slices.IndexFunc(Scopes, func(s Scope) bool { return s.Name == "notes" })
-	if r := Search(Scopes[i], Limits{}); r.Broken != nil || !r.Complete || r.States < 5000 {
+	if r := Search(Scopes[i], Limits{}); r.Violation != nil || !r.Complete || r.States < 5000 {
 		t.Error(r)
 	}
 }
 
 // TestTraceTellsHowARuleWasBroken breaks a promise that nobody gave, and reads how.
-func TestTraceTellsHowARuleWasBroken(t *testing.T) {
+func TestTraceDescribesSteps(t *testing.T) {
 	t.Parallel()
 	scope := Scope{Name: "hopeless", Level: Reflected, Replicas: 2, Sources: 1, Calls: [2]int{1}, Outstanding: 1,
-		Max: 8, Epochs: 2, Faults: Faults{Deaths: 1}}
+		Max: 8, Epochs: 2, Faults: Faults{ClientCrashes: 1}}
 	r := search{universe: newUniverse(&scope), seen: newTable()}
 	r.run(Limits{})
-	root := r.founded()
+	root := r.bootstrap()
 	root.vector()
 	w := root
 	for _, a := range []action{{do: issue}, {do: arrive}, {do: arrive}} {

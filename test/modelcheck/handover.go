@@ -1,7 +1,7 @@
 package modelcheck
 
 // handing is how far a primary has come in handing over (R14).
-type handing struct {
+type handover struct {
 	to    int8
 	stage stage
 }
@@ -9,9 +9,9 @@ type handing struct {
 type stage uint8
 
 const (
-	keeps  stage = iota
-	shuts        // its gate is shut, until all is stable
-	offers       // it has asked the store, and isn't certain what became of that
+	noHandover stage = iota
+	draining         // its gate is shut, until all is stable
+	proposed         // it has asked the store, and isn't certain what became of that
 )
 
 // offer is a transaction on its way to the store: it may take place at any time, or never. The zero
@@ -28,54 +28,54 @@ func (w *world) enabledHandover(i int8, as []action) []action {
 	switch {
 	case r.primary == nil:
 		if r.backup != nil && g.primary == i && r.backup.Epoch() < g.epoch {
-			as = append(as, action{do: succeed, x: i})
+			as = append(as, action{do: acceptHandover, x: i})
 		}
 		return as
-	case r.hands.stage == keeps:
-		if r.open && w.undisputed(i) && g.left.Handovers > 0 && g.epoch < w.scope.Epochs {
+	case r.handover.stage == noHandover:
+		if r.serving && w.undisputed(i) && g.left.Handovers > 0 && g.epoch < w.scope.Epochs {
 			for to := range int8(w.scope.Replicas) {
 				if to != i && w.inSync(to) && w.member(i, to) {
-					as = append(as, action{do: hand, x: i, y: to, disturbs: true})
+					as = append(as, action{do: startHandover, x: i, y: to, optional: true})
 				}
 			}
 		}
 		return as
-	case r.hands.stage == shuts:
-		over := w.scope.Leaving || !w.isOut(r) || without(r14Over)
-		if _, ok := r.primary.HandoverPoint(); ok && over && r.learns == 0 {
-			as = append(as, action{do: offerTo, x: i, y: r.hands.to, disturbs: true})
+	case r.handover.stage == draining:
+		over := w.scope.Leaving || !w.awaitsEffect(r) || without(r14Over)
+		if _, ok := r.primary.HandoverPoint(); ok && over && r.effectResult == 0 {
+			as = append(as, action{do: proposeHandover, x: i, y: r.handover.to, optional: true})
 		}
 	}
-	return append(as, action{do: makeSure, x: i})
+	return append(as, action{do: resolveHandover, x: i})
 }
 
 // shutGate: a primary orders nothing more, and its backups get what they may lack.
-func (w *world) shutGate(i, to int8) {
+func (w *world) startHandover(i, to int8) {
 	w.g().left.Handovers--
 	r := w.r(i)
-	r.open, r.hands = false, handing{to, shuts}
+	r.serving, r.handover = false, handover{to, draining}
 	w.multicast(i, r.primary.Push(r.primary.Stable()), w.held(i))
 }
 
-func (w *world) offerTo(i int8) {
+func (w *world) proposeHandover(i int8) {
 	r := w.r(i)
-	r.hands.stage = offers
+	r.handover.stage = proposed
 	first, _ := r.primary.HandoverPoint()
-	w.g().offer = offer{r.primary.Epoch(), r.hands.to, first}
+	w.g().offer = offer{r.primary.Epoch(), r.handover.to, first}
 }
 
 // passOn: the transaction takes place, if it may. Whom it makes primary needn't live.
-func (w *world) passOn() {
+func (w *world) commitHandover() {
 	g := w.g()
 	o := g.offer
 	if g.offer = (offer{}); g.epoch != o.epoch || !w.inSync(o.to) {
-		w.say("it is refused")
+		w.logf("it is refused")
 		return
 	}
 	if w.scope.Leaving {
 		g.inSync &^= 1 << g.primary
 	}
-	w.begins(o.to, o.first)
+	w.beginEpoch(o.to, o.first)
 	if w.scope.Raises && g.raised == 0 {
 		g.raised = g.epoch
 	}
@@ -88,7 +88,7 @@ func (w *world) stableIn(e epoch) bool {
 
 // makeSure: a primary changes who is in-sync, though nothing is to be changed. If the store lets
 // it, no handover can take place any more, and it leads on. If not, another one leads.
-func (w *world) makeSure(i int8) {
+func (w *world) resolveHandover(i int8) {
 	r := w.r(i)
 	if w.record.primary != i || w.record.epoch != r.primary.Epoch() {
 		w.demote(i)
@@ -97,13 +97,13 @@ func (w *world) makeSure(i int8) {
 	if !without(r14Certain) {
 		w.g().offer = offer{}
 	}
-	r.open, r.hands = true, handing{}
-	w.pay(i)
+	r.serving, r.handover = true, handover{}
+	w.releaseReplies(i)
 }
 
 // yields: who asks a primary that may have handed over was handed over to, or elected after that.
-func (w *world) yields(i int8, e epoch) {
-	if r := w.replicas[i]; r.primary != nil && r.hands.stage == offers && e > r.primary.Epoch() {
+func (w *world) demoteIfSucceeded(i int8, e epoch) {
+	if r := w.replicas[i]; r.primary != nil && r.handover.stage == proposed && e > r.primary.Epoch() {
 		w.demote(i)
 	}
 }
@@ -115,7 +115,7 @@ func (w *world) demote(i int8) {
 		return
 	}
 	r := w.r(i)
-	if w.isOut(r) {
+	if w.awaitsEffect(r) {
 		w.fail("R14: S%d has handed over in the middle of a turn, which can't go on as a backup's", i+1)
 	}
 	b, err := r.primary.Demote()
@@ -124,19 +124,19 @@ func (w *world) demote(i int8) {
 		return
 	}
 	r.acked = acked{r.primary.Epoch(), b.Last()}
-	r.backup, r.primary, r.hands, r.owed, r.leader = b, nil, handing{}, nil, i
+	r.backup, r.primary, r.handover, r.replies, r.primaryID = b, nil, handover{}, nil, i
 }
 
 // succeed: a backup sees in the store that it was handed over to.
-func (w *world) succeed(i int8) {
+func (w *world) acceptHandover(i int8) {
 	r, g := w.r(i), w.record
 	if without(r14Store) { // it would hear of it from who hands over, if that lives
 		former := false
 		for n := range int8(w.scope.Replicas) {
-			former = former || w.alive(n) && w.replicas[n].hands.stage == offers
+			former = former || w.alive(n) && w.replicas[n].handover.stage == proposed
 		}
 		if !former {
-			t, err := r.backup.Elected(g.epoch, w.peers(i), !w.stableIn(g.epoch))
+			t, err := r.backup.BeginTakeover(g.epoch, w.peers(i), !w.stableIn(g.epoch))
 			w.takeOver(i, t, err)
 			return
 		}

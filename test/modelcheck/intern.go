@@ -11,14 +11,14 @@ type part interface {
 // pool gives equal parts one number, and keeps one of them. Numbers are given in the order of
 // discovery, so that the same search gives the same.
 type pool[T part] struct {
-	ids  map[string]uint32
-	all  []T
-	buf  []byte
-	made func(T) error // checks a part that is new
+	ids      map[string]uint32
+	all      []T
+	buf      []byte
+	validate func(T) error // checks a part that is new
 }
 
-func newPool[T part](made func(T) error) *pool[T] {
-	return &pool[T]{ids: map[string]uint32{}, made: made}
+func newPool[T part](validate func(T) error) *pool[T] {
+	return &pool[T]{ids: map[string]uint32{}, validate: validate}
 }
 
 // intern returns the number of a part, and the one that stands for all that are equal.
@@ -30,10 +30,10 @@ func (p *pool[T]) intern(v T) (uint32, T, error) {
 	id := uint32(len(p.all))
 	p.ids[string(p.buf)] = id
 	p.all = append(p.all, v)
-	if p.made == nil {
+	if p.validate == nil {
 		return id, v, nil
 	}
-	return id, v, p.made(v)
+	return id, v, p.validate(v)
 }
 
 func appendInts[T ~int | ~int8 | ~int64 | ~uint8 | ~uint32 | ~uint64](b []byte, vs ...T) []byte {

@@ -5,20 +5,20 @@ import (
 )
 
 // end takes a process out: what has reached the network may still arrive.
-func (w *world) end(n int8, f fate) {
+func (w *world) end(n int8, f status) {
 	if n >= maxReplicas {
 		s := w.s(n - maxReplicas)
-		*s = source{fate: f, told: s.told}
+		*s = source{status: f, lossReported: s.lossReported}
 	} else {
 		r := w.r(n)
-		*r = replica{fate: f, disk: disk{r.disk.durable, r.disk.durable}}
+		*r = replica{status: f, disk: disk{r.disk.durable, r.disk.durable}}
 		for j, s := range w.sources { // RPCs to it fail
-			for i, c := range s0(s).calls {
+			for i, c := range orEmpty(s).calls {
 				if c.flight != nil && c.to == n {
 					w.s(int8(j)).calls[i].flight = nil
 				}
 			}
-			if s0(s).chat.flight != nil && s.leader == n {
+			if orEmpty(s).chat.flight != nil && s.primaryID == n {
 				w.s(int8(j)).chat.flight = nil
 			}
 		}
@@ -31,7 +31,7 @@ func (w *world) end(n int8, f fate) {
 }
 
 // s0 is a source, or none.
-func s0(s *source) *source {
+func orEmpty(s *source) *source {
 	if s == nil {
 		return &source{}
 	}
@@ -41,7 +41,7 @@ func s0(s *source) *source {
 // crash is of a replica, or of a source.
 func (w *world) crash(n int8) {
 	if g := w.g(); n >= maxReplicas {
-		g.left.Deaths--
+		g.left.ClientCrashes--
 	} else {
 		g.left.Crashes--
 	}
@@ -49,7 +49,7 @@ func (w *world) crash(n int8) {
 }
 
 // gonePush: the primary sees that a source is gone, and pushes its messages and orders (R4).
-func (w *world) gonePush(i, j int8) {
+func (w *world) detectExit(i, j int8) {
 	r := w.r(i)
 	r.ended |= 1 << j
 	w.pushAll(i, j)
@@ -67,8 +67,8 @@ func (w *world) pushAll(i, j int8) {
 }
 
 // cut drops what is on its way between two, and opens the stream again.
-func (w *world) cut(a, b int8) {
-	w.g().left.Cuts--
+func (w *world) resetStream(a, b int8) {
+	w.g().left.Resets--
 	w.clear(a, b)
 	w.connect(a, b)
 }
@@ -86,20 +86,20 @@ func (w *world) connect(a, b int8) {
 	for _, ends := range [...][2]int8{{a, b}, {b, a}} {
 		i, to := ends[0], ends[1]
 		switch r := w.replicas[i]; {
-		case r.primary != nil && w.member(i, to) && !w.idles(to):
-			w.tellStart(i, to)
-		case r.takeover != nil && w.inSync(to) && (!w.idles(to) || r.waitsFor(to)):
+		case r.primary != nil && w.member(i, to) && !w.isRecovering(to):
+			w.sendStart(i, to)
+		case r.takeover != nil && w.inSync(to) && (!w.isRecovering(to) || r.waitsFor(to)):
 			w.send(i, to, &packet{kind: newEpoch, epoch: r.takeover.Epoch()})
-		case r.backup != nil && r.leader == to:
+		case r.backup != nil && r.primaryID == to:
 			w.acknowledgeTo(i, to)
-			w.tellAgain(i, to)
+			w.resendAttachments(i, to)
 		}
 	}
 }
 
 // tellAgain: a backup's new stream to its primary begins with no session attached, there first, and
 // says whom it hears, and whom it doesn't any more (R11).
-func (w *world) tellAgain(i, to int8) {
+func (w *world) resendAttachments(i, to int8) {
 	if !w.scope.Attaching || w.replicas[to].primary == nil {
 		return
 	}
@@ -107,9 +107,9 @@ func (w *world) tellAgain(i, to int8) {
 	r := w.r(i)
 	for _, n := range r.backup.Attached() {
 		if r.answered[sourceOf(n)] != 0 {
-			w.send(i, to, &packet{kind: hears, session: n})
+			w.send(i, to, &packet{kind: attachRequest, session: n})
 		} else if number, ok := r.backup.Detach(n); ok {
-			w.send(i, to, &packet{kind: deaf, session: n, number: number})
+			w.send(i, to, &packet{kind: detachRequest, session: n, number: number})
 		}
 	}
 }
@@ -120,46 +120,46 @@ func (w *world) member(i, of int8) bool {
 }
 
 func (w *world) connectSource(i, j int8) {
-	if w.cutOff(i, node(j)) {
+	if w.partitioned(i, node(j)) {
 		return
 	}
 	s := w.s(j)
 	list, now := s.state.Multicast(0)
-	s.marks[i] = now
+	s.reflected[i] = now
 	r := w.replicas[i]
 	if r.primary == nil {
 		w.detach(i, j)
-		w.send(node(j), i, &packet{kind: hello, epoch: w.answering(s), list: w.tells(j), sealed: list})
+		w.send(node(j), i, &packet{kind: hello, epoch: w.helloEpoch(s), list: w.messagesToResend(j), sealed: list})
 		w.acknowledgeTo(i, node(j))
 		if r.takeover != nil {
 			w.send(i, node(j), &packet{kind: newEpoch, epoch: r.takeover.Epoch()})
 		}
 		return
 	}
-	if w.speaks(j) {
+	if w.isGroupClient(j) {
 		w.send(node(j), i, &packet{kind: hello})
 	}
-	if r.open {
-		w.tellSource(i, j)
+	if r.serving {
+		w.sendClientStart(i, j)
 	}
-	if s.leader != i || !s.ready {
+	if s.primaryID != i || !s.ready {
 		return
 	}
 	w.pushAll(i, j) // R4: a session's stream has closed
 	for n := range s.calls {
 		s.calls[n].flight = nil
 	}
-	w.reissue(j)
+	w.retry(j)
 }
 
 // evict: the primary, or who takes over, takes a replica out of in-sync: etcd first, then the
 // required set, then its streams are cut (R13).
 func (w *world) evict(i, out int8) {
-	if w.idles(out) && without(d5) { // the store has it as what it is now, and not as what is evicted
+	if w.isRecovering(out) && without(d5) { // the store has it as what it is now, and not as what is evicted
 		w.release(i, out)
 		return
 	}
-	if w.alive(out) && !w.idles(out) {
+	if w.alive(out) && !w.isRecovering(out) {
 		w.g().left.Evictions--
 	}
 	if !without(r13EtcdFirst) {
@@ -170,10 +170,10 @@ func (w *world) evict(i, out int8) {
 		return
 	}
 	switch {
-	case w.idles(out): // it sees that, and joins
+	case w.isRecovering(out): // it sees that, and joins
 		w.end(out, absent)
 	case w.alive(out) && w.scope.Faults.Restores > 0:
-		w.sleeps(out)
+		w.isolate(out)
 	case w.alive(out):
 		w.end(out, gone)
 	}
@@ -181,8 +181,8 @@ func (w *world) evict(i, out int8) {
 }
 
 // sleeps: a replica is cut off from all.
-func (w *world) sleeps(n int8) {
-	w.r(n).fate = asleep
+func (w *world) isolate(n int8) {
+	w.r(n).status = isolated
 	for other := range int8(maxNodes) {
 		w.clear(other, n)
 	}
@@ -194,7 +194,7 @@ func (w *world) restore(n int8) {
 	g.left.Restores--
 	g.restored = true
 	g.inSync |= 1 << n
-	w.r(n).fate = up
+	w.r(n).status = up
 	for other := range int8(maxNodes) {
 		if other != n && (other >= maxReplicas && other-maxReplicas < int8(w.scope.Sources) ||
 			other < int8(w.scope.Replicas)) {
@@ -209,21 +209,21 @@ func (w *world) release(i, out int8) {
 	case r.primary != nil:
 		r.primary.Release(replicaName(out))
 		if !without(r1bPushed) {
-			w.tellRequired(i)
+			w.sendRequired(i)
 		}
-		w.moved(i)
+		w.advance(i)
 	case r.takeover != nil:
-		r.takeover.Evicted(replicaName(out))
-		w.fix(i)
+		r.takeover.RemovePeer(replicaName(out))
+		w.completeTakeover(i)
 	}
 }
 
 // tellRequired pushes the required set on the sessions' streams (R1b).
-func (w *world) tellRequired(i int8) {
+func (w *world) sendRequired(i int8) {
 	p := w.replicas[i].primary
 	number, members := p.Required()
 	for j := range int8(w.scope.Sources) {
-		w.send(i, node(j), &packet{kind: requires, epoch: p.Epoch(), number: number, members: members})
+		w.send(i, node(j), &packet{kind: requiredSet, epoch: p.Epoch(), number: number, members: members})
 	}
 }
 
@@ -239,8 +239,8 @@ func (w *world) mayJoin(n, donor int8) bool {
 	if w.scope.Disks && w.counted(i, n) { // as what it was
 		return false
 	}
-	if w.replicas[n].fate != absent || p.fate != up || p.primary == nil || !p.open || d.fate != up ||
-		!w.inSync(donor) || !w.atMark(d) || w.isOut(d) || w.isPassive(donor) && d.primary == nil {
+	if w.replicas[n].status != absent || p.status != up || p.primary == nil || !p.serving || d.status != up ||
+		!w.inSync(donor) || !w.atBarrier(d) || w.awaitsEffect(d) || w.isPassive(donor) && d.primary == nil {
 		return false
 	}
 	return d.primary != nil || d.backup != nil && d.backup.Started() && d.backup.Epoch() == w.record.epoch
@@ -252,7 +252,7 @@ func (w *world) join(n, donor int8) {
 	p := w.r(i).primary
 	if !without(r13Counted) {
 		p.Require(replicaName(n))
-		w.tellRequired(i)
+		w.sendRequired(i)
 	}
 
 	d := w.replicas[donor]
@@ -262,13 +262,13 @@ func (w *world) join(n, donor int8) {
 	b, err := orderstate.NewBackup(state, p.Epoch(), p.First())
 	must(err)
 	w.take(ownReplica + int(n))
-	w.replicas[n] = &replica{backup: b, executed: append([]turn(nil), d.executed...), joining: k, entered: k, leader: i}
+	w.replicas[n] = &replica{backup: b, executed: append([]turn(nil), d.executed...), joining: k, joinedAt: k, primaryID: i}
 	after := run{Envelope: orderstate.Envelope{Epoch: p.Epoch(), EpochFirst: p.First(), First: k + 1}}
 	for _, o := range h.Above(k) {
 		after.Entries = append(after.Entries, o.OrderInfo)
 	}
 	after.Count = len(after.Entries)
-	w.taken(n, []run{after}, w.held(donor))
+	w.replicate(n, []run{after}, w.held(donor))
 	w.send(i, n, &packet{kind: push, epoch: p.Epoch(), stable: p.Stable(), runs: []run{p.Push(k)}, list: w.held(i)})
 	w.attachAll(n)
 	for j := range int8(w.scope.Sources) {
@@ -282,7 +282,7 @@ func (w *world) join(n, donor int8) {
 func (w *world) mayAdmit(n int8) bool {
 	i := w.record.primary
 	r, j := w.replicas[i], w.replicas[n]
-	if r.fate != up || r.primary == nil || j.fate != up || j.joining == 0 || w.inSync(n) {
+	if r.status != up || r.primary == nil || j.status != up || j.joining == 0 || w.inSync(n) {
 		return false
 	}
 	if without(r13Counted) {
@@ -305,10 +305,10 @@ func (w *world) admit(n int8) {
 }
 
 // sever: a source and a backup can't hear each other any more.
-func (w *world) sever(i, j int8) {
+func (w *world) partition(i, j int8) {
 	g := w.g()
-	g.left.Breaks--
-	g.broken |= deafness(j, i)
+	g.left.Partitions--
+	g.partitions |= partitionBit(j, i)
 	w.clear(i, node(j))
 	w.detach(i, j)
 }
@@ -323,7 +323,7 @@ func (w *world) detach(i, j int8) {
 		return
 	}
 	if number, ok := r.backup.Detach(sessionOf(j)); ok {
-		w.send(i, r.leader, &packet{kind: deaf, session: sessionOf(j), number: number})
+		w.send(i, r.primaryID, &packet{kind: detachRequest, session: sessionOf(j), number: number})
 	}
 }
 
@@ -347,14 +347,14 @@ func (w *world) confirm(i, to int8, p *packet) {
 }
 
 // mend: they hear each other again.
-func (w *world) mend(i, j int8) {
-	w.g().broken &^= deafness(j, i)
+func (w *world) heal(i, j int8) {
+	w.g().partitions &^= partitionBit(j, i)
 	w.connect(i, node(j))
 }
 
 // answering is the epoch that a source acknowledges on its streams to backups, where that is
 // explored.
-func (w *world) answering(s *source) epoch {
+func (w *world) helloEpoch(s *source) epoch {
 	if !w.scope.Attaching {
 		return 0
 	}
@@ -362,18 +362,18 @@ func (w *world) answering(s *source) epoch {
 }
 
 // answersAll: a source acknowledges an epoch to those that don't lead it, too.
-func (w *world) answersAll(j, but int8) {
+func (w *world) helloBackups(j, but int8) {
 	s := w.sources[j]
 	for i := range int8(w.scope.Replicas) {
 		if i != but && w.scope.Attaching && w.alive(i) && w.replicas[i].primary == nil {
-			w.send(node(j), i, &packet{kind: hello, epoch: s.state.Epoch(), list: w.tells(j),
+			w.send(node(j), i, &packet{kind: hello, epoch: s.state.Epoch(), list: w.messagesToResend(j),
 				sealed: s.state.PendingRemoteOrder()})
 		}
 	}
 }
 
 // answers: the backup has heard all that the source holds, which has acknowledged an epoch.
-func (w *world) answers(i, j int8, e epoch) {
+func (w *world) receiveHello(i, j int8, e epoch) {
 	if r := w.r(i); r.primary == nil && w.scope.Attaching {
 		r.answered[j] = e
 		w.attach(i, j)
@@ -388,7 +388,7 @@ func (w *world) attach(i, j int8) {
 		return
 	}
 	if r.backup.Attach(sessionOf(j)) {
-		w.send(i, r.leader, &packet{kind: hears, session: sessionOf(j)})
+		w.send(i, r.primaryID, &packet{kind: attachRequest, session: sessionOf(j)})
 	}
 }
 
@@ -400,8 +400,8 @@ func (w *world) attachAll(i int8) {
 			w.attach(i, j)
 			continue
 		}
-		if r.follows().Attach(sessionOf(j)) && w.replicas[r.leader].fate == up && w.replicas[r.leader].primary != nil {
-			w.r(r.leader).primary.Attach(replicaName(i), sessionOf(j))
+		if r.asBackup().Attach(sessionOf(j)) && w.replicas[r.primaryID].status == up && w.replicas[r.primaryID].primary != nil {
+			w.r(r.primaryID).primary.Attach(replicaName(i), sessionOf(j))
 		}
 	}
 }
@@ -409,14 +409,14 @@ func (w *world) attachAll(i int8) {
 // truncate cuts the history wherever it may be.
 func (w *world) truncate() {
 	for i := range int8(w.scope.Replicas) {
-		if w.owned&(1<<(ownReplica+int(i))) == 0 || w.replicas[i].fate != up {
+		if w.owned&(1<<(ownReplica+int(i))) == 0 || w.replicas[i].status != up {
 			continue
 		}
 		r := w.replicas[i]
-		if k := w.over(r); r.primary != nil {
-			r.primary.Executed(k)
+		if k := w.completed(r); r.primary != nil {
+			r.primary.Compact(k)
 		} else {
-			r.follows().Executed(k)
+			r.asBackup().Compact(k)
 		}
 	}
 }

@@ -138,10 +138,10 @@ var seen = [][2]string{
 // Tested is each rule of how a replica runs streaming calls, which exploration has no part in, with
 // the test of replica/internal/executor that shows it to be needed.
 var Tested = [][2]string{
-	{"S2", "TestInputsWaitForTheirHandler"},
-	{"S5", "TestOutputsAreKeptUntilTheyAreTaken"},
-	{"S8", "TestSlowReaderStopsItselfOnly"},
-	{"S16", "TestFormerHandlersHaveEnded"},
+	{"S2", "TestInputsAreQueuedUntilReceived"},
+	{"S5", "TestOutputsAreRetainedUntilAcknowledged"},
+	{"S8", "TestSlowReaderBlocksOnlyItsOwnStream"},
+	{"S16", "TestDrainStreamsCancelsBlockedHandlers"},
 }
 
 // Caught is what became of a mutant.
@@ -151,13 +151,13 @@ type Caught struct {
 }
 
 // AsSaid says whether it was caught, or wasn't for a known reason.
-func (c Caught) AsSaid() bool { return (c.Broken != nil) == (c.Unseen == "") }
+func (c Caught) AsSaid() bool { return (c.Violation != nil) == (c.Unseen == "") }
 
 func (c Caught) String() string {
 	line := fmt.Sprintf("%-64s %-9s %8d states  ", c.Rule, c.Mutant.Scope, c.States)
 	switch {
-	case c.Broken != nil:
-		return line + fmt.Sprintf("%2d steps: %v", c.Depth+1, c.Broken)
+	case c.Violation != nil:
+		return line + fmt.Sprintf("%2d steps: %v", c.Depth+1, c.Violation)
 	case c.Unseen != "":
 		return line + "not missed: " + c.Unseen
 	default:

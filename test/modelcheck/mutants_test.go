@@ -10,7 +10,7 @@ import (
 
 // TestEveryRuleHasItsSwitch: a rule that no switch takes away would never be missed, and a switch
 // without a row never asked about.
-func TestEveryRuleHasItsSwitch(t *testing.T) {
+func TestEveryRuleHasMutant(t *testing.T) {
 	t.Parallel()
 	rows := map[string]bool{}
 	for _, m := range regexp.MustCompile(`"((?:[RSDN]\d|FIG|I\d)[^"]*)", "\w+"`).FindAllStringSubmatch(
@@ -18,19 +18,19 @@ func TestEveryRuleHasItsSwitch(t *testing.T) {
 		rows[m[1]] = true
 	}
 	rules := map[string]bool{}
-	for _, folder := range []string{".", "../../orderstate", "../../replica/internal/executor"} {
-		source := readAll(t, folder+"/*.go")
+	for _, dir := range []string{".", "../../orderstate", "../../replica/internal/executor"} {
+		source := readAll(t, dir+"/*.go")
 		if found := regexp.MustCompile(`without\("[A-Z][^"]*"\)`).FindString(source); found != "" {
-			t.Errorf("%s: %s has a name that isn't in rules.go", folder, found)
+			t.Errorf("%s: %s has a name that isn't in rules.go", dir, found)
 		}
 		for _, m := range regexp.MustCompile(`(?m)^\t(\w+) +rule = "([^"]+)"$`).FindAllStringSubmatch(
-			readAll(t, folder+"/rules.go"), -1) {
+			readAll(t, dir+"/rules.go"), -1) {
 			rules[m[2]] = true
 			if !strings.Contains(source, "without("+m[1]+")") {
-				t.Errorf("%s: nothing takes %q away", folder, m[2])
+				t.Errorf("%s: nothing takes %q away", dir, m[2])
 			}
 			if !rows[m[2]] {
-				t.Errorf("%s: %q has no row", folder, m[2])
+				t.Errorf("%s: %q has no row", dir, m[2])
 			}
 		}
 	}

@@ -22,22 +22,22 @@ type (
 type kind uint8
 
 const (
-	frame      kind = iota // a source to a replica: messages and reflected announcements
-	hello                  // the same, on a new stream: all that the source holds
-	request                // the RPC
-	reply                  // its reply
-	ack                    // a backup: order and messages are held up to k
-	push                   // a primary: order, and maybe messages
-	newEpoch               // who was elected
-	peerKnows              // the answer of a peer
-	sessionHas             // and of a session
-	starts                 // a primary: where its epoch starts
-	requires               // a primary to a source: the required set
-	deaf                   // a backup can't hear a session (R11)
-	confirmed              // the primary has noted it, and all up to k was sent before
-	hears                  // a backup hears a session
-	says                   // an output of a streaming call
-	ticks                  // a source: from now on authority may be counted from here (S11)
+	frame         kind = iota // a source to a replica: messages and reflected announcements
+	hello                     // the same, on a new stream: all that the source holds
+	request                   // the RPC
+	reply                     // its reply
+	ack                       // a backup: order and messages are held up to k
+	push                      // a primary: order, and maybe messages
+	newEpoch                  // who was elected
+	peerState                 // the answer of a peer
+	sessionState              // and of a session
+	epochStart                // a primary: where its epoch starts
+	requiredSet               // a primary to a source: the required set
+	detachRequest             // a backup can't hear a session (R11)
+	confirmed                 // the primary has noted it, and all up to k was sent before
+	attachRequest             // a backup hears a session
+	streamOutput              // an output of a streaming call
+	clockTick                 // a source: from now on authority may be counted from here (S11)
 )
 
 var kinds = [...]string{"frame", "hello", "request", "reply", "ack", "push", "new epoch", "answer", "answer", "start",
@@ -86,7 +86,7 @@ func (p *packet) appendTo(b []byte) []byte {
 	for _, m := range p.list {
 		b = appendInts(b, uint64(m.Session), uint64(m.SeqNum), m.Digest)
 	}
-	if p.kind == says || p.kind == ticks || p.turn != (turn{}) {
+	if p.kind == streamOutput || p.kind == clockTick || p.turn != (turn{}) {
 		b = p.turn.appendTo(append(b, p.tick, p.left))
 	}
 	return b
@@ -134,55 +134,55 @@ func unsealAll(list []orderstate.Announcement) []run {
 
 func (p *packet) String() string {
 	words := []string{kinds[p.kind]}
-	say := func(format string, args ...any) { words = append(words, fmt.Sprintf(format, args...)) }
+	add := func(format string, args ...any) { words = append(words, fmt.Sprintf(format, args...)) }
 	switch p.kind {
-	case newEpoch, peerKnows, sessionHas:
-		say("%d", p.epoch)
-	case starts:
-		say("%d at %d", p.epoch, p.first)
+	case newEpoch, peerState, sessionState:
+		add("%d", p.epoch)
+	case epochStart:
+		add("%d at %d", p.epoch, p.first)
 	case ack:
-		say("%d in epoch %d", p.k, p.epoch)
+		add("%d in epoch %d", p.k, p.epoch)
 	case reply:
-		say("%d", p.k)
-	case requires:
-		say("%d %v", p.number, p.members)
-	case deaf:
-		say("C%d (%d)", p.session, p.number)
-	case hears:
-		say("C%d", p.session)
+		add("%d", p.k)
+	case requiredSet:
+		add("%d %v", p.number, p.members)
+	case detachRequest:
+		add("C%d (%d)", p.session, p.number)
+	case attachRequest:
+		add("C%d", p.session)
 	case confirmed:
-		say("C%d (%d) after %d", p.session, p.number, p.k)
+		add("C%d (%d) after %d", p.session, p.number, p.k)
 	}
 	for _, m := range p.list {
-		say("%s", called(m.MessageID))
+		add("%s", formatID(m.MessageID))
 	}
 	for _, r := range p.runs {
-		say("%s", inWords(r))
+		add("%s", formatRun(r))
 	}
 	for _, a := range p.sealed {
-		say("%s", inWords(unseal(a)))
+		add("%s", formatRun(unseal(a)))
 	}
 	return strings.Join(words, " ")
 }
 
 // inWords prints a run as a reader of the patent would.
-func inWords(r run) string {
+func formatRun(r run) string {
 	words := make([]string, len(r.Entries))
 	for i, o := range r.Entries {
-		words[i] = fmt.Sprintf("%s=%d", what(o), o.OrderNum)
+		words[i] = fmt.Sprintf("%s=%d", formatEntry(o), o.OrderNum)
 	}
 	return fmt.Sprintf("[%s]@%d", strings.Join(words, " "), r.Epoch)
 }
 
-func what(o orderstate.OrderInfo) string {
+func formatEntry(o orderstate.OrderInfo) string {
 	if o.Kind == orderstate.Request {
-		return called(o.Message())
+		return formatID(o.Message())
 	}
 	return o.String()
 }
 
 // called is the name of the message q of session n: c1.2.
-func called(id orderstate.MessageID) string {
+func formatID(id orderstate.MessageID) string {
 	if id.SeqNum == 0 && id.Session > maxSessions {
 		return fmt.Sprintf("%d:outcome", id.Session)
 	}

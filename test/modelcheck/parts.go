@@ -7,36 +7,36 @@ import (
 )
 
 // fate is where a process is in its life.
-type fate uint8
+type status uint8
 
 const (
-	up     fate = iota
-	absent      // yet to join
-	gone        // crashed, evicted, or told that its session is lost
-	asleep      // evicted, and cut off from all: it doesn't know it
+	up       status = iota
+	absent          // yet to join
+	gone            // crashed, evicted, or told that its session is lost
+	isolated        // evicted, and cut off from all: it doesn't know it
 )
 
 // record is etcd's, and what the outside knows: how often each fault may still happen, who is cut
 // off.
 type record struct {
-	id       uint32
-	epoch    epoch
-	primary  int8
-	inSync   uint8 // a bit per replica
-	left     Faults
-	broken   uint16   // a bit per source and replica: they can't hear each other
-	passed   epoch    // what is from below has no authority any more (R10)
-	accepted orderNum // the highest of what sources have accepted, in scopes with reads
-	restored bool     // the store has gone back: what was stable may be lost, if it is told
-	skipped  uint8    // sources that a takeover has given up while they lived: what they alone knew may be lost
-	now      uint8    // in scopes with Time
-	elected  uint8    // when the present primary was
-	first    orderNum // where its epoch starts, if that was handed over (R14); 0: it was elected
-	offer    offer
-	deeds    []deed // in scopes with Outside
-	relied   []turn // outcomes that callers have seen something of
-	awaited  uint8  // who was in-sync when the present primary was elected, if that one may lack something
-	raised   epoch  // which a handover has begun at Stable; 0: none
+	id           uint32
+	epoch        epoch
+	primary      int8
+	inSync       uint8 // a bit per replica
+	left         Faults
+	partitions   uint16   // a bit per source and replica: they can't hear each other
+	expiredBelow epoch    // what is from below has no authority any more (R10)
+	accepted     orderNum // the highest of what sources have accepted, in scopes with reads
+	restored     bool     // the store has gone back: what was stable may be lost, if it is told
+	skipped      uint8    // sources that a takeover has given up while they lived: what they alone knew may be lost
+	now          uint8    // in scopes with Time
+	elected      uint8    // when the present primary was
+	first        orderNum // where its epoch starts, if that was handed over (R14); 0: it was elected
+	offer        offer
+	effects      []effect // in scopes with Outside
+	observed     []turn   // outcomes that callers have seen something of
+	awaited      uint8    // who was in-sync when the present primary was elected, if that one may lack something
+	raised       epoch    // which a handover has begun at Stable; 0: none
 }
 
 func (g *record) appendTo(b []byte) []byte {
@@ -44,18 +44,18 @@ func (g *record) appendTo(b []byte) []byte {
 	if g.restored {
 		b = append(b, 'r')
 	}
-	b = append(b, byte(g.epoch), byte(g.primary), g.inSync, byte(g.broken), byte(g.broken>>8), g.skipped,
-		byte(g.passed), byte(g.accepted), g.now, g.elected, g.awaited, byte(g.first),
+	b = append(b, byte(g.epoch), byte(g.primary), g.inSync, byte(g.partitions), byte(g.partitions>>8), g.skipped,
+		byte(g.expiredBelow), byte(g.accepted), g.now, g.elected, g.awaited, byte(g.first),
 		byte(g.offer.epoch), byte(g.offer.to), byte(g.offer.first), byte(g.raised))
-	for _, n := range [...]int{f.Crashes, f.Deaths, f.Losses, f.Cuts, f.Breaks, f.Depositions, f.Evictions, f.Skips,
-		f.Restores, f.Ends, f.Marks, f.Handovers, f.Restarts, f.Lost, f.Pulls, f.Timeouts} {
+	for _, n := range [...]int{f.Crashes, f.ClientCrashes, f.Losses, f.Resets, f.Partitions, f.Depositions, f.Evictions, f.Skips,
+		f.Restores, f.Aborts, f.Barriers, f.Handovers, f.Restarts, f.LostDisks, f.Pulls, f.Timeouts} {
 		b = append(b, byte(n))
 	}
-	b = appendInts(b, len(g.deeds), len(g.relied))
-	for _, d := range g.deeds {
+	b = appendInts(b, len(g.effects), len(g.observed))
+	for _, d := range g.effects {
 		b = d.turn.appendTo(append(b, byte(d.k)))
 	}
-	for _, t := range g.relied {
+	for _, t := range g.observed {
 		b = t.appendTo(b)
 	}
 	return b
@@ -68,23 +68,23 @@ type turn struct {
 	kind    orderstate.Kind
 	time    int64
 	first   epoch
-	learnt  uint64 // outside
+	result  uint64 // outside
 }
 
 func (t turn) appendTo(b []byte) []byte {
-	return appendInts(b, uint64(t.session), uint64(t.seqNum), uint64(t.kind), uint64(t.time), uint64(t.first), t.learnt)
+	return appendInts(b, uint64(t.session), uint64(t.seqNum), uint64(t.kind), uint64(t.time), uint64(t.first), t.result)
 }
 
-func turned(o orderstate.Ordered) turn {
+func newTurn(o orderstate.Ordered) turn {
 	t := turn{session: o.Session, seqNum: o.SeqNum, kind: o.Kind, time: o.Time, first: o.First}
-	if o.Kind == orderstate.Outcome || o.Kind == orderstate.Request {
-		t.learnt = o.Digest
+	if o.Kind == orderstate.EffectResult || o.Kind == orderstate.Request {
+		t.result = o.Digest
 	}
 	return t
 }
 
 // owed is a reply that mustn't leave yet (R11).
-type owed struct {
+type pendingReply struct {
 	source   int8
 	seqNum   seqNum
 	orderNum orderNum
@@ -93,30 +93,30 @@ type owed struct {
 
 // replica is a process of the group, in one role.
 type replica struct {
-	id       uint32
-	fate     fate
-	backup   *orderstate.Backup
-	takeover *orderstate.Takeover
-	primary  *orderstate.Primary
-	executed []turn // from orderNum 1
-	owed     []owed
-	open     bool  // the gate (R12.4)
-	leader   int8  // who leads the epoch that it follows
-	acked    acked // what it has said last
-	joining  orderNum
-	sent     [maxSources]orderNum // to a source, in mutants only
-	heard    uint8                // sources that have answered it, at Stable
-	ended    uint8                // sources whose end it has seen, and has pushed for (R4)
-	answered [maxSources]epoch    // by a source on its present stream, in scopes with attaching
-	entered  orderNum             // the turn of the snapshot that it joined with
-	ticked   [maxSources]tick     // in scopes with Time
-	hands    handing              // over, as the primary
-	heir     bool                 // of what it was before it was started again; nobody counts it yet
-	lacks    bool                 // what others may have on their disks (D6); until it knows a later epoch's start
-	disk     disk
-	pulled   state  // of another replica, which doesn't count yet
-	learns   uint64 // what the present turn has brought from outside, which is to be ordered
-	hears    int8   // which of the calling group's primaries: the latest that has spoken here (N3)
+	id            uint32
+	status        status
+	backup        *orderstate.Backup
+	takeover      *orderstate.Takeover
+	primary       *orderstate.Primary
+	executed      []turn // from orderNum 1
+	replies       []pendingReply
+	serving       bool  // the gate (R12.4)
+	primaryID     int8  // who leads the epoch that it follows
+	acked         acked // what it has said last
+	joining       orderNum
+	sent          [maxSources]orderNum // to a source, in mutants only
+	epochAcks     uint8                // sources that have answered it, at Stable
+	ended         uint8                // sources whose end it has seen, and has pushed for (R4)
+	answered      [maxSources]epoch    // by a source on its present stream, in scopes with attaching
+	joinedAt      orderNum             // the turn of the snapshot that it joined with
+	ticked        [maxSources]tick     // in scopes with Time
+	handover      handover             // over, as the primary
+	recovering    bool                 // of what it was before it was started again; nobody counts it yet
+	logIncomplete bool                 // what others may have on their disks (D6); until it knows a later epoch's start
+	disk          disk
+	pulled        checkpoint // of another replica, which doesn't count yet
+	effectResult  uint64     // what the present turn has brought from outside, which is to be ordered
+	caller        int8       // which of the calling group's primaries: the latest that has spoken here (N3)
 }
 
 type acked struct {
@@ -125,8 +125,8 @@ type acked struct {
 }
 
 func (r *replica) appendTo(b []byte) []byte {
-	b = r.disk.written.appendTo(r.disk.durable.appendTo(append(b, byte(r.fate))))
-	if r.fate != up && r.fate != asleep {
+	b = r.disk.written.appendTo(r.disk.durable.appendTo(append(b, byte(r.status))))
+	if r.status != up && r.status != isolated {
 		return b
 	}
 	switch {
@@ -137,20 +137,20 @@ func (r *replica) appendTo(b []byte) []byte {
 	default:
 		b = r.backup.AppendTo(b)
 	}
-	b = appendInts(b, uint64(len(r.executed)), uint64(len(r.owed)), uint64(r.leader), uint64(r.acked.epoch),
-		uint64(r.acked.k), uint64(r.joining), uint64(r.ended), uint64(r.heard), uint64(r.entered), uint64(r.hands.to),
-		uint64(r.hands.stage), r.learns, uint64(r.hears))
+	b = appendInts(b, uint64(len(r.executed)), uint64(len(r.replies)), uint64(r.primaryID), uint64(r.acked.epoch),
+		uint64(r.acked.k), uint64(r.joining), uint64(r.ended), uint64(r.epochAcks), uint64(r.joinedAt), uint64(r.handover.to),
+		uint64(r.handover.stage), r.effectResult, uint64(r.caller))
 	for _, t := range r.executed {
 		b = t.appendTo(b)
 	}
 	for _, t := range r.ticked {
 		b = append(b, t.number, t.at)
 	}
-	for _, o := range r.owed {
+	for _, o := range r.replies {
 		b = appendInts(b, uint64(o.source), uint64(o.seqNum), uint64(o.orderNum), uint64(o.held))
 	}
 	b = r.pulled.appendTo(b)
-	return appendBools(appendInts(appendInts(b, r.sent[:]...), r.answered[:]...), r.open, r.heir, r.lacks)
+	return appendBools(appendInts(appendInts(b, r.sent[:]...), r.answered[:]...), r.serving, r.recovering, r.logIncomplete)
 }
 
 func (r *replica) clone() *replica {
@@ -163,7 +163,7 @@ func (r *replica) clone() *replica {
 	case r.backup != nil:
 		c.backup = r.backup.Clone()
 	}
-	c.executed, c.owed = slices.Clone(r.executed), slices.Clone(r.owed)
+	c.executed, c.replies = slices.Clone(r.executed), slices.Clone(r.replies)
 	return &c
 }
 
@@ -171,28 +171,28 @@ func (r *replica) history() *orderstate.History {
 	if r.primary != nil {
 		return r.primary.History()
 	}
-	return r.follows().History()
+	return r.asBackup().History()
 }
 
 // follower is what a backup has in common with a takeover, which may be deposed, and then follows.
-type follower interface {
+type backupRole interface {
 	History() *orderstate.History
 	Epoch() epoch
-	Message(message) (bool, orderstate.Moved)
-	Receive(run) (orderstate.Moved, error)
-	Start(epoch, orderNum, []orderstate.Start) (orderstate.Moved, error)
-	Answer(epoch) ([]orderstate.Ordered, error)
-	Lacks(limit int) []orderstate.MessageID
+	AddMessage(message) (bool, orderstate.Changes)
+	Receive(run) (orderstate.Changes, error)
+	Start(epoch, orderNum, []orderstate.Start) (orderstate.Changes, error)
+	Prepare(epoch) ([]orderstate.Ordered, error)
+	Missing(limit int) []orderstate.MessageID
 	Next() (orderstate.Ordered, message, bool)
-	Executed(orderNum)
-	LearnStable(epoch, orderNum) orderstate.Moved
+	Compact(orderNum)
+	LearnStable(epoch, orderNum) orderstate.Changes
 	Acknowledgement() (epoch, orderNum, bool)
 	Attach(session) bool
-	Confirmed(n session, number uint64, upTo orderNum)
+	ConfirmDetach(n session, number uint64, upTo orderNum)
 }
 
 // follows is the replica in so far as it follows; nil if it leads.
-func (r *replica) follows() follower {
+func (r *replica) asBackup() backupRole {
 	switch {
 	case r.takeover != nil:
 		return r.takeover
@@ -213,34 +213,34 @@ type call struct {
 	to      int8
 	flight  *packet
 	waiting orderstate.Reply
-	learnt  turn // the newest outcome that this one depends on
+	effect  turn // the newest outcome that this one depends on
 	lost    bool // an epoch has begun without it, which may be
 }
 
 // source is an unreplicated client.
 type source struct {
-	id     uint32
-	fate   fate
-	told   bool // that a reply which it has accepted is lost
-	state  *orderstate.Source
-	leader int8
-	ready  bool // it knows where its epoch starts
+	id           uint32
+	status       status
+	lossReported bool // that a reply which it has accepted is lost
+	state        *orderstate.Source
+	primaryID    int8
+	ready        bool // it knows where its epoch starts
 
-	marks [maxReplicas]uint64
-	calls []call
-	read  read
-	reads int // issued
-	chat  chat
+	reflected [maxReplicas]uint64
+	calls     []call
+	read      read
+	reads     int // issued
+	chat      chat
 }
 
 func (s *source) appendTo(b []byte) []byte {
-	if b = append(b, byte(s.fate)); s.fate != up {
-		return appendBools(b, s.told)
+	if b = append(b, byte(s.status)); s.status != up {
+		return appendBools(b, s.lossReported)
 	}
 	b = s.state.AppendTo(b)
-	b = appendInts(b, uint64(s.leader), uint64(s.reads), uint64(len(s.calls)))
+	b = appendInts(b, uint64(s.primaryID), uint64(s.reads), uint64(len(s.calls)))
 	b = s.chat.appendTo(s.read.appendTo(b))
-	b = appendInts(b, s.marks[:]...)
+	b = appendInts(b, s.reflected[:]...)
 	b = appendBools(b, s.ready)
 	for _, c := range s.calls {
 		b = appendInts(b, uint64(c.message.Digest), uint64(c.epoch), uint64(c.orderNum), uint64(c.to),
@@ -249,8 +249,8 @@ func (s *source) appendTo(b []byte) []byte {
 		if c.flight != nil {
 			b = appendInts(b, c.flight.id)
 		}
-		if c.waiting.Epoch != 0 || c.learnt.learnt != 0 {
-			b = c.learnt.appendTo(b)
+		if c.waiting.Epoch != 0 || c.effect.result != 0 {
+			b = c.effect.appendTo(b)
 		}
 	}
 	return b

@@ -8,14 +8,14 @@ import (
 // instead of turns.
 
 // state is another replica's, after some turns, which a passive backup has received.
-type state struct {
+type checkpoint struct {
 	executed []turn
 	in       epoch // as which has ordered them; 0: there is none
 }
 
-func (s state) appendTo(b []byte) []byte {
-	b = appendInts(b, uint64(s.in), uint64(len(s.executed)))
-	for _, t := range s.executed {
+func (c checkpoint) appendTo(b []byte) []byte {
+	b = appendInts(b, uint64(c.in), uint64(len(c.executed)))
+	for _, t := range c.executed {
 		b = t.appendTo(b)
 	}
 	return b
@@ -28,8 +28,8 @@ func (w *world) isPassive(i int8) bool { return int(i) >= w.scope.Replicas-w.sco
 // epoch, which has started there.
 func (w *world) mayPull(i, donor int8) bool {
 	r, d := w.replicas[i], w.replicas[donor]
-	if i == donor || !w.isPassive(i) || r.fate != up || r.backup == nil || d.fate != up || !w.inSync(donor) ||
-		w.isOut(d) || len(d.executed) <= max(len(r.executed), len(r.pulled.executed)) {
+	if i == donor || !w.isPassive(i) || r.status != up || r.backup == nil || d.status != up || !w.inSync(donor) ||
+		w.awaitsEffect(d) || len(d.executed) <= max(len(r.executed), len(r.pulled.executed)) {
 		return false
 	}
 	e := r.backup.Epoch()
@@ -41,17 +41,17 @@ func (w *world) mayPull(i, donor int8) bool {
 func (w *world) pull(i, donor int8) {
 	w.g().left.Pulls--
 	r := w.r(i)
-	r.pulled = state{slices.Clone(w.replicas[donor].executed), r.backup.Epoch()}
+	r.pulled = checkpoint{slices.Clone(w.replicas[donor].executed), r.backup.Epoch()}
 }
 
 // restores makes the state that was received the backup's own, as soon as it counts (R15).
-func (w *world) restores(i int8) {
+func (w *world) adoptCheckpoint(i int8) {
 	r := w.replicas[i]
-	if r.fate != up || r.backup == nil || r.pulled.in == 0 {
+	if r.status != up || r.backup == nil || r.pulled.in == 0 {
 		return
 	}
 	if r = w.r(i); r.backup.AdoptCheckpoint(orderNum(len(r.pulled.executed)), r.pulled.in) {
-		w.say("S%d has the state after %d", i+1, len(r.pulled.executed))
-		r.executed, r.pulled = r.pulled.executed, state{}
+		w.logf("S%d has the state after %d", i+1, len(r.pulled.executed))
+		r.executed, r.pulled = r.pulled.executed, checkpoint{}
 	}
 }

@@ -10,12 +10,12 @@ type read struct {
 	to      int8
 	flight  *packet
 	waiting orderstate.Reply
-	learnt  turn // the newest outcome that it depends on
+	effect  turn // the newest outcome that it depends on
 }
 
 func (r *read) appendTo(b []byte) []byte {
 	b = appendInts(b, uint64(r.floor), uint64(r.to), uint64(r.waiting.Epoch), uint64(r.waiting.OrderNum))
-	b = r.learnt.appendTo(appendBools(b, r.asked, r.flight != nil))
+	b = r.effect.appendTo(appendBools(b, r.asked, r.flight != nil))
 	if r.flight != nil {
 		b = appendInts(b, r.flight.id)
 	}
@@ -32,8 +32,8 @@ func (w *world) issueRead(j int8) {
 
 func (w *world) requestRead(j int8) {
 	s := w.s(j)
-	s.read.flight, s.read.waiting, s.read.to = nil, orderstate.Reply{}, s.leader
-	if w.alive(s.leader) && !w.cutOff(s.leader, node(j)) {
+	s.read.flight, s.read.waiting, s.read.to = nil, orderstate.Reply{}, s.primaryID
+	if w.alive(s.primaryID) && !w.partitioned(s.primaryID, node(j)) {
 		s.read.flight = w.intern(&packet{kind: request, epoch: s.state.Epoch(), k: s.state.HeldUpTo()})
 	}
 }
@@ -47,11 +47,11 @@ func (w *world) undisputed(i int8) bool {
 	if w.record.primary == i && w.record.first != 0 {
 		return true
 	}
-	if e := r.primary.Epoch(); w.scope.Level != Stable || w.scope.Reads == 0 || e == 1 || w.record.passed >= e {
+	if e := r.primary.Epoch(); w.scope.Level != Stable || w.scope.Reads == 0 || e == 1 || w.record.expiredBelow >= e {
 		return true
 	}
 	for j := range int8(w.scope.Sources) {
-		if w.alive(node(j)) && r.heard&(1<<j) == 0 {
+		if w.alive(node(j)) && r.epochAcks&(1<<j) == 0 {
 			return false
 		}
 	}
@@ -60,7 +60,7 @@ func (w *world) undisputed(i int8) bool {
 
 // leads says whether a replica leads the epoch of a request. Else it refuses that, and the source
 // issues it again in the next one.
-func (w *world) leads(i int8, e epoch) bool {
+func (w *world) matchesEpoch(i int8, e epoch) bool {
 	p := w.replicas[i].primary
 	return p == nil || p.Epoch() == e
 }
@@ -68,23 +68,23 @@ func (w *world) leads(i int8, e epoch) bool {
 // serves says whether a primary serves the calls that arrive.
 func (w *world) serves(i int8) bool {
 	r := w.replicas[i]
-	return r.primary != nil && r.open && !w.isOut(r) && (w.undisputed(i) || without(r124Calls))
+	return r.primary != nil && r.serving && !w.awaitsEffect(r) && (w.undisputed(i) || without(r124Calls))
 }
 
 // shows says whether a primary answers a read of a source. A takeover by a backup that can't hear
 // the source doesn't wait for it, nor for A: so that backup must hold what the read depends on, and
 // still follow this epoch when the read has arrived (R11). To order the read, and wait for the
 // acknowledgement, comes to the same.
-func (w *world) shows(i, j int8) bool {
+func (w *world) canServeRead(i, j int8) bool {
 	r := w.replicas[i]
-	if r.primary == nil || w.isOut(r) || !r.open && !(without(r14Reads) && r.hands.stage > 0) || !w.undisputed(i) {
+	if r.primary == nil || w.awaitsEffect(r) || !r.serving && !(without(r14Reads) && r.handover.stage > 0) || !w.undisputed(i) {
 		return false
 	}
-	if !r.primary.MayLeave(sessionOf(j), r.primary.Last()) {
+	if !r.primary.CanReply(sessionOf(j), r.primary.Last()) {
 		return false
 	}
-	for _, deaf := range r.primary.DetachedAt(sessionOf(j)) {
-		f := w.replicas[replicaNumber(deaf)].follows()
+	for _, backup := range r.primary.DetachedAt(sessionOf(j)) {
+		f := w.replicas[replicaNumber(backup)].asBackup()
 		if without(r11Reads) {
 			continue
 		}
@@ -104,33 +104,33 @@ func (w *world) serveRead(j int8) {
 	to, p := s.read.to, s.read.flight
 	primary := w.replicas[to].primary
 	number, members := primary.Required()
-	w.say("S%d shows C%d its state at %d", to+1, j+1, primary.Last())
+	w.logf("S%d shows C%d its state at %d", to+1, j+1, primary.Last())
 	s.read.flight = w.intern(&packet{
 		kind: reply, epoch: p.epoch, k: primary.Last(), stable: primary.Stable(), number: number, members: members,
 		sealed: []orderstate.Announcement{seal(primary.Multicast(sessionOf(j), p.k, primary.Last(), nil))},
-		turn:   w.replicas[to].newestOutcome(primary.Last()),
+		turn:   w.replicas[to].lastEffect(primary.Last()),
 	})
 }
 
 // readReplied: the reply arrives.
-func (w *world) readReplied(j int8) {
+func (w *world) receiveRead(j int8) {
 	s := w.s(j)
 	p := s.read.flight
 	s.read.flight = nil
 	w.learn(j, p)
 	s.state.Require(p.epoch, p.number, p.members)
-	if p.epoch < w.record.passed && !without(r10) {
-		w.say("C%d drops it: its primary has no authority", j+1)
+	if p.epoch < w.record.expiredBelow && !without(r10) {
+		w.logf("C%d drops it: its primary has no authority", j+1)
 		return
 	}
 	s.read.waiting = orderstate.Reply{Epoch: p.epoch, OrderNum: p.k, Number: p.number, Stable: w.scope.Level == Stable}
-	s.read.learnt = p.turn
-	w.handOver(j)
+	s.read.effect = p.turn
+	w.acceptReplies(j)
 }
 
 // handOverRead hands a read's reply over: it mustn't be older than what anyone had accepted before
 // it was issued.
-func (w *world) handOverRead(j int8) {
+func (w *world) acceptRead(j int8) {
 	s := w.s(j)
 	if s.read.waiting.Epoch == 0 {
 		return
@@ -138,12 +138,12 @@ func (w *world) handOverRead(j int8) {
 	switch d := s.state.Accept(s.read.waiting); d {
 	case orderstate.Accept:
 		saw := s.read.waiting.OrderNum
-		w.say("C%d accepts what it read at %d", j+1, saw)
+		w.logf("C%d accepts what it read at %d", j+1, saw)
 		if saw < s.read.floor {
 			w.fail("R10: C%d reads the state at %d of epoch %d, and the call at %d was accepted before", j+1, saw,
 				s.read.waiting.Epoch, s.read.floor)
 		}
-		w.relies(s.read.learnt)
+		w.observeEffect(s.read.effect)
 		s.read = read{}
 	case orderstate.Drop:
 		s.read.waiting = orderstate.Reply{}
@@ -165,4 +165,4 @@ func (w *world) forgetLost(n orderNum) {
 
 // authorityEnds: A has passed since the last election, so that no older primary transmits, and no
 // source accepts what it has (R10).
-func (w *world) authorityEnds() { w.g().passed = w.record.epoch }
+func (w *world) expireLease() { w.g().expiredBelow = w.record.epoch }

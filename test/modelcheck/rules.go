@@ -20,7 +20,7 @@ const (
 	r13Counted   rule = "R13: a joiner is counted before it is in-sync"
 	r13Holds     rule = "R13: a joiner holds all that is ordered before it is in-sync"
 	r13Stable    rule = "R13: its snapshot is stable before a joiner is in-sync"
-	notesTold    rule = "R12.3: a takeover is told notes"
+	r123Control  rule = "R12.3: a takeover is told notes"
 	s6End        rule = "S6: a broken call's end is an output"
 	s7           rule = "S7"
 	s7Stays      rule = "S7: an input stays until it is stable"

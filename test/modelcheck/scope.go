@@ -8,10 +8,10 @@ import (
 type Scope struct {
 	Name string
 	// Why says what the scope is to find.
-	Why      string
-	Level    Level
-	Replicas int
-	Sources  int
+	Description string
+	Level       Level
+	Replicas    int
+	Sources     int
 	// Calls is how many each source issues, of which at most Outstanding wait for their replies.
 	Calls       [maxSessions]int
 	Outstanding int
@@ -38,13 +38,13 @@ type Scope struct {
 	// the step in which it might be said.
 	Attaching bool
 	// Sparse is how many of the sources hold their frames back (R17): the first ones.
-	Sparse int
+	Relayed int
 	// Passive is how many of the replicas don't execute while they follow: the last ones.
 	Passive int
 	// Chat: each source's first call opens a streaming call, and the others are its inputs.
 	Chat bool
 	// Outside: the turn of each source's first call learns something outside the group.
-	Outside bool
+	Effects bool
 	// Called is another group, which these turns call (called.go); else the world outside is
 	// idealised.
 	Called *Scope
@@ -72,13 +72,13 @@ func (l Level) String() string { return [...]string{"reflected", "direct", "stab
 // Faults is how often each may happen.
 type Faults struct {
 	// Crashes are of replicas, Deaths of sources.
-	Crashes, Deaths int
+	Crashes, ClientCrashes int
 	// Losses are of a call's request or reply; the call is issued again.
 	Losses int
 	// Cuts are of a stream, with what was on it.
-	Cuts int
+	Resets int
 	// Breaks leave a source and a backup that can't hear each other, till that mends.
-	Breaks int
+	Partitions int
 	// Depositions are elections while the primary lives.
 	Depositions int
 	// Evictions are of replicas that live.
@@ -89,11 +89,11 @@ type Faults struct {
 	// is in-sync again.
 	Restores int
 	// Ends are of streaming calls, which the primary breaks; Marks are places for snapshots.
-	Ends, Marks int
+	Aborts, Barriers int
 	// Handovers are begun by primaries.
 	Handovers int
 	// Restarts are of replicas that have died; Lost are those that find their disks empty.
-	Restarts, Lost int
+	Restarts, LostDisks int
 	// Pulls are of another replica's state, by a passive backup.
 	Pulls int
 	// Timeouts are of turns that call another group.

@@ -20,11 +20,11 @@ type Limits struct {
 // state takes 24 to 56 bytes among those visited, and 144 while it waits to be visited itself,
 // which up to half of them do; the parts of states are few.
 func Within(mem, states int) Limits {
-	most := mem << 20 / 128
+	limit := mem << 20 / 128
 	if states > 0 {
-		most = min(most, states)
+		limit = min(limit, states)
 	}
-	return Limits{States: most}
+	return Limits{States: limit}
 }
 
 // Result is what a search has found.
@@ -36,9 +36,9 @@ type Result struct {
 	// Complete: every state within the scope was visited.
 	Complete bool
 	// Broken is the first rule that was found broken, and Trace a shortest way to it.
-	Broken error
-	Trace  string
-	Time   time.Duration
+	Violation error
+	Trace     string
+	Time      time.Duration
 }
 
 // String is a line.
@@ -51,8 +51,8 @@ func (r Result) String() string {
 	}
 	line := fmt.Sprintf("%-11s %8d states  depth %2d  %7s  %-21s", r.Scope, r.States, r.Depth,
 		r.Time.Round(100*time.Millisecond), extent)
-	if r.Broken != nil {
-		line += fmt.Sprintf("\n%v, after\n%s", r.Broken, r.Trace)
+	if r.Violation != nil {
+		line += fmt.Sprintf("\n%v, after\n%s", r.Violation, r.Trace)
 	}
 	return line
 }
@@ -81,7 +81,7 @@ func Search(scope Scope, limits Limits) Result {
 	begun := time.Now()
 	s := &search{universe: newUniverse(&scope), seen: newTable()}
 	result := s.run(limits)
-	if !result.Complete && result.Broken == nil {
+	if !result.Complete && result.Violation == nil {
 		s.walks(&result, limits.Walks)
 	}
 	result.Scope, result.States, result.Time = scope.Name, s.seen.count, time.Since(begun)
@@ -91,7 +91,7 @@ func Search(scope Scope, limits Limits) Result {
 func (s *search) run(limits Limits) (r Result) {
 	first, err := s.begin(nil)
 	if err != nil {
-		r.Broken = err
+		r.Violation = err
 		return r
 	}
 	s.seen.add(first)
@@ -106,23 +106,23 @@ func (s *search) run(limits Limits) (r Result) {
 			for n, a := range as {
 				to := w.apply(a)
 				v := to.vector()
-				if v == q.state && to.broken == nil {
+				if v == q.state && to.violation == nil {
 					continue
 				}
-				quiet = quiet && a.disturbs
-				if to.broken == nil && s.seen.add(v) {
+				quiet = quiet && a.optional
+				if to.violation == nil && s.seen.add(v) {
 					s.steps = append(s.steps, step{q.index, uint16(n)})
 					next = append(next, queued{v, uint32(len(s.steps) - 1)})
 					to.check()
 				}
-				if to.broken != nil {
-					r.Broken, r.Trace = to.broken, s.trace(q.index, a)
+				if to.violation != nil {
+					r.Violation, r.Trace = to.violation, s.trace(q.index, a)
 					return r
 				}
 			}
 			if quiet {
-				if waits := w.unrest(); waits != "" {
-					r.Broken, r.Trace = fmt.Errorf("for ever: %s", waits), s.trace(q.index)
+				if waits := w.pendingWork(); waits != "" {
+					r.Violation, r.Trace = fmt.Errorf("for ever: %s", waits), s.trace(q.index)
 					return r
 				}
 			}
@@ -137,8 +137,8 @@ func (s *search) run(limits Limits) (r Result) {
 }
 
 // begin does what has happened already.
-func (s *search) begin(said *strings.Builder) (vector, error) {
-	w := s.founded()
+func (s *search) begin(output *strings.Builder) (vector, error) {
+	w := s.bootstrap()
 	v := w.vector()
 	for i, words := range s.scope.Begin {
 		as := w.enabled(nil)
@@ -146,8 +146,8 @@ func (s *search) begin(said *strings.Builder) (vector, error) {
 		if n < 0 {
 			return v, fmt.Errorf("%q can't happen: only %v can", words, as)
 		}
-		if w.said = said; said != nil {
-			fmt.Fprintf(said, "%3d %s\n", i+1, words)
+		if w.log = output; output != nil {
+			fmt.Fprintf(output, "%3d %s\n", i+1, words)
 		}
 		w = w.apply(as[n])
 		v = w.vector()

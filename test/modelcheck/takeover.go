@@ -8,33 +8,33 @@ import (
 )
 
 // mayStand says whether a replica may be elected (R8).
-func (w *world) mayStand(i int8) bool {
+func (w *world) eligible(i int8) bool {
 	r := w.replicas[i]
-	return r.fate == up && w.inSync(i) && r.backup != nil && (w.record.primary != i || r.heir) &&
+	return r.status == up && w.inSync(i) && r.backup != nil && (w.record.primary != i || r.recovering) &&
 		w.record.epoch < w.scope.Epochs
 }
 
 // elect is R8, and the first step of R12.
 func (w *world) elect(i int8) {
 	g := w.g()
-	if w.alive(g.primary) && !w.idles(g.primary) {
+	if w.alive(g.primary) && !w.isRecovering(g.primary) {
 		g.left.Depositions--
 	}
 	r := w.replicas[i]
-	if g.awaited = 0; r.lacks {
+	if g.awaited = 0; r.logIncomplete {
 		g.awaited = g.inSync
 	}
-	keeps := r.heir || r.lacks // whose log has the most, and who is asked (D6)
+	keeps := r.recovering || r.logIncomplete // whose log has the most, and who is asked (D6)
 	if !without(r8Former) && (!keeps || without(d6Former)) {
 		g.inSync &^= 1 << g.primary
 	}
-	w.begins(i, 0)
-	t, err := w.r(i).backup.Elected(g.epoch, w.peers(i), !w.stableIn(g.epoch))
+	w.beginEpoch(i, 0)
+	t, err := w.r(i).backup.BeginTakeover(g.epoch, w.peers(i), !w.stableIn(g.epoch))
 	w.takeOver(i, t, err)
 }
 
 // begins is an election, or a handover, in the store.
-func (w *world) begins(i int8, first orderNum) {
+func (w *world) beginEpoch(i int8, first orderNum) {
 	g := w.g()
 	g.epoch, g.primary, g.elected, g.first, g.offer = g.epoch+1, i, g.now, first, offer{}
 	for n := range int8(w.scope.Replicas) { // a transfer begun in an older epoch starts again (R13)
@@ -51,14 +51,14 @@ func (w *world) takeOver(i int8, t *orderstate.Takeover, err error) {
 		return
 	}
 	r, e := w.r(i), w.record.epoch
-	r.backup, r.takeover, r.leader = nil, t, i
+	r.backup, r.takeover, r.primaryID = nil, t, i
 	for _, peer := range w.peers(i) {
 		w.send(i, replicaNumber(peer), &packet{kind: newEpoch, epoch: e})
 	}
 	for j := range int8(w.scope.Sources) {
 		w.send(i, node(j), &packet{kind: newEpoch, epoch: e})
 	}
-	w.fix(i)
+	w.completeTakeover(i)
 }
 
 func (w *world) peers(i int8) []name {
@@ -79,7 +79,7 @@ func (w *world) ids() []orderstate.MessageID {
 			ids = append(ids, orderstate.MessageID{Session: sessionOf(j), SeqNum: seqNum(q)})
 		}
 	}
-	if w.scope.Outside { // outcomes are named by their places, behind those of the openings
+	if w.scope.Effects { // outcomes are named by their places, behind those of the openings
 		for k := range len(ids) {
 			ids = append(ids, orderstate.MessageID{Session: session(w.scope.Sources + k + 1)})
 		}
@@ -91,7 +91,7 @@ func (w *world) ids() []orderstate.MessageID {
 func (w *world) held(i int8) []message {
 	var list []message
 	for _, id := range w.ids() {
-		if m, ok := w.replicas[i].history().Has(id); ok {
+		if m, ok := w.replicas[i].history().Lookup(id); ok {
 			list = append(list, m)
 		}
 	}
@@ -102,7 +102,7 @@ func (w *world) held(i int8) []message {
 func runs(known []orderstate.Ordered, h *orderstate.History) []run {
 	var rs []run
 	for _, o := range known {
-		if o.Kind.IsNote() && without(notesTold) {
+		if o.Kind.IsControl() && without(r123Control) {
 			continue
 		}
 		last := len(rs) - 1
@@ -118,55 +118,55 @@ func runs(known []orderstate.Ordered, h *orderstate.History) []run {
 }
 
 // peerAnswers: a peer acknowledges an epoch (R12.1), and says what it knows.
-func (w *world) peerAnswers(i, from int8, e epoch) {
+func (w *world) preparePeer(i, from int8, e epoch) {
 	r := w.r(i)
-	w.yields(i, e)
-	w.asked(i, e)
-	f := r.follows()
+	w.demoteIfSucceeded(i, e)
+	w.restartIfDeposed(i, e)
+	f := r.asBackup()
 	if f == nil {
 		return
 	}
-	known, err := f.Answer(e)
+	known, err := f.Prepare(e)
 	if err != nil {
-		w.diverged(i, err)
+		w.checkBackupError(i, err)
 		return
 	}
-	r.leader, r.heir = from, false
+	r.primaryID, r.recovering = from, false
 	w.send(i, from, &packet{
-		kind: peerKnows, epoch: e, table: slices.Clone(f.History().Starts()),
+		kind: peerState, epoch: e, table: slices.Clone(f.History().Starts()),
 		runs: runs(known, f.History()), list: w.held(i),
 	})
 }
 
 // peerAnswered: the takeover merges it.
-func (w *world) peerAnswered(i, from int8, p *packet) {
+func (w *world) mergePeer(i, from int8, p *packet) {
 	r := w.r(i)
 	if r.takeover == nil || r.takeover.Epoch() != p.epoch {
 		return
 	}
-	if err := r.takeover.PeerKnows(p.table, p.runs); err != nil {
+	if err := r.takeover.MergePeer(p.table, p.runs); err != nil {
 		w.fail("S%d, of S%d: %w", i+1, from+1, err)
 	}
-	w.taken(i, nil, p.list)
-	r.takeover.PeerAnswered(replicaName(from))
-	w.fix(i)
+	w.replicate(i, nil, p.list)
+	r.takeover.FinishPeer(replicaName(from))
+	w.completeTakeover(i)
 }
 
 // sessionAnswers: a source acknowledges an epoch (R9), and says what it holds.
-func (w *world) sessionAnswers(j, from int8, e epoch) {
+func (w *world) prepareSession(j, from int8, e epoch) {
 	s := w.s(j)
-	moved := w.moveOn(s, e)
+	changes := w.enterEpoch(s, e)
 	if s.state.Epoch() != e {
 		return
 	}
-	if moved {
-		w.answersAll(j, from)
+	if changes {
+		w.helloBackups(j, from)
 	}
-	w.send(node(j), from, &packet{kind: sessionHas, epoch: e, sealed: s.state.PendingRemoteOrder(), list: w.tells(j)})
+	w.send(node(j), from, &packet{kind: sessionState, epoch: e, sealed: s.state.PendingRemoteOrder(), list: w.messagesToResend(j)})
 }
 
 // moveOn: a source acknowledges an epoch; replies that it hasn't accepted are dropped (R9).
-func (w *world) moveOn(s *source, e epoch) bool {
+func (w *world) enterEpoch(s *source, e epoch) bool {
 	if !s.state.NewEpoch(e) {
 		return false
 	}
@@ -179,26 +179,26 @@ func (w *world) moveOn(s *source, e epoch) bool {
 }
 
 // sessionAnswered: the takeover merges it.
-func (w *world) sessionAnswered(i int8, j int8, p *packet) {
+func (w *world) mergeSession(i int8, j int8, p *packet) {
 	r := w.r(i)
 	if w.scope.Reads > 0 && w.scope.Level == Stable {
-		r.heard |= 1 << j
+		r.epochAcks |= 1 << j
 	}
 	if r.takeover == nil || r.takeover.Epoch() != p.epoch {
 		return
 	}
-	if err := r.takeover.SessionKnows(unsealAll(p.sealed)); err != nil {
+	if err := r.takeover.MergeSession(unsealAll(p.sealed)); err != nil {
 		w.fail("S%d, of C%d: %w", i+1, j+1, err)
 	}
-	w.taken(i, nil, p.list)
-	r.takeover.SessionAnswered(sessionOf(j))
-	w.fix(i)
+	w.replicate(i, nil, p.list)
+	r.takeover.FinishSession(sessionOf(j))
+	w.completeTakeover(i)
 }
 
 // waitsFor says whether a takeover waits for a source.
 func (w *world) waitsFor(i, j int8) bool {
 	r := w.replicas[i]
-	if r.fate != up || r.takeover == nil {
+	if r.status != up || r.takeover == nil {
 		return false
 	}
 	_, sessions := r.takeover.Waiting()
@@ -207,19 +207,19 @@ func (w *world) waitsFor(i, j int8) bool {
 
 // giveUp: the takeover waits no longer for a source: A has passed, so that this accepts nothing of
 // an older epoch (R10).
-func (w *world) giveUp(i, j int8) {
+func (w *world) timeOutSession(i, j int8) {
 	r := w.r(i)
 	g := w.g()
-	if g.passed = max(g.passed, r.takeover.Epoch()); w.lives(j) {
+	if g.expiredBelow = max(g.expiredBelow, r.takeover.Epoch()); w.sessionAlive(j) {
 		g.left.Skips--
 		g.skipped |= 1 << j
 	}
-	r.takeover.SessionAnswered(sessionOf(j))
-	w.fix(i)
+	r.takeover.FinishSession(sessionOf(j))
+	w.completeTakeover(i)
 }
 
 // fix is R12.3, as soon as nobody is waited for: whatever comes later might as well have been late.
-func (w *world) fix(i int8) {
+func (w *world) completeTakeover(i int8) {
 	r := w.r(i)
 	if r.takeover == nil {
 		return
@@ -228,45 +228,45 @@ func (w *world) fix(i int8) {
 		w.fetch(i) // ¶47: what the peers may have got since they answered (R12.1)
 	}
 	if peers, sessions := r.takeover.Waiting(); len(peers)+len(sessions) > 0 {
-		w.say("S%d waits for %v %v", i+1, peers, sessions)
+		w.logf("S%d waits for %v %v", i+1, peers, sessions)
 		if w.record.first != 0 && w.record.primary == i {
 			w.fail("R14: S%d was handed over to, and waits for %v %v", i+1, peers, sessions)
 		}
 		return
 	}
-	most := w.scope.Max
+	limit := w.scope.Max
 	if w.stableIn(w.record.epoch) {
-		most = 0
+		limit = 0
 	}
 	held := r.takeover.Clone().History() // Fix drops the messages that it leaves unordered
-	p, tail, err := r.takeover.Fix(most)
+	p, tail, err := r.takeover.Complete(limit)
 	if errors.As(err, new(*orderstate.FencedError)) {
-		w.say("S%d: %v", i+1, err)
+		w.logf("S%d: %v", i+1, err)
 		return
 	}
 	if err != nil {
 		w.fail("S%d is in-sync, and can't take over: %w", i+1, err)
 		return
 	}
-	w.say("S%d: epoch %d starts at %d", i+1, p.Epoch(), p.First())
+	w.logf("S%d: epoch %d starts at %d", i+1, p.Epoch(), p.First())
 	w.execute(r, tail)
-	r.primary, r.takeover, r.answered, r.heir, r.lacks = p, nil, [maxSources]epoch{}, false, false
+	r.primary, r.takeover, r.answered, r.recovering, r.logIncomplete = p, nil, [maxSources]epoch{}, false, false
 	if w.record.primary == i { // else it was deposed meanwhile, and its epoch never opens
-		w.keptAll(i, held)
+		w.checkNoLoss(i, held)
 		w.forgetLost(p.First() - 1)
 	}
 	_, members := p.Required()
 	for _, m := range members {
-		w.tellStart(i, replicaNumber(m))
+		w.sendStart(i, replicaNumber(m))
 	}
-	w.gate(i)
+	w.startServing(i)
 }
 
 // tellStart tells a peer where the epoch starts, and what it may lack (R12.4).
-func (w *world) tellStart(i, to int8) {
+func (w *world) sendStart(i, to int8) {
 	p := w.replicas[i].primary
 	start := &packet{
-		kind: starts, epoch: p.Epoch(), first: p.First(), stable: p.Stable(), table: slices.Clone(p.History().Starts()),
+		kind: epochStart, epoch: p.Epoch(), first: p.First(), stable: p.Stable(), table: slices.Clone(p.History().Starts()),
 		runs: []run{p.Push(p.Stable())}, list: w.held(i),
 	}
 	if w.scope.Attaching { // the one may come without the other
@@ -280,49 +280,49 @@ func (w *world) tellStart(i, to int8) {
 }
 
 // started: a backup learns it.
-func (w *world) started(i, from int8, p *packet) {
+func (w *world) startBackup(i, from int8, p *packet) {
 	r := w.r(i)
-	w.yields(i, p.epoch)
-	f := r.follows()
+	w.demoteIfSucceeded(i, p.epoch)
+	f := r.asBackup()
 	if f == nil {
 		return
 	}
 	if _, err := f.Start(p.epoch, p.first, p.table); err != nil {
-		w.diverged(i, err)
+		w.checkBackupError(i, err)
 		return
 	}
-	r.leader = from
-	w.taken(i, p.runs, p.list)
-	r.lacks = r.lacks && f.History().Last()+1 < p.first
+	r.primaryID = from
+	w.replicate(i, p.runs, p.list)
+	r.logIncomplete = r.logIncomplete && f.History().Last()+1 < p.first
 	f.LearnStable(p.epoch, p.stable)
 	w.attachAll(i)
 }
 
 // gate is R12.4: when every in-sync peer holds what is up to N, the sessions learn N, and calls are
 // taken.
-func (w *world) gate(i int8) {
+func (w *world) startServing(i int8) {
 	r := w.r(i)
-	if r.open || r.primary == nil || w.isOut(r) || !r.primary.Held() || r.hands.stage != keeps {
+	if r.serving || r.primary == nil || w.awaitsEffect(r) || !r.primary.ReadyToServe() || r.handover.stage != noHandover {
 		return
 	}
-	r.open = true
+	r.serving = true
 	for j := range int8(w.scope.Sources) {
-		w.tellSource(i, j)
+		w.sendClientStart(i, j)
 	}
 }
 
-func (w *world) tellSource(i, j int8) {
+func (w *world) sendClientStart(i, j int8) {
 	p := w.replicas[i].primary
 	number, members := p.Required()
-	w.send(i, node(j), &packet{kind: starts, epoch: p.Epoch(), first: p.First(), stable: p.Stable(),
+	w.send(i, node(j), &packet{kind: epochStart, epoch: p.Epoch(), first: p.First(), stable: p.Stable(),
 		table: slices.Clone(p.History().Starts()), number: number, members: members})
 }
 
 // resumes: a source learns where the epoch starts, and issues its calls again.
-func (w *world) resumes(j, from int8, p *packet) {
+func (w *world) resumeClient(j, from int8, p *packet) {
 	s := w.s(j)
-	if w.moveOn(s, p.epoch) {
-		w.answersAll(j, from)
+	if w.enterEpoch(s, p.epoch) {
+		w.helloBackups(j, from)
 	}
 	known := s.ready && s.state.Epoch() == p.epoch
 	err := s.state.Start(p.epoch, p.first, p.stable, p.table)
@@ -330,15 +330,15 @@ func (w *world) resumes(j, from int8, p *packet) {
 	case errors.As(err, new(*orderstate.FencedError)):
 		return
 	case errors.As(err, new(*orderstate.LostError)):
-		w.lost(j, err)
+		w.reportLoss(j, err)
 		return
 	case err != nil:
 		w.fail("C%d: %w", j+1, err)
 	}
-	s.leader, s.ready = from, true
+	s.primaryID, s.ready = from, true
 	s.state.Require(p.epoch, p.number, p.members)
-	w.handOver(j)
+	w.acceptReplies(j)
 	if !known {
-		w.reissue(j)
+		w.retry(j)
 	}
 }

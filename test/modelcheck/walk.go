@@ -10,10 +10,10 @@ import (
 // breadth first gets. The same scope has the same walks.
 func (s *search) walks(r *Result, n int) {
 	var path []action
-	for r.Walks < n && r.Broken == nil {
+	for r.Walks < n && r.Violation == nil {
 		random := rand.New(rand.NewPCG(uint64(r.Walks), 0))
 		r.Walks++
-		if path, r.Broken = s.walk(random, path[:0]); r.Broken != nil {
+		if path, r.Violation = s.walk(random, path[:0]); r.Violation != nil {
 			r.Trace = s.retrace(path)
 		}
 	}
@@ -34,14 +34,14 @@ func (s *search) walk(random *rand.Rand, path []action) ([]action, error) {
 		quiet := true
 		for len(as) > 0 {
 			i := random.IntN(len(as))
-			if as[i].disturbs && random.IntN(3) > 0 {
+			if as[i].optional && random.IntN(3) > 0 {
 				i = random.IntN(len(as))
 			}
 			a := as[i]
 			as[i] = as[len(as)-1]
 			as = as[:len(as)-1]
 			next := w.apply(a)
-			if nv := next.vector(); nv != v || next.broken != nil {
+			if nv := next.vector(); nv != v || next.violation != nil {
 				to, v, quiet = next, nv, false
 				path = append(path, a)
 				break
@@ -50,33 +50,33 @@ func (s *search) walk(random *rand.Rand, path []action) ([]action, error) {
 		switch {
 		case quiet:
 			return path, nil
-		case to.broken == nil && s.seen.add(v):
+		case to.violation == nil && s.seen.add(v):
 			to.check()
 		}
-		if to.broken != nil {
-			return path, to.broken
+		if to.violation != nil {
+			return path, to.violation
 		}
-		if waits := s.at(v).waits(); waits != "" {
+		if waits := s.at(v).deadlock(); waits != "" {
 			return path, fmt.Errorf("for ever: %s", waits)
 		}
 	}
 }
 
 // waits says what waits for ever in a state; "" if it isn't the end.
-func (w *world) waits() string {
-	if w.unrest() == "" {
+func (w *world) deadlock() string {
+	if w.pendingWork() == "" {
 		return ""
 	}
 	v := w.vector()
 	for _, a := range w.enabled(nil) {
-		if a.disturbs {
+		if a.optional {
 			continue
 		}
 		if to := w.apply(a); to.vector() != v {
 			return ""
 		}
 	}
-	return w.unrest()
+	return w.pendingWork()
 }
 
 // retrace tells a walk.
@@ -86,7 +86,7 @@ func (s *search) retrace(path []action) string {
 	w := s.at(first)
 	for i, a := range path {
 		fmt.Fprintf(&out, "%3d %v\n", len(s.scope.Begin)+i+1, a)
-		w.said = &out
+		w.log = &out
 		w = w.apply(a)
 		w.vector()
 	}

@@ -37,15 +37,15 @@ func newUniverse(scope *Scope) *universe {
 // (own).
 type world struct {
 	*universe
-	record   *record
-	replicas [maxReplicas]*replica
-	sources  [maxSources]*source
-	links    [maxLinks]*link  // see between
-	other    *world           // the called group; nil without one
-	otherID  uint32           // its state's number
-	owned    uint64           // parts that are this world's own
-	broken   error            // the first rule that was broken
-	said     *strings.Builder // nil unless someone listens
+	record    *record
+	replicas  [maxReplicas]*replica
+	sources   [maxSources]*source
+	links     [maxLinks]*link  // see between
+	other     *world           // the called group; nil without one
+	otherID   uint32           // its state's number
+	owned     uint64           // parts that are this world's own
+	violation error            // the first rule that was broken
+	log       *strings.Builder // nil unless someone listens
 }
 
 // vector is a state by the numbers of its parts.
@@ -122,7 +122,7 @@ func replicaName(i int8) name { return name([]byte{'S', byte('1' + i)}) }
 func replicaNumber(n name) int8 { return int8(n[1] - '1') }
 
 // deafness is the bit that says that a source and a replica can't hear each other.
-func deafness(source, replica int8) uint16 { return 1 << (int(source)*maxReplicas + int(replica)) }
+func partitionBit(source, replica int8) uint16 { return 1 << (int(source)*maxReplicas + int(replica)) }
 
 // maxSessions: a third source goes on with the second one's session (called.go).
 const maxSessions = 2
@@ -138,19 +138,19 @@ func (s *Scope) sessions() int { return min(s.Sources, maxSessions) }
 
 func (w *world) alive(n int8) bool {
 	if n >= maxReplicas {
-		return w.sources[n-maxReplicas].fate == up
+		return w.sources[n-maxReplicas].status == up
 	}
-	return w.replicas[n].fate == up
+	return w.replicas[n].status == up
 }
 
 func (w *world) inSync(i int8) bool { return w.record.inSync&(1<<i) != 0 }
 
 // cutOff says whether two can't hear each other.
-func (w *world) cutOff(a, b int8) bool {
+func (w *world) partitioned(a, b int8) bool {
 	if a > b {
 		a, b = b, a
 	}
-	return b >= maxReplicas && a < maxReplicas && w.record.broken&deafness(b-maxReplicas, a) != 0
+	return b >= maxReplicas && a < maxReplicas && w.record.partitions&partitionBit(b-maxReplicas, a) != 0
 }
 
 func (w *world) intern(p *packet) *packet {
@@ -161,13 +161,13 @@ func (w *world) intern(p *packet) *packet {
 
 // send puts a packet on a link. An acknowledgement stands for the one before it.
 func (w *world) send(from, to int8, p *packet) {
-	if !w.alive(to) || w.cutOff(from, to) || w.hearsAnother(from, to) {
+	if !w.alive(to) || w.partitioned(from, to) || w.callerFenced(from, to) {
 		return
 	}
 	if from == to { // it has handed over, and hasn't heard of its successor yet
 		return
 	}
-	if from < maxReplicas && to < maxReplicas && w.idles(to) && p.kind != newEpoch {
+	if from < maxReplicas && to < maxReplicas && w.isRecovering(to) && p.kind != newEpoch {
 		return // it was for what that was
 	}
 	at := between(from, to)
@@ -187,38 +187,38 @@ func (w *world) clear(a, b int8) {
 	}
 }
 
-func (w *world) say(format string, args ...any) {
-	if w.said != nil {
-		fmt.Fprintf(w.said, "    "+format+"\n", args...)
+func (w *world) logf(format string, args ...any) {
+	if w.log != nil {
+		fmt.Fprintf(w.log, "    "+format+"\n", args...)
 	}
 }
 
 // fail notes that a rule is broken.
 func (w *world) fail(format string, args ...any) {
-	if w.broken == nil {
-		w.broken = fmt.Errorf(format, args...)
+	if w.violation == nil {
+		w.violation = fmt.Errorf(format, args...)
 	}
 }
 
 // vector interns what is new in a world, and returns its state.
 func (w *world) vector() (v vector) {
-	v[0] = keep(w, ownRecord, w.records, &w.record)
+	v[0] = internPart(w, ownRecord, w.records, &w.record)
 	for i := range w.scope.Replicas {
-		v[1+i] = keep(w, ownReplica+i, w.universe.replicas, &w.replicas[i])
+		v[1+i] = internPart(w, ownReplica+i, w.universe.replicas, &w.replicas[i])
 	}
 	for j := range w.scope.Sources {
-		v[1+maxReplicas+j] = keep(w, ownSource+j, w.universe.sources, &w.sources[j])
+		v[1+maxReplicas+j] = internPart(w, ownSource+j, w.universe.sources, &w.sources[j])
 	}
 	for at := range w.links {
-		v[1+maxNodes+at] = keep(w, ownLink+at, w.universe.links, &w.links[at])
+		v[1+maxNodes+at] = internPart(w, ownLink+at, w.universe.links, &w.links[at])
 	}
-	v[maxParts-1] = w.keepOther()
+	v[maxParts-1] = w.internOther()
 	w.owned = 0
 	return v
 }
 
 // keep interns a part if it is the world's own.
-func keep[T interface {
+func internPart[T interface {
 	part
 	number() *uint32
 }](w *world, bit int, p *pool[T], v *T) uint32 {
@@ -257,7 +257,7 @@ func (u *universe) at(v vector) *world {
 }
 
 // founded is a new group, whose sessions are open and known to all (R11).
-func (u *universe) founded() *world {
+func (u *universe) bootstrap() *world {
 	scope := u.scope
 	members := make([]name, 0, maxReplicas)
 	w := &world{universe: u, record: &record{epoch: 1, left: scope.Faults}}
@@ -273,16 +273,16 @@ func (u *universe) founded() *world {
 		p.Open(orderstate.Nonce{byte(j + 1)}, uint64(j)+1, nil, 1)
 	}
 	for i := range int8(scope.Replicas) {
-		w.replicas[i] = &replica{fate: absent}
+		w.replicas[i] = &replica{status: absent}
 		if w.inSync(i) {
-			w.replicas[i] = &replica{primary: p, open: true}
+			w.replicas[i] = &replica{primary: p, serving: true}
 		}
 		if i > 0 && w.inSync(i) {
 			b, err := orderstate.NewBackup(newHistory(), 1, 1)
 			must(err)
 			for j := range int8(scope.sessions()) {
-				m, _ := p.History().Has(orderstate.MessageID{Session: sessionOf(j)})
-				b.Message(m)
+				m, _ := p.History().Lookup(orderstate.MessageID{Session: sessionOf(j)})
+				b.AddMessage(m)
 			}
 			_, err = b.Receive(p.Push(0))
 			must(err)
@@ -292,20 +292,20 @@ func (u *universe) founded() *world {
 		}
 	}
 	for i := range int8(scope.Replicas) {
-		if r := w.replicas[i]; r.fate == up {
+		if r := w.replicas[i]; r.status == up {
 			if r.backup != nil {
 				r.backup.LearnStable(1, p.Stable())
 				w.execute(r, r.backup)
 				continue
 			}
 			for _, o := range p.History().Above(0) {
-				r.executed = append(r.executed, turned(o))
+				r.executed = append(r.executed, newTurn(o))
 			}
 		}
 	}
 	for j := range int8(scope.Sources) {
 		if j >= maxSessions { // speakers begins it
-			w.sources[j] = &source{fate: absent}
+			w.sources[j] = &source{status: absent}
 			continue
 		}
 		s := &source{state: orderstate.NewSource(), ready: true}
@@ -321,10 +321,10 @@ func (u *universe) founded() *world {
 	w.owned = 1<<ownOther - 1
 	if scope.Called != nil {
 		w.take(ownOther)
-		w.other = u.called.founded()
+		w.other = u.called.bootstrap()
 	}
 	if scope.Disks {
-		w.writes()
+		w.writeJournals()
 	}
 	for i := range int8(scope.Replicas) {
 		if w.replicas[i].backup != nil {
@@ -333,8 +333,8 @@ func (u *universe) founded() *world {
 	}
 	for j := range int8(scope.Sources) {
 		if w.alive(node(j)) {
-			w.answersAll(j, 0)
-			w.beginsStream(j)
+			w.helloBackups(j, 0)
+			w.reopenStream(j)
 		}
 	}
 	return w

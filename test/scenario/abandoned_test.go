@@ -53,22 +53,22 @@ type observedJournal struct {
 	onClose func()
 }
 
-func (j observedJournal) Cut() (disks.Cut, error) {
-	c, err := j.Journal.Cut()
+func (j observedJournal) NewCheckpoint() (disks.CheckpointWriter, error) {
+	c, err := j.Journal.NewCheckpoint()
 	return observedCheckpoint{c, j.onClose}, err
 }
 
-func (j observedJournal) Begin(owner disks.Owner, incarnation uint64, c disks.Cut) error {
-	return j.Journal.Begin(owner, incarnation, c.(observedCheckpoint).Cut)
+func (j observedJournal) Reset(owner disks.Owner, incarnation uint64, c disks.CheckpointWriter) error {
+	return j.Journal.Reset(owner, incarnation, c.(observedCheckpoint).CheckpointWriter)
 }
 
 type observedCheckpoint struct {
-	disks.Cut
+	disks.CheckpointWriter
 	onClose func()
 }
 
 func (c observedCheckpoint) Read() (disks.File, error) {
-	f, err := c.Cut.Read()
+	f, err := c.CheckpointWriter.Read()
 	return observedFile{f, c.onClose}, err
 }
 
@@ -103,9 +103,9 @@ func TestCheckpointStaysOpenUntilRestoreReturns(t *testing.T) {
 			}
 		}), understudytest.Logger(verbose), understudytest.EachReplica(func(string) []replica.Option {
 			disk := fakedisk.New(disks.Sync, 0)
-			t.Cleanup(disk.Leave)
+			t.Cleanup(disk.Crash)
 			return []replica.Option{
-				replica.Passive(replica.Cold), replica.Journal(observedJournal{disk.Open(), onClose}),
+				replica.WithPassive(replica.Cold), replica.WithJournal(observedJournal{disk.Open(), onClose}),
 			}
 		}))
 		c.Kill(0)

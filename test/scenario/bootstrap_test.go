@@ -55,12 +55,12 @@ func TestNewGroupIgnoresLateViewOfReplacedGroup(t *testing.T) {
 
 func replaceWithLaggingWatch(t *testing.T, recovery bool, delay time.Duration) {
 	disk := fakedisk.New(disks.Sync, 0)
-	t.Cleanup(disk.Leave)
-	opts := []replica.Option{replica.Journal(disk.Open())}
+	t.Cleanup(disk.Crash)
+	opts := []replica.Option{replica.WithJournal(disk.Open())}
 	t.Cleanup(func() { time.Sleep(time.Second) }) // lets the watches drain
 	c := understudytest.New(t, 1, registerLedger, understudytest.Logger(verbose),
 		understudytest.EachReplica(func(string) []replica.Option { return opts }),
-		understudytest.Between(func(_ string, e election.Election) election.Election {
+		understudytest.WrapElection(func(_ string, e election.Election) election.Election {
 			return laggingWatch{e, delay}
 		}))
 	if _, err := add(t.Context(), c.Dial("before"), "first"); err != nil {
@@ -68,15 +68,15 @@ func replaceWithLaggingWatch(t *testing.T, recovery bool, delay time.Duration) {
 	}
 	time.Sleep(time.Second)
 	c.Kill(0)
-	disk.Leave()
+	disk.Crash()
 	time.Sleep(5 * time.Second)
 
-	opts = []replica.Option{replica.ReplaceGroup(fmt.Sprintf("%x", c.View().Group.ID))}
+	opts = []replica.Option{replica.WithReplaceGroup(fmt.Sprintf("%x", c.View().Group.ID))}
 	want := int64(1)
 	if recovery {
-		opts, want = append(opts, replica.RecoverFrom(disk.Open())), 2
+		opts, want = append(opts, replica.WithRecoverFrom(disk.Open())), 2
 	}
-	c.Start(c.Grow())
+	c.Start(c.AddReplica())
 	time.Sleep(time.Second)
 	if got, err := add(t.Context(), c.Dial("after"), "second"); err != nil || got != want {
 		t.Errorf("call to the new group = %d, %v; want %d", got, err, want)

@@ -16,15 +16,12 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// Clocks that leap, and a store that takes its time.
-
-// slowLedger takes so long for a turn that its client's frame leaves before the client has the
-// order: what reflects the order of an idle client's last calls is a null message, and nothing
-// else.
+// slowLedger delays each call so that the client sends the request to the backups before it knows
+// the order number. Once the client is idle, backups get that number only from a null message.
 type slowLedger struct{ ledger }
 
 func (l *slowLedger) add(ctx context.Context, name string) (int64, error) {
-	time.Sleep(20 * time.Millisecond) // fake
+	time.Sleep(20 * time.Millisecond)
 	return l.ledger.add(ctx, name)
 }
 
@@ -34,8 +31,8 @@ func registerSlowLedger(s grpc.ServiceRegistrar) replica.Snapshotter {
 	return l
 }
 
-// leaping is a cluster in which replica0's wall clock is ahead by as much as is stored.
-func leaping(t *testing.T, ahead *atomic.Int64) *understudytest.Cluster {
+// newSkewedCluster returns a cluster in which replica0's wall clock is offset by ahead nanoseconds.
+func newSkewedCluster(t *testing.T, ahead *atomic.Int64) *understudytest.Cluster {
 	return understudytest.New(t, 3, registerSlowLedger, understudytest.WallClocks(func(host string) func() time.Time {
 		if host != "replica0" {
 			return time.Now
@@ -44,18 +41,18 @@ func leaping(t *testing.T, ahead *atomic.Int64) *understudytest.Cluster {
 	}))
 }
 
-// The primary's clock was an hour ahead, and is set right, or a replica whose clock is right takes
-// over: backups get the order of an idle client's last calls as ever (R4), and Now goes on, neither
-// back nor for ever away from the clocks.
-func TestWallClockLeapsHoldNothingUp(t *testing.T) {
+// The primary's clock jumps an hour ahead, and is then corrected or the primary is replaced.
+// Backups must still receive the order of an idle client's last calls promptly. Now must never go
+// backwards and must converge to the wall clock.
+func TestWallClockJumpDoesNotDelayBackups(t *testing.T) {
 	for _, failover := range []bool{false, true} {
 		t.Run(fmt.Sprint("failover=", failover), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				var ahead atomic.Int64
-				c := leaping(t, &ahead)
+				c := newSkewedCluster(t, &ahead)
 				conn := c.Dial("client")
 				var last time.Time
-				// call says how far Now is ahead of the right time.
+				// call makes a call and returns how far its Now is ahead of the true time.
 				call := func(name string) time.Duration {
 					t.Helper()
 					ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
@@ -66,7 +63,7 @@ func TestWallClockLeapsHoldNothingUp(t *testing.T) {
 					all := c.State(c.Primary()).(*slowLedger).all()
 					now := time.UnixMicro(all[len(all)-1].At)
 					if now.Before(last) {
-						t.Errorf("%s: Now goes back from %v to %v", name, last, now)
+						t.Errorf("%s: Now went backwards from %v to %v", name, last, now)
 					}
 					last = now
 					return time.Until(now).Round(time.Second)
@@ -74,7 +71,7 @@ func TestWallClockLeapsHoldNothingUp(t *testing.T) {
 				call("before")
 				ahead.Store(int64(time.Hour))
 				if d := call("ahead"); d != time.Hour {
-					t.Errorf("Now is %v ahead while the primary's clock is an hour", d)
+					t.Errorf("Now is %v ahead, want 1h like the primary's clock", d)
 				}
 				time.Sleep(time.Second)
 				ahead.Store(0)
@@ -88,7 +85,7 @@ func TestWallClockLeapsHoldNothingUp(t *testing.T) {
 				p := c.Primary()
 				want := c.Replica(p).Status().Executed
 				for i := range 3 {
-					if s := c.Replica(i).Status(); s.Role == replica.Following && s.Executed < want {
+					if s := c.Replica(i).Status(); s.Role == replica.RoleBackup && s.Executed < want {
 						t.Errorf("200 ms after the last call replica %d has executed %d of %d", i, s.Executed, want)
 					}
 				}
@@ -106,13 +103,14 @@ func TestWallClockLeapsHoldNothingUp(t *testing.T) {
 	}
 }
 
-// late answers after a while: a store whose disk is busy. What it says was so when it was asked.
-type late struct {
+// delayedStore reads the current primary immediately but delays the response, like an overloaded
+// etcd.
+type delayedStore struct {
 	election.Election
-	by *atomic.Int64
+	delay *atomic.Int64
 }
 
-func (s late) Primary(ctx context.Context) (election.Member, uint64, error) {
+func (s delayedStore) Primary(ctx context.Context) (election.Member, uint64, error) {
 	m, e, err := s.Election.Primary(ctx)
 	if err := s.sleep(ctx); err != nil {
 		return election.Member{}, 0, err
@@ -120,18 +118,18 @@ func (s late) Primary(ctx context.Context) (election.Member, uint64, error) {
 	return m, e, err
 }
 
-func (s late) sleep(ctx context.Context) error {
+func (s delayedStore) sleep(ctx context.Context) error {
 	select {
-	case <-time.After(time.Duration(s.by.Load())):
+	case <-time.After(time.Duration(s.delay.Load())):
 		return nil
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 }
 
-// A store that answers slowly isn't one that is away: calls are held up only for as long as an
-// answer that is as late gives no authority, since reads begin every A/4 (R10).
-func TestSlowStoreHoldsCallsUpBriefly(t *testing.T) {
+// A slow store must not act like an outage. Lease renewals start every quarter lease, so calls wait
+// only for the part of the delay that exceeds three quarters of a lease.
+func TestSlowStoreDelaysCallsBriefly(t *testing.T) {
 	for _, by := range []time.Duration{300 * time.Millisecond, 500 * time.Millisecond, 740 * time.Millisecond,
 		900 * time.Millisecond} {
 		for _, level := range []understudy.Level{understudy.Reflected, understudy.Stable} {
@@ -139,8 +137,8 @@ func TestSlowStoreHoldsCallsUpBriefly(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					delay := new(atomic.Int64)
 					c := understudytest.New(t, 3, registerLedger, understudytest.Level(level),
-						understudytest.Between(func(_ string, e election.Election) election.Election {
-							return late{e, delay}
+						understudytest.WrapElection(func(_ string, e election.Election) election.Election {
+							return delayedStore{e, delay}
 						}))
 					l := startLoad(t, c, 2, 5*time.Millisecond)
 					time.Sleep(100 * time.Millisecond)
@@ -148,15 +146,15 @@ func TestSlowStoreHoldsCallsUpBriefly(t *testing.T) {
 					time.Sleep(10 * time.Second)
 					l.finish()
 					c.AwaitExecuted()
-					const authority = time.Second
-					most := max(0, by+authority/4-authority) + 10*time.Millisecond
+					const lease = time.Second
+					limit := max(0, by+lease/4-lease) + 10*time.Millisecond
 					for _, m := range l.calls {
-						if took := m.end - m.began; m.began > 200*time.Millisecond && took > most {
-							t.Fatalf("%s was held up for %v, at most %v is due to answers after %v", m.name, took, most,
+						if took := m.end - m.began; m.began > 200*time.Millisecond && took > limit {
+							t.Fatalf("%s took %v, want at most %v with a store delay of %v", m.name, took, limit,
 								by)
 						}
 					}
-					l.check(others(3))
+					l.check(allExcept(3))
 				})
 			})
 		}

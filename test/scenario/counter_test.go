@@ -18,9 +18,9 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// counter counts per name.
+// counter is a service with one counter per name.
 type counter struct {
-	mu    sync.Mutex // the test reads it, too
+	mu    sync.Mutex // guards count, which tests read too
 	count map[string]int64
 }
 
@@ -59,7 +59,7 @@ func (c *counter) String() string {
 	return fmt.Sprint(c.count)
 }
 
-// get returns how often all names together were counted.
+// get returns the sum of all counters.
 func (c *counter) get(context.Context) (sum int64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -69,7 +69,7 @@ func (c *counter) get(context.Context) (sum int64) {
 	return sum
 }
 
-// counterDesc has a method that counts, and one that is read-only, as its descriptor says.
+// counterDesc describes an ordered method (Add), a read-only one (Get) and a one-way one (Note).
 var counterDesc = testservice.Describe("test.Counter",
 	testservice.Unary("Add",
 		func(c counterServer, ctx context.Context, name *wrapperspb.StringValue) (*wrapperspb.Int64Value, error) {

@@ -26,7 +26,7 @@ func (g *scriptGroup) supervise(what string, done func() bool) {
 	}
 }
 
-// skipPoison waits until a replica names a poison entry, and skips it as an operator would.
+// skipPoison waits until a replica reports a poison entry, and skips it as an operator would.
 func (g *scriptGroup) skipPoison(kind, method string) {
 	g.t.Helper()
 	var s replica.Status
@@ -37,8 +37,8 @@ func (g *scriptGroup) skipPoison(kind, method string) {
 		return s.Poison.ID != ""
 	})
 	if !strings.HasPrefix(s.Poison.ID, kind) || s.Poison.Method != method ||
-		!strings.Contains(s.WaitsFor, s.Poison.ID) {
-		g.t.Errorf("the replica reports %+v and %q, want a %s of %s", s.Poison, s.WaitsFor, kind, method)
+		!strings.Contains(s.NotReadyReason, s.Poison.ID) {
+		g.t.Errorf("the replica reports %+v and %q, want a %s of %s", s.Poison, s.NotReadyReason, kind, method)
 	}
 	if err := g.Store().Client("test").Skip(g.t.Context(), s.Poison.ID, true); err != nil {
 		g.t.Fatal(err)
@@ -46,22 +46,23 @@ func (g *scriptGroup) skipPoison(kind, method string) {
 }
 
 func (g *scriptGroup) isReady() bool {
-	return g.Replica(0).Status().WaitsFor == "" && g.Replica(1).Status().WaitsFor == ""
+	return g.Replica(0).Status().NotReadyReason == "" && g.Replica(1).Status().NotReadyReason == ""
 }
 
-func TestCrashLoopIsNamedAndSkipped(t *testing.T) {
+func TestCrashLoopIsReportedAndSkipped(t *testing.T) {
 	for _, tc := range []struct {
 		name, kind, method string
 		poison             func(*scriptGroup)
 		items              string
 	}{
-		{"after Once", "call", scriptRun, func(g *scriptGroup) { g.begin("once:x die") }, "a z"},
+		{"after a side effect", "call", scriptRun, func(g *scriptGroup) { g.begin("once:x die") }, "a z"},
 		{"timer", "timer", scriptRun, func(g *scriptGroup) { g.run("timer:die timer:add:b") }, "a b z"},
-		// The second Once makes the first result durable. The cleanup must not receive that result.
+		// The second side effect makes the first result durable. The cleanup must not receive that
+		// result.
 		{"stream", "call", scriptOpen, func(g *scriptGroup) { g.openStream("once:b", "once:x once:y die") }, "a b z"},
 	} {
 		for mode, opts := range map[string][]replica.Option{
-			"active": nil, "warm": {replica.Passive()}, "cold": {replica.Passive(replica.Cold)},
+			"active": nil, "warm": {replica.WithPassive(replica.Warm)}, "cold": {replica.WithPassive(replica.Cold)},
 		} {
 			t.Run(tc.name+"/"+mode, func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
@@ -94,7 +95,7 @@ func TestCrashLoopInRecovery(t *testing.T) {
 	})
 }
 
-// The called group must not take the next call for a duplicate of the skipped entry's call.
+// The called group must not mistake the next call for a duplicate of the skipped entry's call.
 func TestSkipAfterNestedCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		back := newScriptGroup(t, nil, disks.Sync)

@@ -38,20 +38,20 @@ func dialPlaintext(t *testing.T, target string, opts ...grpc.DialOption) *grpc.C
 	return conn
 }
 
-// A nested call that receives no reply ends when the user's timeout does, and only otherwise after
-// the default.
+// A nested call that receives no reply ends at the user's timeout, or at the default if none is
+// set.
 func TestNestedCallUsesTheGivenTimeout(t *testing.T) {
 	const config = `{"methodConfig":[{"name":[{"service":"test.Counter"}],"timeout":"12s"}]}`
 	type dialer func(t *testing.T) *grpc.ClientConn
 	emptyGroup := func(opts ...transport.Option) dialer {
 		return func(t *testing.T) *grpc.ClientConn {
-			store := transport.WithStore(memory.NewStore().Client("empty"))
+			store := transport.WithElection(memory.NewStore().Client("empty"))
 			return dialPlaintext(t, "replicated:///empty", interceptor.DialOptions(append(opts, store)...)...)
 		}
 	}
 	external := func(opts ...grpc.DialOption) dialer {
 		return func(t *testing.T) *grpc.ClientConn {
-			return dialPlaintext(t, "passthrough:///shop:1", append(append(interceptor.OutsideDialOptions(), opts...),
+			return dialPlaintext(t, "passthrough:///shop:1", append(append(interceptor.ExternalDialOptions(), opts...),
 				grpc.WithContextDialer(simnet.New().Dialer("buyer")),
 				grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))...)
 		}
@@ -60,14 +60,14 @@ func TestNestedCallUsesTheGivenTimeout(t *testing.T) {
 		dial           dialer
 		deadline, want time.Duration
 	}{
-		"group, default":           {emptyGroup(), 0, 10 * time.Second},
-		"group, short deadline":    {emptyGroup(), time.Second, time.Second},
-		"group, long deadline":     {emptyGroup(), 12 * time.Second, 12 * time.Second},
-		"group, WithGiveUp":        {emptyGroup(transport.WithGiveUp(30 * time.Second)), 0, 30 * time.Second},
-		"group, service config":    {emptyGroup(transport.WithServiceConfig(config)), 0, 12 * time.Second},
-		"external, default":        {external(), 0, 10 * time.Second},
-		"external, long deadline":  {external(), 12 * time.Second, 12 * time.Second},
-		"external, service config": {external(grpc.WithDefaultServiceConfig(config)), 0, 12 * time.Second},
+		"group, default":            {emptyGroup(), 0, 10 * time.Second},
+		"group, short deadline":     {emptyGroup(), time.Second, time.Second},
+		"group, long deadline":      {emptyGroup(), 12 * time.Second, 12 * time.Second},
+		"group, WithDefaultTimeout": {emptyGroup(transport.WithDefaultTimeout(30 * time.Second)), 0, 30 * time.Second},
+		"group, service config":     {emptyGroup(transport.WithServiceConfig(config)), 0, 12 * time.Second},
+		"external, default":         {external(), 0, 10 * time.Second},
+		"external, long deadline":   {external(), 12 * time.Second, 12 * time.Second},
+		"external, service config":  {external(grpc.WithDefaultServiceConfig(config)), 0, 12 * time.Second},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -81,7 +81,7 @@ func TestNestedCallUsesTheGivenTimeout(t *testing.T) {
 						}
 						return 0, addWithoutDeadline(ctx, conn)
 					}
-				}), understudytest.ClientOptions(transport.WithGiveUp(time.Minute)), understudytest.Logger(verbose))
+				}), understudytest.ClientOptions(transport.WithDefaultTimeout(time.Minute)), understudytest.Logger(verbose))
 				start, before := time.Now(), c.View()
 				err := addWithoutDeadline(t.Context(), c.Dial("client"))
 				if took := time.Since(start).Round(time.Second); err == nil || took != tc.want {
@@ -108,7 +108,7 @@ func TestStoreDiagnosisDoesNotOutlastDeadline(t *testing.T) {
 		store := memory.NewStore()
 		store.SetDown(true)
 		conn := dialPlaintext(t, "replicated:///test",
-			interceptor.DialOptions(transport.WithStore(hungStore{store.Client("test")}))...)
+			interceptor.DialOptions(transport.WithElection(hungStore{store.Client("test")}))...)
 		const timeout = 20 * time.Millisecond
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
@@ -137,7 +137,7 @@ func TestStopAndHandoverWaitForSlowTurnWithinDeadline(t *testing.T) {
 					c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
 						h.handle = func(ctx context.Context, _ string) (n int64, err error) {
 							if sideEffect {
-								_, err = understudy.Once(ctx, slow)
+								_, err = understudy.SideEffect(ctx, slow)
 							} else {
 								_, err = slow(ctx)
 							}
@@ -180,9 +180,9 @@ func TestStopWaitsForUnreplicatedCallWithinDeadline(t *testing.T) {
 		net, start := simnet.New(), time.Now()
 		lis, _ := net.Listen("replica")
 		peers, _ := net.Listen("replica")
-		r, err := replica.Join(t.Context(), "etcd:///test", replica.Stateless(), replica.Name("replica"),
-			replica.Store(memory.NewStore().Client("test")), replica.Peers(peers, nil, nil), replica.InsecurePeers(),
-			replica.Clock(func() time.Duration { return time.Since(start) }), replica.Logger(verbose))
+		r, err := replica.New(t.Context(), "etcd:///test", replica.Stateless(), replica.WithName("replica"),
+			replica.WithElection(memory.NewStore().Client("test")), replica.WithPeerListener(peers, nil, nil), replica.WithInsecurePeers(),
+			replica.WithClock(func() time.Duration { return time.Since(start) }), replica.WithLogger(verbose))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -200,6 +200,6 @@ func TestStopWaitsForUnreplicatedCallWithinDeadline(t *testing.T) {
 		if err := <-served; err != nil {
 			t.Error(err)
 		}
-		time.Sleep(3 * time.Second) // for a handler that was abandoned
+		time.Sleep(3 * time.Second) // let an abandoned handler return
 	})
 }

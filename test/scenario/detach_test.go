@@ -17,26 +17,26 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// A client that has left before the primary dies doesn't hold up the takeover, whether it said
-// goodbye or vanished (R11: it was detached); one that vanishes with the primary does, for A and
-// its margin (R12.2). At Stable, too, since the service has a read-only method.
-func TestSessionsThatHaveLeftHoldUpNoTakeover(t *testing.T) {
+// A client that closes or crashes before the primary fails is detached, so the takeover does not
+// wait for it. One that crashes with the primary delays the takeover by the lease plus its margin.
+// This also applies at Stable, because the service has a read-only method.
+func TestDepartedClientDoesNotDelayTakeover(t *testing.T) {
 	for name, leave := range map[string]struct {
-		how   func(c *understudytest.Cluster, goes *grpc.ClientConn)
+		how   func(c *understudytest.Cluster, leaving *grpc.ClientConn)
 		quick bool
 	}{
-		"goodbye": {func(c *understudytest.Cluster, goes *grpc.ClientConn) {
-			_ = goes.Close()
+		"closes": {func(c *understudytest.Cluster, leaving *grpc.ClientConn) {
+			_ = leaving.Close()
 			time.Sleep(10 * time.Millisecond)
 			c.Crash(c.Primary())
 		}, true},
-		"before the primary": {func(c *understudytest.Cluster, _ *grpc.ClientConn) {
-			c.Network().Kill("goes")
+		"crashes before the primary": {func(c *understudytest.Cluster, _ *grpc.ClientConn) {
+			c.Network().Kill("leaving")
 			time.Sleep(10 * time.Millisecond)
 			c.Crash(c.Primary())
 		}, true},
-		"with the primary": {func(c *understudytest.Cluster, _ *grpc.ClientConn) {
-			c.Network().Kill("goes")
+		"crashes with the primary": {func(c *understudytest.Cluster, _ *grpc.ClientConn) {
+			c.Network().Kill("leaving")
 			c.Crash(c.Primary())
 		}, false},
 	} {
@@ -46,25 +46,25 @@ func TestSessionsThatHaveLeftHoldUpNoTakeover(t *testing.T) {
 					reports := make(chan replica.Failover, 3)
 					c := understudytest.New(t, 3, registerCounter, understudytest.Level(level),
 						understudytest.Logger(verbose),
-						understudytest.ReplicaOptions(replica.OnFailover(func(f replica.Failover) { reports <- f })))
-					stays, goes := c.Dial("stays"), c.Dial("goes")
-					for _, conn := range []*grpc.ClientConn{stays, goes} {
+						understudytest.ReplicaOptions(replica.WithFailoverHook(func(f replica.Failover) { reports <- f })))
+					stays, leaving := c.Dial("stays"), c.Dial("leaving")
+					for _, conn := range []*grpc.ClientConn{stays, leaving} {
 						if _, err := add(t.Context(), conn, "x"); err != nil {
 							t.Fatal(err)
 						}
 					}
 					c.AwaitExecuted()
 					first := c.Primary()
-					leave.how(c, goes)
+					leave.how(c, leaving)
 					if n, err := add(t.Context(), stays, "x"); n != 3 || err != nil {
 						t.Fatalf("after the failover: %d, %v", n, err)
 					}
 					f := <-reports
-					if took := f.Opened.Sub(f.Elected); took < 100*time.Millisecond != leave.quick {
+					if took := f.ServingAt.Sub(f.ElectedAt); took < 100*time.Millisecond != leave.quick {
 						t.Errorf("the takeover took %v", took)
 					}
-					// A new epoch begins with no session detached: the next one finds it so again.
-					c.Bury(first)
+					// The departed client must not delay a takeover in the next epoch either.
+					c.Reap(first)
 					c.AwaitInSync(2)
 					time.Sleep(10 * time.Millisecond)
 					second := c.Primary()
@@ -72,9 +72,9 @@ func TestSessionsThatHaveLeftHoldUpNoTakeover(t *testing.T) {
 					if n, err := add(t.Context(), stays, "x"); n != 4 || err != nil {
 						t.Fatalf("after the next failover: %d, %v", n, err)
 					}
-					c.Bury(second)
+					c.Reap(second)
 					f = <-reports
-					if took := f.Opened.Sub(f.Elected); took > 100*time.Millisecond {
+					if took := f.ServingAt.Sub(f.ElectedAt); took > 100*time.Millisecond {
 						t.Errorf("the next takeover took %v", took)
 					}
 				})
@@ -83,55 +83,54 @@ func TestSessionsThatHaveLeftHoldUpNoTakeover(t *testing.T) {
 	}
 }
 
-// deaf starts two clients' load, and cuts client0 off from replica1, which then isn't waited for
-// long: 3 s later its session is detached there.
-func deaf(
-	t *testing.T, level understudy.Level, n int, way string, opts ...understudytest.Option,
+// startDetached starts load from two clients, drops traffic between client0 and replica1 in the
+// given direction, and waits 3 s for replica1 to detach the session.
+func startDetached(
+	t *testing.T, level understudy.Level, n int, direction string, opts ...understudytest.Option,
 ) (*understudytest.Cluster, *load) {
 	c := understudytest.New(t, n, registerLedger,
 		append(opts, understudytest.Level(level), understudytest.Logger(verbose))...)
 	l := startLoad(t, c, 2, 10*time.Millisecond)
 	time.Sleep(20 * time.Millisecond)
-	if way != "from the backup" {
-		cut(c, "client0", "replica1")
+	if direction != "from the backup" {
+		drop(c, "client0", "replica1")
 	}
-	if way != "to the backup" {
-		cut(c, "replica1", "client0")
+	if direction != "to the backup" {
+		drop(c, "replica1", "client0")
 	}
-	l.every(40 * time.Millisecond)
+	l.setPause(40 * time.Millisecond)
 	time.Sleep(1950 * time.Millisecond)
-	l.every(10 * time.Millisecond)
+	l.setPause(10 * time.Millisecond)
 	time.Sleep(1050 * time.Millisecond)
 	if d := c.Replica(0).Status().Detached; d != 1 {
-		t.Errorf("%d detached sessions", d)
+		t.Errorf("got %d detached sessions, want 1", d)
 	}
 	return c, l
 }
 
-var ways = []string{"both ways", "to the backup", "from the backup"}
+var directions = []string{"both ways", "to the backup", "from the backup"}
 
-// The network between one client and one backup drops everything, silently: the client's calls go
-// on, at Stable, too. Then the two find each other again, though the backup's stream to the primary
-// has just begun anew.
-func TestOneBackupCantHearOneClient(t *testing.T) {
-	for _, way := range ways {
-		t.Run(way, func(t *testing.T) {
-			alternatives(t, 2, func(t *testing.T, level understudy.Level, k int) {
-				c, l := deaf(t, level, 3, way)
+// Calls continue at every level while traffic between one client and one backup is dropped. The
+// session reattaches when the link heals, even if the backup is just reconnecting to the primary.
+func TestCallsContinueWhileClientCannotReachBackup(t *testing.T) {
+	for _, direction := range directions {
+		t.Run(direction, func(t *testing.T) {
+			forEachLevel(t, 2, func(t *testing.T, level understudy.Level, k int) {
+				c, l := startDetached(t, level, 3, direction)
 				if k == 1 {
 					partition(c, "replica0", "replica1")
 				}
-				l.every(20 * time.Millisecond)
-				mend(c, "client0", "replica1")
+				l.setPause(20 * time.Millisecond)
+				healLink(c, "client0", "replica1")
 				if k == 1 {
 					time.Sleep(100 * time.Millisecond)
-					mend(c, "replica0", "replica1")
+					healLink(c, "replica0", "replica1")
 				}
 				time.Sleep(time.Second)
 				if d := c.Replica(0).Status().Detached; d != 0 {
-					t.Errorf("%d detached sessions after all", d)
+					t.Errorf("got %d detached sessions after healing, want 0", d)
 				}
-				l.settle(others(3))
+				l.settle(allExcept(3))
 				calls := 0
 				for _, m := range l.calls {
 					if m.began < 2*time.Second || m.end > 3*time.Second || m.name[:7] != "client0" {
@@ -143,30 +142,30 @@ func TestOneBackupCantHearOneClient(t *testing.T) {
 					}
 				}
 				if calls < 50 {
-					t.Errorf("%d calls in a second while its session was detached", calls)
+					t.Errorf("detached session made %d calls in a second, want at least 50", calls)
 				}
 			})
 		})
 	}
 }
 
-// The primary dies right after each of many messages to a client that the only backup can't hear:
-// the takeover doesn't wait for that client, and yet nothing of what it was told is lost (R11).
-func TestPrimaryDiesWhileOneIsDetached(t *testing.T) {
-	for _, way := range ways {
-		t.Run(way, func(t *testing.T) {
-			alternatives(t, 6, func(t *testing.T, level understudy.Level, k int) {
+// The primary crashes right after sending a message to a client that cannot reach the only backup.
+// The takeover does not wait for that client, and must still keep all of its acknowledged writes.
+func TestFailoverKeepsWritesOfDetachedSession(t *testing.T) {
+	for _, direction := range directions {
+		t.Run(direction, func(t *testing.T) {
+			forEachLevel(t, 6, func(t *testing.T, level understudy.Level, k int) {
 				reports := make(chan replica.Failover, 3)
-				c, l := deaf(t, level, 2, way,
-					understudytest.ReplicaOptions(replica.OnFailover(func(f replica.Failover) { reports <- f })))
+				c, l := startDetached(t, level, 2, direction,
+					understudytest.ReplicaOptions(replica.WithFailoverHook(func(f replica.Failover) { reports <- f })))
 				link := simnet.Link{From: "replica0", To: "client0"}
 				c.KillWhen(0, link, c.Network().Writes()[link]+1+k, false)
 				f := <-reports
-				if took := f.Opened.Sub(f.Elected); took > 100*time.Millisecond {
+				if took := f.ServingAt.Sub(f.ElectedAt); took > 100*time.Millisecond {
 					t.Errorf("the takeover took %v", took)
 				}
-				c.Bury(0)
-				mend(c, "client0", "replica1")
+				c.Reap(0)
+				healLink(c, "client0", "replica1")
 				time.Sleep(500 * time.Millisecond)
 				l.settle([]int{1})
 			})
@@ -174,23 +173,23 @@ func TestPrimaryDiesWhileOneIsDetached(t *testing.T) {
 	}
 }
 
-// killAfterReply kills a replica right after the k-th message that it sends to client0 from now on;
-// later the client finds the replicas that it couldn't hear.
-func killAfterReply(c *understudytest.Cluster, i, k int, later time.Duration, deafTo ...string) {
+// killAfterReply kills replica i right after its k-th further message to client0. After the given
+// delay it heals the links between client0 and the unreachable hosts.
+func killAfterReply(c *understudytest.Cluster, i, k int, later time.Duration, unreachable ...string) {
 	link := simnet.Link{From: hostOf(i), To: "client0"}
 	c.KillWhen(i, link, c.Network().Writes()[link]+k, false)
 	time.Sleep(later)
-	c.Bury(i)
-	for _, host := range deafTo {
-		mend(c, "client0", host)
+	c.Reap(i)
+	for _, host := range unreachable {
+		healLink(c, "client0", host)
 	}
 }
 
-// No backup has ever heard a client, which has just begun to call, and the primary dies: nothing
-// that the client was told is lost (R11: a session begins detached). It is no second fault that it
-// finds them 2 s later only, when a takeover would have given up a session that it waits for.
-func TestClientThatNoBackupHasHeard(t *testing.T) {
-	alternatives(t, 6, func(t *testing.T, level understudy.Level, k int) {
+// A new client has never reached a backup when the primary crashes. Sessions start detached, so its
+// acknowledged writes survive, even though it reaches the backups only after a takeover would have
+// timed out waiting for it.
+func TestFailoverKeepsWritesOfNeverAttachedSession(t *testing.T) {
+	forEachLevel(t, 6, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
 		for i := range 2 {
 			partition(c, "client0", hostOf(1+i))
@@ -198,40 +197,39 @@ func TestClientThatNoBackupHasHeard(t *testing.T) {
 		l := startLoad(t, c, 1, 10*time.Millisecond)
 		time.Sleep(20 * time.Millisecond)
 		killAfterReply(c, 0, 1+k, 2*time.Second, "replica1", "replica2")
-		l.settle(others(3, 0))
+		l.settle(allExcept(3, 0))
 	})
 }
 
-// candidates says who may be elected: the others lose every election.
-type candidates struct {
+// riggedElection makes a replica lose every election while mayWin returns false.
+type riggedElection struct {
 	election.Election
-	may func() bool
+	mayWin func() bool
 }
 
-func (s candidates) Elect(ctx context.Context, self election.Registration, seen uint64, keeps bool) (uint64, error) {
-	if !s.may() {
-		return 0, election.ErrLost
+func (s riggedElection) Elect(ctx context.Context, self election.Registration, seen uint64, keeps bool) (uint64, error) {
+	if !s.mayWin() {
+		return 0, election.ErrElectionLost
 	}
 	return s.Election.Elect(ctx, self, seen, keeps)
 }
 
-// A client is cut off from the other backup as the primary dies, and goes on with the new one,
-// which dies, too (R11: an epoch begins with every session detached). That it finds the third
-// replica only after a takeover would have given it up is no second fault: it was cut off long
-// before the second death.
-func TestClientThatTheThirdHasntHeard(t *testing.T) {
-	alternatives(t, 6, func(t *testing.T, level understudy.Level, k int) {
+// A client is partitioned from replica2 as the primary crashes, and continues with replica1, which
+// crashes too. Each epoch starts with all sessions detached, so no write is lost, even though the
+// client reaches replica2 only after a takeover would have timed out waiting for it.
+func TestSessionsStartDetachedInNewEpoch(t *testing.T) {
+	forEachLevel(t, 6, func(t *testing.T, level understudy.Level, k int) {
 		var second atomic.Bool
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose),
-			understudytest.Between(func(host string, e election.Election) election.Election {
-				return candidates{e, func() bool { return host != "replica2" || second.Load() }}
+			understudytest.WrapElection(func(host string, e election.Election) election.Election {
+				return riggedElection{e, func() bool { return host != "replica2" || second.Load() }}
 			}))
 		l := startLoad(t, c, 2, 10*time.Millisecond)
 		time.Sleep(100 * time.Millisecond)
 		partition(c, "client0", "replica2")
 		c.Kill(0)
 		if p := c.Primary(); p != 1 {
-			t.Fatalf("replica %d was elected", p)
+			t.Fatalf("replica %d was elected, want 1", p)
 		}
 		second.Store(true)
 		killAfterReply(c, 1, 3+k, 4*time.Second, "replica2")
@@ -239,12 +237,12 @@ func TestClientThatTheThirdHasntHeard(t *testing.T) {
 	})
 }
 
-// The stream of a backup to its primary begins anew, and at that moment the primary dies: a client
-// that the backup can't hear loses nothing (R11: on a new stream every session is detached).
-func TestFollowStreamBeginsAnewWhileOneIsDetached(t *testing.T) {
-	alternatives(t, 6, func(t *testing.T, level understudy.Level, k int) {
-		c, l := deaf(t, level, 2, "both ways")
-		l.wg.Go(func() { // a reply at any moment
+// The primary crashes just as its backup reconnects. All sessions start detached on a new
+// replication stream, so a client that cannot reach the backup loses nothing.
+func TestSessionStaysDetachedAfterBackupReconnects(t *testing.T) {
+	forEachLevel(t, 6, func(t *testing.T, level understudy.Level, k int) {
+		c, l := startDetached(t, level, 2, "both ways")
+		l.wg.Go(func() { // keep a call in flight at all times
 			for k := 0; ; k++ {
 				select {
 				case <-l.stop:
@@ -254,9 +252,9 @@ func TestFollowStreamBeginsAnewWhileOneIsDetached(t *testing.T) {
 				}
 			}
 		})
-		mend(c, "replica0", "replica1") // resets their connections
-		heard := messages(c, func(l simnet.Link) bool { return l.From == "replica1" && l.To == "replica0" }, 0, nil)
-		for heard() < 1+k {
+		healLink(c, "replica0", "replica1") // resets their connections
+		sent := atMessage(c, func(l simnet.Link) bool { return l.From == "replica1" && l.To == "replica0" }, 0, nil)
+		for sent() < 1+k {
 			time.Sleep(10 * time.Microsecond)
 		}
 		killAfterReply(c, 0, 1, 2*time.Second, "replica1")

@@ -13,13 +13,13 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// The transaction that evicts a backup takes place late, when the backup has been heard again:
-// in-sync must have it nevertheless, or nobody could take over. The primary evicts it, or one that
-// is taking over.
-func TestEvictionTakesPlaceLate(t *testing.T) {
+// The transaction that evicts a backup commits late, after the backup has reconnected. The backup
+// must return to the in-sync set, or no replica could take over. The eviction comes from a serving
+// primary or from a takeover.
+func TestBackupRejoinsAfterLateEvictionCommit(t *testing.T) {
 	for _, takeover := range []bool{false, true} {
 		t.Run(fmt.Sprintf("takeover %v", takeover), func(t *testing.T) {
-			alternatives(t, 2, func(t *testing.T, level understudy.Level, k int) {
+			forEachLevel(t, 2, func(t *testing.T, level understudy.Level, k int) {
 				held, released := make(chan struct{}), make(chan struct{})
 				var once sync.Once
 				n := 2
@@ -27,7 +27,7 @@ func TestEvictionTakesPlaceLate(t *testing.T) {
 					n = 3
 				}
 				c := understudytest.New(t, n, registerLedger, understudytest.Level(level),
-					understudytest.Logger(verbose), slow(func(host string, s *slowStore) {
+					understudytest.Logger(verbose), hookStore(func(host string, s *hookedStore) {
 						s.remove = func(ctx context.Context, epoch uint64, m election.Member) error {
 							once.Do(func() {
 								release := s.Election.(*memory.Client).HoldNext()
@@ -52,7 +52,7 @@ func TestEvictionTakesPlaceLate(t *testing.T) {
 				}
 				<-held
 				time.Sleep(time.Duration(k) * 700 * time.Microsecond)
-				mend(c, first, fmt.Sprintf("replica%d", n-1))
+				healLink(c, first, fmt.Sprintf("replica%d", n-1))
 				time.Sleep(300 * time.Millisecond)
 				close(released)
 				time.Sleep(200 * time.Millisecond)
@@ -62,7 +62,7 @@ func TestEvictionTakesPlaceLate(t *testing.T) {
 				if takeover {
 					dead = append(dead, p)
 				}
-				l.settle(others(n, dead...))
+				l.settle(allExcept(n, dead...))
 			})
 		})
 	}

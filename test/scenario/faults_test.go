@@ -27,10 +27,10 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// ledger is a service whose state is all that it has executed, so that a replica that joined late
-// can be held against the others, too.
+// ledger is a service whose state lists every executed call, so that replicas can be compared even
+// if they joined late.
 type ledger struct {
-	mu      sync.Mutex // the test reads it, too
+	mu      sync.Mutex // guards entries, which tests read too
 	entries []entry
 }
 
@@ -38,10 +38,10 @@ type entry struct {
 	OrderNum uint64
 	Name     string
 	At       int64
-	Learnt   string `json:",omitempty"` // outside
+	Effect   string `json:",omitempty"` // result of the call's side effects or nested calls
 }
 
-// add returns the call's place among all.
+// add appends an entry and returns its 1-based index.
 func (l *ledger) add(ctx context.Context, name string) (int64, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -49,18 +49,18 @@ func (l *ledger) add(ctx context.Context, name string) (int64, error) {
 	if t := turn.FromContext(ctx); t != nil {
 		e.OrderNum = uint64(t.OrderNum())
 	}
-	if len(e.Name) > 64 { // a large message
+	if len(e.Name) > 64 { // truncate large requests
 		e.Name = e.Name[:64]
 	}
 	l.entries = append(l.entries, e)
 	return int64(len(l.entries)), nil
 }
 
-// learns notes what the newest call has learnt.
-func (l *ledger) learns(what string) {
+// recordEffect stores the result of a side effect or nested call in the last entry.
+func (l *ledger) recordEffect(result string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.entries[len(l.entries)-1].Learnt = what
+	l.entries[len(l.entries)-1].Effect = result
 }
 
 func (l *ledger) get(context.Context) int64 {
@@ -98,39 +98,39 @@ func registerLedger(s grpc.ServiceRegistrar) replica.Snapshotter {
 	return l
 }
 
-// load is clients that call, and what they were told.
+// load runs clients against a cluster and records their calls.
 type load struct {
 	t     *testing.T
 	c     *understudytest.Cluster
 	conns []*grpc.ClientConn
 	wg    sync.WaitGroup
 	stop  chan struct{}
-	pause atomic.Int64 // between two calls of a client
+	pause atomic.Int64 // nanoseconds between two calls of a client
 
 	mu    sync.Mutex
-	calls []madeCall
+	calls []callRecord
 }
 
-type madeCall struct {
+type callRecord struct {
 	name       string
-	given      int64
+	result     int64
 	err        error
 	began, end time.Duration
-	reads      bool
+	readOnly   bool
 }
 
-// startLoad lets clients call, each again and again after a pause, until finish.
+// startLoad starts clients that call in a loop, pausing between calls, until finish is called.
 func startLoad(
 	t *testing.T, c *understudytest.Cluster, clients int, pause time.Duration, opts ...grpc.CallOption,
 ) *load {
 	l := &load{t: t, c: c, stop: make(chan struct{})}
-	l.every(pause)
+	l.setPause(pause)
 	for i := range clients {
 		l.conns = append(l.conns, c.Dial(fmt.Sprintf("client%d", i)))
 	}
 	for i, conn := range l.conns {
 		l.wg.Go(func() {
-			time.Sleep(time.Duration(i) * 37 * time.Microsecond) // fake; staggered
+			time.Sleep(time.Duration(i) * 37 * time.Microsecond) // stagger the clients
 			for k := 0; ; k++ {
 				l.call(conn, fmt.Sprintf("client%d call%d", i, k))
 				select {
@@ -144,27 +144,27 @@ func startLoad(
 	return l
 }
 
-// every changes the pause, from the next one of each client on: where nothing happens, less load
-// does, and the race detector has less to watch.
-func (l *load) every(pause time.Duration) { l.pause.Store(int64(pause)) }
+// setPause changes the pause between calls. Tests lower the load during uneventful periods to run
+// faster under the race detector.
+func (l *load) setPause(pause time.Duration) { l.pause.Store(int64(pause)) }
 
-var zero = time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC) // where fake time begins
+var fakeStart = time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC) // the start of synctest's clock
 
-func (l *load) call(conn *grpc.ClientConn, name string) madeCall {
-	m := madeCall{name: name, began: time.Since(zero)}
-	m.given, m.err = add(context.Background(), conn, name)
-	m.end = time.Since(zero)
+func (l *load) call(conn *grpc.ClientConn, name string) callRecord {
+	m := callRecord{name: name, began: time.Since(fakeStart)}
+	m.result, m.err = add(context.Background(), conn, name)
+	m.end = time.Since(fakeStart)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.calls = append(l.calls, m)
 	return m
 }
 
-// read reads how many entries there are.
-func (l *load) read(conn *grpc.ClientConn) madeCall {
-	m := madeCall{name: "read", reads: true, began: time.Since(zero)}
-	m.given, m.err = get(context.Background(), conn)
-	m.end = time.Since(zero)
+// read makes and records a read-only call, which returns the number of entries.
+func (l *load) read(conn *grpc.ClientConn) callRecord {
+	m := callRecord{name: "read", readOnly: true, began: time.Since(fakeStart)}
+	m.result, m.err = get(context.Background(), conn)
+	m.end = time.Since(fakeStart)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.calls = append(l.calls, m)
@@ -176,13 +176,14 @@ func (l *load) finish() {
 	l.wg.Wait()
 }
 
-// check holds the replicas that live against what the callers were told; the calls have ended, and
-// the replicas have executed all. may are the codes with which calls may have failed.
-func (l *load) check(alive []int, may ...codes.Code) {
-	t := &brief{TB: l.t}
+// check compares the ledgers of the live replicas with each other and with the recorded calls,
+// which may have failed only with the allowed codes. All calls must have returned, and the replicas
+// must have caught up.
+func (l *load) check(alive []int, allowed ...codes.Code) {
+	t := &limitedTB{TB: l.t}
 	t.Helper()
 	if len(l.calls) == 0 {
-		t.Error("nobody called")
+		t.Error("no calls were made")
 	}
 	reference := l.c.State(alive[0]).(interface{ all() []entry }).all()
 	for _, i := range alive[1:] {
@@ -191,80 +192,81 @@ func (l *load) check(alive []int, may ...codes.Code) {
 			for at < min(len(other), len(reference)) && other[at] == reference[at] {
 				at++
 			}
-			t.Errorf("I1: replica %d has %d entries, replica %d has %d; they differ from place %d on", i, len(other),
+			t.Errorf("agreement: replica %d has %d entries, replica %d has %d; first mismatch at index %d", i, len(other),
 				alive[0], len(reference), at)
 		}
 	}
-	place := map[string]int64{}
+	index := map[string]int64{}
 	last := entry{}
 	for k, e := range reference {
-		if place[e.Name] != 0 {
-			t.Errorf("I4: %q was executed twice", e.Name)
+		if index[e.Name] != 0 {
+			t.Errorf("at-most-once: %q was executed twice", e.Name)
 		}
-		place[e.Name] = int64(k + 1)
+		index[e.Name] = int64(k + 1)
 		if e.OrderNum <= last.OrderNum || e.At < last.At {
-			t.Errorf("I2, R7: %v was executed after %v", e, last)
+			t.Errorf("order: %v was executed after %v", e, last)
 		}
 		last = e
 	}
 	for _, m := range l.calls {
 		name := m.name[:min(len(m.name), 64)]
 		switch code := status.Code(m.err); {
-		case m.err == nil && !m.reads && place[name] != m.given:
-			t.Errorf("I5: %q was given %d, and is at %d", name, m.given, place[name])
-		case m.err != nil && !slices.Contains(may, code):
+		case m.err == nil && !m.readOnly && index[name] != m.result:
+			t.Errorf("%q returned index %d, but its index in the ledger is %d", name, m.result, index[name])
+		case m.err != nil && !slices.Contains(allowed, code):
 			t.Errorf("%q (%v to %v): %v", name, m.began, m.end, m.err)
-		case (code == codes.Unavailable || code == codes.ResourceExhausted) && place[name] != 0:
-			t.Errorf("%q failed with %v, and was executed", name, code)
+		case (code == codes.Unavailable || code == codes.ResourceExhausted) && index[name] != 0:
+			t.Errorf("%q was rejected with %v but executed", name, code)
 		}
 	}
-	// What ended before another began was executed before it.
+	// A call that returned before another began must be ordered before it.
 	byBegin := slices.Clone(l.calls)
 	byEnd := slices.Clone(l.calls)
-	slices.SortFunc(byBegin, func(a, b madeCall) int { return cmp.Compare(a.began, b.began) })
-	slices.SortFunc(byEnd, func(a, b madeCall) int { return cmp.Compare(a.end, b.end) })
+	slices.SortFunc(byBegin, func(a, b callRecord) int { return cmp.Compare(a.began, b.began) })
+	slices.SortFunc(byEnd, func(a, b callRecord) int { return cmp.Compare(a.end, b.end) })
 	highest := int64(0)
 	for _, m := range byBegin {
 		for len(byEnd) > 0 && byEnd[0].end < m.began {
 			if byEnd[0].err == nil {
-				highest = max(highest, byEnd[0].given)
+				highest = max(highest, byEnd[0].result)
 			}
 			byEnd = byEnd[1:]
 		}
-		if m.err == nil && (m.given < highest || m.given == highest && !m.reads) { // a read sees it
-			t.Errorf("%q was given %d, after a call that had been given %d had ended", m.name[:min(len(m.name), 64)],
-				m.given, highest)
+		if m.err == nil && (m.result < highest || m.result == highest && !m.readOnly) { // a read may equal highest
+			t.Errorf("%q returned %d, but an earlier call had already returned %d", m.name[:min(len(m.name), 64)],
+				m.result, highest)
 		}
 	}
 }
 
-// brief says the first errors only.
-type brief struct {
+// limitedTB prints only the first five errors.
+type limitedTB struct {
 	testing.TB
-	said int
+	count int
 }
 
-func (b *brief) Errorf(format string, args ...any) {
+func (b *limitedTB) Errorf(format string, args ...any) {
 	b.Helper()
-	if b.said++; b.said <= 5 {
+	if b.count++; b.count <= 5 {
 		b.TB.Errorf(format, args...)
 	} else {
 		b.Fail()
 	}
 }
 
-// settle waits until the replicas that live are in-sync and have executed all, and checks.
-func (l *load) settle(alive []int, may ...codes.Code) {
+// settle stops the load, waits until the live replicas are in-sync and caught up, and runs check.
+func (l *load) settle(alive []int, allowed ...codes.Code) {
 	l.t.Helper()
 	l.finish()
 	l.c.AwaitInSync(len(alive))
 	l.c.AwaitExecuted()
-	l.check(alive, may...)
+	l.check(alive, allowed...)
 }
 
 var levels = []understudy.Level{understudy.Reflected, understudy.Direct, understudy.Stable}
 
-// steps is how finely a test varies the moment of a fault: UNDERSTUDY_SEEDS makes it finer.
+// steps returns how many fault timings to try: n by default, fewer with -short, or the value of
+// UNDERSTUDY_SEEDS.
 func steps(n int) int {
 	if testing.Short() {
 		n = max(1, n/4)
@@ -276,8 +278,9 @@ func steps(n int) int {
 	return n
 }
 
-// alternatives runs a test in fake time at each level, and for each of n moments.
-func alternatives(t *testing.T, n int, test func(t *testing.T, level understudy.Level, k int)) {
+// forEachLevel runs test in fake time for each level and each k below steps(n). Tests use k to vary
+// the timing of a fault.
+func forEachLevel(t *testing.T, n int, test func(t *testing.T, level understudy.Level, k int)) {
 	for _, level := range levels {
 		for k := range steps(n) {
 			t.Run(fmt.Sprintf("%v/%d", level, k), func(t *testing.T) {
@@ -288,28 +291,28 @@ func alternatives(t *testing.T, n int, test func(t *testing.T, level understudy.
 	}
 }
 
-// passive makes some of the replicas passive: those whose bits are set, so that tests of faults go
-// through all mixtures.
+// passive makes replica i passive if bit i is set. Tests pass a loop counter to cover all
+// combinations.
 func passive(bits int) understudytest.Option {
 	return understudytest.EachReplica(func(host string) []replica.Option {
 		var i int
 		if _, _ = fmt.Sscanf(host, "replica%d", &i); bits>>i&1 == 1 {
-			return []replica.Option{replica.Passive()}
+			return []replica.Option{replica.WithPassive(replica.Warm)}
 		}
 		return nil
 	})
 }
 
-func others(n int, but ...int) (rest []int) {
+func allExcept(n int, except ...int) (rest []int) {
 	for i := range n {
-		if !slices.Contains(but, i) {
+		if !slices.Contains(except, i) {
 			rest = append(rest, i)
 		}
 	}
 	return rest
 }
 
-// spy tells who wins an election.
+// spy calls won when its host wins an election.
 type spy struct {
 	election.Election
 	host string
@@ -324,15 +327,15 @@ func (s spy) Elect(ctx context.Context, self election.Registration, seen uint64,
 	return epoch, err
 }
 
-// doubleFailure kills the primary under load and then its successor, at the k-th message from or to
-// it since its election: before that is sent, or after. It returns how many messages there were
-// until the gate had opened.
+// doubleFailure crashes the primary under load, and then its successor, before or after the k-th
+// message that the successor sends or receives once elected. It returns the number of such messages
+// until the successor was serving.
 func doubleFailure(t *testing.T, level understudy.Level, n, k int, before bool) int {
 	var mu sync.Mutex
 	var second string
-	count, over := 0, false // over: nobody dies any more
+	count, over := 0, false // over disarms the second crash
 	c := understudytest.New(t, n, registerLedger, understudytest.Level(level), understudytest.Logger(verbose),
-		passive(k), understudytest.Between(func(host string, e election.Election) election.Election {
+		passive(k), understudytest.WrapElection(func(host string, e election.Election) election.Election {
 			return spy{e, host, func(host string) {
 				mu.Lock()
 				defer mu.Unlock()
@@ -366,10 +369,10 @@ func doubleFailure(t *testing.T, level understudy.Level, n, k int, before bool) 
 		return false
 	})
 	c.Crash(0)
-	for range 1000 { // until the gate is open, or the second one is dead
+	for range 1000 { // until the successor is serving or has crashed
 		time.Sleep(20 * time.Microsecond)
 		mu.Lock()
-		done := second != "" && (c.Replica(number()).Status().Role == replica.Leading || k > 0 && count >= k)
+		done := second != "" && (c.Replica(number()).Status().Role == replica.RolePrimary || k > 0 && count >= k)
 		mu.Unlock()
 		if done {
 			break
@@ -381,36 +384,35 @@ func doubleFailure(t *testing.T, level understudy.Level, n, k int, before bool) 
 	over = true
 	mu.Unlock()
 	l.finish()
-	c.Bury(0)
+	c.Reap(0)
 	dead := []int{0}
 	if k > 0 && seen >= k {
-		c.Bury(number())
+		c.Reap(number())
 		dead = append(dead, number())
 	}
 	c.AwaitInSync(n - len(dead))
 	c.AwaitExecuted()
-	l.check(others(n, dead...))
+	l.check(allExcept(n, dead...))
 	return seen
 }
 
-// TestNewPrimaryDiesToo kills the primary, and then the one that was elected in its place, before
-// and after each message of its takeover.
-func TestNewPrimaryDiesToo(t *testing.T) {
-	every := 7
+// The primary crashes, and then its successor does, before and after each message of the takeover.
+func TestSuccessorCrashDuringTakeoverLosesNothing(t *testing.T) {
+	stride := 7
 	if testing.Short() {
-		every = 31
+		stride = 31
 	}
 	if s := os.Getenv("UNDERSTUDY_EVERY"); s != "" {
-		every, _ = strconv.Atoi(s)
+		stride, _ = strconv.Atoi(s)
 	}
 	for _, level := range levels {
 		for _, n := range []int{3, 5} {
 			name := fmt.Sprintf("%v/%d replicas", level, n)
 			count := 0
-			t.Run(name+"/no more", func(t *testing.T) {
+			t.Run(name+"/no second crash", func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) { count = doubleFailure(t, level, n, 0, false) })
 			})
-			for k := 1; k <= count; k += every {
+			for k := 1; k <= count; k += stride {
 				for _, before := range []bool{true, false} {
 					t.Run(fmt.Sprintf("%s/%d before %v", name, k, before), func(t *testing.T) {
 						t.Parallel()

@@ -49,7 +49,7 @@ func runFloor(
 }
 
 func minInSync(n int, more ...replica.Option) understudytest.Option {
-	return understudytest.ReplicaOptions(append(more, replica.MinInSync(n))...)
+	return understudytest.ReplicaOptions(append(more, replica.WithMinInSync(n))...)
 }
 
 func inBackground(f func() error) <-chan error {
@@ -73,7 +73,7 @@ func (g floorGroup) wantPending(done <-chan error) {
 	g.t.Helper()
 	select {
 	case err := <-done:
-		g.t.Fatalf("call returned %v below the floor", err)
+		g.t.Fatalf("call returned %v, want it to block below MinInSync", err)
 	case <-time.After(3 * time.Second):
 	}
 }
@@ -91,12 +91,12 @@ func (g floorGroup) wantWrites(replicas int, want int64) {
 func (g floorGroup) stall(replicas ...int) (resume func()) {
 	for _, i := range replicas {
 		g.Network().Pause(hostOf(i))
-		g.Link(i).Cut()
+		g.Link(i).Partition()
 	}
 	return func() {
 		for _, i := range replicas {
 			g.Network().Resume(hostOf(i))
-			g.Link(i).Mend()
+			g.Link(i).Heal()
 		}
 	}
 }
@@ -105,12 +105,12 @@ func TestFloorHoldsWaitingReplies(t *testing.T) {
 	for name, opts := range map[string][]understudytest.Option{
 		"stable": nil,
 		"raised": {understudytest.Level(understudy.Reflected)},
-		"multiplexed": {minInSync(2, replica.SharedStream()),
-			understudytest.ClientOptions(transport.WithSharedStream())},
+		"multiplexed": {minInSync(2, replica.WithMultiplexing()),
+			understudytest.ClientOptions(transport.WithMultiplexing())},
 	} {
 		for _, failover := range []bool{false, true} {
 			runFloor(t, fmt.Sprint(name, "/failover=", failover), 3, registerLedger, func(t *testing.T, g floorGroup) {
-				g.conn = g.Dial("raised", grpc.WithDefaultCallOptions(transport.AtLeast(understudy.Stable)))
+				g.conn = g.Dial("raised", grpc.WithDefaultCallOptions(transport.CallLevel(understudy.Stable)))
 				g.wantCode(g.write(), codes.OK)
 				time.Sleep(200 * time.Millisecond)
 				resume := g.stall(1, 2)
@@ -146,7 +146,7 @@ func TestFloorHoldsStreamOutput(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := floorGroup{t: t, Cluster: understudytest.New(t, 3, registerRoom, understudytest.Logger(verbose),
 			understudytest.Level(understudy.Stable), minInSync(2))}
-		stream := talksAlone(t, g.Cluster)
+		stream := startChat(t, g.Cluster)
 		resume := g.stall(1, 2)
 		if err := testservice.Send(stream, "write"); err != nil {
 			t.Fatal(err)
@@ -167,7 +167,7 @@ func TestJoinersReplaceRetainedMembers(t *testing.T) {
 			case "memory":
 				opts = opts[1:]
 			case "cold":
-				opts = append(opts, minInSync(n, replica.Passive(replica.Cold)))
+				opts = append(opts, minInSync(n, replica.WithPassive(replica.Cold)))
 			}
 			runFloor(t, fmt.Sprint(n, "/", how), 3, registerLedger, func(t *testing.T, g floorGroup) {
 				g.Crash(1)
@@ -184,7 +184,7 @@ func TestJoinersReplaceRetainedMembers(t *testing.T) {
 					case "lost disk":
 						g.LoseDisk(i)
 					case "new name":
-						joiner = g.Grow()
+						joiner = g.AddReplica()
 					}
 					g.Start(joiner)
 					g.AwaitInSync(i + 1)
@@ -226,13 +226,13 @@ func TestRetryWaitsForRetainedFormerPrimary(t *testing.T) {
 	for _, first := range []int{0, 1} {
 		for _, lost := range []bool{false, true} {
 			runFloor(t, fmt.Sprint(first, lost), 2, registerLedger, func(t *testing.T, g floorGroup) {
-				cut(g.Cluster, "replica0", "replica1")
-				cut(g.Cluster, "replica0", "client")
+				drop(g.Cluster, "replica0", "replica1")
+				drop(g.Cluster, "replica0", "client")
 				waiting := g.write()
 				time.Sleep(100 * time.Millisecond)
 				g.Kill(0)
-				mend(g.Cluster, "replica0", "replica1")
-				mend(g.Cluster, "replica0", "client")
+				healLink(g.Cluster, "replica0", "replica1")
+				healLink(g.Cluster, "replica0", "client")
 				g.wantPending(waiting)
 				g.Kill(1)
 				if lost {
@@ -251,11 +251,11 @@ func TestRetryWaitsForRetainedFormerPrimary(t *testing.T) {
 // A successor that is alone does not acknowledge a retried write from its reply log.
 func TestFloorHoldsRepliesAfterTakeover(t *testing.T) {
 	runFloor(t, "memory", 2, registerLedger, func(t *testing.T, g floorGroup) {
-		cut(g.Cluster, "replica0", "client")
+		drop(g.Cluster, "replica0", "client")
 		waiting := g.write()
 		time.Sleep(100 * time.Millisecond)
 		g.Kill(0)
-		mend(g.Cluster, "replica0", "client")
+		healLink(g.Cluster, "replica0", "client")
 		g.wantPending(waiting)
 		g.Start(0)
 		g.wantCode(waiting, codes.OK)
@@ -283,19 +283,19 @@ func TestPeerRetainedByTakeoverResumes(t *testing.T) {
 func TestTakeoverWithJoinerAndRetainedMember(t *testing.T) {
 	for _, loser := range []int{1, 2} {
 		runFloor(t, hostOf(loser), 2, registerLedger, func(t *testing.T, g floorGroup) {
-			g.Link(1).Cut()
+			g.Link(1).Partition()
 			partition(g.Cluster, "replica0", "replica1")
-			cut(g.Cluster, "replica0", "client")
+			drop(g.Cluster, "replica0", "client")
 			waiting := g.write()
 			g.wantPending(waiting)
-			g.Start(g.Grow())
+			g.Start(g.AddReplica())
 			g.AwaitInSync(2)
 			time.Sleep(100 * time.Millisecond)
-			g.Link(2).Cut()
+			g.Link(2).Partition()
 			g.Kill(0)
-			g.Link(3 - loser).Mend()
+			g.Link(3 - loser).Heal()
 			g.Primary()
-			g.Link(loser).Mend()
+			g.Link(loser).Heal()
 			g.wantCode(waiting, codes.OK)
 			g.wantWrites(2, 2)
 		}, firstPrimaryCannotEvict())
@@ -303,7 +303,7 @@ func TestTakeoverWithJoinerAndRetainedMember(t *testing.T) {
 }
 
 func firstPrimaryCannotEvict() understudytest.Option {
-	return slow(func(host string, s *slowStore) {
+	return hookStore(func(host string, s *hookedStore) {
 		if host == "replica0" {
 			s.remove = func(context.Context, uint64, election.Member) error { return io.ErrClosedPipe }
 		}
@@ -314,15 +314,15 @@ func firstPrimaryCannotEvict() understudytest.Option {
 // both restart, they must not yield to each other.
 func TestRestartWithSupersededCheckpoint(t *testing.T) {
 	runFloor(t, "journal", 2, registerLedger, func(t *testing.T, g floorGroup) {
-		g.Link(1).Cut()
+		g.Link(1).Partition()
 		partition(g.Cluster, "replica0", "replica1")
-		cut(g.Cluster, "replica0", "client")
+		drop(g.Cluster, "replica0", "client")
 		waiting := g.write()
 		g.wantPending(waiting)
-		g.Start(g.Grow())
+		g.Start(g.AddReplica())
 		g.AwaitInSync(2)
 		g.PowerCut(0, 2)
-		g.Link(1).Mend()
+		g.Link(1).Heal()
 		g.Primary()
 		time.Sleep(100 * time.Millisecond)
 		g.Kill(1)
@@ -341,7 +341,7 @@ type effectLedger struct {
 }
 
 func (l effectLedger) add(ctx context.Context, name string) (int64, error) {
-	_, err := understudy.Once(ctx, func(context.Context) ([]byte, error) { l.effects.Add(1); return nil, nil })
+	_, err := understudy.SideEffect(ctx, func(context.Context) ([]byte, error) { l.effects.Add(1); return nil, nil })
 	if err != nil {
 		return 0, err
 	}
@@ -402,7 +402,7 @@ func TestHandoverKeepsRetainedMember(t *testing.T) {
 func TestStoppingPrimaryKeepsLastBackup(t *testing.T) {
 	runFloor(t, "memory", 2, registerLedger, func(t *testing.T, g floorGroup) {
 		partition(g.Cluster, "replica1", "replica2") // the joiner does not reach its donor
-		g.Start(g.Grow())
+		g.Start(g.AddReplica())
 		time.Sleep(200 * time.Millisecond)
 		resume := g.stall(1)
 		g.Network().Reset("replica0", "replica1")

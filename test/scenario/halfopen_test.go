@@ -16,32 +16,29 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// Connections that are half-open, which nobody tells, and connections to those who are gone.
-
-// The connection between two backups is half-open, as after a firewall has forgotten it: it has
-// carried nothing since one of them joined. When the primary dies, the one that is elected reaches
-// the other on a new connection, evicts nobody, and is as quick as ever but for the one question
-// that wasn't answered.
+// The idle connection between two backups is half-open, as if a firewall had dropped its state.
+// When the primary crashes, its successor reaches the other backup on a new connection and does not
+// evict it. The only cost is one request timeout.
 func TestHalfOpenConnectionBetweenBackups(t *testing.T) {
 	for _, level := range levels {
 		t.Run(level.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := understudytest.New(t, 3, registerLedger, understudytest.Level(level),
-					understudytest.Between(func(host string, e election.Election) election.Election {
-						// replica2 has its state from it
-						return candidates{e, func() bool { return host != "replica1" }}
+					understudytest.WrapElection(func(host string, e election.Election) election.Election {
+						// replica2 must win, because it connected to replica1 for its snapshot.
+						return riggedElection{e, func() bool { return host != "replica1" }}
 					}))
 				l := startLoad(t, c, 1, 20*time.Millisecond)
 				time.Sleep(10 * time.Second)
 				before := c.View()
-				c.Network().Strand("replica1", "replica2")
-				killed := time.Since(zero)
+				c.Network().HalfOpen("replica1", "replica2")
+				killed := time.Since(fakeStart)
 				c.Kill(0)
 				time.Sleep(5 * time.Second)
 				l.settle([]int{2, 1})
 				if after := c.View(); len(after.InSync) != 2 || !after.IsInSync(before.InSync[1]) ||
 					!after.IsInSync(before.InSync[2]) {
-					t.Errorf("in-sync were %v, and are %v", before.InSync, after.InSync)
+					t.Errorf("in-sync set changed from %v to %v, want both backups kept", before.InSync, after.InSync)
 				}
 				for _, m := range l.calls {
 					if took := m.end - m.began; m.end > killed && took > 250*time.Millisecond {
@@ -53,8 +50,8 @@ func TestHalfOpenConnectionBetweenBackups(t *testing.T) {
 	}
 }
 
-// The connection between primary and backup goes dead for good, and a new one works: the backup is
-// in-sync again, as another incarnation or the same.
+// The connection between the primary and a backup becomes half-open. The backup reconnects and ends
+// up in-sync, possibly as a new incarnation.
 func TestHalfOpenConnectionToThePrimary(t *testing.T) {
 	for _, level := range levels {
 		t.Run(level.String(), func(t *testing.T) {
@@ -62,17 +59,17 @@ func TestHalfOpenConnectionToThePrimary(t *testing.T) {
 				c := understudytest.New(t, 3, registerLedger, understudytest.Level(level))
 				l := startLoad(t, c, 1, 5*time.Millisecond)
 				time.Sleep(time.Second)
-				c.Network().Strand("replica0", "replica1")
+				c.Network().HalfOpen("replica0", "replica1")
 				time.Sleep(3 * time.Second)
-				l.settle(others(3))
+				l.settle(allExcept(3))
 			})
 		})
 	}
 }
 
-// Replicas and clients stop dialling those who have left the view: who is replaced comes back at
-// another address.
-func TestNobodyDialsWhoHasLeft(t *testing.T) {
+// Replicas and clients stop dialing a replica that has left the group, because its replacement may
+// have a different address.
+func TestDepartedReplicasAreNotRedialed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(understudy.Stable))
 		l := startLoad(t, c, 1, 10*time.Millisecond)
@@ -94,15 +91,14 @@ func TestNobodyDialsWhoHasLeft(t *testing.T) {
 		time.Sleep(time.Minute)
 		for link, n := range before {
 			if more := c.Network().Dials(link) - n; more > 0 {
-				t.Errorf("%s has dialled %s, which is gone, %d times in a minute", link.From, link.To, more)
+				t.Errorf("%s dialed departed replica %s %d times in a minute, want 0", link.From, link.To, more)
 			}
 		}
 	})
 }
 
-// An idle client's connections are half-open, all or some of them, and then it calls: each gets a
-// new connection, and the call ends within a second or so, not at its deadline. So does one whose
-// connections go dead while it is in flight.
+// Some or all of a client's connections become half-open, while it is idle or during a call. The
+// client reconnects, and the call completes in about a second instead of reaching its deadline.
 func TestHalfOpenConnectionsOfAClient(t *testing.T) {
 	for _, to := range [][]string{{"replica0"}, {"replica1"}, {"replica0", "replica1", "replica2"}} {
 		for _, level := range levels {
@@ -110,39 +106,39 @@ func TestHalfOpenConnectionsOfAClient(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					c := understudytest.New(t, 3, registerSlowLedger, understudytest.Level(level))
 					conn := c.Dial("client0")
-					call := func(name string, most time.Duration, cut func()) {
+					call := func(name string, limit time.Duration, fault func()) {
 						t.Helper()
 						ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 						defer cancel()
 						began := time.Now()
-						if cut != nil {
-							time.AfterFunc(10*time.Millisecond, cut)
+						if fault != nil {
+							time.AfterFunc(10*time.Millisecond, fault)
 						}
 						if _, err := add(ctx, conn, name); err != nil {
 							t.Fatalf("%s: %v", name, err)
 						}
-						if took := time.Since(began); took > most {
+						if took := time.Since(began); took > limit {
 							t.Errorf("%s took %v", name, took)
 						}
 					}
-					strand := func() {
+					halfOpen := func() {
 						for _, host := range to {
-							c.Network().Strand("client0", host)
+							c.Network().HalfOpen("client0", host)
 						}
 					}
 					call("first", 500*time.Millisecond, nil)
 					time.Sleep(20 * time.Second)
-					strand()
+					halfOpen()
 					call("after", 1500*time.Millisecond, nil)
 					time.Sleep(5 * time.Second)
 					call("later", 100*time.Millisecond, nil)
-					call("meanwhile", 1500*time.Millisecond, strand)
+					call("meanwhile", 1500*time.Millisecond, halfOpen)
 					time.Sleep(5 * time.Second)
-					call("finds it", 500*time.Millisecond, nil) // what only a backup didn't hear
+					call("probe", 500*time.Millisecond, nil) // detects a half-open connection to a backup
 					time.Sleep(5 * time.Second)
 					call("last", 100*time.Millisecond, nil)
 					if n := len(c.State(c.Primary()).(*slowLedger).all()); n != 6 {
-						t.Errorf("%d calls were executed, not 6", n)
+						t.Errorf("%d calls were executed, want 6", n)
 					}
 				})
 			})
@@ -150,7 +146,7 @@ func TestHalfOpenConnectionsOfAClient(t *testing.T) {
 	}
 }
 
-// An idle client's connections are half-open when the primary dies without a word, too.
+// The primary crashes while all of an idle client's connections are half-open.
 func TestHalfOpenConnectionsAtAFailover(t *testing.T) {
 	for _, level := range levels {
 		t.Run(level.String(), func(t *testing.T) {
@@ -172,7 +168,7 @@ func TestHalfOpenConnectionsAtAFailover(t *testing.T) {
 					}
 					time.Sleep(10 * time.Second)
 					for i := range 3 {
-						c.Network().Strand("client0", fmt.Sprint("replica", i))
+						c.Network().HalfOpen("client0", fmt.Sprint("replica", i))
 					}
 					c.Kill(0)
 				}
@@ -181,8 +177,7 @@ func TestHalfOpenConnectionsAtAFailover(t *testing.T) {
 	}
 }
 
-// A turn that takes long is no silence: the primary answers on the stream, and the connection
-// stays.
+// A slow handler must not look like a dead connection, because the primary still answers pings.
 func TestLongTurnKeepsItsConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerSlowestLedger)
@@ -194,7 +189,7 @@ func TestLongTurnKeepsItsConnection(t *testing.T) {
 				t.Fatal(err)
 			}
 			if n := c.Network().Dials(link); i > 0 && n != dials {
-				t.Errorf("the primary was dialled %d times during a turn of 10 s", n-dials)
+				t.Errorf("client redialed the primary %d times during a 10 s call, want 0", n-dials)
 			}
 		}
 	})
@@ -203,7 +198,7 @@ func TestLongTurnKeepsItsConnection(t *testing.T) {
 type slowestLedger struct{ ledger }
 
 func (l *slowestLedger) add(ctx context.Context, name string) (int64, error) {
-	time.Sleep(10 * time.Second) // fake
+	time.Sleep(10 * time.Second)
 	return l.ledger.add(ctx, name)
 }
 

@@ -17,7 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// longest is how long the slowest call has taken that began since then.
+// longest returns the highest latency among the calls that began at or after since.
 func (l *load) longest(since time.Duration) (longest time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -29,10 +29,10 @@ func (l *load) longest(since time.Duration) (longest time.Duration) {
 	return longest
 }
 
-// TestHandoversFailNoCall, and hold none up for long, though a client has vanished: the lead goes
-// round, and every replica stays in-sync in the life that it has.
+// Repeated handovers neither fail nor noticeably delay calls, even after a client has crashed.
+// Every replica stays in-sync without rejoining.
 func TestHandoversFailNoCall(t *testing.T) {
-	alternatives(t, 2, func(t *testing.T, level understudy.Level, k int) {
+	forEachLevel(t, 2, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose),
 			passive(7*k))
 		l := startLoad(t, c, 4, time.Duration(200+k*93)*time.Microsecond)
@@ -45,19 +45,19 @@ func TestHandoversFailNoCall(t *testing.T) {
 			to := (from + 1 + i%2) % 3
 			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 			if err := c.Replica(from).Handover(ctx, fmt.Sprintf("replica%d", to)); err != nil {
-				t.Errorf("%d: %v", i, err)
+				t.Errorf("iteration %d: %v", i, err)
 			}
 			cancel()
 			if got := c.Primary(); got != to {
-				t.Errorf("%d: replica%d leads, and not replica%d", i, got, to)
+				t.Errorf("handover %d: primary is replica%d, want replica%d", i, got, to)
 			}
-			if got := c.Replica(from).Status().Role; got != replica.Following {
-				t.Errorf("%d: replica%d is %s", i, from, got)
+			if got := c.Replica(from).Status().Role; got != replica.RoleBackup {
+				t.Errorf("handover %d: replica%d has role %s, want backup", i, from, got)
 			}
 			time.Sleep(20 * time.Millisecond)
 		}
 		if after := c.View().InSync; fmt.Sprint(after) != fmt.Sprint(before) {
-			t.Errorf("in-sync were %v, and are %v", before, after)
+			t.Errorf("in-sync set changed from %v to %v", before, after)
 		}
 		t.Logf("longest %v", l.longest(5*time.Millisecond))
 		if took := l.longest(5 * time.Millisecond); took > 10*time.Millisecond {
@@ -66,20 +66,19 @@ func TestHandoversFailNoCall(t *testing.T) {
 		l.finish()
 		l.forget("client3", true)
 		l.c.AwaitExecuted()
-		l.check(others(3))
+		l.check(allExcept(3))
 	})
 }
 
-// handingOver begins a handover under load, and lets something befall the group at the k-th message
-// from or to a replica since then, or at none if k is 0. It returns how many messages there were
-// until the successor had opened its gate.
-func handingOver(t *testing.T, level understudy.Level, at string, k int, befalls func(c *understudytest.Cluster)) (
+// runHandover performs a handover under load and injects fault at the k-th message to or from host
+// at, or never if k is 0. It returns the number of such messages until the successor was serving.
+func runHandover(t *testing.T, level understudy.Level, at string, k int, fault func(c *understudytest.Cluster)) (
 	c *understudytest.Cluster, l *load, seen int,
 ) {
 	c = understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
 	l = startLoad(t, c, 2, 200*time.Microsecond)
-	time.Sleep(150 * time.Millisecond) // a heartbeat has said how far the others are
-	count := messages(c, func(l simnet.Link) bool { return l.From == at || l.To == at }, k, func() { befalls(c) })
+	time.Sleep(150 * time.Millisecond) // let heartbeats report the backups' progress
+	count := atMessage(c, func(l simnet.Link) bool { return l.From == at || l.To == at }, k, func() { fault(c) })
 	ended := make(chan error, 1)
 	go func() {
 		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
@@ -88,7 +87,7 @@ func handingOver(t *testing.T, level understudy.Level, at string, k int, befalls
 	}()
 	for range 500 {
 		time.Sleep(20 * time.Microsecond)
-		if c.Replica(1).Status().Role == replica.Leading && c.View().Primary.Name == "replica1" {
+		if c.Replica(1).Status().Role == replica.RolePrimary && c.View().Primary.Name == "replica1" {
 			break
 		}
 	}
@@ -100,33 +99,33 @@ func handingOver(t *testing.T, level understudy.Level, at string, k int, befalls
 	return c, l, seen
 }
 
-// TestHandoverWhileSomebodyDies kills the primary, its successor, or the third one, at each of its
-// messages of a handover.
-func TestHandoverWhileSomebodyDies(t *testing.T) {
-	every := 11
+// The primary, its successor or the third replica crashes at each of its messages during a
+// handover.
+func TestCrashDuringHandoverLosesNothing(t *testing.T) {
+	stride := 11
 	if testing.Short() {
-		every = 23
+		stride = 23
 	}
 	if s := os.Getenv("UNDERSTUDY_EVERY"); s != "" {
-		every, _ = strconv.Atoi(s)
+		stride, _ = strconv.Atoi(s)
 	}
 	for _, level := range levels {
 		for i := range 3 {
-			who, count := fmt.Sprintf("replica%d", i), 0
-			t.Run(fmt.Sprintf("%v/%s/none", level, who), func(t *testing.T) {
+			victim, count := fmt.Sprintf("replica%d", i), 0
+			t.Run(fmt.Sprintf("%v/%s/none", level, victim), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					var l *load
-					_, l, count = handingOver(t, level, who, 0, nil)
-					l.settle(others(3))
+					_, l, count = runHandover(t, level, victim, 0, nil)
+					l.settle(allExcept(3))
 				})
 			})
-			for k := 1; k <= count; k += every {
-				t.Run(fmt.Sprintf("%v/%s/%d", level, who, k), func(t *testing.T) {
+			for k := 1; k <= count; k += stride {
+				t.Run(fmt.Sprintf("%v/%s/%d", level, victim, k), func(t *testing.T) {
 					t.Parallel()
 					synctest.Test(t, func(t *testing.T) {
-						c, l, _ := handingOver(t, level, who, k, func(c *understudytest.Cluster) { c.Crash(i) })
-						c.Bury(i)
-						l.settle(others(3, i))
+						c, l, _ := runHandover(t, level, victim, k, func(c *understudytest.Cluster) { c.Crash(i) })
+						c.Reap(i)
+						l.settle(allExcept(3, i))
 					})
 				})
 			}
@@ -134,10 +133,10 @@ func TestHandoverWhileSomebodyDies(t *testing.T) {
 	}
 }
 
-// TestHandoverOfUnknownOutcome: the transaction takes place while the primary makes certain, or
-// later, or never. Then this one leads on; no call is lost either way.
+// The handover transaction is delayed, so it races with the primary's attempt to resolve its
+// outcome. If it does not commit, the primary keeps serving. No call is lost in either case.
 func TestHandoverOfUnknownOutcome(t *testing.T) {
-	alternatives(t, 6, func(t *testing.T, level understudy.Level, k int) {
+	forEachLevel(t, 6, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
 		l := startLoad(t, c, 3, 300*time.Microsecond)
 		time.Sleep(150 * time.Millisecond)
@@ -149,18 +148,18 @@ func TestHandoverOfUnknownOutcome(t *testing.T) {
 		err := <-ended
 		time.Sleep(5 * time.Millisecond)
 		if want := map[bool]int{true: 1, false: 0}[err == nil]; c.Primary() != want {
-			t.Errorf("replica%d leads, and Handover said %v", c.Primary(), err)
+			t.Errorf("primary is replica%d, but Handover returned %v", c.Primary(), err)
 		}
 		if took := l.longest(150 * time.Millisecond); took > 20*time.Millisecond {
 			t.Errorf("a call took %v", took)
 		}
-		l.settle(others(3))
+		l.settle(allExcept(3))
 	})
 }
 
-// TestHandoverWhileTheStoreIsAway: calls wait for the store, and none fails.
-func TestHandoverWhileTheStoreIsAway(t *testing.T) {
-	alternatives(t, 8, func(t *testing.T, level understudy.Level, k int) {
+// If the store becomes unreachable during a handover, calls wait for it and none fails.
+func TestHandoverDuringStoreOutage(t *testing.T) {
+	forEachLevel(t, 8, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
 		l := startLoad(t, c, 2, time.Millisecond)
 		time.Sleep(150 * time.Millisecond)
@@ -170,20 +169,20 @@ func TestHandoverWhileTheStoreIsAway(t *testing.T) {
 		if k%2 == 0 {
 			c.Store().SetDown(true)
 		} else {
-			c.Link(0).Cut()
+			c.Link(0).Partition()
 		}
 		time.Sleep(1700 * time.Millisecond)
 		c.Store().SetDown(false)
-		c.Link(0).Mend()
+		c.Link(0).Heal()
 		<-ended
 		time.Sleep(50 * time.Millisecond)
-		l.settle(others(3))
+		l.settle(allExcept(3))
 	})
 }
 
-// TestPrimaryThatGoesEvictsNobody: it is stopped while nothing arrives that it sends, nor what its
-// client does; and one of the others dies then. The third has all that anybody has seen, and leads.
-func TestPrimaryThatGoesEvictsNobody(t *testing.T) {
+// The primary is stopped while neither it nor its client can reach the backups, and then one backup
+// fails. The other backup has every acknowledged write, so it must stay in-sync and take over.
+func TestStoppingPrimaryDoesNotEvictBackups(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerCounter, understudytest.Level(understudy.Stable),
 			understudytest.Logger(verbose))
@@ -193,46 +192,46 @@ func TestPrimaryThatGoesEvictsNobody(t *testing.T) {
 			t.Fatal(n, err)
 		}
 		c.AwaitExecuted()
-		var cut []simnet.Link
+		var dropped []simnet.Link
 		for _, from := range []string{"replica0", "client"} {
-			cut = append(cut, simnet.Link{From: from, To: "replica1"}, simnet.Link{From: from, To: "replica2"})
+			dropped = append(dropped, simnet.Link{From: from, To: "replica1"}, simnet.Link{From: from, To: "replica2"})
 		}
-		for _, l := range cut {
-			c.Network().Cut(l)
+		for _, l := range dropped {
+			c.Network().Partition(l)
 		}
 		type counted struct {
 			n   int64
 			err error
 		}
 		waits := make(chan counted, 1)
-		go func() { // which the others don't hold
+		go func() { // this call does not reach the backups
 			n, err := add(t.Context(), conn, "apples")
 			waits <- counted{n, err}
 		}()
-		time.Sleep(250 * time.Millisecond) // they will have been silent for too long while it goes
+		time.Sleep(250 * time.Millisecond) // so that the heartbeat timeout expires during Stop
 		stopped := make(chan error, 1)
 		go func() { stopped <- c.Replica(0).Stop(t.Context()) }()
 		time.Sleep(time.Millisecond)
-		c.Network().Pause("replica1") // nobody learns that it is gone
+		c.Network().Pause("replica1") // fails without closing its connections
 		defer c.Network().Resume("replica1")
-		c.Link(1).Cut()
+		c.Link(1).Partition()
 		if err := <-stopped; err != nil {
 			t.Error(err)
 		}
-		for _, l := range cut {
-			c.Network().Mend(l)
+		for _, l := range dropped {
+			c.Network().Heal(l)
 		}
 		if got := <-waits; got.err != nil || got.n != 2 {
-			t.Errorf("counted %d, %v", got.n, got.err)
+			t.Errorf("add() = %d, %v; want 2", got.n, got.err)
 		}
 		if n, err := add(t.Context(), conn, "apples"); err != nil || n != 3 {
-			t.Errorf("counted %d, %v", n, err)
+			t.Errorf("add() = %d, %v; want 3", n, err)
 		}
 	})
 }
 
-// TestHandoverThatCantBe says why, and calls go on.
-func TestHandoverThatCantBe(t *testing.T) {
+// An impossible handover returns an error that gives the reason, and calls continue.
+func TestHandoverErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 2, registerLedger, understudytest.Logger(verbose))
 		l := startLoad(t, c, 1, time.Millisecond)
@@ -251,29 +250,29 @@ func TestHandoverThatCantBe(t *testing.T) {
 				t.Errorf("%d to %q: %v, want %q", tt.of, tt.to, err, tt.want)
 			}
 		}
-		// The store refuses: its successor isn't in-sync any more.
+		// The store rejects the handover because the successor is no longer in-sync.
 		if err := c.Link(0).RemoveInSync(ctx, c.View().Epoch, c.View().InSync[1]); err != nil {
 			t.Fatal(err)
 		}
 		if err := c.Replica(0).Handover(ctx, ""); err == nil || !strings.Contains(err.Error(), "not in sync") {
-			t.Errorf("refused: %v", err)
+			t.Errorf("Handover to an evicted backup returned %v", err)
 		}
 		c.Kill(1)
 		time.Sleep(time.Second)
 		if err := c.Replica(0).Handover(ctx, ""); err == nil || !strings.Contains(err.Error(), "nobody else") {
-			t.Errorf("alone: %v", err)
+			t.Errorf("Handover without a backup returned %v", err)
 		}
 		l.settle([]int{0})
 	})
 }
 
-// TestHandoverWithAWrongPromise: what the store has of it doesn't fit what the successor holds. It
-// asks everybody, as if the former primary had died.
-func TestHandoverWithAWrongPromise(t *testing.T) {
-	alternatives(t, 2, func(t *testing.T, level understudy.Level, k int) {
+// If the first order number recorded by a handover does not match the successor's log, the
+// successor falls back to a full takeover.
+func TestHandoverWithWrongFirstOrderNum(t *testing.T) {
+	forEachLevel(t, 2, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose),
-			understudytest.Between(func(host string, e election.Election) election.Election {
-				return liar{e, uint64(5 * k)}
+			understudytest.WrapElection(func(host string, e election.Election) election.Election {
+				return skewedHandover{e, uint64(5 * k)}
 			}))
 		l := startLoad(t, c, 2, 300*time.Microsecond)
 		time.Sleep(150 * time.Millisecond)
@@ -281,25 +280,25 @@ func TestHandoverWithAWrongPromise(t *testing.T) {
 			t.Error(err)
 		}
 		time.Sleep(5 * time.Millisecond)
-		l.settle(others(3))
+		l.settle(allExcept(3))
 	})
 }
 
-// liar promises another place than it was told.
-type liar struct {
+// skewedHandover records a wrong first order number in the handover transaction.
+type skewedHandover struct {
 	election.Election
-	more uint64
+	offset uint64
 }
 
-func (s liar) Handover(
+func (s skewedHandover) Handover(
 	ctx context.Context, seen election.State, to election.Member, first uint64, leaves bool, raise election.Group,
 ) (uint64, error) {
-	return s.Election.Handover(ctx, seen, to, max(first+s.more, 4)-3, leaves, raise)
+	return s.Election.Handover(ctx, seen, to, max(first+s.offset, 4)-3, leaves, raise)
 }
 
-// Who is stopped hands over to a replica that its clients reach, if there is one: another one may
-// have an address that they don't know yet.
-func TestSuccessorIsReached(t *testing.T) {
+// A stopping primary prefers a successor that its clients are connected to, because they may not
+// know the other replicas' addresses yet.
+func TestStopPrefersSuccessorThatClientsReach(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(understudy.Stable))
 		l := startLoad(t, c, 2, 10*time.Millisecond)
@@ -311,22 +310,22 @@ func TestSuccessorIsReached(t *testing.T) {
 		if err := c.Replica(1).Ready(t.Context()); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(2 * time.Second) // fake
+		time.Sleep(2 * time.Second)
 		l.mu.Lock()
 		began := l.calls[len(l.calls)-1].began
 		l.mu.Unlock()
 		if err := c.Replica(0).Stop(t.Context()); err != nil {
 			t.Error(err)
 		}
-		time.Sleep(time.Second) // fake
+		time.Sleep(time.Second)
 		if name := c.View().Primary.Name; name != "replica2" {
-			t.Errorf("%s leads", name)
+			t.Errorf("primary is %s, want replica2", name)
 		}
 		if took := l.longest(began); took > 500*time.Millisecond {
-			t.Errorf("a call has taken %v", took)
+			t.Errorf("a call took %v, want at most 500ms", took)
 		}
 		for _, client := range []string{"client0", "client1"} {
-			mend(c, client, "replica1")
+			healLink(c, client, "replica1")
 		}
 		l.finish()
 	})

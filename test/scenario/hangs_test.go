@@ -14,12 +14,12 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// Handlers that hang on one replica, or are slow there: what counts is that turns are executed, not
-// that the replica is heard.
+// In these tests a handler hangs or is slow on one replica. Heartbeats continue, so failure
+// detection must rely on execution progress.
 
-// hanging returns the registration of a service whose handler hangs on one host when it is called
-// "hang", and the function that ends that.
-func hanging(host int) (understudytest.Register, func()) {
+// registerHanging returns a service whose handler blocks on the given host for the name "hang", and
+// a function that unblocks it.
+func registerHanging(host int) (understudytest.Register, func()) {
 	hangs := make(chan struct{})
 	return registerHooked(func(h *hooked) {
 		h.handle = func(ctx context.Context, name string) (int64, error) {
@@ -35,15 +35,15 @@ func inSync(c *understudytest.Cluster, host string) bool {
 	return slices.ContainsFunc(c.View().InSync, func(m election.Member) bool { return m.Name == host })
 }
 
-// A backup that executes nothing leaves in-sync after 5 s, comes back when its handler does, and
-// holds up nobody.
+// A backup that executes nothing for 5 s is evicted without delaying calls, and rejoins when its
+// handler returns.
 func TestBackupThatHangsIsEvicted(t *testing.T) {
 	for _, level := range levels {
 		t.Run(level.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				log := &logged{}
-				register, release := hanging(1)
-				c := understudytest.New(t, 3, register, understudytest.Level(level), log.to())
+				log := &logRecorder{}
+				register, release := registerHanging(1)
+				c := understudytest.New(t, 3, register, understudytest.Level(level), log.option())
 				t.Cleanup(release) // before the cluster stops
 				conn := c.Dial("client")
 				if _, err := add(t.Context(), conn, "hang"); err != nil {
@@ -51,15 +51,15 @@ func TestBackupThatHangsIsEvicted(t *testing.T) {
 				}
 				time.Sleep(4 * time.Second)
 				if !inSync(c, "replica1") {
-					t.Error("it was evicted early")
+					t.Error("replica1 was evicted before the 5 s timeout")
 				}
 				time.Sleep(2 * time.Second)
 				if inSync(c, "replica1") || !inSync(c, "replica2") {
-					t.Errorf("in-sync are %v", c.View().InSync)
+					t.Errorf("in-sync set = %v, want only replica1 evicted", c.View().InSync)
 				}
-				log.wants(t, "evicted", "replica1", "a handler hangs")
+				log.want(t, "evicted", "replica1", "a handler hangs")
 				if n, err := add(t.Context(), conn, "x"); n != 2 || err != nil {
-					t.Errorf("%d, %v", n, err)
+					t.Errorf("add() = %d, %v; want 2", n, err)
 				}
 				release()
 				c.AwaitInSync(3)
@@ -69,8 +69,8 @@ func TestBackupThatHangsIsEvicted(t *testing.T) {
 	}
 }
 
-// A backup that is ten times as slow as the primary, but moves, stays, however far it is behind.
-func TestSlowBackupThatMovesStays(t *testing.T) {
+// A backup that is ten times slower than the primary stays in-sync as long as it makes progress.
+func TestSlowBackupWithProgressIsNotEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
 			h.handle = func(ctx context.Context, name string) (int64, error) {
@@ -87,43 +87,43 @@ func TestSlowBackupThatMovesStays(t *testing.T) {
 		for range 70 {
 			time.Sleep(time.Second)
 			if !inSync(c, "replica1") {
-				t.Fatalf("it was evicted: %+v", c.Replica(1).Status())
+				t.Fatalf("the slow backup was evicted: %+v", c.Replica(1).Status())
 			}
 		}
 		if s := c.Replica(1).Status(); s.Executed != c.Replica(0).Status().Executed {
-			t.Errorf("it is %+v", s)
+			t.Errorf("the slow backup did not catch up: %+v", s)
 		}
 	})
 }
 
-// A backup that hangs leaves in-sync at once when it keeps more than its log may have.
-func TestBackupThatKeepsTooMuchIsEvicted(t *testing.T) {
+// A hung backup is evicted as soon as its unexecuted requests exceed the log's memory limit.
+func TestBackupWithFullLogIsEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		log := &logged{}
-		register, release := hanging(1)
-		c := understudytest.New(t, 2, register, log.to())
+		log := &logRecorder{}
+		register, release := registerHanging(1)
+		c := understudytest.New(t, 2, register, log.option())
 		t.Cleanup(release)
 		conn := c.Dial("client")
 		if _, err := add(t.Context(), conn, "hang"); err != nil {
 			t.Fatal(err)
 		}
-		floods(t, conn)
+		floodLog(t, conn)
 		time.Sleep(300 * time.Millisecond)
 		if inSync(c, "replica1") {
-			t.Errorf("in-sync are %v", c.View().InSync)
+			t.Errorf("in-sync set = %v, want replica1 evicted", c.View().InSync)
 		}
-		log.wants(t, "evicted", "replica1", "more messages that it hasn't executed")
+		log.want(t, "evicted", "replica1", "more messages that it hasn't executed")
 	})
 }
 
-// A replica is elected whose handler hangs: it gives way to one that has got further, and nothing
-// is lost.
-func TestElectedReplicaThatHangsGivesWay(t *testing.T) {
+// A newly elected replica whose handler hangs yields to one that has executed more. Nothing is
+// lost.
+func TestElectedReplicaWithHungHandlerStepsDown(t *testing.T) {
 	for _, level := range levels {
 		t.Run(level.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				register, release := hanging(1)
-				slower := slow(func(host string, s *slowStore) {
+				register, release := registerHanging(1)
+				slower := hookStore(func(host string, s *hookedStore) {
 					s.elect = func(ctx context.Context, self election.Registration, seen uint64) (uint64, error) {
 						if host == "replica2" {
 							time.Sleep(50 * time.Millisecond)
@@ -144,10 +144,10 @@ func TestElectedReplicaThatHangsGivesWay(t *testing.T) {
 					t.Fatalf("after %v: %d, %v", time.Since(began), n, err)
 				}
 				if took := time.Since(began); took < 4*time.Second || took > 8*time.Second {
-					t.Errorf("it took %v", took)
+					t.Errorf("the failover took %v, want 4s to 8s", took)
 				}
 				if p := c.Primary(); p != 2 {
-					t.Errorf("replica %d leads", p)
+					t.Errorf("primary is replica %d, want 2", p)
 				}
 				release()
 				c.AwaitInSync(2)
@@ -156,10 +156,10 @@ func TestElectedReplicaThatHangsGivesWay(t *testing.T) {
 	}
 }
 
-// A primary's handler hangs that doesn't on the backups: they have its reply.
-func TestPrimaryThatHangsGivesWay(t *testing.T) {
+// A handler hangs only on the primary. A backup takes over and returns the reply that it computed.
+func TestPrimaryWithHungHandlerStepsDown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		register, release := hanging(0)
+		register, release := registerHanging(0)
 		c := understudytest.New(t, 3, register, understudytest.Level(understudy.Stable))
 		t.Cleanup(release)
 		conn := c.Dial("client")

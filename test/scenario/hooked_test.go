@@ -14,12 +14,12 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// hooked is a ledger some of whose methods a test replaces.
+// hooked is a ledger whose methods a test can override.
 type hooked struct {
 	ledger
 	host     int
 	handle   func(ctx context.Context, name string) (int64, error)
-	reads    func(ctx context.Context)
+	onRead   func(ctx context.Context)
 	snapshot func() (func(io.Writer) error, error)
 	restore  func(io.Reader) error
 }
@@ -32,8 +32,8 @@ func (h *hooked) add(ctx context.Context, name string) (int64, error) {
 }
 
 func (h *hooked) get(ctx context.Context) int64 {
-	if h.reads != nil {
-		h.reads(ctx)
+	if h.onRead != nil {
+		h.onRead(ctx)
 	}
 	return h.ledger.get(ctx)
 }
@@ -52,8 +52,8 @@ func (h *hooked) Restore(r io.Reader) error {
 	return h.ledger.Restore(r)
 }
 
-// registerHooked tells each service to change before it serves; host is its replica's number, if
-// each is started once.
+// registerHooked calls change on each new service before it serves. hooked.host counts process
+// starts, so it equals the replica's index unless replicas restart.
 func registerHooked(change func(*hooked)) understudytest.Register {
 	next := 0
 	return func(s grpc.ServiceRegistrar) replica.Snapshotter {
@@ -65,25 +65,25 @@ func registerHooked(change func(*hooked)) understudytest.Register {
 	}
 }
 
-// logged is a log that can be asked.
-type logged struct {
+// logRecorder collects log output for assertions.
+type logRecorder struct {
 	mu sync.Mutex
 	b  strings.Builder
 }
 
-func (l *logged) Write(b []byte) (int, error) {
+func (l *logRecorder) Write(b []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.b.Write(b)
 }
 
-// to is the option that makes a cluster log here.
-func (l *logged) to() understudytest.Option {
+// option returns the option that sends a cluster's logs to l.
+func (l *logRecorder) option() understudytest.Option {
 	return understudytest.Logger(slog.New(slog.NewTextHandler(l, nil)))
 }
 
-// lines are those that have all the words.
-func (l *logged) lines(words ...string) (found []string) {
+// lines returns the log lines that contain all the given strings.
+func (l *logRecorder) lines(words ...string) (found []string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 next:
@@ -98,8 +98,8 @@ next:
 	return found
 }
 
-// wants says that there must be such a line.
-func (l *logged) wants(t *testing.T, words ...string) {
+// want fails the test unless a log line contains all the given strings.
+func (l *logRecorder) want(t *testing.T, words ...string) {
 	t.Helper()
 	if len(l.lines(words...)) == 0 {
 		t.Errorf("the log has no line with %q", words)

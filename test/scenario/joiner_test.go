@@ -20,8 +20,8 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// floods makes calls that together are larger than the log may be.
-func floods(t *testing.T, conn grpc.ClientConnInterface) {
+// floodLog makes calls whose total size exceeds the log's memory limit.
+func floodLog(t *testing.T, conn grpc.ClientConnInterface) {
 	t.Helper()
 	large := strings.Repeat("x", 3<<20)
 	for n := range 95 {
@@ -36,25 +36,25 @@ func floods(t *testing.T, conn grpc.ClientConnInterface) {
 	}
 }
 
-// awaitStatus waits until a replica says so of itself.
-func awaitStatus(t *testing.T, c *understudytest.Cluster, i int, within time.Duration, so func(replica.Status) bool) {
+// awaitStatus waits until the status of replica i satisfies cond.
+func awaitStatus(t *testing.T, c *understudytest.Cluster, i int, within time.Duration, cond func(replica.Status) bool) {
 	t.Helper()
 	for range within / (10 * time.Millisecond) {
-		if so(c.Replica(i).Status()) {
+		if cond(c.Replica(i).Status()) {
 			return
 		}
 		time.Sleep(10 * time.Millisecond)
 	}
-	t.Fatalf("after %v replica %d is %+v", within, i, c.Replica(i).Status())
+	t.Fatalf("timed out after %v; status of replica %d: %+v", within, i, c.Replica(i).Status())
 }
 
-func joined(s replica.Status) bool { return s.Role == replica.Following && s.JoinFailure == "" }
+func joined(s replica.Status) bool { return s.Role == replica.RoleBackup && s.JoinFailure == "" }
 
-// A replica that joins doesn't come out of its Restore. The log isn't kept for it beyond half of
-// its bound, the group goes on, and the replica says why it can't join.
-func TestRestoreThatHangsHarmsNobody(t *testing.T) {
+// A joiner hangs in Restore. The primary drops it when the log retained for it reaches half of the
+// limit. The group keeps serving, and the joiner reports why the join failed.
+func TestHungRestoreDoesNotBlockGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		log, hangs := &logged{}, make(chan struct{})
+		log, hangs := &logRecorder{}, make(chan struct{})
 		c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
 			if h.host == 2 {
 				h.restore = func(r io.Reader) error {
@@ -62,25 +62,25 @@ func TestRestoreThatHangsHarmsNobody(t *testing.T) {
 					return h.ledger.Restore(r)
 				}
 			}
-		}), log.to())
+		}), log.option())
 		release := sync.OnceFunc(func() { close(hangs) })
 		t.Cleanup(release) // before the cluster stops
 		conn := c.Dial("client")
-		c.Start(c.Grow())
+		c.Start(c.AddReplica())
 		time.Sleep(time.Second)
-		floods(t, conn)
-		log.wants(t, "level=WARN", "cut a joiner's stream", "half of its bound")
+		floodLog(t, conn)
+		log.want(t, "level=WARN", "cut a joiner's stream", "half of its bound")
 		awaitStatus(t, c, 2, time.Second, func(s replica.Status) bool {
 			return strings.Contains(s.JoinFailure, "half of its bound")
 		})
-		log.wants(t, "level=WARN", "can't join the group", "half of its bound")
+		log.want(t, "level=WARN", "can't join the group", "half of its bound")
 		release()
 		awaitStatus(t, c, 2, time.Minute, joined)
 	})
 }
 
-// The same, with nothing to be done meanwhile: the join ends by itself.
-func TestRestoreThatHangsIsSaid(t *testing.T) {
+// In an idle group, a join whose Restore hangs times out and is retried.
+func TestHungRestoreTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		hangs := make(chan struct{})
 		release := sync.OnceFunc(func() { close(hangs) })
@@ -95,20 +95,20 @@ func TestRestoreThatHangsIsSaid(t *testing.T) {
 				}
 			}
 		}))
-		c.Start(c.Grow())
+		c.Start(c.AddReplica())
 		awaitStatus(t, c, 2, time.Minute, func(s replica.Status) bool {
 			return strings.Contains(s.JoinFailure, "Restore has neither read nor returned")
 		})
 		release()
 		awaitStatus(t, c, 2, time.Minute, joined)
 		if n := tries.Load(); n != 2 {
-			t.Errorf("it restored %d times", n)
+			t.Errorf("Restore was called %d times, want 2", n)
 		}
 	})
 }
 
-// A Restore that takes a minute, and reads on and on, is none that hangs.
-func TestSlowRestoreThatMoves(t *testing.T) {
+// A Restore that takes minutes does not time out as long as it keeps reading.
+func TestSlowRestoreWithProgressCompletes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
 			if h.host == 2 {
@@ -123,7 +123,7 @@ func TestSlowRestoreThatMoves(t *testing.T) {
 		if _, err := add(t.Context(), c.Dial("client"), "x"); err != nil {
 			t.Fatal(err)
 		}
-		c.Start(c.Grow())
+		c.Start(c.AddReplica())
 		awaitStatus(t, c, 2, 20*time.Minute, joined)
 	})
 }
@@ -132,23 +132,23 @@ type readerFunc func([]byte) (int, error)
 
 func (f readerFunc) Read(b []byte) (int, error) { return f(b) }
 
-// The network between a joiner and the backup that gives it its snapshot goes dark in the middle.
-// The joiner gives up, and gets its snapshot from another replica.
-func TestDarkDonorIsReplaced(t *testing.T) {
+// The joiner is partitioned from its donor during the snapshot transfer. It times out and fetches
+// the snapshot from another replica.
+func TestJoinerReplacesUnreachableDonor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var c *understudytest.Cluster
-		var given sync.WaitGroup
-		given.Add(1)
-		log := &logged{}
+		var donorDone sync.WaitGroup
+		donorDone.Add(1)
+		log := &logRecorder{}
 		c = understudytest.New(t, 2, registerHooked(func(h *hooked) {
 			if h.host == 1 {
 				h.snapshot = func() (func(io.Writer) error, error) {
 					write, err := h.ledger.Snapshot()
 					return func(w io.Writer) error {
-						defer given.Done()
+						defer donorDone.Done()
 						partition(c, "replica1", "replica2")
 						_ = write(w)
-						for { // until nobody takes it any more
+						for { // until the transfer is aborted
 							if _, err := w.Write(make([]byte, 1<<10)); err != nil {
 								return err
 							}
@@ -157,70 +157,70 @@ func TestDarkDonorIsReplaced(t *testing.T) {
 					}, err
 				}
 			}
-		}), log.to())
+		}), log.option())
 		if _, err := add(t.Context(), c.Dial("client"), "x"); err != nil {
 			t.Fatal(err)
 		}
-		c.Start(c.Grow())
+		c.Start(c.AddReplica())
 		awaitStatus(t, c, 2, 20*time.Second, joined)
-		given.Wait() // the donor has given up, too
-		log.wants(t, "can't join the group", "nothing of the snapshot has moved")
+		donorDone.Wait() // the donor has aborted the transfer too
+		log.want(t, "can't join the group", "nothing of the snapshot has moved")
 	})
 }
 
-// A Restore fails. The joiner tries less and less often, says why it can't join, and joins when it
-// is mended.
+// While Restore fails, the joiner retries with backoff and reports the error. It joins once Restore
+// succeeds.
 func TestFailingJoinsBackOff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var mended atomic.Bool
+		var fixed atomic.Bool
 		var snapshots atomic.Int64
-		log := &logged{}
+		log := &logRecorder{}
 		c := understudytest.New(t, 1, registerHooked(func(h *hooked) {
 			h.restore = func(r io.Reader) error {
-				if mended.Load() {
+				if fixed.Load() {
 					return h.ledger.Restore(r)
 				}
-				return errors.New("no room for it")
+				return errors.New("out of space")
 			}
 			h.snapshot = func() (func(io.Writer) error, error) {
 				snapshots.Add(1)
 				return h.ledger.Snapshot()
 			}
-		}), log.to())
-		c.Start(c.Grow())
+		}), log.option())
+		c.Start(c.AddReplica())
 		time.Sleep(30 * time.Second)
 		if n := snapshots.Load(); n < 5 || n > 12 {
-			t.Errorf("%d snapshots were made in 30 s", n)
+			t.Errorf("got %d snapshots in 30 s, want 5 to 12", n)
 		}
 		before := snapshots.Load()
 		time.Sleep(30 * time.Second)
 		if n := snapshots.Load() - before; n < 1 || n > 3 {
-			t.Errorf("%d snapshots were made in another 30 s", n)
+			t.Errorf("got %d snapshots in the next 30 s, want 1 to 3", n)
 		}
-		if s := c.Replica(1).Status(); !strings.Contains(s.JoinFailure, "no room for it") {
-			t.Errorf("the joiner is %+v", s)
+		if s := c.Replica(1).Status(); !strings.Contains(s.JoinFailure, "out of space") {
+			t.Errorf("joiner status = %+v, want Restore's error in JoinFailure", s)
 		}
-		log.wants(t, "level=WARN", "can't join the group", "failures=1 ")
-		log.wants(t, "level=ERROR", "can't join the group", "failures=7 ")
-		mended.Store(true)
+		log.want(t, "level=WARN", "can't join the group", "failures=1 ")
+		log.want(t, "level=ERROR", "can't join the group", "failures=7 ")
+		fixed.Store(true)
 		awaitStatus(t, c, 1, time.Minute, joined)
 	})
 }
 
-var stateMiB = flag.Int64("state-mib", 100, "how large TestLargeStateJoins makes the state")
+var stateMiB = flag.Int64("state-mib", 100, "state size for TestLargeStateJoins, in MiB")
 
-// A state that doesn't fit into what a replica may have in memory of a snapshot comes whole, and
-// neither the donor nor the joiner keeps it in memory meanwhile.
+// A snapshot that exceeds the in-memory limit arrives intact, and neither the donor nor the joiner
+// buffers all of it in memory.
 func TestLargeStateJoins(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const part, most = 1 << 20, 48 << 20
+		const part, limit = 1 << 20, 48 << 20
 		heap := func() int64 {
 			runtime.GC()
 			var m runtime.MemStats
 			runtime.ReadMemStats(&m)
 			return int64(m.HeapAlloc)
 		}
-		var least int64
+		var baseline int64
 		restored := false
 		c := understudytest.New(t, 1, registerHooked(func(h *hooked) {
 			h.snapshot = func() (func(io.Writer) error, error) {
@@ -236,7 +236,7 @@ func TestLargeStateJoins(t *testing.T) {
 				}, nil
 			}
 			h.restore = func(r io.Reader) error {
-				if grown := heap() - least; grown > most {
+				if grown := heap() - baseline; grown > limit {
 					t.Errorf("%d MiB are in memory when Restore begins", grown>>20)
 				}
 				b := make([]byte, part)
@@ -249,19 +249,18 @@ func TestLargeStateJoins(t *testing.T) {
 				restored = n == 0 && err == io.EOF
 				return nil
 			}
-		}), understudytest.ReplicaOptions(replica.Spool(t.TempDir())))
-		least = heap()
-		c.Start(c.Grow())
+		}), understudytest.ReplicaOptions(replica.WithSpoolDir(t.TempDir())))
+		baseline = heap()
+		c.Start(c.AddReplica())
 		awaitStatus(t, c, 1, time.Minute, joined)
 		if !restored {
-			t.Error("Restore has read something else than was written")
+			t.Error("Restore did not read exactly the bytes that Snapshot wrote")
 		}
 	})
 }
 
-// A backup whose Snapshot takes long, for a replica that joins, has to catch up afterwards, and
-// stays.
-func TestBackupWhoseSnapshotTakesLongStays(t *testing.T) {
+// A backup that falls behind while taking a slow snapshot for a joiner stays in-sync.
+func TestDonorWithSlowSnapshotIsNotEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var slow atomic.Bool
 		c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
@@ -273,12 +272,12 @@ func TestBackupWhoseSnapshotTakesLongStays(t *testing.T) {
 			}
 		}))
 		l := startLoad(t, c, 2, 50*time.Millisecond)
-		time.Sleep(time.Second) // fake
+		time.Sleep(time.Second)
 		before := c.View().InSync
 		slow.Store(true)
-		c.Start(c.Grow())
+		c.Start(c.AddReplica())
 		c.AwaitInSync(3)
-		time.Sleep(10 * time.Second) // fake
+		time.Sleep(10 * time.Second)
 		for _, m := range before {
 			if !c.View().IsInSync(m) {
 				t.Errorf("%v was evicted", m)

@@ -14,14 +14,15 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// A backup must have a large message from the primary, on a network that needs seconds for it: it
-// is seen to move, nobody is taken for dead, and the backup stays. First it is fetched, since the
-// client's frames are dropped unnoticed; then, when its stream has ended, it is pushed.
+// A large request takes seconds to travel from the primary to a backup. The transfer makes
+// progress, so neither side may time out. The backup fetches the first request, because the
+// client's traffic is silently dropped. The primary pushes the second, after the client's stream
+// has closed.
 func TestLargeMessageOnASlowNetwork(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		log := &logged{}
+		log := &logRecorder{}
 		c := understudytest.New(t, 2, registerLedger, understudytest.Level(understudy.Stable),
-			understudytest.ServerOptions(grpc.MaxRecvMsgSize(math.MaxInt32)), log.to())
+			understudytest.ServerOptions(grpc.MaxRecvMsgSize(math.MaxInt32)), log.option())
 		conn := c.Dial("client")
 		if _, err := add(t.Context(), conn, "x"); err != nil {
 			t.Fatal(err)
@@ -31,29 +32,29 @@ func TestLargeMessageOnASlowNetwork(t *testing.T) {
 			c.Network().Slow(l, 100*time.Millisecond)
 		}
 		time.Sleep(time.Second)
-		cut(c, "client", "replica1")
+		drop(c, "client", "replica1")
 		large := strings.Repeat("x", 8<<20)
 		for n := int64(2); n < 4; n++ {
 			if got, err := add(t.Context(), conn, large); got != n || err != nil {
-				t.Errorf("%d, %v", got, err)
+				t.Errorf("add() = %d, %v", got, err)
 			}
 		}
 		c.AwaitExecuted()
 		if lines := append(log.lines("evicted"),
 			append(log.lines("lost the primary"), log.lines("can't fetch")...)...); len(lines) > 0 ||
 			!inSync(c, "replica1") {
-			t.Errorf("in-sync are %v; %q", c.View().InSync, lines)
+			t.Errorf("want replica1 in-sync and no failures; got in-sync set %v and log lines %q", c.View().InSync, lines)
 		}
 	})
 }
 
-// A client's large message needs seconds to a backup, and small ones come before it: its stream
-// there isn't given up while parts of it go.
+// A large request takes seconds to travel from the client to a backup. The client must keep its
+// stream open while chunks are being sent.
 func TestLargeFrameOnASlowNetwork(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		log := &logged{}
+		log := &logRecorder{}
 		c := understudytest.New(t, 2, registerLedger, understudytest.ServerOptions(grpc.MaxRecvMsgSize(math.MaxInt32)),
-			log.to())
+			log.option())
 		conn := c.Dial("client")
 		if _, err := add(t.Context(), conn, "x"); err != nil {
 			t.Fatal(err)
@@ -69,7 +70,7 @@ func TestLargeFrameOnASlowNetwork(t *testing.T) {
 		}
 		time.Sleep(5 * time.Second)
 		if lines := log.lines("a stream ended"); len(lines) > 0 {
-			t.Errorf("%q", lines)
+			t.Errorf("a session stream was closed: %q", lines)
 		}
 	})
 }

@@ -18,11 +18,11 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// watchMemory looks at all replicas again and again, until the test ends: none may keep more than
-// it may. It returns how to ask for the most that each has kept.
-func watchMemory(t *testing.T, c *understudytest.Cluster, replicas int) (most func() []int) {
+// watchMemory polls the replicas until the test ends, and fails it if one exceeds its memory limit.
+// The returned function reports each replica's peak usage.
+func watchMemory(t *testing.T, c *understudytest.Cluster, replicas int) (peaks func() []int) {
 	var mu sync.Mutex
-	kept := make([]int, replicas)
+	peak := make([]int, replicas)
 	ctx, stop := context.WithCancel(t.Context())
 	var watching sync.WaitGroup
 	t.Cleanup(func() {
@@ -34,10 +34,10 @@ func watchMemory(t *testing.T, c *understudytest.Cluster, replicas int) (most fu
 			for i := range replicas {
 				now := c.Replica(i).Status().Memory
 				mu.Lock()
-				kept[i] = max(kept[i], now.Taken())
+				peak[i] = max(peak[i], now.Used())
 				mu.Unlock()
-				if now.Taken() > now.Bound {
-					t.Errorf("replica %d keeps %d: %+v", i, now.Taken(), now)
+				if now.Used() > now.Limit {
+					t.Errorf("replica %d uses %d bytes, more than its limit: %+v", i, now.Used(), now)
 					return
 				}
 			}
@@ -47,17 +47,17 @@ func watchMemory(t *testing.T, c *understudytest.Cluster, replicas int) (most fu
 	return func() []int {
 		mu.Lock()
 		defer mu.Unlock()
-		return append([]int(nil), kept...)
+		return append([]int(nil), peak...)
 	}
 }
 
-// A backup is on a network that is much too slow for what many clients send. It is heard, and it
-// moves, but not fast enough: it is evicted before calls wait for it for long, and none is refused.
+// A backup's network is too slow for the load. Although the backup responds and makes progress, it
+// is evicted before it delays calls for long, and no call is rejected.
 func TestManyClientsDontWaitForASlowBackup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		log := &logged{}
-		c := understudytest.New(t, 3, registerLedger, log.to(),
-			understudytest.ReplicaOptions(replica.Memory(32<<20)))
+		log := &logRecorder{}
+		c := understudytest.New(t, 3, registerLedger, log.option(),
+			understudytest.ReplicaOptions(replica.WithMemoryLimit(32<<20)))
 		watchMemory(t, c, 3)
 		hosts := []string{"replica0", "replica2"}
 		var conns []*grpc.ClientConn
@@ -88,21 +88,21 @@ func TestManyClientsDontWaitForASlowBackup(t *testing.T) {
 			})
 		}
 		all.Wait()
-		log.wants(t, "evicted", "replica1", "hasn't acknowledged")
+		log.want(t, "evicted", "replica1", "hasn't acknowledged")
 	})
 }
 
-// A client sends no more at once than a replica with little memory lets wait: its other calls wait
-// at home, and none is refused.
-func TestClientKeepsToTheReplicasMemory(t *testing.T) {
+// A client limits its in-flight bytes to what a replica with little memory accepts. Further calls
+// queue in the client instead of being rejected.
+func TestClientRespectsReplicaMemoryLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
 			h.handle = func(ctx context.Context, name string) (int64, error) {
 				time.Sleep(20 * time.Millisecond)
 				return h.ledger.add(ctx, name)
 			}
-		}), understudytest.ReplicaOptions(replica.Memory(16<<20)))
-		most, conn := watchMemory(t, c, 2), c.Dial("client")
+		}), understudytest.ReplicaOptions(replica.WithMemoryLimit(16<<20)))
+		peaks, conn := watchMemory(t, c, 2), c.Dial("client")
 		var all sync.WaitGroup
 		for range 64 {
 			all.Go(func() {
@@ -112,16 +112,15 @@ func TestClientKeepsToTheReplicasMemory(t *testing.T) {
 			})
 		}
 		all.Wait()
-		if kept := most(); kept[0] < 1<<20 {
-			t.Errorf("they kept no more than %v", kept)
+		if peak := peaks(); peak[0] < 1<<20 {
+			t.Errorf("peak memory usage = %v, too low to exercise the limit", peak)
 		}
 	})
 }
 
-// All at once: a backup hangs, a replica that joins doesn't come out of Restore, and clients vanish
-// when they should take large replies. No replica keeps more than it may, and the others are
-// served.
-func TestMemoryIsBoundedWhateverHappens(t *testing.T) {
+// A backup hangs, a joiner hangs in Restore, and clients crash before receiving large replies. No
+// replica exceeds its memory limit, and a healthy client is still served.
+func TestMemoryIsBoundedUnderCombinedFaults(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		hangs := make(chan struct{})
 		release := sync.OnceFunc(func() { close(hangs) })
@@ -141,22 +140,22 @@ func TestMemoryIsBoundedWhateverHappens(t *testing.T) {
 					return h.ledger.Restore(r)
 				}
 			}
-		}), understudytest.ReplicaOptions(replica.Memory(32<<20)))
+		}), understudytest.ReplicaOptions(replica.WithMemoryLimit(32<<20)))
 		t.Cleanup(release)
 		good := c.Dial("good")
 		if _, err := add(t.Context(), good, "hang"); err != nil {
 			t.Fatal(err)
 		}
-		c.Start(c.Grow())
-		most := watchMemory(t, c, 4)
+		c.Start(c.AddReplica())
+		peaks := watchMemory(t, c, 4)
 		for i := range 30 {
 			host := fmt.Sprintf("gone%d", i)
 			conn := c.Dial(host)
 			if _, err := add(t.Context(), conn, "x"); err != nil {
 				t.Fatal(err)
 			}
-			for n := range 4 { // it hears nothing any more
-				c.Network().Cut(simnet.Link{From: fmt.Sprintf("replica%d", n), To: host})
+			for n := range 4 { // drop all traffic to the client
+				c.Network().Partition(simnet.Link{From: fmt.Sprintf("replica%d", n), To: host})
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 			_, _ = add(ctx, conn, "reply")
@@ -164,22 +163,22 @@ func TestMemoryIsBoundedWhateverHappens(t *testing.T) {
 			c.Network().Kill(host)
 			began := time.Now()
 			if _, err := add(t.Context(), good, strings.Repeat("x", 1<<20)); err != nil {
-				t.Errorf("beside %d: %v", i, err)
+				t.Errorf("after client %d crashed: %v", i, err)
 			}
 			if took := time.Since(began); took > time.Second {
-				t.Errorf("beside %d: a call took %v", i, took)
+				t.Errorf("after client %d crashed: a call took %v", i, took)
 			}
 		}
-		if kept := most(); kept[0] < 16<<20 || kept[2] < 16<<20 {
-			t.Errorf("they kept no more than %v", kept)
+		if peak := peaks(); peak[0] < 16<<20 || peak[2] < 16<<20 {
+			t.Errorf("peak memory usage = %v, too low to exercise the limit", peak)
 		}
 		release()
 		awaitStatus(t, c, 1, time.Minute, joined)
 		awaitStatus(t, c, 3, time.Minute, joined)
-		time.Sleep(time.Minute) // the sessions of those who have gone expire
+		time.Sleep(time.Minute) // the crashed clients' sessions expire
 		for i := range 4 {
-			if now := c.Replica(i).Status().Memory; now.Taken() > 1<<20 {
-				t.Errorf("replica %d is left with %+v", i, now)
+			if now := c.Replica(i).Status().Memory; now.Used() > 1<<20 {
+				t.Errorf("replica %d still uses %+v, want at most 1 MiB", i, now)
 			}
 		}
 	})

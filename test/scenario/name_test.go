@@ -9,54 +9,53 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// namedAs gives one host's replica another one's name.
+// namedAs sets the replica name on one host.
 func namedAs(host, name string) understudytest.Option {
 	return understudytest.EachReplica(func(h string) []replica.Option {
 		if h != host {
 			return nil
 		}
-		return []replica.Option{replica.Name(name)}
+		return []replica.Option{replica.WithName(name)}
 	})
 }
 
-// TestALivePrimarysNameIsNotTaken: a process of the same name that can't reach the primary (other
-// credentials, a firewall, another network) proves nothing by that. It waits, and the group goes
-// on.
-func TestALivePrimarysNameIsNotTaken(t *testing.T) {
+// A second process with the primary's name cannot reach the primary. That does not prove the
+// primary dead, since the cause may be a firewall or wrong credentials, so the process must wait.
+func TestDuplicateNameDoesNotDisplaceLivePrimary(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose), namedAs("replica3", "replica0"))
 		l := startLoad(t, c, 1, 10*time.Millisecond)
 		before := c.View()
-		c.Grow()
+		c.AddReplica()
 		for _, other := range []string{"replica0", "replica1", "replica2"} {
 			partition(c, "replica3", other)
 		}
 		c.Start(3)
 		time.Sleep(10 * time.Second)
-		if s := c.Replica(3).Status(); s.Role != replica.Joining {
-			t.Errorf("the twin is %+v", s)
+		if s := c.Replica(3).Status(); s.Role != replica.RoleJoining {
+			t.Errorf("duplicate's status = %+v, want it still joining", s)
 		}
-		if s := c.Replica(0).Status(); s.Role != replica.Leading || s.Epoch != before.Epoch {
-			t.Errorf("the primary is %+v", s)
+		if s := c.Replica(0).Status(); s.Role != replica.RolePrimary || s.Epoch != before.Epoch {
+			t.Errorf("primary's status = %+v, want the same role and epoch", s)
 		}
-		// Its lease's end is proof.
+		// The name becomes free when the primary's registration lease expires.
 		c.Kill(0)
 		for _, other := range []string{"replica1", "replica2"} {
-			mend(c, "replica3", other)
+			healLink(c, "replica3", other)
 		}
 		time.Sleep(5 * time.Second)
-		if s := c.Replica(3).Status(); s.Role != replica.Following || len(c.View().InSync) != 3 {
-			t.Errorf("after the lease's end the twin is %+v", s)
+		if s := c.Replica(3).Status(); s.Role != replica.RoleBackup || len(c.View().InSync) != 3 {
+			t.Errorf("duplicate's status after lease expiry = %+v, want an in-sync backup", s)
 		}
 		l.finish()
 		c.AwaitExecuted()
-		l.check(others(4, 0))
+		l.check(allExcept(4, 0))
 	})
 }
 
-// TestRestartAtTheSameAddressIsQuick: a process that has its former one's address proves that this
-// one is gone; it needn't wait for the lease.
+// Listening on its predecessor's address proves that the predecessor has exited, so a restarted
+// replica does not wait for the registration lease to expire.
 func TestRestartAtTheSameAddressIsQuick(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -69,9 +68,9 @@ func TestRestartAtTheSameAddressIsQuick(t *testing.T) {
 			c.Start(i)
 			c.AwaitInSync(3)
 			if took := time.Since(began); took > time.Second {
-				t.Errorf("replica %d is back after %v", i, took)
+				t.Errorf("replica %d rejoined after %v, want at most 1s", i, took)
 			}
 		}
-		l.settle(others(3))
+		l.settle(allExcept(3))
 	})
 }

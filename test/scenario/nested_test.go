@@ -23,31 +23,31 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// poster is a ledger whose calls post to the ledger of another group.
-type poster struct {
+// forwarder is a ledger that forwards each call to another server and records the result.
+type forwarder struct {
 	*ledger
 	other *grpc.ClientConn
 }
 
-func (p *poster) add(ctx context.Context, name string) (int64, error) {
+func (f *forwarder) add(ctx context.Context, name string) (int64, error) {
 	at := new(wrapperspb.Int64Value)
-	if err := p.other.Invoke(ctx, "/test.Counter/Add", wrapperspb.String(name), at); err != nil {
+	if err := f.other.Invoke(ctx, "/test.Counter/Add", wrapperspb.String(name), at); err != nil {
 		return 0, err
 	}
-	n, err := p.ledger.add(ctx, name)
-	p.ledger.learns(fmt.Sprint(at.GetValue()))
+	n, err := f.ledger.add(ctx, name)
+	f.ledger.recordEffect(fmt.Sprint(at.GetValue()))
 	return n, err
 }
 
-// tiers are a group, and another one that its handlers call. A replica of the first one is a client
-// of the second one, on a host of its own there.
-func tiers(
+// newTiers returns two groups, where the handlers of front call back. Each front replica has a
+// client host named "frontN" on back's network.
+func newTiers(
 	t *testing.T, level understudy.Level, opts ...understudytest.Option,
 ) (front, back *understudytest.Cluster) {
 	back = understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
 	started := 0
 	front = understudytest.New(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
-		p := &poster{ledger: &ledger{}, other: back.Dial(fmt.Sprintf("front%d", started))}
+		p := &forwarder{ledger: &ledger{}, other: back.Dial(fmt.Sprintf("front%d", started))}
 		started++
 		r.RegisterService(&counterDesc, p)
 		return p
@@ -55,54 +55,54 @@ func tiers(
 	return front, back
 }
 
-// posted checks that the second group has executed what the first one has, once, and that the first
-// one knows where.
-func posted(t *testing.T, front, back []entry) {
+// checkForwarded checks that back executed each of front's calls exactly once, and that front
+// recorded the correct results.
+func checkForwarded(t *testing.T, front, back []entry) {
 	t.Helper()
 	at := map[string]int{}
 	for i, e := range back {
 		if at[e.Name] != 0 {
-			t.Errorf("%q was posted twice, as %d and %d", e.Name, at[e.Name], i+1)
+			t.Errorf("%q was executed twice, as entries %d and %d", e.Name, at[e.Name], i+1)
 		}
 		at[e.Name] = i + 1
 	}
 	for _, e := range front {
-		if e.Learnt != fmt.Sprint(at[e.Name]) {
-			t.Errorf("%q was posted as %d, and is told %s", e.Name, at[e.Name], e.Learnt)
+		if e.Effect != fmt.Sprint(at[e.Name]) {
+			t.Errorf("%q is entry %d in the called group, but the caller recorded %s", e.Name, at[e.Name], e.Effect)
 		}
 	}
 	if len(front) != len(back) {
-		t.Errorf("%d calls have posted %d times", len(front), len(back))
+		t.Errorf("%d calls made %d nested calls, want one each", len(front), len(back))
 	}
 }
 
-// TestNestedCallsHappenOnce: the primary of either group dies at some message while handlers of the
-// first one call the second, or both do. Each call is made once, whoever leads.
+// The primary of either group, or of both, crashes during nested calls. Each nested call is
+// executed exactly once.
 func TestNestedCallsHappenOnce(t *testing.T) {
-	alternatives(t, 24, func(t *testing.T, level understudy.Level, k int) {
-		front, back := tiers(t, level, passive(k))
+	forEachLevel(t, 24, func(t *testing.T, level understudy.Level, k int) {
+		front, back := newTiers(t, level, passive(k))
 		l := startLoad(t, front, 2, 200*time.Microsecond)
 		time.Sleep(8 * time.Millisecond)
-		dies := func(l simnet.Link) bool { return l.From == "replica0" || l.To == "replica0" }
+		ofPrimary := func(l simnet.Link) bool { return l.From == "replica0" || l.To == "replica0" }
 		if k%3 != 1 {
-			messages(front, dies, 1+2*k, func() {
+			atMessage(front, ofPrimary, 1+2*k, func() {
 				front.Crash(0)
 				back.Network().Kill("front0")
 			})
 		}
 		if k%3 != 0 {
-			messages(back, dies, 1+k, func() { back.Crash(0) })
+			atMessage(back, ofPrimary, 1+k, func() { back.Crash(0) })
 		}
 		time.Sleep(10 * time.Millisecond)
-		alive := [2][]int{others(3), others(3)}
+		alive := [2][]int{allExcept(3), allExcept(3)}
 		if k%3 != 1 {
 			back.Network().Kill("front0")
-			front.Bury(0)
-			alive[0] = others(3, 0)
+			front.Reap(0)
+			alive[0] = allExcept(3, 0)
 		}
 		if k%3 != 0 {
-			back.Bury(0)
-			alive[1] = others(3, 0)
+			back.Reap(0)
+			alive[1] = allExcept(3, 0)
 		}
 		time.Sleep(20 * time.Millisecond)
 		l.finish()
@@ -111,24 +111,24 @@ func TestNestedCallsHappenOnce(t *testing.T) {
 			c.AwaitExecuted()
 		}
 		l.check(alive[0])
-		posted(t, front.State(1).(*poster).all(), back.State(1).(*ledger).all())
+		checkForwarded(t, front.State(1).(*forwarder).all(), back.State(1).(*ledger).all())
 	})
 }
 
-// TestBothPrimariesDieAtOnce: the second group hears the next primary of the first one at once, and
-// waits for nothing else that has died.
+// The calling group's new primary connects to the called group immediately, so the takeover there
+// does not wait for the crashed caller.
 func TestBothPrimariesDieAtOnce(t *testing.T) {
-	alternatives(t, 1, func(t *testing.T, level understudy.Level, _ int) {
-		front, back := tiers(t, level)
+	forEachLevel(t, 1, func(t *testing.T, level understudy.Level, _ int) {
+		front, back := newTiers(t, level)
 		l := startLoad(t, front, 2, 200*time.Microsecond)
 		time.Sleep(20 * time.Millisecond)
 		front.Crash(0)
 		back.Network().Kill("front0")
 		back.Crash(0)
-		died := time.Since(zero)
+		died := time.Since(fakeStart)
 		time.Sleep(50 * time.Millisecond)
-		front.Bury(0)
-		back.Bury(0)
+		front.Reap(0)
+		back.Reap(0)
 		l.finish()
 		for _, c := range l.calls {
 			if took := c.end - max(c.began, died); took > 20*time.Millisecond {
@@ -138,12 +138,11 @@ func TestBothPrimariesDieAtOnce(t *testing.T) {
 	})
 }
 
-// TestIdleGroupHoldsNobodyUp: the primaries of both groups die at once, as those of one machine do,
-// while the first group calls nobody. Its next primary is heard all the same, so that other clients
-// of the second group don't wait for the dead one.
-func TestIdleGroupHoldsNobodyUp(t *testing.T) {
-	alternatives(t, 1, func(t *testing.T, level understudy.Level, _ int) {
-		front, back := tiers(t, level)
+// Both primaries crash together while the calling group is idle. Its new primary must still connect
+// to the called group, so that the takeover there does not wait for the crashed caller.
+func TestIdleCallingGroupDoesNotDelayTakeover(t *testing.T) {
+	forEachLevel(t, 1, func(t *testing.T, level understudy.Level, _ int) {
+		front, back := newTiers(t, level)
 		if _, err := add(t.Context(), front.Dial("client"), "nested"); err != nil {
 			t.Fatal(err)
 		}
@@ -160,19 +159,19 @@ func TestIdleGroupHoldsNobodyUp(t *testing.T) {
 			t.Error(err)
 		}
 		if took := time.Since(began); took > 20*time.Millisecond {
-			t.Errorf("it took %v", took)
+			t.Errorf("the call took %v, want at most 20ms", took)
 		}
-		front.Bury(0)
-		back.Bury(0)
+		front.Reap(0)
+		back.Reap(0)
 	})
 }
 
-// TestNestedCallTakesNineDelays: one to the first group, two until it may call (N2), three for a
-// call at Stable, two until what has come of it is stable, and one back. No timer is waited for.
-func TestNestedCallTakesNineDelays(t *testing.T) {
-	alternatives(t, 1, func(t *testing.T, level understudy.Level, _ int) {
+// The nine delays are: one for the request, two until it is stable, three for the nested call at
+// Stable, two until its result is stable, and one for the reply. No step waits for a timer.
+func TestNestedCallTakesNineMessageDelays(t *testing.T) {
+	forEachLevel(t, 1, func(t *testing.T, level understudy.Level, _ int) {
 		const delay = 10 * time.Millisecond
-		front, back := tiers(t, level)
+		front, back := newTiers(t, level)
 		conn := front.Dial("client")
 		for i := range 3 {
 			own, others := fmt.Sprint("replica", i), []string{"client"}
@@ -191,26 +190,26 @@ func TestNestedCallTakesNineDelays(t *testing.T) {
 			if _, err := add(t.Context(), conn, fmt.Sprint("call", i)); err != nil {
 				t.Fatal(err)
 			}
-			if took := time.Since(began) / delay; i > 1 && took != 9 { // connections are made first
-				t.Errorf("call %d took %d delays", i, took)
+			if took := time.Since(began) / delay; i > 1 && took != 9 { // the first calls set up connections
+				t.Errorf("call %d took %d message delays, want 9", i, took)
 			}
 		}
 	})
 }
 
-// TestDeposedPrimaryCallsNobodyTwice: the primary of the first group is cut off from its own group,
-// and goes on calling the second one. It makes no call that its successor doesn't make as the same.
-func TestDeposedPrimaryCallsNobodyTwice(t *testing.T) {
-	alternatives(t, 3, func(t *testing.T, level understudy.Level, _ int) {
-		front, back := tiers(t, level)
+// The calling group's primary is partitioned from its own group but still reaches the called group.
+// Every nested call that it makes must be deduplicated against its successor's retry.
+func TestDeposedPrimaryDoesNotDuplicateNestedCalls(t *testing.T) {
+	forEachLevel(t, 3, func(t *testing.T, level understudy.Level, _ int) {
+		front, back := newTiers(t, level)
 		l := startLoad(t, front, 2, 200*time.Microsecond)
 		time.Sleep(8 * time.Millisecond)
 		for _, to := range []string{"replica1", "replica2"} {
-			front.Network().Cut(simnet.Link{From: "replica0", To: to})
-			front.Network().Cut(simnet.Link{From: to, To: "replica0"})
+			front.Network().Partition(simnet.Link{From: "replica0", To: to})
+			front.Network().Partition(simnet.Link{From: to, To: "replica0"})
 		}
-		front.Link(0).Cut()
-		l.every(20 * time.Millisecond)
+		front.Link(0).Partition()
+		l.setPause(20 * time.Millisecond)
 		time.Sleep(5 * time.Second)
 		front.Kill(0)
 		back.Network().Kill("front0")
@@ -218,25 +217,24 @@ func TestDeposedPrimaryCallsNobodyTwice(t *testing.T) {
 		front.AwaitInSync(2)
 		front.AwaitExecuted()
 		back.AwaitExecuted()
-		l.check(others(3, 0))
-		posted(t, front.State(1).(*poster).all(), back.State(1).(*ledger).all())
+		l.check(allExcept(3, 0))
+		checkForwarded(t, front.State(1).(*forwarder).all(), back.State(1).(*ledger).all())
 	})
 }
 
-// TestCallsGiveUpOnAGroupThatIsAway: nobody waits for ever for a group that doesn't answer, and all
-// replicas agree on what has come of that. When it is back, calls go on; also when it has forgotten
-// the first group's session meanwhile.
-func TestCallsGiveUpOnAGroupThatIsAway(t *testing.T) {
-	for _, away := range []time.Duration{12 * time.Second, 40 * time.Second} {
-		t.Run(away.String(), func(t *testing.T) {
+// A nested call to an unreachable group times out, and all replicas agree on that result. Calls
+// succeed again after the outage, even if the calling group's session has expired meanwhile.
+func TestNestedCallToUnreachableGroupTimesOut(t *testing.T) {
+	for _, outage := range []time.Duration{12 * time.Second, 40 * time.Second} {
+		t.Run(outage.String(), func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				front, back := tiers(t, understudy.Reflected)
+				front, back := newTiers(t, understudy.Reflected)
 				conn := front.Dial("client")
 				if _, err := add(t.Context(), conn, "before"); err != nil {
 					t.Fatal(err)
 				}
-				cut := func(f func(simnet.Link)) {
+				forEachLink := func(f func(simnet.Link)) {
 					for i := range 3 {
 						for k := range 3 {
 							a, b := fmt.Sprintf("front%d", i), fmt.Sprintf("replica%d", k)
@@ -245,14 +243,14 @@ func TestCallsGiveUpOnAGroupThatIsAway(t *testing.T) {
 						}
 					}
 				}
-				cut(back.Network().Cut)
+				forEachLink(back.Network().Partition)
 				began := time.Now()
 				_, err := add(t.Context(), conn, "meanwhile")
 				if took := time.Since(began); status.Code(err) != codes.Unknown || took > 11*time.Second {
-					t.Errorf("after %v: %v", took, err)
+					t.Errorf("call ended after %v with %v", took, err)
 				}
-				time.Sleep(away - time.Since(began))
-				cut(back.Network().Mend)
+				time.Sleep(outage - time.Since(began))
+				forEachLink(back.Network().Heal)
 				time.Sleep(2 * time.Second)
 				if _, err := add(t.Context(), conn, "after"); err != nil {
 					t.Error(err)
@@ -260,8 +258,8 @@ func TestCallsGiveUpOnAGroupThatIsAway(t *testing.T) {
 				front.AwaitExecuted()
 				back.AwaitExecuted()
 				for i := range 3 {
-					if all := front.State(i).(*poster).all(); len(all) != 2 || all[1].Name != "after" {
-						t.Errorf("replica %d has %v", i, all)
+					if all := front.State(i).(*forwarder).all(); len(all) != 2 || all[1].Name != "after" {
+						t.Errorf("replica %d has unexpected entries %v", i, all)
 					}
 				}
 			})
@@ -269,39 +267,37 @@ func TestCallsGiveUpOnAGroupThatIsAway(t *testing.T) {
 	}
 }
 
-// TestGroupThatWaitsForItselfIsToldSo: a call that comes back to the group whose turn waits for it
-// is refused at once.
-func TestGroupThatWaitsForItselfIsToldSo(t *testing.T) {
+// A nested call back into the group that is waiting for it is rejected instead of deadlocking.
+func TestNestedCallCycleIsRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var front *understudytest.Cluster
 		back := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
-			p := &poster{ledger: &ledger{}}
+			p := &forwarder{ledger: &ledger{}}
 			r.RegisterService(&counterDesc, p)
 			return p
 		}, understudytest.Logger(verbose))
 		hosts := 0
 		front = understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
-			p := &poster{ledger: &ledger{}, other: back.Dial(fmt.Sprintf("front%d", hosts))}
+			p := &forwarder{ledger: &ledger{}, other: back.Dial(fmt.Sprintf("front%d", hosts))}
 			hosts++
 			r.RegisterService(&counterDesc, p)
 			return p
 		}, understudytest.Logger(verbose))
 		for i := range 2 {
-			back.State(i).(*poster).other = front.Dial(fmt.Sprintf("back%d", i))
+			back.State(i).(*forwarder).other = front.Dial(fmt.Sprintf("back%d", i))
 		}
 		began := time.Now()
 		_, err := add(t.Context(), front.Dial("client"), "round")
 		if status.Code(err) != codes.FailedPrecondition || time.Since(began) > time.Second {
-			t.Errorf("after %v: %v", time.Since(began), err)
+			t.Errorf("call ended after %v with %v", time.Since(began), err)
 		}
 	})
 }
 
-// TestGroupsThatCallGoOnThroughChanges: while handlers of the first group call the second one, the
-// first one's primary hands over and is stopped, a replica joins either group, and one leaves.
-func TestGroupsThatCallGoOnThroughChanges(t *testing.T) {
-	alternatives(t, 2, func(t *testing.T, level understudy.Level, _ int) {
-		front, back := tiers(t, level)
+// Nested calls execute exactly once across handovers, a graceful stop, crashes and joins.
+func TestNestedCallsSurviveMembershipChanges(t *testing.T) {
+	forEachLevel(t, 2, func(t *testing.T, level understudy.Level, _ int) {
+		front, back := newTiers(t, level)
 		l := startLoad(t, front, 2, 500*time.Microsecond)
 		time.Sleep(5 * time.Millisecond)
 		for i := range 3 {
@@ -314,13 +310,13 @@ func TestGroupsThatCallGoOnThroughChanges(t *testing.T) {
 		if err := front.Replica(stopped).Stop(t.Context()); err != nil {
 			t.Error(err)
 		}
-		if err := front.Ended(stopped); err != nil {
+		if err := front.AwaitExit(stopped); err != nil {
 			t.Error(err)
 		}
 		back.Kill(back.Primary())
 		time.Sleep(5 * time.Millisecond)
-		front.Start(front.Grow())
-		back.Start(back.Grow())
+		front.Start(front.AddReplica())
+		back.Start(back.AddReplica())
 		front.AwaitInSync(3)
 		back.AwaitInSync(3)
 		front.Kill(front.Primary())
@@ -331,19 +327,19 @@ func TestGroupsThatCallGoOnThroughChanges(t *testing.T) {
 		back.AwaitExecuted()
 		p := front.Primary()
 		l.check([]int{p, 3})
-		posted(t, front.State(p).(*poster).all(), back.State(back.Primary()).(*ledger).all())
+		checkForwarded(t, front.State(p).(*forwarder).all(), back.State(back.Primary()).(*ledger).all())
 	})
 }
 
-// crosser is a ledger whose calls post to the other group's, which does the same, if they say so.
-type crosser struct {
+// crossCaller is a ledger that forwards names with the prefix "over " to another group.
+type crossCaller struct {
 	*ledger
 	other *grpc.ClientConn
 }
 
-func (c *crosser) add(ctx context.Context, name string) (int64, error) {
+func (c *crossCaller) add(ctx context.Context, name string) (int64, error) {
 	if to, ok := strings.CutPrefix(name, "over "); ok {
-		time.Sleep(time.Millisecond) // so that both wait for each other
+		time.Sleep(time.Millisecond) // so that both groups block on each other
 		ctx, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()
 		err := c.other.Invoke(ctx, "/test.Counter/Add", wrapperspb.String(to), new(wrapperspb.Int64Value))
@@ -354,26 +350,26 @@ func (c *crosser) add(ctx context.Context, name string) (int64, error) {
 	return c.ledger.add(ctx, name)
 }
 
-// TestGroupsThatWaitForEachOtherGiveUp: two groups whose handlers call each other at one moment
-// wait until the handlers' own time is over. Then both go on.
-func TestGroupsThatWaitForEachOtherGiveUp(t *testing.T) {
+// Two groups that call each other simultaneously block until a nested call's deadline expires. Both
+// then continue.
+func TestDeadlockBetweenGroupsTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		group := func() *understudytest.Cluster {
 			return understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
-				c := &crosser{ledger: &ledger{}}
+				c := &crossCaller{ledger: &ledger{}}
 				r.RegisterService(&counterDesc, c)
 				return c
 			}, understudytest.Logger(verbose))
 		}
 		one, other := group(), group()
 		for i := range 2 {
-			one.State(i).(*crosser).other = other.Dial(fmt.Sprintf("one%d", i))
-			other.State(i).(*crosser).other = one.Dial(fmt.Sprintf("other%d", i))
+			one.State(i).(*crossCaller).other = other.Dial(fmt.Sprintf("one%d", i))
+			other.State(i).(*crossCaller).other = one.Dial(fmt.Sprintf("other%d", i))
 		}
 		var wg sync.WaitGroup
 		for _, c := range []*understudytest.Cluster{one, other} {
 			conn := c.Dial("client")
-			if _, err := add(t.Context(), conn, "over before"); err != nil { // the sessions are open
+			if _, err := add(t.Context(), conn, "over before"); err != nil { // opens the sessions
 				t.Fatal(err)
 			}
 			wg.Go(func() {
@@ -381,7 +377,7 @@ func TestGroupsThatWaitForEachOtherGiveUp(t *testing.T) {
 				_, err := add(t.Context(), conn, "over and out")
 				took, code := time.Since(began), status.Code(err)
 				if took > 3*time.Second || code != codes.OK && code != codes.DeadlineExceeded {
-					t.Errorf("after %v: %v", took, err)
+					t.Errorf("call ended after %v with %v", took, err)
 				}
 				if _, err := add(t.Context(), conn, "after"); err != nil {
 					t.Error(err)
@@ -391,14 +387,14 @@ func TestGroupsThatWaitForEachOtherGiveUp(t *testing.T) {
 		wg.Wait()
 		for _, c := range []*understudytest.Cluster{one, other} {
 			c.AwaitExecuted()
-			if a, b := c.State(0).(*crosser).all(), c.State(1).(*crosser).all(); !slices.Equal(a, b) {
-				t.Errorf("the replicas have %v, and %v", a, b)
+			if a, b := c.State(0).(*crossCaller).all(), c.State(1).(*crossCaller).all(); !slices.Equal(a, b) {
+				t.Errorf("wrong or unequal ledgers: %v and %v", a, b)
 			}
 		}
 	})
 }
 
-// reader is a ledger whose calls read another group's, and which reads it, too.
+// reader is a ledger whose ordered and read-only methods both read from another group.
 type reader struct {
 	*ledger
 	other *grpc.ClientConn
@@ -409,9 +405,9 @@ func (r *reader) add(ctx context.Context, name string) (int64, error) {
 	if err != nil {
 		return 0, err
 	}
-	place, err := r.ledger.add(ctx, name)
-	r.ledger.learns(fmt.Sprint(n))
-	return place, err
+	index, err := r.ledger.add(ctx, name)
+	r.ledger.recordEffect(fmt.Sprint(n))
+	return index, err
 }
 
 func (r *reader) get(ctx context.Context) int64 {
@@ -419,8 +415,8 @@ func (r *reader) get(ctx context.Context) int64 {
 	return n
 }
 
-// TestHandlersReadAnotherGroup: what a handler reads of another group is the same on every replica.
-// A read-only handler reads it, too, and nothing is ordered for that.
+// An ordered handler's read of another group returns the same value on every replica. A read-only
+// handler can read another group too.
 func TestHandlersReadAnotherGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		back := understudytest.New(t, 2, registerLedger, understudytest.Logger(verbose))
@@ -448,17 +444,17 @@ func TestHandlersReadAnotherGroup(t *testing.T) {
 		}
 		front.AwaitExecuted()
 		one, other := front.State(1).(*reader).all(), front.State(2).(*reader).all()
-		if !slices.Equal(one, other) || len(one) != 10 || one[9].Learnt != "10" {
-			t.Errorf("the replicas have %v, and %v", one, other)
+		if !slices.Equal(one, other) || len(one) != 10 || one[9].Effect != "10" {
+			t.Errorf("wrong or unequal ledgers: %v and %v", one, other)
 		}
 	})
 }
 
-// TestReplicaJoinsWhileTurnsWait: a replica joins a group whose every turn waits for another group,
-// for longer than a backup takes turns together.
-func TestReplicaJoinsWhileTurnsWait(t *testing.T) {
+// A replica can join while every handler blocks on a nested call for longer than a backup's
+// execution batch lasts.
+func TestReplicaJoinsDuringSlowNestedCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		front, back := tiers(t, understudy.Reflected)
+		front, back := newTiers(t, understudy.Reflected)
 		for i := range 9 {
 			from, to := fmt.Sprint("front", i/3), fmt.Sprint("replica", i%3)
 			back.Network().Slow(simnet.Link{From: from, To: to}, 15*time.Millisecond)
@@ -471,19 +467,19 @@ func TestReplicaJoinsWhileTurnsWait(t *testing.T) {
 		front.Start(2)
 		front.AwaitInSync(3)
 		if took := time.Since(began); took > time.Second {
-			t.Errorf("it has joined after %v", took)
+			t.Errorf("the join took %v, want at most 1s", took)
 		}
 		l.finish()
 		front.AwaitExecuted()
-		l.check(others(3))
+		l.check(allExcept(3))
 	})
 }
 
-// TestNestedCallsOutliveAPowerCut: all replicas of the first group lose their power while handlers
-// call the second one. What was called goes on where it was, and nothing is called twice.
-func TestNestedCallsOutliveAPowerCut(t *testing.T) {
+// All replicas of the calling group lose power during nested calls. The interrupted calls resume,
+// and none is executed twice.
+func TestNestedCallsSurvivePowerCut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		front, back := tiers(t, understudy.Stable, understudytest.Journals(disks.Sync))
+		front, back := newTiers(t, understudy.Stable, understudytest.Journals(disks.Sync))
 		l := startLoad(t, front, 2, time.Millisecond)
 		for round := range 3 {
 			time.Sleep(time.Second + time.Duration(round)*137*time.Microsecond)
@@ -500,26 +496,25 @@ func TestNestedCallsOutliveAPowerCut(t *testing.T) {
 		l.finish()
 		front.AwaitExecuted()
 		back.AwaitExecuted()
-		l.check(others(3))
-		posted(t, front.State(0).(*poster).all(), back.State(0).(*ledger).all())
+		l.check(allExcept(3))
+		checkForwarded(t, front.State(0).(*forwarder).all(), back.State(0).(*ledger).all())
 	})
 }
 
-// TestCallsAfterALossAreNotTakenForLostOnes: with journals that are Async a power cut undoes turns
-// of the first group that have called the second one. Nobody can tell that one; but what handlers
-// call from then on isn't taken for these calls, nor answered as they were.
-func TestCallsAfterALossAreNotTakenForLostOnes(t *testing.T) {
+// With Async journals, a power cut loses entries whose nested calls the called group has already
+// executed. Later nested calls must not be mistaken for retries of those and receive their replies.
+func TestNewNestedCallsAreNotDeduplicatedAgainstLostOnes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		front, back := tiers(t, understudy.Stable, understudytest.Journals(disks.Async))
+		front, back := newTiers(t, understudy.Stable, understudytest.Journals(disks.Async))
 		conn, called := front.Dial("client"), 0
 		calls := func(n int) {
 			for range n {
 				called++
-				_, _ = add(t.Context(), conn, fmt.Sprint("call ", called)) // it may be told DataLoss
+				_, _ = add(t.Context(), conn, fmt.Sprint("call ", called)) // may return DataLoss
 			}
 		}
 		calls(100)
-		lost := len(front.State(0).(*poster).all())
+		lost := len(front.State(0).(*forwarder).all())
 		front.PowerCut(0, 1, 2)
 		for i := range 3 {
 			back.Network().Kill(fmt.Sprintf("front%d", i))
@@ -527,27 +522,26 @@ func TestCallsAfterALossAreNotTakenForLostOnes(t *testing.T) {
 		}
 		front.AwaitInSync(3)
 		front.AwaitExecuted()
-		if lost -= len(front.State(0).(*poster).all()); lost == 0 {
-			t.Fatal("nothing was lost")
+		if lost -= len(front.State(0).(*forwarder).all()); lost == 0 {
+			t.Fatal("the power cut lost no entries, so the test checks nothing")
 		}
 		calls(2 * lost)
 		front.AwaitExecuted()
 		back.AwaitExecuted()
 		posted := back.State(0).(*ledger).all()
-		for _, e := range front.State(0).(*poster).all() {
-			if at, err := strconv.Atoi(e.Learnt); err != nil || posted[at-1].Name != e.Name {
-				t.Errorf("%q was told %s, where there is %v", e.Name, e.Learnt, posted[at-1])
+		for _, e := range front.State(0).(*forwarder).all() {
+			if at, err := strconv.Atoi(e.Effect); err != nil || posted[at-1].Name != e.Name {
+				t.Errorf("%q received index %s, which belongs to %v", e.Name, e.Effect, posted[at-1])
 			}
 		}
 	})
 }
 
-// TestCallMadeByWhoDiedIsntRefused: the second group has executed a handler's call, and is down
-// when the first one's next primary makes it again. That one mustn't say that it isn't executed: it
-// waits until the group is back.
-func TestCallMadeByWhoDiedIsntRefused(t *testing.T) {
+// The called group has executed a nested call and is down when the caller's new primary retries it.
+// The retry must wait for the group, because a rejection would mean that the call was not executed.
+func TestRetriedNestedCallWaitsForDownGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		front, back := tiers(t, understudy.Stable)
+		front, back := newTiers(t, understudy.Stable)
 		conn := front.Dial("client")
 		if _, err := add(t.Context(), conn, "before"); err != nil {
 			t.Fatal(err)
@@ -562,34 +556,34 @@ func TestCallMadeByWhoDiedIsntRefused(t *testing.T) {
 		}()
 		time.Sleep(10 * time.Millisecond)
 		for i := range 3 {
-			back.Link(i).Cut()
+			back.Link(i).Partition()
 		}
 		for !back.View().IsDown() {
 			time.Sleep(10 * time.Millisecond)
 		}
-		time.Sleep(time.Second) // all know
+		time.Sleep(time.Second) // let all clients see that the group is down
 		front.Crash(0)
 		back.Network().Kill("front0")
 		time.Sleep(time.Second)
 		for i := range 3 {
-			back.Link(i).Mend()
+			back.Link(i).Heal()
 		}
 		if err := <-ended; err != nil {
 			t.Error(err)
 		}
-		front.Bury(0)
+		front.Reap(0)
 		front.AwaitExecuted()
 		back.AwaitExecuted()
-		posted(t, front.State(1).(*poster).all(), back.State(back.Primary()).(*ledger).all())
+		checkForwarded(t, front.State(1).(*forwarder).all(), back.State(back.Primary()).(*ledger).all())
 	})
 }
 
-// TestCallIsntMadeAgainInAnotherSession: the second group has executed a handler's call, and the
-// first one is without a primary until the second has forgotten its session. The next primary can't
-// find out what came of the call, and makes it nowhere else. The calls after it go on.
-func TestCallIsntMadeAgainInAnotherSession(t *testing.T) {
+// The called group has executed a nested call, and the caller has no primary until its session
+// expires. The new primary cannot learn the outcome, so it returns Unknown instead of retrying in a
+// new session. Later calls succeed.
+func TestNestedCallIsNotRetriedInNewSession(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		front, back := tiers(t, understudy.Stable)
+		front, back := newTiers(t, understudy.Stable)
 		conn := front.Dial("client")
 		if _, err := add(t.Context(), conn, "before"); err != nil {
 			t.Fatal(err)
@@ -605,13 +599,13 @@ func TestCallIsntMadeAgainInAnotherSession(t *testing.T) {
 		}()
 		time.Sleep(10 * time.Millisecond)
 		for i := range 3 {
-			front.Link(i).Cut()
+			front.Link(i).Partition()
 		}
 		front.Crash(0)
 		back.Network().Kill("front0")
 		time.Sleep(40 * time.Second)
 		for i := range 3 {
-			front.Link(i).Mend()
+			front.Link(i).Heal()
 		}
 		if err := <-ended; status.Code(err) != codes.Unknown {
 			t.Error(err)
@@ -619,7 +613,7 @@ func TestCallIsntMadeAgainInAnotherSession(t *testing.T) {
 		if _, err := add(t.Context(), conn, "after"); err != nil {
 			t.Error(err)
 		}
-		front.Bury(0)
+		front.Reap(0)
 		front.AwaitExecuted()
 		back.AwaitExecuted()
 		var names []string
@@ -627,7 +621,7 @@ func TestCallIsntMadeAgainInAnotherSession(t *testing.T) {
 			names = append(names, e.Name)
 		}
 		if !slices.Equal(names, []string{"before", "executed", "after"}) {
-			t.Errorf("the second group has executed %q", names)
+			t.Errorf("the called group executed %q, want each call once", names)
 		}
 	})
 }

@@ -46,7 +46,7 @@ func (r *oneWayRig) send(n int) {
 	defer cancel()
 	for range n {
 		name := strconv.Itoa(len(r.accepted))
-		if err := note(ctx, r.conn, name); err != nil {
+		if err := addOneWay(ctx, r.conn, name); err != nil {
 			r.t.Fatalf("call %s: %v", name, err)
 		}
 		r.accepted = append(r.accepted, name)
@@ -83,10 +83,10 @@ func (r *oneWayRig) expireSession() (heal func()) {
 		}
 	}
 	n := r.Network()
-	each(func(host string) { n.Cut(simnet.Link{From: host, To: "client"}) })
+	each(func(host string) { n.Partition(simnet.Link{From: host, To: "client"}) })
 	r.send(5)
 	time.Sleep(10 * time.Millisecond)
-	each(func(host string) { n.Cut(simnet.Link{From: "client", To: host}) })
+	each(func(host string) { n.Partition(simnet.Link{From: "client", To: host}) })
 	r.send(5)
 	each(func(host string) { n.Reset("client", host) })
 	time.Sleep(33 * time.Second)
@@ -96,8 +96,8 @@ func (r *oneWayRig) expireSession() (heal func()) {
 	r.send(5)
 	return func() {
 		each(func(host string) {
-			n.Mend(simnet.Link{From: host, To: "client"})
-			n.Mend(simnet.Link{From: "client", To: host})
+			n.Heal(simnet.Link{From: host, To: "client"})
+			n.Heal(simnet.Link{From: "client", To: host})
 		})
 	}
 }
@@ -140,8 +140,8 @@ func TestOneWayCallsExecuteOnceInOrder(t *testing.T) {
 			func(r *oneWayRig) { r.send(30) },
 		},
 		"multiplexed": {
-			options{understudytest.ReplicaOptions(replica.SharedStream()),
-				understudytest.ClientOptions(transport.WithSharedStream())},
+			options{understudytest.ReplicaOptions(replica.WithMultiplexing()),
+				understudytest.ClientOptions(transport.WithMultiplexing())},
 			func(r *oneWayRig) { r.send(100); r.check(); r.send(50); r.Kill(0) },
 		},
 		"two failovers": {
@@ -173,7 +173,7 @@ func TestOneWayCallsExecuteOnceInOrder(t *testing.T) {
 			time.Sleep(33 * time.Second)
 			r.Store().SetDown(false)
 		}},
-		"below MinInSync": {options{stable, understudytest.ReplicaOptions(replica.MinInSync(2))}, func(r *oneWayRig) {
+		"below MinInSync": {options{stable, understudytest.ReplicaOptions(replica.WithMinInSync(2))}, func(r *oneWayRig) {
 			r.Kill(1)
 			r.Kill(2)
 			time.Sleep(time.Second)
@@ -217,7 +217,7 @@ func TestOneWayUnknownOutcomeIsReported(t *testing.T) {
 		r.send(1)
 		r.check()
 		heal := r.expireSession()
-		r.Start(r.Grow())
+		r.Start(r.AddReplica())
 		r.AwaitInSync(4)
 		if err := r.Replica(0).Handover(t.Context(), "replica3"); err != nil {
 			t.Fatal(err)
@@ -265,11 +265,11 @@ func TestOneWayQueueIsBounded(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			defer cancel()
 			for range capacity {
-				if err := note(ctx, r.conn, payload); err != nil {
+				if err := addOneWay(ctx, r.conn, payload); err != nil {
 					t.Fatal(err)
 				}
 			}
-			if err := note(ctx, r.conn, payload); status.Code(err) != codes.DeadlineExceeded {
+			if err := addOneWay(ctx, r.conn, payload); status.Code(err) != codes.DeadlineExceeded {
 				t.Fatalf("call on a full queue: %v", err)
 			}
 			if err := r.flush(time.Second); status.Code(err) != codes.DeadlineExceeded {
@@ -277,7 +277,7 @@ func TestOneWayQueueIsBounded(t *testing.T) {
 			}
 
 			blocked, flushed := make(chan error, 1), make(chan error, 1)
-			go func() { blocked <- note(t.Context(), r.conn, payload) }()
+			go func() { blocked <- addOneWay(t.Context(), r.conn, payload) }()
 			go func() { flushed <- r.flush(time.Minute) }()
 			synctest.Wait()
 			_ = r.conn.Close()
@@ -294,18 +294,18 @@ func TestOneWayQueueIsBounded(t *testing.T) {
 
 func TestOneWayCallerResumesWhenQueueDrains(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newOneWayRig(t, understudytest.ClientOptions(transport.WithGiveUp(time.Second)))
+		r := newOneWayRig(t, understudytest.ClientOptions(transport.WithDefaultTimeout(time.Second)))
 		r.Store().SetDown(true)
 		time.AfterFunc(2*time.Second, func() { r.Store().SetDown(false) })
 		for i := range 18 {
-			if err := note(t.Context(), r.conn, fmt.Sprint(i, strings.Repeat("x", 1<<20))); err != nil {
+			if err := addOneWay(t.Context(), r.conn, fmt.Sprint(i, strings.Repeat("x", 1<<20))); err != nil {
 				t.Fatal(err)
 			}
 		}
 		if err := r.flush(time.Minute); err != nil {
 			t.Fatal(err)
 		}
-		once(t, r.State(0).(*ledger), 18)
+		wantExecutedOnce(t, r.State(0).(*ledger), 18)
 	})
 }
 
@@ -318,20 +318,20 @@ func TestFlushReportsDataLoss(t *testing.T) {
 		r.check()
 		r.PowerCut(0, 1, 2)
 		time.Sleep(3 * time.Second)
-		opts = append(opts, replica.ReplaceGroup(strconv.FormatUint(r.View().Group.ID, 16)))
+		opts = append(opts, replica.WithReplaceGroup(strconv.FormatUint(r.View().Group.ID, 16)))
 		r.Start(0)
 		time.Sleep(3 * time.Second)
 		if err := r.flush(time.Second); status.Code(err) != codes.DataLoss {
 			t.Errorf("Flush: %v", err)
 		}
-		if err := note(t.Context(), r.conn, "late"); status.Code(err) != codes.FailedPrecondition {
+		if err := addOneWay(t.Context(), r.conn, "late"); status.Code(err) != codes.FailedPrecondition {
 			t.Errorf("call to the replaced group: %v", err)
 		}
 	})
 }
 
 func TestOneWayCallsUnderRandomFaults(t *testing.T) {
-	alternatives(t, 2, func(t *testing.T, level understudy.Level, seed int) {
+	forEachLevel(t, 2, func(t *testing.T, level understudy.Level, seed int) {
 		r := newOneWayRig(t, understudytest.Level(level))
 		random := rand.New(rand.NewPCG(uint64(seed), uint64(level)))
 		for range 12 {

@@ -21,12 +21,12 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-func note(ctx context.Context, conn grpc.ClientConnInterface, name string) error {
+func addOneWay(ctx context.Context, conn grpc.ClientConnInterface, name string) error {
 	return conn.Invoke(ctx, "/test.Counter/Note", wrapperspb.String(name), new(emptypb.Empty))
 }
 
-// once checks that a replica has executed each of so many messages, and each once.
-func once(t *testing.T, l *ledger, n int) {
+// wantExecutedOnce checks that the ledger has n distinct calls and no duplicates.
+func wantExecutedOnce(t *testing.T, l *ledger, n int) {
 	t.Helper()
 	times := map[string]int{}
 	for _, e := range l.all() {
@@ -38,48 +38,47 @@ func once(t *testing.T, l *ledger, n int) {
 		}
 	}
 	if len(times) != n {
-		t.Errorf("%d messages of %d were executed", len(times), n)
+		t.Errorf("%d distinct calls were executed, want %d", len(times), n)
 	}
 }
 
-// TestOneWayCallsOutliveThePrimary: the primary dies at some message while a client sends one-way
-// messages. It goes on, and each of them is executed once.
-func TestOneWayCallsOutliveThePrimary(t *testing.T) {
-	alternatives(t, 12, func(t *testing.T, level understudy.Level, k int) {
+// The primary crashes while a client makes one-way calls. Each call is executed exactly once.
+func TestOneWayCallsSurviveFailover(t *testing.T) {
+	forEachLevel(t, 12, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
 		conn := c.Dial("client")
-		dies := func(l simnet.Link) bool { return l.From == "replica0" || l.To == "replica0" }
+		ofPrimary := func(l simnet.Link) bool { return l.From == "replica0" || l.To == "replica0" }
 		const n = 40
 		for i := range n {
 			if i == 5 {
-				messages(c, dies, 1+3*k, func() { c.Crash(0) })
+				atMessage(c, ofPrimary, 1+3*k, func() { c.Crash(0) })
 			}
 			name := wrapperspb.String(fmt.Sprint("message ", i))
 			if err := conn.Invoke(t.Context(), "/test.Counter/Note", name, new(emptypb.Empty)); err != nil {
-				t.Errorf("%d: %v", i, err)
+				t.Errorf("iteration %d: %v", i, err)
 			}
-			name.Value = "the caller's again"
+			name.Value = "reused by the caller"
 			time.Sleep(100 * time.Microsecond)
 		}
 		time.Sleep(10 * time.Millisecond)
-		c.Bury(0)
+		c.Reap(0)
 		if err := transport.Flush(t.Context(), conn); err != nil {
 			t.Error(err)
 		}
 		c.AwaitExecuted()
-		for _, i := range others(3, 0) {
-			once(t, c.State(i).(*ledger), n)
+		for _, i := range allExcept(3, 0) {
+			wantExecutedOnce(t, c.State(i).(*ledger), n)
 		}
 	})
 }
 
-// TestOneWayCallsDontWait: neither for the network, nor for their handler; and what was sent
-// arrives though the connection is closed at once.
+// One-way calls wait for neither the network nor the handler. They are delivered even if the
+// connection is closed right afterwards.
 func TestOneWayCallsDontWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose))
 		conn := c.Dial("client")
-		if _, err := get(t.Context(), conn); err != nil { // it has its session then
+		if _, err := get(t.Context(), conn); err != nil { // opens the session
 			t.Fatal(err)
 		}
 		for i := range 3 {
@@ -87,87 +86,86 @@ func TestOneWayCallsDontWait(t *testing.T) {
 		}
 		began := time.Now()
 		for i := range 10 {
-			if err := note(t.Context(), conn, fmt.Sprint("message ", i)); err != nil {
+			if err := addOneWay(t.Context(), conn, fmt.Sprint("message ", i)); err != nil {
 				t.Error(err)
 			}
 		}
 		if took := time.Since(began); took > time.Millisecond {
-			t.Errorf("ten messages have taken %v", took)
+			t.Errorf("ten one-way calls took %v, want at most 1ms", took)
 		}
 		if err := conn.Close(); err != nil {
 			t.Error(err)
 		}
 		c.AwaitExecuted()
-		once(t, c.State(0).(*ledger), 10)
+		wantExecutedOnce(t, c.State(0).(*ledger), 10)
 	})
 }
 
-// moodyLedger refuses what is called so.
-type moodyLedger struct{ *ledger }
+// rejectingLedger returns an error for the name "refuse".
+type rejectingLedger struct{ *ledger }
 
-func (m moodyLedger) add(ctx context.Context, name string) (int64, error) {
+func (m rejectingLedger) add(ctx context.Context, name string) (int64, error) {
 	if name == "refuse" {
 		return 0, status.Error(codes.FailedPrecondition, "no")
 	}
 	return m.ledger.add(ctx, name)
 }
 
-// TestOneWayFailuresAreCounted: nobody is told of them but the client's Monitor, and its log.
-// Before a message is sent its caller is told, as of any call: that it has no time left, too.
+// A handler's error is not returned by a one-way call, but is counted in the client's Monitor.
+// Errors that occur before the call is queued, such as a canceled context, are returned as usual.
 func TestOneWayFailuresAreCounted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
-			m := moodyLedger{&ledger{}}
+			m := rejectingLedger{&ledger{}}
 			r.RegisterService(&counterDesc, m)
 			return m
 		}, understudytest.Logger(verbose))
 		conn := c.Dial("client")
 		for _, name := range []string{"refuse", "take", "refuse"} {
-			if err := note(t.Context(), conn, name); err != nil {
+			if err := addOneWay(t.Context(), conn, name); err != nil {
 				t.Error(err)
 			}
 		}
 		time.Sleep(10 * time.Millisecond)
 		if s := c.Monitor("client").Stats(); s.OneWayFailed != 2 {
-			t.Errorf("%d have failed", s.OneWayFailed)
+			t.Errorf("OneWayFailed = %d, want 2", s.OneWayFailed)
 		}
 		ctx, cancel := context.WithCancelCause(t.Context())
-		cancel(errors.New("it is late"))
-		if err := note(ctx, conn, "late"); status.Code(err) != codes.Canceled {
-			t.Errorf("without time: %v", err)
+		cancel(errors.New("canceled by the test"))
+		if err := addOneWay(ctx, conn, "late"); status.Code(err) != codes.Canceled {
+			t.Errorf("call with a canceled context returned %v, want Canceled", err)
 		}
 		if err := conn.Close(); err != nil {
 			t.Error(err)
 		}
-		if err := note(t.Context(), conn, "closed"); status.Code(err) != codes.Canceled {
-			t.Errorf("on a closed connection: %v", err)
+		if err := addOneWay(t.Context(), conn, "closed"); status.Code(err) != codes.Canceled {
+			t.Errorf("call on a closed connection returned %v, want Canceled", err)
 		}
 		c.AwaitExecuted()
-		once(t, c.State(0).(moodyLedger).ledger, 1)
+		wantExecutedOnce(t, c.State(0).(rejectingLedger).ledger, 1)
 	})
 }
 
-// noter is a ledger whose calls send one-way messages to another group.
-type noter struct {
+// oneWayForwarder is a ledger that forwards each call to another group as a one-way call.
+type oneWayForwarder struct {
 	*ledger
 	other *grpc.ClientConn
 }
 
-func (n *noter) add(ctx context.Context, name string) (int64, error) {
-	if err := note(ctx, n.other, name); err != nil {
+func (n *oneWayForwarder) add(ctx context.Context, name string) (int64, error) {
+	if err := addOneWay(ctx, n.other, name); err != nil {
 		return 0, err
 	}
 	return n.ledger.add(ctx, name)
 }
 
-// TestHandlersSendOneWayMessagesOnce: in a turn a one-way call is a call like others, which the
-// group makes once.
+// A handler's one-way call is an ordinary nested call, which the group makes exactly once.
 func TestHandlersSendOneWayMessagesOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		back := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose))
 		started := 0
 		front := understudytest.New(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
-			n := &noter{&ledger{}, back.Dial(fmt.Sprintf("front%d", started))}
+			n := &oneWayForwarder{&ledger{}, back.Dial(fmt.Sprintf("front%d", started))}
 			started++
 			r.RegisterService(&counterDesc, n)
 			return n
@@ -180,7 +178,7 @@ func TestHandlersSendOneWayMessagesOnce(t *testing.T) {
 		l.finish()
 		front.AwaitExecuted()
 		back.AwaitExecuted()
-		l.check(others(3, 0))
-		once(t, back.State(0).(*ledger), len(front.State(1).(*noter).all()))
+		l.check(allExcept(3, 0))
+		wantExecutedOnce(t, back.State(0).(*ledger), len(front.State(1).(*oneWayForwarder).all()))
 	})
 }

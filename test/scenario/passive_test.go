@@ -21,9 +21,9 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// TestPassiveBackupsTakeOver is FIG. 2: no backup executes, the primary dies under load, and later
-// its successor. Whoever takes over executes what its state lacks. Who is handed over to has done
-// so before calls wait.
+// Passive replication (FIG. 2): the primary crashes under load, and later its successor does. Each
+// new primary replays the requests since its last checkpoint. In a handover, the successor replays
+// them before calls are blocked.
 func TestPassiveBackupsTakeOver(t *testing.T) {
 	t.Parallel()
 	for _, standby := range []replica.Standby{replica.Warm, replica.Cold} {
@@ -39,19 +39,19 @@ func TestPassiveBackupsTakeOver(t *testing.T) {
 func passiveTakeovers(t *testing.T, level understudy.Level, standby replica.Standby) {
 	reports := make(chan replica.Failover, 10)
 	c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose),
-		understudytest.ReplicaOptions(replica.Passive(standby),
-			replica.OnFailover(func(f replica.Failover) { reports <- f })))
+		understudytest.ReplicaOptions(replica.WithPassive(standby),
+			replica.WithFailoverHook(func(f replica.Failover) { reports <- f })))
 	l := startLoad(t, c, 2, 5*time.Millisecond)
-	for _, after := range []time.Duration{time.Second, 15 * time.Second} { // with the first state, and a later one
+	for _, after := range []time.Duration{time.Second, 15 * time.Second} { // before and after a checkpoint refresh
 		time.Sleep(after)
 		old := c.Primary()
 		c.Kill(old)
 		report := <-reports
 		if report.Replayed < 100 || report.Replayed > 5000 {
-			t.Errorf("%v: it has executed %d turns", after, report.Replayed)
+			t.Errorf("after %v: replayed %d entries, want 100 to 5000", after, report.Replayed)
 		}
-		if took := report.Opened.Sub(report.Suspected); took > 100*time.Millisecond {
-			t.Errorf("%v: it took %v", after, took)
+		if took := report.ServingAt.Sub(report.SuspectedAt); took > 100*time.Millisecond {
+			t.Errorf("after %v: the failover took %v, want at most 100ms", after, took)
 		}
 		c.Start(old)
 		c.AwaitInSync(3)
@@ -60,8 +60,8 @@ func passiveTakeovers(t *testing.T, level understudy.Level, standby replica.Stan
 			t.Errorf("%v: Handover: %v", after, err)
 		}
 		<-reports
-		if took := l.longest(time.Since(zero) - time.Second); took > 10*time.Millisecond {
-			t.Errorf("%v: a handover has held a call up for %v", after, took)
+		if took := l.longest(time.Since(fakeStart) - time.Second); took > 10*time.Millisecond {
+			t.Errorf("after %v: the handover delayed a call by %v, want at most 10ms", after, took)
 		}
 	}
 	l.finish()
@@ -74,8 +74,8 @@ func passiveTakeovers(t *testing.T, level understudy.Level, standby replica.Stan
 	l.check(alive)
 }
 
-// TestReplayIsBounded: a passive backup never has more to execute than the turns of a second, and
-// of the time in which it takes another state, whenever the primary dies.
+// Whenever the primary crashes, a passive backup has at most one second of work to replay, plus the
+// work that arrives during one checkpoint transfer.
 func TestReplayIsBounded(t *testing.T) {
 	t.Parallel()
 	for k := range steps(8) {
@@ -83,31 +83,31 @@ func TestReplayIsBounded(t *testing.T) {
 			reports := make(chan replica.Failover, 1)
 			c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
 				h.handle = func(ctx context.Context, name string) (int64, error) {
-					time.Sleep(5 * time.Millisecond) // fake
+					time.Sleep(5 * time.Millisecond)
 					return h.ledger.add(ctx, name)
 				}
 			}), understudytest.Logger(verbose), passive(2),
-				understudytest.ReplicaOptions(replica.OnFailover(func(f replica.Failover) { reports <- f })))
+				understudytest.ReplicaOptions(replica.WithFailoverHook(func(f replica.Failover) { reports <- f })))
 			l := startLoad(t, c, 2, 0)
 			time.Sleep(5*time.Second + time.Duration(k)*150*time.Millisecond)
 			behind := c.Replica(1).Status().Passive.Behind
 			c.Kill(0)
 			report := <-reports
-			if most := 1250 * time.Millisecond; report.Replay > most || behind > most {
-				t.Errorf("%d: it has executed %d turns in %v, and had estimated %v", k, report.Replayed, report.Replay,
+			if limit := 1250 * time.Millisecond; report.Replay > limit || behind > limit {
+				t.Errorf("step %d: replay of %d entries took %v (estimate %v), want at most 1.25s", k, report.Replayed, report.Replay,
 					behind)
 			}
-			if differs := (report.Replay - behind).Abs(); differs > 150*time.Millisecond {
-				t.Errorf("%d: it has executed for %v, and had estimated %v", k, report.Replay, behind)
+			if diff := (report.Replay - behind).Abs(); diff > 150*time.Millisecond {
+				t.Errorf("step %d: replay took %v, want within 150ms of the estimate %v", k, report.Replay, behind)
 			}
 			l.finish()
 		})
 	}
 }
 
-// TestPullThatBreaksHarmsNobody: the transfer of a state breaks off behind each chunk. The backup
-// stays in-sync, with the state that it had, until another one comes whole.
-func TestPullThatBreaksHarmsNobody(t *testing.T) {
+// A checkpoint transfer fails at each chunk in turn. The backup stays in-sync and keeps its
+// previous checkpoint until a transfer completes.
+func TestPassiveBackupSurvivesFailedCheckpointTransfer(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const chunks = 4
@@ -119,7 +119,7 @@ func TestPullThatBreaksHarmsNobody(t *testing.T) {
 					for n := range chunks {
 						if h.host == 0 && written.Load() > 0 && broken.Load() == int32(n) {
 							broken.Add(1)
-							return errors.New("it breaks here")
+							return errors.New("injected snapshot failure")
 						}
 						if _, err := w.Write([]byte(strings.Repeat(" ", 256<<10))); err != nil {
 							return err
@@ -133,24 +133,24 @@ func TestPullThatBreaksHarmsNobody(t *testing.T) {
 		before := c.View().InSync
 		l := startLoad(t, c, 2, 10*time.Millisecond)
 		for range 600 {
-			time.Sleep(100 * time.Millisecond) // fake
+			time.Sleep(100 * time.Millisecond)
 			if written.Load() > 1 {
 				break
 			}
 		}
 		if broken.Load() != chunks || written.Load() < 2 {
-			t.Errorf("%d transfers broke, %d didn't", broken.Load(), written.Load())
+			t.Errorf("%d transfers failed and %d succeeded, want 4 and at least 2", broken.Load(), written.Load())
 		}
 		l.settle([]int{0, 1})
 		if after := c.View().InSync; !slices.Equal(after, before) {
-			t.Errorf("in-sync were %v, and are %v", before, after)
+			t.Errorf("in-sync set changed from %v to %v", before, after)
 		}
 	})
 }
 
-// TestPassiveRestoreFails: a service can't restore a state. While another replica has that, this
-// one begins anew; else it tries until it can.
-func TestPassiveRestoreFails(t *testing.T) {
+// When Restore fails, a passive backup rejoins if another replica has the state, and otherwise
+// retries until Restore succeeds.
+func TestPassiveBackupRecoversFromFailedRestore(t *testing.T) {
 	t.Parallel()
 	for _, standby := range []replica.Standby{replica.Warm, replica.Cold} {
 		synctest.Test(t, func(t *testing.T) {
@@ -159,14 +159,14 @@ func TestPassiveRestoreFails(t *testing.T) {
 				h.restore = func(r io.Reader) error {
 					if fails.Add(-1) >= 0 {
 						_, _ = r.Read(make([]byte, 10))
-						return errors.New("no restore today")
+						return errors.New("injected restore failure")
 					}
 					return h.ledger.Restore(r)
 				}
-			}), understudytest.Logger(verbose), understudytest.ReplicaOptions(replica.Passive(standby)))
+			}), understudytest.Logger(verbose), understudytest.ReplicaOptions(replica.WithPassive(standby)))
 			l := startLoad(t, c, 2, 10*time.Millisecond)
 			fails.Store(2)
-			time.Sleep(15 * time.Second) // a warm one has taken another state
+			time.Sleep(15 * time.Second) // a warm backup restores a new checkpoint in this time
 			c.AwaitInSync(2)
 			if standby == replica.Cold {
 				fails.Store(2)
@@ -174,17 +174,16 @@ func TestPassiveRestoreFails(t *testing.T) {
 			c.Kill(0)
 			l.settle([]int{1})
 			if n := fails.Load(); n >= 0 {
-				t.Errorf("%v: it has not failed", standby)
+				t.Errorf("%v: Restore was not retried after the injected failures", standby)
 			}
 		})
 	}
 }
 
-// TestPassiveBackupsOfOpenStreams: people talk all the time, while passive backups take one state
-// after the other, and take over. An upload can't be entered again: it keeps them off, until it has
-// ended; nobody breaks it.
-func TestPassiveBackupsOfOpenStreams(t *testing.T) {
-	alternatives(t, 2, func(t *testing.T, level understudy.Level, k int) {
+// A chat stream stays open while passive backups refresh their checkpoints and take over. An upload
+// cannot be resumed, so it blocks refreshes until it ends, but it is not aborted.
+func TestPassiveBackupsWithOpenStreams(t *testing.T) {
+	forEachLevel(t, 2, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 3, registerRoom, understudytest.Level(level), understudytest.Logger(verbose),
 			passive(7-k))
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
@@ -197,21 +196,21 @@ func TestPassiveBackupsOfOpenStreams(t *testing.T) {
 		talk := func(line, want string) {
 			t.Helper()
 			if err := testservice.Send(stream, line); err != nil {
-				t.Fatalf("saying %q: %v", line, err)
+				t.Fatalf("Send(%q): %v", line, err)
 			}
 			if got, err := testservice.Receive(stream); err != nil || got != want {
-				t.Fatalf("said %q, and heard %q, %v", line, got, err)
+				t.Fatalf("after sending %q: Receive() = %q, %v", line, got, err)
 			}
 		}
 		talk("ann", "ann comes")
 		for i := range 60 {
-			if i == 25 || i == 50 { // behind a state, and just before one
+			if i == 25 || i == 50 { // just after a refresh, and just before one
 				old := c.Primary()
 				c.Kill(old)
 				c.Start(old)
 			}
 			talk(fmt.Sprint(i), fmt.Sprint("ann: ", i))
-			time.Sleep(500 * time.Millisecond) // fake
+			time.Sleep(500 * time.Millisecond)
 		}
 		c.AwaitInSync(3)
 		upload, err := openStream(ctx, conn, "Upload")
@@ -221,34 +220,34 @@ func TestPassiveBackupsOfOpenStreams(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(30 * time.Second) // fake
-		idles := (c.Primary() + 1) % 3
+		time.Sleep(30 * time.Second)
+		backup := (c.Primary() + 1) % 3
 		if k == 0 {
-			if s := c.Replica(idles).Status(); s.Passive.KeptOffBy != "/test.Room/Upload" {
-				t.Errorf("it is kept off by %q", s.Passive.KeptOffBy)
+			if s := c.Replica(backup).Status(); s.Passive.BlockedBy != "/test.Room/Upload" {
+				t.Errorf("BlockedBy = %q, want the Upload method", s.Passive.BlockedBy)
 			}
 		}
 		if err := upload.CloseSend(); err != nil {
 			t.Fatal(err)
 		}
-		if said, err := testservice.Receive(upload); err != nil || said != "1 texts, 1 bytes" {
-			t.Errorf("the upload has brought %q, %v", said, err)
+		if reply, err := testservice.Receive(upload); err != nil || reply != "1 texts, 1 bytes" {
+			t.Errorf("upload returned %q, %v", reply, err)
 		}
 		c.AwaitExecuted()
-		if s := c.Replica(idles).Status(); s.Passive.KeptOffBy != "" {
-			t.Errorf("it is kept off by %q still", s.Passive.KeptOffBy)
+		if s := c.Replica(backup).Status(); s.Passive.BlockedBy != "" {
+			t.Errorf("BlockedBy = %q after the upload ended, want empty", s.Passive.BlockedBy)
 		}
 	})
 }
 
-// hall is a state without content. Its handlers tell somebody outside when their caller has left.
-type hall struct{ replica.Snapshotter }
+// echoService echoes stream messages and runs a side effect when the stream ends.
+type echoService struct{ replica.Snapshotter }
 
-var hallDesc = testservice.Describe("test.Hall", testservice.Streaming[*hall, *wrapperspb.StringValue,
-	*wrapperspb.StringValue]("Stay", true, true, func(_ *hall, stream grpc.ServerStream) error {
+var echoDesc = testservice.Describe("test.Echo", testservice.Streaming[*echoService, *wrapperspb.StringValue,
+	*wrapperspb.StringValue]("Echo", true, true, func(_ *echoService, stream grpc.ServerStream) error {
 	ctx := stream.Context()
-	understudy.Local(ctx, new(wrapperspb.BoolValue))
-	defer func() { _, _ = understudy.Once(ctx, func(context.Context) ([]byte, error) { return nil, nil }) }()
+	understudy.StreamState(ctx, new(wrapperspb.BoolValue))
+	defer func() { _, _ = understudy.SideEffect(ctx, func(context.Context) ([]byte, error) { return nil, nil }) }()
 	for {
 		line, err := testservice.Receive(stream)
 		if err == nil {
@@ -260,17 +259,16 @@ var hallDesc = testservice.Describe("test.Hall", testservice.Streaming[*hall, *w
 	}
 }))
 
-// TestPassiveBackupsDoNothingOutside: a backup that takes a state ends the handlers that have the
-// one before. What they would do outside then isn't done, and holds up nobody: else the backup
-// would leave the group each time.
-func TestPassiveBackupsDoNothingOutside(t *testing.T) {
+// Restoring a checkpoint ends a passive backup's stream handlers. Side effects in their cleanup
+// must neither run nor block, or the backup would leave the group at every refresh.
+func TestPassiveBackupsPerformNoSideEffects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
-			h := &hall{registerLedger(s)}
-			s.RegisterService(&hallDesc, h)
+			h := &echoService{registerLedger(s)}
+			s.RegisterService(&echoDesc, h)
 			return h
 		}, understudytest.Logger(verbose), passive(4))
-		stream, err := c.Dial("client").NewStream(t.Context(), &hallDesc.Streams[0], "/test.Hall/Stay")
+		stream, err := c.Dial("client").NewStream(t.Context(), &echoDesc.Streams[0], "/test.Echo/Echo")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -282,12 +280,12 @@ func TestPassiveBackupsDoNothingOutside(t *testing.T) {
 			if _, err := testservice.Receive(stream); err != nil {
 				t.Fatal(err)
 			}
-			time.Sleep(time.Second)                              // fake
-			if s := c.Replica(2).Status(); s.Lag > time.Second { // which would raise an alarm
-				t.Fatalf("a passive backup that is well lags by %v", s.Lag)
+			time.Sleep(time.Second)
+			if s := c.Replica(2).Status(); s.Lag > time.Second { // would trigger an alert
+				t.Fatalf("healthy passive backup reports a lag of %v, want at most 1s", s.Lag)
 			}
 			if now := c.View().InSync; !slices.Equal(now, inSync) {
-				t.Fatalf("in-sync were %v, and are %v, though nobody has died", inSync, now)
+				t.Fatalf("in-sync set changed from %v to %v without a failure", inSync, now)
 			}
 		}
 	})

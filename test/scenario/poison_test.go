@@ -18,21 +18,21 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// deadly is a counter whose process dies of some names.
-type deadly struct {
+// crashingCounter is a counter with a hook that can crash or delay the handler.
+type crashingCounter struct {
 	counter
-	dies func(name string)
+	beforeAdd func(name string)
 }
 
-func (d *deadly) add(ctx context.Context, name string) (int64, error) {
-	d.dies(name)
+func (d *crashingCounter) add(ctx context.Context, name string) (int64, error) {
+	d.beforeAdd(name)
 	return d.counter.add(ctx, name)
 }
 
-// TestRequestThatEndsProcesses: one request that ends the process which executes it. It ends two
-// primaries, and a third one alone; then its caller is told which, and the group goes on, with
-// everybody else's calls.
-func TestRequestThatEndsProcesses(t *testing.T) {
+// A request crashes every process that executes it. After two primaries have crashed, the client
+// retries it in isolation. After the third, the call fails with an error that names the replicas.
+// All other calls succeed.
+func TestPoisonRequestIsAbandonedAfterThreeCrashes(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var c *understudytest.Cluster
@@ -44,14 +44,14 @@ func TestRequestThatEndsProcesses(t *testing.T) {
 		c = understudytest.New(t, 5, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 			i := started
 			started++
-			d := &deadly{counter: counter{count: map[string]int64{}}}
-			d.dies = func(name string) {
+			d := &crashingCounter{counter: counter{count: map[string]int64{}}}
+			d.beforeAdd = func(name string) {
 				if name == "poison" {
 					mu.Lock()
 					died = append(died, i)
 					mu.Unlock()
 					c.Crash(i)
-					<-over // the process is gone
+					<-over // a crashed process never returns
 				}
 			}
 			s.RegisterService(&counterDesc, d)
@@ -67,11 +67,11 @@ func TestRequestThatEndsProcesses(t *testing.T) {
 			t.Fatal(err)
 		}
 		var calls sync.WaitGroup
-		for i := range 10 { // of the same session, while the poison is there
+		for i := range 10 { // calls in the same session, concurrent with the poison request
 			calls.Go(func() {
 				time.Sleep(time.Duration(i) * 100 * time.Microsecond)
 				if err := call(conn, fmt.Sprint("innocent", i)); err != nil {
-					t.Errorf("an innocent call: %v", err)
+					t.Errorf("concurrent call: %v", err)
 				}
 			})
 		}
@@ -80,37 +80,37 @@ func TestRequestThatEndsProcesses(t *testing.T) {
 		err := call(conn, "poison")
 		calls.Wait()
 		if status.Code(err) != codes.Unknown {
-			t.Errorf("the poison's caller got %v", err)
+			t.Errorf("poison call returned %v, want Unknown", err)
 		}
 		for _, i := range died {
 			if name := fmt.Sprint("replica", i); err == nil || !strings.Contains(err.Error(), name) {
-				t.Errorf("the error doesn't name %s: %v", name, err)
+				t.Errorf("error does not name %s: %v", name, err)
 			}
 		}
 		if len(died) != 3 {
-			t.Errorf("these died: %v", died)
+			t.Errorf("replicas %v crashed, want 3 crashes", died)
 		}
-		t.Logf("after %v: %v", time.Since(began), err)
+		t.Logf("call ended after %v with %v", time.Since(began), err)
 		if err := call(conn, "last"); err != nil {
 			t.Errorf("the next call: %v", err)
 		}
 		if err := call(other, "last"); err != nil {
-			t.Errorf("another client's: %v", err)
+			t.Errorf("another client's call: %v", err)
 		}
 		for _, i := range died {
-			c.Bury(i)
+			c.Reap(i)
 		}
 	})
 }
 
-// TestStopsAreNoDeaths: a handler that takes longer than a replica waits when it is stopped. Its
-// connection breaks at each stop, but nobody has died of it.
-func TestStopsAreNoDeaths(t *testing.T) {
+// A handler outlasts the graceful stop of four primaries. The call's connection breaks each time,
+// but the client must not count that as crashes caused by the request.
+func TestGracefulStopsDoNotMarkRequestAsPoison(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 5, func(s grpc.ServiceRegistrar) replica.Snapshotter {
-			d := &deadly{counter: counter{count: map[string]int64{}}}
-			d.dies = func(name string) {
+			d := &crashingCounter{counter: counter{count: map[string]int64{}}}
+			d.beforeAdd = func(name string) {
 				if name == "slow" {
 					time.Sleep(2 * time.Second)
 				}
@@ -128,14 +128,14 @@ func TestStopsAreNoDeaths(t *testing.T) {
 		for range 4 {
 			p := c.Primary()
 			time.Sleep(200 * time.Millisecond)
-			c.Store().SetDown(true) // nobody is elected before the connection breaks
+			c.Store().SetDown(true) // prevent an election before the connection breaks
 			_ = c.Replica(p).Stop(t.Context())
-			c.Kill(p) // its process ends
+			c.Kill(p)
 			c.Store().SetDown(false)
 		}
 		if err := <-done; err != nil {
 			t.Error(err)
 		}
-		time.Sleep(3 * time.Second) // fake: until the handlers of those that were stopped have returned
+		time.Sleep(3 * time.Second) // let the handlers of the stopped replicas return
 	})
 }

@@ -29,21 +29,21 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// callers call all the time, each for a name of its own, which counts its calls.
+// callers runs clients that each increment their own counter in a loop and verify the results.
 type callers struct {
 	stop context.CancelFunc
 	done sync.WaitGroup
 
-	mu       sync.Mutex // guards what follows
+	mu       sync.Mutex // guards the fields below
 	accepted map[string]int64
-	told     map[string]error // of data loss, since a reply
-	tolds    int
-	wrong    []string
+	dataLoss map[string]error // by client, the DataLoss error since its last reply, if any
+	losses   int
+	failures []string
 }
 
-func call(t *testing.T, n int, conn func(host string) *grpc.ClientConn) *callers {
+func startCallers(t *testing.T, n int, conn func(host string) *grpc.ClientConn) *callers {
 	ctx, cancel := context.WithCancel(t.Context())
-	c := &callers{stop: cancel, accepted: map[string]int64{}, told: map[string]error{}}
+	c := &callers{stop: cancel, accepted: map[string]int64{}, dataLoss: map[string]error{}}
 	t.Cleanup(cancel)
 	for i := range n {
 		name := fmt.Sprintf("client%d", i)
@@ -51,7 +51,7 @@ func call(t *testing.T, n int, conn func(host string) *grpc.ClientConn) *callers
 		c.done.Go(func() {
 			for ctx.Err() == nil {
 				k, err := add(ctx, at, name)
-				c.heard(name, k, err)
+				c.record(name, k, err)
 				time.Sleep(time.Millisecond)
 			}
 		})
@@ -59,29 +59,29 @@ func call(t *testing.T, n int, conn func(host string) *grpc.ClientConn) *callers
 	return c
 }
 
-func (c *callers) heard(name string, k int64, err error) {
+func (c *callers) record(name string, k int64, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch code := status.Code(err); {
-	case err == nil && k != c.accepted[name]+1 && (c.told[name] == nil || k > c.accepted[name]):
-		c.wrong = append(c.wrong, fmt.Sprintf("%s is told %d after %d", name, k, c.accepted[name]))
+	case err == nil && k != c.accepted[name]+1 && (c.dataLoss[name] == nil || k > c.accepted[name]):
+		c.failures = append(c.failures, fmt.Sprintf("%s: counter returned %d after %d", name, k, c.accepted[name]))
 		fallthrough
 	case err == nil:
-		c.accepted[name], c.told[name] = k, nil
+		c.accepted[name], c.dataLoss[name] = k, nil
 	case code == codes.DataLoss:
-		c.told[name] = err
-		c.tolds++
-	case code != codes.Unavailable && code != codes.Canceled: // else it wasn't executed, or the test is over
-		c.wrong = append(c.wrong, fmt.Sprintf("%s is told %v", name, err))
+		c.dataLoss[name] = err
+		c.losses++
+	case code != codes.Unavailable && code != codes.Canceled: // rejections and shutdown are expected
+		c.failures = append(c.failures, fmt.Sprintf("%s: unexpected error: %v", name, err))
 	}
 }
 
-// ends ends them, and returns what was wrong.
-func (c *callers) ends() error {
+// finish stops the clients and returns any failures that they recorded.
+func (c *callers) finish() error {
 	c.stop()
 	c.done.Wait()
 	var errs []error
-	for _, w := range c.wrong {
+	for _, w := range c.failures {
 		errs = append(errs, errors.New(w))
 	}
 	return errors.Join(errs...)
@@ -96,13 +96,13 @@ func (c *callers) calls() (sum int64) {
 	return sum
 }
 
-func TestAfterAPowerCutNothingIsLost(t *testing.T) {
+func TestPowerCutLosesNothingWithSyncJournals(t *testing.T) {
 	for _, back := range [][]int{{0, 1, 2}, {2, 1, 0}, {1}, {2}, {0, 2}} {
 		t.Run(fmt.Sprint(back), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := understudytest.New(t, 3, registerCounter, understudytest.Level(understudy.Stable),
 					understudytest.Journals(disks.Sync), understudytest.Logger(verbose))
-				load := call(t, 3, func(host string) *grpc.ClientConn { return c.Dial(host) })
+				load := startCallers(t, 3, func(host string) *grpc.ClientConn { return c.Dial(host) })
 				for round := range 3 {
 					time.Sleep(time.Second + time.Duration(round)*137*time.Microsecond)
 					c.PowerCut(0, 1, 2)
@@ -115,7 +115,7 @@ func TestAfterAPowerCutNothingIsLost(t *testing.T) {
 					for load.calls() < before+10 {
 						time.Sleep(time.Millisecond)
 					}
-					t.Logf("calls go on after %v", time.Since(began))
+					t.Logf("calls resumed after %v", time.Since(began))
 					for i := range 3 {
 						if !slices.Contains(back, i) {
 							c.Start(i)
@@ -123,8 +123,8 @@ func TestAfterAPowerCutNothingIsLost(t *testing.T) {
 					}
 					c.AwaitInSync(3)
 				}
-				if err := load.ends(); err != nil || load.tolds > 0 {
-					t.Errorf("%v; %d were told of a loss", err, load.tolds)
+				if err := load.finish(); err != nil || load.losses > 0 {
+					t.Errorf("got error %v and %d DataLoss errors, want none", err, load.losses)
 				}
 				c.AwaitExecuted()
 			})
@@ -132,9 +132,9 @@ func TestAfterAPowerCutNothingIsLost(t *testing.T) {
 	}
 }
 
-// Passive replicas have on their disks the states that they took, and what came after. Whoever
-// leads executes the rest.
-func TestPassiveReplicasOutliveAPowerCut(t *testing.T) {
+// A passive replica's journal has its last checkpoint and the requests since. After a power cut,
+// the new primary replays only those requests.
+func TestPassiveReplicasSurvivePowerCut(t *testing.T) {
 	for _, standby := range []replica.Standby{replica.Warm, replica.Cold} {
 		for _, back := range [][]int{{0, 1, 2}, {2}} {
 			t.Run(fmt.Sprint(standby, back), func(t *testing.T) {
@@ -142,9 +142,9 @@ func TestPassiveReplicasOutliveAPowerCut(t *testing.T) {
 					reports := make(chan replica.Failover, 10)
 					c := understudytest.New(t, 3, registerCounter, understudytest.Level(understudy.Stable),
 						understudytest.Journals(disks.Sync), understudytest.Logger(verbose),
-						understudytest.ReplicaOptions(replica.Passive(standby),
-							replica.OnFailover(func(f replica.Failover) { reports <- f })))
-					load := call(t, 1, func(host string) *grpc.ClientConn { return c.Dial(host) })
+						understudytest.ReplicaOptions(replica.WithPassive(standby),
+							replica.WithFailoverHook(func(f replica.Failover) { reports <- f })))
+					load := startCallers(t, 1, func(host string) *grpc.ClientConn { return c.Dial(host) })
 					for _, d := range []time.Duration{12 * time.Second, time.Second} {
 						time.Sleep(d)
 						all := load.calls()
@@ -153,7 +153,7 @@ func TestPassiveReplicasOutliveAPowerCut(t *testing.T) {
 							c.Start(i)
 						}
 						if f := <-reports; int64(f.Replayed) > all*2/3 {
-							t.Errorf("after %d calls, %s has executed %d again", all, f.To, f.Replayed)
+							t.Errorf("of %d calls, %s replayed %d, want at most two thirds", all, f.To, f.Replayed)
 						}
 						for i := range 3 {
 							if !slices.Contains(back, i) {
@@ -162,11 +162,11 @@ func TestPassiveReplicasOutliveAPowerCut(t *testing.T) {
 						}
 						c.AwaitInSync(3)
 						if load.calls() < all {
-							t.Errorf("there were %d calls, and are %d", all, load.calls())
+							t.Errorf("the total count fell from %d to %d", all, load.calls())
 						}
 					}
-					if err := load.ends(); err != nil || load.tolds > 0 {
-						t.Errorf("%v; %d were told of a loss", err, load.tolds)
+					if err := load.finish(); err != nil || load.losses > 0 {
+						t.Errorf("got error %v and %d DataLoss errors, want none", err, load.losses)
 					}
 				})
 			})
@@ -174,15 +174,16 @@ func TestPassiveReplicasOutliveAPowerCut(t *testing.T) {
 	}
 }
 
-// At Async what is lost was accepted within 50 ms before, and whoever had accepted it is told.
-func TestAfterAPowerCutWhatIsLostIsTold(t *testing.T) {
+// With Async journals a power cut loses at most the last 50 ms of writes, and the affected clients
+// receive DataLoss.
+func TestPowerCutWithAsyncJournalsReportsDataLoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerCounter, understudytest.Level(understudy.Stable),
 			understudytest.Journals(disks.Async), understudytest.Logger(verbose))
-		load := call(t, 5, func(host string) *grpc.ClientConn { return c.Dial(host) })
+		load := startCallers(t, 5, func(host string) *grpc.ClientConn { return c.Dial(host) })
 		for round := range 5 {
 			time.Sleep(time.Second + time.Duration(round)*13*time.Millisecond)
-			before := load.has()
+			before := load.counts()
 			time.Sleep(60 * time.Millisecond)
 			c.PowerCut(0, 1, 2)
 			for _, i := range []int{1, 2, 0} {
@@ -191,30 +192,30 @@ func TestAfterAPowerCutWhatIsLostIsTold(t *testing.T) {
 			c.AwaitInSync(3)
 			c.AwaitExecuted()
 			time.Sleep(time.Second)
-			for name, now := range load.has() {
+			for name, now := range load.counts() {
 				if now < before[name] {
-					t.Errorf("%s had %d long before the power cut, and has %d", name, before[name], now)
+					t.Errorf("%s: counter was %d well before the power cut and is now %d", name, before[name], now)
 				}
 			}
-			t.Logf("%d were told by now", load.tolds)
+			t.Logf("%d DataLoss errors so far", load.losses)
 		}
-		if err := load.ends(); err != nil {
+		if err := load.finish(); err != nil {
 			t.Error(err)
 		}
-		if load.tolds == 0 {
-			t.Error("nobody was told: nothing was lost")
+		if load.losses == 0 {
+			t.Error("got no DataLoss error, want at least one")
 		}
 	})
 }
 
-func (c *callers) has() map[string]int64 {
+func (c *callers) counts() map[string]int64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return maps.Clone(c.accepted)
 }
 
-// killTogether kills all replicas at one moment. Their systems live on, and have all that was
-// written.
+// killTogether crashes all replica processes at once. Their machines stay up, so unsynced writes
+// survive.
 func killTogether(c *understudytest.Cluster) {
 	for i := range 3 {
 		c.Crash(i)
@@ -224,13 +225,13 @@ func killTogether(c *understudytest.Cluster) {
 	}
 }
 
-func TestAllProcessesMayDieWhileClientsLive(t *testing.T) {
+func TestCrashOfAllReplicasLosesNothingWhileClientsLive(t *testing.T) {
 	for _, level := range []understudy.Level{understudy.Reflected, understudy.Stable} {
 		t.Run(level.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := understudytest.New(t, 3, registerCounter, understudytest.Level(level),
 					understudytest.Journals(disks.Async), understudytest.Logger(verbose))
-				load := call(t, 3, func(host string) *grpc.ClientConn { return c.Dial(host) })
+				load := startCallers(t, 3, func(host string) *grpc.ClientConn { return c.Dial(host) })
 				for round := range 3 {
 					time.Sleep(time.Second + time.Duration(round)*137*time.Microsecond)
 					killTogether(c)
@@ -239,8 +240,8 @@ func TestAllProcessesMayDieWhileClientsLive(t *testing.T) {
 					}
 					c.AwaitInSync(3)
 				}
-				if err := load.ends(); err != nil || load.tolds > 0 {
-					t.Errorf("%v; %d were told of a loss", err, load.tolds)
+				if err := load.finish(); err != nil || load.losses > 0 {
+					t.Errorf("got error %v and %d DataLoss errors, want none", err, load.losses)
 				}
 				c.AwaitExecuted()
 			})
@@ -248,34 +249,34 @@ func TestAllProcessesMayDieWhileClientsLive(t *testing.T) {
 	}
 }
 
-// Whose name is in-sync, and who has another disk, waits for one that has the state (D4). So does
-// who was evicted before the power cut.
-func TestWhoseDiskIsLostWaitsForTheOthers(t *testing.T) {
-	for _, what := range []string{"lost", "evicted"} {
-		t.Run(what, func(t *testing.T) {
+// A replica that has lost its disk must wait for a peer with the state, although its name is still
+// in the in-sync set. So must a replica that was evicted before the power cut.
+func TestReplicaWithoutCurrentJournalWaitsForPeers(t *testing.T) {
+	for _, cause := range []string{"lost", "evicted"} {
+		t.Run(cause, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := understudytest.New(t, 3, registerCounter, understudytest.Level(understudy.Stable),
 					understudytest.Journals(disks.Sync), understudytest.Logger(verbose))
-				load := call(t, 3, func(host string) *grpc.ClientConn { return c.Dial(host) })
-				if what == "evicted" {
+				load := startCallers(t, 3, func(host string) *grpc.ClientConn { return c.Dial(host) })
+				if cause == "evicted" {
 					c.Kill(2)
 					c.AwaitInSync(2)
 				}
 				time.Sleep(time.Second)
-				if c.PowerCut(0, 1); what == "lost" {
+				if c.PowerCut(0, 1); cause == "lost" {
 					c.PowerCut(2)
 					c.LoseDisk(2)
 				}
 				c.Start(2)
 				time.Sleep(5 * time.Second)
-				if role := c.Replica(2).Status().Role; role != replica.Joining {
-					t.Errorf("without the state it is %s", role)
+				if role := c.Replica(2).Status().Role; role != replica.RoleJoining {
+					t.Errorf("replica without the state has role %s, want joining", role)
 				}
 				c.Start(1)
 				c.Start(0)
 				c.AwaitInSync(3)
-				if err := load.ends(); err != nil || load.tolds > 0 {
-					t.Errorf("%v; %d were told of a loss", err, load.tolds)
+				if err := load.finish(); err != nil || load.losses > 0 {
+					t.Errorf("got error %v and %d DataLoss errors, want none", err, load.losses)
 				}
 				c.AwaitExecuted()
 			})
@@ -283,52 +284,52 @@ func TestWhoseDiskIsLostWaitsForTheOthers(t *testing.T) {
 	}
 }
 
-func TestABrokenDiskEndsItsReplicaOnly(t *testing.T) {
+func TestFailedDiskStopsOnlyItsReplica(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		broken := fakedisk.New(disks.Sync, 0)
-		t.Cleanup(broken.Leave)
+		t.Cleanup(broken.Crash)
 		c := understudytest.New(t, 3, registerCounter, understudytest.Journals(disks.Sync),
 			understudytest.Logger(verbose), understudytest.EachReplica(func(host string) []replica.Option {
 				if host != "replica0" {
 					return nil
 				}
-				return []replica.Option{replica.Journal(broken.Open())}
+				return []replica.Option{replica.WithJournal(broken.Open())}
 			}))
-		load := call(t, 3, func(host string) *grpc.ClientConn { return c.Dial(host) })
+		load := startCallers(t, 3, func(host string) *grpc.ClientConn { return c.Dial(host) })
 		time.Sleep(100 * time.Millisecond)
 		broken.Break()
 		c.AwaitInSync(2)
 		before := load.calls()
 		time.Sleep(time.Second)
-		if err := load.ends(); err != nil || load.tolds > 0 || load.calls() < before+100 {
-			t.Errorf("%v; %d were told of a loss, and %d calls were made since", err, load.tolds, load.calls()-before)
+		if err := load.finish(); err != nil || load.losses > 0 || load.calls() < before+100 {
+			t.Errorf("got error %v, %d DataLoss errors and %d calls after the disk failed", err, load.losses, load.calls()-before)
 		}
-		if err := c.Ended(0); err == nil || !strings.Contains(err.Error(), "the disk is broken") {
+		if err := c.AwaitExit(0); err == nil || !strings.Contains(err.Error(), "the disk is broken") {
 			t.Errorf("Serve returned %v", err)
 		}
 	})
 }
 
-// A primary whose disk stays full hands over before its journal fails, to one that may have room;
-// and where nobody has, they don't go on handing over.
+// A primary whose disk stays full hands over before its journal fails. If all disks are full, the
+// replicas do not keep handing over to each other.
 func TestAPrimaryWithAFullDiskHandsOver(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		kept := map[string]*fakedisk.Disk{}
 		for i := range 3 {
 			d := fakedisk.New(disks.Sync, 0)
-			t.Cleanup(d.Leave)
+			t.Cleanup(d.Crash)
 			kept[fmt.Sprintf("replica%d", i)] = d
 		}
 		c := understudytest.New(t, 3, registerCounter, understudytest.Journals(disks.Sync),
 			understudytest.Logger(verbose), understudytest.EachReplica(func(host string) []replica.Option {
-				return []replica.Option{replica.Journal(kept[host].Open())}
+				return []replica.Option{replica.WithJournal(kept[host].Open())}
 			}))
-		load := call(t, 3, func(host string) *grpc.ClientConn { return c.Dial(host) })
+		load := startCallers(t, 3, func(host string) *grpc.ClientConn { return c.Dial(host) })
 		time.Sleep(time.Second)
 		kept["replica0"].Fill(true)
 		time.Sleep(3 * time.Second)
-		if now := c.Replica(0).Status(); now.Role != replica.Following || c.Primary() == 0 {
-			t.Errorf("the one whose disk is full is %s", now.Role)
+		if now := c.Replica(0).Status(); now.Role != replica.RoleBackup || c.Primary() == 0 {
+			t.Errorf("replica with the full disk has role %s, want backup", now.Role)
 		}
 		kept["replica1"].Fill(true)
 		kept["replica2"].Fill(true)
@@ -336,18 +337,18 @@ func TestAPrimaryWithAFullDiskHandsOver(t *testing.T) {
 		before := c.View().Epoch
 		time.Sleep(3 * time.Second)
 		if after := c.View().Epoch; after != before {
-			t.Errorf("the epoch was %d, and is %d", before, after)
+			t.Errorf("epoch changed from %d to %d while all disks were full", before, after)
 		}
-		if err := load.ends(); err != nil || load.tolds > 0 {
-			t.Errorf("%v; %d were told of a loss", err, load.tolds)
+		if err := load.finish(); err != nil || load.losses > 0 {
+			t.Errorf("got error %v and %d DataLoss errors, want none", err, load.losses)
 		}
 	})
 }
 
-// What one version has ordered, another one executes only if it does the same.
-func TestAnotherVersionIsNoHeir(t *testing.T) {
+// A version may replay another version's journal only if it is declared compatible.
+func TestIncompatibleVersionCannotRecoverJournal(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		options := []replica.Option{replica.Version("1")}
+		options := []replica.Option{replica.WithVersion("1")}
 		c := understudytest.New(t, 2, registerCounter, understudytest.Journals(disks.Sync),
 			understudytest.Logger(verbose),
 			understudytest.EachReplica(func(string) []replica.Option { return options }))
@@ -357,27 +358,27 @@ func TestAnotherVersionIsNoHeir(t *testing.T) {
 		}
 		time.Sleep(time.Second)
 		c.PowerCut(0, 1)
-		options = []replica.Option{replica.Version("2")}
+		options = []replica.Option{replica.WithVersion("2")}
 		c.Start(0)
-		if err := c.Ended(0); err == nil || !strings.Contains(err.Error(), `replica.CompatibleWith("1")`) {
+		if err := c.AwaitExit(0); err == nil || !strings.Contains(err.Error(), `replica.CompatibleWith("1")`) {
 			t.Errorf("Serve returned %v", err)
 		}
-		options = append(options, replica.CompatibleWith("1"))
+		options = append(options, replica.WithCompatibleVersions("1"))
 		c.Start(0)
 		c.Start(1)
 		c.AwaitInSync(2)
 		if n, err := add(t.Context(), conn, "x"); n != 2 || err != nil {
-			t.Errorf("then it is told %d, %v", n, err)
+			t.Errorf("add() = %d, %v; want 2", n, err)
 		}
 	})
 }
 
-func TestAnothersJournalIsRefused(t *testing.T) {
+func TestJournalOfAnotherReplicaIsRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		journals := map[string]*fakedisk.Disk{}
 		t.Cleanup(func() {
 			for _, d := range journals {
-				d.Leave()
+				d.Crash()
 			}
 		})
 		c := understudytest.New(t, 2, registerCounter, understudytest.Journals(disks.Sync),
@@ -388,26 +389,27 @@ func TestAnothersJournalIsRefused(t *testing.T) {
 				if journals[host] == nil {
 					journals[host] = fakedisk.New(disks.Sync, 0)
 				}
-				return []replica.Option{replica.Journal(journals[host].Open())}
+				return []replica.Option{replica.WithJournal(journals[host].Open())}
 			}))
 		c.Kill(1)
-		other := c.Grow()
+		other := c.AddReplica()
 		c.Start(other)
-		err := c.Ended(other)
+		err := c.AwaitExit(other)
 		if owner := new(disks.OwnerError); !errors.As(err, &owner) || owner.Has.Replica != "replica1" {
 			t.Errorf("Serve returned %v", err)
 		}
-		journals["replica1"].Leave()
+		journals["replica1"].Crash()
 		journals["replica1"] = fakedisk.New(disks.Async, 0)
 		c.Start(1)
-		if mismatch := new(replica.MismatchError); !errors.As(c.Ended(1), &mismatch) || mismatch.Field != "durability" {
-			t.Errorf("Serve returned %v of an Async journal", mismatch)
+		if mismatch := new(replica.MismatchError); !errors.As(c.AwaitExit(1), &mismatch) || mismatch.Field != "durability" {
+			t.Errorf("Serve with an Async journal returned %v, want a durability mismatch", mismatch)
 		}
 	})
 }
 
-// A client that was there for some milliseconds is told, too: its session isn't known any more.
-func TestWhoCameJustBeforeAPowerCutIsTold(t *testing.T) {
+// A session that was opened just before a power cut is lost entirely. Its client must still receive
+// DataLoss.
+func TestSessionLostInPowerCutReportsDataLoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerCounter, understudytest.Level(understudy.Stable),
 			understudytest.Journals(disks.Async), understudytest.Logger(verbose))
@@ -421,64 +423,65 @@ func TestWhoCameJustBeforeAPowerCutIsTold(t *testing.T) {
 			c.Start(i)
 		}
 		if n, err = add(t.Context(), conn, "x"); status.Code(err) != codes.DataLoss {
-			t.Errorf("it is told %d, %v", n, err)
+			t.Errorf("add() = %d, %v; want DataLoss", n, err)
 		}
-		for status.Code(err) == codes.DataLoss { // so does the next call
+		for status.Code(err) == codes.DataLoss { // the next call may report the loss too
 			n, err = add(t.Context(), conn, "x")
 		}
 		if n != 1 || err != nil {
-			t.Errorf("then it is told %d, %v", n, err)
+			t.Errorf("add() = %d, %v; want 1", n, err)
 		}
 	})
 }
 
-// lines is what was logged.
-type lines struct {
+// logBuffer collects log output.
+type logBuffer struct {
 	mu   sync.Mutex
 	text strings.Builder
 }
 
-func (l *lines) Write(b []byte) (int, error) {
+func (l *logBuffer) Write(b []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.text.Write(b)
 }
 
-func (l *lines) has(line string) bool {
+func (l *logBuffer) has(line string) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return strings.Contains(l.text.String(), line)
 }
 
-// Who was away for a while needs no snapshot: its journal has the state, and another one the rest.
-func TestWhoIsStartedAgainCatchesUpByTheLog(t *testing.T) {
+// A replica that was down briefly needs no snapshot. It recovers from its journal and fetches the
+// missing entries from a peer.
+func TestRestartedReplicaCatchesUpFromLog(t *testing.T) {
 	for _, durability := range []disks.Durability{disks.Async, disks.Sync} {
 		t.Run(durability.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				var logged lines
+				var logged logBuffer
 				log := slog.New(slog.NewTextHandler(&logged, nil))
 				c := understudytest.New(t, 3, registerCounter, understudytest.Level(understudy.Stable),
 					understudytest.Journals(durability), understudytest.Logger(log))
-				load := call(t, 1, func(host string) *grpc.ClientConn { return c.Dial(host) })
+				load := startCallers(t, 1, func(host string) *grpc.ClientConn { return c.Dial(host) })
 				for round := range 2 {
 					time.Sleep(100 * time.Millisecond)
-					away := (c.Primary() + round) % 3
-					c.Kill(away)
+					victim := (c.Primary() + round) % 3
+					c.Kill(victim)
 					c.AwaitInSync(2)
 					time.Sleep(100 * time.Millisecond)
-					c.Start(away)
+					c.Start(victim)
 					c.AwaitInSync(3)
 					if !logged.has("catches up with what its journal has") || logged.has("takes a snapshot") {
-						t.Error("it took a snapshot")
+						t.Error("replica rejoined from a snapshot, want catch-up from the log")
 					}
 				}
-				if err := load.ends(); err != nil || load.tolds > 0 {
-					t.Errorf("%v; %d were told of a loss", err, load.tolds)
+				if err := load.finish(); err != nil || load.losses > 0 {
+					t.Errorf("got error %v and %d DataLoss errors, want none", err, load.losses)
 				}
 				c.AwaitExecuted()
 				for i := range 3 {
 					if got, want := fmt.Sprint(c.State(i)), fmt.Sprint(c.State(0)); got != want {
-						t.Errorf("replica %d has %s, and replica 0 %s", i, got, want)
+						t.Errorf("replica %d has state %s, replica 0 has %s", i, got, want)
 					}
 				}
 			})
@@ -486,83 +489,83 @@ func TestWhoIsStartedAgainCatchesUpByTheLog(t *testing.T) {
 	}
 }
 
-// A journal may have more behind its cut than a replica that joins may hold before it has executed
-// that: then it takes a snapshot, or it would be sent away again and again.
-func TestWhoseJournalIsLongTakesASnapshot(t *testing.T) {
+// A journal can have more entries after its checkpoint than a joiner may buffer. The replica must
+// then fetch a snapshot, or the primary would drop it on every attempt.
+func TestReplicaWithLongJournalRejoinsFromSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		log := &logged{}
+		log := &logRecorder{}
 		c := understudytest.New(t, 3, registerHooked(func(h *hooked) {
 			h.handle = func(ctx context.Context, name string) (int64, error) {
 				time.Sleep(50 * time.Millisecond)
 				return h.ledger.add(ctx, name)
 			}
-		}), log.to(), understudytest.Journals(disks.Sync), understudytest.ReplicaOptions(replica.Memory(32<<20)))
+		}), log.option(), understudytest.Journals(disks.Sync), understudytest.ReplicaOptions(replica.WithMemoryLimit(32<<20)))
 		conn := c.Dial("client")
-		for range 31 { // a primary makes a cut after half of its memory
+		for range 31 { // just below half of the memory limit, which triggers a checkpoint
 			if _, err := add(t.Context(), conn, strings.Repeat("x", 512<<10)); err != nil {
 				t.Fatal(err)
 			}
 		}
-		away := c.Primary()
-		c.Kill(away)
+		victim := c.Primary()
+		c.Kill(victim)
 		c.AwaitInSync(2)
-		c.Start(away)
+		c.Start(victim)
 		c.AwaitInSync(3)
-		if cut := log.lines("cut a joiner's stream"); len(cut) > 0 {
-			t.Errorf("it was sent away: %s", cut)
+		if dropped := log.lines("cut a joiner's stream"); len(dropped) > 0 {
+			t.Errorf("the primary dropped the joiner: %s", dropped)
 		}
-		log.wants(t, "takes a snapshot", "its cut")
+		log.want(t, "takes a snapshot", "its cut")
 	})
 }
 
-// A disk that says nothing holds up its group for some seconds, and then its replica only (R6).
-func TestADiskThatHangsHoldsUpNobodyForLong(t *testing.T) {
+// A hung disk stalls the group for a few seconds, until its replica leaves the in-sync set.
+func TestReplicaWithHungDiskIsEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		hanging := fakedisk.New(disks.Sync, 0)
-		t.Cleanup(hanging.Leave)
+		t.Cleanup(hanging.Crash)
 		c := understudytest.New(t, 3, registerCounter, understudytest.Level(understudy.Stable),
 			understudytest.Journals(disks.Sync), understudytest.Logger(verbose),
 			understudytest.EachReplica(func(host string) []replica.Option {
 				if host != "replica0" {
 					return nil
 				}
-				return []replica.Option{replica.Journal(hanging.Open())}
+				return []replica.Option{replica.WithJournal(hanging.Open())}
 			}))
-		load := call(t, 3, func(host string) *grpc.ClientConn { return c.Dial(host) })
+		load := startCallers(t, 3, func(host string) *grpc.ClientConn { return c.Dial(host) })
 		for round := range 2 { // as the primary, and as a backup
 			time.Sleep(100 * time.Millisecond)
-			if leads := c.Primary() == 0; leads != (round == 0) {
-				t.Fatalf("round %d: replica 0 leads: %v", round, leads)
+			if isPrimary := c.Primary() == 0; isPrimary != (round == 0) {
+				t.Fatalf("round %d: replica 0 is primary: %v", round, isPrimary)
 			}
 			hanging.Hang(true)
 			c.AwaitInSync(2)
 			before := load.calls()
 			time.Sleep(time.Second)
 			if n := load.calls() - before; n < 100 {
-				t.Errorf("%d calls were made in a second", n)
+				t.Errorf("got %d calls in a second, want at least 100", n)
 			}
 			hanging.Hang(false)
 			c.AwaitInSync(3)
 		}
-		if err := load.ends(); err != nil || load.tolds > 0 {
-			t.Errorf("%v; %d were told of a loss", err, load.tolds)
+		if err := load.finish(); err != nil || load.losses > 0 {
+			t.Errorf("got error %v and %d DataLoss errors, want none", err, load.losses)
 		}
 		c.AwaitExecuted()
 	})
 }
 
-// At Async calls go on while the disk takes nothing, until too much waits for it. Then they wait,
-// and none is refused: the primary is about to be given up for its disk.
-func TestADiskThatHangsRefusesNobody(t *testing.T) {
+// With Async journals, calls continue on a hung disk until the write queue is full. They then wait
+// instead of being rejected, because the primary is about to be replaced.
+func TestHungAsyncDiskFailsNoCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		hanging := fakedisk.New(disks.Async, 0)
-		t.Cleanup(hanging.Leave)
+		t.Cleanup(hanging.Crash)
 		c := understudytest.New(t, 3, registerCounter, understudytest.Journals(disks.Async),
 			understudytest.Logger(verbose), understudytest.EachReplica(func(host string) []replica.Option {
 				if host != "replica0" {
 					return nil
 				}
-				return []replica.Option{replica.Journal(hanging.Open())}
+				return []replica.Option{replica.WithJournal(hanging.Open())}
 			}))
 		conn := c.Dial("client")
 		hanging.Hang(true)
@@ -572,19 +575,19 @@ func TestADiskThatHangsRefusesNobody(t *testing.T) {
 			}
 		}
 		if c.Primary() == 0 {
-			t.Error("the one whose disk hangs leads still")
+			t.Error("the replica with the hung disk is still primary")
 		}
 		hanging.Hang(false)
 		c.AwaitInSync(3)
 	})
 }
 
-// A power cut in the middle of a chat: handlers begin again, and go on where they were.
-func TestStreamingCallsOutliveAPowerCut(t *testing.T) {
+// After a power cut, stream handlers are restarted and continue from their previous position.
+func TestStreamsSurvivePowerCut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerRoom, understudytest.Level(understudy.Stable),
 			understudytest.Journals(disks.Sync), understudytest.Logger(verbose))
-		stream := talksAlone(t, c)
+		stream := startChat(t, c)
 		for round := range 3 {
 			c.PowerCut(0, 1, 2)
 			for i := range 3 {
@@ -595,23 +598,23 @@ func TestStreamingCallsOutliveAPowerCut(t *testing.T) {
 				t.Fatal(err)
 			}
 			if line, err := testservice.Receive(stream); err != nil || !strings.Contains(line, want) {
-				t.Fatalf("after power cut %d it hears %q, %v", round+1, line, err)
+				t.Fatalf("after power cut %d: Receive() = %q, %v", round+1, line, err)
 			}
 			c.AwaitInSync(3)
 		}
 		c.AwaitExecuted()
-		said := func(i int) []string { return c.State(i).(*testservice.Room).Lines() }
+		linesOf := func(i int) []string { return c.State(i).(*testservice.Room).Lines() }
 		for i := range 3 {
-			if !slices.Equal(said(i), said(0)) {
-				t.Errorf("in replica %d was said %q, and in replica 0 %q", i, said(i), said(0))
+			if !slices.Equal(linesOf(i), linesOf(0)) {
+				t.Errorf("replica %d has chat lines %q, replica 0 has %q", i, linesOf(i), linesOf(0))
 			}
 		}
 	})
 }
 
-// Where a disk may have more than the others, all must come back, or an operator accepts the loss
-// (D6).
-func TestAtAsyncAllMustComeBack(t *testing.T) {
+// With Async journals any disk may have writes that the others are missing. Recovery therefore
+// waits for all in-sync replicas, unless an operator accepts the loss.
+func TestAsyncRecoveryWaitsForAllReplicas(t *testing.T) {
 	for _, how := range []string{"", "option", "operator"} {
 		t.Run(how, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -626,43 +629,44 @@ func TestAtAsyncAllMustComeBack(t *testing.T) {
 				time.Sleep(time.Second)
 				c.PowerCut(0, 1, 2)
 				if how == "option" {
-					options = append(options, replica.AcceptDataLoss())
+					options = append(options, replica.WithForceRecovery())
 				}
 				c.Start(1)
 				c.Start(2)
 				time.Sleep(15 * time.Second)
 				if how == "operator" {
-					givesUp(t, c)
+					forceRecover(t, c)
 				}
-				leads := c.Replica(1).Status().Role == replica.Leading || c.Replica(2).Status().Role == replica.Leading
-				if leads != (how != "") {
-					t.Errorf("without replica 0 they go on: %v", leads)
+				isPrimary := c.Replica(1).Status().Role == replica.RolePrimary || c.Replica(2).Status().Role == replica.RolePrimary
+				if isPrimary != (how != "") {
+					t.Errorf("serving without replica 0 = %v, want the opposite", isPrimary)
 				}
 				c.Start(0)
 				c.AwaitInSync(3)
 				if n, err := add(t.Context(), conn, "x"); n != 2 || err != nil {
-					t.Errorf("then it is told %d, %v", n, err)
+					t.Errorf("add() = %d, %v; want 2", n, err)
 				}
 			})
 		})
 	}
 }
 
-// givesUp gives up what replica 0 has on its disk.
-func givesUp(t *testing.T, c *understudytest.Cluster) {
+// forceRecover makes the elected replica finish its takeover without replica 0, as an operator
+// would.
+func forceRecover(t *testing.T, c *understudytest.Cluster) {
 	t.Helper()
 	for i := 1; i <= 2; i++ {
-		elected := c.Replica(i).Status().Role == replica.TakingOver
+		elected := c.Replica(i).Status().Role == replica.RoleTakingOver
 		conn, err := grpc.NewClient(fmt.Sprintf("passthrough:///replica%d:2", i),
 			grpc.WithTransportCredentials(insecure.NewCredentials()),
 			grpc.WithContextDialer(c.Network().Dialer("operator")))
 		if err != nil {
 			t.Fatal(err)
 		}
-		for _, name := range []string{"replica1", "replica0"} { // the first one has come back
-			_, err := pb.NewOperatorClient(conn).GiveUp(t.Context(), &pb.GiveUpRequest{Group: "test", Replica: name})
+		for _, name := range []string{"replica1", "replica0"} { // replica1 is up, so it must be rejected
+			_, err := pb.NewAdminClient(conn).ForceRecover(t.Context(), &pb.ForceRecoverRequest{Group: "test", Replica: name})
 			if (err == nil) != (elected && name == "replica0") {
-				t.Errorf("replica %d (elected: %v) is to go on without %s: %v", i, elected, name, err)
+				t.Errorf("replica %d (elected: %v): ForceRecover(%s) returned %v", i, elected, name, err)
 			}
 		}
 		if err := conn.Close(); err != nil {
@@ -671,9 +675,9 @@ func givesUp(t *testing.T, c *understudytest.Cluster) {
 	}
 }
 
-// Who was elected after a power cut has got another one back, and dies before it leads. What only
-// its disk has is waited for still (D6).
-func TestWhoDiesWhileOthersComeBackIsWaitedFor(t *testing.T) {
+// After a power cut, the elected replica readmits one peer and crashes before it serves. The others
+// must still wait for it, because only its disk has the last write.
+func TestRecoveryWaitsForReplicaThatCrashesDuringTakeover(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerCounter, understudytest.Level(understudy.Stable),
 			understudytest.Journals(disks.Async), understudytest.Logger(verbose))
@@ -682,63 +686,63 @@ func TestWhoDiesWhileOthersComeBackIsWaitedFor(t *testing.T) {
 		if _, err := add(t.Context(), conn, "x"); err != nil {
 			t.Fatal(err)
 		}
-		c.Crash(0) // its system lives on, and has all that was written
+		c.Crash(0) // only the process crashes, so unsynced writes survive
 		c.PowerCut(1, 2)
 		c.Kill(0)
 		c.Start(0)
 		time.Sleep(2 * time.Second)
 		c.Start(2)
 		time.Sleep(time.Second)
-		if role := c.Replica(0).Status().Role; role != replica.TakingOver {
-			t.Fatalf("without replica 1 it is %s", role)
+		if role := c.Replica(0).Status().Role; role != replica.RoleTakingOver {
+			t.Fatalf("without replica 1, replica 0 has role %s, want taking over", role)
 		}
 		c.Kill(0)
 		c.Start(1)
 		time.Sleep(15 * time.Second)
 		for _, i := range []int{1, 2} {
-			if role := c.Replica(i).Status().Role; role == replica.Leading {
-				t.Errorf("without replica 0, replica %d is %s", i, role)
+			if role := c.Replica(i).Status().Role; role == replica.RolePrimary {
+				t.Errorf("without replica 0, replica %d has role %s, want it to wait", i, role)
 			}
 		}
 		c.Start(0)
 		c.AwaitInSync(3)
 		if n, err := add(t.Context(), conn, "x"); n != 2 || err != nil {
-			t.Errorf("then it is told %d, %v", n, err)
+			t.Errorf("add() = %d, %v; want 2", n, err)
 		}
 	})
 }
 
-// Who waits for another one's disk must see that this one leads without it.
-func TestWhoWaitsForADiskIsDeposed(t *testing.T) {
+// A recovering replica that waits for a peer must notice when that peer becomes primary without it.
+func TestRecoveringReplicaNoticesItWasDeposed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 2, registerCounter, understudytest.Level(understudy.Stable),
 			understudytest.Journals(disks.Async), understudytest.Logger(verbose))
 		links := []simnet.Link{{From: "replica0", To: "replica1"}, {From: "replica1", To: "replica0"}}
 		for _, l := range links {
-			c.Network().Cut(l)
+			c.Network().Partition(l)
 		}
-		c.Link(1).Cut()
+		c.Link(1).Partition()
 		c.Kill(0)
 		c.Start(0)
-		time.Sleep(10 * time.Second) // until replica 1 counts as dead
-		if role := c.Replica(0).Status().Role; role != replica.TakingOver {
-			t.Fatalf("without replica 1, replica 0 is %s", role)
+		time.Sleep(10 * time.Second) // until replica 1's registration expires
+		if role := c.Replica(0).Status().Role; role != replica.RoleTakingOver {
+			t.Fatalf("without replica 1, replica 0 has role %s, want taking over", role)
 		}
-		c.Link(1).Mend()
+		c.Link(1).Heal()
 		time.Sleep(5 * time.Second)
-		if role := c.Replica(1).Status().Role; role != replica.Leading {
-			t.Fatalf("replica 1 has the state, and is %s", role)
+		if role := c.Replica(1).Status().Role; role != replica.RolePrimary {
+			t.Fatalf("replica 1 has role %s, want primary", role)
 		}
 		for _, l := range links {
-			c.Network().Mend(l)
+			c.Network().Heal(l)
 		}
 		c.AwaitInSync(2)
 	})
 }
 
-// Who comes back just before the others die has taken their primary for alive. It is waited for,
-// and must see that.
-func TestWhoComesBackWhileTheOthersDie(t *testing.T) {
+// A replica restarts and starts joining just before the others lose power. It must notice that
+// their recovery is waiting for it.
+func TestRestartJustBeforePeersLosePower(t *testing.T) {
 	for d := time.Duration(0); d <= 60*time.Millisecond; d = d*5/4 + 100*time.Microsecond {
 		t.Run(d.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -757,16 +761,16 @@ func TestWhoComesBackWhileTheOthersDie(t *testing.T) {
 				c.Start(1)
 				c.AwaitInSync(3)
 				if n, err := add(t.Context(), conn, "x"); n != 2 || err != nil {
-					t.Errorf("then it is told %d, %v", n, err)
+					t.Errorf("add() = %d, %v; want 2", n, err)
 				}
 			})
 		})
 	}
 }
 
-// A reply that waits for the primary's own disk asks the backups for nothing: they have
-// acknowledged to its caller (R1b).
-func TestADiskNeedsNoMoreMessages(t *testing.T) {
+// A reply that waits for the primary's own disk causes no extra requests to the backups, which
+// acknowledge directly to the client.
+func TestJournalsAddNoPeerMessages(t *testing.T) {
 	const calls = 100
 	sent := map[disks.Durability]int{}
 	for _, durability := range []disks.Durability{disks.InMemory, disks.Sync} {
@@ -774,12 +778,12 @@ func TestADiskNeedsNoMoreMessages(t *testing.T) {
 			c := understudytest.New(t, 3, registerCounter, understudytest.Level(understudy.Stable),
 				understudytest.Journals(durability))
 			conn := c.Dial("client")
-			makes := func() {
+			write := func() {
 				if _, err := add(t.Context(), conn, "a"); err != nil {
 					t.Fatal(err)
 				}
 			}
-			makes()
+			write()
 			time.Sleep(time.Second)
 			var between atomic.Int64
 			c.Network().OnWrite(func(l simnet.Link, _ int) bool {
@@ -789,7 +793,7 @@ func TestADiskNeedsNoMoreMessages(t *testing.T) {
 				return false
 			})
 			for range calls {
-				makes()
+				write()
 			}
 			sent[durability] = int(between.Load())
 		})
@@ -799,9 +803,9 @@ func TestADiskNeedsNoMoreMessages(t *testing.T) {
 	}
 }
 
-// Of three replicas one lives on, which was restarted before: so it came back as its own heir, and
-// has caught up since. It has what the others' disks have lost, and leads (D6).
-func TestWhoHasCaughtUpLeadsThoseWhoLack(t *testing.T) {
+// One replica restarts from its journal and catches up. The other two then lose power. The survivor
+// has the writes that their disks lost, so it must become primary.
+func TestRecoveringReplicasYieldToCaughtUpSurvivor(t *testing.T) {
 	for d := time.Duration(0); d < 50*time.Millisecond; d += 7 * time.Millisecond {
 		t.Run(d.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -813,16 +817,16 @@ func TestWhoHasCaughtUpLeadsThoseWhoLack(t *testing.T) {
 				c.AwaitInSync(3)
 				l := startLoad(t, c, 2, time.Millisecond)
 				time.Sleep(time.Second + d)
-				c.Link(2).Cut() // else it would be the first that stands
+				c.Link(2).Partition() // otherwise it would campaign first
 				c.PowerCut(0, 1)
 				c.Start(0)
 				c.Start(1)
 				time.Sleep(2 * time.Second)
-				c.Link(2).Mend()
+				c.Link(2).Heal()
 				l.finish()
 				c.AwaitInSync(3)
 				c.AwaitExecuted()
-				l.check(others(3))
+				l.check(allExcept(3))
 			})
 		})
 	}

@@ -36,8 +36,8 @@ var linkFaults = []struct {
 	{"refused", refuseBoth},
 	{"reset at the backup", resetAtBackup},
 	{"black hole", partition},
-	{"outbound black hole", cut},
-	{"inbound black hole", func(c *understudytest.Cluster, backup, other string) { cut(c, other, backup) }},
+	{"outbound black hole", drop},
+	{"inbound black hole", func(c *understudytest.Cluster, backup, other string) { drop(c, other, backup) }},
 }
 
 func (f linkFault) between(c *understudytest.Cluster, side, rest []string) {
@@ -89,13 +89,13 @@ func TestIsolatedBackupIsEvicted(t *testing.T) {
 
 					fault.apply.between(c, side, rest)
 					time.Sleep(100 * time.Millisecond)
-					l.every(max(pause, 100*time.Millisecond))
+					l.setPause(max(pause, 100*time.Millisecond))
 					time.Sleep(700 * time.Millisecond)
 					if view := c.View(); view.Epoch != epoch || len(view.InSync) != left {
 						t.Errorf("primary %v, in-sync %v; want %v evicted", view.Primary, view.InSync, side)
 					}
-					linkFault(mend).between(c, side, rest)
-					l.settle(others(tc.replicas))
+					linkFault(healLink).between(c, side, rest)
+					l.settle(allExcept(tc.replicas))
 				})
 			})
 		}
@@ -159,7 +159,7 @@ func TestPreVoteDelayAfterPrimaryFailure(t *testing.T) {
 					defer c.Kill(i)
 					if tc.silently {
 						c.Network().Pause(fmt.Sprint("replica", i))
-						c.Link(i).Cut()
+						c.Link(i).Partition()
 					} else {
 						c.Crash(i)
 					}
@@ -179,8 +179,8 @@ func TestUnwitnessedBackupWaitsForPrimaryRegistration(t *testing.T) {
 		t.Run(fmt.Sprintf("%+v", tc), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := understudytest.New(t, 2, registerLedger, understudytest.Level(understudy.Stable),
-					understudytest.ReplicaOptions(replica.MinInSync(tc.minInSync)), understudytest.Logger(verbose),
-					slow(func(_ string, s *slowStore) {
+					understudytest.ReplicaOptions(replica.WithMinInSync(tc.minInSync)), understudytest.Logger(verbose),
+					hookStore(func(_ string, s *hookedStore) {
 						s.remove = func(ctx context.Context, _ uint64, _ election.Member) error {
 							<-ctx.Done()
 							return ctx.Err()
@@ -217,8 +217,8 @@ func TestClientsWitnessExpiredPrimaryLease(t *testing.T) {
 		if took := timeToElection(c); took > time.Second {
 			t.Errorf("the election took %v", took)
 		}
-		mend(c, "replica1", "replica0")
-		l.settle(others(2))
+		healLink(c, "replica1", "replica0")
+		l.settle(allExcept(2))
 	})
 }
 
@@ -243,7 +243,7 @@ func TestLeaseIsRenewedDespiteIsolatedBackup(t *testing.T) {
 			if _, err := add(ctx, g.conn, "write"); err != nil || g.View().Epoch != epoch {
 				t.Fatalf("write returned %v in epoch %d, want success in epoch %d", err, g.View().Epoch, epoch)
 			}
-			linkFault(mend).between(g.Cluster, []string{"replica1"}, tc.cutOff)
+			linkFault(healLink).between(g.Cluster, []string{"replica1"}, tc.cutOff)
 			g.wantWrites(tc.replicas, 2)
 		}, minInSync(tc.minInSync))
 	}

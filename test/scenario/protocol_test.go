@@ -23,16 +23,16 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// build makes what is started from now on one of a version whose newest protocol that is. Nothing
-// else may start meanwhile: such a test isn't parallel.
-func build(t *testing.T, protocol uint32) {
+// setProtocol sets the newest protocol version of replicas and clients that start from now on. It
+// changes a global variable, so the test must not be parallel.
+func setProtocol(t *testing.T, protocol uint32) {
 	was := wire.Protocol
 	wire.Protocol = protocol
 	t.Cleanup(func() { wire.Protocol = was })
 }
 
-// joins lets a client more call, until it is stopped.
-func (l *load) joins(host string) (leaves func()) {
+// addClient starts another client, which makes calls until remove is called.
+func (l *load) addClient(host string) (remove func()) {
 	conn, stop, ended := l.c.Dial(host), make(chan struct{}), make(chan struct{})
 	go func() {
 		defer close(ended)
@@ -52,20 +52,20 @@ func (l *load) joins(host string) (leaves func()) {
 	}
 }
 
-// restart stops a replica in order, and starts it as whatever build it is now.
+// restart stops a replica gracefully and starts it with the current wire.Protocol.
 func restart(t *testing.T, c *understudytest.Cluster, i int) {
 	t.Helper()
 	if err := c.Replica(i).Stop(t.Context()); err != nil {
 		t.Error(err)
 	}
-	if err := c.Ended(i); err != nil {
+	if err := c.AwaitExit(i); err != nil {
 		t.Error(err)
 	}
 	c.Start(i)
 }
 
-// raise is what understudyctl protocol does.
-func raise(t *testing.T, c *understudytest.Cluster, protocol uint32) error {
+// finalizeUpgrade activates a protocol version, like understudyctl finalize-upgrade.
+func finalizeUpgrade(t *testing.T, c *understudytest.Cluster, protocol uint32) error {
 	conn, err := grpc.NewClient(fmt.Sprintf("passthrough:///replica%d:2", c.Primary()),
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
@@ -75,43 +75,42 @@ func raise(t *testing.T, c *understudytest.Cluster, protocol uint32) error {
 		t.Fatal(err)
 	}
 	defer func() { _ = conn.Close() }()
-	_, err = pb.NewOperatorClient(conn).Handover(t.Context(), &pb.HandoverRequest{Group: "test", Protocol: protocol})
+	_, err = pb.NewAdminClient(conn).Handover(t.Context(), &pb.HandoverRequest{Group: "test", Protocol: protocol})
 	return err
 }
 
-// TestNeighbouringProtocolsRoll: replicas and clients are brought to the next version of the
-// library under load, one by one and in any order, and one replica back and forth, with its disk.
-// No call fails. When all speak the next protocol, it is put in force; and from then on the former
-// version is refused by name.
-func TestNeighbouringProtocolsRoll(t *testing.T) {
+// Replicas and clients are upgraded one at a time under load, with some rollbacks, and no call
+// fails. The new protocol version can be activated only once all of them support it. After that,
+// the old version is rejected with an error that names both versions.
+func TestRollingProtocolUpgrade(t *testing.T) {
 	for _, level := range levels {
-		t.Run(level.String(), func(t *testing.T) { synctest.Test(t, func(t *testing.T) { rolls(t, level) }) })
+		t.Run(level.String(), func(t *testing.T) { synctest.Test(t, func(t *testing.T) { runRollingUpgrade(t, level) }) })
 	}
 }
 
-func rolls(t *testing.T, level understudy.Level) {
+func runRollingUpgrade(t *testing.T, level understudy.Level) {
 	const now, next = 1, 2
-	build(t, now)
+	setProtocol(t, now)
 	c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose),
 		understudytest.Journals(disks.Async))
 	l := &load{t: t, c: c, stop: make(chan struct{})}
-	l.every(time.Millisecond)
-	former := l.joins("former")
+	l.setPause(time.Millisecond)
+	former := l.addClient("former")
 	wire.Protocol = next
-	latter := l.joins("latter") // a client may be the first
+	latter := l.addClient("latter") // a client may be upgraded first
 	for i, as := range []uint32{next, next, now, next, next} {
 		wire.Protocol = as
 		restart(t, c, []int{0, 1, 1, 2, 1}[i])
 		c.AwaitInSync(3)
 		time.Sleep(20 * time.Millisecond)
 		if g := c.View().Group; g.Protocol != now {
-			t.Fatalf("protocol %d is in force", g.Protocol)
+			t.Fatalf("active protocol = %d, want the old version", g.Protocol)
 		}
 	}
 	wire.Protocol = now
 	restart(t, c, 2)
 	c.AwaitInSync(3)
-	says := func(what string, err error, words ...string) {
+	wantError := func(what string, err error, words ...string) {
 		t.Helper()
 		for _, w := range words {
 			if err == nil || !strings.Contains(err.Error(), w) {
@@ -119,42 +118,42 @@ func rolls(t *testing.T, level understudy.Level) {
 			}
 		}
 	}
-	says("a client is old", raise(t, c, next), "1 clients that are connected don't speak protocol 2")
-	last := l.joins("last")
+	wantError("a client is old", finalizeUpgrade(t, c, next), "1 clients that are connected don't speak protocol 2")
+	last := l.addClient("last")
 	former()
 	last()
-	says("a replica is old", raise(t, c, next), "these replicas don't speak protocol 2", ": replica2")
+	wantError("a replica is old", finalizeUpgrade(t, c, next), "these replicas don't speak protocol 2", ": replica2")
 	wire.Protocol = next
 	restart(t, c, 2)
 	c.AwaitInSync(3)
-	says("that is too much", raise(t, c, next+1), "can't be raised to 3: it is 1")
-	if err := raise(t, c, next); err != nil {
+	wantError("unsupported version", finalizeUpgrade(t, c, next+1), "can't be raised to 3: it is 1")
+	if err := finalizeUpgrade(t, c, next); err != nil {
 		t.Fatal(err)
 	}
 	if g := c.View().Group; g.Protocol != next || g.Level != level.String() {
-		t.Errorf("the group is %+v", g)
+		t.Errorf("group = %+v, want the new protocol and the same level", g)
 	}
 	time.Sleep(20 * time.Millisecond)
 
 	wire.Protocol = now
 	_, err := add(t.Context(), c.Dial("old"), "old")
-	says("an old client", err, "the group's protocol is 2, and this client speaks 1", "newer version")
+	wantError("an old client", err, "the group's protocol is 2, and this client speaks 1", "newer version")
 	if status.Code(err) != codes.FailedPrecondition {
 		t.Error(err)
 	}
 	backup := (c.Primary() + 1) % 3
 	restart(t, c, backup)
-	err = c.Ended(backup)
-	says("an old replica", err, "the group's protocol is 2, and this replica speaks 1", "newer version")
+	err = c.AwaitExit(backup)
+	wantError("an old replica", err, "the group's protocol is 2, and this replica speaks 1", "newer version")
 	if mismatch := new(replica.MismatchError); !errors.As(err, &mismatch) || mismatch.Field != "protocol" {
 		t.Error(err)
 	}
-	wire.Protocol = next + 1 // speaks 2, too
+	wire.Protocol = next + 1 // also supports version 2
 	c.Start(backup)
 	c.AwaitInSync(3)
 	restart(t, c, c.Primary())
 	c.AwaitInSync(3)
 	latter()
 	c.AwaitExecuted()
-	l.check(others(3))
+	l.check(allExcept(3))
 }

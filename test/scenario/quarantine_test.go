@@ -40,9 +40,9 @@ func TestReleaseKeepsTimerOfMissingMethod(t *testing.T) {
 		d.schedule()
 		d.restart(release{"2", "drops"}, 1)
 		d.restart(release1, 0)
-		time.Sleep(3 * timerDelay) // the new release leads, and fires only the second timer
-		if s := d.Replica(0).Status(); s.Difference != nil {
-			t.Errorf("mismatch: %+v", s.Difference)
+		time.Sleep(3 * timerDelay) // the new release is primary and fires only the second timer
+		if s := d.Replica(0).Status(); s.FirstMismatch != nil {
+			t.Errorf("mismatch: %+v", s.FirstMismatch)
 		}
 		d.restart(release1, 1)
 		time.Sleep(time.Second)
@@ -67,19 +67,19 @@ func TestReleaseReplayDetectsRejectedTimer(t *testing.T) {
 func TestQuarantineAppliesToRecoverFrom(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		old, r := fakedisk.New(disks.Sync, time.Millisecond), release{"2", "lowers"}
-		defer old.Leave()
+		defer old.Crash()
 		d := newDeployment(t, 2, disks.Sync)
-		d.options = []replica.Option{replica.Journal(old.Open())}
+		d.options = []replica.Option{replica.WithJournal(old.Open())}
 		d.restart(r, 1)
 		d.add(2*time.Second, "Ann") // the primary's checkpoint leaves nothing to replay
 		group := d.View().Group.ID
 		d.Kill(1)
 		d.Kill(0)
-		old.Leave()
+		old.Crash()
 		time.Sleep(5 * time.Second)
 		empty := fakedisk.New(disks.Sync, time.Millisecond)
-		defer empty.Leave()
-		d.options = []replica.Option{replica.Journal(empty.Open()), replica.RecoverFrom(old.Open())}
+		defer empty.Crash()
+		d.options = []replica.Option{replica.WithJournal(empty.Open()), replica.WithRecoverFrom(old.Open())}
 		d.start(r, 1)
 		time.Sleep(3 * time.Second)
 		if q := d.Replica(1).Status().Quarantine; !strings.Contains(q, "/guests.Add/Do") || d.View().Group.ID != group {
@@ -99,7 +99,7 @@ func TestQuarantinedPrimaryHandsOverInsideSideEffect(t *testing.T) {
 			for faulty := 1; faulty <= 2; faulty++ { // either backup may win the election
 				t.Run(fmt.Sprint(minInSync, standby, faulty), func(t *testing.T) {
 					synctest.Test(t, func(t *testing.T) {
-						d := newDeployment(t, 3, disks.Sync, replica.Passive(standby), replica.MinInSync(minInSync))
+						d := newDeployment(t, 3, disks.Sync, replica.WithPassive(standby), replica.WithMinInSync(minInSync))
 						d.restart(release{"1", "lowers"}, faulty)
 						d.add(time.Second, "Ann")
 						d.startSlowEffect()
@@ -150,8 +150,8 @@ func TestReleaseWritesNoCheckpointBeforeComparison(t *testing.T) {
 		d.start(release1, 1) // continues from its own journal
 		d.awaitReady(1)
 		time.Sleep(time.Second)
-		if s := d.Replica(1).Status(); s.Difference != nil {
-			t.Errorf("the journal held the faulty release's state: %+v", s.Difference)
+		if s := d.Replica(1).Status(); s.FirstMismatch != nil {
+			t.Errorf("the journal held the faulty release's state: %+v", s.FirstMismatch)
 		}
 		d.PowerCut(0)
 		d.wantGuests("Tardy")
@@ -161,7 +161,7 @@ func TestReleaseWritesNoCheckpointBeforeComparison(t *testing.T) {
 func TestQuarantinedBackupCountsTowardsMinInSync(t *testing.T) {
 	for _, promote := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			d := newDeployment(t, 2, disks.Sync, replica.MinInSync(2))
+			d := newDeployment(t, 2, disks.Sync, replica.WithMinInSync(2))
 			d.restart(release{"2", "lowers"}, 1)
 			d.add(2*time.Second, "Ann")
 			d.add(time.Second, "bob")
@@ -183,18 +183,18 @@ func TestStaleDirectoryDefersToQuarantinedPeer(t *testing.T) {
 		for _, promote := range []bool{false, true} {
 			t.Run(fmt.Sprint(minInSync, promote), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					disk, floor := fakedisk.New(disks.Sync, 0), replica.MinInSync(minInSync)
-					defer disk.Leave()
+					disk, floor := fakedisk.New(disks.Sync, 0), replica.WithMinInSync(minInSync)
+					defer disk.Crash()
 					d, r := newDeployment(t, 2, disks.Sync, floor), release{"2", "lowers"}
-					d.options = []replica.Option{floor, replica.Journal(disk.Open())}
+					d.options = []replica.Option{floor, replica.WithJournal(disk.Open())}
 					d.restart(release1, 1)
 					stale := disk.Snapshot()
-					defer stale.Leave()
+					defer stale.Crash()
 					d.add(31*time.Second, "Ann") // now in a checkpoint
 					d.add(time.Second, "Bob")
 					d.PowerCut(0, 1)
 					time.Sleep(3 * time.Second)
-					d.options = []replica.Option{floor, replica.Journal(stale.Open())}
+					d.options = []replica.Option{floor, replica.WithJournal(stale.Open())}
 					d.start(release1, 1)
 					d.options = []replica.Option{floor}
 					d.start(r, 0)

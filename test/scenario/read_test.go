@@ -16,7 +16,7 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// startReads lets a client on a host read again and again until the returned function is called.
+// startReads starts a client on host that reads in a loop until stop is called.
 func (l *load) startReads(host string, pause time.Duration) (stop func()) {
 	conn := l.c.Dial(host)
 	stopped := make(chan struct{})
@@ -37,13 +37,13 @@ func (l *load) startReads(host string, pause time.Duration) (stop func()) {
 	}
 }
 
-// Reads are executed by the primary alone: nothing is ordered, sent to backups, or logged.
+// Only the primary executes reads. They are not ordered, logged or sent to backups.
 func TestReadsAreNotOrdered(t *testing.T) {
-	alternatives(t, 1, func(t *testing.T, level understudy.Level, _ int) {
+	forEachLevel(t, 1, func(t *testing.T, level understudy.Level, _ int) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
 		conn := c.Dial("client")
 		if n, err := add(t.Context(), conn, "x"); n != 1 || err != nil {
-			t.Fatalf("%d, %v", n, err)
+			t.Fatalf("add() = %d, %v; want 1", n, err)
 		}
 		c.AwaitExecuted()
 		time.Sleep(time.Second)
@@ -51,27 +51,26 @@ func TestReadsAreNotOrdered(t *testing.T) {
 		for range 20 {
 			began := time.Now()
 			if n, err := get(t.Context(), conn); n != 1 || err != nil {
-				t.Errorf("%d, %v", n, err)
+				t.Errorf("get() = %d, %v; want 1", n, err)
 			}
 			if took := time.Since(began); took > 2*time.Millisecond {
 				t.Errorf("a read took %v", took)
 			}
 		}
 		if now := c.Replica(0).Status().Executed; now != executed {
-			t.Errorf("%d turns were taken", now-executed)
+			t.Errorf("reads added %d log entries, want 0", now-executed)
 		}
 		for _, link := range []simnet.Link{{From: "client", To: "replica1"}, {From: "client", To: "replica2"}} {
 			if n := c.Network().Writes()[link] - writes[link]; n > 0 {
-				t.Errorf("%d writes on %v", n, link)
+				t.Errorf("got %d writes on %v, want 0", n, link)
 			}
 		}
 	})
 }
 
-// Reads and calls of several clients, while the primary dies at many of its messages: what is read
-// is linearizable.
+// Several clients read and write while the primary crashes at varying messages.
 func TestReadsAreLinearizableThroughFailovers(t *testing.T) {
-	alternatives(t, 8, func(t *testing.T, level understudy.Level, k int) {
+	forEachLevel(t, 8, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
 		l := startLoad(t, c, 2, 300*time.Microsecond)
 		stop := []func(){l.startReads("client0", 210*time.Microsecond), l.startReads("reader", 190*time.Microsecond)}
@@ -79,20 +78,20 @@ func TestReadsAreLinearizableThroughFailovers(t *testing.T) {
 		c.KillWhen(0, simnet.Link{From: "replica0", To: "reader"},
 			c.Network().Writes()[simnet.Link{From: "replica0", To: "reader"}]+1+k, k%2 == 0)
 		time.Sleep(30 * time.Millisecond)
-		c.Bury(0)
+		c.Reap(0)
 		for _, stop := range stop {
 			stop()
 		}
-		l.settle(others(3, 0))
+		l.settle(allExcept(3, 0))
 	})
 }
 
-// onOldSide leaves the primary and a reader alone: nobody else reaches either, and the primary
-// can't ask who is primary. Its authority runs out after A.
-func onOldSide(c *understudytest.Cluster, reader string, n int) {
-	c.Link(0).Cut()
+// isolateWithPrimary partitions the primary and a reader from all other hosts and from the store,
+// so that the primary's lease expires.
+func isolateWithPrimary(c *understudytest.Cluster, reader string, n int) {
+	c.Link(0).Partition()
 	for i := 1; i < n; i++ {
-		host := others(n)[i]
+		host := allExcept(n)[i]
 		partition(c, "replica0", hostOf(host))
 		partition(c, reader, hostOf(host))
 	}
@@ -103,60 +102,59 @@ func onOldSide(c *understudytest.Cluster, reader string, n int) {
 
 func hostOf(i int) string { return [...]string{"replica0", "replica1", "replica2"}[i] }
 
-// A reader reaches only the old primary, which has lost everyone else, and doesn't know: as long as
-// its reads are accepted nobody else's calls are answered by the new one (R10, R12.2). Otherwise it
-// would read the past.
-func TestReadsOfTheOldPrimary(t *testing.T) {
-	alternatives(t, 4, func(t *testing.T, level understudy.Level, k int) {
+// A reader reaches only the old primary, which is unaware that it was deposed. The new primary must
+// not serve until the old lease has expired, or the reader would see stale data.
+func TestDeposedPrimaryServesNoStaleReads(t *testing.T) {
+	forEachLevel(t, 4, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
 		l := startLoad(t, c, 2, 7*time.Millisecond)
 		stop := l.startReads("reader", 3*time.Millisecond)
 		time.Sleep(50*time.Millisecond + time.Duration(k)*170*time.Microsecond)
-		if k%2 == 1 { // its streams to the others end, so that the takeover gives it up before it reads no more
-			mend(c, "reader", hostOf(1))
-			mend(c, "reader", hostOf(2))
+		if k%2 == 1 { // reset the reader's streams to the backups, which shortens the takeover's wait
+			healLink(c, "reader", hostOf(1))
+			healLink(c, "reader", hostOf(2))
 		}
-		onOldSide(c, "reader", 3)
+		isolateWithPrimary(c, "reader", 3)
 		time.Sleep(3500 * time.Millisecond)
 		for i := range 3 {
-			mend(c, "reader", hostOf(i))
+			healLink(c, "reader", hostOf(i))
 		}
 		stop()
 		c.Kill(0)
-		l.settle(others(3, 0))
+		l.settle(allExcept(3, 0))
 	})
 }
 
-// The same, and the backup that takes over doesn't wait for the reader, which is detached: so the
-// old primary must not have read for it without having ordered that (R11).
-func TestReadsOfADetachedSession(t *testing.T) {
-	alternatives(t, 4, func(t *testing.T, level understudy.Level, k int) {
+// A takeover does not wait for a detached reader. The old primary must therefore replicate that
+// session's reads like writes, or they could be stale.
+func TestDetachedSessionGetsNoStaleReads(t *testing.T) {
+	forEachLevel(t, 4, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 2, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
 		l := startLoad(t, c, 2, 7*time.Millisecond)
 		stop := l.startReads("reader", 3*time.Millisecond)
 		time.Sleep(20 * time.Millisecond)
-		mend(c, "reader", "replica1") // resets their connections
+		healLink(c, "reader", "replica1") // resets their connections
 		partition(c, "reader", "replica1")
 		time.Sleep(300*time.Millisecond + time.Duration(k)*170*time.Microsecond)
 		if d := c.Replica(0).Status().Detached; d != 1 {
-			t.Errorf("%d detached sessions", d)
+			t.Errorf("got %d detached sessions, want 1", d)
 		}
-		onOldSide(c, "reader", 2)
+		isolateWithPrimary(c, "reader", 2)
 		time.Sleep(3500 * time.Millisecond)
-		mend(c, "reader", "replica0")
-		mend(c, "reader", "replica1")
+		healLink(c, "reader", "replica0")
+		healLink(c, "reader", "replica1")
 		stop()
 		c.Kill(0)
 		l.settle([]int{1})
 	})
 }
 
-// torn is a state that is whole between turns only.
+// torn is a service whose two fields are equal except while add runs.
 type torn struct{ a, b int64 }
 
 func (s *torn) add(context.Context, string) (int64, error) {
 	s.a++
-	time.Sleep(time.Millisecond) // fake; others may run
+	time.Sleep(time.Millisecond) // let other goroutines run
 	s.b++
 	return s.b, nil
 }
@@ -173,7 +171,7 @@ func (s *torn) Snapshot() (func(io.Writer) error, error) {
 
 func (s *torn) Restore(io.Reader) error { return nil }
 
-// A read-only method runs between turns: it sees no turn half done.
+// A read-only method never overlaps with an ordered handler.
 func TestReadsSeeWholeTurns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 1, func(s grpc.ServiceRegistrar) replica.Snapshotter {
@@ -185,7 +183,7 @@ func TestReadsSeeWholeTurns(t *testing.T) {
 		conn := c.Dial("reader")
 		for range 100 {
 			if n, err := get(t.Context(), conn); n != 0 || err != nil {
-				t.Fatalf("%d turns are half done, %v", n, err)
+				t.Fatalf("get() = %d, %v; want 0 partially applied writes", n, err)
 			}
 			time.Sleep(130 * time.Microsecond)
 		}

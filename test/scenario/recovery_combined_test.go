@@ -18,14 +18,14 @@ import (
 // forEachMode runs f on a group with one item. upgrade changes the release of later processes.
 func forEachMode(t *testing.T, f func(g *scriptGroup, upgrade func())) {
 	for name, mode := range map[string]replica.Option{
-		"active": replica.MinInSync(1), "floor": replica.MinInSync(2), "cold": replica.Passive(replica.Cold),
+		"active": replica.WithMinInSync(1), "floor": replica.WithMinInSync(2), "cold": replica.WithPassive(replica.Cold),
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				opts := []replica.Option{replica.Version("1"), replica.CompatibleWith("0"), mode}
+				opts := []replica.Option{replica.WithVersion("1"), replica.WithCompatibleVersions("0"), mode}
 				g := newScriptGroup(t, nil, disks.Sync, opts...)
 				g.run("add:a")
-				f(g, func() { opts[0], opts[1] = replica.Version("2"), replica.CompatibleWith("1") })
+				f(g, func() { opts[0], opts[1] = replica.WithVersion("2"), replica.WithCompatibleVersions("1") })
 			})
 		})
 	}
@@ -148,21 +148,22 @@ func TestCrashLoopEndsWithFixedRelease(t *testing.T) {
 	}
 }
 
-// A copy must not lose its mark by a checkpoint while it waits for the other replicas.
+// A copied data directory must stay marked as a copy while it waits for the other replicas, even
+// across a checkpoint.
 func TestCopyWaitsAcrossStopAndUpgrade(t *testing.T) {
 	for _, age := range []time.Duration{0, 35 * time.Second} {
 		synctest.Test(t, func(t *testing.T) {
-			c := newRollbackCluster(t, understudy.Stable, disks.Sync, replica.Version("1"))
+			c := newRollbackCluster(t, understudy.Stable, disks.Sync, replica.WithVersion("1"))
 			time.Sleep(age)
 			old := c.disks[2].Copy()
 			c.write(5)
 			time.Sleep(age)
 			c.outage()
-			c.disks[2], c.options = old, []replica.Option{replica.Version("2"), replica.CompatibleWith("1")}
+			c.disks[2], c.options = old, []replica.Option{replica.WithVersion("2"), replica.WithCompatibleVersions("1")}
 			c.boot(35*time.Second, 2)
 			_ = c.Replica(2).Stop(c.t.Context())
 			c.Kill(2)
-			old.Leave()
+			old.Crash()
 			c.boot(15*time.Second, 2, 0, 1)
 			c.checkIntact()
 		})
@@ -176,7 +177,7 @@ func (c *rollbackCluster) shutDown(graceful bool, order ...int) {
 			_ = c.Replica(i).Stop(c.t.Context())
 		}
 		c.Kill(i)
-		c.disks[i].Leave()
+		c.disks[i].Crash()
 		if !graceful {
 			time.Sleep(3 * time.Second)
 		}
@@ -189,7 +190,7 @@ func (c *rollbackCluster) wantRefusal() {
 	if !c.View().IsDown() || len(c.log.lines("set aside")) > 0 {
 		c.t.Fatal("the stale replica took over")
 	}
-	c.log.wants(c.t, "level=ERROR", "only in-sync replica is stale", "RecoverFrom", "AcceptDataLoss")
+	c.log.want(c.t, "level=ERROR", "only in-sync replica is stale", "RecoverFrom", "AcceptDataLoss")
 }
 
 // After a shutdown only the last MinInSync replicas are in-sync.
@@ -208,7 +209,7 @@ func TestStaleDirectoryOfLastReplicaToStop(t *testing.T) {
 	} {
 		t.Run(fmt.Sprint(tc), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := newRollbackCluster(t, understudy.Stable, tc.durability, replica.MinInSync(tc.minInSync))
+				c := newRollbackCluster(t, understudy.Stable, tc.durability, replica.WithMinInSync(tc.minInSync))
 				last := tc.order[2]
 				old := c.disks[last].Snapshot()
 				c.write(5)
@@ -222,9 +223,9 @@ func TestStaleDirectoryOfLastReplicaToStop(t *testing.T) {
 				c.wantRefusal()
 				c.outage()
 				intact := c.disks[1]
-				t.Cleanup(intact.Leave)
+				t.Cleanup(intact.Crash)
 				c.disks[1] = fakedisk.New(tc.durability, 0)
-				c.options = []replica.Option{replica.RecoverFrom(intact.Open())}
+				c.options = []replica.Option{replica.WithRecoverFrom(intact.Open())}
 				c.boot(time.Second, 1)
 				c.write(1)
 			})
@@ -243,7 +244,7 @@ func TestStaleSoleReplicaNeedsAcceptDataLoss(t *testing.T) {
 		c.boot(2*time.Second, 0)
 		c.wantRefusal()
 		c.count -= 5
-		for _, c.options = range [][]replica.Option{{replica.AcceptDataLoss()}, nil} {
+		for _, c.options = range [][]replica.Option{{replica.WithForceRecovery()}, nil} {
 			c.outage() // also kills replicas that are already dead
 			c.boot(2*time.Second, 0)
 			c.write(1)
@@ -257,22 +258,22 @@ func TestRepeatedRecoveryNamesTheRemedy(t *testing.T) {
 		c.outage()
 		recoverFrom := func(old *fakedisk.Disk, opts ...replica.Option) {
 			old = old.Snapshot()
-			t.Cleanup(old.Leave)
-			c.disks[0], c.options = fakedisk.New(disks.Sync, 0), append(opts, replica.RecoverFrom(old.Open()))
+			t.Cleanup(old.Crash)
+			c.disks[0], c.options = fakedisk.New(disks.Sync, 0), append(opts, replica.WithRecoverFrom(old.Open()))
 			c.boot(time.Second, 0)
 		}
 		kill := func() {
 			c.Kill(0)
-			c.disks[0].Leave()
+			c.disks[0].Crash()
 			time.Sleep(3 * time.Second)
 		}
 		recoverFrom(c.disks[1])
 		id := fmt.Sprintf("%x", c.View().Group.ID)
 		kill()
 		recoverFrom(c.disks[2])
-		c.log.wants(t, "ignoring RecoverFrom", id)
+		c.log.want(t, "ignoring RecoverFrom", id)
 		kill()
-		recoverFrom(c.disks[2], replica.ReplaceGroup(id))
+		recoverFrom(c.disks[2], replica.WithReplaceGroup(id))
 		c.write(1)
 	})
 }

@@ -64,8 +64,8 @@ func (s *scriptService) run(ctx context.Context, in *script) (out *script, err e
 			s.items = append(s.items, arg)
 		case "once": // takes a second, and adds its result
 			var result []byte
-			result, err = understudy.Once(ctx, func(ctx context.Context) ([]byte, error) {
-				s.group.keys.Store(understudy.CallID(ctx), true)
+			result, err = understudy.SideEffect(ctx, func(ctx context.Context) ([]byte, error) {
+				s.group.keys.Store(understudy.IdempotencyKey(ctx), true)
 				select {
 				case <-time.After(time.Second):
 				case <-ctx.Done():
@@ -76,7 +76,7 @@ func (s *scriptService) run(ctx context.Context, in *script) (out *script, err e
 		case "go":
 			understudy.Go(ctx, func(ctx context.Context) { _, _ = s.run(ctx, nested) })
 		case "timer":
-			err = understudy.At(ctx, understudy.Now(ctx).Add(2*time.Second), scriptRun, nested)
+			err = understudy.Schedule(ctx, understudy.Now(ctx).Add(2*time.Second), scriptRun, nested)
 		case "call":
 			err = s.callee.Invoke(ctx, scriptRun, nested, out)
 		case "read":
@@ -127,7 +127,7 @@ type scriptGroup struct {
 	disks   [2]*fakedisk.Disk
 	old     *fakedisk.Disk // replica 0 recovers from it, if it is set
 	crashed [2]atomic.Bool
-	skew    atomic.Int64 // of the wall clocks
+	skew    atomic.Int64 // wall clock offset, in nanoseconds
 	keys    sync.Map     // the idempotency keys of all side effects
 	clients int
 
@@ -147,9 +147,9 @@ func newScriptGroup(t *testing.T, callee *scriptGroup, d disks.Durability, opts 
 		return s
 	}, understudytest.EachReplica(func(host string) []replica.Option {
 		starting = int(host[len(host)-1] - '0')
-		own := append(slices.Clone(opts), replica.Journal(g.disks[starting].Open()))
+		own := append(slices.Clone(opts), replica.WithJournal(g.disks[starting].Open()))
 		if starting == 0 && g.old != nil {
-			own = append(own, replica.RecoverFrom(g.old.Open()))
+			own = append(own, replica.WithRecoverFrom(g.old.Open()))
 		}
 		return own
 	}), understudytest.WallClocks(func(string) func() time.Time {
@@ -159,9 +159,9 @@ func newScriptGroup(t *testing.T, callee *scriptGroup, d disks.Durability, opts 
 }
 
 func (g *scriptGroup) closeDisks(i int) {
-	g.disks[i].Leave()
+	g.disks[i].Crash()
 	if i == 0 && g.old != nil {
-		g.old.Leave()
+		g.old.Crash()
 	}
 }
 
@@ -274,11 +274,11 @@ func TestRecoveryKeepsPendingWork(t *testing.T) {
 		keys    int
 	}{
 		{"timers", func(g *scriptGroup) { g.run("timer:add:a timer:add:b") }, "a b", 0},
-		{"Once", func(g *scriptGroup) { g.begin("once:a once:b timer:add:c") }, "a b c", 2},
+		{"Once", func(g *scriptGroup) { g.begin("SideEffect") }, "a b c", 2},
 		{"Go", func(g *scriptGroup) { g.begin("go:once:a go:once:a") }, "a a", 2},
 		{"stream", func(g *scriptGroup) { g.openStream("once:b timer:add:c", "once:a") }, "a b c", 2},
 	} {
-		for mode, opts := range map[string][]replica.Option{"active": nil, "cold": {replica.Passive(replica.Cold)}} {
+		for mode, opts := range map[string][]replica.Option{"active": nil, "cold": {replica.WithPassive(replica.Cold)}} {
 			t.Run(tc.name+"/"+mode, func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					g := newScriptGroup(t, nil, disks.Sync, opts...)

@@ -59,7 +59,7 @@ func (g *guestList) add(ctx context.Context, in *wrapperspb.StringValue) (*wrapp
 	case g.defect == "rejects" || name == "":
 		return nil, status.Errorf(codes.InvalidArgument, "version %s rejects %q", g.version, name)
 	case name == "slow":
-		_, _ = understudy.Once(ctx, func(ctx context.Context) ([]byte, error) {
+		_, _ = understudy.SideEffect(ctx, func(ctx context.Context) ([]byte, error) {
 			select {
 			case <-time.After(time.Second):
 				g.d.effects.Add(1)
@@ -72,7 +72,7 @@ func (g *guestList) add(ctx context.Context, in *wrapperspb.StringValue) (*wrapp
 	case name == "Tardy":
 		time.Sleep(3 * time.Second)
 	case g.defect == "effect" || name == "Vip":
-		_, _ = understudy.Once(ctx, func(context.Context) ([]byte, error) { g.d.effects.Add(1); return nil, nil })
+		_, _ = understudy.SideEffect(ctx, func(context.Context) ([]byte, error) { g.d.effects.Add(1); return nil, nil })
 	}
 	g.guests = append(g.guests, name)
 	return wrapperspb.String(name), nil
@@ -83,8 +83,8 @@ const timerDelay = 5 * time.Second
 // list returns the guests; on request in an order that depends on when it runs.
 func (g *guestList) list(ctx context.Context, in *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {
 	if now := understudy.Now(ctx); in.GetValue() == "schedule" {
-		_ = understudy.At(ctx, now.Add(timerDelay), "/guests.Add/Do", wrapperspb.String("Late"))
-		_ = understudy.At(ctx, now.Add(2*timerDelay), "/guests.List/Do", wrapperspb.String(""))
+		_ = understudy.Schedule(ctx, now.Add(timerDelay), "/guests.Add/Do", wrapperspb.String("Late"))
+		_ = understudy.Schedule(ctx, now.Add(2*timerDelay), "/guests.List/Do", wrapperspb.String(""))
 	}
 	guests := slices.Clone(g.guests)
 	if in.GetValue() == "unsorted" && g.d.reversed.Load() {
@@ -119,7 +119,7 @@ func newDeployment(t *testing.T, n int, durability disks.Durability, opts ...rep
 		return g
 	}, understudytest.Level(understudy.Stable), understudytest.Journals(durability), understudytest.Logger(verbose),
 		understudytest.EachReplica(func(string) []replica.Option {
-			return append([]replica.Option{replica.Version(d.next.version), replica.CompatibleWith("0")}, d.options...)
+			return append([]replica.Option{replica.WithVersion(d.next.version), replica.WithCompatibleVersions("0")}, d.options...)
 		}))
 	d.conn = d.Dial("client")
 	return d
@@ -147,7 +147,7 @@ func (d *deployment) add(wait time.Duration, names ...string) {
 func (d *deployment) stop(replicas ...int) {
 	for _, i := range replicas {
 		_ = d.Replica(i).Stop(d.t.Context())
-		if err := d.Ended(i); err != nil {
+		if err := d.AwaitExit(i); err != nil {
 			d.t.Fatal(err)
 		}
 	}
@@ -185,9 +185,9 @@ func (d *deployment) wantRefusal(i int) {
 	if got, err := d.call("List", ""); err == nil {
 		d.t.Fatalf("the group serves %q", got)
 	}
-	if s := d.Replica(i).Status(); !strings.Contains(s.WaitsFor, "/guests.Add/Do") || s.Difference == nil ||
-		s.Difference.OrderNum != 2 {
-		d.t.Fatalf("replica %d: reason %q, mismatch %+v; want entry 2", i, s.WaitsFor, s.Difference)
+	if s := d.Replica(i).Status(); !strings.Contains(s.NotReadyReason, "/guests.Add/Do") || s.FirstMismatch == nil ||
+		s.FirstMismatch.OrderNum != 2 {
+		d.t.Fatalf("replica %d: reason %q, mismatch %+v; want entry 2", i, s.NotReadyReason, s.FirstMismatch)
 	}
 	if n := d.effects.Load(); n != 0 {
 		d.t.Errorf("the replay performed %d side effects", n)
@@ -340,7 +340,7 @@ func TestReleaseCompatibleReplayServes(t *testing.T) {
 
 func TestReleaseReplayToleratesMapOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		d := newDeployment(t, 2, disks.Sync, replica.Passive())
+		d := newDeployment(t, 2, disks.Sync, replica.WithPassive(replica.Warm))
 		d.add(0, "Ann", "Bob")
 		if _, err := d.call("List", "unsorted"); err != nil {
 			t.Fatal(err)
@@ -361,7 +361,7 @@ func TestReleaseOnPassiveBackup(t *testing.T) {
 		run := func(name string, n int, f func(*deployment)) {
 			t.Run(fmt.Sprint(name, standby), func(t *testing.T) {
 				forFaultyReleases(t, func(t *testing.T, r release) {
-					d := newDeployment(t, n, disks.InMemory, replica.Passive(standby))
+					d := newDeployment(t, n, disks.InMemory, replica.WithPassive(standby))
 					d.stop(1)
 					d.start(r, 1)
 					d.awaitReady(1)
@@ -392,14 +392,14 @@ func TestReleaseRecoverFromVerifiesReplay(t *testing.T) {
 	for _, promote := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			old := fakedisk.New(disks.Sync, time.Millisecond)
-			defer old.Leave()
-			d := newDeployment(t, 1, disks.InMemory, replica.Journal(old.Open()))
+			defer old.Crash()
+			d := newDeployment(t, 1, disks.InMemory, replica.WithJournal(old.Open()))
 			d.add(time.Second, "Ann", "Bob")
 			d.Kill(0)
 			recoverWith := func(r release) {
-				old.Leave()
+				old.Crash()
 				time.Sleep(5 * time.Second) // the registration expires
-				d.options = []replica.Option{replica.RecoverFrom(old.Open())}
+				d.options = []replica.Option{replica.WithRecoverFrom(old.Open())}
 				d.start(r, 0)
 			}
 			recoverWith(release{"2", "lowers"})

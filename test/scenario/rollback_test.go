@@ -74,14 +74,15 @@ func (c *rollbackTest) bumpRevision() {
 	}
 }
 
-// confirmRecord is the operator's step of docs/production.md: it removes the named replicas from
-// the in-sync set and writes the key `id` again, at a higher revision than any before.
+// confirmRecord performs the operator's step in docs/operations/runbooks/etcd-lost.md: it removes
+// the named replicas from the in-sync set and rewrites the key `id` at a higher revision than any
+// before.
 func (c *rollbackTest) confirmRecord(remove ...string) {
 	c.bumpRevision()
 	c.bumpRevision()
 	c.Store().Tamper("test", func(s *election.State) {
 		s.InSync = slices.DeleteFunc(s.InSync, func(m election.Member) bool { return slices.Contains(remove, m.Name) })
-		s.Fence = s.Revision + 1
+		s.InSyncRevision = s.Revision + 1
 	})
 }
 
@@ -107,19 +108,19 @@ func (c *rollbackTest) wantAddError(conn *grpc.ClientConn, timeout time.Duration
 // isolate disconnects a replica from the store and from the given hosts.
 func (c *rollbackTest) isolate(i int, hosts ...string) (heal func()) {
 	self := fmt.Sprint("replica", i)
-	c.Link(i).Cut()
+	c.Link(i).Partition()
 	for _, host := range hosts {
 		partition(c.Cluster, self, host)
 	}
 	return func() {
 		for _, host := range hosts {
-			mend(c.Cluster, self, host)
+			healLink(c.Cluster, self, host)
 		}
-		c.Link(i).Mend()
+		c.Link(i).Heal()
 	}
 }
 
-// awaitElection waits until the store names another primary than replica 0.
+// awaitElection waits until the store names a primary other than replica 0.
 func (c *rollbackTest) awaitElection() {
 	c.t.Helper()
 	for start := time.Now(); c.View().Primary.Name == "replica0"; time.Sleep(time.Millisecond) {
@@ -127,12 +128,12 @@ func (c *rollbackTest) awaitElection() {
 			c.t.Fatal("no replica was elected")
 		}
 	}
-	time.Sleep(10 * time.Millisecond) // for the watches
+	time.Sleep(10 * time.Millisecond) // let the watches deliver the change
 }
 
-// The group runs on an older copy of the store that lacks nothing but revisions, and changes its
-// record there. Then the original is put back, without that change. Chaos seed 3410553514 found
-// the eviction.
+// The group changes its record in an older copy of the store, which was missing only unrelated
+// revisions. The original is then restored, without that change. Chaos seed 3410553514 found the
+// eviction case.
 func TestPrimaryRepairsRolledBackStore(t *testing.T) {
 	for name, change := range map[string]func(c *rollbackTest) (after func()){
 		"eviction": func(c *rollbackTest) func() {
@@ -212,7 +213,7 @@ func TestRestartWhileStoreIsRolledBack(t *testing.T) {
 				if tc.waits {
 					before := c.View()
 					time.Sleep(repairTimeout)
-					if now := c.View(); now.Fence != before.Fence || now.Epoch != before.Epoch {
+					if now := c.View(); now.InSyncRevision != before.InSyncRevision || now.Epoch != before.Epoch {
 						t.Fatalf("the record was changed to %+v", now)
 					}
 					c.confirmRecord("replica2")
@@ -237,20 +238,20 @@ func TestDeposedPrimaryDoesNotRepairStore(t *testing.T) {
 		time.Sleep(3 * time.Second)
 		heal := c.isolate(0, "replica1", "replica2", "client")
 		c.wantAdd(conn, 1)
-		c.Link(1).Cut()
-		c.Link(2).Cut()
+		c.Link(1).Partition()
+		c.Link(2).Partition()
 		c.Store().Restore(older)
-		c.Link(0).Mend()
-		fence := c.View().Fence
+		c.Link(0).Heal()
+		fence := c.View().InSyncRevision
 		time.Sleep(repairTimeout)
 		c.wantLog("cannot repair the group's record")
 		heal()
 		time.Sleep(3 * time.Second)
-		if c.View().Fence != fence {
+		if c.View().InSyncRevision != fence {
 			t.Fatalf("the deposed primary wrote %+v", c.View())
 		}
-		c.Link(1).Mend()
-		c.Link(2).Mend()
+		c.Link(1).Heal()
+		c.Link(2).Heal()
 		c.wantAdd(conn, 2)
 	})
 }
@@ -291,7 +292,7 @@ func (c *rollbackTest) splitBrain(conn *grpc.ClientConn) (original *memory.Backu
 	time.Sleep(time.Second)
 	c.Store().Restore(older)
 	c.bumpRevision()
-	c.Link(0).Mend()
+	c.Link(0).Heal()
 	time.Sleep(2 * time.Second)
 	return original, func() { healPrimary(); heal1(); heal2() }
 }
@@ -336,7 +337,7 @@ func TestUndetectableRollbackIsReported(t *testing.T) {
 				time.Sleep(repairTimeout)
 				c.wantLog("the group's history has diverged")
 				if !successorSawRollback {
-					if s := c.Replica(0).Status(); s.Role != replica.Leading || s.Suspect == "" {
+					if s := c.Replica(0).Status(); s.Role != replica.RolePrimary || s.StoreError == "" {
 						t.Fatalf("replica 0 must keep its state and report the store: %+v", s)
 					}
 					c.confirmRecord()
@@ -352,7 +353,7 @@ func TestUndetectableRollbackIsReported(t *testing.T) {
 func TestMajorityMinInSyncSurvivesUndetectableRollback(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := newRollbackTest(t, understudytest.ReplicaOptions(replica.MinInSync(2)))
+		c := newRollbackTest(t, understudytest.ReplicaOptions(replica.WithMinInSync(2)))
 		conn := c.Dial("client")
 		_, heal := c.splitBrain(conn)
 		c.wantAddError(c.Dial("stale"), 3*time.Second, codes.DeadlineExceeded, codes.Unavailable)

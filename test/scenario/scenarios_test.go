@@ -18,8 +18,9 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// messages arms a trap at the k-th message of those that match, counted from now.
-func messages(c *understudytest.Cluster, match func(simnet.Link) bool, k int, trap func()) (count func() int) {
+// atMessage calls trap at the k-th further message on the matching links. The returned function
+// counts the matching messages so far.
+func atMessage(c *understudytest.Cluster, match func(simnet.Link) bool, k int, trap func()) (count func() int) {
 	seen := make(chan int, 1)
 	seen <- 0
 	c.Network().OnWrite(func(link simnet.Link, _ int) bool {
@@ -41,10 +42,10 @@ func messages(c *understudytest.Cluster, match func(simnet.Link) bool, k int, tr
 	}
 }
 
-// forget drops the calls of a client that died; with accepted, only those whose reply it didn't
-// have.
+// forget removes a crashed client's calls from the history. If accepted is set, it keeps the
+// successful ones.
 func (l *load) forget(client string, accepted bool) {
-	var kept []madeCall
+	var kept []callRecord
 	for _, m := range l.calls {
 		if !strings.HasPrefix(m.name, client+" ") || accepted && m.err == nil {
 			kept = append(kept, m)
@@ -53,75 +54,75 @@ func (l *load) forget(client string, accepted bool) {
 	l.calls = kept
 }
 
-// told drops the calls whose accepted replies are lost, if their clients were told so by a later
-// call (I5).
-func (l *load) told(replica int) {
+// forgetReportedLosses removes lost writes from the history if their client later received
+// DataLoss.
+func (l *load) forgetReportedLosses(replica int) {
 	executed := map[string]bool{}
 	for _, e := range l.c.State(replica).(*ledger).all() {
 		executed[e.Name] = true
 	}
-	client := func(m madeCall) string {
+	client := func(m callRecord) string {
 		name, _, _ := strings.Cut(m.name, " ")
 		return name
 	}
-	last := map[string]time.Duration{} // when a client was told
+	last := map[string]time.Duration{} // when each client last received DataLoss
 	for _, m := range l.calls {
 		if status.Code(m.err) == codes.DataLoss {
 			last[client(m)] = max(last[client(m)], m.began)
 		}
 	}
-	l.calls = slices.DeleteFunc(l.calls, func(m madeCall) bool {
+	l.calls = slices.DeleteFunc(l.calls, func(m callRecord) bool {
 		return m.err == nil && !executed[m.name] && m.end <= last[client(m)]
 	})
 }
 
-// A client dies at each of its messages, and the primary with it: others lose nothing, or are told
-// so, where an order died with the client's frame. At Stable nothing is lost, nor is what the
-// client had accepted.
+// A client and the primary crash together at varying messages. Below Stable, other clients may lose
+// writes ordered after the crashed client's last request, and must then receive DataLoss. At Stable
+// no acknowledged write is lost, including the crashed client's.
 func TestClientDiesWithPrimary(t *testing.T) {
-	alternatives(t, 24, func(t *testing.T, level understudy.Level, k int) {
+	forEachLevel(t, 24, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
-		messages(c, func(l simnet.Link) bool { return l.From == "client0" || l.To == "client0" }, 1+3*k, func() {
+		atMessage(c, func(l simnet.Link) bool { return l.From == "client0" || l.To == "client0" }, 1+3*k, func() {
 			c.Network().Kill("client0")
 			c.Crash(0)
 		})
 		l := startLoad(t, c, 3, 200*time.Microsecond)
 		time.Sleep(6 * time.Millisecond)
-		c.Bury(0)
+		c.Reap(0)
 		_ = l.conns[0].Close()
 		l.finish()
 		c.AwaitInSync(2)
 		c.AwaitExecuted()
 		l.forget("client0", level == understudy.Stable)
 		if level == understudy.Stable {
-			l.check(others(3, 0))
+			l.check(allExcept(3, 0))
 			return
 		}
-		l.told(1)
-		l.check(others(3, 0), codes.DataLoss)
+		l.forgetReportedLosses(1)
+		l.check(allExcept(3, 0), codes.DataLoss)
 	})
 }
 
-// A joiner is under way, under load, and the primary dies at each message from and to it.
-func TestPrimaryDiesWhileOneJoins(t *testing.T) {
-	alternatives(t, 24, func(t *testing.T, level understudy.Level, k int) {
+// The primary crashes under load, at varying messages to or from a joining replica.
+func TestPrimaryCrashDuringJoinLosesNothing(t *testing.T) {
+	forEachLevel(t, 24, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 2, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
 		l := startLoad(t, c, 2, 300*time.Microsecond)
 		time.Sleep(3 * time.Millisecond)
-		messages(c, func(l simnet.Link) bool {
+		atMessage(c, func(l simnet.Link) bool {
 			return l.From == "replica2" || l.To == "replica2"
 		}, 1+2*k, func() { c.Crash(0) })
-		c.Start(c.Grow())
+		c.Start(c.AddReplica())
 		time.Sleep(8 * time.Millisecond)
-		c.Bury(0)
-		l.settle(others(3, 0))
+		c.Reap(0)
+		l.settle(allExcept(3, 0))
 	})
 }
 
-// Links are cut, one way or both, for longer than it takes to elect another primary, and mended.
+// Links drop traffic in one or both directions for longer than an election takes, and then heal.
 func TestPartitionsLoseNothing(t *testing.T) {
-	type cuts [][2]string
-	for name, cut := range map[string]cuts{
+	type hostPairs [][2]string
+	for name, dropped := range map[string]hostPairs{
 		"to one backup":    {{"replica0", "replica1"}},
 		"from one backup":  {{"replica1", "replica0"}},
 		"one backup":       {{"replica0", "replica1"}, {"replica1", "replica0"}},
@@ -143,40 +144,40 @@ func TestPartitionsLoseNothing(t *testing.T) {
 			{"replica2", "replica0"}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			alternatives(t, 2, func(t *testing.T, level understudy.Level, k int) {
+			forEachLevel(t, 2, func(t *testing.T, level understudy.Level, k int) {
 				c := understudytest.New(t, 3, registerLedger, understudytest.Level(level),
 					understudytest.Logger(verbose))
 				l := startLoad(t, c, 2, time.Millisecond)
 				time.Sleep(20*time.Millisecond + time.Duration(k)*131*time.Microsecond)
 				if strings.HasPrefix(name, "the store") {
-					c.Link(0).Cut()
+					c.Link(0).Partition()
 				}
-				for _, x := range cut {
-					c.Network().Cut(simnet.Link{From: x[0], To: x[1]})
+				for _, x := range dropped {
+					c.Network().Partition(simnet.Link{From: x[0], To: x[1]})
 				}
 				time.Sleep(10 * time.Millisecond)
-				l.every(40 * time.Millisecond)
+				l.setPause(40 * time.Millisecond)
 				time.Sleep(1450 * time.Millisecond)
-				l.every(time.Millisecond)
+				l.setPause(time.Millisecond)
 				time.Sleep(40 * time.Millisecond)
-				for _, x := range cut {
-					c.Network().Mend(simnet.Link{From: x[0], To: x[1]})
+				for _, x := range dropped {
+					c.Network().Heal(simnet.Link{From: x[0], To: x[1]})
 				}
-				c.Link(0).Mend()
+				c.Link(0).Heal()
 				time.Sleep(10 * time.Millisecond)
-				l.every(40 * time.Millisecond)
+				l.setPause(40 * time.Millisecond)
 				time.Sleep(490 * time.Millisecond)
-				l.settle(others(3))
+				l.settle(allExcept(3))
 			})
 		})
 	}
 }
 
-// The store is away for 5 s: calls are held up, and none fails; with a crash in it, too.
-func TestCallsWaitWhileTheStoreIsAway(t *testing.T) {
+// During a 5 s store outage calls wait and none fails, even if the primary crashes meanwhile.
+func TestCallsWaitDuringStoreOutage(t *testing.T) {
 	for _, crash := range []time.Duration{-1, 100 * time.Microsecond, 2 * time.Second} {
 		t.Run(fmt.Sprint(crash), func(t *testing.T) {
-			alternatives(t, 2, func(t *testing.T, level understudy.Level, k int) {
+			forEachLevel(t, 2, func(t *testing.T, level understudy.Level, k int) {
 				c := understudytest.New(t, 3, registerLedger, understudytest.Level(level),
 					understudytest.Logger(verbose))
 				l := startLoad(t, c, 2, 10*time.Millisecond)
@@ -189,10 +190,10 @@ func TestCallsWaitWhileTheStoreIsAway(t *testing.T) {
 				time.Sleep(5 * time.Second)
 				c.Store().SetDown(false)
 				time.Sleep(300 * time.Millisecond)
-				alive := others(3)
+				alive := allExcept(3)
 				if crash >= 0 {
-					c.Bury(0)
-					alive = others(3, 0)
+					c.Reap(0)
+					alive = allExcept(3, 0)
 				}
 				l.settle(alive)
 			})
@@ -200,10 +201,9 @@ func TestCallsWaitWhileTheStoreIsAway(t *testing.T) {
 	}
 }
 
-// The store goes away and comes back within the milliseconds of an election, so that its outcome is
-// unknown.
+// The store goes down in the middle of an election, so the candidate does not learn the outcome.
 func TestElectionOfUnknownOutcomeIsSettled(t *testing.T) {
-	alternatives(t, 12, func(t *testing.T, level understudy.Level, k int) {
+	forEachLevel(t, 12, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
 		l := startLoad(t, c, 2, time.Millisecond)
 		time.Sleep(5 * time.Millisecond)
@@ -213,14 +213,14 @@ func TestElectionOfUnknownOutcomeIsSettled(t *testing.T) {
 		time.Sleep(1200 * time.Millisecond)
 		c.Store().SetDown(false)
 		time.Sleep(50 * time.Millisecond)
-		c.Bury(0)
-		l.settle(others(3, 0))
+		c.Reap(0)
+		l.settle(allExcept(3, 0))
 	})
 }
 
-// Backups are killed and started again, one after the other, under load; then all at once.
+// Backups crash and restart under load, first one at a time and then together.
 func TestBackupsRestartUnderLoad(t *testing.T) {
-	alternatives(t, 1, func(t *testing.T, level understudy.Level, _ int) {
+	forEachLevel(t, 1, func(t *testing.T, level understudy.Level, _ int) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
 		l := startLoad(t, c, 2, 20*time.Millisecond)
 		for range 2 {
@@ -234,8 +234,8 @@ func TestBackupsRestartUnderLoad(t *testing.T) {
 		}
 		c.Crash(1)
 		c.Crash(2)
-		c.Bury(1)
-		c.Bury(2)
+		c.Reap(1)
+		c.Reap(2)
 		c.AwaitInSync(1)
 		time.Sleep(100 * time.Millisecond)
 		c.Start(1)
@@ -246,30 +246,31 @@ func TestBackupsRestartUnderLoad(t *testing.T) {
 	})
 }
 
-// A client's stream to a backup is cut and mended again and again; in the end the primary dies.
+// A client's links to the backups fail and heal repeatedly, and then the primary crashes.
 func TestBrokenStreamsLoseNothing(t *testing.T) {
-	alternatives(t, 2, func(t *testing.T, level understudy.Level, k int) {
+	forEachLevel(t, 2, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
 		l := startLoad(t, c, 2, 3*time.Millisecond)
 		for i := range 10 {
 			backup := fmt.Sprintf("replica%d", 1+i%2)
-			c.Network().Cut(simnet.Link{From: "client0", To: backup})
+			c.Network().Partition(simnet.Link{From: "client0", To: backup})
 			time.Sleep(20*time.Millisecond + time.Duration(k)*113*time.Microsecond)
-			mend(c, "client0", backup)
+			healLink(c, "client0", backup)
 			time.Sleep(30 * time.Millisecond)
 		}
-		l.every(40 * time.Millisecond)
+		l.setPause(40 * time.Millisecond)
 		time.Sleep(1950 * time.Millisecond)
-		l.every(3 * time.Millisecond)
+		l.setPause(3 * time.Millisecond)
 		time.Sleep(50 * time.Millisecond)
 		c.Kill(0)
-		l.settle(others(3, 0))
+		l.settle(allExcept(3, 0))
 	})
 }
 
-// Clients come and go; sessions expire; a client that was away for longer than that calls again.
-func TestSessionsExpireAndCallAgain(t *testing.T) {
-	alternatives(t, 1, func(t *testing.T, level understudy.Level, _ int) {
+// Many sessions open and expire. An idle client, and one that was disconnected for longer than the
+// session timeout, can both still make calls.
+func TestClientCallsAfterSessionExpiry(t *testing.T) {
+	forEachLevel(t, 1, func(t *testing.T, level understudy.Level, _ int) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
 		l := &load{t: t, c: c, stop: make(chan struct{})}
 		away := c.Dial("away")
@@ -290,26 +291,26 @@ func TestSessionsExpireAndCallAgain(t *testing.T) {
 			partition(c, "away", fmt.Sprintf("replica%d", i))
 		}
 		time.Sleep(time.Second)
-		for i := range 3 { // its streams' ends must be seen, for its session to have none
-			c.Network().Mend(simnet.Link{From: fmt.Sprintf("replica%d", i), To: "away"})
-			c.Network().Cut(simnet.Link{From: fmt.Sprintf("replica%d", i), To: "away"})
+		for i := range 3 { // reset the connections, so that the replicas see the streams close
+			c.Network().Heal(simnet.Link{From: fmt.Sprintf("replica%d", i), To: "away"})
+			c.Network().Partition(simnet.Link{From: fmt.Sprintf("replica%d", i), To: "away"})
 		}
 		time.Sleep(40 * time.Second)
 		for i := range 3 {
-			mend(c, "away", fmt.Sprintf("replica%d", i))
+			healLink(c, "away", fmt.Sprintf("replica%d", i))
 		}
 		l.call(away, "away 2")
 		l.call(quiet, "quiet 2")
 		c.Kill(0)
 		l.call(away, "away 3")
 		l.call(quiet, "quiet 3")
-		l.settle(others(3, 0))
+		l.settle(allExcept(3, 0))
 	})
 }
 
-// Large messages, and a large state, with a failover and a joiner among them.
+// A failover and a join happen during calls with large requests.
 func TestLargeMessagesAndStatesSurviveAFailover(t *testing.T) {
-	alternatives(t, 1, func(t *testing.T, level understudy.Level, _ int) {
+	forEachLevel(t, 1, func(t *testing.T, level understudy.Level, _ int) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
 		l := &load{t: t, c: c, stop: make(chan struct{})}
 		conns := []string{"client0", "client1"}
@@ -327,13 +328,13 @@ func TestLargeMessagesAndStatesSurviveAFailover(t *testing.T) {
 		c.Start(0)
 		l.wg.Wait()
 		time.Sleep(time.Second)
-		l.settle(others(3))
+		l.settle(allExcept(3))
 	})
 }
 
-// Calls that fill what a client may retain go on as soon as the backups hold what was ordered:
-// nobody waits for what is told lazily.
-func TestRoomIsGivenAtOnce(t *testing.T) {
+// Calls blocked on a client's full retry buffer continue as soon as the backups have the earlier
+// requests, without waiting for the periodic update of the stable point.
+func TestFullRetryBufferDrainsPromptly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose))
 		l := &load{t: t, c: c, stop: make(chan struct{})}
@@ -350,13 +351,13 @@ func TestRoomIsGivenAtOnce(t *testing.T) {
 		if took := time.Since(began); took > 100*time.Millisecond {
 			t.Errorf("40 calls of 1 MiB took %v", took)
 		}
-		l.settle(others(3))
+		l.settle(allExcept(3))
 	})
 }
 
-// A connection is closed, and a replica stopped, in the middle of calls.
-func TestCloseAndStopAmidCalls(t *testing.T) {
-	alternatives(t, 4, func(t *testing.T, level understudy.Level, k int) {
+// Clients close and the primary stops while calls are in flight.
+func TestCloseAndStopDuringCalls(t *testing.T) {
+	forEachLevel(t, 4, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
 		l := startLoad(t, c, 3, 200*time.Microsecond)
 		time.Sleep(4*time.Millisecond + time.Duration(k)*43*time.Microsecond)
@@ -378,6 +379,6 @@ func TestCloseAndStopAmidCalls(t *testing.T) {
 		c.AwaitExecuted()
 		l.forget("client0", true)
 		l.forget("client2", true)
-		l.check(others(3, 0), codes.OK)
+		l.check(allExcept(3, 0), codes.OK)
 	})
 }

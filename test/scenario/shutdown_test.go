@@ -19,14 +19,14 @@ func TestOneWayCallsOfShortLivedClientAreDelivered(t *testing.T) {
 			var wg sync.WaitGroup
 			for i := range callers {
 				wg.Go(func() {
-					if err := note(t.Context(), r.conn, fmt.Sprint(i)); err != nil {
+					if err := addOneWay(t.Context(), r.conn, fmt.Sprint(i)); err != nil {
 						t.Error(err)
 					}
 				})
 			}
 			wg.Wait()
 			_ = r.conn.Close()
-			once(t, r.State(0).(*ledger), callers)
+			wantExecutedOnce(t, r.State(0).(*ledger), callers)
 		})
 	}
 }
@@ -38,11 +38,11 @@ func TestOneWayCallsBeforeCloseAreDeliveredAfterFailover(t *testing.T) {
 		r.check()
 		r.Crash(0)
 		r.send(1)
-		r.Bury(0)
+		r.Reap(0)
 		r.check()
 		r.send(20)
 		_ = r.conn.Close()
-		once(t, r.State(r.Primary()).(*ledger), 22)
+		wantExecutedOnce(t, r.State(r.Primary()).(*ledger), 22)
 	})
 }
 
@@ -53,7 +53,7 @@ func TestOneWayCallsWaitForFirstSessionOnlyOnce(t *testing.T) {
 		defer r.Store().SetDown(false)
 		start := time.Now()
 		for range 5 {
-			if err := note(t.Context(), r.conn, "x"); err != nil {
+			if err := addOneWay(t.Context(), r.conn, "x"); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -74,7 +74,7 @@ func TestStopCheckpointsAfterSlowTurnWithinDeadline(t *testing.T) {
 					return 0, nil
 				}
 			}), understudytest.Journals(journals.Sync), understudytest.Logger(verbose))
-			if err := note(t.Context(), c.Dial("client"), "slow"); err != nil {
+			if err := addOneWay(t.Context(), c.Dial("client"), "slow"); err != nil {
 				t.Fatal(err)
 			}
 			for range n {

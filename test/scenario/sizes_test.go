@@ -23,7 +23,8 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// sizes answers with as many bytes as it is told, after as long: "1000 5ms", and what fills up.
+// sizes is a service whose requests give the reply size and a delay, such as "1000 5ms", followed
+// by padding.
 type sizes struct{ ledger }
 
 func (s *sizes) answer(in string) string {
@@ -71,14 +72,14 @@ func registerSizes(s grpc.ServiceRegistrar) replica.Snapshotter {
 	return z
 }
 
-// do makes a unary call that takes so long, with a request of about so many bytes.
+// do makes a unary call with the given handler duration and approximate request size.
 func do(ctx context.Context, conn *grpc.ClientConn, takes time.Duration, bytes int) error {
 	return conn.Invoke(ctx, "/test.Sizes/Do", wrapperspb.String("0 "+takes.String()+" "+strings.Repeat("x", bytes)),
 		new(wrapperspb.StringValue))
 }
 
-// talk opens a streaming call whose messages may be large.
-func talk(ctx context.Context, t *testing.T, conn *grpc.ClientConn, method string) grpc.ClientStream {
+// openSizesStream opens a stream that can receive large messages.
+func openSizesStream(ctx context.Context, t *testing.T, conn *grpc.ClientConn, method string) grpc.ClientStream {
 	t.Helper()
 	s, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, "/test.Sizes/"+method,
 		grpc.MaxCallRecvMsgSize(20<<20))
@@ -88,46 +89,46 @@ func talk(ctx context.Context, t *testing.T, conn *grpc.ClientConn, method strin
 	return s
 }
 
-// ask sends a message of so many bytes, and waits for the answer, which has as many as it wants.
-func ask(s grpc.ClientStream, bytes, wants int) error {
-	err := testservice.Send(s, fmt.Sprint(wants, " 0s ", strings.Repeat("x", bytes)))
+// roundTrip sends a message of about the given size and receives a reply of replySize bytes.
+func roundTrip(s grpc.ClientStream, bytes, replySize int) error {
+	err := testservice.Send(s, fmt.Sprint(replySize, " 0s ", strings.Repeat("x", bytes)))
 	if err == nil {
 		_, err = testservice.Receive(s)
 	}
 	return err
 }
 
-// TestReadStreamTakesAnySizes: a read-only call's message may follow a smaller one. It hung, if
-// both were more than its window takes, and one of them alone wasn't.
-func TestReadStreamTakesAnySizes(t *testing.T) {
+// A read-only stream used to hang if two consecutive messages each fit in the flow control window
+// but together exceeded it.
+func TestReadOnlyStreamAcceptsMixedMessageSizes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerSizes, understudytest.Logger(verbose))
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
-		s := talk(ctx, t, c.Dial("client"), "Watch")
+		s := openSizesStream(ctx, t, c.Dial("client"), "Watch")
 		for i, size := range []int{10_000, 60_000, 60_000, 1_000_000, 10} {
-			if err := ask(s, size, 0); err != nil {
+			if err := roundTrip(s, size, 0); err != nil {
 				t.Fatalf("message %d, of %d bytes: %v", i, size, err)
 			}
 		}
 	})
 }
 
-// TestIdleClientsLeaveNothing: clients each have a large answer, or cancel their call. What
-// replicas keep for that goes soon, though the clients say nothing more: others need the room.
-func TestIdleClientsLeaveNothing(t *testing.T) {
+// Each client receives a large stream reply or cancels its call, and then stays idle. Replicas must
+// free the retained output soon, because other clients need the memory.
+func TestStreamMemoryOfIdleClientsIsFreed(t *testing.T) {
 	for _, cancels := range []bool{false, true} {
 		t.Run(fmt.Sprint("cancels ", cancels), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := understudytest.New(t, 3, registerSizes, understudytest.Logger(verbose))
 				for i := range 20 {
 					ctx, cancel := context.WithCancel(t.Context())
-					s := talk(ctx, t, c.Dial(fmt.Sprint("client", i)), "Talk")
+					s := openSizesStream(ctx, t, c.Dial(fmt.Sprint("client", i)), "Talk")
 					if err := testservice.Send(s, fmt.Sprint(8<<20, " 0s")); err != nil {
 						t.Fatalf("client %d: %v", i, err)
 					}
 					if !cancels {
-						endsAfter(t, s)
+						finishStream(t, s)
 					}
 					time.Sleep(500 * time.Millisecond)
 					cancel()
@@ -135,7 +136,7 @@ func TestIdleClientsLeaveNothing(t *testing.T) {
 				time.Sleep(10 * time.Second)
 				for i := range 3 {
 					if m := c.Replica(i).Status().Memory; m.Streams > 1<<20 {
-						t.Errorf("replica %d keeps %+v", i, m)
+						t.Errorf("replica %d memory = %+v, want at most 1 MiB for streams", i, m)
 					}
 				}
 			})
@@ -143,8 +144,8 @@ func TestIdleClientsLeaveNothing(t *testing.T) {
 	}
 }
 
-// endsAfter sends no more, and has the last answer.
-func endsAfter(t *testing.T, s grpc.ClientStream) {
+// finishStream closes the send side and receives the last reply and the end of the stream.
+func finishStream(t *testing.T, s grpc.ClientStream) {
 	t.Helper()
 	if err := s.CloseSend(); err != nil {
 		t.Error(err)
@@ -157,9 +158,9 @@ func endsAfter(t *testing.T, s grpc.ClientStream) {
 	}
 }
 
-// TestUnheardClientLeavesNothing: a client can't reach a backup, and has large answers, one after
-// the other. The backup forgets them as the others do.
-func TestUnheardClientLeavesNothing(t *testing.T) {
+// A client that cannot reach one backup receives many large replies. That backup must free them as
+// the other replicas do.
+func TestBackupFreesStreamMemoryOfUnreachableClient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerSizes, understudytest.Logger(verbose))
 		conn := c.Dial("client")
@@ -169,40 +170,40 @@ func TestUnheardClientLeavesNothing(t *testing.T) {
 		partition(c, "client", "replica1")
 		time.Sleep(5 * time.Second)
 		for range 50 {
-			s := talk(t.Context(), t, conn, "Talk")
+			s := openSizesStream(t.Context(), t, conn, "Talk")
 			if err := testservice.Send(s, fmt.Sprint(1<<20, " 0s")); err != nil {
 				t.Fatal(err)
 			}
-			endsAfter(t, s)
+			finishStream(t, s)
 			time.Sleep(300 * time.Millisecond)
 		}
 		time.Sleep(time.Second)
 		for i := range 3 {
 			if m := c.Replica(i).Status().Memory; m.Streams > 2<<20 {
-				t.Errorf("replica %d keeps %+v", i, m)
+				t.Errorf("replica %d memory = %+v, want at most 2 MiB for streams", i, m)
 			}
 		}
 	})
 }
 
-// TestDownloadsFollowEachOther: one client has large answers, each in a call of its own. What a
-// call has said is forgotten before there is no room for the next one.
-func TestDownloadsFollowEachOther(t *testing.T) {
+// One client makes consecutive streaming calls with large replies. Each call's output must be freed
+// before a later call needs the memory.
+func TestConsecutiveDownloadsDoNotExhaustMemory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerSizes, understudytest.Logger(verbose))
 		conn := c.Dial("client")
 		for range 20 {
-			s := talk(t.Context(), t, conn, "Talk")
+			s := openSizesStream(t.Context(), t, conn, "Talk")
 			if err := testservice.Send(s, fmt.Sprint(4<<20, " 0s")); err != nil {
 				t.Fatal(err)
 			}
-			endsAfter(t, s)
+			finishStream(t, s)
 		}
 	})
 }
 
-// fillBackups lets callers give up while a turn takes long. Their clients are idle from then on,
-// and backups have those requests until somebody else leads.
+// fillBackups fills the backups' memory with requests that time out behind a slow call and are
+// never ordered. Their clients then stay idle, so the backups keep them until the next takeover.
 func fillBackups(t *testing.T, c *understudytest.Cluster) {
 	t.Helper()
 	var conns []*grpc.ClientConn
@@ -231,9 +232,9 @@ func fillBackups(t *testing.T, c *understudytest.Cluster) {
 	time.Sleep(time.Minute)
 }
 
-// TestExpiredRequestsLeaveRoom: backups had the requests of callers who had given up for ever, and
-// the next primary no room for others.
-func TestExpiredRequestsLeaveRoom(t *testing.T) {
+// Backups used to keep timed-out requests indefinitely, which left the next primary without memory
+// for new ones.
+func TestNewPrimaryFreesExpiredRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerSizes, understudytest.Logger(verbose))
 		fillBackups(t, c)
@@ -245,15 +246,15 @@ func TestExpiredRequestsLeaveRoom(t *testing.T) {
 			}
 		}
 		if m := c.Replica(c.Primary()).Status().Memory; m.Waiting > 1<<20 {
-			t.Errorf("the new primary keeps %+v", m)
+			t.Errorf("new primary's memory = %+v, want at most 1 MiB of waiting requests", m)
 		}
 	})
 }
 
-// TestFullBackupsLoseNothing: a reply is accepted, whose request no backup had room for, and the
-// primary dies. Its client still has the request, and whoever takes over asks for it.
+// The primary acknowledges a request that no backup had memory for, and crashes. The new primary
+// must get the request from the client.
 func TestFullBackupsLoseNothing(t *testing.T) {
-	for _, bytes := range []int{50 << 10, 1 << 20} { // in one message, and in parts
+	for _, bytes := range []int{50 << 10, 1 << 20} { // a single message, and a chunked one
 		t.Run(fmt.Sprint(bytes), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := understudytest.New(t, 3, registerSizes, understudytest.Logger(verbose))
@@ -277,7 +278,7 @@ func TestFullBackupsLoseNothing(t *testing.T) {
 					}
 				}
 				if done != 1 {
-					t.Errorf("the call whose reply was accepted was executed %d times", done)
+					t.Errorf("the acknowledged call was executed %d times, want 1", done)
 				}
 			})
 		})
@@ -289,8 +290,8 @@ func TestFullBackupsLoseNothing(t *testing.T) {
 func TestBusyStreamsDoNotFailMultiplexedCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerSizes, understudytest.Logger(verbose),
-			understudytest.ClientOptions(transport.WithSharedStream()),
-			understudytest.ReplicaOptions(replica.SharedStream()))
+			understudytest.ClientOptions(transport.WithMultiplexing()),
+			understudytest.ReplicaOptions(replica.WithMultiplexing()))
 		conn := c.Dial("client")
 		if err := do(t.Context(), conn, 0, 0); err != nil {
 			t.Fatal(err)
@@ -298,14 +299,14 @@ func TestBusyStreamsDoNotFailMultiplexedCalls(t *testing.T) {
 		time.Sleep(time.Second)
 		var streams []grpc.ClientStream
 		for range 30 {
-			s := talk(t.Context(), t, conn, "Talk")
-			if err := ask(s, 0, 0); err != nil {
+			s := openSizesStream(t.Context(), t, conn, "Talk")
+			if err := roundTrip(s, 0, 0); err != nil {
 				t.Fatal(err)
 			}
 			streams = append(streams, s)
 		}
-		watch := talk(t.Context(), t, conn, "Watch")
-		if err := ask(watch, 0, 0); err != nil {
+		watch := openSizesStream(t.Context(), t, conn, "Watch")
+		if err := roundTrip(watch, 0, 0); err != nil {
 			t.Fatal(err)
 		}
 
@@ -336,7 +337,7 @@ func TestBusyStreamsDoNotFailMultiplexedCalls(t *testing.T) {
 			calls.Go(func() {
 				time.Sleep(time.Duration(i) * 40 * time.Millisecond)
 				if err := do(t.Context(), conn, 0, 0); err != nil {
-					t.Errorf("a call that nobody has cancelled: %v", err)
+					t.Errorf("call without a deadline: %v", err)
 				}
 			})
 		}
@@ -346,15 +347,15 @@ func TestBusyStreamsDoNotFailMultiplexedCalls(t *testing.T) {
 					ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 					defer cancel()
 					if err := do(ctx, conn, 0, 0); err != nil && status.Code(err) != codes.DeadlineExceeded {
-						t.Errorf("a call that expires: %v", err)
+						t.Errorf("call with a short deadline returned %v, want success or DeadlineExceeded", err)
 					}
 				})
 			}
 			time.Sleep(50 * time.Millisecond)
 		}
 		calls.Wait()
-		if err := ask(watch, 0, 0); err != nil {
-			t.Errorf("a read-only call, though no replica has died: %v", err)
+		if err := roundTrip(watch, 0, 0); err != nil {
+			t.Errorf("read-only stream failed: %v", err)
 		}
 	})
 }

@@ -9,9 +9,9 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// A process that is started while the store doesn't make sense waits, and says so; it joins when
-// the store does.
-func TestStartWaitsForAStoreThatIsSuspect(t *testing.T) {
+// A replica that starts while the group's record is incomplete reports the problem and waits. It
+// joins when the store is restored.
+func TestStartWaitsWhileStoreIsDamaged(t *testing.T) {
 	for _, key := range []string{"id", "primary", "insync"} {
 		t.Run(key, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -22,8 +22,8 @@ func TestStartWaitsForAStoreThatIsSuspect(t *testing.T) {
 				c.Store().Delete("test", key)
 				c.Start(2)
 				time.Sleep(5 * time.Second)
-				if s := c.Replica(2).Status(); s.Role != replica.Joining || s.Suspect == "" {
-					t.Errorf("%+v", s)
+				if s := c.Replica(2).Status(); s.Role != replica.RoleJoining || s.StoreError == "" {
+					t.Errorf("status = %+v, want joining with a store error", s)
 				}
 				c.Store().Restore(whole)
 				c.AwaitInSync(3)

@@ -18,83 +18,82 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// An election store that is slow, or whose transactions take place late, at the worst moments.
-
-// slowStore delays what one replica asks of the election.
-type slowStore struct {
+// hookedStore lets a test override one replica's store requests, usually to delay them.
+type hookedStore struct {
 	election.Election
-	create func(ctx context.Context, g election.Group, self election.Registration) (uint64, error)
-	elect  func(ctx context.Context, self election.Registration, seen uint64) (uint64, error)
-	who    func(ctx context.Context) (election.Member, uint64, error)
-	add    func(ctx context.Context, epoch uint64, m election.Member) error
-	remove func(ctx context.Context, epoch uint64, m election.Member) error
+	create  func(ctx context.Context, g election.Group, self election.Registration) (uint64, error)
+	elect   func(ctx context.Context, self election.Registration, seen uint64) (uint64, error)
+	primary func(ctx context.Context) (election.Member, uint64, error)
+	add     func(ctx context.Context, epoch uint64, m election.Member) error
+	remove  func(ctx context.Context, epoch uint64, m election.Member) error
 }
 
-func (s *slowStore) Create(ctx context.Context, g election.Group, self election.Registration) (uint64, error) {
+func (s *hookedStore) Create(ctx context.Context, g election.Group, self election.Registration) (uint64, error) {
 	if s.create != nil {
 		return s.create(ctx, g, self)
 	}
 	return s.Election.Create(ctx, g, self)
 }
 
-func (s *slowStore) Elect(ctx context.Context, self election.Registration, seen uint64, keeps bool) (uint64, error) {
+func (s *hookedStore) Elect(ctx context.Context, self election.Registration, seen uint64, keeps bool) (uint64, error) {
 	if s.elect != nil {
 		return s.elect(ctx, self, seen)
 	}
 	return s.Election.Elect(ctx, self, seen, keeps)
 }
 
-func (s *slowStore) Primary(ctx context.Context) (election.Member, uint64, error) {
-	if s.who != nil {
-		return s.who(ctx)
+func (s *hookedStore) Primary(ctx context.Context) (election.Member, uint64, error) {
+	if s.primary != nil {
+		return s.primary(ctx)
 	}
 	return s.Election.Primary(ctx)
 }
 
-func (s *slowStore) AddInSync(ctx context.Context, epoch uint64, m election.Member) error {
+func (s *hookedStore) AddInSync(ctx context.Context, epoch uint64, m election.Member) error {
 	if s.add != nil {
 		return s.add(ctx, epoch, m)
 	}
 	return s.Election.AddInSync(ctx, epoch, m)
 }
 
-func (s *slowStore) RemoveInSync(ctx context.Context, epoch uint64, m election.Member) error {
+func (s *hookedStore) RemoveInSync(ctx context.Context, epoch uint64, m election.Member) error {
 	if s.remove != nil {
 		return s.remove(ctx, epoch, m)
 	}
 	return s.Election.RemoveInSync(ctx, epoch, m)
 }
 
-// slow makes each replica's store, before the replica starts.
-func slow(change func(host string, s *slowStore)) understudytest.Option {
-	return understudytest.Between(func(host string, e election.Election) election.Election {
-		s := &slowStore{Election: e}
+// hookStore wraps each replica's store, and calls change to set the hooks before the replica
+// starts.
+func hookStore(change func(host string, s *hookedStore)) understudytest.Option {
+	return understudytest.WrapElection(func(host string, e election.Election) election.Election {
+		s := &hookedStore{Election: e}
 		change(host, s)
 		return s
 	})
 }
 
 func partition(c *understudytest.Cluster, a, b string) {
-	cut(c, a, b)
-	cut(c, b, a)
+	drop(c, a, b)
+	drop(c, b, a)
 }
 
-func cut(c *understudytest.Cluster, from, to string) {
-	c.Network().Cut(simnet.Link{From: from, To: to})
+func drop(c *understudytest.Cluster, from, to string) {
+	c.Network().Partition(simnet.Link{From: from, To: to})
 }
 
-func mend(c *understudytest.Cluster, a, b string) {
-	c.Network().Mend(simnet.Link{From: a, To: b})
-	c.Network().Mend(simnet.Link{From: b, To: a})
+func healLink(c *understudytest.Cluster, a, b string) {
+	c.Network().Heal(simnet.Link{From: a, To: b})
+	c.Network().Heal(simnet.Link{From: b, To: a})
 }
 
-// The transaction by which a replica makes its group takes place after it was told that the outcome
-// is unknown, and after it has looked.
-func TestGroupIsMadeLate(t *testing.T) {
+// The transaction that creates the group returns an unknown outcome, and commits only after the
+// replica has reread the store.
+func TestBootstrapTransactionCommitsLate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var once sync.Once
 		c := understudytest.New(t, 2, registerLedger, understudytest.Logger(verbose),
-			slow(func(_ string, s *slowStore) {
+			hookStore(func(_ string, s *hookedStore) {
 				s.create = func(ctx context.Context, g election.Group, self election.Registration) (uint64, error) {
 					once.Do(func() { time.AfterFunc(5*time.Millisecond, s.Election.(*memory.Client).HoldNext()) })
 					return s.Election.Create(ctx, g, self)
@@ -102,14 +101,14 @@ func TestGroupIsMadeLate(t *testing.T) {
 			}))
 		l := startLoad(t, c, 1, time.Millisecond)
 		time.Sleep(10 * time.Millisecond)
-		l.settle(others(2))
+		l.settle(allExcept(2))
 	})
 }
 
-// The transaction that elects a replica takes place after it was told that the outcome is unknown,
-// and after it has looked.
-func TestElectionTakesPlaceLate(t *testing.T) {
-	alternatives(t, 4, func(t *testing.T, level understudy.Level, k int) {
+// The election transaction returns an unknown outcome, and commits only after the candidate has
+// reread the store.
+func TestElectionTransactionCommitsLate(t *testing.T) {
+	forEachLevel(t, 4, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 2, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
 		l := startLoad(t, c, 1, time.Millisecond)
 		time.Sleep(5 * time.Millisecond)
@@ -117,20 +116,20 @@ func TestElectionTakesPlaceLate(t *testing.T) {
 		c.Crash(0)
 		time.Sleep(2*time.Millisecond + time.Duration(k)*7*time.Millisecond)
 		release()
-		c.Bury(0)
-		l.settle(others(2, 0))
+		c.Reap(0)
+		l.settle(allExcept(2, 0))
 	})
 }
 
-// The primary adds a joiner to in-sync after its successor has looked who is, and before it is
-// elected.
+// The primary adds a joiner to the in-sync set after a candidate has read that set but before the
+// candidate is elected.
 func TestJoinerIsAddedBeforeElection(t *testing.T) {
-	alternatives(t, 1, func(t *testing.T, level understudy.Level, _ int) {
+	forEachLevel(t, 1, func(t *testing.T, level understudy.Level, _ int) {
 		adding, electing, added, elected := make(chan struct{}), make(chan struct{}), make(chan struct{}),
 			make(chan struct{})
 		var once sync.Once
 		c := understudytest.New(t, 2, registerLedger, understudytest.Level(level), understudytest.Logger(verbose),
-			slow(func(host string, s *slowStore) {
+			hookStore(func(host string, s *hookedStore) {
 				switch host {
 				case "replica0":
 					s.add = func(ctx context.Context, epoch uint64, m election.Member) error {
@@ -157,39 +156,38 @@ func TestJoinerIsAddedBeforeElection(t *testing.T) {
 				}
 			}))
 		witnesses := dialWitnesses(t, c, 1)
-		c.Start(c.Grow())
+		c.Start(c.AddReplica())
 		<-adding
 		linkFault(partition).between(c, []string{"replica0"}, append(witnesses, "replica1"))
 		l := startLoad(t, c, 1, time.Millisecond)
 		<-elected
-		for c.Replica(1).Status().Role != replica.Leading {
+		for c.Replica(1).Status().Role != replica.RolePrimary {
 			time.Sleep(100 * time.Microsecond)
 		}
 		time.Sleep(20 * time.Millisecond)
 		c.Kill(1)
-		mend(c, "replica0", "replica1")
-		l.settle(others(3, 1))
+		healLink(c, "replica0", "replica1")
+		l.settle(allExcept(3, 1))
 	})
 }
 
-// The election takes long in the store, and meanwhile the old primary renews its authority: for as
-// long as that lasts, a client that only it reaches may accept its replies. Its successor waits so
-// long (R12.2).
-func TestSuccessorWaitsOutTheOldAuthority(t *testing.T) {
-	alternatives(t, 1, func(t *testing.T, level understudy.Level, _ int) {
+// The old primary renews its lease during a slow election. A client that reaches only that primary
+// may accept its replies until the lease expires, so the successor must wait that long.
+func TestSuccessorWaitsForOldPrimaryLease(t *testing.T) {
+	forEachLevel(t, 1, func(t *testing.T, level understudy.Level, _ int) {
 		forever := make(chan struct{})
 		var mu sync.Mutex
-		away := false
+		unreachable := false
 		reports := make(chan replica.Failover, 1)
 		c := understudytest.New(t, 2, registerLedger, understudytest.Level(level), understudytest.Logger(verbose),
-			understudytest.ReplicaOptions(replica.OnFailover(func(f replica.Failover) {
+			understudytest.ReplicaOptions(replica.WithFailoverHook(func(f replica.Failover) {
 				reports <- f
-			})), slow(func(host string, s *slowStore) {
+			})), hookStore(func(host string, s *hookedStore) {
 				switch host {
 				case "replica0":
-					s.who = func(ctx context.Context) (election.Member, uint64, error) {
+					s.primary = func(ctx context.Context) (election.Member, uint64, error) {
 						mu.Lock()
-						wait := away
+						wait := unreachable
 						mu.Unlock()
 						if wait {
 							<-ctx.Done()
@@ -202,13 +200,13 @@ func TestSuccessorWaitsOutTheOldAuthority(t *testing.T) {
 						case <-forever:
 						case <-ctx.Done():
 						}
-						return &election.UnknownError{Op: "remove", Err: ctx.Err()}
+						return &election.UnknownOutcomeError{Op: "remove", Err: ctx.Err()}
 					}
 				case "replica1":
 					s.elect = func(ctx context.Context, self election.Registration, seen uint64) (uint64, error) {
 						time.Sleep(700 * time.Millisecond)
 						mu.Lock()
-						away = true
+						unreachable = true
 						mu.Unlock()
 						return s.Election.Elect(ctx, self, seen, false)
 					}
@@ -219,28 +217,28 @@ func TestSuccessorWaitsOutTheOldAuthority(t *testing.T) {
 		l := startLoad(t, c, 1, 5*time.Millisecond)
 		time.Sleep(20 * time.Millisecond)
 		linkFault(partition).between(c, []string{"replica0"}, append(witnesses, "replica1"))
-		opened := (<-reports).Opened.Sub(zero)
+		opened := (<-reports).ServingAt.Sub(fakeStart)
 		time.Sleep(500 * time.Millisecond)
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		last := l.calls[len(l.calls)-1]
 		if last.err != nil || last.end > opened {
-			t.Errorf("%q was accepted at %v, and the gate opened at %v", last.name, last.end, opened)
+			t.Errorf("%q ended at %v, want success before the new primary started serving at %v", last.name, last.end, opened)
 		}
 		go l.finish()
-		mend(c, "client0", "replica1")
-		mend(c, "replica0", "replica1")
+		healLink(c, "client0", "replica1")
+		healLink(c, "replica0", "replica1")
 	})
 }
 
-// A joiner's stream breaks while its primary writes it to in-sync: from then on it may be elected,
-// so it counts.
-func TestJoinerLeavesWhileItIsAdded(t *testing.T) {
-	alternatives(t, 6, func(t *testing.T, level understudy.Level, k int) {
+// A joiner's stream breaks while the primary adds it to the in-sync set. The joiner may now be
+// eligible for election, so the primary must keep waiting for its acknowledgements.
+func TestJoinerDisconnectsWhileBeingAddedToInSync(t *testing.T) {
+	forEachLevel(t, 6, func(t *testing.T, level understudy.Level, k int) {
 		var c *understudytest.Cluster
 		first := true
 		c = understudytest.New(t, 1, registerLedger, understudytest.Level(level), understudytest.Logger(verbose),
-			slow(func(host string, s *slowStore) {
+			hookStore(func(host string, s *hookedStore) {
 				if host != "replica0" {
 					return
 				}
@@ -250,12 +248,12 @@ func TestJoinerLeavesWhileItIsAdded(t *testing.T) {
 					}
 					first = false
 					if k < 3 {
-						mend(c, "replica0", "replica1")
+						healLink(c, "replica0", "replica1")
 					}
 					time.Sleep(time.Duration(k%3) * 150 * time.Microsecond)
 					err := s.Election.AddInSync(ctx, epoch, m)
 					if k >= 3 {
-						mend(c, "replica0", "replica1")
+						healLink(c, "replica0", "replica1")
 					}
 					time.Sleep(time.Duration(k%3) * 150 * time.Microsecond)
 					return err
@@ -263,57 +261,56 @@ func TestJoinerLeavesWhileItIsAdded(t *testing.T) {
 			}))
 		l := startLoad(t, c, 1, 3*time.Millisecond)
 		time.Sleep(5 * time.Millisecond)
-		c.Start(c.Grow())
-		time.Sleep(300 * time.Millisecond) // it may have had to begin again
+		c.Start(c.AddReplica())
+		time.Sleep(300 * time.Millisecond) // the joiner may have had to rejoin
 		c.AwaitInSync(2)
 		partition(c, "replica0", "replica1")
 		time.Sleep(20 * time.Millisecond)
 		c.Kill(0)
-		l.settle(others(2, 0))
+		l.settle(allExcept(2, 0))
 	})
 }
 
-// TestJoinersStayWhileEtcdDoesntSayWhetherTheyMay: a replica joins while etcd breaks off. It was
-// written to in-sync, and nobody knows; so the primary asks until somebody does, and cuts nobody's
-// stream.
-func TestJoinersStayWhileEtcdDoesntSayWhetherTheyMay(t *testing.T) {
+// The transaction that adds a joiner to the in-sync set commits but returns an unknown outcome. The
+// primary must retry until it has a result, without closing the joiner's stream.
+func TestJoinerStaysConnectedWhileAddInSyncIsRetried(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex
 		tries := map[election.Member]int{}
-		c := understudytest.New(t, 1, registerRoom, understudytest.Logger(verbose), slow(func(_ string, s *slowStore) {
+		c := understudytest.New(t, 1, registerRoom, understudytest.Logger(verbose), hookStore(func(_ string, s *hookedStore) {
 			s.add = func(ctx context.Context, epoch uint64, m election.Member) error {
 				mu.Lock()
 				tries[m]++
 				n := tries[m]
 				mu.Unlock()
-				if n == 1 || n == 4 { // else it doesn't reach etcd
+				if n == 1 || n == 4 { // the other attempts do not reach etcd
 					if err := s.Election.AddInSync(ctx, epoch, m); err != nil || n == 4 {
 						return err
 					}
 				}
-				return &election.UnknownError{Op: "add", Err: errors.New("etcd is away")}
+				return &election.UnknownOutcomeError{Op: "add", Err: errors.New("etcd is unavailable")}
 			}
 		}))
 		for _, l := range []simnet.Link{{From: "replica0", To: "replica1"}, {From: "replica1", To: "replica0"}} {
-			c.Network().Slow(l, 40*time.Millisecond) // who is cut doesn't come back in time
+			c.Network().Slow(l, 40*time.Millisecond) // a disconnected joiner could not reconnect in time
 		}
-		c.Start(c.Grow())
+		c.Start(c.AddReplica())
 		c.AwaitInSync(2)
-		time.Sleep(5 * time.Second) // fake
+		time.Sleep(5 * time.Second)
 		mu.Lock()
 		defer mu.Unlock()
 		if len(tries) != 1 {
-			t.Errorf("one replica has joined, as %v", tries)
+			t.Errorf("AddInSync attempts = %v, want a single incarnation", tries)
 		}
 	})
 }
 
-// A store that is full elects nobody. The replica that would lead says so, and does when there is
-// room again.
-func TestFullStoreIsTold(t *testing.T) {
+// Elections fail while the store is full. The candidate reports the error, and takes over once the
+// store accepts writes.
+func TestFullStoreIsReported(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var full atomic.Bool
-		c := understudytest.New(t, 2, registerLedger, slow(func(_ string, s *slowStore) {
+		c := understudytest.New(t, 2, registerLedger, hookStore(func(_ string, s *hookedStore) {
 			s.elect = func(ctx context.Context, self election.Registration, seen uint64) (uint64, error) {
 				if full.Load() {
 					return 0, errors.New("the store is full")
@@ -321,18 +318,18 @@ func TestFullStoreIsTold(t *testing.T) {
 				return s.Election.Elect(ctx, self, seen, false)
 			}
 		}))
-		heir := 1 - c.Primary()
+		backup := 1 - c.Primary()
 		full.Store(true)
-		c.Kill(1 - heir)
+		c.Kill(1 - backup)
 		time.Sleep(3 * time.Second)
-		s := c.Replica(heir).Status()
-		if s.Role == replica.Leading || !strings.Contains(s.LastProblem.Text, "the store is full") {
-			t.Errorf("the heir is %v, and its last problem is %q", s.Role, s.LastProblem.Text)
+		s := c.Replica(backup).Status()
+		if s.Role == replica.RolePrimary || !strings.Contains(s.LastWarning.Text, "the store is full") {
+			t.Errorf("backup has role %v and last warning %q, want a failed election", s.Role, s.LastWarning.Text)
 		}
 		full.Store(false)
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
-		if err := c.Replica(heir).Ready(ctx); err != nil {
+		if err := c.Replica(backup).Ready(ctx); err != nil {
 			t.Error(err)
 		}
 	})

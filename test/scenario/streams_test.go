@@ -29,33 +29,34 @@ func registerRoom(s grpc.ServiceRegistrar) replica.Snapshotter {
 	return r
 }
 
-// openStream begins a streaming call of test.Room.
+// openStream opens a streaming call to test.Room.
 func openStream(ctx context.Context, conn *grpc.ClientConn, method string) (grpc.ClientStream, error) {
 	for i := range testservice.RoomDesc.Streams {
 		if desc := &testservice.RoomDesc.Streams[i]; desc.StreamName == method {
 			return conn.NewStream(ctx, desc, "/test.Room/"+method)
 		}
 	}
-	return nil, fmt.Errorf("there is no method %s", method)
+	return nil, fmt.Errorf("unknown method %s", method)
 }
 
-const talkers, linesEach = 3, 3
+const chatUsers, linesEach = 3, 3
 
-// talks says its lines, each once it has heard the one before, and returns all that it hears.
-func talks(ctx context.Context, conn *grpc.ClientConn, name string) (heard []string, err error) {
+// runChat joins the chat and sends each line after receiving the echo of the previous one. It
+// returns all received lines.
+func runChat(ctx context.Context, conn *grpc.ClientConn, name string) (received []string, err error) {
 	stream, err := openStream(ctx, conn, "Talk")
 	if err != nil {
 		return nil, err
 	}
-	said := 0
-	say := func() error {
-		defer func() { said++ }()
-		if said == 0 {
+	sent := 0
+	send := func() error {
+		defer func() { sent++ }()
+		if sent == 0 {
 			return testservice.Send(stream, name)
 		}
-		return testservice.Send(stream, fmt.Sprint("line ", said))
+		return testservice.Send(stream, fmt.Sprint("line ", sent))
 	}
-	if err := say(); err != nil {
+	if err := send(); err != nil {
 		return nil, err
 	}
 	closed := false
@@ -63,28 +64,28 @@ func talks(ctx context.Context, conn *grpc.ClientConn, name string) (heard []str
 		line, err := testservice.Receive(stream)
 		switch {
 		case errors.Is(err, io.EOF):
-			return heard, nil
+			return received, nil
 		case err != nil:
-			return heard, err
+			return received, err
 		}
-		heard = append(heard, line)
+		received = append(received, line)
 		switch {
-		case strings.HasPrefix(line, name) && said <= linesEach:
-			err = say()
-		case said > linesEach && !closed && len(slices.DeleteFunc(slices.Clone(heard), func(line string) bool {
+		case strings.HasPrefix(line, name) && sent <= linesEach:
+			err = send()
+		case sent > linesEach && !closed && len(slices.DeleteFunc(slices.Clone(received), func(line string) bool {
 			return !strings.Contains(line, fmt.Sprint("line ", linesEach))
-		})) == talkers:
+		})) == chatUsers:
 			closed = true
 			err = stream.CloseSend()
 		}
 		if err != nil {
-			return heard, err
+			return received, err
 		}
 	}
 }
 
-// uploads sends texts, and returns what the handler says of them.
-func uploads(ctx context.Context, conn *grpc.ClientConn) (string, error) {
+// runUpload makes a client-streaming call and returns the handler's summary.
+func runUpload(ctx context.Context, conn *grpc.ClientConn) (string, error) {
 	stream, err := openStream(ctx, conn, "Upload")
 	for i := 0; err == nil && i < 5; i++ {
 		err = testservice.Send(stream, strings.Repeat("x", 20_000))
@@ -98,19 +99,20 @@ func uploads(ctx context.Context, conn *grpc.ClientConn) (string, error) {
 	return testservice.Receive(stream)
 }
 
-// states asks for a statement of more than the window, and says how many messages have come.
-func states(ctx context.Context, conn *grpc.ClientConn) (n int, err error) {
-	const most = 500 // 250 kB
+// download makes a server-streaming call whose output exceeds the flow control window, and returns
+// the number of messages received.
+func download(ctx context.Context, conn *grpc.ClientConn) (n int, err error) {
+	const size = 500 // 250 kB
 	stream, err := openStream(ctx, conn, "Statement")
 	if err == nil {
-		err = testservice.Send(stream, strings.Repeat("y", most))
+		err = testservice.Send(stream, strings.Repeat("y", size))
 	}
 	if err == nil {
 		err = stream.CloseSend()
 	}
 	for err == nil {
 		var text string
-		if text, err = testservice.Receive(stream); err == nil && len(text) != most {
+		if text, err = testservice.Receive(stream); err == nil && len(text) != size {
 			return n, fmt.Errorf("message %d has %d bytes", n, len(text))
 		}
 		n++
@@ -118,14 +120,14 @@ func states(ctx context.Context, conn *grpc.ClientConn) (n int, err error) {
 	if !errors.Is(err, io.EOF) {
 		return n, err
 	}
-	if n--; n != most {
-		return n, fmt.Errorf("%d messages have come", n)
+	if n--; n != size {
+		return n, fmt.Errorf("received %d messages, want 500", n)
 	}
 	return n, nil
 }
 
-// streamHistory runs a chat of three, an upload and a statement, and holds what each has heard
-// against what was said.
+// streamHistory runs a chat with three users, an upload and a download, and compares the received
+// messages with the replicas' state. Its parameters and results are as for runHistory.
 func streamHistory(
 	t *testing.T, level understudy.Level, mix int, arm func(*understudytest.Cluster, map[simnet.Link]int),
 ) (before, after map[simnet.Link]int) {
@@ -139,33 +141,33 @@ func streamHistory(
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
 	var wg sync.WaitGroup
-	heard := make([][]string, talkers)
-	for i := range talkers {
+	received := make([][]string, chatUsers)
+	for i := range chatUsers {
 		wg.Go(func() {
-			time.Sleep(time.Duration(i) * 37 * time.Microsecond) // fake; staggered, so that runs repeat
+			time.Sleep(time.Duration(i) * 37 * time.Microsecond) // staggered, so that runs are reproducible
 			var err error
-			if heard[i], err = talks(ctx, conns[i%2], fmt.Sprint("talker", i)); err != nil {
-				t.Errorf("talker %d has heard %q, and then %v", i, heard[i], err)
+			if received[i], err = runChat(ctx, conns[i%2], fmt.Sprint("user", i)); err != nil {
+				t.Errorf("user %d received %q and then failed: %v", i, received[i], err)
 			}
 		})
 	}
 	wg.Go(func() {
 		time.Sleep(11 * time.Microsecond)
-		if said, err := uploads(ctx, conns[0]); err != nil || said != "5 texts, 100000 bytes" {
-			t.Errorf("the upload has brought %q, %v", said, err)
+		if reply, err := runUpload(ctx, conns[0]); err != nil || reply != "5 texts, 100000 bytes" {
+			t.Errorf("upload returned %q, %v", reply, err)
 		}
 	})
 	wg.Go(func() {
 		time.Sleep(17 * time.Microsecond)
-		if n, err := states(ctx, conns[1]); err != nil {
-			t.Errorf("after %d messages of the statement: %v", n, err)
+		if n, err := download(ctx, conns[1]); err != nil {
+			t.Errorf("download failed after %d messages: %v", n, err)
 		}
 	})
 	wg.Wait()
 	after = c.Network().Writes()
 	alive := []int{0, 1, 2}
 	if arm != nil {
-		c.Bury(0)
+		c.Reap(0)
 		alive = alive[1:]
 		c.Primary()
 		c.AwaitInSync(2)
@@ -174,30 +176,30 @@ func streamHistory(
 	lines := c.State(alive[0]).(*testservice.Room).Lines()
 	for _, i := range alive[1:] {
 		if got := c.State(i).(*testservice.Room).Lines(); !slices.Equal(got, lines) {
-			t.Errorf("I1: replica %d has heard %q, replica %d %q", i, got, alive[0], lines)
+			t.Errorf("agreement: replica %d has chat lines %q, replica %d has %q", i, got, alive[0], lines)
 		}
 	}
-	if len(lines) != talkers*(linesEach+2) {
-		t.Errorf("%d lines were said: %q", len(lines), lines)
+	if len(lines) != chatUsers*(linesEach+2) {
+		t.Errorf("wrong number of chat lines (%d): %q", len(lines), lines)
 	}
-	for i, h := range heard { // until it left
+	for i, h := range received { // each user receives the lines until it leaves
 		if len(h) > len(lines) || !slices.Equal(h, lines[:len(h)]) {
-			t.Errorf("talker %d has heard %q, and said was %q", i, h, lines)
+			t.Errorf("user %d received %q, want a prefix of %q", i, h, lines)
 		}
 	}
 	return before, after
 }
 
-// Streams of all kinds go on when the primary dies, whenever it does: no message of either
-// direction is lost, doubled or reordered.
-func TestStreamsGoOnWheneverThePrimaryDies(t *testing.T) {
+// Streams of all kinds survive a primary crash at any message. No message in either direction is
+// lost, duplicated or reordered.
+func TestStreamsSurvivePrimaryCrashAtEveryMessage(t *testing.T) {
 	for _, level := range levels {
 		var before, after map[simnet.Link]int
-		t.Run(level.String()+"/nobody dies", func(t *testing.T) {
+		t.Run(level.String()+"/no crash", func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) { before, after = streamHistory(t, level, 0, nil) })
 		})
-		for _, link := range links() {
-			for k := 1; k <= after[link]-before[link]+1; k += every() {
+		for _, link := range primaryLinks() {
+			for k := 1; k <= after[link]-before[link]+1; k += faultStride() {
 				t.Run(fmt.Sprintf("%s/%s>%s/%d", level, link.From, link.To, k), func(t *testing.T) {
 					t.Parallel()
 					synctest.Test(t, func(t *testing.T) {
@@ -211,10 +213,10 @@ func TestStreamsGoOnWheneverThePrimaryDies(t *testing.T) {
 	}
 }
 
-// A replica joins while people talk, at whatever moment, and takes over when the others die: the
-// handlers are entered again there, and nobody notices.
+// A replica joins during a chat and takes over when the others crash. It resumes the stream handler
+// without the client noticing.
 func TestJoinersTakeOverOpenStreams(t *testing.T) {
-	alternatives(t, 12, func(t *testing.T, level understudy.Level, k int) {
+	forEachLevel(t, 12, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 2, registerRoom, understudytest.Level(level), understudytest.Logger(verbose))
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 		defer cancel()
@@ -225,34 +227,33 @@ func TestJoinersTakeOverOpenStreams(t *testing.T) {
 		talk := func(line, want string) {
 			t.Helper()
 			if err := testservice.Send(stream, line); err != nil {
-				t.Fatalf("saying %q: %v", line, err)
+				t.Fatalf("Send(%q): %v", line, err)
 			}
 			if got, err := testservice.Receive(stream); err != nil || got != want {
-				t.Fatalf("said %q, and heard %q, %v", line, got, err)
+				t.Fatalf("after sending %q: Receive() = %q, %v", line, got, err)
 			}
 		}
 		talk("ann", "ann comes")
 		for i := range 20 {
 			if i == k {
-				c.Start(c.Grow())
+				c.Start(c.AddReplica())
 			}
 			talk(fmt.Sprint(i), fmt.Sprint("ann: ", i))
 		}
 		c.AwaitInSync(3)
-		for i := range 2 { // then the one that joined is alone
+		for i := range 2 { // leaves only the joiner
 			c.Kill(i)
 			talk("still", "ann: still")
 		}
 		if c.Primary() != 2 {
-			t.Errorf("replica %d leads", c.Primary())
+			t.Errorf("primary is replica %d, want 2", c.Primary())
 		}
 		talk("here", "ann: here")
 	})
 }
 
-// A join waits for handlers that can't be entered again, and in the end breaks them: both sides are
-// told.
-func TestJoinBreaksWhatCantBeEnteredAgain(t *testing.T) {
+// A join waits for stream handlers that cannot be resumed, and aborts their calls after a timeout.
+func TestJoinAbortsNonResumableStreams(t *testing.T) {
 	for _, level := range levels {
 		synctest.Test(t, func(t *testing.T) {
 			c := understudytest.New(t, 2, registerRoom, understudytest.Level(level), understudytest.Logger(verbose))
@@ -265,39 +266,38 @@ func TestJoinBreaksWhatCantBeEnteredAgain(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				time.Sleep(time.Second) // fake: it is open on every replica
+				time.Sleep(time.Second) // until the stream is open on every replica
 				return stream
 			}
 			short := upload()
-			c.Start(c.Grow())
-			time.Sleep(3 * time.Second) // fake
+			c.Start(c.AddReplica())
+			time.Sleep(3 * time.Second)
 			if n := len(c.View().InSync); n != 2 {
-				t.Errorf("%v: %d are in-sync while an upload is open", level, n)
+				t.Errorf("%v: got %d in-sync replicas during the upload, want 2", level, n)
 			}
 			if err := short.CloseSend(); err != nil {
 				t.Fatal(err)
 			}
-			if said, err := testservice.Receive(short); err != nil || said != "1 texts, 1 bytes" {
-				t.Errorf("%v: an upload that ends in time has brought %q, %v", level, said, err)
+			if reply, err := testservice.Receive(short); err != nil || reply != "1 texts, 1 bytes" {
+				t.Errorf("%v: short upload returned %q, %v", level, reply, err)
 			}
 			c.AwaitInSync(3)
 			long := upload()
-			c.Start(c.Grow())
+			c.Start(c.AddReplica())
 			began := time.Now()
 			_, err := testservice.Receive(long)
 			took := time.Since(began)
 			if status.Code(err) != codes.Aborted || took < 9*time.Second || took > 13*time.Second {
-				t.Errorf("%v: an upload that doesn't end is told %v, after %v", level, err, took)
+				t.Errorf("%v: long upload returned %v after %v, want Aborted after about 10s", level, err, took)
 			}
 			c.AwaitInSync(4)
 		})
 	}
 }
 
-// A read-only stream goes on behind its last message when the primary dies, whoever leads, and
-// skips nothing.
-func TestWatchGoesOnBehindItsLastMessage(t *testing.T) {
-	alternatives(t, 12, func(t *testing.T, level understudy.Level, k int) {
+// After a failover, a read-only stream resumes after its last delivered message without a gap.
+func TestReadOnlyStreamResumesAfterLastMessage(t *testing.T) {
+	forEachLevel(t, 12, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 3, registerRoom, understudytest.Level(level), understudytest.Logger(verbose))
 		conn := c.Dial("client")
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
@@ -317,14 +317,14 @@ func TestWatchGoesOnBehindItsLastMessage(t *testing.T) {
 		wg.Go(func() {
 			for i := range 20 {
 				if i == 6 || i == 13 {
-					time.Sleep(time.Duration(k) * 100 * time.Microsecond) // fake
+					time.Sleep(time.Duration(k) * 100 * time.Microsecond)
 					c.Kill(c.Primary())
 				}
 				if err := testservice.Send(talk, fmt.Sprint("line", i)); err != nil {
-					t.Errorf("saying %d: %v", i, err)
+					t.Errorf("send line %d: %v", i, err)
 				}
 				if _, err := testservice.Receive(talk); err != nil {
-					t.Errorf("hearing %d: %v", i, err)
+					t.Errorf("receive line %d: %v", i, err)
 				}
 			}
 		})
@@ -337,7 +337,7 @@ func TestWatchGoesOnBehindItsLastMessage(t *testing.T) {
 		wg.Wait()
 		cancel()
 		if _, err := testservice.Receive(watch); status.Code(err) != codes.Canceled {
-			t.Errorf("a watch that is cancelled ends with %v", err)
+			t.Errorf("canceled watch returned %v, want Canceled", err)
 		}
 	})
 }

@@ -19,7 +19,7 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// alarm is a ledger whose calls are made once more, some time later, if they say so.
+// alarm is a ledger in which a name such as "a in 1s" schedules another call after that delay.
 type alarm struct{ *ledger }
 
 func (a *alarm) add(ctx context.Context, name string) (int64, error) {
@@ -28,7 +28,7 @@ func (a *alarm) add(ctx context.Context, name string) (int64, error) {
 		if err != nil {
 			return 0, err
 		}
-		err = understudy.At(ctx, understudy.Now(ctx).Add(d), "/test.Counter/Add",
+		err = understudy.Schedule(ctx, understudy.Now(ctx).Add(d), "/test.Counter/Add",
 			wrapperspb.String(what+" after "+after))
 		if err != nil {
 			return 0, err
@@ -37,9 +37,8 @@ func (a *alarm) add(ctx context.Context, name string) (int64, error) {
 	return a.ledger.add(ctx, name)
 }
 
-// TestTimersRunOutOnce: whoever leads, and though the primary dies, a replica joins and the power
-// is cut, what a handler has asked for is called once, at its time, in the order of the times.
-func TestTimersRunOutOnce(t *testing.T) {
+// Each timer fires once and on time, across failovers, a join and a power cut.
+func TestTimersFireOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			a := &alarm{&ledger{}}
@@ -59,13 +58,13 @@ func TestTimersRunOutOnce(t *testing.T) {
 			dead = append(dead, c.Primary())
 			c.Kill(c.Primary())
 			if len(dead) == 1 {
-				c.Start(c.Grow())
+				c.Start(c.AddReplica())
 				c.AwaitInSync(3)
 			}
 		}
 		c.AwaitInSync(2)
 		time.Sleep(8*time.Second + 500*time.Millisecond - time.Since(began))
-		alive := others(4, dead...)
+		alive := allExcept(4, dead...)
 		c.PowerCut(alive...)
 		time.Sleep(5 * time.Second)
 		for _, i := range alive {
@@ -84,23 +83,23 @@ func TestTimersRunOutOnce(t *testing.T) {
 					continue
 				}
 				fired++
-				most := time.Second
-				if due == 9*time.Second { // without power until 13.5 s
-					most = 6 * time.Second
+				limit := time.Second
+				if due == 9*time.Second { // the power is off until 13.5 s
+					limit = 6 * time.Second
 				}
-				if late := time.UnixMicro(e.At).Sub(began) - due; late < 0 || late > most {
-					t.Errorf("%q was called %v late", e.Name, late)
+				if late := time.UnixMicro(e.At).Sub(began) - due; late < 0 || late > limit {
+					t.Errorf("%q fired %v late", e.Name, late)
 				}
 			}
 			if fired != len(want) {
-				t.Errorf("replica %d: %d of %d were called: %v", i, fired, len(want), c.State(i).(*alarm).all())
+				t.Errorf("replica %d: %d timers fired, want %d: %v", i, fired, len(want), c.State(i).(*alarm).all())
 			}
 		}
 	})
 }
 
-// TestTimersOfJoiner: who joins when a timer has run out calls the next one as the others do.
-func TestTimersOfJoiner(t *testing.T) {
+// A replica that joins after some timers have fired executes later timers like the other replicas.
+func TestJoinerFiresSameTimersAsPeers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			a := &alarm{&ledger{}}
@@ -108,39 +107,39 @@ func TestTimersOfJoiner(t *testing.T) {
 			return a
 		}, understudytest.Logger(verbose))
 		conn := c.Dial("client")
-		asks := func(name string) {
+		schedule := func(name string) {
 			if _, err := add(t.Context(), conn, name); err != nil {
 				t.Fatal(err)
 			}
 		}
-		asks("a in 1s")
-		asks("late in 1h")
-		asks("b in 1s")
+		schedule("a in 1s")
+		schedule("late in 1h")
+		schedule("b in 1s")
 		time.Sleep(2 * time.Second)
-		joiner := c.Grow()
+		joiner := c.AddReplica()
 		c.Start(joiner)
 		c.AwaitInSync(3)
-		asks("c in 1s")
+		schedule("c in 1s")
 		time.Sleep(2 * time.Second)
 		c.AwaitExecuted()
 		for i := range 3 {
-			if d := c.Replica(i).Status().Difference; d != nil {
-				t.Errorf("replica %d differs: %+v", i, d)
+			if d := c.Replica(i).Status().FirstMismatch; d != nil {
+				t.Errorf("replica %d has a digest mismatch: %+v", i, d)
 			}
 			if n := len(c.State(i).(*alarm).all()); n != 7 {
-				t.Errorf("replica %d has executed %d calls", i, n)
+				t.Errorf("replica %d executed %d calls, want 7", i, n)
 			}
 		}
 	})
 }
 
-// asking is a ledger whose calls by timers take some time, and ask somebody else then.
-type asking struct{ *alarm }
+// effectAlarm is an alarm whose timer calls sleep and then run a side effect.
+type effectAlarm struct{ *alarm }
 
-func (a *asking) add(ctx context.Context, name string) (int64, error) {
+func (a *effectAlarm) add(ctx context.Context, name string) (int64, error) {
 	if strings.Contains(name, " after ") {
 		time.Sleep(200 * time.Millisecond)
-		_, err := understudy.Once(ctx, func(context.Context) ([]byte, error) {
+		_, err := understudy.SideEffect(ctx, func(context.Context) ([]byte, error) {
 			time.Sleep(200 * time.Millisecond)
 			return nil, nil
 		})
@@ -151,12 +150,12 @@ func (a *asking) add(ctx context.Context, name string) (int64, error) {
 	return a.alarm.add(ctx, name)
 }
 
-// TestHandoverWaitsForATimersTurn: a backup's turn can't ask anybody. So who hands over in the
-// middle of one that a timer has begun would have to begin anew.
-func TestHandoverWaitsForATimersTurn(t *testing.T) {
+// Backups cannot run side effects, so a primary that handed over in the middle of a timer's handler
+// would have to rejoin.
+func TestHandoverWaitsForTimerHandler(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
-			a := &asking{&alarm{&ledger{}}}
+			a := &effectAlarm{&alarm{&ledger{}}}
 			r.RegisterService(&counterDesc, a)
 			return a
 		}, understudytest.Logger(verbose))
@@ -165,28 +164,27 @@ func TestHandoverWaitsForATimersTurn(t *testing.T) {
 		}
 		former, before := c.Primary(), c.View().InSync
 		time.Sleep(900 * time.Millisecond)
-		c.Link(former).Cut() // so that the turn begins when the successor is known, and isn't asked yet
-		time.AfterFunc(200*time.Millisecond, c.Link(former).Mend)
+		c.Link(former).Partition() // stall the handover after it has chosen a successor, until the timer fires
+		time.AfterFunc(200*time.Millisecond, c.Link(former).Heal)
 		if err := c.Replica(former).Handover(t.Context(), ""); err != nil {
 			t.Error(err)
 		}
 		time.Sleep(5 * time.Second)
 		c.AwaitExecuted()
 		if after := c.View().InSync; !slices.Equal(after, before) {
-			t.Errorf("in-sync are %v, and were %v", after, before)
+			t.Errorf("in-sync set = %v, want %v", after, before)
 		}
 	})
 }
 
-// TestTimersWaitForReplicas: a group that refuses calls, as it has too few replicas, makes none
-// itself.
+// Timers do not fire while the group is below MinInSync.
 func TestTimersWaitForReplicas(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
 			a := &alarm{&ledger{}}
 			r.RegisterService(&counterDesc, a)
 			return a
-		}, understudytest.Logger(verbose), understudytest.ReplicaOptions(replica.MinInSync(2)))
+		}, understudytest.Logger(verbose), understudytest.ReplicaOptions(replica.WithMinInSync(2)))
 		if _, err := add(t.Context(), c.Dial("client"), "a in 5s"); err != nil {
 			t.Fatal(err)
 		}
@@ -194,22 +192,22 @@ func TestTimersWaitForReplicas(t *testing.T) {
 		c.Kill(backup)
 		time.Sleep(10 * time.Second)
 		if n := len(c.State(c.Primary()).(*alarm).all()); n != 1 {
-			t.Errorf("%d calls were executed by a primary alone", n)
+			t.Errorf("got %d executed calls below MinInSync, want 1", n)
 		}
 		c.Start(backup)
 		c.AwaitInSync(2)
 		time.Sleep(time.Second)
 		if n := len(c.State(c.Primary()).(*alarm).all()); n != 2 {
-			t.Errorf("%d calls were executed by both", n)
+			t.Errorf("got %d executed calls after the backup rejoined, want 2", n)
 		}
 	})
 }
 
-// TestTimersHaveBounds: what can't be called is refused, the same on every replica.
-func TestTimersHaveBounds(t *testing.T) {
+// Schedule rejects read-only and unknown methods, and calls from outside a handler.
+func TestScheduleRejectsInvalidCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 2, func(r grpc.ServiceRegistrar) replica.Snapshotter {
-			s := &refused{&ledger{}}
+			s := &methodScheduler{&ledger{}}
 			r.RegisterService(&counterDesc, s)
 			return s
 		}, understudytest.Logger(verbose))
@@ -219,16 +217,16 @@ func TestTimersHaveBounds(t *testing.T) {
 				t.Errorf("%q: %v", method, err)
 			}
 		}
-		err := understudy.At(t.Context(), time.Now(), "/test.Counter/Add", nil)
+		err := understudy.Schedule(t.Context(), time.Now(), "/test.Counter/Add", nil)
 		if status.Code(err) != codes.FailedPrecondition {
-			t.Errorf("outside of a turn: %v", err)
+			t.Errorf("Schedule outside a handler returned %v, want FailedPrecondition", err)
 		}
 	})
 }
 
-// refused asks for a method that it is told.
-type refused struct{ *ledger }
+// methodScheduler schedules the method that the request names.
+type methodScheduler struct{ *ledger }
 
-func (r *refused) add(ctx context.Context, name string) (int64, error) {
-	return 0, understudy.At(ctx, understudy.Now(ctx), name, wrapperspb.String(""))
+func (r *methodScheduler) add(ctx context.Context, name string) (int64, error) {
+	return 0, understudy.Schedule(ctx, understudy.Now(ctx), name, wrapperspb.String(""))
 }

@@ -14,156 +14,158 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-// prompt is what a call may take while one backup is in trouble (R6), an idle interval included.
-const prompt = 100 * time.Millisecond
+// maxLatencyBackupFault bounds a call's latency while one backup is faulty. It includes the
+// primary's idle interval.
+const maxLatencyBackupFault = 100 * time.Millisecond
 
-// patient is what a call may take beside a hostile client: messages that it withholds are fetched.
-const patient = 500 * time.Millisecond
+// maxLatencyHostile bounds a call's latency while a hostile client is active. It allows for backups
+// fetching the requests that the client withholds.
+const maxLatencyHostile = 500 * time.Millisecond
 
-// verdict collects violations; each begins with the rule or the invariant that it violates.
-type verdict struct {
-	rec   *Record
-	found []string
-	order []Entry // what the replicas agree on
-	state []Cells // before the first one, and after each
-	place map[string]int
-	told  map[string]time.Duration // when a client was told DataLoss for the last time
-	heard []Call                   // what streaming calls have heard, as if each was a call's reply
+// verifier checks a Record and collects violations, each prefixed with the violated property.
+type verifier struct {
+	rec        *Record
+	violations []string
+	order      []Entry                  // the ledger that all replicas must agree on
+	state      []Cells                  // state[i] is the state after i ledger entries
+	index      map[string]int           // 1-based ledger index by request ID
+	dataLossAt map[string]time.Duration // when each client last received DataLoss
+	outputs    []Call                   // stream outputs, represented as replies to calls
 }
 
-// Check holds a run against what is promised, and returns the violations. patience bounds
-// porcupine.
-func Check(rec *Record, patience time.Duration) []string {
-	v := &verdict{
-		rec: rec, found: slices.Clone(rec.Problems), place: map[string]int{}, told: map[string]time.Duration{},
+// Check verifies a run against the library's guarantees and returns the violations. timeout limits
+// porcupine's linearizability search.
+func Check(rec *Record, timeout time.Duration) []string {
+	v := &verifier{
+		rec: rec, violations: slices.Clone(rec.Problems), index: map[string]int{}, dataLossAt: map[string]time.Duration{},
 	}
 	if n := rec.Coverage.Counts()[tooLarge]; n > 0 {
-		v.find("R5: %d headers were too large", n)
+		v.failf("header limit: %d headers were too large", n)
 	}
 	if n := rec.Coverage.Counts()[mismatched]; n > 0 && rec.Plan.Upgrade == nil {
-		v.find("replay: %d mismatches were reported, although the code never changed", n)
+		v.failf("replay: %d mismatches were reported, although the code never changed", n)
 	}
 	if len(rec.Replicas) == 0 {
-		v.find("the group didn't come back")
-		return v.found
+		v.failf("liveness: the group did not recover")
+		return v.violations
 	}
-	v.agreement()
-	v.ledger()
-	kept := v.calls()
-	v.talks()
-	v.realTime(slices.Concat(kept, v.heard))
-	if n := rec.Deserted; n > 0 {
-		v.find("S10: %d handlers run whose callers have gone", n)
+	v.checkAgreement()
+	v.checkLedger()
+	kept := v.checkCalls()
+	v.checkStreams()
+	v.checkRealTime(slices.Concat(kept, v.outputs))
+	if n := rec.LeakedHandlers; n > 0 {
+		v.failf("stream expiry: %d handlers are still running after their callers left", n)
 	}
 	v.checkHealthyPrimary()
-	v.epochs()
+	v.checkEpochs()
 	v.checkCopies()
-	v.suspicion()
-	v.recovery()
-	v.promptness()
-	v.undisturbed()
-	v.linearizable(kept, patience)
+	v.checkStaleStore()
+	v.checkLiveness()
+	v.checkLatency()
+	v.checkHostileImpact()
+	v.checkLinearizable(kept, timeout)
 	if rec.Second != nil {
-		v.both(patience)
+		v.checkSecondGroup(timeout)
 	}
-	return v.found
+	return v.violations
 }
 
-const most = 20 // findings that are worth printing
+const maxViolations = 20 // reported per run
 
-func (v *verdict) find(format string, args ...any) {
-	if len(v.found) < most {
-		v.found = append(v.found, fmt.Sprintf(format, args...))
+func (v *verifier) failf(format string, args ...any) {
+	if len(v.violations) < maxViolations {
+		v.violations = append(v.violations, fmt.Sprintf(format, args...))
 	}
 }
 
-// agreement is I1: all replicas have executed the same turns, with the same time, randomness and
-// result, and have the same state.
-func (v *verdict) agreement() {
+// checkAgreement checks that all replicas executed the same requests with the same time, randomness
+// and result, and have the same state.
+func (v *verifier) checkAgreement() {
 	v.order = v.rec.Replicas[0].Ledger
 	for i, s := range v.rec.Replicas[1:] {
 		for k := range max(len(s.Ledger), len(v.order)) {
 			if k >= len(s.Ledger) || k >= len(v.order) || s.Ledger[k] != v.order[k] {
-				v.find("I1: replica 0 has %d turns, replica %d has %d; they differ from the %d. on: %v, %v",
-					len(v.order), i+1, len(s.Ledger), k+1, tail(v.order, k), tail(s.Ledger, k))
+				v.failf("agreement: replica 0 has %d entries, replica %d has %d; first mismatch at entry %d: %v, %v",
+					len(v.order), i+1, len(s.Ledger), k+1, entryAt(v.order, k), entryAt(s.Ledger, k))
 				break
 			}
 		}
 		if s.Cells != v.rec.Replicas[0].Cells {
-			v.find("I1: replica 0 has the cells %v, replica %d %v", v.rec.Replicas[0].Cells, i+1, s.Cells)
+			v.failf("agreement: replica 0 has cells %v, replica %d has %v", v.rec.Replicas[0].Cells, i+1, s.Cells)
 		}
 	}
 }
 
-func tail(es []Entry, from int) []Entry { return es[min(from, len(es)):min(from+1, len(es))] }
+func entryAt(es []Entry, from int) []Entry { return es[min(from, len(es)):min(from+1, len(es))] }
 
-// ledger holds what was executed against itself, and against what was asked for.
-func (v *verdict) ledger() {
-	asked := map[string]Request{}
+// checkLedger checks that the ledger is consistent and contains only requests that clients sent.
+func (v *verifier) checkLedger() {
+	sent := map[string]Request{}
 	for _, c := range v.rec.Calls {
-		asked[c.Request.ID] = c.Request
+		sent[c.Request.ID] = c.Request
 	}
-	cells, last, draws := v.rec.Plan.opening(), Entry{}, map[int64]bool{}
+	cells, last, draws := v.rec.Plan.initialCells(), Entry{}, map[int64]bool{}
 	v.state = []Cells{cells}
 	for k, e := range v.order {
 		var result Result
 		cells, result = cells.Apply(e.Request)
-		r, known := asked[e.Request.ID]
+		r, known := sent[e.Request.ID]
 		gone := strings.HasPrefix(e.Request.ID, goneID)
-		// a chat's handler may have waited, and does all then that has come
-		follows := e.OrderNum > last.OrderNum || e.Request.Said && e.OrderNum == last.OrderNum
+		// A chat handler that was blocked executes all queued messages under one order number.
+		follows := e.OrderNum > last.OrderNum || e.Request.Chat && e.OrderNum == last.OrderNum
 		switch {
-		case v.place[e.Request.ID] != 0:
-			v.find("I4: %s was executed twice, %d. and %d.", e.Request.ID, v.place[e.Request.ID], k+1)
+		case v.index[e.Request.ID] != 0:
+			v.failf("at-most-once: %s was executed twice, as entries %d and %d", e.Request.ID, v.index[e.Request.ID], k+1)
 		case strings.HasPrefix(e.Request.ID, hostileID) && v.rec.Plan.Hostile:
 		case !gone && (!known || r != e.Request || r.Read):
-			v.find("nobody has asked for %+v", e)
+			v.failf("ledger: no client sent %+v", e)
 		case !follows:
-			v.find("I2: %+v was executed after %+v", e, last)
+			v.failf("order: %+v was executed after %+v", e, last)
 		case e.Now < last.Now:
-			v.find("R7: Now goes back from %+v to %+v", last, e)
+			v.failf("determinism: Now went backwards from %+v to %+v", last, e)
 		case draws[e.Rand]:
-			v.find("R7: %+v has the randomness of an earlier turn", e)
+			v.failf("determinism: %+v repeats the random value of an earlier entry", e)
 		case result != e.Result:
-			v.find("I2: %+v should have had the result %+v", e, result)
+			v.failf("order: got entry %+v, want result %+v", e, result)
 		}
-		v.place[e.Request.ID], draws[e.Rand], last = k+1, true, e
+		v.index[e.Request.ID], draws[e.Rand], last = k+1, true, e
 		v.state = append(v.state, cells)
 	}
 }
 
-// calls holds what each caller saw against what was executed. It returns the calls that porcupine
-// is to know of: a reply that was undone, as its client was told, is none.
-func (v *verdict) calls() (kept []Call) {
+// checkCalls compares each call's outcome with the ledger. It returns the history for the
+// linearizability check, which omits replies that were accepted and later lost.
+func (v *verifier) checkCalls() (kept []Call) {
 	rec := v.rec
 	for _, c := range rec.Calls {
 		if c.Code == codes.DataLoss {
-			v.told[c.Host] = max(v.told[c.Host], c.Ended)
+			v.dataLossAt[c.Host] = max(v.dataLossAt[c.Host], c.Ended)
 		}
 	}
-	for _, t := range rec.Talks {
+	for _, t := range rec.Streams {
 		if t.Code() == codes.DataLoss {
-			v.told[t.Host] = max(v.told[t.Host], t.Ended)
+			v.dataLossAt[t.Host] = max(v.dataLossAt[t.Host], t.Ended)
 		}
 	}
 	for _, c := range rec.Calls {
-		at := v.place[c.Request.ID]
+		at := v.index[c.Request.ID]
 		switch c.Outcome {
 		case Accepted:
-			if v.inOrder(c) {
-				v.bounded(c)
+			if v.matchLedger(c) {
+				v.checkNow(c)
 				break
 			}
-			v.undone(c, at)
+			v.checkLostReply(c, at)
 			continue
-		case Refused:
-			rec.Coverage.add("a call was refused", 1)
+		case Rejected:
+			rec.Coverage.add("a call was rejected", 1)
 			if at != 0 {
-				v.find("%v was executed, %d.", c, at)
+				v.failf("rejected call %v was executed as entry %d", c, at)
 			}
 		case Unknown:
-			if c.Code == codes.DataLoss && !v.excused() {
-				v.find("I5: nothing but replicas failed, and a client was told DataLoss: %v", c)
+			if c.Code == codes.DataLoss && !v.mayLoseData() {
+				v.failf("data loss: a client received DataLoss although only replicas failed: %v", c)
 			}
 			if c.Request.Read {
 				break
@@ -172,42 +174,42 @@ func (v *verdict) calls() (kept []Call) {
 			if at != 0 {
 				rec.Coverage.add("a call of unknown outcome was executed", 1)
 			}
-		case Foreign:
-			v.find("%v", c)
+		case Unexpected:
+			v.failf("unexpected outcome: %v", c)
 		}
 		kept = append(kept, c)
 	}
 	return kept
 }
 
-// undone judges a reply that was accepted, and isn't in the order.
-func (v *verdict) undone(c Call, at int) {
-	if !c.Kept {
-		v.inTime(c)
+// checkLostReply checks that the loss of an accepted reply was allowed and reported to its client.
+func (v *verifier) checkLostReply(c Call, at int) {
+	if !c.Buffered {
+		v.checkFenced(c)
 	}
 	accepted := c.Ended
-	if c.Kept { // maybe long before it was handed over, and before its client was told
+	if c.Buffered { // the client may have accepted it long before Recv returned it, and before DataLoss
 		accepted = c.Began
 	}
 	loss := v.rec.Loss
 	switch {
-	case c.Stable && !(loss.May && loss.Hit && v.rec.Plan.Disks == journal.Async):
-		v.find("I5: at Stable, %v isn't in the order (%d: %v)", c, at, tail(v.order, at-1+len(v.order)*b(at == 0)))
-	case loss.May && loss.spares(c.Ended) && !v.isFaultOfClients() && !c.Kept:
-		v.find("disks: %v was accepted long before any power cut, and isn't in the order", c)
-	case v.told[c.Host] >= accepted && v.told[c.Host] > 0:
-		v.rec.Coverage.add("an undone reply was told (I5)", 1)
-	case !v.rec.Gone[c.Host]: // who has gone can't be told
-		v.find("I5: %v isn't in the order (%d), and its client wasn't told", c, at)
+	case c.Stable && !(loss.Possible && loss.Damaged && v.rec.Plan.Disks == journal.Async):
+		v.failf("data loss: Stable call %v is not in the ledger (entry %d: %v)", c, at, entryAt(v.order, at-1+len(v.order)*boolToInt(at == 0)))
+	case loss.Possible && loss.wasDurable(c.Ended) && !v.hasClientFault() && !c.Buffered:
+		v.failf("durability: %v was accepted long before any power cut but is not in the ledger", c)
+	case v.dataLossAt[c.Host] >= accepted && v.dataLossAt[c.Host] > 0:
+		v.rec.Coverage.add("a lost reply was reported as DataLoss", 1)
+	case !v.rec.Gone[c.Host]: // a client that has exited cannot receive DataLoss
+		v.failf("silent loss: %v is not in the ledger (entry %d) and its client did not receive DataLoss", c, at)
 	}
 }
 
-// inOrder says whether what a caller accepted is in the order: its turn, as it was replied; or, of
-// a read-only method, the last turn that it has seen, as it was then, and none that comes after its
-// orderNum. The turn that a read has seen stands for all before it: which have been undone if it
-// has, and not otherwise.
-func (v *verdict) inOrder(c Call) bool {
-	at, said := v.position(c)/2, *c.Reply
+// matchLedger reports whether an accepted reply matches the final ledger. An ordered call must
+// match its own entry. For a read, the last entry that it saw must be unchanged and be the last one
+// up to the read's order number; if that entry survived, so did all earlier ones. matchLedger also
+// records a violation if a matching read returned inconsistent or stale data.
+func (v *verifier) matchLedger(c Call) bool {
+	at, reply := v.position(c)/2, *c.Reply
 	if at > len(v.order) {
 		return false
 	}
@@ -216,125 +218,125 @@ func (v *verdict) inOrder(c Call) bool {
 		e = v.order[at-1]
 	}
 	if !c.Request.Read {
-		return at > 0 && said == e.reply(at)
+		return at > 0 && reply == e.reply(at)
 	}
-	if said.Saw != e.seen() || said.OrderNum < e.OrderNum || at < len(v.order) &&
-		said.OrderNum >= v.order[at].OrderNum {
+	if reply.Saw != e.seen() || reply.OrderNum < e.OrderNum || at < len(v.order) &&
+		reply.OrderNum >= v.order[at].OrderNum {
 		return false
 	}
 	v.rec.Coverage.add("a read was accepted", 1)
-	if _, result := v.state[at].Apply(c.Request); result != said.Result || said.Now < e.Now {
-		v.find("R10: %v has seen %+v, and not the state after it, %v", c, e, v.state[at])
+	if _, result := v.state[at].Apply(c.Request); result != reply.Result || reply.Now < e.Now {
+		v.failf("inconsistent read: %v saw entry %+v but not the resulting state %v", c, e, v.state[at])
 	}
-	if v.leapt() {
+	if v.hasClockJump() {
 		return true
 	}
 	for _, f := range slices.Backward(v.rec.Failovers) {
-		opened := f.Opened.Sub(v.rec.Began)
-		if time.UnixMicro(said.Now).Sub(v.rec.Began) < opened {
+		opened := f.ServingAt.Sub(v.rec.Began)
+		if time.UnixMicro(reply.Now).Sub(v.rec.Began) < opened {
 			continue
 		}
-		if said.OrderNum+1 < f.FirstOrderNum {
-			v.find("R10: %v was read when epoch %d, whose first orderNum is %d, had begun at %v", c, f.Epoch,
+		if reply.OrderNum+1 < f.FirstOrderNum {
+			v.failf("stale read: %v ran after epoch %d (first order number %d) started serving at %v", c, f.Epoch,
 				f.FirstOrderNum, opened)
 		}
-		break // what began before has lost something since, or begins below
+		break // earlier epochs start at a lower order number or were partly superseded
 	}
 	return true
 }
 
-// position is where a call that was accepted is in the order: an ordered one at an even number, and
-// one that has only read between two of these. 0 if it isn't there.
-func (v *verdict) position(c Call) int {
+// position returns an accepted call's sort key: twice the ledger index for an ordered call, and an
+// odd number between two entries for a read. It is 0 if the call is not in the ledger.
+func (v *verifier) position(c Call) int {
 	if c.Request.Read {
-		return 2*c.Reply.Place + 1
+		return 2*c.Reply.Index + 1
 	}
-	return 2 * v.place[c.Request.ID]
+	return 2 * v.index[c.Request.ID]
 }
 
-// inTime is R10 with R12.2: no reply of a primary is accepted once its successor's gate is open,
-// unless that has what was replied. The first takeover since the turn that begins at or before it
-// has voided it; of a read, since the last turn that it has seen: a deposed primary may read at any
-// time.
-func (v *verdict) inTime(c Call) {
-	if v.leapt() {
+// checkFenced checks that a lost reply was accepted before the epoch that superseded it started
+// serving. That epoch is the first later one that starts at or below the entry's order number. For
+// a read, the entry is the last one that it saw, because a deposed primary may read at any time.
+func (v *verifier) checkFenced(c Call) {
+	if v.hasClockJump() {
 		return
 	}
 	replied := Seen{c.Reply.OrderNum, c.Reply.Now, 0}
 	if c.Request.Read {
 		replied = c.Reply.Saw
 	}
-	turn := time.UnixMicro(replied.Now).Sub(v.rec.Began) + time.Microsecond // it was rounded down
-	// in the order of their reports, which is that of their gates
+	turn := time.UnixMicro(replied.Now).Sub(v.rec.Began) + time.Microsecond // Now is rounded down
+	// Failovers are sorted by the time at which the new primary started serving.
 	for _, f := range v.rec.Failovers {
-		opened := f.Opened.Sub(v.rec.Began)
+		opened := f.ServingAt.Sub(v.rec.Began)
 		if opened <= turn || f.FirstOrderNum > replied.OrderNum {
 			continue
 		}
 		if c.Ended > opened {
-			v.find("R10: %v was accepted when epoch %d, which doesn't have it, had begun at %v", c, f.Epoch, opened)
+			v.failf("primary lease: %v was accepted after epoch %d, which superseded it, started serving at %v", c, f.Epoch, opened)
 		}
 		return
 	}
 }
 
-// leapt says whether some wall clock did: then Now doesn't say when a turn was taken.
-func (v *verdict) leapt() bool {
-	behind, ahead := v.rec.Plan.leaps()
+// hasClockJump reports whether a wall clock jumped, in which case Now is not the execution time.
+func (v *verifier) hasClockJump() bool {
+	behind, ahead := v.rec.Plan.clockOffsets()
 	return behind != 0 || ahead != 0
 }
 
-// bounded is R7: Now is no further from the time than some replica's wall clock was.
-func (v *verdict) bounded(c Call) {
-	behind, ahead := v.rec.Plan.leaps()
+// checkNow checks that the handler's Now lies within the call's duration, extended by the largest
+// wall clock offsets.
+func (v *verifier) checkNow(c Call) {
+	behind, ahead := v.rec.Plan.clockOffsets()
 	now := time.UnixMicro(c.Reply.Now).Sub(v.rec.Began)
 	if at := c.Ended + ahead; now > at {
-		v.find("R7: %v has the time %v, and no clock was further than %v", c, now, at)
+		v.failf("time: %v has Now = %v, want at most %v", c, now, at)
 	}
 	if at := c.Began + behind - time.Microsecond; now < at {
-		v.find("R7: %v has the time %v, and no clock was before %v", c, now, at)
+		v.failf("time: %v has Now = %v, want at least %v", c, now, at)
 	}
 }
 
-// suspicion: while the store isn't the group's nobody is elected, and nothing is given up; calls
-// wait, and go on.
-func (v *verdict) suspicion() {
-	for _, s := range v.rec.Suspect {
+// checkStaleStore checks that no primary is elected while the store is stale, and counts the calls
+// that waited for the store to be restored.
+func (v *verifier) checkStaleStore() {
+	for _, s := range v.rec.StalePeriods {
 		for _, f := range v.rec.Failovers {
-			if at := f.Elected.Sub(v.rec.Began); at > s.from && at < s.to {
-				v.find("suspect: epoch %d was begun at %v, and the store wasn't the group's from %v to %v", f.Epoch, at,
+			if at := f.ElectedAt.Sub(v.rec.Began); at > s.from && at < s.to {
+				v.failf("stale store: epoch %d was elected at %v, while the store was stale from %v to %v", f.Epoch, at,
 					s.from, s.to)
 			}
 		}
 		for _, c := range v.rec.Calls {
 			if c.Outcome == Accepted && c.Began > s.from && c.Began < s.to && c.Ended > s.to {
-				v.rec.Coverage.add("a call waited until a suspect store made sense again", 1)
+				v.rec.Coverage.add("a call waited until a stale store was restored", 1)
 			}
 		}
 	}
 }
 
-func b(cond bool) int {
+func boolToInt(cond bool) int {
 	if cond {
 		return 1
 	}
 	return 0
 }
 
-// excused says whether two faults at once can have cost what a caller had seen: below Stable, if
-// clients, or their links, failed too. A hostile client is one: the first few messages that it
-// withholds from a backup are lost with the primary, and with them what others have accepted since,
-// until that backup has it detached.
-func (v *verdict) excused() bool { return v.rec.Loss.May || v.isFaultOfClients() }
+// mayLoseData reports whether the run's faults allow accepted writes to be lost: through disk
+// faults or, below Stable, through client faults that coincide with a primary failure. A hostile
+// client counts as a fault. Until a backup detaches its session, the requests that it withholds
+// from that backup exist only on the primary, and all later writes are lost with them.
+func (v *verifier) mayLoseData() bool { return v.rec.Loss.Possible || v.hasClientFault() }
 
-func (v *verdict) isFaultOfClients() bool {
+func (v *verifier) hasClientFault() bool {
 	p := v.rec.Plan
-	return p.Level != understudy.Stable && (p.Hostile || slices.ContainsFunc(p.Faults, Fault.clients))
+	return p.Level != understudy.Stable && (p.Hostile || slices.ContainsFunc(p.Faults, Fault.affectsClients))
 }
 
-// realTime: what was accepted before another call began was executed before it. So a read has seen
-// what ended before it began, and nothing that began when it had ended.
-func (v *verdict) realTime(kept []Call) {
+// checkRealTime checks that a call that returned before another began is ordered before it. A read
+// therefore sees every call that returned before it began, and none that began after it returned.
+func (v *verifier) checkRealTime(kept []Call) {
 	var done []Call
 	for _, c := range kept {
 		if c.Outcome == Accepted {
@@ -353,98 +355,97 @@ func (v *verdict) realTime(kept []Call) {
 			byEnd = byEnd[1:]
 		}
 		if latest != nil && v.position(c) < v.position(*latest) {
-			v.find("R10: %v was executed before %v, which had ended", c, *latest)
+			v.failf("real-time order: %v was ordered before %v, which had already returned", c, *latest)
 		}
 	}
 }
 
-// epochs is I7, as far as takeovers were reported.
-func (v *verdict) epochs() {
+// checkEpochs checks that at most one takeover was reported per epoch.
+func (v *verifier) checkEpochs() {
 	seen := map[uint64]string{}
 	for _, f := range v.rec.Failovers {
 		if other, twice := seen[f.Epoch]; twice {
-			v.find("I7: %s and %s both lead in epoch %d", other, f.To, f.Epoch)
+			v.failf("single primary: %s and %s were both primary in epoch %d", other, f.To, f.Epoch)
 		}
 		seen[f.Epoch] = f.To
 	}
 }
 
-// recovery: when all faults have ended, every call ends well; all calls do in a liveness run. A
-// session whose loss nobody could be told before may be told now.
-func (v *verdict) recovery() {
+// checkLiveness checks that the final calls succeed and, in a liveness run, that every call does
+// once the faults have ended. DataLoss is allowed, because it may report an earlier loss.
+func (v *verifier) checkLiveness() {
 	p := v.rec.Plan
 	for _, c := range v.rec.Calls {
 		if c.Overrun {
 			continue
 		}
-		must := c.Last || p.Live && c.Ended > max(p.Heal, v.rec.Alive) && !v.rec.Gone[c.Host]
-		if p.MinInSync > 1 && c.Outcome == Refused && !c.Last {
-			continue // too few are in-sync yet
+		must := c.Final || p.Liveness && c.Ended > max(p.HealAt, v.rec.Alive) && !v.rec.Gone[c.Host]
+		if p.MinInSync > 1 && c.Outcome == Rejected && !c.Final {
+			continue // the group is still below MinInSync
 		}
-		excused := c.Code == codes.DataLoss || c.Code == codes.Canceled || v.endsProcesses(c)
+		excused := c.Code == codes.DataLoss || c.Code == codes.Canceled || v.isPoison(c)
 		if must && c.Outcome != Accepted && !excused {
-			v.find("liveness: all faults ended at %v: %v", p.Heal, c)
+			v.failf("liveness: all faults ended at %v: %v", p.HealAt, c)
 		}
-		if took := c.Ended - max(c.Began, p.Heal); took > recovery {
-			v.find("liveness: all faults ended at %v: %v took %v", p.Heal, c, took)
+		if took := c.Ended - max(c.Began, p.HealAt); took > recoveryTimeout {
+			v.failf("liveness: all faults ended at %v: %v took %v", p.HealAt, c, took)
 		}
 	}
 }
 
-// endsProcesses says whether a call was given up since three primaries have died with it: so many
-// die only where there are disks.
-func (v *verdict) endsProcesses(c Call) bool {
+// isPoison reports whether the client abandoned a call because three primaries crashed during it.
+// Only plans with disks crash that many.
+func (v *verifier) isPoison(c Call) bool {
 	return v.rec.Plan.Disks != journal.InMemory && c.Code == codes.Unknown &&
 		strings.Contains(c.Err.Error(), "have died, one after the other")
 }
 
-// undisturbed: nothing happens but what a hostile client does, and what that costs others is
-// bounded.
-func (v *verdict) undisturbed() {
+// checkHostileImpact checks that a hostile client neither fails nor noticeably delays other
+// clients' calls. It applies to plans without other faults.
+func (v *verifier) checkHostileImpact() {
 	p := v.rec.Plan
 	if !p.Hostile || len(p.Faults) > 0 {
 		return
 	}
 	for _, c := range v.rec.Calls {
-		if took := c.Ended - c.Began; took > patient && !c.Opens {
-			v.find("a hostile client holds up others: a call took %v: %v", took, c)
+		if took := c.Ended - c.Began; took > maxLatencyHostile && !c.OpensSession {
+			v.failf("hostile client: another client's call took %v: %v", took, c)
 		}
 		if c.Outcome != Accepted && c.Code != codes.DeadlineExceeded && c.Code != codes.Canceled && !c.Overrun {
-			v.find("a hostile client makes others fail: %v", c)
+			v.failf("hostile client: another client's call failed: %v", c)
 		}
 	}
 }
 
-// promptness is R6: below Stable no call is slow because one backup is.
-func (v *verdict) promptness() {
+// checkLatency checks that, below Stable, one faulty backup does not delay calls.
+func (v *verifier) checkLatency() {
 	p := v.rec.Plan
-	if p.Style != Backup || p.Level == understudy.Stable {
+	if p.Scope != Backup || p.Level == understudy.Stable {
 		return
 	}
-	limit := prompt
+	limit := maxLatencyBackupFault
 	if slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.Kind == "crash" }) {
-		// Started again, it can't hear a client that is still waiting to connect: replies to that
-		// one wait for its acknowledgement (R11), on a link that may be slow.
+		// Sessions are detached at a restarted backup until their clients reconnect. Their replies
+		// wait for the backup's acknowledgement, over a link that may be slow.
 		for _, f := range p.Faults {
-			limit = max(limit, prompt+2*f.Extra)
+			limit = max(limit, maxLatencyBackupFault+2*f.Extra)
 		}
 	}
 	for _, c := range v.rec.Calls {
-		if took := c.Ended - c.Began; took > limit && !c.Stable && !c.Opens {
-			v.find("R6: one backup is in trouble, and a call took %v: %v", took, c)
+		if took := c.Ended - c.Began; took > limit && !c.Stable && !c.OpensSession {
+			v.failf("slow-backup isolation: with one faulty backup a call took %v: %v", took, c)
 		}
 	}
 }
 
-// linearizable is of the callers' history alone. Where it is no other than the replicas' order,
-// that is said in no time.
-func (v *verdict) linearizable(calls []Call, patience time.Duration) {
-	switch Linearizable(v.rec.Plan, calls, v.position, patience) {
+// checkLinearizable checks the history that the clients observed.
+func (v *verifier) checkLinearizable(calls []Call, timeout time.Duration) {
+	switch Linearizable(v.rec.Plan, calls, v.position, timeout) {
 	case porcupine.Ok:
-		v.rec.Coverage.add("the callers' history has an order", 1)
+		v.rec.Coverage.add("the client history was linearizable", 1)
 	case porcupine.Illegal:
-		v.find("linearizability: the callers' history has no order")
+		v.failf("linearizability: the client history is not linearizable")
 	default:
-		v.rec.Coverage.add("porcupine gave up", 1)
+		v.rec.Coverage.add("the linearizability check timed out", 1)
 	}
 }

@@ -15,27 +15,27 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// Outcome is what a caller knows of its call.
+// Outcome classifies the result of a call from the caller's point of view.
 type Outcome int
 
 // The outcomes.
 const (
-	Accepted Outcome = iota // the service's reply
-	Refused                 // Unavailable, ResourceExhausted: not executed, and never will be
-	Unknown                 // Canceled, DeadlineExceeded, Unknown, DataLoss
-	Foreign                 // another code, which the library has no reason for
+	Accepted   Outcome = iota // the caller received the service's reply
+	Rejected                  // Unavailable, ResourceExhausted: not executed, and never will be
+	Unknown                   // Canceled, DeadlineExceeded, Unknown, DataLoss
+	Unexpected                // any other code; the library must never return one
 )
 
-// Call is one call as its caller saw it.
+// Call records one call as its caller observed it.
 type Call struct {
 	Worker       int
-	Host         string // the client, in one life
+	Host         string // the client process; the name changes on restart
 	Request      Request
-	Stable       bool // its reply was Stable's
-	Opens        bool // it was begun while the client may not have had its session
-	Last         bool // made when all faults had ended
-	Overrun      bool // its streaming call was ended for what others do
-	Kept         bool // its reply may have been accepted before it was handed over
+	Stable       bool // the call ran at level Stable
+	OpensSession bool // the call may have had to wait for its session to open
+	Final        bool // made after all faults had ended
+	Overrun      bool // its stream was aborted by a window overflow or a joining replica
+	Buffered     bool // the reply may have been accepted before Recv returned it
 	Began, Ended time.Duration
 	Outcome      Outcome
 	Code         codes.Code
@@ -51,7 +51,7 @@ func (c Call) String() string {
 		s = "read-only " + s
 	}
 	if c.Outcome == Accepted {
-		return s + fmt.Sprintf(" → %d. at %d, %+v", c.Reply.OrderNum, c.Reply.Place, c.Reply.Result)
+		return s + fmt.Sprintf("→ order number %d, entry %d, %+v", c.Reply.OrderNum, c.Reply.Index, c.Reply.Result)
 	}
 	return s + fmt.Sprintf(" → %v", c.Err)
 }
@@ -59,25 +59,24 @@ func (c Call) String() string {
 func outcomeOf(code codes.Code) Outcome {
 	switch code {
 	case codes.Unavailable, codes.ResourceExhausted:
-		return Refused
+		return Rejected
 	case codes.Canceled, codes.DeadlineExceeded, codes.Unknown, codes.DataLoss:
 		return Unknown
 	default:
-		return Foreign
+		return Unexpected
 	}
 }
 
-// client is one client's place: its process may die, and another one takes its place, under another
-// name.
+// client is a restartable client process. Each restart uses a new host name.
 type client struct {
 	r *run
 	i int
 
-	mu     sync.Mutex // guards what follows
-	life   int
-	conn   *grpc.ClientConn // nil while there is none
-	called bool             // some call has ended well
-	back   chan struct{}    // closed when there is one again
+	mu         sync.Mutex // guards the fields below
+	restarts   int
+	conn       *grpc.ClientConn // nil while the process is down
+	hasSession bool             // a call on conn has succeeded
+	redialed   chan struct{}    // closed when the process restarts
 }
 
 func (c *client) host() string {
@@ -86,45 +85,48 @@ func (c *client) host() string {
 	return c.name()
 }
 
-func (c *client) name() string { return fmt.Sprintf("client%d%s", c.i, strings.Repeat("x", c.life)) }
+func (c *client) name() string {
+	return fmt.Sprintf("client%d%s", c.i, strings.Repeat("x", c.restarts))
+}
 
 func (c *client) dial() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.conn = c.r.cluster.Dial(c.name(), c.r.dialOptions()...)
-	c.called = false
-	if c.back != nil {
-		close(c.back)
-		c.back = nil
+	c.hasSession = false
+	if c.redialed != nil {
+		close(c.redialed)
+		c.redialed = nil
 	}
 }
 
-// leave ends the client's process: as it should, or by a crash. It returns what starts another one.
-func (c *client) leave(orderly bool) func() {
+// leave closes or crashes the client. It returns a function that restarts it, or nil if the client
+// is already down.
+func (c *client) leave(graceful bool) func() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.conn == nil {
 		return nil
 	}
 	conn, host := c.conn, c.name()
-	if !orderly {
+	if !graceful {
 		c.r.cluster.Network().Kill(host)
 	}
 	stats := c.r.cluster.Monitor(host).Stats()
-	c.r.gone(host)
+	c.r.recordClientExit(host)
 	c.r.coverage.client(stats)
-	c.r.coverage.left(stats.Session)
+	c.r.coverage.recordClientExit(stats.Session)
 	c.r.group.Go(func() { _ = conn.Close() })
-	c.conn, c.back = nil, make(chan struct{})
-	c.life++
+	c.conn, c.redialed = nil, make(chan struct{})
+	c.restarts++
 	return c.dial
 }
 
-// current waits for a connection.
+// current waits until the client is up and returns its connection, or nil once stop is closed.
 func (c *client) current(stop <-chan struct{}) (conn *grpc.ClientConn, host string, called bool) {
 	for {
 		c.mu.Lock()
-		conn, host, called, back := c.conn, c.name(), c.called, c.back
+		conn, host, called, back := c.conn, c.name(), c.hasSession, c.redialed
 		c.mu.Unlock()
 		if conn != nil {
 			return conn, host, called
@@ -137,16 +139,16 @@ func (c *client) current(stop <-chan struct{}) (conn *grpc.ClientConn, host stri
 	}
 }
 
-// work is one worker: calls with pauses between them, drawn from a generator of its own, until
-// stop. Reads come between these, so that what is ordered is the same with and without them.
-func (c *client) work(worker int, stop <-chan struct{}) {
+// runWorker makes random calls until stop is closed. Reads use a separate random generator, so that
+// enabling them does not change the ordered calls.
+func (c *client) runWorker(worker int, stop <-chan struct{}) {
 	p := c.r.plan
-	d, reads := newDice(p.Seed, uint64(100+worker)), newDice(p.Seed, uint64(1000+worker))
-	time.Sleep(time.Duration(worker)*1237*time.Microsecond + 503) // no two begin at once
+	d, reads := newRNG(p.Seed, uint64(100+worker)), newRNG(p.Seed, uint64(1000+worker))
+	time.Sleep(time.Duration(worker)*1237*time.Microsecond + 503) // stagger the workers
 	last := int64(0)
 	for k := 0; ; k++ {
 		r := p.request(d, fmt.Sprintf("w%d.%d", worker, k), last)
-		stable := d.percent(p.Raise)
+		stable := d.percent(p.StablePct)
 		m, ok := c.call(Call{Worker: worker, Request: r, Stable: stable}, p.deadline(d), stop)
 		if !ok {
 			return
@@ -154,43 +156,43 @@ func (c *client) work(worker int, stop <-chan struct{}) {
 		if m.Outcome == Accepted {
 			last = m.Reply.Result.Value
 		}
-		for i := 0; reads.percent(p.Reads); i++ {
+		for i := 0; reads.percent(p.ReadPct); i++ {
 			if _, ok := c.call(Call{Worker: worker, Request: p.read(reads, fmt.Sprintf("w%d.%d.%d", worker, k, i)),
-				Stable: reads.percent(p.Raise)}, p.deadline(reads), stop); !ok {
+				Stable: reads.percent(p.StablePct)}, p.deadline(reads), stop); !ok {
 				return
 			}
 		}
-		if !c.pause(p.rest(d, c.r.elapsed(), c.i, k), stop) {
+		if !c.pause(p.thinkTime(d, c.r.elapsed(), c.i, k), stop) {
 			return
 		}
 	}
 }
 
-// readAlone is a worker that does nothing but read.
-func (c *client) readAlone(worker int, stop <-chan struct{}) {
+// runReader makes read-only calls until stop is closed.
+func (c *client) runReader(worker int, stop <-chan struct{}) {
 	p := c.r.plan
-	d := newDice(p.Seed, uint64(1000+worker))
+	d := newRNG(p.Seed, uint64(1000+worker))
 	time.Sleep(time.Duration(worker)*1237*time.Microsecond + 503)
 	for k := 0; ; k++ {
 		_, ok := c.call(Call{Worker: worker, Request: p.read(d, fmt.Sprintf("w%d.%d", worker, k)),
-			Stable: d.percent(p.Raise)}, p.deadline(d), stop)
-		if !ok || !c.pause(p.rest(d, c.r.elapsed(), c.i, k), stop) {
+			Stable: d.percent(p.StablePct)}, p.deadline(d), stop)
+		if !ok || !c.pause(p.thinkTime(d, c.r.elapsed(), c.i, k), stop) {
 			return
 		}
 	}
 }
 
-// call makes a call when there is a connection; false says that it is time to stop.
+// call waits for a connection and makes a call. It returns false if stop is closed first.
 func (c *client) call(m Call, deadline time.Duration, stop <-chan struct{}) (Call, bool) {
 	conn, host, called := c.current(stop)
 	if conn == nil {
 		return m, false
 	}
-	m.Host, m.Opens = host, !called
+	m.Host, m.OpensSession = host, !called
 	m = c.r.call(conn, m, deadline)
 	if m.Outcome == Accepted {
 		c.mu.Lock()
-		c.called = c.called || c.name() == host
+		c.hasSession = c.hasSession || c.name() == host
 		c.mu.Unlock()
 	}
 	return m, true
@@ -205,24 +207,24 @@ func (c *client) pause(d time.Duration, stop <-chan struct{}) bool {
 	}
 }
 
-// deadline draws a call's.
-func (p Plan) deadline(d dice) time.Duration {
-	if d.percent(p.Hurry) {
+// deadline returns a random timeout for a call.
+func (p Plan) deadline(d rng) time.Duration {
+	if d.percent(p.ShortDeadlinePct) {
 		return d.between(time.Millisecond, 800*time.Millisecond)
 	}
 	return time.Minute
 }
 
-// read draws a call that is read-only.
-func (p Plan) read(d dice, id string) Request {
+// read returns a random read-only request.
+func (p Plan) read(d rng, id string) Request {
 	if p.Workload == "bank" {
 		return Request{ID: id, Read: true, Op: "audit"}
 	}
 	return Request{ID: id, Read: true, Op: "read", Cell: d.IntN(len(Cells{}))}
 }
 
-// request draws a worker's next call that is ordered. last is what the worker has last read.
-func (p Plan) request(d dice, id string, last int64) Request {
+// request returns a random ordered request. last is the value in the worker's previous reply.
+func (p Plan) request(d rng, id string, last int64) Request {
 	r := Request{ID: id, Cell: d.IntN(len(Cells{}))}
 	unique := d.Int64N(1 << 40)
 	switch p.Workload {
@@ -243,7 +245,7 @@ func (p Plan) request(d dice, id string, last int64) Request {
 			}
 		}
 	}
-	if d.percent(p.Large) {
+	if d.percent(p.LargePct) {
 		r.Pad = strings.Repeat("x", 50_000+int(unique%300_000))
 	}
 	return r
@@ -255,7 +257,7 @@ func (r *run) call(conn *grpc.ClientConn, m Call, deadline time.Duration) Call {
 	defer cancel()
 	var opts []grpc.CallOption
 	if m.Stable {
-		opts = append(opts, transport.AtLeast(understudy.Stable))
+		opts = append(opts, transport.CallLevel(understudy.Stable))
 	}
 	m.Stable = m.Stable || r.plan.Level == understudy.Stable
 	m.Began = r.elapsed()
@@ -266,12 +268,12 @@ func (r *run) call(conn *grpc.ClientConn, m Call, deadline time.Duration) Call {
 	if m.Code = status.Code(m.Err); m.Err != nil {
 		m.Outcome = outcomeOf(m.Code)
 	}
-	r.called(m)
+	r.recordCall(m)
 	return m
 }
 
-// called records a call that has ended.
-func (r *run) called(m Call) {
+// recordCall adds a finished call to the history.
+func (r *run) recordCall(m Call) {
 	if r.plan.needsCopies(m) {
 		m.Copies = r.copies.count(m.Reply.OrderNum, r.began.Add(m.Began))
 	}

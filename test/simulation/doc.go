@@ -1,16 +1,14 @@
-// Package simulation runs whole groups under faults that a seed decides, in virtual time, and holds
-// what their clients saw against what the library promises: who repeats a seed sees the same faults
-// at the same moments.
+// Package simulation runs replica groups under random faults in virtual time, and checks the
+// results against the library's guarantees. A seed determines the faults and their timing.
 //
-//	make simulate SEEDS=2000     # at the root: many seeds
-//	make simulate SEED=17        # one of them again, with its trace
+//	make simulate SEEDS=2000     # run many seeds, from the repository root
+//	make simulate SEED=17        # replay one seed and print its trace
 //
-// One seed is one Plan: a level, replicas, clients, a workload, and faults (plan.go). A Run
-// (run.go) plays it in a testing/synctest bubble: real replicas and clients on real grpc-go, over
-// connections in memory (understudytest/simnet), with the election in memory, while the nemesis
-// (nemesis.go) makes the faults. What comes of it is judged in check.go and, by porcupine, which
-// knows nothing but what the clients saw, in model.go.
+// [Draw] generates a [Plan] from a seed: a level, replicas, clients, a workload and faults. [Run]
+// executes it in a testing/synctest bubble, with real replicas and clients on grpc-go, an in-memory
+// network and an in-memory election store. [Check] verifies the resulting [Record], including the
+// linearizability of the client history.
 //
-// The faults stay within what the library promises to survive: one in-sync replica is always left
-// alive.
+// Faults stay within what the library promises to survive: the state of at least one in-sync
+// replica always remains, in memory or on disk.
 package simulation

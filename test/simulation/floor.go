@@ -19,15 +19,15 @@ const copiesCounted = "the copies of a write were counted"
 // at the end of which the primary loses its disk, or its memory if it has no disk.
 func (p *Plan) stallBackups() {
 	const longest = 1300 * time.Millisecond
-	d := newDice(p.Seed, 24)
-	if p.Style == Backup || p.Hostile || p.Second != nil || p.Heal < longest+200*time.Millisecond || !d.percent(30) {
+	d := newRNG(p.Seed, 24)
+	if p.Scope == Backup || p.Hostile || p.Second != nil || p.HealAt < longest+200*time.Millisecond || !d.percent(30) {
 		return
 	}
 	if slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.Kind == isolate }) {
 		return // such a plan needs a healthy primary
 	}
 	p.Level, p.MinInSync = understudy.Stable, min(oneOf(d, 2, 2, 2, 3), p.Replicas)
-	at, stall := d.between(50*time.Millisecond, p.Heal-longest), d.between(700*time.Millisecond, longest)
+	at, stall := d.between(50*time.Millisecond, p.HealAt-longest), d.between(700*time.Millisecond, longest)
 	for i := range p.Replicas - 1 {
 		p.Faults = append(p.Faults, Fault{At: at, For: stall + d.between(time.Millisecond, 700*time.Millisecond),
 			Kind: "pause", Hosts: []string{fmt.Sprintf("backup%d", i)}})
@@ -44,7 +44,7 @@ func (p *Plan) stallBackups() {
 // copyCounter counts the replicas that have an entry. It is safe for concurrent use.
 type copyCounter struct {
 	mu        sync.Mutex
-	processes map[int]startedProcess // the latest of each replica
+	processes map[int]startedProcess // the latest process of each replica
 }
 
 type startedProcess struct {
@@ -69,20 +69,20 @@ func (c *copyCounter) count(orderNum uint64, since time.Time) (n int) {
 	defer c.mu.Unlock()
 	for _, p := range c.processes {
 		s := p.Status()
-		if s.Ordered >= orderNum || p.at.After(since) || s.Ordered == 0 || strings.Contains(s.WaitsFor, "in-sync yet") {
+		if s.Ordered >= orderNum || p.at.After(since) || s.Ordered == 0 || strings.Contains(s.NotReadyReason, "in-sync yet") {
 			n++
 		}
 	}
 	return n
 }
 
-// needsCopies reports whether c is a write that was acknowledged at Stable under a floor.
+// needsCopies reports whether c is a write that was acknowledged at Stable with MinInSync above 1.
 func (p Plan) needsCopies(c Call) bool {
 	return p.MinInSync > 1 && c.Stable && c.Outcome == Accepted && c.Reply != nil && !c.Request.Read
 }
 
 // checkCopies checks that each write had MinInSync copies when it was acknowledged at Stable.
-func (v *verdict) checkCopies() {
+func (v *verifier) checkCopies() {
 	p := v.rec.Plan
 	for _, c := range v.rec.Calls {
 		if c.Copies == 0 { // not counted, like the nested calls that are reconstructed from a ledger
@@ -90,7 +90,7 @@ func (v *verdict) checkCopies() {
 		}
 		v.rec.Coverage.add(copiesCounted, 1)
 		if c.Copies < p.MinInSync {
-			v.find("floor: %v was acknowledged with %d copies, MinInSync is %d", c, c.Copies, p.MinInSync)
+			v.failf("floor: %v was acknowledged with %d copies, MinInSync is %d", c, c.Copies, p.MinInSync)
 		}
 	}
 }

@@ -8,16 +8,14 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 )
 
-// This file has primaries that hand over, which is no fault, and what befalls them just then.
-
-// handovers draws some, a part of them of primaries that are stopped; and for half of them that
-// somebody dies, or a transaction is held up, within the milliseconds that one takes.
-func (p *Plan) handovers(d dice) {
+// drawHandovers adds handovers and graceful stops of the primary. Half of them overlap with a
+// crash, a pause or a delayed store transaction.
+func (p *Plan) drawHandovers(d rng) {
 	for range 1 + d.IntN(4) {
-		f := Fault{At: d.between(50*time.Millisecond, p.Heal), Kind: "handover", Hosts: []string{"primary"},
-			Way: oneOf(d, "", "", fmt.Sprintf("replica%d", d.IntN(p.Replicas)))}
+		f := Fault{At: d.between(50*time.Millisecond, p.HealAt), Kind: "handover", Hosts: []string{"primary"},
+			Mode: oneOf(d, "", "", fmt.Sprintf("replica%d", d.IntN(p.Replicas)))}
 		if d.percent(30) {
-			f.Kind, f.For, f.Way = "stop", d.between(100*time.Millisecond, 2*time.Second), ""
+			f.Kind, f.For, f.Mode = "stop", d.between(100*time.Millisecond, 2*time.Second), ""
 		}
 		p.Faults = append(p.Faults, f)
 		if d.percent(50) {
@@ -25,12 +23,13 @@ func (p *Plan) handovers(d dice) {
 		}
 		then := Fault{At: f.At + d.between(0, oneOf(d, 2*time.Millisecond, 150*time.Millisecond)),
 			For:  d.between(20*time.Millisecond, 2*time.Second),
-			Kind: oneOf(d, "crash", "crash", "store hold", "pause"), Hosts: []string{oneOf(d, "primary", "backup0")}}
+			Kind: oneOf(d, "crash", "crash", "late commit", "pause"), Hosts: []string{oneOf(d, "primary", "backup0")}}
 		p.Faults = append(p.Faults, then)
 	}
 }
 
-// handOver lets a primary hand over to a replica, or to whom it chooses. Nobody waits for it.
+// handOver starts a handover from replica i in the background. If to is empty, the primary chooses
+// its successor.
 func (n *nemesis) handOver(i int, to string) func() {
 	if n.isCrashed(i) {
 		return nil
@@ -43,22 +42,22 @@ func (n *nemesis) handOver(i int, to string) func() {
 		if err == nil {
 			n.r.coverage.add(handedOver, 1)
 		}
-		n.r.trace("       replica%d has handed over to %q: %v", i, to, err)
+		n.r.trace("      handover from replica%d to %q returned %v", i, to, err)
 	})
 	return func() {}
 }
 
 const (
-	handedOver      = "a primary has handed over"
-	handedOverAtEnd = "a primary was stopped, and has handed over"
+	handedOver       = "a primary handed over"
+	handedOverOnStop = "a primary handed over during a graceful stop"
 )
 
 // Handover implements election.Election.
-func (w weathered) Handover(
+func (e faultyElection) Handover(
 	ctx context.Context, seen election.State, to election.Member, first uint64, leaves bool, raise election.Group,
 ) (epoch uint64, err error) {
-	err = w.change(ctx, "handover", func() error {
-		epoch, err = w.Election.Handover(ctx, seen, to, first, leaves, raise)
+	err = e.change(ctx, "handover", func() error {
+		epoch, err = e.Election.Handover(ctx, seen, to, first, leaves, raise)
 		return err
 	})
 	return epoch, err

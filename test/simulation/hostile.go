@@ -18,22 +18,22 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// hostile is a client beside the others that speaks the protocol itself, and not as it should. It
-// knows what any client knows: its own session and token. Of what it asks for, some is executed;
-// the others must notice nothing of it but that they wait a little.
+// hostile is a client that deliberately violates the wire protocol. Like any client, it has only
+// its own session and token. Some of its requests are executed. Other clients must see no effect
+// beyond a short delay.
 type hostile struct {
 	r      *run
-	d      dice
+	d      rng
 	conns  []*grpc.ClientConn // by replica
-	ctx    context.Context    // of all it does
+	ctx    context.Context    // for all of its RPCs
 	cancel context.CancelFunc
-	doing  sync.WaitGroup
+	wg     sync.WaitGroup
 
-	streams []stream
-	seqNum  uint64 // the last that it has used
-	asked   int
+	streams  []stream
+	seqNum   uint64 // the last one used
+	requests int
 
-	mu                           sync.Mutex // guards what follows
+	mu                           sync.Mutex // guards the fields below
 	session, token, group, epoch uint64
 }
 
@@ -41,12 +41,12 @@ type stream = grpc.BidiStreamingClient[pb.AttachRequest, pb.AttachResponse]
 
 const (
 	hostileHost = "hostile"
-	hostileID   = "hostile" // what the IDs of its requests begin with
+	hostileID   = "hostile" // prefix of its request IDs
 )
 
-// harass goes on until the faults end.
-func (r *run) harass() {
-	h := &hostile{r: r, d: newDice(r.plan.Seed, 6)}
+// runHostile runs a hostile client until the faults end.
+func (r *run) runHostile() {
+	h := &hostile{r: r, d: newRNG(r.plan.Seed, 6)}
 	h.ctx, h.cancel = context.WithCancel(r.ctx)
 	for i := range r.plan.Replicas {
 		conn, err := grpc.NewClient(fmt.Sprintf("passthrough:///replica%d:1", i),
@@ -58,67 +58,68 @@ func (r *run) harass() {
 		h.conns = append(h.conns, conn)
 	}
 	time.Sleep(h.d.between(0, 50*time.Millisecond))
-	for r.elapsed() < r.plan.Heal {
-		h.act()
+	for r.elapsed() < r.plan.HealAt {
+		h.attack()
 		time.Sleep(h.d.between(time.Millisecond, 60*time.Millisecond))
 	}
 	h.cancel()
 	for _, conn := range h.conns {
 		_ = conn.Close()
 	}
-	h.doing.Wait()
+	h.wg.Wait()
 }
 
-// act does one thing that it shouldn't do.
-func (h *hostile) act() {
-	if h.d.percent(3) || !h.known() {
+// attack performs one random protocol violation.
+func (h *hostile) attack() {
+	if h.d.percent(3) || !h.hasSession() {
 		h.open()
 		return
 	}
-	acts := []string{"calls", "calls", "withholds", "withholds", "withholds", "forges", "nobody's", "nobody's",
-		"parts", "runs", "acknowledges", "asks", "is to come", "another's", "hangs up"}
-	if h.r.plan.Talkers > 0 {
-		acts = append(acts, "talks", "talks", "talks", "talks")
+	acts := []string{"call", "call", "withhold frames", "withhold frames", "withhold frames", "forge frames",
+		"orphan frames", "orphan frames", "partial frame", "forge order", "future epoch", "order request flood",
+		"future session", "steal session", "close stream"}
+	if h.r.plan.StreamWorkers > 0 {
+		acts = append(acts, "streams", "streams", "streams", "streams")
 	}
-	what := oneOf(h.d, acts...)
-	h.r.coverage.add("a hostile client's act: "+what, 1)
-	switch what {
-	case "calls": // as it should, but for what it holds: it says that it has no reply yet
+	kind := oneOf(h.d, acts...)
+	h.r.coverage.add("hostile client: "+kind, 1)
+	switch kind {
+	case "call": // valid, except that the header misreports the client's progress
 		h.call(h.next(), true, false)
-	case "withholds": // backups aren't sent what the primary is
+	case "withhold frames": // the request goes to the primary but not to the backups
 		h.call(h.next(), false, false)
-	case "forges": // backups are sent something else
+	case "forge frames": // the backups receive a different request than the primary
 		h.call(h.next(), true, true)
-	case "talks":
-		h.talk()
-	case "nobody's": // frames whose requests never come
+	case "streams":
+		h.attackStreams()
+	case "orphan frames": // frames for requests that never reach the primary
 		from := h.seqNum + 1 + h.d.Uint64N(1<<20)
 		for k := range uint64(1 + h.d.IntN(100)) {
 			h.send(h.d.IntN(len(h.conns)),
-				&pb.AttachRequest{Frames: []*pb.Frame{h.frame(from+k, "nobody asks for it")}})
+				&pb.AttachRequest{Frames: []*pb.Frame{h.frame(from+k, "never ordered")}})
 		}
-	case "parts": // a frame whose rest never comes
+	case "partial frame": // only the first chunk of a large frame
 		f := h.frame(h.seqNum+1+h.d.Uint64N(100), strings.Repeat("x", 3*wire.ChunkSize))
 		h.send(h.d.IntN(len(h.conns)), &pb.AttachRequest{Frames: wire.Chunks(f)[:1]})
-	case "runs": // an order that the primary never made
+	case "forge order": // order entries that the primary never issued
 		first := 1 + h.d.Uint64N(1000)
-		forged := &pb.Run{Epoch: h.now(), EpochFirst: 1 + h.d.Uint64N(first), First: first, Count: 1 + h.d.Uint32N(50),
+		forged := &pb.Run{Epoch: h.knownEpoch(), EpochFirst: 1 + h.d.Uint64N(first), First: first, Count: 1 + h.d.Uint32N(50),
 			Sealed: h.nonce()}
 		h.send(h.d.IntN(len(h.conns)), &pb.AttachRequest{DestOrderInfo: []*pb.Run{forged}})
-	case "acknowledges": // an epoch that nobody has begun
-		h.send(h.d.IntN(len(h.conns)), &pb.AttachRequest{AcknowledgedEpoch: h.now() + h.d.Uint64N(1<<40)})
-	case "asks": // again and again what is stable
+	case "future epoch": // acknowledge an epoch that does not exist
+		h.send(h.d.IntN(len(h.conns)), &pb.AttachRequest{AcknowledgedEpoch: h.knownEpoch() + h.d.Uint64N(1<<40)})
+	case "order request flood":
 		for range 1 + h.d.IntN(50) {
-			asked := &pb.WaitingFor{Epoch: h.now(), HeldUpTo: h.d.Uint64N(1000), Stable: h.d.percent(50)}
-			h.send(h.d.IntN(len(h.conns)), &pb.AttachRequest{WaitingFor: asked})
+			asked := &pb.OrderRequest{Epoch: h.knownEpoch(), HeldUpTo: h.d.Uint64N(1000), Stable: h.d.percent(50)}
+			h.send(h.d.IntN(len(h.conns)), &pb.AttachRequest{OrderRequest: asked})
 		}
-	case "is to come": // streams that name a session to come
+	case "future session": // attach to a session that has not been opened yet
 		for range 1 + h.d.IntN(20) {
 			h.claim(1 << 40)
 		}
-	case "another's": // a session that isn't its own
+	case "steal session": // attach to another client's session
 		h.claim(1 + h.d.Uint64N(64))
-	case "hangs up":
+	case "close stream":
 		if n := len(h.streams); n > 0 {
 			i := h.d.IntN(n)
 			_ = h.streams[i].CloseSend()
@@ -126,20 +127,19 @@ func (h *hostile) act() {
 	}
 }
 
-func (h *hostile) known() bool {
+func (h *hostile) hasSession() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.session != 0 && len(h.streams) > 0
 }
 
-// now is the epoch that it knows.
-func (h *hostile) now() uint64 {
+func (h *hostile) knownEpoch() uint64 {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.epoch
 }
 
-// claim opens a stream in a session that isn't its own.
+// claim tries to attach to a session that this client does not own.
 func (h *hostile) claim(session uint64) {
 	h.mu.Lock()
 	group := h.group
@@ -163,9 +163,9 @@ func (h *hostile) open() {
 	h.session = 0
 	h.mu.Unlock()
 	h.seqNum, h.streams = 0, nil
-	primary := number(h.r.nemesis.host("primary"))
+	primary := hostIndex(h.r.nemesis.host("primary"))
 	h.attach(primary, &pb.Hello{Protocol: wire.Protocol, Nonce: nonce}, true)
-	time.Sleep(5 * time.Millisecond) // the welcome comes, or doesn't
+	time.Sleep(5 * time.Millisecond) // give the Welcome message time to arrive
 	h.mu.Lock()
 	session, group := h.session, h.group
 	h.mu.Unlock()
@@ -181,7 +181,7 @@ func (h *hostile) open() {
 	}
 }
 
-// attach opens a stream, and reads what comes if it isn't deaf.
+// attach opens a session stream to replica i. Unless reads is set, it never reads from the stream.
 func (h *hostile) attach(i int, hello *pb.Hello, reads bool) {
 	s, err := pb.NewConnectionClient(h.conns[i]).Attach(h.ctx)
 	if err == nil {
@@ -192,7 +192,7 @@ func (h *hostile) attach(i int, hello *pb.Hello, reads bool) {
 	}
 	h.streams = append(h.streams, s)
 	if reads {
-		h.doing.Go(func() { h.read(s) })
+		h.wg.Go(func() { h.read(s) })
 	}
 }
 
@@ -211,7 +211,7 @@ func (h *hostile) read(s stream) {
 	}
 }
 
-// send sends on some stream to any replica; it may have ended.
+// send sends m on one of the session streams. It ignores errors, because the stream may be closed.
 func (h *hostile) send(i int, m *pb.AttachRequest) {
 	if len(h.streams) > 0 {
 		_ = h.streams[i%len(h.streams)].Send(m)
@@ -223,7 +223,7 @@ func (h *hostile) next() uint64 {
 	return h.seqNum
 }
 
-// frame is one of the session's, whose request is a read of the first cell.
+// frame returns a frame for the client's session with the given payload.
 func (h *hostile) frame(seqNum uint64, message string) *pb.Frame {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -231,10 +231,11 @@ func (h *hostile) frame(seqNum uint64, message string) *pb.Frame {
 	return &pb.Frame{Group: h.group, Session: h.session, SeqNum: seqNum, Outstanding: 1, Method: method, Message: b}
 }
 
-// call makes a call of the session, and doesn't wait for its end.
+// call starts a unary call in the background. With frames set, it also sends the backups the
+// request or, with forged set, a different payload.
 func (h *hostile) call(seqNum uint64, frames, forged bool) {
-	h.asked++
-	request, _ := json.Marshal(Request{ID: fmt.Sprintf("%s%d", hostileID, h.asked), Op: "read"})
+	h.requests++
+	request, _ := json.Marshal(Request{ID: fmt.Sprintf("%s%d", hostileID, h.requests), Op: "read"})
 	if frames {
 		text := string(request)
 		if forged {
@@ -250,8 +251,8 @@ func (h *hostile) call(seqNum uint64, frames, forged bool) {
 		HeldUpTo: h.d.Uint64N(1 << 20),
 	})
 	h.mu.Unlock()
-	conn := h.conns[number(h.r.nemesis.host("primary"))]
-	h.doing.Go(func() {
+	conn := h.conns[hostIndex(h.r.nemesis.host("primary"))]
+	h.wg.Go(func() {
 		ctx, cancel := context.WithTimeout(h.ctx, time.Second)
 		defer cancel()
 		ctx = metadata.AppendToOutgoingContext(ctx, wire.HeaderKey, string(header))

@@ -16,7 +16,7 @@ import (
 // their access to the store.
 const isolate = "isolate"
 
-// The values of Fault.Way for isolate.
+// The values of Fault.Mode for isolate.
 const (
 	refuseBoth     = "refuse"          // both ends see the reset, and all dials are refused
 	refuseOutbound = "refuse outbound" // only the dials of Hosts[:K] are refused
@@ -28,8 +28,8 @@ const healthyPrimary = "the primary stayed healthy under network faults"
 
 // drawIsolation adds asymmetric resets to some plans. From half of those it removes every fault
 // that affects the primary's health, so that checkHealthyPrimary applies to them.
-func (p *Plan) drawIsolation(d dice) {
-	if p.Style != Anything || p.Hostile || p.Second != nil || !d.percent(50) {
+func (p *Plan) drawIsolation(d rng) {
+	if p.Scope != Anything || p.Hostile || p.Second != nil || !d.percent(50) {
 		return
 	}
 	if d.percent(50) {
@@ -37,8 +37,8 @@ func (p *Plan) drawIsolation(d dice) {
 	}
 	for range 1 + d.IntN(2) {
 		f := Fault{
-			Kind: isolate, Way: oneOf(d, refuseBoth, refuseBoth, refuseOutbound, resetOneEnd, resetAndDrop),
-			At: d.between(50*time.Millisecond, p.Heal/2), For: d.between(100*time.Millisecond, 5*time.Second),
+			Kind: isolate, Mode: oneOf(d, refuseBoth, refuseBoth, refuseOutbound, resetOneEnd, resetAndDrop),
+			At: d.between(50*time.Millisecond, p.HealAt/2), For: d.between(100*time.Millisecond, 5*time.Second),
 			K: oneOf(d, 1, 1+d.IntN(p.Replicas-1)),
 		}
 		for _, i := range d.Perm(p.Replicas - 1) {
@@ -46,7 +46,7 @@ func (p *Plan) drawIsolation(d dice) {
 		}
 		f.Hosts = append(f.Hosts, "primary")
 		cutOff := oneOf(d, 100, 100, 50, 0)
-		for i := range p.Clients + b(p.Reader) {
+		for i := range p.Clients + boolToInt(p.Reader) {
 			if d.percent(cutOff) {
 				f.Hosts = append(f.Hosts, fmt.Sprintf("client%d", i))
 			}
@@ -57,14 +57,14 @@ func (p *Plan) drawIsolation(d dice) {
 }
 
 // isolate starts an isolate fault, and returns the function that heals it.
-func (n *nemesis) isolate(way string, side, rest []string) (heal func()) {
+func (n *nemesis) isolate(mode string, side, rest []string) (heal func()) {
 	network := n.r.cluster.Network()
 	var links []simnet.Link
 	for _, host := range side {
 		for _, other := range rest {
 			out, in := simnet.Link{From: host, To: other}, simnet.Link{From: other, To: host}
 			links = append(links, out, in)
-			switch way {
+			switch mode {
 			case refuseBoth:
 				network.Refuse(out)
 				network.Refuse(in)
@@ -74,16 +74,16 @@ func (n *nemesis) isolate(way string, side, rest []string) (heal func()) {
 				network.ResetEnd(host, other)
 			case resetAndDrop:
 				network.ResetEnd(host, other)
-				network.Cut(out)
-				network.Cut(in)
+				network.Partition(out)
+				network.Partition(in)
 			default:
-				panic("simulation: unknown way to isolate: " + way)
+				panic("simulation: unknown isolation mode: " + mode)
 			}
 		}
 	}
 	return func() {
 		for _, l := range links {
-			network.Mend(l)
+			network.Heal(l)
 		}
 	}
 }
@@ -93,13 +93,13 @@ func (n *nemesis) isolate(way string, side, rest []string) (heal func()) {
 func (f Fault) affectsPrimary() bool {
 	notBackup := func(role string) bool { return !strings.HasPrefix(role, "backup") }
 	switch f.Kind {
-	case "clock":
+	case "clock jump":
 		return false
 	case isolate:
 		return slices.ContainsFunc(f.Hosts[:f.K], notBackup)
-	case "cut", "reset", "slow":
+	case "drop", "reset", "slow":
 		return notBackup(f.Hosts[0]) && notBackup(f.Hosts[1])
-	case "partition", "store cut", "store hold", "store slow", "store hangs":
+	case "partition", "store partition", "late commit", "store slow", "store hangs":
 		return slices.ContainsFunc(f.Hosts, notBackup)
 	}
 	return true
@@ -107,21 +107,21 @@ func (f Fault) affectsPrimary() bool {
 
 // checkHealthyPrimary checks that nothing is lost, at any level, while no process has died or
 // paused, the store keeps its data, and the primary reaches the store and its clients.
-func (v *verdict) checkHealthyPrimary() {
+func (v *verifier) checkHealthyPrimary() {
 	p := v.rec.Plan
 	if p.Hostile || p.Second != nil || slices.ContainsFunc(p.Faults, Fault.affectsPrimary) {
 		return
 	}
 	v.rec.Coverage.add(healthyPrimary, 1)
 	for _, c := range v.rec.Calls {
-		missing := c.Outcome == Accepted && !c.Request.Read && v.place[c.Request.ID] == 0
+		missing := c.Outcome == Accepted && !c.Request.Read && v.index[c.Request.ID] == 0
 		if missing || c.Code == codes.DataLoss {
-			v.find("healthy primary: acknowledged data was lost: %v", c)
+			v.failf("healthy primary: acknowledged data was lost: %v", c)
 		}
 	}
-	for _, t := range v.rec.Talks {
+	for _, t := range v.rec.Streams {
 		if t.Code() == codes.DataLoss {
-			v.find("healthy primary: acknowledged data was lost: %v", t)
+			v.failf("healthy primary: acknowledged data was lost: %v", t)
 		}
 	}
 }

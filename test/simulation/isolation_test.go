@@ -10,7 +10,7 @@ func TestPlansIsolateBackupsOfHealthyPrimary(t *testing.T) {
 	const seeds = 1000
 	n := 0
 	for seed := range uint64(seeds) {
-		faults := Draw(seed, live(seed)).Faults
+		faults := Draw(seed, isLivenessSeed(seed)).Faults
 		if slices.ContainsFunc(faults, func(f Fault) bool { return f.Kind == isolate }) &&
 			!slices.ContainsFunc(faults, Fault.affectsPrimary) {
 			n++

@@ -9,25 +9,26 @@ import (
 	"github.com/anishathalye/porcupine"
 )
 
-// never is when a call ends whose end nobody knows.
+// never is the return time of a call whose outcome is unknown.
 const never = time.Duration(math.MaxInt64)
 
-// Linearizable says whether the calls can have taken effect one after the other, each between its
-// begin and its end. A call whose outcome is unknown may have any result, and may take effect at
-// any later time, or never: so each one forks porcupine's search, which may last for ever. Hence it
-// is first tried whether they can have done so in the order of their places, which the replicas
-// know: that takes a moment, and what it shows needs no search. place may be wrong; 0 is none.
-func Linearizable(p Plan, calls []Call, place func(Call) int, patience time.Duration) porcupine.CheckResult {
-	type placed struct {
+// Linearizable checks whether the calls could have taken effect one at a time, each between its
+// start and its end.
+//
+// A call with an unknown outcome may have any result and take effect at any later time, or never.
+// Each such call multiplies porcupine's search, so Linearizable first tries the order given by
+// position, and searches only if that order is illegal. position is only a hint; 0 means unknown.
+func Linearizable(p Plan, calls []Call, position func(Call) int, timeout time.Duration) porcupine.CheckResult {
+	type positioned struct {
 		porcupine.Operation
 		at int
 	}
-	var order []placed
+	var order []positioned
 	for _, c := range calls {
 		if c.Request.Read && c.Outcome != Accepted {
-			continue // it changes nothing
+			continue // a failed read has no effect
 		}
-		op := placed{at: place(c), Operation: porcupine.Operation{
+		op := positioned{at: position(c), Operation: porcupine.Operation{
 			ClientId: c.Worker, Input: c.Request, Call: int64(c.Began), Return: int64(c.Ended)}}
 		switch c.Outcome {
 		case Accepted:
@@ -42,7 +43,7 @@ func Linearizable(p Plan, calls []Call, place func(Call) int, patience time.Dura
 		}
 		order = append(order, op)
 	}
-	slices.SortFunc(order, func(a, b placed) int {
+	slices.SortFunc(order, func(a, b positioned) int {
 		return cmp.Or(cmp.Compare(a.at, b.at), cmp.Compare(a.Call, b.Call))
 	})
 	history := make([]porcupine.Operation, len(order))
@@ -50,27 +51,27 @@ func Linearizable(p Plan, calls []Call, place func(Call) int, patience time.Dura
 		history[i] = op.Operation
 	}
 	model := porcupine.Model{
-		Init: func() any { return p.opening() },
+		Init: func() any { return p.initialCells() },
 		Step: func(state, input, output any) (bool, any) {
 			next, result := state.(Cells).Apply(input.(Request))
 			return output == nil || output == any(result), next
 		},
 	}
-	if inTurn(model, history) {
+	if isLegalOrder(model, history) {
 		return porcupine.Ok
 	}
-	if p.Workload != "bank" { // cells are independent but in a bank
+	if p.Workload != "bank" { // only the bank has operations that span cells
 		model.Partition = byCell
 	}
-	return porcupine.CheckOperationsTimeout(model, history, patience)
+	return porcupine.CheckOperationsTimeout(model, history, timeout)
 }
 
-// inTurn says whether the operations can have taken effect in just this order.
-func inTurn(m porcupine.Model, order []porcupine.Operation) bool {
+// isLegalOrder reports whether the operations could have taken effect in the given order.
+func isLegalOrder(m porcupine.Model, order []porcupine.Operation) bool {
 	state, now := m.Init(), int64(math.MinInt64)
 	for _, op := range order {
-		var is bool
-		if is, state = m.Step(state, op.Input, op.Output); !is {
+		var ok bool
+		if ok, state = m.Step(state, op.Input, op.Output); !ok {
 			return false
 		}
 		if now = max(now, op.Call); now > op.Return {

@@ -7,12 +7,11 @@ import (
 	"github.com/anishathalye/porcupine"
 )
 
-// TestLinearizable: what places say is a hint, and no more: a wrong one makes no history bad, and
-// none good.
+// The position function is only a hint: a wrong position must not change the result.
 func TestLinearizable(t *testing.T) {
-	call := func(place int, began, ended time.Duration, r Request, value int64) Call {
+	call := func(index int, began, ended time.Duration, r Request, value int64) Call {
 		return Call{Request: r, Began: began, Ended: ended,
-			Reply: &Reply{Place: place, Result: Result{Value: value, OK: true}}}
+			Reply: &Reply{Index: index, Result: Result{Value: value, OK: true}}}
 	}
 	add, read := Request{Op: "add", A: 1}, Request{Op: "read"}
 	unknown := Call{Request: add, Began: 0, Ended: 1, Outcome: Unknown}
@@ -21,22 +20,22 @@ func TestLinearizable(t *testing.T) {
 		calls []Call
 		want  porcupine.CheckResult
 	}{
-		{"in the order of their places", []Call{call(1, 0, 1, add, 1), call(2, 2, 3, read, 1)}, porcupine.Ok},
-		{"in another order", []Call{call(2, 0, 1, add, 1), call(1, 2, 3, read, 1)}, porcupine.Ok},
-		{"one that nobody knows of may have been executed", []Call{unknown, call(1, 2, 3, read, 1)}, porcupine.Ok},
-		{"or not", []Call{unknown, call(1, 2, 3, read, 0)}, porcupine.Ok},
-		{"a read that misses what had ended", []Call{call(2, 0, 1, add, 1), call(1, 2, 3, read, 0)}, porcupine.Illegal},
-		{"a result of nothing", []Call{call(1, 0, 1, add, 2), call(2, 2, 3, read, 2)}, porcupine.Illegal},
+		{"correct hint", []Call{call(1, 0, 1, add, 1), call(2, 2, 3, read, 1)}, porcupine.Ok},
+		{"wrong hint", []Call{call(2, 0, 1, add, 1), call(1, 2, 3, read, 1)}, porcupine.Ok},
+		{"unknown outcome, executed", []Call{unknown, call(1, 2, 3, read, 1)}, porcupine.Ok},
+		{"unknown outcome, not executed", []Call{unknown, call(1, 2, 3, read, 0)}, porcupine.Ok},
+		{"stale read", []Call{call(2, 0, 1, add, 1), call(1, 2, 3, read, 0)}, porcupine.Illegal},
+		{"impossible result", []Call{call(1, 0, 1, add, 2), call(2, 2, 3, read, 2)}, porcupine.Illegal},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			place := func(c Call) int {
+			index := func(c Call) int {
 				if c.Reply == nil {
 					return 0
 				}
-				return c.Reply.Place
+				return c.Reply.Index
 			}
-			if got := Linearizable(Plan{Workload: "counter"}, test.calls, place, time.Minute); got != test.want {
-				t.Errorf("%v, and not %v", got, test.want)
+			if got := Linearizable(Plan{Workload: "counter"}, test.calls, index, time.Minute); got != test.want {
+				t.Errorf("Linearizable() = %v, want %v", got, test.want)
 			}
 		})
 	}

@@ -13,31 +13,31 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// nemesis makes the plan's faults. Its methods are called from the bubble's first goroutine, but
-// for the trap.
+// nemesis injects the plan's faults. Its methods run on the run's main goroutine, except for
+// onWrite, which the network calls.
 type nemesis struct {
-	r         *run
-	undo      []func() // of what has begun
-	made      int
-	storeless []int // how many faults part each replica from the store
+	r               *run
+	undo            []func() // one for each injected fault
+	injected        int
+	storePartitions []int // per replica, the active faults that disconnect it from the store
 
-	mu        sync.Mutex               // guards what follows
-	crashed   []bool                   // replicas
-	gone      map[election.Member]bool // incarnations that have crashed, which the store may list for a while
-	holding   bool                     // a transaction
-	truth     *truth                   // nil: the store is the group's
-	suspected []span                   // when it wasn't
-	trap      *trap
-	disks     disks
+	mu           sync.Mutex               // guards the fields below
+	crashed      []bool                   // by replica index
+	gone         map[election.Member]bool // crashed incarnations, which the store may still list
+	holding      bool                     // a store transaction is being delayed
+	original     *originalStore           // non-nil while the store is stale
+	stalePeriods []span                   // when the store was stale
+	trap         *trap
+	disks        disks
 }
 
-// trap kills a replica at the k-th message on a link from now on.
+// trap crashes a replica after a given number of messages on a link.
 type trap struct {
 	victim int
 	link   simnet.Link
 	left   int
 	before bool
-	sprung chan struct{}
+	fired  chan struct{}
 }
 
 type event struct {
@@ -45,8 +45,8 @@ type event struct {
 	do func()
 }
 
-// rage makes all faults, and ends each, until heal.
-func (n *nemesis) rage() {
+// injectAll starts and ends the plan's faults on schedule, and returns at Plan.HealAt.
+func (n *nemesis) injectAll() {
 	var events []event
 	add := func(at time.Duration, do func()) {
 		i, _ := slices.BinarySearchFunc(events, at, func(e event, at time.Duration) int {
@@ -58,19 +58,19 @@ func (n *nemesis) rage() {
 		events = slices.Insert(events, i, event{at, do})
 	}
 	for _, f := range n.r.plan.Faults {
-		var old *backup
-		if f.Kind == "store restored" {
+		var old *storeBackup
+		if f.Kind == "store rollback" {
 			add(f.At-f.Extra, func() { old = n.backup() })
 		}
 		if f.Kind == staleDirectory {
 			add(f.At-f.Extra, n.snapshotDisks)
 		}
 		add(f.At, func() {
-			undo := n.begin(f, old)
+			undo := n.inject(f, old)
 			if undo == nil {
 				return
 			}
-			n.made++
+			n.injected++
 			n.r.coverage.add("fault: "+f.Kind, 1)
 			once := sync.OnceFunc(undo)
 			n.undo = append(n.undo, once)
@@ -82,30 +82,30 @@ func (n *nemesis) rage() {
 	}
 	for len(events) > 0 {
 		e := events[0]
-		if e.at >= n.r.plan.Heal {
+		if e.at >= n.r.plan.HealAt {
 			break
 		}
 		events = events[1:]
 		time.Sleep(e.at - n.r.elapsed())
 		e.do()
 	}
-	time.Sleep(n.r.plan.Heal - n.r.elapsed())
+	time.Sleep(n.r.plan.HealAt - n.r.elapsed())
 }
 
-// heal ends all faults, starts who has crashed, and waits until the group isn't down.
+// heal ends all faults, restarts crashed replicas and waits until the group is up.
 func (n *nemesis) heal() {
 	n.r.trace("heal")
 	n.setTrap(nil)
-	n.putBack() // before anybody is started
+	n.restoreStore() // before any replica restarts
 	for _, undo := range slices.Backward(n.undo) {
 		undo()
 	}
-	n.r.awaitAlive(n.r.elapsed() + recovery)
+	n.r.awaitAlive(n.r.elapsed() + recoveryTimeout)
 	n.r.alive = n.r.elapsed()
 }
 
-// begin returns how the fault ends; nil if it can't be made now.
-func (n *nemesis) begin(f Fault, old *backup) (undo func()) {
+// inject starts a fault. It returns a function that ends it, or nil if the fault was skipped.
+func (n *nemesis) inject(f Fault, old *storeBackup) (undo func()) {
 	hosts := make([]string, len(f.Hosts))
 	for i, role := range f.Hosts {
 		hosts[i] = n.host(role)
@@ -114,30 +114,30 @@ func (n *nemesis) begin(f Fault, old *backup) (undo func()) {
 	c := n.r.cluster
 	switch f.Kind {
 	case "disk hangs", "disk full":
-		return n.disturbDisk(number(hosts[0]), f.Kind)
+		return n.injectDiskFault(hostIndex(hosts[0]), f.Kind)
 	case "crash", "stop", "power cut", "disk lost", "disk fails":
-		return n.crash(number(hosts[0]), f.Kind)
+		return n.crash(hostIndex(hosts[0]), f.Kind)
 	case staleDirectory:
 		return n.restoreDisks(hosts)
-	case "crash at":
+	case "crash at message":
 		return n.crashAt(f, simnet.Link{From: hosts[0], To: hosts[1]}, n.host("primary"))
 	case "pause":
 		c.Network().Pause(hosts[0])
-		there := n.r.abroadOf(hosts[0])
-		there.suffers((*simnet.Network).Pause)
-		cutStore, mendStore := n.store(hosts[:1])
-		cutStore()
+		nested := n.r.nestedClientOf(hosts[0])
+		nested.inject((*simnet.Network).Pause)
+		disconnect, reconnect := n.storePartition(hosts[:1])
+		disconnect()
 		return func() {
 			c.Network().Resume(hosts[0])
-			there.suffers((*simnet.Network).Resume)
-			mendStore()
+			nested.inject((*simnet.Network).Resume)
+			reconnect()
 		}
 	case "partition":
 		return n.partition(f, hosts)
-	case "cut":
-		return n.cut(f.Way, hosts[:1], hosts[1:])
+	case "drop":
+		return n.drop(f.Mode, hosts[:1], hosts[1:])
 	case isolate:
-		return n.isolate(f.Way, hosts[:f.K], hosts[f.K:])
+		return n.isolate(f.Mode, hosts[:f.K], hosts[f.K:])
 	case "slow":
 		link := simnet.Link{From: hosts[0], To: hosts[1]}
 		c.Network().Slow(link, f.Extra)
@@ -148,37 +148,37 @@ func (n *nemesis) begin(f Fault, old *backup) (undo func()) {
 	case "store down":
 		c.Store().SetDown(true)
 		return func() { c.Store().SetDown(false) }
-	case "store cut":
-		cutStore, mendStore := n.store(hosts)
-		cutStore()
-		return mendStore
-	case "store hold":
-		return n.hold(number(hosts[0]))
-	case "store emptied", "store restored", "store keys":
-		return n.suspect(f, old)
-	case "store slow", "store hangs", "clock":
-		return n.disturb(f, hosts)
+	case "store partition":
+		disconnect, reconnect := n.storePartition(hosts)
+		disconnect()
+		return reconnect
+	case "late commit":
+		return n.delayCommit(hostIndex(hosts[0]))
+	case "store emptied", "store rollback", "keys deleted":
+		return n.damageStore(f, old)
+	case "store slow", "store hangs", "clock jump":
+		return n.injectEnvFault(f, hosts)
 	case "handover":
-		return n.handOver(number(hosts[0]), f.Way)
+		return n.handOver(hostIndex(hosts[0]), f.Mode)
 	case "client crash", "client close":
-		return n.r.clients[number(f.Hosts[0])].leave(f.Kind == "client close")
+		return n.r.clients[hostIndex(f.Hosts[0])].leave(f.Kind == "client close")
 	default:
 		panic("simulation: unknown fault " + f.Kind)
 	}
 }
 
-// host is who has a role now.
+// host returns the host that currently has the role.
 func (n *nemesis) host(role string) string {
 	primary := n.view().Primary.Name
 	switch {
 	case role == "primary":
 		return primary
 	case role == caller:
-		return n.r.first.abroadOf(n.r.first.nemesis.view().Primary.Name).host
+		return n.r.first.nestedClientOf(n.r.first.nemesis.view().Primary.Name).host
 	case strings.HasPrefix(role, "client"):
-		return n.r.clients[number(role)].host()
+		return n.r.clients[hostIndex(role)].host()
 	}
-	k := number(role)
+	k := hostIndex(role)
 	for i := range n.r.plan.Replicas {
 		name := fmt.Sprintf("replica%d", i)
 		if name == primary {
@@ -192,97 +192,96 @@ func (n *nemesis) host(role string) string {
 	return primary
 }
 
-// number is that at the end of a host's name, or of a role's.
-func number(name string) (i int) {
+// hostIndex returns the number in a host name or role, such as 2 for "replica2".
+func hostIndex(name string) (i int) {
 	_, _ = fmt.Sscanf(strings.TrimLeft(name, "abcdefghijklmnopqrstuvwxyz"), "%d", &i)
 	return i
 }
 
-// mayDie says whether a replica is alive, and could be spared: the others have disks, or an in-sync
-// one of them is alive. Called with mu held.
-func (n *nemesis) mayDie(i int) bool {
-	return !n.crashed[i] && (n.r.plan.Disks != journal.InMemory || !n.holding && n.isLeft(i))
+// mayCrash reports whether replica i is running and the group can survive its crash, because it has
+// disks or another live in-sync replica. While a transaction is delayed, the future in-sync set is
+// unknown. n.mu must be held.
+func (n *nemesis) mayCrash(i int) bool {
+	return !n.crashed[i] && (n.r.plan.Disks != journal.InMemory || !n.holding && n.hasOtherInSync(i))
 }
 
-// isLeft says whether an in-sync replica is alive but for one. A replica counts whose incarnation
-// is in-sync and registered; while a transaction is held up, nobody knows who will be in-sync.
-// Called with mu held.
-func (n *nemesis) isLeft(i int) bool {
+// hasOtherInSync reports whether a replica other than i is alive, in-sync and registered. n.mu must
+// be held.
+func (n *nemesis) hasOtherInSync(i int) bool {
 	view := n.lockedView()
 	return slices.ContainsFunc(view.InSync, func(m election.Member) bool {
-		k := number(m.Name)
+		k := hostIndex(m.Name)
 		r, ok := view.Replica(m.Name)
 		return k != i && !n.crashed[k] && !n.gone[m] && ok && r.Member == m
 	})
 }
 
-// dies notes a crash. Called with mu held.
-func (n *nemesis) dies(i int) {
+// recordCrash marks replica i as crashed. n.mu must be held.
+func (n *nemesis) recordCrash(i int) {
 	n.crashed[i] = true
-	if was := &n.disks.runs[i]; was.ended == 0 || n.r.elapsed() >= was.began+unsynced {
+	if was := &n.disks.runs[i]; was.ended == 0 || n.r.elapsed() >= was.began+maxUnsynced {
 		was.ended = n.r.elapsed()
 	}
-	if !n.isLeft(i) {
-		n.disks.needed = true
-		n.disks.lacks = append(n.disks.lacks, n.r.elapsed()-unwritten)
+	if !n.hasOtherInSync(i) {
+		n.disks.allDown = true
+		n.disks.lossWindows = append(n.disks.lossWindows, n.r.elapsed()-maxUnwritten)
 	}
-	for _, m := range n.lives(i) {
+	for _, m := range n.incarnations(i) {
 		n.gone[m] = true
 	}
 }
 
-// lives are the incarnations of a replica that the store has. Called with mu held.
-func (n *nemesis) lives(i int) (lives []election.Member) {
+// incarnations returns the incarnations of replica i that the store lists. n.mu must be held.
+func (n *nemesis) incarnations(i int) (members []election.Member) {
 	view, name := n.lockedView(), fmt.Sprintf("replica%d", i)
 	for _, m := range view.InSync {
 		if m.Name == name {
-			lives = append(lives, m)
+			members = append(members, m)
 		}
 	}
 	if r, ok := view.Replica(name); ok {
-		lives = append(lives, r.Member)
+		members = append(members, r.Member)
 	}
-	return lives
+	return members
 }
 
-// crash ends a replica by one of five kinds of faults. One that is stopped may still do in order
-// what Stop does.
+// crash terminates replica i with the given kind of fault, of which only "stop" is graceful. It
+// returns a function that restarts the replica, or nil if the fault was skipped.
 func (n *nemesis) crash(i int, kind string) func() {
-	isLed := n.isLed()
+	serving := n.isServing()
 	n.mu.Lock()
-	may := n.mayDie(i) && (kind != "disk lost" || n.mayLose(i, isLed))
+	may := n.mayCrash(i) && (kind != "disk lost" || n.mayLoseDisk(i, serving))
 	if may {
-		n.strike(i, kind)
-		n.dies(i)
+		n.recordDiskFault(i, kind)
+		n.recordCrash(i)
 	}
 	n.mu.Unlock()
 	if !may {
-		n.r.trace("       not made: it is dead, or what it has is needed")
+		n.r.trace("      skipped: the replica is already down, or the group needs its state")
 		return nil
 	}
-	if kind == "disk fails" { // Serve ends by itself
+	if kind == "disk fails" { // Serve returns on its own
 		n.r.disks[i].Break()
 		return func() { n.restart(i) }
 	}
 	if kind != "stop" {
 		n.kill(i)
 	}
-	n.dissolve(i)
+	n.stopAsync(i)
 	return func() { n.restart(i) }
 }
 
-// dissolve ends the goroutines of a crashed replica: it takes a while, and nobody is to wait for
-// it.
-func (n *nemesis) dissolve(i int) {
-	r, before, there := n.r.cluster.Replica(i), n.r.cluster.View(), n.r.abroad(i)
+// stopAsync stops replica i in the background, because its goroutines take a while to exit.
+func (n *nemesis) stopAsync(i int) {
+	r, before, nested := n.r.cluster.Replica(i), n.r.cluster.View(), n.r.nestedClient(i)
 	n.r.group.Go(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 		defer cancel()
 		_ = r.Stop(ctx)
-		there.suffers((*simnet.Network).Kill)
+		nested.inject((*simnet.Network).Kill)
 		now := n.r.cluster.View()
-		if before.Primary.Name == fmt.Sprintf("replica%d", i) && now.Epoch > before.Epoch && now.First > 0 {
-			n.r.coverage.add(handedOverAtEnd, 1)
+		if before.Primary.Name == fmt.Sprintf("replica%d", i) && now.Epoch > before.Epoch && now.FirstOrderNum > 0 {
+			n.r.coverage.add(handedOverOnStop, 1)
 		}
 	})
 }
@@ -294,8 +293,8 @@ func (n *nemesis) isCrashed(i int) bool {
 }
 
 func (n *nemesis) restart(i int) {
-	n.putBackFirst()
-	n.bury(i)
+	n.restoreStoreBeforeStart()
+	n.reap(i)
 	n.r.coverage.replica(n.r.cluster.Replica(i).Status())
 	n.r.cluster.Start(i)
 	n.r.copies.track(i, n.r.cluster.Replica(i))
@@ -305,9 +304,9 @@ func (n *nemesis) restart(i int) {
 	n.disks.runs[i].began = n.r.elapsed()
 }
 
-// crashAt arms the trap, unless one is armed.
+// crashAt arms the trap, unless one is already armed.
 func (n *nemesis) crashAt(f Fault, link simnet.Link, primary string) func() {
-	t := &trap{victim: number(primary), link: link, left: f.K, before: f.Before, sprung: make(chan struct{})}
+	t := &trap{victim: hostIndex(primary), link: link, left: f.K, before: f.Before, fired: make(chan struct{})}
 	n.mu.Lock()
 	armed := n.trap != nil
 	n.mu.Unlock()
@@ -318,8 +317,8 @@ func (n *nemesis) crashAt(f Fault, link simnet.Link, primary string) func() {
 	return func() {
 		n.setTrap(nil)
 		select {
-		case <-t.sprung:
-			n.dissolve(t.victim)
+		case <-t.fired:
+			n.stopAsync(t.victim)
 			n.restart(t.victim)
 		default:
 		}
@@ -332,7 +331,7 @@ func (n *nemesis) setTrap(t *trap) {
 	n.trap = t
 }
 
-// onWrite is the network's trigger.
+// onWrite is called for every network write, and fires the trap when its count runs out.
 func (n *nemesis) onWrite(l simnet.Link, _ int) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -344,12 +343,12 @@ func (n *nemesis) onWrite(l simnet.Link, _ int) bool {
 		return false
 	}
 	n.trap = nil
-	if !n.mayDie(t.victim) {
+	if !n.mayCrash(t.victim) {
 		return false
 	}
-	n.dies(t.victim)
-	n.r.trace("sprung  %s dies at a message %v, before it: %v", fmt.Sprintf("replica%d", t.victim), l, t.before)
-	close(t.sprung)
+	n.recordCrash(t.victim)
+	n.r.trace("trap   %s crashes at a message on %v, before=%v", fmt.Sprintf("replica%d", t.victim), l, t.before)
+	close(t.fired)
 	if t.before {
 		n.kill(t.victim)
 		return true
@@ -358,7 +357,7 @@ func (n *nemesis) onWrite(l simnet.Link, _ int) bool {
 	return false
 }
 
-// partition parts hosts from all others.
+// partition separates the hosts in side from all other hosts.
 func (n *nemesis) partition(f Fault, side []string) func() {
 	var rest []string
 	for _, h := range n.r.hosts() {
@@ -366,62 +365,62 @@ func (n *nemesis) partition(f Fault, side []string) func() {
 			rest = append(rest, h)
 		}
 	}
-	mend := n.cut(f.Way, side, rest)
+	heal := n.drop(f.Mode, side, rest)
 	if !f.Store {
-		return mend
+		return heal
 	}
-	cutStore, mendStore := n.store(side)
-	cutStore()
+	disconnect, reconnect := n.storePartition(side)
+	disconnect()
 	return func() {
-		mend()
-		mendStore()
+		heal()
+		reconnect()
 	}
 }
 
-// cut discards what one side sends to the other; "in" what it is sent.
-func (n *nemesis) cut(way string, side, rest []string) func() {
+// drop discards traffic from side to rest (mode "out"), from rest to side ("in"), or both.
+func (n *nemesis) drop(mode string, side, rest []string) func() {
 	var links []simnet.Link
 	for _, a := range side {
 		for _, b := range rest {
-			if way != "in" {
+			if mode != "in" {
 				links = append(links, simnet.Link{From: a, To: b})
 			}
-			if way != "out" {
+			if mode != "out" {
 				links = append(links, simnet.Link{From: b, To: a})
 			}
 		}
 	}
 	for _, l := range links {
-		n.r.cluster.Network().Cut(l)
+		n.r.cluster.Network().Partition(l)
 	}
 	return func() {
 		for _, l := range links {
-			n.r.cluster.Network().Mend(l)
+			n.r.cluster.Network().Heal(l)
 		}
 	}
 }
 
-// store is how replicas lose and find the election's store, once nothing else cuts them off. A dead
-// one stays cut off.
-func (n *nemesis) store(hosts []string) (cut, mend func()) {
+// storePartition returns functions that disconnect the replicas among hosts from the store and
+// reconnect them. A replica stays disconnected if it has crashed or another fault still applies.
+func (n *nemesis) storePartition(hosts []string) (start, heal func()) {
 	each := func(by int, do func(i int)) func() {
 		return func() {
 			for _, h := range hosts {
 				if !strings.HasPrefix(h, "replica") {
 					continue
 				}
-				i := number(h)
-				if n.storeless[i] += by; (n.storeless[i] > 0) == (by > 0) && !n.isCrashed(i) {
+				i := hostIndex(h)
+				if n.storePartitions[i] += by; (n.storePartitions[i] > 0) == (by > 0) && !n.isCrashed(i) {
 					do(i)
 				}
 			}
 		}
 	}
-	return each(1, func(i int) { n.r.cluster.Link(i).Cut() }), each(-1, func(i int) { n.r.cluster.Link(i).Mend() })
+	return each(1, func(i int) { n.r.cluster.Link(i).Partition() }), each(-1, func(i int) { n.r.cluster.Link(i).Heal() })
 }
 
-// hold holds up the next transaction of a replica, whose outcome that replica doesn't learn.
-func (n *nemesis) hold(i int) func() {
+// delayCommit delays the next store transaction of replica i, which sees an unknown outcome.
+func (n *nemesis) delayCommit(i int) func() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.holding || n.crashed[i] {

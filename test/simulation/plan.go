@@ -13,100 +13,101 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// Plan is all that one seed decides; nothing is drawn while it runs but what each worker calls
-// next, from a generator of its own.
+// Plan describes one run and is generated from a seed. Only the workers' requests are generated
+// during the run, each worker using its own random generator.
 type Plan struct {
-	Seed      uint64
-	Live      bool // liveness: faults end early, calls have no short deadlines, and every one must end well
-	Level     understudy.Level
-	Replicas  int
-	Clients   int
-	Workers   int // per client
-	Workload  string
-	Style     Style
-	Load      time.Duration // how long the workers call
-	Heal      time.Duration // when the last fault has ended
-	Pause     time.Duration // of a worker between two calls, about; while a fault begins or ends, none
-	Quiet     int           // this client calls rarely; -1 for none
-	MinInSync int
-	// percent of calls that are read-only, on top of the others; 0: the service has no such method
-	Reads   int
-	Reader  bool          // there is one more client, which does nothing but read
-	Raise   int           // percent of calls that ask for Stable
-	Hurry   int           // percent of calls with a short deadline
-	Large   int           // percent of calls of some 100 KiB
-	Linger  time.Duration // quiet before the last calls: sessions without a stream expire
-	Drift   map[string]float64
-	Faults  []Fault
-	Hostile bool `json:",omitempty"` // a client beside the others speaks the protocol itself, and not as it should
-	// workers of each client that make streaming calls; 0: the service has no such methods
-	Talkers int `json:",omitempty"`
-	Slow    int `json:",omitempty"` // percent of what they hear after which they pause
-	Leave   int `json:",omitempty"` // percent of their calls that they cancel
-	// which replicas are passive: the first one's bit is the lowest
+	Seed        uint64
+	Liveness    bool // faults end early, calls have no short deadlines, and calls must then succeed
+	Level       understudy.Level
+	Replicas    int
+	Clients     int
+	Workers     int // per client
+	Workload    string
+	Scope       Scope
+	Load        time.Duration // how long the workers make calls
+	HealAt      time.Duration // when all faults end
+	ThinkTime   time.Duration // mean pause between a worker's calls; much shorter around faults
+	QuietClient int           // index of a client that rarely calls; -1 for none
+	MinInSync   int
+	// ReadPct is the chance, in percent, that a call is followed by a read-only call. If it is 0,
+	// the service has no read-only method.
+	ReadPct          int
+	Reader           bool          // adds a client that only reads
+	StablePct        int           // percentage of calls raised to Stable
+	ShortDeadlinePct int           // percentage of calls with a short deadline
+	LargePct         int           // percentage of requests of 50 to 350 kB
+	IdleTime         time.Duration // pause before the final calls, so that disconnected sessions expire
+	Drift            map[string]float64
+	Faults           []Fault
+	Hostile          bool `json:",omitempty"` // adds a client that violates the protocol
+	// StreamWorkers is the number of workers per client that make streaming calls. If it is 0, the
+	// service has no streaming methods.
+	StreamWorkers int `json:",omitempty"`
+	SlowRecvPct   int `json:",omitempty"` // percentage of stream messages after which the receiver pauses
+	CancelPct     int `json:",omitempty"` // percentage of streaming calls that are canceled
+	// Passive is a bit mask: replica i is passive if bit i is set.
 	Passive int `json:",omitempty"`
-	// what replicas have on disks; all may die at once then
+	// Disks is the durability of the journals. With journals, all replicas may crash at once.
 	Disks journal.Durability `json:",omitempty"`
-	// another group, which this one's handlers call; nil: there is none
+	// Second is the plan of a group that this group's handlers call, or nil.
 	Second *Plan `json:",omitempty"`
-	// a deployment after the faults; nil if there is none
+	// Upgrade is a deployment that follows the faults, or nil.
 	Upgrade *Upgrade `json:",omitempty"`
 }
 
-// Style bounds what the faults touch, so that stricter promises can be checked.
-type Style string
+// Scope limits which hosts the faults affect, so that stricter guarantees can be checked.
+type Scope string
 
-// The styles.
+// The scopes.
 const (
-	Anything Style = "anything"
-	Replicas Style = "replicas" // no client, and no client's link: below Stable nobody may be told DataLoss
-	Backup   Style = "backup"   // one backup, and its link to the primary: below Stable no call may be slow (R6)
+	Anything Scope = "anything"
+	Replicas Scope = "replicas" // no faults of clients or their links, so no client may receive DataLoss
+	Backup   Scope = "backup"   // only one backup and its link to the primary; below Stable no call may be slow
 )
 
-// Fault is one fault. Hosts are roles: "primary", "backup0" (of the replicas that aren't primary,
-// by name), "client0". Who has the role when the fault begins has it until it ends.
+// Fault is a fault that starts at At and lasts for For. Hosts holds roles such as "primary",
+// "backup0" (the first backup by name) and "client0", which are resolved when the fault starts.
 type Fault struct {
 	At, For time.Duration
 	Kind    string
-	Hosts   []string // what it hits; of a link both ends, in its direction
-	K       int      // "crash at": the message; "isolate": how many of Hosts are isolated
-	Before  bool     // it is lost
-	Extra   time.Duration
-	Way     string // "partition", "cut": "both", "out", "in"
-	Store   bool   // "partition": these hosts lose the store, too
+	Hosts   []string      // the affected roles; for a link, sender and receiver
+	K       int           // "crash at message": the number of the message; "isolate": how many of Hosts are isolated
+	Before  bool          // "crash at message": crash before that message is sent
+	Extra   time.Duration // a delay, a clock offset, or the age of a restored copy
+	Mode    string        // a direction ("both", "out", "in"), an isolation mode, a store key or a successor
+	Store   bool          // "partition": Hosts are also disconnected from the store
 }
 
 func (f Fault) String() string {
 	s := fmt.Sprintf("%v +%v %s %s", f.At, f.For, f.Kind, strings.Join(f.Hosts, " "))
 	switch f.Kind {
-	case "crash at":
+	case "crash at message":
 		s += fmt.Sprintf(" k=%d before=%v", f.K, f.Before)
-	case "slow", "clock", "store slow", "store restored", staleDirectory:
+	case "slow", "clock jump", "store slow", "store rollback", staleDirectory:
 		s += fmt.Sprintf(" by %v", f.Extra)
-	case "store keys", "handover":
-		s += " " + f.Way
+	case "keys deleted", "handover":
+		s += " " + f.Mode
 	case isolate:
-		s += fmt.Sprintf(": the first %d, %s", f.K, f.Way)
-	case "partition", "cut":
-		s += fmt.Sprintf(" %s store=%v", f.Way, f.Store)
+		s += fmt.Sprintf(": the first %d, %s", f.K, f.Mode)
+	case "partition", "drop":
+		s += fmt.Sprintf(" %s store=%v", f.Mode, f.Store)
 	}
 	return s
 }
 
-// clients says whether the fault can part a client from what it has sent, or dies with. The group
-// that calls is one.
-func (f Fault) clients() bool {
+// affectsClients reports whether the fault involves a client. A calling group counts as one.
+func (f Fault) affectsClients() bool {
 	return slices.ContainsFunc(f.Hosts, func(h string) bool { return strings.HasPrefix(h, "client") || h == caller })
 }
 
 func (p Plan) String() string {
 	var b strings.Builder
-	fmt.Fprintf(&b, "seed %d: live=%v %v replicas=%d clients=%d workers=%d %s style=%s load=%v heal=%v pause=%v "+
-		"quiet=%d min=%d reads=%d%% reader=%v raise=%d%% hurry=%d%% large=%d%% linger=%v hostile=%v "+
-		"talkers=%d slow=%d%% leave=%d%% passive=%b disks=%v\n",
-		p.Seed, p.Live, p.Level, p.Replicas, p.Clients, p.Workers, p.Workload, p.Style, p.Load,
-		p.Heal, p.Pause, p.Quiet, p.MinInSync, p.Reads, p.Reader, p.Raise, p.Hurry, p.Large, p.Linger, p.Hostile,
-		p.Talkers, p.Slow, p.Leave, p.Passive, p.Disks)
+	fmt.Fprintf(&b, "seed %d: liveness=%v %v replicas=%d clients=%d workers=%d %s scope=%s load=%v heal=%v think=%v "+
+		"quiet=%d min=%d reads=%d%% reader=%v stable=%d%% short_deadline=%d%% large=%d%% idle=%v hostile=%v "+
+		"stream_workers=%d slow_recv=%d%% cancel=%d%% passive=%b disks=%v\n",
+		p.Seed, p.Liveness, p.Level, p.Replicas, p.Clients, p.Workers, p.Workload, p.Scope, p.Load,
+		p.HealAt, p.ThinkTime, p.QuietClient, p.MinInSync, p.ReadPct, p.Reader, p.StablePct, p.ShortDeadlinePct, p.LargePct, p.IdleTime, p.Hostile,
+		p.StreamWorkers, p.SlowRecvPct, p.CancelPct, p.Passive, p.Disks)
 	for _, h := range p.hosts() {
 		if d := p.Drift[h]; d != 0 {
 			fmt.Fprintf(&b, "  %s's clock is off by %+.1f %%\n", h, 100*d)
@@ -119,7 +120,7 @@ func (p Plan) String() string {
 		fmt.Fprintf(&b, "  upgrade %+v\n", *p.Upgrade)
 	}
 	if p.Second != nil {
-		fmt.Fprintf(&b, "its handlers call the group of %v", p.Second)
+		fmt.Fprintf(&b, "second group: %v", p.Second)
 	}
 	return b.String()
 }
@@ -135,81 +136,81 @@ func (p Plan) hosts() []string {
 	return hosts
 }
 
-func (p Plan) opening() Cells {
+func (p Plan) initialCells() Cells {
 	if p.Workload == "bank" {
-		return Cells{opening, opening, opening, opening}
+		return Cells{initialBalance, initialBalance, initialBalance, initialBalance}
 	}
 	return Cells{}
 }
 
-// maxDrift is within what A + margin tolerates of the slowest against the fastest: 1.04/0.96 < 1.1
-// (R10, R12.2).
+// maxDrift keeps the ratio between the fastest and the slowest clock within the primary lease's
+// safety margin: 1.04/0.96 < 1.1.
 const maxDrift = 0.04
 
-// dice draws from a seed.
-type dice struct{ *rand.Rand }
+// rng is a seeded random generator.
+type rng struct{ *rand.Rand }
 
-func newDice(seed, stream uint64) dice { return dice{rand.New(rand.NewPCG(seed, stream))} }
+func newRNG(seed, stream uint64) rng { return rng{rand.New(rand.NewPCG(seed, stream))} }
 
-func (d dice) between(from, to time.Duration) time.Duration {
+func (d rng) between(from, to time.Duration) time.Duration {
 	return from + time.Duration(d.Int64N(int64(to-from)))
 }
 
-func (d dice) percent(p int) bool { return d.IntN(100) < p }
+func (d rng) percent(p int) bool { return d.IntN(100) < p }
 
-func oneOf[T any](d dice, from ...T) T { return from[d.IntN(len(from))] }
+func oneOf[T any](d rng, from ...T) T { return from[d.IntN(len(from))] }
 
-// Draw makes the seed's plan.
+// Draw generates the plan for a seed. live selects a liveness run.
 func Draw(seed uint64, live bool) Plan {
 	p := draw(seed, live)
-	if d := newDice(seed, 15); p.Style != Backup && !p.Hostile && d.percent(20) {
-		p.second(d)
+	if d := newRNG(seed, 15); p.Scope != Backup && !p.Hostile && d.percent(20) {
+		p.drawSecondGroup(d)
 	}
-	p.drawIsolation(newDice(seed, 20))
+	p.drawIsolation(newRNG(seed, 20))
 	p.stallBackups()
 	p.addStaleDirectories()
-	if d := newDice(seed, 28); p.Style != Backup && !p.Hostile && p.Second == nil && d.percent(30) {
+	if d := newRNG(seed, 28); p.Scope != Backup && !p.Hostile && p.Second == nil && d.percent(30) {
 		p.drawUpgrade(d)
 	}
 	return p
 }
 
-// draw makes the plan of one group.
+// draw generates the plan of a single group.
 func draw(seed uint64, live bool) Plan {
-	d := newDice(seed, 1)
+	d := newRNG(seed, 1)
 	p := Plan{
-		Seed: seed, Live: live,
+		Seed: seed, Liveness: live,
 		Level:    oneOf(d, understudy.Reflected, understudy.Direct, understudy.Stable),
 		Replicas: oneOf(d, 3, 3, 3, 3, 3, 3, 2, 4, 4, 5),
 		Clients:  2 + d.IntN(3),
 		Workers:  oneOf(d, 1, 1, 2, 3),
 		Workload: oneOf(d, "counter", "register", "bank"),
-		Style:    oneOf(d, Anything, Anything, Anything, Anything, Replicas, Replicas, Backup),
+		Scope:    oneOf(d, Anything, Anything, Anything, Anything, Replicas, Replicas, Backup),
 		Load: oneOf(d, d.between(500*time.Millisecond, 2*time.Second), d.between(2*time.Second, 4*time.Second),
 			d.between(4*time.Second, 7*time.Second)),
-		Quiet: -1, MinInSync: 1,
+		QuietClient: -1, MinInSync: 1,
 		Drift: map[string]float64{},
 	}
-	p.Pause = p.Load * time.Duration(p.Clients*p.Workers) / time.Duration(50+d.IntN(150))
+	p.ThinkTime = p.Load * time.Duration(p.Clients*p.Workers) / time.Duration(50+d.IntN(150))
 	if d.percent(30) {
-		p.Quiet = d.IntN(p.Clients)
+		p.QuietClient = d.IntN(p.Clients)
 	}
 	if p.Replicas > 2 && d.percent(10) {
 		p.MinInSync = 2
 	}
-	p.Heal = p.Load
+	p.HealAt = p.Load
 	if live {
-		p.Heal = p.Load * 2 / 3
+		p.HealAt = p.Load * 2 / 3
 	}
 	if p.Level != understudy.Stable {
-		p.Raise = oneOf(d, 0, 0, 30)
+		p.StablePct = oneOf(d, 0, 0, 30)
 	}
-	if !live && p.Style != Backup {
-		p.Hurry = oneOf(d, 0, 10, 30)
+	if !live && p.Scope != Backup {
+		p.ShortDeadlinePct = oneOf(d, 0, 10, 30)
 	}
-	p.Large = oneOf(d, 0, 0, 0, 0, 2)
+	p.LargePct = oneOf(d, 0, 0, 0, 0, 2)
 	if d.percent(3) {
-		p.Linger = 35 * time.Second
+		p.IdleTime = 35 * time.Second
 	}
 	if d.percent(50) {
 		for _, h := range p.hosts() {
@@ -222,73 +223,72 @@ func draw(seed uint64, live bool) Plan {
 	}
 	for range n {
 		f := p.fault(d)
-		if k := len(p.Faults); k > 0 && d.percent(40) { // at about the time of another one
+		if k := len(p.Faults); k > 0 && d.percent(40) { // coincide with another fault
 			other := p.Faults[d.IntN(k)]
-			f.At = max(0, min(p.Heal-1,
+			f.At = max(0, min(p.HealAt-1,
 				oneOf(d, other.At, other.At, other.At+other.For)+d.between(-2*time.Millisecond, 20*time.Millisecond)))
 		}
 		p.Faults = append(p.Faults, f)
-		// who is parted from the rest stands still, with replies on their way, and goes on when
-		// there is another primary (R10)
-		if f.Kind == "partition" && f.Way == "both" && d.percent(40) {
+		// Pause the primary with replies in flight and resume it after a failover, so that clients
+		// must reject replies whose lease has expired.
+		if f.Kind == "partition" && f.Mode == "both" && d.percent(40) {
 			p.Faults = append(p.Faults,
 				Fault{At: f.At + d.between(time.Millisecond, 450*time.Millisecond),
 					For: d.between(time.Second, 5*time.Second), Kind: "pause", Hosts: []string{"primary"}})
 		}
-		if f.Kind == "crash" && p.Style == Anything && d.percent(15) { // a client dies with the replica
+		if f.Kind == "crash" && p.Scope == Anything && d.percent(15) { // a client dies with the replica
 			p.Faults = append(p.Faults,
 				Fault{At: f.At + d.between(0, time.Millisecond), For: f.For, Kind: "client crash",
 					Hosts: []string{p.client(d)}})
 		}
 	}
-	d = newDice(seed, 2)
-	p.Reads = oneOf(d, 0, 20, 40, 40, 70)
-	p.Reader = p.Reads > 0 && d.percent(70)
-	if p.Style == Anything && d.percent(30) {
-		p.deaf(d)
+	d = newRNG(seed, 2)
+	p.ReadPct = oneOf(d, 0, 20, 40, 40, 70)
+	p.Reader = p.ReadPct > 0 && d.percent(70)
+	if p.Scope == Anything && d.percent(30) {
+		p.drawDetachedSession(d)
 	}
-	if p.Style == Anything && p.Heal > 2400*time.Millisecond && d.percent(15) {
-		p.oldSide(d)
+	if p.Scope == Anything && p.HealAt > 2400*time.Millisecond && d.percent(15) {
+		p.drawStaleReader(d)
 	}
-	if seed%5 == 0 && p.Style != Backup {
-		p.world(newDice(seed, 4))
-		if d := newDice(seed, 5); d.percent(50) {
-			if p.Hostile = true; d.percent(40) { // nothing else happens
+	if seed%5 == 0 && p.Scope != Backup {
+		p.drawEnvironmentFaults(newRNG(seed, 4))
+		if d := newRNG(seed, 5); d.percent(50) {
+			if p.Hostile = true; d.percent(40) { // the hostile client is the only fault
 				p.Faults = nil
 			}
 		}
 	}
-	if d := newDice(seed, 7); d.percent(60) {
-		p.talks(d)
+	if d := newRNG(seed, 7); d.percent(60) {
+		p.drawStreams(d)
 	}
-	if d := newDice(seed, 9); p.Style != Backup && d.percent(40) {
-		p.handovers(d)
+	if d := newRNG(seed, 9); p.Scope != Backup && d.percent(40) {
+		p.drawHandovers(d)
 	}
-	if d := newDice(seed, 11); p.Style != Backup && d.percent(30) {
+	if d := newRNG(seed, 11); p.Scope != Backup && d.percent(30) {
 		p.Passive = 1 + d.IntN(1<<p.Replicas-1)
 	}
-	if d := newDice(seed, 13); p.Style != Backup && d.percent(35) {
-		p.power(d)
+	if d := newRNG(seed, 13); p.Scope != Backup && d.percent(35) {
+		p.drawDiskFaults(d)
 	}
 	slices.SortFunc(p.Faults, func(a, b Fault) int { return cmp.Compare(a.At, b.At) })
 	return p
 }
 
-// talks draws that clients make streaming calls, too.
-func (p *Plan) talks(d dice) {
-	p.Talkers, p.Leave = oneOf(d, 1, 1, 2), oneOf(d, 0, 10, 30)
-	if p.Style != Backup && !p.Hostile { // else no call may be slow
-		p.Slow = oneOf(d, 0, 2, 10)
+// drawStreams adds streaming calls to the workload.
+func (p *Plan) drawStreams(d rng) {
+	p.StreamWorkers, p.CancelPct = oneOf(d, 1, 1, 2), oneOf(d, 0, 10, 30)
+	if p.Scope != Backup && !p.Hostile { // those plans check latency
+		p.SlowRecvPct = oneOf(d, 0, 2, 10)
 	}
 }
 
-// deaf draws that a client can't reach one backup, or any, for so long that its session is detached
-// there (R11): at once when the connections end, after some seconds when nothing but silence shows
-// it. Then the primary dies, or is left alone with that client, and a backup takes over that can't
-// hear it.
-func (p *Plan) deaf(d dice) {
+// drawDetachedSession partitions a client from one or all backups until they detach its session.
+// That is immediate if the connections are reset, and takes seconds if traffic is only dropped. The
+// primary then crashes or is isolated with that client, so that a backup takes over without it.
+func (p *Plan) drawDetachedSession(d rng) {
 	var faults []Fault
-	client := p.someone(d)
+	client := p.readerOrClient(d)
 	backups := []string{fmt.Sprintf("backup%d", d.IntN(p.Replicas-1))}
 	if d.percent(50) {
 		backups = nil
@@ -296,30 +296,30 @@ func (p *Plan) deaf(d dice) {
 			backups = append(backups, fmt.Sprintf("backup%d", i))
 		}
 	}
-	at, long := d.between(50*time.Millisecond, max(p.Heal/2, 60*time.Millisecond)),
+	at, long := d.between(50*time.Millisecond, max(p.HealAt/2, 60*time.Millisecond)),
 		d.between(time.Second, 5*time.Second)
-	way := oneOf(d, "both", "both", "out", "in")
+	mode := oneOf(d, "both", "both", "out", "in")
 	then := at + d.between(5*time.Millisecond, long)
 	for _, b := range backups {
-		faults = append(faults, Fault{At: at, For: long, Kind: "cut", Hosts: []string{client, b}, Way: way})
+		faults = append(faults, Fault{At: at, For: long, Kind: "drop", Hosts: []string{client, b}, Mode: mode})
 	}
-	if p.Heal-at < 3*time.Second || d.percent(50) {
+	if p.HealAt-at < 3*time.Second || d.percent(50) {
 		for _, b := range backups {
 			faults = append(faults, Fault{At: at + time.Millisecond, Kind: "reset", Hosts: []string{client, b}})
 		}
-		if d := newDice(p.Seed, 3); d.percent(50) { // while what it was told is still on its way to the backups
+		if d := newRNG(p.Seed, 3); d.percent(50) { // before the backups receive the client's last entries
 			then = at + time.Millisecond + d.between(300*time.Microsecond, 10*time.Millisecond)
 		}
 	}
 	f := Fault{At: then, For: d.between(20*time.Millisecond, 2*time.Second), Hosts: []string{"primary", client}}
-	switch f.Kind = oneOf(d, "crash", "crash at", "partition", "partition", "none"); f.Kind {
+	switch f.Kind = oneOf(d, "crash", "crash at message", "partition", "partition", "none"); f.Kind {
 	case "crash":
 		f.Hosts = f.Hosts[:1]
-	case "crash at":
+	case "crash at message":
 		f.K, f.Before = 1+d.IntN(40), d.percent(50)
 	case "partition":
-		f.Way, f.Store, f.For = "both", true, d.between(time.Second, 5*time.Second)
-		p.undisturbed(f)
+		f.Mode, f.Store, f.For = "both", true, d.between(time.Second, 5*time.Second)
+		p.removeOverlapping(f)
 	}
 	if f.Kind != "none" {
 		faults = append(faults, f)
@@ -327,30 +327,30 @@ func (p *Plan) deaf(d dice) {
 	p.Faults = append(p.Faults, faults...)
 }
 
-// undisturbed takes away what comes between a fault.
-func (p *Plan) undisturbed(f Fault) {
+// removeOverlapping removes the faults that overlap with f in time.
+func (p *Plan) removeOverlapping(f Fault) {
 	p.Faults = slices.DeleteFunc(p.Faults, func(other Fault) bool {
 		return other.At+other.For > f.At-100*time.Millisecond && other.At < f.At+f.For
 	})
 }
 
-// someone is the client that only reads, or another one, if there is none.
-func (p Plan) someone(d dice) string {
+// readerOrClient returns the role of the read-only client, or of a random client if there is none.
+func (p Plan) readerOrClient(d rng) string {
 	if p.Reader {
 		return fmt.Sprintf("client%d", p.Clients)
 	}
 	return p.client(d)
 }
 
-// oldSide draws that a client and the primary lose all others and the store, and their connections,
-// for longer than a takeover waits for that client: A + margin, since it has no stream (R12.2).
-// What it could still read would be the past.
-func (p *Plan) oldSide(d dice) {
-	client := p.someone(d)
-	f := Fault{At: d.between(50*time.Millisecond, p.Heal-2200*time.Millisecond),
+// drawStaleReader isolates a client and the primary from the other hosts and the store, for longer
+// than a takeover waits for a disconnected client (the lease plus its margin). Any read that the
+// old primary served after that would be stale.
+func (p *Plan) drawStaleReader(d rng) {
+	client := p.readerOrClient(d)
+	f := Fault{At: d.between(50*time.Millisecond, p.HealAt-2200*time.Millisecond),
 		For: d.between(2200*time.Millisecond, 5*time.Second), Kind: "partition", Hosts: []string{"primary",
-			client}, Way: "both", Store: true}
-	p.undisturbed(f)
+			client}, Mode: "both", Store: true}
+	p.removeOverlapping(f)
 	p.Faults = append(p.Faults, f)
 	for i := range p.Replicas - 1 {
 		p.Faults = append(p.Faults,
@@ -358,12 +358,12 @@ func (p *Plan) oldSide(d dice) {
 	}
 }
 
-// rest is how long a worker rests: a call may only be in flight when a fault begins or ends if
-// there are many then.
-func (p Plan) rest(d dice, now time.Duration, client, calls int) time.Duration {
+// thinkTime returns a worker's pause before its next call. Pauses are very short around the start
+// and end of each fault, so that calls are likely to be in flight then.
+func (p Plan) thinkTime(d rng, now time.Duration, client, calls int) time.Duration {
 	const around, few = 3 * time.Millisecond, 60
-	rest := d.between(p.Pause/2, p.Pause*3/2)
-	if client == p.Quiet {
+	rest := d.between(p.ThinkTime/2, p.ThinkTime*3/2)
+	if client == p.QuietClient {
 		return 10 * rest
 	}
 	if calls > few*len(p.Faults) {
@@ -382,25 +382,25 @@ func (p Plan) rest(d dice, now time.Duration, client, calls int) time.Duration {
 	return rest
 }
 
-// fault draws one fault.
-func (p Plan) fault(d dice) Fault {
+// fault returns a random fault.
+func (p Plan) fault(d rng) Fault {
 	f := Fault{
-		At: d.between(50*time.Millisecond, p.Heal),
+		At: d.between(50*time.Millisecond, p.HealAt),
 		For: oneOf(d, d.between(time.Millisecond, 50*time.Millisecond),
 			d.between(50*time.Millisecond, 1500*time.Millisecond), d.between(1500*time.Millisecond, 5*time.Second)),
 	}
 	backup := fmt.Sprintf("backup%d", d.IntN(p.Replicas-1))
 	replica := oneOf(d, "primary", backup)
-	if p.Style == Backup {
+	if p.Scope == Backup {
 		p.backupFault(d, &f)
 		return f
 	}
 	anyone := func() string { return replica }
-	if p.Style == Anything {
+	if p.Scope == Anything {
 		anyone = func() string { return oneOf(d, replica, p.client(d)) }
 	}
-	if p.Style == Anything && d.percent(12) { // the primary and a client or two, against the rest
-		f.Kind, f.Way, f.Store, f.For = "partition", "both", d.percent(50),
+	if p.Scope == Anything && d.percent(12) { // isolate the primary with one or two clients
+		f.Kind, f.Mode, f.Store, f.For = "partition", "both", d.percent(50),
 			d.between(500*time.Millisecond, 5*time.Second)
 		f.Hosts = []string{"primary", p.client(d)}
 		if other := p.client(d); other != f.Hosts[1] && d.percent(30) {
@@ -408,34 +408,34 @@ func (p Plan) fault(d dice) Fault {
 		}
 		return f
 	}
-	f.Kind = oneOf(d, "crash", "crash", "crash", "crash at", "crash at", "pause", "pause", "partition", "partition",
-		"cut", "cut", "slow", "reset", "reset", "store down", "store cut", "store hold", "client")
+	f.Kind = oneOf(d, "crash", "crash", "crash", "crash at message", "crash at message", "pause", "pause", "partition", "partition",
+		"drop", "drop", "slow", "reset", "reset", "store down", "store partition", "late commit", "client")
 	switch f.Kind {
 	case "crash":
 		f.Hosts, f.For = []string{oneOf(d, "primary", "primary", backup)}, max(f.For, 20*time.Millisecond)
-	case "crash at":
+	case "crash at message":
 		f.Hosts, f.For = p.link(d, "primary"), max(f.For, 20*time.Millisecond)
 		f.K, f.Before = 1+d.IntN(40), d.percent(50)
 	case "pause":
 		f.Hosts = []string{anyone()}
 	case "partition":
-		f.Way, f.Store = oneOf(d, "both", "both", "out", "in"), d.percent(50)
+		f.Mode, f.Store = oneOf(d, "both", "both", "out", "in"), d.percent(50)
 		f.Hosts = []string{replica}
-		if p.Style == Anything { // a side of its own
+		if p.Scope == Anything { // put some clients on the replica's side
 			for i := range p.Clients {
 				if d.percent(40) {
 					f.Hosts = append(f.Hosts, fmt.Sprintf("client%d", i))
 				}
 			}
 		}
-	case "cut", "reset", "slow":
-		f.Hosts, f.Way = p.link(d, anyone()), oneOf(d, "both", "out")
+	case "drop", "reset", "slow":
+		f.Hosts, f.Mode = p.link(d, anyone()), oneOf(d, "both", "out")
 		f.Extra = oneOf(d, d.between(100*time.Microsecond, 5*time.Millisecond),
 			d.between(5*time.Millisecond, 300*time.Millisecond))
-	case "store cut", "store hold":
+	case "store partition", "late commit":
 		f.Hosts = []string{replica}
 	case "client":
-		if p.Style == Replicas {
+		if p.Scope == Replicas {
 			f.Kind, f.Hosts = "crash", []string{"primary"}
 			break
 		}
@@ -444,13 +444,13 @@ func (p Plan) fault(d dice) Fault {
 	return f
 }
 
-func (p Plan) client(d dice) string { return fmt.Sprintf("client%d", d.IntN(p.Clients)) }
+func (p Plan) client(d rng) string { return fmt.Sprintf("client%d", d.IntN(p.Clients)) }
 
-// link draws the other end of a link, and the direction.
-func (p Plan) link(d dice, end string) []string {
+// link returns a link between end and a random other host, in a random direction.
+func (p Plan) link(d rng, end string) []string {
 	other := fmt.Sprintf("backup%d", d.IntN(p.Replicas-1))
 	switch {
-	case p.Style == Anything && !strings.HasPrefix(end, "client") && d.percent(50):
+	case p.Scope == Anything && !strings.HasPrefix(end, "client") && d.percent(50):
 		other = p.client(d)
 	case strings.HasPrefix(end, "client"):
 		other = oneOf(d, "primary", other)
@@ -463,9 +463,9 @@ func (p Plan) link(d dice, end string) []string {
 	return []string{end, other}
 }
 
-// backupFault draws a fault of one backup and of its link to the primary.
-func (p Plan) backupFault(d dice, f *Fault) {
-	f.Kind, f.Hosts, f.Way = oneOf(d, "crash", "cut", "slow", "reset"), []string{"backup0", "primary"},
+// backupFault sets f to a random fault of one backup or of its link to the primary.
+func (p Plan) backupFault(d rng, f *Fault) {
+	f.Kind, f.Hosts, f.Mode = oneOf(d, "crash", "drop", "slow", "reset"), []string{"backup0", "primary"},
 		oneOf(d, "both", "out")
 	f.Extra = d.between(time.Millisecond, 300*time.Millisecond)
 	switch {
@@ -476,10 +476,10 @@ func (p Plan) backupFault(d dice, f *Fault) {
 	}
 }
 
-// carrier returns the client options: half of the seeds multiplex their calls.
-func (p Plan) carrier() []transport.Option {
+// clientOptions enables multiplexing for half of the seeds.
+func (p Plan) clientOptions() []transport.Option {
 	if p.Seed%4 < 2 {
 		return nil
 	}
-	return []transport.Option{transport.WithSharedStream()}
+	return []transport.Option{transport.WithMultiplexing()}
 }

@@ -13,22 +13,20 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// This file has groups that keep what they hold on disks, and what befalls these. Only there may
-// all replicas die at once.
-
-// power draws disks, and that several replicas die in one instant: by a power cut, after which
-// their disks have only what they had synced, or as processes. Some disks are lost, too.
-func (p *Plan) power(d dice) {
+// drawDiskFaults gives the replicas journals and adds simultaneous failures of several or all of
+// them: process crashes, power cuts that discard unsynced writes, and lost disks.
+func (p *Plan) drawDiskFaults(d rng) {
 	p.Disks = oneOf(d, journal.Async, journal.Sync)
-	// An etcd that was restored is a lost etcd: what all have only on disk, it may say of others.
+	// Skip faults that change the store's data. After a full outage, replicas cannot detect that a
+	// restored store lists the wrong in-sync set.
 	p.Faults = slices.DeleteFunc(p.Faults, func(f Fault) bool {
-		return slices.Contains([]string{"store emptied", "store restored", "store keys"}, f.Kind)
+		return slices.Contains([]string{"store emptied", "store rollback", "keys deleted"}, f.Kind)
 	})
 	if d.percent(50) {
 		p.Level = understudy.Stable
 	}
 	for range 1 + d.IntN(2) {
-		f := Fault{At: d.between(50*time.Millisecond, p.Heal), Kind: oneOf(d, "power cut", "power cut", "crash")}
+		f := Fault{At: d.between(50*time.Millisecond, p.HealAt), Kind: oneOf(d, "power cut", "power cut", "crash")}
 		spared := d.IntN(3 * p.Replicas)
 		for i := range p.Replicas {
 			if i == spared {
@@ -49,7 +47,7 @@ func (p *Plan) power(d dice) {
 	}
 	for range d.IntN(3) {
 		p.Faults = append(p.Faults, Fault{
-			At:    d.between(50*time.Millisecond, p.Heal),
+			At:    d.between(50*time.Millisecond, p.HealAt),
 			For:   oneOf(d, d.between(10*time.Millisecond, time.Second), d.between(time.Second, 8*time.Second)),
 			Kind:  oneOf(d, "disk hangs", "disk hangs", "disk full", "disk fails"),
 			Hosts: []string{oneOf(d, "primary", fmt.Sprintf("backup%d", d.IntN(p.Replicas-1)))},
@@ -57,11 +55,10 @@ func (p *Plan) power(d dice) {
 	}
 }
 
-// syncTakes is how long a disk takes for a sync.
-const syncTakes = 200 * time.Microsecond
+const syncLatency = 200 * time.Microsecond
 
-// disturbDisk lets a disk hang, or be full, for a while.
-func (n *nemesis) disturbDisk(i int, kind string) (undo func()) {
+// injectDiskFault makes a disk hang or fill up until undo is called.
+func (n *nemesis) injectDiskFault(i int, kind string) (undo func()) {
 	disturb := n.r.disks[i].Hang
 	if kind == "disk full" {
 		disturb = n.r.disks[i].Fill
@@ -70,47 +67,46 @@ func (n *nemesis) disturbDisk(i int, kind string) (undo func()) {
 	return func() { disturb(false) }
 }
 
-// kill ends a process at once. What it has written is there, unless the power is cut.
+// kill crashes a replica's process. Its unsynced writes survive unless the power is cut too.
 func (n *nemesis) kill(i int) {
 	n.r.cluster.Crash(i)
-	n.r.abroad(i).suffers((*simnet.Network).Kill)
-	n.r.disks[i].Leave()
+	n.r.nestedClient(i).inject((*simnet.Network).Kill)
+	n.r.disks[i].Crash()
 }
 
-// keepsAll says whether a disk that comes back has all that a caller can have accepted.
-func (p Plan) keepsAll() bool { return p.Level == understudy.Stable && p.Disks == journal.Sync }
+// isDurable reports whether every accepted write is synced to the disk of each in-sync replica.
+func (p Plan) isDurable() bool { return p.Level == understudy.Stable && p.Disks == journal.Sync }
 
-// unsynced is how old something may be at a power cut that isn't on the disk yet, with the way
-// there.
-const unsynced = 60 * time.Millisecond
+// maxUnsynced is the maximum age of a write that a power cut may lose, including network delay.
+const maxUnsynced = 60 * time.Millisecond
 
-// unwritten is how old something may be that a primary holds alone and hasn't written yet, when its
-// process dies: the record before it is on its way to the disk.
-const unwritten = 5 * time.Millisecond
+// maxUnwritten is the maximum age of an entry that a primary without backups may lose in a process
+// crash, because it was queued behind the previous journal write.
+const maxUnwritten = 5 * time.Millisecond
 
-// disks is what has befallen them.
+// disks tracks the disk faults of a run.
 type disks struct {
-	lost   map[election.Member]bool // incarnations that had one that is lost
-	struck []string                 // how each replica's was, since it ran; empty: it wasn't
-	lacks  []time.Duration          // from when on what was accepted may not be there
-	runs   []process                // of each replica's process
-	needed bool                     // no in-sync replica was left at some time, but on disks
-	hit    bool                     // the power was cut, or a disk was lost
+	lost        map[election.Member]bool // incarnations whose disk was lost
+	pending     []string                 // per replica, the disk fault to apply before it restarts, if any
+	lossWindows []time.Duration          // writes accepted after any of these times may be lost
+	runs        []process                // by replica index
+	allDown     bool                     // at some point no in-sync replica was running
+	damaged     bool                     // a disk lost power or was lost
 
-	snapshots []*fakedisk.Disk // of each replica, for a staleDirectory fault
+	snapshots []*fakedisk.Disk // by replica index, for a staleDirectory fault
 }
 
-// process is when a replica's process began, and when one ended before whose last turns may not be
-// on the disk yet: whoever has died syncs nothing.
+// process records when a replica's process started and when its predecessor crashed. The
+// predecessor's last writes stay unsynced until the new process syncs them.
 type process struct{ began, ended time.Duration }
 
-// Loss says what has befallen a run's disks.
+// Loss describes the data loss that a run's disk faults allow.
 type Loss struct {
-	Since []time.Duration // from when on what was accepted may not be on a disk
-	Disks int             // how many were lost
-	Hung  bool            // some disk has lacked for long what its replica held
-	May   bool            // what was accepted may be lost: whoever has accepted it is told
-	Hit   bool            // some disk lost its power, or was lost: else only processes have died
+	Since    []time.Duration // writes accepted after any of these times may not be on disk
+	Disks    int             // number of lost disks
+	Hung     bool            // a disk hung, so it may be missing older writes too
+	Possible bool            // accepted writes may be lost; their clients must receive DataLoss
+	Damaged  bool            // a disk lost power or was lost; otherwise only processes crashed
 }
 
 func (n *nemesis) loss() Loss {
@@ -118,80 +114,80 @@ func (n *nemesis) loss() Loss {
 	defer n.mu.Unlock()
 	d := n.disks
 	return Loss{
-		Hit: d.hit, Since: d.lacks, Disks: len(d.lost), May: d.needed && len(d.lacks) > 0 && !n.r.plan.keepsAll(),
+		Damaged: d.damaged, Since: d.lossWindows, Disks: len(d.lost), Possible: d.allDown && len(d.lossWindows) > 0 && !n.r.plan.isDurable(),
 		Hung: slices.ContainsFunc(n.r.plan.Faults, func(f Fault) bool { return f.Kind == "disk hangs" }),
 	}
 }
 
-// strike notes what befalls the disk of a replica that dies. Called with mu held.
-func (n *nemesis) strike(i int, kind string) {
+// recordDiskFault records the power cut or disk loss of a crashing replica. n.mu must be held.
+func (n *nemesis) recordDiskFault(i int, kind string) {
 	if kind != "power cut" && kind != "disk lost" {
 		return
 	}
-	n.disks.struck[i], n.disks.hit = kind, true
+	n.disks.pending[i], n.disks.damaged = kind, true
 	at := n.r.elapsed()
-	if was := n.disks.runs[i]; was.ended > 0 && at < was.began+unsynced {
+	if was := n.disks.runs[i]; was.ended > 0 && at < was.began+maxUnsynced {
 		at = was.ended
 	}
-	n.disks.lacks = append(n.disks.lacks, at-unsynced)
+	n.disks.lossWindows = append(n.disks.lossWindows, at-maxUnsynced)
 	if kind == "disk lost" {
-		for _, m := range n.lives(i) {
+		for _, m := range n.incarnations(i) {
 			n.disks.lost[m] = true
 		}
 	}
 }
 
-// bury ends what is left of a replica that has died, and of what its disk had.
-func (n *nemesis) bury(i int) {
+// reap cleans up a crashed replica and applies its pending disk fault.
+func (n *nemesis) reap(i int) {
 	n.mu.Lock()
-	struck := n.disks.struck[i]
-	n.disks.struck[i] = ""
+	struck := n.disks.pending[i]
+	n.disks.pending[i] = ""
 	n.mu.Unlock()
-	n.r.abroad(i).suffers((*simnet.Network).Kill)
+	n.r.nestedClient(i).inject((*simnet.Network).Kill)
 	n.r.cluster.Kill(i)
 	switch struck {
 	case "power cut":
 		n.r.disks[i].CutPower()
 	case "disk lost":
-		n.r.disks[i].Leave()
-		n.r.disks[i] = fakedisk.New(n.r.plan.Disks, syncTakes)
+		n.r.disks[i].Crash()
+		n.r.disks[i] = fakedisk.New(n.r.plan.Disks, syncLatency)
 	}
 }
 
-// isLed says whether some replica leads, and is ready: then each in-sync one holds what it must.
-// One that was deposed may not know it yet.
-func (n *nemesis) isLed() bool {
+// isServing reports whether the current epoch has a ready primary, which implies that all in-sync
+// replicas are up to date. It compares epochs because a deposed primary may still report that role.
+func (n *nemesis) isServing() bool {
 	epoch := uint64(n.r.cluster.View().Epoch)
 	for i := range n.r.plan.Replicas {
 		s := n.r.cluster.Replica(i).Status()
-		if !n.isCrashed(i) && s.Role == replica.Leading && s.WaitsFor == "" && s.Epoch == epoch {
+		if !n.isCrashed(i) && s.Role == replica.RolePrimary && s.NotReadyReason == "" && s.Epoch == epoch {
 			return true
 		}
 	}
 	return false
 }
 
-// mayLose says whether the group can do without a disk: another in-sync replica has its own, and
-// none waits for this one, as one does that has come back from a power cut by now. Called with mu
-// held.
-func (n *nemesis) mayLose(i int, isLed bool) bool {
+// mayLoseDisk reports whether the group can survive the loss of replica i's disk. Another in-sync
+// replica must have its disk, and no replica that has already restarted after a power cut may be
+// waiting for this one. n.mu must be held.
+func (n *nemesis) mayLoseDisk(i int, serving bool) bool {
 	if n.holding {
 		return false
 	}
 	inSync := n.lockedView().InSync
-	if !slices.ContainsFunc(inSync, func(m election.Member) bool { return number(m.Name) != i && !n.disks.lost[m] }) {
+	if !slices.ContainsFunc(inSync, func(m election.Member) bool { return hostIndex(m.Name) != i && !n.disks.lost[m] }) {
 		return false
 	}
 	waits := slices.ContainsFunc(inSync, func(m election.Member) bool {
-		return number(m.Name) != i && !n.crashed[number(m.Name)] // who starts again is told not to
+		return hostIndex(m.Name) != i && !n.crashed[hostIndex(m.Name)] // a crashed replica restarts with AcceptDataLoss
 	})
-	return isLed || n.r.plan.keepsAll() || !waits
+	return serving || n.r.plan.isDurable() || !waits
 }
 
-// accepts says whether an operator accepts that something is lost: a disk of an in-sync replica is,
-// nobody leads, and the others would wait for it.
-func (n *nemesis) accepts() bool {
-	if n == nil || n.r.plan.Disks == journal.InMemory || n.r.plan.keepsAll() || n.isLed() {
+// acceptDataLoss reports whether an operator would now start a replica with AcceptDataLoss: no
+// primary is serving, and recovery would wait indefinitely for a lost disk.
+func (n *nemesis) acceptDataLoss() bool {
+	if n == nil || n.r.plan.Disks == journal.InMemory || n.r.plan.isDurable() || n.isServing() {
 		return false
 	}
 	n.mu.Lock()
@@ -203,8 +199,8 @@ func (n *nemesis) accepts() bool {
 	return accepts
 }
 
-// spares says whether what was accepted then was on all disks in time.
-func (l Loss) spares(at time.Duration) bool {
+// wasDurable reports whether a write accepted at the given time reached all disks before any fault.
+func (l Loss) wasDurable(at time.Duration) bool {
 	return l.Disks == 0 && !l.Hung &&
 		!slices.ContainsFunc(l.Since, func(since time.Duration) bool { return at > since })
 }

@@ -15,21 +15,21 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// Coverage counts how often something rare has happened, by what it is called.
+// Coverage counts named events, to show which rare code paths a run exercised.
 type Coverage struct {
 	*counts
 	headers headers
 }
 
 type counts struct {
-	mu       sync.Mutex // guards what follows
+	mu       sync.Mutex // guards the fields below
 	n        map[string]int
-	ended    map[uint64]time.Time // sessions whose client has left, or crashed
+	ended    map[uint64]time.Time // by session, when its client closed or crashed
 	detached []detachment
 }
 
-// detachment is what was said of a session that a backup can't hear, which counts only if its
-// client was there.
+// detachment is a logged event about a detached session. It is counted only if the session's client
+// was still running.
 type detachment struct {
 	what    string
 	session uint64
@@ -41,21 +41,20 @@ func newCoverage() Coverage {
 	return Coverage{c, headers{counts: c}}
 }
 
-func (c *counts) add(what string, n int) {
+func (c *counts) add(event string, n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.n[what] += n
+	c.n[event] += n
 }
 
-// left notes that a client has left, with its session.
-func (c *counts) left(session uint64) {
+func (c *counts) recordClientExit(session uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.ended[session] = time.Now()
 }
 
-// unheard counts the sessions that were detached while their clients were there.
-func (c *counts) unheard() {
+// countDetached counts the sessions that were detached while their clients were running.
+func (c *counts) countDetached() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, d := range c.detached {
@@ -65,15 +64,15 @@ func (c *counts) unheard() {
 	}
 }
 
-// Counts returns what was counted.
+// Counts returns the number of occurrences of each event.
 func (c Coverage) Counts() map[string]int { return c.n }
 
-// Rare is what a run of many seeds must have met, or it shows little.
+// Rare lists the events that must each occur at least once in a run of many seeds.
 var Rare = []string{
 	"took over",
 	"a takeover waited for sessions",
-	"a takeover gave up a session without a stream",
-	"a takeover gave up a session with a stream",
+	"a takeover timed out on a disconnected session",
+	"a takeover timed out on a connected session",
 	"a takeover evicted a peer",
 	copiesCounted,
 	"evicted",
@@ -81,47 +80,47 @@ var Rare = []string{
 	"in-sync",
 	"a primary was deposed",
 	"a new process took its predecessor's name",
-	"a reply was fenced (R9)",
-	"a reply was too late (R10)",
-	"a call was issued again",
+	"a reply from an old epoch was fenced",
+	"a reply arrived after its lease expired",
+	"a call was retried",
 	"a duplicate was answered from the log",
-	"a session was told DataLoss",
-	"an undone reply was told (I5)",
+	"a session ended with DataLoss",
+	"a lost reply was reported as DataLoss",
 	"a call's outcome was unknown",
 	"a call of unknown outcome was executed",
-	"a call was refused",
-	"a header was more than half full (R5)",
-	"a session ended in the order",
-	"a session was detached (R11)",
-	"a replica took over at which a session was detached (R11)",
-	orderIt,
-	passedOn,
+	"a call was rejected",
+	"a header exceeded half of the size limit",
+	"a session's end was replicated",
+	"a session was detached",
+	"a takeover skipped a detached session",
+	retriedOrdered,
+	relayed,
 	"a read was accepted",
-	suspected,
+	storeStale,
 	"the store is believed again",
-	"a call waited until a suspect store made sense again",
-	"a wall clock leapt",
+	"a call waited until a stale store was restored",
+	"a wall clock jumped",
 	"the store was slow",
 	"the store hung",
 	"a hostile client's call was executed",
-	"a hostile client's act: withholds",
-	"a hostile client's act: forges",
-	"a hostile client's act: nobody's",
-	"a hostile client's act: parts",
-	"a hostile client's act: runs",
-	"a hostile client's act: is to come",
-	"the callers' history has an order",
-	"a takeover came in the middle of a chat, which went on",
-	"a handler was told that its caller has gone (S10)",
-	"a caller was told that it doesn't take what others have sent (S8)",
-	again,
-	entered,
+	"hostile client: withhold frames",
+	"hostile client: forge frames",
+	"hostile client: orphan frames",
+	"hostile client: partial frame",
+	"hostile client: forge order",
+	"hostile client: future session",
+	"the client history was linearizable",
+	"a bidirectional stream survived a takeover",
+	"a stream handler saw its caller leave",
+	"a slow receiver overflowed its stream window",
+	streamReconnected,
+	handlerResumed,
 	handedOver,
-	handedOverAtEnd,
+	handedOverOnStop,
 	passiveTookOver,
 	upgraded,
 	rolledBack,
-	heir,
+	recovered,
 	adopted,
 	"fault: " + staleDirectory,
 	caughtUp,
@@ -136,39 +135,41 @@ func (c Coverage) failover(f replica.Failover) {
 	}
 }
 
-// replica counts what a process has counted, at its end.
+// replica adds the final counters of a replica process.
 func (c Coverage) replica(s replica.Status) {
 	c.add("a duplicate was answered from the log", int(s.Duplicates))
 	c.add("turns", int(s.Turns))
-	c.add(passedOn, int(s.PassedOn))
+	c.add(relayed, int(s.Relayed))
 }
 
 func (c Coverage) client(s transport.Stats) {
-	c.add("a reply was fenced (R9)", int(s.Fenced))
-	c.add("a reply was too late (R10)", int(s.Expired))
-	c.add("a call was issued again", int(s.Reissued))
-	c.add("a session was told DataLoss", int(s.Lost))
+	c.add("a reply from an old epoch was fenced", int(s.Fenced))
+	c.add("a reply arrived after its lease expired", int(s.Expired))
+	c.add("a call was retried", int(s.Retries))
+	c.add("a session ended with DataLoss", int(s.Lost))
 	c.add("malformed", int(s.Malformed))
 }
 
-// handler counts what replicas and clients log, and passes it on.
-func (c Coverage) handler(next slog.Handler) slog.Handler { return logged{next, c} }
+// handler returns a log handler that counts known messages and forwards all records to next.
+func (c Coverage) handler(next slog.Handler) slog.Handler { return countingHandler{next, c} }
 
-type logged struct {
+type countingHandler struct {
 	slog.Handler
 	c Coverage
 }
 
-func (l logged) Enabled(_ context.Context, level slog.Level) bool { return level >= slog.LevelInfo }
+func (l countingHandler) Enabled(_ context.Context, level slog.Level) bool {
+	return level >= slog.LevelInfo
+}
 
-func (l logged) Handle(ctx context.Context, r slog.Record) error {
+func (l countingHandler) Handle(ctx context.Context, r slog.Record) error {
 	switch r.Message {
-	case "took over", "evicted", "in-sync", "a session is open", suspected, "the store is believed again":
+	case "took over", "evicted", "in-sync", "a session is open", storeStale, "the store is believed again":
 		l.c.add(r.Message, 1)
 	case mismatched:
 		l.c.add(mismatched, 1)
 	case "has what it had":
-		l.c.add(heir, 1)
+		l.c.add(recovered, 1)
 	case "an in-sync peer is back, with what it has kept":
 		l.c.add(adopted, 1)
 	case "catches up with what its journal has":
@@ -180,15 +181,15 @@ func (l logged) Handle(ctx context.Context, r slog.Record) error {
 	case "beginning again as a new incarnation":
 		l.c.add("a primary was deposed", 1)
 	case "a backup can't hear a session":
-		l.c.unhears("a session was detached (R11)", r)
+		l.c.recordDetached("a session was detached", r)
 	case "doesn't wait for a session that it couldn't hear":
-		l.c.unhears("a replica took over at which a session was detached (R11)", r)
+		l.c.recordDetached("a takeover skipped a detached session", r)
 	case "gave up a session":
 		r.Attrs(func(a slog.Attr) bool {
 			if a.Key == "hasStream" && a.Value.Bool() {
-				l.c.add("a takeover gave up a session with a stream", 1)
+				l.c.add("a takeover timed out on a connected session", 1)
 			} else if a.Key == "hasStream" {
-				l.c.add("a takeover gave up a session without a stream", 1)
+				l.c.add("a takeover timed out on a disconnected session", 1)
 			}
 			return true
 		})
@@ -199,28 +200,32 @@ func (l logged) Handle(ctx context.Context, r slog.Record) error {
 	return nil
 }
 
-// unhears notes a record about a session that was detached.
-func (c *counts) unhears(what string, r slog.Record) {
+// recordDetached saves a log record about a detached session for countDetached.
+func (c *counts) recordDetached(event string, r slog.Record) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	r.Attrs(func(a slog.Attr) bool {
 		if a.Key == "session" {
-			c.detached = append(c.detached, detachment{what, a.Value.Uint64(), r.Time})
+			c.detached = append(c.detached, detachment{event, a.Value.Uint64(), r.Time})
 		}
 		return true
 	})
 }
 
-func (l logged) WithAttrs(as []slog.Attr) slog.Handler { return logged{l.Handler.WithAttrs(as), l.c} }
-func (l logged) WithGroup(name string) slog.Handler    { return logged{l.Handler.WithGroup(name), l.c} }
+func (l countingHandler) WithAttrs(as []slog.Attr) slog.Handler {
+	return countingHandler{l.Handler.WithAttrs(as), l.c}
+}
+func (l countingHandler) WithGroup(name string) slog.Handler {
+	return countingHandler{l.Handler.WithGroup(name), l.c}
+}
 
-// headers measures the library's header on requests and replies (R5).
+// headers is a stats.Handler that measures the library's metadata on requests and replies.
 type headers struct{ *counts }
 
 // TagRPC implements stats.Handler.
 func (h *headers) TagRPC(ctx context.Context, i *stats.RPCTagInfo) context.Context {
-	if strings.HasPrefix(i.FullMethodName, "/"+talks+"/") {
-		h.add(attempts, 1)
+	if strings.HasPrefix(i.FullMethodName, "/"+streamService+"/") {
+		h.add(streamAttempts, 1)
 	}
 	return ctx
 }
@@ -234,8 +239,8 @@ func (h *headers) HandleRPC(_ context.Context, s stats.RPCStats) {
 	case *stats.InTrailer:
 		values = s.Trailer.Get(wire.HeaderKey)
 		reply := new(wire.Header)
-		if reply.FromMetadata(values) == nil && reply.Refusal == pb.Refusal_REFUSAL_ORDER_IT {
-			h.add(orderIt, 1)
+		if reply.FromMetadata(values) == nil && reply.RejectReason == pb.RejectReason_REJECT_REASON_RETRY_ORDERED {
+			h.add(retriedOrdered, 1)
 		}
 	}
 	for _, v := range values {
@@ -248,39 +253,39 @@ func (h *headers) measure(n int) {
 		h.add(tooLarge, 1)
 	}
 	if n > wire.MaxHeader/2 {
-		h.add("a header was more than half full (R5)", 1)
+		h.add("a header exceeded half of the size limit", 1)
 	}
 }
 
-const orderIt = "a read was refused because its session is detached, and made as an ordered call (R11)"
+const retriedOrdered = "a detached session's read was retried as an ordered call"
 
-const passedOn = "a primary passed a request on (R17)"
+const relayed = "a primary relayed a request"
 
-const suspected = "the store isn't believed: state and log are kept, and calls wait"
+const storeStale = "the store isn't believed: state and log are kept, and calls wait"
 
-// Of streaming calls.
+// Events of streaming calls.
 const (
-	attempts = "a stream carried a streaming call"
-	again    = "a streaming call went on with another stream"
-	entered  = "a replica that joined entered a handler again (S15)"
+	streamAttempts    = "a streaming RPC was attempted"
+	streamReconnected = "a streaming call resumed on a new RPC"
+	handlerResumed    = "a joiner resumed a stream handler"
 )
 
-// Of passive replicas, and of disks.
+// Events of passive replicas and journals.
 const (
-	passiveTookOver = "a passive replica took over (R15)"
-	heir            = "a replica came back with what its disk had (D4)"
-	adopted         = "a takeover took a replica back that had died (D5)"
-	caughtUp        = "a replica joined with its own state, and what was ordered since"
-	lossAccepted    = "an operator accepted a loss (D6)"
+	passiveTookOver = "a passive replica took over"
+	recovered       = "a replica recovered from its journal"
+	adopted         = "a takeover readmitted a restarted replica"
+	caughtUp        = "a replica rejoined from its journal without a snapshot"
+	lossAccepted    = "an operator accepted data loss"
 )
 
-// Of two groups.
+// Events of runs with two groups.
 const (
-	moved    = "a handler moved money to another group, or from there"
-	notMoved = "a handler was told that the other group can't be reached"
+	moved    = "a handler moved money between groups"
+	notMoved = "a nested call did not reach the second group"
 )
 
-const tooLarge = "a header was larger than R5 allows"
+const tooLarge = "a header exceeded the size limit"
 
 // TagConn implements stats.Handler.
 func (h *headers) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context { return ctx }

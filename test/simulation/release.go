@@ -35,7 +35,7 @@ const (
 )
 
 // drawUpgrade adds an Upgrade to the plan.
-func (p *Plan) drawUpgrade(d dice) {
+func (p *Plan) drawUpgrade(d rng) {
 	strategies, ends := []string{"rolling"}, []string{"stop", "crash"}
 	if p.Replicas > 2 {
 		strategies = append(strategies, "canary", "canary")
@@ -68,10 +68,10 @@ func (r *run) releaseOptions() []replica.Option {
 	if r.defect == "" {
 		return nil
 	}
-	return []replica.Option{replica.Version("2"), replica.CompatibleWith("")}
+	return []replica.Option{replica.WithVersion("2"), replica.WithCompatibleVersions("")}
 }
 
-// upgrade plays the plan's Upgrade.
+// upgrade executes the plan's Upgrade.
 func (r *run) upgrade() {
 	u, n := r.plan.Upgrade, r.plan.Replicas
 	var all []int
@@ -95,7 +95,7 @@ func (r *run) upgrade() {
 			r.deploy("", all...)
 		}
 	case "canary":
-		primary := number(r.nemesis.host("primary"))
+		primary := hostIndex(r.nemesis.host("primary"))
 		r.deploy(u.Defect, (primary+1+u.First%(n-1))%n)
 		r.requireReady(all...)
 		r.sendLegacyRequests()
@@ -111,12 +111,12 @@ func (r *run) sendLegacyRequests() {
 	conn, host, _ := r.clients[0].current(nil)
 	for k := range 3 {
 		request := Request{ID: fmt.Sprint(legacyID, k), Op: "add", Cell: k, A: 1}
-		r.call(conn, Call{Worker: -1, Host: host, Last: true, Request: request}, recovery)
+		r.call(conn, Call{Worker: -1, Host: host, Final: true, Request: request}, recoveryTimeout)
 	}
 	time.Sleep(r.plan.Upgrade.Wait)
 }
 
-// deploy ends replicas together, and starts them with the release that has the given defect.
+// deploy terminates replicas together and restarts them with the release that has the given defect.
 func (r *run) deploy(defect string, replicas ...int) {
 	r.trace("deploy %q on %v", defect, replicas)
 	var restarts []func()
@@ -137,7 +137,7 @@ func (r *run) awaitReady(timeout time.Duration, replicas ...int) bool {
 	for end := r.elapsed() + timeout; r.elapsed() < end; time.Sleep(50 * time.Millisecond) {
 		ready := true
 		for _, i := range replicas {
-			ready = ready && r.cluster.Replica(i).Status().WaitsFor == ""
+			ready = ready && r.cluster.Replica(i).Status().NotReadyReason == ""
 		}
 		if ready {
 			return true

@@ -7,39 +7,38 @@ import (
 	"testing"
 )
 
-// TestRepeats plays seeds twice, and compares all that happened, moment by moment, so that a seed
-// that fails can be played again. The order within one moment is the scheduler's: where two
-// replicas decide in the same one, a run may take another turn. That is rare, but under the race
-// detector, which makes the scheduler as random as it can be: there one seed in two repeats, and
-// this test isn't built. make test runs it apart. With streaming calls, whose handlers have
-// goroutines of their own, one seed in four repeats: those aren't played here.
+// TestRepeats runs seeds twice and compares the traces, because a failing seed must be
+// reproducible. The Go scheduler orders events within one virtual instant, so runs occasionally
+// diverge. The race detector randomizes scheduling and only half of the seeds repeat, so the
+// Makefile runs this test separately without it. Seeds with streaming calls are skipped: their
+// handlers have their own goroutines, and only a quarter of them repeat.
 func TestRepeats(t *testing.T) {
 	if *seeds > 0 || *seed > 0 {
-		t.Skip("other seeds were asked for")
+		t.Skip("-seed or -seeds selects other seeds")
 	}
 	var played []uint64
 	for seed := uint64(1); len(played) < 7; seed++ {
-		if Draw(seed, live(seed)).Talkers == 0 {
+		if Draw(seed, isLivenessSeed(seed)).StreamWorkers == 0 {
 			played = append(played, seed)
 		}
 	}
 	runs, same := len(played), 0
 	for _, seed := range played {
-		p := Draw(seed, live(seed))
-		one, _ := play(t, p, nil)
-		two, _ := play(t, p, nil)
+		p := Draw(seed, isLivenessSeed(seed))
+		one, _ := runAndCheck(t, p, nil)
+		two, _ := runAndCheck(t, p, nil)
 		if slices.Equal(one.Trace, two.Trace) {
 			same++
 			continue
 		}
 		for i, m := range one.Trace {
 			if i >= len(two.Trace) || m != two.Trace[i] {
-				t.Logf("seed %d differs: %v, %v", seed, m, two.Trace[min(i, len(two.Trace)-1)])
+				t.Logf("seed %d: traces diverge: %v, %v", seed, m, two.Trace[min(i, len(two.Trace)-1)])
 				break
 			}
 		}
 	}
 	if same < runs/2 {
-		t.Errorf("%d of %d seeds repeat", same, runs)
+		t.Errorf("%d of %d seeds were reproducible, want at least half", same, runs)
 	}
 }

@@ -24,37 +24,37 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// Record is what a run has brought, to be judged outside of the bubble.
+// Record is the result of a run. Check verifies it outside the synctest bubble.
 type Record struct {
-	Plan      Plan
-	Began     time.Time // the zero of all times in it
-	Calls     []Call
-	Talks     []Talk
-	Gone      map[string]bool // clients that have crashed, or left
-	Replicas  []image
-	Failovers []replica.Failover
-	Faults    int
-	Suspect   []span        // when the store wasn't the group's
-	Alive     time.Duration // when the group wasn't down any more, after all faults
-	Loss      Loss
-	Deserted  int // handlers that run at the end, when no caller is there
-	Virtual   time.Duration
-	Problems  []string // of the cluster's: what didn't come about
-	Trace     []Moment
-	Coverage  Coverage
-	Second    *Record         // nil: there was no second group
-	Moves     map[string]move // of the second group: when the first one's handlers have called
+	Plan           Plan
+	Began          time.Time // all other times are relative to this one
+	Calls          []Call
+	Streams        []StreamCall
+	Gone           map[string]bool // clients that crashed or closed
+	Replicas       []snapshot
+	Failovers      []replica.Failover
+	Faults         int
+	StalePeriods   []span        // when the store was stale
+	Alive          time.Duration // when the group was up again after the last fault
+	Loss           Loss
+	LeakedHandlers int // stream handlers still running after all callers finished
+	Virtual        time.Duration
+	Problems       []string // failures reported by the test cluster, such as timeouts
+	Trace          []TraceEvent
+	Coverage       Coverage
+	Second         *Record         // nil without a second group
+	Moves          map[string]move // second group only: timing of the first group's nested calls
 }
 
-// Moment is something that happened. Within one moment the order is nobody's.
-type Moment struct {
+// TraceEvent is one line of a run's trace. Events with equal times are in no meaningful order.
+type TraceEvent struct {
 	At   time.Duration
-	What string
+	Text string
 }
 
-func (m Moment) String() string { return fmt.Sprintf("%-12v %s", m.At, m.What) }
+func (m TraceEvent) String() string { return fmt.Sprintf("%-12v %s", m.At, m.Text) }
 
-// run is a plan that is being played.
+// run is the state of a plan that is being executed.
 type run struct {
 	t        testing.TB
 	plan     Plan
@@ -63,37 +63,37 @@ type run struct {
 	nemesis  *nemesis
 	began    time.Time
 	ctx      context.Context
-	group    sync.WaitGroup // what must have ended before the bubble does
-	coverage Coverage       // locks itself
+	group    sync.WaitGroup // goroutines that must exit before the bubble ends
+	coverage Coverage       // has its own lock
 	copies   copyCounter
-	weather  map[string]*weather
+	env      map[string]*hostEnv
 	disks    []*fakedisk.Disk
-	alive    time.Duration // when the group wasn't down any more, after all faults
-	deserted int           // handlers that run at the end
+	alive    time.Duration // when the group was up again after the last fault
+	leaked   int           // stream handlers still running at the end
 	defect   string        // of the release that starts next; see Upgrade
 
 	first, second         *run  // the other group, if there is one
-	started, healed, over phase // what it waits for
-	processes             int   // that replicas have had
+	started, healed, over phase // the other group waits for these
+	processes             int   // number of replica processes started
 
-	mu        sync.Mutex // guards what follows
+	mu        sync.Mutex // guards the fields below
 	calls     []Call
-	talks     []Talk
+	streams   []StreamCall
 	left      map[string]bool
 	failovers []replica.Failover
-	moments   []Moment
+	events    []TraceEvent
 	moves     map[string]move
 }
 
 const (
-	// after all faults have ended, a call may take so long: a lease, an election, the reconcile
-	// timeout, and rejoining
-	recovery  = 20 * time.Second
-	lastCalls = 3 // of each worker, when all faults have ended
+	// recoveryTimeout bounds a call's latency after the last fault. It covers lease expiry, an
+	// election, the takeover's wait for sessions, and rejoining.
+	recoveryTimeout = 20 * time.Second
+	finalCalls      = 3 // per client, after all faults have ended
 )
 
-// Play runs a plan. It must be called in a bubble; log may be nil.
-func Play(t testing.TB, p Plan, log io.Writer) Record {
+// Run executes a plan. It must be called in a synctest bubble. log may be nil.
+func Run(t testing.TB, p Plan, log io.Writer) Record {
 	r := newRun(p)
 	if p.Second == nil {
 		return r.play(t, log)
@@ -102,7 +102,7 @@ func Play(t testing.TB, p Plan, log io.Writer) Record {
 	r.second.first = r
 	second := make(chan Record)
 	go func() { second <- r.second.play(t, log) }()
-	<-r.second.started.come
+	<-r.second.started.reached
 	rec := r.play(t, log)
 	other := <-second
 	return rec.with(&other)
@@ -113,51 +113,51 @@ func newRun(p Plan) *run {
 		started: newPhase(), healed: newPhase(), over: newPhase()}
 }
 
-// play plays one group.
+// play runs one group through its workload, faults and final calls.
 func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 	p := r.plan
 	ctx, cancel := context.WithCancel(context.Background())
 	r.ctx = ctx
-	judge := &problems{TB: t}
-	r.t = judge
+	failures := &failureRecorder{TB: t}
+	r.t = failures
 	defer func() {
 		cancel()
-		r.started.comes()
-		r.healed.comes()
-		r.over.comes()
-		gaveUp := recover()
-		if gaveUp != nil && gaveUp != any(judge) {
-			panic(gaveUp)
+		r.started.signal()
+		r.healed.signal()
+		r.over.signal()
+		aborted := recover()
+		if aborted != nil && aborted != any(failures) {
+			panic(aborted)
 		}
-		if gaveUp != nil {
+		if aborted != nil {
 			for _, c := range r.clients {
 				c.leave(false)
 			}
 		}
 		r.group.Wait()
-		rec = r.record(judge)
+		rec = r.record(failures)
 	}()
-	r.start(judge, log)
+	r.start(failures, log)
 	stop := make(chan struct{})
 	var workers sync.WaitGroup
 	for i, c := range r.clients[:p.Clients] {
 		for k := range p.Workers {
-			workers.Go(func() { c.work(i*p.Workers+k, stop) })
+			workers.Go(func() { c.runWorker(i*p.Workers+k, stop) })
 		}
 	}
 	if p.Reader {
-		workers.Go(func() { r.clients[p.Clients].readAlone(p.Clients*p.Workers, stop) })
+		workers.Go(func() { r.clients[p.Clients].runReader(p.Clients*p.Workers, stop) })
 	}
 	for i, c := range r.clients[:p.Clients] {
-		for k := range p.Talkers {
-			workers.Go(func() { c.talkAlone(i*p.Talkers+k, stop) })
+		for k := range p.StreamWorkers {
+			workers.Go(func() { c.runStreamWorker(i*p.StreamWorkers+k, stop) })
 		}
 	}
 	if p.Hostile {
-		r.group.Go(r.harass)
+		r.group.Go(r.runHostile)
 	}
-	r.nemesis.rage()
-	if p.Heal < p.Load { // liveness: calls go on
+	r.nemesis.injectAll()
+	if p.HealAt < p.Load { // in a liveness run the workload continues after the faults
 		r.heal()
 		time.Sleep(max(0, p.Load-r.elapsed()))
 		close(stop)
@@ -174,10 +174,10 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 	if p.MinInSync > 1 {
 		r.cluster.AwaitInSync(p.Replicas)
 	}
-	r.last(healed)
+	r.makeFinalCalls(healed)
 	r.cluster.AwaitInSync(p.Replicas)
-	if r.first != nil { // it calls until then
-		<-r.first.over.come
+	if r.first != nil { // the first group may call this one until it finishes
+		<-r.first.over.reached
 	}
 	r.awaitHandlers()
 	r.cluster.AwaitExecuted()
@@ -187,29 +187,29 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 // heal ends the faults of both groups.
 func (r *run) heal() {
 	r.nemesis.heal()
-	r.healed.comes()
+	r.healed.signal()
 	if r.second != nil {
-		<-r.second.healed.come
+		<-r.second.healed.reached
 		r.alive = r.elapsed()
 	}
 }
 
-// awaitHandlers waits until those of streaming calls have ended: nobody has one any more.
+// awaitHandlers waits for all stream handlers to return, and counts those that do not.
 func (r *run) awaitHandlers() {
-	until := r.elapsed() + recovery
+	until := r.elapsed() + recoveryTimeout
 	for {
-		r.deserted = 0
+		r.leaked = 0
 		for i := range r.plan.Replicas {
-			r.deserted += r.cluster.State(i).(*Service).handlers()
+			r.leaked += r.cluster.State(i).(*Service).handlers()
 		}
-		if r.deserted == 0 || r.elapsed() > until {
+		if r.leaked == 0 || r.elapsed() > until {
 			return
 		}
 		time.Sleep(10 * time.Millisecond)
 	}
 }
 
-// start makes the cluster and its clients.
+// start creates the cluster and its clients.
 func (r *run) start(t testing.TB, log io.Writer) {
 	p := r.plan
 	handler := slog.Handler(slog.DiscardHandler)
@@ -217,25 +217,25 @@ func (r *run) start(t testing.TB, log io.Writer) {
 		handler = slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug})
 	}
 	r.began = time.Now()
-	r.weather = map[string]*weather{}
+	r.env = map[string]*hostEnv{}
 	for i := range p.Replicas {
-		r.weather[fmt.Sprintf("replica%d", i)] = new(weather)
+		r.env[fmt.Sprintf("replica%d", i)] = new(hostEnv)
 	}
 	for range p.Replicas {
-		r.disks = append(r.disks, fakedisk.New(p.Disks, syncTakes))
+		r.disks = append(r.disks, fakedisk.New(p.Disks, syncLatency))
 	}
-	t.Cleanup(func() { // when the replicas have ended
+	t.Cleanup(func() { // runs after the replicas have stopped
 		for _, d := range r.disks {
-			d.Leave()
+			d.Crash()
 		}
 	})
 	r.cluster = understudytest.New(t, p.Replicas, r.register,
 		understudytest.Level(p.Level), understudytest.Logger(slog.New(r.coverage.handler(handler))),
 		understudytest.Clocks(r.clock),
-		understudytest.WallClocks(r.wall), understudytest.Between(r.between),
-		understudytest.EachReplica(r.mode),
-		understudytest.ReplicaOptions(replica.OnFailover(r.failover),
-			replica.MinInSync(p.MinInSync), replica.SharedStream()), understudytest.ClientOptions(p.carrier()...))
+		understudytest.WallClocks(r.wall), understudytest.WrapElection(r.wrapElection),
+		understudytest.EachReplica(r.replicaOptions),
+		understudytest.ReplicaOptions(replica.WithFailoverHook(r.failover),
+			replica.WithMinInSync(p.MinInSync), replica.WithMultiplexing()), understudytest.ClientOptions(p.clientOptions()...))
 	for i := range p.Replicas {
 		r.copies.track(i, r.cluster.Replica(i))
 	}
@@ -248,52 +248,51 @@ func (r *run) start(t testing.TB, log io.Writer) {
 		r.clients = append(r.clients, c)
 		c.dial()
 	}
-	r.nemesis = &nemesis{r: r, crashed: make([]bool, p.Replicas), storeless: make([]int, p.Replicas),
+	r.nemesis = &nemesis{r: r, crashed: make([]bool, p.Replicas), storePartitions: make([]int, p.Replicas),
 		gone: map[election.Member]bool{},
-		disks: disks{lost: map[election.Member]bool{}, struck: make([]string, p.Replicas),
+		disks: disks{lost: map[election.Member]bool{}, pending: make([]string, p.Replicas),
 			runs: make([]process, p.Replicas)}}
 	r.cluster.Network().OnWrite(r.nemesis.onWrite)
-	r.started.comes()
+	r.started.signal()
 	if r.first != nil {
-		<-r.first.started.come
-		time.Sleep(617 * time.Microsecond) // no two begin at once
+		<-r.first.started.reached
+		time.Sleep(617 * time.Microsecond) // stagger the two groups
 	}
-	r.began = time.Now() // the plan's zero
+	r.began = time.Now() // the plan's times are relative to this
 }
 
-// register registers the service of a process that starts.
+// register creates and registers the service of a starting replica.
 func (r *run) register(s grpc.ServiceRegistrar) replica.Snapshotter {
 	state := Register(r.plan, r.coverage)(s)
-	state.(*Service).abroad = r.goesAbroad()
+	state.(*Service).nested = r.dialSecond()
 	state.(*Service).defect = r.defect
 	return state
 }
 
-// mode is a host's: it may be passive, and go on though something is lost.
-func (r *run) mode(host string) (mode []replica.Option) {
+// replicaOptions returns the options for a replica that starts on host now.
+func (r *run) replicaOptions(host string) (opts []replica.Option) {
 	if r.isPassive(host) {
-		mode = append(mode, replica.Passive())
+		opts = append(opts, replica.WithPassive(replica.Warm))
 	}
 	if r.plan.Disks != journal.InMemory {
-		mode = append(mode, replica.Journal(r.disks[number(host)].Open()))
+		opts = append(opts, replica.WithJournal(r.disks[hostIndex(host)].Open()))
 	}
-	if r.nemesis.accepts() {
-		mode = append(mode, replica.AcceptDataLoss())
+	if r.nemesis.acceptDataLoss() {
+		opts = append(opts, replica.WithForceRecovery())
 	}
-	return append(mode, r.releaseOptions()...)
+	return append(opts, r.releaseOptions()...)
 }
 
-func (r *run) isPassive(host string) bool { return r.plan.Passive>>number(host)&1 == 1 }
+func (r *run) isPassive(host string) bool { return r.plan.Passive>>hostIndex(host)&1 == 1 }
 
-// clock is a host's: it runs too fast or too slow.
+// clock returns the host's monotonic clock, with the plan's drift.
 func (r *run) clock(host string) func() time.Duration {
 	elapsed := clock.Monotonic()
 	rate := 1 + r.plan.Drift[strings.TrimRight(host, "x")]
 	return func() time.Duration { return time.Duration(float64(elapsed()) * rate) }
 }
 
-// dialOptions: connections come back after the same time in each run, and headers are measured
-// (R5).
+// dialOptions disables reconnect jitter, so that runs are reproducible, and measures header sizes.
 func (r *run) dialOptions() []grpc.DialOption {
 	return []grpc.DialOption{
 		grpc.WithConnectParams(grpc.ConnectParams{
@@ -304,38 +303,39 @@ func (r *run) dialOptions() []grpc.DialOption {
 	}
 }
 
-// last lets every worker call again: all faults have ended, so these must be answered. A session
-// that was lost while nobody called is told so now (I5).
-func (r *run) last(healed time.Duration) {
-	time.Sleep(r.plan.Linger)
-	r.awaitAlive(healed + recovery)
+// makeFinalCalls makes calls from every client after all faults have ended. They must succeed, or
+// report the DataLoss that an idle client has not received yet.
+func (r *run) makeFinalCalls(healed time.Duration) {
+	time.Sleep(r.plan.IdleTime)
+	r.awaitAlive(healed + recoveryTimeout)
 	var calls sync.WaitGroup
 	for i, c := range r.clients {
 		calls.Go(func() {
 			time.Sleep(time.Duration(i)*1237*time.Microsecond + 211)
-			d := newDice(r.plan.Seed, uint64(10_000+i))
+			d := newRNG(r.plan.Seed, uint64(10_000+i))
 			conn, host, _ := c.current(nil)
 			call := func(request Request) {
-				r.call(conn, Call{Worker: -1 - i, Host: host, Last: true, Request: request},
-					healed+recovery+r.plan.Linger-r.elapsed())
+				r.call(conn, Call{Worker: -1 - i, Host: host, Final: true, Request: request},
+					healed+recoveryTimeout+r.plan.IdleTime-r.elapsed())
 			}
-			for k := range lastCalls {
+			for k := range finalCalls {
 				call(r.plan.request(d, fmt.Sprintf("last%d.%d", i, k), 0))
 			}
-			if r.plan.Reads > 0 {
+			if r.plan.ReadPct > 0 {
 				call(r.plan.read(d, fmt.Sprintf("last%d.read", i)))
 			}
-			if r.plan.Talkers > 0 {
-				t := Talk{Worker: -1 - i, ID: fmt.Sprintf("last%d.talk", i), Host: host, Method: "Chat", Last: true}
-				r.talk(conn, t, false, newDice(r.plan.Seed, uint64(20_000+i)), nil)
+			if r.plan.StreamWorkers > 0 {
+				t := StreamCall{Worker: -1 - i, ID: fmt.Sprintf("last%d.talk", i), Host: host, Method: "Chat", Final: true}
+				r.runStream(conn, t, false, newRNG(r.plan.Seed, uint64(20_000+i)), nil)
 			}
 		})
 	}
 	calls.Wait()
 }
 
-// awaitAlive waits until the group isn't down, and clients know: its in-sync replicas may all have
-// been cut off from the store for longer than their leases. Calls are refused at once until then.
+// awaitAlive waits until the group is up and clients have seen that. The registrations of all
+// in-sync replicas may have expired during a store partition, and calls fail fast until one is
+// renewed.
 func (r *run) awaitAlive(until time.Duration) {
 	for down := true; down && r.elapsed() < until; {
 		down = r.cluster.View().IsDown()
@@ -343,10 +343,10 @@ func (r *run) awaitAlive(until time.Duration) {
 	}
 }
 
-// failover is a replica's report.
+// failover records a replica's takeover report.
 func (r *run) failover(f replica.Failover) {
-	r.trace("epoch  %d: %s takes over from %s at %d; %d peers, %d sessions, %d given up", f.Epoch, f.To, f.From,
-		f.FirstOrderNum, f.PeersAnswered, f.SessionsAwaited, f.SessionsGivenUp)
+	r.trace("epoch  %d: %s takes over from %s at %d; %d peers, %d sessions, %d timed out", f.Epoch, f.To, f.From,
+		f.FirstOrderNum, f.PeersAnswered, f.SessionsAwaited, f.SessionsTimedOut)
 	r.coverage.failover(f)
 	if r.isPassive(f.To) {
 		r.coverage.add(passiveTookOver, 1)
@@ -358,13 +358,13 @@ func (r *run) failover(f replica.Failover) {
 
 func (r *run) elapsed() time.Duration { return time.Since(r.began) }
 
-func (r *run) gone(host string) {
+func (r *run) recordClientExit(host string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.left[host] = true
 }
 
-// hosts are those that there are now.
+// hosts returns the current names of all hosts on the group's network.
 func (r *run) hosts() []string {
 	var hosts []string
 	for i := range r.plan.Replicas {
@@ -375,7 +375,7 @@ func (r *run) hosts() []string {
 	}
 	if r.first != nil {
 		for i := range r.first.plan.Replicas {
-			hosts = append(hosts, r.first.abroad(i).host)
+			hosts = append(hosts, r.first.nestedClient(i).host)
 		}
 	}
 	return hosts
@@ -384,73 +384,73 @@ func (r *run) hosts() []string {
 func (r *run) trace(format string, args ...any) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.moments = append(r.moments, Moment{r.elapsed(), fmt.Sprintf(format, args...)})
+	r.events = append(r.events, TraceEvent{r.elapsed(), fmt.Sprintf(format, args...)})
 }
 
-// record takes down what there is.
-func (r *run) record(judge *problems) Record {
-	rec := Record{Plan: r.plan, Began: r.began, Problems: judge.all()}
+// record collects the results of the run.
+func (r *run) record(failures *failureRecorder) Record {
+	rec := Record{Plan: r.plan, Began: r.began, Problems: failures.all()}
 	if r.nemesis != nil {
-		rec.Faults, rec.Suspect, rec.Loss = r.nemesis.made, r.nemesis.suspected, r.nemesis.loss()
+		rec.Faults, rec.StalePeriods, rec.Loss = r.nemesis.injected, r.nemesis.stalePeriods, r.nemesis.loss()
 	}
 	if r.cluster != nil && len(rec.Problems) == 0 {
 		for i := range r.plan.Replicas {
-			rec.Replicas = append(rec.Replicas, r.cluster.State(i).(*Service).image())
+			rec.Replicas = append(rec.Replicas, r.cluster.State(i).(*Service).snapshot())
 			r.coverage.replica(r.cluster.Replica(i).Status())
 		}
-		if r.second == nil { // else there are outcomes, too
-			r.coverage.add("a session ended in the order",
+		if r.second == nil { // otherwise nested call results use order numbers too
+			r.coverage.add("a session's end was replicated",
 				int(r.cluster.Replica(0).Status().Executed)-len(rec.Replicas[0].Ledger)-
-					r.coverage.Counts()["a session is open"]-r.coverage.Counts()[orderIt])
+					r.coverage.Counts()["a session is open"]-r.coverage.Counts()[retriedOrdered])
 		}
 		for _, c := range r.clients {
 			r.coverage.client(r.cluster.Monitor(c.host()).Stats())
 		}
 	}
-	r.coverage.unheard()
-	r.coverage.add(again, r.coverage.Counts()[attempts]-len(r.talks))
+	r.coverage.countDetached()
+	r.coverage.add(streamReconnected, r.coverage.Counts()[streamAttempts]-len(r.streams))
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, c := range r.calls {
-		r.moments = append(r.moments, Moment{c.Ended, "call   " + c.String()})
+		r.events = append(r.events, TraceEvent{c.Ended, "call   " + c.String()})
 	}
-	for _, t := range r.talks {
-		r.moments = append(r.moments, Moment{t.Ended, "talk   " + t.String()})
+	for _, t := range r.streams {
+		r.events = append(r.events, TraceEvent{t.Ended, "stream " + t.String()})
 	}
-	slices.SortFunc(r.moments, func(a, b Moment) int {
-		return cmp.Or(cmp.Compare(a.At, b.At), cmp.Compare(a.What, b.What))
+	slices.SortFunc(r.events, func(a, b TraceEvent) int {
+		return cmp.Or(cmp.Compare(a.At, b.At), cmp.Compare(a.Text, b.Text))
 	})
-	rec.Calls, rec.Talks, rec.Gone, rec.Failovers, rec.Trace = r.calls, r.talks, r.left, r.failovers, r.moments
-	rec.Virtual, rec.Coverage, rec.Deserted, rec.Alive = r.elapsed(), r.coverage, r.deserted, r.alive
+	rec.Calls, rec.Streams, rec.Gone, rec.Failovers, rec.Trace = r.calls, r.streams, r.left, r.failovers, r.events
+	rec.Virtual, rec.Coverage, rec.LeakedHandlers, rec.Alive = r.elapsed(), r.coverage, r.leaked, r.alive
 	rec.Moves = maps.Clone(r.moves)
 	return rec
 }
 
-// problems is a testing.TB that notes failures instead.
-type problems struct {
+// failureRecorder is a testing.TB that records failures instead of failing the test.
+type failureRecorder struct {
 	testing.TB
-	mu  sync.Mutex
-	met []string
+	mu       sync.Mutex
+	messages []string
 }
 
-func (p *problems) Errorf(format string, args ...any) {
+func (p *failureRecorder) Errorf(format string, args ...any) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.met = append(p.met, fmt.Sprintf(format, args...))
+	p.messages = append(p.messages, fmt.Sprintf(format, args...))
 }
 
-// Fatalf ends the run: Play recovers.
-func (p *problems) Fatalf(format string, args ...any) {
+// Fatalf aborts the run with a panic that run.play recovers.
+func (p *failureRecorder) Fatalf(format string, args ...any) {
 	p.Errorf(format, args...)
 	panic(p)
 }
 
-func (p *problems) Fatal(args ...any) { p.Fatalf("%s", fmt.Sprint(args...)) }
+func (p *failureRecorder) Fatal(args ...any) { p.Fatalf("%s", fmt.Sprint(args...)) }
 
-func (p *problems) Logf(format string, args ...any) { p.Errorf(format, args...) }
+func (p *failureRecorder) Logf(format string, args ...any) { p.Errorf(format, args...) }
 
-func (p *problems) all() []string {
+func (p *failureRecorder) all() []string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return slices.Clone(p.met)
+	return slices.Clone(p.messages)
 }

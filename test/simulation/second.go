@@ -18,26 +18,23 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// This file has a second group, which the handlers of the first one call. It is a run beside the
-// first one, with a plan, clients, faults and checks of its own. Both are banks, and money moves
-// between their accounts.
-
-// second draws the second group's plan. What parts clients from it may part the first group's
-// primary from it instead, and some primaries of both die at once.
-func (p *Plan) second(d dice) {
-	s := draw(p.Seed+1<<40, p.Live)
-	s.Hostile, s.Linger = false, p.Linger
-	if s.Style == Backup {
-		s.Style = Replicas // the calls of handlers wait for backups
+// drawSecondGroup adds a second group, with its own clients, faults and checks. Both groups are
+// banks, and the first group's handlers move money between them. Some of the second group's client
+// faults hit the first group's primary instead, and some crashes hit both primaries at once.
+func (p *Plan) drawSecondGroup(d rng) {
+	s := draw(p.Seed+1<<40, p.Liveness)
+	s.Hostile, s.IdleTime = false, p.IdleTime
+	if s.Scope == Backup {
+		s.Scope = Replicas // nested calls wait for backups, so the latency check does not apply
 	}
 	p.Workload, s.Workload = "bank", "bank"
 	for _, disks := range []*journal.Durability{&p.Disks, &s.Disks} {
 		if *disks == journal.Async {
-			*disks = journal.Sync // else one forgets what the other one knows
+			*disks = journal.Sync // otherwise a power cut makes the groups inconsistent
 		}
 	}
-	p.Load, p.Heal = max(p.Load, s.Load), max(p.Heal, s.Heal)
-	s.Load, s.Heal = p.Load, p.Heal
+	p.Load, p.HealAt = max(p.Load, s.Load), max(p.HealAt, s.HealAt)
+	s.Load, s.HealAt = p.Load, p.HealAt
 	for _, f := range s.Faults {
 		for i, h := range f.Hosts {
 			if strings.HasPrefix(h, "client") && !strings.HasPrefix(f.Kind, "client") && d.percent(50) {
@@ -46,9 +43,9 @@ func (p *Plan) second(d dice) {
 		}
 	}
 	for range 1 + d.IntN(2) {
-		f := Fault{At: d.between(50*time.Millisecond, p.Heal), For: d.between(time.Millisecond, 3*time.Second),
-			Kind: oneOf(d, "cut", "cut", "reset", "slow"), Hosts: []string{caller, oneOf(d, "primary", "backup0")},
-			Way: oneOf(d, "both", "out", "in"), Extra: d.between(time.Millisecond, 100*time.Millisecond)}
+		f := Fault{At: d.between(50*time.Millisecond, p.HealAt), For: d.between(time.Millisecond, 3*time.Second),
+			Kind: oneOf(d, "drop", "drop", "reset", "slow"), Hosts: []string{caller, oneOf(d, "primary", "backup0")},
+			Mode: oneOf(d, "both", "out", "in"), Extra: d.between(time.Millisecond, 100*time.Millisecond)}
 		s.Faults = append(s.Faults, f)
 	}
 	for _, f := range p.Faults {
@@ -64,10 +61,10 @@ func (p *Plan) second(d dice) {
 // caller is the role of the first group's primary in the second group's faults.
 const caller = "caller"
 
-// phase is what one of two groups waits for, and the other one comes to.
+// phase is a point in one group's run that the other group can wait for.
 type phase struct {
-	come  chan struct{}
-	comes func()
+	reached chan struct{}
+	signal  func()
 }
 
 func newPhase() phase {
@@ -75,112 +72,114 @@ func newPhase() phase {
 	return phase{c, sync.OnceFunc(func() { close(c) })}
 }
 
-// Told is what a handler was told by the second group.
-type Told struct {
+// MoveResult is the result of a handler's nested call to the second group.
+type MoveResult struct {
 	Code codes.Code `json:",omitempty"`
-	Said string     // the reply, or the error
+	Text string     // the JSON reply or the error message
 }
 
-// abroad is a process of the first group as a client of the second one: on a host of its own there.
-type abroad struct {
+// nestedClient connects a replica of the first group to the second group. It has its own host on
+// the second group's network.
+type nestedClient struct {
 	to   *run
 	host string
 	conn *grpc.ClientConn
 }
 
-// goesAbroad connects a process that starts.
-func (r *run) goesAbroad() *abroad {
+// dialSecond connects a starting replica to the second group. It returns nil if there is none.
+func (r *run) dialSecond() *nestedClient {
 	if r.second == nil {
 		return nil
 	}
 	r.processes++
-	a := &abroad{to: r.second, host: fmt.Sprint(caller, r.processes)}
+	a := &nestedClient{to: r.second, host: fmt.Sprint(caller, r.processes)}
 	a.conn = a.to.cluster.Dial(a.host, r.dialOptions()...)
 	return a
 }
 
-// abroad is where a replica's process is in the second group's network.
-func (r *run) abroad(i int) *abroad { return r.cluster.State(i).(*Service).abroad }
+// nestedClient returns replica i's connection to the second group, or nil.
+func (r *run) nestedClient(i int) *nestedClient { return r.cluster.State(i).(*Service).nested }
 
-// suffers does to the process there what befalls it here.
-func (a *abroad) suffers(what func(n *simnet.Network, host string)) {
-	if a != nil {
-		what(a.to.cluster.Network(), a.host)
+// inject mirrors a fault of the replica's process on the second group's network. c may be nil.
+func (c *nestedClient) inject(fault func(n *simnet.Network, host string)) {
+	if c != nil {
+		fault(c.to.cluster.Network(), c.host)
 	}
 }
 
-// move is what a handler does with money that goes to the second group, or comes from there.
-func (a *abroad) move(ctx context.Context, r Request) Told {
-	began := a.to.elapsed()
-	reply, err := Invoke(ctx, a.conn, r.abroad())
-	a.to.wasCalled(r.ID, span{began, a.to.elapsed()}, err == nil)
+// move makes the nested call that credits or debits an account in the second group.
+func (c *nestedClient) move(ctx context.Context, r Request) MoveResult {
+	began := c.to.elapsed()
+	reply, err := Invoke(ctx, c.conn, r.nested())
+	c.to.recordMove(r.ID, span{began, c.to.elapsed()}, err == nil)
 	if err != nil {
-		return Told{status.Code(err), err.Error()}
+		return MoveResult{status.Code(err), err.Error()}
 	}
-	return Told{Said: text(reply)}
+	return MoveResult{Text: text(reply)}
 }
 
-// abroad is the part of a move that the second group executes.
-func (r Request) abroad() Request {
+// nested returns the request that the second group executes for a move.
+func (r Request) nested() Request {
 	return Request{ID: "moved by " + r.ID, Op: "add", Cell: int(r.A), A: r.B}
 }
 
-// wasCalled notes when a handler's call was made: after the first replica asked for it, and before
-// any was told what came of it. One that ends is told an error, which says nothing.
-func (r *run) wasCalled(id string, when span, well bool) {
+// recordMove narrows the interval in which a nested call took effect: after the first replica made
+// the call and before any replica received its reply. An error gives no such bound, because a
+// replica that is shutting down also receives one.
+func (r *run) recordMove(id string, when span, succeeded bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	known, ok := r.moves[id]
 	switch {
 	case !ok:
-		known = move{when, well}
-	case well && known.well:
+		known = move{when, succeeded}
+	case succeeded && known.succeeded:
 		known.to = min(known.to, when.to)
-	case well:
-		known.to, known.well = when.to, true
-	case !known.well:
+	case succeeded:
+		known.to, known.succeeded = when.to, true
+	case !known.succeeded:
 		known.to = max(known.to, when.to)
 	}
 	known.from = min(known.from, when.from)
 	r.moves[id] = known
 }
 
-// move is when money was moved, and whether some handler was told that it was.
+// move records the interval of a nested call and whether it succeeded on any replica.
 type move struct {
 	span
-	well bool
+	succeeded bool
 }
 
-// moved are the calls of the first group's handlers, as the first group says that they were told,
-// for the second group's check.
-func (r *Record) moved() (calls []Call) {
+// nestedCalls reconstructs the nested calls from the first group's ledger, so that they can be
+// checked as part of the second group's history.
+func (r *Record) nestedCalls() (calls []Call) {
 	for _, e := range r.Replicas[0].Ledger {
 		if e.Request.Op != "move" {
 			continue
 		}
 		when := r.Second.Moves[e.Request.ID]
-		c := Call{Worker: -1000, Host: "the first group", Request: e.Request.abroad(), Stable: true,
-			Began: when.from, Ended: when.to, Code: e.Told.Code}
+		c := Call{Worker: -1000, Host: "the first group", Request: e.Request.nested(), Stable: true,
+			Began: when.from, Ended: when.to, Code: e.Move.Code}
 		if c.Code != codes.OK {
-			c.Outcome, c.Err = outcomeOf(c.Code), status.Error(c.Code, e.Told.Said)
-		} else if err := json.Unmarshal([]byte(e.Told.Said), &c.Reply); err != nil {
-			c.Outcome, c.Err = Foreign, err
+			c.Outcome, c.Err = outcomeOf(c.Code), status.Error(c.Code, e.Move.Text)
+		} else if err := json.Unmarshal([]byte(e.Move.Text), &c.Reply); err != nil {
+			c.Outcome, c.Err = Unexpected, err
 		}
 		calls = append(calls, c)
 	}
 	return calls
 }
 
-// both holds two groups against each other: the second one has executed what the first one's
-// handlers were told, once, and no money is lost or made.
-func (v *verdict) both(patience time.Duration) {
+// checkSecondGroup checks that the second group executed each nested call at most once, with the
+// result that the first group recorded, and that the total balance is unchanged.
+func (v *verifier) checkSecondGroup(timeout time.Duration) {
 	one, two := v.rec, v.rec.Second
-	two.Calls = append(two.Calls, one.moved()...)
-	for _, f := range Check(two, patience) {
-		v.find("the second group: %s", f)
+	two.Calls = append(two.Calls, one.nestedCalls()...)
+	for _, f := range Check(two, timeout) {
+		v.failf("second group: %s", f)
 	}
-	for what, n := range two.Coverage.Counts() {
-		one.Coverage.add(what, n)
+	for event, n := range two.Coverage.Counts() {
+		one.Coverage.add(event, n)
 	}
 	if len(two.Replicas) == 0 {
 		return
@@ -197,30 +196,30 @@ func (v *verdict) both(patience time.Duration) {
 			continue
 		}
 		one.Coverage.add(moved, 1)
-		if !arrived[e.Request.abroad().ID] { // refused, as the handler was told
+		if !arrived[e.Request.nested().ID] { // the nested call failed, so only the first group's balance changed
 			one.Coverage.add(notMoved, 1)
 			money += e.Request.B
 		}
 	}
-	if had := int64(2 * opening * len(Cells{})); money != had && !two.Loss.May {
-		v.find("both groups had %d, and have %d", had, money)
+	if had := int64(2 * initialBalance * len(Cells{})); money != had && !two.Loss.Possible {
+		v.failf("total balance of both groups changed from %d to %d", had, money)
 	}
 }
 
-// abroadOf is that of the replica on a host; nil for a client.
-func (r *run) abroadOf(host string) *abroad {
+// nestedClientOf is like nestedClient but takes a host name. It returns nil for a client host.
+func (r *run) nestedClientOf(host string) *nestedClient {
 	if !strings.HasPrefix(host, "replica") {
 		return nil
 	}
-	return r.abroad(number(host))
+	return r.nestedClient(hostIndex(host))
 }
 
 // with adds the second group's record to the first one's.
 func (r Record) with(second *Record) Record {
 	r.Second = second
 	for _, m := range second.Trace {
-		r.Trace = append(r.Trace, Moment{m.At + second.Began.Sub(r.Began), "second: " + m.What})
+		r.Trace = append(r.Trace, TraceEvent{m.At + second.Began.Sub(r.Began), "second: " + m.Text})
 	}
-	slices.SortStableFunc(r.Trace, func(a, b Moment) int { return cmp.Compare(a.At, b.At) })
+	slices.SortStableFunc(r.Trace, func(a, b TraceEvent) int { return cmp.Compare(a.At, b.At) })
 	return r
 }

@@ -25,28 +25,29 @@ import (
 // Cells is the state of each workload: counters, registers, or the accounts of a bank.
 type Cells [4]int64
 
-// opening is what each account of the bank begins with.
-const opening = 100
+// initialBalance is the starting balance of each bank account.
+const initialBalance = 100
 
-// Request is one call. ID is the call's own, so that the ledger shows each execution.
+// Request is the payload of a call. ID is unique, so that the ledger reveals duplicate executions.
 type Request struct {
 	ID   string
 	Op   string
 	Cell int
-	Read bool   `json:",omitempty"` // by the read-only method; Op is read or audit
-	Said bool   `json:",omitempty"` // in a chat
+	Read bool   `json:",omitempty"` // sent to the read-only method; Op is "read" or "audit"
+	Chat bool   `json:",omitempty"` // sent on a Chat stream
 	A, B int64  `json:",omitempty"`
-	Pad  string `json:",omitempty"` // makes it large
+	Pad  string `json:",omitempty"` // padding for large requests
 }
 
-// Result is what a caller learns of the cells. OK is false where cas or transfer changed nothing.
+// Result is the result of an operation. OK is false if a cas or transfer changed nothing.
 type Result struct {
 	OK    bool  `json:",omitempty"`
 	Value int64 `json:",omitempty"`
 	Cells Cells
 }
 
-// Apply is the service: the replicas execute it, and porcupine's model is made of it.
+// Apply returns the state after r and the result of r. The replicas and the porcupine model both
+// use it.
 func (c Cells) Apply(r Request) (Cells, Result) {
 	switch r.Op {
 	case "add":
@@ -80,74 +81,74 @@ func (c Cells) Apply(r Request) (Cells, Result) {
 	}
 }
 
-// Entry is one turn, as a replica executed it.
+// Entry is a ledger entry: one request as a replica executed it.
 type Entry struct {
 	OrderNum uint64
 	Request  Request
 	Result   Result
-	Now      int64 // understudy.Now, in microseconds
-	Rand     int64 // a draw of understudy.Rand
-	Told     Told  `json:",omitzero"` // by the second group, of a move
+	Now      int64      // understudy.Now, in microseconds
+	Rand     int64      // a value from understudy.Rand
+	Move     MoveResult `json:",omitzero"` // the result of the nested call, if Op is "move"
 }
 
 func (e Entry) seen() Seen { return Seen{e.OrderNum, e.Now, e.Rand} }
 
-// Reply is what the caller has of an Entry: in the message, or in the details of an error; the
-// trailer repeats OrderNum, and the header Rand. What is read has no Entry: then Place is that of
-// the last one that was seen, 0 if there was none, and Saw says which it was: no other has its
-// Rand.
+// Reply is sent to the caller as the response message or in an error's details. The trailer repeats
+// OrderNum and the header repeats Rand. A read has no ledger entry, so its Index and Saw identify
+// the last entry that it saw; Index is 0 if the ledger was empty.
 type Reply struct {
-	Place    int // in the ledger, from 1
+	Index    int // 1-based index in the ledger
 	Saw      Seen
 	OrderNum uint64
 	Result   Result
 	Now      int64
 	Rand     int64
-	Told     Told `json:",omitzero"`
+	Move     MoveResult `json:",omitzero"`
 }
 
-// reply is what a caller has of the Entry at that place.
-func (e Entry) reply(place int) Reply {
-	return Reply{Place: place, OrderNum: e.OrderNum, Result: e.Result, Now: e.Now, Rand: e.Rand, Told: e.Told}
+// reply returns the Reply for e at the given ledger index.
+func (e Entry) reply(index int) Reply {
+	return Reply{Index: index, OrderNum: e.OrderNum, Result: e.Result, Now: e.Now, Rand: e.Rand, Move: e.Move}
 }
 
-// Seen is the last Entry that a read has seen.
+// Seen identifies the last Entry that a read saw. Rand makes it unique across epochs.
 type Seen struct {
 	OrderNum  uint64
 	Now, Rand int64
 }
 
-// Service is one replica's state: the cells, and all that it has executed.
+// Service is one replica's state: the cells and a ledger of all executed requests.
 type Service struct {
 	coverage Coverage
-	halfway  time.Duration // that a turn, or a read, pauses halfway, so that one shows that isn't alone
-	abroad   *abroad       // nil: there is no second group
+	pauseFor time.Duration // handlers sleep this long midway, to expose overlapping execution
+	nested   *nestedClient // nil without a second group
 	defect   string        // see Upgrade; empty for the old release
 
-	mu     sync.Mutex // the checks read it, too
+	mu     sync.Mutex // guards the fields below, which the checks read too
 	Cells  Cells
 	Ledger []Entry
-	open   map[uint64]grpc.ServerStream // streaming calls; nil: not of a chat's member
+	open   map[uint64]grpc.ServerStream // running streams by ID; the value is nil except for Chat
 }
 
-// Register is an understudytest.Register for a plan. The service has a read-only method only if the
-// plan calls it: a takeover at Stable waits for sessions then.
+// Register returns an understudytest.Register function for a plan. It registers the read-only
+// method only if the plan uses it, because such a method makes a takeover at Stable wait for
+// sessions.
 func Register(p Plan, c Coverage) func(grpc.ServiceRegistrar) replica.Snapshotter {
 	return func(r grpc.ServiceRegistrar) replica.Snapshotter {
-		s := &Service{coverage: c, Cells: p.opening(), open: map[uint64]grpc.ServerStream{}}
+		s := &Service{coverage: c, Cells: p.initialCells(), open: map[uint64]grpc.ServerStream{}}
 		r.RegisterService(&serviceDesc, s)
-		if p.Reads > 0 {
-			s.halfway = 20 * time.Microsecond
+		if p.ReadPct > 0 {
+			s.pauseFor = 20 * time.Microsecond
 			r.RegisterService(&readerDesc, s)
 		}
-		if p.Talkers > 0 {
-			r.RegisterService(&talksDesc, s)
+		if p.StreamWorkers > 0 {
+			r.RegisterService(&streamsDesc, s)
 		}
 		return s
 	}
 }
 
-// do is the handler of what is ordered.
+// do handles an ordered call.
 func (s *Service) do(ctx context.Context, in string) (string, error) {
 	e := Entry{Now: understudy.Now(ctx).UnixMicro(), Rand: understudy.Rand(ctx).Int64()}
 	if t := turn.FromContext(ctx); t != nil {
@@ -161,20 +162,20 @@ func (s *Service) do(ctx context.Context, in string) (string, error) {
 		return "", err
 	}
 	if e.Request.Op == "move" {
-		e.Told = s.abroad.move(ctx, e.Request)
+		e.Move = s.nested.move(ctx, e.Request)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.Cells, e.Result = s.Cells.Apply(e.Request)
 	s.pause()
 	s.Ledger = append(s.Ledger, e)
-	out, err := answer(ctx, e.reply(len(s.Ledger)))
+	out, err := encodeReply(ctx, e.reply(len(s.Ledger)))
 	if err != nil {
 		return "", err
 	}
 	if e.Request.Op == "transfer" && !e.Result.OK {
 		st, err := status.New(codes.FailedPrecondition,
-			"too little is on the account").WithDetails(wrapperspb.String(out))
+			"insufficient funds").WithDetails(wrapperspb.String(out))
 		if err != nil {
 			return "", err
 		}
@@ -183,63 +184,63 @@ func (s *Service) do(ctx context.Context, in string) (string, error) {
 	return out, nil
 }
 
-// read is the handler of what is read-only.
+// read handles a read-only call.
 func (s *Service) read(ctx context.Context, in string) (string, error) {
 	var r Request
 	if err := json.Unmarshal([]byte(in), &r); err != nil {
 		return "", status.Error(codes.InvalidArgument, err.Error())
 	}
-	said := Reply{Now: understudy.Now(ctx).UnixMicro(), Rand: understudy.Rand(ctx).Int64()}
+	reply := Reply{Now: understudy.Now(ctx).UnixMicro(), Rand: understudy.Rand(ctx).Int64()}
 	if t := turn.FromContext(ctx); t != nil {
-		said.OrderNum = uint64(t.OrderNum())
+		reply.OrderNum = uint64(t.OrderNum())
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if said.Place = len(s.Ledger); said.Place > 0 {
-		said.Saw = s.Ledger[said.Place-1].seen()
+	if reply.Index = len(s.Ledger); reply.Index > 0 {
+		reply.Saw = s.Ledger[reply.Index-1].seen()
 	}
 	s.pause()
-	_, said.Result = s.Cells.Apply(r)
-	return answer(ctx, said)
+	_, reply.Result = s.Cells.Apply(r)
+	return encodeReply(ctx, reply)
 }
 
-// pause lets others run. Called with mu held, which it gives up meanwhile: it is the library's to
-// run nothing else.
+// pause sleeps with s.mu released, so that only the library keeps other handlers from running. s.mu
+// must be held.
 func (s *Service) pause() {
-	if s.halfway > 0 {
+	if s.pauseFor > 0 {
 		s.mu.Unlock()
-		time.Sleep(s.halfway) // fake
+		time.Sleep(s.pauseFor)
 		s.mu.Lock()
 	}
 }
 
-// answer makes what a caller is given.
-func answer(ctx context.Context, said Reply) (string, error) {
-	out, err := json.Marshal(said)
+// encodeReply marshals a reply and sets its header and trailer.
+func encodeReply(ctx context.Context, reply Reply) (string, error) {
+	out, err := json.Marshal(reply)
 	if err == nil {
-		err = grpc.SetHeader(ctx, metadata.Pairs("rand", strconv.FormatInt(said.Rand, 10)))
+		err = grpc.SetHeader(ctx, metadata.Pairs("rand", strconv.FormatInt(reply.Rand, 10)))
 	}
 	if err == nil {
-		err = grpc.SetTrailer(ctx, metadata.Pairs("order", strconv.FormatUint(said.OrderNum, 10)))
+		err = grpc.SetTrailer(ctx, metadata.Pairs("order", strconv.FormatUint(reply.OrderNum, 10)))
 	}
 	return string(out), err
 }
 
-// image is a Service as it is transferred.
-type image struct {
+// snapshot is the serialized state of a Service.
+type snapshot struct {
 	Cells  Cells
 	Ledger []Entry
 }
 
 // Snapshot implements replica.Snapshotter.
 func (s *Service) Snapshot() (func(io.Writer) error, error) {
-	i := s.image()
+	i := s.snapshot()
 	return func(w io.Writer) error { return json.NewEncoder(w).Encode(i) }, nil
 }
 
 // Restore implements replica.Snapshotter.
 func (s *Service) Restore(r io.Reader) error {
-	var i image
+	var i snapshot
 	if err := json.NewDecoder(r).Decode(&i); err != nil {
 		return err
 	}
@@ -249,10 +250,10 @@ func (s *Service) Restore(r io.Reader) error {
 	return nil
 }
 
-func (s *Service) image() image {
+func (s *Service) snapshot() snapshot {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return image{s.Cells, slices.Clone(s.Ledger)}
+	return snapshot{s.Cells, slices.Clone(s.Ledger)}
 }
 
 type server interface {
@@ -279,8 +280,8 @@ func unary(name string, handle func(s server, ctx context.Context, in string) (s
 		})
 }
 
-// Invoke makes one call, and returns the service's reply, if there is one: an error of the
-// service's own is a reply, too.
+// Invoke makes one call and returns the service's reply. An application error, such as insufficient
+// funds, is returned as a reply too.
 func Invoke(ctx context.Context, conn grpc.ClientConnInterface, r Request, opts ...grpc.CallOption) (*Reply, error) {
 	in, err := json.Marshal(r)
 	if err != nil {
@@ -296,7 +297,7 @@ func Invoke(ctx context.Context, conn grpc.ClientConnInterface, r Request, opts 
 		append(opts, grpc.Header(&header), grpc.Trailer(&trailer))...)
 	text := out.GetValue()
 	if err != nil {
-		text = "" // a reply that came, and wasn't accepted
+		text = "" // out may hold a reply that the client received but did not accept
 		for _, d := range status.Convert(err).Details() {
 			if s, ok := d.(*wrapperspb.StringValue); ok && status.Code(err) == codes.FailedPrecondition {
 				text = s.GetValue()
@@ -308,13 +309,13 @@ func Invoke(ctx context.Context, conn grpc.ClientConnInterface, r Request, opts 
 	}
 	reply := &Reply{}
 	if err := json.Unmarshal([]byte(text), reply); err != nil {
-		return nil, fmt.Errorf("a reply that isn't the service's: %w", err)
+		return nil, fmt.Errorf("decode reply: %w", err)
 	}
 	if got := header.Get("rand"); !slices.Equal(got, []string{strconv.FormatInt(reply.Rand, 10)}) {
-		return nil, fmt.Errorf("the header has rand %q, the reply %d", got, reply.Rand)
+		return nil, fmt.Errorf("header has rand %q, want %d", got, reply.Rand)
 	}
 	if got := trailer.Get("order"); !slices.Equal(got, []string{strconv.FormatUint(reply.OrderNum, 10)}) {
-		return nil, fmt.Errorf("the trailer has order %q, the reply %d", got, reply.OrderNum)
+		return nil, fmt.Errorf("trailer has order %q, want %d", got, reply.OrderNum)
 	}
 	return reply, nil
 }

@@ -17,106 +17,107 @@ import (
 )
 
 var (
-	seeds    = flag.Int("seeds", 0, "TestSimulate: how many")
-	first    = flag.Uint64("first", 1, "TestSimulate: the first one")
-	cores    = flag.Int("cores", runtime.NumCPU(), "TestSimulate: on how many to play, each in a process of its own")
-	seed     = flag.Uint64("seed", 0, "TestSeed: which one")
-	save     = flag.String("save", "", "TestSeed: a file for its plan, which stays when Draw changes")
-	verbose  = flag.Bool("log", false, "TestSeed: what replicas and clients log, too")
-	patience = flag.Duration("patience", 20*time.Second, "how long porcupine may take for one seed")
+	seeds        = flag.Int("seeds", 0, "TestSimulate: number of seeds to run")
+	first        = flag.Uint64("first", 1, "TestSimulate: first seed")
+	cores        = flag.Int("cores", runtime.NumCPU(), "TestSimulate: number of parallel processes")
+	seed         = flag.Uint64("seed", 0, "TestSeed: seed to replay")
+	save         = flag.String("save", "", "TestSeed: save the plan to this file, for use as a regression test")
+	verbose      = flag.Bool("log", false, "TestSeed: also print the logs of replicas and clients")
+	checkTimeout = flag.Duration("check-timeout", 20*time.Second, "time limit for each linearizability check")
 )
 
 func TestMain(m *testing.M) {
 	began := time.Now()
 	code := hang.Run(m)
-	if *partOf > 0 {
-		summary.save(*partSums)
+	if *shardCount > 0 {
+		summary.save(*shardFile)
 	} else {
 		summary.report(os.Stdout, time.Since(began))
 	}
 	os.Exit(code)
 }
 
-// live says of what mode a seed is: of three, one is about liveness.
-func live(seed uint64) bool { return seed%3 == 0 }
+// isLivenessSeed reports whether a seed tests liveness, as every third one does.
+func isLivenessSeed(seed uint64) bool { return seed%3 == 0 }
 
-// play runs a plan in a bubble and judges it.
-func play(t *testing.T, p Plan, log io.Writer) (rec Record, found []string) {
-	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // what happens in one instant repeats more often
+// runAndCheck runs a plan in a synctest bubble and returns its record and violations.
+func runAndCheck(t *testing.T, p Plan, log io.Writer) (rec Record, found []string) {
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // makes scheduling more reproducible
 	cryptotest.SetGlobalRandom(t, p.Seed)           // nonces, incarnations, the group's secret
-	synctest.Test(t, func(t *testing.T) { rec = Play(t, p, log) })
-	return rec, Check(&rec, *patience)
+	synctest.Test(t, func(t *testing.T) { rec = Run(t, p, log) })
+	return rec, Check(&rec, *checkTimeout)
 }
 
-// hangs is how long no seed takes, whatever else the machine does.
-const hangs = 5 * time.Minute
+// seedTimeout is the real time after which a seed is considered hung, even on a loaded machine.
+const seedTimeout = 5 * time.Minute
 
-// simulate plays a seed, and says what it violates.
+// simulate runs a seed and reports its violations.
 func simulate(t *testing.T, seed uint64) {
-	defer hang.Watch(hangs, fmt.Sprint("seed ", seed))()
-	p := Draw(seed, live(seed))
-	rec, found := play(t, p, nil)
-	of := sums{Seeds: 1, Calls: len(rec.Calls), Faults: rec.Faults, Virtual: rec.Virtual,
+	defer hang.Watch(seedTimeout, fmt.Sprint("seed ", seed))()
+	p := Draw(seed, isLivenessSeed(seed))
+	rec, found := runAndCheck(t, p, nil)
+	result := totals{Seeds: 1, Calls: len(rec.Calls), Faults: rec.Faults, Virtual: rec.Virtual,
 		Coverage: rec.Coverage.Counts()}
 	if len(found) > 0 {
-		of.Failed = []uint64{seed}
-		t.Errorf("seed %d; again: make simulate SEED=%d\n%v%s", seed, seed, p, strings.Join(found, "\n"))
+		result.Failed = []uint64{seed}
+		t.Errorf("seed %d; to reproduce: make simulate SEED=%d\n%v%s", seed, seed, p, strings.Join(found, "\n"))
 	}
-	summary.add(of)
+	summary.add(result)
 }
 
-// TestSimulate plays -seeds seeds.
+// TestSimulate runs the number of seeds given by -seeds.
 func TestSimulate(t *testing.T) {
 	if *seeds == 0 {
-		t.Skip("make simulate says how many")
+		t.Skip("requires -seeds; use make simulate")
 	}
-	if *partOf == 0 && *cores > 1 {
-		inParts(t, min(*cores, *seeds))
+	if *shardCount == 0 && *cores > 1 {
+		runShards(t, min(*cores, *seeds))
 	} else {
-		for k := uint64(0); k < uint64(*seeds); k += uint64(max(*partOf, 1)) {
+		for k := uint64(0); k < uint64(*seeds); k += uint64(max(*shardCount, 1)) {
 			t.Run(fmt.Sprint(*first+k), func(t *testing.T) {
 				simulate(t, *first+k)
 			})
 		}
 	}
-	if *seeds < enough || *partOf > 0 {
+	if *seeds < minCoverageSeeds || *shardCount > 0 {
 		return
 	}
-	for _, what := range Rare {
-		if summary.Coverage[what] == 0 {
-			t.Errorf("in %d seeds it never happened that %s", *seeds, what)
+	for _, event := range Rare {
+		if summary.Coverage[event] == 0 {
+			t.Errorf("none of %d seeds covered the event %q", *seeds, event)
 		}
 	}
 }
 
-// enough seeds have met all that is Rare.
-const enough = 1000
+// minCoverageSeeds is the number of seeds from which every event in Rare must occur.
+const minCoverageSeeds = 1000
 
-// small has the first ten, and one with a hostile client and a store that hangs, and is restored.
-var small = []uint64{1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 25}
+// fixedSeeds has the first ten seeds, and one with a hostile client and a store that hangs and is
+// rolled back.
+var fixedSeeds = []uint64{1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 25}
 
-// TestSmall plays a fixed set of seeds: what make test does.
-func TestSmall(t *testing.T) {
+// TestFixedSeeds is the small sample that runs without flags.
+func TestFixedSeeds(t *testing.T) {
 	if *seeds > 0 || *seed > 0 {
-		t.Skip("other seeds were asked for")
+		t.Skip("-seed or -seeds selects other seeds")
 	}
-	for _, seed := range small {
+	for _, seed := range fixedSeeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			simulate(t, seed)
 		})
 	}
 }
 
-// TestSeed plays one seed again, and prints all that happened.
+// TestSeed replays one seed and prints its trace.
 func TestSeed(t *testing.T) {
 	if *seed == 0 {
-		t.Skip("make simulate SEED=n says which")
+		t.Skip("requires -seed; use make simulate SEED=n")
 	}
 	var log io.Writer
 	if *verbose {
 		log = os.Stdout
 	}
-	p := Draw(*seed, live(*seed))
+	p := Draw(*seed, isLivenessSeed(*seed))
 	if *save != "" {
 		b, err := json.MarshalIndent(p, "", "\t")
 		if err == nil {
@@ -127,7 +128,7 @@ func TestSeed(t *testing.T) {
 		}
 	}
 	fmt.Print(p)
-	rec, found := play(t, p, log)
+	rec, found := runAndCheck(t, p, log)
 	for _, m := range rec.Trace {
 		fmt.Println(m)
 	}

@@ -19,22 +19,22 @@ const staleDirectory = "stale directory"
 // earlier epochs and incarnations. The outage follows those faults, because an intact replica has
 // to be reachable.
 func (p *Plan) addStaleDirectories() {
-	d := newDice(p.Seed, 36)
+	d := newRNG(p.Seed, 36)
 	if p.Disks == journal.InMemory || p.Second != nil || !d.percent(40) {
 		return
 	}
 	if slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.Kind == isolate }) {
 		return // such a plan needs a healthy primary
 	}
-	p.Faults = slices.DeleteFunc(p.Faults, func(f Fault) bool { return f.At >= p.Heal })
+	p.Faults = slices.DeleteFunc(p.Faults, func(f Fault) bool { return f.At >= p.HealAt })
 	for i, f := range p.Faults {
-		p.Faults[i].For = min(f.For, p.Heal-f.At)
+		p.Faults[i].For = min(f.For, p.HealAt-f.At)
 	}
 	roles := []string{"primary"}
 	for i := range p.Replicas - 1 {
 		roles = append(roles, fmt.Sprintf("backup%d", i))
 	}
-	at := p.Heal + 4*time.Second
+	at := p.HealAt + 4*time.Second
 	if d.percent(80) { // a full disk forces a checkpoint
 		for _, role := range roles {
 			p.Faults = append(p.Faults, Fault{At: at - 500*time.Millisecond, For: 100 * time.Millisecond,
@@ -52,7 +52,7 @@ func (p *Plan) addStaleDirectories() {
 				Fault{At: at, For: d.between(10*time.Millisecond, longest), Kind: "power cut", Hosts: []string{role}})
 		}
 	}
-	p.Load, p.Heal = p.Load+at+longest-p.Heal, at+longest
+	p.Load, p.HealAt = p.Load+at+longest-p.HealAt, at+longest
 }
 
 // snapshotDisks takes the copies for a later staleDirectory fault.
@@ -67,7 +67,7 @@ func (n *nemesis) snapshotDisks() {
 // restarts them, or nil if the other replicas are not known to be intact.
 func (n *nemesis) restoreDisks(hosts []string) (undo func()) {
 	inSync := n.view().InSync
-	if !n.isLed() || len(inSync) < n.r.plan.Replicas || slices.ContainsFunc(inSync, n.hasEnded) {
+	if !n.isServing() || len(inSync) < n.r.plan.Replicas || slices.ContainsFunc(inSync, n.hasEnded) {
 		return nil
 	}
 	var restarts []func()
@@ -75,7 +75,7 @@ func (n *nemesis) restoreDisks(hosts []string) (undo func()) {
 		if !slices.Contains(hosts, m.Name) {
 			continue
 		}
-		i := number(m.Name)
+		i := hostIndex(m.Name)
 		restart := n.crash(i, "power cut")
 		if restart == nil {
 			continue
@@ -105,7 +105,7 @@ func (n *nemesis) hasEnded(m election.Member) bool {
 
 // hasIncarnation reports whether m has written the journal on a disk that is not in use.
 func hasIncarnation(d *fakedisk.Disk, m election.Member) bool {
-	defer d.Leave()
-	past, err := d.Open().Past()
-	return err == nil && slices.Contains(past.Lives, m.Incarnation)
+	defer d.Crash()
+	past, err := d.Open().Load()
+	return err == nil && slices.Contains(past.Incarnations, m.Incarnation)
 }

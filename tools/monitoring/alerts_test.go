@@ -25,9 +25,9 @@ func healthy() map[string]string {
 		for use, values := range map[string]string{"log": "400x120", "replies": "100x120"} {
 			series[fmt.Sprintf("understudy_replica_memory_usage_bytes{%s,understudy_memory_use=%q}", of, use)] = values
 		}
-		leads := map[bool]string{true: "1x120", false: "0x120"}
-		series["understudy_replica_status{"+of+`,understudy_replica_role="leading"}`] = leads[name == "a"]
-		series["understudy_replica_status{"+of+`,understudy_replica_role="following"}`] = leads[name != "a"]
+		isPrimary := map[bool]string{true: "1x120", false: "0x120"}
+		series["understudy_replica_status{"+of+`,understudy_replica_role="leading"}`] = isPrimary[name == "a"]
+		series["understudy_replica_status{"+of+`,understudy_replica_role="following"}`] = isPrimary[name != "a"]
 	}
 	return series
 }
@@ -36,13 +36,13 @@ func healthy() map[string]string {
 func TestAlerts(t *testing.T) {
 	t.Parallel()
 	const (
-		a     = `{understudy_group="g",understudy_replica_name="a"}`
-		leads = `understudy_replica_status{understudy_group="g",understudy_replica_name="a",` +
+		a         = `{understudy_group="g",understudy_replica_name="a"}`
+		isPrimary = `understudy_replica_status{understudy_group="g",understudy_replica_name="a",` +
 			`understudy_replica_role="leading"}`
 	)
 	causes := map[string]map[string]string{
 		"":                           {},
-		"UnderstudyNoPrimary":        {leads: "0x120"},
+		"UnderstudyNoPrimary":        {isPrimary: "0x120"},
 		"UnderstudyStoreNotBelieved": {"understudy_replica_suspicion" + a: "1x120"},
 		"UnderstudyDataLoss":         {`understudy_client_lost_total{understudy_group="g"}`: "0x90 1x30"},
 		"UnderstudyAlone":            {"understudy_replica_in_sync" + a: "1x120"},
@@ -73,7 +73,7 @@ func TestAlerts(t *testing.T) {
 		for s, values := range series {
 			described = append(described, s+" "+values)
 		}
-		store := &storage.MockQueryable{MockQuerier: loaded(t, described)}
+		store := &storage.MockQueryable{MockQuerier: loadSeries(t, described)}
 		var raised []string
 		for _, r := range rules {
 			q, err := engine.NewInstantQuery(t.Context(), store, nil, r.Expr, time.Unix(0, 0).Add(19*time.Minute))

@@ -12,17 +12,17 @@ import (
 )
 
 // data is what a query sees, instead of Prometheus' database, which takes minutes to build.
-type data struct {
+type memQuerier struct {
 	storage.Querier
 	series []promql.Series
 }
 
-const every = 10 * time.Second // a value
+const scrapeInterval = 10 * time.Second // a value
 
 // loaded parses series in promtool's notation.
-func loaded(t *testing.T, described []string) *data {
+func loadSeries(t *testing.T, described []string) *memQuerier {
 	t.Helper()
-	d := &data{Querier: storage.NoopQuerier()}
+	d := &memQuerier{Querier: storage.NoopQuerier()}
 	for _, s := range described {
 		metric, values, err := parse.ParseSeriesDesc(s)
 		if err != nil {
@@ -31,7 +31,7 @@ func loaded(t *testing.T, described []string) *data {
 		series := promql.Series{Metric: metric}
 		for i, v := range values {
 			series.Floats = append(series.Floats,
-				promql.FPoint{T: int64(i) * every.Milliseconds(), F: v.Value})
+				promql.FPoint{T: int64(i) * scrapeInterval.Milliseconds(), F: v.Value})
 		}
 		d.series = append(d.series, series)
 	}
@@ -39,7 +39,7 @@ func loaded(t *testing.T, described []string) *data {
 }
 
 // Select implements storage.Querier.
-func (d *data) Select(_ context.Context, _ bool, _ *storage.SelectHints, by ...*labels.Matcher) storage.SeriesSet {
+func (d *memQuerier) Select(_ context.Context, _ bool, _ *storage.SelectHints, by ...*labels.Matcher) storage.SeriesSet {
 	found := &seriesSet{}
 	for _, s := range d.series {
 		if matches(s.Metric, by) {

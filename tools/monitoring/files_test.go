@@ -60,7 +60,7 @@ func queries(t *testing.T) map[string][]string {
 }
 
 // TestAlertsSayWhereToLook: each names a heading of docs/production.md.
-func TestAlertsSayWhereToLook(t *testing.T) {
+func TestAlertRunbooksExist(t *testing.T) {
 	t.Parallel()
 	text, err := os.ReadFile(docs + "production.md")
 	if err != nil {

@@ -21,7 +21,7 @@ import (
 
 // TestGreeterHasThem: each query parses, and whatever it selects is there when Prometheus asks the
 // greeter, while primaries are killed.
-func TestGreeterHasThem(t *testing.T) {
+func TestGreeterExportsQueriedMetrics(t *testing.T) {
 	t.Parallel()
 	missing := map[string][]*labels.Matcher{} // by what selects it
 	selects := func(where, query string) {
@@ -51,7 +51,7 @@ func TestGreeterHasThem(t *testing.T) {
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	ports := greeter(ctx, t)
+	ports := startGreeter(ctx, t)
 	for len(missing) > 0 && ctx.Err() == nil {
 		for _, port := range ports {
 			for _, series := range scrape(ctx, t, port) {
@@ -83,14 +83,14 @@ func matches(series labels.Labels, matchers []*labels.Matcher) bool {
 
 // greeter starts one, whose primaries are killed, and returns the ports of the client and the
 // replicas.
-func greeter(ctx context.Context, t *testing.T) (ports []int) {
+func startGreeter(ctx context.Context, t *testing.T) (ports []int) {
 	t.Helper()
 	binary := filepath.Join(t.TempDir(), "greeter")
 	build := exec.CommandContext(ctx, "go", "-C", "../../examples/greeter", "build", "-o", binary, ".")
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
-	first := free(t, 4)
+	first := freePorts(t, 4)
 	ctx, stop := context.WithCancel(ctx)
 	var out strings.Builder
 	run := exec.CommandContext(ctx, binary, "--duration", "1m", "--kill-every", "2s", "--callers", "2",
@@ -112,7 +112,7 @@ func greeter(ctx context.Context, t *testing.T) (ports []int) {
 }
 
 // free returns the first of n ports in a row that nobody listens on.
-func free(t *testing.T, n int) int {
+func freePorts(t *testing.T, n int) int {
 	t.Helper()
 	for range 100 {
 		first := 0

@@ -12,7 +12,7 @@ func (n *Network) Refuse(l Link) {
 // ResetEnd resets the connections between two hosts at the first host only. They stay half-open at
 // peer, which receives neither data nor an error. New connections are not affected.
 func (n *Network) ResetEnd(host, peer string) {
-	n.Strand(host, peer)
+	n.HalfOpen(host, peer)
 	n.mu.Lock()
 	var ends []*conn
 	for c := range n.conns {

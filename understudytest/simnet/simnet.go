@@ -24,23 +24,23 @@ type Link struct{ From, To string }
 
 // Network connects hosts.
 type Network struct {
-	mu        sync.Mutex // guards what follows
-	listeners map[string]*listener
-	dead      map[string]bool
-	cut       map[Link]bool
-	refused   map[Link]bool
-	paused    map[string]bool
-	slow      delays
-	writes    map[Link]int
-	dials     map[Link]int
-	conns     map[*conn]struct{}
-	onWrite   func(Link, int) bool
+	mu          sync.Mutex // guards what follows
+	listeners   map[string]*listener
+	dead        map[string]bool
+	partitioned map[Link]bool
+	refused     map[Link]bool
+	paused      map[string]bool
+	slow        delays
+	writes      map[Link]int
+	dials       map[Link]int
+	conns       map[*conn]struct{}
+	onWrite     func(Link, int) bool
 }
 
 // New returns a network without faults.
 func New() *Network {
 	return &Network{
-		listeners: map[string]*listener{}, dead: map[string]bool{}, cut: map[Link]bool{}, paused: map[string]bool{},
+		listeners: map[string]*listener{}, dead: map[string]bool{}, partitioned: map[Link]bool{}, paused: map[string]bool{},
 		slow: delays{}, refused: map[Link]bool{},
 		writes: map[Link]int{}, dials: map[Link]int{}, conns: map[*conn]struct{}{},
 	}
@@ -98,17 +98,17 @@ func (n *Network) Revive(host string) {
 
 // Cut discards silently what one host sends to another from now on, and refuses new connections
 // either way, until Mend.
-func (n *Network) Cut(l Link) {
+func (n *Network) Partition(l Link) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.cut[l] = true
+	n.partitioned[l] = true
 }
 
 // Mend ends a cut. What was discarded stays lost, so the connections of the pair are reset.
 // It also undoes Refuse.
-func (n *Network) Mend(l Link) {
+func (n *Network) Heal(l Link) {
 	n.mu.Lock()
-	delete(n.cut, l)
+	delete(n.partitioned, l)
 	delete(n.refused, l)
 	var stale []*conn
 	for c := range n.conns {
@@ -202,7 +202,7 @@ func (n *Network) Dialer(host string) func(context.Context, string) (net.Conn, e
 		}
 		n.mu.Lock()
 		l := n.listeners[addr]
-		unreachable := n.cut[Link{host, to}] || n.cut[Link{to, host}]
+		unreachable := n.partitioned[Link{host, to}] || n.partitioned[Link{to, host}]
 		dead, refused := n.dead[host], n.refused[Link{host, to}]
 		n.mu.Unlock()
 		switch {
@@ -303,7 +303,7 @@ type conn struct {
 	laddr, raddr  address
 	in, out       *pipe
 	once          sync.Once
-	stranded      bool // guarded by n.mu
+	halfOpen      bool // guarded by n.mu
 }
 
 func (c *conn) Write(b []byte) (int, error) {
@@ -315,7 +315,7 @@ func (c *conn) Write(b []byte) (int, error) {
 	n.mu.Unlock()
 	lost := trigger != nil && trigger(l, k)
 	n.mu.Lock()
-	lost = lost || n.dead[c.local] || n.cut[l] || c.stranded
+	lost = lost || n.dead[c.local] || n.partitioned[l] || c.halfOpen
 	delay := n.slow.of(l)
 	n.mu.Unlock()
 	return c.out.write(b, lost, delay)
@@ -329,9 +329,9 @@ func (c *conn) Close() error {
 	c.once.Do(func() {
 		c.n.mu.Lock()
 		delete(c.n.conns, c)
-		delay, stranded := c.n.slow.of(Link{c.local, c.remote}), c.stranded
+		delay, halfOpen := c.n.slow.of(Link{c.local, c.remote}), c.halfOpen
 		c.n.mu.Unlock()
-		if !stranded {
+		if !halfOpen {
 			c.out.finish(delay)
 		}
 		c.in.abandon()
@@ -356,14 +356,14 @@ func (c *conn) SetWriteDeadline(time.Time) error { return nil } // writes don't 
 
 // pipe is one direction: bytes with the time at which they arrive.
 type pipe struct {
-	mu      sync.Mutex
-	changed chan struct{}
-	queue   []segment
-	eof     time.Time // when the end arrives; zero while open
-	arrives schedule
-	gone    bool // the reader has left
-	held    bool // one of the hosts is paused
-	limit   time.Time
+	mu       sync.Mutex
+	changed  chan struct{}
+	queue    []segment
+	eof      time.Time // when the end arrives; zero while open
+	arrives  schedule
+	gone     bool // the reader has left
+	held     bool // one of the hosts is paused
+	deadline time.Time
 }
 
 type segment struct {
@@ -450,7 +450,7 @@ func (p *pipe) abandon() {
 func (p *pipe) setDeadline(t time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.limit = t
+	p.deadline = t
 	p.signal()
 }
 
@@ -477,12 +477,12 @@ func (p *pipe) read(b []byte) (int, error) {
 		case !p.eof.IsZero():
 			due = p.eof
 		}
-		if !p.limit.IsZero() {
-			if !p.limit.After(now) {
+		if !p.deadline.IsZero() {
+			if !p.deadline.After(now) {
 				return 0, os.ErrDeadlineExceeded
 			}
-			if due.IsZero() || p.limit.Before(due) {
-				due = p.limit
+			if due.IsZero() || p.deadline.Before(due) {
+				due = p.deadline
 			}
 		}
 		var timer *time.Timer

@@ -9,7 +9,7 @@ import (
 )
 
 // ends are those of a connection from a to b.
-func ends(t *testing.T, n *Network) (near, far io.ReadWriteCloser) {
+func connect(t *testing.T, n *Network) (near, far io.ReadWriteCloser) {
 	t.Helper()
 	lis, err := n.Listen("b")
 	if err != nil {
@@ -29,7 +29,7 @@ func ends(t *testing.T, n *Network) (near, far io.ReadWriteCloser) {
 }
 
 // arrives reads one byte, and says how long that took.
-func arrives(t *testing.T, from io.Reader, want byte) time.Duration {
+func timeRead(t *testing.T, from io.Reader, want byte) time.Duration {
 	t.Helper()
 	began := time.Now()
 	var b [1]byte
@@ -46,7 +46,7 @@ func write(t *testing.T, to io.Writer, b byte) {
 	}
 }
 
-var there = Link{"a", "b"}
+var linkAB = Link{"a", "b"}
 
 // TestPause: what is on its way to a host that stands still, or from it, arrives when it goes on,
 // and in order.
@@ -54,15 +54,15 @@ func TestPause(t *testing.T) {
 	for _, host := range []string{"a", "b"} {
 		synctest.Test(t, func(t *testing.T) {
 			n := New()
-			near, far := ends(t, n)
+			near, far := connect(t, n)
 			write(t, near, '1')
 			n.Pause(host)
 			write(t, near, '2')
 			time.AfterFunc(time.Second, func() { n.Resume(host) })
-			if took, want := arrives(t, far, '1'), time.Second+latency(there); took != want {
+			if took, want := timeRead(t, far, '1'), time.Second+latency(linkAB); took != want {
 				t.Errorf("after %v; want %v", took, want)
 			}
-			if took := arrives(t, far, '2'); took != 0 {
+			if took := timeRead(t, far, '2'); took != 0 {
 				t.Errorf("%v later", took)
 			}
 		})
@@ -73,15 +73,15 @@ func TestPause(t *testing.T) {
 func TestSlow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := New()
-		near, far := ends(t, n)
-		n.Slow(there, time.Second)
+		near, far := connect(t, n)
+		n.Slow(linkAB, time.Second)
 		write(t, near, '1')
-		n.Slow(there, 0)
+		n.Slow(linkAB, 0)
 		write(t, near, '2')
-		if took, want := arrives(t, far, '1'), time.Second+latency(there); took != want {
+		if took, want := timeRead(t, far, '1'), time.Second+latency(linkAB); took != want {
 			t.Errorf("after %v; want %v", took, want)
 		}
-		if took := arrives(t, far, '2'); took != 0 {
+		if took := timeRead(t, far, '2'); took != 0 {
 			t.Errorf("%v later", took)
 		}
 	})
@@ -91,7 +91,7 @@ func TestSlow(t *testing.T) {
 func TestReset(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := New()
-		near, far := ends(t, n)
+		near, far := connect(t, n)
 		write(t, near, '1')
 		n.Reset("b", "a")
 		for _, end := range []io.Reader{near, far} {
@@ -104,29 +104,29 @@ func TestReset(t *testing.T) {
 
 // TestStrand: what is sent on a half-open connection never arrives, nor does its end; a new
 // connection is as ever.
-func TestStrand(t *testing.T) {
+func TestHalfOpen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := New()
-		near, far := ends(t, n)
+		near, far := connect(t, n)
 		write(t, near, '1')
-		arrives(t, far, '1')
-		n.Strand("b", "a")
+		timeRead(t, far, '1')
+		n.HalfOpen("b", "a")
 		write(t, near, '2')
 		_ = near.Close()
-		heard := make(chan struct{})
+		done := make(chan struct{})
 		go func() {
 			_, _ = far.Read(make([]byte, 1))
-			close(heard)
+			close(done)
 		}()
 		select {
-		case <-heard:
+		case <-done:
 			t.Error("the other end has heard something")
 		case <-time.After(time.Hour):
 		}
 		_ = far.Close()
-		<-heard
-		near, far = ends(t, n)
+		<-done
+		near, far = connect(t, n)
 		write(t, near, '3')
-		arrives(t, far, '3')
+		timeRead(t, far, '3')
 	})
 }

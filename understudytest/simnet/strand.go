@@ -4,12 +4,12 @@ package simnet
 // ever, not even that it has closed; nor does anything tell an end. New connections are as ever.
 // That is what a NAT does which has forgotten them, or a host that was cut off and has come back at
 // once as another.
-func (n *Network) Strand(a, b string) {
+func (n *Network) HalfOpen(a, b string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for c := range n.conns {
 		if c.local == a && c.remote == b || c.local == b && c.remote == a {
-			c.stranded = true
+			c.halfOpen = true
 		}
 	}
 }

@@ -9,7 +9,7 @@ import (
 )
 
 // child is this program with a subcommand, at the other end of pipes.
-type child = process.Partner[command, event]
+type child = process.Child[command, event]
 
 // A command asks a child for something. It is answered by one event.
 type command struct {

@@ -119,12 +119,12 @@ func (c *ReplicaConfig) Flags(f *flag.FlagSet, group string) {
 
 // Options are those that these flags ask of replica.Join.
 func (c *ReplicaConfig) Options() []replica.Option {
-	options := []replica.Option{replica.Name(c.Name), replica.Level(c.Level), replica.Version(c.Version)}
+	options := []replica.Option{replica.WithName(c.Name), replica.WithLevel(c.Level), replica.WithVersion(c.Version)}
 	if c.Compatible != "" {
-		options = append(options, replica.CompatibleWith(c.Compatible))
+		options = append(options, replica.WithCompatibleVersions(c.Compatible))
 	}
 	if c.Passive {
-		options = append(options, replica.Passive())
+		options = append(options, replica.WithPassive(replica.Warm))
 	}
 	return options
 }

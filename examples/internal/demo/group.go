@@ -71,7 +71,7 @@ func (g group) each(ctx context.Context, do string, timeout time.Duration, then 
 func (v view) leader() (viewed, bool) {
 	var leader viewed
 	for _, r := range v {
-		if r.up && r.status.Role == replica.Leading && (!leader.up || r.status.Epoch > leader.status.Epoch) {
+		if r.up && r.status.Role == replica.RolePrimary && (!leader.up || r.status.Epoch > leader.status.Epoch) {
 			leader = r
 		}
 	}
@@ -90,7 +90,7 @@ func (v view) whole() error {
 		case !r.up:
 			return fmt.Errorf("%s doesn't answer", r.name)
 		case r.name == leader.name:
-		case r.status.Role != replica.Following || r.status.Epoch != leader.status.Epoch:
+		case r.status.Role != replica.RoleBackup || r.status.Epoch != leader.status.Epoch:
 			return fmt.Errorf("%s is %s in epoch %d, %s leads in epoch %d", r.name, r.status.Role, r.status.Epoch,
 				leader.name, leader.status.Epoch)
 		case !slices.Contains(leader.status.InSync, r.name):

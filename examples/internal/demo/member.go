@@ -32,7 +32,7 @@ type member struct {
 func (m *member) supervise(ctx context.Context) {
 	for first := true; ctx.Err() == nil; first = false {
 		spec := process.Spec{Name: m.name, Program: m.program, Args: m.next(), Copy: m.logs}
-		p, err := process.Talk[command](spec, m.event)
+		p, err := process.StartChild[command](spec, m.event)
 		if err != nil {
 			m.say("%s can't be started: %v", m.name, err)
 		} else {
@@ -43,12 +43,12 @@ func (m *member) supervise(ctx context.Context) {
 			select {
 			case <-p.Done:
 			case <-ctx.Done():
-				p.End(2 * time.Second)
+				p.Shutdown(2 * time.Second)
 				m.set(nil)
 				return
 			}
 			if !m.set(nil) {
-				m.say("%v", p.Why())
+				m.say("%v", p.ExitError())
 			} else if m.disk != "" {
 				if err := powercut.Rebuild(m.disk); err != nil {
 					m.say("%s: %v", m.name, err)
@@ -76,7 +76,7 @@ func (m *member) replace(args ...string) {
 	m.killed = p != nil
 	m.mu.Unlock()
 	if p != nil {
-		p.End(stopTimeout)
+		p.Shutdown(stopTimeout)
 	}
 }
 
@@ -112,7 +112,7 @@ func (m *member) kill() (time.Time, bool) {
 func (m *member) ask(ctx context.Context, c command) (event, error) {
 	p := m.process()
 	if p == nil {
-		return event{}, process.ErrEnded
+		return event{}, process.ErrExited
 	}
-	return p.Ask(ctx, c)
+	return p.Call(ctx, c)
 }

@@ -35,7 +35,7 @@ func TestMain(m *testing.M) {
 // playChild answers doStatus, says one event unasked, and fails when it is told to.
 func playChild() int {
 	parent := process.NewLink[command, event](os.Stdout)
-	parent.Tell(event{Failover: &failover{}})
+	parent.Notify(event{Failover: &failover{}})
 	err := parent.Serve(context.Background(), os.Stdin, func(_ context.Context, c command) (event, error) {
 		switch c.Do {
 		case doStatus:
@@ -77,7 +77,7 @@ func TestMemberIsStartedAgain(t *testing.T) {
 	if second == nil || second == first {
 		t.Fatal("it is the same process")
 	}
-	if _, err := second.Ask(t.Context(), command{Do: "fail"}); !errors.Is(err, process.ErrEnded) {
+	if _, err := second.Call(t.Context(), command{Do: "fail"}); !errors.Is(err, process.ErrExited) {
 		t.Error(err)
 	}
 	if got := <-said; !strings.HasPrefix(got, "m ended by itself: exit status 3\n") ||
@@ -94,7 +94,7 @@ func TestMemberIsStartedAgain(t *testing.T) {
 	}
 	cancel()
 	supervising.Wait()
-	if _, err := m.ask(t.Context(), command{Do: doStatus}); !errors.Is(err, process.ErrEnded) {
+	if _, err := m.ask(t.Context(), command{Do: doStatus}); !errors.Is(err, process.ErrExited) {
 		t.Errorf("after the end: %v", err)
 	}
 }

@@ -163,10 +163,10 @@ func (p *Play) start(ctx context.Context) error {
 		return err
 	}
 	spec := process.Spec{Name: "client", Args: p.scenery.args("client", name, p.Client...), Copy: logs}
-	if p.client, err = process.Talk[command](spec, p.unasked); err != nil {
+	if p.client, err = process.StartChild[command](spec, p.unasked); err != nil {
 		return err
 	}
-	p.scenery.ends = append(p.scenery.ends, func() { p.client.End(time.Second) })
+	p.scenery.ends = append(p.scenery.ends, func() { p.client.Shutdown(time.Second) })
 	return p.scenery.await(ctx, p.early)
 }
 
@@ -221,7 +221,7 @@ func (p *Play) load(ctx context.Context) error {
 	defer cancel()
 	p.began = time.Now()
 	p.last.At = p.began
-	if _, err := p.client.Ask(ctx, command{Do: doStart}); err != nil {
+	if _, err := p.client.Call(ctx, command{Do: doStart}); err != nil {
 		return err
 	}
 	var working sync.WaitGroup
@@ -249,7 +249,7 @@ func (p *Play) load(ctx context.Context) error {
 	case <-p.early.Done():
 		p.say("interrupted: once more leaves at once")
 	case <-p.client.Done:
-		return p.client.Why()
+		return p.client.ExitError()
 	}
 	return nil
 }
@@ -407,7 +407,7 @@ func (p *Play) compare(ctx context.Context, known json.RawMessage) (Verdict, []e
 func (p *Play) ask(ctx context.Context, timeout time.Duration, c command) (event, error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	return p.client.Ask(ctx, c)
+	return p.client.Call(ctx, c)
 }
 
 // fillGaps asks the client for the longest calls.

@@ -68,8 +68,8 @@ func playReplica(args []string) int {
 		if err != nil {
 			return err
 		}
-		joined, err := replica.Join(ctx, "etcd://"+cfg.Etcd+"/"+cfg.Group, replica.State(c), replica.Name(cfg.Name),
-			replica.OnFailover(told))
+		joined, err := replica.New(ctx, "etcd://"+cfg.Etcd+"/"+cfg.Group, replica.State(c), replica.WithName(cfg.Name),
+			replica.WithFailoverHook(told))
 		if err != nil {
 			return err
 		}

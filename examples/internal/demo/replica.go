@@ -38,7 +38,7 @@ func (r *Replica) Run(
 	if cfg.Control {
 		signal.Ignore(os.Interrupt) // it is meant for the parent, whose terminal this is
 		parent := process.NewLink[command, event](out)
-		told = func(f replica.Failover) { parent.Tell(event{Failover: toFailover(f)}) }
+		told = func(f replica.Failover) { parent.Notify(event{Failover: toFailover(f)}) }
 		go func() {
 			if err := parent.Serve(ctx, in, r.answer); err != nil {
 				fmt.Fprintln(errOut, err)
@@ -65,12 +65,12 @@ func (r *Replica) Joined(as *replica.Replica) { r.joined.Store(as) }
 
 // Status is what this replica says of itself now.
 func (r *Replica) Status() Status {
-	s := Status{Role: replica.Joining, Process: os.Getpid()}
+	s := Status{Role: replica.RoleJoining, Process: os.Getpid()}
 	if joined := r.joined.Load(); joined != nil {
 		now := joined.Status()
 		s.Role, s.Primary, s.Epoch, s.InSync = now.Role, now.Primary, now.Epoch, now.InSync
 		s.Executed, s.Stable = now.Executed, now.Stable
-		s.Compared, s.Differed = now.Compared, now.Differing
+		s.Compared, s.Differed = now.Compared, now.Mismatches
 	}
 	return s
 }
@@ -110,8 +110,8 @@ func (r *Replica) show(ctx context.Context, out io.Writer) {
 }
 
 func toFailover(f replica.Failover) *failover {
-	return &failover{From: f.From, To: f.To, Epoch: f.Epoch, Suspected: f.Suspected, Elected: f.Elected,
-		Opened: f.Opened}
+	return &failover{From: f.From, To: f.To, Epoch: f.Epoch, Suspected: f.SuspectedAt, Elected: f.ElectedAt,
+		Opened: f.ServingAt}
 }
 
 // Logger writes warnings to out, or everything.

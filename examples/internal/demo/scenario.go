@@ -118,7 +118,7 @@ func (v view) proved() error {
 		return err
 	}
 	for _, r := range v {
-		if s := r.status; s.Role == replica.Following && (s.Compared < proof || s.Differed > 0) {
+		if s := r.status; s.Role == replica.RoleBackup && (s.Compared < proof || s.Differed > 0) {
 			return fmt.Errorf("%s has compared %d turns with the primary's, and %d differ", r.name, s.Compared,
 				s.Differed)
 		}

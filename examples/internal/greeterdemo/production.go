@@ -85,7 +85,7 @@ func (i identity) dial() (credentials.TransportCredentials, error) {
 // show their own certificates.
 func (i identity) serve(peers net.Listener) (grpc.ServerOption, replica.Option, error) {
 	if i == "" {
-		return grpc.Creds(insecure.NewCredentials()), replica.Peers(peers, nil, nil), nil
+		return grpc.Creds(insecure.NewCredentials()), replica.WithPeerListener(peers, nil, nil), nil
 	}
 	clients, err := i.server(tls.NoClientCert)
 	if err != nil {
@@ -100,7 +100,7 @@ func (i identity) serve(peers net.Listener) (grpc.ServerOption, replica.Option, 
 		return nil, nil, err
 	}
 	return grpc.Creds(credentials.NewTLS(clients)),
-		replica.Peers(peers, credentials.NewTLS(dial), credentials.NewTLS(mutual)), nil
+		replica.WithPeerListener(peers, credentials.NewTLS(dial), credentials.NewTLS(mutual)), nil
 }
 
 // answerProbes serves a replica's health on a port of its own: Kubernetes' probes know no

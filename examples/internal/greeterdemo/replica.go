@@ -58,20 +58,20 @@ func (s *served) serve(ctx context.Context, cfg replicaConfig, log *slog.Logger,
 	}
 	defer stopMetrics()
 	statuses := health.NewServer()
-	options := append(cfg.Options(), reachable, replica.Health(statuses), replica.Logger(log),
-		replica.OnFailover(func(f replica.Failover) { told(f); observer.Failover(f) }))
+	options := append(cfg.Options(), reachable, replica.WithHealthServer(statuses), replica.WithLogger(log),
+		replica.WithFailoverHook(func(f replica.Failover) { told(f); observer.Failover(f) }))
 	if cfg.advertise != "" {
-		options = append(options, replica.Advertise(cfg.advertise))
+		options = append(options, replica.WithAdvertiseAddr(cfg.advertise))
 	}
 	if cfg.replace != "" {
-		options = append(options, replica.ReplaceGroup(cfg.replace))
+		options = append(options, replica.WithReplaceGroup(cfg.replace))
 	}
 	if cfg.etcdTLS != "" {
 		etcd, err := cfg.etcdTLS.client()
 		if err != nil {
 			return err
 		}
-		options = append(options, replica.Etcd(etcd, "", "")) // it knows users by their certificates
+		options = append(options, replica.WithEtcd(etcd, "", "")) // it knows users by their certificates
 	}
 	durability := disk.Sync
 	if cfg.async {
@@ -80,7 +80,7 @@ func (s *served) serve(ctx context.Context, cfg replicaConfig, log *slog.Logger,
 	for _, kept := range []struct {
 		folder string
 		as     func(journal.Journal) replica.Option
-	}{{cfg.journal, replica.Journal}, {cfg.recover, replica.RecoverFrom}} {
+	}{{cfg.journal, replica.WithJournal}, {cfg.recover, replica.WithRecoverFrom}} {
 		if kept.folder == "" {
 			continue
 		}
@@ -91,7 +91,7 @@ func (s *served) serve(ctx context.Context, cfg replicaConfig, log *slog.Logger,
 		defer j.Close()
 		options = append(options, kept.as(j))
 	}
-	r, err := replica.Join(ctx, "etcd://"+cfg.Etcd+"/"+cfg.Group, replica.State(s.greeter), options...)
+	r, err := replica.New(ctx, "etcd://"+cfg.Etcd+"/"+cfg.Group, replica.State(s.greeter), options...)
 	if err != nil {
 		return err
 	}

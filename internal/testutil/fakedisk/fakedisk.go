@@ -14,10 +14,10 @@ import (
 )
 
 // room is for how many records there is on a disk.
-const room = 1000
+const maxRecords = 1000
 
 // flushEvery is for how long at most what was appended isn't durable.
-const flushEvery = 25 * time.Millisecond
+const flushInterval = 25 * time.Millisecond
 
 // Disk has one replica's journal. Its methods may be called concurrently.
 type Disk struct {
@@ -26,7 +26,7 @@ type Disk struct {
 
 	mu      sync.Mutex // guards what follows
 	written state      // and what the next journal has, unless the power is cut
-	given   state      // what the system has, at Async: that is left when the process has died
+	flushed state      // what the system has, at Async: that is left when the process has died
 	durable state
 	open    *Journal
 	hangs   bool
@@ -37,14 +37,14 @@ type Disk struct {
 
 // state is what a journal has. It doesn't change, but for appends.
 type state struct {
-	owner   journal.Owner
-	lives   []uint64
-	begun   uint64 // the number of what began it
-	cut     []byte
-	copied  bool // since the checkpoint was written
-	last    uint64
-	numbers []uint64
-	records [][]byte
+	owner        journal.Owner
+	incarnations []uint64
+	resetAt      uint64 // the number of what began it
+	checkpoint   []byte
+	copied       bool // since the checkpoint was written
+	last         uint64
+	numbers      []uint64
+	records      [][]byte
 }
 
 // New returns an empty disk whose syncs take so long.
@@ -54,24 +54,24 @@ func New(d journal.Durability, latency time.Duration) *Disk {
 
 // Open returns the journal that is there. The one before mustn't be used any more: it has failed.
 func (d *Disk) Open() *Journal {
-	d.Leave()
+	d.Crash()
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.open = &Journal{disk: d, hurry: make(chan struct{}, 1), moved: make(chan struct{})}
+	d.open = &Journal{disk: d, syncRequested: make(chan struct{}, 1), progress: make(chan struct{})}
 	d.open.ctx, d.open.end = context.WithCancelCause(context.Background())
-	go d.open.flushes()
+	go d.open.flushLoop()
 	return d.open
 }
 
 // Leave ends the journal that is open, as its process has died. What was appended is there; at
 // Async only what the system had by then.
-func (d *Disk) Leave() {
+func (d *Disk) Crash() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.open != nil && d.open.err == nil {
-		d.open.fails(errGone)
+		d.open.fail(errCrashed)
 		if d.durability == journal.Async {
-			d.written = d.given.clone()
+			d.written = d.flushed.clone()
 		}
 	}
 }
@@ -80,7 +80,7 @@ func (d *Disk) Leave() {
 func (d *Disk) Break() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.open.fails(errBroken)
+	d.open.fail(errBroken)
 }
 
 // Fill says whether the disk is full from now on, whatever is cut off.
@@ -99,36 +99,36 @@ func (d *Disk) Hang(hangs bool) {
 
 // CutPower is Leave, and forgets what isn't durable.
 func (d *Disk) CutPower() {
-	d.Leave()
+	d.Crash()
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.written, d.given = d.durable.clone(), d.durable.clone()
+	d.written, d.flushed = d.durable.clone(), d.durable.clone()
 }
 
 func (s state) clone() state {
-	s.lives, s.numbers, s.records = slices.Clone(s.lives), slices.Clone(s.numbers), slices.Clone(s.records)
+	s.incarnations, s.numbers, s.records = slices.Clone(s.incarnations), slices.Clone(s.numbers), slices.Clone(s.records)
 	return s
 }
 
 var (
-	errGone   = errors.New("fakedisk: the process has died")
-	errClosed = errors.New("fakedisk: closed")
-	errBroken = errors.New("fakedisk: the disk is broken")
+	errCrashed = errors.New("fakedisk: the process has died")
+	errClosed  = errors.New("fakedisk: closed")
+	errBroken  = errors.New("fakedisk: the disk is broken")
 )
 
 // Journal is a journal.Journal.
 type Journal struct {
-	disk  *Disk
-	ctx   context.Context
-	end   context.CancelCauseFunc
-	hurry chan struct{} // capacity 1
+	disk          *Disk
+	ctx           context.Context
+	end           context.CancelCauseFunc
+	syncRequested chan struct{} // capacity 1
 
 	// guarded by the disk's mu
-	err   error
-	moved chan struct{} // closed, and made anew, when more is durable
+	err      error
+	progress chan struct{} // closed, and made anew, when more is durable
 }
 
-func (j *Journal) fails(err error) {
+func (j *Journal) fail(err error) {
 	if j.err == nil {
 		j.err = err
 		j.end(err)
@@ -136,13 +136,13 @@ func (j *Journal) fails(err error) {
 }
 
 // flushes makes durable what was written, when somebody asks for it, or after a while.
-func (j *Journal) flushes() {
-	t := time.NewTicker(flushEvery)
+func (j *Journal) flushLoop() {
+	t := time.NewTicker(flushInterval)
 	defer t.Stop()
 	for {
 		syncs := j.disk.durability == journal.Sync
 		select {
-		case <-j.hurry:
+		case <-j.syncRequested:
 		case <-t.C:
 			syncs = true
 		case <-j.ctx.Done():
@@ -151,13 +151,13 @@ func (j *Journal) flushes() {
 		j.disk.mu.Lock()
 		now := j.disk.written
 		now.numbers, now.records = slices.Clip(now.numbers), slices.Clip(now.records)
-		if now.last > j.disk.given.last && !j.disk.hangs && j.err == nil {
-			j.disk.given = now
-			j.moves()
+		if now.last > j.disk.flushed.last && !j.disk.hangs && j.err == nil {
+			j.disk.flushed = now
+			j.signalProgress()
 		}
-		news := syncs && now.last > j.disk.durable.last && !j.disk.hangs
+		needsSync := syncs && now.last > j.disk.durable.last && !j.disk.hangs
 		j.disk.mu.Unlock()
-		if !news {
+		if !needsSync {
 			continue
 		}
 		if j.disk.latency > 0 {
@@ -170,22 +170,22 @@ func (j *Journal) flushes() {
 		j.disk.mu.Lock()
 		if j.err == nil {
 			j.disk.durable = now
-			j.moves()
+			j.signalProgress()
 		}
 		j.disk.mu.Unlock()
 	}
 }
 
-func (j *Journal) moves() {
-	close(j.moved)
-	j.moved = make(chan struct{})
+func (j *Journal) signalProgress() {
+	close(j.progress)
+	j.progress = make(chan struct{})
 }
 
 // Full says that the disk wants a cut, as disk.Journal.Full does.
 func (j *Journal) Full() bool {
 	j.disk.mu.Lock()
 	defer j.disk.mu.Unlock()
-	return j.disk.full || len(j.disk.written.records) > room
+	return j.disk.full || len(j.disk.written.records) > maxRecords
 }
 
 // SetCrashRecord implements journal.CrashRecorder.
@@ -208,11 +208,11 @@ func (j *Journal) CrashRecord() []byte {
 func (j *Journal) Durability() journal.Durability { return j.disk.durability }
 
 // Past implements journal.Journal.
-func (j *Journal) Past() (journal.Past, error) {
+func (j *Journal) Load() (journal.Contents, error) {
 	j.disk.mu.Lock()
 	defer j.disk.mu.Unlock()
 	s := j.disk.written.clone()
-	p := journal.Past{Owner: s.owner, Lives: s.lives, Copied: s.copied}
+	p := journal.Contents{Owner: s.owner, Incarnations: s.incarnations, Copied: s.copied}
 	if p.IsEmpty() || j.err != nil {
 		return p, j.err
 	}
@@ -223,8 +223,8 @@ func (j *Journal) Past() (journal.Past, error) {
 			}
 		}
 	}
-	if s.cut != nil {
-		p.Cut = func() (journal.File, error) { return file{bytes.NewReader(s.cut)}, nil }
+	if s.checkpoint != nil {
+		p.Checkpoint = func() (journal.File, error) { return file{bytes.NewReader(s.checkpoint)}, nil }
 	}
 	return p, nil
 }
@@ -239,49 +239,49 @@ func (j *Journal) change(edit func(*state) error) error {
 		if err = edit(&next); err == nil {
 			next.last++
 			number = next.last
-			if next.begun == 0 {
-				next.begun = number
+			if next.resetAt == 0 {
+				next.resetAt = number
 			}
 			j.disk.written = next
 		}
 	}
 	j.disk.mu.Unlock()
 	if err == nil {
-		j.Sync()
-		_, err = j.Durable(context.Background(), number-1)
+		j.RequestSync()
+		_, err = j.WaitDurable(context.Background(), number-1)
 	}
 	if err == nil && j.disk.durability == journal.Async { // who makes a change waits for the disk all the same
 		j.disk.mu.Lock()
 		defer j.disk.mu.Unlock()
 		if j.disk.durable.last < number {
-			j.disk.durable = j.disk.given
+			j.disk.durable = j.disk.flushed
 		}
 	}
 	return err
 }
 
 // Begin implements journal.Journal.
-func (j *Journal) Begin(owner journal.Owner, life uint64, c journal.Cut) error {
+func (j *Journal) Reset(owner journal.Owner, incarnation uint64, c journal.CheckpointWriter) error {
 	return j.change(func(s *state) error {
 		if has := s.owner; has.Group != 0 && (has.Group != owner.Group || has.Service != owner.Service ||
 			has.Replica != owner.Replica) {
 			return &journal.OwnerError{Has: has, Wants: owner}
 		}
-		*s = state{owner: owner, lives: []uint64{life}, last: s.last}
+		*s = state{owner: owner, incarnations: []uint64{incarnation}, last: s.last}
 		if c != nil {
-			s.cut = c.(*cut).bytes()
+			s.checkpoint = c.(*checkpointWriter).bytes()
 		}
 		return nil
 	})
 }
 
 // Continue implements journal.Journal.
-func (j *Journal) Continue(life uint64) error {
+func (j *Journal) AddIncarnation(incarnation uint64) error {
 	return j.change(func(s *state) error {
-		if len(s.lives) == 0 {
+		if len(s.incarnations) == 0 {
 			return errors.New("fakedisk: no state")
 		}
-		s.lives = append(slices.Clone(s.lives), life)
+		s.incarnations = append(slices.Clone(s.incarnations), incarnation)
 		return nil
 	})
 }
@@ -291,7 +291,7 @@ func (j *Journal) Append(parts ...[]byte) uint64 {
 	j.disk.mu.Lock()
 	defer j.disk.mu.Unlock()
 	s := &j.disk.written
-	if len(s.lives) == 0 || j.err != nil {
+	if len(s.incarnations) == 0 || j.err != nil {
 		return s.last
 	}
 	s.last++
@@ -300,27 +300,27 @@ func (j *Journal) Append(parts ...[]byte) uint64 {
 }
 
 // Sync implements journal.Journal.
-func (j *Journal) Sync() {
+func (j *Journal) RequestSync() {
 	select {
-	case j.hurry <- struct{}{}:
+	case j.syncRequested <- struct{}{}:
 	default:
 	}
 }
 
 // Durable implements journal.Journal.
-func (j *Journal) Durable(ctx context.Context, above uint64) (uint64, error) {
+func (j *Journal) WaitDurable(ctx context.Context, above uint64) (uint64, error) {
 	for {
 		j.disk.mu.Lock()
-		upTo, moved, err := j.disk.durable.last, j.moved, j.err
+		upTo, progress, err := j.disk.durable.last, j.progress, j.err
 		if j.disk.durability == journal.Async {
-			upTo = j.disk.given.last
+			upTo = j.disk.flushed.last
 		}
 		j.disk.mu.Unlock()
 		if err != nil || upTo > above {
 			return upTo, err
 		}
 		select {
-		case <-moved:
+		case <-progress:
 		case <-j.ctx.Done():
 		case <-ctx.Done():
 			return 0, context.Cause(ctx)
@@ -329,10 +329,10 @@ func (j *Journal) Durable(ctx context.Context, above uint64) (uint64, error) {
 }
 
 // Cut implements journal.Journal.
-func (j *Journal) Cut() (journal.Cut, error) {
+func (j *Journal) NewCheckpoint() (journal.CheckpointWriter, error) {
 	j.disk.mu.Lock()
 	defer j.disk.mu.Unlock()
-	return &cut{j: j, begun: j.disk.written.begun}, j.err
+	return &checkpointWriter{j: j, resetAt: j.disk.written.resetAt}, j.err
 }
 
 // Close implements journal.Journal.
@@ -341,44 +341,44 @@ func (j *Journal) Close() error {
 	defer j.disk.mu.Unlock()
 	if j.err == nil {
 		j.disk.durable = j.disk.written.clone()
-		j.disk.given = j.disk.durable
+		j.disk.flushed = j.disk.durable
 	}
-	j.fails(errClosed)
+	j.fail(errClosed)
 	if errors.Is(j.err, errClosed) {
 		return nil
 	}
 	return j.err
 }
 
-type cut struct {
+type checkpointWriter struct {
 	j       *Journal
-	begun   uint64 // of the state as of which it is
+	resetAt uint64 // of the state as of which it is
 	written bytes.Buffer
 }
 
-func (c *cut) bytes() []byte { return append([]byte{}, c.written.Bytes()...) }
+func (c *checkpointWriter) bytes() []byte { return append([]byte{}, c.written.Bytes()...) }
 
 // Write implements io.Writer.
-func (c *cut) Write(b []byte) (int, error) { return c.written.Write(b) }
+func (c *checkpointWriter) Write(b []byte) (int, error) { return c.written.Write(b) }
 
 // Read implements journal.Cut.
-func (c *cut) Read() (journal.File, error) { return file{bytes.NewReader(c.bytes())}, nil }
+func (c *checkpointWriter) Read() (journal.File, error) { return file{bytes.NewReader(c.bytes())}, nil }
 
 // Keep implements journal.Cut.
-func (c *cut) Keep(upTo uint64) error {
+func (c *checkpointWriter) Commit(upTo uint64) error {
 	return c.j.change(func(s *state) error {
-		if len(s.lives) == 0 || s.begun != c.begun {
+		if len(s.incarnations) == 0 || s.resetAt != c.resetAt {
 			return errors.New("fakedisk: the cut is of a state that was replaced")
 		}
 		n, _ := slices.BinarySearch(s.numbers, upTo+1)
-		s.cut, s.numbers, s.records = c.bytes(), s.numbers[n:], s.records[n:]
+		s.checkpoint, s.numbers, s.records = c.bytes(), s.numbers[n:], s.records[n:]
 		s.copied = false
 		return nil
 	})
 }
 
 // Close implements journal.Cut.
-func (*cut) Close() error { return nil }
+func (*checkpointWriter) Close() error { return nil }
 
 type file struct{ *bytes.Reader }
 

@@ -9,13 +9,13 @@ import (
 
 func TestContract(t *testing.T) {
 	t.Parallel()
-	journaltest.Run(t, func(*testing.T) journaltest.Place {
+	journaltest.Run(t, func(*testing.T) journaltest.Storage {
 		d := New(journal.Sync, 0)
-		return journaltest.Place{Open: func() (journal.Journal, error) { return d.Open(), nil }}
+		return journaltest.Storage{Open: func() (journal.Journal, error) { return d.Open(), nil }}
 	})
 }
 
-func TestAPowerCutLosesOnlyWhatWasntDurable(t *testing.T) {
+func TestPowerCutKeepsDurableData(t *testing.T) {
 	t.Parallel()
 	owner := journal.Owner{Group: 7, Service: "greeter", Replica: "a"}
 	for seed := range uint64(100) {
@@ -24,9 +24,9 @@ func TestAPowerCutLosesOnlyWhatWasntDurable(t *testing.T) {
 			if err := h.Play(d.Open(), 20); err != nil {
 				t.Fatal(err)
 			}
-			promised := h.Promised(true)
+			promised := h.Guaranteed(true)
 			d.CutPower()
-			past, err := d.Open().Past()
+			past, err := d.Open().Load()
 			if err == nil {
 				err = h.Check(past, promised)
 			}

@@ -19,25 +19,25 @@ import (
 )
 
 // early is by how much the report comes before go test's own.
-const early = 10 * time.Second
+const reportMargin = 10 * time.Second
 
 // Run runs a package's tests, and returns their exit code. If a bubble hangs shortly before
 // -timeout, it reports that to standard error, and ends the process with 2; what is only slow is go
 // test's to report.
 func Run(m interface{ Run() int }) int {
 	flag.Parse()
-	if limit := timeout(); limit > early {
-		defer Watch(limit-early, "a test")()
+	if limit := timeout(); limit > reportMargin {
+		defer Watch(limit-reportMargin, "a test")()
 	}
 	return m.Run()
 }
 
 // Watch is what Run does for one of many tests: it reports if a bubble hangs after limit, and says
 // what does. It ends when stop is called.
-func Watch(limit time.Duration, what string) (stop func() bool) {
+func Watch(limit time.Duration, name string) (stop func() bool) {
 	return time.AfterFunc(limit, func() {
 		if report(os.Stderr, stacks()) {
-			fmt.Fprintln(os.Stderr, what, "hangs")
+			fmt.Fprintln(os.Stderr, name, "hangs")
 			os.Exit(2)
 		}
 	}).Stop
@@ -69,7 +69,7 @@ var (
 )
 
 // place is where goroutines wait alike.
-type place struct {
+type waitSite struct {
 	durably bool
 	where   string
 }
@@ -78,7 +78,7 @@ type place struct {
 // for, one place a line, with how many wait there, and last who may be the reason. A bubble hangs
 // in which someone waits, but not durably.
 func report(w io.Writer, dump []byte) bool {
-	bubbles := map[string]map[place]int{}
+	bubbles := map[string]map[waitSite]int{}
 	hangs := map[string]bool{}
 	for stack := range bytes.SplitSeq(dump, []byte("\n\n")) {
 		first, frames, _ := strings.Cut(string(stack), "\n")
@@ -87,9 +87,9 @@ func report(w io.Writer, dump []byte) bool {
 			continue
 		}
 		state, bubble := h[1], h[2]
-		p := place{strings.HasSuffix(state, "(durable)"), state + ": " + chain(frames)}
+		p := waitSite{strings.HasSuffix(state, "(durable)"), state + ": " + chain(frames)}
 		if bubbles[bubble] == nil {
-			bubbles[bubble] = map[place]int{}
+			bubbles[bubble] = map[waitSite]int{}
 		}
 		bubbles[bubble][p]++
 		if !p.durably && state != "running" && state != "runnable" {
@@ -101,18 +101,18 @@ func report(w io.Writer, dump []byte) bool {
 	}
 	_, _ = w.Write(dump)
 	for bubble := range hangs {
-		places := bubbles[bubble]
+		sites := bubbles[bubble]
 		_, _ = fmt.Fprintf(w, "\n\nsynctest bubble %s hangs. There wait:\n", bubble)
-		for _, p := range slices.SortedFunc(maps.Keys(places), func(a, b place) int {
+		for _, p := range slices.SortedFunc(maps.Keys(sites), func(a, b waitSite) int {
 			switch {
 			case a.durably && !b.durably:
 				return -1
 			case b.durably && !a.durably:
 				return 1
 			}
-			return cmp.Or(cmp.Compare(places[b], places[a]), strings.Compare(a.where, b.where))
+			return cmp.Or(cmp.Compare(sites[b], sites[a]), strings.Compare(a.where, b.where))
 		}) {
-			_, _ = fmt.Fprintf(w, "%4d  %s\n", places[p], p.where)
+			_, _ = fmt.Fprintf(w, "%4d  %s\n", sites[p], p.where)
 		}
 	}
 	return true

@@ -11,13 +11,13 @@ import (
 )
 
 // hangs makes a process of this test's own hang.
-const hangs = "UNDERSTUDY_TEST_HANGS"
+const hangEnv = "UNDERSTUDY_TEST_HANGS"
 
 func TestMain(m *testing.M) { os.Exit(Run(m)) }
 
 // A test that hangs ends its process with a report.
 func TestRun(t *testing.T) {
-	if os.Getenv(hangs) != "" {
+	if os.Getenv(hangEnv) != "" {
 		synctest.Test(t, func(*testing.T) {
 			var mu sync.Mutex
 			mu.Lock()
@@ -25,8 +25,8 @@ func TestRun(t *testing.T) {
 			time.Sleep(time.Hour) // fake, and never over
 		})
 	}
-	cmd := exec.Command(os.Args[0], "-test.run", "^TestRun$", "-test.timeout", (early + 100*time.Millisecond).String())
-	cmd.Env = append(os.Environ(), hangs+"=1")
+	cmd := exec.Command(os.Args[0], "-test.run", "^TestRun$", "-test.timeout", (reportMargin + 100*time.Millisecond).String())
+	cmd.Env = append(os.Environ(), hangEnv+"=1")
 	out, _ := cmd.CombinedOutput() // its exit code says it
 	if code := cmd.ProcessState.ExitCode(); code != 2 ||
 		!strings.HasSuffix(string(out),

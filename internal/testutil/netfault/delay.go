@@ -17,7 +17,7 @@ type delayed struct {
 
 	mu      sync.Mutex // guards what follows
 	changed sync.Cond  // of mu: the queue, or closing
-	queue   []parcel
+	queue   []delayedWrite
 	bytes   int // in queue
 	closing bool
 	err     error // of the wire: the next Write returns it
@@ -26,14 +26,14 @@ type delayed struct {
 }
 
 // A parcel is one write under way.
-type parcel struct {
+type delayedWrite struct {
 	due   time.Time
 	bytes []byte
 }
 
 const (
-	maxUnderWay = 64 << 20    // bytes: a Write beyond them waits, as for a peer that doesn't read
-	flushGrace  = time.Second // after Close, for what is under way
+	maxQueuedBytes = 64 << 20    // bytes: a Write beyond them waits, as for a peer that doesn't read
+	flushGrace     = time.Second // after Close, for what is under way
 )
 
 // Delay returns a connection that delivers each write to conn after d, or conn itself if d is 0.
@@ -51,7 +51,7 @@ func Delay(conn net.Conn, d time.Duration) net.Conn {
 func (c *delayed) Write(b []byte) (int, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for c.err == nil && !c.closing && c.bytes > maxUnderWay {
+	for c.err == nil && !c.closing && c.bytes > maxQueuedBytes {
 		c.changed.Wait()
 	}
 	switch {
@@ -60,7 +60,7 @@ func (c *delayed) Write(b []byte) (int, error) {
 	case c.closing:
 		return 0, net.ErrClosed
 	}
-	c.queue = append(c.queue, parcel{time.Now().Add(c.delay), append([]byte(nil), b...)})
+	c.queue = append(c.queue, delayedWrite{time.Now().Add(c.delay), append([]byte(nil), b...)})
 	c.bytes += len(b)
 	c.changed.Broadcast()
 	return len(b), nil
@@ -119,17 +119,17 @@ func (c *delayed) deliver() {
 }
 
 // next waits for something to deliver.
-func (c *delayed) next() (parcel, bool) {
+func (c *delayed) next() (delayedWrite, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for len(c.queue) == 0 && !c.closing {
 		c.changed.Wait()
 	}
 	if len(c.queue) == 0 {
-		return parcel{}, false
+		return delayedWrite{}, false
 	}
 	p := c.queue[0]
-	c.queue[0] = parcel{}
+	c.queue[0] = delayedWrite{}
 	c.queue = c.queue[1:]
 	return p, true
 }

@@ -23,7 +23,7 @@ func (s *ConnSet) Track(d Dialer) Dialer {
 		if err != nil {
 			return nil, err
 		}
-		c := &trackedConn{Conn: conn, of: s, closed: make(chan struct{})}
+		c := &trackedConn{Conn: conn, set: s, closed: make(chan struct{})}
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		if s.conns == nil {
@@ -48,11 +48,11 @@ func (s *ConnSet) HalfOpen() {
 // trackedConn has one reader, as gRPC's connections do.
 type trackedConn struct {
 	net.Conn
-	of        *ConnSet
-	halfOpen  atomic.Bool
-	once      sync.Once
-	closed    chan struct{}
-	swallowed bool // the reader's
+	set      *ConnSet
+	halfOpen atomic.Bool
+	once     sync.Once
+	closed   chan struct{}
+	draining bool // the reader's
 }
 
 // Read reads nothing more when the connection is half-open. The other end may still send as much as
@@ -62,8 +62,8 @@ func (c *trackedConn) Read(b []byte) (int, error) {
 	if !c.halfOpen.Load() {
 		return n, err
 	}
-	if !c.swallowed {
-		c.swallowed = true
+	if !c.draining {
+		c.draining = true
 		go func() {
 			_ = c.SetReadDeadline(time.Time{})
 			_, _ = io.Copy(io.Discard, c.Conn)
@@ -82,9 +82,9 @@ func (c *trackedConn) Write(b []byte) (int, error) {
 
 // Close keeps the socket of a half-open connection open, else the kernel would tell the other end.
 func (c *trackedConn) Close() error {
-	c.of.mu.Lock()
-	delete(c.of.conns, c)
-	c.of.mu.Unlock()
+	c.set.mu.Lock()
+	delete(c.set.conns, c)
+	c.set.mu.Unlock()
 	c.once.Do(func() { close(c.closed) })
 	if c.halfOpen.Load() {
 		return nil

@@ -16,14 +16,14 @@ import (
 )
 
 // folderEntry is a folder among the entries of another one; files are numbered from 1.
-const folderEntry = 0
+const dirEntry = 0
 
 // synced is a line of the record: a file's bytes, or a folder's entries, are durable.
-type synced struct {
+type syncEvent struct {
 	File int   `json:"file,omitempty"`
 	Size int64 `json:"size,omitempty"`
 
-	Folder  *string        `json:"folder,omitempty"` // relative
+	Dir     *string        `json:"folder,omitempty"` // relative
 	Entries map[string]int `json:"entries,omitempty"`
 }
 
@@ -33,17 +33,17 @@ type synced struct {
 type Recorder struct {
 	root, record string
 
-	mu      sync.Mutex // guards what follows
-	log     *os.File
-	last    int
-	folders map[string]map[string]int // what there is now, by relative path
+	mu   sync.Mutex // guards what follows
+	log  *os.File
+	last int
+	dirs map[string]map[string]int // what there is now, by relative path
 }
 
 func recordOf(root string) string { return filepath.Clean(root) + ".synced" }
 
 // NewRecorder begins with what there is: that counts as durable.
 func NewRecorder(root string) (*Recorder, error) {
-	r := &Recorder{root: root, record: recordOf(root), folders: map[string]map[string]int{".": {}}}
+	r := &Recorder{root: root, record: recordOf(root), dirs: map[string]map[string]int{".": {}}}
 	if err := errors.Join(os.MkdirAll(root, 0o700), os.RemoveAll(r.record), os.Mkdir(r.record, 0o700)); err != nil {
 		return nil, err
 	}
@@ -56,7 +56,7 @@ func NewRecorder(root string) (*Recorder, error) {
 		case err != nil || path == root:
 			return err
 		case e.IsDir():
-			return r.MadeFolder(path)
+			return r.CreatedDir(path)
 		}
 		info, err := e.Info()
 		if err == nil {
@@ -67,40 +67,40 @@ func NewRecorder(root string) (*Recorder, error) {
 		}
 		return err
 	})
-	for folder := range r.folders {
-		err = errors.Join(err, r.SyncedFolder(filepath.Join(root, folder)))
+	for dir := range r.dirs {
+		err = errors.Join(err, r.SyncedDir(filepath.Join(root, dir)))
 	}
 	return r, err
 }
 
 // at returns the entries among which a path is, and its name there.
-func (r *Recorder) at(path string) (entries map[string]int, name string) {
-	folder, err := filepath.Rel(r.root, filepath.Dir(path))
-	if err != nil || r.folders[folder] == nil {
+func (r *Recorder) lookup(path string) (entries map[string]int, name string) {
+	dir, err := filepath.Rel(r.root, filepath.Dir(path))
+	if err != nil || r.dirs[dir] == nil {
 		return map[string]int{}, "" // above the root
 	}
-	return r.folders[folder], filepath.Base(path)
+	return r.dirs[dir], filepath.Base(path)
 }
 
 // Created notes a new file.
 func (r *Recorder) Created(path string) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	entries, name := r.at(path)
+	entries, name := r.lookup(path)
 	r.last++
 	entries[name] = r.last
 	return os.Link(path, filepath.Join(r.record, strconv.Itoa(r.last)))
 }
 
 // MadeFolder notes a folder, which may have been there.
-func (r *Recorder) MadeFolder(path string) error {
+func (r *Recorder) CreatedDir(path string) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	folder, err := filepath.Rel(r.root, path)
-	if err == nil && r.folders[folder] == nil && filepath.IsLocal(folder) {
-		r.folders[folder] = map[string]int{}
-		entries, name := r.at(path)
-		entries[name] = folderEntry
+	dir, err := filepath.Rel(r.root, path)
+	if err == nil && r.dirs[dir] == nil && filepath.IsLocal(dir) {
+		r.dirs[dir] = map[string]int{}
+		entries, name := r.lookup(path)
+		entries[name] = dirEntry
 	}
 	return err
 }
@@ -109,21 +109,21 @@ func (r *Recorder) MadeFolder(path string) error {
 func (r *Recorder) Removed(path string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	entries, name := r.at(path)
+	entries, name := r.lookup(path)
 	delete(entries, name)
-	if folder, err := filepath.Rel(r.root, path); err == nil {
-		delete(r.folders, folder)
+	if dir, err := filepath.Rel(r.root, path); err == nil {
+		delete(r.dirs, dir)
 	}
 }
 
 // Renamed notes a file's new name; with keeps it has its old one, too.
-func (r *Recorder) Renamed(from, to string, keeps bool) {
+func (r *Recorder) Renamed(from, to string, keepOld bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	entries, name := r.at(from)
-	into, as := r.at(to)
+	entries, name := r.lookup(from)
+	into, as := r.lookup(to)
 	into[as] = entries[name]
-	if !keeps {
+	if !keepOld {
 		delete(entries, name)
 	}
 }
@@ -132,7 +132,7 @@ func (r *Recorder) Renamed(from, to string, keeps bool) {
 func (r *Recorder) Number(path string) int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	entries, name := r.at(path)
+	entries, name := r.lookup(path)
 	return entries[name]
 }
 
@@ -141,23 +141,23 @@ func (r *Recorder) Synced(path string, size int64) error { return r.SyncedFile(r
 
 // SyncedFile is Synced of a file's number.
 func (r *Recorder) SyncedFile(number int, size int64) error {
-	return r.write(synced{File: number, Size: size})
+	return r.write(syncEvent{File: number, Size: size})
 }
 
 // SyncedFolder notes that a folder's entries are durable.
-func (r *Recorder) SyncedFolder(path string) error {
-	folder, err := filepath.Rel(r.root, path)
-	if err != nil || !filepath.IsLocal(folder) {
+func (r *Recorder) SyncedDir(path string) error {
+	dir, err := filepath.Rel(r.root, path)
+	if err != nil || !filepath.IsLocal(dir) {
 		return err
 	}
-	return r.write(synced{Folder: &folder})
+	return r.write(syncEvent{Dir: &dir})
 }
 
-func (r *Recorder) write(s synced) error {
+func (r *Recorder) write(s syncEvent) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if s.Folder != nil {
-		s.Entries = r.folders[*s.Folder]
+	if s.Dir != nil {
+		s.Entries = r.dirs[*s.Dir]
 	}
 	line, err := json.Marshal(s)
 	if err == nil {
@@ -175,35 +175,35 @@ func Rebuild(root string) error {
 		return err
 	}
 	defer log.Close()
-	sizes, folders := map[int]int64{}, map[string]map[string]int{}
+	sizes, dirs := map[int]int64{}, map[string]map[string]int{}
 	for lines := json.NewDecoder(log); ; {
-		var s synced
+		var s syncEvent
 		switch err := lines.Decode(&s); {
 		case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF): // the process died while it wrote this
 			if err := os.RemoveAll(root); err != nil {
 				return err
 			}
-			if err := rebuild(root, record, ".", sizes, folders); err != nil {
+			if err := rebuild(root, record, ".", sizes, dirs); err != nil {
 				return fmt.Errorf("powercut: %w", err)
 			}
 			return os.RemoveAll(record)
 		case err != nil:
 			return fmt.Errorf("powercut: the record of %s: %w", root, err)
-		case s.Folder != nil:
-			folders[*s.Folder] = s.Entries
+		case s.Dir != nil:
+			dirs[*s.Dir] = s.Entries
 		default:
 			sizes[s.File] = s.Size
 		}
 	}
 }
 
-func rebuild(root, record, folder string, sizes map[int]int64, folders map[string]map[string]int) error {
-	if err := os.MkdirAll(filepath.Join(root, folder), 0o700); err != nil {
+func rebuild(root, record, dir string, sizes map[int]int64, dirs map[string]map[string]int) error {
+	if err := os.MkdirAll(filepath.Join(root, dir), 0o700); err != nil {
 		return err
 	}
-	for name, number := range folders[folder] {
-		if number == folderEntry {
-			if err := rebuild(root, record, filepath.Join(folder, name), sizes, folders); err != nil {
+	for name, number := range dirs[dir] {
+		if number == dirEntry {
+			if err := rebuild(root, record, filepath.Join(dir, name), sizes, dirs); err != nil {
 				return err
 			}
 			continue
@@ -212,7 +212,7 @@ func rebuild(root, record, folder string, sizes map[int]int64, folders map[strin
 		if err != nil {
 			return err
 		}
-		if path := filepath.Join(root, folder, name); int64(len(content)) <= sizes[number] {
+		if path := filepath.Join(root, dir, name); int64(len(content)) <= sizes[number] {
 			err = os.Link(filepath.Join(record, strconv.Itoa(number)), path) // journals detect copies
 		} else {
 			err = os.WriteFile(path, content[:sizes[number]], 0o600)

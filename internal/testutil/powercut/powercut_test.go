@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestOnlyWhatWasSyncedIsLeft(t *testing.T) {
+func TestRebuildKeepsOnlySyncedData(t *testing.T) {
 	t.Parallel()
 	root := filepath.Join(t.TempDir(), "root")
 	path := func(name string) string { return filepath.Join(root, name) }
@@ -30,7 +30,7 @@ func TestOnlyWhatWasSyncedIsLeft(t *testing.T) {
 	must(r.Created(path("short")), r.Synced(path("short"), 3))
 	write("removed", "r")
 	must(r.Created(path("removed")), r.Synced(path("removed"), 1))
-	must(os.Mkdir(path("new"), 0o700), r.MadeFolder(path("new")), r.SyncedFolder(root))
+	must(os.Mkdir(path("new"), 0o700), r.CreatedDir(path("new")), r.SyncedDir(root))
 
 	// None of this is synced.
 	must(os.Remove(path("removed")))

@@ -4,5 +4,5 @@ package process
 
 import "os/exec"
 
-// dieWithStarter: here the end of its stdin tells a process.
-func dieWithStarter(*exec.Cmd) {}
+// exitWithParent: here the end of its stdin tells a process.
+func exitWithParent(*exec.Cmd) {}

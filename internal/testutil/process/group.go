@@ -50,10 +50,10 @@ func FreeAddr() (addr string, err error) {
 // expires or ctx is done first.
 func (p *Process) AwaitStart(ctx context.Context, timeout time.Duration) error {
 	select {
-	case <-p.begun:
+	case <-p.started:
 		return nil
 	case <-p.done:
-		return p.Why()
+		return p.ExitError()
 	case <-time.After(timeout):
 		return fmt.Errorf("%s did not start within %v: %s", p.Name, timeout, p.State())
 	case <-ctx.Done():

@@ -46,20 +46,20 @@ type Process struct {
 	Name string
 
 	// Begun is closed when the process has written its first line, which FirstLine then returns.
-	Begun <-chan struct{}
+	Started <-chan struct{}
 	// Done is closed when it has ended. Then Err says how, as exec.Cmd.Wait.
 	Done <-chan struct{}
 	Err  error
 
-	cmd   *exec.Cmd
-	notes io.Writer // where it logs to
-	log   tail
+	cmd       *exec.Cmd
+	logWriter io.Writer // where it logs to
+	log       tail
 
 	writing sync.Mutex // held while a line is written to its stdin
 	stdin   io.WriteCloser
 
-	first       string
-	begun, done chan struct{}
+	first         string
+	started, done chan struct{}
 }
 
 // Start starts a process that isn't talked with: what it writes after its first line is dropped. It
@@ -74,8 +74,8 @@ func Start(s Spec) (*Process, error) {
 
 // start starts a process, which is to be read.
 func start(s Spec) (p *Process, stdout io.Reader, err error) {
-	p = &Process{Name: s.Name, begun: make(chan struct{}), done: make(chan struct{})}
-	p.Begun, p.Done = p.begun, p.done
+	p = &Process{Name: s.Name, started: make(chan struct{}), done: make(chan struct{})}
+	p.Started, p.Done = p.started, p.done
 	defer func() {
 		if err != nil && s.Stderr != nil {
 			s.Stderr.Close()
@@ -89,14 +89,14 @@ func start(s Spec) (p *Process, stdout io.Reader, err error) {
 	p.cmd = exec.Command(s.Program, s.Args...)
 	switch {
 	case s.Stderr != nil:
-		p.cmd.Stderr, p.notes = s.Stderr, s.Stderr
+		p.cmd.Stderr, p.logWriter = s.Stderr, s.Stderr
 	case s.Copy != nil:
-		p.cmd.Stderr, p.notes = io.MultiWriter(&p.log, s.Copy), &p.log
+		p.cmd.Stderr, p.logWriter = io.MultiWriter(&p.log, s.Copy), &p.log
 	default:
-		p.cmd.Stderr, p.notes = &p.log, &p.log
+		p.cmd.Stderr, p.logWriter = &p.log, &p.log
 	}
 	p.cmd.WaitDelay = time.Second
-	dieWithStarter(p.cmd)
+	exitWithParent(p.cmd)
 	if p.stdin, err = p.cmd.StdinPipe(); err != nil {
 		return nil, nil, err
 	}
@@ -112,7 +112,7 @@ func start(s Spec) (p *Process, stdout io.Reader, err error) {
 }
 
 // starter is the one thread that starts processes. It never ends before this process does, as Linux
-// demands of who starts a process that shall die with it (dieWithStarter).
+// demands of who starts a process that shall die with it (exitWithParent).
 var starter = sync.OnceValue(func() chan<- func() {
 	starts := make(chan func())
 	go startAll(starts)
@@ -135,12 +135,12 @@ func (p *Process) read(stdout io.Reader, line func([]byte)) {
 		}
 		if !begun {
 			p.first = strings.TrimRight(string(text), "\r\n")
-			close(p.begun)
+			close(p.started)
 		}
 		line(text)
 	}
 	p.Err = p.cmd.Wait()
-	if file, ok := p.notes.(*os.File); ok {
+	if file, ok := p.logWriter.(*os.File); ok {
 		file.Close()
 	}
 	close(p.done)
@@ -153,10 +153,10 @@ func (p *Process) FirstLine() string { return p.first }
 func (p *Process) Log() string { return p.log.String() }
 
 // ErrEnded is why a process that has ended doesn't answer.
-var ErrEnded = errors.New("the process has ended")
+var ErrExited = errors.New("the process has ended")
 
 // Ended reports whether the process has ended.
-func (p *Process) Ended() bool {
+func (p *Process) Exited() bool {
 	select {
 	case <-p.done:
 		return true
@@ -166,8 +166,8 @@ func (p *Process) Ended() bool {
 }
 
 // Why says how the process has ended by itself, and what it logged last. Done must be closed.
-func (p *Process) Why() error {
-	err := fmt.Errorf("%s ended by itself: %w", p.Name, cmp.Or(p.Err, ErrEnded))
+func (p *Process) ExitError() error {
+	err := fmt.Errorf("%s ended by itself: %w", p.Name, cmp.Or(p.Err, ErrExited))
 	if log := p.Log(); log != "" {
 		err = fmt.Errorf("%w\n%s", err, log)
 	}
@@ -185,7 +185,7 @@ func (p *Process) KillAndWait() {
 
 // End asks the process to end, by the end of its stdin, kills it after grace, and waits for its
 // end.
-func (p *Process) End(grace time.Duration) {
+func (p *Process) Shutdown(grace time.Duration) {
 	p.stdin.Close()
 	select {
 	case <-p.done:

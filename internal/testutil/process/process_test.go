@@ -20,7 +20,7 @@ func TestMain(m *testing.M) {
 	if len(os.Args) > 1 {
 		switch os.Args[1] {
 		case "talk":
-			os.Exit(talk(os.Args[2:]))
+			os.Exit(runChild(os.Args[2:]))
 		case "plain":
 			fmt.Println("ready")
 			fmt.Println("more")
@@ -39,14 +39,14 @@ type command struct {
 func (c command) String() string { return c.Do }
 
 type event struct {
-	Said string `json:"said,omitempty"`
+	Text string `json:"said,omitempty"`
 }
 
 // talk says its arguments unasked, then answers what it is asked for.
-func talk(args []string) int {
+func runChild(args []string) int {
 	link := NewLink[command, event](os.Stdout)
 	fmt.Fprintln(os.Stderr, "the child has begun")
-	link.Tell(event{strings.Join(args, " ")})
+	link.Notify(event{strings.Join(args, " ")})
 	err := link.Serve(context.Background(), os.Stdin, func(ctx context.Context, c command) (event, error) {
 		switch c.Do {
 		case "say":
@@ -71,10 +71,10 @@ func talk(args []string) int {
 }
 
 // startTalk starts one whose unasked events are counted.
-func startTalk(t *testing.T, args ...string) (p *Partner[command, event], said <-chan event) {
+func startTestChild(t *testing.T, args ...string) (p *Child[command, event], received <-chan event) {
 	t.Helper()
 	events := make(chan event, 100)
-	p, err := Talk[command](Spec{Name: "child", Args: append([]string{"talk"}, args...)},
+	p, err := StartChild[command](Spec{Name: "child", Args: append([]string{"talk"}, args...)},
 		func(e event) { events <- e })
 	if err != nil {
 		t.Fatal(err)
@@ -83,95 +83,95 @@ func startTalk(t *testing.T, args ...string) (p *Partner[command, event], said <
 	return p, events
 }
 
-func TestProcessAnswers(t *testing.T) {
+func TestChildRepliesToCommands(t *testing.T) {
 	t.Parallel()
-	p, said := startTalk(t, "well", "brought", "up")
-	<-p.Begun
-	if e := <-said; e.Said != "well brought up" {
+	p, received := startTestChild(t, "well", "brought", "up")
+	<-p.Started
+	if e := <-received; e.Text != "well brought up" {
 		t.Errorf("it said %+v", e)
 	}
-	var asking sync.WaitGroup
+	var calls sync.WaitGroup
 	for range 10 {
-		asking.Go(func() {
-			if e, err := p.Ask(t.Context(), command{"say"}); err != nil || e.Said != "well brought up" {
+		calls.Go(func() {
+			if e, err := p.Call(t.Context(), command{"say"}); err != nil || e.Text != "well brought up" {
 				t.Errorf("%+v, %v", e, err)
 			}
 		})
 	}
-	asking.Wait()
-	if e, err := p.Ask(t.Context(), command{"nothing"}); err != nil || e.Said != "" {
+	calls.Wait()
+	if e, err := p.Call(t.Context(), command{"nothing"}); err != nil || e.Text != "" {
 		t.Errorf("nothing: %+v, %v", e, err)
 	}
-	if _, err := p.Ask(t.Context(), command{"dance"}); err == nil ||
+	if _, err := p.Call(t.Context(), command{"dance"}); err == nil ||
 		err.Error() != `child: dance: unknown command "dance"` {
 		t.Errorf("dance: %v", err)
 	}
-	if _, err := p.Ask(t.Context(), command{"babble"}); err == nil || !strings.Contains(p.Log(), "no event") {
+	if _, err := p.Call(t.Context(), command{"babble"}); err == nil || !strings.Contains(p.Log(), "no event") {
 		t.Errorf("after babble: %v, %s", err, p.Log())
 	}
-	impatient, cancel := context.WithCancelCause(t.Context())
+	canceled, cancel := context.WithCancelCause(t.Context())
 	cancel(io.ErrNoProgress)
-	if _, err := p.Ask(impatient, command{"hang"}); !errors.Is(err, io.ErrNoProgress) {
+	if _, err := p.Call(canceled, command{"hang"}); !errors.Is(err, io.ErrNoProgress) {
 		t.Errorf("hang: %v", err)
 	}
 }
 
 // The end of its stdin is the end of a child, also of one that is busy.
-func TestProcessEndsWithItsStdin(t *testing.T) {
+func TestChildExitsWhenStdinCloses(t *testing.T) {
 	t.Parallel()
-	p, said := startTalk(t)
-	<-said
+	p, received := startTestChild(t)
+	<-received
 	if err := p.send(1, command{"hang"}); err != nil {
 		t.Fatal(err)
 	}
-	p.End(time.Minute)
+	p.Shutdown(time.Minute)
 	if p.Err != nil {
 		t.Errorf("it ended with %v", p.Err)
 	}
-	if _, err := p.Ask(t.Context(), command{"say"}); err == nil {
+	if _, err := p.Call(t.Context(), command{"say"}); err == nil {
 		t.Error("it answers after its end")
 	}
 }
 
-func TestProcessThatDiesLeavesNobodyWaiting(t *testing.T) {
+func TestChildExitFailsPendingCalls(t *testing.T) {
 	t.Parallel()
-	for name, end := range map[string]func(*Partner[command, event]) error{
-		"killed": func(p *Partner[command, event]) error { p.Kill(); return nil },
-		"failed": func(p *Partner[command, event]) error { return p.send(0, command{"fail"}) },
+	for name, end := range map[string]func(*Child[command, event]) error{
+		"killed": func(p *Child[command, event]) error { p.Kill(); return nil },
+		"failed": func(p *Child[command, event]) error { return p.send(0, command{"fail"}) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			p, said := startTalk(t)
-			<-said
-			var asking sync.WaitGroup
-			asking.Go(func() {
-				if _, err := p.Ask(t.Context(), command{"hang"}); err == nil {
+			p, received := startTestChild(t)
+			<-received
+			var calls sync.WaitGroup
+			calls.Go(func() {
+				if _, err := p.Call(t.Context(), command{"hang"}); err == nil {
 					t.Error("it was answered")
 				}
 			})
 			if err := end(p); err != nil {
 				t.Fatal(err)
 			}
-			asking.Wait()
+			calls.Wait()
 			<-p.Done
-			if !p.Ended() || p.Err == nil || !strings.Contains(p.Why().Error(), "the child has begun") {
-				t.Errorf("it ended with %v", p.Why())
+			if !p.Exited() || p.Err == nil || !strings.Contains(p.ExitError().Error(), "the child has begun") {
+				t.Errorf("it ended with %v", p.ExitError())
 			}
 		})
 	}
 }
 
-func TestPlainProcessSaysOneLine(t *testing.T) {
+func TestFirstLine(t *testing.T) {
 	t.Parallel()
 	p, err := Start(Spec{Name: "plain", Args: []string{"plain"}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	<-p.Begun
+	<-p.Started
 	if got := p.FirstLine(); got != "ready" {
 		t.Errorf("it said %q", got)
 	}
-	p.End(time.Minute)
+	p.Shutdown(time.Minute)
 	if p.Err != nil {
 		t.Errorf("it ended with %v", p.Err)
 	}
@@ -186,14 +186,14 @@ func TestProcessLogsToAFile(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		p, err := Talk[command](Spec{Name: "child", Args: []string{"talk"}, Stderr: log}, func(event) {})
+		p, err := StartChild[command](Spec{Name: "child", Args: []string{"talk"}, Stderr: log}, func(event) {})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := p.Ask(t.Context(), command{"babble"}); err == nil {
+		if _, err := p.Call(t.Context(), command{"babble"}); err == nil {
 			t.Error("it babbles, and says so")
 		}
-		p.End(time.Minute)
+		p.Shutdown(time.Minute)
 		if p.Log() != "" {
 			t.Errorf("the log's end is kept, too: %q", p.Log())
 		}

@@ -10,17 +10,17 @@ import (
 	"time"
 )
 
-func TestStoppedProcessGoesOn(t *testing.T) {
+func TestStoppedProcessResumes(t *testing.T) {
 	t.Parallel()
-	p, _ := startTalk(t, "still", "here")
-	<-p.Begun
+	p, _ := startTestChild(t, "still", "here")
+	<-p.Started
 	if err := p.Stop(); err != nil {
 		t.Fatal(err)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	answered := make(chan error, 1)
 	go func() {
-		_, err := p.Ask(ctx, command{"say"})
+		_, err := p.Call(ctx, command{"say"})
 		answered <- err
 	}()
 	select {
@@ -35,7 +35,7 @@ func TestStoppedProcessGoesOn(t *testing.T) {
 	if err := p.Continue(); err != nil {
 		t.Fatal(err)
 	}
-	if e, err := p.Ask(t.Context(), command{"say"}); err != nil || e.Said != "still here" {
+	if e, err := p.Call(t.Context(), command{"say"}); err != nil || e.Text != "still here" {
 		t.Errorf("%+v, %v", e, err)
 	}
 	if err := p.Terminate(); err != nil {
@@ -47,12 +47,12 @@ func TestStoppedProcessGoesOn(t *testing.T) {
 	}
 }
 
-func TestQuitTellsOfGoroutines(t *testing.T) {
+func TestQuitDumpsGoroutines(t *testing.T) {
 	t.Parallel()
-	p, _ := startTalk(t)
-	<-p.Begun
+	p, _ := startTestChild(t)
+	<-p.Started
 	p.Quit()
-	if !p.Ended() || !strings.Contains(p.Log(), "goroutine") {
+	if !p.Exited() || !strings.Contains(p.Log(), "goroutine") {
 		t.Errorf("%v\n%s", p.Err, p.Log())
 	}
 }

@@ -39,12 +39,12 @@ func NewRoom() *Room {
 
 // RoomDesc is its description.
 var RoomDesc = Describe("test.Room",
-	texts("Talk", true, true, (*Room).talk),
-	texts("Upload", true, false, (*Room).upload),
-	texts("Statement", false, true, (*Room).statement),
-	texts("Watch", false, true, (*Room).watch).ReadOnly())
+	textStream("Talk", true, true, (*Room).talk),
+	textStream("Upload", true, false, (*Room).upload),
+	textStream("Statement", false, true, (*Room).statement),
+	textStream("Watch", false, true, (*Room).watch).ReadOnly())
 
-func texts(name string, client, server bool, do func(*Room, grpc.ServerStream) error) Method {
+func textStream(name string, client, server bool, do func(*Room, grpc.ServerStream) error) Method {
 	return Streaming[*Room, *wrapperspb.StringValue, *wrapperspb.StringValue](name, client, server, do)
 }
 
@@ -57,7 +57,7 @@ func (r *Room) Lines() []string {
 
 func (r *Room) talk(stream grpc.ServerStream) error {
 	ctx, me := stream.Context(), new(wrapperspb.StringValue)
-	understudy.Local(ctx, me)
+	understudy.StreamState(ctx, me)
 	id := understudy.StreamID(ctx)
 	if me.Value != "" { // on a replica that joins
 		r.members[id] = stream
@@ -68,11 +68,11 @@ func (r *Room) talk(stream grpc.ServerStream) error {
 		switch {
 		case errors.Is(err, io.EOF):
 			delete(r.members, id)
-			r.say(me.Value + " leaves")
+			r.broadcast(me.Value + " leaves")
 			return nil
 		case err != nil:
 			delete(r.members, id)
-			r.say(me.Value + " is gone")
+			r.broadcast(me.Value + " is gone")
 			return err
 		case me.Value == "":
 			for _, line := range r.lines {
@@ -82,15 +82,15 @@ func (r *Room) talk(stream grpc.ServerStream) error {
 			}
 			me.Value = text
 			r.members[id] = stream
-			r.say(text + " comes")
+			r.broadcast(text + " comes")
 		default:
-			r.say(me.Value + ": " + text)
+			r.broadcast(me.Value + ": " + text)
 		}
 	}
 }
 
 // say tells all members, in the same order on each replica.
-func (r *Room) say(line string) {
+func (r *Room) broadcast(line string) {
 	r.mu.Lock()
 	r.lines = append(r.lines, line)
 	close(r.more)
@@ -129,7 +129,7 @@ func (r *Room) watch(stream grpc.ServerStream) error {
 		return err
 	}
 	at, last := 0, new(wrapperspb.StringValue)
-	if understudy.Last(stream.Context(), last) {
+	if understudy.LastDelivered(stream.Context(), last) {
 		if _, err := fmt.Sscan(last.Value, &at); err != nil {
 			return err
 		}

@@ -13,10 +13,10 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 )
 
-type lengths struct{ least int }
+type lengths struct{ minLen int }
 
 func (l lengths) length(_ context.Context, s *wrapperspb.StringValue) (*wrapperspb.Int64Value, error) {
-	if len(s.GetValue()) < l.least {
+	if len(s.GetValue()) < l.minLen {
 		return nil, errors.New("too short")
 	}
 	return wrapperspb.Int64(int64(len(s.GetValue()))), nil

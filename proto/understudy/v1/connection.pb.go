@@ -33,27 +33,27 @@ type AttachRequest struct {
 	// R12 asks of it: its pendingRemoteOrder and its unacknowledged frames.
 	AcknowledgedEpoch uint64 `protobuf:"varint,4,opt,name=acknowledged_epoch,json=acknowledgedEpoch,proto3" json:"acknowledged_epoch,omitempty"`
 	// What the source waits for, and only the primary can tell it.
-	WaitingFor *WaitingFor `protobuf:"bytes,5,opt,name=waiting_for,json=waitingFor,proto3" json:"waiting_for,omitempty"`
+	OrderRequest *OrderRequest `protobuf:"bytes,5,opt,name=order_request,json=orderRequest,proto3" json:"order_request,omitempty"`
 	// Calls whose replies the source won't ask for again: said now and then, so that replicas needn't keep these replies.
-	Ended *Ended `protobuf:"bytes,20,opt,name=ended,proto3" json:"ended,omitempty"`
+	Completed *CompletedCalls `protobuf:"bytes,6,opt,name=completed,proto3" json:"completed,omitempty"`
 	// With acknowledged_epoch, as in Hello.
-	ToldEpoch uint64 `protobuf:"varint,21,opt,name=told_epoch,json=toldEpoch,proto3" json:"told_epoch,omitempty"`
+	KnownEpoch uint64 `protobuf:"varint,7,opt,name=known_epoch,json=knownEpoch,proto3" json:"known_epoch,omitempty"`
 	// The replica answers at once, whatever its role, with `hailed`: the source hears nothing, and asks whether the connection lives.
-	Hail bool `protobuf:"varint,30,opt,name=hail,proto3" json:"hail,omitempty"`
+	Ping bool `protobuf:"varint,8,opt,name=ping,proto3" json:"ping,omitempty"`
 	// To the primary, while the source has streaming calls: outputs say how much authority was left when this came.
-	Tick uint64 `protobuf:"varint,31,opt,name=tick,proto3" json:"tick,omitempty"`
+	Tick uint64 `protobuf:"varint,9,opt,name=tick,proto3" json:"tick,omitempty"`
 	// Which streaming calls the source still has.
-	Streams *Streams `protobuf:"bytes,32,opt,name=streams,proto3" json:"streams,omitempty"`
+	OpenStreams *OpenStreams `protobuf:"bytes,10,opt,name=open_streams,json=openStreams,proto3" json:"open_streams,omitempty"`
 	// The frames here are calls, for the primary of this epoch to execute; their replies come on this stream. 0: they are for the log.
-	IssuedIn uint64 `protobuf:"varint,33,opt,name=issued_in,json=issuedIn,proto3" json:"issued_in,omitempty"`
+	CallEpoch uint64 `protobuf:"varint,11,opt,name=call_epoch,json=callEpoch,proto3" json:"call_epoch,omitempty"`
 	// With issued_in: as in Header.
-	HeldUpTo uint64 `protobuf:"varint,34,opt,name=held_up_to,json=heldUpTo,proto3" json:"held_up_to,omitempty"`
+	HeldUpTo uint64 `protobuf:"varint,12,opt,name=held_up_to,json=heldUpTo,proto3" json:"held_up_to,omitempty"`
 	// Calls that were issued here, and whose callers have gone: those that aren't ordered yet needn't be.
-	Cancelled []uint64 `protobuf:"varint,35,rep,packed,name=cancelled,proto3" json:"cancelled,omitempty"`
+	Cancelled []uint64 `protobuf:"varint,13,rep,packed,name=cancelled,proto3" json:"cancelled,omitempty"`
 	// With issued_in: the metadata of those calls that have some, in their order.
-	Metadata []*CallMetadata `protobuf:"bytes,36,rep,name=metadata,proto3" json:"metadata,omitempty"`
+	Metadata []*CallMetadata `protobuf:"bytes,14,rep,name=metadata,proto3" json:"metadata,omitempty"`
 	// The stamp of this replica's latest Probe, if the primary is unavailable to the client too.
-	Witness       uint64 `protobuf:"varint,22,opt,name=witness,proto3" json:"witness,omitempty"`
+	Witness       uint64 `protobuf:"varint,15,opt,name=witness,proto3" json:"witness,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -116,30 +116,30 @@ func (x *AttachRequest) GetAcknowledgedEpoch() uint64 {
 	return 0
 }
 
-func (x *AttachRequest) GetWaitingFor() *WaitingFor {
+func (x *AttachRequest) GetOrderRequest() *OrderRequest {
 	if x != nil {
-		return x.WaitingFor
+		return x.OrderRequest
 	}
 	return nil
 }
 
-func (x *AttachRequest) GetEnded() *Ended {
+func (x *AttachRequest) GetCompleted() *CompletedCalls {
 	if x != nil {
-		return x.Ended
+		return x.Completed
 	}
 	return nil
 }
 
-func (x *AttachRequest) GetToldEpoch() uint64 {
+func (x *AttachRequest) GetKnownEpoch() uint64 {
 	if x != nil {
-		return x.ToldEpoch
+		return x.KnownEpoch
 	}
 	return 0
 }
 
-func (x *AttachRequest) GetHail() bool {
+func (x *AttachRequest) GetPing() bool {
 	if x != nil {
-		return x.Hail
+		return x.Ping
 	}
 	return false
 }
@@ -151,16 +151,16 @@ func (x *AttachRequest) GetTick() uint64 {
 	return 0
 }
 
-func (x *AttachRequest) GetStreams() *Streams {
+func (x *AttachRequest) GetOpenStreams() *OpenStreams {
 	if x != nil {
-		return x.Streams
+		return x.OpenStreams
 	}
 	return nil
 }
 
-func (x *AttachRequest) GetIssuedIn() uint64 {
+func (x *AttachRequest) GetCallEpoch() uint64 {
 	if x != nil {
-		return x.IssuedIn
+		return x.CallEpoch
 	}
 	return 0
 }
@@ -246,9 +246,9 @@ func (x *CallMetadata) GetEntries() []*MetadataEntry {
 	return nil
 }
 
-// Streams are a session's streaming calls: of those that were opened up to `up_to`, all but `open` have ended for the source, which
+// OpenStreams are a session's streaming calls: of those that were opened up to `up_to`, all but `open` have ended for the source, which
 // has their outputs, or wants none. The primary ends what still runs.
-type Streams struct {
+type OpenStreams struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	UpTo  uint64                 `protobuf:"varint,1,opt,name=up_to,json=upTo,proto3" json:"up_to,omitempty"`
 	// The seqNums of their openings; at most 1,000.
@@ -259,20 +259,20 @@ type Streams struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Streams) Reset() {
-	*x = Streams{}
+func (x *OpenStreams) Reset() {
+	*x = OpenStreams{}
 	mi := &file_understudy_v1_connection_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Streams) String() string {
+func (x *OpenStreams) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Streams) ProtoMessage() {}
+func (*OpenStreams) ProtoMessage() {}
 
-func (x *Streams) ProtoReflect() protoreflect.Message {
+func (x *OpenStreams) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_connection_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -284,34 +284,34 @@ func (x *Streams) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Streams.ProtoReflect.Descriptor instead.
-func (*Streams) Descriptor() ([]byte, []int) {
+// Deprecated: Use OpenStreams.ProtoReflect.Descriptor instead.
+func (*OpenStreams) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{2}
 }
 
-func (x *Streams) GetUpTo() uint64 {
+func (x *OpenStreams) GetUpTo() uint64 {
 	if x != nil {
 		return x.UpTo
 	}
 	return 0
 }
 
-func (x *Streams) GetOpen() []uint64 {
+func (x *OpenStreams) GetOpen() []uint64 {
 	if x != nil {
 		return x.Open
 	}
 	return nil
 }
 
-func (x *Streams) GetSession() uint64 {
+func (x *OpenStreams) GetSession() uint64 {
 	if x != nil {
 		return x.Session
 	}
 	return 0
 }
 
-// Ended names calls of a session that have ended: the source has their replies, or has given them up.
-type Ended struct {
+// CompletedCalls names calls of a session that have ended: the source has their replies, or has given them up.
+type CompletedCalls struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// All up to here.
 	UpTo uint64 `protobuf:"varint,1,opt,name=up_to,json=upTo,proto3" json:"up_to,omitempty"`
@@ -321,20 +321,20 @@ type Ended struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Ended) Reset() {
-	*x = Ended{}
+func (x *CompletedCalls) Reset() {
+	*x = CompletedCalls{}
 	mi := &file_understudy_v1_connection_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Ended) String() string {
+func (x *CompletedCalls) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Ended) ProtoMessage() {}
+func (*CompletedCalls) ProtoMessage() {}
 
-func (x *Ended) ProtoReflect() protoreflect.Message {
+func (x *CompletedCalls) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_connection_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -346,19 +346,19 @@ func (x *Ended) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Ended.ProtoReflect.Descriptor instead.
-func (*Ended) Descriptor() ([]byte, []int) {
+// Deprecated: Use CompletedCalls.ProtoReflect.Descriptor instead.
+func (*CompletedCalls) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *Ended) GetUpTo() uint64 {
+func (x *CompletedCalls) GetUpTo() uint64 {
 	if x != nil {
 		return x.UpTo
 	}
 	return 0
 }
 
-func (x *Ended) GetAbove() []byte {
+func (x *CompletedCalls) GetAbove() []byte {
 	if x != nil {
 		return x.Above
 	}
@@ -377,16 +377,16 @@ type Hello struct {
 	// The newest number of the protocol that the source speaks, besides the one before (internal/wire). It is refused if neither is the one in force.
 	Protocol uint32 `protobuf:"varint,5,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	// The source knows where each epoch up to this one starts, as far as that decides anything for it: it needs to be told of later ones only.
-	ToldEpoch uint64 `protobuf:"varint,20,opt,name=told_epoch,json=toldEpoch,proto3" json:"told_epoch,omitempty"`
+	KnownEpoch uint64 `protobuf:"varint,4,opt,name=known_epoch,json=knownEpoch,proto3" json:"known_epoch,omitempty"`
 	// The source is a group, and its primary speaks for it, in this epoch of its own: who leads in a lower one is refused. 0: a client.
-	SourceEpoch uint64 `protobuf:"varint,21,opt,name=source_epoch,json=sourceEpoch,proto3" json:"source_epoch,omitempty"`
+	SourceEpoch uint64 `protobuf:"varint,6,opt,name=source_epoch,json=sourceEpoch,proto3" json:"source_epoch,omitempty"`
 	// How far the source has seen the store, as a replica has sealed it: one that has seen less holds the store suspect.
-	Mark *StoreMark `protobuf:"bytes,40,opt,name=mark,proto3" json:"mark,omitempty"`
+	StoreVersion *StoreVersion `protobuf:"bytes,7,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	// The nonce of the client's previous session, if that has expired. It requests Welcome.expired.
-	ExpiredNonce []byte `protobuf:"bytes,44,opt,name=expired_nonce,json=expiredNonce,proto3" json:"expired_nonce,omitempty"`
+	ExpiredNonce []byte `protobuf:"bytes,8,opt,name=expired_nonce,json=expiredNonce,proto3" json:"expired_nonce,omitempty"`
 	// The incarnation of the primary, if the client has no session yet and has failed to connect to it; otherwise 0.
 	// It replaces the reply to a Probe, which a replica cannot send before its Welcome.
-	UnreachablePrimary uint64 `protobuf:"fixed64,23,opt,name=unreachable_primary,json=unreachablePrimary,proto3" json:"unreachable_primary,omitempty"`
+	UnreachablePrimary uint64 `protobuf:"fixed64,9,opt,name=unreachable_primary,json=unreachablePrimary,proto3" json:"unreachable_primary,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -449,9 +449,9 @@ func (x *Hello) GetProtocol() uint32 {
 	return 0
 }
 
-func (x *Hello) GetToldEpoch() uint64 {
+func (x *Hello) GetKnownEpoch() uint64 {
 	if x != nil {
-		return x.ToldEpoch
+		return x.KnownEpoch
 	}
 	return 0
 }
@@ -463,9 +463,9 @@ func (x *Hello) GetSourceEpoch() uint64 {
 	return 0
 }
 
-func (x *Hello) GetMark() *StoreMark {
+func (x *Hello) GetStoreVersion() *StoreVersion {
 	if x != nil {
-		return x.Mark
+		return x.StoreVersion
 	}
 	return nil
 }
@@ -484,33 +484,33 @@ func (x *Hello) GetUnreachablePrimary() uint64 {
 	return 0
 }
 
-// StoreMark is how far somebody has seen the store with the group. On its way through a source it is sealed, since a source's word for it isn't taken.
-type StoreMark struct {
+// StoreVersion is how far somebody has seen the store with the group. On its way through a source it is sealed, since a source's word for it isn't taken.
+type StoreVersion struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The store's revision, the group's epoch, and the revision of the last change of who is in-sync.
-	Revision int64  `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
-	Epoch    uint64 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	Fence    int64  `protobuf:"varint,3,opt,name=fence,proto3" json:"fence,omitempty"`
+	Revision       int64  `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
+	Epoch          uint64 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	InSyncRevision int64  `protobuf:"varint,3,opt,name=in_sync_revision,json=inSyncRevision,proto3" json:"in_sync_revision,omitempty"`
 	// 16 bytes of HMAC-SHA256 under the group's secret; absent between replicas.
 	Mac           []byte `protobuf:"bytes,4,opt,name=mac,proto3" json:"mac,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *StoreMark) Reset() {
-	*x = StoreMark{}
+func (x *StoreVersion) Reset() {
+	*x = StoreVersion{}
 	mi := &file_understudy_v1_connection_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *StoreMark) String() string {
+func (x *StoreVersion) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*StoreMark) ProtoMessage() {}
+func (*StoreVersion) ProtoMessage() {}
 
-func (x *StoreMark) ProtoReflect() protoreflect.Message {
+func (x *StoreVersion) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_connection_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -522,33 +522,33 @@ func (x *StoreMark) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use StoreMark.ProtoReflect.Descriptor instead.
-func (*StoreMark) Descriptor() ([]byte, []int) {
+// Deprecated: Use StoreVersion.ProtoReflect.Descriptor instead.
+func (*StoreVersion) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{5}
 }
 
-func (x *StoreMark) GetRevision() int64 {
+func (x *StoreVersion) GetRevision() int64 {
 	if x != nil {
 		return x.Revision
 	}
 	return 0
 }
 
-func (x *StoreMark) GetEpoch() uint64 {
+func (x *StoreVersion) GetEpoch() uint64 {
 	if x != nil {
 		return x.Epoch
 	}
 	return 0
 }
 
-func (x *StoreMark) GetFence() int64 {
+func (x *StoreVersion) GetInSyncRevision() int64 {
 	if x != nil {
-		return x.Fence
+		return x.InSyncRevision
 	}
 	return 0
 }
 
-func (x *StoreMark) GetMac() []byte {
+func (x *StoreVersion) GetMac() []byte {
 	if x != nil {
 		return x.Mac
 	}
@@ -569,13 +569,13 @@ type Frame struct {
 	// The request's bytes, or a part of them.
 	Message []byte `protobuf:"bytes,6,opt,name=message,proto3" json:"message,omitempty"`
 	// Bytes of the message that follow in the next frames, which carry `message` and `more` only (frames are chunked at 256 KiB).
-	More uint32 `protobuf:"varint,7,opt,name=more,proto3" json:"more,omitempty"`
+	RemainingBytes uint32 `protobuf:"varint,7,opt,name=remaining_bytes,json=remainingBytes,proto3" json:"remaining_bytes,omitempty"`
 	// As in Header.
 	Level Level `protobuf:"varint,8,opt,name=level,proto3,enum=understudy.v1.Level" json:"level,omitempty"`
 	// How long the caller waits, for the primary, if the frame is a call; 0: it doesn't say.
 	TimeoutUs uint64 `protobuf:"varint,9,opt,name=timeout_us,json=timeoutUs,proto3" json:"timeout_us,omitempty"`
 	// As in Header, if the frame is a call.
-	PassOn bool `protobuf:"varint,10,opt,name=pass_on,json=passOn,proto3" json:"pass_on,omitempty"`
+	Relay bool `protobuf:"varint,10,opt,name=relay,proto3" json:"relay,omitempty"`
 	// As in Header, if the frame is a call.
 	After         uint64 `protobuf:"varint,11,opt,name=after,proto3" json:"after,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -654,9 +654,9 @@ func (x *Frame) GetMessage() []byte {
 	return nil
 }
 
-func (x *Frame) GetMore() uint32 {
+func (x *Frame) GetRemainingBytes() uint32 {
 	if x != nil {
-		return x.More
+		return x.RemainingBytes
 	}
 	return 0
 }
@@ -675,9 +675,9 @@ func (x *Frame) GetTimeoutUs() uint64 {
 	return 0
 }
 
-func (x *Frame) GetPassOn() bool {
+func (x *Frame) GetRelay() bool {
 	if x != nil {
-		return x.PassOn
+		return x.Relay
 	}
 	return false
 }
@@ -689,8 +689,8 @@ func (x *Frame) GetAfter() uint64 {
 	return 0
 }
 
-// WaitingFor asks the primary for announcements that a held reply depends on (R1), or for what has become stable.
-type WaitingFor struct {
+// OrderRequest asks the primary for announcements that a held reply depends on (R1), or for what has become stable.
+type OrderRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Epoch uint64                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	// The source holds everything up to here, and waits for more.
@@ -701,20 +701,20 @@ type WaitingFor struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *WaitingFor) Reset() {
-	*x = WaitingFor{}
+func (x *OrderRequest) Reset() {
+	*x = OrderRequest{}
 	mi := &file_understudy_v1_connection_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *WaitingFor) String() string {
+func (x *OrderRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*WaitingFor) ProtoMessage() {}
+func (*OrderRequest) ProtoMessage() {}
 
-func (x *WaitingFor) ProtoReflect() protoreflect.Message {
+func (x *OrderRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_connection_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -726,26 +726,26 @@ func (x *WaitingFor) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use WaitingFor.ProtoReflect.Descriptor instead.
-func (*WaitingFor) Descriptor() ([]byte, []int) {
+// Deprecated: Use OrderRequest.ProtoReflect.Descriptor instead.
+func (*OrderRequest) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{7}
 }
 
-func (x *WaitingFor) GetEpoch() uint64 {
+func (x *OrderRequest) GetEpoch() uint64 {
 	if x != nil {
 		return x.Epoch
 	}
 	return 0
 }
 
-func (x *WaitingFor) GetHeldUpTo() uint64 {
+func (x *OrderRequest) GetHeldUpTo() uint64 {
 	if x != nil {
 		return x.HeldUpTo
 	}
 	return 0
 }
 
-func (x *WaitingFor) GetStable() bool {
+func (x *OrderRequest) GetStable() bool {
 	if x != nil {
 		return x.Stable
 	}
@@ -773,17 +773,17 @@ type AttachResponse struct {
 	Stable      uint64 `protobuf:"varint,8,opt,name=stable,proto3" json:"stable,omitempty"`
 	StableEpoch uint64 `protobuf:"varint,9,opt,name=stable_epoch,json=stableEpoch,proto3" json:"stable_epoch,omitempty"`
 	// With the welcome, and with each required set: for a hello to come.
-	Mark *StoreMark `protobuf:"bytes,40,opt,name=mark,proto3" json:"mark,omitempty"`
+	StoreVersion *StoreVersion `protobuf:"bytes,10,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	// The answer to `hail`.
-	Hailed bool `protobuf:"varint,30,opt,name=hailed,proto3" json:"hailed,omitempty"`
+	Pong bool `protobuf:"varint,11,opt,name=pong,proto3" json:"pong,omitempty"`
 	// What has become of calls that were issued on this stream. What they depend on is in source_order_info, here or before.
-	Replies *Replies `protobuf:"bytes,31,opt,name=replies,proto3" json:"replies,omitempty"`
+	Replies *Replies `protobuf:"bytes,12,opt,name=replies,proto3" json:"replies,omitempty"`
 	// The replica takes calls on this stream.
-	TakesCalls bool `protobuf:"varint,32,opt,name=takes_calls,json=takesCalls,proto3" json:"takes_calls,omitempty"`
+	SupportsMultiplexing bool `protobuf:"varint,13,opt,name=supports_multiplexing,json=supportsMultiplexing,proto3" json:"supports_multiplexing,omitempty"`
 	// From a backup that has lost the primary.
-	Probe *Probe `protobuf:"bytes,20,opt,name=probe,proto3" json:"probe,omitempty"`
+	Probe *Probe `protobuf:"bytes,14,opt,name=probe,proto3" json:"probe,omitempty"`
 	// With the answer to a ping: this replica is the primary, but cannot serve because its lease has expired.
-	LeaseExpired  bool `protobuf:"varint,21,opt,name=lease_expired,json=leaseExpired,proto3" json:"lease_expired,omitempty"`
+	LeaseExpired  bool `protobuf:"varint,15,opt,name=lease_expired,json=leaseExpired,proto3" json:"lease_expired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -881,16 +881,16 @@ func (x *AttachResponse) GetStableEpoch() uint64 {
 	return 0
 }
 
-func (x *AttachResponse) GetMark() *StoreMark {
+func (x *AttachResponse) GetStoreVersion() *StoreVersion {
 	if x != nil {
-		return x.Mark
+		return x.StoreVersion
 	}
 	return nil
 }
 
-func (x *AttachResponse) GetHailed() bool {
+func (x *AttachResponse) GetPong() bool {
 	if x != nil {
-		return x.Hailed
+		return x.Pong
 	}
 	return false
 }
@@ -902,9 +902,9 @@ func (x *AttachResponse) GetReplies() *Replies {
 	return nil
 }
 
-func (x *AttachResponse) GetTakesCalls() bool {
+func (x *AttachResponse) GetSupportsMultiplexing() bool {
 	if x != nil {
-		return x.TakesCalls
+		return x.SupportsMultiplexing
 	}
 	return false
 }
@@ -1046,8 +1046,8 @@ type Reply struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	SeqNum uint64                 `protobuf:"varint,1,opt,name=seq_num,json=seqNum,proto3" json:"seq_num,omitempty"`
 	// As in Header.
-	OrderNum uint64  `protobuf:"varint,2,opt,name=order_num,json=orderNum,proto3" json:"order_num,omitempty"`
-	Refusal  Refusal `protobuf:"varint,3,opt,name=refusal,proto3,enum=understudy.v1.Refusal" json:"refusal,omitempty"`
+	OrderNum     uint64       `protobuf:"varint,2,opt,name=order_num,json=orderNum,proto3" json:"order_num,omitempty"`
+	RejectReason RejectReason `protobuf:"varint,3,opt,name=reject_reason,json=rejectReason,proto3,enum=understudy.v1.RejectReason" json:"reject_reason,omitempty"`
 	// The reply's own bytes, if there is no status.
 	Message []byte `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
 	// A marshalled google.rpc.Status: an error.
@@ -1055,11 +1055,11 @@ type Reply struct {
 	Header  []*MetadataEntry `protobuf:"bytes,6,rep,name=header,proto3" json:"header,omitempty"`
 	Trailer []*MetadataEntry `protobuf:"bytes,7,rep,name=trailer,proto3" json:"trailer,omitempty"`
 	// The reply is large, and there for who asks for it by an RPC.
-	Alone bool `protobuf:"varint,8,opt,name=alone,proto3" json:"alone,omitempty"`
+	FetchByRpc bool `protobuf:"varint,8,opt,name=fetch_by_rpc,json=fetchByRpc,proto3" json:"fetch_by_rpc,omitempty"`
 	// An interceptor in front of Understudy's has answered, which says nothing of whether the call was executed.
-	Foreign       bool `protobuf:"varint,9,opt,name=foreign,proto3" json:"foreign,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	FromInterceptor bool `protobuf:"varint,9,opt,name=from_interceptor,json=fromInterceptor,proto3" json:"from_interceptor,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Reply) Reset() {
@@ -1106,11 +1106,11 @@ func (x *Reply) GetOrderNum() uint64 {
 	return 0
 }
 
-func (x *Reply) GetRefusal() Refusal {
+func (x *Reply) GetRejectReason() RejectReason {
 	if x != nil {
-		return x.Refusal
+		return x.RejectReason
 	}
-	return Refusal_REFUSAL_UNSPECIFIED
+	return RejectReason_REJECT_REASON_UNSPECIFIED
 }
 
 func (x *Reply) GetMessage() []byte {
@@ -1141,16 +1141,16 @@ func (x *Reply) GetTrailer() []*MetadataEntry {
 	return nil
 }
 
-func (x *Reply) GetAlone() bool {
+func (x *Reply) GetFetchByRpc() bool {
 	if x != nil {
-		return x.Alone
+		return x.FetchByRpc
 	}
 	return false
 }
 
-func (x *Reply) GetForeign() bool {
+func (x *Reply) GetFromInterceptor() bool {
 	if x != nil {
-		return x.Foreign
+		return x.FromInterceptor
 	}
 	return false
 }
@@ -1173,15 +1173,15 @@ type Welcome struct {
 	// The number of the protocol that is in force. A source that doesn't speak it ends the stream.
 	Protocol uint32 `protobuf:"varint,10,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	// The keys of incoming metadata that handlers may read: the source puts them into each request, too.
-	Metadata []string `protobuf:"bytes,51,rep,name=metadata,proto3" json:"metadata,omitempty"`
+	Metadata []string `protobuf:"bytes,11,rep,name=metadata,proto3" json:"metadata,omitempty"`
 	// The most bytes of a request that the replica's server takes (grpc.MaxRecvMsgSize); 0: not known.
-	MaxRequest uint64 `protobuf:"varint,50,opt,name=max_request,json=maxRequest,proto3" json:"max_request,omitempty"`
+	MaxRequest uint64 `protobuf:"varint,12,opt,name=max_request,json=maxRequest,proto3" json:"max_request,omitempty"`
 	// How many bytes of the session's requests may wait at the replica while it has much room. Beyond it refuses more; but one request alone may be larger. 0: not known.
-	MaxWaiting uint64 `protobuf:"varint,53,opt,name=max_waiting,json=maxWaiting,proto3" json:"max_waiting,omitempty"`
+	MaxWaiting uint64 `protobuf:"varint,13,opt,name=max_waiting,json=maxWaiting,proto3" json:"max_waiting,omitempty"`
 	// As the primary, the replica passes requests on (Header.pass_on).
-	PassesOn bool `protobuf:"varint,54,opt,name=passes_on,json=passesOn,proto3" json:"passes_on,omitempty"`
+	SupportsRelay bool `protobuf:"varint,14,opt,name=supports_relay,json=supportsRelay,proto3" json:"supports_relay,omitempty"`
 	// The session named by Hello.expired_nonce; absent if the replica has no record of it.
-	Expired       *ExpiredSession `protobuf:"bytes,44,opt,name=expired,proto3" json:"expired,omitempty"`
+	Expired       *ExpiredSession `protobuf:"bytes,15,opt,name=expired,proto3" json:"expired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1307,9 +1307,9 @@ func (x *Welcome) GetMaxWaiting() uint64 {
 	return 0
 }
 
-func (x *Welcome) GetPassesOn() bool {
+func (x *Welcome) GetSupportsRelay() bool {
 	if x != nil {
-		return x.PassesOn
+		return x.SupportsRelay
 	}
 	return false
 }
@@ -1442,9 +1442,9 @@ type NewEpoch struct {
 	Primary     string                 `protobuf:"bytes,2,opt,name=primary,proto3" json:"primary,omitempty"`
 	Incarnation uint64                 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// The store's revision of the last change of who is in-sync, as the primary has read it after its election. Who has seen a higher one before knows that a store from before has elected it.
-	Fence         int64 `protobuf:"varint,40,opt,name=fence,proto3" json:"fence,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	InSyncRevision int64 `protobuf:"varint,4,opt,name=in_sync_revision,json=inSyncRevision,proto3" json:"in_sync_revision,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *NewEpoch) Reset() {
@@ -1498,9 +1498,9 @@ func (x *NewEpoch) GetIncarnation() uint64 {
 	return 0
 }
 
-func (x *NewEpoch) GetFence() int64 {
+func (x *NewEpoch) GetInSyncRevision() int64 {
 	if x != nil {
-		return x.Fence
+		return x.InSyncRevision
 	}
 	return 0
 }
@@ -1710,72 +1710,72 @@ var File_understudy_v1_connection_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\n" +
-	"\x1eunderstudy/v1/connection.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\"\xe1\x04\n" +
+	"\x1eunderstudy/v1/connection.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\"\x89\x05\n" +
 	"\rAttachRequest\x12*\n" +
 	"\x05hello\x18\x01 \x01(\v2\x14.understudy.v1.HelloR\x05hello\x12,\n" +
 	"\x06frames\x18\x02 \x03(\v2\x14.understudy.v1.FrameR\x06frames\x12:\n" +
 	"\x0fdest_order_info\x18\x03 \x03(\v2\x12.understudy.v1.RunR\rdestOrderInfo\x12-\n" +
-	"\x12acknowledged_epoch\x18\x04 \x01(\x04R\x11acknowledgedEpoch\x12:\n" +
-	"\vwaiting_for\x18\x05 \x01(\v2\x19.understudy.v1.WaitingForR\n" +
-	"waitingFor\x12*\n" +
-	"\x05ended\x18\x14 \x01(\v2\x14.understudy.v1.EndedR\x05ended\x12\x1d\n" +
+	"\x12acknowledged_epoch\x18\x04 \x01(\x04R\x11acknowledgedEpoch\x12@\n" +
+	"\rorder_request\x18\x05 \x01(\v2\x1b.understudy.v1.OrderRequestR\forderRequest\x12;\n" +
+	"\tcompleted\x18\x06 \x01(\v2\x1d.understudy.v1.CompletedCallsR\tcompleted\x12\x1f\n" +
+	"\vknown_epoch\x18\a \x01(\x04R\n" +
+	"knownEpoch\x12\x12\n" +
+	"\x04ping\x18\b \x01(\bR\x04ping\x12\x12\n" +
+	"\x04tick\x18\t \x01(\x04R\x04tick\x12=\n" +
+	"\fopen_streams\x18\n" +
+	" \x01(\v2\x1a.understudy.v1.OpenStreamsR\vopenStreams\x12\x1d\n" +
 	"\n" +
-	"told_epoch\x18\x15 \x01(\x04R\ttoldEpoch\x12\x12\n" +
-	"\x04hail\x18\x1e \x01(\bR\x04hail\x12\x12\n" +
-	"\x04tick\x18\x1f \x01(\x04R\x04tick\x120\n" +
-	"\astreams\x18  \x01(\v2\x16.understudy.v1.StreamsR\astreams\x12\x1b\n" +
-	"\tissued_in\x18! \x01(\x04R\bissuedIn\x12\x1c\n" +
+	"call_epoch\x18\v \x01(\x04R\tcallEpoch\x12\x1c\n" +
 	"\n" +
-	"held_up_to\x18\" \x01(\x04R\bheldUpTo\x12\x1c\n" +
-	"\tcancelled\x18# \x03(\x04R\tcancelled\x127\n" +
-	"\bmetadata\x18$ \x03(\v2\x1b.understudy.v1.CallMetadataR\bmetadata\x12\x18\n" +
-	"\awitness\x18\x16 \x01(\x04R\awitness\"_\n" +
+	"held_up_to\x18\f \x01(\x04R\bheldUpTo\x12\x1c\n" +
+	"\tcancelled\x18\r \x03(\x04R\tcancelled\x127\n" +
+	"\bmetadata\x18\x0e \x03(\v2\x1b.understudy.v1.CallMetadataR\bmetadata\x12\x18\n" +
+	"\awitness\x18\x0f \x01(\x04R\awitness\"_\n" +
 	"\fCallMetadata\x12\x17\n" +
 	"\aseq_num\x18\x01 \x01(\x04R\x06seqNum\x126\n" +
-	"\aentries\x18\x02 \x03(\v2\x1c.understudy.v1.MetadataEntryR\aentries\"L\n" +
-	"\aStreams\x12\x13\n" +
+	"\aentries\x18\x02 \x03(\v2\x1c.understudy.v1.MetadataEntryR\aentries\"P\n" +
+	"\vOpenStreams\x12\x13\n" +
 	"\x05up_to\x18\x01 \x01(\x04R\x04upTo\x12\x12\n" +
 	"\x04open\x18\x02 \x03(\x04R\x04open\x12\x18\n" +
-	"\asession\x18\x03 \x01(\x04R\asession\"2\n" +
-	"\x05Ended\x12\x13\n" +
+	"\asession\x18\x03 \x01(\x04R\asession\";\n" +
+	"\x0eCompletedCalls\x12\x13\n" +
 	"\x05up_to\x18\x01 \x01(\x04R\x04upTo\x12\x14\n" +
-	"\x05above\x18\x02 \x01(\fR\x05above\"\xc9\x02\n" +
+	"\x05above\x18\x02 \x01(\fR\x05above\"\xc5\x02\n" +
 	"\x05Hello\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x14\n" +
 	"\x05group\x18\x03 \x01(\x06R\x05group\x12\x1a\n" +
-	"\bprotocol\x18\x05 \x01(\rR\bprotocol\x12\x1d\n" +
-	"\n" +
-	"told_epoch\x18\x14 \x01(\x04R\ttoldEpoch\x12!\n" +
-	"\fsource_epoch\x18\x15 \x01(\x04R\vsourceEpoch\x12,\n" +
-	"\x04mark\x18( \x01(\v2\x18.understudy.v1.StoreMarkR\x04mark\x12#\n" +
-	"\rexpired_nonce\x18, \x01(\fR\fexpiredNonce\x12/\n" +
-	"\x13unreachable_primary\x18\x17 \x01(\x06R\x12unreachablePrimaryJ\x04\b\x04\x10\x05R\x12acknowledged_epoch\"e\n" +
-	"\tStoreMark\x12\x1a\n" +
+	"\bprotocol\x18\x05 \x01(\rR\bprotocol\x12\x1f\n" +
+	"\vknown_epoch\x18\x04 \x01(\x04R\n" +
+	"knownEpoch\x12!\n" +
+	"\fsource_epoch\x18\x06 \x01(\x04R\vsourceEpoch\x12@\n" +
+	"\rstore_version\x18\a \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12#\n" +
+	"\rexpired_nonce\x18\b \x01(\fR\fexpiredNonce\x12/\n" +
+	"\x13unreachable_primary\x18\t \x01(\x06R\x12unreachablePrimary\"|\n" +
+	"\fStoreVersion\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x03R\brevision\x12\x14\n" +
-	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x14\n" +
-	"\x05fence\x18\x03 \x01(\x03R\x05fence\x12\x10\n" +
-	"\x03mac\x18\x04 \x01(\fR\x03mac\"\xb2\x02\n" +
+	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12(\n" +
+	"\x10in_sync_revision\x18\x03 \x01(\x03R\x0einSyncRevision\x12\x10\n" +
+	"\x03mac\x18\x04 \x01(\fR\x03mac\"\xc4\x02\n" +
 	"\x05Frame\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x03 \x01(\x04R\x06seqNum\x12 \n" +
 	"\voutstanding\x18\x04 \x01(\x04R\voutstanding\x12\x16\n" +
 	"\x06method\x18\x05 \x01(\tR\x06method\x12\x18\n" +
-	"\amessage\x18\x06 \x01(\fR\amessage\x12\x12\n" +
-	"\x04more\x18\a \x01(\rR\x04more\x12*\n" +
+	"\amessage\x18\x06 \x01(\fR\amessage\x12'\n" +
+	"\x0fremaining_bytes\x18\a \x01(\rR\x0eremainingBytes\x12*\n" +
 	"\x05level\x18\b \x01(\x0e2\x14.understudy.v1.LevelR\x05level\x12\x1d\n" +
 	"\n" +
-	"timeout_us\x18\t \x01(\x04R\ttimeoutUs\x12\x17\n" +
-	"\apass_on\x18\n" +
-	" \x01(\bR\x06passOn\x12\x14\n" +
-	"\x05after\x18\v \x01(\x04R\x05after\"X\n" +
-	"\n" +
-	"WaitingFor\x12\x14\n" +
+	"timeout_us\x18\t \x01(\x04R\ttimeoutUs\x12\x14\n" +
+	"\x05relay\x18\n" +
+	" \x01(\bR\x05relay\x12\x14\n" +
+	"\x05after\x18\v \x01(\x04R\x05after\"Z\n" +
+	"\fOrderRequest\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1c\n" +
 	"\n" +
 	"held_up_to\x18\x02 \x01(\x04R\bheldUpTo\x12\x16\n" +
-	"\x06stable\x18\x03 \x01(\bR\x06stable\"\xc4\x05\n" +
+	"\x06stable\x18\x03 \x01(\bR\x06stable\"\xe8\x05\n" +
 	"\x0eAttachResponse\x120\n" +
 	"\awelcome\x18\x01 \x01(\v2\x16.understudy.v1.WelcomeR\awelcome\x12 \n" +
 	"\fframes_up_to\x18\x02 \x01(\x04R\n" +
@@ -1787,31 +1787,32 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\frequired_set\x18\x06 \x01(\v2\x1a.understudy.v1.RequiredSetR\vrequiredSet\x12>\n" +
 	"\x11source_order_info\x18\a \x03(\v2\x12.understudy.v1.RunR\x0fsourceOrderInfo\x12\x16\n" +
 	"\x06stable\x18\b \x01(\x04R\x06stable\x12!\n" +
-	"\fstable_epoch\x18\t \x01(\x04R\vstableEpoch\x12,\n" +
-	"\x04mark\x18( \x01(\v2\x18.understudy.v1.StoreMarkR\x04mark\x12\x16\n" +
-	"\x06hailed\x18\x1e \x01(\bR\x06hailed\x120\n" +
-	"\areplies\x18\x1f \x01(\v2\x16.understudy.v1.RepliesR\areplies\x12\x1f\n" +
-	"\vtakes_calls\x18  \x01(\bR\n" +
-	"takesCalls\x12*\n" +
-	"\x05probe\x18\x14 \x01(\v2\x14.understudy.v1.ProbeR\x05probe\x12#\n" +
-	"\rlease_expired\x18\x15 \x01(\bR\fleaseExpired\"Y\n" +
+	"\fstable_epoch\x18\t \x01(\x04R\vstableEpoch\x12@\n" +
+	"\rstore_version\x18\n" +
+	" \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12\x12\n" +
+	"\x04pong\x18\v \x01(\bR\x04pong\x120\n" +
+	"\areplies\x18\f \x01(\v2\x16.understudy.v1.RepliesR\areplies\x123\n" +
+	"\x15supports_multiplexing\x18\r \x01(\bR\x14supportsMultiplexing\x12*\n" +
+	"\x05probe\x18\x0e \x01(\v2\x14.understudy.v1.ProbeR\x05probe\x12#\n" +
+	"\rlease_expired\x18\x0f \x01(\bR\fleaseExpired\"Y\n" +
 	"\x05Probe\x12\x14\n" +
 	"\x05stamp\x18\x01 \x01(\x04R\x05stamp\x12\x18\n" +
 	"\aprimary\x18\x02 \x01(\tR\aprimary\x12 \n" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\"h\n" +
 	"\aReplies\x12-\n" +
 	"\x06common\x18\x01 \x01(\v2\x15.understudy.v1.HeaderR\x06common\x12.\n" +
-	"\areplies\x18\x02 \x03(\v2\x14.understudy.v1.ReplyR\areplies\"\xbf\x02\n" +
+	"\areplies\x18\x02 \x03(\v2\x14.understudy.v1.ReplyR\areplies\"\xec\x02\n" +
 	"\x05Reply\x12\x17\n" +
 	"\aseq_num\x18\x01 \x01(\x04R\x06seqNum\x12\x1b\n" +
-	"\torder_num\x18\x02 \x01(\x04R\borderNum\x120\n" +
-	"\arefusal\x18\x03 \x01(\x0e2\x16.understudy.v1.RefusalR\arefusal\x12\x18\n" +
+	"\torder_num\x18\x02 \x01(\x04R\borderNum\x12@\n" +
+	"\rreject_reason\x18\x03 \x01(\x0e2\x1b.understudy.v1.RejectReasonR\frejectReason\x12\x18\n" +
 	"\amessage\x18\x04 \x01(\fR\amessage\x12\x16\n" +
 	"\x06status\x18\x05 \x01(\fR\x06status\x124\n" +
 	"\x06header\x18\x06 \x03(\v2\x1c.understudy.v1.MetadataEntryR\x06header\x126\n" +
-	"\atrailer\x18\a \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x12\x14\n" +
-	"\x05alone\x18\b \x01(\bR\x05alone\x12\x18\n" +
-	"\aforeign\x18\t \x01(\bR\aforeign\"\xb5\x04\n" +
+	"\atrailer\x18\a \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x12 \n" +
+	"\ffetch_by_rpc\x18\b \x01(\bR\n" +
+	"fetchByRpc\x12)\n" +
+	"\x10from_interceptor\x18\t \x01(\bR\x0ffromInterceptor\"\xbf\x04\n" +
 	"\aWelcome\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\x06R\x05group\x12\x18\n" +
@@ -1825,25 +1826,25 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x05token\x18\t \x01(\x04R\x05token\x12\x1a\n" +
 	"\bprotocol\x18\n" +
 	" \x01(\rR\bprotocol\x12\x1a\n" +
-	"\bmetadata\x183 \x03(\tR\bmetadata\x12\x1f\n" +
-	"\vmax_request\x182 \x01(\x04R\n" +
+	"\bmetadata\x18\v \x03(\tR\bmetadata\x12\x1f\n" +
+	"\vmax_request\x18\f \x01(\x04R\n" +
 	"maxRequest\x12\x1f\n" +
-	"\vmax_waiting\x185 \x01(\x04R\n" +
-	"maxWaiting\x12\x1b\n" +
-	"\tpasses_on\x186 \x01(\bR\bpassesOn\x127\n" +
-	"\aexpired\x18, \x01(\v2\x1d.understudy.v1.ExpiredSessionR\aexpired\"j\n" +
+	"\vmax_waiting\x18\r \x01(\x04R\n" +
+	"maxWaiting\x12%\n" +
+	"\x0esupports_relay\x18\x0e \x01(\bR\rsupportsRelay\x127\n" +
+	"\aexpired\x18\x0f \x01(\v2\x1d.understudy.v1.ExpiredSessionR\aexpired\"j\n" +
 	"\x0eExpiredSession\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12$\n" +
 	"\x0eanswered_up_to\x18\x02 \x01(\x04R\fansweredUpTo\x12\x18\n" +
 	"\aordered\x18\x03 \x01(\fR\aordered\"D\n" +
 	"\x0fAcknowledgement\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1b\n" +
-	"\torder_num\x18\x02 \x01(\x04R\borderNum\"r\n" +
+	"\torder_num\x18\x02 \x01(\x04R\borderNum\"\x86\x01\n" +
 	"\bNewEpoch\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x18\n" +
 	"\aprimary\x18\x02 \x01(\tR\aprimary\x12 \n" +
-	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x12\x14\n" +
-	"\x05fence\x18( \x01(\x03R\x05fence\"\xda\x01\n" +
+	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x12(\n" +
+	"\x10in_sync_revision\x18\x04 \x01(\x03R\x0einSyncRevision\"\xda\x01\n" +
 	"\n" +
 	"EpochStart\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12&\n" +
@@ -1879,12 +1880,12 @@ var file_understudy_v1_connection_proto_msgTypes = make([]protoimpl.MessageInfo,
 var file_understudy_v1_connection_proto_goTypes = []any{
 	(*AttachRequest)(nil),   // 0: understudy.v1.AttachRequest
 	(*CallMetadata)(nil),    // 1: understudy.v1.CallMetadata
-	(*Streams)(nil),         // 2: understudy.v1.Streams
-	(*Ended)(nil),           // 3: understudy.v1.Ended
+	(*OpenStreams)(nil),     // 2: understudy.v1.OpenStreams
+	(*CompletedCalls)(nil),  // 3: understudy.v1.CompletedCalls
 	(*Hello)(nil),           // 4: understudy.v1.Hello
-	(*StoreMark)(nil),       // 5: understudy.v1.StoreMark
+	(*StoreVersion)(nil),    // 5: understudy.v1.StoreVersion
 	(*Frame)(nil),           // 6: understudy.v1.Frame
-	(*WaitingFor)(nil),      // 7: understudy.v1.WaitingFor
+	(*OrderRequest)(nil),    // 7: understudy.v1.OrderRequest
 	(*AttachResponse)(nil),  // 8: understudy.v1.AttachResponse
 	(*Probe)(nil),           // 9: understudy.v1.Probe
 	(*Replies)(nil),         // 10: understudy.v1.Replies
@@ -1900,18 +1901,18 @@ var file_understudy_v1_connection_proto_goTypes = []any{
 	(*MetadataEntry)(nil),   // 20: understudy.v1.MetadataEntry
 	(Level)(0),              // 21: understudy.v1.Level
 	(*Header)(nil),          // 22: understudy.v1.Header
-	(Refusal)(0),            // 23: understudy.v1.Refusal
+	(RejectReason)(0),       // 23: understudy.v1.RejectReason
 }
 var file_understudy_v1_connection_proto_depIdxs = []int32{
 	4,  // 0: understudy.v1.AttachRequest.hello:type_name -> understudy.v1.Hello
 	6,  // 1: understudy.v1.AttachRequest.frames:type_name -> understudy.v1.Frame
 	19, // 2: understudy.v1.AttachRequest.dest_order_info:type_name -> understudy.v1.Run
-	7,  // 3: understudy.v1.AttachRequest.waiting_for:type_name -> understudy.v1.WaitingFor
-	3,  // 4: understudy.v1.AttachRequest.ended:type_name -> understudy.v1.Ended
-	2,  // 5: understudy.v1.AttachRequest.streams:type_name -> understudy.v1.Streams
+	7,  // 3: understudy.v1.AttachRequest.order_request:type_name -> understudy.v1.OrderRequest
+	3,  // 4: understudy.v1.AttachRequest.completed:type_name -> understudy.v1.CompletedCalls
+	2,  // 5: understudy.v1.AttachRequest.open_streams:type_name -> understudy.v1.OpenStreams
 	1,  // 6: understudy.v1.AttachRequest.metadata:type_name -> understudy.v1.CallMetadata
 	20, // 7: understudy.v1.CallMetadata.entries:type_name -> understudy.v1.MetadataEntry
-	5,  // 8: understudy.v1.Hello.mark:type_name -> understudy.v1.StoreMark
+	5,  // 8: understudy.v1.Hello.store_version:type_name -> understudy.v1.StoreVersion
 	21, // 9: understudy.v1.Frame.level:type_name -> understudy.v1.Level
 	12, // 10: understudy.v1.AttachResponse.welcome:type_name -> understudy.v1.Welcome
 	14, // 11: understudy.v1.AttachResponse.acknowledgement:type_name -> understudy.v1.Acknowledgement
@@ -1919,12 +1920,12 @@ var file_understudy_v1_connection_proto_depIdxs = []int32{
 	16, // 13: understudy.v1.AttachResponse.epoch_start:type_name -> understudy.v1.EpochStart
 	18, // 14: understudy.v1.AttachResponse.required_set:type_name -> understudy.v1.RequiredSet
 	19, // 15: understudy.v1.AttachResponse.source_order_info:type_name -> understudy.v1.Run
-	5,  // 16: understudy.v1.AttachResponse.mark:type_name -> understudy.v1.StoreMark
+	5,  // 16: understudy.v1.AttachResponse.store_version:type_name -> understudy.v1.StoreVersion
 	10, // 17: understudy.v1.AttachResponse.replies:type_name -> understudy.v1.Replies
 	9,  // 18: understudy.v1.AttachResponse.probe:type_name -> understudy.v1.Probe
 	22, // 19: understudy.v1.Replies.common:type_name -> understudy.v1.Header
 	11, // 20: understudy.v1.Replies.replies:type_name -> understudy.v1.Reply
-	23, // 21: understudy.v1.Reply.refusal:type_name -> understudy.v1.Refusal
+	23, // 21: understudy.v1.Reply.reject_reason:type_name -> understudy.v1.RejectReason
 	20, // 22: understudy.v1.Reply.header:type_name -> understudy.v1.MetadataEntry
 	20, // 23: understudy.v1.Reply.trailer:type_name -> understudy.v1.MetadataEntry
 	21, // 24: understudy.v1.Welcome.level:type_name -> understudy.v1.Level

@@ -24,79 +24,79 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Part says what a message of a streaming call is.
-type Part int32
+// StreamMessageType says what a message of a streaming call is.
+type StreamMessageType int32
 
 const (
-	Part_PART_UNSPECIFIED Part = 0
+	StreamMessageType_STREAM_MESSAGE_TYPE_UNSPECIFIED StreamMessageType = 0
 	// Input: the call begins. Its request, if the method has one only, is in it.
-	Part_PART_OPEN Part = 1
+	StreamMessageType_STREAM_MESSAGE_TYPE_OPEN StreamMessageType = 1
 	// A message of the caller's, or of the handler's.
-	Part_PART_MESSAGE Part = 2
+	StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE StreamMessageType = 2
 	// Input: the caller sends no more messages.
-	Part_PART_CLOSE Part = 3
+	StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE StreamMessageType = 3
 	// Input: nothing but `accepted`.
-	Part_PART_CREDIT Part = 4
+	StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT StreamMessageType = 4
 	// Output: the handler's header metadata.
-	Part_PART_HEADER Part = 5
+	StreamMessageType_STREAM_MESSAGE_TYPE_HEADER StreamMessageType = 5
 	// Output: nothing but `accepted` and `received`.
-	Part_PART_PROGRESS Part = 6
+	StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS StreamMessageType = 6
 	// Output: the call has ended, as the status says; in the trailer.
-	Part_PART_END Part = 7
+	StreamMessageType_STREAM_MESSAGE_TYPE_END StreamMessageType = 7
 	// To the handler of a read-only call that goes on: the last message that its caller has.
-	Part_PART_LAST Part = 8
+	StreamMessageType_STREAM_MESSAGE_TYPE_LAST StreamMessageType = 8
 )
 
-// Enum value maps for Part.
+// Enum value maps for StreamMessageType.
 var (
-	Part_name = map[int32]string{
-		0: "PART_UNSPECIFIED",
-		1: "PART_OPEN",
-		2: "PART_MESSAGE",
-		3: "PART_CLOSE",
-		4: "PART_CREDIT",
-		5: "PART_HEADER",
-		6: "PART_PROGRESS",
-		7: "PART_END",
-		8: "PART_LAST",
+	StreamMessageType_name = map[int32]string{
+		0: "STREAM_MESSAGE_TYPE_UNSPECIFIED",
+		1: "STREAM_MESSAGE_TYPE_OPEN",
+		2: "STREAM_MESSAGE_TYPE_MESSAGE",
+		3: "STREAM_MESSAGE_TYPE_CLOSE",
+		4: "STREAM_MESSAGE_TYPE_CREDIT",
+		5: "STREAM_MESSAGE_TYPE_HEADER",
+		6: "STREAM_MESSAGE_TYPE_PROGRESS",
+		7: "STREAM_MESSAGE_TYPE_END",
+		8: "STREAM_MESSAGE_TYPE_LAST",
 	}
-	Part_value = map[string]int32{
-		"PART_UNSPECIFIED": 0,
-		"PART_OPEN":        1,
-		"PART_MESSAGE":     2,
-		"PART_CLOSE":       3,
-		"PART_CREDIT":      4,
-		"PART_HEADER":      5,
-		"PART_PROGRESS":    6,
-		"PART_END":         7,
-		"PART_LAST":        8,
+	StreamMessageType_value = map[string]int32{
+		"STREAM_MESSAGE_TYPE_UNSPECIFIED": 0,
+		"STREAM_MESSAGE_TYPE_OPEN":        1,
+		"STREAM_MESSAGE_TYPE_MESSAGE":     2,
+		"STREAM_MESSAGE_TYPE_CLOSE":       3,
+		"STREAM_MESSAGE_TYPE_CREDIT":      4,
+		"STREAM_MESSAGE_TYPE_HEADER":      5,
+		"STREAM_MESSAGE_TYPE_PROGRESS":    6,
+		"STREAM_MESSAGE_TYPE_END":         7,
+		"STREAM_MESSAGE_TYPE_LAST":        8,
 	}
 )
 
-func (x Part) Enum() *Part {
-	p := new(Part)
+func (x StreamMessageType) Enum() *StreamMessageType {
+	p := new(StreamMessageType)
 	*p = x
 	return p
 }
 
-func (x Part) String() string {
+func (x StreamMessageType) String() string {
 	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
 }
 
-func (Part) Descriptor() protoreflect.EnumDescriptor {
+func (StreamMessageType) Descriptor() protoreflect.EnumDescriptor {
 	return file_understudy_v1_header_proto_enumTypes[0].Descriptor()
 }
 
-func (Part) Type() protoreflect.EnumType {
+func (StreamMessageType) Type() protoreflect.EnumType {
 	return &file_understudy_v1_header_proto_enumTypes[0]
 }
 
-func (x Part) Number() protoreflect.EnumNumber {
+func (x StreamMessageType) Number() protoreflect.EnumNumber {
 	return protoreflect.EnumNumber(x)
 }
 
-// Deprecated: Use Part.Descriptor instead.
-func (Part) EnumDescriptor() ([]byte, []int) {
+// Deprecated: Use StreamMessageType.Descriptor instead.
+func (StreamMessageType) EnumDescriptor() ([]byte, []int) {
 	return file_understudy_v1_header_proto_rawDescGZIP(), []int{0}
 }
 
@@ -153,77 +153,77 @@ func (Level) EnumDescriptor() ([]byte, []int) {
 	return file_understudy_v1_header_proto_rawDescGZIP(), []int{1}
 }
 
-// Refusal marks a reply by which a destination says that it has not executed the request; and the end of a stream, in whose trailer a
+// RejectReason marks a reply by which a destination says that it has not executed the request; and the end of a stream, in whose trailer a
 // header has it and nothing else. A bare status says nothing of the kind: whatever is on the way may make one up.
-type Refusal int32
+type RejectReason int32
 
 const (
-	Refusal_REFUSAL_UNSPECIFIED Refusal = 0
+	RejectReason_REJECT_REASON_UNSPECIFIED RejectReason = 0
 	// Not the primary, or no longer, or the request's dest_epoch is an older one (R9), or it can't be taken yet: issue it again, under the same seqNum, to the primary.
-	Refusal_REFUSAL_NOT_PRIMARY Refusal = 1
+	RejectReason_REJECT_REASON_NOT_PRIMARY RejectReason = 1
 	// The session is unknown: never opened, or expired (R11).
-	Refusal_REFUSAL_UNKNOWN_SESSION Refusal = 2
+	RejectReason_REJECT_REASON_UNKNOWN_SESSION RejectReason = 2
 	// At or below the session's low-water mark.
-	Refusal_REFUSAL_ANSWERED Refusal = 3
+	RejectReason_REJECT_REASON_ANSWERED RejectReason = 3
 	// A read-only request of a session that some backup can't hear (R11): that backup might take over, and order, without the session's knowing. Issue it as an ordered request.
-	Refusal_REFUSAL_ORDER_IT Refusal = 4
+	RejectReason_REJECT_REASON_RETRY_ORDERED RejectReason = 4
 	// The follower isn't in-sync any more (R13): it begins anew.
-	Refusal_REFUSAL_EVICTED Refusal = 5
+	RejectReason_REJECT_REASON_EVICTED RejectReason = 5
 	// Another protocol is spoken here.
-	Refusal_REFUSAL_PROTOCOL Refusal = 6
+	RejectReason_REJECT_REASON_PROTOCOL RejectReason = 6
 	// Fewer than MinInSync replicas are available. This attempt was not executed, but an earlier one may be in the
 	// log of a replica that can still be elected: retry the call if there was one, and fail it otherwise.
-	Refusal_REFUSAL_UNDER_REPLICATED Refusal = 24
+	RejectReason_REJECT_REASON_UNDER_REPLICATED RejectReason = 7
 )
 
-// Enum value maps for Refusal.
+// Enum value maps for RejectReason.
 var (
-	Refusal_name = map[int32]string{
-		0:  "REFUSAL_UNSPECIFIED",
-		1:  "REFUSAL_NOT_PRIMARY",
-		2:  "REFUSAL_UNKNOWN_SESSION",
-		3:  "REFUSAL_ANSWERED",
-		4:  "REFUSAL_ORDER_IT",
-		5:  "REFUSAL_EVICTED",
-		6:  "REFUSAL_PROTOCOL",
-		24: "REFUSAL_UNDER_REPLICATED",
+	RejectReason_name = map[int32]string{
+		0: "REJECT_REASON_UNSPECIFIED",
+		1: "REJECT_REASON_NOT_PRIMARY",
+		2: "REJECT_REASON_UNKNOWN_SESSION",
+		3: "REJECT_REASON_ANSWERED",
+		4: "REJECT_REASON_RETRY_ORDERED",
+		5: "REJECT_REASON_EVICTED",
+		6: "REJECT_REASON_PROTOCOL",
+		7: "REJECT_REASON_UNDER_REPLICATED",
 	}
-	Refusal_value = map[string]int32{
-		"REFUSAL_UNSPECIFIED":      0,
-		"REFUSAL_NOT_PRIMARY":      1,
-		"REFUSAL_UNKNOWN_SESSION":  2,
-		"REFUSAL_ANSWERED":         3,
-		"REFUSAL_ORDER_IT":         4,
-		"REFUSAL_EVICTED":          5,
-		"REFUSAL_PROTOCOL":         6,
-		"REFUSAL_UNDER_REPLICATED": 24,
+	RejectReason_value = map[string]int32{
+		"REJECT_REASON_UNSPECIFIED":      0,
+		"REJECT_REASON_NOT_PRIMARY":      1,
+		"REJECT_REASON_UNKNOWN_SESSION":  2,
+		"REJECT_REASON_ANSWERED":         3,
+		"REJECT_REASON_RETRY_ORDERED":    4,
+		"REJECT_REASON_EVICTED":          5,
+		"REJECT_REASON_PROTOCOL":         6,
+		"REJECT_REASON_UNDER_REPLICATED": 7,
 	}
 )
 
-func (x Refusal) Enum() *Refusal {
-	p := new(Refusal)
+func (x RejectReason) Enum() *RejectReason {
+	p := new(RejectReason)
 	*p = x
 	return p
 }
 
-func (x Refusal) String() string {
+func (x RejectReason) String() string {
 	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
 }
 
-func (Refusal) Descriptor() protoreflect.EnumDescriptor {
+func (RejectReason) Descriptor() protoreflect.EnumDescriptor {
 	return file_understudy_v1_header_proto_enumTypes[2].Descriptor()
 }
 
-func (Refusal) Type() protoreflect.EnumType {
+func (RejectReason) Type() protoreflect.EnumType {
 	return &file_understudy_v1_header_proto_enumTypes[2]
 }
 
-func (x Refusal) Number() protoreflect.EnumNumber {
+func (x RejectReason) Number() protoreflect.EnumNumber {
 	return protoreflect.EnumNumber(x)
 }
 
-// Deprecated: Use Refusal.Descriptor instead.
-func (Refusal) EnumDescriptor() ([]byte, []int) {
+// Deprecated: Use RejectReason.Descriptor instead.
+func (RejectReason) EnumDescriptor() ([]byte, []int) {
 	return file_understudy_v1_header_proto_rawDescGZIP(), []int{2}
 }
 
@@ -259,17 +259,17 @@ type Header struct {
 	// Reply: the number, within source_epoch, of the required set (R1b, R13).
 	RequiredSet uint64 `protobuf:"varint,12,opt,name=required_set,json=requiredSet,proto3" json:"required_set,omitempty"`
 	// Reply: what was left of the primary's authority, in microseconds from the receipt of the request (R10).
-	AuthorityUs uint64 `protobuf:"varint,13,opt,name=authority_us,json=authorityUs,proto3" json:"authority_us,omitempty"`
+	LeaseRemainingUs uint64 `protobuf:"varint,13,opt,name=lease_remaining_us,json=leaseRemainingUs,proto3" json:"lease_remaining_us,omitempty"`
 	// Request: the level asked for this call (see Level); at least the group's.
 	Level Level `protobuf:"varint,14,opt,name=level,proto3,enum=understudy.v1.Level" json:"level,omitempty"`
 	// Reply: why the primary didn't take the request.
-	Refusal Refusal `protobuf:"varint,15,opt,name=refusal,proto3,enum=understudy.v1.Refusal" json:"refusal,omitempty"`
+	RejectReason RejectReason `protobuf:"varint,15,opt,name=reject_reason,json=rejectReason,proto3,enum=understudy.v1.RejectReason" json:"reject_reason,omitempty"`
 	// Reply: the gRPC status code of the primary's answer. Where it is 0 (OK) and the call has an error, the source couldn't receive the reply; the message was executed.
 	Code uint32 `protobuf:"varint,16,opt,name=code,proto3" json:"code,omitempty"`
 	// Request: the session's token, as its Welcome has it. It proves that the request is of the source that opened the session: without it nothing of the request is believed.
 	Token uint64 `protobuf:"varint,17,opt,name=token,proto3" json:"token,omitempty"`
 	// What the message is.
-	Part Part `protobuf:"varint,18,opt,name=part,proto3,enum=understudy.v1.Part" json:"part,omitempty"`
+	Type StreamMessageType `protobuf:"varint,18,opt,name=type,proto3,enum=understudy.v1.StreamMessageType" json:"type,omitempty"`
 	// Input: the seqNum of the call's opening, which names it in its session; 0 in the opening.
 	Stream uint64 `protobuf:"varint,19,opt,name=stream,proto3" json:"stream,omitempty"`
 	// The message's number in its direction, from 1; 0 for PART_PROGRESS.
@@ -282,12 +282,12 @@ type Header struct {
 	// Output: authority_us counts from the receipt of this tick (AttachRequest.tick), since there is no request to count from.
 	Tick uint64 `protobuf:"varint,23,opt,name=tick,proto3" json:"tick,omitempty"`
 	// The message's own bytes come alone, in the next one.
-	Alone bool `protobuf:"varint,24,opt,name=alone,proto3" json:"alone,omitempty"`
+	BodyFollows bool `protobuf:"varint,24,opt,name=body_follows,json=bodyFollows,proto3" json:"body_follows,omitempty"`
 	// Output of a read-only call: its handler has asked for the last message, so that the call can go on at another primary.
-	Resumes bool `protobuf:"varint,25,opt,name=resumes,proto3" json:"resumes,omitempty"`
+	Resumable bool `protobuf:"varint,25,opt,name=resumable,proto3" json:"resumable,omitempty"`
 	// Request: the source sends this message to nobody else for now. The primary passes it on to the backups, with its place (R17). It
 	// is said only to who has said to do so (Welcome.passes_on).
-	PassOn bool `protobuf:"varint,26,opt,name=pass_on,json=passOn,proto3" json:"pass_on,omitempty"`
+	Relay bool `protobuf:"varint,26,opt,name=relay,proto3" json:"relay,omitempty"`
 	// Request: seq_num minus that of the previous one-way call, which must be ordered first; 0: none. Less than outstanding.
 	After         uint64 `protobuf:"varint,27,opt,name=after,proto3" json:"after,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -408,9 +408,9 @@ func (x *Header) GetRequiredSet() uint64 {
 	return 0
 }
 
-func (x *Header) GetAuthorityUs() uint64 {
+func (x *Header) GetLeaseRemainingUs() uint64 {
 	if x != nil {
-		return x.AuthorityUs
+		return x.LeaseRemainingUs
 	}
 	return 0
 }
@@ -422,11 +422,11 @@ func (x *Header) GetLevel() Level {
 	return Level_LEVEL_UNSPECIFIED
 }
 
-func (x *Header) GetRefusal() Refusal {
+func (x *Header) GetRejectReason() RejectReason {
 	if x != nil {
-		return x.Refusal
+		return x.RejectReason
 	}
-	return Refusal_REFUSAL_UNSPECIFIED
+	return RejectReason_REJECT_REASON_UNSPECIFIED
 }
 
 func (x *Header) GetCode() uint32 {
@@ -443,11 +443,11 @@ func (x *Header) GetToken() uint64 {
 	return 0
 }
 
-func (x *Header) GetPart() Part {
+func (x *Header) GetType() StreamMessageType {
 	if x != nil {
-		return x.Part
+		return x.Type
 	}
-	return Part_PART_UNSPECIFIED
+	return StreamMessageType_STREAM_MESSAGE_TYPE_UNSPECIFIED
 }
 
 func (x *Header) GetStream() uint64 {
@@ -485,23 +485,23 @@ func (x *Header) GetTick() uint64 {
 	return 0
 }
 
-func (x *Header) GetAlone() bool {
+func (x *Header) GetBodyFollows() bool {
 	if x != nil {
-		return x.Alone
+		return x.BodyFollows
 	}
 	return false
 }
 
-func (x *Header) GetResumes() bool {
+func (x *Header) GetResumable() bool {
 	if x != nil {
-		return x.Resumes
+		return x.Resumable
 	}
 	return false
 }
 
-func (x *Header) GetPassOn() bool {
+func (x *Header) GetRelay() bool {
 	if x != nil {
-		return x.PassOn
+		return x.Relay
 	}
 	return false
 }
@@ -652,7 +652,7 @@ var File_understudy_v1_header_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_header_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\xe8\x06\n" +
+	"\x1aunderstudy/v1/header.proto\x12\runderstudy.v1\"\x9e\a\n" +
 	"\x06Header\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12!\n" +
@@ -668,21 +668,21 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\x0ffirst_order_num\x18\n" +
 	" \x01(\x04R\rfirstOrderNum\x12\x16\n" +
 	"\x06stable\x18\v \x01(\x04R\x06stable\x12!\n" +
-	"\frequired_set\x18\f \x01(\x04R\vrequiredSet\x12!\n" +
-	"\fauthority_us\x18\r \x01(\x04R\vauthorityUs\x12*\n" +
-	"\x05level\x18\x0e \x01(\x0e2\x14.understudy.v1.LevelR\x05level\x120\n" +
-	"\arefusal\x18\x0f \x01(\x0e2\x16.understudy.v1.RefusalR\arefusal\x12\x12\n" +
+	"\frequired_set\x18\f \x01(\x04R\vrequiredSet\x12,\n" +
+	"\x12lease_remaining_us\x18\r \x01(\x04R\x10leaseRemainingUs\x12*\n" +
+	"\x05level\x18\x0e \x01(\x0e2\x14.understudy.v1.LevelR\x05level\x12@\n" +
+	"\rreject_reason\x18\x0f \x01(\x0e2\x1b.understudy.v1.RejectReasonR\frejectReason\x12\x12\n" +
 	"\x04code\x18\x10 \x01(\rR\x04code\x12\x14\n" +
-	"\x05token\x18\x11 \x01(\x04R\x05token\x12'\n" +
-	"\x04part\x18\x12 \x01(\x0e2\x13.understudy.v1.PartR\x04part\x12\x16\n" +
+	"\x05token\x18\x11 \x01(\x04R\x05token\x124\n" +
+	"\x04type\x18\x12 \x01(\x0e2 .understudy.v1.StreamMessageTypeR\x04type\x12\x16\n" +
 	"\x06stream\x18\x13 \x01(\x04R\x06stream\x12\x16\n" +
 	"\x06number\x18\x14 \x01(\x04R\x06number\x12\x1a\n" +
 	"\baccepted\x18\x15 \x01(\x04R\baccepted\x12\x1a\n" +
 	"\breceived\x18\x16 \x01(\x04R\breceived\x12\x12\n" +
-	"\x04tick\x18\x17 \x01(\x04R\x04tick\x12\x14\n" +
-	"\x05alone\x18\x18 \x01(\bR\x05alone\x12\x18\n" +
-	"\aresumes\x18\x19 \x01(\bR\aresumes\x12\x17\n" +
-	"\apass_on\x18\x1a \x01(\bR\x06passOn\x12\x14\n" +
+	"\x04tick\x18\x17 \x01(\x04R\x04tick\x12!\n" +
+	"\fbody_follows\x18\x18 \x01(\bR\vbodyFollows\x12\x1c\n" +
+	"\tresumable\x18\x19 \x01(\bR\tresumable\x12\x14\n" +
+	"\x05relay\x18\x1a \x01(\bR\x05relay\x12\x14\n" +
 	"\x05after\x18\x1b \x01(\x04R\x05after\"\x80\x01\n" +
 	"\x03Run\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1f\n" +
@@ -693,32 +693,31 @@ const file_understudy_v1_header_proto_rawDesc = "" +
 	"\x06sealed\x18\x05 \x01(\fR\x06sealed\"9\n" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x16\n" +
-	"\x06values\x18\x02 \x03(\fR\x06values*\x9f\x01\n" +
-	"\x04Part\x12\x14\n" +
-	"\x10PART_UNSPECIFIED\x10\x00\x12\r\n" +
-	"\tPART_OPEN\x10\x01\x12\x10\n" +
-	"\fPART_MESSAGE\x10\x02\x12\x0e\n" +
-	"\n" +
-	"PART_CLOSE\x10\x03\x12\x0f\n" +
-	"\vPART_CREDIT\x10\x04\x12\x0f\n" +
-	"\vPART_HEADER\x10\x05\x12\x11\n" +
-	"\rPART_PROGRESS\x10\x06\x12\f\n" +
-	"\bPART_END\x10\a\x12\r\n" +
-	"\tPART_LAST\x10\b*W\n" +
+	"\x06values\x18\x02 \x03(\fR\x06values*\xb3\x02\n" +
+	"\x11StreamMessageType\x12#\n" +
+	"\x1fSTREAM_MESSAGE_TYPE_UNSPECIFIED\x10\x00\x12\x1c\n" +
+	"\x18STREAM_MESSAGE_TYPE_OPEN\x10\x01\x12\x1f\n" +
+	"\x1bSTREAM_MESSAGE_TYPE_MESSAGE\x10\x02\x12\x1d\n" +
+	"\x19STREAM_MESSAGE_TYPE_CLOSE\x10\x03\x12\x1e\n" +
+	"\x1aSTREAM_MESSAGE_TYPE_CREDIT\x10\x04\x12\x1e\n" +
+	"\x1aSTREAM_MESSAGE_TYPE_HEADER\x10\x05\x12 \n" +
+	"\x1cSTREAM_MESSAGE_TYPE_PROGRESS\x10\x06\x12\x1b\n" +
+	"\x17STREAM_MESSAGE_TYPE_END\x10\a\x12\x1c\n" +
+	"\x18STREAM_MESSAGE_TYPE_LAST\x10\b*W\n" +
 	"\x05Level\x12\x15\n" +
 	"\x11LEVEL_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fLEVEL_REFLECTED\x10\x01\x12\x10\n" +
 	"\fLEVEL_DIRECT\x10\x02\x12\x10\n" +
-	"\fLEVEL_STABLE\x10\x03*\xcd\x01\n" +
-	"\aRefusal\x12\x17\n" +
-	"\x13REFUSAL_UNSPECIFIED\x10\x00\x12\x17\n" +
-	"\x13REFUSAL_NOT_PRIMARY\x10\x01\x12\x1b\n" +
-	"\x17REFUSAL_UNKNOWN_SESSION\x10\x02\x12\x14\n" +
-	"\x10REFUSAL_ANSWERED\x10\x03\x12\x14\n" +
-	"\x10REFUSAL_ORDER_IT\x10\x04\x12\x13\n" +
-	"\x0fREFUSAL_EVICTED\x10\x05\x12\x14\n" +
-	"\x10REFUSAL_PROTOCOL\x10\x06\x12\x1c\n" +
-	"\x18REFUSAL_UNDER_REPLICATED\x10\x18BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\fLEVEL_STABLE\x10\x03*\x87\x02\n" +
+	"\fRejectReason\x12\x1d\n" +
+	"\x19REJECT_REASON_UNSPECIFIED\x10\x00\x12\x1d\n" +
+	"\x19REJECT_REASON_NOT_PRIMARY\x10\x01\x12!\n" +
+	"\x1dREJECT_REASON_UNKNOWN_SESSION\x10\x02\x12\x1a\n" +
+	"\x16REJECT_REASON_ANSWERED\x10\x03\x12\x1f\n" +
+	"\x1bREJECT_REASON_RETRY_ORDERED\x10\x04\x12\x19\n" +
+	"\x15REJECT_REASON_EVICTED\x10\x05\x12\x1a\n" +
+	"\x16REJECT_REASON_PROTOCOL\x10\x06\x12\"\n" +
+	"\x1eREJECT_REASON_UNDER_REPLICATED\x10\aBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_header_proto_rawDescOnce sync.Once
@@ -735,19 +734,19 @@ func file_understudy_v1_header_proto_rawDescGZIP() []byte {
 var file_understudy_v1_header_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
 var file_understudy_v1_header_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
 var file_understudy_v1_header_proto_goTypes = []any{
-	(Part)(0),             // 0: understudy.v1.Part
-	(Level)(0),            // 1: understudy.v1.Level
-	(Refusal)(0),          // 2: understudy.v1.Refusal
-	(*Header)(nil),        // 3: understudy.v1.Header
-	(*Run)(nil),           // 4: understudy.v1.Run
-	(*MetadataEntry)(nil), // 5: understudy.v1.MetadataEntry
+	(StreamMessageType)(0), // 0: understudy.v1.StreamMessageType
+	(Level)(0),             // 1: understudy.v1.Level
+	(RejectReason)(0),      // 2: understudy.v1.RejectReason
+	(*Header)(nil),         // 3: understudy.v1.Header
+	(*Run)(nil),            // 4: understudy.v1.Run
+	(*MetadataEntry)(nil),  // 5: understudy.v1.MetadataEntry
 }
 var file_understudy_v1_header_proto_depIdxs = []int32{
 	4, // 0: understudy.v1.Header.dest_order_info:type_name -> understudy.v1.Run
 	4, // 1: understudy.v1.Header.source_order_info:type_name -> understudy.v1.Run
 	1, // 2: understudy.v1.Header.level:type_name -> understudy.v1.Level
-	2, // 3: understudy.v1.Header.refusal:type_name -> understudy.v1.Refusal
-	0, // 4: understudy.v1.Header.part:type_name -> understudy.v1.Part
+	2, // 3: understudy.v1.Header.reject_reason:type_name -> understudy.v1.RejectReason
+	0, // 4: understudy.v1.Header.type:type_name -> understudy.v1.StreamMessageType
 	5, // [5:5] is the sub-list for method output_type
 	5, // [5:5] is the sub-list for method input_type
 	5, // [5:5] is the sub-list for extension type_name

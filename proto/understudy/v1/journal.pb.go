@@ -21,41 +21,41 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Kept is a record of a replica's journal: what it has come to hold since the record before.
-type Kept struct {
+// JournalRecord is a record of a replica's journal: what it has come to hold since the record before.
+type JournalRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Where epochs start that weren't known before.
 	Starts []*Start `protobuf:"bytes,1,rep,name=starts,proto3" json:"starts,omitempty"`
 	// The order has grown by these entries, sealed as on the wire, each run by those of one epoch.
 	Order []*Run `protobuf:"bytes,2,rep,name=order,proto3" json:"order,omitempty"`
 	// The store, as far as this replica has seen it by then.
-	Mark *StoreMark `protobuf:"bytes,3,opt,name=mark,proto3" json:"mark,omitempty"`
+	StoreVersion *StoreVersion `protobuf:"bytes,3,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	// Messages that the entries order, in their order.
 	Messages []*LoggedMessage `protobuf:"bytes,4,rep,name=messages,proto3" json:"messages,omitempty"`
 	// Checksums of entries in this record or earlier ones. A record may contain nothing else.
-	Checksums *Checksums `protobuf:"bytes,28,opt,name=checksums,proto3" json:"checksums,omitempty"`
+	Checksums *Checksums `protobuf:"bytes,5,opt,name=checksums,proto3" json:"checksums,omitempty"`
 	// If set, the only field of the record. It supersedes earlier ones, and is never sent to another replica.
-	Quarantine *Quarantine `protobuf:"bytes,32,opt,name=quarantine,proto3" json:"quarantine,omitempty"`
+	Quarantine *Quarantine `protobuf:"bytes,6,opt,name=quarantine,proto3" json:"quarantine,omitempty"`
 	// Set in a record of its own, after the end of the log.
-	RecoveryResult *RecoveryResult `protobuf:"bytes,40,opt,name=recovery_result,json=recoveryResult,proto3" json:"recovery_result,omitempty"`
+	RecoveryResult *RecoveryResult `protobuf:"bytes,7,opt,name=recovery_result,json=recoveryResult,proto3" json:"recovery_result,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
 
-func (x *Kept) Reset() {
-	*x = Kept{}
+func (x *JournalRecord) Reset() {
+	*x = JournalRecord{}
 	mi := &file_understudy_v1_journal_proto_msgTypes[0]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Kept) String() string {
+func (x *JournalRecord) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Kept) ProtoMessage() {}
+func (*JournalRecord) ProtoMessage() {}
 
-func (x *Kept) ProtoReflect() protoreflect.Message {
+func (x *JournalRecord) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_journal_proto_msgTypes[0]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -67,54 +67,54 @@ func (x *Kept) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Kept.ProtoReflect.Descriptor instead.
-func (*Kept) Descriptor() ([]byte, []int) {
+// Deprecated: Use JournalRecord.ProtoReflect.Descriptor instead.
+func (*JournalRecord) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_journal_proto_rawDescGZIP(), []int{0}
 }
 
-func (x *Kept) GetStarts() []*Start {
+func (x *JournalRecord) GetStarts() []*Start {
 	if x != nil {
 		return x.Starts
 	}
 	return nil
 }
 
-func (x *Kept) GetOrder() []*Run {
+func (x *JournalRecord) GetOrder() []*Run {
 	if x != nil {
 		return x.Order
 	}
 	return nil
 }
 
-func (x *Kept) GetMark() *StoreMark {
+func (x *JournalRecord) GetStoreVersion() *StoreVersion {
 	if x != nil {
-		return x.Mark
+		return x.StoreVersion
 	}
 	return nil
 }
 
-func (x *Kept) GetMessages() []*LoggedMessage {
+func (x *JournalRecord) GetMessages() []*LoggedMessage {
 	if x != nil {
 		return x.Messages
 	}
 	return nil
 }
 
-func (x *Kept) GetChecksums() *Checksums {
+func (x *JournalRecord) GetChecksums() *Checksums {
 	if x != nil {
 		return x.Checksums
 	}
 	return nil
 }
 
-func (x *Kept) GetQuarantine() *Quarantine {
+func (x *JournalRecord) GetQuarantine() *Quarantine {
 	if x != nil {
 		return x.Quarantine
 	}
 	return nil
 }
 
-func (x *Kept) GetRecoveryResult() *RecoveryResult {
+func (x *JournalRecord) GetRecoveryResult() *RecoveryResult {
 	if x != nil {
 		return x.RecoveryResult
 	}
@@ -126,8 +126,8 @@ type RecoveryResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The order number of the turn that waited for it.
 	Turn uint64 `protobuf:"varint,1,opt,name=turn,proto3" json:"turn,omitempty"`
-	// An encoded Outcome.
-	Outcome       []byte `protobuf:"bytes,2,opt,name=outcome,proto3" json:"outcome,omitempty"`
+	// An encoded EffectResult.
+	EffectResult  []byte `protobuf:"bytes,2,opt,name=effect_result,json=effectResult,proto3" json:"effect_result,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -169,9 +169,9 @@ func (x *RecoveryResult) GetTurn() uint64 {
 	return 0
 }
 
-func (x *RecoveryResult) GetOutcome() []byte {
+func (x *RecoveryResult) GetEffectResult() []byte {
 	if x != nil {
-		return x.Outcome
+		return x.EffectResult
 	}
 	return nil
 }
@@ -315,20 +315,20 @@ var File_understudy_v1_journal_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_journal_proto_rawDesc = "" +
 	"\n" +
-	"\x1bunderstudy/v1/journal.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x18understudy/v1/peer.proto\"\x81\x03\n" +
-	"\x04Kept\x12,\n" +
+	"\x1bunderstudy/v1/journal.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\x1a\x18understudy/v1/peer.proto\"\x9e\x03\n" +
+	"\rJournalRecord\x12,\n" +
 	"\x06starts\x18\x01 \x03(\v2\x14.understudy.v1.StartR\x06starts\x12(\n" +
-	"\x05order\x18\x02 \x03(\v2\x12.understudy.v1.RunR\x05order\x12,\n" +
-	"\x04mark\x18\x03 \x01(\v2\x18.understudy.v1.StoreMarkR\x04mark\x128\n" +
+	"\x05order\x18\x02 \x03(\v2\x12.understudy.v1.RunR\x05order\x12@\n" +
+	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x128\n" +
 	"\bmessages\x18\x04 \x03(\v2\x1c.understudy.v1.LoggedMessageR\bmessages\x126\n" +
-	"\tchecksums\x18\x1c \x01(\v2\x18.understudy.v1.ChecksumsR\tchecksums\x129\n" +
+	"\tchecksums\x18\x05 \x01(\v2\x18.understudy.v1.ChecksumsR\tchecksums\x129\n" +
 	"\n" +
-	"quarantine\x18  \x01(\v2\x19.understudy.v1.QuarantineR\n" +
+	"quarantine\x18\x06 \x01(\v2\x19.understudy.v1.QuarantineR\n" +
 	"quarantine\x12F\n" +
-	"\x0frecovery_result\x18( \x01(\v2\x1d.understudy.v1.RecoveryResultR\x0erecoveryResult\">\n" +
+	"\x0frecovery_result\x18\a \x01(\v2\x1d.understudy.v1.RecoveryResultR\x0erecoveryResult\"I\n" +
 	"\x0eRecoveryResult\x12\x12\n" +
-	"\x04turn\x18\x01 \x01(\x04R\x04turn\x12\x18\n" +
-	"\aoutcome\x18\x02 \x01(\fR\aoutcome\"\x84\x01\n" +
+	"\x04turn\x18\x01 \x01(\x04R\x04turn\x12#\n" +
+	"\reffect_result\x18\x02 \x01(\fR\feffectResult\"\x84\x01\n" +
 	"\n" +
 	"Quarantine\x12\x14\n" +
 	"\x05build\x18\x01 \x01(\x06R\x05build\x12-\n" +
@@ -354,24 +354,24 @@ func file_understudy_v1_journal_proto_rawDescGZIP() []byte {
 
 var file_understudy_v1_journal_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
 var file_understudy_v1_journal_proto_goTypes = []any{
-	(*Kept)(nil),           // 0: understudy.v1.Kept
+	(*JournalRecord)(nil),  // 0: understudy.v1.JournalRecord
 	(*RecoveryResult)(nil), // 1: understudy.v1.RecoveryResult
 	(*Quarantine)(nil),     // 2: understudy.v1.Quarantine
 	(*Mismatch)(nil),       // 3: understudy.v1.Mismatch
 	(*Start)(nil),          // 4: understudy.v1.Start
 	(*Run)(nil),            // 5: understudy.v1.Run
-	(*StoreMark)(nil),      // 6: understudy.v1.StoreMark
+	(*StoreVersion)(nil),   // 6: understudy.v1.StoreVersion
 	(*LoggedMessage)(nil),  // 7: understudy.v1.LoggedMessage
 	(*Checksums)(nil),      // 8: understudy.v1.Checksums
 }
 var file_understudy_v1_journal_proto_depIdxs = []int32{
-	4, // 0: understudy.v1.Kept.starts:type_name -> understudy.v1.Start
-	5, // 1: understudy.v1.Kept.order:type_name -> understudy.v1.Run
-	6, // 2: understudy.v1.Kept.mark:type_name -> understudy.v1.StoreMark
-	7, // 3: understudy.v1.Kept.messages:type_name -> understudy.v1.LoggedMessage
-	8, // 4: understudy.v1.Kept.checksums:type_name -> understudy.v1.Checksums
-	2, // 5: understudy.v1.Kept.quarantine:type_name -> understudy.v1.Quarantine
-	1, // 6: understudy.v1.Kept.recovery_result:type_name -> understudy.v1.RecoveryResult
+	4, // 0: understudy.v1.JournalRecord.starts:type_name -> understudy.v1.Start
+	5, // 1: understudy.v1.JournalRecord.order:type_name -> understudy.v1.Run
+	6, // 2: understudy.v1.JournalRecord.store_version:type_name -> understudy.v1.StoreVersion
+	7, // 3: understudy.v1.JournalRecord.messages:type_name -> understudy.v1.LoggedMessage
+	8, // 4: understudy.v1.JournalRecord.checksums:type_name -> understudy.v1.Checksums
+	2, // 5: understudy.v1.JournalRecord.quarantine:type_name -> understudy.v1.Quarantine
+	1, // 6: understudy.v1.JournalRecord.recovery_result:type_name -> understudy.v1.RecoveryResult
 	3, // 7: understudy.v1.Quarantine.state:type_name -> understudy.v1.Mismatch
 	3, // 8: understudy.v1.Quarantine.release:type_name -> understudy.v1.Mismatch
 	9, // [9:9] is the sub-list for method output_type

@@ -21,47 +21,47 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-type FollowRequest struct {
+type ReplicateRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// First message of the stream only.
-	Hello *FollowHello `protobuf:"bytes,1,opt,name=hello,proto3" json:"hello,omitempty"`
+	Hello *ReplicateHello `protobuf:"bytes,1,opt,name=hello,proto3" json:"hello,omitempty"`
 	// The follower holds order and messages up to here (R3); counts in its epoch only.
 	Acknowledgement *Acknowledgement `protobuf:"bytes,2,opt,name=acknowledgement,proto3" json:"acknowledgement,omitempty"`
 	// A joiner has restored its snapshot; what it holds since is in its acknowledgements.
 	Restored bool `protobuf:"varint,3,opt,name=restored,proto3" json:"restored,omitempty"`
 	// R11: sessions that the follower hears, and sessions that it can't hear any more. A new stream begins with none attached.
-	Attach []uint64     `protobuf:"varint,4,rep,packed,name=attach,proto3" json:"attach,omitempty"`
-	Detach []*Detaching `protobuf:"bytes,5,rep,name=detach,proto3" json:"detach,omitempty"`
+	Attach []uint64         `protobuf:"varint,4,rep,packed,name=attach,proto3" json:"attach,omitempty"`
+	Detach []*DetachRequest `protobuf:"bytes,5,rep,name=detach,proto3" json:"detach,omitempty"`
 	// Every turn up to here is in the follower's state.
 	Executed uint64 `protobuf:"varint,6,opt,name=executed,proto3" json:"executed,omitempty"`
 	// The follower is to give somebody a snapshot, and waits for streaming calls whose handlers can't be entered again.
-	WantsMark bool `protobuf:"varint,27,opt,name=wants_mark,json=wantsMark,proto3" json:"wants_mark,omitempty"`
+	NeedsBarrier bool `protobuf:"varint,7,opt,name=needs_barrier,json=needsBarrier,proto3" json:"needs_barrier,omitempty"`
 	// The follower's turns have said something else than the primary's: which ones?
-	WantsDigests bool `protobuf:"varint,28,opt,name=wants_digests,json=wantsDigests,proto3" json:"wants_digests,omitempty"`
+	NeedsDigests bool `protobuf:"varint,8,opt,name=needs_digests,json=needsDigests,proto3" json:"needs_digests,omitempty"`
 	// The follower's log is three quarters full. If that is because it executes less than the others, it can't stay in-sync.
-	Full bool `protobuf:"varint,29,opt,name=full,proto3" json:"full,omitempty"`
+	LogFull bool `protobuf:"varint,9,opt,name=log_full,json=logFull,proto3" json:"log_full,omitempty"`
 	// The backup is known to differ: it must be neither donor nor successor.
-	Quarantined bool `protobuf:"varint,32,opt,name=quarantined,proto3" json:"quarantined,omitempty"`
+	Quarantined bool `protobuf:"varint,10,opt,name=quarantined,proto3" json:"quarantined,omitempty"`
 	// The backup has yet to compare or replace its state, and may pause execution for that.
-	Resyncing     bool `protobuf:"varint,33,opt,name=resyncing,proto3" json:"resyncing,omitempty"`
+	Resyncing     bool `protobuf:"varint,11,opt,name=resyncing,proto3" json:"resyncing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *FollowRequest) Reset() {
-	*x = FollowRequest{}
+func (x *ReplicateRequest) Reset() {
+	*x = ReplicateRequest{}
 	mi := &file_understudy_v1_peer_proto_msgTypes[0]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *FollowRequest) String() string {
+func (x *ReplicateRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*FollowRequest) ProtoMessage() {}
+func (*ReplicateRequest) ProtoMessage() {}
 
-func (x *FollowRequest) ProtoReflect() protoreflect.Message {
+func (x *ReplicateRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_peer_proto_msgTypes[0]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -73,89 +73,89 @@ func (x *FollowRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use FollowRequest.ProtoReflect.Descriptor instead.
-func (*FollowRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use ReplicateRequest.ProtoReflect.Descriptor instead.
+func (*ReplicateRequest) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{0}
 }
 
-func (x *FollowRequest) GetHello() *FollowHello {
+func (x *ReplicateRequest) GetHello() *ReplicateHello {
 	if x != nil {
 		return x.Hello
 	}
 	return nil
 }
 
-func (x *FollowRequest) GetAcknowledgement() *Acknowledgement {
+func (x *ReplicateRequest) GetAcknowledgement() *Acknowledgement {
 	if x != nil {
 		return x.Acknowledgement
 	}
 	return nil
 }
 
-func (x *FollowRequest) GetRestored() bool {
+func (x *ReplicateRequest) GetRestored() bool {
 	if x != nil {
 		return x.Restored
 	}
 	return false
 }
 
-func (x *FollowRequest) GetAttach() []uint64 {
+func (x *ReplicateRequest) GetAttach() []uint64 {
 	if x != nil {
 		return x.Attach
 	}
 	return nil
 }
 
-func (x *FollowRequest) GetDetach() []*Detaching {
+func (x *ReplicateRequest) GetDetach() []*DetachRequest {
 	if x != nil {
 		return x.Detach
 	}
 	return nil
 }
 
-func (x *FollowRequest) GetExecuted() uint64 {
+func (x *ReplicateRequest) GetExecuted() uint64 {
 	if x != nil {
 		return x.Executed
 	}
 	return 0
 }
 
-func (x *FollowRequest) GetWantsMark() bool {
+func (x *ReplicateRequest) GetNeedsBarrier() bool {
 	if x != nil {
-		return x.WantsMark
+		return x.NeedsBarrier
 	}
 	return false
 }
 
-func (x *FollowRequest) GetWantsDigests() bool {
+func (x *ReplicateRequest) GetNeedsDigests() bool {
 	if x != nil {
-		return x.WantsDigests
+		return x.NeedsDigests
 	}
 	return false
 }
 
-func (x *FollowRequest) GetFull() bool {
+func (x *ReplicateRequest) GetLogFull() bool {
 	if x != nil {
-		return x.Full
+		return x.LogFull
 	}
 	return false
 }
 
-func (x *FollowRequest) GetQuarantined() bool {
+func (x *ReplicateRequest) GetQuarantined() bool {
 	if x != nil {
 		return x.Quarantined
 	}
 	return false
 }
 
-func (x *FollowRequest) GetResyncing() bool {
+func (x *ReplicateRequest) GetResyncing() bool {
 	if x != nil {
 		return x.Resyncing
 	}
 	return false
 }
 
-type Detaching struct {
+type DetachRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Session uint64                 `protobuf:"varint,1,opt,name=session,proto3" json:"session,omitempty"`
 	// The follower numbers what it asks.
@@ -164,20 +164,20 @@ type Detaching struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Detaching) Reset() {
-	*x = Detaching{}
+func (x *DetachRequest) Reset() {
+	*x = DetachRequest{}
 	mi := &file_understudy_v1_peer_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Detaching) String() string {
+func (x *DetachRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Detaching) ProtoMessage() {}
+func (*DetachRequest) ProtoMessage() {}
 
-func (x *Detaching) ProtoReflect() protoreflect.Message {
+func (x *DetachRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_peer_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -189,26 +189,26 @@ func (x *Detaching) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Detaching.ProtoReflect.Descriptor instead.
-func (*Detaching) Descriptor() ([]byte, []int) {
+// Deprecated: Use DetachRequest.ProtoReflect.Descriptor instead.
+func (*DetachRequest) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{1}
 }
 
-func (x *Detaching) GetSession() uint64 {
+func (x *DetachRequest) GetSession() uint64 {
 	if x != nil {
 		return x.Session
 	}
 	return 0
 }
 
-func (x *Detaching) GetNumber() uint64 {
+func (x *DetachRequest) GetNumber() uint64 {
 	if x != nil {
 		return x.Number
 	}
 	return 0
 }
 
-type FollowHello struct {
+type ReplicateHello struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Group       uint64                 `protobuf:"fixed64,1,opt,name=group,proto3" json:"group,omitempty"`
 	Replica     string                 `protobuf:"bytes,2,opt,name=replica,proto3" json:"replica,omitempty"`
@@ -220,34 +220,34 @@ type FollowHello struct {
 	Versions string `protobuf:"bytes,6,opt,name=versions,proto3" json:"versions,omitempty"`
 	Level    Level  `protobuf:"varint,7,opt,name=level,proto3,enum=understudy.v1.Level" json:"level,omitempty"`
 	// The newest number of the protocol that the follower speaks, besides the one before. It is refused if neither is the one in force.
-	Protocol uint32     `protobuf:"varint,8,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	Mark     *StoreMark `protobuf:"bytes,40,opt,name=mark,proto3" json:"mark,omitempty"`
+	Protocol     uint32        `protobuf:"varint,8,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	StoreVersion *StoreVersion `protobuf:"bytes,10,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	// A joiner's last transfer, from the replica of this name, has failed: another one is to give the snapshot, if there is one.
-	Avoid string `protobuf:"bytes,25,opt,name=avoid,proto3" json:"avoid,omitempty"`
+	AvoidDonor string `protobuf:"bytes,11,opt,name=avoid_donor,json=avoidDonor,proto3" json:"avoid_donor,omitempty"`
 	// The joiner's turns have differed from the primary's, or its state was from who has: the primary itself is to give it.
-	Differed bool `protobuf:"varint,26,opt,name=differed,proto3" json:"differed,omitempty"`
+	DigestMismatch bool `protobuf:"varint,12,opt,name=digest_mismatch,json=digestMismatch,proto3" json:"digest_mismatch,omitempty"`
 	// The first entry whose checksum the backup needs, or 0 if it needs none.
-	ChecksumsFrom uint64 `protobuf:"varint,28,opt,name=checksums_from,json=checksumsFrom,proto3" json:"checksums_from,omitempty"`
+	ChecksumsFrom uint64 `protobuf:"varint,13,opt,name=checksums_from,json=checksumsFrom,proto3" json:"checksums_from,omitempty"`
 	// A random ID that all incarnations of one process share.
 	ProcessId     uint64 `protobuf:"fixed64,9,opt,name=process_id,json=processId,proto3" json:"process_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *FollowHello) Reset() {
-	*x = FollowHello{}
+func (x *ReplicateHello) Reset() {
+	*x = ReplicateHello{}
 	mi := &file_understudy_v1_peer_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *FollowHello) String() string {
+func (x *ReplicateHello) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*FollowHello) ProtoMessage() {}
+func (*ReplicateHello) ProtoMessage() {}
 
-func (x *FollowHello) ProtoReflect() protoreflect.Message {
+func (x *ReplicateHello) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_peer_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -259,106 +259,106 @@ func (x *FollowHello) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use FollowHello.ProtoReflect.Descriptor instead.
-func (*FollowHello) Descriptor() ([]byte, []int) {
+// Deprecated: Use ReplicateHello.ProtoReflect.Descriptor instead.
+func (*ReplicateHello) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{2}
 }
 
-func (x *FollowHello) GetGroup() uint64 {
+func (x *ReplicateHello) GetGroup() uint64 {
 	if x != nil {
 		return x.Group
 	}
 	return 0
 }
 
-func (x *FollowHello) GetReplica() string {
+func (x *ReplicateHello) GetReplica() string {
 	if x != nil {
 		return x.Replica
 	}
 	return ""
 }
 
-func (x *FollowHello) GetIncarnation() uint64 {
+func (x *ReplicateHello) GetIncarnation() uint64 {
 	if x != nil {
 		return x.Incarnation
 	}
 	return 0
 }
 
-func (x *FollowHello) GetEpoch() uint64 {
+func (x *ReplicateHello) GetEpoch() uint64 {
 	if x != nil {
 		return x.Epoch
 	}
 	return 0
 }
 
-func (x *FollowHello) GetJoining() bool {
+func (x *ReplicateHello) GetJoining() bool {
 	if x != nil {
 		return x.Joining
 	}
 	return false
 }
 
-func (x *FollowHello) GetVersions() string {
+func (x *ReplicateHello) GetVersions() string {
 	if x != nil {
 		return x.Versions
 	}
 	return ""
 }
 
-func (x *FollowHello) GetLevel() Level {
+func (x *ReplicateHello) GetLevel() Level {
 	if x != nil {
 		return x.Level
 	}
 	return Level_LEVEL_UNSPECIFIED
 }
 
-func (x *FollowHello) GetProtocol() uint32 {
+func (x *ReplicateHello) GetProtocol() uint32 {
 	if x != nil {
 		return x.Protocol
 	}
 	return 0
 }
 
-func (x *FollowHello) GetMark() *StoreMark {
+func (x *ReplicateHello) GetStoreVersion() *StoreVersion {
 	if x != nil {
-		return x.Mark
+		return x.StoreVersion
 	}
 	return nil
 }
 
-func (x *FollowHello) GetAvoid() string {
+func (x *ReplicateHello) GetAvoidDonor() string {
 	if x != nil {
-		return x.Avoid
+		return x.AvoidDonor
 	}
 	return ""
 }
 
-func (x *FollowHello) GetDiffered() bool {
+func (x *ReplicateHello) GetDigestMismatch() bool {
 	if x != nil {
-		return x.Differed
+		return x.DigestMismatch
 	}
 	return false
 }
 
-func (x *FollowHello) GetChecksumsFrom() uint64 {
+func (x *ReplicateHello) GetChecksumsFrom() uint64 {
 	if x != nil {
 		return x.ChecksumsFrom
 	}
 	return 0
 }
 
-func (x *FollowHello) GetProcessId() uint64 {
+func (x *ReplicateHello) GetProcessId() uint64 {
 	if x != nil {
 		return x.ProcessId
 	}
 	return 0
 }
 
-type FollowResponse struct {
+type ReplicateResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// First message of the stream.
-	Welcome *FollowWelcome `protobuf:"bytes,1,opt,name=welcome,proto3" json:"welcome,omitempty"`
+	Welcome *ReplicateWelcome `protobuf:"bytes,1,opt,name=welcome,proto3" json:"welcome,omitempty"`
 	// R12.4: where the epoch starts.
 	EpochStart *EpochStart `protobuf:"bytes,2,opt,name=epoch_start,json=epochStart,proto3" json:"epoch_start,omitempty"`
 	// A null message: announcements, sealed as on their way through a source, so that there is one way to read them.
@@ -369,7 +369,7 @@ type FollowResponse struct {
 	// R13: the follower was written to in-sync.
 	InSync bool `protobuf:"varint,7,opt,name=in_sync,json=inSync,proto3" json:"in_sync,omitempty"`
 	// R11: confirmations; all that they depend on is in this message, or in one before it.
-	Detached []*Detached `protobuf:"bytes,8,rep,name=detached,proto3" json:"detached,omitempty"`
+	Detached []*DetachConfirmation `protobuf:"bytes,8,rep,name=detached,proto3" json:"detached,omitempty"`
 	// Somebody waits for what this follower holds, up to here: acknowledge each step, at once (0: when it is convenient).
 	Acknowledge uint64 `protobuf:"varint,9,opt,name=acknowledge,proto3" json:"acknowledge,omitempty"`
 	// The primary's newest turn that is over, and the sum of the digests of what all turns have said up to there. If
@@ -380,32 +380,32 @@ type FollowResponse struct {
 	// would take for its own. Messages that come in parts have it, and what follows, in the last one.
 	TurnTimeUs *uint64 `protobuf:"varint,12,opt,name=turn_time_us,json=turnTimeUs,proto3,oneof" json:"turn_time_us,omitempty"`
 	// This follower is to succeed the primary: a passive one executes until this isn't said any more.
-	Succeeds bool `protobuf:"varint,13,opt,name=succeeds,proto3" json:"succeeds,omitempty"`
+	IsSuccessor bool `protobuf:"varint,13,opt,name=is_successor,json=isSuccessor,proto3" json:"is_successor,omitempty"`
 	// Which streaming calls sources have, as each has said last to the primary: the follower forgets what the others have
 	// said, though it may not hear the source.
-	Streams []*Streams `protobuf:"bytes,14,rep,name=streams,proto3" json:"streams,omitempty"`
+	OpenStreams []*OpenStreams `protobuf:"bytes,14,rep,name=open_streams,json=openStreams,proto3" json:"open_streams,omitempty"`
 	// The number of sessions that have a stream to the primary. Sent with turn_time_us.
-	Clients uint32 `protobuf:"varint,20,opt,name=clients,proto3" json:"clients,omitempty"`
+	Clients uint32 `protobuf:"varint,6,opt,name=clients,proto3" json:"clients,omitempty"`
 	// Values are sent only to a backup that set checksums_from.
-	Checksums     *Checksums `protobuf:"bytes,28,opt,name=checksums,proto3" json:"checksums,omitempty"` // A heartbeat carries nothing else.
+	Checksums     *Checksums `protobuf:"bytes,15,opt,name=checksums,proto3" json:"checksums,omitempty"` // A heartbeat carries nothing else.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *FollowResponse) Reset() {
-	*x = FollowResponse{}
+func (x *ReplicateResponse) Reset() {
+	*x = ReplicateResponse{}
 	mi := &file_understudy_v1_peer_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *FollowResponse) String() string {
+func (x *ReplicateResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*FollowResponse) ProtoMessage() {}
+func (*ReplicateResponse) ProtoMessage() {}
 
-func (x *FollowResponse) ProtoReflect() protoreflect.Message {
+func (x *ReplicateResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_peer_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -417,110 +417,110 @@ func (x *FollowResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use FollowResponse.ProtoReflect.Descriptor instead.
-func (*FollowResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use ReplicateResponse.ProtoReflect.Descriptor instead.
+func (*ReplicateResponse) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *FollowResponse) GetWelcome() *FollowWelcome {
+func (x *ReplicateResponse) GetWelcome() *ReplicateWelcome {
 	if x != nil {
 		return x.Welcome
 	}
 	return nil
 }
 
-func (x *FollowResponse) GetEpochStart() *EpochStart {
+func (x *ReplicateResponse) GetEpochStart() *EpochStart {
 	if x != nil {
 		return x.EpochStart
 	}
 	return nil
 }
 
-func (x *FollowResponse) GetSourceOrderInfo() []*Run {
+func (x *ReplicateResponse) GetSourceOrderInfo() []*Run {
 	if x != nil {
 		return x.SourceOrderInfo
 	}
 	return nil
 }
 
-func (x *FollowResponse) GetStable() uint64 {
+func (x *ReplicateResponse) GetStable() uint64 {
 	if x != nil {
 		return x.Stable
 	}
 	return 0
 }
 
-func (x *FollowResponse) GetMessages() []*LoggedMessage {
+func (x *ReplicateResponse) GetMessages() []*LoggedMessage {
 	if x != nil {
 		return x.Messages
 	}
 	return nil
 }
 
-func (x *FollowResponse) GetInSync() bool {
+func (x *ReplicateResponse) GetInSync() bool {
 	if x != nil {
 		return x.InSync
 	}
 	return false
 }
 
-func (x *FollowResponse) GetDetached() []*Detached {
+func (x *ReplicateResponse) GetDetached() []*DetachConfirmation {
 	if x != nil {
 		return x.Detached
 	}
 	return nil
 }
 
-func (x *FollowResponse) GetAcknowledge() uint64 {
+func (x *ReplicateResponse) GetAcknowledge() uint64 {
 	if x != nil {
 		return x.Acknowledge
 	}
 	return 0
 }
 
-func (x *FollowResponse) GetExecuted() uint64 {
+func (x *ReplicateResponse) GetExecuted() uint64 {
 	if x != nil {
 		return x.Executed
 	}
 	return 0
 }
 
-func (x *FollowResponse) GetDigests() []uint64 {
+func (x *ReplicateResponse) GetDigests() []uint64 {
 	if x != nil {
 		return x.Digests
 	}
 	return nil
 }
 
-func (x *FollowResponse) GetTurnTimeUs() uint64 {
+func (x *ReplicateResponse) GetTurnTimeUs() uint64 {
 	if x != nil && x.TurnTimeUs != nil {
 		return *x.TurnTimeUs
 	}
 	return 0
 }
 
-func (x *FollowResponse) GetSucceeds() bool {
+func (x *ReplicateResponse) GetIsSuccessor() bool {
 	if x != nil {
-		return x.Succeeds
+		return x.IsSuccessor
 	}
 	return false
 }
 
-func (x *FollowResponse) GetStreams() []*Streams {
+func (x *ReplicateResponse) GetOpenStreams() []*OpenStreams {
 	if x != nil {
-		return x.Streams
+		return x.OpenStreams
 	}
 	return nil
 }
 
-func (x *FollowResponse) GetClients() uint32 {
+func (x *ReplicateResponse) GetClients() uint32 {
 	if x != nil {
 		return x.Clients
 	}
 	return 0
 }
 
-func (x *FollowResponse) GetChecksums() *Checksums {
+func (x *ReplicateResponse) GetChecksums() *Checksums {
 	if x != nil {
 		return x.Checksums
 	}
@@ -653,7 +653,7 @@ func (x *Release) GetVersion() string {
 	return ""
 }
 
-type Detached struct {
+type DetachConfirmation struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Session uint64                 `protobuf:"varint,1,opt,name=session,proto3" json:"session,omitempty"`
 	Number  uint64                 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
@@ -663,20 +663,20 @@ type Detached struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Detached) Reset() {
-	*x = Detached{}
+func (x *DetachConfirmation) Reset() {
+	*x = DetachConfirmation{}
 	mi := &file_understudy_v1_peer_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Detached) String() string {
+func (x *DetachConfirmation) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Detached) ProtoMessage() {}
+func (*DetachConfirmation) ProtoMessage() {}
 
-func (x *Detached) ProtoReflect() protoreflect.Message {
+func (x *DetachConfirmation) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_peer_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -688,33 +688,33 @@ func (x *Detached) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Detached.ProtoReflect.Descriptor instead.
-func (*Detached) Descriptor() ([]byte, []int) {
+// Deprecated: Use DetachConfirmation.ProtoReflect.Descriptor instead.
+func (*DetachConfirmation) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{6}
 }
 
-func (x *Detached) GetSession() uint64 {
+func (x *DetachConfirmation) GetSession() uint64 {
 	if x != nil {
 		return x.Session
 	}
 	return 0
 }
 
-func (x *Detached) GetNumber() uint64 {
+func (x *DetachConfirmation) GetNumber() uint64 {
 	if x != nil {
 		return x.Number
 	}
 	return 0
 }
 
-func (x *Detached) GetUpTo() uint64 {
+func (x *DetachConfirmation) GetUpTo() uint64 {
 	if x != nil {
 		return x.UpTo
 	}
 	return 0
 }
 
-type FollowWelcome struct {
+type ReplicateWelcome struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Group uint64                 `protobuf:"fixed64,1,opt,name=group,proto3" json:"group,omitempty"`
 	// The group's secret (keys the MACs and Rand), 32 bytes.
@@ -723,32 +723,32 @@ type FollowWelcome struct {
 	Donor     string `protobuf:"bytes,3,opt,name=donor,proto3" json:"donor,omitempty"`
 	DonorAddr string `protobuf:"bytes,4,opt,name=donor_addr,json=donorAddr,proto3" json:"donor_addr,omitempty"`
 	// For a joiner: the primary keeps the order above this orderNum for it.
-	KeptAbove uint64 `protobuf:"varint,5,opt,name=kept_above,json=keptAbove,proto3" json:"kept_above,omitempty"`
+	RetainedAbove uint64 `protobuf:"varint,5,opt,name=retained_above,json=retainedAbove,proto3" json:"retained_above,omitempty"`
 	// The number of the protocol that is in force. A follower that doesn't speak it ends.
 	Protocol uint32 `protobuf:"varint,6,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	// Which program the primary runs: another build may write some texts otherwise.
 	Build uint64 `protobuf:"fixed64,7,opt,name=build,proto3" json:"build,omitempty"`
 	// The primary's: another process may have had its name and its address before.
-	Incarnation   uint64     `protobuf:"varint,8,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	Mark          *StoreMark `protobuf:"bytes,40,opt,name=mark,proto3" json:"mark,omitempty"`
+	Incarnation   uint64        `protobuf:"varint,8,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	StoreVersion  *StoreVersion `protobuf:"bytes,9,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *FollowWelcome) Reset() {
-	*x = FollowWelcome{}
+func (x *ReplicateWelcome) Reset() {
+	*x = ReplicateWelcome{}
 	mi := &file_understudy_v1_peer_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *FollowWelcome) String() string {
+func (x *ReplicateWelcome) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*FollowWelcome) ProtoMessage() {}
+func (*ReplicateWelcome) ProtoMessage() {}
 
-func (x *FollowWelcome) ProtoReflect() protoreflect.Message {
+func (x *ReplicateWelcome) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_peer_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -760,70 +760,70 @@ func (x *FollowWelcome) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use FollowWelcome.ProtoReflect.Descriptor instead.
-func (*FollowWelcome) Descriptor() ([]byte, []int) {
+// Deprecated: Use ReplicateWelcome.ProtoReflect.Descriptor instead.
+func (*ReplicateWelcome) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{7}
 }
 
-func (x *FollowWelcome) GetGroup() uint64 {
+func (x *ReplicateWelcome) GetGroup() uint64 {
 	if x != nil {
 		return x.Group
 	}
 	return 0
 }
 
-func (x *FollowWelcome) GetSecret() []byte {
+func (x *ReplicateWelcome) GetSecret() []byte {
 	if x != nil {
 		return x.Secret
 	}
 	return nil
 }
 
-func (x *FollowWelcome) GetDonor() string {
+func (x *ReplicateWelcome) GetDonor() string {
 	if x != nil {
 		return x.Donor
 	}
 	return ""
 }
 
-func (x *FollowWelcome) GetDonorAddr() string {
+func (x *ReplicateWelcome) GetDonorAddr() string {
 	if x != nil {
 		return x.DonorAddr
 	}
 	return ""
 }
 
-func (x *FollowWelcome) GetKeptAbove() uint64 {
+func (x *ReplicateWelcome) GetRetainedAbove() uint64 {
 	if x != nil {
-		return x.KeptAbove
+		return x.RetainedAbove
 	}
 	return 0
 }
 
-func (x *FollowWelcome) GetProtocol() uint32 {
+func (x *ReplicateWelcome) GetProtocol() uint32 {
 	if x != nil {
 		return x.Protocol
 	}
 	return 0
 }
 
-func (x *FollowWelcome) GetBuild() uint64 {
+func (x *ReplicateWelcome) GetBuild() uint64 {
 	if x != nil {
 		return x.Build
 	}
 	return 0
 }
 
-func (x *FollowWelcome) GetIncarnation() uint64 {
+func (x *ReplicateWelcome) GetIncarnation() uint64 {
 	if x != nil {
 		return x.Incarnation
 	}
 	return 0
 }
 
-func (x *FollowWelcome) GetMark() *StoreMark {
+func (x *ReplicateWelcome) GetStoreVersion() *StoreVersion {
 	if x != nil {
-		return x.Mark
+		return x.StoreVersion
 	}
 	return nil
 }
@@ -837,11 +837,11 @@ type LoggedMessage struct {
 	Method      string                 `protobuf:"bytes,4,opt,name=method,proto3" json:"method,omitempty"`
 	Message     []byte                 `protobuf:"bytes,5,opt,name=message,proto3" json:"message,omitempty"`
 	// Bytes of the message that follow in the next ones, which carry `message` and `more` only: so that whoever waits sees it move.
-	More uint32 `protobuf:"varint,25,opt,name=more,proto3" json:"more,omitempty"`
-	// The message is an Outcome, and `session` is its place.
-	Outcome       bool `protobuf:"varint,26,opt,name=outcome,proto3" json:"outcome,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	RemainingBytes uint32 `protobuf:"varint,6,opt,name=remaining_bytes,json=remainingBytes,proto3" json:"remaining_bytes,omitempty"`
+	// The message is an EffectResult, and `session` is its place.
+	IsEffectResult bool `protobuf:"varint,7,opt,name=is_effect_result,json=isEffectResult,proto3" json:"is_effect_result,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *LoggedMessage) Reset() {
@@ -909,22 +909,22 @@ func (x *LoggedMessage) GetMessage() []byte {
 	return nil
 }
 
-func (x *LoggedMessage) GetMore() uint32 {
+func (x *LoggedMessage) GetRemainingBytes() uint32 {
 	if x != nil {
-		return x.More
+		return x.RemainingBytes
 	}
 	return 0
 }
 
-func (x *LoggedMessage) GetOutcome() bool {
+func (x *LoggedMessage) GetIsEffectResult() bool {
 	if x != nil {
-		return x.Outcome
+		return x.IsEffectResult
 	}
 	return false
 }
 
-// Outcome is what a turn has learnt from outside its group.
-type Outcome struct {
+// EffectResult is what a turn has learnt from outside its group.
+type EffectResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A google.rpc.Status, unless what came is a message.
 	Status  []byte           `protobuf:"bytes,1,opt,name=status,proto3" json:"status,omitempty"`
@@ -934,28 +934,28 @@ type Outcome struct {
 	// The group has opened a session at another one.
 	Session *GroupSession `protobuf:"bytes,5,opt,name=session,proto3" json:"session,omitempty"`
 	// Which of the things it is, from 1, that the turn has done outside.
-	Act uint64 `protobuf:"varint,8,opt,name=act,proto3" json:"act,omitempty"`
+	EffectIndex uint64 `protobuf:"varint,8,opt,name=effect_index,json=effectIndex,proto3" json:"effect_index,omitempty"`
 	// The session has ended; and the call wasn't executed there, nor will be.
-	Ended         bool `protobuf:"varint,6,opt,name=ended,proto3" json:"ended,omitempty"`
-	Unheard       bool `protobuf:"varint,7,opt,name=unheard,proto3" json:"unheard,omitempty"`
+	SessionEnded  bool `protobuf:"varint,6,opt,name=session_ended,json=sessionEnded,proto3" json:"session_ended,omitempty"`
+	NotExecuted   bool `protobuf:"varint,7,opt,name=not_executed,json=notExecuted,proto3" json:"not_executed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Outcome) Reset() {
-	*x = Outcome{}
+func (x *EffectResult) Reset() {
+	*x = EffectResult{}
 	mi := &file_understudy_v1_peer_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Outcome) String() string {
+func (x *EffectResult) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Outcome) ProtoMessage() {}
+func (*EffectResult) ProtoMessage() {}
 
-func (x *Outcome) ProtoReflect() protoreflect.Message {
+func (x *EffectResult) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_peer_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -967,63 +967,63 @@ func (x *Outcome) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Outcome.ProtoReflect.Descriptor instead.
-func (*Outcome) Descriptor() ([]byte, []int) {
+// Deprecated: Use EffectResult.ProtoReflect.Descriptor instead.
+func (*EffectResult) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{9}
 }
 
-func (x *Outcome) GetStatus() []byte {
+func (x *EffectResult) GetStatus() []byte {
 	if x != nil {
 		return x.Status
 	}
 	return nil
 }
 
-func (x *Outcome) GetMessage() []byte {
+func (x *EffectResult) GetMessage() []byte {
 	if x != nil {
 		return x.Message
 	}
 	return nil
 }
 
-func (x *Outcome) GetHeader() []*MetadataEntry {
+func (x *EffectResult) GetHeader() []*MetadataEntry {
 	if x != nil {
 		return x.Header
 	}
 	return nil
 }
 
-func (x *Outcome) GetTrailer() []*MetadataEntry {
+func (x *EffectResult) GetTrailer() []*MetadataEntry {
 	if x != nil {
 		return x.Trailer
 	}
 	return nil
 }
 
-func (x *Outcome) GetSession() *GroupSession {
+func (x *EffectResult) GetSession() *GroupSession {
 	if x != nil {
 		return x.Session
 	}
 	return nil
 }
 
-func (x *Outcome) GetAct() uint64 {
+func (x *EffectResult) GetEffectIndex() uint64 {
 	if x != nil {
-		return x.Act
+		return x.EffectIndex
 	}
 	return 0
 }
 
-func (x *Outcome) GetEnded() bool {
+func (x *EffectResult) GetSessionEnded() bool {
 	if x != nil {
-		return x.Ended
+		return x.SessionEnded
 	}
 	return false
 }
 
-func (x *Outcome) GetUnheard() bool {
+func (x *EffectResult) GetNotExecuted() bool {
 	if x != nil {
-		return x.Unheard
+		return x.NotExecuted
 	}
 	return false
 }
@@ -1115,30 +1115,30 @@ func (x *GroupSession) GetCalls() uint64 {
 	return 0
 }
 
-type AnswerRequest struct {
+type PrepareRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Group    uint64                 `protobuf:"fixed64,1,opt,name=group,proto3" json:"group,omitempty"`
 	NewEpoch *NewEpoch              `protobuf:"bytes,2,opt,name=new_epoch,json=newEpoch,proto3" json:"new_epoch,omitempty"`
 	// As the caller has read it since it was elected: who has seen more refuses, and says what.
-	Mark          *StoreMark `protobuf:"bytes,40,opt,name=mark,proto3" json:"mark,omitempty"`
+	StoreVersion  *StoreVersion `protobuf:"bytes,3,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *AnswerRequest) Reset() {
-	*x = AnswerRequest{}
+func (x *PrepareRequest) Reset() {
+	*x = PrepareRequest{}
 	mi := &file_understudy_v1_peer_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *AnswerRequest) String() string {
+func (x *PrepareRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*AnswerRequest) ProtoMessage() {}
+func (*PrepareRequest) ProtoMessage() {}
 
-func (x *AnswerRequest) ProtoReflect() protoreflect.Message {
+func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_peer_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1150,33 +1150,33 @@ func (x *AnswerRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use AnswerRequest.ProtoReflect.Descriptor instead.
-func (*AnswerRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use PrepareRequest.ProtoReflect.Descriptor instead.
+func (*PrepareRequest) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{11}
 }
 
-func (x *AnswerRequest) GetGroup() uint64 {
+func (x *PrepareRequest) GetGroup() uint64 {
 	if x != nil {
 		return x.Group
 	}
 	return 0
 }
 
-func (x *AnswerRequest) GetNewEpoch() *NewEpoch {
+func (x *PrepareRequest) GetNewEpoch() *NewEpoch {
 	if x != nil {
 		return x.NewEpoch
 	}
 	return nil
 }
 
-func (x *AnswerRequest) GetMark() *StoreMark {
+func (x *PrepareRequest) GetStoreVersion() *StoreVersion {
 	if x != nil {
-		return x.Mark
+		return x.StoreVersion
 	}
 	return nil
 }
 
-type AnswerResponse struct {
+type PrepareResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// First message: what the replica knows of epochs.
 	Starts []*Start `protobuf:"bytes,1,rep,name=starts,proto3" json:"starts,omitempty"`
@@ -1185,29 +1185,29 @@ type AnswerResponse struct {
 	// True in the last message.
 	Done bool `protobuf:"varint,5,opt,name=done,proto3" json:"done,omitempty"`
 	// First message: the replica has all that is stable, up to here, and doesn't tell that.
-	HasUpTo uint64 `protobuf:"varint,6,opt,name=has_up_to,json=hasUpTo,proto3" json:"has_up_to,omitempty"`
+	CompactedTo uint64 `protobuf:"varint,6,opt,name=compacted_to,json=compactedTo,proto3" json:"compacted_to,omitempty"`
 	// First message: the order number after the end of the replica's log. Older releases may send 0.
-	LacksFrom uint64 `protobuf:"varint,7,opt,name=lacks_from,json=lacksFrom,proto3" json:"lacks_from,omitempty"`
+	NextOrderNum uint64 `protobuf:"varint,2,opt,name=next_order_num,json=nextOrderNum,proto3" json:"next_order_num,omitempty"`
 	// First message, when the caller's mark is refused: nothing else is said then.
-	Mark          *StoreMark `protobuf:"bytes,40,opt,name=mark,proto3" json:"mark,omitempty"`
+	StoreVersion  *StoreVersion `protobuf:"bytes,3,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *AnswerResponse) Reset() {
-	*x = AnswerResponse{}
+func (x *PrepareResponse) Reset() {
+	*x = PrepareResponse{}
 	mi := &file_understudy_v1_peer_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *AnswerResponse) String() string {
+func (x *PrepareResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*AnswerResponse) ProtoMessage() {}
+func (*PrepareResponse) ProtoMessage() {}
 
-func (x *AnswerResponse) ProtoReflect() protoreflect.Message {
+func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_peer_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1219,49 +1219,49 @@ func (x *AnswerResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use AnswerResponse.ProtoReflect.Descriptor instead.
-func (*AnswerResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use PrepareResponse.ProtoReflect.Descriptor instead.
+func (*PrepareResponse) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{12}
 }
 
-func (x *AnswerResponse) GetStarts() []*Start {
+func (x *PrepareResponse) GetStarts() []*Start {
 	if x != nil {
 		return x.Starts
 	}
 	return nil
 }
 
-func (x *AnswerResponse) GetOrder() []*Run {
+func (x *PrepareResponse) GetOrder() []*Run {
 	if x != nil {
 		return x.Order
 	}
 	return nil
 }
 
-func (x *AnswerResponse) GetDone() bool {
+func (x *PrepareResponse) GetDone() bool {
 	if x != nil {
 		return x.Done
 	}
 	return false
 }
 
-func (x *AnswerResponse) GetHasUpTo() uint64 {
+func (x *PrepareResponse) GetCompactedTo() uint64 {
 	if x != nil {
-		return x.HasUpTo
+		return x.CompactedTo
 	}
 	return 0
 }
 
-func (x *AnswerResponse) GetLacksFrom() uint64 {
+func (x *PrepareResponse) GetNextOrderNum() uint64 {
 	if x != nil {
-		return x.LacksFrom
+		return x.NextOrderNum
 	}
 	return 0
 }
 
-func (x *AnswerResponse) GetMark() *StoreMark {
+func (x *PrepareResponse) GetStoreVersion() *StoreVersion {
 	if x != nil {
-		return x.Mark
+		return x.StoreVersion
 	}
 	return nil
 }
@@ -1414,29 +1414,29 @@ func (x *FetchResponse) GetMessages() []*LoggedMessage {
 	return nil
 }
 
-type HearsRequest struct {
+type PreVoteRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Group         uint64                 `protobuf:"fixed64,1,opt,name=group,proto3" json:"group,omitempty"`
 	Epoch         uint64                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	Mark          *StoreMark             `protobuf:"bytes,40,opt,name=mark,proto3" json:"mark,omitempty"`
+	StoreVersion  *StoreVersion          `protobuf:"bytes,3,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *HearsRequest) Reset() {
-	*x = HearsRequest{}
+func (x *PreVoteRequest) Reset() {
+	*x = PreVoteRequest{}
 	mi := &file_understudy_v1_peer_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *HearsRequest) String() string {
+func (x *PreVoteRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*HearsRequest) ProtoMessage() {}
+func (*PreVoteRequest) ProtoMessage() {}
 
-func (x *HearsRequest) ProtoReflect() protoreflect.Message {
+func (x *PreVoteRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_peer_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1448,68 +1448,68 @@ func (x *HearsRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use HearsRequest.ProtoReflect.Descriptor instead.
-func (*HearsRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use PreVoteRequest.ProtoReflect.Descriptor instead.
+func (*PreVoteRequest) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{16}
 }
 
-func (x *HearsRequest) GetGroup() uint64 {
+func (x *PreVoteRequest) GetGroup() uint64 {
 	if x != nil {
 		return x.Group
 	}
 	return 0
 }
 
-func (x *HearsRequest) GetEpoch() uint64 {
+func (x *PreVoteRequest) GetEpoch() uint64 {
 	if x != nil {
 		return x.Epoch
 	}
 	return 0
 }
 
-func (x *HearsRequest) GetMark() *StoreMark {
+func (x *PreVoteRequest) GetStoreVersion() *StoreVersion {
 	if x != nil {
-		return x.Mark
+		return x.StoreVersion
 	}
 	return nil
 }
 
-type HearsResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	Hears bool                   `protobuf:"varint,1,opt,name=hears,proto3" json:"hears,omitempty"`
+type PreVoteResponse struct {
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	PrimaryConnected bool                   `protobuf:"varint,1,opt,name=primary_connected,json=primaryConnected,proto3" json:"primary_connected,omitempty"`
 	// The highest epoch that the replica has acknowledged.
 	AcknowledgedEpoch uint64 `protobuf:"varint,2,opt,name=acknowledged_epoch,json=acknowledgedEpoch,proto3" json:"acknowledged_epoch,omitempty"`
 	// Who answers: an address may be another incarnation's by now, or another replica's, or another group's.
 	Incarnation uint64 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	Replica     string `protobuf:"bytes,41,opt,name=replica,proto3" json:"replica,omitempty"`
+	Replica     string `protobuf:"bytes,4,opt,name=replica,proto3" json:"replica,omitempty"`
 	// The group's name.
-	GroupName string `protobuf:"bytes,42,opt,name=group_name,json=groupName,proto3" json:"group_name,omitempty"`
+	GroupName string `protobuf:"bytes,5,opt,name=group_name,json=groupName,proto3" json:"group_name,omitempty"`
 	// It was elected, and may wait for others that come back with what their disks have.
-	TakesOver bool `protobuf:"varint,43,opt,name=takes_over,json=takesOver,proto3" json:"takes_over,omitempty"`
+	TakingOver bool `protobuf:"varint,6,opt,name=taking_over,json=takingOver,proto3" json:"taking_over,omitempty"`
 	// It may lack something that was accepted: it is back with what its disk has, and hasn't caught up.
-	MayLack bool `protobuf:"varint,44,opt,name=may_lack,json=mayLack,proto3" json:"may_lack,omitempty"`
+	LogIncomplete bool `protobuf:"varint,7,opt,name=log_incomplete,json=logIncomplete,proto3" json:"log_incomplete,omitempty"`
 	// The replica is known to differ, and serves only if an operator promotes it.
-	Quarantined bool `protobuf:"varint,32,opt,name=quarantined,proto3" json:"quarantined,omitempty"`
+	Quarantined bool `protobuf:"varint,8,opt,name=quarantined,proto3" json:"quarantined,omitempty"`
 	// If both know the same group.
-	Mark          *StoreMark `protobuf:"bytes,40,opt,name=mark,proto3" json:"mark,omitempty"`
+	StoreVersion  *StoreVersion `protobuf:"bytes,9,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *HearsResponse) Reset() {
-	*x = HearsResponse{}
+func (x *PreVoteResponse) Reset() {
+	*x = PreVoteResponse{}
 	mi := &file_understudy_v1_peer_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *HearsResponse) String() string {
+func (x *PreVoteResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*HearsResponse) ProtoMessage() {}
+func (*PreVoteResponse) ProtoMessage() {}
 
-func (x *HearsResponse) ProtoReflect() protoreflect.Message {
+func (x *PreVoteResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_peer_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1521,75 +1521,75 @@ func (x *HearsResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use HearsResponse.ProtoReflect.Descriptor instead.
-func (*HearsResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use PreVoteResponse.ProtoReflect.Descriptor instead.
+func (*PreVoteResponse) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{17}
 }
 
-func (x *HearsResponse) GetHears() bool {
+func (x *PreVoteResponse) GetPrimaryConnected() bool {
 	if x != nil {
-		return x.Hears
+		return x.PrimaryConnected
 	}
 	return false
 }
 
-func (x *HearsResponse) GetAcknowledgedEpoch() uint64 {
+func (x *PreVoteResponse) GetAcknowledgedEpoch() uint64 {
 	if x != nil {
 		return x.AcknowledgedEpoch
 	}
 	return 0
 }
 
-func (x *HearsResponse) GetIncarnation() uint64 {
+func (x *PreVoteResponse) GetIncarnation() uint64 {
 	if x != nil {
 		return x.Incarnation
 	}
 	return 0
 }
 
-func (x *HearsResponse) GetReplica() string {
+func (x *PreVoteResponse) GetReplica() string {
 	if x != nil {
 		return x.Replica
 	}
 	return ""
 }
 
-func (x *HearsResponse) GetGroupName() string {
+func (x *PreVoteResponse) GetGroupName() string {
 	if x != nil {
 		return x.GroupName
 	}
 	return ""
 }
 
-func (x *HearsResponse) GetTakesOver() bool {
+func (x *PreVoteResponse) GetTakingOver() bool {
 	if x != nil {
-		return x.TakesOver
+		return x.TakingOver
 	}
 	return false
 }
 
-func (x *HearsResponse) GetMayLack() bool {
+func (x *PreVoteResponse) GetLogIncomplete() bool {
 	if x != nil {
-		return x.MayLack
+		return x.LogIncomplete
 	}
 	return false
 }
 
-func (x *HearsResponse) GetQuarantined() bool {
+func (x *PreVoteResponse) GetQuarantined() bool {
 	if x != nil {
 		return x.Quarantined
 	}
 	return false
 }
 
-func (x *HearsResponse) GetMark() *StoreMark {
+func (x *PreVoteResponse) GetStoreVersion() *StoreVersion {
 	if x != nil {
-		return x.Mark
+		return x.StoreVersion
 	}
 	return nil
 }
 
-type SnapshotRequest struct {
+type FetchCheckpointRequest struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Group       uint64                 `protobuf:"fixed64,1,opt,name=group,proto3" json:"group,omitempty"`
 	Replica     string                 `protobuf:"bytes,2,opt,name=replica,proto3" json:"replica,omitempty"`
@@ -1599,25 +1599,25 @@ type SnapshotRequest struct {
 	// The primary keeps the order for the joiner from here on, so the snapshot must hold every turn up to here.
 	ExecutedAtLeast uint64 `protobuf:"varint,5,opt,name=executed_at_least,json=executedAtLeast,proto3" json:"executed_at_least,omitempty"`
 	// Who asks can wait: no streaming call is broken for this snapshot.
-	Patient       bool `protobuf:"varint,6,opt,name=patient,proto3" json:"patient,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	WaitForStreams bool `protobuf:"varint,6,opt,name=wait_for_streams,json=waitForStreams,proto3" json:"wait_for_streams,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
-func (x *SnapshotRequest) Reset() {
-	*x = SnapshotRequest{}
+func (x *FetchCheckpointRequest) Reset() {
+	*x = FetchCheckpointRequest{}
 	mi := &file_understudy_v1_peer_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *SnapshotRequest) String() string {
+func (x *FetchCheckpointRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*SnapshotRequest) ProtoMessage() {}
+func (*FetchCheckpointRequest) ProtoMessage() {}
 
-func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
+func (x *FetchCheckpointRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_peer_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1629,49 +1629,49 @@ func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use SnapshotRequest.ProtoReflect.Descriptor instead.
-func (*SnapshotRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use FetchCheckpointRequest.ProtoReflect.Descriptor instead.
+func (*FetchCheckpointRequest) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{18}
 }
 
-func (x *SnapshotRequest) GetGroup() uint64 {
+func (x *FetchCheckpointRequest) GetGroup() uint64 {
 	if x != nil {
 		return x.Group
 	}
 	return 0
 }
 
-func (x *SnapshotRequest) GetReplica() string {
+func (x *FetchCheckpointRequest) GetReplica() string {
 	if x != nil {
 		return x.Replica
 	}
 	return ""
 }
 
-func (x *SnapshotRequest) GetIncarnation() uint64 {
+func (x *FetchCheckpointRequest) GetIncarnation() uint64 {
 	if x != nil {
 		return x.Incarnation
 	}
 	return 0
 }
 
-func (x *SnapshotRequest) GetEpoch() uint64 {
+func (x *FetchCheckpointRequest) GetEpoch() uint64 {
 	if x != nil {
 		return x.Epoch
 	}
 	return 0
 }
 
-func (x *SnapshotRequest) GetExecutedAtLeast() uint64 {
+func (x *FetchCheckpointRequest) GetExecutedAtLeast() uint64 {
 	if x != nil {
 		return x.ExecutedAtLeast
 	}
 	return 0
 }
 
-func (x *SnapshotRequest) GetPatient() bool {
+func (x *FetchCheckpointRequest) GetWaitForStreams() bool {
 	if x != nil {
-		return x.Patient
+		return x.WaitForStreams
 	}
 	return false
 }
@@ -1679,7 +1679,7 @@ func (x *SnapshotRequest) GetPatient() bool {
 type FingerprintRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Selects the state to hash.
-	Snapshot      *SnapshotRequest `protobuf:"bytes,1,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
+	Checkpoint    *FetchCheckpointRequest `protobuf:"bytes,1,opt,name=checkpoint,proto3" json:"checkpoint,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1714,9 +1714,9 @@ func (*FingerprintRequest) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{19}
 }
 
-func (x *FingerprintRequest) GetSnapshot() *SnapshotRequest {
+func (x *FingerprintRequest) GetCheckpoint() *FetchCheckpointRequest {
 	if x != nil {
-		return x.Snapshot
+		return x.Checkpoint
 	}
 	return nil
 }
@@ -1784,8 +1784,8 @@ func (x *FingerprintResponse) GetSum() []byte {
 	return nil
 }
 
-// LogRequest asks for the records of a journal from the one on that has a turn.
-type LogRequest struct {
+// FetchLogRequest asks for the records of a journal from the one on that has a turn.
+type FetchLogRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Group uint64                 `protobuf:"fixed64,1,opt,name=group,proto3" json:"group,omitempty"`
 	// The last turn that the joiner has. It compares its entry with what comes.
@@ -1794,20 +1794,20 @@ type LogRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *LogRequest) Reset() {
-	*x = LogRequest{}
+func (x *FetchLogRequest) Reset() {
+	*x = FetchLogRequest{}
 	mi := &file_understudy_v1_peer_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *LogRequest) String() string {
+func (x *FetchLogRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*LogRequest) ProtoMessage() {}
+func (*FetchLogRequest) ProtoMessage() {}
 
-func (x *LogRequest) ProtoReflect() protoreflect.Message {
+func (x *FetchLogRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_peer_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1819,47 +1819,47 @@ func (x *LogRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use LogRequest.ProtoReflect.Descriptor instead.
-func (*LogRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use FetchLogRequest.ProtoReflect.Descriptor instead.
+func (*FetchLogRequest) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{21}
 }
 
-func (x *LogRequest) GetGroup() uint64 {
+func (x *FetchLogRequest) GetGroup() uint64 {
 	if x != nil {
 		return x.Group
 	}
 	return 0
 }
 
-func (x *LogRequest) GetFrom() uint64 {
+func (x *FetchLogRequest) GetFrom() uint64 {
 	if x != nil {
 		return x.From
 	}
 	return 0
 }
 
-type LogResponse struct {
+type FetchLogResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A Kept, as the journal has it.
+	// A JournalRecord, as the journal has it.
 	Record        []byte `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *LogResponse) Reset() {
-	*x = LogResponse{}
+func (x *FetchLogResponse) Reset() {
+	*x = FetchLogResponse{}
 	mi := &file_understudy_v1_peer_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *LogResponse) String() string {
+func (x *FetchLogResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*LogResponse) ProtoMessage() {}
+func (*FetchLogResponse) ProtoMessage() {}
 
-func (x *LogResponse) ProtoReflect() protoreflect.Message {
+func (x *FetchLogResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_peer_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1871,42 +1871,42 @@ func (x *LogResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use LogResponse.ProtoReflect.Descriptor instead.
-func (*LogResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use FetchLogResponse.ProtoReflect.Descriptor instead.
+func (*FetchLogResponse) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{22}
 }
 
-func (x *LogResponse) GetRecord() []byte {
+func (x *FetchLogResponse) GetRecord() []byte {
 	if x != nil {
 		return x.Record
 	}
 	return nil
 }
 
-// SnapshotResponse is one chunk of a cut, whose form package internal/checkpoint has. An empty one says that the donor waits.
-type SnapshotResponse struct {
+// FetchCheckpointResponse is one chunk of a cut, whose form package internal/checkpoint has. An empty one says that the donor waits.
+type FetchCheckpointResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Cut   []byte                 `protobuf:"bytes,1,opt,name=cut,proto3" json:"cut,omitempty"`
+	Chunk []byte                 `protobuf:"bytes,1,opt,name=chunk,proto3" json:"chunk,omitempty"`
 	// A method of streaming calls that the donor waits for: their handlers can't be entered again.
-	WaitsFor      string `protobuf:"bytes,2,opt,name=waits_for,json=waitsFor,proto3" json:"waits_for,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	BlockingMethod string `protobuf:"bytes,2,opt,name=blocking_method,json=blockingMethod,proto3" json:"blocking_method,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
-func (x *SnapshotResponse) Reset() {
-	*x = SnapshotResponse{}
+func (x *FetchCheckpointResponse) Reset() {
+	*x = FetchCheckpointResponse{}
 	mi := &file_understudy_v1_peer_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *SnapshotResponse) String() string {
+func (x *FetchCheckpointResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*SnapshotResponse) ProtoMessage() {}
+func (*FetchCheckpointResponse) ProtoMessage() {}
 
-func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
+func (x *FetchCheckpointResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_understudy_v1_peer_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1918,21 +1918,21 @@ func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use SnapshotResponse.ProtoReflect.Descriptor instead.
-func (*SnapshotResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use FetchCheckpointResponse.ProtoReflect.Descriptor instead.
+func (*FetchCheckpointResponse) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{23}
 }
 
-func (x *SnapshotResponse) GetCut() []byte {
+func (x *FetchCheckpointResponse) GetChunk() []byte {
 	if x != nil {
-		return x.Cut
+		return x.Chunk
 	}
 	return nil
 }
 
-func (x *SnapshotResponse) GetWaitsFor() string {
+func (x *FetchCheckpointResponse) GetBlockingMethod() string {
 	if x != nil {
-		return x.WaitsFor
+		return x.BlockingMethod
 	}
 	return ""
 }
@@ -1951,10 +1951,10 @@ type History struct {
 	// The sum of the digests of what all turns have said.
 	Digest uint64 `protobuf:"fixed64,7,opt,name=digest,proto3" json:"digest,omitempty"`
 	// The sessions that the group has at others.
-	At     []*GroupSession `protobuf:"bytes,8,rep,name=at,proto3" json:"at,omitempty"`
-	Timers []*Timer        `protobuf:"bytes,9,rep,name=timers,proto3" json:"timers,omitempty"`
+	GroupSessions []*GroupSession `protobuf:"bytes,8,rep,name=group_sessions,json=groupSessions,proto3" json:"group_sessions,omitempty"`
+	Timers        []*Timer        `protobuf:"bytes,9,rep,name=timers,proto3" json:"timers,omitempty"`
 	// The newest store version that the replica had seen. The records that a checkpoint replaces also carry it.
-	Mark          *StoreMark `protobuf:"bytes,28,opt,name=mark,proto3" json:"mark,omitempty"`
+	StoreVersion  *StoreVersion `protobuf:"bytes,10,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2038,9 +2038,9 @@ func (x *History) GetDigest() uint64 {
 	return 0
 }
 
-func (x *History) GetAt() []*GroupSession {
+func (x *History) GetGroupSessions() []*GroupSession {
 	if x != nil {
-		return x.At
+		return x.GroupSessions
 	}
 	return nil
 }
@@ -2052,9 +2052,9 @@ func (x *History) GetTimers() []*Timer {
 	return nil
 }
 
-func (x *History) GetMark() *StoreMark {
+func (x *History) GetStoreVersion() *StoreVersion {
 	if x != nil {
-		return x.Mark
+		return x.StoreVersion
 	}
 	return nil
 }
@@ -2070,7 +2070,7 @@ type Timer struct {
 	// Whose calls have asked for it, or their timers in turn: it is of that session's share.
 	Session uint64 `protobuf:"varint,5,opt,name=session,proto3" json:"session,omitempty"`
 	// The order number of the turn that scheduled it. It identifies the timer together with `number`, which is reused.
-	ScheduledBy   uint64 `protobuf:"varint,40,opt,name=scheduled_by,json=scheduledBy,proto3" json:"scheduled_by,omitempty"`
+	ScheduledBy   uint64 `protobuf:"varint,6,opt,name=scheduled_by,json=scheduledBy,proto3" json:"scheduled_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2374,12 +2374,12 @@ func (x *StreamState) GetWaitsSince() []uint64 {
 // Output is something that a streaming call has said to its caller.
 type Output struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
-	Part    Part                   `protobuf:"varint,1,opt,name=part,proto3,enum=understudy.v1.Part" json:"part,omitempty"`
+	Type    StreamMessageType      `protobuf:"varint,1,opt,name=type,proto3,enum=understudy.v1.StreamMessageType" json:"type,omitempty"`
 	Message []byte                 `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
 	// Of the turn that has said it.
 	OrderNum uint64 `protobuf:"varint,3,opt,name=order_num,json=orderNum,proto3" json:"order_num,omitempty"`
 	// That turn was another session's.
-	Foreign bool `protobuf:"varint,4,opt,name=foreign,proto3" json:"foreign,omitempty"`
+	OtherSession bool `protobuf:"varint,4,opt,name=other_session,json=otherSession,proto3" json:"other_session,omitempty"`
 	// As of that turn: see StreamState.
 	Inputs        uint64 `protobuf:"varint,5,opt,name=inputs,proto3" json:"inputs,omitempty"`
 	InputsAt      uint64 `protobuf:"varint,6,opt,name=inputs_at,json=inputsAt,proto3" json:"inputs_at,omitempty"`
@@ -2418,11 +2418,11 @@ func (*Output) Descriptor() ([]byte, []int) {
 	return file_understudy_v1_peer_proto_rawDescGZIP(), []int{27}
 }
 
-func (x *Output) GetPart() Part {
+func (x *Output) GetType() StreamMessageType {
 	if x != nil {
-		return x.Part
+		return x.Type
 	}
-	return Part_PART_UNSPECIFIED
+	return StreamMessageType_STREAM_MESSAGE_TYPE_UNSPECIFIED
 }
 
 func (x *Output) GetMessage() []byte {
@@ -2439,9 +2439,9 @@ func (x *Output) GetOrderNum() uint64 {
 	return 0
 }
 
-func (x *Output) GetForeign() bool {
+func (x *Output) GetOtherSession() bool {
 	if x != nil {
-		return x.Foreign
+		return x.OtherSession
 	}
 	return false
 }
@@ -2519,7 +2519,7 @@ type SessionState struct {
 	// The low-water mark that executed messages have declared.
 	AnsweredUpTo uint64 `protobuf:"varint,3,opt,name=answered_up_to,json=answeredUpTo,proto3" json:"answered_up_to,omitempty"`
 	// For how long the donor hasn't had a stream of the session, in microseconds; 0 if it has one.
-	AbsentUs      uint64 `protobuf:"varint,20,opt,name=absent_us,json=absentUs,proto3" json:"absent_us,omitempty"`
+	AbsentUs      uint64 `protobuf:"varint,4,opt,name=absent_us,json=absentUs,proto3" json:"absent_us,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2595,7 +2595,7 @@ type LoggedReply struct {
 	Header  []*MetadataEntry `protobuf:"bytes,6,rep,name=header,proto3" json:"header,omitempty"`
 	Trailer []*MetadataEntry `protobuf:"bytes,7,rep,name=trailer,proto3" json:"trailer,omitempty"`
 	// The source has said that it won't ask for the reply again: only its place is kept.
-	Ended         bool `protobuf:"varint,20,opt,name=ended,proto3" json:"ended,omitempty"`
+	Completed     bool `protobuf:"varint,8,opt,name=completed,proto3" json:"completed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2679,9 +2679,9 @@ func (x *LoggedReply) GetTrailer() []*MetadataEntry {
 	return nil
 }
 
-func (x *LoggedReply) GetEnded() bool {
+func (x *LoggedReply) GetCompleted() bool {
 	if x != nil {
-		return x.Ended
+		return x.Completed
 	}
 	return false
 }
@@ -2690,24 +2690,24 @@ var File_understudy_v1_peer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\"\xa5\x03\n" +
-	"\rFollowRequest\x120\n" +
-	"\x05hello\x18\x01 \x01(\v2\x1a.understudy.v1.FollowHelloR\x05hello\x12H\n" +
+	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\"\xbc\x03\n" +
+	"\x10ReplicateRequest\x123\n" +
+	"\x05hello\x18\x01 \x01(\v2\x1d.understudy.v1.ReplicateHelloR\x05hello\x12H\n" +
 	"\x0facknowledgement\x18\x02 \x01(\v2\x1e.understudy.v1.AcknowledgementR\x0facknowledgement\x12\x1a\n" +
 	"\brestored\x18\x03 \x01(\bR\brestored\x12\x16\n" +
-	"\x06attach\x18\x04 \x03(\x04R\x06attach\x120\n" +
-	"\x06detach\x18\x05 \x03(\v2\x18.understudy.v1.DetachingR\x06detach\x12\x1a\n" +
-	"\bexecuted\x18\x06 \x01(\x04R\bexecuted\x12\x1d\n" +
-	"\n" +
-	"wants_mark\x18\x1b \x01(\bR\twantsMark\x12#\n" +
-	"\rwants_digests\x18\x1c \x01(\bR\fwantsDigests\x12\x12\n" +
-	"\x04full\x18\x1d \x01(\bR\x04full\x12 \n" +
-	"\vquarantined\x18  \x01(\bR\vquarantined\x12\x1c\n" +
-	"\tresyncing\x18! \x01(\bR\tresyncing\"=\n" +
-	"\tDetaching\x12\x18\n" +
+	"\x06attach\x18\x04 \x03(\x04R\x06attach\x124\n" +
+	"\x06detach\x18\x05 \x03(\v2\x1c.understudy.v1.DetachRequestR\x06detach\x12\x1a\n" +
+	"\bexecuted\x18\x06 \x01(\x04R\bexecuted\x12#\n" +
+	"\rneeds_barrier\x18\a \x01(\bR\fneedsBarrier\x12#\n" +
+	"\rneeds_digests\x18\b \x01(\bR\fneedsDigests\x12\x19\n" +
+	"\blog_full\x18\t \x01(\bR\alogFull\x12 \n" +
+	"\vquarantined\x18\n" +
+	" \x01(\bR\vquarantined\x12\x1c\n" +
+	"\tresyncing\x18\v \x01(\bR\tresyncing\"A\n" +
+	"\rDetachRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
-	"\x06number\x18\x02 \x01(\x04R\x06number\"\x99\x03\n" +
-	"\vFollowHello\x12\x14\n" +
+	"\x06number\x18\x02 \x01(\x04R\x06number\"\xc8\x03\n" +
+	"\x0eReplicateHello\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\areplica\x18\x02 \x01(\tR\areplica\x12 \n" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x12\x14\n" +
@@ -2715,33 +2715,35 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\ajoining\x18\x05 \x01(\bR\ajoining\x12\x1a\n" +
 	"\bversions\x18\x06 \x01(\tR\bversions\x12*\n" +
 	"\x05level\x18\a \x01(\x0e2\x14.understudy.v1.LevelR\x05level\x12\x1a\n" +
-	"\bprotocol\x18\b \x01(\rR\bprotocol\x12,\n" +
-	"\x04mark\x18( \x01(\v2\x18.understudy.v1.StoreMarkR\x04mark\x12\x14\n" +
-	"\x05avoid\x18\x19 \x01(\tR\x05avoid\x12\x1a\n" +
-	"\bdiffered\x18\x1a \x01(\bR\bdiffered\x12%\n" +
-	"\x0echecksums_from\x18\x1c \x01(\x04R\rchecksumsFrom\x12\x1d\n" +
+	"\bprotocol\x18\b \x01(\rR\bprotocol\x12@\n" +
+	"\rstore_version\x18\n" +
+	" \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12\x1f\n" +
+	"\vavoid_donor\x18\v \x01(\tR\n" +
+	"avoidDonor\x12'\n" +
+	"\x0fdigest_mismatch\x18\f \x01(\bR\x0edigestMismatch\x12%\n" +
+	"\x0echecksums_from\x18\r \x01(\x04R\rchecksumsFrom\x12\x1d\n" +
 	"\n" +
-	"process_id\x18\t \x01(\x06R\tprocessId\"\xa8\x05\n" +
-	"\x0eFollowResponse\x126\n" +
-	"\awelcome\x18\x01 \x01(\v2\x1c.understudy.v1.FollowWelcomeR\awelcome\x12:\n" +
+	"process_id\x18\t \x01(\x06R\tprocessId\"\xb8\x05\n" +
+	"\x11ReplicateResponse\x129\n" +
+	"\awelcome\x18\x01 \x01(\v2\x1f.understudy.v1.ReplicateWelcomeR\awelcome\x12:\n" +
 	"\vepoch_start\x18\x02 \x01(\v2\x19.understudy.v1.EpochStartR\n" +
 	"epochStart\x12>\n" +
 	"\x11source_order_info\x18\x03 \x03(\v2\x12.understudy.v1.RunR\x0fsourceOrderInfo\x12\x16\n" +
 	"\x06stable\x18\x04 \x01(\x04R\x06stable\x128\n" +
 	"\bmessages\x18\x05 \x03(\v2\x1c.understudy.v1.LoggedMessageR\bmessages\x12\x17\n" +
-	"\ain_sync\x18\a \x01(\bR\x06inSync\x123\n" +
-	"\bdetached\x18\b \x03(\v2\x17.understudy.v1.DetachedR\bdetached\x12 \n" +
+	"\ain_sync\x18\a \x01(\bR\x06inSync\x12=\n" +
+	"\bdetached\x18\b \x03(\v2!.understudy.v1.DetachConfirmationR\bdetached\x12 \n" +
 	"\vacknowledge\x18\t \x01(\x04R\vacknowledge\x12\x1a\n" +
 	"\bexecuted\x18\n" +
 	" \x01(\x04R\bexecuted\x12\x18\n" +
 	"\adigests\x18\v \x03(\x06R\adigests\x12%\n" +
 	"\fturn_time_us\x18\f \x01(\x04H\x00R\n" +
-	"turnTimeUs\x88\x01\x01\x12\x1a\n" +
-	"\bsucceeds\x18\r \x01(\bR\bsucceeds\x120\n" +
-	"\astreams\x18\x0e \x03(\v2\x16.understudy.v1.StreamsR\astreams\x12\x18\n" +
-	"\aclients\x18\x14 \x01(\rR\aclients\x126\n" +
-	"\tchecksums\x18\x1c \x01(\v2\x18.understudy.v1.ChecksumsR\tchecksumsB\x0f\n" +
-	"\r_turn_time_usJ\x04\b\x06\x10\aR\frequired_set\"m\n" +
+	"turnTimeUs\x88\x01\x01\x12!\n" +
+	"\fis_successor\x18\r \x01(\bR\visSuccessor\x12=\n" +
+	"\fopen_streams\x18\x0e \x03(\v2\x1a.understudy.v1.OpenStreamsR\vopenStreams\x12\x18\n" +
+	"\aclients\x18\x06 \x01(\rR\aclients\x126\n" +
+	"\tchecksums\x18\x0f \x01(\v2\x18.understudy.v1.ChecksumsR\tchecksumsB\x0f\n" +
+	"\r_turn_time_us\"m\n" +
 	"\tChecksums\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\x04R\x05first\x12\x16\n" +
 	"\x06values\x18\x02 \x03(\x06R\x06values\x122\n" +
@@ -2749,61 +2751,57 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\aRelease\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\x04R\x05first\x12\x14\n" +
 	"\x05build\x18\x02 \x01(\x06R\x05build\x12\x18\n" +
-	"\aversion\x18\x03 \x01(\tR\aversion\"Q\n" +
-	"\bDetached\x12\x18\n" +
+	"\aversion\x18\x03 \x01(\tR\aversion\"[\n" +
+	"\x12DetachConfirmation\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\x12\x13\n" +
-	"\x05up_to\x18\x03 \x01(\x04R\x04upTo\"\x93\x02\n" +
-	"\rFollowWelcome\x12\x14\n" +
+	"\x05up_to\x18\x03 \x01(\x04R\x04upTo\"\xb2\x02\n" +
+	"\x10ReplicateWelcome\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x16\n" +
 	"\x06secret\x18\x02 \x01(\fR\x06secret\x12\x14\n" +
 	"\x05donor\x18\x03 \x01(\tR\x05donor\x12\x1d\n" +
 	"\n" +
-	"donor_addr\x18\x04 \x01(\tR\tdonorAddr\x12\x1d\n" +
-	"\n" +
-	"kept_above\x18\x05 \x01(\x04R\tkeptAbove\x12\x1a\n" +
+	"donor_addr\x18\x04 \x01(\tR\tdonorAddr\x12%\n" +
+	"\x0eretained_above\x18\x05 \x01(\x04R\rretainedAbove\x12\x1a\n" +
 	"\bprotocol\x18\x06 \x01(\rR\bprotocol\x12\x14\n" +
 	"\x05build\x18\a \x01(\x06R\x05build\x12 \n" +
-	"\vincarnation\x18\b \x01(\x04R\vincarnation\x12,\n" +
-	"\x04mark\x18( \x01(\v2\x18.understudy.v1.StoreMarkR\x04mark\"\xc4\x01\n" +
+	"\vincarnation\x18\b \x01(\x04R\vincarnation\x12@\n" +
+	"\rstore_version\x18\t \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\"\xe9\x01\n" +
 	"\rLoggedMessage\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12 \n" +
 	"\voutstanding\x18\x03 \x01(\x04R\voutstanding\x12\x16\n" +
 	"\x06method\x18\x04 \x01(\tR\x06method\x12\x18\n" +
-	"\amessage\x18\x05 \x01(\fR\amessage\x12\x12\n" +
-	"\x04more\x18\x19 \x01(\rR\x04more\x12\x18\n" +
-	"\aoutcome\x18\x1a \x01(\bR\aoutcome\"\xa2\x02\n" +
-	"\aOutcome\x12\x16\n" +
+	"\amessage\x18\x05 \x01(\fR\amessage\x12'\n" +
+	"\x0fremaining_bytes\x18\x06 \x01(\rR\x0eremainingBytes\x12(\n" +
+	"\x10is_effect_result\x18\a \x01(\bR\x0eisEffectResult\"\xd0\x02\n" +
+	"\fEffectResult\x12\x16\n" +
 	"\x06status\x18\x01 \x01(\fR\x06status\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\fR\amessage\x124\n" +
 	"\x06header\x18\x03 \x03(\v2\x1c.understudy.v1.MetadataEntryR\x06header\x126\n" +
 	"\atrailer\x18\x04 \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x125\n" +
-	"\asession\x18\x05 \x01(\v2\x1b.understudy.v1.GroupSessionR\asession\x12\x10\n" +
-	"\x03act\x18\b \x01(\x04R\x03act\x12\x14\n" +
-	"\x05ended\x18\x06 \x01(\bR\x05ended\x12\x18\n" +
-	"\aunheard\x18\a \x01(\bR\aunheard\"\x94\x01\n" +
+	"\asession\x18\x05 \x01(\v2\x1b.understudy.v1.GroupSessionR\asession\x12!\n" +
+	"\feffect_index\x18\b \x01(\x04R\veffectIndex\x12#\n" +
+	"\rsession_ended\x18\x06 \x01(\bR\fsessionEnded\x12!\n" +
+	"\fnot_executed\x18\a \x01(\bR\vnotExecuted\"\x94\x01\n" +
 	"\fGroupSession\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\x06R\x05group\x12\x18\n" +
 	"\asession\x18\x03 \x01(\x04R\asession\x12\x14\n" +
 	"\x05token\x18\x04 \x01(\x06R\x05token\x12\x14\n" +
 	"\x05nonce\x18\x05 \x01(\fR\x05nonce\x12\x14\n" +
-	"\x05calls\x18\x06 \x01(\x04R\x05calls\"\x9b\x01\n" +
-	"\rAnswerRequest\x12\x14\n" +
+	"\x05calls\x18\x06 \x01(\x04R\x05calls\"\x9e\x01\n" +
+	"\x0ePrepareRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x124\n" +
-	"\tnew_epoch\x18\x02 \x01(\v2\x17.understudy.v1.NewEpochR\bnewEpoch\x12,\n" +
-	"\x04mark\x18( \x01(\v2\x18.understudy.v1.StoreMarkR\x04markJ\x04\b\x03\x10\x04R\n" +
-	"held_up_to\"\x85\x02\n" +
-	"\x0eAnswerResponse\x12,\n" +
+	"\tnew_epoch\x18\x02 \x01(\v2\x17.understudy.v1.NewEpochR\bnewEpoch\x12@\n" +
+	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\"\x88\x02\n" +
+	"\x0fPrepareResponse\x12,\n" +
 	"\x06starts\x18\x01 \x03(\v2\x14.understudy.v1.StartR\x06starts\x12(\n" +
 	"\x05order\x18\x04 \x03(\v2\x12.understudy.v1.RunR\x05order\x12\x12\n" +
-	"\x04done\x18\x05 \x01(\bR\x04done\x12\x1a\n" +
-	"\thas_up_to\x18\x06 \x01(\x04R\ahasUpTo\x12\x1d\n" +
-	"\n" +
-	"lacks_from\x18\a \x01(\x04R\tlacksFrom\x12,\n" +
-	"\x04mark\x18( \x01(\v2\x18.understudy.v1.StoreMarkR\x04markJ\x04\b\x02\x10\x03J\x04\b\x03\x10\x04R\n" +
-	"held_up_toR\x06stable\"Z\n" +
+	"\x04done\x18\x05 \x01(\bR\x04done\x12!\n" +
+	"\fcompacted_to\x18\x06 \x01(\x04R\vcompactedTo\x12$\n" +
+	"\x0enext_order_num\x18\x02 \x01(\x04R\fnextOrderNum\x12@\n" +
+	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\"Z\n" +
 	"\fFetchRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x124\n" +
 	"\bmessages\x18\x02 \x03(\v2\x18.understudy.v1.MessageIDR\bmessages\">\n" +
@@ -2811,45 +2809,46 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\"I\n" +
 	"\rFetchResponse\x128\n" +
-	"\bmessages\x18\x01 \x03(\v2\x1c.understudy.v1.LoggedMessageR\bmessages\"h\n" +
-	"\fHearsRequest\x12\x14\n" +
+	"\bmessages\x18\x01 \x03(\v2\x1c.understudy.v1.LoggedMessageR\bmessages\"~\n" +
+	"\x0ePreVoteRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x14\n" +
-	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12,\n" +
-	"\x04mark\x18( \x01(\v2\x18.understudy.v1.StoreMarkR\x04mark\"\xb9\x02\n" +
-	"\rHearsResponse\x12\x14\n" +
-	"\x05hears\x18\x01 \x01(\bR\x05hears\x12-\n" +
+	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12@\n" +
+	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\"\xf4\x02\n" +
+	"\x0fPreVoteResponse\x12+\n" +
+	"\x11primary_connected\x18\x01 \x01(\bR\x10primaryConnected\x12-\n" +
 	"\x12acknowledged_epoch\x18\x02 \x01(\x04R\x11acknowledgedEpoch\x12 \n" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x12\x18\n" +
-	"\areplica\x18) \x01(\tR\areplica\x12\x1d\n" +
+	"\areplica\x18\x04 \x01(\tR\areplica\x12\x1d\n" +
 	"\n" +
-	"group_name\x18* \x01(\tR\tgroupName\x12\x1d\n" +
-	"\n" +
-	"takes_over\x18+ \x01(\bR\ttakesOver\x12\x19\n" +
-	"\bmay_lack\x18, \x01(\bR\amayLack\x12 \n" +
-	"\vquarantined\x18  \x01(\bR\vquarantined\x12,\n" +
-	"\x04mark\x18( \x01(\v2\x18.understudy.v1.StoreMarkR\x04mark\"\xbf\x01\n" +
-	"\x0fSnapshotRequest\x12\x14\n" +
+	"group_name\x18\x05 \x01(\tR\tgroupName\x12\x1f\n" +
+	"\vtaking_over\x18\x06 \x01(\bR\n" +
+	"takingOver\x12%\n" +
+	"\x0elog_incomplete\x18\a \x01(\bR\rlogIncomplete\x12 \n" +
+	"\vquarantined\x18\b \x01(\bR\vquarantined\x12@\n" +
+	"\rstore_version\x18\t \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\"\xd6\x01\n" +
+	"\x16FetchCheckpointRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\areplica\x18\x02 \x01(\tR\areplica\x12 \n" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x12\x14\n" +
 	"\x05epoch\x18\x04 \x01(\x04R\x05epoch\x12*\n" +
-	"\x11executed_at_least\x18\x05 \x01(\x04R\x0fexecutedAtLeast\x12\x18\n" +
-	"\apatient\x18\x06 \x01(\bR\apatient\"P\n" +
-	"\x12FingerprintRequest\x12:\n" +
-	"\bsnapshot\x18\x01 \x01(\v2\x1e.understudy.v1.SnapshotRequestR\bsnapshot\"[\n" +
+	"\x11executed_at_least\x18\x05 \x01(\x04R\x0fexecutedAtLeast\x12(\n" +
+	"\x10wait_for_streams\x18\x06 \x01(\bR\x0ewaitForStreams\"[\n" +
+	"\x12FingerprintRequest\x12E\n" +
+	"\n" +
+	"checkpoint\x18\x01 \x01(\v2%.understudy.v1.FetchCheckpointRequestR\n" +
+	"checkpoint\"[\n" +
 	"\x13FingerprintResponse\x12\x1a\n" +
 	"\bexecuted\x18\x01 \x01(\x04R\bexecuted\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\x06R\x06digest\x12\x10\n" +
-	"\x03sum\x18\x03 \x01(\fR\x03sum\"6\n" +
-	"\n" +
-	"LogRequest\x12\x14\n" +
+	"\x03sum\x18\x03 \x01(\fR\x03sum\";\n" +
+	"\x0fFetchLogRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x12\n" +
-	"\x04from\x18\x02 \x01(\x04R\x04from\"%\n" +
-	"\vLogResponse\x12\x16\n" +
-	"\x06record\x18\x01 \x01(\fR\x06record\"A\n" +
-	"\x10SnapshotResponse\x12\x10\n" +
-	"\x03cut\x18\x01 \x01(\fR\x03cut\x12\x1b\n" +
-	"\twaits_for\x18\x02 \x01(\tR\bwaitsFor\"\xb6\x03\n" +
+	"\x04from\x18\x02 \x01(\x04R\x04from\"*\n" +
+	"\x10FetchLogResponse\x12\x16\n" +
+	"\x06record\x18\x01 \x01(\fR\x06record\"X\n" +
+	"\x17FetchCheckpointResponse\x12\x14\n" +
+	"\x05chunk\x18\x01 \x01(\fR\x05chunk\x12'\n" +
+	"\x0fblocking_method\x18\x02 \x01(\tR\x0eblockingMethod\"\xe1\x03\n" +
 	"\aHistory\x12\x1a\n" +
 	"\bexecuted\x18\x01 \x01(\x04R\bexecuted\x12,\n" +
 	"\x06starts\x18\x02 \x03(\v2\x14.understudy.v1.StartR\x06starts\x127\n" +
@@ -2857,17 +2856,18 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\areplies\x18\x04 \x03(\v2\x1a.understudy.v1.LoggedReplyR\areplies\x12\x1b\n" +
 	"\tlast_time\x18\x05 \x01(\x03R\blastTime\x124\n" +
 	"\astreams\x18\x06 \x03(\v2\x1a.understudy.v1.StreamStateR\astreams\x12\x16\n" +
-	"\x06digest\x18\a \x01(\x06R\x06digest\x12+\n" +
-	"\x02at\x18\b \x03(\v2\x1b.understudy.v1.GroupSessionR\x02at\x12,\n" +
-	"\x06timers\x18\t \x03(\v2\x14.understudy.v1.TimerR\x06timers\x12,\n" +
-	"\x04mark\x18\x1c \x01(\v2\x18.understudy.v1.StoreMarkR\x04mark\"\x9e\x01\n" +
+	"\x06digest\x18\a \x01(\x06R\x06digest\x12B\n" +
+	"\x0egroup_sessions\x18\b \x03(\v2\x1b.understudy.v1.GroupSessionR\rgroupSessions\x12,\n" +
+	"\x06timers\x18\t \x03(\v2\x14.understudy.v1.TimerR\x06timers\x12@\n" +
+	"\rstore_version\x18\n" +
+	" \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\"\x9e\x01\n" +
 	"\x05Timer\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x0e\n" +
 	"\x02at\x18\x02 \x01(\x03R\x02at\x12\x16\n" +
 	"\x06method\x18\x03 \x01(\tR\x06method\x12\x18\n" +
 	"\amessage\x18\x04 \x01(\fR\amessage\x12\x18\n" +
 	"\asession\x18\x05 \x01(\x04R\asession\x12!\n" +
-	"\fscheduled_by\x18( \x01(\x04R\vscheduledBy\"\xda\x05\n" +
+	"\fscheduled_by\x18\x06 \x01(\x04R\vscheduledBy\"\xda\x05\n" +
 	"\vStreamState\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
 	"\x06stream\x18\x02 \x01(\x04R\x06stream\x12\x1b\n" +
@@ -2894,12 +2894,12 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x03end\x18\x10 \x01(\v2\x1a.understudy.v1.LoggedReplyR\x03end\x12\x14\n" +
 	"\x05waits\x18\x11 \x03(\tR\x05waits\x12\x1f\n" +
 	"\vwaits_since\x18\x15 \x03(\x04R\n" +
-	"waitsSince\"\xd3\x01\n" +
-	"\x06Output\x12'\n" +
-	"\x04part\x18\x01 \x01(\x0e2\x13.understudy.v1.PartR\x04part\x12\x18\n" +
+	"waitsSince\"\xeb\x01\n" +
+	"\x06Output\x124\n" +
+	"\x04type\x18\x01 \x01(\x0e2 .understudy.v1.StreamMessageTypeR\x04type\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\fR\amessage\x12\x1b\n" +
-	"\torder_num\x18\x03 \x01(\x04R\borderNum\x12\x18\n" +
-	"\aforeign\x18\x04 \x01(\bR\aforeign\x12\x16\n" +
+	"\torder_num\x18\x03 \x01(\x04R\borderNum\x12#\n" +
+	"\rother_session\x18\x04 \x01(\bR\fotherSession\x12\x16\n" +
 	"\x06inputs\x18\x05 \x01(\x04R\x06inputs\x12\x1b\n" +
 	"\tinputs_at\x18\x06 \x01(\x04R\binputsAt\x12\x1a\n" +
 	"\breceived\x18\a \x01(\x04R\breceived\"B\n" +
@@ -2909,7 +2909,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\fR\x05nonce\x12$\n" +
 	"\x0eanswered_up_to\x18\x03 \x01(\x04R\fansweredUpTo\x12\x1b\n" +
-	"\tabsent_us\x18\x14 \x01(\x04R\babsentUs\"\x93\x02\n" +
+	"\tabsent_us\x18\x04 \x01(\x04R\babsentUs\"\x9b\x02\n" +
 	"\vLoggedReply\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12\x1b\n" +
@@ -2917,15 +2917,15 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\amessage\x18\x04 \x01(\fR\amessage\x12\x16\n" +
 	"\x06status\x18\x05 \x01(\fR\x06status\x124\n" +
 	"\x06header\x18\x06 \x03(\v2\x1c.understudy.v1.MetadataEntryR\x06header\x126\n" +
-	"\atrailer\x18\a \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x12\x14\n" +
-	"\x05ended\x18\x14 \x01(\bR\x05ended2\x8b\x04\n" +
-	"\x04Peer\x12I\n" +
-	"\x06Follow\x12\x1c.understudy.v1.FollowRequest\x1a\x1d.understudy.v1.FollowResponse(\x010\x01\x12G\n" +
-	"\x06Answer\x12\x1c.understudy.v1.AnswerRequest\x1a\x1d.understudy.v1.AnswerResponse0\x01\x12D\n" +
-	"\x05Fetch\x12\x1b.understudy.v1.FetchRequest\x1a\x1c.understudy.v1.FetchResponse0\x01\x12B\n" +
-	"\x05Hears\x12\x1b.understudy.v1.HearsRequest\x1a\x1c.understudy.v1.HearsResponse\x12M\n" +
-	"\bSnapshot\x12\x1e.understudy.v1.SnapshotRequest\x1a\x1f.understudy.v1.SnapshotResponse0\x01\x12>\n" +
-	"\x03Log\x12\x19.understudy.v1.LogRequest\x1a\x1a.understudy.v1.LogResponse0\x01\x12V\n" +
+	"\atrailer\x18\a \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x12\x1c\n" +
+	"\tcompleted\x18\b \x01(\bR\tcompleted2\xc1\x04\n" +
+	"\x04Peer\x12R\n" +
+	"\tReplicate\x12\x1f.understudy.v1.ReplicateRequest\x1a .understudy.v1.ReplicateResponse(\x010\x01\x12J\n" +
+	"\aPrepare\x12\x1d.understudy.v1.PrepareRequest\x1a\x1e.understudy.v1.PrepareResponse0\x01\x12D\n" +
+	"\x05Fetch\x12\x1b.understudy.v1.FetchRequest\x1a\x1c.understudy.v1.FetchResponse0\x01\x12H\n" +
+	"\aPreVote\x12\x1d.understudy.v1.PreVoteRequest\x1a\x1e.understudy.v1.PreVoteResponse\x12b\n" +
+	"\x0fFetchCheckpoint\x12%.understudy.v1.FetchCheckpointRequest\x1a&.understudy.v1.FetchCheckpointResponse0\x01\x12M\n" +
+	"\bFetchLog\x12\x1e.understudy.v1.FetchLogRequest\x1a\x1f.understudy.v1.FetchLogResponse0\x01\x12V\n" +
 	"\vFingerprint\x12!.understudy.v1.FingerprintRequest\x1a\".understudy.v1.FingerprintResponse0\x01BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
@@ -2942,105 +2942,105 @@ func file_understudy_v1_peer_proto_rawDescGZIP() []byte {
 
 var file_understudy_v1_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_understudy_v1_peer_proto_goTypes = []any{
-	(*FollowRequest)(nil),       // 0: understudy.v1.FollowRequest
-	(*Detaching)(nil),           // 1: understudy.v1.Detaching
-	(*FollowHello)(nil),         // 2: understudy.v1.FollowHello
-	(*FollowResponse)(nil),      // 3: understudy.v1.FollowResponse
-	(*Checksums)(nil),           // 4: understudy.v1.Checksums
-	(*Release)(nil),             // 5: understudy.v1.Release
-	(*Detached)(nil),            // 6: understudy.v1.Detached
-	(*FollowWelcome)(nil),       // 7: understudy.v1.FollowWelcome
-	(*LoggedMessage)(nil),       // 8: understudy.v1.LoggedMessage
-	(*Outcome)(nil),             // 9: understudy.v1.Outcome
-	(*GroupSession)(nil),        // 10: understudy.v1.GroupSession
-	(*AnswerRequest)(nil),       // 11: understudy.v1.AnswerRequest
-	(*AnswerResponse)(nil),      // 12: understudy.v1.AnswerResponse
-	(*FetchRequest)(nil),        // 13: understudy.v1.FetchRequest
-	(*MessageID)(nil),           // 14: understudy.v1.MessageID
-	(*FetchResponse)(nil),       // 15: understudy.v1.FetchResponse
-	(*HearsRequest)(nil),        // 16: understudy.v1.HearsRequest
-	(*HearsResponse)(nil),       // 17: understudy.v1.HearsResponse
-	(*SnapshotRequest)(nil),     // 18: understudy.v1.SnapshotRequest
-	(*FingerprintRequest)(nil),  // 19: understudy.v1.FingerprintRequest
-	(*FingerprintResponse)(nil), // 20: understudy.v1.FingerprintResponse
-	(*LogRequest)(nil),          // 21: understudy.v1.LogRequest
-	(*LogResponse)(nil),         // 22: understudy.v1.LogResponse
-	(*SnapshotResponse)(nil),    // 23: understudy.v1.SnapshotResponse
-	(*History)(nil),             // 24: understudy.v1.History
-	(*Timer)(nil),               // 25: understudy.v1.Timer
-	(*StreamState)(nil),         // 26: understudy.v1.StreamState
-	(*Output)(nil),              // 27: understudy.v1.Output
-	(*Metadata)(nil),            // 28: understudy.v1.Metadata
-	(*SessionState)(nil),        // 29: understudy.v1.SessionState
-	(*LoggedReply)(nil),         // 30: understudy.v1.LoggedReply
-	(*Acknowledgement)(nil),     // 31: understudy.v1.Acknowledgement
-	(Level)(0),                  // 32: understudy.v1.Level
-	(*StoreMark)(nil),           // 33: understudy.v1.StoreMark
-	(*EpochStart)(nil),          // 34: understudy.v1.EpochStart
-	(*Run)(nil),                 // 35: understudy.v1.Run
-	(*Streams)(nil),             // 36: understudy.v1.Streams
-	(*MetadataEntry)(nil),       // 37: understudy.v1.MetadataEntry
-	(*NewEpoch)(nil),            // 38: understudy.v1.NewEpoch
-	(*Start)(nil),               // 39: understudy.v1.Start
-	(Part)(0),                   // 40: understudy.v1.Part
+	(*ReplicateRequest)(nil),        // 0: understudy.v1.ReplicateRequest
+	(*DetachRequest)(nil),           // 1: understudy.v1.DetachRequest
+	(*ReplicateHello)(nil),          // 2: understudy.v1.ReplicateHello
+	(*ReplicateResponse)(nil),       // 3: understudy.v1.ReplicateResponse
+	(*Checksums)(nil),               // 4: understudy.v1.Checksums
+	(*Release)(nil),                 // 5: understudy.v1.Release
+	(*DetachConfirmation)(nil),      // 6: understudy.v1.DetachConfirmation
+	(*ReplicateWelcome)(nil),        // 7: understudy.v1.ReplicateWelcome
+	(*LoggedMessage)(nil),           // 8: understudy.v1.LoggedMessage
+	(*EffectResult)(nil),            // 9: understudy.v1.EffectResult
+	(*GroupSession)(nil),            // 10: understudy.v1.GroupSession
+	(*PrepareRequest)(nil),          // 11: understudy.v1.PrepareRequest
+	(*PrepareResponse)(nil),         // 12: understudy.v1.PrepareResponse
+	(*FetchRequest)(nil),            // 13: understudy.v1.FetchRequest
+	(*MessageID)(nil),               // 14: understudy.v1.MessageID
+	(*FetchResponse)(nil),           // 15: understudy.v1.FetchResponse
+	(*PreVoteRequest)(nil),          // 16: understudy.v1.PreVoteRequest
+	(*PreVoteResponse)(nil),         // 17: understudy.v1.PreVoteResponse
+	(*FetchCheckpointRequest)(nil),  // 18: understudy.v1.FetchCheckpointRequest
+	(*FingerprintRequest)(nil),      // 19: understudy.v1.FingerprintRequest
+	(*FingerprintResponse)(nil),     // 20: understudy.v1.FingerprintResponse
+	(*FetchLogRequest)(nil),         // 21: understudy.v1.FetchLogRequest
+	(*FetchLogResponse)(nil),        // 22: understudy.v1.FetchLogResponse
+	(*FetchCheckpointResponse)(nil), // 23: understudy.v1.FetchCheckpointResponse
+	(*History)(nil),                 // 24: understudy.v1.History
+	(*Timer)(nil),                   // 25: understudy.v1.Timer
+	(*StreamState)(nil),             // 26: understudy.v1.StreamState
+	(*Output)(nil),                  // 27: understudy.v1.Output
+	(*Metadata)(nil),                // 28: understudy.v1.Metadata
+	(*SessionState)(nil),            // 29: understudy.v1.SessionState
+	(*LoggedReply)(nil),             // 30: understudy.v1.LoggedReply
+	(*Acknowledgement)(nil),         // 31: understudy.v1.Acknowledgement
+	(Level)(0),                      // 32: understudy.v1.Level
+	(*StoreVersion)(nil),            // 33: understudy.v1.StoreVersion
+	(*EpochStart)(nil),              // 34: understudy.v1.EpochStart
+	(*Run)(nil),                     // 35: understudy.v1.Run
+	(*OpenStreams)(nil),             // 36: understudy.v1.OpenStreams
+	(*MetadataEntry)(nil),           // 37: understudy.v1.MetadataEntry
+	(*NewEpoch)(nil),                // 38: understudy.v1.NewEpoch
+	(*Start)(nil),                   // 39: understudy.v1.Start
+	(StreamMessageType)(0),          // 40: understudy.v1.StreamMessageType
 }
 var file_understudy_v1_peer_proto_depIdxs = []int32{
-	2,  // 0: understudy.v1.FollowRequest.hello:type_name -> understudy.v1.FollowHello
-	31, // 1: understudy.v1.FollowRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
-	1,  // 2: understudy.v1.FollowRequest.detach:type_name -> understudy.v1.Detaching
-	32, // 3: understudy.v1.FollowHello.level:type_name -> understudy.v1.Level
-	33, // 4: understudy.v1.FollowHello.mark:type_name -> understudy.v1.StoreMark
-	7,  // 5: understudy.v1.FollowResponse.welcome:type_name -> understudy.v1.FollowWelcome
-	34, // 6: understudy.v1.FollowResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	35, // 7: understudy.v1.FollowResponse.source_order_info:type_name -> understudy.v1.Run
-	8,  // 8: understudy.v1.FollowResponse.messages:type_name -> understudy.v1.LoggedMessage
-	6,  // 9: understudy.v1.FollowResponse.detached:type_name -> understudy.v1.Detached
-	36, // 10: understudy.v1.FollowResponse.streams:type_name -> understudy.v1.Streams
-	4,  // 11: understudy.v1.FollowResponse.checksums:type_name -> understudy.v1.Checksums
+	2,  // 0: understudy.v1.ReplicateRequest.hello:type_name -> understudy.v1.ReplicateHello
+	31, // 1: understudy.v1.ReplicateRequest.acknowledgement:type_name -> understudy.v1.Acknowledgement
+	1,  // 2: understudy.v1.ReplicateRequest.detach:type_name -> understudy.v1.DetachRequest
+	32, // 3: understudy.v1.ReplicateHello.level:type_name -> understudy.v1.Level
+	33, // 4: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
+	7,  // 5: understudy.v1.ReplicateResponse.welcome:type_name -> understudy.v1.ReplicateWelcome
+	34, // 6: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	35, // 7: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
+	8,  // 8: understudy.v1.ReplicateResponse.messages:type_name -> understudy.v1.LoggedMessage
+	6,  // 9: understudy.v1.ReplicateResponse.detached:type_name -> understudy.v1.DetachConfirmation
+	36, // 10: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
+	4,  // 11: understudy.v1.ReplicateResponse.checksums:type_name -> understudy.v1.Checksums
 	5,  // 12: understudy.v1.Checksums.releases:type_name -> understudy.v1.Release
-	33, // 13: understudy.v1.FollowWelcome.mark:type_name -> understudy.v1.StoreMark
-	37, // 14: understudy.v1.Outcome.header:type_name -> understudy.v1.MetadataEntry
-	37, // 15: understudy.v1.Outcome.trailer:type_name -> understudy.v1.MetadataEntry
-	10, // 16: understudy.v1.Outcome.session:type_name -> understudy.v1.GroupSession
-	38, // 17: understudy.v1.AnswerRequest.new_epoch:type_name -> understudy.v1.NewEpoch
-	33, // 18: understudy.v1.AnswerRequest.mark:type_name -> understudy.v1.StoreMark
-	39, // 19: understudy.v1.AnswerResponse.starts:type_name -> understudy.v1.Start
-	35, // 20: understudy.v1.AnswerResponse.order:type_name -> understudy.v1.Run
-	33, // 21: understudy.v1.AnswerResponse.mark:type_name -> understudy.v1.StoreMark
+	33, // 13: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
+	37, // 14: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
+	37, // 15: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
+	10, // 16: understudy.v1.EffectResult.session:type_name -> understudy.v1.GroupSession
+	38, // 17: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
+	33, // 18: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
+	39, // 19: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
+	35, // 20: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
+	33, // 21: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
 	14, // 22: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
 	8,  // 23: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
-	33, // 24: understudy.v1.HearsRequest.mark:type_name -> understudy.v1.StoreMark
-	33, // 25: understudy.v1.HearsResponse.mark:type_name -> understudy.v1.StoreMark
-	18, // 26: understudy.v1.FingerprintRequest.snapshot:type_name -> understudy.v1.SnapshotRequest
+	33, // 24: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
+	33, // 25: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
+	18, // 26: understudy.v1.FingerprintRequest.checkpoint:type_name -> understudy.v1.FetchCheckpointRequest
 	39, // 27: understudy.v1.History.starts:type_name -> understudy.v1.Start
 	29, // 28: understudy.v1.History.sessions:type_name -> understudy.v1.SessionState
 	30, // 29: understudy.v1.History.replies:type_name -> understudy.v1.LoggedReply
 	26, // 30: understudy.v1.History.streams:type_name -> understudy.v1.StreamState
-	10, // 31: understudy.v1.History.at:type_name -> understudy.v1.GroupSession
+	10, // 31: understudy.v1.History.group_sessions:type_name -> understudy.v1.GroupSession
 	25, // 32: understudy.v1.History.timers:type_name -> understudy.v1.Timer
-	33, // 33: understudy.v1.History.mark:type_name -> understudy.v1.StoreMark
+	33, // 33: understudy.v1.History.store_version:type_name -> understudy.v1.StoreVersion
 	27, // 34: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
 	37, // 35: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
 	37, // 36: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
 	37, // 37: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
 	30, // 38: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
-	40, // 39: understudy.v1.Output.part:type_name -> understudy.v1.Part
+	40, // 39: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
 	37, // 40: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
 	37, // 41: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
 	37, // 42: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
-	0,  // 43: understudy.v1.Peer.Follow:input_type -> understudy.v1.FollowRequest
-	11, // 44: understudy.v1.Peer.Answer:input_type -> understudy.v1.AnswerRequest
+	0,  // 43: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
+	11, // 44: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
 	13, // 45: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
-	16, // 46: understudy.v1.Peer.Hears:input_type -> understudy.v1.HearsRequest
-	18, // 47: understudy.v1.Peer.Snapshot:input_type -> understudy.v1.SnapshotRequest
-	21, // 48: understudy.v1.Peer.Log:input_type -> understudy.v1.LogRequest
+	16, // 46: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
+	18, // 47: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
+	21, // 48: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
 	19, // 49: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
-	3,  // 50: understudy.v1.Peer.Follow:output_type -> understudy.v1.FollowResponse
-	12, // 51: understudy.v1.Peer.Answer:output_type -> understudy.v1.AnswerResponse
+	3,  // 50: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
+	12, // 51: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
 	15, // 52: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
-	17, // 53: understudy.v1.Peer.Hears:output_type -> understudy.v1.HearsResponse
-	23, // 54: understudy.v1.Peer.Snapshot:output_type -> understudy.v1.SnapshotResponse
-	22, // 55: understudy.v1.Peer.Log:output_type -> understudy.v1.LogResponse
+	17, // 53: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
+	23, // 54: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
+	22, // 55: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
 	20, // 56: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
 	50, // [50:57] is the sub-list for method output_type
 	43, // [43:50] is the sub-list for method input_type

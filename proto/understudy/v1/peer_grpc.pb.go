@@ -19,13 +19,13 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Peer_Follow_FullMethodName      = "/understudy.v1.Peer/Follow"
-	Peer_Answer_FullMethodName      = "/understudy.v1.Peer/Answer"
-	Peer_Fetch_FullMethodName       = "/understudy.v1.Peer/Fetch"
-	Peer_Hears_FullMethodName       = "/understudy.v1.Peer/Hears"
-	Peer_Snapshot_FullMethodName    = "/understudy.v1.Peer/Snapshot"
-	Peer_Log_FullMethodName         = "/understudy.v1.Peer/Log"
-	Peer_Fingerprint_FullMethodName = "/understudy.v1.Peer/Fingerprint"
+	Peer_Replicate_FullMethodName       = "/understudy.v1.Peer/Replicate"
+	Peer_Prepare_FullMethodName         = "/understudy.v1.Peer/Prepare"
+	Peer_Fetch_FullMethodName           = "/understudy.v1.Peer/Fetch"
+	Peer_PreVote_FullMethodName         = "/understudy.v1.Peer/PreVote"
+	Peer_FetchCheckpoint_FullMethodName = "/understudy.v1.Peer/FetchCheckpoint"
+	Peer_FetchLog_FullMethodName        = "/understudy.v1.Peer/FetchLog"
+	Peer_Fingerprint_FullMethodName     = "/understudy.v1.Peer/Fingerprint"
 )
 
 // PeerClient is the client API for Peer service.
@@ -35,17 +35,17 @@ const (
 // Peer is spoken between the replicas of one group, on a listener of its own: the patent's local connection (¶20).
 type PeerClient interface {
 	// One stream per (backup or joiner, primary), opened by the backup; null messages and heartbeats one way, acknowledgements the other.
-	Follow(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[FollowRequest, FollowResponse], error)
+	Replicate(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ReplicateRequest, ReplicateResponse], error)
 	// R12.1: the caller was elected in an epoch; the answer fences the deposed primary and gives what this replica holds.
-	Answer(ctx context.Context, in *AnswerRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[AnswerResponse], error)
+	Prepare(ctx context.Context, in *PrepareRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[PrepareResponse], error)
 	// Messages (and nothing else) that the caller lacks (¶47).
 	Fetch(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchResponse], error)
 	// Does this replica hear the primary of this epoch? (Failure detection.)
-	Hears(ctx context.Context, in *HearsRequest, opts ...grpc.CallOption) (*HearsResponse, error)
+	PreVote(ctx context.Context, in *PreVoteRequest, opts ...grpc.CallOption) (*PreVoteResponse, error)
 	// A snapshot for a joiner, in chunks.
-	Snapshot(ctx context.Context, in *SnapshotRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SnapshotResponse], error)
+	FetchCheckpoint(ctx context.Context, in *FetchCheckpointRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchCheckpointResponse], error)
 	// What was ordered since a joiner was away, if this replica's journal has that: FAILED_PRECONDITION if it hasn't.
-	Log(ctx context.Context, in *LogRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[LogResponse], error)
+	FetchLog(ctx context.Context, in *FetchLogRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchLogResponse], error)
 	// A hash of this replica's state, for a backup whose replies have differed.
 	Fingerprint(ctx context.Context, in *FingerprintRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FingerprintResponse], error)
 }
@@ -58,26 +58,26 @@ func NewPeerClient(cc grpc.ClientConnInterface) PeerClient {
 	return &peerClient{cc}
 }
 
-func (c *peerClient) Follow(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[FollowRequest, FollowResponse], error) {
+func (c *peerClient) Replicate(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ReplicateRequest, ReplicateResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[0], Peer_Follow_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[0], Peer_Replicate_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
-	x := &grpc.GenericClientStream[FollowRequest, FollowResponse]{ClientStream: stream}
+	x := &grpc.GenericClientStream[ReplicateRequest, ReplicateResponse]{ClientStream: stream}
 	return x, nil
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Peer_FollowClient = grpc.BidiStreamingClient[FollowRequest, FollowResponse]
+type Peer_ReplicateClient = grpc.BidiStreamingClient[ReplicateRequest, ReplicateResponse]
 
-func (c *peerClient) Answer(ctx context.Context, in *AnswerRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[AnswerResponse], error) {
+func (c *peerClient) Prepare(ctx context.Context, in *PrepareRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[PrepareResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[1], Peer_Answer_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[1], Peer_Prepare_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
-	x := &grpc.GenericClientStream[AnswerRequest, AnswerResponse]{ClientStream: stream}
+	x := &grpc.GenericClientStream[PrepareRequest, PrepareResponse]{ClientStream: stream}
 	if err := x.ClientStream.SendMsg(in); err != nil {
 		return nil, err
 	}
@@ -88,7 +88,7 @@ func (c *peerClient) Answer(ctx context.Context, in *AnswerRequest, opts ...grpc
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Peer_AnswerClient = grpc.ServerStreamingClient[AnswerResponse]
+type Peer_PrepareClient = grpc.ServerStreamingClient[PrepareResponse]
 
 func (c *peerClient) Fetch(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -109,23 +109,23 @@ func (c *peerClient) Fetch(ctx context.Context, in *FetchRequest, opts ...grpc.C
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Peer_FetchClient = grpc.ServerStreamingClient[FetchResponse]
 
-func (c *peerClient) Hears(ctx context.Context, in *HearsRequest, opts ...grpc.CallOption) (*HearsResponse, error) {
+func (c *peerClient) PreVote(ctx context.Context, in *PreVoteRequest, opts ...grpc.CallOption) (*PreVoteResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(HearsResponse)
-	err := c.cc.Invoke(ctx, Peer_Hears_FullMethodName, in, out, cOpts...)
+	out := new(PreVoteResponse)
+	err := c.cc.Invoke(ctx, Peer_PreVote_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
 	return out, nil
 }
 
-func (c *peerClient) Snapshot(ctx context.Context, in *SnapshotRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SnapshotResponse], error) {
+func (c *peerClient) FetchCheckpoint(ctx context.Context, in *FetchCheckpointRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchCheckpointResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[3], Peer_Snapshot_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[3], Peer_FetchCheckpoint_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
-	x := &grpc.GenericClientStream[SnapshotRequest, SnapshotResponse]{ClientStream: stream}
+	x := &grpc.GenericClientStream[FetchCheckpointRequest, FetchCheckpointResponse]{ClientStream: stream}
 	if err := x.ClientStream.SendMsg(in); err != nil {
 		return nil, err
 	}
@@ -136,15 +136,15 @@ func (c *peerClient) Snapshot(ctx context.Context, in *SnapshotRequest, opts ...
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Peer_SnapshotClient = grpc.ServerStreamingClient[SnapshotResponse]
+type Peer_FetchCheckpointClient = grpc.ServerStreamingClient[FetchCheckpointResponse]
 
-func (c *peerClient) Log(ctx context.Context, in *LogRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[LogResponse], error) {
+func (c *peerClient) FetchLog(ctx context.Context, in *FetchLogRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchLogResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[4], Peer_Log_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Peer_ServiceDesc.Streams[4], Peer_FetchLog_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
-	x := &grpc.GenericClientStream[LogRequest, LogResponse]{ClientStream: stream}
+	x := &grpc.GenericClientStream[FetchLogRequest, FetchLogResponse]{ClientStream: stream}
 	if err := x.ClientStream.SendMsg(in); err != nil {
 		return nil, err
 	}
@@ -155,7 +155,7 @@ func (c *peerClient) Log(ctx context.Context, in *LogRequest, opts ...grpc.CallO
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Peer_LogClient = grpc.ServerStreamingClient[LogResponse]
+type Peer_FetchLogClient = grpc.ServerStreamingClient[FetchLogResponse]
 
 func (c *peerClient) Fingerprint(ctx context.Context, in *FingerprintRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FingerprintResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -183,17 +183,17 @@ type Peer_FingerprintClient = grpc.ServerStreamingClient[FingerprintResponse]
 // Peer is spoken between the replicas of one group, on a listener of its own: the patent's local connection (¶20).
 type PeerServer interface {
 	// One stream per (backup or joiner, primary), opened by the backup; null messages and heartbeats one way, acknowledgements the other.
-	Follow(grpc.BidiStreamingServer[FollowRequest, FollowResponse]) error
+	Replicate(grpc.BidiStreamingServer[ReplicateRequest, ReplicateResponse]) error
 	// R12.1: the caller was elected in an epoch; the answer fences the deposed primary and gives what this replica holds.
-	Answer(*AnswerRequest, grpc.ServerStreamingServer[AnswerResponse]) error
+	Prepare(*PrepareRequest, grpc.ServerStreamingServer[PrepareResponse]) error
 	// Messages (and nothing else) that the caller lacks (¶47).
 	Fetch(*FetchRequest, grpc.ServerStreamingServer[FetchResponse]) error
 	// Does this replica hear the primary of this epoch? (Failure detection.)
-	Hears(context.Context, *HearsRequest) (*HearsResponse, error)
+	PreVote(context.Context, *PreVoteRequest) (*PreVoteResponse, error)
 	// A snapshot for a joiner, in chunks.
-	Snapshot(*SnapshotRequest, grpc.ServerStreamingServer[SnapshotResponse]) error
+	FetchCheckpoint(*FetchCheckpointRequest, grpc.ServerStreamingServer[FetchCheckpointResponse]) error
 	// What was ordered since a joiner was away, if this replica's journal has that: FAILED_PRECONDITION if it hasn't.
-	Log(*LogRequest, grpc.ServerStreamingServer[LogResponse]) error
+	FetchLog(*FetchLogRequest, grpc.ServerStreamingServer[FetchLogResponse]) error
 	// A hash of this replica's state, for a backup whose replies have differed.
 	Fingerprint(*FingerprintRequest, grpc.ServerStreamingServer[FingerprintResponse]) error
 	mustEmbedUnimplementedPeerServer()
@@ -206,23 +206,23 @@ type PeerServer interface {
 // pointer dereference when methods are called.
 type UnimplementedPeerServer struct{}
 
-func (UnimplementedPeerServer) Follow(grpc.BidiStreamingServer[FollowRequest, FollowResponse]) error {
-	return status.Error(codes.Unimplemented, "method Follow not implemented")
+func (UnimplementedPeerServer) Replicate(grpc.BidiStreamingServer[ReplicateRequest, ReplicateResponse]) error {
+	return status.Error(codes.Unimplemented, "method Replicate not implemented")
 }
-func (UnimplementedPeerServer) Answer(*AnswerRequest, grpc.ServerStreamingServer[AnswerResponse]) error {
-	return status.Error(codes.Unimplemented, "method Answer not implemented")
+func (UnimplementedPeerServer) Prepare(*PrepareRequest, grpc.ServerStreamingServer[PrepareResponse]) error {
+	return status.Error(codes.Unimplemented, "method Prepare not implemented")
 }
 func (UnimplementedPeerServer) Fetch(*FetchRequest, grpc.ServerStreamingServer[FetchResponse]) error {
 	return status.Error(codes.Unimplemented, "method Fetch not implemented")
 }
-func (UnimplementedPeerServer) Hears(context.Context, *HearsRequest) (*HearsResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Hears not implemented")
+func (UnimplementedPeerServer) PreVote(context.Context, *PreVoteRequest) (*PreVoteResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PreVote not implemented")
 }
-func (UnimplementedPeerServer) Snapshot(*SnapshotRequest, grpc.ServerStreamingServer[SnapshotResponse]) error {
-	return status.Error(codes.Unimplemented, "method Snapshot not implemented")
+func (UnimplementedPeerServer) FetchCheckpoint(*FetchCheckpointRequest, grpc.ServerStreamingServer[FetchCheckpointResponse]) error {
+	return status.Error(codes.Unimplemented, "method FetchCheckpoint not implemented")
 }
-func (UnimplementedPeerServer) Log(*LogRequest, grpc.ServerStreamingServer[LogResponse]) error {
-	return status.Error(codes.Unimplemented, "method Log not implemented")
+func (UnimplementedPeerServer) FetchLog(*FetchLogRequest, grpc.ServerStreamingServer[FetchLogResponse]) error {
+	return status.Error(codes.Unimplemented, "method FetchLog not implemented")
 }
 func (UnimplementedPeerServer) Fingerprint(*FingerprintRequest, grpc.ServerStreamingServer[FingerprintResponse]) error {
 	return status.Error(codes.Unimplemented, "method Fingerprint not implemented")
@@ -248,23 +248,23 @@ func RegisterPeerServer(s grpc.ServiceRegistrar, srv PeerServer) {
 	s.RegisterService(&Peer_ServiceDesc, srv)
 }
 
-func _Peer_Follow_Handler(srv interface{}, stream grpc.ServerStream) error {
-	return srv.(PeerServer).Follow(&grpc.GenericServerStream[FollowRequest, FollowResponse]{ServerStream: stream})
+func _Peer_Replicate_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(PeerServer).Replicate(&grpc.GenericServerStream[ReplicateRequest, ReplicateResponse]{ServerStream: stream})
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Peer_FollowServer = grpc.BidiStreamingServer[FollowRequest, FollowResponse]
+type Peer_ReplicateServer = grpc.BidiStreamingServer[ReplicateRequest, ReplicateResponse]
 
-func _Peer_Answer_Handler(srv interface{}, stream grpc.ServerStream) error {
-	m := new(AnswerRequest)
+func _Peer_Prepare_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(PrepareRequest)
 	if err := stream.RecvMsg(m); err != nil {
 		return err
 	}
-	return srv.(PeerServer).Answer(m, &grpc.GenericServerStream[AnswerRequest, AnswerResponse]{ServerStream: stream})
+	return srv.(PeerServer).Prepare(m, &grpc.GenericServerStream[PrepareRequest, PrepareResponse]{ServerStream: stream})
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Peer_AnswerServer = grpc.ServerStreamingServer[AnswerResponse]
+type Peer_PrepareServer = grpc.ServerStreamingServer[PrepareResponse]
 
 func _Peer_Fetch_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(FetchRequest)
@@ -277,45 +277,45 @@ func _Peer_Fetch_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Peer_FetchServer = grpc.ServerStreamingServer[FetchResponse]
 
-func _Peer_Hears_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(HearsRequest)
+func _Peer_PreVote_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PreVoteRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(PeerServer).Hears(ctx, in)
+		return srv.(PeerServer).PreVote(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Peer_Hears_FullMethodName,
+		FullMethod: Peer_PreVote_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PeerServer).Hears(ctx, req.(*HearsRequest))
+		return srv.(PeerServer).PreVote(ctx, req.(*PreVoteRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Peer_Snapshot_Handler(srv interface{}, stream grpc.ServerStream) error {
-	m := new(SnapshotRequest)
+func _Peer_FetchCheckpoint_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(FetchCheckpointRequest)
 	if err := stream.RecvMsg(m); err != nil {
 		return err
 	}
-	return srv.(PeerServer).Snapshot(m, &grpc.GenericServerStream[SnapshotRequest, SnapshotResponse]{ServerStream: stream})
+	return srv.(PeerServer).FetchCheckpoint(m, &grpc.GenericServerStream[FetchCheckpointRequest, FetchCheckpointResponse]{ServerStream: stream})
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Peer_SnapshotServer = grpc.ServerStreamingServer[SnapshotResponse]
+type Peer_FetchCheckpointServer = grpc.ServerStreamingServer[FetchCheckpointResponse]
 
-func _Peer_Log_Handler(srv interface{}, stream grpc.ServerStream) error {
-	m := new(LogRequest)
+func _Peer_FetchLog_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(FetchLogRequest)
 	if err := stream.RecvMsg(m); err != nil {
 		return err
 	}
-	return srv.(PeerServer).Log(m, &grpc.GenericServerStream[LogRequest, LogResponse]{ServerStream: stream})
+	return srv.(PeerServer).FetchLog(m, &grpc.GenericServerStream[FetchLogRequest, FetchLogResponse]{ServerStream: stream})
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Peer_LogServer = grpc.ServerStreamingServer[LogResponse]
+type Peer_FetchLogServer = grpc.ServerStreamingServer[FetchLogResponse]
 
 func _Peer_Fingerprint_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(FingerprintRequest)
@@ -336,20 +336,20 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 	HandlerType: (*PeerServer)(nil),
 	Methods: []grpc.MethodDesc{
 		{
-			MethodName: "Hears",
-			Handler:    _Peer_Hears_Handler,
+			MethodName: "PreVote",
+			Handler:    _Peer_PreVote_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{
 		{
-			StreamName:    "Follow",
-			Handler:       _Peer_Follow_Handler,
+			StreamName:    "Replicate",
+			Handler:       _Peer_Replicate_Handler,
 			ServerStreams: true,
 			ClientStreams: true,
 		},
 		{
-			StreamName:    "Answer",
-			Handler:       _Peer_Answer_Handler,
+			StreamName:    "Prepare",
+			Handler:       _Peer_Prepare_Handler,
 			ServerStreams: true,
 		},
 		{
@@ -358,13 +358,13 @@ var Peer_ServiceDesc = grpc.ServiceDesc{
 			ServerStreams: true,
 		},
 		{
-			StreamName:    "Snapshot",
-			Handler:       _Peer_Snapshot_Handler,
+			StreamName:    "FetchCheckpoint",
+			Handler:       _Peer_FetchCheckpoint_Handler,
 			ServerStreams: true,
 		},
 		{
-			StreamName:    "Log",
-			Handler:       _Peer_Log_Handler,
+			StreamName:    "FetchLog",
+			Handler:       _Peer_FetchLog_Handler,
 			ServerStreams: true,
 		},
 		{

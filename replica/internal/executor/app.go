@@ -21,14 +21,14 @@ import (
 // App is the application of one process: its methods, its state, and the turns that it takes. There
 // is one state, so a turn that was taken in one life of the replica holds up the next life, too.
 type App struct {
-	state   State
-	log     *logs.Logger
-	clock   clock.Clock
-	methods map[string]*Method
-	reads   bool // some method is read-only
-	forgets bool // a power cut may undo turns that were stable
-	turns   sequencer
-	test    replay.Rehearsal // empty, but in tests
+	state            State
+	log              *logs.Logger
+	clock            clock.Clock
+	methods          map[string]*Method
+	hasReadOnly      bool // some method is read-only
+	sessionsPerEpoch bool // a power cut may undo turns that were stable
+	turns            sequencer
+	hooks            replay.Hooks // empty, but in tests
 }
 
 // State is the application's state, a replica.Snapshotter; that is where its contract is.
@@ -45,22 +45,22 @@ func NewApp(state State, log *logs.Logger, clock clock.Clock) *App {
 // Register adds a method; all are registered before the first turn.
 func (a *App) Register(m *Method) {
 	a.methods[m.Name] = m
-	a.reads = a.reads || m.Reads
+	a.hasReadOnly = a.hasReadOnly || m.ReadOnly
 }
 
 // Reads says whether some method is read-only.
-func (a *App) Reads() bool { return a.reads }
+func (a *App) HasReadOnly() bool { return a.hasReadOnly }
 
 // Method returns the method of a full name; nil if none was registered.
 func (a *App) Method(name string) *Method { return a.methods[name] }
 
 // Executes names what the turn executes: a method, or what is done with the state; empty if it
 // executes nothing.
-func (a *App) Executes() string { return a.turns.executes() }
+func (a *App) Executing() string { return a.turns.executing() }
 
 // Watch returns a function that names the method of a turn which was executing already when it was
 // called the last time.
-func (a *App) Watch() (slow func() (method string, ok bool)) { return a.turns.watch() }
+func (a *App) WatchTurns() (slow func() (method string, ok bool)) { return a.turns.watch() }
 
 // SlowReads names the read-only methods that were executing already when it was called the last
 // time but one, and says how many turns and reads wait.
@@ -68,16 +68,16 @@ func (a *App) SlowReads() (methods []string, waiting int) { return a.turns.slowR
 
 // Method is a method of a replicated service.
 type Method struct {
-	Name  string // the full one
-	Reads bool   // declared to have no side effects
+	Name     string // the full one
+	ReadOnly bool   // declared to have no side effects
 	// Of a streaming method, which side sends any number of messages.
 	ClientStreams, ServerStreams bool
 
-	service any
-	handle  grpc.MethodHandler // the generated one; nil: it is streaming
-	inTurn  grpc.UnaryServerInterceptor
-	info    grpc.UnaryServerInfo // what these are given
-	serve   grpc.StreamHandler   // the generated one; nil: it is unary
+	service     any
+	handle      grpc.MethodHandler // the generated one; nil: it is streaming
+	interceptor grpc.UnaryServerInterceptor
+	info        grpc.UnaryServerInfo // what these are given
+	serve       grpc.StreamHandler   // the generated one; nil: it is unary
 
 	request, reply protoreflect.MessageType // of a streaming method, if its descriptor is linked
 }
@@ -87,19 +87,19 @@ func (m *Method) IsStreaming() bool { return m.serve != nil }
 
 // NewMethod returns the method with a full name that service implements; inTurn runs in each of its
 // turns, on every replica ([ChainInTurn]).
-func NewMethod(name string, service any, handle grpc.MethodHandler, inTurn grpc.UnaryServerInterceptor) *Method {
-	return &Method{Name: name, Reads: wire.ReadOnly(name), service: service, handle: handle, inTurn: inTurn,
+func NewMethod(name string, service any, handle grpc.MethodHandler, interceptor grpc.UnaryServerInterceptor) *Method {
+	return &Method{Name: name, ReadOnly: wire.ReadOnly(name), service: service, handle: handle, interceptor: interceptor,
 		info: grpc.UnaryServerInfo{Server: service, FullMethod: name}}
 }
 
 // NewStreaming returns the streaming method with a full name that service implements; inTurn run
 // around its handler, on every replica, the first outermost.
-func NewStreaming(name string, service any, desc *grpc.StreamDesc, inTurn []grpc.StreamServerInterceptor) *Method {
-	m := &Method{Name: name, Reads: wire.ReadOnly(name), ClientStreams: desc.ClientStreams,
+func NewStreaming(name string, service any, desc *grpc.StreamDesc, interceptors []grpc.StreamServerInterceptor) *Method {
+	m := &Method{Name: name, ReadOnly: wire.ReadOnly(name), ClientStreams: desc.ClientStreams,
 		ServerStreams: desc.ServerStreams, service: service, serve: desc.Handler}
 	info := &grpc.StreamServerInfo{FullMethod: name, IsClientStream: desc.ClientStreams,
 		IsServerStream: desc.ServerStreams}
-	for _, i := range slices.Backward(inTurn) {
+	for _, i := range slices.Backward(interceptors) {
 		next := m.serve
 		m.serve = func(srv any, stream grpc.ServerStream) error { return i(srv, stream, info, next) }
 	}
@@ -135,7 +135,7 @@ func Marshal(v any) ([]byte, error) {
 func Unmarshal(b []byte, v any) error { return unmarshal(b)(v) }
 
 // Through unmarshals a request, and calls the chain with it, around the handler.
-func (m *Method) Through(ctx context.Context, request []byte, chain grpc.UnaryServerInterceptor) (any, error) {
+func (m *Method) Invoke(ctx context.Context, request []byte, chain grpc.UnaryServerInterceptor) (any, error) {
 	return m.handle(m.service, ctx, unmarshal(request), chain)
 }
 
@@ -153,7 +153,7 @@ func unmarshal(b []byte) func(any) error {
 }
 
 // ChainInTurn makes one interceptor of those that run in every replica's turn, the first outermost.
-func ChainInTurn(all []grpc.UnaryServerInterceptor) grpc.UnaryServerInterceptor {
+func ChainInterceptors(all []grpc.UnaryServerInterceptor) grpc.UnaryServerInterceptor {
 	if len(all) == 0 { // calls pay for none
 		return func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 			return handler(ctx, req)

@@ -69,7 +69,7 @@ func (m *Machine) endTurn(k orderstate.OrderNum, method *string) {
 	if method != nil {
 		r.Method = *method
 	}
-	if last := m.outside.last; last > k {
+	if last := m.effects.last; last > k {
 		m.report(Result{OrderNum: k, Method: r.Method, Checksum: deferredChecksum})
 		r.OrderNum = last
 	}
@@ -77,24 +77,24 @@ func (m *Machine) endTurn(k orderstate.OrderNum, method *string) {
 		m.reported = r.OrderNum
 		m.report(r)
 	}
-	m.Digests.ends(k, method)
+	m.Digests.endTurn(k, method)
 }
 
 // endedWithoutEffect reports whether the primary completed the current turn of r without a further
 // side effect. The replay must then neither wait for a result nor perform the effect.
-func (out *outside) endedWithoutEffect(r *replayState) bool {
-	e := &(*r.turns)[r.present]
-	if n := len(e.learnt); n > 0 {
-		e = &e.learnt[n-1]
+func (er *effectRunner) endedWithoutEffect(r *replayState) bool {
+	e := &(*r.turns)[r.current]
+	if n := len(e.results); n > 0 {
+		e = &e.results[n-1]
 	}
-	sum := out.checksums.Get(e.OrderNum)
+	sum := er.checksums.Get(e.OrderNum)
 	return sum != NoChecksum && sum != deferredChecksum
 }
 
 func (m *Machine) report(r Result) {
 	switch {
-	case m.outside.interrupted: // no other replica would produce this output
-	case m.outside.replay == nil:
+	case m.effects.interrupted: // no other replica would produce this output
+	case m.effects.replay == nil:
 		m.Checksums.Put(r.OrderNum, r.Checksum)
 	case m.Verify != nil:
 		m.Verify(r)

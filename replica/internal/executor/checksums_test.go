@@ -12,7 +12,7 @@ import (
 func TestChecksumOfReply(t *testing.T) {
 	of := func(payload string) uint64 {
 		var d Digests
-		d.replies(&Reply{Payload: []byte(payload)})
+		d.addReply(&Reply{Payload: []byte(payload)})
 		return d.output.checksum()
 	}
 	if got, want := of("ann bob"), uint64(0x36d4440a2370dc81); got != want {

@@ -9,51 +9,51 @@ import (
 	"testing"
 )
 
-type someone struct{}
+type fakeOwner struct{}
 
-func (someone) method() *string { return new(string) }
-func (someone) isBroken() bool  { return false }
+func (fakeOwner) method() *string { return new(string) }
+func (fakeOwner) isAborted() bool { return false }
 
 // A handler's own goroutines, begun with the go statement, park when they like, and the handler
 // ends when it likes, also by runtime.Goexit. Whatever they do, each turn ends, and so do they.
-func TestGoroutinesOfAHandlersOwnKeepNoTurn(t *testing.T) {
+func TestUnmanagedGoroutinesCannotBlockTurn(t *testing.T) {
 	t.Parallel()
 	turns := new(sequencer)
-	cs := &coroutines{turns: turns, settled: func() {}, acted: func() {}}
+	cs := &scheduler{turns: turns, afterLateExit: func() {}, afterRun: func() {}}
 	var all sync.WaitGroup
 	for round := range 3000 {
 		parked := false
 		var c *coroutine
-		parks := func() bool { return cs.park(c, "the next turn", func() { parked = true }) }
+		park := func() bool { return cs.park(c, "the next turn", func() { parked = true }) }
 		f := func() {
 			for range round % 4 {
 				all.Go(func() {
 					for range round % 7 {
-						parks()
+						park()
 					}
 				})
 			}
 			for range round % 5 {
-				parks()
+				park()
 			}
 			if round%3 == 0 {
 				runtime.Goexit()
 			}
 		}
 		turn := func(f func()) {
-			if err := turns.take(t.Context()); err != nil {
+			if err := turns.acquire(t.Context()); err != nil {
 				t.Fatal(err)
 			}
-			defer turns.end()
+			defer turns.release()
 			f()
-			cs.settle()
+			cs.runAll()
 		}
-		turn(func() { c = cs.starts(someone{}, f, func(bool) {}) })
+		turn(func() { c = cs.spawn(fakeOwner{}, f, func(bool) {}) })
 		for over := false; !over; {
 			turn(func() {
-				if over = c.over; parked && !over {
+				if over = c.done; parked && !over {
 					parked = false
-					cs.resumes(c)
+					cs.wake(c)
 				}
 			})
 		}
@@ -63,24 +63,24 @@ func TestGoroutinesOfAHandlersOwnKeepNoTurn(t *testing.T) {
 
 // TestLockedThreadsEndTheProcess: a handler may not wait while it keeps an OS thread. Go's runtime
 // sees to that, in a process of its own here.
-func TestLockedThreadsEndTheProcess(t *testing.T) {
+func TestParkingWithLockedOSThreadIsFatal(t *testing.T) {
 	t.Parallel()
 	const child = "UNDERSTUDY_LOCKS_A_THREAD"
 	if os.Getenv(child) != "" {
 		turns := new(sequencer)
-		cs := &coroutines{turns: turns, settled: func() {}, acted: func() {}}
+		cs := &scheduler{turns: turns, afterLateExit: func() {}, afterRun: func() {}}
 		var c *coroutine
-		c = cs.starts(someone{}, func() {
+		c = cs.spawn(fakeOwner{}, func() {
 			runtime.LockOSThread()
 			cs.park(c, "the next turn", func() {})
 		}, func(bool) {})
-		cs.settle()
+		cs.runAll()
 		return
 	}
-	again := exec.Command(os.Args[0], "-test.run", "^"+t.Name()+"$")
-	again.Env = append(os.Environ(), child+"=1")
+	cmd := exec.Command(os.Args[0], "-test.run", "^"+t.Name()+"$")
+	cmd.Env = append(os.Environ(), child+"=1")
 	const want = "OS thread locking must match"
-	if out, err := again.CombinedOutput(); err == nil || !strings.Contains(string(out), want) {
+	if out, err := cmd.CombinedOutput(); err == nil || !strings.Contains(string(out), want) {
 		t.Errorf("the process has ended with %v, and doesn't say %q:\n%s", err, want, out)
 	}
 }

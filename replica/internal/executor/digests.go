@@ -32,14 +32,14 @@ func (r *Reply) code() uint32 { return uint32(r.st.GetCode()) }
 
 // at is a turn's digest as it counts in the sum. That differs from place to place: so two turns
 // that have said each other's words don't make up for it.
-func (d Digest) at(k orderstate.OrderNum) Digest {
+func (d Digest) weighted(k orderstate.OrderNum) Digest {
 	odd := 2*uint32(k) + 1
 	return Digest{d.messages * odd, d.rest * odd}
 }
 
 // number is a digest as it travels.
-func (d Digest) number() uint64     { return uint64(d.messages)<<32 | uint64(d.rest) }
-func digestOf(number uint64) Digest { return Digest{uint32(number >> 32), uint32(number)} }
+func (d Digest) encode() uint64         { return uint64(d.messages)<<32 | uint64(d.rest) }
+func decodeDigest(number uint64) Digest { return Digest{uint32(number >> 32), uint32(number)} }
 
 // MaxDigests is of how many turns a replica keeps the digests.
 const MaxDigests = 4096
@@ -56,11 +56,11 @@ type Digests struct {
 	mu    sync.Mutex          // guards what follows
 	first orderstate.OrderNum // the oldest one that is kept
 	last  orderstate.OrderNum // the newest turn that is over
-	kept  [MaxDigests]summed
+	ring  [MaxDigests]prefixSum
 }
 
 // summed is the sum up to a turn.
-type summed struct {
+type prefixSum struct {
 	sum    Digest
 	method *string // whose turn it was; nil: nobody's
 }
@@ -68,7 +68,7 @@ type summed struct {
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // replies adds a unary call's reply to the present turn; nil: it has none.
-func (d *Digests) replies(r *Reply) {
+func (d *Digests) addReply(r *Reply) {
 	if r == nil {
 		return
 	}
@@ -78,24 +78,24 @@ func (d *Digests) replies(r *Reply) {
 	}
 	sum := crc32.Checksum(payload, castagnoli)
 	d.output.add(sum, payload, r.code())
-	d.turn = d.turn.plus(Digest{sum, d.endsWith(0, r)<<codeBits + r.code()})
+	d.turn = d.turn.plus(Digest{sum, d.hashStatus(0, r)<<codeBits + r.code()})
 }
 
 // asks adds what the present turn asks for outside its group.
-func (d *Digests) asks(sum uint32) {
+func (d *Digests) addEffect(sum uint32) {
 	d.turn.messages += sum
 	d.output.add(sum, nil, 0)
 }
 
 // endsWith is a digest of how a call has ended, and of its metadata; it begins with another one.
-func (d *Digests) endsWith(sum uint32, r *Reply) uint32 {
+func (d *Digests) hashStatus(sum uint32, r *Reply) uint32 {
 	if r.st != nil {
 		b, _ := proto.MarshalOptions{Deterministic: true}.Marshal(r.st) // it was checked when it was said
 		sum = crc32.Update(sum, castagnoli, wire.Canonical(r.st, b))
 	}
 	if len(r.Header)+len(r.Trailer) > 0 {
 		for _, md := range [...]map[string][]string{r.Header, r.Trailer} {
-			b, _ := wire.MetadataBytes(md)
+			b, _ := wire.MarshalMetadata(md)
 			sum = crc32.Update(sum, castagnoli, binary.AppendUvarint(b, uint64(len(b))))
 		}
 	}
@@ -104,17 +104,17 @@ func (d *Digests) endsWith(sum uint32, r *Reply) uint32 {
 
 // says adds an output of a streaming call to the present turn. It counts which one of its call's
 // outputs it is, and not what other calls were told before: no caller sees that.
-func (d *Digests) says(openedAt orderstate.OrderNum, number uint64, part pb.Part, message []byte, end *Reply) {
+func (d *Digests) addOutput(openedAt orderstate.OrderNum, number uint64, part pb.StreamMessageType, message []byte, end *Reply) {
 	d.scratch = binary.AppendUvarint(d.scratch[:0], uint64(openedAt))
 	d.scratch = binary.AppendUvarint(d.scratch, number)
 	d.scratch = binary.AppendUvarint(d.scratch, uint64(part))
 	sum := crc32.Update(crc32.Checksum(d.scratch, castagnoli), castagnoli, message)
 	if end != nil {
 		d.output.add(uint32(openedAt), nil, end.code())
-		sum = d.endsWith(sum, end)
+		sum = d.hashStatus(sum, end)
 		d.turn.rest += (end.code() + 1) * (2*uint32(openedAt) + 1)
 	}
-	if part == pb.Part_PART_MESSAGE {
+	if part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE {
 		d.turn.messages += sum
 		d.output.add(sum, message, 0)
 	} else {
@@ -123,30 +123,30 @@ func (d *Digests) says(openedAt orderstate.OrderNum, number uint64, part pb.Part
 }
 
 // ends ends the present turn, of a method, or nobody's, unless it has ended.
-func (d *Digests) ends(k orderstate.OrderNum, method *string) {
+func (d *Digests) endTurn(k orderstate.OrderNum, method *string) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if k <= d.last {
 		return
 	}
-	said := d.turn.at(k)
+	weighted := d.turn.weighted(k)
 	d.turn = Digest{}
 	for d.last < k { // those between have said nothing
-		sum := d.kept[d.last%MaxDigests].sum
+		sum := d.ring[d.last%MaxDigests].sum
 		d.last++
-		d.kept[d.last%MaxDigests] = summed{sum: sum}
+		d.ring[d.last%MaxDigests] = prefixSum{sum: sum}
 	}
-	d.kept[k%MaxDigests] = summed{d.kept[k%MaxDigests].sum.plus(said), method}
+	d.ring[k%MaxDigests] = prefixSum{d.ring[k%MaxDigests].sum.plus(weighted), method}
 	d.first = max(d.first, d.last-min(d.last, MaxDigests-1))
 }
 
 // begins makes it go on behind another replica's turn.
-func (d *Digests) begins(k orderstate.OrderNum, sum Digest) {
+func (d *Digests) reset(k orderstate.OrderNum, sum Digest) {
 	d.turn, d.output = Digest{}, output{}
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.first, d.last = k, k
-	d.kept[k%MaxDigests] = summed{sum: sum}
+	d.ring[k%MaxDigests] = prefixSum{sum: sum}
 }
 
 // Last is the newest turn of which it has the digest.
@@ -167,7 +167,7 @@ func (d *Digests) Newest(all bool, into []uint64) (last orderstate.OrderNum, sum
 	}
 	sums = slices.Grow(into[:0], int(d.last-first+1))
 	for k := first; k <= d.last; k++ {
-		sums = append(sums, d.kept[k%MaxDigests].sum.number())
+		sums = append(sums, d.ring[k%MaxDigests].sum.encode())
 	}
 	return d.last, sums
 }
@@ -176,25 +176,25 @@ func (d *Digests) Newest(all bool, into []uint64) (last orderstate.OrderNum, sum
 func (d *Digests) sum(k orderstate.OrderNum) (sum Digest, ok bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.kept[k%MaxDigests].sum, k >= d.first && k <= d.last
+	return d.ring[k%MaxDigests].sum, k >= d.first && k <= d.last
 }
 
 // method names whose turn it was, of one that is kept.
 func (d *Digests) method(k orderstate.OrderNum) string {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if m := d.kept[k%MaxDigests].method; m != nil {
+	if m := d.ring[k%MaxDigests].method; m != nil {
 		return *m
 	}
 	return ""
 }
 
 // upTo returns the sums that are kept up to a turn, and of which turn the first one is.
-func (d *Digests) upTo(last orderstate.OrderNum) (first orderstate.OrderNum, sums []summed) {
+func (d *Digests) upTo(last orderstate.OrderNum) (first orderstate.OrderNum, sums []prefixSum) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for k := d.first; k <= last; k++ {
-		sums = append(sums, d.kept[k%MaxDigests])
+		sums = append(sums, d.ring[k%MaxDigests])
 	}
 	return d.first, sums
 }

@@ -9,25 +9,25 @@ type Body struct {
 }
 
 // said is what the reply log has of a message of a streaming call.
-func (b *Body) said(k orderstate.OrderNum) *Reply {
+func (b *Body) streamReply(k orderstate.OrderNum) *Reply {
 	if b.Method == "" {
 		return nil
 	}
-	return onlyPlace(k)
+	return tombstone(k)
 }
 
 // Entry is one of messageOrder, with its message if it has one.
 type Entry struct {
 	orderstate.Ordered
-	Logged orderstate.Message
-	said   *Reply
-	learnt []Entry // the outcomes that its turn has taken
-	taken  bool    // it is one that a turn has taken
+	Logged   orderstate.Message
+	reply    *Reply
+	results  []Entry // the outcomes that its turn has taken
+	consumed bool    // it is one that a turn has taken
 }
 
 // rehearsed is a turn that was executed, for a test: an entry, and the outcomes that it has taken;
 // with the group's secret, which seeds Rand.
-type rehearsed struct {
+type recordedTurn struct {
 	entries []Entry
 	secret  []byte
 }

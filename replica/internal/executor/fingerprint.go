@@ -30,18 +30,18 @@ type Fingerprint struct {
 // Fingerprint captures the current state. The caller must hold the turn.
 func (m *Machine) Fingerprint() (f *Fingerprint, err error) {
 	_, sums := m.Digests.Newest(false, nil)
-	f = &Fingerprint{Executed: m.Executed(), Digest: sums[0], app: m.app, timers: slices.Clone(m.outside.timers.all)}
-	for _, name := range slices.Sorted(maps.Keys(m.outside.at)) {
-		f.library = fmt.Appendln(f.library, name, m.outside.at[name].Number, m.outside.at[name].Calls)
+	f = &Fingerprint{Executed: m.Executed(), Digest: sums[0], app: m.app, timers: slices.Clone(m.effects.timers.all)}
+	for _, name := range slices.Sorted(maps.Keys(m.effects.sessions)) {
+		f.library = fmt.Appendln(f.library, name, m.effects.sessions[name].Number, m.effects.sessions[name].Calls)
 	}
 	for _, st := range m.streams.all() {
 		if st.out.hasEnded() {
 			continue
 		}
 		var local []byte
-		if st.again.local != nil {
-			local, _ = Marshal(st.again.local) // a value that cannot be encoded is in no snapshot either
-			local = wire.Canonical(st.again.local, local)
+		if st.resume.state != nil {
+			local, _ = Marshal(st.resume.state) // a value that cannot be encoded is in no snapshot either
+			local = wire.Canonical(st.resume.state, local)
 		}
 		f.library = fmt.Appendln(f.library, st.openedAt, len(st.in.queue), st.out.count(), sha256.Sum256(local))
 	}
@@ -59,7 +59,7 @@ func (f *Fingerprint) Sum(progress io.Writer) ([]byte, error) {
 		fmt.Fprintln(h, t.GetNumber(), t.GetAt(), t.GetMethod(), t.GetSession(), len(t.GetMessage()))
 		h.Write(t.GetMessage())
 	}
-	err := f.app.Apart(context.Background(), "writing a snapshot", func() error {
+	err := f.app.RunIsolated(context.Background(), "writing a snapshot", func() error {
 		return f.write(io.MultiWriter(h, progress))
 	})
 	return h.Sum(nil), err
@@ -67,11 +67,11 @@ func (f *Fingerprint) Sum(progress io.Writer) ([]byte, error) {
 
 // AdoptDigest continues the sum of the reply digests from another replica's sum at the last
 // executed entry, so that earlier mismatches are not reported again. The caller must hold the turn.
-func (m *Machine) AdoptDigest(sum uint64) { m.Digests.begins(m.Executed(), digestOf(sum)) }
+func (m *Machine) AdoptDigest(sum uint64) { m.Digests.reset(m.Executed(), decodeDigest(sum)) }
 
 // count returns the number of outputs that the call has produced.
 func (out *outbox) count() uint64 {
 	out.mu.Lock()
 	defer out.mu.Unlock()
-	return out.taken + uint64(len(out.outputs))
+	return out.acked + uint64(len(out.outputs))
 }

@@ -23,65 +23,65 @@ import (
 // understudy does for it.
 type handler struct{ st *Stream }
 
-func newStream(sg *stage, method *Method, caller metadata.MD, o orderstate.OrderInfo) *Stream {
-	st := &Stream{ID: o.Message(), Method: method, stage: sg, openedAt: o.OrderNum, caller: caller}
-	st.out.openedAt, st.out.digests = o.OrderNum, sg.digests
-	st.turn = turn.NewStreaming(method.Name, &sg.place, handler{st})
-	st.turn.Outside = handler{st}
+func newStream(rt *streamRuntime, method *Method, caller metadata.MD, o orderstate.OrderInfo) *Stream {
+	st := &Stream{ID: o.Message(), Method: method, runtime: rt, openedAt: o.OrderNum, caller: caller}
+	st.out.openedAt, st.out.digests = o.OrderNum, rt.digests
+	st.turn = turn.NewStreaming(method.Name, &rt.position, handler{st})
+	st.turn.Effects = handler{st}
 	st.ctx, st.cancel = context.WithCancelCause(WithCaller(st.turn.Context(), caller))
 	return st
 }
 
 // begins lets the handler run, in this turn first.
-func (h handler) begins() {
+func (h handler) start() {
 	st := h.st
 	var err error
-	st.threads = append(st.threads, st.stage.starts(st, func() {
-		st.stage.app.protect(st.turn, &err, func() { err = st.Method.serve(st.Method.service, h) })
+	st.coroutines = append(st.coroutines, st.runtime.spawn(st, func() {
+		st.runtime.app.protect(st.turn, &err, func() { err = st.Method.serve(st.Method.service, h) })
 	}, func(inTurn bool) {
 		if !inTurn {
-			st.stage.app.log.Error("a streaming handler has returned outside of its turns", "method", st.Method.Name)
+			st.runtime.app.log.Error("a streaming handler has returned outside of its turns", "method", st.Method.Name)
 			err = errNoTurn
 		}
-		h.ends(err)
+		h.finish(err)
 	}))
 }
 
 // ends says how the handler has ended, after all else.
-func (h handler) ends(err error) {
+func (h handler) finish(err error) {
 	st := h.st
-	if st.broken != nil {
-		err = st.broken
+	if st.abortErr != nil {
+		err = st.abortErr
 	}
-	st.heads(false)
-	o := st.says()
-	o.Part, o.End = pb.Part_PART_END, EndOf(st.Method, st.turn, err)
-	st.out.say(o)
-	st.tells()
-	st.breaks(errOver) // for what the handler has begun, and for others that send here
+	st.flushHeader(false)
+	o := st.newOutput()
+	o.Type, o.End = pb.StreamMessageType_STREAM_MESSAGE_TYPE_END, FinalReply(st.Method, st.turn, err)
+	st.out.put(o)
+	st.markDirty()
+	st.abort(errStreamEnded) // for what the handler has begun, and for others that send here
 }
 
 // EndOf is how a call has ended whose handler has returned err.
-func EndOf(method *Method, t *turn.Turn, err error) *Reply {
+func FinalReply(method *Method, t *turn.Turn, err error) *Reply {
 	_, trailer := t.Metadata()
-	end := &Reply{Trailer: withoutOurs(trailer)}
+	end := &Reply{Trailer: userMetadata(trailer)}
 	if err != nil {
-		end.fails(err)
+		end.setError(err)
 	}
-	end.tidies(method.Name)
+	end.sanitize(method.Name)
 	return end
 }
 
 // runs is the coroutine of a streaming handler that runs now; nil if none does. Whether it is that
 // one who asks, only a test wants to know: to look costs more than a turn.
-func (h handler) runs() *coroutine {
-	c := h.st.stage.running.Load()
-	if strays := h.st.stage.app.test.Strays; strays != nil && (c == nil || c.number.Load() != replay.Goroutine()) {
-		strays(h.st.Method.Name)
+func (h handler) current() *coroutine {
+	c := h.st.runtime.running.Load()
+	if report := h.st.runtime.app.hooks.OnUnmanagedGoroutine; report != nil && (c == nil || c.goroutineID.Load() != replay.GoroutineID()) {
+		report(h.st.Method.Name)
 		return nil
 	}
 	if c != nil {
-		if _, ok := c.of.(*Stream); !ok { // a unary handler has begun it
+		if _, ok := c.owner.(*Stream); !ok { // a unary handler has begun it
 			return nil
 		}
 	}
@@ -96,14 +96,14 @@ func (h handler) SetHeader(md metadata.MD) error { return h.st.turn.SetHeader(md
 
 // SendHeader implements grpc.ServerStream.
 func (h handler) SendHeader(md metadata.MD) error {
-	if h.runs() == nil {
+	if h.current() == nil {
 		return errNoTurn
 	}
-	if err := h.SetHeader(md); err != nil || h.st.again.enters { // else it was sent before
+	if err := h.SetHeader(md); err != nil || h.st.resume.active { // else it was sent before
 		return err
 	}
-	h.st.heads(true)
-	h.st.tells()
+	h.st.flushHeader(true)
+	h.st.markDirty()
 	return nil
 }
 
@@ -111,14 +111,14 @@ func (h handler) SendHeader(md metadata.MD) error {
 func (h handler) SetTrailer(md metadata.MD) { _ = h.st.turn.SetTrailer(md) }
 
 // hasRoom says whether a message may be sent now: those who have waited come first.
-func (st *Stream) hasRoom(message []byte) bool {
-	return len(st.writers) == 0 && st.out.fits(message) || without(ruleWindow)
+func (st *Stream) canSend(message []byte) bool {
+	return len(st.writers) == 0 && st.out.fits(message) || disabled(ruleWindow)
 }
 
 // SendMsg implements grpc.ServerStream. On the handler's own stream it waits while the client
 // hasn't taken what was sent; another's call ends when its client doesn't read (S8).
 func (h handler) SendMsg(v any) error {
-	st, c := h.st, h.runs()
+	st, c := h.st, h.current()
 	if c == nil {
 		return errNoTurn
 	}
@@ -130,86 +130,86 @@ func (h handler) SendMsg(v any) error {
 		return errReplyTooLarge(st.Method.Name, len(message)).Err()
 	}
 	canonical := wire.Canonical(v.(proto.Message), message)
-	for by := c.of.(*Stream); st.broken == nil; {
+	for owner := c.owner.(*Stream); st.abortErr == nil; {
 		switch {
-		case by.again.enters && by != st:
-			by.again.strays = true
-			return errOver
-		case !by.again.enters && st.hasRoom(message):
-			st.heads(false)
-			o := st.says()
-			o.Part, o.Message, o.canonical = pb.Part_PART_MESSAGE, message, canonical
-			st.out.say(o)
-			st.tells()
+		case owner.resume.active && owner != st:
+			owner.resume.deviated = true
+			return errStreamEnded
+		case !owner.resume.active && st.canSend(message):
+			st.flushHeader(false)
+			o := st.newOutput()
+			o.Type, o.Message, o.canonical = pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, message, canonical
+			st.out.put(o)
+			st.markDirty()
 			return nil
 		}
-		if by != st {
-			st.breaks(errUnread)
+		if owner != st {
+			st.abort(errSlowReader)
 			break
 		}
 		sum := fnv.New64a()
 		_, _ = sum.Write(canonical)
-		if !st.stage.park(c, fmt.Sprintf("the client, to take a message (%x)", sum.Sum64()), func() {
-			st.stage.waits(c)
+		if !st.runtime.park(c, fmt.Sprintf("the client, to take a message (%x)", sum.Sum64()), func() {
+			st.runtime.assignWaitSeq(c)
 			st.writers = append(st.writers, c)
 		}) {
 			return errNoTurn
 		}
-		c.since = 0
+		c.waitSeq = 0
 	}
-	return st.broken
+	return st.abortErr
 }
 
 // RecvMsg implements grpc.ServerStream. The turn ends where it waits.
 func (h handler) RecvMsg(v any) error {
-	st, c := h.st, h.runs()
+	st, c := h.st, h.current()
 	if c == nil {
 		return errNoTurn
 	}
-	for st.broken == nil {
+	for st.abortErr == nil {
 		switch {
-		case st.again.enters && st.Method.ClientStreams:
+		case st.resume.active && st.Method.ClientStreams:
 		case len(st.in.queue) > 0:
 			q := st.in.take()
-			if !st.again.enters {
-				st.out.received(q)
-				st.tells()
+			if !st.resume.active {
+				st.out.markReceived(q)
+				st.markDirty()
 			}
 			return Unmarshal(q.message, v)
 		case st.in.closed:
 			return io.EOF
 		}
-		if st.in.reader != nil || c.of != caller(st) {
+		if st.in.reader != nil || c.owner != coroutineOwner(st) {
 			return status.Errorf(codes.Internal, "understudy: %s receives in two goroutines at once", st.Method.Name)
 		}
-		if !st.stage.park(c, "a message", func() { st.in.reader = c }) {
+		if !st.runtime.park(c, "a message", func() { st.in.reader = c }) {
 			return errNoTurn
 		}
 	}
-	return st.broken
+	return st.abortErr
 }
 
 // IsHeaded implements turn.Streaming.
-func (h handler) IsHeaded() bool { return h.st.out.isHeaded() && !h.st.again.enters }
+func (h handler) HeaderSent() bool { return h.st.out.isHeaderSent() && !h.st.resume.active }
 
 // ID implements turn.Streaming: an opening's place names its call.
 func (h handler) ID() uint64 { return uint64(h.st.openedAt) }
 
 // Wait implements turn.Streaming.
-func (h handler) Wait(until func() bool) error {
-	c := h.runs()
+func (h handler) Wait(cond func() bool) error {
+	c := h.current()
 	if c == nil {
 		return errNoTurn
 	}
-	by := c.of.(*Stream)
+	owner := c.owner.(*Stream)
 	// First all are entered again, unless the handler has passed the condition where it was: then
 	// it goes on before those whose calls are younger, if it can.
-	entered := !by.again.enters || by.again.passes && c == by.threads[0]
-	for ; !entered || !until(); entered = true {
-		if by.broken != nil {
-			return by.broken
+	mayPoll := !owner.resume.active || owner.resume.pastCondition && c == owner.coroutines[0]
+	for ; !mayPoll || !cond(); mayPoll = true {
+		if owner.abortErr != nil {
+			return owner.abortErr
 		}
-		if !by.stage.await(c, until, false) {
+		if !owner.runtime.await(c, cond, false) {
 			return errNoTurn
 		}
 	}
@@ -219,24 +219,24 @@ func (h handler) Wait(until func() bool) error {
 // Go implements turn.Streaming.
 func (h handler) Go(f func()) (wait func()) {
 	st := h.st
-	if h.runs() == nil {
-		st.stage.app.log.Error("understudy.Go was called outside of a turn, and has begun nothing", "method",
+	if h.current() == nil {
+		st.runtime.app.log.Error("understudy.Go was called outside of a turn, and has begun nothing", "method",
 			st.Method.Name)
 		return func() {}
 	}
 	var err error
-	begun := st.stage.starts(st, func() { st.stage.app.protect(st.turn, &err, f) }, func(bool) {
+	child := st.runtime.spawn(st, func() { st.runtime.app.protect(st.turn, &err, f) }, func(bool) {
 		if err != nil {
-			st.breaks(err)
+			st.abort(err)
 		}
 	})
-	if len(st.threads) == cap(st.threads) { // a handler may begin any number, one after the other
-		st.threads = slices.DeleteFunc(st.threads, func(c *coroutine) bool { return c.over })
+	if len(st.coroutines) == cap(st.coroutines) { // a handler may begin any number, one after the other
+		st.coroutines = slices.DeleteFunc(st.coroutines, func(c *coroutine) bool { return c.done })
 	}
-	st.threads = append(st.threads, begun)
+	st.coroutines = append(st.coroutines, child)
 	return func() {
-		for c := st.stage.running.Load(); c != nil && !begun.over; {
-			if !st.stage.await(c, func() bool { return begun.over }, true) {
+		for c := st.runtime.running.Load(); c != nil && !child.done; {
+			if !st.runtime.await(c, func() bool { return child.done }, true) {
 				return
 			}
 		}
@@ -244,53 +244,53 @@ func (h handler) Go(f func()) (wait func()) {
 }
 
 // Local implements turn.Streaming.
-func (h handler) Local(m proto.Message) bool {
-	again := &h.st.again
-	again.local = m
-	if again.restored == nil {
+func (h handler) StreamState(m proto.Message) bool {
+	resume := &h.st.resume
+	resume.state = m
+	if resume.restored == nil {
 		return false
 	}
 	name := string(m.ProtoReflect().Descriptor().FullName())
-	if name != again.of || proto.Unmarshal(again.restored, m) != nil {
-		again.another = name
+	if name != resume.restoredType || proto.Unmarshal(resume.restored, m) != nil {
+		resume.mismatchedType = name
 	}
-	again.restored = nil
+	resume.restored = nil
 	return true
 }
 
 // Runs implements turn.Outside.
-func (h handler) Runs() bool { return h.runs() != nil }
+func (h handler) InCoroutine() bool { return h.current() != nil }
 
 // Begin implements turn.Outside.
-func (h handler) Begin(_ *turn.Turn, f func()) (wait func()) { return h.Go(f) }
+func (h handler) Spawn(_ *turn.Turn, f func()) (wait func()) { return h.Go(f) }
 
 // At implements turn.Outside.
-func (h handler) At(t *turn.Turn, at int64, method string, message []byte) error {
-	switch c := h.runs(); {
+func (h handler) Schedule(t *turn.Turn, at int64, method string, message []byte) error {
+	switch c := h.current(); {
 	case c == nil:
 		return errNoTurn
-	case c.of.(*Stream).again.enters: // it was done before
-		c.of.(*Stream).again.strays = true
-		return errOver
+	case c.owner.(*Stream).resume.active: // it was done before
+		c.owner.(*Stream).resume.deviated = true
+		return errStreamEnded
 	}
-	return h.st.stage.outside.At(t, at, method, message)
+	return h.st.runtime.effects.Schedule(t, at, method, message)
 }
 
 // Act implements turn.Outside.
-func (h handler) Act(ctx context.Context, t *turn.Turn, a *turn.Act) (turn.Outcome, error) {
-	c := h.runs()
+func (h handler) Perform(ctx context.Context, t *turn.Turn, a *turn.Effect) (turn.EffectResult, error) {
+	c := h.current()
 	if c == nil {
-		return turn.Outcome{}, errNoTurn
+		return turn.EffectResult{}, errNoTurn
 	}
-	switch by := c.of.(*Stream); {
-	case by.stage.unwinds:
-		return turn.Outcome{}, errUnwound
-	case by.again.enters: // it was done before
-		by.again.strays = true
-		return turn.Outcome{}, errOver
+	switch owner := c.owner.(*Stream); {
+	case owner.runtime.draining:
+		return turn.EffectResult{}, errIncarnationEnded
+	case owner.resume.active: // it was done before
+		owner.resume.deviated = true
+		return turn.EffectResult{}, errStreamEnded
 	}
-	return h.st.stage.outside.Act(ctx, t, a)
+	return h.st.runtime.effects.Perform(ctx, t, a)
 }
 
 // Last implements turn.Streaming: an ordered call goes on by itself.
-func (h handler) Last(proto.Message) bool { return false }
+func (h handler) LastDelivered(proto.Message) bool { return false }

@@ -4,4 +4,4 @@ package executor
 
 // without says whether a rule is taken away, to see that a test notices (make mutants). It is not,
 // and the compiler knows.
-func without(rule) bool { return false }
+func disabled(rule) bool { return false }

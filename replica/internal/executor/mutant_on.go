@@ -4,4 +4,4 @@ package executor
 
 import "github.com/understudy-rpc/understudy/orderstate"
 
-func without(r rule) bool { return string(r) == orderstate.Without }
+func disabled(r rule) bool { return string(r) == orderstate.Without }

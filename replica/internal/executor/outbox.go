@@ -22,13 +22,13 @@ type Progress struct {
 
 // Output is something that a streaming call says to its caller.
 type Output struct {
-	Progress                     // as of its turn
-	Number   uint64              // from 1; 0 for PART_PROGRESS
-	Part     pb.Part             // what it is
-	OrderNum orderstate.OrderNum // its turn's
-	Foreign  bool                // that was another session's
-	Message  []byte
-	End      *Reply // of PART_END
+	Progress                          // as of its turn
+	Number       uint64               // from 1; 0 for PART_PROGRESS
+	Type         pb.StreamMessageType // what it is
+	OrderNum     orderstate.OrderNum  // its turn's
+	OtherSession bool                 // that was another session's
+	Message      []byte
+	End          *Reply // of PART_END
 
 	canonical []byte // if not nil, replaces Message in the digest
 }
@@ -44,100 +44,100 @@ type outbox struct {
 
 	mu sync.Mutex // guards what follows
 	Progress
-	taken   uint64          // the caller has taken the outputs up to here
-	outputs []Output        // the others, the end among them
-	size    int             // as they count in the window
-	kept    *budget.Account // that they count for, too
-	headed  bool            // header metadata can't be set any more
-	ended   bool            // the handler has
-	sender  Sender          // nil: nobody sends it here
-	senders uint64          // up to this one have sent it
+	acked      uint64          // the caller has taken the outputs up to here
+	outputs    []Output        // the others, the end among them
+	size       int             // as they count in the window
+	account    *budget.Account // that they count for, too
+	headerSent bool            // header metadata can't be set any more
+	ended      bool            // the handler has
+	sender     Sender          // nil: nobody sends it here
+	senderSeq  uint64          // up to this one have sent it
 }
 
 // comes notes an input, and what the caller has taken: it says false of one that can't be the next,
 // or that has taken what was never said.
-func (out *outbox) comes(in *wire.Input, at orderstate.OrderNum) (ok, takes bool) {
+func (out *outbox) recordInput(in *wire.Input, at orderstate.OrderNum) (ok, freed bool) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
-	if in.Number != out.Inputs+1 || in.Accepted > out.taken+uint64(len(out.outputs)) {
+	if in.Number != out.Inputs+1 || in.Accepted > out.acked+uint64(len(out.outputs)) {
 		return false, false
 	}
 	out.Inputs, out.InputsAt = in.Number, at
-	if in.Accepted <= out.taken {
+	if in.Accepted <= out.acked {
 		return true, false
 	}
-	out.takes(in.Accepted)
+	out.discardUpTo(in.Accepted)
 	return true, true
 }
 
 // takes forgets the outputs up to one that the caller has taken.
-func (out *outbox) takes(upTo uint64) {
-	n := int(upTo - out.taken)
+func (out *outbox) discardUpTo(upTo uint64) {
+	n := int(upTo - out.acked)
 	for _, o := range out.outputs[:n] {
-		out.grows(-wire.InWindow(len(o.Message)))
+		out.addSize(-wire.WindowCost(len(o.Message)))
 	}
-	out.outputs, out.taken = slices.Delete(out.outputs, 0, n), upTo
+	out.outputs, out.acked = slices.Delete(out.outputs, 0, n), upTo
 }
 
 // received notes that the handler has a message.
-func (out *outbox) received(q queued) {
+func (out *outbox) markReceived(q queued) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	out.Received = q.number
-	out.Bytes += uint64(wire.InWindow(len(q.message)))
+	out.Bytes += uint64(wire.WindowCost(len(q.message)))
 }
 
 // fits says whether the window has room for a message (S8).
 func (out *outbox) fits(message []byte) bool {
 	out.mu.Lock()
 	defer out.mu.Unlock()
-	return out.size == 0 || out.size+wire.InWindow(len(message)) <= wire.Window
+	return out.size == 0 || out.size+wire.WindowCost(len(message)) <= wire.Window
 }
 
 // head says the header metadata, before all else; if there is none, only when that is asked for.
-func (out *outbox) head(header metadata.MD, asked bool, o Output) {
+func (out *outbox) putHeader(header metadata.MD, force bool, o Output) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
-	if out.headed {
+	if out.headerSent {
 		return
 	}
-	out.headed = true
-	if asked || len(header) > 0 {
-		o.Part, o.Message = pb.Part_PART_HEADER, HeaderBytes(header)
+	out.headerSent = true
+	if force || len(header) > 0 {
+		o.Type, o.Message = pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER, HeaderBytes(header)
 		out.add(o)
 	}
 }
 
 // say adds an output, whose number and progress are given here.
-func (out *outbox) say(o Output) {
+func (out *outbox) put(o Output) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	out.add(o)
 }
 
 func (out *outbox) add(o Output) {
-	o.Progress, o.Number = out.Progress, out.taken+uint64(len(out.outputs))+1
+	o.Progress, o.Number = out.Progress, out.acked+uint64(len(out.outputs))+1
 	message := o.Message
 	if o.canonical != nil {
 		message, o.canonical = o.canonical, nil
 	}
 	out.outputs = append(out.outputs, o)
-	out.grows(wire.InWindow(len(o.Message)))
-	out.digests.says(out.openedAt, o.Number, o.Part, message, o.End)
+	out.addSize(wire.WindowCost(len(o.Message)))
+	out.digests.addOutput(out.openedAt, o.Number, o.Type, message, o.End)
 	out.ended = out.ended || o.End != nil
 }
 
-func (out *outbox) grows(by int) {
+func (out *outbox) addSize(by int) {
 	out.size += by
-	out.kept.Add(by)
+	out.account.Add(by)
 }
 
 // counts lets what is kept, and what will be, count for an account; nil: for none.
-func (out *outbox) counts(a *budget.Account) {
+func (out *outbox) setAccount(a *budget.Account) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
-	out.kept.Add(-out.size)
-	out.kept = a
+	out.account.Add(-out.size)
+	out.account = a
 	a.Add(out.size)
 }
 
@@ -147,26 +147,26 @@ func (out *outbox) hasEnded() bool {
 	return out.ended
 }
 
-func (out *outbox) isHeaded() bool {
+func (out *outbox) isHeaderSent() bool {
 	out.mu.Lock()
 	defer out.mu.Unlock()
-	return out.headed
+	return out.headerSent
 }
 
 // attach makes s the one who sends, unless a later one does, or did, and returns who did before;
 // nil: nobody.
-func (out *outbox) attach(s Sender, number uint64) (before Sender, ok bool) {
+func (out *outbox) attach(s Sender, number uint64) (previous Sender, ok bool) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
-	if number < out.senders {
+	if number < out.senderSeq {
 		return nil, false
 	}
-	before, out.sender, out.senders = out.sender, s, number
-	return before, true
+	previous, out.sender, out.senderSeq = out.sender, s, number
+	return previous, true
 }
 
 // who is the one who sends; nil: nobody.
-func (out *outbox) who() Sender {
+func (out *outbox) currentSender() Sender {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	return out.sender
@@ -183,17 +183,17 @@ func (out *outbox) detach(s Sender) {
 
 // next is what comes after an output; if that was all, how far the call has come. It says false to
 // who doesn't send any more.
-func (out *outbox) next(to Sender, after uint64) (o Output, mine bool) {
+func (out *outbox) next(to Sender, after uint64) (o Output, attached bool) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	if out.sender != to {
 		return o, false
 	}
-	if without(ruleKept) {
-		out.takes(max(after, out.taken))
+	if disabled(ruleRetention) {
+		out.discardUpTo(max(after, out.acked))
 	}
-	if i := max(after, out.taken) - out.taken; i < uint64(len(out.outputs)) {
+	if i := max(after, out.acked) - out.acked; i < uint64(len(out.outputs)) {
 		return out.outputs[i], true
 	}
-	return Output{Progress: out.Progress, Part: pb.Part_PART_PROGRESS, OrderNum: out.InputsAt}, true
+	return Output{Progress: out.Progress, Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS, OrderNum: out.InputsAt}, true
 }

@@ -72,12 +72,12 @@ func (m *Machine) admit(t Task) bool {
 	if t.secret = m.secret; m.streams.guard.Enter(t) {
 		return true
 	}
-	for name, session := range m.outside.at {
-		session.Calls += turn.MostActs
-		m.outside.at[name] = session
+	for name, session := range m.effects.sessions {
+		session.Calls += turn.MaxEffects
+		m.effects.sessions[name] = session
 	}
-	m.outside.learnt = 0
-	m.Digests.asks(1) // a replica that ran the task reports a mismatch
+	m.effects.resultBytes = 0
+	m.Digests.addEffect(1) // a replica that ran the task reports a mismatch
 	return false
 }
 
@@ -98,9 +98,9 @@ func (m *Machine) replayInput(method *Method, o orderstate.OrderInfo, payload []
 	if st == nil || m.admitCall(o, st.Method.Name) {
 		return st
 	}
-	m.streams.place.SkipEffects()
+	m.streams.position.SkipEffects()
 	m.Digests.output.aborted = true
-	if st.breaks(errSkipped); st.openedAt == o.OrderNum {
+	if st.abort(errSkipped); st.openedAt == o.OrderNum {
 		st.abandon()
 	}
 	return st
@@ -108,15 +108,15 @@ func (m *Machine) replayInput(method *Method, o orderstate.OrderInfo, payload []
 
 // admitCleanup consults the guard when the handler of an aborted call is first about to resume.
 func (m *Machine) admitCleanup(c *coroutine) {
-	st, ok := c.of.(*Stream)
-	if !ok || st.broken == nil || st.cleaning || st.out.hasEnded() {
+	st, ok := c.owner.(*Stream)
+	if !ok || st.abortErr == nil || st.cleaning || st.out.hasEnded() {
 		return
 	}
 	st.cleaning = true
 	if !m.admit(Task{Kind: CleanupTask, Method: st.Method.Name, OrderNum: st.openedAt,
 		details: [2]uint64{uint64(st.ID.Session), uint64(st.ID.SeqNum)}}) {
-		m.streams.place.SkipEffects()
-		m.streams.skippedAt = m.streams.place.Now().UnixMicro()
+		m.streams.position.SkipEffects()
+		m.streams.skippedAt = m.streams.position.Now().UnixMicro()
 		st.abandon()
 	}
 }
@@ -124,9 +124,9 @@ func (m *Machine) admitCleanup(c *coroutine) {
 // abandon ends an aborted call without resuming its handler. Goroutines that have started stay
 // parked until the process exits, because ending them would run their deferred functions.
 func (st *Stream) abandon() {
-	for _, c := range st.threads {
-		c.begins, c.over = nil, true
-		c.gone.Store(true)
+	for _, c := range st.coroutines {
+		c.body, c.done = nil, true
+		c.exiting.Store(true)
 	}
-	handler{st}.ends(errSkipped)
+	handler{st}.finish(errSkipped)
 }

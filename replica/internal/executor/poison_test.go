@@ -17,7 +17,7 @@ func (g skipGuard) Enter(t Task) bool { return g[t.Kind] != t.OrderNum }
 func (skipGuard) Leave()              {}
 
 func TestSkipInStreamingCall(t *testing.T) {
-	handler := func(r *room, stream grpc.ServerStream) error {
+	handler := func(r *chatState, stream grpc.ServerStream) error {
 		r.lines = append(r.lines, "start")
 		defer func() { r.lines = append(r.lines, "cleanup") }()
 		for m := new(wrapperspb.StringValue); ; r.lines = append(r.lines, m.Value) {
@@ -26,10 +26,10 @@ func TestSkipInStreamingCall(t *testing.T) {
 			}
 		}
 	}
-	primary := talks(t, true, handler)
-	id := primary.opens(1, "") // order number 3
-	primary.says(id, "message")
-	primary.ends(id, orderstate.Break)
+	primary := newScript(t, true, handler)
+	id := primary.open(1, "") // order number 3
+	primary.send(id, "message")
+	primary.control(id, orderstate.Abort)
 
 	for _, tc := range []struct {
 		name  string
@@ -43,17 +43,17 @@ func TestSkipInStreamingCall(t *testing.T) {
 		{"message and cleanup", skipGuard{CallTask: 4, CleanupTask: 3}, []string{"start"}, "Aborted"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			s := talks(t, true, handler)
+			s := newScript(t, true, handler)
 			s.SetGuard(tc.skip)
 			for turns := slices.Clone(primary.ordered); len(turns) > 0; {
 				s.Replay(t.Context(), &turns, func([]Entry) {})
 			}
-			if method, _ := s.Stays(); method != "" {
+			if method, _ := s.NonResumableStreams(); method != "" {
 				t.Error("the call still prevents snapshots")
 			}
-			s.Unwind()
-			if code := s.hears(id); code != tc.code || !slices.Equal(s.room.lines, tc.lines) {
-				t.Errorf("the call ended with %s after %q, want %s after %q", code, s.room.lines, tc.code, tc.lines)
+			s.DrainStreams()
+			if code := s.received(id); code != tc.code || !slices.Equal(s.state.lines, tc.lines) {
+				t.Errorf("the call ended with %s after %q, want %s after %q", code, s.state.lines, tc.code, tc.lines)
 			}
 		})
 	}

@@ -15,17 +15,17 @@ import (
 // It first forgets the sessions at other groups. They may have expired, and entries that this
 // machine has not seen may have used their next sequence numbers.
 func (m *Machine) AbortStreams(ctx context.Context, epoch orderstate.Epoch, now int64) error {
-	if err := m.Take(ctx); err != nil {
+	if err := m.AcquireTurn(ctx); err != nil {
 		return err
 	}
-	clear(m.outside.at)
-	m.End()
+	clear(m.effects.sessions)
+	m.ReleaseTurn()
 	for _, st := range m.streams.all() {
 		if st.out.hasEnded() {
 			continue
 		}
 		turns := []Entry{{Ordered: orderstate.Ordered{Epoch: epoch, OrderInfo: orderstate.OrderInfo{
-			OrderNum: m.Executed() + 1, Kind: orderstate.Break, Session: st.ID.Session, SeqNum: st.ID.SeqNum,
+			OrderNum: m.Executed() + 1, Kind: orderstate.Abort, Session: st.ID.Session, SeqNum: st.ID.SeqNum,
 			First: epoch, Time: now,
 		}}}}
 		done := make(chan struct{})
@@ -44,35 +44,35 @@ func (m *Machine) AbortStreams(ctx context.Context, epoch orderstate.Epoch, now 
 
 // Export returns the library state that a recovered group starts with: the order number, the time
 // and the sessions of past, the sessions' replies, and the timers. The caller must hold the turn.
-func (m *Machine) Export(past Past) (*pb.History, error) {
-	h, err := m.replies.history(past)
+func (m *Machine) Export(protocol ProtocolState) (*pb.History, error) {
+	h, err := m.replies.history(protocol)
 	if err != nil {
 		return nil, err
 	}
-	h.Timers = slices.Clone(m.outside.timers.all)
+	h.Timers = slices.Clone(m.effects.timers.all)
 	return h, nil
 }
 
 // Import installs the result of Export in a machine that has executed nothing. It leaves the
 // application's state unchanged.
 func (m *Machine) Import(ctx context.Context, h *pb.History) error {
-	past, replies, err := ReadHistory(h)
+	protocol, saved, err := ReadHistory(h)
 	if err != nil {
 		return err
 	}
-	if err := m.Take(ctx); err != nil {
+	if err := m.AcquireTurn(ctx); err != nil {
 		return err
 	}
-	defer m.End()
-	m.origin = past
-	m.outside.timers.begin(slices.Clone(replies.timers))
-	m.replies.begin(replies.log)
-	m.executed.Store(uint64(past.Executed))
-	m.Checksums.Reset(past.Executed)
-	m.Digests.begins(past.Executed, Digest{})
+	defer m.ReleaseTurn()
+	m.origin = protocol
+	m.effects.timers.restore(slices.Clone(saved.timers))
+	m.replies.restore(saved.log)
+	m.executed.Store(uint64(protocol.Executed))
+	m.Checksums.Reset(protocol.Executed)
+	m.Digests.reset(protocol.Executed, Digest{})
 	return nil
 }
 
 // Origin returns the protocol state with which this machine bootstraps a group. It is zero unless
 // Import was called.
-func (m *Machine) Origin() Past { return m.origin }
+func (m *Machine) Origin() ProtocolState { return m.origin }

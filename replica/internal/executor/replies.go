@@ -18,7 +18,7 @@ type Reply struct {
 	OrderNum        orderstate.OrderNum
 	Payload         []byte // the reply's bytes, unless it is an error
 	Header, Trailer metadata.MD
-	Ended           bool // its source has said that it won't ask for it again: nothing but its place is here
+	Discarded       bool // its source has said that it won't ask for it again: nothing but its place is here
 
 	st   *spb.Status // the error
 	size int         // as it counts in the reply log
@@ -28,7 +28,7 @@ type Reply struct {
 
 // onlyPlace is what the reply log has of a message without a reply, if it has anything: an opening
 // of a streaming call, for which a copy of it may wait.
-func onlyPlace(k orderstate.OrderNum) *Reply { return &Reply{OrderNum: k, Ended: true} }
+func tombstone(k orderstate.OrderNum) *Reply { return &Reply{OrderNum: k, Discarded: true} }
 
 // replyOverhead is what a logged reply counts besides its own bytes.
 const replyOverhead = 128
@@ -64,63 +64,63 @@ type replyLog struct {
 	memory *budget.Budget // constant
 
 	mu       sync.Mutex // guards what follows
-	sessions map[orderstate.Session]*repliesOf
+	sessions map[orderstate.Session]*sessionReplies
 	waiting  map[orderstate.MessageID]chan struct{}
 	closed   bool
 }
 
 // repliesOf is one session's.
-type repliesOf struct {
-	replies   map[orderstate.SeqNum]*Reply
-	forgotten orderstate.SeqNum // up to here
-	bytes     int               // of replies
-	freed     chan struct{}     // closed when there are fewer; nil while nobody waits for that
-	done      done
-	streams   bool // it has messages without a reply: those of streaming calls
+type sessionReplies struct {
+	replies     map[orderstate.SeqNum]*Reply
+	compactedTo orderstate.SeqNum // up to here
+	bytes       int               // of replies
+	freed       chan struct{}     // closed when there are fewer; nil while nobody waits for that
+	completed   completedSet
+	hasStreams  bool // it has messages without a reply: those of streaming calls
 }
 
 // done is which calls of a session its source has said to be done with.
-type done struct {
+type completedSet struct {
 	upTo  orderstate.SeqNum
 	from  orderstate.SeqNum // above says of from+1, from+2, …
 	above []byte
 }
 
-func (e *done) has(q orderstate.SeqNum) bool {
-	if q <= e.upTo {
+func (c *completedSet) has(q orderstate.SeqNum) bool {
+	if q <= c.upTo {
 		return true
 	}
-	i := q - e.from - 1
-	return q > e.from && i/8 < orderstate.SeqNum(len(e.above)) && e.above[i/8]>>(i%8)&1 != 0
+	i := q - c.from - 1
+	return q > c.from && i/8 < orderstate.SeqNum(len(c.above)) && c.above[i/8]>>(i%8)&1 != 0
 }
 
 func newReplyLog(memory *budget.Budget) *replyLog {
-	return &replyLog{memory: memory, sessions: map[orderstate.Session]*repliesOf{},
+	return &replyLog{memory: memory, sessions: map[orderstate.Session]*sessionReplies{},
 		waiting: map[orderstate.MessageID]chan struct{}{}}
 }
 
 // do does the turns of some entries: what is said of a request is logged, and who waits for it is
 // woken.
-func (l *replyLog) do(turns []Entry) {
+func (l *replyLog) apply(turns []Entry) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, t := range turns {
 		if t.Kind == orderstate.Request {
-			l.put(t.Message(), t.Logged.AnsweredUpTo, t.said)
+			l.put(t.Message(), t.Logged.AnsweredUpTo, t.reply)
 		} else {
-			l.owned(t.OrderInfo)
+			l.applyControlLocked(t.OrderInfo)
 		}
 	}
 }
 
 // own is do for one entry of the group's own.
-func (l *replyLog) own(o orderstate.OrderInfo) {
+func (l *replyLog) applyControl(o orderstate.OrderInfo) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.owned(o)
+	l.applyControlLocked(o)
 }
 
-func (l *replyLog) owned(o orderstate.OrderInfo) {
+func (l *replyLog) applyControlLocked(o orderstate.OrderInfo) {
 	switch o.Kind {
 	case orderstate.Open:
 		l.open(o.Session)
@@ -130,22 +130,22 @@ func (l *replyLog) owned(o orderstate.OrderInfo) {
 }
 
 // log is do for one request.
-func (l *replyLog) log(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, said *Reply) {
+func (l *replyLog) log(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, reply *Reply) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.put(id, answeredUpTo, said)
+	l.put(id, answeredUpTo, reply)
 }
 
-func (l *replyLog) open(s orderstate.Session) *repliesOf {
-	of := &repliesOf{replies: map[orderstate.SeqNum]*Reply{}}
-	l.sessions[s] = of
-	return of
+func (l *replyLog) open(s orderstate.Session) *sessionReplies {
+	replies := &sessionReplies{replies: map[orderstate.SeqNum]*Reply{}}
+	l.sessions[s] = replies
+	return replies
 }
 
 func (l *replyLog) expire(n orderstate.Session) {
 	if s := l.sessions[n]; s != nil {
 		l.memory.Replies.Add(-s.bytes)
-		s.free()
+		s.notifyFreed()
 		delete(l.sessions, n)
 	}
 }
@@ -153,11 +153,11 @@ func (l *replyLog) expire(n orderstate.Session) {
 // keep logs a session's reply, or nothing but its place: if the source has it, or there is no room.
 // Then a call that is issued again, since its reply was lost on the way, is told that it was
 // answered.
-func (l *replyLog) keep(s *repliesOf, q orderstate.SeqNum, r *Reply) {
-	l.forget(s, q)
+func (l *replyLog) store(s *sessionReplies, q orderstate.SeqNum, r *Reply) {
+	l.remove(s, q)
 	size := r.bytes()
-	if !r.Ended && (s.done.has(q) || !l.memory.Keeps(size)) {
-		r, size = onlyPlace(r.OrderNum), replyOverhead
+	if !r.Discarded && (s.completed.has(q) || !l.memory.FitsReply(size)) {
+		r, size = tombstone(r.OrderNum), replyOverhead
 	}
 	r.size = size
 	s.replies[q] = r
@@ -165,7 +165,7 @@ func (l *replyLog) keep(s *repliesOf, q orderstate.SeqNum, r *Reply) {
 	l.memory.Replies.Add(r.size)
 }
 
-func (l *replyLog) forget(s *repliesOf, q orderstate.SeqNum) {
+func (l *replyLog) remove(s *sessionReplies, q orderstate.SeqNum) {
 	if r := s.replies[q]; r != nil {
 		s.bytes -= r.size
 		l.memory.Replies.Add(-r.size)
@@ -176,47 +176,47 @@ func (l *replyLog) forget(s *repliesOf, q orderstate.SeqNum) {
 // declared: a source has said which of its calls have ended. Their replies are dropped at once.
 // What is ordered, and what becomes of a message, doesn't depend on that: whoever asks for such a
 // reply all the same is told that it was answered.
-func (l *replyLog) declared(n orderstate.Session, upTo orderstate.SeqNum, above []byte) {
+func (l *replyLog) discard(n orderstate.Session, upTo orderstate.SeqNum, above []byte) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	s := l.sessions[n]
-	if s == nil || upTo < s.done.upTo {
+	if s == nil || upTo < s.completed.upTo {
 		return
 	}
-	s.done.upTo = upTo
+	s.completed.upTo = upTo
 	if above != nil {
-		s.done.from, s.done.above = upTo, above
+		s.completed.from, s.completed.above = upTo, above
 	}
 	for q, r := range s.replies {
-		if !r.Ended && s.done.has(q) {
-			l.keep(s, q, r)
+		if !r.Discarded && s.completed.has(q) {
+			l.store(s, q, r)
 		}
 	}
-	s.free()
+	s.notifyFreed()
 }
 
 // beyond says whether a session's replies are more than its share.
-func (l *replyLog) beyond(n orderstate.Session) bool {
-	if l.memory.Replies.Bytes() <= l.memory.Share() { // as it is nearly always: nobody's are
+func (l *replyLog) overQuota(n orderstate.Session) bool {
+	if l.memory.Replies.Bytes() <= l.memory.ReplyQuota() { // as it is nearly always: nobody's are
 		return false
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	s := l.sessions[n]
-	return s != nil && s.bytes > l.memory.Share()
+	return s != nil && s.bytes > l.memory.ReplyQuota()
 }
 
 // awaitShare waits until a session's replies are within its share, or the log is closed. If ctx
 // ends before, it says false, and how many bytes they are.
-func (l *replyLog) awaitShare(ctx context.Context, n orderstate.Session) (own int, within bool) {
+func (l *replyLog) awaitQuota(ctx context.Context, n orderstate.Session) (used int, within bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for !l.closed {
 		s := l.sessions[n]
-		if s == nil || s.bytes <= l.memory.Share() {
+		if s == nil || s.bytes <= l.memory.ReplyQuota() {
 			break
 		}
-		own = s.bytes
+		used = s.bytes
 		if s.freed == nil {
 			s.freed = make(chan struct{})
 		}
@@ -228,13 +228,13 @@ func (l *replyLog) awaitShare(ctx context.Context, n orderstate.Session) (own in
 		}
 		l.mu.Lock()
 		if ctx.Err() != nil {
-			return own, false
+			return used, false
 		}
 	}
 	return 0, true
 }
 
-func (s *repliesOf) free() {
+func (s *sessionReplies) notifyFreed() {
 	if s.freed != nil {
 		close(s.freed)
 		s.freed = nil
@@ -246,13 +246,13 @@ func (s *repliesOf) free() {
 func (l *replyLog) put(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, r *Reply) {
 	if s := l.sessions[id.Session]; s != nil {
 		if r == nil {
-			s.streams = true
+			s.hasStreams = true
 		} else {
-			l.keep(s, id.SeqNum, r)
+			l.store(s, id.SeqNum, r)
 		}
-		if answeredUpTo > s.forgotten {
-			l.answer(s, answeredUpTo)
-			s.free()
+		if answeredUpTo > s.compactedTo {
+			l.compact(s, answeredUpTo)
+			s.notifyFreed()
 		}
 	}
 	if w, ok := l.waiting[id]; ok {
@@ -262,33 +262,33 @@ func (l *replyLog) put(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, 
 }
 
 // answer forgets the replies up to a mark, in no more steps than these are numbers, or replies.
-func (l *replyLog) answer(s *repliesOf, upTo orderstate.SeqNum) {
-	if upTo-s.forgotten > orderstate.SeqNum(len(s.replies)) {
+func (l *replyLog) compact(s *sessionReplies, upTo orderstate.SeqNum) {
+	if upTo-s.compactedTo > orderstate.SeqNum(len(s.replies)) {
 		for q := range s.replies {
 			if q <= upTo {
-				l.forget(s, q)
+				l.remove(s, q)
 			}
 		}
-		s.forgotten = upTo
+		s.compactedTo = upTo
 	}
-	for s.forgotten < upTo {
-		s.forgotten++
-		l.forget(s, s.forgotten)
+	for s.compactedTo < upTo {
+		s.compactedTo++
+		l.remove(s, s.compactedTo)
 	}
 }
 
 // await returns a reply once it is there: of an execution that is over, or in progress. It returns
 // nil if ctx ends before, or the log is closed.
 func (l *replyLog) await(ctx context.Context, id orderstate.MessageID) *Reply {
-	said, logged := l.get(id, false)
+	reply, logged := l.get(id, false)
 	if logged != nil {
 		select {
 		case <-logged:
-			said, _ = l.get(id, true)
+			reply, _ = l.get(id, true)
 		case <-ctx.Done():
 		}
 	}
-	return said
+	return reply
 }
 
 // get returns a reply, or a channel that is closed when it is there; neither from a closed log. Of
@@ -305,7 +305,7 @@ func (l *replyLog) get(id orderstate.MessageID, executed bool) (*Reply, <-chan s
 		}
 	}
 	if executed {
-		return onlyPlace(0), nil
+		return tombstone(0), nil
 	}
 	w, ok := l.waiting[id]
 	if !ok {
@@ -316,7 +316,7 @@ func (l *replyLog) get(id orderstate.MessageID, executed bool) (*Reply, <-chan s
 }
 
 // begin makes the log one that holds what other does, which nobody else has.
-func (l *replyLog) begin(other *replyLog) {
+func (l *replyLog) restore(other *replyLog) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.sessions = other.sessions
@@ -329,7 +329,7 @@ func (l *replyLog) close() {
 	defer l.mu.Unlock()
 	l.closed = true
 	for _, s := range l.sessions {
-		s.free()
+		s.notifyFreed()
 	}
 	for id, w := range l.waiting {
 		close(w)

@@ -20,16 +20,16 @@ import (
 
 // maxLocal bounds what a call may keep in understudy.Local: with the largest messages that wait in
 // both directions it must fit in one message between replicas.
-const maxLocal = 512 << 10
+const maxStreamState = 512 << 10
 
 // Stays names a method whose streaming calls can't go to another replica now, since its handler
 // hasn't called understudy.Local, or keeps there what can't be sent, and all such calls. In a turn.
-func (m *Machine) Stays() (method string, calls []orderstate.MessageID) {
+func (m *Machine) NonResumableStreams() (method string, calls []orderstate.MessageID) {
 	for _, st := range m.streams.all() {
 		if st.out.hasEnded() {
 			continue
 		}
-		if _, err := st.local(); err != nil {
+		if _, err := st.marshalState(); err != nil {
 			method, calls = st.Method.Name, append(calls, st.ID)
 		}
 	}
@@ -38,23 +38,23 @@ func (m *Machine) Stays() (method string, calls []orderstate.MessageID) {
 
 // AtMark lets f be called in the next turn that is a mark: there no streaming call is open that
 // can't go to another replica. forget takes that back.
-func (m *Machine) AtMark(f func()) (forget func()) {
+func (m *Machine) OnBarrier(f func()) (cancel func()) {
 	ss := m.streams
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
-	ss.marks[&f] = struct{}{}
+	ss.onBarrier[&f] = struct{}{}
 	return func() {
 		ss.mu.Lock()
 		defer ss.mu.Unlock()
-		delete(ss.marks, &f)
+		delete(ss.onBarrier, &f)
 	}
 }
 
 // marked calls those who wait for a mark, which has just been executed. In its turn.
-func (ss *streams) marked() {
+func (ss *streams) notifyBarrier() {
 	ss.mu.Lock()
-	waiting := slices.Collect(maps.Keys(ss.marks))
-	clear(ss.marks)
+	waiting := slices.Collect(maps.Keys(ss.onBarrier))
+	clear(ss.onBarrier)
 	ss.mu.Unlock()
 	for _, f := range waiting {
 		(*f)()
@@ -79,10 +79,10 @@ func (st *Stream) state() (*pb.StreamState, error) {
 	s := &pb.StreamState{
 		Session: uint64(st.ID.Session), Stream: uint64(st.ID.SeqNum), OpenedAt: uint64(st.openedAt),
 		Method: st.Method.Name, Closed: st.in.closed, Header: wire.MetadataToProto(header),
-		Trailer: wire.MetadataToProto(trailer), Caller: wire.MetadataToProto(st.caller), Waits: st.waits(),
+		Trailer: wire.MetadataToProto(trailer), Caller: wire.MetadataToProto(st.caller), Waits: st.waitReasons(),
 	}
-	for _, c := range st.threads {
-		s.WaitsSince = append(s.WaitsSince, c.since)
+	for _, c := range st.coroutines {
+		s.WaitsSince = append(s.WaitsSince, c.waitSeq)
 	}
 	queue := st.in.queue
 	if !st.Method.ClientStreams && !st.out.hasEnded() { // the handler that is entered again receives it again
@@ -93,19 +93,19 @@ func (st *Stream) state() (*pb.StreamState, error) {
 	}
 	err := st.out.state(s)
 	if err == nil && !s.Ended {
-		if s.Local, err = st.local(); err == nil {
-			s.LocalType = string(st.again.local.ProtoReflect().Descriptor().FullName())
+		if s.Local, err = st.marshalState(); err == nil {
+			s.LocalType = string(st.resume.state.ProtoReflect().Descriptor().FullName())
 		}
 	}
 	return s, err
 }
 
 // local is what the handler keeps in understudy.Local.
-func (st *Stream) local() (b []byte, err error) {
-	if st.again.local == nil {
+func (st *Stream) marshalState() (b []byte, err error) {
+	if st.resume.state == nil {
 		err = errors.New("its handler hasn't called understudy.Local")
-	} else if b, err = proto.Marshal(st.again.local); len(b) > maxLocal {
-		err = fmt.Errorf("it keeps %d bytes in understudy.Local, at most %d may be", len(b), maxLocal)
+	} else if b, err = proto.Marshal(st.resume.state); len(b) > maxStreamState {
+		err = fmt.Errorf("it keeps %d bytes in understudy.Local, at most %d may be", len(b), maxStreamState)
 	}
 	if err != nil {
 		err = fmt.Errorf("replica: %s can't be entered again: %w", st.Method.Name, err)
@@ -114,10 +114,10 @@ func (st *Stream) local() (b []byte, err error) {
 }
 
 // waits is what the handler's goroutines wait for, in the order in which they have begun.
-func (st *Stream) waits() (waits []string) {
-	st.threads = slices.DeleteFunc(st.threads, func(c *coroutine) bool { return c.over })
-	for _, c := range st.threads {
-		waits = append(waits, c.parked)
+func (st *Stream) waitReasons() (waits []string) {
+	st.coroutines = slices.DeleteFunc(st.coroutines, func(c *coroutine) bool { return c.done })
+	for _, c := range st.coroutines {
+		waits = append(waits, c.waitReason)
 	}
 	return waits
 }
@@ -126,10 +126,10 @@ func (out *outbox) state(s *pb.StreamState) (err error) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	s.Inputs, s.InputsAt, s.Received = out.Inputs, uint64(out.InputsAt), out.Received
-	s.Accepted, s.HeaderSent, s.Ended = out.taken, out.headed, out.ended
+	s.Accepted, s.HeaderSent, s.Ended = out.acked, out.headerSent, out.ended
 	for _, o := range out.outputs {
-		s.Outputs = append(s.Outputs, &pb.Output{Part: o.Part, Message: o.Message, OrderNum: uint64(o.OrderNum),
-			Foreign: o.Foreign, Inputs: o.Inputs, InputsAt: uint64(o.InputsAt), Received: o.Received})
+		s.Outputs = append(s.Outputs, &pb.Output{Type: o.Type, Message: o.Message, OrderNum: uint64(o.OrderNum),
+			OtherSession: o.OtherSession, Inputs: o.Inputs, InputsAt: uint64(o.InputsAt), Received: o.Received})
 		if o.End != nil {
 			s.End, err = replyToProto(orderstate.MessageID{}, o.End)
 		}
@@ -140,18 +140,18 @@ func (out *outbox) state(s *pb.StreamState) (err error) {
 func (out *outbox) restore(s *pb.StreamState) error {
 	for _, o := range s.GetOutputs() {
 		out.Progress = Progress{o.GetInputs(), orderstate.OrderNum(o.GetInputsAt()), o.GetReceived(), 0}
-		said := Output{Part: o.GetPart(), OrderNum: orderstate.OrderNum(o.GetOrderNum()), Foreign: o.GetForeign(),
+		output := Output{Type: o.GetType(), OrderNum: orderstate.OrderNum(o.GetOrderNum()), OtherSession: o.GetOtherSession(),
 			Message: o.GetMessage()}
-		if said.Part == pb.Part_PART_END {
+		if output.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_END {
 			var err error
-			if said.End, err = replyFromProto(s.GetEnd()); err != nil {
+			if output.End, err = replyFromProto(s.GetEnd()); err != nil {
 				return err
 			}
 		}
-		out.say(said)
+		out.put(output)
 	}
 	out.Progress = Progress{s.GetInputs(), orderstate.OrderNum(s.GetInputsAt()), s.GetReceived(), 0}
-	out.headed, out.ended = s.GetHeaderSent(), s.GetEnded()
+	out.headerSent, out.ended = s.GetHeaderSent(), s.GetEnded()
 	return nil
 }
 
@@ -159,49 +159,49 @@ func (out *outbox) restore(s *pb.StreamState) error {
 // order in which they were opened. In a turn.
 func (ss *streams) restore(states []*pb.StreamState) error {
 	for _, s := range states {
-		st, err := ss.restored(s)
+		st, err := ss.streamFromProto(s)
 		if err != nil {
 			return err
 		}
 		ss.put(st)
 		if s.GetEnded() {
-			st.breaks(errOver)
+			st.abort(errStreamEnded)
 			continue
 		}
-		st.again.enters, st.again.passes = true, len(s.GetWaits()) > 0 && s.GetWaits()[0] != "a condition"
-		handler{st}.begins()
+		st.resume.active, st.resume.pastCondition = true, len(s.GetWaits()) > 0 && s.GetWaits()[0] != "a condition"
+		handler{st}.start()
 	}
-	ss.settle() // once all have begun: what one waits for may be up to what others do there
+	ss.runAll() // once all have begun: what one waits for may be up to what others do there
 	for _, s := range states {
 		st := ss.get(streamID(s))
 		if s.GetEnded() {
 			continue
 		}
-		st.turn.Restore(wire.MetadataFromProto(s.GetHeader()), wire.MetadataFromProto(s.GetTrailer()))
-		if st.again.another != "" {
+		st.turn.RestoreMetadata(wire.MetadataFromProto(s.GetHeader()), wire.MetadataFromProto(s.GetTrailer()))
+		if st.resume.mismatchedType != "" {
 			return fmt.Errorf("replica: %s was entered again, and calls understudy.Local with a %s, where it had a "+
-				"%s: is this another version of the service?", s.GetMethod(), st.again.another, st.again.of)
+				"%s: is this another version of the service?", s.GetMethod(), st.resume.mismatchedType, st.resume.restoredType)
 		}
-		if waits := st.waits(); st.again.strays || st.out.hasEnded() || !slices.Equal(waits, s.GetWaits()) {
+		if waits := st.waitReasons(); st.resume.deviated || st.out.hasEnded() || !slices.Equal(waits, s.GetWaits()) {
 			return fmt.Errorf("replica: %s was entered again, and waits for %q, where it waited for %q: whatever its "+
 				"handler puts into understudy.Local must be true each time it waits, and bring it there", s.GetMethod(),
 				waits, s.GetWaits())
 		}
-		if len(s.GetWaitsSince()) != len(st.threads) {
+		if len(s.GetWaitsSince()) != len(st.coroutines) {
 			return fmt.Errorf("replica: streaming call %v of a snapshot is malformed", st.ID)
 		}
-		for i, c := range st.threads {
-			c.since = s.GetWaitsSince()[i]
+		for i, c := range st.coroutines {
+			c.waitSeq = s.GetWaitsSince()[i]
 		}
 	}
-	inTurn := func(a, b *coroutine) int { return cmp.Compare(a.since, b.since) }
-	slices.SortFunc(ss.waiting, inTurn)
-	ss.awaited = 0
+	byWaitSeq := func(a, b *coroutine) int { return cmp.Compare(a.waitSeq, b.waitSeq) }
+	slices.SortFunc(ss.waiting, byWaitSeq)
+	ss.lastWaitSeq = 0
 	for _, st := range ss.all() {
-		st.again.enters = false
-		slices.SortFunc(st.writers, inTurn)
-		for _, c := range st.threads {
-			ss.awaited = max(ss.awaited, c.since)
+		st.resume.active = false
+		slices.SortFunc(st.writers, byWaitSeq)
+		for _, c := range st.coroutines {
+			ss.lastWaitSeq = max(ss.lastWaitSeq, c.waitSeq)
 		}
 	}
 	return nil
@@ -212,7 +212,7 @@ func streamID(s *pb.StreamState) orderstate.MessageID {
 }
 
 // restored is a streaming call as a snapshot has it, without its handler.
-func (ss *streams) restored(s *pb.StreamState) (*Stream, error) {
+func (ss *streams) streamFromProto(s *pb.StreamState) (*Stream, error) {
 	method := ss.app.methods[s.GetMethod()]
 	if method == nil || !method.IsStreaming() {
 		return nil, fmt.Errorf("replica: a snapshot has a streaming call of %s, which isn't such a method here: is "+
@@ -223,7 +223,7 @@ func (ss *streams) restored(s *pb.StreamState) (*Stream, error) {
 		return nil, fmt.Errorf("replica: streaming call %v of a snapshot is malformed", id)
 	}
 	o := orderstate.OrderInfo{Session: id.Session, SeqNum: id.SeqNum, OrderNum: orderstate.OrderNum(s.GetOpenedAt())}
-	st := newStream(ss.stage, method, wire.MetadataFromProto(s.GetCaller()), o)
+	st := newStream(ss.streamRuntime, method, wire.MetadataFromProto(s.GetCaller()), o)
 	for i, message := range s.GetQueue() {
 		st.in.put(s.GetQueueNumbers()[i], message)
 	}
@@ -231,10 +231,10 @@ func (ss *streams) restored(s *pb.StreamState) (*Stream, error) {
 		st.request = slices.Clone(st.in.queue)
 	}
 	st.in.closed = s.GetClosed()
-	if st.again.restored = s.GetLocal(); st.again.restored == nil { // an empty message
-		st.again.restored = []byte{}
+	if st.resume.restored = s.GetLocal(); st.resume.restored == nil { // an empty message
+		st.resume.restored = []byte{}
 	}
-	st.again.of = s.GetLocalType()
-	st.out.taken = s.GetAccepted()
+	st.resume.restoredType = s.GetLocalType()
+	st.out.acked = s.GetAccepted()
 	return st, st.out.restore(s)
 }

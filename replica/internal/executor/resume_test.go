@@ -21,47 +21,47 @@ import (
 )
 
 // joins restores a snapshot of s on another replica.
-func (s *script) joins(how func(*room, grpc.ServerStream) error) (*script, error) {
+func (s *script) join(handle func(*chatState, grpc.ServerStream) error) (*script, error) {
 	s.t.Helper()
-	snapshot, err := s.Machine.Snapshot(Past{Executed: s.k})
+	snapshot, err := s.Machine.Snapshot(ProtocolState{Executed: s.orderNum})
 	if err != nil {
 		return nil, err
 	}
-	other := talks(s.t, s.app.Method(talk).ClientStreams, how)
-	return other, other.restores(s, snapshot)
+	joiner := newScript(s.t, s.app.Method(chatMethod).ClientStreams, handle)
+	return joiner, joiner.restoreFrom(s, snapshot)
 }
 
 // restores makes s go on with another one's snapshot.
-func (s *script) restores(other *script, snapshot *Snapshot) error {
+func (s *script) restoreFrom(joiner *script, snapshot *Snapshot) error {
 	s.t.Helper()
-	given := written(s.t, snapshot)
-	_, replies, err := ReadHistory(given.History)
+	ckpt := toCheckpoint(s.t, snapshot)
+	_, replies, err := ReadHistory(ckpt.History)
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	s.k = other.k
-	s.seqNum, s.number, s.taken = maps.Clone(other.seqNum), maps.Clone(other.number), maps.Clone(other.taken)
-	return s.Restore([]byte("secret"), other.k, replies, given.State())
+	s.orderNum = joiner.orderNum
+	s.seqNum, s.number, s.acked = maps.Clone(joiner.seqNum), maps.Clone(joiner.number), maps.Clone(joiner.acked)
+	return s.Restore([]byte("secret"), joiner.orderNum, replies, ckpt.State())
 }
 
 // written is a snapshot as another replica receives it.
-func written(t *testing.T, s *Snapshot) *checkpoint.Cut {
+func toCheckpoint(t *testing.T, s *Snapshot) *checkpoint.Checkpoint {
 	t.Helper()
 	spool := checkpoint.NewSpool("", 1<<20, nil)
 	if err := s.Write(spool); err != nil {
 		t.Fatal(err)
 	}
-	given, err := spool.Cut()
+	ckpt, err := spool.Checkpoint()
 	if err != nil {
 		t.Fatal(err)
 	}
-	return given
+	return ckpt
 }
 
 // counts sends back how many lines it has had, and which is kept in Local.
-func counts(r *room, stream grpc.ServerStream) error {
+func broadcast(r *chatState, stream grpc.ServerStream) error {
 	at := new(wrapperspb.Int64Value)
-	if !understudy.Local(stream.Context(), at) {
+	if !understudy.StreamState(stream.Context(), at) {
 		r.lines = append(r.lines, "came")
 	}
 	r.members[understudy.StreamID(stream.Context())] = stream
@@ -86,26 +86,26 @@ func counts(r *room, stream grpc.ServerStream) error {
 }
 
 // A replica that joins after any turn has the same calls, and goes on as the others do (S15).
-func TestJoinersEnterHandlersAgain(t *testing.T) {
+func TestRestoreResumesStreamHandlers(t *testing.T) {
 	t.Parallel()
 	for join := range 6 {
-		s := talks(t, true, counts)
-		a, b := s.opens(1, ""), s.opens(2, "")
-		other := s
+		s := newScript(t, true, broadcast)
+		a, b := s.open(1, ""), s.open(2, "")
+		joiner := s
 		for i := range 5 {
 			if i == join {
 				var err error
-				if other, err = s.joins(counts); err != nil {
+				if joiner, err = s.join(broadcast); err != nil {
 					t.Fatalf("joining after %d: %v", join, err)
 				}
-				*s = *other
+				*s = *joiner
 			}
-			s.says([]orderstate.MessageID{a, b}[i%2], "x")
+			s.send([]orderstate.MessageID{a, b}[i%2], "x")
 		}
-		if got := s.hears(a); got != "x1 x1 x2 x2 x3" {
+		if got := s.received(a); got != "x1 x1 x2 x2 x3" {
 			t.Errorf("joined after %d, a hears %q", join, got)
 		}
-		if got := strings.Join(s.room.lines, " "); got != "came came" {
+		if got := strings.Join(s.state.lines, " "); got != "came came" {
 			t.Errorf("joined after %d, the room has %q", join, got)
 		}
 	}
@@ -113,42 +113,42 @@ func TestJoinersEnterHandlersAgain(t *testing.T) {
 
 // A machine takes one state after the other. The handlers that knew the one before have ended by
 // then (S16), and the calls go on as on the other replica.
-func TestStatesFollowEachOther(t *testing.T) {
+func TestRepeatedRestoreStopsPreviousHandlers(t *testing.T) {
 	t.Parallel()
-	s := talks(t, true, counts)
-	a, b := s.opens(1, ""), s.opens(2, "")
+	s := newScript(t, true, broadcast)
+	a, b := s.open(1, ""), s.open(2, "")
 	ended := 0
-	other, err := s.joins(func(r *room, stream grpc.ServerStream) error {
+	joiner, err := s.join(func(r *chatState, stream grpc.ServerStream) error {
 		defer func() { ended++ }()
-		return counts(r, stream)
+		return broadcast(r, stream)
 	})
 	for n := range 3 {
 		if err != nil || ended != 2*n {
 			t.Fatalf("the state %d: %v; %d handlers have ended", n, err, ended)
 		}
-		s.says(a, "x")
-		s.says(b, "x")
-		snapshot, err := s.Machine.Snapshot(Past{Executed: s.k})
+		s.send(a, "x")
+		s.send(b, "x")
+		snapshot, err := s.Machine.Snapshot(ProtocolState{Executed: s.orderNum})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := other.restores(s, snapshot); err != nil {
+		if err := joiner.restoreFrom(s, snapshot); err != nil {
 			t.Fatal(err)
 		}
 	}
-	s.says(a, "x")
-	other.says(a, "x")
-	if got, want := other.hears(a), s.hears(a); got != want || want != "x1 x1 x2 x2 x3 x3 x4" {
+	s.send(a, "x")
+	joiner.send(a, "x")
+	if got, want := joiner.received(a), s.received(a); got != want || want != "x1 x1 x2 x2 x3 x3 x4" {
 		t.Errorf("a hears %q, and of the other replica %q", want, got)
 	}
 }
 
 // statement sends as many messages of half a window as its request is long; Local has how many are
 // still to come.
-func statement(_ *room, stream grpc.ServerStream) error {
+func countdown(_ *chatState, stream grpc.ServerStream) error {
 	request, err := receive(stream)
 	rest := new(wrapperspb.Int64Value)
-	if !understudy.Local(stream.Context(), rest) {
+	if !understudy.StreamState(stream.Context(), rest) {
 		rest.Value = int64(len(request))
 	}
 	for ; err == nil && rest.Value > 0; rest.Value-- {
@@ -158,34 +158,34 @@ func statement(_ *room, stream grpc.ServerStream) error {
 }
 
 // A handler that has only a request receives it again on a replica that joins.
-func TestJoinersReceiveTheRequestAgain(t *testing.T) {
+func TestResumedHandlerReceivesOriginalRequest(t *testing.T) {
 	t.Parallel()
 	for join := range 3 {
-		s := talks(t, false, statement)
-		a := s.opens(1, "abc")
-		heard := ""
+		s := newScript(t, false, countdown)
+		a := s.open(1, "abc")
+		received := ""
 		for i := range 3 {
 			if i == join {
-				other, err := s.joins(statement)
+				joiner, err := s.join(countdown)
 				if err != nil {
 					t.Fatalf("joining after %d: %v", join, err)
 				}
-				*s = *other
+				*s = *joiner
 			}
-			heard += s.hears(a)
-			s.taken[a]++
-			s.gives(a, pb.Part_PART_CREDIT, "")
+			received += s.received(a)
+			s.acked[a]++
+			s.input(a, pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, "")
 		}
-		if got := strings.Join(strings.Fields(heard), " "); got != "abc3 abc2 abc1 OK" {
+		if got := strings.Join(strings.Fields(received), " "); got != "abc3 abc2 abc1 OK" {
 			t.Errorf("joined after %d, it hears %q", join, got)
 		}
 	}
 }
 
 // watch sends the room's lines as they come; Local has how many it has sent.
-func watch(r *room, stream grpc.ServerStream) error {
+func watch(r *chatState, stream grpc.ServerStream) error {
 	ctx, sent := stream.Context(), new(wrapperspb.Int64Value)
-	understudy.Local(ctx, sent)
+	understudy.StreamState(ctx, sent)
 	for {
 		if err := understudy.Wait(ctx, func() bool { return len(r.lines) > int(sent.Value) }); err != nil {
 			return err
@@ -198,33 +198,33 @@ func watch(r *room, stream grpc.ServerStream) error {
 }
 
 // A handler that waits for its client, behind a condition that has come true, gets there again.
-func TestJoinersPassConditionsThatHold(t *testing.T) {
+func TestResumedHandlerPassesSatisfiedWait(t *testing.T) {
 	t.Parallel()
-	s := talks(t, true, watch)
-	a := s.opens(1, "")
+	s := newScript(t, true, watch)
+	a := s.open(1, "")
 	for i := range 3 {
-		s.room.lines = append(s.room.lines, fmt.Sprint(i, strings.Repeat("x", wire.Window/2)))
+		s.state.lines = append(s.state.lines, fmt.Sprint(i, strings.Repeat("x", wire.Window/2)))
 	}
-	s.gives(a, pb.Part_PART_CREDIT, "")
-	other, err := s.joins(watch)
+	s.input(a, pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, "")
+	joiner, err := s.join(watch)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for range 2 {
-		other.taken[a]++
-		other.gives(a, pb.Part_PART_CREDIT, "")
+		joiner.acked[a]++
+		joiner.input(a, pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, "")
 	}
-	if got := other.hears(a); !strings.HasPrefix(got, "2x") {
+	if got := joiner.received(a); !strings.HasPrefix(got, "2x") {
 		t.Errorf("at last it hears %.10q", got)
 	}
 }
 
 // Who waits for what only one can have, goes on in the same order on a replica that joins.
-func TestJoinersKeepTheOrderOfWaiters(t *testing.T) {
+func TestRestorePreservesOrderOfWaiters(t *testing.T) {
 	t.Parallel()
-	takes := func(r *room, stream grpc.ServerStream) error {
+	consume := func(r *chatState, stream grpc.ServerStream) error {
 		ctx, begun := stream.Context(), new(wrapperspb.BoolValue)
-		understudy.Local(ctx, begun)
+		understudy.StreamState(ctx, begun)
 		if !begun.Value {
 			if _, err := receive(stream); err != nil {
 				return err
@@ -238,50 +238,50 @@ func TestJoinersKeepTheOrderOfWaiters(t *testing.T) {
 		r.lines = r.lines[1:]
 		return send(stream, line)
 	}
-	s := talks(t, true, takes)
-	a, b := s.opens(1, ""), s.opens(2, "")
-	s.says(b, "I want it")
-	s.says(a, "so do I")
-	other, err := s.joins(takes)
+	s := newScript(t, true, consume)
+	a, b := s.open(1, ""), s.open(2, "")
+	s.send(b, "I want it")
+	s.send(a, "so do I")
+	joiner, err := s.join(consume)
 	if err != nil {
 		t.Fatal(err)
 	}
-	for name, s := range map[string]*script{"the others": s, "the one that joins": other} {
-		s.room.lines = []string{"it"}
-		s.ends(orderstate.MessageID{Session: 2, SeqNum: 99}, orderstate.Break) // of nobody
-		if got := s.hears(b); got != "it OK" {
-			t.Errorf("%s: a hears %q, b %q", name, s.hears(a), got)
+	for name, s := range map[string]*script{"the others": s, "the one that joins": joiner} {
+		s.state.lines = []string{"it"}
+		s.control(orderstate.MessageID{Session: 2, SeqNum: 99}, orderstate.Abort) // of nobody
+		if got := s.received(b); got != "it OK" {
+			t.Errorf("%s: a hears %q, b %q", name, s.received(a), got)
 		}
 	}
 }
 
 // A handler that does more than to go where it waited, or that can't be entered again, fails the
 // join by name.
-func TestHandlersThatCantBeEnteredAgain(t *testing.T) {
+func TestNonResumableHandlerFailsJoin(t *testing.T) {
 	t.Parallel()
-	s := talks(t, true, echo)
-	s.opens(1, "")
-	if _, err := s.joins(echo); err == nil || !strings.Contains(err.Error(), talk) {
+	s := newScript(t, true, echo)
+	s.open(1, "")
+	if _, err := s.join(echo); err == nil || !strings.Contains(err.Error(), chatMethod) {
 		t.Errorf("without Local: %v", err)
 	}
-	local := func(then func(*room, grpc.ServerStream) error) func(*room, grpc.ServerStream) error {
-		return func(r *room, stream grpc.ServerStream) error {
-			if understudy.Local(stream.Context(), new(wrapperspb.Int64Value)) {
+	local := func(then func(*chatState, grpc.ServerStream) error) func(*chatState, grpc.ServerStream) error {
+		return func(r *chatState, stream grpc.ServerStream) error {
+			if understudy.StreamState(stream.Context(), new(wrapperspb.Int64Value)) {
 				return then(r, stream)
 			}
 			return echo(r, stream)
 		}
 	}
-	for name, then := range map[string]func(*room, grpc.ServerStream) error{
-		"returns": func(*room, grpc.ServerStream) error { return nil },
-		"sends":   func(_ *room, stream grpc.ServerStream) error { return send(stream, "again") },
-		"waits": func(_ *room, stream grpc.ServerStream) error {
+	for name, then := range map[string]func(*chatState, grpc.ServerStream) error{
+		"returns": func(*chatState, grpc.ServerStream) error { return nil },
+		"sends":   func(_ *chatState, stream grpc.ServerStream) error { return send(stream, "again") },
+		"waits": func(_ *chatState, stream grpc.ServerStream) error {
 			return understudy.Wait(stream.Context(), func() bool { return false })
 		},
 	} {
-		s := talks(t, true, local(then))
-		s.opens(1, "")
-		if _, err := s.joins(local(then)); err == nil || !strings.Contains(err.Error(), talk) {
+		s := newScript(t, true, local(then))
+		s.open(1, "")
+		if _, err := s.join(local(then)); err == nil || !strings.Contains(err.Error(), chatMethod) {
 			t.Errorf("one that %s: %v", name, err)
 		}
 	}
@@ -289,32 +289,32 @@ func TestHandlersThatCantBeEnteredAgain(t *testing.T) {
 
 // A message in Local that is of another type on the replica that joins fails the join. One that is
 // too large, or can't be marshalled, is as good as none: the join would wait for ever.
-func TestLocalThatCantMove(t *testing.T) {
+func TestInvalidStreamStateFailsJoin(t *testing.T) {
 	t.Parallel()
-	keeps := func(m proto.Message) func(*room, grpc.ServerStream) error {
-		return func(r *room, stream grpc.ServerStream) error {
-			understudy.Local(stream.Context(), m)
+	withState := func(m proto.Message) func(*chatState, grpc.ServerStream) error {
+		return func(r *chatState, stream grpc.ServerStream) error {
+			understudy.StreamState(stream.Context(), m)
 			return echo(r, stream)
 		}
 	}
-	s := talks(t, true, keeps(wrapperspb.String("text")))
-	s.opens(1, "")
-	if _, calls := s.Stays(); len(calls) > 0 {
+	s := newScript(t, true, withState(wrapperspb.String("text")))
+	s.open(1, "")
+	if _, calls := s.NonResumableStreams(); len(calls) > 0 {
 		t.Errorf("%v can't move", calls)
 	}
-	if _, err := s.joins(keeps(wrapperspb.Bytes(nil))); err == nil ||
+	if _, err := s.join(withState(wrapperspb.Bytes(nil))); err == nil ||
 		!strings.Contains(err.Error(), "google.protobuf.BytesValue") {
 		t.Errorf("of another type: %v", err)
 	}
 	for name, m := range map[string]proto.Message{
 		"too large": wrapperspb.String(strings.Repeat("x", 1<<20)), "no UTF-8": wrapperspb.String("\xff"),
 	} {
-		s := talks(t, true, keeps(m))
-		id := s.opens(1, "")
-		if method, calls := s.Stays(); method != talk || !slices.Equal(calls, []orderstate.MessageID{id}) {
+		s := newScript(t, true, withState(m))
+		id := s.open(1, "")
+		if method, calls := s.NonResumableStreams(); method != chatMethod || !slices.Equal(calls, []orderstate.MessageID{id}) {
 			t.Errorf("%s: %v of %s can't move", name, calls, method)
 		}
-		if _, err := s.joins(keeps(m)); err == nil || !strings.Contains(err.Error(), talk) {
+		if _, err := s.join(withState(m)); err == nil || !strings.Contains(err.Error(), chatMethod) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -322,60 +322,60 @@ func TestLocalThatCantMove(t *testing.T) {
 
 // Two goroutines of one handler wait for its client to read. They go on in the same order on a
 // replica that joins, whichever was begun first.
-func TestJoinersKeepTheOrderOfWriters(t *testing.T) {
+func TestRestorePreservesOrderOfBlockedSenders(t *testing.T) {
 	t.Parallel()
 	half := strings.Repeat(" ", wire.Window/2+100)
-	tells := func(r *room, stream grpc.ServerStream) error {
-		ctx, told := stream.Context(), new(wrapperspb.StringValue) // how many lines each has told
-		understudy.Local(ctx, told)
+	twoWriters := func(r *chatState, stream grpc.ServerStream) error {
+		ctx, state := stream.Context(), new(wrapperspb.StringValue) // how many lines each has told
+		understudy.StreamState(ctx, state)
 		var counts [2]int
-		_, _ = fmt.Sscan(told.Value, &counts[0], &counts[1])
-		tell := func(who, late int) error {
+		_, _ = fmt.Sscan(state.Value, &counts[0], &counts[1])
+		write := func(writer, late int) error {
 			for {
-				if err := understudy.Wait(ctx, func() bool { return len(r.lines) > counts[who]+late }); err != nil {
+				if err := understudy.Wait(ctx, func() bool { return len(r.lines) > counts[writer]+late }); err != nil {
 					return err
 				}
-				if err := send(stream, fmt.Sprint(who, "tells", counts[who], half)); err != nil {
+				if err := send(stream, fmt.Sprint(writer, "tells", counts[writer], half)); err != nil {
 					return err
 				}
-				counts[who]++
-				told.Value = fmt.Sprint(counts[0], counts[1])
+				counts[writer]++
+				state.Value = fmt.Sprint(counts[0], counts[1])
 			}
 		}
-		understudy.Go(ctx, func(context.Context) { _ = tell(1, 0) })
-		return tell(0, 2)
+		understudy.Go(ctx, func(context.Context) { _ = write(1, 0) })
+		return write(0, 2)
 	}
-	s := talks(t, true, tells)
-	a := s.opens(1, "")
+	s := newScript(t, true, twoWriters)
+	a := s.open(1, "")
 	for range 3 { // the second one says a line, waits with the next; the first one waits behind that
-		s.room.lines = append(s.room.lines, "x")
-		s.ends(orderstate.MessageID{Session: 2, SeqNum: 99}, orderstate.Break) // of nobody
+		s.state.lines = append(s.state.lines, "x")
+		s.control(orderstate.MessageID{Session: 2, SeqNum: 99}, orderstate.Abort) // of nobody
 	}
-	other, err := s.joins(tells)
+	joiner, err := s.join(twoWriters)
 	if err != nil {
 		t.Fatal(err)
 	}
-	var heard [2]string
-	for i, s := range []*script{s, other} {
+	var received [2]string
+	for i, s := range []*script{s, joiner} {
 		for range 4 {
-			heard[i] += s.hears(a) + " "
-			s.taken[a]++
-			s.gives(a, pb.Part_PART_CREDIT, "")
+			received[i] += s.received(a) + " "
+			s.acked[a]++
+			s.input(a, pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, "")
 		}
-		heard[i] = strings.Join(strings.Fields(heard[i]), " ")
+		received[i] = strings.Join(strings.Fields(received[i]), " ")
 	}
-	if heard[0] != heard[1] || heard[0] != "1tells0 1tells1 1tells2 0tells0" {
-		t.Errorf("the others say %q, the one that joins %q", heard[0], heard[1])
+	if received[0] != received[1] || received[0] != "1tells0 1tells1 1tells2 0tells0" {
+		t.Errorf("the others say %q, the one that joins %q", received[0], received[1])
 	}
 }
 
 // What a handler has set of metadata before it waited, it sets again when it is entered again. It
 // is there once.
-func TestJoinersHaveMetadataOnce(t *testing.T) {
+func TestResumedHandlerDoesNotDuplicateMetadata(t *testing.T) {
 	t.Parallel()
 	for _, sent := range []bool{false, true} {
-		sets := func(r *room, stream grpc.ServerStream) error {
-			understudy.Local(stream.Context(), new(wrapperspb.Int64Value))
+		setMetadata := func(r *chatState, stream grpc.ServerStream) error {
+			understudy.StreamState(stream.Context(), new(wrapperspb.Int64Value))
 			stream.SetTrailer(metadata.Pairs("b", "2"))
 			err := stream.SetHeader(metadata.Pairs("a", "1"))
 			if sent && err == nil {
@@ -386,36 +386,36 @@ func TestJoinersHaveMetadataOnce(t *testing.T) {
 			}
 			return echo(r, stream)
 		}
-		s := talks(t, true, sets)
-		a := s.opens(1, "")
-		other, err := s.joins(sets)
+		s := newScript(t, true, setMetadata)
+		a := s.open(1, "")
+		joiner, err := s.join(setMetadata)
 		if err != nil {
 			t.Fatalf("sent: %v: %v", sent, err)
 		}
-		var said [2]string
-		for i, s := range []*script{s, other} {
-			s.says(a, "x")
-			s.gives(a, pb.Part_PART_CLOSE, "")
+		var outputs [2]string
+		for i, s := range []*script{s, joiner} {
+			s.send(a, "x")
+			s.input(a, pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE, "")
 			for _, o := range s.outputs(a) {
 				if o.End != nil {
-					said[i] += fmt.Sprint(o.End.Err(), map[string][]string(o.End.Trailer))
+					outputs[i] += fmt.Sprint(o.End.Err(), map[string][]string(o.End.Trailer))
 				}
-				said[i] += fmt.Sprintf("%v %q, ", o.Part, o.Message)
+				outputs[i] += fmt.Sprintf("%v %q, ", o.Type, o.Message)
 			}
 		}
-		if said[0] != said[1] || !strings.Contains(said[0], "<nil> map[b:[2]]") {
-			t.Errorf("sent: %v: the others say %s, the one that joins %s", sent, said[0], said[1])
+		if outputs[0] != outputs[1] || !strings.Contains(outputs[0], "<nil> map[b:[2]]") {
+			t.Errorf("sent: %v: the others say %s, the one that joins %s", sent, outputs[0], outputs[1])
 		}
 	}
 }
 
 // What a handler waits for may be up to who else is there, which each says when it is entered: so
 // all are, before any condition is looked at.
-func TestJoinersEnterAllBeforeTheyLook(t *testing.T) {
+func TestRestoreResumesAllHandlersBeforeEvaluatingConditions(t *testing.T) {
 	t.Parallel()
-	hosts := func(r *room, stream grpc.ServerStream) error {
+	handle := func(r *chatState, stream grpc.ServerStream) error {
 		ctx := stream.Context()
-		understudy.Local(ctx, new(wrapperspb.BoolValue))
+		understudy.StreamState(ctx, new(wrapperspb.BoolValue))
 		id := understudy.StreamID(ctx)
 		r.members[id] = stream
 		defer delete(r.members, id)
@@ -432,18 +432,18 @@ func TestJoinersEnterAllBeforeTheyLook(t *testing.T) {
 		}
 		return send(stream, "all have left")
 	}
-	s := talks(t, true, hosts)
-	host, guest := s.opens(1, ""), s.opens(2, "")
-	s.room.lines = []string{"it has begun"}
-	s.ends(orderstate.MessageID{Session: 2, SeqNum: 99}, orderstate.Break) // of nobody
-	other, err := s.joins(hosts)
+	s := newScript(t, true, handle)
+	host, guest := s.open(1, ""), s.open(2, "")
+	s.state.lines = []string{"it has begun"}
+	s.control(orderstate.MessageID{Session: 2, SeqNum: 99}, orderstate.Abort) // of nobody
+	joiner, err := s.join(handle)
 	if err != nil {
 		t.Fatal(err)
 	}
-	for name, s := range map[string]*script{"the others": s, "the one that joins": other} {
-		before := s.hears(host)
-		s.says(guest, "goodbye")
-		if after := s.hears(host); before != "" || after != "all have left OK" {
+	for name, s := range map[string]*script{"the others": s, "the one that joins": joiner} {
+		before := s.received(host)
+		s.send(guest, "goodbye")
+		if after := s.received(host); before != "" || after != "all have left OK" {
 			t.Errorf("%s: the host hears %q, and then %q", name, before, after)
 		}
 	}
@@ -451,11 +451,11 @@ func TestJoinersEnterAllBeforeTheyLook(t *testing.T) {
 
 // Handlers that wait for their callers are entered in the order of their calls, whatever conditions
 // they have passed.
-func TestJoinersEnterInOrder(t *testing.T) {
+func TestRestoreResumesHandlersInOpeningOrder(t *testing.T) {
 	t.Parallel()
-	guests := func(r *room, stream grpc.ServerStream) error {
+	handle := func(r *chatState, stream grpc.ServerStream) error {
 		ctx, waited := stream.Context(), new(wrapperspb.BoolValue)
-		if !understudy.Local(ctx, waited) {
+		if !understudy.StreamState(ctx, waited) {
 			waited.Value = len(r.lines) == 0
 			r.lines = append(r.lines, "came")
 		}
@@ -477,15 +477,15 @@ func TestJoinersEnterInOrder(t *testing.T) {
 			}
 		}
 	}
-	s := talks(t, true, guests)
-	host, guest := s.opens(1, ""), s.opens(2, "")
-	other, err := s.joins(guests)
+	s := newScript(t, true, handle)
+	host, guest := s.open(1, ""), s.open(2, "")
+	joiner, err := s.join(handle)
 	if err != nil {
 		t.Fatal(err)
 	}
-	for name, s := range map[string]*script{"the others": s, "the one that joins": other} {
-		if s.says(guest, "hello"); s.hears(host) != "hello" {
-			t.Errorf("%s: the host hears %q", name, s.hears(host))
+	for name, s := range map[string]*script{"the others": s, "the one that joins": joiner} {
+		if s.send(guest, "hello"); s.received(host) != "hello" {
+			t.Errorf("%s: the host hears %q", name, s.received(host))
 		}
 	}
 }

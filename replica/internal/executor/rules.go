@@ -4,8 +4,8 @@ package executor
 type rule string
 
 const (
-	ruleQueue   rule = "S2"
-	ruleKept    rule = "S5"
-	ruleWindow  rule = "S8"
-	ruleUnwinds rule = "S16"
+	ruleQueue     rule = "S2"
+	ruleRetention rule = "S5"
+	ruleWindow    rule = "S8"
+	ruleDrain     rule = "S16"
 )

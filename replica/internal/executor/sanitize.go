@@ -17,7 +17,7 @@ import (
 
 // tidies makes a reply one that can be sent. What gRPC does with a text that isn't UTF-8, or
 // details that can't be marshalled, is done here already; what is too large becomes an error.
-func (r *Reply) tidies(method string) {
+func (r *Reply) sanitize(method string) {
 	if r.st != nil {
 		r.st.Message = validUTF8(r.st.GetMessage())
 		for _, detail := range r.st.GetDetails() { // who made it may not have asked for the same bytes everywhere

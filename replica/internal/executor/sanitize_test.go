@@ -19,14 +19,14 @@ import (
 
 // TestWhatIsSaidCanBeSent: whatever a turn has said, its entry in the reply log can be part of a
 // snapshot, and is what gRPC would have sent.
-func TestWhatIsSaidCanBeSent(t *testing.T) {
+func TestSanitizeMakesRepliesSendable(t *testing.T) {
 	t.Parallel()
 	const large = wire.MaxMessage
 	for _, tt := range []struct {
-		name  string
-		reply Reply
-		code  codes.Code
-		words string
+		name     string
+		reply    Reply
+		code     codes.Code
+		wantText string
 	}{
 		{"a text that isn't UTF-8", Reply{st: &spb.Status{Code: 5, Message: "no key \xff\xfe"}}, codes.NotFound,
 			"no key \uFFFD\uFFFD"},
@@ -46,8 +46,8 @@ func TestWhatIsSaidCanBeSent(t *testing.T) {
 	} {
 		r := tt.reply
 		r.OrderNum = 7
-		r.tidies("/a.B/C")
-		if err := r.Err(); status.Code(err) != tt.code || err != nil && !strings.Contains(err.Error(), tt.words) {
+		r.sanitize("/a.B/C")
+		if err := r.Err(); status.Code(err) != tt.code || err != nil && !strings.Contains(err.Error(), tt.wantText) {
 			t.Errorf("%s: %v", tt.name, err)
 		}
 		p, err := replyToProto(orderstate.MessageID{Session: 1, SeqNum: 1}, &r)

@@ -21,138 +21,138 @@ type sequencer struct {
 }
 
 // take waits for a turn; ctx may end the wait, with its cause.
-func (s *sequencer) take(ctx context.Context) error {
+func (s *sequencer) acquire(ctx context.Context) error {
 	s.mu.Lock()
-	w := s.queue.take()
+	w := s.queue.acquire()
 	s.mu.Unlock()
 	if w == nil {
 		return nil
 	}
-	return s.wait(ctx, w, s.end)
+	return s.wait(ctx, w, s.release)
 }
 
 // end ends a turn.
-func (s *sequencer) end() {
+func (s *sequencer) release() {
 	s.method.Store(nil)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.queue.end()
+	s.queue.release()
 }
 
 // read waits until no turn is taken; who waits for one already comes first. ctx may end the wait,
 // with its cause. endRead wants the place that is returned.
-func (s *sequencer) read(ctx context.Context, method *string) (place int, err error) {
+func (s *sequencer) acquireRead(ctx context.Context, method *string) (slot int, err error) {
 	s.mu.Lock()
-	place, w := s.queue.read(method)
+	slot, w := s.queue.acquireRead(method)
 	s.mu.Unlock()
 	if w == nil {
-		return place, nil
+		return slot, nil
 	}
-	err = s.wait(ctx, w, func() { s.endRead(w.reader) })
-	return w.reader, err
+	err = s.wait(ctx, w, func() { s.releaseRead(w.slot) })
+	return w.slot, err
 }
 
 // endRead ends a read.
-func (s *sequencer) endRead(at int) {
+func (s *sequencer) releaseRead(slot int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.queue.endRead(at)
+	s.queue.releaseRead(slot)
 }
 
 // wait waits until w is granted; end ends what was.
-func (s *sequencer) wait(ctx context.Context, w *waiter, end func()) error {
+func (s *sequencer) wait(ctx context.Context, w *waiter, release func()) error {
 	select {
 	case <-w.granted:
 		return nil
 	case <-ctx.Done():
 	}
 	s.mu.Lock()
-	left := s.queue.leave(w)
+	removed := s.queue.remove(w)
 	s.mu.Unlock()
-	if !left { // granted at the same time: pass it on
-		end()
+	if !removed { // granted at the same time: pass it on
+		release()
 	}
 	return ctx.Err()
 }
 
 // queue says who has the turn, who reads, and who waits. It isn't safe for concurrent use.
 type queue struct {
-	busy    bool      // a turn is taken
-	readers int       // that read now
-	places  []place   // of the readers
-	free    []int     // places that nobody has
-	looks   uint64    // the watchdog has taken so many at the readers
-	waiting list.List // of *waiter
+	busy    bool         // a turn is taken
+	readers int          // that read now
+	slots   []readerSlot // of the readers
+	free    []int        // places that nobody has
+	polls   uint64       // the watchdog has taken so many at the readers
+	waiting list.List    // of *waiter
 }
 
 type waiter struct {
-	reads   *string       // nil: it waits for a turn
-	reader  int           // the reader's place, once it is granted
-	granted chan struct{} // closed then
-	at      *list.Element // in the queue
+	readMethod *string       // nil: it waits for a turn
+	slot       int           // the reader's place, once it is granted
+	granted    chan struct{} // closed then
+	element    *list.Element // in the queue
 }
 
 // place is one reader's, for the watchdog.
-type place struct {
+type readerSlot struct {
 	method *string // nil: free
 	since  uint64  // looks
 }
 
 // take takes a turn, or returns who waits for one.
-func (q *queue) take() *waiter {
+func (q *queue) acquire() *waiter {
 	if q.busy || q.readers > 0 {
-		return q.join(nil)
+		return q.enqueue(nil)
 	}
 	q.busy = true
 	return nil
 }
 
-func (q *queue) end() {
+func (q *queue) release() {
 	q.busy = false
 	q.grant()
 }
 
 // read gives a reader its place, or returns who waits for one.
-func (q *queue) read(method *string) (place int, w *waiter) {
+func (q *queue) acquireRead(method *string) (slot int, w *waiter) {
 	if q.busy || q.waiting.Len() > 0 {
-		return 0, q.join(method)
+		return 0, q.enqueue(method)
 	}
-	return q.enter(method), nil
+	return q.addReader(method), nil
 }
 
 // enter gives a reader its place.
-func (q *queue) enter(method *string) (at int) {
+func (q *queue) addReader(method *string) (slot int) {
 	q.readers++
 	if n := len(q.free); n > 0 {
-		at, q.free = q.free[n-1], q.free[:n-1]
+		slot, q.free = q.free[n-1], q.free[:n-1]
 	} else {
-		at, q.places = len(q.places), append(q.places, place{})
+		slot, q.slots = len(q.slots), append(q.slots, readerSlot{})
 	}
-	q.places[at] = place{method, q.looks}
-	return at
+	q.slots[slot] = readerSlot{method, q.polls}
+	return slot
 }
 
-func (q *queue) endRead(at int) {
+func (q *queue) releaseRead(slot int) {
 	q.readers--
-	q.places[at].method = nil
-	q.free = append(q.free, at)
+	q.slots[slot].method = nil
+	q.free = append(q.free, slot)
 	q.grant()
 }
 
-func (q *queue) join(reads *string) *waiter {
-	w := &waiter{reads: reads, granted: make(chan struct{})}
-	w.at = q.waiting.PushBack(w)
+func (q *queue) enqueue(readMethod *string) *waiter {
+	w := &waiter{readMethod: readMethod, granted: make(chan struct{})}
+	w.element = q.waiting.PushBack(w)
 	return w
 }
 
 // leave takes out who waits; it says false of one who was granted.
-func (q *queue) leave(w *waiter) bool {
+func (q *queue) remove(w *waiter) bool {
 	select {
 	case <-w.granted:
 		return false
 	default:
 	}
-	q.waiting.Remove(w.at)
+	q.waiting.Remove(w.element)
 	q.grant() // those behind may have waited for this one only
 	return true
 }
@@ -162,23 +162,23 @@ func (q *queue) grant() {
 	for !q.busy && q.waiting.Len() > 0 {
 		w := q.waiting.Front().Value.(*waiter)
 		switch {
-		case w.reads != nil:
-			w.reader = q.enter(w.reads)
+		case w.readMethod != nil:
+			w.slot = q.addReader(w.readMethod)
 		case q.readers > 0:
 			return
 		default:
 			q.busy = true
 		}
-		q.waiting.Remove(w.at)
+		q.waiting.Remove(w.element)
 		close(w.granted)
 	}
 }
 
 // slow names the methods of readers that read already when it was called the last time but one.
 func (q *queue) slow() (methods []string) {
-	q.looks++
-	for _, p := range q.places {
-		if p.method != nil && q.looks-p.since >= 2 && !slices.Contains(methods, *p.method) {
+	q.polls++
+	for _, p := range q.slots {
+		if p.method != nil && q.polls-p.since >= 2 && !slices.Contains(methods, *p.method) {
 			methods = append(methods, *p.method)
 		}
 	}
@@ -194,13 +194,13 @@ func (s *sequencer) slowReads() (methods []string, waiting int) {
 }
 
 // running notes what the turn executes, for the watchdog.
-func (s *sequencer) running(method *string) {
+func (s *sequencer) setExecuting(method *string) {
 	s.entered.Add(1)
 	s.method.Store(method)
 }
 
 // executes names what the turn executes; empty if it executes nothing.
-func (s *sequencer) executes() string {
+func (s *sequencer) executing() string {
 	if m := s.method.Load(); m != nil {
 		return *m
 	}

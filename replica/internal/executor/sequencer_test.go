@@ -9,24 +9,24 @@ import (
 	"testing/synctest"
 )
 
-func TestTurnsInOrderOfReception(t *testing.T) {
+func TestSequencerIsFIFO(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := new(sequencer)
-		if err := s.take(t.Context()); err != nil {
+		if err := s.acquire(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 		var got []int
 		for i := range 5 {
 			go func() {
-				if s.take(context.Background()) == nil {
+				if s.acquire(context.Background()) == nil {
 					got = append(got, i)
-					s.end()
+					s.release()
 				}
 			}()
 			synctest.Wait() // it waits in the queue
 		}
-		s.end()
+		s.release()
 		synctest.Wait()
 		for i, n := range got {
 			if i != n {
@@ -39,77 +39,77 @@ func TestTurnsInOrderOfReception(t *testing.T) {
 	})
 }
 
-func TestTurnIsPassedOnByWhoGaveUp(t *testing.T) {
+func TestCanceledWaiterDoesNotBlockSequencer(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := new(sequencer)
-		_ = s.take(t.Context())
+		_ = s.acquire(t.Context())
 		ctx, cancel := context.WithCancel(t.Context())
-		gaveUp, granted := make(chan error, 1), make(chan error, 1)
-		go func() { gaveUp <- s.take(ctx) }()
+		canceled, granted := make(chan error, 1), make(chan error, 1)
+		go func() { canceled <- s.acquire(ctx) }()
 		synctest.Wait()
-		go func() { granted <- s.take(context.Background()) }()
+		go func() { granted <- s.acquire(context.Background()) }()
 		synctest.Wait()
 		cancel()
-		if err := <-gaveUp; !errors.Is(err, context.Canceled) {
+		if err := <-canceled; !errors.Is(err, context.Canceled) {
 			t.Fatalf("who gave up got %v", err)
 		}
-		s.end()
+		s.release()
 		if err := <-granted; err != nil {
 			t.Fatal(err)
 		}
-		s.end()
+		s.release()
 		// Granted and cancelled at once: whoever wins, the turn isn't lost.
 		for range 100 {
-			_ = s.take(t.Context())
+			_ = s.acquire(t.Context())
 			ctx, cancel := context.WithCancel(t.Context())
 			done := make(chan struct{})
 			go func() {
-				if s.take(ctx) == nil {
-					s.end()
+				if s.acquire(ctx) == nil {
+					s.release()
 				}
 				close(done)
 			}()
 			synctest.Wait()
 			go cancel()
-			s.end()
+			s.release()
 			<-done
-			if err := s.take(t.Context()); err != nil {
+			if err := s.acquire(t.Context()); err != nil {
 				t.Fatal(err)
 			}
-			s.end()
+			s.release()
 		}
 	})
 }
 
-func TestSlowTurnIsNamed(t *testing.T) {
+func TestWatchReportsSlowMethod(t *testing.T) {
 	t.Parallel()
 	s := new(sequencer)
 	slow := s.watch()
-	look := func(what, want string) {
+	poll := func(what, want string) {
 		t.Helper()
 		if m, ok := slow(); m != want || ok != (want != "") {
 			t.Errorf("%s: %q, %v", what, m, ok)
 		}
 	}
-	look("no turn yet", "")
+	poll("no turn yet", "")
 	name := "/a.B/C"
 	turn := func(f func()) {
-		_ = s.take(t.Context())
-		s.running(&name)
+		_ = s.acquire(t.Context())
+		s.setExecuting(&name)
 		f()
-		s.end()
+		s.release()
 	}
 	turn(func() {
-		look("a turn, seen for the first time", "")
-		look("and again", name)
-		look("and again", name)
+		poll("a turn, seen for the first time", "")
+		poll("and again", name)
+		poll("and again", name)
 	})
-	look("a turn that is over", "")
-	turn(func() { look("another turn", "") })
-	turn(func() { look("a third, while the one before was executing at the last look", "") })
+	poll("a turn that is over", "")
+	turn(func() { poll("another turn", "") })
+	turn(func() { poll("a third, while the one before was executing at the last look", "") })
 	turn(func() {})
-	turn(func() { look("after one that nobody saw", "") })
+	turn(func() { poll("after one that nobody saw", "") })
 }
 
 func BenchmarkTurnUncontended(b *testing.B) {
@@ -117,14 +117,14 @@ func BenchmarkTurnUncontended(b *testing.B) {
 	ctx := context.Background()
 	b.ReportAllocs()
 	for b.Loop() {
-		_ = s.take(ctx)
-		s.end()
+		_ = s.acquire(ctx)
+		s.release()
 	}
 }
 
 // Reads go together, never with a turn, and don't overtake a turn that waits; who gives up leaves
 // nobody behind.
-func TestReadsBetweenTurns(t *testing.T) {
+func TestReadsRunConcurrentlyBetweenTurns(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := new(sequencer)
@@ -152,39 +152,39 @@ func TestReadsBetweenTurns(t *testing.T) {
 			got = nil
 		}
 		bg := t.Context()
-		method, places := "/a.B/C", make(chan int, 5)
+		method, slots := "/a.B/C", make(chan int, 5)
 		read := func(ctx context.Context) error {
-			place, err := s.read(ctx, &method)
+			slot, err := s.acquireRead(ctx, &method)
 			if err == nil {
-				places <- place
+				slots <- slot
 			}
 			return err
 		}
-		endRead := func() { s.endRead(<-places) }
+		endRead := func() { s.releaseRead(<-slots) }
 		try(bg, "read 1", read)
 		try(bg, "read 2", read)
 		expect("read 1", "read 2")
-		impatient, giveUp := context.WithCancel(bg)
-		try(impatient, "turn 1", s.take)
+		cancelable, cancel := context.WithCancel(bg)
+		try(cancelable, "turn 1", s.acquire)
 		try(bg, "read 3", read)
 		expect() // turn 1 waits for the reads, and read 3 for turn 1
-		giveUp()
+		cancel()
 		expect("read 3")
-		try(bg, "turn 2", s.take)
+		try(bg, "turn 2", s.acquire)
 		try(bg, "read 4", read)
 		try(bg, "read 5", read)
-		try(bg, "turn 3", s.take)
+		try(bg, "turn 3", s.acquire)
 		endRead()
 		endRead()
 		expect()
 		endRead()
 		expect("turn 2")
-		s.end()
+		s.release()
 		expect("read 4", "read 5")
 		endRead()
 		expect()
 		endRead()
 		expect("turn 3")
-		s.end()
+		s.release()
 	})
 }

@@ -23,13 +23,13 @@ import (
 )
 
 // Past is what the protocol knows as of an executed turn, for a snapshot of the state as of that.
-type Past struct {
+type ProtocolState struct {
 	Executed orderstate.OrderNum
 	LastTime int64 // orderstate.History.TimeAt
 	Starts   []orderstate.Start
 	Sessions []orderstate.SessionState
 	Absent   map[orderstate.Session]time.Duration // how long a session has had no stream; 0: it has one
-	Store    *pb.StoreMark                        // the newest store version seen; may be nil
+	Store    *pb.StoreVersion                     // the newest store version seen; may be nil
 }
 
 // Snapshot is a state with its past, and with the replies that belong to it.
@@ -46,8 +46,8 @@ type Snapshot struct {
 var restoring, snapshotting = "Restore", "Snapshot"
 
 // Snapshot gives the state; past is as of what is executed. In a turn.
-func (m *Machine) Snapshot(past Past) (*Snapshot, error) {
-	h, err := m.replies.history(past)
+func (m *Machine) Snapshot(protocol ProtocolState) (*Snapshot, error) {
+	h, err := m.replies.history(protocol)
 	if err != nil {
 		return nil, status.Errorf(codes.Internal, "understudy: the reply log can't be sent: %v", err)
 	}
@@ -55,11 +55,11 @@ func (m *Machine) Snapshot(past Past) (*Snapshot, error) {
 		return nil, status.Errorf(codes.Internal, "understudy: %v", err)
 	}
 	_, sums := m.Digests.Newest(false, nil)
-	h.Digest, h.Mark = sums[0], past.Store
-	for _, name := range slices.Sorted(maps.Keys(m.outside.at)) {
-		h.At = append(h.At, sessionToProto(name, m.outside.at[name]))
+	h.Digest, h.StoreVersion = sums[0], protocol.Store
+	for _, name := range slices.Sorted(maps.Keys(m.effects.sessions)) {
+		h.GroupSessions = append(h.GroupSessions, sessionToProto(name, m.effects.sessions[name]))
 	}
-	h.Timers = slices.Clone(m.outside.timers.all)
+	h.Timers = slices.Clone(m.effects.timers.all)
 	write, err := m.app.snapshot()
 	if err != nil {
 		return nil, err
@@ -69,8 +69,8 @@ func (m *Machine) Snapshot(past Past) (*Snapshot, error) {
 
 // snapshot calls the service's Snapshot. The caller must hold the turn.
 func (a *App) snapshot() (write func(io.Writer) error, err error) {
-	a.turns.running(&snapshotting)
-	err = a.Apart(context.Background(), snapshotting, func() (err error) {
+	a.turns.setExecuting(&snapshotting)
+	err = a.RunIsolated(context.Background(), snapshotting, func() (err error) {
 		write, err = a.state.Snapshot()
 		return err
 	})
@@ -91,61 +91,61 @@ func (s *Snapshot) Executed() orderstate.OrderNum {
 // Write writes the snapshot as a cut, while later turns run.
 func (s *Snapshot) Write(w io.Writer) error {
 	return checkpoint.Write(w, split(s.history), func(w io.Writer) error {
-		return s.app.Apart(context.Background(), "writing a snapshot", func() error { return s.write(w) })
+		return s.app.RunIsolated(context.Background(), "writing a snapshot", func() error { return s.write(w) })
 	})
 }
 
 // Replies are those of a snapshot that was read.
-type Replies struct {
-	log     *replyLog
-	streams []*pb.StreamState
-	digest  Digest
-	at      map[string]turn.Session
-	timers  []*pb.Timer
+type SavedState struct {
+	log      *replyLog
+	streams  []*pb.StreamState
+	digest   Digest
+	sessions map[string]turn.Session
+	timers   []*pb.Timer
 }
 
 // ReadHistory reads the history of another replica's cut. Whether such a past can be
 // is orderstate.NewHistory's to say.
-func ReadHistory(h *pb.History) (Past, Replies, error) {
-	past := Past{
+func ReadHistory(h *pb.History) (ProtocolState, SavedState, error) {
+	protocol := ProtocolState{
 		Executed: orderstate.OrderNum(h.GetExecuted()), LastTime: h.GetLastTime(),
 		Starts: wire.StartsFromProto(h.GetStarts()), Absent: map[orderstate.Session]time.Duration{},
-		Store: h.GetMark(),
+		Store: h.GetStoreVersion(),
 	}
 	log := newReplyLog(budget.Unbounded())
-	at := make(map[orderstate.Session]int, len(h.GetSessions()))
+	index := make(map[orderstate.Session]int, len(h.GetSessions()))
 	for _, p := range h.GetSessions() {
 		n := orderstate.Session(p.GetSession())
 		if len(p.GetNonce()) != len(orderstate.Nonce{}) {
-			return past, Replies{}, fmt.Errorf("replica: session %d of a snapshot has a nonce of %d bytes", n,
+			return protocol, SavedState{}, fmt.Errorf("replica: session %d of a snapshot has a nonce of %d bytes", n,
 				len(p.GetNonce()))
 		}
-		at[n] = len(past.Sessions)
-		past.Sessions = append(past.Sessions, orderstate.SessionState{
+		index[n] = len(protocol.Sessions)
+		protocol.Sessions = append(protocol.Sessions, orderstate.SessionState{
 			Session: n, Nonce: orderstate.Nonce(p.GetNonce()), AnsweredUpTo: orderstate.SeqNum(p.GetAnsweredUpTo()),
 			Ordered: map[orderstate.SeqNum]orderstate.OrderNum{},
 		})
-		past.Absent[n] = time.Duration(min(p.GetAbsentUs(), maxAbsentUs)) * time.Microsecond
+		protocol.Absent[n] = time.Duration(min(p.GetAbsentUs(), maxAbsentUs)) * time.Microsecond
 		log.open(n)
 	}
 	for _, p := range h.GetReplies() {
 		n, q := orderstate.Session(p.GetSession()), orderstate.SeqNum(p.GetSeqNum())
-		i, known := at[n]
+		i, known := index[n]
 		if !known {
-			return past, Replies{}, fmt.Errorf("replica: a snapshot has a reply of session %d, and no such session", n)
+			return protocol, SavedState{}, fmt.Errorf("replica: a snapshot has a reply of session %d, and no such session", n)
 		}
 		r, err := replyFromProto(p)
 		if err != nil {
-			return past, Replies{}, err
+			return protocol, SavedState{}, err
 		}
-		past.Sessions[i].Ordered[q] = r.OrderNum
-		log.keep(log.sessions[n], q, r)
+		protocol.Sessions[i].Ordered[q] = r.OrderNum
+		log.store(log.sessions[n], q, r)
 	}
 	sessions := map[string]turn.Session{}
-	for _, p := range h.GetAt() {
+	for _, p := range h.GetGroupSessions() {
 		sessions[p.GetName()] = sessionFromProto(p)
 	}
-	return past, Replies{log, h.GetStreams(), digestOf(h.GetDigest()), sessions, h.GetTimers()}, nil
+	return protocol, SavedState{log, h.GetStreams(), decodeDigest(h.GetDigest()), sessions, h.GetTimers()}, nil
 }
 
 // maxAbsentUs is longer than any session may be absent.
@@ -154,42 +154,42 @@ const maxAbsentUs = uint64(24 * time.Hour / time.Microsecond)
 // Restore replaces the state by what is read of a snapshot's, and what the machine knows by the
 // snapshot's past and replies. After an error it must be called again before anything is executed.
 // In a turn.
-func (m *Machine) Restore(secret []byte, executed orderstate.OrderNum, replies Replies, state io.Reader) error {
-	m.streams.unwind() // their handlers know the state that was (S16)
-	m.streams.empties()
-	m.app.turns.running(&restoring)
-	err := m.app.Apart(context.Background(), restoring, func() error { return m.app.state.Restore(state) })
+func (m *Machine) Restore(secret []byte, executed orderstate.OrderNum, saved SavedState, state io.Reader) error {
+	m.streams.drain() // their handlers know the state that was (S16)
+	m.streams.reset()
+	m.app.turns.setExecuting(&restoring)
+	err := m.app.RunIsolated(context.Background(), restoring, func() error { return m.app.state.Restore(state) })
 	if err != nil {
 		return fmt.Errorf("replica: Restore: %w", err)
 	}
 	m.secret, m.reported = secret, executed
-	m.outside.at = replies.at
-	m.outside.timers.begin(replies.timers)
-	m.replies.begin(replies.log)
+	m.effects.sessions = saved.sessions
+	m.effects.timers.restore(saved.timers)
+	m.replies.restore(saved.log)
 	m.executed.Store(uint64(executed))
-	defer m.Digests.begins(executed, replies.digest) // what handlers say that are entered again was said before
-	return m.streams.restore(replies.streams)
+	defer m.Digests.reset(executed, saved.digest) // what handlers say that are entered again was said before
+	return m.streams.restore(saved.streams)
 }
 
 // history is a past, and the replies that belong to it: those that are logged of what it says is
 // ordered.
-func (l *replyLog) history(past Past) (*pb.History, error) {
+func (l *replyLog) history(protocol ProtocolState) (*pb.History, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	h := &pb.History{Executed: uint64(past.Executed), LastTime: past.LastTime, Starts: wire.StartsToProto(past.Starts)}
-	for _, s := range past.Sessions {
+	h := &pb.History{Executed: uint64(protocol.Executed), LastTime: protocol.LastTime, Starts: wire.StartsToProto(protocol.Starts)}
+	for _, s := range protocol.Sessions {
 		h.Sessions = append(h.Sessions, &pb.SessionState{
 			Session: uint64(s.Session), Nonce: s.Nonce[:], AnsweredUpTo: uint64(s.AnsweredUpTo),
-			AbsentUs: uint64(past.Absent[s.Session] / time.Microsecond),
+			AbsentUs: uint64(protocol.Absent[s.Session] / time.Microsecond),
 		})
-		of := l.sessions[s.Session]
+		logged := l.sessions[s.Session]
 		for q, k := range s.Ordered {
-			if of == nil || of.replies[q] == nil && !of.streams {
+			if logged == nil || logged.replies[q] == nil && !logged.hasStreams {
 				return nil, fmt.Errorf("replica: message %d/%d is executed, and its reply isn't logged", s.Session, q)
 			}
-			r := of.replies[q]
+			r := logged.replies[q]
 			if r == nil {
-				r = onlyPlace(k)
+				r = tombstone(k)
 			}
 			p, err := replyToProto(orderstate.MessageID{Session: s.Session, SeqNum: q}, r)
 			if err != nil {
@@ -204,7 +204,7 @@ func (l *replyLog) history(past Past) (*pb.History, error) {
 // split keeps each message on the stream within the chunk size, or at one entry.
 func split(h *pb.History) []*pb.History {
 	parts := []*pb.History{{Executed: h.GetExecuted(), LastTime: h.GetLastTime(), Starts: h.GetStarts(),
-		Digest: h.GetDigest(), At: h.GetAt(), Mark: h.GetMark()}}
+		Digest: h.GetDigest(), GroupSessions: h.GetGroupSessions(), StoreVersion: h.GetStoreVersion()}}
 	size := 0
 	part := func(bytes int) *pb.History {
 		if size+bytes > wire.ChunkSize && size > 0 {
@@ -235,7 +235,7 @@ func split(h *pb.History) []*pb.History {
 
 func replyToProto(id orderstate.MessageID, r *Reply) (*pb.LoggedReply, error) {
 	p := &pb.LoggedReply{Session: uint64(id.Session), SeqNum: uint64(id.SeqNum), OrderNum: uint64(r.OrderNum),
-		Message: r.Payload, Ended: r.Ended,
+		Message: r.Payload, Completed: r.Discarded,
 		Header: wire.MetadataToProto(r.Header), Trailer: wire.MetadataToProto(r.Trailer)}
 	if r.st != nil {
 		var err error
@@ -249,7 +249,7 @@ func replyToProto(id orderstate.MessageID, r *Reply) (*pb.LoggedReply, error) {
 func replyFromProto(p *pb.LoggedReply) (*Reply, error) {
 	r := &Reply{OrderNum: orderstate.OrderNum(p.GetOrderNum()), Payload: p.GetMessage(),
 		Header: wire.MetadataFromProto(p.GetHeader()), Trailer: wire.MetadataFromProto(p.GetTrailer()),
-		Ended: p.GetEnded()}
+		Discarded: p.GetCompleted()}
 	if len(p.GetStatus()) > 0 {
 		r.st = new(spb.Status)
 		if err := proto.Unmarshal(p.GetStatus(), r.st); err != nil {

@@ -15,7 +15,7 @@ import (
 
 // FuzzHistory: the protocol's part of a snapshot. What is taken can be written, and read again.
 func FuzzHistory(f *testing.F) {
-	said := &Reply{OrderNum: 3, Payload: []byte("reply"), Header: metadata.Pairs("a", "b"),
+	reply := &Reply{OrderNum: 3, Payload: []byte("reply"), Header: metadata.Pairs("a", "b"),
 		Trailer: metadata.Pairs("c-bin", "\xff")}
 	logged := func(q orderstate.SeqNum, r *Reply) *pb.LoggedReply {
 		p, err := replyToProto(orderstate.MessageID{Session: 1, SeqNum: q}, r)
@@ -29,7 +29,7 @@ func FuzzHistory(f *testing.F) {
 		{
 			Executed: 5, LastTime: 9, Starts: []*pb.Start{{Epoch: 1, FirstOrderNum: 1}},
 			Sessions: []*pb.SessionState{{Session: 1, Nonce: make([]byte, 16), AnsweredUpTo: 1}},
-			Replies: []*pb.LoggedReply{logged(2, said),
+			Replies: []*pb.LoggedReply{logged(2, reply),
 				logged(3, &Reply{OrderNum: 4, st: status.New(5, "no").Proto()})},
 		},
 	} {
@@ -44,18 +44,18 @@ func FuzzHistory(f *testing.F) {
 		if proto.Unmarshal(b, &m) != nil {
 			return
 		}
-		past, replies, err := ReadHistory(&m)
+		protocol, replies, err := ReadHistory(&m)
 		if err != nil {
 			return
 		}
-		h, err := orderstate.NewHistory(past.Executed, past.LastTime, past.Starts, past.Sessions)
+		h, err := orderstate.NewHistory(protocol.Executed, protocol.LastTime, protocol.Starts, protocol.Sessions)
 		if err != nil {
 			return
 		}
 		whole := &pb.History{}
-		past.LastTime, past.Starts = h.TimeAt(past.Executed), h.Starts()
-		past.Sessions = h.SessionStates(past.Executed)
-		written, err := replies.log.history(past)
+		protocol.LastTime, protocol.Starts = h.TimeAt(protocol.Executed), h.Starts()
+		protocol.Sessions = h.SessionStates(protocol.Executed)
+		written, err := replies.log.history(protocol)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -63,8 +63,8 @@ func FuzzHistory(f *testing.F) {
 			proto.Merge(whole, part)
 		}
 		again, _, err := ReadHistory(whole)
-		if err != nil || fmt.Sprint(again) != fmt.Sprint(past) {
-			t.Fatalf("%+v, %v; want %+v", again, err, past)
+		if err != nil || fmt.Sprint(again) != fmt.Sprint(protocol) {
+			t.Fatalf("%+v, %v; want %+v", again, err, protocol)
 		}
 		for id, s := range replies.log.sessions {
 			for q, r := range s.replies {

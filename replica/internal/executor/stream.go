@@ -22,159 +22,159 @@ type Stream struct {
 	ID     orderstate.MessageID // of its opening
 	Method *Method
 
-	stage    *stage
+	runtime  *streamRuntime
 	openedAt orderstate.OrderNum
 	caller   metadata.MD // what the handler may read of it
 	turn     *turn.Turn
 	ctx      context.Context
 	cancel   context.CancelCauseFunc
 
-	in      inbox
-	request []queued // of a method without a client's stream: its only message, which is received first
-	out     outbox
-	isNews  bool         // who sends is to be woken at the turn's end
-	broken  error        // a status: the handler is to end, or has
-	threads []*coroutine // of the handler, those that are over among them
-	writers []*coroutine // that wait for the caller to take what was said
-	again   reentry
+	in         inbox
+	request    []queued // of a method without a client's stream: its only message, which is received first
+	out        outbox
+	dirty      bool         // who sends is to be woken at the turn's end
+	abortErr   error        // a status: the handler is to end, or has
+	coroutines []*coroutine // of the handler, those that are over among them
+	writers    []*coroutine // that wait for the caller to take what was said
+	resume     resumeState
 
 	cleaning bool // the guard was consulted about the handler's cleanup
 }
 
 // reentry is what lets a replica that joins enter a handler again.
-type reentry struct {
-	local    proto.Message // of understudy.Local; nil: the handler can't be entered again
-	restored []byte        // what local is to have
-	of       string        // the type that restored is of
-	another  string        // the type of local, which is another one
-	enters   bool          // the handler goes to where it waited on another replica
-	strays   bool          // it has done more on its way
-	passes   bool          // the handler's own goroutine waited for something else than a condition
+type resumeState struct {
+	state          proto.Message // of understudy.Local; nil: the handler can't be entered again
+	restored       []byte        // what local is to have
+	restoredType   string        // the type that restored is of
+	mismatchedType string        // the type of local, which is another one
+	active         bool          // the handler goes to where it waited on another replica
+	deviated       bool          // it has done more on its way
+	pastCondition  bool          // the handler's own goroutine waited for something else than a condition
 }
 
 // stage is where the handlers of streaming calls run.
-type stage struct {
-	coroutines
-	app     *App
-	digests *Digests
-	outside *outside
-	place   turn.Place // the present turn's
-	news    []*Stream  // that have something new to send
-	unwinds bool       // the state is of no use any more, so nothing is done outside (S16)
+type streamRuntime struct {
+	scheduler
+	app      *App
+	digests  *Digests
+	effects  *effectRunner
+	position turn.Position // the present turn's
+	dirty    []*Stream     // that have something new to send
+	draining bool          // the state is of no use any more, so nothing is done outside (S16)
 
 	guard     Guard
 	skippedAt int64 // the recorded time of the last turn that skipped a cleanup; 0 if none did
 }
 
-func newStage(app *App, d *Digests, out *outside) *stage {
-	sg := &stage{app: app, digests: d, outside: out, guard: noGuard{}, coroutines: coroutines{
-		turns: &app.turns, numbered: app.test.Strays != nil,
+func newStreamRuntime(app *App, d *Digests, effects *effectRunner) *streamRuntime {
+	rt := &streamRuntime{app: app, digests: d, effects: effects, guard: noGuard{}, scheduler: scheduler{
+		turns: &app.turns, trackIDs: app.hooks.OnUnmanagedGoroutine != nil,
 	}}
-	sg.settled, out.threads, sg.acted = sg.settles, &sg.coroutines, out.settles
-	return sg
+	rt.afterLateExit, effects.scheduler, rt.afterRun = rt.runHandlers, &rt.scheduler, effects.finishPending
+	return rt
 }
 
 // settles lets the handlers go on, and wakes those who send what was said. It runs user code.
-func (sg *stage) settles() {
-	sg.settle()
-	sg.guard.Leave()
-	for i, st := range sg.news {
-		st.isNews, sg.news[i] = false, nil
-		if s := st.out.who(); s != nil {
+func (rt *streamRuntime) runHandlers() {
+	rt.runAll()
+	rt.guard.Leave()
+	for i, st := range rt.dirty {
+		st.dirty, rt.dirty[i] = false, nil
+		if s := st.out.currentSender(); s != nil {
 			s.Wake()
 		}
 	}
-	sg.news = sg.news[:0]
+	rt.dirty = rt.dirty[:0]
 }
 
 func (st *Stream) method() *string { return &st.Method.Name }
-func (st *Stream) isBroken() bool  { return st.broken != nil }
+func (st *Stream) isAborted() bool { return st.abortErr != nil }
 
 // tells notes that there is something new to send.
-func (st *Stream) tells() {
-	if !st.isNews {
-		st.isNews, st.stage.news = true, append(st.stage.news, st)
+func (st *Stream) markDirty() {
+	if !st.dirty {
+		st.dirty, st.runtime.dirty = true, append(st.runtime.dirty, st)
 	}
 }
 
 // takes takes a message of the caller's, after the opening. What can't be of a source that keeps
 // the protocol ends the call, at the same place on every replica.
-func (st *Stream) takes(in *wire.Input, o orderstate.OrderInfo, message []byte) {
-	ok, room := st.out.comes(in, o.OrderNum)
-	if room {
-		st.stage.resumes(st.writers...)
+func (st *Stream) handleInput(in *wire.Input, o orderstate.OrderInfo, message []byte) {
+	ok, freed := st.out.recordInput(in, o.OrderNum)
+	if freed {
+		st.runtime.wake(st.writers...)
 		st.writers = nil
 	}
 	switch {
-	case st.broken != nil: // nobody receives it
+	case st.abortErr != nil: // nobody receives it
 	case !ok:
-		st.breaks(errSkips)
-	case in.Part == pb.Part_PART_CREDIT:
+		st.abort(errBadSequence)
+	case in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT:
 	case st.in.closed:
-		st.breaks(errAfterLast)
-	case in.Part == pb.Part_PART_CLOSE:
+		st.abort(errSendAfterClose)
+	case in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE:
 		st.in.closed = true
-		st.arrived()
+		st.wakeReader()
 	case !st.in.fits(message):
-		st.breaks(errPushes)
-	case without(ruleQueue) && st.in.reader == nil: // nobody waits for it
+		st.abort(errWindowExceeded)
+	case disabled(ruleQueue) && st.in.reader == nil: // nobody waits for it
 	default:
 		st.in.put(in.Number, message)
-		st.arrived()
+		st.wakeReader()
 	}
 }
 
 var (
-	errSkips = status.Error(codes.InvalidArgument,
+	errBadSequence = status.Error(codes.InvalidArgument,
 		"understudy: the caller has left out a message, or takes what was never sent")
-	errAfterLast = status.Error(codes.InvalidArgument, "understudy: the caller has sent a message after its last")
-	errPushes    = status.Error(codes.ResourceExhausted,
+	errSendAfterClose = status.Error(codes.InvalidArgument, "understudy: the caller has sent a message after its last")
+	errWindowExceeded = status.Error(codes.ResourceExhausted,
 		"understudy: the caller sends more than its window before the handler has received it")
-	errUnread = status.Error(codes.ResourceExhausted,
+	errSlowReader = status.Error(codes.ResourceExhausted,
 		"understudy: the client doesn't take what others have sent it")
-	errOver = status.Error(codes.Unavailable, "understudy: the streaming call has ended")
+	errStreamEnded = status.Error(codes.Unavailable, "understudy: the streaming call has ended")
 )
 
 // arrived lets the coroutine go on that receives.
-func (st *Stream) arrived() {
+func (st *Stream) wakeReader() {
 	if c := st.in.reader; c != nil {
 		st.in.reader = nil
-		st.stage.resumes(c)
+		st.runtime.wake(c)
 	}
 }
 
 // breaks ends the call with an error, which its handler is told by whatever it waits for, or calls
 // next, and its caller whatever the handler makes of that.
-func (st *Stream) breaks(why error) {
-	if st.broken != nil {
+func (st *Stream) abort(cause error) {
+	if st.abortErr != nil {
 		return
 	}
-	st.broken = why
-	st.cancel(why)
-	st.arrived()
-	st.stage.resumes(st.writers...)
+	st.abortErr = cause
+	st.cancel(cause)
+	st.wakeReader()
+	st.runtime.wake(st.writers...)
 	st.writers = nil
 	st.in.close()
 }
 
 // says is an output of the present turn.
-func (st *Stream) says() Output {
-	place := &st.stage.place
-	return Output{OrderNum: max(place.OrderNum(), st.stage.outside.last), Foreign: place.Session() != st.ID.Session}
+func (st *Stream) newOutput() Output {
+	pos := &st.runtime.position
+	return Output{OrderNum: max(pos.OrderNum(), st.runtime.effects.last), OtherSession: pos.Session() != st.ID.Session}
 }
 
 // heads says the header metadata that the handler has set, unless it was said.
-func (st *Stream) heads(asked bool) {
-	if st.out.isHeaded() {
+func (st *Stream) flushHeader(force bool) {
+	if st.out.isHeaderSent() {
 		return
 	}
 	header, _ := st.turn.Metadata()
-	st.out.head(header, asked, st.says())
+	st.out.putHeader(header, force, st.newOutput())
 }
 
 // Attach makes s the one who sends what the call says, and returns who did before; nil: nobody. It
 // says false if one with a higher number has come before.
-func (st *Stream) Attach(s Sender, number uint64) (before Sender, ok bool) {
+func (st *Stream) Attach(s Sender, number uint64) (previous Sender, ok bool) {
 	return st.out.attach(s, number)
 }
 
@@ -183,4 +183,6 @@ func (st *Stream) Detach(s Sender) { st.out.detach(s) }
 
 // Next is what the call says after an output, to who sends it; if that was all, how far the call
 // has come. It says false to who doesn't send it any more.
-func (st *Stream) Next(to Sender, after uint64) (o Output, mine bool) { return st.out.next(to, after) }
+func (st *Stream) Next(to Sender, after uint64) (o Output, attached bool) {
+	return st.out.next(to, after)
+}

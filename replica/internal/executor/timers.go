@@ -17,10 +17,10 @@ import (
 
 // Bounds of what a group may ask itself to be called for.
 const (
-	mostTimers    = 100_000
-	timerMessage  = 64 << 10
-	timerMessages = 64 << 20 // together; the same on all replicas, whatever memory they have
-	timerSize     = 128      // of memory, besides its message
+	maxTimers       = 100_000
+	maxTimerMessage = 64 << 10
+	maxTimerBytes   = 64 << 20 // together; the same on all replicas, whatever memory they have
+	timerOverhead   = 128      // of memory, besides its message
 )
 
 // timers are the calls that the group makes of itself, the next one first. They are state; but for
@@ -32,9 +32,9 @@ type timers struct {
 	size int          // of their messages
 	next atomic.Int64 // when the first one runs out, in microseconds since 1970
 
-	of     map[uint64]timersOf // each session
-	by     uint64              // the session of the timer that has its turn; 0: none has
-	memory *budget.Account     // where they count
+	usage         map[uint64]timerUsage // each session
+	firingSession uint64                // the session of the timer that has its turn; 0: none has
+	memory        *budget.Account       // where they count
 
 	// missing holds the methods of restored timers that this release cannot call. Such timers stay
 	// pending until a release that has the method is the primary.
@@ -42,7 +42,7 @@ type timers struct {
 }
 
 // timersOf are those that one session's calls have asked for, or their timers in turn.
-type timersOf struct{ number, size int }
+type timerUsage struct{ count, size int }
 
 func (ts *timers) Len() int { return len(ts.all) }
 func (ts *timers) Less(i, j int) bool {
@@ -67,30 +67,30 @@ func (ts *timers) dueAt(t *pb.Timer) int64 {
 }
 
 // moved notes when the first one runs out.
-func (ts *timers) moved() {
+func (ts *timers) publish() {
 	next := int64(math.MaxInt64)
 	if len(ts.all) > 0 {
 		next = ts.dueAt(ts.all[0])
 	}
 	ts.next.Store(next)
-	ts.memory.Set(ts.size + timerSize*len(ts.all))
+	ts.memory.Set(ts.size + timerOverhead*len(ts.all))
 }
 
 // counts counts a timer more, or one less.
-func (ts *timers) counts(t *pb.Timer, one int) {
-	size := one * len(t.GetMessage())
+func (ts *timers) charge(t *pb.Timer, sign int) {
+	size := sign * len(t.GetMessage())
 	ts.size += size
-	of := ts.of[t.GetSession()]
-	if of = (timersOf{of.number + one, of.size + size}); of.number == 0 {
-		delete(ts.of, t.GetSession())
+	usage := ts.usage[t.GetSession()]
+	if usage = (timerUsage{usage.count + sign, usage.size + size}); usage.count == 0 {
+		delete(ts.usage, t.GetSession())
 		return
 	}
-	ts.of[t.GetSession()] = of
+	ts.usage[t.GetSession()] = usage
 }
 
 // recount finds the highest number: who has a snapshot knows of no others, and is to give the same
 // ones as everybody.
-func (ts *timers) recount() {
+func (ts *timers) recomputeLast() {
 	ts.last = 0
 	for _, t := range ts.all {
 		ts.last = max(ts.last, t.GetNumber())
@@ -98,75 +98,75 @@ func (ts *timers) recount() {
 }
 
 // begin makes them those of a snapshot.
-func (ts *timers) begin(all []*pb.Timer) {
-	ts.all, ts.size, ts.of = all, 0, map[uint64]timersOf{}
+func (ts *timers) restore(all []*pb.Timer) {
+	ts.all, ts.size, ts.usage = all, 0, map[uint64]timerUsage{}
 	ts.missing = map[string]bool{}
 	for _, t := range all {
-		ts.counts(t, 1)
+		ts.charge(t, 1)
 		if m := ts.app.methods[t.GetMethod()]; (m == nil || m.IsStreaming()) && !ts.missing[t.GetMethod()] {
 			ts.missing[t.GetMethod()] = true
 			ts.app.log.Error("this release lacks the method of a pending timer; keeping the timer",
 				"method", t.GetMethod(), "orderNum", t.GetScheduledBy())
 		}
 	}
-	ts.recount()
+	ts.recomputeLast()
 	heap.Init(ts)
-	ts.moved()
+	ts.publish()
 }
 
 // add is turn.Outside's At, in turn k, of this session.
 func (ts *timers) add(s orderstate.Session, k orderstate.OrderNum, at int64, method string, message []byte) error {
-	m, by := ts.app.methods[method], cmp.Or(uint64(s), ts.by)
-	of := ts.of[by]
+	m, session := ts.app.methods[method], cmp.Or(uint64(s), ts.firingSession)
+	usage := ts.usage[session]
 	switch {
-	case m == nil || m.IsStreaming() || m.Reads:
+	case m == nil || m.IsStreaming() || m.ReadOnly:
 		return status.Errorf(codes.InvalidArgument,
 			"understudy: At: %q isn't a unary method of the group's that changes its state", method)
-	case len(message) > timerMessage:
+	case len(message) > maxTimerMessage:
 		return status.Errorf(codes.ResourceExhausted,
-			"understudy: At: a timer's message may have %d bytes, this one has %d", timerMessage, len(message))
-	case of.number+1 > (mostTimers-len(ts.all))/2 || of.size+len(message) > (timerMessages-ts.size)/2:
+			"understudy: At: a timer's message may have %d bytes, this one has %d", maxTimerMessage, len(message))
+	case usage.count+1 > (maxTimers-len(ts.all))/2 || usage.size+len(message) > (maxTimerBytes-ts.size)/2:
 		return status.Errorf(codes.ResourceExhausted,
 			"understudy: At: the group waits for %d times, with %d bytes, %d of them, with %d, for the session: it "+
 				"may have half as many as are left of %d, and of %d bytes",
-			len(ts.all), ts.size, of.number, of.size, mostTimers, timerMessages)
+			len(ts.all), ts.size, usage.count, usage.size, maxTimers, maxTimerBytes)
 	}
 	ts.last++
-	t := &pb.Timer{Number: ts.last, At: at, Method: method, Message: message, Session: by, ScheduledBy: uint64(k)}
-	ts.counts(t, 1)
+	t := &pb.Timer{Number: ts.last, At: at, Method: method, Message: message, Session: session, ScheduledBy: uint64(k)}
+	ts.charge(t, 1)
 	heap.Push(ts, t)
-	ts.moved()
+	ts.publish()
 	return nil
 }
 
 // fires makes the call of a timer that has run out, in its turn. It says false if this replica has
 // no such timer, or cannot call its method.
-func (ts *timers) fires(o orderstate.OrderInfo, call func(*Method, *pb.Timer) error) bool {
+func (ts *timers) fire(o orderstate.OrderInfo, call func(*Method, *pb.Timer) error) bool {
 	// It is the first one, unless the primary's release has other methods.
 	i := slices.IndexFunc(ts.all, func(t *pb.Timer) bool { return t.GetNumber() == uint64(o.SeqNum) })
 	if i < 0 {
 		return false
 	}
 	t := heap.Remove(ts, i).(*pb.Timer)
-	ts.counts(t, -1)
+	ts.charge(t, -1)
 	if t.GetNumber() == ts.last {
-		ts.recount()
+		ts.recomputeLast()
 	}
-	ts.moved()
+	ts.publish()
 	m := ts.app.methods[t.GetMethod()]
 	if ts.missing[t.GetMethod()] {
 		ts.app.log.Error("a timer is of an unknown method: is this another version of the service?", "method",
 			t.GetMethod(), "orderNum", o.OrderNum)
 		return false
 	}
-	ts.by = t.GetSession()
-	over := make(chan struct{})
+	ts.firingSession = t.GetSession()
+	done := make(chan struct{})
 	go func() { // which the handler may end
-		defer close(over)
+		defer close(done)
 		if err := call(m, t); err != nil {
 			ts.app.log.Warn("a call that a timer has made failed", "method", m.Name, "error", err)
 		}
 	}()
-	<-over
+	<-done
 	return true
 }

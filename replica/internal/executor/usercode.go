@@ -21,32 +21,32 @@ import (
 // internal/logs' affair.
 
 // work is how a handler is called.
-type work interface {
+type handlerCall interface {
 	run(context.Context) (any, error)
 }
 
 // call calls a handler, and keeps in said all that it says; also if it panics, or ends the
 // goroutine, in which case call doesn't return. All user code of a turn runs here. The value is nil
 // with an error.
-func (a *App) call(ctx context.Context, t *turn.Turn, said *Reply, w work) (value any) {
+func (a *App) call(ctx context.Context, t *turn.Turn, reply *Reply, w handlerCall) (value any) {
 	returned := false
 	defer func() {
 		if !returned {
 			value = nil
-			said.fails(a.brokeOff(t, recover()))
+			reply.setError(a.abnormalExit(t, recover()))
 		}
-		said.Header, said.Trailer = t.Metadata()
-		said.Header, said.Trailer = withoutOurs(said.Header), withoutOurs(said.Trailer)
-		if said.tidies(t.Method()); said.st != nil {
+		reply.Header, reply.Trailer = t.Metadata()
+		reply.Header, reply.Trailer = userMetadata(reply.Header), userMetadata(reply.Trailer)
+		if reply.sanitize(t.Method()); reply.st != nil {
 			value = nil
 		}
 	}()
 	value, err := w.run(ctx)
 	if err == nil {
-		switch reply := value.(type) {
+		switch msg := value.(type) {
 		case proto.Message:
 			// Within the turn: a later one may change what the handler has returned.
-			if said.Payload, err = Marshal(reply); err != nil {
+			if reply.Payload, err = Marshal(msg); err != nil {
 				err = errMarshal(t.Method(), err)
 			}
 		case nil: // gRPC sends an empty message
@@ -56,14 +56,14 @@ func (a *App) call(ctx context.Context, t *turn.Turn, said *Reply, w work) (valu
 	}
 	if err != nil {
 		value = nil
-		said.fails(err)
+		reply.setError(err)
 	}
 	returned = true
 	return value
 }
 
 // fails makes an error what a turn has said.
-func (r *Reply) fails(err error) {
+func (r *Reply) setError(err error) {
 	st, ok := status.FromError(err)
 	if !ok {
 		st = status.FromContextError(err)
@@ -75,7 +75,7 @@ func (r *Reply) fails(err error) {
 }
 
 // withoutOurs is metadata of the user's, without our key.
-func withoutOurs(md metadata.MD) metadata.MD {
+func userMetadata(md metadata.MD) metadata.MD {
 	if _, ok := md[wire.HeaderKey]; ok {
 		md = md.Copy() // the handler's goroutines may read it
 		delete(md, wire.HeaderKey)
@@ -85,20 +85,20 @@ func withoutOurs(md metadata.MD) metadata.MD {
 
 // HeaderBytes are those of a PART_HEADER's message.
 func HeaderBytes(header metadata.MD) []byte {
-	b, _ := wire.MetadataBytes(withoutOurs(header)) // it was checked when it was set
+	b, _ := wire.MarshalMetadata(userMetadata(header)) // it was checked when it was set
 	return b
 }
 
 // Read runs the handler of a read-only streaming method, beside the turns, in a goroutine of its
 // own, and says how it has ended.
-func (a *App) Read(m *Method, t *turn.Turn, stream grpc.ServerStream) (ended <-chan error) {
-	how := make(chan error, 1)
+func (a *App) ServeReadStream(m *Method, t *turn.Turn, stream grpc.ServerStream) (ended <-chan error) {
+	result := make(chan error, 1)
 	go func() {
 		var err error
-		defer func() { how <- err }()
+		defer func() { result <- err }()
 		a.protect(t, &err, func() { err = m.serve(m.service, stream) })
 	}()
-	return how
+	return result
 }
 
 // protect calls f, and sets *err if f panics or calls runtime.Goexit. After Goexit it does not
@@ -107,7 +107,7 @@ func (a *App) protect(t *turn.Turn, err *error, f func()) {
 	returned := false
 	defer func() {
 		if !returned {
-			*err = a.brokeOff(t, recover())
+			*err = a.abnormalExit(t, recover())
 		}
 	}()
 	f()
@@ -115,7 +115,7 @@ func (a *App) protect(t *turn.Turn, err *error, f func()) {
 }
 
 // errExits is why user code brought no result.
-var errExits = errors.New("it has ended its goroutine (runtime.Goexit)")
+var errGoexit = errors.New("it has ended its goroutine (runtime.Goexit)")
 
 // panicError is why user code brought no result.
 type panicError struct{ value string }
@@ -124,13 +124,13 @@ func (e *panicError) Error() string { return "it panicked: " + e.value }
 
 // Apart runs user code in a goroutine of its own, and waits for it, or for the end of ctx; then it
 // is left alone. A panic is logged, and its error, as is that of a goroutine that ends.
-func (a *App) Apart(ctx context.Context, what string, f func() error) error {
+func (a *App) RunIsolated(ctx context.Context, name string, f func() error) error {
 	ended := make(chan error, 1)
 	go func() {
-		err := errExits
+		err := errGoexit
 		defer func() {
 			if p := recover(); p != nil {
-				err = a.panicked(p, "in", what)
+				err = a.logPanic(p, "in", name)
 			}
 			ended <- err
 		}()
@@ -145,31 +145,31 @@ func (a *App) Apart(ctx context.Context, what string, f func() error) error {
 }
 
 // Broke says whether an error of Apart's isn't the user's own.
-func Broke(err error) bool {
+func IsAbnormalExit(err error) bool {
 	var p *panicError
-	return errors.Is(err, errExits) || errors.As(err, &p)
+	return errors.Is(err, errGoexit) || errors.As(err, &p)
 }
 
 // panicked logs a panic of user code's, in its goroutine: to format what was panicked with may be
 // user code, too.
-func (a *App) panicked(p any, where ...any) error {
-	const most = 16 << 10 // of a stack, whose innermost frames come first
+func (a *App) logPanic(p any, where ...any) error {
+	const maxStack = 16 << 10 // of a stack, whose innermost frames come first
 	stack := debug.Stack()
 	e := &panicError{fmt.Sprint(p)}
 	a.log.Error("user code panicked",
-		append(where, "panic", e.value, "stack", string(stack[:min(len(stack), most)]))...)
+		append(where, "panic", e.value, "stack", string(stack[:min(len(stack), maxStack)]))...)
 	return e
 }
 
 // brokeOff is what a turn has said whose handler panicked with p, or, if that is nil, has ended its
 // goroutine: the same on every replica (R7).
-func (a *App) brokeOff(t *turn.Turn, p any) error {
+func (a *App) abnormalExit(t *turn.Turn, p any) error {
 	if p == nil {
 		a.log.Error("a handler has ended its goroutine (runtime.Goexit)", "method", t.Method(), "orderNum",
 			t.OrderNum())
 		return ErrExited(t.Method())
 	}
-	_ = a.panicked(p, "method", t.Method(), "orderNum", t.OrderNum())
+	_ = a.logPanic(p, "method", t.Method(), "orderNum", t.OrderNum())
 	return status.Errorf(codes.Internal, "understudy: %s panicked", t.Method())
 }
 
@@ -179,7 +179,7 @@ func ErrExited(method string) error {
 }
 
 // Panicked logs a panic of user code's that runs in no turn, and returns what is said of it.
-func (a *App) Panicked(p any, method string) error {
-	_ = a.panicked(p, "method", method)
+func (a *App) ReportPanic(p any, method string) error {
+	_ = a.logPanic(p, "method", method)
 	return status.Errorf(codes.Internal, "understudy: an interceptor of %s panicked", method)
 }

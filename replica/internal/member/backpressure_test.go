@@ -14,29 +14,29 @@ import (
 )
 
 // Who waits for room in the log is let in as soon as there is some.
-func TestWhoWaitsForRoomIsLetIn(t *testing.T) {
+func TestRequestResumesWhenLogHasSpace(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := leadingAlone(t)
+		m := newTestPrimary(t)
 		m.mu.Lock()
-		o, _, _ := m.leading().primary.Open(orderstate.Nonce{1}, 1, nil, m.leading().now())
-		m.own(o)
-		o, _, _ = m.leading().primary.Order(orderstate.Message{MessageID: orderstate.MessageID{Session: 1,
+		o, _, _ := m.primary().state.Open(orderstate.Nonce{1}, 1, nil, m.primary().now())
+		m.executeControl(o)
+		o, _, _ = m.primary().state.Order(orderstate.Message{MessageID: orderstate.MessageID{Session: 1,
 			SeqNum: 1},
-			Size: memory}, m.leading().now())
-		m.own(o)
-		streams(m, &peer{id: "backup", stage: inSync}, nil)
+			Size: memory}, m.primary().now())
+		m.executeControl(o)
+		addBackupStream(m, &peer{id: "backup", stage: stageInSync}, nil)
 		m.mu.Unlock()
 		time.AfterFunc(10*time.Millisecond, func() {
 			m.mu.Lock()
 			defer m.mu.Unlock()
-			if moved, err := m.leading().primary.Acknowledge("backup", 1, o.OrderNum); !moved.Stable || err != nil {
+			if moved, err := m.primary().state.Acknowledge("backup", 1, o.OrderNum); !moved.Stable || err != nil {
 				t.Error(moved, err)
 			}
-			m.after(moved{Moved: orderstate.Moved{Stable: true}})
+			m.notify(changes{Changes: orderstate.Changes{Stable: true}})
 		})
 		began := time.Now()
 		m.mu.Lock()
-		err := m.leading().room(context.Background(), 1)
+		err := m.primary().awaitLogSpace(context.Background(), 1)
 		m.mu.Unlock()
 		if waited := time.Since(began); err != nil || waited != 10*time.Millisecond {
 			t.Errorf("after %v: %v", waited, err)
@@ -46,118 +46,118 @@ func TestWhoWaitsForRoomIsLetIn(t *testing.T) {
 
 // A backup that is full of what nobody has ordered has room for calls once it leads: who still
 // wants such a message sends it again.
-func TestNewPrimaryHasRoom(t *testing.T) {
+func TestNewPrimaryDropsUnorderedMessages(t *testing.T) {
 	t.Parallel()
-	m := backup(t)
+	m := newTestBackup(t)
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.following().backup.Message(
+	m.backup().state.AddMessage(
 		orderstate.Message{MessageID: orderstate.MessageID{Session: 1, SeqNum: 2}, Size: memory})
-	taken, err := m.following().backup.Elected(2, nil, false)
+	taken, err := m.backup().state.BeginTakeover(2, nil, false)
 	if err != nil {
 		t.Fatal(err)
 	}
-	p, _, err := taken.Fix(0)
+	p, _, err := taken.Complete(0)
 	if err != nil {
 		t.Fatal(err)
 	}
-	newLeading(m, p, nil, others{})
-	if err := m.leading().room(t.Context(), 1); err != nil || p.History().Bytes() != 0 {
+	newPrimary(m, p, nil, peerSet{})
+	if err := m.primary().awaitLogSpace(t.Context(), 1); err != nil || p.History().Bytes() != 0 {
 		t.Errorf("with %d bytes that nobody has ordered: %v", p.History().Bytes(), err)
 	}
 }
 
 // While the log is more than half full, a session that has filled it waits, and the others don't.
-func TestRoomHasShares(t *testing.T) {
+func TestLogQuotaIsPerSession(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := leadingAlone(t)
+		m := newTestPrimary(t)
 		m.mu.Lock()
 		defer m.mu.Unlock()
 		for n := range orderstate.Session(2) {
-			m.leading().primary.Open(orderstate.Nonce{byte(n)}, 1, nil, m.leading().now())
+			m.primary().state.Open(orderstate.Nonce{byte(n)}, 1, nil, m.primary().now())
 		}
-		m.leading().primary.Order(orderstate.Message{MessageID: orderstate.MessageID{Session: 2, SeqNum: 1},
+		m.primary().state.Order(orderstate.Message{MessageID: orderstate.MessageID{Session: 2, SeqNum: 1},
 			Size: 1 << 20},
-			m.leading().now())
+			m.primary().now())
 		orders := func(size int) {
-			q := orderstate.SeqNum(m.leading().primary.Last())
-			m.leading().primary.Order(orderstate.Message{MessageID: orderstate.MessageID{Session: 1, SeqNum: q},
+			q := orderstate.SeqNum(m.primary().state.Last())
+			m.primary().state.Order(orderstate.Message{MessageID: orderstate.MessageID{Session: 1, SeqNum: q},
 				Size: size},
-				m.leading().now())
+				m.primary().now())
 		}
 		orders(memory / 4)
-		if err := m.leading().room(t.Context(), 1); err != nil {
+		if err := m.primary().awaitLogSpace(t.Context(), 1); err != nil {
 			t.Errorf("a quarter, of one: %v", err)
 		}
 		orders(memory / 4)
-		wantCode(t, m.leading().room(t.Context(), 1), codes.ResourceExhausted)
-		if err := m.leading().room(t.Context(), 2); err != nil {
+		wantCode(t, m.primary().awaitLogSpace(t.Context(), 1), codes.ResourceExhausted)
+		if err := m.primary().awaitLogSpace(t.Context(), 2); err != nil {
 			t.Errorf("another session: %v", err)
 		}
 	})
 }
 
 // A source without room is told what is stable at once, and again when that has moved.
-func TestSourceAsksForRoom(t *testing.T) {
+func TestClientRequestsStablePoint(t *testing.T) {
 	t.Parallel()
-	m := leadingAlone(t)
+	m := newTestPrimary(t)
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	a := &Attachment{m: m, session: 1, bound: true, out: newOutbox[pb.AttachResponse](nil, nil)}
-	m.sources.attached[a] = struct{}{}
-	told := func(what string, want uint64) {
+	cs := &ClientStream{m: m, session: 1, bound: true, out: newOutbox[pb.AttachResponse](nil, nil)}
+	m.clients.attached[cs] = struct{}{}
+	wantStable := func(what string, want uint64) {
 		t.Helper()
-		if got := a.out.next.GetStable(); got != want || want > 0 && a.out.next.GetStableEpoch() != 1 {
+		if got := cs.out.next.GetStable(); got != want || want > 0 && cs.out.next.GetStableEpoch() != 1 {
 			t.Errorf("%s: told %d, want %d", what, got, want)
 		}
-		a.out.take()
+		cs.out.take()
 	}
-	open, _, _ := m.leading().primary.Open(orderstate.Nonce{1}, 1, nil, m.leading().now())
-	_, _ = m.leading().primary.Acknowledge("backup", 1, open.OrderNum)
-	m.after(moved{Moved: orderstate.Moved{Stable: true}})
-	told("nobody has asked", 0)
-	o, _, _ := m.leading().primary.Order(orderstate.Message{MessageID: orderstate.MessageID{Session: 1, SeqNum: 1}},
-		m.leading().now())
+	open, _, _ := m.primary().state.Open(orderstate.Nonce{1}, 1, nil, m.primary().now())
+	_, _ = m.primary().state.Acknowledge("backup", 1, open.OrderNum)
+	m.notify(changes{Changes: orderstate.Changes{Stable: true}})
+	wantStable("nobody has asked", 0)
+	o, _, _ := m.primary().state.Order(orderstate.Message{MessageID: orderstate.MessageID{Session: 1, SeqNum: 1}},
+		m.primary().now())
 
-	a.waits(&pb.WaitingFor{Epoch: 2, Stable: true})
-	told("asked in another epoch", 0)
-	a.waits(&pb.WaitingFor{Epoch: 1, Stable: true})
-	told("asked", 1)
-	if len(a.out.next.GetSourceOrderInfo()) > 0 {
-		t.Errorf("announced: %v", a.out.next.GetSourceOrderInfo())
+	cs.handleOrderRequest(&pb.OrderRequest{Epoch: 2, Stable: true})
+	wantStable("asked in another epoch", 0)
+	cs.handleOrderRequest(&pb.OrderRequest{Epoch: 1, Stable: true})
+	wantStable("asked", 1)
+	if len(cs.out.next.GetSourceOrderInfo()) > 0 {
+		t.Errorf("announced: %v", cs.out.next.GetSourceOrderInfo())
 	}
-	_, _ = m.leading().primary.Acknowledge("backup", 1, o.OrderNum)
-	m.after(moved{Moved: orderstate.Moved{Stable: true}})
-	told("it has moved", 2)
-	m.after(moved{Moved: orderstate.Moved{Stable: true}})
-	told("it was told", 0)
-	a.waits(&pb.WaitingFor{Epoch: 1, Stable: true})
-	if told("all is stable", 2); len(m.leading().asking) > 0 {
+	_, _ = m.primary().state.Acknowledge("backup", 1, o.OrderNum)
+	m.notify(changes{Changes: orderstate.Changes{Stable: true}})
+	wantStable("it has moved", 2)
+	m.notify(changes{Changes: orderstate.Changes{Stable: true}})
+	wantStable("it was told", 0)
+	cs.handleOrderRequest(&pb.OrderRequest{Epoch: 1, Stable: true})
+	if wantStable("all is stable", 2); len(m.primary().stableWaiters) > 0 {
 		t.Error("all is stable, and it waits")
 	}
 }
 
 // A backup whose log has many bytes acknowledges all that it holds at once: sources can't forget
 // them before.
-func TestManyBytesAreAcknowledgedAtOnce(t *testing.T) {
+func TestLargeLogIsAcknowledgedImmediately(t *testing.T) {
 	t.Parallel()
-	m := backup(t)
+	m := newTestBackup(t)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	holds := func(q orderstate.SeqNum, size int) bool {
-		last := m.following().backup.Last()
-		m.following().backup.Message(orderstate.Message{
+		last := m.backup().state.Last()
+		m.backup().state.AddMessage(orderstate.Message{
 			MessageID: orderstate.MessageID{Session: 1, SeqNum: q}, Digest: uint64(q), Size: size,
 		})
-		received, err := m.following().backup.Receive(orderstate.Run{
+		received, err := m.backup().state.Receive(orderstate.Run{
 			Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: last + 1, Count: 1},
 			Entries: []orderstate.OrderInfo{{OrderNum: last + 1, SeqNum: q, Session: 1, Kind: orderstate.Request,
 				First: 1, Digest: uint64(q)}},
 		})
-		if err != nil || m.following().backup.Last() != last+1 {
-			t.Fatal(m.following().backup.Last(), err)
+		if err != nil || m.backup().state.Last() != last+1 {
+			t.Fatal(m.backup().state.Last(), err)
 		}
-		m.after(moved{Moved: received})
+		m.notify(changes{Changes: received})
 		select {
 		case <-m.upstream.due:
 			return true
@@ -165,7 +165,7 @@ func TestManyBytesAreAcknowledgedAtOnce(t *testing.T) {
 			return false
 		}
 	}
-	if holds(1, lazyAckBytes) {
+	if holds(1, maxUnackedBytes) {
 		t.Error("it acknowledges what others will make it acknowledge")
 	}
 	if !holds(2, 1) {
@@ -174,48 +174,48 @@ func TestManyBytesAreAcknowledgedAtOnce(t *testing.T) {
 }
 
 // A source that asks again and again, and doesn't read, has what it lacks queued once.
-func TestQuestionsReplaceWhatIsNotSent(t *testing.T) {
+func TestOrderRequestReplacesQueuedRuns(t *testing.T) {
 	t.Parallel()
-	m := leadingAlone(t)
+	m := newTestPrimary(t)
 	m.seal = wire.NewSeal(make([]byte, secretSize))
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.leading().primary.Open(orderstate.Nonce{1}, 1, nil, m.leading().now())
-	a := &Attachment{m: m, session: 1, bound: true, out: newOutbox[pb.AttachResponse](&m.Memory.Queues,
+	m.primary().state.Open(orderstate.Nonce{1}, 1, nil, m.primary().now())
+	cs := &ClientStream{m: m, session: 1, bound: true, out: newOutbox[pb.AttachResponse](&m.Memory.Queues,
 		func(err error) { t.Errorf("cut: %v", err) })}
 	for q := range orderstate.SeqNum(1000) {
-		m.leading().primary.Order(orderstate.Message{MessageID: orderstate.MessageID{Session: 1, SeqNum: q + 1}},
-			m.leading().now())
-		a.waits(&pb.WaitingFor{Epoch: 1})
+		m.primary().state.Order(orderstate.Message{MessageID: orderstate.MessageID{Session: 1, SeqNum: q + 1}},
+			m.primary().now())
+		cs.handleOrderRequest(&pb.OrderRequest{Epoch: 1})
 	}
-	runs := a.out.next.GetSourceOrderInfo()
+	runs := cs.out.next.GetSourceOrderInfo()
 	if len(runs) != 1 || runs[0].GetFirst() != 1 || runs[0].GetCount() != 1001 ||
-		a.out.size != len(runs[0].GetSealed()) || m.Memory.Queues.Bytes() != a.out.size {
-		t.Errorf("%d runs of %d bytes are queued", len(runs), a.out.size)
+		cs.out.size != len(runs[0].GetSealed()) || m.Memory.Queues.Bytes() != cs.out.size {
+		t.Errorf("%d runs of %d bytes are queued", len(runs), cs.out.size)
 	}
-	a.waits(&pb.WaitingFor{Epoch: 1, HeldUpTo: 900})
-	runs = a.out.next.GetSourceOrderInfo()
+	cs.handleOrderRequest(&pb.OrderRequest{Epoch: 1, HeldUpTo: 900})
+	runs = cs.out.next.GetSourceOrderInfo()
 	if len(runs) != 1 || runs[0].GetFirst() != 901 || runs[0].GetCount() != 101 {
 		t.Errorf("queued for who holds 900: %v", runs)
 	}
 }
 
 // A call waits for room as long as its deadline allows, and still learns that it was not executed.
-func TestWaitForRoomUsesCallDeadline(t *testing.T) {
+func TestWaitForLogSpaceUsesCallDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := leadingAlone(t)
+		m := newTestPrimary(t)
 		m.mu.Lock()
 		defer m.mu.Unlock()
-		l := m.leading()
-		o, _, _ := l.primary.Open(orderstate.Nonce{1}, 1, nil, l.now())
-		m.own(o)
+		pr := m.primary()
+		o, _, _ := pr.state.Open(orderstate.Nonce{1}, 1, nil, pr.now())
+		m.executeControl(o)
 		id := orderstate.MessageID{Session: 1, SeqNum: 1}
-		o, _, _ = l.primary.Order(orderstate.Message{MessageID: id, Size: memory}, l.now())
-		m.own(o)
+		o, _, _ = pr.state.Order(orderstate.Message{MessageID: id, Size: memory}, pr.now())
+		m.executeControl(o)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		start := time.Now()
-		wantCode(t, l.room(ctx, 1), codes.ResourceExhausted)
+		wantCode(t, pr.awaitLogSpace(ctx, 1), codes.ResourceExhausted)
 		if waited := time.Since(start); waited < 59*time.Second {
 			t.Errorf("rejected after %v", waited)
 		}

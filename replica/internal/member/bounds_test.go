@@ -12,19 +12,19 @@ import (
 )
 
 // knows makes a member that follows know more sessions, each with a stream of its own.
-func knows(t testing.TB, m *Member, sessions int) []*Attachment {
+func addSessions(t testing.TB, m *Member, sessions int) []*ClientStream {
 	t.Helper()
 	var states []orderstate.SessionState
-	var all []*Attachment
+	var all []*ClientStream
 	for n := range orderstate.Session(sessions) {
 		states = append(states, orderstate.SessionState{Session: n + 1, Nonce: orderstate.Nonce{byte(n), byte(n >> 8)}})
-		a := &Attachment{m: m, bound: true, session: n + 1, out: newOutbox[pb.AttachResponse](nil, nil)}
-		m.sources.attached[a], m.sources.bySession[n+1] = struct{}{}, a
-		all = append(all, a)
+		cs := &ClientStream{m: m, bound: true, session: n + 1, out: newOutbox[pb.AttachResponse](nil, nil)}
+		m.clients.attached[cs], m.clients.bySession[n+1] = struct{}{}, cs
+		all = append(all, cs)
 	}
 	h, err := orderstate.NewHistory(orderstate.OrderNum(sessions), 0, nil, states)
 	if err == nil {
-		m.following().backup, err = orderstate.NewBackup(h, 1, orderstate.OrderNum(sessions)+1)
+		m.backup().state, err = orderstate.NewBackup(h, 1, orderstate.OrderNum(sessions)+1)
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -33,8 +33,8 @@ func knows(t testing.TB, m *Member, sessions int) []*Attachment {
 }
 
 // logs gives a stream one frame, as take does.
-func (a *Attachment) logs(q orderstate.SeqNum, size int) bool {
-	return a.logFrame(orderstate.Message{MessageID: orderstate.MessageID{Session: a.session, SeqNum: q},
+func (cs *ClientStream) logTestFrame(q orderstate.SeqNum, size int) bool {
+	return cs.logFrame(orderstate.Message{MessageID: orderstate.MessageID{Session: cs.session, SeqNum: q},
 		Digest: uint64(q), Size: size})
 }
 
@@ -43,47 +43,47 @@ func (a *Attachment) logs(q orderstate.SeqNum, size int) bool {
 // counted, and costs nobody else.
 func TestUnorderedFramesAreBoundedForEachSession(t *testing.T) {
 	t.Parallel()
-	m := backup(t)
+	m := newTestBackup(t)
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	streams := knows(t, m, 20)
+	streams := addSessions(t, m, 20)
 	hostile, bytes, large := streams[0], streams[1], streams[2]
-	check := func(what string, a *Attachment, messages, size, dropped int) {
+	check := func(what string, cs *ClientStream, messages, size, dropped int) {
 		t.Helper()
-		of := m.following().backup.History().Of(a.session)
-		if of.Waiting != messages || of.WaitingBytes != size || int(m.Stats.Dropped.Load()) != dropped {
-			t.Errorf("%s: %+v is held, %d dropped; want %d of %d bytes, %d", what, of, m.Stats.Dropped.Load(),
+		usage := m.backup().state.History().Usage(cs.session)
+		if usage.Waiting != messages || usage.WaitingBytes != size || int(m.Stats.Dropped.Load()) != dropped {
+			t.Errorf("%s: %+v is held, %d dropped; want %d of %d bytes, %d", what, usage, m.Stats.Dropped.Load(),
 				messages, size, dropped)
 		}
 	}
 	for q := range orderstate.SeqNum(10_000) {
-		hostile.logs(1+q*1000, 1)
+		hostile.logTestFrame(1+q*1000, 1)
 	}
 	check("small ones, with gaps", hostile, maxOutstanding, maxOutstanding, 10_000-maxOutstanding)
 	m.Stats.Dropped.Store(0)
-	hostile.logs(1, 1)
+	hostile.logTestFrame(1, 1)
 	check("the same again", hostile, maxOutstanding, maxOutstanding, 0)
 
-	bytes.logs(1, memory/8)
-	bytes.logs(2, 1)
-	bytes.logs(3, 0)
+	bytes.logTestFrame(1, memory/8)
+	bytes.logTestFrame(2, 1)
+	bytes.logTestFrame(3, 0)
 	check("a share's bytes", bytes, 2, memory/8, 1)
-	large.logs(1, wire.MaxMessage)
-	large.logs(2, 1)
+	large.logTestFrame(1, wire.MaxMessage)
+	large.logTestFrame(2, 1)
 	check("the greatest, alone", large, 1, wire.MaxMessage, 2)
 
 	// If many do that, there is something left for the others.
-	for _, a := range streams[3:19] {
-		a.logs(100, wire.MaxMessage)
+	for _, cs := range streams[3:19] {
+		cs.logTestFrame(100, wire.MaxMessage)
 		for q := range orderstate.SeqNum(64) {
-			a.logs(q+1, 1<<20)
+			cs.logTestFrame(q+1, 1<<20)
 		}
 	}
 	last := streams[19]
 	m.Stats.Dropped.Store(0)
-	last.logs(1, 256<<10)
+	last.logTestFrame(1, 256<<10)
 	check("who comes last", last, 1, 256<<10, 0)
-	if taken := m.Memory.Taken(); taken > memory || m.Memory.Waiting.Bytes() != taken {
+	if taken := m.Memory.Used(); taken > memory || m.Memory.Waiting.Bytes() != taken {
 		t.Errorf("%d bytes are taken of %d, and %d wait", taken, memory, m.Memory.Waiting.Bytes())
 	}
 }
@@ -92,19 +92,19 @@ func TestUnorderedFramesAreBoundedForEachSession(t *testing.T) {
 // whoever filled it.
 func TestAnnouncedFrameIsKept(t *testing.T) {
 	t.Parallel()
-	m := backup(t)
+	m := newTestBackup(t)
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	a := knows(t, m, 2)[1]
+	cs := addSessions(t, m, 2)[1]
 	for q := range orderstate.SeqNum(maxOutstanding) {
-		a.logs(q+1, 0)
+		cs.logTestFrame(q+1, 0)
 	}
 	frame := orderstate.Message{MessageID: orderstate.MessageID{Session: 2, SeqNum: 1 << 20}, Digest: 7,
 		Size: wire.MaxMessage}
-	if a.logFrame(frame) {
+	if cs.logFrame(frame) {
 		t.Error("a frame beyond the share was kept")
 	}
-	_, err := m.following().backup.Receive(orderstate.Run{
+	_, err := m.backup().state.Receive(orderstate.Run{
 		Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 3, First: 3, Count: 1},
 		Entries: []orderstate.OrderInfo{{OrderNum: 3, SeqNum: 1 << 20, Session: 2, Kind: orderstate.Request, First: 1,
 			Digest: 7}},
@@ -113,11 +113,11 @@ func TestAnnouncedFrameIsKept(t *testing.T) {
 		t.Fatal(err)
 	}
 	other := frame
-	if other.Digest = 8; a.logFrame(other) {
+	if other.Digest = 8; cs.logFrame(other) {
 		t.Error("a frame with other bytes was kept")
 	}
-	if !a.logFrame(frame) || m.following().backup.Last() != 3 {
-		t.Errorf("the frame was dropped, and the order ends at %d", m.following().backup.Last())
+	if !cs.logFrame(frame) || m.backup().state.Last() != 3 {
+		t.Errorf("the frame was dropped, and the order ends at %d", m.backup().state.Last())
 	}
 }
 
@@ -125,25 +125,25 @@ func TestAnnouncedFrameIsKept(t *testing.T) {
 // has acknowledged it, so a dropped one, and any above it, mustn't be.
 func TestDroppedFramesAreNotAcknowledged(t *testing.T) {
 	t.Parallel()
-	m := backup(t)
-	a := &Attachment{m: m, bound: true, session: 1, out: newOutbox[pb.AttachResponse](nil, nil)}
+	m := newTestBackup(t)
+	cs := &ClientStream{m: m, bound: true, session: 1, out: newOutbox[pb.AttachResponse](nil, nil)}
 	send := func(q uint64, size int) {
 		t.Helper()
 		f := &pb.Frame{Group: m.group, Session: 1, SeqNum: q, Outstanding: q, Method: "/m",
 			Message: make([]byte, size)}
-		if err := a.Take(&pb.AttachRequest{Frames: []*pb.Frame{f}}); err != nil {
+		if err := cs.Receive(&pb.AttachRequest{Frames: []*pb.Frame{f}}); err != nil {
 			t.Fatal(err)
 		}
 	}
 	send(1, 10)
 	m.mu.Lock()
-	a.logs(100, memory/8-100)
+	cs.logTestFrame(100, memory/8-100)
 	m.mu.Unlock()
 	send(2, 1000)
 	send(3, 10)
-	held, dropped := m.following().backup.History().Held(), m.Stats.Dropped.Load()
-	if told := a.Next().GetFramesUpTo(); held != 3 || dropped != 1 || told != 1 {
-		t.Errorf("%d are held, %d dropped, acknowledged up to %d; want 3, 1, 1", held, dropped, told)
+	held, dropped := m.backup().state.History().MessageCount(), m.Stats.Dropped.Load()
+	if acked := cs.Next().GetFramesUpTo(); held != 3 || dropped != 1 || acked != 1 {
+		t.Errorf("%d are held, %d dropped, acknowledged up to %d; want 3, 1, 1", held, dropped, acked)
 	}
 }
 
@@ -151,27 +151,27 @@ func TestDroppedFramesAreNotAcknowledged(t *testing.T) {
 // bytes, and of each session's share.
 func TestPartialFramesAreBounded(t *testing.T) {
 	t.Parallel()
-	m := backup(t)
+	m := newTestBackup(t)
 	m.mu.Lock()
-	streams := knows(t, m, 10)
+	streams := addSessions(t, m, 10)
 	m.mu.Unlock()
 	send := func(i int, f *pb.Frame) {
 		t.Helper()
-		if err := streams[i].Take(&pb.AttachRequest{Frames: []*pb.Frame{f}}); err != nil {
+		if err := streams[i].Receive(&pb.AttachRequest{Frames: []*pb.Frame{f}}); err != nil {
 			t.Fatal(err)
 		}
 	}
 	begin := func(i int, q uint64, message []byte, more uint32) {
 		t.Helper()
 		send(i, &pb.Frame{Group: m.group, Session: uint64(streams[i].session), SeqNum: q, Outstanding: q, Method: "/m",
-			Message: message, More: more})
+			Message: message, RemainingBytes: more})
 	}
 	check := func(when string, partial int, dropped uint64, held int) {
 		t.Helper()
-		if m.sources.partial != partial || m.Stats.Dropped.Load() != dropped ||
-			m.following().backup.History().Held() != held {
-			t.Errorf("%s %d bytes are kept, %d frames dropped, %d held; want %d, %d, %d", when, m.sources.partial,
-				m.Stats.Dropped.Load(), m.following().backup.History().Held(), partial, dropped, held)
+		if m.clients.partial != partial || m.Stats.Dropped.Load() != dropped ||
+			m.backup().state.History().MessageCount() != held {
+			t.Errorf("%s %d bytes are kept, %d frames dropped, %d held; want %d, %d, %d", when, m.clients.partial,
+				m.Stats.Dropped.Load(), m.backup().state.History().MessageCount(), partial, dropped, held)
 		}
 	}
 	const large = wire.MaxMessage
@@ -191,18 +191,18 @@ func TestPartialFramesAreBounded(t *testing.T) {
 	begin(3, 2, nil, 0)
 	send(4, &pb.Frame{Message: make([]byte, 1)})
 	check("with what is whole", 3*(large-1), 2, 3)
-	if streams[3].assembler.Held() != 0 || streams[3].Next() != nil || streams[4].Next().GetFramesUpTo() != 1 {
+	if streams[3].assembler.Buffered() != 0 || streams[3].Next() != nil || streams[4].Next().GetFramesUpTo() != 1 {
 		t.Error("a frame that was dropped, or one above it, was acknowledged, or another one wasn't")
 	}
 	streams[2].Detach()
 	send(0, &pb.Frame{Message: make([]byte, 1)})
 	check("the greatest, once whole, isn't counted twice", large-1, 2, 4)
-	for _, a := range streams {
-		a.Detach()
+	for _, cs := range streams {
+		cs.Detach()
 	}
 	check("without streams", 0, 2, 4)
 	// who receives may notice it last
-	if streams[3].Take(&pb.AttachRequest{Frames: []*pb.Frame{{Message: make([]byte, 2)}}}) == nil {
+	if streams[3].Receive(&pb.AttachRequest{Frames: []*pb.Frame{{Message: make([]byte, 2)}}}) == nil {
 		t.Error("a stream that has ended goes on")
 	}
 	check("on a stream that has ended", 0, 2, 4)
@@ -210,77 +210,77 @@ func TestPartialFramesAreBounded(t *testing.T) {
 
 // TestQueuesOfStreamsAreBounded: what is queued for a source, or for a follower, that doesn't
 // read is bounded; then its stream is cut (R6). All sources together have half of the memory.
-func TestQueuesOfStreamsAreBounded(t *testing.T) {
+func TestSendQueuesAreBounded(t *testing.T) {
 	t.Parallel()
-	m := backup(t)
+	m := newTestBackup(t)
 	run := orderstate.Announcement{Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: 1, Count: 1},
 		Sealed: make([]byte, 64<<10)}
 	queued := &m.Memory.Queues
 	m.mu.Lock()
-	streams := knows(t, m, 100)
-	m.sources.counts()
+	streams := addSessions(t, m, 100)
+	m.clients.updateBudget()
 	m.mu.Unlock()
-	for n, a := range streams {
-		ctx, cut := context.WithCancelCause(t.Context())
-		a.out = newOutbox[pb.AttachResponse](queued, cut)
+	for n, cs := range streams {
+		ctx, cancelStream := context.WithCancelCause(t.Context())
+		cs.out = newOutbox[pb.AttachResponse](queued, cancelStream)
 		before := queued.Bytes()
 		for i := 0; ctx.Err() == nil && i <= memory/16/len(run.Sealed); i++ {
-			a.addRun(run)
+			cs.addRun(run)
 		}
 		if n == 0 && queued.Bytes() != memory/16 {
 			t.Errorf("a source's stream was cut after %d bytes, want %d", queued.Bytes(), memory/16)
 		}
-		if queued.Bytes()-before != a.out.size || queued.Bytes() > memory/2 {
-			t.Errorf("%d bytes are queued for all, %d before, %d for one", queued.Bytes(), before, a.out.size)
+		if queued.Bytes()-before != cs.out.size || queued.Bytes() > memory/2 {
+			t.Errorf("%d bytes are queued for all, %d before, %d for one", queued.Bytes(), before, cs.out.size)
 		}
 		wantCode(t, context.Cause(ctx), codes.ResourceExhausted)
 		if n%2 == 0 {
-			a.Detach()
+			cs.Detach()
 			if queued.Bytes() != before {
 				t.Errorf("%d bytes are left of a stream that has ended", queued.Bytes()-before)
 			}
 		}
 	}
 
-	ctx, cut := context.WithCancelCause(t.Context())
-	f := &Follower{out: newOutbox[pb.FollowResponse](nil, cut), most: MaxQueueBytes}
-	f.say(MaxQueueBytes)
+	ctx, cancelStream := context.WithCancelCause(t.Context())
+	bs := &BackupStream{out: newOutbox[pb.ReplicateResponse](nil, cancelStream), maxQueued: MaxQueueBytes}
+	bs.enqueue(MaxQueueBytes)
 	if ctx.Err() != nil {
 		t.Error("a follower's stream was cut at its bound, not beyond it")
 	}
-	f.say(1)
+	bs.enqueue(1)
 	if ctx.Err() == nil {
 		t.Error("a follower's stream wasn't cut")
 	}
 }
 
 // TestAttachmentEmptiesItsQueue: what was sent no longer counts.
-func TestAttachmentEmptiesItsQueue(t *testing.T) {
+func TestSentRunsFreeQueueQuota(t *testing.T) {
 	t.Parallel()
-	m := backup(t)
-	a := &Attachment{m: m, bound: true, out: newOutbox[pb.AttachResponse](nil, func(err error) {
+	m := newTestBackup(t)
+	cs := &ClientStream{m: m, bound: true, out: newOutbox[pb.AttachResponse](nil, func(err error) {
 		t.Errorf("cut: %v", err)
 	})}
 	run := orderstate.Announcement{Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: 1, Count: 1},
 		Sealed: make([]byte, 1<<20)}
 	for range 3 * MaxQueueBytes >> 20 {
-		a.addRun(run)
-		if out := a.Next(); len(out.GetSourceOrderInfo()) != 1 {
+		cs.addRun(run)
+		if out := cs.Next(); len(out.GetSourceOrderInfo()) != 1 {
 			t.Fatalf("sent %d runs", len(out.GetSourceOrderInfo()))
 		}
 	}
-	if a.Next() != nil {
+	if cs.Next() != nil {
 		t.Error("there was more")
 	}
 }
 
 // A source may go on talking to a backup when its session has ended. Nothing is kept of that.
-func TestWordOfAnEndedSessionIsNotKept(t *testing.T) {
+func TestOpenStreamsOfClosedSessionAreIgnored(t *testing.T) {
 	t.Parallel()
-	m := backup(t)
+	m := newTestBackup(t)
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if err := m.sources.has(99, &pb.Streams{UpTo: 1, Open: []uint64{1}}); err != nil || len(m.sources.calls) > 0 {
-		t.Errorf("%d are kept; %v", len(m.sources.calls), err)
+	if err := m.clients.setOpenStreams(99, &pb.OpenStreams{UpTo: 1, Open: []uint64{1}}); err != nil || len(m.clients.openStreams) > 0 {
+		t.Errorf("%d are kept; %v", len(m.clients.openStreams), err)
 	}
 }

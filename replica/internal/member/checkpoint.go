@@ -19,7 +19,7 @@ func (m *Member) HasLog() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	h := m.role.history()
-	return h != nil && h.Last() > m.keeper.cutAt
+	return h != nil && h.Last() > m.writer.checkpointAt
 }
 
 // FinalSnapshot captures the state of a replica that is stopping, and returns it with the journal
@@ -28,8 +28,8 @@ func (m *Member) HasLog() bool {
 // error.
 func (m *Member) FinalSnapshot(
 	ctx context.Context, limit func() (context.Context, func()),
-) (*executor.Snapshot, Mark, error) {
-	at, _ := m.CutDue()
+) (*executor.Snapshot, JournalPosition, error) {
+	at, _ := m.CheckpointDue()
 	if err := m.RetainQuarantine(ctx); err != nil { // not possible once the incarnation has ended
 		return nil, at, err
 	}
@@ -39,7 +39,7 @@ func (m *Member) FinalSnapshot(
 	if err != nil {
 		return nil, at, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, Silence)
+	ctx, cancel := context.WithTimeout(ctx, HeartbeatTimeout)
 	defer cancel()
 	return state, at, m.awaitConfirmed(ctx, state, state.Executed())
 }
@@ -55,8 +55,8 @@ func (m *Member) AwaitConfirmed(ctx context.Context, state *executor.Snapshot) e
 // passive backup cannot verify the state that it receives.
 func (m *Member) ConfirmDonation(ctx context.Context, state *executor.Snapshot) error {
 	m.mu.Lock()
-	f := m.following()
-	mixed := f != nil && f.compared.build != m.Build
+	bk := m.backup()
+	mixed := bk != nil && bk.compared.build != m.Build
 	m.mu.Unlock()
 	if !mixed {
 		return nil
@@ -71,19 +71,19 @@ func (m *Member) awaitConfirmed(ctx context.Context, state *executor.Snapshot, s
 	defer m.mu.Unlock()
 	for {
 		role := m.role
-		if e, ok := role.(ended); ok {
+		if e, ok := role.(stopped); ok {
 			role = e.role
 		}
-		f, isBackup := role.(*following)
+		bk, isBackup := role.(*backup)
 		switch {
 		case m.Quarantine.evidence().state != nil:
 			return ErrQuarantined
-		case role.stable() >= stable && (!isBackup || f.compared.covers(state.LastTurn)):
+		case role.stable() >= stable && (!isBackup || bk.compared.covers(state.LastTurn)):
 			return nil
 		case ctx.Err() != nil || m.ctx.Err() != nil:
 			return errUnconfirmed
 		}
-		_ = m.awaitChange(ctx, Heartbeat/10)
+		_ = m.awaitChange(ctx, HeartbeatInterval/10)
 	}
 }
 
@@ -94,29 +94,29 @@ func (c *comparison) covers(k orderstate.OrderNum) bool {
 
 // capture takes a snapshot that includes at. Unlike a donor's snapshot it needs no current epoch,
 // which a primary no longer has after its handover.
-func (m *Member) capture(ctx context.Context, at Mark) (*executor.Snapshot, error) {
+func (m *Member) capture(ctx context.Context, at JournalPosition) (*executor.Snapshot, error) {
 	m.mu.Lock()
 	err := ErrNoState
-	if executed := func() bool { return m.Machine.Executed() >= at.Last }; m.standby == nil ||
-		!m.standby.isBehind() && (m.leading() != nil || executed()) {
+	if executed := func() bool { return m.Executor.Executed() >= at.Last }; m.standby == nil ||
+		!m.standby.needsRestore() && (m.primary() != nil || executed()) {
 		err = m.awaitProgress(ctx, executed)
 	}
 	m.mu.Unlock()
 	if err == nil {
-		err = m.Machine.Take(ctx)
+		err = m.Executor.AcquireTurn(ctx)
 	}
 	if err != nil {
 		return nil, err
 	}
-	defer m.Machine.End()
-	if method, _ := m.Machine.Stays(); method != "" {
+	defer m.Executor.ReleaseTurn()
+	if method, _ := m.Executor.NonResumableStreams(); method != "" {
 		return nil, fmt.Errorf("replica: an open stream of %s cannot be resumed from a checkpoint", method)
 	}
 	m.mu.Lock()
-	past, usable := m.executedPast(), m.ctx.Err() == nil && !m.strays && !m.standby.isBehind()
+	past, usable := m.executedProtocolState(), m.ctx.Err() == nil && !m.effectAbandoned && !m.standby.needsRestore()
 	m.mu.Unlock()
 	if !usable {
 		return nil, errUnconfirmed
 	}
-	return m.Machine.Snapshot(past)
+	return m.Executor.Snapshot(past)
 }

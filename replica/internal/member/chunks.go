@@ -15,28 +15,28 @@ import (
 // one sees it move, and the heartbeat that every message is doesn't wait for it.
 
 // chunked splits a message of the log into chunks.
-func chunked(p *pb.LoggedMessage) []*pb.LoggedMessage {
+func splitMessage(p *pb.LoggedMessage) []*pb.LoggedMessage {
 	if len(p.GetMessage()) <= wire.ChunkSize {
 		return []*pb.LoggedMessage{p}
 	}
 	rest := p.GetMessage()
 	var chunks []*pb.LoggedMessage
 	for c := (&pb.LoggedMessage{Session: p.Session, SeqNum: p.SeqNum, Outstanding: p.Outstanding,
-		Method: p.Method, Outcome: p.Outcome}); len(rest) > 0; c = new(pb.LoggedMessage) {
+		Method: p.Method, IsEffectResult: p.IsEffectResult}); len(rest) > 0; c = new(pb.LoggedMessage) {
 		n := min(len(rest), wire.ChunkSize)
 		c.Message, rest = rest[:n], rest[n:]
-		c.More = uint32(len(rest))
+		c.RemainingBytes = uint32(len(rest))
 		chunks = append(chunks, c)
 	}
 	return chunks
 }
 
 // parts puts the messages of one stream together from their chunks. The zero value is ready.
-type parts struct{ partial *pb.LoggedMessage }
+type messageAssembler struct{ partial *pb.LoggedMessage }
 
 // add returns a message when it is whole.
-func (a *parts) add(p *pb.LoggedMessage) (*pb.LoggedMessage, error) {
-	have, more := len(p.GetMessage()), uint64(p.GetMore())
+func (a *messageAssembler) add(p *pb.LoggedMessage) (*pb.LoggedMessage, error) {
+	have, more := len(p.GetMessage()), uint64(p.GetRemainingBytes())
 	if a.partial == nil {
 		switch {
 		case uint64(have)+more > wire.MaxMessage:
@@ -49,10 +49,10 @@ func (a *parts) add(p *pb.LoggedMessage) (*pb.LoggedMessage, error) {
 		return nil, nil
 	}
 	whole := a.partial
-	if p.GetSession() != 0 || have == 0 || uint64(have)+more != uint64(whole.More) {
+	if p.GetSession() != 0 || have == 0 || uint64(have)+more != uint64(whole.RemainingBytes) {
 		return nil, errors.New("replica: a chunk doesn't continue its message")
 	}
-	whole.Message, whole.More = append(whole.Message, p.GetMessage()...), p.GetMore()
+	whole.Message, whole.RemainingBytes = append(whole.Message, p.GetMessage()...), p.GetRemainingBytes()
 	if more > 0 {
 		return nil, nil
 	}
@@ -63,7 +63,7 @@ func (a *parts) add(p *pb.LoggedMessage) (*pb.LoggedMessage, error) {
 // before splits what a follower is sent, so that no part is much larger than a chunk, and returns
 // the parts that come before what is left of it; mostly none. Messages come first, as they come
 // before the order in one part, and after the welcome.
-func before(out *pb.FollowResponse) []*pb.FollowResponse {
+func splitResponse(out *pb.ReplicateResponse) []*pb.ReplicateResponse {
 	size := 0
 	for _, m := range out.Messages {
 		size += len(m.Message)
@@ -71,14 +71,14 @@ func before(out *pb.FollowResponse) []*pb.FollowResponse {
 	if size <= wire.ChunkSize {
 		return nil
 	}
-	part := &pb.FollowResponse{Welcome: out.Welcome, EpochStart: out.EpochStart}
-	var split []*pb.FollowResponse
+	part := &pb.ReplicateResponse{Welcome: out.Welcome, EpochStart: out.EpochStart}
+	var split []*pb.ReplicateResponse
 	size = 0
 	for _, m := range out.Messages {
-		for _, c := range chunked(m) {
+		for _, c := range splitMessage(m) {
 			if size += len(c.Message); size > wire.ChunkSize && len(part.Messages) > 0 {
 				split = append(split, part)
-				part, size = new(pb.FollowResponse), len(c.Message)
+				part, size = new(pb.ReplicateResponse), len(c.Message)
 			}
 			part.Messages = append(part.Messages, c)
 		}
@@ -88,7 +88,7 @@ func before(out *pb.FollowResponse) []*pb.FollowResponse {
 }
 
 // split cuts a run behind its first n entries.
-func split(r orderstate.Run, n int) (older, newer orderstate.Run) {
+func splitRun(r orderstate.Run, n int) (older, newer orderstate.Run) {
 	older, newer = r, r
 	older.Count, older.Entries = n, r.Entries[:n]
 	newer.First, newer.Count, newer.Entries = r.First+orderstate.OrderNum(n), r.Count-n, r.Entries[n:]
@@ -96,10 +96,10 @@ func split(r orderstate.Run, n int) (older, newer orderstate.Run) {
 }
 
 // messageOf checks a message that a peer has sent.
-func (e *common) messageOf(p *pb.LoggedMessage) (orderstate.Message, error) {
+func (cm *common) decodeMessage(p *pb.LoggedMessage) (orderstate.Message, error) {
 	id := orderstate.MessageID{Session: orderstate.Session(p.GetSession()), SeqNum: orderstate.SeqNum(p.GetSeqNum())}
-	if id.SeqNum == 0 && p.GetOutcome() {
-		return e.Message(id, 0, "", p.GetMessage()), nil
+	if id.SeqNum == 0 && p.GetIsEffectResult() {
+		return cm.Message(id, 0, "", p.GetMessage()), nil
 	}
 	if id.SeqNum == 0 {
 		if len(p.GetMessage()) != len(orderstate.Nonce{}) {
@@ -108,13 +108,13 @@ func (e *common) messageOf(p *pb.LoggedMessage) (orderstate.Message, error) {
 					len(p.GetMessage()))
 		}
 		n := orderstate.Nonce(p.GetMessage())
-		return orderstate.Message{MessageID: id, Digest: e.seal.DigestOpening(n), Nonce: n, Size: entryOverhead}, nil
+		return orderstate.Message{MessageID: id, Digest: cm.seal.DigestOpening(n), Nonce: n, Size: entryOverhead}, nil
 	}
 	if p.GetOutstanding() == 0 || p.GetOutstanding() > p.GetSeqNum() {
 		return orderstate.Message{}, fmt.Errorf("replica: message %v can't have %d outstanding", id, p.GetOutstanding())
 	}
 	mark := orderstate.SeqNum(p.GetSeqNum() - p.GetOutstanding())
-	return e.Message(id, mark, p.GetMethod(), p.GetMessage()), nil
+	return cm.Message(id, mark, p.GetMethod(), p.GetMessage()), nil
 }
 
 // entryOverhead is what a message of the log takes besides its bytes: measured, as the heap grows
@@ -122,11 +122,11 @@ func (e *common) messageOf(p *pb.LoggedMessage) (orderstate.Message, error) {
 const entryOverhead = 320
 
 // Message is a request as it is logged and ordered.
-func (e *common) Message(
+func (cm *common) Message(
 	id orderstate.MessageID, answeredUpTo orderstate.SeqNum, method string, payload []byte,
 ) orderstate.Message {
 	return orderstate.Message{
-		MessageID: id, AnsweredUpTo: answeredUpTo, Digest: e.seal.Digest(id, answeredUpTo, method, payload),
+		MessageID: id, AnsweredUpTo: answeredUpTo, Digest: cm.seal.Digest(id, answeredUpTo, method, payload),
 		Body: &executor.Body{Method: method, Payload: payload}, Size: entryOverhead + len(payload),
 	}
 }
@@ -134,28 +134,28 @@ func (e *common) Message(
 // loggedMessage wraps a message of the log; an opening's bytes are its nonce.
 func loggedMessage(m orderstate.Message) *pb.LoggedMessage {
 	p := new(pb.LoggedMessage)
-	wraps(p, m)
+	fillLoggedMessage(p, m)
 	return p
 }
 
 // wraps makes p the wrapping of a message of the log.
-func wraps(p *pb.LoggedMessage, m orderstate.Message) {
+func fillLoggedMessage(p *pb.LoggedMessage, m orderstate.Message) {
 	p.Session, p.SeqNum, p.Outstanding = uint64(m.Session), uint64(m.SeqNum), uint64(m.SeqNum-m.AnsweredUpTo)
 	if body, ok := m.Body.(*executor.Body); ok {
-		p.Method, p.Message, p.Outcome = body.Method, body.Payload, m.SeqNum == 0
+		p.Method, p.Message, p.IsEffectResult = body.Method, body.Payload, m.SeqNum == 0
 	} else {
-		p.Method, p.Message, p.Outcome = "", m.Nonce[:], false
+		p.Method, p.Message, p.IsEffectResult = "", m.Nonce[:], false
 	}
 }
 
 // open checks the seals of announcements; a forged one is refused and counted (section 11).
-func (e *common) open(announced []orderstate.Announcement) []orderstate.Run {
+func (cm *common) verifyRuns(announced []orderstate.Announcement) []orderstate.Run {
 	var runs []orderstate.Run
 	for _, a := range announced {
-		r, err := e.seal.Open(a)
+		r, err := cm.seal.Open(a)
 		if err != nil {
-			e.Stats.Forged.Add(1)
-			e.rarely(slog.LevelWarn, "refused an announcement", "run", a.Envelope.String(), "error", err)
+			cm.Stats.AuthFailures.Add(1)
+			cm.logThrottled(slog.LevelWarn, "refused an announcement", "run", a.Envelope.String(), "error", err)
 			continue
 		}
 		runs = append(runs, r)
@@ -164,7 +164,7 @@ func (e *common) open(announced []orderstate.Announcement) []orderstate.Run {
 }
 
 // runsOf makes runs of a history's entries: of one epoch each, without gaps.
-func (e *common) runsOf(h *orderstate.History, known []orderstate.Ordered) ([]*pb.Run, error) {
+func (cm *common) sealRuns(h *orderstate.History, known []orderstate.Ordered) ([]*pb.Run, error) {
 	var runs []*pb.Run
 	for len(known) > 0 {
 		first := known[0]
@@ -180,7 +180,7 @@ func (e *common) runsOf(h *orderstate.History, known []orderstate.Ordered) ([]*p
 			r.Count++
 		}
 		known = known[r.Count:]
-		runs = append(runs, wire.RunToProto(e.seal.Close(r), false))
+		runs = append(runs, wire.RunToProto(cm.seal.Close(r), false))
 	}
 	return runs, nil
 }

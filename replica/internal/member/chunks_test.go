@@ -12,18 +12,18 @@ import (
 
 // TestLargeMessagesTravelInParts: what a follower is sent comes in parts that are no larger than a
 // chunk, in the same order, and is the same when it is whole.
-func TestLargeMessagesTravelInParts(t *testing.T) {
+func TestLargeMessagesAreChunked(t *testing.T) {
 	t.Parallel()
 	var sent []*pb.LoggedMessage
 	for q, size := range []int{0, 10, wire.ChunkSize, wire.ChunkSize + 1, 3*wire.ChunkSize - 1, 5, 4 * wire.ChunkSize} {
 		sent = append(sent, &pb.LoggedMessage{Session: 1, SeqNum: uint64(q + 1), Outstanding: 1, Method: "/a.B/C",
 			Message: bytes.Repeat([]byte{byte(q)}, size)})
 	}
-	out := &pb.FollowResponse{Welcome: &pb.FollowWelcome{Group: 1}, EpochStart: &pb.EpochStart{Epoch: 1},
+	out := &pb.ReplicateResponse{Welcome: &pb.ReplicateWelcome{Group: 1}, EpochStart: &pb.EpochStart{Epoch: 1},
 		Messages: sent, Stable: 7, InSync: true, SourceOrderInfo: []*pb.Run{{Epoch: 1}}}
 	var got []*pb.LoggedMessage
-	var stream parts
-	split := append(before(out), out)
+	var stream messageAssembler
+	split := append(splitResponse(out), out)
 	for i, part := range split {
 		if n := proto.Size(part); n > wire.ChunkSize+1<<10 {
 			t.Errorf("part %d has %d bytes", i, n)
@@ -50,26 +50,26 @@ func TestLargeMessagesTravelInParts(t *testing.T) {
 			t.Errorf("message %d came as one of %d bytes", i, len(got[i].Message))
 		}
 	}
-	if small := (&pb.FollowResponse{Stable: 3, Messages: sent[:2]}); before(small) != nil {
+	if small := (&pb.ReplicateResponse{Stable: 3, Messages: sent[:2]}); splitResponse(small) != nil {
 		t.Error("a small message was split")
 	}
 }
 
 // TestPartsThatDontFitAreRefused: a message is bounded before it has come, and nothing else can
 // be put into it.
-func TestPartsThatDontFitAreRefused(t *testing.T) {
+func TestInvalidChunksAreRejected(t *testing.T) {
 	t.Parallel()
 	for what, chunks := range map[string][]*pb.LoggedMessage{
-		"too large": {{Session: 1, SeqNum: 1, Message: []byte("x"), More: wire.MaxMessage}},
-		"another begins": {{Session: 1, SeqNum: 1, Message: []byte("x"), More: 1},
+		"too large": {{Session: 1, SeqNum: 1, Message: []byte("x"), RemainingBytes: wire.MaxMessage}},
+		"another begins": {{Session: 1, SeqNum: 1, Message: []byte("x"), RemainingBytes: 1},
 			{Session: 1, SeqNum: 2, Message: []byte("x")}},
-		"nothing comes":    {{Session: 1, SeqNum: 1, Message: []byte("x"), More: 1}, {More: 1}},
-		"less is to come":  {{Session: 1, SeqNum: 1, Message: []byte("x"), More: 5}, {Message: []byte("x"), More: 3}},
-		"more has come":    {{Session: 1, SeqNum: 1, Message: []byte("x"), More: 1}, {Message: []byte("xx")}},
-		"more is to come":  {{Session: 1, SeqNum: 1, Message: []byte("x"), More: 2}, {Message: []byte("x"), More: 2}},
-		"it never was one": {{Message: []byte("x"), More: 1}, {Message: []byte("x"), More: 1}},
+		"nothing comes":    {{Session: 1, SeqNum: 1, Message: []byte("x"), RemainingBytes: 1}, {RemainingBytes: 1}},
+		"less is to come":  {{Session: 1, SeqNum: 1, Message: []byte("x"), RemainingBytes: 5}, {Message: []byte("x"), RemainingBytes: 3}},
+		"more has come":    {{Session: 1, SeqNum: 1, Message: []byte("x"), RemainingBytes: 1}, {Message: []byte("xx")}},
+		"more is to come":  {{Session: 1, SeqNum: 1, Message: []byte("x"), RemainingBytes: 2}, {Message: []byte("x"), RemainingBytes: 2}},
+		"it never was one": {{Message: []byte("x"), RemainingBytes: 1}, {Message: []byte("x"), RemainingBytes: 1}},
 	} {
-		var stream parts
+		var stream messageAssembler
 		var err error
 		for _, c := range chunks {
 			if err == nil {

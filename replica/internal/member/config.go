@@ -24,54 +24,54 @@ import (
 
 // Config is what a member is given. It is constant.
 type Config struct {
-	Self       election.Member
-	ProcessID  uint64           // shared by all incarnations of this process
-	PeerAddr   string           // where the others reach it
-	Level      understudy.Level // that it asks for: the group may have a higher one
-	Versions   string           // of the service: see election.Replica
-	Build      uint64           // which program this is; 0: it isn't known
-	MinInSync  int
-	MaxRequest int                        // bytes that the server takes; 0: not known
-	Metadata   []string                   // keys that handlers may read
-	Fits       func(election.State) error // says why this replica can't join a group
+	Self            election.Member
+	ProcessID       uint64           // shared by all incarnations of this process
+	PeerAddr        string           // where the others reach it
+	Level           understudy.Level // that it asks for: the group may have a higher one
+	Versions        string           // of the service: see election.Replica
+	Build           uint64           // which program this is; 0: it isn't known
+	MinInSync       int
+	MaxRequest      int                        // bytes that the server takes; 0: not known
+	Metadata        []string                   // keys that handlers may read
+	CheckCompatible func(election.State) error // says why this replica can't join a group
 
-	Clock       clock.Clock
-	Wall        func() time.Time
-	Log         *logs.Logger
-	Store       Marks
-	Journal     journal.Journal   // nil: none
-	AcceptsLoss bool              // an heir goes on without who may have more
-	Machine     *executor.Machine // the application in this life
-	Memory      *budget.Budget    // of this life, the machine's among it
-	Reads       bool              // the application has a method that is read-only
-	Standby     Standby           // what this replica does while it follows
-	Stats       *Stats
-	Quarantine  *Quarantine // shared by all incarnations
-	Stateless   bool        // the service has no snapshot to compare
+	Clock          clock.Clock
+	Wall           func() time.Time
+	Log            *logs.Logger
+	Store          StoreGuard
+	Journal        journal.Journal   // nil: none
+	AcceptDataLoss bool              // an heir goes on without who may have more
+	Executor       *executor.Machine // the application in this life
+	Memory         *budget.Budget    // of this life, the machine's among it
+	HasReadOnly    bool              // the application has a method that is read-only
+	Standby        Standby           // what this replica does while it follows
+	Stats          *Stats
+	Quarantine     *Quarantine // shared by all incarnations
+	Stateless      bool        // the service has no snapshot to compare
 }
 
 // Standby is what a replica does while it follows.
 type Standby int
 
 const (
-	Executes Standby = iota
-	Warm             // it is passive: it executes nothing
-	Cold             // and the application hasn't the state, either
+	SemiActive Standby = iota
+	Warm               // it is passive: it executes nothing
+	Cold               // and the application hasn't the state, either
 )
 
 // Marks remembers how far the store was seen, and judges by that: a trust.Store.
-type Marks interface {
-	Known() storeguard.Mark
-	Learn(storeguard.Mark)
-	Relearn(storeguard.Mark)
-	JudgeMark(storeguard.Mark) error
+type StoreGuard interface {
+	Known() storeguard.Version
+	Learn(storeguard.Version)
+	Reset(storeguard.Version)
+	CheckElection(storeguard.Version) error
 }
 
 // Stats count what has happened since the process started.
 type Stats struct {
-	Turns, Duplicates, Refused, Forged, Dropped, PassedOn, Compared, Differing atomic.Uint64
+	Turns, Duplicates, Rejected, AuthFailures, Dropped, Relayed, Compared, Mismatches atomic.Uint64
 
-	Difference atomic.Pointer[executor.Difference] // the first one; nil: none was found
+	FirstMismatch atomic.Pointer[executor.Mismatch] // the first one; nil: none was found
 }
 
 // common is what all parts of a member share, and which doesn't change.
@@ -80,8 +80,8 @@ type common struct {
 	ctx context.Context // of this life
 	end context.CancelCauseFunc
 
-	raised  atomic.Int32  // the group's level; 0: Level is it
-	inForce atomic.Uint32 // the number of the protocol
+	raisedLevel    atomic.Int32  // the group's level; 0: Level is it
+	activeProtocol atomic.Uint32 // the number of the protocol
 
 	replay replayRecord
 
@@ -92,65 +92,67 @@ type common struct {
 }
 
 // rarely logs a line about what a client has caused.
-func (e *common) rarely(level slog.Level, msg string, args ...any) {
-	e.Log.Rarely(e.Clock(), level, msg, args...)
+func (cm *common) logThrottled(level slog.Level, msg string, args ...any) {
+	cm.Log.RateLimited(cm.Clock(), level, msg, args...)
 }
 
 // level is the group's. It only grows, from one epoch to the next.
-func (e *common) level() understudy.Level { return max(e.Level, understudy.Level(e.raised.Load())) }
+func (cm *common) level() understudy.Level {
+	return max(cm.Level, understudy.Level(cm.raisedLevel.Load()))
+}
 
 // protocol is the number that is in force. It only grows, from one epoch to the next. What is new
 // with a number is written only when this is at least that.
-func (e *common) protocol() uint32 { return e.inForce.Load() }
+func (cm *common) protocol() uint32 { return cm.activeProtocol.Load() }
 
 // recorded takes the group's level and protocol as the store has them.
-func (e *common) recorded(g election.Group) {
+func (cm *common) applyGroupRecord(g election.Group) {
 	if l, err := understudy.ParseLevel(g.Level); err == nil {
-		e.atLeast(l)
+		cm.raiseLevel(l)
 	}
-	e.speaks(g.Protocol)
+	cm.raiseProtocol(g.Protocol)
 }
 
-func (e *common) speaks(protocol uint32) {
-	if protocol > e.protocol() {
-		e.inForce.Store(protocol)
+func (cm *common) raiseProtocol(protocol uint32) {
+	if protocol > cm.protocol() {
+		cm.activeProtocol.Store(protocol)
 	}
 }
 
 // Admits refuses who doesn't speak the protocol that is in force, given the newest that he speaks.
-func (e *common) Admits(who string, newest uint32) error {
-	if e.protocol() == 0 || wire.Speaks(newest, e.protocol()) { // 0: it has no group yet
+func (cm *common) CheckProtocol(subject string, newest uint32) error {
+	if cm.protocol() == 0 || wire.Supports(newest, cm.protocol()) { // 0: it has no group yet
 		return nil
 	}
-	return &RefusedError{Refusal: pb.Refusal_REFUSAL_PROTOCOL, Code: codes.FailedPrecondition,
-		Text: fmt.Sprintf("understudy: the group's protocol is %d, and %s speaks %s", e.protocol(), who,
-			wire.Spoken(newest, e.protocol()))}
+	return &RejectedError{Reason: pb.RejectReason_REJECT_REASON_PROTOCOL, Code: codes.FailedPrecondition,
+		Text: fmt.Sprintf("understudy: the group's protocol is %d, and %s speaks %s", cm.protocol(), subject,
+			wire.DescribeUnsupported(newest, cm.protocol()))}
 }
 
-func (e *common) atLeast(l understudy.Level) {
-	if l > e.level() && l <= understudy.Stable {
-		e.raised.Store(int32(l))
+func (cm *common) raiseLevel(l understudy.Level) {
+	if l > cm.level() && l <= understudy.Stable {
+		cm.raisedLevel.Store(int32(l))
 	}
 }
 
 // pendingMax is pendingSourceOrderMax: at Direct and above every order is multicast at once (FIG.
 // 5).
-func (e *common) pendingMax() int {
-	if e.level() == understudy.Reflected {
+func (cm *common) pendingMax() int {
+	if cm.level() == understudy.Reflected {
 		return pendingSourceOrderMax
 	}
 	return 0
 }
 
 // isOf says why this replica doesn't answer to those of a group.
-func (e *common) isOf(group uint64) error {
-	switch e.group {
+func (cm *common) checkGroup(group uint64) error {
+	switch cm.group {
 	case 0:
 		return status.Error(codes.Unavailable, "understudy: this replica has no state yet")
 	case group:
 		return nil
 	default:
 		return status.Errorf(codes.FailedPrecondition,
-			"understudy: a peer of group %x, this is a replica of group %x", group, e.group)
+			"understudy: a peer of group %x, this is a replica of group %x", group, cm.group)
 	}
 }

@@ -19,80 +19,80 @@ type comparison struct {
 }
 
 // begins makes a backup of an epoch's own primary compare with the next one.
-func (c *comparison) begins(e orderstate.Epoch) {
-	c.epoch, c.with = e, c.Machine.Digests.Compare(false)
+func (c *comparison) reset(e orderstate.Epoch) {
+	c.epoch, c.with = e, c.Executor.Digests.Compare(false)
 }
 
 // wants says whether the digests of the turns before are wanted, too.
-func (c *comparison) wants() bool { return c.with != nil && c.with.Unlocated != nil }
+func (c *comparison) needsHistory() bool { return c.with != nil && c.with.Unlocated != nil }
 
 // hears takes what the turns of an epoch's primary have said.
-func (c *comparison) hears(e orderstate.Epoch, resp *pb.FollowResponse) error {
+func (c *comparison) receive(e orderstate.Epoch, resp *pb.ReplicateResponse) error {
 	if c.with == nil || c.epoch != e {
-		c.epoch, c.with = e, c.Machine.Digests.Compare(c.with == nil)
+		c.epoch, c.with = e, c.Executor.Digests.Compare(c.with == nil)
 	}
 	if w := resp.GetWelcome(); w != nil {
 		c.build = w.GetBuild()
 	}
-	return c.with.Hears(orderstate.OrderNum(resp.GetExecuted()), resp.GetDigests())
+	return c.with.Receive(orderstate.OrderNum(resp.GetExecuted()), resp.GetDigests())
 }
 
 // receiveDigests compares the digests in a message of the primary.
-func (f *following) receiveDigests(u *Upstream, resp *pb.FollowResponse) error {
-	if err := f.compared.hears(f.epoch(), resp); err != nil {
+func (bk *backup) receiveDigests(u *Upstream, resp *pb.ReplicateResponse) error {
+	if err := bk.compared.receive(bk.epoch(), resp); err != nil {
 		return err
 	}
 	if !u.serving && len(resp.GetDigests()) > 0 {
 		u.serving = true
-		if f.compared.build == f.m.Build { // the group now runs this release
-			f.m.Quarantine.setRelease(nil)
+		if bk.compared.build == bk.m.Build { // the group now runs this release
+			bk.m.Quarantine.setRelease(nil)
 		}
-		f.m.quarantineChanged()
+		bk.m.quarantineChanged()
 	}
-	f.compareDigests()
+	bk.compareDigests()
 	return nil
 }
 
 // compareDigests compares the output of the entries executed so far with the primary's.
-func (f *following) compareDigests() {
-	c := &f.compared
-	if c.with == nil || f.resync.paused() { // the sums are about to be replaced
+func (bk *backup) compareDigests() {
+	c := &bk.compared
+	if c.with == nil || bk.resync.paused() { // the sums are about to be replaced
 		return
 	}
-	before, wanted := c.with.UpTo(), c.wants()
-	d := c.with.Finds()
+	before, wanted := c.with.UpTo(), c.needsHistory()
+	d := c.with.FindMismatch()
 	if before > 0 { // else it is where they begin
 		c.Stats.Compared.Add(uint64(c.with.UpTo() - before))
 	}
 	if d != nil {
-		f.reportMismatch(d)
-	} else if c.wants() && !wanted {
-		f.m.upstream.isDue()
+		bk.reportMismatch(d)
+	} else if c.needsHistory() && !wanted {
+		bk.m.upstream.scheduleAck()
 	}
 }
 
 // reportUnlocated reports a mismatch that a lost primary can no longer help to locate, unless a
 // harmless method may explain it.
-func (f *following) reportUnlocated() {
-	c := &f.compared
-	if c.wants() && (c.with.UpTo() > 0 || c.since == 0) && !(f.canCompareState() && c.Quarantine.anyHarmless()) {
+func (bk *backup) reportUnlocated() {
+	c := &bk.compared
+	if c.needsHistory() && (c.with.UpTo() > 0 || c.since == 0) && !(bk.canCompareState() && c.Quarantine.anyHarmless()) {
 		d := c.with.Unlocated
 		c.with.Unlocated = nil
-		f.reportMismatch(d)
+		bk.reportMismatch(d)
 	}
 }
 
 // reportMismatch logs a mismatch with the primary and records it in the quarantine.
-func (f *following) reportMismatch(d *executor.Difference) {
-	c := &f.compared
-	c.Stats.Differing.Add(1)
-	c.Stats.Difference.CompareAndSwap(nil, d)
+func (bk *backup) reportMismatch(d *executor.Mismatch) {
+	c := &bk.compared
+	c.Stats.Mismatches.Add(1)
+	c.Stats.FirstMismatch.CompareAndSwap(nil, d)
 	another, level := c.build != c.Build, slog.LevelError
-	if f.canCompareState() {
+	if bk.canCompareState() {
 		level = slog.LevelWarn // an error follows if the state differs too
 	}
-	c.rarely(level, "a turn has said something else than at the primary: is its handler deterministic?",
-		"method", d.Method, "orderNum", uint64(d.First), "upTo", uint64(d.Last), "differs", d.What, "anotherBuild",
+	c.logThrottled(level, "a turn has said something else than at the primary: is its handler deterministic?",
+		"method", d.Method, "orderNum", uint64(d.First), "upTo", uint64(d.Last), "differs", d.Detail, "anotherBuild",
 		another)
 	if another && !d.Significant { // protobuf varies the text of its errors between builds
 		return
@@ -102,6 +102,6 @@ func (f *following) reportMismatch(d *executor.Difference) {
 	if another && d.Last > c.since && c.Quarantine.evidence().state == nil {
 		c.Quarantine.setRelease(d)
 	}
-	c.Quarantine.add(d, max(d.Last, c.with.UpTo()), !f.canCompareState())
-	f.m.quarantineChanged()
+	c.Quarantine.add(d, max(d.Last, c.with.UpTo()), !bk.canCompareState())
+	bk.m.quarantineChanged()
 }

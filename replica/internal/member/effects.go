@@ -11,7 +11,7 @@ import (
 )
 
 // errActs ends a life in which a turn goes on that was handed over.
-var errActs = status.Error(codes.Canceled,
+var errHandoverDuringEffect = status.Error(codes.Canceled,
 	"understudy: this replica has handed over in the middle of a turn that calls outside its group")
 
 // AwaitEffect implements machine.Outcomes.
@@ -19,53 +19,53 @@ func (m *Member) AwaitEffect(ctx context.Context, turns []executor.Entry, replay
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	defer func() {
-		if l := m.leading(); l != nil {
-			l.effectWithheld = false
+		if pr := m.primary(); pr != nil {
+			pr.effectWithheld = false
 		}
 	}()
 	for sent := false; ; {
 		if replays {
-			if more := m.next(turns, len(turns)+1, true); len(more) > len(turns) {
+			if more := m.takeEntries(turns, len(turns)+1, true); len(more) > len(turns) {
 				return more, nil
 			}
 		}
-		l, quarantined := m.leading(), m.Quarantined()
-		if withheld := replays && quarantined; l != nil && l.effectWithheld != withheld {
-			l.effectWithheld = withheld
-			m.after(moved{rare: true})
+		pr, quarantined := m.primary(), m.Quarantined()
+		if withheld := replays && quarantined; pr != nil && pr.effectWithheld != withheld {
+			pr.effectWithheld = withheld
+			m.notify(changes{state: true})
 		}
 		switch {
 		case m.ctx.Err() != nil: // the handler may be on an error path that no other replica takes
-			return turns, m.gaveUp(ctx)
-		case l == nil && !replays:
-			m.end(errActs)
-			return turns, errActs
-		case l == nil || l.Succession.offers || !l.primary.Held() || quarantined:
+			return turns, m.effectWaitError(ctx)
+		case pr == nil && !replays:
+			m.end(errHandoverDuringEffect)
+			return turns, errHandoverDuringEffect
+		case pr == nil || pr.Handover.offered || !pr.state.ReadyToServe() || quarantined:
 			m.awaitsEffect = true
-			err := m.rings(ctx, m.bells.changed, m.bells.work)
+			err := m.awaitSignal(ctx, m.signals.changed, m.signals.work)
 			if m.awaitsEffect = false; err != nil {
-				return turns, m.gaveUp(ctx)
+				return turns, m.effectWaitError(ctx)
 			}
 			continue
-		case l.Roster.mayRunEffect():
-			m.acting = true
+		case pr.Tracker.mayRunEffect():
+			m.inEffect = true
 			return turns, nil
 		case !sent: // nobody else does it so soon
 			sent = true
-			l.Roster.sendNewest()
+			pr.Tracker.sendNewest()
 		}
-		l.Roster.effectWaiting = true
-		m.after(moved{member: !l.gate}) // a joiner may be admitted now
-		err := m.awaitProgress(ctx, func() bool { return l.over() || l.Succession.offers || l.Roster.mayRunEffect() })
-		l.Roster.effectWaiting = false
+		pr.Tracker.effectWaiting = true
+		m.notify(changes{acked: !pr.serving}) // a joiner may be admitted now
+		err := m.awaitProgress(ctx, func() bool { return pr.isOver() || pr.Handover.offered || pr.Tracker.mayRunEffect() })
+		pr.Tracker.effectWaiting = false
 		if err != nil {
-			return turns, m.gaveUp(ctx)
+			return turns, m.effectWaitError(ctx)
 		}
 	}
 }
 
 // gaveUp is why an outcome isn't waited for any more.
-func (e *common) gaveUp(ctx context.Context) error {
+func (cm *common) effectWaitError(ctx context.Context) error {
 	if ctx.Err() != nil {
 		return status.FromContextError(ctx.Err()).Err()
 	}
@@ -76,40 +76,40 @@ func (e *common) gaveUp(ctx context.Context) error {
 func (m *Member) OrderEffect(payload []byte) (executor.Entry, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	l := m.leading()
-	if l == nil {
+	pr := m.primary()
+	if pr == nil {
 		return executor.Entry{}, ErrNotPrimary
 	}
-	logged := m.Message(orderstate.MessageID{Session: orderstate.Session(l.primary.Last() + 1)}, 0, "", payload)
-	info, what := l.primary.OrderEffect(logged.Digest, logged.Body, logged.Size, l.now())
-	l.Roster.sendOwn(info)
-	m.after(moved{Moved: what})
-	return executor.Entry{Ordered: orderstate.Ordered{OrderInfo: info, Epoch: l.Epoch}, Logged: logged}, nil
+	logged := m.Message(orderstate.MessageID{Session: orderstate.Session(pr.state.Last() + 1)}, 0, "", payload)
+	info, ch := pr.state.OrderEffect(logged.Digest, logged.Body, logged.Size, pr.now())
+	pr.Tracker.sendControl(info)
+	m.notify(changes{Changes: ch})
+	return executor.Entry{Ordered: orderstate.Ordered{OrderInfo: info, Epoch: pr.Epoch}, Logged: logged}, nil
 }
 
 // AbandonEffect implements machine.Outcomes.
 func (m *Member) AbandonEffect() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.strays = true
+	m.effectAbandoned = true
 }
 
 // EffectQuota implements machine.Outcomes.
 func (m *Member) EffectQuota() int {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.Memory.ForLog() / 2
+	return m.Memory.LogLimit() / 2
 }
 
 // Group implements machine.Outcomes.
 func (m *Member) Group() uint64 { return m.group }
 
 // Reign implements machine.Outcomes.
-func (m *Member) Reign() (context.Context, uint64) {
+func (m *Member) EpochContext() (context.Context, uint64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if l := m.leading(); l != nil {
-		return l.Reign, uint64(l.Epoch)
+	if pr := m.primary(); pr != nil {
+		return pr.Ctx, uint64(pr.Epoch)
 	}
 	return m.ctx, 0 // which has ended
 }
@@ -118,5 +118,5 @@ func (m *Member) Reign() (context.Context, uint64) {
 func (m *Member) InSideEffect() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.acting
+	return m.inEffect
 }

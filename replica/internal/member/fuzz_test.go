@@ -25,7 +25,7 @@ func marshal(t testing.TB, m proto.Message) []byte {
 
 // sealed is a run of epoch 1 as a primary with the test's key announces it: session 1's messages
 // from orderNum 2 on.
-func sealed(n int) *pb.Run {
+func sealedRun(n int) *pb.Run {
 	r := orderstate.Run{Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: 2, Count: n}}
 	for i := range n {
 		r.Entries = append(r.Entries,
@@ -36,46 +36,46 @@ func sealed(n int) *pb.Run {
 }
 
 // FuzzFollowed: what a primary sends to a backup.
-func FuzzFollowed(f *testing.F) {
-	for _, m := range []*pb.FollowResponse{
+func FuzzUpstreamReceive(f *testing.F) {
+	for _, m := range []*pb.ReplicateResponse{
 		{},
-		{SourceOrderInfo: []*pb.Run{sealed(3)}, Stable: 2},
+		{SourceOrderInfo: []*pb.Run{sealedRun(3)}, Stable: 2},
 		{Messages: []*pb.LoggedMessage{{Session: 1, SeqNum: 1, Outstanding: 1, Method: "/a/b", Message: []byte("x")},
 			{Session: 2, Message: make([]byte, 16)}}},
 		{EpochStart: &pb.EpochStart{Epoch: 1, FirstOrderNum: 1, Earlier: []*pb.Start{{Epoch: 1, FirstOrderNum: 1}}},
 			InSync: true},
-		{Detached: []*pb.Detached{{Session: 1, Number: 1, UpTo: 1}}},
-		{Streams: []*pb.Streams{{Session: 1}, {Session: 1, UpTo: 9, Open: []uint64{2, 1}}}},
+		{Detached: []*pb.DetachConfirmation{{Session: 1, Number: 1, UpTo: 1}}},
+		{OpenStreams: []*pb.OpenStreams{{Session: 1}, {Session: 1, UpTo: 9, Open: []uint64{2, 1}}}},
 	} {
 		f.Add(marshal(f, m))
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		var sent pb.FollowResponse
+		var sent pb.ReplicateResponse
 		if proto.Unmarshal(b, &sent) != nil {
 			return
 		}
-		m := backup(t)
+		m := newTestBackup(t)
 		m.mu.Lock()
-		m.following().backup.Detach(1)
+		m.backup().state.Detach(1)
 		m.mu.Unlock()
 		for range 2 { // what is repeated changes nothing
-			if m.following().followed(m.upstream, &sent) != nil {
+			if m.backup().handleResponse(m.upstream, &sent) != nil {
 				return
 			}
 		}
-		valid(t, m.following().backup.Valid())
+		checkValid(t, m.backup().state.Valid())
 	})
 }
 
 // FuzzTake: what a source sends to a backup.
-func FuzzTake(f *testing.F) {
+func FuzzClientStreamReceive(f *testing.F) {
 	frame := &pb.Frame{Group: 7, Session: 1, SeqNum: 1, Outstanding: 1, Method: "/a/b", Message: []byte("x")}
 	for _, m := range []*pb.AttachRequest{
 		{},
-		{Frames: []*pb.Frame{frame}, DestOrderInfo: []*pb.Run{sealed(2)}, AcknowledgedEpoch: 1},
-		{WaitingFor: &pb.WaitingFor{Epoch: 1, HeldUpTo: 1}},
+		{Frames: []*pb.Frame{frame}, DestOrderInfo: []*pb.Run{sealedRun(2)}, AcknowledgedEpoch: 1},
+		{OrderRequest: &pb.OrderRequest{Epoch: 1, HeldUpTo: 1}},
 		{Frames: []*pb.Frame{{Group: 7, Session: 1, SeqNum: 1, Outstanding: 1, Method: "/a/b", Message: []byte("x"),
-			More: 1}, {Message: []byte("y")}}},
+			RemainingBytes: 1}, {Message: []byte("y")}}},
 	} {
 		f.Add(marshal(f, m))
 	}
@@ -84,50 +84,50 @@ func FuzzTake(f *testing.F) {
 		if proto.Unmarshal(b, &sent) != nil {
 			return
 		}
-		m := backup(t)
-		a := &Attachment{m: m, session: 1, bound: true, out: newOutbox[pb.AttachResponse](nil, func(error) {})}
-		m.sources.bySession[1] = a
+		m := newTestBackup(t)
+		cs := &ClientStream{m: m, session: 1, bound: true, out: newOutbox[pb.AttachResponse](nil, func(error) {})}
+		m.clients.bySession[1] = cs
 		for range 2 {
-			if a.Take(&sent) != nil {
+			if cs.Receive(&sent) != nil {
 				return
 			}
-			a.Next()
+			cs.Next()
 		}
-		valid(t, m.following().backup.Valid())
+		checkValid(t, m.backup().state.Valid())
 	})
 }
 
 // FuzzAcknowledged: what a backup sends to its primary.
-func FuzzAcknowledged(f *testing.F) {
-	for _, m := range []*pb.FollowRequest{
+func FuzzBackupStreamReceive(f *testing.F) {
+	for _, m := range []*pb.ReplicateRequest{
 		{},
 		{Restored: true, Acknowledgement: &pb.Acknowledgement{Epoch: 1, OrderNum: 1}},
-		{Detach: []*pb.Detaching{{Session: 1, Number: 1}}, Attach: []uint64{1}},
+		{Detach: []*pb.DetachRequest{{Session: 1, Number: 1}}, Attach: []uint64{1}},
 	} {
 		f.Add(marshal(f, m))
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		var sent pb.FollowRequest
+		var sent pb.ReplicateRequest
 		if proto.Unmarshal(b, &sent) != nil {
 			return
 		}
-		m := leadingAlone(t)
+		m := newTestPrimary(t)
 		m.seal = wire.NewSeal(make([]byte, secretSize))
-		o, _, _ := m.leading().primary.Open(orderstate.Nonce{1}, 1, nil, m.leading().now())
+		o, _, _ := m.primary().state.Open(orderstate.Nonce{1}, 1, nil, m.primary().now())
 		m.mu.Lock()
-		m.own(o)
-		follows := streams(m, &peer{id: "backup", stage: inSync}, func(error) {})
+		m.executeControl(o)
+		follows := addBackupStream(m, &peer{id: "backup", stage: stageInSync}, func(error) {})
 		m.mu.Unlock()
 		for range 2 {
-			if _, err := follows.Take(&sent); err != nil {
+			if _, err := follows.Receive(&sent); err != nil {
 				return
 			}
 		}
-		valid(t, m.leading().primary.Valid())
+		checkValid(t, m.primary().state.Valid())
 	})
 }
 
-func valid(t *testing.T, err error) {
+func checkValid(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
 		t.Error(err)
@@ -136,13 +136,13 @@ func valid(t *testing.T, err error) {
 
 // BenchmarkTake is one frame's way into a backup's log and out of it, by how many come together
 // with their order: read, checked against the seal, ordered, taken from messageOrder.
-func BenchmarkTake(b *testing.B) {
+func BenchmarkClientStreamReceive(b *testing.B) {
 	for _, together := range []int{1, 8, 64} {
 		b.Run(fmt.Sprint(together), func(b *testing.B) {
-			m := backup(b)
+			m := newTestBackup(b)
 			seal := wire.NewSeal(make([]byte, secretSize))
-			a := &Attachment{m: m, session: 1, bound: true, out: newOutbox[pb.AttachResponse](nil, func(error) {})}
-			m.sources.bySession[1] = a
+			cs := &ClientStream{m: m, session: 1, bound: true, out: newOutbox[pb.AttachResponse](nil, func(error) {})}
+			m.clients.bySession[1] = cs
 			next, payload := uint64(1), make([]byte, 100)
 			b.ReportAllocs()
 			for i := 0; i < b.N; i += together {
@@ -167,23 +167,23 @@ func BenchmarkTake(b *testing.B) {
 				if err := proto.Unmarshal(received, &sent); err != nil {
 					b.Fatal(err)
 				}
-				if err := a.Take(&sent); err != nil {
+				if err := cs.Receive(&sent); err != nil {
 					b.Fatal(err)
 				}
 				m.mu.Lock()
-				turns := m.next(nil, 32, false)
+				turns := m.takeEntries(nil, 32, false)
 				for len(turns) > 0 {
-					m.Machine.Own(turns[len(turns)-1].OrderInfo)
+					m.Executor.ApplyControl(turns[len(turns)-1].OrderInfo)
 					m.Stats.Turns.Add(uint64(len(turns)))
-					m.after(moved{executed: true})
-					turns = m.next(turns[:0], 32, false)
+					m.notify(changes{executed: true})
+					turns = m.takeEntries(turns[:0], 32, false)
 				}
-				m.following().backup.LearnStable(1, m.Machine.Executed())
-				m.forget()
+				m.backup().state.LearnStable(1, m.Executor.Executed())
+				m.compactLog()
 				m.mu.Unlock()
 			}
-			if m.Machine.Executed() < orderstate.OrderNum(b.N) {
-				b.Errorf("%d of %d were executed", m.Machine.Executed(), b.N)
+			if m.Executor.Executed() < orderstate.OrderNum(b.N) {
+				b.Errorf("%d of %d were executed", m.Executor.Executed(), b.N)
 			}
 		})
 	}

@@ -36,30 +36,30 @@ func (stateless) Snapshot() (func(io.Writer) error, error) {
 func (stateless) Restore(io.Reader) error { return nil }
 
 // joins returns a member without a state, and its application.
-func joins(t testing.TB, name string, c clock.Clock) (*Member, *executor.App) {
+func newTestMember(t testing.TB, name string, c clock.Clock) (*Member, *executor.App) {
 	t.Helper()
 	log, budget := logs.New(nil), budget.New(memory)
 	app := executor.NewApp(stateless{}, log, c)
 	ctx, end := context.WithCancelCause(t.Context())
-	t.Cleanup(func() { end(errEnds) })
+	t.Cleanup(func() { end(errTestDone) })
 	return New(ctx, end, Config{
 		Self: election.Member{Name: name, Incarnation: 1}, Clock: c, Wall: time.Now, Log: log, Store: storeguard.New(nil),
-		Machine: executor.New(app, budget), Memory: budget, Stats: new(Stats),
+		Executor: executor.New(app, budget), Memory: budget, Stats: new(Stats),
 	}), app
 }
 
-var errEnds = errors.New("the test ends it")
+var errTestDone = errors.New("the test ends it")
 
 // backup returns a member that follows epoch 1, and knows session 1.
-func backup(t testing.TB) *Member {
+func newTestBackup(t testing.TB) *Member {
 	t.Helper()
-	m, _ := joins(t, "a", clock.System())
-	follows(t, m)
+	m, _ := newTestMember(t, "a", clock.System())
+	makeBackup(t, m)
 	return m
 }
 
 // follows makes a member one that follows epoch 1, and knows session 1.
-func follows(t testing.TB, m *Member) {
+func makeBackup(t testing.TB, m *Member) {
 	t.Helper()
 	h, err := orderstate.NewHistory(1, 0, nil, []orderstate.SessionState{{Session: 1}})
 	if err != nil {
@@ -69,15 +69,15 @@ func follows(t testing.TB, m *Member) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	m.role, m.group, m.seal = newFollowing(m, b, nil), 7, wire.NewSeal(make([]byte, secretSize))
+	m.role, m.group, m.seal = newBackup(m, b, nil), 7, wire.NewSeal(make([]byte, secretSize))
 	m.upstream = newUpstream(m, nil)
 }
 
 // leadingAlone returns a member that leads a group whose backup, "backup", acknowledges when it is
 // told to.
-func leadingAlone(t testing.TB) *Member {
+func newTestPrimary(t testing.TB) *Member {
 	t.Helper()
-	m, _ := joins(t, "primary", clock.System())
+	m, _ := newTestMember(t, "primary", clock.System())
 	h, err := orderstate.NewHistory(0, 0, nil, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -88,14 +88,14 @@ func leadingAlone(t testing.TB) *Member {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	newLeading(m, p, nil, others{}).gate = true
+	newPrimary(m, p, nil, peerSet{}).serving = true
 	return m
 }
 
 // streams gives another replica a stream at a primary.
-func streams(m *Member, p *peer, cut context.CancelCauseFunc) *Follower {
-	p.stream = &Follower{Member: p.member, Leading: m.leading(), peer: p, out: newOutbox[pb.FollowResponse](nil, cut)}
-	m.leading().Roster.peers[p.id] = p
+func addBackupStream(m *Member, p *peer, cancelStream context.CancelCauseFunc) *BackupStream {
+	p.stream = &BackupStream{Member: p.member, Primary: m.primary(), peer: p, out: newOutbox[pb.ReplicateResponse](nil, cancelStream)}
+	m.primary().Tracker.peers[p.id] = p
 	return p.stream
 }
 

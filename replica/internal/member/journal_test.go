@@ -18,22 +18,22 @@ import (
 )
 
 // written is a journal whose records are durable when the test says so.
-type written struct {
+type fakeJournal struct {
 	journal.Memory
 	records [][]byte
-	hurries int
+	syncs   int
 }
 
-func (*written) Durability() journal.Durability { return journal.Sync }
-func (w *written) Sync()                        { w.hurries++ }
+func (*fakeJournal) Durability() journal.Durability { return journal.Sync }
+func (w *fakeJournal) RequestSync()                 { w.syncs++ }
 
-func (w *written) Append(parts ...[]byte) uint64 {
+func (w *fakeJournal) Append(parts ...[]byte) uint64 {
 	w.records = append(w.records, bytes.Join(parts, nil))
 	return uint64(len(w.records))
 }
 
 // recalls reads what a journal has, as a backup's input.
-func (w *written) recalls(t *testing.T, m *Member) *orderstate.Backup {
+func (w *fakeJournal) load(t *testing.T, m *Member) *orderstate.Backup {
 	t.Helper()
 	h, err := orderstate.NewHistory(0, 0, nil, nil)
 	if err != nil {
@@ -41,7 +41,7 @@ func (w *written) recalls(t *testing.T, m *Member) *orderstate.Backup {
 	}
 	var b *orderstate.Backup
 	for _, record := range w.records {
-		var kept pb.Kept
+		var kept pb.JournalRecord
 		if err := proto.Unmarshal(record, &kept); err != nil {
 			t.Fatal(err)
 		}
@@ -55,64 +55,64 @@ func (w *written) recalls(t *testing.T, m *Member) *orderstate.Backup {
 		if err != nil {
 			t.Fatal(err)
 		}
-		for _, r := range m.open(announced) {
+		for _, r := range m.verifyRuns(announced) {
 			if _, err := b.Receive(r); err != nil {
 				t.Fatal(err)
 			}
 		}
 		for _, p := range kept.GetMessages() {
-			msg, err := m.messageOf(p)
+			msg, err := m.decodeMessage(p)
 			if err != nil {
 				t.Fatal(err)
 			}
-			b.Message(msg)
+			b.AddMessage(msg)
 		}
 	}
 	return b
 }
 
 // keepsJournal gives a member a journal, and a seal to read it by.
-func keepsJournal(m *Member) *written {
-	w := new(written)
+func addJournal(m *Member) *fakeJournal {
+	w := new(fakeJournal)
 	m.Journal, m.seal = w, wire.NewSeal(make([]byte, secretSize))
-	m.keeper = newKeeper(m.common)
+	m.writer = newJournalWriter(m.common)
 	return w
 }
 
 // orders orders an opening and some calls at a primary, one of which is large.
-func orders(t *testing.T, m *Member) {
+func orderTestCalls(t *testing.T, m *Member) {
 	t.Helper()
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	l := m.leading()
+	pr := m.primary()
 	nonce := orderstate.Nonce{1}
-	l.primary.Open(nonce, m.seal.DigestOpening(nonce), nil, 1)
-	m.after(moved{})
-	for q, size := range []int{10, 3 * inPlace, 0, 20} {
+	pr.state.Open(nonce, m.seal.DigestOpening(nonce), nil, 1)
+	m.notify(changes{})
+	for q, size := range []int{10, 3 * maxCopyBytes, 0, 20} {
 		id := orderstate.MessageID{Session: 1, SeqNum: orderstate.SeqNum(q + 1)}
-		_, v, what := l.primary.Order(m.Message(id, 0, "/a.b/C", bytes.Repeat([]byte{byte(q)}, size)), 2)
+		_, v, ch := pr.state.Order(m.Message(id, 0, "/a.b/C", bytes.Repeat([]byte{byte(q)}, size)), 2)
 		if v != orderstate.Fresh {
 			t.Fatalf("%v is %v", id, v)
 		}
 		if q != 2 { // two of them share a record
-			m.after(moved{Moved: what})
+			m.notify(changes{Changes: ch})
 		}
 	}
 }
 
-func TestAJournalHasWhatThePrimaryHolds(t *testing.T) {
+func TestJournalMatchesPrimaryLog(t *testing.T) {
 	t.Parallel()
-	m := leadingAlone(t)
-	w := keepsJournal(m)
-	orders(t, m)
+	m := newTestPrimary(t)
+	w := addJournal(m)
+	orderTestCalls(t, m)
 	m.Close() // whatever wasn't written is then
-	h, again := m.role.history(), w.recalls(t, m).History()
+	h, again := m.role.history(), w.load(t, m).History()
 	if !reflect.DeepEqual(again.Above(0), h.Above(0)) || h.Last() != 5 {
 		t.Errorf("the journal has the order %v, and the primary %v", again.Above(0), h.Above(0))
 	}
 	for _, o := range h.Above(0) {
-		a, _ := again.Has(o.Message())
-		b, _ := h.Has(o.Message())
+		a, _ := again.Lookup(o.Message())
+		b, _ := h.Lookup(o.Message())
 		want, _ := b.Body.(*executor.Body)
 		got, _ := a.Body.(*executor.Body)
 		if want != nil && (got.Method != want.Method || !bytes.Equal(got.Payload, want.Payload)) ||
@@ -124,37 +124,37 @@ func TestAJournalHasWhatThePrimaryHolds(t *testing.T) {
 
 // What nobody else holds would die with the process: it is written at once, and what comes while
 // the disk is at work with the next record.
-func TestWhatAPrimaryHoldsAloneIsWrittenAtOnce(t *testing.T) {
+func TestPrimaryWithoutBackupsWritesJournalImmediately(t *testing.T) {
 	t.Parallel()
-	m := leadingAlone(t)
-	w := keepsJournal(m)
-	orders(t, m)
+	m := newTestPrimary(t)
+	w := addJournal(m)
+	orderTestCalls(t, m)
 	if len(w.records) != 1 {
 		t.Errorf("%d records are written, and none is durable", len(w.records))
 	}
 	m.SetDurable(1)
-	if last := w.recalls(t, m).Last(); last != 5 || len(w.records) != 2 {
+	if last := w.load(t, m).Last(); last != 5 || len(w.records) != 2 {
 		t.Errorf("then %d records have the order up to %d", len(w.records), last)
 	}
 }
 
 // Whatever the log has, a record has 1 MiB of messages, or one message, and the next one comes once
 // it is durable: so a slow disk costs no memory but the log's.
-func TestWhatWaitsForASlowDiskIsInTheLogAlone(t *testing.T) {
+func TestSlowDiskHasOneBoundedRecordInFlight(t *testing.T) {
 	t.Parallel()
-	m := leadingAlone(t)
-	w := keepsJournal(m)
-	orders(t, m)
-	l := m.leading()
+	m := newTestPrimary(t)
+	w := addJournal(m)
+	orderTestCalls(t, m)
+	pr := m.primary()
 	for q := range orderstate.SeqNum(12) {
 		m.mu.Lock()
 		id := orderstate.MessageID{Session: 1, SeqNum: 5 + q}
-		size := mostInRecord / 4
+		size := maxRecordBytes / 4
 		if q == 6 {
-			size = 3 * mostInRecord
+			size = 3 * maxRecordBytes
 		}
-		if _, v, what := l.primary.Order(m.Message(id, 0, "/a.b/C", make([]byte, size)), 2); v == orderstate.Fresh {
-			m.after(moved{Moved: what})
+		if _, v, ch := pr.state.Order(m.Message(id, 0, "/a.b/C", make([]byte, size)), 2); v == orderstate.Fresh {
+			m.notify(changes{Changes: ch})
 		}
 		m.mu.Unlock()
 	}
@@ -166,14 +166,14 @@ func TestWhatWaitsForASlowDiskIsInTheLogAlone(t *testing.T) {
 			t.Fatalf("%d records are written at once", len(w.records)-wrote)
 		}
 		size := len(w.records[wrote])
-		if size > 4*mostInRecord || size > mostInRecord+mostInRecord/4 && size < 3*mostInRecord {
+		if size > 4*maxRecordBytes || size > maxRecordBytes+maxRecordBytes/4 && size < 3*maxRecordBytes {
 			t.Errorf("a record has %d bytes", size)
 		}
 		wrote = len(w.records)
 		m.SetDurable(uint64(wrote))
 		m.FlushJournal()
 	}
-	h, again := l.history(), w.recalls(t, m).History()
+	h, again := pr.history(), w.load(t, m).History()
 	if !reflect.DeepEqual(again.Above(0), h.Above(0)) || h.Last() != 17 || len(w.records) < 5 {
 		t.Errorf("after %d records, the journal has the order %v, and the primary %v", len(w.records), again.Above(0),
 			h.Above(0))
@@ -182,19 +182,19 @@ func TestWhatWaitsForASlowDiskIsInTheLogAlone(t *testing.T) {
 
 // A null message, or a request, may still be on its way when an incarnation ends. The next one
 // reads the journal then, and writes to it.
-func TestWhoHasEndedWritesNothing(t *testing.T) {
+func TestClosedMemberDoesNotWriteJournal(t *testing.T) {
 	t.Parallel()
-	m := leadingAlone(t)
-	w := keepsJournal(m)
-	l := m.leading()
+	m := newTestPrimary(t)
+	w := addJournal(m)
+	pr := m.primary()
 	m.Close()
 	wrote := len(w.records)
 	m.mu.Lock()
-	m.keeper.settles(uint64(wrote))
-	l.primary.Open(orderstate.Nonce{1}, m.seal.DigestOpening(orderstate.Nonce{1}), nil, 1)
-	l.Roster.awaited = true
+	m.writer.markDurable(uint64(wrote))
+	pr.state.Open(orderstate.Nonce{1}, m.seal.DigestOpening(orderstate.Nonce{1}), nil, 1)
+	pr.Tracker.flushPending = true
 	m.mu.Unlock()
-	l.Null()
+	pr.SendNull()
 	m.FlushJournal()
 	if len(w.records) > wrote {
 		t.Errorf("it has written %d records more", len(w.records)-wrote)
@@ -202,69 +202,69 @@ func TestWhoHasEndedWritesNothing(t *testing.T) {
 }
 
 // Who reads its journal has no state yet, and no messages for others.
-func TestWhoReadsItsJournalAnswersNobody(t *testing.T) {
+func TestMemberRejectsPeersWhileLoadingJournal(t *testing.T) {
 	t.Parallel()
-	m, _ := joins(t, "a", clock.System())
-	of := journal.Owner{Group: 7, Service: "s", Replica: "a", Secret: make([]byte, secretSize)}
-	h, err := NewHeir(m, of, executor.Past{}, election.State{Epoch: 1, Group: election.Group{ID: 7}})
+	m, _ := newTestMember(t, "a", clock.System())
+	owner := journal.Owner{Group: 7, Service: "s", Replica: "a", Secret: make([]byte, secretSize)}
+	h, err := NewRecovery(m, owner, executor.ProtocolState{}, election.State{Epoch: 1, Group: election.Group{ID: 7}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	err = m.CheckGroup(7)
 	wantCode(t, err, codes.Unavailable)
-	h.Begins(nil)
+	h.Start(nil)
 	a, err := m, m.CheckGroup(7)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if parts := a.Logged(&pb.MessageID{Session: 1, SeqNum: 1}); parts != nil {
+	if parts := a.FetchMessage(&pb.MessageID{Session: 1, SeqNum: 1}); parts != nil {
 		t.Errorf("it has %v", parts)
 	}
 }
 
 // Two heirs that one has written to in-sync who died before it asked them let each other lead: one
 // that has acknowledged an older epoch than it is asked for may lack something all the same.
-func TestAnHeirSaysThatItMayLackSomethingInAnyEpoch(t *testing.T) {
+func TestRecoveringReplicaReportsIncompleteLogInAnyEpoch(t *testing.T) {
 	t.Parallel()
-	m, _ := joins(t, "a", clock.System())
-	of := journal.Owner{Group: 7, Service: "s", Replica: "a", Secret: make([]byte, secretSize)}
-	h, err := NewHeir(m, of, executor.Past{}, election.State{Epoch: 1, Group: election.Group{ID: 7}})
+	m, _ := newTestMember(t, "a", clock.System())
+	owner := journal.Owner{Group: 7, Service: "s", Replica: "a", Secret: make([]byte, secretSize)}
+	h, err := NewRecovery(m, owner, executor.ProtocolState{}, election.State{Epoch: 1, Group: election.Group{ID: 7}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	h.Begins(nil)
+	h.Start(nil)
 	for epoch := range uint64(3) {
-		if resp := m.Hears(&pb.HearsRequest{Group: 7, Epoch: epoch}); !resp.GetMayLack() || resp.GetHears() {
+		if resp := m.PreVote(&pb.PreVoteRequest{Group: 7, Epoch: epoch}); !resp.GetLogIncomplete() || resp.GetPrimaryConnected() {
 			t.Errorf("epoch %d: %v", epoch, resp)
 		}
 	}
 }
 
-func TestAtSyncAReplyWaitsForThePrimarysOwnDisk(t *testing.T) {
+func TestStableReplyWaitsForPrimaryDiskSync(t *testing.T) {
 	t.Parallel()
-	m := leadingAlone(t)
-	w := keepsJournal(m)
-	l := m.leading()
-	l.primary.Durable(0, 0)
+	m := newTestPrimary(t)
+	w := addJournal(m)
+	pr := m.primary()
+	pr.state.SetDurable(0, 0)
 	settle := func() { m.SetDurable(uint64(len(w.records))) }
 	m.FlushJournal()
 	settle()
-	orders(t, m)
-	if _, err := l.primary.Acknowledge("backup", 1, 5); err != nil {
+	orderTestCalls(t, m)
+	if _, err := pr.state.Acknowledge("backup", 1, 5); err != nil {
 		t.Fatal(err)
 	}
-	if (leaving{l, 1, 5, true, false}).may() || l.primary.Stable() != 0 {
-		t.Errorf("a reply may leave, and %d is stable, though nothing is durable here", l.primary.Stable())
+	if (pendingOutput{pr, 1, 5, true, false}).isSafe() || pr.state.Stable() != 0 {
+		t.Errorf("a reply may leave, and %d is stable, though nothing is durable here", pr.state.Stable())
 	}
-	if !(leaving{l, 1, 5, false, false}).may() {
+	if !(pendingOutput{pr, 1, 5, false, false}).isSafe() {
 		t.Error("a reply below Stable waits for the disk")
 	}
 	settle()
 	settle() // what came while the disk was at work
-	if !(leaving{l, 1, 5, true, false}).may() || l.primary.Stable() != 5 {
-		t.Errorf("5 can't leave, or isn't stable, but %d, though all is durable", l.primary.Stable())
+	if !(pendingOutput{pr, 1, 5, true, false}).isSafe() || pr.state.Stable() != 5 {
+		t.Errorf("5 can't leave, or isn't stable, but %d, though all is durable", pr.state.Stable())
 	}
-	if m.keeper.since != 0 || m.keeper.lacks(l.history()) {
+	if m.writer.since != 0 || m.writer.hasUnwritten(pr.history()) {
 		t.Error("something waits for the disk, and all is durable")
 	}
 }

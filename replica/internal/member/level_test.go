@@ -9,21 +9,21 @@ import (
 
 // TestRaisedLevelIsThePrimarysWord: a backup needn't wait for the store to know that callers want
 // its acknowledgements.
-func TestRaisedLevelIsThePrimarysWord(t *testing.T) {
+func TestBackupLearnsRaisedLevelFromPrimary(t *testing.T) {
 	t.Parallel()
-	m := backup(t)
+	m := newTestBackup(t)
 	for _, tt := range []struct {
-		said pb.Level
+		sent pb.Level
 		want understudy.Level
 	}{
 		{pb.Level_LEVEL_DIRECT, understudy.Direct}, {pb.Level_LEVEL_UNSPECIFIED, understudy.Direct},
 		{pb.Level_LEVEL_STABLE, understudy.Stable}, {99, understudy.Stable},
 	} {
-		err := m.following().followed(m.upstream, &pb.FollowResponse{
-			EpochStart: &pb.EpochStart{Epoch: 1, FirstOrderNum: 1, Level: tt.said},
+		err := m.backup().handleResponse(m.upstream, &pb.ReplicateResponse{
+			EpochStart: &pb.EpochStart{Epoch: 1, FirstOrderNum: 1, Level: tt.sent},
 		})
 		if m.level() != tt.want || err != nil {
-			t.Errorf("told %v, it is at %v: %v", tt.said, m.level(), err)
+			t.Errorf("told %v, it is at %v: %v", tt.sent, m.level(), err)
 		}
 	}
 }

@@ -15,27 +15,27 @@ type Member struct {
 	*common
 	mu      sync.Mutex
 	standby *standby // nil: it executes while it follows
-	bells   bells
+	signals signals
 	role    role
 
-	view    election.State // the newest that is believed; what was, not what is
-	suspect error          // why the store isn't believed now; nil: it is
+	view     election.State // the newest that is believed; what was, not what is
+	storeErr error          // why the store isn't believed now; nil: it is
 
-	leader   election.Member // of the acknowledged epoch
-	fence    int64           // as the leader has read it since its election (pb.NewEpoch)
-	upstream *Upstream       // to the primary; nil without one
+	knownPrimary election.Member // of the acknowledged epoch
+	fence        int64           // as the leader has read it since its election (pb.NewEpoch)
+	upstream     *Upstream       // to the primary; nil without one
 
 	suspicion *Suspicion // of the primary; nil while its messages arrive
 	stopping  bool       // a graceful stop has begun
 
-	keeper   keeper
-	sources  sources
-	anew     uint64           // the group whose place an operator has this replica take; 0: none
-	giving   int              // snapshots that wait for streaming calls whose handlers can't be entered again
-	acting   bool             // the primary's turn has begun to find something out, and orders it
-	settling bool             // a turn of the group's own, which counts as executed, lets handlers go on
-	strays   bool             // a turn has gone on without what it was to learn: nothing that is said may leave
-	taken    []executor.Entry // from messageOrder, and not executed yet; the executor's
+	writer           journalWriter
+	clients          clients
+	replaceGroup     uint64           // the group whose place an operator has this replica take; 0: none
+	blockedSnapshots int              // snapshots that wait for streaming calls whose handlers can't be entered again
+	inEffect         bool             // the primary's turn has begun to find something out, and orders it
+	settling         bool             // a turn of the group's own, which counts as executed, lets handlers go on
+	effectAbandoned  bool             // a turn has gone on without what it was to learn: nothing that is said may leave
+	taken            []executor.Entry // from messageOrder, and not executed yet; the executor's
 
 	awaitsEffect bool // the executor waits for the primary to order the result of a side effect
 }
@@ -46,9 +46,9 @@ func New(ctx context.Context, end context.CancelCauseFunc, c Config) *Member {
 		c.Quarantine = new(Quarantine)
 	}
 	m := &Member{common: &common{Config: c, ctx: ctx, end: end}, role: joining{}}
-	m.bells = bells{changed: make(chan struct{}), progress: make(chan struct{}), work: make(chan struct{}, 1)}
-	m.keeper, m.sources = newKeeper(m.common), newSources(m)
-	if c.Standby != Executes {
+	m.signals = signals{changed: make(chan struct{}), progress: make(chan struct{}), work: make(chan struct{}, 1)}
+	m.writer, m.clients = newJournalWriter(m.common), newClients(m)
+	if c.Standby != SemiActive {
 		m.standby = &standby{common: m.common}
 	}
 	return m
@@ -58,95 +58,95 @@ func New(ctx context.Context, end context.CancelCauseFunc, c Config) *Member {
 func (m *Member) Close() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for h := m.role.history(); m.keeper.lacks(h); { // who begins anew with the journal has it
-		m.keeper.writes(h)
+	for h := m.role.history(); m.writer.hasUnwritten(h); { // who begins anew with the journal has it
+		m.writer.writeRecord(h)
 	}
-	m.keeper.writeChecksums()
-	m.keeper.closed = true
-	m.role = ended{m.role}
-	m.Machine.Close()
-	m.after(moved{rare: true})
+	m.writer.writeChecksums()
+	m.writer.closed = true
+	m.role = stopped{m.role}
+	m.Executor.Close()
+	m.notify(changes{state: true})
 }
 
 // moved is what an event has moved: in the protocol's state, and besides. Whoever changes something
 // says so, and after alone knows who is to be told, or waits for it.
-type moved struct {
-	orderstate.Moved
-	rare     bool // role, epoch, gate, authority, who is in-sync or answers, what is believed of the store
-	executed bool // turns were
-	member   bool // what a joiner has acknowledged
-	begun    bool // what is held already may be executed
-	kept     bool // what must be kept is less
+type changes struct {
+	orderstate.Changes
+	state       bool // role, epoch, gate, authority, who is in-sync or answers, what is believed of the store
+	executed    bool // turns were
+	acked       bool // what a joiner has acknowledged
+	runnable    bool // what is held already may be executed
+	compactable bool // what must be kept is less
 }
 
 // bells are what goroutines wait for.
-type bells struct {
-	changed  chan struct{} // closed, and made anew, at what is rare
-	progress chan struct{} // closed, and made anew, at all that replies wait for, while somebody waits
-	waiting  int           // for progress
-	asking   int           // of these, for what the members acknowledge, too
-	work     chan struct{} // capacity 1: there may be something to execute
+type signals struct {
+	changed    chan struct{} // closed, and made anew, at what is rare
+	progress   chan struct{} // closed, and made anew, at all that replies wait for, while somebody waits
+	waiting    int           // for progress
+	ackWaiters int           // of these, for what the members acknowledge, too
+	work       chan struct{} // capacity 1: there may be something to execute
 }
 
 // after does what follows when something has moved.
-func (m *Member) after(what moved) {
-	l := m.leading()
-	if m.keeper.journal != nil && m.ctx.Err() == nil {
-		m.keeper.keeps(m.role.history(), l != nil && l.Roster.peers.members() == 0)
+func (m *Member) notify(ch changes) {
+	pr := m.primary()
+	if m.writer.journal != nil && m.ctx.Err() == nil {
+		m.writer.schedule(m.role.history(), pr != nil && pr.Tracker.peers.members() == 0)
 	}
-	if f := m.role.logs(); f != nil && (what.Grown > 0 || what.Lacks) {
-		f.grows(what.Moved)
+	if bk := m.role.asBackup(); bk != nil && (ch.Appended > 0 || ch.Missing) {
+		bk.handleLogGrowth(ch.Changes)
 	}
-	if what.Required && l != nil {
-		l.tellRequired()
+	if ch.Required && pr != nil {
+		pr.broadcastRequired()
 	}
-	if what.executed || what.Stable || what.kept {
-		m.forget()
+	if ch.executed || ch.Stable || ch.compactable {
+		m.compactLog()
 	}
-	m.sources.counts()
-	if what.Stable && l != nil {
-		for a := range l.asking {
-			a.tellStable(l.primary)
+	m.clients.updateBudget()
+	if ch.Stable && pr != nil {
+		for a := range pr.stableWaiters {
+			a.sendStable(pr.state)
 		}
-		clear(l.asking)
+		clear(pr.stableWaiters)
 	}
-	if (what.Stable || what.Gate) && l != nil && !l.gate { // that may open, or a reign end
-		what.rare = true
+	if (ch.Stable || ch.Ready) && pr != nil && !pr.serving { // that may open, or a reign end
+		ch.state = true
 	}
-	if what.Push && l != nil {
-		signal(l.push)
+	if ch.Push && pr != nil {
+		signal(pr.push)
 	}
-	if what.begun || what.Grown > 0 {
-		signal(m.bells.work)
+	if ch.runnable || ch.Appended > 0 {
+		signal(m.signals.work)
 	}
-	if m.bells.waiting > 0 && (what.executed || what.Stable || what.Gate || what.Leave || what.member) {
-		close(m.bells.progress)
-		m.bells.progress = make(chan struct{})
+	if m.signals.waiting > 0 && (ch.executed || ch.Stable || ch.Ready || ch.Replies || ch.acked) {
+		close(m.signals.progress)
+		m.signals.progress = make(chan struct{})
 	}
-	if what.rare {
-		close(m.bells.changed)
-		m.bells.changed = make(chan struct{})
-		if l != nil {
-			l.missesWhoLeft()
+	if ch.state {
+		close(m.signals.changed)
+		m.signals.changed = make(chan struct{})
+		if pr != nil {
+			pr.signalDepartures()
 		}
 	}
 }
 
 // forget cuts the log at what is executed, stable, and not kept for a joiner. What the journal
 // lacks isn't forgotten: it may be stable without a joiner's word.
-func (m *Member) forget() {
-	executed := m.Machine.Executed()
-	if m.keeper.journal != nil {
-		executed = min(executed, m.keeper.written.last)
+func (m *Member) compactLog() {
+	executed := m.Executor.Executed()
+	if m.writer.journal != nil {
+		executed = min(executed, m.writer.written.last)
 	}
-	if f := m.role.logs(); f != nil {
-		f.backup.Executed(executed)
+	if bk := m.role.asBackup(); bk != nil {
+		bk.state.Compact(executed)
 	}
-	if l := m.leading(); l != nil {
-		l.forget(executed)
+	if pr := m.primary(); pr != nil {
+		pr.compactLog(executed)
 	}
 	if h := m.role.history(); h != nil {
-		m.compactChecksums(h.CutAt())
+		m.compactChecksums(h.CompactedTo())
 	}
 }
 
@@ -154,7 +154,7 @@ func (m *Member) forget() {
 // What cond says depends on what is rare.
 func (m *Member) await(ctx context.Context, cond func() bool) error {
 	for !cond() {
-		if err := m.rings(ctx, m.bells.changed, nil); err != nil {
+		if err := m.awaitSignal(ctx, m.signals.changed, nil); err != nil {
 			return err
 		}
 	}
@@ -167,9 +167,9 @@ func (m *Member) awaitProgress(ctx context.Context, cond func() bool) error {
 	if cond() {
 		return nil
 	}
-	m.bells.asking++
-	defer func() { m.bells.asking-- }()
-	m.role.others().wake()
+	m.signals.ackWaiters++
+	defer func() { m.signals.ackWaiters-- }()
+	m.role.peerSet().wake()
 	return m.awaitDisk(ctx, cond)
 }
 
@@ -178,13 +178,13 @@ func (m *Member) awaitDisk(ctx context.Context, cond func() bool) error {
 	if cond() {
 		return nil
 	}
-	m.bells.waiting++
-	defer func() { m.bells.waiting-- }()
-	if l := m.leading(); l == nil || !l.Roster.awaited { // otherwise the next null message flushes the journal
-		m.keeper.wants(m.role.history())
+	m.signals.waiting++
+	defer func() { m.signals.waiting-- }()
+	if pr := m.primary(); pr == nil || !pr.Tracker.flushPending { // otherwise the next null message flushes the journal
+		m.writer.flush(m.role.history())
 	}
 	for !cond() {
-		if err := m.rings(ctx, m.bells.changed, m.bells.progress); err != nil {
+		if err := m.awaitSignal(ctx, m.signals.changed, m.signals.progress); err != nil {
 			return err
 		}
 	}
@@ -195,11 +195,11 @@ func (m *Member) awaitDisk(ctx context.Context, cond func() bool) error {
 func (m *Member) awaitChange(ctx context.Context, timeout time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	return m.rings(ctx, m.bells.changed, nil)
+	return m.awaitSignal(ctx, m.signals.changed, nil)
 }
 
 // rings gives up mu until one of two bells has rung.
-func (m *Member) rings(ctx context.Context, one, other <-chan struct{}) error {
+func (m *Member) awaitSignal(ctx context.Context, one, other <-chan struct{}) error {
 	m.mu.Unlock()
 	select {
 	case <-one:
@@ -224,12 +224,12 @@ type role interface {
 	epoch() orderstate.Epoch      // the acknowledged one; 0 without a state
 	history() *orderstate.History // what is held; nil without a state
 	stable() orderstate.OrderNum
-	wasInSync() bool // has been in-sync in this life
-	others() others  // the other replicas; nil for who doesn't need to know them
+	wasInSync() bool  // has been in-sync in this life
+	peerSet() peerSet // the other replicas; nil for who doesn't need to know them
 
 	// logs is what messages and order are logged to: by a backup, also while it takes over. The
 	// primary has its messages from the RPCs.
-	logs() *following
+	asBackup() *backup
 }
 
 // Role names what a replica is in its group.
@@ -237,65 +237,65 @@ type Role int
 
 // The roles, in the order in which a replica may come to them.
 const (
-	Joining Role = iota
-	Following
-	TakesOver
-	Leads
-	Ended
+	RoleJoining Role = iota
+	RoleBackup
+	RoleTakingOver
+	RolePrimary
+	RoleStopped
 )
 
 // joining is a replica without a state.
 type joining struct{}
 
-func (joining) public() Role                 { return Joining }
+func (joining) public() Role                 { return RoleJoining }
 func (joining) epoch() orderstate.Epoch      { return 0 }
 func (joining) history() *orderstate.History { return nil }
 func (joining) stable() orderstate.OrderNum  { return 0 }
 func (joining) wasInSync() bool              { return false }
-func (joining) others() others               { return nil }
-func (joining) logs() *following             { return nil }
+func (joining) peerSet() peerSet             { return nil }
+func (joining) asBackup() *backup            { return nil }
 
 // ended is what a member was.
-type ended struct{ role }
+type stopped struct{ role }
 
-func (ended) public() Role     { return Ended }
-func (ended) others() others   { return nil }
-func (ended) logs() *following { return nil }
+func (stopped) public() Role      { return RoleStopped }
+func (stopped) peerSet() peerSet  { return nil }
+func (stopped) asBackup() *backup { return nil }
 
 // leading is this replica as primary, nil if it isn't.
-func (m *Member) leading() *Leading {
-	l, _ := m.role.(*Leading)
-	return l
+func (m *Member) primary() *Primary {
+	pr, _ := m.role.(*Primary)
+	return pr
 }
 
 // ordering is this replica as a primary whose gate is open, nil if it isn't.
-func (m *Member) ordering() *Leading {
-	if l := m.leading(); l != nil && l.gate {
-		return l
+func (m *Member) servingPrimary() *Primary {
+	if pr := m.primary(); pr != nil && pr.serving {
+		return pr
 	}
 	return nil
 }
 
 // following is this replica as a backup, nil if it isn't.
-func (m *Member) following() *following {
-	f, _ := m.role.(*following)
-	return f
+func (m *Member) backup() *backup {
+	bk, _ := m.role.(*backup)
+	return bk
 }
 
 // own does the turn of an entry of the group's own. In a turn.
-func (m *Member) own(o orderstate.OrderInfo) {
+func (m *Member) executeControl(o orderstate.OrderInfo) {
 	if o.Kind == orderstate.Expire {
-		m.sources.expired.record(m.role.history(), o.Session)
-		delete(m.sources.known, o.Session)
-		delete(m.sources.calls, o.Session)
+		m.clients.expired.record(m.role.history(), o.Session)
+		delete(m.clients.known, o.Session)
+		delete(m.clients.openStreams, o.Session)
 	}
-	m.Machine.Own(o)
-	m.turned()
+	m.Executor.ApplyControl(o)
+	m.finishTurn()
 }
 
 // turned: the primary has just executed a turn.
-func (m *Member) turned() {
+func (m *Member) finishTurn() {
 	m.Stats.Turns.Add(1)
-	m.acting = false
-	m.after(moved{executed: true})
+	m.inEffect = false
+	m.notify(changes{executed: true})
 }

@@ -49,8 +49,8 @@ func TestMember(t *testing.T) {
 	}
 	for _, script := range scripts {
 		t.Run(strings.TrimSuffix(filepath.Base(script), ".txt"), func(t *testing.T) {
-			w := &members{
-				t: t, now: time.Second, all: map[string]*scripted{},
+			w := &scriptedGroup{
+				t: t, now: time.Second, all: map[string]*scriptedReplica{},
 				seqNums: map[orderstate.Session]orderstate.SeqNum{},
 			}
 			datadriven.RunTest(t, script, func(t *testing.T, d *datadriven.TestData) string {
@@ -68,170 +68,170 @@ func TestMember(t *testing.T) {
 }
 
 // members is a group whose members are told by hand what happens.
-type members struct {
+type scriptedGroup struct {
 	t       *testing.T
 	out     *strings.Builder
 	now     time.Duration
-	all     map[string]*scripted
-	primary *scripted // or who takes over
+	all     map[string]*scriptedReplica
+	primary *scriptedReplica // or who takes over
 	seqNums map[orderstate.Session]orderstate.SeqNum
 }
 
 // scripted is one replica: as itself, and its stream to the primary at both ends.
-type scripted struct {
-	name string
-	m    *Member
-	up   *Upstream
-	at   *Follower
-	kept []*pb.FollowResponse // until it has its snapshot
+type scriptedReplica struct {
+	name     string
+	m        *Member
+	up       *Upstream
+	stream   *BackupStream
+	buffered []*pb.ReplicateResponse // until it has its snapshot
 }
 
-func (w *members) say(format string, args ...any) { fmt.Fprintf(w.out, format+"\n", args...) }
+func (g *scriptedGroup) printf(format string, args ...any) { fmt.Fprintf(g.out, format+"\n", args...) }
 
-func (w *members) replica(name string) *scripted {
-	if s := w.all[name]; s != nil {
+func (g *scriptedGroup) replica(name string) *scriptedReplica {
+	if s := g.all[name]; s != nil {
 		return s
 	}
-	m, _ := joins(w.t, name, func() time.Duration { return w.now })
-	s := &scripted{name: name, m: m}
-	w.all[name] = s
+	m, _ := newTestMember(g.t, name, func() time.Duration { return g.now })
+	s := &scriptedReplica{name: name, m: m}
+	g.all[name] = s
 	return s
 }
 
 // cut says why a stream was cut.
-func (w *members) cut(name string) context.CancelCauseFunc {
+func (g *scriptedGroup) cancelFunc(name string) context.CancelCauseFunc {
 	return func(err error) {
 		if err != nil {
-			w.say("%s's stream is cut: %v", name, err)
+			g.printf("%s's stream is cut: %v", name, err)
 		}
 	}
 }
 
-func (w *members) do(command []string) error {
+func (g *scriptedGroup) do(command []string) error {
 	number := func(i int) orderstate.OrderNum {
 		n, err := strconv.ParseUint(command[i], 10, 64)
 		if err != nil {
-			w.t.Fatal(err)
+			g.t.Fatal(err)
 		}
 		return orderstate.OrderNum(n)
 	}
-	var b *scripted
+	var b *scriptedReplica
 	if len(command) > 1 && command[1] >= "a" {
-		b = w.replica(command[1])
+		b = g.replica(command[1])
 	}
-	var l *Leading
-	if w.primary != nil {
-		l = w.primary.m.leading()
+	var pr *Primary
+	if g.primary != nil {
+		pr = g.primary.m.primary()
 	}
 	switch command[0] {
 	case "group":
-		return w.group(b)
+		return g.bootstrap(b)
 	case "join":
-		w.joins(l, b)
+		g.join(pr, b)
 	case "restore":
-		return w.restores(b)
+		return g.restore(b)
 	case "open":
-		return w.opens(l)
+		return g.open(pr)
 	case "order":
-		return w.orders(l, orderstate.Session(number(1)))
+		return g.order(pr, orderstate.Session(number(1)))
 	case "hear":
 		s := orderstate.Session(number(2))
 		m := b.m
-		a := &Attachment{m: m, session: s, bound: true, acknowledged: m.role.epoch(),
+		cs := &ClientStream{m: m, session: s, bound: true, acknowledged: m.role.epoch(),
 			out: newOutbox[pb.AttachResponse](nil, nil)}
-		m.sources.attached[a], m.sources.bySession[s] = struct{}{}, a
-		if f := m.following(); f != nil {
-			f.canHear(a)
+		m.clients.attached[cs], m.clients.bySession[s] = struct{}{}, cs
+		if bk := m.backup(); bk != nil {
+			bk.maybeAttach(cs)
 		}
 	case "deaf":
-		b.m.sources.bySession[orderstate.Session(number(2))].Detach()
+		b.m.clients.bySession[orderstate.Session(number(2))].Detach()
 	case "tell":
-		_, resp := b.at.Next()
-		return w.told(b, resp)
+		_, resp := b.stream.Next()
+		return g.deliverToBackup(b, resp)
 	case "null":
-		l.Null()
+		pr.SendNull()
 	case "say":
-		return w.said(l, b)
+		return g.deliverToPrimary(pr, b)
 	case "add":
-		b.at.peer.stage = adding
-		outcome := map[string]error{"unknown": &election.UnknownError{}, "refused": election.ErrDeposed}
-		b.at.Added(outcome[strings.Join(command[2:], "")])
-		w.roster(l)
+		b.stream.peer.stage = stageAdding
+		outcome := map[string]error{"unknown": &election.UnknownOutcomeError{}, "refused": election.ErrDeposed}
+		b.stream.FinishAdd(outcome[strings.Join(command[2:], "")])
+		g.printTracker(pr)
 	case "evict":
-		l.Roster.Evicted(Leaving{b.m.Self, errSilent})
-		w.roster(l)
+		pr.Tracker.FinishEviction(FailedMember{b.m.Self, errHeartbeatTimeout})
+		g.printTracker(pr)
 	case "part":
-		b.at.Leave()
-		w.roster(l)
+		b.stream.Close()
+		g.printTracker(pr)
 	case "leaves":
-		w.say("%v", leaving{l, orderstate.Session(number(1)), number(2), false, false}.may())
+		g.printf("%v", pendingOutput{pr, orderstate.Session(number(1)), number(2), false, false}.isSafe())
 	case "pass":
 		d, err := time.ParseDuration(command[1])
-		w.now += d
-		for name, s := range w.all {
-			if s.at != nil && !slices.Contains(command[2:], name) {
-				s.at.heard = w.now
+		g.now += d
+		for name, s := range g.all {
+			if s.stream != nil && !slices.Contains(command[2:], name) {
+				s.stream.lastRecv = g.now
 			}
 		}
 		return err
 	case "look":
-		for _, gone := range l.Roster.Gone(0) {
-			w.say("%s is gone: %v", gone.Member.Name, gone.Because)
+		for _, failed := range pr.Tracker.CheckMembers(0) {
+			g.printf("%s is gone: %v", failed.Member.Name, failed.Cause)
 		}
-		l.Roster.DropSilent()
+		pr.Tracker.DropFailedJoiners()
 	case "elect":
-		return w.elects(b)
+		return g.elect(b)
 	case "answer":
-		return w.answers(b)
+		return g.prepare(b)
 	case "know":
-		w.primary.m.takingOver().answered(orderstate.Session(number(2)))
-		w.waits()
+		g.primary.m.takeover().handleSessionAck(orderstate.Session(number(2)))
+		g.printTakeover()
 	case "give-up":
-		t := w.primary.m.takingOver()
+		t := g.primary.m.takeover()
 		_, sessions := t.state.Waiting()
-		t.election.Saw = w.now - 2*Authority
-		t.giveUp(sessions)
-		w.waits()
+		t.election.ObservedAt = g.now - 2*LeaseDuration
+		t.timeOutSessions(sessions)
+		g.printTakeover()
 	case "fix":
-		l, err := w.primary.m.takingOver().fix()
+		pr, err := g.primary.m.takeover().complete()
 		if err != nil {
 			return err
 		}
-		for o, _, ok := l.tail.Next(); ok; o, _, ok = l.tail.Next() {
-			w.primary.m.own(o.OrderInfo)
+		for o, _, ok := pr.tail.Next(); ok; o, _, ok = pr.tail.Next() {
+			g.primary.m.executeControl(o.OrderInfo)
 		}
-		w.say("the epoch begins at %d", l.primary.First())
-		w.roster(l)
+		g.printf("the epoch begins at %d", pr.state.First())
+		g.printTracker(pr)
 	case "gate":
-		l.gate = l.primary.Held() && l.m.Machine.Executed() >= l.primary.First()-1
-		w.say("open: %v", l.gate)
+		pr.serving = pr.state.ReadyToServe() && pr.m.Executor.Executed() >= pr.state.First()-1
+		g.printf("open: %v", pr.serving)
 	default:
 		return errors.New("no such command")
 	}
 	return nil
 }
 
-func (w *members) group(a *scripted) error {
-	l, err := a.m.Found(election.Group{ID: 7, Protocol: 1}, make([]byte, secretSize), 1)
+func (g *scriptedGroup) bootstrap(a *scriptedReplica) error {
+	pr, err := a.m.Bootstrap(election.Group{ID: 7, Protocol: 1}, make([]byte, secretSize), 1)
 	if err != nil {
 		return err
 	}
-	l.gate, l.authority = true, 1<<62
-	w.primary = a
+	pr.serving, pr.leaseExpiry = true, 1<<62
+	g.primary = a
 	return nil
 }
 
-func (w *members) joins(l *Leading, b *scripted) {
-	b.at = l.admits(b.m.Self, nil, w.cut(b.name))
-	b.m.upstream = newUpstream(b.m, w.cut(b.name))
+func (g *scriptedGroup) join(pr *Primary, b *scriptedReplica) {
+	b.stream = pr.addStream(b.m.Self, nil, g.cancelFunc(b.name))
+	b.m.upstream = newUpstream(b.m, g.cancelFunc(b.name))
 	b.up = b.m.upstream
-	b.up.Opened()
-	w.roster(l)
+	b.up.ReportSessions()
+	g.printTracker(pr)
 }
 
 // restores gives a joiner what the primary has, as of its last turn.
-func (w *members) restores(b *scripted) error {
-	past, err := w.primary.m.past(w.primary.m.leading().Epoch)
+func (g *scriptedGroup) restore(b *scriptedReplica) error {
+	past, err := g.primary.m.protocolState(g.primary.m.primary().Epoch)
 	if err != nil {
 		return err
 	}
@@ -239,66 +239,66 @@ func (w *members) restores(b *scripted) error {
 	if err != nil {
 		return err
 	}
-	first := b.kept[0]
+	first := b.buffered[0]
 	backup, err := orderstate.NewBackup(h, orderstate.Epoch(first.GetEpochStart().GetEpoch()),
 		orderstate.OrderNum(first.GetEpochStart().GetFirstOrderNum()))
 	if err != nil {
 		return err
 	}
-	b.m.Machine.Own(orderstate.OrderInfo{OrderNum: past.Executed})
+	b.m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: past.Executed})
 	if err := b.up.Join(backup, nil, past.Absent, first.GetWelcome(), first.GetEpochStart()); err != nil {
 		return err
 	}
-	for _, resp := range b.kept {
-		if err := w.told(b, resp); err != nil {
+	for _, resp := range b.buffered {
+		if err := g.deliverToBackup(b, resp); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (w *members) opens(l *Leading) error {
-	nonce := orderstate.Nonce{byte(l.primary.Last() + 1)}
-	o, err := l.ownTurn(w.t.Context(), func(at int64) (orderstate.OrderInfo, bool) {
-		o, _, _ := l.primary.Open(nonce, l.m.seal.DigestOpening(nonce), nil, at)
-		l.m.own(o)
-		l.Roster.sendOwn(o)
+func (g *scriptedGroup) open(pr *Primary) error {
+	nonce := orderstate.Nonce{byte(pr.state.Last() + 1)}
+	o, err := pr.controlTurn(g.t.Context(), func(at int64) (orderstate.OrderInfo, bool) {
+		o, _, _ := pr.state.Open(nonce, pr.m.seal.DigestOpening(nonce), nil, at)
+		pr.m.executeControl(o)
+		pr.Tracker.sendControl(o)
 		return o, false
 	})
-	w.say("session %d is opened", o.Session)
+	g.printf("session %d is opened", o.Session)
 	return err
 }
 
-func (w *members) orders(l *Leading, s orderstate.Session) error {
-	w.seqNums[s]++
-	id := orderstate.MessageID{Session: s, SeqNum: w.seqNums[s]}
-	m := l.m.Message(id, 0, "/a/b", nil)
-	for _, r := range w.all { // its frame
-		if a := r.m.sources.bySession[s]; a != nil {
-			a.logFrame(m)
+func (g *scriptedGroup) order(pr *Primary, s orderstate.Session) error {
+	g.seqNums[s]++
+	id := orderstate.MessageID{Session: s, SeqNum: g.seqNums[s]}
+	m := pr.m.Message(id, 0, "/a/b", nil)
+	for _, r := range g.all { // its frame
+		if cs := r.m.clients.bySession[s]; cs != nil {
+			cs.logFrame(m)
 		}
 	}
-	o, err := (&Request{Message: m, leads: l}).order()
+	o, err := (&Request{Message: m, primary: pr}).order()
 	if err == nil {
-		l.m.own(o)
-		w.say("%v is %d", id, o.OrderNum)
+		pr.m.executeControl(o)
+		g.printf("%v is %d", id, o.OrderNum)
 	}
 	return err
 }
 
 // told lets a replica take what the primary's stream has carried.
-func (w *members) told(b *scripted, resp *pb.FollowResponse) error {
+func (g *scriptedGroup) deliverToBackup(b *scriptedReplica, resp *pb.ReplicateResponse) error {
 	var what []string
 	add := func(is bool, format string, args ...any) {
 		if is {
 			what = append(what, fmt.Sprintf(format, args...))
 		}
 	}
-	f := b.m.following()
-	if f == nil {
-		b.kept = append(b.kept, resp)
+	bk := b.m.backup()
+	if bk == nil {
+		b.buffered = append(b.buffered, resp)
 		add(resp.GetWelcome() != nil, "a welcome, whose donor is %s, with what is kept above %d",
-			resp.GetWelcome().GetDonor(), resp.GetWelcome().GetKeptAbove())
+			resp.GetWelcome().GetDonor(), resp.GetWelcome().GetRetainedAbove())
 	}
 	for _, r := range resp.GetSourceOrderInfo() {
 		add(true, "order %d to %d", r.GetFirst(), r.GetFirst()+uint64(r.GetCount())-1)
@@ -311,49 +311,49 @@ func (w *members) told(b *scripted, resp *pb.FollowResponse) error {
 	}
 	add(resp.GetInSync(), "it is in-sync")
 	add(resp.GetAcknowledge() > 0, "the primary waits for %d", resp.GetAcknowledge())
-	w.say("%s is told: %s", b.name, strings.Join(append(what, fmt.Sprintf("stable %d", resp.GetStable())), "; "))
-	if f == nil {
+	g.printf("%s is told: %s", b.name, strings.Join(append(what, fmt.Sprintf("stable %d", resp.GetStable())), "; "))
+	if bk == nil {
 		return nil
 	}
-	if err := b.up.Take(resp); err != nil {
+	if err := b.up.Receive(resp); err != nil {
 		return err
 	}
-	turns := b.m.next(nil, 32, false)
+	turns := b.m.takeEntries(nil, 32, false)
 	for _, turn := range turns {
-		b.m.Machine.Own(turn.OrderInfo)
+		b.m.Executor.ApplyControl(turn.OrderInfo)
 	}
 	if len(turns) > 0 {
-		b.m.replayed(turns)
+		b.m.finishReplay(turns)
 	}
-	w.say("%s holds %d, and lacks %v", b.name, f.backup.Last(), f.backup.Lacks(9))
+	g.printf("%s holds %d, and lacks %v", b.name, bk.state.Last(), bk.state.Missing(9))
 	return nil
 }
 
 // said lets the primary take what a replica has to say.
-func (w *members) said(l *Leading, b *scripted) error {
+func (g *scriptedGroup) deliverToPrimary(pr *Primary, b *scriptedReplica) error {
 	req := b.up.Next()
 	slices.Sort(req.Attach)
 	for _, s := range req.GetAttach() {
-		w.say("%s hears session %d", b.name, s)
+		g.printf("%s hears session %d", b.name, s)
 	}
 	for _, d := range req.GetDetach() {
-		w.say("%s doesn't hear session %d", b.name, d.GetSession())
+		g.printf("%s doesn't hear session %d", b.name, d.GetSession())
 	}
 	if k := req.GetAcknowledgement(); k != nil {
-		w.say("%s acknowledges %d", b.name, k.GetOrderNum())
+		g.printf("%s acknowledges %d", b.name, k.GetOrderNum())
 	}
-	grows, err := b.at.Take(req)
-	if grows {
-		w.say("%s is to grow", b.name)
+	admit, err := b.stream.Receive(req)
+	if admit {
+		g.printf("%s is to grow", b.name)
 	}
-	w.roster(l)
+	g.printTracker(pr)
 	return err
 }
 
 // roster says what the primary knows of the others.
-func (w *members) roster(l *Leading) {
+func (g *scriptedGroup) printTracker(pr *Primary) {
 	var all []string
-	for _, p := range l.Roster.peers {
+	for _, p := range pr.Tracker.peers {
 		stage := [...]string{"empty", "restored", "counted", "adding", "in-sync"}[p.stage]
 		if p.stream == nil {
 			stage += " without a stream"
@@ -361,45 +361,45 @@ func (w *members) roster(l *Leading) {
 		all = append(all, p.member.Name+" is "+stage)
 	}
 	slices.Sort(all)
-	_, required := l.primary.Required()
-	w.say("%s: stable %d of %d, required %v, others [%s]", l.m.Self.Name, l.primary.Stable(), l.primary.Last(),
+	_, required := pr.state.Required()
+	g.printf("%s: stable %d of %d, required %v, others [%s]", pr.m.Self.Name, pr.state.Stable(), pr.state.Last(),
 		required, strings.Join(all, ", "))
 }
 
-func (w *members) elects(b *scripted) error {
-	former := w.primary.m.leading()
+func (g *scriptedGroup) elect(b *scriptedReplica) error {
+	former := g.primary.m.primary()
 	view := election.State{InSync: []election.Member{b.m.Self}}
-	for _, p := range former.Roster.peers {
+	for _, p := range former.Tracker.peers {
 		if p.stage.isMember() && p.member != b.m.Self {
 			view.InSync = append(view.InSync, p.member)
 		}
 	}
 	slices.SortFunc(view.InSync, func(x, y election.Member) int { return strings.Compare(x.Name, y.Name) })
 	b.m.upstream = nil
-	_, _, err := b.m.Elected(Election{
-		Epoch: former.Epoch + 1, View: view, Former: former.m.Self, Authority: w.now + Authority,
+	_, _, err := b.m.BeginTakeover(Election{
+		Epoch: former.Epoch + 1, View: view, Former: former.m.Self, LeaseExpiry: g.now + LeaseDuration,
 	})
-	w.primary = b
-	w.waits()
+	g.primary = b
+	g.printTakeover()
 	return err
 }
 
 // waits says for whom a takeover waits.
-func (w *members) waits() {
-	t := w.primary.m.takingOver()
+func (g *scriptedGroup) printTakeover() {
+	t := g.primary.m.takeover()
 	peers, sessions := t.state.Waiting()
-	w.say("%s waits for peers %v, sessions %v; it holds %d, and lacks %v", w.primary.name, peers, sessions,
-		t.state.Last(), t.state.Lacks(9))
+	g.printf("%s waits for peers %v, sessions %v; it holds %d, and lacks %v", g.primary.name, peers, sessions,
+		t.state.Last(), t.state.Missing(9))
 }
 
-func (w *members) answers(c *scripted) error {
-	t, f := w.primary.m.takingOver(), c.m.following()
-	known, err := f.backup.Answer(t.epoch())
+func (g *scriptedGroup) prepare(c *scriptedReplica) error {
+	t, bk := g.primary.m.takeover(), c.m.backup()
+	known, err := bk.state.Prepare(t.epoch())
 	if err != nil {
 		return err
 	}
-	f.start = nil
-	runs, err := f.m.runsOf(f.backup.History(), known)
+	bk.start = nil
+	runs, err := bk.m.sealRuns(bk.state.History(), known)
 	if err != nil {
 		return err
 	}
@@ -407,10 +407,10 @@ func (w *members) answers(c *scripted) error {
 	if err != nil {
 		return err
 	}
-	if err := t.state.PeerKnows(f.backup.History().Starts(), t.m.open(announced)); err != nil {
+	if err := t.state.MergePeer(bk.state.History().Starts(), t.m.verifyRuns(announced)); err != nil {
 		return err
 	}
-	t.state.PeerAnswered(replicaID(c.m.Self))
-	w.waits()
+	t.state.FinishPeer(replicaID(c.m.Self))
+	g.printTakeover()
 	return nil
 }

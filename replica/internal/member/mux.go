@@ -16,9 +16,9 @@ import (
 
 // checkCalls checks the frames of calls, which are whole, and their metadata, which is in the same
 // order.
-func (e *common) checkCalls(frames []*pb.Frame, metadata []*pb.CallMetadata) error {
+func (cm *common) checkCalls(frames []*pb.Frame, metadata []*pb.CallMetadata) error {
 	for _, f := range frames {
-		if f.GetMore() > 0 || len(f.GetMessage()) > wire.MaxInMessage || f.GetGroup() != e.group {
+		if f.GetRemainingBytes() > 0 || len(f.GetMessage()) > wire.MaxInMessage || f.GetGroup() != cm.group {
 			return errors.New("a frame can't be a call: it is a part, or too large, or another group's")
 		}
 		if err := wire.CheckFrame(f); err != nil {
@@ -35,12 +35,12 @@ func (e *common) checkCalls(frames []*pb.Frame, metadata []*pb.CallMetadata) err
 }
 
 // issued notes calls that the source has sent here, which are of its session.
-func (a *Attachment) issued(session orderstate.Session, calls []*pb.Frame) error {
+func (cs *ClientStream) recordCalls(session orderstate.Session, calls []*pb.Frame) error {
 	for _, f := range calls {
 		if orderstate.Session(f.GetSession()) != session {
 			return errors.New("a call of another session")
 		}
-		a.frames = max(a.frames, orderstate.SeqNum(f.GetSeqNum()))
+		cs.frames = max(cs.frames, orderstate.SeqNum(f.GetSeqNum()))
 	}
 	return nil
 }
@@ -48,30 +48,30 @@ func (a *Attachment) issued(session orderstate.Session, calls []*pb.Frame) error
 // Reply queues the reply to a request that came on this stream, when it may leave: what it depends
 // on goes there with it (Next). ctx ends the wait, and then nothing leaves. logged says that an RPC
 // would find the same reply, and may have to.
-func (a *Attachment) Reply(ctx context.Context, r *Request, reply *pb.Reply, logged bool) {
-	m := a.m
+func (cs *ClientStream) Reply(ctx context.Context, r *Request, reply *pb.Reply, logged bool) {
+	m := cs.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if l, k := r.leads, orderstate.OrderNum(reply.OrderNum); l != nil && k > 0 {
-		if (leaving{l, r.Session, k, r.stable, false}).awaitRelease(ctx, muxReply, r) != nil {
-			reply = &pb.Reply{SeqNum: reply.SeqNum, Refusal: pb.Refusal_REFUSAL_NOT_PRIMARY}
+	if pr, k := r.primary, orderstate.OrderNum(reply.OrderNum); pr != nil && k > 0 {
+		if (pendingOutput{pr, r.Session, k, r.stable, false}).awaitRelease(ctx, muxReply, r) != nil {
+			reply = &pb.Reply{SeqNum: reply.SeqNum, RejectReason: pb.RejectReason_REJECT_REASON_NOT_PRIMARY}
 		}
 	}
-	m.sources.goesOn(r)
-	if !a.gone && ctx.Err() == nil { // else it may say no more than that the stream has ended
-		a.replies(reply, logged)
+	m.clients.releaseQuota(r)
+	if !cs.closed && ctx.Err() == nil { // else it may say no more than that the stream has ended
+		cs.queueReply(reply, logged)
 	}
 }
 
-func (a *Attachment) replies(reply *pb.Reply, logged bool) {
+func (cs *ClientStream) queueReply(reply *pb.Reply, logged bool) {
 	size := sizeOfReply(reply)
-	if logged && a.out.size+size > a.m.Memory.Share() {
-		reply, size = &pb.Reply{SeqNum: reply.SeqNum, Alone: true}, queuedOverhead // it has room when it is asked for
+	if logged && cs.out.size+size > cs.m.Memory.ReplyQuota() {
+		reply, size = &pb.Reply{SeqNum: reply.SeqNum, FetchByRpc: true}, queuedOverhead // it has room when it is asked for
 	}
-	if !a.queues(size, words) {
+	if !cs.reserve(size, muxQueueReserve) {
 		return
 	}
-	out := a.out.say()
+	out := cs.out.enqueue()
 	if out.Replies == nil {
 		out.Replies = new(pb.Replies)
 	}
@@ -83,7 +83,7 @@ const queuedOverhead = 200
 
 // words is room for a word about each call that may be under way, though there is none for its
 // reply.
-const words = MaxRPCsOfSession * queuedOverhead
+const muxQueueReserve = MaxRPCsPerSession * queuedOverhead
 
 func sizeOfReply(r *pb.Reply) int {
 	size := queuedOverhead + len(r.Message) + len(r.Status)
@@ -97,13 +97,13 @@ func sizeOfReply(r *pb.Reply) int {
 
 // depends adds to replies that leave now what they depend on. Without authority nothing leaves; the
 // source asks again by an RPC. What is left to announce is returned.
-func (a *Attachment) depends(out *pb.AttachResponse) (r orderstate.Run) {
-	l := a.m.leading()
-	if (leaving{Leading: l}).release(muxBatch) != nil { // waiting would block the whole session stream
+func (cs *ClientStream) releaseBatch(out *pb.AttachResponse) (r orderstate.Run) {
+	pr := cs.m.primary()
+	if (pendingOutput{Primary: pr}).release(muxBatch) != nil { // waiting would block the whole session stream
 		for i, r := range out.Replies.Replies {
-			out.Replies.Replies[i] = &pb.Reply{SeqNum: r.SeqNum, Refusal: pb.Refusal_REFUSAL_NOT_PRIMARY}
+			out.Replies.Replies[i] = &pb.Reply{SeqNum: r.SeqNum, RejectReason: pb.RejectReason_REJECT_REASON_NOT_PRIMARY}
 		}
-		out.Replies.Common = &pb.Header{SourceEpoch: uint64(a.m.role.epoch())}
+		out.Replies.Common = &pb.Header{SourceEpoch: uint64(cs.m.role.epoch())}
 		return r
 	}
 	last := orderstate.OrderNum(0)
@@ -111,14 +111,14 @@ func (a *Attachment) depends(out *pb.AttachResponse) (r orderstate.Run) {
 		last = max(last, orderstate.OrderNum(r.OrderNum))
 	}
 	h := wire.Header{OrderNum: last}
-	h.SetAuthority(l.authority - a.ticks.at)
-	p := l.primary
-	a.lastOrder, a.stableTold = max(a.lastOrder, last), p.Stable()
+	h.SetLeaseRemaining(pr.leaseExpiry - cs.ticks.at)
+	p := pr.state
+	cs.lastOrder, cs.stableSent = max(cs.lastOrder, last), p.Stable()
 	out.Stable, out.StableEpoch = uint64(p.Stable()), uint64(p.Epoch())
 	out.Replies.Common = &pb.Header{SourceEpoch: uint64(p.Epoch()), FirstOrderNum: uint64(p.First()),
-		RequiredSet: p.Number(), AuthorityUs: uint64(h.AuthorityUs), Tick: a.ticks.newest}
+		RequiredSet: p.RequiredVersion(), LeaseRemainingUs: uint64(h.LeaseRemainingUs), Tick: cs.ticks.newest}
 	if last > 0 {
-		r = p.Multicast(a.session, a.announced, last, nil)
+		r = p.Multicast(cs.session, cs.announced, last, nil)
 	}
 	return r
 }

@@ -18,37 +18,37 @@ const (
 
 // awaitPredecessor waits until a request has been ordered, or can no longer be. It releases mu
 // while it waits.
-func (l *Leading) awaitPredecessor(ctx context.Context, id orderstate.MessageID) error {
-	if l.primary.Judge(id, 0) != orderstate.Fresh {
+func (pr *Primary) awaitPredecessor(ctx context.Context, id orderstate.MessageID) error {
+	if pr.state.Classify(id, 0) != orderstate.Fresh {
 		return nil
 	}
-	l.wakeSuccessor(id) // an earlier attempt, which this one supersedes
+	pr.wakeSuccessor(id) // an earlier attempt, which this one supersedes
 	wake := make(chan struct{})
-	l.successors[id] = wake
+	pr.successors[id] = wake
 	timer := time.NewTimer(predecessorTimeout)
 	defer timer.Stop()
-	l.m.mu.Unlock()
+	pr.m.mu.Unlock()
 	select {
 	case <-wake:
 	case <-timer.C:
 	case <-ctx.Done():
-	case <-l.Reign.Done():
+	case <-pr.Ctx.Done():
 	}
-	l.m.mu.Lock()
-	if l.successors[id] == wake {
-		delete(l.successors, id)
+	pr.m.mu.Lock()
+	if pr.successors[id] == wake {
+		delete(pr.successors, id)
 	}
-	if l.over() || l.primary.Judge(id, 0) == orderstate.Fresh {
-		return GaveUp(ctx)
+	if pr.isOver() || pr.state.Classify(id, 0) == orderstate.Fresh {
+		return WaitError(ctx)
 	}
 	return nil
 }
 
 // wakeSuccessor wakes the one-way call that waits for a request, if there is one.
-func (l *Leading) wakeSuccessor(id orderstate.MessageID) {
-	if wake := l.successors[id]; wake != nil {
+func (pr *Primary) wakeSuccessor(id orderstate.MessageID) {
+	if wake := pr.successors[id]; wake != nil {
 		close(wake)
-		delete(l.successors, id)
+		delete(pr.successors, id)
 	}
 }
 

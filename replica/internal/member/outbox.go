@@ -10,31 +10,31 @@ import (
 // in place until whoever sends takes it, whole: nothing is copied field by field. It is guarded by
 // the member's mu.
 type outbox[M any] struct {
-	wake chan struct{} // capacity 1: there may be something to send
-	cut  context.CancelCauseFunc
-	next *M              // nil: nothing is to be sent
-	size int             // bytes that are queued in it
-	kept *budget.Account // that they count for, too
+	wake    chan struct{} // capacity 1: there may be something to send
+	cancel  context.CancelCauseFunc
+	next    *M              // nil: nothing is to be sent
+	size    int             // bytes that are queued in it
+	account *budget.Account // that they count for, too
 }
 
-func newOutbox[M any](kept *budget.Account, cut context.CancelCauseFunc) outbox[M] {
-	return outbox[M]{wake: make(chan struct{}, 1), cut: cut, kept: kept}
+func newOutbox[M any](kept *budget.Account, cancelStream context.CancelCauseFunc) outbox[M] {
+	return outbox[M]{wake: make(chan struct{}, 1), cancel: cancelStream, account: kept}
 }
 
 // grows notes that more bytes are queued, or less than nothing for those that aren't any more.
-func (o *outbox[M]) grows(bytes int) {
+func (o *outbox[M]) addSize(bytes int) {
 	o.size += bytes
-	o.kept.Add(bytes)
+	o.account.Add(bytes)
 }
 
 // drop forgets what is queued.
 func (o *outbox[M]) drop() {
-	o.grows(-o.size)
+	o.addSize(-o.size)
 	o.next = nil
 }
 
 // say returns the message that is sent next, to be added to, and wakes who sends it.
-func (o *outbox[M]) say() *M {
+func (o *outbox[M]) enqueue() *M {
 	signal(o.wake)
 	return o.message()
 }

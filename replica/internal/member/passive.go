@@ -14,7 +14,7 @@ import (
 // State is another replica's, which has come whole. The application is given it later, maybe never.
 type State interface {
 	// Cut is the state. It can be used until Close, and read again.
-	Cut() (*checkpoint.Cut, error)
+	Checkpoint() (*checkpoint.Checkpoint, error)
 	Close() error
 }
 
@@ -24,21 +24,21 @@ type State interface {
 type standby struct {
 	*common
 
-	at     orderstate.OrderNum // the state is as of this turn
-	state  State               // has it, until the application does
-	loads  bool                // the application is being given it
-	since  time.Duration       // when it was taken
-	awake  bool                // it executes all the same, since it is to succeed the primary (R14)
-	acts   bool                // it executes turns now, which may wait for what follows them: no state replaces that
-	behind time.Duration       // how long the primary's turns have taken since
-	before time.Duration       // the part of behind that the next state will have
-	stays  string              // a method whose streaming calls postpone that
-	took   time.Duration       // by Restore, since it doesn't follow any more
+	at          orderstate.OrderNum // the state is as of this turn
+	state       State               // has it, until the application does
+	restoring   bool                // the application is being given it
+	since       time.Duration       // when it was taken
+	awake       bool                // it executes all the same, since it is to succeed the primary (R14)
+	executing   bool                // it executes turns now, which may wait for what follows them: no state replaces that
+	behind      time.Duration       // how long the primary's turns have taken since
+	before      time.Duration       // the part of behind that the next state will have
+	blockedBy   string              // a method whose streaming calls postpone that
+	restoreTime time.Duration       // by Restore, since it doesn't follow any more
 }
 
 // begins is the state that this backup begins with; state has it, or is nil when the application
 // does.
-func (s *standby) begins(at orderstate.OrderNum, state State) {
+func (s *standby) reset(at orderstate.OrderNum, state State) {
 	if s != nil {
 		*s = standby{common: s.common, at: at, state: state, since: s.Clock()}
 	}
@@ -46,7 +46,7 @@ func (s *standby) begins(at orderstate.OrderNum, state State) {
 
 // hears takes how long the primary's turns have taken since it began, and whether this backup is to
 // succeed it. It says whether that has changed.
-func (s *standby) hears(u *Upstream, resp *pb.FollowResponse) (changed bool) {
+func (s *standby) update(u *Upstream, resp *pb.ReplicateResponse) (changed bool) {
 	if s == nil || resp.TurnTimeUs == nil {
 		return false
 	}
@@ -54,60 +54,62 @@ func (s *standby) hears(u *Upstream, resp *pb.FollowResponse) (changed bool) {
 	if u.turnTime > 0 && all > u.turnTime {
 		s.behind += all - u.turnTime
 	}
-	changed = s.awake != resp.GetSucceeds()
-	u.turnTime, s.awake = all, resp.GetSucceeds()
+	changed = s.awake != resp.GetIsSuccessor()
+	u.turnTime, s.awake = all, resp.GetIsSuccessor()
 	return changed
 }
 
 // idles says whether a backup executes nothing.
-func (s *standby) idles() bool { return s != nil && !s.awake }
+func (s *standby) isIdle() bool { return s != nil && !s.awake }
 
 // isBehind says whether the application hasn't the state yet.
-func (s *standby) isBehind() bool { return s != nil && s.state != nil }
+func (s *standby) needsRestore() bool { return s != nil && s.state != nil }
 
 // reached is the turn that a backup's state is after, whoever has executed that.
-func (e *common) reached(s *standby) orderstate.OrderNum {
+func (cm *common) stateOrderNum(s *standby) orderstate.OrderNum {
 	if s == nil {
-		return e.Machine.Executed()
+		return cm.Executor.Executed()
 	}
-	return max(s.at, e.Machine.Executed())
+	return max(s.at, cm.Executor.Executed())
 }
 
 // lacks is how many turns the log has behind the state.
-func (s *standby) lacks(b *orderstate.Backup) orderstate.OrderNum { return b.Last() - s.reached(s) }
+func (s *standby) backlog(b *orderstate.Backup) orderstate.OrderNum {
+	return b.Last() - s.stateOrderNum(s)
+}
 
 // hurries says whether the log behind the state is at half of its bound.
-func (s *standby) hurries(b *orderstate.Backup) bool {
-	return s.lacks(b) >= maxLog/2 || b.History().Logged() >= s.Memory.ForLog()/2
+func (s *standby) isUrgent(b *orderstate.Backup) bool {
+	return s.backlog(b) >= maxLog/2 || b.History().Logged() >= s.Memory.LogLimit()/2
 }
 
 // isDue says whether it is time for another state (R16).
 func (s *standby) isDue(b *orderstate.Backup) bool {
-	return s.lacks(b) >= checkpointTurns || s.behind >= checkpointReplay || s.Clock()-s.since >= checkpointEvery ||
-		b.History().Logged() >= min(checkpointBytes, s.Memory.ForLog()/4)
+	return s.backlog(b) >= checkpointTurns || s.behind >= checkpointReplay || s.Clock()-s.since >= checkpointInterval ||
+		b.History().Logged() >= min(checkpointBytes, s.Memory.LogLimit()/4)
 }
 
 // RefreshDue says whether this backup is to take another state now, from whom, and what that is asked
 // (R16). rested says that the last transfer is long ago for its length. A replica that avoid names
 // is asked only if there is no other.
-func (m *Member) RefreshDue(rested bool, avoid string) (donor election.Replica, asks *pb.SnapshotRequest, due bool) {
+func (m *Member) RefreshDue(cooledDown bool, avoid string) (donor election.Replica, req *pb.FetchCheckpointRequest, due bool) {
 	s := m.standby
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	f := m.following()
-	if f == nil || !f.backup.Started() || s.lacks(f.backup) == 0 || s.awake || s.acts || s.loads ||
-		s.isBehind() && m.Standby != Cold {
+	bk := m.backup()
+	if bk == nil || !bk.state.Started() || s.backlog(bk.state) == 0 || s.awake || s.executing || s.restoring ||
+		s.needsRestore() && m.Standby != Cold {
 		return donor, nil, false
 	}
-	hurries := s.hurries(f.backup)
-	if !hurries && !(rested && s.isDue(f.backup)) {
+	urgent := s.isUrgent(bk.state)
+	if !urgent && !(cooledDown && s.isDue(bk.state)) {
 		return donor, nil, false
 	}
 	donor, due = m.refreshDonor(avoid)
 	s.before = s.behind
-	return donor, &pb.SnapshotRequest{
-		Group: m.group, Replica: m.Self.Name, Incarnation: m.Self.Incarnation, Epoch: uint64(f.backup.Epoch()),
-		ExecutedAtLeast: uint64(m.reached(s)) + 1, Patient: !hurries,
+	return donor, &pb.FetchCheckpointRequest{
+		Group: m.group, Replica: m.Self.Name, Incarnation: m.Self.Incarnation, Epoch: uint64(bk.state.Epoch()),
+		ExecutedAtLeast: uint64(m.stateOrderNum(s)) + 1, WaitForStreams: !urgent,
 	}, due
 }
 
@@ -117,14 +119,14 @@ func (m *Member) refreshDonor(avoid string) (donor election.Replica, ok bool) {
 	best := 0
 	for _, other := range m.view.InSync {
 		r, registers := registered(m.view, other)
-		if !registers || other == m.Self || r.Passive && other != m.leader {
+		if !registers || other == m.Self || r.Passive && other != m.knownPrimary {
 			continue
 		}
 		rank := 1
 		if r.Name != avoid {
 			rank += 2
 		}
-		if other != m.leader {
+		if other != m.knownPrimary {
 			rank++
 		}
 		if rank > best {
@@ -136,12 +138,12 @@ func (m *Member) refreshDonor(avoid string) (donor election.Replica, ok bool) {
 
 // ReportRefreshBlocked notes for which method's streaming calls the donor waits. It says when that has lasted for
 // too long: the donor is to be asked again, and breaks them then.
-func (m *Member) ReportRefreshBlocked(asks *pb.SnapshotRequest, method string) error {
+func (m *Member) ReportRefreshBlocked(req *pb.FetchCheckpointRequest, method string) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.standby.stays = method
-	if f := m.following(); asks.GetPatient() && f != nil && m.standby.hurries(f.backup) {
-		return errHurries
+	m.standby.blockedBy = method
+	if bk := m.backup(); req.GetWaitForStreams() && bk != nil && m.standby.isUrgent(bk.state) {
+		return errRefreshUrgent
 	}
 	return nil
 }
@@ -153,21 +155,21 @@ func (m *Member) AdoptCheckpoint(ctx context.Context, state State, at orderstate
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	err := m.awaitProgress(ctx, func() bool {
-		f := m.following()
-		return f == nil || f.backup.Epoch() == in && f.backup.Stable() >= at || f.backup.Epoch() > in
+		bk := m.backup()
+		return bk == nil || bk.state.Epoch() == in && bk.state.Stable() >= at || bk.state.Epoch() > in
 	})
 	if err != nil {
 		return err
 	}
-	if f := m.following(); f == nil || s.loads || s.acts || !f.backup.AdoptCheckpoint(at, in) {
+	if bk := m.backup(); bk == nil || s.restoring || s.executing || !bk.state.AdoptCheckpoint(at, in) {
 		return errOutdated
 	}
 	if s.state != nil {
 		_ = s.state.Close()
 	}
-	s.at, s.state, s.since, s.stays = at, state, m.Clock(), ""
+	s.at, s.state, s.since, s.blockedBy = at, state, m.Clock(), ""
 	s.behind -= s.before
-	m.after(moved{begun: true})
+	m.notify(changes{runnable: true})
 	return nil
 }
 
@@ -178,12 +180,12 @@ func (m *Member) BeginRestore() (state State, secret []byte) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	s := m.standby
-	f := m.following()
-	if !s.isBehind() || m.Standby == Cold && !s.loads && !s.awake && f != nil && !f.resync.paused() ||
+	bk := m.backup()
+	if !s.needsRestore() || m.Standby == Cold && !s.restoring && !s.awake && bk != nil && !bk.resync.paused() ||
 		len(m.taken) > 0 { // their handler has ended its goroutine
 		return nil, nil
 	}
-	s.loads = true
+	s.restoring = true
 	return s.state, m.secret
 }
 
@@ -193,34 +195,34 @@ func (m *Member) EndRestore(took time.Duration) {
 	defer m.mu.Unlock()
 	s := m.standby
 	_ = s.state.Close()
-	s.state, s.loads = nil, false
-	if m.following() == nil {
-		s.took = took
+	s.state, s.restoring = nil, false
+	if m.backup() == nil {
+		s.restoreTime = took
 	}
-	m.after(moved{rare: true, begun: true})
+	m.notify(changes{state: true, runnable: true})
 }
 
 // HasLastCopy says whether nobody else is known to have the state.
 func (m *Member) HasLastCopy() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.following() != nil {
-		return !m.upstream.hears(m.Clock())
+	if m.backup() != nil {
+		return !m.upstream.isConnected(m.Clock())
 	}
-	return m.role.others().members() == 0
+	return m.role.peerSet().members() == 0
 }
 
 // CloseCheckpoint gives up the state, of which nobody must read any more.
 func (m *Member) CloseCheckpoint() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if s := m.standby; s.isBehind() {
+	if s := m.standby; s.needsRestore() {
 		_ = s.state.Close()
 	}
 }
 
 var (
-	errHurries  = errors.New("replica: the log of a passive backup is at half of its bound")
-	errOutdated = errors.New("replica: a state has come too late: another primary was elected, or this backup " +
+	errRefreshUrgent = errors.New("replica: the log of a passive backup is at half of its bound")
+	errOutdated      = errors.New("replica: a state has come too late: another primary was elected, or this backup " +
 		"executes by now")
 )

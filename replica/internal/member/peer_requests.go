@@ -22,44 +22,44 @@ import (
 func (m *Member) CheckGroup(group uint64) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.isOf(group)
+	return m.checkGroup(group)
 }
 
 // Asks is the question to another replica whether it hears the primary of an epoch.
-func (m *Member) Asks(epoch uint64) *pb.HearsRequest {
+func (m *Member) PreVoteRequest(epoch uint64) *pb.PreVoteRequest {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return &pb.HearsRequest{Group: m.group, Epoch: epoch, Mark: m.mark()}
+	return &pb.PreVoteRequest{Group: m.group, Epoch: epoch, StoreVersion: m.storeVersion()}
 }
 
 // Hears says whether this replica hears the primary of an epoch: the primary hears itself.
-func (m *Member) Hears(req *pb.HearsRequest) *pb.HearsResponse {
+func (m *Member) PreVote(req *pb.PreVoteRequest) *pb.PreVoteResponse {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	resp := &pb.HearsResponse{
+	resp := &pb.PreVoteResponse{
 		Incarnation: m.Self.Incarnation, Replica: m.Self.Name, AcknowledgedEpoch: uint64(m.role.epoch()),
-		TakesOver: m.takingOver() != nil, Quarantined: m.Quarantined(),
+		TakingOver: m.takeover() != nil, Quarantined: m.Quarantined(),
 	}
 	if m.group == 0 || req.GetGroup() != m.group {
 		// A replica without state still knows what its process has seen of the store.
 		if known := m.Store.Known(); known.Group != 0 && known.Group == req.GetGroup() {
-			resp.Mark = markToProto(known)
+			resp.StoreVersion = storeVersionToProto(known)
 		}
 		return resp
 	}
-	m.Learn(req.GetMark())
-	resp.Mark = m.mark()
-	f := m.following()
+	m.ObserveStoreVersion(req.GetStoreVersion())
+	resp.StoreVersion = m.storeVersion()
+	bk := m.backup()
 	// Set in every epoch, or two recovering replicas could wait for each other.
-	resp.MayLack = f != nil && (f.mayLack() || f.isBehind())
+	resp.LogIncomplete = bk != nil && (bk.mayBeIncomplete() || bk.isBehind())
 	if req.GetEpoch() != resp.AcknowledgedEpoch {
 		return resp
 	}
 	switch m.role.(type) {
-	case *Leading, *TakingOver:
-		resp.Hears = true
-	case *following:
-		resp.Hears = m.upstream.hears(m.Clock())
+	case *Primary, *Takeover:
+		resp.PrimaryConnected = true
+	case *backup:
+		resp.PrimaryConnected = m.upstream.isConnected(m.Clock())
 	}
 	return resp
 }
@@ -67,49 +67,49 @@ func (m *Member) Hears(req *pb.HearsRequest) *pb.HearsResponse {
 // Answer tells who was elected all that this backup knows, in chunks, and acknowledges the epoch
 // (R9, R12.1).
 // A primary that a store from before has elected is told how far the store was seen.
-func (m *Member) Answer(req *pb.AnswerRequest) ([]*pb.AnswerResponse, error) {
+func (m *Member) Prepare(req *pb.PrepareRequest) ([]*pb.PrepareResponse, error) {
 	elected := req.GetNewEpoch()
 	e := orderstate.Epoch(elected.GetEpoch())
-	seen := storeguard.Mark{Group: m.group, Epoch: uint64(e), Fence: elected.GetFence()}
-	if err := m.Store.JudgeMark(seen); err != nil {
+	seen := storeguard.Version{Group: m.group, Epoch: uint64(e), InSyncRevision: elected.GetInSyncRevision()}
+	if err := m.Store.CheckElection(seen); err != nil {
 		m.Log.Error("refused a primary that a store from before has elected", "primary",
 			elected.GetPrimary(), "error", err)
-		return []*pb.AnswerResponse{{Mark: m.mark()}}, nil
+		return []*pb.PrepareResponse{{StoreVersion: m.storeVersion()}}, nil
 	}
-	m.Learn(req.GetMark())
+	m.ObserveStoreVersion(req.GetStoreVersion())
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if l := m.leading(); l != nil && l.Succession.offers && e > l.Epoch {
-		l.Succession.deposed()
+	if pr := m.primary(); pr != nil && pr.Handover.offered && e > pr.Epoch {
+		pr.Handover.stepDown()
 	}
-	f := m.following()
-	if f == nil {
+	bk := m.backup()
+	if bk == nil {
 		if e > m.role.epoch() && m.role.history() != nil {
 			m.end(ErrDeposed)
 		}
 		return nil, status.Error(codes.FailedPrecondition, "understudy: this replica isn't a backup")
 	}
-	known, err := f.backup.Answer(e)
+	known, err := bk.state.Prepare(e)
 	if err != nil {
 		return nil, status.Error(codes.FailedPrecondition, err.Error())
 	}
-	m.leader = election.Member{Name: elected.GetPrimary(), Incarnation: elected.GetIncarnation()}
-	m.fence, f.start = elected.GetFence(), nil
-	starts := wire.StartsToProto(f.backup.History().Starts())
-	runs, err := f.m.runsOf(f.backup.History(), known)
+	m.knownPrimary = election.Member{Name: elected.GetPrimary(), Incarnation: elected.GetIncarnation()}
+	m.fence, bk.start = elected.GetInSyncRevision(), nil
+	starts := wire.StartsToProto(bk.state.History().Starts())
+	runs, err := bk.m.sealRuns(bk.state.History(), known)
 	if m.upstream != nil {
-		m.upstream.cut(errNewEpoch)
+		m.upstream.cancel(errNewEpoch)
 	}
-	m.after(moved{rare: true})
+	m.notify(changes{state: true})
 	if err != nil {
 		return nil, status.Error(codes.Internal, err.Error())
 	}
-	part, size := &pb.AnswerResponse{Starts: starts}, 0
-	part.HasUpTo, part.LacksFrom = uint64(f.logBase()), uint64(f.backup.Last())+1
-	parts := []*pb.AnswerResponse{part}
+	part, size := &pb.PrepareResponse{Starts: starts}, 0
+	part.CompactedTo, part.NextOrderNum = uint64(bk.logBase()), uint64(bk.state.Last())+1
+	parts := []*pb.PrepareResponse{part}
 	for _, r := range runs {
 		if size += len(r.GetSealed()); size > wire.ChunkSize && len(part.Order) > 0 {
-			part, size = new(pb.AnswerResponse), len(r.GetSealed())
+			part, size = new(pb.PrepareResponse), len(r.GetSealed())
 			parts = append(parts, part)
 		}
 		part.Order = append(part.Order, r)
@@ -119,16 +119,16 @@ func (m *Member) Answer(req *pb.AnswerRequest) ([]*pb.AnswerResponse, error) {
 }
 
 // Logged is a message of the log, in chunks; none if it isn't there (¶47).
-func (m *Member) Logged(id *pb.MessageID) []*pb.LoggedMessage {
+func (m *Member) FetchMessage(id *pb.MessageID) []*pb.LoggedMessage {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	logged, ok := m.role.history().Has(orderstate.MessageID{
+	logged, ok := m.role.history().Lookup(orderstate.MessageID{
 		Session: orderstate.Session(id.GetSession()), SeqNum: orderstate.SeqNum(id.GetSeqNum()),
 	})
 	if !ok {
 		return nil
 	}
-	return chunked(loggedMessage(logged))
+	return splitMessage(loggedMessage(logged))
 }
 
 // Snapshot gives a joiner, or a passive backup, the state as of a turn's boundary, no earlier than
@@ -136,7 +136,7 @@ func (m *Member) Logged(id *pb.MessageID) []*pb.LoggedMessage {
 // it waits, and calls waits every second with the name of their method. If who asks isn't patient,
 // the primary breaks these calls in the end, and orders a mark (S15).
 func (m *Member) Snapshot(
-	ctx context.Context, req *pb.SnapshotRequest, waits func(method string) error,
+	ctx context.Context, req *pb.FetchCheckpointRequest, onBlocked func(method string) error,
 ) (*executor.Snapshot, error) {
 	e := orderstate.Epoch(req.GetEpoch())
 	m.recordSnapshotRequest(req)
@@ -148,40 +148,40 @@ func (m *Member) Snapshot(
 		err      error
 	}
 	snapshot := func() (r result) {
-		past, err := m.past(e)
+		past, err := m.protocolState(e)
 		if r.err = err; err == nil {
-			r.snapshot, r.err = m.Machine.Snapshot(past)
+			r.snapshot, r.err = m.Executor.Snapshot(past)
 		}
 		return r
 	}
 	marked := make(chan result, 1)
 	for n := 0; ; n++ {
-		if err := m.Machine.Take(ctx); err != nil {
+		if err := m.Executor.AcquireTurn(ctx); err != nil {
 			return nil, err
 		}
-		method, _ := m.Machine.Stays()
+		method, _ := m.Executor.NonResumableStreams()
 		if method == "" {
-			defer m.Machine.End()
+			defer m.Executor.ReleaseTurn()
 			r := snapshot()
 			return r.snapshot, r.err
 		}
 		if n == 0 {
-			defer m.Machine.AtMark(func() { marked <- snapshot() })()
-			if !req.GetPatient() {
-				m.gives(1)
-				defer m.gives(-1)
+			defer m.Executor.OnBarrier(func() { marked <- snapshot() })()
+			if !req.GetWaitForStreams() {
+				m.addBlockedSnapshots(1)
+				defer m.addBlockedSnapshots(-1)
 			}
 		}
-		m.Machine.End()
+		m.Executor.ReleaseTurn()
 		select {
 		case r := <-marked:
 			return r.snapshot, r.err
-		case <-time.After(Heartbeat):
+		case <-time.After(HeartbeatInterval):
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
 		}
 		if n%10 == 9 {
-			if err := waits(method); err != nil {
+			if err := onBlocked(method); err != nil {
 				return nil, err
 			}
 		}
@@ -190,63 +190,63 @@ func (m *Member) Snapshot(
 
 // errStale refuses a snapshot for who follows another epoch: a transfer begun in an older one
 // starts again (R13).
-var errStale = status.Error(codes.Unavailable, "understudy: the epoch has changed")
+var errEpochChanged = status.Error(codes.Unavailable, "understudy: the epoch has changed")
 
 // isIn says whether what a replica has executed is in the order of an epoch: it leads that, or
 // follows it, and knows where it starts.
-func isIn(r role, e orderstate.Epoch) bool {
-	if f, ok := r.(*following); ok {
-		in, _, ok := f.backup.Acknowledgement()
+func inEpoch(r role, e orderstate.Epoch) bool {
+	if bk, ok := r.(*backup); ok {
+		in, _, ok := bk.state.Acknowledgement()
 		return ok && in == e
 	}
-	l, ok := r.(*Leading)
-	return ok && l.Epoch == e
+	pr, ok := r.(*Primary)
+	return ok && pr.Epoch == e
 }
 
 // awaitExecuted waits until this replica has executed so much, in an epoch.
-func (m *Member) awaitExecuted(ctx context.Context, e orderstate.Epoch, least orderstate.OrderNum) error {
+func (m *Member) awaitExecuted(ctx context.Context, e orderstate.Epoch, minimum orderstate.OrderNum) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	err := m.awaitProgress(ctx, func() bool {
-		return m.role.epoch() > e || m.Machine.Executed() >= least && isIn(m.role, e)
+		return m.role.epoch() > e || m.Executor.Executed() >= minimum && inEpoch(m.role, e)
 	})
-	if err == nil && !isIn(m.role, e) {
-		err = errStale
+	if err == nil && !inEpoch(m.role, e) {
+		err = errEpochChanged
 	}
 	return err
 }
 
 // gives counts the snapshots that wait for streaming calls.
-func (m *Member) gives(n int) {
+func (m *Member) addBlockedSnapshots(n int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.giving += n
+	m.blockedSnapshots += n
 }
 
 // past is what the protocol knows as of the last executed turn, if that is in an epoch's order. In
 // a turn. It takes mu.
-func (m *Member) past(e orderstate.Epoch) (executor.Past, error) {
+func (m *Member) protocolState(e orderstate.Epoch) (executor.ProtocolState, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if !isIn(m.role, e) {
-		return executor.Past{}, errStale
+	if !inEpoch(m.role, e) {
+		return executor.ProtocolState{}, errEpochChanged
 	}
 	if m.Quarantine.evidence().state != nil {
-		return executor.Past{}, ErrQuarantined
+		return executor.ProtocolState{}, ErrQuarantined
 	}
-	return m.executedPast(), nil
+	return m.executedProtocolState(), nil
 }
 
 // executedPast returns the protocol state as of the last executed entry. The caller must hold the
 // turn and the mutex.
-func (m *Member) executedPast() executor.Past {
-	h, executed := m.role.history(), m.Machine.Executed()
-	past := executor.Past{
-		Executed: executed, LastTime: h.TimeAt(executed), Starts: h.Starts(), Store: m.mark(),
-		Sessions: h.SessionStates(executed), Absent: make(map[orderstate.Session]time.Duration, len(m.sources.absent)),
+func (m *Member) executedProtocolState() executor.ProtocolState {
+	h, executed := m.role.history(), m.Executor.Executed()
+	past := executor.ProtocolState{
+		Executed: executed, LastTime: h.TimeAt(executed), Starts: h.Starts(), Store: m.storeVersion(),
+		Sessions: h.SessionStates(executed), Absent: make(map[orderstate.Session]time.Duration, len(m.clients.absent)),
 	}
 	now := m.Clock()
-	for s, since := range m.sources.absent {
+	for s, since := range m.clients.absent {
 		past.Absent[s] = now - since
 	}
 	return past

@@ -9,7 +9,7 @@ import (
 // fails repeatedly must therefore follow the primary for a while before it is required again.
 const (
 	evictionWindow = time.Minute // evictions further apart than this are unrelated
-	minProbation   = 10 * Silence
+	minProbation   = 10 * HeartbeatTimeout
 	maxProbation   = time.Minute
 )
 
@@ -34,6 +34,6 @@ func (e evictions) record(process uint64, now time.Duration) time.Duration {
 }
 
 // onProbation reports whether a joiner must follow for longer before it enters the required set.
-func (rs *Roster) onProbation(f *Follower) bool {
-	return f.heard-max(f.since, f.lapsed) < rs.evictions[f.peer.process].probation && !rs.belowFloor()
+func (tr *Tracker) onProbation(bs *BackupStream) bool {
+	return bs.lastRecv-max(bs.restoredAt, bs.lapsed) < tr.evictions[bs.peer.process].probation && !tr.belowFloor()
 }

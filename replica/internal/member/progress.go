@@ -13,117 +13,117 @@ import (
 // has got further.
 
 var (
-	errHangs = fmt.Errorf(
+	errExecutionStalled = fmt.Errorf(
 		"replica: another replica has executed more, and nothing was executed here for %v: a handler hangs",
-		executeSilence,
+		stallTimeout,
 	)
-	errFull  = errors.New("replica: it holds more messages that it hasn't executed than a log may have")
-	errLacks = fmt.Errorf("replica: calls wait for it, and what it holds of the order hasn't grown for %v",
-		executeSilence)
-	errOwes = fmt.Errorf("replica: the log is nearly full, since it hasn't acknowledged for %v what was ordered",
-		fullSilence)
+	errBacklogFull    = errors.New("replica: it holds more messages that it hasn't executed than a log may have")
+	errCatchUpStalled = fmt.Errorf("replica: calls wait for it, and what it holds of the order hasn't grown for %v",
+		stallTimeout)
+	errAckTimeout = fmt.Errorf("replica: the log is nearly full, since it hasn't acknowledged for %v what was ordered",
+		fullLogAckTimeout)
 )
 
 // stuck says why a follower that is heard can't stay: it executes nothing though there is something
 // to execute; or what it hasn't executed is more than a log may have; or it holds up the log of
 // all. A slow one that moves stays.
-func (rs *Roster) stuck(f *Follower, now time.Duration) error {
-	if f.peer.stage == empty || f.since == 0 {
+func (tr *Tracker) checkProgress(bs *BackupStream, now time.Duration) error {
+	if bs.peer.stage == stageEmpty || bs.restoredAt == 0 {
 		return nil
 	}
-	limit := executeSilence
-	if rs.gives(f) || f.resyncing {
-		f.gave = now
+	limit := stallTimeout
+	if tr.isDonor(bs) || bs.resyncing {
+		bs.donatedAt = now
 	}
-	if f.gave != 0 && now-f.gave <= executeSilence {
-		limit += TransferSilence // its Snapshot took a turn, and it has to catch up
+	if bs.donatedAt != 0 && now-bs.donatedAt <= stallTimeout {
+		limit += TransferTimeout // its Snapshot took a turn, and it has to catch up
 	}
-	held, _ := rs.l.primary.Acknowledged(f.peer.id)
+	held, _ := tr.pr.state.Acknowledged(bs.peer.id)
 	switch {
-	case !rs.idles(f) && f.executed < rs.m.Machine.Executed() && now-f.moved > limit:
-		return errHangs
-	case f.full && f.executed < rs.l.primary.Stable() || held > f.executed+maxLog:
-		return errFull
+	case !tr.isPassive(bs) && bs.executed < tr.m.Executor.Executed() && now-bs.progressAt > limit:
+		return errExecutionStalled
+	case bs.full && bs.executed < tr.pr.state.Stable() || held > bs.executed+maxLog:
+		return errBacklogFull
 	}
-	return f.lags(rs.l, held, now)
+	return bs.checkAckLag(tr.pr, held, now)
 }
 
 // lags says why calls are about to wait for a follower that holds the order up to held: the log is
 // three quarters full, and for a while it hasn't acknowledged what was ordered by then, which is
 // noted here. Or they wait already, since the gate does, for a passive one that comes to hold no
 // more: what it lacks may be forgotten here, and a state is only given once the gate is open.
-func (f *Follower) lags(l *Leading, held orderstate.OrderNum, now time.Duration) error {
-	owes, limit, why := l.primary.Last(), fullSilence, errOwes
-	waits := !l.gate && l.Roster.idles(f)
+func (bs *BackupStream) checkAckLag(pr *Primary, held orderstate.OrderNum, now time.Duration) error {
+	owes, limit, cause := pr.state.Last(), fullLogAckTimeout, errAckTimeout
+	waits := !pr.serving && pr.Tracker.isPassive(bs)
 	if waits {
-		owes, limit, why = min(held+1, owes), executeSilence, errLacks
+		owes, limit, cause = min(held+1, owes), stallTimeout, errCatchUpStalled
 	}
 	switch {
-	case !f.peer.stage.isRequired() || !waits && l.primary.History().Logged() < l.m.Memory.ForLog()/4*3:
-		f.owes = 0
-	case f.owes == 0 || held >= f.owes:
-		f.owes, f.owesSince = owes, now
-	case now-f.owesSince > limit:
-		return why
+	case !bs.peer.stage.isRequired() || !waits && pr.state.History().Logged() < pr.m.Memory.LogLimit()/4*3:
+		bs.ackTarget = 0
+	case bs.ackTarget == 0 || held >= bs.ackTarget:
+		bs.ackTarget, bs.ackTargetAt = owes, now
+	case now-bs.ackTargetAt > limit:
+		return cause
 	}
 	return nil
 }
 
 // gives says whether a follower is giving a joiner its snapshot.
-func (rs *Roster) gives(f *Follower) bool {
-	return rs.peers.contains(func(p *peer) bool {
-		return p.stage == empty && p.stream != nil && p.stream.donor == f.peer.member.Name
+func (tr *Tracker) isDonor(bs *BackupStream) bool {
+	return tr.peers.contains(func(p *peer) bool {
+		return p.stage == stageEmpty && p.stream != nil && p.stream.donor == bs.peer.member.Name
 	})
 }
 
 // Gone lists the members that aren't there, or don't move. began is when the epoch did: peers that
 // answered have Silence to open their streams. Members that the floor needs are retained instead.
-func (rs *Roster) Gone(began time.Duration) []Leaving {
-	rs.m.mu.Lock()
-	defer rs.m.mu.Unlock()
-	var gone []Leaving
-	now := rs.m.Clock()
-	for _, p := range rs.peers {
-		f := p.stream
+func (tr *Tracker) CheckMembers(began time.Duration) []FailedMember {
+	tr.m.mu.Lock()
+	defer tr.m.mu.Unlock()
+	var failed []FailedMember
+	now := tr.m.Clock()
+	for _, p := range tr.peers {
+		bs := p.stream
 		switch {
-		case p.stage != inSync: // its removal must come after it was added
-		case p.hasLeft(rs.m.view):
-			gone = append(gone, Leaving{p.member, errLeft})
-		case f != nil && now-f.heard > Silence,
-			f == nil && p.retained,
-			f == nil && p.lost != 0 && now-p.lost > Reconnect,
-			f == nil && p.lost == 0 && now-began > Silence:
-			gone = append(gone, Leaving{p.member, errSilent})
-		case f != nil:
-			if err := rs.stuck(f, now); err != nil {
-				gone = append(gone, Leaving{p.member, err})
+		case p.stage != stageInSync: // its removal must come after it was added
+		case p.hasLeft(tr.m.view):
+			failed = append(failed, FailedMember{p.member, errDeregistered})
+		case bs != nil && now-bs.lastRecv > HeartbeatTimeout,
+			bs == nil && p.retained,
+			bs == nil && p.lost != 0 && now-p.lost > ReconnectTimeout,
+			bs == nil && p.lost == 0 && now-began > HeartbeatTimeout:
+			failed = append(failed, FailedMember{p.member, errHeartbeatTimeout})
+		case bs != nil:
+			if err := tr.checkProgress(bs, now); err != nil {
+				failed = append(failed, FailedMember{p.member, err})
 			}
 		}
 	}
-	return rs.applyFloor(gone, now)
+	return tr.applyFloor(failed, now)
 }
 
 // DropSilent cuts the joiners that aren't heard, or don't move: one that is counted holds up the
 // stable point.
-func (rs *Roster) DropSilent() {
-	rs.m.mu.Lock()
-	defer rs.m.mu.Unlock()
-	now := rs.m.Clock()
-	for _, p := range rs.peers {
-		f := p.stream
-		if f == nil || !f.joins() {
+func (tr *Tracker) DropFailedJoiners() {
+	tr.m.mu.Lock()
+	defer tr.m.mu.Unlock()
+	now := tr.m.Clock()
+	for _, p := range tr.peers {
+		bs := p.stream
+		if bs == nil || !bs.isJoining() {
 			continue
 		}
-		limit := joinSilence
-		if p.stage >= counted {
-			limit = Silence
+		limit := joinHeartbeatTimeout
+		if p.stage >= stageRequired {
+			limit = HeartbeatTimeout
 		}
-		why := rs.stuck(f, now)
-		if now-f.heard > limit {
-			why = errSilent
+		cause := tr.checkProgress(bs, now)
+		if now-bs.lastRecv > limit {
+			cause = errHeartbeatTimeout
 		}
-		if why != nil {
-			rs.drop(f, why)
+		if cause != nil {
+			tr.drop(bs, cause)
 		}
 	}
 }

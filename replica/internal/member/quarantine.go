@@ -34,20 +34,20 @@ type Quarantine struct {
 	// quarantine: a frequent listing in map order would otherwise leave no electable backup.
 	harmless map[string]bool
 	// release shows that this build behaves unlike the primary's. A new state does not change that.
-	release *executor.Difference
+	release *executor.Mismatch
 	// promotions counts the Promote calls in progress, which suspend the quarantine.
 	promotions int
 }
 
 // mismatch summarises the pending mismatches of one method.
 type mismatch struct {
-	first   *executor.Difference
+	first   *executor.Mismatch
 	upTo    orderstate.OrderNum // a state verified or replaced at this entry or later resolves them
 	replace bool                // comparing the state cannot resolve them
 }
 
 // add records a mismatch that was found with the entries up to upTo executed.
-func (q *Quarantine) add(d *executor.Difference, upTo orderstate.OrderNum, replace bool) {
+func (q *Quarantine) add(d *executor.Mismatch, upTo orderstate.OrderNum, replace bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.pending == nil {
@@ -60,7 +60,7 @@ func (q *Quarantine) add(d *executor.Difference, upTo orderstate.OrderNum, repla
 }
 
 // setRelease records the first evidence against this build, or withdraws it if d is nil.
-func (q *Quarantine) setRelease(d *executor.Difference) {
+func (q *Quarantine) setRelease(d *executor.Mismatch) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.release == nil || d == nil {
@@ -106,8 +106,8 @@ func (q *Quarantine) Clear() {
 
 // evidence is a consistent view of a Quarantine.
 type evidence struct {
-	state    *executor.Difference // the first mismatch that makes the state suspect, or nil
-	release  *executor.Difference
+	state    *executor.Mismatch // the first mismatch that makes the state suspect, or nil
+	release  *executor.Mismatch
 	pending  bool // the state must be compared or replaced
 	replace  bool // it must be replaced
 	promoted bool
@@ -161,8 +161,8 @@ func (m *Member) Quarantined() bool {
 // quarantineChanged notifies the journal, the primary and all waiters.
 func (m *Member) quarantineChanged() {
 	m.saveQuarantine(false)
-	m.upstream.isDue()
-	m.after(moved{rare: true})
+	m.upstream.scheduleAck()
+	m.notify(changes{state: true})
 }
 
 // SuspendQuarantine lets the replica become primary until resume is called. If it starts serving
@@ -191,7 +191,7 @@ func (m *Member) AwaitEligible(ctx context.Context, e orderstate.Epoch) {
 // saveQuarantine appends the evidence to the journal if it has changed, or if there is any and
 // repeat is set. It returns the number of the record, or 0 if it appended none.
 func (m *Member) saveQuarantine(repeat bool) uint64 {
-	k, e := &m.keeper, m.Quarantine.evidence()
+	k, e := &m.writer, m.Quarantine.evidence()
 	// During RecoverFrom the journal is the new group's, and must stay empty.
 	if k.journal == nil || k.closed || m.role.history() == nil || m.role.epoch() == recoveryEpoch {
 		return 0
@@ -204,14 +204,14 @@ func (m *Member) saveQuarantine(repeat bool) uint64 {
 		return 0
 	}
 	k.quarantine = now
-	record, err := proto.Marshal(&pb.Kept{Quarantine: &pb.Quarantine{
+	record, err := proto.Marshal(&pb.JournalRecord{Quarantine: &pb.Quarantine{
 		Build: m.Build, State: mismatchToProto(e.state), Release: mismatchToProto(e.release),
 	}})
 	if err != nil {
 		m.end(err)
 		return 0
 	}
-	defer k.journal.Sync()
+	defer k.journal.RequestSync()
 	return k.journal.Append(record)
 }
 
@@ -222,19 +222,19 @@ func (m *Member) RetainQuarantine(ctx context.Context) (err error) {
 	number := m.saveQuarantine(true)
 	m.mu.Unlock()
 	if number > 0 {
-		_, err = m.Journal.Durable(ctx, number-1)
+		_, err = m.Journal.WaitDurable(ctx, number-1)
 	}
 	return err
 }
 
-var quarantineField = new(pb.Kept).ProtoReflect().Descriptor().Fields().ByName("quarantine").Number()
+var quarantineField = new(pb.JournalRecord).ProtoReflect().Descriptor().Fields().ByName("quarantine").Number()
 
 // QuarantineRecord decodes a journal record that holds a quarantine. For others it returns nil.
 func QuarantineRecord(record []byte) *pb.Quarantine {
 	if field, _, _ := protowire.ConsumeTag(record); field != quarantineField {
 		return nil
 	}
-	var kept pb.Kept
+	var kept pb.JournalRecord
 	if proto.Unmarshal(record, &kept) != nil {
 		return nil // recovery rejects the journal
 	}
@@ -248,83 +248,83 @@ func (m *Member) LoadQuarantine(saved *pb.Quarantine, checkpoint orderstate.Orde
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	state, release := mismatchFromProto(saved.GetState()), mismatchFromProto(saved.GetRelease())
-	m.keeper.quarantine = evidence{state: state, release: release}
+	m.writer.quarantine = evidence{state: state, release: release}
 	sameBuild := saved.GetBuild() == m.Build
 	if state != nil && (sameBuild || checkpoint >= state.First) {
 		m.Quarantine.add(state, 0, true)
 	}
 	if release != nil && sameBuild {
 		m.Quarantine.setRelease(release)
-		m.Stats.Difference.CompareAndSwap(nil, release)
+		m.Stats.FirstMismatch.CompareAndSwap(nil, release)
 	}
 }
 
-func mismatchToProto(d *executor.Difference) *pb.Mismatch {
+func mismatchToProto(d *executor.Mismatch) *pb.Mismatch {
 	if d == nil {
 		return nil
 	}
-	return &pb.Mismatch{First: uint64(d.First), Last: uint64(d.Last), Method: d.Method, Description: d.What}
+	return &pb.Mismatch{First: uint64(d.First), Last: uint64(d.Last), Method: d.Method, Description: d.Detail}
 }
 
-func mismatchFromProto(p *pb.Mismatch) *executor.Difference {
+func mismatchFromProto(p *pb.Mismatch) *executor.Mismatch {
 	if p == nil {
 		return nil
 	}
-	return &executor.Difference{
+	return &executor.Mismatch{
 		First: orderstate.OrderNum(p.GetFirst()), Last: orderstate.OrderNum(p.GetLast()), Method: p.GetMethod(),
-		What: p.GetDescription(),
+		Detail: p.GetDescription(),
 	}
 }
 
 // WarnIfUnprotected logs a warning when the primary loses the last backup that could take over.
 // began is the start of the epoch on the member's clock.
-func (rs *Roster) WarnIfUnprotected(began time.Duration) {
-	rs.m.mu.Lock()
-	defer rs.m.mu.Unlock()
+func (tr *Tracker) WarnIfUnprotected(began time.Duration) {
+	tr.m.mu.Lock()
+	defer tr.m.mu.Unlock()
 	var causes []string
-	for _, p := range rs.peers {
+	for _, p := range tr.peers {
 		seen := max(began, p.lost)
 		if p.stream != nil {
-			seen = p.stream.heard
+			seen = p.stream.lastRecv
 		}
 		switch {
-		case p.stage != inSync:
+		case p.stage != stageInSync:
 		case p.quarantined:
 			causes = append(causes, p.member.Name+" is quarantined after a mismatch")
-		case rs.m.Clock()-seen > Silence:
+		case tr.m.Clock()-seen > HeartbeatTimeout:
 			causes = append(causes, p.member.Name+" is unreachable")
 		default:
-			rs.unprotected, rs.lastLoss = false, ""
+			tr.unprotected, tr.lastLoss = false, ""
 			return
 		}
 	}
-	if rs.lastLoss != "" {
-		causes = append(causes, rs.lastLoss)
+	if tr.lastLoss != "" {
+		causes = append(causes, tr.lastLoss)
 	}
-	if rs.unprotected || len(causes) == 0 || rs.l.over() { // a new group has lost nothing
+	if tr.unprotected || len(causes) == 0 || tr.pr.isOver() { // a new group has lost nothing
 		return
 	}
-	rs.unprotected = true
+	tr.unprotected = true
 	slices.Sort(causes)
-	rs.m.Log.Warn("primary has no backup that can take over", "cause", strings.Join(causes, "; "))
+	tr.m.Log.Warn("primary has no backup that can take over", "cause", strings.Join(causes, "; "))
 }
 
 // awaitResynced gives quarantined backups time to fetch the state of a primary that is about to
 // stop and has no other successor.
-func (rs *Roster) awaitResynced(ctx context.Context) {
-	timeout := TransferSilence
+func (tr *Tracker) awaitResynced(ctx context.Context) {
+	timeout := TransferTimeout
 	if deadline, ok := ctx.Deadline(); ok {
 		timeout = time.Until(deadline) * 3 / 4 // the rest is for the handover and the checkpoint
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	_ = rs.m.await(ctx, func() bool {
+	_ = tr.m.await(ctx, func() bool {
 		resyncing := func(p *peer) bool { return p.quarantined && p.stream != nil && p.stream.resyncing }
-		return !rs.peers.contains(resyncing) || !rs.l.gate || rs.successor("") != nil
+		return !tr.peers.contains(resyncing) || !tr.pr.serving || tr.successor("") != nil
 	})
 }
 
 // hasQuarantined reports whether the named backup is quarantined, or any backup if name is empty.
-func (rs *Roster) hasQuarantined(name string) bool {
-	return rs.peers.contains(func(p *peer) bool { return p.quarantined && (name == "" || p.member.Name == name) })
+func (tr *Tracker) hasQuarantined(name string) bool {
+	return tr.peers.contains(func(p *peer) bool { return p.quarantined && (name == "" || p.member.Name == name) })
 }

@@ -12,66 +12,66 @@ import (
 
 // keeps counts what a stream keeps of a frame that isn't whole yet. It is of its session's share;
 // beyond that such a frame is dropped, as one that is whole would be.
-func (a *Attachment) keeps(frames *wire.Assembler) {
-	m := a.m
-	held := frames.Held()
-	if held == a.partial {
+func (cs *ClientStream) accountPartial(frames *wire.Assembler) {
+	m := cs.m
+	held := frames.Buffered()
+	if held == cs.partial {
 		return
 	}
-	m.sources.partial -= a.partial
-	a.partial = 0
-	defer m.sources.counts()
+	m.clients.partial -= cs.partial
+	cs.partial = 0
+	defer m.clients.updateBudget()
 	if held == 0 {
 		return
 	}
-	m.sources.counts()
-	t := m.takingOver() // what it has asked for again may be as much, of all, as a log
-	asked := t != nil && t.again[a.session] && m.sources.partial+held <= m.Memory.ForLog()
-	if !asked && !m.Memory.Fits(m.role.history().Of(a.session).WaitingBytes, held) {
-		a.drops(held)
+	m.clients.updateBudget()
+	t := m.takeover() // what it has asked for again may be as much, of all, as a log
+	asked := t != nil && t.resending[cs.session] && m.clients.partial+held <= m.Memory.LogLimit()
+	if !asked && !m.Memory.FitsRequest(m.role.history().Usage(cs.session).WaitingBytes, held) {
+		cs.recordDrop(held)
 		frames.Drop()
 		return
 	}
-	a.partial = held
-	m.sources.partial += held
+	cs.partial = held
+	m.clients.partial += held
 }
 
 // logFrame logs a message for its order to come. The primary has its messages from the RPCs. Frames
 // beyond the session's share of the log are dropped: what is ordered of them is fetched. But one
 // that was announced is always kept: the order waits for it. It says false of one that was dropped.
-func (a *Attachment) logFrame(msg orderstate.Message) bool {
-	m := a.m
-	f := m.role.logs()
-	if f == nil {
+func (cs *ClientStream) logFrame(msg orderstate.Message) bool {
+	m := cs.m
+	bk := m.role.asBackup()
+	if bk == nil {
 		return true
 	}
-	h := f.backup.History()
-	old, again := h.Has(msg.MessageID)
-	of, more := h.Of(msg.Session), msg.Size-old.Size
-	inShare := again || of.Waiting < maxOutstanding
+	h := bk.state.History()
+	old, again := h.Lookup(msg.MessageID)
+	usage, more := h.Usage(msg.Session), msg.Size-old.Size
+	withinQuota := again || usage.Waiting < maxOutstanding
 	if more > 0 {
-		inShare = inShare && m.Memory.Fits(of.WaitingBytes+a.partial-old.Size, more)
+		withinQuota = withinQuota && m.Memory.FitsRequest(usage.WaitingBytes+cs.partial-old.Size, more)
 	}
-	if !inShare && !f.backup.Announces(msg) {
-		a.drops(msg.Size)
+	if !withinQuota && !bk.state.IsAnnounced(msg) {
+		cs.recordDrop(msg.Size)
 		return false
 	}
-	_, logged := f.backup.Message(msg)
-	m.after(moved{Moved: logged})
+	_, logged := bk.state.AddMessage(msg)
+	m.notify(changes{Changes: logged})
 	return true
 }
 
 // drops notes that a frame was dropped, and says so once for each stream.
-func (a *Attachment) drops(size int) {
-	m := a.m
+func (cs *ClientStream) recordDrop(size int) {
+	m := cs.m
 	m.Stats.Dropped.Add(1)
-	if a.dropped {
+	if cs.dropped {
 		return
 	}
-	a.dropped = true
-	of := m.role.history().Of(a.session)
-	m.rarely(slog.LevelWarn,
+	cs.dropped = true
+	usage := m.role.history().Usage(cs.session)
+	m.logThrottled(slog.LevelWarn,
 		"dropped a request that nobody has ordered, beyond its session's share of the log: what is ordered is fetched",
-		"session", uint64(a.session), "bytes", size, "waiting", of.Waiting, "waitingBytes", of.WaitingBytes,
-		"taken", m.Memory.Taken(), "memory", m.Memory.Bound())
+		"session", uint64(cs.session), "bytes", size, "waiting", usage.Waiting, "waitingBytes", usage.WaitingBytes,
+		"taken", m.Memory.Used(), "memory", m.Memory.Limit())
 }

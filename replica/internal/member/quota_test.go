@@ -11,64 +11,64 @@ import (
 
 // A session has at most 8,192 replies that its source hasn't declared to have: counted, wherever
 // the seqNums are.
-func TestUndeclaredRepliesAreBounded(t *testing.T) {
+func TestUnacknowledgedRepliesAreBounded(t *testing.T) {
 	t.Parallel()
-	m := leadingAlone(t)
+	m := newTestPrimary(t)
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.leading().primary.Open(orderstate.Nonce{1}, 1, nil, m.leading().now())
-	asks := func(q, mark orderstate.SeqNum) error {
+	m.primary().state.Open(orderstate.Nonce{1}, 1, nil, m.primary().now())
+	order := func(q, mark orderstate.SeqNum) error {
 		asked := orderstate.Message{MessageID: orderstate.MessageID{Session: 1, SeqNum: q}, AnsweredUpTo: mark}
-		if err := m.leading().inShare(asked); err != nil {
+		if err := m.primary().checkReplyQuota(asked); err != nil {
 			return err
 		}
-		m.leading().primary.Order(asked, m.leading().now())
+		m.primary().state.Order(asked, m.primary().now())
 		return nil
 	}
 	// A good source's come in any order, and the next ones declare the first.
 	for q := orderstate.SeqNum(2 * maxOutstanding); q > 0; q -= 2 {
-		if err := asks(q, 0); err != nil {
+		if err := order(q, 0); err != nil {
 			t.Fatalf("%d: %v", q, err)
 		}
 	}
-	wantCode(t, asks(3*maxOutstanding, 0), codes.ResourceExhausted)
-	if err := asks(2, 0); err != nil {
+	wantCode(t, order(3*maxOutstanding, 0), codes.ResourceExhausted)
+	if err := order(2, 0); err != nil {
 		t.Errorf("a duplicate: %v", err)
 	}
-	if err := asks(2*maxOutstanding+2, maxOutstanding); err != nil {
+	if err := order(2*maxOutstanding+2, maxOutstanding); err != nil {
 		t.Errorf("with a mark: %v", err)
 	}
-	if n := m.leading().primary.History().Of(1).Outstanding; n != maxOutstanding/2+1 {
+	if n := m.primary().state.History().Usage(1).Outstanding; n != maxOutstanding/2+1 {
 		t.Errorf("%d are outstanding", n)
 	}
 	// Marks in a gap free nothing.
 	for q := orderstate.SeqNum(0); q < maxOutstanding; q++ {
-		if err := asks(1<<40+q, maxOutstanding+1); err != nil {
+		if err := order(1<<40+q, maxOutstanding+1); err != nil {
 			break
 		}
 	}
-	if n := m.leading().primary.History().Of(1).Outstanding; n != maxOutstanding {
+	if n := m.primary().state.History().Usage(1).Outstanding; n != maxOutstanding {
 		t.Errorf("%d are outstanding", n)
 	}
 }
 
 // A source isn't told again where thousands of epochs started, of which it knows, or which were
 // before its session: it would take them for malformed, and be locked out.
-func TestStartsThatDecideNothingArentTold(t *testing.T) {
+func TestIrrelevantEpochStartsAreNotSent(t *testing.T) {
 	t.Parallel()
 	s := &pb.EpochStart{Epoch: 3001, FirstOrderNum: 6002, Stable: 9}
 	for e := range uint64(3000) {
 		s.Earlier = append(s.Earlier, &pb.Start{Epoch: e + 1, FirstOrderNum: 2 * (e + 1)})
 	}
 	for what, tt := range map[string]struct {
-		a           *Attachment
+		a           *ClientStream
 		first, left int
 	}{
-		"was there":            {&Attachment{session: 1, told: 2998}, 2999, 2},
-		"is told for the time": {&Attachment{session: 5990}, 2996, 5},
-		"knows all":            {&Attachment{session: 1, told: 3000}, 0, 0},
+		"was there":            {&ClientStream{session: 1, knownEpoch: 2998}, 2999, 2},
+		"is told for the time": {&ClientStream{session: 5990}, 2996, 5},
+		"knows all":            {&ClientStream{session: 1, knownEpoch: 3000}, 0, 0},
 	} {
-		got := tt.a.starts(s)
+		got := tt.a.filterStarts(s)
 		if len(got.Earlier) != tt.left || got.Epoch != 3001 || got.FirstOrderNum != 6002 || got.Stable != 9 {
 			t.Errorf("who %s: told %v of %d", what, got.Epoch, len(got.Earlier))
 		} else if tt.left > 0 && got.Earlier[0].Epoch != uint64(tt.first) {
@@ -76,7 +76,7 @@ func TestStartsThatDecideNothingArentTold(t *testing.T) {
 		}
 	}
 	few := &pb.EpochStart{Epoch: 3, Earlier: s.Earlier[:2]}
-	if (&Attachment{told: 2}).starts(few) != few || (&Attachment{}).starts(nil) != nil {
+	if (&ClientStream{knownEpoch: 2}).filterStarts(few) != few || (&ClientStream{}).filterStarts(nil) != nil {
 		t.Error("a few are copied")
 	}
 }

@@ -7,74 +7,74 @@ import (
 )
 
 // Breaker finds streaming calls that are to be broken (S10, S15), and breaks them.
-type Breaker struct {
-	l     *Leading
+type StreamReaper struct {
+	pr    *Primary
 	began time.Duration // the reign: who couldn't reach a backup has its time from then on
 	// Since when a joiner waits for calls whose handlers can't be entered again; 0: none does.
-	joins  time.Duration
-	looked time.Duration // last
+	blockedSince time.Duration
+	lastCheck    time.Duration // last
 }
 
 // Breaks are streaming calls at whose other end nobody is, and whether all are to go that keep a
 // replica from joining.
-type Breaks struct {
+type StreamAborts struct {
 	Calls []orderstate.MessageID
 	Join  bool
 }
 
 // Due returns what is to be broken now.
-func (b *Breaker) Due() (due Breaks) {
-	m := b.l.m
+func (r *StreamReaper) Due() (due StreamAborts) {
+	m := r.pr.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	now := m.Clock()
-	if !b.l.gate || now-b.looked < Heartbeat { // there may be thousands of sessions
+	if !r.pr.serving || now-r.lastCheck < HeartbeatInterval { // there may be thousands of sessions
 		return due
 	}
-	b.looked = now
+	r.lastCheck = now
 	add := func(s orderstate.Session, calls []orderstate.SeqNum) {
 		for _, q := range calls {
 			due.Calls = append(due.Calls, orderstate.MessageID{Session: s, SeqNum: q})
 		}
 	}
-	for a := range m.sources.attached {
-		add(a.session, m.sources.deserted(a.session))
-		if a.ticks.isYoung(now) {
+	for cs := range m.clients.attached {
+		add(cs.session, m.clients.pruneAbandoned(cs.session))
+		if cs.ticks.isFresh(now) {
 			continue
 		}
-		if run := m.Machine.Running(a.session); a.ticks.miss(now, len(run) > 0) {
-			add(a.session, run)
+		if run := m.Executor.RunningStreams(cs.session); cs.ticks.checkTimeout(now, len(run) > 0) {
+			add(cs.session, run)
 		}
 	}
-	for s, since := range m.sources.absent {
-		if now-max(since, b.began) > streamsAlone {
-			add(s, m.Machine.Running(s))
+	for s, since := range m.clients.absent {
+		if now-max(since, r.began) > orphanStreamTimeout {
+			add(s, m.Executor.RunningStreams(s))
 		}
 	}
 	switch {
-	case m.giving == 0 && !b.l.Roster.wantsMark():
-		b.joins = 0
-	case b.joins == 0:
-		b.joins = now
-	case now-b.joins > streamsJoin:
-		due.Join, b.joins = true, 0
+	case m.blockedSnapshots == 0 && !r.pr.Tracker.wantsBarrier():
+		r.blockedSince = 0
+	case r.blockedSince == 0:
+		r.blockedSince = now
+	case now-r.blockedSince > streamDrainTimeout:
+		due.Join, r.blockedSince = true, 0
 	}
 	return due
 }
 
 // IsNone says whether nothing is to be done.
-func (d Breaks) IsNone() bool { return len(d.Calls) == 0 && !d.Join }
+func (d StreamAborts) IsEmpty() bool { return len(d.Calls) == 0 && !d.Join }
 
 // Break orders the ends of calls, and a mark behind those of a joiner's, all in one turn, for which
 // it waits.
-func (b *Breaker) Break(due Breaks) {
-	l := b.l
-	_, _ = l.ownTurn(l.m.ctx, func(at int64) (o orderstate.OrderInfo, push bool) {
-		breaks := func(calls []orderstate.MessageID, why orderstate.Cause) {
+func (r *StreamReaper) Abort(due StreamAborts) {
+	pr := r.pr
+	_, _ = pr.controlTurn(pr.m.ctx, func(at int64) (o orderstate.OrderInfo, push bool) {
+		breaks := func(calls []orderstate.MessageID, cause orderstate.Cause) {
 			for _, id := range calls {
-				ordered, v, moved := l.primary.OrderAbort(id.Session, id.SeqNum, why, at)
+				ordered, v, moved := pr.state.OrderAbort(id.Session, id.SeqNum, cause, at)
 				if v == orderstate.Fresh {
-					l.m.own(ordered)
+					pr.m.executeControl(ordered)
 					o, push = ordered, push || moved.Push
 				}
 			}
@@ -83,12 +83,12 @@ func (b *Breaker) Break(due Breaks) {
 		if !due.Join {
 			return o, push
 		}
-		method, calls := l.m.Machine.Stays()
-		l.m.Log.Warn("broke streaming calls, so that a replica can join: it can't enter their handlers again",
+		method, calls := pr.m.Executor.NonResumableStreams()
+		pr.m.Log.Warn("broke streaming calls, so that a replica can join: it can't enter their handlers again",
 			"method", method, "calls", len(calls))
 		breaks(calls, orderstate.ReplicaJoins)
-		o, _, _ = l.primary.OrderBarrier(at)
-		l.m.own(o)
+		o, _, _ = pr.state.OrderBarrier(at)
+		pr.m.executeControl(o)
 		return o, true
 	})
 }
@@ -102,25 +102,25 @@ type ticks struct {
 }
 
 // take takes one, and says whether it was waited for.
-func (t *ticks) take(n uint64, now time.Duration) (news bool) {
+func (t *ticks) record(n uint64, now time.Duration) (isNew bool) {
 	if n <= t.newest {
 		return false
 	}
-	news = !t.isYoung(now)
+	isNew = !t.isFresh(now)
 	t.newest, t.at, t.missed = n, now, 0
-	return news
+	return isNew
 }
 
-func (t *ticks) isYoung(now time.Duration) bool { return t.newest != 0 && now-t.at < tickLasts }
+func (t *ticks) isFresh(now time.Duration) bool { return t.newest != 0 && now-t.at < maxTickAge }
 
 // miss says whether none has come for so long, though some should, that the source has gone: its
 // connection may be half-open.
-func (t *ticks) miss(now time.Duration, should bool) bool {
+func (t *ticks) checkTimeout(now time.Duration, should bool) bool {
 	switch {
 	case !should:
 		t.missed = 0
 	case t.missed == 0:
 		t.missed = now
 	}
-	return t.missed > 0 && now-t.missed > streamsAlone
+	return t.missed > 0 && now-t.missed > orphanStreamTimeout
 }

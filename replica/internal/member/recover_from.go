@@ -24,10 +24,10 @@ const recoveryEpoch = math.MaxInt64
 //
 // It appends their results to the old journal. A recovery that is interrupted and repeated reads
 // them back; otherwise it would repeat a nested call in a new session, without deduplication.
-type Recovery struct {
-	executor.Outcomes
+type GroupRecovery struct {
+	executor.EffectLog
 	m       *Member
-	log     *Heir
+	log     *Recovery
 	journal journal.Journal
 
 	// The holder of the turn owns the remaining fields.
@@ -37,70 +37,70 @@ type Recovery struct {
 }
 
 // NewRecovery prepares the recovery of log, which was read from old. Call it before log.Executes.
-func NewRecovery(log *Heir, old journal.Journal) *Recovery {
-	r := &Recovery{Outcomes: log.m, m: log.m, log: log, journal: old, phase: log.m.ctx}
-	log.m.Machine.SetOutcomes(r)
+func NewGroupRecovery(log *Recovery, old journal.Journal) *GroupRecovery {
+	r := &GroupRecovery{EffectLog: log.m, m: log.m, log: log, journal: old, phase: log.m.ctx}
+	log.m.Executor.SetEffectLog(r)
 	return r
 }
 
 // Finish ends the streaming calls of the old group's clients and returns the library state for
 // machine.Import. Call it after the log has been executed.
-func (r *Recovery) Finish(ctx context.Context) (*pb.History, error) {
+func (r *GroupRecovery) Finish(ctx context.Context) (*pb.History, error) {
 	m := r.m
 	m.mu.Lock()
 	h := r.log.backup.History()
-	past := executor.Past{LastTime: h.LastTime(), Sessions: h.SessionStates(h.Last())}
+	past := executor.ProtocolState{LastTime: h.LastTime(), Sessions: h.SessionStates(h.Last())}
 	m.mu.Unlock()
 
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	if err := m.Machine.Take(ctx); err != nil {
+	if err := m.Executor.AcquireTurn(ctx); err != nil {
 		return nil, err
 	}
 	r.phase = ctx // the transport caches sessions by this context, and the cleanup needs new ones
-	m.Machine.End()
-	if err := m.Machine.AbortStreams(ctx, recoveryEpoch, past.LastTime); err != nil {
+	m.Executor.ReleaseTurn()
+	if err := m.Executor.AbortStreams(ctx, recoveryEpoch, past.LastTime); err != nil {
 		return nil, err
 	}
 
-	if err := m.Machine.Take(ctx); err != nil {
+	if err := m.Executor.AcquireTurn(ctx); err != nil {
 		return nil, err
 	}
-	defer m.Machine.End()
-	past.Executed = m.Machine.Executed()
-	return m.Machine.Export(past)
+	defer m.Executor.ReleaseTurn()
+	past.Executed = m.Executor.Executed()
+	return m.Executor.Export(past)
 }
 
 // AwaitEffect implements machine.Outcomes. It blocks only while the state is quarantined.
-func (r *Recovery) AwaitEffect(ctx context.Context, turns []executor.Entry, _ bool) ([]executor.Entry, error) {
+func (r *GroupRecovery) AwaitEffect(ctx context.Context, turns []executor.Entry, _ bool) ([]executor.Entry, error) {
 	r.m.mu.Lock()
 	defer r.m.mu.Unlock()
-	if more := r.m.next(turns, len(turns)+1, true); len(more) > len(turns) {
+	if more := r.m.takeEntries(turns, len(turns)+1, true); len(more) > len(turns) {
 		return more, nil
 	}
 	if r.m.await(ctx, func() bool { return !r.m.Quarantined() }) != nil || r.m.ctx.Err() != nil {
-		return turns, r.m.gaveUp(ctx)
+		return turns, r.m.effectWaitError(ctx)
 	}
 	for _, e := range turns {
-		if r.last = e.OrderNum; e.Kind != orderstate.Outcome {
+		if r.last = e.OrderNum; e.Kind != orderstate.EffectResult {
 			r.turn = e.OrderNum
 		}
 	}
 	saved := r.log.results
 	if i := slices.IndexFunc(saved, func(s *pb.RecoveryResult) bool { return s.GetTurn() == uint64(r.turn) }); i >= 0 {
-		turns = append(turns, r.nextEntry(saved[i].GetOutcome()))
+		turns = append(turns, r.nextEntry(saved[i].GetEffectResult()))
 		r.log.results = saved[i+1:]
 	}
 	return turns, nil
 }
 
 // OrderEffect implements machine.Outcomes. It returns when the result is durable.
-func (r *Recovery) OrderEffect(outcome []byte) (executor.Entry, error) {
-	record, err := proto.Marshal(&pb.Kept{RecoveryResult: &pb.RecoveryResult{Turn: uint64(r.turn), Outcome: outcome}})
+func (r *GroupRecovery) OrderEffect(outcome []byte) (executor.Entry, error) {
+	record, err := proto.Marshal(&pb.JournalRecord{RecoveryResult: &pb.RecoveryResult{Turn: uint64(r.turn), EffectResult: outcome}})
 	if err == nil {
 		n := r.journal.Append(record)
-		r.journal.Sync()
-		_, err = r.journal.Durable(r.m.ctx, n-1)
+		r.journal.RequestSync()
+		_, err = r.journal.WaitDurable(r.m.ctx, n-1)
 	}
 	if err != nil {
 		r.m.end(fmt.Errorf("replica: RecoverFrom: %w", err))
@@ -110,9 +110,9 @@ func (r *Recovery) OrderEffect(outcome []byte) (executor.Entry, error) {
 }
 
 // nextEntry assigns the next order number to a result.
-func (r *Recovery) nextEntry(outcome []byte) executor.Entry {
+func (r *GroupRecovery) nextEntry(outcome []byte) executor.Entry {
 	r.last++
-	o := orderstate.OrderInfo{OrderNum: r.last, Session: orderstate.Session(r.last), Kind: orderstate.Outcome}
+	o := orderstate.OrderInfo{OrderNum: r.last, Session: orderstate.Session(r.last), Kind: orderstate.EffectResult}
 	return executor.Entry{
 		Ordered: orderstate.Ordered{OrderInfo: o, Epoch: recoveryEpoch},
 		Logged:  r.m.Message(o.Message(), 0, "", outcome),
@@ -120,4 +120,4 @@ func (r *Recovery) nextEntry(outcome []byte) executor.Entry {
 }
 
 // Reign implements machine.Outcomes.
-func (r *Recovery) Reign() (context.Context, uint64) { return r.phase, recoveryEpoch }
+func (r *GroupRecovery) EpochContext() (context.Context, uint64) { return r.phase, recoveryEpoch }

@@ -11,25 +11,25 @@ import (
 
 // says notes whether a request is to be passed on. A source that sends one to every replica sends
 // them those before it, too.
-func (s *knownSession) says(q orderstate.SeqNum, passOn bool) {
+func (s *sessionInfo) setRelay(q orderstate.SeqNum, relay bool) {
 	switch {
 	case s == nil || q == 0:
-	case passOn && (s.passedFrom == 0 || q < s.passedFrom):
-		s.passedFrom = q
-	case !passOn && s.passedFrom != 0 && q >= s.passedFrom:
-		s.passedFrom = q + 1
+	case relay && (s.relayFrom == 0 || q < s.relayFrom):
+		s.relayFrom = q
+	case !relay && s.relayFrom != 0 && q >= s.relayFrom:
+		s.relayFrom = q + 1
 	}
 }
 
 // passesOn says whether one is.
-func (s *knownSession) passesOn(q orderstate.SeqNum) bool {
-	return s != nil && s.passedFrom != 0 && q >= s.passedFrom
+func (s *sessionInfo) shouldRelay(q orderstate.SeqNum) bool {
+	return s != nil && s.relayFrom != 0 && q >= s.relayFrom
 }
 
 // passedOn names the messages of an order that the primary was to pass on.
-func (ss *sources) passedOn(order []orderstate.Ordered) (ids []orderstate.MessageID) {
+func (cl *clients) relayedMessages(order []orderstate.Ordered) (ids []orderstate.MessageID) {
 	for _, o := range order {
-		if o.Kind == orderstate.Request && ss.known[o.Session].passesOn(o.SeqNum) {
+		if o.Kind == orderstate.Request && cl.known[o.Session].shouldRelay(o.SeqNum) {
 			ids = append(ids, o.Message())
 		}
 	}
@@ -39,35 +39,35 @@ func (ss *sources) passedOn(order []orderstate.Ordered) (ids []orderstate.Messag
 // passOn lets the backups have a message that has just been ordered, if its source sends it to
 // nobody else (R17): with the order, which nothing else pushes if it lingers. Who doesn't hear the
 // source has it already.
-func (rs *Roster) passOn(r *Request, lingers bool) {
-	if !r.of.passesOn(r.SeqNum) {
+func (tr *Tracker) relay(r *Request, mayDelay bool) {
+	if !r.info.shouldRelay(r.SeqNum) {
 		return
 	}
-	rs.m.Stats.PassedOn.Add(1)
-	for _, p := range rs.peers {
-		if f := p.stream; f != nil && (f.joins() || rs.l.primary.Hears(p.id, r.Session)) {
-			f.passedOn = append(f.passedOn, r.MessageID)
+	tr.m.Stats.Relayed.Add(1)
+	for _, p := range tr.peers {
+		if bs := p.stream; bs != nil && (bs.isJoining() || tr.pr.state.AttachedAt(p.id, r.Session)) {
+			bs.relayed = append(bs.relayed, r.MessageID)
 		}
 	}
-	if lingers && !rs.passes {
-		rs.passes = true
-		signal(rs.Passes)
+	if mayDelay && !tr.relayPending {
+		tr.relayPending = true
+		signal(tr.RelayDue)
 	}
 }
 
 // sendPassedOn queues what is to be passed on. A joiner has all messages with the order. Who takes
 // little of what is queued fetches the rest.
-func (f *Follower) sendPassedOn(rs *Roster) {
-	for _, id := range f.passedOn {
-		if !f.joins() && f.out.size < f.most/2 {
-			rs.sendMessage(f, id)
+func (bs *BackupStream) sendRelayed(tr *Tracker) {
+	for _, id := range bs.relayed {
+		if !bs.isJoining() && bs.out.size < bs.maxQueued/2 {
+			tr.sendMessage(bs, id)
 		}
 	}
-	f.passedOn = f.passedOn[:0]
+	bs.relayed = bs.relayed[:0]
 }
 
 // isPassedOn says whether the primary passes on the session's messages, as far as this backup can
 // tell: then it isn't the source's stream that lacks them (R17).
-func (a *Attachment) isPassedOn(now time.Duration) bool {
-	return a.passed != 0 && now-a.passed < passesFor
+func (cs *ClientStream) isRelayed(now time.Duration) bool {
+	return cs.lastRelayAt != 0 && now-cs.lastRelayAt < relayTimeout
 }

@@ -12,17 +12,17 @@ import (
 // calls it again and again; when a handler has ended that one, another goes on.
 func (m *Member) Replay() {
 	m.mu.Lock()
-	m.taken = m.next(m.taken, executor.AtOnce, false)
+	m.taken = m.takeEntries(m.taken, executor.MaxBatch, false)
 	if m.standby != nil {
-		m.standby.acts = len(m.taken) > 0
+		m.standby.executing = len(m.taken) > 0
 	}
 	m.mu.Unlock()
 	if len(m.taken) > 0 {
-		m.Machine.Replay(m.ctx, &m.taken, m.replayed)
+		m.Executor.Replay(m.ctx, &m.taken, m.finishReplay)
 		return
 	}
 	select {
-	case <-m.bells.work:
+	case <-m.signals.work:
 	case <-m.ctx.Done():
 	}
 }
@@ -30,30 +30,30 @@ func (m *Member) Replay() {
 // next takes from messageOrder, until there are so many turns; while leading what was ordered
 // before the epoch. A passive backup takes nothing, but what a turn waits for that has begun: it
 // was to succeed the primary then.
-func (m *Member) next(turns []executor.Entry, most int, begun bool) []executor.Entry {
+func (m *Member) takeEntries(turns []executor.Entry, capacity int, begun bool) []executor.Entry {
 	var next func() (orderstate.Ordered, orderstate.Message, bool)
 	switch role := m.role.(type) {
-	case *following:
-		if m.standby.idles() && !begun && !role.resync.paused() || m.standby.isBehind() {
+	case *backup:
+		if m.standby.isIdle() && !begun && !role.resync.paused() || m.standby.needsRestore() {
 			return turns
 		}
 		if role.resync.paused() && !begun {
-			allowed := role.resync.limit - min(role.resync.limit, role.backup.Taken())
-			most = min(most, len(turns)+int(min(allowed, executor.AtOnce)))
+			allowed := role.resync.limit - min(role.resync.limit, role.state.Dispatched())
+			capacity = min(capacity, len(turns)+int(min(allowed, executor.MaxBatch)))
 		}
-		next = role.backup.Next
+		next = role.state.Next
 		if role.replaysEarly {
-			next = role.backup.NextHeld
+			next = role.state.NextHeld
 		}
-	case *Leading:
-		if role.tail == nil || m.standby.isBehind() {
+	case *Primary:
+		if role.tail == nil || m.standby.needsRestore() {
 			return turns
 		}
 		next = role.tail.Next
 	default:
 		return turns
 	}
-	for m.ctx.Err() == nil && len(turns) < most {
+	for m.ctx.Err() == nil && len(turns) < capacity {
 		o, m, ok := next()
 		if !ok {
 			break
@@ -64,29 +64,29 @@ func (m *Member) next(turns []executor.Entry, most int, begun bool) []executor.E
 }
 
 // replayed acts on turns that were executed. In their turn. It takes mu.
-func (m *Member) replayed(turns []executor.Entry) {
+func (m *Member) finishReplay(turns []executor.Entry) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, t := range turns {
 		switch t.Kind {
 		case orderstate.Open:
-			if m.sources.bySession[t.Session] == nil {
-				m.sources.absent[t.Session] = m.Clock()
+			if m.clients.bySession[t.Session] == nil {
+				m.clients.absent[t.Session] = m.Clock()
 			}
 		case orderstate.Expire:
-			m.sources.expired.record(m.role.history(), t.Session)
-			delete(m.sources.known, t.Session)
-			delete(m.sources.calls, t.Session)
-			if f := m.role.logs(); f != nil {
-				delete(f.suspects, t.Session)
+			m.clients.expired.record(m.role.history(), t.Session)
+			delete(m.clients.known, t.Session)
+			delete(m.clients.openStreams, t.Session)
+			if bk := m.role.asBackup(); bk != nil {
+				delete(bk.penalties, t.Session)
 			}
-			delete(m.sources.absent, t.Session)
+			delete(m.clients.absent, t.Session)
 		}
 	}
 	m.Stats.Turns.Add(uint64(len(turns)))
-	m.acting = false
-	if f := m.following(); f != nil {
-		f.compareDigests()
+	m.inEffect = false
+	if bk := m.backup(); bk != nil {
+		bk.compareDigests()
 	}
-	m.after(moved{executed: true, rare: m.following() == nil}) // who opens the gate waits for the last one
+	m.notify(changes{executed: true, state: m.backup() == nil}) // who opens the gate waits for the last one
 }

@@ -18,10 +18,10 @@ import (
 
 // replaying is a backup that holds one batch of messages, and their order; handler is what executes
 // each.
-func replaying(t *testing.T, handler func(m *Member)) *Member {
+func newReplayBackup(t *testing.T, handler func(m *Member)) *Member {
 	t.Helper()
-	m, app := joins(t, "a", clock.System())
-	follows(t, m)
+	m, app := newTestMember(t, "a", clock.System())
+	makeBackup(t, m)
 	app.Register(executor.NewMethod("/a/b", nil,
 		func(any, context.Context, func(any) error, grpc.UnaryServerInterceptor) (any, error) {
 			handler(m)
@@ -29,11 +29,11 @@ func replaying(t *testing.T, handler func(m *Member)) *Member {
 		}, nil))
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.Machine.Own(orderstate.OrderInfo{OrderNum: 1, Session: 1, Kind: orderstate.Open})
-	run := orderstate.Run{Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: 2, Count: executor.AtOnce}}
-	for i := range executor.AtOnce {
+	m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: 1, Session: 1, Kind: orderstate.Open})
+	run := orderstate.Run{Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: 2, Count: executor.MaxBatch}}
+	for i := range executor.MaxBatch {
 		q := orderstate.SeqNum(i + 1)
-		(&Attachment{m: m, session: 1}).logFrame(orderstate.Message{
+		(&ClientStream{m: m, session: 1}).logFrame(orderstate.Message{
 			MessageID: orderstate.MessageID{Session: 1, SeqNum: q}, Digest: uint64(q),
 			Body: &executor.Body{Method: "/a/b"},
 		})
@@ -41,14 +41,14 @@ func replaying(t *testing.T, handler func(m *Member)) *Member {
 			orderstate.OrderInfo{OrderNum: orderstate.OrderNum(i + 2), Session: 1, SeqNum: q, First: 1,
 				Digest: uint64(q)})
 	}
-	if _, err := m.following().receive([]orderstate.Run{run}); err != nil {
+	if _, err := m.backup().receive([]orderstate.Run{run}); err != nil {
 		t.Fatal(err)
 	}
 	return m
 }
 
 // executes executes what a member has ordered, until its life ends.
-func executes(m *Member) *sync.WaitGroup {
+func startReplay(m *Member) *sync.WaitGroup {
 	var running sync.WaitGroup
 	running.Go(func() {
 		for m.ctx.Err() == nil {
@@ -60,17 +60,17 @@ func executes(m *Member) *sync.WaitGroup {
 
 // executed checks that the first n messages are recorded as executed, with their replies, and no
 // other is.
-func executed(t *testing.T, m *Member, n int) {
+func checkExecuted(t *testing.T, m *Member, n int) {
 	t.Helper()
 	noWait, cancel := context.WithCancel(t.Context())
 	cancel()
-	if m.Machine.Executed() != orderstate.OrderNum(n)+1 || m.Stats.Turns.Load() != uint64(n) {
-		t.Errorf("executed up to %d, %d turns; want %d, %d", m.Machine.Executed(), m.Stats.Turns.Load(), n+1, n)
+	if m.Executor.Executed() != orderstate.OrderNum(n)+1 || m.Stats.Turns.Load() != uint64(n) {
+		t.Errorf("executed up to %d, %d turns; want %d, %d", m.Executor.Executed(), m.Stats.Turns.Load(), n+1, n)
 	}
-	for i := range executor.AtOnce {
-		said := m.Machine.Await(noWait, orderstate.MessageID{Session: 1, SeqNum: orderstate.SeqNum(i + 1)}, 0)
-		if logged := said != nil; logged != (i < n) {
-			t.Errorf("the reply to message %d is logged: %v, %v", i+1, logged, said)
+	for i := range executor.MaxBatch {
+		reply := m.Executor.AwaitReply(noWait, orderstate.MessageID{Session: 1, SeqNum: orderstate.SeqNum(i + 1)}, 0)
+		if logged := reply != nil; logged != (i < n) {
+			t.Errorf("the reply to message %d is logged: %v, %v", i+1, logged, reply)
 		}
 	}
 }
@@ -81,59 +81,59 @@ func TestReplayEndsWithItsIncarnation(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		calls := 0
-		m := replaying(t, func(m *Member) {
+		m := newReplayBackup(t, func(m *Member) {
 			if calls++; calls == 3 {
-				m.end(errEnds)
+				m.end(errTestDone)
 			}
 		})
-		executes(m).Wait()
+		startReplay(m).Wait()
 		if calls != 3 {
 			t.Errorf("%d handlers were called", calls)
 		}
-		executed(t, m, 3)
+		checkExecuted(t, m, 3)
 	})
 }
 
 // TestReplayWaitsForNoTurnAfterItsEnd: one that waits for its turn gives up.
-func TestReplayWaitsForNoTurnAfterItsEnd(t *testing.T) {
+func TestBlockedReplayReturnsWhenIncarnationEnds(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		m := replaying(t, func(*Member) { t.Error("a handler was called") })
-		if err := m.Machine.Take(t.Context()); err != nil {
+		m := newReplayBackup(t, func(*Member) { t.Error("a handler was called") })
+		if err := m.Executor.AcquireTurn(t.Context()); err != nil {
 			t.Fatal(err)
 		}
-		running := executes(m)
+		running := startReplay(m)
 		synctest.Wait()
-		m.end(errEnds)
+		m.end(errTestDone)
 		running.Wait()
-		m.Machine.End()
-		executed(t, m, 0)
+		m.Executor.ReleaseTurn()
+		checkExecuted(t, m, 0)
 	})
 }
 
 // TestReplayLetsOthersIn: who wants to be between turns waits some 10 ms, or for one handler,
 // however long a batch takes; the batch then goes on where it was.
-func TestReplayLetsOthersIn(t *testing.T) {
+func TestReplayYieldsDuringLongBatch(t *testing.T) {
 	t.Parallel()
 	for _, each := range []time.Duration{4 * time.Millisecond, time.Second} {
 		synctest.Test(t, func(t *testing.T) {
-			m := replaying(t, func(*Member) { time.Sleep(each) })
-			running := executes(m)
+			m := newReplayBackup(t, func(*Member) { time.Sleep(each) })
+			running := startReplay(m)
 			synctest.Wait()
 			began := time.Now()
-			if err := m.Machine.Take(t.Context()); err != nil {
+			if err := m.Executor.AcquireTurn(t.Context()); err != nil {
 				t.Fatal(err)
 			}
 			waited := time.Since(began)
-			m.Machine.End()
+			m.Executor.ReleaseTurn()
 			if waited > 10*time.Millisecond+each {
 				t.Errorf("waited %v for handlers of %v", waited, each)
 			}
-			executed(t, m, int(waited/each))
-			time.Sleep(executor.AtOnce * each) // fake: what the batch takes
+			checkExecuted(t, m, int(waited/each))
+			time.Sleep(executor.MaxBatch * each) // fake: what the batch takes
 			synctest.Wait()
-			executed(t, m, executor.AtOnce)
-			m.end(errEnds)
+			checkExecuted(t, m, executor.MaxBatch)
+			m.end(errTestDone)
 			running.Wait()
 		})
 	}
@@ -141,32 +141,32 @@ func TestReplayLetsOthersIn(t *testing.T) {
 
 // TestNoStateReplacesATurn: a passive backup that executes, since it is to succeed the primary,
 // takes no other state. A turn of its may wait for what was ordered behind it, and that state has.
-func TestNoStateReplacesATurn(t *testing.T) {
+func TestCheckpointIsNotAdoptedDuringExecution(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		const newest = executor.AtOnce + 2
+		const newest = executor.MaxBatch + 2
 		var took error
-		m := replaying(t, func(m *Member) {
+		m := newReplayBackup(t, func(m *Member) {
 			m.mu.Lock()
-			(&Attachment{m: m, session: 1}).logFrame(orderstate.Message{
+			(&ClientStream{m: m, session: 1}).logFrame(orderstate.Message{
 				MessageID: orderstate.MessageID{Session: 1, SeqNum: newest - 1}, Digest: newest,
 				Body: &executor.Body{Method: "/a/b"},
 			})
-			_, err := m.following().receive([]orderstate.Run{{
+			_, err := m.backup().receive([]orderstate.Run{{
 				Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: newest, Count: 1},
 				Entries: []orderstate.OrderInfo{{OrderNum: newest, Session: 1, SeqNum: newest - 1, First: 1,
 					Digest: newest}},
 			}})
-			m.following().backup.LearnStable(1, newest)
+			m.backup().state.LearnStable(1, newest)
 			m.mu.Unlock()
 			if err != nil {
 				t.Error(err)
 			}
 			took = m.AdoptCheckpoint(m.ctx, nil, newest, 1)
-			m.end(errEnds)
+			m.end(errTestDone)
 		})
 		m.standby = &standby{common: m.common, awake: true}
-		executes(m).Wait()
+		startReplay(m).Wait()
 		if !errors.Is(took, errOutdated) {
 			t.Errorf("a state was taken in the middle of a turn: %v", took)
 		}

@@ -21,23 +21,23 @@ type Request struct {
 	// rest, if it is to have a turn (Member.Message). Without a seqNum it only reads.
 	orderstate.Message
 
-	received time.Duration
-	leads    *Leading      // who has admitted it
-	of       *knownSession // that it counts for; nil: none that is known here
-	bytes    uint32        // that it counts for
-	counts   bool          // it waits
-	stable   bool          // at level Stable
-	stage    passage
-	GoesOn   bool // it is of a streaming call that has begun: it waits for replicas, where a call is refused
+	received  time.Duration
+	primary   *Primary     // who has admitted it
+	info      *sessionInfo // that it counts for; nil: none that is known here
+	bytes     uint32       // that it counts for
+	charged   bool         // it waits
+	stable    bool         // at level Stable
+	stage     requestStage
+	MidStream bool // it is of a streaming call that has begun: it waits for replicas, where a call is refused
 }
 
 // passage is how far a request has come that is to be ordered.
-type passage uint8
+type requestStage uint8
 
 const (
-	onItsWay passage = iota // to its turn
-	ordered                 // this one, or a copy of it: its turn finishes (R7)
-	gone                    // whoever brought it was done with it before: it won't be ordered
+	requestPending requestStage = iota // to its turn
+	requestOrdered                     // this one, or a copy of it: its turn finishes (R7)
+	requestDropped                     // whoever brought it was done with it before: it won't be ordered
 )
 
 // These are the steps of a request at the primary, in their order. Each is one step for the
@@ -51,7 +51,7 @@ func (m *Member) Admit(
 	ctx context.Context, r *Request, h *wire.Header, bytes int,
 ) (before orderstate.OrderNum, err error) {
 	received := time.Duration(0)
-	if !r.GoesOn { // what a streaming call says leaves by the source's ticks
+	if !r.MidStream { // what a streaming call says leaves by the source's ticks
 		received = m.Clock()
 	}
 	m.mu.Lock()
@@ -61,86 +61,86 @@ func (m *Member) Admit(
 	}
 	r.received, r.bytes = received, uint32(bytes)
 	r.stable = h.Level == pb.Level_LEVEL_STABLE || m.level() == understudy.Stable
-	l, err := r.enter(ctx, m, h)
+	pr, err := r.enter(ctx, m, h)
 	if err != nil {
 		return 0, err
 	}
 	if h.After != 0 {
 		previous := orderstate.MessageID{Session: h.Session, SeqNum: h.SeqNum - orderstate.SeqNum(h.After)}
-		if err := l.awaitPredecessor(ctx, previous); err != nil {
-			m.sources.goesOn(r)
+		if err := pr.awaitPredecessor(ctx, previous); err != nil {
+			m.clients.releaseQuota(r)
 			return 0, err
 		}
 	}
-	v, err := r.judge(ctx, l)
+	v, err := r.classify(ctx, pr)
 	if err == nil && v != orderstate.Fresh && v != orderstate.Duplicate {
-		err = refusal(v)
+		err = verdictError(v)
 	}
 	if err != nil {
-		m.sources.goesOn(r)
+		m.clients.releaseQuota(r)
 		return 0, err
 	}
-	if r.leads != l { // as above
-		r.leads = l
+	if r.primary != pr { // as above
+		r.primary = pr
 	}
 	if v == orderstate.Duplicate {
-		before = l.primary.History().Place(r.MessageID)
+		before = pr.state.History().OrderNumOf(r.MessageID)
 	}
 	return before, nil
 }
 
 // enter waits until this replica may take requests, refuses what isn't for this primary, or not of
 // the session's source, or beyond its share, and does FIG. 9. The request counts from then on.
-func (r *Request) enter(ctx context.Context, m *Member, h *wire.Header) (*Leading, error) {
-	if m.leading() == nil && m.takingOver() == nil || h.DestEpoch != m.role.epoch() {
+func (r *Request) enter(ctx context.Context, m *Member, h *wire.Header) (*Primary, error) {
+	if m.primary() == nil && m.takeover() == nil || h.DestEpoch != m.role.epoch() {
 		return nil, ErrNotPrimary
 	}
-	if err := m.sources.owns(h); err != nil {
+	if err := m.clients.checkToken(h); err != nil {
 		return nil, err
 	}
-	l := m.ordering()
-	m.sources.known[h.Session].says(r.SeqNum, h.PassOn)
-	if err := m.sources.waits(r, h.Session); err != nil {
-		if r.SeqNum != 0 && (l == nil || l.isKnown(r)) {
+	pr := m.servingPrimary()
+	m.clients.known[h.Session].setRelay(r.SeqNum, h.Relay)
+	if err := m.clients.acquireQuota(r, h.Session); err != nil {
+		if r.SeqNum != 0 && (pr == nil || pr.isKnown(r)) {
 			return nil, ErrNotPrimary // it may have been ordered. So it comes again, perhaps when there is room
 		}
 		return nil, err
 	}
-	if l == nil {
+	if pr == nil {
 		err := m.await(ctx, func() bool {
-			return m.ordering() != nil || m.leading() == nil && m.takingOver() == nil
+			return m.servingPrimary() != nil || m.primary() == nil && m.takeover() == nil
 		})
-		if l = m.ordering(); err != nil || l == nil || h.DestEpoch != l.primary.Epoch() {
-			m.sources.goesOn(r)
-			return nil, GaveUp(ctx)
+		if pr = m.servingPrimary(); err != nil || pr == nil || h.DestEpoch != pr.state.Epoch() {
+			m.clients.releaseQuota(r)
+			return nil, WaitError(ctx)
 		}
 	}
-	l.primary.Receive(h.Session, h.HeldUpTo, wire.Envelopes(h.DestOrderInfo)) // FIG. 9
-	return l, nil
+	pr.state.Receive(h.Session, h.HeldUpTo, wire.Envelopes(h.DestOrderInfo)) // FIG. 9
+	return pr, nil
 }
 
 // judge says whether a request may go to its turn, once there is room for it: then it is fresh.
-func (r *Request) judge(ctx context.Context, l *Leading) (orderstate.Verdict, error) {
-	m, p, id := l.m, l.primary, r.MessageID
+func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict, error) {
+	m, p, id := pr.m, pr.state, r.MessageID
 	if id.SeqNum == 0 {
-		if !p.History().Known(id.Session) || !l.isEstablished(id.Session) {
+		if !p.History().Known(id.Session) || !pr.isEstablished(id.Session) {
 			return orderstate.Unknown, nil
 		}
-		return orderstate.Fresh, r.checkRead(l)
+		return orderstate.Fresh, r.checkRead(pr)
 	}
 	for {
-		v := p.Judge(id, r.AnsweredUpTo)
+		v := p.Classify(id, r.AnsweredUpTo)
 		if v != orderstate.Fresh {
 			return v, nil
 		}
-		done, arriving := l.arriving[id]
+		done, arriving := pr.arriving[id]
 		if !arriving {
 			break
 		}
 		// A copy of this request is on its way to its turn: what becomes of it decides.
 		if done == nil {
 			done = make(chan struct{})
-			l.arriving[id] = done
+			pr.arriving[id] = done
 		}
 		m.mu.Unlock()
 		select {
@@ -148,61 +148,61 @@ func (r *Request) judge(ctx context.Context, l *Leading) (orderstate.Verdict, er
 		case <-ctx.Done():
 		}
 		m.mu.Lock()
-		if ctx.Err() != nil || l.over() {
-			return 0, GaveUp(ctx)
+		if ctx.Err() != nil || pr.isOver() {
+			return 0, WaitError(ctx)
 		}
 	}
-	if !l.isEstablished(id.Session) {
+	if !pr.isEstablished(id.Session) {
 		return orderstate.Unknown, nil // R11: nobody was told its number yet
 	}
-	if err := r.awaitFloor(ctx, l); err != nil {
+	if err := r.awaitFloor(ctx, pr); err != nil {
 		return 0, err
 	}
-	if err := l.room(ctx, id.Session); err != nil {
+	if err := pr.awaitLogSpace(ctx, id.Session); err != nil {
 		return 0, err
 	}
-	l.arriving[id], r.stage = nil, onItsWay
+	pr.arriving[id], r.stage = nil, requestPending
 	return orderstate.Fresh, nil
 }
 
 // isKnown says whether a request was ordered, or a copy of it is on its way to its turn.
-func (l *Leading) isKnown(r *Request) bool {
-	_, arriving := l.arriving[r.MessageID]
-	return arriving || l.primary.Judge(r.MessageID, r.AnsweredUpTo) != orderstate.Fresh
+func (pr *Primary) isKnown(r *Request) bool {
+	_, arriving := pr.arriving[r.MessageID]
+	return arriving || pr.state.Classify(r.MessageID, r.AnsweredUpTo) != orderstate.Fresh
 }
 
 // arrived: a request that was judged fresh has had its turn, or never will have it.
-func (l *Leading) arrived(id orderstate.MessageID) {
-	if done := l.arriving[id]; done != nil {
+func (pr *Primary) finishArrival(id orderstate.MessageID) {
+	if done := pr.arriving[id]; done != nil {
 		close(done)
 	}
-	delete(l.arriving, id)
+	delete(pr.arriving, id)
 }
 
 // Admitted says whether Admit has let the request in.
-func (r *Request) Admitted() bool { return r.leads != nil }
+func (r *Request) Admitted() bool { return r.primary != nil }
 
 // TakeTurn waits for a turn, and orders the request (FIG. 7). Without an error the turn goes on
 // until EndTurn. A request whose caller has gone is dropped un-ordered; once ordered, the turn
 // finishes (R7).
 func (r *Request) TakeTurn(ctx context.Context) (orderstate.OrderInfo, error) {
-	m := r.leads.m
+	m := r.primary.m
 	var waiting context.Context
 	for {
-		if err := m.Machine.Take(ctx); err != nil {
+		if err := m.Executor.AcquireTurn(ctx); err != nil {
 			return orderstate.OrderInfo{}, status.FromContextError(err).Err()
 		}
 		err := ctx.Err() // the turn was free, or came at the same time
 		if err != nil {
-			m.Machine.End()
+			m.Executor.ReleaseTurn()
 			return orderstate.OrderInfo{}, status.FromContextError(err).Err()
 		}
 		o, err := r.order()
 		if err == nil {
 			return o, nil
 		}
-		m.Machine.End()
-		if !errors.Is(err, errReplies) {
+		m.Executor.ReleaseTurn()
+		if !errors.Is(err, errReplyQuota) {
 			return o, err
 		}
 		if waiting == nil { // all waits together
@@ -210,7 +210,7 @@ func (r *Request) TakeTurn(ctx context.Context) (orderstate.OrderInfo, error) {
 			waiting, cancel = withQuotaTimeout(ctx, reconcileTimeout)
 			defer cancel()
 		}
-		if err := r.awaitReplies(ctx, waiting); err != nil {
+		if err := r.awaitReplyQuota(ctx, waiting); err != nil {
 			return o, err
 		}
 	}
@@ -218,188 +218,188 @@ func (r *Request) TakeTurn(ctx context.Context) (orderstate.OrderInfo, error) {
 
 // awaitReplies waits until the source of a request has declared that it has some of its replies,
 // which waiting bounds. Whether this is the primary yet, its turn says.
-func (r *Request) awaitReplies(ctx, waiting context.Context) error {
-	own, within := r.leads.m.Machine.AwaitShare(waiting, r.Session)
+func (r *Request) awaitReplyQuota(ctx, waiting context.Context) error {
+	own, within := r.primary.m.Executor.AwaitQuota(waiting, r.Session)
 	switch {
 	case within:
 		return nil
 	case ctx.Err() != nil:
 		return status.FromContextError(ctx.Err()).Err()
 	default:
-		memory := r.leads.m.Memory
-		return errShare(
+		memory := r.primary.m.Memory
+		return errQuota(
 			"%d bytes of replies are kept for the session, since it hasn't declared that it has them; its share is a "+
 				"sixteenth of the replica's memory (replica.Memory), or less while others have much: now %d of %d",
-			own, memory.Share(), memory.Bound(),
+			own, memory.ReplyQuota(), memory.Limit(),
 		)
 	}
 }
 
 // order is FIG. 7 for a request that has its turn. It takes mu.
 func (r *Request) order() (orderstate.OrderInfo, error) {
-	l := r.leads
-	l.m.mu.Lock()
-	defer l.m.mu.Unlock()
-	if l.over() || !l.gate || r.stage == gone {
+	pr := r.primary
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	if pr.isOver() || !pr.serving || r.stage == requestDropped {
 		return orderstate.OrderInfo{}, ErrNotPrimary
 	}
-	if err := l.inShare(r.Message); err != nil {
+	if err := pr.checkReplyQuota(r.Message); err != nil {
 		return orderstate.OrderInfo{}, err
 	}
-	o, v, what := l.primary.Order(r.Message, l.now())
-	push := what.Push || r.stable
+	o, v, ch := pr.state.Order(r.Message, pr.now())
+	push := ch.Push || r.stable
 	switch v {
 	case orderstate.Fresh:
-		r.stage = ordered
-		l.m.sources.goesOn(r) // the log has it
-		if what.Push {        // as it says when somebody doesn't hear the session
-			l.Roster.sendToDeaf(r.MessageID)
+		r.stage = requestOrdered
+		pr.m.clients.releaseQuota(r) // the log has it
+		if ch.Push {                 // as it says when somebody doesn't hear the session
+			pr.Tracker.sendToDetached(r.MessageID)
 		}
-		l.Roster.passOn(r, !push)
-		l.wakeSuccessor(r.MessageID)
+		pr.Tracker.relay(r, !push)
+		pr.wakeSuccessor(r.MessageID)
 	case orderstate.Duplicate:
-		r.stage = ordered
-		l.arrived(r.MessageID)
+		r.stage = requestOrdered
+		pr.finishArrival(r.MessageID)
 	}
 	// what is stable is told once the turn is over
-	l.m.after(moved{Moved: orderstate.Moved{Push: push}})
-	l.Roster.awaited = l.Roster.awaited || r.stable
+	pr.m.notify(changes{Changes: orderstate.Changes{Push: push}})
+	pr.Tracker.flushPending = pr.Tracker.flushPending || r.stable
 	if v != orderstate.Fresh {
-		return o, refusal(v)
+		return o, verdictError(v)
 	}
 	return o, nil
 }
 
 // Execute runs the handler of a call that has its turn.
-func (r *Request) Execute(i *executor.Invocation, o orderstate.OrderInfo, said *executor.Reply) (value any) {
-	return r.leads.m.Machine.Execute(i, o, r.AnsweredUpTo, said)
+func (r *Request) Execute(i *executor.Invocation, o orderstate.OrderInfo, reply *executor.Reply) (value any) {
+	return r.primary.m.Executor.Execute(i, o, r.AnsweredUpTo, reply)
 }
 
 // EndTurn ends the turn of a request that was executed, however that has ended.
 func (r *Request) EndTurn() {
-	l, m := r.leads, r.leads.m
+	pr, m := r.primary, r.primary.m
 	m.mu.Lock()
-	m.turned()
-	l.arrived(r.MessageID)
+	m.finishTurn()
+	pr.finishArrival(r.MessageID)
 	m.mu.Unlock()
-	m.Machine.End()
+	m.Executor.ReleaseTurn()
 }
 
 // Read executes a read-only method between turns, of which it has seen all up to its orderNum.
-func (r *Request) Read(ctx context.Context, i *executor.Invocation, said *executor.Reply) (value any, err error) {
-	l, m := r.leads, r.leads.m
-	place, err := m.Machine.TakeRead(ctx, i.Method)
+func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *executor.Reply) (value any, err error) {
+	pr, m := r.primary, r.primary.m
+	slot, err := m.Executor.AcquireRead(ctx, i.Method)
 	if err != nil {
 		return nil, status.FromContextError(err).Err()
 	}
-	defer m.Machine.EndRead(place)
+	defer m.Executor.ReleaseRead(slot)
 	m.mu.Lock()
-	leads := !l.over() && l.gate
-	seen := orderstate.OrderInfo{OrderNum: m.Machine.Executed()}
-	if leads {
-		seen.Time = l.now()
+	serving := !pr.isOver() && pr.serving
+	seen := orderstate.OrderInfo{OrderNum: m.Executor.Executed()}
+	if serving {
+		seen.Time = pr.now()
 	}
 	m.mu.Unlock()
-	if !leads {
+	if !serving {
 		return nil, ErrNotPrimary
 	}
-	return m.Machine.Read(ctx, i, seen, said), nil
+	return m.Executor.Read(ctx, i, seen, reply), nil
 }
 
 // Drop is for who is done with a request, and may not have waited for its turn. One that isn't
 // ordered then never will be.
 func (r *Request) Drop() (dropped bool) {
-	l, m := r.leads, r.leads.m
+	pr, m := r.primary, r.primary.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.sources.goesOn(r)
-	if r.stage == onItsWay {
-		r.stage = gone
-		l.arrived(r.MessageID)
+	m.clients.releaseQuota(r)
+	if r.stage == requestPending {
+		r.stage = requestDropped
+		pr.finishArrival(r.MessageID)
 	}
-	return r.stage == gone
+	return r.stage == requestDropped
 }
 
 // IsOrdered says whether the request, or a copy of it, was ordered.
 func (r *Request) IsOrdered() bool {
-	if r.leads == nil {
+	if r.primary == nil {
 		return false
 	}
-	r.leads.m.mu.Lock()
-	defer r.leads.m.mu.Unlock()
-	return r.stage == ordered
+	r.primary.m.mu.Lock()
+	defer r.primary.m.mu.Unlock()
+	return r.stage == requestOrdered
 }
 
 // Refuse notes that a request is refused, and returns the epoch, of which its source is told.
-func (m *Member) Refuse(r *Request) orderstate.Epoch {
-	m.Stats.Refused.Add(1)
+func (m *Member) Reject(r *Request) orderstate.Epoch {
+	m.Stats.Rejected.Add(1)
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.sources.goesOn(r)
+	m.clients.releaseQuota(r)
 	return m.role.epoch()
 }
 
 // This is what bounds the requests that wait at a replica: for its gate, for room, for their turns,
 // or for their replies to leave.
 const (
-	maxRPCs          = 10_000
-	MaxRPCsOfSession = 1_000 // and calls that share its stream
+	maxRPCs           = 10_000
+	MaxRPCsPerSession = 1_000 // and calls that share its stream
 )
 
 // waits counts a request of a session, or refuses it.
-func (ss *sources) waits(r *Request, n orderstate.Session) error {
+func (cl *clients) acquireQuota(r *Request, n orderstate.Session) error {
 	size := int(r.bytes)
-	of := ss.known[n]
-	var own rpcs
-	if of != nil {
-		own = of.rpcs
+	info := cl.known[n]
+	var own rpcUsage
+	if info != nil {
+		own = info.rpcs
 	}
-	if own.n >= MaxRPCsOfSession {
+	if own.n >= MaxRPCsPerSession {
 		return errSessionBusy
 	}
-	if ss.rpcs.n >= maxRPCs || size > 0 && !ss.m.Memory.Fits(own.bytes, size) {
-		return errShare("%d RPCs of %d bytes wait for the session, and %d for all; a session may have %d, and an "+
+	if cl.rpcs.n >= maxRPCs || size > 0 && !cl.m.Memory.FitsRequest(own.bytes, size) {
+		return errQuota("%d RPCs of %d bytes wait for the session, and %d for all; a session may have %d, and an "+
 			"eighth of the replica's memory (replica.Memory), or less while little is free: %d of %d bytes are taken",
-			own.n, own.bytes, ss.rpcs.n, MaxRPCsOfSession, ss.m.Memory.Taken(), ss.m.Memory.Bound())
+			own.n, own.bytes, cl.rpcs.n, MaxRPCsPerSession, cl.m.Memory.Used(), cl.m.Memory.Limit())
 	}
-	r.of = of
-	ss.waitsOn(r)
+	r.info = info
+	cl.chargeQuota(r)
 	return nil
 }
 
 // waitsOn counts a request that can't be refused any more.
-func (ss *sources) waitsOn(r *Request) {
-	if r.counts {
+func (cl *clients) chargeQuota(r *Request) {
+	if r.charged {
 		return
 	}
-	r.counts = true
-	ss.rpcs.add(1, int(r.bytes))
-	if r.of != nil {
-		r.of.rpcs.add(1, int(r.bytes))
+	r.charged = true
+	cl.rpcs.add(1, int(r.bytes))
+	if r.info != nil {
+		r.info.rpcs.add(1, int(r.bytes))
 	}
-	ss.counts()
+	cl.updateBudget()
 }
 
 // goesOn: a request doesn't wait any more.
-func (ss *sources) goesOn(r *Request) {
-	if !r.counts {
+func (cl *clients) releaseQuota(r *Request) {
+	if !r.charged {
 		return
 	}
-	r.counts = false
-	ss.rpcs.add(-1, -int(r.bytes))
-	if r.of != nil {
-		r.of.rpcs.add(-1, -int(r.bytes))
+	r.charged = false
+	cl.rpcs.add(-1, -int(r.bytes))
+	if r.info != nil {
+		r.info.rpcs.add(-1, -int(r.bytes))
 	}
-	ss.counts()
+	cl.updateBudget()
 }
 
 // counts tells the budget what is kept of requests. Whoever asks it for room has called this since
 // that has changed.
-func (ss *sources) counts() {
-	memory, waiting := ss.m.Memory, ss.rpcs.bytes+ss.partial
-	if h := ss.m.role.history(); h != nil {
+func (cl *clients) updateBudget() {
+	memory, waiting := cl.m.Memory, cl.rpcs.bytes+cl.partial
+	if h := cl.m.role.history(); h != nil {
 		memory.Log.Set(h.Logged())
-		memory.Shared(h.OpenSessions())
+		memory.SetSessions(h.OpenSessions())
 		waiting += h.Bytes() - h.Logged()
 	}
 	memory.Waiting.Set(waiting)

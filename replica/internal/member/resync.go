@@ -15,14 +15,14 @@ import (
 // primary captures its state, and the backup executes up to that entry. The backup logs and
 // acknowledges throughout, and an attempt that fails before AtEntry leaves its state intact.
 type Resync struct {
-	Ctx     context.Context // ends when the stream to the primary does, or the log is half full
-	Primary election.Replica
-	Request *pb.SnapshotRequest
-	Replace bool   // the state must be replaced rather than compared
-	Mark    Mark   // the journal records that the primary's checkpoint supersedes
-	Secret  []byte // the group's
+	Ctx      context.Context // ends when the stream to the primary does, or the log is half full
+	Primary  election.Replica
+	Request  *pb.FetchCheckpointRequest
+	Replace  bool            // the state must be replaced rather than compared
+	Position JournalPosition // the journal records that the primary's checkpoint supersedes
+	Secret   []byte          // the group's
 
-	f      *following
+	bk     *backup
 	cancel context.CancelCauseFunc
 	limit  orderstate.OrderNum // no turn begins above this entry; guarded by the member's mu
 }
@@ -40,73 +40,73 @@ func (m *Member) AwaitMismatch(ctx context.Context) error {
 }
 
 func (m *Member) needsResync() bool {
-	return m.following() != nil && m.upstream != nil && m.upstream.serving && m.Quarantine.Pending()
+	return m.backup() != nil && m.upstream != nil && m.upstream.serving && m.Quarantine.Pending()
 }
 
 // BeginResync pauses execution. The caller must call End on the result.
 func (m *Member) BeginResync() (*Resync, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	primary, ok := registered(m.view, m.leader)
+	primary, ok := registered(m.view, m.knownPrimary)
 	if !ok || !m.needsResync() {
 		return nil, errResyncInterrupted
 	}
-	f, e := m.following(), m.Quarantine.evidence()
+	bk, e := m.backup(), m.Quarantine.evidence()
 	r := &Resync{
-		Primary: primary, Replace: e.replace || !f.canCompareState(), Secret: m.secret, f: f, limit: f.backup.Taken(),
+		Primary: primary, Replace: e.replace || !bk.canCompareState(), Secret: m.secret, bk: bk, limit: bk.state.Dispatched(),
 	}
 	if r.Replace {
-		m.keeper.generation++
+		m.writer.generation++
 	}
-	r.Mark = m.keeper.position()
-	r.Request = &pb.SnapshotRequest{
-		Group: m.group, Replica: m.Self.Name, Incarnation: m.Self.Incarnation, Epoch: uint64(f.epoch()),
-		ExecutedAtLeast: uint64(f.backup.Last()),
-		Patient:         e.release != nil, // a replica that stays quarantined is not worth aborting streams for
+	r.Position = m.writer.position()
+	r.Request = &pb.FetchCheckpointRequest{
+		Group: m.group, Replica: m.Self.Name, Incarnation: m.Self.Incarnation, Epoch: uint64(bk.epoch()),
+		ExecutedAtLeast: uint64(bk.state.Last()),
+		WaitForStreams:  e.release != nil, // a replica that stays quarantined is not worth aborting streams for
 	}
 	r.Ctx, r.cancel = context.WithCancelCause(m.ctx)
-	f.resync = r
+	bk.resync = r
 	return r, nil
 }
 
 // canCompareState reports whether a snapshot equal to the primary's proves that the states are
 // equal. A passive backup may have replaced its state since the mismatch.
-func (f *following) canCompareState() bool {
-	return f.compared.build == f.m.Build && !f.m.Stateless && f.m.standby == nil
+func (bk *backup) canCompareState() bool {
+	return bk.compared.build == bk.m.Build && !bk.m.Stateless && bk.m.standby == nil
 }
 
 // AtEntry executes the log up to entry k, calls adopt while holding the turn, and resumes
 // execution. adopt must leave the machine with the primary's digest sum at k, or end the
 // incarnation.
 func (r *Resync) AtEntry(ctx context.Context, k orderstate.OrderNum, adopt func()) error {
-	m := r.f.m
+	m := r.bk.m
 	m.mu.Lock()
 	r.limit = k
-	m.after(moved{begun: true})
-	err := m.awaitProgress(ctx, func() bool { return m.Machine.Executed() >= k })
+	m.notify(changes{runnable: true})
+	err := m.awaitProgress(ctx, func() bool { return m.Executor.Executed() >= k })
 	sameEpoch := uint64(m.role.epoch()) == r.Request.GetEpoch() // a later epoch may order other entries up to k
 	m.mu.Unlock()
 	if err != nil {
 		return err
 	}
-	if err := m.Machine.Take(m.ctx); err != nil {
+	if err := m.Executor.AcquireTurn(m.ctx); err != nil {
 		return err
 	}
-	defer m.Machine.End()
-	if !sameEpoch || m.Machine.Executed() != k {
+	defer m.Executor.ReleaseTurn()
+	if !sameEpoch || m.Executor.Executed() != k {
 		return errResyncInterrupted
 	}
 	adopt()
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	r.f.compared.with = m.Machine.Digests.CompareAfter(k)
+	r.bk.compared.with = m.Executor.Digests.CompareAfter(k)
 	r.resume()
 	return context.Cause(m.ctx)
 }
 
 func (r *Resync) resume() {
 	r.limit = noLimit
-	r.f.m.after(moved{begun: true})
+	r.bk.m.notify(changes{runnable: true})
 }
 
 const noLimit = ^orderstate.OrderNum(0)
@@ -120,41 +120,41 @@ func (r *Resync) abortIfBacklogged() {
 	if !r.paused() {
 		return
 	}
-	b := r.f.backup
-	if b.Taken() >= r.limit && (b.Last()-b.Taken() >= maxLog/2 || b.History().Logged() >= r.f.m.Memory.ForLog()/2) {
+	b := r.bk.state
+	if b.Dispatched() >= r.limit && (b.Last()-b.Dispatched() >= maxLog/2 || b.History().Logged() >= r.bk.m.Memory.LogLimit()/2) {
 		r.cancel(errResyncBacklog)
 	}
 }
 
 // Compared records whether the state equalled the primary's at entry k.
-func (r *Resync) Compared(k orderstate.OrderNum, equal bool) { r.f.m.Quarantine.compared(k, equal) }
+func (r *Resync) Compared(k orderstate.OrderNum, equal bool) { r.bk.m.Quarantine.compared(k, equal) }
 
 // Replaced records that the service and the journal hold the primary's state as of entry k.
-func (r *Resync) Replaced(k orderstate.OrderNum) { r.f.m.Quarantine.replaced(k) }
+func (r *Resync) Replaced(k orderstate.OrderNum) { r.bk.m.Quarantine.replaced(k) }
 
 // End resumes execution and publishes the result of the attempt.
 func (r *Resync) End() {
 	r.cancel(nil)
-	m := r.f.m
+	m := r.bk.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	r.f.resync = nil
+	r.bk.resync = nil
 	r.resume()
 	m.quarantineChanged()
 }
 
 // Fingerprint captures this replica's state for a backup that compares its own with it.
-func (m *Member) Fingerprint(ctx context.Context, req *pb.SnapshotRequest) (*executor.Fingerprint, error) {
+func (m *Member) Fingerprint(ctx context.Context, req *pb.FetchCheckpointRequest) (*executor.Fingerprint, error) {
 	e := orderstate.Epoch(req.GetEpoch())
 	if err := m.awaitExecuted(ctx, e, orderstate.OrderNum(req.GetExecutedAtLeast())); err != nil {
 		return nil, err
 	}
-	if err := m.Machine.Take(ctx); err != nil {
+	if err := m.Executor.AcquireTurn(ctx); err != nil {
 		return nil, err
 	}
-	defer m.Machine.End()
-	if _, err := m.past(e); err != nil {
+	defer m.Executor.ReleaseTurn()
+	if _, err := m.protocolState(e); err != nil {
 		return nil, err
 	}
-	return m.Machine.Fingerprint()
+	return m.Executor.Fingerprint()
 }

@@ -13,40 +13,40 @@ import (
 )
 
 // crowded is a primary that leads alone, with as many sessions as a group may have.
-func crowded(t *testing.T) *Member {
+func newFullPrimary(t *testing.T) *Member {
 	t.Helper()
-	m := leadingAlone(t)
+	m := newTestPrimary(t)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.seal = wire.NewSeal(make([]byte, secretSize))
-	m.leading().primary.Release("backup")
+	m.primary().state.Release("backup")
 	for n := range maxSessions {
-		o, _, _ := m.leading().primary.Open(orderstate.Nonce{byte(n), byte(n >> 8), 1}, 1, nil, m.leading().now())
-		m.own(o)
-		m.sources.bySession[o.Session] = &Attachment{m: m, session: o.Session, bound: true}
-		m.sources.attached[m.sources.bySession[o.Session]] = struct{}{}
+		o, _, _ := m.primary().state.Open(orderstate.Nonce{byte(n), byte(n >> 8), 1}, 1, nil, m.primary().now())
+		m.executeControl(o)
+		m.clients.bySession[o.Session] = &ClientStream{m: m, session: o.Session, bound: true}
+		m.clients.attached[m.clients.bySession[o.Session]] = struct{}{}
 	}
 	return m
 }
 
 // opens opens one more session.
-func opens(t *testing.T, m *Member, n byte) error {
+func openSession(t *testing.T, m *Member, n byte) error {
 	t.Helper()
-	a := &Attachment{m: m, nonce: orderstate.Nonce{n, n, 2}, out: newOutbox[pb.AttachResponse](nil, nil)}
-	return a.Attach(t.Context())
+	cs := &ClientStream{m: m, nonce: orderstate.Nonce{n, n, 2}, out: newOutbox[pb.AttachResponse](nil, nil)}
+	return cs.Attach(t.Context())
 }
 
 // With 10,000 sessions whose sources are there, another one waits, and is refused; those that are
 // there notice nothing.
-func TestSessionsBeyondTheirBoundAreRefused(t *testing.T) {
+func TestSessionOverLimitIsRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := crowded(t)
+		m := newFullPrimary(t)
 		began := time.Now()
-		wantCode(t, opens(t, m, 1), codes.ResourceExhausted)
+		wantCode(t, openSession(t, m, 1), codes.ResourceExhausted)
 		if waited := time.Since(began); waited != reconcileTimeout {
 			t.Errorf("after %v", waited)
 		}
-		if n := m.leading().primary.History().OpenSessions(); n != maxSessions {
+		if n := m.primary().state.History().OpenSessions(); n != maxSessions {
 			t.Errorf("%d sessions", n)
 		}
 	})
@@ -54,28 +54,28 @@ func TestSessionsBeyondTheirBoundAreRefused(t *testing.T) {
 
 // The session that has been without a stream for longest ends early for one that is opened, and no
 // other.
-func TestOldestSessionEndsForAnother(t *testing.T) {
+func TestLongestDisconnectedSessionExpiresAtLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := crowded(t)
+		m := newFullPrimary(t)
 		for _, s := range []orderstate.Session{7, 3, 5} {
 			time.Sleep(time.Second)
-			m.sources.bySession[s].Detach()
+			m.clients.bySession[s].Detach()
 		}
 		time.Sleep(2 * time.Second)
 		expire := func() {
-			for _, s := range m.leading().Overdue() {
-				m.leading().Expire(s)
+			for _, s := range m.primary().TakeExpiredSessions() {
+				m.primary().Expire(s)
 			}
 		}
 		expire() // nobody wants their places
 		synctest.Wait()
 		go func() {
 			for range 10 {
-				time.Sleep(Reconnect / 2)
+				time.Sleep(ReconnectTimeout / 2)
 				expire()
 			}
 		}()
-		if err := opens(t, m, 1); err != nil {
+		if err := openSession(t, m, 1); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)
@@ -90,40 +90,40 @@ func TestOldestSessionEndsForAnother(t *testing.T) {
 
 // Streams that wait for what never comes cost the others nothing: no turn wakes them, nor an
 // opening that isn't theirs.
-func TestWhoWaitsForASessionIsNotWoken(t *testing.T) {
+func TestSessionWaiterIgnoresUnrelatedEvents(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := leadingAlone(t)
+		m := newTestPrimary(t)
 		m.mu.Lock()
-		m.leading().gate = false
+		m.primary().serving = false
 		woken := 0
 		for n := range 3 {
 			go func() {
 				m.mu.Lock()
 				defer m.mu.Unlock()
-				_ = m.sources.comes(t.Context(), orderstate.Nonce{byte(n)})
+				_ = m.clients.awaitSession(t.Context(), orderstate.Nonce{byte(n)})
 				woken++
 			}()
 		}
 		m.mu.Unlock()
 		synctest.Wait()
 		m.mu.Lock()
-		o, _, _ := m.leading().primary.Open(orderstate.Nonce{9}, 1, nil, m.leading().now())
-		m.bells.waiting++
-		m.own(o)
-		m.bells.waiting--
-		m.sources.opened(orderstate.Nonce{1})
+		o, _, _ := m.primary().state.Open(orderstate.Nonce{9}, 1, nil, m.primary().now())
+		m.signals.waiting++
+		m.executeControl(o)
+		m.signals.waiting--
+		m.clients.notifyOpened(orderstate.Nonce{1})
 		m.mu.Unlock()
 		synctest.Wait()
 		m.mu.Lock()
-		if woken != 1 || len(m.sources.coming) != 2 {
-			t.Errorf("%d were woken, %d nonces are waited for", woken, len(m.sources.coming))
+		if woken != 1 || len(m.clients.waiters) != 2 {
+			t.Errorf("%d were woken, %d nonces are waited for", woken, len(m.clients.waiters))
 		}
 		m.mu.Unlock()
-		time.Sleep(2 * lookAgain)
+		time.Sleep(2 * sessionPollInterval)
 		m.mu.Lock()
 		defer m.mu.Unlock()
-		if woken != 3 || len(m.sources.coming) != 0 {
-			t.Errorf("later %d were woken, %d nonces are waited for", woken, len(m.sources.coming))
+		if woken != 3 || len(m.clients.waiters) != 0 {
+			t.Errorf("later %d were woken, %d nonces are waited for", woken, len(m.clients.waiters))
 		}
 	})
 }

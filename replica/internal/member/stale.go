@@ -44,8 +44,8 @@ type Staleness struct {
 func (m *Member) IsRecovering() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	f := m.following()
-	return f != nil && f.heir
+	bk := m.backup()
+	return bk != nil && bk.recovering
 }
 
 // DefersToPeer reports whether the replica must not campaign, because an eligible peer is known to
@@ -53,27 +53,27 @@ func (m *Member) IsRecovering() bool {
 func (m *Member) DefersToPeer(view election.State) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	f := m.following()
-	if f == nil || !f.isBehind() {
+	bk := m.backup()
+	if bk == nil || !bk.isBehind() {
 		return false
 	}
-	r, ok := view.Replica(f.staleness.Behind.Peer)
-	return ok && view.MayStand(r)
+	r, ok := view.Replica(bk.staleness.Behind.Peer)
+	return ok && view.Eligible(r)
 }
 
 // isBehind reports whether a peer is known to have stable entries that this replica is missing.
 // That knowledge expires once the replica has taken part in a later epoch.
-func (f *following) isBehind() bool {
-	if !f.heir || f.history() == nil { // after a takeover the primary owns the history
+func (bk *backup) isBehind() bool {
+	if !bk.recovering || bk.history() == nil { // after a takeover the primary owns the history
 		return false
 	}
-	b, last := f.staleness.Behind, f.backup.Last()
-	return last < b.Stable && orderstate.EpochAt(f.history().Starts(), last+1) < b.Epoch
+	b, last := bk.staleness.Behind, bk.state.Last()
+	return last < b.Stable && orderstate.EpochAt(bk.history().Starts(), last+1) < b.Epoch
 }
 
 // logBase returns the order number up to which this replica no longer sends entries to its peers.
 // After a restart the stable point is unknown, but the checkpoint contains only stable entries.
-func (f *following) logBase() orderstate.OrderNum { return max(f.stable(), f.history().CutAt()) }
+func (bk *backup) logBase() orderstate.OrderNum { return max(bk.stable(), bk.history().CompactedTo()) }
 
 // peerLog is the extent of a peer's log.
 type peerLog struct {
@@ -84,18 +84,18 @@ type peerLog struct {
 // compareLogs returns an error if the logs of this replica and a peer cannot be merged without a
 // gap. If this replica is the one behind, its incarnation ends. Only the first part of an answer
 // has the fields that are compared.
-func (t *TakingOver) compareLogs(peer election.Member, resp *pb.AnswerResponse) error {
+func (t *Takeover) compareLogs(peer election.Member, resp *pb.PrepareResponse) error {
 	// A member that never restarted has every acknowledged write, even if the floor has retained
 	// it and a joiner's checkpoint is ahead. Yielding would discard its state.
-	if base := orderstate.OrderNum(resp.GetHasUpTo()); t.former.heir && base > t.state.Last() {
+	if base := orderstate.OrderNum(resp.GetCompactedTo()); t.former.recovering && base > t.state.Last() {
 		err := BehindError{Peer: peer.Name, Epoch: t.election.Epoch, Stable: base, Last: t.state.Last()}
 		t.m.end(err)
 		return err
 	}
-	if resp.GetLacksFrom() == 0 {
+	if resp.GetNextOrderNum() == 0 {
 		return nil
 	}
-	last := orderstate.OrderNum(resp.GetLacksFrom() - 1)
+	last := orderstate.OrderNum(resp.GetNextOrderNum() - 1)
 	if base := t.former.logBase(); last < base {
 		return fmt.Errorf("%w: %d to %d", ErrPeerBehind, last+1, base)
 	}
@@ -109,8 +109,8 @@ func (t *TakingOver) compareLogs(peer election.Member, resp *pb.AnswerResponse) 
 // checkFetched returns an error if a recovering replica would start its epoch without entries that
 // a peer has in its log: the peer failed after its answer, before it sent the requests. The
 // takeover must then start over and wait for that peer.
-func (t *TakingOver) checkFetched() error {
-	if !t.former.heir {
+func (t *Takeover) checkFetched() error {
+	if !t.former.recovering {
 		return nil
 	}
 	next := t.state.NextOrderNum()
@@ -126,8 +126,8 @@ func (t *TakingOver) checkFetched() error {
 // waitsForMinInSync reports whether a recovering replica keeps waiting for a peer because too few
 // replicas are running. Starting the epoch would not allow any write, and would supersede the
 // peer's entries if this journal is stale.
-func (t *TakingOver) waitsForMinInSync(peer election.Member) bool {
-	if t.over() || t.m.MinInSync <= 1 || t.m.AcceptsLoss || slices.Contains(t.without, peer.Name) {
+func (t *Takeover) waitsForMinInSync(peer election.Member) bool {
+	if t.isOver() || t.m.MinInSync <= 1 || t.m.AcceptDataLoss || slices.Contains(t.abandoned, peer.Name) {
 		return false
 	}
 	r, ok := t.m.view.Replica(peer.Name)
@@ -139,5 +139,5 @@ func (t *TakingOver) waitsForMinInSync(peer election.Member) bool {
 func (m *Member) LastDurable() orderstate.OrderNum {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.keeper.durable.last
+	return m.writer.durable.last
 }

@@ -12,14 +12,14 @@ import (
 // RecoverFrom rejects a journal that contains both entries and the epoch that supersedes them.
 func TestSupersedingEpochIsNotJournaled(t *testing.T) {
 	t.Parallel()
-	m, _ := joins(t, "a", clock.System())
-	follows(t, m)
-	w, f := keepsJournal(m), m.following()
-	m.keeper.begins(f.backup)
-	if _, err := f.backup.Answer(2); err != nil {
+	m, _ := newTestMember(t, "a", clock.System())
+	makeBackup(t, m)
+	w, bk := addJournal(m), m.backup()
+	m.writer.initBackup(bk.state)
+	if _, err := bk.state.Prepare(2); err != nil {
 		t.Fatal(err)
 	}
-	err := f.followed(m.upstream, &pb.FollowResponse{EpochStart: &pb.EpochStart{Epoch: 2, FirstOrderNum: 1}})
+	err := bk.handleResponse(m.upstream, &pb.ReplicateResponse{EpochStart: &pb.EpochStart{Epoch: 2, FirstOrderNum: 1}})
 	if !errors.As(err, new(*orderstate.DivergedError)) {
 		t.Fatalf("got %v, want a DivergedError", err)
 	}

@@ -9,28 +9,28 @@ import (
 
 // A backup says up to where it holds the order, and how much time the turns span that it hasn't
 // executed.
-func TestBackupSaysHowFarItIsBehind(t *testing.T) {
+func TestBackupStatusReportsLag(t *testing.T) {
 	t.Parallel()
-	m := backup(t)
+	m := newTestBackup(t)
 	m.mu.Lock()
 	run := orderstate.Run{Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: 2, Count: 3}}
 	for i, at := range []int64{1000, 2000, 5000} { // microseconds
 		id := orderstate.MessageID{Session: 1, SeqNum: orderstate.SeqNum(i + 1)}
-		m.following().backup.Message(orderstate.Message{MessageID: id, Digest: 7})
+		m.backup().state.AddMessage(orderstate.Message{MessageID: id, Digest: 7})
 		run.Entries = append(run.Entries, orderstate.OrderInfo{OrderNum: orderstate.OrderNum(i + 2), Session: 1,
 			Kind: orderstate.Request, SeqNum: id.SeqNum, First: 1, Digest: 7, Time: at})
 	}
-	what, err := m.following().backup.Receive(run)
+	ch, err := m.backup().state.Receive(run)
 	if err != nil {
 		t.Fatal(err)
 	}
-	m.after(moved{Moved: what})
+	m.notify(changes{Changes: ch})
 	m.mu.Unlock()
-	m.Machine.Own(orderstate.OrderInfo{OrderNum: 1})
+	m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: 1})
 	if s := m.Status(); s.Ordered != 4 || s.Lag != 4*time.Millisecond || s.Sessions != 1 {
 		t.Errorf("with all left: %+v", s)
 	}
-	m.Machine.Own(orderstate.OrderInfo{OrderNum: 3})
+	m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: 3})
 	if s := m.Status(); s.Lag != 0 {
 		t.Errorf("with one left: %+v", s)
 	}

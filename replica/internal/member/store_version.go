@@ -15,54 +15,54 @@ import (
 // store.
 
 // markToProto is a mark as it travels between replicas.
-func markToProto(m storeguard.Mark) *pb.StoreMark {
-	return &pb.StoreMark{Revision: m.Revision, Epoch: m.Epoch, Fence: m.Fence}
+func storeVersionToProto(m storeguard.Version) *pb.StoreVersion {
+	return &pb.StoreVersion{Revision: m.Revision, Epoch: m.Epoch, InSyncRevision: m.InSyncRevision}
 }
 
-func markFromProto(group uint64, m *pb.StoreMark) storeguard.Mark {
-	return storeguard.Mark{Group: group, Revision: m.GetRevision(), Epoch: m.GetEpoch(), Fence: m.GetFence()}
+func storeVersionFromProto(group uint64, m *pb.StoreVersion) storeguard.Version {
+	return storeguard.Version{Group: group, Revision: m.GetRevision(), Epoch: m.GetEpoch(), InSyncRevision: m.GetInSyncRevision()}
 }
 
 // newEpochToProto is what sources and peers are told of an epoch.
 func newEpochToProto(e orderstate.Epoch, primary election.Member, fence int64) *pb.NewEpoch {
-	return &pb.NewEpoch{Epoch: uint64(e), Primary: primary.Name, Incarnation: primary.Incarnation, Fence: fence}
+	return &pb.NewEpoch{Epoch: uint64(e), Primary: primary.Name, Incarnation: primary.Incarnation, InSyncRevision: fence}
 }
 
 // mark is how far this replica has seen the store, for another one.
-func (e *common) mark() *pb.StoreMark { return markToProto(e.Store.Known()) }
+func (cm *common) storeVersion() *pb.StoreVersion { return storeVersionToProto(cm.Store.Known()) }
 
 // Learn takes another replica's mark of the store.
-func (e *common) Learn(m *pb.StoreMark) {
+func (cm *common) ObserveStoreVersion(m *pb.StoreVersion) {
 	if m != nil {
-		e.Store.Learn(markFromProto(e.group, m))
+		cm.Store.Learn(storeVersionFromProto(cm.group, m))
 	}
 }
 
 // sealedMark is how far this replica has seen the store, for a source to bring to other replicas.
-func (e *common) sealedMark() *pb.StoreMark {
-	m := e.mark()
-	e.seal.CloseMark(m)
+func (cm *common) sealedStoreVersion() *pb.StoreVersion {
+	m := cm.storeVersion()
+	cm.seal.SignStoreVersion(m)
 	return m
 }
 
 // broughtBy takes a mark that a source brings: if a replica of this group has sealed it.
-func (e *common) broughtBy(hello *pb.Hello) {
-	switch m := hello.GetMark(); {
+func (cm *common) observeClientStoreVersion(hello *pb.Hello) {
+	switch m := hello.GetStoreVersion(); {
 	case m == nil:
-	case e.seal.OpenMark(m):
-		e.Learn(m)
+	case cm.seal.VerifyStoreVersion(m):
+		cm.ObserveStoreVersion(m)
 	default:
-		e.Stats.Forged.Add(1)
+		cm.Stats.AuthFailures.Add(1)
 	}
 }
 
 // disown ends an incarnation that was elected by a store which lacked what a peer has seen: it
 // isn't the primary of anything.
-func (e *common) disown(peer election.Member, m *pb.StoreMark) error {
-	e.Store.Relearn(markFromProto(e.group, m))
+func (cm *common) abandonStaleElection(peer election.Member, m *pb.StoreVersion) error {
+	cm.Store.Reset(storeVersionFromProto(cm.group, m))
 	err := fmt.Errorf("replica: elected by a store from before: %v has seen a change of who is in-sync at revision %d",
-		peer, m.GetFence())
-	e.end(err)
+		peer, m.GetInSyncRevision())
+	cm.end(err)
 	return err
 }
 
@@ -70,26 +70,26 @@ func (e *common) disown(peer election.Member, m *pb.StoreMark) error {
 func (m *Member) StoreIsStale() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.suspect != nil
+	return m.storeErr != nil
 }
 
 // Claim returns the record that the store should hold, and the other replicas that may have been
 // electable in this epoch. Those include joiners whose admission has an unknown outcome.
-func (l *Leading) Claim() (c storeguard.Claim, members []election.Member) {
-	l.m.mu.Lock()
-	defer l.m.mu.Unlock()
-	c = storeguard.Claim{Epoch: uint64(l.Epoch), ElectionFence: l.m.fence}
+func (pr *Primary) Claim() (c storeguard.Claim, members []election.Member) {
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	c = storeguard.Claim{Epoch: uint64(pr.Epoch), InSyncRevision: pr.m.fence}
 	// The store holds one incarnation per name. Until its eviction, a former one is a peer too.
 	byName := map[string]election.Member{}
-	for _, p := range l.Roster.peers {
+	for _, p := range pr.Tracker.peers {
 		if p.stage.isMember() {
 			members = append(members, p.member)
 		}
-		if p.stage == inSync && !p.revoked && (p.stream != nil || byName[p.member.Name].IsZero()) {
+		if p.stage == stageInSync && !p.revoked && (p.stream != nil || byName[p.member.Name].IsZero()) {
 			byName[p.member.Name] = p.member
 		}
 	}
-	byName[l.m.Self.Name] = l.m.Self
+	byName[pr.m.Self.Name] = pr.m.Self
 	c.InSync = slices.Collect(maps.Values(byName))
 	return c, members
 }

@@ -16,9 +16,9 @@ import (
 
 // What is kept for streaming calls has a bound, of which each session may have half of what is left
 // (S18): what their handlers don't receive, and what their callers don't take.
-func TestBytesOfStreamingCallsAreBoundedAndShared(t *testing.T) {
+func TestStreamBuffersHavePerSessionQuota(t *testing.T) {
 	t.Parallel()
-	m, app := joins(t, "a", clock.Monotonic())
+	m, app := newTestMember(t, "a", clock.Monotonic())
 	const name = "/a.B/Talk"
 	message := make([]byte, 15<<20) // it is kept as it is, not copied
 	method := executor.NewStreaming(name, nil, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true,
@@ -26,17 +26,17 @@ func TestBytesOfStreamingCallsAreBoundedAndShared(t *testing.T) {
 			return understudy.Wait(stream.Context(), func() bool { return false })
 		}}, nil)
 	app.Register(method)
-	t.Cleanup(m.Machine.Unwind)
+	t.Cleanup(m.Executor.DrainStreams)
 	var k orderstate.OrderNum
 	orders := func(s orderstate.Session, q orderstate.SeqNum, in wire.Input, message []byte) {
 		k++
-		m.Machine.Deliver(method, orderstate.OrderInfo{OrderNum: k, Session: s, SeqNum: q}, 0,
+		m.Executor.Deliver(method, orderstate.OrderInfo{OrderNum: k, Session: s, SeqNum: q}, 0,
 			&executor.Body{Method: name, Payload: in.Wrap(message)})
 	}
 	fits := func(s orderstate.Session, want codes.Code) {
 		t.Helper()
-		call := &Streaming{Call: orderstate.MessageID{Session: s, SeqNum: 1}, m: m}
-		if err := call.Fits(len(message)); want == codes.OK && err != nil {
+		call := &StreamingCall{Call: orderstate.MessageID{Session: s, SeqNum: 1}, m: m}
+		if err := call.CheckQuota(len(message)); want == codes.OK && err != nil {
 			t.Error(err)
 		} else if want != codes.OK {
 			wantCode(t, err, want)
@@ -44,24 +44,24 @@ func TestBytesOfStreamingCallsAreBoundedAndShared(t *testing.T) {
 	}
 	for s := orderstate.Session(1); s <= 3; s++ {
 		k++
-		m.Machine.Own(orderstate.OrderInfo{OrderNum: k, Session: s, Kind: orderstate.Open})
+		m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: k, Session: s, Kind: orderstate.Open})
 	}
 	fits(1, codes.OK)
-	orders(1, 1, wire.Input{Part: pb.Part_PART_OPEN, Number: 1}, nil)
-	orders(1, 2, wire.Input{Part: pb.Part_PART_MESSAGE, Stream: 1, Number: 2}, message)
+	orders(1, 1, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}, nil)
+	orders(1, 2, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: 1, Number: 2}, message)
 	fits(1, codes.ResourceExhausted)
 	fits(2, codes.OK)
-	orders(2, 1, wire.Input{Part: pb.Part_PART_OPEN, Number: 1}, nil)
-	orders(2, 2, wire.Input{Part: pb.Part_PART_MESSAGE, Stream: 1, Number: 2}, message)
+	orders(2, 1, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}, nil)
+	orders(2, 2, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: 1, Number: 2}, message)
 	fits(2, codes.ResourceExhausted)
 	fits(3, codes.OK)
 	k++
-	m.Machine.Own(orderstate.OrderInfo{OrderNum: k, Session: 1, Kind: orderstate.Expire})
-	m.Machine.Settle(false)
-	m.Machine.Own(orderstate.OrderInfo{OrderNum: k, Session: 2, SeqNum: 1, Kind: orderstate.Break})
-	m.Machine.Settle(false)
-	m.Machine.Keep(2, 1, nil)
-	if own, all := m.Machine.Streams(2); own != (executor.Load{}) || all != (executor.Load{}) {
+	m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: k, Session: 1, Kind: orderstate.Expire})
+	m.Executor.FinishControl(false)
+	m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: k, Session: 2, SeqNum: 1, Kind: orderstate.Abort})
+	m.Executor.FinishControl(false)
+	m.Executor.PruneStreams(2, 1, nil)
+	if own, all := m.Executor.StreamLoad(2); own != (executor.Load{}) || all != (executor.Load{}) {
 		t.Errorf("of calls that have ended %+v are kept, and %+v for all", own, all)
 	}
 	fits(1, codes.OK)

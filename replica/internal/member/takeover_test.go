@@ -8,12 +8,12 @@ import (
 )
 
 // endsSoon is a context that has ended when it is asked for the second time.
-type endsSoon struct {
+type lateCancelContext struct {
 	context.Context
 	asked int
 }
 
-func (c *endsSoon) Err() error {
+func (c *lateCancelContext) Err() error {
 	if c.asked++; c.asked > 1 {
 		return context.Canceled
 	}
@@ -24,15 +24,15 @@ func (c *endsSoon) Err() error {
 // without a primary's state, and panic with its mutex held, on which its end waits.
 func TestTakeoverEndsWithItsIncarnation(t *testing.T) {
 	t.Parallel()
-	m := backup(t)
-	f := m.following()
-	state, err := f.backup.Elected(2, []orderstate.Replica{"peer#1"}, false)
+	m := newTestBackup(t)
+	bk := m.backup()
+	state, err := bk.state.BeginTakeover(2, []orderstate.Replica{"peer#1"}, false)
 	if err != nil {
 		t.Fatal(err)
 	}
-	taking := &TakingOver{m: m, former: f, state: state, peers: others{}, again: map[orderstate.Session]bool{}}
+	taking := &Takeover{m: m, former: bk, state: state, peers: peerSet{}, resending: map[orderstate.Session]bool{}}
 	m.role = taking
-	m.ctx = &endsSoon{Context: context.Background()}
+	m.ctx = &lateCancelContext{Context: context.Background()}
 	done := make(chan struct{})
 	defer close(done)
 	go func() {
@@ -42,12 +42,12 @@ func TestTakeoverEndsWithItsIncarnation(t *testing.T) {
 				return
 			default:
 				m.mu.Lock()
-				m.after(moved{rare: true})
+				m.notify(changes{state: true})
 				m.mu.Unlock()
 			}
 		}
 	}()
-	if l, _, err := taking.Reconcile(nil); l != nil || err == nil {
-		t.Errorf("reconciled: %v, %v", l, err)
+	if pr, _, err := taking.Reconcile(nil); pr != nil || err == nil {
+		t.Errorf("reconciled: %v, %v", pr, err)
 	}
 }

@@ -18,29 +18,29 @@ import (
 type stage int
 
 const (
-	empty    stage = iota // it has a stream, and no state yet
-	restored              // it has its snapshot
-	counted               // it is in the required set, and not in-sync: that comes first
-	adding                // it is being written to in-sync: it may be, whatever becomes of its stream
-	inSync
+	stageEmpty    stage = iota // it has a stream, and no state yet
+	stageRestored              // it has its snapshot
+	stageRequired              // it is in the required set, and not in-sync: that comes first
+	stageAdding                // it is being written to in-sync: it may be, whatever becomes of its stream
+	stageInSync
 )
 
 // isMember says whether a replica of this stage may be in-sync, as far as etcd is concerned.
-func (s stage) isMember() bool { return s >= adding }
+func (s stage) isMember() bool { return s >= stageAdding }
 
 // isRequired says whether a replica of this stage is in the required set.
-func (s stage) isRequired() bool { return s >= counted }
+func (s stage) isRequired() bool { return s >= stageRequired }
 
 // peer is another replica, as the primary knows it: one that may be in-sync, or has a stream here.
 // It is guarded by the member's mu.
 type peer struct {
-	member  election.Member
-	id      orderstate.Replica
-	process uint64 // Config.ProcessID of the peer; 0 until it has connected
-	stage   stage
-	doubted bool          // its eviction may take place yet
-	lost    time.Duration // when a member's stream ended; 0: it has had none in this epoch
-	stream  *Follower     // nil without one
+	member          election.Member
+	id              orderstate.Replica
+	process         uint64 // Config.ProcessID of the peer; 0 until it has connected
+	stage           stage
+	evictionUnknown bool          // its eviction may take place yet
+	lost            time.Duration // when a member's stream ended; 0: it has had none in this epoch
+	stream          *BackupStream // nil without one
 
 	quarantined bool // as it last reported
 	inEpoch     bool // it has sent an acknowledgement in this epoch
@@ -49,20 +49,20 @@ type peer struct {
 }
 
 // others has the other replicas of the group. While taking over, they are those that are in-sync.
-type others map[orderstate.Replica]*peer
+type peerSet map[orderstate.Replica]*peer
 
 // replicaID is how a member is called in acknowledgements and required sets.
 func replicaID(m election.Member) orderstate.Replica { return orderstate.Replica(m.String()) }
 
 // add makes a record for a replica.
-func (o others) add(m election.Member, s stage) *peer {
+func (o peerSet) add(m election.Member, s stage) *peer {
 	p := &peer{member: m, id: replicaID(m), stage: s}
 	o[p.id] = p
 	return p
 }
 
 // members is how many may be in-sync.
-func (o others) members() int {
+func (o peerSet) members() int {
 	return o.count(func(p *peer) bool { return p.stage.isMember() })
 }
 
@@ -70,11 +70,11 @@ func (o others) members() int {
 // more: most likely it was stopped in order. It doesn't come back as who it was.
 func (p *peer) hasLeft(view election.State) bool {
 	r, _ := view.Replica(p.member.Name)
-	return p.stage == inSync && p.stream == nil && p.lost != 0 && r.Member != p.member && view.IsInSync(p.member)
+	return p.stage == stageInSync && p.stream == nil && p.lost != 0 && r.Member != p.member && view.IsInSync(p.member)
 }
 
 // wake lets all streams say what is asked of their followers.
-func (o others) wake() {
+func (o peerSet) wake() {
 	for _, p := range o {
 		if p.stream != nil {
 			signal(p.stream.out.wake)
@@ -82,7 +82,7 @@ func (o others) wake() {
 	}
 }
 
-func (o others) count(match func(*peer) bool) (n int) {
+func (o peerSet) count(match func(*peer) bool) (n int) {
 	for _, p := range o {
 		if match(p) {
 			n++
@@ -91,37 +91,37 @@ func (o others) count(match func(*peer) bool) (n int) {
 	return n
 }
 
-func (o others) contains(match func(*peer) bool) bool { return o.count(match) > 0 }
+func (o peerSet) contains(match func(*peer) bool) bool { return o.count(match) > 0 }
 
 // isConnected reports whether the peer has a stream that is within the heartbeat timeout.
 func (p *peer) isConnected(now time.Duration) bool {
-	return p.stream != nil && now-p.stream.heard <= Silence
+	return p.stream != nil && now-p.stream.lastRecv <= HeartbeatTimeout
 }
 
 // Roster is the primary's side of the streams to the other replicas.
-type Roster struct {
-	Misses chan struct{} // capacity 1: a member has left, and calls may wait for it until it is evicted
-	Passes chan struct{} // capacity 1: something is to be passed on, and may linger (R17)
+type Tracker struct {
+	Departures chan struct{} // capacity 1: a member has left, and calls may wait for it until it is evicted
+	RelayDue   chan struct{} // capacity 1: something is to be passed on, and may linger (R17)
 
 	m     *Member
-	l     *Leading
-	peers others
+	pr    *Primary
+	peers peerSet
 
 	evictions     evictions
 	effectWaiting bool // a handler waits for mayRunEffect
 
-	passes  bool // that was said, and no null message has come since
-	awaited bool // somebody waits for the journal to have what the next null message tells
+	relayPending bool // that was said, and no null message has come since
+	flushPending bool // somebody waits for the journal to have what the next null message tells
 
 	unprotected bool   // the loss of the last backup was logged
 	lastLoss    string // why the most recent backup was lost
 }
 
 // keptAbove is from where on the log is kept for joiners.
-func (rs *Roster) keptAbove() orderstate.OrderNum {
+func (tr *Tracker) keptAbove() orderstate.OrderNum {
 	above := orderstate.OrderNum(math.MaxUint64)
-	for _, p := range rs.peers {
-		if p.stream != nil && p.stream.joins() {
+	for _, p := range tr.peers {
+		if p.stream != nil && p.stream.isJoining() {
 			above = min(above, p.stream.keptAbove)
 		}
 	}
@@ -129,24 +129,24 @@ func (rs *Roster) keptAbove() orderstate.OrderNum {
 }
 
 // sendOwn sends the opening of a session (R11), or an outcome, which nobody else has.
-func (rs *Roster) sendOwn(o orderstate.OrderInfo) {
-	for _, p := range rs.peers {
-		if f := p.stream; f != nil {
-			rs.catchUp(f)
-			rs.sendMessage(f, o.Message())
+func (tr *Tracker) sendControl(o orderstate.OrderInfo) {
+	for _, p := range tr.peers {
+		if bs := p.stream; bs != nil {
+			tr.catchUp(bs)
+			tr.sendMessage(bs, o.Message())
 		}
 	}
 }
 
 // sendNewest sends the newest of the order at once, for a turn that waits until it is stable: its
 // source, which may wait for more to send, and the next reply aren't waited for.
-func (rs *Roster) sendNewest() {
-	p := rs.l.primary
-	for _, other := range rs.peers {
-		if f := other.stream; f != nil {
-			rs.catchUp(f)
-			if o := p.History().Newest(1); len(o) > 0 && !f.joins() && p.Hears(other.id, o[0].Session) {
-				rs.sendMessage(f, o[0].Message())
+func (tr *Tracker) sendNewest() {
+	p := tr.pr.state
+	for _, other := range tr.peers {
+		if bs := other.stream; bs != nil {
+			tr.catchUp(bs)
+			if o := p.History().Newest(1); len(o) > 0 && !bs.isJoining() && p.AttachedAt(other.id, o[0].Session) {
+				tr.sendMessage(bs, o[0].Message())
 			}
 		}
 	}
@@ -154,115 +154,115 @@ func (rs *Roster) sendNewest() {
 
 // catchUp queues what a follower's stream hasn't carried; a joiner gets the messages, too, since
 // sources may not send it theirs yet.
-func (rs *Roster) catchUp(f *Follower) {
-	f.sendPassedOn(rs)
-	if !f.joins() {
-		f.sent = max(f.sent, rs.l.primary.Stable())
+func (tr *Tracker) catchUp(bs *BackupStream) {
+	bs.sendRelayed(tr)
+	if !bs.isJoining() {
+		bs.sent = max(bs.sent, tr.pr.state.Stable())
 	}
-	for f.sent < rs.l.primary.Last() {
-		run := rs.l.primary.Push(f.sent)
+	for bs.sent < tr.pr.state.Last() {
+		run := tr.pr.state.Push(bs.sent)
 		if run.Count == 0 {
 			return
 		}
 		if run.Count > wire.MaxRun {
 			run.Count, run.Entries = wire.MaxRun, run.Entries[:wire.MaxRun]
 		}
-		f.sent = run.Last()
-		f.sayRun(wire.RunToProto(rs.m.seal.Close(run), false))
-		if f.joins() {
+		bs.sent = run.Last()
+		bs.enqueueRun(wire.RunToProto(tr.m.seal.Close(run), false))
+		if bs.isJoining() {
 			for _, o := range run.Entries {
-				rs.sendMessage(f, o.Message())
+				tr.sendMessage(bs, o.Message())
 			}
 		}
 	}
-	signal(f.out.wake)
+	signal(bs.out.wake)
 }
 
 // sendMessage queues one message of the log.
-func (rs *Roster) sendMessage(f *Follower, id orderstate.MessageID) {
-	if m, ok := rs.l.primary.History().Has(id); ok {
-		out := f.say(m.Size)
+func (tr *Tracker) sendMessage(bs *BackupStream, id orderstate.MessageID) {
+	if m, ok := tr.pr.state.History().Lookup(id); ok {
+		out := bs.enqueue(m.Size)
 		out.Messages = append(out.Messages, loggedMessage(m))
 	}
 }
 
 // sendMessages queues the pending messages of some sessions, which their sources can't send; a
 // joiner has them with their order.
-func (rs *Roster) sendMessages(f *Follower, of func(orderstate.Session) bool) {
-	if f.joins() {
+func (tr *Tracker) sendMessages(bs *BackupStream, of func(orderstate.Session) bool) {
+	if bs.isJoining() {
 		return
 	}
-	for _, o := range rs.l.primary.PendingSourceOrder() {
+	for _, o := range tr.pr.state.PendingSourceOrder() {
 		if of(o.Session) {
-			rs.sendMessage(f, o.Message())
+			tr.sendMessage(bs, o.Message())
 		}
 	}
 }
 
 // sendToDeaf sends a message that has just been ordered to the backups that don't hear its session;
 // its order follows as a null message. A joiner has its messages with that.
-func (rs *Roster) sendToDeaf(id orderstate.MessageID) {
-	for _, deaf := range rs.l.primary.DetachedAt(id.Session) {
-		if p := rs.peers[deaf]; p != nil && p.stream != nil && !p.stream.joins() {
-			rs.sendMessage(p.stream, id)
+func (tr *Tracker) sendToDetached(id orderstate.MessageID) {
+	for _, detached := range tr.pr.state.DetachedAt(id.Session) {
+		if p := tr.peers[detached]; p != nil && p.stream != nil && !p.stream.isJoining() {
+			tr.sendMessage(p.stream, id)
 		}
 	}
 }
 
 // passCalls lets the followers know what a source says of its streaming calls. One that they don't
 // hear could fill their memory.
-func (rs *Roster) passCalls(s orderstate.Session) {
-	for _, p := range rs.peers {
+func (tr *Tracker) forwardOpenStreams(s orderstate.Session) {
+	for _, p := range tr.peers {
 		if p.stream != nil {
-			p.stream.calls[s] = struct{}{}
+			p.stream.streamReports[s] = struct{}{}
 		}
 	}
 }
 
 // pushSession sends the backups a session's messages and orders that they may lack: its source
 // can't any more (R4).
-func (rs *Roster) pushSession(s orderstate.Session) {
-	for _, p := range rs.peers {
-		if f := p.stream; f != nil {
-			rs.catchUp(f)
-			rs.sendMessages(f, func(of orderstate.Session) bool { return of == s })
+func (tr *Tracker) pushSession(s orderstate.Session) {
+	for _, p := range tr.peers {
+		if bs := p.stream; bs != nil {
+			tr.catchUp(bs)
+			tr.sendMessages(bs, func(of orderstate.Session) bool { return of == s })
 		}
 	}
 }
 
 // heardBy is the primary's side: whom a follower hears, and whom it doesn't any more. All that may
 // have been sent to a session goes to the follower before the confirmation.
-func (rs *Roster) heardBy(f *Follower, req *pb.FollowRequest) {
-	var what orderstate.Moved
+func (tr *Tracker) updateAttached(bs *BackupStream, req *pb.ReplicateRequest) {
+	var ch orderstate.Changes
 	for _, s := range req.GetAttach() {
-		what = what.With(rs.l.primary.Attach(f.peer.id, orderstate.Session(s)))
+		ch = ch.Merge(tr.pr.state.Attach(bs.peer.id, orderstate.Session(s)))
 	}
-	rs.m.after(moved{Moved: what})
+	tr.m.notify(changes{Changes: ch})
 	var sessions []orderstate.Session
-	var confirmed []*pb.Detached
+	var confirmed []*pb.DetachConfirmation
 	for _, d := range req.GetDetach() {
 		s := orderstate.Session(d.GetSession())
-		if upTo, ok := rs.l.primary.Detach(f.peer.id, s); ok { // else the session has ended meanwhile
-			rs.m.rarely(slog.LevelInfo, "a backup can't hear a session", "backup", f.peer.member.String(), "session",
+		if upTo, ok := tr.pr.state.Detach(bs.peer.id, s); ok { // else the session has ended meanwhile
+			tr.m.logThrottled(slog.LevelInfo, "a backup can't hear a session", "backup", bs.peer.member.String(), "session",
 				d.GetSession())
 			sessions = append(sessions, s)
 			confirmed = append(confirmed,
-				&pb.Detached{Session: d.GetSession(), Number: d.GetNumber(), UpTo: uint64(upTo)})
+				&pb.DetachConfirmation{Session: d.GetSession(), Number: d.GetNumber(), UpTo: uint64(upTo)})
 		}
 	}
 	if len(confirmed) == 0 {
 		return
 	}
-	rs.catchUp(f)
-	rs.sendMessages(f, func(s orderstate.Session) bool { return slices.Contains(sessions, s) })
-	out := f.out.say()
+	tr.catchUp(bs)
+	tr.sendMessages(bs, func(s orderstate.Session) bool { return slices.Contains(sessions, s) })
+	out := bs.out.enqueue()
 	out.Detached = append(out.Detached, confirmed...)
 }
 
 // hearsAll says whether a follower hears every session that has a stream here.
-func (rs *Roster) hearsAll(f *Follower) bool {
-	for s := range rs.m.sources.bySession {
-		if !rs.l.primary.Hears(f.peer.id, s) {
+func (tr *Tracker) allAttached(bs *BackupStream) bool {
+	for s := range tr.m.clients.bySession {
+		if !tr.pr.state.AttachedAt(bs.peer.id, s) {
 			return false
 		}
 	}
@@ -270,45 +270,45 @@ func (rs *Roster) hearsAll(f *Follower) bool {
 }
 
 // parted takes a follower out of the followers, if it is one still.
-func (rs *Roster) parted(f *Follower) bool {
-	p := f.peer
-	if p.stream != f {
+func (tr *Tracker) removeStream(bs *BackupStream) bool {
+	p := bs.peer
+	if p.stream != bs {
 		return false
 	}
 	p.stream = nil
-	f.out.drop()
+	bs.out.drop()
 	switch {
 	case p.stage.isMember():
-		p.lost = rs.m.Clock()
-	case p.stage == counted:
-		rs.remove(p) // R13: a joiner that fails leaves the required set
+		p.lost = tr.m.Clock()
+	case p.stage == stageRequired:
+		tr.remove(p) // R13: a joiner that fails leaves the required set
 	default:
-		delete(rs.peers, p.id)
-		rs.l.primary.DetachAll(p.id)
+		delete(tr.peers, p.id)
+		tr.pr.state.DetachAll(p.id)
 	}
-	rs.m.after(moved{rare: true})
+	tr.m.notify(changes{state: true})
 	return true
 }
 
 // remove forgets a replica, and takes it out of the required set. A stream that it still has is
 // cut.
-func (rs *Roster) remove(p *peer) {
-	delete(rs.peers, p.id)
-	if f := p.stream; f != nil {
+func (tr *Tracker) remove(p *peer) {
+	delete(tr.peers, p.id)
+	if bs := p.stream; bs != nil {
 		p.stream = nil
-		f.out.cut(errNotFollower)
-		f.out.drop()
+		bs.out.cancel(errEvicted)
+		bs.out.drop()
 	}
-	rs.m.after(moved{Moved: rs.l.primary.Release(p.id), rare: true})
+	tr.m.notify(changes{Changes: tr.pr.state.Release(p.id), state: true})
 }
 
 // BackAgain lists the members that are there, and whose eviction was tried with an unknown outcome:
 // it may have taken place, or do so at any time.
-func (rs *Roster) BackAgain() (back []election.Member) {
-	rs.m.mu.Lock()
-	defer rs.m.mu.Unlock()
-	for _, p := range rs.peers {
-		if p.doubted && p.stage.isMember() && p.stream != nil {
+func (tr *Tracker) UnresolvedEvictions() (back []election.Member) {
+	tr.m.mu.Lock()
+	defer tr.m.mu.Unlock()
+	for _, p := range tr.peers {
+		if p.evictionUnknown && p.stage.isMember() && p.stream != nil {
 			back = append(back, p.member)
 		}
 	}
@@ -316,94 +316,94 @@ func (rs *Roster) BackAgain() (back []election.Member) {
 }
 
 // dropPinning cuts the joiners for which the log is kept.
-func (rs *Roster) dropPinning() {
-	for _, p := range rs.peers {
-		if f := p.stream; f != nil && f.joins() {
-			rs.drop(f, errPinsLog)
+func (tr *Tracker) dropJoiners() {
+	for _, p := range tr.peers {
+		if bs := p.stream; bs != nil && bs.isJoining() {
+			tr.drop(bs, errPinsLog)
 		}
 	}
 }
 
 // drop cuts a joiner's stream, and forgets it at once: whoever sends to it may notice late.
-func (rs *Roster) drop(f *Follower, why error) {
-	rs.m.Log.Warn("cut a joiner's stream", "joiner", f.peer.member.String(), "because", why)
-	f.out.cut(why)
-	rs.parted(f)
+func (tr *Tracker) drop(bs *BackupStream, cause error) {
+	tr.m.Log.Warn("cut a joiner's stream", "joiner", bs.peer.member.String(), "because", cause)
+	bs.out.cancel(cause)
+	tr.removeStream(bs)
 }
 
 // donor chooses who gives a joiner its snapshot: a backup if there is one, so that the primary's
 // turns aren't held up; but not the one from which the joiner couldn't get it, and none if it has
 // differed from this primary.
-func (rs *Roster) donor(hello *pb.FollowHello) (name, addr string) {
-	if rs.belowFloor() { // there are no calls to delay, and a backup may be waiting for a side effect
-		return rs.m.Self.Name, rs.m.PeerAddr
+func (tr *Tracker) donor(hello *pb.ReplicateHello) (name, addr string) {
+	if tr.belowFloor() { // there are no calls to delay, and a backup may be waiting for a side effect
+		return tr.m.Self.Name, tr.m.PeerAddr
 	}
-	for _, p := range rs.peers {
+	for _, p := range tr.peers {
 		m := p.member
-		if !p.stage.isMember() || p.stream == nil || p.quarantined || m.Name == hello.GetAvoid() ||
-			hello.GetDiffered() {
+		if !p.stage.isMember() || p.stream == nil || p.quarantined || m.Name == hello.GetAvoidDonor() ||
+			hello.GetDigestMismatch() {
 			continue
 		}
-		if r, ok := registered(rs.m.view, m); ok && !r.Passive {
+		if r, ok := registered(tr.m.view, m); ok && !r.Passive {
 			return r.Name, r.PeerAddr
 		}
 	}
-	return rs.m.Self.Name, rs.m.PeerAddr
+	return tr.m.Self.Name, tr.m.PeerAddr
 }
 
 // isLast says whether nobody else is in-sync.
-func (rs *Roster) isLast() bool {
-	now := rs.m.Clock()
-	return rs.m.ctx.Err() == nil && !rs.l.over() &&
-		!rs.peers.contains(func(p *peer) bool { return p.stage == inSync && p.isConnected(now) })
+func (tr *Tracker) isLast() bool {
+	now := tr.m.Clock()
+	return tr.m.ctx.Err() == nil && !tr.pr.isOver() &&
+		!tr.peers.contains(func(p *peer) bool { return p.stage == stageInSync && p.isConnected(now) })
 }
 
 // hasJoiner says whether somebody is joining, who can be written to in-sync.
-func (rs *Roster) hasJoiner() bool {
-	now := rs.m.Clock()
-	return now < rs.l.authority &&
-		rs.peers.contains(func(p *peer) bool { return p.isConnected(now) && p.stream.joins() })
+func (tr *Tracker) hasJoiner() bool {
+	now := tr.m.Clock()
+	return now < tr.pr.leaseExpiry &&
+		tr.peers.contains(func(p *peer) bool { return p.isConnected(now) && p.stream.isJoining() })
 }
 
 // wantsMark says whether a backup is to give a snapshot, and waits for streaming calls.
-func (rs *Roster) wantsMark() bool {
-	return rs.peers.contains(func(p *peer) bool { return p.stream != nil && p.stream.wantsMark })
+func (tr *Tracker) wantsBarrier() bool {
+	return tr.peers.contains(func(p *peer) bool { return p.stream != nil && p.stream.wantsBarrier })
 }
 
 // Kept notes that a member was written to in-sync again: no removal from before can take place.
-func (rs *Roster) Kept(other election.Member) {
-	rs.m.mu.Lock()
-	defer rs.m.mu.Unlock()
-	if p := rs.peers[replicaID(other)]; p != nil {
-		p.doubted = false
+func (tr *Tracker) CancelEviction(other election.Member) {
+	tr.m.mu.Lock()
+	defer tr.m.mu.Unlock()
+	if p := tr.peers[replicaID(other)]; p != nil {
+		p.evictionUnknown = false
 	}
 }
 
 // Evicted notes that a member was taken out of in-sync. Its stream is cut.
-func (rs *Roster) Evicted(gone Leaving) {
-	rs.m.mu.Lock()
-	defer rs.m.mu.Unlock()
-	p := rs.peers[replicaID(gone.Member)]
-	if p != nil && errors.Is(gone.Because, errBlocksJoiner) {
-		rs.revoke(p)
+func (tr *Tracker) FinishEviction(failed FailedMember) {
+	tr.m.mu.Lock()
+	defer tr.m.mu.Unlock()
+	p := tr.peers[replicaID(failed.Member)]
+	if p != nil && errors.Is(failed.Cause, errBlocksJoiner) {
+		tr.revoke(p)
 		return
 	}
-	if p != nil && p.process != 0 && !errors.Is(gone.Because, errLeft) {
-		if d := rs.evictions.record(p.process, rs.m.Clock()); d > 0 {
-			rs.m.Log.Warn("replica was evicted repeatedly; delaying its readmission", "member", gone.Member.String(),
+	if p != nil && p.process != 0 && !errors.Is(failed.Cause, errDeregistered) {
+		if d := tr.evictions.record(p.process, tr.m.Clock()); d > 0 {
+			tr.m.Log.Warn("replica was evicted repeatedly; delaying its readmission", "member", failed.Member.String(),
 				"probation", d)
 		}
 	}
-	rs.m.Log.Info("evicted", "member", gone.Member.String(), "because", gone.Because)
-	rs.lastLoss = fmt.Sprintf("%s was evicted: %v", gone.Member.Name, gone.Because)
+	tr.m.Log.Info("evicted", "member", failed.Member.String(), "because", failed.Cause)
+	tr.lastLoss = fmt.Sprintf("%s was evicted: %v", failed.Member.Name, failed.Cause)
 	if p != nil {
-		rs.remove(p)
+		tr.remove(p)
 	}
-	rs.m.after(moved{kept: true, rare: true}) // its next incarnation may wait to join
+	tr.m.notify(changes{compactable: true, state: true}) // its next incarnation may wait to join
 }
 
 // Leaving is a member that must leave in-sync, and why.
-type Leaving struct {
-	Member  election.Member
-	Because error
+type FailedMember struct {
+	Member election.Member
+	Cause  error
 }

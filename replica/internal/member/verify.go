@@ -46,10 +46,10 @@ func (p *replayRecord) addRelease(r *pb.Release) {
 
 // otherRelease returns a release other than this replica's that accepted an entry in (after, upTo],
 // or nil if none is known.
-func (e *common) otherRelease(after, upTo orderstate.OrderNum) *pb.Release {
-	for _, r := range slices.Backward(e.replay.releases) {
+func (cm *common) otherRelease(after, upTo orderstate.OrderNum) *pb.Release {
+	for _, r := range slices.Backward(cm.replay.releases) {
 		if first := orderstate.OrderNum(r.GetFirst()); after < upTo && first <= upTo {
-			if r.GetBuild() != e.Build {
+			if r.GetBuild() != cm.Build {
 				return r
 			}
 			upTo = max(first, 1) - 1
@@ -59,86 +59,86 @@ func (e *common) otherRelease(after, upTo orderstate.OrderNum) *pb.Release {
 }
 
 // version returns the value of this replica's Version option.
-func (e *common) version() string {
-	own, _, _ := strings.Cut(e.Versions, ",")
+func (cm *common) version() string {
+	own, _, _ := strings.Cut(cm.Versions, ",")
 	return own
 }
 
 // resetChecksums starts an empty record at the checkpoint of h.
-func (e *common) resetChecksums(h *orderstate.History, epoch orderstate.Epoch) {
-	e.Machine.Checksums.Reset(h.CutAt())
-	e.replay.releases, e.replay.epoch = nil, epoch
+func (cm *common) resetChecksums(h *orderstate.History, epoch orderstate.Epoch) {
+	cm.Executor.Checksums.Reset(h.CompactedTo())
+	cm.replay.releases, cm.replay.epoch = nil, epoch
 }
 
 // dropSuperseded removes the checksums of entries that a new epoch has replaced. A backup can
 // receive a checksum and lose the primary before it receives the entry.
-func (e *common) dropSuperseded(h *orderstate.History) {
-	known := e.replay.epoch
+func (cm *common) dropSuperseded(h *orderstate.History) {
+	known := cm.replay.epoch
 	for _, s := range slices.Backward(h.Starts()) {
 		if s.Epoch <= known {
 			return
 		}
-		e.Machine.Checksums.Truncate(s.First - 1)
-		e.replay.epoch = max(e.replay.epoch, s.Epoch)
+		cm.Executor.Checksums.Truncate(s.First - 1)
+		cm.replay.epoch = max(cm.replay.epoch, s.Epoch)
 	}
 }
 
 // compactChecksums removes what describes only entries up to k.
-func (e *common) compactChecksums(k orderstate.OrderNum) {
-	e.Machine.Checksums.Compact(k)
-	for p := &e.replay; len(p.releases) > 1 && p.releases[1].GetFirst() <= uint64(k); {
+func (cm *common) compactChecksums(k orderstate.OrderNum) {
+	cm.Executor.Checksums.Compact(k)
+	for p := &cm.replay; len(p.releases) > 1 && p.releases[1].GetFirst() <= uint64(k); {
 		p.releases = p.releases[1:]
 	}
 }
 
 // storeChecksums stores checksums from the primary or a journal, and ignores those after limit.
-func (e *common) storeChecksums(c *pb.Checksums, limit orderstate.OrderNum) {
+func (cm *common) storeChecksums(c *pb.Checksums, limit orderstate.OrderNum) {
 	for _, r := range c.GetReleases() {
-		e.replay.addRelease(r)
+		cm.replay.addRelease(r)
 	}
 	if first, values := orderstate.OrderNum(c.GetFirst()), c.GetValues(); first > 0 && first <= limit {
-		e.Machine.Checksums.Put(first, values[:min(uint64(len(values)), uint64(limit-first)+1)]...)
+		cm.Executor.Checksums.Put(first, values[:min(uint64(len(values)), uint64(limit-first)+1)]...)
 	}
 }
 
 // nextChecksums returns the next batch of checksums in (*cursor, upTo], and advances the cursor.
-func (e *common) nextChecksums(cursor *orderstate.OrderNum, upTo orderstate.OrderNum) *pb.Checksums {
-	first, values := e.Machine.Checksums.Range(*cursor, upTo, checksumBatch)
+func (cm *common) nextChecksums(cursor *orderstate.OrderNum, upTo orderstate.OrderNum) *pb.Checksums {
+	first, values := cm.Executor.Checksums.Range(*cursor, upTo, checksumBatch)
 	*cursor = first - 1 + orderstate.OrderNum(len(values))
-	return &pb.Checksums{First: uint64(first), Values: values, Releases: e.replay.releases}
+	return &pb.Checksums{First: uint64(first), Values: values, Releases: cm.replay.releases}
 }
 
 // checksumsFrom returns the first entry whose checksum this backup requests from its primary. It
 // returns 0 for a backup without a journal that executes at once, which never replays later.
 func (m *Member) checksumsFrom() uint64 {
-	if m.standby == nil && m.keeper.journal == nil {
+	if m.standby == nil && m.writer.journal == nil {
 		return 0
 	}
 	if h := m.role.history(); h != nil {
-		return uint64(min(m.Machine.Checksums.Last(), h.Last())) + 1
+		return uint64(min(m.Executor.Checksums.Last(), h.Last())) + 1
 	}
 	return 1
 }
 
 // sendChecksums adds to resp the checksums that the backup has requested and not yet received.
-func (f *Follower) sendChecksums(resp *pb.FollowResponse) {
-	m := f.Leading.m
+func (bs *BackupStream) sendChecksums(resp *pb.ReplicateResponse) {
+	m := bs.Primary.m
 	if resp.GetWelcome() != nil { // every backup may have to forward the releases later
 		resp.Checksums = &pb.Checksums{Releases: m.replay.releases}
 	}
-	if !f.wantsChecksums || m.Machine.Checksums.Last() <= f.checksummed {
+	if !bs.wantsChecksums || m.Executor.Checksums.Last() <= bs.checksummed {
 		return
 	}
-	resp.Checksums = m.nextChecksums(&f.checksummed, math.MaxUint64)
+	resp.Checksums = m.nextChecksums(&bs.checksummed, math.MaxUint64)
 	if len(resp.Checksums.Values) == checksumBatch {
-		signal(f.out.wake)
+		signal(bs.out.wake)
 	}
 }
 
 // verifies reports whether entry k is verified by its checksum. A backup that executes an entry at
 // once compares digests with its primary instead.
-func (e *common) verifies(k orderstate.OrderNum) bool {
-	return e.Standby != Executes || uint64(k) <= e.replay.recovered.Load()
+func (cm *common) verifies(k orderstate.OrderNum) bool {
+	return cm.Standby != SemiActive || uint64(k) <= cm.replay.recovered.Load()
 }
 
 // Verify compares a replayed entry with the primary's execution, and quarantines the state if they
@@ -147,7 +147,7 @@ func (m *Member) Verify(r executor.Result) {
 	if !m.verifies(r.OrderNum) && r.Defect == "" {
 		return
 	}
-	want := m.Machine.Checksums.Get(r.OrderNum)
+	want := m.Executor.Checksums.Get(r.OrderNum)
 	if want == r.Checksum && r.Defect == "" {
 		return
 	}
@@ -169,19 +169,19 @@ func (m *Member) Verify(r executor.Result) {
 		}
 		what = "this release rejects a request that may have succeeded"
 	case other == nil && executor.Reordered(want, r.Checksum):
-		m.rarely(slog.LevelWarn, "replayed reply has the same content in a different order; sort it in the handler",
+		m.logThrottled(slog.LevelWarn, "replayed reply has the same content in a different order; sort it in the handler",
 			"method", r.Method, "orderNum", uint64(r.OrderNum))
 		return
 	}
 	if other != nil {
 		what += fmt.Sprintf(" (accepted by version %q, build %x)", other.GetVersion(), other.GetBuild())
 	}
-	d := &executor.Difference{
-		First: r.OrderNum, Last: r.OrderNum, Method: r.Method, What: what, Significant: true, Replayed: true,
+	d := &executor.Mismatch{
+		First: r.OrderNum, Last: r.OrderNum, Method: r.Method, Detail: what, Significant: true, Replayed: true,
 	}
 	if m.Quarantine.evidence().state == nil { // later mismatches may only be consequences
-		m.Stats.Differing.Add(1)
-		m.Stats.Difference.CompareAndSwap(nil, d)
+		m.Stats.Mismatches.Add(1)
+		m.Stats.FirstMismatch.CompareAndSwap(nil, d)
 		m.Log.Error("replay does not match the original execution; quarantining this replica",
 			"orderNum", uint64(d.First), "method", d.Method, "mismatch", what)
 		// A request accepted while this replica was running shows that the two releases cannot
@@ -191,7 +191,7 @@ func (m *Member) Verify(r executor.Result) {
 			m.Quarantine.setRelease(d)
 		}
 	}
-	m.Quarantine.add(d, m.Machine.Executed(), true)
+	m.Quarantine.add(d, m.Executor.Executed(), true)
 	m.quarantineChanged()
 }
 
@@ -205,8 +205,8 @@ func (m *Member) AwaitQuarantine(ctx context.Context) error {
 // primaryWillCompare reports whether this backup follows the primary that accepted entry k, and so
 // will receive the entry's digest.
 func (m *Member) primaryWillCompare(k orderstate.OrderNum) bool {
-	f := m.following()
-	return f != nil && !f.replaysEarly && f.start != nil && uint64(k) >= f.start.GetFirstOrderNum()
+	bk := m.backup()
+	return bk != nil && !bk.replaysEarly && bk.start != nil && uint64(k) >= bk.start.GetFirstOrderNum()
 }
 
 // ReplayBeforeCampaign starts to replay the entries that another release accepted, and reports
@@ -215,15 +215,15 @@ func (m *Member) primaryWillCompare(k orderstate.OrderNum) bool {
 func (m *Member) ReplayBeforeCampaign() (pending bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	f := m.following()
-	if at := m.reached(m.standby); f == nil || !m.verifies(at+1) || m.otherRelease(at, f.backup.Last()) == nil {
+	bk := m.backup()
+	if at := m.stateOrderNum(m.standby); bk == nil || !m.verifies(at+1) || m.otherRelease(at, bk.state.Last()) == nil {
 		return false
 	}
-	f.replaysEarly = true
+	bk.replaysEarly = true
 	if m.standby != nil {
 		m.standby.awake = true
 	}
-	m.after(moved{begun: true})
+	m.notify(changes{runnable: true})
 	return !m.awaitsEffect // only a primary can complete an unfinished side effect
 }
 
@@ -232,30 +232,30 @@ func (m *Member) ReplayBeforeCampaign() (pending bool) {
 // ctx's deadline for the handover.
 func (m *Member) awaitSuccessorReplay(ctx context.Context) {
 	m.mu.Lock()
-	l, passive := m.ordering(), false
-	if l != nil {
-		f := l.Roster.successor("")
-		passive = f != nil && l.Roster.idles(f)
+	pr, passive := m.servingPrimary(), false
+	if pr != nil {
+		bs := pr.Tracker.successor("")
+		passive = bs != nil && pr.Tracker.isPassive(bs)
 	}
 	m.mu.Unlock()
 	if !passive || ctx.Err() != nil {
 		return
 	}
-	l.Succession.Leaves() // it must not evict its last backup while it waits
-	timeout := TransferSilence
+	pr.Handover.MarkStopping() // it must not evict its last backup while it waits
+	timeout := TransferTimeout
 	if deadline, ok := ctx.Deadline(); ok {
 		timeout = time.Until(deadline) / 2
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	_, _ = l.Succession.Successor(ctx, "") // a successor verifies the rest when it takes over
+	_, _ = pr.Handover.AwaitSuccessor(ctx, "") // a successor verifies the rest when it takes over
 }
 
 // CheckRelease returns an error if another release accepted any of the recovered entries.
-func (h *Heir) CheckRelease() error {
-	h.m.mu.Lock()
-	defer h.m.mu.Unlock()
-	if r := h.m.otherRelease(h.past.Executed, h.Last()); r != nil {
+func (rec *Recovery) CheckRelease() error {
+	rec.m.mu.Lock()
+	defer rec.m.mu.Unlock()
+	if r := rec.m.otherRelease(rec.past.Executed, rec.Last()); r != nil {
 		return fmt.Errorf("replica: the log has entries of another release (version %q, build %x)",
 			r.GetVersion(), r.GetBuild())
 	}
@@ -263,16 +263,16 @@ func (h *Heir) CheckRelease() error {
 }
 
 // hasChecksums reports whether there are new checksums of entries that the journal already holds.
-func (k *keeper) hasChecksums() bool {
-	return k.journal != nil && !k.closed && k.checksummed < min(k.written.last, k.Machine.Checksums.Last())
+func (w *journalWriter) hasChecksums() bool {
+	return w.journal != nil && !w.closed && w.checksummed < min(w.written.last, w.Executor.Checksums.Last())
 }
 
 // writeChecksums appends the checksums that no later record of entries has carried. Nothing waits
 // for these records, and they do not delay the next write.
-func (k *keeper) writeChecksums() {
-	for k.hasChecksums() {
-		record := encodeKept(&pb.Kept{Checksums: k.nextChecksums(&k.checksummed, k.written.last)}, nil, nil)
-		k.logged += len(record[0])
-		k.journal.Append(record...)
+func (w *journalWriter) writeChecksums() {
+	for w.hasChecksums() {
+		record := encodeRecord(&pb.JournalRecord{Checksums: w.nextChecksums(&w.checksummed, w.written.last)}, nil, nil)
+		w.logged += len(record[0])
+		w.journal.Append(record...)
 	}
 }

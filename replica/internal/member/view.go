@@ -15,25 +15,25 @@ import (
 
 // Viewed takes a view of the store. One that can't be the newest is suspect: then nothing is
 // concluded from it.
-func (m *Member) Viewed(view election.State) {
+func (m *Member) ObserveView(view election.State) {
 	m.mu.Lock()
-	before := m.suspect
-	if m.suspect = view.Suspect; view.Suspect == nil && !isOlder(view, m.view) {
+	before := m.storeErr
+	if m.storeErr = view.StoreError; view.StoreError == nil && !isOlder(view, m.view) {
 		m.view = view
-		m.recorded(view.Group)
+		m.applyGroupRecord(view.Group)
 		if view.Primary == m.Self && m.upstream != nil && orderstate.Epoch(view.Epoch) > m.role.epoch() {
-			m.upstream.cut(errPrimary)
+			m.upstream.cancel(errPrimary)
 		}
 	}
 	if m.group != 0 && !m.view.Group.IsZero() && m.view.Group.ID != m.group {
 		m.end(fmt.Errorf("%w: group %x by %x", errReplaced, m.group, m.view.Group.ID))
 	}
-	m.after(moved{rare: true})
+	m.notify(changes{state: true})
 	m.mu.Unlock()
 	switch {
-	case view.Suspect != nil && (before == nil || before.Error() != view.Suspect.Error()):
-		m.Log.Error("the store isn't believed: state and log are kept, and calls wait", "error", view.Suspect)
-	case view.Suspect == nil && before != nil:
+	case view.StoreError != nil && (before == nil || before.Error() != view.StoreError.Error()):
+		m.Log.Error("the store isn't believed: state and log are kept, and calls wait", "error", view.StoreError)
+	case view.StoreError == nil && before != nil:
 		m.Log.Info("the store is believed again")
 	}
 }
@@ -56,17 +56,17 @@ func (m *Member) View() election.State {
 
 // Acknowledged is the newest view, but with the primary and the epoch that this replica has
 // acknowledged. The error says why it can't be in that group.
-func (m *Member) Acknowledged() (election.State, error) {
+func (m *Member) AcknowledgedView() (election.State, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	view := m.view
-	view.Primary, view.Epoch = m.leader, uint64(m.role.epoch())
-	return view, m.compatible()
+	view.Primary, view.Epoch = m.knownPrimary, uint64(m.role.epoch())
+	return view, m.checkCompatible()
 }
 
 // compatible compares this replica with the group that it joins, or has joined: that has the last
 // word on versions, whoever leads later.
-func (m *Member) compatible() error {
+func (m *Member) checkCompatible() error {
 	switch g := m.view.Group; {
 	case g.IsZero():
 		return nil
@@ -75,13 +75,13 @@ func (m *Member) compatible() error {
 	case m.role != joining{}:
 		return nil
 	default:
-		return m.Fits(m.view)
+		return m.CheckCompatible(m.view)
 	}
 }
 
 // GoTogether says whether two replicas may be in one group, by their versions and those that each
 // is compatible with: whoever does the same as a third one does the same.
-func GoTogether(one, other string) bool {
+func VersionsCompatible(one, other string) bool {
 	others := strings.Split(other, ",")
 	return slices.ContainsFunc(strings.Split(one, ","), func(v string) bool { return slices.Contains(others, v) })
 }
@@ -101,29 +101,29 @@ func registered(view election.State, other election.Member) (election.Replica, b
 // FindLeader waits until the store names a primary that is alive, which is followed then. Who has a
 // state knows whom it has followed. If replaces isn't 0, an operator wants this replica to begin
 // the group anew instead, in the place of the one with this id, which is down.
-func (m *Member) FindLeader() (replaces uint64, err error) {
+func (m *Member) FindPrimary() (replaces uint64, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.role != (joining{}) {
 		return 0, nil
 	}
-	for said := false; ; {
-		if err := m.compatible(); err != nil {
+	for warned := false; ; {
+		if err := m.checkCompatible(); err != nil {
 			return 0, err
 		}
 		if _, ok := registered(m.view, m.view.Primary); ok && m.view.Primary != m.Self {
-			m.leader, m.fence = m.view.Primary, m.view.Fence
+			m.knownPrimary, m.fence = m.view.Primary, m.view.InSyncRevision
 			return 0, nil
 		}
-		if old := m.anew; old != 0 {
-			m.anew = 0
+		if old := m.replaceGroup; old != 0 {
+			m.replaceGroup = 0
 			return old, nil
 		}
-		if !said && m.view.IsDown() {
-			said = true
+		if !warned && m.view.IsDown() {
+			warned = true
 			m.Log.Error(errDown.Error(), "group", fmt.Sprintf("%x", m.view.Group.ID))
 		}
-		if err := m.rings(m.ctx, m.bells.changed, nil); err != nil {
+		if err := m.awaitSignal(m.ctx, m.signals.changed, nil); err != nil {
 			return 0, err
 		}
 	}
@@ -131,7 +131,7 @@ func (m *Member) FindLeader() (replaces uint64, err error) {
 
 // BeginAnew lets a replica that waits in FindLeader take the place of a group that is down, by an
 // operator's act. The error says why it mustn't. The store has the last word.
-func (m *Member) BeginAnew(old uint64) error {
+func (m *Member) ReplaceGroup(old uint64) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
@@ -140,15 +140,15 @@ func (m *Member) BeginAnew(old uint64) error {
 	case m.role != (joining{}):
 		return errors.New("replica: this replica has the group's state, or is about to: wait for it")
 	case !m.view.IsDown():
-		return NotDown(old, m.view.InSync)
+		return GroupNotDownError(old, m.view.InSync)
 	}
-	m.anew = old
-	m.after(moved{rare: true})
+	m.replaceGroup = old
+	m.notify(changes{state: true})
 	return nil
 }
 
 // NotDown is why a group can't be begun anew.
-func NotDown(group uint64, inSync []election.Member) error {
+func GroupNotDownError(group uint64, inSync []election.Member) error {
 	return fmt.Errorf("replica: group %x isn't begun anew: in-sync replicas of it are alive (%v); stop them first",
 		group, inSync)
 }
@@ -169,7 +169,7 @@ func (m *Member) AwaitPrimary(ctx context.Context, view election.State) {
 	e := orderstate.Epoch(view.Epoch)
 	_ = m.await(ctx, func() bool { return m.role.epoch() >= e })
 	if m.ctx.Err() == nil && m.role.epoch() < e {
-		m.leader, m.fence = view.Primary, view.Fence
+		m.knownPrimary, m.fence = view.Primary, view.InSyncRevision
 	}
 }
 

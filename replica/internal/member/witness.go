@@ -38,8 +38,8 @@ func (m *Member) Suspect(primary election.Member) *Suspicion {
 			m: m, primary: primary, began: now, confirmed: make(chan struct{}, 1),
 			probed: map[orderstate.Session]time.Duration{}, witnesses: map[orderstate.Session]time.Duration{},
 		}
-		if f := m.following(); f != nil {
-			s.clients = f.countClients()
+		if bk := m.backup(); bk != nil {
+			s.clients = bk.countClients()
 		}
 		m.suspicion = s
 	}
@@ -54,14 +54,14 @@ func (m *Member) Suspect(primary election.Member) *Suspicion {
 // countClients returns the number of sessions that a takeover would wait for, or the number that
 // were connected to the primary if that is larger: a backup that lost its clients before it lost
 // the primary waits for none of them, but could not serve them either.
-func (f *following) countClients() int {
-	sessions, attached := f.history().Sessions(), 0
+func (bk *backup) countClients() int {
+	sessions, attached := bk.history().Sessions(), 0
 	for _, s := range sessions {
-		if !f.backup.Detached(s) {
+		if !bk.state.Detached(s) {
 			attached++
 		}
 	}
-	return max(attached, min(f.primaryClients, len(sessions)))
+	return max(attached, min(bk.primaryClients, len(sessions)))
 }
 
 // Probe asks up to limit clients to check the primary. It skips clients that it asked within the
@@ -70,25 +70,25 @@ func (s *Suspicion) Probe(limit int) {
 	s.m.mu.Lock()
 	defer s.m.mu.Unlock()
 	now := s.m.Clock()
-	for session, a := range s.m.sources.bySession {
+	for session, cs := range s.m.clients.bySession {
 		if limit == 0 {
 			return
 		}
-		if sent, ok := s.probed[session]; !ok || now-sent >= Heartbeat {
-			s.sendProbe(a)
+		if sent, ok := s.probed[session]; !ok || now-sent >= HeartbeatInterval {
+			s.sendProbe(cs)
 			limit--
 		}
 	}
 }
 
 // sendProbe asks one client to check the primary. s may be nil.
-func (s *Suspicion) sendProbe(a *Attachment) {
-	if s == nil || s.primary != s.m.leader {
+func (s *Suspicion) sendProbe(cs *ClientStream) {
+	if s == nil || s.primary != s.m.knownPrimary {
 		return
 	}
 	now := s.m.Clock()
-	s.probed[a.session] = now
-	a.out.say().Probe = &pb.Probe{Stamp: uint64(now), Primary: s.primary.Name, Incarnation: s.primary.Incarnation}
+	s.probed[cs.session] = now
+	cs.out.enqueue().Probe = &pb.Probe{Stamp: uint64(now), Primary: s.primary.Name, Incarnation: s.primary.Incarnation}
 }
 
 // addWitness records a client's reply to a probe. It ignores a stamp that is outdated or cannot
@@ -114,7 +114,7 @@ func (s *Suspicion) AwaitWitnesses(ctx context.Context, n int) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for len(s.witnesses) < n && !s.hasNewClientWitness() {
-		if m.leader != s.primary || m.rings(ctx, m.bells.changed, s.confirmed) != nil {
+		if m.knownPrimary != s.primary || m.awaitSignal(ctx, m.signals.changed, s.confirmed) != nil {
 			return false
 		}
 	}
@@ -129,8 +129,8 @@ func (s *Suspicion) hasNewClientWitness() bool {
 	if s.clients > 0 && (!timedOut || s.m.level() != understudy.Stable) {
 		return false
 	}
-	for a := range s.m.sources.attached {
-		if !a.bound && a.unreachablePrimary == s.primary.Incarnation {
+	for cs := range s.m.clients.attached {
+		if !cs.bound && cs.unreachablePrimary == s.primary.Incarnation {
 			return true
 		}
 	}

@@ -9,7 +9,7 @@ import (
 	"strings"
 )
 
-var errUnspecified = errors.New("it is every address of whoever dials it, and so nobody's")
+var errWildcard = errors.New("it is every address of whoever dials it, and so nobody's")
 
 // CheckAddress returns an error unless addr is host:port, of one host.
 func CheckAddress(addr string) error {
@@ -24,13 +24,13 @@ func CheckAddress(addr string) error {
 		return fmt.Errorf("%q isn't host:port: it names no host", addr)
 	}
 	if ip, err := netip.ParseAddr(host); err == nil && ip.Unmap().IsUnspecified() {
-		return fmt.Errorf("%q can't be dialled from another host: %w", addr, errUnspecified)
+		return fmt.Errorf("%q can't be dialled from another host: %w", addr, errWildcard)
 	}
 	return nil
 }
 
 // loopback says whether a listener can be reached from this host only.
-func loopback(a net.Addr) bool {
+func isLoopback(a net.Addr) bool {
 	host, _, err := net.SplitHostPort(a.String())
 	if err != nil {
 		return a.Network() == "bufconn" || a.Network() == "unix"
@@ -40,7 +40,7 @@ func loopback(a net.Addr) bool {
 }
 
 // publish finds out what to publish, given the listeners' own addresses.
-func (n *Node) publish(clients, peers net.Addr) error {
+func (n *Node) resolveAddresses(clients, peers net.Addr) error {
 	n.addr = n.config.Advertise
 	if n.addr == "" {
 		n.addr = clients.String()
@@ -56,7 +56,7 @@ func (n *Node) publish(clients, peers net.Addr) error {
 	}
 	n.peerAddr = peers.String()
 	err := CheckAddress(n.peerAddr)
-	if errors.Is(err, errUnspecified) {
+	if errors.Is(err, errWildcard) {
 		host, _, _ := net.SplitHostPort(n.addr)
 		_, port, _ := net.SplitHostPort(n.peerAddr)
 		n.peerAddr, err = net.JoinHostPort(host, port), nil
@@ -73,7 +73,7 @@ func (n *Node) publish(clients, peers net.Addr) error {
 // listenPeers returns the replicas' own listener. In plaintext it must not be reachable from
 // elsewhere, unless the user says so.
 func (n *Node) listenPeers(lis net.Listener) (net.Listener, error) {
-	peers := n.config.Peers
+	peers := n.config.PeerListener
 	if peers == nil {
 		host, _, err := net.SplitHostPort(lis.Addr().String())
 		if err != nil {
@@ -85,7 +85,7 @@ func (n *Node) listenPeers(lis net.Listener) (net.Listener, error) {
 			return nil, fmt.Errorf("replica: the replicas' own listener: %w", err)
 		}
 	}
-	if n.config.PeerServerCreds == nil && !n.config.InsecurePeers && !loopback(peers.Addr()) {
+	if n.config.PeerServerCreds == nil && !n.config.InsecurePeers && !isLoopback(peers.Addr()) {
 		_ = peers.Close()
 		return nil, fmt.Errorf(
 			"replica: the replicas' own listener %s can be reached from elsewhere: give mutual TLS with "+

@@ -19,32 +19,32 @@ import (
 )
 
 // upstream is the stream to the primary.
-type upstream = grpc.BidiStreamingClient[pb.FollowRequest, pb.FollowResponse]
+type upstream = grpc.BidiStreamingClient[pb.ReplicateRequest, pb.ReplicateResponse]
 
 // follow is a backup's life: it joins, follows one primary after the other, and stands for election
 // when it suspects that there is none. It returns why it can't go on; the replica then begins
 // again, as a new incarnation.
-func (in *incarnation) follow() error {
+func (in *incarnation) runBackup() error {
 	for {
-		replaces, err := in.m.FindLeader()
+		replaces, err := in.m.FindPrimary()
 		if err != nil {
 			return err
 		}
 		if replaces == 0 {
 			break
 		}
-		if err := in.found(in.m.View(), replaces); err != nil {
+		if err := in.bootstrap(in.m.View(), replaces); err != nil {
 			return err
 		}
 	}
 	for {
 		before := in.m.Status().Epoch
-		err := in.followOnce()
+		err := in.replicate()
 		now := in.m.Status()
 		switch {
 		case in.ctx.Err() != nil:
 			return context.Cause(in.ctx)
-		case !now.Joined && !in.admitted(now):
+		case !now.Joined && !in.wasAdmitted(now):
 			return fmt.Errorf("replica: the state transfer ended: %w", err)
 		case errors.Is(err, errEvicted) || isDiverged(err):
 			return err
@@ -53,15 +53,15 @@ func (in *incarnation) follow() error {
 				"refused an epoch that lacks what is stable: an in-sync replica didn't begin it; state and log "+
 					"are kept", "error", err,
 			)
-			if err := in.pause(member.Silence); err != nil {
+			if err := in.pause(member.HeartbeatTimeout); err != nil {
 				return err
 			}
 			continue
 		case now.Epoch > before && before != 0:
 			continue // another primary has asked (R12.1): follow it
 		}
-		in.log.Rarely(in.n.clock(), slog.LevelInfo, "lost the primary", "error", err)
-		won, err := in.stand(now.Epoch, time.Now())
+		in.log.RateLimited(in.n.clock(), slog.LevelInfo, "lost the primary", "error", err)
+		won, err := in.campaign(now.Epoch, time.Now())
 		if err != nil {
 			return err
 		}
@@ -76,18 +76,18 @@ func (in *incarnation) follow() error {
 
 // admitted asks etcd whether a joiner with a state is in-sync: its primary may have written that,
 // and died before it said so (R13). While etcd doesn't answer, it may be.
-func (in *incarnation) admitted(now member.Status) bool {
-	if now.Role != member.Following {
+func (in *incarnation) wasAdmitted(now member.Status) bool {
+	if now.Role != member.RoleBackup {
 		return false
 	}
 	for {
-		ctx, cancel := context.WithTimeout(in.ctx, member.Authority)
+		ctx, cancel := context.WithTimeout(in.ctx, member.LeaseDuration)
 		view, err := in.n.store.Read(ctx)
 		cancel()
 		if err == nil {
-			return in.m.IsInSync(view)
+			return in.m.UpdateInSync(view)
 		}
-		if in.later(now.Epoch, err) != nil {
+		if in.pauseBeforeRetry(now.Epoch, err) != nil {
 			return false
 		}
 	}
@@ -99,27 +99,27 @@ func isDiverged(err error) bool {
 }
 
 // followOnce follows the known leader on one stream, until that ends.
-func (in *incarnation) followOnce() error {
+func (in *incarnation) replicate() error {
 	ctx, cancel := context.WithCancelCause(in.ctx)
 	defer cancel(nil)
-	u, err := in.m.Upstream(cancel)
+	u, err := in.m.NewUpstream(cancel)
 	if err != nil {
 		return err
 	}
-	defer u.Leave()
+	defer u.Close()
 	peer, err := in.peers.client(u.Primary.PeerAddr)
 	if err != nil {
 		return err
 	}
-	stream, err := peer.Follow(ctx)
+	stream, err := peer.Replicate(ctx)
 	if err != nil {
 		return err
 	}
-	go listen(ctx, cancel, u)
-	u.Opened()
-	in.n.joins.asks(u.Hello)
+	go watchHeartbeats(ctx, cancel, u)
+	u.ReportSessions()
+	in.n.joins.fillHello(u.Hello)
 	u.Hello.Protocol = in.n.config.Protocol
-	err = stream.Send(&pb.FollowRequest{Hello: u.Hello})
+	err = stream.Send(&pb.ReplicateRequest{Hello: u.Hello})
 	if err != nil && !errors.Is(err, io.EOF) {
 		return err
 	}
@@ -136,29 +136,29 @@ func (in *incarnation) followOnce() error {
 
 // receiveFrom receives from the primary, for who speaks up to this protocol. That it has evicted
 // this replica is its own word, which nothing on the way can say.
-func receiveFrom(stream upstream, speaks uint32) (*pb.FollowResponse, error) {
+func receiveFrom(stream upstream, protocol uint32) (*pb.ReplicateResponse, error) {
 	resp, err := stream.Recv()
 	if err != nil {
-		if wire.RefusalIn(stream.Trailer().Get(wire.HeaderKey)) == pb.Refusal_REFUSAL_EVICTED {
+		if wire.RejectReasonIn(stream.Trailer().Get(wire.HeaderKey)) == pb.RejectReason_REJECT_REASON_EVICTED {
 			err = errEvicted
 		}
 		return nil, err
 	}
-	if w := resp.GetWelcome(); w != nil && !wire.Speaks(speaks, w.GetProtocol()) {
-		return nil, mismatchedProtocol(speaks, w.GetProtocol())
+	if w := resp.GetWelcome(); w != nil && !wire.Supports(protocol, w.GetProtocol()) {
+		return nil, mismatchedProtocol(protocol, w.GetProtocol())
 	}
 	return resp, nil
 }
 
 // listen cuts the stream when the primary is silent.
-func listen(ctx context.Context, cut context.CancelCauseFunc, u *member.Upstream) {
-	t := time.NewTicker(member.Heartbeat / 2)
+func watchHeartbeats(ctx context.Context, closeStream context.CancelCauseFunc, u *member.Upstream) {
+	t := time.NewTicker(member.HeartbeatInterval / 2)
 	defer t.Stop()
 	for {
 		select {
 		case <-t.C:
-			if u.IsSilent() {
-				cut(errors.New("replica: the primary is silent"))
+			if u.TimedOut() {
+				closeStream(errors.New("replica: the primary is silent"))
 				return
 			}
 		case <-ctx.Done():
@@ -174,27 +174,27 @@ func (in *incarnation) readPrimary(ctx context.Context, stream upstream, u *memb
 		if err != nil {
 			return err
 		}
-		if err := u.Take(resp); err != nil {
+		if err := u.Receive(resp); err != nil {
 			return err
 		}
 		if first { // not before: see startAcks
 			in.startAcks(ctx, stream, u)
-			in.goes(func() { in.fetcher(ctx, u) })
+			in.spawn(func() { in.fetchLoop(ctx, u) })
 		}
 	}
 }
 
 // errSuccessor is why a joiner asks the store again.
-var errSuccessor = errors.New("replica: another process has the primary's name and address by now")
+var errPrimaryRestarted = errors.New("replica: another process has the primary's name and address by now")
 
 // readJoining takes what the primary sends a joiner, which gets its snapshot meanwhile.
 func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *member.Upstream) error {
-	var welcome *pb.FollowWelcome
+	var welcome *pb.ReplicateWelcome
 	var start *pb.EpochStart
-	states := make(chan *restored, 1)
+	states := make(chan *joinState, 1)
 	failed := make(chan error, 2)                  // of the two that are started here
 	transfer, stop := ctx, context.CancelFunc(nil) // until it begins
-	responses := make(chan *pb.FollowResponse)
+	responses := make(chan *pb.ReplicateResponse)
 	go func() {
 		for {
 			resp, err := receiveFrom(stream, in.n.config.Protocol)
@@ -212,7 +212,7 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 	for {
 		select {
 		case resp := <-responses:
-			if err := u.Take(resp); err != nil {
+			if err := u.Receive(resp); err != nil {
 				return err
 			}
 			if resp.GetWelcome() == nil || welcome != nil {
@@ -220,16 +220,16 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 			}
 			welcome, start = resp.GetWelcome(), resp.GetEpochStart()
 			if is := welcome.GetIncarnation(); is != 0 && is != u.Primary.Incarnation {
-				return errSuccessor // it would be taken for the one before by whoever asks this replica
+				return errPrimaryRestarted // it would be taken for the one before by whoever asks this replica
 			}
-			var moving context.Context
-			var p *patience
-			moving, p, stop = withPatience(ctx, member.TransferSilence, &errStalled)
+			var stallCtx context.Context
+			var timer *stallTimer
+			stallCtx, timer, stop = withStallTimer(ctx, member.TransferTimeout, &errStalled)
 			defer stop()
-			transfer = moving
+			transfer = stallCtx
 			// The next incarnation doesn't begin before this ends: both restore one state.
-			in.goes(func() {
-				if state, err := in.fetchState(moving, p, welcome, start); err != nil {
+			in.spawn(func() {
+				if state, err := in.fetchState(stallCtx, timer, welcome, start); err != nil {
 					failed <- err
 				} else {
 					states <- state
@@ -239,10 +239,10 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 		case state := <-states:
 			stop()
 			transfer = ctx
-			if err := u.Join(state.backup, state.later, state.absent, welcome, start); err != nil {
+			if err := u.Join(state.backup, state.deferred, state.absent, welcome, start); err != nil {
 				return err
 			}
-			in.goes(func() { in.fetcher(ctx, u) })
+			in.spawn(func() { in.fetchLoop(ctx, u) })
 		case err := <-failed:
 			return err
 		case <-transfer.Done(): // or the stream was cut; who receives may not say so
@@ -256,8 +256,8 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 // on the stream: until then gRPC may take another connection for it, once, and whoever sends
 // meanwhile waits for that on a mutex, deaf to the context.
 func (in *incarnation) startAcks(ctx context.Context, stream upstream, u *member.Upstream) {
-	in.goes(func() {
-		t := time.NewTicker(member.Heartbeat)
+	in.spawn(func() {
+		t := time.NewTicker(member.HeartbeatInterval)
 		defer t.Stop()
 		for {
 			req := u.Next()
@@ -268,7 +268,7 @@ func (in *incarnation) startAcks(ctx context.Context, stream upstream, u *member
 			case <-u.Due():
 				runtime.Gosched() // as in pusher
 			case <-t.C:
-				u.Listen()
+				u.Tick()
 			case <-ctx.Done():
 				return
 			}
@@ -277,7 +277,7 @@ func (in *incarnation) startAcks(ctx context.Context, stream upstream, u *member
 }
 
 // fetcher asks the primary for messages that are ordered, and late from their source (¶47).
-func (in *incarnation) fetcher(ctx context.Context, u *member.Upstream) {
+func (in *incarnation) fetchLoop(ctx context.Context, u *member.Upstream) {
 	for {
 		late, err := u.AwaitLate(ctx)
 		if err != nil {
@@ -289,14 +289,14 @@ func (in *incarnation) fetcher(ctx context.Context, u *member.Upstream) {
 			}
 		}
 		select {
-		case <-time.After(member.FetchAfter):
+		case <-time.After(member.FetchDelay):
 		case <-ctx.Done():
 			return
 		}
 	}
 }
 
-var errFetchStalled = fmt.Errorf("replica: nothing of the messages asked for has come for %v", member.Silence)
+var errFetchStalled = fmt.Errorf("replica: nothing of the messages asked for has come for %v", member.HeartbeatTimeout)
 
 // fetch gets messages from another replica, and logs them.
 func (in *incarnation) fetch(ctx context.Context, from election.Replica, ids []orderstate.MessageID) error {
@@ -304,7 +304,7 @@ func (in *incarnation) fetch(ctx context.Context, from election.Replica, ids []o
 	if err != nil {
 		return err
 	}
-	ctx, patience, stop := withPatience(ctx, member.Silence, &errFetchStalled)
+	ctx, timer, stop := withStallTimer(ctx, member.HeartbeatTimeout, &errFetchStalled)
 	defer stop()
 	messages, req := member.NewFetch(in.m, ids)
 	stream, err := peer.Fetch(ctx, req)
@@ -322,8 +322,8 @@ func (in *incarnation) fetch(ctx context.Context, from election.Replica, ids []o
 			}
 			return err
 		}
-		patience.moved()
-		if enough, err = messages.Take(resp.GetMessages()); err != nil {
+		timer.reset()
+		if enough, err = messages.Receive(resp.GetMessages()); err != nil {
 			return err
 		}
 	}

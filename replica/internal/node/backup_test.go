@@ -24,46 +24,46 @@ import (
 )
 
 // followStream is a stream to a primary that says what the test says.
-type followStream struct {
+type fakeUpstream struct {
 	grpc.ClientStream
-	ctx   context.Context
-	heard chan *pb.FollowResponse
-	sent  chan *pb.FollowRequest
+	ctx       context.Context
+	responses chan *pb.ReplicateResponse
+	sent      chan *pb.ReplicateRequest
 
 	err     error // with which it has ended; nil: it hasn't
 	trailer metadata.MD
 }
 
-func (s *followStream) Send(req *pb.FollowRequest) error {
+func (s *fakeUpstream) Send(req *pb.ReplicateRequest) error {
 	s.sent <- req
 	return nil
 }
 
-func (s *followStream) Recv() (*pb.FollowResponse, error) {
+func (s *fakeUpstream) Recv() (*pb.ReplicateResponse, error) {
 	if s.err != nil {
 		return nil, s.err
 	}
 	select {
-	case resp := <-s.heard:
+	case resp := <-s.responses:
 		return resp, nil
 	case <-s.ctx.Done():
 		return nil, s.ctx.Err()
 	}
 }
 
-func (s *followStream) Trailer() metadata.MD { return s.trailer }
+func (s *fakeUpstream) Trailer() metadata.MD { return s.trailer }
 
 // TestEvictionIsThePrimarysOwnWord: a stream that ends with a status that anything on the way can
 // make up evicts nobody; the refusal in its trailer does, whatever the status.
-func TestEvictionIsThePrimarysOwnWord(t *testing.T) {
+func TestEvictionIsDetectedByTrailerNotStatus(t *testing.T) {
 	for _, c := range []codes.Code{codes.Aborted, codes.Unavailable} {
 		err := status.Error(c, errEvicted.Error())
-		if _, got := receiveFrom(&followStream{err: err}, 1); errors.Is(got, errEvicted) {
+		if _, got := receiveFrom(&fakeUpstream{err: err}, 1); errors.Is(got, errEvicted) {
 			t.Errorf("%v without a trailer: %v", c, got)
 		}
-		for _, r := range []pb.Refusal{pb.Refusal_REFUSAL_EVICTED, pb.Refusal_REFUSAL_NOT_PRIMARY} {
-			_, got := receiveFrom(&followStream{err: err, trailer: server.RefusalTrailer(r)}, 1)
-			if errors.Is(got, errEvicted) != (r == pb.Refusal_REFUSAL_EVICTED) {
+		for _, r := range []pb.RejectReason{pb.RejectReason_REJECT_REASON_EVICTED, pb.RejectReason_REJECT_REASON_NOT_PRIMARY} {
+			_, got := receiveFrom(&fakeUpstream{err: err, trailer: server.RejectTrailer(r)}, 1)
+			if errors.Is(got, errEvicted) != (r == pb.RejectReason_REJECT_REASON_EVICTED) {
 				t.Errorf("%v with %v in the trailer: %v", c, r, got)
 			}
 		}
@@ -72,12 +72,12 @@ func TestEvictionIsThePrimarysOwnWord(t *testing.T) {
 
 // TestPrimaryOfAnotherProtocolEndsItsFollower ends its follower by name, before anything of its
 // welcome is read.
-func TestPrimaryOfAnotherProtocolEndsItsFollower(t *testing.T) {
-	stream := &followStream{ctx: t.Context(), heard: make(chan *pb.FollowResponse, 1)}
-	stream.heard <- &pb.FollowResponse{Welcome: &pb.FollowWelcome{Protocol: 2}}
+func TestBackupRejectsUnsupportedProtocol(t *testing.T) {
+	stream := &fakeUpstream{ctx: t.Context(), responses: make(chan *pb.ReplicateResponse, 1)}
+	stream.responses <- &pb.ReplicateResponse{Welcome: &pb.ReplicateWelcome{Protocol: 2}}
 	_, err := receiveFrom(stream, 1)
 	if mismatch := new(MismatchError); !errors.As(err, &mismatch) || mismatch.Field != "protocol" ||
-		mismatch.Mine != "1" || mismatch.Group != "2" {
+		mismatch.Local != "1" || mismatch.Group != "2" {
 		t.Errorf("got %v", err)
 	}
 }
@@ -85,22 +85,22 @@ func TestPrimaryOfAnotherProtocolEndsItsFollower(t *testing.T) {
 // A backup says nothing on a new stream before it has heard the primary there: gRPC may still be
 // taking another connection for it, and would hold up who sends for as long as that takes, whatever
 // becomes of the context.
-func TestBackupHearsBeforeItSays(t *testing.T) {
+func TestBackupSendsNoAckBeforeFirstResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		in := newIncarnation(t.Context(), New(t.Context(), Config{
-			Name: "b", Store: memory.NewStore().Client("test"), Journal: new(journal.Memory), Memory: 16 << 20,
+			Name: "b", Store: memory.NewStore().Client("test"), Journal: new(journal.Memory), MemoryLimit: 16 << 20,
 			MinInSync: 1, Protocol: wire.Protocol, Log: logs.Default(), Clock: clock.System(),
 		}))
 		ctx, cancel := context.WithCancelCause(in.ctx)
-		u := follows(t, in, cancel)
-		stream := &followStream{ctx: ctx, heard: make(chan *pb.FollowResponse), sent: make(chan *pb.FollowRequest, 1)}
+		u := joinAsBackup(t, in, cancel)
+		stream := &fakeUpstream{ctx: ctx, responses: make(chan *pb.ReplicateResponse), sent: make(chan *pb.ReplicateRequest, 1)}
 		ended := make(chan error)
 		go func() { ended <- in.readPrimary(ctx, stream, u) }()
 		synctest.Wait()
 		if len(stream.sent) > 0 {
 			t.Errorf("it has sent %v, and heard nothing", <-stream.sent)
 		}
-		stream.heard <- &pb.FollowResponse{}
+		stream.responses <- &pb.ReplicateResponse{}
 		if req := <-stream.sent; !req.GetRestored() {
 			t.Errorf("it has heard a heartbeat, and sent %v", req)
 		}
@@ -112,14 +112,14 @@ func TestBackupHearsBeforeItSays(t *testing.T) {
 }
 
 // follows makes a replica follow a primary, with a state.
-func follows(t *testing.T, in *incarnation, cut context.CancelCauseFunc) *member.Upstream {
+func joinAsBackup(t *testing.T, in *incarnation, closeStream context.CancelCauseFunc) *member.Upstream {
 	t.Helper()
 	primary := election.Replica{Member: election.Member{Name: "a", Incarnation: 1}}
-	in.m.Viewed(election.State{Primary: primary.Member, Replicas: []election.Replica{primary}})
-	if _, err := in.m.FindLeader(); err != nil {
+	in.m.ObserveView(election.State{Primary: primary.Member, Replicas: []election.Replica{primary}})
+	if _, err := in.m.FindPrimary(); err != nil {
 		t.Fatal(err)
 	}
-	u, err := in.m.Upstream(cut)
+	u, err := in.m.NewUpstream(closeStream)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -131,7 +131,7 @@ func follows(t *testing.T, in *incarnation, cut context.CancelCauseFunc) *member
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := u.Join(b, nil, nil, &pb.FollowWelcome{Group: 7, Secret: make([]byte, secretSize)}, nil); err != nil {
+	if err := u.Join(b, nil, nil, &pb.ReplicateWelcome{Group: 7, Secret: make([]byte, secretSize)}, nil); err != nil {
 		t.Fatal(err)
 	}
 	return u

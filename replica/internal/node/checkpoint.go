@@ -67,9 +67,9 @@ func (in *incarnation) writeFinalCheckpoint(ctx context.Context, mayWait func() 
 	// Stop's deadline extends the wait for a running handler, unless that would delay a failover.
 	busy := func() bool {
 		view := in.m.View()
-		return mayWait() && in.n.app.Executes() != "" && (view.Primary != in.self || len(view.InSync) == 1)
+		return mayWait() && in.n.app.Executing() != "" && (view.Primary != in.self || len(view.InSync) == 1)
 	}
-	limit := func() (context.Context, func()) { return withIdleTimeout(ctx, member.Silence, busy) }
+	limit := func() (context.Context, func()) { return withIdleTimeout(ctx, member.HeartbeatTimeout, busy) }
 	state, at, err := in.m.FinalSnapshot(ctx, limit)
 	if end(); err != nil {
 		if state != nil {
@@ -77,7 +77,7 @@ func (in *incarnation) writeFinalCheckpoint(ctx context.Context, mayWait func() 
 		}
 		return err
 	}
-	c, err := in.n.config.Journal.Cut()
+	c, err := in.n.config.Journal.NewCheckpoint()
 	if err != nil {
 		return err
 	}
@@ -85,64 +85,64 @@ func (in *incarnation) writeFinalCheckpoint(ctx context.Context, mayWait func() 
 	if err := state.Write(c); err != nil {
 		return err
 	}
-	return in.keep(ctx, c, at)
+	return in.commitCheckpoint(ctx, c, at)
 }
 
 // cuts gives the journal a new cut, when it has enough behind the one that it has.
-func (in *incarnation) cuts() {
-	t := time.NewTicker(member.Heartbeat)
+func (in *incarnation) checkpointLoop() {
+	t := time.NewTicker(member.HeartbeatInterval)
 	defer t.Stop()
 	age := checkpointTimer{since: in.n.clock()}
-	yielded := false                  // the others' disks may be full, too
-	for full := time.Duration(0); ; { // not looked at before
+	yielded := false                           // the others' disks may be full, too
+	for nextFullCheck := time.Duration(0); ; { // not looked at before
 		select {
 		case <-t.C:
 		case <-in.ctx.Done():
 			return
 		}
-		at, due := in.m.CutDue()
-		if now := in.n.clock(); now >= full && in.isFull() {
+		at, due := in.m.CheckpointDue()
+		if now := in.n.clock(); now >= nextFullCheck && in.isDiskFull() {
 			in.log.Warn("the journal's disk is full: a cut may free some of it")
-			due, full = true, now+time.Second
+			due, nextFullCheck = true, now+time.Second
 		}
 		began := in.n.clock()
 		if !age.expired(began, in.m.HasLog()) && !due {
 			continue
 		}
-		if err := in.cut(at); err != nil && in.ctx.Err() == nil {
+		if err := in.writeCheckpoint(at); err != nil && in.ctx.Err() == nil {
 			in.log.Warn("can't give the journal a cut", "error", err)
 		}
 		age = checkpointTimer{since: in.n.clock(), cost: in.n.clock() - began}
-		if l := in.m.Leads(); l != nil && !yielded && in.isFull() {
+		if primary := in.m.ServingPrimary(); primary != nil && !yielded && in.isDiskFull() {
 			yielded = true
-			in.handOverOnFullDisk(l)
+			in.handOverOnFullDisk(primary)
 		}
 	}
 }
 
 // handOverOnFullDisk lets another replica lead, since this one's journal is about to fail.
-func (in *incarnation) handOverOnFullDisk(l *member.Leading) {
-	ctx, cancel := context.WithTimeout(in.ctx, member.Authority)
+func (in *incarnation) handOverOnFullDisk(primary *member.Primary) {
+	ctx, cancel := context.WithTimeout(in.ctx, member.LeaseDuration)
 	defer cancel()
-	if err := (&reign{in, l}).handOver(ctx, "", election.Group{}); err != nil {
+	if err := (&primaryLoop{in, primary}).handOver(ctx, "", election.Group{}); err != nil {
 		in.log.Warn("leads on, though its journal's disk is full", "error", err)
 	}
 }
 
 // isFull says whether the journal's disk is: it lives on what it has kept back for that, and fails
 // when that is used up.
-func (in *incarnation) isFull() bool {
+func (in *incarnation) isDiskFull() bool {
 	j, ok := in.n.config.Journal.(interface{ Full() bool })
 	return ok && j.Full()
 }
 
 // cut makes a cut, and lets the journal begin with it once its turns are stable (D1).
-func (in *incarnation) cut(at member.Mark) error {
+func (in *incarnation) writeCheckpoint(at member.JournalPosition) error {
 	state, err := in.m.JournalSnapshot(in.ctx, at.Last)
 	if err != nil || state == nil {
 		return err
 	}
-	c, err := in.n.config.Journal.Cut()
+	c, err := in.n.config.Journal.NewCheckpoint()
 	if err != nil {
 		return err
 	}
@@ -153,30 +153,30 @@ func (in *incarnation) cut(at member.Mark) error {
 	if err := in.m.AwaitConfirmed(in.ctx, state); err != nil {
 		return err
 	}
-	return in.keepWhenStable(c, state.Executed(), at)
+	return in.commitWhenStable(c, state.Executed(), at)
 }
 
 // keepWhenStable commits a checkpoint as of entry executed, once that entry is stable.
-func (in *incarnation) keepWhenStable(c journal.Cut, executed orderstate.OrderNum, at member.Mark) error {
+func (in *incarnation) commitWhenStable(c journal.CheckpointWriter, executed orderstate.OrderNum, at member.JournalPosition) error {
 	for !in.m.IsStable(executed) {
-		if err := in.pause(member.Heartbeat); err != nil {
+		if err := in.pause(member.HeartbeatInterval); err != nil {
 			return err
 		}
 	}
-	return in.keep(in.ctx, c, at)
+	return in.commitCheckpoint(in.ctx, c, at)
 }
 
 // keep lets the journal begin with a cut whose turns are stable, in the place of all up to a mark.
-func (in *incarnation) keep(ctx context.Context, c journal.Cut, at member.Mark) error {
+func (in *incarnation) commitCheckpoint(ctx context.Context, c journal.CheckpointWriter, at member.JournalPosition) error {
 	// At Async others may have it on disk a little later.
 	select {
-	case <-time.After(member.Heartbeat):
+	case <-time.After(member.HeartbeatInterval):
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
 	select {
-	case in.n.cutting <- struct{}{}:
-		defer func() { <-in.n.cutting }()
+	case in.n.commitLock <- struct{}{}:
+		defer func() { <-in.n.commitLock }()
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
@@ -186,7 +186,7 @@ func (in *incarnation) keep(ctx context.Context, c journal.Cut, at member.Mark) 
 	if err := in.m.RetainQuarantine(ctx); err != nil {
 		return err
 	}
-	if err := c.Keep(at.Number); err != nil {
+	if err := c.Commit(at.Number); err != nil {
 		return err
 	}
 	in.m.RecordCheckpoint(at)
@@ -194,9 +194,9 @@ func (in *incarnation) keep(ctx context.Context, c journal.Cut, at member.Mark) 
 }
 
 // pulled is keep for the state that a passive backup has taken.
-func (in *incarnation) pulled(from incoming, at member.Mark) {
-	if k, ok := from.(*toKeep); ok {
-		if err := in.keep(in.ctx, k.in, at); err != nil && in.ctx.Err() == nil {
+func (in *incarnation) commitFetched(from checkpointSink, at member.JournalPosition) {
+	if k, ok := from.(*journalSink); ok {
+		if err := in.commitCheckpoint(in.ctx, k.w, at); err != nil && in.ctx.Err() == nil {
 			in.log.Warn("can't give the journal a cut", "error", err)
 		}
 	}

@@ -34,12 +34,12 @@ type Config struct {
 	Versions        Versions
 	Advertise       string
 	AdvertisePeers  string
-	Spool           string // a folder; empty: the system's for such
+	SpoolDir        string // a folder; empty: the system's for such
 	Standby         member.Standby
 	Level           understudy.Level
 	MinInSync       int
-	Memory          int // bytes
-	Peers           net.Listener
+	MemoryLimit     int // bytes
+	PeerListener    net.Listener
 	PeerCreds       credentials.TransportCredentials
 	PeerServerCreds credentials.TransportCredentials
 	InsecurePeers   bool
@@ -53,30 +53,30 @@ type Config struct {
 	Build           uint64 // which program this is
 	Protocol        uint32 // the newest that it speaks
 	Journal         journal.Journal
-	AcceptsLoss     bool
-	Recovers        journal.Journal // nil: none
-	RecoversGroup   uint64          // the ID of the group that wrote recovers
+	AcceptDataLoss  bool
+	RecoverFrom     journal.Journal // nil: none
+	RecoverGroupID  uint64          // the ID of the group that wrote recovers
 }
 
 // fits compares the replica with a group that it is to join.
-func (c *Config) fits(view election.State) error {
+func (c *Config) checkCompatible(view election.State) error {
 	switch g := view.Group; {
-	case !wire.Speaks(c.Protocol, g.Protocol):
+	case !wire.Supports(c.Protocol, g.Protocol):
 		return mismatchedProtocol(c.Protocol, g.Protocol)
-	case !c.hasLevel(g):
-		return &MismatchError{Field: "level", Mine: c.Level.String(), Group: g.Level}
-	case !member.GoTogether(c.Versions.String(), view.Versions):
+	case !c.acceptsLevel(g):
+		return &MismatchError{Field: "level", Local: c.Level.String(), Group: g.Level}
+	case !member.VersionsCompatible(c.Versions.String(), view.Versions):
 		group, _, _ := strings.Cut(view.Versions, ",")
-		return &MismatchError{Field: "version", Mine: c.Versions.Own, Group: group}
+		return &MismatchError{Field: "version", Local: c.Versions.Own, Group: group}
 	case g.Durability != durabilityOf(c.Journal):
-		return &MismatchError{Field: "durability", Mine: durabilityOf(c.Journal), Group: g.Durability}
+		return &MismatchError{Field: "durability", Local: durabilityOf(c.Journal), Group: g.Durability}
 	}
 	return nil
 }
 
 // hasLevel says whether a group's level is one that this replica may take part in: what it asks for
 // itself, or a higher one.
-func (c *Config) hasLevel(g election.Group) bool {
+func (c *Config) acceptsLevel(g election.Group) bool {
 	level, err := understudy.ParseLevel(g.Level)
 	return err == nil && level >= c.Level
 }
@@ -91,22 +91,24 @@ func durabilityOf(j journal.Journal) string {
 
 // Versions are the service's own, and those that do the same.
 type Versions struct {
-	Own    string
-	Others []string
+	Own        string
+	Compatible []string
 }
 
 // String is how the store has them.
-func (v *Versions) String() string { return strings.Join(append([]string{v.Own}, v.Others...), ",") }
+func (v *Versions) String() string {
+	return strings.Join(append([]string{v.Own}, v.Compatible...), ",")
+}
 
 // The times of the protocol that aren't a member's, as docs/concepts.md lists them.
 const (
-	hearsTimeout   = 100 * time.Millisecond // a peer that doesn't answer counts as not hearing
-	idle           = 50 * time.Millisecond  // R4: the idle interval
-	passOnAfter    = 3 * time.Millisecond   // how long what is passed on waits for more (R17)
-	lazily         = 250 * time.Millisecond // how often sources hear what nothing else tells them
-	lazyParts      = 10                     // of the sessions, who hear lazily one part after the other
-	slowTurn       = time.Second            // the watchdog names the method of a longer turn
-	restoreSilence = 30 * time.Second       // a Restore that neither reads nor returns has failed
-	joinDoublings  = 8                      // of the pause after an attempt to join that has failed: up to 12.8 s
-	joinTroubles   = 5                      // so many attempts to join that have failed are an error, fewer a warning
+	preVoteTimeout      = 100 * time.Millisecond // a peer that doesn't answer counts as not hearing
+	idleInterval        = 50 * time.Millisecond  // R4: the idle interval
+	relayDelay          = 3 * time.Millisecond   // how long what is passed on waits for more (R17)
+	lazyUpdateInterval  = 250 * time.Millisecond // how often sources hear what nothing else tells them
+	lazyUpdateShards    = 10                     // of the sessions, who hear lazily one part after the other
+	slowTurnThreshold   = time.Second            // the watchdog names the method of a longer turn
+	restoreStallTimeout = 30 * time.Second       // a Restore that neither reads nor returns has failed
+	maxBackoffDoublings = 8                      // of the pause after an attempt to join that has failed: up to 12.8 s
+	joinErrorThreshold  = 5                      // so many attempts to join that have failed are an error, fewer a warning
 )

@@ -10,9 +10,9 @@ import (
 
 // The reasons for which an incarnation ends.
 var (
-	errStopped = errors.New("replica: stopped")
-	errAtOnce  = fmt.Errorf("%w at once", errStopped)
-	errEvicted = errors.New("replica: evicted: no longer in-sync")
+	errStopped            = errors.New("replica: stopped")
+	errStoppedImmediately = fmt.Errorf("%w at once", errStopped)
+	errEvicted            = errors.New("replica: evicted: no longer in-sync")
 )
 
 // ErrLastInSync reports that the only copy of the state was lost by stopping.
@@ -21,22 +21,22 @@ var ErrLastInSync = errors.New("replica: the last in-sync replica has stopped, a
 // MismatchError says that this replica can't be a member of the group: it was started with
 // something that the group doesn't have.
 type MismatchError struct {
-	Field, Mine, Group string
+	Field, Local, Group string
 
 	text string // of Error, if it is another one
 }
 
-func mismatchedProtocol(mine, group uint32) error {
-	return &MismatchError{Field: "protocol", Mine: strconv.FormatUint(uint64(mine), 10),
+func mismatchedProtocol(local, group uint32) error {
+	return &MismatchError{Field: "protocol", Local: strconv.FormatUint(uint64(local), 10),
 		Group: strconv.FormatUint(uint64(group), 10), text: fmt.Sprintf(
-			"replica: the group's protocol is %d, and this replica speaks %s", group, wire.Spoken(mine, group))}
+			"replica: the group's protocol is %d, and this replica speaks %s", group, wire.DescribeUnsupported(local, group))}
 }
 
 func (e *MismatchError) Error() string {
 	if e.text != "" {
 		return e.text
 	}
-	text := fmt.Sprintf("replica: the group's %s is %q, this replica was started with %q", e.Field, e.Group, e.Mine)
+	text := fmt.Sprintf("replica: the group's %s is %q, this replica was started with %q", e.Field, e.Group, e.Local)
 	if e.Field == "version" {
 		text += fmt.Sprintf("; if that does the same with the same calls, start it with replica.CompatibleWith(%q); "+
 			"if not, go on with the group's, or begin a group of another name", e.Group)

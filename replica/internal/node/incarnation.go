@@ -27,25 +27,25 @@ type incarnation struct {
 	m       *member.Member
 	guard   *poisonGuard
 
-	ctx  context.Context // of this life
-	end  context.CancelCauseFunc
-	life context.Context // Serve's
+	ctx      context.Context // of this life
+	end      context.CancelCauseFunc
+	serveCtx context.Context // Serve's
 	goroutines
 
-	reg   election.Registration
-	heir  *member.Heir // of who was in-sync, as was (D4); nil: it isn't one
-	was   uint64
-	peers *peers
+	reg           election.Registration
+	recovery      *member.Recovery // of who was in-sync, as was (D4); nil: it isn't one
+	recoveredFrom uint64
+	peers         *peers
 
 	storeReads gapDetector // while it is the primary
 	recovering atomic.Bool // it replays the journal of RecoverFrom
 }
 
 func newIncarnation(ctx context.Context, n *Node) *incarnation {
-	memory := budget.New(n.config.Memory)
+	memory := budget.New(n.config.MemoryLimit)
 	in := &incarnation{
-		n: n, self: election.Member{Name: n.config.Name, Incarnation: newNumber()},
-		machine: executor.New(n.app, memory), memory: memory, life: ctx, peers: newPeers(n),
+		n: n, self: election.Member{Name: n.config.Name, Incarnation: randomID()},
+		machine: executor.New(n.app, memory), memory: memory, serveCtx: ctx, peers: newPeers(n),
 	}
 	in.log = n.log.With("replica", in.self.String())
 	in.ctx, in.end = context.WithCancelCause(ctx)
@@ -53,16 +53,16 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 		Self: in.self, PeerAddr: n.peerAddr, Level: n.config.Level, Versions: n.config.Versions.String(),
 		Build: n.config.Build, ProcessID: n.processID,
 		MinInSync: n.config.MinInSync, MaxRequest: n.maxRequest,
-		Metadata: slices.Concat(n.config.Server.Metadata, []string{wire.ChainKey}),
-		Fits:     n.config.fits,
-		Clock:    n.clock, Wall: n.wall, Log: in.log, Store: n.store, Machine: in.machine, Memory: memory,
-		Reads: n.app.Reads(), Stats: &n.stats, Journal: n.config.Journal, AcceptsLoss: n.config.AcceptsLoss,
+		Metadata:        slices.Concat(n.config.Server.Metadata, []string{wire.ChainKey}),
+		CheckCompatible: n.config.checkCompatible,
+		Clock:           n.clock, Wall: n.wall, Log: in.log, Store: n.store, Executor: in.machine, Memory: memory,
+		HasReadOnly: n.app.HasReadOnly(), Stats: &n.stats, Journal: n.config.Journal, AcceptDataLoss: n.config.AcceptDataLoss,
 		Standby: n.config.Standby, Quarantine: &n.quarantine, Stateless: n.config.Stateless,
 	})
 	in.guard = &poisonGuard{in: in, history: n.crashes}
 	in.machine.SetGuard(in.guard)
 	in.machine.Verify = in.m.Verify
-	in.machine.SetOutcomes(in.m)
+	in.machine.SetEffectLog(in.m)
 	return in
 }
 
@@ -71,26 +71,26 @@ func (in *incarnation) close() {
 	in.m.Close()
 	in.peers.close()
 	if in.reg != nil {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(in.ctx), member.Heartbeat)
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(in.ctx), member.HeartbeatInterval)
 		_ = in.reg.Close(ctx) // best effort: the lease expires by itself
 		cancel()
 	}
-	in.goes(in.machine.Unwind) // the next one has the same state
+	in.spawn(in.machine.DrainStreams) // the next one has the same state
 	in.awaitGoroutines()
 }
 
 // goroutines are those of a life. None is started once it is waited for their end.
 type goroutines struct {
-	mu   sync.Mutex // guards over
-	over bool
-	wg   sync.WaitGroup
+	mu     sync.Mutex // guards over
+	closed bool
+	wg     sync.WaitGroup
 }
 
 // goes starts one.
-func (g *goroutines) goes(f func()) {
+func (g *goroutines) spawn(f func()) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if !g.over {
+	if !g.closed {
 		g.wg.Go(f)
 	}
 }
@@ -98,7 +98,7 @@ func (g *goroutines) goes(f func()) {
 // wait waits for their end.
 func (g *goroutines) wait() {
 	g.mu.Lock()
-	g.over = true
+	g.closed = true
 	g.mu.Unlock()
 	g.wg.Wait()
 }
@@ -113,23 +113,23 @@ func (in *incarnation) awaitGoroutines() {
 		in.m.CloseCheckpoint() // only now, because Restore may have been reading the checkpoint
 		close(done)
 	}()
-	for said := false; !endsWithin(member.Silence, done); said = true {
-		if in.life.Err() != nil {
+	for warned := false; !closedWithin(member.HeartbeatTimeout, done); warned = true {
+		if in.serveCtx.Err() != nil {
 			return
 		}
-		if !said {
-			in.log.Warn("can't begin again while user code doesn't return", "method", in.n.app.Executes())
+		if !warned {
+			in.log.Warn("can't begin again while user code doesn't return", "method", in.n.app.Executing())
 		}
 	}
 }
 
 // later pauses before the next try, less long if another primary asks: if this replica acknowledges
 // an epoch above epoch. It ends with the incarnation.
-func (in *incarnation) later(epoch orderstate.Epoch, err error) error {
+func (in *incarnation) pauseBeforeRetry(epoch orderstate.Epoch, err error) error {
 	if err != nil {
 		in.log.Info("can't stand for election yet", "error", err)
 	}
-	ctx, cancel := context.WithTimeout(in.ctx, member.Reconnect/2)
+	ctx, cancel := context.WithTimeout(in.ctx, member.ReconnectTimeout/2)
 	defer cancel()
 	in.m.AwaitEpoch(ctx, epoch+1)
 	if in.ctx.Err() != nil {

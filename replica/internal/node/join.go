@@ -23,45 +23,45 @@ import (
 // fetchState takes a snapshot from the donor that the primary named. What was ordered since comes
 // on the stream to the primary (R13).
 func (in *incarnation) fetchState(
-	ctx context.Context, p *patience, w *pb.FollowWelcome, start *pb.EpochStart,
-) (state *restored, err error) {
+	ctx context.Context, timer *stallTimer, w *pb.ReplicateWelcome, start *pb.EpochStart,
+) (state *joinState, err error) {
 	if start == nil || len(w.GetSecret()) != secretSize || w.GetGroup() == 0 {
 		return nil, errors.New("replica: the primary's welcome is malformed")
 	}
-	diverged, err := in.compareJournal(p, start)
+	diverged, err := in.compareJournal(timer, start)
 	if err != nil {
 		return nil, err
 	}
 	if err = errJournalAhead; diverged.entries == 0 {
-		state, err = in.catchUp(ctx, p, w, start)
+		state, err = in.catchUp(ctx, timer, w, start)
 	}
 	switch {
 	case err == nil:
 		return state, nil
 	case ctx.Err() != nil:
 		return nil, context.Cause(ctx)
-	case !errors.Is(err, errNoPast):
+	case !errors.Is(err, errNoUsableJournal):
 		in.log.Info("can't catch up with what its journal has: takes a snapshot", "error", err)
 	}
-	in.n.joins.avoids(w.GetDonor()) // unless its snapshot arrives
-	spool, err := in.newIncoming()
+	in.n.joins.avoidDonor(w.GetDonor()) // unless its snapshot arrives
+	sink, err := in.newSink()
 	if err != nil {
 		return nil, err
 	}
-	defer spool.Close()
-	snapshot, err := in.receive(ctx, p, spool, w.GetDonorAddr(), &pb.SnapshotRequest{
+	defer sink.Close()
+	snapshot, err := in.fetchCheckpoint(ctx, timer, sink, w.GetDonorAddr(), &pb.FetchCheckpointRequest{
 		Group: w.GetGroup(), Replica: in.self.Name, Incarnation: in.self.Incarnation, Epoch: start.GetEpoch(),
-		ExecutedAtLeast: w.GetKeptAbove(),
+		ExecutedAtLeast: w.GetRetainedAbove(),
 	}, func(string) error { return nil })
 	if err != nil {
 		return nil, fmt.Errorf("replica: the snapshot of %s: %w", w.GetDonor(), err)
 	}
-	in.n.joins.avoids("")
-	past, replies, err := executor.ReadHistory(snapshot.History)
+	in.n.joins.avoidDonor("")
+	protocol, saved, err := executor.ReadHistory(snapshot.History)
 	if err != nil {
 		return nil, err
 	}
-	history, err := orderstate.NewHistory(past.Executed, past.LastTime, past.Starts, past.Sessions)
+	history, err := orderstate.NewHistory(protocol.Executed, protocol.LastTime, protocol.Starts, protocol.Sessions)
 	if err != nil {
 		return nil, err
 	}
@@ -72,64 +72,64 @@ func (in *incarnation) fetchState(
 	}
 	isCold := in.n.config.Standby == member.Cold
 	if !isCold {
-		err = in.restore(ctx, p, w.GetSecret(), past.Executed, replies, snapshot)
+		err = in.restore(ctx, timer, w.GetSecret(), protocol.Executed, saved, snapshot)
 	}
 	if err == nil {
-		err = in.resetJournal(spool, w, diverged)
+		err = in.resetJournal(sink, w, diverged)
 	}
 	if err != nil {
 		return nil, err
 	}
-	state = &restored{backup, nil, past.Absent}
+	state = &joinState{backup, nil, protocol.Absent}
 	if isCold {
-		state.later = spool.Leave()
+		state.deferred = sink.Detach()
 	}
 	return state, nil
 }
 
 // restore makes the application's state that of a snapshot, in a turn.
 func (in *incarnation) restore(
-	ctx context.Context, p *patience, secret []byte, executed orderstate.OrderNum, replies executor.Replies,
-	snapshot *checkpoint.Cut,
+	ctx context.Context, timer *stallTimer, secret []byte, executed orderstate.OrderNum, saved executor.SavedState,
+	snapshot *checkpoint.Checkpoint,
 ) error {
-	p.now(member.TransferSilence, &errTurnHangs)
-	if err := in.machine.Take(ctx); err != nil {
+	timer.setTimeout(member.TransferTimeout, &errRestoreBlocked)
+	if err := in.machine.AcquireTurn(ctx); err != nil {
 		return context.Cause(ctx)
 	}
-	defer in.machine.End()
-	p.now(restoreSilence, &errUnrestored)
-	return in.machine.Restore(secret, executed, replies, movingReader{ctx, snapshot.State(), p})
+	defer in.machine.ReleaseTurn()
+	timer.setTimeout(restoreStallTimeout, &errRestoreStalled)
+	return in.machine.Restore(secret, executed, saved, progressReader{ctx, snapshot.State(), timer})
 }
 
 // receive takes a snapshot from a donor, as a cut, and returns it once it is whole. While the donor
 // waits for the streaming calls of a method, waits is called every second, and may give up.
-func (in *incarnation) receive(
-	ctx context.Context, p *patience, into incoming, donor string, asks *pb.SnapshotRequest,
-	waits func(method string) error,
-) (*checkpoint.Cut, error) {
+func (in *incarnation) fetchCheckpoint(
+	ctx context.Context, timer *stallTimer, into checkpointSink, donor string, req *pb.FetchCheckpointRequest,
+	onBlocked func(method string) error,
+) (*checkpoint.Checkpoint, error) {
 	peer, err := in.peers.client(donor)
 	if err != nil {
 		return nil, err
 	}
-	stream, err := peer.Snapshot(ctx, asks, grpc.CallContentSubtype(wire.CodecName))
+	stream, err := peer.FetchCheckpoint(ctx, req, grpc.CallContentSubtype(wire.CodecName))
 	if err != nil {
 		return nil, err
 	}
-	for resp := new(pb.SnapshotResponse); ; {
+	for resp := new(pb.FetchCheckpointResponse); ; {
 		err := stream.RecvMsg(resp)
 		switch {
 		case errors.Is(err, io.EOF):
-			return into.Cut()
+			return into.Checkpoint()
 		case ctx.Err() != nil:
 			return nil, context.Cause(ctx)
 		case err != nil:
 			return nil, err
 		}
-		p.moved()
-		if method := resp.GetWaitsFor(); method != "" {
-			err = waits(method)
+		timer.reset()
+		if method := resp.GetBlockingMethod(); method != "" {
+			err = onBlocked(method)
 		} else {
-			_, err = into.Write(resp.GetCut())
+			_, err = into.Write(resp.GetChunk())
 		}
 		if err != nil {
 			return nil, err
@@ -138,18 +138,18 @@ func (in *incarnation) receive(
 }
 
 // sendSnapshot is the donor's side.
-func sendSnapshot(
-	ctx context.Context, donor *member.Member, req *pb.SnapshotRequest,
-	stream grpc.ServerStreamingServer[pb.SnapshotResponse], p *patience,
+func sendCheckpoint(
+	ctx context.Context, donor *member.Member, req *pb.FetchCheckpointRequest,
+	stream grpc.ServerStreamingServer[pb.FetchCheckpointResponse], timer *stallTimer,
 ) error {
 	snapshot, err := donor.Snapshot(ctx, req, func(method string) error {
-		p.moved()
-		return stream.Send(&pb.SnapshotResponse{WaitsFor: method}) // so that who asks waits, too
+		timer.reset()
+		return stream.Send(&pb.FetchCheckpointResponse{BlockingMethod: method}) // so that who asks waits, too
 	})
 	if err != nil {
 		return err
 	}
-	w := &chunkSender{ctx, stream, p, nil}
+	w := &chunkSender{ctx, stream, timer, nil}
 	err = snapshot.Write(w)
 	if err != nil && w.err == nil {
 		err = status.Errorf(codes.Internal, "understudy: writing the snapshot: %v", err)
@@ -162,10 +162,10 @@ func sendSnapshot(
 
 // chunkSender sends what is written to it, and keeps its error.
 type chunkSender struct {
-	ctx      context.Context
-	stream   grpc.ServerStreamingServer[pb.SnapshotResponse]
-	patience *patience
-	err      error
+	ctx    context.Context
+	stream grpc.ServerStreamingServer[pb.FetchCheckpointResponse]
+	timer  *stallTimer
+	err    error
 }
 
 // Write implements io.Writer.
@@ -173,8 +173,8 @@ func (w *chunkSender) Write(b []byte) (int, error) {
 	if w.err = context.Cause(w.ctx); w.err == nil { // else the RPC has ended
 		// It is encoded when Send returns, and the replicas' own server has no stats handlers that
 		// might read it later.
-		w.err = w.stream.Send(&pb.SnapshotResponse{Cut: b})
-		w.patience.moved()
+		w.err = w.stream.Send(&pb.FetchCheckpointResponse{Chunk: b})
+		w.timer.reset()
 	}
 	if w.err != nil {
 		return 0, w.err
@@ -183,42 +183,42 @@ func (w *chunkSender) Write(b []byte) (int, error) {
 }
 
 // restored is the state that a joiner has from a snapshot, or from its journal.
-type restored struct {
-	backup *orderstate.Backup
-	later  member.State                         // of a passive replica that doesn't restore it yet
-	absent map[orderstate.Session]time.Duration // for how long a session has had no stream
+type joinState struct {
+	backup   *orderstate.Backup
+	deferred member.State                         // of a passive replica that doesn't restore it yet
+	absent   map[orderstate.Session]time.Duration // for how long a session has had no stream
 }
 
 // catchUp gives a replica that joins the state that its own journal has, if the donor's journal has
 // what was ordered since. Otherwise, which the error says, it needs a snapshot.
 func (in *incarnation) catchUp(
-	ctx context.Context, p *patience, w *pb.FollowWelcome, start *pb.EpochStart,
-) (state *restored, err error) {
+	ctx context.Context, timer *stallTimer, w *pb.ReplicateWelcome, start *pb.EpochStart,
+) (state *joinState, err error) {
 	if !in.n.hasJournal() || in.n.quarantine.Pending() {
-		return nil, errNoPast
+		return nil, errNoUsableJournal
 	}
 	if in.n.crashes.isLooping() { // the donor's checkpoint avoids replaying the poison entry
 		in.n.crashes.clearRecord()
-		return nil, errNoPast
+		return nil, errNoUsableJournal
 	}
-	past, err := in.past()
-	if err != nil || past.Owner.Group != w.GetGroup() || past.IsEmpty() {
-		return nil, errors.Join(err, errNoPast)
+	contents, err := in.loadJournal()
+	if err != nil || contents.Owner.Group != w.GetGroup() || contents.IsEmpty() {
+		return nil, errors.Join(err, errNoUsableJournal)
 	}
 	view := in.m.View()
 	view.Epoch = start.GetEpoch()
-	heir, later, err := in.recall(ctx, p, past, view, func(h *member.Heir) error { return in.receiveLog(ctx, p, w, h) })
+	rec, deferred, err := in.restoreJournal(ctx, timer, contents, view, func(rec *member.Recovery) error { return in.receiveLog(ctx, timer, w, rec) })
 	if err != nil {
 		return nil, err
 	}
-	err = in.onDisk(func() error { return in.n.config.Journal.Continue(in.self.Incarnation) })
+	err = in.journalIO(func() error { return in.n.config.Journal.AddIncarnation(in.self.Incarnation) })
 	if err == nil {
-		state = &restored{later: later}
-		state.backup, state.absent, err = heir.Joins(start, orderstate.OrderNum(w.GetKeptAbove()))
+		state = &joinState{deferred: deferred}
+		state.backup, state.absent, err = rec.Join(start, orderstate.OrderNum(w.GetRetainedAbove()))
 	}
 	if err != nil {
-		if later != nil {
-			_ = later.Close()
+		if deferred != nil {
+			_ = deferred.Close()
 		}
 		return nil, err
 	}
@@ -227,29 +227,29 @@ func (in *incarnation) catchUp(
 }
 
 var (
-	errNoPast = errors.New("replica: there is nothing in a journal to begin with")
-	errLong   = errors.New("replica: the journal has too much behind its cut")
+	errNoUsableJournal = errors.New("replica: there is nothing in a journal to begin with")
+	errLogTooLong      = errors.New("replica: the journal has too much behind its cut")
 )
 
 // receiveLog adds to an heir, and to its journal, what the donor's has.
-func (in *incarnation) receiveLog(ctx context.Context, p *patience, w *pb.FollowWelcome, h *member.Heir) error {
+func (in *incarnation) receiveLog(ctx context.Context, timer *stallTimer, w *pb.ReplicateWelcome, rec *member.Recovery) error {
 	peer, err := in.peers.client(w.GetDonorAddr())
 	if err != nil {
 		return err
 	}
-	if err := h.CheckRelease(); err != nil {
+	if err := rec.CheckRelease(); err != nil {
 		return err
 	}
-	h.Others()
+	rec.BeginPeerRecords()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	stream, err := peer.Log(ctx, &pb.LogRequest{Group: w.GetGroup(), From: uint64(h.Last())})
+	stream, err := peer.FetchLog(ctx, &pb.FetchLogRequest{Group: w.GetGroup(), From: uint64(rec.Last())})
 	if err != nil {
 		return err
 	}
 	for {
-		if h.IsLong() {
-			return errLong
+		if rec.IsLogHalfFull() {
+			return errLogTooLong
 		}
 		resp, err := stream.Recv()
 		switch {
@@ -260,11 +260,11 @@ func (in *incarnation) receiveLog(ctx context.Context, p *patience, w *pb.Follow
 		case err != nil:
 			return err
 		}
-		p.moved()
-		if err := h.Recall(resp.GetRecord()); err != nil {
+		timer.reset()
+		if err := rec.ReplayRecord(resp.GetRecord()); err != nil {
 			return err
 		}
-		if err := h.CheckRelease(); err != nil {
+		if err := rec.CheckRelease(); err != nil {
 			return err
 		}
 		in.n.config.Journal.Append(resp.GetRecord())
@@ -277,15 +277,15 @@ func (in *incarnation) sendLog(from orderstate.OrderNum, send func(record []byte
 	if !in.m.JournalHas(from) {
 		return status.Errorf(codes.FailedPrecondition, "understudy: turn %d isn't in this replica's journal", from)
 	}
-	past, err := in.past()
+	contents, err := in.loadJournal()
 	if err != nil {
 		return err
 	}
-	for record, err := range past.Records {
+	for record, err := range contents.Records {
 		if err != nil {
 			return err
 		}
-		if last, err := member.RecordEnds(record); err != nil || last != 0 && last < from {
+		if last, err := member.LastEntryInRecord(record); err != nil || last != 0 && last < from {
 			if err != nil {
 				return err
 			}
@@ -314,7 +314,7 @@ func (in *incarnation) retainedIncarnation() (uint64, bool) {
 
 // joins is how a replica's attempts to join its group have gone since it was in-sync. Its methods
 // may be called concurrently.
-type joins struct {
+type joinAttempts struct {
 	mu     sync.Mutex // guards what follows
 	failed int
 	cause  string
@@ -322,7 +322,7 @@ type joins struct {
 }
 
 // ended records how an incarnation ended, and returns how many in a row have failed to join.
-func (j *joins) ended(joined bool, because error) int {
+func (j *joinAttempts) record(joined bool, cause error) int {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	if joined {
@@ -330,27 +330,27 @@ func (j *joins) ended(joined bool, because error) int {
 		return 0
 	}
 	j.failed++
-	j.cause = because.Error()
+	j.cause = cause.Error()
 	return j.failed
 }
 
 // failure is why the last attempt to join has failed.
-func (j *joins) failure() string {
+func (j *joinAttempts) failure() string {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	return j.cause
 }
 
 // avoids sets the donor that the next transfer shall not come from.
-func (j *joins) avoids(donor string) {
+func (j *joinAttempts) avoidDonor(donor string) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	j.avoid = donor
 }
 
 // asks puts into a joiner's hello who shall give the snapshot.
-func (j *joins) asks(hello *pb.FollowHello) {
+func (j *joinAttempts) fillHello(hello *pb.ReplicateHello) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	hello.Avoid = j.avoid
+	hello.AvoidDonor = j.avoid
 }

@@ -17,7 +17,7 @@ import (
 )
 
 // onDisk does what waits for the journal's disk. It doesn't wait longer than this life lasts.
-func (in *incarnation) onDisk(f func() error) error {
+func (in *incarnation) journalIO(f func() error) error {
 	done := make(chan error, 1)
 	go func() { done <- f() }()
 	select {
@@ -32,16 +32,16 @@ func (in *incarnation) onDisk(f func() error) error {
 }
 
 // past reads what the journal holds.
-func (in *incarnation) past() (journal.Past, error) {
-	var past journal.Past
-	err := in.onDisk(func() (err error) {
-		past, err = in.n.config.Journal.Past()
+func (in *incarnation) loadJournal() (journal.Contents, error) {
+	var contents journal.Contents
+	err := in.journalIO(func() (err error) {
+		contents, err = in.n.config.Journal.Load()
 		return err
 	})
 	if err != nil { // it may still be read
-		return journal.Past{}, err
+		return journal.Contents{}, err
 	}
-	return past, nil
+	return contents, nil
 }
 
 func (in *incarnation) owner(group uint64, secret []byte) journal.Owner {
@@ -49,35 +49,35 @@ func (in *incarnation) owner(group uint64, secret []byte) journal.Owner {
 }
 
 // mayFound says why this replica can't make a group: its journal is of one already.
-func (in *incarnation) mayFound() error {
+func (in *incarnation) checkCanBootstrap() error {
 	if !in.n.hasJournal() {
 		return nil
 	}
-	past, err := in.past()
-	if err == nil && past.Owner.Group != 0 {
+	contents, err := in.loadJournal()
+	if err == nil && contents.Owner.Group != 0 {
 		err = startError{fmt.Errorf("replica: the journal is %v's, and a new group needs an empty one: stop all "+
 			"replicas of the old one, and move their directories away. To keep the data, then start one replica "+
 			"with replica.RecoverFrom and the newest of them (see understudyctl inspect); without that option the "+
-			"new group starts without the data", past.Owner)}
+			"new group starts without the data", contents.Owner)}
 	}
 	return err
 }
 
 // founds lets the journal of a group's first replica begin, with the state that it has.
-func (in *incarnation) founds(group uint64, secret []byte) error {
+func (in *incarnation) initJournal(group uint64, secret []byte) error {
 	if !in.n.hasJournal() {
 		return nil
 	}
-	if err := in.machine.Take(in.ctx); err != nil {
+	if err := in.machine.AcquireTurn(in.ctx); err != nil {
 		return err
 	}
 	state, err := in.machine.Snapshot(in.machine.Origin())
-	in.machine.End()
+	in.machine.ReleaseTurn()
 	if err != nil {
 		return err
 	}
-	return in.onDisk(func() error {
-		c, err := in.n.config.Journal.Cut()
+	return in.journalIO(func() error {
+		c, err := in.n.config.Journal.NewCheckpoint()
 		if err != nil {
 			return err
 		}
@@ -85,14 +85,14 @@ func (in *incarnation) founds(group uint64, secret []byte) error {
 		if err := state.Write(c); err != nil {
 			return err
 		}
-		return in.n.config.Journal.Begin(in.owner(group, secret), in.self.Incarnation, c)
+		return in.n.config.Journal.Reset(in.owner(group, secret), in.self.Incarnation, c)
 	})
 }
 
 // resetJournal lets the journal begin with the snapshot with which this replica joins: before that
 // is durable, it mustn't be in-sync (D3).
-func (in *incarnation) resetJournal(from incoming, w *pb.FollowWelcome, d divergence) error {
-	k, ok := from.(*toKeep)
+func (in *incarnation) resetJournal(from checkpointSink, w *pb.ReplicateWelcome, d divergence) error {
+	k, ok := from.(*journalSink)
 	if !ok {
 		return nil
 	}
@@ -101,51 +101,51 @@ func (in *incarnation) resetJournal(from incoming, w *pb.FollowWelcome, d diverg
 	}
 	j, owner := in.n.config.Journal, in.owner(w.GetGroup(), w.GetSecret())
 	former, retained := in.retainedIncarnation()
-	return in.onDisk(func() error {
+	return in.journalIO(func() error {
 		if !retained {
-			return j.Begin(owner, in.self.Incarnation, k.in)
+			return j.Reset(owner, in.self.Incarnation, k.w)
 		}
 		// The snapshot has every acknowledged write, so the journal stays eligible for a takeover.
-		if err := j.Begin(owner, former, k.in); err != nil {
+		if err := j.Reset(owner, former, k.w); err != nil {
 			return err
 		}
-		return j.Continue(in.self.Incarnation)
+		return j.AddIncarnation(in.self.Incarnation)
 	})
 }
 
 // startJournal begins what a journal needs of this life.
 func (in *incarnation) startJournal() {
 	if in.n.hasJournal() {
-		in.goes(in.writes)
-		in.goes(in.settles)
-		in.goes(in.cuts)
-		in.goes(in.outlasts)
-		in.goes(in.maintainWatermark)
+		in.spawn(in.flushLoop)
+		in.spawn(in.durabilityLoop)
+		in.spawn(in.checkpointLoop)
+		in.spawn(in.diskWatchdog)
+		in.spawn(in.maintainWatermark)
 	}
 }
 
 // writeAfter is how long what is held may wait to be written, if nobody waits for it.
-const writeAfter = 25 * time.Millisecond
+const flushDelay = 25 * time.Millisecond
 
 // writes writes what nobody waits for.
-func (in *incarnation) writes() {
+func (in *incarnation) flushLoop() {
 	for ; ; in.m.FlushJournal() {
 		select {
 		case <-in.m.JournalDue():
 		case <-in.ctx.Done():
 			return
 		}
-		if in.pause(writeAfter) != nil {
+		if in.pause(flushDelay) != nil {
 			return
 		}
 	}
 }
 
 // settles hears what has become durable.
-func (in *incarnation) settles() {
+func (in *incarnation) durabilityLoop() {
 	for upTo := uint64(0); ; {
 		var err error
-		if upTo, err = in.n.config.Journal.Durable(in.ctx, upTo); err != nil {
+		if upTo, err = in.n.config.Journal.WaitDurable(in.ctx, upTo); err != nil {
 			if in.ctx.Err() == nil {
 				in.end(journalError{fmt.Errorf("replica: the journal: %w", err)})
 			}
@@ -156,8 +156,8 @@ func (in *incarnation) settles() {
 }
 
 // outlasts sees when the disk takes nothing any more. Who makes a cut may wait for it.
-func (in *incarnation) outlasts() {
-	t := time.NewTicker(member.Heartbeat)
+func (in *incarnation) diskWatchdog() {
+	t := time.NewTicker(member.HeartbeatInterval)
 	defer t.Stop()
 	for {
 		select {
@@ -180,15 +180,15 @@ type divergence struct {
 }
 
 // compareJournal compares the journal with the history of the primary that sent start.
-func (in *incarnation) compareJournal(p *patience, start *pb.EpochStart) (divergence, error) {
+func (in *incarnation) compareJournal(timer *stallTimer, start *pb.EpochStart) (divergence, error) {
 	if !in.n.hasJournal() {
 		return divergence{}, nil
 	}
-	past, err := in.past()
-	if err != nil || past.IsEmpty() {
+	contents, err := in.loadJournal()
+	if err != nil || contents.IsEmpty() {
 		return divergence{}, err
 	}
-	own, last, unreadable := readEpochs(p, past)
+	own, last, unreadable := readEpochs(timer, contents)
 	d := divergence{last: last, unknown: unreadable}
 	if unreadable == nil {
 		d.entries, d.unknown = orderstate.CountDiverged(own, last, wire.StartsFromProto(start.GetEarlier()))
@@ -198,29 +198,29 @@ func (in *incarnation) compareJournal(p *patience, start *pb.EpochStart) (diverg
 
 // readEpochs returns the starts of the epochs that ordered a journal's entries, and the order
 // number of the last entry.
-func readEpochs(p *patience, past journal.Past) (starts []orderstate.Start, last orderstate.OrderNum, err error) {
-	if past.Cut != nil {
-		file, err := past.Cut()
+func readEpochs(timer *stallTimer, contents journal.Contents) (starts []orderstate.Start, last orderstate.OrderNum, err error) {
+	if contents.Checkpoint != nil {
+		file, err := contents.Checkpoint()
 		if err != nil {
 			return nil, 0, err
 		}
 		defer file.Close()
-		checkpoint, err := checkpoint.Open(movingFile{file, p}, file.Size())
+		checkpoint, err := checkpoint.Open(progressFile{file, timer}, file.Size())
 		if err != nil {
 			return nil, 0, err
 		}
 		h := checkpoint.History
 		starts, last = wire.StartsFromProto(h.GetStarts()), orderstate.OrderNum(h.GetExecuted())
 	}
-	for b, err := range past.Records {
-		var record pb.Kept
+	for b, err := range contents.Records {
+		var record pb.JournalRecord
 		if err == nil {
 			err = proto.Unmarshal(b, &record)
 		}
 		if err != nil {
 			return nil, 0, err
 		}
-		p.moved()
+		timer.reset()
 		for _, run := range record.GetOrder() {
 			s := orderstate.Start{
 				Epoch: orderstate.Epoch(run.GetEpoch()), First: orderstate.OrderNum(run.GetEpochFirst()),
@@ -242,7 +242,7 @@ func (in *incarnation) setAsideIfAhead(d divergence) error {
 	}
 	var location string
 	var failure error // ends only this attempt to join: the journal itself is intact
-	if err := in.onDisk(func() error {
+	if err := in.journalIO(func() error {
 		location, failure = in.n.config.Journal.SetAside(d.entries)
 		return nil
 	}); err != nil {

@@ -13,43 +13,43 @@ import (
 )
 
 // authorityRefresh is how often the authority is renewed.
-const authorityRefresh = 250 * time.Millisecond
+const leaseRenewInterval = 250 * time.Millisecond
 
 // maxChecks bounds the reads of the primary that are outstanding: as many as begin within A, after
 // which each is given up.
-const maxChecks = int(member.Authority / authorityRefresh)
+const maxPendingRenewals = int(member.LeaseDuration / leaseRenewInterval)
 
 // keepAuthority is R10: this primary may transmit for A after the start of each linearizable read
 // that still names it. A read begins every A/4, whether or not those before it were answered: a
 // store that takes long for its answers isn't away. After one that failed the next begins sooner.
-func (re *reign) keepAuthority() {
-	outstanding := make(chan struct{}, maxChecks)
+func (p *primaryLoop) leaseLoop() {
+	outstanding := make(chan struct{}, maxPendingRenewals)
 	failed := make(chan struct{}, 1)
 	for {
 		select {
 		case outstanding <- struct{}{}:
-		case <-re.l.Reign.Done():
+		case <-p.primary.Ctx.Done():
 			return
 		}
-		re.in.goes(func() {
+		p.in.spawn(func() {
 			defer func() { <-outstanding }()
-			if !re.check() {
+			if !p.renewLease() {
 				signal(failed)
 			}
 		})
-		next := time.NewTimer(authorityRefresh)
+		next := time.NewTimer(leaseRenewInterval)
 		select {
 		case <-next.C:
 		case <-failed:
-			next.Reset(authorityRefresh / 10)
+			next.Reset(leaseRenewInterval / 10)
 			select {
 			case <-next.C:
-			case <-re.l.Reign.Done():
+			case <-p.primary.Ctx.Done():
 			}
-		case <-re.l.Reign.Done():
+		case <-p.primary.Ctx.Done():
 		}
 		next.Stop()
-		if re.l.Reign.Err() != nil {
+		if p.primary.Ctx.Err() != nil {
 			return
 		}
 	}
@@ -62,39 +62,39 @@ func (re *reign) keepAuthority() {
 // be deposed, and the store be one from before that names it still. So it asks the other replicas
 // first what they have seen of the store, and has no authority before each that was in-sync has
 // answered, or isn't registered any more: its successor is one of them.
-func (re *reign) check() bool {
-	start, known := re.in.n.clock(), re.in.n.store.Known()
-	ctx, cancel := context.WithTimeout(re.l.Reign, member.Authority)
+func (p *primaryLoop) renewLease() bool {
+	start, known := p.in.n.clock(), p.in.n.store.Known()
+	ctx, cancel := context.WithTimeout(p.primary.Ctx, member.LeaseDuration)
 	defer cancel()
-	leader, e, err := re.in.n.store.Primary(ctx)
+	current, e, err := p.in.n.store.Primary(ctx)
 	if err != nil {
 		return false
 	}
-	re.in.storeReads.record(re.in.n.clock())
-	if leader != re.in.self || e != uint64(re.l.Epoch) {
-		re.l.Succession.Deposed()
+	p.in.storeReads.record(p.in.n.clock())
+	if current != p.in.self || e != uint64(p.primary.Epoch) {
+		p.primary.Handover.StepDown()
 		return true
 	}
-	if re.l.Extend(start, false) {
+	if p.primary.ExtendLease(start, false) {
 		return true
 	}
-	if !re.in.hearMarks() {
+	if !p.in.pollStoreVersions() {
 		return false
 	}
-	if now := re.in.n.store.Known(); now.Epoch != known.Epoch || now.Fence != known.Fence {
+	if now := p.in.n.store.Known(); now.Epoch != known.Epoch || now.InSyncRevision != known.InSyncRevision {
 		return false // the store is judged anew by what they have seen
 	}
-	return re.l.Extend(start, true)
+	return p.primary.ExtendLease(start, true)
 }
 
 // underAuthority is for a change of who is in-sync: it ends after A, and as soon as this primary
 // has no authority any more. A request that is still under way then, as in a partition, might reach
 // a store from before, which names this replica still.
-func (re *reign) underAuthority(ctx context.Context) (context.Context, context.CancelFunc) {
-	ctx, cancel := context.WithTimeout(ctx, member.Authority)
+func (p *primaryLoop) withLease(ctx context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithTimeout(ctx, member.LeaseDuration)
 	go func() {
-		for left := re.l.Left(); left > 0; left = re.l.Left() {
-			if endsWithin(left, ctx.Done()) {
+		for left := p.primary.LeaseRemaining(); left > 0; left = p.primary.LeaseRemaining() {
+			if closedWithin(left, ctx.Done()) {
 				return
 			}
 		}
@@ -107,44 +107,44 @@ func (re *reign) underAuthority(ctx context.Context) (context.Context, context.C
 // word. Whoever lives, and can be reached, has the time to answer over a new connection. It waits
 // for those that are in-sync, and says whether all have answered: the silence of one is no
 // evidence.
-func (in *incarnation) hearMarks() bool {
+func (in *incarnation) pollStoreVersions() bool {
 	view := in.m.View()
-	ctx, cancel := context.WithTimeout(in.ctx, member.Silence)
+	ctx, cancel := context.WithTimeout(in.ctx, member.HeartbeatTimeout)
 	defer cancel()
-	var asked sync.WaitGroup
-	var silent atomic.Bool
+	var wg sync.WaitGroup
+	var unanswered atomic.Bool
 	for _, r := range view.Replicas {
 		switch {
 		case r.Member == in.self:
 		case view.IsInSync(r.Member):
-			asked.Go(func() {
-				if !in.hearMark(ctx, r) {
-					silent.Store(true)
+			wg.Go(func() {
+				if !in.pollStoreVersion(ctx, r) {
+					unanswered.Store(true)
 				}
 			})
 		default: // it may know more, and isn't waited for
-			in.goes(func() {
-				ctx, cancel := context.WithTimeout(in.ctx, member.Silence)
+			in.spawn(func() {
+				ctx, cancel := context.WithTimeout(in.ctx, member.HeartbeatTimeout)
 				defer cancel()
-				in.hearMark(ctx, r)
+				in.pollStoreVersion(ctx, r)
 			})
 		}
 	}
-	asked.Wait()
-	return !silent.Load()
+	wg.Wait()
+	return !unanswered.Load()
 }
 
 // hearMark asks one of them, and says whether it was that process which has answered, in this
 // group.
-func (in *incarnation) hearMark(ctx context.Context, r election.Replica) bool {
+func (in *incarnation) pollStoreVersion(ctx context.Context, r election.Replica) bool {
 	peer, err := in.peers.client(r.PeerAddr)
 	if err != nil {
 		return false
 	}
-	resp, err := peer.Hears(ctx, in.m.Asks(0), grpc.WaitForReady(true))
-	if err != nil || resp.GetMark() == nil {
+	resp, err := peer.PreVote(ctx, in.m.PreVoteRequest(0), grpc.WaitForReady(true))
+	if err != nil || resp.GetStoreVersion() == nil {
 		return false
 	}
-	in.m.Learn(resp.GetMark())
+	in.m.ObserveStoreVersion(resp.GetStoreVersion())
 	return resp.GetReplica() == r.Name && resp.GetIncarnation() == r.Incarnation
 }

@@ -27,18 +27,18 @@ func (in *incarnation) run() error {
 		return err
 	}
 	in.guard.update(view)
-	begins, err := in.begins(view)
+	bootstrap, err := in.shouldBootstrap(view)
 	if err != nil {
 		return err
 	}
-	if begins && in.n.config.Recovers != nil && in.n.recovered == nil {
-		in.goes(in.executor)
-		return in.recovers(view)
+	if bootstrap && in.n.config.RecoverFrom != nil && in.n.recovered == nil {
+		in.spawn(in.executeLoop)
+		return in.recoverOldGroup(view)
 	}
-	if err := in.inherits(view, begins); err != nil {
+	if err := in.recoverOwnJournal(view, bootstrap); err != nil {
 		return err
 	}
-	if !begins && in.n.config.Recovers != nil && in.heir == nil && view.IsDown() {
+	if !bootstrap && in.n.config.RecoverFrom != nil && in.recovery == nil && view.IsDown() {
 		in.log.Warn("ignoring RecoverFrom: the journal's group was already replaced", "remedy", fmt.Sprintf(
 			"start or recover the replicas of group %x; to discard its writes and recover this journal instead, "+
 				"add replica.ReplaceGroup with that ID", view.Group.ID))
@@ -46,49 +46,49 @@ func (in *incarnation) run() error {
 	if err := in.register(view); err != nil {
 		return err
 	}
-	in.m.Viewed(view)
+	in.m.ObserveView(view)
 	in.startJournal()
-	in.goes(in.watch)
-	in.goes(in.executor)
-	in.goes(in.watchdog)
-	in.goes(in.idler)
-	in.goes(in.resolveMismatches)
-	if in.n.config.Standby != member.Executes {
-		in.goes(in.pulls)
+	in.spawn(in.watchStore)
+	in.spawn(in.executeLoop)
+	in.spawn(in.watchdog)
+	in.spawn(in.lazyUpdateLoop)
+	in.spawn(in.resolveMismatches)
+	if in.n.config.Standby != member.SemiActive {
+		in.spawn(in.refreshLoop)
 	}
-	if begins {
-		if err := in.found(view, in.n.config.Replaces); err != nil {
+	if bootstrap {
+		if err := in.bootstrap(view, in.n.config.Replaces); err != nil {
 			return err
 		}
 	}
 	in.n.recovered = nil // another replica leads, and its state replaces the service's
-	in.awaitsOthers()
-	return in.follow()
+	in.awaitRestartingPeers()
+	return in.runBackup()
 }
 
 // watch keeps the view.
-func (in *incarnation) watch() {
+func (in *incarnation) watchStore() {
 	for view := range in.n.store.Watch(in.ctx) {
 		in.guard.update(view)
-		in.m.Viewed(view)
+		in.m.ObserveView(view)
 	}
 }
 
 // watchdog names the method of a turn that takes too long: a handler that waits for something
 // outside holds up everyone.
 func (in *incarnation) watchdog() {
-	t := time.NewTicker(slowTurn)
+	t := time.NewTicker(slowTurnThreshold)
 	defer t.Stop()
-	slow := in.n.app.Watch()
+	slow := in.n.app.WatchTurns()
 	for {
 		select {
 		case <-t.C:
 			if m, ok := slow(); ok {
-				in.log.Warn("a turn takes long", "method", m, "longerThan", slowTurn)
+				in.log.Warn("a turn takes long", "method", m, "longerThan", slowTurnThreshold)
 			}
 			if methods, waiting := in.n.app.SlowReads(); len(methods) > 0 {
 				in.log.Warn("a read-only method takes long, and no turn is taken before it ends", "methods", methods,
-					"longerThan", slowTurn, "waiting", waiting)
+					"longerThan", slowTurnThreshold, "waiting", waiting)
 			}
 		case <-in.ctx.Done():
 			return
@@ -97,14 +97,14 @@ func (in *incarnation) watchdog() {
 }
 
 // idler does what is done lazily, for one part of the sessions after the other.
-func (in *incarnation) idler() {
-	t := time.NewTicker(lazily / lazyParts)
+func (in *incarnation) lazyUpdateLoop() {
+	t := time.NewTicker(lazyUpdateInterval / lazyUpdateShards)
 	defer t.Stop()
-	for part := orderstate.Session(0); ; part = (part + 1) % lazyParts {
+	for shard := orderstate.Session(0); ; shard = (shard + 1) % lazyUpdateShards {
 		select {
 		case <-t.C:
-			in.m.TellLazily(part, lazyParts)
-			if part == 0 {
+			in.m.SendPeriodicUpdates(shard, lazyUpdateShards)
+			if shard == 0 {
 				in.peers.prune(in.m.View())
 			}
 		case <-in.ctx.Done():
@@ -115,16 +115,16 @@ func (in *incarnation) idler() {
 
 // executor executes what is ordered, one entry after the other. It goes on in a goroutine of its
 // own if a handler ends this one.
-func (in *incarnation) executor() {
+func (in *incarnation) executeLoop() {
 	returned := false
 	defer func() {
 		if !returned {
-			in.goes(in.executor)
+			in.spawn(in.executeLoop)
 		}
 	}()
 	for in.ctx.Err() == nil {
 		if state, secret := in.m.BeginRestore(); state != nil {
-			in.loads(state, secret)
+			in.restoreDeferred(state, secret)
 			continue
 		}
 		in.m.Replay()
@@ -135,8 +135,8 @@ func (in *incarnation) executor() {
 // register publishes this incarnation. A predecessor of the same name whose lease hasn't run out is
 // displaced only if it is proved to be gone.
 func (in *incarnation) register(view election.State) error {
-	me := election.Replica{Member: in.self, Addr: in.n.addr, PeerAddr: in.n.peerAddr, Host: thisHost(),
-		Passive: in.n.config.Standby != member.Executes, Was: in.was, Versions: in.n.config.Versions.String(),
+	me := election.Replica{Member: in.self, Addr: in.n.addr, PeerAddr: in.n.peerAddr, Host: hostID(),
+		Passive: in.n.config.Standby != member.SemiActive, RecoveredFrom: in.recoveredFrom, Versions: in.n.config.Versions.String(),
 		Protocol: in.n.config.Protocol}
 	var displaces election.Member
 	var waiting error
@@ -150,19 +150,19 @@ func (in *incarnation) register(view election.State) error {
 		case !errors.As(err, &taken):
 			return err
 		}
-		alive, unproved := in.isAlive(taken.Holder)
+		alive, probeErr := in.probeNameHolder(taken.Holder)
 		switch {
 		case alive:
 			return err
-		case unproved != nil: // it answers, or is proved to be gone, or its lease runs out
-			if waiting == nil || waiting.Error() != unproved.Error() {
+		case probeErr != nil: // it answers, or is proved to be gone, or its lease runs out
+			if waiting == nil || waiting.Error() != probeErr.Error() {
 				in.log.Warn(
 					"the name is taken by a process that may be alive: waiting for its answer, or its lease's end",
-					"holder", taken.Holder.Member.String(), "error", unproved,
+					"holder", taken.Holder.Member.String(), "error", probeErr,
 				)
 			}
-			waiting = unproved
-			if err := in.later(0, nil); err != nil {
+			waiting = probeErr
+			if err := in.pauseBeforeRetry(0, nil); err != nil {
 				return err
 			}
 			continue
@@ -176,7 +176,7 @@ func (in *incarnation) register(view election.State) error {
 // setRegistration records reg, and ends the incarnation if another process takes its name.
 func (in *incarnation) setRegistration(reg election.Registration) {
 	in.reg = reg
-	in.goes(func() {
+	in.spawn(func() {
 		select {
 		case <-reg.Lost():
 			if err := reg.Err(); !errors.Is(err, election.ErrClosed) {
@@ -190,20 +190,20 @@ func (in *incarnation) setRegistration(reg election.Registration) {
 // found makes the group, with this replica as its first primary, in the place of the one that an
 // operator gives up (old), or of none, and leads it. It returns nil if this replica is to follow:
 // another one was faster, or was handed over to.
-func (in *incarnation) found(view election.State, old uint64) error {
-	if err := in.mayFound(); err != nil {
+func (in *incarnation) bootstrap(view election.State, old uint64) error {
+	if err := in.checkCanBootstrap(); err != nil {
 		return err
 	}
-	secret, id := newSecret(), newNumber()
+	secret, id := newSecret(), randomID()
 	group := election.Group{ID: id, Protocol: in.n.config.Protocol, Level: in.n.config.Level.String(),
 		Durability: durabilityOf(in.n.config.Journal), Recovered: in.n.recovered != nil}
 	if old != 0 {
 		replaced := view.Group
-		if origin := in.n.config.RecoversGroup; group.Recovered && origin != old && !replaced.HasReplaced(origin) {
+		if origin := in.n.config.RecoverGroupID; group.Recovered && origin != old && !replaced.HasReplaced(origin) {
 			replaced = replaced.Replacing(origin, election.Group{}) // its clients accept only a successor
 		}
 		group = group.Replacing(old, replaced)
-		if p := view.Group.Protocol; wire.Speaks(group.Protocol, p) {
+		if p := view.Group.Protocol; wire.Supports(group.Protocol, p) {
 			group.Protocol = p // which its clients speak
 		}
 	}
@@ -236,11 +236,11 @@ func (in *incarnation) found(view election.State, old uint64) error {
 	} else {
 		in.n.quarantine.Clear() // mismatches with the replaced group no longer matter
 	}
-	if err := in.founds(id, secret); err != nil {
+	if err := in.initJournal(id, secret); err != nil {
 		return err
 	}
 	began := in.n.clock() // the authority counts from the first read; this is only its order
-	l, err := in.m.Found(group, secret, orderstate.Epoch(epoch))
+	primary, err := in.m.Bootstrap(group, secret, orderstate.Epoch(epoch))
 	if err != nil {
 		return err
 	}
@@ -252,7 +252,7 @@ func (in *incarnation) found(view election.State, old uint64) error {
 			fmt.Sprintf("%x", old), "group", fmt.Sprintf("%x", id))
 	}
 	in.log.Info("made the group", "epoch", epoch)
-	if err := (&reign{in, l}).lead(began, Failover{}); !errors.Is(err, member.ErrHandedOver) {
+	if err := (&primaryLoop{in, primary}).run(began, Failover{}); !errors.Is(err, member.ErrHandedOver) {
 		return err
 	}
 	return nil
@@ -262,11 +262,11 @@ func (in *incarnation) found(view election.State, old uint64) error {
 func (in *incarnation) firstView() (election.State, error) {
 	for {
 		view, err := in.n.store.Read(in.ctx)
-		if !storeguard.IsSuspect(err) {
+		if !storeguard.IsStale(err) {
 			return view, err
 		}
-		in.m.Viewed(election.State{Suspect: err})
-		if err := in.later(0, nil); err != nil {
+		in.m.ObserveView(election.State{StoreError: err})
+		if err := in.pauseBeforeRetry(0, nil); err != nil {
 			return election.State{}, err
 		}
 	}
@@ -274,7 +274,7 @@ func (in *incarnation) firstView() (election.State, error) {
 
 // begins says whether this replica has to make the group: nobody has, or an operator wants it to be
 // begun anew.
-func (in *incarnation) begins(view election.State) (bool, error) {
+func (in *incarnation) shouldBootstrap(view election.State) (bool, error) {
 	old := in.n.config.Replaces
 	switch {
 	case view.Group.IsZero():
@@ -288,7 +288,7 @@ func (in *incarnation) begins(view election.State) (bool, error) {
 			view.Group.ID,
 		)}
 	case !view.IsDown():
-		return false, startError{member.NotDown(old, view.InSync)}
+		return false, startError{member.GroupNotDownError(old, view.InSync)}
 	default:
 		return true, nil
 	}
@@ -300,8 +300,8 @@ func (in *incarnation) begins(view election.State) (bool, error) {
 // itself, if its address is fixed. Nothing else proves it: a refused connection, a failed handshake
 // and silence can come from a firewall, other credentials, or another machine's loopback. Then
 // there is the end of its lease.
-func (in *incarnation) isAlive(r election.Replica) (alive bool, unproved error) {
-	if host, _, err := net.SplitHostPort(r.PeerAddr); err != nil || onlyHere(host) && r.Host != thisHost() {
+func (in *incarnation) probeNameHolder(r election.Replica) (alive bool, probeErr error) {
+	if host, _, err := net.SplitHostPort(r.PeerAddr); err != nil || isLocalHost(host) && r.Host != hostID() {
 		return false, fmt.Errorf("replica: nothing is said about another machine by what answers here, at %s",
 			r.PeerAddr)
 	}
@@ -309,9 +309,9 @@ func (in *incarnation) isAlive(r election.Replica) (alive bool, unproved error) 
 	if err != nil {
 		return false, err
 	}
-	ctx, cancel := context.WithTimeout(in.ctx, member.Silence)
+	ctx, cancel := context.WithTimeout(in.ctx, member.HeartbeatTimeout)
 	defer cancel()
-	resp, err := peer.Hears(ctx, &pb.HearsRequest{})
+	resp, err := peer.PreVote(ctx, &pb.PreVoteRequest{})
 	switch {
 	case err != nil:
 		return false, fmt.Errorf("replica: asking at %s: %w", r.PeerAddr, err)
@@ -323,7 +323,7 @@ func (in *incarnation) isAlive(r election.Replica) (alive bool, unproved error) 
 }
 
 // onlyHere says whether a host means each machine itself.
-func onlyHere(host string) bool {
+func isLocalHost(host string) bool {
 	ip := net.ParseIP(host)
 	return host == "localhost" || ip != nil && (ip.IsLoopback() || ip.IsUnspecified())
 }
@@ -331,7 +331,7 @@ func onlyHere(host string) bool {
 // thisHost tells this machine's boot, and this process's network namespace, from all others: a
 // loopback address is the same place within one only. Elsewhere than on Linux it is the host's
 // name.
-var thisHost = sync.OnceValue(func() string {
+var hostID = sync.OnceValue(func() string {
 	boot, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
 	namespace, nsErr := os.Readlink("/proc/self/ns/net")
 	if err != nil || nsErr != nil {

@@ -8,17 +8,17 @@ import (
 
 // TestLoopbackElsewhereProvesNothing: another machine's loopback address isn't this one's, so what
 // answers here says nothing about who holds the name there.
-func TestLoopbackElsewhereProvesNothing(t *testing.T) {
+func TestLivenessOfRemoteLoopbackAddressIsUnknown(t *testing.T) {
 	t.Parallel()
 	in := &incarnation{}
 	for _, addr := range []string{"127.0.0.1:1", "[::1]:1", "localhost:1", "0.0.0.0:1", "[::]:1", "no address"} {
-		alive, unproved := in.isAlive(election.Replica{Member: election.Member{Name: "a", Incarnation: 1},
+		alive, probeErr := in.probeNameHolder(election.Replica{Member: election.Member{Name: "a", Incarnation: 1},
 			PeerAddr: addr, Host: "another"})
-		if alive || unproved == nil {
-			t.Errorf("%s: alive is %v, %v", addr, alive, unproved)
+		if alive || probeErr == nil {
+			t.Errorf("%s: alive is %v, %v", addr, alive, probeErr)
 		}
 	}
-	if thisHost() == "" {
+	if hostID() == "" {
 		t.Error("this host isn't told apart from others")
 	}
 }

@@ -43,10 +43,10 @@ type Node struct {
 	addr, peerAddr string // published
 	maxRequest     int    // bytes that the server takes; 0: not known
 
-	joins    joins
-	cutting  chan struct{} // capacity 1; full while the journal is given a cut, which waits for the disk
-	stats    member.Stats
-	failover atomic.Pointer[Failover] // the last one by this replica; nil: none
+	joins      joinAttempts
+	commitLock chan struct{} // capacity 1; full while the journal is given a cut, which waits for the disk
+	stats      member.Stats
+	failover   atomic.Pointer[Failover] // the last one by this replica; nil: none
 
 	quarantine member.Quarantine
 
@@ -58,21 +58,21 @@ type Node struct {
 
 	behind member.BehindError // why the last takeover yielded to a peer; passed between incarnations
 
-	life    atomic.Pointer[incarnation] // the current incarnation; nil before Serve
-	stopped chan struct{}               // closed when Serve returns, or by a Stop before Serve
+	incarnation atomic.Pointer[incarnation] // the current incarnation; nil before Serve
+	stopped     chan struct{}               // closed when Serve returns, or by a Stop before Serve
 
-	mu      sync.Mutex // guards the fields below
-	serving bool
-	over    bool // Stop was called before Serve
-	stop    context.CancelCauseFunc
-	stopCtx context.Context // of the latest Stop, or nil
+	mu           sync.Mutex // guards the fields below
+	serving      bool
+	stoppedEarly bool // Stop was called before Serve
+	stop         context.CancelCauseFunc
+	stopCtx      context.Context // of the latest Stop, or nil
 }
 
 // New returns a node that does nothing until Serve is called. ctx only supplies test hooks.
 func New(ctx context.Context, c Config) *Node {
 	n := &Node{
-		config: c, group: c.Group, log: c.Log, clock: c.Clock, wall: clock.Wall(ctx), processID: newNumber(),
-		cutting: make(chan struct{}, 1), stopped: make(chan struct{}),
+		config: c, group: c.Group, log: c.Log, clock: c.Clock, wall: clock.Wall(ctx), processID: randomID(),
+		commitLock: make(chan struct{}, 1), stopped: make(chan struct{}),
 	}
 	n.store = storeguard.New(c.Store)
 	n.store.OnDiverged = func(err error) {
@@ -82,17 +82,17 @@ func New(ctx context.Context, c Config) *Node {
 	n.crashes = loadCrashHistory(n.config.Journal, n.wall())
 	n.app = executor.NewApp(c.State, n.log, n.clock)
 	if n.config.Journal.Durability() == journal.Async {
-		n.app.Forgets()
+		n.app.UseSessionsPerEpoch()
 	}
-	if test := replay.From(ctx); test != nil {
-		n.app.Rehearse(test)
+	if test := replay.FromContext(ctx); test != nil {
+		n.app.SetHooks(test)
 	}
 	n.Server = server.New(c.Server, n.app, n.log, n.stopped)
 	return n
 }
 
 func (n *Node) current() *incarnation {
-	return n.life.Load()
+	return n.incarnation.Load()
 }
 
 func (n *Node) hasJournal() bool { return n.config.Journal.Durability() != journal.InMemory }
@@ -106,7 +106,7 @@ func newSecret() []byte {
 }
 
 // newNumber is random and never 0.
-func newNumber() uint64 {
+func randomID() uint64 {
 	for {
 		if n := binary.LittleEndian.Uint64(newSecret()); n != 0 {
 			return n
@@ -122,7 +122,7 @@ func signal(c chan struct{}) {
 	}
 }
 
-func endsWithin(d time.Duration, done <-chan struct{}) bool {
+func closedWithin(d time.Duration, done <-chan struct{}) bool {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
 	select {

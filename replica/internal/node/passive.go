@@ -11,10 +11,10 @@ import (
 )
 
 // pulls takes states of other replicas, when they are due (R16).
-func (in *incarnation) pulls() {
-	t := time.NewTicker(member.Heartbeat)
+func (in *incarnation) refreshLoop() {
+	t := time.NewTicker(member.HeartbeatInterval)
 	defer t.Stop()
-	var rests time.Duration // until then, by the clock
+	var notBefore time.Duration // until then, by the clock
 	avoid := ""
 	for {
 		select {
@@ -22,60 +22,60 @@ func (in *incarnation) pulls() {
 		case <-in.ctx.Done():
 			return
 		}
-		donor, asks, due := in.m.RefreshDue(in.n.clock() >= rests, avoid)
+		donor, req, due := in.m.RefreshDue(in.n.clock() >= notBefore, avoid)
 		if !due {
 			continue
 		}
-		took, err := in.pull(donor, asks)
+		took, err := in.refresh(donor, req)
 		if avoid = ""; err != nil && in.ctx.Err() == nil {
 			avoid = donor.Name
 			in.log.Info("can't take the state of another replica yet", "from", donor.Member.String(), "error", err)
 		}
-		rests = in.n.clock() + restsFor*took
+		notBefore = in.n.clock() + transferSpacing*took
 	}
 }
 
 // restsFor is for how many times as long as a transfer took a passive backup begins no other.
-const restsFor = 10
+const transferSpacing = 10
 
 // pull takes a donor's state once, and says how long its transfer took.
-func (in *incarnation) pull(donor election.Replica, asks *pb.SnapshotRequest) (took time.Duration, err error) {
-	ctx, p, stop := withPatience(in.ctx, member.TransferSilence, &errStalled)
+func (in *incarnation) refresh(donor election.Replica, req *pb.FetchCheckpointRequest) (took time.Duration, err error) {
+	ctx, timer, stop := withStallTimer(in.ctx, member.TransferTimeout, &errStalled)
 	defer stop()
-	spool, err := in.newIncoming()
+	sink, err := in.newSink()
 	if err != nil {
 		return 0, err
 	}
-	defer spool.Close()
-	at, _ := in.m.CutDue()
-	asks.ExecutedAtLeast = max(asks.GetExecutedAtLeast(), uint64(at.Last)) // it replaces what the journal has by now
+	defer sink.Close()
+	at, _ := in.m.CheckpointDue()
+	req.ExecutedAtLeast = max(req.GetExecutedAtLeast(), uint64(at.Last)) // it replaces what the journal has by now
 	began := in.n.clock()
-	state, err := in.receive(ctx, p, spool, donor.PeerAddr, asks, func(method string) error {
+	state, err := in.fetchCheckpoint(ctx, timer, sink, donor.PeerAddr, req, func(method string) error {
 		began = in.n.clock() // it begins when the donor doesn't wait any more
-		return in.m.ReportRefreshBlocked(asks, method)
+		return in.m.ReportRefreshBlocked(req, method)
 	})
 	took = in.n.clock() - began
 	if err != nil {
 		return took, err
 	}
-	p.moved()
-	whole := spool.Leave()
-	err = in.m.AdoptCheckpoint(ctx, whole, orderstate.OrderNum(state.History.GetExecuted()),
-		orderstate.Epoch(asks.GetEpoch()))
+	timer.reset()
+	ckpt := sink.Detach()
+	err = in.m.AdoptCheckpoint(ctx, ckpt, orderstate.OrderNum(state.History.GetExecuted()),
+		orderstate.Epoch(req.GetEpoch()))
 	if err != nil {
-		_ = whole.Close()
+		_ = ckpt.Close()
 		return took, err
 	}
-	in.pulled(spool, at)
+	in.commitFetched(sink, at)
 	return took, nil
 }
 
 // loads gives the application the state that a passive backup has. After an error it may have half
 // of that: so this life ends then, unless nobody else may have the state. Then it tries again and
 // again.
-func (in *incarnation) loads(state member.State, secret []byte) {
+func (in *incarnation) restoreDeferred(state member.State, secret []byte) {
 	began := in.n.clock()
-	if err := in.load(state, secret); err != nil {
+	if err := in.restoreCheckpoint(state, secret); err != nil {
 		in.handleRestoreError(err)
 		return
 	}
@@ -89,22 +89,22 @@ func (in *incarnation) handleRestoreError(err error) {
 	case in.ctx.Err() != nil:
 	case in.m.HasLastCopy():
 		in.log.Error("can't restore the state, which no other replica has: trying again", "error", err)
-		_ = in.pause(member.Silence)
+		_ = in.pause(member.HeartbeatTimeout)
 	default:
 		in.end(err)
 	}
 }
 
-func (in *incarnation) load(state member.State, secret []byte) error {
-	ctx, p, stop := withPatience(in.ctx, member.TransferSilence, &errStalled)
+func (in *incarnation) restoreCheckpoint(state member.State, secret []byte) error {
+	ctx, timer, stop := withStallTimer(in.ctx, member.TransferTimeout, &errStalled)
 	defer stop()
-	whole, err := state.Cut()
+	ckpt, err := state.Checkpoint()
 	if err != nil {
 		return err
 	}
-	past, replies, err := executor.ReadHistory(whole.History)
+	protocol, saved, err := executor.ReadHistory(ckpt.History)
 	if err != nil {
 		return err
 	}
-	return in.restore(ctx, p, secret, past.Executed, replies, whole)
+	return in.restore(ctx, timer, secret, protocol.Executed, saved, ckpt)
 }

@@ -33,12 +33,12 @@ type peers struct {
 // hang as the one before has. So it is closed when an RPC has ended by its context while nothing
 // was heard there, and the next RPC makes another one.
 type peerConn struct {
-	cc    *grpc.ClientConn
-	asked time.Duration // when it was asked for last
+	cc       *grpc.ClientConn
+	lastUsed time.Duration // when it was asked for last
 
-	clock func() time.Duration
-	heard atomic.Int64             // when something was read last, by clock
-	conn  atomic.Pointer[net.Conn] // made last
+	clock    func() time.Duration
+	lastRead atomic.Int64             // when something was read last, by clock
+	conn     atomic.Pointer[net.Conn] // made last
 }
 
 func newPeers(n *Node) *peers { return &peers{n: n, conns: map[string]*peerConn{}} }
@@ -62,7 +62,7 @@ func (p *peers) conn(addr string) (*grpc.ClientConn, error) {
 		return nil, errStopped
 	}
 	if c := p.conns[addr]; c != nil {
-		c.asked = p.n.clock()
+		c.lastUsed = p.n.clock()
 		return c.cc, nil
 	}
 	creds := p.n.config.PeerCreds
@@ -75,14 +75,14 @@ func (p *peers) conn(addr string) (*grpc.ClientConn, error) {
 			return new(net.Dialer).DialContext(ctx, "tcp", addr)
 		}
 	}
-	c := &peerConn{clock: p.n.clock, asked: p.n.clock()}
+	c := &peerConn{clock: p.n.clock, lastUsed: p.n.clock()}
 	cc, err := grpc.NewClient("passthrough:///"+addr,
 		grpc.WithTransportCredentials(creds), grpc.WithIdleTimeout(0),
 		grpc.WithStaticStreamWindowSize(wire.StreamWindow), grpc.WithStaticConnWindowSize(wire.ConnWindow),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxPeerMessage), grpc.MaxCallSendMsgSize(maxPeerMessage)),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff: backoff.Config{
-				BaseDelay: member.Reconnect / 5, Multiplier: 1.6, MaxDelay: member.Silence / 2,
+				BaseDelay: member.ReconnectTimeout / 5, Multiplier: 1.6, MaxDelay: member.HeartbeatTimeout / 2,
 			},
 			MinConnectTimeout: time.Second,
 		}),
@@ -93,7 +93,7 @@ func (p *peers) conn(addr string) (*grpc.ClientConn, error) {
 				return nil, err
 			}
 			c.conn.Store(&conn)
-			return heardConn{conn, c}, nil
+			return trackedConn{conn, c}, nil
 		}),
 		grpc.WithUnaryInterceptor(c.unary), grpc.WithStreamInterceptor(c.stream),
 	)
@@ -115,7 +115,7 @@ func (p *peers) prune(view election.State) {
 	p.mu.Lock()
 	var left []*peerConn
 	for addr, c := range p.conns {
-		if !listed[addr] && c.cc.GetState() != connectivity.Ready && p.n.clock()-c.asked > 2*member.Silence {
+		if !listed[addr] && c.cc.GetState() != connectivity.Ready && p.n.clock()-c.lastUsed > 2*member.HeartbeatTimeout {
 			left = append(left, c)
 			delete(p.conns, addr)
 		}
@@ -137,16 +137,16 @@ func (p *peers) close() {
 }
 
 // heardConn notes when something is read.
-type heardConn struct {
+type trackedConn struct {
 	net.Conn
 	c *peerConn
 }
 
 // Read implements net.Conn.
-func (h heardConn) Read(b []byte) (int, error) {
-	n, err := h.Conn.Read(b)
+func (t trackedConn) Read(b []byte) (int, error) {
+	n, err := t.Conn.Read(b)
 	if n > 0 {
-		h.c.heard.Store(int64(h.c.clock()))
+		t.c.lastRead.Store(int64(t.c.clock()))
 	}
 	return n, err
 }
@@ -154,13 +154,13 @@ func (h heardConn) Read(b []byte) (int, error) {
 // ended is told that an RPC has ended. If that was by its context, and nothing was heard on the
 // connection since it began, which wasn't just now, or for so long that a replica would be suspect,
 // the connection is closed.
-func (c *peerConn) ended(ctx context.Context, began time.Duration) {
+func (c *peerConn) closeIfUnresponsive(ctx context.Context, began time.Duration) {
 	if ctx.Err() == nil {
 		return
 	}
-	heard, now := time.Duration(c.heard.Load()), c.clock()
+	lastRead, now := time.Duration(c.lastRead.Load()), c.clock()
 	if conn := c.conn.Load(); conn != nil &&
-		(heard < now-member.Silence || heard < began && now-began >= hearsTimeout) {
+		(lastRead < now-member.HeartbeatTimeout || lastRead < began && now-began >= preVoteTimeout) {
 		_ = (*conn).Close()
 	}
 }
@@ -173,7 +173,7 @@ func (c *peerConn) unary(
 	began := c.clock()
 	err := invoke(ctx, method, req, reply, cc, opts...)
 	if err != nil {
-		c.ended(ctx, began)
+		c.closeIfUnresponsive(ctx, began)
 	}
 	return err
 }
@@ -186,14 +186,14 @@ func (c *peerConn) stream(
 	began := c.clock()
 	s, err := streamer(ctx, desc, cc, method, opts...)
 	if err != nil {
-		c.ended(ctx, began)
+		c.closeIfUnresponsive(ctx, began)
 		return nil, err
 	}
-	return &heardStream{s, ctx, c, began}, nil
+	return &trackedStream{s, ctx, c, began}, nil
 }
 
 // heardStream says when the stream has ended.
-type heardStream struct {
+type trackedStream struct {
 	grpc.ClientStream
 	ctx   context.Context // the caller's: the stream's own ends with the stream
 	c     *peerConn
@@ -201,10 +201,10 @@ type heardStream struct {
 }
 
 // RecvMsg implements grpc.ClientStream.
-func (s *heardStream) RecvMsg(m any) error {
+func (s *trackedStream) RecvMsg(m any) error {
 	err := s.ClientStream.RecvMsg(m)
 	if err != nil {
-		s.c.ended(s.ctx, s.began)
+		s.c.closeIfUnresponsive(s.ctx, s.began)
 	}
 	return err
 }

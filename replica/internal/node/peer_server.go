@@ -33,12 +33,12 @@ func newPeerServer(n *Node, creds credentials.TransportCredentials) *grpc.Server
 	}
 	s := grpc.NewServer(opts...)
 	pb.RegisterPeerServer(s, &peerServer{n: n})
-	pb.RegisterOperatorServer(s, &operatorServer{n: n})
+	pb.RegisterAdminServer(s, &adminServer{n: n})
 	return s
 }
 
 // of returns what this replica answers to a peer of the same group.
-func (p *peerServer) of(group uint64) (*member.Member, error) {
+func (p *peerServer) memberOf(group uint64) (*member.Member, error) {
 	in := p.n.current()
 	if in == nil {
 		return nil, errNotRunning
@@ -49,23 +49,23 @@ func (p *peerServer) of(group uint64) (*member.Member, error) {
 var errNotRunning = status.Error(codes.Unavailable, "understudy: this replica isn't running")
 
 // Hears implements pb.PeerServer.
-func (p *peerServer) Hears(_ context.Context, req *pb.HearsRequest) (*pb.HearsResponse, error) {
+func (p *peerServer) PreVote(_ context.Context, req *pb.PreVoteRequest) (*pb.PreVoteResponse, error) {
 	in := p.n.current()
 	if in == nil {
 		return nil, errNotRunning
 	}
-	resp := in.m.Hears(req)
+	resp := in.m.PreVote(req)
 	resp.GroupName = in.n.group
 	return resp, nil
 }
 
 // Answer implements pb.PeerServer: R9 and R12.1.
-func (p *peerServer) Answer(req *pb.AnswerRequest, stream grpc.ServerStreamingServer[pb.AnswerResponse]) error {
-	answers, err := p.of(req.GetGroup())
+func (p *peerServer) Prepare(req *pb.PrepareRequest, stream grpc.ServerStreamingServer[pb.PrepareResponse]) error {
+	m, err := p.memberOf(req.GetGroup())
 	if err != nil {
 		return err
 	}
-	parts, err := answers.Answer(req)
+	parts, err := m.Prepare(req)
 	if err != nil {
 		return err
 	}
@@ -79,7 +79,7 @@ func (p *peerServer) Answer(req *pb.AnswerRequest, stream grpc.ServerStreamingSe
 
 // Fetch implements pb.PeerServer (¶47).
 func (p *peerServer) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServer[pb.FetchResponse]) error {
-	answers, err := p.of(req.GetGroup())
+	m, err := p.memberOf(req.GetGroup())
 	if err != nil {
 		return err
 	}
@@ -88,7 +88,7 @@ func (p *peerServer) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServ
 			len(req.GetMessages()), member.FetchBatch)
 	}
 	for _, id := range req.GetMessages() {
-		for _, c := range answers.Logged(id) {
+		for _, c := range m.FetchMessage(id) {
 			if err := stream.Send(&pb.FetchResponse{Messages: []*pb.LoggedMessage{c}}); err != nil {
 				return err
 			}
@@ -98,19 +98,19 @@ func (p *peerServer) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServ
 }
 
 // Snapshot implements pb.PeerServer (R13).
-func (p *peerServer) Snapshot(req *pb.SnapshotRequest, stream grpc.ServerStreamingServer[pb.SnapshotResponse]) error {
-	answers, err := p.of(req.GetGroup())
+func (p *peerServer) FetchCheckpoint(req *pb.FetchCheckpointRequest, stream grpc.ServerStreamingServer[pb.FetchCheckpointResponse]) error {
+	m, err := p.memberOf(req.GetGroup())
 	if err != nil {
 		return err
 	}
 	if p.n.quarantine.Reason() != "" {
 		return server.StatusOf(member.ErrQuarantined)
 	}
-	ctx, patience, stop := withPatience(stream.Context(), member.TransferSilence, &errStalled)
+	ctx, timer, stop := withStallTimer(stream.Context(), member.TransferTimeout, &errStalled)
 	defer stop()
 	sent := make(chan error, 1)
 	go func() { // which may wait for a joiner that doesn't read
-		sent <- sendSnapshot(ctx, answers, req, stream, patience)
+		sent <- sendCheckpoint(ctx, m, req, stream, timer)
 	}()
 	select {
 	case err = <-sent:
@@ -121,18 +121,18 @@ func (p *peerServer) Snapshot(req *pb.SnapshotRequest, stream grpc.ServerStreami
 }
 
 // Log implements pb.PeerServer.
-func (p *peerServer) Log(req *pb.LogRequest, stream grpc.ServerStreamingServer[pb.LogResponse]) error {
-	if _, err := p.of(req.GetGroup()); err != nil {
+func (p *peerServer) FetchLog(req *pb.FetchLogRequest, stream grpc.ServerStreamingServer[pb.FetchLogResponse]) error {
+	if _, err := p.memberOf(req.GetGroup()); err != nil {
 		return err
 	}
-	ctx, patience, stop := withPatience(stream.Context(), member.TransferSilence, &errStalled)
+	ctx, timer, stop := withStallTimer(stream.Context(), member.TransferTimeout, &errStalled)
 	defer stop()
 	sent := make(chan error, 1)
 	go func() { // which may wait for a joiner that doesn't read, until this returns
 		in := p.n.current()
 		sent <- in.sendLog(orderstate.OrderNum(req.GetFrom()), func(record []byte) error {
-			patience.moved()
-			return stream.Send(&pb.LogResponse{Record: record})
+			timer.reset()
+			return stream.Send(&pb.FetchLogResponse{Record: record})
 		})
 	}()
 	select {
@@ -144,7 +144,7 @@ func (p *peerServer) Log(req *pb.LogRequest, stream grpc.ServerStreamingServer[p
 }
 
 // Follow implements pb.PeerServer: a backup, or a joiner, at the primary.
-func (p *peerServer) Follow(stream grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse]) error {
+func (p *peerServer) Replicate(stream grpc.BidiStreamingServer[pb.ReplicateRequest, pb.ReplicateResponse]) error {
 	first, err := stream.Recv()
 	if err != nil {
 		return err
@@ -154,22 +154,22 @@ func (p *peerServer) Follow(stream grpc.BidiStreamingServer[pb.FollowRequest, pb
 	if in == nil {
 		return errNotRunning
 	}
-	ctx, cut := context.WithCancelCause(stream.Context())
-	defer cut(nil)
-	stop := context.AfterFunc(in.ctx, func() { cut(context.Cause(in.ctx)) })
+	ctx, closeStream := context.WithCancelCause(stream.Context())
+	defer closeStream(nil)
+	stop := context.AfterFunc(in.ctx, func() { closeStream(context.Cause(in.ctx)) })
 	defer stop()
-	f, err := in.admitFollower(ctx, hello, cut, stream)
+	f, err := in.admitBackup(ctx, hello, closeStream, stream)
 	if err != nil {
 		return server.EndStream(stream, err)
 	}
-	defer f.Leave()
+	defer f.Close()
 	received := make(chan error, 1)
-	go func() { received <- in.hearFollower(f, stream) }() // ends with the stream's context, when this returns
+	go func() { received <- in.receiveFromBackup(f, stream) }() // ends with the stream's context, when this returns
 	sent := make(chan error, 1)
-	go func() { sent <- sendFollower(ctx, f, stream) }()
+	go func() { sent <- sendToBackup(ctx, f, stream) }()
 	select {
 	case err = <-received:
-		cut(err)
+		closeStream(err)
 	case err = <-sent:
 	case <-ctx.Done(): // who sends may be waiting for a follower that doesn't read
 	}
@@ -181,36 +181,36 @@ func (p *peerServer) Follow(stream grpc.BidiStreamingServer[pb.FollowRequest, pb
 
 // admitFollower makes a stream a follower's, once this replica leads; until then (a takeover is
 // fixing N) the follower hears heartbeats.
-func (in *incarnation) admitFollower(
-	ctx context.Context, hello *pb.FollowHello, cut context.CancelCauseFunc,
-	stream grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse],
-) (*member.Follower, error) {
+func (in *incarnation) admitBackup(
+	ctx context.Context, hello *pb.ReplicateHello, closeStream context.CancelCauseFunc,
+	stream grpc.BidiStreamingServer[pb.ReplicateRequest, pb.ReplicateResponse],
+) (*member.BackupStream, error) {
 	for {
-		f, err := in.m.Follower(ctx, hello, cut)
+		f, err := in.m.AcceptBackup(ctx, hello, closeStream)
 		switch {
 		case f != nil || err != nil:
 			return f, err
 		case ctx.Err() != nil:
 			return nil, context.Cause(ctx)
 		}
-		if err := stream.Send(&pb.FollowResponse{}); err != nil {
+		if err := stream.Send(&pb.ReplicateResponse{}); err != nil {
 			return nil, err
 		}
 	}
 }
 
 // hearFollower takes what a follower says, until its stream ends.
-func (in *incarnation) hearFollower(
-	f *member.Follower, stream grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse],
+func (in *incarnation) receiveFromBackup(
+	f *member.BackupStream, stream grpc.BidiStreamingServer[pb.ReplicateRequest, pb.ReplicateResponse],
 ) error {
 	for {
 		req, err := stream.Recv()
 		if err != nil {
 			return err
 		}
-		grows, err := f.Take(req)
-		if grows {
-			in.goes(func() { (&reign{in, f.Leading}).grow(f) })
+		caughtUp, err := f.Receive(req)
+		if caughtUp {
+			in.spawn(func() { (&primaryLoop{in, f.Primary}).admitJoiner(f) })
 		}
 		if err != nil {
 			return err
@@ -219,15 +219,15 @@ func (in *incarnation) hearFollower(
 }
 
 // sendFollower sends a follower what is queued for it, or a heartbeat.
-func sendFollower(
-	ctx context.Context, f *member.Follower,
-	stream grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse],
+func sendToBackup(
+	ctx context.Context, f *member.BackupStream,
+	stream grpc.BidiStreamingServer[pb.ReplicateRequest, pb.ReplicateResponse],
 ) error {
-	t := time.NewTicker(member.Heartbeat)
+	t := time.NewTicker(member.HeartbeatInterval)
 	defer t.Stop()
 	for {
 		select {
-		case <-f.Wakes():
+		case <-f.Ready():
 			runtime.Gosched() // as in pusher
 		case <-t.C:
 		case <-ctx.Done():
@@ -249,13 +249,13 @@ func sendFollower(
 func (p *peerServer) Fingerprint(
 	req *pb.FingerprintRequest, stream grpc.ServerStreamingServer[pb.FingerprintResponse],
 ) error {
-	answers, err := p.of(req.GetSnapshot().GetGroup())
+	m, err := p.memberOf(req.GetCheckpoint().GetGroup())
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeoutCause(stream.Context(), member.TransferSilence, errStalled)
+	ctx, cancel := context.WithTimeoutCause(stream.Context(), member.TransferTimeout, errStalled)
 	defer cancel()
-	f, err := answers.Fingerprint(ctx, req.GetSnapshot())
+	f, err := m.Fingerprint(ctx, req.GetCheckpoint())
 	if err != nil {
 		return server.StatusOf(err)
 	}
@@ -264,7 +264,7 @@ func (p *peerServer) Fingerprint(
 	_ = stream.Send(&pb.FingerprintResponse{Executed: uint64(f.Executed), Digest: f.Digest})
 	sent := p.n.clock()
 	sum, err := f.Sum(progressWriter(func() error {
-		if now := p.n.clock(); now-sent >= member.Silence {
+		if now := p.n.clock(); now-sent >= member.HeartbeatTimeout {
 			sent = now
 			return stream.Send(&pb.FingerprintResponse{})
 		}

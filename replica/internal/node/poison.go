@@ -145,8 +145,8 @@ func (g *poisonGuard) delay(t executor.Task, e PoisonEntry) error {
 		"method", e.Method, "crashes", e.Crashes, "retryIn", wait, "remedy", g.remedy(e))
 	g.delayed.Store(&e)
 	defer g.delayed.Store(nil)
-	for ; wait > 0 && !g.isSkipped(t); wait -= member.Heartbeat {
-		if err := g.in.pause(member.Heartbeat); err != nil {
+	for ; wait > 0 && !g.isSkipped(t); wait -= member.HeartbeatInterval {
+		if err := g.in.pause(member.HeartbeatInterval); err != nil {
 			return err
 		}
 	}

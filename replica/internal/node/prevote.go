@@ -60,12 +60,12 @@ func (v preVote) decide(ctx context.Context, view election.State, peers int) boo
 	timedOut := v.suspicion.ContinueWait() >= member.WitnessTimeout
 	hasFloor := v.in.n.config.MinInSync > 1
 	if timedOut && (!registered || clients == 0 && !hasFloor) {
-		v.in.log.Rarely(v.in.n.clock(), slog.LevelInfo, "campaigning without witnesses", "clients", clients)
+		v.in.log.RateLimited(v.in.n.clock(), slog.LevelInfo, "campaigning without witnesses", "clients", clients)
 		return true
 	}
 	witnessed := v.awaitClients(ctx, needed)
 	if timedOut && !witnessed {
-		v.in.log.Rarely(v.in.n.clock(), slog.LevelWarn,
+		v.in.log.RateLimited(v.in.n.clock(), slog.LevelWarn,
 			"primary is unreachable but still registered; check this replica's network",
 			"primary", view.Primary.String(), "peer_witnesses", peers, "clients", clients)
 	}
@@ -75,9 +75,9 @@ func (v preVote) decide(ctx context.Context, view election.State, peers int) boo
 // awaitClients reports whether n clients are witnesses. After a reset it waits only briefly, to let
 // the backup reconnect before it is evicted. After a timeout the clients need their timeout too.
 func (v preVote) awaitClients(ctx context.Context, n int) bool {
-	timeout := member.Reconnect / 2
-	if v.in.n.clock()-v.began >= member.Reconnect {
-		timeout = 2 * hearsTimeout
+	timeout := member.ReconnectTimeout / 2
+	if v.in.n.clock()-v.began >= member.ReconnectTimeout {
+		timeout = 2 * preVoteTimeout
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -91,7 +91,7 @@ func (v preVote) awaitClients(ctx context.Context, n int) bool {
 // A candidate whose recovered log may be incomplete also yields to any peer whose log may be
 // complete, including one that does not answer: that peer may have compacted the missing entries.
 func (v preVote) pollPeers(ctx context.Context, view election.State) (witnesses []string, vetoed bool) {
-	incomplete := v.in.m.MayLack()
+	incomplete := v.in.m.MayBeIncomplete()
 	var polls sync.WaitGroup
 	var mu sync.Mutex
 	for _, m := range view.InSync {
@@ -100,13 +100,13 @@ func (v preVote) pollPeers(ctx context.Context, view election.State) (witnesses 
 			continue
 		}
 		polls.Go(func() {
-			resp, _ := v.in.hears(ctx, r, view.Epoch) // nil without an answer
+			resp, _ := v.in.requestPreVote(ctx, r, view.Epoch) // nil without an answer
 			mu.Lock()
 			defer mu.Unlock()
 			if resp.GetIncarnation() == r.Incarnation {
 				witnesses = append(witnesses, r.Name)
 			}
-			if r.Member == m && (resp.GetHears() || incomplete && !resp.GetMayLack() && !resp.GetQuarantined()) {
+			if r.Member == m && (resp.GetPrimaryConnected() || incomplete && !resp.GetLogIncomplete() && !resp.GetQuarantined()) {
 				vetoed = true
 			}
 		})
@@ -121,22 +121,22 @@ func (v preVote) pollPeers(ctx context.Context, view election.State) (witnesses 
 // of view. The backup keeps its state and its place in the in-sync set.
 func (in *incarnation) withdraw(view election.State) error {
 	self := in.reg.Replica()
-	if _, ok := in.m.Registered(view.Primary); !ok || in.n.store.Judge(view) != nil {
+	if _, ok := in.m.Registered(view.Primary); !ok || in.n.store.Check(view) != nil {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(in.ctx, member.Authority)
+	ctx, cancel := context.WithTimeout(in.ctx, member.LeaseDuration)
 	_ = in.reg.Close(ctx) // after a failure, the next withdrawal is the retry
 	cancel()
-	ctx, cancel = context.WithTimeout(in.ctx, member.Silence)
+	ctx, cancel = context.WithTimeout(in.ctx, member.HeartbeatTimeout)
 	in.m.AwaitPrimaryChange(ctx, view)
 	cancel()
-	for in.m.View().MayStand(self) {
+	for in.m.View().Eligible(self) {
 		reg, err := in.n.store.Register(in.ctx, self, election.Member{})
 		if err == nil {
 			in.setRegistration(reg)
 			return nil
 		}
-		if err := in.pause(member.Heartbeat); err != nil {
+		if err := in.pause(member.HeartbeatInterval); err != nil {
 			return err
 		}
 	}

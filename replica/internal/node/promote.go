@@ -29,10 +29,10 @@ func (n *Node) Promote(ctx context.Context, force bool) error {
 	in.log.Warn("an operator promoted this quarantined replica", "quarantine", reason)
 	if n.hasJournal() { // without a checkpoint, a restart would replay the mismatch
 		done := make(chan struct{})
-		in.goes(func() {
+		in.spawn(func() {
 			defer close(done)
-			at, _ := in.m.CutDue()
-			if err := in.cut(at); err != nil && in.ctx.Err() == nil {
+			at, _ := in.m.CheckpointDue()
+			if err := in.writeCheckpoint(at); err != nil && in.ctx.Err() == nil {
 				in.log.Warn("cannot checkpoint the promoted state", "err", err)
 			}
 		})
@@ -51,7 +51,7 @@ func (in *incarnation) promote(ctx context.Context, force bool) error {
 	if err != nil {
 		return err
 	}
-	if me, _ := view.Replica(in.self.Name); !view.IsInSync(in.self) && (me.Member != in.self || !view.MayStand(me)) {
+	if me, _ := view.Replica(in.self.Name); !view.IsInSync(in.self) && (me.Member != in.self || !view.Eligible(me)) {
 		return errors.New("the replica is not in-sync and may lack acknowledged requests; promote one that is")
 	}
 	if !force {
@@ -60,7 +60,7 @@ func (in *incarnation) promote(ctx context.Context, force bool) error {
 		}
 	}
 	defer in.m.SuspendQuarantine()()
-	for in.m.Leads() == nil {
+	for in.m.ServingPrimary() == nil {
 		if ctx.Err() != nil {
 			return errors.Join(context.Cause(ctx), err)
 		}
@@ -69,7 +69,7 @@ func (in *incarnation) promote(ctx context.Context, force bool) error {
 		if force {
 			err = in.requestHandover(ctx)
 		}
-		if err := in.pause(member.Reconnect); err != nil {
+		if err := in.pause(member.ReconnectTimeout); err != nil {
 			return err
 		}
 	}
@@ -79,11 +79,11 @@ func (in *incarnation) promote(ctx context.Context, force bool) error {
 // findEligiblePeer returns the name of an in-sync peer that responds and can serve, or "".
 func (in *incarnation) findEligiblePeer(ctx context.Context, view election.State) string {
 	for _, r := range view.Replicas {
-		if r.Name == in.self.Name || !view.MayStand(r) {
+		if r.Name == in.self.Name || !view.Eligible(r) {
 			continue
 		}
-		resp, err := in.hears(ctx, r, view.Epoch)
-		if err == nil && resp.GetIncarnation() == r.Incarnation && !resp.GetQuarantined() && !resp.GetMayLack() {
+		resp, err := in.requestPreVote(ctx, r, view.Epoch)
+		if err == nil && resp.GetIncarnation() == r.Incarnation && !resp.GetQuarantined() && !resp.GetLogIncomplete() {
 			return r.Name
 		}
 	}
@@ -101,18 +101,18 @@ func (in *incarnation) requestHandover(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, member.TransferSilence) // the caller retries
+	ctx, cancel := context.WithTimeout(ctx, member.TransferTimeout) // the caller retries
 	defer cancel()
-	_, err = pb.NewOperatorClient(conn).Handover(ctx, &pb.HandoverRequest{Group: in.n.group, To: in.self.Name})
+	_, err = pb.NewAdminClient(conn).Handover(ctx, &pb.HandoverRequest{Group: in.n.group, To: in.self.Name})
 	return err
 }
 
 // awaitPromotion reports that this quarantined replica cannot replace the primary, and waits
 // briefly for an operator or for a primary of an epoch above epoch.
 func (in *incarnation) awaitPromotion(epoch orderstate.Epoch) error {
-	in.log.Rarely(in.n.clock(), slog.LevelError, "quarantined replica will not serve as primary",
+	in.log.RateLimited(in.n.clock(), slog.LevelError, "quarantined replica will not serve as primary",
 		"quarantine", in.n.quarantine.Reason())
-	ctx, cancel := context.WithTimeout(in.ctx, member.Heartbeat)
+	ctx, cancel := context.WithTimeout(in.ctx, member.HeartbeatInterval)
 	defer cancel()
 	in.m.AwaitEligible(ctx, epoch)
 	return context.Cause(in.ctx)
@@ -142,15 +142,15 @@ func (in *incarnation) offerPromotion(view election.State) (end func()) {
 
 // startServing waits until the new primary may serve. A primary that is quarantined hands over to
 // a backup that is not, or waits for an operator.
-func (re *reign) startServing() (first orderstate.OrderNum, before member.CatchUp, err error) {
+func (p *primaryLoop) startServing() (first orderstate.OrderNum, before member.CatchUp, err error) {
 	for {
-		if first, before, err = re.l.Open(re.l.Reign); !errors.Is(err, member.ErrQuarantined) {
+		if first, before, err = p.primary.StartServing(p.primary.Ctx); !errors.Is(err, member.ErrQuarantined) {
 			return first, before, err
 		}
-		if re.handOver(re.l.Reign, "", election.Group{}) != nil {
-			_ = re.in.awaitPromotion(re.l.Epoch) // the end of the incarnation also ends the epoch
+		if p.handOver(p.primary.Ctx, "", election.Group{}) != nil {
+			_ = p.in.awaitPromotion(p.primary.Epoch) // the end of the incarnation also ends the epoch
 		}
-		if err := context.Cause(re.l.Reign); err != nil {
+		if err := context.Cause(p.primary.Ctx); err != nil {
 			return 0, before, err
 		}
 	}

@@ -18,41 +18,41 @@ import (
 
 // inherits makes this replica the heir of who it was (D4), if it may be, before it registers as
 // that. begins says that it is to make the group.
-func (in *incarnation) inherits(view election.State, begins bool) error {
+func (in *incarnation) recoverOwnJournal(view election.State, bootstrap bool) error {
 	if !in.n.hasJournal() {
 		return nil
 	}
-	past, err := in.past()
+	contents, err := in.loadJournal()
 	if err != nil {
 		return err
 	}
-	if past.Damaged != nil {
-		in.log.Error("what the journal had can't be trusted, and was put aside", "error", past.Damaged)
+	if contents.Corrupt != nil {
+		in.log.Error("what the journal had can't be trusted, and was put aside", "error", contents.Corrupt)
 	}
-	has, wants := past.Owner, in.owner(view.Group.ID, nil)
+	has, wants := contents.Owner, in.owner(view.Group.ID, nil)
 	switch {
-	case has.Group == 0 || begins:
+	case has.Group == 0 || bootstrap:
 		return nil
 	case has.Group != wants.Group || has.Service != wants.Service || has.Replica != wants.Replica:
 		return startError{fmt.Errorf("replica: %w; check the directory, the name and the etcd endpoints; to keep "+
 			"the data of a group that etcd has lost, use replica.RecoverFrom; to join the current group without "+
 			"this data, move the directory away", &journal.OwnerError{Has: has, Wants: wants})}
 	}
-	in.loadQuarantine(past)
+	in.loadQuarantine(contents)
 	at := slices.IndexFunc(view.InSync, func(m election.Member) bool { return m.Name == in.self.Name })
-	if at >= 0 && !past.IsEmpty() && !slices.Contains(past.Lives, view.InSync[at].Incarnation) {
+	if at >= 0 && !contents.IsEmpty() && !slices.Contains(contents.Incarnations, view.InSync[at].Incarnation) {
 		in.log.Warn("journal is from an earlier incarnation and cannot be used for a takeover",
 			"in_sync", view.InSync[at].String())
 	}
-	if at < 0 || !slices.Contains(past.Lives, view.InSync[at].Incarnation) || in.isLed(view) {
+	if at < 0 || !slices.Contains(contents.Incarnations, view.InSync[at].Incarnation) || in.hasLivePrimary(view) {
 		return nil
 	}
-	if err := in.n.config.fits(view); err != nil {
+	if err := in.n.config.checkCompatible(view); err != nil {
 		return err
 	}
 	began := in.n.clock()
-	heir, state, err := in.recall(in.ctx, nil, past, view, func(h *member.Heir) error {
-		return in.checkWatermark(view, h.Last())
+	rec, state, err := in.restoreJournal(in.ctx, nil, contents, view, func(rec *member.Recovery) error {
+		return in.checkWatermark(view, rec.Last())
 	})
 	switch {
 	case in.ctx.Err() != nil:
@@ -67,22 +67,22 @@ func (in *incarnation) inherits(view election.State, begins bool) error {
 		in.log.Error("can't go on with what the journal has, and joins", "error", err)
 		return nil
 	}
-	if err := in.onDisk(func() error { return in.n.config.Journal.Continue(in.self.Incarnation) }); err != nil {
+	if err := in.journalIO(func() error { return in.n.config.Journal.AddIncarnation(in.self.Incarnation) }); err != nil {
 		return err
 	}
-	if past.Copied {
+	if contents.Copied {
 		in.log.Warn("journal is a copy and may be stale; it must be compared with all in-sync replicas")
 	}
-	heir.Staleness = member.Staleness{Copied: past.Copied, Behind: in.n.behind}
-	heir.Begins(state)
-	in.heir, in.was = heir, view.InSync[at].Incarnation
+	rec.Staleness = member.Staleness{Copied: contents.Copied, Behind: in.n.behind}
+	rec.Start(state)
+	in.recovery, in.recoveredFrom = rec, view.InSync[at].Incarnation
 	in.log.Info("has what it had", "was", view.InSync[at].String(), "within", in.n.clock()-began)
 	return nil
 }
 
 // isLed says whether the primary of a view answers: then there is nothing to inherit. One that
 // takes over may wait for what this replica has.
-func (in *incarnation) isLed(view election.State) bool {
+func (in *incarnation) hasLivePrimary(view election.State) bool {
 	r, ok := view.Replica(view.Primary.Name)
 	if !ok || r.Member != view.Primary {
 		return false
@@ -91,74 +91,74 @@ func (in *incarnation) isLed(view election.State) bool {
 	if err != nil {
 		return false
 	}
-	ctx, cancel := context.WithTimeout(in.ctx, member.Silence)
+	ctx, cancel := context.WithTimeout(in.ctx, member.HeartbeatTimeout)
 	defer cancel()
-	resp, err := peer.Hears(ctx, &pb.HearsRequest{}, grpc.WaitForReady(false))
-	return err == nil && resp.GetReplica() == r.Name && resp.GetIncarnation() == r.Incarnation && !resp.GetTakesOver()
+	resp, err := peer.PreVote(ctx, &pb.PreVoteRequest{}, grpc.WaitForReady(false))
+	return err == nil && resp.GetReplica() == r.Name && resp.GetIncarnation() == r.Incarnation && !resp.GetTakingOver()
 }
 
 // recall reads the journal, lets more add to that, and restores the cut, or returns it, for a
 // replica that is to restore it later.
-func (in *incarnation) recall(
-	ctx context.Context, p *patience, past journal.Past, view election.State, more func(*member.Heir) error,
-) (heir *member.Heir, later member.State, err error) {
-	if past.Cut == nil {
+func (in *incarnation) restoreJournal(
+	ctx context.Context, timer *stallTimer, contents journal.Contents, view election.State, extend func(*member.Recovery) error,
+) (rec *member.Recovery, deferred member.State, err error) {
+	if contents.Checkpoint == nil {
 		return nil, nil, errors.New("replica: the journal has no cut")
 	}
-	file, err := past.Cut()
+	file, err := contents.Checkpoint()
 	if err != nil {
 		return nil, nil, err
 	}
 	defer func() {
-		if later == nil {
+		if deferred == nil {
 			_ = file.Close()
 		}
 	}()
-	state, err := checkpoint.Open(movingFile{file, p}, file.Size())
+	state, err := checkpoint.Open(progressFile{file, timer}, file.Size())
 	if err != nil {
 		return nil, nil, err
 	}
-	known, replies, err := executor.ReadHistory(state.History)
+	known, saved, err := executor.ReadHistory(state.History)
 	if err != nil {
 		return nil, nil, err
 	}
-	heir, err = member.NewHeir(in.m, past.Owner, known, view)
+	rec, err = member.NewRecovery(in.m, contents.Owner, known, view)
 	if err != nil {
 		return nil, nil, err
 	}
-	for record, err := range past.Records {
-		if p.moved(); err == nil {
-			err = heir.Recall(record)
+	for record, err := range contents.Records {
+		if timer.reset(); err == nil {
+			err = rec.ReplayRecord(record)
 		}
 		if err != nil {
 			return nil, nil, err
 		}
 	}
-	if err := more(heir); err != nil {
+	if err := extend(rec); err != nil {
 		return nil, nil, err
 	}
-	in.guard.history.cover(heir.LastTime())
+	in.guard.history.cover(rec.LastTime())
 	if in.n.config.Standby == member.Cold {
-		return heir, kept{file}, nil
+		return rec, checkpointFile{file}, nil
 	}
 	from := state.State()
-	if p != nil {
-		p.now(restoreSilence, &errUnrestored)
-		from = movingReader{ctx, from, p}
+	if timer != nil {
+		timer.setTimeout(restoreStallTimeout, &errRestoreStalled)
+		from = progressReader{ctx, from, timer}
 	}
-	if err := in.machine.Take(ctx); err != nil {
+	if err := in.machine.AcquireTurn(ctx); err != nil {
 		return nil, nil, context.Cause(ctx)
 	}
-	defer in.machine.End()
-	return heir, nil, in.machine.Restore(past.Owner.Secret, known.Executed, replies, from)
+	defer in.machine.ReleaseTurn()
+	return rec, nil, in.machine.Restore(contents.Owner.Secret, known.Executed, saved, from)
 }
 
 // awaitsOthers lets the others come back, before an heir looks for a primary, or stands.
-func (in *incarnation) awaitsOthers() {
-	if in.heir != nil {
-		ctx, cancel := context.WithTimeout(in.ctx, member.Authority)
+func (in *incarnation) awaitRestartingPeers() {
+	if in.recovery != nil {
+		ctx, cancel := context.WithTimeout(in.ctx, member.LeaseDuration)
 		defer cancel()
-		in.heir.AwaitOthers(ctx)
+		in.recovery.AwaitPeers(ctx)
 	}
 }
 
@@ -168,29 +168,29 @@ var errRecovered = errors.New("replica: it has the state that the old journal ha
 
 // recovers gives the service the state that an old journal has, and executes what was ordered since
 // (D8); the executor runs. It returns why this life ends.
-func (in *incarnation) recovers(view election.State) error {
-	if err := in.mayFound(); err != nil { // before any side effect
+func (in *incarnation) recoverOldGroup(view election.State) error {
+	if err := in.checkCanBootstrap(); err != nil { // before any side effect
 		return err
 	}
-	old := in.n.config.Recovers
+	old := in.n.config.RecoverFrom
 	in.guard.history = loadCrashHistory(old, in.n.wall())
-	in.goes(func() {
+	in.spawn(func() {
 		for view := range in.n.store.Watch(in.ctx) {
 			in.guard.update(view)
 		}
 	})
-	in.goes(in.watchdog)
-	past, err := old.Past()
+	in.spawn(in.watchdog)
+	contents, err := old.Load()
 	if err != nil {
 		return journalError{fmt.Errorf("replica: RecoverFrom: %w", err)}
 	}
-	in.loadQuarantine(past)
+	in.loadQuarantine(contents)
 	defer in.offerPromotion(view)()
-	heir, later, err := in.recall(in.ctx, nil, past, view, func(*member.Heir) error { return nil })
-	var recovery *member.Recovery
+	rec, deferred, err := in.restoreJournal(in.ctx, nil, contents, view, func(*member.Recovery) error { return nil })
+	var recovery *member.GroupRecovery
 	if err == nil {
-		recovery = member.NewRecovery(heir, old)
-		err = heir.Executes(in.ctx, later)
+		recovery = member.NewGroupRecovery(rec, old)
+		err = rec.ExecuteAll(in.ctx, deferred)
 	}
 	var state *pb.History
 	if err == nil {
@@ -203,6 +203,6 @@ func (in *incarnation) recovers(view election.State) error {
 		return startError{fmt.Errorf("replica: RecoverFrom: %w", err)}
 	}
 	in.n.recovered = state
-	in.log.Info("has executed what an old journal has", "of", past.Owner.String(), "upTo", heir.Last())
+	in.log.Info("has executed what an old journal has", "of", contents.Owner.String(), "upTo", rec.Last())
 	return errRecovered
 }

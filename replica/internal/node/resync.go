@@ -16,7 +16,9 @@ import (
 )
 
 // rejoinBackoff returns the pause after n consecutive failures to join or to stay consistent.
-func rejoinBackoff(n int) time.Duration { return member.Reconnect << min(max(n-1, 0), joinDoublings) }
+func rejoinBackoff(n int) time.Duration {
+	return member.ReconnectTimeout << min(max(n-1, 0), maxBackoffDoublings)
+}
 
 // resolveMismatches compares the state with the primary's after each mismatch, and replaces it if
 // necessary. It runs until the incarnation ends.
@@ -26,15 +28,15 @@ func (in *incarnation) resolveMismatches() {
 		ended, took time.Duration // of the last attempt
 	)
 	for in.m.AwaitMismatch(in.ctx) == nil {
-		if in.n.clock()-ended >= max(member.Silence, took) {
+		if in.n.clock()-ended >= max(member.HeartbeatTimeout, took) {
 			failures = 0
 		}
 		if failures > 0 && in.pause(rejoinBackoff(failures)) != nil {
 			return
 		}
 		// Each comparison costs the primary a snapshot, so routine ones are spaced out.
-		for !in.m.Quarantined() && in.n.clock()-ended < max(member.Heartbeat, restsFor*took) {
-			if in.pause(member.Reconnect/2) != nil {
+		for !in.m.Quarantined() && in.n.clock()-ended < max(member.HeartbeatInterval, transferSpacing*took) {
+			if in.pause(member.ReconnectTimeout/2) != nil {
 				return
 			}
 		}
@@ -72,13 +74,13 @@ func (in *incarnation) resync() (replaced bool, err error) {
 
 // compareState reports whether the state equals the primary's at the same entry.
 func (in *incarnation) compareState(r *member.Resync) (equal bool, err error) {
-	ctx, p, stop := withPatience(r.Ctx, member.TransferSilence, &errStalled)
+	ctx, timer, stop := withStallTimer(r.Ctx, member.TransferTimeout, &errStalled)
 	defer stop()
 	peer, err := in.peers.client(r.Primary.PeerAddr)
 	if err != nil {
 		return false, err
 	}
-	stream, err := peer.Fingerprint(ctx, &pb.FingerprintRequest{Snapshot: r.Request})
+	stream, err := peer.Fingerprint(ctx, &pb.FingerprintRequest{Checkpoint: r.Request})
 	if err != nil {
 		return false, err
 	}
@@ -86,7 +88,7 @@ func (in *incarnation) compareState(r *member.Resync) (equal bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	p.moved()
+	timer.reset()
 	k := orderstate.OrderNum(resp.GetExecuted())
 	var own *executor.Fingerprint
 	var snapshotErr error
@@ -99,10 +101,10 @@ func (in *incarnation) compareState(r *member.Resync) (equal bool, err error) {
 	}
 	var sum []byte
 	if snapshotErr == nil {
-		sum, snapshotErr = own.Sum(progressWriter(func() error { p.moved(); return in.ctx.Err() }))
+		sum, snapshotErr = own.Sum(progressWriter(func() error { timer.reset(); return in.ctx.Err() }))
 	}
 	for len(resp.GetSum()) == 0 {
-		p.moved()
+		timer.reset()
 		if resp, err = stream.Recv(); err != nil {
 			return false, err
 		}
@@ -110,7 +112,7 @@ func (in *incarnation) compareState(r *member.Resync) (equal bool, err error) {
 	equal = snapshotErr == nil && bytes.Equal(sum, resp.GetSum())
 	r.Compared(k, equal)
 	if equal {
-		in.log.Rarely(in.n.clock(), slog.LevelWarn,
+		in.log.RateLimited(in.n.clock(), slog.LevelWarn,
 			"replies differ from the primary's, but the state is equal; staying in sync", "orderNum", uint64(k))
 	} else {
 		in.log.Error("snapshot differs from the primary's; resynchronising", "orderNum", uint64(k), "err", snapshotErr)
@@ -120,15 +122,15 @@ func (in *incarnation) compareState(r *member.Resync) (equal bool, err error) {
 
 // replaceState fetches the primary's checkpoint, and restores it once it has arrived in full.
 func (in *incarnation) replaceState(r *member.Resync) error {
-	ctx, p, stop := withPatience(r.Ctx, member.TransferSilence, &errStalled)
+	ctx, timer, stop := withStallTimer(r.Ctx, member.TransferTimeout, &errStalled)
 	defer stop()
-	spool, err := in.newIncoming()
+	sink, err := in.newSink()
 	if err != nil {
 		return err
 	}
-	defer spool.Close()
-	checkpointAt, err := in.receive(ctx, p, spool, r.Primary.PeerAddr, r.Request, func(method string) error {
-		if r.Request.GetPatient() {
+	defer sink.Close()
+	checkpointAt, err := in.fetchCheckpoint(ctx, timer, sink, r.Primary.PeerAddr, r.Request, func(method string) error {
+		if r.Request.GetWaitForStreams() {
 			return fmt.Errorf("replica: open streaming calls prevent a checkpoint: %s", method)
 		}
 		return nil
@@ -136,13 +138,13 @@ func (in *incarnation) replaceState(r *member.Resync) error {
 	if err != nil {
 		return err
 	}
-	past, replies, err := executor.ReadHistory(checkpointAt.History)
+	protocol, saved, err := executor.ReadHistory(checkpointAt.History)
 	if err != nil {
 		return err
 	}
-	err = r.AtEntry(ctx, past.Executed, func() {
+	err = r.AtEntry(ctx, protocol.Executed, func() {
 		for in.ctx.Err() == nil {
-			err := in.machine.Restore(r.Secret, past.Executed, replies, movingReader{in.ctx, checkpointAt.State(), nil})
+			err := in.machine.Restore(r.Secret, protocol.Executed, saved, progressReader{in.ctx, checkpointAt.State(), nil})
 			if err == nil {
 				return
 			}
@@ -152,13 +154,13 @@ func (in *incarnation) replaceState(r *member.Resync) error {
 	if err != nil {
 		return err
 	}
-	if k, ok := spool.(*toKeep); ok {
-		if err := in.keepWhenStable(k.in, past.Executed, r.Mark); err != nil {
+	if k, ok := sink.(*journalSink); ok {
+		if err := in.commitWhenStable(k.w, protocol.Executed, r.Position); err != nil {
 			return err
 		}
 	}
-	r.Replaced(past.Executed)
-	in.log.Info("replaced the state with the primary's", "orderNum", uint64(past.Executed))
+	r.Replaced(protocol.Executed)
+	in.log.Info("replaced the state with the primary's", "orderNum", uint64(protocol.Executed))
 	return nil
 }
 
@@ -170,12 +172,12 @@ func (f progressWriter) Write(b []byte) (int, error) { return len(b), f() }
 
 // loadQuarantine restores the quarantine that the journal records. Read errors are left to
 // recovery, which rejects such a journal.
-func (in *incarnation) loadQuarantine(past journal.Past) {
-	if past.IsEmpty() {
+func (in *incarnation) loadQuarantine(contents journal.Contents) {
+	if contents.IsEmpty() {
 		return
 	}
 	var saved *pb.Quarantine
-	for record, err := range past.Records {
+	for record, err := range contents.Records {
 		if err != nil {
 			break
 		}
@@ -184,8 +186,8 @@ func (in *incarnation) loadQuarantine(past journal.Past) {
 		}
 	}
 	checkpointAt := orderstate.OrderNum(math.MaxUint64)
-	if saved.GetState() != nil && past.Cut != nil {
-		if file, err := past.Cut(); err == nil {
+	if saved.GetState() != nil && contents.Checkpoint != nil {
+		if file, err := contents.Checkpoint(); err == nil {
 			defer file.Close()
 			if c, err := checkpoint.Open(file, file.Size()); err == nil {
 				checkpointAt = orderstate.OrderNum(c.History.GetExecuted())

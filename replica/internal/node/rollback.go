@@ -25,15 +25,15 @@ const (
 	repairTimeout  = 5 * time.Second
 	// maxReadGap is the longest interval between two of the primary's reads of the store that
 	// counts as uninterrupted contact.
-	maxReadGap = authorityRefresh * 3 / 2
+	maxReadGap = leaseRenewInterval * 3 / 2
 )
 
 // storeRepairer writes the primary's record back into a store that was rolled back. It runs on the
 // goroutine that evicts, so it cannot undo a concurrent eviction.
 type storeRepairer struct {
-	in   *incarnation
-	l    *member.Leading
-	next time.Duration // of the next attempt; 0 while the store is trusted
+	in      *incarnation
+	primary *member.Primary
+	next    time.Duration // of the next attempt; 0 while the store is trusted
 }
 
 // poll attempts a repair if one is due.
@@ -45,7 +45,7 @@ func (s *storeRepairer) poll() {
 		s.next = now + repairDelay
 	case now >= s.next:
 		if err := s.repair(); err != nil {
-			s.in.log.Rarely(now, slog.LevelError, "cannot repair the group's record in the store", "err", err)
+			s.in.log.RateLimited(now, slog.LevelError, "cannot repair the group's record in the store", "err", err)
 		}
 		s.next = s.in.n.clock() + repairInterval
 	}
@@ -54,24 +54,24 @@ func (s *storeRepairer) poll() {
 // repair overwrites a stale record if this primary is certain that it was not deposed in the
 // history that the store has lost. Only a member could have succeeded it, so all must respond.
 func (s *storeRepairer) repair() error {
-	ctx, cancel := context.WithTimeout(s.l.Reign, repairTimeout)
+	ctx, cancel := context.WithTimeout(s.primary.Ctx, repairTimeout)
 	defer cancel()
 	store, view := s.in.n.store, s.in.m.View()
 	stale, err := store.Election.Read(ctx)
 	if err != nil {
 		return err
 	}
-	if stale.Group.ID != view.Group.ID || stale.Primary.IsZero() || store.Judge(stale) == nil {
+	if stale.Group.ID != view.Group.ID || stale.Primary.IsZero() || store.Check(stale) == nil {
 		return nil // not a rollback: an operator may have removed the group on purpose
 	}
-	if stale.Epoch > uint64(s.l.Epoch) {
+	if stale.Epoch > uint64(s.primary.Epoch) {
 		return storeguard.ErrDiverged // sending this replica's version would stop the other primary too
 	}
-	claim, members := s.l.Claim()
+	claim, members := s.primary.Claim()
 	replicas := slices.Concat(stale.Replicas, view.Replicas)
-	responses := s.in.exchangeMarks(ctx, replicas, member.Silence)
+	responses := s.in.exchangeStoreVersions(ctx, replicas, member.HeartbeatTimeout)
 	for _, resp := range responses {
-		claim.Revision = max(claim.Revision, resp.GetMark().GetRevision())
+		claim.Revision = max(claim.Revision, resp.GetStoreVersion().GetRevision())
 	}
 	for _, m := range members {
 		confirms := func(r election.Replica) bool { return s.confirms(m, r, responses[r.PeerAddr]) }
@@ -91,22 +91,22 @@ func (s *storeRepairer) repair() error {
 // confirms reports whether resp, which came from r's address and may be nil, accounts for m's copy
 // of the state. Another incarnation at m's address proves that m has stopped. That suffices only
 // without a journal, which could hold a later epoch.
-func (s *storeRepairer) confirms(m election.Member, r election.Replica, resp *pb.HearsResponse) bool {
+func (s *storeRepairer) confirms(m election.Member, r election.Replica, resp *pb.PreVoteResponse) bool {
 	return resp.GetReplica() == m.Name &&
 		(resp.GetIncarnation() == m.Incarnation || r.Member == m && !s.in.n.hasJournal())
 }
 
 // exchangeMarks sends this replica's store version to the given replicas and learns theirs. It
 // returns the responses that arrive within the timeout, by peer address.
-func (in *incarnation) exchangeMarks(
+func (in *incarnation) exchangeStoreVersions(
 	ctx context.Context, replicas []election.Replica, timeout time.Duration,
-) map[string]*pb.HearsResponse {
+) map[string]*pb.PreVoteResponse {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	var (
 		wg        sync.WaitGroup
 		mu        sync.Mutex
-		responses = map[string]*pb.HearsResponse{}
+		responses = map[string]*pb.PreVoteResponse{}
 		asked     = map[string]bool{in.n.peerAddr: true}
 	)
 	for _, r := range replicas {
@@ -119,11 +119,11 @@ func (in *incarnation) exchangeMarks(
 			if err != nil {
 				return
 			}
-			resp, err := peer.Hears(ctx, in.m.Asks(0), grpc.WaitForReady(true))
-			if err != nil || resp.GetMark() == nil {
+			resp, err := peer.PreVote(ctx, in.m.PreVoteRequest(0), grpc.WaitForReady(true))
+			if err != nil || resp.GetStoreVersion() == nil {
 				return
 			}
-			in.m.Learn(resp.GetMark())
+			in.m.ObserveStoreVersion(resp.GetStoreVersion())
 			mu.Lock()
 			defer mu.Unlock()
 			responses[r.PeerAddr] = resp
@@ -138,7 +138,7 @@ func (in *incarnation) exchangeMarks(
 // into the gap leave no trace in the store. Without a gap it does not wait.
 func (in *incarnation) checkEpoch(ctx context.Context, e uint64) error {
 	if in.storeReads.hasRecentGap(in.n.clock()) {
-		in.exchangeMarks(ctx, in.m.View().Replicas, hearsTimeout)
+		in.exchangeStoreVersions(ctx, in.m.View().Replicas, preVoteTimeout)
 	}
 	if latest := in.n.store.Known().Epoch; latest > e {
 		return fmt.Errorf("replica: epoch %d was superseded by epoch %d", e, latest)
@@ -165,7 +165,7 @@ func (g *gapDetector) record(now time.Duration) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if now-g.last > maxReadGap {
-		g.recent = now + member.Authority // a backup that left during the gap times out before that
+		g.recent = now + member.LeaseDuration // a backup that left during the gap times out before that
 	}
 	g.last = now
 }

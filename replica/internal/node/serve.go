@@ -17,12 +17,12 @@ import (
 
 // Serve runs the node and serves s on lis until the node stops.
 func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) error {
-	callers := ctx
-	ctx, stop := context.WithCancelCause(callers)
+	parent := ctx
+	ctx, stop := context.WithCancelCause(parent)
 	defer stop(errStopped)
 	n.mu.Lock()
-	before, over := n.serving, n.over
-	if !before && !over {
+	before, stoppedEarly := n.serving, n.stoppedEarly
+	if !before && !stoppedEarly {
 		n.serving, n.stop = true, stop
 		n.Server.CloseRegistration(stop)
 	}
@@ -30,12 +30,12 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 	switch {
 	case before:
 		return errors.New("replica: Serve was called before")
-	case over:
+	case stoppedEarly:
 		_ = lis.Close()
 		return nil
 	}
 	defer close(n.stopped)
-	defer n.log.Flush(member.Heartbeat)
+	defer n.log.Flush(member.HeartbeatInterval)
 	defer n.release()
 	defer lis.Close()
 
@@ -48,10 +48,10 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 		return err
 	}
 	defer peerLis.Close()
-	if err := n.publish(lis.Addr(), peerLis.Addr()); err != nil {
+	if err := n.resolveAddresses(lis.Addr(), peerLis.Addr()); err != nil {
 		return err
 	}
-	if err := n.reach(ctx); err != nil {
+	if err := n.checkStore(ctx); err != nil {
 		if ctx.Err() != nil { // it was stopped meanwhile
 			return nil
 		}
@@ -61,40 +61,40 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 	health := n.reportHealth()
 	defer health.end()
 	peersServed, served := make(chan error, 1), make(chan error, 1)
-	own := newNoted(lis)
+	notifier := newNotifyListener(lis)
 	go func() { peersServed <- peerServer.Serve(peerLis) }()
-	go func() { served <- s.Serve(own) }()
-	life, end := context.WithCancelCause(context.WithoutCancel(ctx))
+	go func() { served <- s.Serve(notifier) }()
+	runCtx, end := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer end(errStopped)
 	checkpointed := make(chan struct{})
 	go func() {
 		defer close(checkpointed)
-		why := errStopped
+		reason := errStopped
 		select {
 		case err := <-peersServed:
-			why = err
-		case <-own.closed: // the server stops, and lets us know no other way; or its listener has failed
+			reason = err
+		case <-notifier.closed: // the server stops, and lets us know no other way; or its listener has failed
 		case <-ctx.Done():
-			if cause := context.Cause(ctx); cause != context.Cause(callers) { // which is the caller's own affair
-				why = cause
+			if cause := context.Cause(ctx); cause != context.Cause(parent) { // which is the caller's own affair
+				reason = cause
 			}
-		case <-life.Done():
+		case <-runCtx.Done():
 		}
 		health.end()
-		if in := n.current(); in != nil && !errors.Is(why, errAtOnce) {
+		if in := n.current(); in != nil && !errors.Is(reason, errStoppedImmediately) {
 			if !errors.Is(context.Cause(ctx), errStopped) { // Stop has waited already
-				n.awaitsHeir(in)
+				n.awaitSuccessor(in)
 			}
-			in.resigns(n.stopMayWait)
-			in.checkpointAndEnd(n.stopContext(), n.stopMayWait, func() { end(why) })
+			in.resign(n.stopMayWait)
+			in.checkpointAndEnd(n.stopContext(), n.stopMayWait, func() { end(reason) })
 			in.recordFinalWatermark(n.stopContext())
 		}
-		end(why)
+		end(reason)
 	}()
-	err = n.lives(life)
+	err = n.runIncarnations(runCtx)
 	end(errStopped)
-	defer func() { <-checkpointed }() // the caller closes the journal next
-	if err == nil && own.isClosed() { // a GracefulStop waits for the RPCs in flight, as long as they take
+	defer func() { <-checkpointed }()      // the caller closes the journal next
+	if err == nil && notifier.isClosed() { // a GracefulStop waits for the RPCs in flight, as long as they take
 		select {
 		case err = <-served:
 		case <-ctx.Done():
@@ -103,25 +103,25 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 	drained := n.drainServer(s)
 	peerServer.Stop()
 	if err == nil {
-		err = n.errHangs(drained)
+		err = n.stuckHandlerError(drained)
 	}
 	return err
 }
 
 // lives runs one incarnation after the other.
-func (n *Node) lives(ctx context.Context) error {
+func (n *Node) runIncarnations(ctx context.Context) error {
 	for {
 		in := newIncarnation(ctx, n)
-		n.life.Store(in)
+		n.incarnation.Store(in)
 		n.Server.SetMember(in.m)
 		err := in.run()
-		pause := member.Reconnect
+		pause := member.ReconnectTimeout
 		var mismatch *MismatchError
 		var taken *election.NameTakenError
 		final := ctx.Err() != nil || errors.As(err, &mismatch) || errors.As(err, &taken) ||
 			errors.As(err, new(startError)) || errors.As(err, new(journalError))
 		if !final { // before it is closed, which waits for a Restore that hangs
-			pause = n.lifeEnded(in, err)
+			pause = n.recordIncarnationEnd(in, err)
 		}
 		in.close()
 		switch {
@@ -142,18 +142,18 @@ func (n *Node) lives(ctx context.Context) error {
 }
 
 // reach notices early that there is no etcd.
-func (n *Node) reach(ctx context.Context) error {
+func (n *Node) checkStore(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	_, err := n.store.Read(ctx)
-	if err == nil || storeguard.IsSuspect(err) { // what is suspect may make sense again
+	if err == nil || storeguard.IsStale(err) { // what is suspect may make sense again
 		return nil
 	}
 	if p, ok := n.config.Store.(interface{ Problem(context.Context) error }); ok {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
 		defer cancel()
-		if why := p.Problem(ctx); why != nil {
-			return fmt.Errorf("replica: the election store doesn't answer: %w: %w", err, why)
+		if reason := p.Problem(ctx); reason != nil {
+			return fmt.Errorf("replica: the election store doesn't answer: %w: %w", err, reason)
 		}
 	}
 	return fmt.Errorf("replica: the election store doesn't answer: %w", err)
@@ -161,19 +161,19 @@ func (n *Node) reach(ctx context.Context) error {
 
 // lifeEnded notes how an incarnation has ended that another one will follow, and says when that
 // begins: soon if this one was a member; the pause doubles with each failure to join.
-func (n *Node) lifeEnded(in *incarnation, because error) (pause time.Duration) {
+func (n *Node) recordIncarnationEnd(in *incarnation, cause error) (pause time.Duration) {
 	joined := in.m.Status().Joined
-	failed := n.joins.ended(joined, because)
+	failed := n.joins.record(joined, cause)
 	pause = rejoinBackoff(failed)
 	if joined {
-		in.log.Info("beginning again as a new incarnation", "because", because)
+		in.log.Info("beginning again as a new incarnation", "because", cause)
 		return pause
 	}
 	level := slog.LevelWarn
-	if failed >= joinTroubles {
+	if failed >= joinErrorThreshold {
 		level = slog.LevelError
 	}
-	in.log.Log(in.ctx, level, "can't join the group, beginning again as a new incarnation", "because", because,
+	in.log.Log(in.ctx, level, "can't join the group, beginning again as a new incarnation", "because", cause,
 		"failures", failed, "in", pause)
 	return pause
 }

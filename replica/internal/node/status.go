@@ -16,23 +16,23 @@ import (
 // Status extends the current member's status with what only the node knows.
 type Status struct {
 	member.Status
-	WaitsFor, JoinFailure, Quarantine string
-	Executed                          orderstate.OrderNum
-	Stats                             *member.Stats
-	Memory                            *budget.Budget
-	LastFailover                      Failover
-	Poison                            PoisonEntry
+	NotReadyReason, JoinFailure, Quarantine string
+	Executed                                orderstate.OrderNum
+	Stats                                   *member.Stats
+	Memory                                  *budget.Budget
+	LastFailover                            Failover
+	Poison                                  PoisonEntry
 }
 
 // Failover converts to replica.Failover, which documents the fields.
 type Failover struct {
-	Group, From, To                                 string
-	Epoch                                           uint64
-	Suspected, Elected, Opened                      time.Time
-	PeersAnswered, SessionsAwaited, SessionsGivenUp int
-	FirstOrderNum                                   uint64
-	Replayed                                        int
-	Restore, Replay                                 time.Duration
+	Group, From, To                                  string
+	Epoch                                            uint64
+	SuspectedAt, ElectedAt, ServingAt                time.Time
+	PeersAnswered, SessionsAwaited, SessionsTimedOut int
+	FirstOrderNum                                    uint64
+	Replayed                                         int
+	Restore, Replay                                  time.Duration
 }
 
 // PoisonEntry converts to replica.PoisonEntry, which documents the fields.
@@ -43,12 +43,12 @@ type PoisonEntry struct {
 
 // Status returns the node's current status.
 func (n *Node) Status() Status {
-	s := Status{WaitsFor: n.unready(), Quarantine: n.quarantine.Reason(), Stats: &n.stats}
+	s := Status{NotReadyReason: n.notReadyReason(), Quarantine: n.quarantine.Reason(), Stats: &n.stats}
 	if f := n.failover.Load(); f != nil {
 		s.LastFailover = *f
 	}
 	if in := n.current(); in == nil {
-		s.Role, s.Memory = member.Joining, budget.New(n.config.Memory)
+		s.Role, s.Memory = member.RoleJoining, budget.New(n.config.MemoryLimit)
 	} else {
 		s.Status, s.Executed, s.Memory = in.m.Status(), in.machine.Executed(), in.memory
 		s.Ordered = max(s.Ordered, s.Executed) // Executed was read later
@@ -64,11 +64,11 @@ func (n *Node) Status() Status {
 
 // Ready waits until the node is a connected in-sync backup or a serving primary.
 func (n *Node) Ready(ctx context.Context) error {
-	t := time.NewTicker(member.Reconnect)
+	t := time.NewTicker(member.ReconnectTimeout)
 	defer t.Stop()
 	for {
-		waitsFor := n.unready()
-		if waitsFor == "" {
+		notReady := n.notReadyReason()
+		if notReady == "" {
 			return nil
 		}
 		select {
@@ -80,13 +80,13 @@ func (n *Node) Ready(ctx context.Context) error {
 		case <-t.C:
 		case <-n.stopped:
 		case <-ctx.Done():
-			return fmt.Errorf("replica: %s isn't ready: %s: %w", n.config.Name, waitsFor, context.Cause(ctx))
+			return fmt.Errorf("replica: %s isn't ready: %s: %w", n.config.Name, notReady, context.Cause(ctx))
 		}
 	}
 }
 
 // unready says what this replica waits for; it is empty when it is ready.
-func (n *Node) unready() string {
+func (n *Node) notReadyReason() string {
 	in := n.current()
 	if in == nil {
 		return "it isn't served yet"
@@ -94,16 +94,16 @@ func (n *Node) unready() string {
 	if e := in.guard.delayed.Load(); e != nil {
 		return fmt.Sprintf("crash loop: the process died %d times in %s; %s", e.Crashes, e.Method, in.guard.remedy(*e))
 	}
-	waitsFor, joins := in.m.Unready()
-	if why := n.joins.failure(); joins && why != "" {
-		waitsFor += " (the last attempt to join failed: " + why + ")"
+	notReady, joining := in.m.NotReadyReason()
+	if reason := n.joins.failure(); joining && reason != "" {
+		notReady += " (the last attempt to join failed: " + reason + ")"
 	}
-	return waitsFor
+	return notReady
 }
 
 // reporter keeps a health server's statuses as this replica's readiness is. It looks at each
 // heartbeat: what makes ready is spread over role, stream and clock, and no probe asks more often.
-type reporter struct {
+type healthReporter struct {
 	n     *Node
 	stop  context.CancelFunc
 	ended chan struct{}
@@ -111,9 +111,9 @@ type reporter struct {
 }
 
 // reportHealth begins to report, if there is a health server.
-func (n *Node) reportHealth() *reporter {
+func (n *Node) reportHealth() *healthReporter {
 	ctx, stop := context.WithCancel(context.Background())
-	p := &reporter{n: n, stop: stop, ended: make(chan struct{})}
+	p := &healthReporter{n: n, stop: stop, ended: make(chan struct{})}
 	if n.config.Health == nil {
 		close(p.ended)
 		return p
@@ -121,10 +121,10 @@ func (n *Node) reportHealth() *reporter {
 	p.set(false)
 	go func() {
 		defer close(p.ended)
-		t := time.NewTicker(member.Heartbeat)
+		t := time.NewTicker(member.HeartbeatInterval)
 		defer t.Stop()
 		for was := false; ; {
-			if ready := n.unready() == ""; ready != was {
+			if ready := n.notReadyReason() == ""; ready != was {
 				p.set(ready)
 				was = ready
 			}
@@ -139,17 +139,17 @@ func (n *Node) reportHealth() *reporter {
 }
 
 // end reports that the replica isn't ready, and nothing after. It may be called again.
-func (p *reporter) end() {
-	p.once.Do(func() {
-		p.stop()
-		<-p.ended
-		p.set(false)
+func (r *healthReporter) end() {
+	r.once.Do(func() {
+		r.stop()
+		<-r.ended
+		r.set(false)
 	})
 }
 
 // set sets the status of the whole server, and of each replicated service.
-func (p *reporter) set(ready bool) {
-	h := p.n.config.Health
+func (r *healthReporter) set(ready bool) {
+	h := r.n.config.Health
 	if h == nil {
 		return
 	}
@@ -158,7 +158,7 @@ func (p *reporter) set(ready bool) {
 		s = healthpb.HealthCheckResponse_SERVING
 	}
 	h.SetServingStatus("", s)
-	for name := range p.n.Server.Services() {
+	for name := range r.n.Server.Services() {
 		h.SetServingStatus(name, s)
 	}
 }

@@ -17,25 +17,25 @@ import (
 // Stop ends Serve gracefully, or immediately if ctx has ended.
 func (n *Node) Stop(ctx context.Context) error {
 	n.mu.Lock()
-	stop, serving, over := n.stop, n.serving, n.over
-	n.over, n.stopCtx = n.over || !serving, ctx
+	stop, serving, stoppedEarly := n.stop, n.serving, n.stoppedEarly
+	n.stoppedEarly, n.stopCtx = n.stoppedEarly || !serving, ctx
 	n.mu.Unlock()
 	if !serving {
-		if !over {
+		if !stoppedEarly {
 			n.release()
 			close(n.stopped)
 		}
 		return nil
 	}
 	var last error
-	if in := n.current(); in != nil && in.m.AwaitHeir(ctx) && !n.hasJournal() {
+	if in := n.current(); in != nil && in.m.AwaitSuccessor(ctx) && !n.hasJournal() {
 		last = ErrLastInSync
 	}
-	why := errStopped
+	reason := errStopped
 	if ctx.Err() != nil {
-		why = errAtOnce
+		reason = errStoppedImmediately
 	}
-	stop(why)
+	stop(reason)
 	select {
 	case <-n.stopped:
 		return last
@@ -56,24 +56,24 @@ func (n *Node) stopContext() context.Context {
 
 // awaitsHeir lets a replica that joins have the state, if nobody else is in-sync, before this one
 // goes without Stop.
-func (n *Node) awaitsHeir(in *incarnation) {
+func (n *Node) awaitSuccessor(in *incarnation) {
 	ctx := in.ctx
 	if n.hasJournal() { // otherwise a timeout would discard the only copy of the state
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, heirTimeout)
+		ctx, cancel = context.WithTimeout(ctx, successorTimeout)
 		defer cancel()
 	}
-	if in.m.AwaitHeir(ctx) && !n.hasJournal() {
+	if in.m.AwaitSuccessor(ctx) && !n.hasJournal() {
 		in.log.Error(ErrLastInSync.Error())
 	}
 }
 
-const heirTimeout = 10 * time.Second
+const successorTimeout = 10 * time.Second
 
 // release closes what was given to Join, and what that has made, however Serve ends, or without it.
 func (n *Node) release() {
-	if n.config.Peers != nil {
-		_ = n.config.Peers.Close()
+	if n.config.PeerListener != nil {
+		_ = n.config.PeerListener.Close()
 	}
 	if n.config.EtcdClient != nil {
 		_ = n.config.EtcdClient.Close()
@@ -81,8 +81,8 @@ func (n *Node) release() {
 }
 
 // errHangs is Serve's error when it has ended without user code that doesn't return.
-func (n *Node) errHangs(drained bool) error {
-	switch m := n.app.Executes(); {
+func (n *Node) stuckHandlerError(drained bool) error {
+	switch m := n.app.Executing(); {
 	case m != "":
 		return fmt.Errorf("replica: Serve has ended while %s didn't return", m)
 	case !drained:
@@ -93,15 +93,17 @@ func (n *Node) errHangs(drained bool) error {
 
 // noted is the listener of Serve's, which notes when the server closes it: first of all that
 // GracefulStop and Stop do.
-type noted struct {
+type notifyListener struct {
 	net.Listener
 	once   sync.Once
 	closed chan struct{}
 }
 
-func newNoted(lis net.Listener) *noted { return &noted{Listener: lis, closed: make(chan struct{})} }
+func newNotifyListener(lis net.Listener) *notifyListener {
+	return &notifyListener{Listener: lis, closed: make(chan struct{})}
+}
 
-func (n *noted) isClosed() bool {
+func (n *notifyListener) isClosed() bool {
 	select {
 	case <-n.closed:
 		return true
@@ -111,7 +113,7 @@ func (n *noted) isClosed() bool {
 }
 
 // Close implements net.Listener.
-func (n *noted) Close() error {
+func (n *notifyListener) Close() error {
 	n.once.Do(func() { close(n.closed) })
 	return n.Listener.Close()
 }
@@ -125,14 +127,14 @@ func (n *Node) drainServer(s *grpc.Server) bool {
 		s.GracefulStop()
 		close(done)
 	}()
-	for n.stopMayWait() && (n.app.Executes() != "" || n.Server.HasUnreplicatedCalls()) {
+	for n.stopMayWait() && (n.app.Executing() != "" || n.Server.HasUnreplicatedCalls()) {
 		time.Sleep(stopPollInterval)
 	}
-	if endsWithin(member.Silence, done) {
+	if closedWithin(member.HeartbeatTimeout, done) {
 		return true
 	}
 	go s.Stop() // may wait for handlers, too
-	return endsWithin(member.Silence, done)
+	return closedWithin(member.HeartbeatTimeout, done)
 }
 
 const (
@@ -159,7 +161,7 @@ func withIdleTimeout(ctx context.Context, timeout time.Duration, busy func() boo
 	timer := time.AfterFunc(timeout, func() { cancel(context.DeadlineExceeded) })
 	go func() {
 		defer timer.Stop()
-		for !endsWithin(stopPollInterval, ctx.Done()) {
+		for !closedWithin(stopPollInterval, ctx.Done()) {
 			if busy() {
 				timer.Reset(timeout)
 			}

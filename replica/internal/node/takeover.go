@@ -13,64 +13,64 @@ import (
 
 // takeover drives R12, from the election until N is fixed.
 type takeover struct {
-	in *incarnation
-	t  *member.TakingOver
-	e  orderstate.Epoch
+	in    *incarnation
+	t     *member.Takeover
+	epoch orderstate.Epoch
 }
 
 // takeOver is R12: it asks peers and sessions, fixes N, and leads.
-func (in *incarnation) takeOver(e elected) error {
+func (in *incarnation) takeOver(e electionResult) error {
 	in.log.Info("elected", "epoch", e.Epoch, "from", e.Former.String())
-	t, peers, err := in.m.Elected(e.Election)
+	t, peers, err := in.m.BeginTakeover(e.Election)
 	if err != nil {
 		return err
 	}
 	to := &takeover{in, t, e.Epoch}
 	for _, p := range peers {
-		in.goes(func() { to.askPeer(p) })
+		in.spawn(func() { to.prepareOrEvict(p) })
 	}
-	l, err := to.reconcile()
+	primary, err := to.reconcile()
 	if errors.As(err, &in.n.behind) {
 		in.log.Warn("log is stale; yielding to a peer", "err", err)
 	}
 	if err != nil {
 		return err
 	}
-	return (&reign{in, l}).lead(in.n.clock(), Failover{
-		Group: in.n.group, From: e.Former.Name, To: in.self.Name, Epoch: uint64(e.Epoch), Suspected: e.suspected,
-		Elected: e.at, PeersAnswered: t.PeersAnswered, SessionsAwaited: t.SessionsAwaited,
-		SessionsGivenUp: t.SessionsGivenUp,
+	return (&primaryLoop{in, primary}).run(in.n.clock(), Failover{
+		Group: in.n.group, From: e.Former.Name, To: in.self.Name, Epoch: uint64(e.Epoch), SuspectedAt: e.suspected,
+		ElectedAt: e.at, PeersAnswered: t.PeersAnswered, SessionsAwaited: t.SessionsAwaited,
+		SessionsTimedOut: t.SessionsTimedOut,
 	})
 }
 
 // askPeer asks one in-sync peer until it has answered, or evicts it.
-func (to *takeover) askPeer(m election.Member) {
-	said := false
+func (to *takeover) prepareOrEvict(m election.Member) {
+	warned := false
 	for began := to.in.n.clock(); to.in.ctx.Err() == nil; {
-		err := to.peerAnswers(m)
+		err := to.prepare(m)
 		if err == nil {
 			return
 		}
-		if to.t.IsFixed() && (to.in.m.Status().Epoch > to.e || to.in.m.View().Epoch > uint64(to.e)) {
+		if to.t.IsComplete() && (to.in.m.Status().Epoch > to.epoch || to.in.m.View().Epoch > uint64(to.epoch)) {
 			return // this replica has handed over, or is deposed
 		}
-		if heir, ok := to.t.HeirOf(m); ok && to.adopt(m, heir) == nil {
-			m, began = heir, to.in.n.clock()
+		if restarted, ok := to.t.RecoveredIncarnation(m); ok && to.adopt(m, restarted) == nil {
+			m, began = restarted, to.in.n.clock()
 			continue
 		}
-		waited, patience := to.in.n.clock()-began, to.t.Patience(m)
-		if waited > member.RecoverWait && patience > waited && !said {
-			said = true
+		waited, timeout := to.in.n.clock()-began, to.t.PeerTimeout(m)
+		if waited > member.RecoveryTimeout && timeout > waited && !warned {
+			warned = true
 			to.in.log.Warn("waits for an in-sync replica, which may have more on its disk", "replica", m.String(),
 				"error", err)
 		}
-		if patience > member.Silence && to.in.m.View().Epoch > uint64(to.e) { // nothing else tells who only waits
+		if timeout > member.HeartbeatTimeout && to.in.m.View().Epoch > uint64(to.epoch) { // nothing else tells who only waits
 			to.in.end(member.ErrDeposed)
 			return
 		}
 		// A retained peer is asked until it answers, so that it can resume with its state.
-		if behind := errors.Is(err, member.ErrPeerBehind); behind || waited > patience && !to.t.Retain(m) {
-			if to.t.IsFixed() {
+		if behind := errors.Is(err, member.ErrPeerBehind); behind || waited > timeout && !to.t.Retain(m) {
+			if to.t.IsComplete() {
 				return
 			}
 			if behind {
@@ -78,42 +78,42 @@ func (to *takeover) askPeer(m election.Member) {
 			} else {
 				to.in.log.Info("an in-sync peer doesn't answer", "peer", m.String(), "error", err)
 			}
-			ctx, cancel := context.WithTimeout(to.in.ctx, member.Authority)
-			err = to.in.shrink(ctx, to.e, m)
+			ctx, cancel := context.WithTimeout(to.in.ctx, member.LeaseDuration)
+			err = to.in.removeInSync(ctx, to.epoch, m)
 			cancel()
 			switch {
 			case err == nil:
-				to.t.Evicted(m)
+				to.t.FinishEviction(m)
 				return
 			case errors.Is(err, election.ErrDeposed):
 				to.in.end(member.ErrDeposed)
 			}
 		}
-		if to.in.later(to.e, nil) != nil {
+		if to.in.pauseBeforeRetry(to.epoch, nil) != nil {
 			return
 		}
 	}
 }
 
 // adopt writes to in-sync a peer's heir in the place of that one, and asks it from now on (D5).
-func (to *takeover) adopt(m, heir election.Member) error {
-	ctx, cancel := context.WithTimeout(to.in.ctx, member.Authority)
+func (to *takeover) adopt(m, restarted election.Member) error {
+	ctx, cancel := context.WithTimeout(to.in.ctx, member.LeaseDuration)
 	defer cancel()
-	err := to.in.n.store.AddInSync(ctx, uint64(to.e), heir)
+	err := to.in.n.store.AddInSync(ctx, uint64(to.epoch), restarted)
 	switch {
 	case errors.Is(err, election.ErrDeposed):
 		to.in.end(member.ErrDeposed)
 	case err == nil:
-		to.in.log.Info("an in-sync peer is back, with what it has kept", "peer", m.String(), "as", heir.String())
-		to.t.Adopt(m, heir)
+		to.in.log.Info("an in-sync peer is back, with what it has kept", "peer", m.String(), "as", restarted.String())
+		to.t.Adopt(m, restarted)
 	}
 	return err
 }
 
-var errPeerStalled = fmt.Errorf("replica: nothing of the peer's answer has come for %v", member.Silence)
+var errPeerStalled = fmt.Errorf("replica: nothing of the peer's answer has come for %v", member.HeartbeatTimeout)
 
 // peerAnswers asks a peer once.
-func (to *takeover) peerAnswers(m election.Member) error {
+func (to *takeover) prepare(m election.Member) error {
 	r, ok := to.in.m.Registered(m)
 	if !ok {
 		return errors.New("replica: the peer isn't registered")
@@ -122,9 +122,9 @@ func (to *takeover) peerAnswers(m election.Member) error {
 	if err != nil {
 		return err
 	}
-	ctx, patience, stop := withPatience(to.in.ctx, member.Silence, &errPeerStalled) // what it has to say may be long
+	ctx, timer, stop := withStallTimer(to.in.ctx, member.HeartbeatTimeout, &errPeerStalled) // what it has to say may be long
 	defer stop()
-	stream, err := peer.Answer(ctx, to.t.Asks())
+	stream, err := peer.Prepare(ctx, to.t.PrepareRequest())
 	if err != nil {
 		return err
 	}
@@ -136,8 +136,8 @@ func (to *takeover) peerAnswers(m election.Member) error {
 		if err != nil {
 			return err
 		}
-		patience.moved()
-		if done, err = to.t.Take(m, resp); err != nil {
+		timer.reset()
+		if done, err = to.t.Receive(m, resp); err != nil {
 			return err
 		}
 	}
@@ -146,12 +146,12 @@ func (to *takeover) peerAnswers(m election.Member) error {
 
 // reconcile waits until N is fixed. Meanwhile it asks every peer for messages that are ordered, and
 // that nobody has sent (¶47).
-func (to *takeover) reconcile() (*member.Leading, error) {
+func (to *takeover) reconcile() (*member.Primary, error) {
 	var fetched []orderstate.MessageID
 	for {
-		l, missing, err := to.t.Reconcile(fetched)
-		if l != nil || err != nil {
-			return l, err
+		primary, missing, err := to.t.Reconcile(fetched)
+		if primary != nil || err != nil {
+			return primary, err
 		}
 		for _, r := range to.t.Peers() {
 			if err := to.in.fetch(to.in.ctx, r, missing); err != nil {

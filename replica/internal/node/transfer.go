@@ -15,159 +15,161 @@ import (
 
 // patience ends a context when nothing has moved for too long. Whoever sees something move says so.
 // Its methods may be called concurrently.
-type patience struct {
+type stallTimer struct {
 	timer *time.Timer
 	limit atomic.Int64
 	cause atomic.Pointer[error]
 }
 
 // withPatience returns a context that ends with cause unless something moves within limit.
-func withPatience(
+func withStallTimer(
 	ctx context.Context, limit time.Duration, cause *error,
-) (context.Context, *patience, context.CancelFunc) {
+) (context.Context, *stallTimer, context.CancelFunc) {
 	ctx, cancel := context.WithCancelCause(ctx)
-	p := new(patience)
-	p.limit.Store(int64(limit))
-	p.cause.Store(cause)
-	p.timer = time.AfterFunc(limit, func() { cancel(*p.cause.Load()) })
-	return ctx, p, func() {
-		p.timer.Stop()
+	timer := new(stallTimer)
+	timer.limit.Store(int64(limit))
+	timer.cause.Store(cause)
+	timer.timer = time.AfterFunc(limit, func() { cancel(*timer.cause.Load()) })
+	return ctx, timer, func() {
+		timer.timer.Stop()
 		cancel(nil)
 	}
 }
 
 // moved: something has. Nobody (nil) is always patient.
-func (p *patience) moved() {
-	if p != nil {
-		p.timer.Reset(time.Duration(p.limit.Load()))
+func (timer *stallTimer) reset() {
+	if timer != nil {
+		timer.timer.Reset(time.Duration(timer.limit.Load()))
 	}
 }
 
 // now waits for something else, which may take so long.
-func (p *patience) now(limit time.Duration, cause *error) {
-	p.limit.Store(int64(limit))
-	p.cause.Store(cause)
-	p.moved()
+func (timer *stallTimer) setTimeout(limit time.Duration, cause *error) {
+	timer.limit.Store(int64(limit))
+	timer.cause.Store(cause)
+	timer.reset()
 }
 
 var (
-	errStalled    = fmt.Errorf("replica: nothing of the snapshot has moved for %v", member.TransferSilence)
-	errUnrestored = fmt.Errorf("replica: Restore has neither read nor returned for %v", restoreSilence)
-	errTurnHangs  = errors.New("replica: Restore waits for a turn that hasn't ended: a handler hangs")
+	errStalled        = fmt.Errorf("replica: nothing of the snapshot has moved for %v", member.TransferTimeout)
+	errRestoreStalled = fmt.Errorf("replica: Restore has neither read nor returned for %v", restoreStallTimeout)
+	errRestoreBlocked = errors.New("replica: Restore waits for a turn that hasn't ended: a handler hangs")
 )
 
 // movingReader is what Restore reads from: each read is progress. After the transfer's end it reads
 // nothing more.
-type movingReader struct {
-	ctx context.Context
-	r   io.Reader
-	p   *patience
+type progressReader struct {
+	ctx   context.Context
+	r     io.Reader
+	timer *stallTimer
 }
 
 // Read implements io.Reader.
-func (m movingReader) Read(b []byte) (int, error) {
+func (m progressReader) Read(b []byte) (int, error) {
 	if m.ctx.Err() != nil {
 		return 0, context.Cause(m.ctx)
 	}
-	m.p.moved()
+	m.timer.reset()
 	return m.r.Read(b)
 }
 
 // movingFile is a cut that is read: each read is progress.
-type movingFile struct {
+type progressFile struct {
 	journal.File
-	p *patience
+	timer *stallTimer
 }
 
 // ReadAt implements io.ReaderAt.
-func (f movingFile) ReadAt(b []byte, at int64) (int, error) {
-	f.p.moved()
+func (f progressFile) ReadAt(b []byte, at int64) (int, error) {
+	f.timer.reset()
 	return f.File.ReadAt(b, at)
 }
 
 // incoming is where a snapshot is while it comes, and is restored: the journal, which begins with
 // it, or a spool.
-type incoming interface {
+type checkpointSink interface {
 	io.WriteCloser
 	// Cut is the snapshot, if it is whole.
-	Cut() (*checkpoint.Cut, error)
+	Checkpoint() (*checkpoint.Checkpoint, error)
 	// Leave is the snapshot, when it is whole, for who restores it later. Close doesn't end that.
-	Leave() member.State
+	Detach() member.State
 }
 
-func (in *incarnation) newIncoming() (incoming, error) {
+func (in *incarnation) newSink() (checkpointSink, error) {
 	if !in.n.hasJournal() {
-		return &spooled{Spool: in.spool()}, nil
+		return &spoolSink{Spool: in.newSpool()}, nil
 	}
-	c, err := in.n.config.Journal.Cut()
+	c, err := in.n.config.Journal.NewCheckpoint()
 	if err != nil {
 		return nil, journalError{err}
 	}
-	return &toKeep{in: c}, nil
+	return &journalSink{w: c}, nil
 }
 
 // spool returns one for a snapshot that comes.
-func (in *incarnation) spool() *checkpoint.Spool {
-	return checkpoint.NewSpool(in.n.config.Spool, min(in.memory.Bound()/8, 16<<20), &in.memory.Transfer)
+func (in *incarnation) newSpool() *checkpoint.Spool {
+	return checkpoint.NewSpool(in.n.config.SpoolDir, min(in.memory.Limit()/8, 16<<20), &in.memory.Transfer)
 }
 
 // spooled is a snapshot in a spool.
-type spooled struct {
+type spoolSink struct {
 	*checkpoint.Spool
-	left bool
+	detached bool
 }
 
 // Leave implements incoming.
-func (s *spooled) Leave() member.State {
-	s.left = true
+func (s *spoolSink) Detach() member.State {
+	s.detached = true
 	return s.Spool
 }
 
 // Close implements incoming.
-func (s *spooled) Close() error {
-	if s.left {
+func (s *spoolSink) Close() error {
+	if s.detached {
 		return nil
 	}
 	return s.Spool.Close()
 }
 
 // kept is the cut with which a journal has begun. It can be read when that has another one, too.
-type kept struct{ journal.File }
+type checkpointFile struct{ journal.File }
 
 // Cut implements member.State.
-func (k kept) Cut() (*checkpoint.Cut, error) { return checkpoint.Open(k, k.Size()) }
+func (f checkpointFile) Checkpoint() (*checkpoint.Checkpoint, error) {
+	return checkpoint.Open(f, f.Size())
+}
 
 // toKeep is a snapshot in the journal.
-type toKeep struct {
-	in   journal.Cut
+type journalSink struct {
+	w    journal.CheckpointWriter
 	file journal.File // nil: it wasn't read yet, or another one closes it
 }
 
 // Write implements incoming.
-func (k *toKeep) Write(b []byte) (int, error) { return k.in.Write(b) }
+func (s *journalSink) Write(b []byte) (int, error) { return s.w.Write(b) }
 
 // Cut implements incoming.
-func (k *toKeep) Cut() (*checkpoint.Cut, error) {
-	file, err := k.in.Read()
+func (s *journalSink) Checkpoint() (*checkpoint.Checkpoint, error) {
+	file, err := s.w.Read()
 	if err != nil {
 		return nil, err
 	}
-	k.file = file
+	s.file = file
 	return checkpoint.Open(file, file.Size())
 }
 
 // Leave implements incoming.
-func (k *toKeep) Leave() member.State {
-	file := k.file
-	k.file = nil
-	return kept{file}
+func (s *journalSink) Detach() member.State {
+	file := s.file
+	s.file = nil
+	return checkpointFile{file}
 }
 
 // Close implements incoming.
-func (k *toKeep) Close() error {
+func (s *journalSink) Close() error {
 	var err error
-	if k.file != nil {
-		err = k.file.Close()
+	if s.file != nil {
+		err = s.file.Close()
 	}
-	return errors.Join(err, k.in.Close())
+	return errors.Join(err, s.w.Close())
 }

@@ -26,7 +26,7 @@ func isOnlyInSync(view election.State, m election.Member) bool {
 // at last, is missing entries that were durable.
 func (in *incarnation) checkWatermark(view election.State, last orderstate.OrderNum) error {
 	w := view.Watermark
-	if !isOnlyInSync(view, w.Member) || uint64(last) >= w.OrderNum || in.n.config.AcceptsLoss {
+	if !isOnlyInSync(view, w.Member) || uint64(last) >= w.OrderNum || in.n.config.AcceptDataLoss {
 		return nil
 	}
 	return fmt.Errorf("%w: entries %d to %d are missing", errBelowWatermark, last+1, w.OrderNum)
@@ -36,14 +36,14 @@ func (in *incarnation) checkWatermark(view election.State, last orderstate.Order
 // again after a takeover or a repair of the store. Neither failovers nor calls wait for it.
 func (in *incarnation) maintainWatermark() {
 	type membership struct {
-		epoch   uint64
-		fence   int64
-		leading bool
+		epoch     uint64
+		fence     int64
+		isPrimary bool
 	}
 	var recorded membership
-	for in.pause(member.Heartbeat) == nil {
+	for in.pause(member.HeartbeatInterval) == nil {
 		view := in.m.View()
-		current := membership{view.Epoch, view.Fence, in.m.Leads() != nil}
+		current := membership{view.Epoch, view.InSyncRevision, in.m.ServingPrimary() != nil}
 		if current != recorded && in.recordWatermark(in.ctx, view) == nil {
 			recorded = current
 		}
@@ -63,14 +63,14 @@ func (in *incarnation) recordWatermark(ctx context.Context, view election.State)
 	if !in.n.hasJournal() || !isOnlyInSync(view, in.self) || w.OrderNum == 0 || w == view.Watermark {
 		return nil
 	}
-	if view.Suspect != nil {
-		return view.Suspect
+	if view.StoreError != nil {
+		return view.StoreError
 	}
-	ctx, cancel := context.WithTimeout(ctx, member.Silence)
+	ctx, cancel := context.WithTimeout(ctx, member.HeartbeatTimeout)
 	defer cancel()
 	if in.n.config.Journal.Durability() == journal.Async { // a power cut may still lose the entries
 		select {
-		case <-time.After(member.Heartbeat):
+		case <-time.After(member.HeartbeatInterval):
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}

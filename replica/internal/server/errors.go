@@ -42,15 +42,15 @@ func errHeader(err error) error {
 
 // EndStream is the status with which a stream ends. A refusal is in its trailer, too.
 func EndStream(stream grpc.ServerStream, err error) error {
-	if r := new(member.RefusedError); errors.As(err, &r) {
-		stream.SetTrailer(RefusalTrailer(r.Refusal))
+	if r := new(member.RejectedError); errors.As(err, &r) {
+		stream.SetTrailer(RejectTrailer(r.Reason))
 	}
 	return StatusOf(err)
 }
 
 // RefusalTrailer returns a trailer that carries the reason for a rejection.
-func RefusalTrailer(r pb.Refusal) metadata.MD {
-	return metadata.Pairs(wire.HeaderKey, (&wire.Header{Refusal: r}).MetadataValue())
+func RejectTrailer(r pb.RejectReason) metadata.MD {
+	return metadata.Pairs(wire.HeaderKey, (&wire.Header{RejectReason: r}).MetadataValue())
 }
 
 // StatusOf converts err to a gRPC status error. The default code is Unavailable.
@@ -67,9 +67,9 @@ func StatusOf(err error) error {
 	return status.Error(codes.Unavailable, err.Error())
 }
 
-func errOwnReply(size, most int) error {
+func errMuxReplyTooLarge(size, limit int) error {
 	return status.Errorf(codes.Internal, "understudy: the call was executed, and an interceptor has made its reply %d "+
-		"bytes large; calls that share a stream may have %d then", size, most)
+		"bytes large; calls that share a stream may have %d then", size, limit)
 }
 
 // errAuthenticate is what a source is told. What was panicked with isn't its business.
@@ -77,7 +77,7 @@ func errAuthenticate(ctx context.Context, err error) error {
 	switch {
 	case ctx.Err() != nil:
 		return status.FromContextError(ctx.Err()).Err()
-	case executor.Broke(err):
+	case executor.IsAbnormalExit(err):
 		return status.Error(codes.Internal, "understudy: AuthenticateSession has panicked, or ended its goroutine")
 	default:
 		return err

@@ -35,23 +35,23 @@ func (muxCarrier) encode(_ *call, trailer metadata.MD) metadata.MD { return trai
 
 // learns keeps the server's chain of interceptors, which gRPC shows to an RPC's handler only: so a
 // client's first call is an RPC.
-func (s *Server) learns(chain grpc.UnaryServerInterceptor) {
+func (s *Server) captureChain(chain grpc.UnaryServerInterceptor) {
 	if s.config.Multiplexing && s.chain.Load() == nil && s.chain.CompareAndSwap(nil, &chain) {
 		if m := s.member.Load(); m != nil {
-			m.TellLazily(0, 1) // all sources, at once
+			m.SendPeriodicUpdates(0, 1) // all sources, at once
 		}
 	}
 }
 
 // sharesWith says whether calls may share a source's stream. One whose metadata has what gRPC
 // doesn't put there itself needs RPCs: that may be credentials, which are other ones tomorrow.
-func (s *Server) sharesWith(ctx context.Context) bool {
+func (s *Server) canMultiplex(ctx context.Context) bool {
 	if !s.config.Multiplexing {
 		return false
 	}
 	md, _ := metadata.FromIncomingContext(ctx)
 	for k := range md {
-		if !strings.HasPrefix(k, ":") && !slices.Contains(grpcsOwn, k) {
+		if !strings.HasPrefix(k, ":") && !slices.Contains(standardMetadataKeys, k) {
 			s.log.Info("a client's calls don't share its stream: its metadata has a key that RPCs may need", "key", k)
 			return false
 		}
@@ -59,60 +59,60 @@ func (s *Server) sharesWith(ctx context.Context) bool {
 	return true
 }
 
-var grpcsOwn = []string{"content-type", "user-agent", "te", "grpc-accept-encoding", wire.HeaderKey}
+var standardMetadataKeys = []string{"content-type", "user-agent", "te", "grpc-accept-encoding", wire.HeaderKey}
 
 // sharers are the calls that share one stream, and the goroutines that serve them: these are kept
 // from one call to the next, with the stacks that they have grown.
-type sharers struct {
+type muxServer struct {
 	server *Server
 	ctx    context.Context // the stream's, with the metadata that all calls have
-	a      *member.Attachment
+	stream *member.ClientStream
 
-	next chan *sharing
+	next chan *muxCall
 
 	mu   sync.Mutex // guards what follows
-	open map[orderstate.SeqNum]*sharing
+	open map[orderstate.SeqNum]*muxCall
 	idle int
 }
 
 // maxIdle is how many goroutines of a stream's may wait for another call.
 const maxIdle = 64
 
-func newSharers(ctx context.Context, s *Server, a *member.Attachment) *sharers {
-	return &sharers{server: s, ctx: ctx, a: a, next: make(chan *sharing), open: map[orderstate.SeqNum]*sharing{}}
+func newMuxServer(ctx context.Context, s *Server, a *member.ClientStream) *muxServer {
+	return &muxServer{server: s, ctx: ctx, stream: a, next: make(chan *muxCall), open: map[orderstate.SeqNum]*muxCall{}}
 }
 
 // take begins the calls that a message of the source has brought, and ends those whose callers have
 // gone.
-func (s *sharers) take(req *pb.AttachRequest) error {
+func (s *muxServer) dispatch(req *pb.AttachRequest) error {
 	for _, q := range req.GetCancelled() {
 		s.mu.Lock()
 		c := s.open[orderstate.SeqNum(q)]
 		s.mu.Unlock()
 		if c != nil {
-			c.leaves()
+			c.finish()
 		}
 	}
-	if req.GetIssuedIn() == 0 {
+	if req.GetCallEpoch() == 0 {
 		return nil
 	}
-	if s.a.Takes == nil || !s.a.Takes() {
-		return errNoneTaken
+	if s.stream.CanMultiplex == nil || !s.stream.CanMultiplex() {
+		return errMuxDisabled
 	}
-	own := req.GetMetadata() // of those calls that have some, in their order
+	perCall := req.GetMetadata() // of those calls that have some, in their order
 	for _, f := range req.GetFrames() {
-		with := s.ctx
-		if len(own) > 0 && own[0].GetSeqNum() == f.GetSeqNum() {
+		parent := s.ctx
+		if len(perCall) > 0 && perCall[0].GetSeqNum() == f.GetSeqNum() {
 			all, _ := metadata.FromIncomingContext(s.ctx)
-			with = metadata.NewIncomingContext(s.ctx, metadata.Join(all, wire.MetadataFromProto(own[0].GetEntries())))
-			own = own[1:]
+			parent = metadata.NewIncomingContext(s.ctx, metadata.Join(all, wire.MetadataFromProto(perCall[0].GetEntries())))
+			perCall = perCall[1:]
 		}
-		c := &sharing{of: s, frame: f, with: with}
+		c := &muxCall{mux: s, frame: f, parent: parent}
 		c.header = wire.Header{
 			Session: orderstate.Session(f.GetSession()), SeqNum: orderstate.SeqNum(f.GetSeqNum()),
-			Outstanding: orderstate.SeqNum(f.GetOutstanding()), Level: f.GetLevel(), Token: s.a.Token(),
-			DestEpoch: orderstate.Epoch(req.GetIssuedIn()), HeldUpTo: orderstate.OrderNum(req.GetHeldUpTo()),
-			PassOn: f.GetPassOn(), After: wire.Distance(f.GetAfter()),
+			Outstanding: orderstate.SeqNum(f.GetOutstanding()), Level: f.GetLevel(), Token: s.stream.Token(),
+			DestEpoch: orderstate.Epoch(req.GetCallEpoch()), HeldUpTo: orderstate.OrderNum(req.GetHeldUpTo()),
+			Relay: f.GetRelay(), After: wire.Distance(f.GetAfter()),
 		}
 		if f.GetTimeoutUs() > 0 {
 			c.deadline = time.Now().Add(time.Duration(min(f.GetTimeoutUs(), maxTimeoutUs)) * time.Microsecond)
@@ -126,18 +126,18 @@ func (s *sharers) take(req *pb.AttachRequest) error {
 
 const maxTimeoutUs = uint64(time.Hour * 24 * 365 / time.Microsecond)
 
-var errNoneTaken = errors.New("calls come on a stream on which this replica takes none")
+var errMuxDisabled = errors.New("calls come on a stream on which this replica takes none")
 
 // begin lets a goroutine serve the call.
-func (s *sharers) begin(c *sharing) error {
+func (s *muxServer) begin(c *muxCall) error {
 	s.mu.Lock()
 	if s.open[c.header.SeqNum] != nil {
 		s.mu.Unlock()
 		return fmt.Errorf("call %d comes twice on the stream", c.header.SeqNum)
 	}
-	if len(s.open) >= member.MaxRPCsOfSession { // some whose callers have gone are here still: an RPC goes on
+	if len(s.open) >= member.MaxRPCsPerSession { // some whose callers have gone are here still: an RPC goes on
 		s.mu.Unlock()
-		s.a.Reply(s.ctx, new(member.Request), &pb.Reply{SeqNum: c.SeqNum(), Alone: true}, false)
+		s.stream.Reply(s.ctx, new(member.Request), &pb.Reply{SeqNum: c.SeqNum(), FetchByRpc: true}, false)
 		return nil
 	}
 	s.open[c.header.SeqNum] = c
@@ -158,7 +158,7 @@ func (s *sharers) begin(c *sharing) error {
 }
 
 // work serves one call after the other, until the stream ends, or enough others wait for calls.
-func (s *sharers) work(c *sharing) {
+func (s *muxServer) work(c *muxCall) {
 	for {
 		c.serve()
 		s.mu.Lock()
@@ -180,29 +180,29 @@ func (s *sharers) work(c *sharing) {
 
 // sharing is a call that shares its session's stream. It is also the call's context, and the
 // grpc.ServerTransportStream on which metadata is set.
-type sharing struct {
+type muxCall struct {
 	call
-	of       *sharers
+	mux      *muxServer
 	frame    *pb.Frame
-	with     context.Context // the stream's, with the call's metadata
+	parent   context.Context // the stream's, with the call's metadata
 	deadline time.Time       // zero: none
 	began    time.Time       // to stats handlers
 
 	mu            sync.Mutex // guards what follows
-	ends          context.Context
+	cancelCtx     context.Context
 	cancel        context.CancelFunc // of ends; both are nil until somebody waits for the call's end
-	gone          bool               // the caller has
+	finished      bool               // the caller has
 	head, trailer metadata.MD        // of the reply
 }
 
 // SeqNum returns the sequence number of the call in its session.
-func (c *sharing) SeqNum() uint64 { return c.frame.GetSeqNum() }
+func (c *muxCall) SeqNum() uint64 { return c.frame.GetSeqNum() }
 
 // Method implements grpc.ServerTransportStream.
-func (c *sharing) Method() string { return c.frame.GetMethod() }
+func (c *muxCall) Method() string { return c.frame.GetMethod() }
 
 // SetHeader implements grpc.ServerTransportStream.
-func (c *sharing) SetHeader(md metadata.MD) error {
+func (c *muxCall) SetHeader(md metadata.MD) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.head = metadata.Join(c.head, md)
@@ -210,10 +210,10 @@ func (c *sharing) SetHeader(md metadata.MD) error {
 }
 
 // SendHeader implements grpc.ServerTransportStream: the header leaves with the reply.
-func (c *sharing) SendHeader(md metadata.MD) error { return c.SetHeader(md) }
+func (c *muxCall) SendHeader(md metadata.MD) error { return c.SetHeader(md) }
 
 // SetTrailer implements grpc.ServerTransportStream.
-func (c *sharing) SetTrailer(md metadata.MD) error {
+func (c *muxCall) SetTrailer(md metadata.MD) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.trailer = metadata.Join(c.trailer, md)
@@ -221,103 +221,103 @@ func (c *sharing) SetTrailer(md metadata.MD) error {
 }
 
 // Deadline implements context.Context.
-func (c *sharing) Deadline() (time.Time, bool) { return c.deadline, !c.deadline.IsZero() }
+func (c *muxCall) Deadline() (time.Time, bool) { return c.deadline, !c.deadline.IsZero() }
 
 // Done implements context.Context. Most calls end before anybody asks.
-func (c *sharing) Done() <-chan struct{} {
+func (c *muxCall) Done() <-chan struct{} {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.ends == nil {
+	if c.cancelCtx == nil {
 		if c.deadline.IsZero() {
-			c.ends, c.cancel = context.WithCancel(c.with)
+			c.cancelCtx, c.cancel = context.WithCancel(c.parent)
 		} else {
-			c.ends, c.cancel = context.WithDeadline(c.with, c.deadline)
+			c.cancelCtx, c.cancel = context.WithDeadline(c.parent, c.deadline)
 		}
-		if c.gone {
+		if c.finished {
 			c.cancel()
 		}
 	}
-	return c.ends.Done()
+	return c.cancelCtx.Done()
 }
 
 // Err implements context.Context.
-func (c *sharing) Err() error {
+func (c *muxCall) Err() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
-	case c.ends != nil:
-		return c.ends.Err()
-	case c.gone:
+	case c.cancelCtx != nil:
+		return c.cancelCtx.Err()
+	case c.finished:
 		return context.Canceled
 	case !c.deadline.IsZero() && !time.Now().Before(c.deadline):
 		return context.DeadlineExceeded
 	}
-	return c.with.Err()
+	return c.parent.Err()
 }
 
 // Value implements context.Context.
-func (c *sharing) Value(key any) any {
+func (c *muxCall) Value(key any) any {
 	if key == (callKey{}) {
 		return &c.call
 	}
 	c.mu.Lock()
-	parent := c.ends // so that contexts made of this one end with it without a goroutine
+	parent := c.cancelCtx // so that contexts made of this one end with it without a goroutine
 	c.mu.Unlock()
 	if parent == nil {
-		parent = c.with
+		parent = c.parent
 	}
 	return parent.Value(key)
 }
 
 // leaves is called when the caller has gone, or the call has been served.
-func (c *sharing) leaves() {
+func (c *muxCall) finish() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.gone = true; c.cancel != nil {
+	if c.finished = true; c.cancel != nil {
 		c.cancel()
 	}
 }
 
 // tell tells the stats handlers.
-func (c *sharing) tell(s stats.RPCStats) {
-	for _, h := range c.of.server.config.StatsHandlers {
-		h.HandleRPC(c.with, s)
+func (c *muxCall) emitStats(s stats.RPCStats) {
+	for _, h := range c.mux.server.config.StatsHandlers {
+		h.HandleRPC(c.parent, s)
 	}
 }
 
 // comes tells the stats handlers of the call.
-func (c *sharing) comes() {
+func (c *muxCall) emitBegin() {
 	c.began = time.Now()
-	for _, h := range c.of.server.config.StatsHandlers {
-		c.with = h.TagRPC(c.with, &stats.RPCTagInfo{FullMethodName: c.frame.GetMethod()})
+	for _, h := range c.mux.server.config.StatsHandlers {
+		c.parent = h.TagRPC(c.parent, &stats.RPCTagInfo{FullMethodName: c.frame.GetMethod()})
 	}
-	md, _ := metadata.FromIncomingContext(c.with)
+	md, _ := metadata.FromIncomingContext(c.parent)
 	header := &stats.InHeader{FullMethod: c.frame.GetMethod(), Header: md}
-	if p, ok := peer.FromContext(c.with); ok {
+	if p, ok := peer.FromContext(c.parent); ok {
 		header.RemoteAddr, header.LocalAddr = p.Addr, p.LocalAddr
 	}
-	c.tell(header)
-	c.tell(&stats.Begin{BeginTime: c.began})
+	c.emitStats(header)
+	c.emitStats(&stats.Begin{BeginTime: c.began})
 	n := len(c.frame.GetMessage())
-	c.tell(&stats.InPayload{Payload: c.frame.GetMessage(), Length: n, CompressedLength: n, WireLength: n,
+	c.emitStats(&stats.InPayload{Payload: c.frame.GetMessage(), Length: n, CompressedLength: n, WireLength: n,
 		RecvTime: c.began})
 }
 
 // goes tells the stats handlers how the call has ended.
-func (c *sharing) goes(r *pb.Reply, err error) {
-	c.tell(&stats.OutHeader{FullMethod: c.frame.GetMethod(), Header: wire.MetadataFromProto(r.Header)})
+func (c *muxCall) emitEnd(r *pb.Reply, err error) {
+	c.emitStats(&stats.OutHeader{FullMethod: c.frame.GetMethod(), Header: wire.MetadataFromProto(r.Header)})
 	now := time.Now()
 	if n := len(r.Message); err == nil {
-		c.tell(&stats.OutPayload{Payload: r.Message, Length: n, CompressedLength: n, WireLength: n, SentTime: now})
+		c.emitStats(&stats.OutPayload{Payload: r.Message, Length: n, CompressedLength: n, WireLength: n, SentTime: now})
 	}
-	c.tell(&stats.OutTrailer{Trailer: wire.MetadataFromProto(r.Trailer)})
-	c.tell(&stats.End{BeginTime: c.began, EndTime: now, Error: err})
+	c.emitStats(&stats.OutTrailer{Trailer: wire.MetadataFromProto(r.Trailer)})
+	c.emitStats(&stats.End{BeginTime: c.began, EndTime: now, Error: err})
 }
 
 // serve serves the call as gRPC would: its method's handler, with the server's chain around it.
-func (c *sharing) serve() {
-	if len(c.of.server.config.StatsHandlers) > 0 {
-		c.comes()
+func (c *muxCall) serve() {
+	if len(c.mux.server.config.StatsHandlers) > 0 {
+		c.emitBegin()
 	}
 	var value any
 	var err error
@@ -326,32 +326,32 @@ func (c *sharing) serve() {
 		if !returned {
 			err = executor.ErrExited(c.frame.GetMethod())
 		}
-		c.reply(value, err, !returned && c.asks.IsOrdered())
+		c.reply(value, err, !returned && c.req.IsOrdered())
 	}()
 	value, err = c.handle()
 	returned = true
 }
 
 // maxOwnReply bounds what an interceptor may make of a reply: one message of a stream carries it.
-const maxOwnReply = 2 << 20
+const maxMuxReply = 2 << 20
 
-func (c *sharing) handle() (any, error) {
-	m := c.of.server.app.Method(c.frame.GetMethod())
+func (c *muxCall) handle() (any, error) {
+	m := c.mux.server.app.Method(c.frame.GetMethod())
 	if m == nil || m.IsStreaming() {
 		return nil, status.Errorf(codes.Unimplemented, "unknown method %s", c.frame.GetMethod())
 	}
-	c.carrier, c.invocation.Method, c.chain = muxCarrier{}, m, *c.of.server.chain.Load()
+	c.carrier, c.invocation.Method, c.chain = muxCarrier{}, m, *c.mux.server.chain.Load()
 	c.request = c.frame.GetMessage()
-	return c.of.server.serveUnary(grpc.NewContextWithServerTransportStream(c, c), &c.call)
+	return c.mux.server.serveUnary(grpc.NewContextWithServerTransportStream(c, c), &c.call)
 }
 
 // reply queues what the call has brought; or that it is in the log, where an RPC fetches it: what
 // is large would hold up others. What an interceptor has made of a reply isn't in the log, though.
-func (c *sharing) reply(value any, err error, inLog bool) {
-	c.leaves()
+func (c *muxCall) reply(value any, err error, inLog bool) {
+	c.finish()
 	h := &c.replyHeader
-	reply := &pb.Reply{SeqNum: c.SeqNum(), OrderNum: uint64(h.OrderNum), Refusal: h.Refusal,
-		Foreign: h.OrderNum == 0 && h.SourceEpoch == 0 && h.Refusal == pb.Refusal_REFUSAL_UNSPECIFIED}
+	reply := &pb.Reply{SeqNum: c.SeqNum(), OrderNum: uint64(h.OrderNum), RejectReason: h.RejectReason,
+		FromInterceptor: h.OrderNum == 0 && h.SourceEpoch == 0 && h.RejectReason == pb.RejectReason_REJECT_REASON_UNSPECIFIED}
 	logged := false
 	if err == nil {
 		if raw, ok := value.(*wire.Raw); ok {
@@ -369,18 +369,18 @@ func (c *sharing) reply(value any, err error, inLog bool) {
 	delete(c.trailer, wire.HeaderKey)
 	reply.Header, reply.Trailer = wire.MetadataToProto(c.head), wire.MetadataToProto(c.trailer)
 	c.mu.Unlock()
-	if len(c.of.server.config.StatsHandlers) > 0 {
-		c.goes(reply, err)
+	if len(c.mux.server.config.StatsHandlers) > 0 {
+		c.emitEnd(reply, err)
 	}
 	switch size := proto.Size(reply); {
 	case inLog || logged && size > wire.MaxInMessage:
-		reply = &pb.Reply{SeqNum: reply.SeqNum, Alone: true}
-	case size > maxOwnReply:
+		reply = &pb.Reply{SeqNum: reply.SeqNum, FetchByRpc: true}
+	case size > maxMuxReply:
 		reply.Message, reply.Header, reply.Trailer = nil, nil, nil
-		reply.Status, _ = proto.Marshal(status.Convert(errOwnReply(size, maxOwnReply)).Proto())
+		reply.Status, _ = proto.Marshal(status.Convert(errMuxReplyTooLarge(size, maxMuxReply)).Proto())
 	}
-	c.of.mu.Lock()
-	delete(c.of.open, c.header.SeqNum)
-	c.of.mu.Unlock()
-	c.of.a.Reply(c.of.ctx, &c.asks, reply, logged)
+	c.mux.mu.Lock()
+	delete(c.mux.open, c.header.SeqNum)
+	c.mux.mu.Unlock()
+	c.mux.stream.Reply(c.mux.ctx, &c.req, reply, logged)
 }

@@ -19,7 +19,7 @@ func (s *Server) Registrar(gs grpc.ServiceRegistrar) grpc.ServiceRegistrar {
 	g := &registrar{server: s, s: gs}
 	registered := g.registered()
 	_, connected := registered[pb.Connection_ServiceDesc.ServiceName]
-	g.another = connected && !s.connected
+	g.taken = connected && !s.connected
 	// not in Serve: gRPC ends a process that registers after the server has begun with another
 	// listener
 	if !connected && (registered != nil || !s.connected) {
@@ -33,22 +33,22 @@ type registrar struct {
 	server *Server
 	s      grpc.ServiceRegistrar
 
-	another bool // another replica has the server
+	taken bool // another replica has the server
 }
 
 // RegisterService implements grpc.ServiceRegistrar.
 func (g *registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
-	if !g.fits(desc.ServiceName) {
+	if !g.checkService(desc.ServiceName) {
 		return
 	}
 	d := *desc
 	d.Methods = slices.Clone(desc.Methods)
-	inTurn := executor.ChainInTurn(g.server.config.InTurn)
+	inTurn := executor.ChainInterceptors(g.server.config.ReplicatedUnary)
 	for i := range d.Methods {
 		name := "/" + desc.ServiceName + "/" + desc.Methods[i].MethodName
 		m := executor.NewMethod(name, impl, desc.Methods[i].Handler, inTurn)
 		if !wire.ValidMethod(name) {
-			g.server.isUnfit(fmt.Errorf(
+			g.server.setRegisterErr(fmt.Errorf(
 				"replica: method %q can't be replicated: its name isn't UTF-8, or has more than %d bytes", name,
 				wire.MaxMethod,
 			))
@@ -59,21 +59,21 @@ func (g *registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	d.Streams = slices.Clone(desc.Streams)
 	for i := range d.Streams {
 		name := "/" + desc.ServiceName + "/" + desc.Streams[i].StreamName
-		g.server.app.Register(executor.NewStreaming(name, impl, &desc.Streams[i], g.server.config.InTurnStream))
+		g.server.app.Register(executor.NewStreaming(name, impl, &desc.Streams[i], g.server.config.ReplicatedStream))
 		// gRPC would count messages otherwise, and callers send credits, too
 		d.Streams[i] = grpc.StreamDesc{StreamName: desc.Streams[i].StreamName, Handler: serveStream,
 			ClientStreams: true, ServerStreams: true}
 	}
 	g.server.services[desc.ServiceName] = true
 	if err := checkOptions(desc.ServiceName); err != nil {
-		g.server.isUnfit(err)
+		g.server.setRegisterErr(err)
 	}
 	g.s.RegisterService(&d, impl)
 }
 
 // fits says whether a service may be registered; where gRPC would end the process, or this replica
 // would, Serve returns an error.
-func (g *registrar) fits(service string) bool {
+func (g *registrar) checkService(service string) bool {
 	s := g.server
 	s.mu.Lock()
 	abort := s.abort
@@ -82,15 +82,15 @@ func (g *registrar) fits(service string) bool {
 	case abort != nil:
 		abort(fmt.Errorf("replica: service %s was registered after Serve was called: register all services before",
 			service))
-	case g.another:
-		s.isUnfit(
+	case g.taken:
+		s.setRegisterErr(
 			fmt.Errorf(
 				"replica: service %s is registered on a server that serves another replica: each replica needs a "+
 					"grpc.Server of its own", service,
 			),
 		)
 	case twice:
-		s.isUnfit(fmt.Errorf("replica: service %s is registered twice on one server", service))
+		s.setRegisterErr(fmt.Errorf("replica: service %s is registered twice on one server", service))
 	default:
 		return true
 	}
@@ -133,8 +133,8 @@ func checkOptions(service string) error {
 	return nil
 }
 
-func (s *Server) isUnfit(err error) {
-	if s.unfit == nil {
-		s.unfit = err
+func (s *Server) setRegisterErr(err error) {
+	if s.registerErr == nil {
+		s.registerErr = err
 	}
 }

@@ -27,7 +27,7 @@ func (rpcCarrier) decode(ctx context.Context, c *call) error {
 }
 
 func (rpcCarrier) release(ctx context.Context, c *call) error {
-	return c.asks.Reply(ctx, c.header.HeldUpTo, &c.replyHeader)
+	return c.req.Reply(ctx, c.header.HeldUpTo, &c.replyHeader)
 }
 
 // encode uses the trailer, because a response header would disable gRPC's own retries.
@@ -47,15 +47,15 @@ func (s *Server) wrap(m *executor.Method) grpc.MethodHandler {
 		if interceptor == nil {
 			return nil, errMissingInterceptor("Unary")
 		}
-		s.learns(interceptor)
+		s.captureChain(interceptor)
 		c := &call{carrier: rpcCarrier{}, invocation: executor.Invocation{Method: m}, chain: interceptor}
-		c.raw.Hold(nil)
+		c.raw.Init(nil)
 		if err := dec(&c.raw); err != nil {
 			return nil, err
 		}
 		c.request = c.raw.Bytes
 		returned := false
-		defer c.exits(ctx, &returned)
+		defer c.handleGoexit(ctx, &returned)
 		value, err := s.serveUnary(context.WithValue(ctx, callKey{}, c), c)
 		returned = true
 		return value, err
@@ -69,18 +69,18 @@ func (s *Server) wrap(m *executor.Method) grpc.MethodHandler {
 // gRPC has no way to answer for that in its public API; its stream has the method that it would
 // have called itself. Should a version come that hasn't,
 // TestHandlerThatExitsIsTheSameErrorEverywhere fails, and the source waits.
-func (c *call) exits(ctx context.Context, returned *bool) {
+func (c *call) handleGoexit(ctx context.Context, returned *bool) {
 	if *returned {
 		return
 	}
 	if p := recover(); p != nil {
 		panic(p) // an interceptor's: as without us
 	}
-	said := status.Convert(executor.ErrExited(c.invocation.Method.Name))
-	if c.asks.IsOrdered() {
-		said = status.New(codes.Unavailable, said.Message())
+	st := status.Convert(executor.ErrExited(c.invocation.Method.Name))
+	if c.req.IsOrdered() {
+		st = status.New(codes.Unavailable, st.Message())
 	}
 	if s, ok := grpc.ServerTransportStreamFromContext(ctx).(interface{ WriteStatus(*status.Status) error }); ok {
-		_ = s.WriteStatus(said)
+		_ = s.WriteStatus(st)
 	}
 }

@@ -29,13 +29,13 @@ import (
 
 // Config holds the options of package replica that concern clients.
 type Config struct {
-	Metadata      []string // keys that handlers may read
-	InTurn        []grpc.UnaryServerInterceptor
-	InTurnStream  []grpc.StreamServerInterceptor
-	Unreplicated  map[string]bool // by service name
-	Authenticate  func(context.Context) error
-	Multiplexing  bool
-	StatsHandlers []stats.Handler // for multiplexed calls
+	Metadata         []string // keys that handlers may read
+	ReplicatedUnary  []grpc.UnaryServerInterceptor
+	ReplicatedStream []grpc.StreamServerInterceptor
+	Unreplicated     map[string]bool // by service name
+	Authenticate     func(context.Context) error
+	Multiplexing     bool
+	StatsHandlers    []stats.Handler // for multiplexed calls
 }
 
 // Server serves a replica's clients, across all its incarnations.
@@ -47,9 +47,9 @@ type Server struct {
 	stopped <-chan struct{}
 
 	// Constant after CloseRegistration.
-	services  map[string]bool // the replicated ones
-	unfit     error           // the first registration error
-	connected bool            // the Connection service is registered
+	services    map[string]bool // the replicated ones
+	registerErr error           // the first registration error
+	connected   bool            // the Connection service is registered
 
 	hasUnary, hasStream atomic.Bool                                 // the interceptor was requested
 	chain               atomic.Pointer[grpc.UnaryServerInterceptor] // nil until the first unary RPC
@@ -132,8 +132,8 @@ func (s *Server) Check(gs *grpc.Server) (int, error) {
 	services := gs.GetServiceInfo()
 	_, connected := services[pb.Connection_ServiceDesc.ServiceName]
 	switch {
-	case s.unfit != nil:
-		return 0, s.unfit
+	case s.registerErr != nil:
+		return 0, s.registerErr
 	case len(s.services) > 0 && !connected:
 		return 0, errors.New(
 			"replica: the services are registered on another server: Serve takes the one that was given to Registrar",
@@ -159,7 +159,7 @@ func (s *Server) Check(gs *grpc.Server) (int, error) {
 
 // least is the least that a server's limits of a message's size may be: our own streams, on which
 // it serves sources, carry messages of nearly this size.
-const least = 1 << 20
+const minMessageLimit = 1 << 20
 
 // checkLimits refuses a server whose limits would cut the sources' streams again and again, and
 // says how many bytes of a request it takes; 0: that isn't known.
@@ -170,27 +170,27 @@ func checkLimits(l grpcprobe.Limits) (maxRequest int, err error) {
 				"leaves none for its calls: give at least 2", n,
 		)
 	}
-	if n := l.MaxSendMsgSize; n < least {
+	if n := l.MaxSendMsgSize; n < minMessageLimit {
 		return 0, fmt.Errorf(
 			"replica: the server was made with grpc.MaxSendMsgSize(%d): the streams of clients' sessions need at "+
-				"least %d", n, least,
+				"least %d", n, minMessageLimit,
 		)
 	}
 	n := l.MaxRecvMsgSize
 	if n == grpcprobe.Unknown {
 		return 0, nil
 	}
-	if n < least {
+	if n < minMessageLimit {
 		return 0, fmt.Errorf(
 			"replica: the server was made with grpc.MaxRecvMsgSize(%d): the streams of clients' sessions need at "+
-				"least %d", n, least,
+				"least %d", n, minMessageLimit,
 		)
 	}
 	return int(n), nil
 }
 
 // caller is what handlers may read of the metadata that came with an RPC.
-func (c *Config) caller(rpc context.Context) metadata.MD {
+func (c *Config) callerMetadata(rpc context.Context) metadata.MD {
 	var md metadata.MD
 	for _, k := range c.Metadata {
 		if values := metadata.ValueFromIncomingContext(rpc, k); len(values) > 0 {
@@ -210,9 +210,9 @@ func (c *Config) checkCaller(rpc context.Context, carried metadata.MD) error {
 		carried = maps.Clone(carried)
 		delete(carried, wire.ChainKey)
 	}
-	came := c.caller(rpc)
-	for _, k := range slices.Sorted(maps.Keys(metadata.Join(came, carried))) {
-		if !slices.Equal(came[k], carried[k]) {
+	actual := c.callerMetadata(rpc)
+	for _, k := range slices.Sorted(maps.Keys(metadata.Join(actual, carried))) {
+		if !slices.Equal(actual[k], carried[k]) {
 			return status.Errorf(codes.PermissionDenied,
 				"understudy: the request has other metadata for its handler than its RPC has: %q. Set it before the "+
 					"call, with metadata.AppendToOutgoingContext: per-RPC credentials, and interceptors behind "+

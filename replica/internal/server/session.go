@@ -25,7 +25,7 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 		return err
 	}
 	if f := s.config.Authenticate; f != nil {
-		if err := s.app.Apart(ctx, "AuthenticateSession", func() error { return f(ctx) }); err != nil {
+		if err := s.app.RunIsolated(ctx, "AuthenticateSession", func() error { return f(ctx) }); err != nil {
 			return errAuthenticate(ctx, err)
 		}
 	}
@@ -41,18 +41,18 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 		return EndStream(stream, err)
 	}
 	hello := first.GetHello()
-	a, err := m.Attachment(hello, cancel)
+	a, err := m.NewClientStream(hello, cancel)
 	if err != nil {
 		return err
 	}
-	if s.sharesWith(ctx) {
-		a.Takes = func() bool { return s.chain.Load() != nil }
+	if s.canMultiplex(ctx) {
+		a.CanMultiplex = func() bool { return s.chain.Load() != nil }
 	}
 	stop := context.AfterFunc(m.Context(), func() { cancel(context.Cause(m.Context())) })
 	defer stop()
 
 	sent := make(chan error, 1)
-	go func() { sent <- sendSource(ctx, a, stream) }()
+	go func() { sent <- sendLoop(ctx, a, stream) }()
 	received := make(chan error, 1)
 	go func() { // ends with the stream's context, when this returns
 		err := s.receive(ctx, m, a, stream)
@@ -64,7 +64,7 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 	defer a.Detach()
 	if err := a.Attach(ctx); err != nil {
 		cancel(err)
-		if d := new(member.DismissedError); awaitSent(m.Context(), sent) && errors.As(err, &d) {
+		if d := new(member.UnknownSessionError); awaitSent(m.Context(), sent) && errors.As(err, &d) {
 			_ = stream.Send(d.Last) // else it is told of the stream's end only
 		}
 		return EndStream(stream, err)
@@ -73,7 +73,7 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 	case err = <-sent:
 	case err = <-received:
 		if errors.Is(err, io.EOF) { // a source that closes its end says goodbye
-			a.Goodbye(ctx)
+			a.CloseSession(ctx)
 			cancel(nil)
 			awaitSent(m.Context(), sent)
 			return nil
@@ -85,7 +85,7 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 		err = cause
 	}
 	if m.Context().Err() != nil { // the source is told that this process hasn't died
-		stream.SetTrailer(RefusalTrailer(pb.Refusal_REFUSAL_NOT_PRIMARY))
+		stream.SetTrailer(RejectTrailer(pb.RejectReason_REJECT_REASON_NOT_PRIMARY))
 		return StatusOf(err)
 	}
 	return EndStream(stream, err)
@@ -93,12 +93,12 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 
 // awaitSent waits until who sends to a source has ended, but not for ever for a source that doesn't
 // read. It says whether it has.
-func awaitSent(life context.Context, sent <-chan error) bool {
+func awaitSent(memberCtx context.Context, sent <-chan error) bool {
 	select {
 	case <-sent:
 		return true
-	case <-time.After(member.Silence):
-	case <-life.Done():
+	case <-time.After(member.HeartbeatTimeout):
+	case <-memberCtx.Done():
 	}
 	return false
 }
@@ -108,7 +108,7 @@ func awaitSent(life context.Context, sent <-chan error) bool {
 func checkFirst(m *member.Member, first *pb.AttachRequest) error {
 	hello := first.GetHello()
 	if hello != nil {
-		if err := m.Admits("the source", hello.GetProtocol()); err != nil {
+		if err := m.CheckProtocol("the source", hello.GetProtocol()); err != nil {
 			return err
 		}
 	}
@@ -117,7 +117,7 @@ func checkFirst(m *member.Member, first *pb.AttachRequest) error {
 		return status.Error(codes.InvalidArgument,
 			"understudy: a stream begins with a hello that has a nonce of 16 bytes")
 	case len(first.GetFrames())+len(first.GetDestOrderInfo()) > 0 || first.GetAcknowledgedEpoch() != 0 ||
-		first.GetWaitingFor() != nil || first.GetHail():
+		first.GetOrderRequest() != nil || first.GetPing():
 		return status.Error(codes.InvalidArgument,
 			"understudy: a stream's first message has its hello and nothing else")
 	}
@@ -126,21 +126,21 @@ func checkFirst(m *member.Member, first *pb.AttachRequest) error {
 
 // receive takes what the source sends, until the stream ends.
 func (s *Server) receive(
-	ctx context.Context, m *member.Member, a *member.Attachment,
+	ctx context.Context, m *member.Member, a *member.ClientStream,
 	stream grpc.BidiStreamingServer[pb.AttachRequest, pb.AttachResponse],
 ) error {
-	calls := newSharers(ctx, s, a)
+	calls := newMuxServer(ctx, s, a)
 	for {
 		req, err := stream.Recv()
 		if err != nil {
 			return err
 		}
-		if err := a.Take(req); err != nil {
-			m.Stats.Refused.Add(1)
+		if err := a.Receive(req); err != nil {
+			m.Stats.Rejected.Add(1)
 			return status.Errorf(codes.InvalidArgument, "understudy: %v", err)
 		}
-		if err := calls.take(req); err != nil {
-			m.Stats.Refused.Add(1)
+		if err := calls.dispatch(req); err != nil {
+			m.Stats.Rejected.Add(1)
 			return status.Errorf(codes.InvalidArgument, "understudy: %v", err)
 		}
 	}
@@ -148,13 +148,13 @@ func (s *Server) receive(
 
 // sendSource sends what there is to say, as one message, unless its runs are large; the welcome
 // first.
-func sendSource(
-	ctx context.Context, a *member.Attachment,
+func sendLoop(
+	ctx context.Context, a *member.ClientStream,
 	stream grpc.BidiStreamingServer[pb.AttachRequest, pb.AttachResponse],
 ) error {
 	for {
 		select {
-		case <-a.Wakes():
+		case <-a.Ready():
 			runtime.Gosched() // lets ready goroutines add to the batch
 		case <-ctx.Done():
 			return context.Cause(ctx)

@@ -22,51 +22,51 @@ import (
 // reading is the handler's end of a read-only streaming call (S17). The primary alone runs the
 // handler, in the RPC's goroutine, beside the turns, and in any Go style. Each message that it
 // sends leaves as the reply of a read-only method does.
-type reading struct {
+type readOnlyStream struct {
 	grpc.ServerStream // of the server's interceptors
-	c                 *carriage
+	c                 *serverStream
 	ctx               context.Context
 	turn              *turn.Turn
 	ended             bool        // nothing more will be received
-	headed            atomic.Bool // the header metadata was sent
+	headerSent        atomic.Bool // the header metadata was sent
 }
 
 // reads serves a read-only streaming call.
-func (c *carriage) reads() error {
+func (c *serverStream) serveReadOnly() error {
 	ctx, cancel := context.WithCancelCause(c.ServerStream.Context())
 	defer cancel(nil)
-	stop := context.AfterFunc(c.member.Reign, func() { cancel(member.ErrNotPrimary) })
+	stop := context.AfterFunc(c.member.Ctx, func() { cancel(member.ErrNotPrimary) })
 	defer stop()
-	r := &reading{ServerStream: c.chain, c: c}
-	r.turn = turn.NewReading(c.method.Name, r)
-	r.ctx = executor.WithCaller(r.turn.ReadContext(ctx), c.server.config.caller(ctx))
+	r := &readOnlyStream{ServerStream: c.chain, c: c}
+	r.turn = turn.NewStreamingRead(c.method.Name, r)
+	r.ctx = executor.WithCaller(r.turn.ReadContext(ctx), c.server.config.callerMetadata(ctx))
 	select {
-	case err := <-c.server.app.Read(c.method, r.turn, r):
+	case err := <-c.server.app.ServeReadStream(c.method, r.turn, r):
 		if c.lock(ctx) != nil {
 			return context.Cause(ctx)
 		}
-		if err := r.heads(false); err != nil {
+		if err := r.flushHeader(false); err != nil {
 			return err
 		}
-		return c.says(ctx,
-			&executor.Output{Number: c.sent + 1, Part: pb.Part_PART_END, End: executor.EndOf(c.method, r.turn, err)})
-	case <-c.member.Reign.Done(): // the handler may wait for a client that doesn't read, until the RPC ends
+		return c.sendEnd(ctx,
+			&executor.Output{Number: c.sent + 1, Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_END, End: executor.FinalReply(c.method, r.turn, err)})
+	case <-c.member.Ctx.Done(): // the handler may wait for a client that doesn't read, until the RPC ends
 		return member.ErrNotPrimary
 	}
 }
 
 // Context implements grpc.ServerStream. It ends as the RPC does, and when this replica doesn't lead
 // any more.
-func (r *reading) Context() context.Context { return r.ctx }
+func (r *readOnlyStream) Context() context.Context { return r.ctx }
 
 // SetHeader implements grpc.ServerStream: gRPC's own header has left already.
-func (r *reading) SetHeader(md metadata.MD) error { return r.turn.SetHeader(md) }
+func (r *readOnlyStream) SetHeader(md metadata.MD) error { return r.turn.SetHeader(md) }
 
 // SetTrailer implements grpc.ServerStream.
-func (r *reading) SetTrailer(md metadata.MD) { _ = r.turn.SetTrailer(md) }
+func (r *readOnlyStream) SetTrailer(md metadata.MD) { _ = r.turn.SetTrailer(md) }
 
 // SendHeader implements grpc.ServerStream.
-func (r *reading) SendHeader(md metadata.MD) error {
+func (r *readOnlyStream) SendHeader(md metadata.MD) error {
 	if err := r.turn.SetHeader(md); err != nil {
 		return err
 	}
@@ -74,29 +74,29 @@ func (r *reading) SendHeader(md metadata.MD) error {
 		return err
 	}
 	defer r.c.unlock()
-	return r.heads(true)
+	return r.flushHeader(true)
 }
 
 // IsHeaded implements turn.Streaming.
-func (r *reading) IsHeaded() bool { return r.headed.Load() }
+func (r *readOnlyStream) HeaderSent() bool { return r.headerSent.Load() }
 
 // heads sends the header metadata, unless it was sent; if there is none, only when that is asked
 // for. It has no number: at another primary the call begins anew while no message has come. In
 // sending.
-func (r *reading) heads(asked bool) error {
-	if r.headed.Swap(true) {
+func (r *readOnlyStream) flushHeader(asked bool) error {
+	if r.headerSent.Swap(true) {
 		return nil
 	}
 	header, _ := r.turn.Metadata()
 	if !asked && len(header) == 0 {
 		return nil
 	}
-	return r.c.sends(r.ctx, &executor.Output{Part: pb.Part_PART_HEADER, Message: executor.HeaderBytes(header),
-		Progress: r.c.told})
+	return r.c.send(r.ctx, &executor.Output{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER, Message: executor.HeaderBytes(header),
+		Progress: r.c.reported})
 }
 
 // SendMsg implements grpc.ServerStream.
-func (r *reading) SendMsg(v any) error {
+func (r *readOnlyStream) SendMsg(v any) error {
 	message, err := executor.Marshal(v)
 	if err != nil {
 		return err
@@ -106,11 +106,11 @@ func (r *reading) SendMsg(v any) error {
 		return err
 	}
 	defer c.unlock()
-	if err := r.heads(false); err != nil {
+	if err := r.flushHeader(false); err != nil {
 		return err
 	}
-	o := executor.Output{Number: c.sent + 1, Part: pb.Part_PART_MESSAGE, Message: message, Progress: c.told}
-	if err := c.sends(r.ctx, &o); err != nil {
+	o := executor.Output{Number: c.sent + 1, Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Message: message, Progress: c.reported}
+	if err := c.send(r.ctx, &o); err != nil {
 		return err
 	}
 	c.sent++
@@ -118,7 +118,7 @@ func (r *reading) SendMsg(v any) error {
 }
 
 // RecvMsg implements grpc.ServerStream.
-func (r *reading) RecvMsg(v any) error {
+func (r *readOnlyStream) RecvMsg(v any) error {
 	if r.ended {
 		return io.EOF
 	}
@@ -127,11 +127,11 @@ func (r *reading) RecvMsg(v any) error {
 	if err != nil {
 		return err
 	}
-	return r.tells()
+	return r.reportProgress()
 }
 
 // tells lets the caller send more, now and then.
-func (r *reading) tells() error {
+func (r *readOnlyStream) reportProgress() error {
 	c := r.c
 	if !c.method.ClientStreams {
 		return nil
@@ -140,46 +140,46 @@ func (r *reading) tells() error {
 		return err
 	}
 	defer c.unlock()
-	n := c.got.input.Number
-	p := executor.Progress{Inputs: n, Received: n, Bytes: c.told.Bytes + uint64(wire.InWindow(len(c.got.message)))}
-	if n-c.told.Inputs < tellInputs && p.Bytes < tellBytes {
-		c.told.Bytes = p.Bytes
+	n := c.in.input.Number
+	p := executor.Progress{Inputs: n, Received: n, Bytes: c.reported.Bytes + uint64(wire.WindowCost(len(c.in.message)))}
+	if n-c.reported.Inputs < progressInputs && p.Bytes < progressBytes {
+		c.reported.Bytes = p.Bytes
 		return nil
 	}
 	p.Bytes = 0
-	c.told = p
-	return c.sends(r.ctx, &executor.Output{Part: pb.Part_PART_PROGRESS, Progress: p})
+	c.reported = p
+	return c.send(r.ctx, &executor.Output{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS, Progress: p})
 }
 
 // Last implements turn.Streaming.
-func (r *reading) Last(m proto.Message) bool {
+func (r *readOnlyStream) LastDelivered(m proto.Message) bool {
 	c := r.c
 	c.resumes = true
 	if c.header.Accepted == 0 || c.read() != nil {
 		return false
 	}
-	if c.got.input.Part == pb.Part_PART_OPEN && c.read() != nil { // it brings no message, so nobody has received it
+	if c.in.input.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN && c.read() != nil { // it brings no message, so nobody has received it
 		return false
 	}
-	if c.got.input.Part != pb.Part_PART_LAST {
+	if c.in.input.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST {
 		return false
 	}
-	return executor.Unmarshal(c.got.message, m) == nil
+	return executor.Unmarshal(c.in.message, m) == nil
 }
 
 // ID implements turn.Streaming, as do the others here: they are for handlers that take turns.
-func (*reading) ID() uint64 { return 0 }
+func (*readOnlyStream) ID() uint64 { return 0 }
 
 // Local does nothing.
-func (*reading) Local(proto.Message) bool { return false }
+func (*readOnlyStream) StreamState(proto.Message) bool { return false }
 
 // Wait is refused.
-func (*reading) Wait(func() bool) error {
+func (*readOnlyStream) Wait(func() bool) error {
 	return status.Error(codes.FailedPrecondition, "understudy: a read-only handler waits as any Go code does")
 }
 
 // Go runs f in a goroutine of its own.
-func (*reading) Go(f func()) (wait func()) {
+func (*readOnlyStream) Go(f func()) (wait func()) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)

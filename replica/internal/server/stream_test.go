@@ -15,26 +15,26 @@ import (
 )
 
 // trailed is an RPC, of which the trailer is kept.
-type trailed struct {
+type trailerRecorder struct {
 	grpc.ServerStream
 	trailer metadata.MD
 }
 
-func (t *trailed) SetTrailer(md metadata.MD) { t.trailer = md }
+func (t *trailerRecorder) SetTrailer(md metadata.MD) { t.trailer = md }
 
 // Whatever a streaming call waited for when its primary was deposed, its source is told to go to
 // the next one, and not that the call was cancelled.
-func TestDeposedPrimaryEndsNoStreamingCall(t *testing.T) {
+func TestDeposedPrimaryRedirectsStreamingCall(t *testing.T) {
 	t.Parallel()
 	ctx, end := context.WithCancelCause(t.Context())
 	m := member.New(ctx, end, member.Config{Stats: new(member.Stats)})
 	end(member.ErrDeposed)
-	rpc := new(trailed)
-	c := &carriage{ServerStream: rpc, m: m}
-	err := c.ends(status.FromContextError(ctx.Err()).Err())
+	rpc := new(trailerRecorder)
+	c := &serverStream{ServerStream: rpc, m: m}
+	err := c.finish(status.FromContextError(ctx.Err()).Err())
 	var h wire.Header
 	if bad := h.FromMetadata(rpc.trailer.Get(wire.HeaderKey)); bad != nil || status.Code(err) != codes.Unavailable ||
-		h.Refusal != pb.Refusal_REFUSAL_NOT_PRIMARY {
-		t.Errorf("the source is told %v, and %v (%v)", err, h.Refusal, bad)
+		h.RejectReason != pb.RejectReason_REJECT_REASON_NOT_PRIMARY {
+		t.Errorf("the source is told %v, and %v (%v)", err, h.RejectReason, bad)
 	}
 }

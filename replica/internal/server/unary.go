@@ -43,11 +43,11 @@ type call struct {
 	invocation executor.Invocation
 
 	// What it is for the group's member, once the front door has let it in.
-	asks member.Request
+	req member.Request
 
 	// What the turn has brought, once it has: an interceptor may not wait for that. It is set once.
-	result atomic.Pointer[result]
-	turned result // what it points to, unless it was a read
+	result     atomic.Pointer[result]
+	turnResult result // what it points to, unless it was a read
 
 	raw         wire.Raw // passes bytes through the gRPC codec: first the request, then the reply
 	replyHeader wire.Header
@@ -55,7 +55,7 @@ type call struct {
 
 // result is what a turn, or a read, has brought.
 type result struct {
-	said  *executor.Reply
+	reply *executor.Reply
 	value any // what the handler returned, while nobody in the chain replaced it
 }
 
@@ -68,11 +68,11 @@ func callFrom(ctx context.Context) *call {
 }
 
 // reads says whether the request is of a read-only method, and to be served without a turn.
-func (c *call) reads() bool { return c.header.SeqNum == 0 }
+func (c *call) isReadOnly() bool { return c.header.SeqNum == 0 }
 
 // serveUnary takes a call, whose bytes are there, through the server's chain to its turn.
 func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
-	caller, message, err := wire.CutMetadata(c.request)
+	caller, message, err := wire.SplitMetadata(c.request)
 	if err != nil {
 		return nil, errHeader(err)
 	}
@@ -80,11 +80,11 @@ func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 		return nil, err
 	}
 	c.invocation.Caller = caller
-	return c.invocation.Method.Through(ctx, message, throughChain)
+	return c.invocation.Method.Invoke(ctx, message, runChain)
 }
 
 // throughChain runs the server's chain around a call's turn.
-func throughChain(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+func runChain(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	c := callFrom(ctx)
 	c.invocation.Req, c.invocation.Handler = req, handler
 	return c.chain(ctx, req, info, c.turn)
@@ -126,10 +126,10 @@ func (c *call) process(ctx context.Context, m *member.Member, req any, next grpc
 		return result{}, member.ErrNotPrimary
 	case len(payload) > wire.MaxMessage: // too large to send between replicas
 		return result{}, errRequestTooLarge(len(payload))
-	case c.reads() && !method.Reads:
+	case c.isReadOnly() && !method.ReadOnly:
 		return result{}, errHeader(errors.New("a request without a seqNum, of a method that isn't read-only"))
 	}
-	orderedAt, err := m.Admit(ctx, &c.asks, &c.header, len(payload))
+	orderedAt, err := m.Admit(ctx, &c.req, &c.header, len(payload))
 	if err != nil {
 		return result{}, err
 	}
@@ -137,17 +137,17 @@ func (c *call) process(ctx context.Context, m *member.Member, req any, next grpc
 		m.Stats.Duplicates.Add(1)
 		return c.awaitLogged(ctx, m, orderedAt)
 	}
-	if !c.reads() {
-		c.asks.Message = m.Message(c.asks.MessageID, c.asks.AnsweredUpTo, method.Name, payload)
+	if !c.isReadOnly() {
+		c.req.Message = m.Message(c.req.MessageID, c.req.AnsweredUpTo, method.Name, payload)
 	}
 	value, dropped, err := c.runInterceptors(ctx, req, next)
 	switch executed := c.result.Load(); {
 	case executed != nil:
 		if err == nil && value == executed.value { // not replaced, so reuse the marshalled bytes
-			c.raw.Hold(executed.said.Payload)
+			c.raw.Init(executed.reply.Payload)
 			value = &c.raw
 		}
-		return result{executed.said, value}, err
+		return result{executed.reply, value}, err
 	case dropped: // an interceptor answered instead of the handler
 		return result{value: value}, err
 	default: // an interceptor returned while the handler is still running
@@ -163,7 +163,7 @@ func (c *call) runInterceptors(
 	returned := false
 	defer func() {
 		if !returned || c.result.Load() == nil {
-			dropped = c.asks.Drop()
+			dropped = c.req.Drop()
 		}
 	}()
 	value, err = next(ctx, req)
@@ -175,57 +175,57 @@ func (c *call) runInterceptors(
 // (FIG. 7), and executes the handler.
 func (c *call) turn(ctx context.Context, req any) (any, error) {
 	switch {
-	case !c.asks.Admitted():
+	case !c.req.Admitted():
 		return nil, errMissingInterceptor("Unary")
 	case req != c.invocation.Req:
 		return nil, errRequestReplaced(c.invocation.Method.Name)
-	case c.reads():
+	case c.isReadOnly():
 		return c.read(ctx)
 	}
-	o, err := c.asks.TakeTurn(ctx)
+	o, err := c.req.TakeTurn(ctx)
 	if err != nil {
 		if first := c.result.Load(); first != nil { // an interceptor calls its handler once more
-			return first.value, first.said.Err()
+			return first.value, first.reply.Err()
 		}
 		return nil, err
 	}
-	c.turned.said = new(executor.Reply)
+	c.turnResult.reply = new(executor.Reply)
 	defer func() { // however the handler ends
-		c.result.Store(&c.turned)
-		c.asks.EndTurn()
+		c.result.Store(&c.turnResult)
+		c.req.EndTurn()
 	}()
-	c.turned.value = c.asks.Execute(&c.invocation, o, c.turned.said)
-	return c.turned.value, c.turned.said.Err()
+	c.turnResult.value = c.req.Execute(&c.invocation, o, c.turnResult.reply)
+	return c.turnResult.value, c.turnResult.reply.Err()
 }
 
 // read executes a read-only method between turns.
 func (c *call) read(ctx context.Context) (any, error) {
-	var has struct {
+	var res struct {
 		result
-		reply executor.Reply
+		storage executor.Reply
 	}
-	has.said = &has.reply
-	value, err := c.asks.Read(ctx, &c.invocation, has.said)
+	res.reply = &res.storage
+	value, err := c.req.Read(ctx, &c.invocation, res.reply)
 	if err != nil {
 		return nil, err
 	}
-	has.value = value
-	if !c.result.CompareAndSwap(nil, &has.result) {
+	res.value = value
+	if !c.result.CompareAndSwap(nil, &res.result) {
 		first := c.result.Load() // of an interceptor that calls its handler once more
-		return first.value, first.said.Err()
+		return first.value, first.reply.Err()
 	}
-	return has.value, has.said.Err()
+	return res.value, res.reply.Err()
 }
 
 // awaitLogged waits until the reply log has the result of an ordered request.
 func (c *call) awaitLogged(ctx context.Context, m *member.Member, at orderstate.OrderNum) (result, error) {
-	switch logged := m.Machine.Await(ctx, c.asks.MessageID, at); {
+	switch logged := m.Executor.AwaitReply(ctx, c.req.MessageID, at); {
 	case logged == nil:
-		return result{}, member.GaveUp(ctx)
-	case logged.Ended:
-		return result{}, member.ErrNotKept
+		return result{}, member.WaitError(ctx)
+	case logged.Discarded:
+		return result{}, member.ErrReplyDiscarded
 	default:
-		c.raw.Hold(logged.Payload)
+		c.raw.Init(logged.Payload)
 		return result{logged, &c.raw}, logged.Err()
 	}
 }
@@ -233,14 +233,14 @@ func (c *call) awaitLogged(ctx context.Context, m *member.Member, at orderstate.
 // respond releases the reply (FIG. 8) or rejects the attempt, and sets the response metadata.
 func (c *call) respond(ctx context.Context, m *member.Member, res result, err error) (any, error) {
 	var header, trailer metadata.MD
-	if res.said == nil {
+	if res.reply == nil {
 		err = c.reject(m, err)
 	} else {
-		c.replyHeader = wire.Header{OrderNum: res.said.OrderNum, Code: wire.StatusCode(uint32(status.Code(err)))}
+		c.replyHeader = wire.Header{OrderNum: res.reply.OrderNum, Code: wire.StatusCode(uint32(status.Code(err)))}
 		if releaseErr := c.carrier.release(ctx, c); releaseErr != nil {
 			res.value, err = nil, c.reject(m, releaseErr)
 		} else {
-			header, trailer = res.said.Header, res.said.Trailer
+			header, trailer = res.reply.Header, res.reply.Trailer
 		}
 	}
 	mdErr := grpc.SetHeader(ctx, header)
@@ -257,10 +257,10 @@ func (c *call) respond(ctx context.Context, m *member.Member, res result, err er
 func (c *call) reject(m *member.Member, err error) error {
 	c.replyHeader = wire.Header{}
 	if m != nil {
-		c.replyHeader.SourceEpoch = m.Refuse(&c.asks)
+		c.replyHeader.SourceEpoch = m.Reject(&c.req)
 	}
-	if r, ok := err.(*member.RefusedError); ok {
-		c.replyHeader.Refusal = r.Refusal
+	if r, ok := err.(*member.RejectedError); ok {
+		c.replyHeader.RejectReason = r.Reason
 		return r.GRPCStatus().Err()
 	}
 	return err

@@ -24,7 +24,7 @@ import (
 
 // TestCallIsOneBlock: a call, with its two headers, fits in the allocator's block of 768 bytes, of
 // which eight are its own; the next larger one has 896.
-func TestCallIsOneBlock(t *testing.T) {
+func TestCallFitsAllocationSizeClass(t *testing.T) {
 	t.Parallel()
 	if size := unsafe.Sizeof(call{}); size > 768-8 {
 		t.Errorf("a call has %d bytes", size)
@@ -33,35 +33,35 @@ func TestCallIsOneBlock(t *testing.T) {
 
 // BenchmarkFrontDoor is what a call costs at a primary without backups, between gRPC and the
 // handler.
-func BenchmarkFrontDoor(b *testing.B) {
+func BenchmarkUnaryProcess(b *testing.B) {
 	ctx, end := context.WithCancelCause(b.Context())
 	defer end(nil)
 	now, log, limit := clock.System(), logs.Default(), budget.New(128<<20)
 	m := member.New(ctx, end, member.Config{
 		Self: election.Member{Name: "a", Incarnation: 1}, MinInSync: 1, Clock: now, Wall: time.Now, Log: log,
-		Store: storeguard.New(memory.NewStore().Client("test")), Machine: executor.New(executor.NewApp(nil, log, now), limit),
+		Store: storeguard.New(memory.NewStore().Client("test")), Executor: executor.New(executor.NewApp(nil, log, now), limit),
 		Memory: limit, Stats: new(member.Stats), Journal: new(journal.Memory), Quarantine: new(member.Quarantine),
 	})
-	l, err := m.Found(election.Group{ID: 7, Protocol: 1}, make([]byte, 32), 1)
+	l, err := m.Bootstrap(election.Group{ID: 7, Protocol: 1}, make([]byte, 32), 1)
 	if err != nil {
 		b.Fatal(err)
 	}
-	l.Extend(now()+time.Hour, true)
-	if _, _, err := l.Open(b.Context()); err != nil {
+	l.ExtendLease(now()+time.Hour, true)
+	if _, _, err := l.StartServing(b.Context()); err != nil {
 		b.Fatal(err)
 	}
-	source, err := m.Attachment(&pb.Hello{Nonce: make([]byte, 16)}, nil)
+	stream, err := m.NewClientStream(&pb.Hello{Nonce: make([]byte, 16)}, nil)
 	if err == nil {
-		err = source.Attach(b.Context())
+		err = stream.Attach(b.Context())
 	}
 	if err != nil {
 		b.Fatal(err)
 	}
-	welcome := source.Next().GetWelcome()
-	source.Detach()
+	welcome := stream.Next().GetWelcome()
+	stream.Detach()
 	reply := new(emptypb.Empty)
 	invocation := executor.Invocation{
-		Method:  executor.NewMethod("/a.B/C", nil, nil, executor.ChainInTurn(nil)),
+		Method:  executor.NewMethod("/a.B/C", nil, nil, executor.ChainInterceptors(nil)),
 		Req:     reply,
 		Handler: func(context.Context, any) (any, error) { return reply, nil },
 	}

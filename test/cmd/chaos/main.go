@@ -61,12 +61,12 @@ func main() {
 	c.Out = os.Stdout
 	var err error
 	if chaos.Inside() {
-		err = inside(c)
+		err = run(c)
 	} else {
-		err = outside(c, *without)
+		err = buildAndRun(c, *without)
 	}
 	if err != nil {
-		if !errors.Is(err, errSaid) {
+		if !errors.Is(err, errReported) {
 			fmt.Fprintln(os.Stderr, "chaos:", err)
 		}
 		os.Exit(1)
@@ -74,11 +74,11 @@ func main() {
 }
 
 // errSaid is what the process inside has said already.
-var errSaid = errors.New("it failed inside")
+var errReported = errors.New("it failed inside")
 
 // outside builds the processes, and makes the faults in namespaces if it can.
-func outside(c chaos.Config, without string) error {
-	if err := chaos.Possible(); err != nil && !c.Relays {
+func buildAndRun(c chaos.Config, without string) error {
+	if err := chaos.CheckNamespaces(); err != nil && !c.Relays {
 		fmt.Println(err)
 		c.Relays = true
 	}
@@ -98,7 +98,7 @@ func outside(c chaos.Config, without string) error {
 		}
 	}
 	if c.Relays {
-		err = inside(c)
+		err = run(c)
 	} else {
 		err = chaos.Enter([]string{
 			"-seed", fmt.Sprint(c.Seed), "-duration", c.Duration.String(), "-dir", c.Dir, "-bin", c.Bin,
@@ -109,7 +109,7 @@ func outside(c chaos.Config, without string) error {
 	}
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "chaos: logs are in", logs)
-		return errSaid
+		return errReported
 	}
 	return os.RemoveAll(dir)
 }
@@ -123,13 +123,13 @@ func levelNames(levels []understudy.Level) string {
 }
 
 // inside makes the faults.
-func inside(c chaos.Config) error {
+func run(c chaos.Config) error {
 	ctx, cancel := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 	defer cancel()
 	report, err := chaos.Run(ctx, c)
 	if err != nil {
 		fmt.Fprintf(os.Stdout, "%v\n(seed %d)\n", err, c.Seed)
-		err = errSaid
+		err = errReported
 	}
 	report.Write(os.Stdout)
 	return err

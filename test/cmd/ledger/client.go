@@ -31,16 +31,16 @@ type client struct {
 
 	mu       sync.Mutex // guards what follows
 	routes   map[string]string
-	begun    uint64
+	started  uint64
 	members  uint64 // of the chat, until now
 	accepted uint64
-	resting  chan struct{} // closed when callers shall make no more calls
-	news     chan struct{} // closed, and made anew, when a call was accepted
+	draining chan struct{} // closed when callers shall make no more calls
+	progress chan struct{} // closed, and made anew, when a call was accepted
 }
 
 func newClient(etcd, group, name, relay string, link *ledger.Link, log *slog.Logger) (*client, error) {
 	c := &client{name: name, link: link, direct: netfault.Via(relay),
-		resting: make(chan struct{}), news: make(chan struct{})}
+		draining: make(chan struct{}), progress: make(chan struct{})}
 	var err error
 	c.conn, err = connect(etcd, group, relay, c.dial, transport.WithMonitor(&c.monitor), transport.WithLogger(log))
 	return c, err
@@ -60,44 +60,44 @@ func (c *client) dial(ctx context.Context, addr string) (net.Conn, error) {
 	return c.dialled.Track(c.direct)(ctx, to)
 }
 
-func (c *client) answer(ctx context.Context, cmd ledger.Command) (ledger.Event, error) {
+func (c *client) handle(ctx context.Context, cmd ledger.Command) (ledger.Event, error) {
 	switch cmd.Do {
 	case ledger.DoLoad:
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		select {
-		case <-c.resting: // callers have rested, and new ones begin
-			c.resting = make(chan struct{})
+		case <-c.draining: // callers have rested, and new ones begin
+			c.draining = make(chan struct{})
 		default:
 		}
-		resting := c.resting
+		draining := c.draining
 		for range cmd.Load.Callers {
-			c.callers.Go(func() { c.caller(*cmd.Load, resting) })
+			c.callers.Go(func() { c.callLoop(*cmd.Load, draining) })
 		}
 		for range cmd.Load.Chats {
-			c.callers.Go(func() { c.chats(*cmd.Load, resting) })
+			c.callers.Go(func() { c.chatLoop(*cmd.Load, draining) })
 		}
 		return ledger.Event{}, nil
 	case ledger.DoAccepted:
 		return c.awaitAccepted(ctx, cmd.Count)
-	case ledger.DoRest:
+	case ledger.DoDrain:
 		c.mu.Lock()
 		select {
-		case <-c.resting:
+		case <-c.draining:
 		default:
-			close(c.resting)
+			close(c.draining)
 		}
 		c.mu.Unlock()
 		c.callers.Wait()
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		return ledger.Event{Calls: c.begun}, nil
+		return ledger.Event{Calls: c.started}, nil
 	case ledger.DoRoute:
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		c.routes = cmd.Routes
 		return ledger.Event{}, nil
-	case ledger.DoStrand:
+	case ledger.DoHalfOpen:
 		c.dialled.HalfOpen()
 		return ledger.Event{}, nil
 	case ledger.DoStats:
@@ -105,7 +105,7 @@ func (c *client) answer(ctx context.Context, cmd ledger.Command) (ledger.Event, 
 		return ledger.Event{Stats: &s}, nil
 	}
 	if cmd.Do == ledger.DoClock {
-		return answerClock(cmd)
+		return handleClock(cmd)
 	}
 	return ledger.Event{}, process.Unknown(cmd)
 }
@@ -113,13 +113,13 @@ func (c *client) answer(ctx context.Context, cmd ledger.Command) (ledger.Event, 
 func (c *client) awaitAccepted(ctx context.Context, count uint64) (ledger.Event, error) {
 	for {
 		c.mu.Lock()
-		accepted, news := c.accepted, c.news
+		accepted, progress := c.accepted, c.progress
 		c.mu.Unlock()
 		if accepted >= count {
 			return ledger.Event{}, nil
 		}
 		select {
-		case <-news:
+		case <-progress:
 		case <-ctx.Done():
 			return ledger.Event{}, fmt.Errorf("%d calls were accepted, not %d", accepted, count)
 		}
@@ -127,23 +127,23 @@ func (c *client) awaitAccepted(ctx context.Context, count uint64) (ledger.Event,
 }
 
 // caller makes one call after the other.
-func (c *client) caller(load ledger.Load, resting <-chan struct{}) {
+func (c *client) callLoop(load ledger.Load, draining <-chan struct{}) {
 	calls, padding := ledger.NewClient(c.conn), strings.Repeat("x", load.Padding)
 	for made := 0; load.Calls == 0 || made < load.Calls; made++ {
 		select {
-		case <-resting:
+		case <-draining:
 			return
 		case <-time.After(load.Pause):
 		}
 		c.mu.Lock()
-		c.begun++
-		call := ledger.Call{Call: c.begun}
+		c.started++
+		call := ledger.Call{Call: c.started}
 		c.mu.Unlock()
 
 		ctx, cancel := context.WithTimeout(context.Background(), load.Deadline)
 		var err error
 		call.Start = process.Now()
-		call.Place, err = calls.Append(ctx, ledger.Entry{Client: c.name, Call: call.Call}, padding)
+		call.Position, err = calls.Append(ctx, ledger.Entry{Client: c.name, Call: call.Call}, padding)
 		call.End = process.Now()
 		cancel()
 		if err != nil {
@@ -151,18 +151,18 @@ func (c *client) caller(load ledger.Load, resting <-chan struct{}) {
 		}
 		// The test knows of it before the caller goes on: it counts, even if this process is killed
 		// now.
-		c.link.Tell(ledger.Event{Call: &call})
+		c.link.Notify(ledger.Event{Call: &call})
 		if call.Code == codes.OK {
-			c.accepts()
+			c.countAccepted()
 		}
 	}
 }
 
 // accepts counts a call that was accepted.
-func (c *client) accepts() {
+func (c *client) countAccepted() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.accepted++
-	close(c.news)
-	c.news = make(chan struct{})
+	close(c.progress)
+	c.progress = make(chan struct{})
 }

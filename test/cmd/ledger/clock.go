@@ -11,4 +11,4 @@ import (
 // sets it; it needs a changed package time, which package chaos makes.
 var stepClock = func(time.Duration) error { return errors.New("this process has the machine's clock") }
 
-func answerClock(c ledger.Command) (ledger.Event, error) { return ledger.Event{}, stepClock(c.Off) }
+func handleClock(c ledger.Command) (ledger.Event, error) { return ledger.Event{}, stepClock(c.Offset) }

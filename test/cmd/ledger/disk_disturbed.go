@@ -11,43 +11,43 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
-// ailing is a disk that is slow, hangs or fails, as the test says.
-type ailing struct {
+// faultyDisk is a disk that is slow, hangs or fails, as the test says.
+type faultyDisk struct {
 	mu      sync.Mutex // guards what follows
 	now     ledger.Disk
 	changed chan struct{} // closed, and made anew, when that changes
 }
 
 func init() {
-	a := &ailing{changed: make(chan struct{})}
-	disturb, disk.Disturb = a.set, a.suffer
+	f := &faultyDisk{changed: make(chan struct{})}
+	disturb, disk.Disturb = f.set, f.inject
 }
 
-func (a *ailing) set(d ledger.Disk) error {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	a.now = d
-	close(a.changed)
-	a.changed = make(chan struct{})
+func (f *faultyDisk) set(d ledger.Disk) error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.now = d
+	close(f.changed)
+	f.changed = make(chan struct{})
 	return nil
 }
 
-// suffer is what an operation does before it begins.
-func (a *ailing) suffer() error {
+// inject is what an operation does before it begins.
+func (f *faultyDisk) inject() error {
 	for {
-		a.mu.Lock()
-		now, changed := a.now, a.changed
-		a.mu.Unlock()
+		f.mu.Lock()
+		now, changed := f.now, f.changed
+		f.mu.Unlock()
 		switch {
 		case now.Fails:
 			return syscall.EIO
 		case now.Hangs:
 			<-changed
 			continue
-		case now.Takes > 0:
+		case now.Delay > 0:
 			select {
 			case <-changed:
-			case <-time.After(now.Takes):
+			case <-time.After(now.Delay):
 			}
 		}
 		return nil

@@ -44,7 +44,7 @@ func run() error {
 	})
 	log := slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	link := process.NewLink[ledger.Command, ledger.Event](os.Stdout)
-	link.Tell(ledger.Event{}) // it has begun
+	link.Notify(ledger.Event{}) // it has begun
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	switch os.Args[1] {
@@ -57,9 +57,9 @@ func run() error {
 		ballast := flags.Int("ballast", 0, "bytes of a state that begins here")
 		tlsDir := flags.String("peer-tls", "",
 			"folder of the certificate by which replicas know each other, see WriteTLS")
-		behind := flags.String("behind", "", "another group, whose journal is asked to write entries down, too")
-		folder := flags.String("disk", "", "folder of what the replica keeps on disk")
-		keeps := flags.String("durability", "Sync", "of that: Async or Sync")
+		downstream := flags.String("behind", "", "another group, whose journal is asked to write entries down, too")
+		dir := flags.String("disk", "", "folder of what the replica keeps on disk")
+		durability := flags.String("durability", "Sync", "of that: Async or Sync")
 		replaced := flags.String("replace-group", "", "the id of a group that is given up, and begun anew")
 		_ = flags.Parse(os.Args[2:])
 		level, err := understudy.ParseLevel(*levelName)
@@ -67,13 +67,13 @@ func run() error {
 			return err
 		}
 		r := &member{
-			journal: ledger.New(*ballast), link: link, group: *group,
+			service: ledger.New(*ballast), link: link, group: *group,
 			host: *host, port: *port, peerPort: *peerPort, relay: *relay, tlsDir: *tlsDir,
-			replaced: *replaced, behind: *behind, folder: *folder, keeps: *keeps,
+			replaced: *replaced, downstream: *downstream, dir: *dir, durability: *durability,
 		}
 		go func() {
 			defer cancel()
-			if err := link.Serve(ctx, os.Stdin, r.answer); err != nil {
+			if err := link.Serve(ctx, os.Stdin, r.handle); err != nil {
 				log.Error("control", "error", err)
 			}
 		}()
@@ -85,7 +85,7 @@ func run() error {
 			return err
 		}
 		defer c.conn.Close()
-		return link.Serve(ctx, os.Stdin, c.answer)
+		return link.Serve(ctx, os.Stdin, c.handle)
 	default:
 		return fmt.Errorf("%q is neither replica nor client", os.Args[1])
 	}

@@ -27,20 +27,20 @@ import (
 
 // member is a replica's process.
 type member struct {
-	journal  *ledger.Journal
-	link     *ledger.Link
-	group    string
-	host     string
-	port     int    // of clients; 0 for a free one
-	peerPort int    // of the other replicas; 0 for a free one
-	relay    string // "" for none
-	tlsDir   string // "" for plaintext among the replicas
-	replaced string // "" for none
-	behind   string // another group; "" for none
-	folder   string // of what it keeps on disk; "" for none
-	keeps    string // Async or Sync
-	dialled  netfault.ConnSet
-	replica  *replica.Replica
+	service    *ledger.Service
+	link       *ledger.Link
+	group      string
+	host       string
+	port       int    // of clients; 0 for a free one
+	peerPort   int    // of the other replicas; 0 for a free one
+	relay      string // "" for none
+	tlsDir     string // "" for plaintext among the replicas
+	replaced   string // "" for none
+	downstream string // another group; "" for none
+	dir        string // of what it keeps on disk; "" for none
+	durability string // Async or Sync
+	dialled    netfault.ConnSet
+	replica    *replica.Replica
 }
 
 // serve serves the journal until ctx ends: a stock gRPC server and four lines.
@@ -62,15 +62,15 @@ func (m *member) serve(
 		return err
 	}
 	options := []replica.Option{
-		replica.Name(name), replica.Level(level), replica.MinInSync(minInSync), replica.Logger(log),
-		replica.Peers(peers, client, server), replica.PeerDialer(m.dialled.Track(netfault.DialTCP)),
-		replica.OnFailover(func(f replica.Failover) { m.link.Tell(ledger.Event{Failover: &f}) }),
+		replica.WithName(name), replica.WithLevel(level), replica.WithMinInSync(minInSync), replica.WithLogger(log),
+		replica.WithPeerListener(peers, client, server), replica.WithPeerDialer(m.dialled.Track(netfault.DialTCP)),
+		replica.WithFailoverHook(func(f replica.Failover) { m.link.Notify(ledger.Event{Failover: &f}) }),
 	}
 	if m.tlsDir == "" && !net.ParseIP(m.host).IsLoopback() {
-		options = append(options, replica.InsecurePeers())
+		options = append(options, replica.WithInsecurePeers())
 	}
 	if m.replaced != "" {
-		options = append(options, replica.ReplaceGroup(m.replaced))
+		options = append(options, replica.WithReplaceGroup(m.replaced))
 	}
 	if m.relay != "" {
 		client, err := dialEtcd(m.relay, strings.Split(etcd, ","))
@@ -78,33 +78,33 @@ func (m *member) serve(
 			return err
 		}
 		defer client.Close()
-		options = append(options, replica.PeerDialer(m.dialled.Track(netfault.Via(m.relay))),
-			replica.Store(election.NewEtcd(client, m.group)))
+		options = append(options, replica.WithPeerDialer(m.dialled.Track(netfault.Via(m.relay))),
+			replica.WithElection(election.NewEtcd(client, m.group)))
 	}
-	if m.folder != "" {
-		j, err := disk.Open(m.folder, durabilities[m.keeps])
+	if m.dir != "" {
+		j, err := disk.Open(m.dir, durabilities[m.durability])
 		if err != nil {
 			return err
 		}
 		defer j.Close()
-		options = append(options, replica.Journal(j))
+		options = append(options, replica.WithJournal(j))
 	}
-	if m.behind != "" {
-		conn, err := connect(etcd, m.behind, m.relay, m.dialled.Track(netfault.Via(m.relay)), transport.FromTurns(),
+	if m.downstream != "" {
+		conn, err := connect(etcd, m.downstream, m.relay, m.dialled.Track(netfault.Via(m.relay)), transport.WithHandlerCallsOnly(),
 			transport.WithLogger(log))
 		if err != nil {
 			return err
 		}
 		defer conn.Close()
-		m.journal.Asks(ledger.NewClient(conn), m.group)
+		m.service.SetDownstream(ledger.NewClient(conn), m.group)
 	}
-	m.replica, err = replica.Join(ctx, "etcd://"+etcd+"/"+m.group, replica.State(m.journal), options...)
+	m.replica, err = replica.New(ctx, "etcd://"+etcd+"/"+m.group, replica.State(m.service), options...)
 	if err != nil {
 		return err
 	}
 	s := grpc.NewServer(interceptor.ServerOptions(m.replica)...)
-	m.journal.Register(m.replica.Registrar(s))
-	m.link.Tell(ledger.Event{Addr: lis.Addr().String()})
+	m.service.Register(m.replica.Registrar(s))
+	m.link.Notify(ledger.Event{Addr: lis.Addr().String()})
 	go m.watch(ctx)
 	terminated := make(chan os.Signal, 1)
 	signal.Notify(terminated, syscall.SIGTERM)
@@ -122,16 +122,16 @@ func (m *member) listen(port int) (net.Listener, error) {
 
 // watch tells the test when this replica's part in the group changes.
 func (m *member) watch(ctx context.Context) {
-	var told replica.Status
+	var reported replica.Status
 	tick := time.NewTicker(5 * time.Millisecond)
 	defer tick.Stop()
 	for {
 		now := m.replica.Status()
 		part := replica.Status{Role: now.Role, Name: now.Name, Primary: now.Primary, Epoch: now.Epoch,
-			InSync: now.InSync, Suspect: now.Suspect}
-		if !reflect.DeepEqual(part, told) {
-			m.link.Tell(ledger.Event{Status: &now})
-			told = part
+			InSync: now.InSync, StoreError: now.StoreError}
+		if !reflect.DeepEqual(part, reported) {
+			m.link.Notify(ledger.Event{Status: &now})
+			reported = part
 		}
 		select {
 		case <-tick.C:
@@ -141,31 +141,31 @@ func (m *member) watch(ctx context.Context) {
 	}
 }
 
-func (m *member) answer(ctx context.Context, c ledger.Command) (ledger.Event, error) {
+func (m *member) handle(ctx context.Context, c ledger.Command) (ledger.Event, error) {
 	switch c.Do {
 	case ledger.DoDump:
-		d := m.journal.Dump()
+		d := m.service.Dump()
 		return ledger.Event{Dump: &d}, nil
 	case ledger.DoDigest:
-		d := m.journal.Dump()
+		d := m.service.Dump()
 		d.Entries = nil
 		return ledger.Event{Dump: &d}, nil
 	case ledger.DoExecuted:
-		return m.executed(ctx, c.Count)
+		return m.awaitExecuted(ctx, c.Count)
 	case ledger.DoDisk:
 		return ledger.Event{}, disturb(*c.Disk)
-	case ledger.DoStrand:
+	case ledger.DoHalfOpen:
 		m.dialled.HalfOpen()
 		return ledger.Event{}, nil
 	}
 	if c.Do == ledger.DoClock {
-		return answerClock(c)
+		return handleClock(c)
 	}
 	return ledger.Event{}, process.Unknown(c)
 }
 
 // executed waits until this replica has executed so far.
-func (m *member) executed(ctx context.Context, count uint64) (ledger.Event, error) {
+func (m *member) awaitExecuted(ctx context.Context, count uint64) (ledger.Event, error) {
 	tick := time.NewTicker(5 * time.Millisecond)
 	defer tick.Stop()
 	for {

@@ -27,8 +27,8 @@ func main() {
 		limits := modelcheck.Within(*mem, cmp.Or(*states, scope.Bound))
 		limits.Walks = *walks
 		r := modelcheck.Search(scope, limits)
-		fmt.Printf("%v  %s\n", r, scope.Why)
-		failed, total = failed || r.Broken != nil, total+r.States
+		fmt.Printf("%v  %s\n", r, scope.Description)
+		failed, total = failed || r.Violation != nil, total+r.States
 	}
 	fmt.Printf("%d states in all\n", total)
 	if failed {

@@ -19,15 +19,15 @@ var Steady = ledger.Load{Callers: 4, Pause: 10 * time.Millisecond, Deadline: 20 
 type Client struct {
 	Name string
 
-	c       *Cluster
-	process *ledger.Process
-	killed  bool
-	rested  bool
-	begun   uint64
+	c        *Cluster
+	process  *ledger.Process
+	killed   bool
+	finished bool
+	started  uint64
 
 	// Guarded by Cluster.mu:
-	calls []ledger.Call
-	heard []ledger.Heard
+	calls    []ledger.Call
+	received []ledger.Received
 }
 
 // StartClient starts a client, which makes no calls yet; args are further arguments of its process.
@@ -39,19 +39,19 @@ func (c *Cluster) StartClient(name string, args ...string) *Client {
 		if e.Call != nil {
 			c.broadcast(func() { x.calls = append(x.calls, *e.Call) })
 		}
-		if e.Heard != nil {
-			c.broadcast(func() { x.heard = append(x.heard, *e.Heard) })
+		if e.Received != nil {
+			c.broadcast(func() { x.received = append(x.received, *e.Received) })
 		}
 	})
 	c.clients = append(c.clients, x)
 	return x
 }
 
-func (x *Client) ask(cmd ledger.Command) ledger.Event {
+func (x *Client) command(cmd ledger.Command) ledger.Event {
 	x.c.t.Helper()
-	e, err := x.process.Ask(x.c.ctx, cmd)
+	e, err := x.process.Call(x.c.ctx, cmd)
 	if err != nil {
-		x.c.vain(err.Error())
+		x.c.failTimeout(err.Error())
 	}
 	return e
 }
@@ -59,7 +59,7 @@ func (x *Client) ask(cmd ledger.Command) ledger.Event {
 // Load makes callers begin, until Rest, or until each has made its calls.
 func (x *Client) Load(l ledger.Load) {
 	x.c.t.Helper()
-	x.ask(ledger.Command{Do: ledger.DoLoad, Load: &l})
+	x.command(ledger.Command{Do: ledger.DoLoad, Load: &l})
 }
 
 // accepted is how many calls were accepted until now, as far as the test knows.
@@ -75,7 +75,7 @@ func (x *Client) accepted() (n int) {
 // Await waits until so many further calls were accepted.
 func (x *Client) Await(further int) {
 	x.c.t.Helper()
-	x.ask(ledger.Command{Do: ledger.DoAccepted, Count: uint64(x.accepted() + further)})
+	x.command(ledger.Command{Do: ledger.DoAccepted, Count: uint64(x.accepted() + further)})
 }
 
 // AwaitHeld waits until r has executed so many calls whose replies the client hasn't accepted.
@@ -94,7 +94,7 @@ func (x *Client) AwaitHeld(r *Replica, calls int) {
 		select {
 		case <-tick:
 		case <-x.c.ctx.Done():
-			x.c.vain(x.Name + "'s replies are held up")
+			x.c.failTimeout(x.Name + "'s replies are held up")
 		}
 	}
 }
@@ -120,37 +120,37 @@ func (x *Client) AwaitFailed(further int) {
 // has ended.
 func (x *Client) Idle() {
 	x.c.t.Helper()
-	x.begun = x.ask(ledger.Command{Do: ledger.DoRest}).Calls
-	x.c.await(x.Name+"'s ledger", func() bool { return len(x.calls) == int(x.begun) })
+	x.started = x.command(ledger.Command{Do: ledger.DoDrain}).Calls
+	x.c.await(x.Name+"'s ledger", func() bool { return len(x.calls) == int(x.started) })
 }
 
 // Rest is Idle for good.
-func (x *Client) Rest() {
+func (x *Client) Finish() {
 	x.c.t.Helper()
 	x.Idle()
-	x.rested = true
+	x.finished = true
 }
 
 // Route makes the client dial addresses as routes says: another one, or none if it is empty.
 // Connections that there are stay as they are.
 func (x *Client) Route(routes map[string]string) {
 	x.c.t.Helper()
-	x.ask(ledger.Command{Do: ledger.DoRoute, Routes: routes})
+	x.command(ledger.Command{Do: ledger.DoRoute, Routes: routes})
 }
 
 // Strand leaves the connections to replicas that the client has half-open: nothing that an end
 // sends arrives, ever.
-func (x *Client) Strand() time.Duration {
+func (x *Client) HalfOpen() time.Duration {
 	x.c.t.Helper()
-	at := x.c.did("client %s's connections are half-open", x.Name)
-	x.ask(ledger.Command{Do: ledger.DoStrand})
+	at := x.c.record("client %s's connections are half-open", x.Name)
+	x.command(ledger.Command{Do: ledger.DoHalfOpen})
 	return at
 }
 
 // Stop is SIGSTOP. It returns when the process stands still.
 func (x *Client) Stop() {
 	x.c.t.Helper()
-	x.c.did("client %s is stopped", x.Name)
+	x.c.record("client %s is stopped", x.Name)
 	if err := x.process.Stop(); err != nil {
 		x.c.t.Fatal(err)
 	}
@@ -159,7 +159,7 @@ func (x *Client) Stop() {
 // Continue is SIGCONT.
 func (x *Client) Continue() {
 	x.c.t.Helper()
-	x.c.did("client %s goes on", x.Name)
+	x.c.record("client %s goes on", x.Name)
 	if err := x.process.Continue(); err != nil {
 		x.c.t.Fatal(err)
 	}
@@ -168,13 +168,13 @@ func (x *Client) Continue() {
 // Stats is what the library's client has counted.
 func (x *Client) Stats() transport.Stats {
 	x.c.t.Helper()
-	return *x.ask(ledger.Command{Do: ledger.DoStats}).Stats
+	return *x.command(ledger.Command{Do: ledger.DoStats}).Stats
 }
 
 // Kill is kill -9.
 func (x *Client) Kill() time.Duration {
 	x.c.t.Helper()
-	at := x.c.did("client %s is killed", x.Name)
+	at := x.c.record("client %s is killed", x.Name)
 	x.process.KillAndWait()
 	x.killed = true
 	return at
@@ -188,8 +188,8 @@ func (x *Client) Calls() []ledger.Call {
 }
 
 // Heard returns a copy of what the client's members of the chat have heard until now.
-func (x *Client) Heard() []ledger.Heard {
+func (x *Client) Received() []ledger.Received {
 	x.c.mu.Lock()
 	defer x.c.mu.Unlock()
-	return append([]ledger.Heard(nil), x.heard...)
+	return append([]ledger.Received(nil), x.received...)
 }

@@ -39,7 +39,7 @@ import (
 )
 
 // patience is how long a test may take; then whatever it waits for is said not to happen.
-const patience = 60 * time.Second
+const testTimeout = 60 * time.Second
 
 const group = "journal"
 
@@ -63,7 +63,7 @@ type Cluster struct {
 
 	replicas []*Replica
 	clients  []*Client
-	others   []*Other
+	extras   []*Extra
 
 	mu      sync.Mutex    // guards what follows, and what replicas and clients say is guarded so
 	changed chan struct{} // closed, and made anew, when anything changes
@@ -89,7 +89,7 @@ func NewOn(t *testing.T, level understudy.Level, etcds ...*etcdproc.Server) *Clu
 	if err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithTimeoutCause(context.Background(), patience, errors.New("the test's patience is over"))
+	ctx, cancel := context.WithTimeoutCause(context.Background(), testTimeout, errors.New("the test's patience is over"))
 	c := &Cluster{Etcd: etcds[0], Etcds: etcds, t: t, ctx: ctx, level: level, changed: make(chan struct{})}
 	c.binary = binary
 	if dir := os.Getenv(LogsVariable); dir != "" {
@@ -115,7 +115,7 @@ func NewOn(t *testing.T, level understudy.Level, etcds ...*etcdproc.Server) *Clu
 		}
 	}()
 	t.Cleanup(func() {
-		c.end()
+		c.shutdown()
 		cancel()
 		<-watched
 		c.closeStore(client)
@@ -130,7 +130,7 @@ func (c *Cluster) closeStore(client *clientv3.Client) {
 }
 
 // end kills every process, and shows the ends of their logs if the test has failed.
-func (c *Cluster) end() {
+func (c *Cluster) shutdown() {
 	for _, r := range c.replicas {
 		if r.process != nil {
 			r.process.KillAndWait()
@@ -139,7 +139,7 @@ func (c *Cluster) end() {
 	for _, x := range c.clients {
 		x.process.KillAndWait()
 	}
-	for _, o := range c.others {
+	for _, o := range c.extras {
 		o.Kill()
 	}
 	c.searchLogs()
@@ -194,7 +194,7 @@ func (c *Cluster) showLogs() {
 	}
 }
 
-const pause = 200 * time.Millisecond
+const pollInterval = 200 * time.Millisecond
 
 // broadcast makes a change that somebody may wait for.
 func (c *Cluster) broadcast(change func()) {
@@ -217,16 +217,16 @@ func (c *Cluster) await(what string, cond func() bool) {
 		}
 		select {
 		case <-changed:
-		case <-time.After(pause): // what etcd says is told late, or never, after its data was replaced
+		case <-time.After(pollInterval): // what etcd says is told late, or never, after its data was replaced
 		case <-c.ctx.Done():
-			c.vain(what)
+			c.failTimeout(what)
 		}
 	}
 }
 
 // vain ends the test, whose patience is over. The replicas' logs then say what each of their
 // goroutines was doing.
-func (c *Cluster) vain(what string) {
+func (c *Cluster) failTimeout(what string) {
 	c.t.Helper()
 	c.t.Errorf("in vain: %s\n%s", what, c.describe())
 	for _, r := range c.replicas {
@@ -248,7 +248,7 @@ func (c *Cluster) describe() string {
 		switch {
 		case r.stopped:
 			how = "stopped"
-		case r.process != nil && r.process.Ended():
+		case r.process != nil && r.process.Exited():
 			how = fmt.Sprintf("ended by itself (%v)", r.process.Err)
 		case r.process != nil:
 			how = "running"
@@ -262,7 +262,7 @@ func (c *Cluster) describe() string {
 }
 
 // did notes a fault, and returns when.
-func (c *Cluster) did(format string, args ...any) time.Duration {
+func (c *Cluster) record(format string, args ...any) time.Duration {
 	f := fault{process.Now(), fmt.Sprintf(format, args...)}
 	c.broadcast(func() { c.faults = append(c.faults, f) })
 	return f.at
@@ -275,7 +275,7 @@ func (c *Cluster) Level() understudy.Level { return c.level }
 func (c *Cluster) Now() time.Duration { return process.Now() }
 
 // Last is how long a fault lasts: the test's goroutine does nothing meanwhile.
-func (c *Cluster) Last(d time.Duration) { time.Sleep(d) }
+func (c *Cluster) Sleep(d time.Duration) { time.Sleep(d) }
 
 // StartReplicas starts replicas of these names, one after the other so that the first one makes the
 // group, and waits until all are in-sync.
@@ -298,7 +298,7 @@ func (c *Cluster) AwaitPrimary(above uint64) *Replica {
 	c.t.Helper()
 	var primary *Replica
 	c.await(fmt.Sprintf("a primary in an epoch above %d", above), func() bool {
-		primary = c.leader()
+		primary = c.currentPrimary()
 		return primary != nil && primary.status.Epoch > above
 	})
 	return primary
@@ -312,7 +312,7 @@ func (c *Cluster) AwaitElected(above uint64) *Replica {
 	c.await(fmt.Sprintf("an election above epoch %d", above), func() bool {
 		for _, r := range c.replicas {
 			if r.process != nil && r.status.Epoch > above &&
-				(r.status.Role == replica.TakingOver || r.status.Role == replica.Leading) {
+				(r.status.Role == replica.RoleTakingOver || r.status.Role == replica.RolePrimary) {
 				elected = r
 			}
 		}
@@ -322,15 +322,15 @@ func (c *Cluster) AwaitElected(above uint64) *Replica {
 }
 
 // leader is the running replica that leads in the highest epoch. mu is held.
-func (c *Cluster) leader() *Replica {
-	var leader *Replica
+func (c *Cluster) currentPrimary() *Replica {
+	var primary *Replica
 	for _, r := range c.replicas {
-		if r.process != nil && !r.stopped && r.status.Role == replica.Leading &&
-			(leader == nil || r.status.Epoch > leader.status.Epoch) {
-			leader = r
+		if r.process != nil && !r.stopped && r.status.Role == replica.RolePrimary &&
+			(primary == nil || r.status.Epoch > primary.status.Epoch) {
+			primary = r
 		}
 	}
-	return leader
+	return primary
 }
 
 // AwaitInSync waits until just these replicas are in-sync, their processes of now: one leads and
@@ -339,26 +339,26 @@ func (c *Cluster) AwaitInSync(names ...string) {
 	c.t.Helper()
 	names = slices.Sorted(slices.Values(names))
 	c.await(fmt.Sprintf("%v in-sync", names), func() bool {
-		leader := c.leader()
-		if leader == nil {
+		primary := c.currentPrimary()
+		if primary == nil {
 			return false
 		}
 		for _, r := range c.replicas {
-			if !slices.Contains(names, r.Name) || r == leader {
+			if !slices.Contains(names, r.Name) || r == primary {
 				continue
 			}
-			if r.process == nil || r.stopped || r.status.Role != replica.Following ||
-				r.status.Epoch != leader.status.Epoch {
+			if r.process == nil || r.stopped || r.status.Role != replica.RoleBackup ||
+				r.status.Epoch != primary.status.Epoch {
 				return false
 			}
 		}
-		return c.storeSays(leader.status.Epoch, names)
+		return c.storeHasInSync(primary.status.Epoch, names)
 	})
 }
 
 // storeSays asks etcd who is in-sync. A replica's process follows after it has registered, so that
 // what is asked now can't be about an earlier process of that name.
-func (c *Cluster) storeSays(epoch uint64, names []string) bool {
+func (c *Cluster) storeHasInSync(epoch uint64, names []string) bool {
 	ctx, cancel := context.WithTimeout(c.ctx, time.Second)
 	defer cancel()
 	s, err := c.store.Read(ctx)

@@ -25,8 +25,8 @@ type Result struct {
 func (c *Cluster) Finish() *Result {
 	c.t.Helper()
 	for _, x := range c.clients {
-		if !x.killed && !x.rested {
-			x.Rest()
+		if !x.killed && !x.finished {
+			x.Finish()
 		}
 	}
 	var running []*Replica
@@ -38,18 +38,18 @@ func (c *Cluster) Finish() *Result {
 	}
 	c.AwaitInSync(names...)
 	primary := c.Primary()
-	reference := c.settled(primary, running)
+	reference := c.awaitConvergence(primary, running)
 
 	result := &Result{c: c}
 	for _, x := range c.clients {
 		result.Ledgers = append(result.Ledgers, Ledger{
-			Client: x.Name, Killed: x.killed, Forgiven: x.killed && c.level < understudy.Stable, Begun: x.begun,
-			Calls: x.Calls(), Heard: x.Heard(),
+			Client: x.Name, Killed: x.killed, LossAllowed: x.killed && c.level < understudy.Stable, Started: x.started,
+			Calls: x.Calls(), Received: x.Received(),
 		})
 	}
-	result.Verdict = Judge(reference.Entries, result.Ledgers)
+	result.Verdict = Check(reference.Entries, result.Ledgers)
 	c.t.Logf("%v; the longest call took %v", result.Verdict, Longest(result.Ledgers, 0, never).Round(time.Millisecond))
-	if !result.Sound() || reference.Backward > 0 {
+	if !result.OK() || reference.Backward > 0 {
 		c.t.Errorf("the service broke its promises: time went back %d times; %v", reference.Backward, result.Findings)
 	}
 	return result
@@ -57,26 +57,26 @@ func (c *Cluster) Finish() *Result {
 
 // settled waits until all replicas have executed the same turns, compares their states, and returns
 // the primary's. Sessions may expire meanwhile, which are turns that leave the journal as it is.
-func (c *Cluster) settled(primary *Replica, all []*Replica) ledger.Dump {
+func (c *Cluster) awaitConvergence(primary *Replica, all []*Replica) ledger.Dump {
 	c.t.Helper()
-	count := primary.executed(0)
+	count := primary.awaitExecuted(0)
 	reference := primary.dump()
 	for _, r := range all {
-		r.executed(count)
+		r.awaitExecuted(count)
 		d := r.dump()
 		if d.Digest != reference.Digest || len(d.Entries) != len(reference.Entries) ||
 			d.Backward != reference.Backward || d.Ballast != reference.Ballast || d.Sum != reference.Sum {
 			c.t.Errorf("%s differs from the primary %s: %d entries and %d, %d bytes of ballast and %d; the first "+
 				"difference is at %d",
 				r.Name, primary.Name, len(d.Entries), len(reference.Entries), d.Ballast, reference.Ballast,
-				difference(d.Entries, reference.Entries))
+				firstDifference(d.Entries, reference.Entries))
 		}
 	}
 	return reference
 }
 
 // difference is the first place at which two histories differ.
-func difference(a, b []ledger.Entry) int {
+func firstDifference(a, b []ledger.Entry) int {
 	for i := range min(len(a), len(b)) {
 		if a[i] != b[i] {
 			return i + 1
@@ -92,7 +92,7 @@ func (r *Result) NoneFailed() *Result {
 }
 
 // FailedOnly fails the test if any call has failed with another code.
-func (r *Result) FailedOnly(may ...codes.Code) *Result {
+func (r *Result) FailedOnly(allowed ...codes.Code) *Result {
 	r.c.t.Helper()
 	shown := 0
 	for _, l := range r.Ledgers {
@@ -101,7 +101,7 @@ func (r *Result) FailedOnly(may ...codes.Code) *Result {
 			if call.Code == codes.OK {
 				continue
 			}
-			for _, code := range may {
+			for _, code := range allowed {
 				if call.Code == code {
 					continue calls
 				}
@@ -120,7 +120,7 @@ func (r *Result) FailedOnly(may ...codes.Code) *Result {
 
 // HeldUp is the longest of the calls that these clients, or all, had in flight between two times;
 // it is logged.
-func (r *Result) HeldUp(what string, from, to time.Duration, clients ...*Client) time.Duration {
+func (r *Result) MaxLatency(what string, from, to time.Duration, clients ...*Client) time.Duration {
 	r.c.t.Helper()
 	ledgers := slices.DeleteFunc(slices.Clone(r.Ledgers), func(l Ledger) bool {
 		return len(clients) > 0 && !slices.ContainsFunc(clients, func(x *Client) bool { return x.Name == l.Client })

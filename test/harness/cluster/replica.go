@@ -43,7 +43,7 @@ func (c *Cluster) StartReplica(name string, args ...string) *Replica {
 }
 
 // StartReplicaOnItsPort is StartReplica, where clients find all its processes at one address, too.
-func (c *Cluster) StartReplicaOnItsPort(name string) *Replica {
+func (c *Cluster) StartReplicaOnFixedPort(name string) *Replica {
 	c.t.Helper()
 	return c.StartReplica(name, "-port", c.freePort())
 }
@@ -78,8 +78,8 @@ func (r *Replica) Start() {
 	}
 	p := r.start()
 	r.c.broadcast(func() { r.process, r.stopped = p, false })
-	r.c.await(r.Name+" listens", func() bool { return r.addr != "" || p.Ended() })
-	if p.Ended() {
+	r.c.await(r.Name+" listens", func() bool { return r.addr != "" || p.Exited() })
+	if p.Exited() {
 		r.c.t.Fatalf("%s ended at once: %v\n%s", r.Name, p.Err, r.Log())
 	}
 }
@@ -92,7 +92,7 @@ func (r *Replica) StartWith(args ...string) {
 }
 
 // Replace starts a process that gives the group with this id up, and begins it anew.
-func (r *Replica) Replace(group uint64) {
+func (r *Replica) ReplaceGroup(group uint64) {
 	r.c.t.Helper()
 	r.args = append(r.args, "-replace-group", fmt.Sprintf("%x", group))
 	r.Start()
@@ -103,11 +103,11 @@ func (r *Replica) start() *ledger.Process {
 	r.c.mu.Lock()
 	r.addr, r.status = "", replica.Status{}
 	r.c.mu.Unlock()
-	r.c.did("%s is started", r.Name)
-	p := r.c.launch(r.Name, r.arguments(r.peerPort), r.said)
+	r.c.record("%s is started", r.Name)
+	p := r.c.launch(r.Name, r.arguments(r.peerPort), r.handleEvent)
 	go func() {
 		<-p.Done
-		r.c.did("%s exited: %v", r.Name, p.Err)
+		r.c.record("%s exited: %v", r.Name, p.Err)
 	}()
 	return p
 }
@@ -118,7 +118,7 @@ func (r *Replica) arguments(peerPort string) []string {
 	}, r.args...)
 }
 
-func (r *Replica) said(e ledger.Event) {
+func (r *Replica) handleEvent(e ledger.Event) {
 	r.c.broadcast(func() {
 		switch {
 		case e.Addr != "":
@@ -133,20 +133,20 @@ func (r *Replica) said(e ledger.Event) {
 
 // Rival starts another process of the same name, on ports of its own, while the first one lives,
 // waits until the rival has ended, and returns its log and how it ended.
-func (r *Replica) Rival() (log string, err error) {
+func (r *Replica) RunDuplicate() (log string, err error) {
 	r.c.t.Helper()
-	rival := r.Beside("rival", r.arguments("0")...)
-	defer rival.Kill()
+	duplicate := r.StartExtra("rival", r.arguments("0")...)
+	defer duplicate.Kill()
 	select {
-	case <-rival.process.Done:
+	case <-duplicate.process.Done:
 	case <-r.c.ctx.Done():
-		r.c.vain("the rival's end")
+		r.c.failTimeout("the rival's end")
 	}
-	return rival.Log(), rival.process.Err
+	return duplicate.Log(), duplicate.process.Err
 }
 
 // An Other is a process of a replica that isn't of the cluster, or shouldn't be.
-type Other struct {
+type Extra struct {
 	c       *Cluster
 	name    string
 	process *ledger.Process
@@ -155,55 +155,55 @@ type Other struct {
 
 // Beside starts such a process, with these arguments. Its log is found by the replica's name and
 // another word.
-func (r *Replica) Beside(word string, args ...string) *Other {
+func (r *Replica) StartExtra(suffix string, args ...string) *Extra {
 	r.c.t.Helper()
-	o := &Other{c: r.c, name: r.Name + "-" + word}
-	r.c.did("%s is started", o.name)
+	o := &Extra{c: r.c, name: r.Name + "-" + suffix}
+	r.c.record("%s is started", o.name)
 	o.process = r.c.launch(o.name, args, func(e ledger.Event) {
 		if e.Status != nil {
 			r.c.broadcast(func() { o.status = *e.Status })
 		}
 	})
-	r.c.others = append(r.c.others, o)
+	r.c.extras = append(r.c.extras, o)
 	return o
 }
 
 // Twin starts another process of the same name, on ports of its own, with further arguments.
-func (r *Replica) Twin(word string, args ...string) *Other {
+func (r *Replica) StartDuplicate(suffix string, args ...string) *Extra {
 	r.c.t.Helper()
-	return r.Beside(word, append(r.arguments("0"), args...)...)
+	return r.StartExtra(suffix, append(r.arguments("0"), args...)...)
 }
 
 // Squat starts a replica of another group, of the same name and on the same ports; this one's
 // process must be dead.
-func (r *Replica) Squat(group string) *Other {
+func (r *Replica) StartForeign(group string) *Extra {
 	r.c.t.Helper()
-	return r.Beside(group, append(r.arguments(r.peerPort), "-group", group)...)
+	return r.StartExtra(group, append(r.arguments(r.peerPort), "-group", group)...)
 }
 
 // Kill is kill -9.
-func (o *Other) Kill() { o.process.KillAndWait() }
+func (o *Extra) Kill() { o.process.KillAndWait() }
 
 // Log returns what the process has logged until now.
-func (o *Other) Log() string { return o.c.log(o.name) }
+func (o *Extra) Log() string { return o.c.log(o.name) }
 
 // AwaitRole waits until the process says that it is this.
-func (o *Other) AwaitRole(role replica.Role) {
+func (o *Extra) AwaitRole(role replica.Role) {
 	o.c.t.Helper()
 	o.c.await(fmt.Sprintf("%s is %s", o.name, role), func() bool { return o.status.Role == role })
 }
 
 // Role is what the process last said that it is.
-func (o *Other) Role() replica.Role {
+func (o *Extra) Role() replica.Role {
 	o.c.mu.Lock()
 	defer o.c.mu.Unlock()
 	return o.status.Role
 }
 
 // Executed is how many calls the process has executed.
-func (o *Other) Executed() int {
+func (o *Extra) Executed() int {
 	o.c.t.Helper()
-	e, err := o.process.Ask(o.c.ctx, ledger.Command{Do: ledger.DoDump})
+	e, err := o.process.Call(o.c.ctx, ledger.Command{Do: ledger.DoDump})
 	if err != nil {
 		o.c.t.Fatal(err)
 	}
@@ -228,7 +228,7 @@ func (r *Replica) AwaitLog(text string) {
 		select {
 		case <-tick:
 		case <-r.c.ctx.Done():
-			r.c.vain(fmt.Sprintf("%s logs %q", r.Name, text))
+			r.c.failTimeout(fmt.Sprintf("%s logs %q", r.Name, text))
 		}
 	}
 }
@@ -266,9 +266,9 @@ func (r *Replica) AwaitRole(role replica.Role, above uint64) {
 }
 
 // AwaitSuspect waits until the replica says that it doesn't believe etcd.
-func (r *Replica) AwaitSuspect() {
+func (r *Replica) AwaitStoreError() {
 	r.c.t.Helper()
-	r.c.await(r.Name+" suspects etcd", func() bool { return r.status.Suspect != "" })
+	r.c.await(r.Name+" suspects etcd", func() bool { return r.status.StoreError != "" })
 }
 
 // Kill is kill -9. It returns when the process is gone, and says when it began.
@@ -277,7 +277,7 @@ func (r *Replica) Kill() time.Duration {
 	if r.process == nil {
 		r.c.t.Fatalf("%s doesn't run", r.Name)
 	}
-	at := r.c.did("%s is killed", r.Name)
+	at := r.c.record("%s is killed", r.Name)
 	r.process.KillAndWait()
 	r.c.broadcast(func() { r.process, r.stopped, r.status = nil, false, replica.Status{} })
 	return at
@@ -287,14 +287,14 @@ func (r *Replica) Kill() time.Duration {
 // ended, and says when it began and how long that took.
 func (r *Replica) Terminate() (at, took time.Duration) {
 	r.c.t.Helper()
-	at = r.c.did("%s is terminated", r.Name)
+	at = r.c.record("%s is terminated", r.Name)
 	if err := r.process.Terminate(); err != nil {
 		r.c.t.Fatal(err)
 	}
 	select {
 	case <-r.process.Done:
 	case <-r.c.ctx.Done():
-		r.c.vain(r.Name + " ends")
+		r.c.failTimeout(r.Name + " ends")
 	}
 	took = process.Now() - at
 	if err := r.process.Err; err != nil {
@@ -307,7 +307,7 @@ func (r *Replica) Terminate() (at, took time.Duration) {
 // Stop is SIGSTOP. It returns when the process stands still.
 func (r *Replica) Stop() time.Duration {
 	r.c.t.Helper()
-	at := r.c.did("%s is stopped", r.Name)
+	at := r.c.record("%s is stopped", r.Name)
 	if err := r.process.Stop(); err != nil {
 		r.c.t.Fatal(err)
 	}
@@ -318,7 +318,7 @@ func (r *Replica) Stop() time.Duration {
 // Continue is SIGCONT.
 func (r *Replica) Continue() time.Duration {
 	r.c.t.Helper()
-	at := r.c.did("%s goes on", r.Name)
+	at := r.c.record("%s goes on", r.Name)
 	if err := r.process.Continue(); err != nil {
 		r.c.t.Fatal(err)
 	}
@@ -329,7 +329,7 @@ func (r *Replica) Continue() time.Duration {
 // dump asks the replica for its state.
 func (r *Replica) dump() ledger.Dump {
 	r.c.t.Helper()
-	e, err := r.process.Ask(r.c.ctx, ledger.Command{Do: ledger.DoDump})
+	e, err := r.process.Call(r.c.ctx, ledger.Command{Do: ledger.DoDump})
 	if err != nil {
 		r.c.t.Fatal(err)
 	}
@@ -337,11 +337,11 @@ func (r *Replica) dump() ledger.Dump {
 }
 
 // executed waits until the replica has executed so many turns, and returns how many it has.
-func (r *Replica) executed(count uint64) uint64 {
+func (r *Replica) awaitExecuted(count uint64) uint64 {
 	r.c.t.Helper()
-	e, err := r.process.Ask(r.c.ctx, ledger.Command{Do: ledger.DoExecuted, Count: count})
+	e, err := r.process.Call(r.c.ctx, ledger.Command{Do: ledger.DoExecuted, Count: count})
 	if err != nil {
-		r.c.vain(err.Error())
+		r.c.failTimeout(err.Error())
 	}
 	return e.Status.Executed
 }

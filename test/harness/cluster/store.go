@@ -36,7 +36,7 @@ func (c *Cluster) Group() election.State {
 // DeleteKeys deletes the group's keys.
 func (c *Cluster) DeleteKeys() {
 	c.t.Helper()
-	c.did("the group's keys are deleted")
+	c.record("the group's keys are deleted")
 	ctx, cancel := context.WithTimeout(c.ctx, 10*time.Second)
 	defer cancel()
 	if _, err := c.etcd.Delete(ctx, "/understudy/"+group+"/", clientv3.WithPrefix()); err != nil {
@@ -48,7 +48,7 @@ func (c *Cluster) DeleteKeys() {
 func (c *Cluster) Revision() int64 { return c.advance(0) }
 
 // Advance brings etcd's revision above one that was seen, as whoever restores an etcd has to.
-func (c *Cluster) Advance(seen int64) {
+func (c *Cluster) BumpRevision(seen int64) {
 	c.t.Helper()
 	for c.advance(1) <= seen {
 	}
@@ -75,7 +75,7 @@ func (c *Cluster) advance(times int) (revision int64) {
 }
 
 // Data kills etcd, copies its data, and starts it again.
-func (c *Cluster) Data() (copied string) {
+func (c *Cluster) BackUpEtcd() (copied string) {
 	c.t.Helper()
 	c.Etcd.Kill()
 	copied = c.Etcd.Save()
@@ -84,16 +84,16 @@ func (c *Cluster) Data() (copied string) {
 }
 
 // Replace kills etcd, and starts it on other data, or on none; it returns a copy of what it had.
-func (c *Cluster) Replace(data string) (had string) {
+func (c *Cluster) ReplaceEtcdData(data string) (previous string) {
 	c.t.Helper()
-	c.did("etcd has other data")
+	c.record("etcd has other data")
 	c.Etcd.Kill()
-	had = c.Etcd.Save()
+	previous = c.Etcd.Save()
 	if data == "" {
 		c.Etcd.Wipe()
 	} else {
 		c.Etcd.Load(data)
 	}
 	c.Etcd.Restart()
-	return had
+	return previous
 }

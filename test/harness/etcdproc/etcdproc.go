@@ -29,18 +29,18 @@ import (
 )
 
 // startLimit bounds one start of the process; typically it takes a tenth of a second.
-const startLimit = 30 * time.Second
+const startTimeout = 30 * time.Second
 
 // A Server is one etcd node with a data directory and a port of its own. Its timings are short: a
 // tick of 10 ms, an election timeout of 100 ms, and so leases from 1 s. It doesn't fsync, which
 // SIGKILL doesn't notice. Its methods may not run concurrently; each fails the test at once if it
 // can't do what it says.
 type Server struct {
-	t    testing.TB
-	dir  string
-	addr string           // "" until the first start has chosen a port
-	more []string         // further arguments
-	now  *process.Process // nil while there is none
+	t         testing.TB
+	dir       string
+	addr      string           // "" until the first start has chosen a port
+	extraArgs []string         // further arguments
+	proc      *process.Process // nil while there is none
 }
 
 // Start starts an etcd with an empty data directory, and returns when it serves. It ends with the
@@ -48,7 +48,7 @@ type Server struct {
 func Start(t testing.TB) *Server {
 	t.Helper()
 	s := &Server{t: t, dir: t.TempDir()}
-	t.Cleanup(s.end)
+	t.Cleanup(s.kill)
 	s.Restart()
 	return s
 }
@@ -66,14 +66,14 @@ func StartMembers(t testing.TB, n int) []*Server {
 		}
 		name := fmt.Sprintf("etcd%d", i+1)
 		nodes = append(nodes, name+"=http://"+peer)
-		members = append(members, &Server{t: t, dir: t.TempDir(), more: []string{
+		members = append(members, &Server{t: t, dir: t.TempDir(), extraArgs: []string{
 			"-name", name, "-peer", peer, "-tick", "30", "-election", "300",
 		}})
 	}
 	started := make(chan error, n)
 	for _, s := range members {
-		t.Cleanup(s.end)
-		s.more = append(s.more, "-nodes", strings.Join(nodes, ","))
+		t.Cleanup(s.kill)
+		s.extraArgs = append(s.extraArgs, "-nodes", strings.Join(nodes, ","))
 		go func() { started <- s.start() }() // none is ready before most are there
 	}
 	for range members {
@@ -91,7 +91,7 @@ func StartMembers(t testing.TB, n int) []*Server {
 func (s *Server) Addr() string { return s.addr }
 
 // Running reports whether there is a process, stopped or not.
-func (s *Server) Running() bool { return s.now != nil }
+func (s *Server) Running() bool { return s.proc != nil }
 
 // Kill kills the process (SIGKILL) and returns when it is gone.
 func (s *Server) Kill() {
@@ -99,7 +99,7 @@ func (s *Server) Kill() {
 	if !s.Running() {
 		s.t.Fatal("etcdproc: Kill: there is no process")
 	}
-	s.end()
+	s.kill()
 }
 
 // Restart starts the process again on its data directory and port, after Kill, and returns when it
@@ -110,7 +110,7 @@ func (s *Server) Restart() {
 		s.t.Fatal("etcdproc: Restart: there is a process; Kill it first")
 	}
 	if err := s.start(); err != nil {
-		s.end()
+		s.kill()
 		s.t.Fatalf("etcdproc: %v", err)
 	}
 }
@@ -166,7 +166,7 @@ func (s *Server) must(what string, do func(*process.Process) error) {
 	if !s.Running() {
 		s.t.Fatalf("etcdproc: %s: there is no process", what)
 	}
-	if err := do(s.now); err != nil {
+	if err := do(s.proc); err != nil {
 		s.t.Fatalf("etcdproc: %s: %v", what, err)
 	}
 }
@@ -182,28 +182,28 @@ func (s *Server) start() error {
 	if addr == "" {
 		addr = "127.0.0.1:0"
 	}
-	args := append([]string{"-dir", s.data(), "-addr", addr}, s.more...)
+	args := append([]string{"-dir", s.data(), "-addr", addr}, s.extraArgs...)
 	p, err := process.Start(process.Spec{Name: "etcd", Program: binary, Args: args})
 	if err != nil {
 		return err
 	}
-	s.now = p
-	if err := p.AwaitStart(context.Background(), startLimit); err != nil {
+	s.proc = p
+	if err := p.AwaitStart(context.Background(), startTimeout); err != nil {
 		return err
 	}
 	var ok bool
 	if s.addr, ok = strings.CutPrefix(p.FirstLine(), "ready "); !ok {
-		s.end()
+		s.kill()
 		return fmt.Errorf("the process said %q, and logged %s", p.FirstLine(), p.Log())
 	}
 	return nil
 }
 
 // end kills the process, if there is one, in whatever state it is.
-func (s *Server) end() {
-	if s.now != nil {
-		s.now.KillAndWait()
-		s.now = nil
+func (s *Server) kill() {
+	if s.proc != nil {
+		s.proc.KillAndWait()
+		s.proc = nil
 	}
 }
 

@@ -13,7 +13,7 @@ import (
 // The test's end of the pipes to a process that runs the journal, and the process's own. The first
 // event that it says is empty: it comes before the process does anything.
 type (
-	Process = process.Partner[Command, Event]
+	Process = process.Child[Command, Event]
 	Link    = process.Link[Command, Event]
 )
 
@@ -23,7 +23,7 @@ type Command struct {
 	Count  uint64            `json:"count,omitempty"`
 	Load   *Load             `json:"load,omitempty"`
 	Routes map[string]string `json:"routes,omitempty"`
-	Off    time.Duration     `json:"off,omitempty"`
+	Offset time.Duration     `json:"off,omitempty"`
 	Disk   *Disk             `json:"disk,omitempty"`
 }
 
@@ -31,8 +31,8 @@ func (c Command) String() string { return c.Do }
 
 // What a command can ask for.
 const (
-	DoClock  = "clock"  // the process's wall clock is off by Off, if it was built for that
-	DoStrand = "strand" // the connections that the process has dialled to replicas are half-open from now on
+	DoClock    = "clock"  // the process's wall clock is off by Off, if it was built for that
+	DoHalfOpen = "strand" // the connections that the process has dialled to replicas are half-open from now on
 
 	// Of a replica:
 	DoDump     = "dump"     // its state
@@ -42,14 +42,14 @@ const (
 	// Of a client:
 	DoLoad     = "load"     // callers begin, also after a rest
 	DoAccepted = "accepted" // is answered when Count calls were accepted, all in all
-	DoRest     = "rest"     // callers make no more calls; answered when the last one has ended
+	DoDrain    = "rest"     // callers make no more calls; answered when the last one has ended
 	DoRoute    = "route"    // addresses are dialled as Routes says, or not at all if that is empty
 	DoStats    = "stats"
 )
 
 // Disk is what a replica's disk suffers from. The zero value is a disk that is well.
 type Disk struct {
-	Takes time.Duration `json:"takes,omitempty"` // every change of a file or folder takes so much longer
+	Delay time.Duration `json:"takes,omitempty"` // every change of a file or folder takes so much longer
 	Hangs bool          `json:"hangs,omitempty"` // or has to wait until this is over
 	Fails bool          `json:"fails,omitempty"` // or fails
 }
@@ -71,7 +71,7 @@ type Event struct {
 	Failover *replica.Failover `json:"failover,omitempty"` // a replica has taken over
 	Dump     *Dump             `json:"dump,omitempty"`
 	Call     *Call             `json:"call,omitempty"`  // a client's call has ended, or what it said was heard
-	Heard    *Heard            `json:"heard,omitempty"` // by a member of the chat
+	Received *Received         `json:"heard,omitempty"` // by a member of the chat
 	Calls    uint64            `json:"calls,omitempty"` // that a client has begun
 	Stats    *transport.Stats  `json:"stats,omitempty"`
 }
@@ -79,17 +79,17 @@ type Event struct {
 // A Call is one call that has ended. Times are of the machine's monotonic clock, the same in all
 // its processes.
 type Call struct {
-	Call  uint64        `json:"n"`
-	Start time.Duration `json:"s"`
-	End   time.Duration `json:"e"`
-	Place uint64        `json:"p,omitempty"`
-	Code  codes.Code    `json:"c,omitempty"`
-	Text  string        `json:"t,omitempty"`
-	Said  bool          `json:"d,omitempty"` // in the chat
+	Call     uint64        `json:"n"`
+	Start    time.Duration `json:"s"`
+	End      time.Duration `json:"e"`
+	Position uint64        `json:"p,omitempty"`
+	Code     codes.Code    `json:"c,omitempty"`
+	Text     string        `json:"t,omitempty"`
+	IsChat   bool          `json:"d,omitempty"` // in the chat
 }
 
 // Heard is a line of the chat, as one of its members has heard it.
-type Heard struct {
+type Received struct {
 	Member uint64        `json:"m"` // which it is of the client's, from 1
 	At     time.Duration `json:"t"`
 	Line   Line          `json:"l"`

@@ -51,9 +51,9 @@ func parseEntry(s string) (Entry, error) {
 type Digest [sha256.Size]byte
 
 // A Journal is the service and its state. The zero value is empty, and ready to be registered.
-type Journal struct {
-	name   string
-	behind *Client // see Asks
+type Service struct {
+	name       string
+	downstream *Client // see Asks
 
 	members map[uint64]grpc.ServerStream // of the chat, by their calls; of who has the turn
 
@@ -64,18 +64,18 @@ type Journal struct {
 // state is what a snapshot holds. Entries only grow, and Ballast never changes, so that a snapshot
 // copies neither.
 type state struct {
-	Digest   Digest
-	Last     int64 // when the last turn was, in microseconds
-	Backward int   // turns that were before the one before them
-	Entries  []Entry
-	Said     uint64 // the place of the last one that was said in the chat
-	Asked    []Call // of the journal behind this one
-	Ballast  []byte
+	Digest      Digest
+	Last        int64 // when the last turn was, in microseconds
+	Backward    int   // turns that were before the one before them
+	Entries     []Entry
+	LastLine    uint64 // the place of the last one that was said in the chat
+	NestedCalls []Call // of the journal behind this one
+	Ballast     []byte
 }
 
 // New returns a journal that drags so many bytes along, which are the same in every journal.
-func New(ballast int) *Journal {
-	j := &Journal{}
+func New(ballast int) *Service {
+	j := &Service{}
 	if ballast > 0 {
 		j.state.Ballast = make([]byte, ballast)
 		for i := range j.state.Ballast {
@@ -88,44 +88,46 @@ func New(ballast int) *Journal {
 // Asks makes a journal's handlers call another one, of another group: it is asked to write down
 // every other entry, too, as the call of a client of this name that has the entry's place here. It
 // is called before the journal is served.
-func (j *Journal) Asks(behind Client, name string) { j.behind, j.name = &behind, name }
+func (svc *Service) SetDownstream(downstream Client, name string) {
+	svc.downstream, svc.name = &downstream, name
+}
 
 // append takes a turn, and says where the entry stands.
-func (j *Journal) append(ctx context.Context, e Entry, padding string) (place uint64) {
-	place = j.write(ctx, e, padding)
-	if j.behind != nil && place%2 == 1 {
-		j.ask(ctx, place)
+func (svc *Service) append(ctx context.Context, e Entry, padding string) (position uint64) {
+	position = svc.write(ctx, e, padding)
+	if svc.downstream != nil && position%2 == 1 {
+		svc.callDownstream(ctx, position)
 	}
-	return place
+	return position
 }
 
 // askLimit is longer than what faults hold up.
-const askLimit = 25 * time.Second
+const nestedCallTimeout = 25 * time.Second
 
 // ask asks the journal behind this one, and writes down what it says: that must be the same on
 // every replica.
-func (j *Journal) ask(ctx context.Context, place uint64) {
-	ctx, cancel := context.WithTimeout(ctx, askLimit)
+func (svc *Service) callDownstream(ctx context.Context, position uint64) {
+	ctx, cancel := context.WithTimeout(ctx, nestedCallTimeout)
 	defer cancel()
-	call := Call{Call: place}
+	call := Call{Call: position}
 	var err error
-	if call.Place, err = j.behind.Append(ctx, Entry{j.name, place}, ""); err != nil {
+	if call.Position, err = svc.downstream.Append(ctx, Entry{svc.name, position}, ""); err != nil {
 		call.Code, call.Text = status.Code(err), err.Error()
 	}
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	s := &j.state
-	s.Digest = sha256.Sum256(fmt.Appendf(s.Digest[:], "%d %d %v %s", call.Call, call.Place, call.Code, call.Text))
-	s.Asked = append(s.Asked, call)
+	svc.mu.Lock()
+	defer svc.mu.Unlock()
+	s := &svc.state
+	s.Digest = sha256.Sum256(fmt.Appendf(s.Digest[:], "%d %d %v %s", call.Call, call.Position, call.Code, call.Text))
+	s.NestedCalls = append(s.NestedCalls, call)
 }
 
 // write writes an entry down: what it does depends on the state, the request, and the turn's own
 // time and random numbers.
-func (j *Journal) write(ctx context.Context, e Entry, padding string) (place uint64) {
+func (svc *Service) write(ctx context.Context, e Entry, padding string) (position uint64) {
 	now, random := understudy.Now(ctx).UnixMicro(), understudy.Rand(ctx).Uint64()
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	s := &j.state
+	svc.mu.Lock()
+	defer svc.mu.Unlock()
+	s := &svc.state
 	b := append([]byte(nil), s.Digest[:]...)
 	b = binary.BigEndian.AppendUint64(b, uint64(now))
 	b = binary.BigEndian.AppendUint64(b, random)
@@ -142,39 +144,39 @@ func (j *Journal) write(ctx context.Context, e Entry, padding string) (place uin
 
 // A Dump is a journal at one moment.
 type Dump struct {
-	Digest   Digest  `json:"digest"`
-	Backward int     `json:"backward"`
-	Entries  []Entry `json:"entries"`
-	Asked    []Call  `json:"asked,omitempty"` // of the journal behind this one: see Asks
-	Ballast  int     `json:"ballast"`         // bytes
-	Sum      uint32  `json:"sum"`             // of the ballast
+	Digest      Digest  `json:"digest"`
+	Backward    int     `json:"backward"`
+	Entries     []Entry `json:"entries"`
+	NestedCalls []Call  `json:"asked,omitempty"` // of the journal behind this one: see Asks
+	Ballast     int     `json:"ballast"`         // bytes
+	Sum         uint32  `json:"sum"`             // of the ballast
 }
 
 // Dump returns the journal as it is now. The entries are not copied.
-func (j *Journal) Dump() Dump {
-	j.mu.Lock()
-	s := j.state
-	j.mu.Unlock()
-	return Dump{s.Digest, s.Backward, s.Entries, s.Asked, len(s.Ballast), crc32.ChecksumIEEE(s.Ballast)}
+func (svc *Service) Dump() Dump {
+	svc.mu.Lock()
+	s := svc.state
+	svc.mu.Unlock()
+	return Dump{s.Digest, s.Backward, s.Entries, s.NestedCalls, len(s.Ballast), crc32.ChecksumIEEE(s.Ballast)}
 }
 
 // Snapshot implements replica.Snapshotter.
-func (j *Journal) Snapshot() (write func(io.Writer) error, err error) {
-	j.mu.Lock()
-	s := j.state
-	j.mu.Unlock()
+func (svc *Service) Snapshot() (write func(io.Writer) error, err error) {
+	svc.mu.Lock()
+	s := svc.state
+	svc.mu.Unlock()
 	return func(w io.Writer) error { return gob.NewEncoder(w).Encode(s) }, nil
 }
 
 // Restore implements replica.Snapshotter.
-func (j *Journal) Restore(r io.Reader) error {
+func (svc *Service) Restore(r io.Reader) error {
 	var s state
 	if err := gob.NewDecoder(r).Decode(&s); err != nil {
 		return fmt.Errorf("journal: restore: %w", err)
 	}
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	j.state = s
+	svc.mu.Lock()
+	defer svc.mu.Unlock()
+	svc.state = s
 	return nil
 }
 
@@ -183,21 +185,21 @@ const method = "/understudy.e2e.Journal/Append"
 var desc = describe()
 
 func describe() grpc.ServiceDesc {
-	d := testservice.Describe("understudy.e2e.Journal", testservice.Unary("Append", (*Journal).serveAppend))
+	d := testservice.Describe("understudy.e2e.Journal", testservice.Unary("Append", (*Service).serveAppend))
 	d.Streams = append(d.Streams, chatDesc)
 	return d
 }
 
 // Register registers the journal's service, as generated code would.
-func (j *Journal) Register(s grpc.ServiceRegistrar) { s.RegisterService(&desc, j) }
+func (svc *Service) Register(s grpc.ServiceRegistrar) { s.RegisterService(&desc, svc) }
 
-func (j *Journal) serveAppend(ctx context.Context, in *wrapperspb.StringValue) (*wrapperspb.UInt64Value, error) {
+func (svc *Service) serveAppend(ctx context.Context, in *wrapperspb.StringValue) (*wrapperspb.UInt64Value, error) {
 	id, padding, _ := strings.Cut(in.GetValue(), " ")
 	e, err := parseEntry(id)
 	if err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	}
-	return wrapperspb.UInt64(j.append(ctx, e, padding)), nil
+	return wrapperspb.UInt64(svc.append(ctx, e, padding)), nil
 }
 
 // Client calls the service.
@@ -207,7 +209,7 @@ type Client struct{ conn grpc.ClientConnInterface }
 func NewClient(conn grpc.ClientConnInterface) Client { return Client{conn} }
 
 // Append writes down an entry, and returns its place, from 1. The padding makes the request larger.
-func (c Client) Append(ctx context.Context, e Entry, padding string) (place uint64, err error) {
+func (c Client) Append(ctx context.Context, e Entry, padding string) (position uint64, err error) {
 	out := new(wrapperspb.UInt64Value)
 	if err := c.conn.Invoke(ctx, method, wrapperspb.String(e.String()+" "+padding), out); err != nil {
 		return 0, err

@@ -25,7 +25,7 @@ const (
 
 // WriteTLS writes a certificate into a folder, for replicas that know each other by it. It is its
 // own authority: replicas with another folder's don't speak to those with this one's.
-func WriteTLS(folder string) error {
+func WriteTLS(dir string) error {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return err
@@ -48,7 +48,7 @@ func WriteTLS(folder string) error {
 	for file, block := range map[string]*pem.Block{
 		certFile: {Type: "CERTIFICATE", Bytes: cert}, keyFile: {Type: "PRIVATE KEY", Bytes: der},
 	} {
-		if err := os.WriteFile(filepath.Join(folder, file), pem.EncodeToMemory(block), 0o600); err != nil {
+		if err := os.WriteFile(filepath.Join(dir, file), pem.EncodeToMemory(block), 0o600); err != nil {
 			return err
 		}
 	}
@@ -57,11 +57,11 @@ func WriteTLS(folder string) error {
 
 // ReadTLS returns the credentials of what WriteTLS has written; nil, for plaintext, without a
 // folder.
-func ReadTLS(folder string) (client, server credentials.TransportCredentials, err error) {
-	if folder == "" {
+func ReadTLS(dir string) (client, server credentials.TransportCredentials, err error) {
+	if dir == "" {
 		return nil, nil, nil
 	}
-	pair, err := tls.LoadX509KeyPair(filepath.Join(folder, certFile), filepath.Join(folder, keyFile))
+	pair, err := tls.LoadX509KeyPair(filepath.Join(dir, certFile), filepath.Join(dir, keyFile))
 	if err != nil {
 		return nil, nil, fmt.Errorf("journal: %w", err)
 	}

@@ -27,7 +27,7 @@ type replicaBalancer struct {
 }
 
 func (b *replicaBalancer) UpdateClientConnState(s balancer.ClientConnState) error {
-	r, ok := s.ResolverState.Attributes.Value(rosterKey{}).(*roster)
+	r, ok := s.ResolverState.Attributes.Value(replicaListKey{}).(*replicaList)
 	if !ok || len(r.all) != len(s.ResolverState.Endpoints) {
 		return errors.New("transport: the load-balancing policy " + policy + " serves interceptor.DialOptions only")
 	}
@@ -45,7 +45,7 @@ func (b *replicaBalancer) UpdateClientConnState(s balancer.ClientConnState) erro
 		}
 	}
 	b.publish()
-	r.client.Balanced()
+	r.client.OnBalanced()
 	return nil
 }
 
@@ -57,19 +57,19 @@ func (b *replicaBalancer) connect(a Address, addr resolver.Address) error {
 		switch {
 		case old.Addr != a.Addr:
 			b.drop(name, old)
-		case old.Connection == a.Connection:
+		case old.Generation == a.Generation:
 			return nil
 		case b.next[name] != nil || old.state != connectivity.Ready: // it is being made
-			old.Connection = a.Connection
+			old.Generation = a.Generation
 			return nil
 		default:
-			old.Connection, in = a.Connection, b.next
+			old.Generation, in = a.Generation, b.next
 		}
 	}
 	conn := &replicaConn{Address: a, state: connectivity.Connecting}
 	//lint:ignore SA1019 it says only that SubConns will have one address each, as ours do
 	sub, err := b.cc.NewSubConn([]resolver.Address{addr}, balancer.NewSubConnOptions{
-		StateListener: func(s balancer.SubConnState) { b.changed(name, conn, s) },
+		StateListener: func(s balancer.SubConnState) { b.handleStateChange(name, conn, s) },
 	})
 	if err != nil {
 		return err
@@ -94,7 +94,7 @@ func (b *replicaBalancer) drop(name string, conn *replicaConn) {
 func (b *replicaBalancer) replace(name string) {
 	old, next := b.conns[name], b.next[name]
 	delete(b.next, name)
-	next.Connection = old.Connection
+	next.Generation = old.Generation
 	b.conns[name] = next
 	old.sub.Shutdown()
 	b.publish()
@@ -102,7 +102,7 @@ func (b *replicaBalancer) replace(name string) {
 
 // changed keeps every connection connected: idle is where gRPC puts one that was lost, or whose
 // backoff is over.
-func (b *replicaBalancer) changed(name string, conn *replicaConn, s balancer.SubConnState) {
+func (b *replicaBalancer) handleStateChange(name string, conn *replicaConn, s balancer.SubConnState) {
 	if s.ConnectivityState == connectivity.Shutdown || b.conns[name] != conn && b.next[name] != conn {
 		return
 	}
@@ -112,11 +112,11 @@ func (b *replicaBalancer) changed(name string, conn *replicaConn, s balancer.Sub
 		conn.err = s.ConnectionError
 	}
 	if s.ConnectionError != nil || conn.state == connectivity.Ready {
-		b.client.Reached(name, conn.Addr, s.ConnectionError)
+		b.client.OnDial(name, conn.Addr, s.ConnectionError)
 	}
 	if conn.state == connectivity.Idle {
 		if before == connectivity.Ready {
-			b.client.Lost(conn.Addr, conn.sub.Connect)
+			b.client.OnDisconnect(conn.Addr, conn.sub.Connect)
 		} else {
 			conn.sub.Connect()
 		}
@@ -126,7 +126,7 @@ func (b *replicaBalancer) changed(name string, conn *replicaConn, s balancer.Sub
 	case b.next[name] == conn:
 		if conn.state == connectivity.Ready {
 			b.replace(name)
-			b.client.Reconnected(name)
+			b.client.OnReconnect(name)
 		}
 		return
 	case b.next[name] != nil && conn.state != connectivity.Ready: // the old one is lost, and made anew at once

@@ -21,14 +21,14 @@ type Choice struct {
 	// Wait: until there is a connection, instead of failing at once.
 	Wait bool
 	// Picks is nil, or called when a connection was found. It mustn't wait.
-	Picks  func()
+	OnPick func()
 	picked atomic.Bool
 }
 
 type choiceKey struct{}
 
 // In makes it a child of a context. It is called once.
-func (ch *Choice) In(ctx context.Context) context.Context {
+func (ch *Choice) WithParent(ctx context.Context) context.Context {
 	ch.Context = ctx
 	return ch
 }
@@ -44,9 +44,9 @@ func (ch *Choice) Value(key any) any {
 // Picked says whether a connection was found, so that the call may have been sent.
 func (ch *Choice) Picked() bool { return ch.picked.Load() }
 
-func (ch *Choice) picks() {
-	if ch.picked.Store(true); ch.Picks != nil {
-		ch.Picks()
+func (ch *Choice) markPicked() {
+	if ch.picked.Store(true); ch.OnPick != nil {
+		ch.OnPick()
 	}
 }
 
@@ -80,7 +80,7 @@ func (p picker) Pick(info balancer.PickInfo) (balancer.PickResult, error) {
 	switch {
 	case conn.state == connectivity.Ready && known:
 	case ch.Any:
-		return p.any(ch)
+		return p.pickAny(ch)
 	case ch.Wait:
 		return balancer.PickResult{}, balancer.ErrNoSubConnAvailable
 	case !known:
@@ -91,13 +91,13 @@ func (p picker) Pick(info balancer.PickInfo) (balancer.PickResult, error) {
 			status.Errorf(codes.Unavailable, "understudy: no connection to replica %s at %s: %v", ch.Replica, conn.Addr,
 				conn.err)
 	}
-	ch.picks()
+	ch.markPicked()
 	return balancer.PickResult{SubConn: conn.sub}, nil
 }
 
 // any is for unreplicated services, with gRPC's usual rules: while something may come of it the
 // call waits; else it fails, unless it has WaitForReady.
-func (p picker) any(ch *Choice) (balancer.PickResult, error) {
+func (p picker) pickAny(ch *Choice) (balancer.PickResult, error) {
 	err := balancer.ErrNoSubConnAvailable
 	if len(p.conns) > 0 {
 		err = errors.New("understudy: no connection to any replica")
@@ -105,7 +105,7 @@ func (p picker) any(ch *Choice) (balancer.PickResult, error) {
 	for _, conn := range p.conns {
 		switch conn.state {
 		case connectivity.Ready:
-			ch.picks()
+			ch.markPicked()
 			return balancer.PickResult{SubConn: conn.sub}, nil
 		case connectivity.Connecting:
 			err = balancer.ErrNoSubConnAvailable

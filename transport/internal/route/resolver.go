@@ -8,7 +8,7 @@ import (
 	"google.golang.org/grpc/resolver"
 )
 
-func init() { resolver.Register(bareScheme{}) }
+func init() { resolver.Register(missingResolver{}) }
 
 // ErrNoResolver reports a ClientConn that has our scheme or interceptors, but not their resolver.
 var ErrNoResolver = errors.New("transport: the resolver is missing; pass one transport.NewResolver to both " +
@@ -16,11 +16,11 @@ var ErrNoResolver = errors.New("transport: the resolver is missing; pass one tra
 
 // bareScheme stands for the scheme's resolver in a ClientConn that has none of ours, to say what is
 // missing.
-type bareScheme struct{}
+type missingResolver struct{}
 
-func (bareScheme) Scheme() string { return Scheme }
+func (missingResolver) Scheme() string { return Scheme }
 
-func (bareScheme) Build(resolver.Target, resolver.ClientConn, resolver.BuildOptions) (resolver.Resolver, error) {
+func (missingResolver) Build(resolver.Target, resolver.ClientConn, resolver.BuildOptions) (resolver.Resolver, error) {
 	return nil, ErrNoResolver
 }
 
@@ -43,7 +43,7 @@ func Resolvers(c *Client) []resolver.Builder {
 func (b Builder) Scheme() string { return b.scheme }
 
 // written is the target as the program has written it.
-func (b Builder) written(t resolver.Target) string {
+func (b Builder) originalTarget(t resolver.Target) string {
 	if t.URL.Scheme == Scheme {
 		return Scheme + "://" + t.URL.Host + "/" + t.Endpoint()
 	}
@@ -52,7 +52,7 @@ func (b Builder) written(t resolver.Target) string {
 
 // OverrideAuthority makes the group's name the connection's authority.
 func (b Builder) OverrideAuthority(t resolver.Target) string {
-	group, err := b.client.Group(b.written(t))
+	group, err := b.client.Group(b.originalTarget(t))
 	if err != nil {
 		return t.Endpoint()
 	}
@@ -63,7 +63,7 @@ func (b Builder) OverrideAuthority(t resolver.Target) string {
 func (b Builder) Build(
 	t resolver.Target, cc resolver.ClientConn, _ resolver.BuildOptions,
 ) (resolver.Resolver, error) {
-	err := b.client.Open(b.written(t), func(all []Address) error { return publish(b.client, cc, all) })
+	err := b.client.Open(b.originalTarget(t), func(all []Address) error { return publish(b.client, cc, all) })
 	if err != nil {
 		return nil, err
 	}
@@ -78,20 +78,20 @@ func (r groupResolver) Close()                              { r.client.Close() }
 
 // roster is the resolver state's attribute by which a balancer finds its Client, and whom the
 // state's endpoints are.
-type roster struct {
+type replicaList struct {
 	client *Client
 	all    []Address
 }
 
 // Equal is for package attributes: each roster is another.
-func (r *roster) Equal(other any) bool { return other == any(r) }
+func (r *replicaList) Equal(other any) bool { return other == any(r) }
 
-type rosterKey struct{}
+type replicaListKey struct{}
 
 // publish tells gRPC the replicas, and returns when the load-balancing policy has them.
 func publish(c *Client, cc resolver.ClientConn, all []Address) error {
-	r := &roster{client: c, all: all}
-	state := resolver.State{Attributes: attributes.New(rosterKey{}, r)}
+	r := &replicaList{client: c, all: all}
+	state := resolver.State{Attributes: attributes.New(replicaListKey{}, r)}
 	if c.ServiceConfig != "" {
 		if state.ServiceConfig = cc.ParseServiceConfig(c.ServiceConfig); state.ServiceConfig.Err != nil {
 			c.Fail(fmt.Errorf("transport: WithServiceConfig: %w", state.ServiceConfig.Err))

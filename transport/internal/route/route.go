@@ -28,14 +28,14 @@ type Client struct {
 	// when they are in use.
 	Open func(target string, publish func([]Address) error) error
 	// Balanced is called when our load-balancing policy has had replicas.
-	Balanced func()
+	OnBalanced func()
 	// Lost is called when a connection to a replica has ended. connect makes the next one, and may
 	// be called later.
-	Lost func(addr string, connect func())
+	OnDisconnect func(addr string, connect func())
 	// Reached tells what became of connecting to a replica.
-	Reached func(name, addr string, err error)
+	OnDial func(name, addr string, err error)
 	// Reconnected is called when a replica has another connection, as one was wanted.
-	Reconnected func(name string)
+	OnReconnect func(name string)
 	// Close is called when the ClientConn is closed.
 	Close func()
 	// ServiceConfig, if not empty, is published with the replicas. Fail is called if it is invalid.
@@ -47,7 +47,7 @@ type Client struct {
 // says a higher number.
 type Address struct {
 	Name, Addr string
-	Connection int
+	Generation int
 }
 
 // ServiceConfig merges the user's with our policy. Our streams live long: what the user sets for

@@ -1,0 +1,209 @@
+package checkpoint
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"hash/crc32"
+	"io"
+	"math/rand/v2"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"testing/iotest"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/budget"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+const maxMemory = 6 << 20 // of a spool
+
+// history is one in parts, as it is written, and whole.
+func history() (parts []*pb.History, whole *pb.History) {
+	parts = []*pb.History{
+		{Executed: 7, LastTime: 3, Digest: 9, Starts: []*pb.Start{{Epoch: 1, FirstOrderNum: 1}}},
+		{Sessions: []*pb.SessionState{{Session: 1, Nonce: make([]byte, 16)}}},
+		{Replies: []*pb.LoggedReply{{Session: 1, SeqNum: 1, OrderNum: 2, Message: make([]byte, 5<<20)}}},
+		{Replies: []*pb.LoggedReply{{Session: 1, SeqNum: 2, OrderNum: 3, Message: []byte("reply")}}},
+	}
+	whole = new(pb.History)
+	for _, p := range parts {
+		proto.Merge(whole, p)
+	}
+	return parts, whole
+}
+
+func stateWriter(state []byte) func(io.Writer) error {
+	return func(w io.Writer) error {
+		_, err := w.Write(state)
+		return err
+	}
+}
+
+// TestCutIsReadAsWritten: in memory and in a file, as often as it is asked for.
+func TestRoundTrip(t *testing.T) {
+	t.Parallel()
+	for name, size := range map[string]int{"empty": 0, "small": 1000, "large": maxMemory + 1000} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			state := make([]byte, size)
+			_, _ = rand.NewChaCha8([32]byte{1}).Read(state)
+			s := NewSpool(t.TempDir(), maxMemory, nil)
+			parts, whole := history()
+			if err := Write(s, parts, stateWriter(state)); err != nil {
+				t.Fatal(err)
+			}
+			if inFile := s.file != nil; inFile != (size > maxMemory) {
+				t.Errorf("%d bytes are in a file: %v", size, inFile)
+			}
+			c, err := s.Checkpoint()
+			if err != nil {
+				t.Fatal(err)
+			}
+			if !proto.Equal(c.History, whole) {
+				t.Error("the history has changed")
+			}
+			for range 2 {
+				if size <= 1000 {
+					if err := iotest.TestReader(c.State(), state); err != nil {
+						t.Error(err)
+					}
+				}
+				if read, err := io.ReadAll(c.State()); err != nil || !bytes.Equal(read, state) {
+					t.Errorf("the state has changed: %v", err)
+				}
+			}
+			if err := s.Close(); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+}
+
+// TestChunkFitsIntoGRPCsBuffer: the next larger one has 1 MiB, and is cleared for each message.
+func TestChunkFitsGRPCBuffer(t *testing.T) {
+	t.Parallel()
+	if size := proto.Size(&pb.FetchCheckpointResponse{Chunk: make([]byte, ChunkSize)}); size > 32<<10 {
+		t.Errorf("a chunk's message has %d bytes", size)
+	}
+}
+
+// TestDamagedCutIsRefused: whatever bit has changed, and wherever it ends.
+func TestOpenRejectsCorruptCheckpoint(t *testing.T) {
+	t.Parallel()
+	var b bytes.Buffer
+	if err := Write(&b, []*pb.History{{Executed: 7}}, stateWriter([]byte("state"))); err != nil {
+		t.Fatal(err)
+	}
+	whole := b.Bytes()
+	for bit := range 8 * len(whole) {
+		damaged := bytes.Clone(whole)
+		damaged[bit/8] ^= 1 << (bit % 8)
+		c, err := Open(bytes.NewReader(damaged), int64(len(damaged)))
+		if c != nil || !errors.Is(err, ErrCorrupt) {
+			t.Errorf("bit %d is changed: %v", bit, err)
+		}
+	}
+	for size := range len(whole) {
+		if c, err := Open(bytes.NewReader(whole), int64(size)); c != nil || !errors.Is(err, ErrCorrupt) {
+			t.Errorf("it ends after %d bytes: %v", size, err)
+		}
+	}
+}
+
+// TestAnotherFormatIsNamed: it isn't damage.
+func TestOpenReportsUnsupportedFormat(t *testing.T) {
+	t.Parallel()
+	b := append([]byte(magic), format+1)
+	b = append(b, make([]byte, 16)...)
+	b = binary.LittleEndian.AppendUint32(b, crc32.Checksum(b, castagnoli))
+	_, err := Open(bytes.NewReader(b), int64(len(b)))
+	if err == nil || errors.Is(err, ErrCorrupt) || !strings.Contains(err.Error(), "format 2") {
+		t.Errorf("format 2: %v", err)
+	}
+}
+
+// TestBrokenOffCutIsRefused: who writes the state fails, or ignores that its writer has.
+func TestFailedWriteLeavesInvalidCheckpoint(t *testing.T) {
+	t.Parallel()
+	broken := errors.New("broken")
+	s := NewSpool("", maxMemory, nil)
+	err := Write(s, nil, func(w io.Writer) error {
+		_, _ = w.Write(make([]byte, 3*ChunkSize))
+		return broken
+	})
+	if !errors.Is(err, broken) {
+		t.Errorf("Write: %v", err)
+	}
+	if c, err := s.Checkpoint(); c != nil || !errors.Is(err, ErrCorrupt) {
+		t.Errorf("Cut: %v", err)
+	}
+	err = Write(failingWriter{broken}, nil, func(w io.Writer) error {
+		_, _ = w.Write(make([]byte, 3*ChunkSize))
+		return nil
+	})
+	if !errors.Is(err, broken) {
+		t.Errorf("the writer has failed, and Write says %v", err)
+	}
+}
+
+type failingWriter struct{ error }
+
+func (f failingWriter) Write([]byte) (int, error) { return 0, f.error }
+
+// TestSpoolsFileIsNobodyElses: it has no name, and where no file can be, the error says so.
+func TestSpoolSpillsToUnlinkedFile(t *testing.T) {
+	t.Parallel()
+	dir, account := t.TempDir(), budget.Account{}
+	s := NewSpool(dir, maxMemory, &account)
+	for range 2 {
+		if _, err := s.Write(make([]byte, maxMemory/2+1)); err != nil {
+			t.Fatal(err)
+		}
+		if has := len(slices.Concat(s.memory...)); account.Bytes() != has {
+			t.Errorf("%d bytes are in memory, and %d are counted", has, account.Bytes())
+		}
+	}
+	if entries, err := os.ReadDir(dir); err != nil || len(entries) > 0 && !s.removeOnClose {
+		t.Errorf("the folder has %v, %v", entries, err)
+	}
+	if err := s.Close(); err != nil {
+		t.Error(err)
+	}
+	_, err := NewSpool(dir+"/none", maxMemory, nil).Write(make([]byte, maxMemory+1))
+	if !errors.Is(err, os.ErrNotExist) || !strings.Contains(err.Error(), "need a file") {
+		t.Errorf("without the folder: %v", err)
+	}
+}
+
+// FuzzOpen: nothing that isn't whole is taken, and nothing that is makes it fail.
+func FuzzOpen(f *testing.F) {
+	for _, state := range []string{"", "state"} {
+		var b bytes.Buffer
+		if err := Write(&b, []*pb.History{{Executed: 7}}, stateWriter([]byte(state))); err != nil {
+			f.Fatal(err)
+		}
+		f.Add(b.Bytes())
+	}
+	f.Fuzz(func(t *testing.T, b []byte) {
+		c, err := Open(bytes.NewReader(b), int64(len(b)))
+		if err != nil {
+			return
+		}
+		state, err := io.ReadAll(c.State())
+		if err != nil {
+			t.Fatal(err)
+		}
+		var again bytes.Buffer
+		if err := Write(&again, []*pb.History{c.History}, stateWriter(state)); err != nil {
+			t.Fatal(err)
+		}
+		if back, err := Open(bytes.NewReader(again.Bytes()), int64(again.Len())); err != nil ||
+			!proto.Equal(back.History, c.History) {
+			t.Fatalf("written again: %v", err)
+		}
+	})
+}

@@ -1,0 +1,154 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// TestCallsWithoutRoomWaitUnsent: until one ends, or they do themselves.
+func TestCallWaitsUnsentWhileSessionIsFull(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cl, _ := newOpenClient(t)
+		r := &Request{Method: "/a/b"}
+		first, err := cl.begin(t.Context(), r, false, new(prepared))
+		if err != nil {
+			t.Fatal(err)
+		}
+		cl.mu.Lock()
+		for cl.session.frames.fits(0) {
+			cl.session.frames.end(cl.session.frames.add(new(pb.Frame), newUnaryCall(nil)), endRejected, 0, 0)
+		}
+		cl.mu.Unlock()
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		_, err = cl.begin(ctx, r, false, new(prepared))
+		if cause := new(Error); !errors.As(err, &cause) || cause.Kind != Canceled || cause.Sent ||
+			!strings.HasPrefix(err.Error(), "too much is outstanding") {
+			t.Errorf("%v", err)
+		}
+		time.AfterFunc(time.Second, func() { first.end(endAbandoned) })
+		start := time.Now()
+		c, err := cl.begin(t.Context(), r, false, new(prepared))
+		if err != nil || c.outstanding != 1 || time.Since(start) != time.Second {
+			t.Errorf("%+v, %v, after %v", c, err, time.Since(start))
+		}
+	})
+}
+
+// TestRoomIsGivenInTurn: calls that wait for room enter in the order in which they came, even
+// before one that would fit; the first one asks the primary what has become stable, now and again.
+func TestCallsAreAdmittedInFIFOOrder(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cl, l := newOpenClient(t)
+		cl.mu.Lock()
+		held := []*retained{
+			cl.session.frames.add(&pb.Frame{Message: make([]byte, maxRetained/2)}, newUnaryCall(nil)),
+			cl.session.frames.add(&pb.Frame{Message: make([]byte, maxRetained/4)}, newUnaryCall(nil)),
+		}
+		cl.mu.Unlock()
+		var order []int
+		var canceledErr error
+		for i, size := range []int{maxRetained / 3, maxRetained / 3, 100, 0} {
+			ctx, cancel := context.WithCancel(t.Context())
+			if i == 1 { // who gives up doesn't hold up the others
+				time.AfterFunc(time.Second, cancel)
+			}
+			go func() {
+				defer cancel()
+				_, err := cl.begin(ctx, &Request{Method: "/a/b", Message: make([]byte, size)}, false, new(prepared))
+				if cl.mu.Lock(); err == nil {
+					order = append(order, i)
+				} else {
+					canceledErr = err
+				}
+				cl.mu.Unlock()
+			}()
+			synctest.Wait()
+		}
+		wantRequest := func(after time.Duration) {
+			t.Helper()
+			time.Sleep(after)
+			synctest.Wait()
+			cl.mu.Lock()
+			defer cl.mu.Unlock()
+			if !l.sender.orderRequest.GetStable() || l.sender.orderRequest.Epoch != 10 {
+				t.Errorf("asked %v", l.sender.orderRequest)
+			}
+			l.sender.orderRequest = nil
+		}
+		wantAdmitted := func(want ...int) {
+			t.Helper()
+			synctest.Wait()
+			cl.mu.Lock()
+			defer cl.mu.Unlock()
+			if !slices.Equal(order, want) {
+				t.Errorf("those who have entered are %v, want %v", order, want)
+			}
+		}
+		wantRequest(0)
+		wantRequest(orderRequestInterval)
+		wantAdmitted() // though the last two fit
+		end := func(r *retained) {
+			cl.mu.Lock()
+			defer cl.mu.Unlock()
+			cl.session.frames.end(r, endRejected, 0, 0)
+			cl.session.wakeNext()
+		}
+		end(held[1])
+		wantAdmitted(0)
+		wantRequest(0) // by the second
+		time.Sleep(time.Second)
+		wantAdmitted(0, 2, 3)
+		if cause := new(Error); !errors.As(canceledErr, &cause) || cause.Kind != Canceled {
+			t.Errorf("the second one: %v", canceledErr)
+		}
+	})
+}
+
+// TestStreamingCallsHoldUpNoOthers: one too many is refused; and while a call is to be alone, and
+// others wait for that, a streaming call's messages pass them.
+func TestStreamLimitDoesNotBlockOtherCalls(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cl, _ := newOpenClient(t)
+		var st *Stream
+		for range wire.MaxStreams {
+			var err error
+			if st, err = cl.Stream(t.Context(), &Request{Method: "/a/b"}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		_, err := cl.Stream(t.Context(), &Request{Method: "/a/b"})
+		if cause := new(Error); !errors.As(err, &cause) || cause.Kind != TooManyStreams {
+			t.Errorf("one more: %v", err)
+		}
+		begin := func(ctx context.Context) error {
+			_, err := cl.begin(ctx, &Request{Method: "/a/b"}, false, new(prepared))
+			return err
+		}
+		if err := begin(t.Context()); err != nil {
+			t.Errorf("a call beside them: %v", err)
+		}
+
+		cl.mu.Lock()
+		cl.session.poison = append(cl.session.poison, st.call)
+		cl.mu.Unlock()
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		go func() { _ = begin(ctx) }()
+		synctest.Wait()
+		if err := st.Send(ctx, []byte("x")); err != nil {
+			t.Errorf("a message: %v", err)
+		}
+	})
+}

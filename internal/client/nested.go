@@ -1,0 +1,47 @@
+package client
+
+import (
+	"context"
+
+	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/internal/logs"
+)
+
+// NewSpeaker returns a Source that calls another group on behalf of the group whose primary this
+// process is in epoch. It resumes the session at, unless that is zero. It has only one session:
+// when that ends, calls fail with an Error of the kind Over.
+func NewGroupClient(
+	ctx context.Context, log *logs.Logger, elapsed clock.Clock, prefix Prefix, epoch uint64, at Session,
+) *Client {
+	cl := New(ctx, log, elapsed, prefix)
+	if cl.callerEpoch = epoch; at.Number != 0 {
+		s := cl.session
+		s.nonce, s.number, s.token = at.Nonce, at.Number, at.Token
+		cl.group.id, cl.group.hadSession = at.Group, true
+	}
+	return cl
+}
+
+// Open waits until there is a session.
+func (cl *Client) Open(ctx context.Context) (at Session, err error) {
+	for {
+		cl.mu.Lock()
+		s := cl.session
+		until, err := cl.admit(0, false)
+		if at = (Session{cl.group.id, s.number, s.token, s.nonce}); err != nil || s.isOpen() {
+			cl.mu.Unlock()
+			return at, err
+		}
+		cl.mu.Unlock()
+		if err := cl.awaitAdmission(ctx, until, false); err != nil {
+			return at, err
+		}
+	}
+}
+
+// Has says whether a session isn't over.
+func (cl *Client) HasSession(at Session) bool {
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	return cl.session.nonce == at.Nonce && cl.group.replacedErr == nil
+}

@@ -1,0 +1,65 @@
+package client
+
+import (
+	"errors"
+	"testing"
+	"testing/synctest"
+
+	"github.com/understudy-rpc/understudy/internal/clock"
+	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/storeguard"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// TestCallOfAGroupStaysInItsSession: the called group has forgotten the session before the call is
+// made, which the group's former primary may have made there. In another session it would be
+// executed again.
+func TestNestedCallIsNotRetriedInNewSession(t *testing.T) {
+	t.Parallel()
+	for maybeExecuted, want := range map[bool]Kind{true: Unknown, false: SessionExpired} {
+		synctest.Test(t, func(t *testing.T) {
+			at := Session{Group: 1, Number: 1, Token: 1, Nonce: orderstate.Nonce{1}}
+			cl := NewGroupClient(t.Context(), logs.New(nil), clock.System(), nil, 2, at)
+			cl.group.guard = storeguard.New(nil)
+			l := cl.UpdateLinks(map[string]Address{"a": {Name: "a", Addr: "a:1"}})[0]
+			welcome := func(session uint64) {
+				l.Begin(func() {})
+				if err := l.Receive(&pb.AttachResponse{Welcome: &pb.Welcome{Protocol: wire.Protocol, Session: session,
+					Token: session, Group: 1, Replica: "a", Incarnation: 1, Level: pb.Level_LEVEL_STABLE,
+					Primary:    &pb.NewEpoch{Epoch: 10, Primary: "a", Incarnation: 1},
+					EpochStart: &pb.EpochStart{Epoch: 10, FirstOrderNum: 1}}}); err != nil {
+					t.Fatal(err)
+				}
+			}
+			welcome(1)
+			l.End(StreamEnd{Err: errors.New("unknown"), SessionUnknown: true})
+			welcome(5)
+			err := cl.Call(t.Context(), &Request{Method: "/a/b", SeqNum: 2, Session: at, MaybeExecuted: maybeExecuted},
+				attemptFunc(func(_ string, h wire.Header) AttemptResult {
+					t.Errorf("call %d is made in session %d", h.SeqNum, h.Session)
+					return AttemptResult{Err: errors.New("broken")}
+				}))
+			if cause := new(Error); !errors.As(err, &cause) || cause.Kind != want {
+				t.Errorf("again: %v: %v", maybeExecuted, err)
+			}
+		})
+	}
+}
+
+// TestGroupDoesntSayWhatItsPrimaryHolds: the next primary, which has the session then, may hold
+// less.
+func TestNestedCallOmitsHeldUpTo(t *testing.T) {
+	t.Parallel()
+	cl, _ := newOpenClient(t)
+	cl.callerEpoch, cl.level = 2, pb.Level_LEVEL_STABLE
+	held := cl.session.order.HeldUpTo()
+	_ = cl.Call(t.Context(), &Request{Method: "/a/b", SeqNum: 1, Session: Session{Nonce: cl.session.nonce}},
+		attemptFunc(func(_ string, h wire.Header) AttemptResult {
+			if h.HeldUpTo != 0 || held == 0 {
+				t.Errorf("the call says that the order is held up to %d, and it is up to %d", h.HeldUpTo, held)
+			}
+			return AttemptResult{Err: errors.New("broken"), Sent: true}
+		}))
+}

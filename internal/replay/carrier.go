@@ -1,7 +1,0 @@
-package replay
-
-import "os"
-
-// Shared says that tests let calls share their session's stream wherever nothing else is said, so
-// that one suite runs over both carriers: UNDERSTUDY_SHARED is set.
-var Shared = os.Getenv("UNDERSTUDY_SHARED") != ""

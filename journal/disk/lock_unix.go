@@ -1,0 +1,31 @@
+//go:build unix
+
+package disk
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+
+	"golang.org/x/sys/unix"
+)
+
+// isUsed says which process has the directory's lock.
+func (d directory) checkUnlocked() error {
+	f, err := os.Open(d.join(lockName))
+	if errors.Is(err, os.ErrNotExist) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	lock := unix.Flock_t{Type: unix.F_WRLCK, Whence: io.SeekStart}
+	if err := unix.FcntlFlock(f.Fd(), unix.F_GETLK, &lock); err != nil || lock.Type == unix.F_UNLCK {
+		return err
+	}
+	holder, _ := d.read(holderName)
+	return fmt.Errorf("%s is in use by %s", d.path, strings.TrimSpace(string(holder)))
+}

@@ -1,0 +1,80 @@
+package executor
+
+import (
+	"bytes"
+	"context"
+	"slices"
+
+	"github.com/understudy-rpc/understudy/internal/budget"
+	"github.com/understudy-rpc/understudy/internal/checkpoint"
+	"github.com/understudy-rpc/understudy/internal/replay"
+)
+
+// Rehearse gives a test what it wants of the application.
+func (a *App) SetHooks(r *replay.Hooks) {
+	a.hooks = *r
+	r.Replayer = &replayer{New(a, budget.Unbounded())}
+}
+
+// stageOf is a machine that a test drives.
+type replayer struct{ m *Machine }
+
+// Take implements rehearsal.Stage.
+func (s *replayer) Execute(turn replay.Turn) replay.Output {
+	r := turn.(recordedTurn)
+	s.m.secret = r.secret
+	first := r.entries[0]
+	turns, done := slices.Clone(r.entries), make(chan struct{})
+	go func() { // which a handler may end
+		defer close(done)
+		s.m.Replay(context.Background(), &turns, func([]Entry) {})
+	}()
+	<-done
+	before, _ := s.m.Digests.sum(first.OrderNum - 1)
+	after, _ := s.m.Digests.sum(first.OrderNum)
+	out := replay.Output{OrderNum: uint64(first.OrderNum), Digest: after.minus(before).encode()}
+	if _, ok := first.Logged.Body.(*Body); ok {
+		out.Method = s.m.Digests.method(first.OrderNum)
+	}
+	return out
+}
+
+// Enter implements rehearsal.Stage.
+func (s *replayer) RestoreFrom(other replay.Replayer) (ok bool, err error) {
+	from := other.(*replayer).m
+	if method, _ := from.NonResumableStreams(); method != "" {
+		return false, nil
+	}
+	snapshot, err := from.Snapshot(ProtocolState{Executed: from.Executed()})
+	if err != nil {
+		return false, err
+	}
+	spool := checkpoint.NewSpool("", 16<<20, nil)
+	defer spool.Close()
+	if err := snapshot.Write(spool); err != nil {
+		return false, err
+	}
+	ckpt, err := spool.Checkpoint()
+	if err != nil {
+		return false, err
+	}
+	protocol, saved, err := ReadHistory(ckpt.History)
+	if err != nil {
+		return false, err
+	}
+	return true, s.m.Restore(from.secret, protocol.Executed, saved, ckpt.State())
+}
+
+// State implements rehearsal.Stage.
+func (s *replayer) State() ([]byte, error) {
+	write, err := s.m.app.state.Snapshot()
+	if err != nil {
+		return nil, err
+	}
+	var state bytes.Buffer
+	err = write(&state)
+	return state.Bytes(), err
+}
+
+// End implements rehearsal.Stage.
+func (s *replayer) Close() { s.m.DrainStreams() }

@@ -1,0 +1,131 @@
+package node
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/election"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// operatorServer serves Operator on the replicas' own listener.
+type adminServer struct {
+	pb.UnimplementedAdminServer
+	n *Node
+}
+
+// of refuses what is meant for a replica of another group, which had this address before.
+func (a *adminServer) checkGroup(group string) error {
+	if group != a.n.group {
+		return status.Errorf(codes.NotFound, "understudy: this is a replica of group %q, not of %q", a.n.group, group)
+	}
+	return nil
+}
+
+// Status implements pb.OperatorServer.
+func (a *adminServer) Status(_ context.Context, req *pb.StatusRequest) (*pb.StatusResponse, error) {
+	if err := a.checkGroup(req.GetGroup()); err != nil {
+		return nil, err
+	}
+	s, err := json.Marshal(a.n.config.Status())
+	return &pb.StatusResponse{Status: s}, err
+}
+
+// Handover implements pb.OperatorServer.
+func (a *adminServer) Handover(ctx context.Context, req *pb.HandoverRequest) (*pb.HandoverResponse, error) {
+	if err := a.checkGroup(req.GetGroup()); err != nil {
+		return nil, err
+	}
+	raise := election.Group{Protocol: req.GetProtocol()}
+	if in := a.n.current(); in != nil && raise.Protocol != 0 && raise.Protocol != in.m.Status().Protocol+1 {
+		return nil, status.Errorf(codes.FailedPrecondition,
+			"understudy: the group's protocol can't be raised to %d: it is %d", raise.Protocol, in.m.Status().Protocol)
+	}
+	if req.GetLevel() != pb.Level_LEVEL_UNSPECIFIED {
+		level := understudy.Level(req.GetLevel() - 1)
+		if in := a.n.current(); in != nil && (level <= in.m.Status().Level || level > understudy.Stable) {
+			return nil, status.Errorf(codes.FailedPrecondition,
+				"understudy: the group's level can't be raised to %v: it is %v", level, in.m.Status().Level)
+		}
+		raise.Level = level.String()
+	}
+	if err := a.n.Handover(ctx, req.GetTo(), raise); err != nil {
+		return nil, adminError(ctx, err)
+	}
+	now := a.n.Status()
+	return &pb.HandoverResponse{Primary: now.Primary, Epoch: uint64(now.Epoch)}, nil
+}
+
+// GiveUp implements pb.OperatorServer.
+func (a *adminServer) ForceRecover(ctx context.Context, req *pb.ForceRecoverRequest) (*pb.ForceRecoverResponse, error) {
+	if err := a.checkGroup(req.GetGroup()); err != nil {
+		return nil, err
+	}
+	in := a.n.current()
+	if in == nil {
+		return nil, errNotRunning
+	}
+	if err := in.m.ForceRecover(req.GetReplica()); err != nil {
+		return nil, adminError(ctx, err)
+	}
+	in.log.Warn("goes on without what another replica may have on its disk, as an operator wants", "replica",
+		req.GetReplica())
+	if err := a.n.Ready(ctx); err != nil {
+		return nil, adminError(ctx, err)
+	}
+	return &pb.ForceRecoverResponse{Epoch: uint64(a.n.Status().Epoch)}, nil
+}
+
+// ReplaceGroup implements pb.OperatorServer.
+func (a *adminServer) ReplaceGroup(
+	ctx context.Context, req *pb.ReplaceGroupRequest,
+) (*pb.ReplaceGroupResponse, error) {
+	if err := a.checkGroup(req.GetGroup()); err != nil {
+		return nil, err
+	}
+	in := a.n.current()
+	if in == nil {
+		return nil, errNotRunning
+	}
+	if err := in.checkCanBootstrap(); err != nil { // else this replica would end of it
+		return nil, adminError(ctx, err)
+	}
+	if err := in.m.ReplaceGroup(req.GetReplaces()); err != nil {
+		return nil, adminError(ctx, err)
+	}
+	if err := a.n.Ready(ctx); err != nil {
+		return nil, adminError(ctx, err)
+	}
+	view, err := a.n.store.Read(ctx)
+	if err != nil {
+		return nil, adminError(ctx, err)
+	}
+	if view.Primary.Name != a.n.config.Name {
+		return nil, adminError(ctx, fmt.Errorf("replica: another one has begun the group anew: %v", view.Primary))
+	}
+	return &pb.ReplaceGroupResponse{Id: view.Group.ID}, nil
+}
+
+// refusal is why something wasn't done, in words for a person.
+func adminError(ctx context.Context, err error) error {
+	if ctx.Err() != nil {
+		return status.Error(status.FromContextError(ctx.Err()).Code(), err.Error())
+	}
+	return status.Error(codes.FailedPrecondition, err.Error())
+}
+
+// Promote implements pb.OperatorServer.
+func (a *adminServer) Promote(ctx context.Context, req *pb.PromoteRequest) (*pb.PromoteResponse, error) {
+	if err := a.checkGroup(req.GetGroup()); err != nil {
+		return nil, err
+	}
+	if err := a.n.Promote(ctx, req.GetForce()); err != nil {
+		return nil, adminError(ctx, err)
+	}
+	return &pb.PromoteResponse{Epoch: uint64(a.n.Status().Epoch)}, nil
+}

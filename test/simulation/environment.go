@@ -1,0 +1,327 @@
+package simulation
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/memory"
+)
+
+// group is the group name that understudytest uses.
+const group = "test"
+
+// drawEnvironmentFaults adds a stale, slow or hanging store and wall clock jumps, half of them with
+// a primary crash. It lengthens the run, because calls stall once the primary lease expires.
+func (p *Plan) drawEnvironmentFaults(d rng) {
+	const longer = 3 * time.Second
+	p.Load, p.HealAt, p.ThinkTime = p.Load+longer, p.HealAt+longer, 2*p.ThinkTime
+	for range 1 + d.IntN(3) {
+		f := Fault{
+			At:  d.between(50*time.Millisecond, p.HealAt),
+			For: oneOf(d, d.between(50*time.Millisecond, time.Second), d.between(time.Second, 4*time.Second)),
+		}
+		f.Kind = oneOf(d, "store emptied", "store rollback", "store rollback", "keys deleted", "store slow",
+			"store hangs", "clock jump", "clock jump")
+		switch f.Kind {
+		case "store rollback": // Extra is the age of the backup
+			f.Extra = d.between(0, f.At)
+		case "keys deleted":
+			f.Mode = oneOf(d, "all", "id", "primary", "insync")
+		case "store slow":
+			f.Extra = d.between(100*time.Millisecond, 900*time.Millisecond)
+			f.Hosts = p.oneOrAllReplicas(d)
+		case "store hangs":
+			f.Hosts = p.oneOrAllReplicas(d)
+		case "clock jump":
+			f.Hosts = oneOf(d, []string{"primary"}, []string{"primary"},
+				[]string{fmt.Sprintf("backup%d", d.IntN(p.Replicas-1))})
+			if f.Extra = d.between(time.Millisecond, oneOf(d, time.Second, time.Minute, time.Hour)); d.percent(50) {
+				f.Extra = -f.Extra
+			}
+		}
+		p.Faults = append(p.Faults, f)
+		if d.percent(50) {
+			p.Faults = append(p.Faults, Fault{
+				At: f.At + d.between(0, f.For), For: d.between(20*time.Millisecond, 2*time.Second), Kind: "crash",
+				Hosts: []string{"primary"},
+			})
+		}
+	}
+}
+
+// oneOrAllReplicas returns the role of one random replica, or the roles of all.
+func (p Plan) oneOrAllReplicas(d rng) (hosts []string) {
+	if d.percent(40) {
+		return []string{oneOf(d, "primary", fmt.Sprintf("backup%d", d.IntN(p.Replicas-1)))}
+	}
+	for i := range p.Replicas - 1 {
+		hosts = append(hosts, fmt.Sprintf("backup%d", i))
+	}
+	return append(hosts, "primary")
+}
+
+// clockOffsets returns the most negative and most positive wall clock offsets in the plan.
+func (p Plan) clockOffsets() (behind, ahead time.Duration) {
+	for _, f := range p.Faults {
+		if f.Kind == "clock jump" {
+			behind, ahead = min(behind, f.Extra), max(ahead, f.Extra)
+		}
+	}
+	return behind, ahead
+}
+
+// span is a time interval relative to the start of the run.
+type span struct{ from, to time.Duration }
+
+// damageStore empties the store, deletes keys or rolls it back. It returns a function that restores
+// the original contents, or nil if the fault was skipped.
+func (n *nemesis) damageStore(f Fault, old *storeBackup) func() {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	store := n.r.cluster.Store()
+	if n.original != nil || n.holding {
+		return nil
+	}
+	original := &originalStore{backup: store.Backup(), view: n.r.cluster.View(), from: n.r.elapsed()}
+	original.groupless = f.Kind == "store emptied" || f.Kind == "keys deleted" && (f.Mode == "all" || f.Mode == "id")
+	for i := range n.r.plan.Replicas {
+		if !n.crashed[i] && original.groupless && len(n.r.cluster.Replica(i).Status().InSync) == 0 {
+			n.r.trace("      skipped: replica%d has not seen the group yet and would bootstrap a new one", i)
+			return nil
+		}
+	}
+	switch f.Kind {
+	case "store emptied":
+		store.Restore(nil)
+	case "keys deleted":
+		if f.Mode == "all" {
+			store.Delete(group)
+		} else {
+			store.Delete(group, f.Mode)
+		}
+	case "store rollback":
+		if old == nil {
+			return nil
+		}
+		if old.view.Epoch == original.view.Epoch && old.view.InSyncRevision == original.view.InSyncRevision {
+			n.r.trace("      skipped: the backup is missing only registrations, which replicas renew")
+			return nil
+		}
+		store.Restore(old.Backup)
+	}
+	n.original = original
+	return n.restoreStore
+}
+
+// originalStore holds the contents of the store from before damageStore.
+type originalStore struct {
+	backup    *memory.Backup
+	view      election.State
+	from      time.Duration
+	groupless bool // the damage removed the group ID, so a new process would bootstrap a new group
+}
+
+// storeBackup is an earlier copy of the store, for a rollback.
+type storeBackup struct {
+	*memory.Backup
+	view election.State
+}
+
+// backup copies the store. It returns nil while the store is stale.
+func (n *nemesis) backup() *storeBackup {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.original != nil {
+		return nil
+	}
+	return &storeBackup{n.r.cluster.Store().Backup(), n.r.cluster.View()}
+}
+
+// restoreStore undoes damageStore and bumps the revision, as an operator must. If no reachable
+// process detected the rollback, the group may have started a new epoch in the older store, which
+// is then kept.
+func (n *nemesis) restoreStore() {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.original == nil {
+		return
+	}
+	original, store := n.original, n.r.cluster.Store()
+	n.original = nil
+	if now := n.r.cluster.View(); now.Epoch > original.view.Epoch {
+		n.r.coverage.add("the group continued in a rolled-back store", 1)
+		n.r.trace("store not restored: the group has reached epoch %d in the rolled-back store", now.Epoch)
+		return
+	}
+	n.r.trace("store restored to its original contents")
+	seen := store.Revision()
+	for store.Restore(original.backup); store.Revision() < seen; {
+		store.Tamper("another", func(*election.State) {})
+	}
+	n.stalePeriods = append(n.stalePeriods, span{original.from, n.r.elapsed()})
+}
+
+// view returns the group's state in the store. While the store is stale, roles do not change, so it
+// returns the state from before the damage.
+func (n *nemesis) view() election.State {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.lockedView()
+}
+
+func (n *nemesis) lockedView() election.State {
+	if n.original != nil {
+		return n.original.view
+	}
+	return n.r.cluster.View()
+}
+
+// restoreStoreBeforeStart restores a store that has no group ID. Otherwise the starting process
+// would bootstrap a new group, which the later restore would erase.
+func (n *nemesis) restoreStoreBeforeStart() {
+	n.mu.Lock()
+	groupless := n.original != nil && n.original.groupless
+	n.mu.Unlock()
+	if groupless {
+		n.restoreStore()
+	}
+}
+
+// hostEnv holds the active faults of one host's wall clock and store connection.
+type hostEnv struct {
+	ahead atomic.Int64 // wall clock offset, in nanoseconds
+	delay atomic.Int64 // delay of store responses, in nanoseconds
+
+	mu                sync.Mutex
+	hangs             chan struct{} // closed when requests stop hanging; nil if none hang
+	hanging, requests int           // number of active hang faults, and of requests so far
+}
+
+func (r *run) wall(host string) func() time.Time {
+	w := r.env[host]
+	return func() time.Time { return time.Now().Add(time.Duration(w.ahead.Load())) }
+}
+
+// hang starts or ends a fault that blocks every second store request.
+func (e *hostEnv) hang(on bool) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	switch {
+	case on:
+		if e.hanging++; e.hanging == 1 {
+			e.hangs = make(chan struct{})
+		}
+	default:
+		if e.hanging--; e.hanging == 0 {
+			close(e.hangs)
+			e.hangs = nil
+		}
+	}
+}
+
+// hung returns the channel that the next request must wait for, or nil if it does not hang.
+func (e *hostEnv) hung() <-chan struct{} {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if e.requests++; e.hangs == nil || e.requests%2 == 0 {
+		return nil
+	}
+	return e.hangs
+}
+
+// faultyElection applies a hostEnv's hangs and delays to store requests. Registration is not
+// affected.
+type faultyElection struct {
+	election.Election
+	*hostEnv
+}
+
+func (r *run) wrapElection(host string, e election.Election) election.Election {
+	return faultyElection{e, r.env[host]}
+}
+
+// do runs a store request with the current hang and delay.
+func (e faultyElection) do(ctx context.Context, request func() error) (late error) {
+	if hung := e.hung(); hung != nil {
+		select {
+		case <-hung:
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+	err := request()
+	if d := time.Duration(e.delay.Load()); d > 0 {
+		select {
+		case <-time.After(d):
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+	return err
+}
+
+// change is like do for a write. A timeout is reported as an unknown outcome.
+func (e faultyElection) change(ctx context.Context, op string, request func() error) error {
+	answer := error(nil)
+	if late := e.do(ctx, func() error { answer = request(); return nil }); late != nil {
+		return &election.UnknownOutcomeError{Op: op, Err: late}
+	}
+	return answer
+}
+
+// Read implements election.Election.
+func (e faultyElection) Read(ctx context.Context) (s election.State, err error) {
+	err = e.do(ctx, func() error { s, err = e.Election.Read(ctx); return err })
+	return s, err
+}
+
+// Primary implements election.Election.
+func (e faultyElection) Primary(ctx context.Context) (m election.Member, epoch uint64, err error) {
+	err = e.do(ctx, func() error { m, epoch, err = e.Election.Primary(ctx); return err })
+	return m, epoch, err
+}
+
+// Elect implements election.Election.
+func (e faultyElection) Elect(
+	ctx context.Context, self election.Registration, seen uint64, keeps bool,
+) (epoch uint64, err error) {
+	err = e.change(ctx, "elect", func() error { epoch, err = e.Election.Elect(ctx, self, seen, keeps); return err })
+	return epoch, err
+}
+
+// AddInSync implements election.Election.
+func (e faultyElection) AddInSync(ctx context.Context, epoch uint64, m election.Member) error {
+	return e.change(ctx, "add in sync", func() error { return e.Election.AddInSync(ctx, epoch, m) })
+}
+
+// RemoveInSync implements election.Election.
+func (e faultyElection) RemoveInSync(ctx context.Context, epoch uint64, m election.Member) error {
+	return e.change(ctx, "remove in sync", func() error { return e.Election.RemoveInSync(ctx, epoch, m) })
+}
+
+// injectEnvFault starts a clock or store connection fault on the given hosts.
+func (n *nemesis) injectEnvFault(f Fault, hosts []string) (undo func()) {
+	each := func(do func(w *hostEnv)) {
+		for _, h := range hosts {
+			do(n.r.env[h])
+		}
+	}
+	n.r.coverage.add(map[string]string{
+		"clock jump": "a wall clock jumped", "store slow": "the store was slow", "store hangs": "the store hung",
+	}[f.Kind], 1)
+	switch f.Kind {
+	case "clock jump":
+		each(func(w *hostEnv) { w.ahead.Store(int64(f.Extra)) })
+		return func() { each(func(w *hostEnv) { w.ahead.Store(0) }) }
+	case "store slow":
+		each(func(w *hostEnv) { w.delay.Store(int64(f.Extra)) })
+		return func() { each(func(w *hostEnv) { w.delay.Store(0) }) }
+	default:
+		each(func(w *hostEnv) { w.hang(true) })
+		return func() { each(func(w *hostEnv) { w.hang(false) }) }
+	}
+}

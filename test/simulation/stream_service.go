@@ -1,0 +1,242 @@
+package simulation
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/turn"
+)
+
+// The streaming methods use the same ledger as the unary ones.
+//
+//	Chat    bidirectional: each message is a request, whose result is sent to all members
+//	Follow  bidirectional: the handler streams the ledger while a goroutine receives requests
+//	Upload  client streaming: the messages form one request, executed at the end
+//	Watch   server streaming: existing and future ledger entries from a given index
+//
+// All handlers except Upload keep their position in understudy.StreamState, so that a joining
+// replica can resume them.
+
+// Output is a ledger entry sent by a stream handler. The first Output of a Chat has no ID; the
+// member receives all chat entries after its Index.
+type Output struct {
+	ID string
+	Reply
+}
+
+func newOutput(index int, e Entry) Output {
+	return Output{e.Request.ID, e.reply(index)}
+}
+
+// padding enlarges outputs so that they quickly fill the flow control window.
+var padding = strings.Repeat("y", 1000)
+
+const streamService = "simulation.Streams"
+
+// streamsDesc is a separate service, so that groups without streaming methods are tested too.
+var streamsDesc = grpc.ServiceDesc{ServiceName: streamService, HandlerType: (*any)(nil), Streams: []grpc.StreamDesc{
+	{StreamName: "Chat", ClientStreams: true, ServerStreams: true, Handler: trackHandler((*Service).chat)},
+	{StreamName: "Follow", ClientStreams: true, ServerStreams: true, Handler: trackHandler((*Service).follow)},
+	{StreamName: "Upload", ClientStreams: true, Handler: trackHandler((*Service).upload)},
+	{StreamName: "Watch", ServerStreams: true, Handler: trackHandler((*Service).watch)},
+}}
+
+// trackHandler records f in Service.open while it runs, so that leaked handlers are detected.
+func trackHandler(f func(*Service, grpc.ServerStream) error) grpc.StreamHandler {
+	return func(srv any, stream grpc.ServerStream) error {
+		s, id := srv.(*Service), understudy.StreamID(stream.Context())
+		s.mu.Lock()
+		s.open[id] = nil
+		s.mu.Unlock()
+		defer func() {
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			delete(s.open, id)
+		}()
+		return f(s, stream)
+	}
+}
+
+// handlers returns the number of running stream handlers.
+func (s *Service) handlers() int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.open)
+}
+
+// execute applies a request from a stream and returns its output.
+func (s *Service) execute(ctx context.Context, r Request) Output {
+	e := Entry{Request: r, Now: understudy.Now(ctx).UnixMicro(), Rand: understudy.Rand(ctx).Int64()}
+	e.OrderNum = uint64(turn.FromContext(ctx).OrderNum())
+	e.Request.Pad = ""
+	if r.Op == "move" {
+		e.Move = s.nested.move(ctx, r)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.Cells, e.Result = s.Cells.Apply(e.Request)
+	s.Ledger = append(s.Ledger, e)
+	return newOutput(len(s.Ledger), e)
+}
+
+// chat sends each result to the other members first, because sending to its own caller blocks if
+// that caller does not read. The pending message is kept in StreamState.
+func (s *Service) chat(stream grpc.ServerStream) error {
+	ctx, pending := stream.Context(), new(wrapperspb.StringValue)
+	id, resumed := understudy.StreamID(ctx), understudy.StreamState(ctx, pending)
+	s.mu.Lock()
+	s.open[id] = stream
+	index := len(s.Ledger)
+	s.mu.Unlock()
+	if resumed {
+		s.coverage.add(handlerResumed, 1)
+	} else {
+		pending.Value = text(Output{Reply: Reply{Index: index}})
+	}
+	for {
+		if pending.Value != "" {
+			_ = stream.SendMsg(wrapperspb.String(pending.Value + padding)) // the next receive returns any error
+			pending.Value = ""
+		}
+		r, err := receive[Request](stream)
+		if errors.Is(err, io.EOF) {
+			return nil
+		}
+		if err != nil {
+			r = Request{ID: fmt.Sprint(goneID, id), Op: "read", Chat: true}
+		}
+		pending.Value = text(s.execute(ctx, r))
+		s.mu.Lock()
+		members := maps.Clone(s.open)
+		s.mu.Unlock()
+		msg := wrapperspb.String(pending.Value + padding)
+		for _, other := range slices.Sorted(maps.Keys(members)) {
+			if member := members[other]; member != nil && other != id {
+				_ = member.SendMsg(msg) // a failure ends only that member's call
+			}
+		}
+		if err != nil {
+			return err
+		}
+	}
+}
+
+// goneID prefixes the ID of the entry that a chat handler adds when its caller has left.
+const goneID = "gone"
+
+// follow streams new ledger entries. It returns once the caller has closed its side and all entries
+// have been sent.
+func (s *Service) follow(stream grpc.ServerStream) error {
+	ctx, local := stream.Context(), new(wrapperspb.StringValue)
+	at := Request{A: int64(len(s.Ledger))} // A is the next index to send; B is set when the input ends
+	if understudy.StreamState(ctx, local) {
+		s.coverage.add(handlerResumed, 1)
+		if err := json.Unmarshal([]byte(local.Value), &at); err != nil {
+			return err
+		}
+	}
+	if at.B == 0 {
+		understudy.Go(ctx, func(ctx context.Context) {
+			r, err := receive[Request](stream)
+			for ; err == nil; r, err = receive[Request](stream) {
+				s.execute(ctx, r)
+			}
+			at.B = 1
+			local.Value = text(at)
+		})
+	}
+	for {
+		local.Value = text(at)
+		ready := func() bool { return int64(len(s.Ledger)) > at.A || at.B > 0 }
+		if !ready() {
+			if err := understudy.Wait(ctx, ready); err != nil {
+				return err
+			}
+		}
+		if int64(len(s.Ledger)) == at.A {
+			return nil
+		}
+		if err := stream.SendMsg(wrapperspb.String(text(newOutput(int(at.A)+1, s.Ledger[at.A])) + padding)); err != nil {
+			return err
+		}
+		at.A++
+	}
+}
+
+// upload executes one request whose A is an order-sensitive hash of the parts. It does not use
+// StreamState, so a joining replica must wait for it to finish.
+func (s *Service) upload(stream grpc.ServerStream) error {
+	all := Request{}
+	for {
+		part, err := receive[Request](stream)
+		switch {
+		case errors.Is(err, io.EOF):
+			return stream.SendMsg(wrapperspb.String(text(s.execute(stream.Context(), all))))
+		case err != nil:
+			return err
+		}
+		all = all.with(part)
+	}
+}
+
+// with returns the upload request r extended by one part.
+func (r Request) with(part Request) Request {
+	part.A, part.Pad = 31*r.A+part.A, ""
+	return part
+}
+
+// watch sends the B entries that follow ledger index A.
+func (s *Service) watch(stream grpc.ServerStream) error {
+	ctx, local := stream.Context(), new(wrapperspb.StringValue)
+	var at Request
+	var err error
+	if understudy.StreamState(ctx, local) {
+		s.coverage.add(handlerResumed, 1)
+		err = json.Unmarshal([]byte(local.Value), &at)
+	} else {
+		at, err = receive[Request](stream)
+	}
+	for ; err == nil && at.B > 0; at.A, at.B = at.A+1, at.B-1 {
+		local.Value = text(at)
+		ready := func() bool { return int64(len(s.Ledger)) > at.A } // runs in a turn, so it needs no lock
+		if !ready() {
+			if err := understudy.Wait(ctx, ready); err != nil {
+				return err
+			}
+		}
+		err = stream.SendMsg(wrapperspb.String(text(newOutput(int(at.A)+1, s.Ledger[at.A])) + padding))
+	}
+	return err
+}
+
+func text(v any) string {
+	b, err := json.Marshal(v)
+	if err != nil {
+		panic(err)
+	}
+	return string(b)
+}
+
+// receive decodes the next message of a client or server stream.
+func receive[T any](stream interface{ RecvMsg(any) error }) (v T, err error) {
+	var m wrapperspb.StringValue
+	if err := stream.RecvMsg(&m); err != nil {
+		return v, err
+	}
+	if err := json.Unmarshal([]byte(strings.TrimRight(m.Value, "y")), &v); err != nil {
+		return v, status.Error(codes.Internal, err.Error())
+	}
+	return v, nil
+}

@@ -1,0 +1,61 @@
+package transport
+
+import (
+	"context"
+	"time"
+
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/stats"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// watched tells stats handlers of an attempt on the session's stream what gRPC tells them of an
+// RPC.
+type muxStats struct {
+	handlers []stats.Handler // nil: nobody looks, or the attempt is over
+	ctx      context.Context // with what they have put there
+	method   string
+	start    time.Time
+}
+
+// begins is called before the attempt, which has the context that comes back.
+func (m *muxStats) begin(
+	ctx context.Context, handlers []stats.Handler, info *stats.RPCTagInfo, message any, size int,
+) context.Context {
+	for _, h := range handlers {
+		ctx = h.TagRPC(ctx, info)
+	}
+	*m = muxStats{handlers, ctx, info.FullMethodName, time.Now()}
+	m.emit(&stats.Begin{Client: true, BeginTime: m.start, FailFast: info.FailFast})
+	md, _ := metadata.FromOutgoingContext(ctx)
+	m.emit(&stats.OutHeader{Client: true, FullMethod: m.method, Header: md})
+	m.emit(&stats.OutPayload{Client: true, Payload: message, Length: size, CompressedLength: size, WireLength: size,
+		SentTime: m.start})
+	return ctx
+}
+
+func (m *muxStats) emit(s stats.RPCStats) {
+	for _, h := range m.handlers {
+		h.HandleRPC(m.ctx, s)
+	}
+}
+
+// ends is called when the attempt is over: answer is nil if nothing has come.
+func (m *muxStats) end(reply *pb.Reply, response any, err error) {
+	if m.handlers == nil {
+		return
+	}
+	now := time.Now()
+	if reply != nil {
+		m.emit(&stats.InHeader{Client: true, FullMethod: m.method, Header: wire.MetadataFromProto(reply.GetHeader())})
+		if n := len(reply.GetMessage()); err == nil {
+			m.emit(&stats.InPayload{Client: true, Payload: response, Length: n, CompressedLength: n, WireLength: n,
+				RecvTime: now})
+		}
+		m.emit(&stats.InTrailer{Client: true, Trailer: wire.MetadataFromProto(reply.GetTrailer())})
+	}
+	m.emit(&stats.End{Client: true, BeginTime: m.start, EndTime: now, Error: err})
+	m.handlers = nil
+}
