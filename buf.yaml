@@ -1,4 +1,4 @@
-# Everything here is local: no dependency, no remote plugin, no login.
+# This module needs no dependencies, remote plugins or registry login.
 version: v2
 modules:
   - path: proto
@@ -6,7 +6,7 @@ lint:
   use:
     - STANDARD
   except:
-    # The services are named after the patent's words, Connection and Peer.
+    # Service names, such as Connection and Peer, have no Service suffix.
     - SERVICE_SUFFIX
 breaking:
   use:

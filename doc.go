@@ -1,9 +1,13 @@
-// Package understudy lets a stateful gRPC service survive the death of its process, with no extra
-// message on the path of a call.
+// Package understudy provides the functions that the handlers of a replicated gRPC service call.
+// Replication lets a stateful service survive the failure of its process without an extra message
+// on the call path. Package replica serves such a service, and package interceptor provides the
+// options for grpc.NewServer and grpc.NewClient.
 //
-// It has what handlers of a replicated service call. A handler's effects may depend only on its
-// state, its request, and these functions; then every replica that executes the same messages in
-// the same order has the same state (the determinism contract):
+// # Determinism
+//
+// Every replica executes the same requests in the same order, one at a time. Each such step is
+// called a turn. To keep the replicas identical, a handler may depend only on the service's state,
+// its request and the functions of this package:
 //
 //	func (s *server) Draw(ctx context.Context, req *pb.DrawRequest) (*pb.DrawReply, error) {
 //		s.drawn = append(s.drawn, understudy.Rand(ctx).IntN(49))   // not math/rand
@@ -11,36 +15,31 @@
 //		...
 //	}
 //
-// Package replica serves a replicated service, package interceptor has the options for
-// grpc.NewServer and grpc.NewClient.
-//
 // # Streaming methods
 //
-// The handler of a streaming method takes one turn after the other. A turn lets it go on until it
-// waits: in Recv for a message, in Send for a client that reads slowly, or in [Wait] for a change
-// of the state. Whatever ends such a wait has its place in the order, so the handler does the same
-// on every replica. Besides the contract above it keeps these rules:
+// A streaming handler runs in a series of turns. Each lasts until the handler blocks: in Recv, in
+// Send to a slow client, or in [Wait]. The event that unblocks it is ordered like a request, so the
+// handler behaves the same on every replica. A streaming handler must follow these extra rules:
 //
-//   - It waits in no other way. A channel, a select or a sleep would hold up the whole group.
-//   - It holds no mutex while it waits. The next turn that wants the mutex would never end.
-//   - It begins goroutines with [Go], and never with the go statement.
-//   - It doesn't wait between runtime.LockOSThread and its end, and no interceptor of the server's
-//     keeps its thread while it calls on. The runtime would end the process: a turn's goroutine and
-//     a handler's go on in each other's thread.
-//   - It doesn't send in a loop over a map, whose order differs on each replica.
-//   - It calls [Local] first, so that replicas can join the group while the call is open.
+//   - Do not block in any other way. A channel, a select or a sleep stalls the whole group.
+//   - Do not hold a mutex while blocked. The next turn that needs the mutex would deadlock.
+//   - Start goroutines with [Go], never with the go statement.
+//   - Do not block while runtime.LockOSThread is in effect, including a lock that a server
+//     interceptor holds. Handlers run as coroutines, and the runtime would abort the process.
+//   - Do not send while ranging over a map, because the order differs between replicas.
+//   - Call [StreamState] first, so that replicas can join the group while the call is open.
 //
-// Its context ends when the call is over, as when the client cancels it or its deadline passes. The
-// handler doesn't see the deadline itself.
+// The handler's context is canceled when the call ends, for example because the client cancels it
+// or its deadline expires. The context does not report the deadline.
 //
-// It may send on another client's stream, which never waits: if that client reads too slowly, its
-// own call ends with ResourceExhausted. A unary handler can't: it changes the state, and handlers
-// that [Wait] for that say it.
+// A streaming handler may send on another client's stream. Such a Send never blocks: if that client
+// reads too slowly, its call fails with ResourceExhausted. A unary handler cannot send on a stream.
+// It should change the state, and a streaming handler should [Wait] for the change.
 //
 // # Read-only streaming methods
 //
-// These rules aren't for streaming methods with option idempotency_level = NO_SIDE_EFFECTS. The
-// primary alone runs them, and they may wait as any Go code does. But they run while turns change
-// the state. So a mutex must guard what they read, also in Restore, and they mustn't hold it while
-// they send or wait. [Last] lets them go on at the next primary.
+// These rules do not apply to streaming methods with option idempotency_level = NO_SIDE_EFFECTS.
+// They run only on the primary and may block like any Go code. Because they run concurrently with
+// turns, a mutex must guard the state that they read, including in Restore. They must not hold it
+// while they send or block. [LastDelivered] lets them resume after a failover.
 package understudy

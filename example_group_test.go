@@ -14,13 +14,13 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// group is what the examples run in: replicas, whose election is in memory, and a client.
+// group is a replica group for the examples. It uses an in-memory store instead of etcd.
 type group struct {
 	etcd     *memory.Store
 	register func(grpc.ServiceRegistrar)
 }
 
-// join starts a replica, and returns when it is ready.
+// join starts a replica and waits until it is ready.
 func (g group) join(name string) (stopReplica func()) {
 	ctx := context.Background()
 	r, err := replica.New(ctx, "etcd:///example", replica.Stateless(), replica.WithName(name),
@@ -34,7 +34,7 @@ func (g group) join(name string) (stopReplica func()) {
 	go func() { served <- r.Serve(ctx, s, lis) }()
 	must(r.Ready(ctx))
 	return func() {
-		_ = r.Stop(ctx) // the last one says that it was the last
+		_ = r.Stop(ctx) // stopping the last replica returns ErrLastInSync
 		must(<-served)
 	}
 }
@@ -56,10 +56,10 @@ func serve(s *service) (client testpb.TestServiceClient, stop func()) {
 	}
 }
 
-// service has a generated service's handlers.
+// service implements the generated test service with handlers that each example supplies.
 type service struct {
 	testpb.UnimplementedTestServiceServer
-	ping   func(*testpb.PingRequest)
+	ping   func(context.Context, *testpb.PingRequest)
 	list   func(grpc.ServerStreamingServer[testpb.PingListResponse]) error
 	upload func(grpc.ClientStreamingServer[testpb.PingClientStreamRequest, testpb.PingClientStreamResponse]) error
 	chat   func(grpc.BidiStreamingServer[testpb.PingStreamRequest, testpb.PingStreamResponse]) error
@@ -67,8 +67,8 @@ type service struct {
 
 func (s *service) register(to grpc.ServiceRegistrar) { testpb.RegisterTestServiceServer(to, s) }
 
-func (s *service) Ping(_ context.Context, req *testpb.PingRequest) (*testpb.PingResponse, error) {
-	s.ping(req)
+func (s *service) Ping(ctx context.Context, req *testpb.PingRequest) (*testpb.PingResponse, error) {
+	s.ping(ctx, req)
 	return new(testpb.PingResponse), nil
 }
 

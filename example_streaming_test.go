@@ -17,16 +17,16 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 )
 
-// One call waits for what others say.
+// A streaming handler waits for messages that unary calls add to the state.
 func ExampleWait() {
 	var messages []string // the service's state
 	client, stop := serve(&service{
-		ping: func(req *testpb.PingRequest) { messages = append(messages, req.GetValue()) },
+		ping: func(_ context.Context, req *testpb.PingRequest) { messages = append(messages, req.GetValue()) },
 		list: func(stream grpc.ServerStreamingServer[testpb.PingListResponse]) error {
 			for next := 0; ; next++ {
 				err := understudy.Wait(stream.Context(), func() bool { return len(messages) > next })
 				if err != nil {
-					return err // the client has gone
+					return err // the call has ended
 				}
 				if err := stream.Send(&testpb.PingListResponse{Value: messages[next]}); err != nil {
 					return err
@@ -40,19 +40,19 @@ func ExampleWait() {
 	defer cancel()
 	stream, err := client.PingList(ctx, new(testpb.PingListRequest))
 	must(err)
-	for _, line := range []string{"hello", "is anybody there?"} {
+	for _, line := range []string{"hello", "goodbye"} {
 		_, err := client.Ping(ctx, &testpb.PingRequest{Value: line})
 		must(err)
-		next, err := stream.Recv()
-		fmt.Println(next.GetValue(), err)
+		resp, err := stream.Recv()
+		fmt.Println(resp.GetValue(), err)
 	}
 	// Output:
 	// hello <nil>
-	// is anybody there? <nil>
+	// goodbye <nil>
 }
 
-// A handler receives, and its goroutine answers. Both take turns, so they share variables without a
-// mutex.
+// The handler receives questions while a second goroutine sends the answers. The two never run
+// concurrently, so they share variables without a mutex.
 func ExampleGo() {
 	client, stop := serve(&service{
 		chat: func(stream grpc.BidiStreamingServer[testpb.PingStreamRequest, testpb.PingStreamResponse]) error {
@@ -75,7 +75,7 @@ func ExampleGo() {
 				question, err := stream.Recv()
 				if errors.Is(err, io.EOF) {
 					closed = true
-					wait() // waits until the goroutine has returned
+					wait()
 					return nil
 				}
 				if err != nil {
@@ -106,13 +106,13 @@ func ExampleGo() {
 	// EOF
 }
 
-// An upload goes on at a replica that has joined in the middle of it.
+// An upload continues on a replica that joined while the upload was in progress.
 func ExampleStreamState() {
 	s := &service{upload: func(
 		stream grpc.ClientStreamingServer[testpb.PingClientStreamRequest, testpb.PingClientStreamResponse],
 	) error {
 		received := new(testpb.PingClientStreamResponse)
-		understudy.StreamState(stream.Context(), received) // where another replica was, received has its count
+		understudy.StreamState(stream.Context(), received) // restores the count on a replica that joins
 		for {
 			_, err := stream.Recv()
 			if errors.Is(err, io.EOF) {
@@ -141,7 +141,7 @@ func ExampleStreamState() {
 	// Output: 3 <nil>
 }
 
-// All who are there hear what one says.
+// A chat service broadcasts each message to all open streams.
 func ExampleStreamID() {
 	type guest = grpc.BidiStreamingServer[testpb.PingStreamRequest, testpb.PingStreamResponse]
 	members := map[uint64]guest{}
@@ -155,8 +155,8 @@ func ExampleStreamID() {
 				if err != nil {
 					return err
 				}
-				for _, id := range slices.Sorted(maps.Keys(members)) { // a map's own order differs on each replica
-					_ = members[id].Send(&testpb.PingStreamResponse{Value: req.GetValue()}) // who can't hear is told
+				for _, id := range slices.Sorted(maps.Keys(members)) { // map order differs between replicas
+					_ = members[id].Send(&testpb.PingStreamResponse{Value: req.GetValue()})
 				}
 			}
 		},
@@ -169,27 +169,27 @@ func ExampleStreamID() {
 	must(err)
 	must(ann.Send(&testpb.PingStreamRequest{Value: "Ann is here"}))
 	resp, err := ann.Recv()
-	fmt.Println("Ann hears:", resp.GetValue(), err)
+	fmt.Println("Ann received:", resp.GetValue(), err)
 	bob, err := client.PingStream(ctx)
 	must(err)
 	must(bob.Send(&testpb.PingStreamRequest{Value: "So is Bob"}))
 	resp, err = ann.Recv()
-	fmt.Println("Ann hears:", resp.GetValue(), err)
+	fmt.Println("Ann received:", resp.GetValue(), err)
 	resp, err = bob.Recv()
-	fmt.Println("Bob hears:", resp.GetValue(), err)
+	fmt.Println("Bob received:", resp.GetValue(), err)
 	// Output:
-	// Ann hears: Ann is here <nil>
-	// Ann hears: So is Bob <nil>
-	// Bob hears: So is Bob <nil>
+	// Ann received: Ann is here <nil>
+	// Ann received: So is Bob <nil>
+	// Bob received: So is Bob <nil>
 }
 
-// A countdown is read-only: the primary alone runs it. When that one stops, the next one goes on
-// behind the last number that the client has.
+// A read-only countdown runs only on the primary. After a failover, the new primary continues from
+// the last number that the client received.
 func ExampleLastDelivered() {
 	type number = wrapperspb.Int32Value
-	liftOff := make(chan struct{}) // read-only handlers may wait for anything
-	// as generated: rpc Count(Int32Value) returns (stream Int32Value), with option
-	// idempotency_level = NO_SIDE_EFFECTS
+	liftOff := make(chan struct{}) // read-only handlers may block on channels
+	// Equivalent to the code generated for rpc Count(Int32Value) returns (stream Int32Value) with
+	// option idempotency_level = NO_SIDE_EFFECTS.
 	countdown := testservice.Describe("example.Countdown", testservice.Streaming[any, *number, *number](
 		"Count", false, true, func(_ any, stream grpc.ServerStream) error {
 			from := new(number)

@@ -3,13 +3,16 @@ package understudy_test
 import (
 	"context"
 	"fmt"
+	"time"
+
+	"github.com/grpc-ecosystem/go-grpc-middleware/v2/testing/testpb"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// Every replica takes the same turn, so every one draws the same card at the same time.
+// All replicas that execute a request see the same random numbers and the same time.
 func ExampleRand() {
 	draw := func(ctx context.Context) { // part of a handler
 		fmt.Println("card", understudy.Rand(ctx).IntN(52), "at", understudy.Now(ctx).Format("15:04:05.000"))
@@ -28,4 +31,67 @@ func ExampleParseLevel() {
 	level, err := understudy.ParseLevel("stable")
 	fmt.Println(level, err)
 	// Output: Stable <nil>
+}
+
+// Now returns the time that the primary recorded, so it does not advance while a handler runs.
+func ExampleNow() {
+	client, stop := serve(&service{ping: func(ctx context.Context, _ *testpb.PingRequest) {
+		start := understudy.Now(ctx)
+		fmt.Println(understudy.Now(ctx).Sub(start))
+	}})
+	defer stop()
+
+	_, err := client.Ping(context.Background(), new(testpb.PingRequest))
+	must(err)
+	// Output: 0s
+}
+
+// A handler charges a payment. A new primary may repeat the charge after a failover, so the payment
+// provider deduplicates by IdempotencyKey.
+func ExampleSideEffect() {
+	receipts := map[string][]byte{} // the provider's database
+	charge := func(key string) []byte {
+		if receipts[key] == nil {
+			receipts[key] = fmt.Appendf(nil, "receipt %d", len(receipts)+1)
+		}
+		return receipts[key]
+	}
+	client, stop := serve(&service{ping: func(ctx context.Context, _ *testpb.PingRequest) {
+		receipt, err := understudy.SideEffect(ctx, func(ctx context.Context) ([]byte, error) {
+			return charge(understudy.IdempotencyKey(ctx)), nil
+		})
+		fmt.Println(string(receipt), err)
+	}})
+	defer stop()
+
+	for range 2 {
+		_, err := client.Ping(context.Background(), new(testpb.PingRequest))
+		must(err)
+	}
+	// Output:
+	// receipt 1 <nil>
+	// receipt 2 <nil>
+}
+
+// A handler starts a round of a game and schedules the call that ends it.
+func ExampleSchedule() {
+	ended := make(chan struct{})
+	client, stop := serve(&service{ping: func(ctx context.Context, req *testpb.PingRequest) {
+		fmt.Println(req.GetValue())
+		if req.GetValue() == "end round" {
+			close(ended)
+			return
+		}
+		method := "/" + testpb.TestService_ServiceDesc.ServiceName + "/Ping"
+		at := understudy.Now(ctx).Add(10 * time.Millisecond)
+		must(understudy.Schedule(ctx, at, method, &testpb.PingRequest{Value: "end round"}))
+	}})
+	defer stop()
+
+	_, err := client.Ping(context.Background(), &testpb.PingRequest{Value: "start round"})
+	must(err)
+	<-ended
+	// Output:
+	// start round
+	// end round
 }

@@ -5,22 +5,23 @@ import (
 	"strings"
 )
 
-// Level says how the order reaches the backups, and when a caller has its reply. It is chosen per
-// group, and may be raised per call. Its zero value is Reflected.
+// Level determines how the backups learn the order of requests and when a call returns. It is set
+// per group and may be raised per client or call. The zero value is Reflected.
 type Level int
 
 const (
-	// Reflected: the order travels to the source on the reply, and from there to all replicas on
-	// its next request. Two message delays, as without replication. It masks any crashes of
-	// replicas that leave one in-sync while the clients live, and any crashes of clients while the
-	// primary lives.
+	// Reflected sends the order to the client with the reply, and the client forwards it to the
+	// backups with its next request. A call takes two message delays, as without replication.
+	// Reflected tolerates replica crashes as long as one in-sync replica and the clients survive,
+	// and client crashes as long as the primary survives.
 	Reflected Level = iota
-	// Direct: the primary also sends the order to its backups at once, concurrently with the reply.
-	// Two message delays; what Reflected doesn't mask has a window of one hop only.
+	// Direct also sends the order from the primary to the backups, concurrently with the reply. A
+	// call takes two message delays. A simultaneous crash of the primary and a client can lose a
+	// call only within one network hop of the reply.
 	Direct
-	// Stable: the caller has its reply when every in-sync backup has acknowledged to the caller's
-	// process that it holds the order and the message. Three message delays; any crashes are masked
-	// that leave one in-sync replica.
+	// Stable returns the reply only after every in-sync backup has acknowledged the request and its
+	// order to the client. A call takes three message delays. Stable tolerates any crashes that one
+	// in-sync replica survives.
 	Stable
 )
 
@@ -44,5 +45,5 @@ func ParseLevel(s string) (Level, error) {
 			return l, nil
 		}
 	}
-	return 0, fmt.Errorf("understudy: unknown level %q: it is Reflected, Direct or Stable", s)
+	return 0, fmt.Errorf("understudy: unknown level %q; use Reflected, Direct or Stable", s)
 }

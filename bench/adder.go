@@ -18,32 +18,31 @@ import (
 	"github.com/understudy-rpc/understudy/bench/counter"
 )
 
-// adder is both services: values by key. It is what a replica replicates.
+// adder is the replicated application: a map of counters that implements both benchmark services.
 type adder struct {
 	counter.UnimplementedCounterServer
 	counter.UnimplementedStreamsServer
 
-	turn   time.Duration         // for how long a request keeps a core busy
-	bulk   int                   // MiB that a snapshot has besides, made as they are written
-	behind counter.CounterClient // is called for each Add, before it; nil: nobody is
+	cpuTime    time.Duration         // extra CPU time that each request burns
+	bulk       int                   // MiB of generated filler in each snapshot
+	downstream counter.CounterClient // if not nil, Add calls it first
 
-	mu     sync.Mutex // guards what follows
-	now    state
-	values map[string]int64
+	mu      sync.Mutex // guards the fields below
+	summary state
+	values  map[string]int64
 }
 
-// state is what servers that have executed the same calls have alike.
+// state summarizes the executed calls, so that servers can be compared.
 type state struct {
-	Adds uint64 `json:"adds"` // calls that were executed
-	Sum  int64  `json:"sum"`  // of their deltas
-	// History has every call folded in, one after the other: servers that executed the same calls
-	// in another order differ in it.
+	Adds uint64 `json:"adds"` // number of executed calls
+	Sum  int64  `json:"sum"`  // sum of their deltas
+	// History is a running hash of the calls, which detects differences in execution order.
 	History uint64 `json:"history"`
 }
 
-func newAdder() *adder { return &adder{now: state{History: fnvOffset}, values: map[string]int64{}} }
+func newAdder() *adder { return &adder{summary: state{History: fnvOffset}, values: map[string]int64{}} }
 
-// fill gives the adder that many keys, none of which the callers use. Nothing is executed by it.
+// fill adds keys that the callers never use, to enlarge the state. They do not count as calls.
 func (a *adder) fill(keys int) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -59,16 +58,16 @@ func (a *adder) register(s grpc.ServiceRegistrar) {
 
 // Add implements counter.CounterServer.
 func (a *adder) Add(ctx context.Context, r *counter.AddRequest) (*counter.AddReply, error) {
-	if a.behind != nil {
-		if _, err := a.behind.Add(ctx, r); err != nil {
+	if a.downstream != nil {
+		if _, err := a.downstream.Add(ctx, r); err != nil {
 			return nil, err
 		}
 	}
 	return &counter.AddReply{Value: a.add(r)}, nil
 }
 
-// AddEach implements counter.StreamsServer. Its place is the same whenever it waits, so a replica
-// that joins can enter it again.
+// AddEach implements counter.StreamsServer. It declares an empty stream state so that a joining
+// replica can resume it.
 func (a *adder) AddEach(stream grpc.BidiStreamingServer[counter.AddRequest, counter.AddReply]) error {
 	understudy.StreamState(stream.Context(), new(counter.AddReply))
 	for {
@@ -85,7 +84,7 @@ func (a *adder) AddEach(stream grpc.BidiStreamingServer[counter.AddRequest, coun
 	}
 }
 
-// Repeat implements counter.StreamsServer. It returns when its caller has gone.
+// Repeat implements counter.StreamsServer. It sends until the client cancels.
 func (a *adder) Repeat(r *counter.AddRequest, stream grpc.ServerStreamingServer[counter.AddReply]) error {
 	understudy.StreamState(stream.Context(), new(counter.AddReply))
 	for {
@@ -101,27 +100,28 @@ func (a *adder) value(key string) int64 {
 	return a.values[key]
 }
 
-// add executes one request, and returns the key's value. One without a key is only to be held.
+// add executes a request and returns the key's new value. A request without a key is a no-op, which
+// the nested Raft benchmark uses to log a request before calling downstream.
 func (a *adder) add(r *counter.AddRequest) int64 {
 	if r.GetKey() == "" {
 		return 0
 	}
-	for begun := time.Now(); a.turn > 0 && time.Since(begun) < a.turn; {
+	for started := time.Now(); a.cpuTime > 0 && time.Since(started) < a.cpuTime; {
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	value := a.values[r.GetKey()] + r.GetDelta()
 	a.values[r.GetKey()] = value
-	a.now.Adds++
-	a.now.Sum += r.GetDelta()
+	a.summary.Adds++
+	a.summary.Sum += r.GetDelta()
 	for i := range len(r.GetKey()) {
-		a.now.History = fold(a.now.History, uint64(r.GetKey()[i]))
+		a.summary.History = fold(a.summary.History, uint64(r.GetKey()[i]))
 	}
-	a.now.History = fold(a.now.History, uint64(value))
+	a.summary.History = fold(a.summary.History, uint64(value))
 	return value
 }
 
-// FNV-1a, over words.
+// FNV-1a constants. fold applies them to 64-bit words instead of bytes.
 const (
 	fnvOffset = 14695981039346656037
 	fnvPrime  = 1099511628211
@@ -132,20 +132,20 @@ func fold(h, v uint64) uint64 { return (h ^ v) * fnvPrime }
 func (a *adder) state() state {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return a.now
+	return a.summary
 }
 
-// written is the adder in a snapshot.
-type written struct {
-	Now    state            `json:"now"`
-	Values map[string]int64 `json:"values"`
+// adderSnapshot is the JSON part of a snapshot.
+type adderSnapshot struct {
+	Summary state            `json:"now"`
+	Values  map[string]int64 `json:"values"`
 }
 
 // Snapshot implements replica.Snapshotter.
 func (a *adder) Snapshot() (func(io.Writer) error, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	w := written{a.now, maps.Clone(a.values)}
+	w := adderSnapshot{a.summary, maps.Clone(a.values)}
 	return func(out io.Writer) error {
 		for range a.bulk {
 			if _, err := out.Write(bulkMiB()); err != nil {
@@ -156,7 +156,7 @@ func (a *adder) Snapshot() (func(io.Writer) error, error) {
 	}, nil
 }
 
-// bulkMiB is each of a snapshot's MiB of bulk.
+// bulkMiB returns the pseudorandom 1 MiB block that is repeated as snapshot filler.
 var bulkMiB = sync.OnceValue(func() []byte {
 	b := make([]byte, 1<<20)
 	_, _ = rand.NewChaCha8([32]byte{}).Read(b)
@@ -171,15 +171,15 @@ func (a *adder) Restore(in io.Reader) error {
 			return err
 		}
 		if at := i % (1 << 20); !bytes.Equal(b, bulkMiB()[at:at+part]) {
-			return errors.New("the state has changed")
+			return errors.New("restore: snapshot filler is corrupt")
 		}
 	}
-	w := written{Values: map[string]int64{}}
+	w := adderSnapshot{Values: map[string]int64{}}
 	if err := json.NewDecoder(in).Decode(&w); err != nil {
 		return err
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.now, a.values = w.Now, w.Values
+	a.summary, a.values = w.Summary, w.Values
 	return nil
 }

@@ -18,7 +18,7 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
-// The test binary is also the program that startChild runs.
+// startChild re-executes the test binary to start servers and clients.
 func TestMain(m *testing.M) {
 	if len(os.Args) > 1 && (os.Args[1] == "server" || os.Args[1] == "client") {
 		os.Exit(dispatch(os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
@@ -27,16 +27,16 @@ func TestMain(m *testing.M) {
 		goleak.IgnoreTopFunction("github.com/understudy-rpc/understudy/internal/testutil/process.startAll"))
 }
 
-// The whole, with real processes, in windows that are too short to mean anything.
+// Runs the benchmark end to end with real processes and very short windows.
 func TestBench(t *testing.T) {
 	if testing.Short() {
-		t.Skip("starts an etcd and six processes")
+		t.Skip("starts etcd and six processes")
 	}
-	folder := t.TempDir()
+	dir := t.TempDir()
 	cfg := config{
 		Systems: []string{"reflected"}, Callers: []int{2}, Rounds: 2, Window: 100 * time.Millisecond,
 		WarmUp:   20 * time.Millisecond,
-		Replicas: 3, Request: 100, Deadline: 10 * time.Second, Profile: folder, ProfileFor: 100 * time.Millisecond,
+		Replicas: 3, Request: 100, Deadline: 10 * time.Second, Profile: dir, ProfileFor: 100 * time.Millisecond,
 	}
 	b := &bench{cfg: cfg, progress: io.Discard, report: report{Config: cfg, Machine: thisMachine()}}
 	if err := b.run(t.Context()); err != nil {
@@ -47,7 +47,8 @@ func TestBench(t *testing.T) {
 	}
 	for _, r := range b.report.Rounds {
 		if r.Before.System != "plain" || r.Window.System != "reflected" || r.After.System != "plain" {
-			t.Errorf("windows of %s, %s, %s", r.Before.System, r.Window.System, r.After.System)
+			t.Errorf("round has windows %s, %s, %s; want plain, reflected, plain",
+				r.Before.System, r.Window.System, r.After.System)
 		}
 	}
 	var text, asJSON bytes.Buffer
@@ -59,42 +60,41 @@ func TestBench(t *testing.T) {
 	if err := json.Unmarshal(asJSON.Bytes(), &back); err != nil || len(back.Figures) != len(metrics) {
 		t.Errorf("JSON has %d figures, want %d: %v", len(back.Figures), len(metrics), err)
 	}
-	// What has no counterpart in plain gRPC, and what has.
+	// Plain gRPC has no backups, so metrics about backups have no baseline or ratio.
 	for _, f := range back.Figures {
 		switch f.Metric {
 		case "cpu_backups", "allocs_backups", "alloc_bytes_backups", "bytes_backups", "bytes_servers":
 			if f.Value <= 0 || f.Plain != 0 || f.Ratio != 0 {
-				t.Errorf("%+v", f)
+				t.Errorf("got %+v, want a value without a baseline", f)
 			}
 		default:
 			if f.Value <= 0 || f.Plain <= 0 || f.Ratio <= 0 {
-				t.Errorf("%+v", f)
+				t.Errorf("got %+v, want a positive value, baseline and ratio", f)
 			}
 		}
 	}
 
 	var table bytes.Buffer
-	for of := range ofs {
-		if err := breakdownMain(breakdownConfig{folder: folder, of: of}, &table); err != nil {
+	for of := range profileKinds {
+		if err := breakdownMain(breakdownConfig{dir: dir, resource: of}, &table); err != nil {
 			t.Error(err)
 		}
 	}
 	t.Log(table.String())
 	for _, p := range []string{"plain client", "plain primary", "reflected backups", "reflected client",
 		"reflected primary"} {
-		if strings.Count(table.String(), p) != len(ofs) {
-			t.Errorf("%q isn't in each breakdown", p)
+		if strings.Count(table.String(), p) != len(profileKinds) {
+			t.Errorf("column %q is missing from a breakdown", p)
 		}
 	}
-	if mutexes, _ := filepath.Glob(filepath.Join(folder, "*.mutex.pprof")); len(mutexes) != 6 {
-		t.Errorf("profiles of mutexes: %q", mutexes)
+	if mutexes, _ := filepath.Glob(filepath.Join(dir, "*.mutex.pprof")); len(mutexes) != 6 {
+		t.Errorf("mutex profiles = %q, want 6 files", mutexes)
 	}
 }
 
-// Each call of a pair of services is executed by both.
-func TestNested(t *testing.T) {
+func TestNestedCallsExecuteInBothServices(t *testing.T) {
 	if testing.Short() {
-		t.Skip("starts an etcd and ten processes")
+		t.Skip("starts etcd and ten processes")
 	}
 	etcd, err := etcdnode.Start(t.Context(), etcdnode.Config{})
 	if err != nil {
@@ -121,10 +121,10 @@ func TestNested(t *testing.T) {
 	}
 }
 
-// Several sessions, several groups, a state that isn't empty, and pauses.
-func TestScale(t *testing.T) {
+// Runs a fleet with several sessions, several groups, a prefilled state and think time.
+func TestMultipleSessionsAndGroups(t *testing.T) {
 	if testing.Short() {
-		t.Skip("starts an etcd and four processes")
+		t.Skip("starts etcd and four processes")
 	}
 	etcd, err := etcdnode.Start(t.Context(), etcdnode.Config{})
 	if err != nil {
@@ -145,18 +145,18 @@ func TestScale(t *testing.T) {
 	}
 	r, _, err := f.burst(t.Context(), 3, 50*time.Millisecond)
 	if err != nil || r.Calls > 3*50 {
-		t.Errorf("%d calls, %v", r.Calls, err)
+		t.Errorf("burst = %d calls, %v; want at most 150 and no error", r.Calls, err)
 	}
 	if err := f.check(t.Context()); err != nil {
 		t.Error(err)
 	}
 }
 
-// Replicas that don't execute, and those with journals, are checked like others: what a passive
-// one has executed isn't known, but that it holds all is.
-func TestModes(t *testing.T) {
+// Passive backups do not execute calls, so the check compares their log positions, not their
+// states.
+func TestPassiveAndDiskSystems(t *testing.T) {
 	if testing.Short() {
-		t.Skip("starts an etcd and twelve processes")
+		t.Skip("starts etcd and twelve processes")
 	}
 	etcd, err := etcdnode.Start(t.Context(), etcdnode.Config{})
 	if err != nil {
@@ -176,20 +176,19 @@ func TestModes(t *testing.T) {
 		}
 		w, err := f.window(t.Context(), 3, 10*time.Millisecond, 100*time.Millisecond)
 		if err != nil || w.Calls == 0 {
-			t.Errorf("%s: %d calls, %v", name, w.Calls, err)
+			t.Errorf("%s: window = %d calls, %v; want some calls and no error", name, w.Calls, err)
 		}
 		if err := f.check(t.Context()); err != nil {
 			t.Error(err)
 		}
-		kept, err := filepath.Glob(filepath.Join(f.folder, "*", "*", "LOCK"))
-		if err != nil || s.disk != (len(kept) == 3) {
-			t.Errorf("%s: journals are in %q, %v", name, kept, err)
+		locks, err := filepath.Glob(filepath.Join(f.dir, "*", "*", "LOCK"))
+		if err != nil || s.disk != (len(locks) == 3) {
+			t.Errorf("%s: journal locks = %q, %v; want 3 only for systems on disk", name, locks, err)
 		}
 	}
 }
 
-// A server that lacks a call, or has one too many, is found; so is a server that dies.
-func TestFleetIsChecked(t *testing.T) {
+func TestFleetDetectsWrongStateAndDeadServer(t *testing.T) {
 	if testing.Short() {
 		t.Skip("starts two processes")
 	}
@@ -201,24 +200,24 @@ func TestFleetIsChecked(t *testing.T) {
 	}
 	w, err := f.window(t.Context(), 3, time.Millisecond, 10*time.Millisecond)
 	if err != nil || w.Calls == 0 || w.ToPrimary.In == 0 || w.ToPrimary.Out == 0 || w.Primary.Flows.Accepted.In == 0 {
-		t.Errorf("%+v, %v", w, err)
+		t.Errorf("window = %+v, %v; want nonzero calls and traffic", w, err)
 	}
 	if err := f.check(t.Context()); err != nil {
 		t.Error(err)
 	}
 	f.expect.Sum++
-	if err := f.check(t.Context()); err == nil || !strings.Contains(err.Error(), "should have") {
-		t.Errorf("a sum that differs: %v", err)
+	if err := f.check(t.Context()); err == nil || !strings.Contains(err.Error(), "has state") {
+		t.Errorf("check with a wrong sum: got %v, want a state mismatch", err)
 	}
 	f.expect.Adds++
-	short, cancel := context.WithTimeout(t.Context(), time.Second) // long enough for one look on a busy machine
+	short, cancel := context.WithTimeout(t.Context(), time.Second) // enough for one poll on a busy machine
 	defer cancel()
 	if _, _, err := f.burst(short, 1, time.Millisecond); err == nil || !strings.Contains(err.Error(), "has executed") {
-		t.Errorf("a call too few: %v", err)
+		t.Errorf("burst with a missing call: got %v, want a count mismatch", err)
 	}
 	f.servers[0].KillAndWait()
 	if _, err := f.window(t.Context(), 1, time.Millisecond, time.Millisecond); err == nil {
-		t.Error("the server's death wasn't noticed")
+		t.Error("window succeeded after the server was killed")
 	}
 }
 
@@ -243,11 +242,11 @@ func TestCommandLine(t *testing.T) {
 		}
 	}
 	if code := dispatch([]string{"-h"}, strings.NewReader(""), io.Discard, io.Discard); code != 0 {
-		t.Errorf("-h: exit code %d", code)
+		t.Errorf("-h: exit code %d, want 0", code)
 	}
 	cfg, err := parseBench([]string{"-systems", "stable,direct", "-callers", "2,3"}, io.Discard)
 	if err != nil || !slices.Equal(cfg.Systems, []string{"stable", "direct"}) ||
 		!slices.Equal(cfg.Callers, []int{2, 3}) {
-		t.Errorf("%+v, %v", cfg, err)
+		t.Errorf("parseBench = %+v, %v; want the given systems and callers", cfg, err)
 	}
 }

@@ -14,37 +14,38 @@ import (
 	"github.com/google/pprof/profile"
 )
 
-// profiled says what the profiles of one burst are of. It lies beside them.
-type profiled struct {
-	System  string   `json:"system"`
-	Callers int      `json:"callers"`
-	Calls   int      `json:"calls"`
-	Parts   []string `json:"parts"` // the processes: the files' names are base-part.….pprof
+// profileInfo describes the profiles of one burst. It is stored next to them as JSON.
+type profileInfo struct {
+	System    string   `json:"system"`
+	Callers   int      `json:"callers"`
+	Calls     int      `json:"calls"`
+	Processes []string `json:"parts"` // process names, as in <base>-<process>.cpu.pprof
 }
 
-func (p profiled) base() string { return fmt.Sprintf("%s-%d", p.System, p.Callers) }
+func (p profileInfo) base() string { return fmt.Sprintf("%s-%d", p.System, p.Callers) }
 
-func writeProfiled(folder string, p profiled) error {
+func writeProfileInfo(dir string, p profileInfo) error {
 	b, err := json.Marshal(p)
 	if err != nil {
 		return err
 	}
-	return os.WriteFile(filepath.Join(folder, p.base()+".json"), b, 0o644)
+	return os.WriteFile(filepath.Join(dir, p.base()+".json"), b, 0o644)
 }
 
-// A share is a part of what a process does, which a call stack belongs to when one of its
-// functions' names has one of in. The first share that fits has it.
-type share struct {
-	name string
-	in   []string
+// category is a row of the breakdown. It matches a function whose name contains one of its
+// patterns.
+type category struct {
+	name     string
+	patterns []string
 }
 
 const library = "github.com/understudy-rpc/understudy/"
 
 const nodePackage = library + "replica/internal/node."
 
-// shares go from what is the same wherever it happens to what is told apart by where it happens.
-var shares = []share{
+// categories are tried in order, and the first that matches any frame of a stack wins. Runtime
+// costs come first so that they are not attributed to their callers.
+var categories = []category{
 	{"garbage collection",
 		[]string{"runtime.gcBgMarkWorker", "runtime.gcAssistAlloc", "runtime.bgsweep", "runtime.bgscavenge",
 			"runtime.gcStart", "runtime.deductSweepCredit"}},
@@ -59,7 +60,7 @@ var shares = []share{
 	}},
 	{"digests and MACs", []string{library + "internal/wire.(*Seal)", library + "internal/wire.(*mac)"}},
 	{"order: orderstate", []string{library + "orderstate."}},
-	{"our header: protobuf", []string{library + "internal/wire."}},
+	{"header encoding", []string{library + "internal/wire."}},
 	{"HTTP/2 headers: HPACK, base64, lists", []string{
 		"golang.org/x/net/http2/hpack.", "golang.org/x/net/http2.(*Framer).readMetaFrame",
 		"transport.(*http2Client).createHeaderFields", "encodeMetadataHeader",
@@ -67,28 +68,30 @@ var shares = []share{
 		"google.golang.org/grpc/metadata.",
 		"transport.(*http2Server).writeStatus", "transport.(*http2Server).writeHeader",
 	}},
-	{"frames to backups", []string{library + "transport.(*link)", library + "replica.(*attachment)"}},
+	{"session streams",
+		[]string{library + "internal/client.(*Link)", library + "replica/internal/member.(*ClientStream)"}},
 	{"null messages, heartbeats, acks",
-		[]string{nodePackage + "(*incarnation).sendTo", nodePackage + "(*incarnation).pusher",
-			nodePackage + "(*incarnation).followOnce", nodePackage + "(*incarnation).acknowledged",
+		[]string{nodePackage + "sendToBackup", nodePackage + "(*primaryLoop).nullMessageLoop",
+			nodePackage + "(*incarnation).replicate", nodePackage + "(*incarnation).receiveFromBackup",
 			nodePackage + "(*incarnation).startAcks", nodePackage + "(*peerServer)"}},
-	{"the handler, and its turn",
-		[]string{nodePackage + "(*incarnation).execute", library + "bench.(*adder)", "main.(*adder)"}},
+	{"handler execution",
+		[]string{nodePackage + "(*incarnation).executeLoop", library + "replica/internal/executor.",
+			library + "bench.(*adder)", "main.(*adder)"}},
 }
 
-// owners tell apart what no share fits: by the innermost function that one of them has.
-var owners = []share{
+// fallbackCategories classify the remaining stacks by their innermost matching frame.
+var fallbackCategories = []category{
 	{"the rest of the library",
 		[]string{library + "replica", library + "transport.", library + "interceptor.", library + "internal/",
 			library + "election."}},
 	{"protobuf of the application's messages",
 		[]string{"google.golang.org/protobuf/", "google.golang.org/grpc/encoding/proto"}},
 	{"the rest of gRPC", []string{"google.golang.org/grpc", "golang.org/x/net/"}},
-	{"the bench's caller", []string{"main.", library + "bench"}},
+	{"load generator", []string{"main.", library + "bench"}},
 }
 
-// ofs are what a breakdown can be of: a value of a kind of profile.
-var ofs = map[string]struct {
+// profileKinds maps each value of the -of flag to a profile file, a sample index and a divisor.
+var profileKinds = map[string]struct {
 	text, file string
 	value      int
 	unit       float64
@@ -99,33 +102,33 @@ var ofs = map[string]struct {
 }
 
 const (
-	allocating = "allocation" // added up besides, whoever allocates
+	allocating = "allocation" // a separate total that overlaps the other categories
 	elsewhere  = "elsewhere"
 )
 
-// breakdownMain is the subcommand breakdown: what the profiles of a folder say, per call.
+// breakdownMain runs the breakdown subcommand, which prints per-call costs from saved profiles.
 func breakdownMain(cfg breakdownConfig, out io.Writer) error {
-	files, err := filepath.Glob(filepath.Join(cfg.folder, "*.json"))
+	files, err := filepath.Glob(filepath.Join(cfg.dir, "*.json"))
 	if err != nil {
 		return err
 	}
-	var all []profiled
+	var all []profileInfo
 	for _, file := range files {
 		b, err := os.ReadFile(file)
 		if err != nil {
 			return err
 		}
-		var p profiled
+		var p profileInfo
 		if err := json.Unmarshal(b, &p); err != nil {
 			return fmt.Errorf("%s: %w", file, err)
 		}
 		all = append(all, p)
 	}
 	if len(all) == 0 {
-		return fmt.Errorf("%s has no profiles", cfg.folder)
+		return fmt.Errorf("%s has no profiles", cfg.dir)
 	}
-	slices.SortFunc(all, func(a, b profiled) int {
-		return cmp.Or(cmp.Compare(a.Callers, b.Callers), cmp.Compare(place(a.System), place(b.System)))
+	slices.SortFunc(all, func(a, b profileInfo) int {
+		return cmp.Or(cmp.Compare(a.Callers, b.Callers), cmp.Compare(systemIndex(a.System), systemIndex(b.System)))
 	})
 	for len(all) > 0 {
 		n := 1
@@ -140,75 +143,75 @@ func breakdownMain(cfg breakdownConfig, out io.Writer) error {
 	return nil
 }
 
-func place(name string) int {
+func systemIndex(name string) int {
 	return slices.IndexFunc(systems, func(s system) bool { return s.name == name })
 }
 
-// breakdown writes one table: shares as rows, processes as columns.
-func breakdown(cfg breakdownConfig, all []profiled, out io.Writer) error {
+// breakdown writes a table with one row per category and one column per process.
+func breakdown(cfg breakdownConfig, all []profileInfo, out io.Writer) error {
 	type column struct {
 		heading string
-		of      map[string]float64
+		costs   map[string]float64
 	}
 	var columns []column
 	for _, p := range all {
 		var backups map[string]float64
-		for _, part := range slices.Sorted(slices.Values(p.Parts)) {
-			of, err := perCallOf(cfg, p, part)
+		for _, part := range slices.Sorted(slices.Values(p.Processes)) {
+			costs, err := perCallOf(cfg, p, part)
 			if err != nil {
 				return err
 			}
 			if !strings.HasPrefix(part, "backup") {
-				columns = append(columns, column{p.System + " " + part, of})
+				columns = append(columns, column{p.System + " " + part, costs})
 				continue
 			}
 			if backups == nil {
 				backups = map[string]float64{}
 				columns = append(columns, column{p.System + " backups", backups})
 			}
-			for name, v := range of {
+			for name, v := range costs {
 				backups[name] += v
 			}
 		}
 	}
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
-	fmt.Fprintf(w, "%s per call, %d callers", ofs[cfg.of].text, all[0].Callers)
+	fmt.Fprintf(w, "%s per call, %d callers", profileKinds[cfg.resource].text, all[0].Callers)
 	for _, c := range columns {
 		fmt.Fprintf(w, "\t%s", c.heading)
 	}
 	row := func(name string, value func(map[string]float64) float64) {
 		fmt.Fprintf(w, "\n%s", name)
 		for _, c := range columns {
-			fmt.Fprintf(w, "\t%s", number(value(c.of)))
+			fmt.Fprintf(w, "\t%s", formatNumber(value(c.costs)))
 		}
 	}
-	row("all", func(of map[string]float64) (sum float64) {
-		for name, v := range of {
+	row("all", func(costs map[string]float64) (sum float64) {
+		for name, v := range costs {
 			if name != allocating {
 				sum += v
 			}
 		}
 		return sum
 	})
-	for _, s := range slices.Concat(shares, owners, []share{{name: elsewhere}}) {
-		row("  "+s.name, func(of map[string]float64) float64 { return of[s.name] })
+	for _, s := range slices.Concat(categories, fallbackCategories, []category{{name: elsewhere}}) {
+		row("  "+s.name, func(costs map[string]float64) float64 { return costs[s.name] })
 	}
-	if cfg.of == "cpu" {
-		row("of all: "+allocating, func(of map[string]float64) float64 { return of[allocating] })
+	if cfg.resource == "cpu" {
+		row("included above: "+allocating, func(costs map[string]float64) float64 { return costs[allocating] })
 	}
 	fmt.Fprint(w, "\n\n")
 	return w.Flush()
 }
 
-// perCallOf reads one process's profile.
-func perCallOf(cfg breakdownConfig, p profiled, part string) (map[string]float64, error) {
-	path := filepath.Join(cfg.folder, p.base()+"-"+part)
-	of := ofs[cfg.of]
-	prof, err := readProfile(path + "." + of.file + ".pprof")
+// perCallOf returns one process's cost per call in each category.
+func perCallOf(cfg breakdownConfig, p profileInfo, part string) (map[string]float64, error) {
+	path := filepath.Join(cfg.dir, p.base()+"-"+part)
+	kind := profileKinds[cfg.resource]
+	prof, err := readProfile(path + "." + kind.file + ".pprof")
 	if err != nil {
 		return nil, err
 	}
-	if of.file == "allocs" {
+	if kind.file == "allocs" {
 		before, err := readProfile(path + ".before.pprof")
 		if err != nil {
 			return nil, err
@@ -220,9 +223,9 @@ func perCallOf(cfg breakdownConfig, p profiled, part string) (map[string]float64
 	}
 	parts := map[string]float64{}
 	for _, s := range prof.Sample {
-		v := float64(s.Value[of.value]) / of.unit / float64(p.Calls)
+		v := float64(s.Value[kind.value]) / kind.unit / float64(p.Calls)
 		stack := functions(s)
-		parts[shareOf(stack)] += v
+		parts[categorize(stack)] += v
 		if slices.ContainsFunc(stack, func(f string) bool { return strings.HasPrefix(f, "runtime.mallocgc") }) {
 			parts[allocating] += v
 		}
@@ -239,7 +242,7 @@ func readProfile(path string) (*profile.Profile, error) {
 	return profile.Parse(f)
 }
 
-// functions are the names on a sample's stack, innermost first.
+// functions returns the function names on a sample's stack, innermost first.
 func functions(s *profile.Sample) (names []string) {
 	for _, l := range s.Location {
 		for _, line := range l.Line {
@@ -249,18 +252,18 @@ func functions(s *profile.Sample) (names []string) {
 	return names
 }
 
-// shareOf says whose a stack is.
-func shareOf(stack []string) string {
-	for _, s := range shares {
+// categorize returns the name of a stack's category.
+func categorize(stack []string) string {
+	for _, s := range categories {
 		for _, f := range stack {
-			if s.fits(f) {
+			if s.matches(f) {
 				return s.name
 			}
 		}
 	}
 	for _, f := range stack {
-		for _, s := range owners {
-			if s.fits(f) {
+		for _, s := range fallbackCategories {
+			if s.matches(f) {
 				return s.name
 			}
 		}
@@ -268,6 +271,6 @@ func shareOf(stack []string) string {
 	return elsewhere
 }
 
-func (s share) fits(function string) bool {
-	return slices.ContainsFunc(s.in, func(part string) bool { return strings.Contains(function, part) })
+func (c category) matches(function string) bool {
+	return slices.ContainsFunc(c.patterns, func(part string) bool { return strings.Contains(function, part) })
 }

@@ -20,71 +20,71 @@ import (
 const (
 	keys       = 1024
 	maxDelta   = 100
-	minRequest = 16 // bytes: key and delta
+	minRequest = 16 // encoded size of a request without padding
 )
 
-// clientMain is the subcommand client: callers of one system, until stdin ends.
+// clientMain runs the client subcommand, which generates load on request until stdin is closed.
 func clientMain(cfg clientConfig, in io.Reader, out io.Writer) error {
-	signal.Ignore(os.Interrupt) // it is meant for the parent, whose terminal this is
+	signal.Ignore(os.Interrupt) // the parent process handles Ctrl-C
 	s, _ := findSystem(cfg.system)
 	m := newMeter(cfg.delay)
 	var clients []counter.CounterClient
 	var streams []counter.StreamsClient
 	for i := range cfg.sessions * cfg.groups {
-		of := cfg
-		of.group = groupName(cfg.group, i%cfg.groups)
-		var asks []counter.CounterClient // one, or one for each server
+		connCfg := cfg
+		connCfg.group = groupName(cfg.group, i%cfg.groups)
+		var stubs []counter.CounterClient // one per server if the client retries by itself, otherwise one
 		for j := range cfg.servers {
-			if j > 0 && (!s.joins || cfg.attempt == 0) {
+			if j > 0 && (!s.raft || cfg.attempt == 0) {
 				break
 			}
-			of.servers = cfg.servers[j:]
-			conn, err := s.dial(of, m)
+			connCfg.servers = cfg.servers[j:]
+			conn, err := s.dial(connCfg, m)
 			if err != nil {
 				return err
 			}
 			defer conn.Close()
-			asks = append(asks, counter.NewCounterClient(conn))
+			stubs = append(stubs, counter.NewCounterClient(conn))
 			if cfg.streams && j == 0 {
 				streams = append(streams, counter.NewStreamsClient(conn))
 			}
 		}
-		if len(asks) > 1 {
-			asks[0] = &redirected{servers: slices.Clone(asks), attempt: cfg.attempt}
+		if len(stubs) > 1 {
+			stubs[0] = &retryingClient{servers: slices.Clone(stubs), attempt: cfg.attempt}
 		}
-		clients = append(clients, asks[0])
+		clients = append(clients, stubs[0])
 	}
 	l := newLoad(clients, cfg)
 	l.streams = streams
-	return serve(context.Background(), in, out, m, l.answer)
+	return serve(context.Background(), in, out, m, l.handle)
 }
 
-// A load is callers, each with one call in flight at a time, who take the clients in turn. Its
-// windows must not overlap.
+// load runs callers that each keep one call in flight and use the connections round-robin. Only one
+// window may run at a time.
 type load struct {
-	clients  []counter.CounterClient
-	streams  []counter.StreamsClient // of the same connections; empty: the callers have no streams
-	repeated []context.CancelFunc    // end the streams of repeat
-	deadline time.Duration
-	think    time.Duration // after each call
-	padding  []byte
-	callers  []*caller // of every window so far: they keep room for their latencies
-	gaps     gaps
+	clients     []counter.CounterClient
+	streams     []counter.StreamsClient // on the same connections as clients; empty for unary load
+	slowReaders []context.CancelFunc    // cancel the streams opened by setSlowReaders
+	deadline    time.Duration
+	think       time.Duration // pause after each call
+	padding     []byte
+	callers     []*caller // kept across windows to reuse their latency buffers
+	gaps        gapTracker
 }
 
 type caller struct {
 	random    *rand.Rand
-	next      int     // the place of the client that it calls next
-	stream    *stream // nil: it has none
+	next      int     // index of the next client, modulo their number
+	stream    *stream // nil for unary load
 	latencies []time.Duration
 	sum       int64
 	last      time.Time
 }
 
-// loadReport is what the callers of one window have seen.
+// loadReport holds the client's measurements for one window.
 type loadReport struct {
 	Calls   int           `json:"calls"`
-	Sum     int64         `json:"sum"` // of the deltas of these calls
+	Sum     int64         `json:"sum"` // sum of the calls' deltas
 	Elapsed time.Duration `json:"elapsed"`
 	P50     time.Duration `json:"p50"`
 	P99     time.Duration `json:"p99"`
@@ -99,17 +99,17 @@ func newLoad(clients []counter.CounterClient, cfg clientConfig) *load {
 
 func key(n int) string { return fmt.Sprintf("account-%04d", n) }
 
-func (l *load) answer(ctx context.Context, c command) (event, error) {
+func (l *load) handle(ctx context.Context, c command) (event, error) {
 	switch c.Do {
 	case doLoad:
 	case doGap:
 		r := l.gap(ctx, c.Callers, c.For)
 		return event{Gap: &r}, nil
-	case doMark:
-		l.gaps.mark.Store(&c.At)
+	case doSetFaultTime:
+		l.gaps.faultAt.Store(&c.At)
 		return event{}, nil
-	case doRepeat:
-		return event{}, l.repeat(c.Callers)
+	case doSlowReaders:
+		return event{}, l.setSlowReaders(c.Callers)
 	case doProgress:
 		return event{Calls: int(l.gaps.calls.Load())}, nil
 	default:
@@ -119,33 +119,32 @@ func (l *load) answer(ctx context.Context, c command) (event, error) {
 	return event{Load: &r}, err
 }
 
-// run lets the callers call for a while. The first call that fails ends it: here nothing is done
-// that should fail one.
-func (l *load) run(ctx context.Context, callers int, for_ time.Duration) (loadReport, error) {
+// run generates load for d. No faults are injected here, so any failed call aborts the run.
+func (l *load) run(ctx context.Context, callers int, d time.Duration) (loadReport, error) {
 	l.grow(callers)
 	if err := l.openStreams(callers); err != nil {
 		return loadReport{}, err
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	begun := time.Now()
-	end := begun.Add(for_)
-	var calling sync.WaitGroup
+	started := time.Now()
+	end := started.Add(d)
+	var wg sync.WaitGroup
 	for _, c := range l.callers[:callers] {
-		calling.Go(func() {
+		wg.Go(func() {
 			if err := l.call(ctx, c, callers, end); err != nil {
 				cancel(err)
 			}
 		})
 	}
-	calling.Wait()
+	wg.Wait()
 	if err := context.Cause(ctx); err != nil {
 		return loadReport{}, err
 	}
-	return summary(begun, l.callers[:callers]), nil
+	return summary(started, l.callers[:callers]), nil
 }
 
-// grow makes more callers, if there are less.
+// grow ensures that at least the given number of callers exist.
 func (l *load) grow(callers int) {
 	for len(l.callers) < callers {
 		l.callers = append(l.callers,
@@ -153,7 +152,7 @@ func (l *load) grow(callers int) {
 	}
 }
 
-// next returns what a caller asks whom; the callers together go through all clients.
+// next returns a caller's next connection and request. Together the callers cover all connections.
 func (l *load) next(c *caller, callers int) (counter.CounterClient, *counter.AddRequest) {
 	client := l.clients[c.next%len(l.clients)]
 	if c.stream != nil {
@@ -164,20 +163,19 @@ func (l *load) next(c *caller, callers int) (counter.CounterClient, *counter.Add
 		Padding: l.padding}
 }
 
-// call is one caller's closed loop, with one call at least. It goes on beyond the end until every
-// connection has made two calls since the process began, so that what opens a connection isn't in
-// any window but the first, which warms up.
+// call runs one caller's closed loop and makes at least one call. It continues past end until every
+// connection has been used twice, so that all connection setup falls in the first warm-up.
 func (l *load) call(ctx context.Context, c *caller, callers int, end time.Time) error {
 	c.latencies, c.sum = c.latencies[:0], 0
 	for c.last = time.Now(); len(c.latencies) == 0 || c.last.Add(l.think).Before(end) || c.next < 2*len(l.clients); {
 		client, r := l.next(c, callers)
-		begun := time.Now()
+		started := time.Now()
 		if err := l.add(ctx, client, r); err != nil {
 			return err
 		}
 		c.sum += r.GetDelta()
 		c.last = time.Now()
-		c.latencies = append(c.latencies, c.last.Sub(begun))
+		c.latencies = append(c.latencies, c.last.Sub(started))
 		if l.think > 0 {
 			if err := pause(ctx, l.think); err != nil {
 				return err
@@ -194,7 +192,7 @@ var keyNames = func() (names [keys]string) {
 	return names
 }()
 
-// pause returns an error when ctx ends first.
+// pause sleeps for d. It returns an error if ctx is done first.
 func pause(ctx context.Context, d time.Duration) error {
 	select {
 	case <-time.After(d):
@@ -205,7 +203,7 @@ func pause(ctx context.Context, d time.Duration) error {
 }
 
 func (l *load) add(ctx context.Context, client counter.CounterClient, r *counter.AddRequest) error {
-	if l.deadline > 0 && len(l.streams) == 0 { // a stream's messages have none
+	if l.deadline > 0 && len(l.streams) == 0 { // stream messages have no individual deadline
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, l.deadline)
 		defer cancel()
@@ -214,11 +212,11 @@ func (l *load) add(ctx context.Context, client counter.CounterClient, r *counter
 	return err
 }
 
-// summary sorts all latencies: exact, and cheaper than it sounds at a window's end.
-func summary(begun time.Time, callers []*caller) loadReport {
+// summary merges the callers' results and computes exact latency quantiles.
+func summary(started time.Time, callers []*caller) loadReport {
 	var all []time.Duration
 	var r loadReport
-	last := begun
+	last := started
 	for _, c := range callers {
 		all = append(all, c.latencies...)
 		r.Sum += c.sum
@@ -227,12 +225,12 @@ func summary(begun time.Time, callers []*caller) loadReport {
 		}
 	}
 	slices.Sort(all)
-	r.Calls, r.Elapsed = len(all), last.Sub(begun)
+	r.Calls, r.Elapsed = len(all), last.Sub(started)
 	r.P50, r.P99, r.Max = quantile(all, 0.50), quantile(all, 0.99), quantile(all, 1)
 	return r
 }
 
-// quantile takes sorted values: the lowest that q of them don't exceed.
+// quantile returns the nearest-rank q-quantile, or 0 if sorted is empty.
 func quantile(sorted []time.Duration, q float64) time.Duration {
 	if len(sorted) == 0 {
 		return 0

@@ -10,21 +10,22 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
-// child is a process that runs this program, or that of another revision, with a subcommand.
+// child is a server or client process. It may run another revision's binary, so the command names
+// and JSON tags of the control protocol must stay compatible.
 type child struct {
 	*process.Child[command, event]
 }
 
-// startChild runs program with args; an empty program is this one.
+// startChild runs program with args. An empty program means the current executable.
 func startChild(program, name string, args ...string) (*child, error) {
 	p, err := process.StartChild[command](process.Spec{Name: name, Program: program, Args: args}, func(event) {})
 	return &child{p}, err
 }
 
-// ask sends a command and waits for its answer, for timeout at most. An answer that is an error is
-// returned as one.
-func (c *child) ask(ctx context.Context, cmd command, timeout time.Duration) (event, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("no answer within %v", timeout))
+// request sends a command and waits up to timeout for the reply. It returns an error reply as an
+// error.
+func (c *child) request(ctx context.Context, cmd command, timeout time.Duration) (event, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("no reply within %v", timeout))
 	defer cancel()
 	e, err := c.Call(ctx, cmd)
 	if errors.Is(err, process.ErrExited) {
@@ -33,93 +34,94 @@ func (c *child) ask(ctx context.Context, cmd command, timeout time.Duration) (ev
 	return e, err
 }
 
-// A command asks a child for something.
+// command is a request to a child process.
 type command struct {
 	Do      string        `json:"do"`
-	Callers int           `json:"callers,omitempty"` // of doLoad; of doRepeat, how many streams
-	For     time.Duration `json:"for,omitempty"`     // of doLoad
-	Path    string        `json:"path,omitempty"`    // of doProfile: what the files' names begin with
-	Peers   []peer        `json:"peers,omitempty"`   // of doJoin
-	At      time.Time     `json:"at,omitzero"`       // of doMark
+	Callers int           `json:"callers,omitempty"` // number of callers, or of streams for doSlowReaders
+	For     time.Duration `json:"for,omitempty"`     // duration of doLoad; time limit of doGap
+	Path    string        `json:"path,omitempty"`    // file name prefix for doStartProfile
+	Peers   []peer        `json:"peers,omitempty"`   // cluster members for doJoin
+	At      time.Time     `json:"at,omitzero"`       // fault time for doSetFaultTime
 }
 
 func (c command) String() string { return c.Do }
 
-// What a command can ask for.
+// Values of command.Do.
 const (
-	doUsage    = "usage"
-	doProfile  = "profile"  // begin profiles
-	doProfiled = "profiled" // end and write them
-	doStanding = "standing" // a server's, with its address and state
-	doJoin     = "join"     // a server that is a joiner begins
-	doLoad     = "load"     // the client's callers call; answered when they have ended
-	doGap      = "gap"      // the same, until some time after doMark; For bounds it
-	doMark     = "mark"     // what is looked for has happened at At
-	doProgress = "progress" // how many calls of a doGap have ended
-	doRepeat   = "repeat"   // the client has so many streams that bring more than it reads
-	doMemory   = "memory"   // what the process holds
-	doPeak     = "peak"     // the most memory that it has had
+	doUsage        = "usage"
+	doStartProfile = "profile"  // start profiling
+	doStopProfile  = "profiled" // stop profiling and write the files
+	doStatus       = "standing" // server: return a serverReport
+	doJoin         = "join"     // Raft server: start the node
+	doLoad         = "load"     // client: generate load, then return a loadReport
+	doGap          = "gap"      // client: generate load across a fault, then return a gapReport
+	doSetFaultTime = "mark"     // client: record when the fault occurred
+	doProgress     = "progress" // client: return the number of calls completed in doGap
+	doSlowReaders  = "repeat"   // client: set the number of slowly read streams
+	doMemory       = "memory"   // return the live heap and stack size
+	doPeak         = "peak"     // return the peak resident set size
 )
 
-// An event answers a command. One field at most is set.
+// event is the reply to a command. Only the fields relevant to the command are set.
 type event struct {
 	Usage  *usage        `json:"usage,omitempty"`
 	Server *serverReport `json:"server,omitempty"`
 	Load   *loadReport   `json:"load,omitempty"`
 	Gap    *gapReport    `json:"gap,omitempty"`
-	Calls  int           `json:"calls,omitempty"` // of doProgress
+	Calls  int           `json:"calls,omitempty"` // reply to doProgress
 	Memory uint64        `json:"memory,omitempty"`
 }
 
-// serverReport is what a server says of itself.
+// serverReport holds a server's addresses, status and state summary.
 type serverReport struct {
-	Addr     string   `json:"addr"`
-	PeerAddr string   `json:"peer_addr,omitempty"` // of a joiner
-	Standing standing `json:"standing"`
-	State    state    `json:"state"`
-	// Failover is the last one by which this server has taken over, as far as it says.
+	Addr     string      `json:"addr"`
+	PeerAddr string      `json:"peer_addr,omitempty"` // Raft servers only
+	Status   groupStatus `json:"standing"`
+	State    state       `json:"state"`
+	// Failover is this server's most recent takeover, if the system reports takeovers.
 	Failover *failover `json:"failover,omitempty"`
 }
 
-// failover says when a server that took over did what.
+// failover holds the times at which a new primary detected the failure, was elected and started
+// serving.
 type failover struct {
 	Epoch     uint64    `json:"epoch"`
 	Suspected time.Time `json:"suspected"`
 	Elected   time.Time `json:"elected"`
-	Opened    time.Time `json:"opened"`
+	Serving   time.Time `json:"opened"`
 }
 
-// An answering one is this process's end of the pipes, as a child.
-type answering struct {
+// commandHandler handles the commands common to servers and clients.
+type commandHandler struct {
 	meter   *meter
-	profile profiles
-	// answer answers what is this kind of child's own.
-	answer func(context.Context, command) (event, error)
+	profile profiler
+	// handle handles all other commands.
+	handle func(context.Context, command) (event, error)
 }
 
-// serve answers commands until in ends.
+// serve handles the parent's commands until in reaches EOF.
 func serve(
-	ctx context.Context, in io.Reader, out io.Writer, m *meter, answer func(context.Context, command) (event, error),
+	ctx context.Context, in io.Reader, out io.Writer, m *meter, handle func(context.Context, command) (event, error),
 ) error {
-	a := &answering{meter: m, answer: answer}
+	a := &commandHandler{meter: m, handle: handle}
 	return process.NewLink[command, event](out).Serve(ctx, in, a.do)
 }
 
-func (a *answering) do(ctx context.Context, c command) (event, error) {
+func (h *commandHandler) do(ctx context.Context, c command) (event, error) {
 	switch c.Do {
 	case doUsage:
-		u, err := readUsage(a.meter)
+		u, err := readUsage(h.meter)
 		return event{Usage: &u}, err
-	case doProfile:
-		return event{}, a.profile.begin(c.Path)
+	case doStartProfile:
+		return event{}, h.profile.begin(c.Path)
 	case doMemory:
-		return event{Memory: heldMemory()}, nil
+		return event{Memory: liveMemory()}, nil
 	case doPeak:
 		peak, err := peakMemory()
 		return event{Memory: peak}, err
-	case doProfiled:
-		return event{}, a.profile.end()
+	case doStopProfile:
+		return event{}, h.profile.end()
 	default:
-		return a.answer(ctx, c)
+		return h.handle(ctx, c)
 	}
 }

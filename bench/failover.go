@@ -15,9 +15,9 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
-// failoverConfig is what the subcommand failover can be told.
+// failoverConfig holds the flags of the failover subcommand.
 type failoverConfig struct {
-	folder          string
+	dir             string
 	runs, peerRuns  int
 	levels, systems []string
 }
@@ -25,32 +25,24 @@ type failoverConfig struct {
 const (
 	fewSessions  = 4
 	manySessions = 1000
-	// How long a peer's client waits for a server before it asks another one: as long as this
-	// library's replicas wait for a heartbeat, and with tight timings as long as the peers do.
-	attempt      = 500 * time.Millisecond
-	tightAttempt = tightElection
+	// Per-attempt timeouts of a Raft system's client. The default matches Understudy's heartbeat
+	// timeout, and the tight one matches the tight election timeout.
+	attemptTimeout      = 500 * time.Millisecond
+	tightAttemptTimeout = tightElection
 
-	maxFailedTrials = 3 // of one case
+	maxFailedTrials = 3 // per case
 )
 
 var (
-	killed   = kind{name: "kill -9", sessions: fewSessions}
-	stopped  = kind{name: "SIGSTOP", stop: true, sessions: fewSessions}
-	many     = kind{name: fmt.Sprintf("kill -9, %d sessions", manySessions), sessions: manySessions}
-	vanished = kind{name: "kill -9, with a client", vanish: true, sessions: fewSessions}
+	killed             = fault{name: "kill -9", sessions: fewSessions}
+	stopped            = fault{name: "SIGSTOP", stop: true, sessions: fewSessions}
+	killedManySessions = fault{name: fmt.Sprintf("kill -9, %d sessions", manySessions), sessions: manySessions}
+	killedWithClient   = fault{name: "kill -9, with a client", killClient: true, sessions: fewSessions}
 )
 
-// goals of this library, for how long the slowest call is held up.
-var goals = map[string]string{
-	killed.name:   "p50 30 ms, p99 100 ms",
-	many.name:     "p50 30 ms, p99 100 ms",
-	stopped.name:  "700 ms: a heartbeat's 500 ms and 200 ms",
-	vanished.name: "1.2 s: 1.1 s of authority and its margin, and 100 ms",
-}
-
-// A failoverCase is a kind of failover of one system, again and again.
+// failoverCase is a series of trials of one fault against one system.
 type failoverCase struct {
-	kind
+	fault
 	system string
 	tight  bool
 	runs   int
@@ -66,69 +58,68 @@ func (c *failoverCase) label() string {
 	return c.system
 }
 
-// cases are in the order of the table.
+// cases returns the cases in table order.
 func (cfg failoverConfig) cases() (all []*failoverCase) {
-	for _, k := range []kind{killed, stopped, many, vanished} {
+	for _, k := range []fault{killed, stopped, killedManySessions, killedWithClient} {
 		for _, level := range cfg.levels {
-			all = append(all, &failoverCase{kind: k, system: level, runs: cfg.runs})
+			all = append(all, &failoverCase{fault: k, system: level, runs: cfg.runs})
 		}
 		if k != killed && k != stopped {
 			continue
 		}
 		for _, s := range cfg.systems {
 			for _, tight := range []bool{false, true} {
-				all = append(all, &failoverCase{kind: k, system: s, tight: tight, runs: cfg.peerRuns})
+				all = append(all, &failoverCase{fault: k, system: s, tight: tight, runs: cfg.peerRuns})
 			}
 		}
 	}
 	return all
 }
 
-// failoverMain is the subcommand failover: it measures all cases, and writes their section of the
-// results and its plots.
+// failoverMain runs the failover subcommand and writes its section of RESULTS.md and its plots.
 func failoverMain(args []string, errOut io.Writer) error {
 	cfg := failoverConfig{}
 	levels, peers, only := "reflected,stable", "hashicorp,etcdraft,dragonboat,etcd", ""
 	err := parse("failover", args, errOut, func(f *flag.FlagSet) {
-		f.StringVar(&cfg.folder, "folder", ".", "the `folder` of "+resultsFile+" and "+plotsFolder)
-		f.IntVar(&cfg.runs, "runs", 30, "how often each kind happens to this library")
-		f.IntVar(&cfg.peerRuns, "peer-runs", 30, "how often to each peer, at each timing; 0: not at all")
-		f.StringVar(&levels, "levels", levels, "which levels of this library")
-		f.StringVar(&peers, "peers", peers, "which peers")
-		f.StringVar(&only, "only", only, "what happens, as the results name it; without it all of that")
+		f.StringVar(&cfg.dir, "folder", ".", "output `directory` for "+resultsFile+" and "+plotsDir)
+		f.IntVar(&cfg.runs, "runs", 30, "trials per fault for Understudy")
+		f.IntVar(&cfg.peerRuns, "peer-runs", 30, "trials per fault and timing for each Raft system; 0 skips them")
+		f.StringVar(&levels, "levels", levels, "comma-separated Understudy levels")
+		f.StringVar(&peers, "peers", peers, "comma-separated Raft systems")
+		f.StringVar(&only, "only", only, "run only the fault with this heading in RESULTS.md (default: all)")
 	}, func() error {
-		var noLevels, noPeers error
-		cfg.levels, noLevels = systemNames(levels)
-		cfg.systems, noPeers = systemNames(peers)
-		return errors.Join(noLevels, noPeers,
-			complain(cfg.runs < 0 || cfg.peerRuns < 0, "-runs and -peer-runs can't be negative"))
+		var levelsErr, peersErr error
+		cfg.levels, levelsErr = systemNames(levels)
+		cfg.systems, peersErr = systemNames(peers)
+		return errors.Join(levelsErr, peersErr,
+			errorIf(cfg.runs < 0 || cfg.peerRuns < 0, "-runs and -peer-runs must not be negative"))
 	})
 	if err != nil {
 		return err
 	}
 	ctx, cancel := interruptible(3 * time.Hour)
 	defer cancel()
-	seen := observe(ctx)
-	cases := slices.DeleteFunc(cfg.cases(), func(c *failoverCase) bool { return only != "" && c.kind.name != only })
+	cond := observe(ctx)
+	cases := slices.DeleteFunc(cfg.cases(), func(c *failoverCase) bool { return only != "" && c.fault.name != only })
 	for _, c := range cases {
 		if err := c.run(ctx, errOut); err != nil {
 			return err
 		}
 	}
-	seen.end(ctx)
-	return writeFailovers(cfg.folder, seen, cases)
+	cond.end(ctx)
+	return writeFailovers(cfg.dir, cond, cases)
 }
 
 func (c *failoverCase) config() config {
 	cfg := config{Replicas: 3, Request: 100, Deadline: gapBound, Sessions: c.sessions, Think: gapThink,
-		Attempt: attempt, Tight: c.tight}
+		Attempt: attemptTimeout, Tight: c.tight}
 	if c.tight {
-		cfg.Attempt = tightAttempt
+		cfg.Attempt = tightAttemptTimeout
 	}
 	return cfg
 }
 
-// run makes the trials. One that fails is told of, and costs the fleet.
+// run runs the trials. After a failed trial it adds a note and replaces the fleet.
 func (c *failoverCase) run(ctx context.Context, progress io.Writer) (err error) {
 	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
 	if err != nil {
@@ -151,7 +142,7 @@ func (c *failoverCase) run(ctx context.Context, progress io.Writer) (err error) 
 			f, err = startFleet(ctx, s, c.config(), etcd.Addr)
 		}
 		if err == nil {
-			t, err = f.trial(ctx, c.kind)
+			t, err = f.trial(ctx, c.fault)
 		}
 		switch {
 		case ctx.Err() != nil:
@@ -162,11 +153,12 @@ func (c *failoverCase) run(ctx context.Context, progress io.Writer) (err error) 
 		default:
 			c.trials = append(c.trials, t)
 			fmt.Fprintf(progress,
-				"%s, %s, run %d: held up %v; first reply after %v, of these detection %v, election %v, takeover %v, "+
-					"reply %v; failed %d, twice %d\n", c.name, c.label(), run+1,
-				t.Gap.Held, t.Gap.First, t.Detection, t.Election, t.Takeover, t.Reply, t.Gap.Failed, t.Twice)
+				"%s, %s, run %d: slowest call %v; first reply after %v (detection %v, election %v, takeover %v, "+
+					"reply %v); failed %d, duplicates %d\n", c.name, c.label(), run+1,
+				t.Gap.Slowest, t.Gap.FirstReply, t.Detection, t.Election, t.Takeover, t.Reply, t.Gap.Failed,
+				t.Duplicates)
 		}
-		if err != nil || s.joins && !c.stop {
+		if err != nil || s.raft && !c.stop {
 			end()
 		}
 		if len(c.notes) >= maxFailedTrials {
@@ -176,60 +168,58 @@ func (c *failoverCase) run(ctx context.Context, progress io.Writer) (err error) 
 	return nil
 }
 
-func writeFailovers(folder string, seen *conditions, cases []*failoverCase) error {
+func writeFailovers(dir string, cond *conditions, cases []*failoverCase) error {
 	var b strings.Builder
-	fmt.Fprintf(&b, "## Failover\n\n%v\n\n", seen)
-	fmt.Fprintf(&b, "%d callers, each with a pause of %v after a call, and 3 servers, at default timings or (tight) "+
-		"with elections after about %v. \"Held up\" is the slowest call of one failover, "+
-		"\"first reply\" the time from the event until somebody had a reply again. After a kill or a stop each "+
-		"system's servers are compared. "+
-		"The client of a peer knows all its servers, and asks another one when the last one can't be reached, says "+
-		"that it doesn't lead, or hasn't answered for %v (tight: %v); "+
-		"\"twice\" counts calls that were executed beyond those that the callers have replies of.\n\n", gapCallers,
-		gapThink, tightElection, attempt, tightAttempt)
-	for _, k := range []kind{killed, stopped, many, vanished} {
-		if of := casesOf(cases, k); len(of) > 0 {
-			fmt.Fprintf(&b, "### %s\n\nGoal of this library, for how long a call is held up: %s.\n\n", k.name,
-				goals[k.name])
-			failoverTable(&b, of)
-			whereTable(&b, of)
+	fmt.Fprintf(&b, "## Failover\n\n%v\n\n", cond)
+	fmt.Fprintf(&b, "%d callers pause for %v after each call. Each system has 3 servers and default timings; "+
+		"\"tight\" sets the election timeout to about %v. \"Slowest call\" is the highest latency in one "+
+		"failover, and \"first reply\" is the time from the fault until replies resume. The servers' "+
+		"states are compared after each failover. The client of a Raft system tries the next server if "+
+		"the current one is unreachable, is not the leader, or does not reply within %v (tight: %v). "+
+		"\"Duplicates\" counts executions in excess of the successful calls.\n\n", gapCallers,
+		gapThink, tightElection, attemptTimeout, tightAttemptTimeout)
+	for _, k := range []fault{killed, stopped, killedManySessions, killedWithClient} {
+		if matching := casesOf(cases, k); len(matching) > 0 {
+			fmt.Fprintf(&b, "### %s\n\n", k.name)
+			failoverTable(&b, matching)
+			phaseTable(&b, matching)
 		}
 	}
-	image(&b, "how long calls are held up by kill -9", "failover-kill.svg")
-	image(&b, "how long calls are held up by SIGSTOP", "failover-stop.svg")
-	image(&b, "how long calls are held up, of this library", "failover-ours.svg")
+	writeImage(&b, "slowest call after kill -9", "failover-kill.svg")
+	writeImage(&b, "slowest call after SIGSTOP", "failover-stop.svg")
+	writeImage(&b, "slowest call after each fault, Understudy only", "failover-ours.svg")
 	for _, c := range cases {
 		for _, n := range c.notes {
 			fmt.Fprintf(&b, "- %s\n", strings.ReplaceAll(n, "\n", " "))
 		}
 	}
 	var ours []*failoverCase
-	for _, k := range []kind{killed, many, vanished, stopped} {
+	for _, k := range []fault{killed, killedManySessions, killedWithClient, stopped} {
 		for _, c := range casesOf(cases, k) {
-			if s, _ := findSystem(c.system); !s.joins {
+			if s, _ := findSystem(c.system); !s.raft {
 				ours = append(ours, c)
 			}
 		}
 	}
 	return errors.Join(
-		writeSection(folder, "failover", b.String()),
-		distribution(killed.name, casesOf(cases, killed), (*failoverCase).label).write(folder, "failover-kill.svg"),
-		distribution(stopped.name, casesOf(cases, stopped), (*failoverCase).label).write(folder, "failover-stop.svg"),
-		distribution("this library", ours, func(c *failoverCase) string {
+		writeSection(dir, "failover", b.String()),
+		distribution(killed.name, casesOf(cases, killed), (*failoverCase).label).write(dir, "failover-kill.svg"),
+		distribution(stopped.name, casesOf(cases, stopped), (*failoverCase).label).write(dir, "failover-stop.svg"),
+		distribution("Understudy", ours, func(c *failoverCase) string {
 			return c.label() + ": " + c.name
-		}).write(folder, "failover-ours.svg"))
+		}).write(dir, "failover-ours.svg"))
 }
 
-func casesOf(cases []*failoverCase, k kind) (of []*failoverCase) {
+func casesOf(cases []*failoverCase, k fault) (matching []*failoverCase) {
 	for _, c := range cases {
-		if c.kind == k && len(c.trials)+len(c.notes) > 0 {
-			of = append(of, c)
+		if c.fault == k && len(c.trials)+len(c.notes) > 0 {
+			matching = append(matching, c)
 		}
 	}
-	return of
+	return matching
 }
 
-// sorted are one duration of each trial.
+// sorted extracts one duration from each trial and sorts the results.
 func (c *failoverCase) sorted(of func(trial) time.Duration) (all []time.Duration) {
 	for _, t := range c.trials {
 		all = append(all, of(t))
@@ -238,33 +228,33 @@ func (c *failoverCase) sorted(of func(trial) time.Duration) (all []time.Duration
 	return all
 }
 
-func held(t trial) time.Duration { return t.Gap.Held }
+func slowestCall(t trial) time.Duration { return t.Gap.Slowest }
 
 func failoverTable(b *strings.Builder, cases []*failoverCase) {
-	rows := [][]string{{"ms", "runs", "held up: p50", "p90", "p99", "most", "first reply: p50", "most", "failed calls",
-		"twice"}}
+	rows := [][]string{{"ms", "runs", "slowest call: p50", "p90", "p99", "max", "first reply: p50", "max",
+		"failed calls", "duplicates"}}
 	for _, c := range cases {
-		slowest, first := c.sorted(held), c.sorted(func(t trial) time.Duration { return t.Gap.First })
-		failed, twice := 0, int64(0)
+		slowest, first := c.sorted(slowestCall), c.sorted(func(t trial) time.Duration { return t.Gap.FirstReply })
+		failed, duplicates := 0, int64(0)
 		for _, t := range c.trials {
 			failed += t.Gap.Failed
-			twice += t.Twice
+			duplicates += t.Duplicates
 		}
-		again := fmt.Sprint(twice)
-		if c.vanish {
-			again = "" // the client that vanished had replies, too
+		duplicatesCell := fmt.Sprint(duplicates)
+		if c.killClient {
+			duplicatesCell = "" // unknown, because the killed client's calls were not counted
 		}
 		rows = append(rows, []string{c.label(), fmt.Sprint(len(c.trials)), milliseconds(quantile(slowest, 0.5)),
 			milliseconds(quantile(slowest, 0.9)), milliseconds(quantile(slowest, 0.99)),
 			milliseconds(quantile(slowest, 1)), milliseconds(quantile(first, 0.5)), milliseconds(quantile(first,
-				1)), fmt.Sprint(failed), again})
+				1)), fmt.Sprint(failed), duplicatesCell})
 	}
-	markdown(b, rows)
+	writeTable(b, rows)
 }
 
-// whereTable says where the time goes, of the systems that know.
-func whereTable(b *strings.Builder, cases []*failoverCase) {
-	rows := [][]string{{"ms: p50 (most)", "detection", "election", "takeover", "until the first reply"}}
+// phaseTable writes the duration of each failover phase, for the systems that report phases.
+func phaseTable(b *strings.Builder, cases []*failoverCase) {
+	rows := [][]string{{"ms: p50 (max)", "detection", "election", "takeover", "until the first reply"}}
 	for _, c := range cases {
 		row := []string{c.label()}
 		for _, part := range []func(trial) time.Duration{
@@ -279,7 +269,7 @@ func whereTable(b *strings.Builder, cases []*failoverCase) {
 		}
 	}
 	if len(rows) > 1 {
-		markdown(b, rows)
+		writeTable(b, rows)
 	}
 }
 
@@ -287,15 +277,15 @@ func milliseconds(d time.Duration) string {
 	return fmt.Sprintf("%.1f", float64(d)/float64(time.Millisecond))
 }
 
-// distribution has a line for each case: which share of its failovers held no call up for longer.
-func distribution(what string, cases []*failoverCase, name func(*failoverCase) string) chart {
-	ch := chart{title: "how long the slowest call is held up: " + what, x: "ms", y: "share of failovers", logX: true,
+// distribution plots, for each case, the cumulative distribution of the slowest call per failover.
+func distribution(label string, cases []*failoverCase, name func(*failoverCase) string) chart {
+	ch := chart{title: "slowest call per failover: " + label, x: "ms", y: "fraction of failovers", logX: true,
 		steps: true}
 	for _, c := range cases {
 		l := line{name: name(c)}
-		all := c.sorted(held)
+		all := c.sorted(slowestCall)
 		for i, d := range all {
-			ms := max(float64(d)/float64(time.Millisecond), 0.1) // the axis has no 0
+			ms := max(float64(d)/float64(time.Millisecond), 0.1) // a logarithmic axis cannot show 0
 			if i == 0 {
 				l.points = append(l.points, plotter.XY{X: ms})
 			}

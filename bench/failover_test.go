@@ -16,11 +16,11 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
-// A primary that is killed, or stopped, is followed by another one; what was replied to is in all
-// states.
-func TestTrial(t *testing.T) {
+// After the primary is killed or stopped, another server takes over and all servers keep every
+// acknowledged call.
+func TestTrialMeasuresFailover(t *testing.T) {
 	if testing.Short() {
-		t.Skip("starts an etcd and many processes")
+		t.Skip("starts etcd and many processes")
 	}
 	etcd, err := etcdnode.Start(t.Context(), etcdnode.Config{})
 	if err != nil {
@@ -33,17 +33,17 @@ func TestTrial(t *testing.T) {
 	}()
 	for _, c := range []struct {
 		system string
-		kinds  []kind
+		kinds  []fault
 		tight  bool
 	}{
-		{"reflected", []kind{killed, stopped}, false},
-		// at Reflected the other client may be told DataLoss: that is the level's window
-		{"stable", []kind{vanished}, false},
-		{"etcdraft", []kind{stopped, killed}, true},
+		{"reflected", []fault{killed, stopped}, false},
+		// Use Stable: at Reflected, losing the primary together with a client may cause DataLoss.
+		{"stable", []fault{killedWithClient}, false},
+		{"etcdraft", []fault{stopped, killed}, true},
 	} {
 		t.Run(c.system, func(t *testing.T) {
 			s, _ := findSystem(c.system)
-			f, err := startFleet(t.Context(), s, (&failoverCase{kind: c.kinds[0], tight: c.tight}).config(), etcd.Addr)
+			f, err := startFleet(t.Context(), s, (&failoverCase{fault: c.kinds[0], tight: c.tight}).config(), etcd.Addr)
 			defer f.stop()
 			if err != nil {
 				t.Fatal(err)
@@ -53,11 +53,12 @@ func TestTrial(t *testing.T) {
 				if err != nil {
 					t.Fatalf("%s: %v", k.name, err)
 				}
-				if g := got.Gap; !g.Ended || g.Failed > 0 || g.Held <= 0 || g.First <= 0 || g.Calls < gapLeast {
-					t.Errorf("%s: %+v", k.name, g)
+				if g := got.Gap; !g.Recovered || g.Failed > 0 || g.Slowest <= 0 || g.FirstReply <= 0 ||
+					g.Calls < minCallsBeforeFault {
+					t.Errorf("%s: got %+v, want a measured gap without failed calls", k.name, g)
 				}
-				if knows := !s.joins; knows != (got.Takeover > 0) {
-					t.Errorf("%s: where the time went: %+v", k.name, got)
+				if reportsPhases := !s.raft; reportsPhases != (got.Takeover > 0) {
+					t.Errorf("%s: got %+v, want phase times only from Understudy", k.name, got)
 				}
 				t.Logf("%s: %+v", k.name, got)
 			}
@@ -67,37 +68,37 @@ func TestTrial(t *testing.T) {
 
 func TestGapOf(t *testing.T) {
 	t.Parallel()
-	mark := time.Now()
-	at := func(begun, ended int) called {
-		return called{mark.Add(time.Duration(begun) * time.Millisecond),
-			mark.Add(time.Duration(ended) * time.Millisecond)}
+	faultAt := time.Now()
+	at := func(started, ended int) callSpan {
+		return callSpan{faultAt.Add(time.Duration(started) * time.Millisecond),
+			faultAt.Add(time.Duration(ended) * time.Millisecond)}
 	}
-	// A later silence isn't this one, and one that ended before the mark doesn't count, however
-	// slow; one was on its way and came just after it.
-	held, first := gapOf([]called{at(50, 53), at(-90, -1), at(-3, 1), at(-2, 40), at(-1, 45), at(54, 99)}, mark)
-	if held != 46*time.Millisecond || first != 40*time.Millisecond {
-		t.Errorf("held up %v, first reply after %v", held, first)
+	// The input includes a slow call that ended before the fault, a reply in transit during it, and
+	// a later unrelated pause. None of them may affect the result.
+	slowest, first := gapOf([]callSpan{at(50, 53), at(-90, -1), at(-3, 1), at(-2, 40), at(-1, 45), at(54, 99)}, faultAt)
+	if slowest != 46*time.Millisecond || first != 40*time.Millisecond {
+		t.Errorf("gapOf = %v, %v; want 46ms, 40ms", slowest, first)
 	}
-	if held, first := gapOf(nil, mark); held != 0 || first != 0 {
-		t.Errorf("no calls: %v, %v", held, first)
+	if slowest, first := gapOf(nil, faultAt); slowest != 0 || first != 0 {
+		t.Errorf("gapOf(nil) = %v, %v; want 0, 0", slowest, first)
 	}
 }
 
-// answers is a server that answers as its function does.
-type answers func(context.Context) error
+// fakeServer is a counter client whose Add returns the function's error.
+type fakeServer func(context.Context) error
 
-func (a answers) Add(ctx context.Context, _ *counter.AddRequest, _ ...grpc.CallOption) (*counter.AddReply, error) {
+func (a fakeServer) Add(ctx context.Context, _ *counter.AddRequest, _ ...grpc.CallOption) (*counter.AddReply, error) {
 	return &counter.AddReply{}, a(ctx)
 }
 
-// The client goes on to whoever leads, doesn't ask again who took too long, and gives up when the
-// call does.
-func TestRedirected(t *testing.T) {
+// The client finds the new leader, avoids a server that timed out, and stops at the call's
+// deadline.
+func TestRetryingClientFindsLeader(t *testing.T) {
 	t.Parallel()
-	asked := make([]int, 3)
-	answer := func(i int, then answers) counter.CounterClient {
-		return answers(func(ctx context.Context) error {
-			asked[i]++
+	attempts := make([]int, 3)
+	answer := func(i int, then fakeServer) counter.CounterClient {
+		return fakeServer(func(ctx context.Context) error {
+			attempts[i]++
 			return then(ctx)
 		})
 	}
@@ -105,63 +106,64 @@ func TestRedirected(t *testing.T) {
 		<-ctx.Done()
 		return status.FromContextError(ctx.Err()).Err()
 	}
-	follows := func(context.Context) error { return errNotLeading }
+	follower := func(context.Context) error { return errNotLeader }
 	elections := 3
 	elected := func(context.Context) error {
 		if elections--; elections >= 0 {
-			return errNotLeading
+			return errNotLeader
 		}
 		return nil
 	}
-	r := &redirected{servers: []counter.CounterClient{answer(0, stopped), answer(1, follows), answer(2, elected)},
+	r := &retryingClient{servers: []counter.CounterClient{answer(0, stopped), answer(1, follower), answer(2, elected)},
 		attempt: 100 * time.Millisecond}
 	for range 2 {
 		if _, err := r.Add(t.Context(), nil); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if want := []int{1, 4, 5}; asked[0] != want[0] || asked[1] != want[1] || asked[2] != want[2] {
-		t.Errorf("asked %v times, want %v", asked, want)
+	if want := []int{1, 4, 5}; attempts[0] != want[0] || attempts[1] != want[1] || attempts[2] != want[2] {
+		t.Errorf("attempts per server = %v, want %v", attempts, want)
 	}
 	elections = 1 << 30
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 	defer cancel()
 	if _, err := r.Add(ctx, nil); err == nil {
-		t.Error("nobody leads, and there is a reply")
+		t.Error("Add succeeded without a leader")
 	}
-	r.servers[2] = answers(func(context.Context) error { return status.Error(codes.InvalidArgument, "no") })
+	r.servers[2] = fakeServer(func(context.Context) error { return status.Error(codes.InvalidArgument, "no") })
 	if _, err := r.Add(t.Context(), nil); status.Code(err) != codes.InvalidArgument {
-		t.Errorf("an error of the application: %v", err)
+		t.Errorf("application error: got %v, want InvalidArgument", err)
 	}
 }
 
-// The whole section, from trials that were made up.
+// Renders the section from synthetic trials.
 func TestWriteFailovers(t *testing.T) {
 	t.Parallel()
-	folder := t.TempDir()
+	dir := t.TempDir()
 	cases := failoverConfig{runs: 2, peerRuns: 1, levels: []string{"reflected"}, systems: []string{"etcd"}}.cases()
 	for _, c := range cases {
 		for i := range c.runs {
 			c.trials = append(c.trials,
-				trial{Gap: gapReport{Held: time.Duration(20+i) * time.Millisecond, First: 19 * time.Millisecond},
-					Takeover: 2 * time.Millisecond, Twice: 3})
+				trial{Gap: gapReport{Slowest: time.Duration(20+i) * time.Millisecond,
+					FirstReply: 19 * time.Millisecond},
+					Takeover: 2 * time.Millisecond, Duplicates: 3})
 		}
 	}
 	cases[0].notes = []string{"something\nhappened"}
-	if err := writeFailovers(folder, &conditions{}, cases); err != nil {
+	if err := writeFailovers(dir, &conditions{}, cases); err != nil {
 		t.Fatal(err)
 	}
-	got, err := os.ReadFile(filepath.Join(folder, resultsFile))
+	got, err := os.ReadFile(filepath.Join(dir, resultsFile))
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, part := range []string{
-		"### SIGSTOP\n\nGoal of this library, for how long a call is held up: 700 ms",
+		"### SIGSTOP\n\n| ms | runs | slowest call: p50 |",
 		"| reflected | 2 | 20.0 | 21.0 | 21.0 | 21.0 | 19.0 | 19.0 | 0 | 6 |", "| etcd, tight | 1 |",
 		"### kill -9, 1000 sessions", "- something happened", "failover-stop.svg",
 	} {
 		if !strings.Contains(string(got), part) {
-			t.Errorf("%q is missing in\n%s", part, got)
+			t.Errorf("%q is missing from\n%s", part, got)
 		}
 	}
 }

@@ -36,9 +36,8 @@ func TestQuantile(t *testing.T) {
 	}
 }
 
-// A ratio is to plain gRPC's windows around it, so that a machine that becomes slower doesn't
-// count.
-func TestFigure(t *testing.T) {
+// Ratios use the adjacent plain gRPC windows, so a gradual slowdown of the machine cancels out.
+func TestFigureUsesAdjacentWindows(t *testing.T) {
 	t.Parallel()
 	at := func(system string, cpu time.Duration) window {
 		return window{System: system, Callers: 4, loadReport: loadReport{Calls: 10, Elapsed: time.Second},
@@ -46,18 +45,18 @@ func TestFigure(t *testing.T) {
 	}
 	plains := []window{at("plain", 100), at("plain", 100), at("plain", 300), at("plain", 500)}
 	var rounds []round
-	for i, cpu := range []time.Duration{200, 500, 800} { // 2, 2.5 and 2 times as much
+	for i, cpu := range []time.Duration{200, 500, 800} { // 2, 2.5 and 2 times plain gRPC
 		rounds = append(rounds, round{i, plains[i], at("reflected", cpu), plains[i+1]})
 	}
 	f := figureOf(metrics[0], rounds)
-	want := figure{Metric: "cpu", System: "reflected", Callers: 4, Plain: 20, Value: 50, Ratio: 2, Least: 2, Most: 2.5}
+	want := figure{Metric: "cpu", System: "reflected", Callers: 4, Plain: 20, Value: 50, Ratio: 2, Min: 2, Max: 2.5}
 	if f != want {
-		t.Errorf("%+v, want %+v", f, want)
+		t.Errorf("figureOf = %+v, want %+v", f, want)
 	}
 }
 
 // Two systems are compared by their ratios to plain gRPC in the same round.
-func TestBeside(t *testing.T) {
+func TestRelativeRatio(t *testing.T) {
 	t.Parallel()
 	at := func(number int, plain, system time.Duration) round {
 		used := func(d time.Duration) window {
@@ -67,17 +66,16 @@ func TestBeside(t *testing.T) {
 	}
 	ours := []round{at(0, 100, 200), at(1, 300, 600)} // 2 times plain
 	theirs := []round{at(0, 200, 800), at(1, 100, 400), at(7, 1, 1)}
-	if got := beside(findMetric("cpu"), ours, theirs); got != 0.5 {
-		t.Errorf("%v, want 0.5", got)
+	if got := relativeRatio(findMetric("cpu"), ours, theirs); got != 0.5 {
+		t.Errorf("relativeRatio = %v, want 0.5", got)
 	}
-	if got := beside(findMetric("cpu"), ours, theirs[2:]); got != 0 {
-		t.Errorf("%v without a round in common", got)
+	if got := relativeRatio(findMetric("cpu"), ours, theirs[2:]); got != 0 {
+		t.Errorf("relativeRatio without a common round = %v, want 0", got)
 	}
 }
 
-// What one of several processes is about isn't lost among them. It doesn't run beside other tests,
-// whose allocations are this process's, too.
-func TestUsage(t *testing.T) {
+// This test is not parallel, because readUsage would count other tests' allocations.
+func TestReadUsage(t *testing.T) {
 	m := newMeter(0)
 	before, err := readUsage(m)
 	if err != nil {
@@ -88,14 +86,14 @@ func TestUsage(t *testing.T) {
 	}
 	now, err := readUsage(m)
 	if u := now.since(before); err != nil || u.cpu() <= 0 || u.Allocs == 0 || u.AllocBytes < 1<<10*u.Allocs/2 {
-		t.Errorf("%+v, %v", u, err)
+		t.Errorf("usage = %+v, %v; want it to reflect the allocation loop", u, err)
 	}
 }
 
 var sink []byte
 
-// The lines of quick have one for each figure and system.
-func TestLines(t *testing.T) {
+// The quick subcommand prints a name=value line for each metric and system.
+func TestQuickOutput(t *testing.T) {
 	t.Parallel()
 	r := report{Config: quickConfig()}
 	for _, callers := range r.Config.Callers {

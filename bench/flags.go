@@ -10,38 +10,39 @@ import (
 	"time"
 )
 
-// What can be set on the command line. See the flags' usage.
+// Command-line settings. The parse functions below describe each flag.
 type (
 	config struct {
 		Systems  []string      `json:"systems"`
 		Callers  []int         `json:"callers"`
 		Rounds   int           `json:"rounds"`
-		Bound    time.Duration `json:"bound"` // of the rounds' time: fewer, if they take longer; 0: none
+		Bound    time.Duration `json:"bound"` // time budget for all rounds; 0: unlimited
 		Window   time.Duration `json:"window"`
-		WarmUp   time.Duration `json:"warm_up"` // not measured, before each window
+		WarmUp   time.Duration `json:"warm_up"` // unmeasured load before each window
 		Replicas int           `json:"replicas"`
 		Request  int           `json:"request"`  // bytes
-		Deadline time.Duration `json:"deadline"` // of each call; 0: none
+		Deadline time.Duration `json:"deadline"` // per call; 0: none
 		Delay    time.Duration `json:"delay"`    // one way
 		Tight    bool          `json:"tight"`
-		Sessions int           `json:"sessions"` // of the client process: each has a connection of its own; 0: 1
-		Groups   int           `json:"groups"`   // of this library's, in each server process; 0: 1
-		Filled   int           `json:"filled"`   // keys that are there before the first call
-		Bulk     int           `json:"bulk"`     // MiB that the state has besides
-		Turn     time.Duration `json:"turn"`     // for how long a call keeps a core busy, besides what it does
-		Think    time.Duration `json:"think"`    // between a caller's calls
-		Streams  bool          `json:"streams"`  // a call is a message, and its reply, of the caller's own stream
-		// how long a peer's client waits before it asks another server; 0: it only knows the first
+		Sessions int           `json:"sessions"` // client connections; 0 means 1
+		Groups   int           `json:"groups"`   // Understudy groups per server process; 0 means 1
+		Filled   int           `json:"filled"`   // number of prefilled keys
+		Bulk     int           `json:"bulk"`     // MiB of filler in each snapshot
+		Turn     time.Duration `json:"turn"`     // extra CPU time per call
+		Think    time.Duration `json:"think"`    // pause between a caller's calls
+		Streams  bool          `json:"streams"`  // exchange stream messages instead of making unary calls
+		// Attempt is the per-attempt timeout of a Raft system's client. If it is 0, the client uses
+		// only the first server.
 		Attempt    time.Duration `json:"attempt"`
-		Program    string        `json:"-"` // of the servers and the client; empty: this one
+		Program    string        `json:"-"` // executable of the child processes; empty for this one
 		JSON       bool          `json:"-"`
-		Profile    string        `json:"-"` // folder; empty: none
+		Profile    string        `json:"-"` // output directory; empty disables profiling
 		ProfileFor time.Duration `json:"-"`
 	}
 	serverConfig struct {
 		system      string
 		name        string
-		folder      string
+		dir         string
 		peers       string // host:port for the other servers
 		etcd, group string
 		delay       time.Duration
@@ -65,21 +66,20 @@ type (
 		attempt     time.Duration
 	}
 	breakdownConfig struct {
-		folder string
-		of     string // of ofs
+		dir      string
+		resource string // a key of profileKinds
 	}
 )
 
 const (
-	delayUsage = "how much longer everything takes that is sent, one way, between clients and servers and between " +
-		"servers"
-	callersUsage = "how many callers, each with one call at a time: `numbers`, one after the other"
-	tightUsage   = "elections after about 100 ms for who has them, instead of the defaults"
+	delayUsage   = "one-way network delay added to client and peer connections"
+	callersUsage = "comma-separated `numbers` of concurrent callers to measure"
+	tightUsage   = "use election timeouts of about 100 ms for the Raft systems"
 
-	streamsUsage  = "each caller has a stream, and each of its calls is a message on it and the reply"
-	sessionsUsage = "how many connections the client has, each a session of its own"
-	turnUsage     = "for how long each call keeps a core busy where it is executed"
-	groupsUsage   = "how many groups each server process has a replica of"
+	streamsUsage  = "exchange messages on one stream per caller instead of making unary calls"
+	sessionsUsage = "number of client connections, each with its own session"
+	turnUsage     = "extra CPU time that the handler spends on each call"
+	groupsUsage   = "number of replica groups in each server process"
 
 	maxGroups   = 64
 	maxDelay    = time.Second
@@ -88,10 +88,10 @@ const (
 	maxRequest  = 1 << 20
 )
 
-// usageError says that the command line can't be understood; whoever made it has been told.
+// usageError is a command-line error that has already been printed.
 type usageError struct{ error }
 
-// parse reads the flags of one subcommand: declare declares them, check looks at them together.
+// parse parses a subcommand's flags. declare registers them and check validates their values.
 func parse(subcommand string, args []string, errOut io.Writer, declare func(*flag.FlagSet), check func() error) error {
 	flags := flag.NewFlagSet(strings.TrimSpace("bench "+subcommand), flag.ContinueOnError)
 	flags.SetOutput(errOut)
@@ -102,7 +102,7 @@ func parse(subcommand string, args []string, errOut io.Writer, declare func(*fla
 	case err != nil:
 		return &usageError{err}
 	}
-	err := complain(flags.NArg() > 0, "what is %q?", flags.Arg(0))
+	err := errorIf(flags.NArg() > 0, "unexpected argument %q", flags.Arg(0))
 	if err = errors.Join(err, check()); err != nil {
 		fmt.Fprintf(errOut, "%s: %v\n", flags.Name(), err)
 		return &usageError{err}
@@ -113,39 +113,39 @@ func parse(subcommand string, args []string, errOut io.Writer, declare func(*fla
 func parseBench(args []string, errOut io.Writer) (cfg config, err error) {
 	systems, callers := strings.Join(levelNames(), ","), "1,16,64"
 	err = parse("", args, errOut, func(f *flag.FlagSet) {
-		f.StringVar(&systems, "systems", systems, "what is compared with plain gRPC: `names` of "+
+		f.StringVar(&systems, "systems", systems, "comma-separated `names` of systems to compare with plain gRPC: "+
 			strings.Join(comparedNames(), ", "))
 		f.StringVar(&callers, "callers", callers, callersUsage)
 		f.IntVar(&cfg.Rounds, "rounds", 5,
-			"how many windows of each system at each number of callers, each between two of plain gRPC")
-		f.DurationVar(&cfg.Bound, "bound", 0, "fewer rounds, if they would take longer than this; 0 is no bound")
-		f.DurationVar(&cfg.Window, "window", 800*time.Millisecond, "how long the callers call in one window")
-		f.DurationVar(&cfg.WarmUp, "warm-up", 100*time.Millisecond, "how long they call before it, unmeasured")
-		f.IntVar(&cfg.Replicas, "replicas", 3, "how many replicas, each a process of its own")
-		f.IntVar(&cfg.Request, "request", 100, "`bytes` of a request's message")
+			"number of measurement windows per system and caller count")
+		f.DurationVar(&cfg.Bound, "bound", 0, "time budget, which may reduce the number of rounds; 0 is unlimited")
+		f.DurationVar(&cfg.Window, "window", 800*time.Millisecond, "duration of one measurement window")
+		f.DurationVar(&cfg.WarmUp, "warm-up", 100*time.Millisecond, "unmeasured load before each window")
+		f.IntVar(&cfg.Replicas, "replicas", 3, "number of replica processes")
+		f.IntVar(&cfg.Request, "request", 100, "request size in `bytes`")
 		f.IntVar(&cfg.Sessions, "sessions", 1, sessionsUsage)
 		f.IntVar(&cfg.Groups, "groups", 1, groupsUsage)
-		f.DurationVar(&cfg.Think, "think", 0, "how long each caller waits after a call")
+		f.DurationVar(&cfg.Think, "think", 0, "pause after each call")
 		f.DurationVar(&cfg.Turn, "turn", 0, turnUsage)
 		f.BoolVar(&cfg.Streams, "streams", false, streamsUsage)
-		f.DurationVar(&cfg.Deadline, "deadline", 10*time.Second, "of each call; 0 is none")
+		f.DurationVar(&cfg.Deadline, "deadline", 10*time.Second, "timeout per call; 0 disables it")
 		f.DurationVar(&cfg.Delay, "delay", 0, delayUsage)
 		f.BoolVar(&cfg.Tight, "tight", false, tightUsage)
 		f.BoolVar(&cfg.JSON, "json", false, "write JSON, with every window, instead of a table")
 		f.StringVar(&cfg.Profile, "profile", "",
-			"an existing `folder` for profiles of every process, from one more, unmeasured window of each kind")
-		f.DurationVar(&cfg.ProfileFor, "profile-for", 5*time.Second, "how long that window is")
+			"existing `directory` for profiles of all processes, taken in extra unmeasured windows")
+		f.DurationVar(&cfg.ProfileFor, "profile-for", 5*time.Second, "duration of each profile")
 	}, func() (err error) {
 		cfg.Systems, err = systemNames(systems)
 		return errors.Join(err, parseCallers(&cfg, callers),
-			complain(cfg.Rounds < 1 || cfg.Bound < 0, "-rounds must be at least 1, and -bound not negative"),
-			complain(cfg.Window <= 0 || cfg.WarmUp <= 0 || cfg.ProfileFor <= 0,
+			errorIf(cfg.Rounds < 1 || cfg.Bound < 0, "-rounds must be at least 1, and -bound not negative"),
+			errorIf(cfg.Window <= 0 || cfg.WarmUp <= 0 || cfg.ProfileFor <= 0,
 				"-window, -warm-up and -profile-for must be positive"),
-			complain(cfg.Replicas < 1 || cfg.Replicas > maxReplicas, "-replicas must be from 1 to %d", maxReplicas),
-			complain(cfg.Request < minRequest || cfg.Request > maxRequest, "-request must be from %d to %d", minRequest,
+			errorIf(cfg.Replicas < 1 || cfg.Replicas > maxReplicas, "-replicas must be from 1 to %d", maxReplicas),
+			errorIf(cfg.Request < minRequest || cfg.Request > maxRequest, "-request must be from %d to %d", minRequest,
 				maxRequest),
-			complain(cfg.Deadline < 0, "-deadline can't be negative"),
-			complain(cfg.Delay < 0 || cfg.Delay > maxDelay, "-delay must be from 0 to %v", maxDelay),
+			errorIf(cfg.Deadline < 0, "-deadline must not be negative"),
+			errorIf(cfg.Delay < 0 || cfg.Delay > maxDelay, "-delay must be from 0 to %v", maxDelay),
 		)
 	})
 	return cfg, err
@@ -153,26 +153,26 @@ func parseBench(args []string, errOut io.Writer) (cfg config, err error) {
 
 func parseCallers(cfg *config, callers string) (err error) {
 	for s := range strings.SplitSeq(callers, ",") {
-		n, notOne := strconv.Atoi(s)
+		n, parseErr := strconv.Atoi(s)
 		err = errors.Join(err,
-			complain(notOne != nil || n < 1 || n > maxCallers, "-callers has %q: each is a number from 1 to %d", s,
+			errorIf(parseErr != nil || n < 1 || n > maxCallers, "invalid -callers value %q; use 1 to %d", s,
 				maxCallers))
 		cfg.Callers = append(cfg.Callers, n)
 	}
 	return err
 }
 
-// delayText is part of a sentence.
+// delayText describes the network delay for a report heading, or returns "" if there is none.
 func (cfg config) delayText() string {
 	if cfg.Delay == 0 {
 		return ""
 	}
-	return fmt.Sprintf("%v longer each way; ", cfg.Delay)
+	return fmt.Sprintf("%v one-way delay; ", cfg.Delay)
 }
 
-// limit is how long the whole may take: far longer than it does.
+// limit returns a generous timeout for the whole run.
 func (cfg config) limit() time.Duration {
-	windows := len(cfg.Systems) * len(cfg.Callers) * (2 + maxRepeats) * cfg.Rounds
+	windows := len(cfg.Systems) * len(cfg.Callers) * (2 + maxRetries) * cfg.Rounds
 	all := time.Duration(windows) * (cfg.Window + cfg.WarmUp + 200*time.Millisecond)
 	if cfg.Profile != "" {
 		all += time.Duration(2*len(cfg.Systems)*len(cfg.Callers)) * (cfg.ProfileFor + time.Second)
@@ -186,19 +186,19 @@ func parseServer(args []string, errOut io.Writer) (cfg serverConfig, err error) 
 	}
 	err = parse("server", args, errOut, func(f *flag.FlagSet) {
 		f.StringVar(&cfg.name, "name", "", "the server's `name`")
-		f.StringVar(&cfg.folder, "folder", "", "the `folder` for who writes files")
-		f.StringVar(&cfg.peers, "peers", anyPort, "`host:port` for this library's other replicas")
+		f.StringVar(&cfg.dir, "folder", "", "data `directory`")
+		f.StringVar(&cfg.peers, "peers", anyPort, "`host:port` for traffic between Understudy replicas")
 		f.DurationVar(&cfg.delay, "delay", 0, delayUsage)
 		f.BoolVar(&cfg.tight, "tight", false, tightUsage)
 		f.IntVar(&cfg.groups, "groups", 1, groupsUsage)
-		f.IntVar(&cfg.filled, "filled", 0, "how many `keys` are there before the first call")
-		f.IntVar(&cfg.bulk, "bulk", 0, "how many `MiB` the state has besides")
+		f.IntVar(&cfg.filled, "filled", 0, "number of `keys` to prefill")
+		f.IntVar(&cfg.bulk, "bulk", 0, "`MiB` of filler in each snapshot")
 		f.DurationVar(&cfg.turn, "turn", 0, turnUsage)
 		etcdVars(f, &cfg.etcd, &cfg.group)
 	}, func() error {
-		return errors.Join(known(cfg.system),
-			complain(cfg.groups < 1 || cfg.groups > maxGroups, "-groups must be from 1 to %d", maxGroups),
-			complain(cfg.filled < 0 || cfg.bulk < 0, "-filled and -bulk can't be negative"))
+		return errors.Join(checkSystem(cfg.system),
+			errorIf(cfg.groups < 1 || cfg.groups > maxGroups, "-groups must be from 1 to %d", maxGroups),
+			errorIf(cfg.filled < 0 || cfg.bulk < 0, "-filled and -bulk must not be negative"))
 	})
 	return cfg, err
 }
@@ -208,23 +208,23 @@ func parseClient(args []string, errOut io.Writer) (cfg clientConfig, err error) 
 		cfg.system, args = args[0], args[1:]
 	}
 	err = parse("client", args, errOut, func(f *flag.FlagSet) {
-		f.Func("servers", "their `host:port`s, the primary's first", func(s string) error {
+		f.Func("servers", "comma-separated server `addresses`, primary first", func(s string) error {
 			cfg.servers = strings.Split(s, ",")
 			return nil
 		})
-		f.IntVar(&cfg.request, "request", 100, "`bytes` of a request's message")
-		f.DurationVar(&cfg.deadline, "deadline", 0, "of each call; 0 is none")
+		f.IntVar(&cfg.request, "request", 100, "request size in `bytes`")
+		f.DurationVar(&cfg.deadline, "deadline", 0, "timeout per call; 0 disables it")
 		f.DurationVar(&cfg.delay, "delay", 0, delayUsage)
 		f.IntVar(&cfg.sessions, "sessions", 1, sessionsUsage)
 		f.IntVar(&cfg.groups, "groups", 1, groupsUsage)
-		f.DurationVar(&cfg.think, "think", 0, "how long a caller waits after each call")
+		f.DurationVar(&cfg.think, "think", 0, "pause after each call")
 		f.BoolVar(&cfg.streams, "streams", false, streamsUsage)
 		f.DurationVar(&cfg.attempt, "attempt", 0,
-			"how long the client of a peer waits for a server before it asks another one; 0: it only knows the first")
+			"Raft systems: timeout before trying the next server; 0 uses only the first server")
 		etcdVars(f, &cfg.etcd, &cfg.group)
 	}, func() error {
-		return errors.Join(known(cfg.system), complain(len(cfg.servers) == 0, "-servers is missing"),
-			complain(cfg.sessions < 1 || cfg.groups < 1 || cfg.think < 0,
+		return errors.Join(checkSystem(cfg.system), errorIf(len(cfg.servers) == 0, "-servers is required"),
+			errorIf(cfg.sessions < 1 || cfg.groups < 1 || cfg.think < 0,
 				"-sessions and -groups must be at least 1, and -think not negative"))
 	})
 	return cfg, err
@@ -232,29 +232,29 @@ func parseClient(args []string, errOut io.Writer) (cfg clientConfig, err error) 
 
 func parseBreakdown(args []string, errOut io.Writer) (cfg breakdownConfig, err error) {
 	if len(args) > 0 {
-		cfg.folder, args = args[0], args[1:]
+		cfg.dir, args = args[0], args[1:]
 	}
-	err = parse("breakdown FOLDER", args, errOut, func(f *flag.FlagSet) {
-		f.StringVar(&cfg.of, "of", "cpu", "`what`: cpu, allocs (allocations), or bytes (allocated)")
+	err = parse("breakdown DIR", args, errOut, func(f *flag.FlagSet) {
+		f.StringVar(&cfg.resource, "of", "cpu", "`resource` to break down: cpu, allocs or bytes")
 	}, func() error {
-		return errors.Join(complain(cfg.folder == "", "which folder? The one that -profile had"),
-			complain(ofs[cfg.of].text == "", "-of is cpu, allocs or bytes"))
+		return errors.Join(errorIf(cfg.dir == "", "missing argument: the directory written by -profile"),
+			errorIf(profileKinds[cfg.resource].text == "", "-of must be cpu, allocs or bytes"))
 	})
 	return cfg, err
 }
 
 func etcdVars(f *flag.FlagSet, etcd, group *string) {
-	f.StringVar(etcd, "etcd", "", "`host:port` of the etcd")
-	f.StringVar(group, "group", "", "the group's `name` in it")
+	f.StringVar(etcd, "etcd", "", "`host:port` of etcd")
+	f.StringVar(group, "group", "", "group `name`")
 }
 
-func known(name string) error {
+func checkSystem(name string) error {
 	_, ok := findSystem(name)
-	return complain(!ok, "there is no system %q", name)
+	return errorIf(!ok, "unknown system %q", name)
 }
 
-func complain(wrong bool, format string, args ...any) error {
-	if !wrong {
+func errorIf(cond bool, format string, args ...any) error {
+	if !cond {
 		return nil
 	}
 	return fmt.Errorf(format, args...)

@@ -13,39 +13,39 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
-// A fleet is the processes of one system: its servers, and one client whose callers call them.
+// fleet is a running system: its server processes and one client process.
 type fleet struct {
 	system  system
 	cfg     config
-	common  []string // arguments of all its processes
-	folder  string   // of the servers' files, for as long as the fleet is there
-	addrs   []string // of the servers, as the client was told: the primary's first
-	peers   []string // where each server is for the others: one that is started again comes back at once
+	common  []string // arguments for all processes
+	dir     string   // the servers' data directory, removed by stop
+	addrs   []string // server addresses passed to the client, primary first
+	peers   []string // fixed peer addresses, which let a restarted server rejoin immediately
 	servers []*child
 	client  *child
-	expect  state // what every server's state must be by now; History is the primary's
+	expect  state // expected Adds and Sum on every server
 }
 
 const (
-	startTimeout = 30 * time.Second
-	askTimeout   = 30 * time.Second
-	loadTimeout  = 30 * time.Second // beyond the load's own time
-	quietTimeout = 10 * time.Second
-	pollEvery    = 10 * time.Millisecond
-	stopGrace    = 2 * time.Second
+	startTimeout   = 30 * time.Second
+	requestTimeout = 30 * time.Second
+	loadTimeout    = 30 * time.Second // in addition to the load's duration
+	settleTimeout  = 10 * time.Second
+	pollInterval   = 10 * time.Millisecond
+	stopGrace      = 2 * time.Second
 )
 
-// startFleet starts the servers, and when they have come together the client. stop must be called
-// even after an error.
+// startFleet starts the servers, waits for them to form a group, and starts the client. The caller
+// must call stop even if it returns an error.
 func startFleet(ctx context.Context, s system, cfg config, etcd string) (f *fleet, err error) {
 	f = &fleet{system: s, cfg: cfg, common: []string{
 		"-etcd", etcd, "-group", fmt.Sprintf("bench-%s-%x", s.name, time.Now().UnixNano()),
 	}}
-	f.common = with(f.common, "-delay", cfg.Delay)
-	if !s.joins && cfg.Groups > 1 {
-		f.common = with(f.common, "-groups", cfg.Groups)
+	f.common = appendFlag(f.common, "-delay", cfg.Delay)
+	if !s.raft && cfg.Groups > 1 {
+		f.common = appendFlag(f.common, "-groups", cfg.Groups)
 	}
-	if f.folder, err = os.MkdirTemp("", "bench-"+s.name+"-"); err != nil {
+	if f.dir, err = os.MkdirTemp("", "bench-"+s.name+"-"); err != nil {
 		return f, err
 	}
 	count := 1
@@ -64,14 +64,14 @@ func startFleet(ctx context.Context, s system, cfg config, etcd string) (f *flee
 		}
 		f.servers = append(f.servers, p)
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, startTimeout, errors.New("the servers haven't come together"))
+	ctx, cancel := context.WithTimeoutCause(ctx, startTimeout, errors.New("timed out forming the group"))
 	defer cancel()
-	if s.joins {
+	if s.raft {
 		if err := f.join(ctx); err != nil {
 			return f, err
 		}
 	}
-	v, err := f.await(ctx, view.whole)
+	v, err := f.await(ctx, view.checkFormed)
 	if err != nil {
 		return f, err
 	}
@@ -85,9 +85,9 @@ func startFleet(ctx context.Context, s system, cfg config, etcd string) (f *flee
 	return f, err
 }
 
-// with adds a flag unless its value is 0, which is every such flag's default: a program of another
-// revision may lack what nobody asked for (revisions.go).
-func with[T comparable](args []string, flag string, value T) []string {
+// appendFlag appends a flag unless its value is zero. Omitting defaults keeps the command line
+// valid for older revisions that lack the flag.
+func appendFlag[T comparable](args []string, flag string, value T) []string {
 	var none T
 	if value == none {
 		return args
@@ -95,38 +95,38 @@ func with[T comparable](args []string, flag string, value T) []string {
 	return append(args, flag, fmt.Sprint(value))
 }
 
-// startServer starts the server at place i, once more after it has ended.
+// startServer starts or restarts server i.
 func (f *fleet) startServer(i int) (*child, error) {
 	name := nameOf(i)
-	args := []string{"server", f.system.name, "-name", name, "-folder", f.folder}
-	if f.cfg.Program == "" { // only failovers start a server again, and an older program lacks it
+	args := []string{"server", f.system.name, "-name", name, "-folder", f.dir}
+	if f.cfg.Program == "" { // older revisions lack -peers, which only restarts need
 		args = append(args, "-peers", f.peers[i])
 	}
 	if f.cfg.Tight {
 		args = append(args, "-tight")
 	}
-	args = with(args, "-filled", f.cfg.Filled)
-	args = with(args, "-bulk", f.cfg.Bulk)
-	args = with(args, "-turn", f.cfg.Turn)
+	args = appendFlag(args, "-filled", f.cfg.Filled)
+	args = appendFlag(args, "-bulk", f.cfg.Bulk)
+	args = appendFlag(args, "-turn", f.cfg.Turn)
 	return startChild(f.cfg.Program, f.system.name+" "+name, append(args, f.common...)...)
 }
 
-// startClient starts a client process of that name. The servers must be there.
+// startClient starts a client process. The servers must be running.
 func (f *fleet) startClient(name string) (*child, error) {
 	args := []string{"client", f.system.name, "-servers", strings.Join(f.addrs, ","), "-request",
 		fmt.Sprint(f.cfg.Request)}
-	args = with(args, "-deadline", f.cfg.Deadline)
-	args = with(args, "-sessions", f.cfg.Sessions)
-	args = with(args, "-think", f.cfg.Think)
-	args = with(args, "-attempt", f.cfg.Attempt)
+	args = appendFlag(args, "-deadline", f.cfg.Deadline)
+	args = appendFlag(args, "-sessions", f.cfg.Sessions)
+	args = appendFlag(args, "-think", f.cfg.Think)
+	args = appendFlag(args, "-attempt", f.cfg.Attempt)
 	if f.cfg.Streams && !f.system.unary {
 		args = append(args, "-streams")
 	}
 	return startChild(f.cfg.Program, f.system.name+" "+name, append(args, f.common...)...)
 }
 
-// startFleets starts one of each named system, all at once. stopFleets must be called even after an
-// error.
+// startFleets starts the named systems concurrently. The caller must call stopFleets even if it
+// returns an error.
 func startFleets(ctx context.Context, names []string, cfg config, etcd string) ([]*fleet, error) {
 	fleets, errs := make([]*fleet, len(names)), make([]error, len(names))
 	var starting sync.WaitGroup
@@ -146,7 +146,7 @@ func stopFleets(fleets []*fleet) {
 	stopping.Wait()
 }
 
-// join tells each server of all of them.
+// join sends the member list to each Raft server.
 func (f *fleet) join(ctx context.Context) error {
 	v, err := f.await(ctx, func(view) error { return nil })
 	if err != nil {
@@ -161,18 +161,18 @@ func (f *fleet) join(ctx context.Context) error {
 
 const anyPort = "127.0.0.1:0"
 
-// nameOf is the name of the server at place i.
+// nameOf returns the name of server i.
 func nameOf(i int) string { return string(rune('a' + i)) }
 
-// stop ends the processes, all at once, and removes their files.
+// stop stops all processes concurrently and removes their files.
 func (f *fleet) stop() {
 	var stopping sync.WaitGroup
 	for _, p := range f.processes() {
 		stopping.Go(func() { p.Shutdown(stopGrace) })
 	}
 	stopping.Wait()
-	if f.folder != "" {
-		os.RemoveAll(f.folder)
+	if f.dir != "" {
+		os.RemoveAll(f.dir)
 	}
 }
 
@@ -184,12 +184,12 @@ func (f *fleet) processes() []*child {
 	return all
 }
 
-// A view is what the servers said of themselves, all asked at once.
+// view holds a report from each server, polled concurrently.
 type view []serverReport
 
 func (f *fleet) view(ctx context.Context) (view, error) {
 	v := make(view, len(f.servers))
-	err := f.eachServer(ctx, command{Do: doStanding}, askTimeout, func(i int, e event) {
+	err := f.eachServer(ctx, command{Do: doStatus}, requestTimeout, func(i int, e event) {
 		if e.Server != nil {
 			v[i] = *e.Server
 		}
@@ -197,12 +197,12 @@ func (f *fleet) view(ctx context.Context) (view, error) {
 	return v, err
 }
 
-// leader is the place of the one that leads, in the highest epoch if several say so; -1 if none
-// does.
+// leader returns the index of the primary or Raft leader with the highest epoch, or -1 if there is
+// none.
 func (v view) leader() int {
 	leader := -1
 	for i, r := range v {
-		if r.Standing.Leads && (leader < 0 || r.Standing.Epoch > v[leader].Standing.Epoch) {
+		if r.Status.IsLeader && (leader < 0 || r.Status.Epoch > v[leader].Status.Epoch) {
 			leader = i
 		}
 	}
@@ -211,34 +211,34 @@ func (v view) leader() int {
 
 func (v view) primary() serverReport { return v[v.leader()] }
 
-// whole returns nil when one leads, and all are members.
-func (v view) whole() error {
+// checkFormed returns nil if there is a leader and it counts all servers as members.
+func (v view) checkFormed() error {
 	leader := v.leader()
 	if leader < 0 {
-		return errors.New("nobody leads")
+		return errors.New("no leader")
 	}
-	if n := v[leader].Standing.Members; n != len(v) {
-		return fmt.Errorf("%d of %d are members", n, len(v))
+	if n := v[leader].Status.Members; n != len(v) {
+		return fmt.Errorf("only %d of %d servers are members", n, len(v))
 	}
 	return nil
 }
 
-// events counts what has happened, besides calls, at all servers.
+// events returns a counter that changes whenever a server logs an event or changes its epoch.
 func (v view) events() (n uint64) {
 	for _, r := range v {
-		n += r.Standing.Events + r.Standing.Epoch
+		n += r.Status.Events + r.Status.Epoch
 	}
 	return n
 }
 
-// executed returns nil when every server has executed just so many calls; of backups that are
-// passive, when they hold what the primary does.
-func (v view) executed(calls uint64, passive bool) error {
+// checkExecuted returns nil if every server has executed exactly the given number of calls. Passive
+// backups must instead have the same log position as the primary.
+func (v view) checkExecuted(calls uint64, passive bool) error {
 	leader := v.leader()
 	for i, r := range v {
 		if passive && leader >= 0 && i != leader {
-			if has := v[leader].Standing.Holds; r.Standing.Holds != has {
-				return fmt.Errorf("server %c holds %d turns, the primary %d", 'a'+i, r.Standing.Holds, has)
+			if has := v[leader].Status.Ordered; r.Status.Ordered != has {
+				return fmt.Errorf("server %c is at order number %d, the primary at %d", 'a'+i, r.Status.Ordered, has)
 			}
 			continue
 		}
@@ -249,10 +249,10 @@ func (v view) executed(calls uint64, passive bool) error {
 	return nil
 }
 
-// await asks again and again until accept finds nothing to object to. When ctx ends first, the
-// error has its cause and accept's last objection.
+// await polls the servers until accept returns nil. If ctx is done first, the error includes its
+// cause and accept's last error.
 func (f *fleet) await(ctx context.Context, accept func(view) error) (view, error) {
-	var objection error
+	var lastErr error
 	for {
 		v, err := f.view(ctx)
 		if err == nil {
@@ -260,13 +260,13 @@ func (f *fleet) await(ctx context.Context, accept func(view) error) (view, error
 				return v, nil
 			}
 		}
-		if ctx.Err() == nil || objection == nil { // else this view has failed only because ctx has ended
-			objection = err
+		if ctx.Err() == nil || lastErr == nil { // keep the real error if this poll was merely canceled
+			lastErr = err
 		}
 		select {
 		case <-ctx.Done():
-			return v, fmt.Errorf("%s: %w: %w", f.system.name, context.Cause(ctx), objection)
-		case <-time.After(pollEvery):
+			return v, fmt.Errorf("%s: %w: %w", f.system.name, context.Cause(ctx), lastErr)
+		case <-time.After(pollInterval):
 		}
 		for _, p := range f.servers {
 			select {
@@ -278,11 +278,10 @@ func (f *fleet) await(ctx context.Context, accept func(view) error) (view, error
 	}
 }
 
-// burst lets the callers call, and waits until every server has executed all of it: that belongs to
-// the calls, too. Where callers repeat what a peer doesn't answer, as in trials of failover, a call
-// may have been executed twice.
+// burst generates load for d, then waits until every server has executed it, so that the backups'
+// work is included in the cost. It tolerates duplicates if the client of a Raft system retries.
 func (f *fleet) burst(ctx context.Context, callers int, d time.Duration) (loadReport, view, error) {
-	e, err := f.client.ask(ctx, command{Do: doLoad, Callers: callers, For: d}, d+loadTimeout)
+	e, err := f.client.request(ctx, command{Do: doLoad, Callers: callers, For: d}, d+loadTimeout)
 	if err != nil {
 		return loadReport{}, nil, err
 	}
@@ -291,22 +290,24 @@ func (f *fleet) burst(ctx context.Context, callers int, d time.Duration) (loadRe
 	}
 	f.expect.Adds += uint64(e.Load.Calls)
 	f.expect.Sum += e.Load.Sum
-	ctx, cancel := context.WithTimeoutCause(ctx, quietTimeout, errors.New("the servers aren't even"))
+	ctx, cancel := context.WithTimeoutCause(ctx, settleTimeout, errors.New("servers did not catch up"))
 	defer cancel()
-	if f.system.joins && f.cfg.Attempt > 0 {
-		v, err := f.await(ctx, func(v view) error { return errors.Join(v.whole(), v.alike(f.expect.Adds)) })
+	if f.system.raft && f.cfg.Attempt > 0 {
+		v, err := f.await(ctx, func(v view) error {
+			return errors.Join(v.checkFormed(), v.checkConverged(f.expect.Adds))
+		})
 		if err == nil {
 			f.expect.Adds, f.expect.Sum = v[0].State.Adds, v[0].State.Sum
 		}
 		return *e.Load, v, err
 	}
 	v, err := f.await(ctx, func(v view) error {
-		return errors.Join(v.whole(), v.executed(f.expect.Adds, f.system.passive))
+		return errors.Join(v.checkFormed(), v.checkExecuted(f.expect.Adds, f.system.passive))
 	})
 	return *e.Load, v, err
 }
 
-// check compares the servers' states with each other, and with what the callers know.
+// check compares the servers' states with each other and with the client's totals.
 func (f *fleet) check(ctx context.Context) error {
 	v, err := f.view(ctx)
 	if err != nil {
@@ -317,14 +318,14 @@ func (f *fleet) check(ctx context.Context) error {
 	for i, r := range v {
 		if r.State != expect && (!f.system.passive || i == v.leader()) {
 			err = errors.Join(err,
-				fmt.Errorf("%s: server %c has the state %+v, and should have %+v", f.system.name, 'a'+i, r.State,
+				fmt.Errorf("%s: server %c has state %+v, want %+v", f.system.name, 'a'+i, r.State,
 					expect))
 		}
 	}
 	return err
 }
 
-// A window is one burst of calls, and what it took.
+// window holds the measurements of one burst of calls.
 type window struct {
 	System  string    `json:"system"`
 	Callers int       `json:"callers"`
@@ -332,31 +333,30 @@ type window struct {
 	loadReport
 	Client  usage `json:"client"`
 	Primary usage `json:"primary"`
-	Backups usage `json:"backups"` // together
-	// The bytes of the client's connections, at the client, and of those between servers.
+	Backups usage `json:"backups"` // sum over all backups
+	// Network traffic. The first two are measured at the client.
 	ToPrimary      traffic `json:"to_primary"`
 	ToBackups      traffic `json:"to_backups"`
 	BetweenServers traffic `json:"between_servers"`
-	// Rest is this process's usage, etcd's among it, which serves whatever systems are up.
-	Rest usage         `json:"rest"`
-	Took time.Duration `json:"took"` // with the wait for the backups
+	// Harness is the usage of this process, including the embedded etcd that all systems share.
+	Harness usage         `json:"rest"`
+	Took    time.Duration `json:"took"` // includes waiting for the backups to catch up
 }
 
-// errDisturbed says that something has happened in a window besides calls: a replica was evicted,
-// say.
-var errDisturbed = errors.New("the group has changed")
+// errDisturbed invalidates a window in which an event such as an eviction or failover occurred.
+var errDisturbed = errors.New("group changed during the measurement")
 
 func disturbed(before, after view) bool {
 	return before.events() != after.events() || before.leader() != after.leader()
 }
 
-// window measures one.
+// window warms up, then measures a burst of duration d.
 func (f *fleet) window(ctx context.Context, callers int, warmUp, d time.Duration) (window, error) {
 	_, v, err := f.burst(ctx, callers, warmUp)
 	if err != nil {
 		return window{}, err
 	}
-	begun := time.Now()
+	started := time.Now()
 	before, err := f.usage(ctx)
 	if err != nil {
 		return window{}, err
@@ -369,7 +369,7 @@ func (f *fleet) window(ctx context.Context, callers int, warmUp, d time.Duration
 	if err != nil {
 		return window{}, err
 	}
-	w := window{System: f.system.name, Callers: callers, At: begun, loadReport: r, Took: time.Since(begun)}
+	w := window{System: f.system.name, Callers: callers, At: started, loadReport: r, Took: time.Since(started)}
 	leader := after.leader()
 	for i := range f.servers {
 		u := now.servers[i].since(before.servers[i])
@@ -380,7 +380,7 @@ func (f *fleet) window(ctx context.Context, callers int, warmUp, d time.Duration
 		}
 		w.BetweenServers = w.BetweenServers.plus(u.Flows.Peers)
 	}
-	w.Client, w.Rest = now.client.since(before.client), now.rest.since(before.rest)
+	w.Client, w.Harness = now.client.since(before.client), now.harness.since(before.harness)
 	for addr, t := range w.Client.Flows.Dialled {
 		if addr == after[leader].Addr {
 			w.ToPrimary = w.ToPrimary.plus(t)
@@ -394,10 +394,10 @@ func (f *fleet) window(ctx context.Context, callers int, warmUp, d time.Duration
 	return w, nil
 }
 
-// reading is everybody's usage at one moment of quiet.
+// reading holds the cumulative usage of all processes, sampled between bursts.
 type reading struct {
-	servers      []usage
-	client, rest usage
+	servers         []usage
+	client, harness usage
 }
 
 func (f *fleet) usage(ctx context.Context) (reading, error) {
@@ -415,37 +415,37 @@ func (f *fleet) usage(ctx context.Context) (reading, error) {
 	if err != nil {
 		return r, err
 	}
-	r.rest, err = readUsage(nil)
+	r.harness, err = readUsage(nil)
 	return r, err
 }
 
-// each puts one command to all processes, the client last, and returns when each has answered or
-// failed.
+// each sends a command to all processes concurrently and passes each reply to then. The client has
+// the last index.
 func (f *fleet) each(ctx context.Context, c command, then func(i int, e event)) error {
-	return askAll(ctx, f.processes(), c, askTimeout, then)
+	return requestAll(ctx, f.processes(), c, requestTimeout, then)
 }
 
 func (f *fleet) eachServer(ctx context.Context, c command, timeout time.Duration, then func(i int, e event)) error {
-	return askAll(ctx, f.servers, c, timeout, then)
+	return requestAll(ctx, f.servers, c, timeout, then)
 }
 
-func askAll(ctx context.Context, all []*child, c command, timeout time.Duration, then func(i int, e event)) error {
+func requestAll(ctx context.Context, all []*child, c command, timeout time.Duration, then func(i int, e event)) error {
 	errs := make([]error, len(all))
-	var asking sync.WaitGroup
+	var wg sync.WaitGroup
 	for i, p := range all {
-		asking.Go(func() {
-			e, err := p.ask(ctx, c, timeout)
+		wg.Go(func() {
+			e, err := p.request(ctx, c, timeout)
 			if errs[i] = err; err == nil {
 				then(i, e)
 			}
 		})
 	}
-	asking.Wait()
+	wg.Wait()
 	return errors.Join(errs...)
 }
 
-// profile has every process write profiles of one burst into folder.
-func (f *fleet) profile(ctx context.Context, folder string, callers int, warmUp, d time.Duration) error {
+// profile profiles every process during one burst and writes the files to dir.
+func (f *fleet) profile(ctx context.Context, dir string, callers int, warmUp, d time.Duration) error {
 	_, v, err := f.burst(ctx, callers, warmUp)
 	if err != nil {
 		return err
@@ -461,8 +461,8 @@ func (f *fleet) profile(ctx context.Context, folder string, callers int, warmUp,
 	}
 	parts = append(parts, "client")
 	for i, p := range f.processes() {
-		path := filepath.Join(folder, profiled{System: f.system.name, Callers: callers}.base()+"-"+parts[i])
-		if _, err := p.ask(ctx, command{Do: doProfile, Path: path}, askTimeout); err != nil {
+		path := filepath.Join(dir, profileInfo{System: f.system.name, Callers: callers}.base()+"-"+parts[i])
+		if _, err := p.request(ctx, command{Do: doStartProfile, Path: path}, requestTimeout); err != nil {
 			return err
 		}
 	}
@@ -470,11 +470,11 @@ func (f *fleet) profile(ctx context.Context, folder string, callers int, warmUp,
 	if err != nil {
 		return err
 	}
-	if err := f.each(ctx, command{Do: doProfiled}, func(int, event) {}); err != nil {
+	if err := f.each(ctx, command{Do: doStopProfile}, func(int, event) {}); err != nil {
 		return err
 	}
 	if disturbed(v, after) {
 		return errDisturbed
 	}
-	return writeProfiled(folder, profiled{System: f.system.name, Callers: callers, Calls: r.Calls, Parts: parts})
+	return writeProfileInfo(dir, profileInfo{System: f.system.name, Callers: callers, Calls: r.Calls, Processes: parts})
 }

@@ -8,141 +8,139 @@ import (
 	"time"
 )
 
-// gaps is what a client measures of a failover: its callers go on calling while something happens
-// to a server. The parent says when it happened (doMark); the callers end when they have called for
-// some time after it.
-type gaps struct {
-	mark  atomic.Pointer[time.Time] // nil: it hasn't happened
-	calls atomic.Int64              // that have ended
+// gapTracker is the client's state while it measures the service interruption caused by a fault.
+// The parent injects the fault and reports its time with doSetFaultTime.
+type gapTracker struct {
+	faultAt atomic.Pointer[time.Time] // nil before the fault
+	calls   atomic.Int64              // completed calls
 }
 
-// How long the callers go on after the mark: each has settleCalls replies to what it asked later,
-// and settleFor has passed. A server that is stopped holds up all of them until another one serves.
+// A caller stops once it has completed settleCalls calls started after the fault and settleFor has
+// elapsed.
 const (
-	settleCalls = 3
-	settleFor   = 300 * time.Millisecond
-	failedPause = 5 * time.Millisecond // after a call that failed
-	underWay    = 5 * time.Millisecond // replies that were under way at the mark have come
+	settleCalls  = 3
+	settleFor    = 300 * time.Millisecond
+	errorBackoff = 5 * time.Millisecond // pause after a failed call
+	inTransit    = 5 * time.Millisecond // replies this soon after the fault may have been sent before it
 )
 
-// gapReport is what the callers have seen.
+// gapReport holds the client's measurements around one fault.
 type gapReport struct {
-	Calls int   `json:"calls"` // with a reply
-	Sum   int64 `json:"sum"`   // of the deltas of these
-	// Failed calls, one of their errors, and the sum of their deltas: nobody knows whether they
-	// were executed.
+	Calls int   `json:"calls"` // successful calls
+	Sum   int64 `json:"sum"`   // sum of their deltas
+	// Failed counts failed calls, whose outcome is unknown. Error is one of their errors.
 	Failed int    `json:"failed"`
 	Error  string `json:"error,omitempty"`
-	// Held is how long the slowest call took, of those that ended after the mark.
-	Held time.Duration `json:"held"`
-	// First is the time from the mark until, after the longest silence that began then, there was a
-	// reply again.
-	First time.Duration `json:"first"`
-	// Before is the p99 of the calls that ended before the mark.
-	Before time.Duration `json:"before"`
-	// Ended is false when the time was over first: a caller still had no reply.
-	Ended bool `json:"ended"`
+	// Slowest is the highest latency among the calls that ended after the fault.
+	Slowest time.Duration `json:"held"`
+	// FirstReply is the time from the fault until replies resumed.
+	FirstReply time.Duration `json:"first"`
+	// P99Before is the p99 latency of the calls that ended before the fault.
+	P99Before time.Duration `json:"before"`
+	// Recovered reports whether all callers resumed within the time limit.
+	Recovered bool `json:"ended"`
 }
 
-// called is one call with a reply.
-type called struct{ begun, ended time.Time }
+// callSpan is the start and end time of a successful call.
+type callSpan struct{ started, ended time.Time }
 
-// gap lets the callers call until some time after the mark, for bound at most.
+// gap generates load until the callers have recovered from a fault, or until bound elapses.
 func (l *load) gap(ctx context.Context, callers int, bound time.Duration) gapReport {
 	l.grow(callers)
-	defer func() { // for the next time, as that may be asked about before it has begun
-		l.gaps.mark.Store(nil)
+	defer func() { // reset now, because doProgress may arrive before the next run starts
+		l.gaps.faultAt.Store(nil)
 		l.gaps.calls.Store(0)
 	}()
 	ctx, cancel := context.WithTimeout(ctx, bound)
 	defer cancel()
 	var (
-		mu    sync.Mutex // guards what follows
-		total = gapReport{Ended: true}
-		all   []called
+		mu    sync.Mutex // guards total and all
+		total = gapReport{Recovered: true}
+		all   []callSpan
 	)
-	var calling sync.WaitGroup
+	var wg sync.WaitGroup
 	for _, c := range l.callers[:callers] {
-		calling.Go(func() {
+		wg.Go(func() {
 			r, calls := l.callThrough(ctx, c, callers)
 			mu.Lock()
 			defer mu.Unlock()
 			total.Calls += r.Calls
 			total.Sum += r.Sum
 			total.Failed += r.Failed
-			total.Ended = total.Ended && r.Ended
+			total.Recovered = total.Recovered && r.Recovered
 			if r.Error != "" {
 				total.Error = r.Error
 			}
 			all = append(all, calls...)
 		})
 	}
-	calling.Wait()
-	if mark := l.gaps.mark.Load(); mark != nil {
-		total.Held, total.First = gapOf(all, *mark)
-		total.Before = before(all, *mark)
+	wg.Wait()
+	if faultAt := l.gaps.faultAt.Load(); faultAt != nil {
+		total.Slowest, total.FirstReply = gapOf(all, *faultAt)
+		total.P99Before = p99Before(all, *faultAt)
 	}
 	return total
 }
 
-// callThrough is one caller's loop.
-func (l *load) callThrough(ctx context.Context, c *caller, callers int) (gapReport, []called) {
+// callThrough runs one caller until it has recovered from the fault or ctx is done.
+func (l *load) callThrough(ctx context.Context, c *caller, callers int) (gapReport, []callSpan) {
 	var r gapReport
-	var all []called
+	var all []callSpan
 	for later := 0; ctx.Err() == nil; {
 		client, request := l.next(c, callers)
-		begun := time.Now()
+		started := time.Now()
 		err := l.add(ctx, client, request)
 		ended := time.Now()
 		wait := l.think
 		if err == nil {
 			r.Calls++
 			r.Sum += request.GetDelta()
-			all = append(all, called{begun, ended})
+			all = append(all, callSpan{started, ended})
 			l.gaps.calls.Add(1)
-			if mark := l.gaps.mark.Load(); mark != nil && begun.After(*mark) {
+			if faultAt := l.gaps.faultAt.Load(); faultAt != nil && started.After(*faultAt) {
 				later++
-				if r.Ended = later >= settleCalls && ended.Sub(*mark) > settleFor; r.Ended {
+				if r.Recovered = later >= settleCalls && ended.Sub(*faultAt) > settleFor; r.Recovered {
 					break
 				}
 			}
 		} else {
 			r.Failed++
 			r.Error = err.Error()
-			wait = failedPause
+			wait = errorBackoff
 		}
 		if wait > 0 {
-			_ = pause(ctx, wait) // the loop ends with ctx
+			_ = pause(ctx, wait) // the loop condition checks ctx
 		}
 	}
 	return r, all
 }
 
-func before(all []called, mark time.Time) time.Duration {
+func p99Before(all []callSpan, faultAt time.Time) time.Duration {
 	var took []time.Duration
 	for _, c := range all {
-		if c.ended.Before(mark) {
-			took = append(took, c.ended.Sub(c.begun))
+		if c.ended.Before(faultAt) {
+			took = append(took, c.ended.Sub(c.started))
 		}
 	}
 	slices.Sort(took)
 	return quantile(took, 0.99)
 }
 
-// gapOf looks at the calls around mark: how long the slowest was held up, and when after the
-// longest silence that began then somebody had a reply.
-func gapOf(all []called, mark time.Time) (held, first time.Duration) {
-	slices.SortFunc(all, func(a, b called) int { return a.ended.Compare(b.ended) })
-	last, silence := mark, time.Duration(-1)
+// gapOf returns the highest latency after the fault and the time until replies resumed. To skip
+// replies that were already in transit, it uses the longest pause that starts within inTransit of
+// the fault.
+func gapOf(all []callSpan, faultAt time.Time) (slowest, first time.Duration) {
+	slices.SortFunc(all, func(a, b callSpan) int { return a.ended.Compare(b.ended) })
+	last, longestPause := faultAt, time.Duration(-1)
 	for _, c := range all {
-		if c.ended.Before(mark) {
+		if c.ended.Before(faultAt) {
 			continue
 		}
-		held = max(held, c.ended.Sub(c.begun))
-		if s := c.ended.Sub(last); s > silence && last.Sub(mark) < underWay {
-			silence, first = s, c.ended.Sub(mark)
+		slowest = max(slowest, c.ended.Sub(c.started))
+		if s := c.ended.Sub(last); s > longestPause && last.Sub(faultAt) < inTransit {
+			longestPause, first = s, c.ended.Sub(faultAt)
 		}
 		last = c.ended
 	}
-	return held, first
+	return slowest, first
 }

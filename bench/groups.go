@@ -8,7 +8,7 @@ import (
 	"sync"
 )
 
-// groupName is the name of the nth group of those of one name.
+// groupName derives the name of group n from a base name.
 func groupName(name string, n int) string {
 	if n == 0 {
 		return name
@@ -16,25 +16,25 @@ func groupName(name string, n int) string {
 	return fmt.Sprintf("%s-%d", name, n)
 }
 
-// groups is a server with a replica of each of several groups: each has its state, a gRPC server
-// and a listener of its own, as a process that serves several replicated services has.
-type groups struct {
+// multiGroupServer hosts one replica of each of several groups, each with its own state, gRPC
+// server and listener.
+type multiGroupServer struct {
 	replicas []server
 	meter    *meter
 }
 
-// newReplicas makes a replica of each group; the first one's state is app.
-func newReplicas(cfg serverConfig, is mode, app *adder, m *meter) (server, error) {
-	all := &groups{meter: m}
+// newReplicas creates one replica per group. The first uses app as its state.
+func newReplicas(cfg serverConfig, replicaMode mode, app *adder, m *meter) (server, error) {
+	all := &multiGroupServer{meter: m}
 	for i := range cfg.groups {
-		of := cfg
-		of.group = groupName(cfg.group, i)
+		groupCfg := cfg
+		groupCfg.group = groupName(cfg.group, i)
 		if i > 0 {
-			of.peers = anyPort
+			groupCfg.peers = anyPort
 			app = newAdder()
 			app.fill(cfg.filled)
 		}
-		r, err := newReplica(of, is, app, m)
+		r, err := newReplica(groupCfg, replicaMode, app, m)
 		if err != nil {
 			return nil, err
 		}
@@ -46,8 +46,8 @@ func newReplicas(cfg serverConfig, is mode, app *adder, m *meter) (server, error
 	return all, nil
 }
 
-// serve serves the first on lis, and the others, which clients find in etcd, on ports of their own.
-func (g *groups) serve(ctx context.Context, lis net.Listener) error {
+// serve serves the first group on lis and the others on new ports, which clients discover in etcd.
+func (g *multiGroupServer) serve(ctx context.Context, lis net.Listener) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	var serving sync.WaitGroup
@@ -75,17 +75,17 @@ func (g *groups) serve(ctx context.Context, lis net.Listener) error {
 	return nil
 }
 
-// standing is the first group's, with what has happened in all of them.
-func (g *groups) standing() standing {
-	s := g.replicas[0].standing()
+// status returns the first group's status, with the events of all groups.
+func (g *multiGroupServer) status() groupStatus {
+	s := g.replicas[0].status()
 	for _, r := range g.replicas[1:] {
-		other := r.standing()
+		other := r.status()
 		s.Events += other.Events + other.Epoch
 	}
 	return s
 }
 
-func (g *groups) state() state {
+func (g *multiGroupServer) state() state {
 	all := state{History: fnvOffset}
 	for _, r := range g.replicas {
 		s := r.state()

@@ -13,71 +13,70 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
-// joinsConfig is what the subcommand joins can be told.
+// joinsConfig holds the flags of the joins subcommand.
 type joinsConfig struct {
-	folder string
-	runs   int
-	only   string
+	dir  string
+	runs int
+	only string
 }
 
-const joinWarmUp = 3 * time.Second // whose p99 is what it was before
+const joinWarmUp = 3 * time.Second // also provides the baseline p99
 
-// A joinCase is replicas of one kind that are killed under load, and come back.
+// joinCase is a scenario in which replicas are killed under load and restarted.
 type joinCase struct {
 	name, system string
 	bulk         int     // MiB
-	primary      bool    // is killed; else a backup is
-	all          bool    // are killed
-	alone        bool    // one of them comes back before the others
-	goal         float64 // seconds
-	slower       float64 // goal for the callers' p99 meanwhile, × what it was before; 0: none
-	more         float64 // goal for the memory that it takes more than the first case, MiB; 0: none
+	primary      bool    // kill the primary instead of a backup
+	all          bool    // kill all replicas
+	alone        bool    // restart only one replica until calls resume
+	goal         float64 // target recovery time in seconds
+	maxSlowdown  float64 // target ratio of p99 during the rejoin to the baseline; 0: not reported
+	maxExtraMiB  float64 // target memory increase over the first case; 0: not reported
 }
 
-// joinCases are in the order of the table.
+// joinCases lists the scenarios in table order.
 var joinCases = []joinCase{
-	// a lease, and a second
+	// The target is the registration lease plus 1 s.
 	{name: "the primary, in memory", system: "reflected", primary: true, goal: 3},
 	{name: "the primary, on disk", system: "async", primary: true, goal: 1},
-	{name: "a backup with 256 MiB, in memory", system: "reflected", bulk: 256, goal: 10, slower: 2},
-	{name: "a backup with 256 MiB, on disk", system: "async", bulk: 256, goal: 1, slower: 2},
-	{name: "a backup with 1 GiB, in memory", system: "reflected", bulk: 1 << 10, more: 64},
+	{name: "a backup with 256 MiB, in memory", system: "reflected", bulk: 256, goal: 10, maxSlowdown: 2},
+	{name: "a backup with 256 MiB, on disk", system: "async", bulk: 256, goal: 1, maxSlowdown: 2},
+	{name: "a backup with 1 GiB, in memory", system: "reflected", bulk: 1 << 10, maxExtraMiB: 64},
 	{name: "all, on disk", system: "sync", all: true, goal: 3},
 	{name: "all with 256 MiB, on disk", system: "sync", bulk: 256, all: true, goal: 3},
-	// RecoverWait, and 3 s
-	{name: "all, on disk, and one comes back", system: "sync", all: true, alone: true, goal: 13},
+	// The target is the wait for the other replicas plus 3 s.
+	{name: "all, on disk, only one restarts", system: "sync", all: true, alone: true, goal: 13},
 }
 
-// A comeback is what one of them was like.
-type comeback struct {
-	// Within is the time since the last one that comes back was started: until it is in-sync, or,
-	// if all were killed, until a call has its reply.
-	Within time.Duration
-	// Before and Meanwhile are the callers' p99; of calls that are held up while nobody is there,
-	// it isn't known.
-	Before, Meanwhile time.Duration
-	// Joiner and Others is the most memory that the process has had that came back, and any other
-	// replica's: in bytes.
+// rejoinResult holds the measurements of one run.
+type rejoinResult struct {
+	// Recovery is the time from the restart until the replica is in-sync or, if all replicas were
+	// killed, until the first reply.
+	Recovery time.Duration
+	// P99Before and P99During are call latencies before and during the rejoin. P99During is 0 if
+	// all replicas were killed.
+	P99Before, P99During time.Duration
+	// Joiner is the restarted replica's peak memory, and Others the highest peak among the rest, in
+	// bytes.
 	Joiner, Others uint64
 }
 
-// joinsMain is the subcommand joins: it measures all cases, and writes their section of the
-// results.
+// joinsMain runs the joins subcommand and writes its section of RESULTS.md.
 func joinsMain(args []string, errOut io.Writer) error {
 	cfg := joinsConfig{}
 	err := parse("joins", args, errOut, func(f *flag.FlagSet) {
-		f.StringVar(&cfg.folder, "folder", ".", "the `folder` of "+resultsFile)
-		f.IntVar(&cfg.runs, "runs", 3, "how often each happens")
-		f.StringVar(&cfg.only, "only", "", "only what has this `text` in its name; nothing is written then")
-	}, func() error { return complain(cfg.runs < 1, "-runs must be positive") })
+		f.StringVar(&cfg.dir, "folder", ".", "output `directory` for "+resultsFile)
+		f.IntVar(&cfg.runs, "runs", 3, "runs per scenario")
+		f.StringVar(&cfg.only, "only", "", "run only scenarios whose name contains this `text`; write no file")
+	}, func() error { return errorIf(cfg.runs < 1, "-runs must be positive") })
 	if err != nil {
 		return err
 	}
 	ctx, cancel := interruptible(time.Hour)
 	defer cancel()
-	seen := observe(ctx)
-	var found []finding
-	var first []comeback // of the first case
+	cond := observe(ctx)
+	var found []resultRow
+	var first []rejoinResult // the memory baseline
 	for _, c := range joinCases {
 		if !strings.Contains(c.name, cfg.only) {
 			continue
@@ -89,68 +88,68 @@ func joinsMain(args []string, errOut io.Writer) error {
 		if first == nil {
 			first = all
 		}
-		found = append(found, c.findings(all, first)...)
+		found = append(found, c.rows(all, first)...)
 	}
-	seen.end(ctx)
+	cond.end(ctx)
 	if cfg.only != "" {
-		return writeFindings(errOut, "measured", found)
+		return writeRows(errOut, "measured", found)
 	}
-	return writeJoins(cfg.folder, seen, found)
+	return writeJoins(cfg.dir, cond, found)
 }
 
-// findings are the rows of one case.
-func (c joinCase) findings(all, first []comeback) (found []finding) {
-	add := func(what, format string, goal float64, of func(comeback) float64) {
+// rows returns the table rows of one scenario.
+func (c joinCase) rows(all, first []rejoinResult) (found []resultRow) {
+	add := func(label, format string, goal float64, of func(rejoinResult) float64) {
 		values := make([]float64, len(all))
 		for i, b := range all {
 			values[i] = of(b)
 		}
-		found = append(found, finding{what: what, format: format, values: values, goal: goal})
+		found = append(found, resultRow{label: label, format: format, values: values, goal: goal})
 	}
-	add(c.name+", s", "%.2f", c.goal, func(b comeback) float64 { return b.Within.Seconds() })
-	if c.slower > 0 {
-		add("- callers' p99 meanwhile, × what it was before", "%.2f", c.slower, func(b comeback) float64 {
-			return float64(b.Meanwhile) / float64(b.Before)
+	add(c.name+", s", "%.2f", c.goal, func(b rejoinResult) float64 { return b.Recovery.Seconds() })
+	if c.maxSlowdown > 0 {
+		add("- p99 during the rejoin, × baseline", "%.2f", c.maxSlowdown, func(b rejoinResult) float64 {
+			return float64(b.P99During) / float64(b.P99Before)
 		})
 	}
-	if c.more > 0 {
-		least := first[0]
+	if c.maxExtraMiB > 0 {
+		lo := first[0]
 		for _, b := range first {
-			least.Joiner, least.Others = min(least.Joiner, b.Joiner), min(least.Others, b.Others)
+			lo.Joiner, lo.Others = min(lo.Joiner, b.Joiner), min(lo.Others, b.Others)
 		}
-		add("- its memory, MiB more than with no state", "%.0f", c.more, func(b comeback) float64 {
-			return (float64(b.Joiner) - float64(least.Joiner)) / (1 << 20)
+		add("- extra memory of the joiner, MiB", "%.0f", c.maxExtraMiB, func(b rejoinResult) float64 {
+			return (float64(b.Joiner) - float64(lo.Joiner)) / (1 << 20)
 		})
-		add("- another replica's memory, MiB more", "%.0f", c.more, func(b comeback) float64 {
-			return (float64(b.Others) - float64(least.Others)) / (1 << 20)
+		add("- extra memory of another replica, MiB", "%.0f", c.maxExtraMiB, func(b rejoinResult) float64 {
+			return (float64(b.Others) - float64(lo.Others)) / (1 << 20)
 		})
 	}
 	return found
 }
 
-func writeJoins(folder string, seen *conditions, found []finding) error {
+func writeJoins(dir string, cond *conditions, found []resultRow) error {
 	var b strings.Builder
-	fmt.Fprintf(&b, "## Replicas that come back\n\n%v\n\n"+
-		"%d callers, each with a pause of %v after a call, and 3 replicas. Some are killed, and started again "+
-		"at once. The time is from the start of the last one that comes back: until it is in-sync, or, where all "+
-		"were killed, until a call has its reply. They are at `Reflected`, with `disk.Async` if they are on disk; "+
-		"where all are killed, at `Stable` with `disk.Sync`. A state of some size is made as it is written, and "+
-		"is checked as it is read. Cells have the median, the least and the most.\n\n",
-		seen, gapCallers, gapThink)
-	rows := [][]string{{"", "figure", "goal"}}
+	fmt.Fprintf(&b, "## Restarted replicas\n\n%v\n\n%d callers pause for %v after each call. One or all of the "+
+		"3 replicas are killed and restarted immediately. Times run from the restart until the replica "+
+		"is in-sync or, if all were killed, until the first reply. Single restarts use `Reflected`, with "+
+		"`disk.Async` if on disk; full restarts use `Stable` with `disk.Sync`. Large snapshots are "+
+		"generated and verified on the fly. Extra memory is relative to the first row, whose state is "+
+		"small. Cells show the median (minimum - maximum).\n\n",
+		cond, gapCallers, gapThink)
+	rows := [][]string{{"", "measured"}}
 	for _, f := range found {
-		rows = append(rows, []string{f.what, f.figures(), f.verdict()})
+		rows = append(rows, []string{f.label, f.figures()})
 	}
-	markdown(&b, rows)
-	return writeSection(folder, "joins", b.String())
+	writeTable(&b, rows)
+	return writeSection(dir, "joins", b.String())
 }
 
 func (c joinCase) config() config {
 	return config{Replicas: 3, Request: 100, Deadline: gapBound, Think: gapThink, Bulk: c.bulk}
 }
 
-// run lets it happen again and again to one fleet.
-func (c joinCase) run(ctx context.Context, runs int, progress io.Writer) (all []comeback, err error) {
+// run repeats the scenario on one fleet.
+func (c joinCase) run(ctx context.Context, runs int, progress io.Writer) (all []rejoinResult, err error) {
 	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
 	if err != nil {
 		return nil, err
@@ -160,45 +159,45 @@ func (c joinCase) run(ctx context.Context, runs int, progress io.Writer) (all []
 	f, err := startFleet(ctx, s, c.config(), etcd.Addr)
 	defer f.stop()
 	for run := 0; run < runs && err == nil; run++ {
-		var b comeback
-		if b, err = f.comeBack(ctx, c, joinWarmUp); err == nil {
+		var b rejoinResult
+		if b, err = f.killAndRejoin(ctx, c, joinWarmUp); err == nil {
 			all = append(all, b)
-			fmt.Fprintf(progress, "%s, run %d: within %v; p99 %v, before %v; %d MiB, others %d\n", c.name, run+1,
-				b.Within, b.Meanwhile, b.Before, b.Joiner>>20, b.Others>>20)
+			fmt.Fprintf(progress, "%s, run %d: recovered in %v; p99 %v (before: %v); peak %d MiB (others: %d)\n",
+				c.name, run+1, b.Recovery, b.P99During, b.P99Before, b.Joiner>>20, b.Others>>20)
 		}
 	}
 	return all, err
 }
 
-// comeBack kills servers under load, starts them again, and waits until all are as they were.
-func (f *fleet) comeBack(ctx context.Context, c joinCase, warmUp time.Duration) (b comeback, err error) {
+// killAndRejoin kills servers under load, restarts them, and waits until the group has recovered.
+func (f *fleet) killAndRejoin(ctx context.Context, c joinCase, warmUp time.Duration) (b rejoinResult, err error) {
 	load, before, err := f.burst(ctx, gapCallers, warmUp)
 	if err != nil {
 		return b, err
 	}
-	b.Before = load.P99
+	b.P99Before = load.P99
 	leader := before.leader()
 	end := f.beginGap(ctx, f.client)
 	defer end()
 	if err := awaitCalls(ctx, f.client); err != nil {
 		return b, err
 	}
-	who := []int{(leader + 1) % len(f.servers)}
+	victims := []int{(leader + 1) % len(f.servers)}
 	if c.primary {
-		who[0] = leader
+		victims[0] = leader
 	}
 	for n := 2; c.all && n <= len(f.servers); n++ {
-		who = append(who, (leader+n)%len(f.servers))
+		victims = append(victims, (leader+n)%len(f.servers))
 	}
-	for _, i := range who {
+	for _, i := range victims {
 		f.servers[i].Kill()
 	}
-	for _, i := range who {
+	for _, i := range victims {
 		<-f.servers[i].Done
 	}
-	first := who
+	first := victims
 	if c.alone {
-		first = who[:1]
+		first = victims[:1]
 	}
 	if err := f.restart(first); err != nil {
 		return b, err
@@ -206,43 +205,43 @@ func (f *fleet) comeBack(ctx context.Context, c joinCase, warmUp time.Duration) 
 	at := time.Now()
 	if !c.all {
 		if _, err := f.await(ctx, func(v view) error {
-			return errors.Join(v.whole(), complain(!v[who[0]].Standing.Ready, "it isn't ready"))
+			return errors.Join(v.checkFormed(), errorIf(!v[victims[0]].Status.Ready, "restarted replica is not ready"))
 		}); err != nil {
 			return b, err
 		}
-		b.Within = time.Since(at)
+		b.Recovery = time.Since(at)
 		at = time.Now()
 	}
-	if _, err := f.client.ask(ctx, command{Do: doMark, At: at}, askTimeout); err != nil {
+	if _, err := f.client.request(ctx, command{Do: doSetFaultTime, At: at}, requestTimeout); err != nil {
 		return b, err
 	}
 	e := end()
 	switch {
 	case e.err != nil:
 		return b, e.err
-	case !e.Gap.Ended:
-		return b, fmt.Errorf("calls haven't gone on: %+v", *e.Gap)
+	case !e.Gap.Recovered:
+		return b, fmt.Errorf("calls did not resume: %+v", *e.Gap)
 	case c.all:
-		b.Within = e.Gap.First
+		b.Recovery = e.Gap.FirstReply
 	default:
-		b.Meanwhile = e.Gap.Before
+		b.P99During = e.Gap.P99Before
 	}
-	if err := f.restart(who[len(first):]); err != nil {
+	if err := f.restart(victims[len(first):]); err != nil {
 		return b, err
 	}
-	if err := f.judge(ctx, kind{}, leader, at, &trial{Gap: *e.Gap}); err != nil {
+	if err := f.finishTrial(ctx, fault{}, leader, at, &trial{Gap: *e.Gap}); err != nil {
 		return b, err
 	}
 	peaks := make([]uint64, len(f.servers))
-	err = f.eachServer(ctx, command{Do: doPeak}, askTimeout, func(i int, e event) { peaks[i] = e.Memory })
-	b.Joiner, peaks[who[0]] = peaks[who[0]], 0
+	err = f.eachServer(ctx, command{Do: doPeak}, requestTimeout, func(i int, e event) { peaks[i] = e.Memory })
+	b.Joiner, peaks[victims[0]] = peaks[victims[0]], 0
 	b.Others = slices.Max(peaks)
 	return b, err
 }
 
-// restart starts servers that have ended.
-func (f *fleet) restart(who []int) error {
-	for _, i := range who {
+// restart restarts the given servers, which must have exited.
+func (f *fleet) restart(victims []int) error {
+	for _, i := range victims {
 		p, err := f.startServer(i)
 		if err != nil {
 			return err

@@ -10,10 +10,10 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
-// A replica comes back, and so do all, with the state that they had.
-func TestComeBack(t *testing.T) {
+// The state survives the restart of a backup, of the primary, and of all replicas.
+func TestKillAndRejoin(t *testing.T) {
 	if testing.Short() {
-		t.Skip("starts an etcd and many processes")
+		t.Skip("starts etcd and many processes")
 	}
 	etcd, err := etcdnode.Start(t.Context(), etcdnode.Config{})
 	if err != nil {
@@ -31,36 +31,36 @@ func TestComeBack(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, c := range []joinCase{{}, {primary: true}, {all: true}} {
-		b, err := f.comeBack(t.Context(), c, 100*time.Millisecond)
+		b, err := f.killAndRejoin(t.Context(), c, 100*time.Millisecond)
 		if err != nil {
 			t.Fatalf("%+v: %v", c, err)
 		}
-		if b.Within <= 0 || b.Before <= 0 || (b.Meanwhile > 0) == c.all || b.Joiner == 0 || b.Others == 0 {
-			t.Errorf("%+v: %+v", c, b)
+		if b.Recovery <= 0 || b.P99Before <= 0 || (b.P99During > 0) == c.all || b.Joiner == 0 || b.Others == 0 {
+			t.Errorf("%+v: incomplete measurements: %+v", c, b)
 		}
 	}
 }
 
-// The whole section, from figures that were made up.
+// Renders the section from synthetic measurements.
 func TestWriteJoins(t *testing.T) {
 	t.Parallel()
-	small := []comeback{{Joiner: 50 << 20, Others: 60 << 20}, {Joiner: 55 << 20, Others: 55 << 20}}
-	large := []comeback{{Within: 2 * time.Second, Before: 2, Meanwhile: 3, Joiner: 150 << 20, Others: 70 << 20}}
-	folder, c := t.TempDir(), joinCase{name: "a backup", goal: 3, slower: 2, more: 64}
-	if err := writeJoins(folder, &conditions{}, c.findings(large, small)); err != nil {
+	small := []rejoinResult{{Joiner: 50 << 20, Others: 60 << 20}, {Joiner: 55 << 20, Others: 55 << 20}}
+	large := []rejoinResult{{Recovery: 2 * time.Second, P99Before: 2, P99During: 3, Joiner: 150 << 20,
+		Others: 70 << 20}}
+	dir, c := t.TempDir(), joinCase{name: "a backup", goal: 3, maxSlowdown: 2, maxExtraMiB: 64}
+	if err := writeJoins(dir, &conditions{}, c.rows(large, small)); err != nil {
 		t.Fatal(err)
 	}
-	got, err := os.ReadFile(filepath.Join(folder, resultsFile))
+	got, err := os.ReadFile(filepath.Join(dir, resultsFile))
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, part := range []string{
-		"| a backup, s | 2.00 (2.00 - 2.00) | ≤ 3.00: met |", "before | 1.50 (1.50 - 1.50) | ≤ 2.00: met |",
-		"| - its memory, MiB more than with no state | 100 (100 - 100) | ≤ 64: MISSED |",
-		"more | 15 (15 - 15) | ≤ 64: met |",
+		"| a backup, s | 2.00 (2.00 - 2.00) |", "baseline | 1.50 (1.50 - 1.50) |",
+		"| - extra memory of the joiner, MiB | 100 (100 - 100) |", "replica, MiB | 15 (15 - 15) |",
 	} {
 		if !strings.Contains(string(got), part) {
-			t.Errorf("%q is missing in\n%s", part, got)
+			t.Errorf("%q is missing from\n%s", part, got)
 		}
 	}
 }

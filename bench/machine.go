@@ -17,7 +17,7 @@ import (
 	"time"
 )
 
-// machine says where and of what a report was made.
+// machine describes the hardware and software versions of a run.
 type machine struct {
 	CPU      string            `json:"cpu"`
 	CPUs     int               `json:"cpus"`
@@ -25,15 +25,15 @@ type machine struct {
 	Kernel   string            `json:"kernel,omitempty"`
 	Go       string            `json:"go"`
 	Modules  map[string]string `json:"modules"`
-	Revision string            `json:"revision,omitempty"` // of this repository
+	Revision string            `json:"revision,omitempty"` // Git revision of this repository
 }
 
-// named are the modules whose versions a report gives.
-var named = []string{"google.golang.org/grpc", "google.golang.org/protobuf", "go.etcd.io/etcd/server/v3",
+// reportedModules lists the dependencies whose versions appear in reports.
+var reportedModules = []string{"google.golang.org/grpc", "google.golang.org/protobuf", "go.etcd.io/etcd/server/v3",
 	"github.com/hashicorp/raft", "github.com/hashicorp/raft-wal", "github.com/cockroachdb/pebble/v2",
 	"go.etcd.io/raft/v3", "github.com/lni/dragonboat/v4"}
 
-// thisMachine tells what can be found out; nothing of it is needed.
+// thisMachine describes the current machine, leaving unavailable fields empty.
 func thisMachine() machine {
 	m := machine{
 		CPU: firstLine("/proc/cpuinfo", "model name"), CPUs: runtime.NumCPU(),
@@ -42,7 +42,7 @@ func thisMachine() machine {
 	}
 	if info, ok := debug.ReadBuildInfo(); ok {
 		for _, dep := range info.Deps {
-			for _, name := range named {
+			for _, name := range reportedModules {
 				if dep.Path == name {
 					m.Modules[name] = dep.Version
 				}
@@ -51,7 +51,7 @@ func thisMachine() machine {
 	}
 	if out, err := exec.Command("git", "describe", "--always").Output(); err == nil {
 		m.Revision = strings.TrimSpace(string(out))
-		// What is written about the code, these results among it, doesn't change it.
+		// Changes to documentation and plots do not make the revision dirty.
 		if out, err := exec.Command("git", "status", "--porcelain", "--", ":/", ":(exclude,top)*.md",
 			":(exclude,top)*.svg").Output(); err != nil || len(out) > 0 {
 			m.Revision += "-dirty"
@@ -60,7 +60,7 @@ func thisMachine() machine {
 	return m
 }
 
-// String is a line for people.
+// String returns a one-line description.
 func (m machine) String() string {
 	s := fmt.Sprintf("%s, %d CPUs, %s %s, %s", cmp.Or(m.CPU, "unknown CPU"), m.CPUs, m.OS, m.Kernel, m.Go)
 	for _, name := range slices.Sorted(maps.Keys(m.Modules)) {
@@ -69,24 +69,23 @@ func (m machine) String() string {
 	return s + "; revision " + cmp.Or(m.Revision, "unknown")
 }
 
-// loadAverage is how many processes want to run, on average over 1, 5 and 15 minutes: this bench's
-// among them.
+// loadAverage returns the 1, 5 and 15 minute load averages, which include the benchmark's own load.
 func loadAverage() string {
 	fields := strings.Fields(firstLine("/proc/loadavg", ""))
 	return strings.Join(fields[:min(3, len(fields))], " ")
 }
 
-// cpuTime is what all processes of this machine have used so far, and this one with the children
-// that it has waited for.
+// cpuTime holds the cumulative CPU time of the whole machine, and of this process and its reaped
+// children.
 type cpuTime struct {
 	at        time.Time
 	all, ours time.Duration
 }
 
-// userHZ is the unit of /proc/stat: it is 100 on all of Linux's architectures that Go has.
+// userHZ is the tick rate of /proc/stat on all Linux architectures that Go supports.
 const userHZ = 100
 
-// readCPUTime has zeros where there is no /proc.
+// readCPUTime samples the CPU times. The machine total is 0 without /proc.
 func readCPUTime() cpuTime {
 	t := cpuTime{at: time.Now()}
 	// user, nice, system, idle, iowait, irq, softirq, steal
@@ -95,50 +94,51 @@ func readCPUTime() cpuTime {
 			t.all += time.Duration(n) * time.Second / userHZ
 		}
 	}
-	for _, who := range []int{syscall.RUSAGE_SELF, syscall.RUSAGE_CHILDREN} {
+	for _, scope := range []int{syscall.RUSAGE_SELF, syscall.RUSAGE_CHILDREN} {
 		var ru syscall.Rusage
-		if syscall.Getrusage(who, &ru) == nil {
+		if syscall.Getrusage(scope, &ru) == nil {
 			t.ours += time.Duration(ru.Utime.Nano() + ru.Stime.Nano())
 		}
 	}
 	return t
 }
 
-// others is how many cores others have used since before.
+// others returns the average number of cores that unrelated processes used since before.
 func (t cpuTime) others(before cpuTime) float64 {
 	return max(0, (t.all-before.all-(t.ours-before.ours)).Seconds()/t.at.Sub(before.at).Seconds())
 }
 
-// conditions say where, of what and beside what a section of the results was measured.
+// conditions records the machine and its background load during a measurement.
 type conditions struct {
 	machine    machine
 	begun      cpuTime
 	loadBefore string
-	before     float64 // cores that others used, before and after
+	before     float64 // before, after and during count cores used by unrelated processes
 	after      float64
 	loadAfter  string
 	during     float64
 	took       time.Duration
 }
 
-// look is how long others are looked at before and after.
-const look = 2 * time.Second
+// sampleTime is how long the background load is sampled before and after a measurement.
+const sampleTime = 2 * time.Second
 
 func observe(ctx context.Context) *conditions {
 	c := &conditions{machine: thisMachine(), loadBefore: loadAverage()}
-	c.before = othersFor(ctx, look)
+	c.before = sampleBackgroundLoad(ctx, sampleTime)
 	c.begun = readCPUTime()
 	return c
 }
 
-// end is called when all that was started has ended, so that it counts as ours.
+// end completes the record. Call it after all children have exited, or their CPU time counts as
+// background load.
 func (c *conditions) end(ctx context.Context) {
 	now := readCPUTime()
 	c.during, c.took = now.others(c.begun), now.at.Sub(c.begun.at)
-	c.loadAfter, c.after = loadAverage(), othersFor(ctx, look)
+	c.loadAfter, c.after = loadAverage(), sampleBackgroundLoad(ctx, sampleTime)
 }
 
-func othersFor(ctx context.Context, d time.Duration) float64 {
+func sampleBackgroundLoad(ctx context.Context, d time.Duration) float64 {
 	before := readCPUTime()
 	select {
 	case <-time.After(d):
@@ -147,16 +147,16 @@ func othersFor(ctx context.Context, d time.Duration) float64 {
 	return readCPUTime().others(before)
 }
 
-// String is a paragraph.
+// String formats the conditions for RESULTS.md.
 func (c *conditions) String() string {
-	return fmt.Sprintf("%v. %s, %v long. Load average %s before and %s after; cores that others used: %.2f before, "+
-		"%.2f meanwhile, %.2f after.",
+	return fmt.Sprintf("%v. %s, duration %v. Load average %s before and %s after; cores used by other "+
+		"processes: %.2f before, %.2f during, %.2f after.",
 		c.machine, c.begun.at.UTC().Format("2006-01-02 15:04 MST"), c.took.Round(time.Second),
 		c.loadBefore, c.loadAfter, c.before, c.during, c.after)
 }
 
-// firstLine returns the first line of a file that begins with prefix, and of "prefix: value" the
-// value.
+// firstLine finds the file's first line with the given prefix and returns the rest of it, without
+// leading blanks or colons.
 func firstLine(path, prefix string) string {
 	f, err := os.Open(path)
 	if err != nil {

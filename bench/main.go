@@ -1,22 +1,14 @@
-// Command bench measures what replication costs a call, as ratios to plain gRPC in adjacent
-// windows.
+// Command bench measures the cost of replication relative to plain gRPC and to Raft libraries.
 //
 //	go -C bench run .
 //
-// starts an etcd in this process, and for each system servers and a client as processes of their
-// own: this program again, with the subcommands server and client. Callers call in a closed loop;
-// windows of plain gRPC and of the systems alternate. What is counted is in meter.go and usage.go,
-// how windows become figures in figures.go, and what the figures say in README.md.
+// starts an embedded etcd and, for each system, server and client processes. Callers run in a
+// closed loop. Short measurement windows alternate between plain gRPC and the other systems, so
+// that changes in machine speed cancel out of the ratios.
 //
-// The subcommands quick, streams, peers, passive, disks, scale, failover and joins measure what
-// README.md says, and write name=value lines or RESULTS.md; revisions compares the working tree
-// with a commit, and fails when it costs more; soak has replicas live through troubles in little
-// memory.
-//
-// With -profile folder it also writes profiles; "go -C bench run . breakdown folder" says where the
-// CPU goes.
-//
-// To add a system is to add a row to systems (system.go).
+// README.md describes the method and the subcommands: quick, streams, revisions, peers, passive,
+// nested, disks, scale, failover, joins, soak and breakdown. To add a system, extend the systems
+// table in system.go.
 package main
 
 import (
@@ -34,8 +26,7 @@ import (
 
 func main() { os.Exit(dispatch(os.Args[1:], os.Stdin, os.Stdout, os.Stderr)) }
 
-// dispatch runs the subcommand that args begin with, and returns the exit code: 2 when args can't
-// be understood.
+// dispatch runs the subcommand in args. It returns the exit code, which is 2 for invalid arguments.
 func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 	name := ""
 	if len(args) > 0 {
@@ -72,11 +63,11 @@ func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 		err = joinsMain(args[1:], errOut)
 	case "soak":
 		err = soakMain(args[1:], out, errOut)
-	case "pantry":
-		err = pantryMain(args[1:], in, out, errOut)
+	case "soak-replica":
+		err = soakReplicaMain(args[1:], in, out, errOut)
 	default:
-		if i := slices.IndexFunc(chapters, func(c chapter) bool { return c.name == name }); i >= 0 {
-			err = chapterMain(chapters[i], args[1:], errOut)
+		if i := slices.IndexFunc(suites, func(c suite) bool { return c.name == name }); i >= 0 {
+			err = suiteMain(suites[i], args[1:], errOut)
 			break
 		}
 		var cfg config
@@ -88,14 +79,14 @@ func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 	switch {
 	case err == nil, errors.Is(err, flag.ErrHelp):
 		return 0
-	case errors.As(err, &bad): // it was told
+	case errors.As(err, &bad): // already printed
 		return 2
 	}
 	fmt.Fprintln(errOut, err)
 	return 1
 }
 
-// benchMain measures, and reports.
+// benchMain runs the default benchmark and prints its report.
 func benchMain(cfg config, out, errOut io.Writer) error {
 	ctx, cancel := interruptible(cfg.limit())
 	defer cancel()
@@ -109,17 +100,17 @@ func benchMain(cfg config, out, errOut io.Writer) error {
 	return r.writeText(out)
 }
 
-// interruptible ends when somebody interrupts this process, or after limit.
+// interruptible returns a context that is canceled on SIGINT or SIGTERM, or after limit.
 func interruptible(limit time.Duration) (context.Context, context.CancelFunc) {
 	ctx, restore := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	ctx, cancel := context.WithTimeoutCause(ctx, limit, errors.New("it takes far longer than what it measures"))
+	ctx, cancel := context.WithTimeoutCause(ctx, limit, errors.New("benchmark timed out"))
 	return ctx, func() {
 		cancel()
 		restore()
 	}
 }
 
-// measure runs one bench.
+// measure runs the benchmark described by cfg.
 func measure(ctx context.Context, cfg config, progress io.Writer) (*report, error) {
 	b := &bench{cfg: cfg, progress: progress, report: report{Config: cfg, Machine: thisMachine()}}
 	err := b.run(ctx)

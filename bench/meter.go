@@ -10,22 +10,22 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/netfault"
 )
 
-// A meter counts what goes over a process's connections, each of which it hands out itself, and
-// delays what they send. Its methods may run concurrently.
+// meter wraps a process's connections to count their traffic and delay their writes. It is safe for
+// concurrent use.
 type meter struct {
 	delay     time.Duration
-	accepted  flow // from clients, and sources
-	peers     flow // dialled to other servers: so that each byte between servers is counted once
-	fromPeers flow // accepted from other servers
+	accepted  flow // accepted from clients
+	peers     flow // dialed to other servers
+	fromPeers flow // accepted from other servers; not reported, to avoid double counting
 
-	mu     sync.Mutex // guards dialled
+	mu     sync.Mutex // guards byAddr
 	byAddr map[string]*flow
 }
 
-// flow counts one kind of connections.
+// flow holds the live counters for one class of connections.
 type flow struct{ in, out, reads, writes atomic.Uint64 }
 
-// traffic is what a flow has counted: bytes, and the calls of the kernel that moved them.
+// traffic is a snapshot of a flow: byte counts and the numbers of Read and Write calls.
 type traffic struct {
 	In     uint64 `json:"in"`
 	Out    uint64 `json:"out"`
@@ -35,7 +35,7 @@ type traffic struct {
 
 func newMeter(delay time.Duration) *meter { return &meter{delay: delay, byAddr: map[string]*flow{}} }
 
-// dial is for a client: it counts by address.
+// dial opens a client connection, counted by server address.
 func (m *meter) dial(ctx context.Context, addr string) (net.Conn, error) {
 	m.mu.Lock()
 	f := m.byAddr[addr]
@@ -47,7 +47,7 @@ func (m *meter) dial(ctx context.Context, addr string) (net.Conn, error) {
 	return m.dialInto(ctx, addr, f)
 }
 
-// dialPeer is for a server that dials another one.
+// dialPeer opens a connection between servers.
 func (m *meter) dialPeer(ctx context.Context, addr string) (net.Conn, error) {
 	return m.dialInto(ctx, addr, &m.peers)
 }
@@ -72,10 +72,10 @@ func (m *meter) startProxy(target string) (*netfault.Proxy, error) {
 	}})
 }
 
-// listen counts what is accepted.
+// listen wraps a listener for client connections.
 func (m *meter) listen(lis net.Listener) net.Listener { return &meteredListener{lis, m, &m.accepted} }
 
-// listenPeers is for a server that other ones dial.
+// listenPeers wraps a listener for connections from other servers.
 func (m *meter) listenPeers(lis net.Listener) net.Listener {
 	return &meteredListener{lis, m, &m.fromPeers}
 }
@@ -113,7 +113,7 @@ func (c *meteredConn) Write(b []byte) (int, error) {
 	return n, err
 }
 
-// flows is what a meter has counted.
+// flows is a snapshot of a meter.
 type flows struct {
 	Accepted traffic            `json:"accepted"`
 	Peers    traffic            `json:"peers"`

@@ -7,8 +7,7 @@ import (
 	"time"
 )
 
-// Through a relay, each way is delayed once and counted once.
-func TestRelay(t *testing.T) {
+func TestProxyDelaysAndCountsEachDirectionOnce(t *testing.T) {
 	t.Parallel()
 	const d = 10 * time.Millisecond
 	target, err := net.Listen("tcp", "127.0.0.1:0")
@@ -35,18 +34,18 @@ func TestRelay(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	begun := time.Now()
+	started := time.Now()
 	if _, err := conn.Write([]byte("hello")); err != nil {
 		t.Fatal(err)
 	}
 	got := make([]byte, 5)
 	if _, err := io.ReadFull(conn, got); err != nil || string(got) != "hello" {
-		t.Errorf("%q, %v", got, err)
+		t.Errorf("read %q, %v; want hello", got, err)
 	}
-	if took := time.Since(begun); took < 2*d || took > 10*d {
-		t.Errorf("there and back took %v", took)
+	if took := time.Since(started); took < 2*d || took > 10*d {
+		t.Errorf("round trip took %v, want 20ms to 100ms", took)
 	}
 	if f := m.flows().Peers; f.In != 5 || f.Out != 5 {
-		t.Errorf("counted %+v", f)
+		t.Errorf("traffic = %+v, want 5 bytes each way", f)
 	}
 }

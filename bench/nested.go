@@ -13,43 +13,43 @@ import (
 	"github.com/understudy-rpc/understudy/bench/counter"
 )
 
-// nested is two servers of a system in one process: handlers of the first one call the second
-// service, over the network, once in each call.
+// nested hosts servers of two services in one process. Each call to the first service makes one
+// network call to the second.
 type nested struct {
-	app           *adder // the first one's
+	app           *adder // state of the first service
 	first, second server
-	behind        net.Listener // the second one's
+	downstream    net.Listener // listener of the second service
 	dial          func(servers ...string) (*grpc.ClientConn, error)
 
 	mu    sync.Mutex // guards conns
 	conns []*grpc.ClientConn
 }
 
-// nestedIn has a pair of services, each served as another system serves one.
-func nestedIn(of system, name string) system {
-	s := of
+// nestedIn returns a variant of base that runs two chained services.
+func nestedIn(base system, name string) system {
+	s := base
 	s.name, s.unary, s.nested = name, true, true
 	s.server = func(cfg serverConfig, app *adder, m *meter) (server, error) {
 		lis, err := net.Listen("tcp", anyPort)
 		if err != nil {
 			return nil, err
 		}
-		n, other := &nested{app: app, behind: m.listen(lis)}, cfg
+		n, other := &nested{app: app, downstream: m.listen(lis)}, cfg
 		other.group, other.peers = groupName(cfg.group, cfg.groups), anyPort
-		if n.second, err = of.server(other, newAdder(), m); err != nil {
+		if n.second, err = base.server(other, newAdder(), m); err != nil {
 			return nil, err
 		}
 		n.dial = func(servers ...string) (*grpc.ClientConn, error) {
-			return of.dial(clientConfig{etcd: cfg.etcd, group: other.group, servers: servers}, m)
+			return base.dial(clientConfig{etcd: cfg.etcd, group: other.group, servers: servers}, m)
 		}
-		if of.joins {
-			n.first, err = of.server(cfg, app, m)
-			return joinedNested{n}, err
+		if base.raft {
+			n.first, err = base.server(cfg, app, m)
+			return nestedRaft{n}, err
 		}
-		if app.behind, err = n.client(lis.Addr().String()); err != nil {
+		if app.downstream, err = n.client(lis.Addr().String()); err != nil {
 			return nil, err
 		}
-		n.first, err = of.server(cfg, app, m)
+		n.first, err = base.server(cfg, app, m)
 		return n, err
 	}
 	return s
@@ -73,7 +73,7 @@ func (n *nested) serve(ctx context.Context, lis net.Listener) error {
 	var serving sync.WaitGroup
 	serving.Go(func() {
 		defer cancel()
-		err = n.second.serve(ctx, n.behind)
+		err = n.second.serve(ctx, n.downstream)
 	})
 	first := n.first.serve(ctx, lis)
 	cancel()
@@ -86,34 +86,35 @@ func (n *nested) serve(ctx context.Context, lis net.Listener) error {
 	return errors.Join(first, err)
 }
 
-// standing is the first one's, with what has happened in both.
-func (n *nested) standing() standing {
-	s, other := n.first.standing(), n.second.standing()
+// status returns the first service's status, with the events of both.
+func (n *nested) status() groupStatus {
+	s, other := n.first.status(), n.second.status()
 	s.Events += other.Events + other.Epoch
 	return s
 }
 
-// state is of the calls that both have executed.
+// state summarizes the calls that both services have executed.
 func (n *nested) state() state {
 	s, other := n.first.state(), n.second.state()
 	return state{Adds: min(s.Adds, other.Adds), Sum: min(s.Sum, other.Sum), History: fold(s.History, other.History)}
 }
 
-// joinedNested is the pair where servers must know each other. The second service's leader may be
-// in another process than the first one's, which asks until it has found it.
-type joinedNested struct{ *nested }
+// nestedRaft is the nested server of a Raft system. The two leaders may be in different processes,
+// so the first uses a retryingClient to find the second.
+type nestedRaft struct{ *nested }
 
-// peerAddr has both servers' addresses, and where the second service is.
-func (n joinedNested) peerAddr() string {
-	return fmt.Sprint(n.first.(joiner).peerAddr(), " ", n.second.(joiner).peerAddr(), " ", n.behind.Addr())
+// peerAddr returns both peer addresses and the second service's client address, space-separated.
+func (n nestedRaft) peerAddr() string {
+	return fmt.Sprint(n.first.(raftServer).peerAddr(), " ", n.second.(raftServer).peerAddr(), " ", n.downstream.Addr())
 }
 
-func (n joinedNested) join(ctx context.Context, all []peer) error {
-	firsts, seconds, behind := make([]peer, len(all)), make([]peer, len(all)), &redirected{attempt: askTimeout}
+func (n nestedRaft) join(ctx context.Context, all []peer) error {
+	firsts, seconds, downstream := make([]peer, len(all)), make([]peer, len(all)),
+		&retryingClient{attempt: requestTimeout}
 	for i, p := range all {
 		addrs := strings.Fields(p.Addr)
 		if len(addrs) != 3 {
-			return fmt.Errorf("join: %q isn't three addresses", p.Addr)
+			return fmt.Errorf("join: got %q, want three addresses", p.Addr)
 		}
 		firsts[i], seconds[i] = p, p
 		firsts[i].Addr, seconds[i].Addr = addrs[0], addrs[1]
@@ -121,8 +122,8 @@ func (n joinedNested) join(ctx context.Context, all []peer) error {
 		if err != nil {
 			return err
 		}
-		behind.servers = append(behind.servers, c)
+		downstream.servers = append(downstream.servers, c)
 	}
-	n.app.behind = behind // nobody looks before the first server has joined
-	return errors.Join(n.second.(joiner).join(ctx, seconds), n.first.(joiner).join(ctx, firsts))
+	n.app.downstream = downstream // no race: it is read only after the first server has joined
+	return errors.Join(n.second.(raftServer).join(ctx, seconds), n.first.(raftServer).join(ctx, firsts))
 }

@@ -25,34 +25,34 @@ func TestAdder(t *testing.T) {
 	add(t, other, "y", 2)
 	add(t, other, "x", 1)
 	if a.state().Sum != other.state().Sum || a.state() == other.state() {
-		t.Errorf("in another order: %+v, %+v", a.state(), other.state())
+		t.Errorf("reordered calls: got %+v and %+v, want equal sums and different histories", a.state(), other.state())
 	}
 	write, err := a.Snapshot()
 	if err != nil {
 		t.Fatal(err)
 	}
-	was := a.state()
-	add(t, a, "x", 1) // isn't in the snapshot
+	old := a.state()
+	add(t, a, "x", 1) // must not appear in the snapshot
 	var snapshot bytes.Buffer
 	if err := write(&snapshot); err != nil {
 		t.Fatal(err)
 	}
-	if err := b.Restore(&snapshot); err != nil || b.state() != was {
-		t.Errorf("restored %+v, want %+v; %v", b.state(), was, err)
+	if err := b.Restore(&snapshot); err != nil || b.state() != old {
+		t.Errorf("restored %+v, want %+v; %v", b.state(), old, err)
 	}
 	add(t, b, "x", 1)
 	if a.state() != b.state() {
-		t.Errorf("%+v after a restore, %+v without", b.state(), a.state())
+		t.Errorf("restored adder has state %+v, want %+v", b.state(), a.state())
 	}
 }
 
 func TestFill(t *testing.T) {
 	t.Parallel()
 	a := newAdder()
-	was := a.state()
+	old := a.state()
 	a.fill(3)
-	if len(a.values) != 3 || a.state() != was {
-		t.Errorf("%d keys, %+v", len(a.values), a.state())
+	if len(a.values) != 3 || a.state() != old {
+		t.Errorf("got %d keys and state %+v, want 3 keys and an unchanged state", len(a.values), a.state())
 	}
 }
 
@@ -83,21 +83,21 @@ func TestMeter(t *testing.T) {
 	defer conn.Close()
 	fmt.Fprint(conn, "hello")
 	if b, err := io.ReadAll(conn); string(b) != "welcome" || err != nil {
-		t.Errorf("%q, %v", b, err)
+		t.Errorf("read %q, %v; want welcome", b, err)
 	}
 	got := clients.flows().Dialled[lis.Addr().String()]
 	if got.In != 7 || got.Out != 5 || got.Writes != 1 || got.Reads == 0 {
-		t.Errorf("the client counts %+v", got)
+		t.Errorf("client traffic = %+v, want 7 bytes in and 5 out", got)
 	}
 	if s := servers.flows().Accepted; s.In != 5 || s.Out != 7 || s.Writes != 1 {
-		t.Errorf("the server counts %+v", s)
+		t.Errorf("server traffic = %+v, want 5 bytes in and 7 out", s)
 	}
 	if s := servers.flows().Peers; s != (traffic{}) {
-		t.Errorf("nobody dialled a server: %+v", s)
+		t.Errorf("peer traffic = %+v, want none", s)
 	}
 }
 
-func TestShares(t *testing.T) {
+func TestCategorize(t *testing.T) {
 	t.Parallel()
 	const grpc, http2 = "google.golang.org/grpc", "golang.org/x/net/http2"
 	for _, c := range []struct {
@@ -106,33 +106,33 @@ func TestShares(t *testing.T) {
 	}{
 		{"garbage collection",
 			[]string{"runtime.scanobject", "runtime.gcAssistAlloc", "runtime.mallocgc", library +
-				"transport.(*link).send"}},
+				"internal/client.(*Link).send"}},
 		{"growing stacks", []string{"runtime.copystack", "runtime.newstack", library + "replica.(*Replica).Handle"}},
 		{"digests and MACs",
 			[]string{"crypto/sha256.block", library + "internal/wire.(*Seal).Digest", library +
 				"replica.(*attachment).take"}},
 		{"order: orderstate",
 			[]string{"runtime.mapassign", library + "orderstate.(*Primary).Order", library + "replica.(*call).turn"}},
-		{"our header: protobuf",
+		{"header encoding",
 			[]string{"google.golang.org/protobuf/proto.Marshal", library + "internal/wire.MarshalHeader", library +
 				"transport.(*call).next"}},
 		{"HTTP/2 headers: HPACK, base64, lists",
 			[]string{http2 + "/hpack.(*Encoder).WriteField", grpc + "/internal/transport.(*loopyWriter).writeHeader"}},
-		{"frames to backups",
+		{"session streams",
 			[]string{"google.golang.org/protobuf/proto.Marshal", grpc + ".(*clientStream).SendMsg", library +
-				"transport.(*link).send"}},
-		{"the handler, and its turn",
-			[]string{"main.(*adder).Add", nodePackage + "(*incarnation).execute", grpc + ".(*Server).processRPC"}},
+				"internal/client.(*Link).send"}},
+		{"handler execution",
+			[]string{"main.(*adder).Add", nodePackage + "(*incarnation).executeLoop", grpc + ".(*Server).processRPC"}},
 		{"the rest of the library",
 			[]string{"context.WithCancel", library + "transport.(*call).next", grpc + ".(*ClientConn).Invoke"}},
 		{"the rest of gRPC",
 			[]string{"runtime.memmove", grpc + ".(*clientStream).SendMsg", library + "transport.(*call).run", grpc +
 				".(*ClientConn).Invoke"}},
-		{"the bench's caller", []string{"time.now", "main.(*load).call"}},
+		{"load generator", []string{"time.now", "main.(*load).call"}},
 		{elsewhere, []string{"runtime.main"}},
 	} {
-		if got := shareOf(c.stack); got != c.want {
-			t.Errorf("%v is %q, want %q", c.stack, got, c.want)
+		if got := categorize(c.stack); got != c.want {
+			t.Errorf("categorize(%v) = %q, want %q", c.stack, got, c.want)
 		}
 	}
 }
@@ -140,28 +140,28 @@ func TestShares(t *testing.T) {
 func TestView(t *testing.T) {
 	t.Parallel()
 	led := func(epoch uint64, members int) serverReport {
-		return serverReport{Standing: standing{Leads: true, Epoch: epoch, Members: members}}
+		return serverReport{Status: groupStatus{IsLeader: true, Epoch: epoch, Members: members}}
 	}
-	follows := serverReport{Standing: standing{Epoch: 7}}
-	v := view{follows, led(7, 3), follows}
-	if err := v.whole(); err != nil || v.leader() != 1 {
-		t.Errorf("leader %d, %v", v.leader(), err)
+	follower := serverReport{Status: groupStatus{Epoch: 7}}
+	v := view{follower, led(7, 3), follower}
+	if err := v.checkFormed(); err != nil || v.leader() != 1 {
+		t.Errorf("got leader %d, %v; want 1, nil", v.leader(), err)
 	}
-	for _, other := range []view{{follows, follows, follows}, {follows, led(7, 2), follows},
-		{follows, led(7, 3), led(8, 2)}} {
-		if other.whole() == nil {
-			t.Errorf("%+v is whole", other)
+	for _, other := range []view{{follower, follower, follower}, {follower, led(7, 2), follower},
+		{follower, led(7, 3), led(8, 2)}} {
+		if other.checkFormed() == nil {
+			t.Errorf("checkFormed accepted %+v", other)
 		}
 	}
 	if disturbed(v, v) {
-		t.Error("a quiet group is disturbed")
+		t.Error("an unchanged view counts as disturbed")
 	}
-	logged := follows
-	logged.Standing.Events++
-	for _, after := range []view{{follows, follows, led(7, 3)}, {follows, led(8, 3), follows},
-		{follows, led(7, 3), logged}} {
+	logged := follower
+	logged.Status.Events++
+	for _, after := range []view{{follower, follower, led(7, 3)}, {follower, led(8, 3), follower},
+		{follower, led(7, 3), logged}} {
 		if !disturbed(v, after) {
-			t.Errorf("%+v isn't disturbed", after)
+			t.Errorf("the change to %+v does not count as disturbed", after)
 		}
 	}
 }

@@ -17,15 +17,15 @@ import (
 	"gonum.org/v1/plot/vg/vgsvg"
 )
 
-// A chart is lines over one pair of axes.
+// chart is a line chart.
 type chart struct {
 	title, x, y string
 	logX, logY  bool
-	steps       bool // the lines are of distributions
+	steps       bool // draw step functions without point markers
 	lines       []line
 }
 
-// A line has the name of what it shows.
+// line is a named data series.
 type line struct {
 	name   string
 	points plotter.XYs
@@ -38,12 +38,12 @@ const (
 	chartMargin = vg.Centimeter / 2
 )
 
-// write makes folder's plots/name, an SVG.
-func (c chart) write(folder, name string) error {
-	return c.writeFile(filepath.Join(folder, plotsFolder, name))
+// write saves the chart as an SVG file at dir/plots/name.
+func (c chart) write(dir, name string) error {
+	return c.writeFile(filepath.Join(dir, plotsDir, name))
 }
 
-// writeFile makes an SVG.
+// writeFile saves the chart as an SVG file at path.
 func (c chart) writeFile(path string) error {
 	canvas := vgsvg.New(chartWidth, chartHeight)
 	if err := c.draw(draw.New(canvas)); err != nil {
@@ -60,7 +60,7 @@ func (c chart) writeFile(path string) error {
 	return errors.Join(err, f.Close())
 }
 
-// draw leaves room for the legend beside the plot, where it hides nothing.
+// draw renders the chart with the legend beside the plot, where it cannot cover data.
 func (c chart) draw(canvas draw.Canvas) error {
 	p := plot.New()
 	p.Title.Text, p.X.Label.Text, p.Y.Label.Text = c.title, c.x, c.y
@@ -72,7 +72,7 @@ func (c chart) draw(canvas draw.Canvas) error {
 	if c.logY {
 		p.Y.Scale, p.Y.Tick.Marker = plot.LogScale{}, plot.TickerFunc(logTicks)
 	}
-	canvas.SetColor(color.White) // behind the legend, too, whatever is behind the image
+	canvas.SetColor(color.White) // give the legend an opaque background too
 	canvas.Fill(canvas.Rectangle.Path())
 	p.Add(plotter.NewGrid())
 	for i, l := range c.lines {
@@ -93,12 +93,12 @@ func (c chart) draw(canvas draw.Canvas) error {
 	return nil
 }
 
-// add leaves out what has no place on a logarithmic axis.
+// add adds a line, dropping points that a logarithmic axis cannot show.
 func (c chart) add(p *plot.Plot, i int, l line) error {
 	l.points = slices.DeleteFunc(slices.Clone(l.points), func(p plotter.XY) bool {
 		return c.logX && p.X <= 0 || c.logY && p.Y <= 0
 	})
-	if len(l.points) == 0 { // it would be an error
+	if len(l.points) == 0 { // nothing to draw
 		return nil
 	}
 	drawn, points, err := plotter.NewLinePoints(l.points)
@@ -118,23 +118,22 @@ func (c chart) add(p *plot.Plot, i int, l line) error {
 	return nil
 }
 
-// logRange widens what a logarithmic axis can't show: one value only, or none, which would be a
-// panic.
-func logRange(least, most float64) (float64, float64) {
+// logRange widens an empty or single-value range, which would make a logarithmic axis panic.
+func logRange(lo, hi float64) (float64, float64) {
 	switch {
-	case least > most || least <= 0: // without values it is from +Inf to -Inf
+	case lo > hi || lo <= 0: // an empty plot has the range +Inf to -Inf
 		return 1, 10
-	case least == most:
-		return least / 2, most * 2
+	case lo == hi:
+		return lo / 2, hi * 2
 	}
-	return least, most
+	return lo, hi
 }
 
-// logTicks has 1, 2 and 5 of each decade, with their labels.
-func logTicks(least, most float64) (ticks []plot.Tick) {
-	for decade := math.Pow(10, math.Floor(math.Log10(least))); decade <= most; decade *= 10 {
+// logTicks returns labeled ticks at 1, 2 and 5 times each power of ten.
+func logTicks(lo, hi float64) (ticks []plot.Tick) {
+	for decade := math.Pow(10, math.Floor(math.Log10(lo))); decade <= hi; decade *= 10 {
 		for _, n := range []float64{1, 2, 5} {
-			if v := n * decade; v >= least && v <= most {
+			if v := n * decade; v >= lo && v <= hi {
 				ticks = append(ticks, plot.Tick{Value: v, Label: fmt.Sprintf("%.4g", v)})
 			}
 		}

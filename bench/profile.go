@@ -8,23 +8,23 @@ import (
 	"sync"
 )
 
-// profiles writes what this process does while a window lasts, for go tool pprof and the subcommand
-// breakdown:
+// profiler profiles this process during a window, for go tool pprof and the breakdown subcommand:
 //
-//	<path>.cpu.pprof
-//	<path>.mutex.pprof    how long who held a lock held up others
-//	<path>.allocs.pprof   since the process began; go tool pprof -base <path>.before.pprof takes away what was before
-type profiles struct {
-	mu   sync.Mutex // guards what follows
+//	<path>.cpu.pprof     CPU time
+//	<path>.mutex.pprof   lock contention
+//	<path>.allocs.pprof  allocations since the process started
+//	<path>.before.pprof  allocations before the window, for pprof -base
+type profiler struct {
+	mu   sync.Mutex // guards the fields below
 	path string
 	cpu  *os.File
 }
 
-var errProfile = errors.New("profile: one is begun before the other has ended")
+var errProfile = errors.New("profile: start and stop commands must alternate")
 
-const mutexFraction = 10 // one contention in so many is recorded
+const mutexFraction = 10 // sample one in this many contention events
 
-func (p *profiles) begin(path string) error {
+func (p *profiler) begin(path string) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.cpu != nil {
@@ -42,7 +42,7 @@ func (p *profiles) begin(path string) error {
 	return pprof.StartCPUProfile(f)
 }
 
-func (p *profiles) end() error {
+func (p *profiler) end() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.cpu == nil {

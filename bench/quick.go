@@ -8,21 +8,20 @@ import (
 	"time"
 )
 
-// quickMain is the subcommand quick: what a change to the library has done to its costs, within two
-// minutes, in lines that a script can compare.
+// quickMain runs the quick subcommand. It takes about two minutes and prints name=value lines:
 //
-//	<system>_<figure>_x_plain_<callers>      ratio to plain gRPC
-//	<system>_<figure>_x_hashicorp_<callers>  ratio to hashicorp/raft
-//	<system>_allocs_<process>_over_plain_64  allocations a call more than plain gRPC's
+//	<system>_<metric>_x_plain_<callers>      ratio to plain gRPC
+//	<system>_<metric>_x_hashicorp_<callers>  ratio to hashicorp/raft
+//	<system>_allocs_<process>_over_plain_64  extra allocations per call
 func quickMain(args []string, out, errOut io.Writer) error {
 	cfg := quickConfig()
 	err := parse("quick", args, errOut, func(f *flag.FlagSet) {
-		f.DurationVar(&cfg.Bound, "bound", cfg.Bound, "how long the windows may take together")
-		f.IntVar(&cfg.Rounds, "rounds", cfg.Rounds, "how many windows of each system at each number of callers")
-		f.DurationVar(&cfg.Window, "window", cfg.Window, "how long a window is")
+		f.DurationVar(&cfg.Bound, "bound", cfg.Bound, "time budget for all windows")
+		f.IntVar(&cfg.Rounds, "rounds", cfg.Rounds, "number of measurement windows per system and caller count")
+		f.DurationVar(&cfg.Window, "window", cfg.Window, "duration of one measurement window")
 	}, func() error {
-		return errors.Join(complain(cfg.Rounds < 1, "-rounds must be at least 1"),
-			complain(cfg.Bound <= 0 || cfg.Window <= 0, "-bound and -window must be positive"))
+		return errors.Join(errorIf(cfg.Rounds < 1, "-rounds must be at least 1"),
+			errorIf(cfg.Bound <= 0 || cfg.Window <= 0, "-bound and -window must be positive"))
 	})
 	if err != nil {
 		return err
@@ -45,8 +44,8 @@ func quickConfig() config {
 	}
 }
 
-// asLines are the metrics that quick gives, and at how many callers.
-var asLines = []struct {
+// quickMetrics lists the metrics that quick prints, with their caller counts.
+var quickMetrics = []struct {
 	name, metric string
 	callers      []int
 }{
@@ -56,16 +55,16 @@ var asLines = []struct {
 }
 
 func (r *report) writeLines(out io.Writer) {
-	for _, l := range asLines {
+	for _, l := range quickMetrics {
 		m := findMetric(l.metric)
 		for _, callers := range l.callers {
-			fmt.Fprintf(out, "plain_%s_%d=%s\n", l.name, callers, number(r.plain(m, callers)))
+			fmt.Fprintf(out, "plain_%s_%d=%s\n", l.name, callers, formatNumber(r.plain(m, callers)))
 			for _, s := range r.Config.Systems {
-				rounds := r.of(s, callers)
+				rounds := r.roundsFor(s, callers)
 				fmt.Fprintf(out, "%s_%s_x_plain_%d=%.2f\n", s, l.name, callers, figureOf(m, rounds).Ratio)
 				if s != "hashicorp" {
 					fmt.Fprintf(out, "%s_%s_x_hashicorp_%d=%.2f\n", s, l.name, callers,
-						beside(m, rounds, r.of("hashicorp", callers)))
+						relativeRatio(m, rounds, r.roundsFor("hashicorp", callers)))
 				}
 			}
 		}
@@ -74,7 +73,7 @@ func (r *report) writeLines(out io.Writer) {
 	for _, process := range []string{"client", "primary"} {
 		m := findMetric("allocs_" + process)
 		for _, s := range r.Config.Systems {
-			f := figureOf(m, r.of(s, callers))
+			f := figureOf(m, r.roundsFor(s, callers))
 			fmt.Fprintf(out, "%s_allocs_%s_over_plain_%d=%.0f\n", s, process, callers, f.Value-f.Plain)
 		}
 	}

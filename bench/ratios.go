@@ -9,22 +9,24 @@ import (
 	"strings"
 )
 
-// neighbours are neighbouring windows of two revisions.
-type neighbours struct {
+// windowPair holds back-to-back windows of the two revisions.
+type windowPair struct {
 	number  int
 	windows [2]window
 }
 
-// ratio is the working tree's value to the base's.
-func (p neighbours) ratio(m metric) float64 { return m.of(p.windows[atTree]) / m.of(p.windows[atBase]) }
-
-// ratios is all that a run of the subcommand revisions has found.
-type ratios struct {
-	cfg   config
-	pairs []neighbours
+// ratio returns the working tree's value divided by the base's.
+func (p windowPair) ratio(m metric) float64 {
+	return m.value(p.windows[atTree]) / m.value(p.windows[atBase])
 }
 
-// What revisions are compared by.
+// ratios holds the results of the revisions subcommand.
+type ratios struct {
+	cfg   config
+	pairs []windowPair
+}
+
+// The metrics compared between revisions.
 var (
 	revisionCPU    = findMetric("cpu")
 	revisionAllocs = []metric{
@@ -33,45 +35,43 @@ var (
 	}
 )
 
-// confidence is how sure an interval of a median is to hold it.
+// confidence is the confidence level of medianInterval.
 const confidence = 0.95
 
-// leastRounds is how many values have an interval of their median: between the least and the most
-// of fewer it is too often not.
-const leastRounds = 6
+// minRounds is the smallest sample whose range contains the true median with that confidence.
+const minRounds = 6
 
-// errCostsMore says that the working tree needs more than the base.
-var errCostsMore = errors.New("a call costs more than at the base")
+var errRegression = errors.New("cost per call regressed")
 
-// judge prints every ratio, and each median with its interval. It returns an error if an interval
-// lies wholly above the limit: limit for CPU, limitAllocs for allocations.
-func (r ratios) judge(out io.Writer, limit, limitAllocs float64) (err error) {
+// evaluate prints all ratios and each median with its confidence interval. It returns an error if
+// an interval lies entirely above limit (CPU) or limitAllocs (allocations).
+func (r ratios) evaluate(out io.Writer, limit, limitAllocs float64) (err error) {
 	for _, s := range r.cfg.Systems {
 		for _, callers := range r.cfg.Callers {
-			pairs := r.of(s, callers)
-			if len(pairs) < leastRounds {
-				err = errors.Join(err, fmt.Errorf("%s has %d rounds at %s, of %d: the machine is too busy",
-					s, len(pairs), countOf(callers), r.cfg.Rounds))
+			pairs := r.pairsFor(s, callers)
+			if len(pairs) < minRounds {
+				err = errors.Join(err, fmt.Errorf("%s: only %d valid rounds at %s, out of %d; the machine is too busy",
+					s, len(pairs), formatCallers(callers), r.cfg.Rounds))
 				continue
 			}
-			fmt.Fprintf(out, "\n%s, %s, %d rounds\n", s, countOf(callers), len(pairs))
-			err = errors.Join(err, judge(out, revisionCPU, pairs, limit))
+			fmt.Fprintf(out, "\n%s, %s, %d rounds\n", s, formatCallers(callers), len(pairs))
+			err = errors.Join(err, evaluateMetric(out, revisionCPU, pairs, limit))
 			for _, m := range revisionAllocs {
-				err = errors.Join(err, judge(out, m, pairs, limitAllocs))
+				err = errors.Join(err, evaluateMetric(out, m, pairs, limitAllocs))
 			}
 		}
 	}
 	return err
 }
 
-// judge does it for one metric of one system at one number of callers.
-func judge(out io.Writer, m metric, pairs []neighbours, limit float64) error {
+// evaluateMetric prints and checks one metric for one system and caller count.
+func evaluateMetric(out io.Writer, m metric, pairs []windowPair, limit float64) error {
 	var values [2][]float64
 	var all []float64
 	var text strings.Builder
 	for _, p := range pairs {
 		for i := range values {
-			values[i] = append(values[i], m.of(p.windows[i]))
+			values[i] = append(values[i], m.value(p.windows[i]))
 		}
 		all = append(all, p.ratio(m))
 		fmt.Fprintf(&text, " %.3f", p.ratio(m))
@@ -83,15 +83,16 @@ func judge(out io.Writer, m metric, pairs []neighbours, limit float64) error {
 		verdict = fmt.Sprintf("  more than × %.3g", limit)
 		w := pairs[0].windows[atTree]
 		err = fmt.Errorf("%w: %s, %s: %s × %.3f (%.3f-%.3f)",
-			errCostsMore, w.System, countOf(w.Callers), m.name, median(all), low, high)
+			errRegression, w.System, formatCallers(w.Callers), m.name, median(all), low, high)
 	}
 	fmt.Fprintf(out, "  %-20s %8s → %-8s × %.3f (%.3f-%.3f)%s\n    rounds:%s\n", m.name,
-		number(median(values[atBase])), number(median(values[atTree])), median(all), low, high, verdict, text.String())
+		formatNumber(median(values[atBase])), formatNumber(median(values[atTree])), median(all), low, high, verdict,
+		text.String())
 	return err
 }
 
-// of are the pairs of one system at one number of callers.
-func (r ratios) of(system string, callers int) (pairs []neighbours) {
+// pairsFor returns the pairs for one system and caller count.
+func (r ratios) pairsFor(system string, callers int) (pairs []windowPair) {
 	for _, p := range r.pairs {
 		if w := p.windows[atTree]; w.System == system && w.Callers == callers {
 			pairs = append(pairs, p)
@@ -100,25 +101,25 @@ func (r ratios) of(system string, callers int) (pairs []neighbours) {
 	return pairs
 }
 
-// medianInterval is the confidence interval of the median that values are drawn around, whatever
-// their distribution: how many of n values are below their median is binomial, so the k-th least
-// and the k-th most enclose it but for twice the chance that less than k are below. There must be
-// leastRounds values at least. It sorts them.
+// medianInterval returns a distribution-free confidence interval for the median. The number of
+// samples below the true median is binomial, so the interval from the kth smallest to the kth
+// largest sample misses it with probability 2*P(fewer than k are below). It sorts values, which
+// must have at least minRounds elements.
 func medianInterval(values []float64) (low, high float64) {
 	slices.Sort(values)
 	n, k := len(values), 0
-	below := 0.0 // the chance that k or fewer are below
+	below := 0.0 // probability that at most k samples are below the median
 	for ; ; k++ {
 		below += math.Exp(logChoose(n, k) - float64(n)*math.Ln2)
 		if 2*below > 1-confidence {
 			break
 		}
 	}
-	// The k-th least of n, counted from 1: that k-1 or fewer are below has been found rare enough.
+	// k is now the highest 1-based rank that achieves the confidence level.
 	return values[k-1], values[n-k]
 }
 
-// logChoose is the logarithm of how many ways there are to choose k of n.
+// logChoose returns the natural logarithm of the binomial coefficient C(n, k).
 func logChoose(n, k int) float64 {
 	g := func(v int) float64 { r, _ := math.Lgamma(float64(v + 1)); return r }
 	return g(n) - g(k) - g(n-k)

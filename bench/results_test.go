@@ -10,17 +10,16 @@ import (
 	"gonum.org/v1/plot/plotter"
 )
 
-// A section is replaced in its place, and the others stay as they are.
-func TestSections(t *testing.T) {
+func TestWriteSectionPreservesOthers(t *testing.T) {
 	t.Parallel()
-	folder := t.TempDir()
+	dir := t.TempDir()
 	for _, s := range []struct{ name, body string }{{"failover", "## F\n"}, {"peers", "## P\n\nold\n"},
 		{"peers", "## P\n\nnew\n"}} {
-		if err := writeSection(folder, s.name, s.body); err != nil {
+		if err := writeSection(dir, s.name, s.body); err != nil {
 			t.Fatal(err)
 		}
 	}
-	got, err := os.ReadFile(filepath.Join(folder, resultsFile))
+	got, err := os.ReadFile(filepath.Join(dir, resultsFile))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -34,22 +33,22 @@ func TestSections(t *testing.T) {
 
 func TestChart(t *testing.T) {
 	t.Parallel()
-	folder := t.TempDir()
+	dir := t.TempDir()
 	c := chart{title: "a title", x: "x", y: "y", logX: true, logY: true,
 		lines: []line{{"one", plotter.XYs{{X: 1, Y: 10}, {X: 10, Y: 20}}}, {"none", nil}}}
 	for name, steps := range map[string]bool{"points.svg": false, "steps.svg": true} {
 		c.steps = steps
-		if err := c.write(folder, name); err != nil {
+		if err := c.write(dir, name); err != nil {
 			t.Fatal(err)
 		}
-		b, err := os.ReadFile(filepath.Join(folder, plotsFolder, name))
+		b, err := os.ReadFile(filepath.Join(dir, plotsDir, name))
 		if err != nil || !strings.Contains(string(b), "a title") || !strings.Contains(string(b), "one") {
-			t.Errorf("%s: %d bytes, %v", name, len(b), err)
+			t.Errorf("%s: got %d bytes, %v; want an SVG with the title and legend", name, len(b), err)
 		}
 	}
 }
 
-// A chart of one value, or of none, is drawn all the same.
+// Logarithmic charts with one point or none must render without error.
 func TestSparseCharts(t *testing.T) {
 	t.Parallel()
 	for name, lines := range map[string][]line{"none.svg": nil, "empty.svg": {{"empty", nil}},
@@ -71,10 +70,10 @@ func TestLogTicks(t *testing.T) {
 	}
 }
 
-// The whole section, from windows that were made up.
-func TestWritePeers(t *testing.T) {
+// Renders the section from synthetic windows.
+func TestWriteSuite(t *testing.T) {
 	t.Parallel()
-	cfg := chapterConfig{chapter: chapters[0], folder: t.TempDir(), window: time.Second,
+	cfg := suiteConfig{suite: suites[0], dir: t.TempDir(), window: time.Second,
 		delay: time.Millisecond}
 	cfg.systems = []string{"reflected", "hashicorp"}
 	var reports []*report
@@ -96,18 +95,18 @@ func TestWritePeers(t *testing.T) {
 	if err := cfg.write(&conditions{}, reports); err != nil {
 		t.Fatal(err)
 	}
-	got, err := os.ReadFile(filepath.Join(cfg.folder, resultsFile))
+	got, err := os.ReadFile(filepath.Join(cfg.dir, resultsFile))
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, part := range []string{
 		"### Five replicas\n\n5 replicas", "- a note\n", "| 256 callers | plain | reflected | hashicorp |",
 		"| × hashicorp/raft |  | 0.50 | 1.00 |",
-		"Plain gRPC's p50 at 1 caller is 2200 µs, and 200 µs without the delay: 2000 µs more, where two delays are " +
-			"2000 µs.", "](plots/cpu.svg)",
+		"Plain gRPC's p50 at 1 caller is 2200 µs with the delay and 200 µs without: 2000 µs more, for an added " +
+			"round-trip time of 2000 µs.", "](plots/cpu.svg)",
 	} {
 		if !strings.Contains(string(got), part) {
-			t.Errorf("%q is missing in\n%s", part, got)
+			t.Errorf("%q is missing from\n%s", part, got)
 		}
 	}
 }

@@ -15,45 +15,43 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
-// revisionsConfig is what can be set of the subcommand revisions.
+// revisionsConfig holds the flags of the revisions subcommand.
 type revisionsConfig struct {
 	config
 	base        string  // a commit
-	limit       float64 // of CPU
+	limit       float64 // highest acceptable CPU ratio
 	limitAllocs float64
 }
 
-// renewEvery is after how many rounds all processes are started anew. Processes of one program
-// differ from each other for as long as they live (where their memory lies, say), which more
-// windows of the same ones would never average out.
-const renewEvery = 4
+// restartEvery is the number of rounds between restarts of all processes. Each process has a
+// persistent bias, for example from its memory layout, that more windows would not average out.
+const restartEvery = 4
 
-// The places of the two revisions.
+// Array indexes of the two revisions.
 const (
 	atBase = iota
 	atTree
 )
 
-// revisionsMain is the subcommand revisions: what a call costs as the working tree is, beside
-// another commit, in neighbouring windows of one run. An error is returned when it costs more.
+// revisionsMain runs the revisions subcommand. It measures the working tree and a base commit in
+// alternating windows, and returns an error if the cost per call has regressed.
 //
-// The other commit's servers and clients are its own bench, and understand what this one tells
-// them: of the subcommands server and client, and of what control.go and package process say,
-// nothing may change its meaning. Flags that it may lack are given only where they aren't their
-// default (with).
+// The base commit's servers and clients run that commit's bench binary. The server and client
+// flags, the system names and the control protocol (control.go and package process) must therefore
+// stay backward compatible. See also appendFlag.
 func revisionsMain(args []string, out, errOut io.Writer) error {
 	cfg, err := parseRevisions(args, errOut)
 	if err != nil {
 		return err
 	}
-	ctx, cancel := interruptible(cfg.config.limit() + 10*time.Minute) // to build
+	ctx, cancel := interruptible(cfg.config.limit() + 10*time.Minute) // extra time for the builds
 	defer cancel()
-	folder, err := os.MkdirTemp("", "bench-revisions-")
+	dir, err := os.MkdirTemp("", "bench-revisions-")
 	if err != nil {
 		return err
 	}
-	defer os.RemoveAll(folder)
-	programs, err := buildBoth(ctx, folder, cfg.base)
+	defer os.RemoveAll(dir)
+	programs, err := buildBoth(ctx, dir, cfg.base)
 	if err != nil {
 		return err
 	}
@@ -62,7 +60,7 @@ func revisionsMain(args []string, out, errOut io.Writer) error {
 		return err
 	}
 	fmt.Fprintf(out, "%v, compared with %s\n", thisMachine(), cfg.base)
-	return r.judge(out, cfg.limit, cfg.limitAllocs)
+	return r.evaluate(out, cfg.limit, cfg.limitAllocs)
 }
 
 func parseRevisions(args []string, errOut io.Writer) (revisionsConfig, error) {
@@ -72,43 +70,44 @@ func parseRevisions(args []string, errOut io.Writer) (revisionsConfig, error) {
 	systems, callers := "reflected,stable", "1,16,64"
 	err := parse("revisions", args, errOut, func(f *flag.FlagSet) {
 		f.StringVar(&cfg.base, "base", "", "the `commit` that the working tree is compared with")
-		f.StringVar(&systems, "systems", systems, "`names` of the systems, which both revisions have")
+		f.StringVar(&systems, "systems", systems, "comma-separated `names` of systems that exist in both revisions")
 		f.StringVar(&callers, "callers", callers, callersUsage)
 		f.IntVar(&cfg.Rounds, "rounds", 20,
-			"how many rounds: each has a window of both, for each system and number of callers")
-		f.DurationVar(&cfg.Window, "window", 400*time.Millisecond, "how long the callers call in one window")
+			"number of measurement windows per revision, system and caller count")
+		f.DurationVar(&cfg.Window, "window", 400*time.Millisecond, "duration of one measurement window")
 		f.IntVar(&cfg.Sessions, "sessions", 1, sessionsUsage)
 		f.BoolVar(&cfg.Streams, "streams", false, streamsUsage)
 		f.Float64Var(&cfg.limit, "limit", 1.03,
-			"it fails if the whole interval of a median ratio of CPU lies above this")
-		f.Float64Var(&cfg.limitAllocs, "limit-allocs", 1.01, "the same for allocations, and the bytes allocated")
+			"fail if the confidence interval of the median CPU ratio lies entirely above this")
+		f.Float64Var(&cfg.limitAllocs, "limit-allocs", 1.01, "like -limit, for allocations and allocated bytes")
 	}, func() (err error) {
 		cfg.Systems, err = systemNames(systems)
 		return errors.Join(err, parseCallers(&cfg.config, callers),
-			complain(cfg.base == "", "-base is missing: which commit?"),
-			complain(cfg.Rounds < leastRounds, "-rounds must be at least %d: fewer have no interval", leastRounds),
-			complain(cfg.Window <= 0, "-window must be positive"),
-			complain(cfg.limit <= 0 || cfg.limitAllocs <= 0, "-limit and -limit-allocs must be positive"))
+			errorIf(cfg.base == "", "-base is required"),
+			errorIf(cfg.Rounds < minRounds, "-rounds must be at least %d for a confidence interval", minRounds),
+			errorIf(cfg.Window <= 0, "-window must be positive"),
+			errorIf(cfg.limit <= 0 || cfg.limitAllocs <= 0, "-limit and -limit-allocs must be positive"))
 	})
 	return cfg, err
 }
 
-// buildBoth builds this module's program of the commit and of the working tree into folder, alike.
-func buildBoth(ctx context.Context, folder, commit string) (programs [2]string, err error) {
+// buildBoth builds the bench binaries of commit and of the working tree in dir, with the same
+// flags.
+func buildBoth(ctx context.Context, dir, commit string) (programs [2]string, err error) {
 	top, err := output(ctx, ".", "git", "rev-parse", "--show-toplevel")
 	if err != nil {
 		return programs, err
 	}
-	tree := filepath.Join(folder, "worktree")
+	tree := filepath.Join(dir, "worktree")
 	if _, err := output(ctx, top, "git", "worktree", "add", "--quiet", "--detach", tree, commit); err != nil {
 		return programs, err
 	}
 	defer func() {
-		_, removing := output(context.WithoutCancel(ctx), top, "git", "worktree", "remove", "--force", tree)
-		err = errors.Join(err, removing)
+		_, removeErr := output(context.WithoutCancel(ctx), top, "git", "worktree", "remove", "--force", tree)
+		err = errors.Join(err, removeErr)
 	}()
 	for i, from := range [2]string{atBase: tree, atTree: top} {
-		programs[i] = filepath.Join(folder, [2]string{atBase: "base", atTree: "tree"}[i])
+		programs[i] = filepath.Join(dir, [2]string{atBase: "base", atTree: "tree"}[i])
 		_, err := output(ctx, filepath.Join(from, "bench"), "go", "build", "-buildvcs=false", "-o", programs[i], ".")
 		if err != nil {
 			return programs, err
@@ -117,11 +116,10 @@ func buildBoth(ctx context.Context, folder, commit string) (programs [2]string, 
 	return programs, nil
 }
 
-// output runs a command in a folder, and returns what it printed. An error has what it complained
-// of.
-func output(ctx context.Context, folder, name string, args ...string) (string, error) {
+// output runs a command in dir and returns its stdout. On failure, the error includes its stderr.
+func output(ctx context.Context, dir, name string, args ...string) (string, error) {
 	cmd := exec.CommandContext(ctx, name, args...)
-	cmd.Dir = folder
+	cmd.Dir = dir
 	out, err := cmd.Output()
 	if err != nil {
 		if ctx.Err() != nil {
@@ -136,17 +134,17 @@ func output(ctx context.Context, folder, name string, args ...string) (string, e
 	return strings.TrimSpace(string(out)), nil
 }
 
-// A comparison has both revisions' processes of all systems up at once.
+// comparison keeps all systems of both revisions running side by side.
 type comparison struct {
 	cfg      config
 	programs [2]string
 	etcd     string
 	progress io.Writer
-	fleets   [2][]*fleet // by revision, and place of the system in cfg.Systems
+	fleets   [2][]*fleet // indexed by revision, then like cfg.Systems
 	ratios   ratios
 }
 
-// compareRevisions measures.
+// compareRevisions measures the two programs in alternating windows.
 func compareRevisions(ctx context.Context, cfg config, programs [2]string, progress io.Writer) (r ratios, err error) {
 	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
 	if err != nil {
@@ -156,8 +154,8 @@ func compareRevisions(ctx context.Context, cfg config, programs [2]string, progr
 	c := &comparison{cfg: cfg, programs: programs, etcd: etcd.Addr, progress: progress, ratios: ratios{cfg: cfg}}
 	defer c.stop()
 	for number := range cfg.Rounds {
-		if number%renewEvery == 0 {
-			if err := errors.Join(c.check(ctx), c.renew(ctx)); err != nil {
+		if number%restartEvery == 0 {
+			if err := errors.Join(c.check(ctx), c.restart(ctx)); err != nil {
 				return r, err
 			}
 		}
@@ -172,8 +170,8 @@ func compareRevisions(ctx context.Context, cfg config, programs [2]string, progr
 	return c.ratios, c.check(ctx)
 }
 
-// renew starts all processes anew.
-func (c *comparison) renew(ctx context.Context) error {
+// restart replaces all processes.
+func (c *comparison) restart(ctx context.Context) error {
 	c.stop()
 	for i, program := range c.programs {
 		cfg := c.cfg
@@ -202,31 +200,31 @@ func (c *comparison) stop() {
 	}
 }
 
-// round measures both revisions of one system, one after the other; who is first changes each time:
-// A B, B A, A B, …
+// round measures one system in both revisions. Their order alternates between rounds to cancel
+// drift.
 func (c *comparison) round(ctx context.Context, number, system, callers int) error {
-	what := fmt.Sprintf("round %d: %s, %s", number+1, c.cfg.Systems[system], countOf(callers))
-	for range 1 + maxRepeats {
+	label := fmt.Sprintf("round %d: %s, %s", number+1, c.cfg.Systems[system], formatCallers(callers))
+	for range 1 + maxRetries {
 		p, err := c.measure(ctx, number, system, callers)
 		switch {
 		case err == nil:
 			c.ratios.pairs = append(c.ratios.pairs, p)
-			fmt.Fprintf(c.progress, "%s: CPU × %.3f\n", what, p.ratio(revisionCPU))
+			fmt.Fprintf(c.progress, "%s: CPU × %.3f\n", label, p.ratio(revisionCPU))
 			return nil
 		case ctx.Err() != nil:
 			return errors.Join(context.Cause(ctx), err)
 		case !errors.Is(err, errDisturbed):
-			fmt.Fprintf(c.progress, "all processes are started again: %.500v\n", err)
-			if err := c.renew(ctx); err != nil {
+			fmt.Fprintf(c.progress, "restarting all processes: %.500v\n", err)
+			if err := c.restart(ctx); err != nil {
 				return err
 			}
 		}
 	}
-	fmt.Fprintf(c.progress, "%s: no window: the machine is too busy\n", what)
+	fmt.Fprintf(c.progress, "%s: no valid window; the machine is too busy\n", label)
 	return nil
 }
 
-func (c *comparison) measure(ctx context.Context, number, system, callers int) (p neighbours, err error) {
+func (c *comparison) measure(ctx context.Context, number, system, callers int) (p windowPair, err error) {
 	p.number = number
 	for _, i := range [2][2]int{{atBase, atTree}, {atTree, atBase}}[number%2] {
 		if p.windows[i], err = c.fleets[i][system].window(ctx, callers, c.cfg.WarmUp, c.cfg.Window); err != nil {

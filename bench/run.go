@@ -11,11 +11,10 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
-// maxRepeats is how many windows, or profiles, of one system at one number of callers may be
-// repeated because the group has changed in them.
-const maxRepeats = 3
+// maxRetries limits how often a disturbed window or profile is repeated.
+const maxRetries = 3
 
-// bench measures, into report.
+// bench is one run of the benchmark.
 type bench struct {
 	cfg      config
 	progress io.Writer
@@ -25,8 +24,8 @@ type bench struct {
 	plain    *fleet
 }
 
-// run has all systems up at once, and compares them in rounds: each round has a window of each,
-// between windows of plain gRPC, so that what a ratio compares is neighbours.
+// run starts all systems and measures them in rounds. Each window lies between two plain gRPC
+// windows, so that ratios compare measurements taken under the same conditions.
 func (b *bench) run(ctx context.Context) (err error) {
 	if b.cfg.Profile != "" {
 		if b.cfg.Profile, err = filepath.Abs(b.cfg.Profile); err != nil {
@@ -60,12 +59,12 @@ func (b *bench) run(ctx context.Context) (err error) {
 	for _, f := range b.fleets {
 		err = errors.Join(err, f.check(ctx))
 	}
-	return errors.Join(err, b.report.complete())
+	return errors.Join(err, b.report.checkComplete())
 }
 
-// rounds goes on until there are as many as wanted, or another would end after the time bound.
+// rounds runs the configured number of rounds, or stops when the next would exceed the time budget.
 func (b *bench) rounds(ctx context.Context) error {
-	begun := time.Now()
+	started := time.Now()
 	for number := range b.cfg.Rounds {
 		for _, callers := range b.cfg.Callers {
 			if err := b.round(ctx, number, callers); err != nil {
@@ -73,7 +72,7 @@ func (b *bench) rounds(ctx context.Context) error {
 			}
 		}
 		done := number + 1
-		if spent := time.Since(begun); b.cfg.Bound > 0 && spent+spent/time.Duration(done) > b.cfg.Bound {
+		if spent := time.Since(started); b.cfg.Bound > 0 && spent+spent/time.Duration(done) > b.cfg.Bound {
 			break
 		}
 	}
@@ -91,7 +90,7 @@ func (b *bench) round(ctx context.Context, number, callers int) error {
 		f := b.fleets[i]
 		w, err := f.window(ctx, callers, b.cfg.WarmUp, b.cfg.Window)
 		if err != nil && !errors.Is(err, errDisturbed) {
-			b.note("%s was started again at %d callers: %.200v", f.system.name, callers, err)
+			b.note("restarted %s at %d callers: %.200v", f.system.name, callers, err)
 			if err := b.restart(ctx, i); err != nil {
 				return err
 			}
@@ -103,14 +102,14 @@ func (b *bench) round(ctx context.Context, number, callers int) error {
 		if err == nil {
 			b.report.Rounds = append(b.report.Rounds, round{Number: number, Before: before, Window: w, After: after})
 			fmt.Fprintf(b.progress, "round %d: %s, %d callers: %.0f calls/s; plain gRPC %.0f\n", number+1,
-				f.system.name, callers, callRate.of(w), callRate.of(after))
+				f.system.name, callers, callRate.value(w), callRate.value(after))
 		} else {
 			b.report.Disturbed++
-			if repeats++; repeats <= maxRepeats {
+			if repeats++; repeats <= maxRetries {
 				before = after
 				continue
 			}
-			b.note("%s has no window in round %d at %d callers: the machine is too busy", f.system.name, number+1,
+			b.note("%s has no valid window in round %d at %d callers; the machine is too busy", f.system.name, number+1,
 				callers)
 		}
 		before, i, repeats = after, i+1, 0
@@ -118,14 +117,14 @@ func (b *bench) round(ctx context.Context, number, callers int) error {
 	return nil
 }
 
-// note tells what a reader of the figures must know.
+// note prints a caveat and adds it to the report.
 func (b *bench) note(format string, args ...any) {
 	text := fmt.Sprintf(format, args...)
 	b.report.Notes = append(b.report.Notes, text)
 	fmt.Fprintln(b.progress, text)
 }
 
-// restart starts a fleet again that can't go on, because its callers know another leader, say.
+// restart replaces a failed fleet, such as one whose client is connected to a former leader.
 func (b *bench) restart(ctx context.Context, i int) (err error) {
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
@@ -135,31 +134,31 @@ func (b *bench) restart(ctx context.Context, i int) (err error) {
 	return err
 }
 
-// complete returns nil when there is a window of each system at each number of callers.
-func (r *report) complete() (err error) {
+// checkComplete returns nil if every system has a window for every caller count.
+func (r *report) checkComplete() (err error) {
 	for _, callers := range r.Config.Callers {
 		for _, s := range r.Config.Systems {
 			err = errors.Join(err,
-				complain(len(r.of(s, callers)) == 0, "%s has no window at %d callers: the machine is too busy", s,
-					callers))
+				errorIf(len(r.roundsFor(s, callers)) == 0,
+					"%s has no valid window at %d callers; the machine is too busy", s, callers))
 		}
 	}
 	return err
 }
 
-// profile takes profiles until nothing disturbs them.
+// profile profiles a fleet, retrying if the measurement is disturbed.
 func (b *bench) profile(ctx context.Context, f *fleet, callers int) (err error) {
-	for range 1 + maxRepeats {
+	for range 1 + maxRetries {
 		if err = f.profile(ctx, b.cfg.Profile, callers, b.cfg.WarmUp, b.cfg.ProfileFor); !errors.Is(err, errDisturbed) {
 			return err
 		}
 	}
-	return fmt.Errorf("%s, %d callers: %w in each profile: the machine is too busy", f.system.name, callers, err)
+	return fmt.Errorf("profile %s, %d callers: %w; the machine is too busy", f.system.name, callers, err)
 }
 
-// A round is a window between two of plain gRPC.
+// round is one system's window and the plain gRPC windows before and after it.
 type round struct {
-	Number int    `json:"number"` // what has the same number was measured at about the same time
+	Number int    `json:"number"` // rounds with the same number ran at about the same time
 	Before window `json:"before"`
 	Window window `json:"window"`
 	After  window `json:"after"`

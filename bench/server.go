@@ -10,14 +10,14 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
-// serverMain is the subcommand server: one server of a system, until stdin ends.
+// serverMain runs the server subcommand: one server of a system, until stdin is closed.
 func serverMain(cfg serverConfig, in io.Reader, out, _ io.Writer) error {
-	signal.Ignore(os.Interrupt) // it is meant for the parent, whose terminal this is
+	signal.Ignore(os.Interrupt) // the parent process handles Ctrl-C
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	s, _ := findSystem(cfg.system)
 	m, app := newMeter(cfg.delay), newAdder()
-	app.turn, app.bulk = cfg.turn, cfg.bulk
+	app.cpuTime, app.bulk = cfg.turn, cfg.bulk
 	app.fill(cfg.filled)
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -28,15 +28,15 @@ func serverMain(cfg serverConfig, in io.Reader, out, _ io.Writer) error {
 	if err != nil {
 		return err
 	}
-	answer := func(ctx context.Context, c command) (event, error) {
-		j, joins := srv.(joiner)
+	handle := func(ctx context.Context, c command) (event, error) {
+		j, joins := srv.(raftServer)
 		switch {
-		case c.Do == doStanding:
-			r := serverReport{Addr: lis.Addr().String(), Standing: srv.standing(), State: srv.state()}
+		case c.Do == doStatus:
+			r := serverReport{Addr: lis.Addr().String(), Status: srv.status(), State: srv.state()}
 			if joins {
 				r.PeerAddr = j.peerAddr()
 			}
-			if t, ok := srv.(taker); ok {
+			if t, ok := srv.(failoverReporter); ok {
 				r.Failover = t.lastFailover()
 			}
 			return event{Server: &r}, nil
@@ -47,7 +47,7 @@ func serverMain(cfg serverConfig, in io.Reader, out, _ io.Writer) error {
 	}
 	listening := make(chan error, 1)
 	go func() {
-		listening <- serve(ctx, in, out, m, answer)
+		listening <- serve(ctx, in, out, m, handle)
 		cancel()
 	}()
 	if err := srv.serve(ctx, m.listen(lis)); err != nil && ctx.Err() == nil {
@@ -59,5 +59,5 @@ func serverMain(cfg serverConfig, in io.Reader, out, _ io.Writer) error {
 	return <-listening
 }
 
-// A taker is a server that can say how it has taken over; nil if it hasn't.
-type taker interface{ lastFailover() *failover }
+// failoverReporter is a server that reports its most recent takeover, or nil if there was none.
+type failoverReporter interface{ lastFailover() *failover }

@@ -22,50 +22,50 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
-// A soak is a group whose replicas have a cgroup each, and all defaults. It lives through the same
-// troubles again and again, and its memory is to stay as it is.
+// soak checks that memory use stays flat under repeated faults. Each replica runs with default
+// limits in its own cgroup.
 type soak struct {
 	length   time.Duration
-	etcdAt   etcdnode.Config
+	etcdCfg  etcdnode.Config
 	etcd     *etcdnode.Node
 	target   string
 	began    time.Time
 	progress io.Writer
-	replicas []*soaked
+	replicas []*soakReplica
 	idle     []*grpc.ClientConn
 
 	calls, failed atomic.Int64
-	why           sync.Once // the first failure is told
+	logOnce       sync.Once // only the first failure is printed
 }
 
-// soaked is one of its replicas. The last one joins again and again; the others live for as long as
-// the soak.
-type soaked struct {
+// soakReplica is one replica of the soak test. The last of the four joins and leaves in each cycle;
+// the others run throughout.
+type soakReplica struct {
 	name, peers string
-	cell        *cell
+	cgroup      *cgroup
 	child       *child
 	curve       plotter.XYs // minutes, MiB
 }
 
 const (
-	cellSize   = 512 << 20
-	soakCycle  = time.Minute
-	soakCalls  = 8       // callers that call all the time, each with a connection of its own
-	soakIdle   = 64      // clients that make one call in each cycle
-	idleReply  = 1 << 20 // and have such a reply
-	soakGone   = 8       // clients that vanish in each cycle
-	soakAtMost = 256     // MiB that a replica may have
+	cgroupLimit = 512 << 20
+	soakCycle   = time.Minute
+	soakCallers = 8       // continuous callers, each with its own connection
+	soakIdle    = 64      // clients that make one call in each cycle
+	idleReply   = 1 << 20 // reply size for those calls
+	soakCrashes = 8       // clients that crash in each cycle
+	soakMaxMiB  = 256     // highest acceptable memory use per replica
 )
 
-// soakMain is the subcommand soak.
+// soakMain runs the soak subcommand.
 func soakMain(args []string, out, errOut io.Writer) error {
 	s := &soak{progress: errOut}
 	var plot string
 	err := parse("soak", args, errOut, func(f *flag.FlagSet) {
-		f.DurationVar(&s.length, "duration", 10*time.Minute, "how long; a cycle of troubles takes a minute")
-		f.StringVar(&plot, "plot", "../docs/memory.svg", "the `file` that the curves are drawn in; empty: none")
+		f.DurationVar(&s.length, "duration", 10*time.Minute, "test duration; one cycle of faults takes a minute")
+		f.StringVar(&plot, "plot", "../docs/memory.svg", "output `file` for the memory plot; empty disables it")
 	}, func() error {
-		return complain(s.length < 3*soakCycle, "-duration must be at least %v", 3*soakCycle)
+		return errorIf(s.length < 3*soakCycle, "-duration must be at least %v", 3*soakCycle)
 	})
 	if err != nil {
 		return err
@@ -79,7 +79,7 @@ func soakMain(args []string, out, errOut io.Writer) error {
 	if err := s.run(ctx); err != nil {
 		for _, r := range s.replicas {
 			if r.child != nil {
-				fmt.Fprintf(errOut, "the end of %s's log:\n%s\n", r.name, r.child.Log())
+				fmt.Fprintf(errOut, "last log lines of %s:\n%s\n", r.name, r.child.Log())
 			}
 		}
 		return err
@@ -89,31 +89,31 @@ func soakMain(args []string, out, errOut io.Writer) error {
 			return err
 		}
 	}
-	return s.judge(out)
+	return s.evaluate(out)
 }
 
-// begin makes the cgroups first: without them nothing is shown.
+// begin starts etcd and three replicas. It creates the cgroups first, to fail early without them.
 func (s *soak) begin(ctx context.Context) error {
 	for i := range 4 {
 		name := nameOf(i)
-		c, err := newCell(fmt.Sprintf("understudy-soak-%d-%s", os.Getpid(), name), cellSize)
+		c, err := newCgroup(fmt.Sprintf("understudy-soak-%d-%s", os.Getpid(), name), cgroupLimit)
 		if err != nil {
 			return err
 		}
-		r := &soaked{name: name, cell: c}
+		r := &soakReplica{name: name, cgroup: c}
 		s.replicas = append(s.replicas, r)
 		if r.peers, err = process.FreeAddr(); err != nil {
 			return err
 		}
 	}
-	var err, noPeers, noFolder error
-	s.etcdAt.Listen, err = process.FreeAddr()
-	s.etcdAt.Peers, noPeers = process.FreeAddr()
-	s.etcdAt.Dir, noFolder = os.MkdirTemp("", "soak-")
-	if err := errors.Join(err, noPeers, noFolder); err != nil {
+	var err, peersErr, dirErr error
+	s.etcdCfg.Listen, err = process.FreeAddr()
+	s.etcdCfg.Peers, peersErr = process.FreeAddr()
+	s.etcdCfg.Dir, dirErr = os.MkdirTemp("", "soak-")
+	if err := errors.Join(err, peersErr, dirErr); err != nil {
 		return err
 	}
-	if s.etcd, err = etcdnode.Start(ctx, s.etcdAt); err != nil {
+	if s.etcd, err = etcdnode.Start(ctx, s.etcdCfg); err != nil {
 		return err
 	}
 	s.target = s.etcd.Addr + "/soak"
@@ -121,7 +121,7 @@ func (s *soak) begin(ctx context.Context) error {
 		if err := s.start(r); err != nil {
 			return err
 		}
-		if err := s.await(ctx, i+1); err != nil { // one after the other: the first makes the group
+		if err := s.await(ctx, i+1); err != nil { // start sequentially, so that the first creates the group
 			return err
 		}
 	}
@@ -129,9 +129,10 @@ func (s *soak) begin(ctx context.Context) error {
 	return nil
 }
 
-func (s *soak) start(r *soaked, args ...string) (err error) {
-	r.child, err = startChild("", r.name, append([]string{"pantry", "-name", r.name, "-target", "etcd://" + s.target,
-		"-peers", r.peers, "-within", r.cell.path}, args...)...)
+func (s *soak) start(r *soakReplica, args ...string) (err error) {
+	r.child, err = startChild("", r.name,
+		append([]string{"soak-replica", "-name", r.name, "-target", "etcd://" + s.target,
+			"-peers", r.peers, "-within", r.cgroup.path}, args...)...)
 	return err
 }
 
@@ -143,33 +144,34 @@ func (s *soak) end() {
 		if r.child != nil {
 			r.child.KillAndWait()
 		}
-		r.cell.remove()
+		r.cgroup.remove()
 	}
 	if s.etcd != nil {
 		_ = s.etcd.Stop()
 	}
-	if s.etcdAt.Dir != "" {
-		_ = os.RemoveAll(s.etcdAt.Dir)
+	if s.etcdCfg.Dir != "" {
+		_ = os.RemoveAll(s.etcdCfg.Dir)
 	}
 }
 
-// members says how many are in-sync, and who leads; nil: nobody does.
-func (s *soak) members(ctx context.Context) (n int, leader *soaked) {
+// members returns the size of the in-sync set and the primary, which is nil if there is none.
+func (s *soak) members(ctx context.Context) (n int, leader *soakReplica) {
 	for _, r := range s.replicas {
 		if r.child == nil {
 			continue
 		}
-		e, err := r.child.ask(ctx, command{Do: doStanding}, askTimeout)
-		if err == nil && e.Server != nil && e.Server.Standing.Leads {
-			n, leader = e.Server.Standing.Members, r
+		e, err := r.child.request(ctx, command{Do: doStatus}, requestTimeout)
+		if err == nil && e.Server != nil && e.Server.Status.IsLeader {
+			n, leader = e.Server.Status.Members, r
 		}
 	}
 	return n, leader
 }
 
-// await waits until so many are in-sync.
+// await waits until exactly n replicas are in-sync.
 func (s *soak) await(ctx context.Context, n int) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, startTimeout, fmt.Errorf("no %d replicas are in-sync", n))
+	ctx, cancel := context.WithTimeoutCause(ctx, startTimeout,
+		fmt.Errorf("timed out waiting for %d in-sync replicas", n))
 	defer cancel()
 	for {
 		if has, leader := s.members(ctx); leader != nil && has == n {
@@ -188,7 +190,7 @@ func (s *soak) await(ctx context.Context, n int) error {
 	}
 }
 
-// run has callers call, and makes the troubles, cycle after cycle.
+// run generates load and repeats the fault cycle.
 func (s *soak) run(ctx context.Context) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	var running sync.WaitGroup
@@ -199,7 +201,7 @@ func (s *soak) run(ctx context.Context) error {
 			cancel(err)
 		}
 	})
-	for range soakCalls {
+	for range soakCallers {
 		conn, err := s.dial(nil)
 		if err != nil {
 			return err
@@ -209,7 +211,7 @@ func (s *soak) run(ctx context.Context) error {
 			for n := 0; ctx.Err() == nil; n++ {
 				size := 2 << 10
 				if n%50 == 0 {
-					size = 256 << 10 // together some 3 MB a second: else nobody keeps them for the joiner
+					size = 256 << 10 // about 3 MB/s in total; more would overflow the log kept for the joiner
 				}
 				s.call(ctx, conn, size, size)
 				time.Sleep(20 * time.Millisecond)
@@ -227,13 +229,13 @@ func (s *soak) run(ctx context.Context) error {
 		if err := s.cycle(ctx, s.began.Add(time.Duration(n)*soakCycle)); err != nil {
 			return err
 		}
-		fmt.Fprintf(s.progress, "%v: %d calls, %d failed; MiB, and what the library keeps of that:%s\n",
-			time.Since(s.began).Round(time.Second), s.calls.Load(), s.failed.Load(), s.now(ctx))
+		fmt.Fprintf(s.progress, "%v: %d calls, %d failed; MiB per replica (total, library):%s\n",
+			time.Since(s.began).Round(time.Second), s.calls.Load(), s.failed.Load(), s.formatMemory(ctx))
 	}
 	return nil
 }
 
-// cycle makes each trouble once, and ends at a time.
+// cycle injects each fault once, then waits until ends.
 func (s *soak) cycle(ctx context.Context, ends time.Time) error {
 	pause := func(d time.Duration) {
 		select {
@@ -241,18 +243,18 @@ func (s *soak) cycle(ctx context.Context, ends time.Time) error {
 		case <-ctx.Done():
 		}
 	}
-	for _, conn := range s.idle { // and are idle until the next cycle
+	for _, conn := range s.idle { // these clients then idle until the next cycle
 		s.call(ctx, conn, 100, idleReply)
 	}
-	if err := s.vanish(ctx); err != nil {
+	if err := s.crashClients(ctx); err != nil {
 		return err
 	}
 	pause(3 * time.Second)
 
 	_, leader := s.members(ctx)
-	stuck := slices.IndexFunc(s.replicas[:3], func(r *soaked) bool { return r != leader })
-	for _, c := range []string{doHang, doGoOn} {
-		if _, err := s.replicas[stuck].child.ask(ctx, command{Do: c}, askTimeout); err != nil {
+	stuck := slices.IndexFunc(s.replicas[:3], func(r *soakReplica) bool { return r != leader })
+	for _, c := range []string{doHang, doResume} {
+		if _, err := s.replicas[stuck].child.request(ctx, command{Do: c}, requestTimeout); err != nil {
 			return err
 		}
 		pause(8 * time.Second)
@@ -265,7 +267,7 @@ func (s *soak) cycle(ctx context.Context, ends time.Time) error {
 	if err := s.await(ctx, 4); err != nil {
 		return err
 	}
-	joiner.child.Shutdown(askTimeout)
+	joiner.child.Shutdown(requestTimeout)
 	joiner.child = nil
 
 	if err := s.etcd.Stop(); err != nil {
@@ -273,7 +275,7 @@ func (s *soak) cycle(ctx context.Context, ends time.Time) error {
 	}
 	pause(5 * time.Second)
 	var err error
-	if s.etcd, err = etcdnode.Start(ctx, s.etcdAt); err != nil {
+	if s.etcd, err = etcdnode.Start(ctx, s.etcdCfg); err != nil {
 		return err
 	}
 	if err := s.await(ctx, 3); err != nil {
@@ -283,21 +285,23 @@ func (s *soak) cycle(ctx context.Context, ends time.Time) error {
 	return context.Cause(ctx)
 }
 
-// vanish has clients that are gone in the middle of their calls, without a word.
-func (s *soak) vanish(ctx context.Context) error {
-	for range soakGone {
-		line := new(deadLine)
-		conn, err := s.dial(line)
+// crashClients simulates clients that crash during calls and leave their connections half-open.
+func (s *soak) crashClients(ctx context.Context) error {
+	for range soakCrashes {
+		hole := new(blackhole)
+		conn, err := s.dial(hole)
 		if err != nil {
 			return err
 		}
 		s.call(ctx, conn, 100, 64<<10)
 		ctx, cancel := context.WithTimeout(ctx, time.Second)
 		for range 16 {
-			go func() { _ = conn.Invoke(ctx, giveMethod, asksFor(64<<10, 64<<10), new(wrapperspb.BytesValue)) }()
+			go func() {
+				_ = conn.Invoke(ctx, exchangeMethod, blobRequest(64<<10, 64<<10), new(wrapperspb.BytesValue))
+			}()
 		}
 		time.Sleep(2 * time.Millisecond)
-		line.dead.Store(true)
+		hole.dead.Store(true)
 		time.AfterFunc(time.Second, func() {
 			cancel()
 			_ = conn.Close()
@@ -306,56 +310,57 @@ func (s *soak) vanish(ctx context.Context) error {
 	return nil
 }
 
-// deadLine is the way of a client whose machine is gone: the other end isn't told.
-type deadLine struct{ dead atomic.Bool }
+// blackhole is a dialer that simulates a host failure. Once dead is set, its connections drop all
+// writes, and the server sees no close.
+type blackhole struct{ dead atomic.Bool }
 
-func (l *deadLine) dial(ctx context.Context, addr string) (net.Conn, error) {
+func (h *blackhole) dial(ctx context.Context, addr string) (net.Conn, error) {
 	conn, err := new(net.Dialer).DialContext(ctx, "tcp", addr)
-	return &deadConn{conn, l}, err
+	return &blackholeConn{conn, h}, err
 }
 
-type deadConn struct {
+type blackholeConn struct {
 	net.Conn
-	line *deadLine
+	hole *blackhole
 }
 
 // Write implements net.Conn.
-func (c *deadConn) Write(b []byte) (int, error) {
-	if c.line.dead.Load() {
+func (c *blackholeConn) Write(b []byte) (int, error) {
+	if c.hole.dead.Load() {
 		return len(b), nil
 	}
 	return c.Conn.Write(b)
 }
 
-// Close implements net.Conn: the system keeps the connection for longer than anybody waits for it.
-func (c *deadConn) Close() error {
-	if !c.line.dead.Load() {
+// Close implements net.Conn. A dead connection stays open for longer than the server's timeouts.
+func (c *blackholeConn) Close() error {
+	if !c.hole.dead.Load() {
 		return c.Conn.Close()
 	}
 	time.AfterFunc(soakCycle, func() { _ = c.Conn.Close() })
 	return c.Conn.SetReadDeadline(time.Now())
 }
 
-func (s *soak) dial(line *deadLine) (*grpc.ClientConn, error) {
+func (s *soak) dial(hole *blackhole) (*grpc.ClientConn, error) {
 	options := append(interceptor.DialOptions(), insecureCredentials)
-	if line != nil {
-		options = append(options, grpc.WithContextDialer(line.dial))
+	if hole != nil {
+		options = append(options, grpc.WithContextDialer(hole.dial))
 	}
 	return grpc.NewClient("replicated://"+s.target, options...)
 }
 
-// call makes a call that must end well.
+// call makes one call. An error fails the soak test.
 func (s *soak) call(ctx context.Context, conn *grpc.ClientConn, size, reply int) {
 	within, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
-	err := conn.Invoke(within, giveMethod, asksFor(size, reply), new(wrapperspb.BytesValue))
+	err := conn.Invoke(within, exchangeMethod, blobRequest(size, reply), new(wrapperspb.BytesValue))
 	if ctx.Err() != nil {
 		return
 	}
 	s.calls.Add(1)
 	if err != nil {
 		s.failed.Add(1)
-		s.why.Do(func() { fmt.Fprintf(s.progress, "a call has failed: %v\n", err) })
+		s.logOnce.Do(func() { fmt.Fprintf(s.progress, "call failed: %v\n", err) })
 	}
 }
 
@@ -363,7 +368,7 @@ func (s *soak) call(ctx context.Context, conn *grpc.ClientConn, size, reply int)
 func (s *soak) watch(ctx context.Context) error {
 	for tick := time.Tick(time.Second); ; {
 		for _, r := range s.replicas {
-			bytes, err := r.cell.memory()
+			bytes, err := r.cgroup.memory()
 			if err != nil {
 				return err
 			}
@@ -377,12 +382,12 @@ func (s *soak) watch(ctx context.Context) error {
 	}
 }
 
-// now is what each replica has.
-func (s *soak) now(ctx context.Context) (text string) {
+// formatMemory returns each permanent replica's total and library-accounted memory in MiB.
+func (s *soak) formatMemory(ctx context.Context) (text string) {
 	for _, r := range s.replicas[:3] {
-		e, err := r.child.ask(ctx, command{Do: doStanding}, askTimeout)
-		bytes, unread := r.cell.memory()
-		if err != nil || unread != nil {
+		e, err := r.child.request(ctx, command{Do: doStatus}, requestTimeout)
+		bytes, readErr := r.cgroup.memory()
+		if err != nil || readErr != nil {
 			continue
 		}
 		text += fmt.Sprintf(" %s %d, %d;", r.name, bytes>>20, e.Memory>>20)
@@ -392,44 +397,44 @@ func (s *soak) now(ctx context.Context) (text string) {
 
 func (s *soak) chart() chart {
 	c := chart{steps: true, x: "minutes", y: "MiB",
-		title: fmt.Sprintf("memory of replicas that may have %d MiB each", cellSize>>20)}
+		title: fmt.Sprintf("replica memory with a limit of %d MiB each", cgroupLimit>>20)}
 	for _, r := range s.replicas {
 		c.lines = append(c.lines, line{r.name, r.curve})
 	}
-	c.lines[3].name += ", joins again and again"
+	c.lines[3].name += ", rejoins in each cycle"
 	return c
 }
 
-// judge says whether the memory has stayed as it was, and no call has failed. It compares whole
-// cycles, early ones and late ones, and leaves out the first, in which the heaps grow.
-func (s *soak) judge(out io.Writer) error {
+// evaluate returns an error if memory grew or exceeded its limit, or if a call failed. It compares
+// early with late cycles and ignores the first, in which the heaps warm up.
+func (s *soak) evaluate(out io.Writer) error {
 	cycles := int(s.length / soakCycle)
 	some := (cycles - 1) / 2
-	var early, late, most float64 // of the replica that had most
+	var early, late, hi float64 // maxima over the replicas
 	var err error
 	for i, r := range s.replicas {
 		before, after := r.average(1, 1+some), r.average(cycles-some, cycles)
 		early, late = max(early, before), max(late, after)
 		for _, p := range r.curve {
-			most = max(most, p.Y)
+			hi = max(hi, p.Y)
 		}
 		if i < 3 && after > before*1.1+8 {
-			err = errors.Join(err, fmt.Errorf("%s had %.0f MiB on average, and then %.0f", r.name, before, after))
+			err = errors.Join(err, fmt.Errorf("%s: mean memory grew from %.0f to %.0f MiB", r.name, before, after))
 		}
 	}
-	if most > soakAtMost {
-		err = errors.Join(err, fmt.Errorf("a replica had %.0f MiB, and is to have %d at most", most, soakAtMost))
+	if hi > soakMaxMiB {
+		err = errors.Join(err, fmt.Errorf("peak memory is %.0f MiB, want at most %d", hi, soakMaxMiB))
 	}
 	if n := s.failed.Load(); n > 0 {
-		err = errors.Join(err, fmt.Errorf("%d calls have failed", n))
+		err = errors.Join(err, fmt.Errorf("%d calls failed", n))
 	}
 	fmt.Fprintf(out, "duration=%v calls=%d failed=%d early_mib=%.0f late_mib=%.0f most_mib=%.0f\n",
-		s.length, s.calls.Load(), s.failed.Load(), early, late, most)
+		s.length, s.calls.Load(), s.failed.Load(), early, late, hi)
 	return err
 }
 
-// average is what a replica had from one cycle on up to another.
-func (r *soaked) average(from, to int) (mean float64) {
+// average returns the replica's mean memory in MiB over the cycles in [from, to).
+func (r *soakReplica) average(from, to int) (mean float64) {
 	n := 0.0
 	for _, p := range r.curve {
 		if at := p.X / soakCycle.Minutes(); at >= float64(from) && at < float64(to) {

@@ -9,8 +9,8 @@ import (
 	"gonum.org/v1/plot/plotter"
 )
 
-// A replica whose memory grows is named, and one that has more in some cycle isn't.
-func TestSoakIsJudged(t *testing.T) {
+// Sustained growth fails the soak test, but fluctuation within a cycle does not.
+func TestSoakDetectsMemoryGrowth(t *testing.T) {
 	t.Parallel()
 	curve := func(of func(minutes float64) float64) (c plotter.XYs) {
 		for x := 0.0; x < 9; x += 0.1 {
@@ -20,33 +20,32 @@ func TestSoakIsJudged(t *testing.T) {
 	}
 	steady := curve(func(x float64) float64 { return 60 + 40*(x-float64(int(x))) })
 	for _, tt := range []struct {
-		what string
-		b    plotter.XYs
-		want string
+		label string
+		b     plotter.XYs
+		want  string
 	}{
 		{"steady", steady, ""},
 		{"grows in the first cycle", curve(func(x float64) float64 { return 100 * min(x, 1) }), ""},
-		{"grows", curve(func(x float64) float64 { return 60 + 5*x }), "b had 75 MiB on average, and then 95"},
-		{"has too much", curve(func(float64) float64 { return soakAtMost + 1 }), "257 MiB, and is to have 256"},
+		{"grows", curve(func(x float64) float64 { return 60 + 5*x }), "b: mean memory grew from 75 to 95"},
+		{"over the limit", curve(func(float64) float64 { return soakMaxMiB + 1 }), "257 MiB, want at most 256"},
 	} {
-		s := soak{length: 9 * time.Minute, replicas: []*soaked{
+		s := soak{length: 9 * time.Minute, replicas: []*soakReplica{
 			{name: "a", curve: steady}, {name: "b", curve: tt.b}, {name: "c", curve: steady}, {name: "d"}}}
-		err := s.judge(io.Discard)
+		err := s.evaluate(io.Discard)
 		if (err != nil) != (tt.want != "") || err != nil && !strings.Contains(err.Error(), tt.want) {
-			t.Errorf("%s: %v", tt.what, err)
+			t.Errorf("%s: %v", tt.label, err)
 		}
 	}
 }
 
-// The cgroup of a process bounds it, where one can be made.
-func TestCell(t *testing.T) {
+func TestEmptyCgroupUsesNoMemory(t *testing.T) {
 	t.Parallel()
-	c, err := newCell("understudy-test-"+strings.ReplaceAll(t.Name(), "/", "-"), 64<<20)
+	c, err := newCgroup("understudy-test-"+strings.ReplaceAll(t.Name(), "/", "-"), 64<<20)
 	if err != nil {
 		t.Skip(err)
 	}
 	defer c.remove()
 	if n, err := c.memory(); n != 0 || err != nil {
-		t.Errorf("an empty cgroup has %d bytes, %v", n, err)
+		t.Errorf("memory() = %d, %v; want 0, nil", n, err)
 	}
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
-// streamsConfig is what the subcommand streams can be told.
+// streamsConfig holds the flags of the streams subcommand.
 type streamsConfig struct {
 	system       string
 	rounds, runs int
@@ -20,24 +20,24 @@ type streamsConfig struct {
 }
 
 const (
-	manyStreams   = 1000 // of one client, when they are idle, or when the primary dies
-	singleStreams = 16   // of a client each
+	manyStreams   = 1000 // streams of one client in the memory and failover measurements
+	singleStreams = 16   // clients with one stream each
 	idleFor       = time.Second
 )
 
-// streamsMain is the subcommand streams: what streaming calls cost beside those of plain gRPC, and
-// what they should. A goal that is missed is told, and no error.
+// streamsMain runs the streams subcommand, which compares streaming calls with plain gRPC's. A
+// missed target is printed but is not an error.
 func streamsMain(args []string, out, errOut io.Writer) error {
 	cfg := streamsConfig{}
 	err := parse("streams", args, errOut, func(f *flag.FlagSet) {
-		f.StringVar(&cfg.system, "system", "reflected", "the `name` of what is measured: reflected or shared, say")
-		f.IntVar(&cfg.rounds, "rounds", 7, "how many windows of each kind")
-		f.IntVar(&cfg.runs, "runs", 5, "how often the primary is killed")
-		f.DurationVar(&cfg.window, "window", 250*time.Millisecond, "how long a window is")
+		f.StringVar(&cfg.system, "system", "reflected", "`name` of the system to measure")
+		f.IntVar(&cfg.rounds, "rounds", 7, "number of windows per measurement")
+		f.IntVar(&cfg.runs, "runs", 5, "number of runs for the memory and failover measurements")
+		f.DurationVar(&cfg.window, "window", 250*time.Millisecond, "duration of one measurement window")
 	}, func() error {
 		_, ok := findSystem(cfg.system)
-		return errors.Join(complain(!ok, "-system is unknown: %s", cfg.system),
-			complain(cfg.rounds < 1 || cfg.runs < 1 || cfg.window <= 0,
+		return errors.Join(errorIf(!ok, "unknown -system %s", cfg.system),
+			errorIf(cfg.rounds < 1 || cfg.runs < 1 || cfg.window <= 0,
 				"-rounds, -runs and -window must be positive"))
 	})
 	if err != nil {
@@ -45,65 +45,67 @@ func streamsMain(args []string, out, errOut io.Writer) error {
 	}
 	ctx, cancel := interruptible(20 * time.Minute)
 	defer cancel()
-	seen := observe(ctx)
-	var all []finding
-	for _, part := range []func(context.Context, io.Writer) ([]finding, error){cfg.costs, cfg.open, cfg.kills} {
+	cond := observe(ctx)
+	var all []resultRow
+	for _, part := range []func(context.Context, io.Writer) ([]resultRow, error){
+		cfg.measureMessages, cfg.measureOpenStreams, cfg.measureFailover,
+	} {
 		found, err := part(ctx, errOut)
 		if err != nil {
 			return err
 		}
 		all = append(all, found...)
 	}
-	seen.end(ctx)
-	fmt.Fprintf(out, "\n%v\n3 replicas at Reflected. Each stream sends %d bytes and awaits as many, again and again. "+
-		"× is the ratio to plain gRPC's streams in the adjacent windows: median (least-most).\n\n", seen,
+	cond.end(ctx)
+	fmt.Fprintf(out, "\n%v\n3 replicas at Reflected. Each stream repeatedly sends %d bytes and waits for the "+
+		"echo. × is the ratio to plain gRPC streams in the adjacent windows: median (min-max).\n\n", cond,
 		cfg.load().Request)
-	return writeFindings(out, cfg.system, all)
+	return writeRows(out, cfg.system, all)
 }
 
-// A finding is a row of what is printed.
-type finding struct {
-	what   string
-	plain  float64 // gRPC's figure; 0: it has none
-	format string  // of each value
+// resultRow is one row of a result table.
+type resultRow struct {
+	label  string
+	plain  float64 // plain gRPC's value; 0 if not applicable
+	format string  // format for one value
 	values []float64
-	goal   float64 // the most that their median should be; 0: there is none
+	goal   float64 // target upper bound for the median; 0: none
 }
 
-func writeFindings(out io.Writer, system string, all []finding) error {
+func writeRows(out io.Writer, system string, all []resultRow) error {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	fmt.Fprintf(w, "\tplain\t%s\tgoal\n", system)
 	for _, f := range all {
-		fmt.Fprintf(w, "%s\t%s\t%s\t%s\n", f.what, number(f.plain), f.figures(), f.verdict())
+		fmt.Fprintf(w, "%s\t%s\t%s\t%s\n", f.label, formatNumber(f.plain), f.figures(), f.verdict())
 	}
 	return w.Flush()
 }
 
-// figures are the median, the least and the most.
-func (f finding) figures() string {
-	mid, least, most := spread(f.values)
-	return fmt.Sprintf(f.format+" ("+f.format+" - "+f.format+")", mid, least, most)
+// figures formats the median, minimum and maximum.
+func (r resultRow) figures() string {
+	mid, lo, hi := spread(r.values)
+	return fmt.Sprintf(r.format+" ("+r.format+" - "+r.format+")", mid, lo, hi)
 }
 
-// verdict is the goal, and whether it is met.
-func (f finding) verdict() string {
+// verdict formats the target and whether the median meets it.
+func (r resultRow) verdict() string {
 	switch {
-	case f.goal == 0:
+	case r.goal == 0:
 		return ""
-	case median(f.values) <= f.goal:
-		return fmt.Sprintf("≤ "+f.format+": met", f.goal)
+	case median(r.values) <= r.goal:
+		return fmt.Sprintf("≤ "+r.format+": met", r.goal)
 	}
-	return fmt.Sprintf("≤ "+f.format+": MISSED", f.goal)
+	return fmt.Sprintf("≤ "+r.format+": MISSED", r.goal)
 }
 
-// load has a stream for each caller.
+// load returns a configuration with one stream per caller.
 func (cfg streamsConfig) load() config {
 	return config{Systems: []string{cfg.system, "unary"}, Callers: []int{1, 16, 64}, Rounds: cfg.rounds,
 		Window: cfg.window, WarmUp: cfg.window / 5, Replicas: 3, Request: 100, Streams: true}
 }
 
-// costs are those of messages.
-func (cfg streamsConfig) costs(ctx context.Context, progress io.Writer) ([]finding, error) {
+// measureMessages measures CPU, latency and throughput per message.
+func (cfg streamsConfig) measureMessages(ctx context.Context, progress io.Writer) ([]resultRow, error) {
 	load := cfg.load()
 	one, err := measure(ctx, load, progress)
 	if err != nil {
@@ -115,17 +117,17 @@ func (cfg streamsConfig) costs(ctx context.Context, progress io.Writer) ([]findi
 		return nil, err
 	}
 	cpu, p50 := findMetric("cpu"), findMetric("p50")
-	row := func(what string, r *report, m metric, callers int, goal float64) finding {
-		rounds := r.of(cfg.system, callers)
-		return finding{what, figureOf(m, rounds).Plain, "×%.2f", m.ratios(rounds), goal}
+	row := func(label string, r *report, m metric, callers int, goal float64) resultRow {
+		rounds := r.roundsFor(cfg.system, callers)
+		return resultRow{label, figureOf(m, rounds).Plain, "×%.2f", m.ratios(rounds), goal}
 	}
-	unary := one.of("unary", 64)
-	return []finding{
+	unary := one.roundsFor("unary", 64)
+	return []resultRow{
 		row("CPU, µs/message: 1 stream", one, cpu, 1, 2.2),
 		row("  16 streams of one client", one, cpu, 16, 4.5),
 		row("  64 streams of one client", one, cpu, 64, 3.5),
-		{"  the same beside 64 callers of a unary method", figureOf(cpu, unary).Value, "×%.2f",
-			ratiosBeside(cpu, one.of(cfg.system, 64), unary), 1},
+		{"  64 streams, relative to 64 unary callers", figureOf(cpu, unary).Value, "×%.2f",
+			relativeRatios(cpu, one.roundsFor(cfg.system, 64), unary), 1},
 		row("  16 clients of one stream each", many, cpu, singleStreams, 2.8),
 		row("p50, µs: 1 stream", one, p50, 1, 1.3),
 		row("messages/s: 1 stream", one, callRate, 1, 0),
@@ -135,8 +137,8 @@ func (cfg streamsConfig) costs(ctx context.Context, progress io.Writer) ([]findi
 	}, nil
 }
 
-// open says what a stream costs that is open: memory, and others' time if its reader is slow.
-func (cfg streamsConfig) open(ctx context.Context, progress io.Writer) (found []finding, err error) {
+// measureOpenStreams measures the memory of an idle stream and a slow reader's effect on others.
+func (cfg streamsConfig) measureOpenStreams(ctx context.Context, progress io.Writer) (found []resultRow, err error) {
 	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
 	if err != nil {
 		return nil, err
@@ -149,34 +151,34 @@ func (cfg streamsConfig) open(ctx context.Context, progress io.Writer) (found []
 	}
 	var slowdowns, sizes [2][]float64
 	for i, f := range fleets {
-		if slowdowns[i], err = f.besideSlowReader(ctx, cfg); err != nil {
+		if slowdowns[i], err = f.measureSlowReader(ctx, cfg); err != nil {
 			return nil, err
 		}
 		if sizes[i], err = f.idleStreams(ctx, cfg.runs); err != nil {
 			return nil, err
 		}
-		fmt.Fprintf(progress, "%s: p99 beside a slow reader ×%.2f; KiB of an idle stream %.1f\n", f.system.name,
+		fmt.Fprintf(progress, "%s: p99 with a slow reader ×%.2f; KiB per idle stream %.1f\n", f.system.name,
 			slowdowns[i], sizes[i])
 	}
 	plain := median(sizes[0])
 	for i := range sizes[1] {
 		sizes[1][i] -= plain
 	}
-	return []finding{
-		{"p99 beside a slow reader, × what it is alone", median(slowdowns[0]), "×%.2f", slowdowns[1], 1.2},
-		{"KiB of an idle stream at the primary, more than plain", plain, "%.1f", sizes[1], 12},
+	return []resultRow{
+		{"p99 with a slow reader, × baseline", median(slowdowns[0]), "×%.2f", slowdowns[1], 1.2},
+		{"extra KiB per idle stream on the primary", plain, "%.1f", sizes[1], 12},
 	}, nil
 }
 
-// besideSlowReader compares one stream's p99 while another one's caller reads slowly with what it
-// is before and after.
-func (f *fleet) besideSlowReader(ctx context.Context, cfg streamsConfig) ([]float64, error) {
+// measureSlowReader returns the ratios of one stream's p99 with and without a slowly read stream on
+// the same connection.
+func (f *fleet) measureSlowReader(ctx context.Context, cfg streamsConfig) ([]float64, error) {
 	var rounds []round
 	for disturbances := 0; len(rounds) < cfg.rounds; {
 		var windows [3]window
 		var disturbed error
 		for i := range windows {
-			if _, err := f.client.ask(ctx, command{Do: doRepeat, Callers: i % 2}, askTimeout); err != nil {
+			if _, err := f.client.request(ctx, command{Do: doSlowReaders, Callers: i % 2}, requestTimeout); err != nil {
 				return nil, err
 			}
 			var err error
@@ -188,14 +190,14 @@ func (f *fleet) besideSlowReader(ctx context.Context, cfg streamsConfig) ([]floa
 		}
 		if disturbed == nil {
 			rounds = append(rounds, round{Before: windows[0], Window: windows[1], After: windows[2]})
-		} else if disturbances++; disturbances > maxRepeats {
+		} else if disturbances++; disturbances > maxRetries {
 			return nil, disturbed
 		}
 	}
 	return findMetric("p99").ratios(rounds), nil
 }
 
-// idleStreams measures how many KiB the primary holds for one.
+// idleStreams measures the primary's memory per idle stream, in KiB.
 func (f *fleet) idleStreams(ctx context.Context, runs int) (sizes []float64, err error) {
 	for range runs {
 		var held [2]uint64
@@ -204,10 +206,10 @@ func (f *fleet) idleStreams(ctx context.Context, runs int) (sizes []float64, err
 			if err != nil {
 				return nil, err
 			}
-			if err := pause(ctx, idleFor); err != nil { // what its messages have left behind is forgotten
+			if err := pause(ctx, idleFor); err != nil { // let the primary release retained messages
 				return nil, err
 			}
-			e, err := f.servers[v.leader()].ask(ctx, command{Do: doMemory}, askTimeout)
+			e, err := f.servers[v.leader()].request(ctx, command{Do: doMemory}, requestTimeout)
 			if err != nil {
 				return nil, err
 			}
@@ -218,8 +220,9 @@ func (f *fleet) idleStreams(ctx context.Context, runs int) (sizes []float64, err
 	return sizes, nil
 }
 
-// kills says how long many streams of one client are held up by the primary's death.
-func (cfg streamsConfig) kills(ctx context.Context, progress io.Writer) (found []finding, err error) {
+// measureFailover measures how long one client's streams take to resume after the primary is
+// killed.
+func (cfg streamsConfig) measureFailover(ctx context.Context, progress io.Writer) (found []resultRow, err error) {
 	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
 	if err != nil {
 		return nil, err
@@ -238,20 +241,20 @@ func (cfg streamsConfig) kills(ctx context.Context, progress io.Writer) (found [
 			return nil, err
 		}
 		took = append(took, float64(d)/float64(time.Millisecond))
-		fmt.Fprintf(progress, "kill -9: %d streams go on within %v\n", manyStreams, d)
+		fmt.Fprintf(progress, "kill -9: %d streams resumed within %v\n", manyStreams, d)
 	}
-	return []finding{{fmt.Sprintf("ms until %d streams go on after kill -9", manyStreams), 0, "%.0f", took, 300}}, nil
+	return []resultRow{{fmt.Sprintf("ms to resume %d streams after kill -9", manyStreams), 0, "%.0f", took, 300}}, nil
 }
 
-// kill kills the primary of streams that are open, and returns how long it takes until each has a
-// reply to what it sends then. The fleet is of no use afterwards.
+// kill opens streams, kills the primary, and returns the time until every stream has completed
+// another exchange. The fleet cannot be reused.
 func (f *fleet) kill(ctx context.Context, streams int) (time.Duration, error) {
 	_, v, err := f.burst(ctx, streams, 300*time.Millisecond)
 	if err != nil {
 		return 0, err
 	}
-	begun := time.Now()
+	started := time.Now()
 	f.servers[v.leader()].Kill()
-	_, err = f.client.ask(ctx, command{Do: doLoad, Callers: streams}, loadTimeout)
-	return time.Since(begun), err
+	_, err = f.client.request(ctx, command{Do: doLoad, Callers: streams}, loadTimeout)
+	return time.Since(started), err
 }

@@ -9,11 +9,10 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
-// Callers with streams, one that reads slowly among them, make calls as others do, and go on when
-// the primary is killed.
+// Streaming load works with and without a slow reader, and resumes after the primary is killed.
 func TestStreams(t *testing.T) {
 	if testing.Short() {
-		t.Skip("starts an etcd and four processes")
+		t.Skip("starts etcd and four processes")
 	}
 	etcd, err := etcdnode.Start(t.Context(), etcdnode.Config{})
 	if err != nil {
@@ -31,7 +30,8 @@ func TestStreams(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i, streams := range []int{3, 1, 2} {
-		if _, err := f.client.ask(t.Context(), command{Do: doRepeat, Callers: i % 2}, askTimeout); err != nil {
+		if _, err := f.client.request(t.Context(), command{Do: doSlowReaders, Callers: i % 2},
+			requestTimeout); err != nil {
 			t.Fatal(err)
 		}
 		r, _, err := f.burst(t.Context(), streams, 20*time.Millisecond)
@@ -43,14 +43,14 @@ func TestStreams(t *testing.T) {
 		t.Error(err)
 	}
 	if d, err := f.kill(t.Context(), 10); err != nil || d <= 0 {
-		t.Errorf("after the primary's death: %v, %v", d, err)
+		t.Errorf("kill = %v, %v; want a positive duration", d, err)
 	}
 }
 
-func TestWriteFindings(t *testing.T) {
+func TestWriteRows(t *testing.T) {
 	t.Parallel()
 	var got bytes.Buffer
-	err := writeFindings(&got, "reflected", []finding{
+	err := writeRows(&got, "reflected", []resultRow{
 		{"CPU", 20, "×%.1f", []float64{3, 1, 2}, 2},
 		{"time", 0, "%.0f", []float64{301}, 300},
 		{"rate", 5, "×%.2f", []float64{0.5}, 0},

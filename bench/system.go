@@ -21,50 +21,48 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// A system is a way to serve the counter. All else is the same for all of them: the service and its
-// handler, the callers, the windows, and what is counted.
+// system is an implementation of the counter service under test. All systems share the handler, the
+// load generator and the measurements.
 type system struct {
 	name       string
-	replicated bool // else it has one server
-	joins      bool // its servers are joiners
-	unary      bool // its callers have no streams, though the others' have
-	passive    bool // its backups execute nothing
-	nested     bool // its handlers call a second service
-	disk       bool // its servers have on disk what they hold
-	// server makes one server process's part; it serves app, and dials other servers through the
-	// meter.
+	replicated bool // if false, there is a single server
+	raft       bool // servers implement raftServer
+	unary      bool // callers make unary calls even with -streams
+	passive    bool // backups do not execute calls
+	nested     bool // handlers call a second service
+	disk       bool // servers persist their logs
+	// server creates a server for app. It must route peer connections through m.
 	server func(cfg serverConfig, app *adder, m *meter) (server, error)
-	// dial makes the client's connection, through the meter.
+	// dial creates a client connection through m.
 	dial func(cfg clientConfig, m *meter) (*grpc.ClientConn, error)
 }
 
-// A server is one process's part in a system.
+// server is one server of a system. status and state may be called concurrently at any time.
 type server interface {
 	// serve serves on lis until ctx ends. It is called once.
 	serve(ctx context.Context, lis net.Listener) error
-	// standing may be called at any time, concurrently: what the server knows of its system.
-	standing() standing
-	// state may be called at any time, concurrently: what this server's replica of the state is
-	// like.
+	// status returns this server's view of its group.
+	status() groupStatus
+	// state summarizes this server's copy of the application state.
 	state() state
 }
 
-// standing is what a server says of its system.
-type standing struct {
-	Leads bool `json:"leads"`
-	// Epoch, or term, or what else changes when the leader does.
+// groupStatus is a server's view of its group.
+type groupStatus struct {
+	IsLeader bool `json:"leads"`
+	// Epoch is the Understudy epoch or the Raft term.
 	Epoch uint64 `json:"epoch"`
-	// Members that a death wouldn't leave without a server, as who leads knows them.
+	// Members is the size of the in-sync set or the Raft cluster, as reported by the leader.
 	Members int `json:"members"`
-	// Events counts what has happened that spoils a window: anything but calls.
+	// Events counts log lines and errors, any of which invalidates a window.
 	Events uint64 `json:"events"`
-	// Ready is said by a replica of this library: it is in-sync, and hears its primary.
+	// Ready reports whether an Understudy replica is in-sync and connected to its primary.
 	Ready bool `json:"ready"`
-	// Holds is up to where a replica of this library has the order with its messages.
-	Holds uint64 `json:"holds"`
+	// Ordered is the order number up to which an Understudy replica has all entries and requests.
+	Ordered uint64 `json:"holds"`
 }
 
-// systems has plain first: what the others are compared with.
+// systems lists all systems. The first, plain gRPC, is the baseline.
 var systems = []system{
 	{name: "plain", server: newPlain, dial: dialPlain},
 	{name: "windows", server: newWindows, dial: dialWindows},
@@ -75,10 +73,10 @@ var systems = []system{
 	understudyAt(understudy.Reflected, "shared", transport.WithMultiplexing()),
 	understudyAt(understudy.Direct, "shared-direct", transport.WithMultiplexing()),
 	understudyAt(understudy.Stable, "shared-stable", transport.WithMultiplexing()),
-	consensusOf("hashicorp", startHashicorp),
-	consensusOf("etcdraft", startEtcdraft),
-	consensusOf("dragonboat", startDragonboat),
-	consensusOf("etcd", startEtcdMember),
+	raftSystem("hashicorp", startHashicorp),
+	raftSystem("etcdraft", startEtcdraft),
+	raftSystem("dragonboat", startDragonboat),
+	raftSystem("etcd", startEtcdMember),
 	understudyIn(mode{passive: true}, "passive"),
 	understudyIn(mode{disk: journal.Async}, "async"),
 	understudyIn(mode{level: understudy.Stable, disk: journal.Sync}, "sync"),
@@ -87,9 +85,9 @@ var systems = []system{
 	nestedIn(system{server: newPlain, dial: dialPlain}, "nested-plain"),
 	nestedIn(understudyAt(understudy.Reflected, ""), "nested"),
 	nestedIn(understudyAt(understudy.Stable, ""), "nested-stable"),
-	nestedIn(consensusOf("", startHashicorp), "nested-hashicorp"),
-	onDisk(consensusOf("hashicorp-disk", startHashicorpOnDisk)),
-	onDisk(consensusOf("etcd-disk", startEtcdMemberOnDisk)),
+	nestedIn(raftSystem("", startHashicorp), "nested-hashicorp"),
+	onDisk(raftSystem("hashicorp-disk", startHashicorpOnDisk)),
+	onDisk(raftSystem("etcd-disk", startEtcdMemberOnDisk)),
 }
 
 func onDisk(s system) system {
@@ -106,10 +104,10 @@ func findSystem(name string) (system, bool) {
 	return system{}, false
 }
 
-// levelNames are those of this library's systems.
+// levelNames returns the Understudy system for each level.
 func levelNames() []string { return []string{"reflected", "direct", "stable"} }
 
-// comparedNames are those of the systems but plain.
+// comparedNames returns the names of all systems except plain.
 func comparedNames() (names []string) {
 	for _, s := range systems[1:] {
 		names = append(names, s.name)
@@ -117,7 +115,7 @@ func comparedNames() (names []string) {
 	return names
 }
 
-// plain is gRPC alone.
+// plain is an unreplicated gRPC server.
 type plain struct {
 	*adder
 	server *grpc.Server
@@ -125,7 +123,7 @@ type plain struct {
 
 func newPlain(_ serverConfig, app *adder, _ *meter) (server, error) { return servePlain(app) }
 
-// newWindows is plain gRPC with the fixed windows of flow control that this library sets.
+// newWindows returns a plain gRPC server with the static flow-control windows that Understudy uses.
 func newWindows(_ serverConfig, app *adder, _ *meter) (server, error) {
 	return servePlain(app, grpc.StaticStreamWindowSize(wire.StreamWindow), grpc.StaticConnWindowSize(wire.ConnWindow))
 }
@@ -141,7 +139,7 @@ func (p plain) serve(ctx context.Context, lis net.Listener) error {
 	return p.server.Serve(lis)
 }
 
-func (p plain) standing() standing { return standing{Leads: true, Members: 1} }
+func (p plain) status() groupStatus { return groupStatus{IsLeader: true, Members: 1} }
 
 func dialPlain(cfg clientConfig, m *meter) (*grpc.ClientConn, error) { return dialServer(cfg, m) }
 
@@ -157,23 +155,25 @@ func dialServer(cfg clientConfig, m *meter, opts ...grpc.DialOption) (*grpc.Clie
 
 var insecureCredentials = grpc.WithTransportCredentials(insecure.NewCredentials())
 
-// mode is what the replicas of a group have alike.
+// mode is the configuration shared by all replicas of a group.
 type mode struct {
 	level   understudy.Level
 	passive bool
-	disk    journal.Durability // InMemory: none
+	disk    journal.Durability
 }
 
-// understudyAt is this library, with a group of one level.
+// understudyAt returns an in-memory Understudy system with the given level.
 func understudyAt(level understudy.Level, name string, opts ...transport.Option) system {
 	return understudyIn(mode{level: level}, name, opts...)
 }
 
-// understudyIn is this library, with replicas of one mode.
-func understudyIn(is mode, name string, opts ...transport.Option) system {
+// understudyIn returns an Understudy system with the given mode.
+func understudyIn(replicaMode mode, name string, opts ...transport.Option) system {
 	return system{
-		name: name, replicated: true, passive: is.passive, disk: is.disk != journal.InMemory,
-		server: func(cfg serverConfig, app *adder, m *meter) (server, error) { return newReplicas(cfg, is, app, m) },
+		name: name, replicated: true, passive: replicaMode.passive, disk: replicaMode.disk != journal.InMemory,
+		server: func(cfg serverConfig, app *adder, m *meter) (server, error) {
+			return newReplicas(cfg, replicaMode, app, m)
+		},
 		dial: func(cfg clientConfig, m *meter) (*grpc.ClientConn, error) {
 			options := append(interceptor.DialOptions(opts...), grpc.WithContextDialer(m.dial), insecureCredentials)
 			return grpc.NewClient("replicated://"+cfg.etcd+"/"+cfg.group, options...)
@@ -183,61 +183,63 @@ func understudyIn(is mode, name string, opts ...transport.Option) system {
 
 type replicaServer struct {
 	*adder
-	replica *replica.Replica
-	server  *grpc.Server
-	logged  *eventLog
-	took    *atomic.Pointer[failover]
-	journal journal.Journal
+	replica  *replica.Replica
+	server   *grpc.Server
+	logged   *eventLog
+	takeover *atomic.Pointer[failover]
+	journal  journal.Journal
 }
 
-func newReplica(cfg serverConfig, is mode, app *adder, m *meter) (server, error) {
-	logged, took := &eventLog{}, &atomic.Pointer[failover]{}
-	tookOver := func(f replica.Failover) {
-		took.Store(&failover{Epoch: f.Epoch, Suspected: f.SuspectedAt, Elected: f.ElectedAt, Opened: f.ServingAt})
+func newReplica(cfg serverConfig, replicaMode mode, app *adder, m *meter) (server, error) {
+	logged, takeover := &eventLog{}, &atomic.Pointer[failover]{}
+	onFailover := func(f replica.Failover) {
+		takeover.Store(&failover{Epoch: f.Epoch, Suspected: f.SuspectedAt, Elected: f.ElectedAt, Serving: f.ServingAt})
 	}
 	peers, err := net.Listen("tcp", cfg.peers)
 	if err != nil {
 		return nil, err
 	}
-	kept := journal.Journal(new(journal.Memory))
-	if is.disk != journal.InMemory {
-		if kept, err = disk.Open(filepath.Join(cfg.folder, cfg.group, cfg.name), is.disk); err != nil {
+	j := journal.Journal(new(journal.Memory))
+	if replicaMode.disk != journal.InMemory {
+		if j, err = disk.Open(filepath.Join(cfg.dir, cfg.group, cfg.name), replicaMode.disk); err != nil {
 			return nil, err
 		}
 	}
-	options := []replica.Option{replica.WithJournal(kept), replica.WithName(cfg.name), replica.WithLevel(is.level),
-		replica.WithPeerListener(m.listenPeers(peers), nil, nil), replica.WithPeerDialer(m.dialPeer), replica.WithMultiplexing(),
-		replica.WithLogger(slog.New(slog.NewTextHandler(logged, nil))), replica.WithFailoverHook(tookOver)}
-	if is.passive {
+	options := []replica.Option{replica.WithJournal(j), replica.WithName(cfg.name),
+		replica.WithLevel(replicaMode.level),
+		replica.WithPeerListener(m.listenPeers(peers), nil, nil), replica.WithPeerDialer(m.dialPeer),
+		replica.WithMultiplexing(),
+		replica.WithLogger(slog.New(slog.NewTextHandler(logged, nil))), replica.WithFailoverHook(onFailover)}
+	if replicaMode.passive {
 		options = append(options, replica.WithPassive(replica.Warm))
 	}
 	r, err := replica.New(context.Background(), "etcd://"+cfg.etcd+"/"+cfg.group, replica.State(app), options...)
 	if err != nil {
-		return nil, errors.Join(err, kept.Close())
+		return nil, errors.Join(err, j.Close())
 	}
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)
 	app.register(r.Registrar(s))
-	return &replicaServer{app, r, s, logged, took, kept}, nil
+	return &replicaServer{app, r, s, logged, takeover, j}, nil
 }
 
 func (s *replicaServer) serve(ctx context.Context, lis net.Listener) error {
 	return errors.Join(s.replica.Serve(ctx, s.server, lis), s.journal.Close())
 }
 
-func (s *replicaServer) lastFailover() *failover { return s.took.Load() }
+func (s *replicaServer) lastFailover() *failover { return s.takeover.Load() }
 
-func (s *replicaServer) standing() standing {
+func (s *replicaServer) status() groupStatus {
 	now := s.replica.Status()
-	st := standing{Leads: now.Role == replica.RolePrimary, Epoch: now.Epoch,
-		Events: s.logged.events.Load() + now.Dropped + now.AuthFailures + now.Rejected, Holds: now.Ordered,
+	st := groupStatus{IsLeader: now.Role == replica.RolePrimary, Epoch: now.Epoch,
+		Events: s.logged.events.Load() + now.Dropped + now.AuthFailures + now.Rejected, Ordered: now.Ordered,
 		Ready: now.NotReadyReason == ""}
-	if st.Leads {
+	if st.IsLeader {
 		st.Members = len(now.InSync)
 	}
 	return st
 }
 
-// eventLog counts what is logged: a replica that only serves calls logs nothing. It passes it on.
+// eventLog counts log lines and copies them to stderr. A replica in steady state logs nothing.
 type eventLog struct{ events atomic.Uint64 }
 
 func (l *eventLog) Write(b []byte) (int, error) {

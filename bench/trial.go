@@ -7,39 +7,38 @@ import (
 	"time"
 )
 
-// A kind is what happens to a primary, and beside what.
-type kind struct {
-	name     string
-	stop     bool // SIGSTOP, for as long as the callers wait; else SIGKILL
-	vanish   bool // with the primary, a client is killed that has calls under way
-	sessions int  // of the client that stays
+// fault describes how a trial makes the primary fail.
+type fault struct {
+	name       string
+	stop       bool // use SIGSTOP until calls resume, instead of SIGKILL
+	killClient bool // also kill a second client that has calls in flight
+	sessions   int  // sessions of the surviving client
 }
 
-// A trial is one failover.
+// trial holds the measurements of one failover.
 type trial struct {
 	Gap gapReport
-	// Where the time went, as the server says that took over: from the event to its suspicion, to
-	// its election, until it executes calls again, and from then until the first reply. All are 0
-	// where no server says it.
+	// The consecutive phases from the fault to the first reply, as reported by the new primary.
+	// They are 0 for systems that do not report takeovers.
 	Detection, Election, Takeover, Reply time.Duration
-	// Twice is how many calls were executed that no caller has a reply of: attempts that were
-	// repeated, mostly.
-	Twice int64
+	// Duplicates is the number of executions in excess of the successful calls, mostly from
+	// retries.
+	Duplicates int64
 }
 
 const (
 	gapCallers = 16
 	gapThink   = 2 * time.Millisecond
 	gapBound   = 20 * time.Second
-	// Every caller has had some replies before anything happens.
-	gapLeast = 5 * gapCallers
+	// minCallsBeforeFault lets the load reach a steady state first.
+	minCallsBeforeFault = 5 * gapCallers
 )
 
-var errDiffer = errors.New("the servers' states differ, or aren't what the callers know")
+var errStateMismatch = errors.New("server states disagree with each other or with the client")
 
-// trial kills or stops the primary, and measures how long calls are held up. Where a server can
-// come back it is awaited; else the fleet is of no use afterwards.
-func (f *fleet) trial(ctx context.Context, k kind) (t trial, err error) {
+// trial kills or stops the primary and measures the interruption. It then waits for that server to
+// rejoin. A killed Raft server cannot rejoin, so its fleet cannot be reused.
+func (f *fleet) trial(ctx context.Context, k fault) (t trial, err error) {
 	warmUp := max(200*time.Millisecond, time.Duration(k.sessions)*gapThink)
 	_, before, err := f.burst(ctx, gapCallers, warmUp)
 	if err != nil {
@@ -47,7 +46,7 @@ func (f *fleet) trial(ctx context.Context, k kind) (t trial, err error) {
 	}
 	leader := before.leader()
 	var victim *child
-	if k.vanish {
+	if k.killClient {
 		if victim, err = f.startClient("victim"); err != nil {
 			return t, err
 		}
@@ -79,7 +78,7 @@ func (f *fleet) trial(ctx context.Context, k kind) (t trial, err error) {
 	if err != nil {
 		return t, err
 	}
-	if _, err := f.client.ask(ctx, command{Do: doMark, At: at}, askTimeout); err != nil {
+	if _, err := f.client.request(ctx, command{Do: doSetFaultTime, At: at}, requestTimeout); err != nil {
 		return t, err
 	}
 	e := end()
@@ -87,25 +86,25 @@ func (f *fleet) trial(ctx context.Context, k kind) (t trial, err error) {
 		return t, e.err
 	}
 	t.Gap = *e.Gap
-	if err := f.bringBack(k, leader); err != nil {
+	if err := f.revive(k, leader); err != nil {
 		return t, err
 	}
-	return t, f.judge(ctx, k, leader, at, &t)
+	return t, f.finishTrial(ctx, k, leader, at, &t)
 }
 
-// beginGap lets a client's callers call. The function that it returns waits for the answer; it may
-// be called twice.
-func (f *fleet) beginGap(ctx context.Context, client *child) func() gapAnswer {
-	answered := make(chan gapAnswer, 1)
+// beginGap starts a gap measurement in client. The returned function waits for the result and may
+// be called more than once.
+func (f *fleet) beginGap(ctx context.Context, client *child) func() gapResult {
+	answered := make(chan gapResult, 1)
 	go func() {
-		e, err := client.ask(ctx, command{Do: doGap, Callers: gapCallers, For: gapBound}, gapBound+askTimeout)
+		e, err := client.request(ctx, command{Do: doGap, Callers: gapCallers, For: gapBound}, gapBound+requestTimeout)
 		if err == nil && e.Gap == nil {
 			err = errors.New("no gap was measured")
 		}
-		answered <- gapAnswer{e, err}
+		answered <- gapResult{e, err}
 	}()
-	var a *gapAnswer
-	return func() gapAnswer {
+	var a *gapResult
+	return func() gapResult {
 		if a == nil {
 			got := <-answered
 			a = &got
@@ -114,38 +113,37 @@ func (f *fleet) beginGap(ctx context.Context, client *child) func() gapAnswer {
 	}
 }
 
-type gapAnswer struct {
+type gapResult struct {
 	event
 	err error
 }
 
-// awaitCalls returns when calls have been replied to.
+// awaitCalls waits until client has completed minCallsBeforeFault calls.
 func awaitCalls(ctx context.Context, client *child) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, quietTimeout, errors.New("the callers have no replies"))
+	ctx, cancel := context.WithTimeoutCause(ctx, settleTimeout, errors.New("timed out waiting for replies"))
 	defer cancel()
 	for {
-		e, err := client.ask(ctx, command{Do: doProgress}, askTimeout)
-		if err != nil || e.Calls >= gapLeast {
+		e, err := client.request(ctx, command{Do: doProgress}, requestTimeout)
+		if err != nil || e.Calls >= minCallsBeforeFault {
 			return err
 		}
-		if err := pause(ctx, pollEvery); err != nil {
+		if err := pause(ctx, pollInterval); err != nil {
 			return err
 		}
 	}
 }
 
-// resume continues a server. That fails only when it has ended.
+// resume sends SIGCONT to a server, which fails only if it has exited.
 func (f *fleet) resume(server int) { _ = f.servers[server].Continue() }
 
-// bringBack starts or continues the server that was killed or stopped, if it can come back: the
-// state of peers is in memory, and raft forbids that a member comes back which has forgotten its
-// votes.
-func (f *fleet) bringBack(k kind, leader int) error {
+// revive resumes or restarts the failed server. A killed Raft server stays down, because it has
+// lost its in-memory votes and cannot safely rejoin.
+func (f *fleet) revive(k fault, leader int) error {
 	switch {
 	case k.stop:
 		f.resume(leader)
 		return nil
-	case f.system.joins:
+	case f.system.raft:
 		return nil
 	}
 	<-f.servers[leader].Done
@@ -156,48 +154,50 @@ func (f *fleet) bringBack(k kind, leader int) error {
 	return err
 }
 
-// judge waits until all servers that are there are alike, and fills in where the time went.
-func (f *fleet) judge(ctx context.Context, k kind, leader int, at time.Time, t *trial) error {
-	there, accept := f, view.whole
-	if f.system.joins && !k.stop {
+// finishTrial waits for the live servers to converge, verifies their state, and fills in t's phases
+// and duplicates.
+func (f *fleet) finishTrial(ctx context.Context, k fault, leader int, at time.Time, t *trial) error {
+	live, accept := f, view.checkFormed
+	if f.system.raft && !k.stop {
 		rest := *f
 		rest.servers = append(append([]*child(nil), f.servers[:leader]...), f.servers[leader+1:]...)
-		there, accept = &rest, view.led
+		live, accept = &rest, view.checkLeader
 	}
 	known := f.expect.Adds + uint64(t.Gap.Calls)
-	ctx, cancel := context.WithTimeoutCause(ctx, startTimeout, errDiffer)
+	ctx, cancel := context.WithTimeoutCause(ctx, startTimeout, errStateMismatch)
 	defer cancel()
-	v, err := there.await(ctx, func(v view) error { return errors.Join(accept(v), v.alike(known)) })
+	v, err := live.await(ctx, func(v view) error { return errors.Join(accept(v), v.checkConverged(known)) })
 	if err != nil {
 		return err
 	}
 	for _, r := range v {
-		if o := r.Failover; o != nil && o.Opened.After(at) {
+		if o := r.Failover; o != nil && o.Serving.After(at) {
 			t.Detection, t.Election, t.Takeover = max(0, o.Suspected.Sub(at)), o.Elected.Sub(o.Suspected),
-				o.Opened.Sub(o.Elected)
-			t.Reply = max(0, at.Add(t.Gap.First).Sub(o.Opened))
+				o.Serving.Sub(o.Elected)
+			t.Reply = max(0, at.Add(t.Gap.FirstReply).Sub(o.Serving))
 		}
 	}
 	now := v[0].State
-	t.Twice = int64(now.Adds) - int64(known)
-	exactly := !f.system.joins && !k.vanish && t.Gap.Failed == 0 // every call was executed once, and nothing else was
-	if exactly && (t.Twice != 0 || now.Sum != f.expect.Sum+t.Gap.Sum) {
-		return fmt.Errorf("%w: %+v, and the callers know of %d calls", errDiffer, now, known)
+	t.Duplicates = int64(now.Adds) - int64(known)
+	exactly := !f.system.raft && !k.killClient && t.Gap.Failed == 0 // expect exactly-once execution
+	if exactly && (t.Duplicates != 0 || now.Sum != f.expect.Sum+t.Gap.Sum) {
+		return fmt.Errorf("%w: state is %+v after %d successful calls", errStateMismatch, now, known)
 	}
 	f.expect.Adds, f.expect.Sum = now.Adds, now.Sum
 	return nil
 }
 
-// led returns nil when one leads.
-func (v view) led() error {
-	return complain(v.leader() < 0, "nobody leads")
+// checkLeader returns nil if there is a leader.
+func (v view) checkLeader() error {
+	return errorIf(v.leader() < 0, "no leader")
 }
 
-// alike returns nil when all states are the same, and have so many calls at least.
-func (v view) alike(calls uint64) error {
+// checkConverged returns nil if all states are equal and include at least the given number of
+// calls.
+func (v view) checkConverged(calls uint64) error {
 	for i, r := range v {
 		if r.State != v[0].State || r.State.Adds < calls {
-			return fmt.Errorf("server %d has %+v, the first %+v, and the callers know of %d calls", i, r.State,
+			return fmt.Errorf("server %d has %+v, the first %+v, and the client completed %d calls", i, r.State,
 				v[0].State, calls)
 		}
 	}

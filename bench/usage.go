@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// usage is what a process has used since it began, or between two readings.
+// usage is a process's resource consumption since it started, or between two readings.
 type usage struct {
 	User       time.Duration `json:"user"`   // CPU
 	System     time.Duration `json:"system"` // CPU, in the kernel
@@ -18,7 +18,7 @@ type usage struct {
 	Flows      flows         `json:"flows"`
 }
 
-// readUsage reads this process's. It stops the world, so it isn't for the middle of a window.
+// readUsage returns this process's usage. It stops the world, so do not call it during a window.
 func readUsage(m *meter) (usage, error) {
 	var ru syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &ru); err != nil {
@@ -45,7 +45,7 @@ func (u usage) since(before usage) usage {
 	}
 }
 
-// plus adds what another process has used; who dialled whom isn't kept.
+// plus returns the sum of two usages, without the per-address traffic.
 func (u usage) plus(v usage) usage {
 	return usage{
 		User: u.User + v.User, System: u.System + v.System, Switches: u.Switches + v.Switches,
@@ -54,9 +54,9 @@ func (u usage) plus(v usage) usage {
 	}
 }
 
-// heldMemory is what this process's heap and stacks hold when it is idle.
-func heldMemory() uint64 {
-	for range stackHalvings { // each collection halves the stacks that are hardly used
+// liveMemory returns the size of the heap and stacks after garbage collection, in bytes.
+func liveMemory() uint64 {
+	for range stackHalvings { // each collection halves underused stacks
 		runtime.GC()
 	}
 	var mem runtime.MemStats
@@ -64,7 +64,8 @@ func heldMemory() uint64 {
 	return mem.HeapAlloc + mem.StackInuse
 }
 
-// peakMemory is the most memory that this process has had. (Getrusage's begins with its parent's.)
+// peakMemory returns the peak resident set size in bytes. Getrusage is unsuitable because it
+// inherits the parent's peak.
 func peakMemory() (kib uint64, err error) {
 	_, err = fmt.Sscan(firstLine("/proc/self/status", "VmHWM"), &kib)
 	return kib << 10, err

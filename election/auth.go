@@ -10,19 +10,18 @@ import (
 	"google.golang.org/grpc"
 )
 
-// login lets an etcd client log in once for all that it does, and again when etcd doesn't take the
-// token any more. The client itself logs in for each stream, of which a lease's renewal is one.
-// That costs etcd a tenth of a second of CPU, and an entry in its log: a few replicas would keep it
-// from renewing their leases in time.
+// tokenCache reuses an etcd auth token until etcd rejects it. clientv3 otherwise authenticates for
+// every stream, including each lease renewal. That costs etcd about 100 ms of CPU and a log entry,
+// so a few replicas would be enough to make renewals time out.
 type tokenCache struct {
 	clientv3.Auth
 
-	mu    sync.Mutex // guards what follows
+	mu    sync.Mutex // guards token
 	token *clientv3.AuthenticateResponse
 }
 
-// Authenticate implements clientv3.Auth. Those who ask at once, without a token, each log in: one
-// member of etcd may never answer.
+// Authenticate implements clientv3.Auth. Concurrent callers without a token authenticate
+// independently, so that one hung etcd member cannot block them all.
 func (c *tokenCache) Authenticate(ctx context.Context, name, password string) (*clientv3.AuthenticateResponse, error) {
 	c.mu.Lock()
 	token := c.token
@@ -39,7 +38,7 @@ func (c *tokenCache) Authenticate(ctx context.Context, name, password string) (*
 	return token, err
 }
 
-// sees forgets the token if an error says that it isn't taken.
+// dropTokenIfRejected clears the cached token if err shows that it is invalid. It returns err.
 func (c *tokenCache) dropTokenIfRejected(err error) error {
 	switch rpctypes.Error(err) {
 	case rpctypes.ErrInvalidAuthToken, rpctypes.ErrAuthOldRevision:
@@ -64,13 +63,13 @@ func (c *tokenCache) stream(ctx context.Context, desc *grpc.StreamDesc, conn *gr
 	return authStream{s, c}, nil
 }
 
-// loggedIn is a stream that was opened with the token.
+// authStream detects token rejections on a stream.
 type authStream struct {
 	grpc.ClientStream
 	tokens *tokenCache
 }
 
-// RecvMsg implements grpc.ClientStream. A watch is refused by a message.
+// RecvMsg implements grpc.ClientStream. etcd rejects a watch with a message rather than a status.
 func (s authStream) RecvMsg(m any) error {
 	err := s.tokens.dropTokenIfRejected(s.ClientStream.RecvMsg(m))
 	if w, ok := m.(*etcdserverpb.WatchResponse); ok && err == nil && w.GetCanceled() {

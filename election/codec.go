@@ -10,15 +10,15 @@ import (
 	"strings"
 )
 
-// What stands in the store. Values compared by a transaction have one spelling only: incarnations
-// are lower-case hexadecimal without leading zeros, and any other spelling is malformed.
+// Transactions compare stored values byte for byte, so each has one canonical encoding. An
+// incarnation is lower-case hexadecimal without leading zeros; any other form is malformed.
 
 const (
-	maxValue = 4096 // bytes of a value that is looked at
+	maxValue = 4096 // bytes per value
 	maxKeys  = 1024 // keys under one group's prefix
 )
 
-// keys are the keys of one group.
+// keys builds the etcd keys of one group.
 type keys struct {
 	prefix string
 }
@@ -33,24 +33,24 @@ func (k keys) inSync(name string) string  { return k.prefix + "insync/" + name }
 func (k keys) replica(name string) string { return k.prefix + "replicas/" + name }
 func (k keys) skip(entry string) string   { return k.prefix + "skip/" + entry }
 
-// An entry is one key's content, as far as it is looked at.
+// An entry is the value and metadata of one key.
 type entry struct {
 	value []byte // at most maxValue+1 bytes
 	mod   int64  // ModRevision
 	lease int64
 }
 
-// newEntry copies what it keeps, so that an oversized value doesn't stay in memory.
+// newEntry copies a bounded prefix of value, so that an oversized value is not retained.
 func newEntry(value []byte, mod, lease int64) entry {
 	return entry{value: slices.Clone(value[:min(len(value), maxValue+1)]), mod: mod, lease: lease}
 }
 
-// entries are one revision's content of a group, by full key.
+// entries holds a group's data at one revision, by full key.
 type entries map[string]entry
 
-// state decodes the entries. Malformed entries under replicas/ are left out and returned as
-// skipped; any other malformed entry is the error, since a view that lacks a primary or somebody in
-// sync is worse than none.
+// state decodes the entries. Malformed registrations are omitted and returned in skipped. Any other
+// malformed entry is an error, because a view that misses the primary or an in-sync member is
+// unsafe.
 func (k keys) state(all entries, revision int64) (s State, skipped []*MalformedError, err error) {
 	s.Revision = revision
 	for key, e := range all {
@@ -92,30 +92,25 @@ func malformed(key string, err error) *MalformedError {
 	return &MalformedError{Key: key, Reason: err.Error()}
 }
 
-// The JSON forms. Fields that are added later are ignored by older readers.
+// The stored JSON formats. Older readers ignore fields that are added later.
 type (
 	groupJSON struct {
-		ID       string `json:"id"` // hexadecimal: a JSON number holds 53 bits
-		Protocol uint32 `json:"protocol"`
-		Level    string `json:"level"`
-		// Durability is Group's, absent if it is empty.
+		ID         string `json:"id"` // hexadecimal: a JSON number holds 53 bits
+		Protocol   uint32 `json:"protocol"`
+		Level      string `json:"level"`
 		Durability string `json:"durability,omitempty"`
-		// Replaces is Group's, absent if it is empty.
-		Replaces string `json:"replaces,omitempty"`
-		// Recovered is Group's, absent if it is false.
-		Recovered bool `json:"recovered,omitempty"`
+		Replaces   string `json:"replaces,omitempty"`
+		Recovered  bool   `json:"recovered,omitempty"`
 	}
 	primaryJSON struct {
 		Name        string `json:"name"`
 		Incarnation string `json:"incarnation"`
-		// First is State's, absent if it is 0.
-		First uint64 `json:"first,omitempty"`
-		// Versions is State's, absent if it is empty.
-		Versions string `json:"versions,omitempty"`
+		First       uint64 `json:"first,omitempty"`
+		Versions    string `json:"versions,omitempty"`
 		// Epoch is written only by Repair. Without it the epoch is the key's ModRevision.
 		Epoch uint64 `json:"epoch,omitempty"`
 	}
-	// replicaJSON is what etcd's naming/endpoints writes, so that its tools and resolvers can read
+	// replicaJSON follows the format of etcd's naming/endpoints, so that etcd's resolvers can read
 	// it.
 	replicaJSON struct {
 		Op       int
@@ -157,8 +152,8 @@ func encodePrimary(r Replica, first uint64) string {
 }
 
 func encodeRepairedPrimary(s State) string {
-	return encode(primaryJSON{Name: s.Primary.Name, Incarnation: encodeHex(s.Primary.Incarnation), First: s.FirstOrderNum,
-		Versions: s.Versions, Epoch: s.Epoch})
+	return encode(primaryJSON{Name: s.Primary.Name, Incarnation: encodeHex(s.Primary.Incarnation),
+		First: s.FirstOrderNum, Versions: s.Versions, Epoch: s.Epoch})
 }
 
 // epoch returns the epoch of an entry of `primary`. It never exceeds the ModRevision, so the next
@@ -207,7 +202,7 @@ func decodeReplica(name string, value []byte) (Replica, error) {
 		return Replica{}, err
 	}
 	if j.Op != 0 {
-		return Replica{}, fmt.Errorf("its Op is %d", j.Op)
+		return Replica{}, fmt.Errorf("unsupported Op %d", j.Op)
 	}
 	m, err := decodeMember(name, j.Metadata.Incarnation)
 	if err != nil {
@@ -237,7 +232,7 @@ func encodeHex(n uint64) string { return strconv.FormatUint(n, 16) }
 func decodeHex(s string) (uint64, error) {
 	n, err := strconv.ParseUint(s, 16, 64)
 	if err != nil || encodeHex(n) != s {
-		return 0, fmt.Errorf("%.40q is no number in lower-case hexadecimal without leading zeros", s)
+		return 0, fmt.Errorf("%.40q is not lower-case hexadecimal without leading zeros", s)
 	}
 	return n, nil
 }

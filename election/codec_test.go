@@ -60,7 +60,7 @@ func TestStateRoundTrip(t *testing.T) {
 	}
 }
 
-// The spelling in the store is a contract with other versions and tools.
+// Other library versions and external tools depend on the stored format.
 func TestStoredFormat(t *testing.T) {
 	t.Parallel()
 	for got, want := range map[string]string{
@@ -76,7 +76,7 @@ func TestStoredFormat(t *testing.T) {
 		keysOf("g").inSync("a"):   "/understudy/g/insync/a",
 		keysOf("g").replica("a"):  "/understudy/g/replicas/a",
 		Member{"a", 255}.String(): "a#ff",
-		Member{}.String():         "nobody",
+		Member{}.String():         "none",
 	} {
 		if got != want {
 			t.Errorf("got %s, want %s", got, want)
@@ -135,7 +135,7 @@ func TestMalformedEntries(t *testing.T) {
 	}
 }
 
-// What decodes is valid, and encodes to something that decodes to the same.
+// Any value that decodes must survive an encode and decode round trip.
 func FuzzDecode(f *testing.F) {
 	f.Add("replicas/a", []byte(encodeReplica(Replica{Member: Member{"a", 255}, Addr: "h:1", PeerAddr: "h:2"})))
 	f.Add("insync/a", []byte("ff"))

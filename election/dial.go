@@ -11,32 +11,31 @@ import (
 	"google.golang.org/grpc/backoff"
 )
 
-// Dial returns an etcd client for NewEtcd: host:port endpoints, in plain text. It doesn't wait for
-// a connection, and fails only if endpoints can't be used at all. The client
+// Dial returns a plaintext etcd client for [NewEtcd]. Endpoints have the form host:port. Dial does
+// not wait for a connection and fails only if the endpoints are unusable. The client
 //
-//   - logs nothing,
-//   - doesn't follow the proxy environment variables,
-//   - never goes idle, and after an outage of any length tries to connect again at least once a second,
-//   - finds a connection dead when a ping after 10 s of silence isn't answered within 2 s, or, on Linux, when what was
-//     sent on it isn't acknowledged by the other host within 2 s,
-//   - refuses answers above 8 MiB,
-//   - logs in once, if it has a user, and again when etcd doesn't take the token any more.
+//   - logs nothing and ignores the proxy environment variables,
+//   - never goes idle, and tries to reconnect at least once a second,
+//   - pings after 10 s without traffic, and drops the connection if a ping (on Linux, any data) is
+//     not acknowledged within 2 s,
+//   - rejects responses larger than 8 MiB.
 //
-// A client made elsewhere works as well; it should be given the same settings.
+// NewEtcd accepts any etcd client, but these settings are recommended.
 func Dial(endpoints []string) (*clientv3.Client, error) { return DialAs(endpoints, nil, "", "") }
 
-// DialAs is Dial with TLS, unless that is nil, and as a user of etcd, unless username is empty.
+// DialAs is like [Dial], but uses TLS if tls is not nil and authenticates if username is not empty.
+// It authenticates on the first request and reuses the token until etcd rejects it. Unlike
+// clientv3.New, it therefore succeeds while etcd is unavailable.
 //
-// A replica's user needs the right to read and write the keys under /understudy/<group>/, as a
-// prefix, and no other; that of a client the right to read them. Leases need no right of their own.
-// Unlike clientv3.New, which asks for a token at once, DialAs doesn't fail while etcd is away.
+// A replica needs only read and write permission on the prefix /understudy/<group>/, and a client
+// only read permission. Leases need no extra permission.
 func DialAs(endpoints []string, tls *tls.Config, username, password string) (*clientv3.Client, error) {
 	if (username == "") != (password == "") {
-		return nil, errors.New("election: a user of etcd has a name and a password: one of them is empty")
+		return nil, errors.New("election: dial: etcd username and password must be set together")
 	}
 	token := ""
 	if username != "" {
-		token = "none yet" // New doesn't ask for one then; the first request does, since etcd doesn't take this one
+		token = "none yet" // an invalid token defers authentication from New to the first request
 	}
 	tokens := new(tokenCache)
 	client, err := clientv3.New(clientv3.Config{

@@ -1,39 +1,34 @@
-// Package election lets at most one replica of a group be primary in an epoch, and never forgets
-// who may be.
+// Package election elects at most one primary per epoch and durably records which replicas are
+// eligible.
 //
-// An epoch is the revision of the transaction that began it, so epochs only grow, across restarts
-// of every process. What is kept, per group, under /understudy/<group>/:
+// An epoch number is the revision of the transaction that started the epoch, so it keeps increasing
+// across restarts. Each group has these keys under /understudy/<group>/:
 //
-//	id               what the group was created with     no lease   Create (AddInSync, RemoveInSync and
-//	                                                                Handover put it again as it is, see AddInSync)
-//	primary          who is primary; its ModRevision     no lease   Create, Elect, Handover
-//	                 is the epoch
-//	insync/<name>    who may be elected                  no lease   Create, Elect, AddInSync, RemoveInSync, Handover
-//	replicas/<name>  who is alive, and where             lease      Register
-//	skip/<entry>     a poison entry to skip              no lease   Skip
-//	watermark        how far one journal is durable      no lease   SetWatermark
+//	key              content                             written by
+//	id               the Group record                    Create, AddInSync, RemoveInSync, Handover
+//	primary          the primary; ModRevision = epoch    Create, Elect, Handover
+//	insync/<name>    a member eligible for election      all of the above
+//	replicas/<name>  a live replica's address (leased)   Register
+//	skip/<entry>     a poison entry to skip              Skip
+//	watermark        how far one journal is durable      SetWatermark
 //
-// Repair rewrites the keys without a lease after a rollback. It keeps the epoch by recording
-// it in the value of `primary`, and advances the revision by writing a temporary key, `scratch`.
+// Repair rewrites the unleased keys after a rollback. It preserves the epoch by recording it in the
+// value of `primary`, and advances the revision by writing a temporary key, `scratch`.
 //
-// A replica registers, then either creates the group or waits to be taken in sync by its primary;
-// when the primary is gone, those in sync stand for election:
+// A replica registers, then either creates the group or waits for the primary to add it to the
+// in-sync set. When the primary fails, the in-sync replicas campaign:
 //
 //	e := election.NewEtcd(client, "greeter")
 //	self, err := e.Register(ctx, me, election.Member{})
-//	epoch, err := e.Create(ctx, group, self)            // ErrExists: somebody else did
+//	epoch, err := e.Create(ctx, group, self)            // ErrExists: join the group instead
 //	state, err := e.Read(ctx)
-//	epoch, err = e.Elect(ctx, self, state.Epoch, false) // ErrLost: somebody else was faster
+//	epoch, err = e.Elect(ctx, self, state.Epoch, false) // ErrElectionLost: another replica won
 //
-// An etcd client asks its members in turn, and one of them may accept what it is asked and never
-// answer. So NewEtcd asks again what isn't answered within 100 ms, transactions too: of their
-// copies at most one takes place, and where it isn't known which, the outcome is unknown as ever.
+// A registration lease is only a liveness hint. Safety depends on the epoch that every message
+// carries and on the primary periodically rereading `primary`.
 //
-// A lease is only a hint of who is alive: being primary rests on the epoch that every message
-// carries, and on reading `primary` anew, never on a lease.
-//
-// Two implementations keep one contract, which package electiontest checks: NewEtcd, and package
-// memory for tests in virtual time.
+// [NewEtcd] is the production implementation, and package memory is for tests in virtual time.
+// Package electiontest checks both against the same contract.
 package election
 
 import (
@@ -48,27 +43,27 @@ import (
 	"unicode/utf8"
 )
 
-// A Member is one incarnation of one replica: a name outlives processes, each start is a new
-// incarnation. The zero Member means nobody.
+// A Member is one incarnation of a replica. The name persists across restarts, and each start is a
+// new incarnation. The zero value means no member.
 type Member struct {
-	// Name is what ValidName accepts.
+	// Name must satisfy ValidName.
 	Name string
-	// Incarnation tells the starts of one name apart. Chosen at random at each start; never 0.
+	// Incarnation is a random, nonzero number chosen at each start.
 	Incarnation uint64
 }
 
-// IsZero reports whether m is nobody.
+// IsZero reports whether m is the zero Member.
 func (m Member) IsZero() bool { return m == Member{} }
 
-// String returns name#incarnation, with the incarnation in hexadecimal as it stands in the store.
+// String returns name#incarnation, with the incarnation in hexadecimal, or "none" if m is zero.
 func (m Member) String() string {
 	if m.IsZero() {
-		return "nobody"
+		return "none"
 	}
 	return m.Name + "#" + strconv.FormatUint(m.Incarnation, 16)
 }
 
-// Validate returns an *InvalidError unless m can stand in the store.
+// Validate returns an *InvalidError if the name is invalid or the incarnation is 0.
 func (m Member) Validate() error {
 	if err := ValidName(m.Name); err != nil {
 		return err
@@ -79,32 +74,34 @@ func (m Member) Validate() error {
 	return nil
 }
 
-// A Replica is a registered member and where it is reached.
+// A Replica is a registered member with its addresses and capabilities.
 type Replica struct {
 	Member
 	// Addr is the host:port that clients dial. Never empty.
 	Addr string
 	// PeerAddr is the host:port that other replicas dial.
 	PeerAddr string
-	// Host tells machines, and network namespaces, apart: a loopback address is the same place on
-	// the same Host only. Empty: not known. At most 128 bytes.
+	// Host identifies the machine and network namespace, which is the scope of a loopback address.
+	// It has at most 128 bytes and is empty if unknown.
 	Host string
-	// Was is an earlier incarnation of the same name, whose state this one has from its disk: it is
-	// that one's heir, and may be elected in its place. 0: it has none.
+	// RecoveredFrom is the earlier incarnation whose state the replica recovered from disk, or 0.
+	// The replica inherits that incarnation's eligibility for election.
 	RecoveredFrom uint64
-	// Passive says that it executes nothing as a backup: so it is elected only if nobody else is.
+	// Passive is set if the replica does not execute requests as a backup. Such a replica is
+	// elected only as a last resort.
 	Passive bool
-	// Versions are the service's version that it runs, and those that do the same as that one,
-	// separated by commas. At most 1024 bytes.
+	// Versions is a comma-separated list of the replica's service version and the versions that
+	// behave identically. At most 1024 bytes.
 	Versions string
-	// Protocol is the newest number of the protocol that it speaks, besides the one before; 0: it
-	// isn't known.
+	// Protocol is the newest protocol version that the replica supports, or 0 if unknown. The
+	// replica also supports the preceding version.
 	Protocol uint32
 }
 
-// Is reports whether r is m, or its heir.
+// Is reports whether r is m or has recovered m's state from disk.
 func (r Replica) Is(m Member) bool {
-	return r.Name == m.Name && (r.Incarnation == m.Incarnation || r.RecoveredFrom != 0 && r.RecoveredFrom == m.Incarnation)
+	return r.Name == m.Name &&
+		(r.Incarnation == m.Incarnation || r.RecoveredFrom != 0 && r.RecoveredFrom == m.Incarnation)
 }
 
 // Validate returns an *InvalidError unless r can be registered.
@@ -127,38 +124,35 @@ func (r Replica) Validate() error {
 	return validText("peer address", r.PeerAddr, maxAddr)
 }
 
-// A Group is what a group was created with. It never changes, but for its Level and its
-// Protocol.
+// A Group holds the settings fixed when a group is created. Only Level and Protocol can change.
 type Group struct {
-	// ID is random and never 0. Another ID means another store, or one restored from nothing.
+	// ID is random and nonzero. A different ID under the same name means the group was re-created.
 	ID uint64
-	// Protocol is the number of the protocol that the group's members speak with each other and
-	// with clients; 0: none is recorded. A Handover may raise it.
+	// Protocol is the active protocol version, or 0 if none is recorded. Handover can raise it.
 	Protocol uint32
-	// Level is the group's level of replication; a Handover may change it. At most 128 bytes.
+	// Level is the replication level. Handover can change it. At most 128 bytes.
 	Level string
-	// Durability is what each replica promises of its disk; empty: nothing. At most 128 bytes.
+	// Durability is the journal durability required of each replica, if any. At most 128 bytes.
 	Durability string
-	// Replaces names the groups whose place this one has taken, by an operator's act and without
-	// their state: their ids as in the store, the newest first, separated by commas; at most 16.
-	// Empty for a group that is the first of its name.
+	// Replaces lists up to 16 earlier groups of this name that an operator replaced, discarding
+	// their state. It holds comma-separated hexadecimal IDs, newest first.
 	Replaces string
-	// Recovered reports whether the group started from a journal of its predecessor, and so has
-	// that group's state and sessions after all.
+	// Recovered reports whether the group started from its predecessor's journal, and therefore
+	// kept that group's state and sessions.
 	Recovered bool
 }
 
-// maxReplaces bounds how many groups a group names that it replaces.
+// maxReplaces is the maximum number of IDs in Group.Replaces.
 const maxReplaces = 16
 
-// Raised returns g with what a Handover changes of it: the fields of by that aren't zero.
+// Raised returns g with Level and Protocol overridden by the nonzero values in by.
 func (g Group) Raised(by Group) Group {
 	g.Level, g.Protocol = cmp.Or(by.Level, g.Level), cmp.Or(by.Protocol, g.Protocol)
 	return g
 }
 
-// Replacing returns g as the group that takes the place of another one, known by its id and, if its
-// record was found, by that.
+// Replacing returns g marked as the replacement of the group with the given ID. If record describes
+// that group, g also inherits its Replaces list.
 func (g Group) Replacing(id uint64, record Group) Group {
 	ids := []string{encodeHex(id)}
 	if record.ID == id && record.Replaces != "" {
@@ -168,7 +162,7 @@ func (g Group) Replacing(id uint64, record Group) Group {
 	return g
 }
 
-// HasReplaced reports whether g has taken the place of the group with this id.
+// HasReplaced reports whether g.Replaces contains id.
 func (g Group) HasReplaced(id uint64) bool {
 	return g.Replaces != "" && slices.Contains(strings.Split(g.Replaces, ","), encodeHex(id))
 }
@@ -190,20 +184,20 @@ func (g Group) Validate() error {
 	replaces := strings.Split(g.Replaces, ",")
 	if len(replaces) > maxReplaces {
 		return &InvalidError{Field: "replaced groups",
-			Reason: fmt.Sprintf("are %d, at most %d are allowed", len(replaces), maxReplaces)}
+			Reason: fmt.Sprintf("got %d, at most %d are allowed", len(replaces), maxReplaces)}
 	}
 	for _, id := range replaces {
 		if n, err := decodeHex(id); err != nil || n == 0 || n == g.ID {
-			return &InvalidError{Field: "replaced group", Reason: fmt.Sprintf("%.40q can't be one", id)}
+			return &InvalidError{Field: "replaced group", Reason: fmt.Sprintf("%.40q is not another group's ID", id)}
 		}
 	}
 	return nil
 }
 
-// A State is one linearizable view of a group, all of one revision. The caller owns it.
+// A State is a linearizable view of a group at one revision. The caller owns it.
 type State struct {
-	// Revision is the store's revision of this view. A lower one than seen before means a store
-	// that was replaced or restored.
+	// Revision is the store revision of this view. It decreases only if the store was replaced or
+	// restored from a backup.
 	Revision int64
 	// Group is zero when the group doesn't exist yet.
 	Group Group
@@ -211,40 +205,38 @@ type State struct {
 	Primary Member
 	// Epoch is the ModRevision of `primary`, unless Repair has set it; 0 when there is none.
 	Epoch uint64
-	// First is the first place of the epoch, as the former primary has promised who handed over to
-	// this one (Handover); 0 when the primary was elected.
+	// FirstOrderNum is the epoch's first order number as set by Handover, or 0 after an election.
 	FirstOrderNum uint64
-	// Versions are those of the primary, as it was registered.
+	// Versions is the primary's Replica.Versions.
 	Versions string
-	// Fence is the ModRevision of `id`: it grows with each change of InSync by AddInSync or
-	// RemoveInSync, and with each Handover. 0 when there is no group.
+	// InSyncRevision is the ModRevision of `id`, or 0 if there is no group. It increases with every
+	// AddInSync, RemoveInSync and Handover.
 	InSyncRevision int64
-	// InSync are those who may be elected, and the primary itself, sorted by name.
+	// InSync lists the primary and the members eligible for election, sorted by name.
 	InSync []Member
-	// Replicas are those alive under their lease, sorted by name.
+	// Replicas lists the replicas with a live registration, sorted by name.
 	Replicas []Replica
 	// Skipped lists the IDs of the entries that replicas must not execute, sorted. See
 	// Election.Skip.
 	Skipped []string
-	// Watermark is the last one that was set, or zero. Its member may no longer be in sync.
+	// Watermark is the most recent watermark, or zero. Its member may no longer be in sync.
 	Watermark Watermark
-	// Suspect says why the store isn't believed now: all else is what it said before. Nil: it is
-	// believed. No election of this package's sets it: who remembers what it has read does.
+	// StoreError, if not nil, explains why the store is considered stale; the other fields then
+	// hold the last valid view. It is set by wrappers that detect rollbacks, never by this package.
 	StoreError error
 }
 
-// IsDown reports whether there is a group, none of whose members that are in sync is alive, nor an
-// heir of one.
+// IsDown reports whether the group exists but no registered replica is eligible for election.
 func (s State) IsDown() bool {
 	return !s.Group.IsZero() && !slices.ContainsFunc(s.Replicas, s.Eligible)
 }
 
-// MayStand reports whether a replica is in sync, or the heir of one that is: then it may be
-// elected.
+// Eligible reports whether r can be elected: it is in sync, or has recovered the state of an
+// in-sync member.
 func (s State) Eligible(r Replica) bool { return slices.ContainsFunc(s.InSync, r.Is) }
 
-// MayHandOver returns why the primary of s can't make a member primary by a Handover, which needs
-// no store to say so.
+// CheckHandover checks the preconditions of Election.Handover against s, without accessing the
+// store.
 func (s State) CheckHandover(to Member, first uint64, raise Group) error {
 	if err := to.Validate(); err != nil {
 		return err
@@ -255,7 +247,7 @@ func (s State) CheckHandover(to Member, first uint64, raise Group) error {
 	r, ok := s.Replica(to.Name)
 	switch {
 	case first == 0:
-		return &InvalidError{Field: "first place", Reason: "is 0"}
+		return &InvalidError{Field: "first order number", Reason: "is 0"}
 	case s.Epoch == 0:
 		return ErrDeposed
 	case to == s.Primary:
@@ -291,7 +283,8 @@ func (s State) CheckRepair(want State) error {
 	return cmp.Or(want.Group.Validate(), validText("versions", want.Versions, maxVersions))
 }
 
-// speaks returns ErrOutdated unless all who are in sync, or registered, speak a protocol.
+// checkProtocol returns ErrOutdated unless every in-sync or registered replica is known to support
+// the protocol version.
 func (s State) checkProtocol(protocol uint32) error {
 	if protocol == 0 {
 		return nil
@@ -310,7 +303,7 @@ func (s State) checkProtocol(protocol uint32) error {
 	if old == nil {
 		return nil
 	}
-	return fmt.Errorf("%w %d, or aren't registered: %s", ErrOutdated, protocol, strings.Join(old, ", "))
+	return fmt.Errorf("%w %d or are not registered: %s", ErrOutdated, protocol, strings.Join(old, ", "))
 }
 
 // IsInSync reports whether this incarnation of m is in sync.
@@ -323,7 +316,7 @@ func (s State) IsInSync(m Member) bool {
 	return false
 }
 
-// Replica returns the replica registered under name, whichever incarnation it is.
+// Replica returns the replica registered under name, regardless of its incarnation.
 func (s State) Replica(name string) (Replica, bool) {
 	for _, r := range s.Replicas {
 		if r.Name == name {
@@ -333,83 +326,77 @@ func (s State) Replica(name string) (Replica, bool) {
 	return Replica{}, false
 }
 
-// An Election is one group's place in the store, as one process sees it. Its methods may run
-// concurrently.
+// An Election is one process's handle to a group's record in the store. Its methods are safe for
+// concurrent use.
 //
-// A store that is away never blocks a method past the end of its context; without a deadline a
-// method may wait as long as the store is away. An error that satisfies IsUnknown says that the
-// transaction may have taken place, or may still: see each method for what to do. Any other error
-// says that it did not and will not.
+// While the store is unavailable, a method may block until its context is done. An error that
+// satisfies [IsUnknown] means that the transaction may have committed or may commit later; each
+// method describes how to resolve this. After any other error the transaction never commits.
 type Election interface {
-	// Read returns a linearizable view. A *MalformedError names the key that can't be understood;
-	// malformed keys under replicas/ are left out of the view instead, with a log entry.
+	// Read returns a linearizable view. Malformed keys under replicas/ are logged and omitted. Any
+	// other malformed key results in a *MalformedError.
 	Read(ctx context.Context) (State, error)
 
-	// Primary is the linearizable read that R10 counts authority from: nobody else was primary when
-	// the call began, if it returns this member. It reads one key and is cheap enough to be called
-	// every 250 ms. Without a group it returns the zero Member, 0 and nil.
+	// Primary returns the primary and its epoch, or zero values if there is no group. The read is
+	// linearizable, so a primary can renew its lease from the time the call started. It reads one
+	// key and is cheap enough to call every 250 ms.
 	Primary(ctx context.Context) (primary Member, epoch uint64, err error)
 
-	// Register publishes r under a lease, which is kept alive until the registration is closed or
-	// lost; ctx bounds only the call. It fails with a *NameTakenError while another incarnation
-	// holds the name, unless that holder is displaces: then one transaction replaces it, and the
-	// holder's registration is lost. (The caller has found displaces dead; a zero displaces
-	// displaces nobody.) The same incarnation may register again, as after an unknown outcome: the
-	// newest registration counts.
+	// Register publishes r under a lease that is renewed until the registration is closed or lost;
+	// ctx bounds only the call. If another incarnation holds the name, Register returns a
+	// *NameTakenError, unless that incarnation is displaces, which the caller has found to be dead.
+	// It is then replaced atomically and its registration is lost. The same incarnation may
+	// register again, for example after an unknown outcome; the newest registration wins.
 	Register(ctx context.Context, r Replica, displaces Member) (Registration, error)
 
-	// Create makes the group in one transaction: `id`, `primary` = self, `insync/<self>`. It
-	// returns the epoch, which is the transaction's revision. ErrExists when there is a group,
-	// unless g.Replaces begins with its id: then g takes its place, and nobody of it stays in sync;
-	// ErrAlive while one of them is registered. ErrNotRegistered when self is not alive under its
-	// lease. After an unknown outcome, Read: if State.Group is g, the group was made.
+	// Create atomically creates the group with self as its primary and only in-sync member, and
+	// returns the first epoch. If a group exists, Create returns ErrExists, unless g.Replaces
+	// starts with its ID. In that case g replaces it, or Create returns ErrAlive if an in-sync
+	// member is still registered. It returns ErrNotRegistered if the lease of self has expired.
+	//
+	// After an unknown outcome, call Read: the group was created if State.Group equals g.
 	Create(ctx context.Context, g Group, self Registration) (epoch uint64, err error)
 
-	// Elect is R8: in one transaction, if there is `id`, `primary` still has ModRevision seen,
-	// insync/<self> holds this incarnation, and replicas/<self> is alive under this registration's
-	// lease, it puts `primary` = self and deletes insync/<former primary>, unless it keeps that. It
-	// returns the new epoch, which is the transaction's revision.
+	// Elect atomically makes self the primary, removes the former primary from the in-sync set
+	// unless keepFormer is set, and returns the new epoch. If self is eligible only through
+	// Replica.RecoveredFrom, it replaces that incarnation in the set and removes no other member,
+	// because the others may also recover and must be consulted.
 	//
-	// If insync/<self> holds the incarnation whose heir this one is (Replica.Was), it puts this one
-	// there, and deletes nobody: who has died may come back, too, and has to be asked (D5, D6).
+	// Elect returns ErrElectionLost if the epoch is no longer seen or there is no group,
+	// ErrNotInSync if self is not eligible, ErrNotRegistered if the lease of self has expired (see
+	// Registration), and ErrPrimary if self is already the primary.
 	//
-	// ErrLost: `primary` has changed since it was seen, or there is no group. ErrNotInSync: self
-	// may not be elected. ErrNotRegistered: self is not alive under its lease (which comes back by
-	// itself; see Registration). ErrPrimary: self already is the primary.
-	//
-	// After an unknown outcome, Read: State.Primary is self, in an epoch above seen, if and only if
-	// the transaction took place (and nobody was elected since). While it isn't, the transaction
-	// may still take place, unless Elect with the same seen is called again: then at most one of
-	// them does, and ErrLost says to Read.
+	// After an unknown outcome, call Read. Barring a later election, the transaction has committed
+	// if and only if self is the primary of an epoch above seen. Otherwise it may still commit.
+	// Retrying with the same seen is safe: at most one attempt commits. Read again on
+	// ErrElectionLost.
 	Elect(ctx context.Context, self Registration, seen uint64, keepFormer bool) (epoch uint64, err error)
 
-	// AddInSync is half of R13: it puts insync/<m>, if `primary` still has ModRevision epoch (else
-	// ErrDeposed) and replicas/<m> is registered with that incarnation (else ErrNotRegistered).
-	// Another incarnation of the same name is replaced. Adding a member that is there is nil.
+	// AddInSync adds m to the in-sync set, replacing any other incarnation of its name. It is
+	// idempotent. It returns ErrDeposed if epoch is not current and ErrNotRegistered if m is not
+	// registered.
 	//
-	// After an unknown outcome m may be in sync, now or later, until the next AddInSync or
-	// RemoveInSync of any member returns nil: from then on the unknown transaction can't take place
-	// any more. So count m as in sync until RemoveInSync(m) has returned nil.
+	// After an unknown outcome the transaction can commit until the next successful AddInSync or
+	// RemoveInSync of any member. Treat m as in sync until RemoveInSync(m) has succeeded.
 	AddInSync(ctx context.Context, epoch uint64, m Member) error
 
-	// RemoveInSync is the other half of R13: it deletes insync/<m>, if `primary` still has
-	// ModRevision epoch (else ErrDeposed). Only that incarnation is removed; removing an absent one
-	// is nil. The primary can't remove itself (ErrPrimary). After an unknown outcome m counts as in
-	// sync, see AddInSync.
+	// RemoveInSync removes exactly the incarnation m from the in-sync set, if present. It returns
+	// ErrDeposed if epoch is not current and ErrPrimary if m is the primary. After an unknown
+	// outcome, treat m as in sync; see AddInSync.
 	RemoveInSync(ctx context.Context, epoch uint64, m Member) error
 
-	// Handover is R14: the primary makes another member primary, in one transaction, and nothing is
-	// read before it: seen is a view that names the primary. If `primary` is as it was then (else
-	// ErrDeposed), and so are who is in sync and to's registration (else ErrMoved: look again),
-	// among them this incarnation of to, which is registered (else ErrNotInSync,
-	// ErrNotRegistered), it puts `primary` = to, with first, which isn't 0. The former primary
-	// stays in sync, unless it leaves. Of the group it changes what raise has, its Level or its
-	// Protocol; ErrOutdated names who doesn't speak that. It returns the new epoch, which is the
-	// transaction's revision. Nobody can hand over to himself (ErrPrimary).
+	// Handover makes to the primary in one transaction, without a prior read, and returns the new
+	// epoch. first is that epoch's first order number and must not be 0. The former primary stays
+	// in sync unless removeFormer is set. A nonzero Level or Protocol in raise replaces the
+	// group's.
 	//
-	// After an unknown outcome it may have taken place, or may still, until an AddInSync or
-	// RemoveInSync in the same epoch returns nil: then it hasn't, and never will. ErrDeposed from
-	// one of these says that somebody else is primary, by this or by an election.
+	// Handover returns ErrDeposed if the epoch has changed since seen, and ErrStaleView if the
+	// in-sync set or the successor's registration has (read again and retry). An unsuitable
+	// successor results in ErrNotInSync, ErrNotRegistered or ErrPrimary, and an unsupported
+	// protocol in ErrOutdated.
+	//
+	// To resolve an unknown outcome, call AddInSync or RemoveInSync in the same epoch. If that
+	// succeeds, the handover never commits. ErrDeposed means that the handover or an election did.
 	Handover(
 		ctx context.Context, seen State, to Member, first uint64, removeFormer bool, raise Group,
 	) (epoch uint64, err error)
@@ -420,72 +407,71 @@ type Election interface {
 	// is an *InvalidError. Skip is idempotent; retry it after an unknown outcome.
 	Skip(ctx context.Context, entry string, skip bool) error
 
-	// SetWatermark replaces State.Watermark, and changes neither the epoch nor the fence. It
-	// returns ErrNotInSync unless w.Member is in sync. Retry it after an unknown outcome.
+	// SetWatermark replaces State.Watermark without changing Epoch or InSyncRevision. It returns
+	// ErrNotInSync unless w.Member is in sync. Retry it after an unknown outcome.
 	SetWatermark(ctx context.Context, w Watermark) error
 
-	// Repair replaces seen, the group's record in a store that was rolled back, with the Group,
-	// Primary, Epoch, First, Versions, InSync and Skipped of want, in one transaction. It first
-	// advances the store to want.Revision, so the new fence is above that. The caller must know
+	// Repair atomically replaces seen, the group's record in a store that was rolled back, with the
+	// Group, Primary, Epoch, FirstOrderNum, Versions, InSync and Skipped of want. It first advances
+	// the store to want.Revision, so the new InSyncRevision is above that. The caller must know
 	// that want is the group's latest record.
 	//
-	// It returns ErrMoved if the epoch or the fence has changed since seen, and the errors of
-	// State.CheckRepair. After an unknown outcome, Read and call it again if necessary.
+	// It returns ErrStaleView if Epoch or InSyncRevision has changed since seen, and the errors of
+	// State.CheckRepair. After an unknown outcome, call Read and retry if necessary.
 	Repair(ctx context.Context, seen, want State) error
 
-	// Watch sends a State for every change until ctx ends, then closes the channel. The first State
-	// comes at once (without a group too). States are coalesced: a slow receiver misses some in
-	// between, never the newest. Watch survives compaction and loss of the connection: it lists
-	// again. While the store is away, or holds a malformed key, nothing comes; a State therefore
-	// says what was, not what is. Revisions go back only if the store's did.
+	// Watch sends the current State, even if there is no group, and then one per change. It closes
+	// the channel when ctx is done. A slow receiver may miss intermediate states but never the
+	// latest. Watch survives compaction and reconnects. It sends nothing while the store is
+	// unavailable or holds a malformed key, so a State may be outdated. Revisions decrease only if
+	// the store was rolled back.
 	Watch(ctx context.Context) <-chan State
 }
 
-// A Registration is one replica's entry among those alive. Its methods may run concurrently.
+// A Registration advertises one live replica. Its methods are safe for concurrent use.
 //
-// A lease that merely expired (store away, process paused) is replaced by registering the same
-// incarnation under a new lease, by itself, with backoff. Meanwhile Create and Elect return
+// If the lease expires, for example during a store outage or a process pause, the same incarnation
+// is registered again automatically, with backoff. Until then Create and Elect return
 // ErrNotRegistered.
 type Registration interface {
-	// Replica returns what was registered.
+	// Replica returns the registered replica.
 	Replica() Replica
-	// Lost is closed when this registration can't come back: another incarnation took the name
-	// after it, or it was closed. One that a restored store has under the name from before doesn't
-	// count: this one waits for its lease's end.
+	// Lost is closed when the registration ends permanently, because it was closed or a later
+	// incarnation took the name. If a restored store contains an older holder of the name, the
+	// registration waits for that lease to expire instead.
 	Lost() <-chan struct{}
-	// Err says why it is lost: a *NameTakenError, or ErrClosed. It is nil while Lost is open.
+	// Err returns nil until Lost is closed, and then a *NameTakenError or ErrClosed.
 	Err() error
-	// Close withdraws the registration (it revokes the lease) within ctx, and stops its goroutines
-	// even if ctx has ended. A lease that could not be revoked expires by itself; the error then
-	// says so. Closing twice is nil.
+	// Close revokes the lease and stops renewing it. If revocation fails or ctx is done, Close
+	// returns an error and leaves the lease to expire. Later calls return nil.
 	Close(ctx context.Context) error
 }
 
-// Errors of an Election. Test with errors.Is.
+// Errors returned by an Election. Test for them with errors.Is.
 var (
-	// ErrExists: the group was created before.
-	ErrExists = errors.New("election: the group exists")
-	// ErrLost: somebody else was elected since the epoch that was seen.
-	ErrElectionLost = errors.New("election: the primary has changed since it was seen")
-	// ErrNotInSync: this incarnation may not be elected.
+	// ErrExists means that the group has already been created.
+	ErrExists = errors.New("election: group already exists")
+	// ErrElectionLost means that the epoch passed to Elect is no longer current.
+	ErrElectionLost = errors.New("election: lost: the primary has changed")
+	// ErrNotInSync means that the incarnation is not in the in-sync set.
 	ErrNotInSync = errors.New("election: not in sync")
-	// ErrNotRegistered: this incarnation isn't alive under its lease now.
+	// ErrNotRegistered means that the incarnation has no live registration.
 	ErrNotRegistered = errors.New("election: not registered")
-	// ErrMoved: who is in sync, or a registration, has changed since it was seen.
-	ErrStaleView = errors.New("election: who is in sync, or registered, has changed since it was seen")
-	// ErrDeposed: the epoch in whose name a change was asked for is over.
-	ErrDeposed = errors.New("election: deposed, the epoch is over")
-	// ErrPrimary: that can't be done by, or to, the primary itself.
-	ErrPrimary = errors.New("election: is the primary")
-	// ErrAlive: a group can't be replaced while one of its members that are in sync is registered.
-	ErrAlive = errors.New("election: the group is alive: somebody in sync is registered")
-	// ErrOutdated: not all replicas speak the protocol that is to be in force; those are named.
-	ErrOutdated = errors.New("election: these replicas don't speak protocol")
-	// ErrClosed: the registration was closed.
+	// ErrStaleView means that the group has changed since the given State was read.
+	ErrStaleView = errors.New("election: stale view: the in-sync set or a registration has changed")
+	// ErrDeposed means that the caller's epoch is no longer current.
+	ErrDeposed = errors.New("election: deposed: the epoch has ended")
+	// ErrPrimary means that the operation does not apply to the current primary.
+	ErrPrimary = errors.New("election: member is the primary")
+	// ErrAlive means that the group cannot be replaced because an in-sync member is registered.
+	ErrAlive = errors.New("election: the group is alive: an in-sync replica is registered")
+	// ErrOutdated is wrapped by an error that lists the replicas blocking a protocol upgrade.
+	ErrOutdated = errors.New("election: replicas do not support protocol")
+	// ErrClosed means that the registration was closed.
 	ErrClosed = errors.New("election: registration closed")
 )
 
-// A NameTakenError says that another incarnation holds the name.
+// A NameTakenError reports that another incarnation is registered under the name.
 type NameTakenError struct {
 	Holder Replica
 
@@ -493,11 +479,11 @@ type NameTakenError struct {
 }
 
 func (e *NameTakenError) Error() string {
-	return fmt.Sprintf("election: the name %q is taken by %v at %q: several replicas on one machine need names "+
-		"(replica.Name)", e.Holder.Name, e.Holder.Member, e.Holder.Addr)
+	return fmt.Sprintf("election: the name %q is taken by %v at %q; give each replica a unique name "+
+		"(replica.WithName)", e.Holder.Name, e.Holder.Member, e.Holder.Addr)
 }
 
-// An UnknownError says that a transaction may have taken place, or may still.
+// An UnknownOutcomeError reports that a transaction may have committed or may commit later.
 type UnknownOutcomeError struct {
 	// Op is the method that failed, in lower case.
 	Op  string
@@ -508,16 +494,16 @@ func (e *UnknownOutcomeError) Error() string {
 	return fmt.Sprintf("election: %s: outcome unknown: %v", e.Op, e.Err)
 }
 
-// Unwrap returns the cause: a deadline, a lost connection.
+// Unwrap returns the cause, such as a timeout or a lost connection.
 func (e *UnknownOutcomeError) Unwrap() error { return e.Err }
 
-// IsUnknown reports whether err leaves open if the transaction took place.
+// IsUnknown reports whether err is or wraps an *UnknownOutcomeError.
 func IsUnknown(err error) bool {
 	var unknown *UnknownOutcomeError
 	return errors.As(err, &unknown)
 }
 
-// A MalformedError names a key of the store whose value can't be understood.
+// A MalformedError reports a key in the store whose value cannot be decoded.
 type MalformedError struct {
 	Key    string
 	Reason string
@@ -527,7 +513,7 @@ func (e *MalformedError) Error() string {
 	return fmt.Sprintf("election: malformed key %q: %s", e.Key, e.Reason)
 }
 
-// An InvalidError names an argument that the store can't hold. Nothing was sent.
+// An InvalidError reports an invalid argument. No request was sent to the store.
 type InvalidError struct {
 	Field  string
 	Reason string
@@ -537,16 +523,15 @@ func (e *InvalidError) Error() string {
 	return fmt.Sprintf("election: invalid %s: %s", e.Field, e.Reason)
 }
 
-// What the store holds is bounded, so that reading it is.
+// Limits on stored fields, which bound the size of a read.
 const (
 	maxName     = 128  // bytes of a name
 	maxAddr     = 512  // bytes of an address
 	maxVersions = 1024 // bytes of the versions of a replica
 )
 
-// ValidName returns an *InvalidError unless name may be that of a replica or of a group: 1 to 128
-// bytes of printable UTF-8 without '/', and without '?', '#' and '%', which mean something else in
-// the target that ends with the name.
+// ValidName returns an *InvalidError unless name is a valid replica or group name: 1 to 128 bytes
+// of printable UTF-8 without '/', '?', '#' or '%', which are reserved in target URLs.
 func ValidName(name string) error {
 	if name == "" {
 		return &InvalidError{Field: "name", Reason: "is empty"}
@@ -570,7 +555,7 @@ func validText(field, s string, limit int) error {
 	}
 	for _, r := range s {
 		if !unicode.IsPrint(r) {
-			return &InvalidError{Field: field, Reason: fmt.Sprintf("contains the unprintable %q", r)}
+			return &InvalidError{Field: field, Reason: fmt.Sprintf("contains unprintable character %q", r)}
 		}
 	}
 	return nil

@@ -19,8 +19,8 @@ import (
 	"github.com/understudy-rpc/understudy/internal/logs"
 )
 
-// DefaultTTL is how long a replica counts as alive after its last word to etcd. It is the least
-// that etcd grants with its own default timings.
+// DefaultTTL is the default lifetime of a registration lease. It is the minimum that etcd grants
+// with its default settings.
 const DefaultTTL = 2 * time.Second
 
 // An EtcdOption configures NewEtcd.
@@ -32,16 +32,19 @@ func WithTTL(ttl time.Duration) EtcdOption {
 	return func(e *etcd) { e.ttl = max((ttl + time.Second - 1).Truncate(time.Second), time.Second) }
 }
 
-// WithLogger sets where malformed keys, lost leases and broken watches are reported. Default:
-// nowhere. Its handler is called in a goroutine of its own; one that is too slow loses lines, and
-// is told how many.
+// WithLogger sets the logger for malformed keys, lost leases and failed watches. By default nothing
+// is logged. The handler runs on its own goroutine; if it falls behind, records are dropped and
+// their number is logged.
 func WithLogger(log *slog.Logger) EtcdOption {
 	return func(e *etcd) { e.log = logs.New(log) }
 }
 
-// NewEtcd returns the election of a group, kept in etcd. The client stays the caller's, who closes
-// it after the registrations and watches; Dial makes a suitable one. If group isn't a ValidName,
-// every method fails with an *InvalidError, and a Watch never sends.
+// NewEtcd returns an Election that stores the group in etcd. The caller owns client (see [Dial])
+// and must close it after the registrations and watches. If group does not satisfy ValidName, every
+// method returns an *InvalidError and Watch never sends.
+//
+// To tolerate a hung etcd member, a request is sent again if it takes more than 100 ms. At most one
+// copy of a transaction commits; if that cannot be confirmed, the outcome is unknown.
 func NewEtcd(client *clientv3.Client, group string, opts ...EtcdOption) Election {
 	e := &etcd{
 		client: client,
@@ -64,7 +67,7 @@ type etcd struct {
 	keys    keys
 	ttl     time.Duration
 	log     *logs.Logger
-	invalid error // the group's name is
+	invalid error // non-nil if the group name is invalid
 
 	reported struct {
 		sync.Mutex
@@ -83,11 +86,10 @@ func (e *etcd) Read(ctx context.Context) (State, error) {
 	return e.decode(all, revision)
 }
 
-// Problem says why etcd doesn't answer, as far as that is known at once: where it is, and what
-// became of the last attempt to connect, or what it says. It returns nil if etcd answers. Errors
-// for users are made of it.
+// Problem probes etcd without waiting for a connection. If the probe fails, it returns the
+// endpoints and the connection or server error, for use in diagnostics.
 func (e *etcd) Problem(ctx context.Context) error {
-	// The client's own methods wait for a connection, and forget why there is none.
+	// clientv3's methods wait for a connection and discard the connection error.
 	kv := pb.NewKVClient(e.client.ActiveConnection())
 	_, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte(e.keys.id())}, grpc.WaitForReady(false))
 	if err == nil {
@@ -96,7 +98,6 @@ func (e *etcd) Problem(ctx context.Context) error {
 	return fmt.Errorf("etcd at %s: %s", strings.Join(e.client.Endpoints(), ", "), status.Convert(err).Message())
 }
 
-// R10: a linearizable read of one key.
 func (e *etcd) Primary(ctx context.Context) (Member, uint64, error) {
 	if e.invalid != nil {
 		return Member{}, 0, e.invalid
@@ -117,8 +118,8 @@ func (e *etcd) Create(ctx context.Context, g Group, self Registration) (uint64, 
 		return 0, err
 	}
 	m, key, lease := r.replica.Member, r.key(), r.leaseID()
-	// A group without an id but with somebody primary or in sync has lost its id: its log may live
-	// on somewhere, so it isn't made anew.
+	// If `id` is missing but a primary or in-sync member is recorded, a replica may still hold the
+	// group's log, so the group must not be re-created.
 	vacant := []clientv3.Cmp{absent(e.keys.id()), absent(e.keys.primary()), absent(e.keys.inSync("")).WithPrefix()}
 	var former []clientv3.Op
 	if g.Replaces != "" {
@@ -148,12 +149,12 @@ func (e *etcd) Create(ctx context.Context, g Group, self Registration) (uint64, 
 	case !hasLease(resp, 1, lease):
 		return 0, ErrNotRegistered
 	default:
-		return 0, malformed(e.keys.id(), errors.New("is missing, though the group has a primary or somebody in sync"))
+		return 0, malformed(e.keys.id(), errors.New("is missing, but the group has a primary or in-sync members"))
 	}
 }
 
-// replace returns what must hold, and what is deleted, for g to take the place of the group that is
-// there; vacant, and nothing, if none is.
+// planReplacement returns the conditions and deletions that replace the existing group with g. If
+// there is no group, it returns vacant and no deletions.
 func (e *etcd) planReplacement(
 	ctx context.Context, g Group, self string, vacant []clientv3.Cmp,
 ) ([]clientv3.Cmp, []clientv3.Op, error) {
@@ -173,15 +174,15 @@ func (e *etcd) planReplacement(
 		return nil, nil, ErrAlive
 	}
 	var former []clientv3.Op
-	var absent []clientv3.Cmp // still, from here on
+	var absent []clientv3.Cmp // the former members must not register before the commit
 	for _, m := range s.InSync {
-		if m.Name != self { // whose keys are put: one transaction can't do both
+		if m.Name != self { // a transaction cannot both put and delete a key
 			former = append(former, clientv3.OpDelete(e.keys.inSync(m.Name)))
 			key := e.keys.replica(m.Name)
 			absent = append(absent, unchanged(key, all[key].mod))
 		}
 	}
-	// A change of who is in sync puts `id` again; so does an election `primary`.
+	// Fail if the in-sync set or the primary changes concurrently.
 	conditions := append(absent, e.recordUnchanged(s)...)
 	return conditions, former, nil
 }
@@ -198,14 +199,12 @@ func (e *etcd) Elect(ctx context.Context, self Registration, seen uint64, keepFo
 	return epoch, err
 }
 
-// R8: `id` there, `primary` unchanged since it was seen, the incarnation that stands in `insync`,
-// its `replicas/<name>` alive under its lease → put `primary`, remove the former primary from
-// `insync`. The revision is the epoch. An heir takes its forerunner's place there, and keeps the
-// former primary (D5).
+// elect enforces the atomic election rule. One transaction checks that the group exists, that the
+// epoch is still seen, that incarnation as is in sync and that r's lease is live. It then writes
+// `primary` and updates the in-sync set. Its revision is the new epoch.
 func (e *etcd) elect(ctx context.Context, r *registration, seen uint64, as Member, keepFormer bool) (uint64, error) {
 	m, key, lease := r.replica.Member, r.key(), r.leaseID()
-	// Whom to remove is read first; the transaction then compares the ModRevision, hence the value
-	// too.
+	// Read the former primary first. The transaction's ModRevision check confirms the value.
 	former, entry, err := e.readPrimary(ctx)
 	switch {
 	case err != nil:
@@ -250,7 +249,6 @@ func (e *etcd) elect(ctx context.Context, r *registration, seen uint64, as Membe
 	}
 }
 
-// R13, grow.
 func (e *etcd) AddInSync(ctx context.Context, epoch uint64, m Member) error {
 	return e.changeInSync(ctx, "add in sync", epoch, m, func(all entries, primary Member) (change, error) {
 		key := e.keys.replica(m.Name)
@@ -266,7 +264,6 @@ func (e *etcd) AddInSync(ctx context.Context, epoch uint64, m Member) error {
 	})
 }
 
-// R13, shrink.
 func (e *etcd) RemoveInSync(ctx context.Context, epoch uint64, m Member) error {
 	return e.changeInSync(ctx, "remove in sync", epoch, m, func(all entries, primary Member) (change, error) {
 		if m == primary {
@@ -276,7 +273,7 @@ func (e *etcd) RemoveInSync(ctx context.Context, epoch uint64, m Member) error {
 	})
 }
 
-// R14.
+// Handover enforces the atomic handover rule.
 func (e *etcd) Handover(
 	ctx context.Context, seen State, to Member, first uint64, removeFormer bool, raise Group,
 ) (uint64, error) {
@@ -287,7 +284,7 @@ func (e *etcd) Handover(
 		return 0, err
 	}
 	r, _ := seen.Replica(to.Name)
-	// `id` is put again, as by any change in the name of an epoch: see changeInSync.
+	// Rewrite `id` to invalidate delayed transactions; see changeInSync.
 	id := clientv3.OpPut(e.keys.id(), "", clientv3.WithIgnoreValue())
 	if raise != (Group{}) {
 		id = clientv3.OpPut(e.keys.id(), encodeGroup(seen.Group.Raised(raise)))
@@ -296,8 +293,7 @@ func (e *etcd) Handover(
 	if removeFormer {
 		ops = append(ops, e.removeInSyncOp(seen.Primary))
 	}
-	// Another version may have written more into its registration than this one reads: so the value
-	// can't be compared.
+	// Compare the registration's revision, not its value: a newer version may have added fields.
 	registered := e.keys.replica(to.Name)
 	resp, err := e.commit(ctx, "handover", clientv3.OpTxn(
 		append(e.recordUnchanged(seen),
@@ -317,14 +313,14 @@ func (e *etcd) Handover(
 		return uint64(resp.Header.Revision), nil
 	case !hasEpoch(resp, 0, seen.Epoch):
 		return 0, ErrDeposed
-	case !hasModRevision(resp, 1, seen.InSyncRevision), found(resp, 2): // which has registered again
+	case !hasModRevision(resp, 1, seen.InSyncRevision), found(resp, 2): // if found, the successor has re-registered
 		return 0, ErrStaleView
 	default:
 		return 0, ErrNotRegistered
 	}
 }
 
-// leave takes an incarnation out of insync/, and no later one of its name.
+// removeInSyncOp deletes m from insync/, unless the key holds another incarnation.
 func (e *etcd) removeInSyncOp(m Member) clientv3.Op {
 	key := e.keys.inSync(m.Name)
 	return clientv3.OpTxn(
@@ -334,18 +330,17 @@ func (e *etcd) removeInSyncOp(m Member) clientv3.Op {
 	)
 }
 
-// A change of insync/, and what must not have moved since it was decided.
+// A change is an update of insync/ with its preconditions.
 type change struct {
 	conditions []clientv3.Cmp
 	op         clientv3.Op
 }
 
-// changeInSync makes one change of insync/ in the name of epoch (R13).
+// changeInSync applies one change to insync/, provided that epoch is current.
 //
-// Each change compares the ModRevision of `id`, and puts `id` again as it is, even if there is
-// nothing to change. So a change whose outcome was unknown, and which is still on its way, can't
-// take place once a later one has: without this, a member that was removed could come back, be
-// elected, and lack what was acknowledged without it.
+// Every change, even a no-op, compares the ModRevision of `id` and rewrites `id`. A delayed
+// transaction therefore cannot commit after a later one. Otherwise a removed member could be added
+// back and elected although it is missing acknowledged writes.
 func (e *etcd) changeInSync(
 	ctx context.Context, op string, epoch uint64, m Member, decide func(entries, Member) (change, error),
 ) error {
@@ -365,7 +360,7 @@ func (e *etcd) changeInSync(
 			return ErrDeposed
 		}
 		if id.mod == 0 {
-			return malformed(e.keys.id(), errors.New("is missing, though the group has a primary"))
+			return malformed(e.keys.id(), errors.New("is missing, but the group has a primary"))
 		}
 		if err := checkSize(id.value); err != nil {
 			return malformed(e.keys.id(), err)
@@ -386,7 +381,7 @@ func (e *etcd) changeInSync(
 		if err != nil || resp.Succeeded {
 			return err
 		}
-		// Another change came between, or m registered again: decide anew.
+		// The group changed concurrently, or m re-registered. Retry.
 	}
 }
 
@@ -412,12 +407,12 @@ func (e *etcd) tooManyKeysError() error {
 	return malformed(e.keys.prefix, fmt.Errorf("has more than %d keys under it", maxKeys))
 }
 
-// sane reports whether a key is short enough to be one of ours; its value is of no interest if not.
+// isValidKeyLength reports whether key is short enough to have been written by this package.
 func (e *etcd) isValidKeyLength(key string) bool {
 	return len(key) <= len(e.keys.replica(""))+maxName
 }
 
-// decode turns entries into a State, and logs what it skips.
+// decode converts entries to a State and logs malformed registrations.
 func (e *etcd) decode(all entries, revision int64) (State, error) {
 	s, skipped, err := e.keys.state(all, revision)
 	for _, bad := range skipped {
@@ -426,7 +421,7 @@ func (e *etcd) decode(all entries, revision int64) (State, error) {
 	return s, err
 }
 
-// report logs a malformed key, once for each ModRevision it has.
+// logMalformed logs a malformed key once per ModRevision.
 func (e *etcd) logMalformed(bad *MalformedError, mod int64) {
 	e.reported.Lock()
 	defer e.reported.Unlock()
@@ -437,10 +432,10 @@ func (e *etcd) logMalformed(bad *MalformedError, mod int64) {
 		e.reported.mods = map[string]int64{}
 	}
 	e.reported.mods[bad.Key] = mod
-	e.log.Warn("ignored a malformed key", "key", bad.Key, "reason", bad.Reason)
+	e.log.Warn("ignoring malformed etcd key", "key", bad.Key, "err", bad.Reason)
 }
 
-// readPrimary returns who is primary, and its entry; both are zero when there is none.
+// readPrimary returns the primary and its entry, or zero values if there is none.
 func (e *etcd) readPrimary(ctx context.Context) (Member, entry, error) {
 	resp, err := e.get(ctx, e.keys.primary())
 	if err != nil || len(resp.Kvs) == 0 {
@@ -454,24 +449,23 @@ func (e *etcd) readPrimary(ctx context.Context) (Member, entry, error) {
 	return m, kv, nil
 }
 
-// own returns a registration that this package made for this group.
+// checkRegistration verifies that self was created by this package for this group.
 func (e *etcd) checkRegistration(self Registration) (*registration, error) {
 	if e.invalid != nil {
 		return nil, e.invalid
 	}
 	r, ok := self.(*registration)
 	if !ok || r.e.keys != e.keys {
-		return nil, &InvalidError{Field: "registration", Reason: "is not of this group"}
+		return nil, &InvalidError{Field: "registration", Reason: "belongs to another group"}
 	}
 	return r, nil
 }
 
-// commit runs a transaction. Its error says whether the outcome is known.
+// commit runs a hedged transaction. It returns an *UnknownOutcomeError if the outcome is unknown.
 //
-// A transaction is made again when it isn't answered soon. Each of ours compares what it changes,
-// so at most one of the copies takes place. If one did, that is the outcome, and the others can't
-// any more. If one failed while the outcome of another isn't known, that one may be why; so then
-// the outcome is unknown.
+// Each transaction compares the keys that it changes, so at most one attempt commits. If one
+// attempt fails its comparisons while another is unresolved, the other may have committed, so the
+// outcome is unknown.
 func (e *etcd) commit(ctx context.Context, op string, txn clientv3.Op) (*clientv3.TxnResponse, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, fmt.Errorf("election: %s: %w", op, err) // nothing was sent
@@ -494,27 +488,27 @@ func (e *etcd) commit(ctx context.Context, op string, txn clientv3.Op) (*clientv
 		return resp, nil
 	case err == nil:
 		return nil, &UnknownOutcomeError{Op: op, Err: errAmbiguousRetry}
-	case isRejected(err) && counts.started == counts.rejected && (!errors.Is(err, rpctypes.ErrNoSpace) || e.conditionsHold(ctx, ifs)):
+	case isRejected(err) && counts.started == counts.rejected &&
+		(!errors.Is(err, rpctypes.ErrNoSpace) || e.conditionsHold(ctx, ifs)):
 		return nil, fmt.Errorf("election: %s: %w", op, err)
 	}
 	return nil, &UnknownOutcomeError{Op: op, Err: err}
 }
 
-// hold says whether all still is as a transaction wants it, so that it hasn't taken place. One with
-// which etcd reaches its quota does, and is answered with ErrNoSpace all the same.
+// conditionsHold reports whether a transaction's preconditions still hold, which proves that it did
+// not commit. etcd commits the transaction that exceeds its quota, yet returns ErrNoSpace.
 func (e *etcd) conditionsHold(ctx context.Context, ifs []clientv3.Cmp) bool {
 	resp, err := hedgeIdempotent(ctx, func(ctx context.Context) (*clientv3.TxnResponse, error) {
-		// without a read etcd would let a member answer that lags behind
+		// Without a read in the transaction, etcd would let a lagging member serve it.
 		return e.client.Txn(ctx).If(ifs...).Else(clientv3.OpGet(e.keys.id(), clientv3.WithCountOnly())).Commit()
 	})
 	return err == nil && resp.Succeeded
 }
 
-// errTwice is why the outcome of a transaction that was made again is unknown.
-var errAmbiguousRetry = errors.New("etcd didn't answer in time, and when asked again said that what it depends on had changed")
+var errAmbiguousRetry = errors.New("etcd request timed out and its retry found the preconditions changed")
 
-// refused reports whether etcd itself answered that it didn't and won't run a transaction. All else
-// (deadline, lost connection, lost leader) leaves it open.
+// isRejected reports whether etcd definitively rejected a request. After any other error, such as a
+// timeout or a lost connection or leader, the request may still take effect.
 func isRejected(err error) bool {
 	var resp rpctypes.EtcdError
 	if !errors.As(err, &resp) {
@@ -534,7 +528,7 @@ func found(resp *clientv3.TxnResponse, i int) bool {
 	return len(resp.Responses[i].GetResponseRange().Kvs) > 0
 }
 
-// unmoved reports whether the i-th read of a failed transaction found its key at this ModRevision.
+// hasModRevision reports whether the i-th read of a failed transaction found its key at mod.
 func hasModRevision(resp *clientv3.TxnResponse, i int, mod int64) bool {
 	return found(resp, i) && resp.Responses[i].GetResponseRange().Kvs[0].ModRevision == mod
 }
@@ -545,7 +539,7 @@ func hasEpoch(resp *clientv3.TxnResponse, i int, epoch uint64) bool {
 	return len(kvs) > 0 && newEntry(kvs[0].Value, kvs[0].ModRevision, 0).epoch() == epoch
 }
 
-// stillUnder reports whether the i-th read of a failed transaction found its key under this lease.
+// hasLease reports whether the i-th read of a failed transaction found its key under lease.
 func hasLease(resp *clientv3.TxnResponse, i int, lease clientv3.LeaseID) bool {
 	return found(resp, i) && resp.Responses[i].GetResponseRange().Kvs[0].Lease == int64(lease)
 }

@@ -10,42 +10,36 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// An etcd client gives its requests to the members in turn, so one that accepts them and never
-// answers (it is stopped, or its disk hangs) takes every second or third request, until its
-// connection is given up 12 s later, or for ever. So whatever is asked is asked again when it isn't
-// answered soon: twice, so that not both are the one member's. Later repetitions are single, each
-// after about twice as long as the one before, so that a store which is slow for all isn't given
-// much more to do. The requests before stay outstanding: a store that is slow gives no fewer
-// answers by that.
+// An etcd client spreads requests round-robin, so a hung member stalls a share of them for at least
+// the 12 s that keepalive needs to notice. Slow requests are therefore hedged. The first hedge
+// sends two attempts, so that one reaches another member. Later hedges send one, with exponential
+// backoff to avoid overloading etcd. Earlier attempts keep running in case etcd is merely slow.
 const (
-	// askAgain is how long the first request may take before others are made; these may take twice
-	// as long, and so on. Each pause is jittered, so that those who were held up together don't
-	// come back together.
+	// hedgeDelay is the wait before the first hedge. It is jittered and doubles each time.
 	hedgeDelay = 100 * time.Millisecond
-	// askLimit ends each request, except the first one of a caller that has a deadline.
+	// attemptTimeout bounds each attempt, except the first if the caller has a deadline.
 	attemptTimeout = 5 * time.Second
-	// askMost bounds the requests that are outstanding for one question; beyond, the oldest are
-	// given up.
+	// maxAttemptsInFlight limits concurrent attempts per request. The oldest are canceled first.
 	maxAttemptsInFlight = 7
 )
 
-// verdict says what an answer is worth.
+// attemptOutcome classifies the result of one attempt.
 type attemptOutcome int
 
 const (
-	attemptSucceeded    attemptOutcome = iota // it is what was asked for
-	attemptRejected                           // it isn't, and no other request would have a better one
-	attemptInconclusive                       // another request may
+	attemptSucceeded    attemptOutcome = iota
+	attemptRejected                    // a retry would fail too
+	attemptInconclusive                // another attempt may succeed
 )
 
-// asked is how a question ended.
+// attemptCounts summarizes the attempts of a hedged request.
 type attemptCounts struct {
-	started, rejected int // requests, and those of them that have ended as final
+	started, rejected int
 }
 
-// ask makes a request until an answer settles it, and returns that one; else the last one, when no
-// request is outstanding, or some have had their time since one was final. Requests end with ctx,
-// and so does ask.
+// hedge sends staggered attempts of request and returns the first success. Otherwise it returns the
+// last failure once no attempt is in flight, hedgeDelay has passed since a rejection, or ctx is
+// done.
 func hedge[T any](
 	ctx context.Context, request func(context.Context) (T, error), classify func(T, error) attemptOutcome,
 ) (resp T, counts attemptCounts, err error) {
@@ -54,8 +48,8 @@ func hedge[T any](
 	type result struct {
 		resp      T
 		err       error
-		id        int  // the how-manieth request
-		abandoned bool // by this function
+		id        int
+		abandoned bool // canceled or timed out by hedge itself
 	}
 	results, returned := make(chan result), make(chan struct{})
 	defer close(returned)
@@ -90,7 +84,7 @@ func hedge[T any](
 	timer := time.NewTimer(jitter(delay))
 	defer timer.Stop()
 	for {
-		var done <-chan struct{} // of ctx, when no request tells its end
+		var done <-chan struct{} // while attempts are in flight, they report cancellation
 		if len(outstanding) == 0 {
 			done = ctx.Done()
 		}
@@ -103,7 +97,7 @@ func hedge[T any](
 			if v == attemptSucceeded {
 				return r.resp, counts, r.err
 			}
-			if r.abandoned { // it says nothing, and others will be asked
+			if r.abandoned { // wait for another attempt
 				continue
 			}
 			resp, err = r.resp, r.err
@@ -128,7 +122,7 @@ func hedge[T any](
 	}
 }
 
-// fetch asks for what a repetition doesn't change.
+// hedgeIdempotent hedges a request that is safe to repeat.
 func hedgeIdempotent[T any](ctx context.Context, request func(context.Context) (T, error)) (T, error) {
 	resp, _, err := hedge(ctx, request, func(_ T, err error) attemptOutcome {
 		switch {
@@ -143,15 +137,14 @@ func hedgeIdempotent[T any](ctx context.Context, request func(context.Context) (
 	return resp, err
 }
 
-// get reads keys, linearizably.
+// get performs a linearizable read.
 func (e *etcd) get(ctx context.Context, key string, opts ...clientv3.OpOption) (*clientv3.GetResponse, error) {
 	return hedgeIdempotent(ctx, func(ctx context.Context) (*clientv3.GetResponse, error) {
 		return e.client.Get(ctx, key, opts...)
 	})
 }
 
-// grant makes a lease. One that nobody learns of, since its request was made again, expires by
-// itself.
+// grant creates a lease. Extra leases created by hedged attempts are left to expire.
 func (e *etcd) grant(ctx context.Context) (*clientv3.LeaseGrantResponse, error) {
 	return hedgeIdempotent(ctx, func(ctx context.Context) (*clientv3.LeaseGrantResponse, error) {
 		return e.client.Grant(ctx, int64(e.ttl/time.Second))
@@ -165,8 +158,8 @@ func (e *etcd) revoke(ctx context.Context, id clientv3.LeaseID) error {
 	return err
 }
 
-// renew keeps a lease alive for another TTL. The client's own way is one stream for all leases, on
-// one member, and its KeepAliveOnce repeats without a pause what no member takes.
+// renew extends a lease by one TTL. It avoids clientv3's KeepAlive, which pins all leases to one
+// member, and KeepAliveOnce, which retries without backoff.
 func (e *etcd) renew(ctx context.Context, id clientv3.LeaseID) error {
 	leases := pb.NewLeaseClient(e.client.ActiveConnection())
 	_, err := hedgeIdempotent(ctx, func(ctx context.Context) (*pb.LeaseKeepAliveResponse, error) {

@@ -9,16 +9,15 @@ import (
 	"time"
 )
 
-// member is one that answers after a while, or never.
+// fakeMember is an etcd member that responds after a delay.
 type fakeMember struct {
-	after   time.Duration // below 0: never
+	after   time.Duration // negative: never responds
 	outcome attemptOutcome
 }
 
-var errAttempt = errors.New("not that")
+var errAttempt = errors.New("attempt failed")
 
-// askAll asks members in turn, the last one again and again, and says how many were asked, and how
-// long it took.
+// runHedge runs hedge against the members in order. The last member serves all remaining attempts.
 func runHedge(
 	t *testing.T, limit time.Duration, members ...fakeMember,
 ) (resp attemptOutcome, counts attemptCounts, took time.Duration, err error) {
@@ -53,8 +52,8 @@ func runHedge(
 	return resp, counts, time.Since(start), err
 }
 
-// TestAsk: a member that hangs costs one wait, a store that is slow is waited for, and isn't asked
-// much more often by that; what fails at once fails at once. Pauses are jittered by a fifth.
+// A hung member costs one hedge delay, a slow store receives few extra attempts, and an immediate
+// failure is returned immediately. Delays have 20% jitter.
 func TestHedge(t *testing.T) {
 	t.Parallel()
 	never, quick := fakeMember{after: -1}, fakeMember{after: time.Millisecond}
@@ -63,35 +62,41 @@ func TestHedge(t *testing.T) {
 		limit   time.Duration
 		members []fakeMember
 		resp    attemptOutcome
-		begun   int
+		started int
 		took    time.Duration
 	}{
-		{"at once", time.Second, []fakeMember{quick}, attemptSucceeded, 1, time.Millisecond},
+		{"immediate success", time.Second, []fakeMember{quick}, attemptSucceeded, 1, time.Millisecond},
 		{"one hangs", time.Second, []fakeMember{never, quick}, attemptSucceeded, 3, hedgeDelay + time.Millisecond},
-		{"two hang", time.Second, []fakeMember{never, never, quick}, attemptSucceeded, 3, hedgeDelay + time.Millisecond},
-		{"slow", 2 * time.Second, []fakeMember{{after: 900 * time.Millisecond}}, attemptSucceeded, 5, 900 * time.Millisecond},
-		{"slow, one hangs", 2 * time.Second, []fakeMember{never, {after: 900 * time.Millisecond}}, attemptSucceeded, 5, time.Second},
+		{"two hang", time.Second, []fakeMember{never, never, quick}, attemptSucceeded, 3,
+			hedgeDelay + time.Millisecond},
+		{"slow", 2 * time.Second, []fakeMember{{after: 900 * time.Millisecond}}, attemptSucceeded, 5,
+			900 * time.Millisecond},
+		{"slow, one hangs", 2 * time.Second, []fakeMember{never, {after: 900 * time.Millisecond}}, attemptSucceeded, 5,
+			time.Second},
 		{"all hang", time.Second, []fakeMember{never}, attemptInconclusive, 5, time.Second},
-		{"all hang for long", time.Minute, append(slices.Repeat([]fakeMember{never}, 9), quick), attemptSucceeded, 10,
+		{"prolonged hang", time.Minute, append(slices.Repeat([]fakeMember{never}, 9), quick), attemptSucceeded, 10,
 			5501 * time.Millisecond},
-		{"refused", time.Second, []fakeMember{{time.Millisecond, attemptInconclusive}}, attemptInconclusive, 1, time.Millisecond},
-		{"final", time.Second, []fakeMember{{time.Millisecond, attemptRejected}}, attemptRejected, 1, time.Millisecond},
-		{"one hangs, then final", 2 * time.Second, []fakeMember{never, {time.Millisecond, attemptRejected}}, attemptRejected, 3,
-			201 * time.Millisecond},
-		{"late, and it was it", time.Second, []fakeMember{{after: 150 * time.Millisecond}, {time.Millisecond, attemptRejected}},
+		{"connection refused", time.Second, []fakeMember{{time.Millisecond, attemptInconclusive}}, attemptInconclusive,
+			1, time.Millisecond},
+		{"rejected", time.Second, []fakeMember{{time.Millisecond, attemptRejected}}, attemptRejected, 1,
+			time.Millisecond},
+		{"one hangs, one rejects", 2 * time.Second, []fakeMember{never, {time.Millisecond, attemptRejected}},
+			attemptRejected, 3, 201 * time.Millisecond},
+		{"success after rejection", time.Second,
+			[]fakeMember{{after: 150 * time.Millisecond}, {time.Millisecond, attemptRejected}},
 			attemptSucceeded, 3, 150 * time.Millisecond},
-		{"one hangs, one is gone", time.Second, []fakeMember{never, {time.Millisecond, attemptInconclusive}, quick}, attemptSucceeded, 3,
-			101 * time.Millisecond},
+		{"one hangs, one is down", time.Second, []fakeMember{never, {time.Millisecond, attemptInconclusive}, quick},
+			attemptSucceeded, 3, 101 * time.Millisecond},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				resp, counts, took, err := runHedge(t, test.limit, test.members...)
 				if resp != test.resp || (err == nil) != (resp == attemptSucceeded) {
-					t.Errorf("answer %v, %v", resp, err)
+					t.Errorf("unexpected outcome %v, error %v", resp, err)
 				}
 				jitter := test.took / 5
-				if counts.started != test.begun || took < test.took-jitter || took > test.took+jitter {
-					t.Errorf("%d requests in %v, want %d in %v", counts.started, took, test.begun, test.took)
+				if counts.started != test.started || took < test.took-jitter || took > test.took+jitter {
+					t.Errorf("%d requests in %v, want %d in %v", counts.started, took, test.started, test.took)
 				}
 			})
 		})
@@ -100,8 +105,9 @@ func TestHedge(t *testing.T) {
 
 func TestHedgeWaitsForSlowStoreUntilDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		if _, _, took, err := runHedge(t, time.Minute, fakeMember{after: 2 * attemptTimeout}); err != nil || took != 2*attemptTimeout {
-			t.Errorf("after %v: %v", took, err)
+		_, _, took, err := runHedge(t, time.Minute, fakeMember{after: 2 * attemptTimeout})
+		if err != nil || took != 2*attemptTimeout {
+			t.Errorf("hedge returned after %v with error %v, want the first attempt to succeed", took, err)
 		}
 	})
 }

@@ -36,16 +36,16 @@ func (e *etcd) Register(ctx context.Context, replica Replica, displaces Member) 
 	return r, nil
 }
 
-// A lease is one grant, with the key that stands under it.
+// A lease is an etcd lease with a registration key attached.
 type lease struct {
 	id      clientv3.LeaseID
-	ttl     time.Duration // as etcd has granted it
-	renewed time.Time     // when it was asked for, or kept alive
+	ttl     time.Duration // as granted by etcd
+	renewed time.Time     // start of the last successful grant or renewal
 	rev     int64         // the ModRevision of the key
 }
 
-// publish puts replicas/<name> under a new lease, over nothing, over the same incarnation, or over
-// displaces.
+// publish writes replicas/<name> under a new lease. The key must be absent or held by the same
+// incarnation or by displaces.
 func (e *etcd) publish(ctx context.Context, replica Replica, displaces Member) (*lease, error) {
 	key := e.keys.replica(replica.Name)
 	mod, err := e.checkNameAvailable(ctx, key, replica, displaces)
@@ -67,17 +67,16 @@ func (e *etcd) publish(ctx context.Context, replica Replica, displaces Member) (
 			ttl := time.Duration(grant.TTL) * time.Second
 			return &lease{id: grant.ID, ttl: ttl, renewed: start, rev: resp.Header.Revision}, nil
 		}
-		if err == nil || errors.Is(err, errAmbiguousRetry) { // somebody moved it between, or it is ours already
+		if err == nil || errors.Is(err, errAmbiguousRetry) { // lost a race, possibly to our own earlier attempt
 			mod, err = e.checkNameAvailable(ctx, key, replica, displaces)
 		}
 		if err != nil {
-			return nil, err // the lease expires by itself
+			return nil, err // leave the lease to expire
 		}
 	}
 }
 
-// vacancy returns the ModRevision at which a key may be overwritten by replica (0: while it doesn't
-// exist).
+// checkNameAvailable returns the key's ModRevision (0 if absent) if replica may overwrite it.
 func (e *etcd) checkNameAvailable(ctx context.Context, key string, replica Replica, displaces Member) (int64, error) {
 	holder, held, err := e.readReplica(ctx, key, replica.Name)
 	switch {
@@ -90,7 +89,7 @@ func (e *etcd) checkNameAvailable(ctx context.Context, key string, replica Repli
 	}
 }
 
-// readReplica returns who holds a name, and its entry; both are zero when nobody does.
+// readReplica returns the holder of a name and its entry, or zero values if the name is free.
 func (e *etcd) readReplica(ctx context.Context, key, name string) (Replica, entry, error) {
 	resp, err := e.get(ctx, key)
 	if err != nil {
@@ -107,8 +106,8 @@ func (e *etcd) readReplica(ctx context.Context, key, name string) (Replica, entr
 	return r, kv, nil
 }
 
-// registration is kept by one goroutine, run: started by Register, stopped by Close or by the
-// registration's loss. It blocks on etcd, always with a context that Close cancels.
+// A registration is maintained by the run goroutine, which Register starts and which exits on Close
+// or when the name is lost. It blocks only on etcd, with a context that Close cancels.
 type registration struct {
 	e       *etcd
 	replica Replica
@@ -117,9 +116,9 @@ type registration struct {
 
 	lost chan struct{}
 
-	mu     sync.Mutex // guards:
+	mu     sync.Mutex // guards the fields below
 	lease  clientv3.LeaseID
-	newest int64 // the highest ModRevision of our puts, also of those that a restored store doesn't have
+	newest int64 // highest ModRevision written, including writes lost in a rollback
 	err    error // set before lost is closed
 }
 
@@ -135,20 +134,20 @@ func (r *registration) Err() error {
 
 func (r *registration) Close(ctx context.Context) error {
 	if errors.Is(r.lose(ErrClosed), ErrClosed) {
-		return nil // closed before
+		return nil // already closed
 	}
 	r.stop()
 	<-r.stopped
-	// The lease outlives its TTL in no case, so there is no point in trying for longer.
+	// The lease expires after its TTL anyway, so do not try for longer.
 	ctx, cancel := context.WithTimeout(ctx, r.e.ttl)
 	defer cancel()
 	if err := r.e.revoke(ctx, r.leaseID()); err != nil && !errors.Is(err, rpctypes.ErrLeaseNotFound) {
-		return fmt.Errorf("election: close: the lease expires by itself: %w", err)
+		return fmt.Errorf("election: close: lease not revoked and left to expire: %w", err)
 	}
 	return nil
 }
 
-// lose records why the registration is over, once, and returns why it was over before.
+// lose ends the registration with cause. If it has already ended, lose returns the earlier cause.
 func (r *registration) lose(cause error) (before error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -174,8 +173,7 @@ func (r *registration) newestPut() int64 {
 
 func (r *registration) key() string { return r.e.keys.replica(r.replica.Name) }
 
-// run keeps the registration: while a lease lives it looks after the key, then it registers again,
-// until another incarnation has the name or ctx ends.
+// run renews the lease and re-registers when it expires, until the name is lost or ctx is done.
 func (r *registration) run(ctx context.Context, l *lease) {
 	defer close(r.stopped)
 	for {
@@ -183,15 +181,14 @@ func (r *registration) run(ctx context.Context, l *lease) {
 		if ctx.Err() != nil || r.loseIfNameTaken(err) {
 			return
 		}
-		r.e.log.Warn("registering again", "replica", r.replica.Member, "reason", err)
+		r.e.log.Warn("registration lapsed; re-registering", "replica", r.replica.Member, "err", err)
 		if l = r.reregister(ctx); l == nil {
 			return
 		}
 	}
 }
 
-// again registers the same incarnation under a new lease. It returns nil when the registration is
-// over.
+// reregister retries registration under a new lease. It returns nil if the registration has ended.
 func (r *registration) reregister(ctx context.Context) *lease {
 	for delay := (retryBackoff{}); ; delay.wait(ctx) {
 		attempt, cancel := context.WithTimeout(ctx, r.e.ttl)
@@ -206,29 +203,29 @@ func (r *registration) reregister(ctx context.Context) *lease {
 		if ctx.Err() != nil || r.loseIfNameTaken(err) {
 			return nil
 		}
-		r.e.log.Warn("could not register again yet", "replica", r.replica.Member, "reason", err)
+		r.e.log.Warn("re-registration failed; retrying", "replica", r.replica.Member, "err", err)
 	}
 }
 
-// lostTo loses the registration if err says who took the name.
+// loseIfNameTaken ends the registration and returns true if err shows a newer holder of the name.
 func (r *registration) loseIfNameTaken(err error) bool {
 	var taken *NameTakenError
 	if !errors.As(err, &taken) {
 		return false
 	}
 	if taken.since <= r.newestPut() {
-		// The holder is from before: the store was restored. It is this registration itself, under
-		// an earlier lease, or its lease runs out.
+		// The holder predates our last write, so the store was restored. The key is either our own
+		// under an earlier lease, or will expire.
 		return false
 	}
 	r.lose(taken)
-	r.e.log.Warn("lost the name", "replica", r.replica.Member, "holder", taken.Holder.Member)
+	r.e.log.Warn("replica name taken by another incarnation", "replica", r.replica.Member, "holder",
+		taken.Holder.Member)
 	return true
 }
 
-// keep keeps the lease alive until it is over, and says why: a *NameTakenError when somebody else
-// has the key. It looks at the key as often: a watch would be on one member, which may be one that
-// says nothing any more.
+// keepAlive renews the lease until it expires or the key is deleted or taken (*NameTakenError), and
+// returns the cause. It polls the key, because a watch could be stuck on a hung etcd member.
 func (r *registration) keepAlive(ctx context.Context, l *lease) error {
 	t := time.NewTicker(min(l.ttl/3, time.Second))
 	defer t.Stop()
@@ -249,7 +246,7 @@ func (r *registration) keepAlive(ctx context.Context, l *lease) error {
 		if keyErr == nil {
 			keyErr = r.check(l, holder, held)
 		} else if !errors.As(keyErr, new(*MalformedError)) {
-			keyErr = nil // it isn't known who has the key
+			keyErr = nil // a failed read does not show that the key is lost
 		}
 		switch {
 		case ctx.Err() != nil:
@@ -264,12 +261,12 @@ func (r *registration) keepAlive(ctx context.Context, l *lease) error {
 }
 
 var (
-	errExpired = errors.New("the lease is over")
-	errDeleted = errors.New("the key was deleted")
+	errExpired = errors.New("lease expired")
+	errDeleted = errors.New("registration key was deleted")
 )
 
-// check returns nil if the key stands under lease l. A put of the same incarnation by another
-// registration counts as taken too: two that keep one name in turns would never end.
+// check returns nil if the key is attached to l. Another registration of the same incarnation also
+// counts as taking the name; otherwise the two would overwrite each other indefinitely.
 func (r *registration) check(l *lease, holder Replica, held entry) error {
 	switch {
 	case held.mod == 0:

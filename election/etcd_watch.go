@@ -10,13 +10,11 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// relist is how often a Watch lists although its watch seems to work. A watch that asks for a
-// revision above that of a store restored from a backup, or one behind a connection that died
-// silently, would stay silent for ever.
+// relistInterval is how often Watch rereads the group even without an error. An etcd watch stalls
+// silently on a half-open connection, or if the store is restored to an earlier revision.
 const relistInterval = 5 * time.Second
 
-// listTimeout bounds one list, so that a store that hangs is asked again; watchTimeout how long a
-// member may take to make a watch.
+// Timeouts for one attempt to list the group and to create an etcd watch.
 const (
 	listTimeout  = 5 * time.Second
 	watchTimeout = time.Second
@@ -28,18 +26,18 @@ func (e *etcd) Watch(ctx context.Context) <-chan State {
 	return w.out
 }
 
-// watcher follows a group; run is its only goroutine and the only sender on out.
+// A watcher implements one Watch call. run is its only goroutine and the only sender on out.
 type watcher struct {
 	e    *etcd
-	out  chan State // holds the newest State that wasn't received yet
-	last *State     // what was sent last
+	out  chan State // buffers the latest State
+	last *State     // last State sent
 }
 
 // run lists and watches until ctx ends. It blocks on etcd only.
 func (w *watcher) run(ctx context.Context) {
 	defer close(w.out)
 	if w.e.invalid != nil {
-		w.e.log.Error("nothing to watch", "reason", w.e.invalid)
+		w.e.log.Error("cannot watch group", "err", w.e.invalid)
 		<-ctx.Done()
 		return
 	}
@@ -51,7 +49,7 @@ func (w *watcher) run(ctx context.Context) {
 			}
 		}
 		if err != nil && ctx.Err() == nil {
-			w.e.log.Warn("watching the group again", "reason", err)
+			w.e.log.Warn("etcd watch failed; retrying", "err", err)
 			delay.wait(ctx)
 		}
 	}
@@ -63,16 +61,15 @@ func (w *watcher) list(ctx context.Context) (entries, int64, error) {
 	return w.e.list(ctx)
 }
 
-// follow sends what was listed and then every change. It returns nil when it is time to list again.
+// follow sends the listed state and then every change. It returns nil when it is time to relist.
 func (w *watcher) follow(ctx context.Context, all entries, revision int64) error {
 	w.send(all, revision)
 	round, cancel := context.WithTimeout(clientv3.WithRequireLeader(ctx), relistInterval)
 	defer cancel()
-	// A watcher of its own has a stream of its own: on whichever member comes next, if the last one
-	// says nothing.
+	// A new Watcher opens a new stream, which moves the watch off a hung etcd member.
 	watcher := clientv3.NewWatcher(w.e.client)
 	defer watcher.Close()
-	createTimer := time.AfterFunc(watchTimeout, cancel) // Watch returns when the member has made the watch
+	createTimer := time.AfterFunc(watchTimeout, cancel) // Watch blocks until etcd has created the watch
 	watch := watcher.Watch(round, w.e.keys.prefix, clientv3.WithPrefix(), clientv3.WithRev(revision+1),
 		clientv3.WithPrevKV())
 	if !createTimer.Stop() {
@@ -95,7 +92,7 @@ func (w *watcher) follow(ctx context.Context, all entries, revision int64) error
 			if len(resp.Events) == 0 {
 				continue
 			}
-			// One response holds whole revisions, so the entries are those of its last one.
+			// A response contains only complete revisions, so the resulting view is consistent.
 			for _, event := range resp.Events {
 				revision = event.Kv.ModRevision
 				key := string(event.Kv.Key)
@@ -116,9 +113,9 @@ func (w *watcher) follow(ctx context.Context, all entries, revision int64) error
 	}
 }
 
-// precede says whether an event follows what is known of its key. When the store was replaced,
-// etcd's client goes on in the other one at the next revision, as if nothing had happened: its
-// events, with what was listed in the first one, would be a mixture that neither has ever held.
+// precede reports whether the event's previous value matches the cached entry. If the store is
+// replaced, the etcd client silently resumes the watch on the new one. Applying those events to the
+// old listing would produce a state that never existed.
 func (all entries) precede(event *clientv3.Event) bool {
 	known, ok := all[string(event.Kv.Key)]
 	if event.PrevKv == nil {
@@ -130,29 +127,29 @@ func (all entries) precede(event *clientv3.Event) bool {
 
 var (
 	errWatchClosed   = errors.New("the watch was closed")
-	errWatchTimeout  = errors.New("etcd doesn't answer")
-	errStoreReplaced = errors.New("another store answers than was listed")
+	errWatchTimeout  = errors.New("timed out creating the watch")
+	errStoreReplaced = errors.New("watch event does not match the listed state; etcd may have been replaced")
 )
 
-// send replaces what waits in out, unless nothing but the revision has changed.
+// send replaces the State buffered in out, unless only the revision has changed.
 func (w *watcher) send(all entries, revision int64) {
 	s, err := w.e.decode(all, revision)
 	if err != nil {
-		w.e.log.Error("the group can't be understood", "reason", err)
+		w.e.log.Error("cannot decode group record in etcd", "err", err)
 		return
 	}
 	if w.last != nil && sameContent(*w.last, s) {
 		return
 	}
 	select {
-	case <-w.out: // too old
+	case <-w.out: // drop the outdated State
 	default:
 	}
 	w.out <- s
 	w.last = &s
 }
 
-// sameContent compares all but the revision.
+// sameContent reports whether a and b are equal apart from Revision.
 func sameContent(a, b State) bool {
 	a.Revision = b.Revision
 	return reflect.DeepEqual(a, b)

@@ -24,6 +24,6 @@ func ExampleElection_repair() {
 		log.Fatal(err)
 	}
 	repaired := store.State("greeter")
-	fmt.Println(repaired.InSync, "epoch", repaired.Epoch, "fence", repaired.InSyncRevision)
-	// Output: [a#1] epoch 2 fence 11
+	fmt.Println(repaired.InSync, "epoch", repaired.Epoch, "in-sync revision", repaired.InSyncRevision)
+	// Output: [a#1] epoch 2 in-sync revision 11
 }

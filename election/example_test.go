@@ -2,14 +2,17 @@ package election_test
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
+	"log/slog"
 	"math/rand/v2"
+	"time"
 
 	"github.com/understudy-rpc/understudy/election"
 )
 
-// What a replica does when it starts; it needs an etcd.
+// A starting replica registers and tries to create its group. This example needs a running etcd.
 func ExampleNewEtcd() {
 	ctx := context.Background()
 	client, err := election.Dial([]string{"127.0.0.1:2379"})
@@ -25,7 +28,7 @@ func ExampleNewEtcd() {
 		Addr:   "host-1:7000", PeerAddr: "host-1:7001",
 	}
 	self, err := e.Register(ctx, me, election.Member{})
-	if err != nil { // a *NameTakenError, for as long as a dead predecessor's lease lives
+	if err != nil { // a *NameTakenError until a crashed predecessor's lease expires
 		fmt.Println(err)
 		return
 	}
@@ -38,6 +41,34 @@ func ExampleNewEtcd() {
 	case errors.Is(err, election.ErrExists):
 		fmt.Println("join the group")
 	case election.IsUnknown(err):
-		fmt.Println("Read, and look who is primary")
+		fmt.Println("outcome unknown; call Read to find the primary")
 	}
+}
+
+// DialAs connects and authenticates lazily, so it succeeds even if etcd is not running yet.
+func ExampleDialAs() {
+	client, err := election.DialAs([]string{"127.0.0.1:2379"}, &tls.Config{}, "greeter", "secret")
+	if err != nil {
+		fmt.Println(err)
+		return
+	}
+	defer client.Close()
+
+	e := election.NewEtcd(client, "greeter", election.WithTTL(5*time.Second), election.WithLogger(slog.Default()))
+	_ = e // pass it to replica.WithElection
+	fmt.Println(client.Endpoints())
+	// Output: [127.0.0.1:2379]
+}
+
+func ExampleValidName() {
+	fmt.Println(election.ValidName("replica-1"))
+	fmt.Println(election.ValidName("eu/replica-1"))
+	// Output:
+	// <nil>
+	// election: invalid name: contains '/'
+}
+
+func ExampleParseEntryID() {
+	fmt.Println(election.ParseEntryID("call-42-9f3a61c0"))
+	// Output: 42 <nil>
 }

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// A retry spaces attempts: 50 ms, doubled up to 1 s, each ± 20 %.
+// retryBackoff is an exponential backoff from 50 ms to 1 s, with jitter.
 type retryBackoff struct {
 	last time.Duration
 }
@@ -24,8 +24,7 @@ func (r *retryBackoff) wait(ctx context.Context) {
 	}
 }
 
-// jitter draws a pause of d ± 20 %, so that those who were held up together don't come back
-// together.
+// jitter returns d ± 20%, to keep clients from retrying in lockstep.
 func jitter(d time.Duration) time.Duration {
 	return time.Duration(float64(d) * (0.8 + 0.4*rand.Float64()))
 }

@@ -35,13 +35,13 @@ func DialOptions(opts ...transport.Option) []grpc.DialOption {
 	return transport.DialOptions(opts...)
 }
 
-// OutsideDialOptions are the options of grpc.NewClient for an ordinary server that handlers of a
-// replicated service call with their own context. Each such call is made by the primary, as
-// understudy.Once does it, and every replica's handler has what came back: message, status, header
-// and trailer. It is made at least once. If the primary dies meanwhile, the next one makes it
-// again, with the same understudy-call-id in its metadata, by which the server can know it.
+// ExternalDialOptions returns grpc.NewClient options for an unreplicated server that replicated
+// handlers call with their handler context. As with understudy.SideEffect, only the primary makes
+// the call, and the handlers on all replicas receive its message, status, header and trailer. The
+// call is made at least once: after a failover the new primary may repeat it with the same
+// understudy-call-id metadata, which the server can use to deduplicate.
 //
-// A call times out after 10 s unless its context has a deadline or the service config a timeout. In
-// a turn streaming methods are refused with FailedPrecondition. Calls with another context than a
-// turn's are made as if without these options.
+// A call times out after 10 s unless its context has a deadline or the service config a timeout.
+// Streaming calls from a handler fail with FailedPrecondition. The options do not affect calls made
+// with any other context.
 func ExternalDialOptions() []grpc.DialOption { return transport.ExternalDialOptions() }

@@ -1,31 +1,27 @@
-// Package interceptor has the options that make a stock grpc-go server a replica, and a stock
-// client a source: nothing of a call is lost or done twice when the replica that executes it dies.
+// Package interceptor provides the gRPC interceptors that replicate a service. With them, a call is
+// neither lost nor executed twice when the replica that serves it fails.
 //
 //	s := grpc.NewServer(interceptor.ServerOptions(r)...)                                          // server
 //	conn, err := grpc.NewClient("replicated://127.0.0.1:2379/greeter", interceptor.DialOptions()...)  // client
 //
-// # Where other interceptors go
+// # Chaining with other interceptors
 //
-// gRPC calls interceptors in the order in which their options are listed. So it matters whether
-// they come before ours or after:
+// gRPC runs interceptors in the order of their options. The position of another interceptor
+// determines what it sees:
 //
-//	the client
-//	  before DialOptions      sees a call once
-//	    DialOptions
-//	      after DialOptions   sees each attempt, and the stream to each replica
-//	the server
-//	  before ServerOptions    sees every copy of a request, and replies as bytes only
-//	    ServerOptions         copies end here
-//	      after ServerOptions sees a request once, where it arrives
-//	        replica.InTurn    sees it in its turn, on every replica
-//	          the handler
+//	client
+//	  before DialOptions                      each call once
+//	  after DialOptions                       each attempt, and the session streams
+//	server
+//	  before ServerOptions                    each attempt; replies are opaque
+//	  after ServerOptions                     each request once, on the primary
+//	  replica.WithReplicatedUnaryInterceptor  each execution, on every replica
 //
-// Authentication, limits and logging of a server belong after ServerOptions. None of them may
-// change the request: the other replicas execute what the client has sent.
+// Put server-side authentication, rate limiting and logging after ServerOptions. No interceptor may
+// change the request, because backups execute the bytes that the client sent.
 //
-// A streaming call is an RPC of its own on each primary that carries it, and on each connection. An
-// interceptor after ServerOptions sees each of these RPCs, with the messages that it brings. A
-// message that was under way when a primary died may be seen on two servers. An interceptor after
-// DialOptions sees these RPCs, too, but bytes instead of the user's messages, and messages of the
-// protocol between them.
+// A streaming call uses a new RPC after each failover or reconnect. An interceptor after
+// ServerOptions sees each of these RPCs, so a message in flight during a failover may be seen on
+// two servers. An interceptor after DialOptions also sees each RPC, but with encoded messages
+// interleaved with protocol messages.
 package interceptor

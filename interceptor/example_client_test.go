@@ -80,3 +80,27 @@ func servePings(ctx context.Context, store *memory.Store) (stop func()) {
 	go func() { _ = r.Serve(ctx, s, lis) }()
 	return func() { _ = r.Stop(ctx) }
 }
+
+// Handlers use this connection to call an unreplicated server. Outside a handler, as here, it
+// behaves like a plain connection.
+func ExampleExternalDialOptions() {
+	lis, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		log.Fatal(err)
+	}
+	s := grpc.NewServer()
+	testpb.RegisterTestServiceServer(s, &visits{})
+	go func() { _ = s.Serve(lis) }()
+	defer s.Stop()
+
+	conn, err := grpc.NewClient(lis.Addr().String(),
+		append(interceptor.ExternalDialOptions(), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer conn.Close()
+
+	reply, err := testpb.NewTestServiceClient(conn).Ping(context.Background(), &testpb.PingRequest{Value: "Ada"})
+	fmt.Println(reply.GetValue(), err)
+	// Output: hello Ada <nil>
+}

@@ -17,14 +17,14 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// visits counts pings: a service with a state.
+// visits is a stateful service that counts pings.
 type visits struct {
 	testpb.UnimplementedTestServiceServer
 	count int32
 }
 
 func (v *visits) Ping(_ context.Context, req *testpb.PingRequest) (*testpb.PingResponse, error) {
-	v.count++ // turns are serial: no mutex
+	v.count++ // handlers run one at a time, so no mutex is needed
 	return &testpb.PingResponse{Value: "hello " + req.GetValue(), Counter: v.count}, nil
 }
 
@@ -35,8 +35,8 @@ func (v *visits) Snapshot() (write func(io.Writer) error, err error) {
 
 func (v *visits) Restore(r io.Reader) error { return json.NewDecoder(r).Decode(&v.count) }
 
-// A group of one replica and its client, on an election in memory; with etcd, the two options that
-// name it go, and the targets are etcd://127.0.0.1:2379/visits and
+// This example runs one replica and a client with an in-memory election store. To use etcd, omit
+// the two store options and use the targets etcd://127.0.0.1:2379/visits and
 // replicated://127.0.0.1:2379/visits.
 func Example() {
 	ctx, stop := context.WithCancel(context.Background())
@@ -48,7 +48,7 @@ func Example() {
 		return
 	}
 
-	// The server: a stock grpc-go service, and four lines.
+	// The server registers an ordinary grpc-go service.
 	service := &visits{}
 	r, err := replica.New(ctx, "etcd:///visits", replica.State(service), replica.WithElection(etcd.Client("visits")))
 	if err != nil {
@@ -60,7 +60,7 @@ func Example() {
 	served := make(chan error, 1)
 	go func() { served <- r.Serve(ctx, s, lis) }()
 
-	// The client: a stock client, another target.
+	// The client only needs a different target and the dial options.
 	opts := append(interceptor.DialOptions(transport.WithElection(etcd.Client("visits"))),
 		grpc.WithTransportCredentials(insecure.NewCredentials()))
 	conn, err := grpc.NewClient("replicated:///visits", opts...)

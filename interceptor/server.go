@@ -14,7 +14,7 @@ import (
 //
 // It normally comes first in grpc.ChainUnaryInterceptor. Later interceptors see each request once,
 // however often the client retries. Earlier ones see every attempt, and see replies as opaque
-// messages. Neither run on backups; use [replica.InTurn] for that.
+// messages. Neither run on backups; use [replica.WithReplicatedUnaryInterceptor] for that.
 //
 // No interceptor may change the request, because backups execute the bytes that the client sent.
 // Replacing it fails the call, and modifying it in place makes the replicas diverge.
@@ -25,7 +25,7 @@ func UnaryServerInterceptor(r *replica.Replica) grpc.UnaryServerInterceptor {
 // StreamServerInterceptor is the counterpart of [UnaryServerInterceptor] for
 // grpc.ChainStreamInterceptor. It is required even without streaming methods, because it also
 // serves each client's session stream. Later interceptors do not see that stream; authenticate it
-// with [replica.AuthenticateSession].
+// with [replica.WithSessionAuth].
 func StreamServerInterceptor(r *replica.Replica) grpc.StreamServerInterceptor {
 	return r.StreamServerInterceptor()
 }

@@ -10,8 +10,8 @@ const MaxCrashRecord = 120
 // The record is only a diagnostic, so failures are not reported.
 type CrashRecorder interface {
 	// SetCrashRecord replaces the record by at most [MaxCrashRecord] bytes. Once it returns, the
-	// record survives the death of the process. It need not survive a power cut, and should not
-	// wait for the disk: a replay calls it twice for each entry.
+	// record survives a process crash. It need not survive a power loss, and should not wait for
+	// the disk: a replay calls it twice for each entry.
 	SetCrashRecord(record []byte)
 	// CrashRecord returns the record. It is empty if there is none or it is corrupt.
 	CrashRecord() []byte

@@ -1,12 +1,11 @@
-// Package journal is where a replica keeps what it holds, so that it has it again when its process,
-// or its machine, comes back.
+// Package journal defines the storage from which a replica recovers after its process or machine
+// restarts.
 //
-// A [Journal] has one state at a time: a cut, which is the replica's state after a turn, and the
-// records after it, which are numbered. It says up to which number they are durable, and whoever
-// promises something waits for that. What the bytes mean is the replica's.
+// A [Journal] holds one state: an optional checkpoint, followed by numbered records. Both are
+// opaque to the journal. A replica waits until a record is durable before it acknowledges it.
 //
-// [Memory] keeps nothing, and is what a replica has without a journal. The module
-// github.com/understudy-rpc/understudy/journal/disk keeps it in a directory.
+// [Memory] stores nothing and is the default. Module
+// github.com/understudy-rpc/understudy/journal/disk stores the journal in a directory.
 package journal
 
 import (
@@ -16,17 +15,16 @@ import (
 	"iter"
 )
 
-// Durability says what a replica has when it comes back. All replicas of a group must promise the
-// same, since an acknowledgement means what the weakest of them means by it.
+// Durability specifies which failures acknowledged data survives. All replicas of a group must use
+// the same value, because the group's guarantee is that of its weakest replica.
 type Durability int
 
 const (
-	// InMemory is nothing: the state is gone with the process.
+	// InMemory loses the state when the process exits.
 	InMemory Durability = iota
-	// Async is all that the replica has acknowledged, if only the process has died, and all but the
-	// last 50 ms before a power cut.
+	// Async survives a process crash, but may lose the last 50 ms on power loss.
 	Async
-	// Sync is all that the replica has acknowledged.
+	// Sync survives both a process crash and power loss.
 	Sync
 )
 
@@ -38,108 +36,106 @@ func (d Durability) String() string {
 	return fmt.Sprintf("durability %d", int(d))
 }
 
-// Journal keeps one replica's state. Its methods may be called concurrently, but for those of one
-// [Cut].
+// Journal stores one replica's state. It is safe for concurrent use.
 //
-// Whatever can't be written ends the journal for good: nothing is tried again, since nobody knows
-// what a disk has after a write that has failed. From then on each method that returns an error
-// returns that one.
+// A write error is permanent and is not retried, because the disk's contents are then unknown.
+// Every method that returns an error returns that error from then on.
 type Journal interface {
-	// Durability is what the journal promises. It is constant.
+	// Durability returns the journal's guarantee, which never changes.
 	Durability() Durability
 
-	// Past is what the journal holds. The zero Past is of one that has no state.
+	// Load returns the stored state. A new journal returns the zero Contents.
 	Load() (Contents, error)
-	// Begin replaces the state by another one, of which life is the first incarnation; cut is nil
-	// for the state before the first turn. Records that were appended before are forgotten. It
-	// returns when all that is durable; a crash before leaves the old state or the new one. The
-	// first owner is the only one: another gets an *[OwnerError], and nothing is changed.
+	// Reset atomically replaces the state with checkpoint, discards all records, and makes
+	// incarnation the only incarnation. A nil checkpoint stands for the service's initial state.
+	// Reset returns once the change is durable. The first call fixes the owner: a different owner
+	// gets an *[OwnerError] and changes nothing.
 	Reset(owner Owner, incarnation uint64, checkpoint CheckpointWriter) error
-	// Continue adds an incarnation to those whose state this is. It returns when that is durable.
+	// AddIncarnation appends to Contents.Incarnations and returns once the change is durable.
 	AddIncarnation(incarnation uint64) error
 	// SetAside makes a durable copy of the state, which later changes do not affect, and returns
-	// its location for an operator. A replica calls it before Begin would discard entries that the
+	// its location for an operator. A replica calls it before Reset would discard entries that the
 	// group does not have; entries is their number, or 0 if that is unknown. An implementation that
 	// limits the number of copies should retain those with the most entries. After an error the
 	// state is unchanged.
 	SetAside(entries uint64) (location string, err error)
 
-	// Append adds a record, and returns its number. Its parts are read back as one; they mustn't
-	// all be empty, nor change afterwards. Numbers grow, and are never used again. It never waits
-	// for the disk. Without a state nothing is appended.
+	// Append adds the concatenation of parts as one record and returns its number, without waiting
+	// for the disk. The record must not be empty, and parts must not be modified afterwards.
+	// Numbers increase and are never reused. Records appended before the first Reset are dropped.
 	Append(parts ...[]byte) uint64
-	// Sync asks for all that was appended to become durable now, and doesn't wait for that. Unasked
-	// it does within 50 ms.
+	// RequestSync starts to make all appended records durable, and returns immediately. Without it
+	// they become durable within 50 ms.
 	RequestSync()
-	// Durable waits until more than the records up to above are durable, and returns the number up
-	// to which they are. At Async these outlast the process, and 50 ms later a power cut, too.
+	// WaitDurable blocks until the highest durable record number exceeds above, and returns that
+	// number. At Async, durable records survive a process crash at once and power loss 50 ms later.
+	// If ctx ends first, it returns the cause of ctx.
 	WaitDurable(ctx context.Context, above uint64) (uint64, error)
 
-	// Cut begins a cut.
+	// NewCheckpoint returns a writer for a new checkpoint.
 	NewCheckpoint() (CheckpointWriter, error)
-	// Close makes durable what was appended, and ends the journal.
+	// Close makes all appended records durable and closes the journal.
 	Close() error
 }
 
-// Cut is the state of a replica after some turn, while it is written. It must be closed.
+// CheckpointWriter writes a checkpoint. It must be closed, and is not safe for concurrent use.
 type CheckpointWriter interface {
 	io.Writer
-	// Read opens what was written until now. It may be used after the cut is closed.
+	// Read opens the data written so far. The File stays valid after the writer is closed.
 	Read() (File, error)
-	// Keep makes the journal begin with this cut, in the place of the one that it has. Records up
-	// to the number upTo are forgotten. It returns when all that is durable; a crash before leaves
-	// the older cut with all its records, or this one.
+	// Commit atomically replaces the journal's checkpoint with this one and discards the records
+	// numbered up to upTo. It returns once the change is durable.
 	Commit(upTo uint64) error
-	// Close forgets the cut, unless it was kept, by Keep or by Journal.Begin.
+	// Close discards the checkpoint, unless it was committed by Commit or Journal.Reset.
 	Close() error
 }
 
-// File is a cut that is read. It must be closed.
+// File is a checkpoint opened for reading. Size is in bytes. It must be closed.
 type File interface {
 	io.ReaderAt
 	io.Closer
 	Size() int64
 }
 
-// Owner is whose state a journal holds.
+// Owner identifies the replica that a journal belongs to.
 type Owner struct {
 	Group   uint64 // the group's id, never 0
 	Service string // the group's name
 	Replica string // the replica's name
-	Secret  []byte // the group's
+	Secret  []byte // the group's secret
 }
 
 func (o Owner) String() string {
 	return fmt.Sprintf("%s of group %s (%x)", o.Replica, o.Service, o.Group)
 }
 
-// OwnerError says that a journal is another replica's, or another group's.
+// OwnerError reports that a journal belongs to Has, but was used by Wants.
 type OwnerError struct{ Has, Wants Owner }
 
 func (e *OwnerError) Error() string {
-	return fmt.Sprintf("journal: it belongs to %v, and this is %v", e.Has, e.Wants)
+	return fmt.Sprintf("journal: wrong owner: it belongs to %v, not to %v", e.Has, e.Wants)
 }
 
-// Past is what a journal holds.
+// Contents is the state stored in a journal.
 type Contents struct {
-	Owner Owner // the zero value: nobody yet
-	// Lives are the incarnations whose state this is, the oldest first. Whoever was one of them is
-	// what this replica was.
+	Owner Owner // zero before the first Reset
+	// Incarnations lists the incarnations that wrote this journal, oldest first. The replica can
+	// recover the in-sync membership of any of them.
 	Incarnations []uint64
-	// Damaged says why the state that the journal had can't be trusted. It was put aside, and the
-	// journal has none.
+	// Corrupt, if not nil, describes corruption in the stored state. That state is not loaded, so
+	// the journal is empty.
 	Corrupt error
 	// Copied reports that the journal's files were copied since its checkpoint was written, so it
 	// may be older than the state that the replica acknowledged. False is no proof of the opposite:
 	// the rollback of a whole volume leaves no trace.
 	Copied bool
-	// Cut opens the cut with which the journal begins; nil: it begins before the first turn.
+	// Checkpoint opens the checkpoint. It is nil if the records start at the initial state.
 	Checkpoint func() (File, error)
-	// Records are those after the cut, in their order. An error ends them. They must be read before
-	// the journal is closed. Who reads them after the next Begin or Keep may get an error, or later
-	// ones only.
+	// Records iterates over the records after the checkpoint, in order, and stops at an error. Use
+	// it before closing the journal. After a later Reset or Commit it may fail, or omit the
+	// discarded records.
 	Records iter.Seq2[[]byte, error]
 }
 
-// IsEmpty says whether there is no state.
+// IsEmpty reports whether the journal has no state.
 func (c Contents) IsEmpty() bool { return len(c.Incarnations) == 0 }

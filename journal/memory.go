@@ -7,13 +7,13 @@ import (
 	"sync"
 )
 
-// Memory keeps nothing: what is appended counts as durable at once, and there is never a past. The
-// zero value is ready.
+// Memory is a Journal that stores nothing: records count as durable immediately, and Load always
+// returns empty Contents. The zero value is ready to use.
 type Memory struct {
 	mu      sync.Mutex
 	last    uint64
 	closed  bool
-	changed chan struct{} // closed when one of these changes; nil: nobody waits
+	changed chan struct{} // closed when last or closed changes; nil without waiters
 }
 
 var errClosed = errors.New("journal: closed")
@@ -21,10 +21,10 @@ var errClosed = errors.New("journal: closed")
 // Durability implements Journal.
 func (*Memory) Durability() Durability { return InMemory }
 
-// Past implements Journal.
+// Load implements Journal.
 func (*Memory) Load() (Contents, error) { return Contents{}, nil }
 
-// Begin implements Journal.
+// Reset implements Journal.
 func (m *Memory) Reset(_ Owner, _ uint64, checkpoint CheckpointWriter) error {
 	if checkpoint != nil {
 		return checkpoint.Commit(0)
@@ -32,7 +32,7 @@ func (m *Memory) Reset(_ Owner, _ uint64, checkpoint CheckpointWriter) error {
 	return m.err()
 }
 
-// Continue implements Journal.
+// AddIncarnation implements Journal.
 func (m *Memory) AddIncarnation(uint64) error { return m.err() }
 
 // SetAside implements Journal. There is no state to copy.
@@ -47,10 +47,10 @@ func (m *Memory) Append(...[]byte) uint64 {
 	return m.last
 }
 
-// Sync implements Journal.
+// RequestSync implements Journal.
 func (*Memory) RequestSync() {}
 
-// Durable implements Journal.
+// WaitDurable implements Journal.
 func (m *Memory) WaitDurable(ctx context.Context, above uint64) (uint64, error) {
 	for {
 		m.mu.Lock()
@@ -74,7 +74,7 @@ func (m *Memory) WaitDurable(ctx context.Context, above uint64) (uint64, error) 
 	}
 }
 
-// Cut implements Journal.
+// NewCheckpoint implements Journal.
 func (m *Memory) NewCheckpoint() (CheckpointWriter, error) {
 	return &memoryCheckpoint{journal: m}, m.err()
 }
@@ -97,7 +97,7 @@ func (m *Memory) err() error {
 	return nil
 }
 
-// moves wakes who waits.
+// notify wakes the callers of WaitDurable.
 func (m *Memory) notify() {
 	if m.changed != nil {
 		close(m.changed)
@@ -105,7 +105,7 @@ func (m *Memory) notify() {
 	}
 }
 
-// memoryCut has what was written until it is closed, and no longer.
+// memoryCheckpoint buffers a checkpoint until it is closed.
 type memoryCheckpoint struct {
 	written bytes.Buffer
 	journal *Memory

@@ -6,50 +6,45 @@ import (
 	"slices"
 )
 
-// Backup is the state of a backup: FIG. 10.
+// Backup is the protocol state of a backup (FIG. 10).
 //
-// Invariants, besides H1-H6:
+// It maintains the invariants of [History], and:
 //
-//	B1  nothing is accepted from below the acknowledged epoch (R9, I6)
-//	B2  an entry that is known void isn't pending (R12.3), nor is one whose orderNum is taken
-//	B3  what may be executed is a prefix of the order; between an answer and the epoch's start it
-//	    doesn't grow, and nothing is (R12.1)
-//	B4  what is stable here is held here, and what is cut was executed
-//	B5  who has diverged neither executes, nor acknowledges, nor is elected
+//	B1  It accepts nothing from an epoch older than the acknowledged one.
+//	B2  No pending entry is superseded or has an order number that is already in the log.
+//	B3  Executable entries form a prefix of the order, which is frozen from Prepare until Start.
+//	B4  It holds all entries that it considers stable, and compacts only executed entries.
+//	B5  After diverging it does not execute, acknowledge or take over.
 type Backup struct {
 	h            *History
 	acknowledged Epoch
-	// started: the first orderNum of the acknowledged epoch is known (R12.1).
+	// started is set once the first order number of the acknowledged epoch is known.
 	started bool
 	stable  OrderNum
-	// stableIn is the epoch in which stable was learned: no later one may begin at or below it.
+	// stableIn is the epoch that reported stable. Later epochs must start above stable.
 	stableIn Epoch
-	// pendingDestOrder holds announcements that wait for lower orderNums, or for their messages.
+	// pendingDestOrder holds entries that are waiting for earlier entries or for their messages.
 	pendingDestOrder map[OrderNum]Ordered
-	// named finds pending entries by their messages: nil until somebody asks, and again when
-	// nothing is pending.
+	// pendingByID indexes pendingDestOrder. It is built on demand and dropped when that is empty.
 	pendingByID map[MessageID]OrderNum
-	// early holds, by session, the messages whose session isn't known yet: its opening, or what
-	// follows an opening that is pending.
+	// early lists the messages of sessions whose Open entry is not in the log yet.
 	early map[Session][]SeqNum
-	// validIn is the latest epoch in whose order all that is below the cut is known to be; 0 if
-	// that is nothing.
+	// validIn is the latest epoch known to include all compacted entries, or 0.
 	validIn Epoch
-	// executed is up to where Next has handed out messageOrder, or Restored has spared that.
+	// executed is the last entry returned by Next or covered by AdoptCheckpoint.
 	executed OrderNum
-	// diverged is where this replica has, or was told, what isn't in the order; 0 if it hasn't.
+	// diverged is the order number at which this replica conflicts with the group, or 0.
 	diverged OrderNum
-	// attached holds the sessions that a takeover waits for, until the next epoch starts (R11),
-	// once all up to base is held; detachings numbers what was asked.
+	// attached holds the sessions that a takeover must wait for; it is cleared when an epoch
+	// starts. Until the log reaches base, a takeover waits for all sessions.
 	attached       map[Session]attachment
 	base           OrderNum
 	detachRequests uint64
 }
 
-// NewBackup returns a backup whose application state holds what h says was executed (its cut), and
-// which follows epoch; start is where that epoch starts, 0 if not known yet. What the state holds
-// isn't taken for stable. A DivergedError says that the state is from before that epoch, and has
-// what isn't in it.
+// NewBackup returns a backup in the given epoch whose application state includes the compacted
+// entries of h. Those entries are not assumed to be stable. start is the epoch's first order
+// number, or 0 if unknown. It returns a [DivergedError] if the epoch supersedes part of the state.
 func NewBackup(h *History, epoch Epoch, start OrderNum) (*Backup, error) {
 	b := &Backup{
 		h: h, acknowledged: epoch, pendingDestOrder: map[OrderNum]Ordered{}, early: map[Session][]SeqNum{},
@@ -69,24 +64,24 @@ func NewBackup(h *History, epoch Epoch, start OrderNum) (*Backup, error) {
 	return b, nil
 }
 
-// History is what this backup holds, to be read.
+// History returns the backup's log. The caller must not modify it.
 func (b *Backup) History() *History { return b.h }
 
-// Last is the orderNum up to which order and messages are held without a gap.
+// Last returns the order number up to which the backup holds all entries and messages.
 func (b *Backup) Last() OrderNum { return b.h.Last() }
 
-// Epoch is the highest epoch that this backup has acknowledged.
+// Epoch returns the highest epoch that the backup has acknowledged.
 func (b *Backup) Epoch() Epoch { return b.acknowledged }
 
-// Started says whether the acknowledged epoch's first orderNum is known.
+// Started reports whether the first order number of the acknowledged epoch is known.
 func (b *Backup) Started() bool { return b.started }
 
-// Stable is up to where the primary has said that the order is stable.
+// Stable returns the stable point last reported by a primary.
 func (b *Backup) Stable() OrderNum { return b.stable }
 
-// Message logs a message that a source, or a peer, has sent, and says whether the backup holds it
-// now: false for one that its session has answered, or of a session not known here. Bytes that fit
-// what is announced are never given up for others.
+// AddMessage logs a message from a client or peer. held is false if the session is unknown or the
+// message is at or below its low-water mark. A message that matches the digest of its order entry
+// is never replaced.
 func (b *Backup) AddMessage(m Message) (held bool, changes Changes) {
 	if old, ok := b.h.messages.held[m.MessageID]; ok && (old.Digest == m.Digest || b.IsAnnounced(old)) {
 		return true, Changes{}
@@ -95,7 +90,7 @@ func (b *Backup) AddMessage(m Message) (held bool, changes Changes) {
 		return false, Changes{}
 	}
 	last := b.Last()
-	// Should what is released now not fit, then Receive will say it.
+	// If this reveals a divergence, the next Receive reports it.
 	_ = b.advance()
 	if b.Last() == last {
 		return true, Changes{}
@@ -103,13 +98,11 @@ func (b *Backup) AddMessage(m Message) (held bool, changes Changes) {
 	return true, b.changesSince(last)
 }
 
-// moved is what has moved since the order ended at last.
 func (b *Backup) changesSince(last OrderNum) Changes {
 	return Changes{Appended: int(b.Last() - last), Missing: b.hasMissing()}
 }
 
-// Announces says whether a message is the one that a pending entry orders: with it the order may go
-// on.
+// IsAnnounced reports whether a pending entry has the ID and digest of m.
 func (b *Backup) IsAnnounced(m Message) bool {
 	if len(b.pendingDestOrder) == 0 {
 		return false
@@ -130,7 +123,6 @@ func (b *Backup) indexPending(k OrderNum, o Ordered) {
 	}
 }
 
-// pend and unpend change pendingDestOrder.
 func (b *Backup) addPending(o Ordered) {
 	b.pendingDestOrder[o.OrderNum] = o
 	if b.pendingByID != nil {
@@ -149,11 +141,11 @@ func (b *Backup) removePending(o Ordered) {
 	}
 }
 
-// logEarly takes a message whose session is still to be opened here.
+// logEarly stores a message whose session is not open yet, and reports whether it is held.
 func (b *Backup) logEarly(m Message) bool {
 	at := OrderNum(m.Session)
 	if at <= b.Last() {
-		return m.SeqNum == 0 && b.h.Known(m.Session) // the opening is in the order, or in the state
+		return m.SeqNum == 0 && b.h.Known(m.Session) // a duplicate of the opening message
 	}
 	if o, ok := b.pendingDestOrder[at]; m.SeqNum != 0 && (!ok || o.Kind != Open) {
 		return false
@@ -165,12 +157,11 @@ func (b *Backup) logEarly(m Message) bool {
 	return true
 }
 
-// Receive is FIG. 10: the entries of a reflected announcement, or of a null message, go to
-// pendingDestOrder, and from there, while there is no gap, to messageOrder. An announcement of
-// another epoch than the acknowledged one is refused (R9), silently: an older one's primary is
-// deposed, a newer one isn't acknowledged yet. One of the acknowledged epoch that comes before
-// Start waits for it. A malformed one is an error, and changes nothing. A DivergedError says that
-// what is held here, or may come next, isn't what the group ordered.
+// Receive processes a reflected run or a null message (FIG. 10). Entries move to pendingDestOrder,
+// and from there to messageOrder once there is no gap and the epoch has started.
+//
+// Runs from any epoch but the acknowledged one are ignored. A malformed run is an error and changes
+// nothing. A [DivergedError] means that the log conflicts with the group's order.
 func (b *Backup) Receive(r Run) (Changes, error) {
 	if r.Epoch != b.acknowledged && !without(r9Backup) || r.Count == 0 {
 		return Changes{}, nil
@@ -189,15 +180,14 @@ func (b *Backup) Receive(r Run) (Changes, error) {
 	return b.changesSince(last), err
 }
 
-// insert is FIG. 10's outer loop.
+// insert adds the entries of r to pendingDestOrder (the outer loop of FIG. 10).
 func (b *Backup) insert(r Run) error {
 	for _, o := range r.Entries {
 		if b.h.epochs.superseded(r.Epoch, o.OrderNum) {
 			continue
 		}
 		if mine, ok := b.h.at(o.OrderNum); ok {
-			// Held already. In the epoch that both follow the two can't differ, unless this replica
-			// has diverged.
+			// A duplicate from the current epoch must be identical.
 			if r.Epoch >= b.acknowledged && mine.OrderInfo != o {
 				return b.diverge(o.OrderNum)
 			}
@@ -215,8 +205,8 @@ func (b *Backup) insert(r Run) error {
 	return nil
 }
 
-// advance is FIG. 10's inner loop; nextOrderNum is the replica's state (as printed, reset at each
-// call, it would stall). Nothing advances before the epoch has started (R12.1).
+// advance moves ready entries to the log once the epoch has started (the inner loop of FIG. 10).
+// Unlike in the figure, nextOrderNum persists between calls; resetting it would stall the backup.
 func (b *Backup) advance() error {
 	if !b.started && !without(r121Executed) {
 		return nil
@@ -256,8 +246,8 @@ func (b *Backup) release() error {
 	}
 }
 
-// endEarly ends the wait of the messages of a session that would have been opened where the order
-// has got to: it was, or their session isn't one, or something else has its name there.
+// resolveEarly handles the early messages of session n once entry n is in the log. It assigns them
+// to the session if the entry opened it. Otherwise it keeps only an effect result.
 func (b *Backup) resolveEarly(n Session, ordered Kind) {
 	early, ok := b.early[n]
 	if !ok {
@@ -277,8 +267,8 @@ func (b *Backup) resolveEarly(n Session, ordered Kind) {
 	}
 }
 
-// dropEarly forgets the messages of sessions whose opening isn't pending any more. An opening
-// itself may still be announced.
+// dropEarly discards the requests of sessions whose Open entry is no longer pending. It keeps
+// opening messages, which may still be ordered.
 func (b *Backup) dropEarly() {
 	for n, early := range b.early {
 		if o, ok := b.pendingDestOrder[OrderNum(n)]; ok && o.Kind == Open {
@@ -296,7 +286,7 @@ func (b *Backup) dropEarly() {
 	}
 }
 
-// present says whether an entry's message is held, with the bytes that were ordered.
+// present reports whether o needs no message or its message is held with the right digest.
 func (b *Backup) present(o OrderInfo) bool {
 	if !o.Kind.HasMessage() {
 		return true
@@ -305,8 +295,8 @@ func (b *Backup) present(o OrderInfo) bool {
 	return ok && m.Digest == o.Digest
 }
 
-// Lacks returns up to limit messages that are ordered and not held (¶47), lowest orderNum first.
-// What lies beyond a gap in orderNum can wait.
+// Missing returns up to limit messages that are ordered but not held (¶47), lowest order number
+// first. It stops at the first gap in the order.
 func (b *Backup) Missing(limit int) []MessageID {
 	var ids []MessageID
 	for k := b.Last() + 1; len(ids) < limit; k++ {
@@ -321,7 +311,7 @@ func (b *Backup) Missing(limit int) []MessageID {
 	return ids
 }
 
-// lacks says whether Lacks has something to name.
+// hasMissing reports whether Missing would return any message.
 func (b *Backup) hasMissing() bool {
 	if len(b.pendingDestOrder) == 0 {
 		return false
@@ -333,9 +323,10 @@ func (b *Backup) hasMissing() bool {
 	}
 }
 
-// Next takes the next entry of messageOrder, ready to be executed, with its message, if it has one.
+// Next returns the next entry to execute and its message, if any. It returns false if none is
+// ready.
 func (b *Backup) Next() (Ordered, Message, bool) {
-	// R12.1: nothing is executed between the answer and the epoch's start
+	// The takeover prepare rule: the new epoch might not include the entry.
 	if !b.started && !without(r121Executed) {
 		return Ordered{}, Message{}, false
 	}
@@ -360,11 +351,11 @@ func (b *Backup) NextHeld() (Ordered, Message, bool) {
 // Taken returns the last entry that Next has returned, or that a restored state includes.
 func (b *Backup) Dispatched() OrderNum { return b.executed }
 
-// Executed says that the application has executed the order up to k; what is executed and stable is
-// forgotten. A k above what Next has handed out counts as that.
+// Compact discards the entries up to k, which the application has executed. It keeps entries that
+// are not stable or that Next has not returned.
 func (b *Backup) Compact(k OrderNum) { b.h.compact(min(k, b.stable, b.executed)) }
 
-// LearnStable takes the primary's word for the stable point, in an epoch.
+// LearnStable records the stable point reported by the primary of the given epoch.
 func (b *Backup) LearnStable(epoch Epoch, stable OrderNum) Changes {
 	if stable = min(stable, b.Last()); epoch != b.acknowledged || !b.started || stable <= b.stable {
 		return Changes{}
@@ -373,9 +364,9 @@ func (b *Backup) LearnStable(epoch Epoch, stable OrderNum) Changes {
 	return Changes{Stable: true}
 }
 
-// Acknowledgement is what this backup may tell: it holds order and messages up to here, in this
-// epoch, and durably if it must (D3). It says so only when it knows where the epoch starts (R1b,
-// R12.1).
+// Acknowledgement returns the epoch and the order number up to which the backup holds all entries
+// and messages, limited by SetDurable. It returns false if the backup has diverged, or if the
+// epoch's start is unknown or not yet durable.
 func (b *Backup) Acknowledgement() (Epoch, OrderNum, bool) {
 	if without(r3WithMessage) {
 		return b.acknowledged, b.Last() + OrderNum(len(b.pendingDestOrder)), b.started
@@ -387,15 +378,14 @@ func (b *Backup) Acknowledgement() (Epoch, OrderNum, bool) {
 	return b.acknowledged, b.h.durable.order(b.Last()), known
 }
 
-// Durable says that the order is durable here up to k, with its messages, and where the epochs up
-// to e start. From the first call on nothing else is acknowledged (D3). It goes with the history,
-// if this backup is elected.
+// SetDurable records that the log up to k and the starts of epochs up to e are on disk. After the
+// first call only durable state is acknowledged, also if the backup becomes the primary.
 func (b *Backup) SetDurable(e Epoch, k OrderNum) { b.h.durable.learn(e, k) }
 
-// Answer acknowledges a new epoch (R9, R12.1): from now on nothing from below it is accepted, and
-// nothing is executed or acknowledged until Start. It returns what this backup knows of the order
-// above the stable point, by orderNum; its messages are for the asking. An older epoch is refused
-// (FencedError); who has diverged has nothing to tell (DivergedError).
+// Prepare acknowledges epoch e for a newly elected primary. The backup then rejects older epochs,
+// and neither executes nor acknowledges entries until Start. Prepare returns the known entries
+// above the stable point, in order and without messages. It fails with a [FencedError] if e is
+// outdated, or a [DivergedError].
 func (b *Backup) Prepare(e Epoch) ([]Ordered, error) {
 	if e < b.acknowledged {
 		return nil, &FencedError{Epoch: e, Acknowledged: b.acknowledged}
@@ -413,10 +403,9 @@ func (b *Backup) Prepare(e Epoch) ([]Ordered, error) {
 	return known, nil
 }
 
-// Start learns where the acknowledged epoch starts, and where those before it did; void entries are
-// dropped (R9). A backup that holds an entry from there on has diverged: it must join again as a
-// new incarnation, and till then neither executes nor acknowledges. Any other error changes
-// nothing: an UnstableError says that what is stable isn't in the epoch.
+// Start records the first order number of epoch e and of earlier epochs, and drops superseded
+// pending entries. If the log contains a superseded entry, it returns a [DivergedError] and the
+// replica must rejoin. Other errors, such as [UnstableError], change nothing.
 func (b *Backup) Start(e Epoch, first OrderNum, earlier []Start) (Changes, error) {
 	if e < b.acknowledged {
 		return Changes{}, &FencedError{Epoch: e, Acknowledged: b.acknowledged}
@@ -426,7 +415,7 @@ func (b *Backup) Start(e Epoch, first OrderNum, earlier []Start) (Changes, error
 		return Changes{}, err
 	}
 	if newest := table.newest(); newest > e {
-		return Changes{}, fmt.Errorf("orderstate: epoch %d can't know that epoch %d starts", e, newest)
+		return Changes{}, fmt.Errorf("orderstate: start of epoch %d lists the later epoch %d", e, newest)
 	}
 	if e == b.acknowledged && b.started {
 		return Changes{}, nil
@@ -446,7 +435,7 @@ func (b *Backup) Start(e Epoch, first OrderNum, earlier []Start) (Changes, error
 	return b.changesSince(last), err
 }
 
-// learn adds starts of epochs, and looks for what is void by them.
+// learn records epoch starts and checks for entries that they supersede.
 func (b *Backup) learn(starts ...Start) error {
 	if !slices.ContainsFunc(starts, b.h.epochs.isNew) {
 		return nil
@@ -461,8 +450,8 @@ func (b *Backup) learn(starts ...Start) error {
 	return b.adopt(table)
 }
 
-// keepsStable refuses an epoch that begins at or below what was stable before: every in-sync
-// replica holds that, so whoever has begun the epoch wasn't one.
+// checkStable rejects an epoch that starts at or below the stable point. Every in-sync replica
+// holds the stable entries, so the primary of such an epoch was not in-sync.
 func (b *Backup) checkStable(table epochTable) error {
 	if b.stable == 0 || !table.superseded(b.stableIn, b.stable) ||
 		without(i5BackupRefuses) {
@@ -471,8 +460,9 @@ func (b *Backup) checkStable(table epochTable) error {
 	return &UnstableError{b.stable, b.stableIn}
 }
 
-// adopt takes a larger table of epoch starts: what is void by it doesn't stay pending, and mustn't
-// be held. What is below the cut needn't be stable, if it came as a snapshot.
+// adopt installs an extended epoch table and drops superseded pending entries. A superseded entry
+// in the log is a divergence. That includes compacted entries, which need not be stable if they
+// came from a snapshot.
 func (b *Backup) adopt(table epochTable) error {
 	b.h.epochs = table
 	for k, o := range b.pendingDestOrder {
@@ -507,10 +497,9 @@ func (b *Backup) Clone() *Backup {
 	return &c
 }
 
-// AdoptCheckpoint says that the application can have the state of another replica, after the turn k as the
-// epoch in has ordered it, and needn't execute what is up to there: that is how a passive backup
-// gets on (FIG. 2). Nothing that Next has handed out may still wait for what is up to k. It says
-// false, and changes nothing, unless k is known to be stable (R15), and the same turn here.
+// AdoptCheckpoint lets a passive backup skip the entries up to k by using a checkpoint taken in
+// epoch in (FIG. 2). No entry returned by Next may still be waiting for one up to k. It returns
+// false and changes nothing unless k is stable, not superseded and not yet executed.
 func (b *Backup) AdoptCheckpoint(k OrderNum, in Epoch) bool {
 	stable := b.stable
 	if without(r15Stable) {

@@ -25,10 +25,10 @@ func TestSnapshotBeyondTheNewEpochHasDiverged(t *testing.T) {
 	_, err := b.Prepare(2)
 	must(t, err)
 	if _, err := b.Start(2, 3, []Start{{1, 1}}); !errors.As(err, &diverged) {
-		t.Errorf("holding 3, it follows an epoch that starts at 3: %v", err)
+		t.Errorf("Start at 3 with entry 3 in the snapshot = %v, want DivergedError", err)
 	}
 	if _, k, ok := b.Acknowledgement(); ok {
-		t.Errorf("and acknowledges %d in it", k)
+		t.Errorf("diverged backup acknowledged entry %d", k)
 	}
 
 	b = join()
@@ -42,19 +42,19 @@ func TestSnapshotBeyondTheNewEpochHasDiverged(t *testing.T) {
 		_, _, err = taken.Complete(32)
 	}
 	if !errors.As(err, &diverged) {
-		t.Errorf("holding a void 3, it becomes primary: %v", err)
+		t.Errorf("takeover with superseded entry 3 = %v, want DivergedError", err)
 	}
 
-	// Nor does an announcement that overtakes the start hide it.
+	// A run that arrives before Start must not hide the divergence.
 	b = join()
 	_, err = b.Prepare(3)
 	must(t, err)
 	mustChange(t)(b.Receive(Run{Envelope{3, 5, 4, 1}, []OrderInfo{{OrderNum: 4, Session: 1, SeqNum: 9, First: 2}}}))
 	if _, err := b.Start(3, 5, []Start{{1, 1}, {2, 3}}); !errors.As(err, &diverged) {
-		t.Errorf("holding a void 3, it follows: %v", err)
+		t.Errorf("Start after an early run = %v, want DivergedError", err)
 	}
 
-	// An older start that the snapshot's table had forgotten is no divergence.
+	// An older epoch start that was pruned from the snapshot is not a divergence.
 	h, err := NewHistory(3, 1, []Start{{4, 3}}, p.h.SessionStates(3))
 	must(t, err)
 	b, err = NewBackup(h, 4, 3)
@@ -69,18 +69,18 @@ func TestOrderedOpenMessageIsNotOverwritten(t *testing.T) {
 	feed(t, b, p, 0)
 	b.AddMessage(opening(1, 'z'))
 	if m, _ := b.h.Lookup(MessageID{1, 0}); m.Nonce != (Nonce{'a'}) {
-		t.Errorf("the opening of session 1 has become %v", m)
+		t.Errorf("opening message of session 1 was overwritten by %v", m)
 	}
-	b.AddMessage(opening(2, 'z')) // 2 is something else
+	b.AddMessage(opening(2, 'z')) // entry 2 will be a request instead
 	order(t, p, message(1, 1, 0))
 	feed(t, b, p, 0)
 	if m, ok := b.h.Lookup(MessageID{2, 0}); ok {
-		t.Errorf("%v is no opening, and held", m)
+		t.Errorf("opening message %v is still held, although entry 2 is a request", m)
 	}
 	b.Compact(b.Last())
 	b.AddMessage(opening(1, 'z'))
 	if m, ok := b.h.Lookup(MessageID{1, 0}); ok && m.Nonce == (Nonce{'z'}) {
-		t.Errorf("%v", m)
+		t.Errorf("opening message was overwritten after Compact by %v", m)
 	}
 }
 
@@ -95,7 +95,7 @@ func TestNextReturnsEntriesWithoutMessages(t *testing.T) {
 	b.Next()
 	for _, kind := range []Kind{Abort, Barrier, Expire} {
 		if o, m, ok := b.Next(); !ok || o.Kind != kind || m != (Message{}) {
-			t.Errorf("%v: %v %v %v", kind, o, m, ok)
+			t.Errorf("%v: Next = %v, %v, %v; want the entry without a message", kind, o, m, ok)
 		}
 	}
 }
@@ -106,7 +106,7 @@ func TestCompactKeepsUndispatchedEntries(t *testing.T) {
 	b.LearnStable(1, 1)
 	b.Compact(1)
 	if _, _, ok := b.Next(); !ok {
-		t.Error("1 was never handed out")
+		t.Error("entry 1 was compacted before Next returned it")
 	}
 }
 
@@ -119,18 +119,17 @@ func TestEarlyRunWaitsForEpochStart(t *testing.T) {
 	b.AddMessage(opening(1, 'a'))
 	mustChange(t)(b.Receive(p2.Push(0)))
 	if b.Last() != 0 {
-		t.Errorf("grows to %d before the start (R12.1)", b.Last())
+		t.Errorf("Last = %d before Start, want 0", b.Last())
 	}
-	// Were there another election now, it would have to say where the epoch of this announcement
-	// starts.
+	// If another election happens now, the backup must report the run and its epoch's start.
 	known, err := b.Clone().Prepare(3)
 	must(t, err)
 	if first, ok := b.h.StartOf(2); len(known) != 1 || known[0].Epoch != 2 || !ok || first != 2 {
-		t.Errorf("answers %v, of an epoch that starts at %d", known, first)
+		t.Errorf("Prepare = %v with epoch start %d, want one entry of epoch 2 and start 2", known, first)
 	}
 	mustChange(t)(b.Start(2, p2.First(), nil))
 	if b.Last() != 1 {
-		t.Errorf("holds %d", b.Last())
+		t.Errorf("Last = %d after Start, want 1", b.Last())
 	}
 }
 
@@ -142,31 +141,31 @@ func TestMalformedRunsAreRefused(t *testing.T) {
 	}
 	const last = math.MaxUint64
 	for name, r := range map[string]Run{
-		"count":           {Envelope{1, 1, 2, 2}, []OrderInfo{entry(2)}},
-		"negative count":  {Envelope{1, 1, 2, -1}, nil},
-		"hole":            {Envelope{1, 1, 2, 3}, []OrderInfo{entry(2), entry(3), entry(5)}},
-		"zero":            {Envelope{1, 1, 0, 2}, []OrderInfo{entry(0), entry(1)}},
-		"overflow":        {Envelope{1, 1, last, 2}, []OrderInfo{entry(last), entry(0)}},
-		"last":            {Envelope{1, 1, last, 1}, []OrderInfo{entry(last)}},
-		"first ordered":   one(OrderInfo{Session: 1, SeqNum: 1, First: 2}),
-		"kind":            one(OrderInfo{Session: 1, SeqNum: 1, Kind: 9, First: 1}),
-		"request 0":       one(OrderInfo{Session: 1, First: 1}),
-		"opening of else": one(OrderInfo{Session: 3, Kind: Open, First: 1}),
-		"opening 1":       one(OrderInfo{Session: 2, SeqNum: 1, Kind: Open, First: 1}),
-		"expiry 1":        one(OrderInfo{Session: 1, SeqNum: 1, Kind: Expire, First: 1}),
-		"future session":  one(OrderInfo{Session: 2, SeqNum: 1, First: 1}),
-		"break 0":         one(OrderInfo{Session: 1, Kind: Abort, First: 1}),
-		"break of nobody": one(OrderInfo{SeqNum: 1, Kind: Abort, First: 1}),
-		"future break":    one(OrderInfo{Session: 2, SeqNum: 1, Kind: Abort, First: 1}),
-		"session's mark":  one(OrderInfo{Session: 1, Kind: Barrier, First: 1}),
-		"mark 1":          one(OrderInfo{SeqNum: 1, Kind: Barrier, First: 1}),
-		"outcome":         one(OrderInfo{SeqNum: 1, Kind: EffectResult, First: 1}),
-		"timer 0":         one(OrderInfo{Kind: Timer, First: 1}),
-		"session's timer": one(OrderInfo{Session: 1, SeqNum: 1, Kind: Timer, First: 1}),
+		"count":             {Envelope{1, 1, 2, 2}, []OrderInfo{entry(2)}},
+		"negative count":    {Envelope{1, 1, 2, -1}, nil},
+		"hole":              {Envelope{1, 1, 2, 3}, []OrderInfo{entry(2), entry(3), entry(5)}},
+		"zero":              {Envelope{1, 1, 0, 2}, []OrderInfo{entry(0), entry(1)}},
+		"overflow":          {Envelope{1, 1, last, 2}, []OrderInfo{entry(last), entry(0)}},
+		"last":              {Envelope{1, 1, last, 1}, []OrderInfo{entry(last)}},
+		"future epoch":      one(OrderInfo{Session: 1, SeqNum: 1, First: 2}),
+		"kind":              one(OrderInfo{Session: 1, SeqNum: 1, Kind: 9, First: 1}),
+		"request 0":         one(OrderInfo{Session: 1, First: 1}),
+		"misnumbered open":  one(OrderInfo{Session: 3, Kind: Open, First: 1}),
+		"opening 1":         one(OrderInfo{Session: 2, SeqNum: 1, Kind: Open, First: 1}),
+		"expiry 1":          one(OrderInfo{Session: 1, SeqNum: 1, Kind: Expire, First: 1}),
+		"future session":    one(OrderInfo{Session: 2, SeqNum: 1, First: 1}),
+		"abort of call 0":   one(OrderInfo{Session: 1, Kind: Abort, First: 1}),
+		"abort, no session": one(OrderInfo{SeqNum: 1, Kind: Abort, First: 1}),
+		"abort before open": one(OrderInfo{Session: 2, SeqNum: 1, Kind: Abort, First: 1}),
+		"session barrier":   one(OrderInfo{Session: 1, Kind: Barrier, First: 1}),
+		"numbered barrier":  one(OrderInfo{SeqNum: 1, Kind: Barrier, First: 1}),
+		"numbered effect":   one(OrderInfo{SeqNum: 1, Kind: EffectResult, First: 1}),
+		"timer 0":           one(OrderInfo{Kind: Timer, First: 1}),
+		"session's timer":   one(OrderInfo{Session: 1, SeqNum: 1, Kind: Timer, First: 1}),
 	} {
 		b := newBackup(t)
 		if _, err := b.Receive(r); err == nil {
-			t.Errorf("%s: accepted", name)
+			t.Errorf("%s: Receive succeeded, want an error", name)
 		}
 		if n := len(b.pendingDestOrder); n > 0 {
 			t.Errorf("%s: %d entries are pending", name, n)
@@ -187,17 +186,17 @@ func TestMessageWithOrderedDigestIsNotReplaced(t *testing.T) {
 	b.AddMessage(wrong)
 	b.AddMessage(message(1, 1, 0))
 	if b.Last() != 3 {
-		t.Errorf("stays at %d, lacks %v", b.Last(), b.Missing(9))
+		t.Errorf("Last = %d, want 3; missing %v", b.Last(), b.Missing(9))
 	}
 }
 
 func TestBackupOfACorruptPrimaryDiverges(t *testing.T) {
 	for name, second := range map[string]OrderInfo{
-		"twice":           {OrderNum: 3, Session: 1, SeqNum: 1, First: 1, Time: 1, Digest: message(1, 1, 0).Digest},
-		"time goes back":  {OrderNum: 3, Session: 1, SeqNum: 2, First: 1, Time: 0, Digest: message(1, 2, 0).Digest},
-		"expired unknown": {OrderNum: 3, Session: 2, Kind: Expire, First: 1, Time: 1},
-		"broken unknown":  {OrderNum: 3, Session: 2, SeqNum: 1, Kind: Abort, First: 1, Time: 1},
-		"earlier mark":    {OrderNum: 3, Kind: Barrier, First: 1, Time: 0},
+		"twice":          {OrderNum: 3, Session: 1, SeqNum: 1, First: 1, Time: 1, Digest: message(1, 1, 0).Digest},
+		"time goes back": {OrderNum: 3, Session: 1, SeqNum: 2, First: 1, Time: 0, Digest: message(1, 2, 0).Digest},
+		"bad expiry":     {OrderNum: 3, Session: 2, Kind: Expire, First: 1, Time: 1},
+		"bad abort":      {OrderNum: 3, Session: 2, SeqNum: 1, Kind: Abort, First: 1, Time: 1},
+		"early barrier":  {OrderNum: 3, Kind: Barrier, First: 1, Time: 0},
 	} {
 		p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
 		order(t, p, message(1, 1, 0))
@@ -206,13 +205,13 @@ func TestBackupOfACorruptPrimaryDiverges(t *testing.T) {
 		_, err := b.Receive(Run{Envelope{1, 1, 3, 1}, []OrderInfo{second}})
 		var diverged *DivergedError
 		if b.Last() != 2 || !errors.As(err, &diverged) {
-			t.Errorf("%s: follows to %d: %v", name, b.Last(), err)
+			t.Errorf("%s: Last = %d, err = %v; want 2, DivergedError", name, b.Last(), err)
 		}
 	}
 }
 
-// What is stable is in every later epoch: an epoch that lacks it was begun by who wasn't in-sync,
-// and is refused without giving up anything.
+// An epoch that discards stable entries has a primary that was not in-sync. The backup rejects it
+// without changing its own state.
 func TestEpochBelowTheStablePointIsRefused(t *testing.T) {
 	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
 	for q := range SeqNum(2) {
@@ -227,20 +226,19 @@ func TestEpochBelowTheStablePointIsRefused(t *testing.T) {
 	var unstable *UnstableError
 	_, err = b.Start(2, 3, []Start{{1, 1}})
 	if !errors.As(err, &unstable) || unstable.Stable != 3 || unstable.In != 1 {
-		t.Errorf("3 being stable, it follows an epoch that starts at 3: %v", err)
+		t.Errorf("Start at stable entry 3 = %v, want UnstableError", err)
 	}
 	if _, err := b.Receive(Run{Envelope{2, 3, 3, 1},
 		[]OrderInfo{{OrderNum: 3, Session: 1, SeqNum: 9, First: 2}}}); !errors.As(err, &unstable) {
-		t.Errorf("nor does it take an announcement of that: %v", err)
+		t.Errorf("Receive = %v, want UnstableError", err)
 	}
 	if !bytes.Equal(state, b.AppendTo(nil)) {
-		t.Error("the refusals have changed it")
+		t.Error("rejected calls modified the backup")
 	}
 	mustChange(t)(b.Start(2, 5, []Start{{1, 1}}))
 }
 
-// A backup finds what it is told of an announced message, however much is pending, and whatever has
-// come or gone since it was asked first.
+// The lazily built index stays correct as entries are added and removed.
 func TestIsAnnouncedTracksPendingEntries(t *testing.T) {
 	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
 	feed(t, b, p, 0)
@@ -249,10 +247,10 @@ func TestIsAnnouncedTracksPendingEntries(t *testing.T) {
 		for q := SeqNum(1); q <= 4; q++ {
 			m := message(1, q, 0)
 			if got := b.IsAnnounced(m); got != slices.Contains(want, q) {
-				t.Errorf("%s: message %d is announced: %v", when, q, got)
+				t.Errorf("%s: unexpected IsAnnounced(%d) = %v", when, q, got)
 			}
 			if m.Digest++; b.IsAnnounced(m) {
-				t.Errorf("%s: message %d is announced with other bytes", when, q)
+				t.Errorf("%s: IsAnnounced(%d) = true for a different digest", when, q)
 			}
 		}
 	}
@@ -261,13 +259,13 @@ func TestIsAnnouncedTracksPendingEntries(t *testing.T) {
 		order(t, p, message(1, q, 0))
 	}
 	mustChange(t)(b.Receive(p.Multicast(0, 1, 3, nil)))
-	announced("two are", 1, 2)
+	announced("two are pending", 1, 2)
 	mustChange(t)(b.Receive(p.Multicast(0, 3, 4, nil)))
-	announced("three are", 1, 2, 3)
+	announced("three are pending", 1, 2, 3)
 	b.AddMessage(message(1, 1, 0))
-	announced("the first has come", 2, 3)
+	announced("first message received", 2, 3)
 	b.AddMessage(message(1, 3, 0))
 	b.AddMessage(message(1, 2, 0))
-	announced("all have")
+	announced("all messages received")
 	must(t, b.Valid())
 }

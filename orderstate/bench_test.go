@@ -2,8 +2,7 @@ package orderstate
 
 import "testing"
 
-// steady is a group in its steady state: one call after the other, all of it acknowledged and
-// executed within the last window orders.
+// steady is a group that handles sequential calls, with the stable point window entries behind.
 type steady struct {
 	p      *Primary
 	b      *Backup
@@ -26,7 +25,7 @@ func newSteady(tb testing.TB, window OrderNum) *steady {
 	return g
 }
 
-// call is what a call costs each role; the run is what its reply carries.
+// call orders one request and returns the run for its reply.
 func (g *steady) call(tb testing.TB) Run {
 	g.q++
 	m := Message{MessageID: MessageID{1, g.q}, AnsweredUpTo: g.q - 1}
@@ -78,7 +77,7 @@ func (g *steady) stabilise(tb testing.TB) {
 	g.s.LearnStable(1, stable)
 }
 
-// warm brings every map and list to the size that it keeps.
+// warm grows all maps and slices to their steady-state size.
 func (g *steady) warm(tb testing.TB) {
 	for range 4 * g.window {
 		r := g.call(tb)
@@ -88,8 +87,7 @@ func (g *steady) warm(tb testing.TB) {
 	}
 }
 
-// each runs a benchmark with little, and with much, in flight: what a call costs mustn't depend on
-// it.
+// each runs a benchmark with few and with many unstable entries. The cost should be the same.
 func each(b *testing.B, run func(b *testing.B, g *steady)) {
 	for _, c := range []struct {
 		name   string
@@ -105,7 +103,7 @@ func each(b *testing.B, run func(b *testing.B, g *steady)) {
 	}
 }
 
-// BenchmarkOrder is FIG. 7, and R11 before the reply, with what R3 and the cut take away later.
+// BenchmarkOrder measures ordering (FIG. 7), CanReply, acknowledgement and compaction.
 func BenchmarkOrder(b *testing.B) {
 	each(b, func(b *testing.B, g *steady) {
 		for b.Loop() {
@@ -120,8 +118,7 @@ func BenchmarkOrder(b *testing.B) {
 	})
 }
 
-// BenchmarkMulticast is FIG. 8's first loop for a reply that carries one entry. The one allocation
-// is the announcement, which the caller keeps.
+// BenchmarkMulticast measures building a one-entry run (FIG. 8). Only the result is allocated.
 func BenchmarkMulticast(b *testing.B) {
 	each(b, func(b *testing.B, g *steady) {
 		last := g.p.Last()
@@ -131,7 +128,7 @@ func BenchmarkMulticast(b *testing.B) {
 	})
 }
 
-// BenchmarkBackupReceive is FIG. 10 for one message and one entry.
+// BenchmarkBackupReceive measures receiving one message and its entry (FIG. 10).
 func BenchmarkBackupReceive(b *testing.B) {
 	each(b, func(b *testing.B, g *steady) {
 		r := Run{Envelope{1, 1, 0, 1}, make([]OrderInfo, 1)}
@@ -148,7 +145,7 @@ func BenchmarkBackupReceive(b *testing.B) {
 	})
 }
 
-// BenchmarkSourceReceive is FIG. 9's second loop, R1 and R2 for a reply that carries one entry.
+// BenchmarkSourceReceive measures receiving and accepting a reply with one entry (FIG. 9).
 func BenchmarkSourceReceive(b *testing.B) {
 	each(b, func(b *testing.B, g *steady) {
 		k := g.p.Last()
@@ -161,8 +158,7 @@ func BenchmarkSourceReceive(b *testing.B) {
 	})
 }
 
-// BenchmarkSourceMulticast is FIG. 8's second loop to two backups. The allocations are the lists,
-// which the caller keeps.
+// BenchmarkSourceMulticast measures reflection to two backups (FIG. 8). Only results are allocated.
 func BenchmarkSourceMulticast(b *testing.B) {
 	each(b, func(b *testing.B, g *steady) {
 		k := g.p.Last()
@@ -178,8 +174,7 @@ func BenchmarkSourceMulticast(b *testing.B) {
 	})
 }
 
-// TestNoAllocationInTheSteadyState holds the benchmarks to what they say. Maps grow now and then,
-// so an allocation in hundreds of calls is none.
+// Occasional map growth is tolerated, because AllocsPerRun rounds its average down.
 func TestNoAllocationInTheSteadyState(t *testing.T) {
 	g := newSteady(t, 64)
 	g.warm(t)
@@ -190,7 +185,7 @@ func TestNoAllocationInTheSteadyState(t *testing.T) {
 			g.q++
 			o, _, _ := g.p.Order(Message{MessageID: MessageID{1, g.q}, AnsweredUpTo: g.q - 1}, 1)
 			if !g.p.CanReply(1, o.OrderNum) || g.p.DetachedAt(1) != nil {
-				t.Error("a reply waits")
+				t.Error("reply to an attached session is blocked")
 			}
 			_, _ = g.p.Acknowledge("S2", 1, g.p.Last()-g.window)
 			_, _ = g.p.Acknowledge("S3", 1, g.p.Last()-g.window)
@@ -202,7 +197,7 @@ func TestNoAllocationInTheSteadyState(t *testing.T) {
 			g.s.LearnStable(1, k-g.window)
 		},
 		"Backup.Receive": func() {
-			q := SeqNum(g.b.Last()) // one message of the session per order, but its opening
+			q := SeqNum(g.b.Last()) // every entry but the first is a request
 			g.b.AddMessage(Message{MessageID: MessageID{1, q}, AnsweredUpTo: q - 1})
 			r.First = g.b.Last() + 1
 			r.Entries[0] = OrderInfo{OrderNum: r.First, SeqNum: q, Session: 1, First: 1, Time: int64(q)}
@@ -212,7 +207,7 @@ func TestNoAllocationInTheSteadyState(t *testing.T) {
 		},
 	} {
 		if n := testing.AllocsPerRun(5000, f); n > 0 {
-			t.Errorf("%s: %v allocations a call", name, n)
+			t.Errorf("%s: %v allocations per call, want 0", name, n)
 		}
 	}
 }

@@ -1,27 +1,25 @@
 package orderstate
 
-// Moved is what an event has moved at a replica, and so what its caller owes: whoever waits for it
-// is to be woken, or told. Events that the caller handles together add up: With.
+// Changes describes the effects of an event that the caller must act on.
 type Changes struct {
-	// Grown is by how many entries messageOrder is longer (History.Newest): they are to be
-	// executed, and acknowledged.
+	// Appended is the number of new entries to execute and acknowledge; see [History.Newest].
 	Appended int
-	// Lacks: something that is ordered isn't held; what Lacks names is to be fetched (¶47).
+	// Missing is set if ordered messages must be fetched (¶47); see [Backup.Missing].
 	Missing bool
-	// Stable: the stable point has moved; what is executed up to there may be forgotten (Executed).
+	// Stable is set if the stable point advanced, which allows compaction.
 	Stable bool
-	// Gate: Primary.Held says something else, so that the gate may open (R12.4).
+	// Ready is set if the result of [Primary.ReadyToServe] changed.
 	Ready bool
-	// Leave: Primary.MayLeave may say something else, so that replies may leave (R11).
+	// Replies is set if the result of [Primary.CanReply] may have changed.
 	Replies bool
-	// Required: the required set is another one, which the sources are told (R1b).
+	// Required is set if the required set changed and must be sent to the clients.
 	Required bool
-	// Push: a null message is due (FIG. 7, R4).
+	// Push is set if a null message is due (FIG. 7).
 	Push bool
 }
 
-// With is what two events have moved, one after the other.
+// Merge returns the combined changes of two events.
 func (c Changes) Merge(next Changes) Changes {
-	return Changes{c.Appended + next.Appended, c.Missing || next.Missing, c.Stable || next.Stable, c.Ready || next.Ready,
-		c.Replies || next.Replies, c.Required || next.Required, c.Push || next.Push}
+	return Changes{c.Appended + next.Appended, c.Missing || next.Missing, c.Stable || next.Stable, c.Ready ||
+		next.Ready, c.Replies || next.Replies, c.Required || next.Required, c.Push || next.Push}
 }

@@ -2,56 +2,47 @@ package orderstate
 
 import "maps"
 
-// Detaching (R11) keeps a session that a backup can't hear from holding up that backup's takeover,
-// and what such a session was told from being lost in it. A session begins detached at every
-// backup: when it is opened, with each epoch, and with each new stream of a backup to the primary.
-// A backup attaches it by saying so, and detaches it again:
+// The session tracking rule lets a backup take over without waiting for clients that it cannot
+// reach, and without losing their replies. A session is detached at a backup when it opens, when an
+// epoch starts, and when the backup reconnects to the primary.
 //
-//	backup                       primary                        backup
-//	Attach  ───────────────────► Attach
-//	Detach  ── number ─────────► Detach ── all up to upTo, ───► Confirmed
-//	                                       then the confirmation
+//	backup                 primary                               backup
+//	Attach ──────────────► Attach
+//	Detach ── number ────► Detach ── entries, confirmation ────► ConfirmDetach
 //
-// A takeover of this backup waits for a session from before the backup's Attach to its Confirmed;
-// all other sessions are Detached. Replies to it leave without this backup from the primary's
-// Attach to its Detach; all others wait for it: MayLeave. This span lies within that one, whatever
-// is delayed or lost: the backup has attached before it says so, and counts a confirmation only by
-// the number of what it has asked last. One thing is the caller's to see to: what an old stream
-// carried is never taken after what the new one has.
+// A takeover waits for a session from Backup.Attach until ConfirmDetach. The primary replies
+// without waiting for the backup only from Primary.Attach until Primary.Detach. The second interval
+// lies within the first despite delays and losses, because the backup attaches before it notifies
+// the primary and accepts a confirmation only for its latest request. The caller must never process
+// a message from an old stream after one from a newer stream.
 //
-// So a takeover needn't wait for a session that is detached here. Whatever that session was told is
-// held here, or is void:
+// So every entry that a detached session has observed is held by the backup or superseded:
 //
-//  1. In this epoch, while the primary took it for detached: its replies waited until what they
-//     depend on was held here (MayLeave).
-//  2. In this epoch, while the primary took it for attached, up to the Detach that was confirmed:
-//     its replies depend on nothing above upTo, and all up to there is held here.
-//  3. In an earlier epoch, below this epoch's first orderNum: all that is held here.
-//  4. In an earlier epoch, from there on: it is void, and the session was told.
+//  1. Replies sent while it was detached waited for the backup (CanReply).
+//  2. Replies sent while it was attached depend only on entries up to upTo, which are held.
+//  3. Entries of earlier epochs below this epoch's start are held.
+//  4. Later entries of those epochs are superseded, and the session is notified.
 //
-// For 3 and 4, marks of one epoch say nothing in the next. They are forgotten when that starts, and
-// no session counts as detached until all that is below its start is held here. A backup that has
-// answered a newer epoch, and hasn't learned where it starts, keeps the marks that it has: nobody
-// was told anything in that epoch, since its gate waits for this backup (R12.4).
+// Because of 3 and 4, no session counts as detached until the backup holds all entries below the
+// epoch's start. Attachments remain valid between Prepare and Start, because the new primary does
+// not serve until this backup has acknowledged the start.
 
-// attachment is a session that a takeover of this backup waits for, because the primary may take it
-// for attached.
+// attachment is a backup's record of a session that the primary may consider attached.
 type attachment struct {
-	// number is of the Detach that is to end it; 0 while the session is heard.
+	// number identifies the pending detach request; it is 0 while the client is connected.
 	number uint64
-	// confirmed: replies wait for this backup, and those that were sent depend on nothing above
-	// upTo.
+	// confirmed means that new replies wait for this backup, and that earlier ones depend only on
+	// entries up to upTo.
 	confirmed bool
 	upTo      OrderNum
 }
 
-// unknownBase is where Backup.base is while no epoch has started: nobody holds so much.
+// unknownBase is Backup.base before any epoch has started. No log reaches it.
 const unknownBase = lastOrderNum + 1
 
-// Attach says that this backup hears a session, and holds its past: it has logged what the session
-// had sent before, and not yet forgotten. From now on a takeover waits for that session. The
-// primary is told afterwards, and again on a new stream. It returns false, and there is nothing to
-// tell, for a session that isn't open here, or before the epoch has started.
+// Attach records that session n is connected and has resent its retained messages, so a takeover
+// must wait for it. If it returns true, the caller notifies the primary, and does so again on each
+// new stream. It returns false if the session is not open or the epoch has not started.
 func (b *Backup) Attach(n Session) bool {
 	if b.h.sessions.open(n) == nil || !b.started {
 		return false
@@ -62,25 +53,24 @@ func (b *Backup) Attach(n Session) bool {
 	return true
 }
 
-// Detach says that this backup can't hear a session any more. The primary is told the number, again
-// on a new stream; until it has confirmed, a takeover waits for that session. It returns false, and
-// there is nothing to tell, if the session isn't attached, or that was confirmed, or before the
-// epoch has started.
+// Detach records that session n has disconnected, and returns a request number to send to the
+// primary, again on each new stream. A takeover waits for the session until ConfirmDetach. ok is
+// false if the session is not attached, the request is confirmed, or the epoch has not started.
 func (b *Backup) Detach(n Session) (number uint64, ok bool) {
 	a, ok := b.attached[n]
 	if !ok || a.confirmed || !b.started {
 		return 0, false
 	}
 	if a.number == 0 {
-		b.detachRequests++ // never used again
+		b.detachRequests++ // numbers are never reused
 		a = attachment{number: b.detachRequests, confirmed: without(r11Confirmed)}
 		b.attached[n] = a
 	}
 	return a.number, true
 }
 
-// Attached returns the sessions that were attached in this epoch, and whose detaching isn't
-// confirmed, sorted: what a new stream tells the primary again.
+// Attached returns the sorted sessions that are attached or await a detach confirmation. The caller
+// reports them to the primary on a new stream.
 func (b *Backup) Attached() []Session {
 	if !b.started {
 		return nil
@@ -94,8 +84,7 @@ func (b *Backup) Attached() []Session {
 	})
 }
 
-// Confirmed takes the primary's confirmation of what Detach asked as number. One of what isn't
-// asked any more is passed over.
+// ConfirmDetach applies the primary's response to Detach. It ignores outdated request numbers.
 func (b *Backup) ConfirmDetach(n Session, number uint64, upTo OrderNum) {
 	a, ok := b.attached[n]
 	if !ok || a.confirmed || (a.number != number || number == 0) && !without(r11Number) {
@@ -108,8 +97,8 @@ func (b *Backup) ConfirmDetach(n Session, number uint64, upTo OrderNum) {
 	b.attached[n] = attachment{a.number, true, upTo}
 }
 
-// Detached says whether a takeover of this backup needn't wait for a session: all that the session
-// was told depends on what is held here.
+// Detached reports whether a takeover can skip session n, because this backup holds every entry
+// that the session has observed.
 func (b *Backup) Detached(n Session) bool {
 	if b.Last() < b.base && !without(r11BelowEpoch) {
 		return false
@@ -118,7 +107,7 @@ func (b *Backup) Detached(n Session) bool {
 	return !ok || a.confirmed && a.upTo <= b.Last()
 }
 
-// hearing holds, by follower, the sessions that it has attached.
+// attachments holds the attached sessions of each backup.
 type attachments map[Replica]map[Session]bool
 
 func (a attachments) add(r Replica, n Session) {
@@ -134,8 +123,8 @@ func (a attachments) remove(r Replica, n Session) {
 	}
 }
 
-// Attach: a follower hears a session, and its takeover would wait for it. Who joins may say so
-// before it is counted.
+// Attach records that session n is connected to backup r, so that its replies need not wait for r.
+// A joiner may attach sessions before it is in the required set.
 func (p *Primary) Attach(r Replica, n Session) Changes {
 	if p.h.sessions.open(n) == nil || p.AttachedAt(r, n) {
 		return Changes{}
@@ -145,10 +134,10 @@ func (p *Primary) Attach(r Replica, n Session) Changes {
 	return Changes{Replies: member}
 }
 
-// Detach: a follower can't hear a session any more. From now on replies to the session wait for it,
-// if it is a member. The caller sends it all that is ordered up to upTo, and the session's
-// messages, then on the same stream the confirmation; later, every message of the session, as it is
-// ordered. It returns false, and nothing is confirmed, for a session that isn't open.
+// Detach records that session n has disconnected from backup r. Its replies then wait for r, if r
+// is required. The caller must send r the entries up to upTo and the session's messages, then the
+// confirmation on the same stream, and must relay the session's later messages. ok is false if the
+// session is not open.
 func (p *Primary) Detach(r Replica, n Session) (upTo OrderNum, ok bool) {
 	if p.h.sessions.open(n) == nil {
 		return 0, false
@@ -157,21 +146,20 @@ func (p *Primary) Detach(r Replica, n Session) (upTo OrderNum, ok bool) {
 	return p.Last(), true
 }
 
-// DetachAll begins anew with a follower, whose new stream begins: it attaches again whom it hears.
+// DetachAll detaches all sessions from backup r. Call it when r opens a new stream.
 func (p *Primary) DetachAll(r Replica) {
 	if !without(r11Stream) {
 		delete(p.attached, r)
 	}
 }
 
-// Hears says whether a follower has attached a session.
+// AttachedAt reports whether session n is attached at backup r.
 func (p *Primary) AttachedAt(r Replica, n Session) bool { return p.attached[r][n] }
 
-// deaf says whether some session is detached at a member.
+// hasDetached reports whether any open session is detached at backup r.
 func (p *Primary) hasDetached(r Replica) bool { return len(p.attached[r]) < len(p.h.sessions.byNonce) }
 
-// Attached says whether a session is attached at every member, so that no reply to it waits for
-// one.
+// Attached reports whether session n is attached at every required backup.
 func (p *Primary) Attached(n Session) bool {
 	for r := range p.members {
 		if !p.AttachedAt(r, n) {
@@ -181,8 +169,8 @@ func (p *Primary) Attached(n Session) bool {
 	return true
 }
 
-// DetachedAt returns the members that don't hear a session, sorted: the primary sends them its
-// messages, and its replies wait for them.
+// DetachedAt returns the required backups at which session n is detached, sorted. The primary
+// relays the session's messages to them and delays its replies until they acknowledge.
 func (p *Primary) DetachedAt(n Session) []Replica {
 	if p.Attached(n) {
 		return nil
@@ -196,9 +184,9 @@ func (p *Primary) DetachedAt(n Session) []Replica {
 	})
 }
 
-// MayLeave says whether a reply to a session, which depends on the order up to k, may be sent:
-// every member hears the session, or holds that (R11), and every outcome up to there is stable
-// (N2). A reply that may not is asked about again after Acknowledge, Release and Attach.
+// CanReply reports whether a reply that depends on the entries up to k may be sent to session n.
+// Every required backup must have the session attached or hold those entries, and all effect
+// results among them must be stable. Check again after Acknowledge, Release and Attach.
 func (p *Primary) CanReply(n Session, k OrderNum) bool {
 	if len(p.effects) > 0 && p.effects[0] <= k && !without(n2Replies) {
 		return false

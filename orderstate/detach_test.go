@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-// attached is a primary and its backup S2, at which sessions 1 and 2 are attached.
+// attached returns a primary and its backup S2, with sessions 1 and 2 attached.
 func attached(t *testing.T) (p *Primary, b *Backup) {
 	t.Helper()
 	p, b = newPrimary(t, []Replica{"S2", "S3"}, 'a', 'b'), newBackup(t)
@@ -14,20 +14,20 @@ func attached(t *testing.T) (p *Primary, b *Backup) {
 	feed(t, b, p, 0)
 	for n := range Session(2) {
 		if !b.Attach(n+1) || !p.Attach("S2", n+1).Replies {
-			t.Fatal("the session isn't known")
+			t.Fatal("Attach failed")
 		}
 		p.Attach("S3", n+1)
 	}
 	return p, b
 }
 
-// detached is the same, and S2 can't hear session 1 any more.
+// detached is like attached, but S2 has an unconfirmed request to detach session 1.
 func detached(t *testing.T) (p *Primary, b *Backup, number uint64) {
 	t.Helper()
 	p, b = attached(t)
 	number, ok := b.Detach(1)
 	if !ok {
-		t.Fatal("the session isn't attached")
+		t.Fatal("Detach failed")
 	}
 	return p, b, number
 }
@@ -35,28 +35,28 @@ func detached(t *testing.T) (p *Primary, b *Backup, number uint64) {
 func TestSessionsBeginDetached(t *testing.T) {
 	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
 	if b.Attach(1) {
-		t.Error("a session that isn't known here is attached")
+		t.Error("Attach succeeded for an unknown session")
 	}
 	b.AddMessage(opening(1, 'a'))
 	feed(t, b, p, 0)
 	if !b.Detached(1) || p.Attached(1) || len(p.DetachedAt(1)) != 1 {
-		t.Error("a session is opened, and not detached")
+		t.Error("new session is attached, want detached")
 	}
 	if _, ok := b.Detach(1); ok {
-		t.Error("a session is detached that isn't attached")
+		t.Error("Detach succeeded for a session that is not attached")
 	}
 	k := order(t, p, message(1, 1, 0))
 	if p.CanReply(1, k) {
-		t.Error("a reply leaves to a session that S2 hasn't heard")
+		t.Error("CanReply = true for a session detached at S2")
 	}
 	if !b.Attach(1) || b.Detached(1) {
-		t.Error("a takeover doesn't wait for a session that is attached")
+		t.Error("session is still detached after Attach")
 	}
 	if changes := p.Attach("S2", 1); !changes.Replies || !p.CanReply(1, k) || !p.Attached(1) {
-		t.Error("a reply waits for who hears its session")
+		t.Error("reply is still blocked after Attach")
 	}
 	if p.Attach("S2", 1).Replies {
-		t.Error("attached twice")
+		t.Error("repeated Attach reported a change")
 	}
 	must(t, b.Valid())
 	must(t, p.Valid())
@@ -65,12 +65,12 @@ func TestSessionsBeginDetached(t *testing.T) {
 func TestJoinerCanAttachBeforeItIsRequired(t *testing.T) {
 	p, _ := attached(t)
 	if p.Attach("S4", 1).Replies {
-		t.Error("who isn't counted has changed what may leave")
+		t.Error("Attach by a replica outside the required set reported a change")
 	}
 	k := order(t, p, message(1, 1, 0))
 	p.Require("S4")
 	if !p.CanReply(1, k) || p.CanReply(2, k) {
-		t.Error("a reply waits for a joiner that hears its session, or one that doesn't hear it isn't waited for")
+		t.Error("want CanReply only for the session that the joiner has attached")
 	}
 	must(t, p.Valid())
 }
@@ -80,22 +80,22 @@ func TestDetachNeedsConfirmationAndEntries(t *testing.T) {
 	order(t, p, message(2, 1, 0))
 	upTo, ok := p.Detach("S2", 1)
 	if !ok || upTo != 3 {
-		t.Fatalf("confirmed up to %d, %v", upTo, ok)
+		t.Fatalf("Detach = %d, %v; want 3, true", upTo, ok)
 	}
 	if b.Detached(1) {
-		t.Error("detached, and not confirmed")
+		t.Error("Detached = true before the confirmation")
 	}
 	if b.ConfirmDetach(1, number+1, upTo); b.Detached(1) {
-		t.Error("confirmed by another number")
+		t.Error("confirmation with the wrong number was accepted")
 	}
 	if b.ConfirmDetach(1, number, upTo); b.Detached(1) {
-		t.Error("detached, and what its replies depend on isn't held")
+		t.Error("Detached = true before the backup holds the confirmed entries")
 	}
 	if _, ok := b.Detach(1); ok {
-		t.Error("what is confirmed is asked again")
+		t.Error("Detach repeated a confirmed request")
 	}
 	if feed(t, b, p, 0); !b.Detached(1) || b.Detached(2) {
-		t.Error("confirmed and held, and not detached")
+		t.Error("want only session 1 detached after the backup caught up")
 	}
 	must(t, b.Valid())
 	must(t, p.Valid())
@@ -106,44 +106,44 @@ func TestDetachedSessionReplyWaitsForBackupAck(t *testing.T) {
 	p.Detach("S2", 1)
 	k := order(t, p, message(1, 1, 0))
 	if _, _, changes := p.Order(message(1, 2, 0), 1); !changes.Push {
-		t.Error("what a detached session waits for isn't pushed")
+		t.Error("request of a detached session did not trigger a null message")
 	}
 	if _, _, changes := p.Order(message(2, 1, 0), 1); changes.Push {
-		t.Error("another session's message is pushed")
+		t.Error("request of an attached session triggered a null message")
 	}
 	if p.CanReply(1, k) || !p.CanReply(2, k) {
-		t.Error("a detached session's reply leaves, or another's doesn't")
+		t.Error("want CanReply only for the attached session")
 	}
 	for _, r := range []Replica{"S3", "S2"} {
 		changes, err := p.Acknowledge(r, 1, k)
 		must(t, err)
 		if may := p.CanReply(1, k); may != (r == "S2") || may && !changes.Replies {
-			t.Errorf("%s acknowledges: the reply may leave: %v, something has changed: %v", r, may, changes)
+			t.Errorf("after ack from %s: CanReply = %v, changes %v; want true only after S2", r, may, changes)
 		}
 	}
 	if p.CanReply(1, k+1) {
-		t.Error("a reply leaves that S2 hasn't acknowledged")
+		t.Error("CanReply = true for an entry that S2 has not acknowledged")
 	}
 	if changes := p.Release("S2"); !changes.Replies || !p.CanReply(1, k+1) || len(p.DetachedAt(1)) > 0 {
-		t.Error("a reply waits for who isn't a member any more")
+		t.Error("reply still waits for a released backup")
 	}
 	must(t, p.Valid())
 }
 
-// What was asked before a session was attached again may be confirmed after it.
+// A confirmation may arrive after the session has reattached.
 func TestStaleDetachConfirmationIsIgnored(t *testing.T) {
 	p, b, first := detached(t)
 	upTo, _ := p.Detach("S2", 1)
 	b.Attach(1)
 	if b.ConfirmDetach(1, first, upTo); b.Detached(1) {
-		t.Error("detached by a confirmation, and heard again")
+		t.Error("stale confirmation detached a reattached session")
 	}
 	second, _ := b.Detach(1)
 	if b.ConfirmDetach(1, first, upTo); b.Detached(1) || first == second {
-		t.Error("detached by the confirmation of what isn't asked any more")
+		t.Error("stale confirmation completed a newer detach request")
 	}
 	if b.ConfirmDetach(1, second, upTo); !b.Detached(1) {
-		t.Error("confirmed, and not detached")
+		t.Error("Detached = false after the current confirmation")
 	}
 }
 
@@ -151,17 +151,17 @@ func TestNewStreamDetachesAllSessions(t *testing.T) {
 	p, b, number := detached(t)
 	p.DetachAll("S2")
 	if p.Attached(2) || len(p.DetachedAt(2)) != 1 {
-		t.Error("a new stream, and a session is attached")
+		t.Error("session is still attached after DetachAll")
 	}
 	if again := b.Attached(); !slices.Equal(again, []Session{1, 2}) || b.Detached(1) || b.Detached(2) {
-		t.Errorf("tells %v again", again)
+		t.Errorf("Attached = %v, want sessions 1 and 2 still attached at the backup", again)
 	}
 	if again, ok := b.Detach(1); !ok || again != number {
-		t.Errorf("asks %d again as %d, %v", number, again, ok)
+		t.Errorf("detach request %d was repeated as %d, %v; want the same number", number, again, ok)
 	}
 	upTo, _ := p.Detach("S2", 1)
 	if b.ConfirmDetach(1, number, upTo); !b.Detached(1) || !slices.Equal(b.Attached(), []Session{2}) {
-		t.Error("isn't detached")
+		t.Error("want only session 1 detached after the confirmation")
 	}
 	must(t, p.Valid())
 }
@@ -170,7 +170,7 @@ func TestTakeoverWaitsForDetachedSessionOnlyIfMessageIsMissing(t *testing.T) {
 	p, b, number := detached(t)
 	upTo, _ := p.Detach("S2", 1)
 	b.ConfirmDetach(1, number, upTo)
-	order(t, p, message(1, 1, 0)) // S2 can't hear it; it is session 2 that knows its order
+	order(t, p, message(1, 1, 0)) // S2 never receives it; only session 2 has its order entry
 	taken, err := b.BeginTakeover(2, nil, true)
 	must(t, err)
 	waits := func(want ...Session) {
@@ -184,58 +184,57 @@ func TestTakeoverWaitsForDetachedSessionOnlyIfMessageIsMissing(t *testing.T) {
 	taken.FinishSession(2)
 	waits(1)
 	if _, _, err := taken.Complete(32); err == nil {
-		t.Error("N is fixed, and session 1 may have its message")
+		t.Error("Complete succeeded without waiting for the missing message of session 1")
 	}
-	taken.AddMessage(message(1, 1, 0)) // a peer had it
+	taken.AddMessage(message(1, 1, 0)) // fetched from a peer
 	waits()
 	np, _, err := taken.Complete(32)
 	must(t, err)
 	if np.First() != 4 || np.CanReply(2, 4) != true {
-		t.Errorf("the epoch starts at %d", np.First())
+		t.Errorf("First = %d, want 4 and replies allowed", np.First())
 	}
 	must(t, np.Valid())
 }
 
-// The marks of an epoch say nothing in the next. Until that starts they are kept: nobody was told
-// anything in it.
+// Attachments survive Prepare, because the new epoch has sent no replies yet. Start clears them.
 func TestNewEpochDetachesAllSessions(t *testing.T) {
 	p, b, number := detached(t)
 	upTo, _ := p.Detach("S2", 1)
 	b.ConfirmDetach(1, number, upTo)
 	if _, err := b.Prepare(2); err != nil || !b.Detached(1) || b.Detached(2) {
-		t.Errorf("no epoch has started since: %v", err)
+		t.Errorf("Prepare failed or changed the attachments: %v", err)
 	}
 	if _, ok := b.Detach(2); ok || b.Attach(1) {
-		t.Error("tells a primary whose epoch hasn't started")
+		t.Error("Attach or Detach succeeded before Start")
 	}
-	mustChange(t)(b.Start(2, 4, nil)) // 3 isn't held yet
+	mustChange(t)(b.Start(2, 4, nil)) // entry 3 is still missing
 	if b.Detached(1) || b.Detached(2) {
-		t.Error("detached, and what is below the epoch isn't held")
+		t.Error("Detached = true while an entry before the epoch is missing")
 	}
 	b.AddMessage(message(2, 1, 0))
 	mustChange(t)(b.Receive(Run{Envelope{2, 4, 3, 1},
 		[]OrderInfo{{OrderNum: 3, SeqNum: 1, Session: 2, First: 1, Time: 1, Digest: message(2, 1, 0).Digest}}}))
 	if b.Last() != 3 || !b.Detached(1) || !b.Detached(2) {
-		t.Error("attached in an epoch whose primary wasn't told")
+		t.Error("attachments were carried over into the new epoch")
 	}
 	b.Attach(1)
 	if again, ok := b.Detach(1); !ok || again == number {
-		t.Errorf("asks the next primary as %d, %v", again, ok)
+		t.Errorf("Detach = %d, %v; want a new request number", again, ok)
 	}
 	must(t, b.Valid())
 }
 
-// Who was never told where an epoch starts waits for everyone.
+// A backup that has never seen an epoch start must wait for all sessions in a takeover.
 func TestNothingIsDetachedBeforeAnEpochHasStarted(t *testing.T) {
 	h, err := NewHistory(1, 0, nil, []SessionState{{Session: 1}})
 	must(t, err)
 	b, err := NewBackup(h, 1, 0)
 	must(t, err)
 	if b.Detached(1) || b.Attach(1) {
-		t.Error("detached, or attached")
+		t.Error("Detached or Attach returned true before Start")
 	}
 	if mustChange(t)(b.Start(1, 1, nil)); !b.Detached(1) {
-		t.Error("not detached")
+		t.Error("Detached = false after Start")
 	}
 }
 
@@ -246,9 +245,9 @@ func TestExpiredSessionCannotAttachOrDetach(t *testing.T) {
 	must(t, p.Valid())
 	must(t, b.Valid())
 	if _, ok := p.Detach("S2", 1); ok || p.Attach("S2", 1).Replies {
-		t.Error("a session that isn't open is detached, or attached")
+		t.Error("primary attached or detached an expired session")
 	}
 	if _, ok := b.Detach(1); ok || b.Attach(1) {
-		t.Error("a session that isn't known is detached, or attached")
+		t.Error("backup attached or detached an expired session")
 	}
 }

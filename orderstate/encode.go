@@ -7,10 +7,9 @@ import (
 	"slices"
 )
 
-// The canonical encodings are for explorers, which hash states, and compare them: states of one
-// role are equal exactly when their encodings are, but for messages' bodies, which their digests
-// stand for. They are neither for the network nor for disk: there is no decoder, and any version
-// may change them. All that varies in length is preceded by its length.
+// The model checker hashes and compares states by their canonical encodings. Two states are equal
+// exactly if their encodings are, with digests standing in for message bodies. Variable-length data
+// is length-prefixed. The format has no decoder and may change in any release.
 
 // AppendTo appends the canonical encoding of the state.
 func (s *Source) AppendTo(b []byte) []byte {
@@ -154,7 +153,7 @@ func appendBools(b []byte, vs ...bool) []byte {
 	return b
 }
 
-// appendMap appends a map by growing keys.
+// appendMap appends m in key order.
 func appendMap[K cmp.Ordered, V any](
 	b []byte, m map[K]V, key func([]byte, K) []byte, value func([]byte, V) []byte,
 ) []byte {

@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// encoded is any role.
+// encoded is implemented by all roles.
 type encoded interface {
 	AppendTo([]byte) []byte
 	Valid() error
@@ -28,14 +28,14 @@ func clone(role encoded) encoded {
 	panic(fmt.Sprintf("%T", role))
 }
 
-// change is a smallest change of one field.
+// change is a minimal modification of one field.
 type change[T any] struct {
 	field string
 	do    func(T)
 }
 
-// differ checks that each change shows in the encoding, and in no two ways alike, and that there is
-// one for each field of T, but for those that are derived.
+// checkEncoding checks that each change yields a distinct encoding, and that the changes cover
+// every field of T except the derived ones.
 func checkEncoding[T encoded](t *testing.T, state T, derived []string, changes []change[T]) {
 	t.Helper()
 	seen := map[string]string{string(state.AppendTo(nil)): "nothing"}
@@ -52,17 +52,17 @@ func checkEncoding[T encoded](t *testing.T, state T, derived []string, changes [
 		c.do(changed)
 		b := string(changed.AppendTo([]byte("prefix")))
 		if b[:6] != "prefix" {
-			t.Errorf("%s: AppendTo writes over what was there", c.field)
+			t.Errorf("%s: AppendTo overwrote the prefix", c.field)
 		}
 		if other, ok := seen[b[6:]]; ok {
-			t.Errorf("changing %s is encoded as changing %s", c.field, other)
+			t.Errorf("changing %s and changing %s yield the same encoding", c.field, other)
 		}
 		seen[b[6:]] = c.field
 	}
 	s := reflect.TypeFor[T]().Elem()
 	for i := range s.NumField() {
 		if f := s.Field(i).Name; !fields[f] {
-			t.Errorf("nothing is said of %v.%s", s, f)
+			t.Errorf("no test case changes %v.%s", s, f)
 		}
 	}
 }
@@ -81,10 +81,10 @@ func TestEncodeSource(t *testing.T) {
 		{"epoch", func(s *Source) { s.epoch++ }},
 		{"started", func(s *Source) { s.started = false }},
 		{"first", func(s *Source) { s.first++ }},
-		{"told", func(s *Source) { s.verified = false }},
+		{"verified", func(s *Source) { s.verified = false }},
 		{"stable", func(s *Source) { s.stable++ }},
 		{"stableIn", func(s *Source) { s.stableIn++ }},
-		{"untold", func(s *Source) { s.deferredStable++ }},
+		{"deferredStable", func(s *Source) { s.deferredStable++ }},
 		{"held", func(s *Source) { s.held++ }},
 		{"epochs", func(s *Source) { s.epochs.starts[0].First++ }},
 		{"pendingRemoteOrder", func(s *Source) { s.pendingRemoteOrder.drop(1) }},
@@ -104,7 +104,7 @@ func TestEncodeSource(t *testing.T) {
 	})
 }
 
-// ofHistory changes what roles have in common.
+// historyChanges returns changes to each field of a role's History.
 func historyChanges[T any](h func(T) *History) []change[T] {
 	c := func(do func(*History)) change[T] { return change[T]{"h", func(r T) { do(h(r)) }} }
 	id := MessageID{1, 1}
@@ -157,7 +157,7 @@ func TestEncodePrimary(t *testing.T) {
 		{"number", func(p *Primary) { p.number++ }},
 		{"stable", func(p *Primary) { p.stable++ }},
 		{"pushed", func(p *Primary) { p.pushed++ }},
-		{"outcomes", func(p *Primary) { p.effects = append(p.effects, 1) }},
+		{"effects", func(p *Primary) { p.effects = append(p.effects, 1) }},
 		{"max", func(p *Primary) { p.max++ }},
 		{"reflected", func(p *Primary) { p.reflected[1]++ }},
 		{"held", func(p *Primary) { p.held[1]++ }},
@@ -168,7 +168,7 @@ func TestEncodePrimary(t *testing.T) {
 	}...))
 }
 
-// ofBackup is a backup with something in each field.
+// populatedBackup returns a backup with pending entries, early messages and an attachment.
 func populatedBackup(t *testing.T) *Backup {
 	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
 	order(t, p, message(1, 1, 0))
@@ -198,7 +198,7 @@ func backupChanges[T encoded](of func(T) *Backup) []change[T] {
 		{"executed", func(b *Backup) { b.executed++ }},
 		{"validIn", func(b *Backup) { b.validIn++ }},
 		{"diverged", func(b *Backup) { b.diverged++ }},
-		{"detachings", func(b *Backup) { b.detachRequests++ }},
+		{"detachRequests", func(b *Backup) { b.detachRequests++ }},
 		{"base", func(b *Backup) { b.base++ }},
 		{"attached", func(b *Backup) { b.attached[1] = attachment{} }},
 		{"attached", func(b *Backup) { b.attached[1] = attachment{number: 1, confirmed: true} }},
@@ -211,7 +211,7 @@ func backupChanges[T encoded](of func(T) *Backup) []change[T] {
 }
 
 func TestEncodeBackup(t *testing.T) {
-	checkEncoding(t, populatedBackup(t), []string{"named"}, backupChanges(func(b *Backup) *Backup { return b }))
+	checkEncoding(t, populatedBackup(t), []string{"pendingByID"}, backupChanges(func(b *Backup) *Backup { return b }))
 }
 
 func TestEncodeTakeover(t *testing.T) {
@@ -227,14 +227,14 @@ func TestEncodeTakeover(t *testing.T) {
 	}...))
 }
 
-// Each role says which it is; and how a state came about doesn't show.
+// The encoding identifies the role and is independent of the order of events.
 func TestEncodingDependsOnlyOnState(t *testing.T) {
 	a, b := newBackup(t), newBackup(t)
 	p := newPrimary(t, []Replica{"S2"}, 'a')
 	order(t, p, message(1, 1, 0))
 	order(t, p, message(1, 2, 0))
 	for _, q := range []SeqNum{1, 2, 1} {
-		a.AddMessage(message(1, q, 0)) // nothing yet: its session isn't known
+		a.AddMessage(message(1, q, 0)) // ignored, because the session is unknown
 	}
 	feed(t, a, p, 0)
 	for k := OrderNum(3); k > 0; k-- {
@@ -245,27 +245,26 @@ func TestEncodingDependsOnlyOnState(t *testing.T) {
 	b.AddMessage(message(1, 1, 0))
 	am, bm := a.h.messages.held[MessageID{1, 0}], b.h.messages.held[MessageID{1, 0}]
 	if am.Digest != bm.Digest || string(a.AppendTo(nil)) != string(b.AppendTo(nil)) {
-		t.Errorf("%q\n%q", a.AppendTo(nil), b.AppendTo(nil))
+		t.Errorf("equal states have different encodings:\n%q\n%q", a.AppendTo(nil), b.AppendTo(nil))
 	}
 	roles := map[byte]bool{}
 	for _, r := range []encoded{NewSource(), p, a, &Takeover{b: b}} {
 		roles[r.AppendTo(nil)[0]] = true
 	}
 	if len(roles) != 4 {
-		t.Errorf("%v", roles)
+		t.Errorf("role tags = %v, want 4 distinct ones", roles)
 	}
 }
 
-// A field that is added to what roles are made of must be encoded, or be derived from others, or be
-// the caller's.
+// A new field must be added to the encoding, or be listed here with the reason for omitting it.
 func TestEncodingCoversEveryField(t *testing.T) {
 	for typ, known := range map[reflect.Type][]string{
-		reflect.TypeFor[History](): {"epochs", "messages", "cut", "cutTime", "order", "sessions", "lastTime",
-			"durable"},
-		reflect.TypeFor[durable]():      {"promised", "epoch", "upTo"},
+		reflect.TypeFor[History](): {"epochs", "messages", "compacted", "compactedTime", "order", "sessions",
+			"lastTime", "durable"},
+		reflect.TypeFor[durable]():      {"enabled", "epoch", "upTo"},
 		reflect.TypeFor[messageLog]():   {"held", "waiting: derived", "logged: derived"},
 		reflect.TypeFor[sessionTable](): {"known", "byNonce"},
-		reflect.TypeFor[session](): {"number: the table's key", "nonce", "answered", "atCut", "expired", "calls",
+		reflect.TypeFor[session](): {"number: the key", "nonce", "answered", "compactedMark", "expired", "calls",
 			"waiting: derived", "ordered: derived", "logged: derived"},
 		reflect.TypeFor[Message]():    {"MessageID", "AnsweredUpTo", "Digest", "Nonce", "Body: the caller's", "Size"},
 		reflect.TypeFor[OrderInfo]():  {"OrderNum", "SeqNum", "Session", "Kind", "First", "Time", "Digest"},
@@ -284,7 +283,7 @@ func TestEncodingCoversEveryField(t *testing.T) {
 			known[i], _, _ = strings.Cut(k, ":")
 		}
 		if !slices.Equal(fields, known) {
-			t.Errorf("%v has the fields %v; the encoding knows %v", typ, fields, known)
+			t.Errorf("%v has the fields %v, but the encoding covers %v", typ, fields, known)
 		}
 	}
 }

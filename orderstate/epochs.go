@@ -6,22 +6,22 @@ import (
 	"slices"
 )
 
-// Start says that Epoch orders from First on.
+// Start is the first order number that an epoch assigns.
 type Start struct {
 	Epoch Epoch
 	First OrderNum
 }
 
-// epochTable is the table of known epoch starts, by which entries of older epochs are void (R12.3).
+// epochTable holds the known epoch starts, which determine the superseded entries of older epochs.
 // The zero value is an empty table.
 type epochTable struct {
-	starts []Start // by Epoch, growing
+	starts []Start // sorted by Epoch
 }
 
-// learn adds a start. It is an error to learn two starts of one epoch.
+// learn adds s. It fails if the table has a different start for the same epoch.
 func (t *epochTable) learn(s Start) error {
 	if s.Epoch == 0 || s.First == 0 {
-		return fmt.Errorf("orderstate: epoch %d can't start at %d", s.Epoch, s.First)
+		return fmt.Errorf("orderstate: epoch %d cannot start at %d", s.Epoch, s.First)
 	}
 	i, found := slices.BinarySearchFunc(t.starts, s.Epoch, func(a Start, e Epoch) int {
 		return cmp.Compare(a.Epoch, e)
@@ -31,12 +31,12 @@ func (t *epochTable) learn(s Start) error {
 		return nil
 	}
 	if t.starts[i].First != s.First {
-		return fmt.Errorf("orderstate: epoch %d starts at %d and at %d", s.Epoch, t.starts[i].First, s.First)
+		return fmt.Errorf("orderstate: epoch %d has conflicting starts %d and %d", s.Epoch, t.starts[i].First, s.First)
 	}
 	return nil
 }
 
-// first returns where an epoch starts.
+// first returns the first order number of epoch e.
 func (t *epochTable) first(e Epoch) (OrderNum, bool) {
 	i, found := slices.BinarySearchFunc(t.starts, e, func(a Start, e Epoch) int { return cmp.Compare(a.Epoch, e) })
 	if !found {
@@ -45,8 +45,8 @@ func (t *epochTable) first(e Epoch) (OrderNum, bool) {
 	return t.starts[i].First, true
 }
 
-// void says whether an entry that epoch a announced for k is void: a later epoch starts at or
-// before k (R12.3).
+// superseded reports whether entry k of epoch a is invalid because a later epoch starts at or
+// before k.
 func (t *epochTable) superseded(a Epoch, k OrderNum) bool {
 	if without(r123Table) {
 		return false
@@ -59,11 +59,11 @@ func (t *epochTable) superseded(a Epoch, k OrderNum) bool {
 	return false
 }
 
-// prune forgets starts that decide nothing about entries above k: a later epoch starts where they
-// do, or below, or both start at or below k+1.
+// prune drops the starts that cannot affect entries above k. A start is redundant if a later epoch
+// starts at or below it, or at or below k+1.
 func (t *epochTable) prune(k OrderNum) {
 	kept := len(t.starts)
-	var least OrderNum // where some later epoch starts
+	var least OrderNum // the lowest start of a later epoch
 	for i := len(t.starts) - 1; i >= 0; i-- {
 		s := t.starts[i]
 		if kept < len(t.starts) && least <= max(s.First, min(k, lastOrderNum)+1) {
@@ -84,13 +84,13 @@ func (t *epochTable) newest() Epoch {
 	return t.starts[len(t.starts)-1].Epoch
 }
 
-// isNews says whether the table doesn't have a start.
+// isNew reports whether s is absent from the table.
 func (t *epochTable) isNew(s Start) bool {
 	first, ok := t.first(s.Epoch)
 	return !ok || first != s.First
 }
 
-// with returns the table with more starts in it.
+// with returns a copy of the table that includes more.
 func (t *epochTable) with(more ...Start) (epochTable, error) {
 	c := t.clone()
 	for _, s := range more {

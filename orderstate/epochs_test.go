@@ -7,8 +7,7 @@ import (
 	"testing"
 )
 
-// Prune(k) tells no entry above k otherwise than before, whatever is learned or pruned before or
-// after.
+// prune(k) never changes which entries above k are superseded, for any sequence of operations.
 func TestPruneAgainstAnUnprunedTable(t *testing.T) {
 	for seed := range uint64(2000) {
 		random := rand.New(rand.NewPCG(seed, 0))
@@ -38,13 +37,13 @@ func TestPruneAgainstAnUnprunedTable(t *testing.T) {
 			for a := Epoch(0); a <= epoch+1; a++ {
 				for k := above + 1; k <= 12; k++ {
 					if want, got := whole.superseded(a, k), pruned.superseded(a, k); want != got {
-						t.Fatalf("seed %d: Void(%d, %d) is %v of %v, %v of %v pruned at %d", seed, a, k, want,
-							whole.starts, got, pruned.starts, above)
+						t.Fatalf("seed %d: superseded(%d, %d) = %v for %v, but %v for %v pruned at %d", seed, a, k,
+							want, whole.starts, got, pruned.starts, above)
 					}
 				}
 			}
 			if whole.newest() != pruned.newest() {
-				t.Fatalf("seed %d: the newest of %v is forgotten: %v", seed, whole.starts, pruned.starts)
+				t.Fatalf("seed %d: pruning %v dropped the newest epoch: %v", seed, whole.starts, pruned.starts)
 			}
 		}
 	}
@@ -55,13 +54,13 @@ func TestPruneIsBounded(t *testing.T) {
 	for e := range OrderNum(100) {
 		must(t, table.learn(Start{Epoch(e + 1), e + 1}))
 	}
-	table.prune(49) // 50 is the newest of those that start at or below 50
+	table.prune(49) // keeps epoch 50, which orders entry 50
 	if starts := table.starts; len(starts) != 51 || starts[0] != (Start{50, 50}) {
-		t.Errorf("%d are left, from %v on", len(starts), starts[0])
+		t.Errorf("%d starts remain from %v, want 51 from {50 50}", len(starts), starts[0])
 	}
 	table.prune(1<<64 - 1)
 	if starts := table.starts; len(starts) != 1 {
-		t.Errorf("%v are left", starts)
+		t.Errorf("starts = %v, want one", starts)
 	}
 }
 
@@ -69,21 +68,20 @@ func TestNoEpochStartsTwice(t *testing.T) {
 	var table epochTable
 	for _, bad := range []Start{{0, 1}, {1, 0}} {
 		if table.learn(bad) == nil {
-			t.Errorf("learns %v", bad)
+			t.Errorf("learn(%v) succeeded, want an error", bad)
 		}
 	}
 	must(t, table.learn(Start{2, 7}))
 	must(t, table.learn(Start{2, 7}))
 	if err := table.learn(Start{2, 8}); err == nil {
-		t.Error("one epoch has two starts")
+		t.Error("learn accepted a conflicting start")
 	}
 	if got := fmt.Sprint(table.starts); got != "[{2 7}]" {
 		t.Error(got)
 	}
 }
 
-// Epochs in which nothing was ordered, or nothing that is left, are forgotten, however many they
-// are.
+// Epochs without surviving entries do not accumulate.
 func TestPruneDropsEmptyEpochs(t *testing.T) {
 	var table epochTable
 	for e := Epoch(1); e <= 2000; e++ {
@@ -91,12 +89,12 @@ func TestPruneDropsEmptyEpochs(t *testing.T) {
 		table.prune(0)
 	}
 	if got := table.starts; !slices.Equal(got, []Start{{2000, 7}}) {
-		t.Errorf("%d are left", len(got))
+		t.Errorf("%d starts remain, want only {2000 7}", len(got))
 	}
 	must(t, table.learn(Start{2001, 9}))
 	must(t, table.learn(Start{2002, 8}))
 	table.prune(0)
 	if got := table.starts; !slices.Equal(got, []Start{{2000, 7}, {2002, 8}}) {
-		t.Errorf("left are %v", got)
+		t.Errorf("starts = %v, want [{2000 7} {2002 8}]", got)
 	}
 }

@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// hostile reads numbers from bytes: small ones, mostly, and those at which arithmetic breaks.
+// fuzzInput derives values from bytes, favoring small numbers and overflow boundaries.
 type fuzzInput struct{ data []byte }
 
 func (h *fuzzInput) byte() int {
@@ -42,7 +42,7 @@ func (h *fuzzInput) number() uint64 {
 // rarely is true one time in n.
 func (h *fuzzInput) rarely(n int) bool { return h.byte()%n == n-1 }
 
-// session is one that the backup knows, mostly.
+// session usually returns an open session, and sometimes an arbitrary one.
 func (h *fuzzInput) session(b *Backup) Session {
 	open := b.h.Sessions()
 	if len(open) == 0 || h.rarely(6) {
@@ -113,8 +113,8 @@ type backupRole interface {
 	Valid() error
 }
 
-// Whatever comes, a backup doesn't panic, keeps its invariants, and holds no more than it was
-// given; and no more does who takes over from it.
+// FuzzBackup checks that arbitrary input never makes a Backup or Takeover panic, violate an
+// invariant, or store more than it received.
 func FuzzBackup(f *testing.F) {
 	random := rand.New(rand.NewPCG(5, 6))
 	for range 8 {
@@ -159,7 +159,7 @@ func fuzzBackup(t *testing.T, data []byte) {
 		state, copied := role().AppendTo(nil), clone(role())
 		before := b.Last()
 		wasStarted, missing, stable := b.Started(), len(b.Missing(1)) > 0, b.Stable()
-		var changes Changes // what the caller is told
+		var changes Changes
 		message := func(m Message) {
 			_, more := b.AddMessage(m)
 			changes = changes.Merge(more)
@@ -173,7 +173,7 @@ func fuzzBackup(t *testing.T, data []byte) {
 			entries += len(r.Entries)
 			changes, _ = role().Receive(r)
 		case 8:
-			for _, id := range b.Missing(h.byte()) { // as it should be
+			for _, id := range b.Missing(h.byte()) { // supply the missing messages
 				m := h.message(b)
 				m.MessageID = id
 				message(m)
@@ -185,7 +185,7 @@ func fuzzBackup(t *testing.T, data []byte) {
 			if o, m, ok := b.Next(); ok {
 				executed++
 				if o.OrderNum != executed || o.Kind.HasMessage() && m.MessageID != o.Message() {
-					t.Fatalf("executes %v with %v as %d", o, m, executed)
+					t.Fatalf("Next = %v, %v; want entry %d and its message", o, m, executed)
 				}
 			}
 			b.Compact(OrderNum(h.number()))
@@ -227,7 +227,7 @@ func fuzzBackup(t *testing.T, data []byte) {
 				}
 				p, _, err := taken.Complete(32)
 				if diverged := (*DivergedError)(nil); errors.As(err, &diverged) {
-					return // this replica's state is of no use any more
+					return // a diverged takeover must not be used again
 				}
 				if err == nil {
 					if err := p.Valid(); err != nil {
@@ -238,11 +238,11 @@ func fuzzBackup(t *testing.T, data []byte) {
 			}
 		}
 		if !wasStarted && !b.Started() && b.Last() != before {
-			t.Fatalf("B3: grows from %d to %d before the epoch starts", before, b.Last())
+			t.Fatalf("log grew from %d to %d before the epoch started", before, b.Last())
 		}
 		if changes.Appended != int(b.Last()-before) || changes.Stable != (b.Stable() > stable) ||
 			taken == nil && !missing && !changes.Missing && len(b.Missing(1)) > 0 {
-			t.Fatalf("from %d to %d, stable from %d to %d, lacks %v: the caller is told %+v", before, b.Last(), stable,
+			t.Fatalf("last %d to %d, stable %d to %d, missing %v: wrong changes %+v", before, b.Last(), stable,
 				b.Stable(), b.Missing(1), changes)
 		}
 		if err := role().Valid(); err != nil {
@@ -258,10 +258,10 @@ func fuzzBackup(t *testing.T, data []byte) {
 				len(b.pendingDestOrder)+b.h.order.len(), entries, early, len(b.h.epochs.starts))
 		}
 		if once, again := role().AppendTo(nil), role().AppendTo(nil); string(once) != string(again) {
-			t.Fatal("the encoding isn't deterministic")
+			t.Fatal("encoding is not deterministic")
 		}
 		if string(copied.AppendTo(nil)) != string(state) {
-			t.Fatal("a clone has changed with what it was cloned from")
+			t.Fatal("clone shares state with the original")
 		}
 	}
 }

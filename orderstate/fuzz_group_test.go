@@ -10,10 +10,10 @@ import (
 	"testing"
 )
 
-// budget bounds how much of each there is in one run.
+// budget limits the number of events of each kind in one run.
 type budget struct{ calls, crashes, elections, evictions, joins, timeouts, expiries, controls int }
 
-// enabled returns the commands that may be given now, always in one order.
+// enabled returns the currently valid commands in a deterministic order.
 func (w *world) enabled(left budget) []string {
 	var cs []string
 	add := func(format string, args ...any) { cs = append(cs, fmt.Sprintf(format, args...)) }
@@ -50,7 +50,7 @@ func (w *world) enabled(left budget) []string {
 		if r.dead {
 			continue
 		}
-		add("cut %s", name)
+		add("compact %s", name)
 		if left.crashes > 0 && (alive > 1 || !w.inSync[name]) {
 			add("crash %s", name)
 		}
@@ -63,15 +63,15 @@ func (w *world) enabled(left budget) []string {
 			}
 			add("null %s", name)
 			add("push %s", name)
-			add("gate %s", name)
+			add("serve %s", name)
 			if left.expiries > 0 && r.primary.ReadyToServe() {
 				add("expire %s C2", name)
 			}
 			if left.controls > 0 && r.primary.ReadyToServe() {
-				add("mark %s", name)
+				add("barrier %s", name)
 				for _, s := range sorted(maps.Keys(w.sources)) {
 					if len(w.sources[s].calls) > 0 {
-						add("break %s %s1", name, strings.ToLower(s))
+						add("abort %s %s1", name, strings.ToLower(s))
 					}
 				}
 			}
@@ -98,14 +98,14 @@ func (w *world) enabled(left budget) []string {
 			}
 		}
 		if r.takeover != nil {
-			add("tell %s", name)
+			add("resend %s", name)
 		}
 		if r.takeover != nil && r.primary == nil {
-			add("fix %s", name)
+			add("complete %s", name)
 			_, sessions := r.takeover.Waiting()
 			for _, n := range sessions {
 				if left.timeouts > 0 {
-					add("giveup %s C%d", name, n)
+					add("timeout %s C%d", name, n)
 				}
 			}
 		}
@@ -123,9 +123,9 @@ func (w *world) enabled(left budget) []string {
 	return cs
 }
 
-// weights make what moves calls and takeovers on likelier than what disturbs them.
-var weights = map[string]int{"deliver": 12, "call": 8, "reply": 12, "fix": 12, "gate": 8, "ack": 4, "elect": 4,
-	"admit": 6, "fetch": 6, "giveup": 3, "crash": 2, "evict": 2}
+// weights favor commands that make progress over faults.
+var weights = map[string]int{"deliver": 12, "call": 8, "reply": 12, "complete": 12, "serve": 8, "ack": 4, "elect": 4,
+	"admit": 6, "fetch": 6, "timeout": 3, "crash": 2, "evict": 2}
 
 func choose(commands []string, n int) string {
 	weight := func(c string) int { return max(1, weights[c[:strings.Index(c, " ")]]) }
@@ -144,16 +144,16 @@ func choose(commands []string, n int) string {
 
 func (b *budget) spend(command string) {
 	for prefix, left := range map[string]*int{"call": &b.calls, "crash": &b.crashes, "elect": &b.elections,
-		"evict": &b.evictions, "join": &b.joins, "giveup": &b.timeouts, "expire": &b.expiries,
-		"break": &b.controls, "mark": &b.controls} {
+		"evict": &b.evictions, "join": &b.joins, "timeout": &b.timeouts, "expire": &b.expiries,
+		"abort": &b.controls, "barrier": &b.controls} {
 		if strings.HasPrefix(command, prefix) {
 			*left--
 		}
 	}
 }
 
-// explore drives a group from bytes, then lets what is left of it come to rest. It returns the
-// script so far, and what was broken.
+// explore runs the commands selected by data, then lets the group quiesce. It returns the script
+// and any violation.
 func explore(data []byte) (script []string, err error) {
 	if len(data) == 0 {
 		return nil, nil
@@ -189,8 +189,8 @@ func explore(data []byte) (script []string, err error) {
 	return script, errors.Join(err, stuck)
 }
 
-// rest brings the group to rest with no more faults, and checks that it lives: every call of a live
-// source is answered, and all replicas hold the same.
+// quiesce runs the group without faults and checks liveness: all calls of live clients complete,
+// and all in-sync replicas catch up.
 func quiesce(w *world, do func(string) bool) error {
 	var pending error
 	for range 40 {
@@ -225,16 +225,16 @@ func quiesce(w *world, do func(string) bool) error {
 				_, sessions := p.takeover.Waiting()
 				for _, n := range sessions {
 					if s := w.sources[fmt.Sprint("C", n)]; s.dead || s.sessionErr != nil {
-						add("giveup %s %s", p.name, s.name)
+						add("timeout %s %s", p.name, s.name)
 					}
 				}
-				add("tell %s", p.name)
-				add("fix %s", p.name)
+				add("resend %s", p.name)
+				add("complete %s", p.name)
 			} else {
 				if p.takeover != nil {
-					add("tell %s", p.name)
+					add("resend %s", p.name)
 				}
-				add("gate %s", p.name)
+				add("serve %s", p.name)
 				add("push %s", p.name)
 				for _, o := range p.replies {
 					add("reply %s %s", p.name, w.names[o.id])
@@ -262,21 +262,28 @@ func quiesce(w *world, do func(string) bool) error {
 			}
 		}
 		slices.Sort(commands)
+		slices.SortStableFunc(commands, func(a, b string) int { return phase(a) - phase(b) })
 		for _, c := range commands {
 			if !do(c) {
 				return nil
 			}
 		}
 	}
-	return fmt.Errorf("for ever: %w", pending)
+	return fmt.Errorf("no progress: %w", pending)
 }
 
-// unrest says what is still to come.
+// phase orders the commands of one quiesce round, so that none invalidates a later one.
+func phase(command string) int {
+	return slices.Index([]string{"ack", "admit", "elect", "evict", "fetch", "complete", "serve", "timeout", "push",
+		"reconnect", "reply", "resend"}, strings.Fields(command)[0])
+}
+
+// pendingWork describes unfinished work, or returns nil if there is none.
 func (w *world) pendingWork() error {
 	p := w.replicas[w.primary]
 	switch {
 	case p.dead:
-		return fmt.Errorf("%s is dead, and primary", p.name)
+		return fmt.Errorf("primary %s has crashed", p.name)
 	case p.primary == nil:
 		peers, sessions := p.takeover.Waiting()
 		return fmt.Errorf("%s waits for %v %v", p.name, peers, sessions)
@@ -314,7 +321,7 @@ func FuzzPrimaryBackups(f *testing.F) {
 	})
 }
 
-// TestGroupsAgreeWhateverHappens explores as FuzzPrimaryBackups does, from seeds.
+// TestReplicasAgreeUnderRandomFaults runs the body of FuzzPrimaryBackups with fixed seeds.
 func TestReplicasAgreeUnderRandomFaults(t *testing.T) {
 	for seed := range uint64(300) {
 		random := rand.New(rand.NewPCG(seed, 0))

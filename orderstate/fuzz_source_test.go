@@ -8,14 +8,14 @@ import (
 	"testing"
 )
 
-// oracle is a source that keeps everything, and derives what a source says by its definition.
+// oracle is a naive reference implementation of Source that never discards announcements.
 type oracle struct {
 	epoch          Epoch
 	first          OrderNum // 0: not known
 	verified       bool
 	stable         OrderNum
 	stableIn       Epoch
-	deferredStable OrderNum // of this epoch
+	deferredStable OrderNum
 	starts         map[Epoch]OrderNum
 	arrived        []pendingRun
 	arrivals       uint64
@@ -38,7 +38,7 @@ func (o *oracle) superseded(a Epoch, k OrderNum) bool {
 	return false
 }
 
-// holds says whether an announcement of k in epoch e has arrived, and isn't void.
+// holds reports whether entry k of epoch e was received and is not superseded.
 func (o *oracle) holds(e Epoch, k OrderNum) bool {
 	return !o.superseded(e, k) && slices.ContainsFunc(o.arrived, func(r pendingRun) bool {
 		return r.Epoch == e && r.First <= k && k <= r.Last()
@@ -98,8 +98,7 @@ func (o *oracle) accept(r Reply) Decision {
 	return Accept
 }
 
-// A source holds what it should, and no more, whatever comes in whatever order: against an oracle
-// that keeps everything.
+// FuzzSource compares Source with the oracle for arbitrary sequences of events.
 func FuzzSource(f *testing.F) {
 	random := rand.New(rand.NewPCG(3, 4))
 	for range 8 {
@@ -123,13 +122,13 @@ func TestSourceMatchesReferenceModel(t *testing.T) {
 	}
 }
 
-const orders = 24 // of the group: a byte's worth of places, so that runs meet
+const orders = 24 // a small range of order numbers, so that runs overlap
 
 func compareSources(t *testing.T, data []byte) {
 	s, o := NewSource(), newOracle()
-	streams := map[int]uint64{} // what each of three streams has reflected
+	streams := map[int]uint64{} // the Multicast cursor of each of three streams
 	reflected := map[int]map[string]bool{0: {}, 1: {}, 2: {}}
-	starts := map[Epoch]OrderNum{1: 1} // what is so; known or not
+	starts := map[Epoch]OrderNum{1: 1} // the true starts, which the source may not have received
 	next := func() int {
 		if len(data) == 0 {
 			return 0
@@ -149,7 +148,7 @@ func compareSources(t *testing.T, data []byte) {
 		state, copied := s.AppendTo(nil), s.Clone()
 		var err, lost error
 		switch op := next() % 16; op {
-		case 0: // an epoch
+		case 0: // a new epoch
 			e := s.Epoch() + Epoch(next()%3)
 			log = append(log, fmt.Sprintf("NewEpoch(%d)", e))
 			if s.NewEpoch(e) {
@@ -157,7 +156,7 @@ func compareSources(t *testing.T, data []byte) {
 				o.number, o.required = 0, nil
 				clear(o.acked)
 			}
-		case 1: // its start, and what the primary knows of earlier ones
+		case 1: // the starts of the current and earlier epochs
 			if s.Epoch() == 0 {
 				continue
 			}
@@ -190,22 +189,22 @@ func compareSources(t *testing.T, data []byte) {
 				Number: uint64(next() % 3), Stable: next()%4 == 0}
 			log = append(log, fmt.Sprintf("Accept(%+v)", r))
 			if got, want := s.Accept(r), o.accept(r); got != want {
-				t.Fatalf("%v\n%v, not %v", log, got, want)
+				t.Fatalf("%v\nAccept = %v, want %v", log, got, want)
 			}
-		case 6: // a stream carries what it hasn't yet
+		case 6: // reflection on one stream
 			i := next() % 3
 			list, now := s.Multicast(streams[i])
 			log = append(log, fmt.Sprintf("Multicast(%d): %v", streams[i], list))
 			for _, a := range list {
 				if reflected[i][string(a.Sealed)] {
-					t.Fatalf("%v\n%v again", log, a)
+					t.Fatalf("%v\n%v was reflected twice", log, a)
 				}
 				reflected[i][string(a.Sealed)] = true
 			}
 			streams[i] = now
 			for _, a := range s.PendingRemoteOrder() {
 				if !reflected[i][string(a.Sealed)] {
-					t.Fatalf("%v\n%v isn't reflected", log, a)
+					t.Fatalf("%v\n%v was not reflected", log, a)
 				}
 			}
 		case 7:
@@ -248,16 +247,16 @@ func compareSources(t *testing.T, data []byte) {
 			}
 		}
 		if (err == nil) != (lost == nil) {
-			t.Fatalf("%v\nreturns %v, lost is %v", log, err, lost != nil)
+			t.Fatalf("%v\nerr = %v, want error: %v", log, err, lost != nil)
 		}
 		same(t, s, o, log)
 		if string(copied.AppendTo(nil)) != string(state) {
-			t.Fatalf("%v\na clone has changed with what it was cloned from", log)
+			t.Fatalf("%v\nclone shares state with the original", log)
 		}
 	}
 }
 
-// same compares what a source says with what the oracle does.
+// same checks that s and the oracle have equivalent state.
 func same(t *testing.T, s *Source, o *oracle, log []string) {
 	t.Helper()
 	if err := s.Valid(); err != nil {
@@ -267,7 +266,7 @@ func same(t *testing.T, s *Source, o *oracle, log []string) {
 		maps.DeleteFunc(o.accepted, func(_ Epoch, k OrderNum) bool { return k <= o.stable })
 	}
 	if s.HeldUpTo() != o.heldUpTo() || s.Stable() != o.stable || !maps.Equal(s.accepted, o.accepted) {
-		t.Fatalf("%v\nheld up to %d, stable %d, accepted %v; not %d, %d, %v", log, s.HeldUpTo(), s.Stable(), s.accepted,
+		t.Fatalf("%v\nheld %d, stable %d, accepted %v; want %d, %d, %v", log, s.HeldUpTo(), s.Stable(), s.accepted,
 			o.heldUpTo(), o.stable, o.accepted)
 	}
 	list := s.PendingRemoteOrder()
@@ -277,7 +276,7 @@ func same(t *testing.T, s *Source, o *oracle, log []string) {
 				return a.Epoch == e && a.First <= k && k <= a.Last()
 			})
 			if want := o.holds(e, k); want != got && (want || !o.superseded(e, k)) {
-				t.Fatalf("%v\n%d of epoch %d: covered is %v, not %v: %v", log, k, e, got, want, list)
+				t.Fatalf("%v\nentry %d of epoch %d: covered = %v, want %v: %v", log, k, e, got, want, list)
 			}
 		}
 	}

@@ -2,29 +2,27 @@ package orderstate
 
 import "fmt"
 
-// A handover (R14) ends an epoch without a takeover's questions, and without anybody's death:
+// The atomic handover rule changes the primary without collecting logs:
 //
-//	primary                    store                          successor
-//	HandoverPoint: all is stable
-//	nothing is ordered ──────► epoch e is the successor's, ──► AcceptHandover, Fix
-//	Demote ◄────────────────── and starts at first
+//	primary                 etcd                        successor
+//	HandoverPoint ────────► records the successor ────► AcceptHandover, Complete
+//	Demote ◄─────────────── and the epoch's start
 //
-// What the primary has promised stands in the store, where the successor looks: so it holds,
-// whoever dies. The primary may not know for a while whether that has taken place. It orders
-// nothing before it is certain that it hasn't, and never will.
+// The start is stored in etcd so that it survives a crash of either replica. While the result of
+// the transaction is unknown, the primary must not order anything.
 
-// HandoverPoint returns where the next epoch may start, if its primary needn't ask anybody: all of the
-// order is stable. That holds as long as nothing is ordered.
+// HandoverPoint returns the first order number of the next epoch. ok reports whether all entries
+// are stable, as a handover requires. The result is valid until another entry is ordered.
 func (p *Primary) HandoverPoint() (first OrderNum, ok bool) {
 	return p.Last() + 1, p.ReadyToServe() && p.stable == p.Last() || without(r14Stable)
 }
 
-// Demote makes a backup of a primary that may have handed over. It follows the same epoch, which
-// nobody leads any more, until it is asked by who leads the next one, or is elected itself. It owns
-// the history: this primary has nothing to say any more, and knows no session.
+// Demote converts a primary that may have handed over into a backup of the same epoch. The backup
+// takes ownership of the history, leaving p without entries or sessions. Demote fails unless
+// HandoverPoint succeeds.
 func (p *Primary) Demote() (*Backup, error) {
 	if _, ok := p.HandoverPoint(); !ok {
-		return nil, fmt.Errorf("orderstate: epoch %d has ordered up to %d, and only %d is held by all", p.epoch,
+		return nil, fmt.Errorf("orderstate: demote: epoch %d has entries up to %d, but is stable only to %d", p.epoch,
 			p.Last(), p.stable)
 	}
 	b, err := NewBackup(p.h, p.epoch, p.first)
@@ -42,15 +40,14 @@ func (p *Primary) Demote() (*Backup, error) {
 	return b, nil
 }
 
-// AcceptHandover begins a takeover in epoch e, which the former primary has handed over to this
-// replica: in the store, with the epoch's first orderNum. There is nobody to wait for: whatever
-// anybody has seen is below that, and held here, as it is by the peers, who are in-sync. Fix may
-// follow at once. An error changes nothing; Elected, which asks everybody, is always right instead,
-// but for a FencedError or a DivergedError, which it returns, too.
+// AcceptHandover begins a takeover of epoch e, whose start the former primary recorded in etcd. All
+// in-sync peers hold every earlier entry, so [Takeover.Complete] may be called at once. An error
+// changes nothing. The caller can then fall back to BeginTakeover, unless the error is a
+// [FencedError] or [DivergedError].
 func (b *Backup) AcceptHandover(e Epoch, first OrderNum, peers []Replica) (*Takeover, error) {
 	in, last := b.acknowledged, b.Last()
 	if (!b.started || last+1 != first) && !without(r14Stable) {
-		return nil, fmt.Errorf("orderstate: epoch %d was handed over at %d, and this replica holds the order up to %d",
+		return nil, fmt.Errorf("orderstate: handover starts epoch %d at %d, but the local log ends at %d",
 			e, first, last)
 	}
 	t, err := b.BeginTakeover(e, nil, false)

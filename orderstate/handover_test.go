@@ -5,8 +5,8 @@ import (
 	"testing"
 )
 
-// handingPair is a primary of epoch 1 whose backup S2 holds all that it has ordered, and is stable
-// but for the last message if lacks is set.
+// handoverPair returns a primary and its backup S2. All entries are stable, except that the backup
+// is missing the last one if lagging is set.
 func handoverPair(t *testing.T, lagging bool) (*Primary, *Backup) {
 	t.Helper()
 	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
@@ -25,17 +25,17 @@ func TestHandoverAndBack(t *testing.T) {
 	p, b := handoverPair(t, false)
 	first, ok := p.HandoverPoint()
 	if !ok || first != 3 {
-		t.Fatalf("the next epoch starts at %d, %v", first, ok)
+		t.Fatalf("HandoverPoint = %d, %v; want 3, true", first, ok)
 	}
 	taken, err := b.AcceptHandover(2, first, []Replica{"S1"})
 	must(t, err)
 	if peers, sessions := taken.Waiting(); len(peers)+len(sessions) > 0 {
-		t.Errorf("it waits for %v %v", peers, sessions)
+		t.Errorf("Waiting = %v, %v; want none", peers, sessions)
 	}
 	next, _, err := taken.Complete(32)
 	must(t, err)
 	if next.First() != first || next.Stable() != first-1 || next.ReadyToServe() {
-		t.Errorf("epoch 2 starts at %d, stable is %d, and its gate is open: %v", next.First(), next.Stable(),
+		t.Errorf("First = %d, Stable = %d, ReadyToServe = %v; want 3, 2, false", next.First(), next.Stable(),
 			next.ReadyToServe())
 	}
 
@@ -43,13 +43,13 @@ func TestHandoverAndBack(t *testing.T) {
 	must(t, err)
 	must(t, former.Valid())
 	if e, k, ok := former.Acknowledgement(); e != 1 || k != 2 || !ok || former.Stable() != 2 {
-		t.Errorf("the former primary acknowledges %d in %d, %v; stable is %d", k, e, ok, former.Stable())
+		t.Errorf("demoted primary acknowledges %d in epoch %d (%v), stable %d; want 2, 1, 2", k, e, ok, former.Stable())
 	}
 	if o, _, ok := former.Next(); ok {
-		t.Errorf("it executes %v again", o)
+		t.Errorf("demoted primary executed %v again", o)
 	}
 	if p.Last() != 2 || p.Push(0).Count != 0 || len(p.PendingSourceOrder()) != 0 {
-		t.Errorf("what is left of the primary has something to say: %v", p.Push(0))
+		t.Errorf("Primary still has entries after Demote: %v", p.Push(0))
 	}
 	_, err = former.Prepare(2)
 	must(t, err)
@@ -58,32 +58,32 @@ func TestHandoverAndBack(t *testing.T) {
 	order(t, next, message(1, 2, 0))
 	feed(t, former, next, 2)
 	if o, _, ok := former.Next(); !ok || o.OrderNum != 3 {
-		t.Errorf("it executes %v next, %v", o, ok)
+		t.Errorf("Next = %v, %v; want entry 3", o, ok)
 	}
 	_, err = next.Acknowledge("S1", 2, former.Last())
 	must(t, err)
 	first, ok = next.HandoverPoint()
 	if _, err := former.AcceptHandover(3, first, nil); err != nil || !ok {
-		t.Errorf("and back: %v, %v", ok, err)
+		t.Errorf("second handover: got %v, %v; want true, nil", ok, err)
 	}
 }
 
-// Nothing is changed by what can't be a handover: then an election's takeover is right.
+// A rejected handover changes nothing, so a normal takeover can follow.
 func TestInvalidHandoverIsRejected(t *testing.T) {
 	p, b := handoverPair(t, true)
 	if _, ok := p.HandoverPoint(); ok {
-		t.Error("it hands over what only it holds")
+		t.Error("HandoverPoint succeeded with an unstable entry")
 	}
 	if _, err := p.Demote(); err == nil || p.Last() != 3 {
-		t.Errorf("Demote = %v, and the order ends at %d", err, p.Last())
+		t.Errorf("Demote = %v, Last = %d; want an error and 3", err, p.Last())
 	}
 	for _, first := range []OrderNum{0, 2, 4} {
 		if _, err := b.AcceptHandover(2, first, nil); err == nil {
-			t.Errorf("an epoch starts at %d, after 2", first)
+			t.Errorf("AcceptHandover at %d succeeded, although the log ends at 2", first)
 		}
 	}
 	if _, err := b.AcceptHandover(1, 3, nil); !errors.As(err, new(*FencedError)) {
-		t.Errorf("an epoch that is over: %v", err)
+		t.Errorf("AcceptHandover of an old epoch = %v, want FencedError", err)
 	}
 	if _, err := b.BeginTakeover(2, nil, true); err != nil {
 		t.Error(err)
@@ -93,6 +93,6 @@ func TestInvalidHandoverIsRejected(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := asked.AcceptHandover(3, asked.Last()+1, nil); err == nil {
-		t.Error("it doesn't know where epoch 2 starts, and takes over without a question")
+		t.Error("AcceptHandover succeeded before the start of epoch 2 was known")
 	}
 }

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-// message is a session's message with its digest, as every sender of it would make it.
+// message returns a request with a deterministic digest.
 func message(s Session, q, mark SeqNum) Message {
 	return Message{MessageID: MessageID{s, q}, AnsweredUpTo: mark, Digest: digest(fmt.Sprint("message ", s, q, mark)),
 		Size: int(q)}
@@ -31,7 +31,7 @@ func must(t testing.TB, err error) {
 	}
 }
 
-// moves is must, of an event that says what it has moved.
+// mustChange is like must for methods that return (Changes, error).
 func mustChange(t testing.TB) func(Changes, error) Changes {
 	return func(m Changes, err error) Changes {
 		t.Helper()
@@ -47,7 +47,7 @@ func newHistory(t testing.TB) *History {
 	return h
 }
 
-// newPrimary founds a group: epoch 1, and one session per nonce, numbered from 1.
+// newPrimary returns the primary of epoch 1, with one session per nonce, numbered from 1.
 func newPrimary(t testing.TB, members []Replica, nonces ...byte) *Primary {
 	t.Helper()
 	p, err := NewPrimary(newHistory(t), 1, 0, members, 32)
@@ -58,7 +58,7 @@ func newPrimary(t testing.TB, members []Replica, nonces ...byte) *Primary {
 	return p
 }
 
-// newBackup founds a backup of the same group.
+// newBackup returns an empty backup of epoch 1.
 func newBackup(t testing.TB) *Backup {
 	t.Helper()
 	b, err := NewBackup(newHistory(t), 1, 1)
@@ -71,12 +71,12 @@ func order(t testing.TB, p *Primary, m Message) OrderNum {
 	t.Helper()
 	o, v, _ := p.Order(m, 1)
 	if v != Fresh {
-		t.Fatalf("%v is %v", m.MessageID, v)
+		t.Fatalf("Order(%v) = %v, want fresh", m.MessageID, v)
 	}
 	return o.OrderNum
 }
 
-// feed gives a backup all that a primary holds above k: announcements, and the messages.
+// feed replicates the entries after k and their messages from p to b.
 func feed(t testing.TB, b *Backup, p *Primary, k OrderNum) {
 	t.Helper()
 	mustChange(t)(b.Receive(p.run(k, p.Last(), nil)))
@@ -89,8 +89,7 @@ func feed(t testing.TB, b *Backup, p *Primary, k OrderNum) {
 	}
 }
 
-// runs makes of what a replica or a source knows what it would send to a takeover: runs of one
-// epoch with no gap.
+// runs groups entries into consecutive runs of one epoch each.
 func runs(known []Ordered, h *History) []Run {
 	var rs []Run
 	for _, o := range known {
@@ -98,7 +97,7 @@ func runs(known []Ordered, h *History) []Run {
 		if last < 0 || rs[last].Epoch != o.Epoch || rs[last].Last()+1 != o.OrderNum {
 			first, ok := h.StartOf(o.Epoch)
 			if !ok {
-				panic(fmt.Sprintf("it isn't known any more where the epoch of %v, %d, starts: %v", o, o.Epoch,
+				panic(fmt.Sprintf("entry %v: the start of epoch %d is missing from %v", o, o.Epoch,
 					h.Starts()))
 			}
 			rs, last = append(rs, Run{Envelope: Envelope{Epoch: o.Epoch, EpochFirst: first, First: o.OrderNum}}), last+1

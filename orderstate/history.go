@@ -5,37 +5,33 @@ import (
 	"maps"
 )
 
-// History is what one replica holds of its group's past, whatever its role: the messages, their
-// order without a gap, the sessions, and the epoch table. The order is kept from the cut on; what
-// is below is in the application's state and held by every in-sync replica.
+// History is a replica's log in any role: entries, messages, sessions and epoch starts. Entries up
+// to CompactedTo have been discarded; they are part of the application state.
 //
 // Invariants:
 //
-//	H1  the order has no gap, and every entry's message is held (I2)
-//	H2  a message is ordered at most once (I4)
-//	H3  recorded times don't go back
-//	H4  the session that owns an entry was opened before it, and hasn't expired; a nonce opens one
-//	    session at a time
-//	H5  a message that is held is ordered, or its session may still have it ordered: nothing stays
-//	    that is answered, expired or cut
-//	H6  the sessions are known as of every turn from the cut on
+//	H1  The log has no gaps, and every entry's message is held.
+//	H2  A message is ordered at most once.
+//	H3  Recorded times never decrease.
+//	H4  An entry's session is open at that point. A nonce has at most one open session.
+//	H5  Every held message is in the log or can still be ordered.
+//	H6  The session table can be reconstructed for every order number from CompactedTo on.
 type History struct {
 	epochs        epochTable
 	messages      messageLog
 	compacted     OrderNum
-	compactedTime int64           // the recorded time at the cut
-	order         window[Ordered] // cut+1, cut+2, …
+	compactedTime int64           // the time of the last compacted entry
+	order         window[Ordered] // the entries after compacted
 	sessions      sessionTable
 	lastTime      int64
 	durable       durable
 }
 
-// NewHistory returns the history of a replica whose state holds every turn up to executed: nothing
-// (0, 0, nil, nil), or a snapshot, with its recorded time (TimeAt), epoch table and sessions
-// (SessionStates). The history begins there: a snapshot that is ahead of the stable point leaves
-// this replica unable to tell others the order between the two, so whoever counts on it (R13) must
-// wait until that is stable, or give it the donor's order from the donor's cut, and the sessions as
-// of that.
+// NewHistory returns the history for a snapshot that includes the entries up to executed. The other
+// arguments come from TimeAt, Starts and SessionStates. Pass zero values for an empty state.
+//
+// If the snapshot is ahead of the stable point, the replica cannot supply the entries in between to
+// its peers. It must not become in-sync until the snapshot is stable.
 func NewHistory(executed OrderNum, lastTime int64, starts []Start, sessions []SessionState) (*History, error) {
 	h := &History{
 		compacted: executed, compactedTime: lastTime, lastTime: lastTime,
@@ -48,7 +44,7 @@ func NewHistory(executed OrderNum, lastTime int64, starts []Start, sessions []Se
 		}
 	}
 	if executed > lastOrderNum {
-		return nil, fmt.Errorf("orderstate: no state holds %d turns", executed)
+		return nil, fmt.Errorf("orderstate: snapshot order number %d is out of range", executed)
 	}
 	for _, s := range sessions {
 		if err := h.sessions.learn(s, executed); err != nil {
@@ -58,14 +54,13 @@ func NewHistory(executed OrderNum, lastTime int64, starts []Start, sessions []Se
 	return h, nil
 }
 
-// Last is the orderNum up to which order and messages are held without a gap.
+// Last returns the order number up to which all entries and messages are held.
 func (h *History) Last() OrderNum { return h.compacted + OrderNum(h.order.len()) }
 
-// LastTime is the recorded time of the last entry, in microseconds since 1970.
+// LastTime returns the time of the last entry in Unix microseconds.
 func (h *History) LastTime() int64 { return h.lastTime }
 
-// TimeAt is the recorded time of the turn k, in microseconds since 1970, for a snapshot; k is from
-// CutAt to Last, and others count as the nearer of these.
+// TimeAt returns the time of entry k in Unix microseconds. k is clamped to [CompactedTo, Last].
 func (h *History) TimeAt(k OrderNum) int64 {
 	if o, ok := h.at(min(k, h.Last())); ok {
 		return o.Time
@@ -73,22 +68,22 @@ func (h *History) TimeAt(k OrderNum) int64 {
 	return h.compactedTime
 }
 
-// Starts returns the table of epoch starts, by growing epoch. The caller must not change it.
+// Starts returns the known epoch starts in epoch order. The caller must not modify them.
 func (h *History) Starts() []Start { return h.epochs.starts }
 
-// StartOf returns where an epoch starts, while that decides anything about what is held.
+// StartOf returns the first order number of epoch e, unless it is unknown or was pruned.
 func (h *History) StartOf(e Epoch) (OrderNum, bool) { return h.epochs.first(e) }
 
-// Known says whether a session is open.
+// Known reports whether session s is open.
 func (h *History) Known(s Session) bool { return h.sessions.open(s) != nil }
 
-// Opened returns the open session that a nonce opened.
+// Opened returns the open session with nonce n.
 func (h *History) Opened(n Nonce) (Session, bool) {
 	s, ok := h.sessions.byNonce[n]
 	return s, ok
 }
 
-// Nonce returns the nonce that opened a session; false if it isn't open.
+// Nonce returns the nonce of session s, or false if the session is not open.
 func (h *History) Nonce(s Session) (Nonce, bool) {
 	if known := h.sessions.open(s); known != nil {
 		return known.nonce, true
@@ -111,7 +106,7 @@ func (h *History) Expired(n Session) (SessionState, bool) {
 	return state, true
 }
 
-// Place is where a message of an open session is ordered; 0 if it isn't, or isn't known any more.
+// OrderNumOf returns the order number of an open session's message, or 0 if none is on record.
 func (h *History) OrderNumOf(id MessageID) OrderNum {
 	if s := h.sessions.open(id.Session); s != nil {
 		return s.calls[id.SeqNum]
@@ -122,12 +117,11 @@ func (h *History) OrderNumOf(id MessageID) OrderNum {
 // Sessions returns the open sessions, sorted.
 func (h *History) Sessions() []Session { return h.sessions.numbers() }
 
-// SessionStates returns the sessions as of the turn executed, sorted, for a snapshot: whatever was
-// ordered after it doesn't count. executed is from CutAt to Last; others count as the nearer of
-// these.
+// SessionStates returns the sorted sessions as of entry executed, for a snapshot. executed is
+// clamped to [CompactedTo, Last].
 func (h *History) SessionStates(executed OrderNum) []SessionState {
 	executed = min(max(executed, h.compacted), h.Last())
-	marks := map[Session]SeqNum{} // declared after the cut
+	marks := map[Session]SeqNum{} // low-water marks declared by uncompacted entries
 	for _, o := range h.order.all()[:executed-h.compacted] {
 		if o.Kind == Request {
 			marks[o.Session] = max(marks[o.Session], h.messages.held[o.Message()].AnsweredUpTo)
@@ -151,27 +145,27 @@ func (h *History) SessionStates(executed OrderNum) []SessionState {
 	return states
 }
 
-// Has returns a message that is held: ordered above the cut, or waiting for its order.
+// Lookup returns a message that is in the log or waiting to be ordered.
 func (h *History) Lookup(id MessageID) (Message, bool) {
 	m, ok := h.messages.held[id]
 	return m, ok
 }
 
-// Bytes is the sum of the sizes of the messages that are held.
+// Bytes returns the total size of all held messages.
 func (h *History) Bytes() int { return h.messages.bytes() }
 
-// Logged is the sum of the sizes of the messages that are ordered, above the cut.
+// Logged returns the total size of the ordered messages that are not yet compacted.
 func (h *History) Logged() int { return h.messages.logged }
 
-// Of is what one session has in this history. The zero value is of a session that isn't open.
+// SessionUsage describes the resources that a session uses in a History.
 type SessionUsage struct {
-	Waiting, WaitingBytes int    // messages that are held, and that nobody has ordered
-	Outstanding           int    // messages that are ordered, above the session's low-water mark
-	Logged                int    // bytes of its messages that are ordered, above the cut
-	AnsweredUpTo          SeqNum // the low-water mark, as its ordered messages have declared it
+	Waiting, WaitingBytes int    // held messages that are not ordered yet
+	Outstanding           int    // ordered messages above the low-water mark
+	Logged                int    // bytes of ordered, uncompacted messages
+	AnsweredUpTo          SeqNum // the low-water mark declared by ordered messages
 }
 
-// Of returns what an open session has in this history.
+// Usage returns the usage of session n, or the zero value if it is not open.
 func (h *History) Usage(n Session) SessionUsage {
 	s := h.sessions.open(n)
 	if s == nil {
@@ -180,13 +174,13 @@ func (h *History) Usage(n Session) SessionUsage {
 	return SessionUsage{s.waiting.messages, s.waiting.bytes, s.ordered, s.logged, s.answered}
 }
 
-// OpenSessions is how many sessions are open.
+// OpenSessions returns the number of open sessions.
 func (h *History) OpenSessions() int { return len(h.sessions.byNonce) }
 
-// Held is how many messages are held.
+// MessageCount returns the number of held messages.
 func (h *History) MessageCount() int { return len(h.messages.held) }
 
-// at returns the entry for an orderNum above the cut.
+// at returns entry k, if it is in the log.
 func (h *History) at(k OrderNum) (Ordered, bool) {
 	if k <= h.compacted || k > h.Last() {
 		return Ordered{}, false
@@ -194,8 +188,8 @@ func (h *History) at(k OrderNum) (Ordered, bool) {
 	return h.order.all()[k-h.compacted-1], true
 }
 
-// Above returns the order above k, or above the cut if that is higher. The caller must not change
-// it, nor keep it past the next call.
+// Above returns the uncompacted entries after k. The slice is read-only and valid until the history
+// changes.
 func (h *History) Above(k OrderNum) []Ordered {
 	if k >= h.Last() {
 		return nil
@@ -203,15 +197,14 @@ func (h *History) Above(k OrderNum) []Ordered {
 	return h.order.all()[max(k, h.compacted)-h.compacted:]
 }
 
-// Newest returns the last n entries of the order, or what there is of them above the cut. The
-// caller must not change them, nor keep them past the next call.
+// Newest returns up to n entries from the end of the log, under the same terms as Above.
 func (h *History) Newest(n int) []Ordered {
 	list := h.order.all()
 	return list[len(list)-min(n, len(list)):]
 }
 
-// log takes a session's message, and says whether it is held now. One that is ordered keeps its
-// place and its bytes; one that is answered gets none.
+// log stores m unless it is already ordered. It returns false if the session is not open or m is at
+// or below its low-water mark.
 func (h *History) log(m Message) bool {
 	s := h.sessions.open(m.Session)
 	if s == nil || m.SeqNum <= s.answered {
@@ -224,8 +217,8 @@ func (h *History) log(m Message) bool {
 	return true
 }
 
-// fits says whether an entry may be the next of the order, as far as can be said without its
-// message: H2, H3, H4.
+// canAppend reports whether appending o preserves the History invariants. It does not require the
+// message to be present.
 func (h *History) canAppend(o OrderInfo) bool {
 	if last, ok := h.at(h.Last()); ok && o.Time < last.Time {
 		return false
@@ -246,7 +239,7 @@ func (h *History) canAppend(o OrderInfo) bool {
 	}
 }
 
-// append puts an entry that fits at the end of the order: its message is held, or it has none.
+// append adds o to the log. o must satisfy canAppend, and its message, if any, must be held.
 func (h *History) append(o Ordered) {
 	h.order.push(o)
 	h.lastTime = max(h.lastTime, o.Time)
@@ -266,8 +259,7 @@ func (h *History) append(o Ordered) {
 	}
 }
 
-// forget cuts the order up to k, with its messages: they are executed here, and held by every
-// in-sync replica. A k above Last counts as Last.
+// compact discards the entries up to k and their messages. They must be executed and stable.
 func (h *History) compact(k OrderNum) {
 	if k <= h.compacted {
 		return
@@ -289,12 +281,11 @@ func (h *History) compact(k OrderNum) {
 	h.compacted += n
 }
 
-// CutAt is the orderNum up to which the order was forgotten.
+// CompactedTo returns the order number of the last entry discarded from the log.
 func (h *History) CompactedTo() OrderNum { return h.compacted }
 
-// prune forgets epoch starts that tell neither entries above the cut apart, nor what an open
-// session can have accepted, however long it was away (I5): nothing below its opening. It is called
-// once an epoch.
+// prune drops unneeded epoch starts, once per epoch. It keeps those that affect the log or any
+// entry since the oldest open session began, so that a returning client can detect lost replies.
 func (h *History) prune() {
 	below := h.compacted
 	for n, s := range h.sessions.known {
@@ -322,7 +313,7 @@ func (h *History) clone() *History {
 	return &c
 }
 
-// unstableEffects are the places of the outcomes above a stable point.
+// unstableEffects returns the order numbers of the effect results above stable.
 func (h *History) unstableEffects(stable OrderNum) (effects []OrderNum) {
 	for _, o := range h.Above(stable) {
 		if o.Kind == EffectResult {

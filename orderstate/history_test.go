@@ -12,7 +12,7 @@ func TestLowWaterMarkJumpKeepsOrderedMessages(t *testing.T) {
 	order(t, p, message(1, 100, 99))
 	for _, q := range []SeqNum{1, 2, 100} {
 		if _, ok := p.h.Lookup(MessageID{1, q}); !ok {
-			t.Errorf("message 1/%d is ordered above the cut, and gone", q)
+			t.Errorf("ordered message 1/%d was dropped before compaction", q)
 		}
 	}
 }
@@ -21,7 +21,7 @@ func TestMaximumLowWaterMarkDoesNotOverflow(t *testing.T) {
 	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
 	order(t, p, message(1, math.MaxUint64-1, math.MaxUint64-2))
 	feed(t, b, p, 0)
-	// No honest primary orders this, since it is answered by itself.
+	// A correct primary never orders a message at its own low-water mark.
 	m := message(1, math.MaxUint64, math.MaxUint64)
 	b.AddMessage(m)
 	_, _ = b.Receive(Run{Envelope{1, 1, 3, 1},
@@ -42,7 +42,7 @@ func TestSessionStatesExcludeLaterEntries(t *testing.T) {
 	must(t, err)
 	feed(t, joiner, p, k)
 	if joiner.Last() != p.Last() {
-		t.Errorf("from the snapshot at %d the joiner gets to %d of %d; it lacks %v", k, joiner.Last(), p.Last(),
+		t.Errorf("joiner with snapshot at %d: Last = %d, want %d; missing %v", k, joiner.Last(), p.Last(),
 			joiner.Missing(10))
 	}
 }

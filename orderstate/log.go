@@ -2,16 +2,15 @@ package orderstate
 
 import "maps"
 
-// messageLog holds messages, and counts them, for each session too: those that wait, which nobody
-// has ordered, and those that are ordered above the cut. Its methods are told the session; nil for
-// a message that opens one, or while it isn't known here.
+// messageLog stores messages and accounts for them, in total and per session. The session argument
+// of its methods is nil for a message that does not belong to a known session.
 type messageLog struct {
 	held    map[MessageID]Message
 	waiting load
-	logged  int // bytes of the others
+	logged  int // bytes of ordered messages
 }
 
-// load is a number of messages, and their bytes.
+// load is a message count and its total size.
 type load struct{ messages, bytes int }
 
 func (l *load) add(messages, bytes int) {
@@ -19,10 +18,9 @@ func (l *load) add(messages, bytes int) {
 	l.bytes += bytes
 }
 
-// bytes is the sum of the sizes of what is held.
 func (l *messageLog) bytes() int { return l.waiting.bytes + l.logged }
 
-// keep takes a message that waits, in place of one of its name.
+// add stores an unordered message, replacing any with the same ID.
 func (l *messageLog) add(s *session, m Message) {
 	old, held := l.held[m.MessageID]
 	n := 1
@@ -33,7 +31,7 @@ func (l *messageLog) add(s *session, m Message) {
 	l.held[m.MessageID] = m
 }
 
-// drop forgets a message that waits.
+// drop removes an unordered message.
 func (l *messageLog) drop(s *session, id MessageID) {
 	m, held := l.held[id]
 	if !held {
@@ -43,7 +41,7 @@ func (l *messageLog) drop(s *session, id MessageID) {
 	delete(l.held, id)
 }
 
-// order says that a message that waited is ordered, and returns it.
+// order accounts for a stored message as ordered, and returns it.
 func (l *messageLog) order(s *session, id MessageID) Message {
 	m := l.held[id]
 	l.countWaiting(s, -1, -m.Size)
@@ -54,7 +52,7 @@ func (l *messageLog) order(s *session, id MessageID) Message {
 	return m
 }
 
-// cut forgets a message that is ordered, and returns it.
+// compact removes an ordered message and returns it.
 func (l *messageLog) compact(s *session, id MessageID) Message {
 	m := l.held[id]
 	l.logged -= m.Size
@@ -65,7 +63,7 @@ func (l *messageLog) compact(s *session, id MessageID) Message {
 	return m
 }
 
-// waits counts what begins to wait, or less than nothing for what doesn't any more.
+// countWaiting adjusts the counters of unordered messages by the given deltas.
 func (l *messageLog) countWaiting(s *session, messages, bytes int) {
 	l.waiting.add(messages, bytes)
 	if s != nil {

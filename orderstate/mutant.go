@@ -2,6 +2,5 @@
 
 package orderstate
 
-// without says whether a rule is taken away, to see that exploration notices (make mutants). It is
-// not, and the compiler knows.
+// without reports whether a rule is disabled for mutation testing. Normal builds compile it away.
 func without(rule) bool { return false }

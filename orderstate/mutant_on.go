@@ -2,10 +2,10 @@
 
 package orderstate
 
-// Without names the rule that is taken away, in builds for make mutants only.
+// Without is the label of the disabled rule. It exists only with the mutants build tag.
 var Without string
 
 func without(r rule) bool { return string(r) == Without }
 
-// DeleteSent is FIG. 8's deletion as printed: what was sent once leaves pendingRemoteOrder.
+// DeleteSent empties pendingRemoteOrder after a send, as a literal reading of FIG. 8 would.
 func (s *Source) DeleteSent() { s.pendingRemoteOrder.drop(s.pendingRemoteOrder.len()) }

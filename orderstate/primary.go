@@ -6,67 +6,60 @@ import (
 	"slices"
 )
 
-// Primary is the state of a group's primary in one epoch: FIG. 7, 8 and 9.
+// Primary is the protocol state of the primary of one epoch (FIG. 7, 8 and 9).
 //
-// The patent's pendingSourceOrder list is the part of the order above the stable point (R3):
-// PendingSourceOrder.
+// It maintains the invariants of [History], and:
 //
-// Invariants, besides H1-H6:
-//
-//	P1  stable is never beyond the order, nor moves beyond what a member of the required set has
-//	    acknowledged in this epoch, nor beyond what must be durable here, and isn't (D3)
-//	P2  nothing above the stable point is forgotten (R3)
-//	P3  the order above first-1 was first ordered in this epoch
+//	P1  The stable point advances only over entries that every required backup has acknowledged
+//	    in this epoch and that are durable locally, if durability is enabled.
+//	P2  Entries above the stable point are never compacted.
+//	P3  All entries from First on were first ordered in this epoch.
 type Primary struct {
 	h       *History
 	epoch   Epoch
 	first   OrderNum
-	members map[Replica]acknowledgement // the required set (R13), with what each has acknowledged in this epoch
-	number  uint64                      // of the required set
+	members map[Replica]acknowledgement // the required set
+	number  uint64                      // version of the required set
 	stable  OrderNum
-	pushed  OrderNum // null messages have carried the order up to here
+	pushed  OrderNum // the last entry sent in a null message
 	max     int      // pendingSourceOrderMax
-	// reflected is up to where each session has reflected announcements (FIG. 9).
+	// reflected is the last entry that each session has reflected (FIG. 9).
 	reflected map[Session]OrderNum
-	// held is up to where each session has said that it holds every announcement, in this epoch
-	// (R2).
+	// held is the highest Source.HeldUpTo that each session has reported in this epoch.
 	held map[Session]OrderNum
-	// declared is the low-water mark of a session as a request that wasn't ordered has declared it.
+	// declared holds low-water marks from requests that were not ordered.
 	declared map[Session]SeqNum
-	// attached holds, by follower, the sessions that it hears (R11); all others are detached there.
 	attached attachments
-	// outcomes are the places of those above the stable point: what depends on one waits (N2).
+	// effects lists the unstable effect results. Replies that depend on one must wait.
 	effects []OrderNum
 }
 
-// acknowledgement is up to where a member holds order and messages; any says that it knows where
-// the epoch starts (R12.1), joined that it wasn't a peer then, or is exempt.
+// acknowledgement is a required backup's progress in this epoch. started means that it has
+// acknowledged the epoch's start, and joined that ReadyToServe does not wait for it.
 type acknowledgement struct {
 	upTo            OrderNum
 	started, joined bool
 }
 
-// Verdict is what becomes of a message at the primary.
+// Verdict is the primary's classification of a message.
 type Verdict uint8
 
 const (
-	// Fresh: it was ordered just now; execute it.
+	// Fresh means that the message is new and must be executed.
 	Fresh Verdict = iota
-	// Duplicate: it was ordered before; its reply is, or will be, in the reply log.
+	// Duplicate means that it is already ordered. Its reply is or will be in the reply log.
 	Duplicate
-	// Answered: it is at or below its session's low-water mark, so its source has the reply, or
-	// gave up.
+	// Answered means that it is at or below the low-water mark: the client no longer needs a reply.
 	Answered
-	// Unknown: its session was never opened, or expired (R11).
+	// Unknown means that its session was never opened or has expired.
 	Unknown
 )
 
 func (v Verdict) String() string { return [...]string{"fresh", "duplicate", "answered", "unknown"}[v] }
 
-// NewPrimary starts an epoch: the members are the other in-sync replicas, who must acknowledge in
-// it, and stable is where the order was known stable before (a value beyond Last counts as Last).
-// pendingSourceOrderMax is FIG. 7's: how many entries may wait for a ride before a null message
-// takes them; 0 asks for one with every entry. The primary owns h from now on.
+// NewPrimary starts an epoch and takes ownership of h. members are the other in-sync replicas, and
+// stable is the last known stable point, capped at h.Last. A null message is due when more than
+// pendingSourceOrderMax entries are unsent (FIG. 7); 0 requests one for every entry.
 func NewPrimary(
 	h *History, epoch Epoch, stable OrderNum, members []Replica, pendingSourceOrderMax int,
 ) (*Primary, error) {
@@ -101,23 +94,22 @@ func NewPrimary(
 	return p, nil
 }
 
-// History is what this primary holds, to be read.
+// History returns the primary's log. The caller must not modify it.
 func (p *Primary) History() *History { return p.h }
 
-// Last is the orderNum up to which messages are ordered.
+// Last returns the last assigned order number.
 func (p *Primary) Last() OrderNum { return p.h.Last() }
 
-// Epoch is the epoch of this primary.
+// Epoch returns the primary's epoch.
 func (p *Primary) Epoch() Epoch { return p.epoch }
 
-// First is the epoch's first orderNum.
+// First returns the epoch's first order number.
 func (p *Primary) First() OrderNum { return p.first }
 
-// Stable is up to where every member of the required set holds order and messages, in this epoch.
+// Stable returns the order number up to which all required backups hold entries and messages.
 func (p *Primary) Stable() OrderNum { return p.stable }
 
-// Judge says what Order would do with a message of a session. It notes the mark that the message
-// declares.
+// Classify returns the verdict that Order would return, and records the low-water mark.
 func (p *Primary) Classify(id MessageID, answeredUpTo SeqNum) Verdict {
 	v := p.classify(id, answeredUpTo)
 	if v != Unknown && answeredUpTo > max(p.h.sessions.known[id.Session].answered, p.declared[id.Session]) {
@@ -139,22 +131,20 @@ func (p *Primary) classify(id MessageID, answeredUpTo SeqNum) Verdict {
 	return Fresh
 }
 
-// Order gives a message the next orderNum: FIG. 7. A null message is due (Push) when too many
-// entries wait for a ride (R4), and always for a session that is detached at a member: its replies
-// wait for that. The caller executes the message itself; without members it is stable at once. now
-// is in microseconds since 1970. A message that isn't Fresh isn't ordered, but the mark that it
-// declares is noted.
+// Order assigns the next order number to m (FIG. 7), and the caller then executes it. now is in
+// Unix microseconds. Changes.Push is set if too many entries are unsent or if the session is
+// detached at a required backup. If m is not Fresh, Order only records its low-water mark.
 func (p *Primary) Order(m Message, now int64) (o OrderInfo, v Verdict, changes Changes) {
 	if v = p.classify(m.MessageID, m.AnsweredUpTo); v != Fresh {
 		return OrderInfo{}, p.Classify(m.MessageID, m.AnsweredUpTo), Changes{}
 	}
-	p.h.messages.add(p.h.sessions.known[m.Session], m) // the bytes that are executed, whatever a frame brought
+	p.h.messages.add(p.h.sessions.known[m.Session], m) // replaces any copy received in a frame
 	o, changes = p.appendEntry(OrderInfo{SeqNum: m.SeqNum, Session: m.Session, Kind: Request, Digest: m.Digest}, now)
 	return o, Fresh, changes
 }
 
-// Open orders the opening of a session (R11). A nonce opens one session only: while that is open, o
-// names it, with nothing of its entry but the orderNum, and the verdict is Duplicate.
+// Open orders the opening of a session. If n already has an open session, the verdict is Duplicate
+// and o has only its OrderNum, Session and Kind set.
 func (p *Primary) Open(n Nonce, digest uint64, body any, now int64) (o OrderInfo, v Verdict, changes Changes) {
 	if known, ok := p.h.sessions.byNonce[n]; ok {
 		return OrderInfo{OrderNum: OrderNum(known), Session: known, Kind: Open}, Duplicate, Changes{}
@@ -171,7 +161,7 @@ func (p *Primary) Open(n Nonce, digest uint64, body any, now int64) (o OrderInfo
 	return o, Fresh, changes
 }
 
-// Expire orders the end of a session; one that isn't open is Unknown.
+// Expire orders the end of session n. The verdict is Unknown if it is not open.
 func (p *Primary) Expire(n Session, now int64) (o OrderInfo, v Verdict, changes Changes) {
 	if p.h.sessions.open(n) == nil {
 		return OrderInfo{}, Unknown, Changes{}
@@ -186,9 +176,8 @@ func (p *Primary) Expire(n Session, now int64) (o OrderInfo, v Verdict, changes 
 	return o, Fresh, changes
 }
 
-// Break orders the end of one streaming call of a session, named by the seqNum of its opening. This
-// package doesn't know which calls are streaming: only a session that isn't open is Unknown. To
-// order it again does no harm.
+// OrderAbort orders the abort of the streaming call that message call opened. It does not check
+// that the call exists, and repeating it is harmless. The verdict is Unknown if n is not open.
 func (p *Primary) OrderAbort(n Session, call SeqNum, why Cause, now int64) (o OrderInfo, v Verdict, changes Changes) {
 	if p.h.sessions.open(n) == nil || call == 0 {
 		return OrderInfo{}, Unknown, Changes{}
@@ -197,15 +186,14 @@ func (p *Primary) OrderAbort(n Session, call SeqNum, why Cause, now int64) (o Or
 	return o, Fresh, changes
 }
 
-// Mark orders a place at which a snapshot may be taken. Somebody waits for it, and no member hears
-// the group as it does a session: so a null message is due at once.
+// OrderBarrier orders a checkpoint barrier. No client reflects it, so a null message is due.
 func (p *Primary) OrderBarrier(now int64) (o OrderInfo, v Verdict, changes Changes) {
 	o, changes = p.appendEntry(OrderInfo{Kind: Barrier}, now)
 	return o, Fresh, changes
 }
 
-// place is the box of FIG. 7: increment orderNum, form orderInfo, append it to pendingSourceOrder,
-// and see whether the list is too long.
+// appendEntry implements FIG. 7: it increments orderNum, appends the orderInfo to
+// pendingSourceOrder, and requests a null message if the list is too long.
 func (p *Primary) appendEntry(o OrderInfo, now int64) (OrderInfo, Changes) {
 	o.OrderNum = p.Last() + 1
 	o.First = p.epoch
@@ -221,39 +209,35 @@ func (p *Primary) appendEntry(o OrderInfo, now int64) (OrderInfo, Changes) {
 	return o, Changes{Push: long && !without(r4) || !p.Attached(o.Session)}
 }
 
-// carried is up to where a null message has carried the order, or none needs to.
+// pushedUpTo returns the last entry that is stable or was sent in a null message.
 func (p *Primary) pushedUpTo() OrderNum { return max(p.pushed, p.stable) }
 
-// PendingSourceOrder is the patent's list: ordered, not yet known to be held by every in-sync
-// backup (R3). The caller must not change it, nor keep it past the next call.
+// PendingSourceOrder returns the entries above the stable point. The slice is read-only and valid
+// until the history changes.
 func (p *Primary) PendingSourceOrder() []Ordered { return p.h.Above(p.stable) }
 
-// Multicast is the first loop of FIG. 8: the announcement that a reply carries as its
-// sourceOrderInfo, everything above what its source holds that isn't known stable, up to the
-// reply's own orderNum (R2). The source holds what its request said, and what any other request has
-// said that came before the reply leaves, since what it holds only grows in an epoch. The run is
-// the caller's; its entries are appended to into, which may be nil.
+// Multicast returns the sourceOrderInfo for a reply (the first loop of FIG. 8): all unstable
+// entries up to orderNum that session n has not reported holding, in heldUpTo or in another request
+// of this epoch. The caller owns the run. Its entries reuse into, which may be nil.
 func (p *Primary) Multicast(n Session, heldUpTo, orderNum OrderNum, into []OrderInfo) Run {
 	return p.run(max(heldUpTo, p.held[n], p.stable), orderNum, into)
 }
 
-// Null is the null message's announcement (FIG. 7, R4): what none has carried yet. Calling it marks
-// it as pushed.
+// Null returns the entries for the next null message (FIG. 7) and marks them as sent.
 func (p *Primary) Null() Run {
 	r := p.run(p.pushedUpTo(), p.Last(), nil)
 	p.pushed = p.Last()
 	return r
 }
 
-// Push is what a stream to a backup must carry that has carried the order up to sent: on a new one
-// everything above the stable point (R4); for a joiner, what is kept for it.
+// Push returns the uncompacted entries after sent, for a stream to a backup. On a new stream, sent
+// is the stable point or the point from which entries are retained for a joiner.
 func (p *Primary) Push(sent OrderNum) Run { return p.run(sent, p.Last(), nil) }
 
-// Unpushed is the oldest entry that no null message has carried, and that isn't stable.
+// Unpushed returns the oldest unstable entry that was not sent in a null message.
 func (p *Primary) Unpushed() (Ordered, bool) { return p.h.at(p.pushedUpTo() + 1) }
 
-// run is the part of the order in (above, upTo], or what there is of it; an empty one has a Count
-// of 0.
+// run returns the available entries in (above, upTo]. The run may be empty.
 func (p *Primary) run(above, upTo OrderNum, into []OrderInfo) Run {
 	above = min(max(above, p.h.compacted), p.Last())
 	r := Run{Envelope: Envelope{Epoch: p.epoch, EpochFirst: p.first, First: above + 1}}
@@ -272,10 +256,10 @@ func (p *Primary) run(above, upTo OrderNum, into []OrderInfo) Run {
 	return r
 }
 
-// Receive is the first loop of FIG. 9: a session has reflected these announcements, and holds all
-// up to heldUpTo. The primary records it; the entries leave pendingSourceOrder only by R3, since
-// what one source has reflected may still die with that source. What can't be is passed over. The
-// message must name this epoch (R9), or say that it holds nothing.
+// Receive records that session n has reflected destOrderInfo and holds all entries up to heldUpTo
+// (the first loop of FIG. 9). Unlike the figure, it removes nothing from pendingSourceOrder,
+// because the client may crash before the backups receive the entries. Invalid envelopes are
+// ignored. heldUpTo must refer to this epoch or be 0.
 func (p *Primary) Receive(n Session, heldUpTo OrderNum, destOrderInfo []Envelope) {
 	if p.h.sessions.open(n) == nil {
 		return
@@ -286,24 +270,23 @@ func (p *Primary) Receive(n Session, heldUpTo OrderNum, destOrderInfo []Envelope
 	for _, e := range destOrderInfo {
 		if e.Epoch == p.epoch && e.check() == nil && e.Last() <= p.Last() && e.Last() > p.reflected[n] {
 			p.reflected[n] = e.Last()
-			if without(r3OneReflection) { // FIG. 9 as printed
+			if without(r3OneReflection) { // the literal reading of FIG. 9
 				p.stable = max(p.stable, e.Last())
 			}
 		}
 	}
 }
 
-// Acknowledge records that a member holds order and messages up to k in an epoch; acknowledgements
-// count only in their epoch (R1b), and cumulatively. Stable or Held may change, or, while a session
-// is detached at that member, what MayLeave says. It is an error to acknowledge what isn't ordered:
-// that member has diverged.
+// Acknowledge records that backup r holds all entries and messages up to k. It ignores other epochs
+// and replicas outside the required set. It fails if k is beyond the log, which means that r has
+// diverged.
 func (p *Primary) Acknowledge(r Replica, epoch Epoch, k OrderNum) (Changes, error) {
 	before, member := p.members[r]
 	if !member || epoch != p.epoch && !without(r3InEpoch) {
 		return Changes{}, nil
 	}
 	if k > p.Last() {
-		return Changes{}, fmt.Errorf("orderstate: %s acknowledges %d, but the order ends at %d", r, k, p.Last())
+		return Changes{}, fmt.Errorf("orderstate: %s acknowledged entry %d, but the log ends at %d", r, k, p.Last())
 	}
 	if before.started && k <= before.upTo {
 		return Changes{}, nil
@@ -311,15 +294,15 @@ func (p *Primary) Acknowledge(r Replica, epoch Epoch, k OrderNum) (Changes, erro
 	p.members[r] = acknowledgement{k, true, before.joined}
 	changes := Changes{Replies: p.hasDetached(r)}
 	if before.started && before.upTo > p.stable {
-		return changes, nil // the stable point waits for another
+		return changes, nil // another replica is holding back the stable point
 	}
 	changes.Stable = p.advanceStable()
 	changes.Ready = !before.started && p.ReadyToServe()
 	return changes, nil
 }
 
-// stabilise is R3: the stable point is what every member has acknowledged, and what this primary
-// would.
+// advanceStable moves the stable point to the last entry that all required backups and the local
+// disk hold (the retention rule). It reports whether the point moved.
 func (p *Primary) advanceStable() bool {
 	stable := p.h.durable.order(p.Last())
 	for _, a := range p.members {
@@ -337,17 +320,16 @@ func (p *Primary) advanceStable() bool {
 	return true
 }
 
-// Durable is Backup.Durable, of what this primary holds itself: only that can be stable (D3).
+// SetDurable is like [Backup.SetDurable]. Only locally durable entries can become stable.
 func (p *Primary) SetDurable(e Epoch, k OrderNum) Changes {
 	wasReady := p.ReadyToServe()
 	p.h.durable.learn(e, k)
 	return Changes{Stable: p.advanceStable(), Ready: wasReady != p.ReadyToServe(), Replies: true}
 }
 
-// Require counts a replica in the required set and in R3 (R13, grow: first). It may be put in-sync
-// when it has acknowledged all that was ordered by then, and the stable point has reached the turn
-// of its snapshot: before that it couldn't tell the order between the two, if it were the one that
-// is left.
+// Require adds a joiner to the required set. It may become in-sync once it has acknowledged all
+// entries ordered so far and its snapshot is stable. Before that, it could not supply the entries
+// between the stable point and its snapshot if it were elected.
 func (p *Primary) Require(r Replica) Changes {
 	if _, ok := p.members[r]; ok {
 		return Changes{}
@@ -357,9 +339,9 @@ func (p *Primary) Require(r Replica) Changes {
 	return Changes{Required: true}
 }
 
-// Exempt stops Held from waiting for a member. The member stays in the required set, so the stable
-// point still waits for it. Until it has acknowledged the epoch's start, the caller must send no
-// reply above the stable point.
+// Exempt stops ReadyToServe from waiting for r. It stays in the required set, so the stable point
+// still waits for it. Until it has acknowledged the epoch's start, the caller must send no reply
+// above the stable point.
 func (p *Primary) Exempt(r Replica) Changes {
 	a, ok := p.members[r]
 	if !ok {
@@ -371,8 +353,7 @@ func (p *Primary) Exempt(r Replica) Changes {
 	return Changes{Ready: wasReady != p.ReadyToServe()}
 }
 
-// Release takes a replica out of the required set: after etcd has it out of in-sync (R13, shrink),
-// or a joiner that failed. Stable, Held and what MayLeave says may change.
+// Release removes r from the required set. r must not be in the in-sync set in etcd any more.
 func (p *Primary) Release(r Replica) Changes {
 	if _, ok := p.members[r]; !ok {
 		return Changes{}
@@ -387,23 +368,22 @@ func (p *Primary) Release(r Replica) Changes {
 	return changes
 }
 
-// Required returns the required set and its number, which grows with every change in the epoch.
+// Required returns the version of the required set and its sorted members.
 func (p *Primary) Required() (number uint64, members []Replica) {
 	return p.number, sorted(maps.Keys(p.members))
 }
 
-// Number is that of the required set.
+// RequiredVersion returns the version of the required set, which each change increments.
 func (p *Primary) RequiredVersion() uint64 { return p.number }
 
-// Acknowledged is what a member of the required set has acknowledged in this epoch.
+// Acknowledged returns the last entry that r acknowledged in this epoch, and whether r is required.
 func (p *Primary) Acknowledged(r Replica) (OrderNum, bool) {
 	a, ok := p.members[r]
 	return a.upTo, ok
 }
 
-// Held says whether every in-sync peer knows where the epoch starts, and holds everything up to
-// there, so that the gate may open (R12.4). Who joins later doesn't count. What must be durable is
-// (D3).
+// ReadyToServe reports whether all in-sync peers, and the local disk if any, hold the epoch's start
+// and every earlier entry. It does not wait for replicas that joined later.
 func (p *Primary) ReadyToServe() bool {
 	if !p.h.durable.hasStart(p.epoch) || p.h.durable.order(p.Last()) < p.first-1 {
 		return false
@@ -419,8 +399,7 @@ func (p *Primary) ReadyToServe() bool {
 	return true
 }
 
-// Executed says that the application has executed the order up to k; what is executed and stable is
-// forgotten.
+// Compact discards the stable entries up to k, which the application has executed.
 func (p *Primary) Compact(k OrderNum) { p.h.compact(min(k, p.stable)) }
 
 // Clone returns an independent copy.
@@ -436,16 +415,15 @@ func (p *Primary) Clone() *Primary {
 	return &c
 }
 
-// OrderEffect orders an outcome (N1): what the present turn of a primary has learnt from outside, as a
-// message of that size. The backups have it from this primary alone, which sends it at once. now is
-// in microseconds since 1970.
+// OrderEffect orders the result of a side effect of the current turn. Only the primary has the
+// result, so the caller must send it to the backups at once. now is in Unix microseconds.
 func (p *Primary) OrderEffect(digest uint64, body any, size int, now int64) (o OrderInfo, changes Changes) {
 	name := Session(p.Last() + 1)
 	p.h.messages.add(nil, Message{MessageID: MessageID{name, 0}, Digest: digest, Body: body, Size: size})
 	return p.appendEntry(OrderInfo{Session: name, Kind: EffectResult, Digest: digest}, now)
 }
 
-// OrderTimer orders a timer of the group's own that has run out.
+// OrderTimer orders the firing of a timer.
 func (p *Primary) OrderTimer(timer SeqNum, now int64) (OrderInfo, Changes) {
 	return p.appendEntry(OrderInfo{SeqNum: timer, Kind: Timer}, now)
 }

@@ -11,7 +11,7 @@ func TestMulticastStaysWithinTheOrder(t *testing.T) {
 		for _, k := range []OrderNum{0, 1, 2, math.MaxUint64} {
 			if r := p.Multicast(0, held, k, nil); r.First == 0 || r.Count != len(r.Entries) || r.Count > 0 &&
 				r.Last() > p.Last() || r.Count == 0 && r.First > p.Last()+1 {
-				t.Errorf("Multicast(%d, %d) is %v", held, k, r)
+				t.Errorf("Multicast(%d, %d) = %v, want a run within the log", held, k, r)
 			}
 		}
 	}
@@ -22,13 +22,12 @@ func TestPrimaryIgnoresMalformedEnvelopes(t *testing.T) {
 		p := newPrimary(t, []Replica{"S2"}, 'a')
 		p.Receive(1, 0, []Envelope{e})
 		if k := p.reflected[1]; k > 0 {
-			t.Errorf("%s: reflected up to %d", name, k)
+			t.Errorf("%s: reflected = %d, want 0", name, k)
 		}
 	}
 }
 
-// TestMulticastSkipsWhatIsHeld: a reply leaves out what any request of its session has said is
-// held, and what another session's has isn't (R2).
+// A reply omits the entries that any request of the same session has reported as held.
 func TestMulticastOmitsEntriesHeldBySession(t *testing.T) {
 	t.Parallel()
 	p := newPrimary(t, []Replica{"S2"}, 'a', 'b')
@@ -44,7 +43,7 @@ func TestMulticastOmitsEntriesHeldBySession(t *testing.T) {
 	}{{1, 2, 5}, {1, 6, 7}, {1, 0, 5}, {2, 2, 3}} {
 		if r := p.Multicast(tt.session, tt.held, 9, scratch); r.First != tt.first || r.Last() != 9 ||
 			&r.Entries[0] != &scratch[:1][0] {
-			t.Errorf("Multicast(%d, %d, 9) is %v", tt.session, tt.held, r)
+			t.Errorf("Multicast(%d, %d, 9) = %v: wrong range, or buffer not reused", tt.session, tt.held, r)
 		}
 	}
 }

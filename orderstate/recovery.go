@@ -2,14 +2,12 @@ package orderstate
 
 import "fmt"
 
-// What a replica has kept of the order outlasts its process (D4): whoever reads it is the heir of
-// the one that was, and holds what that has acknowledged. An heir has forgotten whom it had
-// attached. So its takeover waits for every session (D7): no base is known to it.
-
-// NewHeir returns a backup that holds what a replica had kept: h is as of a state that was stable
-// (D1), and Replay adds what was ordered since. It has acknowledged epoch, and doesn't know where
-// that starts: so it executes and acknowledges nothing before it is told, or elected. durably says
-// that it may acknowledge only what is durable (D3).
+// RecoverBackup returns a backup for a replica that restarts from its journal. h comes from a
+// stable checkpoint, and Replay adds the later entries. If durably is set, the backup acknowledges
+// only durable entries.
+//
+// It executes and acknowledges nothing until Start or a takeover. Attachments are not journaled, so
+// that takeover waits for every session.
 func RecoverBackup(h *History, epoch Epoch, durably bool) (*Backup, error) {
 	b, err := NewBackup(h, epoch, 0)
 	if err == nil && durably {
@@ -21,10 +19,9 @@ func RecoverBackup(h *History, epoch Epoch, durably bool) (*Backup, error) {
 	return b, err
 }
 
-// Replay adds to an heir what has followed: where epochs start, and a part of the order, with the
-// messages of its entries. What is there already is compared: who has an entry that others have in
-// its place has all that they have below. An error says that this can't be what a replica has held;
-// a DivergedError, that it isn't what the group has ordered. Then the heir is of no use.
+// Replay adds epoch starts, entries and messages from a journal. Entries already in the log are
+// compared; a match implies that all earlier entries match. It returns a [DivergedError] on a
+// conflict, or another error if the input is inconsistent. After any error b must be discarded.
 func (b *Backup) Replay(starts []Start, order []Ordered, messages []Message) error {
 	h := b.h
 	byID := make(map[MessageID]Message, len(messages))
@@ -51,28 +48,28 @@ func (b *Backup) Replay(starts []Start, order []Ordered, messages []Message) err
 	return nil
 }
 
-// restoreEntry puts an entry at the end of the order, which was there before.
+// restoreEntry validates a previously ordered entry and appends it.
 func (h *History) restoreEntry(o Ordered, m Message) error {
 	switch {
 	case o.OrderNum != h.Last()+1 || o.check() != nil || !h.canAppend(o.OrderInfo):
-		return fmt.Errorf("orderstate: after %d, %v can't have been ordered", h.Last(), o)
+		return fmt.Errorf("orderstate: replay: entry %d cannot be followed by %v", h.Last(), o)
 	case o.Kind.HasMessage() && (m.MessageID != o.Message() || m.Digest != o.Digest):
-		return fmt.Errorf("orderstate: the message of %v was kept as %v", o, m)
+		return fmt.Errorf("orderstate: replay: entry %v does not match message %v", o, m)
 	case o.Kind == EffectResult:
 		h.messages.add(nil, m)
 	case o.Kind == Open:
 		h.messages.add(nil, m)
-		if !h.canAppend(o.OrderInfo) { // its nonce has a session
-			return fmt.Errorf("orderstate: %v opens a session again", o)
+		if !h.canAppend(o.OrderInfo) { // the nonce already has an open session
+			return fmt.Errorf("orderstate: replay: entry %v opens a session twice", o)
 		}
 	case o.Kind == Request && !h.log(m):
-		return fmt.Errorf("orderstate: %v was answered before it was ordered", o)
+		return fmt.Errorf("orderstate: replay: entry %v is at or below its session's low-water mark", o)
 	}
 	h.append(o)
 	return nil
 }
 
-// Adopt lets a takeover wait for a peer's heir in that one's place.
+// ReplacePeer makes the takeover wait for the recovered incarnation of peer instead of peer.
 func (t *Takeover) ReplacePeer(peer, recovered Replica) {
 	if t.peers[peer] {
 		delete(t.peers, peer)

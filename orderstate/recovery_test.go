@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// kept is what a replica has kept of an order: the opening of a session, and a call of it.
+// journaled returns a log with the opening of a session and one request.
 func journaled(t *testing.T) (order []Ordered, messages []Message) {
 	t.Helper()
 	h, err := NewHistory(0, 0, nil, nil)
@@ -43,16 +43,16 @@ func TestRecoveredBackupExecutesJournalAfterElection(t *testing.T) {
 	t.Parallel()
 	order, messages := journaled(t)
 	b := newRecovered(t)
-	for i := range order { // in parts
+	for i := range order { // one record at a time
 		if err := b.Replay([]Start{{1, 1}}, order[:i+1], messages[i:i+1]); err != nil {
 			t.Fatal(err)
 		}
 	}
 	if _, _, ok := b.Next(); ok || !slices.Equal(b.History().Above(0), order) {
-		t.Errorf("it executes: %v; it holds %v, want %v", ok, b.History().Above(0), order)
+		t.Errorf("Next ok = %v, log = %v; want false, %v", ok, b.History().Above(0), order)
 	}
 	if _, _, ok := b.Acknowledgement(); ok || b.Detached(1) {
-		t.Error("it acknowledges an epoch whose start it doesn't know, or waits for no session")
+		t.Error("recovered backup acknowledged or detached a session before Start")
 	}
 	if err := b.Valid(); err != nil {
 		t.Error(err)
@@ -63,13 +63,13 @@ func TestRecoveredBackupExecutesJournalAfterElection(t *testing.T) {
 	}
 	p, tail, err := take.Complete(0)
 	if err != nil || p.First() != 3 || p.ReadyToServe() || p.Stable() != 2 {
-		t.Fatalf("epoch 2 starts at %v, %v; its gate opens before that is durable: %v", p.First(), err, p.ReadyToServe())
+		t.Fatalf("First = %v, err = %v, ReadyToServe = %v; want 3, nil, false", p.First(), err, p.ReadyToServe())
 	}
 	if o, m, ok := tail.Next(); !ok || o.OrderNum != 1 || m.Nonce != (Nonce{1}) {
-		t.Errorf("it executes %v, %v first", o, m)
+		t.Errorf("Next = %v, %v; want the Open entry", o, m)
 	}
 	if p.SetDurable(2, 2); !p.ReadyToServe() {
-		t.Error("the gate stays shut")
+		t.Error("ReadyToServe = false after SetDurable")
 	}
 }
 
@@ -84,11 +84,11 @@ func TestReplayRejectsInconsistentJournal(t *testing.T) {
 		"another message": func(b *Backup) error { return b.Replay(nil, order, other) },
 	} {
 		if err := recall(newRecovered(t)); err == nil {
-			t.Errorf("%s is taken", what)
+			t.Errorf("Replay with %s succeeded, want an error", what)
 		}
 	}
 	err := newRecovered(t).Replay([]Start{{1, 1}, {2, 2}}, order, messages)
 	if !errors.As(err, new(*DivergedError)) {
-		t.Errorf("a void entry: %v", err)
+		t.Errorf("Replay of a superseded entry = %v, want DivergedError", err)
 	}
 }

@@ -9,18 +9,12 @@ import (
 	"github.com/cockroachdb/datadriven"
 )
 
-// TestScenarios runs the scripts in testdata: one claim each, to be read beside the patent.
-// -rewrite writes what happens into them.
+// TestScenarios runs the scripts in testdata. The -rewrite flag updates their expected output.
 //
-//	group level=reflected replicas=(S1,S2) sources=(C1) max=32     a new group; each source's
-//	                                                               session is opened, as order 1,
-//	                                                               2, …, and attached at all
-//	                                                               backups, in each epoch; but
-//	                                                               with detached
-//	group … passive=(S2)                                           who doesn't execute while it
-//	                                                               follows
-//	do                                                            commands of the world, one a
-//	                                                              line
+//	group level=reflected replicas=(S1,S2) sources=(C1) [max=32] [passive=(S2)] [detached]
+//
+// creates a group whose first entries open the sessions. Sessions are attached at all backups in
+// every epoch, unless detached is given. A "do" block runs one world command per line.
 func TestScenarios(t *testing.T) {
 	scripts, err := filepath.Glob("testdata/*.txt")
 	must(t, err)

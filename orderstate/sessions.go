@@ -6,51 +6,49 @@ import (
 	"slices"
 )
 
-// sessionTable is the table of the sessions that are open, or whose end isn't cut yet.
+// sessionTable holds the open sessions, and expired ones until their Expire entry is compacted.
 type sessionTable struct {
 	known   map[Session]*session
-	byNonce map[Nonce]Session // of the open ones
+	byNonce map[Nonce]Session // open sessions only
 }
 
-// session is what is known of one session.
 type session struct {
 	number        Session
 	nonce         Nonce
 	answered      SeqNum   // the low-water mark that ordered messages have declared
-	compactedMark SeqNum   // the same, as of the cut
-	expired       OrderNum // where it ended; 0 while it is open
-	// calls holds the orderNums of its messages above atCut, 0 for one that is held and not
-	// ordered, which is above answered.
+	compactedMark SeqNum   // the low-water mark as of the last compacted entry
+	expired       OrderNum // the Expire entry; 0 while the session is open
+	// calls maps the messages above compactedMark to their order numbers. The value is 0 for a held
+	// message that is not ordered yet; such a message is always above answered.
 	calls map[SeqNum]OrderNum
-	// Of calls: those that nobody has ordered; how many are ordered, and above answered; and the
-	// bytes of those that are ordered above the cut.
+	// Counters derived from calls; see SessionUsage.
 	waiting load
 	ordered int
 	logged  int
 }
 
-// SessionState is a session as a snapshot carries it, as of its turn.
+// SessionState is the state of a session in a snapshot.
 type SessionState struct {
 	Session      Session
 	Nonce        Nonce
 	AnsweredUpTo SeqNum
-	// Ordered holds the orderNums of its messages above AnsweredUpTo.
+	// Ordered maps the messages above AnsweredUpTo to their order numbers.
 	Ordered map[SeqNum]OrderNum
 }
 
-// learn adds a session as it is in a state of that many turns.
+// learn adds a session from a snapshot that includes the entries up to executed.
 func (t *sessionTable) learn(s SessionState, executed OrderNum) error {
 	_, opened := t.byNonce[s.Nonce]
 	if s.Session == 0 || OrderNum(s.Session) > executed || opened || t.known[s.Session] != nil {
-		return fmt.Errorf("orderstate: session %d can't be in a state of %d turns, or is in it twice", s.Session,
+		return fmt.Errorf("orderstate: invalid or duplicate session %d in snapshot at %d", s.Session,
 			executed)
 	}
 	known := &session{number: s.Session, nonce: s.Nonce, answered: s.AnsweredUpTo, compactedMark: s.AnsweredUpTo,
 		calls: make(map[SeqNum]OrderNum, len(s.Ordered))}
 	for q, k := range s.Ordered {
 		if k <= OrderNum(s.Session) || k > executed || q <= s.AnsweredUpTo {
-			return fmt.Errorf("orderstate: message %d/%d at %d can't be in a state of %d turns", s.Session, q, k,
-				executed)
+			return fmt.Errorf("orderstate: invalid message %d/%d with order number %d in snapshot at %d", s.Session, q,
+				k, executed)
 		}
 		known.calls[q] = k
 		known.ordered++
@@ -60,7 +58,7 @@ func (t *sessionTable) learn(s SessionState, executed OrderNum) error {
 	return nil
 }
 
-// open returns a session that is open, or nil.
+// open returns session n if it is open, or nil.
 func (t *sessionTable) open(n Session) *session {
 	if s := t.known[n]; s != nil && s.expired == 0 {
 		return s
@@ -86,8 +84,7 @@ func (t *sessionTable) begin(n Session, nonce Nonce) {
 	t.byNonce[nonce] = n
 }
 
-// end ends a session at k, and forgets its messages that nobody ordered. What is left goes with the
-// cut.
+// end expires session n at entry k and drops its unordered messages.
 func (t *sessionTable) end(n Session, k OrderNum, log *messageLog) {
 	s := t.known[n]
 	for q, at := range s.calls {
@@ -102,7 +99,7 @@ func (t *sessionTable) end(n Session, k OrderNum, log *messageLog) {
 	}
 }
 
-// answer moves the low-water mark, and forgets what is at or below it and nobody ordered.
+// answer advances the low-water mark and drops the unordered messages up to it.
 func (s *session) answer(mark SeqNum, log *messageLog) {
 	if mark <= s.answered {
 		return
@@ -118,7 +115,7 @@ func (s *session) answer(mark SeqNum, log *messageLog) {
 	s.answered = mark
 }
 
-// cut moves the low-water mark as of the cut, and forgets what is at or below it.
+// compact advances compactedMark and removes the calls up to it.
 func (s *session) compact(mark SeqNum) {
 	if mark <= s.compactedMark {
 		return
@@ -127,8 +124,7 @@ func (s *session) compact(mark SeqNum) {
 	s.compactedMark = mark
 }
 
-// between calls f with each of a session's messages in (low, high]. It takes no more steps than
-// that are numbers, or messages.
+// between calls f for each message in (low, high], in O(min(high-low, len(s.calls))) time.
 func (s *session) between(low, high SeqNum, f func(q SeqNum, k OrderNum)) {
 	if high-low > SeqNum(len(s.calls)) {
 		for q, k := range s.calls {

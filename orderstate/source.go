@@ -7,49 +7,44 @@ import (
 	"slices"
 )
 
-// Source is the state of one session at its source: FIG. 9's second loop, where replies bring
-// announcements, and FIG. 8's second, where they are reflected.
+// Source is the client's protocol state for one session. It collects announcements from replies
+// (the second loop of FIG. 9) and reflects them to the backups (the second loop of FIG. 8).
 //
 // Invariants:
 //
-//	S1  a reply is accepted only when every announcement up to it is held or known stable, in the
-//	    epoch that the source has acknowledged (R1, R9)
-//	S2  an announcement stays until it is known stable, or void (R3)
-//	S3  no announcement in pendingRemoteOrder is covered by others of its epoch, and what is
-//	    stable
-//	S4  nothing is accepted in an epoch before all that was accepted in earlier ones, or known
-//	    stable, is known to be in it (I5)
+//	S1  A reply is accepted only in the acknowledged epoch, and only if every entry up to it is
+//	    held or known to be stable.
+//	S2  An announcement is retained until it is stable or superseded.
+//	S3  No announcement in pendingRemoteOrder is redundant within its epoch.
+//	S4  No reply is accepted until the epoch is known to include all accepted and stable entries.
 type Source struct {
 	epoch   Epoch
 	started bool // the epoch's first orderNum is known
 	first   OrderNum
-	// told: what was accepted in earlier epochs is known to be in this one.
+	// verified means that this epoch is known to include all previously accepted replies.
 	verified bool
-	stable   OrderNum // in any epoch: what is stable stays
-	// stableIn is the epoch in which stable was learned: no later one may begin at or below it.
+	stable   OrderNum // persists across epochs
+	// stableIn is the epoch that reported stable. Later epochs must start above stable.
 	stableIn Epoch
-	// untold is what was said of the stable point in this epoch before told.
+	// deferredStable is the highest stable point received before the epoch was verified.
 	deferredStable OrderNum
 	held           OrderNum // HeldUpTo
 	epochs         epochTable
-	// pendingRemoteOrder holds announcements not known stable, by epoch, then by first orderNum,
-	// and so, in an epoch, by last orderNum.
+	// pendingRemoteOrder holds the unstable announcements, sorted by epoch and order number.
 	pendingRemoteOrder window[pendingRun]
 	arrivals           uint64
-	// accepted is the highest orderNum of a reply accepted in each epoch, while it isn't known
-	// stable (I5).
+	// accepted is the highest unstable order number accepted in each epoch, used to detect loss.
 	accepted map[Epoch]OrderNum
-	number   uint64 // of the required set
+	number   uint64 // version of the required set
 	required []Replica
-	acked    map[Replica]OrderNum // in epoch
+	acked    map[Replica]OrderNum // acknowledgements in the current epoch
 }
 
-// pendingRun is an announcement with the number of its arrival, by which each stream to a replica
-// knows what it has reflected already.
+// pendingRun is an announcement with an arrival number, which each stream uses as a cursor.
 type pendingRun struct {
 	Announcement
 	arrival uint64
-	// newest is at least the arrival of this one and of all before it in the list.
+	// newest is an upper bound on the arrival numbers of this run and all earlier list elements.
 	newest uint64
 }
 
@@ -58,15 +53,14 @@ func NewSource() *Source {
 	return &Source{accepted: map[Epoch]OrderNum{}, acked: map[Replica]OrderNum{}}
 }
 
-// Epoch is the highest epoch that the source has acknowledged.
+// Epoch returns the highest epoch that the source has acknowledged.
 func (s *Source) Epoch() Epoch { return s.epoch }
 
-// Stable is up to where the order is known stable.
+// Stable returns the last known stable point.
 func (s *Source) Stable() OrderNum { return s.stable }
 
-// NewEpoch acknowledges an epoch (R9): from now on nothing from below it is accepted. It says
-// whether the epoch is news: then replies not yet accepted are dropped, and their calls issued
-// again.
+// NewEpoch acknowledges epoch e and fences older epochs. It reports whether e is new, in which case
+// the caller must drop the replies that it has not accepted and retry their calls.
 func (s *Source) NewEpoch(e Epoch) bool {
 	if e <= s.epoch {
 		return false
@@ -84,11 +78,10 @@ func (s *Source) NewEpoch(e Epoch) bool {
 	return true
 }
 
-// Start learns where the acknowledged epoch starts, where earlier ones did (those that the primary
-// knows), and up to where the order is stable. Void announcements are dropped. A LostError says
-// that a reply that was accepted, or what was known stable, isn't in the epoch (I5): the session
-// ends; until it does, nothing more is accepted, and Start says the same again. Any other error
-// changes nothing.
+// Start records the start of the acknowledged epoch, the starts of earlier epochs and the stable
+// point, and drops superseded announcements. It returns a [LostError] if the epoch discards an
+// accepted or stable entry. That error is permanent: no more replies are accepted, and the caller
+// must end the session. Other errors change nothing.
 func (s *Source) Start(e Epoch, first, stable OrderNum, earlier []Start) error {
 	if e != s.epoch {
 		return &FencedError{Epoch: e, Acknowledged: s.epoch}
@@ -108,7 +101,7 @@ func (s *Source) Start(e Epoch, first, stable OrderNum, earlier []Start) error {
 	return nil
 }
 
-// learn takes starts of epochs, the acknowledged one's among them.
+// learn records epoch starts, which must include that of the acknowledged epoch.
 func (s *Source) learn(first OrderNum, starts ...Start) error {
 	table, err := s.epochs.with(starts...)
 	if err != nil {
@@ -125,7 +118,7 @@ func (s *Source) learn(first OrderNum, starts ...Start) error {
 	return nil
 }
 
-// lost is a LostError if an accepted reply is known not to be in the order any more.
+// lost returns a LostError if an accepted or stable entry is superseded.
 func (s *Source) lost() error {
 	var lost *LostError
 	for a, k := range s.accepted {
@@ -142,10 +135,9 @@ func (s *Source) lost() error {
 	return lost
 }
 
-// Receive is FIG. 9's second loop: an announcement from the remote primary goes to
-// pendingRemoteOrder, if it isn't there. It is called whether or not the reply that brought it will
-// be accepted. One of another epoch than the acknowledged one, or an empty one, is passed over
-// (R9). The first of an epoch can overtake Start. An error changes nothing.
+// Receive adds an announcement to pendingRemoteOrder (the second loop of FIG. 9). Call it even if
+// the reply that carried it will not be accepted. It may precede Start. Empty announcements and
+// those from other epochs are ignored. An error changes nothing.
 func (s *Source) Receive(a Announcement) error {
 	if a.Epoch != s.epoch || a.Count == 0 {
 		return nil
@@ -155,7 +147,7 @@ func (s *Source) Receive(a Announcement) error {
 	}
 	if s.started {
 		if a.EpochFirst != s.first {
-			return fmt.Errorf("orderstate: a run says that epoch %d starts at %d, it starts at %d", a.Epoch,
+			return fmt.Errorf("orderstate: run starts epoch %d at %d, but its known start is %d", a.Epoch,
 				a.EpochFirst, s.first)
 		}
 		s.insert(a)
@@ -168,8 +160,8 @@ func (s *Source) Receive(a Announcement) error {
 	return nil
 }
 
-// LearnStable takes the primary's word for the stable point; announcements up to there are done
-// with. It counts once Start has told that the epoch has all that was stable before.
+// LearnStable records the stable point reported by the primary and drops the announcements up to
+// it. The update is deferred until Start has verified that the epoch lost nothing.
 func (s *Source) LearnStable(e Epoch, stable OrderNum) {
 	if e != s.epoch || e == 0 || stable <= s.stable {
 		return
@@ -185,7 +177,7 @@ func (s *Source) LearnStable(e Epoch, stable OrderNum) {
 		n++
 	}
 	s.pendingRemoteOrder.drop(n)
-	if n < len(list) && list[n].Epoch != s.epoch { // those of earlier epochs come first
+	if n < len(list) && list[n].Epoch != s.epoch { // runs of older epochs sort first
 		s.pendingRemoteOrder.deleteFunc(s.obsolete)
 	}
 	if s.started && stable > s.held {
@@ -194,7 +186,7 @@ func (s *Source) LearnStable(e Epoch, stable OrderNum) {
 	}
 }
 
-// forgetStable forgets what stability makes sure of, once the losses are known.
+// forgetStable drops the loss-detection state for stable entries, once the epoch is verified.
 func (s *Source) forgetStable() {
 	if !s.verified {
 		return
@@ -207,8 +199,7 @@ func (s *Source) forgetStable() {
 	s.epochs.prune(s.stable)
 }
 
-// done says whether the run at place i, above the stable point, is void (R12.3), or covered by that
-// point and the next run.
+// obsolete reports whether every entry of run i is stable, superseded or also in the next run.
 func (s *Source) obsolete(i int, r pendingRun) bool {
 	if r.Last() <= s.stable || s.epochs.superseded(r.Epoch, max(r.First, s.stable+1)) {
 		return true
@@ -217,14 +208,14 @@ func (s *Source) obsolete(i int, r pendingRun) bool {
 	return i+1 < len(list) && list[i+1].Epoch == r.Epoch && list[i+1].First-1 <= s.stable
 }
 
-// insert keeps the fewest announcements that cover (S3): in one epoch no announcement lies within
-// another, or within the union of its neighbours and what is stable.
+// insert adds a and keeps the list minimal: no run is covered by the other runs of its epoch
+// together with the stable entries.
 func (s *Source) insert(a Announcement) {
 	list := s.pendingRemoteOrder.all()
 	base := s.base()
 	at, _ := slices.BinarySearchFunc(list, a.Envelope, byEpochAndFirst)
 
-	last := func(i int) OrderNum { // up to where what lies before i covers
+	last := func(i int) OrderNum { // the last entry covered by the runs before i
 		if i == base {
 			return s.stable
 		}
@@ -234,16 +225,16 @@ func (s *Source) insert(a Announcement) {
 		return
 	}
 	end := at
-	for end < len(list) && list[end].Last() <= a.Last() { // within a
+	for end < len(list) && list[end].Last() <= a.Last() { // covered by a
 		end++
 	}
 	if end == at && at < len(list) && list[at].First-1 <= last(at) {
-		return // within the union of its neighbours
+		return // a is covered by its neighbours
 	}
-	if at > base && a.First-1 <= last(at-1) { // the one before is within the union of the one before it and a
+	if at > base && a.First-1 <= last(at-1) { // a makes the previous run redundant
 		at--
 	}
-	if end+1 < len(list) && list[end+1].First-1 <= a.Last() { // as is the one behind
+	if end+1 < len(list) && list[end+1].First-1 <= a.Last() { // a makes the next run redundant
 		end++
 	}
 	s.arrivals++
@@ -255,8 +246,7 @@ func (s *Source) insert(a Announcement) {
 	s.extend(at)
 }
 
-// extend moves HeldUpTo over the runs of the acknowledged epoch, from place i on, that leave no
-// gap.
+// extend advances held over the contiguous runs from index i on.
 func (s *Source) extend(i int) {
 	list := s.pendingRemoteOrder.all()
 	for ; i < len(list) && list[i].First-1 <= s.held; i++ {
@@ -264,7 +254,7 @@ func (s *Source) extend(i int) {
 	}
 }
 
-// base is where the runs of the acknowledged epoch begin.
+// base returns the index of the first run of the acknowledged epoch.
 func (s *Source) base() int {
 	base, _ := slices.BinarySearchFunc(s.pendingRemoteOrder.all(), Envelope{Epoch: s.epoch}, byEpochAndFirst)
 	return base
@@ -274,9 +264,8 @@ func byEpochAndFirst(r pendingRun, e Envelope) int {
 	return cmp.Or(cmp.Compare(r.Epoch, e.Epoch), cmp.Compare(r.First, e.First))
 }
 
-// HeldUpTo is up to where this source holds, or knows stable, every announcement valid in the
-// acknowledged epoch (R2); 0 in an epoch whose start it doesn't know. What was transmitted doesn't
-// count as held.
+// HeldUpTo returns the order number up to which every entry of the acknowledged epoch is held or
+// known to be stable. It is 0 while the epoch's start is unknown.
 func (s *Source) HeldUpTo() OrderNum { return s.held }
 
 // PendingRemoteOrder returns the patent's list (¶100): every announcement received and not known
@@ -289,14 +278,13 @@ func (s *Source) PendingRemoteOrder() []Announcement {
 	return list
 }
 
-// Multicast is the second loop of FIG. 8: what a message to one replica carries as destOrderInfo,
-// given what earlier ones to it carried (reflected, as returned by the call before; 0 at first, and
-// on a new stream). The figure's deletion marks an entry as reflected, per replica; it leaves the
-// list when it is known stable (R3).
+// Multicast returns the destOrderInfo for the next message to a replica (the second loop of FIG.
+// 8). reflected is the cursor returned by the previous call for that replica, or 0 on a new stream.
+// Unlike in the figure, announcements stay in the list until they are stable.
 func (s *Source) Multicast(reflected uint64) (destOrderInfo []Announcement, now uint64) {
 	list := s.pendingRemoteOrder.all()
 	from, n := len(list), 0
-	for from > 0 && list[from-1].newest > reflected { // what came late is at the end, mostly
+	for from > 0 && list[from-1].newest > reflected { // recent arrivals are usually at the end
 		from--
 		if list[from].arrival > reflected {
 			n++
@@ -314,31 +302,31 @@ func (s *Source) Multicast(reflected uint64) (destOrderInfo []Announcement, now 
 	return destOrderInfo, s.arrivals
 }
 
-// Reply is what a source judges a reply by.
+// Reply holds the fields of a reply that Accept needs.
 type Reply struct {
 	Epoch    Epoch
 	OrderNum OrderNum // 0: not ordered
-	Number   uint64   // of the required set
-	Stable   bool     // R1b applies
+	Number   uint64   // version of the required set
+	Stable   bool     // all required backups must acknowledge the entry
 }
 
-// Decision is what becomes of a reply.
+// Decision is the result of [Source.Accept].
 type Decision uint8
 
 const (
-	// Wait: not yet.
+	// Wait means that the reply cannot be accepted yet.
 	Wait Decision = iota
-	// Accept: hand it over; it counts as accepted now.
+	// Accept means that the reply is accepted and can be returned to the application.
 	Accept
-	// Drop: it is from an epoch that is over, or that this source hasn't acknowledged; issue the
-	// call again.
+	// Drop means that the reply is not from the acknowledged epoch. Retry the call.
 	Drop
 )
 
 func (d Decision) String() string { return [...]string{"wait", "accept", "drop"}[d] }
 
-// Accept is R1 and R1b: what becomes of a reply now. One that waits is asked about again after any
-// call that changes the source; one that depends on no order (OrderNum 0) never waits.
+// Accept decides whether r may be returned to the application. That requires all earlier entries
+// and, if r.Stable is set, acknowledgements from the required backups. After Wait, call it again
+// whenever the source changes. A reply with OrderNum 0 never waits.
 func (s *Source) Accept(r Reply) Decision {
 	switch {
 	case r.Epoch != s.epoch && !without(r9Source), r.Epoch == 0:
@@ -356,8 +344,8 @@ func (s *Source) Accept(r Reply) Decision {
 	return Accept
 }
 
-// acknowledged is R1b: every member of the reply's required set, or of a later one, has
-// acknowledged it.
+// acknowledged reports whether all members of the reply's required set, or of a later version, have
+// acknowledged it (the stable acknowledgement rule).
 func (s *Source) acknowledged(r Reply) bool {
 	if s.number == 0 || s.number < r.Number {
 		return false
@@ -370,30 +358,28 @@ func (s *Source) acknowledged(r Reply) bool {
 	return true
 }
 
-// Acknowledge records that a replica holds order and messages up to k, in an epoch; it counts in
-// its epoch only (R1b).
+// Acknowledge records that replica m holds the log up to k. It ignores other epochs.
 func (s *Source) Acknowledge(m Replica, e Epoch, k OrderNum) {
 	if (e == s.epoch || without(r1bInEpoch)) && k > s.acked[m] {
 		s.acked[m] = k
 	}
 }
 
-// Require learns a required set of the acknowledged epoch; a set with a lower number than the known
-// one is old news.
+// Require records a required set. It ignores other epochs and older versions.
 func (s *Source) Require(e Epoch, number uint64, members []Replica) {
 	if e == s.epoch && number > s.number {
 		s.number, s.required = number, slices.Clone(members)
 	}
 }
 
-// Required returns the required set, as last learned; 0 and nothing in a new epoch. The caller must
-// not change it.
+// Required returns the version and members of the required set, or zero values if none was received
+// in this epoch. The caller must not modify members.
 func (s *Source) Required() (number uint64, members []Replica) { return s.number, s.required }
 
-// LostError says that a reply which the source has accepted isn't in the order any more (two faults
-// at once): its caller must be told (I5). With Stable, that what every in-sync replica held isn't:
-// then the group was taken over by a replica that wasn't in-sync, as after a restored store, or
-// all have died, and nobody had it on disk.
+// LostError reports that a new epoch discarded an accepted reply, which takes two simultaneous
+// faults. The application must be notified. If Stable is set, the lost entry was stable: either the
+// new primary was not in-sync, as after restoring etcd, or all replicas crashed before writing the
+// entry to disk.
 type LostError struct {
 	OrderNum OrderNum
 	Epoch    Epoch
@@ -402,13 +388,10 @@ type LostError struct {
 
 func (e *LostError) Error() string {
 	if e.Stable {
-		return fmt.Sprintf(
-			"orderstate: orderNum %d was stable in epoch %d, and a later epoch begins below: the group was taken "+
-				"over by a replica that wasn't in-sync, or no disk had it when all had died", e.OrderNum, e.Epoch,
-		)
+		return fmt.Sprintf("orderstate: entry %d was stable in epoch %d, but is lost: the new primary was not "+
+			"in-sync, or all replicas crashed before writing it to disk", e.OrderNum, e.Epoch)
 	}
-	return fmt.Sprintf("orderstate: the reply at orderNum %d of epoch %d was accepted, and is lost", e.OrderNum,
-		e.Epoch)
+	return fmt.Sprintf("orderstate: accepted reply at order number %d of epoch %d is lost", e.OrderNum, e.Epoch)
 }
 
 // Clone returns an independent copy.

@@ -16,7 +16,7 @@ func TestEarlyMessagesDoNotHideLostReply(t *testing.T) {
 			s.LearnStable(3, 12)
 			return err
 		},
-		"a run that tells it": func(s *Source) error { return s.Receive(Announcement{Envelope: Envelope{3, 8, 8, 3}}) },
+		"a conflicting run": func(s *Source) error { return s.Receive(Announcement{Envelope: Envelope{3, 8, 8, 3}}) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := NewSource()
@@ -26,24 +26,24 @@ func TestEarlyMessagesDoNotHideLostReply(t *testing.T) {
 			if d := s.Accept(Reply{Epoch: 1, OrderNum: 8}); d != Accept {
 				t.Fatal(d)
 			}
-			s.NewEpoch(3) // and 2 started at 8
+			s.NewEpoch(3) // epoch 2 started at 8 and discarded the reply
 			var lost *LostError
 			err := overtakes(s)
 			if d := s.Accept(Reply{Epoch: 3, OrderNum: 11}); d == Accept {
-				t.Error("accepts a reply of epoch 3, not knowing yet whether 8 is in it")
+				t.Error("accepted a reply of epoch 3 before verifying that it includes entry 8")
 			}
 			first := OrderNum(10)
-			if name == "a run that tells it" {
+			if name == "a conflicting run" {
 				first = 8
 			}
 			if err == nil {
 				err = s.Start(3, first, 12, []Start{{1, 1}, {2, 8}})
 			}
 			if !errors.As(err, &lost) || lost.OrderNum != 8 || lost.Epoch != 1 {
-				t.Errorf("told %v", err)
+				t.Errorf("err = %v, want LostError for entry 8 of epoch 1", err)
 			}
 			if err := s.Start(3, first, 12, []Start{{1, 1}, {2, 8}}); !errors.As(err, &lost) {
-				t.Errorf("told only once: %v", err)
+				t.Errorf("second Start = %v, want LostError", err)
 			}
 		})
 	}
@@ -65,7 +65,7 @@ func TestMalformedAnnouncementsAreRefused(t *testing.T) {
 		s.NewEpoch(1)
 		must(t, s.Receive(Announcement{Envelope: Envelope{1, 1, 3, 1}}))
 		if err := s.Receive(Announcement{Envelope: e}); err == nil {
-			t.Errorf("%s: accepted; the list is %v", name, s.PendingRemoteOrder())
+			t.Errorf("%s: Receive succeeded, want an error; pending %v", name, s.PendingRemoteOrder())
 		}
 	}
 }
@@ -77,6 +77,6 @@ func TestLearnStableDropsRedundantRuns(t *testing.T) {
 	must(t, s.Receive(Announcement{Envelope: Envelope{1, 1, 3, 6}}))
 	s.LearnStable(1, 2)
 	if list := s.PendingRemoteOrder(); len(list) != 1 {
-		t.Errorf("%v: 2 is stable, so the second covers the first", list)
+		t.Errorf("PendingRemoteOrder = %v, want only the second run", list)
 	}
 }

@@ -6,35 +6,31 @@ import (
 	"slices"
 )
 
-// Takeover is a backup that was elected, from its election until the epoch's first orderNum is
-// fixed: R12, steps 1 to 3. What comes after (the gate) is the Primary's: Primary.Held. It owns the
-// Backup that it was, and logs as that does; but once it has answered a newer epoch, nothing comes
-// of it, and it follows as a backup that can't be elected.
+// Takeover is the state of an elected backup while it collects logs and determines where its epoch
+// starts. If it acknowledges a newer epoch it can no longer complete, and behaves like a backup
+// that cannot be elected.
 //
 // Invariants:
 //
-//	T1  N isn't fixed before every in-sync peer has answered or was evicted, and, below Stable,
-//	    every session has answered, was given up, or is detached here, and nothing that is
-//	    lacked is its (R11, R12.2); but for an epoch that was handed over (R14)
-//	T2  every entry up to N is held with its message, and none of them is void
-//	T3  the primary that comes of it is one of the epoch in which this replica was elected (I7)
+//	T1  Except after a handover, it completes only when every in-sync peer has responded or was
+//	    evicted, and every session that it needs has responded or timed out.
+//	T2  Every entry before the epoch's start is held with its message and is not superseded.
+//	T3  The resulting primary has the epoch in which this replica was elected.
 type Takeover struct {
-	b      *Backup // nil once N is fixed
+	b      *Backup // nil after Complete
 	epoch  Epoch
-	peers  map[Replica]bool // in-sync, and neither answered nor evicted yet
-	inSync map[Replica]bool // answered
-	// not answered yet, nor given up; false for one that is detached here, and waited for only
-	// while a message of its is lacked
+	peers  map[Replica]bool // in-sync peers that have not responded
+	inSync map[Replica]bool // peers that have responded
+	// sessions have neither responded nor timed out. The value is false for a detached session.
 	sessions map[Session]bool
 }
 
-// Elected begins a takeover in epoch e, which the caller was elected in. It waits for the in-sync
-// peers and, below Stable, for every session that it knows; at Stable (waitForSessions false) every
-// order that a caller saw is held by every in-sync replica, so peers are enough. A session that it
-// doesn't know needn't be waited for: no reply that depends on it has left (R11). One that is
-// detached here is waited for only while an announcement names a message of its that is lacked
-// (R12.2): all that its replies depend on is here. The takeover owns the backup from now on. A
-// FencedError, or a DivergedError, changes nothing.
+// BeginTakeover starts a takeover of epoch e, in which this replica was elected, and takes
+// ownership of b. A [FencedError] or [DivergedError] changes nothing.
+//
+// The takeover waits for the in-sync peers and, if waitForSessions is set, for attached sessions
+// and those whose ordered messages are missing. Other sessions have observed nothing that b does
+// not hold. At level Stable that is true of all sessions, so waitForSessions can be false.
 func (b *Backup) BeginTakeover(e Epoch, peers []Replica, waitForSessions bool) (*Takeover, error) {
 	if e <= b.acknowledged {
 		return nil, &FencedError{Epoch: e, Acknowledged: b.acknowledged}
@@ -60,8 +56,7 @@ func (b *Backup) BeginTakeover(e Epoch, peers []Replica, waitForSessions bool) (
 	return t, nil
 }
 
-// Receive refuses announcements of its own epoch, in which there are none yet; for others it is
-// Backup.Receive.
+// Receive is like [Backup.Receive], but ignores the takeover's own epoch, which has no entries yet.
 func (t *Takeover) Receive(r Run) (Changes, error) {
 	if r.Epoch == t.epoch {
 		return Changes{}, nil
@@ -69,17 +64,16 @@ func (t *Takeover) Receive(r Run) (Changes, error) {
 	return t.b.Receive(r)
 }
 
-// Start refuses to be told where its own epoch starts; for others it is Backup.Start.
+// Start is like [Backup.Start], but fails for the takeover's own epoch.
 func (t *Takeover) Start(e Epoch, first OrderNum, earlier []Start) (Changes, error) {
 	if e == t.epoch {
-		return Changes{}, fmt.Errorf("orderstate: epoch %d is this replica's to start", e)
+		return Changes{}, fmt.Errorf("orderstate: received a start for epoch %d, which this replica is taking over", e)
 	}
 	return t.b.Start(e, first, earlier)
 }
 
-// PeerKnows merges a part of what a peer answers: its table of epochs, and its order. A FencedError
-// says that there is a newer epoch; a DivergedError that
-// what is held here isn't in the order, so that this replica can't take over.
+// MergePeer merges epoch starts and entries from a peer. It returns a [FencedError] if a newer
+// epoch exists, or a [DivergedError] if the local log conflicts and the replica cannot take over.
 func (t *Takeover) MergePeer(starts []Start, order []Run) error {
 	for _, s := range starts {
 		if s.Epoch >= t.epoch {
@@ -92,8 +86,8 @@ func (t *Takeover) MergePeer(starts []Start, order []Run) error {
 	return t.merge(order)
 }
 
-// PeerAnswered ends a peer's answer; it stays in-sync. What it may have executed must be in the new
-// order, so the caller has asked it for Missing by then, and logged (Message) what it had.
+// FinishPeer marks the response of peer r as complete; r stays in-sync. The caller must first fetch
+// the Missing messages from r, because the new epoch must include all that r has executed.
 func (t *Takeover) FinishPeer(r Replica) {
 	if t.peers[r] {
 		delete(t.peers, r)
@@ -101,25 +95,24 @@ func (t *Takeover) FinishPeer(r Replica) {
 	}
 }
 
-// Evicted: a peer was taken out of in-sync in etcd.
+// RemovePeer records that r was removed from the in-sync set in etcd.
 func (t *Takeover) RemovePeer(r Replica) {
 	delete(t.peers, r)
 	delete(t.inSync, r)
 }
 
-// SessionKnows merges announcements that a session still holds (its pendingRemoteOrder). Errors as
-// of PeerKnows.
+// MergeSession merges a session's pendingRemoteOrder. It returns the same errors as MergePeer.
 func (t *Takeover) MergeSession(order []Run) error { return t.merge(order) }
 
-// SessionAnswered: a session has acknowledged the epoch, and sent all that it has, or was given up.
+// FinishSession stops waiting for session n, which has sent all its state or timed out.
 func (t *Takeover) FinishSession(n Session) { delete(t.sessions, n) }
 
-// merge takes entries of any earlier epoch; the table decides which are void, and among the others
-// the highest epoch wins (R12.3).
+// merge adds entries of earlier epochs. It skips superseded entries, and the highest epoch wins a
+// conflict (the log selection rule).
 func (t *Takeover) merge(order []Run) error {
 	for _, r := range order {
 		if r.Epoch >= t.epoch {
-			return fmt.Errorf("orderstate: run %v is from an epoch that hasn't begun", r.Envelope)
+			return fmt.Errorf("orderstate: run %v is from an epoch that has not started", r.Envelope)
 		}
 		if err := r.check(); err != nil {
 			return err
@@ -134,7 +127,7 @@ func (t *Takeover) merge(order []Run) error {
 	return nil
 }
 
-// Waiting returns whom the takeover waits for, sorted.
+// Waiting returns the sorted peers and sessions that must still respond.
 func (t *Takeover) Waiting() (peers []Replica, sessions []Session) {
 	missing := map[Session]bool{}
 	for _, id := range t.Missing(len(t.b.pendingDestOrder)) {
@@ -149,7 +142,7 @@ func (t *Takeover) Waiting() (peers []Replica, sessions []Session) {
 	return sorted(maps.Keys(t.peers)), sessions
 }
 
-// NextOrderNum returns the order number at which the epoch would start if Fix were called now.
+// NextOrderNum returns the order number at which Complete would now start the epoch.
 func (t *Takeover) NextOrderNum() OrderNum {
 	for k := t.b.Last() + 1; ; k++ {
 		if o, ok := t.b.pendingDestOrder[k]; !ok || !t.b.present(o.OrderInfo) {
@@ -158,21 +151,21 @@ func (t *Takeover) NextOrderNum() OrderNum {
 	}
 }
 
-// Fix is R12.3: N is the longest prefix with no gap and every message present; the epoch starts at
-// N+1. The caller has no one left to wait for. It returns the new primary: (stable, N] is its
-// pendingSourceOrder, as first ordered, and members are the peers that answered. Only then may what
-// is up to N be executed: the tail hands it out. Nothing may be asked of the takeover afterwards. A
-// FencedError says that a newer epoch was acknowledged meanwhile, and changes nothing; a
-// DivergedError that what is held here can't be the order's: nothing may be asked then, either.
+// Complete starts the epoch after the longest gap-free prefix whose messages are all held. Waiting
+// must be empty. It returns the new primary, whose required set is the peers that responded, and
+// the entries still to execute. Unstable entries become the primary's pendingSourceOrder.
+//
+// A [FencedError] means that a newer epoch was acknowledged, and changes nothing. After success or
+// a [DivergedError], t must not be used.
 func (t *Takeover) Complete(pendingSourceOrderMax int) (*Primary, *Tail, error) {
 	if t.b == nil {
-		return nil, nil, fmt.Errorf("orderstate: epoch %d is fixed already", t.epoch)
+		return nil, nil, fmt.Errorf("orderstate: takeover of epoch %d is already complete", t.epoch)
 	}
 	switch peers, sessions := t.Waiting(); {
 	case t.b.acknowledged != t.epoch:
 		return nil, nil, &FencedError{Epoch: t.epoch, Acknowledged: t.b.acknowledged}
 	case len(peers) > 0 || len(sessions) > 0:
-		return nil, nil, fmt.Errorf("orderstate: N can't be fixed: %d peers and %d sessions haven't answered",
+		return nil, nil, fmt.Errorf("orderstate: takeover is still waiting for %d peers and %d sessions",
 			len(peers), len(sessions))
 	}
 	b := t.b
@@ -191,11 +184,11 @@ func (t *Takeover) Complete(pendingSourceOrderMax int) (*Primary, *Tail, error) 
 	}
 	p.h.dropWaiting()
 	tail := newTail(b.h, b.executed)
-	*b, t.b = Backup{}, nil // the history is the primary's
+	*b, t.b = Backup{}, nil // the primary owns the history now
 	return p, tail, nil
 }
 
-// Clone returns an independent copy, before Fix.
+// Clone returns an independent copy. It must not be called after Complete.
 func (t *Takeover) Clone() *Takeover {
 	c := *t
 	c.b = t.b.Clone()
@@ -203,18 +196,17 @@ func (t *Takeover) Clone() *Takeover {
 	return &c
 }
 
-// Tail is what was ordered before an epoch, and isn't executed yet where that was taken over.
+// Tail holds the entries of earlier epochs that a new primary must still execute.
 type Tail struct {
 	left []tailEntry
 }
 
-// ready is an entry with its message.
 type tailEntry struct {
 	entry   Ordered
 	message Message
 }
 
-// newTail is the order above executed.
+// newTail returns the entries of h after executed.
 func newTail(h *History, executed OrderNum) *Tail {
 	t := &Tail{}
 	for _, o := range h.Above(executed) {
@@ -227,7 +219,7 @@ func newTail(h *History, executed OrderNum) *Tail {
 	return t
 }
 
-// Len is how many entries are left. A nil Tail has none.
+// Len returns the number of remaining entries, which is 0 for a nil Tail.
 func (t *Tail) Len() int {
 	if t == nil {
 		return 0
@@ -235,7 +227,7 @@ func (t *Tail) Len() int {
 	return len(t.left)
 }
 
-// Next takes the next entry, ready to be executed, with its message, if it has one.
+// Next removes and returns the next entry and its message, if any.
 func (t *Tail) Next() (Ordered, Message, bool) {
 	if len(t.left) == 0 {
 		return Ordered{}, Message{}, false
@@ -246,57 +238,54 @@ func (t *Tail) Next() (Ordered, Message, bool) {
 	return next.entry, next.message, true
 }
 
-// What a takeover does as the backup that it is.
-
-// History is what this takeover holds, to be read.
+// History returns the replica's log. The caller must not modify it.
 func (t *Takeover) History() *History { return t.b.h }
 
-// Last is Backup.Last.
+// Last calls [Backup.Last].
 func (t *Takeover) Last() OrderNum { return t.b.Last() }
 
-// Epoch is the highest epoch that was acknowledged: its own, or a newer one that was answered.
+// Epoch returns the highest acknowledged epoch, which may be newer than the takeover's own.
 func (t *Takeover) Epoch() Epoch { return t.b.acknowledged }
 
-// Message is Backup.Message.
+// AddMessage calls [Backup.AddMessage].
 func (t *Takeover) AddMessage(m Message) (held bool, changes Changes) { return t.b.AddMessage(m) }
 
-// Announces is Backup.Announces.
+// IsAnnounced calls [Backup.IsAnnounced].
 func (t *Takeover) IsAnnounced(m Message) bool { return t.b.IsAnnounced(m) }
 
-// Lacks is Backup.Lacks, of the merged order: what is to be fetched from peers (¶47).
+// Missing returns up to limit messages of the merged log that must be fetched from peers (¶47).
 func (t *Takeover) Missing(limit int) []MessageID { return t.b.Missing(limit) }
 
-// Executed is Backup.Executed: what Next handed out before the election may be executed since.
+// Compact calls [Backup.Compact], for entries that Next returned before the election.
 func (t *Takeover) Compact(k OrderNum) { t.b.Compact(k) }
 
-// Durable is Backup.Durable.
+// SetDurable calls [Backup.SetDurable].
 func (t *Takeover) SetDurable(e Epoch, k OrderNum) { t.b.SetDurable(e, k) }
 
-// What a takeover does when a newer epoch is begun: it answers, and follows. Before that starts
-// there is nothing in these.
+// The following methods let a deposed takeover continue as a backup of a newer epoch.
 
-// Answer is Backup.Answer: this replica won't lead the epoch in which it was elected.
+// Prepare calls [Backup.Prepare]. After a newer epoch, Complete fails.
 func (t *Takeover) Prepare(e Epoch) ([]Ordered, error) { return t.b.Prepare(e) }
 
-// LearnStable is Backup.LearnStable.
+// LearnStable calls [Backup.LearnStable].
 func (t *Takeover) LearnStable(e Epoch, stable OrderNum) Changes { return t.b.LearnStable(e, stable) }
 
-// Next is Backup.Next.
+// Next calls [Backup.Next].
 func (t *Takeover) Next() (Ordered, Message, bool) { return t.b.Next() }
 
-// Acknowledgement is Backup.Acknowledgement.
+// Acknowledgement calls [Backup.Acknowledgement].
 func (t *Takeover) Acknowledgement() (Epoch, OrderNum, bool) { return t.b.Acknowledgement() }
 
-// Attach is Backup.Attach.
+// Attach calls [Backup.Attach].
 func (t *Takeover) Attach(n Session) bool { return t.b.Attach(n) }
 
-// Confirmed is Backup.Confirmed.
+// ConfirmDetach calls [Backup.ConfirmDetach].
 func (t *Takeover) ConfirmDetach(n Session, number uint64, upTo OrderNum) {
 	t.b.ConfirmDetach(n, number, upTo)
 }
 
-// dropWaiting forgets the messages that nobody has ordered. A primary has what it orders from who
-// asks for it. Nobody would ask for those whose callers have given up: they took room for ever.
+// dropWaiting discards all unordered messages. Clients resend them when they retry, and those of
+// abandoned calls would otherwise leak.
 func (h *History) dropWaiting() {
 	for _, s := range h.sessions.known {
 		for q, k := range s.calls {

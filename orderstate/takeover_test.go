@@ -13,7 +13,7 @@ func TestSnapshotIsNotStable(t *testing.T) {
 	joiner, err := NewBackup(h, 1, 1)
 	must(t, err)
 	if joiner.Stable() > p.Stable() {
-		t.Errorf("the joiner says %d is stable, the primary %d", joiner.Stable(), p.Stable())
+		t.Errorf("joiner's stable point %d exceeds the primary's %d", joiner.Stable(), p.Stable())
 	}
 	taken, err := joiner.BeginTakeover(2, []Replica{"S2"}, false)
 	must(t, err)
@@ -21,14 +21,14 @@ func TestSnapshotIsNotStable(t *testing.T) {
 	np, _, err := taken.Complete(32)
 	must(t, err)
 	if np.ReadyToServe() {
-		t.Errorf("the gate is open, and S2 has acknowledged nothing")
+		t.Errorf("ReadyToServe = true before S2 acknowledged")
 	}
 	if o, ok := np.Unpushed(); ok {
-		t.Errorf("%v is to be pushed, and nothing is ordered yet", o)
+		t.Errorf("Unpushed = %v, want none", o)
 	}
 	order(t, np, message(1, 2, 0))
 	if o, ok := np.Unpushed(); !ok || o.OrderNum != np.Last() {
-		t.Errorf("the oldest to be pushed is %v", o)
+		t.Errorf("Unpushed = %v, want the last entry", o)
 	}
 }
 
@@ -42,7 +42,7 @@ func TestSessionDetectsLossAfterMissingAnEpoch(t *testing.T) {
 	if d := s.Accept(Reply{Epoch: 1, OrderNum: 3}); d != Accept {
 		t.Fatal(d)
 	}
-	// 3 dies with its primary.
+	// The primary crashes, and entry 3 is lost.
 	p2, err := NewPrimary(p.h, 2, 2, nil, 32)
 	must(t, err)
 	order(t, p2, message(1, 8, 0)) // 3
@@ -54,7 +54,7 @@ func TestSessionDetectsLossAfterMissingAnEpoch(t *testing.T) {
 	s.NewEpoch(3)
 	var lost *LostError
 	if err := s.Start(3, p3.First(), p3.Stable(), p3.History().Starts()); !errors.As(err, &lost) || lost.OrderNum != 3 {
-		t.Errorf("told %v", err)
+		t.Errorf("Start = %v, want LostError for entry 3", err)
 	}
 }
 
@@ -67,7 +67,7 @@ func TestFencedTakeoverCannotComplete(t *testing.T) {
 	}
 	var fenced *FencedError
 	if p, _, err := taken.Complete(32); !errors.As(err, &fenced) {
-		t.Errorf("primary of epoch %d: %v", p.Epoch(), err)
+		t.Errorf("Complete of epoch %d = %v, want FencedError", p.Epoch(), err)
 	}
 }
 
@@ -84,21 +84,20 @@ func TestTakeoverKeepsMessagesOfNewlyDiscoveredSessions(t *testing.T) {
 		}
 	}
 	if missing := taken.Missing(10); len(missing) > 0 {
-		t.Errorf("was sent %v, and misses it", missing)
+		t.Errorf("Missing = %v after adding all messages, want none", missing)
 	}
 	taken.FinishPeer("S3")
 	np, _, err := taken.Complete(32)
 	must(t, err)
 	if np.First() != 3 {
-		t.Errorf("the epoch starts at %d", np.First())
+		t.Errorf("First = %d, want 3", np.First())
 	}
 	if _, ok := np.h.Lookup(MessageID{1, 1}); !ok {
-		t.Error("1/1 is ordered and gone")
+		t.Error("ordered message 1/1 was dropped")
 	}
 }
 
-// R12.4: that all up to N was stable before isn't enough: every peer must know where the epoch
-// starts, too.
+// Even if all earlier entries are stable, every peer must acknowledge the epoch's start.
 func TestReadyToServeWaitsForEveryPeer(t *testing.T) {
 	p, b := newPrimary(t, []Replica{"S2", "S3"}, 'a'), newBackup(t)
 	feed(t, b, p, 0)
@@ -112,40 +111,40 @@ func TestReadyToServeWaitsForEveryPeer(t *testing.T) {
 	if np.Stable() != 1 || np.First() != 2 {
 		t.Fatal(np.Stable(), np.First())
 	}
-	for _, r := range []Replica{"S3", "S4"} { // so that no reply waits for what they acknowledge
+	for _, r := range []Replica{"S3", "S4"} { // so that acknowledgements do not set Changes.Replies
 		np.Attach(r, 1)
 	}
 	if np.ReadyToServe() {
-		t.Error("the gate is open, and nobody has acknowledged")
+		t.Error("ReadyToServe = true before any acknowledgement")
 	}
 	changes, err := np.Acknowledge("S3", 2, 1)
 	must(t, err)
 	if np.ReadyToServe() || changes != (Changes{}) {
-		t.Error("the gate is open, and S4 hasn't acknowledged")
+		t.Error("ready or changed before S4 acknowledged")
 	}
 	if changes = np.Clone().Release("S4"); !changes.Ready {
-		t.Error("nobody is told that the gate may open, S4 being evicted")
+		t.Error("Release of the last pending peer did not set Changes.Ready")
 	}
 	changes, err = np.Acknowledge("S4", 2, 1)
 	must(t, err)
 	if !np.ReadyToServe() || !changes.Ready {
-		t.Error("the gate stays closed, or nobody is told that it may open")
+		t.Error("want ReadyToServe and Changes.Ready after the last acknowledgement")
 	}
 	if np.Require("S1"); !np.ReadyToServe() {
-		t.Error("a joiner closes the gate")
+		t.Error("ReadyToServe = false after adding a joiner")
 	}
 }
 
-// An epoch that starts at 1, with nothing before it: an acknowledgement of nothing is one.
+// With an empty log, an acknowledgement of order number 0 confirms the epoch.
 func TestReadyToServeWithEmptyLog(t *testing.T) {
 	np, err := NewPrimary(newHistory(t), 2, 0, []Replica{"S3"}, 32)
 	must(t, err)
 	if np.ReadyToServe() {
-		t.Error("the gate is open")
+		t.Error("ReadyToServe = true before the acknowledgement")
 	}
 	changes, err := np.Acknowledge("S3", 2, 0)
 	must(t, err)
 	if !np.ReadyToServe() || !changes.Ready {
-		t.Error("the gate stays closed")
+		t.Error("not ready to serve after the acknowledgement")
 	}
 }

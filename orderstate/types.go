@@ -6,14 +6,13 @@ import (
 )
 
 type (
-	// Epoch numbers the reigns of a group's primaries; epochs only grow. 0 is no epoch.
+	// Epoch identifies the term of one primary. Epochs only increase, and 0 means none.
 	Epoch uint64
-	// OrderNum is per group, from 1: the order in which the primary executes messages of all its
-	// connections (¶97). The highest of all is never used.
+	// OrderNum is a position in the group's execution order, from 1 (¶97). The maximum is unused.
 	OrderNum uint64
-	// SeqNum is per session, from 1: reliable delivery and duplicate detection (¶96).
+	// SeqNum numbers a session's messages from 1, for reliable delivery and deduplication (¶96).
 	SeqNum uint64
-	// Session is one source on the connection; its number is the orderNum of its opening.
+	// Session identifies a client session by the order number of its Open entry.
 	Session uint64
 	// Replica names one incarnation of a replica.
 	Replica string
@@ -21,21 +20,19 @@ type (
 
 const lastOrderNum OrderNum = math.MaxUint64 - 1
 
-// Kind says what an entry orders, and with that whose it is, what its number counts, and whether
-// there is a message to it:
+// Kind is the type of an entry. It determines the meaning of the fields of [OrderInfo]:
 //
-//	kind     owner    number                message
-//	Request  session  the session's seqNum  the request
-//	Open     session  0                     the source's nonce
-//	Expire   session  0                     none
-//	Break    session  the call's seqNum     none
-//	Mark     group    0                     none
-//	Outcome  itself   0                     what came out
-//	Timer    group    the timer's           none
+//	Kind          Session       SeqNum              message
+//	Request       the client's  the request's       the request
+//	Open          OrderNum      0                   the client's nonce
+//	Expire        the client's  0                   none
+//	Abort         the client's  the aborted call's  none
+//	Barrier       0             0                   none
+//	EffectResult  OrderNum      0                   the result
+//	Timer         0             the timer's number  none
 //
-// The last four are notes: what happens to the primary alone, and has to happen at one place of the
-// order on every replica. What a session owns of them has no message, so that a MessageID names one
-// message. An opening and an outcome are named by their places, as if each were a session.
+// The last four are control entries: events at the primary that all replicas must apply at the same
+// point in the order. Every message has a unique [MessageID].
 type Kind uint8
 
 const (
@@ -45,64 +42,58 @@ const (
 	Open
 	// Expire ends a session.
 	Expire
-	// Break ends a streaming call: in its turn the call's handler gets an error, on every replica.
-	// What is no streaming call, or has ended, isn't changed by it.
+	// Abort fails a streaming call on every replica. It has no effect on unary or finished calls.
 	Abort
-	// Mark changes nothing: it is a place at which a snapshot may be taken.
+	// Barrier is a no-op at which a checkpoint may be taken.
 	Barrier
-	// Outcome is what a turn has learnt from outside: the reply to a nested call, say (N1).
+	// EffectResult is the result of a side effect or nested call.
 	EffectResult
-	// Timer is where a timer of the group's own has run out: in its turn a method is called.
+	// Timer runs a scheduled call.
 	Timer
 )
 
-// IsNote says whether an entry of this kind orders what no source has sent.
+// IsControl reports whether k is a control entry, which originates at the primary.
 func (k Kind) IsControl() bool { return k >= Abort }
 
-// HasMessage says whether there is a message to an entry of this kind.
+// HasMessage reports whether entries of kind k have a message.
 func (k Kind) HasMessage() bool { return k == Request || k == Open || k == EffectResult }
 
 func (k Kind) String() string {
-	names := [...]string{"request", "open", "expire", "break", "mark", "outcome", "timer"}
+	names := [...]string{"request", "open", "expire", "abort", "barrier", "effect", "timer"}
 	if int(k) < len(names) {
 		return names[k]
 	}
 	return fmt.Sprintf("kind %d", uint8(k))
 }
 
-// OrderInfo is the patent's structure of the same name (¶98): the place of one message in the
-// order. Kind says what the fields are.
+// OrderInfo is an entry of the order, the patent's orderInfo (¶98). See [Kind] for its variants.
 type OrderInfo struct {
 	OrderNum OrderNum
-	SeqNum   SeqNum  // a number of the owner's
-	Session  Session // the owner, the patent's C; 0 is the group
+	SeqNum   SeqNum
+	Session  Session // the patent's connection C; 0 for the group itself
 	Kind     Kind
-	// First is the epoch in which the message was first ordered: Rand is seeded from it, so it
-	// survives re-announcement.
+	// First is the epoch that first ordered the entry. It seeds Rand, so later epochs preserve it.
 	First Epoch
-	// Time is the turn's recorded time in microseconds since 1970; it never goes back along the
-	// order.
+	// Time is the turn's time in Unix microseconds. It never decreases along the order.
 	Time int64
-	// Digest binds the order to the message's bytes, under the group's secret. A Break, which has
-	// no message, has its Cause there.
+	// Digest is the MAC of the entry's message. An Abort stores its Cause here instead.
 	Digest uint64
 }
 
-// Cause is why a streaming call is broken.
+// Cause is the reason for aborting a streaming call.
 type Cause uint8
 
 const (
-	// CallerGone: its caller has cancelled it, or is away.
+	// CallerGone means that the client cancelled the call or disconnected.
 	CallerGone Cause = iota
-	// ReplicaJoins: its handler can't be entered again on a replica that joins.
+	// ReplicaJoins means that the handler cannot be resumed on a joining replica.
 	ReplicaJoins
 )
 
-// Message returns the name of the message that the entry orders.
+// Message returns the ID of the entry's message.
 func (o OrderInfo) Message() MessageID { return MessageID{o.Session, o.SeqNum} }
 
-// check says what no primary can have ordered. A session is opened before its messages are ordered,
-// so its number is the lower.
+// check validates the fields against the kind. A session's number precedes its other entries.
 func (o OrderInfo) check() error {
 	switch {
 	case o.Kind == Request && o.SeqNum > 0 && o.Session > 0 && OrderNum(o.Session) < o.OrderNum:
@@ -139,7 +130,7 @@ func (o OrderInfo) String() string {
 	}
 }
 
-// MessageID names a message: at most one execution per MessageID (I4).
+// MessageID identifies a message. Each ID is executed at most once.
 type MessageID struct {
 	Session Session
 	SeqNum  SeqNum
@@ -147,28 +138,25 @@ type MessageID struct {
 
 func (m MessageID) String() string { return fmt.Sprintf("%d/%d", m.Session, m.SeqNum) }
 
-// Message is a message in the log. Body is the caller's, and never looked at; Digest stands for it,
-// and for all else here: replicas hold the same message when they hold one with the same Digest. So
-// a message that is sent again is sent as it was first, with its first AnsweredUpTo.
+// Message is a message in the log. Body is opaque to this package. Digest covers the body and the
+// other fields, so a retry must be identical to the first attempt, including AnsweredUpTo.
 type Message struct {
 	MessageID
-	// AnsweredUpTo is the session's low-water mark as this message declares it: every seqNum at or
-	// below has its reply, or was abandoned. It takes effect when the message is ordered, so that
-	// it does at the same place on every replica.
+	// AnsweredUpTo is the session's low-water mark: all calls up to it are complete or abandoned.
+	// It takes effect when the message is ordered, and thus at the same point on every replica.
 	AnsweredUpTo SeqNum
 	Digest       uint64
 	// Nonce is set in a message that opens a session.
 	Nonce Nonce
 	Body  any
-	// Size is what the message counts in History.Bytes.
+	// Size is the message's contribution to History.Bytes.
 	Size int
 }
 
-// Nonce is made by a source for its session's opening: it deduplicates the opening and proves who
-// owns the session.
+// Nonce is a client's random value that deduplicates a session's opening and proves ownership.
 type Nonce [16]byte
 
-// Envelope is what a source may read of a run.
+// Envelope is the part of a run that a client can read.
 type Envelope struct {
 	Epoch Epoch
 	// EpochFirst is the first orderNum of Epoch.
@@ -180,12 +168,11 @@ type Envelope struct {
 // Last is the orderNum of the run's last entry; First-1 if it is empty.
 func (e Envelope) Last() OrderNum { return e.First + OrderNum(e.Count) - 1 }
 
-// check says what no primary can have announced. An envelope that passes has a Last that is at
-// least First, and that can be counted on from.
+// check validates e. It guarantees that First <= Last and that Last+1 does not overflow.
 func (e Envelope) check() error {
 	if e.Epoch == 0 || e.EpochFirst == 0 || e.First == 0 || e.Count < 1 || lastOrderNum-e.First < OrderNum(e.Count)-1 ||
 		e.First > lastOrderNum {
-		return fmt.Errorf("orderstate: malformed run: %d from orderNum %d on, of epoch %d that starts at %d", e.Count,
+		return fmt.Errorf("orderstate: malformed run: count %d, first %d, epoch %d, epoch start %d", e.Count,
 			e.First, e.Epoch, e.EpochFirst)
 	}
 	return nil
@@ -195,7 +182,7 @@ func (e Envelope) String() string {
 	return fmt.Sprintf("[%d..%d]@%d", e.First, e.Last(), e.Epoch)
 }
 
-// Run is orderInfos of one epoch with no gap, as a primary makes them and a backup reads them.
+// Run is a sequence of consecutive entries announced in one epoch.
 type Run struct {
 	Envelope
 	Entries []OrderInfo
@@ -210,7 +197,7 @@ func (r Run) check() error {
 	}
 	for i, o := range r.Entries {
 		if o.OrderNum != r.First+OrderNum(i) || o.First == 0 || o.First > r.Epoch {
-			return fmt.Errorf("orderstate: run %v has entry %v, first ordered in epoch %d, at place %d", r.Envelope, o,
+			return fmt.Errorf("orderstate: run %v has invalid entry %v from epoch %d at index %d", r.Envelope, o,
 				o.First, i)
 		}
 		if err := o.check(); err != nil {
@@ -220,15 +207,13 @@ func (r Run) check() error {
 	return nil
 }
 
-// Announcement is a run as it travels through a source: its envelope, and the rest sealed. The
-// source stores and reflects it verbatim.
+// Announcement is a run with sealed entries. A client stores and reflects it unchanged.
 type Announcement struct {
 	Envelope
 	Sealed []byte
 }
 
-// Ordered is an entry with the epoch whose primary announced it, which decides between entries for
-// one orderNum after takeovers.
+// Ordered is an entry with the epoch that announced it, which resolves conflicts in a takeover.
 type Ordered struct {
 	OrderInfo
 	Epoch Epoch

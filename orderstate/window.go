@@ -2,29 +2,28 @@ package orderstate
 
 import "slices"
 
-// window is a list that grows at its end, mostly, and is dropped from its front: amortised O(1),
-// and no allocation while its length stays what it was.
+// window is a queue with amortized O(1) push and drop. It does not allocate at a steady length.
 type window[T any] struct {
-	items []T // what was dropped, as zeros, and the list
+	items []T // items[:head] are dropped and zeroed
 	head  int
 }
 
-// all returns the list, until the next change.
+// all returns the elements. The slice is valid until the next modification.
 func (w *window[T]) all() []T { return w.items[w.head:] }
 
 func (w *window[T]) len() int { return len(w.items) - w.head }
 
 func (w *window[T]) push(v T) { w.replace(w.len(), w.len(), v) }
 
-// drop forgets the first n.
+// drop removes the first n elements.
 func (w *window[T]) drop(n int) {
 	clear(w.items[w.head : w.head+n])
 	w.head += n
 }
 
-// replace puts v in the place of list[i:j].
+// replace replaces the elements in [i, j) with v.
 func (w *window[T]) replace(i, j int, v T) {
-	if len(w.items) == cap(w.items) && w.head > w.len() { // full, and more than half of it dropped
+	if len(w.items) == cap(w.items) && w.head > w.len() { // reclaim the dropped prefix instead of growing
 		n := copy(w.items, w.all())
 		clear(w.items[n:])
 		w.items, w.head = w.items[:n], 0
@@ -32,7 +31,7 @@ func (w *window[T]) replace(i, j int, v T) {
 	w.items = slices.Replace(w.items, w.head+i, w.head+j, v)
 }
 
-// filter keeps what keep says.
+// deleteFunc removes the elements for which drop returns true.
 func (w *window[T]) deleteFunc(drop func(i int, v T) bool) {
 	list, n := w.all(), 0
 	for i, v := range list {

@@ -6,7 +6,7 @@ import (
 	"slices"
 )
 
-// call: a source issues a call, to all replicas (FIG. 6).
+// call sends a new request from a client to all replicas (FIG. 6).
 func (w *world) call(name, label, _ string) error {
 	s := w.sources[name]
 	if s == nil || s.dead || s.sessionErr != nil {
@@ -29,7 +29,7 @@ func (s *source) answered() SeqNum {
 	return SeqNum(len(s.calls))
 }
 
-// issue is FIG. 8 at the source: one RPC, and frames to the others.
+// issue sends m and the reflected order to every replica (FIG. 8).
 func (w *world) issue(s *source, m Message) {
 	for _, name := range sorted(maps.Keys(w.replicas)) {
 		r := w.replicas[name]
@@ -49,15 +49,15 @@ func (w *world) issue(s *source, m Message) {
 	}
 }
 
-// request: the RPC at the primary: FIG. 9, FIG. 7, and the turn.
+// request orders and executes a request at the primary (FIG. 9 and 7).
 func (w *world) request(r *replica, s *source, m Message, epoch Epoch, held OrderNum, list []Announcement) bool {
 	p := r.primary
 	if epoch != p.Epoch() {
-		w.logf("%s refuses %s of epoch %d", r.name, w.names[m.MessageID], epoch)
+		w.logf("%s rejects %s of epoch %d", r.name, w.names[m.MessageID], epoch)
 		return true
 	}
 	if !p.ReadyToServe() {
-		w.logf("%s holds %s up: its gate is closed", r.name, w.names[m.MessageID])
+		w.logf("%s delays %s: not serving yet", r.name, w.names[m.MessageID])
 		return false
 	}
 	envelopes := make([]Envelope, len(list))
@@ -74,7 +74,7 @@ func (w *world) request(r *replica, s *source, m Message, epoch Epoch, held Orde
 		o.OrderNum = r.turnOf(w.label(Ordered{OrderInfo: OrderInfo{Session: m.Session, SeqNum: m.SeqNum}}))
 		w.logf("%s has executed %s as %d", r.name, w.names[m.MessageID], o.OrderNum)
 	default:
-		w.logf("%s refuses %s: %v", r.name, w.names[m.MessageID], v)
+		w.logf("%s rejects %s: %v", r.name, w.names[m.MessageID], v)
 		return true
 	}
 	r.replies = append(r.replies, pendingReply{s, m.MessageID, o.OrderNum, held})
@@ -101,12 +101,12 @@ func (w *world) executeOne(r *replica, o Ordered) {
 	r.executed = append(r.executed, execution{w.label(o), o.Time, o.First})
 }
 
-// execute takes messageOrder.
+// execute runs all entries that are ready at r.
 func (w *world) execute(r *replica) {
 	if r.backup != nil && r.backup.Started() && !r.passive {
 		w.executeAll(r, r.backup)
 	}
-	if r.backup == nil { // the founder
+	if r.backup == nil { // the initial primary
 		for _, o := range r.primary.h.Above(OrderNum(len(r.executed))) {
 			w.executeOne(r, o)
 		}
@@ -118,17 +118,17 @@ func (w *world) executeAll(r *replica, messageOrder interface {
 }) {
 	for o, m, ok := messageOrder.Next(); ok; o, m, ok = messageOrder.Next() {
 		if o.Kind == Request && m.Digest != o.Digest {
-			panic("executes other bytes than were ordered")
+			panic("executed message does not match the ordered digest")
 		}
 		w.logf("%s executes %s as %d", r.name, w.name(o.OrderInfo), o.OrderNum)
 		w.executeOne(r, o)
 	}
 }
 
-// frame: a message and reflected announcements at a backup: FIG. 10.
+// frame delivers a message and reflected announcements to a backup (FIG. 10).
 func (w *world) frame(r *replica, m Message, list []Announcement) bool {
 	if held, _ := r.backup.AddMessage(m); !held {
-		w.logf("%s has no place for %s", r.name, w.names[m.MessageID])
+		w.logf("%s discards %s", r.name, w.names[m.MessageID])
 	}
 	for _, a := range list {
 		w.received(r, w.unseal(a))
@@ -149,11 +149,11 @@ func (w *world) received(r *replica, run Run) {
 		w.logf("%s: %v", r.name, err)
 	}
 	if run.Epoch < r.backup.Epoch() && string(before) != string(r.backup.AppendTo(nil)) {
-		panic("I6: a backup takes an announcement from below its epoch")
+		panic("backup accepted a run from an older epoch")
 	}
 }
 
-// reply is FIG. 8 at the primary, and FIG. 9 at the source.
+// reply sends a pending reply (FIG. 8), which the client processes on delivery (FIG. 9).
 func (w *world) reply(name, label, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.primary == nil {
@@ -161,15 +161,15 @@ func (w *world) reply(name, label, _ string) error {
 	}
 	i := slices.IndexFunc(r.replies, func(o pendingReply) bool { return w.names[o.id] == label })
 	if i < 0 {
-		return fmt.Errorf("%w: %s owes no reply to %s", errWorld, name, label)
+		return fmt.Errorf("%w: %s has no pending reply to %s", errWorld, name, label)
 	}
 	o := r.replies[i]
 	if !r.primary.CanReply(o.id.Session, o.orderNum) && r.primary.Attached(o.id.Session) {
-		w.logf("%s keeps the reply to %s: an outcome before it isn't stable", name, label)
+		w.logf("%s delays the reply to %s: an effect result is not stable", name, label)
 		return nil
 	}
 	if !r.primary.CanReply(o.id.Session, o.orderNum) {
-		w.logf("%s keeps the reply to %s: %v can't hear %s", name, label, r.primary.DetachedAt(o.id.Session), o.to.name)
+		w.logf("%s delays the reply to %s: %v detached %s", name, label, r.primary.DetachedAt(o.id.Session), o.to.name)
 		return nil
 	}
 	r.replies = slices.Delete(r.replies, i, i+1)
@@ -185,7 +185,7 @@ func (w *world) reply(name, label, _ string) error {
 		o.to.state.Require(reply.Epoch, number, members)
 		c := o.to.calls[o.id.SeqNum-1]
 		if reply.Epoch < o.to.at {
-			w.logf("%s drops the reply to %s: its primary has no authority", o.to.name, label)
+			w.logf("%s drops the reply to %s: the primary lease has expired", o.to.name, label)
 			return true
 		}
 		if !slices.Contains(c.replies, reply) {
@@ -204,16 +204,16 @@ func (w *world) sourceReceives(s *source, a Announcement, stable OrderNum) {
 	}
 	s.state.LearnStable(a.Epoch, stable)
 	if a.Epoch < s.state.Epoch() && string(before) != string(s.state.AppendTo(nil)) {
-		panic("I6: a source takes an announcement from below its epoch")
+		panic("client accepted a run from an older epoch")
 	}
 }
 
 func (w *world) end(s *source, err error) {
-	w.logf("%s is told: %v", s.name, err)
+	w.logf("%s fails: %v", s.name, err)
 	s.sessionErr = err
 }
 
-// handOver hands over the replies that may be.
+// deliverReplies completes the calls whose replies the client can now accept.
 func (w *world) deliverReplies(s *source) {
 	for _, c := range s.calls {
 		label := w.names[c.message.MessageID]
@@ -233,7 +233,7 @@ func (w *world) deliverReplies(s *source) {
 	}
 }
 
-// null is a null message to the backups (FIG. 7, R4).
+// null sends a null message to the backups (FIG. 7).
 func (w *world) null(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.primary == nil {
@@ -249,8 +249,8 @@ func (w *world) nullFrom(r *replica) {
 	w.toBackups(r, "null "+w.run(run), run, nil)
 }
 
-// push is what a new stream, or the end of a session's, makes the primary send: orders and messages
-// (R4).
+// push sends the unstable entries and all messages to the backups, as the primary does when a
+// backup reconnects or a client disconnects.
 func (w *world) push(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.primary == nil {
@@ -286,8 +286,7 @@ func (w *world) stable(r *replica, epoch Epoch, stable OrderNum) {
 	}
 }
 
-// nested is a request of the primary's own turn to another group, T, with the order that it depends
-// on (¶28, ¶73).
+// nested sends a request to another group, with the order that it depends on (¶28, ¶73).
 func (w *world) nested(name, label, to string) error {
 	r, s := w.replicas[Replica(name)], w.sources[to]
 	if r == nil || s == nil || r.primary == nil {
@@ -304,8 +303,7 @@ func (w *world) nested(name, label, to string) error {
 	return nil
 }
 
-// reflect is a message that isn't ordered, and brings what its sender reflects: T's reply to the
-// replicas of S, or a read.
+// reflect sends the reflected order on an unordered message, such as a read or a nested reply.
 func (w *world) reflect(name, label, _ string) error {
 	s := w.sources[name]
 	if s == nil {
@@ -330,7 +328,7 @@ func (w *world) reflect(name, label, _ string) error {
 	return nil
 }
 
-// ack: a backup acknowledges to the primary and to the sources.
+// ack sends a backup's acknowledgement to the primary and the clients.
 func (w *world) ack(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.backup == nil || r.primary != nil {
@@ -372,7 +370,7 @@ func (w *world) ack(name, _, _ string) error {
 	return nil
 }
 
-// fetch: a backup gets what it lacks from whoever lives and has it (¶47).
+// fetch copies a backup's missing messages from any live process that has them (¶47).
 func (w *world) fetch(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.backup == nil || r.primary != nil {
@@ -416,17 +414,17 @@ func (r *replica) history() *History {
 	return r.backup.h
 }
 
-// cut: a replica forgets what is executed and stable.
+// compact discards a replica's executed, stable entries.
 func (w *world) compact(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead {
-		return fmt.Errorf("%w: %s forgets", errWorld, name)
+		return fmt.Errorf("%w: %s compacts", errWorld, name)
 	}
 	if r.primary != nil {
 		r.primary.Compact(OrderNum(len(r.executed)))
 	} else {
 		r.backup.Compact(OrderNum(len(r.executed)))
 	}
-	w.logf("%s is cut at %d", name, r.history().CompactedTo())
+	w.logf("%s has compacted up to %d", name, r.history().CompactedTo())
 	return nil
 }

@@ -2,17 +2,15 @@ package orderstate
 
 import "fmt"
 
-// hearing finds a backup and a source.
 func (w *world) backupAndSource(name, target string) (*replica, *source, error) {
 	r, s := w.replicas[Replica(name)], w.sources[target]
 	if r == nil || r.dead || r.backup == nil || r.takeover != nil || s == nil {
-		return nil, nil, fmt.Errorf("%w: %s hears %s", errWorld, name, target)
+		return nil, nil, fmt.Errorf("%w: no backup %s or no client %s", errWorld, name, target)
 	}
 	return r, s, nil
 }
 
-// detach: a backup can't hear a source any more, and tells its primary; the confirmation follows
-// all that the source's replies depend on (R11).
+// detach reports a disconnected client to the primary, which sends its log and then a confirmation.
 func (w *world) detach(name, target, _ string) error {
 	r, s, err := w.backupAndSource(name, target)
 	if err != nil {
@@ -28,7 +26,7 @@ func (w *world) detach(name, target, _ string) error {
 		if !ok {
 			return
 		}
-		w.logf("%s confirms that %s can't hear %s, after what is ordered up to %d", p.name, name, target, upTo)
+		w.logf("%s confirms that %s detached %s, after entry %d", p.name, name, target, upTo)
 		w.toBackups(p, "push", p.primary.Push(p.primary.Stable()), messages(p.primary.h))
 		w.send(string(p.name), name, "confirmation", func() bool {
 			if r.backup == nil {
@@ -44,7 +42,7 @@ func (w *world) detach(name, target, _ string) error {
 	return nil
 }
 
-// attach: a backup hears a source, which has sent again what it holds.
+// attach reports to the primary that a client has connected to a backup and resent its messages.
 func (w *world) attach(name, target, _ string) error {
 	r, s, err := w.backupAndSource(name, target)
 	if err == nil && r.backup.Attach(s.session) {
@@ -53,12 +51,11 @@ func (w *world) attach(name, target, _ string) error {
 	return err
 }
 
-// stream: a backup's stream to its primary is a new one: it tells again whom it hears, and whom it
-// doesn't any more.
+// stream reconnects a backup to the primary and resends its attach and detach requests.
 func (w *world) stream(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.backup == nil || r.takeover != nil {
-		return fmt.Errorf("%w: %s has a stream", errWorld, name)
+		return fmt.Errorf("%w: %s reconnects", errWorld, name)
 	}
 	w.sendToPrimary(r, "hello", func(p *replica) { p.primary.DetachAll(r.name) })
 	for _, n := range r.backup.Attached() {
@@ -73,7 +70,7 @@ func (w *world) stream(name, _, _ string) error {
 	return nil
 }
 
-// tells sends what the primary takes in order: not after what was told later.
+// sendToPrimary sends a message that the primary drops if a later one has already arrived.
 func (w *world) sendToPrimary(r *replica, label string, deliver func(p *replica)) {
 	p := w.replicas[w.primary]
 	r.sent++
@@ -91,7 +88,7 @@ func (w *world) sendToPrimary(r *replica, label string, deliver func(p *replica)
 	})
 }
 
-// attachAll: a backup hears every source, and its primary knows.
+// attachAll attaches all sessions at r and at the primary in one step.
 func (w *world) attachAll(r *replica) {
 	if w.detached {
 		return

@@ -19,17 +19,17 @@ func (w *world) crash(name, _, _ string) error {
 	return fmt.Errorf("%w: %s crashes", errWorld, name)
 }
 
-// elect is R8 and the first step of R12.
+// elect records a new primary in etcd and begins its takeover.
 func (w *world) elect(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || !w.eligible(r) {
-		return fmt.Errorf("%w: %s stands for election", errWorld, name)
+		return fmt.Errorf("%w: %s campaigns", errWorld, name)
 	}
 	delete(w.inSync, w.primary)
 	w.epoch, w.primary = w.epoch+1, r.name
 	t, err := r.backup.BeginTakeover(w.epoch, w.peers(r), w.level != "stable")
 	if err != nil {
-		return fmt.Errorf("an in-sync replica can't take over: %w", err)
+		return fmt.Errorf("an in-sync replica cannot take over: %w", err)
 	}
 	r.takeover = t
 	w.logf("%s is elected in epoch %d", name, w.epoch)
@@ -51,11 +51,11 @@ func (w *world) sendEpoch(r *replica, peers []Replica, sources []string) {
 	}
 }
 
-// tell: who takes over, or has taken over, tells the epoch, or its start, again.
+// resend repeats a new primary's epoch announcement or, after the takeover, the epoch's start.
 func (w *world) resend(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.takeover == nil {
-		return fmt.Errorf("%w: %s tells its epoch", errWorld, name)
+		return fmt.Errorf("%w: %s resends its epoch", errWorld, name)
 	}
 	if r.primary != nil {
 		w.sendStart(r)
@@ -99,7 +99,7 @@ func (w *world) preparePeer(p, r *replica, epoch Epoch) bool {
 			return true
 		}
 		if err := r.takeover.MergePeer(starts, rs); err != nil {
-			panic(fmt.Sprintf("%s: of %s: %v", r.name, p.name, err))
+			panic(fmt.Sprintf("%s: merge from %s: %v", r.name, p.name, err))
 		}
 		w.logAll(r, messages)
 		r.takeover.FinishPeer(p.name)
@@ -108,8 +108,7 @@ func (w *world) preparePeer(p, r *replica, epoch Epoch) bool {
 	return true
 }
 
-// logAll gives a takeover what came with an answer; the second time for sessions that the first has
-// made known.
+// logAll adds messages to a takeover, twice because the first pass may introduce sessions.
 func (w *world) logAll(r *replica, messages []Message) {
 	for range 2 {
 		for _, m := range messages {
@@ -138,7 +137,7 @@ func (w *world) prepareSource(s *source, r *replica, epoch Epoch) bool {
 			return true
 		}
 		if err := r.takeover.MergeSession(rs); err != nil {
-			panic(fmt.Sprintf("%s: of %s: %v", r.name, s.name, err))
+			panic(fmt.Sprintf("%s: merge from %s: %v", r.name, s.name, err))
 		}
 		w.logAll(r, messages)
 		r.takeover.FinishSession(s.session)
@@ -155,12 +154,12 @@ func (s *source) messages() []Message {
 	return messages
 }
 
-// giveUp: the takeover waits no longer for a session; A has passed, so its source accepts nothing
-// of an older epoch any more (R10).
+// timeOut stops a takeover from waiting for a session. The old primary's lease has expired by then,
+// so the client accepts no more replies from older epochs.
 func (w *world) timeOut(name, target, _ string) error {
 	r, s := w.replicas[Replica(name)], w.sources[target]
 	if r == nil || r.takeover == nil || r.primary != nil || s == nil {
-		return fmt.Errorf("%w: %s gives %s up", errWorld, name, target)
+		return fmt.Errorf("%w: %s times out %s", errWorld, name, target)
 	}
 	w.lossAllowed = w.lossAllowed || w.level != "stable"
 	s.at = max(s.at, r.takeover.Epoch())
@@ -168,7 +167,7 @@ func (w *world) timeOut(name, target, _ string) error {
 	return nil
 }
 
-// evict: the primary, or who is taking over, takes a replica out of in-sync: etcd first (R13).
+// evict removes a replica from the in-sync set in etcd, and then from the required set.
 func (w *world) evict(name, target, _ string) error {
 	r, out := w.replicas[Replica(name)], Replica(target)
 	if r == nil || r.dead || w.primary != r.name || out == r.name || w.replicas[out] == nil {
@@ -190,7 +189,7 @@ func (w *world) evict(name, target, _ string) error {
 	return nil
 }
 
-// oldStore puts a replica in-sync that was evicted, as a store does that was restored from before.
+// oldStore returns an evicted replica to the in-sync set, as restoring an etcd backup would.
 func (w *world) oldStore(target, _, _ string) error {
 	r := w.replicas[Replica(target)]
 	if r == nil || w.inSync[r.name] {
@@ -200,7 +199,7 @@ func (w *world) oldStore(target, _, _ string) error {
 	return nil
 }
 
-// requires tells the sources the required set.
+// sendRequired sends the required set to the clients.
 func (w *world) sendRequired(r *replica) {
 	number, members := r.primary.Required()
 	epoch := r.primary.Epoch()
@@ -215,11 +214,11 @@ func (w *world) sendRequired(r *replica) {
 	}
 }
 
-// fix is R12.3.
+// complete finishes a takeover, unless it is still waiting for responses.
 func (w *world) complete(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.takeover == nil || r.primary != nil {
-		return fmt.Errorf("%w: %s fixes N", errWorld, name)
+		return fmt.Errorf("%w: %s completes its takeover", errWorld, name)
 	}
 	if peers, sessions := r.takeover.Waiting(); len(peers)+len(sessions) > 0 {
 		w.logf("%s waits for %v %v", name, peers, sessions)
@@ -231,7 +230,7 @@ func (w *world) complete(name, _, _ string) error {
 		return nil
 	}
 	if err != nil {
-		return fmt.Errorf("an in-sync replica can't take over: %w", err)
+		return fmt.Errorf("an in-sync replica cannot take over: %w", err)
 	}
 	r.primary, r.backup = p, nil
 	w.logf("%s: epoch %d starts at %d", name, p.Epoch(), p.First())
@@ -240,7 +239,7 @@ func (w *world) complete(name, _, _ string) error {
 	return nil
 }
 
-// tellStart tells the peers where the epoch starts, with the order and the messages up to there.
+// sendStart sends the epoch's start, the unstable entries and the messages to the peers.
 func (w *world) sendStart(r *replica) {
 	p := r.primary
 	epoch, first, push, starts, messages := p.Epoch(), p.First(), p.Push(p.Stable()), slices.Clone(p.h.Starts()),
@@ -270,16 +269,15 @@ func (w *world) sendStart(r *replica) {
 	}
 }
 
-// gate is R12.4: once every in-sync peer holds what is up to N, calls are taken, and the sessions
-// learn N.
+// serve sends the epoch's start to the clients if the primary is ready. They retry their calls.
 func (w *world) serve(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.primary == nil {
-		return fmt.Errorf("%w: %s opens its gate", errWorld, name)
+		return fmt.Errorf("%w: %s starts serving", errWorld, name)
 	}
 	p := r.primary
 	if !p.ReadyToServe() {
-		w.logf("%s keeps its gate closed", name)
+		w.logf("%s is not ready to serve", name)
 		return nil
 	}
 	epoch, first, stable, starts := p.Epoch(), p.First(), p.Stable(), slices.Clone(p.History().Starts())
@@ -308,7 +306,7 @@ func (w *world) serve(name, _, _ string) error {
 	return nil
 }
 
-// reconnect: a source's stream to a replica is a new one: it reflects all, and sends all again.
+// reconnect opens a new stream from a client, which resends all its messages and announcements.
 func (w *world) reconnect(name, to, _ string) error {
 	s, r := w.sources[name], w.replicas[Replica(to)]
 	if s == nil || s.dead || s.sessionErr != nil || r == nil {
@@ -332,7 +330,7 @@ func (w *world) reconnect(name, to, _ string) error {
 	return nil
 }
 
-// join is R13, grow: a joiner with a backup's snapshot is counted in.
+// join creates a replica from a donor's snapshot and adds it to the required set.
 func (w *world) join(name, primary, donor string) error {
 	r, d := w.replicas[Replica(primary)], w.replicas[Replica(donor)]
 	if r == nil || r.dead || r.primary == nil || d == nil || d.dead || w.replicas[Replica(name)] != nil ||
@@ -349,7 +347,7 @@ func (w *world) join(name, primary, donor string) error {
 	}
 	w.replicas[joined.name] = joined
 	w.logf("%s joins with %s's snapshot at %d", name, donor, k)
-	// The log after it: what the donor holds is the order of the epoch that it follows.
+	// Copy the donor's entries after the snapshot. They are valid in the current epoch.
 	log := Run{Envelope: Envelope{Epoch: w.epoch, EpochFirst: r.primary.First(), First: k + 1}}
 	for _, o := range h.Above(k) {
 		log.Entries = append(log.Entries, o.OrderInfo)
@@ -366,7 +364,7 @@ func (w *world) join(name, primary, donor string) error {
 	return nil
 }
 
-// admit puts a joiner in-sync, if it may be.
+// admit adds a joiner to the in-sync set if it has caught up and its snapshot is stable.
 func (w *world) admit(name, primary, _ string) error {
 	r, j := w.replicas[Replica(primary)], w.replicas[Replica(name)]
 	if r == nil || r.primary == nil || r.dead || j == nil || w.primary != r.name {
@@ -395,7 +393,7 @@ func (w *world) expire(name, target, _ string) error {
 	return nil
 }
 
-// breakOff ends the streaming call that a message has opened.
+// abort ends the streaming call that the labelled message opened.
 func (w *world) abort(name, label, _ string) error {
 	r, id := w.replicas[Replica(name)], MessageID{}
 	for named, as := range w.names {
@@ -404,43 +402,42 @@ func (w *world) abort(name, label, _ string) error {
 		}
 	}
 	if r == nil || r.primary == nil || id.SeqNum == 0 {
-		return fmt.Errorf("%w: %s breaks %s off", errWorld, name, label)
+		return fmt.Errorf("%w: %s aborts %s", errWorld, name, label)
 	}
 	o, v, changes := r.primary.OrderAbort(id.Session, id.SeqNum, CallerGone, w.tick())
 	if v != Fresh {
-		w.logf("%s doesn't break %s off: its session is %v", name, label, v)
+		w.logf("%s cannot abort %s: its session is %v", name, label, v)
 		return nil
 	}
-	w.logf("%s breaks %s off as %d", name, label, o.OrderNum)
+	w.logf("%s orders the abort of %s as %d", name, label, o.OrderNum)
 	w.executeControl(r, o, changes)
 	return nil
 }
 
-// mark sets a place for a snapshot.
+// barrier orders a checkpoint barrier.
 func (w *world) barrier(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.primary == nil {
-		return fmt.Errorf("%w: %s sets a mark", errWorld, name)
+		return fmt.Errorf("%w: %s orders a barrier", errWorld, name)
 	}
 	o, _, changes := r.primary.OrderBarrier(w.tick())
-	w.logf("%s sets a mark as %d", name, o.OrderNum)
+	w.logf("%s orders a barrier as %d", name, o.OrderNum)
 	w.executeControl(r, o, changes)
 	return nil
 }
 
-// learn: the primary's turn has learnt something outside. It alone has that, and sends it to the
-// others.
+// effect orders the result of a side effect and sends it to the backups.
 func (w *world) effect(name, label, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.primary == nil {
-		return fmt.Errorf("%w: %s learns something", errWorld, name)
+		return fmt.Errorf("%w: %s orders an effect result", errWorld, name)
 	}
 	w.now++
 	o, changes := r.primary.OrderEffect(uint64(w.now), nil, 1, w.now)
 	m, _ := r.primary.h.Lookup(o.Message())
 	w.names[o.Message()] = label
-	w.logf("%s learns %s, as %d", name, label, o.OrderNum)
-	if n := len(r.replies); n > 0 { // it is the newest call's turn
+	w.logf("%s orders effect result %s as %d", name, label, o.OrderNum)
+	if n := len(r.replies); n > 0 { // the effect belongs to the latest call
 		r.replies[n-1].orderNum = o.OrderNum
 	}
 	for _, to := range sorted(maps.Keys(w.replicas)) {
@@ -457,7 +454,7 @@ func (w *world) effect(name, label, _ string) error {
 	return nil
 }
 
-// noted: the primary has ordered a note, and executes it.
+// executeControl executes a control entry at the primary and sends a null message if one is due.
 func (w *world) executeControl(r *replica, o OrderInfo, changes Changes) {
 	w.executeOne(r, Ordered{OrderInfo: o})
 	if changes.Push {
@@ -465,17 +462,17 @@ func (w *world) executeControl(r *replica, o OrderInfo, changes Changes) {
 	}
 }
 
-// pull gives a passive backup the state of another replica (R15).
+// pull offers a donor's checkpoint to a passive backup.
 func (w *world) pull(name, donor, _ string) error {
 	r, d := w.replicas[Replica(name)], w.replicas[Replica(donor)]
 	if r == nil || r.dead || r.backup == nil || d == nil || d.dead || d == r {
-		return fmt.Errorf("%w: %s has %s's state", errWorld, name, donor)
+		return fmt.Errorf("%w: %s pulls a checkpoint from %s", errWorld, name, donor)
 	}
 	if k := OrderNum(len(d.executed)); r.backup.AdoptCheckpoint(k, d.history().epochs.newest()) {
 		r.executed = slices.Clone(d.executed)
-		w.logf("%s has the state of %s after %d, and is cut at %d", name, donor, k, r.history().CompactedTo())
+		w.logf("%s adopts the checkpoint of %s at %d, and compacts to %d", name, donor, k, r.history().CompactedTo())
 	} else {
-		w.logf("%s can't use the state of %s after %d", name, donor, k)
+		w.logf("%s cannot adopt the checkpoint of %s at %d", name, donor, k)
 	}
 	return nil
 }

@@ -9,21 +9,18 @@ import (
 	"strings"
 )
 
-// world is a group with its sources, and a network whose every packet waits to be delivered,
-// repeated or lost. It is the runtime that the rules ask for, with all choices left to who drives
-// it: a script reads it beside the patent, a fuzz target drives it from bytes. Every event is a
-// command in words, so that a failing run is a script too.
+// world simulates a group, its clients and a network that can delay, duplicate or lose any packet.
+// Scripts and the fuzzer drive it with text commands, so a failing run can be read as a script.
 type world struct {
 	level string // reflected, direct, stable
 	max   int    // pendingSourceOrderMax
-	// sessions are attached by command only; else each backup hears them all from the beginning of
-	// each epoch on (R11)
+	// detached disables the automatic attachment of all sessions at the start of each epoch.
 	detached bool
 	replicas map[Replica]*replica
 	sources  map[string]*source
 	links    map[string][]packet // "C1>S1"
 	names    map[MessageID]string
-	runs     []Run // what is sealed
+	runs     []Run // indexed by Announcement.Sealed
 	now      int64
 
 	// etcd
@@ -31,9 +28,9 @@ type world struct {
 	primary Replica
 	inSync  map[Replica]bool
 
-	// excused: two faults at once, after which what was accepted may be lost, if it is told.
+	// lossAllowed is set after a second fault. Accepted replies may then be lost, but not silently.
 	lossAllowed bool
-	// oldStored: the store has gone back, and what was stable may be lost, if it is told.
+	// storeRestored is set after an etcd rollback. Even stable entries may then be lost.
 	storeRestored bool
 	output        strings.Builder
 }
@@ -41,27 +38,27 @@ type world struct {
 type replica struct {
 	name     Replica
 	dead     bool
-	passive  bool    // it doesn't execute while it follows
-	backup   *Backup // till it is primary
+	passive  bool    // does not execute while it is a backup
+	backup   *Backup // nil once it is the primary
 	takeover *Takeover
 	primary  *Primary
 	executed []execution // from orderNum 1
 	replies  []pendingReply
-	joining  OrderNum // the turn of the snapshot that a joiner came with
-	sent     int      // what it has told its primaries of whom it hears is numbered, as it is on a stream
+	joining  OrderNum // the order number of a joiner's snapshot
+	sent     int      // numbers the messages of sendToPrimary
 	received map[Replica]int
 	state    []byte  // as of the last check
-	clone    encoded // the same
+	clone    encoded // a copy made at the last check
 }
 
-// execution is what agreement is about (I1).
+// execution is the part of a turn on which all replicas must agree.
 type execution struct {
 	what  string
 	time  int64
 	first Epoch
 }
 
-// owed is a reply that the primary hasn't sent yet.
+// pendingReply is a reply that the primary has not sent yet.
 type pendingReply struct {
 	to       *source
 	id       MessageID
@@ -74,8 +71,8 @@ type source struct {
 	session    Session
 	state      *Source
 	dead       bool
-	sessionErr error // what ended the session
-	at         Epoch // it accepts nothing of an older one (R10: its primary's authority has run out)
+	sessionErr error // the error that ended the session
+	at         Epoch // the primary leases of older epochs have expired
 	calls      []*call
 	reflected  map[Replica]uint64
 	accepted   []accepted
@@ -98,7 +95,7 @@ type packet struct {
 	deliver func() (taken bool)
 }
 
-var errWorld = errors.New("the script is wrong")
+var errWorld = errors.New("invalid script")
 
 func newWorld(level string, maxPending int, replicas []Replica, sources []string, detached bool) *world {
 	w := &world{
@@ -116,7 +113,7 @@ func newWorld(level string, maxPending int, replicas []Replica, sources []string
 			r.backup = must1(NewBackup(must1(NewHistory(0, 0, nil, nil)), 1, 1))
 		}
 	}
-	// Sessions are opened at Stable (R11): everyone holds them before anything else is ordered.
+	// Make the Open entries stable before the script starts.
 	for i, name := range sources {
 		p.Open(Nonce{byte(i + 1)}, uint64(i), nil, w.tick())
 		s := &source{name: name, session: Session(i + 1), state: NewSource(), reflected: map[Replica]uint64{}}
@@ -161,8 +158,7 @@ func (w *world) tick() int64 { w.now++; return w.now }
 
 func (w *world) logf(format string, args ...any) { fmt.Fprintf(&w.output, format+"\n", args...) }
 
-// do runs one command, and returns what happened. An error is either errWorld, or a rule that was
-// broken.
+// do runs one command and returns its output. The error is errWorld or an invariant violation.
 func (w *world) do(command string) (output string, err error) {
 	w.output.Reset()
 	defer func() {
@@ -174,13 +170,14 @@ func (w *world) do(command string) (output string, err error) {
 	on, ok := map[string]func(a, b, c string) error{
 		"call": w.call, "deliver": w.deliver, "repeat": w.repeat, "lose": w.lose, "reply": w.reply, "null": w.null,
 		"push": w.push, "nested": w.nested, "reflect": w.reflect,
-		"ack": w.ack, "fetch": w.fetch, "cut": w.compact, "crash": w.crash, "elect": w.elect, "tell": w.resend, "fix": w.complete,
-		"gate": w.serve, "evict": w.evict, "oldstore": w.oldStore, "giveup": w.timeOut, "reconnect": w.reconnect,
-		"detach": w.detach, "attach": w.attach, "stream": w.stream, "join": w.join, "admit": w.admit,
-		"expire": w.expire, "break": w.abort, "mark": w.barrier, "learn": w.effect, "pull": w.pull, "show": w.show,
+		"ack": w.ack, "fetch": w.fetch, "compact": w.compact, "crash": w.crash, "elect": w.elect, "resend": w.resend,
+		"complete": w.complete, "serve": w.serve, "evict": w.evict, "oldstore": w.oldStore, "timeout": w.timeOut,
+		"reconnect": w.reconnect, "detach": w.detach, "attach": w.attach, "stream": w.stream, "join": w.join,
+		"admit": w.admit, "expire": w.expire, "abort": w.abort, "barrier": w.barrier, "effect": w.effect,
+		"pull": w.pull, "show": w.show,
 	}[words[0]]
 	if !ok {
-		return "", fmt.Errorf("%w: %s?", errWorld, command)
+		return "", fmt.Errorf("%w: unknown command %s", errWorld, command)
 	}
 	if err = on(words[1], words[2], words[3]); err == nil {
 		err = w.check()
@@ -201,7 +198,7 @@ func (w *world) announcements(list []Announcement) string {
 	return strings.Join(words, " ")
 }
 
-// run prints a run as a reader of the patent would: m1=2 m2=3.
+// run formats r as message names with order numbers, such as [m1=2 m2=3].
 func (w *world) run(r Run) string {
 	words := make([]string, len(r.Entries))
 	for i, o := range r.Entries {
@@ -215,7 +212,7 @@ func (w *world) name(o OrderInfo) string {
 	case Open, Expire, Barrier:
 		return o.Kind.String()
 	case Abort:
-		return w.names[o.Message()] + "'s break"
+		return w.names[o.Message()] + "'s abort"
 	}
 	return w.names[o.Message()]
 }
@@ -243,7 +240,7 @@ func (w *world) list(rs []Run) string {
 func (w *world) deliver(link, which, _ string) error { return w.handle(link, which, true) }
 func (w *world) repeat(link, which, _ string) error  { return w.handle(link, which, false) }
 
-// handle delivers the first packet of a link, or the one that is labelled so, or the last.
+// handle delivers a packet of a link, selected by its label or "last". The default is the first.
 func (w *world) handle(link, which string, remove bool) error {
 	i, err := w.find(link, which)
 	if err != nil {
@@ -252,7 +249,8 @@ func (w *world) handle(link, which string, remove bool) error {
 	p := w.links[link][i]
 	_, to, _ := strings.Cut(link, ">")
 	taken := true
-	if r, s := w.replicas[Replica(to)], w.sources[to]; r != nil && r.dead || s != nil && (s.dead || s.sessionErr != nil) {
+	if r, s := w.replicas[Replica(to)], w.sources[to]; r != nil && r.dead || s != nil &&
+		(s.dead || s.sessionErr != nil) {
 		w.logf("%s is gone", to)
 	} else {
 		taken = p.deliver()
@@ -306,7 +304,7 @@ func (w *world) show(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	switch {
 	case r == nil:
-		return fmt.Errorf("%w: %s?", errWorld, name)
+		return fmt.Errorf("%w: unknown process %s", errWorld, name)
 	case r.primary != nil:
 		w.logf("%s: pendingSourceOrder %s; stable %d", name, orNone(w.ordered(r.primary.PendingSourceOrder())),
 			r.primary.Stable())
@@ -321,7 +319,7 @@ func (w *world) show(name, _, _ string) error {
 		for _, k := range sorted(maps.Keys(pending)) {
 			list = append(list, pending[k])
 		}
-		w.logf("%s: pendingDestOrder %s; held up to %d; lacks %s", name, orNone(w.ordered(list)), r.backup.Last(),
+		w.logf("%s: pendingDestOrder %s; held up to %d; missing %s", name, orNone(w.ordered(list)), r.backup.Last(),
 			orNone(w.ids(r.backup.Missing(100))))
 	}
 	return nil

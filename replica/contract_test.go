@@ -21,17 +21,15 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// R7 for unary handlers: what a turn may depend on, and what it may not.
-
-// TestNowAndRandAreTheSameEverywhere: Now and Rand are the same wherever a turn is taken, in the
-// primary that died as in those that took over, and Now never goes back.
+// understudy.Now and Rand return the same values for a call on the failed primary and on its
+// successors, and Now never decreases.
 func TestNowAndRandMatchOnAllReplicas(t *testing.T) {
 	t.Parallel()
 	for _, level := range []understudy.Level{understudy.Reflected, understudy.Direct, understudy.Stable} {
 		t.Run(level.String(), func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				c := newPingCluster(t, func(context.Context, string) error {
+				c := startPings(t, func(context.Context, string) error {
 					time.Sleep(time.Millisecond)
 					return nil
 				}, understudytest.Level(level))
@@ -50,7 +48,7 @@ func TestNowAndRandMatchOnAllReplicas(t *testing.T) {
 				}
 				time.Sleep(10 * time.Millisecond)
 				dead := c.Primary()
-				var took []turnRecord // and a caller has seen it
+				var took []turnRecord // calls whose replies reached the client
 				for _, p := range c.State(dead).(*ping).history() {
 					if _, ok := accepted.Load(p.Value); ok {
 						took = append(took, p)
@@ -66,7 +64,7 @@ func TestNowAndRandMatchOnAllReplicas(t *testing.T) {
 				wantExecutedOnce(t, turns, values...)
 
 				if !slices.IsSortedFunc(turns, func(a, b turnRecord) int { return a.Now.Compare(b.Now) }) {
-					t.Errorf("Now went back: %v", turns)
+					t.Errorf("Now decreased: %v", turns)
 				}
 				rands := map[uint64]bool{}
 				byValue := map[string]turnRecord{}
@@ -74,14 +72,14 @@ func TestNowAndRandMatchOnAllReplicas(t *testing.T) {
 					rands[p.Rand], byValue[p.Value] = true, p
 				}
 				if len(rands) != len(turns) {
-					t.Errorf("%d turns had %d random numbers", len(turns), len(rands))
+					t.Errorf("%d calls drew only %d distinct random numbers", len(turns), len(rands))
 				}
 				if len(took) < 3 {
-					t.Errorf("the primary had taken only %d turns that callers have seen", len(took))
+					t.Errorf("%d calls completed before the kill, want at least 3", len(took))
 				}
 				for _, p := range took {
 					if now := byValue[p.Value]; !equalTurns(now, p) {
-						t.Errorf("the dead primary took %+v, the others %+v", p, now)
+						t.Errorf("old primary recorded %+v, other replicas recorded %+v", p, now)
 					}
 				}
 			})
@@ -89,16 +87,15 @@ func TestNowAndRandMatchOnAllReplicas(t *testing.T) {
 	}
 }
 
-// TestTurnOutlivesItsCaller: a client that cancels in the middle of a turn, or whose deadline
-// passes. The turn has neither cancellation nor deadline, finishes, and is there on every replica,
-// and after a failover.
+// A handler that has started ignores the caller's cancellation and deadline. It completes on every
+// replica, and its effect survives a failover.
 func TestRunningHandlerIgnoresCallerCancellation(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := newPingCluster(t, func(ctx context.Context, value string) error {
+		c := startPings(t, func(ctx context.Context, value string) error {
 			time.Sleep(300 * time.Millisecond)
 			if _, ok := ctx.Deadline(); ok || ctx.Done() != nil || ctx.Err() != nil {
-				t.Errorf("in the turn of %q the context can end: %v", value, ctx.Err())
+				t.Errorf("handler context for %q is cancelable (Err = %v)", value, ctx.Err())
 			}
 			return nil
 		})
@@ -107,7 +104,7 @@ func TestRunningHandlerIgnoresCallerCancellation(t *testing.T) {
 		time.AfterFunc(100*time.Millisecond, cancel)
 		_, err := send(ctx, conn, "cancelled")
 		wantStatus(t, "the call", err, codes.Canceled, "the outcome is unknown")
-		ctx, cancel = context.WithTimeout(t.Context(), 500*time.Millisecond) // its turn begins after 200
+		ctx, cancel = context.WithTimeout(t.Context(), 500*time.Millisecond) // the handler starts after 200 ms
 		defer cancel()
 		_, err = send(ctx, conn, "expired")
 		wantStatus(t, "the call", err, codes.DeadlineExceeded, "the outcome is unknown")
@@ -118,18 +115,18 @@ func TestRunningHandlerIgnoresCallerCancellation(t *testing.T) {
 	})
 }
 
-// TestNoTurnForWhoHasGone: a message whose caller has gone before its turn is never executed,
-// whether it waits for the turn, or for an interceptor, or finds the turn free when it comes.
+// A call is never executed if it is canceled or times out while it waits for another handler or in
+// an interceptor.
 func TestCallCanceledWhileQueuedIsNotExecuted(t *testing.T) {
 	t.Parallel()
 	delay := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 		if p, ok := req.(*testpb.PingRequest); ok && strings.HasPrefix(p.Value, "held up") {
-			time.Sleep(200 * time.Millisecond) // whatever the context says
+			time.Sleep(200 * time.Millisecond) // deliberately ignores ctx
 		}
 		return handler(ctx, req)
 	}
 	synctest.Test(t, func(t *testing.T) {
-		c := newPingCluster(t, func(_ context.Context, value string) error {
+		c := startPings(t, func(_ context.Context, value string) error {
 			if value == "long" {
 				time.Sleep(time.Second)
 			}
@@ -166,16 +163,16 @@ func TestCallCanceledWhileQueuedIsNotExecuted(t *testing.T) {
 	})
 }
 
-// TestPanicInAHandlerIsTheSameErrorEverywhere: Internal on every replica, with one text, and the
-// state as the handler left it.
+// A handler panic yields the same Internal error on every replica, and keeps the state changes made
+// before it.
 func TestHandlerPanicGivesSameErrorOnAllReplicas(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := &replyLoss{value: "lost", kill: true}
-		l.c = newPingCluster(t, func(ctx context.Context, value string) error {
+		l.c = startPings(t, func(ctx context.Context, value string) error {
 			_ = l.hook(ctx, value)
 			if value == "bad" || value == "lost" {
-				panic(fmt.Sprintf("at %p", &value)) // on each replica another text
+				panic(fmt.Sprintf("at %p", &value)) // the panic value differs between replicas
 			}
 			return nil
 		}, understudytest.Level(understudy.Direct))
@@ -183,37 +180,37 @@ func TestHandlerPanicGivesSameErrorOnAllReplicas(t *testing.T) {
 		conn := c.Dial("client")
 		mustSend(t, conn, "first")
 		_, bad := send(t.Context(), conn, "bad")
-		wantStatus(t, "the bad one", bad, codes.Internal, "Ping panicked")
-		_, lost := send(t.Context(), conn, "lost") // from a backup's reply log
-		wantStatus(t, "the lost one", lost, codes.Internal, "Ping panicked")
+		wantStatus(t, "first call", bad, codes.Internal, "Ping panicked")
+		_, lost := send(t.Context(), conn, "lost") // answered from the new primary's reply log
+		wantStatus(t, "retried call", lost, codes.Internal, "Ping panicked")
 		l.dead.Wait()
 		if bad.Error() != lost.Error() {
-			t.Errorf("the first primary said %q, the second one %q", bad, lost)
+			t.Errorf("old primary returned %q, new primary returned %q; want equal errors", bad, lost)
 		}
 		mustSend(t, conn, "last")
 		wantExecutedOnce(t, agreedTurns(t, c, 1, 2), "first", "bad", "lost", "last")
 		if d := c.Replica(c.Primary()).Status().Duplicates; d == 0 {
-			t.Error("the reply didn't come from the log")
+			t.Error("Duplicates = 0, want the retry answered from the reply log")
 		}
 	})
 }
 
-// TestReplyMetadataArrivesFromEveryReplica: what a handler says besides its reply arrives from
-// its first execution, from the reply log, and from another replica's.
+// Headers and trailers reach the caller from the first execution, from the primary's reply log, and
+// from a new primary's reply log.
 func TestReplyMetadataSurvivesRetryAndFailover(t *testing.T) {
 	t.Parallel()
 	for name, l := range map[string]*replyLoss{
-		"at once":             {},
-		"from the reply log":  {value: "said"},
-		"from another's log":  {value: "said", kill: true},
-		"failing, at once":    {},
-		"failing, from a log": {value: "said", kill: true},
+		"first attempt":           {},
+		"from the reply log":      {value: "hello"},
+		"after failover":          {value: "hello", kill: true},
+		"failing, first attempt":  {},
+		"failing, after failover": {value: "hello", kill: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				*l = replyLoss{value: l.value, kill: l.kill}
-				l.c = newPingCluster(t, func(ctx context.Context, value string) error {
+				l.c = startPings(t, func(ctx context.Context, value string) error {
 					if err := grpc.SetHeader(ctx, metadata.Pairs("first", value, "bytes-bin", "\x00\xff")); err != nil {
 						t.Errorf("SetHeader: %v", err)
 					}
@@ -225,7 +222,7 @@ func TestReplyMetadataSurvivesRetryAndFailover(t *testing.T) {
 						t.Errorf("SetTrailer: %v", err)
 					}
 					if m, ok := grpc.Method(ctx); !ok || m == "" {
-						t.Error("no method")
+						t.Error("grpc.Method returned no method name")
 					}
 					return l.hook(ctx, value)
 				}, understudytest.Level(understudy.Direct))
@@ -235,36 +232,37 @@ func TestReplyMetadataSurvivesRetryAndFailover(t *testing.T) {
 				var header, trailer metadata.MD
 				if strings.HasPrefix(name, "failing") {
 					_, err := testpb.NewTestServiceClient(conn).PingError(t.Context(),
-						&testpb.PingErrorRequest{Value: "said",
+						&testpb.PingErrorRequest{Value: "hello",
 							ErrorCodeReturned: uint32(codes.AlreadyExists)}, grpc.Header(&header),
 						grpc.Trailer(&trailer))
 					checkPingError(t, err)
 				} else if resp, err := send(
-					t.Context(), conn, "said", grpc.Header(&header), grpc.Trailer(&trailer),
-				); err != nil || resp.GetValue() != "said" || resp.GetCounter() != 2 {
+					t.Context(), conn, "hello", grpc.Header(&header), grpc.Trailer(&trailer),
+				); err != nil || resp.GetValue() != "hello" || resp.GetCounter() != 2 {
 					t.Errorf("got %v, %v", resp, err)
 				}
 				l.dead.Wait()
-				if got := header.Get("first"); !slices.Equal(got, []string{"said", "and second"}) {
-					t.Errorf("header: %q", got)
+				if got := header.Get("first"); !slices.Equal(got, []string{"hello", "and second"}) {
+					t.Errorf("unexpected header %q", got)
 				}
 				if got := header.Get("bytes-bin"); !slices.Equal(got, []string{"\x00\xff"}) {
-					t.Errorf("binary header: %q", got)
+					t.Errorf("unexpected binary header %q", got)
 				}
-				if got := trailer.Get("last"); len(got) != 2 || got[0] != "said" {
-					t.Errorf("trailer: %q", got)
+				if got := trailer.Get("last"); len(got) != 2 || got[0] != "hello" {
+					t.Errorf("unexpected trailer %q", got)
 				}
 				if (c.Replica(c.Primary()).Status().Duplicates > 0) != (l.value != "") {
-					t.Errorf("it came from the wrong place: %+v", c.Replica(c.Primary()).Status())
+					t.Errorf("want Duplicates > 0 only if a reply was dropped; status: %+v",
+						c.Replica(c.Primary()).Status())
 				}
-				wantExecutedOnce(t, agreedTurns(t, c, 1, 2), "first", "said")
+				wantExecutedOnce(t, agreedTurns(t, c, 1, 2), "first", "hello")
 			})
 		})
 	}
 }
 
-// TestReplyComesFromASnapshot: the reply to a call is lost, and with it, one after the other, every
-// replica that has executed the call. Who leads then has its reply log from a snapshot.
+// A reply is dropped, and then every replica that executed the call is replaced. The retry must be
+// answered from a reply log that was transferred in a snapshot.
 func TestReplyLogSurvivesStateTransfer(t *testing.T) {
 	t.Parallel()
 	for _, failing := range []bool{false, true} {
@@ -272,9 +270,9 @@ func TestReplyLogSurvivesStateTransfer(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				var c *understudytest.Cluster
-				var executing sync.Once // by the primary
-				c = newPingCluster(t, func(ctx context.Context, value string) error {
-					if value == "said" {
+				var executing sync.Once // only the first execution, on the primary
+				c = startPings(t, func(ctx context.Context, value string) error {
+					if value == "hello" {
 						executing.Do(func() { c.Network().Partition(simnet.Link{From: "replica0", To: "client"}) })
 					}
 					_ = grpc.SetTrailer(ctx, metadata.Pairs("last", value))
@@ -287,13 +285,13 @@ func TestReplyLogSurvivesStateTransfer(t *testing.T) {
 				call.Go(func() {
 					if failing {
 						_, err := testpb.NewTestServiceClient(conn).PingError(t.Context(),
-							&testpb.PingErrorRequest{Value: "said",
+							&testpb.PingErrorRequest{Value: "hello",
 								ErrorCodeReturned: uint32(codes.AlreadyExists)}, grpc.Header(&header),
 							grpc.Trailer(&trailer))
 						checkPingError(t, err)
 					} else if resp, err := send(
-						t.Context(), conn, "said", grpc.Header(&header), grpc.Trailer(&trailer),
-					); err != nil || resp.GetValue() != "said" || resp.GetCounter() != 2 {
+						t.Context(), conn, "hello", grpc.Header(&header), grpc.Trailer(&trailer),
+					); err != nil || resp.GetValue() != "hello" || resp.GetCounter() != 2 {
 						t.Errorf("got %v, %v", resp, err)
 					}
 				})
@@ -307,20 +305,19 @@ func TestReplyLogSurvivesStateTransfer(t *testing.T) {
 				c.Network().Heal(simnet.Link{From: "replica0", To: "client"})
 				call.Wait()
 				if got := append(header.Get("first"), trailer.Get("last")...); !slices.Equal(got,
-					[]string{"said", "said"}) {
-					t.Errorf("header and trailer: %q", got)
+					[]string{"hello", "hello"}) {
+					t.Errorf("unexpected header and trailer %q", got)
 				}
 				if got := header.Get("bytes-bin"); !slices.Equal(got, []string{"\x00\xff"}) {
-					t.Errorf("binary header: %q", got)
+					t.Errorf("unexpected binary header %q", got)
 				}
-				wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first", "said")
+				wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first", "hello")
 			})
 		})
 	}
 }
 
-// TestErrorsOfHandlersAreAsInPlainGRPC: errors that aren't gRPC's become what they do without
-// us, and are the same from the log.
+// Handler errors are converted to statuses as in plain gRPC, also when served from the reply log.
 func TestHandlerErrorsMatchPlainGRPC(t *testing.T) {
 	t.Parallel()
 	failures := map[string]error{
@@ -338,7 +335,7 @@ func TestHandlerErrorsMatchPlainGRPC(t *testing.T) {
 		"exhausted": codes.ResourceExhausted, "aborted": codes.Aborted, "unknown 99": 99, "lost": codes.DataLoss}
 	synctest.Test(t, func(t *testing.T) {
 		l := &replyLoss{value: "lost", kill: true}
-		l.c = newPingCluster(t, func(ctx context.Context, value string) error {
+		l.c = startPings(t, func(ctx context.Context, value string) error {
 			_ = l.hook(ctx, value)
 			return failures[value]
 		}, understudytest.Level(understudy.Direct))
@@ -355,7 +352,7 @@ func TestHandlerErrorsMatchPlainGRPC(t *testing.T) {
 			wantStatus(t, "the call", err, want[v])
 			if text := status.Convert(err).Message(); text != failures[v].Error() &&
 				text != status.Convert(failures[v]).Message() {
-				t.Errorf("%s: %q", v, text)
+				t.Errorf("%s: status message %q differs from the handler's error", v, text)
 			}
 		}
 		l.dead.Wait()

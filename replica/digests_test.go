@@ -15,7 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// anyOrder answers as its maps come.
+// mapOrderError fails the request "keys" with a message that depends on map iteration order.
 func mapOrderError(_ context.Context, value string) error {
 	if value != "keys" {
 		return nil
@@ -31,24 +31,24 @@ func mapOrderError(_ context.Context, value string) error {
 	return errors.New(fmt.Sprint(all))
 }
 
-// A service that answers by the order of a map differs from replica to replica: the log names the
-// method and the turn, and the backups stay in sync, because their state is equal.
+// If a reply depends on map order, the backups log the method and entry. They stay in-sync, because
+// their state matches the primary's.
 func TestMismatchNamesMethodAndEntry(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var log logBuffer
-		c := newPingCluster(t, mapOrderError, understudytest.Logger(slog.New(slog.NewTextHandler(&log, nil))))
+		c := startPings(t, mapOrderError, understudytest.Logger(slog.New(slog.NewTextHandler(&log, nil))))
 		conn := c.Dial("client")
 		mustSend(t, conn, "first")
 		before := c.View().InSync
 		if _, err := send(t.Context(), conn, "keys"); err == nil {
-			t.Error("it has no error")
+			t.Error("call succeeded, want an error")
 		}
 		time.Sleep(time.Second)
 		c.AwaitInSync(3)
 		for i := range 3 {
 			if n := c.Replica(i).Status().Mismatches; n != uint64(min(i, 1)) {
-				t.Errorf("replica %d has found %d differences", i, n)
+				t.Errorf("replica %d: Mismatches = %d, want 0 on the primary and 1 on backups", i, n)
 			}
 		}
 		for _, m := range before[1:] {
@@ -56,21 +56,22 @@ func TestMismatchNamesMethodAndEntry(t *testing.T) {
 				t.Errorf("%v was evicted", m)
 			}
 		}
-		if got := log.grep("level=WARN", "a turn has said something else", "/testing.testpb.v1.TestService/Ping",
-			"orderNum=3 ", `differs="status or metadata"`, "anotherBuild=false"); len(got) != 2 {
-			t.Errorf("the log has %q", got)
+		if got := log.grep("level=WARN", "handler output differs", "/testing.testpb.v1.TestService/Ping",
+			"order_num=3 ", `mismatch="status or metadata"`, "different_build=false"); len(got) != 2 {
+			t.Errorf("mismatch warnings = %q, want one per backup", got)
 		}
 		mustSend(t, conn, "last")
 		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first", "keys", "last")
 	})
 }
 
-// Another build of the service may write a text otherwise: that is named, and nobody leaves.
+// A different build may word an error differently. The mismatch is logged, but no backup is
+// evicted.
 func TestOtherBuildMayDifferInErrorText(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var log logBuffer
-		c := newPingCluster(t, mapOrderError, understudytest.Logger(slog.New(slog.NewTextHandler(&log, nil))),
+		c := startPings(t, mapOrderError, understudytest.Logger(slog.New(slog.NewTextHandler(&log, nil))),
 			understudytest.EachReplica(func(host string) []replica.Option {
 				return []replica.Option{replica.WithBuild(uint64(len(host)) + uint64(host[len(host)-1]))}
 			}))
@@ -80,28 +81,28 @@ func TestOtherBuildMayDifferInErrorText(t *testing.T) {
 			time.Sleep(2 * time.Second)
 		}
 		if after := fmt.Sprint(c.View().InSync); after != before {
-			t.Errorf("in-sync were %s, and are %s", before, after)
+			t.Errorf("in-sync set changed from %s to %s", before, after)
 		}
 		for i := range 3 {
 			if n := c.Replica(i).Status().Mismatches; n != uint64(min(i, 1)*3) {
-				t.Errorf("replica %d has found %d differences", i, n)
+				t.Errorf("replica %d: Mismatches = %d, want 0 on the primary and 3 on backups", i, n)
 			}
 		}
 		if d := c.Replica(1).Status().FirstMismatch; d == nil || d.OrderNum != 2 || d.Detail != "status or metadata" ||
 			d.Method != "/testing.testpb.v1.TestService/Ping" {
-			t.Errorf("the first difference is %+v", d)
+			t.Errorf("FirstMismatch = %+v, want the status of Ping at entry 2", d)
 		}
-		if got := log.grep("level=ERROR", "a turn has said something else", "anotherBuild=true"); len(got) != 6 {
-			t.Errorf("the log has %d lines: %s", len(got), strings.Join(got, ""))
+		if got := log.grep("level=ERROR", "handler output differs", "different_build=true"); len(got) != 6 {
+			t.Errorf("got %d mismatch log lines, want 6: %s", len(got), strings.Join(got, ""))
 		}
-		// Whoever leads next differs from the others by what was said before, and that is no news.
+		// The earlier mismatches must not disrupt the group after a failover.
 		c.Kill(0)
 		mustSend(t, conn, "last")
 		time.Sleep(time.Second)
 	})
 }
 
-// with are the lines that have all the words.
+// grep returns the log lines that contain all of the substrings.
 func (l *logBuffer) grep(substr ...string) (found []string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -1,21 +1,23 @@
-// Package replica makes one process a replica of a group. When the primary dies, a backup goes on:
-// it holds every call whose reply a caller has seen, or is told of it by the callers' processes. It
-// executes these calls in the same order, and takes new ones.
+// Package replica runs a gRPC service as one replica of a group. If the primary fails, a backup
+// takes over. It obtains every call whose reply a caller has seen, from its own log or from the
+// clients, executes those calls in the same order, and then serves new ones.
 //
-// What the user writes:
+// A server needs four lines:
 //
-//	r, err := replica.Join(ctx, "etcd://127.0.0.1:2379/greeter", replica.State(greeter))
+//	r, err := replica.New(ctx, "etcd://127.0.0.1:2379/greeter", replica.State(greeter))
 //	s := grpc.NewServer(interceptor.ServerOptions(r)...)
 //	greeterpb.RegisterGreeterServer(r.Registrar(s), greeter)
 //	err = r.Serve(ctx, s, lis)
 //
-// where greeter's handlers keep the determinism contract of package understudy, which has rules for
-// streaming methods, too; and greeter can write and read its state. docs/guarantees.md says what is
-// promised, and what isn't.
+// The service must implement [Snapshotter], and its handlers must be deterministic, as described in
+// package understudy. See docs/concepts/guarantees.md for the guarantees and their limits.
+//
+// Handlers run one at a time, in turns. A turn executes one log entry, such as a unary call or a
+// stream message. A replica is in-sync if it is up to date and therefore eligible for election.
 //
 // # Lifecycle
 //
-// [Join] validates the options and sends nothing. [Replica.Serve] registers the replica in etcd,
+// [New] validates the options and sends nothing. [Replica.Serve] registers the replica in etcd,
 // then joins or creates the group. [Replica.Ready] waits until the replica is in-sync, and
 // [Replica.Status] reports its role and progress. [Replica.Stop] shuts it down; a primary first
 // hands over to a backup, as [Replica.Handover] does.

@@ -6,8 +6,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/node"
 )
 
-// ErrLastInSync is Stop's error when the replica was the last one in-sync, without a journal: the
-// group's state, which is in memory, is gone with it, and the group is down.
+// ErrLastInSync is returned by [Replica.Stop] if the replica was the last in-sync one and had no
+// journal. The group's state is then lost, and the group is down.
 var ErrLastInSync = node.ErrLastInSync
 
 // MismatchError is returned by [Replica.Serve] if the replica's configuration is incompatible with

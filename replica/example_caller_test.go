@@ -18,7 +18,7 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// diary belongs to ada: nobody else may write.
+// diary is a service that only the user ada may call.
 type diary struct {
 	testpb.UnimplementedTestServiceServer
 }
@@ -31,8 +31,8 @@ func (diary) Ping(ctx context.Context, _ *testpb.PingRequest) (*testpb.PingRespo
 	return &testpb.PingResponse{Value: "written"}, nil
 }
 
-// isWhoTheySay refuses callers whose x-user isn't who they have proved to be. It runs once, where a
-// call arrives. With mutual TLS the proof is in the peer's certificate; here it is a token.
+// verifyUser rejects calls whose x-user does not match their token. It runs only on the primary.
+// With mutual TLS it would check the peer certificate instead.
 func verifyUser(
 	ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
@@ -40,13 +40,13 @@ func verifyUser(
 	user := metadata.ValueFromIncomingContext(ctx, "x-user")
 	token := metadata.ValueFromIncomingContext(ctx, "authorization")
 	if len(user) != 1 || len(token) != 1 || tokens[token[0]] != user[0] {
-		return nil, status.Errorf(codes.Unauthenticated, "you aren't %v", user)
+		return nil, status.Errorf(codes.Unauthenticated, "token does not belong to %v", user)
 	}
 	return handler(ctx, req)
 }
 
-// Handlers on all replicas authorise by who calls. What they read is the caller's word, so an
-// interceptor of the server compares it with who the caller has proved to be.
+// The handler authorizes calls by their x-user metadata. Clients can set any value, so a server
+// interceptor authenticates it first.
 func ExampleWithIncomingMetadata() {
 	ctx, stop := context.WithCancel(context.Background())
 	defer stop()

@@ -15,9 +15,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// A replica that answers probes on a port of their own, which needs no certificate, and a process
-// that waits until it is ready. (The election is in memory; with etcd, replica.Store goes, and the
-// target is etcd://127.0.0.1:2379/journal.)
+// This example serves readiness probes on a separate plaintext port. To use etcd, omit WithElection
+// and use the target etcd://127.0.0.1:2379/journal.
 func ExampleWithHealthServer() {
 	ctx := context.Background()
 	statuses := health.NewServer()
@@ -29,7 +28,7 @@ func ExampleWithHealthServer() {
 		return
 	}
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)
-	r.Registrar(s).RegisterService(&recorderDesc, state) // generated: pb.RegisterJournalServer(r.Registrar(s), state)
+	r.Registrar(s).RegisterService(&recorderDesc, state) // usually done by a generated Register function
 
 	probes := grpc.NewServer()
 	healthpb.RegisterHealthServer(probes, statuses)

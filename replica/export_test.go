@@ -1,14 +1,14 @@
 package replica
 
-// Sessions is how many sessions this replica knows.
+// Sessions returns the number of open sessions.
 func (r *Replica) Sessions() int {
 	return r.node.Status().Sessions
 }
 
-// Waiting is how many streams wait for their sessions.
+// Waiting returns the number of client streams that are waiting for their session to open.
 func (r *Replica) Waiting() int {
 	return r.node.Status().Waiting
 }
 
-// Build is which program the replica runs, for a test that has only one.
+// WithBuild overrides the build ID, so that one test binary can simulate several builds.
 func WithBuild(b uint64) Option { return func(c *config) { c.Build = b } }

@@ -21,10 +21,8 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// Handlers and interceptors that end in other ways than by returning.
-
-// TestHandlerThatExitsIsTheSameErrorEverywhere: a handler that ends its goroutine, as testing's
-// FailNow does, is the same error from each replica, at once, and holds nobody up.
+// A handler that calls runtime.Goexit, as t.FailNow does, fails promptly with the same error on
+// every replica, and does not block other calls.
 func TestHandlerGoexitGivesSameErrorOnAllReplicas(t *testing.T) {
 	t.Parallel()
 	for _, level := range []understudy.Level{understudy.Reflected, understudy.Stable} {
@@ -32,7 +30,7 @@ func TestHandlerGoexitGivesSameErrorOnAllReplicas(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				l := &replyLoss{value: "lost", kill: true}
-				l.c = newPingCluster(t, func(ctx context.Context, value string) error {
+				l.c = startPings(t, func(ctx context.Context, value string) error {
 					_ = l.hook(ctx, value)
 					if value != "first" && value != "innocent" {
 						runtime.Goexit()
@@ -44,16 +42,16 @@ func TestHandlerGoexitGivesSameErrorOnAllReplicas(t *testing.T) {
 				mustSend(t, other, "first")
 				start := time.Now()
 				_, bad := send(t.Context(), conn, "bad")
-				wantStatus(t, "the bad one", bad, codes.Internal, "Ping has ended its goroutine")
+				wantStatus(t, "first call", bad, codes.Internal, "Ping called runtime.Goexit")
 				if took := time.Since(start); took > time.Second {
-					t.Errorf("its caller was told after %v", took)
+					t.Errorf("call failed after %v, want at most 1s", took)
 				}
 				mustSend(t, other, "innocent")
 				wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first", "bad", "innocent")
-				_, lost := send(t.Context(), conn, "lost") // from a backup's reply log, or its execution
+				_, lost := send(t.Context(), conn, "lost") // answered by the new primary
 				l.dead.Wait()
 				if lost == nil || bad.Error() != lost.Error() {
-					t.Errorf("the first primary said %q, the second one %q", bad, lost)
+					t.Errorf("old primary returned %q, new primary returned %q; want equal errors", bad, lost)
 				}
 				wantExecutedOnce(t, agreedTurns(t, c, 1, 2), "first", "bad", "innocent", "lost")
 			})
@@ -61,11 +59,10 @@ func TestHandlerGoexitGivesSameErrorOnAllReplicas(t *testing.T) {
 	}
 }
 
-// TestABackupExecutesOnThroughHandlersThatExit: those of one batch that a backup executes.
 func TestBackupContinuesBatchAfterHandlerGoexit(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := newPingCluster(t, func(_ context.Context, value string) error {
+		c := startPings(t, func(_ context.Context, value string) error {
 			if strings.HasSuffix(value, "0") || strings.HasSuffix(value, "1") {
 				runtime.Goexit()
 			}
@@ -88,15 +85,15 @@ func TestBackupContinuesBatchAfterHandlerGoexit(t *testing.T) {
 	})
 }
 
-// TestInterceptorThatExitsIsAnError: an interceptor of the server's ends the RPC's goroutine.
-// Before the turn the call isn't executed, after it the handler's reply is the one.
+// If a server interceptor calls runtime.Goexit before the handler, the call fails without being
+// executed. If it does so afterwards, the caller gets the handler's reply.
 func TestServerInterceptorGoexit(t *testing.T) {
 	t.Parallel()
-	early := interceptValue("bad", func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
+	early := onValue("bad", func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
 		runtime.Goexit()
 		return nil, nil
 	})
-	late := interceptValue("bad",
+	late := onValue("bad",
 		func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 			_, _ = handler(ctx, req)
 			runtime.Goexit()
@@ -105,21 +102,21 @@ func TestServerInterceptorGoexit(t *testing.T) {
 	for name, tt := range map[string]struct {
 		exits    grpc.UnaryServerInterceptor
 		executed bool
-	}{"before the turn": {early, false}, "after the turn": {late, true}} {
+	}{"before the handler": {early, false}, "after the handler": {late, true}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				c := newPingCluster(t, nil, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(tt.exits)))
+				c := startPings(t, nil, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(tt.exits)))
 				conn := c.Dial("client")
 				resp, err := send(t.Context(), conn, "bad")
 				values := []string{"good"}
 				if tt.executed {
 					values = append(values, "bad")
 					if err != nil || resp.GetValue() != "bad" {
-						t.Errorf("executed, and told: %v, %v", resp, err)
+						t.Errorf("got %v, %v; want the handler's reply", resp, err)
 					}
 				} else {
-					wantStatus(t, "the call", err, codes.Internal, "has ended its goroutine")
+					wantStatus(t, "the call", err, codes.Internal, "called runtime.Goexit")
 				}
 				mustSend(t, conn, "good")
 				wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), values...)
@@ -128,12 +125,11 @@ func TestServerInterceptorGoexit(t *testing.T) {
 	}
 }
 
-// TestPanicIsLoggedWithItsStack: who reads the log finds the line.
 func TestPanicIsLoggedWithItsStack(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		logged := &logBuffer{}
-		c := newPingCluster(t, func(_ context.Context, value string) error {
+		c := startPings(t, func(_ context.Context, value string) error {
 			if value == "bad" {
 				panicInHandler()
 			}
@@ -142,9 +138,9 @@ func TestPanicIsLoggedWithItsStack(t *testing.T) {
 		_, err := send(t.Context(), c.Dial("client"), "bad")
 		wantStatus(t, "the call", err, codes.Internal, "Ping panicked")
 		synctest.Wait()
-		for _, substr := range []string{"Ping", "no such thing", "thePanic", "handlers_test.go"} {
+		for _, substr := range []string{"Ping", "no such thing", "panicInHandler", "handlers_test.go"} {
 			if !logged.contains(substr) {
-				t.Errorf("the log doesn't mention %q", substr)
+				t.Errorf("log does not contain %q", substr)
 			}
 		}
 	})
@@ -152,8 +148,7 @@ func TestPanicIsLoggedWithItsStack(t *testing.T) {
 
 func panicInHandler() { panic("no such thing") }
 
-// TestANilReplyIsAnEmptyMessage: a handler that returns neither a reply nor an error has said
-// what gRPC sends then, an empty message.
+// As in plain gRPC, a handler that returns (nil, nil) sends an empty message.
 func TestNilReplyIsSentAsEmptyMessage(t *testing.T) {
 	t.Parallel()
 	for name, reply := range map[string]any{"typed": (*wrapperspb.StringValue)(nil), "untyped": nil} {
@@ -195,7 +190,7 @@ func TestNilReplyIsSentAsEmptyMessage(t *testing.T) {
 	}
 }
 
-// nothing is a service's state that has nothing.
+// noState is a Snapshotter with an empty state.
 type noState struct{}
 
 func (noState) Snapshot() (func(io.Writer) error, error) {
@@ -203,12 +198,12 @@ func (noState) Snapshot() (func(io.Writer) error, error) {
 }
 func (noState) Restore(io.Reader) error { return nil }
 
-// TestAuthenticateSessionThatPanicsRefuses: a hook that panics, or ends its goroutine, refuses,
-// and the process lives; one that blocks holds up nobody else.
+// A session auth hook that panics or calls runtime.Goexit rejects the session without crashing the
+// process.
 func TestSessionAuthPanicRejectsSession(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := newPingCluster(t, nil, understudytest.ReplicaOptions(replica.WithSessionAuth(func(ctx context.Context) error {
+		c := startPings(t, nil, understudytest.ReplicaOptions(replica.WithSessionAuth(func(ctx context.Context) error {
 			_, err := checkToken(ctx)
 			switch {
 			case err == nil:
@@ -225,17 +220,17 @@ func TestSessionAuthPanicRejectsSession(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 			_, err := send(ctx, conn, "bad")
 			cancel()
-			wantStatus(t, "the call", err, codes.DeadlineExceeded, "nothing was sent", "AuthenticateSession has panicked")
+			wantStatus(t, "the call", err, codes.DeadlineExceeded, "nothing was sent",
+				"WithSessionAuth function panicked")
 			if strings.Contains(err.Error(), "secret") {
-				t.Errorf("the caller is told what was panicked with: %v", err)
+				t.Errorf("error leaks the panic value to the client: %v", err)
 			}
 		}
 		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first")
 	})
 }
 
-// TestOnFailoverThatPanicsHarmsNobody: a hook that blocks, or panics, holds up neither calls nor
-// the replica's end.
+// A failover hook that blocks or panics delays neither calls nor shutdown.
 func TestFailoverHookMayBlockOrPanic(t *testing.T) {
 	t.Parallel()
 	for name, hook := range map[string]func(chan struct{}){
@@ -247,8 +242,8 @@ func TestFailoverHookMayBlockOrPanic(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				over := make(chan struct{})
-				t.Cleanup(func() { close(over) }) // after the cluster's, which stops the replicas
-				c := newPingCluster(t, nil, understudytest.ReplicaOptions(replica.WithFailoverHook(func(replica.Failover) {
+				t.Cleanup(func() { close(over) }) // runs after the cluster's cleanup has stopped the replicas
+				c := startPings(t, nil, understudytest.ReplicaOptions(replica.WithFailoverHook(func(replica.Failover) {
 					hook(over)
 				})))
 				conn := c.Dial("client")

@@ -15,8 +15,8 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// withholds makes a call of the hostile client, whose frames no backup gets, while it goes on to
-// send an old one.
+// writeWithholdingFrames sends a call to the primary only, while flooding the backups with an
+// unrelated request frame.
 func (env *hostileEnv) writeWithholdingFrames(seqNum uint64, streams []stream) {
 	env.t.Helper()
 	ctx, stop := context.WithCancel(env.t.Context())
@@ -24,7 +24,8 @@ func (env *hostileEnv) writeWithholdingFrames(seqNum uint64, streams []stream) {
 	for _, st := range streams {
 		junk.Go(func() {
 			for ctx.Err() == nil {
-				_ = st.Send(&pb.AttachRequest{Frames: []*pb.Frame{{Group: env.group, Session: env.session, SeqNum: 1 << 40,
+				_ = st.Send(&pb.AttachRequest{Frames: []*pb.Frame{{Group: env.group, Session: env.session,
+					SeqNum:      1 << 40,
 					Outstanding: 1 << 40, Method: write, Message: []byte("x")}}})
 				time.Sleep(5 * time.Millisecond)
 			}
@@ -35,7 +36,7 @@ func (env *hostileEnv) writeWithholdingFrames(seqNum uint64, streams []stream) {
 	env.mustWrite(seqNum, fmt.Sprint("withheld ", seqNum))
 }
 
-// attacks opens the hostile client's streams to the backups, which hear it.
+// attachToBackups connects the hostile client to both backups and waits until the primary knows.
 func (env *hostileEnv) attachToBackups() (streams []stream) {
 	env.t.Helper()
 	for i := 1; i < 3; i++ {
@@ -49,8 +50,8 @@ func (env *hostileEnv) attachToBackups() (streams []stream) {
 	return streams
 }
 
-// A client that withholds its frames from the backups, and sends others, makes nobody else's calls
-// at Stable wait but for a few times.
+// At Stable, a client that withholds its requests from the backups delays at most a few calls of
+// other clients.
 func TestWithheldFramesRarelyDelayOtherClients(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -60,7 +61,7 @@ func TestWithheldFramesRarelyDelayOtherClients(t *testing.T) {
 		for q := range uint64(20) {
 			var hostile sync.WaitGroup
 			hostile.Go(func() { s.writeWithholdingFrames(q+1, streams) })
-			time.Sleep(time.Millisecond) // it is ordered
+			time.Sleep(time.Millisecond) // let the primary order the hostile call
 			start := time.Now()
 			if err := s.good.Invoke(t.Context(), write, wrapperspb.String("good"),
 				new(wrapperspb.Int64Value)); err != nil {
@@ -69,19 +70,20 @@ func TestWithheldFramesRarelyDelayOtherClients(t *testing.T) {
 			if took := time.Since(start); took > 5*time.Millisecond {
 				slow++
 				if took > 50*time.Millisecond {
-					t.Errorf("a good call took %v", took)
+					t.Errorf("well-behaved call took %v, want at most 50ms", took)
 				}
 			}
 			hostile.Wait()
 			s.wrote = append(s.wrote, "good")
 		}
 		if slow == 0 || slow > 3 {
-			t.Errorf("%d of 20 good calls waited", slow)
+			t.Errorf("%d of 20 well-behaved calls were delayed, want 1 to 3", slow)
 		}
 	})
 }
 
-// Nor does it make anybody lose a reply in a crash of the primary.
+// A client that withholds its requests from the backups cannot make a failover lose the
+// acknowledged calls of other clients.
 func TestWithheldFramesCauseNoDataLoss(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -89,7 +91,7 @@ func TestWithheldFramesCauseNoDataLoss(t *testing.T) {
 		streams := s.attachToBackups()
 		for q := range uint64(3) {
 			s.writeWithholdingFrames(q+1, streams)
-			time.Sleep(200 * time.Millisecond) // it is announced, and fetched
+			time.Sleep(200 * time.Millisecond) // let the backups fetch the request from the primary
 		}
 		s.writeWithholdingFrames(4, streams)
 		n := new(wrapperspb.Int64Value)

@@ -18,8 +18,8 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// TestHostileHeadersAreRefused: headers that can't be, to the primary and to a backup. Each is
-// refused with what is wrong, nothing is executed, nobody is deposed.
+// Both the primary and the backups reject invalid protocol headers with a specific error, without
+// executing the call or changing roles.
 func TestInvalidHeadersAreRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -49,30 +49,30 @@ func TestInvalidHeadersAreRejected(t *testing.T) {
 			refusal pb.RejectReason
 		}
 		malformed := []hostile{
-			{"garbage", []string{"\xff\xff\xff"}, codes.InvalidArgument, "the header is malformed", 0},
+			{"garbage", []string{"\xff\xff\xff"}, codes.InvalidArgument, "malformed header", 0},
 			{"empty", []string{""}, codes.InvalidArgument, "needs a session", 0},
-			{"a length beyond its end", []string{good + "\x3a\xff\xff\xff\xff\x0f"}, codes.InvalidArgument, "malformed",
+			{"length exceeds header", []string{good + "\x3a\xff\xff\xff\xff\x0f"}, codes.InvalidArgument, "malformed",
 				0},
 			{"oversized", []string{good + marshal(func(h *pb.Header) {
 				h.SourceOrderInfo = []*pb.Run{{Sealed: make([]byte, 9<<10)}}
-			})}, codes.InvalidArgument, "at most 8192 are read", 0},
-			{"twice", []string{good, good}, codes.InvalidArgument, "2 headers", 0},
+			})}, codes.InvalidArgument, "exceeds the limit of 8192", 0},
+			{"two headers", []string{good, good}, codes.InvalidArgument, "got 2 values", 0},
 			{"no session", []string{marshal(func(h *pb.Header) {
 				h.Session = 0
 			})}, codes.InvalidArgument, "needs a session", 0},
 			{"no seqNum", []string{marshal(func(h *pb.Header) {
 				h.SeqNum = 0
-			})}, codes.InvalidArgument, "seqNum 0 can't have 1 outstanding", 0},
-			{"as if read-only", []string{marshal(func(h *pb.Header) {
+			})}, codes.InvalidArgument, "seqNum 0 cannot have 1 outstanding", 0},
+			{"write marked read-only", []string{marshal(func(h *pb.Header) {
 				h.SeqNum, h.Outstanding = 0, 0
-			})}, codes.InvalidArgument, "that isn't read-only", 0},
-			{"no mark", []string{marshal(func(h *pb.Header) {
+			})}, codes.InvalidArgument, "is not read-only", 0},
+			{"zero outstanding", []string{marshal(func(h *pb.Header) {
 				h.Outstanding = 0
-			})}, codes.InvalidArgument, "can't have 0 outstanding", 0},
-			{"a mark below 0", []string{marshal(func(h *pb.Header) {
+			})}, codes.InvalidArgument, "cannot have 0 outstanding", 0},
+			{"outstanding above seqNum", []string{marshal(func(h *pb.Header) {
 				h.Outstanding = 2
-			})}, codes.InvalidArgument, "can't have 2 outstanding", 0},
-			{"a mark far below 0", []string{marshal(func(h *pb.Header) {
+			})}, codes.InvalidArgument, "cannot have 2 outstanding", 0},
+			{"maximum outstanding", []string{marshal(func(h *pb.Header) {
 				h.Outstanding = math.MaxUint64
 			})}, codes.InvalidArgument, "outstanding", 0},
 			{"an unknown level", []string{marshal(func(h *pb.Header) {
@@ -85,41 +85,42 @@ func TestInvalidHeadersAreRejected(t *testing.T) {
 		tokenless := marshal(func(h *pb.Header) { h.Token = 0 })
 		for n := range len(good) {
 			if n == len(tokenless) {
-				continue // a header that is well formed
+				continue // this truncation is a valid header
 			}
 			malformed = append(malformed,
 				hostile{fmt.Sprint("truncated at ", n), []string{good[:n]}, codes.InvalidArgument, "understudy: ", 0})
 		}
-		const notPrimary, unknown = pb.RejectReason_REJECT_REASON_NOT_PRIMARY, pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION
+		const notPrimary, unknown = pb.RejectReason_REJECT_REASON_NOT_PRIMARY,
+			pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION
 		atPrimary := []hostile{
 			{"no epoch", []string{marshal(func(h *pb.Header) {
 				h.DestEpoch = 0
-			})}, codes.Unavailable, "isn't the primary", notPrimary},
+			})}, codes.Unavailable, "is not the primary", notPrimary},
 			{"an older epoch", []string{marshal(func(h *pb.Header) {
 				h.DestEpoch--
-			})}, codes.Unavailable, "isn't the primary", notPrimary},
+			})}, codes.Unavailable, "is not the primary", notPrimary},
 			{"a newer epoch", []string{marshal(func(h *pb.Header) {
 				h.DestEpoch++
-			})}, codes.Unavailable, "isn't the primary", notPrimary},
-			{"the last epoch", []string{marshal(func(h *pb.Header) {
+			})}, codes.Unavailable, "is not the primary", notPrimary},
+			{"maximum epoch", []string{marshal(func(h *pb.Header) {
 				h.DestEpoch = math.MaxUint64
-			})}, codes.Unavailable, "isn't the primary", notPrimary},
-			{"a session to come", []string{marshal(func(h *pb.Header) {
+			})}, codes.Unavailable, "is not the primary", notPrimary},
+			{"future session", []string{marshal(func(h *pb.Header) {
 				h.Session = 1000
 			})}, codes.FailedPrecondition, "the session is unknown", unknown},
-			{"the last session", []string{marshal(func(h *pb.Header) {
+			{"maximum session", []string{marshal(func(h *pb.Header) {
 				h.Session = math.MaxUint64
 			})}, codes.FailedPrecondition, "the session is unknown", unknown},
-			{"a session that is a request", []string{marshal(func(h *pb.Header) {
+			{"session ID of a request entry", []string{marshal(func(h *pb.Header) {
 				h.Session = 2
 			})}, codes.FailedPrecondition, "the session is unknown", unknown},
-			{"no token", []string{tokenless}, codes.PermissionDenied, "belongs to another source", 0},
-			{"a run of nothing", []string{marshal(func(h *pb.Header) {
+			{"no token", []string{tokenless}, codes.PermissionDenied, "belongs to another client", 0},
+			{"empty run", []string{marshal(func(h *pb.Header) {
 				h.DestOrderInfo = []*pb.Run{{}}
-			})}, codes.InvalidArgument, "has a field of 0", 0},
+			})}, codes.InvalidArgument, "has a zero field", 0},
 			{"a run from 0", []string{marshal(func(h *pb.Header) {
 				h.DestOrderInfo = []*pb.Run{{Epoch: 1, EpochFirst: 1, Count: 1}}
-			})}, codes.InvalidArgument, "has a field of 0", 0},
+			})}, codes.InvalidArgument, "has a zero field", 0},
 			{"a run too long", []string{marshal(func(h *pb.Header) {
 				h.DestOrderInfo = []*pb.Run{{Epoch: 1, EpochFirst: 1, First: 1, Count: math.MaxUint32}}
 			})}, codes.InvalidArgument, "more than 65536 entries", 0},
@@ -133,45 +134,44 @@ func TestInvalidHeadersAreRejected(t *testing.T) {
 				h, err := s.callRaw(i, payload, tt.headers...)
 				wantStatus(t, what, err, tt.code, tt.substr, "understudy: ")
 				if h.GetRejectReason() != tt.refusal || h.GetOrderNum() != 0 {
-					t.Errorf("%s: the reply's header is %v, want refusal %v", what, h, tt.refusal)
+					t.Errorf("%s: reply header = %v, want reject reason %v", what, h, tt.refusal)
 				}
 			}
 			s.checkServing()
 		}
 		h, err := s.callRaw(1, payload, good)
-		wantStatus(t, "a good header at a backup", err, codes.Unavailable, "isn't the primary")
+		wantStatus(t, "a good header at a backup", err, codes.Unavailable, "is not the primary")
 		if h.GetRejectReason() != notPrimary || h.GetSourceEpoch() != s.epoch {
-			t.Errorf("a backup's header is %v", h)
+			t.Errorf("backup's reply header = %v, want NOT_PRIMARY and the current epoch", h)
 		}
 		h, err = s.callRaw(0, []byte{0xff}, good)
-		wantStatus(t, "no request", err, codes.Internal, "can't be unmarshalled")
+		wantStatus(t, "malformed request", err, codes.Internal, "unmarshal request")
 		if h != nil {
-			t.Errorf("bytes that are no request have the header %v", h)
+			t.Errorf("reply to a malformed request has header %v, want none", h)
 		}
 		if st := s.c.Replica(0).Status(); st.Role != replica.RolePrimary || st.Epoch != s.epoch {
-			t.Errorf("the primary is now %+v", st)
+			t.Errorf("primary changed its role or epoch: %+v", st)
 		}
 		s.checkServing()
-		s.mustWrite(1, "mine") // after all that it is still the session's first
+		s.mustWrite(1, "mine") // the rejected calls did not consume sequence number 1
 		s.checkServing()
 	})
 }
 
-// TestHostileNumbersHarmNobodyElse: numbers that are within the rules and far from what a client
-// does. The session may ruin itself, nobody else.
+// Valid but extreme header values may break the sender's session, but no other.
 func TestExtremeHeaderValuesDoNotAffectOtherClients(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newHostileEnv(t)
 		s.mustWrite(1, "first")
 		h := s.header(2)
-		h.HeldUpTo = math.MaxUint64 // all announcements there will ever be
+		h.HeldUpTo = math.MaxUint64 // claims to hold all present and future order entries
 		if h, err := s.call(0, h, "holds all"); err != nil || len(h.GetSourceOrderInfo()) > 0 {
 			t.Errorf("got %v, %v", h, err)
 		}
 		s.wrote = append(s.wrote, "holds all")
 		h = s.header(3)
-		for i := range 100 { // what was never announced, and what is to come
+		for i := range 100 { // entries and epochs that do not exist
 			h.DestOrderInfo = append(h.DestOrderInfo,
 				&pb.Run{Epoch: s.epoch, EpochFirst: 1, First: uint64(1 + 1000*i), Count: 1000},
 				&pb.Run{Epoch: s.epoch + 7, EpochFirst: 1, First: 1, Count: 1})
@@ -192,9 +192,9 @@ func TestExtremeHeaderValuesDoNotAffectOtherClients(t *testing.T) {
 		reply, err := s.call(0, h, "too late")
 		wantStatus(t, "too late", err, codes.FailedPrecondition, "low-water mark")
 		if reply.GetRejectReason() != pb.RejectReason_REJECT_REASON_ANSWERED {
-			t.Errorf("got %v", reply)
+			t.Errorf("reply header = %v, want reject reason ANSWERED", reply)
 		}
-		s.mustWrite(math.MaxUint64, "the last there is")
+		s.mustWrite(math.MaxUint64, "maximum seqNum")
 		s.checkServing()
 		s.c.Kill(0)
 		n := len(s.wrote)
@@ -203,13 +203,12 @@ func TestExtremeHeaderValuesDoNotAffectOtherClients(t *testing.T) {
 		s.c.AwaitInSync(3)
 		s.checkServing()
 		if len(s.wrote) != n+1 {
-			t.Error("a write was forgotten")
+			t.Error("a write was lost")
 		}
 	})
 }
 
-// TestReplayedRequestsHaveTheirReplyAgain: a request that is sent again has its reply again,
-// whatever bytes it comes with now, and is executed once.
+// A request that reuses a sequence number gets the original reply, even if its payload differs.
 func TestDuplicateRequestGetsOriginalReply(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -222,22 +221,22 @@ func TestDuplicateRequestGetsOriginalReply(t *testing.T) {
 			}
 		}
 		if d := s.c.Replica(0).Status().Duplicates; d != 3 {
-			t.Errorf("%d duplicates were counted, want 3", d)
+			t.Errorf("Duplicates = %d, want 3", d)
 		}
 		s.checkServing()
 	})
 }
 
-// TestRequestTooLargeToBeSent: a server that takes requests of any size orders none that replicas
-// can't send each other: it would never be stable.
+// Even without a gRPC size limit, the primary rejects a request that is too large to send to the
+// backups, because it could never be committed.
 func TestRequestTooLargeToReplicateIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newHostileEnv(t, understudytest.ServerOptions(grpc.MaxRecvMsgSize(math.MaxInt32)))
 		h, err := s.call(0, s.header(1), strings.Repeat("x", wire.MaxMessage))
-		wantStatus(t, "the request", err, codes.ResourceExhausted, "the request has", "at most 67108864 are taken")
+		wantStatus(t, "the request", err, codes.ResourceExhausted, "the request has", "the limit is 67108864")
 		if h.GetSourceEpoch() != s.epoch || h.GetOrderNum() != 0 {
-			t.Errorf("the reply's header is %v", h)
+			t.Errorf("reply header = %v, want the current epoch and no order number", h)
 		}
 		s.checkServing()
 		s.c.AwaitExecuted()

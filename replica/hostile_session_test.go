@@ -19,7 +19,7 @@ import (
 
 const read = "/test.Reader/Read"
 
-// readerDesc has a method that is read-only, as its descriptor says, of the same journal.
+// readerDesc describes a read-only method on the recorder's state.
 var readerDesc = testservice.Describe("test.Reader", testservice.Unary("Read",
 	func(j *recorder, _ context.Context, _ *wrapperspb.StringValue) (*wrapperspb.Int64Value, error) {
 		return wrapperspb.Int64(int64(len(j.read()))), nil
@@ -31,9 +31,8 @@ func registerReader(s grpc.ServiceRegistrar) replica.Snapshotter {
 	return j
 }
 
-// TestRequestsWithoutTheTokenAreRefused: RPCs in the session of another, whose number is easily
-// guessed, without its token. Nothing of them is executed, answered or believed, and the session
-// goes on as if they had never been.
+// Session IDs are easy to guess. Requests that use another client's session without its token are
+// rejected and have no effect on that session.
 func TestRequestWithWrongSessionTokenIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -41,26 +40,26 @@ func TestRequestWithWrongSessionTokenIsRejected(t *testing.T) {
 		for i := 1; i < 3; i++ {
 			sendAttach(t, s.attachOwn(i), &pb.AttachRequest{AcknowledgedEpoch: s.epoch})
 		}
-		for s.c.Replica(0).Status().Detached > 0 { // a read of a session that a backup doesn't hear is refused
+		for s.c.Replica(0).Status().Detached > 0 { // reads require connections to all backups
 			time.Sleep(time.Millisecond)
 		}
-		const victim = 1 // the good client's, which was first
+		const victim = 1 // the well-behaved client opened the first session
 		if s.session == victim {
-			t.Fatal("the hostile client has the good one's session")
+			t.Fatal("the hostile client has the victim's session ID")
 		}
 		tokens := map[string]uint64{
-			"none": 0, "its own": s.token, "the smallest": 1, "the largest": math.MaxUint64,
-			"its own, and more": s.token | 1<<63, "its own, less a bit": s.token ^ 1,
+			"none": 0, "attacker's": s.token, "the smallest": 1, "the largest": math.MaxUint64,
+			"attacker's, high bit set": s.token | 1<<63, "attacker's, low bit flipped": s.token ^ 1,
 		}
 		for what, token := range tokens {
-			next := uint64(len(s.wrote) + 1) // of the good client, which has made all calls so far
+			next := uint64(len(s.wrote) + 1) // the victim's next sequence number
 			for name, change := range map[string]func(*pb.Header){
-				"its next call":      func(h *pb.Header) { h.SeqNum = next },
-				"a call it has made": func(h *pb.Header) { h.SeqNum = next - 1 },
-				"a leap":             func(h *pb.Header) { h.SeqNum = 1 << 40 },
-				"all is answered":    func(h *pb.Header) { h.SeqNum = math.MaxUint64 },
-				"it holds all":       func(h *pb.Header) { h.SeqNum, h.HeldUpTo = next, math.MaxUint64 },
-				"a read, and holds all": func(h *pb.Header) {
+				"next seqNum":      func(h *pb.Header) { h.SeqNum = next },
+				"used seqNum":      func(h *pb.Header) { h.SeqNum = next - 1 },
+				"distant seqNum":   func(h *pb.Header) { h.SeqNum = 1 << 40 },
+				"maximum seqNum":   func(h *pb.Header) { h.SeqNum = math.MaxUint64 },
+				"maximum HeldUpTo": func(h *pb.Header) { h.SeqNum, h.HeldUpTo = next, math.MaxUint64 },
+				"read, maximum HeldUpTo": func(h *pb.Header) {
 					h.SeqNum, h.Outstanding, h.HeldUpTo = 0, 0, math.MaxUint64
 				},
 			} {
@@ -73,10 +72,10 @@ func TestRequestWithWrongSessionTokenIsRejected(t *testing.T) {
 				}
 				what := fmt.Sprintf("%s, with the token: %s", name, what)
 				got, err := s.call(0, h, "hostile")
-				wantStatus(t, what, err, codes.PermissionDenied, "session 1 belongs to another source")
+				wantStatus(t, what, err, codes.PermissionDenied, "session 1 belongs to another client")
 				if got.GetRejectReason() != 0 || got.GetOrderNum() != 0 || got.GetSourceEpoch() != s.epoch ||
 					len(got.GetSourceOrderInfo()) > 0 {
-					t.Errorf("%s: the reply's header is %v", what, got)
+					t.Errorf("%s: reply header = %v, want only the current epoch", what, got)
 				}
 			}
 			s.checkServing()
@@ -85,7 +84,7 @@ func TestRequestWithWrongSessionTokenIsRejected(t *testing.T) {
 		h := s.header(0)
 		h.Outstanding = 0
 		if _, err := s.call(0, h, ""); err != nil {
-			t.Errorf("a read in its own session: %v", err)
+			t.Errorf("read in the client's own session: %v", err)
 		}
 		s.method = write
 		s.mustWrite(1, "mine")
@@ -93,19 +92,18 @@ func TestRequestWithWrongSessionTokenIsRejected(t *testing.T) {
 	})
 }
 
-// TestASessionHasOneTokenEverywhere: a session has one token, at each replica: where it was
-// opened, where its opening was executed later, where it came with a snapshot, and after
-// takeovers by each of them.
+// A session has the same token on the primary, on backups, on replicas restored from a snapshot,
+// and after failovers.
 func TestSessionTokenIsSameOnAllReplicas(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newHostileEnv(t)
 		s.mustWrite(1, "in the first epoch")
 		for i := range 3 {
-			s.attachOwn(i) // says if its token is another
+			s.attachOwn(i) // fails the test if the token differs
 		}
 		seqNum := uint64(1)
-		for range 4 { // until one leads that has the session from a snapshot of one that has it from one
+		for range 4 { // until the primary's copy of the session has passed through two snapshots
 			dead := s.c.Primary()
 			s.c.Kill(dead)
 			s.c.AwaitInSync(2)
@@ -121,7 +119,7 @@ func TestSessionTokenIsSameOnAllReplicas(t *testing.T) {
 			h := s.header(seqNum)
 			h.Token ^= 2
 			_, err := s.call(p, h, "hostile")
-			wantStatus(t, "another token", err, codes.PermissionDenied, "belongs to another source")
+			wantStatus(t, "another token", err, codes.PermissionDenied, "belongs to another client")
 			value := fmt.Sprint("in epoch ", s.epoch)
 			if got, err := s.call(p, s.header(seqNum), value); err != nil || got.GetOrderNum() == 0 {
 				t.Fatalf("in epoch %d: got %v, %v", s.epoch, got, err)

@@ -21,7 +21,7 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// frame is one that a good client would send.
+// frame returns a valid request frame for the hostile client's session.
 func (env *hostileEnv) frame(seqNum uint64, value string) *pb.Frame {
 	b, err := proto.Marshal(wrapperspb.String(value))
 	if err != nil {
@@ -32,7 +32,6 @@ func (env *hostileEnv) frame(seqNum uint64, value string) *pb.Frame {
 
 func frames(f ...*pb.Frame) *pb.AttachRequest { return &pb.AttachRequest{Frames: f} }
 
-// TestHostileHellosAreRefused: streams that don't begin as they should.
 func TestInvalidSessionHandshakeIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -50,43 +49,43 @@ func TestInvalidSessionHandshakeIsRejected(t *testing.T) {
 				substr string
 			}{
 				{"another protocol", hello(func(h *pb.Hello) {
-					h.Protocol, h.Nonce = 3, nil // it may mean other things by all else
-				}), codes.FailedPrecondition, "the group's protocol is 1, and the source speaks 2 and 3"},
+					h.Protocol, h.Nonce = 3, nil // the protocol version must be checked before other fields
+				}), codes.FailedPrecondition, "the group's protocol is 1, but the client supports 2 and 3"},
 				{"no protocol", hello(func(h *pb.Hello) {
 					h.Protocol = 0
-				}), codes.FailedPrecondition, "the source speaks 0"},
-				{"nothing", &pb.AttachRequest{}, codes.InvalidArgument, "begins with a hello"},
-				{"frames first", frames(s.frame(1, "x")), codes.InvalidArgument, "begins with a hello"},
-				{"no nonce", hello(func(h *pb.Hello) { h.Nonce = nil }), codes.InvalidArgument, "a nonce of 16 bytes"},
+				}), codes.FailedPrecondition, "the client supports 0"},
+				{"empty", &pb.AttachRequest{}, codes.InvalidArgument, "must begin with a hello"},
+				{"frames first", frames(s.frame(1, "x")), codes.InvalidArgument, "must begin with a hello"},
+				{"no nonce", hello(func(h *pb.Hello) { h.Nonce = nil }), codes.InvalidArgument, "a 16-byte nonce"},
 				{"a short nonce", hello(func(h *pb.Hello) {
 					h.Nonce = h.Nonce[:15]
-				}), codes.InvalidArgument, "a nonce of 16 bytes"},
+				}), codes.InvalidArgument, "a 16-byte nonce"},
 				{"a long nonce", hello(func(h *pb.Hello) {
 					h.Nonce = make([]byte, 1<<20)
-				}), codes.InvalidArgument, "a nonce of 16 bytes"},
+				}), codes.InvalidArgument, "a 16-byte nonce"},
 				{"another group", hello(func(h *pb.Hello) {
 					h.Group++
 				}), codes.FailedPrecondition,
-					fmt.Sprintf("attached to group %x, this is a replica of group %x", s.group+1, s.group)},
-				{"another's session", hello(func(h *pb.Hello) {
+					fmt.Sprintf("attached to group %x, but this replica belongs to group %x", s.group+1, s.group)},
+				{"other client's session", hello(func(h *pb.Hello) {
 					h.Session = 1
-				}), codes.PermissionDenied, "session 1 belongs to another source"},
-				{"another's session, an unknown nonce", hello(func(h *pb.Hello) {
+				}), codes.PermissionDenied, "session 1 belongs to another client"},
+				{"other client's session, unknown nonce", hello(func(h *pb.Hello) {
 					h.Session = 1
-					h.Nonce = []byte("nobody's nonce..")
+					h.Nonce = []byte("an unknown nonce")
 				}), codes.NotFound, "session 1 is unknown"},
 				{"an unknown session", hello(func(h *pb.Hello) {
 					h.Session = 2
-					h.Nonce = []byte("nobody's nonce..")
+					h.Nonce = []byte("an unknown nonce")
 				}), codes.NotFound, "session 2 is unknown"},
-				{"a session that is to come, of a nonce that has one", hello(func(h *pb.Hello) {
+				{"future session, nonce in use", hello(func(h *pb.Hello) {
 					h.Session = math.MaxUint64
-				}), codes.PermissionDenied, "belongs to another source"},
-				{"more than a hello", func() *pb.AttachRequest {
+				}), codes.PermissionDenied, "belongs to another client"},
+				{"hello with frames", func() *pb.AttachRequest {
 					r := hello(func(*pb.Hello) {})
 					r.Frames = frames(s.frame(1, "x")).Frames
 					return r
-				}(), codes.InvalidArgument, "nothing else"},
+				}(), codes.InvalidArgument, "only a hello"},
 			} {
 				st := s.open(i)
 				sendAttach(t, st, tt.first)
@@ -94,7 +93,7 @@ func TestInvalidSessionHandshakeIsRejected(t *testing.T) {
 				wantStreamError(t, what, st, tt.code, tt.substr)
 				refusal := pb.RejectReason_REJECT_REASON_UNSPECIFIED
 				switch {
-				case strings.Contains(tt.substr, "speaks"):
+				case strings.Contains(tt.substr, "supports"):
 					refusal = pb.RejectReason_REJECT_REASON_PROTOCOL
 				case tt.code == codes.NotFound:
 					refusal = pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION
@@ -105,25 +104,24 @@ func TestInvalidSessionHandshakeIsRejected(t *testing.T) {
 			if err := st.CloseSend(); err != nil {
 				t.Error(err)
 			}
-			wantStreamError(t, "a stream that says nothing", st, codes.InvalidArgument, "begins with a hello")
+			wantStreamError(t, "closed before hello", st, codes.InvalidArgument, "must begin with a hello")
 			s.checkServing()
 		}
 		for i := range 3 {
 			st := s.attachOwn(i)
 			sendAttach(t, st, hello(func(*pb.Hello) {}))
-			wantStreamError(t, "a second hello", st, codes.InvalidArgument, "second hello")
+			wantStreamError(t, "a second hello", st, codes.InvalidArgument, "duplicate hello")
 
 			first := s.attachOwn(i)
 			_ = s.attachOwn(i)
-			wantStreamError(t, "a stream after which another came", first, codes.Aborted, "attached by another stream")
+			wantStreamError(t, "superseded stream", first, codes.Aborted, "attached by another stream")
 		}
-		// A session that nobody has heard of yet: the replica waits for it, and so does the source,
-		// as long as it likes.
+		// A backup keeps the stream of an unknown session open, because its log may be lagging.
 		st := s.open(1)
-		sendAttach(t, st, hello(func(h *pb.Hello) { h.Session = math.MaxUint64; h.Nonce = []byte("nobody's nonce..") }))
+		sendAttach(t, st, hello(func(h *pb.Hello) { h.Session = math.MaxUint64; h.Nonce = []byte("an unknown nonce") }))
 		s.checkServing()
 		s.c.Kill(1)
-		wantStreamError(t, "a session to come", st, codes.Unavailable)
+		wantStreamError(t, "future session", st, codes.Unavailable)
 		s.c.AwaitInSync(2)
 		s.c.Start(1)
 		s.c.AwaitInSync(3)
@@ -131,8 +129,6 @@ func TestInvalidSessionHandshakeIsRejected(t *testing.T) {
 	})
 }
 
-// TestHostileFramesEndTheirStream: frames that can't be, on a stream that was welcomed. The
-// stream ends, and says why.
 func TestInvalidFrameClosesSessionStream(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -142,7 +138,9 @@ func TestInvalidFrameClosesSessionStream(t *testing.T) {
 			c(f)
 			return frames(f)
 		}
-		chunk := func(n, more int) *pb.Frame { return &pb.Frame{Message: make([]byte, n), RemainingBytes: uint32(more)} }
+		chunk := func(n, more int) *pb.Frame {
+			return &pb.Frame{Message: make([]byte, n), RemainingBytes: uint32(more)}
+		}
 		first := func(more uint32) *pb.Frame {
 			f := s.frame(1, "hostile")
 			f.RemainingBytes = more
@@ -154,58 +152,60 @@ func TestInvalidFrameClosesSessionStream(t *testing.T) {
 				req  *pb.AttachRequest
 				word string
 			}{
-				{"another group's", change(func(f *pb.Frame) { f.Group++ }), "a frame for group"},
-				{"no group's", change(func(f *pb.Frame) { f.Group = 0 }), "a frame for group"},
-				{"another session's", change(func(f *pb.Frame) {
+				{"wrong group", change(func(f *pb.Frame) { f.Group++ }), "frame is for group"},
+				{"no group", change(func(f *pb.Frame) { f.Group = 0 }), "frame is for group"},
+				{"wrong session", change(func(f *pb.Frame) {
 					f.Session = 1
 				}), "a frame of session 1 on the stream of session"},
-				{"no session's", change(func(f *pb.Frame) { f.Session = 0 }), "needs a session and a seqNum"},
+				{"no session", change(func(f *pb.Frame) { f.Session = 0 }), "needs a session and a seqNum"},
 				{"seqNum 0", change(func(f *pb.Frame) { f.SeqNum = 0 }), "needs a session and a seqNum"},
-				{"no mark", change(func(f *pb.Frame) { f.Outstanding = 0 }), "can't have 0 outstanding"},
-				{"a mark below 0", change(func(f *pb.Frame) { f.Outstanding = 2 }), "can't have 2 outstanding"},
+				{"zero outstanding", change(func(f *pb.Frame) { f.Outstanding = 0 }), "cannot have 0 outstanding"},
+				{"outstanding above seqNum", change(func(f *pb.Frame) { f.Outstanding = 2 }),
+					"cannot have 2 outstanding"},
 				{"no method", change(func(f *pb.Frame) { f.Method = "" }), "without a method"},
 				{"a long method", change(func(f *pb.Frame) {
 					f.Method = strings.Repeat("m", 1<<11)
-				}), "method has 2048 bytes"},
-				{"4 GiB", frames(first(math.MaxUint32)), "at most 67108864 are taken"},
-				{"just over 64 MiB", frames(first(64 << 20)), "at most 67108864 are taken"},
-				{"chunks of two frames", frames(first(10), s.frame(2, "x")), "doesn't continue"},
-				{"a chunk of too much", frames(first(10), chunk(11, 0)), "doesn't continue"},
-				{"a chunk that leaves less than it should", frames(first(10), chunk(5, 4)), "doesn't continue"},
-				{"a chunk that leaves more than it should", frames(first(10), chunk(5, math.MaxUint32)),
-					"doesn't continue"},
-				{"a chunk of nothing", frames(first(10), chunk(0, 10)), "doesn't continue"},
-				{"a chunk of no frame", frames(chunk(10, 0)), "needs a session and a seqNum"},
+				}), "method name of 2048 bytes"},
+				{"4 GiB", frames(first(math.MaxUint32)), "exceeds the limit of 67108864"},
+				{"just over 64 MiB", frames(first(64 << 20)), "exceeds the limit of 67108864"},
+				{"chunks of two frames", frames(first(10), s.frame(2, "x")), "does not continue"},
+				{"oversized chunk", frames(first(10), chunk(11, 0)), "does not continue"},
+				{"remaining bytes too low", frames(first(10), chunk(5, 4)), "does not continue"},
+				{"remaining bytes too high", frames(first(10), chunk(5, math.MaxUint32)),
+					"does not continue"},
+				{"empty chunk", frames(first(10), chunk(0, 10)), "does not continue"},
+				{"chunk without a frame", frames(chunk(10, 0)), "needs a session and a seqNum"},
 			} {
 				refused := s.c.Replica(i).Status().Rejected
 				st := s.attachOwn(i)
 				sendAttach(t, st, tt.req)
 				wantStreamError(t, fmt.Sprintf("replica %d, %s", i, tt.name), st, codes.InvalidArgument, tt.word)
 				if s.c.Replica(i).Status().Rejected != refused+1 {
-					t.Errorf("replica %d, %s: it wasn't counted", i, tt.name)
+					t.Errorf("replica %d, %s: Rejected did not increase by 1", i, tt.name)
 				}
 			}
 			s.checkServing()
 		}
-		// Before the welcome.
+		// Frames sent before the handshake completes are rejected too.
 		st := s.open(1)
-		sendAttach(t, st, &pb.AttachRequest{Hello: &pb.Hello{Protocol: wire.Protocol, Nonce: []byte("a second session")}})
+		sendAttach(t, st,
+			&pb.AttachRequest{Hello: &pb.Hello{Protocol: wire.Protocol, Nonce: []byte("a second session")}})
 		sendAttach(t, st, frames(s.frame(1, "x")))
-		wantStreamError(t, "frames before the welcome", st, codes.InvalidArgument, "wait for its welcome")
+		wantStreamError(t, "frames before the welcome", st, codes.InvalidArgument, "before the session was established")
 		s.checkServing()
 	})
 }
 
-// TestHostileRunsAreNotBelieved: announcements that no primary has made, reflected to a backup,
-// to the primary, and in a takeover.
+// Order entries without the primary's valid MAC are rejected by backups, by the primary, and during
+// a takeover.
 func TestForgedOrderEntriesAreRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newHostileEnv(t)
-		for i := range 2 { // or its reply would wait for the backups, and bring no announcement (R11)
+		for i := range 2 { // otherwise the reply would wait for the backups and carry no order entries
 			sendAttach(t, s.attachOwn(1+i), &pb.AttachRequest{AcknowledgedEpoch: s.epoch})
 		}
-		time.Sleep(10 * time.Millisecond) // fake
+		time.Sleep(10 * time.Millisecond)
 		genuine := s.mustWrite(1, "mine").GetSourceOrderInfo()[0]
 		s.checkServing()
 		with := func(change func(*pb.Run)) *pb.Run {
@@ -224,8 +224,8 @@ func TestForgedOrderEntriesAreRejected(t *testing.T) {
 			"altered entries":            with(func(r *pb.Run) { r.Sealed[0] ^= 1 }),
 			"another epoch":              with(func(r *pb.Run) { r.Epoch++ }),
 			"another start of the epoch": with(func(r *pb.Run) { r.EpochFirst++ }),
-			"another place":              with(func(r *pb.Run) { r.First++ }),
-			"the next place":             with(func(r *pb.Run) { r.First += 100 }),
+			"shifted by 1":               with(func(r *pb.Run) { r.First++ }),
+			"shifted by 100":             with(func(r *pb.Run) { r.First += 100 }),
 			"another count":              with(func(r *pb.Run) { r.Count++ }),
 			"the largest count":          with(func(r *pb.Run) { r.Count = wire.MaxRun }),
 			"no seal":                    with(func(r *pb.Run) { r.Sealed = nil }),
@@ -233,13 +233,13 @@ func TestForgedOrderEntriesAreRejected(t *testing.T) {
 			"another group's secret":     wire.RunToProto(foreign, false),
 		}
 		malformed := map[string]*pb.Run{
-			"nothing":        {},
+			"empty":          {},
 			"from 0":         with(func(r *pb.Run) { r.First = 0 }),
 			"epoch 0":        with(func(r *pb.Run) { r.Epoch = 0 }),
 			"no entries":     with(func(r *pb.Run) { r.Count = 0 }),
 			"too many":       with(func(r *pb.Run) { r.Count = wire.MaxRun + 1 }),
 			"far too many":   with(func(r *pb.Run) { r.Count = math.MaxUint32 }),
-			"over the edge":  with(func(r *pb.Run) { r.First = math.MaxUint64; r.Count = 2 }),
+			"overflow":       with(func(r *pb.Run) { r.First = math.MaxUint64; r.Count = 2 }),
 			"a start of 0":   with(func(r *pb.Run) { r.EpochFirst = 0 }),
 			"all of it zero": with(func(r *pb.Run) { proto.Reset(r) }),
 		}
@@ -248,19 +248,19 @@ func TestForgedOrderEntriesAreRejected(t *testing.T) {
 				st := s.attachOwn(i)
 				before := s.c.Replica(i).Status().AuthFailures
 				sendAttach(t, st, &pb.AttachRequest{DestOrderInfo: []*pb.Run{r}})
-				time.Sleep(10 * time.Millisecond) // fake
+				time.Sleep(10 * time.Millisecond)
 				if n := s.c.Replica(i).Status().AuthFailures - before; n != 1 {
-					t.Errorf("replica %d, %s: counted %d times", i, name, n)
+					t.Errorf("replica %d, %s: AuthFailures increased by %d, want 1", i, name, n)
 				}
-				wantStreamError(t, fmt.Sprintf("replica %d, %s", i, name), st, codes.InvalidArgument, "seals don't fit")
+				wantStreamError(t, fmt.Sprintf("replica %d, %s", i, name), st, codes.InvalidArgument, "invalid seals")
 			}
 			st := s.attachOwn(i)
-			for range 3 { // a genuine one may be reflected as often as one likes
+			for range 3 { // genuine entries may be resent any number of times
 				before := s.c.Replica(i).Status().AuthFailures
 				sendAttach(t, st, &pb.AttachRequest{DestOrderInfo: []*pb.Run{genuine}})
 				time.Sleep(10 * time.Millisecond)
 				if s.c.Replica(i).Status().AuthFailures != before {
-					t.Errorf("replica %d: a genuine run was called forged", i)
+					t.Errorf("replica %d counted genuine order entries as an auth failure", i)
 				}
 			}
 			s.checkServing()
@@ -272,7 +272,7 @@ func TestForgedOrderEntriesAreRejected(t *testing.T) {
 			s.checkServing()
 		}
 
-		// While a takeover asks the sessions what they know.
+		// Send forged entries while the new primary collects entries from the clients.
 		streams := []stream{s.attachOwn(1), s.attachOwn(2)}
 		s.c.Kill(0)
 		for i, st := range streams {
@@ -287,15 +287,15 @@ func TestForgedOrderEntriesAreRejected(t *testing.T) {
 		s.c.AwaitInSync(3)
 		s.checkServing()
 
-		// What the dead primary has announced is old news now.
+		// Entries from the previous epoch are now ignored.
 		sendAttach(t, streams[1], &pb.AttachRequest{DestOrderInfo: []*pb.Run{genuine}})
 		sendAttach(t, streams[0], &pb.AttachRequest{DestOrderInfo: []*pb.Run{genuine}})
 		s.checkServing()
 	})
 }
 
-// TestOtherBytesToTheBackups: the primary executes what it was sent, and the backups, who were sent
-// something else, execute the same.
+// A client sends different requests to the primary and the backups under one sequence number. All
+// replicas must execute the primary's version.
 func TestBackupsIgnoreRequestsThatDifferFromPrimary(t *testing.T) {
 	t.Parallel()
 	for _, level := range []understudy.Level{understudy.Reflected, understudy.Direct, understudy.Stable} {
@@ -308,7 +308,7 @@ func TestBackupsIgnoreRequestsThatDifferFromPrimary(t *testing.T) {
 					for _, st := range backups {
 						sendAttach(t, st, frames(f))
 					}
-					time.Sleep(5 * time.Millisecond) // fake: they have arrived
+					time.Sleep(5 * time.Millisecond) // let the frames arrive
 				}
 				sendToBackups(s.frame(1, "a lie"))
 				s.mustWrite(1, "the truth")
@@ -324,10 +324,10 @@ func TestBackupsIgnoreRequestsThatDifferFromPrimary(t *testing.T) {
 				s.mustWrite(3, "another method")
 				s.checkServing()
 
-				f = s.frame(4, "another mark")
+				f = s.frame(4, "another outstanding count")
 				f.Outstanding = 4
 				sendToBackups(f)
-				s.mustWrite(4, "another mark")
+				s.mustWrite(4, "another outstanding count")
 				s.checkServing()
 
 				f = s.frame(5, "no request")
@@ -336,7 +336,7 @@ func TestBackupsIgnoreRequestsThatDifferFromPrimary(t *testing.T) {
 				s.mustWrite(5, "no request")
 				s.checkServing()
 
-				// One truth to each backup, and none to the primary.
+				// Send a different request to each backup, and none to the primary.
 				sendAttach(t, backups[0], frames(s.frame(6, "for one")))
 				sendAttach(t, backups[1], frames(s.frame(6, "for the other")))
 				s.checkServing()
@@ -346,15 +346,15 @@ func TestBackupsIgnoreRequestsThatDifferFromPrimary(t *testing.T) {
 				s.c.AwaitInSync(3)
 				s.checkServing()
 				if slices.Contains(s.c.State(s.c.Primary()).(*recorder).read(), "for one") {
-					t.Error("a frame was executed that nobody ordered")
+					t.Error("executed a request that the primary never ordered")
 				}
 			})
 		})
 	}
 }
 
-// TestAcknowledgedFutureEpochsHoldUpNobody: a source that has acknowledged epochs to come, from
-// its welcome on. When they come it counts as having answered, and nobody waits for it.
+// A client that acknowledges future epochs counts as having responded to the next takeover, which
+// therefore does not wait for it.
 func TestFutureEpochAckDoesNotDelayFailover(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -362,26 +362,25 @@ func TestFutureEpochAckDoesNotDelayFailover(t *testing.T) {
 		for i := range 3 {
 			st, w := s.attach(i, &pb.Hello{Protocol: wire.Protocol, Nonce: s.nonce, Session: s.session})
 			if w.Primary.Epoch != s.epoch {
-				t.Errorf("replica %d believes in epoch %d", i, w.Primary.Epoch)
+				t.Errorf("replica %d reports unexpected epoch %d", i, w.Primary.Epoch)
 			}
 			sendAttach(t, st, &pb.AttachRequest{AcknowledgedEpoch: s.epoch + 1})
 			sendAttach(t, st, &pb.AttachRequest{AcknowledgedEpoch: math.MaxUint64})
 		}
 		s.checkServing()
 		if st := s.c.Replica(0).Status(); st.Epoch != s.epoch || st.Role != replica.RolePrimary {
-			t.Errorf("the primary is now %+v", st)
+			t.Errorf("primary changed its role or epoch: %+v", st)
 		}
 		start := time.Now()
 		s.c.Kill(0)
 		s.checkServingOn(1, 2)
 		if took := time.Since(start); took > time.Second {
-			t.Errorf("the failover took %v", took)
+			t.Errorf("failover took %v, want at most 1s", took)
 		}
 	})
 }
 
-// TestQuestionsWithoutEnd: a source that asks again and again, for what there is, what there isn't,
-// and in other epochs, and reads no answer.
+// A client floods the replicas with valid and invalid order requests and never reads the responses.
 func TestOrderRequestFloodDoesNotBlockGroup(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -406,8 +405,7 @@ func TestOrderRequestFloodDoesNotBlockGroup(t *testing.T) {
 	})
 }
 
-// TestFramesThatNobodyOrdersAreInNobodysWay: they are held, never executed, and in nobody's way.
-// TestLogBounds has their bound.
+// Requests sent only to backups are buffered, but are never executed and do not block failovers.
 func TestUnorderedFramesAreNeverExecuted(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -30,7 +30,7 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// chatDesc is a service of the same journal, with streams that do what they are told.
+// chatDesc describes streaming methods on the recorder's state, controlled by client commands.
 var chatDesc = testservice.Describe("test.Chat",
 	stringStreamMethod("Talk", true, true, (*recorder).talk),
 	stringStreamMethod("List", false, true, (*recorder).list),
@@ -47,10 +47,17 @@ const (
 	watch      = "/test.Chat/Watch"
 	echoMethod = "/test.Chat/Echo"
 
-	many = 200 // messages of 1 kB, more than a window
+	many = 200 // this many 1 kB messages exceed the flow-control window
+
+	typeOpen    = pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN
+	typeMessage = pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE
+	typeClose   = pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE
+	typeCredit  = pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT
 )
 
-func stringStreamMethod(name string, client, server bool, do func(*recorder, grpc.ServerStream) error) testservice.Method {
+func stringStreamMethod(
+	name string, client, server bool, do func(*recorder, grpc.ServerStream) error,
+) testservice.Method {
 	return testservice.Streaming[*recorder, *wrapperspb.StringValue, *wrapperspb.StringValue](name, client, server, do)
 }
 
@@ -60,7 +67,7 @@ func registerChat(s grpc.ServiceRegistrar) replica.Snapshotter {
 	return j
 }
 
-// talk does what each message says, and says so; other words go to the journal.
+// talk runs each message as a command and echoes it. Unknown commands are recorded as values.
 func (rec *recorder) talk(stream grpc.ServerStream) error {
 	ctx := stream.Context()
 	understudy.StreamState(ctx, new(wrapperspb.StringValue))
@@ -121,7 +128,7 @@ func (rec *recorder) runCommand(ctx context.Context, stream grpc.ServerStream, l
 		return understudy.Wait(ctx, func() bool { return len(rec.read()) > n })
 	case "send later":
 		go func() {
-			<-ctx.Done() // it has returned
+			<-ctx.Done() // the handler has returned
 			for range 100 {
 				_ = testservice.Send(stream, "a straggler")
 			}
@@ -133,7 +140,7 @@ func (rec *recorder) runCommand(ctx context.Context, stream grpc.ServerStream, l
 	return nil
 }
 
-// count says how many messages came.
+// count replies with the number of messages received.
 func (*recorder) count(stream grpc.ServerStream) error {
 	for n := 0; ; n++ {
 		_, err := testservice.Receive(stream)
@@ -146,14 +153,14 @@ func (*recorder) count(stream grpc.ServerStream) error {
 	}
 }
 
-// list says as many messages of 1 kB as it is told.
+// list sends the requested number of 1 kB messages.
 func (*recorder) list(stream grpc.ServerStream) error {
 	line, err := testservice.Receive(stream)
 	if err != nil {
 		return err
 	}
 	n, err := strconv.Atoi(line)
-	if n < 0 { // and takes its time
+	if n < 0 { // a negative count requests a delay
 		n = -n
 		time.Sleep(time.Second)
 	}
@@ -163,7 +170,7 @@ func (*recorder) list(stream grpc.ServerStream) error {
 	return err
 }
 
-// watch does what it is told, beside the turns.
+// watch is a read-only method that runs one command and echoes it.
 func (rec *recorder) watch(stream grpc.ServerStream) error {
 	line, err := testservice.Receive(stream)
 	if err != nil {
@@ -175,29 +182,29 @@ func (rec *recorder) watch(stream grpc.ServerStream) error {
 	return testservice.Send(stream, line)
 }
 
-// chat is a streaming call of the hostile client's.
+// hostileCall is a streaming call made by the hostile client.
 type hostileCall struct {
 	env      *hostileEnv
 	stream   grpc.ClientStream
 	cancel   context.CancelFunc
-	seqNum   uint64 // of its opening
+	seqNum   uint64 // sequence number of the OPEN message
 	number   uint64
 	accepted uint64
 }
 
-// besiegeChat is besiege with streams; the backups hear the hostile client.
+// newHostileChatEnv starts the chat service and connects the hostile client to all replicas.
 func newHostileChatEnv(t *testing.T, opts ...understudytest.Option) *hostileEnv {
 	t.Helper()
 	s := newHostileEnvWith(t, registerChat, opts...)
 	s.attachToBackups()
-	sendAttach(t, s.attached, &pb.AttachRequest{Tick: 1}) // what it is sent counts from there (S11)
+	sendAttach(t, s.attached, &pb.AttachRequest{Tick: 1}) // stream replies state their lease relative to a tick
 	return s
 }
 
-// streams begins an RPC for a streaming call, and says nothing on it.
+// startRPC opens the RPC for a streaming call without sending a message.
 func (env *hostileEnv) startRPC(method string, h *pb.Header) *hostileCall {
 	env.t.Helper()
-	h.Type, h.Outstanding = pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, h.SeqNum // they may overtake each other
+	h.Type, h.Outstanding = typeOpen, h.SeqNum // acknowledge nothing: RPCs may reorder
 	v, err := marshalHeader(h)
 	if err != nil {
 		env.t.Fatal(err)
@@ -212,17 +219,17 @@ func (env *hostileEnv) startRPC(method string, h *pb.Header) *hostileCall {
 	return &hostileCall{env: env, stream: st, cancel: cancel, seqNum: h.SeqNum}
 }
 
-// opens begins a streaming call.
+// openCall starts a streaming call and sends its OPEN message.
 func (env *hostileEnv) openCall(method, text string) *hostileCall {
 	env.t.Helper()
 	env.seqNum++
 	c := env.startRPC(method, env.header(env.seqNum))
-	c.sendInput(env.seqNum, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}, text)
+	c.sendInput(env.seqNum, wire.Input{Type: typeOpen, Number: 1}, text)
 	c.number = 1
 	return c
 }
 
-// says sends the next message, as a good client would.
+// sendNext sends a correctly numbered message.
 func (c *hostileCall) sendNext(part pb.StreamMessageType, text string) {
 	c.env.t.Helper()
 	c.number++
@@ -231,7 +238,7 @@ func (c *hostileCall) sendNext(part pb.StreamMessageType, text string) {
 		Accepted: c.accepted}, text)
 }
 
-// sends sends an input under whatever seqNum.
+// sendInput sends a message with an arbitrary sequence number.
 func (c *hostileCall) sendInput(seqNum uint64, in wire.Input, text string) {
 	c.env.t.Helper()
 	b, err := proto.Marshal(wrapperspb.String(text))
@@ -254,7 +261,7 @@ func (c *hostileCall) sendRaw(seqNum uint64, payload []byte) {
 	}
 }
 
-// hears returns the next message; progress isn't one.
+// recv returns the next application message, skipping progress reports.
 func (c *hostileCall) recv() (string, error) {
 	for {
 		var b []byte
@@ -264,7 +271,7 @@ func (c *hostileCall) recv() (string, error) {
 		header, message, err := wire.SplitHeader(b)
 		h, text := new(pb.Header), new(wrapperspb.StringValue)
 		if err := errors.Join(err, proto.Unmarshal(header, h), proto.Unmarshal(message, text)); err != nil {
-			c.env.t.Fatalf("an output can't be read: %v", err)
+			c.env.t.Fatalf("decode stream message: %v", err)
 		}
 		if h.Number > 0 {
 			c.accepted = h.Number
@@ -273,7 +280,7 @@ func (c *hostileCall) recv() (string, error) {
 	}
 }
 
-// ends checks how the call ends, after whatever it still says.
+// wantEnd drains the stream and checks its final status.
 func (c *hostileCall) wantEnd(what string, code codes.Code, substr ...string) {
 	c.env.t.Helper()
 	for {
@@ -287,15 +294,13 @@ func (c *hostileCall) wantEnd(what string, code codes.Code, substr ...string) {
 	}
 }
 
-// TestHostileStreamsEndAlone: what a streaming call can't bring ends it, and says why. Nobody else
-// notices.
 func TestInvalidStreamMessageFailsOnlyItsCall(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newHostileChatEnv(t)
 		input := func(c *hostileCall, change func(*wire.Input)) {
 			s.seqNum++
-			in := wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: orderstate.SeqNum(c.seqNum), Number: 2}
+			in := wire.Input{Type: typeMessage, Stream: orderstate.SeqNum(c.seqNum), Number: 2}
 			change(&in)
 			c.sendInput(s.seqNum, in, "hostile")
 		}
@@ -307,72 +312,72 @@ func TestInvalidStreamMessageFailsOnlyItsCall(t *testing.T) {
 		}{
 			{"a number skipped", func(c *hostileCall) {
 				input(c, func(in *wire.Input) { in.Number = 3 })
-			}, codes.InvalidArgument, "left out a message"},
+			}, codes.InvalidArgument, "skipped a stream message"},
 			{"a number repeated", func(c *hostileCall) {
-				c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, "")
+				c.sendNext(typeCredit, "")
 				input(c, func(in *wire.Input) { in.Number = 2 })
-			}, codes.InvalidArgument, "left out a message"},
-			{"the last number", func(c *hostileCall) {
+			}, codes.InvalidArgument, "skipped a stream message"},
+			{"maximum number", func(c *hostileCall) {
 				input(c, func(in *wire.Input) { in.Number = math.MaxUint64 })
-			}, codes.InvalidArgument, "left out a message"},
-			{"credit for what was never sent", func(c *hostileCall) {
-				input(c, func(in *wire.Input) { in.Type, in.Accepted = pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, 7 })
-			}, codes.InvalidArgument, "takes what was never sent"},
-			{"all credit there is", func(c *hostileCall) {
+			}, codes.InvalidArgument, "skipped a stream message"},
+			{"credit for unsent messages", func(c *hostileCall) {
+				input(c, func(in *wire.Input) { in.Type, in.Accepted = typeCredit, 7 })
+			}, codes.InvalidArgument, "acknowledged one that was never sent"},
+			{"maximum credit", func(c *hostileCall) {
 				input(c, func(in *wire.Input) {
-					in.Type, in.Accepted = pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, math.MaxUint64
+					in.Type, in.Accepted = typeCredit, math.MaxUint64
 				})
-			}, codes.InvalidArgument, "takes what was never sent"},
+			}, codes.InvalidArgument, "acknowledged one that was never sent"},
 			{"more than a window", func(c *hostileCall) {
-				c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "wait")
+				c.sendNext(typeMessage, "wait")
 				for range 3 {
-					c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, strings.Repeat("x", wire.Window/2))
+					c.sendNext(typeMessage, strings.Repeat("x", wire.Window/2))
 				}
-			}, codes.ResourceExhausted, "sends more than its window"},
+			}, codes.ResourceExhausted, "flow control window"},
 			{"a message after the half-close", func(c *hostileCall) {
-				c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "wait")
-				c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE, "")
-				c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "hostile")
-			}, codes.InvalidArgument, "after its last"},
-			{"a message after a half-close that was none", func(c *hostileCall) { // the interceptors would not see it
-				again := wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE, Stream: orderstate.SeqNum(c.seqNum), Number: 2}
+				c.sendNext(typeMessage, "wait")
+				c.sendNext(typeClose, "")
+				c.sendNext(typeMessage, "hostile")
+			}, codes.InvalidArgument, "unexpected STREAM_MESSAGE_TYPE_MESSAGE"},
+			{"message after a half-close with a reused seqNum", func(c *hostileCall) { // would bypass interceptors
+				again := wire.Input{Type: typeClose, Stream: orderstate.SeqNum(c.seqNum), Number: 2}
 				c.sendInput(c.seqNum, again, "")
-				c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "hostile")
-			}, codes.InvalidArgument, "after its last"},
+				c.sendNext(typeMessage, "hostile")
+			}, codes.InvalidArgument, "unexpected STREAM_MESSAGE_TYPE_MESSAGE"},
 			{"another call's message", func(c *hostileCall) {
 				input(c, func(in *wire.Input) { in.Stream++ })
-			}, codes.InvalidArgument, "comes on the stream of call"},
+			}, codes.InvalidArgument, "arrived on the RPC of call"},
 			{"a second opening", func(c *hostileCall) {
-				input(c, func(in *wire.Input) { *in = wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1} })
-			}, codes.InvalidArgument, "comes on the stream of call"},
-			{"the last message, which only reads have", func(c *hostileCall) {
+				input(c, func(in *wire.Input) { *in = wire.Input{Type: typeOpen, Number: 1} })
+			}, codes.InvalidArgument, "arrived on the RPC of call"},
+			{"LAST on a replicated stream", func(c *hostileCall) {
 				input(c, func(in *wire.Input) { in.Type = pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST })
 			}, codes.InvalidArgument, "understudy: "},
-			{"an output", func(c *hostileCall) {
+			{"server-only message type", func(c *hostileCall) {
 				input(c, func(in *wire.Input) { in.Type = pb.StreamMessageType_STREAM_MESSAGE_TYPE_END })
-			}, codes.InvalidArgument, "has no message that is"},
+			}, codes.InvalidArgument, "invalid stream input"},
 			{"no seqNum", func(c *hostileCall) {
-				c.sendInput(0, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: orderstate.SeqNum(c.seqNum), Number: 2}, "")
-			}, codes.InvalidArgument, "comes on the stream of call"},
+				c.sendInput(0, wire.Input{Type: typeMessage, Stream: orderstate.SeqNum(c.seqNum), Number: 2}, "")
+			}, codes.InvalidArgument, "arrived on the RPC of call"},
 			{"no header", func(c *hostileCall) {
 				if err := c.stream.SendMsg([]byte("\x0a\x01x")); err != nil {
 					t.Error(err)
 				}
 			}, codes.InvalidArgument, "has no header"},
-			{"no input", func(c *hostileCall) {
+			{"no stream envelope", func(c *hostileCall) {
 				s.seqNum++
 				c.sendRaw(s.seqNum, []byte("\x0a\x01x"))
 			}, codes.InvalidArgument, "understudy: "},
-			{"the end of the RPC's own stream", func(c *hostileCall) {
+			{"gRPC half-close", func(c *hostileCall) {
 				if err := c.stream.CloseSend(); err != nil {
 					t.Error(err)
 				}
 			}, codes.InvalidArgument, "understudy: "},
-			{"no message", func(c *hostileCall) {
+			{"malformed payload", func(c *hostileCall) {
 				s.seqNum++
-				in := wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: orderstate.SeqNum(c.seqNum), Number: 2}
+				in := wire.Input{Type: typeMessage, Stream: orderstate.SeqNum(c.seqNum), Number: 2}
 				c.sendRaw(s.seqNum, in.Wrap([]byte{0xff}))
-			}, codes.Internal, "can't be unmarshalled"},
+			}, codes.Internal, "unmarshal request"},
 		} {
 			c := s.openCall(talk, "")
 			tt.act(c)
@@ -382,7 +387,6 @@ func TestInvalidStreamMessageFailsOnlyItsCall(t *testing.T) {
 	})
 }
 
-// TestHostileOpeningsAreRefused: RPCs of streaming calls that can't begin.
 func TestInvalidStreamOpenIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -400,16 +404,16 @@ func TestInvalidStreamOpenIsRejected(t *testing.T) {
 			code   codes.Code
 			substr string
 		}{
-			{"another's session", talk, header(func(h *pb.Header) { h.Session = 1 }), codes.PermissionDenied,
-				"belongs to another source"},
-			{"a session to come", talk, header(func(h *pb.Header) { h.Session = 1 << 40 }), codes.FailedPrecondition,
+			{"other client's session", talk, header(func(h *pb.Header) { h.Session = 1 }), codes.PermissionDenied,
+				"belongs to another client"},
+			{"future session", talk, header(func(h *pb.Header) { h.Session = 1 << 40 }), codes.FailedPrecondition,
 				"the session is unknown"},
 			{"another epoch", talk, header(func(h *pb.Header) { h.DestEpoch++ }), codes.Unavailable,
-				"isn't the primary"},
+				"is not the primary"},
 			{"no seqNum", talk, header(func(h *pb.Header) { h.SeqNum = 0 }), codes.InvalidArgument,
-				"without its opening"},
-			{"a seqNum for what only reads", watch, header(func(*pb.Header) {}), codes.InvalidArgument,
-				"without its opening"},
+				"valid open header"},
+			{"seqNum on a read-only stream", watch, header(func(*pb.Header) {}), codes.InvalidArgument,
+				"valid open header"},
 		} {
 			s.startRPC(tt.method, tt.header).wantEnd(tt.name, tt.code, tt.substr)
 		}
@@ -419,7 +423,7 @@ func TestInvalidStreamOpenIsRejected(t *testing.T) {
 				protowire.BytesType), "\xff\xff"),
 		} {
 			c := s.startRPC(talk, s.header(s.seqNum))
-			in := wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}
+			in := wire.Input{Type: typeOpen, Number: 1}
 			c.sendRaw(s.seqNum, append(prefix, in.Wrap(nil)...))
 			c.wantEnd("a prefix that is "+name, codes.InvalidArgument, "understudy: ")
 		}
@@ -428,102 +432,103 @@ func TestInvalidStreamOpenIsRejected(t *testing.T) {
 			t.Fatal(err)
 		}
 		c := s.startRPC(talk, s.header(s.seqNum))
-		in := wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}
+		in := wire.Input{Type: typeOpen, Number: 1}
 		c.sendRaw(s.seqNum, append(huge, in.Wrap(nil)...))
-		c.wantEnd("a prefix of 1 MiB", codes.PermissionDenied, "other metadata")
+		c.wantEnd("a prefix of 1 MiB", codes.PermissionDenied, "differs between the request and its RPC")
 		s.checkServing()
-		s.openCall(talk, "").sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "mine") // after all that nothing has begun
+		s.openCall(talk, "").sendNext(typeMessage, "mine") // rejected opens had no effect
 		s.wrote = append(s.wrote, "mine")
-		time.Sleep(time.Millisecond) // fake
+		time.Sleep(time.Millisecond)
 		s.checkServing()
 	})
 }
 
-// TestMessagesPassTheirMethodsInterceptors: another method's RPC can't bring them.
+// A client must not bypass a method's interceptors by sending its messages on another method's RPC.
 func TestStreamMessageOnOtherMethodsRPCIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newHostileChatEnv(t)
 		c := s.openCall(talk, "")
-		c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "wait")
-		time.Sleep(10 * time.Millisecond) // fake
+		c.sendNext(typeMessage, "wait")
+		time.Sleep(10 * time.Millisecond)
 		other := s.startRPC(count, s.header(c.seqNum))
 		other.number = c.number
-		other.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "smuggled")
-		other.wantEnd("a message of another method's call", codes.InvalidArgument, "is none of /test.Chat/Count")
+		other.sendNext(typeMessage, "smuggled")
+		other.wantEnd("a message of another method's call", codes.InvalidArgument,
+			"does not belong to method /test.Chat/Count")
 		s.checkServing()
 	})
 }
 
-// TestNobodyWaitsForWhatHasNoReply: a call that has a message's number is told so at once.
+// A stream message has no unary reply, so a call that reuses its sequence number must not wait for
+// one.
 func TestUnaryCallReusingStreamSeqNumFailsFast(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newHostileChatEnv(t)
 		c := s.openCall(talk, "")
-		c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "wait")
-		time.Sleep(10 * time.Millisecond) // fake
+		c.sendNext(typeMessage, "wait")
+		time.Sleep(10 * time.Millisecond)
 		start := time.Now()
 		_, err := s.call(0, s.header(s.seqNum), "hostile")
 		wantStatus(t, "a call with a message's number", err, codes.FailedPrecondition, "reply")
 		if took := time.Since(start); took > time.Second {
-			t.Errorf("it has taken %v", took)
+			t.Errorf("call failed after %v, want at most 1s", took)
 		}
 		s.checkServing()
 	})
 }
 
-// TestHandlersThatBreakEndTheirCallAlone: on every replica alike.
 func TestStreamHandlerPanicFailsOnlyItsCall(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newHostileChatEnv(t)
 		for line, substr := range map[string]string{
-			"panic": "panicked", "exit": "ended its goroutine", "wait for a panic": "panicked",
+			"panic": "panicked", "exit": "called runtime.Goexit", "wait for a panic": "panicked",
 		} {
 			c := s.openCall(talk, "")
-			c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, line)
-			s.checkServing() // in another turn
+			c.sendNext(typeMessage, line)
+			s.checkServing() // another call makes the Wait condition run again
 			c.wantEnd(line, codes.Internal, substr)
 			s.checkServing()
 		}
 		c := s.openCall(talk, "")
-		c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "send later")
+		c.sendNext(typeMessage, "send later")
 		c.wantEnd("send later", codes.Unknown, "returned")
 		s.checkServing()
 	})
 }
 
-// TestConditionsThatExitEndTheirCall: a new client comes, and the turn of its session's opening is
-// where the condition ends the goroutine.
+// An understudy.Wait condition calls runtime.Goexit when it is re-evaluated for another client's
+// session opening.
 func TestGoexitInWaitConditionFailsItsCall(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newHostileChatEnv(t)
 		c := s.openCall(talk, "")
-		c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, "wait for an exit")
-		time.Sleep(100 * time.Millisecond) // fake: until it waits
+		c.sendNext(typeMessage, "wait for an exit")
+		time.Sleep(100 * time.Millisecond) // let the handler reach Wait
 		for i := range 3 {
 			s.c.State(i).(*recorder).exits.Store(true)
 		}
 		mustWrite(t, s.c.Dial("new"), "x")
 		s.wrote = append(s.wrote, "x")
-		c.wantEnd("its call", codes.Internal, "ended its goroutine")
+		c.wantEnd("waiting call", codes.Internal, "called runtime.Goexit")
 		s.checkServing()
 	})
 }
 
-// TestReadOnlyHandlersThatBreakEndTheirCallAlone: the primary lives.
 func TestReadOnlyHandlerPanicFailsOnlyItsCall(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newHostileChatEnv(t)
 		for line, substr := range map[string]string{
-			"panic": "panicked", "exit": "ended its goroutine", "wait": "waits as any Go code does",
+			"panic": "panicked", "exit": "called runtime.Goexit",
+			"wait":       "Wait is not available in a read-only handler",
 			"send later": "returned",
 		} {
 			c := s.startRPC(watch, s.header(0))
-			c.sendInput(0, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}, line)
+			c.sendInput(0, wire.Input{Type: typeOpen, Number: 1}, line)
 			code := codes.Internal
 			switch line {
 			case "wait":
@@ -535,13 +540,13 @@ func TestReadOnlyHandlerPanicFailsOnlyItsCall(t *testing.T) {
 			s.checkServing()
 		}
 		if n := s.c.Replica(0).Status().Epoch; n != s.epoch {
-			t.Errorf("epoch %d has begun", n)
+			t.Errorf("epoch changed to %d, want no failover", n)
 		}
 	})
 }
 
-// TestUnreadStreamsEndWithTheirPrimary: a client that lets streams run, and reads nothing, so that
-// gRPC has no room for more. When the primary is deposed, its RPCs end all the same.
+// A client stops reading, so gRPC flow control blocks the primary's sends. The RPCs must still end
+// when the primary is deposed.
 func TestBlockedStreamsEndWhenPrimaryIsDeposed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -555,23 +560,23 @@ func TestBlockedStreamsEndWhenPrimaryIsDeposed(t *testing.T) {
 		}
 		s := newHostileChatEnv(t, understudytest.ServerOptions(grpc.StreamInterceptor(counts)))
 		c := s.openCall(list, "100000")
-		for range 20 { // what it has said by now
-			time.Sleep(time.Millisecond) // fake
+		for range 20 { // grant credit without reading
+			time.Sleep(time.Millisecond)
 			c.accepted += 60
-			c.sendNext(pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, "")
+			c.sendNext(typeCredit, "")
 		}
-		s.startRPC(watch, s.header(0)).sendInput(0, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}, "flood")
+		s.startRPC(watch, s.header(0)).sendInput(0, wire.Input{Type: typeOpen, Number: 1}, "flood")
 		time.Sleep(time.Second)
 		s.checkServing()
 		if n := run.Load(); n != 2 {
-			t.Fatalf("%d RPCs run", n)
+			t.Fatalf("%d RPCs are running, want 2", n)
 		}
 		s.c.Link(0).Partition()
 		for _, peer := range []string{"replica1", "replica2"} {
 			s.c.Network().Partition(simnet.Link{From: "replica0", To: peer})
 			s.c.Network().Partition(simnet.Link{From: peer, To: "replica0"})
 		}
-		time.Sleep(5 * time.Second) // until another leads
+		time.Sleep(5 * time.Second) // wait for the failover
 		s.c.Link(0).Heal()
 		for _, peer := range []string{"replica1", "replica2"} {
 			s.c.Network().Heal(simnet.Link{From: "replica0", To: peer})
@@ -579,29 +584,28 @@ func TestBlockedStreamsEndWhenPrimaryIsDeposed(t *testing.T) {
 		}
 		time.Sleep(time.Second)
 		if n := run.Load(); n != 0 || s.c.Replica(0).Status().Role == replica.RolePrimary {
-			t.Errorf("%d RPCs run at %+v", n, s.c.Replica(0).Status())
+			t.Errorf("%d RPCs are running, want 0 on a deposed primary; status: %+v", n, s.c.Replica(0).Status())
 		}
 		s.c.AwaitInSync(3)
 		s.checkServing()
 	})
 }
 
-// TestOpeningsWithoutEndAreRefused: a session has a bound for its streaming calls, and for the RPCs
-// that carry some, or none.
+// Each session has a limit on streaming calls and on their RPCs, including idle RPCs.
 func TestStreamsPerSessionAreLimited(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newHostileChatEnv(t)
-		const most = 2 * wire.MaxStreams // as those that have ended are told now and then
+		const most = 2 * wire.MaxStreams // the server allows slack, as clients report closed streams lazily
 		fill := func(what, refused string, startCall func() *hostileCall) {
 			var open []*hostileCall
 			for i := range most {
 				open = append(open, startCall())
-				if i%100 == 0 { // or too many wait for their turns
-					time.Sleep(time.Millisecond) // fake
+				if i%100 == 0 { // avoid overflowing the execution queue
+					time.Sleep(time.Millisecond)
 				}
 			}
-			time.Sleep(time.Second) // fake
+			time.Sleep(time.Second)
 			startCall().wantEnd(what, codes.ResourceExhausted, refused)
 			s.checkServing()
 			for _, c := range open {
@@ -609,25 +613,24 @@ func TestStreamsPerSessionAreLimited(t *testing.T) {
 			}
 			time.Sleep(time.Second)
 		}
-		const rpcs = "the session has too many RPCs of streaming calls" // their source tries again
-		const calls = "the session has 2000 streaming calls"
-		fill("an RPC beside those that say nothing", rpcs, func() *hostileCall {
+		const rpcs = "the session has too many streaming RPCs" // retried by the client
+		const calls = "too many streaming calls: the session has 2000"
+		fill("too many idle RPCs", rpcs, func() *hostileCall {
 			s.seqNum++
 			return s.startRPC(talk, s.header(s.seqNum))
 		})
-		fill("an RPC beside those that only read", rpcs, func() *hostileCall {
+		fill("too many read-only RPCs", rpcs, func() *hostileCall {
 			c := s.startRPC(watch, s.header(0))
-			c.sendInput(0, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}, "sleep")
+			c.sendInput(0, wire.Input{Type: typeOpen, Number: 1}, "sleep")
 			return c
 		})
-		fill("an RPC beside those of calls", calls, func() *hostileCall { return s.openCall(talk, "") })
-		s.openCall(talk, "").wantEnd("a call beside those that nobody has ended", codes.ResourceExhausted, calls)
+		fill("too many open calls", calls, func() *hostileCall { return s.openCall(talk, "") })
+		s.openCall(talk, "").wantEnd("too many abandoned calls", codes.ResourceExhausted, calls)
 		s.checkServing()
 	})
 }
 
-// TestStreamsMakeRoomForTheirSuccessors: what is left at the primary of connections that are gone,
-// which nobody tells it, isn't in the way of the same calls on a new one.
+// RPCs left on half-open connections must not prevent the same calls from resuming on a new one.
 func TestHalfOpenStreamsDoNotExhaustStreamLimit(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -655,10 +658,10 @@ func TestHalfOpenStreamsDoNotExhaustStreamLimit(t *testing.T) {
 			}()
 		}
 		for range 2 {
-			time.Sleep(10 * time.Second) // fake
+			time.Sleep(10 * time.Second)
 			s.c.Network().HalfOpen("client", "replica0")
 		}
-		time.Sleep(10 * time.Second) // fake
+		time.Sleep(10 * time.Second)
 		if line, err := testservice.Receive(startCall("hi")); line != "hi" {
 			t.Errorf("another watch: %q, %v", line, err)
 		}

@@ -30,11 +30,11 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// journal is a service with a state: what it was given, in order.
+// recorder is a stateful service that appends each written value to a list.
 type recorder struct {
-	mu     sync.Mutex // guards values: tests read them, too
+	mu     sync.Mutex // guards values, which tests read concurrently
 	values []string
-	exits  atomic.Bool // a condition that a handler waits for ends the goroutine
+	exits  atomic.Bool // makes the Wait condition of "wait for an exit" call runtime.Goexit
 }
 
 func (rec *recorder) Snapshot() (func(io.Writer) error, error) {
@@ -74,7 +74,7 @@ var recorderDesc = testservice.Describe("test.Journal", testservice.Unary("Write
 		return wrapperspb.Int64(j.add(value.GetValue())), nil
 	}))
 
-// verbose shows what replicas and clients log.
+// verbose prints replica and client logs if UNDERSTUDY_LOG is set.
 var verbose = slog.New(slog.DiscardHandler)
 
 func init() {
@@ -89,23 +89,23 @@ func registerRecorder(s grpc.ServiceRegistrar) replica.Snapshotter {
 	return j
 }
 
-// siege is three replicas, a client that keeps the rules, and one that doesn't. Replica 0 leads at
-// first.
+// hostileEnv has three replicas, a well-behaved client, and a hostile client that sends raw
+// protocol messages. Replica 0 is the initial primary.
 type hostileEnv struct {
-	trailer metadata.MD // of the last follower's stream
+	trailer metadata.MD // from the last call of replicate
 	t       *testing.T
 	c       *understudytest.Cluster
 	good    *grpc.ClientConn
-	wrote   []string // by both, so far
+	wrote   []string // values written by both clients
 
-	// Of the hostile client.
-	conns                 []*grpc.ClientConn // to each replica
+	// State of the hostile client.
+	conns                 []*grpc.ClientConn // indexed by replica
 	nonce                 []byte
 	session, group, epoch uint64
 	token                 uint64
-	method                string // what its RPCs call
-	attached              stream // to the primary
-	seqNum                uint64 // the last one
+	method                string // method for unary calls
+	attached              stream // session stream to the primary
+	seqNum                uint64 // last sequence number used
 }
 
 type stream = grpc.BidiStreamingClient[pb.AttachRequest, pb.AttachResponse]
@@ -115,7 +115,7 @@ func newHostileEnv(t *testing.T, opts ...understudytest.Option) *hostileEnv {
 	return newHostileEnvWith(t, registerRecorder, opts...)
 }
 
-// besiegeService is besiege with another service, whose state is a journal, too.
+// newHostileEnvWith is like newHostileEnv, for another service. register must return a *recorder.
 func newHostileEnvWith(
 	t *testing.T, register func(grpc.ServiceRegistrar) replica.Snapshotter, opts ...understudytest.Option,
 ) *hostileEnv {
@@ -136,7 +136,7 @@ func newHostileEnvWith(
 	return s
 }
 
-// dial connects to an address as anybody can.
+// dial opens a plain gRPC connection from the given host.
 func (env *hostileEnv) dial(from, addr string) *grpc.ClientConn {
 	env.t.Helper()
 	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -148,13 +148,13 @@ func (env *hostileEnv) dial(from, addr string) *grpc.ClientConn {
 	return conn
 }
 
-// serves checks that the group goes on: a good call is executed, and the replicas that run agree.
+// checkServing verifies that a well-behaved call succeeds and that all replicas agree.
 func (env *hostileEnv) checkServing() {
 	env.t.Helper()
 	env.checkServingOn(0, 1, 2)
 }
 
-// servesOn is serves when only these replicas run.
+// checkServingOn is like checkServing, but checks only the given replicas.
 func (env *hostileEnv) checkServingOn(replicas ...int) {
 	env.t.Helper()
 	v := fmt.Sprint("good ", len(env.wrote))
@@ -162,16 +162,16 @@ func (env *hostileEnv) checkServingOn(replicas ...int) {
 	defer cancel()
 	n := new(wrapperspb.Int64Value)
 	if err := env.good.Invoke(ctx, write, wrapperspb.String(v), n); err != nil {
-		env.t.Fatalf("a good call: %v", err)
+		env.t.Fatalf("well-behaved call: %v", err)
 	}
 	env.wrote = append(env.wrote, v)
 	if n.Value != int64(len(env.wrote)) {
-		env.t.Errorf("a good call was number %d, want %d", n.Value, len(env.wrote))
+		env.t.Errorf("well-behaved call returned count %d, want %d", n.Value, len(env.wrote))
 	}
 	env.checkState(replicas...)
 }
 
-// agree checks that replicas have executed what was written, and no more.
+// checkState verifies that the replicas have executed exactly the expected writes.
 func (env *hostileEnv) checkState(replicas ...int) {
 	env.t.Helper()
 	env.c.AwaitExecuted()
@@ -182,7 +182,7 @@ func (env *hostileEnv) checkState(replicas ...int) {
 	}
 }
 
-// open opens a stream to a replica, and says nothing on it.
+// open opens a session stream to replica i without sending a Hello.
 func (env *hostileEnv) open(i int) stream {
 	env.t.Helper()
 	ctx, cancel := context.WithTimeout(env.t.Context(), time.Minute)
@@ -194,7 +194,7 @@ func (env *hostileEnv) open(i int) stream {
 	return st
 }
 
-// attach opens a stream to a replica, and waits for its welcome.
+// attach opens a session stream to replica i and completes the handshake.
 func (env *hostileEnv) attach(i int, hello *pb.Hello) (stream, *pb.Welcome) {
 	env.t.Helper()
 	st := env.open(i)
@@ -204,13 +204,13 @@ func (env *hostileEnv) attach(i int, hello *pb.Hello) (stream, *pb.Welcome) {
 		env.t.Fatalf("got %v, %v, want a welcome", resp, err)
 	}
 	if w := resp.GetWelcome(); w.Session == env.session && w.Token != env.token {
-		env.t.Errorf("replica %d welcomes session %d with token %x, the one before with %x", i, w.Session, w.Token,
+		env.t.Errorf("replica %d: session %d has token %x, want %x", i, w.Session, w.Token,
 			env.token)
 	}
 	return st, resp.GetWelcome()
 }
 
-// mine attaches the hostile client's own session.
+// attachOwn opens a stream to replica i for the hostile client's existing session.
 func (env *hostileEnv) attachOwn(i int) stream {
 	env.t.Helper()
 	st, _ := env.attach(i, &pb.Hello{Protocol: wire.Protocol, Nonce: env.nonce, Session: env.session, Group: env.group})
@@ -219,12 +219,12 @@ func (env *hostileEnv) attachOwn(i int) stream {
 
 func sendAttach(t *testing.T, st stream, req *pb.AttachRequest) {
 	t.Helper()
-	if err := st.Send(req); err != nil && !errors.Is(err, io.EOF) { // EOF: Recv has the reason
+	if err := st.Send(req); err != nil && !errors.Is(err, io.EOF) { // on EOF, Recv returns the status
 		t.Fatal(err)
 	}
 }
 
-// ends checks how a stream ends.
+// wantStreamError drains a session stream and checks its final status.
 func wantStreamError(t *testing.T, what string, st stream, code codes.Code, substr ...string) {
 	t.Helper()
 	for {
@@ -235,15 +235,15 @@ func wantStreamError(t *testing.T, what string, st stream, code codes.Code, subs
 	}
 }
 
-// refuses checks whether a stream has ended with a replica's own word for it.
+// wantRejectReason checks the reject reason in a stream's trailer.
 func wantRejectReason(t *testing.T, what string, trailer metadata.MD, want pb.RejectReason) {
 	t.Helper()
 	if got := wire.RejectReasonIn(trailer.Get(wire.HeaderKey)); got != want {
-		t.Errorf("%s: the trailer has %v, want %v", what, got, want)
+		t.Errorf("%s: reject reason = %v, want %v", what, got, want)
 	}
 }
 
-// header is one that a good client would send.
+// header returns a valid request header for the hostile client's session.
 func (env *hostileEnv) header(seqNum uint64) *pb.Header {
 	return &pb.Header{Session: env.session, SeqNum: seqNum, Outstanding: 1, DestEpoch: env.epoch, Token: env.token}
 }
@@ -253,7 +253,7 @@ func marshalHeader(h *pb.Header) (string, error) {
 	return string(b), err
 }
 
-// call sends an RPC to a replica under a header, and returns the one in the reply.
+// call sends a unary RPC with header h to replica i and returns the reply's header.
 func (env *hostileEnv) call(i int, h *pb.Header, value string) (*pb.Header, error) {
 	env.t.Helper()
 	v, err := marshalHeader(h)
@@ -267,7 +267,7 @@ func (env *hostileEnv) call(i int, h *pb.Header, value string) (*pb.Header, erro
 	return env.callRaw(i, b, v)
 }
 
-// raw sends an RPC with whatever bytes under whatever headers.
+// callRaw is like call, with an arbitrary payload and arbitrary encoded headers.
 func (env *hostileEnv) callRaw(i int, payload []byte, headers ...string) (*pb.Header, error) {
 	env.t.Helper()
 	ctx, cancel := context.WithTimeout(env.t.Context(), 10*time.Second)
@@ -287,12 +287,12 @@ func (env *hostileEnv) callRaw(i int, payload []byte, headers ...string) (*pb.He
 	}
 	h := new(pb.Header)
 	if parseErr := proto.Unmarshal([]byte(values[0]), h); parseErr != nil {
-		env.t.Errorf("the reply's header: %v", parseErr)
+		env.t.Errorf("decode reply header: %v", parseErr)
 	}
 	return h, err
 }
 
-// writes makes one good call of the hostile client.
+// mustWrite makes a valid call from the hostile client.
 func (env *hostileEnv) mustWrite(seqNum uint64, value string) *pb.Header {
 	env.t.Helper()
 	h, err := env.call(0, env.header(seqNum), value)
@@ -303,7 +303,7 @@ func (env *hostileEnv) mustWrite(seqNum uint64, value string) *pb.Header {
 	return h
 }
 
-// bytesCodec sends bytes as they are.
+// bytesCodec passes bytes through without encoding.
 type bytesCodec struct{}
 
 func (bytesCodec) Marshal(v any) ([]byte, error) { return v.([]byte), nil }
@@ -313,7 +313,7 @@ func (bytesCodec) Unmarshal(b []byte, v any) error {
 }
 func (bytesCodec) Name() string { return "proto" }
 
-// wants checks an error's code, and what its text must tell the user.
+// wantStatus checks that err has the given code and contains all of the substrings.
 func wantStatus(t *testing.T, what string, err error, code codes.Code, substr ...string) {
 	t.Helper()
 	if status.Code(err) != code {
@@ -326,7 +326,7 @@ func wantErrorContains(t *testing.T, what string, err error, substr ...string) {
 	t.Helper()
 	for _, w := range substr {
 		if err == nil || !strings.Contains(err.Error(), w) {
-			t.Errorf("%s: the error %v doesn't mention %q", what, err, w)
+			t.Errorf("%s: error = %v, want it to contain %q", what, err, w)
 		}
 	}
 }

@@ -21,10 +21,8 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// What other interceptors do around ours, and what of it stays as it is in plain gRPC.
-
-// TestInterceptorsOwnEndIsGivenBack: an interceptor that answers with DeadlineExceeded or Canceled,
-// whose call has neither expired nor been cancelled, is asked once.
+// If an interceptor returns DeadlineExceeded or Canceled while the caller's context is still live,
+// the error reaches the caller without a retry.
 func TestInterceptorContextErrorIsNotRetried(t *testing.T) {
 	t.Parallel()
 	for _, code := range []codes.Code{codes.DeadlineExceeded, codes.Canceled} {
@@ -33,7 +31,7 @@ func TestInterceptorContextErrorIsNotRetried(t *testing.T) {
 			asked.Add(1)
 			return status.Error(code, "no time for this")
 		}
-		server := interceptValue("x", func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
+		server := onValue("x", func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
 			return nil, own()
 		})
 		client := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn,
@@ -47,24 +45,24 @@ func TestInterceptorContextErrorIsNotRetried(t *testing.T) {
 			server []grpc.ServerOption
 			client []grpc.DialOption
 		}{
-			"the server's, before ours": {server: []grpc.ServerOption{grpc.UnaryInterceptor(server)}},
-			"the server's, after ours":  {server: []grpc.ServerOption{grpc.ChainUnaryInterceptor(server)}},
-			"the client's, after ours":  {client: []grpc.DialOption{grpc.WithChainUnaryInterceptor(client)}},
+			"outer server interceptor": {server: []grpc.ServerOption{grpc.UnaryInterceptor(server)}},
+			"inner server interceptor": {server: []grpc.ServerOption{grpc.ChainUnaryInterceptor(server)}},
+			"inner client interceptor": {client: []grpc.DialOption{grpc.WithChainUnaryInterceptor(client)}},
 		} {
 			t.Run(fmt.Sprint(code, "/", name), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					c := newPingCluster(t, nil, understudytest.ServerOptions(tt.server...))
+					c := startPings(t, nil, understudytest.ServerOptions(tt.server...))
 					conn := c.Dial("client", tt.client...)
 					mustSend(t, conn, "first")
 					asked.Store(0)
 					start := time.Now()
 					_, err := send(t.Context(), conn, "x")
 					wantStatus(t, "the call", err, code, "no time for this")
-					// without a deadline
+					// Repeat the call without a deadline.
 					_, err = testpb.NewTestServiceClient(conn).Ping(t.Context(), &testpb.PingRequest{Value: "x"})
 					wantStatus(t, "the call", err, code, "no time for this")
 					if n, took := asked.Load(), time.Since(start); n != 2 || took > time.Second {
-						t.Errorf("for two calls it was asked %d times, in %v", n, took)
+						t.Errorf("interceptor ran %d times in %v, want 2 times within 1s", n, took)
 					}
 					mustSend(t, conn, "second")
 					wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first", "second")
@@ -74,11 +72,10 @@ func TestInterceptorContextErrorIsNotRetried(t *testing.T) {
 	}
 }
 
-// TestInterceptorsTimeoutIsGivenBack: one that gives what is behind it less time than the caller
-// has.
+// A server interceptor sets a shorter deadline than the caller's.
 func TestInterceptorTimeoutReachesCaller(t *testing.T) {
 	t.Parallel()
-	hurried := interceptValue("x",
+	hurried := onValue("x",
 		func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 			ctx, cancel := context.WithTimeout(ctx, time.Second)
 			defer cancel()
@@ -94,17 +91,18 @@ func TestInterceptorTimeoutReachesCaller(t *testing.T) {
 		t.Run(where, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				c := newPingCluster(t, slow, understudytest.ServerOptions([2]grpc.ServerOption{grpc.UnaryInterceptor(hurried),
-					grpc.ChainUnaryInterceptor(hurried)}[pos]))
+				c := startPings(t, slow,
+					understudytest.ServerOptions([2]grpc.ServerOption{grpc.UnaryInterceptor(hurried),
+						grpc.ChainUnaryInterceptor(hurried)}[pos]))
 				conn := c.Dial("client")
 				var calls sync.WaitGroup
 				calls.Go(func() { mustSend(t, conn, "slow") })
-				time.Sleep(100 * time.Millisecond) // fake: it has its turn
+				time.Sleep(100 * time.Millisecond) // let the slow handler start
 				start := time.Now()
-				_, err := send(t.Context(), conn, "x") // waits for its own
+				_, err := send(t.Context(), conn, "x") // queued behind the slow call
 				wantStatus(t, "the call", err, codes.DeadlineExceeded)
 				if took := time.Since(start); took > 1100*time.Millisecond {
-					t.Errorf("it took %v", took)
+					t.Errorf("call took %v, want about 1s", took)
 				}
 				calls.Wait()
 				mustSend(t, conn, "second")
@@ -114,8 +112,8 @@ func TestInterceptorTimeoutReachesCaller(t *testing.T) {
 	}
 }
 
-// TestHandlerCalledTwiceHasOneTurn: an interceptor that calls its handler once more, after the
-// first call or beside it, gets what the first one got, and the call has one turn.
+// An interceptor that calls the handler twice, sequentially or concurrently, gets the same result
+// from a single execution.
 func TestHandlerCalledTwiceExecutesOnce(t *testing.T) {
 	t.Parallel()
 	after := func(ctx context.Context, req any, handler grpc.UnaryHandler) (first, second any, err1, err2 error) {
@@ -134,11 +132,11 @@ func TestHandlerCalledTwiceExecutesOnce(t *testing.T) {
 		option func(grpc.UnaryServerInterceptor) grpc.ServerOption
 		twice  func(context.Context, any, grpc.UnaryHandler) (any, any, error, error)
 	}{
-		"before ours": {grpc.UnaryInterceptor, after},
-		"after ours": {func(i grpc.UnaryServerInterceptor) grpc.ServerOption {
+		"outer": {grpc.UnaryInterceptor, after},
+		"inner": {func(i grpc.UnaryServerInterceptor) grpc.ServerOption {
 			return grpc.ChainUnaryInterceptor(i)
 		}, after},
-		"after ours, beside each other": {func(i grpc.UnaryServerInterceptor) grpc.ServerOption {
+		"inner, concurrent": {func(i grpc.UnaryServerInterceptor) grpc.ServerOption {
 			return grpc.ChainUnaryInterceptor(i)
 		}, beside},
 	} {
@@ -150,14 +148,15 @@ func TestHandlerCalledTwiceExecutesOnce(t *testing.T) {
 					error) {
 					first, second, err1, err2 := tt.twice(ctx, req, handler)
 					if status.Code(err1) != status.Code(err2) || err1 == nil && first != second {
-						t.Errorf("first %v, %v; then %v, %v", first, err1, second, err2)
+						t.Errorf("handler returned %v, %v and then %v, %v; want equal results", first, err1, second,
+							err2)
 					}
 					if last {
 						return second, err2
 					}
 					return first, err1
 				}
-				c := newPingCluster(t, func(_ context.Context, value string) error {
+				c := startPings(t, func(_ context.Context, value string) error {
 					time.Sleep(time.Millisecond)
 					if value == "bad" {
 						return status.Error(codes.Aborted, "bad")
@@ -176,11 +175,11 @@ func TestHandlerCalledTwiceExecutesOnce(t *testing.T) {
 	}
 }
 
-// TestRequestReplacedIsRefused: an interceptor that hands down another request, wherever it is
-// listed. Backups execute the caller's bytes, so that the primary mustn't execute others.
+// Backups execute the bytes that the client sent, so the primary must reject a request that an
+// interceptor has replaced.
 func TestInterceptorMayNotReplaceRequest(t *testing.T) {
 	t.Parallel()
-	changes := interceptValue("x",
+	changes := onValue("x",
 		func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 			other := proto.Clone(req.(proto.Message)).(*testpb.PingRequest)
 			other.Value = "y"
@@ -190,12 +189,13 @@ func TestInterceptorMayNotReplaceRequest(t *testing.T) {
 		t.Run(where, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				c := newPingCluster(t, nil, understudytest.ServerOptions([2]grpc.ServerOption{grpc.UnaryInterceptor(changes),
-					grpc.ChainUnaryInterceptor(changes)}[pos]))
+				c := startPings(t, nil,
+					understudytest.ServerOptions([2]grpc.ServerOption{grpc.UnaryInterceptor(changes),
+						grpc.ChainUnaryInterceptor(changes)}[pos]))
 				conn := c.Dial("client")
 				mustSend(t, conn, "first")
 				_, err := send(t.Context(), conn, "x")
-				wantStatus(t, "the call", err, codes.Internal, "replaced the request", "Registrar")
+				wantStatus(t, "the call", err, codes.Internal, "replaced the request", "WithReplicatedUnaryInterceptor")
 				mustSend(t, conn, "second")
 				wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first", "second")
 			})
@@ -203,8 +203,7 @@ func TestInterceptorMayNotReplaceRequest(t *testing.T) {
 	}
 }
 
-// TestHeaderKeyIsOurs: what handlers and interceptors say under our key doesn't become a header of
-// the protocol, and callers don't see ours.
+// Metadata that user code sets under the protocol's key is dropped, and callers never see that key.
 func TestProtocolMetadataKeyIsReserved(t *testing.T) {
 	t.Parallel()
 	theirs := metadata.MD{wire.HeaderKey: {"\x08\x01 nonsense"}, "mine": {"seen"}}
@@ -226,7 +225,7 @@ func TestProtocolMetadataKeyIsReserved(t *testing.T) {
 			}
 			return handler(ctx, req)
 		}
-		c := newPingCluster(t, within, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(talks)))
+		c := startPings(t, within, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(talks)))
 		conn := c.Dial("client")
 		for _, value := range []string{"x", "bad", strings.Repeat("large", wire.MaxInMessage/5+1)} {
 			var header, trailer metadata.MD
@@ -237,10 +236,10 @@ func TestProtocolMetadataKeyIsReserved(t *testing.T) {
 				t.Errorf("%.10s: %.50v, %v", value, resp, err)
 			}
 			if len(header.Get(wire.HeaderKey)) > 0 || len(trailer.Get(wire.HeaderKey)) > 0 {
-				t.Errorf("%.10s: the caller sees %q, %q", value, header, trailer)
+				t.Errorf("%.10s: protocol key is visible in header %q or trailer %q", value, header, trailer)
 			}
 			if len(header.Get("mine")) == 0 || len(trailer.Get("mine")) == 0 {
-				t.Errorf("%.10s: the caller doesn't see what was set: %v, %v", value, header, trailer)
+				t.Errorf("%.10s: user metadata is missing from header %v or trailer %v", value, header, trailer)
 			}
 		}
 	})

@@ -16,9 +16,8 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// TestServeRefusesLimitsThatStreamsNeed: a server whose limits would cut the sessions' streams
-// again and again, or leave no stream for calls. (It fails, too, if gRPC has renamed what is read
-// here.)
+// Serve rejects gRPC limits that would break session streams or leave no stream for calls. The test
+// also fails if grpc-go renames the private fields that hold these limits.
 func TestServeRejectsTooLowServerLimits(t *testing.T) {
 	t.Parallel()
 	for substr, option := range map[string]grpc.ServerOption{
@@ -36,11 +35,11 @@ func TestServeRejectsTooLowServerLimits(t *testing.T) {
 	}
 }
 
-// TestTwoStreamsAreEnough: one is the session's, the calls share the other one.
+// The session uses one stream, and calls use the other one at a time.
 func TestMaxConcurrentStreamsOfTwoSuffices(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := newPingCluster(t, nil, understudytest.ServerOptions(grpc.MaxConcurrentStreams(2)))
+		c := startPings(t, nil, understudytest.ServerOptions(grpc.MaxConcurrentStreams(2)))
 		conn := c.Dial("client")
 		var values []string
 		var calls sync.WaitGroup
@@ -56,19 +55,19 @@ func TestMaxConcurrentStreamsOfTwoSuffices(t *testing.T) {
 	})
 }
 
-// TestRequestAboveTheServersLimit is ResourceExhausted, as in plain gRPC, and was executed nowhere;
-// one of exactly the limit is taken.
+// As in plain gRPC, a request of exactly the limit succeeds, and a larger one fails with
+// ResourceExhausted without being executed.
 func TestRequestAboveServerLimitIsRejected(t *testing.T) {
 	t.Parallel()
 	for _, limit := range []int{1 << 20, 2 << 20} {
 		synctest.Test(t, func(t *testing.T) {
-			c := newPingCluster(t, nil, understudytest.ServerOptions(grpc.MaxRecvMsgSize(limit)))
+			c := startPings(t, nil, understudytest.ServerOptions(grpc.MaxRecvMsgSize(limit)))
 			conn := c.Dial("client")
 			mustSend(t, conn, "first")
 			framing := proto.Size(&testpb.PingRequest{Value: strings.Repeat("m", limit-5)}) - (limit - 5)
 			most := strings.Repeat("m", limit-framing)
 			_, err := send(t.Context(), conn, most+"x")
-			wantStatus(t, "the call", err, codes.ResourceExhausted, "at most")
+			wantStatus(t, "the call", err, codes.ResourceExhausted, "the send limit")
 			mustSend(t, conn, most)
 			c.AwaitExecuted()
 			mustSend(t, conn, "second")
@@ -77,34 +76,32 @@ func TestRequestAboveServerLimitIsRejected(t *testing.T) {
 	}
 }
 
-// TestCallersLimits: our header doesn't count in them, wherever they are given, and what is above
-// is told at once.
 func TestClientSizeLimitsExcludeProtocolHeader(t *testing.T) {
 	t.Parallel()
-	const value, limit = "sixteen bytes...", 18 // with the field's tag and length
+	const value, limit = "sixteen bytes...", 18 // the limit includes the field's tag and length
 	synctest.Test(t, func(t *testing.T) {
-		reply := limit + 2 // and its counter
+		reply := limit + 2 // the reply also has a counter field
 		config := transport.WithServiceConfig(
 			`{"methodConfig": [{"name": [{}], "maxRequestMessageBytes": 18, "maxResponseMessageBytes": 20}]}`,
 		)
-		c := newPingCluster(t, nil)
-		configured := newPingCluster(t, nil, understudytest.ClientOptions(config))
+		c := startPings(t, nil)
+		configured := startPings(t, nil, understudytest.ClientOptions(config))
 		for name, conn := range map[string]*grpc.ClientConn{
-			"the reply's":           c.Dial("a", grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(reply))),
-			"the request's":         c.Dial("b", grpc.WithDefaultCallOptions(grpc.MaxCallSendMsgSize(limit))),
-			"of the service config": configured.Dial("c"),
+			"receive limit":  c.Dial("a", grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(reply))),
+			"send limit":     c.Dial("b", grpc.WithDefaultCallOptions(grpc.MaxCallSendMsgSize(limit))),
+			"service config": configured.Dial("c"),
 		} {
 			resp, err := send(t.Context(), conn, value)
 			if err != nil || resp.GetValue() != value || proto.Size(resp) != reply {
 				t.Errorf("%s: %v of %d bytes, %v", name, resp, proto.Size(resp), err)
 			}
-			if name != "the reply's" {
+			if name != "receive limit" {
 				_, err = send(t.Context(), conn, value+"x")
-				wantStatus(t, "the call", err, codes.ResourceExhausted, "19 bytes", "at most 18")
+				wantStatus(t, "the call", err, codes.ResourceExhausted, "19 bytes", "the send limit is 18")
 			}
 		}
 		if n := countByValue(agreedTurns(t, c, 0, 1, 2)); len(n) != 1 || n[value] != 2 {
-			t.Errorf("executed were %v", n)
+			t.Errorf("execution counts = %v, want only the value within the limit, twice", n)
 		}
 	})
 }

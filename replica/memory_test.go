@@ -6,23 +6,22 @@ import (
 	"testing"
 )
 
-// A replica takes a quarter of what its process may have, however that is said, and no more than
-// 128 MiB unasked.
+// The default is a quarter of GOMEMLIMIT or the cgroup limit, clamped to 16–128 MiB.
 func TestDefaultMemoryLimit(t *testing.T) {
 	t.Parallel()
 	const mib = 1 << 20
 	for name, tt := range map[string]struct {
 		runtime int64
-		cgroup  uint64 // 0: none is told
+		cgroup  uint64 // 0 means no cgroup limit
 		want    int
 	}{
-		"no limit":                   {math.MaxInt64, 0, 128 * mib},
-		"a container of 512 MiB":     {math.MaxInt64, 512 * mib, 128 * mib},
-		"a container of 256 MiB":     {math.MaxInt64, 256 * mib, 64 * mib},
-		"GOMEMLIMIT":                 {200 * mib, 0, 50 * mib},
-		"GOMEMLIMIT in a container":  {200 * mib, 256 * mib, 50 * mib},
-		"a container without enough": {math.MaxInt64, 20 * mib, 16 * mib},
-		"a large one":                {math.MaxInt64, 64 << 30, 128 * mib},
+		"no limit":                  {math.MaxInt64, 0, 128 * mib},
+		"a container of 512 MiB":    {math.MaxInt64, 512 * mib, 128 * mib},
+		"a container of 256 MiB":    {math.MaxInt64, 256 * mib, 64 * mib},
+		"GOMEMLIMIT":                {200 * mib, 0, 50 * mib},
+		"GOMEMLIMIT in a container": {200 * mib, 256 * mib, 50 * mib},
+		"a tiny container":          {math.MaxInt64, 20 * mib, 16 * mib},
+		"a large container":         {math.MaxInt64, 64 << 30, 128 * mib},
 	} {
 		got := defaultMemoryLimit(tt.runtime, func() (uint64, error) {
 			if tt.cgroup == 0 {
@@ -31,7 +30,7 @@ func TestDefaultMemoryLimit(t *testing.T) {
 			return tt.cgroup, nil
 		})
 		if got != tt.want {
-			t.Errorf("%s: %d, want %d", name, got, tt.want)
+			t.Errorf("%s: limit = %d, want %d", name, got, tt.want)
 		}
 	}
 }

@@ -19,12 +19,12 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// headsDesc is a service whose streaming methods say metadata in each way that gRPC has.
+// metadataDesc describes streaming methods that use each of gRPC's APIs for setting metadata.
 var metadataDesc = testservice.Describe("test.Heads",
 	stringStreamMethod("Order", true, true, (*recorder).setMetadata),
 	stringStreamMethod("Read", true, true, (*recorder).setMetadata).ReadOnly())
 
-// heads says metadata as its first message wants it, and then a message for each other.
+// setMetadata sets metadata as selected by the first message, then echoes the other messages.
 func (*recorder) setMetadata(stream grpc.ServerStream) error {
 	ctx := stream.Context()
 	how, err := testservice.Receive(stream)
@@ -50,7 +50,7 @@ func (*recorder) setMetadata(stream grpc.ServerStream) error {
 		}
 		if err == nil && (stream.SetHeader(metadata.Pairs("a", "late")) == nil ||
 			grpc.SetHeader(ctx, metadata.Pairs("a", "late")) == nil) {
-			err = status.Error(codes.Internal, "a header can be set that isn't sent")
+			err = status.Error(codes.Internal, "SetHeader succeeded after the header was sent")
 		}
 	}
 	if errors.Is(err, io.EOF) {
@@ -59,8 +59,7 @@ func (*recorder) setMetadata(stream grpc.ServerStream) error {
 	return err
 }
 
-// TestMetadataOfStreamsIsAsInPlainGRPC: header and trailer arrive when they do without us, from
-// handlers and from the server's interceptors.
+// Headers and trailers set by handlers and server interceptors arrive as they do in plain gRPC.
 func TestStreamMetadataMatchesPlainGRPC(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -86,14 +85,14 @@ func TestStreamMetadataMatchesPlainGRPC(t *testing.T) {
 			want := metadataOf(t, plain, "/test.Heads/Order", how)
 			for _, method := range []string{"/test.Heads/Order", "/test.Heads/Read"} {
 				if got := metadataOf(t, replicated, method, how); !reflect.DeepEqual(got, want) {
-					t.Errorf("%s, %s:\n%v, where plain gRPC has\n%v", method, how, got, want)
+					t.Errorf("%s, %s:\n%v, want, as in plain gRPC,\n%v", method, how, got, want)
 				}
 			}
 		}
 	})
 }
 
-// metadataOf returns the header and the trailer of a call, and how it has ended.
+// metadataOf makes a call and returns its header, trailer and final error.
 func metadataOf(t *testing.T, conn *grpc.ClientConn, method, how string) (of [3]any) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
@@ -108,7 +107,7 @@ func metadataOf(t *testing.T, conn *grpc.ClientConn, method, how string) (of [3]
 		}
 	}
 	sendLine(how)
-	if how == "set" { // it leaves with the first message
+	if how == "set" { // the header is sent with the first reply
 		sendLine("a message")
 	}
 	if how == "nothing follows" {

@@ -26,10 +26,10 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-const streamed = 12 // messages of each streaming call
+const streamed = 12 // messages per streaming call
 
-// streamings are the streaming calls of the middleware's service, by their methods. Each lasts some
-// 40 ms, and returns what is wrong with what it has brought.
+// streamingCalls exercises each streaming method of go-grpc-middleware's test service. A call takes
+// about 40 ms and returns an error if a reply is wrong.
 var streamingCalls = map[string]func(context.Context, testpb.TestServiceClient) error{
 	"PingStream": func(ctx context.Context, client testpb.TestServiceClient) error {
 		stream, err := client.PingStream(ctx)
@@ -38,7 +38,7 @@ var streamingCalls = map[string]func(context.Context, testpb.TestServiceClient) 
 			if err = stream.Send(&testpb.PingStreamRequest{Value: want.Value}); err == nil {
 				err = expectMessage(want)(stream.Recv())
 			}
-			time.Sleep(3 * time.Millisecond) // fake
+			time.Sleep(3 * time.Millisecond)
 		}
 		if err == nil {
 			err = stream.CloseSend()
@@ -77,31 +77,31 @@ var streamingCalls = map[string]func(context.Context, testpb.TestServiceClient) 
 		}
 		_, err = stream.Recv()
 		if st := status.Convert(err); st.Code() != codes.AlreadyExists || st.Message() != "foobar" {
-			return fmt.Errorf("the call has ended with %w", err)
+			return fmt.Errorf("got %w, want AlreadyExists", err)
 		}
 		return nil
 	},
 }
 
-// brings checks what a call has brought.
+// expectMessage returns a function that compares the result of Recv with want.
 func expectMessage[M proto.Message](want M) func(M, error) error {
 	return func(got M, err error) error {
 		if err == nil && !proto.Equal(got, want) {
-			err = fmt.Errorf("%v has come instead of %v", got, want)
+			err = fmt.Errorf("received %v, want %v", got, want)
 		}
 		return err
 	}
 }
 
-// isOver checks that nothing more comes.
+// expectEOF returns an error unless the result of Recv is io.EOF.
 func expectEOF[M proto.Message](got M, err error) error {
 	if errors.Is(err, io.EOF) {
 		return nil
 	}
-	return fmt.Errorf("%v has come after the last message, and the error %w", got, err)
+	return fmt.Errorf("received %v, %w; want EOF", got, err)
 }
 
-// mustStream makes the streaming calls at once.
+// mustStream runs all streamingCalls concurrently.
 func mustStream(t *testing.T, conn grpc.ClientConnInterface) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
@@ -117,8 +117,7 @@ func mustStream(t *testing.T, conn grpc.ClientConnInterface) {
 	calls.Wait()
 }
 
-// accounts are what an interceptor is told of streaming calls: what has come, what was sent, and
-// how each has ended.
+// callReports records the messages and final statuses that a stream interceptor observes.
 type callReports struct {
 	mu    sync.Mutex
 	calls []*callReport
@@ -157,7 +156,7 @@ func (c *callReport) PostMsgReceive(message any, err error, _ time.Duration) {
 	c.record(&c.received, message, err)
 }
 
-// of returns what was said of the calls of the service, sorted.
+// summaries returns a sorted description of each call to the test service.
 func (r *callReports) summaries() []string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -171,9 +170,8 @@ func (r *callReports) summaries() []string {
 	return all
 }
 
-// TestChainsSeeStreamsAsInPlainGRPC: interceptors of the client before ours, and of the server
-// after ours, are told of a streaming call what they are told without us. A failover changes
-// nothing for the client's.
+// Outer client interceptors and inner server interceptors observe the same stream events as in
+// plain gRPC. A failover is invisible to the client's interceptors.
 func TestStreamInterceptorEventsMatchPlainGRPC(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -188,7 +186,7 @@ func TestStreamInterceptorEventsMatchPlainGRPC(t *testing.T) {
 		client := func(name string) grpc.DialOption {
 			return grpc.WithStreamInterceptor(interceptors.StreamClientInterceptor(report(name)))
 		}
-		c := newPingCluster(t, nil, understudytest.ServerOptions(server("server")))
+		c := startPings(t, nil, understudytest.ServerOptions(server("server")))
 
 		s := grpc.NewServer(server("plain server"))
 		testpb.RegisterTestServiceServer(s, new(testpb.TestPingService))
@@ -210,32 +208,33 @@ func TestStreamInterceptorEventsMatchPlainGRPC(t *testing.T) {
 		compareReports(t, "client", reports["client"].summaries(), reports["plain client"].summaries())
 		compareReports(t, "server", reports["server"].summaries(), reports["plain server"].summaries())
 
-		conn := c.Dial("another", client("client that sees a death"))
+		conn := c.Dial("another", client("failover client"))
 		go func() {
 			time.Sleep(15 * time.Millisecond)
 			c.Crash(0)
 		}()
 		mustStream(t, conn)
 		c.Reap(0)
-		compareReports(t, "client that sees a death", reports["client that sees a death"].summaries(), reports["plain client"].summaries())
+		compareReports(t, "failover client", reports["failover client"].summaries(),
+			reports["plain client"].summaries())
 	})
 }
 
 func compareReports(t *testing.T, side string, got, want []string) {
 	t.Helper()
 	if len(got) != len(want) {
-		t.Errorf("the %s's interceptor has seen %d calls, want %d", side, len(got), len(want))
+		t.Errorf("%s: interceptor observed %d calls, want %d", side, len(got), len(want))
 		return
 	}
 	for i := range want {
 		if got[i] != want[i] {
-			t.Errorf("the %s's interceptor was told\n%s\nwhere plain gRPC tells\n%s", side, got[i], want[i])
+			t.Errorf("%s: interceptor observed\n%s\nwant, as in plain gRPC,\n%s", side, got[i], want[i])
 		}
 	}
 }
 
-// TestRefusedStreamsEndEverywhere: an interceptor after ours refuses a streaming call, or a message
-// of one. The caller has its status, and no replica's handler goes on.
+// If an inner interceptor rejects a stream or one of its messages, the caller gets that status and
+// the handler ends on every replica.
 func TestRejectedStreamEndsOnAllReplicas(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
@@ -251,7 +250,7 @@ func TestRejectedStreamEndsOnAllReplicas(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				c := newPingCluster(t, nil, understudytest.ServerOptions(grpc.ChainStreamInterceptor(
+				c := startPings(t, nil, understudytest.ServerOptions(grpc.ChainStreamInterceptor(
 					recovery.StreamServerInterceptor(recovery.WithRecoveryHandlerContext(new(counter).recovered)),
 					tt.refuses)))
 				conn := c.Dial("client")
@@ -269,12 +268,12 @@ func TestRejectedStreamEndsOnAllReplicas(t *testing.T) {
 				_ = stream.Send(&testpb.PingStreamRequest{Value: "bad", SleepTimeMs: 1e6})
 				_, err = stream.Recv()
 				wantStatus(t, "the call", err, tt.code)
-				time.Sleep(time.Second) // fake: until the replicas were told
+				time.Sleep(time.Second) // let the abort reach the backups
 				mustSend(t, conn, "second")
 				wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first", "second")
 				for i := range 3 {
 					if n := c.State(i).(*ping).streams.Load(); n != 0 {
-						t.Errorf("replica %d has %d handlers that run", i, n)
+						t.Errorf("replica %d has %d running handlers, want 0", i, n)
 					}
 				}
 			})

@@ -29,7 +29,7 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// token is a client's credential; it goes with RPCs and streams alike.
+// token is a bearer token used as per-RPC credentials.
 type token string
 
 func (k token) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
@@ -37,7 +37,7 @@ func (k token) GetRequestMetadata(context.Context, ...string) (map[string]string
 }
 func (token) RequireTransportSecurity() bool { return false }
 
-// checkToken is the auth function of the tests.
+// checkToken is an auth.AuthFunc that accepts only the token "good".
 func checkToken(ctx context.Context) (context.Context, error) {
 	k, err := auth.AuthFromMD(ctx, "bearer")
 	if err == nil && k != "good" {
@@ -46,7 +46,7 @@ func checkToken(ctx context.Context) (context.Context, error) {
 	return ctx, err
 }
 
-// counter counts what runs, and of it what was for a session's own stream.
+// counter counts all middleware invocations, and separately those for session streams.
 type counter struct{ n, sessions atomic.Int64 }
 
 func (c *counter) count(method string) {
@@ -62,7 +62,7 @@ func (c *counter) auth(ctx context.Context) (context.Context, error) {
 	return checkToken(ctx)
 }
 
-// log formats what it is given, as loggers do.
+// log formats its arguments as a real logger would, and counts the call.
 func (c *counter) log(_ context.Context, _ logging.Level, msg string, fields ...any) {
 	_ = fmt.Sprintf("%s %+v", msg, fields)
 	for i, f := range fields {
@@ -86,8 +86,8 @@ var (
 	retryOptions = []retry.CallOption{retry.WithMax(4), retry.WithBackoff(retry.BackoffLinear(10 * time.Millisecond))}
 )
 
-// serverSide are the middleware's server interceptors. Before ours they are the server's one
-// interceptor, which gRPC puts first.
+// serverSide returns two options for each go-grpc-middleware server interceptor. They install it
+// before (outer) and after (inner) Understudy's; gRPC always runs the unchained interceptor first.
 func serverSide(c *counter) map[string][2]grpc.ServerOption {
 	unary := map[string]grpc.UnaryServerInterceptor{
 		"auth":      auth.UnaryServerInterceptor(c.auth),
@@ -113,7 +113,7 @@ func serverSide(c *counter) map[string][2]grpc.ServerOption {
 	return sides
 }
 
-// clientSide are the middleware's client interceptors, as serverSide.
+// clientSide is like serverSide, for client interceptors.
 func clientSide(c *counter) map[string][2]grpc.DialOption {
 	unary := map[string]grpc.UnaryClientInterceptor{
 		"retry":     retry.UnaryClientInterceptor(retryOptions...),
@@ -138,8 +138,6 @@ func clientSide(c *counter) map[string][2]grpc.DialOption {
 
 var positions = [2]string{"before", "after"}
 
-// TestServerMiddlewareWorksBeforeAndAfter has each of the middleware's server interceptors
-// before ours and after it, and kills the primary while calls are in flight.
 func TestServerMiddlewareWorksInEitherChainPosition(t *testing.T) {
 	t.Parallel()
 	for name := range serverSide(new(counter)) {
@@ -152,11 +150,11 @@ func TestServerMiddlewareWorksInEitherChainPosition(t *testing.T) {
 						grpc.WithPerRPCCredentials(token("good")))
 					counts := !strings.HasPrefix(name, "recovery") && !strings.HasPrefix(name, "validator")
 					if counts && c.n.Load() == 0 {
-						t.Error("the interceptor was never asked")
+						t.Error("the interceptor was never called")
 					}
 					seesSessions := counts && where == "before" && strings.HasSuffix(name, "stream")
 					if n := c.sessions.Load(); (n > 0) != seesSessions {
-						t.Errorf("it has seen %d streams of sessions", n)
+						t.Errorf("saw %d session streams; only outer stream interceptors should see any", n)
 					}
 				})
 			})
@@ -164,7 +162,6 @@ func TestServerMiddlewareWorksInEitherChainPosition(t *testing.T) {
 	}
 }
 
-// TestClientMiddlewareWorksBeforeAndAfter is the same at the client.
 func TestClientMiddlewareWorksInEitherChainPosition(t *testing.T) {
 	t.Parallel()
 	for name := range clientSide(new(counter)) {
@@ -179,10 +176,10 @@ func TestClientMiddlewareWorksInEitherChainPosition(t *testing.T) {
 	}
 }
 
-// ordinary is what must hold whatever interceptors are there: right replies, right errors, and each
-// call executed once on every replica, a primary's death among them. Streaming calls go on, too.
+// runFailoverScenario kills the primary during unary and streaming calls. It checks replies and
+// errors, and that every replica executes each call once.
 func runFailoverScenario(t *testing.T, opt understudytest.Option, dial ...grpc.DialOption) {
-	c := newPingCluster(t, func(context.Context, string) error {
+	c := startPings(t, func(context.Context, string) error {
 		time.Sleep(3 * time.Millisecond) // so that calls are in flight at any moment
 		return nil
 	}, opt)
@@ -190,7 +187,7 @@ func runFailoverScenario(t *testing.T, opt understudytest.Option, dial ...grpc.D
 	client := testpb.NewTestServiceClient(conn)
 	var values []string
 	for i := range 3 {
-		values = append(values, fmt.Sprint("one after the other ", i))
+		values = append(values, fmt.Sprint("sequential ", i))
 		mustSend(t, conn, values[i])
 	}
 	_, err := client.PingError(t.Context(),
@@ -201,7 +198,7 @@ func runFailoverScenario(t *testing.T, opt understudytest.Option, dial ...grpc.D
 	primary := c.Primary()
 	var calls sync.WaitGroup
 	for i := range 12 {
-		v := fmt.Sprint("at once ", i)
+		v := fmt.Sprint("concurrent ", i)
 		values = append(values, v)
 		calls.Go(func() {
 			time.Sleep(time.Duration(i) * time.Millisecond)
@@ -211,10 +208,10 @@ func runFailoverScenario(t *testing.T, opt understudytest.Option, dial ...grpc.D
 	calls.Go(func() {
 		time.Sleep(8 * time.Millisecond)
 		_, err := client.PingError(t.Context(),
-			&testpb.PingErrorRequest{Value: "failing as it falls", ErrorCodeReturned: uint32(codes.AlreadyExists)})
+			&testpb.PingErrorRequest{Value: "failing during failover", ErrorCodeReturned: uint32(codes.AlreadyExists)})
 		checkPingError(t, err)
 	})
-	values = append(values, "failing as it falls")
+	values = append(values, "failing during failover")
 	calls.Go(func() { mustStream(t, conn) })
 	time.Sleep(15 * time.Millisecond)
 	c.Kill(primary)
@@ -227,12 +224,12 @@ func runFailoverScenario(t *testing.T, opt understudytest.Option, dial ...grpc.D
 	wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), values...)
 }
 
-// failsAsAsked checks an error of PingError.
+// checkPingError checks the code, message and details of an error from PingError.
 func checkPingError(t *testing.T, err error) {
 	t.Helper()
 	wantStatus(t, "the call", err, codes.AlreadyExists, "Userspace error")
 	details := status.Convert(err).Details()
 	if len(details) != 1 || !proto.Equal(details[0].(proto.Message), durationpb.New(42*time.Second)) {
-		t.Errorf("the error has the details %v", details)
+		t.Errorf("error details = %v, want one duration of 42s", details)
 	}
 }

@@ -27,7 +27,7 @@ import (
 
 type amount = wrapperspb.Int64Value
 
-// wallet is a service whose replicas a test can make differ.
+// wallet is a service with knobs that make its replicas diverge.
 type wallet struct {
 	id         int64
 	balance    atomic.Int64
@@ -61,7 +61,8 @@ var walletDesc = testservice.Describe("test.Wallet",
 	testservice.Streaming[*wallet, *amount, *amount]("Deposit", true, true, func(a *wallet, s grpc.ServerStream) error {
 		understudy.StreamState(s.Context(), new(amount))
 		for s.RecvMsg(new(amount)) == nil {
-			n, err := understudy.SideEffect(s.Context(), func(context.Context) ([]byte, error) { return []byte{0}, nil })
+			n, err := understudy.SideEffect(s.Context(),
+				func(context.Context) ([]byte, error) { return []byte{0}, nil })
 			if err := errors.Join(err, s.SendMsg(wrapperspb.Int64(a.balance.Add(int64(len(n)))))); err != nil {
 				return err
 			}
@@ -106,7 +107,7 @@ type wallets struct {
 	t      *testing.T
 	conn   *grpc.ClientConn
 	log    logBuffer
-	builds map[string]uint64 // by host, from its next start
+	builds map[string]uint64 // build ID offset by host, applied at the next start
 }
 
 // withWallets runs a test in fake time against n replicas.
@@ -324,7 +325,7 @@ func TestMismatchingReleaseIsNotElected(t *testing.T) {
 					t.Fatal("the primary handed over to a quarantined backup")
 				}
 				g.deploy(2, 0)
-				if failed := g.log.grep("can't join"); len(failed) > 0 {
+				if failed := g.log.grep("cannot join"); len(failed) > 0 {
 					t.Errorf("the quarantined backup was chosen as donor: %s", failed)
 				}
 				g.Kill(0)

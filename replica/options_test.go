@@ -17,7 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// TestWrongOptionsEndJoin: each of them is told by its name, and all of them at once.
+// The error of New names every invalid option.
 func TestNewRejectsInvalidOptions(t *testing.T) {
 	t.Parallel()
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
@@ -27,8 +27,8 @@ func TestNewRejectsInvalidOptions(t *testing.T) {
 	defer lis.Close()
 	creds := insecure.NewCredentials()
 	join := func(kind replica.Kind, opts ...replica.Option) error {
-		ours := []replica.Option{replica.WithName("a"), replica.WithElection(memory.NewStore().Client("greeter"))}
-		_, err := replica.New(t.Context(), "etcd:///greeter", kind, append(ours, opts...)...)
+		base := []replica.Option{replica.WithName("a"), replica.WithElection(memory.NewStore().Client("greeter"))}
+		_, err := replica.New(t.Context(), "etcd:///greeter", kind, append(base, opts...)...)
 		return err
 	}
 	for _, tt := range []struct {
@@ -36,46 +36,46 @@ func TestNewRejectsInvalidOptions(t *testing.T) {
 		substr []string
 	}{
 		{nil, []string{"option 2", "nil"}},
-		{replica.WithName(""), []string{"Name", "is empty"}},
-		{replica.WithName("a/b"), []string{"Name", "'/'"}},
-		{replica.WithAdvertiseAddr(""), []string{"Advertise", "host:port"}},
-		{replica.WithAdvertiseAddr(":50051"), []string{"Advertise", "names no host"}},
-		{replica.WithAdvertiseAddr("host1"), []string{"Advertise", "isn't host:port"}},
-		{replica.WithAdvertiseAddr("host1:0"), []string{"Advertise", "its port"}},
-		{replica.WithAdvertiseAddr("host1:65536"), []string{"Advertise", "its port"}},
-		{replica.WithAdvertiseAddr("host1:https"), []string{"Advertise", "its port"}},
-		{replica.WithAdvertiseAddr("dns:///host1:50051"), []string{"Advertise", "isn't host:port"}},
-		{replica.WithAdvertiseAddr("0.0.0.0:50051"), []string{"Advertise", "from another host"}},
-		{replica.WithAdvertiseAddr("[::]:50051"), []string{"Advertise", "from another host"}},
-		{replica.WithAdvertiseAddr("[::ffff:0.0.0.0]:50051"), []string{"Advertise", "from another host"}},
-		{replica.WithAdvertisePeerAddr("[::]:50051"), []string{"AdvertisePeers", "from another host"}},
-		{replica.WithLevel(7), []string{"Level", "Level(7)"}},
-		{replica.WithLevel(-1), []string{"Level"}},
-		{replica.WithVersion("a\nb"), []string{"Version", "unprintable"}},
-		{replica.WithMinInSync(0), []string{"MinInSync", "0 replicas"}},
-		{replica.WithMinInSync(-3), []string{"MinInSync", "-3 replicas"}},
-		{replica.WithMemoryLimit(1 << 20), []string{"Memory", "1048576 bytes", "the least is 16777216"}},
-		{replica.WithPassive(replica.Warm, replica.Cold), []string{"Passive", "one standby"}},
-		{replica.WithPassive(7), []string{"Passive", "no standby 7"}},
-		{replica.WithPeerListener(nil, creds, creds), []string{"Peers", "listener is nil"}},
-		{replica.WithPeerListener(lis, creds, nil), []string{"Peers", "credentials"}},
-		{replica.WithPeerListener(lis, nil, creds), []string{"Peers", "credentials"}},
-		{replica.WithUnreplicated("/grpc.health.v1.Health"), []string{"Unreplicated", "full name"}},
-		{replica.WithUnreplicated(""), []string{"Unreplicated", "full name"}},
-		{replica.WithLogger(nil), []string{"Logger", "nil"}},
-		{replica.WithHealthServer(nil), []string{"Health", "nil"}},
-		{replica.WithFailoverHook(nil), []string{"OnFailover", "nil"}},
-		{replica.WithSessionAuth(nil), []string{"AuthenticateSession", "nil"}},
-		{replica.WithEtcd(nil, "me", ""), []string{"Etcd", "one of them is empty"}},
-		{replica.WithEtcd(nil, "", ""), []string{"Etcd", "give one of them"}}, // besides Store
-		{replica.WithElection(nil), []string{"Store", "nil"}},
-		{replica.WithPeerDialer(nil), []string{"PeerDialer", "nil"}},
-		{replica.WithHealthServer(nil), []string{"Health", "nil"}},
-		{replica.WithClock(nil), []string{"Clock", "nil"}},
+		{replica.WithName(""), []string{"WithName", "is empty"}},
+		{replica.WithName("a/b"), []string{"WithName", "'/'"}},
+		{replica.WithAdvertiseAddr(""), []string{"WithAdvertiseAddr", "host:port"}},
+		{replica.WithAdvertiseAddr(":50051"), []string{"WithAdvertiseAddr", "missing or invalid host"}},
+		{replica.WithAdvertiseAddr("host1"), []string{"WithAdvertiseAddr", "is not host:port"}},
+		{replica.WithAdvertiseAddr("host1:0"), []string{"WithAdvertiseAddr", "port must be"}},
+		{replica.WithAdvertiseAddr("host1:65536"), []string{"WithAdvertiseAddr", "port must be"}},
+		{replica.WithAdvertiseAddr("host1:https"), []string{"WithAdvertiseAddr", "port must be"}},
+		{replica.WithAdvertiseAddr("dns:///host1:50051"), []string{"WithAdvertiseAddr", "is not host:port"}},
+		{replica.WithAdvertiseAddr("0.0.0.0:50051"), []string{"WithAdvertiseAddr", "wildcard address"}},
+		{replica.WithAdvertiseAddr("[::]:50051"), []string{"WithAdvertiseAddr", "wildcard address"}},
+		{replica.WithAdvertiseAddr("[::ffff:0.0.0.0]:50051"), []string{"WithAdvertiseAddr", "wildcard address"}},
+		{replica.WithAdvertisePeerAddr("[::]:50051"), []string{"WithAdvertisePeerAddr", "wildcard address"}},
+		{replica.WithLevel(7), []string{"WithLevel", "Level(7)"}},
+		{replica.WithLevel(-1), []string{"WithLevel"}},
+		{replica.WithVersion("a\nb"), []string{"WithVersion", "unprintable"}},
+		{replica.WithMinInSync(0), []string{"WithMinInSync", "0 replicas"}},
+		{replica.WithMinInSync(-3), []string{"WithMinInSync", "-3 replicas"}},
+		{replica.WithMemoryLimit(1 << 20), []string{"WithMemoryLimit", "1048576 bytes", "the minimum is 16777216"}},
+		{replica.WithPassive(7), []string{"WithPassive", "unknown standby mode 7"}},
+		{replica.WithPeerListener(nil, creds, creds), []string{"WithPeerListener", "listener is nil"}},
+		{replica.WithPeerListener(lis, creds, nil), []string{"WithPeerListener", "credentials"}},
+		{replica.WithPeerListener(lis, nil, creds), []string{"WithPeerListener", "credentials"}},
+		{replica.WithUnreplicated("/grpc.health.v1.Health"), []string{"WithUnreplicated", "full name"}},
+		{replica.WithUnreplicated(""), []string{"WithUnreplicated", "full name"}},
+		{replica.WithLogger(nil), []string{"WithLogger", "nil"}},
+		{replica.WithHealthServer(nil), []string{"WithHealthServer", "nil"}},
+		{replica.WithFailoverHook(nil), []string{"WithFailoverHook", "nil"}},
+		{replica.WithSessionAuth(nil), []string{"WithSessionAuth", "nil"}},
+		{replica.WithEtcd(nil, "me", ""), []string{"WithEtcd", "must be set together"}},
+		{replica.WithEtcd(nil, "", ""), []string{"WithEtcd", "mutually exclusive"}}, // with WithElection
+		{replica.WithElection(nil), []string{"WithElection", "nil"}},
+		{replica.WithPeerDialer(nil), []string{"WithPeerDialer", "nil"}},
+		{replica.WithHealthServer(nil), []string{"WithHealthServer", "nil"}},
+		{replica.WithClock(nil), []string{"WithClock", "nil"}},
 	} {
 		wantErrorContains(t, tt.substr[0], join(replica.Stateless(), tt.option), tt.substr...)
 	}
-	wantErrorContains(t, "two", join(replica.Stateless(), replica.WithMinInSync(-1), replica.WithClock(nil)), "MinInSync", "Clock")
+	wantErrorContains(t, "two", join(replica.Stateless(), replica.WithMinInSync(-1), replica.WithClock(nil)),
+		"MinInSync", "Clock")
 	wantErrorContains(t, "no kind", join(replica.Kind{}), "State or Stateless")
 	wantErrorContains(t, "no state", join(replica.State(nil)), "State or Stateless")
 	for _, addr := range []string{"host1:50051", "10.1.2.3:1", "[fd00::1]:65535", "[fe80::1%eth0]:50051"} {
@@ -86,7 +86,6 @@ func TestNewRejectsInvalidOptions(t *testing.T) {
 	}
 }
 
-// TestJoinDoesNothingOnceItsContextHasEnded, and says why.
 func TestNewFailsWithCanceledContext(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithCancelCause(t.Context())
@@ -98,24 +97,24 @@ func TestNewFailsWithCanceledContext(t *testing.T) {
 	}
 }
 
-// TestPublishedAddressesCanBeDialled: what a replica publishes of listeners of all addresses, as
-// ":50051" is one.
+// A replica that listens on a wildcard address such as ":50051" must not publish that address.
 func TestPublishedAddressesCanBeDialled(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
-		clients, peers string // peers: "" for the default
+		clients, peers string // listen addresses; an empty peers selects the default
 		opts           []replica.Option
-		addr, peerAddr string // "" for the listener's own
+		addr, peerAddr string // expected addresses; empty means the listener's address
 		substr         []string
 	}{
-		"all addresses": {clients: ":0", substr: []string{"replica.Advertise", "[::]"}},
-		"all of IPv4":   {clients: "0.0.0.0:0", substr: []string{"replica.Advertise", "from another host"}},
+		"all addresses": {clients: ":0", substr: []string{"replica.WithAdvertiseAddr", "[::]"}},
+		"all of IPv4":   {clients: "0.0.0.0:0", substr: []string{"replica.WithAdvertiseAddr", "wildcard address"}},
 		"Advertise": {
 			clients: ":0", opts: []replica.Option{replica.WithAdvertiseAddr("host1:50051")}, addr: "host1:50051",
 			peerAddr: "host1:",
 		},
 		"Advertise, IPv6": {
-			clients: ":0", opts: []replica.Option{replica.WithAdvertiseAddr("[fd00::1]:50051")}, addr: "[fd00::1]:50051",
+			clients: ":0", opts: []replica.Option{replica.WithAdvertiseAddr("[fd00::1]:50051")},
+			addr:     "[fd00::1]:50051",
 			peerAddr: "[fd00::1]:",
 		},
 		"both advertised": {
@@ -133,7 +132,7 @@ func TestPublishedAddressesCanBeDialled(t *testing.T) {
 			store := memory.NewStore()
 			lis, err := net.Listen("tcp", tt.clients)
 			if err != nil {
-				t.Skip(err) // no IPv6 here
+				t.Skip(err) // IPv6 is unavailable
 			}
 			own := ""
 			opts := append([]replica.Option{replica.WithName("a"), replica.WithElection(store.Client("g")),
@@ -168,7 +167,7 @@ func TestPublishedAddressesCanBeDialled(t *testing.T) {
 					t.Error(err)
 				}
 				if tt.substr != nil {
-					t.Fatalf("published: %+v", m)
+					t.Fatalf("replica registered as %+v, want Serve to fail", m)
 				}
 				is := func(what, got, want, own string) {
 					host, _, _ := net.SplitHostPort(want)
@@ -177,7 +176,7 @@ func TestPublishedAddressesCanBeDialled(t *testing.T) {
 					case want == "" && got != own, want != "" &&
 						(gotHost != host || err != nil || port == "0" || port == ""),
 						len(want) > 0 && want[len(want)-1] != ':' && got != want:
-						t.Errorf("%s are told to dial %q, want %q", what, got, want+own)
+						t.Errorf("address published for %s = %q, want %q", what, got, want+own)
 					}
 				}
 				is("clients", m.Addr, tt.addr, lis.Addr().String())
@@ -188,15 +187,14 @@ func TestPublishedAddressesCanBeDialled(t *testing.T) {
 				}
 				wantErrorContains(t, name, err, tt.substr...)
 				if len(store.State("g").Replicas) > 0 {
-					t.Error("it was published")
+					t.Error("replica registered although Serve failed")
 				}
 			}
 		})
 	}
 }
 
-// TestIPv6AddressesWork: replicas and clients on IPv6 addresses, which are no URLs' hosts without
-// brackets.
+// IPv6 addresses need brackets when they are used in a URL.
 func TestIPv6AddressesWork(t *testing.T) {
 	t.Parallel()
 	store := memory.NewStore()
@@ -241,6 +239,6 @@ func TestIPv6AddressesWork(t *testing.T) {
 	stop["a"]()
 	mustWrite(t, conn, "second")
 	if !slices.ContainsFunc(store.State("test").InSync, func(m election.Member) bool { return m.Name == "b" }) {
-		t.Errorf("in-sync are %v", store.State("test").InSync)
+		t.Errorf("in-sync set = %v, want it to include b", store.State("test").InSync)
 	}
 }

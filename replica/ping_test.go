@@ -34,22 +34,21 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// ping is the middleware's own test service, with a state: the turns that it has taken, in their
-// order.
+// ping extends go-grpc-middleware's test service with a history of the executed calls.
 type ping struct {
 	testpb.TestPingService
 	hook turnHook
 
-	streams atomic.Int64 // handlers of PingStream that run
+	streams atomic.Int64 // number of running PingStream handlers
 
-	mu    sync.Mutex // guards turns: tests read them, too
+	mu    sync.Mutex // guards turns, which tests read concurrently
 	turns []turnRecord
 }
 
-// within is what a test does in each turn, on every replica.
+// turnHook runs inside each unary handler, on every replica.
 type turnHook func(ctx context.Context, value string) error
 
-// pinged is one turn.
+// turnRecord describes one execution of a handler.
 type turnRecord struct {
 	Value    string
 	OrderNum uint64
@@ -59,7 +58,7 @@ type turnRecord struct {
 
 func (p turnRecord) String() string { return fmt.Sprintf("%d:%s", p.OrderNum, p.Value) }
 
-// theirs guards a variable of package testpb that every Ping writes.
+// testpbMu guards a global variable in package testpb that every Ping writes.
 var testpbMu sync.Mutex
 
 func (p *ping) record(ctx context.Context, value string) (int, error) {
@@ -97,7 +96,7 @@ func (p *ping) PingStream(stream testpb.TestService_PingStreamServer) error {
 	return p.TestPingService.PingStream(stream)
 }
 
-// PingError returns the error asked for, with a detail.
+// PingError returns the requested error with a status detail attached.
 func (p *ping) PingError(ctx context.Context, req *testpb.PingErrorRequest) (*testpb.PingErrorResponse, error) {
 	if _, err := p.record(ctx, req.Value); err != nil {
 		return nil, err
@@ -130,8 +129,8 @@ func (p *ping) history() []turnRecord {
 	return slices.Clone(p.turns)
 }
 
-// group starts three replicas of ping.
-func newPingCluster(t *testing.T, w turnHook, opts ...understudytest.Option) *understudytest.Cluster {
+// startPings starts three replicas of the ping service.
+func startPings(t *testing.T, w turnHook, opts ...understudytest.Option) *understudytest.Cluster {
 	t.Helper()
 	return understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 		p := &ping{hook: w}
@@ -140,8 +139,8 @@ func newPingCluster(t *testing.T, w turnHook, opts ...understudytest.Option) *un
 	}, append([]understudytest.Option{understudytest.Logger(verbose)}, opts...)...)
 }
 
-// agreed waits until the replicas named have executed the same, says so if they haven't (I1), and
-// returns their turns.
+// agreedTurns waits for the replicas to catch up, checks that their histories match, and returns
+// the history.
 func agreedTurns(t *testing.T, c *understudytest.Cluster, replicas ...int) []turnRecord {
 	t.Helper()
 	c.AwaitExecuted()
@@ -151,7 +150,7 @@ func agreedTurns(t *testing.T, c *understudytest.Cluster, replicas ...int) []tur
 		if n == 0 {
 			first = turns
 		} else if !slices.EqualFunc(first, turns, equalTurns) {
-			t.Errorf("replica %d took the turns\n%v\nreplica %d\n%v", replicas[0], first, i, turns)
+			t.Errorf("replica %d executed\n%v\nbut replica %d executed\n%v", replicas[0], first, i, turns)
 		}
 	}
 	return first
@@ -161,7 +160,7 @@ func equalTurns(a, b turnRecord) bool {
 	return a.Value == b.Value && a.OrderNum == b.OrderNum && a.Now.Equal(b.Now) && a.Rand == b.Rand
 }
 
-// executed says how many turns each value had.
+// countByValue returns how often each value was executed.
 func countByValue(turns []turnRecord) map[string]int {
 	n := map[string]int{}
 	for _, t := range turns {
@@ -170,22 +169,22 @@ func countByValue(turns []turnRecord) map[string]int {
 	return n
 }
 
-// once checks that each value had one turn, and that there are no others (I4).
+// wantExecutedOnce checks that turns contains each value exactly once, and no other value.
 func wantExecutedOnce(t *testing.T, turns []turnRecord, values ...string) {
 	t.Helper()
 	n := countByValue(turns)
 	for _, v := range values {
 		if n[v] != 1 {
-			t.Errorf("%q was executed %d times", v, n[v])
+			t.Errorf("%q was executed %d times, want 1", v, n[v])
 		}
 		delete(n, v)
 	}
 	if len(n) > 0 {
-		t.Errorf("these were executed, too: %v", n)
+		t.Errorf("unexpected executions: %v", n)
 	}
 }
 
-// send makes one call.
+// send calls Ping with a 20 s timeout.
 func send(
 	ctx context.Context, conn grpc.ClientConnInterface, value string, opts ...grpc.CallOption,
 ) (*testpb.PingResponse, error) {
@@ -194,7 +193,7 @@ func send(
 	return testpb.NewTestServiceClient(conn).Ping(ctx, &testpb.PingRequest{Value: value}, opts...)
 }
 
-// mustSend makes one call that must succeed.
+// mustSend calls Ping and checks the reply.
 func mustSend(t *testing.T, conn grpc.ClientConnInterface, value string) {
 	t.Helper()
 	if resp, err := send(t.Context(), conn, value); err != nil || resp.GetValue() != value {
@@ -202,7 +201,7 @@ func mustSend(t *testing.T, conn grpc.ClientConnInterface, value string) {
 	}
 }
 
-// plain connects to one replica as a client without the middleware does.
+// dialPlain connects directly to one replica, without Understudy's dial options.
 func dialPlain(t *testing.T, network *simnet.Network, addr string) *grpc.ClientConn {
 	t.Helper()
 	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -214,8 +213,7 @@ func dialPlain(t *testing.T, network *simnet.Network, addr string) *grpc.ClientC
 	return conn
 }
 
-// lab is what a test needs to start replicas with servers of its own making. It is used inside a
-// synctest bubble.
+// serverEnv starts replicas on gRPC servers that the test builds. Use it inside a synctest bubble.
 type serverEnv struct {
 	t     *testing.T
 	net   *simnet.Network
@@ -227,8 +225,10 @@ func newServerEnv(t *testing.T) *serverEnv {
 	return &serverEnv{t, simnet.New(), memory.NewStore(memory.Latency(100 * time.Microsecond)), clock.Monotonic()}
 }
 
-// join prepares a replica, and its listener.
-func (l *serverEnv) newReplica(host string, s replica.Snapshotter, opts ...replica.Option) (*replica.Replica, net.Listener) {
+// newReplica creates a replica and its listener without starting it.
+func (l *serverEnv) newReplica(
+	host string, s replica.Snapshotter, opts ...replica.Option,
+) (*replica.Replica, net.Listener) {
 	l.t.Helper()
 	lis, err := l.net.Listen(host)
 	if err != nil {
@@ -252,7 +252,7 @@ func (l *serverEnv) newReplica(host string, s replica.Snapshotter, opts ...repli
 	return r, lis
 }
 
-// serve serves until the test ends, and waits until the replica has a role.
+// serve runs r until the test ends. It returns once r is the primary or an in-sync backup.
 func (l *serverEnv) serve(r *replica.Replica, s *grpc.Server, lis net.Listener) {
 	l.t.Helper()
 	ended := make(chan error, 1)
@@ -270,9 +270,9 @@ func (l *serverEnv) serve(r *replica.Replica, s *grpc.Server, lis net.Listener) 
 		if st.Role == replica.RolePrimary || st.Role == replica.RoleBackup && slices.Contains(st.InSync, st.Name) {
 			return
 		}
-		time.Sleep(time.Millisecond) // fake
+		time.Sleep(time.Millisecond)
 	}
-	l.t.Fatalf("no role within 10 s: %+v", r.Status())
+	l.t.Fatalf("replica is not in-sync after 10 s: %+v", r.Status())
 }
 
 // dial connects a client of the group.
@@ -283,8 +283,8 @@ func (l *serverEnv) dial(host string, opts ...grpc.DialOption) *grpc.ClientConn 
 	if replay.Multiplexed {
 		with = append(with, transport.WithMultiplexing())
 	}
-	ours := interceptor.DialOptions(with...)
-	conn, err := grpc.NewClient("replicated://store:1/lab", append(append(ours,
+	base := interceptor.DialOptions(with...)
+	conn, err := grpc.NewClient("replicated://store:1/lab", append(append(base,
 		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(l.net.Dialer(host))),
 		opts...)...)
 	if err != nil {
@@ -294,8 +294,8 @@ func (l *serverEnv) dial(host string, opts ...grpc.DialOption) *grpc.ClientConn 
 	return conn
 }
 
-// loss loses the reply to a value's first turn: from that turn on nothing that replica 0 sends
-// reaches the client, until 50 ms later the connection is reset, or the replica killed.
+// replyLoss drops the first reply for value by partitioning replica 0 from the client. After 50 ms
+// it resets the connection, and kills the replica if kill is set.
 type replyLoss struct {
 	value string
 	kill  bool
@@ -310,7 +310,7 @@ func (l *replyLoss) hook(_ context.Context, value string) error {
 			link := simnet.Link{From: "replica0", To: "client"}
 			l.c.Network().Partition(link)
 			l.dead.Go(func() {
-				time.Sleep(50 * time.Millisecond) // fake
+				time.Sleep(50 * time.Millisecond)
 				if l.kill {
 					l.c.Kill(0)
 				}

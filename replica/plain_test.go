@@ -28,9 +28,8 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// What callers of plain gRPC are used to, held against it.
-
-// besidePlain is a group, and a connection to an ordinary server with the same service.
+// newClusterAndPlainServer starts a group and, for comparison, an unreplicated server with the same
+// service.
 func newClusterAndPlainServer(
 	t *testing.T, register understudytest.Register, server []grpc.ServerOption, opts ...understudytest.Option,
 ) (c *understudytest.Cluster, plain *grpc.ClientConn) {
@@ -53,9 +52,10 @@ func newClusterAndPlainServer(
 	return c, plain
 }
 
-// obeyDesc is a service whose handlers do what they are told.
-var scriptDesc = testservice.Describe("test.Obey", stringStreamMethod("Both", true, true, (*recorder).runScript),
-	stringStreamMethod("Client", true, false, (*recorder).runScript), stringStreamMethod("Server", false, true, (*recorder).runScript),
+// scriptDesc describes a service whose handlers execute commands sent by the client.
+var scriptDesc = testservice.Describe("test.Script", stringStreamMethod("Both", true, true, (*recorder).runScript),
+	stringStreamMethod("Client", true, false, (*recorder).runScript),
+	stringStreamMethod("Server", false, true, (*recorder).runScript),
 	stringStreamMethod("Reads", true, true, (*recorder).runScript).ReadOnly())
 
 func registerScript(s grpc.ServiceRegistrar) replica.Snapshotter {
@@ -99,12 +99,12 @@ func (*recorder) runScript(stream grpc.ServerStream) error {
 	}
 }
 
-// play does what a caller does, and says what that has brought.
+// runSteps performs a comma-separated list of operations on a stream and returns their results.
 func runSteps(t *testing.T, conn *grpc.ClientConn, method, steps string, opts ...grpc.CallOption) (results []string) {
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
 	stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: method != "Server",
-		ServerStreams: method != "Client"}, "/test.Obey/"+method, opts...)
+		ServerStreams: method != "Client"}, "/test.Script/"+method, opts...)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -114,7 +114,7 @@ func runSteps(t *testing.T, conn *grpc.ClientConn, method, steps string, opts ..
 		switch what {
 		case "send":
 			err = testservice.Send(stream, text)
-		case "flood": // until the call is over
+		case "flood": // send until the stream ends
 			for err = nil; err == nil; {
 				err = testservice.Send(stream, "listen "+strings.Repeat("x", 1000))
 			}
@@ -131,7 +131,7 @@ func runSteps(t *testing.T, conn *grpc.ClientConn, method, steps string, opts ..
 		case "trailer":
 			value = strings.Join(stream.Trailer().Get("trailer"), " ")
 		case "sleep":
-			time.Sleep(time.Second) // fake
+			time.Sleep(time.Second)
 		case "cancel":
 			cancel()
 			synctest.Wait()
@@ -150,12 +150,11 @@ func runSteps(t *testing.T, conn *grpc.ClientConn, method, steps string, opts ..
 	return results
 }
 
-// TestCallersSeeStreamsAsInPlainGRPC plays the same calls with and without us.
 func TestClientStreamsMatchPlainGRPC(t *testing.T) {
 	t.Parallel()
 	for name, opts := range map[string][]understudytest.Option{
-		"an RPC each": nil,
-		"a shared stream": {understudytest.ClientOptions(transport.WithMultiplexing()),
+		"one RPC per call": nil,
+		"multiplexed": {understudytest.ClientOptions(transport.WithMultiplexing()),
 			understudytest.ReplicaOptions(replica.WithMultiplexing())},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -195,7 +194,7 @@ func TestClientStreamsMatchPlainGRPC(t *testing.T) {
 					}
 					for _, method := range methods {
 						if got := runSteps(t, replicated, method, tt.steps, tt.opts...); !slices.Equal(got, want) {
-							t.Errorf("%s:\n%q, where plain gRPC has\n%q", method, got, want)
+							t.Errorf("%s:\n%q, want, as in plain gRPC,\n%q", method, got, want)
 						}
 					}
 				}
@@ -204,8 +203,8 @@ func TestClientStreamsMatchPlainGRPC(t *testing.T) {
 	}
 }
 
-// TestCallersAreToldOnceAndInTime: of the header, while somebody else receives; of the end by the
-// call's options, before whoever receives hears of it, and once.
+// Header returns while another goroutine is blocked in Recv. OnFinish runs once, and the trailer is
+// set, before Recv returns EOF.
 func TestHeaderAndOnFinishTimingMatchesPlainGRPC(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -213,7 +212,8 @@ func TestHeaderAndOnFinishTimingMatchesPlainGRPC(t *testing.T) {
 		for name, conn := range map[string]*grpc.ClientConn{"plain gRPC": plain, "a group": c.Dial("client")} {
 			var trailer metadata.MD
 			var finished atomic.Int32
-			stream, err := conn.NewStream(t.Context(), &scriptDesc.Streams[0], "/test.Obey/Both", grpc.Trailer(&trailer),
+			stream,
+				err := conn.NewStream(t.Context(), &scriptDesc.Streams[0], "/test.Script/Both", grpc.Trailer(&trailer),
 				grpc.OnFinish(func(error) {
 					finished.Add(1)
 					_ = conn.Close()
@@ -241,15 +241,15 @@ func TestHeaderAndOnFinishTimingMatchesPlainGRPC(t *testing.T) {
 	})
 }
 
-// TestEndsLoseNothing: of the header that an option wants, when the call is over before anything is
-// received; of the messages before the end, when an interceptor fails a call that has ended well;
-// and of the connection, when a handler sends more than its method says.
+// This test covers three cases: grpc.Header is set if the call ends before the first Recv; messages
+// are delivered before an interceptor's final error; and handlers that send too many replies do not
+// leak streams.
 func TestStreamTerminationMatchesPlainGRPC(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		failing := grpc.ChainStreamInterceptor(func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo,
 			handler grpc.StreamHandler) error {
-			if err := handler(srv, ss); err != nil || info.FullMethod != "/test.Obey/Both" {
+			if err := handler(srv, ss); err != nil || info.FullMethod != "/test.Script/Both" {
 				return err
 			}
 			return status.Error(codes.ResourceExhausted, "quota")
@@ -272,7 +272,7 @@ func TestStreamTerminationMatchesPlainGRPC(t *testing.T) {
 				}
 			}
 			for i := range wire.MaxStreams + 10 {
-				stream, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ClientStreams: true}, "/test.Obey/Client")
+				stream, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ClientStreams: true}, "/test.Script/Client")
 				if err == nil {
 					err = errors.Join(testservice.Send(stream, "a"), testservice.Send(stream, "b"))
 				}
@@ -287,12 +287,11 @@ func TestStreamTerminationMatchesPlainGRPC(t *testing.T) {
 	})
 }
 
-// TestUnaryCallsFinishOnce: however many attempts there are.
 func TestOnFinishRunsOnceAcrossRetries(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := newPingCluster(t, func(context.Context, string) error {
-			time.Sleep(100 * time.Millisecond) // fake: the primary dies meanwhile
+		c := startPings(t, func(context.Context, string) error {
+			time.Sleep(100 * time.Millisecond) // the primary crashes during this sleep
 			return nil
 		})
 		conn := c.Dial("client")
@@ -307,8 +306,8 @@ func TestOnFinishRunsOnceAcrossRetries(t *testing.T) {
 	})
 }
 
-// TestEndsOfCallsWithoutDeadline: the service config's time is the call's; without one it is given
-// up after 30 s, as long as nobody serves it, however often somebody before the replicas refuses.
+// A call without a deadline that keeps failing with Unavailable is retried until the service
+// config's timeout, or for 30 s if there is none.
 func TestCallsWithoutDeadlineTimeOut(t *testing.T) {
 	t.Parallel()
 	for config, want := range map[string]struct {
@@ -329,7 +328,7 @@ func TestCallsWithoutDeadlineTimeOut(t *testing.T) {
 					}),
 					grpc.StreamInterceptor(func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo,
 						handler grpc.StreamHandler) error {
-						if strings.HasPrefix(info.FullMethod, "/test.Obey/") {
+						if strings.HasPrefix(info.FullMethod, "/test.Script/") {
 							return away
 						}
 						return handler(srv, ss)
@@ -340,7 +339,7 @@ func TestCallsWithoutDeadlineTimeOut(t *testing.T) {
 					return conn.Invoke(t.Context(), write, wrapperspb.String("x"), new(wrapperspb.Int64Value))
 				},
 				"streaming": func() error {
-					stream, err := conn.NewStream(t.Context(), &scriptDesc.Streams[0], "/test.Obey/Both")
+					stream, err := conn.NewStream(t.Context(), &scriptDesc.Streams[0], "/test.Script/Both")
 					if err == nil {
 						_, err = testservice.Receive(stream)
 					}
@@ -357,11 +356,12 @@ func TestCallsWithoutDeadlineTimeOut(t *testing.T) {
 	}
 }
 
-// TestCallsWithoutARequest: nil is an empty message, to a group whose handlers read metadata, too.
+// A nil request must also work when the caller's metadata is replicated with it.
 func TestNilRequestIsSentAsEmptyMessage(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, registerScript, understudytest.ReplicaOptions(replica.WithIncomingMetadata("user")))
+		c := understudytest.New(t, 3, registerScript,
+			understudytest.ReplicaOptions(replica.WithIncomingMetadata("user")))
 		conn, ctx := c.Dial("client"), metadata.AppendToOutgoingContext(t.Context(), "user", "me")
 		for range 2 {
 			if err := conn.Invoke(ctx, write, nil, new(wrapperspb.Int64Value)); err != nil {
@@ -371,25 +371,25 @@ func TestNilRequestIsSentAsEmptyMessage(t *testing.T) {
 	})
 }
 
-// TestInterceptorsThatExitEndTheirStream: one of the client's, after ours, which runs in a
-// goroutine that nobody sees.
+// An inner client interceptor runs in a background goroutine, so its Goexit must surface as an
+// error.
 func TestClientInterceptorGoexitFailsStream(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		conn := understudytest.New(t, 3, registerScript).Dial("client", grpc.WithChainStreamInterceptor(
 			func(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string,
 				streamer grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
-				if method == "/test.Obey/Both" {
+				if method == "/test.Script/Both" {
 					runtime.Goexit()
 				}
 				return streamer(ctx, desc, cc, method, opts...)
 			}))
-		stream, err := conn.NewStream(t.Context(), &scriptDesc.Streams[0], "/test.Obey/Both")
+		stream, err := conn.NewStream(t.Context(), &scriptDesc.Streams[0], "/test.Script/Both")
 		if err != nil {
 			t.Fatal(err)
 		}
 		_, err = testservice.Receive(stream)
-		wantStatus(t, "the call", err, codes.Internal, "an interceptor has exited its goroutine")
+		wantStatus(t, "the call", err, codes.Internal, "an interceptor called runtime.Goexit")
 		mustWrite(t, conn, "x")
 	})
 }

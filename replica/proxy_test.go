@@ -18,13 +18,12 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// proxied marks the process in which TestProxyIsNotFollowed dials: the environment is read once in
-// a process.
+// proxied is set in the test's subprocess. A subprocess is needed because Go reads the proxy
+// settings only once.
 const proxied = "UNDERSTUDY_TEST_PROXIED"
 
-// TestProxyIsNotFollowed: HTTPS_PROXY, as it is set on many hosts, catches neither what goes
-// between replicas nor what goes to etcd. (Nothing goes through a proxy to loopback addresses, so
-// that this takes one for documentation.)
+// HTTPS_PROXY must not apply to connections between replicas or to etcd. Loopback addresses are
+// never proxied, so the test dials an address reserved for documentation.
 func TestPeerAndEtcdConnectionsIgnoreProxy(t *testing.T) {
 	t.Parallel()
 	const unreachable = "192.0.2.1:2379"
@@ -50,7 +49,8 @@ func TestPeerAndEtcdConnectionsIgnoreProxy(t *testing.T) {
 			_ = conn.Close()
 		}
 	}()
-	child := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestProxyIsNotFollowed$", "-test.v")
+	child := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestPeerAndEtcdConnectionsIgnoreProxy$",
+		"-test.v")
 	child.Env = append(os.Environ(), proxied+"=1", "HTTPS_PROXY=http://"+proxy.Addr().String(), "NO_PROXY=")
 	out, err := child.CombinedOutput()
 	if err != nil {
@@ -58,11 +58,11 @@ func TestPeerAndEtcdConnectionsIgnoreProxy(t *testing.T) {
 	}
 	_ = proxy.Close()
 	for line := range asked {
-		t.Fatalf("the proxy was asked for %q", line)
+		t.Fatalf("proxy received %q, want no connections", line)
 	}
 }
 
-// dialNobody lets a replica and an etcd client dial an address at which nobody is.
+// dialUnreachable makes an etcd client and a replica dial addr, where no server listens.
 func dialUnreachable(t *testing.T, addr string) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
@@ -72,7 +72,7 @@ func dialUnreachable(t *testing.T, addr string) {
 	}
 	defer client.Close()
 	if _, err := election.NewEtcd(client, "test").Read(ctx); err == nil {
-		t.Error("somebody was there")
+		t.Error("read from an unreachable etcd succeeded")
 	}
 
 	store := memory.NewStore()

@@ -21,10 +21,10 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// healthNames are what a replica of the journal reports on.
+// healthNames lists the health service names that the test replicas report.
 var healthNames = []string{"", "test.Journal"}
 
-// reports waits for a status of all names, as long as a probe would at most.
+// wantHealth waits up to 2 s for each of healthNames to have the given status.
 func wantHealth(t *testing.T, what string, h *health.Server, want healthpb.HealthCheckResponse_ServingStatus) {
 	t.Helper()
 	for _, name := range healthNames {
@@ -35,7 +35,7 @@ func wantHealth(t *testing.T, what string, h *health.Server, want healthpb.Healt
 			if got.GetStatus() == want {
 				break
 			}
-			time.Sleep(time.Millisecond) // fake
+			time.Sleep(time.Millisecond)
 		}
 		if err != nil || got.GetStatus() != want {
 			t.Errorf("%s: %q is %v, %v; want %v", what, name, got.GetStatus(), err, want)
@@ -43,14 +43,14 @@ func wantHealth(t *testing.T, what string, h *health.Server, want healthpb.Healt
 	}
 }
 
-// now is Ready without waiting.
+// readyNow calls Ready without blocking.
 func readyNow(r *replica.Replica) error {
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
 	return r.Ready(ctx)
 }
 
-// slowRestore is a state whose Restore waits until it may go on.
+// slowRestore is a recorder whose Restore blocks until release is closed.
 type slowRestore struct {
 	recorder
 	once             sync.Once
@@ -63,8 +63,8 @@ func (s *slowRestore) Restore(r io.Reader) error {
 	return s.recorder.Restore(r)
 }
 
-// TestReadyOnceInSync: a joiner is ready, and says SERVING, when it is in-sync, and not before; the
-// first replica is ready alone.
+// A joining replica becomes ready and SERVING only once it is in-sync. The first replica of a group
+// is ready on its own.
 func TestReadyOnceInSync(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -80,28 +80,29 @@ func TestReadyOnceInSync(t *testing.T) {
 		b, _ := p.start("b", state, replica.WithHealthServer(hb), replica.WithMinInSync(2))
 		<-state.started
 		wantHealth(t, "a joiner", hb, healthpb.HealthCheckResponse_NOT_SERVING)
-		wantErrorContains(t, "a joiner", readyNow(b), "b isn't ready", "waits for a primary and its state", "context canceled")
-		ctx, cancel := context.WithTimeoutCause(t.Context(), 300*time.Millisecond, errors.New("patience ends"))
+		wantErrorContains(t, "a joiner", readyNow(b), "b is not ready", "waiting for a primary and a state transfer",
+			"context canceled")
+		ctx, cancel := context.WithTimeoutCause(t.Context(), 300*time.Millisecond, errors.New("test timeout"))
 		defer cancel()
-		wantErrorContains(t, "a joiner", b.Ready(ctx), "waits for a primary and its state", "patience ends")
-		link.Partition() // so that the primary can't write that the joiner is in-sync
+		wantErrorContains(t, "a joiner", b.Ready(ctx), "waiting for a primary and a state transfer", "test timeout")
+		link.Partition() // prevents the primary from adding the joiner to the in-sync set
 		close(state.release)
 		waitFor(t, "state", func() bool { return b.Status().Role == replica.RoleBackup })
-		wantErrorContains(t, "a joiner with a state", readyNow(b), "isn't in-sync yet")
+		wantErrorContains(t, "a joiner with a state", readyNow(b), "is not in-sync yet")
 		wantHealth(t, "a joiner with a state", hb, healthpb.HealthCheckResponse_NOT_SERVING)
 		link.Heal()
 		if err := b.Ready(t.Context()); err != nil || !inSync(b) || len(b.Status().InSync) != 2 {
 			t.Errorf("the joiner: %v, %+v", err, b.Status())
 		}
 		if err := readyNow(b); err != nil {
-			t.Errorf("with a ctx that has ended, a replica that is ready: %v", err)
+			t.Errorf("Ready with a canceled context = %v, want nil for a ready replica", err)
 		}
 		wantHealth(t, "the joiner", hb, healthpb.HealthCheckResponse_SERVING)
 	})
 }
 
-// TestNotReadyWithoutAWord: who hears from nobody isn't ready, whatever it was told before; it
-// isn't ended for that, and is ready when it hears again.
+// A primary without etcd and a backup without its primary are not ready. They keep running, and
+// become ready when they reconnect.
 func TestNotReadyWhileDisconnected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -116,16 +117,16 @@ func TestNotReadyWhileDisconnected(t *testing.T) {
 		wantHealth(t, "the backup", hb, healthpb.HealthCheckResponse_SERVING)
 		p.store.SetDown(true)
 		wantHealth(t, "a primary without etcd", ha, healthpb.HealthCheckResponse_NOT_SERVING)
-		wantErrorContains(t, "a primary without etcd", readyNow(a), "etcd hasn't said so for too long")
+		wantErrorContains(t, "a primary without etcd", readyNow(a), "primary lease has expired")
 		if err := readyNow(b); err != nil {
-			t.Errorf("a backup that hears its primary, without etcd: %v", err)
+			t.Errorf("connected backup without etcd: Ready = %v, want nil", err)
 		}
 		for _, l := range []simnet.Link{{From: "a", To: "b"}, {From: "b", To: "a"}} {
 			p.net.Partition(l)
 		}
-		wantHealth(t, "a backup that hears nobody", hb, healthpb.HealthCheckResponse_NOT_SERVING)
-		wantErrorContains(t, "a backup that hears nobody", readyNow(b), "doesn't hear its primary")
-		time.Sleep(time.Minute) // fake
+		wantHealth(t, "isolated backup", hb, healthpb.HealthCheckResponse_NOT_SERVING)
+		wantErrorContains(t, "isolated backup", readyNow(b), "not connected to the primary")
+		time.Sleep(time.Minute)
 		for _, l := range []simnet.Link{{From: "a", To: "b"}, {From: "b", To: "a"}} {
 			p.net.Heal(l)
 		}
@@ -142,7 +143,7 @@ func TestNotReadyWhileDisconnected(t *testing.T) {
 		for name, h := range map[string]*health.Server{"a": ha, "b": hb} {
 			wantHealth(t, name+" with a store that was emptied", h, healthpb.HealthCheckResponse_NOT_SERVING)
 		}
-		wantErrorContains(t, "a backup with a store that was emptied", readyNow(b), "the store is suspect")
+		wantErrorContains(t, "a backup with a store that was emptied", readyNow(b), "the store is stale")
 		p.store.Restore(backup)
 		for name, h := range map[string]*health.Server{"a": ha, "b": hb} {
 			wantHealth(t, name+" with its store again", h, healthpb.HealthCheckResponse_SERVING)
@@ -150,14 +151,14 @@ func TestNotReadyWhileDisconnected(t *testing.T) {
 		for _, ended := range []<-chan error{endedA, endedB} {
 			select {
 			case err := <-ended:
-				t.Errorf("a replica ended: %v", err)
+				t.Errorf("Serve returned unexpectedly: %v", err)
 			default:
 			}
 		}
 	})
 }
 
-// closing is a listener that says when it is closed.
+// closeHookListener calls closed before it closes the listener.
 type closeHookListener struct {
 	net.Listener
 	closed func()
@@ -168,8 +169,7 @@ func (c closeHookListener) Close() error {
 	return c.Listener.Close()
 }
 
-// TestNotReadyBeforeTheEnd: a replica that stops says NOT_SERVING before its listener closes, and
-// whoever waits for it is told that it has ended.
+// A stopping replica reports NOT_SERVING before its listener closes, and Ready fails afterwards.
 func TestNotServingBeforeListenerCloses(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -193,26 +193,28 @@ func TestNotServingBeforeListenerCloses(t *testing.T) {
 		}
 		r, err := replica.New(t.Context(), "etcd:///test", replica.State(&recorder{}), replica.WithName("a"),
 			replica.WithElection(p.store.Client("test")),
-			replica.WithClock(p.clock), replica.WithPeerListener(peers, nil, nil), replica.WithInsecurePeers(), replica.WithHealthServer(h))
+			replica.WithClock(p.clock), replica.WithPeerListener(peers, nil, nil), replica.WithInsecurePeers(),
+			replica.WithHealthServer(h))
 		if err != nil {
 			t.Fatal(err)
 		}
 		if got := check(); got != healthpb.HealthCheckResponse_NOT_SERVING {
-			t.Errorf("after Join: %v", got)
+			t.Errorf("health after New = %v, want NOT_SERVING", got)
 		}
-		wantErrorContains(t, "before Serve", readyNow(r), "a isn't ready", "isn't served yet")
+		wantErrorContains(t, "before Serve", readyNow(r), "a is not ready", "Serve has not started")
 		waited := make(chan error, 1)
 		go func() { waited <- r.Ready(context.Background()) }()
 		s := grpc.NewServer(interceptor.ServerOptions(r)...)
 		r.Registrar(s).RegisterService(&recorderDesc, &recorder{})
 		ended := make(chan error, 1)
 		go func() {
-			ended <- r.Serve(context.Background(), s, closeHookListener{lis, func() { atClose = append(atClose, check()) }})
+			ended <- r.Serve(context.Background(), s,
+				closeHookListener{lis, func() { atClose = append(atClose, check()) }})
 		}()
 		if err := <-waited; err != nil {
-			t.Errorf("who waited since before Serve: %v", err)
+			t.Errorf("Ready called before Serve = %v, want nil", err)
 		}
-		wantHealth(t, "it", h, healthpb.HealthCheckResponse_SERVING)
+		wantHealth(t, "running replica", h, healthpb.HealthCheckResponse_SERVING)
 		if err := r.Stop(context.Background()); !errors.Is(err, replica.ErrLastInSync) {
 			t.Error(err)
 		}
@@ -220,14 +222,13 @@ func TestNotServingBeforeListenerCloses(t *testing.T) {
 			t.Error(err)
 		}
 		if len(atClose) == 0 || slices.Contains(atClose, healthpb.HealthCheckResponse_SERVING) {
-			t.Errorf("when its listener was closed, it said %v", atClose)
+			t.Errorf("health when the listener closed = %v, want NOT_SERVING", atClose)
 		}
-		wantHealth(t, "in the end", h, healthpb.HealthCheckResponse_NOT_SERVING)
-		wantErrorContains(t, "in the end", r.Ready(context.Background()), "a isn't ready", "Serve has ended")
+		wantHealth(t, "after Stop", h, healthpb.HealthCheckResponse_NOT_SERVING)
+		wantErrorContains(t, "after Stop", r.Ready(context.Background()), "a is not ready", "Serve has returned")
 	})
 }
 
-// TestReadyOfOneThatCantBeAMember: whoever waits for a replica that is refused isn't left waiting.
 func TestReadyFailsIfReplicaIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -235,14 +236,13 @@ func TestReadyFailsIfReplicaIsRejected(t *testing.T) {
 		a, _ := p.start("a", &recorder{})
 		waitFor(t, "primary", func() bool { return readyNow(a) == nil })
 		b, ended := p.start("b", &recorder{}, replica.WithVersion("2"))
-		wantErrorContains(t, "the one refused", b.Ready(context.Background()), "b isn't ready", "Serve has ended")
+		wantErrorContains(t, "rejected replica", b.Ready(context.Background()), "b is not ready", "Serve has returned")
 		wantErrorContains(t, "Serve", <-ended, "version")
 	})
 }
 
-// TestRollingUpgradeFailsNoCall: replicas that are restarted one after the other, each when the
-// one before is ready, and each with a version that does the same as the one before, lose no state,
-// and no call fails. Then the group is of the last version.
+// Restarting the replicas one at a time with compatible versions loses no state and fails no call.
+// Afterwards the group has the newest version.
 func TestRollingUpgradeFailsNoCall(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -296,11 +296,13 @@ func TestRollingUpgradeFailsNoCall(t *testing.T) {
 		}
 		for _, r := range replicas {
 			if s := r.Status(); s.Role == replica.RoleBackup && (s.Compared < 100 || s.FirstMismatch != nil) {
-				t.Errorf("%s has compared %d turns, and found %v", s.Name, s.Compared, s.FirstMismatch)
+				t.Errorf("%s: Compared = %d, FirstMismatch = %v; want at least 100 and nil", s.Name, s.Compared,
+					s.FirstMismatch)
 			}
 		}
 		_, ended := p.start("d", &recorder{}, replica.WithVersion("1"))
-		wantErrorContains(t, "the first version", <-ended, `the group's version is "3"`, `replica.CompatibleWith("3")`)
+		wantErrorContains(t, "the first version", <-ended, `the group's version is "3"`,
+			`replica.WithCompatibleVersions("3")`)
 		start("d", 2)
 	})
 }

@@ -16,12 +16,13 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// TestRecoverFromADisk: etcd is lost, with all replicas. The group begins anew in another one, with
-// what a disk has, and its old callers are told.
+// After etcd and all replicas are lost, the group is re-created from a journal, and its old clients
+// receive DataLoss.
 func TestRecoverFromJournalAfterEtcdLoss(t *testing.T) {
 	t.Parallel()
 	for name, mode := range map[string]replica.Option{
-		"executes": replica.WithMinInSync(1), "warm": replica.WithPassive(replica.Warm), "cold": replica.WithPassive(replica.Cold),
+		"executes": replica.WithMinInSync(1), "warm": replica.WithPassive(replica.Warm),
+		"cold": replica.WithPassive(replica.Cold),
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -39,7 +40,7 @@ func TestRecoverFromJournalAfterEtcdLoss(t *testing.T) {
 					want = append(want, fmt.Sprint(i))
 					mustWrite(t, conn, want[i])
 				}
-				_ = a.Stop(t.Context()) // it was the last one
+				_ = a.Stop(t.Context())
 				<-ended
 				old.CutPower()
 
@@ -51,12 +52,12 @@ func TestRecoverFromJournalAfterEtcdLoss(t *testing.T) {
 					t.Fatal(err)
 				}
 				if got := state.read(); !slices.Equal(got, want) {
-					t.Errorf("it has %q, want %q", got, want)
+					t.Errorf("recovered state = %q, want %q", got, want)
 				}
 				time.Sleep(time.Second)
 				err := conn.Invoke(t.Context(), write, wrapperspb.String("lost"), new(wrapperspb.Int64Value))
 				if status.Code(err) != codes.DataLoss {
-					t.Errorf("an old caller is told %v", err)
+					t.Errorf("old client got %v, want DataLoss", err)
 				}
 				mustWrite(t, p.dial("another"), "last")
 				joins := &recorder{}

@@ -27,7 +27,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/node"
 )
 
-// Replica is one process's membership in a group. Create it with [Join], register services through
+// Replica is one process's membership in a group. Create it with [New], register services through
 // [Replica.Registrar], then call [Replica.Serve]. After registration its methods are safe for
 // concurrent use.
 type Replica struct {
@@ -35,18 +35,18 @@ type Replica struct {
 	node   *node.Node
 }
 
-// Join prepares a replica of the group that target names: etcd://host:port[,host:port]/group.
-// Nothing is published before Serve.
+// New creates a replica of the group named by target, which has the form
+// etcd://host:port[,host:port]/group. It does not block or send anything, so an unreachable etcd is
+// reported by Serve.
 //
-// Join sends nothing, and doesn't wait. When ctx has ended, it does nothing, and its error wraps
-// ctx's cause. Any other error means that the target or an option is wrong. An etcd that doesn't
-// answer is noticed in Serve.
+// New fails if the target or an option is invalid. If ctx is already done, the error wraps its
+// cause.
 func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replica, error) {
 	if ctx.Err() != nil {
-		return nil, fmt.Errorf("replica: Join was called with a context that has ended: %w", context.Cause(ctx))
+		return nil, fmt.Errorf("replica: New: %w", context.Cause(ctx))
 	}
 	if kind.state == nil {
-		return nil, errors.New("replica: Join needs State or Stateless")
+		return nil, errors.New("replica: New: kind must be State or Stateless")
 	}
 	r := new(Replica)
 	c := &r.config
@@ -58,7 +58,7 @@ func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replic
 	}
 	for i, o := range opts {
 		if o == nil {
-			return nil, fmt.Errorf("replica: option %d of Join is nil", i)
+			return nil, fmt.Errorf("replica: New: option %d is nil", i)
 		}
 		o(c)
 	}
@@ -74,17 +74,15 @@ func New(ctx context.Context, target string, kind Kind, opts ...Option) (*Replic
 	return r, nil
 }
 
-// Registrar returns the registrar with which replicated services are registered; what it registers
-// goes to s, with turns around the handlers. Interceptors of s itself run where a call arrives;
-// those of [InTurn] and [InTurnStream] run on every replica.
+// Registrar returns a registrar that adds services to s as replicated services. Register them
+// before calling Serve, and before s serves any other listener. The interceptors of s run only on
+// the replica that receives a call; see also [WithReplicatedUnaryInterceptor].
 //
-// A method with option idempotency_level = NO_SIDE_EFFECTS is read-only: the primary alone executes
-// it, concurrently with others of that kind, and nothing of it is ordered or logged. It must not
-// change the state. A unary one runs between turns, and what it replies is linearizable. A
-// streaming one runs during turns, too, so what it reads needs a mutex. All that holds for clients
-// that link the method's descriptor; to others it is a method like any.
-//
-// Call it, and register, before Serve, and before s serves any other listener.
+// A method with option idempotency_level = NO_SIDE_EFFECTS is read-only and must not change the
+// state. Only the primary executes it, concurrently with other reads, and it is not logged. A unary
+// read runs between turns and is linearizable. A streaming read also runs during turns, so the data
+// it reads needs a mutex. Calls from clients that do not link the method's descriptor are
+// replicated like any other.
 func (r *Replica) Registrar(s grpc.ServiceRegistrar) grpc.ServiceRegistrar {
 	return r.node.Server.Registrar(s)
 }
@@ -99,18 +97,19 @@ func (r *Replica) StreamServerInterceptor() grpc.StreamServerInterceptor {
 	return r.node.Server.StreamInterceptor()
 }
 
-// Serve publishes the replica, joins the group (or makes it), and serves s on lis until ctx ends,
-// or Stop is called, or GracefulStop or Stop of s, which end as Stop does; then it returns nil. If
-// nobody else is in-sync by then, and a replica is joining, that one is waited for until the join
-// succeeds or fails. Stop's ctx limits that wait. Without Stop, a replica that has a journal waits
-// for at most 10 s. A handler, or Restore, that doesn't return within a second of
-// the end is left behind, and Serve's error names it.
+// Serve registers the replica, joins or creates the group, and serves s on lis. s may also serve
+// other listeners. A replica that is deposed or evicted rejoins automatically. Serve closes lis and
+// the peer listener before it returns.
 //
-// It returns an error, too, when the replica can't be a member: a service of s that is neither
-// registered through Registrar nor declared unreplicated, a server made without
-// interceptor.ServerOptions, a name that a live replica has, another level than the group's, no
-// etcd within 10 s. s may serve other listeners besides. When Serve returns, lis and the listener
-// of Peers are closed. A replica that is deposed or evicted joins again by itself.
+// Serve shuts down gracefully and returns nil when ctx is done, or when [Replica.Stop],
+// s.GracefulStop or s.Stop is called. The last in-sync replica first waits for a join in progress
+// to succeed or fail. Stop's ctx limits that wait; without Stop, a replica that has a journal waits
+// at most 10 s. A handler or Restore that does not return within a second of the shutdown is
+// abandoned and named in the error.
+//
+// Serve also fails if a service of s is neither registered through Registrar nor declared
+// unreplicated, s lacks the replica's interceptors, the name is in use, the group is incompatible
+// (see [MismatchError]), or etcd does not respond within 10 s.
 func (r *Replica) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) error {
 	err := r.node.Serve(ctx, s, lis)
 	if m := new(node.MismatchError); errors.As(err, &m) {
@@ -119,28 +118,26 @@ func (r *Replica) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) e
 	return err
 }
 
-// Ready waits until this replica is ready: until it is in-sync and hears its primary, or leads,
-// with its gate open and etcd's word for it, and believes the store. So it holds all that any
-// caller has seen, as far as it knows, and the next replica may be restarted. MinInSync doesn't
-// count: the first replica of a new group is ready alone.
+// Ready blocks until the replica is an in-sync backup connected to the primary, or a serving
+// primary with a valid lease, and has not found etcd's data stale. In a rolling restart the next
+// replica may then be stopped. [WithMinInSync] is ignored, so the first replica of a new group
+// becomes ready on its own.
 //
-// It may be called before Serve, and again at any time; a replica that was ready may be so no
-// longer. When ctx ends first, the error says what the replica waits for, and wraps ctx's cause:
-// with a ctx that has ended, Ready says how it is now. When Serve has ended, the error says so.
+// Ready may be called at any time, also before Serve; a replica can become unready again. If ctx is
+// done first, the error explains why the replica is not ready and wraps ctx's cause, so a canceled
+// ctx polls without blocking. Ready fails once Serve has returned.
 func (r *Replica) Ready(ctx context.Context) error {
 	return r.node.Ready(ctx)
 }
 
-// Handover makes another in-sync replica the primary, in place of this one, which stays in-sync as
-// a backup: the one of that name, or, if that is empty, the one that has executed most. No call
-// fails, and none is lost: those that come meanwhile wait for some milliseconds, and streaming
-// calls go on at the successor. A turn that takes long holds it up, as it does every call:
-// until the deadline of ctx, or for one second if it has none.
+// Handover transfers the primary role to the named in-sync replica or, if to is empty, to the one
+// that has executed the most. This replica must be the primary, and becomes an in-sync backup. No
+// call fails: new calls wait a few milliseconds, and streams resume on the successor. Handover
+// waits for a running turn until the deadline of ctx, or for one second if it has none.
 //
-// Handover returns nil once the successor leads, and this replica follows it: then this one may be
-// stopped. Otherwise this replica leads on, and the error says why, unless ctx has ended: its cause
-// is in the error then, and a handover that had begun may still come about. It is an error to call
-// it on a replica that isn't the primary.
+// Handover returns nil once this replica is a backup of the successor and may be stopped. After an
+// error it remains the primary, unless ctx is done: the error then wraps ctx's cause, and the
+// handover may still complete.
 func (r *Replica) Handover(ctx context.Context, to string) error {
 	return r.node.Handover(ctx, to, election.Group{})
 }
@@ -159,12 +156,10 @@ func (r *Replica) Promote(ctx context.Context, force bool) error {
 	return r.node.Promote(ctx, force)
 }
 
-// Stop ends Serve: the replica withdraws, its streams are cut, replies on their way leave, and
-// Serve returns. If it led, it hands over first, as Handover does, for half a second at most: no
-// call fails, nor is one lost. With a ctx that has ended it goes at once, and another in-sync
-// replica takes over, as if this one had died. Stop waits for the end of Serve within ctx; calling
-// it again is harmless. Before Serve, it releases what Join has made, and Serve then returns nil at
-// once.
+// Stop deregisters the replica, closes its streams, flushes pending replies, and waits until Serve
+// returns or ctx is done. A primary first spends up to 500 ms on a handover, so that no call fails.
+// If ctx is already done, the replica stops immediately and the group fails over as after a crash.
+// Stop is idempotent. Before Serve, it releases the replica's resources and makes Serve return nil.
 //
 // If ctx has a deadline, a running turn, its side effects and unary calls of unreplicated services
 // may take until 2 s before it. Without one, they are abandoned after about a second.
@@ -172,13 +167,13 @@ func (r *Replica) Promote(ctx context.Context, force bool) error {
 // A replica with a journal then writes a checkpoint, so that the next release has nothing to
 // replay. It abandons the checkpoint when ctx ends, or after 20 s if ctx has no deadline.
 //
-// The last in-sync replica of a group has nobody who takes over. As long as another one is joining,
-// Stop waits for that, within ctx; then it stops all the same, and its error is ErrLastInSync.
+// The last in-sync replica waits for a join in progress until ctx is done. Without a successor it
+// stops anyway; see [ErrLastInSync].
 func (r *Replica) Stop(ctx context.Context) error {
 	return r.node.Stop(ctx)
 }
 
-// complete fills in the defaults, and checks.
+// complete parses target, fills in defaults and validates the configuration.
 func (c *config) complete(target string) error {
 	t, err := locator.Parse("etcd", target)
 	if err != nil {
@@ -187,15 +182,15 @@ func (c *config) complete(target string) error {
 	c.Group = t.Group
 	if c.Name == "" {
 		if c.Name, err = os.Hostname(); err != nil {
-			return fmt.Errorf("replica: no name was given, and the host has none: %w", err)
+			return fmt.Errorf("replica: get hostname: %w; set a name with replica.WithName", err)
 		}
 	}
 	if err := election.ValidName(c.Name); err != nil {
-		return fmt.Errorf("replica: the host's name can't be the replica's, give one with replica.Name: %w", err)
+		return fmt.Errorf("replica: hostname is not a valid replica name: %w; set one with replica.WithName", err)
 	}
 	if c.replace != "" {
 		if c.Replaces, err = strconv.ParseUint(c.replace, 16, 64); err != nil || c.Replaces == 0 {
-			return fmt.Errorf("replica: ReplaceGroup: %q is no group's id in hexadecimal", c.replace)
+			return fmt.Errorf("replica: WithReplaceGroup: %q is not a hexadecimal group ID", c.replace)
 		}
 	}
 	if c.Log == nil {
@@ -205,14 +200,14 @@ func (c *config) complete(target string) error {
 	if c.Clock == nil {
 		c.Clock = clock.System()
 	}
-	// Another version of the service is another program, though one file may run as both.
+	// One executable can run as several service versions, which must count as different builds.
 	c.Build += uint64(crc32.ChecksumIEEE([]byte(c.Versions.Own)))
 	if c.Store != nil && c.etcd != nil {
-		return errors.New("replica: Etcd says how etcd is entered, and Store replaces it: give one of them")
+		return errors.New("replica: WithEtcd and WithElection are mutually exclusive")
 	}
 	if c.Store == nil {
 		if len(t.Endpoints) == 0 {
-			return fmt.Errorf("replica: target %q names no etcd: it is etcd://host:port[,host:port]/group", target)
+			return fmt.Errorf("replica: target %q has no etcd endpoint; use etcd://host:port[,host:port]/group", target)
 		}
 		creds := cmp.Or(c.etcd, &locator.Credentials{})
 		if c.EtcdClient, err = election.DialAs(t.Endpoints, creds.TLS, creds.Username, creds.Password); err != nil {
@@ -229,8 +224,8 @@ func (c *config) complete(target string) error {
 	return nil
 }
 
-// thisBuild says which program this process runs: by its file's size and checksum; 0 if that can't
-// be read. The file may be replaced while the process runs, so it is read early.
+// buildID identifies the running executable by its size and checksum, or returns 0 if it is
+// unreadable. New calls it early, because a deployment may replace the file later.
 var buildID = sync.OnceValue(func() uint64 {
 	path, err := os.Executable()
 	if err != nil {

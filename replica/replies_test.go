@@ -19,7 +19,7 @@ import (
 
 const large = "/test.Large/Get"
 
-// largeDesc has a method whose replies are of as many bytes as the request says.
+// largeDesc describes a method that returns a reply of the requested size.
 var largeDesc = testservice.Describe("test.Large", testservice.Unary("Get",
 	func(_ any, _ context.Context, bytes *wrapperspb.Int64Value) (*wrapperspb.BytesValue, error) {
 		return wrapperspb.Bytes(make([]byte, bytes.GetValue())), nil
@@ -31,13 +31,13 @@ func registerLarge(s grpc.ServiceRegistrar) replica.Snapshotter {
 	return j
 }
 
-// keep checks what each replica keeps of replies.
+// wantReplyBytes checks the size of each replica's reply log.
 func wantReplyBytes(t *testing.T, when string, c *understudytest.Cluster, lo, hi int) {
 	t.Helper()
 	c.AwaitExecuted()
 	for i := range 3 {
 		if n := c.Replica(i).Status().Memory.Replies; n < lo || n > hi {
-			t.Errorf("%s replica %d keeps %d bytes of replies, want from %d to %d", when, i, n, lo, hi)
+			t.Errorf("%s: replica %d stores %d bytes of replies, want %d to %d", when, i, n, lo, hi)
 		}
 	}
 }
@@ -51,8 +51,8 @@ func header(t *testing.T, h *pb.Header) string {
 	return v
 }
 
-// A client that never says that it has its replies is refused when they are a session's share,
-// before anything is executed; nobody else notices.
+// Once a client's unacknowledged replies reach its quota, its calls are rejected before execution.
+// Other clients are unaffected.
 func TestUnacknowledgedRepliesAreLimitedByQuota(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -66,22 +66,21 @@ func TestUnacknowledgedRepliesAreLimitedByQuota(t *testing.T) {
 			h.Outstanding, h.HeldUpTo = calls+1, 1<<62
 			_, err = s.callRaw(0, []byte{0x08, 0x80, 0x80, 0x40}, header(t, h)) // 1 MiB
 		}
-		wantStatus(t, "beyond the share", err, codes.ResourceExhausted, "of replies are kept for the session", "sixteenth",
-			"make fewer calls at once")
-		wantReplyBytes(t, "beyond the share", s.c, quota, quota+2<<20)
+		wantStatus(t, "over quota", err, codes.ResourceExhausted, "bytes of unacknowledged replies", "sixteenth",
+			"make fewer concurrent calls")
+		wantReplyBytes(t, "over quota", s.c, quota, quota+2<<20)
 		s.checkServing()
-		// With the mark of a good client the same session goes on.
+		// The session works again once it acknowledges its replies.
 		h := s.header(calls + 1)
 		h.HeldUpTo = 1 << 62
 		if _, err := s.callRaw(0, []byte{0x08, 0x01}, header(t, h)); err != nil {
-			t.Errorf("with its replies: %v", err)
+			t.Errorf("call after acknowledging replies: %v", err)
 		}
-		wantReplyBytes(t, "with its replies", s.c, 1, 1<<10)
+		wantReplyBytes(t, "after acknowledging", s.c, 1, 1<<10)
 	})
 }
 
-// Replies that a source has are dropped, though it makes no further call, or a slow one holds its
-// low-water mark back.
+// Delivered replies are freed even if the client goes idle or an earlier call is still pending.
 func TestDeliveredRepliesAreFreed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -118,9 +117,9 @@ func TestDeliveredRepliesAreFreed(t *testing.T) {
 			get(1 << 20)
 		}
 		time.Sleep(2 * time.Second)
-		wantReplyBytes(t, "beside a slow call", c, 0, 10<<10)
+		wantReplyBytes(t, "during a slow call", c, 0, 10<<10)
 
-		// A replica that joins has what the others keep.
+		// A joining replica must not receive the freed replies.
 		c.Kill(2)
 		c.Start(2)
 		time.Sleep(5 * time.Second)
@@ -128,19 +127,19 @@ func TestDeliveredRepliesAreFreed(t *testing.T) {
 		close(held)
 		slow.Wait()
 
-		// Many large ones at once wait for each other's declarations, and none is refused.
+		// Concurrent large calls wait for earlier replies to be acknowledged instead of failing.
 		var many sync.WaitGroup
 		for range 64 {
 			many.Go(func() { get(1 << 20) })
 		}
 		many.Wait()
-		c.Kill(0) // another leads, and has the same
+		c.Kill(0) // the new primary must not consider the quota exhausted
 		get(1)
 	})
 }
 
-// A good client never has so many RPCs at a replica that some are refused: the others wait at home,
-// in the order in which they came.
+// The client queues excess calls locally, so it never exceeds the server's limit on concurrent
+// RPCs.
 func TestClientQueuesExcessConcurrentCalls(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -170,7 +169,7 @@ func TestClientQueuesExcessConcurrentCalls(t *testing.T) {
 		}
 		all.Wait()
 		if most < 500 || most > 1000 {
-			t.Errorf("%d RPCs were there at once", most)
+			t.Errorf("peak of %d concurrent RPCs, want 500 to 1000", most)
 		}
 	})
 }

@@ -21,16 +21,17 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// arrivals notes the seqNums under which each value arrives at any replica's door, and what comes
-// of it.
+// arrivals records the sequence number and status code of every attempt, by request value.
 type arrivals struct {
 	mu      sync.Mutex
 	seqNums map[string][]uint64
 	codes   map[string][]codes.Code
 }
 
-// note is a server interceptor for before ours.
-func (a *arrivals) record(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+// record is a server interceptor. Chain it before Understudy's to see every attempt.
+func (a *arrivals) record(
+	ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (any, error) {
 	var seqNum uint64
 	if h := new(wire.Header); h.FromMetadata(metadata.ValueFromIncomingContext(ctx, wire.HeaderKey)) == nil {
 		seqNum = uint64(h.SeqNum)
@@ -50,7 +51,7 @@ func (a *arrivals) record(ctx context.Context, req any, _ *grpc.UnaryServerInfo,
 	return resp, err
 }
 
-// of returns how often a value arrived, and under how many seqNums.
+// count returns the number of attempts for value, and of distinct sequence numbers among them.
 func (a *arrivals) count(value string) (times, seqNums int) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -58,7 +59,7 @@ func (a *arrivals) count(value string) (times, seqNums int) {
 	return len(q), len(slices.Compact(q))
 }
 
-// refuser is a front door that refuses the first arrivals of each value, executing nothing.
+// rejecter is a server interceptor that rejects the first few attempts for each value.
 type rejecter struct {
 	mu    sync.Mutex
 	seen  map[string]int
@@ -78,14 +79,14 @@ func (r *rejecter) reject(
 		r.seen[p.Value]++
 		r.mu.Unlock()
 		if n < r.first {
-			return nil, status.Errorf(r.code, "the door is shut for the %d. time", n+1)
+			return nil, status.Errorf(r.code, "rejected attempt %d", n+1)
 		}
 	}
 	return handler(ctx, req)
 }
 
-// TestRefusalsAreRetriedAsCallsOrAttempts: a front door that refuses, before ours or after it,
-// and the retry interceptor, inside ours, outside of it, or not there.
+// Each case is named for the position of a rejecting server interceptor (before or after
+// Understudy's) and of the client's retry middleware (outside, inside or none).
 func TestRetryAfterInterceptorRejection(t *testing.T) {
 	t.Parallel()
 	retries := retry.UnaryClientInterceptor(retryOptions...)
@@ -94,19 +95,19 @@ func TestRetryAfterInterceptorRejection(t *testing.T) {
 	for _, tt := range []struct {
 		name    string
 		code    codes.Code
-		before  bool // the refusal is before ours
+		before  bool // the rejecter is chained before Understudy's interceptor
 		retries grpc.DialOption
 		want    codes.Code
 		seqNums int
 	}{
-		// A refusal by who comes after ours is told: not executed, and never will be under this
-		// seqNum.
+		// An inner rejection is definite: the call was not executed, so the client returns the
+		// error.
 		{"after, outside", codes.Unavailable, false, outside, codes.OK, 3},
 		{"after, outside, exhausted", codes.ResourceExhausted, false, outside, codes.OK, 3},
 		{"after, inside", codes.Unavailable, false, inside, codes.OK, 1},
 		{"after, none", codes.Unavailable, false, none, codes.Unavailable, 1},
 		{"after, none, exhausted", codes.ResourceExhausted, false, none, codes.ResourceExhausted, 1},
-		// One before ours says nothing of what became of the call: the same call is issued again.
+		// An outer rejection leaves the outcome unknown, so the client retries the same call.
 		{"before, outside", codes.Unavailable, true, outside, codes.OK, 1},
 		{"before, inside", codes.Unavailable, true, inside, codes.OK, 1},
 		{"before, none", codes.Unavailable, true, none, codes.OK, 1},
@@ -124,24 +125,24 @@ func TestRetryAfterInterceptorRejection(t *testing.T) {
 						})
 					})}
 				}
-				c := newPingCluster(t, nil, understudytest.ServerOptions(chain...))
+				c := startPings(t, nil, understudytest.ServerOptions(chain...))
 				conn := c.Dial("client", tt.retries)
 				var values []string
 				for i := range 3 {
 					v := fmt.Sprint(i)
 					_, err := send(t.Context(), conn, v)
 					if status.Code(err) != tt.want {
-						t.Errorf("%v, want %v", err, tt.want)
+						t.Errorf("got %v, want %v", err, tt.want)
 					}
 					if tt.want == codes.OK {
 						values = append(values, v)
 					}
 					if _, q := a.count(v); q != tt.seqNums {
-						t.Errorf("it arrived under %d seqNums, want %d", q, tt.seqNums)
+						t.Errorf("attempts used %d sequence numbers, want %d", q, tt.seqNums)
 					}
 				}
 				wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), values...)
-				c.Kill(c.Primary()) // what was refused stays so
+				c.Kill(c.Primary()) // a failover must not execute the rejected calls
 				r.first = 0
 				mustSend(t, conn, "at the end")
 				p := c.Primary()
@@ -151,8 +152,8 @@ func TestRetryAfterInterceptorRejection(t *testing.T) {
 	}
 }
 
-// TestAHandlersUnavailableIsAReply: a handler's own Unavailable is a reply. A retry interceptor
-// outside of ours makes a new call of it, one inside gets it from the reply log.
+// An Unavailable error from the handler is an ordinary reply. Outer retry middleware makes a new
+// call, while inner retry middleware gets the same error from the reply log.
 func TestHandlerUnavailableIsRecordedAsReply(t *testing.T) {
 	t.Parallel()
 	for where, want := range map[string]struct {
@@ -176,20 +177,20 @@ func TestHandlerUnavailableIsRecordedAsReply(t *testing.T) {
 				conn := c.Dial("client", option)
 				_, err := send(t.Context(), conn, "x")
 				if status.Code(err) != want.code {
-					t.Errorf("%v, want %v", err, want.code)
+					t.Errorf("got %v, want %v", err, want.code)
 				}
 				if n := countByValue(agreedTurns(t, c, 0, 1, 2))["x"]; n != want.turns {
-					t.Errorf("%d turns, want %d", n, want.turns)
+					t.Errorf("executed %d times, want %d", n, want.turns)
 				}
 				if _, q := a.count("x"); q != want.turns {
-					t.Errorf("%d seqNums, want %d", q, want.turns)
+					t.Errorf("attempts used %d sequence numbers, want %d", q, want.turns)
 				}
 			})
 		})
 	}
 }
 
-// reluctant refuses the first two turns of each value, in its handler.
+// flakyPing fails the first two executions of each value with Unavailable.
 type flakyPing struct{ *ping }
 
 func (r *flakyPing) Ping(ctx context.Context, req *testpb.PingRequest) (*testpb.PingResponse, error) {
@@ -200,13 +201,13 @@ func (r *flakyPing) Ping(ctx context.Context, req *testpb.PingRequest) (*testpb.
 	return resp, err
 }
 
-// TestATryJoinsTheTurnOfTheOneBefore: a retry interceptor inside ours that gives each of its
-// tries less time than the turn takes. The turn finishes, once, and a try joins it.
+// Inner retry middleware times out each attempt before the handler finishes. The handler runs once,
+// and a later attempt receives its reply.
 func TestRetryWaitsForRunningExecution(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		a := new(arrivals)
-		c := newPingCluster(t, func(context.Context, string) error {
+		c := startPings(t, func(context.Context, string) error {
 			time.Sleep(200 * time.Millisecond)
 			return nil
 		}, understudytest.ServerOptions(grpc.UnaryInterceptor(a.record)))
@@ -215,7 +216,7 @@ func TestRetryWaitsForRunningExecution(t *testing.T) {
 			retry.WithBackoff(retry.BackoffLinear(time.Millisecond)))))
 		mustSend(t, conn, "slow")
 		if times, q := a.count("slow"); times < 4 || q != 1 {
-			t.Errorf("it arrived %d times under %d seqNums", times, q)
+			t.Errorf("got %d attempts with %d sequence numbers, want at least 4 with 1", times, q)
 		}
 		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "slow")
 	})

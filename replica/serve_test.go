@@ -33,8 +33,7 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// TestWrongTargetsAreRefused: what isn't a target is refused by Join, and by the first call of a
-// client, with what a target is.
+// New and a client's first call reject a malformed target with an error that explains the problem.
 func TestInvalidTargetsAreRejected(t *testing.T) {
 	t.Parallel()
 	for target, substr := range map[string]string{
@@ -49,21 +48,21 @@ func TestInvalidTargetsAreRejected(t *testing.T) {
 		"etcd://127.0.0.1:2379/greeter?v=2":   "contains '?'",
 		"etcd://127.0.0.1:2379/greeter#blue":  "contains '#'",
 		"etcd://127.0.0.1:2379/a%20b":         "contains '%'",
-		"etcd:///greeter":                     "names no etcd",
-		"etcd://,/greeter":                    "isn't host:port",
-		"etcd://127.0.0.1/greeter":            `"127.0.0.1" isn't host:port`,
-		"etcd://127.0.0.1:2379,other/greeter": `"other" isn't host:port`,
-		"etcd://127.0.0.1:/greeter":           "isn't host:port",
+		"etcd:///greeter":                     "has no etcd endpoint",
+		"etcd://,/greeter":                    "is not host:port",
+		"etcd://127.0.0.1/greeter":            `"127.0.0.1" is not host:port`,
+		"etcd://127.0.0.1:2379,other/greeter": `"other" is not host:port`,
+		"etcd://127.0.0.1:/greeter":           "is not host:port",
 	} {
 		_, err := replica.New(t.Context(), target, replica.Stateless(), replica.WithName("a"))
-		wantErrorContains(t, fmt.Sprintf("Join(%q)", target), err, substr)
+		wantErrorContains(t, fmt.Sprintf("New(%q)", target), err, substr)
 	}
 	for target, substr := range map[string]string{
 		"replicated://127.0.0.1:2379":     "names no group",
 		"replicated://127.0.0.1:2379/":    "names no group",
-		"replicated://127.0.0.1/greeter":  `"127.0.0.1" isn't host:port`,
-		"replicated://,/greeter":          "isn't host:port",
-		"replicated:///greeter":           "no endpoint",
+		"replicated://127.0.0.1/greeter":  `"127.0.0.1" is not host:port`,
+		"replicated://,/greeter":          "is not host:port",
+		"replicated:///greeter":           "no etcd endpoints",
 		"etcd://127.0.0.1:2379/greeter":   "replicated://host:port[,host:port]/group",
 		"127.0.0.1:2379":                  "replicated://host:port[,host:port]/group",
 		"passthrough:///127.0.0.1:2379":   "replicated://host:port[,host:port]/group",
@@ -84,7 +83,7 @@ func TestInvalidTargetsAreRejected(t *testing.T) {
 	}
 }
 
-// place is where tests start replicas with options that a cluster wouldn't give them.
+// testEnv starts individual replicas, for tests that need more control than understudytest offers.
 type testEnv struct {
 	t     *testing.T
 	net   *simnet.Network
@@ -92,8 +91,8 @@ type testEnv struct {
 	clock clock.Clock
 
 	servers     map[*replica.Replica]*grpc.Server
-	beforeServe func(*grpc.Server) // Serve
-	serveCtx    context.Context    // Serve's; nil: it doesn't end
+	beforeServe func(*grpc.Server)
+	serveCtx    context.Context // passed to Serve; nil means context.Background
 }
 
 func newTestEnv(t *testing.T) *testEnv {
@@ -101,7 +100,7 @@ func newTestEnv(t *testing.T) *testEnv {
 		map[*replica.Replica]*grpc.Server{}, nil, nil}
 }
 
-// start starts a replica, whose end comes on the channel.
+// start starts a replica. The channel receives the result of Serve.
 func (env *testEnv) start(host string, s replica.Snapshotter, opts ...replica.Option) (*replica.Replica, <-chan error) {
 	env.t.Helper()
 	r, ended, _ := env.startWithLink(host, s, opts...)
@@ -126,7 +125,8 @@ func (env *testEnv) startWithLink(
 	}
 	link := env.store.Client("test")
 	r, err := replica.New(env.t.Context(), "etcd:///test", replica.State(s), append([]replica.Option{
-		replica.WithName(host), replica.WithElection(link), replica.WithClock(env.clock), replica.WithPeerListener(peers, nil, nil),
+		replica.WithName(host), replica.WithElection(link), replica.WithClock(env.clock),
+		replica.WithPeerListener(peers, nil, nil),
 		replica.WithInsecurePeers(),
 		replica.WithPeerDialer(env.net.Dialer(host)), replica.WithLogger(verbose),
 	}, opts...)...)
@@ -157,16 +157,16 @@ func (env *testEnv) startWithLink(
 	return r, ended, link
 }
 
-// until waits, in fake time.
+// waitFor polls cond and fails the test after one minute of fake time.
 func waitFor(t *testing.T, what string, cond func() bool) {
 	t.Helper()
 	for range 60_000 {
 		if cond() {
 			return
 		}
-		time.Sleep(time.Millisecond) // fake
+		time.Sleep(time.Millisecond)
 	}
-	t.Fatalf("no %s within a minute", what)
+	t.Fatalf("timed out after one minute waiting for %s", what)
 }
 
 func inSync(r *replica.Replica) bool {
@@ -174,8 +174,8 @@ func inSync(r *replica.Replica) bool {
 	return s.Role == replica.RolePrimary || s.Role == replica.RoleBackup && slices.Contains(s.InSync, s.Name)
 }
 
-// TestANameHasOneLiveReplica: a second replica of a name is refused while the first one lives,
-// and has the name at once when that is dead, whatever its lease says.
+// A name is rejected while its holder is running, but can be reused as soon as the holder has
+// crashed, without waiting for its registration to expire.
 func TestDuplicateReplicaNameIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -189,30 +189,29 @@ func TestDuplicateReplicaNameIsRejected(t *testing.T) {
 			err := <-ended
 			var taken *election.NameTakenError
 			if !errors.As(err, &taken) || taken.Holder.Name != "a" {
-				t.Errorf("a second one got %v", err)
+				t.Errorf("Serve with a duplicate name = %v, want NameTakenError", err)
 			}
-			wantErrorContains(t, "a second one", err, `"a"`)
+			wantErrorContains(t, "duplicate name", err, `"a"`)
 		}
 		if first.Status().Role != replica.RolePrimary {
-			t.Errorf("the first one is now %+v", first.Status())
+			t.Errorf("original replica is no longer the primary: %+v", first.Status())
 		}
 		link.Partition()
 		p.net.Kill("a")
 		start := time.Now()
 		again, ended := p.start("a", &recorder{})
-		waitFor(t, "replica of the dead one's name", func() bool { return inSync(again) })
+		waitFor(t, "the restarted replica", func() bool { return inSync(again) })
 		if took := time.Since(start); took > election.DefaultTTL/2 {
-			t.Errorf("it took %v to have the name", took)
+			t.Errorf("reusing the name took %v, want at most half of the lease TTL", took)
 		}
 		select {
 		case err := <-ended:
-			t.Errorf("it ended: %v", err)
+			t.Errorf("Serve returned unexpectedly: %v", err)
 		default:
 		}
 	})
 }
 
-// TestServeGivesUpWithoutAStore: Serve gives up after 10 s, and says on whom.
 func TestServeTimesOutWithoutStore(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -221,15 +220,14 @@ func TestServeTimesOutWithoutStore(t *testing.T) {
 		start := time.Now()
 		_, ended := p.start("a", &recorder{})
 		err := <-ended
-		wantErrorContains(t, "no store", err, "the election store doesn't answer")
+		wantErrorContains(t, "no store", err, "election store is unreachable")
 		if took := time.Since(start); took != 10*time.Second {
-			t.Errorf("it took %v", took)
+			t.Errorf("Serve failed after %v, want 10s", took)
 		}
 	})
 }
 
-// TestMismatchedReplicasAreRefused: a replica of another level, or of another version, is
-// refused with what the group has and what it was started with.
+// A replica with an incompatible level or version gets a MismatchError that contains both values.
 func TestMismatchedReplicasAreRefused(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -244,20 +242,18 @@ func TestMismatchedReplicasAreRefused(t *testing.T) {
 			err := <-ended
 			var mismatch *replica.MismatchError
 			if !errors.As(err, &mismatch) || mismatch.Field != field {
-				t.Errorf("another %s: %v", field, err)
+				t.Errorf("different %s: got %v, want MismatchError", field, err)
 			}
 			wantErrorContains(t, field, err, "the group's "+field, mismatch.Group, mismatch.Local)
 		}
 		good, _ := p.start("b", &recorder{}, replica.WithVersion("1"))
 		waitFor(t, "backup", func() bool { return inSync(good) })
 		if view, err := p.store.Client("test").Read(t.Context()); err != nil || len(view.Replicas) != 2 {
-			t.Errorf("registered are %v, %v", view.Replicas, err)
+			t.Errorf("registered replicas = %v, %v; want 2", view.Replicas, err)
 		}
 	})
 }
 
-// TestGroupOfAnotherProtocolIsRefused: a replica refuses a group that speaks another protocol,
-// by name.
 func TestUnsupportedGroupProtocolIsRejected(t *testing.T) {
 	t.Parallel()
 	for _, protocol := range []uint32{0, 2} {
@@ -279,16 +275,14 @@ func TestUnsupportedGroupProtocolIsRejected(t *testing.T) {
 			_, ended := p.start("a", &recorder{})
 			err = <-ended
 			if mismatch := new(replica.MismatchError); !errors.As(err, &mismatch) || mismatch.Field != "protocol" {
-				t.Errorf("got %v", err)
+				t.Errorf("Serve = %v, want a protocol MismatchError", err)
 			}
 			wantErrorContains(t, "protocol", err, "the group's protocol", strconv.FormatUint(uint64(protocol), 10),
-				"this replica speaks 1")
+				"this replica supports 1")
 		})
 	}
 }
 
-// TestPeersInPlaintextStayOnThisHost: the replicas' own listener in plaintext, where others can
-// reach it.
 func TestPlaintextPeerListenerRequiresLoopback(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -307,12 +301,12 @@ func TestPlaintextPeerListenerRequiresLoopback(t *testing.T) {
 			t.Fatal(err)
 		}
 		err = r.Serve(t.Context(), grpc.NewServer(interceptor.ServerOptions(r)...), lis)
-		wantErrorContains(t, "a listener", err, "a:2", "mutual TLS", "replica.Peers", "replica.InsecurePeers")
-		wantErrorContains(t, "a second Serve", r.Serve(t.Context(), grpc.NewServer(), lis), "Serve was called before")
+		wantErrorContains(t, "a listener", err, "a:2", "mutual TLS", "WithPeerListener", "WithInsecurePeers")
+		wantErrorContains(t, "a second Serve", r.Serve(t.Context(), grpc.NewServer(), lis), "Serve was already called")
 	})
 }
 
-// moody is a state that fails in one way, for as long as it is told to.
+// faultyState is a recorder whose Snapshot or Restore fails while fault is set.
 type faultyState struct {
 	recorder
 	fault atomic.Pointer[string]
@@ -328,10 +322,10 @@ func (m *faultyState) Snapshot() (func(io.Writer) error, error) {
 	switch {
 	case m.hasFault("Snapshot fails"):
 		m.tries.Add(1)
-		return nil, errors.New("no snapshot today")
+		return nil, errors.New("injected Snapshot failure")
 	case m.hasFault("Snapshot panics"):
 		m.tries.Add(1)
-		panic("no snapshot today")
+		panic("injected Snapshot failure")
 	case m.hasFault("Snapshot exits"):
 		m.tries.Add(1)
 		runtime.Goexit()
@@ -345,10 +339,10 @@ func (m *faultyState) Snapshot() (func(io.Writer) error, error) {
 		case m.hasFault("write fails"):
 			m.tries.Add(1)
 			_, _ = w.Write(make([]byte, 1<<20))
-			return errors.New("no write today")
+			return errors.New("injected write failure")
 		case m.hasFault("write panics"):
 			m.tries.Add(1)
-			panic("no write today")
+			panic("injected write failure")
 		case m.hasFault("write exits"):
 			m.tries.Add(1)
 			runtime.Goexit()
@@ -361,10 +355,10 @@ func (m *faultyState) Restore(r io.Reader) error {
 	switch {
 	case m.hasFault("Restore fails"):
 		m.tries.Add(1)
-		return errors.New("no restore today")
+		return errors.New("injected Restore failure")
 	case m.hasFault("Restore panics"):
 		m.tries.Add(1)
-		panic("no restore today")
+		panic("injected Restore failure")
 	case m.hasFault("Restore exits"):
 		m.tries.Add(1)
 		runtime.Goexit()
@@ -372,22 +366,21 @@ func (m *faultyState) Restore(r io.Reader) error {
 	return m.recorder.Restore(r)
 }
 
-// TestAStateThatFailsForAWhileDelaysJoinersOnly: a state that can't be written or read, for a
-// while. Nobody joins meanwhile, the log says why, the group goes on, and then the joiner is
-// there.
+// While snapshots cannot be written or restored, joins fail and log the cause, but the group keeps
+// serving. The join succeeds once the fault is cleared.
 func TestSnapshotFailureOnlyDelaysJoin(t *testing.T) {
 	t.Parallel()
 	for how, substr := range map[string]string{
-		"Snapshot fails":           "no snapshot today",
-		"Snapshot panics":          "no snapshot today",
-		"Snapshot exits":           "it has ended its goroutine",
-		"Snapshot returns nothing": "no function, and no error",
-		"write exits":              "it has ended its goroutine",
-		"Restore exits":            "it has ended its goroutine",
-		"write fails":              "no write today",
-		"write panics":             "no write today",
-		"Restore fails":            "no restore today",
-		"Restore panics":           "no restore today",
+		"Snapshot fails":           "injected Snapshot failure",
+		"Snapshot panics":          "injected Snapshot failure",
+		"Snapshot exits":           "called runtime.Goexit",
+		"Snapshot returns nothing": "nil function and a nil error",
+		"write exits":              "called runtime.Goexit",
+		"Restore exits":            "called runtime.Goexit",
+		"write fails":              "injected write failure",
+		"write panics":             "injected write failure",
+		"Restore fails":            "injected Restore failure",
+		"Restore panics":           "injected Restore failure",
 	} {
 		t.Run(how, func(t *testing.T) {
 			t.Parallel()
@@ -416,18 +409,18 @@ func TestSnapshotFailureOnlyDelaysJoin(t *testing.T) {
 					return n
 				}
 				late, ended := p.start("late", joiner, log)
-				waitFor(t, "try to take the state", func() bool { return tries() > 2 })
+				waitFor(t, "three join attempts", func() bool { return tries() > 2 })
 				mustWrite(t, conn, "second")
 				time.Sleep(300 * time.Millisecond)
 				if s := late.Status(); s.Role != replica.RoleJoining && s.Role != replica.RoleStopped ||
 					len(replicas[0].Status().InSync) != 2 {
-					t.Errorf("the joiner is %+v", s)
+					t.Errorf("replica joined despite the fault: %+v", s)
 				}
 				if !logged.contains(substr) {
-					t.Errorf("nobody has logged %q", substr)
+					t.Errorf("log does not contain %q", substr)
 				}
 				if n := tries(); n > 40 {
-					t.Errorf("it was tried %d times within half a second", n)
+					t.Errorf("%d join attempts within half a second, want at most 40", n)
 				}
 				for _, m := range append(states, joiner) {
 					m.fault.Store(nil)
@@ -440,7 +433,7 @@ func TestSnapshotFailureOnlyDelaysJoin(t *testing.T) {
 				})
 				select {
 				case err := <-ended:
-					t.Errorf("the joiner ended: %v", err)
+					t.Errorf("joiner's Serve returned unexpectedly: %v", err)
 				default:
 				}
 			})
@@ -448,7 +441,7 @@ func TestSnapshotFailureOnlyDelaysJoin(t *testing.T) {
 	}
 }
 
-// lines is a log that can be asked.
+// logBuffer collects log output for searching. It is safe for concurrent use.
 type logBuffer struct {
 	mu sync.Mutex
 	b  strings.Builder
@@ -466,7 +459,7 @@ func (l *logBuffer) contains(substr string) bool {
 	return strings.Contains(l.b.String(), substr)
 }
 
-// echo shows what is logged.
+// logOutput is stderr if UNDERSTUDY_LOG is set.
 var logOutput = io.Discard
 
 func init() {
@@ -482,7 +475,7 @@ func (env *testEnv) dial(host string, opts ...transport.Option) *grpc.ClientConn
 		grpc.WithContextDialer(env.net.Dialer(host)))
 }
 
-// dialTCP connects one to replicas that are on no network of the test's own.
+// dialTCP connects a client over real TCP instead of the simulated network.
 func (env *testEnv) dialTCP() *grpc.ClientConn {
 	env.t.Helper()
 	return env.dialWith(nil)

@@ -35,24 +35,24 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// TestServeRefusesServicesByName: services that one replica alone would execute, and methods
-// whose option promises what isn't there, are refused by name before anything is served.
+// Before it registers the replica, Serve rejects and names services that bypass the Registrar and
+// methods with unsupported options.
 func TestServeRejectsInvalidServices(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
 		register func(*replica.Replica, *grpc.Server)
 		substr   []string
 	}{
-		"a service past the Registrar": {
+		"service bypasses Registrar": {
 			func(_ *replica.Replica, s *grpc.Server) { testpb.RegisterTestServiceServer(s, &ping{}) },
-			[]string{"service testing.testpb.v1.TestService", "Replica.Registrar", "replica.Unreplicated"},
+			[]string{"service testing.testpb.v1.TestService", "Replica.Registrar", "replica.WithUnreplicated"},
 		},
-		"one of two past the Registrar": {
+		"one of two services bypasses Registrar": {
 			func(r *replica.Replica, s *grpc.Server) {
 				testpb.RegisterTestServiceServer(r.Registrar(s), &ping{})
 				s.RegisterService(serviceWithOptions("test.Past", nil), nil)
 			},
-			[]string{"service test.Past", "Replica.Registrar", "replica.Unreplicated"},
+			[]string{"service test.Past", "Replica.Registrar", "replica.WithUnreplicated"},
 		},
 		"key": {
 			func(r *replica.Replica, s *grpc.Server) {
@@ -60,7 +60,7 @@ func TestServeRejectsInvalidServices(t *testing.T) {
 					proto.SetExtension(o, understudyv1.E_Key, "name")
 				}), nil)
 			},
-			[]string{"test.Keyed.Do", "understudy.v1.key", "isn't supported yet"},
+			[]string{"test.Keyed.Do", "understudy.v1.key", "is not supported yet"},
 		},
 		"one_way": {
 			func(r *replica.Replica, s *grpc.Server) {
@@ -87,14 +87,14 @@ func TestServeRejectsInvalidServices(t *testing.T) {
 					t.Errorf("Stop: %v", err)
 				}
 				if view, err := l.store.Client("lab").Read(t.Context()); err != nil || len(view.Replicas) > 0 {
-					t.Errorf("it was published: %v, %v", view.Replicas, err)
+					t.Errorf("registered replicas = %v, %v; want none", view.Replicas, err)
 				}
 			})
 		})
 	}
 }
 
-// optional describes, and registers with protobuf, a service with one method that has options.
+// serviceWithOptions registers the descriptor of a service with one method that has custom options.
 func serviceWithOptions(name string, set func(*descriptorpb.MethodOptions)) *grpc.ServiceDesc {
 	options := &descriptorpb.MethodOptions{}
 	if set != nil {
@@ -120,8 +120,8 @@ func serviceWithOptions(name string, set func(*descriptorpb.MethodOptions)) *grp
 		Methods: []grpc.MethodDesc{{MethodName: "Do"}}}
 }
 
-// TestUnreplicatedServicesAreServedByEachReplica: health, reflection, and what is declared with
-// Unreplicated are served by each replica for itself, backups too, and by the group's client.
+// Every replica serves health, reflection and WithUnreplicated services locally. They are also
+// reachable through a replicated connection.
 func TestUnreplicatedServicesAreServedByEachReplica(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -184,12 +184,10 @@ func TestUnreplicatedServicesAreServedByEachReplica(t *testing.T) {
 	})
 }
 
-// TestPlainClientsCantStream: a streaming call without the middleware is refused, and says how to
-// dial.
 func TestPlainClientStreamIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := newPingCluster(t, nil)
+		c := startPings(t, nil)
 		mustSend(t, c.Dial("client"), "first")
 		for i := range 2 {
 			ping := testpb.NewTestServiceClient(dialPlain(t, c.Network(), fmt.Sprintf("replica%d:1", i)))
@@ -197,34 +195,35 @@ func TestPlainClientStreamIsRejected(t *testing.T) {
 			if err == nil {
 				_, err = both.Recv()
 			}
-			wantStatus(t, "the call", err, codes.FailedPrecondition, "PingStream is replicated", "interceptor.DialOptions()")
+			wantStatus(t, "the call", err, codes.FailedPrecondition, "PingStream is replicated",
+				"interceptor.DialOptions()")
 		}
 		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "first")
 	})
 }
 
-// TestPlainClientsAreToldHowToDial: who calls a replicated method without the middleware is told
-// how to, and nothing is executed, whatever else its metadata has.
+// A call to a replicated method without Understudy's dial options is not executed, regardless of
+// its metadata, and the error explains how to dial.
 func TestPlainClientErrorExplainsHowToDial(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := newPingCluster(t, nil)
+		c := startPings(t, nil)
 		for i := range 3 {
 			conn := dialPlain(t, c.Network(), fmt.Sprintf("replica%d:1", i))
 			_, err := send(t.Context(), conn, "plain")
-			wantStatus(t, "the call", err, codes.FailedPrecondition, "/testing.testpb.v1.TestService/Ping is replicated",
+			wantStatus(t, "the call", err, codes.FailedPrecondition,
+				"/testing.testpb.v1.TestService/Ping is replicated",
 				"replicated://", "interceptor.DialOptions()")
 			_, err = send(metadata.AppendToOutgoingContext(t.Context(), "understudy", "x"), conn, "plain")
 			wantStatus(t, "the call", err, codes.FailedPrecondition, "interceptor.DialOptions()")
 			_, err = send(metadata.AppendToOutgoingContext(t.Context(), wire.HeaderKey, "\xff"), conn, "plain")
 			wantStatus(t, "the call", err, codes.InvalidArgument, "understudy", "header")
 		}
-		mustSend(t, c.Dial("client"), "ours")
-		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "ours")
+		mustSend(t, c.Dial("client"), "replicated")
+		wantExecutedOnce(t, agreedTurns(t, c, 0, 1, 2), "replicated")
 	})
 }
 
-// TestServeMissesForgottenServerOptions: Serve says what is missing.
 func TestServeReportsMissingServerOptions(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -257,13 +256,12 @@ func TestServeNamesMissingInterceptor(t *testing.T) {
 	}
 }
 
-// TestServerWithoutOptionsServesNothing: a server made without ServerOptions, which were given
-// to another one, serves nothing that is replicated, and says what is missing; with another
-// interceptor or none.
+// If ServerOptions were passed to a different grpc.Server, replicated calls fail with an error that
+// names the missing options.
 func TestServerWithoutInterceptorsRejectsCalls(t *testing.T) {
 	t.Parallel()
 	for name, options := range map[string][]grpc.ServerOption{"no interceptor": nil,
-		"another's": {grpc.ChainUnaryInterceptor(recovery.UnaryServerInterceptor())}} {
+		"unrelated interceptor": {grpc.ChainUnaryInterceptor(recovery.UnaryServerInterceptor())}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
@@ -276,7 +274,7 @@ func TestServerWithoutInterceptorsRejectsCalls(t *testing.T) {
 				l.serve(r, s, lis)
 				_, err := send(t.Context(), dialPlain(t, l.net, "replica0:1"), "plain")
 				wantStatus(t, "the call", err, codes.Internal, "interceptor.ServerOptions")
-				_, err = send(t.Context(), l.dial("client"), "ours")
+				_, err = send(t.Context(), l.dial("client"), "replicated")
 				wantStatus(t, "the call", err, codes.Internal, "interceptor.ServerOptions")
 				wantExecutedOnce(t, p.history())
 			})
@@ -284,7 +282,7 @@ func TestServerWithoutInterceptorsRejectsCalls(t *testing.T) {
 	}
 }
 
-// TestInterceptorsInTurn: they run in every replica's turn, the first outermost.
+// Replicated interceptors run on every replica, the first one outermost.
 func TestReplicatedInterceptorsRunOnAllReplicas(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -300,7 +298,8 @@ func TestReplicatedInterceptorsRunOnAllReplicas(t *testing.T) {
 					error) {
 					k := turn.FromContext(ctx)
 					if k == nil || info.Server != p || info.FullMethod != testpb.TestService_Ping_FullMethodName {
-						t.Errorf("%s: turn %v of %s", host, k, info.FullMethod)
+						t.Errorf("%s: interceptor called with unexpected turn %v, method %s or server", host, k,
+							info.FullMethod)
 						return handler(ctx, req)
 					}
 					resp, err := handler(ctx, req)
@@ -320,7 +319,7 @@ func TestReplicatedInterceptorsRunOnAllReplicas(t *testing.T) {
 		conn := l.dial("client")
 		mustSend(t, conn, "a")
 		mustSend(t, conn, "b")
-		time.Sleep(time.Second) // fake: until the backups have executed
+		time.Sleep(time.Second) // let the backups catch up
 		mu.Lock()
 		defer mu.Unlock()
 		for n, p := range states {
@@ -336,8 +335,7 @@ func TestReplicatedInterceptorsRunOnAllReplicas(t *testing.T) {
 	})
 }
 
-// TestServeLeavesNothing: a Serve that refuses closes the etcd client that Join has made (TestMain
-// looks for its goroutines), and both listeners.
+// A failed Serve closes both listeners and the etcd client. TestMain checks for leaked goroutines.
 func TestFailedServeReleasesResources(t *testing.T) {
 	t.Parallel()
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
@@ -363,8 +361,8 @@ func TestFailedServeReleasesResources(t *testing.T) {
 	}
 }
 
-// TestCallerMetadata: a handler reads the metadata that it may read, on every replica; a request
-// that carries other metadata than its RPC, which interceptors see, is refused.
+// Handlers on every replica see only the allowed metadata keys. A request is rejected if its
+// replicated metadata differs from the RPC metadata that interceptors see.
 func TestCallerMetadata(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -374,7 +372,8 @@ func TestCallerMetadata(t *testing.T) {
 		for n := range 3 {
 			p := &ping{}
 			r, lis := l.newReplica(fmt.Sprint("replica", n), p, replica.WithIncomingMetadata("x-user"),
-				replica.WithReplicatedUnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, h grpc.UnaryHandler) (any,
+				replica.WithReplicatedUnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo,
+					h grpc.UnaryHandler) (any,
 					error) {
 					md, _ := metadata.FromIncomingContext(ctx)
 					mu.Lock()
@@ -401,9 +400,9 @@ func TestCallerMetadata(t *testing.T) {
 		}
 		_, err := client.Ping(metadata.AppendToOutgoingContext(ada, "x-forge", "1"), &testpb.PingRequest{Value: "b"})
 		if status.Code(err) != codes.PermissionDenied {
-			t.Errorf("a forged request: %v", err)
+			t.Errorf("forged request: got %v, want PermissionDenied", err)
 		}
-		time.Sleep(time.Second) // fake: until the backups have executed
+		time.Sleep(time.Second) // let the backups catch up
 		mu.Lock()
 		defer mu.Unlock()
 		if want := []string{"[ada] 1", "[ada] 1", "[ada] 1"}; !slices.Equal(users, want) {

@@ -18,7 +18,7 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// empty is a state of nothing.
+// empty is a Snapshotter with no state.
 type empty struct{}
 
 func (empty) Snapshot() (func(io.Writer) error, error) {
@@ -27,8 +27,7 @@ func (empty) Snapshot() (func(io.Writer) error, error) {
 
 func (empty) Restore(io.Reader) error { return nil }
 
-// A source that has its session opened, and dies before it is welcomed, leaves nothing behind for
-// ever (R11).
+// A session must expire even if its client disconnects before it receives the Welcome.
 func TestSessionAbandonedDuringHandshakeExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 2, func(grpc.ServiceRegistrar) replica.Snapshotter { return empty{} })
@@ -56,19 +55,19 @@ func TestSessionAbandonedDuringHandshakeExpires(t *testing.T) {
 		}
 		opened := c.Replica(0).Sessions()
 		if opened == 0 {
-			t.Fatal("no session was opened: the test shows nothing")
+			t.Fatal("test setup opened no session")
 		}
 		time.Sleep(40 * time.Second)
 		if left := c.Replica(0).Sessions(); left != 0 {
-			t.Errorf("of %d sessions %d are left", opened, left)
+			t.Errorf("primary: opened %d sessions, and %d did not expire", opened, left)
 		}
 		if left := c.Replica(1).Sessions(); left != 0 {
-			t.Errorf("of %d sessions %d are left at the backup", opened, left)
+			t.Errorf("backup: opened %d sessions, and %d did not expire", opened, left)
 		}
 	})
 }
 
-// crowd is a group of two with a primary at the first, and streams that any client may open.
+// sessionEnv opens raw session streams to a group of two. Replica 0 is the initial primary.
 type sessionEnv struct {
 	t *testing.T
 	c *understudytest.Cluster
@@ -78,7 +77,7 @@ func newSessionEnv(t *testing.T) *sessionEnv {
 	return &sessionEnv{t, understudytest.New(t, 2, registerRecorder, understudytest.Logger(verbose))}
 }
 
-// attach opens a stream to a replica, and doesn't wait for its welcome.
+// attach sends a Hello to replica i without waiting for the Welcome.
 func (c *sessionEnv) attach(i int, hello *pb.Hello) (st stream, leave func()) {
 	c.t.Helper()
 	conn, err := grpc.NewClient(fmt.Sprintf("passthrough:///replica%d:1", i),
@@ -96,8 +95,8 @@ func (c *sessionEnv) attach(i int, hello *pb.Hello) (st stream, leave func()) {
 	return st, cancel
 }
 
-// A stream that names a session to come waits at a backup, whose order may lag, for 3 s, and is
-// woken by its opening only; who leads knows all sessions.
+// A backup's log may lag, so it waits up to 3 s for an unknown session to be opened. The primary
+// knows all sessions and rejects an unknown one immediately.
 func TestBackupWaitsForUnknownSessionToOpen(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -119,19 +118,18 @@ func TestBackupWaitsForUnknownSessionToOpen(t *testing.T) {
 		start := time.Now()
 		if resp, err := waits.Recv(); err != nil || resp.GetWelcome() == nil ||
 			time.Since(start) > 10*time.Millisecond {
-			t.Errorf("after %v: %v, %v", time.Since(start), resp, err)
+			t.Errorf("after %v got %v, %v; want a Welcome within 10ms", time.Since(start), resp, err)
 		}
 		time.Sleep(5 * time.Second)
-		wantStreamError(t, "at a backup, for long", other, codes.Unavailable, "attach again")
+		wantStreamError(t, "backup after timeout", other, codes.Unavailable, "does not know the session yet")
 		if n := c.c.Replica(1).Waiting(); n != 0 {
 			t.Errorf("%d streams wait, want none", n)
 		}
 	})
 }
 
-// A session without a stream ends 30 s after that, by the clocks of those who are left when
-// primaries come and go; and not sooner than 10 s after a takeover, since it may have been heard
-// elsewhere.
+// A session expires 30 s after its client disconnects, and failovers do not restart that timeout. A
+// new primary grants at least 10 s, because the client may have been connected to another replica.
 func TestSessionExpiresAcrossFailovers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -149,11 +147,11 @@ func TestSessionExpiresAcrossFailovers(t *testing.T) {
 			c.c.AwaitInSync(2)
 		}
 		if n := c.c.Replica(c.c.Primary()).Sessions(); n != 1 {
-			t.Fatalf("%d sessions are left after 30 s and a takeover just now", n)
+			t.Fatalf("got %d sessions right after a takeover, want 1", n)
 		}
 		time.Sleep(11 * time.Second)
 		if n := c.c.Replica(c.c.Primary()).Sessions(); n != 0 {
-			t.Errorf("%d sessions are left", n)
+			t.Errorf("got %d sessions after the grace period, want 0", n)
 		}
 	})
 }

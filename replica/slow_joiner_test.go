@@ -10,12 +10,13 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// The last copy of the state outlives a slow transfer, but a hung joiner cannot block the shutdown.
+// The last in-sync replica waits for a slow state transfer, but a hung joiner cannot block
+// shutdown.
 func TestLastReplicaWaitsForSlowJoiner(t *testing.T) {
 	t.Parallel()
 	for restore, joins := range map[time.Duration]bool{15 * time.Second: true, time.Minute: false} {
 		synctest.Test(t, func(t *testing.T) {
-			t.Cleanup(func() { time.Sleep(restore) }) // for an abandoned Restore
+			t.Cleanup(func() { time.Sleep(restore) }) // let an abandoned Restore return
 			p := newTestEnv(t)
 			first, ended := p.start("a", &recorder{})
 			waitFor(t, "primary", func() bool { return inSync(first) })

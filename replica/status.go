@@ -7,56 +7,56 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// Role is what a replica does in its group.
+// Role is a replica's current function in its group.
 type Role string
 
-// The roles, in the order in which a replica may come to them.
+// The roles, in lifecycle order.
 const (
-	// Joining waits for a primary, and for the group's state.
+	// RoleJoining means that the replica is waiting for a primary and a copy of the state.
 	RoleJoining Role = "joining"
-	// Following has a state, and does what its primary has ordered.
-	RoleBackup Role = "following"
-	// TakingOver was elected, and asks the others what they have seen of the former primary.
-	RoleTakingOver Role = "taking over"
-	// Leading orders the group's calls, and answers them.
-	RolePrimary Role = "leading"
-	// Ended has lost its role, and will join anew, or Serve has ended.
-	RoleStopped Role = "ended"
+	// RoleBackup means that the replica has the state and replicates the primary's log.
+	RoleBackup Role = "backup"
+	// RoleTakingOver means that the replica was elected and is collecting missing log entries.
+	RoleTakingOver Role = "taking_over"
+	// RolePrimary means that the replica orders calls and replies to them.
+	RolePrimary Role = "primary"
+	// RoleStopped means that Serve has returned, or that the replica lost its role and will rejoin.
+	RoleStopped Role = "stopped"
 )
 
 var roles = [...]Role{
-	member.RoleJoining: RoleJoining, member.RoleBackup: RoleBackup, member.RoleTakingOver: RoleTakingOver, member.RolePrimary: RolePrimary,
+	member.RoleJoining: RoleJoining, member.RoleBackup: RoleBackup, member.RoleTakingOver: RoleTakingOver,
+	member.RolePrimary: RolePrimary,
 	member.RoleStopped: RoleStopped,
 }
 
-// Failover reports a takeover by this replica. The times are of this replica's wall clock.
+// Failover describes a takeover by this replica. Times are read from its wall clock.
 type Failover struct {
 	Group, From, To  string
 	Epoch            uint64
-	SuspectedAt      time.Time // the old primary was suspected
-	ElectedAt        time.Time // this replica was elected
-	ServingAt        time.Time // its gate opened: calls are executed again
+	SuspectedAt      time.Time // when the old primary's failure was suspected
+	ElectedAt        time.Time // when this replica was elected
+	ServingAt        time.Time // when it started serving calls
 	PeersAnswered    int
 	SessionsAwaited  int
 	SessionsTimedOut int
 	FirstOrderNum    uint64
-	// What the replica hadn't executed yet: how many turns, and how long it took for that. Below
-	// Restore is how long the service took to restore its state before; 0 if it had that.
+	// Replayed is the number of turns executed to catch up, and Replay the time they took. Restore
+	// is the time spent restoring a snapshot first, or 0 if none was needed.
 	Replayed        int
 	Restore, Replay time.Duration
 }
 
-// MemoryStatus is what a replica keeps in memory for its group, in bytes, as the option Memory
-// bounds it.
+// MemoryStatus breaks down the memory that counts against [WithMemoryLimit], in bytes.
 type MemoryStatus struct {
 	Limit    int
-	Waiting  int // requests that nobody has ordered yet
-	Log      int // requests that are ordered, until they are executed, and every in-sync replica has them
-	Replies  int // until their clients have them
-	Streams  int // what streaming calls' handlers haven't received, and their clients haven't taken
-	Queues   int // what is to be sent to clients, and to other replicas
-	Transfer int // what this replica keeps while it joins, until it has its state
-	Timers   int // that understudy.At has begun
+	Waiting  int // requests not yet ordered by the primary
+	Log      int // ordered requests not yet executed and held by all in-sync replicas
+	Replies  int // replies not yet acknowledged by clients
+	Streams  int // stream messages not yet consumed by handlers or clients
+	Queues   int // send queues to clients and other replicas
+	Transfer int // data buffered while this replica joins
+	Timers   int // timers set with understudy.Schedule
 }
 
 func memoryStatus(b *budget.Budget) MemoryStatus {
@@ -67,83 +67,80 @@ func memoryStatus(b *budget.Budget) MemoryStatus {
 	}
 }
 
-// Taken is all that is kept.
+// Used returns the total number of bytes in use.
 func (m MemoryStatus) Used() int {
 	return m.Waiting + m.Log + m.Replies + m.Streams + m.Queues + m.Transfer + m.Timers
 }
 
-// Problem is a line that a replica has logged at Warn or above. docs/production.md has a table of
-// these.
+// Warning is a message logged at level Warn or above. See docs/reference/log-messages.md.
 type Warning struct {
 	At   time.Time
 	Text string // at most 1 KiB
 }
 
-// Counters count since the process started.
+// Counters holds totals since the process started.
 type Counters struct {
-	Turns, Duplicates, Rejected, AuthFailures, Dropped uint64
-	// PassedOn are requests that this replica, as the primary, has sent to the backups for clients
-	// that call seldom.
-	Relayed uint64
-	// Compared are turns of which this replica, as a backup, has compared what they have said with
-	// what the primary's have.
-	Compared uint64
-	// Differing is how often turns were found to have said something else here than at the primary:
-	// their handlers aren't deterministic.
-	Mismatches uint64
-	// Difference is the first of these turns; nil: there was none.
+	Turns        uint64 // log entries executed
+	Duplicates   uint64 // retried calls answered from the reply log
+	Rejected     uint64 // rejected calls and session messages
+	AuthFailures uint64 // ordering information received with an invalid MAC
+	Dropped      uint64 // session messages dropped for lack of memory
+	Relayed      uint64 // requests forwarded to the backups on behalf of low-rate clients
+	Compared     uint64 // turns whose output this backup compared with the primary's
+	Mismatches   uint64 // failed comparisons, which indicate a nondeterministic handler
+	// FirstMismatch describes the first failed comparison, or is nil.
 	FirstMismatch *DigestMismatch `json:",omitempty"`
 }
 
-// Difference is a turn that has said something else here than at the primary.
+// DigestMismatch describes a turn whose output on this replica differed from the primary's.
 type DigestMismatch struct {
-	OrderNum uint64 // if the turn isn't known any more, the first that it may be
-	Method   string // empty: it isn't known
-	Detail   string // has differed, in words
+	OrderNum uint64 // the turn's position in the log, or a lower bound if it is unknown
+	Method   string // empty if unknown
+	Detail   string // the part of the output that differed
 }
 
-// PassiveStatus is of a replica that executes nothing while it follows.
+// PassiveStatus describes a replica configured with [WithPassive].
 type PassiveStatus struct {
-	// Behind is how long it would execute calls before it leads. It grows while the streaming calls
-	// of the method KeptOffBy keep it from taking a newer state: see understudy.Local.
+	// Behind estimates the time needed to catch up in a takeover. It grows while open streams of
+	// the method BlockedBy prevent a new snapshot; see understudy.StreamState.
 	Behind    time.Duration
 	BlockedBy string
 }
 
-// Status is what a replica says of itself. As JSON, with the names that its fields have here, it is
-// what understudyctl shows.
+// Status is a replica's view of itself and its group. understudyctl prints it as JSON with the same
+// field names.
 type Status struct {
 	Group          string
 	Role           Role
 	Name           string
-	NotReadyReason string // why this replica isn't ready, as Ready says; empty: it is
-	Primary        string // as this replica knows it
-	Epoch          uint64 // acknowledged
+	NotReadyReason string // empty if the replica is ready
+	Primary        string // the last known primary
+	Epoch          uint64 // the highest epoch that the replica has acknowledged
 	InSync         []string
-	// Retained lists the failed members that stay eligible for election because of MinInSync. Only
-	// the primary reports them, and it omits them from InSync.
+	// Retained lists the failed members that stay eligible for election because of [WithMinInSync].
+	// Only the primary reports them, and it omits them from InSync.
 	Retained []string `json:",omitempty"`
-	Sessions int      // clients' connections that the group knows
-	Ordered  uint64   // this replica holds order and messages up to here
-	Executed uint64   // every turn up to here is in the state
-	// Lag is how much time lies between the first turn that isn't executed here, and the last one
-	// that is held here: 0 if it is one at most.
+	Sessions int      // open client sessions
+	Ordered  uint64   // the last order number up to which the log is complete
+	Executed uint64   // the last order number applied to the state
+	// Lag is the time between the oldest and the newest unexecuted log entry, or 0 if there are
+	// fewer than two.
 	Lag        time.Duration
-	Stable     uint64 // every in-sync replica holds order and messages up to here, as far as this replica knows
-	StoreError string // why the store isn't believed: calls wait, and the state is kept; empty: it is believed
+	Stable     uint64 // the last order number known to be held by all in-sync replicas (committed)
+	StoreError string // why etcd's data is considered stale, or empty; calls wait, and the state is kept
 	// Quarantine names the mismatch for which this replica is quarantined, or is empty. Such a
 	// replica stays in-sync, but is not ready and becomes primary only through [Replica.Promote].
 	Quarantine string `json:",omitempty"`
-	// JoinFailure is why the last attempt to join the group has failed; empty once this replica is
-	// in-sync. It tries again, after up to 12.8 s.
+	// JoinFailure is the error of the last attempt to join, or empty once the replica is in-sync.
+	// Attempts are retried with a backoff of up to 12.8 s.
 	JoinFailure string
-	Passive     *PassiveStatus `json:",omitempty"` // nil: it executes while it follows
-	// at the primary: how many backups can't hear one session, summed over the sessions; replies to
-	// these wait for these backups
+	Passive     *PassiveStatus `json:",omitempty"` // nil unless the replica is passive
+	// Detached counts the pairs of a client session and a backup that are not connected. Replies to
+	// such a session wait for that backup's acknowledgement. Only the primary reports it.
 	Detached     int
 	Memory       MemoryStatus
-	LastFailover Failover `json:",omitzero"` // by which this replica became primary last; zero: none
-	LastWarning  Warning  `json:",omitzero"` // zero: none
+	LastFailover Failover `json:",omitzero"` // this replica's latest takeover, or zero
+	LastWarning  Warning  `json:",omitzero"` // zero if none was logged
 	// Poison is the entry that this replica is delaying because of a crash loop; zero if there is
 	// none.
 	Poison PoisonEntry `json:",omitzero"`

@@ -23,10 +23,10 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// slow is a journal that takes its time over some values.
+// slowRecorder is a recorder that sleeps or blocks on certain values.
 type slowRecorder struct {
 	recorder
-	block chan struct{} // for "blocks"
+	block chan struct{} // writes of "blocks" wait until this is closed
 }
 
 func (s *slowRecorder) add(value string) int64 {
@@ -39,14 +39,14 @@ func (s *slowRecorder) add(value string) int64 {
 	return s.recorder.add(value)
 }
 
-// stops are the ways to stop a replica in order.
+// stopFuncs lists the ways to stop a replica gracefully.
 var stopFuncs = map[string]func(*grpc.Server, *replica.Replica){
 	"GracefulStop": func(s *grpc.Server, _ *replica.Replica) { s.GracefulStop() },
 	"Stop":         func(s *grpc.Server, _ *replica.Replica) { s.Stop() },
 	"Replica.Stop": func(_ *grpc.Server, r *replica.Replica) { _ = r.Stop(context.Background()) },
 }
 
-// three starts three replicas; the first leads.
+// startThree starts three replicas. The first is the primary.
 func (env *testEnv) startThree(
 	s func() replica.Snapshotter, opts ...replica.Option,
 ) (all []*replica.Replica, ended []<-chan error) {
@@ -59,8 +59,8 @@ func (env *testEnv) startThree(
 	return all, ended
 }
 
-// busy lets so many clients write, one value after the other, until over is called. longest is how
-// long a call took at most since it was asked last.
+// startLoad starts clients that write continuously until over is called. longest returns and resets
+// the maximum call latency.
 func (env *testEnv) startLoad(clients int) (longest func() time.Duration, over func()) {
 	var callers sync.WaitGroup
 	var most atomic.Int64
@@ -90,8 +90,7 @@ func (env *testEnv) startLoad(clients int) (longest func() time.Duration, over f
 
 func newSlow() replica.Snapshotter { return &slowRecorder{} }
 
-// TestStoppingTheServerEndsTheReplicaInOrder: the usual ways to stop a stock server are orderly
-// ends of the replica. Others take over at once, and clients go on.
+// Stopping the grpc.Server shuts the replica down gracefully, and a backup takes over promptly.
 func TestStoppingServerStopsReplicaGracefully(t *testing.T) {
 	t.Parallel()
 	for name, stop := range map[string]func(*grpc.Server){"GracefulStop": (*grpc.Server).GracefulStop,
@@ -107,7 +106,7 @@ func TestStoppingServerStopsReplicaGracefully(t *testing.T) {
 					start := time.Now()
 					stop(p.servers[r])
 					if took := time.Since(start); took > time.Second {
-						t.Errorf("it took %v", took)
+						t.Errorf("stopping took %v, want at most 1s", took)
 					}
 					if err := <-ended[i]; err != nil {
 						t.Errorf("Serve: %v", err)
@@ -116,7 +115,7 @@ func TestStoppingServerStopsReplicaGracefully(t *testing.T) {
 					mustWrite(t, conn, "known")
 					mustWrite(t, p.dial("a new client"), "new")
 					if took := time.Since(start); took > time.Second {
-						t.Errorf("two calls took %v", took)
+						t.Errorf("two calls took %v, want at most 1s", took)
 					}
 				}
 			})
@@ -124,8 +123,7 @@ func TestStoppingServerStopsReplicaGracefully(t *testing.T) {
 	}
 }
 
-// TestStopMovesStreams: however a replica is stopped in order, its streaming calls go on at the
-// next one, and hold up nobody.
+// Open streams do not delay a graceful stop, and resume on the next primary.
 func TestStreamsResumeAfterGracefulStop(t *testing.T) {
 	t.Parallel()
 	for name, stop := range stopFuncs {
@@ -148,7 +146,7 @@ func TestStreamsResumeAfterGracefulStop(t *testing.T) {
 						got, err = testservice.Receive(stream)
 					}
 					if took := time.Since(start); got != want || err != nil || took > time.Second {
-						t.Errorf("heard %q, %v, after %v; want %q", got, err, took, want)
+						t.Errorf("received %q, %v after %v; want %q within 1s", got, err, took, want)
 					}
 				}
 				roundTrip("ada", "ada comes")
@@ -156,7 +154,7 @@ func TestStreamsResumeAfterGracefulStop(t *testing.T) {
 					start := time.Now()
 					stop(p.servers[r], r)
 					if took := time.Since(start); took > time.Second {
-						t.Errorf("it took %v", took)
+						t.Errorf("stopping took %v, want at most 1s", took)
 					}
 					if err := <-ended[i]; err != nil {
 						t.Errorf("Serve: %v", err)
@@ -171,8 +169,8 @@ func TestStreamsResumeAfterGracefulStop(t *testing.T) {
 	}
 }
 
-// TestStoppedPrimaryHandsOver: however a primary is stopped in order, no call fails, and none is
-// held up for long, though a client has vanished, for which a takeover would wait.
+// A stopping primary hands over without failing or delaying calls. One client has crashed, which
+// would delay an ordinary failover.
 func TestStoppedPrimaryHandsOver(t *testing.T) {
 	t.Parallel()
 	for name, stop := range stopFuncs {
@@ -198,15 +196,14 @@ func TestStoppedPrimaryHandsOver(t *testing.T) {
 				}
 				over()
 				if took := longest(); took > 10*time.Millisecond {
-					t.Errorf("a call took %v", took)
+					t.Errorf("slowest call took %v, want at most 10ms", took)
 				}
 			})
 		})
 	}
 }
 
-// TestStoppedBackupHoldsUpNobody: however a backup is stopped in order, calls don't wait for it any
-// more once it has gone, though each must be held by every in-sync replica.
+// At Stable, calls stop waiting for a backup as soon as it has stopped gracefully.
 func TestStoppedBackupDoesNotDelayCalls(t *testing.T) {
 	t.Parallel()
 	for name, stop := range stopFuncs {
@@ -227,14 +224,13 @@ func TestStoppedBackupDoesNotDelayCalls(t *testing.T) {
 				}
 				over()
 				if took := longest(); took > 10*time.Millisecond {
-					t.Errorf("a call took %v", took)
+					t.Errorf("slowest call took %v, want at most 10ms", took)
 				}
 			})
 		})
 	}
 }
 
-// TestGracefulStopWaitsForRPCs: as gRPC's does, and for nothing else.
 func TestGracefulStopWaitsForRPCs(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -251,7 +247,7 @@ func TestGracefulStopWaitsForRPCs(t *testing.T) {
 		start := time.Now()
 		p.servers[all[0]].GracefulStop()
 		if took := time.Since(start); took < 2*time.Second || took > 3*time.Second {
-			t.Errorf("it took %v, the RPC 2 s more", took)
+			t.Errorf("GracefulStop took %v, want about the 2s left of the running RPC", took)
 		}
 		if err := <-ended[0]; err != nil {
 			t.Errorf("Serve: %v", err)
@@ -262,7 +258,7 @@ func TestGracefulStopWaitsForRPCs(t *testing.T) {
 	})
 }
 
-// TestServeEndsThoughAHandlerHangs: and names it, at the primary and at a backup.
+// Serve's error names the hung handler, on the primary and on a backup.
 func TestServeReturnsDespiteHungHandler(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -281,14 +277,14 @@ func TestServeReturnsDespiteHungHandler(t *testing.T) {
 			start := time.Now()
 			_ = all[i].Stop(context.Background())
 			if took := time.Since(start); took > 2*time.Second {
-				t.Errorf("%d: Stop took %v", i, took)
+				t.Errorf("replica %d: Stop took %v, want at most 2s", i, took)
 			}
-			wantErrorContains(t, "Serve", <-ended[i], "while "+write+" didn't return")
+			wantErrorContains(t, "Serve", <-ended[i], "while "+write+" was still running")
 		}
 	})
 }
 
-// TestStopBeforeServe: a signal while the program starts.
+// Stop can precede Serve if a signal arrives during startup.
 func TestStopBeforeServe(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -310,15 +306,15 @@ func TestStopBeforeServe(t *testing.T) {
 		start := time.Now()
 		if err := r.Serve(t.Context(), grpc.NewServer(interceptor.ServerOptions(r)...), lis); err != nil ||
 			time.Since(start) > 0 {
-			t.Errorf("Serve ended after %v with %v", time.Since(start), err)
+			t.Errorf("Serve returned after %v with %v, want nil immediately", time.Since(start), err)
 		}
 		if _, err := lis.Accept(); !errors.Is(err, net.ErrClosed) {
-			t.Errorf("the listener: %v", err)
+			t.Errorf("Accept = %v, want net.ErrClosed", err)
 		}
 	})
 }
 
-// TestJoinWithoutServe: Stop releases what Join has made. TestMain looks for its goroutines.
+// TestMain checks for leaked goroutines.
 func TestStopWithoutServeReleasesResources(t *testing.T) {
 	t.Parallel()
 	peers, err := net.Listen("tcp", "127.0.0.1:0")
@@ -334,12 +330,11 @@ func TestStopWithoutServeReleasesResources(t *testing.T) {
 		t.Error(err)
 	}
 	if err := peers.Close(); !errors.Is(err, net.ErrClosed) {
-		t.Errorf("the listener of Peers was left open: %v", err)
+		t.Errorf("the peer listener was left open: %v", err)
 	}
 }
 
-// TestServerMayServeOtherListeners: a server that serves another listener, before Serve or after
-// it, is served by both.
+// The grpc.Server may start serving a second listener before or after Replica.Serve.
 func TestServerMayServeOtherListeners(t *testing.T) {
 	t.Parallel()
 	for _, before := range []bool{true, false} {
@@ -375,18 +370,17 @@ func TestServerMayServeOtherListeners(t *testing.T) {
 	}
 }
 
-// TestServeSaysWhatIsWrongWithItsServer: Serve says what to change, and the process lives.
 func TestServeReportsMisconfiguredServer(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
 		register func(r, other *replica.Replica, s *grpc.Server)
 		substr   []string
 	}{
-		"another replica's": {func(r, other *replica.Replica, s *grpc.Server) {
+		"shared with another replica": {func(r, other *replica.Replica, s *grpc.Server) {
 			other.Registrar(s).RegisterService(&recorderDesc, &recorder{})
 			r.Registrar(s).RegisterService(&recorderDesc, &recorder{})
 		}, []string{"test.Journal", "a grpc.Server of its own"}},
-		"twice": {func(r, _ *replica.Replica, s *grpc.Server) {
+		"duplicate service": {func(r, _ *replica.Replica, s *grpc.Server) {
 			r.Registrar(s).RegisterService(&recorderDesc, &recorder{})
 			r.Registrar(s).RegisterService(&recorderDesc, &recorder{})
 		}, []string{"test.Journal", "registered twice"}},
@@ -412,7 +406,7 @@ func TestServeReportsMisconfiguredServer(t *testing.T) {
 	}
 }
 
-// TestServiceRegisteredLateEndsServe: gRPC would end the process; Serve ends.
+// Registering a service after Serve makes Serve fail, where plain gRPC would exit the process.
 func TestServiceRegisteredLateEndsServe(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -423,11 +417,12 @@ func TestServiceRegisteredLateEndsServe(t *testing.T) {
 		go func() { ended <- r.Serve(context.Background(), s, lis) }()
 		waitFor(t, "replica", func() bool { return inSync(r) })
 		registrar.RegisterService(&recorderDesc, &recorder{})
-		wantErrorContains(t, "Serve", <-ended, "test.Journal was registered after Serve", "register all services before")
+		wantErrorContains(t, "Serve", <-ended, "test.Journal was registered after Serve",
+			"register all services first")
 	})
 }
 
-// join prepares a replica, its server, and a listener.
+// newReplica creates a replica, its server and a listener without starting them.
 func (env *testEnv) newReplica(host string) (*replica.Replica, *grpc.Server, net.Listener) {
 	env.t.Helper()
 	lis, err := env.net.Listen(host)
@@ -448,7 +443,7 @@ func (env *testEnv) newReplica(host string) (*replica.Replica, *grpc.Server, net
 	return r, grpc.NewServer(interceptor.ServerOptions(r)...), lis
 }
 
-// lazy is a journal whose Restore takes its time.
+// delayedRestore is a recorder with a slow Restore.
 type delayedRestore struct {
 	recorder
 	delay time.Duration
@@ -459,39 +454,40 @@ func (l *delayedRestore) Restore(r io.Reader) error {
 	return l.recorder.Restore(r)
 }
 
-// TestLastInSyncReplicaWaitsForAnHeir: its error says that the state goes. It waits for a
-// replica that is joining, which then has the state; not for ever.
+// Stop on the last in-sync replica waits for a join in progress until its deadline. Without a
+// successor it returns ErrLastInSync.
 func TestLastInSyncReplicaWaitsForSuccessor(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		t.Cleanup(func() { time.Sleep(5 * time.Second) }) // fake: until Restore has returned, which is left behind
+		t.Cleanup(func() { time.Sleep(5 * time.Second) }) // let the abandoned Restore return
 		p := newTestEnv(t)
 		first, _ := p.start("a", &recorder{})
 		waitFor(t, "primary", func() bool { return inSync(first) })
 		conn := p.dial("client")
 		mustWrite(t, conn, "first")
 		successor, _ := p.start("b", &delayedRestore{delay: 2 * time.Second})
-		time.Sleep(time.Second) // fake: it is joining
+		time.Sleep(time.Second) // let the join start
 		if err := first.Stop(t.Context()); err != nil {
-			t.Errorf("with somebody who joins: %v", err)
+			t.Errorf("Stop with a join in progress = %v, want nil", err)
 		}
 		mustWrite(t, conn, "second")
 		if got := successor.Status(); got.Role != replica.RolePrimary {
-			t.Errorf("the heir is %+v", got)
+			t.Errorf("successor status = %+v, want primary", got)
 		}
 		p.start("c", &delayedRestore{delay: 4 * time.Second})
 		time.Sleep(time.Second)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		if err := successor.Stop(ctx); !errors.Is(err, replica.ErrLastInSync) || !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("with somebody who is too slow: %v", err)
+		if err := successor.Stop(ctx); !errors.Is(err, replica.ErrLastInSync) ||
+			!errors.Is(err, context.DeadlineExceeded) {
+			t.Errorf("Stop with a slow joiner = %v, want ErrLastInSync and DeadlineExceeded", err)
 		}
 		start := time.Now()
 		alone := newTestEnv(t)
 		last, ended := alone.start("a", &recorder{})
 		waitFor(t, "primary", func() bool { return inSync(last) })
 		if err := last.Stop(t.Context()); !errors.Is(err, replica.ErrLastInSync) || time.Since(start) > time.Second {
-			t.Errorf("with nobody: %v, after %v", err, time.Since(start))
+			t.Errorf("Stop without a joiner = %v after %v, want ErrLastInSync within 1s", err, time.Since(start))
 		}
 		if err := <-ended; err != nil {
 			t.Errorf("Serve: %v", err)
@@ -499,8 +495,7 @@ func TestLastInSyncReplicaWaitsForSuccessor(t *testing.T) {
 	})
 }
 
-// TestEachOrderlyEndWaitsForAnHeir: however the last in-sync replica is stopped, one that is
-// joining has the state then, and Serve returns nil.
+// Every way of stopping the last in-sync replica lets a join in progress finish first.
 func TestEveryGracefulStopWaitsForSuccessor(t *testing.T) {
 	t.Parallel()
 	type ends = func(r *replica.Replica, s *grpc.Server, end context.CancelCauseFunc)
@@ -508,7 +503,7 @@ func TestEveryGracefulStopWaitsForSuccessor(t *testing.T) {
 		"Stop": func(r *replica.Replica, _ *grpc.Server, _ context.CancelCauseFunc) {
 			_ = r.Stop(context.Background())
 		},
-		"the end of its ctx": func(_ *replica.Replica, _ *grpc.Server, end context.CancelCauseFunc) {
+		"context canceled": func(_ *replica.Replica, _ *grpc.Server, end context.CancelCauseFunc) {
 			end(errors.New("SIGTERM"))
 		},
 		"GracefulStop":      func(_ *replica.Replica, s *grpc.Server, _ context.CancelCauseFunc) { s.GracefulStop() },
@@ -526,25 +521,26 @@ func TestEveryGracefulStopWaitsForSuccessor(t *testing.T) {
 				mustWrite(t, p.dial("client"), "first")
 				p.serveCtx = nil
 				successor, _ := p.start("b", &delayedRestore{delay: 2 * time.Second})
-				time.Sleep(time.Second) // fake: it is joining
+				time.Sleep(time.Second) // let the join start
 				stop(first, p.servers[first], end)
 				if err := <-ended; err != nil {
 					t.Errorf("Serve: %v", err)
 				}
-				waitFor(t, "heir that leads", func() bool { return successor.Status().Role == replica.RolePrimary })
+				waitFor(t, "the successor to become primary", func() bool {
+					return successor.Status().Role == replica.RolePrimary
+				})
 			})
 		})
 	}
 }
 
-// TestStopWhileNoStoreAnswersIsNoError: the program was started, and is to end again.
 func TestStopSucceedsWhileStoreIsDown(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		p := newTestEnv(t)
 		p.store.SetDown(true)
 		r, ended := p.start("a", &recorder{})
-		time.Sleep(time.Second) // fake
+		time.Sleep(time.Second)
 		if err := errors.Join(r.Stop(t.Context()), <-ended); err != nil {
 			t.Error(err)
 		}

@@ -25,15 +25,13 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// What gRPC's own options do to streaming calls.
-
-// sized is a value with which a message of the test service has so many bytes.
+// valueOfSize returns a value that makes a PingStreamRequest exactly n bytes long.
 func valueOfSize(n int) string {
 	framing := proto.Size(&testpb.PingStreamRequest{Value: strings.Repeat("m", n-5)}) - (n - 5)
 	return strings.Repeat("m", n-framing)
 }
 
-// echoed sends one message, and returns what has come back.
+// echoOnce opens a stream, sends one message and returns the reply.
 func echoOnce(
 	t *testing.T, conn *grpc.ClientConn, value string, opts ...grpc.CallOption,
 ) (*testpb.PingStreamResponse, error) {
@@ -50,11 +48,10 @@ func echoOnce(
 	return stream.Recv()
 }
 
-// TestLimitsOfStreamsAreExact: a message of exactly the limit passes, one of a byte more doesn't,
-// whoever has set it.
+// For every way of setting a size limit, a message at the limit passes and one byte more fails.
 func TestStreamMessageSizeLimitsAreExact(t *testing.T) {
 	t.Parallel()
-	const mega = 1 << 20 // what a server must let messages have
+	const mega = 1 << 20 // the lowest server limit that Serve accepts
 	config := func(limit string) understudytest.Option {
 		return understudytest.ClientOptions(transport.WithServiceConfig(
 			fmt.Sprintf(`{"methodConfig": [{"name": [{}], %s}]}`, limit)))
@@ -64,14 +61,14 @@ func TestStreamMessageSizeLimitsAreExact(t *testing.T) {
 		group understudytest.Option
 		calls grpc.CallOption
 	}{
-		"gRPC's own":                   {limit: 4 * mega},
-		"the client sends at most":     {limit: 18, calls: grpc.MaxCallSendMsgSize(18)},
-		"the client receives at most":  {limit: 18, calls: grpc.MaxCallRecvMsgSize(18)},
-		"it receives at most 64 KiB":   {limit: 64 << 10, calls: grpc.MaxCallRecvMsgSize(64 << 10)},
+		"gRPC default":                 {limit: 4 * mega},
+		"client send limit":            {limit: 18, calls: grpc.MaxCallSendMsgSize(18)},
+		"client receive limit":         {limit: 18, calls: grpc.MaxCallRecvMsgSize(18)},
+		"client receive limit 64 KiB":  {limit: 64 << 10, calls: grpc.MaxCallRecvMsgSize(64 << 10)},
 		"the service config's request": {limit: 4000, group: config(`"maxRequestMessageBytes": 4000`)},
 		"the service config's reply":   {limit: 4000, group: config(`"maxResponseMessageBytes": 4000`)},
-		"the server receives at most":  {limit: mega, group: understudytest.ServerOptions(grpc.MaxRecvMsgSize(mega))},
-		"the server sends at most":     {limit: mega, group: understudytest.ServerOptions(grpc.MaxSendMsgSize(mega))},
+		"server receive limit":         {limit: mega, group: understudytest.ServerOptions(grpc.MaxRecvMsgSize(mega))},
+		"server send limit":            {limit: mega, group: understudytest.ServerOptions(grpc.MaxSendMsgSize(mega))},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -82,7 +79,7 @@ func TestStreamMessageSizeLimitsAreExact(t *testing.T) {
 				if tt.calls == nil {
 					tt.calls = grpc.EmptyCallOption{}
 				}
-				c := newPingCluster(t, nil, tt.group)
+				c := startPings(t, nil, tt.group)
 				conn := c.Dial("client")
 				value := valueOfSize(tt.limit)
 				if r, err := echoOnce(t, conn, value, tt.calls); err != nil || r.Value != value {
@@ -98,7 +95,7 @@ func TestStreamMessageSizeLimitsAreExact(t *testing.T) {
 	}
 }
 
-// renewed are credentials that are good once.
+// oneTimeCreds returns a new token for every RPC.
 type oneTimeCreds struct{ given atomic.Int64 }
 
 func (k *oneTimeCreds) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
@@ -106,15 +103,14 @@ func (k *oneTimeCreds) GetRequestMetadata(context.Context, ...string) (map[strin
 }
 func (*oneTimeCreds) RequireTransportSecurity() bool { return false }
 
-// TestStreamsRenewTheirCredentials: a streaming call that goes on at another primary asks for new
-// credentials, and is let in with them.
+// A stream that resumes on a new primary authenticates with fresh credentials.
 func TestStreamsRenewTheirCredentials(t *testing.T) {
 	t.Parallel()
 	for name, of := range map[string]func(*oneTimeCreds) (grpc.DialOption, grpc.CallOption){
-		"of the connection": func(k *oneTimeCreds) (grpc.DialOption, grpc.CallOption) {
+		"dial option": func(k *oneTimeCreds) (grpc.DialOption, grpc.CallOption) {
 			return grpc.WithPerRPCCredentials(k), grpc.EmptyCallOption{}
 		},
-		"of the call": func(k *oneTimeCreds) (grpc.DialOption, grpc.CallOption) {
+		"call option": func(k *oneTimeCreds) (grpc.DialOption, grpc.CallOption) {
 			return grpc.EmptyDialOption{}, grpc.PerRPCCredentials(k)
 		},
 	} {
@@ -131,19 +127,19 @@ func TestStreamsRenewTheirCredentials(t *testing.T) {
 					calls.Add(1)
 					return ctx, err
 				}
-				c := newPingCluster(t, nil, understudytest.ServerOptions(
+				c := startPings(t, nil, understudytest.ServerOptions(
 					grpc.ChainStreamInterceptor(auth.StreamServerInterceptor(checks))))
 				dial, call := of(new(oneTimeCreds))
 				streamAcrossFailover(t, c, c.Dial("client", dial), call)
 				if n := calls.Load(); n != 2 {
-					t.Errorf("credentials were looked at %d times", n)
+					t.Errorf("credentials were checked %d times, want 2", n)
 				}
 			})
 		})
 	}
 }
 
-// goesOn makes a streaming call during which the primary dies.
+// streamAcrossFailover makes a streaming call and kills the primary halfway through.
 func streamAcrossFailover(t *testing.T, c *understudytest.Cluster, conn *grpc.ClientConn, opts ...grpc.CallOption) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
@@ -172,8 +168,7 @@ func streamAcrossFailover(t *testing.T, c *understudytest.Cluster, conn *grpc.Cl
 	}
 }
 
-// payloads is a stats.Handler that counts the bytes of streaming calls, as they are and as they
-// were sent.
+// payloads is a stats.Handler that counts outgoing stream bytes before and after compression.
 type payloads struct{ bytes, sent atomic.Int64 }
 
 func (p *payloads) TagRPC(ctx context.Context, i *stats.RPCTagInfo) context.Context {
@@ -189,27 +184,29 @@ func (p *payloads) HandleRPC(ctx context.Context, s stats.RPCStats) {
 func (*payloads) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context { return ctx }
 func (*payloads) HandleConn(context.Context, stats.ConnStats)                       {}
 
-// TestStreamsAreCompressed: in both directions, at each primary, if the caller asks for it.
+// grpc.UseCompressor applies in both directions, also after a failover.
 func TestStreamsAreCompressed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		client, server := new(payloads), new(payloads)
-		c := newPingCluster(t, nil, understudytest.ServerOptions(grpc.StatsHandler(server)))
+		c := startPings(t, nil, understudytest.ServerOptions(grpc.StatsHandler(server)))
 		streamAcrossFailover(t, c, c.Dial("client", grpc.WithStatsHandler(client)), grpc.UseCompressor(gzip.Name))
 		for side, p := range map[string]*payloads{"client": client, "server": server} {
 			if bytes, sent := p.bytes.Load(), p.sent.Load(); bytes < 120_000 || sent > bytes/10 {
-				t.Errorf("the %s has sent %d bytes as %d", side, bytes, sent)
+				t.Errorf("%s compressed %d bytes to %d, want at least 120000 bytes and a ratio of 10", side, bytes,
+					sent)
 			}
 		}
 	})
 }
 
-// TestServiceConfigHoldsForStreams: its timeout ends a streaming call as a whole, from the first
-// call on, and its retry policy makes no second call of one.
+// The service config's timeout covers a whole streaming call, even the connection's first. Its
+// retry policy does not duplicate a call.
 func TestServiceConfigAppliesToStreams(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := newPingCluster(t, nil, understudytest.ClientOptions(transport.WithServiceConfig(`{"methodConfig": [{"name": [{}],
+		c := startPings(t, nil, understudytest.ClientOptions(transport.WithServiceConfig(`{
+			"methodConfig": [{"name": [{}],
 			"timeout": "2s", "retryPolicy": {"maxAttempts": 4, "initialBackoff": "0.01s", "maxBackoff": "0.1s",
 			"backoffMultiplier": 2, "retryableStatusCodes": ["UNAVAILABLE", "ALREADY_EXISTS"]}}]}`)))
 		conn := c.Dial("client")
@@ -219,9 +216,9 @@ func TestServiceConfigAppliesToStreams(t *testing.T) {
 			t.Fatal(err)
 		}
 		_, err = stream.Recv()
-		wantStatus(t, "a call that lasts", err, codes.DeadlineExceeded)
+		wantStatus(t, "idle stream", err, codes.DeadlineExceeded)
 		if took := time.Since(start); took > 2100*time.Millisecond {
-			t.Errorf("it took %v", took)
+			t.Errorf("call took %v, want about 2s", took)
 		}
 		streamAcrossFailover(t, c, conn)
 		mustStream(t, conn)
@@ -234,7 +231,7 @@ func TestServiceConfigAppliesToStreams(t *testing.T) {
 	})
 }
 
-// sends is a client's stream whose messages an interceptor looks at.
+// filteredStream is a client stream whose filter can reject outgoing messages.
 type filteredStream struct {
 	grpc.ClientStream
 	filter func(any) error
@@ -247,8 +244,8 @@ func (s *filteredStream) SendMsg(m any) error {
 	return s.ClientStream.SendMsg(m)
 }
 
-// TestMessageRefusedByTheClient: an interceptor of the client's that doesn't send a message ends
-// the call with its own error, before ours and after.
+// An error from a client interceptor's SendMsg ends the call with that error, in either chain
+// position.
 func TestClientInterceptorSendErrorFailsStream(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -263,7 +260,7 @@ func TestClientInterceptorSendErrorFailsStream(t *testing.T) {
 				return nil
 			}}, err
 		}
-		c := newPingCluster(t, nil)
+		c := startPings(t, nil)
 		for pos, option := range []grpc.DialOption{
 			grpc.WithStreamInterceptor(refuses), grpc.WithChainStreamInterceptor(refuses),
 		} {

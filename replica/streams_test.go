@@ -17,12 +17,12 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/internal/wire"
-	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// chatting is three replicas, and a streaming call of a good client.
+// startChat starts three replicas of the chat service and opens a stream. finished counts calls of
+// its OnFinish callback.
 func startChat(t *testing.T, method string, opts ...understudytest.Option) (
 	stream grpc.ClientStream, finished *atomic.Int32,
 ) {
@@ -47,8 +47,7 @@ func startChatIn(t *testing.T, c *understudytest.Cluster, method string) (
 	return stream, finished
 }
 
-// wrapped is a stream as an interceptor makes one. It notes what is begun on it when the
-// interceptor has returned.
+// wrapped is an interceptor's stream wrapper. It counts uses after the interceptor has returned.
 type wrapped struct {
 	grpc.ServerStream
 	over *atomic.Bool
@@ -69,7 +68,7 @@ func (w wrapped) RecvMsg(m any) error {
 	return w.ServerStream.RecvMsg(m)
 }
 
-// wraps is an interceptor that wraps streams, and how often they were used too late.
+// wrapStreams returns an option that wraps every server stream, and the counter of late uses.
 func wrapStreams() (understudytest.Option, *atomic.Int32) {
 	late := new(atomic.Int32)
 	return understudytest.ServerOptions(grpc.ChainStreamInterceptor(
@@ -80,7 +79,6 @@ func wrapStreams() (understudytest.Option, *atomic.Int32) {
 		})), late
 }
 
-// TestCallersTakeMoreThanAWindow: of one answer, while an interceptor wraps the stream.
 func TestWrappedStreamDeliversMoreThanOneWindow(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -95,8 +93,6 @@ func TestWrappedStreamDeliversMoreThanOneWindow(t *testing.T) {
 	})
 }
 
-// TestInterceptorsStreamsRestWhenTheyReturn: a call ends with the answer to its last message; then
-// nobody uses the interceptors' streams any more.
 func TestWrappedStreamIsUnusedAfterInterceptorReturns(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -109,18 +105,17 @@ func TestWrappedStreamIsUnusedAfterInterceptorReturns(t *testing.T) {
 		wantStatus(t, "the call", err, codes.Unknown, "returned")
 		synctest.Wait()
 		if n := late.Load(); n > 0 {
-			t.Errorf("it was used %d times", n)
+			t.Errorf("stream was used %d times after the interceptor returned", n)
 		}
 	})
 }
 
-// TestCallersOfOneReplyNeedNotAskForTheEnd: who calls a method without a server's stream receives
-// once, and the call is over.
+// A client-streaming call finishes when its reply is received, without a second Recv for EOF.
 func TestClientStreamingCallFinishesAfterOneRecv(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		stream, finished := startChat(t, count)
-		for range 100 { // gRPC would count them
+		for range 100 { // gRPC must not mistake their acknowledgements for extra replies
 			if err := testservice.Send(stream, "x"); err != nil {
 				t.Fatal(err)
 			}
@@ -129,43 +124,42 @@ func TestClientStreamingCallFinishesAfterOneRecv(t *testing.T) {
 			t.Fatal(err)
 		}
 		if n, err := testservice.Receive(stream); err != nil || n != "100" {
-			t.Errorf("it says %q, %v", n, err)
+			t.Errorf("Receive = %q, %v; want 100", n, err)
 		}
-		time.Sleep(time.Millisecond) // fake
+		time.Sleep(time.Millisecond)
 		if finished.Load() != 1 {
-			t.Error("the call isn't over")
+			t.Error("OnFinish was not called exactly once")
 		}
 	})
 }
 
-// TestMessagesAtTheLimitPass: gRPC's default limit holds for the message, not for what we add.
 func TestDefaultSizeLimitExcludesProtocolHeader(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		stream, _ := startChat(t, talk)
-		text := strings.Repeat("x", 4<<20-5) // and its field's number and length
+		text := strings.Repeat("x", 4<<20-5) // the field's tag and length take 5 bytes
 		if err := testservice.Send(stream, text); err != nil {
 			t.Fatal(err)
 		}
 		if got, err := testservice.Receive(stream); err != nil || got != text {
-			t.Errorf("%d bytes have come back, %v", len(got), err)
+			t.Errorf("received %d bytes, %v; want the whole message", len(got), err)
 		}
 		if err := testservice.Send(stream, text+"x"); err != nil {
 			t.Fatal(err)
 		}
 		_, err := testservice.Receive(stream)
-		wantStatus(t, "one that is larger", err, codes.ResourceExhausted, "larger than max")
+		wantStatus(t, "oversized message", err, codes.ResourceExhausted, "larger than max")
 	})
 }
 
-// TestEchoOfOurHeaderIsNoAnswer: a service that no replica serves sends back what it gets, with our
-// field in it.
+// An unreplicated service echoes requests, including the embedded protocol header. The client must
+// not mistake that for a reply header.
 func TestEchoedProtocolHeaderIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		echoes := func(_ any, ss grpc.ServerStream) error {
 			for {
-				m := new(emptypb.Empty) // keeps all as unknown fields
+				m := new(emptypb.Empty) // preserves the whole message as unknown fields
 				if err := ss.RecvMsg(m); err == io.EOF {
 					return nil
 				} else if err != nil {
@@ -181,29 +175,29 @@ func TestEchoedProtocolHeaderIsRejected(t *testing.T) {
 		_, err := testservice.Receive(stream)
 		wantStatus(t, "the call", err, codes.Internal, "without a valid header")
 		if took := time.Since(start); took > time.Second {
-			t.Errorf("the error took %v", took)
+			t.Errorf("call failed after %v, want at most 1s", took)
 		}
 	})
 }
 
-// TestOpeningsThatComeTwiceAreOneCall: the RPC that brought it is gone, or isn't, while the call
-// has its first turn. The next one carries the call.
+// A second RPC repeats the OPEN message while the handler is running. It takes over the call,
+// whether or not the first RPC was canceled.
 func TestDuplicateStreamOpenResumesSameCall(t *testing.T) {
 	t.Parallel()
 	for _, isGone := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			s := newHostileChatEnv(t)
 			first := s.openCall(list, "-3")
-			time.Sleep(200 * time.Millisecond) // fake: it has its turn, which takes a second
+			time.Sleep(200 * time.Millisecond) // let the handler start; it takes a second
 			if isGone {
 				first.cancel()
 				time.Sleep(200 * time.Millisecond)
 			}
 			second := s.startRPC(list, s.header(first.seqNum))
-			second.sendInput(first.seqNum, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}, "-3")
+			second.sendInput(first.seqNum, wire.Input{Type: typeOpen, Number: 1}, "-3")
 			for i := range 3 {
 				if _, err := second.recv(); err != nil {
-					t.Fatalf("the first is gone: %v; after %d messages: %v", isGone, i, err)
+					t.Fatalf("first RPC canceled = %v: after %d messages: %v", isGone, i, err)
 				}
 			}
 			second.wantEnd("the call", codes.OK)
@@ -212,8 +206,8 @@ func TestDuplicateStreamOpenResumesSameCall(t *testing.T) {
 	}
 }
 
-// TestCallersThatWereAwayAreTold: who is away for more than 3 s loses its streaming calls (S10),
-// and hears so when it is back.
+// A client that is disconnected for more than 3 s loses its streams, and gets an error on
+// reconnect.
 func TestStreamIsCanceledAfterLongDisconnect(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -231,7 +225,7 @@ func TestStreamIsCanceledAfterLongDisconnect(t *testing.T) {
 			c.Network().Partition(simnet.Link{From: "client", To: host})
 			c.Network().Reset(host, "client")
 		}
-		time.Sleep(5 * time.Second) // fake
+		time.Sleep(5 * time.Second)
 		for i := range 3 {
 			host := fmt.Sprint("replica", i)
 			c.Network().Heal(simnet.Link{From: host, To: "client"})
@@ -239,15 +233,15 @@ func TestStreamIsCanceledAfterLongDisconnect(t *testing.T) {
 		}
 		start := time.Now()
 		_, err := testservice.Receive(stream)
-		wantStatus(t, "the call", err, codes.Canceled, "the caller has gone")
+		wantStatus(t, "the call", err, codes.Canceled, "client canceled the call or disconnected")
 		if took := time.Since(start); took > 3*time.Second {
-			t.Errorf("that took %v", took)
+			t.Errorf("call failed %v after the network healed, want at most 3s", took)
 		}
 	})
 }
 
-// TestCallersThatNeverSendLeaveNothing: a call that is cancelled before its only message is over,
-// and a message that comes all the same is refused.
+// A server-streaming call that is canceled before its request is sent finishes, and later sends
+// fail.
 func TestStreamCanceledBeforeFirstSendFinishesOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -262,18 +256,17 @@ func TestStreamCanceledBeforeFirstSendFinishesOnce(t *testing.T) {
 		cancel()
 		synctest.Wait()
 		if n := finished.Load(); n != 1 {
-			t.Errorf("OnFinish was called %d times", n)
+			t.Errorf("OnFinish was called %d times, want 1", n)
 		}
 		for range 2 {
 			wantStatus(t, "a message", testservice.Send(stream, "1"), codes.Canceled)
 		}
 		if n := finished.Load(); n != 1 {
-			t.Errorf("OnFinish was called %d times", n)
+			t.Errorf("OnFinish was called %d times, want 1", n)
 		}
 	})
 }
 
-// TestHandlersWaitForCallsWithoutStreams: a unary call makes the condition true.
 func TestUnaryCallWakesWaitingStreamHandler(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -282,13 +275,13 @@ func TestUnaryCallWakesWaitingStreamHandler(t *testing.T) {
 		if err := testservice.Send(stream, "wait for a write"); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(time.Second) // fake
+		time.Sleep(time.Second)
 		other := c.Dial("other")
 		if err := other.Invoke(t.Context(), write, wrapperspb.String("x"), new(wrapperspb.Int64Value)); err != nil {
 			t.Fatal(err)
 		}
 		if got, err := testservice.Receive(stream); err != nil {
-			t.Errorf("it says %q, %v", got, err)
+			t.Errorf("Receive = %q, %v; want a reply", got, err)
 		}
 	})
 }

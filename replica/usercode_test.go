@@ -12,7 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// calledBack is a slog.Handler that does what a test wants for each line.
+// callbackHandler is a slog.Handler that calls the function from every method.
 type callbackHandler func()
 
 func (f callbackHandler) Enabled(context.Context, slog.Level) bool  { f(); return true }
@@ -24,15 +24,14 @@ func callbackLoggers(f func()) (replica.Option, transport.Option) {
 	return replica.WithLogger(l), transport.WithLogger(l)
 }
 
-// TestLogHandlersMayAskBlockOrPanic: a user's log handler that asks who logs for its state, one
-// that blocks for ever, and one that panics, for replicas and clients, through joining, calls,
-// and a failover.
+// A log handler that calls Status or Stats, blocks indefinitely, or panics must not disrupt joins,
+// calls, handover or shutdown.
 func TestLogHandlerMayReenterBlockOrPanic(t *testing.T) {
 	t.Parallel()
 	for name, how := range map[string]func(ask func(), over chan struct{}){
-		"asks":   func(ask func(), _ chan struct{}) { ask() },
-		"blocks": func(_ func(), over chan struct{}) { <-over },
-		"panics": func(func(), chan struct{}) { panic("no log today") },
+		"reenters": func(ask func(), _ chan struct{}) { ask() },
+		"blocks":   func(_ func(), over chan struct{}) { <-over },
+		"panics":   func(func(), chan struct{}) { panic("injected log failure") },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

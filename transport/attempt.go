@@ -25,20 +25,20 @@ import (
 	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
 
-// request is one unary call, and carries itself to whatever replica the source says. It was
-// marshalled once, so that frames, the RPC and every further attempt carry the same bytes.
+// request is a unary call. It is marshalled once, so that its frames and all of its attempts carry
+// identical bytes.
 type request struct {
 	client.Request
 	message, response any
 	conn              *grpc.ClientConn
 	invoker           grpc.UnaryInvoker
 	opts              []grpc.CallOption
-	muxReply          *pb.Reply // what came, if the call has shared its session's stream
-	stats             muxStats  // while it does
-	first             *attempt  // room for the first RPC; nil: it has been used, or there is none
+	muxReply          *pb.Reply // reply to a multiplexed attempt, or nil
+	stats             muxStats  // active during a multiplexed attempt
+	first             *attempt  // preallocated for the first RPC; nil if absent or used
 }
 
-// newRequest makes one. A call that most likely needs an RPC has room for it.
+// newRequest allocates a request, together with its first attempt unless it will be multiplexed.
 func newRequest(multiplex bool) *request {
 	if multiplex {
 		return new(request)
@@ -53,7 +53,7 @@ func newRequest(multiplex bool) *request {
 
 func standardCodec() encoding.CodecV2 { return encoding.GetCodecV2(grpcproto.Name) }
 
-// marshal makes the message's bytes. No message is an empty one, as to gRPC.
+// marshal encodes the message. As in gRPC, nil is an empty message.
 func (r *request) marshal() (err error) {
 	if r.message == nil {
 		r.message = new(emptypb.Empty)
@@ -62,7 +62,7 @@ func (r *request) marshal() (err error) {
 	if m == nil || !reflect.TypeOf(r.message).Comparable() {
 		return fmt.Errorf("the request is a %T, not a protobuf message", r.message)
 	}
-	// a group's next primary makes the same bytes
+	// A calling group's next primary must produce the same bytes for a nested call.
 	r.Message, err = proto.MarshalOptions{Deterministic: r.SeqNum != 0}.Marshal(m)
 	return err
 }
@@ -81,7 +81,7 @@ type attempt struct {
 	trailer  metadata.MD
 }
 
-// Invoke implements source.Attempt.
+// Invoke implements client.Attempt.
 func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) client.AttemptResult {
 	r.stats.end(nil, nil, errRetriedAsRPC)
 	r.muxReply = nil
@@ -90,14 +90,13 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) cli
 		a = new(attempt)
 	}
 	a.request, a.Replica = r, replica
-	if a.OnPick = r.Queued; a.OnPick != nil { // gRPC takes no RPC that begins while its ClientConn closes
+	if a.OnPick = r.Queued; a.OnPick != nil { // a picked RPC is still sent if Close follows
 		defer a.OnPick()
 	}
 	a.WithParent(metadata.AppendToOutgoingContext(ctx, wire.HeaderKey, h.MetadataValue()))
 	return a.invoke()
 }
 
-// invoke makes the RPC.
 func (a *attempt) invoke() client.AttemptResult {
 	r := a.request
 	opts := append(slices.Grow(r.opts[:len(r.opts):len(r.opts)], 2), grpc.ForceCodecV2(a), grpc.Trailer(&a.trailer))
@@ -125,7 +124,7 @@ func failureOf(err error) client.Failure {
 	return client.FailureOther
 }
 
-// hideHeader takes our key out of the metadata that the caller asked for.
+// hideHeader removes the protocol header from the metadata that is returned to the caller.
 func (r *request) hideHeader() {
 	for _, o := range r.opts {
 		switch o := o.(type) {
@@ -137,14 +136,13 @@ func (r *request) hideHeader() {
 	}
 }
 
-// Name implements encoding.CodecV2: none, so that the content type is that of a call without a
-// codec of its own.
+// Name implements encoding.CodecV2. It is empty, so that the RPC has the default content type.
 func (a *attempt) Name() string { return "" }
 
 // Marshal implements encoding.CodecV2.
 func (a *attempt) Marshal(v any) (mem.BufferSlice, error) {
 	if v != a.request.message {
-		return nil, errors.New("understudy: an interceptor has replaced the request; it must come before Understudy's")
+		return nil, errors.New("understudy: an interceptor replaced the request; it must come before Understudy's")
 	}
 	a.buffers[0] = (*mem.SliceBuffer)(&a.request.Message)
 	return a.buffers[:], nil
@@ -166,10 +164,10 @@ func messageOf(v any) proto.Message {
 	return nil
 }
 
-// limits are how many bytes a caller lets a message have.
+// limits are a call's maximum message sizes, in bytes.
 type limits struct{ send, receive int }
 
-// limitsOf are those of the options, and of the service config.
+// limitsOf combines the limits in the call options with those in the service config.
 func limitsOf(opts []grpc.CallOption, maxRequest, maxReply *int) limits {
 	l := limits{math.MaxInt, math.MaxInt}
 	for _, o := range opts {
@@ -189,13 +187,13 @@ func limitsOf(opts []grpc.CallOption, maxRequest, maxReply *int) limits {
 	return l
 }
 
-// small says whether a message may have no room for our header.
+// tooSmallForHeader reports whether adding the protocol header could make a message exceed a limit.
 func (l limits) tooSmallForHeader() bool { return min(l.send, l.receive) < maxSizeWithHeader }
 
-// roomForHeader is for a message that carries our header.
+// maxSizeWithHeader is the maximum size of a stream message that includes the protocol header.
 const maxSizeWithHeader = wire.MaxInMessage + 2*wire.MaxHeader
 
-// foreignCodec says whether a call has a codec of its own.
+// hasCustomCodec reports whether opts select a codec other than the standard protobuf codec.
 func hasCustomCodec(opts []grpc.CallOption) bool {
 	for _, o := range opts {
 		switch o := o.(type) {

@@ -10,8 +10,8 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// BenchmarkCall compares a call through this package, to a fake group of three, with the same call
-// to the same server without it: what is between is the client's cost, and the header's.
+// BenchmarkCall compares replicated and unreplicated calls to a fake group of three. The difference
+// is the cost of the client and the protocol header.
 func BenchmarkCall(b *testing.B) {
 	for _, callerCtx := range []int{1, 64} {
 		for name, opts := range map[string][]transport.Option{"plain": {transport.WithUnreplicated("test.Echo")},

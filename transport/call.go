@@ -14,7 +14,7 @@ import (
 	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
 
-// unreplicated sends a call to the primary's address, or to any.
+// routeUnreplicated returns a context that routes a call to the primary, or else to any replica.
 func (c *groupConn) routeUnreplicated(ctx context.Context, conn *grpc.ClientConn) (context.Context, error) {
 	connecting, stop := c.withDefaultTimeout(ctx)
 	defer stop()
@@ -25,18 +25,19 @@ func (c *groupConn) routeUnreplicated(ctx context.Context, conn *grpc.ClientConn
 	return (&route.Choice{Replica: c.client.Primary(), Any: true}).WithParent(ctx), nil
 }
 
-// caller is for whom a call is made: this process, or a group, which numbers its calls itself.
+// caller describes the origin of a call: the application, or a handler on behalf of its group.
+// client.Request documents the fields.
 type caller struct {
 	client        *client.Client
-	seqNum        uint64         // 0: the source's next one
-	session       client.Session // … is of this session
-	nested        bool           // see source.Request
-	maybeExecuted bool           // another process may have made the call
-	oneWay        *client.OneWay // see source.Request
-	queued        func()         // see source.Request
+	seqNum        uint64
+	session       client.Session
+	nested        bool
+	maybeExecuted bool
+	oneWay        *client.OneWay
+	queued        func()
 }
 
-// invoke makes one call.
+// invoke makes a replicated unary call.
 func (c *groupConn) invoke(
 	ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 	opts []grpc.CallOption, from caller,
@@ -94,7 +95,7 @@ func (r *request) encode(l limits) error {
 	switch err := r.marshal(); {
 	case err != nil:
 		return statusMarshal(err)
-	case !wire.ValidMethod(r.Method): // no stream could carry its frame
+	case !wire.ValidMethod(r.Method): // replicas would reject the frame and close the stream
 		return statusMethod(r.Method)
 	case len(r.Message) > wire.MaxMessage:
 		return statusTooLarge(len(r.Message), wire.MaxMessage)
@@ -104,7 +105,7 @@ func (r *request) encode(l limits) error {
 	return nil
 }
 
-// finishing takes out of a call's options what is to be called once, and not for each attempt.
+// splitOnFinish extracts the grpc.OnFinish callbacks, which must run per call and not per attempt.
 func splitOnFinish(opts []grpc.CallOption) (others []grpc.CallOption, finish []func(error)) {
 	isFinish := func(o grpc.CallOption) bool { _, ok := o.(grpc.OnFinishCallOption); return ok }
 	if !slices.ContainsFunc(opts, isFinish) {
@@ -120,7 +121,7 @@ func splitOnFinish(opts []grpc.CallOption) (others []grpc.CallOption, finish []f
 	return others, finish
 }
 
-// statusOf is what a caller is told of the end of a call.
+// statusOf converts a call's error to the status that the application receives.
 func (c *groupConn) statusOf(ctx context.Context, err error) error {
 	if err == client.ErrClosed {
 		return c.lifecycle.err()
@@ -128,14 +129,13 @@ func (c *groupConn) statusOf(ctx context.Context, err error) error {
 	if e, ok := err.(*client.Error); ok {
 		return statusOf(ctx, e)
 	}
-	return err // a handler's, or an interceptor's
+	return err // from a handler or an interceptor
 }
 
-// prefix puts metadata of the caller's in front of a request, for handlers that may read these
-// keys.
+// metadataPrefix implements client.Prefix.
 func metadataPrefix(ctx context.Context, keys []string) []byte {
 	outgoing, _ := metadata.FromOutgoingContext(ctx)
-	var md metadata.MD // mostly there is none
+	var md metadata.MD // allocated lazily, because it is usually empty
 	for _, k := range keys {
 		if values := outgoing[k]; len(values) > 0 {
 			if md == nil {
@@ -148,7 +148,7 @@ func metadataPrefix(ctx context.Context, keys []string) []byte {
 		return nil
 	}
 	b, err := wire.MetadataPrefix(md)
-	if err != nil { // gRPC refuses it, too
+	if err != nil { // gRPC will reject this metadata too
 		return nil
 	}
 	return b

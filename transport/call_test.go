@@ -27,20 +27,20 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// must fails the test unless the call had this reply.
+// wantReply fails the test unless the call succeeded with the given reply.
 func wantReply(t *testing.T, want string, r result) {
 	t.Helper()
 	if r.err != nil || r.reply != want {
-		t.Fatalf("%q, %v; want %q", r.reply, r.err, want)
+		t.Fatalf("call = %q, %v; want %q", r.reply, r.err, want)
 	}
 }
 
-// fails fails the test unless the call failed with this code, and a text that contains says.
+// wantStatus fails the test unless err has the code and its message contains every string in want.
 func wantStatus(t *testing.T, err error, code codes.Code, want ...string) {
 	t.Helper()
 	missing := func(words string) bool { return !strings.Contains(status.Convert(err).Message(), words) }
 	if status.Code(err) != code || slices.ContainsFunc(want, missing) {
-		t.Fatalf("%v; want %v, saying %q", err, code, want)
+		t.Fatalf("got %v, want code %v and a message containing %q", err, code, want)
 	}
 }
 
@@ -54,20 +54,19 @@ func TestRequestHeaderReportsHeldUpTo(t *testing.T) {
 			wantReply(t, "hello from a", result{reply: reply, err: err})
 		}
 		if s := c.mon.Stats(); s.Calls != 3 || s.Retries != 0 || s.Primary != "a" || s.Session == 0 || s.Epoch != 10 {
-			t.Errorf("%+v", s)
+			t.Errorf("stats = %+v, want 3 calls and no retries at primary a in epoch 10", s)
 		}
 		for i, q := range c.received() {
 			want := &pb.Header{Session: 1, SeqNum: uint64(i + 1), DestEpoch: 10, HeldUpTo: uint64(i + 1),
 				Outstanding: 1, Token: tokenOf(1)}
-			if !proto.Equal(q.header, want) { // R2: 1 is stable, the rest was announced
+			if !proto.Equal(q.header, want) { // orderNum 1 is stable, and replies announced the rest
 				t.Errorf("call %d: %v; want %v", i, q.header, want)
 			}
 		}
 	})
 }
 
-// TestEveryAttemptCarriesTheSameBytes: the RPC, the frames and every further attempt carry the
-// bytes and the mark that the call was given at first.
+// All attempts and frames of a call have the same payload and low-water mark.
 func TestEveryAttemptCarriesTheSameBytes(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -79,7 +78,7 @@ func TestEveryAttemptCarriesTheSameBytes(t *testing.T) {
 		tries := 0
 		c.set(func() {
 			c.answer = func(q *request) *answer {
-				if strings.Contains(string(q.payload), "slow") { // keeps the mark at 1
+				if strings.Contains(string(q.payload), "slow") { // holds the low-water mark at 1
 					a := defaultAnswer(q)
 					a.delay = 100 * time.Millisecond
 					return a
@@ -92,7 +91,8 @@ func TestEveryAttemptCarriesTheSameBytes(t *testing.T) {
 		})
 		slow := callEchoAsync(ctx, conn, "slow")
 		synctest.Wait()
-		wantReply(t, "large"+strings.Repeat("x", 1<<20)+" from a", <-callEchoAsync(ctx, conn, "large"+strings.Repeat("x", 1<<20)))
+		wantReply(t, "large"+strings.Repeat("x", 1<<20)+" from a",
+			<-callEchoAsync(ctx, conn, "large"+strings.Repeat("x", 1<<20)))
 		wantReply(t, "slow from a", <-slow)
 		time.Sleep(time.Millisecond)
 
@@ -101,35 +101,37 @@ func TestEveryAttemptCarriesTheSameBytes(t *testing.T) {
 		for _, q := range c.received() {
 			n := q.header.SeqNum
 			if b, ok := sent[n]; ok && (string(b) != string(q.payload) || marks[n] != q.header.Outstanding) {
-				t.Errorf("an attempt of %d differs: %d bytes, %d outstanding", n, len(q.payload), q.header.Outstanding)
+				t.Errorf("retry of seqNum %d differs from the first attempt: %d bytes, %d outstanding",
+					n, len(q.payload), q.header.Outstanding)
 			}
 			sent[n], marks[n] = q.payload, q.header.Outstanding
 		}
 		if len(c.received()) != 5 || marks[2] != 1 || marks[3] != 2 {
-			t.Errorf("%d attempts, with outstanding %v", len(c.received()), marks)
+			t.Errorf("got %d attempts with outstanding %v, want 5 with 2:1 and 3:2", len(c.received()), marks)
 		}
 		for _, name := range []string{"b", "c"} {
 			frames := c.stream(name).frames()
 			if len(frames) != 3 {
-				t.Fatalf("%d frames for %s", len(frames), name)
+				t.Fatalf("got %d frames at %s, want 3", len(frames), name)
 			}
 			for i, f := range frames {
 				if f.SeqNum != uint64(i+1) || string(f.Message) != string(sent[f.SeqNum]) ||
 					f.Outstanding != marks[f.SeqNum] || f.Method != echo || f.Session != 1 || f.Group != groupID {
-					t.Errorf("%s: frame %d has %d bytes, %d outstanding", name, f.SeqNum, len(f.Message), f.Outstanding)
+					t.Errorf("%s: frame %d differs from its RPC: %d bytes, %d outstanding",
+						name, f.SeqNum, len(f.Message), f.Outstanding)
 				}
 			}
 		}
 		if frames := c.stream("a").frames(); len(frames) != 0 {
-			t.Errorf("%d frames for the primary", len(frames))
+			t.Errorf("got %d frames at the primary, want 0", len(frames))
 		}
 		if s := c.mon.Stats(); s.Retries != 2 {
-			t.Errorf("%+v", s)
+			t.Errorf("stats = %+v, want 2 retries", s)
 		}
 	})
 }
 
-// TestMarshalledOnce: a message that has many encodings has one here.
+// The request contains a map, so marshalling it again would produce different bytes.
 func TestRequestIsMarshalledOnce(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -157,14 +159,13 @@ func TestRequestIsMarshalledOnce(t *testing.T) {
 		want := c.stream("b").frames()[0].Message
 		for _, q := range c.received() {
 			if string(q.payload) != string(want) {
-				t.Fatal("an attempt has other bytes than the frame")
+				t.Fatal("an attempt's payload differs from the frame's")
 			}
 		}
 	})
 }
 
-// TestRepliesWaitForWhatIsBeforeThem is R1: a reply is held until everything before it is
-// announced; after 5 ms this source asks for it, and every 20 ms.
+// The client requests the missing entries after 5 ms, and then every 20 ms.
 func TestReplyWaitsForEarlierOrderEntries(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -176,12 +177,12 @@ func TestReplyWaitsForEarlierOrderEntries(t *testing.T) {
 		conn := c.dial()
 		call := callEchoAsync(ctx, conn, "hello")
 		time.Sleep(2 * time.Millisecond)
-		second := callEchoAsync(ctx, conn, "hello") // waits for the same
+		second := callEchoAsync(ctx, conn, "hello") // waits for the same entries
 		asked := func() (n int) {
 			for _, msg := range c.stream("a").sent() {
 				if w := msg.OrderRequest; w != nil {
 					if w.Epoch != 10 || w.HeldUpTo != 1 {
-						t.Errorf("asks for %v", w)
+						t.Errorf("order request = %v, want epoch 10 and HeldUpTo 1", w)
 					}
 					n++
 				}
@@ -195,14 +196,14 @@ func TestReplyWaitsForEarlierOrderEntries(t *testing.T) {
 			time.Sleep(step.after)
 			synctest.Wait()
 			if n := asked(); n != step.asked {
-				t.Fatalf("asked %d times; want %d", n, step.asked)
+				t.Fatalf("got %d order requests, want %d", n, step.asked)
 			}
 		}
 		c.broadcast(&pb.AttachResponse{SourceOrderInfo: []*pb.Run{c.run(2, 4)}})
 		synctest.Wait()
 		select {
 		case r := <-call:
-			t.Fatalf("accepted with a gap: %+v", r)
+			t.Fatalf("reply was accepted despite a gap in the order: %+v", r)
 		default:
 		}
 		c.broadcast(&pb.AttachResponse{SourceOrderInfo: []*pb.Run{c.run(5, 5)}})
@@ -211,8 +212,7 @@ func TestReplyWaitsForEarlierOrderEntries(t *testing.T) {
 	})
 }
 
-// TestStableRepliesWaitForTheRequiredSet is R1b: every member of the required set acknowledges, or
-// leaves the set, in the reply's epoch.
+// Each required backup must acknowledge in the reply's epoch, or leave the set.
 func TestStableRepliesWaitForTheRequiredSet(t *testing.T) {
 	t.Parallel()
 	for name, opts := range map[string]struct {
@@ -236,17 +236,18 @@ func TestStableRepliesWaitForTheRequiredSet(t *testing.T) {
 					synctest.Wait()
 					select {
 					case r := <-call:
-						t.Fatalf("%s: accepted: %+v", reason, r)
+						t.Fatalf("%s: reply was accepted too early: %+v", reason, r)
 					default:
 					}
 				}
-				waits("nobody has acknowledged")
-				digest := c.received()[0].header.Level
-				if (digest == pb.Level_LEVEL_STABLE) != (opts.level != pb.Level_LEVEL_STABLE) {
-					t.Errorf("the header asks for %v of a group at %v", digest, opts.level)
+				waits("no acknowledgements")
+				level := c.received()[0].header.Level
+				if (level == pb.Level_LEVEL_STABLE) != (opts.level != pb.Level_LEVEL_STABLE) {
+					t.Errorf("header level = %v for a group at %v, want it set only above the group's level",
+						level, opts.level)
 				}
 				if f := c.stream("b").frames(); len(f) != 1 || f[0].Level != c.received()[0].header.Level {
-					t.Errorf("no frame, or one that lingers: %v", f)
+					t.Errorf("frames at b = %v, want one without delay, at the call's level", f)
 				}
 				ack := func(name string, epoch, k uint64) {
 					c.stream(name).send(&pb.AttachResponse{Acknowledgement: &pb.Acknowledgement{Epoch: epoch,
@@ -257,7 +258,7 @@ func TestStableRepliesWaitForTheRequiredSet(t *testing.T) {
 				ack("c", 9, 2)
 				waits("c has acknowledged in another epoch")
 				ack("c", 10, 1)
-				waits("c has acknowledged less")
+				waits("c has acknowledged an earlier entry")
 				c.set(func() { c.number, c.required = 2, c.required[:1] }) // c is evicted
 				c.broadcast(&pb.AttachResponse{RequiredSet: c.requiredSet()})
 				wantReply(t, "hello from a", <-call)
@@ -266,14 +267,13 @@ func TestStableRepliesWaitForTheRequiredSet(t *testing.T) {
 	}
 }
 
-// TestRepliesOfOlderEpochsAreDropped is R9: what an older epoch says is dropped, and its call
-// issued again under its seqNum.
+// The call is retried at the new primary with the same seqNum.
 func TestRepliesOfOlderEpochsAreDropped(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b", "c")
 		c.answer = func(q *request) *answer {
-			if q.replica.member.Name == "a" { // too late, and after the client has cancelled it
+			if q.replica.member.Name == "a" { // replies only after the client has canceled the attempt
 				a := defaultAnswer(q)
 				<-q.ctx.Done()
 				return a
@@ -291,32 +291,31 @@ func TestRepliesOfOlderEpochsAreDropped(t *testing.T) {
 		for _, q := range c.received() {
 			seqNums[q.replica.member.Name][q.header.SeqNum] = true
 			if b := q.replica.member.Name == "b"; b && q.header.DestEpoch != 20 {
-				t.Errorf("issued again in epoch %d", q.header.DestEpoch)
+				t.Errorf("retry has epoch %d, want 20", q.header.DestEpoch)
 			}
 		}
 		if fmt.Sprint(seqNums["a"]) != fmt.Sprint(seqNums["b"]) {
-			t.Errorf("issued under %v, and then under %v", seqNums["a"], seqNums["b"])
+			t.Errorf("seqNums were %v at a and %v at b, want the same", seqNums["a"], seqNums["b"])
 		}
 		if s := c.mon.Stats(); s.Failovers != 1 || s.Primary != "b" || s.Retries != 2 {
-			t.Errorf("%+v", s)
+			t.Errorf("stats = %+v, want 1 failover to b and 2 retries", s)
 		}
 	})
 }
 
-// TestNewEpochsDropHeldReplies: a reply that was held when a newer epoch was acknowledged is
-// dropped, and one that arrives later.
+// Both a reply that is held when the epoch changes and replies that arrive later are dropped.
 func TestNewEpochsDropHeldReplies(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b", "c")
 		c.answer = func(q *request) *answer {
 			if q.replica.member.Name == "a" {
-				return &answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 9, LeaseRemainingUs: 60e6}} // held: a gap
+				return &answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 9, LeaseRemainingUs: 60e6}} // held
 			}
 			c.mu.Lock()
 			again := q.header.SeqNum == 1 && len(c.calls) < 4
 			c.mu.Unlock()
-			if again { // from an older epoch, with everything that it takes
+			if again { // acceptable except for its epoch
 				h := &pb.Header{SourceEpoch: 10, OrderNum: 2, LeaseRemainingUs: 60e6, Stable: 9}
 				return &answer{header: h}
 			}
@@ -330,19 +329,18 @@ func TestNewEpochsDropHeldReplies(t *testing.T) {
 		c.startServing()
 		wantReply(t, "hello from b", <-call)
 		if at := c.received()[1].at; at != elected {
-			t.Errorf("issued again %v after the news", at.Sub(elected))
+			t.Errorf("retried %v after the new epoch, want no delay", at.Sub(elected))
 		}
 		if n := len(c.received()); n != 4 {
-			t.Errorf("%d attempts", n)
+			t.Errorf("got %d attempts, want 4", n)
 		}
 		if s := c.mon.Stats(); s.Fenced != 3 {
-			t.Errorf("%d replies were fenced; want the one that was held, and two", s.Fenced)
+			t.Errorf("Fenced = %d, want 3: one held reply and two late ones", s.Fenced)
 		}
 	})
 }
 
-// TestRepliesBeyondTheAuthorityAreDropped is R10: a reply that comes, or is still held, when the
-// primary's authority may have ended is dropped.
+// The first reply arrives after the lease has expired. The second is still held when it expires.
 func TestRepliesAfterLeaseExpiryAreDropped(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -365,16 +363,14 @@ func TestRepliesAfterLeaseExpiryAreDropped(t *testing.T) {
 		call := <-callEchoAsync(ctx, conn, "hello")
 		wantReply(t, "hello from a", call)
 		if s := c.mon.Stats(); s.Expired != 2 || s.Retries != 2 {
-			t.Errorf("%+v", s)
+			t.Errorf("stats = %+v, want 2 expired replies and 2 retries", s)
 		}
 		if call.took < 100*time.Millisecond || call.took > 200*time.Millisecond {
-			t.Errorf("took %v", call.took)
+			t.Errorf("call took %v, want 100ms to 200ms", call.took)
 		}
 	})
 }
 
-// TestRefusedCallsGoToTheNextPrimary: a refusal sends the call to the primary of the next epoch, as
-// soon as it is known.
 func TestRejectedCallIsRetriedAtNextPrimary(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -391,14 +387,13 @@ func TestRejectedCallIsRetriedAtNextPrimary(t *testing.T) {
 		c.startServing()
 		r := <-call
 		wantReply(t, "again from b", r)
-		if r.took > 401*time.Millisecond { // by the stream's word, not by the backoff's
-			t.Errorf("took %v", r.took)
+		if r.took > 401*time.Millisecond { // the new epoch ends the backoff early
+			t.Errorf("call took %v, want at most 401ms", r.took)
 		}
 	})
 }
 
-// half serves a unary call of a primary that dies when the reply's message has been received,
-// before its end.
+// crashBeforeTrailer serves a unary call, but crashes between the response message and the trailer.
 func (r *replica) crashBeforeTrailer(_ any, ss grpc.ServerStream) error {
 	message := new(emptypb.Empty)
 	if err := ss.RecvMsg(message); err != nil {
@@ -424,8 +419,8 @@ func (r *replica) crashBeforeTrailer(_ any, ss grpc.ServerStream) error {
 	return ss.Context().Err()
 }
 
-// TestReplyIsCutOff: a reply's header counts when all of the reply has come. Else the connection's
-// error would be the call's, and say that it wasn't executed.
+// The connection's Unavailable error must not reach the caller, because it would claim that the
+// call was not executed.
 func TestTruncatedReplyHasUnknownOutcome(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -434,15 +429,15 @@ func TestTruncatedReplyHasUnknownOutcome(t *testing.T) {
 		ctx, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()
 		err := conn.Invoke(ctx, "/test.Echo/Half", wrapperspb.String("once"), new(wrapperspb.StringValue))
-		wantStatus(t, err, codes.DeadlineExceeded, "the outcome is unknown") // nobody takes over here
+		wantStatus(t, err, codes.DeadlineExceeded, "the outcome is unknown") // no backup takes over
 		if n := len(c.received()); n != 1 {
-			t.Errorf("%d attempts have arrived", n)
+			t.Errorf("got %d attempts, want 1", n)
 		}
 	})
 }
 
-// TestReplyIsLostHere: a reply that the primary has sent, and this process can't receive, isn't an
-// error that says that the call wasn't executed.
+// gRPC's ResourceExhausted must not reach the caller, because it would claim that the call was not
+// executed.
 func TestOversizedReplyHasUnknownOutcome(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -454,8 +449,6 @@ func TestOversizedReplyHasUnknownOutcome(t *testing.T) {
 	})
 }
 
-// TestRefusalsEndTheCall: what the primary says isn't executed goes to the caller as it is, with no
-// attempt more.
 func TestFinalErrorsAreNotRetried(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
@@ -469,12 +462,12 @@ func TestFinalErrorsAreNotRetried(t *testing.T) {
 			codes.Unavailable, "not now", 1},
 		{"exhausted", answer{header: &pb.Header{SourceEpoch: 10}, err: status.Error(codes.ResourceExhausted, "full")},
 			codes.ResourceExhausted, "full", 1},
-		{"by an interceptor behind",
+		{"inner interceptor",
 			answer{header: &pb.Header{SourceEpoch: 10}, err: status.Error(codes.PermissionDenied, "no")},
 			codes.PermissionDenied, "no", 1},
-		{"by an interceptor in front", answer{err: status.Error(codes.Unauthenticated, "who?")}, codes.Unauthenticated,
-			"who?", 1},
-		{"exhausted, by whom?", answer{err: status.Error(codes.ResourceExhausted, "too large")}, codes.Internal,
+		{"outer interceptor", answer{err: status.Error(codes.Unauthenticated, "no token")}, codes.Unauthenticated,
+			"no token", 1},
+		{"exhausted without header", answer{err: status.Error(codes.ResourceExhausted, "too large")}, codes.Internal,
 			"too large", 1},
 		{"answered", answer{header: &pb.Header{SourceEpoch: 10, RejectReason: pb.RejectReason_REJECT_REASON_ANSWERED},
 			err: status.Error(codes.FailedPrecondition, "")}, codes.Internal, "seqNum 1 of session 1", 1},
@@ -482,12 +475,12 @@ func TestFinalErrorsAreNotRetried(t *testing.T) {
 		{"malformed header", answer{raw: "\xff"}, codes.Internal, "without a valid header", 1},
 		{"malformed run", answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 2, LeaseRemainingUs: 1e6,
 			SourceOrderInfo: []*pb.Run{{Epoch: 10}}}}, codes.Internal, "without a valid header", 1},
-		{"another start", answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 2, LeaseRemainingUs: 1e6,
+		{"conflicting epoch start", answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 2, LeaseRemainingUs: 1e6,
 			SourceOrderInfo: []*pb.Run{{Epoch: 10, EpochFirst: 2, First: 2, Count: 1}}}}, codes.Internal,
 			"without a valid header", 1},
 		{"by the handler", answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 2, Stable: 2, LeaseRemainingUs: 1e6,
-			Code: uint32(codes.Unavailable)}, err: status.Error(codes.Unavailable, "the handler's")}, codes.Unavailable,
-			"the handler's", 1},
+			Code: uint32(codes.Unavailable)}, err: status.Error(codes.Unavailable, "handler error")}, codes.Unavailable,
+			"handler error", 1},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
@@ -497,15 +490,15 @@ func TestFinalErrorsAreNotRetried(t *testing.T) {
 				_, err := callEcho(ctx, c.dial(), "hello")
 				wantStatus(t, err, tt.code, tt.want)
 				if n := len(c.received()); n != tt.tries {
-					t.Errorf("%d attempts", n)
+					t.Errorf("got %d attempts, want %d", n, tt.tries)
 				}
 			})
 		})
 	}
 }
 
-// TestUnknownOutcomesEndWithTheCall: an unknown outcome ends as the call's own Canceled or
-// DeadlineExceeded, or without a deadline as Unknown; the next message declares it abandoned.
+// The code is Canceled, DeadlineExceeded or, after the default timeout, Unknown. The next request's
+// low-water mark covers the abandoned call.
 func TestCanceledCallReportsUnknownOutcome(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
@@ -522,11 +515,11 @@ func TestCanceledCallReportsUnknownOutcome(t *testing.T) {
 			time.AfterFunc(2*time.Second, cancel)
 			return ctx, cancel
 		}, codes.Canceled, 2 * time.Second},
-		{"give up", func(context.Context) (context.Context, context.CancelFunc) {
+		{"default timeout", func(context.Context) (context.Context, context.CancelFunc) {
 			return context.Background(), func() {}
 		}, codes.Unknown, 30 * time.Second},
 	} {
-		for _, where := range []string{"in flight", "held", "re-issued"} {
+		for _, where := range []string{"in flight", "held", "retrying"} {
 			t.Run(tt.name+" "+where, func(t *testing.T) {
 				t.Parallel()
 				runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -550,14 +543,14 @@ func TestCanceledCallReportsUnknownOutcome(t *testing.T) {
 					r := <-callEchoAsync(one, conn, "hello")
 					wantStatus(t, r.err, tt.code, "the outcome is unknown")
 					if r.took < tt.took || r.took > tt.took+time.Millisecond {
-						t.Errorf("took %v", r.took)
+						t.Errorf("call took %v, want %v", r.took, tt.took)
 					}
 					if _, err := callEcho(ctx, conn, "next"); err != nil {
 						t.Fatal(err)
 					}
 					all := c.received()
 					if h := all[len(all)-1].header; h.SeqNum != 2 || h.Outstanding != 1 {
-						t.Errorf("the next header doesn't declare seqNum 1: %v", h)
+						t.Errorf("next header = %v, want seqNum 2 with 1 outstanding", h)
 					}
 				})
 			})
@@ -565,8 +558,7 @@ func TestCanceledCallReportsUnknownOutcome(t *testing.T) {
 	}
 }
 
-// TestCallersOptionsKeepWorking: those of the caller keep working, and tell of the attempt whose
-// reply it has.
+// Header, Trailer and Peer describe the attempt whose reply was accepted.
 func TestCallOptionsSurviveFailover(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, callOptions)
@@ -594,24 +586,23 @@ func callOptions(t *testing.T, ctx context.Context) {
 	c.startServing()
 	wantReply(t, "hello from b", <-call)
 	if v := header.Get("from"); len(v) != 1 || v[0] != "b" {
-		t.Errorf("header %v", header)
+		t.Errorf("header = %v, want the one from b", header)
 	}
 	if values := trailer.Get(wire.HeaderKey); len(values) != 0 {
-		t.Errorf("the caller sees our trailer %v", trailer)
+		t.Errorf("trailer = %v, want no protocol header", trailer)
 	}
 	if from.Addr == nil {
-		t.Error("no peer")
+		t.Error("grpc.Peer was not filled in")
 	}
 	for _, q := range c.received() {
 		if v := metadata.ValueFromIncomingContext(q.ctx, "mine"); len(v) != 1 || v[0] != "kept" {
-			t.Errorf("metadata %v", v)
+			t.Errorf("request metadata = %v, want [kept]", v)
 		}
 	}
 }
 
-// TestInterceptorsBehindSeeEachAttempt: those before ours see a call once, those behind it each
-// attempt; a request that is replaced behind it is refused, since its bytes would differ from the
-// frames'.
+// Outer interceptors see a call once. An inner one must not replace the request, because the RPC
+// would then differ from the frames sent to the backups.
 func TestInnerInterceptorsSeeEachAttempt(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -624,17 +615,17 @@ func TestInnerInterceptorsSeeEachAttempt(t *testing.T) {
 			}
 			return nil
 		}
-		before, behind := 0, 0
+		outer, inner := 0, 0
 		conn := c.dialWith([]grpc.DialOption{
 			grpc.WithUnaryInterceptor(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn,
 				invoker grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-				before++
+				outer++
 				return invoker(ctx, method, req, reply, cc, opts...)
 			}),
 			grpc.WithChainUnaryInterceptor(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn,
 				invoker grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-				behind++
-				if behind == 3 {
+				inner++
+				if inner == 3 {
 					req = wrapperspb.String("another")
 				}
 				return invoker(ctx, method, req, reply, cc, opts...)
@@ -642,15 +633,14 @@ func TestInnerInterceptorsSeeEachAttempt(t *testing.T) {
 		})
 		reply, err := callEcho(ctx, conn, "hello")
 		wantReply(t, "hello from a", result{reply: reply, err: err})
-		if before != 1 || behind != 2 {
-			t.Errorf("%d before, %d behind", before, behind)
+		if outer != 1 || inner != 2 {
+			t.Errorf("outer interceptor ran %d times and inner %d, want 1 and 2", outer, inner)
 		}
 		_, err = callEcho(ctx, conn, "hello")
 		wantStatus(t, err, codes.Internal, "must come before")
 	})
 }
 
-// TestNothingIsSentOfBadRequests: nothing is sent of what can't be a replicated call.
 func TestInvalidRequestsAreNotSent(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -659,26 +649,26 @@ func TestInvalidRequestsAreNotSent(t *testing.T) {
 		reply := new(wrapperspb.StringValue)
 		wantStatus(t, conn.Invoke(ctx, echo, "not a message", reply), codes.Internal, "marshal")
 		_, err := callEcho(ctx, conn, "hello", grpc.CallContentSubtype("json"))
-		wantStatus(t, err, codes.Unimplemented, "codec of its own")
+		wantStatus(t, err, codes.Unimplemented, "custom codecs are not supported")
 		_, err = callEcho(ctx, conn, strings.Repeat("x", wire.MaxMessage))
-		wantStatus(t, err, codes.ResourceExhausted, "at most")
+		wantStatus(t, err, codes.ResourceExhausted, "the send limit")
 		_, err = conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true}, "/test.Echo/Many",
 			grpc.CallContentSubtype("json"))
-		wantStatus(t, err, codes.Unimplemented, "codec of its own")
+		wantStatus(t, err, codes.Unimplemented, "custom codecs are not supported")
 		_, err = pb.NewConnectionClient(conn).Attach(ctx)
-		wantStatus(t, err, codes.Unimplemented, "its own")
+		wantStatus(t, err, codes.Unimplemented, "reserved for internal use")
 		if n := len(c.received()); n != 0 {
-			t.Errorf("%d calls arrived", n)
+			t.Errorf("%d calls arrived, want 0", n)
 		}
-		// an empty message is one, and so is none
+		// Empty and nil requests are valid.
 		wantReply(t, " from a", <-callEchoAsync(ctx, conn, ""))
 		if err := conn.Invoke(ctx, echo, nil, reply); err != nil || reply.Value != " from a" {
-			t.Errorf("%v, %v", reply, err)
+			t.Errorf("Invoke with a nil request = %v, %v; want success", reply, err)
 		}
 	})
 }
 
-// TestHeadersAreSmall: metadata is the dearest thing on the path of a call.
+// Metadata is the most expensive part of a call.
 func TestHeadersAreSmall(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -695,14 +685,13 @@ func TestHeadersAreSmall(t *testing.T) {
 		}
 		for _, q := range c.received() {
 			if len(q.raw) > 48 {
-				t.Errorf("a header of %d bytes: %v", len(q.raw), q.header)
+				t.Errorf("header has %d bytes, want at most 48: %v", len(q.raw), q.header)
 			}
 		}
 	})
 }
 
-// TestCloseEndsCallsAndGoroutines: calls in flight fail as gRPC's do; synctest and goleak see that
-// no goroutine is left.
+// Calls fail as they do in plain gRPC. synctest and goleak detect leaked goroutines.
 func TestCloseEndsCallsAndGoroutines(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {

@@ -24,7 +24,7 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// listed is an election that lists replicas at some addresses.
+// staticElection is an Election with a fixed list of replicas.
 type staticElection struct {
 	election.Election
 	replicas []election.Replica
@@ -46,10 +46,10 @@ func (l staticElection) Watch(ctx context.Context) <-chan election.State {
 	return out
 }
 
-// TestErrorsSayWhyEachReplicaWasNotReached: over TCP, whose errors are the point.
+// The test uses real TCP connections to get realistic errors.
 func TestErrorListsDialFailureOfEachReplica(t *testing.T) {
 	t.Parallel()
-	tls := httptest.NewUnstartedServer(http.NotFoundHandler()) // of nobody whom this client trusts
+	tls := httptest.NewUnstartedServer(http.NotFoundHandler()) // with an untrusted certificate
 	tls.EnableHTTP2, tls.Config.ErrorLog = true, log.New(io.Discard, "", 0)
 	tls.StartTLS()
 	t.Cleanup(tls.Close)
@@ -60,12 +60,12 @@ func TestErrorListsDialFailureOfEachReplica(t *testing.T) {
 	_ = closed.Close()
 	for name, tt := range map[string]struct {
 		creds credentials.TransportCredentials
-		addrs map[string]string // to what is said of it
+		addrs map[string]string // expected error text by address
 	}{
 		"TLS": {credentials.NewTLS(nil),
 			map[string]string{tls.Listener.Addr().String(): "x509", closed.Addr().String(): "connection refused"}},
 		"plaintext": {insecure.NewCredentials(),
-			map[string]string{closed.Addr().String(): "connection refused", "nobody.invalid:1": "no such host"}},
+			map[string]string{closed.Addr().String(): "connection refused", "unknown.invalid:1": "no such host"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -82,7 +82,7 @@ func TestErrorListsDialFailureOfEachReplica(t *testing.T) {
 			}
 			defer conn.Close()
 			var missing []string
-			for range 10 { // a try may take longer than a call waits
+			for range 10 { // dialing may take longer than one call's timeout
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 				_, err = callEcho(ctx, conn, "hello")
 				cancel()
@@ -101,20 +101,19 @@ func TestErrorListsDialFailureOfEachReplica(t *testing.T) {
 			}
 			wantStatus(t, err, codes.DeadlineExceeded, "nothing was sent")
 			if missing != nil {
-				t.Errorf("%v doesn't say %q", err, missing)
+				t.Errorf("error %v does not contain %q", err, missing)
 			}
 		})
 	}
 }
 
-// TestRefusedByAll: a call ends at once when every replica refuses the client, and goes on when one
-// of them may not.
+// The call waits instead if at least one replica's error may be temporary.
 func TestCallFailsFastWhenAllReplicasRejectClient(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		refuse := map[string]error{
-			"a": status.Error(codes.PermissionDenied, "not you"),
-			"b": status.Error(codes.Unauthenticated, "who are you?"),
+			"a": status.Error(codes.PermissionDenied, "access denied"),
+			"b": status.Error(codes.Unauthenticated, "no credentials"),
 		}
 		c := newCluster(t, "a", "b")
 		c.hello = func(s *stream, _ *pb.Hello) bool {
@@ -130,25 +129,24 @@ func TestCallFailsFastWhenAllReplicasRejectClient(t *testing.T) {
 		for range 3 {
 			_, err := callEcho(ctx, conn, "hello")
 			if code := status.Code(err); code != codes.PermissionDenied && code != codes.Unauthenticated ||
-				!strings.Contains(err.Error(), "every replica refuses this client; nothing was sent") {
-				t.Errorf("got %v", err)
+				!strings.Contains(err.Error(), "every replica rejects this client; nothing was sent") {
+				t.Errorf("got %v, want a rejection by every replica", err)
 			}
 		}
 		if took := time.Since(start); took > 100*time.Millisecond {
-			t.Errorf("it took %v", took)
+			t.Errorf("calls took %v, want at most 100ms", took)
 		}
-		c.set(func() { refuse["a"] = status.Error(codes.Unavailable, "later, perhaps") })
-		time.Sleep(2 * time.Second) // fake: the links try again
+		c.set(func() { refuse["a"] = status.Error(codes.Unavailable, "overloaded") })
+		time.Sleep(2 * time.Second) // fake time; lets the streams reconnect
 		short, cancel := context.WithTimeout(ctx, time.Second)
 		_, err := callEcho(short, conn, "hello")
 		cancel()
-		wantStatus(t, err, codes.DeadlineExceeded, "later, perhaps", "who are you?")
+		wantStatus(t, err, codes.DeadlineExceeded, "overloaded", "no credentials")
 		c.set(func() { clear(refuse) })
 		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 	})
 }
 
-// TestNoDialOptions: a target of ours in a ClientConn without our options.
 func TestMissingDialOptionsAreReported(t *testing.T) {
 	t.Parallel()
 	conn, err := grpc.NewClient(target, grpc.WithTransportCredentials(insecure.NewCredentials()))
@@ -157,11 +155,10 @@ func TestMissingDialOptionsAreReported(t *testing.T) {
 		_, err = callEcho(t.Context(), conn, "hello")
 	}
 	if err == nil || !strings.Contains(err.Error(), "interceptor.DialOptions()") {
-		t.Errorf("got %v", err)
+		t.Errorf("got %v, want an error that names interceptor.DialOptions", err)
 	}
 }
 
-// TestNoEtcdIsSaidWithItsCause: where it is looked for, and what becomes of that.
 func TestUnreachableEtcdIsReportedWithCause(t *testing.T) {
 	t.Parallel()
 	closed, err := net.Listen("tcp", "127.0.0.1:0")
@@ -178,5 +175,6 @@ func TestUnreachableEtcdIsReportedWithCause(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
 	_, err = callEcho(ctx, conn, "hello")
-	wantStatus(t, err, codes.DeadlineExceeded, "nothing was sent", "etcd at "+closed.Addr().String(), "connection refused")
+	wantStatus(t, err, codes.DeadlineExceeded, "nothing was sent",
+		"etcd at "+closed.Addr().String(), "connection refused")
 }

@@ -20,27 +20,27 @@ import (
 	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
 
-// client is the source's side of the multicast connection to one group. It serves one ClientConn,
-// and ends with it. Its methods may run concurrently.
+// groupConn connects one ClientConn to a group and is closed with it. It is safe for concurrent
+// use.
 //
-// Its goroutines are one that follows the election (replicas.go), and for each replica one that
-// keeps a stream and reads it (stream.go), with a second one that sends while the stream is open.
-// close stops them all, and waits. Only one-way calls in flight have a goroutine each.
+// It runs one goroutine that watches the store (replicas.go) and two per replica that receive and
+// send on the session's stream (stream.go). Each streaming or one-way call in flight has another.
+// close stops them and waits for them.
 type groupConn struct {
 	cfg       config
 	manual    bool          // the user installs the resolver and the interceptors separately
-	calls     atomic.Uint64 // begun
+	calls     atomic.Uint64 // calls started
 	lifecycle *lifecycle
 	client    *client.Client
 	prober    grpcprobe.Prober
 	work      sync.WaitGroup
 
-	mu        sync.Mutex // guards what follows
+	mu        sync.Mutex // guards the fields below
 	store     io.Closer
 	guard     *storeguard.Store                 // nil until opened
-	groups    map[groupClientKey]*client.Client // whose primaries this process has
+	groups    map[groupClientKey]*client.Client // for the calling groups whose primary is in this process
 	addresses addressPublisher
-	redials   *redials // of all who share the store
+	redials   *redials // shared by all connections that share the store
 }
 
 func newGroupConn(opts ...Option) *groupConn {
@@ -55,14 +55,13 @@ func newGroupConn(opts ...Option) *groupConn {
 	return c
 }
 
-// connect makes sure that this client serves conn, and waits until its replicas are known for the
-// first time. Only ctx limits the wait.
+// connect binds c to conn and waits for the first list of replicas. Only ctx limits the wait.
 func (c *groupConn) connect(ctx context.Context, conn *grpc.ClientConn) error {
 	if ready, err := c.lifecycle.bind(conn); ready || err != nil {
 		return err
 	}
 	if !c.lifecycle.isOpen() {
-		conn.Connect() // has called open when it returns, unless the ClientConn is closed
+		conn.Connect() // calls c.open synchronously, unless the ClientConn is closed
 		if conn.GetState() == connectivity.Shutdown {
 			return statusClosing()
 		}
@@ -83,7 +82,7 @@ func (c *groupConn) connect(ctx context.Context, conn *grpc.ClientConn) error {
 	case <-c.lifecycle.ready:
 	case <-c.lifecycle.ctx.Done():
 	case <-ctx.Done():
-		reason := "the store hasn't told who the replicas are"
+		reason := "the store has not returned the list of replicas"
 		if !diagnosis.Stop() {
 			reason += <-problem
 		}
@@ -92,7 +91,7 @@ func (c *groupConn) connect(ctx context.Context, conn *grpc.ClientConn) error {
 	return c.lifecycle.err()
 }
 
-// storeProblem says why the store hasn't, if it knows that at once.
+// diagnoseStore returns the reason why the store is unreachable, or "" if it finds none quickly.
 func (c *groupConn) diagnoseStore(ctx context.Context) string {
 	c.mu.Lock()
 	guard := c.guard
@@ -112,8 +111,8 @@ func (c *groupConn) diagnoseStore(ctx context.Context) string {
 	return ""
 }
 
-// limited gives a call without a deadline the end of WithGiveUp. It isn't made a deadline, which
-// servers would see.
+// withDefaultTimeout applies the default timeout to a call without a deadline. It uses
+// cancellation, because a deadline would be sent to the server.
 func (c *groupConn) withDefaultTimeout(ctx context.Context) (context.Context, func()) {
 	if _, ok := ctx.Deadline(); ok || c.cfg.timeout <= 0 {
 		return ctx, func() {}
@@ -123,7 +122,7 @@ func (c *groupConn) withDefaultTimeout(ctx context.Context) (context.Context, fu
 	return ctx, func() { timer.Stop(); cancel(nil) }
 }
 
-// routes is the client as gRPC's resolver and balancer see it.
+// routes returns the callbacks for the resolver and the balancer.
 func (c *groupConn) routes() *route.Client {
 	return &route.Client{
 		Group: func(target string) (string, error) {
@@ -154,7 +153,7 @@ func (c *groupConn) sharedRedials() *redials {
 	return c.redials
 }
 
-// open starts the client. publish gives the replicas to the ClientConn.
+// open starts to watch the group. publish passes the replicas' addresses to the ClientConn.
 func (c *groupConn) open(target string, publish func([]route.Address) error) error {
 	t, err := locator.Parse(route.Scheme, target)
 	if err != nil {
@@ -185,17 +184,16 @@ func (c *groupConn) open(target string, publish func([]route.Address) error) err
 	return nil
 }
 
-// close ends the client with its ClientConn: calls in flight fail as gRPC's do, and no goroutine is
-// left.
+// close fails the calls in flight as gRPC does, and waits for all goroutines.
 func (c *groupConn) close() {
 	defer c.cfg.log.Flush(closeTimeout)
 	c.drainOneWay()
 	c.closeSession()
 	c.mu.Lock()
-	c.lifecycle.cancel(nil) // who begins to speak for a group sees that, or is waited for
+	c.lifecycle.cancel(nil) // under mu, so that new work either sees it or is already in c.work
 	c.mu.Unlock()
 	oneWayClients.CompareAndDelete(c.lifecycle.clientConn(), c)
-	c.drainOneWay() // they end at once now, unless an interceptor doesn't
+	c.drainOneWay() // returns at once, unless an interceptor ignores the cancellation
 	c.work.Wait()
 	c.mu.Lock()
 	store := c.store
@@ -203,13 +201,12 @@ func (c *groupConn) close() {
 	c.mu.Unlock()
 	if store != nil {
 		if err := store.Close(); err != nil {
-			c.cfg.log.Warn("closing the store's client", "err", err)
+			c.cfg.log.Warn("failed to close store client", "err", err)
 		}
 	}
 }
 
-// works says that something goes on for which close waits, until over is called. What begins later
-// ends by itself.
+// addWork makes close wait until done is called. Work that starts after close is not waited for.
 func (c *groupConn) addWork() (done func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -220,8 +217,7 @@ func (c *groupConn) addWork() (done func()) {
 	return c.work.Done
 }
 
-// goodbye tells the primary that the session is over. It takes a round trip, and no longer than
-// farewell.
+// closeSession ends the session at the primary. It takes one round trip, at most closeTimeout.
 func (c *groupConn) closeSession() {
 	closed := c.client.CloseSession()
 	if closed == nil {
@@ -235,13 +231,14 @@ func (c *groupConn) closeSession() {
 	}
 }
 
-// spokenFor is one session of a group, in the reign of its primary here.
+// groupClientKey identifies a calling group's session during one epoch of that group.
 type groupClientKey struct {
 	epochCtx context.Context
 	target   string
 }
 
-// speaksFor returns the source that speaks for a group which this process leads: until it doesn't.
+// groupClient returns the client for a calling group's nested calls, creating it if necessary. The
+// client is closed when this process stops being that group's primary.
 func (c *groupConn) groupClient(d turn.EffectInfo, at client.Session) *client.Client {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -251,7 +248,7 @@ func (c *groupConn) groupClient(d turn.EffectInfo, at client.Session) *client.Cl
 	}
 	ctx, cancel := context.WithCancel(c.lifecycle.ctx)
 	groupClient := client.NewGroupClient(ctx, c.cfg.log, c.cfg.elapsed, metadataPrefix, d.Epoch, at)
-	if ctx.Err() != nil || c.guard == nil { // close doesn't wait for what begins now; or it was before open
+	if ctx.Err() != nil || c.guard == nil { // closed, or not yet open
 		cancel()
 		return groupClient
 	}
@@ -271,7 +268,7 @@ func (c *groupConn) groupClient(d turn.EffectInfo, at client.Session) *client.Cl
 	return groupClient
 }
 
-// sources are all that call on the ClientConn.
+// clients returns all clients that use the ClientConn.
 func (c *groupConn) clients() []*client.Client {
 	c.mu.Lock()
 	defer c.mu.Unlock()

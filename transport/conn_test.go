@@ -22,8 +22,7 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// TestWrongTargetsAreTold: gRPC's own idea of a target doesn't get in the way, and a wrong one is
-// told before anything is sent.
+// A target need not be a valid URL, but it must have our scheme and a group.
 func TestInvalidTargetFailsCalls(t *testing.T) {
 	t.Parallel()
 	for target, ok := range map[string]bool{
@@ -58,8 +57,7 @@ func TestInvalidTargetFailsCalls(t *testing.T) {
 	}
 }
 
-// TestOptionsServeOneClientConn: the options of one DialOptions serve one ClientConn; a second use
-// is told to both.
+// Reusing the result of DialOptions fails both connections.
 func TestOptionsServeOneClientConn(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -84,16 +82,16 @@ func TestOptionsServeOneClientConn(t *testing.T) {
 	})
 }
 
-// TestUsersServiceConfigIsMerged: the user's is merged with our policy; its timeouts hold for a
-// call, and not for our streams.
+// A configured timeout applies to a whole call, and not to the session's streams.
 func TestUsersServiceConfigIsMerged(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a")
 		c.answer = func(q *request) *answer {
 			if q.header.SeqNum > 1 {
-				return &answer{header: &pb.Header{SourceEpoch: 10, RejectReason: pb.RejectReason_REJECT_REASON_NOT_PRIMARY},
-					delay: 900 * time.Millisecond, err: status.Error(codes.Unavailable, "tries another attempt")}
+				return &answer{header: &pb.Header{SourceEpoch: 10,
+					RejectReason: pb.RejectReason_REJECT_REASON_NOT_PRIMARY},
+					delay: 900 * time.Millisecond, err: status.Error(codes.Unavailable, "retry")}
 			}
 			return nil
 		}
@@ -102,18 +100,16 @@ func TestUsersServiceConfigIsMerged(t *testing.T) {
 		r := <-callEchoAsync(ctx, conn, "slow")
 		wantStatus(t, r.err, codes.DeadlineExceeded, "")
 		if r.took != 2*time.Second {
-			t.Errorf("took %v", r.took)
+			t.Errorf("call took %v, want 2s", r.took)
 		}
 		before := c.stream("a")
 		time.Sleep(10 * time.Second)
 		if c.stream("a") != before {
-			t.Error("the timeout has ended our stream")
+			t.Error("the method timeout closed the session's stream")
 		}
 	})
 }
 
-// TestReplacedPolicyIsTold: a service config that takes our policy away is told by the first call,
-// before anything is sent.
 func TestReplacedBalancerPolicyFailsCalls(t *testing.T) {
 	t.Parallel()
 	for name, opts := range map[string]struct {
@@ -142,7 +138,7 @@ func TestReplacedBalancerPolicyFailsCalls(t *testing.T) {
 				_, err = healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{})
 				wantStatus(t, err, codes.FailedPrecondition, opts.want)
 				if n := len(c.received()) + len(c.streams()); n != 0 {
-					t.Errorf("%d calls and streams arrived", n)
+					t.Errorf("%d calls and streams arrived, want 0", n)
 				}
 			})
 		})
@@ -158,8 +154,7 @@ func (k *secret) GetRequestMetadata(context.Context, ...string) (map[string]stri
 }
 func (k *secret) RequireTransportSecurity() bool { return false }
 
-// TestCredentialsHoldForStreams: per-RPC credentials and stream interceptors hold for our streams
-// too.
+// Stream interceptors apply to them too.
 func TestCredentialsApplyToSessionStreams(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -172,40 +167,39 @@ func TestCredentialsApplyToSessionStreams(t *testing.T) {
 				intercepted.Add(1)
 				return streamer(metadata.AppendToOutgoingContext(ctx, "seen", method), desc, cc, method, opts...)
 			}),
-			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(100)), // not for our streams
+			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(100)), // must not apply to session streams
 		})
 		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		for _, s := range c.streams() {
 			for key, want := range map[string]string{"authorization": "secret",
 				"seen": pb.Connection_Attach_FullMethodName} {
 				if v := metadata.ValueFromIncomingContext(s.ctx, key); len(v) != 1 || v[0] != want {
-					t.Errorf("%s: %v", key, v)
+					t.Errorf("metadata %s = %v, want %s", key, v, want)
 				}
 			}
 		}
 		for _, q := range c.received() {
 			if v := metadata.ValueFromIncomingContext(q.ctx, "authorization"); len(v) != 1 || v[0] != "secret" {
-				t.Errorf("authorization: %v", v)
+				t.Errorf("authorization = %v, want [secret]", v)
 			}
 		}
 		if n := intercepted.Load(); n != 2 {
-			t.Errorf("%d streams intercepted", n)
+			t.Errorf("%d streams intercepted, want 2", n)
 		}
 		run := c.run(2, 2)
 		run.Sealed = make([]byte, 1000)
 		c.stream("b").send(&pb.AttachResponse{SourceOrderInfo: []*pb.Run{run}})
 		synctest.Wait()
-		c.stream("b") // lives
+		c.stream("b") // fails the test if the stream was closed
 	})
 }
 
-// TestUnreplicatedCallsGoToThePrimary: what each replica serves for itself goes to the primary,
-// untouched, or while none is known to any replica.
+// They carry no protocol header, and go to any replica while the primary is unknown.
 func TestUnreplicatedCallsGoToThePrimary(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b")
-		c.hello = func(*stream, *pb.Hello) bool { return true } // no Welcome: no primary
+		c.hello = func(*stream, *pb.Hello) bool { return true } // without a Welcome the primary stays unknown
 		conn := c.dial(transport.WithUnreplicated("test.Echo"))
 		if _, err := healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{}); err != nil {
 			t.Fatal(err)
@@ -230,7 +224,7 @@ func TestUnreplicatedCallsGoToThePrimary(t *testing.T) {
 		}
 		for _, q := range c.received() {
 			if q.header != nil {
-				t.Errorf("a header: %v", q.header)
+				t.Errorf("unreplicated call has protocol header %v", q.header)
 			}
 		}
 		c.crash("a")
@@ -239,8 +233,7 @@ func TestUnreplicatedCallsGoToThePrimary(t *testing.T) {
 	})
 }
 
-// TestCallsWaitForTheStore: calls wait for the store, until their own end; what is known keeps
-// working without it.
+// The test also covers a store that cannot be dialed, and closing the store's client.
 func TestCallsWaitForTheStore(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -249,9 +242,9 @@ func TestCallsWaitForTheStore(t *testing.T) {
 		one, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()
 		_, err := callEcho(one, conn, "hello")
-		wantStatus(t, err, codes.DeadlineExceeded, "nothing was sent (the store hasn't told who the replicas are)")
+		wantStatus(t, err, codes.DeadlineExceeded, "nothing was sent (the store has not returned the list of replicas)")
 		r := <-callEchoAsync(context.Background(), conn, "hello")
-		wantStatus(t, r.err, codes.Unknown, "gave up")
+		wantStatus(t, r.err, codes.Unknown, "call without a deadline timed out")
 	})
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a")
@@ -264,16 +257,17 @@ func TestCallsWaitForTheStore(t *testing.T) {
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a")
 		closed := &closer{}
-		conn := c.dial(transport.WithElectionDialer(func(at []string, group string) (election.Election, io.Closer, error) {
+		dial := func(at []string, group string) (election.Election, io.Closer, error) {
 			if group != "greeter" || !slices.Equal(at, []string{"127.0.0.1:2379"}) {
-				t.Errorf("%q at %q", group, at)
+				t.Errorf("dialed group %q at %q, want greeter at 127.0.0.1:2379", group, at)
 			}
 			return store{c: c}, closed, nil
-		}))
+		}
+		conn := c.dial(transport.WithElectionDialer(dial))
 		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		_ = conn.Close()
 		if closed.times != 1 {
-			t.Errorf("the store's client was closed %d times", closed.times)
+			t.Errorf("the store's client was closed %d times, want 1", closed.times)
 		}
 	})
 }
@@ -282,8 +276,8 @@ type closer struct{ times int }
 
 func (c *closer) Close() error { c.times++; return nil }
 
-// TestReplicasAreSpokenToWhileTheirStreamLives: who has left the election is still spoken to while
-// the stream lives, and no longer; who has another address is found there; who is new is found.
+// The client keeps an unlisted replica until its stream ends, follows address changes, and connects
+// to new replicas.
 func TestClientTracksMembershipChanges(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -291,16 +285,16 @@ func TestClientTracksMembershipChanges(t *testing.T) {
 		conn := c.dial()
 		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		c.stream("b")
-		c.list() // the store has lost them
+		c.list() // all registrations expire
 		time.Sleep(time.Second)
 		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		if n := len(c.streams()); n != 2 {
-			t.Fatalf("%d streams", n)
+			t.Fatalf("got %d streams, want 2", n)
 		}
 		c.stream("b").kill(nil)
 		time.Sleep(time.Second)
 		if n := len(c.streams()); n != 1 {
-			t.Errorf("%d streams, though b is gone from the list and its stream has ended", n)
+			t.Errorf("got %d streams after unlisted replica b disconnected, want 1", n)
 		}
 		c.crash("b")
 		c.start("b", "b:2", 7)
@@ -324,10 +318,10 @@ func TestClientTracksMembershipChanges(t *testing.T) {
 		left := len(old.streams)
 		c.mu.Unlock()
 		if left != 0 || len(c.stream("b").sent()) == 0 {
-			t.Errorf("%d streams to the old address", left)
+			t.Errorf("got %d streams to b's old address, want 0 and traffic to the new one", left)
 		}
 
-		// A store that was restored, or replaced, is refused.
+		// Views from a restored or replaced store are ignored.
 		good := c.now
 		for _, bad := range []election.State{{Revision: good.Revision - 1},
 			{Revision: good.Revision + 1, Group: election.Group{ID: 1}}} {
@@ -339,8 +333,7 @@ func TestClientTracksMembershipChanges(t *testing.T) {
 	})
 }
 
-// TestReplicasThatReturnAreSpokenTo: a replica that was away is spoken to within about a second of
-// its return, however long it was away.
+// The reconnect backoff stays near one second, however long the replica was down.
 func TestClientReconnectsToRestartedReplica(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -355,8 +348,7 @@ func TestClientReconnectsToRestartedReplica(t *testing.T) {
 	})
 }
 
-// TestCloseTellsThePrimary: closing tells the primary that the session is over, unless calls are in
-// flight; it doesn't wait long for the answer.
+// With calls in flight the session is left to expire. Close waits only briefly for the primary.
 func TestCloseEndsSessionAtPrimary(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
@@ -383,13 +375,14 @@ func TestCloseEndsSessionAtPrimary(t *testing.T) {
 				start := time.Now()
 				_ = conn.Close()
 				if took := time.Since(start); took != tt.took {
-					t.Errorf("took %v", took)
+					t.Errorf("Close took %v, want %v", took, tt.took)
 				}
 				synctest.Wait()
 				for _, s := range []*stream{a, b} {
 					s.mu.Lock()
 					if want := tt.wantClose && s == a; s.closedGracefully != want {
-						t.Errorf("%s: goodbye %v", s.replica.member.Name, s.closedGracefully)
+						t.Errorf("%s: closedGracefully = %v, want the opposite",
+							s.replica.member.Name, s.closedGracefully)
 					}
 					s.mu.Unlock()
 				}
@@ -398,9 +391,7 @@ func TestCloseEndsSessionAtPrimary(t *testing.T) {
 	}
 }
 
-// TestUnacknowledgedStreamsBeginAnew: a stream on which nothing that was sent is acknowledged
-// begins anew, with all of it; one on which all is acknowledged stays, however long nothing is
-// sent.
+// The new stream resends the frames. An idle stream with nothing unacknowledged stays open.
 func TestStreamReconnectsAfterAckTimeout(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -409,18 +400,18 @@ func TestStreamReconnectsAfterAckTimeout(t *testing.T) {
 		conn := c.dial()
 		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		first := c.stream("b")
-		time.Sleep(1500 * time.Millisecond) // it has begun anew once
+		time.Sleep(1500 * time.Millisecond) // time for one reconnect
 		again := c.stream("b")
 		if again == first {
-			t.Error("the stream that isn't heard is still there")
+			t.Error("the unacknowledged stream was not replaced")
 		}
 		if sent := again.frames(); len(sent) != 1 || sent[0].SeqNum != 1 {
-			t.Errorf("the next stream had %v", sent)
+			t.Errorf("frames on the new stream = %v, want seqNum 1", sent)
 		}
 		again.send(&pb.AttachResponse{FramesUpTo: 1})
 		time.Sleep(5 * time.Second)
 		if c.stream("b") != again {
-			t.Error("a stream that is heard, and has nothing to say, was ended")
+			t.Error("the idle stream was closed although all frames were acknowledged")
 		}
 	})
 }

@@ -1,66 +1,53 @@
-// Package transport is the client's side of a replicated group: a call that was in flight when the
-// group's primary died completes, once, and nothing that the caller has seen is undone.
+// Package transport connects a gRPC client to a replicated group. If the primary fails, calls in
+// flight are retried at the new primary and are executed at most once.
 //
-// Users write a target and two words (package interceptor), and have the options of this package:
+// Dial a replicated:// target with interceptor.DialOptions, which takes this package's options:
 //
 //	options := append(interceptor.DialOptions(), grpc.WithTransportCredentials(creds))
 //	conn, err := grpc.NewClient("replicated://127.0.0.1:2379/greeter", options...)
 //	reply, err := greeterpb.NewGreeterClient(conn).SayHello(ctx, req)
 //
-// A ClientConn sends each call to the primary as the RPC that it is, and the same bytes, in
-// batches, on a stream to each other replica, which has the call should the primary die:
+// Each call is an ordinary RPC to the primary. The backups receive a copy of the request: directly
+// from a high-rate client, and through the primary from a low-rate client (see [WithFanOut]).
 //
-//	caller ── call ──┬── the RPC, with a header ──────────▶ primary
-//	                 └── frame, in batches, on a stream ──▶ each other replica
+// # Errors and retries
 //
-// # What a caller can rely on
+// Unless the handler itself returned the status, its code means:
 //
-// A call is executed at most once, whatever dies. Unless a handler has returned the code itself:
+//	Unavailable, ResourceExhausted  not executed, and safe to retry
+//	Canceled, DeadlineExceeded      possibly executed; the message states whether it was sent
+//	Unknown                         possibly executed; see WithDefaultTimeout
+//	DataLoss                        possibly executed, and an earlier result has been lost
 //
-//	the call ends as                was it executed?
-//	Unavailable, ResourceExhausted  no, and it never will be: it may be made again
-//	Canceled, DeadlineExceeded      perhaps; the text says whether it was sent
-//	Unknown                         perhaps; a call without a deadline ends so after WithGiveUp
-//	DataLoss                        perhaps; and something that this process was told is lost
+// The exception is a reply that exceeds a size limit: it is ResourceExhausted, with a message that
+// the call was executed. DataLoss requires two simultaneous failures. It is returned to every call
+// in flight and to the next call.
 //
-// A reply that is too large to be sent is ResourceExhausted, too, and its text says that the call
-// was executed. DataLoss takes two faults at once. Every call in flight ends with it, and the next
-// one.
+// A streaming call resumes transparently at the next primary. If it fails, its code does not
+// indicate which earlier messages were processed; only the handler's responses do. Without a
+// deadline it may stay open indefinitely, but fails with Unknown once no replica has served it for
+// the default timeout.
 //
-// A streaming call goes on at the next primary, and its ClientStream shows nothing of that. When it
-// fails, the table doesn't hold: Unavailable and ResourceExhausted say nothing of the messages
-// before: what the handler has sent says how far it has come. Without a deadline the call may stay
-// open for ever; it ends as Unknown when no replica has carried it for as long as WithGiveUp says.
-//
-// Calls are never refused because no replica, or no etcd, can be reached: they wait, as if every
-// call had grpc.WaitForReady.
+// While the replicas or etcd are unreachable, calls wait as if they had grpc.WaitForReady.
 //
 // # One-way calls
 //
 // A call of a method with the option understudy.v1.one_way returns once it is in the connection's
-// queue, which holds 8,192 calls or 16 MiB. Its context limits only the wait for room. Accepted
-// calls are retried until the connection is closed, and are executed once and in order. Call
-// [Flush] before Close to wait for them and to receive their failures. The first one-way call
+// queue, which holds 8,192 calls or 16 MiB. Its context limits only the wait for queue capacity.
+// Accepted calls are retried until the connection is closed, and are executed once and in order.
+// Call [Flush] before Close to wait for them and to receive their failures. The first one-way call
 // waits up to 1 s for the client to connect.
 //
-// # How it fits with other options of grpc.NewClient
+// # Other gRPC options
 //
-// Interceptors that come before ours see a call once. Those behind ours see each attempt, and the
-// stream to each replica; they must not change the request. Of streaming calls they see bytes. The
-// proxy environment variables aren't followed (grpc.WithNoProxy). The authority of the connection,
-// which TLS verifies, is the group's name unless grpc.WithAuthority or the credentials say
-// otherwise. Timeouts of the service config hold for a call, not for each attempt. The header of
-// the protocol, up to 2 KiB, travels in gRPC metadata and the trailer under understudy-bin, so the
-// payload of a unary RPC is the caller's message. Each message of a streaming call has a header in
-// front of it.
+// Interceptors installed before Understudy's see each call once. Those installed after it see every
+// attempt and the session's stream to each replica. They must not modify the request, and they see
+// streamed messages as raw bytes.
+//
+// Proxy environment variables are ignored (grpc.WithNoProxy). TLS verifies the group's name, unless
+// grpc.WithAuthority or the credentials override it. A timeout in the service config covers all
+// attempts of a call together.
+//
+// The protocol header, up to 2 KiB, is sent in the metadata and trailer key understudy-bin, so the
+// payload of a unary RPC is the caller's message. Each streamed message is prefixed with a header.
 package transport
-
-// A ClientConn has one client, which drives the source of one session on the multicast connection
-// (internal/client). What the source knows, and decides, speaks no gRPC; here is what does:
-//
-//	call.go, attempt.go   one call, and one RPC of it
-//	stream.go             one stream to one replica (Connection.Attach)
-//	replicas.go           who the replicas are, from the group's election
-//	client.go, life.go    from the first call of a ClientConn to its end
-//	status.go             every gRPC status that a caller can have from this package
-//	internal/route        the experimental part of gRPC: choosing a connection by the replica's name

@@ -13,44 +13,41 @@ import (
 	"testing"
 )
 
-// experimental is what of gRPC's experimental API this package uses, and why: a new use is a
-// decision. (test/arch keeps resolver and balancer to package route.)
+// experimental lists the experimental gRPC APIs that this package uses, with the reason for each.
+// test/arch confines resolver and balancer to package route.
 var experimental = map[string]string{
-	"google.golang.org/grpc/attributes": "resolver states carry it",
-	"google.golang.org/grpc/backoff":    "connections come back within a second, not two minutes",
-	"google.golang.org/grpc/balancer": "one connection to each replica, chosen by name; stock policies choose for " +
-		"themselves",
-	"google.golang.org/grpc/encoding": "a codec per call: the request's bytes are made once",
-	"google.golang.org/grpc/mem":      "what codecs take and give",
-	"google.golang.org/grpc/stats":    "whoever counts and traces RPCs is told of calls that are none",
-	"google.golang.org/grpc/resolver": "replicas come from the group's election",
+	"google.golang.org/grpc/attributes": "to pass the replica list to the balancer",
+	"google.golang.org/grpc/backoff":    "to reconnect within a second instead of two minutes",
+	"google.golang.org/grpc/balancer":   "to pick a replica by name, which no standard policy does",
+	"google.golang.org/grpc/encoding":   "to marshal a request only once, with a per-call codec",
+	"google.golang.org/grpc/mem":        "to implement that codec",
+	"google.golang.org/grpc/stats":      "to report multiplexed calls to stats handlers",
+	"google.golang.org/grpc/resolver":   "to discover replicas in etcd",
 
-	"grpc.WithResolvers":   "a scheme for one ClientConn, without a global registry",
-	"grpc.WithIdleTimeout": "an idle channel forgets its resolver, and our streams with it",
-	"grpc.WithNoProxy": "the proxy's resolver drops attributes, and doesn't say when the policy has " +
-		"the replicas",
-	"grpc.ConnectParams":            "connections come back within a second",
-	"grpc.ForceCodecV2":             "a codec per call",
-	"grpc.ForceCodecV2CallOption":   "to refuse a codec of the caller's own",
-	"grpc.ForceCodecCallOption":     "to refuse a codec of the caller's own",
-	"grpc.CustomCodecCallOption":    "to refuse a codec of the caller's own",
-	"grpc.ContentSubtypeCallOption": "to refuse a codec of the caller's own",
-	"grpc.FailFastCallOption":       "to let calls that wait for a connection share a stream",
-	"grpc.MaxRecvMsgSizeCallOption": "to keep our header from counting in the caller's limits",
-	"grpc.MaxSendMsgSizeCallOption": "to keep our header from counting in the caller's limits",
-	"grpc.HeaderCallOption":         "to keep our key from callers",
-	"grpc.TrailerCallOption":        "to keep our key from callers",
-	"grpc.PeerCallOption":           "to write nothing into a caller's variable once that has gone",
-	"grpc.OnFinishCallOption":       "to call the caller's function once, not for each attempt",
-	"ClientConn.Connect":            "only an RPC starts the resolver otherwise, and calls wait for what it finds",
+	"grpc.WithResolvers":            "a scheme for one ClientConn, without a global registry",
+	"grpc.WithIdleTimeout":          "an idle channel closes its resolver, which would end the session",
+	"grpc.WithNoProxy":              "the proxy resolver drops attributes and updates the balancer asynchronously",
+	"grpc.ConnectParams":            "to reconnect within a second",
+	"grpc.ForceCodecV2":             "to set the per-call codec",
+	"grpc.ForceCodecV2CallOption":   "to reject custom codecs",
+	"grpc.ForceCodecCallOption":     "to reject custom codecs",
+	"grpc.CustomCodecCallOption":    "to reject custom codecs",
+	"grpc.ContentSubtypeCallOption": "to reject custom codecs",
+	"grpc.FailFastCallOption":       "to multiplex calls that have WaitForReady",
+	"grpc.MaxRecvMsgSizeCallOption": "to exclude the protocol header from the caller's limits",
+	"grpc.MaxSendMsgSizeCallOption": "to exclude the protocol header from the caller's limits",
+	"grpc.HeaderCallOption":         "to hide the protocol header from callers",
+	"grpc.TrailerCallOption":        "to hide the protocol header from callers",
+	"grpc.PeerCallOption":           "to avoid writing to a caller's variable after the call has returned",
+	"grpc.OnFinishCallOption":       "to run the callback once per call, not per attempt",
+	"ClientConn.Connect":            "to start the resolver before the first RPC",
 }
 
-// TestExperimentalUsesAreListed compares the list with what gRPC's own comments say of what is
-// used.
+// An API counts as experimental if gRPC's doc comments label it so.
 func TestExperimentalUsesAreListed(t *testing.T) {
 	t.Parallel()
 	used := map[string]bool{}
-	marks := map[string]map[string]bool{} // by import path, what of it is marked
+	marks := map[string]map[string]bool{} // experimental names by import path
 	for _, f := range append(parseDir(t, ".", parser.SkipObjectResolution),
 		parseDir(t, "internal/route", parser.SkipObjectResolution)...) {
 		for _, spec := range f.Imports {
@@ -80,17 +77,17 @@ func TestExperimentalUsesAreListed(t *testing.T) {
 	}
 	for _, name := range slices.Sorted(maps.Keys(used)) {
 		if experimental[name] == "" {
-			t.Errorf("%s is used, and experimental: say why", name)
+			t.Errorf("%s is experimental; add it to the list with a reason", name)
 		}
 	}
 	for name := range experimental {
 		if !used[name] {
-			t.Errorf("%s isn't used any more, or isn't experimental", name)
+			t.Errorf("%s is listed, but is unused or no longer experimental", name)
 		}
 	}
 }
 
-// isConn: our variables and fields of type *grpc.ClientConn have one name.
+// isConn relies on every *grpc.ClientConn in this package being named conn.
 func isConn(x ast.Expr) bool {
 	switch x := x.(type) {
 	case *ast.Ident:
@@ -101,8 +98,7 @@ func isConn(x ast.Expr) bool {
 	return false
 }
 
-// marked returns the names in a package of gRPC's whose comments say that they are experimental; ""
-// is the package itself.
+// experimentalNames returns the experimental names of a gRPC package. "" stands for the package.
 func experimentalNames(t *testing.T, path string) map[string]bool {
 	t.Helper()
 	pkg, err := build.Import(path, ".", build.FindOnly)

@@ -10,10 +10,12 @@ import (
 	"github.com/understudy-rpc/understudy/internal/locator"
 )
 
-// WithDialled replaces how the store that a target names is dialled.
+// WithElectionDialer replaces the function that dials the target's store.
 func WithElectionDialer(dial func(endpoints []string, group string) (election.Election, io.Closer, error)) Option {
 	return func(c *config) {
-		c.openElection = func(t locator.Target) (election.Election, io.Closer, error) { return dial(t.Endpoints, t.Group) }
+		c.openElection = func(t locator.Target) (election.Election, io.Closer, error) {
+			return dial(t.Endpoints, t.Group)
+		}
 	}
 }
 

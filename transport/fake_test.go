@@ -35,13 +35,13 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const (
 	groupID = 0xbeef
-	newest  = 1 << 40 // a revision as new as any that the store says
+	newest  = 1 << 40 // higher than any revision of the fake store
 	echo    = "/test.Echo/Call"
 	target  = "replicated://127.0.0.1:2379/greeter"
 )
 
-// cluster is a scripted group: replicas that speak the protocol's server side and execute nothing.
-// By itself it is honest: its primary orders calls, in one epoch.
+// cluster is a scriptable fake group. Its replicas implement the server side of the protocol, but
+// run no service. By default the primary orders every call and echoes its request.
 type cluster struct {
 	t    testing.TB
 	conn *grpc.ClientConn
@@ -57,25 +57,25 @@ type cluster struct {
 	number       uint64
 	required     []string
 	level        pb.Level
-	protocol     uint32            // that is in force; 0: not said
-	nextProtocol uint32            // what is in force from the next epoch on
+	protocol     uint32            // active version; 0 if unspecified
+	nextProtocol uint32            // active version from the next epoch on
 	sessions     map[string]uint64 // by nonce
 	ordered      map[uint64]uint64 // seqNum to orderNum
 	calls        []*request
-	// forgetful: neither calls nor streams are recorded, and everything is stable at once.
+	// noRecording is for benchmarks: nothing is recorded, and entries become stable automatically.
 	noRecording bool
-	// silent: no frame is acknowledged.
+	// noAcks disables the acknowledgement of frames.
 	noAcks bool
-	// deaf: nobody answers a goodbye.
+	// ignoreClose keeps a stream open after the client has half-closed it.
 	ignoreClose bool
-	serving     chan struct{} // closed when the epoch's is open
+	serving     chan struct{} // closed when the current primary starts serving
 
-	// answer replaces the honest answer to a call; it returns nil to have that.
+	// answer overrides the response to a call. It returns nil to use the default.
 	answer func(*request) *answer
-	// hello replaces the honest Welcome; it returns false to have that.
+	// hello overrides the response to a Hello. It returns false to send the default Welcome.
 	hello func(*stream, *pb.Hello) bool
 
-	now      election.State // told to every watch
+	now      election.State // the store's current state
 	watchers []chan election.State
 }
 
@@ -101,9 +101,9 @@ type request struct {
 	at      time.Time
 }
 
-// answer is what a call gets.
+// answer is the scripted response to a call.
 type answer struct {
-	header *pb.Header // nil: none
+	header *pb.Header // nil for no protocol header
 	raw    string     // instead of header
 	err    error
 	delay  time.Duration
@@ -117,7 +117,7 @@ type stream struct {
 
 	mu               sync.Mutex
 	got              []*pb.AttachRequest
-	closedGracefully bool // the client has ended the stream in an orderly way
+	closedGracefully bool // the client half-closed the stream
 }
 
 func newCluster(t testing.TB, names ...string) *cluster {
@@ -177,8 +177,8 @@ func (c *cluster) set(change func()) {
 	change()
 }
 
-// list has the election list these replicas. All of them are in-sync, and so is the store's idea of
-// the primary, which nobody asks.
+// list registers the named replicas as in-sync. The store's primary is a placeholder, because
+// clients learn the primary from their streams.
 func (c *cluster) list(names ...string) {
 	primary := election.Member{Name: "primary", Incarnation: 1}
 	view := election.State{Group: election.Group{ID: groupID, Protocol: wire.Protocol}, Primary: primary,
@@ -194,7 +194,7 @@ func (c *cluster) list(names ...string) {
 	c.publish(view)
 }
 
-// show has the election say something.
+// publish sets the store's state and notifies its watchers.
 func (c *cluster) publish(view election.State) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -204,7 +204,7 @@ func (c *cluster) publish(view election.State) {
 	}
 }
 
-// store is the cluster as an election.
+// store adapts the cluster to election.Election.
 type store struct {
 	election.Election
 	c    *cluster
@@ -245,7 +245,7 @@ func (s store) Watch(ctx context.Context) <-chan election.State {
 	return out
 }
 
-// options are those that every client of the cluster has.
+// options returns the common client options, followed by opts.
 func (c *cluster) options(opts ...transport.Option) []transport.Option {
 	return append([]transport.Option{
 		transport.WithElection(store{c: c}),
@@ -307,7 +307,8 @@ func (c *cluster) crash(name string) {
 	_ = r.lis.Close()
 }
 
-// elect makes a replica primary of the next epoch, which starts at first, and tells every stream.
+// elect starts a new epoch at orderNum first with the named primary, and announces it on all
+// streams.
 func (c *cluster) elect(name string, first uint64) {
 	c.mu.Lock()
 	c.primary, c.epoch, c.first, c.number, c.protocol = name, c.epoch+10, first, 1, c.nextProtocol
@@ -317,7 +318,7 @@ func (c *cluster) elect(name string, first uint64) {
 	c.broadcast(&pb.AttachResponse{NewEpoch: c.newEpoch()})
 }
 
-// open says where the epoch starts.
+// startServing completes the takeover and sends EpochStart on all streams.
 func (c *cluster) startServing() {
 	c.mu.Lock()
 	msg := &pb.AttachResponse{EpochStart: c.epochStart(), RequiredSet: c.requiredSet()}
@@ -330,7 +331,7 @@ func (c *cluster) startServing() {
 	c.broadcast(msg)
 }
 
-// tell sends to every stream.
+// broadcast sends msg on every stream.
 func (c *cluster) broadcast(msg *pb.AttachResponse) {
 	for _, s := range c.streams() {
 		s.send(msg)
@@ -348,7 +349,7 @@ func (c *cluster) streams() []*stream {
 	return all
 }
 
-// stream is the live stream to a replica.
+// stream returns the open stream to a replica, and fails the test unless there is exactly one.
 func (c *cluster) stream(name string) *stream {
 	c.t.Helper()
 	synctest.Wait()
@@ -356,7 +357,7 @@ func (c *cluster) stream(name string) *stream {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if len(r.streams) != 1 {
-		c.t.Fatalf("%d streams to %s", len(r.streams), name)
+		c.t.Fatalf("got %d streams to %s, want 1", len(r.streams), name)
 	}
 	return r.streams[0]
 }
@@ -392,14 +393,14 @@ func (s *stream) send(msg *pb.AttachResponse) {
 	}
 }
 
-// sent is what the client has sent on the stream, the Hello excepted.
+// sent returns the client's messages after the Hello.
 func (s *stream) sent() []*pb.AttachRequest {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Clone(s.got)
 }
 
-// frames are those that arrived on the stream, put together.
+// frames returns the received frames, with chunks reassembled.
 func (s *stream) frames() []*pb.Frame {
 	var all []*pb.Frame
 	var a wire.Assembler
@@ -487,13 +488,13 @@ func (r *replica) Attach(srv pb.Connection_AttachServer) error {
 	}
 }
 
-// refusal kills a stream with a replica's own word in the trailer.
+// refusal is an error that ends a stream with a reject reason in the trailer.
 type refusal struct {
 	error
 	why pb.RejectReason
 }
 
-// welcome opens the session, if it isn't.
+// welcome returns the Welcome for hello, opening a session if necessary.
 func (r *replica) welcome(hello *pb.Hello) *pb.Welcome {
 	c := r.c
 	c.mu.Lock()
@@ -512,11 +513,11 @@ func (r *replica) welcome(hello *pb.Hello) *pb.Welcome {
 	}
 }
 
-// tokenOf is what the requests of a session must carry.
+// tokenOf returns the token that a session's requests must carry.
 func tokenOf(session uint64) uint64 { return 0x70c3e0000000 + session }
 
 func (r *replica) call(_ any, ctx context.Context, dec func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
-	raw := new(emptypb.Empty) // keeps every field as unknown, with the bytes as they came
+	raw := new(emptypb.Empty) // preserves the request's bytes as unknown fields
 	if err := dec(raw); err != nil {
 		return nil, err
 	}
@@ -565,14 +566,14 @@ func (r *replica) call(_ any, ctx context.Context, dec func(any) error, _ grpc.U
 		return nil, a.err
 	}
 	req := new(wrapperspb.StringValue)
-	_ = proto.Unmarshal(q.payload, req) // or it is another message
+	_ = proto.Unmarshal(q.payload, req) // some tests send another message type
 	b, err := proto.Marshal(wrapperspb.String(req.Value + " from " + r.member.Name))
 	reply := new(emptypb.Empty)
 	reply.ProtoReflect().SetUnknown(b)
 	return reply, err
 }
 
-// honest orders the call, once, if this replica is the primary.
+// defaultAnswer orders the call, deduplicating retries, if this replica is the primary.
 func (r *replica) defaultAnswer(q *request) *answer {
 	c := r.c
 	c.mu.Lock()
@@ -585,7 +586,8 @@ func (r *replica) defaultAnswer(q *request) *answer {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if r.member.Name != c.primary || q.header.DestEpoch != c.epoch {
-		return &answer{header: &pb.Header{SourceEpoch: c.epoch, RejectReason: pb.RejectReason_REJECT_REASON_NOT_PRIMARY},
+		return &answer{header: &pb.Header{SourceEpoch: c.epoch,
+			RejectReason: pb.RejectReason_REJECT_REASON_NOT_PRIMARY},
 			err: status.Error(codes.Unavailable, "not the primary")}
 	}
 	if q.header.Token != tokenOf(q.header.Session) {
@@ -605,7 +607,8 @@ func (r *replica) defaultAnswer(q *request) *answer {
 	return &answer{header: c.header(q, k)}
 }
 
-// header is that of a reply with an orderNum: what the session lacks up to there is announced.
+// header returns the reply header for orderNum k, with the order entries that the client is
+// missing.
 func (c *cluster) header(q *request, k uint64) *pb.Header {
 	h := &pb.Header{SourceEpoch: c.epoch, FirstOrderNum: c.first, OrderNum: k, Stable: c.stable, RequiredSet: c.number,
 		LeaseRemainingUs: 1e6}
@@ -620,24 +623,23 @@ func (c *cluster) run(first, last uint64) *pb.Run {
 		Sealed: []byte("sealed")}
 }
 
-// honestly is the honest answer, for scripts.
+// defaultAnswer lets a script start from the unscripted response.
 func defaultAnswer(q *request) *answer { return q.replica.defaultAnswer(q) }
 
-// received are the calls that arrived.
+// received returns the calls that have arrived.
 func (c *cluster) received() []*request {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return slices.Clone(c.calls)
 }
 
-// say makes a call.
 func callEcho(ctx context.Context, conn *grpc.ClientConn, text string, opts ...grpc.CallOption) (string, error) {
 	reply := new(wrapperspb.StringValue)
 	err := conn.Invoke(ctx, echo, wrapperspb.String(text), reply, opts...)
 	return reply.Value, err
 }
 
-// result of a call in the background.
+// result is the outcome of callEchoAsync.
 type result struct {
 	reply string
 	err   error
@@ -654,7 +656,7 @@ func callEchoAsync(ctx context.Context, conn *grpc.ClientConn, text string, opts
 	return ch
 }
 
-// within runs a test in fake time, with a deadline on everything.
+// runInFakeTime runs f under synctest, with a one-minute deadline.
 func runInFakeTime(t *testing.T, f func(t *testing.T, ctx context.Context)) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)

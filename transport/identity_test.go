@@ -13,9 +13,8 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// TestOnlyTheStoreSaysWhoAReplicaIs: whoever answers at a replica's address, and isn't of the group
-// that the store names, or isn't that replica, isn't spoken to; the error says who it is. That
-// holds for the first Welcome, too.
+// The client rejects a Welcome, even the first, whose group or replica name differs from the
+// store's. The error names both identities.
 func TestReplicaIdentityMustMatchStore(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
@@ -24,10 +23,10 @@ func TestReplicaIdentityMustMatchStore(t *testing.T) {
 	}{
 		"another group": {func(w *pb.Welcome) {
 			w.Group = 0xbad
-		}, "a's address a:1 is answered by a of group bad; the store has a of group beef there"},
+		}, "connect to a at a:1: reached a of group bad instead of a of group beef"},
 		"another replica": {func(w *pb.Welcome) {
 			w.Replica = "b"
-		}, "a's address a:1 is answered by b of group beef; the store has a of group beef there"},
+		}, "connect to a at a:1: reached b of group beef instead of a of group beef"},
 	} {
 		for _, first := range []bool{true, false} {
 			t.Run(name, func(t *testing.T) {
@@ -60,8 +59,7 @@ func TestReplicaIdentityMustMatchStore(t *testing.T) {
 	}
 }
 
-// TestSuspectStoreIsSaid: calls go on with the replicas that are known, and the error of one that
-// ends says why it waited.
+// Calls continue with the known replicas, and a call that times out mentions the stale store.
 func TestStaleStoreIsReportedInErrors(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -77,15 +75,14 @@ func TestStaleStoreIsReportedInErrors(t *testing.T) {
 		defer cancel()
 		_, err := callEcho(short, conn, "hello")
 		wantStatus(t, err, codes.DeadlineExceeded,
-			"the store is suspect: it has nothing of the group; group beef keeps its state")
+			"the store is stale: the group's record is missing; group beef keeps its state")
 		c.set(func() { c.answer = nil })
 		c.publish(good)
 		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 	})
 }
 
-// TestCallersOfAReplacedGroupAreToldOnce: another group is another group's only if it says, in the
-// store, that it replaces this one.
+// The client accepts a different group ID only if its record states that it replaces the old group.
 func TestReplacedGroupReturnsDataLossOnce(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -94,21 +91,21 @@ func TestReplacedGroupReturnsDataLossOnce(t *testing.T) {
 		idle.Connect()
 		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		other := c.now
-		other.Revision, other.Group.ID = 1, 0xcafe // of a store that began anew
+		other.Revision, other.Group.ID = 1, 0xcafe // as in a re-created store
 		c.publish(other)
 		time.Sleep(time.Second)
-		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello")) // nobody has proved anything
+		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello")) // the record does not name the old group yet
 		other.Group = other.Group.Replacing(0xbeef, election.Group{})
 		c.publish(other)
 		time.Sleep(time.Second)
 		_, err := callEcho(ctx, conn, "hello")
 		wantStatus(t, err, codes.DataLoss,
-			"the group with id beef was replaced: an operator has begun it anew, as cafe, without its state")
+			"the group with id beef was replaced: an operator re-created it as cafe, without its state")
 		for range 3 {
 			_, err = callEcho(ctx, conn, "hello")
 			wantStatus(t, err, codes.FailedPrecondition, "as cafe, without its state; dial again")
 		}
-		// A connection that had done nothing in the old group is for the new one.
+		// A connection that never used the old group switches to the new one.
 		c.set(func() {
 			c.hello = func(s *stream, h *pb.Hello) bool {
 				w := s.replica.welcome(h)
@@ -121,8 +118,7 @@ func TestReplacedGroupReturnsDataLossOnce(t *testing.T) {
 	})
 }
 
-// TestDownGroupRefusesAtOnce: what was never sent ends as Unavailable, and says who was in-sync;
-// what may have been executed waits.
+// The error lists the last in-sync replicas. A call that may have been executed keeps waiting.
 func TestUnsentCallFailsFastWhenGroupIsDown(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -150,11 +146,12 @@ func TestUnsentCallFailsFastWhenGroupIsDown(t *testing.T) {
 		wantStatus(t, err, codes.Unavailable, "the group is down since ")
 		if !strings.Contains(err.Error(), "none of its last in-sync replicas (primary, a) is registered") ||
 			time.Since(start) > 0 {
-			t.Errorf("after %v: %v", time.Since(start), err)
+			t.Errorf("after %v: got %v, want an immediate error that lists the in-sync replicas",
+				time.Since(start), err)
 		}
 		select {
 		case r := <-sent:
-			t.Errorf("what was sent ended: %v", r)
+			t.Errorf("the call that was already sent returned %v, want it to wait", r)
 		default:
 		}
 		c.set(func() { c.answer = nil })

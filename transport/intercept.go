@@ -48,11 +48,11 @@ func (c *groupConn) stream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, streamer grpc.Streamer,
 	opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	if method == pb.Connection_Attach_FullMethodName && route.IsChosen(ctx) { // a link's
+	if method == pb.Connection_Attach_FullMethodName && route.IsChosen(ctx) { // a session stream
 		return streamer(ctx, desc, conn, method, opts...)
 	}
 	if method == pb.Connection_Attach_FullMethodName {
-		return nil, status.Errorf(codes.Unimplemented, "understudy: %s is its own", method)
+		return nil, status.Errorf(codes.Unimplemented, "understudy: %s is reserved for internal use", method)
 	}
 	if t := turn.FromContext(ctx); t != nil && t.Effects != nil {
 		return nil, statusStreamInTurn(method)

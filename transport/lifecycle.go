@@ -13,29 +13,29 @@ import (
 	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
 
-// lifecycle is how far a client has come. Each step is taken once:
+// lifecycle tracks the one-time events of a groupConn:
 //
-//	bound    a first call has said which ClientConn the client serves: a resolver isn't told
-//	called   a first call was this process's own, and not a group's for which it speaks
-//	opened   gRPC has built its resolver
-//	ready    gRPC has our policy with its first replicas
-//	failed   the program must be changed: every call fails
-//	closed   the ClientConn is
+//	bound    the first call has identified the ClientConn, which gRPC hides from resolvers
+//	called   a call has needed this process's own session, rather than a calling group's
+//	opened   gRPC has built the resolver
+//	ready    our balancer has received the first list of replicas
+//	failed   a configuration error fails every call
+//	closed   the ClientConn is closed
 //
-// Its methods may run concurrently, and never wait.
+// Its methods are safe for concurrent use and do not block.
 type lifecycle struct {
-	ctx    context.Context // ends when the client has failed, or is closed
+	ctx    context.Context // done once failed or closed
 	cancel context.CancelCauseFunc
 	bound  chan struct{} // closed when conn is set
-	called chan struct{} // closed when it is
-	ready  chan struct{} // closed when it is, or has failed
+	called chan struct{} // closed by markCalled
+	ready  chan struct{} // closed once ready or failed
 	log    *logs.Logger
 	calls  sync.Once // closes called
 
-	mu     sync.Mutex       // guards what follows
-	conn   *grpc.ClientConn // the one that the client serves; nil before its first call
+	mu     sync.Mutex       // guards the fields below
+	conn   *grpc.ClientConn // nil before the first call
 	opened bool
-	failed error // a status: every call fails with it
+	failed error // the status that every call returns
 }
 
 func newLifecycle(log *logs.Logger) *lifecycle {
@@ -49,8 +49,8 @@ var errReused = errors.New(
 		"call them once per connection, and set grpc.WithIdleTimeout(0)",
 )
 
-// serve makes sure that the client serves conn, which it does if that has made the first call. It
-// says whether the client is ready. An error is a status.
+// bind records conn on first use and reports whether the client is ready. It returns a status error
+// if the client has failed, is closed, or is bound to another ClientConn.
 func (l *lifecycle) bind(conn *grpc.ClientConn) (ready bool, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -61,7 +61,7 @@ func (l *lifecycle) bind(conn *grpc.ClientConn) (ready bool, err error) {
 	case l.failed != nil:
 		return false, l.failed
 	case l.conn == nil:
-		// What gRPC has made of the target may be another one: a resolver sees a URL, taken apart.
+		// Validate the original target, because the resolver sees it only after URL parsing.
 		if _, err := locator.Parse(route.Scheme, conn.Target()); err != nil {
 			l.failLocked(err)
 			return false, l.failed
@@ -82,10 +82,10 @@ func (l *lifecycle) clientConn() *grpc.ClientConn {
 	return l.conn
 }
 
-// call notes that this process calls.
+// markCalled allows this process's own session to open.
 func (l *lifecycle) markCalled() { l.calls.Do(func() { close(l.called) }) }
 
-// open notes that gRPC has built its resolver. It fails if it had done so before.
+// open records that gRPC has built the resolver. A second call fails the client.
 func (l *lifecycle) open() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -107,7 +107,7 @@ func (l *lifecycle) isOpen() bool {
 	return l.opened
 }
 
-// balanced notes that our load-balancing policy has had replicas.
+// markReady records that our balancer has received the replicas.
 func (l *lifecycle) markReady() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -125,15 +125,15 @@ func (l *lifecycle) isReady() bool {
 	}
 }
 
-// hasPolicy says whether our load-balancing policy has had replicas, as it should after the first
-// publish; or nobody minds any more.
+// hasPolicy reports whether our balancer received the published replicas. It also returns true
+// after failure or shutdown, when that no longer matters.
 func (l *lifecycle) hasPolicy() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.isReady() || l.ctx.Err() != nil || l.conn != nil && l.conn.GetState() == connectivity.Shutdown
 }
 
-// fail makes every call fail from now on: the program must be changed.
+// fail makes all calls fail permanently with a configuration error.
 func (l *lifecycle) fail(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -145,14 +145,14 @@ func (l *lifecycle) failLocked(err error) {
 		return
 	}
 	l.failed = statusMisused(err)
-	l.log.Error("every call of the connection fails", "err", err)
+	l.log.Error("connection is misconfigured; all calls will fail", "err", err)
 	if !l.isReady() {
 		close(l.ready)
 	}
 	l.cancel(err)
 }
 
-// ended is what a call is told when the client has failed, or is closed; nil before that.
+// err returns the status for calls on a failed or closed client, and otherwise nil.
 func (l *lifecycle) err() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -18,31 +18,27 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// This file has what gRPC does for an RPC, for calls that share their session's stream.
-
-// WithSharedStream lets the ClientConn's unary calls share one stream to the primary, many in one
-// message, where the replicas have replica.SharedStream: calls then cost much less. The default is
-// an RPC for each.
+// WithMultiplexing sends unary calls in batches on one stream to the primary, which uses much less
+// CPU than the default of one RPC per call. The replicas need replica.WithMultiplexing.
 //
-// A call still gets an RPC of its own when it has something that only gRPC can do for it: an
-// interceptor after Understudy's, credentials, a compressor, or another option besides those for
-// header, trailer, sizes and WaitForReady; when its request or its reply has more than 64 KiB; when
-// it is of a read-only method; and when it is issued again, after a failover perhaps.
+// A call still uses its own RPC if:
+//   - it is streaming, read-only or a retry;
+//   - its request or reply exceeds 64 KiB;
+//   - an interceptor is installed after Understudy's; or
+//   - it has a gRPC call option, such as credentials or a compressor, other than Header, Trailer,
+//     WaitForReady, OnFinish and the size limits.
 //
-// What nobody can see from here is a stats handler of the ClientConn's (grpc.WithStatsHandler): it
-// knows only of the stream. Give it here, too, and it is told of each call as gRPC would tell it;
-// one that goes on as an RPC was an attempt that ended as Unavailable, and gRPC tells of the next.
-//
-// A streaming call always has its own RPC.
+// Proxies and handlers installed with grpc.WithStatsHandler see only the stream. Pass stats
+// handlers here too, to receive the usual events for each multiplexed call. If such a call falls
+// back to an RPC, its multiplexed attempt is reported as Unavailable.
 func WithMultiplexing(handlers ...stats.Handler) Option {
 	return func(c *config) {
-		c.check("WithSharedStream", !slices.Contains(handlers, nil), "a stats handler is nil")
+		c.check("WithMultiplexing", !slices.Contains(handlers, nil), "a stats handler is nil")
 		c.multiplex, c.statsHandlers = true, handlers
 	}
 }
 
-// share lets the call share its session's stream, unless it has something that only an RPC can
-// have.
+// enableMux marks the call as eligible for multiplexing, unless it needs an RPC.
 func (r *request) enableMux(ctx context.Context, c *groupConn) {
 	if r.ReadOnly || len(r.Message) > wire.MaxInMessage {
 		return
@@ -56,7 +52,7 @@ func (r *request) enableMux(ctx context.Context, c *groupConn) {
 			r.message, len(r.Message))
 	}
 	if md, _ := metadata.FromOutgoingContext(ctx); len(md) > 0 {
-		if turn.CheckMetadata(md) != nil { // gRPC says what is wrong with it
+		if turn.CheckMetadata(md) != nil { // let gRPC report the error
 			return
 		}
 		r.Metadata = wire.MetadataToProto(md)
@@ -64,7 +60,7 @@ func (r *request) enableMux(ctx context.Context, c *groupConn) {
 	r.Mux = r
 }
 
-// mayShare says whether a call's options need no RPC, and whether it fails without a connection.
+// canMultiplex returns the fail-fast setting in opts, and whether all of them work without an RPC.
 func canMultiplex(opts []grpc.CallOption) (failFast, multiplex bool) {
 	failFast = true
 	for _, o := range opts {
@@ -80,7 +76,7 @@ func canMultiplex(opts []grpc.CallOption) (failFast, multiplex bool) {
 	return failFast, true
 }
 
-// Answered implements source.Sharer.
+// HandleReply implements client.MuxReceiver.
 func (r *request) HandleReply(reply *pb.Reply, h *wire.Header) (f client.Failure, err error) {
 	r.muxReply = reply
 	if len(reply.GetStatus()) == 0 {
@@ -95,7 +91,7 @@ func (r *request) HandleReply(reply *pb.Reply, h *wire.Header) (f client.Failure
 	return failureOf(st.Err()), st.Err()
 }
 
-// unpack hands over the reply that has come on the session's stream, if it has.
+// unpack copies a multiplexed reply, if any, into the caller's response, header and trailer.
 func (r *request) unpack(err error, maxSize int) (end error) {
 	a := r.muxReply
 	defer func() { r.stats.end(a, r.response, end) }()
@@ -118,7 +114,7 @@ func (r *request) unpack(err error, maxSize int) (end error) {
 	}
 	m := messageOf(r.response)
 	if m == nil {
-		return statusUnmarshal(errors.New("there is no protobuf message to put it into"))
+		return statusUnmarshal(errors.New("the destination is not a protobuf message"))
 	}
 	if err := proto.Unmarshal(a.GetMessage(), m); err != nil {
 		return statusUnmarshal(err)

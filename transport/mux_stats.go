@@ -11,16 +11,16 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// watched tells stats handlers of an attempt on the session's stream what gRPC tells them of an
+// muxStats reports a multiplexed attempt to stats handlers, with the events that gRPC emits for an
 // RPC.
 type muxStats struct {
-	handlers []stats.Handler // nil: nobody looks, or the attempt is over
-	ctx      context.Context // with what they have put there
+	handlers []stats.Handler // nil if there are none or the attempt has ended
+	ctx      context.Context // as returned by TagRPC
 	method   string
 	start    time.Time
 }
 
-// begins is called before the attempt, which has the context that comes back.
+// begin reports the start of the attempt and returns the context to use for it.
 func (m *muxStats) begin(
 	ctx context.Context, handlers []stats.Handler, info *stats.RPCTagInfo, message any, size int,
 ) context.Context {
@@ -42,7 +42,7 @@ func (m *muxStats) emit(s stats.RPCStats) {
 	}
 }
 
-// ends is called when the attempt is over: answer is nil if nothing has come.
+// end reports the end of the attempt. reply is nil if none arrived.
 func (m *muxStats) end(reply *pb.Reply, response any, err error) {
 	if m.handlers == nil {
 		return

@@ -22,22 +22,23 @@ import (
 	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
 
-// This file has calls that handlers of a replicated service make in their turns (FIG. 1). Every
-// replica's handler calls; one replica makes the call, for the group, and all have what came of it.
-
-// turnGiveUp is how long a call without a deadline goes on in a turn, for which all others wait.
+// nestedCallTimeout limits a nested call without a deadline. It is shorter than defaultCallTimeout
+// because the call blocks all other handlers of its group.
 const nestedCallTimeout = 10 * time.Second
 
-// inTurn makes a call of a handler's.
+// invokeNested makes a call from a replicated handler (FIG. 1). The handler runs on every replica,
+// but only the primary sends the call; the backups receive its result through the log.
 func (c *groupConn) invokeNested(
 	ctx context.Context, t *turn.Turn, method string, req, resp any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 	opts []grpc.CallOption,
 ) error {
 	if ready, err := c.lifecycle.bind(conn); err == nil && !ready {
-		conn.Connect() // this replica may have to make the call soon, in the place of another
+		conn.Connect() // connect early, because a backup may have to make the call after a takeover
 	}
 	n := nestedCall{ctx: ctx, method: method, req: req, resp: resp, opts: opts}
-	effect := n.effect(func(ctx context.Context, info turn.EffectInfo, o *turn.EffectResult, resp any, opts []grpc.CallOption) {
+	effect := n.effect(func(
+		ctx context.Context, info turn.EffectInfo, o *turn.EffectResult, resp any, opts []grpc.CallOption,
+	) {
 		ctx, stop, err := c.connectNested(ctx, conn, method)
 		defer stop()
 		if o.Err = err; o.Err != nil {
@@ -48,13 +49,13 @@ func (c *groupConn) invokeNested(
 			o.Err = statusCallCycle(method)
 			return
 		}
-		opts = append(opts, CallLevel(understudy.Stable)) // nobody can tell this group that something is lost (N2)
+		opts = append(opts, CallLevel(understudy.Stable)) // a calling group cannot recover from DataLoss
 		switch {
 		case c.cfg.isUnreplicated(method):
 			if ctx, o.Err = c.routeUnreplicated(ctx, conn); o.Err == nil {
 				o.Err = invoker(ctx, method, req, resp, conn, opts...)
 			}
-		case info.Session.Number == 0: // it only reads
+		case info.Session.Number == 0: // a read-only call needs no group session
 			o.Err = c.invoke(ctx, method, req, resp, conn, invoker, opts, caller{client: c.client, nested: true})
 		default:
 			at := sessionOf(info.Session)
@@ -69,7 +70,8 @@ func (c *groupConn) invokeNested(
 		if err != nil {
 			return statusMisused(err)
 		}
-		effect.Target, effect.Open = target.Group, func(ctx context.Context, info turn.EffectInfo) (at turn.Session, err error) {
+		effect.Target = target.Group
+		effect.Open = func(ctx context.Context, info turn.EffectInfo) (at turn.Session, err error) {
 			ctx, cancel := n.withDeadline(ctx)
 			defer cancel()
 			ctx, stop, err := c.connectNested(ctx, conn, method)
@@ -95,10 +97,12 @@ func sessionOf(at turn.Session) client.Session {
 	return client.Session{Group: at.Group, Number: at.Number, Token: at.Token, Nonce: at.Nonce}
 }
 
-// callIDKey is where an ordinary server finds what understudy.CallID says.
+// idempotencyKeyHeader is the metadata key that carries understudy.IdempotencyKey to a plain
+// server.
 const idempotencyKeyHeader = "understudy-call-id"
 
-// OutsideDialOptions are what interceptor.OutsideDialOptions returns, which says what they do.
+// ExternalDialOptions returns the options for a connection on which replicated handlers call an
+// ordinary gRPC server. See interceptor.ExternalDialOptions, which is the same.
 func ExternalDialOptions() []grpc.DialOption {
 	return []grpc.DialOption{
 		grpc.WithChainUnaryInterceptor(func(ctx context.Context, method string, req, resp any, conn *grpc.ClientConn,
@@ -108,8 +112,8 @@ func ExternalDialOptions() []grpc.DialOption {
 				return invoker(ctx, method, req, resp, conn, opts...)
 			}
 			n := nestedCall{ctx: ctx, method: method, req: req, resp: resp, opts: opts}
-			return n.deliver(t.Perform(n.effect(func(ctx context.Context, info turn.EffectInfo, o *turn.EffectResult, resp any,
-				opts []grpc.CallOption) {
+			return n.deliver(t.Perform(n.effect(func(ctx context.Context, info turn.EffectInfo, o *turn.EffectResult,
+				resp any, opts []grpc.CallOption) {
 				conn.Connect() // loads the service config
 				if _, ok := ctx.Deadline(); !ok && conn.GetMethodConfig(method).Timeout == nil {
 					var cancel context.CancelFunc
@@ -130,7 +134,7 @@ func ExternalDialOptions() []grpc.DialOption {
 	}
 }
 
-// connectInTurn connects, and returns the context for a handler's call. A timeout in the service
+// connectNested connects, and returns the context for a handler's call. A timeout in the service
 // config, which gRPC provides only once it is connected, replaces the default one.
 func (c *groupConn) connectNested(
 	ctx context.Context, conn *grpc.ClientConn, method string,
@@ -144,7 +148,7 @@ func (c *groupConn) connectNested(
 	return limited, stop, err
 }
 
-// limitedInTurn is limited for a handler's call.
+// withNestedTimeout is withDefaultTimeout for a nested call.
 func (c *groupConn) withNestedTimeout(ctx context.Context) (context.Context, func()) {
 	if _, ok := ctx.Deadline(); ok || c.cfg.timeoutSet {
 		return c.withDefaultTimeout(ctx)
@@ -154,18 +158,19 @@ func (c *groupConn) withNestedTimeout(ctx context.Context) (context.Context, fun
 	return ctx, func() { timer.Stop(); cancel(nil) }
 }
 
-// maxChain is how many groups may wait for one call.
+// maxChain is the maximum depth of nested calls across groups.
 const maxChain = 16
 
-// chained names in a call's metadata the groups whose turns wait for it: those that wait for the
-// handler, and its own (N5). It says false when the called group is one of them.
+// extendEffectChain adds to the outgoing metadata the groups that are blocked on this call: the
+// handler's callers and its own group. It returns false if the called group is among them, which
+// would deadlock (the cycle detection rule), or if the chain is too long.
 func extendEffectChain(ctx, handler context.Context, info turn.EffectInfo, called uint64) (context.Context, bool) {
 	own, _, _ := strings.Cut(info.ID, "-")
 	return extendChain(ctx, handler, own, called)
 }
 
-// inRead names in the metadata of a read-only handler's call the groups that wait for it: turns of
-// its own group do, too.
+// extendReadChain is extendEffectChain for a read-only handler, which also blocks its group's
+// writes.
 func (c *groupConn) extendReadChain(
 	ctx context.Context, t *turn.Turn, method string, conn *grpc.ClientConn,
 ) (context.Context, error) {
@@ -192,7 +197,7 @@ func extendChain(ctx, handler context.Context, own string, called uint64) (conte
 	return ctx, true
 }
 
-// nested is a call that a handler makes in its turn.
+// nestedCall is a call made by a replicated handler.
 type nestedCall struct {
 	ctx       context.Context // the handler's
 	method    string
@@ -215,15 +220,15 @@ func (n *nestedCall) withDeadline(ctx context.Context) (context.Context, func())
 	}
 }
 
-// invoking makes the call on the replica that leads, and says how it has ended. resp is another
-// message than the handler's.
+// invokeFunc sends a nested call from the primary and stores its outcome in o. resp is a scratch
+// message, not the handler's.
 type invokeFunc func(ctx context.Context, info turn.EffectInfo, o *turn.EffectResult, resp any, opts []grpc.CallOption)
 
-// act is what the turn does outside.
+// effect wraps the call as a side effect of the handler.
 func (n *nestedCall) effect(invoke invokeFunc) *turn.Effect {
 	digest := crc32.ChecksumIEEE([]byte(n.method))
 	if m := messageOf(n.req); m != nil {
-		b, _ := proto.MarshalOptions{Deterministic: true}.Marshal(m) // else the call itself says what is wrong
+		b, _ := proto.MarshalOptions{Deterministic: true}.Marshal(m) // the call itself reports any error
 		digest = crc32.Update(digest, crc32.IEEETable, wire.Canonical(m, b))
 	}
 	outgoing, _ := metadata.FromOutgoingContext(n.ctx)
@@ -249,10 +254,11 @@ func (n *nestedCall) effect(invoke invokeFunc) *turn.Effect {
 			}
 			m := messageOf(n.resp)
 			if m == nil {
-				return turn.EffectResult{Err: statusUnmarshal(fmt.Errorf("the reply of %s is for a %T", n.method, n.resp))}
+				return turn.EffectResult{Err: statusUnmarshal(fmt.Errorf("cannot store the reply of %s in a %T",
+					n.method, n.resp))}
 			}
 			m = m.ProtoReflect().New().Interface()
-			others, _ := splitOnFinish(n.opts) // brings calls these, on every replica
+			others, _ := splitOnFinish(n.opts) // deliver runs the callbacks on every replica
 			opts := append(withoutResultOptions(others), grpc.Header(&o.Header), grpc.Trailer(&o.Trailer))
 			if invoke(ctx, info, &o, m, opts); o.Err == nil {
 				o.Message, o.Err = proto.MarshalOptions{Deterministic: true}.Marshal(m)
@@ -261,8 +267,8 @@ func (n *nestedCall) effect(invoke invokeFunc) *turn.Effect {
 		}}
 }
 
-// withoutAnswers returns the options but for those that write what the server answers where the
-// caller wants it, who may have gone by then.
+// withoutResultOptions removes the options that write to the caller's variables, because the caller
+// may have returned before the RPC ends.
 func withoutResultOptions(opts []grpc.CallOption) []grpc.CallOption {
 	return slices.DeleteFunc(slices.Clone(opts), func(o grpc.CallOption) bool {
 		switch o.(type) {
@@ -273,7 +279,7 @@ func withoutResultOptions(opts []grpc.CallOption) []grpc.CallOption {
 	})
 }
 
-// brings hands over what has come of the call, on every replica.
+// deliver passes the call's result to the handler. It runs on every replica.
 func (n *nestedCall) deliver(o turn.EffectResult, err error) (ended error) {
 	_, finish := splitOnFinish(n.opts)
 	defer func() {

@@ -63,11 +63,11 @@ func (e *FlushError) Error() string {
 // Unwrap returns Err.
 func (e *FlushError) Unwrap() error { return e.Err }
 
-// oneWayClients maps each open *grpc.ClientConn that has made a one-way call to its *client. gRPC
-// offers no path from a ClientConn to its interceptors other than an RPC.
+// oneWayClients maps each open *grpc.ClientConn that has made a one-way call to its *groupConn.
+// gRPC offers no path from a ClientConn to its interceptors other than an RPC.
 var oneWayClients sync.Map
 
-// post accepts a one-way call into the queue. ctx limits only the wait for room in the queue.
+// invokeOneWay accepts a one-way call into the queue. ctx limits only the wait for capacity.
 func (c *groupConn) invokeOneWay(
 	ctx context.Context, method string, req any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 	opts []grpc.CallOption,
@@ -91,7 +91,7 @@ func (c *groupConn) invokeOneWay(
 		return err
 	}
 
-	// The caller may modify its arguments once post returns.
+	// The caller may modify its arguments once this function returns.
 	req, opts = proto.Clone(messageOf(r.message)), withoutResultOptions(opts)
 	md, _ := metadata.FromOutgoingContext(ctx)
 	detached := metadata.NewOutgoingContext(context.WithoutCancel(ctx), md)
@@ -148,7 +148,7 @@ func (c *groupConn) registerOneWay(conn *grpc.ClientConn) error {
 // finishOneWay records the result of an accepted call.
 func (c *groupConn) finishOneWay(call *client.OneWay, method string, err error) {
 	if err != nil {
-		c.cfg.log.RateLimited(c.cfg.elapsed(), slog.LevelWarn, "a one-way call has failed", "method", method, "err", err)
+		c.cfg.log.RateLimited(c.cfg.elapsed(), slog.LevelWarn, "one-way call failed", "method", method, "err", err)
 		err = fmt.Errorf("%s: %w", method, err)
 	}
 	c.client.Finish(call, err)

@@ -20,29 +20,29 @@ import (
 	"github.com/understudy-rpc/understudy/internal/logs"
 )
 
-// An Option changes a default of a ClientConn. One that can't be what it was given makes every call
-// fail with FailedPrecondition, which says why.
+// An Option configures a connection to a group. An invalid option makes every call fail with
+// FailedPrecondition and a message that names the option.
 type Option func(*config)
 
 type config struct {
-	errs             []error              // what options were given
-	etcd             *locator.Credentials // nil: plaintext, and no user
+	errs             []error              // from invalid options
+	etcd             *locator.Credentials // nil for plaintext without authentication
 	openElection     func(locator.Target) (election.Election, io.Closer, error)
 	level            understudy.Level
 	serviceConfig    string
 	timeout          time.Duration
-	timeoutSet       bool // by WithGiveUp
+	timeoutSet       bool // by WithDefaultTimeout
 	unreplicated     map[string]bool
 	log              *logs.Logger
 	elapsed          clock.Clock
 	monitor          *Monitor
 	fanOut           bool
-	handlerCallsOnly bool            // calls must be handlers'
-	multiplex        bool            // calls, a stream
-	statsHandlers    []stats.Handler // of those calls
+	handlerCallsOnly bool
+	multiplex        bool
+	statsHandlers    []stats.Handler // for multiplexed calls
 }
 
-// defaultGiveUp is how long a call without a deadline goes on.
+// defaultCallTimeout limits a call without a deadline.
 const defaultCallTimeout = 30 * time.Second
 
 func newConfig(opts []Option) config {
@@ -57,21 +57,22 @@ func newConfig(opts []Option) config {
 		"grpc.reflection.v1alpha.ServerReflection")(&cfg)
 	for i, opt := range opts {
 		if opt == nil {
-			cfg.check(fmt.Sprintf("option %d", i), false, "it is nil")
+			cfg.check(fmt.Sprintf("option %d", i), false, "must not be nil")
 			continue
 		}
 		opt(&cfg)
 	}
-	cfg.check("WithEtcd", cfg.openElection == nil || cfg.etcd == nil, "WithStore replaces etcd: give one of them")
+	cfg.check("WithEtcd", cfg.openElection == nil || cfg.etcd == nil, "cannot be combined with WithElection")
 	if cfg.openElection == nil {
 		creds := *cmp.Or(cfg.etcd, &locator.Credentials{})
-		cfg.openElection = func(t locator.Target) (election.Election, io.Closer, error) { return etcds.acquire(t, creds) }
+		cfg.openElection = func(t locator.Target) (election.Election, io.Closer, error) {
+			return etcds.acquire(t, creds)
+		}
 	}
 	return cfg
 }
 
-// check says whether an option can be what it was given. If it can't, every call fails, and says
-// so.
+// check records an error for the option unless ok is true, and returns ok.
 func (c *config) check(option string, ok bool, reason string) bool {
 	if !ok {
 		c.errs = append(c.errs, fmt.Errorf("transport: %s: %s", option, reason))
@@ -79,63 +80,65 @@ func (c *config) check(option string, ok bool, reason string) bool {
 	return ok
 }
 
-const nilArgument = "it is nil: leave the option out to have the default"
+const nilArgument = "argument is nil; omit the option to use the default"
 
-// WithEtcd is how the client enters etcd: with TLS, unless that is nil, and as a user of etcd,
-// unless username is empty; the default is plaintext, and no user. The user needs the right to read
-// the keys under /understudy/<group>/, as a prefix, and no other. Replicas have replica.Etcd.
+// WithEtcd sets the credentials for etcd. A nil tls selects plaintext, and an empty username and
+// password disable authentication; both are the default. The etcd user needs only read access to
+// the prefix /understudy/<group>/. The server's equivalent is replica.WithEtcd.
 func WithEtcd(tls *tls.Config, username, password string) Option {
 	return func(c *config) {
 		c.check("WithEtcd", (username == "") == (password == ""),
-			"a user has a name and a password: one of them is empty")
+			"username and password must be set together")
 		c.etcd = &locator.Credentials{TLS: tls, Username: username, Password: password}
 	}
 }
 
-// WithStore replaces etcd as dialled from the target: election/memory in tests, or an etcd client
-// of one's own, which the ClientConn's Close doesn't close. The target then needs a group only
-// (replicated:///group). The default is shared by the ClientConns of the process that have one
-// target. Replicas have replica.Store.
+// WithElection discovers the group through e instead of dialing etcd. Use it with election/memory
+// in tests, or with your own etcd client, which ClientConn.Close leaves open. The target then needs
+// no endpoints: replicated:///group. It cannot be combined with [WithEtcd].
+//
+// By default, all connections in a process with the same target and credentials share one etcd
+// client. The server's equivalent is replica.WithElection.
 func WithElection(e election.Election) Option {
 	return func(c *config) {
-		c.check("WithStore", e != nil, nilArgument)
+		c.check("WithElection", e != nil, nilArgument)
 		c.openElection = func(locator.Target) (election.Election, io.Closer, error) { return e, nil, nil }
 	}
 }
 
-// WithLevel raises the level of every call of the ClientConn; the default is the group's own level.
-// A level below the group's changes nothing.
+// WithLevel raises the level of every call on the connection. The default is the group's level, and
+// a lower one has no effect. See also [CallLevel].
 func WithLevel(l understudy.Level) Option {
 	return func(c *config) {
 		c.check("WithLevel", l >= understudy.Reflected && l <= understudy.Stable,
-			fmt.Sprintf("there is no level %v", l))
+			fmt.Sprintf("invalid level %v", l))
 		c.level = l
 	}
 }
 
-// WithServiceConfig adds a gRPC service config (JSON), in place of grpc.WithDefaultServiceConfig,
-// which would take away our load-balancing policy: then every call fails with FailedPrecondition.
-// It can't have a load-balancing policy of its own.
+// WithServiceConfig sets the gRPC service config, as JSON. It must not specify a load-balancing
+// policy. Use it instead of grpc.WithDefaultServiceConfig, which would remove Understudy's policy
+// and make every call fail with FailedPrecondition.
 func WithServiceConfig(json string) Option { return func(c *config) { c.serviceConfig = json } }
 
-// WithGiveUp is how long a call without a deadline goes on before it ends as Unknown; the default
-// is 30 s, and 0 is for ever. Of a streaming call only the time counts in which no replica carries
-// it. It does not apply to queued one-way calls.
+// WithDefaultTimeout limits calls that have no deadline; on expiry they fail with Unknown. The
+// default is 30 s, or 10 s for a handler's nested call, and 0 disables it. For a streaming call it
+// limits each period in which no replica serves the call. Queued one-way calls are exempt.
 func WithDefaultTimeout(d time.Duration) Option {
 	return func(c *config) {
-		c.check("WithGiveUp", d >= 0, fmt.Sprintf("%v is no time to wait; 0 is for ever", d))
+		c.check("WithDefaultTimeout", d >= 0, fmt.Sprintf("negative timeout %v; use 0 for no timeout", d))
 		c.timeout, c.timeoutSet = d, true
 	}
 }
 
-// WithUnreplicated names further services (their full names) that each replica serves for itself:
-// their calls and streams go, untouched, to the primary's address, or while none is known to any
-// replica. Health and reflection are named already.
+// WithUnreplicated lists services, by full name, that bypass replication. Their calls are sent
+// unmodified to the primary, or to any replica if the primary is unknown or disconnected. The
+// health and reflection services are always unreplicated.
 func WithUnreplicated(services ...string) Option {
 	return func(c *config) {
 		for _, s := range services {
 			c.check("WithUnreplicated", protoreflect.FullName(s).IsValid(),
-				fmt.Sprintf("%q isn't the full name of a service", s))
+				fmt.Sprintf("%q is not a full service name", s))
 			c.unreplicated[s] = true
 		}
 	}
@@ -149,14 +152,14 @@ func WithUnreplicated(services ...string) Option {
 // CPU when there are many low-rate clients.
 func WithFanOut() Option { return func(c *config) { c.fanOut = true } }
 
-// FromTurns refuses calls whose context isn't that of a handler's turn, with FailedPrecondition. It
-// is for a ClientConn that only handlers of a replicated service use: a call that they make with
-// another context (context.Background, say) would be made by each replica.
+// WithHandlerCallsOnly fails calls with FailedPrecondition unless their context derives from a
+// replicated handler's. Use it on a connection for nested calls, to catch a handler that passes
+// another context, such as context.Background: every replica would make that call.
 func WithHandlerCallsOnly() Option { return func(c *config) { c.handlerCallsOnly = true } }
 
-// WithLogger is where the client reports failovers, refused streams and malformed messages; the
-// default discards. Its handler is called in a goroutine of its own, and may do what it likes; one
-// that is too slow loses lines, and is told how many.
+// WithLogger sets the logger for failovers, stream errors and malformed messages. By default
+// nothing is logged. The handler runs in its own goroutine and may block; if it falls behind,
+// records are dropped and their number is logged.
 func WithLogger(log *slog.Logger) Option {
 	return func(c *config) {
 		if c.check("WithLogger", log != nil, nilArgument) {
@@ -165,10 +168,9 @@ func WithLogger(log *slog.Logger) Option {
 	}
 }
 
-// WithClock tells elapsed time: by it, a reply isn't accepted that was under way for longer than
-// its primary could be sure to lead. It must count the time during which the machine is suspended,
-// and never go back; the default is CLOCK_BOOTTIME on Linux, elsewhere time.Now. Tests in fake time
-// give one that is based on time.Now.
+// WithClock sets the clock that checks whether a reply arrived within the primary's lease. elapsed
+// must be monotonic, safe for concurrent use, and keep running during system suspend. The default
+// is CLOCK_BOOTTIME on Linux and time.Now elsewhere. Under testing/synctest, base it on time.Now.
 func WithClock(elapsed func() time.Duration) Option {
 	return func(c *config) {
 		if c.check("WithClock", elapsed != nil, nilArgument) {
@@ -177,7 +179,7 @@ func WithClock(elapsed func() time.Duration) Option {
 	}
 }
 
-// WithMonitor lets m read what the client counts.
+// WithMonitor attaches m to the connection, so that [Monitor.Stats] reports its statistics.
 func WithMonitor(m *Monitor) Option {
 	return func(c *config) {
 		if c.check("WithMonitor", m != nil, nilArgument) {
@@ -186,8 +188,8 @@ func WithMonitor(m *Monitor) Option {
 	}
 }
 
-// AtLeast raises the level of one call. A level below the group's or the ClientConn's changes
-// nothing.
+// CallLevel raises the level of one call. A level below the group's or the connection's has no
+// effect.
 func CallLevel(l understudy.Level) grpc.CallOption { return levelOption{level: l} }
 
 type levelOption struct {
@@ -195,7 +197,7 @@ type levelOption struct {
 	level understudy.Level
 }
 
-// isUnreplicated takes a full method name, /service/method.
+// isUnreplicated reports whether a method, given as /service/method, bypasses replication.
 func (c *config) isUnreplicated(method string) bool {
 	service, _, _ := strings.Cut(strings.TrimPrefix(method, "/"), "/")
 	return c.unreplicated[service]

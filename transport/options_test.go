@@ -15,8 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// TestWrongOptionsFailCalls: an option that can't be what it was given is told by its name, and
-// nothing is dialled.
+// The error names the option, and the store is not dialed.
 func TestInvalidOptionsFailCalls(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
@@ -24,19 +23,19 @@ func TestInvalidOptionsFailCalls(t *testing.T) {
 		words  []string
 	}{
 		{nil, []string{"option 1", "nil"}},
-		{transport.WithElection(nil), []string{"WithStore", "nil"}},
+		{transport.WithElection(nil), []string{"WithElection", "nil"}},
 		{transport.WithLevel(understudy.Level(7)), []string{"WithLevel", "Level(7)"}},
-		{transport.WithEtcd(nil, "", "secret"), []string{"WithEtcd", "one of them is empty"}},
-		{transport.WithEtcd(nil, "", ""), []string{"WithEtcd", "give one of them"}}, // besides WithStore
+		{transport.WithEtcd(nil, "", "secret"), []string{"WithEtcd", "must be set together"}},
+		{transport.WithEtcd(nil, "", ""), []string{"WithEtcd", "cannot be combined with WithElection"}},
 		{transport.WithLevel(-1), []string{"WithLevel"}},
-		{transport.WithDefaultTimeout(-time.Second), []string{"WithGiveUp", "-1s"}},
+		{transport.WithDefaultTimeout(-time.Second), []string{"WithDefaultTimeout", "-1s"}},
 		{transport.WithUnreplicated("/a.B/C"), []string{"WithUnreplicated", "/a.B/C"}},
 		{transport.WithLogger(nil), []string{"WithLogger", "nil"}},
 		{transport.WithClock(nil), []string{"WithClock", "nil"}},
 		{transport.WithMonitor(nil), []string{"WithMonitor", "nil"}},
 	} {
 		elect := transport.WithElectionDialer(func([]string, string) (election.Election, io.Closer, error) {
-			t.Errorf("%v: the store was dialled", tt.words)
+			t.Errorf("%v: the store was dialed despite the invalid option", tt.words)
 			return nil, nil, io.EOF
 		})
 		for _, connected := range []bool{false, true} {
@@ -55,8 +54,7 @@ func TestInvalidOptionsFailCalls(t *testing.T) {
 	}
 }
 
-// TestGroupsAreWhatTargetsSay: gRPC takes a target apart as a URL. The group that a client finds is
-// the one that is written, or none.
+// gRPC parses a target as a URL. The client must use the group name exactly as written, or fail.
 func TestURLParsingDoesNotAlterGroupName(t *testing.T) {
 	t.Parallel()
 	for group, ok := range map[string]bool{
@@ -75,7 +73,7 @@ func TestURLParsingDoesNotAlterGroupName(t *testing.T) {
 				append(transport.DialOptions(elect), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 			if err != nil {
 				if ok {
-					t.Errorf("%q: %v", group, err)
+					t.Errorf("NewClient for group %q: %v", group, err)
 				}
 				continue
 			}
@@ -89,17 +87,17 @@ func TestURLParsingDoesNotAlterGroupName(t *testing.T) {
 			if !ok {
 				wantStatus(t, err, codes.FailedPrecondition)
 				if !connected && len(found) > 0 {
-					t.Errorf("%q: the group %q was asked for", group, <-found)
+					t.Errorf("invalid group %q was looked up as %q", group, <-found)
 				}
 				continue
 			}
 			select {
 			case got := <-found:
 				if got != group {
-					t.Errorf("%q was taken for the group %q", group, got)
+					t.Errorf("group %q was looked up as %q", group, got)
 				}
 			default:
-				t.Errorf("%q: %v", group, err)
+				t.Errorf("group %q was never looked up: %v", group, err)
 			}
 		}
 	}

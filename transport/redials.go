@@ -6,26 +6,26 @@ import (
 	"time"
 )
 
-// redials has one of many ClientConns find out for all whether an address that they have lost can
-// be reached. Else a thousand dial a process that has died, and take the CPU from those who take
-// over from it. Its methods may run concurrently.
+// redials lets one ClientConn redial a lost address on behalf of all others in the process.
+// Otherwise thousands could dial a crashed replica and take CPU from the failover. It is safe for
+// concurrent use.
 type redials struct {
-	mu      sync.Mutex // guards what follows
+	mu      sync.Mutex // guards pending
 	pending map[string]*redial
 }
 
-// redial is one address that somebody dials.
+// redial is a reconnect in progress.
 type redial struct {
 	start   time.Time
-	waiters []func() // guarded by redials.mu: those that wait for it
+	waiters []func() // guarded by redials.mu
 }
 
-// redialWait is how long the others wait at most: who dials may be closed, or can't get through by
-// itself. It is as long as the longest pause between two attempts.
+// redialTimeout limits the wait for another ClientConn, which may be closed or unable to connect.
+// It equals the maximum reconnect backoff.
 const redialTimeout = time.Second
 
-// lost is called with what connects anew. The first to lose an address does so at once, the others
-// when somebody has reached it.
+// handleDisconnect calls connect immediately for the first connection that loses addr. For the
+// others it does so once addr is reachable, or after redialTimeout.
 func (r *redials) handleDisconnect(addr string, connect func()) {
 	r.mu.Lock()
 	first := r.pending[addr]
@@ -46,7 +46,7 @@ func (r *redials) handleDisconnect(addr string, connect func()) {
 	connect()
 }
 
-// reached is called when there is a connection to an address.
+// handleConnect releases the connections that are waiting to redial addr.
 func (r *redials) handleConnect(addr string) {
 	r.mu.Lock()
 	first := r.pending[addr]

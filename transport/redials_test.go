@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// TestOneRedialsForAll: the others follow when it has got through, or after a while; and nobody
-// waits for what was long ago.
+// Waiting connections dial once the first succeeds or times out. Expired entries block no dial and
+// are removed.
 func TestRedialsAreCoalesced(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -32,7 +32,7 @@ func TestRedialsAreCoalesced(t *testing.T) {
 			mu.Lock()
 			defer mu.Unlock()
 			if !slices.Equal(dialled, want) {
-				t.Errorf("%v have dialled, want %v", dialled, want)
+				t.Errorf("dialed = %v, want %v", dialled, want)
 			}
 			dialled = nil
 		}
@@ -54,7 +54,7 @@ func TestRedialsAreCoalesced(t *testing.T) {
 			time.Sleep(redialTimeout)
 		}
 		if len(r.pending) != 1 {
-			t.Errorf("%d addresses are remembered", len(r.pending))
+			t.Errorf("got %d pending addresses, want 1", len(r.pending))
 		}
 	})
 }

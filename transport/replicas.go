@@ -18,16 +18,16 @@ var errPolicy = errors.New(
 		"to grpc.WithDefaultServiceConfig; with NewResolver, add ConnOptions and omit grpc.WithDisableServiceConfig",
 )
 
-// listing is what gRPC is told of the replicas: what the sources say of them, together.
+// addressPublisher merges the replica addresses of a connection's clients and passes them to gRPC.
 type addressPublisher struct {
 	publish func([]route.Address) error
 
-	mu  sync.Mutex // held while gRPC is told
+	mu  sync.Mutex // guards all; held during publish
 	all map[*client.Client]map[string]client.Address
 }
 
-// tells publishes what a source says of the replicas; nil: nothing any more. The newest connection
-// that one of the sources wants is made.
+// update publishes cl's addresses, each with the highest generation that any client has requested.
+// A nil addrs unregisters cl.
 func (p *addressPublisher) update(cl *client.Client, addrs map[string]client.Address) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -52,7 +52,7 @@ func (p *addressPublisher) update(cl *client.Client, addrs map[string]client.Add
 	return p.publish(all)
 }
 
-// follow tells gRPC the replicas until ctx ends, and keeps a stream of the source to each.
+// watchGroup publishes the group's replicas and keeps a stream from cl to each, until ctx ends.
 func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, elect election.Election) {
 	defer func() { _ = c.addresses.update(cl, nil) }()
 	var seen election.State
@@ -77,7 +77,7 @@ func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, elect ele
 		case <-cl.AddressesChanged():
 		case <-ctx.Done():
 			if views != nil {
-				for range views { // until the watch has ended
+				for range views { // wait for the watch to stop
 				}
 			}
 			return
@@ -88,7 +88,7 @@ func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, elect ele
 			continue
 		}
 		if err := c.addresses.update(cl, addrs); err != nil {
-			c.cfg.log.Error("gRPC refused the replicas", "err", err)
+			c.cfg.log.Error("gRPC rejected replica addresses", "err", err)
 		}
 		if !c.lifecycle.hasPolicy() {
 			c.lifecycle.fail(errPolicy)
@@ -98,7 +98,7 @@ func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, elect ele
 			c.work.Go(func() {
 				if cl == c.client {
 					select {
-					case <-c.lifecycle.called: // a session that nobody uses would only be waited for (R12.2)
+					case <-c.lifecycle.called: // open the session lazily, because takeovers wait for it
 					case <-l.Ctx.Done():
 						return
 					}

@@ -14,8 +14,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// TestOnlyThePrimaryOpensASession: a session is open when the primary of the acknowledged epoch
-// says so, whoever else has welcomed the source; until then calls wait.
+// A backup's Welcome is not enough; calls wait for the primary's.
 func TestOnlyThePrimaryOpensASession(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -32,7 +31,7 @@ func TestOnlyThePrimaryOpensASession(t *testing.T) {
 		call := callEchoAsync(ctx, conn, "hello")
 		synctest.Wait()
 		if n := len(c.received()); n != 0 || c.mon.Stats().Session != 0 {
-			t.Fatalf("%d calls before the session is open", n)
+			t.Fatalf("session opened before the primary's Welcome; %d calls arrived", n)
 		}
 		c.mu.Lock()
 		a, b := hellos["a"][0], hellos["b"][0]
@@ -40,7 +39,7 @@ func TestOnlyThePrimaryOpensASession(t *testing.T) {
 		c.stream("a").send(&pb.AttachResponse{Welcome: c.named("a").welcome(a)})
 		wantReply(t, "hello from a", <-call)
 		if len(a.Nonce) != 16 || string(a.Nonce) != string(b.Nonce) || a.Session != 0 {
-			t.Errorf("%v, %v", a, b)
+			t.Errorf("Hellos = %v, %v; want the same 16-byte nonce and no session", a, b)
 		}
 		c.stream("b").kill(nil)
 		time.Sleep(time.Second)
@@ -48,22 +47,21 @@ func TestOnlyThePrimaryOpensASession(t *testing.T) {
 		defer c.mu.Unlock()
 		if again := hellos["b"][1]; string(again.Nonce) != string(a.Nonce) || again.Session != 1 ||
 			again.Group != groupID {
-			t.Errorf("attaches again with %v", again)
+			t.Errorf("Hello after reconnecting = %v, want the same nonce, session and group", again)
 		}
 	})
 }
 
-// TestFormerEpochsOpenNoSession: a Welcome of an epoch that is over, or of a takeover that isn't,
-// opens nothing; the streams ask again.
+// Nor does a Welcome during a takeover. The client reconnects once the new primary is serving.
 func TestWelcomeFromOldEpochOpensNoSession(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b", "c")
-		c.crash("a") // its opening reached b and c, which say so
+		c.crash("a") // b and c still know the session that a opened
 		c.hello = func(s *stream, h *pb.Hello) bool {
 			w := s.replica.welcome(h)
 			if w.Primary.Epoch == 20 && w.EpochStart.FirstOrderNum == 1 {
-				w.EpochStart = nil // the gate is closed
+				w.EpochStart = nil // b is not serving yet
 			}
 			s.send(&pb.AttachResponse{Welcome: w})
 			return true
@@ -75,9 +73,9 @@ func TestWelcomeFromOldEpochOpensNoSession(t *testing.T) {
 		c.broadcast(&pb.AttachResponse{NewEpoch: c.newEpoch()})
 		time.Sleep(time.Second)
 		if s := c.mon.Stats(); s.Session != 0 || s.Epoch != 20 {
-			t.Fatalf("%+v", s)
+			t.Fatalf("stats = %+v, want epoch 20 and no session", s)
 		}
-		// the opening was lost: it gets another number
+		// The opening was lost in the takeover, so the session gets a new number.
 		c.set(func() { c.first, c.order, c.sessions, c.serving = 7, 6, map[string]uint64{}, make(chan struct{}) })
 		b, other := c.stream("b"), c.stream("c")
 		c.mu.Lock()
@@ -87,10 +85,10 @@ func TestWelcomeFromOldEpochOpensNoSession(t *testing.T) {
 		wantReply(t, "hello from b", <-call)
 		time.Sleep(time.Second)
 		if other == c.stream("c") {
-			t.Error("a stream goes on that was welcomed to another session")
+			t.Error("the stream with the old session number was not replaced")
 		}
 		if s := c.mon.Stats(); s.Session != 7 {
-			t.Errorf("%+v", s)
+			t.Errorf("stats = %+v, want session 7", s)
 		}
 		time.Sleep(time.Second)
 		for _, name := range []string{"b", "c"} {
@@ -101,8 +99,6 @@ func TestWelcomeFromOldEpochOpensNoSession(t *testing.T) {
 	})
 }
 
-// TestNewStreamsBeginWithAllThatIsNeeded: a new stream to a replica begins with every frame that
-// may be needed, and all of pendingRemoteOrder.
 func TestNewStreamResendsUnstableFramesAndOrder(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -116,16 +112,16 @@ func TestNewStreamResendsUnstableFramesAndOrder(t *testing.T) {
 		time.Sleep(time.Second)
 		before := c.stream("b")
 		if n := len(before.frames()); n != 3 {
-			t.Fatalf("%d frames", n)
+			t.Fatalf("got %d frames, want 3", n)
 		}
 		before.kill(nil)
 		time.Sleep(time.Second)
 		if c.stream("b") == before {
-			t.Fatal("the old stream")
+			t.Fatal("the killed stream was not replaced")
 		}
 		checkEpochAck(t, c.stream("b"), []uint64{1, 2, 3}, []uint64{2, 3, 4}, 10)
 
-		// What is stable isn't sent again.
+		// Stable entries are not resent.
 		c.broadcast(&pb.AttachResponse{Stable: 3, StableEpoch: 10})
 		synctest.Wait()
 		c.stream("b").kill(nil)
@@ -134,8 +130,8 @@ func TestNewStreamResendsUnstableFramesAndOrder(t *testing.T) {
 	})
 }
 
-// checkAnswer checks what R12 asks of a stream: the frames, then the announcements (by their last
-// orderNum), and not before both that the epoch is acknowledged.
+// checkEpochAck checks that the frames and the runs (identified by their last orderNum) arrived
+// before the acknowledgement of the epoch, as a takeover requires.
 func checkEpochAck(t *testing.T, s *stream, frames, runs []uint64, epoch uint64) {
 	t.Helper()
 	var gotFrames, gotRuns []uint64
@@ -146,18 +142,18 @@ func checkEpochAck(t *testing.T, s *stream, frames, runs []uint64, epoch uint64)
 		for _, r := range msg.DestOrderInfo {
 			gotRuns = append(gotRuns, r.First+uint64(r.Count)-1)
 			if len(r.Sealed) == 0 {
-				t.Errorf("%s: a run without its seal", s.replica.member.Name)
+				t.Errorf("%s: received a run without its seal", s.replica.member.Name)
 			}
 		}
 		if msg.AcknowledgedEpoch == epoch {
 			if !equal(gotFrames, frames) || !equal(gotRuns, runs) {
-				t.Errorf("%s: frames %v and announcements %v before the answer; want %v and %v", s.replica.member.Name,
+				t.Errorf("%s: got frames %v and runs %v before the ack, want %v and %v", s.replica.member.Name,
 					gotFrames, gotRuns, frames, runs)
 			}
 			return
 		}
 	}
-	t.Errorf("%s: epoch %d isn't acknowledged", s.replica.member.Name, epoch)
+	t.Errorf("%s: epoch %d was not acknowledged", s.replica.member.Name, epoch)
 }
 
 func equal(a, b []uint64) bool {
@@ -172,7 +168,7 @@ func equal(a, b []uint64) bool {
 	return true
 }
 
-// silentA is a script: a answers no call.
+// hangAtA is a script in which replica a never replies.
 func hangAtA(q *request) *answer {
 	if q.replica.member.Name == "a" {
 		<-q.ctx.Done()
@@ -181,9 +177,8 @@ func hangAtA(q *request) *answer {
 	return nil
 }
 
-// TestEpochsAreAcknowledgedAfterAllFrames is R12: every replica, the new primary and the old one's
-// heirs, gets all frames and all of pendingRemoteOrder before it hears that the epoch is
-// acknowledged; what is issued later doesn't delay it.
+// Every replica receives all frames and all of pendingRemoteOrder before the acknowledgement. Later
+// calls do not delay it.
 func TestEpochsAreAcknowledgedAfterAllFrames(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -193,7 +188,7 @@ func TestEpochsAreAcknowledgedAfterAllFrames(t *testing.T) {
 			c.answer = func(q *request) *answer {
 				a := defaultAnswer(q)
 				if q.header.SeqNum == 3 {
-					a.header.SourceOrderInfo = nil // so that a's stream has something to say
+					a.header.SourceOrderInfo = nil // this entry arrives on the stream instead
 				}
 				return a
 			}
@@ -207,12 +202,12 @@ func TestEpochsAreAcknowledgedAfterAllFrames(t *testing.T) {
 		c.broadcast(&pb.AttachResponse{SourceOrderInfo: []*pb.Run{c.run(4, 4)}})
 		wantReply(t, "held from a", <-held)
 		if n := len(c.stream("a").frames()); n != 0 {
-			t.Errorf("%d frames for the primary", n)
+			t.Errorf("got %d frames at the primary, want 0", n)
 		}
 		c.set(func() { c.answer = hangAtA })
-		large := strings.Repeat("x", 200<<10) // one message of a stream has room for one
+		large := strings.Repeat("x", 200<<10) // only one fits in a stream message
 		first, second := callEchoAsync(ctx, conn, large), callEchoAsync(ctx, conn, large)
-		time.Sleep(100 * time.Microsecond) // their frames linger
+		time.Sleep(100 * time.Microsecond) // the frames are still waiting for their batch
 		c.elect("b", 5)
 		synctest.Wait()
 		checkEpochAck(t, c.stream("b"), []uint64{1, 2, 3, 4, 5}, []uint64{2, 3, 2, 3, 4}, 20)
@@ -224,16 +219,15 @@ func TestEpochsAreAcknowledgedAfterAllFrames(t *testing.T) {
 		wantReply(t, "later from b", <-callEchoAsync(ctx, conn, "later"))
 		time.Sleep(100 * time.Millisecond)
 		if n := len(c.stream("b").frames()); n != 5 {
-			t.Errorf("%d frames for the new primary; want those before its epoch", n)
+			t.Errorf("got %d frames at the new primary, want the 5 from before its epoch", n)
 		}
 		if n := len(c.stream("c").frames()); n != 6 {
-			t.Errorf("%d frames for the other backup", n)
+			t.Errorf("got %d frames at backup c, want 6", n)
 		}
 	})
 }
 
-// TestLossIsToldToEveryCallInFlight: where what a caller has seen can't be kept, every call in
-// flight is told, and the next one; then there is another session.
+// The next call fails too. Later calls use a new session.
 func TestDataLossFailsEveryCallInFlight(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -248,23 +242,23 @@ func TestDataLossFailsEveryCallInFlight(t *testing.T) {
 		inFlight := callEchoAsync(ctx, conn, "flying")
 		synctest.Wait()
 		c.elect("b", 4)
-		c.startServing() // b's reply overtakes its word on the stream: the call may not be accepted before that
-		wantStatus(t, (<-inFlight).err, codes.DataLoss, "orderNum 4 of epoch 10")
+		c.startServing() // b's reply overtakes the EpochStart, and must be held until that arrives
+		wantStatus(t, (<-inFlight).err, codes.DataLoss, "order number 4 of epoch 10")
 		_, err := callEcho(ctx, conn, "next")
-		wantStatus(t, err, codes.DataLoss, "orderNum 4 of epoch 10")
+		wantStatus(t, err, codes.DataLoss, "order number 4 of epoch 10")
 		wantReply(t, "after from b", <-callEchoAsync(ctx, conn, "after"))
 		all := c.received()
 		if h := all[len(all)-1].header; h.Session == 1 || h.SeqNum != 1 {
-			t.Errorf("the call after has %v", h)
+			t.Errorf("header after the loss = %v, want seqNum 1 in a new session", h)
 		}
 		if s := c.mon.Stats(); s.Lost != 1 {
-			t.Errorf("%+v", s)
+			t.Errorf("stats = %+v, want 1 lost session", s)
 		}
 	})
 }
 
-// TestUnsentCallsMoveToANewSession (R11): a call that was never sent before goes to a new session;
-// one that was may have been executed.
+// When a session expires, a call with an earlier attempt fails instead, because it may have been
+// executed.
 func TestUnsentCallsMoveToANewSession(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -277,7 +271,8 @@ func TestUnsentCallsMoveToANewSession(t *testing.T) {
 				if q.header.SeqNum == 2 && len(c.calls) < 3 {
 					return &answer{err: status.Error(codes.Unavailable, "lost")}
 				}
-				return &answer{header: &pb.Header{SourceEpoch: 10, RejectReason: pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION},
+				return &answer{header: &pb.Header{SourceEpoch: 10,
+					RejectReason: pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION},
 					err: status.Error(codes.FailedPrecondition, "unknown")}
 			}
 			return nil
@@ -299,13 +294,12 @@ func TestUnsentCallsMoveToANewSession(t *testing.T) {
 		expire(open)
 		wantReply(t, "moved from a", <-callEchoAsync(ctx, conn, "moved"))
 		if s := c.mon.Stats(); s.Session == open {
-			t.Errorf("%+v", s)
+			t.Errorf("stats = %+v, want a new session", s)
 		}
 	})
 }
 
-// TestIdleSourcesHearThatTheirSessionIsGone: an idle source whose session has expired hears it on
-// its streams, when no primary can say it.
+// With the known primary gone, the client learns of the expiry when all other replicas reject it.
 func TestIdleClientDetectsExpiredSession(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -336,8 +330,7 @@ func TestIdleClientDetectsExpiredSession(t *testing.T) {
 	})
 }
 
-// TestSessionIsLostByTheReplicasOwnWord: a status that anything on the way can make up ends a
-// stream, and no session.
+// A status without the replica's trailer could come from a proxy, so it ends only the stream.
 func TestBareStatusDoesNotEndSession(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -351,13 +344,12 @@ func TestBareStatusDoesNotEndSession(t *testing.T) {
 		time.Sleep(time.Second)
 		wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 		if s := c.mon.Stats(); s.Session != open {
-			t.Errorf("session %d was open, and now %d is", open, s.Session)
+			t.Errorf("session changed from %d to %d", open, s.Session)
 		}
 	})
 }
 
-// TestAnotherProtocolIsRefusedByName, wherever it shows: in the group's record, in a replica's
-// welcome, and from a replica that refuses this client's.
+// The mismatch can appear in the group's record, in a Welcome, or as a replica's rejection.
 func TestProtocolMismatchIsReported(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
@@ -369,7 +361,7 @@ func TestProtocolMismatchIsReported(t *testing.T) {
 			view.Revision++
 			view.Group.Protocol = 2
 			c.publish(view)
-		}, []string{"the group's protocol is 2", "this client speaks 1"}},
+		}, []string{"the group's protocol is 2", "this client supports 1"}},
 		"welcome": {func(c *cluster) {
 			c.hello = func(s *stream, h *pb.Hello) bool {
 				w := s.replica.welcome(h)
@@ -377,17 +369,17 @@ func TestProtocolMismatchIsReported(t *testing.T) {
 				s.send(&pb.AttachResponse{Welcome: w})
 				return true
 			}
-		}, []string{"nothing was sent", "every replica refuses this client", "the group's protocol is 2"}},
+		}, []string{"nothing was sent", "every replica rejects this client", "the group's protocol is 2"}},
 		"refusal": {func(c *cluster) {
 			c.hello = func(s *stream, h *pb.Hello) bool {
 				if h.Protocol != wire.Protocol {
-					t.Errorf("the hello has protocol %d", h.Protocol)
+					t.Errorf("Hello has protocol %d, want wire.Protocol", h.Protocol)
 				}
-				s.kill(&refusal{status.Error(codes.FailedPrecondition, "the source speaks protocol 1"),
+				s.kill(&refusal{status.Error(codes.FailedPrecondition, "unsupported protocol 1"),
 					pb.RejectReason_REJECT_REASON_PROTOCOL})
 				return true
 			}
-		}, []string{"nothing was sent", "every replica refuses this client", "the source speaks protocol 1"}},
+		}, []string{"nothing was sent", "every replica rejects this client", "unsupported protocol 1"}},
 	} {
 		runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 			c := newCluster(t, "a", "b")
@@ -396,14 +388,13 @@ func TestProtocolMismatchIsReported(t *testing.T) {
 			_, err := callEcho(ctx, c.dial(), "hello")
 			wantStatus(t, err, codes.FailedPrecondition, tt.words...)
 			if took := time.Since(start); took > time.Second {
-				t.Errorf("%s: it took %v", name, took)
+				t.Errorf("%s: call took %v, want at most 1s", name, took)
 			}
 		})
 	}
 }
 
-// TestClientEndsWithItsProtocol: when a protocol is put in force that a client doesn't speak, its
-// calls end by name, also those that wait. It takes nothing of the epoch that begins with it.
+// The client accepts no reply from the upgraded epoch. Waiting and later calls both fail.
 func TestUpgradeToUnsupportedProtocolFailsCalls(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -416,20 +407,19 @@ func TestUpgradeToUnsupportedProtocolFailsCalls(t *testing.T) {
 		waits := callEchoAsync(ctx, conn, "again")
 		time.Sleep(time.Second)
 		if len(waits) > 0 {
-			t.Fatalf("a call of the new epoch has ended: %v", <-waits)
+			t.Fatalf("call in the upgraded epoch returned %v, want it to wait", <-waits)
 		}
 		view := c.now
 		view.Revision++
 		view.Group.Protocol = 2
 		c.publish(view)
 		for _, err := range []error{(<-waits).err, (<-callEchoAsync(ctx, conn, "later")).err} {
-			wantStatus(t, err, codes.FailedPrecondition, "the group's protocol is 2", "this client speaks 1")
+			wantStatus(t, err, codes.FailedPrecondition, "the group's protocol is 2", "this client supports 1")
 		}
 	})
 }
 
-// TestMalformedMessagesEndTheirStream: what a replica should not say ends its stream, is counted,
-// and does no harm.
+// The message is counted, and the client reconnects with its state unchanged.
 func TestMalformedMessagesEndTheirStream(t *testing.T) {
 	t.Parallel()
 	many := make([]string, 5000)
@@ -462,24 +452,24 @@ func TestMalformedMessagesEndTheirStream(t *testing.T) {
 				before.send(msg)
 				time.Sleep(time.Second)
 				if c.stream("b") == before {
-					t.Error("the stream goes on")
+					t.Error("the stream was not closed")
 				}
 				if s := c.mon.Stats(); s.Malformed != 1 || s.Primary != "a" || s.Epoch != 10 {
-					t.Errorf("%+v", s)
+					t.Errorf("stats = %+v, want 1 malformed message, and primary a in epoch 10", s)
 				}
 				wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
 			})
 		})
 	}
 	for name, change := range map[string]func(*pb.Welcome){
-		"session":  func(w *pb.Welcome) { w.Session = 0 },
-		"token":    func(w *pb.Welcome) { w.Token = 0 },
-		"group":    func(w *pb.Welcome) { w.Group = 0 },
-		"speaker":  func(w *pb.Welcome) { w.Incarnation = 0 },
-		"level":    func(w *pb.Welcome) { w.Level = 9 },
-		"primary":  func(w *pb.Welcome) { w.Primary = &pb.NewEpoch{Epoch: 1} },
-		"start":    func(w *pb.Welcome) { w.EpochStart = &pb.EpochStart{} },
-		"required": func(w *pb.Welcome) { w.RequiredSet = &pb.RequiredSet{Replicas: many} },
+		"session":     func(w *pb.Welcome) { w.Session = 0 },
+		"token":       func(w *pb.Welcome) { w.Token = 0 },
+		"group":       func(w *pb.Welcome) { w.Group = 0 },
+		"incarnation": func(w *pb.Welcome) { w.Incarnation = 0 },
+		"level":       func(w *pb.Welcome) { w.Level = 9 },
+		"primary":     func(w *pb.Welcome) { w.Primary = &pb.NewEpoch{Epoch: 1} },
+		"start":       func(w *pb.Welcome) { w.EpochStart = &pb.EpochStart{} },
+		"required":    func(w *pb.Welcome) { w.RequiredSet = &pb.RequiredSet{Replicas: many} },
 	} {
 		t.Run("welcome with bad "+name, func(t *testing.T) {
 			t.Parallel()
@@ -496,7 +486,7 @@ func TestMalformedMessagesEndTheirStream(t *testing.T) {
 				}
 				wantReply(t, "hello from a", <-callEchoAsync(ctx, c.dial(), "hello"))
 				if s := c.mon.Stats(); s.Malformed != 1 {
-					t.Errorf("%+v", s)
+					t.Errorf("stats = %+v, want 1 malformed message", s)
 				}
 			})
 		})
@@ -527,7 +517,7 @@ func TestMalformedMessagesEndTheirStream(t *testing.T) {
 			of := wrong
 			c.mu.Unlock()
 			if len(of.sent()) != 0 || c.stream("b") == of {
-				t.Errorf("%d messages on the stream of another session", len(of.sent()))
+				t.Errorf("the stream of the wrong session was kept or used: %d messages", len(of.sent()))
 			}
 		})
 	})
@@ -545,14 +535,13 @@ func TestMalformedMessagesEndTheirStream(t *testing.T) {
 			}
 			wantReply(t, "hello from a", <-callEchoAsync(ctx, c.dial(), "hello"))
 			if s := c.mon.Stats(); s.Malformed != 1 {
-				t.Errorf("%+v", s)
+				t.Errorf("stats = %+v, want 1 malformed message", s)
 			}
 		})
 	})
 }
 
-// TestFramesWaitForOthers: below Stable a frame waits up to 3 ms for others, or until 128 are
-// there; I9 counts on it.
+// Below Stable, a batch is sent after 3 ms or once it has 128 frames.
 func TestFramesAreBatched(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -569,12 +558,12 @@ func TestFramesAreBatched(t *testing.T) {
 		}
 		synctest.Wait()
 		if n := messages() - before; n != 0 {
-			t.Errorf("%d messages at once", n)
+			t.Errorf("got %d messages before 3 ms, want 0", n)
 		}
 		time.Sleep(3 * time.Millisecond)
 		synctest.Wait()
 		if n := messages() - before; n != 1 {
-			t.Errorf("%d messages after 3 ms", n)
+			t.Errorf("got %d messages after 3 ms, want 1", n)
 		}
 		before = messages()
 		for range 128 {
@@ -584,7 +573,7 @@ func TestFramesAreBatched(t *testing.T) {
 		}
 		synctest.Wait()
 		if n := messages() - before; n != 1 {
-			t.Errorf("%d messages for 128 frames", n)
+			t.Errorf("got %d messages for 128 frames, want 1", n)
 		}
 	})
 }

@@ -4,41 +4,41 @@ import (
 	"sync/atomic"
 )
 
-// Stats is what a ClientConn to a group knows, and has counted since it began.
+// Stats is a snapshot of a connection's state and its cumulative counters.
 type Stats struct {
-	// Primary is the primary as the client knows it, empty while it knows none, and Epoch the epoch
-	// that it has acknowledged.
+	// Primary is the name of the current primary, or "" if it is unknown.
 	Primary string
-	Epoch   uint64
-	// Session is the session's number; 0 while it isn't open.
+	// Epoch is the latest epoch that the client has acknowledged.
+	Epoch uint64
+	// Session is the session's number, or 0 while no session is open.
 	Session uint64
-	// Retained is the number of bytes that may have to be sent again.
+	// Retained is the size of the retry buffer, in bytes.
 	Retained int
 	// OneWayQueued is the number of one-way calls that were accepted and have not finished.
 	OneWayQueued int
 
-	// Calls were begun; Reissued counts every further attempt of one.
+	// Calls counts the calls started, and Retries counts their attempts after the first.
 	Calls, Retries uint64
-	// Fenced replies were from an epoch that was over, Expired ones came too late to be known as
-	// the primary's.
+	// Fenced counts replies dropped because they were from an older epoch, and Expired counts those
+	// dropped because the primary's lease had run out. In both cases the call is retried.
 	Fenced, Expired uint64
-	// Failovers counts primaries that took the place of another.
+	// Failovers counts changes of the primary.
 	Failovers uint64
-	// Malformed counts messages and trailers that could not be understood.
+	// Malformed counts invalid messages and trailers from replicas.
 	Malformed uint64
 	// Lost counts sessions that ended with DataLoss.
 	Lost uint64
-	// OneWayFailed counts one-way calls that have failed after they had returned.
+	// OneWayFailed counts one-way calls that failed after they were accepted.
 	OneWayFailed uint64
 }
 
-// A Monitor reads what one ClientConn counts: give it to WithMonitor. The zero value is ready. It
-// may be used concurrently, and after the ClientConn was closed.
+// A Monitor reads the statistics of one connection; pass it to [WithMonitor]. The zero value is
+// ready to use. It is safe for concurrent use, even after the connection is closed.
 type Monitor struct {
 	client atomic.Pointer[groupConn]
 }
 
-// Stats returns what was counted until now; zeros for a Monitor that no ClientConn has.
+// Stats returns the current statistics, or the zero value if m is not attached to a connection.
 func (m *Monitor) Stats() Stats {
 	c := m.client.Load()
 	if c == nil {

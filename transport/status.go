@@ -11,29 +11,25 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
-// This file makes every gRPC status that a caller can have from this package. Unavailable and
-// ResourceExhausted mean that the call wasn't executed, and never will be.
+// errDefaultTimeout is the cancellation cause of a call that exceeded the default timeout.
+var errDefaultTimeout = errors.New("understudy: default timeout expired")
 
-// errGaveUp is the cause with which the context of a call ends by WithGiveUp.
-var errDefaultTimeout = errors.New("understudy: gave up")
-
-// abortedError is the cause with which the context of a streaming call ends that this side can't go
-// on with.
+// abortedError is the cancellation cause of a streaming call that failed locally.
 type abortedError struct{ error }
 
-// errGoesOn is how an attempt on the session's stream has ended to stats handlers, when another
-// follows.
-var errRetriedAsRPC = status.Error(codes.Unavailable, "understudy: an RPC goes on with the call")
+// errRetriedAsRPC is reported to stats handlers when a multiplexed attempt falls back to an RPC.
+var errRetriedAsRPC = status.Error(codes.Unavailable, "understudy: multiplexed call is retried as an RPC")
 
-// errUnheard ends a group's call in a session that is over: it opens another one.
+// errSessionExpired fails a nested call that was not executed, so that its group opens a new
+// session.
 var errSessionExpired = status.Error(codes.Unavailable,
-	"understudy: the called group has forgotten the session of this one")
+	"understudy: nested call: session expired at the called group")
 
 func statusClosing() error {
 	return status.Error(codes.Canceled, "grpc: the client connection is closing")
 }
 
-// statusMisused is for what a program must change.
+// statusMisused reports a programming or configuration error.
 func statusMisused(err error) error {
 	return status.Error(codes.FailedPrecondition, err.Error())
 }
@@ -42,33 +38,33 @@ func statusRejected(reason error) error {
 	if e := new(client.Error); errors.As(reason, &e) {
 		reason = status.Error(codeOf[e.Kind], e.Error())
 	}
-	return status.Errorf(status.Code(reason), "understudy: every replica refuses this client; nothing was sent (%v)",
+	return status.Errorf(status.Code(reason), "understudy: every replica rejects this client; nothing was sent (%v)",
 		status.Convert(reason).Message())
 }
 
 func statusNoTurn(method string) error {
 	return status.Errorf(codes.FailedPrecondition,
-		"understudy: %s is called without the context of a handler's turn: every replica would make the call, see "+
-			"transport.FromTurns", method)
+		"understudy: call %s: every replica would make this call; pass the handler's context, as required by "+
+			"transport.WithHandlerCallsOnly", method)
 }
 
 func statusExited(method string) error {
-	return status.Errorf(codes.Internal, "understudy: an interceptor has exited its goroutine in %s", method)
+	return status.Errorf(codes.Internal, "understudy: an interceptor called runtime.Goexit in %s", method)
 }
 
 func statusStreamInTurn(method string) error {
 	return status.Errorf(codes.FailedPrecondition,
-		"understudy: %s is a streaming method: handlers of a replicated service can't call such", method)
+		"understudy: call %s: a replicated handler cannot call a streaming method", method)
 }
 
 func statusCallCycle(method string) error {
-	return status.Errorf(codes.FailedPrecondition, "understudy: %s is of a group that waits for this call itself",
+	return status.Errorf(codes.FailedPrecondition, "understudy: call %s: nested calls form a cycle or are too deep",
 		method)
 }
 
 func statusCodec(method string) error {
 	return status.Errorf(codes.Unimplemented,
-		"understudy: %s is called with a codec of its own; replicated calls use protobuf", method)
+		"understudy: call %s: custom codecs are not supported; use protobuf", method)
 }
 
 func statusMarshal(err error) error {
@@ -81,21 +77,21 @@ func statusUnmarshal(err error) error {
 
 func statusMethod(method string) error {
 	return status.Errorf(codes.Unimplemented,
-		"understudy: %.100q is no method's name: it isn't UTF-8, or has more than %d bytes", method, wire.MaxMethod)
+		"understudy: invalid method name %.100q: not UTF-8, or longer than %d bytes", method, wire.MaxMethod)
 }
 
 func statusTooLarge(size, limit int) error {
-	return status.Errorf(codes.ResourceExhausted, "understudy: the request has %d bytes; at most %d are sent", size,
+	return status.Errorf(codes.ResourceExhausted, "understudy: the request has %d bytes; the send limit is %d", size,
 		limit)
 }
 
 func statusReplyTooLarge(size, limit int) error {
 	return status.Errorf(codes.ResourceExhausted,
-		"understudy: the call was executed, and its reply has %d bytes; at most %d are received", size, limit)
+		"understudy: the call was executed, but its reply has %d bytes; the receive limit is %d", size, limit)
 }
 
-// statusEnded is the end of a call by its own context, or by WithGiveUp. why says what it waited
-// for.
+// statusCanceled returns the status of a call that was ended by its context or the default timeout.
+// reason describes what the call was waiting for.
 func statusCanceled(ctx context.Context, sent bool, reason string) error {
 	if aborted := new(abortedError); errors.As(context.Cause(ctx), &aborted) {
 		return aborted.error
@@ -105,14 +101,14 @@ func statusCanceled(ctx context.Context, sent bool, reason string) error {
 		outcome = "the outcome is unknown"
 	}
 	if errors.Is(context.Cause(ctx), errDefaultTimeout) {
-		return status.Errorf(codes.Unknown, "understudy: gave up on a call without a deadline; %s (%s)", outcome, reason)
+		return status.Errorf(codes.Unknown, "understudy: call without a deadline timed out; %s (%s)", outcome, reason)
 	}
 	err := ctx.Err()
 	return status.Errorf(status.FromContextError(err).Code(), "understudy: %v; %s (%s)", err, outcome, reason)
 }
 
-// statusForeign is for an error that doesn't come from a replica's middleware. ResourceExhausted
-// would say that the call wasn't executed, which nobody knows.
+// statusExternal converts an error that did not come from a replica's middleware. It replaces
+// ResourceExhausted, which would wrongly promise that the call was not executed.
 func statusExternal(err error) error {
 	if s := status.Convert(err); s.Code() == codes.ResourceExhausted {
 		return status.Errorf(codes.Internal, "understudy: the outcome is unknown: %v: %s", s.Code(), s.Message())
@@ -120,7 +116,8 @@ func statusExternal(err error) error {
 	return err
 }
 
-// codeOf says how a call ends that the source has ended.
+// codeOf maps error kinds to status codes. For a unary call, Unavailable and ResourceExhausted
+// promise that it was not executed and never will be.
 var codeOf = map[client.Kind]codes.Code{
 	client.Down:              codes.Unavailable,
 	client.TooLarge:          codes.ResourceExhausted,
@@ -132,7 +129,7 @@ var codeOf = map[client.Kind]codes.Code{
 	client.ProtocolViolation: codes.Internal,
 }
 
-// statusOf turns what the source says into a status.
+// statusOf converts a client.Error to a gRPC status.
 func statusOf(ctx context.Context, e *client.Error) error {
 	switch e.Kind {
 	case client.SessionExpired:

@@ -12,24 +12,22 @@ import (
 	"github.com/understudy-rpc/understudy/internal/locator"
 )
 
-// stores are the groups' stores as dialled from targets. The ClientConns of one process that name
-// the same target share one, with one connection and one watch: else each change of a group costs
-// the store a message, and the process a wake-up of many goroutines, for each of them, just when a
-// failover needs both.
+// stores is a pool of etcd clients. ClientConns with the same target share one connection and one
+// watch. Otherwise a failover would cost an etcd message and several wake-ups per ClientConn.
 type stores struct {
 	dial func(locator.Target, locator.Credentials) (election.Election, io.Closer, error) // must not block
 
-	mu   sync.Mutex // guards open, and the users of each
+	mu   sync.Mutex // guards open and store.users
 	open map[storeKey]*store
 }
 
-// etcds is shared by the process; it is empty while no ClientConn is connected.
+// etcds is the process-wide pool. It is empty while no ClientConn is connected.
 var etcds = stores{dial: dialEtcd, open: map[storeKey]*store{}}
 
-// dialEtcd is the default of WithStore.
+// dialEtcd connects to the target's etcd endpoints.
 func dialEtcd(t locator.Target, creds locator.Credentials) (election.Election, io.Closer, error) {
 	if len(t.Endpoints) == 0 {
-		return nil, nil, errors.New("transport: the target names no endpoint of etcd")
+		return nil, nil, errors.New("transport: the target has no etcd endpoints; add them or use WithElection")
 	}
 	client, err := election.DialAs(t.Endpoints, creds.TLS, creds.Username, creds.Password)
 	if err != nil {
@@ -38,33 +36,32 @@ func dialEtcd(t locator.Target, creds locator.Credentials) (election.Election, i
 	return election.NewEtcd(client, t.Group), client, nil
 }
 
-// storeKey tells stores apart.
 type storeKey struct {
 	target string
 	creds  locator.Credentials
 }
 
 type store struct {
-	election.Election // but for Watch
+	election.Election // Watch is overridden
 	pool              *stores
 	key               storeKey
 	client            io.Closer
-	redials           redials // of its users
+	redials           redials // shared by the store's users
 	users             int     // guarded by stores.mu
 
-	mu       sync.Mutex // guards what follows
+	mu       sync.Mutex // guards the fields below
 	watchers map[chan election.State]struct{}
 	shared   *sharedWatch // nil without a watcher
 }
 
-// watching is the one watch of a store.
+// sharedWatch is the underlying watch that feeds all watchers of a store.
 type sharedWatch struct {
 	cancel context.CancelFunc
-	ended  chan struct{} // closed when it has
+	ended  chan struct{} // closed when the watch has stopped
 	newest election.State
 }
 
-// elect makes one more use of the store that a target names; it is the default of WithStore.
+// acquire returns the store for a target, dialing it if necessary, and a Closer that releases it.
 func (all *stores) acquire(t locator.Target, creds locator.Credentials) (election.Election, io.Closer, error) {
 	key := storeKey{strings.Join(t.Endpoints, ",") + "/" + t.Group, creds}
 	all.mu.Lock()
@@ -87,12 +84,12 @@ type closer func() error
 // Close implements io.Closer.
 func (c closer) Close() error { return c() }
 
-// problematic is an election that can say why it doesn't answer.
+// diagnoser is an Election that can report why it is unreachable.
 type diagnoser interface {
 	Problem(context.Context) error
 }
 
-// Problem is the election's own.
+// Problem implements diagnoser by forwarding to the underlying Election.
 func (s *store) Problem(ctx context.Context) error {
 	if p, ok := s.Election.(diagnoser); ok {
 		return p.Problem(ctx)
@@ -100,7 +97,7 @@ func (s *store) Problem(ctx context.Context) error {
 	return nil
 }
 
-// leave ends one use of the store, and the store with the last one.
+// release drops one reference, and closes the client with the last one.
 func (s *store) release() error {
 	s.pool.mu.Lock()
 	s.users--
@@ -115,10 +112,9 @@ func (s *store) release() error {
 	return s.client.Close()
 }
 
-// Watch is election.Election's, from the one watch that all watchers share: the first begins it,
-// the last ends it. A later one's first State is what the others were sent last: it says what was
-// before the call, as any State may, and comes while the store is away, too. Whatever has changed
-// since is on its way.
+// Watch implements election.Election. The first watcher starts the shared watch and the last one
+// stops it. A later watcher first receives the cached State, even if etcd is unreachable. That
+// State may be outdated, as any may be; newer ones follow.
 func (s *store) Watch(ctx context.Context) <-chan election.State {
 	out := make(chan election.State, 1)
 	s.mu.Lock()
@@ -133,7 +129,7 @@ func (s *store) Watch(ctx context.Context) <-chan election.State {
 	return out
 }
 
-// watch begins the one watch. What it brings is told to nobody before the caller has noted it.
+// watch starts the shared watch. The caller holds mu until it has stored the result in s.shared.
 func (s *store) watch() *sharedWatch {
 	ctx, cancel := context.WithCancel(context.Background())
 	w := &sharedWatch{cancel: cancel, ended: make(chan struct{})}
@@ -146,11 +142,11 @@ func (s *store) watch() *sharedWatch {
 	return w
 }
 
-// tell replaces what a watcher hasn't received yet.
+// broadcast sends view to every watcher, replacing any State that it has not received yet.
 func (s *store) broadcast(w *sharedWatch, view election.State) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.shared != w { // another one has begun since
+	if s.shared != w { // w was stopped
 		return
 	}
 	w.newest = view
@@ -163,8 +159,8 @@ func (s *store) broadcast(w *sharedWatch, view election.State) {
 	}
 }
 
-// unwatch returns when nothing of the watch is left, if it was the last one's: the store may be
-// closed then.
+// unwatch removes a watcher. The last watcher's channel is closed only after the shared watch has
+// stopped, so that the client can then be closed.
 func (s *store) unwatch(out chan election.State) {
 	s.mu.Lock()
 	delete(s.watchers, out)
@@ -181,7 +177,7 @@ func (s *store) unwatch(out chan election.State) {
 	close(out)
 }
 
-// owned is a watcher's own copy.
+// cloneState returns a copy that a watcher may modify.
 func cloneState(s election.State) election.State {
 	s.InSync, s.Replicas = slices.Clone(s.InSync), slices.Clone(s.Replicas)
 	return s

@@ -13,7 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/locator"
 )
 
-// dialled is what stores dial in tests: how often, and how often it was closed.
+// dialCounter counts the store clients that were opened and closed.
 type dialCounter struct{ opened, closed atomic.Int32 }
 
 func (d *dialCounter) stores(below func() election.Election) *stores {
@@ -25,7 +25,7 @@ func (d *dialCounter) stores(below func() election.Election) *stores {
 	}}
 }
 
-// TestStoresAreShared: by those who name the same target, until the last one has left.
+// Users with the same target and credentials share a client until the last one releases it.
 func TestStoresAreShared(t *testing.T) {
 	t.Parallel()
 	d := &dialCounter{}
@@ -46,27 +46,27 @@ func TestStoresAreShared(t *testing.T) {
 		leave = append(leave, c)
 	}
 	for i, want := range []struct{ opened, closed int32 }{{3, 0}, {3, 1}, {3, 2}, {3, 3}} {
-		for range 2 { // the second time it is nothing
+		for range 2 { // Close is idempotent
 			if err := leave[i].Close(); err != nil {
 				t.Fatal(err)
 			}
 		}
 		if opened, closed := d.opened.Load(), d.closed.Load(); opened != want.opened || closed != want.closed {
-			t.Errorf("after %d have left: opened %d, closed %d", i+1, opened, closed)
+			t.Errorf("after %d releases: opened %d, closed %d; want %+v", i+1, opened, closed, want)
 		}
 	}
-	_, other, _ := all.acquire(targets[0], locator.Credentials{Username: "somebody", Password: "else"})
+	_, other, _ := all.acquire(targets[0], locator.Credentials{Username: "other", Password: "else"})
 	defer func() { _ = other.Close() }()
 	if d.opened.Load() != 4 || len(all.open) != 1 {
-		t.Errorf("somebody else: opened %d", d.opened.Load())
+		t.Errorf("with other credentials: opened %d, want 4", d.opened.Load())
 	}
 	if _, c, _ := all.acquire(targets[0], locator.Credentials{}); d.opened.Load() != 5 || c.Close() != nil ||
 		len(all.open) != 1 {
-		t.Errorf("used again: opened %d, and %d are left", d.opened.Load(), len(all.open))
+		t.Errorf("after reacquiring: opened %d with %d in the pool, want 5 and 1", d.opened.Load(), len(all.open))
 	}
 }
 
-// watchCounter counts the watches below a store that is shared.
+// watchCounter counts the watches on the underlying Election.
 type watchCounter struct {
 	election.Election
 	began, running atomic.Int32
@@ -89,8 +89,8 @@ func (w *watchCounter) Watch(ctx context.Context) <-chan election.State {
 	return out
 }
 
-// TestWatchersShareOneWatch: the watchers of a store share one watch. Each has its own State, the
-// last one's end is the watch's, and the next one begins anew.
+// Each watcher gets its own copy of the State. The underlying watch stops with the last watcher and
+// restarts with the next.
 func TestWatchersShareOneWatch(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -112,23 +112,24 @@ func TestWatchersShareOneWatch(t *testing.T) {
 			second := e.Watch(ctx)
 			s := <-second
 			if len(s.Replicas) != 1 || below.began.Load() != round+1 {
-				t.Fatalf("round %d: %+v, of %d watches", round, s, below.began.Load())
+				t.Fatalf("round %d: got %+v and %d watches, want one replica and one watch per round",
+					round, s, below.began.Load())
 			}
 			s.Replicas[0].Name = "mine"
 			leaving, leave := context.WithCancel(ctx)
 			if s := <-e.Watch(leaving); s.Replicas[0].Name != "a" {
-				t.Errorf("one watcher's State is another's: %+v", s)
+				t.Errorf("a watcher saw another watcher's modification: %+v", s)
 			}
 			leave()
 			synctest.Wait()
 			if below.running.Load() != 1 {
-				t.Error("the watch ended while others go on")
+				t.Error("the shared watch stopped while it still had watchers")
 			}
 			cancel()
 			_, firstOpen := <-first
 			_, secondOpen := <-second
 			if firstOpen || secondOpen || below.running.Load() != 0 {
-				t.Errorf("after the last watcher's end: %v %v, and %d watches run", firstOpen, secondOpen,
+				t.Errorf("after cancel: channels open = %v, %v with %d watches; want none", firstOpen, secondOpen,
 					below.running.Load())
 			}
 		}
@@ -154,7 +155,7 @@ func TestStoresConcurrently(t *testing.T) {
 				states := e.Watch(ctx)
 				<-states
 				cancel()
-				for range states { // until it has ended
+				for range states { // wait for the watch to stop
 				}
 				_ = c.Close()
 			}
@@ -162,6 +163,7 @@ func TestStoresConcurrently(t *testing.T) {
 	}
 	using.Wait()
 	if d.opened.Load() != d.closed.Load() || len(all.open) != 0 {
-		t.Errorf("opened %d, closed %d, and %d are left", d.opened.Load(), d.closed.Load(), len(all.open))
+		t.Errorf("opened %d, closed %d, %d in the pool; want all closed",
+			d.opened.Load(), d.closed.Load(), len(all.open))
 	}
 }

@@ -18,15 +18,15 @@ import (
 )
 
 const (
-	// linger is how long a frame waits for others, below Stable, unless many of them are there.
+	// linger is how long a frame below level Stable waits for its batch to fill.
 	linger = 3 * time.Millisecond
-	// maxStreamMessage bounds one message of a stream, received or sent: chunks and their runs.
+	// maxStreamMessage bounds a message on the session's stream in either direction, in bytes.
 	maxStreamMessage = 4 << 20
-	// farewell bounds how long closing waits for the primary to have ended the session.
+	// closeTimeout limits each step of closing a connection.
 	closeTimeout = 100 * time.Millisecond
 )
 
-// keep keeps a stream to one replica, made anew whenever it ends, until the link does.
+// maintainStream keeps a stream to one replica, reconnecting with backoff until l.Ctx ends.
 func (c *groupConn) maintainStream(l *client.Link) {
 	backoff := client.Backoff{Base: 10 * time.Millisecond, Max: time.Second}
 	for l.Ctx.Err() == nil {
@@ -37,7 +37,7 @@ func (c *groupConn) maintainStream(l *client.Link) {
 		if welcomed {
 			backoff.Reset()
 		}
-		c.cfg.log.Info("a stream ended", "replica", l.Name, "addr", l.Addr, "err", err)
+		c.cfg.log.Info("session stream ended", "replica", l.Name, "addr", l.Addr, "err", err)
 		timer := time.NewTimer(backoff.Next())
 		select {
 		case <-timer.C:
@@ -47,13 +47,13 @@ func (c *groupConn) maintainStream(l *client.Link) {
 	}
 }
 
-// attach keeps one stream, until it ends. It says whether the replica welcomed it.
+// attach runs one stream until it ends, and reports whether the replica sent a valid Welcome.
 func (c *groupConn) attach(l *client.Link) (welcomed bool, err error) {
 	ctx, cancel := context.WithCancel(l.Ctx)
 	defer cancel()
 	hello := l.Begin(cancel)
 	var sender sync.WaitGroup
-	var refusal pb.RejectReason // the replica's own word for the end, which nothing on the way can say
+	var refusal pb.RejectReason // from the replica's trailer; a bare status could come from a proxy
 	defer func() {
 		cancel()
 		sender.Wait()
@@ -67,7 +67,8 @@ func (c *groupConn) attach(l *client.Link) (welcomed bool, err error) {
 	}()
 
 	to := &route.Choice{Replica: l.Name, Wait: true}
-	stream, err := pb.NewConnectionClient(c.lifecycle.conn).Attach(to.WithParent(ctx), grpc.MaxCallRecvMsgSize(maxStreamMessage),
+	stream, err := pb.NewConnectionClient(c.lifecycle.conn).Attach(to.WithParent(ctx),
+		grpc.MaxCallRecvMsgSize(maxStreamMessage),
 		grpc.MaxCallSendMsgSize(maxStreamMessage), grpc.CallContentSubtype(wire.CodecName))
 	if err != nil {
 		return false, err
@@ -80,11 +81,11 @@ func (c *groupConn) attach(l *client.Link) (welcomed bool, err error) {
 		return msg, err
 	}
 	if err := stream.Send(&pb.AttachRequest{Hello: hello}); err != nil {
-		_, err = receive() // has the reason
+		_, err = receive() // Recv returns the actual status
 		return false, err
 	}
 	hung := time.AfterFunc(client.AckTimeout, l.Reconnect)
-	_, _ = stream.Header() // comes at once; if it doesn't, Recv knows why
+	_, _ = stream.Header() // replicas send it immediately; Recv reports any error
 	hung.Stop()
 	for {
 		msg, err := receive()
@@ -101,8 +102,7 @@ func (c *groupConn) attach(l *client.Link) (welcomed bool, err error) {
 	}
 }
 
-// isRefusal says whether a stream has ended since the client isn't let in, or doesn't go together
-// with the replica.
+// isRejection reports whether a stream failed on authentication, authorization or protocol version.
 func isRejection(err error) bool {
 	e := new(client.Error)
 	code := status.Code(err)
@@ -110,8 +110,8 @@ func isRejection(err error) bool {
 		errors.As(err, &e) && e.Kind == client.ProtocolMismatch
 }
 
-// send is the sender of one stream. It ends with ctx, or when the stream doesn't take anything any
-// more, as the receiver will notice.
+// send is a stream's send loop. It returns when ctx ends or a send fails; the receive loop reports
+// the error.
 func send(ctx context.Context, l *client.Link, stream pb.Connection_AttachClient) {
 	timer := time.NewTimer(linger)
 	defer timer.Stop()
@@ -130,7 +130,7 @@ func send(ctx context.Context, l *client.Link, stream pb.Connection_AttachClient
 				return
 			}
 		} else {
-			runtime.Gosched() // callers that are ready come first: one message takes all their frames
+			runtime.Gosched() // let runnable callers add their frames to this batch
 		}
 		for msgs := l.Take(); len(msgs) > 0; msgs = l.Take() {
 			for i, msg := range msgs {
@@ -144,7 +144,7 @@ func send(ctx context.Context, l *client.Link, stream pb.Connection_AttachClient
 			l.MarkSent()
 		}
 		if l.IsClosing() {
-			_ = stream.CloseSend() // never fails, says its documentation; the receiver sees the end
+			_ = stream.CloseSend() // documented never to fail
 			return
 		}
 	}

@@ -20,52 +20,51 @@ import (
 	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
 
-// streamingCall is a grpc.ClientStream that goes on when the primary dies. Each of its attempts is
-// a gRPC stream of its own; one goroutine makes them, and reads what they bring, as long as the
-// call lasts.
+// streamingCall is a grpc.ClientStream that survives failovers. Each attempt is a separate gRPC
+// stream. One goroutine per call makes the attempts and receives their messages.
 type streamingCall struct {
 	c        *groupConn
-	ctx      context.Context // the caller's, with the limits of the call
+	ctx      context.Context // the caller's context, with the call's timeouts
 	cancel   context.CancelCauseFunc
 	desc     *grpc.StreamDesc
 	conn     *grpc.ClientConn
 	streamer grpc.Streamer
 	opts     []grpc.CallOption // for each attempt
-	finish   []func(error)     // what the caller wants to have called, once
+	finish   []func(error)     // run once when the call ends
 	limits   limits
-	timeout  *time.Timer // nil: the caller has a deadline
+	timeout  *time.Timer // default timeout; nil if it does not apply
 
 	request client.Request
 	call    *client.Stream // nil until the call begins
-	begun   chan struct{}  // closed then, or when it can't
-	failed  error          // why it can't
+	begun   chan struct{}  // closed when the call has begun or failed to begin
+	failed  error          // why the call failed to begin
 
-	closed    bool          // the caller sends no more
-	receiving chan struct{} // has room for who receives, and owns what follows
+	closed    bool          // CloseSend was called
+	receiving chan struct{} // semaphore for the receiving goroutine; guards recvState
 	recvState
 
-	mu      sync.Mutex // guards what follows
-	claimed bool       // or never will
+	mu      sync.Mutex // guards the fields below
+	claimed bool       // see claimStart
 	trailer metadata.MD
 }
 
-// heard is what has come.
+// recvState is the receive side of a streamingCall.
 type recvState struct {
-	served            chan struct{} // closed when the first replica carries the call
-	interceptorHeader metadata.MD   // header metadata of its server's interceptors; constant then
+	served            chan struct{} // closed when a replica first serves the call
+	interceptorHeader metadata.MD   // set by server interceptors; immutable once served is closed
 	headerReady       chan struct{}
-	header            metadata.MD    // that, and the handler's; constant once headed is closed
-	headerDests       []*metadata.MD // of grpc.Header: filled before that
-	next              [][]byte       // a message that came when the header was asked for
-	replied           bool           // the one message of a method that sends one was received
-	finished          chan struct{}  // closed when the call's options have been told how it has ended
+	header            metadata.MD    // interceptorHeader plus the handler's; immutable after headerReady
+	headerDests       []*metadata.MD // from grpc.Header options; filled before headerReady is closed
+	next              [][]byte       // a message that Header read ahead
+	replied           bool           // the only response of a client-streaming method was received
+	finished          chan struct{}  // closed after the finish callbacks have run
 }
 
 func newRecvState() recvState {
 	return recvState{served: make(chan struct{}), headerReady: make(chan struct{}), finished: make(chan struct{})}
 }
 
-// streaming begins a streaming call. A method without a client's stream begins with its message.
+// newStream creates a streaming call. Without client streaming, the call begins only in SendMsg.
 func (c *groupConn) newStream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, streamer grpc.Streamer,
 	opts []grpc.CallOption,
@@ -76,7 +75,7 @@ func (c *groupConn) newStream(
 	s.ctx, s.cancel = context.WithCancelCause(ctx)
 	stop := context.AfterFunc(c.lifecycle.ctx, func() { s.cancel(nil) })
 	s.finish = append(s.finish, func(error) { stop() })
-	if _, ok := ctx.Deadline(); !ok && c.cfg.timeout > 0 { // while no replica carries the call
+	if _, ok := ctx.Deadline(); !ok && c.cfg.timeout > 0 { // runs only while no replica serves the call
 		s.timeout = time.AfterFunc(c.cfg.timeout, func() { s.cancel(errDefaultTimeout) })
 	}
 	s.request = client.Request{Method: method, Level: c.levelOf(opts), ReadOnly: wire.ReadOnly(method),
@@ -99,14 +98,14 @@ func (c *groupConn) newStream(
 	return s, nil
 }
 
-// obey takes the call's options, and its method's.
+// configure applies the call options and the method's service config.
 func (s *streamingCall) configure(opts []grpc.CallOption) error {
 	config := s.conn.GetMethodConfig(s.request.Method)
 	if config.Timeout != nil {
 		var stop context.CancelFunc
 		s.ctx, stop = context.WithTimeout(s.ctx, *config.Timeout)
 		s.finish = append(s.finish, func(error) { stop() })
-		if s.timeout != nil { // it has a deadline after all
+		if s.timeout != nil { // the configured timeout replaces the default
 			s.timeout.Stop()
 			s.timeout = nil
 		}
@@ -122,7 +121,7 @@ func (s *streamingCall) configure(opts []grpc.CallOption) error {
 	return nil
 }
 
-// neverBegins ends a call whose caller gives up before its only message.
+// failBeforeStart ends the call if its only request message has not been sent yet.
 func (s *streamingCall) failBeforeStart(reason error) {
 	if s.claimStart() {
 		s.failed = reason
@@ -131,7 +130,7 @@ func (s *streamingCall) failBeforeStart(reason error) {
 	}
 }
 
-// isFirst says whether nobody has begun the call, nor ended it before that.
+// claimStart returns true to its first caller only, which must then begin or fail the call.
 func (s *streamingCall) claimStart() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -140,7 +139,7 @@ func (s *streamingCall) claimStart() bool {
 	return first
 }
 
-// takeOptions keeps for the call what is no attempt's.
+// takeOptions separates the options that apply to the whole call from those for each attempt.
 func (s *streamingCall) takeOptions(opts []grpc.CallOption) {
 	for _, o := range opts {
 		switch o := o.(type) {
@@ -150,8 +149,8 @@ func (s *streamingCall) takeOptions(opts []grpc.CallOption) {
 			s.finish = append(s.finish, func(error) { *o.TrailerAddr = s.trailer })
 		case grpc.OnFinishCallOption:
 			s.finish = append(s.finish, o.OnFinish)
-		case grpc.MaxSendMsgSizeCallOption: // SendMsg obeys it
-		case grpc.MaxRecvMsgSizeCallOption: // RecvMsg obeys it where our header would count
+		case grpc.MaxSendMsgSizeCallOption: // enforced by SendMsg
+		case grpc.MaxRecvMsgSizeCallOption: // allow for the protocol header; RecvMsg enforces the exact limit
 			s.opts = append(s.opts, grpc.MaxCallRecvMsgSize(max(o.MaxRecvMsgSize, maxSizeWithHeader)))
 		default:
 			s.opts = append(s.opts, o)
@@ -159,7 +158,7 @@ func (s *streamingCall) takeOptions(opts []grpc.CallOption) {
 	}
 }
 
-// begin begins the call, with its message if the method has one only.
+// begin starts the call. message is the only request of a method without client streaming.
 func (s *streamingCall) begin(message []byte) error {
 	s.request.Message = message
 	call, err := s.c.client.Stream(s.ctx, &s.request)
@@ -176,10 +175,10 @@ func (s *streamingCall) begin(message []byte) error {
 	return nil
 }
 
-// run carries the call, and tells the caller's options how it has ended: that may close the
-// ClientConn, which waits for what is over by then.
+// run drives the call to its end. It calls done before the finish callbacks, because they may close
+// the ClientConn, which waits for done.
 func (s *streamingCall) run(done func()) {
-	err := statusExited(s.request.Method) // unless it returns
+	err := statusExited(s.request.Method) // if an interceptor calls runtime.Goexit
 	defer func() {
 		done()
 		s.end(err)
@@ -187,8 +186,8 @@ func (s *streamingCall) run(done func()) {
 	err = s.call.Run(s)
 }
 
-// statusOf is what the caller is told of the end. Which messages have come says what was executed,
-// so that a code needn't: gRPC's own, and an interceptor's, stay as they are.
+// statusOf converts the call's error to a status. Errors from gRPC and interceptors are unchanged,
+// because a stream's status code makes no promise about execution.
 func (s *streamingCall) statusOf(err error) error {
 	if e, ok := err.(*client.Error); ok && e.Kind == client.External {
 		return e.Cause
@@ -196,7 +195,7 @@ func (s *streamingCall) statusOf(err error) error {
 	return s.c.statusOf(s.ctx, err)
 }
 
-// ends is called once.
+// end runs the finish callbacks and releases the context. It must be called once.
 func (s *streamingCall) end(err error) {
 	if s.timeout != nil {
 		s.timeout.Stop()
@@ -211,22 +210,20 @@ func (s *streamingCall) end(err error) {
 	s.cancel(nil)
 }
 
-// Invoke implements source.Attempt: it carries the call until the stream breaks off, or the call
-// ends.
+// Invoke implements client.Attempt. It runs one gRPC stream until it breaks or the call ends.
 func (s *streamingCall) Invoke(ctx context.Context, replica string, h wire.Header) client.AttemptResult {
 	to := &route.Choice{Replica: replica}
 	config := s.conn.GetMethodConfig(s.request.Method)
 	h.BodyFollows = limitsOf(nil, config.MaxReqSize, config.MaxRespSize).tooSmallForHeader()
 	ctx = metadata.AppendToOutgoingContext(to.WithParent(ctx), wire.HeaderKey, h.MetadataValue())
-	// as one in which both send any number of messages, since gRPC counts them, and credits are
-	// sent, too
+	// Always open a bidirectional stream, or gRPC would reject the extra control messages.
 	both := &grpc.StreamDesc{StreamName: s.desc.StreamName, ClientStreams: true, ServerStreams: true}
 	stream, err := s.streamer(ctx, both, s.conn, s.request.Method, s.opts...)
 	if err != nil {
 		return client.AttemptResult{Err: err, Failure: failureOf(err), Sent: to.Picked()}
 	}
 	s.call.SetCarrier(&carrier{call: s, stream: stream, separateBody: h.BodyFollows})
-	if header, err := stream.Header(); err == nil && header != nil { // it comes at once, if the stream is served
+	if header, err := stream.Header(); err == nil && header != nil { // a serving replica sends it immediately
 		select {
 		case <-s.served:
 		default:
@@ -238,14 +235,14 @@ func (s *streamingCall) Invoke(ctx context.Context, replica string, h wire.Heade
 			defer s.timeout.Reset(s.c.cfg.timeout)
 		}
 	}
-	raw := wire.Raw{Header: &wire.Header{StreamFields: new(wire.StreamFields)}} // of one message after the other
+	raw := wire.Raw{Header: &wire.Header{StreamFields: new(wire.StreamFields)}} // reused for every message
 	for err == nil {
 		err = s.receive(stream, replica, &raw)
 	}
 	return s.attemptResult(stream, err, to)
 }
 
-// receive takes one message of an attempt.
+// receive reads and processes one message of an attempt.
 func (s *streamingCall) receive(stream grpc.ClientStream, replica string, raw *wire.Raw) error {
 	h := raw.Header
 	raw.Init(nil)
@@ -253,7 +250,7 @@ func (s *streamingCall) receive(stream grpc.ClientStream, replica string, raw *w
 	if err := stream.RecvMsg(raw); err != nil {
 		return err
 	}
-	if !raw.HasHeader || raw.Malformed != nil || h.SourceEpoch == 0 { // or it is ours, sent back
+	if !raw.HasHeader || raw.Malformed != nil || h.SourceEpoch == 0 { // epoch 0 is a request header echoed back
 		return errNoHeader
 	}
 	if h.BodyFollows {
@@ -270,16 +267,16 @@ func (s *streamingCall) receive(stream grpc.ClientStream, replica string, raw *w
 }
 
 var (
-	errNoHeader         = errors.New("a message without a header that can be read: is the service served by a replica?")
-	errAttemptAbandoned = errors.New("the stream can't carry the call any more")
+	errNoHeader         = errors.New("stream message has no valid header")
+	errAttemptAbandoned = errors.New("the attempt was abandoned")
 )
 
-// arrival is how an attempt has ended. That the call has is in the trailer.
+// attemptResult describes how an attempt ended. If the call has ended too, the trailer shows that.
 func (s *streamingCall) attemptResult(stream grpc.ClientStream, err error, to *route.Choice) client.AttemptResult {
 	a := client.AttemptResult{Err: err, Sent: to.Picked()}
 	switch {
 	case errors.Is(err, errAttemptAbandoned):
-		a.Failure = client.FailureCanceled // by this source
+		a.Failure = client.FailureCanceled // by this client
 		return a
 	case errors.Is(err, errNoHeader):
 		a.Err, a.HeaderErr = nil, err
@@ -304,21 +301,21 @@ func (s *streamingCall) attemptResult(stream grpc.ClientStream, err error, to *r
 	return a
 }
 
-// carrier is an attempt's gRPC stream, for what the caller sends.
+// carrier is the send side of an attempt's gRPC stream.
 type carrier struct {
 	call         *streamingCall
 	stream       grpc.ClientStream
-	separateBody bool // the service config leaves messages no room for a header
+	separateBody bool // the configured size limits are too small for header and body together
 }
 
-// Send implements source.Carrier.
+// Send implements client.Carrier.
 func (c *carrier) Send(h *wire.Header, message []byte) error {
 	err := c.send(h, message)
-	if err == nil || errors.Is(err, io.EOF) { // what ails the stream is told to who receives
+	if err == nil || errors.Is(err, io.EOF) { // after io.EOF, the receive loop gets the status
 		return err
 	}
 	if f := failureOf(err); f != client.FailureUnavailable && f != client.FailureCanceled {
-		_ = c.call.abort(err) // gRPC, or an interceptor after ours, won't send it on any other stream
+		_ = c.call.abort(err) // gRPC or an inner interceptor would reject a retry too
 	}
 	return err
 }
@@ -346,15 +343,15 @@ func (c *carrier) send(h *wire.Header, message []byte) error {
 // Context implements grpc.ClientStream.
 func (s *streamingCall) Context() context.Context { return s.ctx }
 
-// SendMsg implements grpc.ClientStream. It returns io.EOF when the call has ended, and RecvMsg says
-// how.
+// SendMsg implements grpc.ClientStream. After the call ends it returns io.EOF, and RecvMsg returns
+// the status.
 func (s *streamingCall) SendMsg(v any) error {
 	if s.ctx.Err() != nil && s.desc.ClientStreams {
 		return io.EOF
 	}
 	m := messageOf(v)
-	if m == nil && v != nil { // nil is an empty one, as to gRPC
-		return s.abort(statusMarshal(errors.New("it is no protobuf message")))
+	if m == nil && v != nil { // as in gRPC, nil is an empty message
+		return s.abort(statusMarshal(errors.New("not a protobuf message")))
 	}
 	message, err := proto.Marshal(m)
 	switch {
@@ -382,7 +379,7 @@ func (s *streamingCall) SendMsg(v any) error {
 	return nil
 }
 
-// aborts ends the call with an error that is made here, as gRPC does.
+// abort ends the call with a local error, as gRPC does, and returns that error.
 func (s *streamingCall) abort(err error) error {
 	s.cancel(&abortedError{err})
 	return err
@@ -399,8 +396,8 @@ func (s *streamingCall) CloseSend() error {
 	return nil
 }
 
-// Header implements grpc.ClientStream: it waits for what the handler sends first, though somebody
-// else may receive that. How the call has ended RecvMsg says.
+// Header implements grpc.ClientStream. It waits for the handler's first output, which a concurrent
+// RecvMsg may read. Errors are left for RecvMsg to return.
 func (s *streamingCall) Header() (metadata.MD, error) {
 	select {
 	case <-s.headerReady:
@@ -440,11 +437,11 @@ func (s *streamingCall) RecvMsg(v any) error {
 	}
 	if len(message) > s.limits.receive {
 		return s.abort(status.Errorf(codes.ResourceExhausted,
-			"understudy: a message has %d bytes; at most %d are received", len(message), s.limits.receive))
+			"understudy: a message has %d bytes; the receive limit is %d", len(message), s.limits.receive))
 	}
 	m := messageOf(v)
 	if m == nil {
-		return s.abort(statusUnmarshal(errors.New("there is no protobuf message to put it into")))
+		return s.abort(statusUnmarshal(errors.New("the destination is not a protobuf message")))
 	}
 	if err := proto.Unmarshal(message, m); err != nil {
 		return s.abort(statusUnmarshal(err))
@@ -452,8 +449,8 @@ func (s *streamingCall) RecvMsg(v any) error {
 	return nil
 }
 
-// receiveMessage receives one message. Of a method that sends one, its caller never asks for the
-// end.
+// receiveMessage returns the next message. For a method with a single response it also waits for
+// the status, because the caller does not call RecvMsg again.
 func (s *streamingCall) receiveMessage() (message []byte, err error) {
 	s.receiving <- struct{}{}
 	defer func() { <-s.receiving }()
@@ -482,7 +479,7 @@ func (s *streamingCall) receiveMessage() (message []byte, err error) {
 	}
 }
 
-// nextMessage returns io.EOF when the handler has returned nil. In receiving.
+// nextMessage returns the next message, or io.EOF after success. The caller holds s.receiving.
 func (s *streamingCall) nextMessage() ([]byte, error) {
 	if len(s.next) > 0 {
 		message := s.next[0]
@@ -496,11 +493,11 @@ func (s *streamingCall) nextMessage() ([]byte, error) {
 	}
 }
 
-// hears takes what the handler has said next: a message, or its header metadata. In receiving.
+// recvOutput reads the next message or header metadata. The caller holds s.receiving.
 func (s *streamingCall) recvOutput() (message []byte, isMessage bool, err error) {
 	part, message, err := s.awaitOutput()
 	isHeader := err == nil && part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER
-	if !s.hasHeader() { // else it is another one, of a read-only call that has begun anew
+	if !s.hasHeader() { // ignore the repeated header of a restarted read-only call
 		select {
 		case <-s.served:
 			s.header = s.interceptorHeader
@@ -516,7 +513,7 @@ func (s *streamingCall) recvOutput() (message []byte, isMessage bool, err error)
 		}
 		close(s.headerReady)
 		if err != nil && isHeader {
-			return nil, false, status.Errorf(codes.Internal, "understudy: the header metadata can't be read: %v", err)
+			return nil, false, status.Errorf(codes.Internal, "understudy: decode header metadata: %v", err)
 		}
 	}
 	if err != nil {
@@ -525,7 +522,7 @@ func (s *streamingCall) recvOutput() (message []byte, isMessage bool, err error)
 	return message, err == nil && !isHeader, err
 }
 
-// receives is Receive of the call, once that has begun.
+// awaitOutput waits for the call to begin and returns its next output.
 func (s *streamingCall) awaitOutput() (part pb.StreamMessageType, message []byte, err error) {
 	select {
 	case <-s.begun:

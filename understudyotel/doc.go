@@ -1,12 +1,12 @@
-// Package understudyotel reports replicas and clients to OpenTelemetry. It is a module of its own,
-// so that who doesn't want it doesn't link it.
+// Package understudyotel exports metrics and failover traces to OpenTelemetry. It is a separate
+// module, so the library itself does not depend on OpenTelemetry.
 //
 //	observer, err := understudyotel.New(meters, tracers)
-//	r, err := replica.Join(ctx, target, kind, replica.OnFailover(observer.Failover))
+//	r, err := replica.New(ctx, target, kind, replica.WithFailoverHook(observer.Failover))
 //	err = observer.Replica(r)
 //
-//	err = observer.Client("greeter", monitor) // which transport.WithMonitor has given to a ClientConn
+//	err = observer.Client("greeter", monitor) // the monitor passed to transport.WithMonitor
 //
-// What replicas and clients count is read when somebody collects it: a call costs nothing more.
-// docs/production.md has a table of the metrics, alerts, and a dashboard.
+// Values are read at collection time, so they add no cost to a call. docs/reference/metrics.md
+// lists the metrics, and docs/monitoring has alerts and a dashboard.
 package understudyotel

@@ -9,10 +9,9 @@ import (
 	"github.com/understudy-rpc/understudy/understudyotel"
 )
 
-// TestDocs: the tables of docs/production.md have each metric that there is, and no other.
 func TestDocsListAllMetrics(t *testing.T) {
 	t.Parallel()
-	text, err := os.ReadFile("../docs/production.md")
+	text, err := os.ReadFile("../docs/reference/metrics.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -23,13 +22,13 @@ func TestDocsListAllMetrics(t *testing.T) {
 		for _, metric := range metrics.FindAllStringSubmatch(row[1], -1) {
 			i := slices.Index(names, metric[1])
 			if i < 0 {
-				t.Errorf("docs/production.md has %s, and there is no such metric", metric[1])
+				t.Errorf("docs/reference/metrics.md lists unknown metric %s", metric[1])
 				continue
 			}
 			names = slices.Delete(names, i, i+1)
 		}
 	}
 	if len(names) > 0 {
-		t.Errorf("docs/production.md doesn't have %v", names)
+		t.Errorf("docs/reference/metrics.md does not list %v", names)
 	}
 }

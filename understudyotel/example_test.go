@@ -13,8 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/understudyotel"
 )
 
-// A replica that is reported, and somebody who collects. (The election is in memory; with etcd,
-// replica.Store goes.)
+// This example collects a replica's metrics. To use etcd, omit replica.WithElection.
 func Example() {
 	ctx, reader := context.Background(), metric.NewManualReader()
 	observer, err := understudyotel.New(metric.NewMeterProvider(metric.WithReader(reader)), noop.NewTracerProvider())

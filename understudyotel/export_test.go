@@ -1,6 +1,6 @@
 package understudyotel
 
-// Names are those of all metrics.
+// Names returns the names of all metrics.
 func Names() []string {
 	names := []string{failoverDuration}
 	for _, r := range replicaMetrics {

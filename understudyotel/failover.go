@@ -11,9 +11,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// Failover reports a takeover: it is what replica.OnFailover takes. A takeover is a trace of its
-// own, whose spans are its phases: election, from the suspicion on, and takeover, until calls are
-// executed again.
+// Failover records a takeover; pass it to replica.WithFailoverHook. It emits a new trace with two
+// child spans: election, from the failure's detection, and takeover, until calls are served again.
 func (o *Observer) Failover(f replica.Failover) {
 	attrs := []attribute.KeyValue{Group.String(f.Group), Name.String(f.To)}
 	ctx, root := o.tracer.Start(context.Background(), "failover", trace.WithNewRoot(),
@@ -30,6 +29,6 @@ func (o *Observer) Failover(f replica.Failover) {
 	phase("takeover", f.ElectedAt, f.ServingAt,
 		attribute.Int("understudy.failover.peers_answered", f.PeersAnswered),
 		attribute.Int("understudy.failover.sessions_awaited", f.SessionsAwaited),
-		attribute.Int("understudy.failover.sessions_given_up", f.SessionsTimedOut))
+		attribute.Int("understudy.failover.sessions_timed_out", f.SessionsTimedOut))
 	root.End(trace.WithTimestamp(f.ServingAt))
 }

@@ -11,21 +11,21 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// kind is how a number may change, and so what may be done with it.
+// kind selects the OpenTelemetry instrument for a metric.
 type kind int
 
 const (
-	counter       kind = iota // since the process began
-	upDownCounter             // it goes up and down, and may be added to others'
-	gauge                     // it goes up and down, and a sum of it says nothing
-	durationGauge             // a time.Duration, which is shown in seconds, and stands
+	counter       kind = iota // total since the process started
+	upDownCounter             // can be summed across processes
+	gauge                     // cannot be summed
+	durationGauge             // a time.Duration, exported in seconds
 )
 
-// reading is one number of a T, and the instrument that shows it.
+// metricDef defines a metric and how to read its value from a T.
 type metricDef[T any] struct {
 	name string
 	kind kind
-	unit string // in UCUM's notation
+	unit string // in UCUM notation
 	help string
 	read func(T, func(n int64, more ...attribute.KeyValue))
 }
@@ -34,36 +34,38 @@ func scalar[T any](read func(T) int64) func(T, func(int64, ...attribute.KeyValue
 	return func(v T, emit func(int64, ...attribute.KeyValue)) { emit(read(v)) }
 }
 
-var roles = []replica.Role{replica.RoleJoining, replica.RoleBackup, replica.RoleTakingOver, replica.RolePrimary, replica.RoleStopped}
+var roles = []replica.Role{
+	replica.RoleJoining, replica.RoleBackup, replica.RoleTakingOver, replica.RolePrimary, replica.RoleStopped,
+}
 
 var replicaMetrics = []metricDef[replica.Status]{
-	{"understudy.replica.status", upDownCounter, "", "1 for the role that the replica has, and 0 for the others.",
+	{"understudy.replica.role", upDownCounter, "", "1 for the replica's current role, 0 for the others.",
 		func(s replica.Status, emit func(int64, ...attribute.KeyValue)) {
 			for _, r := range roles {
 				emit(boolToInt(s.Role == r), Role.String(string(r)))
 			}
 		}},
-	{"understudy.replica.ready", upDownCounter, "", "1 while the replica is ready: another one may be restarted.",
+	{"understudy.replica.ready", upDownCounter, "", "1 if the replica is ready, 0 otherwise.",
 		scalar(func(s replica.Status) int64 { return boolToInt(s.NotReadyReason == "") })},
-	{"understudy.replica.epoch", gauge, "", "The epoch that the replica has acknowledged: it grows with each primary.",
+	{"understudy.replica.epoch", gauge, "", "Highest acknowledged epoch. It increases with each new primary.",
 		scalar(func(s replica.Status) int64 { return int64(s.Epoch) })},
-	{"understudy.replica.in_sync", gauge, "{replica}", "How many replicas are in-sync, as this one knows.",
+	{"understudy.replica.in_sync", gauge, "{replica}", "Number of in-sync replicas known to this replica.",
 		scalar(func(s replica.Status) int64 { return int64(len(s.InSync)) })},
-	{"understudy.replica.executed", gauge, "{turn}", "Every turn of the group's order up to this one is in the state.",
+	{"understudy.replica.order.executed", gauge, "{turn}", "Order number of the last executed entry.",
 		scalar(func(s replica.Status) int64 { return int64(s.Executed) })},
-	{"understudy.replica.stable", gauge, "{turn}", "Every in-sync replica holds the group's order up to this turn.",
+	{"understudy.replica.order.stable", gauge, "{turn}", "Last order number held by all in-sync replicas.",
 		scalar(func(s replica.Status) int64 { return int64(s.Stable) })},
-	{"understudy.replica.lag", durationGauge, "s", "How far the replica is behind what it holds of the group's order.",
+	{"understudy.replica.lag", durationGauge, "s", "Time span of the entries received but not yet executed.",
 		scalar(func(s replica.Status) int64 { return int64(s.Lag) })},
-	{"understudy.replica.sessions", gauge, "{session}", "Clients' connections that the group knows.",
+	{"understudy.replica.sessions", gauge, "{session}", "Number of open client sessions.",
 		scalar(func(s replica.Status) int64 { return int64(s.Sessions) })},
-	{"understudy.replica.detached", upDownCounter, "{session}", "Sessions that a backup can't hear, at the primary.",
+	{"understudy.replica.sessions.detached", upDownCounter, "{session}", "Missing client-backup connections.",
 		scalar(func(s replica.Status) int64 { return int64(s.Detached) })},
-	{"understudy.replica.suspicion", upDownCounter, "", "1 while the store isn't believed, and calls wait.",
+	{"understudy.replica.store.stale", upDownCounter, "", "1 while calls wait because etcd's data is stale.",
 		scalar(func(s replica.Status) int64 { return boolToInt(s.StoreError != "") })},
-	{"understudy.replica.join_failure", upDownCounter, "", "1 while the last attempt to join the group has failed.",
+	{"understudy.replica.join_failure", upDownCounter, "", "1 if the last attempt to join the group failed.",
 		scalar(func(s replica.Status) int64 { return boolToInt(s.JoinFailure != "") })},
-	{"understudy.replica.memory.usage", upDownCounter, "By", "What the replica keeps in memory for its group.",
+	{"understudy.replica.memory.usage", upDownCounter, "By", "Memory used for replication.",
 		func(s replica.Status, emit func(int64, ...attribute.KeyValue)) {
 			m := s.Memory
 			emit(int64(m.Waiting), Use.String("waiting"))
@@ -74,19 +76,19 @@ var replicaMetrics = []metricDef[replica.Status]{
 			emit(int64(m.Transfer), Use.String("transfer"))
 			emit(int64(m.Timers), Use.String("timers"))
 		}},
-	{"understudy.replica.memory.limit", upDownCounter, "By", "What it may keep, as the option Memory says.",
+	{"understudy.replica.memory.limit", upDownCounter, "By", "Limit on the memory used for replication.",
 		scalar(func(s replica.Status) int64 { return int64(s.Memory.Limit) })},
-	{"understudy.replica.turns", counter, "{turn}", "Turns that this process has executed.",
+	{"understudy.replica.turns", counter, "{turn}", "Log entries executed by this process.",
 		scalar(func(s replica.Status) int64 { return int64(s.Turns) })},
-	{"understudy.replica.duplicates", counter, "{call}", "Calls that came again, and were answered from the log.",
+	{"understudy.replica.duplicates", counter, "{call}", "Retried calls answered from the reply log.",
 		scalar(func(s replica.Status) int64 { return int64(s.Duplicates) })},
-	{"understudy.replica.refused", counter, "{call}", "Calls and sessions' messages that were refused.",
+	{"understudy.replica.rejected", counter, "{call}", "Rejected calls and session messages.",
 		scalar(func(s replica.Status) int64 { return int64(s.Rejected) })},
-	{"understudy.replica.forged", counter, "{message}", "Announcements whose seal isn't the group's.",
+	{"understudy.replica.auth_failures", counter, "{message}", "Ordering information with an invalid MAC.",
 		scalar(func(s replica.Status) int64 { return int64(s.AuthFailures) })},
-	{"understudy.replica.dropped", counter, "{message}", "Messages of sessions that had no room.",
+	{"understudy.replica.dropped", counter, "{message}", "Session messages dropped for lack of memory.",
 		scalar(func(s replica.Status) int64 { return int64(s.Dropped) })},
-	{"understudy.replica.differing", counter, "{turn}", "Turns that have said something else here than at the primary.",
+	{"understudy.replica.digest_mismatches", counter, "{turn}", "Outputs that differed from the primary's.",
 		scalar(func(s replica.Status) int64 { return int64(s.Mismatches) })},
 }
 
@@ -95,24 +97,24 @@ var clientMetrics = []metricDef[transport.Stats]{
 		scalar(func(s transport.Stats) int64 { return int64(s.Epoch) })},
 	{"understudy.client.sessions", upDownCounter, "{session}", "1 while the client has a session, 0 otherwise.",
 		scalar(func(s transport.Stats) int64 { return boolToInt(s.Session != 0) })},
-	{"understudy.client.retained", upDownCounter, "By", "What may have to be sent again.",
+	{"understudy.client.retry_buffer.usage", upDownCounter, "By", "Data kept in case it must be resent.",
 		scalar(func(s transport.Stats) int64 { return int64(s.Retained) })},
-	{"understudy.client.calls", counter, "{call}", "Calls that were begun.",
+	{"understudy.client.calls", counter, "{call}", "Calls started.",
 		scalar(func(s transport.Stats) int64 { return int64(s.Calls) })},
-	{"understudy.client.reissued", counter, "{call}", "Further attempts of calls.",
+	{"understudy.client.retries", counter, "{call}", "Attempts after the first attempt of a call.",
 		scalar(func(s transport.Stats) int64 { return int64(s.Retries) })},
-	{"understudy.client.rejected", counter, "{reply}", "Replies that weren't accepted: another primary leads, or may.",
+	{"understudy.client.rejected", counter, "{reply}", "Replies discarded because of an old epoch or expired lease.",
 		func(s transport.Stats, emit func(int64, ...attribute.KeyValue)) {
 			emit(int64(s.Fenced), Reason.String("fenced"))
 			emit(int64(s.Expired), Reason.String("late"))
 		}},
-	{"understudy.client.failovers", counter, "{failover}", "Primaries that took the place of another.",
+	{"understudy.client.failovers", counter, "{failover}", "Primary changes observed by the client.",
 		scalar(func(s transport.Stats) int64 { return int64(s.Failovers) })},
-	{"understudy.client.malformed", counter, "{message}", "Messages that could not be understood.",
+	{"understudy.client.malformed", counter, "{message}", "Malformed messages received.",
 		scalar(func(s transport.Stats) int64 { return int64(s.Malformed) })},
-	{"understudy.client.one_way.failures", counter, "{call}", "One-way calls that have failed after they had returned.",
+	{"understudy.client.one_way.failures", counter, "{call}", "One-way calls that failed after returning.",
 		scalar(func(s transport.Stats) int64 { return int64(s.OneWayFailed) })},
-	{"understudy.client.lost", counter, "{session}", "Sessions that have ended with DataLoss.",
+	{"understudy.client.sessions.lost", counter, "{session}", "Sessions that have ended with DataLoss.",
 		scalar(func(s transport.Stats) int64 { return int64(s.Lost) })},
 }
 
@@ -123,10 +125,10 @@ func boolToInt(is bool) int64 {
 	return 0
 }
 
-// readings are instruments, and what they read.
+// metricSet holds metric definitions and their instruments.
 type metricSet[T any] struct {
 	defs        []metricDef[T]
-	instruments []metric.Observable // one for each
+	instruments []metric.Observable // parallel to defs
 }
 
 func newMetricSet[T any](m metric.Meter, defs []metricDef[T]) (metricSet[T], error) {

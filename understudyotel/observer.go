@@ -21,21 +21,22 @@ const (
 
 // The attributes of metrics and spans.
 const (
-	// Group is the replicated group's name, which every metric has.
+	// Group is the name of the group. Every metric has it.
 	Group = attribute.Key("understudy.group")
-	// Name is the replica's.
+	// Name is the name of the replica.
 	Name = attribute.Key("understudy.replica.name")
-	// Role is one of package replica's.
+	// Role is a replica.Role.
 	Role = attribute.Key("understudy.replica.role")
-	// Use is what memory is taken for, as replica.MemoryStatus has it.
+	// Use is a memory category of replica.MemoryStatus.
 	Use = attribute.Key("understudy.memory.use")
-	// Phase is a failover's: election or takeover.
+	// Phase is the phase of a failover: election or takeover.
 	Phase = attribute.Key("understudy.failover.phase")
-	// Reason is why a client hasn't accepted a reply: fenced or late.
+	// Reason is why a client discarded a reply: fenced (old epoch) or late (expired lease).
 	Reason = attribute.Key("understudy.reply.reason")
 )
 
-// An Observer reports replicas and clients of one process. Its methods may be called concurrently.
+// An Observer exports telemetry for a process's replicas and clients. It is safe for concurrent
+// use.
 type Observer struct {
 	tracer    trace.Tracer
 	meter     metric.Meter
@@ -43,20 +44,20 @@ type Observer struct {
 	replicas  metricSet[replica.Status]
 	clients   metricSet[transport.Stats]
 
-	mu            sync.Mutex // guards what follows
+	mu            sync.Mutex // guards registrations
 	registrations []metric.Registration
 }
 
-// New makes an Observer. Neither provider may be nil: go.opentelemetry.io/otel has the process's
-// own, and its noop packages have some that discard.
+// New returns an Observer. Neither provider may be nil; use OpenTelemetry's noop providers to
+// disable metrics or traces.
 func New(meters metric.MeterProvider, tracers trace.TracerProvider) (*Observer, error) {
 	if meters == nil || tracers == nil {
-		return nil, errors.New("understudyotel: a provider is nil: OpenTelemetry's noop packages have one")
+		return nil, errors.New("understudyotel: provider is nil; pass a noop provider instead")
 	}
 	o := &Observer{tracer: tracers.Tracer(scope), meter: meters.Meter(scope)}
 	var err, errs error
 	o.failovers, err = o.meter.Float64Histogram(failoverDuration, metric.WithUnit("s"),
-		metric.WithDescription("How long the phases of this replica's takeovers took."),
+		metric.WithDescription("Duration of each phase of this replica's takeovers."),
 		metric.WithExplicitBucketBoundaries(.001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10))
 	errs = errors.Join(errs, err)
 	o.replicas, err = newMetricSet(o.meter, replicaMetrics)
@@ -68,7 +69,7 @@ func New(meters metric.MeterProvider, tracers trace.TracerProvider) (*Observer, 
 	return o, nil
 }
 
-// Replica reports what a replica says of itself, until Close.
+// Replica exports the status of r as metrics until Close is called.
 func (o *Observer) Replica(r *replica.Replica) error {
 	return o.register(o.replicas.instruments, func(_ context.Context, to metric.Observer) error {
 		s := r.Status()
@@ -77,8 +78,8 @@ func (o *Observer) Replica(r *replica.Replica) error {
 	})
 }
 
-// Client reports what a ClientConn to a group counts, until Close. A process with several to one
-// group needs an Observer for each, whose meters have a resource or a scope that tells them apart.
+// Client exports the statistics of a ClientConn until Close is called. Several connections to one
+// group each need their own Observer, with a distinct resource or scope.
 func (o *Observer) Client(group string, m *transport.Monitor) error {
 	return o.register(o.clients.instruments, func(_ context.Context, to metric.Observer) error {
 		o.clients.observe(to, m.Stats(), Group.String(group))
@@ -97,7 +98,7 @@ func (o *Observer) register(of []metric.Observable, f metric.Callback) error {
 	return nil
 }
 
-// Close ends the reports. It doesn't shut the providers down.
+// Close unregisters the replicas and clients. It does not shut down the providers.
 func (o *Observer) Close() error {
 	o.mu.Lock()
 	defer o.mu.Unlock()

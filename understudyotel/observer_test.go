@@ -29,7 +29,7 @@ import (
 
 func TestMain(m *testing.M) { os.Exit(hang.Run(m)) }
 
-// echo is a service without a state.
+// echo is a stateless service.
 type echo struct{}
 
 func (echo) Snapshot() (func(io.Writer) error, error) {
@@ -47,8 +47,8 @@ func register(s grpc.ServiceRegistrar) replica.Snapshotter {
 	return echo{}
 }
 
-// TestFailover: of a takeover there is one trace, whose spans are its phases without a gap, and
-// what replicas and clients have counted is collected, before and after.
+// A failover produces one trace with contiguous phase spans, and updates replica and client
+// metrics.
 func TestFailover(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		spans, collect := tracetest.NewSpanRecorder(), metric.NewManualReader()
@@ -90,9 +90,9 @@ func TestFailover(t *testing.T) {
 			what          string
 			before, after float64
 		}{
-			{"understudy.replica.status " + of + name(first) + "understudy.replica.role=leading", 1, 0},
-			{"understudy.replica.status " + of + name(second) + "understudy.replica.role=leading", 0, 1},
-			{"understudy.replica.status " + of + name(second) + "understudy.replica.role=following", 1, 0},
+			{"understudy.replica.role " + of + name(first) + "understudy.replica.role=primary", 1, 0},
+			{"understudy.replica.role " + of + name(second) + "understudy.replica.role=primary", 0, 1},
+			{"understudy.replica.role " + of + name(second) + "understudy.replica.role=backup", 1, 0},
 			{"understudy.replica.in_sync " + of + name(second), 3, 2},
 			{"understudy.replica.ready " + of + name(second), 1, 1},
 			{"understudy.replica.sessions " + of + name(second), 1, 1},
@@ -103,40 +103,40 @@ func TestFailover(t *testing.T) {
 		} {
 			what := sorted(want.what)
 			if before[what] != want.before || after[what] != want.after {
-				t.Errorf("%s: %v before, %v after, and not %v, %v", what, before[what], after[what], want.before,
+				t.Errorf("%s = %v before and %v after the failover, want %v and %v", what, before[what], after[what],
+					want.before,
 					want.after)
 			}
 		}
 		if n := after[sorted("understudy.replica.turns "+of+name(second))]; n < 2 {
-			t.Errorf("the new primary has taken %v turns", n)
+			t.Errorf("new primary executed %v turns, want at least 2", n)
 		}
 
 		ended := spans.Ended()
 		if len(ended) != 3 {
-			t.Fatalf("%d spans", len(ended))
+			t.Fatalf("got %d spans, want 3", len(ended))
 		}
 		election, takeover, root := ended[0], ended[1], ended[2]
 		if root.Name() != "failover" || root.Parent().IsValid() || election.Name() != "election" ||
 			takeover.Name() != "takeover" || !election.EndTime().Equal(takeover.StartTime()) ||
 			!election.StartTime().Equal(root.StartTime()) || !takeover.EndTime().Equal(root.EndTime()) {
-			t.Errorf("the spans are %v", ended)
+			t.Errorf("spans = %v, want contiguous election and takeover spans under a failover root", ended)
 		}
 		for _, s := range ended[:2] {
 			if s.Parent().SpanID() != root.SpanContext().SpanID() || s.EndTime().Before(s.StartTime()) {
-				t.Errorf("%s is no phase of the failover: %v", s.Name(), s)
+				t.Errorf("span %s is not a valid child of the failover span: %v", s.Name(), s)
 			}
 		}
 		if err := observer.Close(); err != nil {
 			t.Error(err)
 		}
 		if left := collectValues(t, collect); left[sorted("understudy.client.sessions "+of)] != 0 {
-			t.Errorf("a closed observer reports: %v", left)
+			t.Errorf("metrics still reported after Close: %v", left)
 		}
 	})
 }
 
-// numbers are what is collected: a metric's name and attributes, and a value; of a histogram how
-// many.
+// collectValues returns metric values keyed by name and attributes. Histograms yield their count.
 func collectValues(t *testing.T, from metric.Reader) map[string]float64 {
 	t.Helper()
 	var all metricdata.ResourceMetrics
@@ -165,25 +165,24 @@ func collectValues(t *testing.T, from metric.Reader) map[string]float64 {
 					got[key(m.Name, p.Attributes)] = float64(p.Count)
 				}
 			default:
-				t.Errorf("%s is a %T", m.Name, data)
+				t.Errorf("metric %s has unexpected type %T", m.Name, data)
 			}
 		}
 	}
 	return got
 }
 
-// TestNew: what can't be reported to is refused.
 func TestNewRejectsNilProvider(t *testing.T) {
 	t.Parallel()
 	if _, err := understudyotel.New(nil, nooptrace.NewTracerProvider()); err == nil {
-		t.Error("nil is a provider")
+		t.Error("New accepted a nil MeterProvider")
 	}
 	if _, err := understudyotel.New(noopmetric.NewMeterProvider(), nil); err == nil {
-		t.Error("nil is a provider")
+		t.Error("New accepted a nil TracerProvider")
 	}
 }
 
-// key is a metric with its attributes, which are sorted.
+// key formats a metric name and its sorted attributes as a map key.
 func key(name string, as attribute.Set) string {
 	b := name + " "
 	for _, a := range as.ToSlice() {
@@ -192,7 +191,7 @@ func key(name string, as attribute.Set) string {
 	return strings.TrimSuffix(b, ",")
 }
 
-// sorted is a key whose attributes come in any order.
+// sorted normalizes a key by sorting its attributes.
 func sorted(what string) string {
 	name, of, _ := strings.Cut(what, " ")
 	as := strings.Split(strings.TrimSuffix(of, ","), ",")

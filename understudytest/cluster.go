@@ -1,6 +1,6 @@
-// Package understudytest runs a group of replicas of a service, its clients, and its election, in
-// one process and in fake time, so that a test can kill the primary at any moment and see what its
-// callers see. It must be used inside a testing/synctest bubble:
+// Package understudytest runs a group of replicas, its clients and its election store in one
+// process and in fake time, so that a test can kill the primary at any moment and check the effect
+// on callers. It must be used inside a testing/synctest bubble:
 //
 //	synctest.Test(t, func(t *testing.T) {
 //		c := understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
@@ -14,11 +14,10 @@
 //		...
 //	})
 //
-// The replicas are real (package replica over real grpc-go); the network between them is in memory,
-// with a constant latency for each direction of each pair of hosts, and so is the election. Faults
-// of the network are made by hosts' names, as package simnet says:
+// The replicas and grpc-go are real; the network and the election store are simulated. Each link
+// has a constant latency. Inject network faults by host name, using package simnet:
 //
-//	c.Network().Cut(simnet.Link{From: "replica0", To: "client"})
+//	c.Network().Partition(simnet.Link{From: "replica0", To: "client"})
 package understudytest
 
 import (
@@ -49,10 +48,10 @@ import (
 
 const group = "test"
 
-// Register registers a service's implementation, made anew, and returns its state.
+// Register creates a new instance of a service, registers it, and returns its state.
 type Register func(grpc.ServiceRegistrar) replica.Snapshotter
 
-// Cluster is a group, its clients and what connects them. Its methods are called from the test's
+// Cluster is a simulated group with its clients and network. Call its methods from the test's
 // goroutine.
 type Cluster struct {
 	t            testing.TB
@@ -70,7 +69,7 @@ type Cluster struct {
 	clock        func(host string) func() time.Duration
 	wall         func(host string) func() time.Time
 	monitors     map[string]*transport.Monitor
-	hooks        map[string]*replay.Hooks // of some hosts
+	hooks        map[string]*replay.Hooks // by host; set only by Replay
 	durability   journal.Durability
 }
 
@@ -79,51 +78,48 @@ type node struct {
 	state replica.Snapshotter
 	r     *replica.Replica
 	link  *memory.Client
-	ended chan error // of Serve
+	ended chan error // receives the result of Serve
 	dead  bool
-	disk  *fakedisk.Disk // nil without one
+	disk  *fakedisk.Disk // nil without a journal
 }
 
-// Option changes a default of New.
+// Option configures [New].
 type Option func(*Cluster)
 
-// Level is the group's; the default is understudy.Reflected.
+// Level sets the group's level. The default is understudy.Reflected.
 func Level(l understudy.Level) Option { return func(c *Cluster) { c.level = l } }
 
-// ServerOptions are given to each replica's grpc.NewServer after the library's.
+// ServerOptions passes opts to each replica's grpc.NewServer, after interceptor.ServerOptions.
 func ServerOptions(opts ...grpc.ServerOption) Option { return func(c *Cluster) { c.server = opts } }
 
-// ReplicaOptions are given to each replica's replica.Join.
+// ReplicaOptions passes opts to each call of replica.New.
 func ReplicaOptions(opts ...replica.Option) Option { return func(c *Cluster) { c.replica = opts } }
 
-// EachReplica is ReplicaOptions with options of a host's own, asked for when its replica starts.
+// EachReplica adds per-host replica options. opts is called whenever a replica starts.
 func EachReplica(opts func(host string) []replica.Option) Option {
 	return func(c *Cluster) { c.each = opts }
 }
 
-// ClientOptions are given to each client's interceptor.DialOptions.
+// ClientOptions passes opts to each client's interceptor.DialOptions.
 func ClientOptions(opts ...transport.Option) Option { return func(c *Cluster) { c.client = opts } }
 
-// Logger sees what replicas and clients log; the default discards.
+// Logger sets the logger of replicas and clients. The default discards all records.
 func Logger(l *slog.Logger) Option { return func(c *Cluster) { c.log = l } }
 
-// Journals gives each replica a journal that promises so much, on a disk whose syncs take 200 µs.
+// Journals gives each replica a journal with durability d, on a fake disk that syncs in 200 µs.
 func Journals(d journal.Durability) Option { return func(c *Cluster) { c.durability = d } }
 
-// Clocks gives each host, replica or client, its own clock of elapsed time; the default is that
-// they all have one.
+// Clocks gives each replica and client its own monotonic clock. By default they share one.
 func Clocks(of func(host string) func() time.Duration) Option {
 	return func(c *Cluster) { c.clock = of }
 }
 
-// WallClocks gives each replica's host its own wall clock, which may leap; the default is that they
-// all have time.Now.
+// WallClocks gives each replica its own wall clock, which may jump. The default is time.Now.
 func WallClocks(of func(host string) func() time.Time) Option {
 	return func(c *Cluster) { c.wall = of }
 }
 
-// Between puts something between each replica and the election, to delay or fail what it asks of
-// it.
+// WrapElection wraps each replica's election client, for example to delay or fail requests.
 func WrapElection(wrap func(host string, e election.Election) election.Election) Option {
 	return func(c *Cluster) { c.wrapElection = wrap }
 }
@@ -152,17 +148,17 @@ func New(t testing.TB, n int, register Register, opts ...Option) *Cluster {
 	})
 	for i := range n {
 		c.Start(c.AddReplica())
-		c.AwaitInSync(i + 1) // one after the other: the first makes the group
+		c.AwaitInSync(i + 1) // start sequentially, so that replica 0 creates the group
 	}
 	return c
 }
 
-// Start starts a replica that isn't running, as a new process would be.
+// Start starts replica i with a fresh service instance. The replica must not be running.
 func (c *Cluster) Start(i int) {
 	c.t.Helper()
 	n := c.nodes[i]
 	if !n.dead {
-		c.t.Fatalf("replica %d runs already", i)
+		c.t.Fatalf("replica %d is already running", i)
 	}
 	c.net.Revive(n.host)
 	n.dead, n.link, n.ended = false, c.store.Client(group), make(chan error, 1)
@@ -195,8 +191,9 @@ func (c *Cluster) Start(i int) {
 		journalOpts = append(journalOpts, replica.WithJournal(n.disk.Open()))
 	}
 	n.r, err = replica.New(ctx, "etcd:///"+group, replica.State(late), append([]replica.Option{
-		replica.WithName(n.host), replica.WithLevel(c.level), replica.WithElection(store), replica.WithPeerListener(peers, nil, nil),
-		replica.WithInsecurePeers(), replica.WithMemoryLimit(128 << 20), // wherever the test runs
+		replica.WithName(n.host), replica.WithLevel(c.level), replica.WithElection(store),
+		replica.WithPeerListener(peers, nil, nil),
+		replica.WithInsecurePeers(), replica.WithMemoryLimit(128 << 20), // independent of the test machine
 		replica.WithPeerDialer(c.net.Dialer(n.host)), replica.WithClock(c.clock(n.host)), replica.WithLogger(c.log),
 	}, slices.Concat(muxOpts, journalOpts, c.replica, c.each(n.host))...)...)
 	if err != nil {
@@ -208,14 +205,14 @@ func (c *Cluster) Start(i int) {
 	r, ended := n.r, n.ended
 	go func() {
 		ended <- r.Serve(context.Background(), s, lis)
-		close(ended) // a replica may be killed after it has ended
+		close(ended) // Kill may be called after AwaitExit has consumed the result
 	}()
 }
 
-// lateState is the state of a service that is made after Join.
+// lateState stands in for a service that is created only after replica.New has returned.
 type lateState struct{ replica.Snapshotter }
 
-// Grow adds a replica to the cluster, and returns its number. It isn't started.
+// AddReplica adds a replica without starting it, and returns its index.
 func (c *Cluster) AddReplica() int {
 	i := len(c.nodes)
 	n := &node{host: fmt.Sprintf("replica%d", i), dead: true}
@@ -226,8 +223,8 @@ func (c *Cluster) AddReplica() int {
 	return i
 }
 
-// Kill ends a replica as SIGKILL does: what it has sent arrives, nothing else of it ever does, and
-// its lease runs out by itself. The replica may have ended already.
+// Kill simulates SIGKILL of replica i. Data it has already sent is delivered, and its registration
+// is left to expire. The replica may already have stopped.
 func (c *Cluster) Kill(i int) {
 	c.t.Helper()
 	n := c.nodes[i]
@@ -237,7 +234,7 @@ func (c *Cluster) Kill(i int) {
 	c.stop(i, true)
 }
 
-// PowerCut kills replicas at one moment, and their disks forget what they hadn't synced.
+// PowerCut kills the given replicas simultaneously and discards their unsynced writes.
 func (c *Cluster) PowerCut(replicas ...int) {
 	c.t.Helper()
 	for _, i := range replicas {
@@ -251,13 +248,13 @@ func (c *Cluster) PowerCut(replicas ...int) {
 	}
 }
 
-// LoseDisk empties the disk of a replica that isn't running.
+// LoseDisk erases the disk of replica i, which must not be running.
 func (c *Cluster) LoseDisk(i int) { c.nodes[i].disk = fakedisk.New(c.durability, diskLatency) }
 
 const diskLatency = 200 * time.Microsecond
 
-// Crash is the part of Kill that happens at once, and may be called from a trigger of the
-// network's. Bury does the rest, later, from the test's goroutine.
+// Crash is the non-blocking part of Kill, and may be called from a network hook. Call
+// [Cluster.Reap] afterwards from the test's goroutine.
 func (c *Cluster) Crash(i int) {
 	n := c.nodes[i]
 	n.link.Partition()
@@ -267,9 +264,8 @@ func (c *Cluster) Crash(i int) {
 	}
 }
 
-// KillWhen arms a trigger: the replica dies when the k-th write on a link from it, or to it,
-// happens, before it or after. The rest of Kill must be done by Bury, later, from the test's
-// goroutine.
+// KillWhen crashes replica i just before or after the k-th write on link. Call [Cluster.Reap]
+// afterwards from the test's goroutine.
 func (c *Cluster) KillWhen(i int, link simnet.Link, k int, before bool) {
 	c.net.OnWrite(func(l simnet.Link, count int) bool {
 		if l != link || count != k {
@@ -284,7 +280,7 @@ func (c *Cluster) KillWhen(i int, link simnet.Link, k int, before bool) {
 	})
 }
 
-// Bury ends the goroutines of a replica that a trigger has killed.
+// Reap stops the goroutines of a crashed replica and removes the network's write hook.
 func (c *Cluster) Reap(i int) {
 	c.net.OnWrite(nil)
 	c.Kill(i)
@@ -296,10 +292,10 @@ func (c *Cluster) stop(i int, killed bool) {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
 	if killed {
-		cancel() // who is killed waits for nobody
+		cancel() // skip the graceful shutdown
 	}
 	if err := n.r.Stop(ctx); err != nil && !errors.Is(err, replica.ErrLastInSync) && !killed {
-		c.t.Errorf("replica %d doesn't stop: %v", i, err)
+		c.t.Errorf("replica %d: Stop: %v", i, err)
 	}
 	if err := <-n.ended; err != nil && !killed {
 		c.t.Errorf("replica %d: Serve: %v", i, err)
@@ -309,7 +305,7 @@ func (c *Cluster) stop(i int, killed bool) {
 	}
 }
 
-// Ended waits until a replica's Serve has returned by itself, and returns its error.
+// AwaitExit waits for replica i's Serve to return on its own, and returns its error.
 func (c *Cluster) AwaitExit(i int) error {
 	n := c.nodes[i]
 	n.dead = true
@@ -321,30 +317,29 @@ func (c *Cluster) AwaitExit(i int) error {
 	return err
 }
 
-// Network is where faults between hosts are made: replicas are replica0, replica1, …, clients as
-// Dial calls them.
+// Network returns the simulated network. Its hosts are replica0, replica1 and so on, and the names
+// passed to Dial.
 func (c *Cluster) Network() *simnet.Network { return c.net }
 
-// Store is the election's, to be taken away.
+// Store returns the election store, for example to simulate an outage.
 func (c *Cluster) Store() *memory.Store { return c.store }
 
-// Link is a replica's way to the election, to be cut, or to have a transaction held up.
+// Link returns replica i's connection to the election store, for fault injection.
 func (c *Cluster) Link(i int) *memory.Client { return c.nodes[i].link }
 
-// View is what the election's store holds at this moment.
+// View returns the group's current state in the election store.
 func (c *Cluster) View() election.State { return c.store.State(group) }
 
-// Monitor reads what the client on a host counts: the one that was dialled last.
+// Monitor returns the monitor of the client most recently dialed from host.
 func (c *Cluster) Monitor(host string) *transport.Monitor { return c.monitors[host] }
 
-// Replica returns a replica.
+// Replica returns the most recently started instance of replica i.
 func (c *Cluster) Replica(i int) *replica.Replica { return c.nodes[i].r }
 
 // State returns the state of a replica's service, as Register returned it.
 func (c *Cluster) State(i int) replica.Snapshotter { return c.nodes[i].state }
 
-// Dial connects a client, which lives on a host of that name. The connection is closed when the
-// test ends.
+// Dial connects a client on the named host. The connection is closed when the test ends.
 func (c *Cluster) Dial(host string, opts ...grpc.DialOption) *grpc.ClientConn {
 	c.t.Helper()
 	c.monitors[host] = new(transport.Monitor)
@@ -352,17 +347,17 @@ func (c *Cluster) Dial(host string, opts ...grpc.DialOption) *grpc.ClientConn {
 	if replay.Multiplexed {
 		muxOpts = append(muxOpts, transport.WithMultiplexing())
 	}
-	ours := interceptor.DialOptions(append([]transport.Option{
+	base := interceptor.DialOptions(append([]transport.Option{
 		transport.WithElection(c.store.Client(group)), transport.WithClock(c.clock(host)),
 		transport.WithLogger(c.log.With("client", host)), transport.WithMonitor(c.monitors[host]),
 	}, append(muxOpts, c.client...)...)...)
-	ours = append(ours,
+	base = append(base,
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
 			return c.net.Dialer(host)(ctx, addr)
 		}),
 	)
-	conn, err := grpc.NewClient("replicated://store:1/"+group, append(ours, opts...)...)
+	conn, err := grpc.NewClient("replicated://store:1/"+group, append(base, opts...)...)
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -370,7 +365,7 @@ func (c *Cluster) Dial(host string, opts ...grpc.DialOption) *grpc.ClientConn {
 	return conn
 }
 
-// Primary returns the number of the replica that leads, once one does.
+// Primary waits until the group has a primary and returns its index.
 func (c *Cluster) Primary() int {
 	c.t.Helper()
 	var primary int
@@ -386,8 +381,8 @@ func (c *Cluster) Primary() int {
 	return primary
 }
 
-// AwaitInSync waits until n replicas are in-sync, and all that are see it so. Failed members that
-// the primary retains because of replica.MinInSync do not count.
+// AwaitInSync waits until exactly n replicas are in-sync and have finished joining. Failed members
+// that the primary retains because of replica.WithMinInSync do not count.
 func (c *Cluster) AwaitInSync(n int) {
 	c.t.Helper()
 	c.await(fmt.Sprintf("%d in-sync replicas", n), func() bool {
@@ -411,7 +406,7 @@ func (c *Cluster) AwaitInSync(n int) {
 	})
 }
 
-// AwaitExecuted waits until every replica that runs has executed as far as the primary has.
+// AwaitExecuted waits until every running replica has caught up with the primary.
 func (c *Cluster) AwaitExecuted() {
 	c.t.Helper()
 	p := c.Primary()
@@ -421,17 +416,17 @@ func (c *Cluster) AwaitExecuted() {
 	})
 }
 
-// await polls in fake time.
+// await polls cond and fails the test after one minute of fake time.
 func (c *Cluster) await(what string, cond func() bool) {
 	c.t.Helper()
 	for range 60_000 {
 		if cond() {
 			return
 		}
-		time.Sleep(time.Millisecond) // fake
+		time.Sleep(time.Millisecond)
 	}
 	for i, n := range c.nodes {
 		c.t.Logf("replica %d: dead %v, %+v", i, n.dead, n.r.Status())
 	}
-	c.t.Fatalf("no %s within a minute", what)
+	c.t.Fatalf("timed out after one minute waiting for %s", what)
 }

@@ -1,6 +1,6 @@
 package understudytest_test
 
-// The example of this package is a test, because fake time needs one: TestExample.
+// This example is written as a test because testing/synctest requires a *testing.T.
 
 import (
 	"testing"
@@ -23,7 +23,7 @@ func TestExample(t *testing.T) {
 			t.Fatal(err)
 		}
 		if before != 1 || after != 2 {
-			t.Errorf("counted %d before the primary died, %d after", before, after)
+			t.Errorf("count = %d before and %d after the failover, want 1 and 2", before, after)
 		}
 	})
 }

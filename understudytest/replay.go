@@ -18,18 +18,17 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// Replay says whether a service is deterministic, as far as some calls show. calls makes them, with
-// the service's own client, and may check what comes back. Then what was ordered is executed again,
-// without a network: on one processor, a second later on eight, and by replicas of which a new one
-// joins after each turn. Now and Rand are as they were; what time.Now says isn't, nor the order of
-// maps. Replay fails the test, and names the method and the turn,
+// Replay checks that a service is deterministic for a given workload. It runs calls against a
+// group, records the log, and re-executes it three times: on one processor, a second later on
+// eight, and with a snapshot restored after every turn. understudy.Now and understudy.Rand repeat
+// their values; time.Now and map iteration order do not. Replay fails the test if
 //
-//   - if a turn says something else: a reply, an error, metadata, or a message of a stream;
-//   - if the states differ in the end, as Snapshot writes them (unless that varies by itself);
-//   - if a streaming handler doesn't find where it was by what it has put into understudy.Local;
-//   - if it has used its stream in a goroutine that understudy.Go hasn't begun.
+//   - a turn produces a different reply, error, metadata or stream message;
+//   - the final snapshots differ (unless Snapshot's encoding itself varies);
+//   - a streaming handler cannot resume from its understudy.StreamState; or
+//   - a stream is used in a goroutine that was not started with understudy.Go.
 //
-// It runs in fake time, in a bubble of its own, and opts are those of New.
+// Replay creates its own synctest bubble and passes opts to [New].
 func Replay(t *testing.T, register Register, calls func(ctx context.Context, conn *grpc.ClientConn), opts ...Option) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
@@ -52,53 +51,53 @@ func Replay(t *testing.T, register Register, calls func(ctx context.Context, con
 		defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 		one := r.run(turns, modeSettled)
 		runtime.GOMAXPROCS(8)
-		r.compare("on eight processors, a second later: does its handler ask for the time, go through a map, or "+
-			"begin a goroutine?", one, r.run(turns, modeRacing))
-		r.compare("after a replica has joined: does Snapshot write, and Restore read, all that its handler uses?", one,
-			r.run(turns, modeRestoring))
+		r.compare("on eight processors, a second later; check the handler for time.Now, map iteration and goroutines",
+			one, r.run(turns, modeRacing))
+		r.compare("after restoring a snapshot; check that Snapshot and Restore cover all state that the handler uses",
+			one, r.run(turns, modeRestoring))
 	})
 }
 
-// manner is how turns are played.
+// replayMode selects how the recorded turns are re-executed.
 type replayMode int
 
 const (
-	modeSettled   replayMode = iota // goroutines that shouldn't be there have ended before the next turn
-	modeRacing                      // they may not have
-	modeRestoring                   // as calmly, and another replica goes on after each turn
+	modeSettled   replayMode = iota // wait for stray goroutines after each turn
+	modeRacing                      // let stray goroutines race with the next turn
+	modeRestoring                   // like modeSettled, and restore into a new instance after each turn
 )
 
-// rehearsing is what Replay does.
+// replayer holds the state of one call to Replay.
 type replayer struct {
 	t *testing.T
 	c *Cluster
 
-	mu     sync.Mutex // guards what follows
+	mu     sync.Mutex // guards the fields below
 	turns  []replay.Turn
-	strays map[string]bool // methods that were named
+	strays map[string]bool // methods already reported for stray goroutines
 }
 
-// played is what came of the turns once.
+// replayResult is the outcome of one re-execution.
 type replayResult struct {
 	outputs []replay.Output
 	state   []byte
-	varies  bool // Snapshot writes the same state in more than one way
+	varies  bool // Snapshot's encoding of the same state varies between calls
 }
 
-// test is a rehearsal that finds goroutines.
+// newHooks returns hooks that fail the test if a stray goroutine uses a stream.
 func (r *replayer) newHooks() *replay.Hooks {
 	return &replay.Hooks{OnUnmanagedGoroutine: func(method string) {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		if !r.strays[method] {
 			r.strays[method] = true
-			r.t.Errorf("%s uses its stream in a goroutine that isn't its handler's: begin it with understudy.Go",
+			r.t.Errorf("%s uses its stream outside the handler's goroutine; start goroutines with understudy.Go",
 				method)
 		}
 	}}
 }
 
-// stage is a replica's application that isn't served.
+// newExecutor returns an executor for a fresh service instance that is not connected to a group.
 func (r *replayer) newExecutor() replay.Replayer {
 	test, late := r.newHooks(), &lateState{}
 	joined, err := replica.New(replay.NewContext(context.Background(), test), "etcd:///"+group, replica.State(late),
@@ -112,11 +111,10 @@ func (r *replayer) newExecutor() replay.Replayer {
 	return test.Replayer
 }
 
-// plays executes the turns. Whoever asks for the time has another answer each time that it is
-// called.
+// run executes turns on a fresh service instance.
 func (r *replayer) run(turns []replay.Turn, mode replayMode) (p replayResult) {
 	r.t.Helper()
-	time.Sleep(time.Second) // fake
+	time.Sleep(time.Second) // makes time.Now differ between runs
 	exec := r.newExecutor()
 	defer func() { exec.Close() }()
 	for _, turn := range turns {
@@ -132,7 +130,7 @@ func (r *replayer) run(turns []replay.Turn, mode replayMode) (p replayResult) {
 		ok, err := next.RestoreFrom(exec)
 		if err != nil {
 			next.Close()
-			r.t.Errorf("no replica can join after turn %d, of %s: %v", output.OrderNum, output.Method, err)
+			r.t.Errorf("restore snapshot taken after turn %d of %s: %v", output.OrderNum, output.Method, err)
 			return p
 		}
 		if ok {
@@ -152,21 +150,21 @@ func (r *replayer) run(turns []replay.Turn, mode replayMode) (p replayResult) {
 	return p
 }
 
-// compares names the first turn that has said something else.
+// compare reports the first difference between two runs.
 func (r *replayer) compare(when string, one, other replayResult) {
 	r.t.Helper()
 	for i, output := range other.outputs {
 		if output != one.outputs[i] {
-			r.t.Errorf("turn %d, of %s, has said something else %s", output.OrderNum, output.Method, when)
+			r.t.Errorf("turn %d of %s produced different output %s", output.OrderNum, output.Method, when)
 			return
 		}
 	}
 	if len(one.outputs) == len(other.outputs) && !one.varies && !other.varies && !bytes.Equal(one.state, other.state) {
-		r.t.Errorf("the state is another one %s\n%s\nand it was\n%s", when, truncate(other.state), truncate(one.state))
+		r.t.Errorf("final state differs %s\ngot  %s\nwant %s", when, truncate(other.state), truncate(one.state))
 	}
 }
 
-// short is the beginning of a state, for people.
+// truncate quotes the beginning of a snapshot for an error message.
 func truncate(state []byte) string {
 	const maxLen = 500
 	if len(state) > maxLen {

@@ -21,8 +21,7 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// Replay makes calls, and then executes them again, to see whether their handlers are
-// deterministic.
+// This example checks that the counter service is deterministic.
 func TestExampleOfReplay(t *testing.T) {
 	understudytest.Replay(t, registerCounter, func(ctx context.Context, conn *grpc.ClientConn) {
 		for _, name := range []string{"apples", "pears", "apples"} {
@@ -33,14 +32,14 @@ func TestExampleOfReplay(t *testing.T) {
 	})
 }
 
-// A chat's handlers are deterministic, and are entered again after each turn.
+// The chat handlers are deterministic and can resume from a snapshot after any turn.
 func TestReplayOfStreams(t *testing.T) {
 	understudytest.Replay(t, registerRoom, func(ctx context.Context, conn *grpc.ClientConn) {
 		runChat(ctx, t, conn)
 	})
 }
 
-// converses has two callers say something.
+// runChat sends three messages on each of two chat streams.
 func runChat(ctx context.Context, t *testing.T, conn *grpc.ClientConn) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	t.Cleanup(cancel)
@@ -52,7 +51,7 @@ func runChat(ctx context.Context, t *testing.T, conn *grpc.ClientConn) {
 				_, err = testservice.Receive(stream)
 			}
 		}
-		if err == nil && name == "bob" { // ann stays
+		if err == nil && name == "bob" { // ann's stream stays open
 			err = stream.CloseSend()
 			for err == nil {
 				_, err = testservice.Receive(stream)
@@ -64,14 +63,14 @@ func runChat(ctx context.Context, t *testing.T, conn *grpc.ClientConn) {
 	}
 }
 
-// careless is a service whose handler does what it mustn't.
+// faultyService is nondeterministic in the way selected by fault.
 type faultyService struct {
 	*testservice.Room
 	fault string
 	later atomic.Int64
 }
 
-var faultyDesc = testservice.Describe("test.Careless",
+var faultyDesc = testservice.Describe("test.Faulty",
 	testservice.Streaming[*faultyService, *wrapperspb.StringValue, *wrapperspb.StringValue]("Talk", true, true,
 		(*faultyService).talk))
 
@@ -86,7 +85,7 @@ func (c *faultyService) talk(stream grpc.ServerStream) error {
 			return err
 		}
 		switch c.fault {
-		case "local": // which it should have put there
+		case "local": // n is missing from the StreamState
 			n++
 			text += fmt.Sprint(n)
 		case "clock":
@@ -109,9 +108,9 @@ func (c *faultyService) talk(stream grpc.ServerStream) error {
 	}
 }
 
-// What Replay finds fails its test: so the test runs in a process of its own.
+// Replay reports by failing its test, so each case runs in a subprocess.
 func TestReplayDetectsNondeterminism(t *testing.T) {
-	const how = "UNDERSTUDY_CARELESS"
+	const how = "UNDERSTUDY_TEST_FAULT"
 	if os.Getenv(how) != "" {
 		understudytest.Replay(t, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 			c := &faultyService{Room: testservice.NewRoom(), fault: os.Getenv(how)}
@@ -120,7 +119,7 @@ func TestReplayDetectsNondeterminism(t *testing.T) {
 		}, func(ctx context.Context, conn *grpc.ClientConn) {
 			ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 			defer cancel()
-			stream, err := conn.NewStream(ctx, &faultyDesc.Streams[0], "/test.Careless/Talk")
+			stream, err := conn.NewStream(ctx, &faultyDesc.Streams[0], "/test.Faulty/Talk")
 			for i := 0; err == nil && i < 50; i++ {
 				if err = testservice.Send(stream, "line"); err == nil {
 					_, err = testservice.Receive(stream)
@@ -133,19 +132,19 @@ func TestReplayDetectsNondeterminism(t *testing.T) {
 		return
 	}
 	for fault, words := range map[string]string{
-		"map":       "of /test.Careless/Talk, has said something else on eight processors",
-		"clock":     "of /test.Careless/Talk, has said something else on eight processors, a second later",
-		"later":     "of /test.Careless/Talk, has said something else on eight processors",
-		"goroutine": "/test.Careless/Talk uses its stream in a goroutine that isn't its handler's",
-		"local":     "of /test.Careless/Talk, has said something else after a replica has joined",
+		"map":       "of /test.Faulty/Talk produced different output on eight processors",
+		"clock":     "of /test.Faulty/Talk produced different output on eight processors, a second later",
+		"later":     "of /test.Faulty/Talk produced different output on eight processors",
+		"goroutine": "/test.Faulty/Talk uses its stream outside the handler's goroutine",
+		"local":     "of /test.Faulty/Talk produced different output after restoring a snapshot",
 	} {
 		t.Run(fault, func(t *testing.T) {
 			t.Parallel()
-			test := exec.CommandContext(t.Context(), os.Args[0], "-test.run", "^TestReplayFinds$")
+			test := exec.CommandContext(t.Context(), os.Args[0], "-test.run", "^TestReplayDetectsNondeterminism$")
 			test.Env = append(os.Environ(), how+"="+fault)
 			out, err := test.CombinedOutput()
 			if err == nil || !strings.Contains(string(out), words) {
-				t.Errorf("%v, and not %q:\n%s", err, words, out)
+				t.Errorf("subprocess returned %v, want a failure containing %q; output:\n%s", err, words, out)
 			}
 		})
 	}

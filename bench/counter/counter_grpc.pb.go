@@ -26,9 +26,9 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// The service that every system serves.
+// Counter is the service that the benchmarked systems implement.
 type CounterClient interface {
-	// Adds to a key's value, and returns what it is then.
+	// Add adds delta to a key's value and returns the new value.
 	Add(ctx context.Context, in *AddRequest, opts ...grpc.CallOption) (*AddReply, error)
 }
 
@@ -54,9 +54,9 @@ func (c *counterClient) Add(ctx context.Context, in *AddRequest, opts ...grpc.Ca
 // All implementations must embed UnimplementedCounterServer
 // for forward compatibility.
 //
-// The service that every system serves.
+// Counter is the service that the benchmarked systems implement.
 type CounterServer interface {
-	// Adds to a key's value, and returns what it is then.
+	// Add adds delta to a key's value and returns the new value.
 	Add(context.Context, *AddRequest) (*AddReply, error)
 	mustEmbedUnimplementedCounterServer()
 }
@@ -135,11 +135,12 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// The same values, by streaming calls. Only gRPC alone and this library serve it.
+// Streams accesses the same counters through streaming calls. Only plain gRPC and Understudy
+// implement it.
 type StreamsClient interface {
-	// Does what Add does for each message. The reply has the message's padding.
+	// AddEach applies Add to each message and echoes its padding.
 	AddEach(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[AddRequest, AddReply], error)
-	// Replies with the key's value and the request's padding, again and again.
+	// Repeat sends the key's value and the request's padding until the call is canceled.
 	Repeat(ctx context.Context, in *AddRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[AddReply], error)
 }
 
@@ -187,11 +188,12 @@ type Streams_RepeatClient = grpc.ServerStreamingClient[AddReply]
 // All implementations must embed UnimplementedStreamsServer
 // for forward compatibility.
 //
-// The same values, by streaming calls. Only gRPC alone and this library serve it.
+// Streams accesses the same counters through streaming calls. Only plain gRPC and Understudy
+// implement it.
 type StreamsServer interface {
-	// Does what Add does for each message. The reply has the message's padding.
+	// AddEach applies Add to each message and echoes its padding.
 	AddEach(grpc.BidiStreamingServer[AddRequest, AddReply]) error
-	// Replies with the key's value and the request's padding, again and again.
+	// Repeat sends the key's value and the request's padding until the call is canceled.
 	Repeat(*AddRequest, grpc.ServerStreamingServer[AddReply]) error
 	mustEmbedUnimplementedStreamsServer()
 }

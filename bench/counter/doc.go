@@ -1,6 +1,6 @@
-// Package counter is the messages and the service that the bench measures with, generated from
-// counter.proto. Nothing in it knows of replication.
+// Package counter is generated from counter.proto and defines the benchmarked services. It contains
+// no replication-specific code.
 package counter
 
-// buf finds its template and its module in the folder above.
+// The buf configuration is in the parent directory.
 //go:generate sh -c "cd .. && go tool -modfile=../tools/buf.mod buf generate"

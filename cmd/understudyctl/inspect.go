@@ -21,10 +21,10 @@ func newInspect() *cobra.Command {
 	s := &printer{}
 	cmd := &cobra.Command{
 		Use:   "inspect DIR...",
-		Short: "Show what journals have on disk",
-		Long: `inspect reads directories of journals, and changes nothing there. It reads all that a replica would read that is
-started with them, and says what is damaged: its exit code is 1 then. Of several directories it names the one that has
-most. No process may use them: stop the replica, or copy its directory meanwhile.
+		Short: "Verify and summarize journal directories",
+		Long: `inspect reads journal directories as a starting replica would, without modifying them. It exits with
+code 1 if one is corrupt. Given several directories, it names the one with the newest data. The
+directories must not be in use: stop the replica, or inspect a copy.
 
 It needs neither etcd nor certificates.`,
 		Example: `  understudyctl inspect /var/lib/greeter
@@ -55,21 +55,21 @@ It needs neither etcd nor certificates.`,
 	return cmd
 }
 
-var errCorrupt = errors.New("something is damaged: a replica that is started with it puts that aside, and joins anew")
+var errCorrupt = errors.New("a journal is corrupt; a replica started with it moves it aside and rejoins the group")
 
-// A directory is what a journal's has.
+// directory summarizes one journal directory.
 type directory struct {
 	Path            string
-	Group, ID       string // of whom it is; empty: nobody's. ID is in hexadecimal
+	Group, ID       string // the owning group's name and hexadecimal ID; empty if the journal is unused
 	Replica         string
 	Durability      string
-	Corrupt         string // why nothing of it can be used; empty: it can
-	Incarnations    int    // of the replica, whose state this is; 0: there is none
-	Checkpoint      uint64 // the turn that the cut is after
+	Corrupt         string // why the journal is unusable, or empty
+	Incarnations    int    // number of replica incarnations that wrote the journal; 0 if it has no state
+	Checkpoint      uint64 // order number of the last entry in the checkpoint
 	CheckpointBytes int64
-	Sessions        int    // as of the cut
-	LastEntry       uint64 // the order is there up to this turn
-	Epoch           uint64 // the last one of which something is there
+	Sessions        int    // open sessions in the checkpoint
+	LastEntry       uint64 // order number of the last entry
+	Epoch           uint64 // highest epoch in the journal
 }
 
 type directories []*directory
@@ -96,7 +96,7 @@ func (d *directory) read(contents journal.Contents, durability string) error {
 		}
 		var rec pb.JournalRecord
 		if err := proto.Unmarshal(record, &rec); err != nil {
-			return fmt.Errorf("%s has a record that isn't a replica's: %w", d.Path, err)
+			return fmt.Errorf("decode journal record in %s: %w", d.Path, err)
 		}
 		d.observeEpochs(rec.GetStarts())
 		for _, r := range rec.GetOrder() {
@@ -117,7 +117,8 @@ func (d *directory) readCheckpoint(open func() (journal.File, error)) error {
 		return fmt.Errorf("%s: %w", d.Path, err)
 	}
 	h := state.History
-	d.Checkpoint, d.CheckpointBytes, d.Sessions, d.LastEntry = h.GetExecuted(), file.Size(), len(h.GetSessions()), h.GetExecuted()
+	d.Checkpoint, d.CheckpointBytes = h.GetExecuted(), file.Size()
+	d.Sessions, d.LastEntry = len(h.GetSessions()), h.GetExecuted()
 	d.observeEpochs(h.GetStarts())
 	return nil
 }
@@ -129,7 +130,7 @@ func (d *directory) observeEpochs(all []*pb.Start) {
 }
 
 func (all directories) table(w *strings.Builder) {
-	rows := [][]string{{"DIRECTORY", "REPLICA", "GROUP", "ID", "DISK", "EPOCH", "CUT AT", "ORDER UP TO"}}
+	rows := [][]string{{"DIRECTORY", "REPLICA", "GROUP", "ID", "DISK", "EPOCH", "CHECKPOINT", "LAST ENTRY"}}
 	for _, d := range all {
 		row := []string{d.Path, d.Replica, d.Group, d.ID, d.Durability}
 		if d.Incarnations > 0 {
@@ -158,6 +159,6 @@ func (all directories) table(w *strings.Builder) {
 			fmt.Fprintln(w, "directories with different group IDs cannot be compared; each recovery creates a new ID")
 			return
 		}
-		fmt.Fprintf(w, "%s has most\n", best.Path)
+		fmt.Fprintf(w, "%s has the newest data\n", best.Path)
 	}
 }

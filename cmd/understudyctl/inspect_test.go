@@ -12,7 +12,8 @@ func TestInspectDoesNotRankDifferentGroups(t *testing.T) {
 		{Path: "before", ID: "1", Incarnations: 1, Epoch: 90, LastEntry: 10},
 		{Path: "after", ID: "2", Incarnations: 1, Epoch: 3, LastEntry: 500},
 	}.table(&out)
-	if got := out.String(); strings.Contains(got, "has most") || !strings.Contains(got, "different group IDs") {
+	if got := out.String(); strings.Contains(got, "has the newest data") ||
+		!strings.Contains(got, "different group IDs") {
 		t.Errorf("inspect printed:\n%s", got)
 	}
 }

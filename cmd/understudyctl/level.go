@@ -13,15 +13,16 @@ import (
 
 func newRaiseLevel(a *globalFlags) *cobra.Command {
 	return &cobra.Command{
-		Use:   "level GROUP LEVEL",
+		Use:   "raise-level GROUP LEVEL",
 		Short: "Raise a group's level",
-		Long: `level raises the level of a group that runs, to direct or stable. The primary hands over to another in-sync
-replica, and from then on the group is at that level, for all its callers. No call fails. It can't be lowered again.
+		Long: `raise-level raises the level of a running group to direct or stable, for all clients. The change
+takes effect through a handover to another in-sync replica, and no call fails. The level cannot be
+lowered again.
 
-Let the replicas' program say the same (replica.Level) before the group is ever begun anew.
+Also set the level with replica.WithLevel, so that it still applies if the group is ever re-created.
 
-It needs the certificate of a replica: see --peers-cert.`,
-		Example: `  understudyctl level greeter stable`,
+This command requires a replica certificate: see --peers-cert.`,
+		Example: `  understudyctl raise-level greeter stable`,
 		Args:    usage(cobra.ExactArgs(2)),
 		ValidArgsFunction: func(_ *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
 			if len(args) != 1 {
@@ -36,7 +37,7 @@ It needs the certificate of a replica: see --peers-cert.`,
 			}
 			return a.raise(cmd, args[0], func(st election.State) (*pb.HandoverRequest, string) {
 				if st.Group.Level == level.String() {
-					return nil, fmt.Sprintf("level is %v already", level)
+					return nil, fmt.Sprintf("level is already %v", level)
 				}
 				return &pb.HandoverRequest{Level: pb.Level(level + 1)}, fmt.Sprint("level is ", level)
 			})
@@ -44,8 +45,8 @@ It needs the certificate of a replica: see --peers-cert.`,
 	}
 }
 
-// raise lets the primary hand over, and change the group by that as asks says, with what is so
-// then; nil: it is so now.
+// raise changes a group setting through a handover. plan returns the request and a description of
+// the result; a nil request means that no change is needed.
 func (flags *globalFlags) raise(
 	cmd *cobra.Command, name string, plan func(st election.State) (req *pb.HandoverRequest, result string),
 ) error {
@@ -67,7 +68,7 @@ func (flags *globalFlags) raise(
 		return g.mutate(ctx, primary, func(c pb.AdminClient) error {
 			resp, err := c.Handover(ctx, req)
 			if err == nil {
-				fmt.Fprintf(cmd.OutOrStdout(), "the group's %s, from epoch %d on, which %s leads\n", result,
+				fmt.Fprintf(cmd.OutOrStdout(), "the group's %s from epoch %d; %s is the primary\n", result,
 					resp.GetEpoch(), resp.GetPrimary())
 			}
 			return err

@@ -1,11 +1,9 @@
-// Command understudyctl shows replicated groups to the people who run them, and hands over.
+// Command understudyctl inspects and administers replicated groups.
 //
 //	understudyctl status greeter --etcd etcd-1:2379,etcd-2:2379,etcd-3:2379
 //
-// It reads in etcd who belongs to a group, and asks the replicas themselves, on the port on which
-// they speak to each other, for what only they know. Its exit code is 0 when it has done what it
-// was asked for, 1 when it hasn't, 2 when the command line is wrong, and 3 when nobody leads the
-// group.
+// It reads a group's membership from etcd and queries the replicas on their peer port. The exit
+// code is 0 on success, 1 on failure, 2 for a usage error, and 3 if the group has no primary.
 package main
 
 import (
@@ -36,11 +34,11 @@ const (
 	exitNoPrimary
 )
 
-// usageError says that the command line is wrong.
+// usageError wraps an error in the command line.
 type usageError struct{ error }
 
-// errNobodyLeads says that there is nobody to be asked, or to answer calls.
-var errNoPrimary = errors.New("nobody leads the group: calls wait, or fail")
+// errNoPrimary causes the exit code exitNoPrimary.
+var errNoPrimary = errors.New("the group has no primary")
 
 // run runs one command, and returns its exit code.
 func run(ctx context.Context, args []string, out, errOut io.Writer) int {
@@ -55,7 +53,7 @@ func run(ctx context.Context, args []string, out, errOut io.Writer) int {
 	fmt.Fprintln(errOut, "understudyctl:", err)
 	switch {
 	case errors.As(err, new(usageError)):
-		fmt.Fprintln(errOut, "understudyctl --help says how it is used")
+		fmt.Fprintln(errOut, "Run 'understudyctl --help' for usage.")
 		return exitUsage
 	case errors.Is(err, errNoPrimary):
 		return exitNoPrimary
@@ -67,16 +65,16 @@ func newRoot() *cobra.Command {
 	a := &globalFlags{}
 	root := &cobra.Command{
 		Use:   "understudyctl",
-		Short: "Shows replicated groups, and hands over",
-		Long: `understudyctl shows replicated groups, and hands over.
+		Short: "Inspect and administer replicated groups",
+		Long: `understudyctl inspects and administers replicated groups.
 
-It reads in etcd who belongs to a group. What only the replicas know (what they have executed, their memory, their
-troubles) it asks them, on the port on which they speak to each other. That port wants the certificate of a replica:
-see --peers-cert. Without one, status and watch show what etcd knows, and say so; handover and new-group need it.
+It reads a group's membership from etcd, and queries the replicas on their peer port for progress,
+memory usage and warnings. That port requires a replica certificate: see --peers-cert. Without one,
+status and watch show only the data in etcd, and commands such as handover and replace-group fail.
 
-Each flag may be set in the environment: --peers-cert as UNDERSTUDYCTL_PEERS_CERT.
+Every flag can be set in the environment, for example --peers-cert as UNDERSTUDYCTL_PEERS_CERT.
 
-Exit codes: 0 done, 1 failed, 2 wrong command line, 3 nobody leads the group.`,
+Exit codes: 0 success, 1 failure, 2 usage error, 3 the group has no primary.`,
 		SilenceErrors: true, SilenceUsage: true,
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error { return fromEnvironment(cmd.Flags()) },
 		Args:              usage(cobra.NoArgs),
@@ -84,12 +82,12 @@ Exit codes: 0 done, 1 failed, 2 wrong command line, 3 nobody leads the group.`,
 	}
 	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return usageError{err} })
 	a.register(root.PersistentFlags())
-	root.AddCommand(newStatus(a), newWatch(a), newHandover(a), newReplaceGroup(a), newInspect(), newForceRecover(a), newRaiseLevel(a),
-		newFinalizeUpgrade(a), newSkip(a), newPromote(a))
+	root.AddCommand(newStatus(a), newWatch(a), newHandover(a), newReplaceGroup(a), newInspect(), newForceRecover(a),
+		newRaiseLevel(a), newFinalizeUpgrade(a), newSkip(a), newPromote(a))
 	return root
 }
 
-// usage makes what a check of arguments finds a wrong command line.
+// usage wraps the errors of an argument validator in usageError.
 func usage(check cobra.PositionalArgs) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		if err := check(cmd, args); err != nil {
@@ -99,7 +97,7 @@ func usage(check cobra.PositionalArgs) cobra.PositionalArgs {
 	}
 }
 
-// fromEnvironment sets the flags that the command line doesn't.
+// fromEnvironment fills in unset flags from UNDERSTUDYCTL_* environment variables.
 func fromEnvironment(flags *pflag.FlagSet) (err error) {
 	flags.VisitAll(func(f *pflag.Flag) {
 		name := "UNDERSTUDYCTL_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))

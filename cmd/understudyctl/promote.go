@@ -15,14 +15,16 @@ func newPromote(a *globalFlags) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "promote GROUP REPLICA",
 		Short: "Accept the state of a quarantined replica and make it the primary",
-		Long: `promote makes a quarantined replica the primary. A replica is quarantined when its replies differ from the
-primary's; status names the entry. It holds every acknowledged request, but its state may differ from the one that
-clients have observed. First try to start a replica that has the correct state and release.
+		Long: `promote makes a quarantined replica the primary. A replica is quarantined when its replies differ
+from the primary's; status names the entry. It holds every acknowledged request, but its state may
+differ from the one that clients have observed. First try to start a replica that has the correct
+state and release.
 
-The command fails while an in-sync replica that is not quarantined responds. With --force the primary hands over to
-REPLICA regardless: use that to roll out a release that changes replies on purpose.
+The command fails while an in-sync replica that is not quarantined responds. With --force the
+primary hands over to REPLICA regardless: use that to roll out a release that changes replies on
+purpose.
 
-It needs the certificate of a replica: see --peers-cert.`,
+This command requires a replica certificate: see --peers-cert.`,
 		Example: `  understudyctl status greeter
   understudyctl promote greeter b`,
 		Args:              usage(cobra.ExactArgs(2)),
@@ -30,7 +32,7 @@ It needs the certificate of a replica: see --peers-cert.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
 				view, err := g.read(ctx)
-				if err != nil && !errors.Is(err, errNoPrimary) { // during RecoverFrom etcd may have no group
+				if err != nil && !errors.Is(err, errNoPrimary) { // during WithRecoverFrom etcd may have no group
 					return err
 				}
 				r, ok := view.Replica(args[1])

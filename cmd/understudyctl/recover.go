@@ -13,25 +13,26 @@ import (
 func newForceRecover(a *globalFlags) *cobra.Command {
 	without := ""
 	cmd := &cobra.Command{
-		Use:   "recover GROUP --without REPLICA",
-		Short: "Let a group go on without a disk that is lost",
+		Use:   "force-recover GROUP --without REPLICA",
+		Short: "Resume a group without a replica whose disk is lost",
 		Long: `To keep all data, start REPLICA with its directory instead.
 
-recover lets a group go on whose replicas have all ended, though one of them doesn't come back with its disk. The
-others wait for it, since it may have more than they do: their log names it. What only REPLICA had is given up for good,
-and callers who have seen it are told DataLoss. REPLICA itself may come back later: it joins like a new one.
+After all replicas have stopped, a group waits for every in-sync replica, because any of them may
+hold the newest writes. The log names the missing ones. force-recover resumes the group without
+REPLICA. Writes that only REPLICA held are permanently lost, and clients that observed them receive
+DataLoss. If REPLICA returns, it joins as a new replica.
 
-At the level Stable, with journals that are synced (disk.Sync), nothing can be lost so, and nobody has to be given up.
-If etcd is lost but a disk is left, replica.RecoverFrom keeps the data: see inspect, and the library's documentation.
-Only if no disk is left, see new-group.
+At level Stable with disk.Sync every journal holds all acknowledged writes, so this command is
+normally not needed. If etcd is lost but a disk is left, replica.WithRecoverFrom keeps the data: see
+inspect. Only if no disk is left, see replace-group.
 
-It needs the certificate of a replica: see --peers-cert.`,
-		Example:           `  understudyctl recover greeter --without c`,
+This command requires a replica certificate: see --peers-cert.`,
+		Example:           `  understudyctl force-recover greeter --without c`,
 		Args:              usage(cobra.ExactArgs(1)),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if without == "" {
-				return usageError{errors.New("--without names the replica whose disk is lost")}
+				return usageError{errors.New("--without is required; name the replica whose disk is lost")}
 			}
 			return a.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
 				view, err := g.read(ctx)
@@ -40,13 +41,13 @@ It needs the certificate of a replica: see --peers-cert.`,
 				}
 				elected, ok := view.Replica(view.Primary.Name)
 				if !ok || elected.Member != view.Primary {
-					return fmt.Errorf("%w, and nobody was elected who could: start the replicas that have their disks",
+					return fmt.Errorf("%w and none has been elected; start the replicas that still have their disks",
 						errNoPrimary)
 				}
 				return g.mutate(ctx, elected, func(c pb.AdminClient) error {
 					resp, err := c.ForceRecover(ctx, &pb.ForceRecoverRequest{Group: g.name, Replica: without})
 					if err == nil {
-						fmt.Fprintf(cmd.OutOrStdout(), "%s leads, in epoch %d, without %s\n", elected.Name,
+						fmt.Fprintf(cmd.OutOrStdout(), "%s is the primary in epoch %d, without %s\n", elected.Name,
 							resp.GetEpoch(), without)
 					}
 					return err

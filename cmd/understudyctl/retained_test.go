@@ -16,7 +16,7 @@ func TestStatusShowsRetainedMembers(t *testing.T) {
 	s.markRetained()
 	var out strings.Builder
 	s.table(&out)
-	want := regexp.MustCompile(`(?s)a +leading +yes.*b +following +retained +no.*b is retained`)
+	want := regexp.MustCompile(`(?s)a +primary +yes.*b +backup +retained +no.*b is retained`)
 	if !want.MatchString(out.String()) {
 		t.Errorf("output does not match %v:\n%s", want, &out)
 	}

@@ -18,12 +18,14 @@ func newSkip(a *globalFlags) *cobra.Command {
 		Short: "Skip an entry that crashes every replica",
 		Long: `skip ends a crash loop. ENTRY is the ID in the replicas' log line "crash loop"; status shows it too.
 
-To keep all data, restart the replicas with a fixed handler or more memory instead. skip drops the one entry and keeps
-everything else. Side effects that the entry has already performed are not undone.
+To keep all data, restart the replicas with a fixed handler or more memory instead. skip drops the
+one entry and keeps everything else. Side effects that the entry has already performed are not
+undone.
 
-The decision is stored in etcd, so it applies to all replicas, including those that are down. It needs an etcd user
-that may write the group's keys. It is refused while the primary reports that it is ready, because that primary may have
-executed the entry; this check needs the certificate of a replica (see --peers-cert).`,
+The decision is stored in etcd, so it applies to all replicas, including those that are down. It
+needs an etcd user that may write the group's keys. It is refused while the primary reports that it
+is ready, because that primary may have executed the entry; this check needs the certificate of a
+replica (see --peers-cert).`,
 		Example:           `  understudyctl skip greeter call-42-9f3a61c0`,
 		Args:              usage(cobra.ExactArgs(2)),
 		ValidArgsFunction: cobra.NoFileCompletions,
@@ -65,7 +67,7 @@ func (g *group) checkNotServing(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, g.timeout)
 	defer cancel()
 	st, err := g.collectStatus(ctx)
-	if errors.Is(err, errNoPrimary) { // etcd has no group until RecoverFrom has finished
+	if errors.Is(err, errNoPrimary) { // etcd has no group until WithRecoverFrom has finished
 		return nil
 	}
 	if err != nil {

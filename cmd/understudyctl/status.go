@@ -24,13 +24,13 @@ func newStatus(a *globalFlags) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status GROUP",
 		Short: "Show a group and its replicas",
-		Long: `status shows a group and its replicas. Its exit code is 3 if nobody leads the group,
-or if the primary is waiting in a crash loop.
+		Long: `status shows a group and its replicas. Its exit code is 3 if the group has no primary, or if the
+primary is waiting in a crash loop.
 
 ` + columns,
 		Example: `  understudyctl status greeter
   understudyctl status greeter --etcd etcd-1:2379,etcd-2:2379 --peers-cert tls.crt --peers-key tls.key --peers-ca ca.crt
-  understudyctl status greeter --output json | jq '.Replicas[] | select(.Status.WaitsFor != "") | .Name'`,
+  understudyctl status greeter --output json | jq '.Replicas[] | select(.Status.NotReadyReason != "") | .Name'`,
 		Args: usage(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := s.check(); err != nil {
@@ -52,37 +52,37 @@ or if the primary is waiting in a crash loop.
 	return cmd
 }
 
-// A groupStatus is what is known of a group.
+// groupStatus is the output of the status and watch commands.
 type groupStatus struct {
 	Group          string
-	ID             string // in hexadecimal, as log lines and errors have it
-	Level, Version string // that of the primary
-	Protocol       uint32 // the number that is in force
+	ID             string // hexadecimal, as in logs and errors
+	Level, Version string // Version is the primary's service version
+	Protocol       uint32 // the active protocol version
 	Epoch          uint64
-	Primary        string // as etcd has it
-	HasPrimary     bool   // it executes calls, or, if it wasn't asked, is registered
+	Primary        string // according to etcd
+	HasPrimary     bool   // a primary is serving or, if it could not be queried, is registered
 	Down           bool   // no in-sync replica is registered
 	Replicas       []replicaStatus
 	Skipped        []string // the poison entries that an operator has skipped
 }
 
-// A replicaStatus is what is known of a replica that is registered, or in-sync, or both.
+// replicaStatus describes a replica that is registered, in-sync, or both.
 type replicaStatus struct {
 	Name        string
-	InSync      bool   // as etcd has it
+	InSync      bool   // according to etcd
 	Retained    bool   // the primary reports it as failed; MinInSync keeps it eligible
-	Gone        bool   // the process that etcd has in-sync isn't registered; another one of that name may be
-	Registered  bool   // its process lives, as far as etcd knows
-	Addr        string // that clients dial
-	PeerAddr    string // that the other replicas dial, and this program
-	Version     string // of the service
-	Protocol    uint32 // the newest that it speaks, besides the one before; 0: it isn't registered
+	Gone        bool   // the in-sync process is no longer registered, though a new one may have its name
+	Registered  bool   // the replica has a live registration in etcd
+	Addr        string // address for clients
+	PeerAddr    string // address for other replicas and this command
+	Version     string // service version
+	Protocol    uint32 // newest supported protocol version (the previous one is also supported); 0 if unregistered
 	Status      *replica.Status
-	StatusError string // why there is no Status
-	Behind      uint64 // calls that any replica has in order, and that this one hasn't executed
+	StatusError string // why Status is nil
+	Behind      uint64 // number of entries in the longest log that this replica has not executed
 }
 
-// look reads the group in etcd, and asks its replicas, all at once.
+// collectStatus reads the group from etcd and queries its replicas concurrently.
 func (g *group) collectStatus(ctx context.Context) (*groupStatus, error) {
 	view, err := g.read(ctx)
 	if err != nil {
@@ -129,7 +129,7 @@ func (g *group) collectStatus(ctx context.Context) (*groupStatus, error) {
 		switch {
 		case i < 0:
 			s.Replicas = append(s.Replicas, replicaStatus{Name: m.Name, InSync: true, Gone: true,
-				StatusError: m.Name + "'s process is gone, or doesn't reach etcd"})
+				StatusError: m.Name + " is not registered: it has stopped or cannot reach etcd"})
 		case view.Replicas[i].Member != m:
 			s.Replicas[i].InSync, s.Replicas[i].Gone = true, true
 		}
@@ -150,7 +150,7 @@ func (s *groupStatus) markRetained() {
 	}
 }
 
-// versionOf is a service's version, without those that do the same.
+// versionOf returns a replica's own version, the first in its list of compatible versions.
 func versionOf(versions string) string {
 	own, _, _ := strings.Cut(versions, ",")
 	return own
@@ -167,21 +167,21 @@ func (g *group) statusOf(ctx context.Context, r election.Replica) (*replica.Stat
 	})
 }
 
-const columns = `The columns of the table:
-  ROLE      what the replica does; where it wasn't asked, what etcd knows
-  IN-SYNC   yes: it may be elected, since it holds all that any caller has seen; gone: its former process did, and no
-            other one has taken its place yet; retained: it has failed, and MinInSync keeps it eligible
-  READY     yes: the next replica may be restarted; no: below the table is what this one waits for
-  EXECUTED  the orderNum up to which calls are in its state
-  LAG       how many calls it hasn't executed that others know of: never quite 0 while calls are made, since not all are
-            asked at the same moment. Then how much time lies between the first and the last of these that it holds
-  MEMORY    what it keeps for the group, and how much it may
-  SESSIONS  the clients' connections that it knows
-  VERSION   of the service, if it has one
+const columns = `Columns:
+  ROLE      the replica's role; taken from etcd if the replica could not be queried
+  IN-SYNC   yes: up to date and eligible for election; gone: the in-sync process is no longer registered and has not
+            been replaced; retained: it has failed, but stays eligible because of replica.WithMinInSync
+  READY     yes: the next replica may be restarted; no: the reason is printed below the table
+  EXECUTED  the order number of the last executed log entry
+  LAG       the number of entries not yet executed, and the time span of those already received; rarely 0 under load,
+            because the replicas are queried at slightly different times
+  MEMORY    memory used for replication, and its limit
+  SESSIONS  the number of client sessions
+  VERSION   the service version, if set
 
-The JSON has all that a replica knows of itself: the fields of replica.Status, in the library's documentation.`
+JSON output includes all fields of replica.Status; see the package documentation.`
 
-// table writes what a person wants to know.
+// table writes the status in human-readable form.
 func (s *groupStatus) table(w *strings.Builder) {
 	fmt.Fprintf(w, "group %s (%s), level %s", s.Group, s.ID, s.Level)
 	if s.Version != "" {
@@ -201,17 +201,17 @@ func (s *groupStatus) table(w *strings.Builder) {
 	align(w, rows)
 	fmt.Fprintln(w)
 	if s.Down {
-		fmt.Fprintln(w, "the group is down: the processes that had its state are gone, or don't reach etcd; if none "+
-			"of them\ncomes back, keep the data with replica.RecoverFrom and the newest journal (see inspect);\n"+
-			"only if no journal is left, discard the data with understudyctl new-group")
+		fmt.Fprintln(w, "the group is down: all in-sync replicas have stopped or cannot reach etcd; if none "+
+			"of them\ncomes back, keep the data with replica.WithRecoverFrom and the newest journal (see inspect);\n"+
+			"only if no journal is left, discard the data with understudyctl replace-group")
 	}
 	if len(s.Skipped) > 0 {
 		fmt.Fprintln(w, "skipped entries:", oneLine(strings.Join(s.Skipped, ", ")))
 	}
 	isOld := func(r replicaStatus) bool { return r.Protocol <= s.Protocol }
 	if len(s.Replicas) > 0 && !slices.ContainsFunc(s.Replicas, isOld) {
-		fmt.Fprintf(w, "all replicas are of a new version of the library: when all clients are, too, run "+
-			"understudyctl protocol %s\n", s.Group)
+		fmt.Fprintf(w, "all replicas support a newer protocol; once all clients are upgraded, run "+
+			"understudyctl finalize-upgrade %s\n", s.Group)
 	}
 	for _, r := range s.Replicas {
 		if r.Retained {
@@ -222,7 +222,7 @@ func (s *groupStatus) table(w *strings.Builder) {
 		case r.Status == nil:
 			fmt.Fprintln(w, oneLine(r.StatusError))
 		case r.Status.NotReadyReason != "":
-			fmt.Fprintf(w, "%s isn't ready: %s\n", r.Name, oneLine(r.Status.NotReadyReason))
+			fmt.Fprintf(w, "%s is not ready: %s\n", r.Name, oneLine(r.Status.NotReadyReason))
 		}
 	}
 	var last replica.Failover
@@ -238,7 +238,7 @@ func (s *groupStatus) table(w *strings.Builder) {
 		}
 	}
 	if !last.ServingAt.IsZero() {
-		fmt.Fprintf(w, "last failover at %s: from %s to %s, within %v\n", clockTime(last.ServingAt), last.From, last.To,
+		fmt.Fprintf(w, "last failover at %s: from %s to %s, took %v\n", clockTime(last.ServingAt), last.From, last.To,
 			last.ServingAt.Sub(last.SuspectedAt).Round(100*time.Microsecond))
 	}
 }
@@ -281,7 +281,7 @@ func (r *replicaStatus) row(primary string) []string {
 
 func clockTime(t time.Time) string { return t.Local().Format(time.DateTime) }
 
-// oneLine is a text of a replica's, which may have been a client's, for a terminal.
+// oneLine replaces unprintable characters with spaces, so that untrusted text is safe to print.
 func oneLine(s string) string {
 	return strings.Map(func(r rune) rune {
 		if strconv.IsPrint(r) {
@@ -291,4 +291,4 @@ func oneLine(s string) string {
 	}, s)
 }
 
-var errOutput = errors.New("--output is table or json")
+var errOutput = errors.New("--output must be table or json")

@@ -13,7 +13,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// deadlineOperator records the deadline of a status request.
+// deadlineAdmin records the deadline of a status request.
 type deadlineAdmin struct {
 	pb.UnimplementedAdminServer
 	deadline chan time.Time

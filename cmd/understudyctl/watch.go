@@ -13,19 +13,20 @@ func newWatch(a *globalFlags) *cobra.Command {
 	s, interval := &printer{}, time.Second
 	cmd := &cobra.Command{
 		Use:   "watch GROUP",
-		Short: "Show a group again and again, until Ctrl-C",
-		Long: `watch shows a group again and again, until Ctrl-C. It goes on while etcd is away. As JSON, each look is one line.
+		Short: "Show a group's status periodically",
+		Long: `watch prints a group's status periodically until interrupted, and keeps running while etcd is
+unreachable. JSON output has one line per poll.
 
 ` + columns,
 		Example: `  understudyctl watch greeter
-  understudyctl watch greeter --every 10s --output json >>greeter.log`,
+  understudyctl watch greeter --interval 10s --output json >>greeter.log`,
 		Args: usage(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := s.check(); err != nil {
 				return err
 			}
 			if interval <= 0 {
-				return usageError{fmt.Errorf("--every %v isn't positive", interval)}
+				return usageError{fmt.Errorf("--interval must be positive, got %v", interval)}
 			}
 			g, err := a.open(args[0])
 			if err != nil {
@@ -36,11 +37,11 @@ func newWatch(a *globalFlags) *cobra.Command {
 		},
 	}
 	s.register(cmd)
-	cmd.Flags().DurationVar(&interval, "every", interval, "how often to look")
+	cmd.Flags().DurationVar(&interval, "interval", interval, "time between polls")
 	return cmd
 }
 
-// watch shows a group until ctx ends, or nobody reads.
+// watch prints the group's status periodically until ctx is done or a write fails.
 func (g *group) watch(ctx context.Context, s *printer, interval time.Duration, out, errOut io.Writer) error {
 	t := time.NewTicker(interval)
 	defer t.Stop()
@@ -52,7 +53,7 @@ func (g *group) watch(ctx context.Context, s *printer, interval time.Duration, o
 			return nil
 		}
 		if s.output == "table" && isTerminal(out) {
-			fmt.Fprint(out, "\x1b[H\x1b[J") // from the top of an empty screen
+			fmt.Fprint(out, "\x1b[H\x1b[J") // clear the screen
 		}
 		if err != nil {
 			fmt.Fprintln(errOut, time.Now().Format(time.DateTime), err)

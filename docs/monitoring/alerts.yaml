@@ -1,72 +1,72 @@
-# What to be told of, for Prometheus: rule_files has this file. Each alert says which part of docs/production.md
-# has more. The metrics are those of the module otel/.
+# Prometheus alerting rules for the metrics of understudyotel. Add this file to rule_files.
 groups:
   - name: understudy
     rules:
-      # Calls wait, or fail.
+      # Calls are blocked or failing.
       - alert: UnderstudyNoPrimary
-        expr: sum by (understudy_group) (understudy_replica_status{understudy_replica_role="leading"}) == 0
+        expr: sum by (understudy_group) (understudy_replica_role{understudy_replica_role="primary"}) == 0
         for: 10s
         labels: {severity: critical}
         annotations:
-          summary: Nobody leads the group {{ $labels.understudy_group }}, so its calls wait.
-          see: docs/production.md#when-the-group-is-down
-      - alert: UnderstudyStoreNotBelieved
-        expr: max by (understudy_group) (understudy_replica_suspicion) == 1
+          summary: Group {{ $labels.understudy_group }} has no primary, so calls wait or fail.
+          runbook: docs/operations/runbooks/no-primary.md
+      - alert: UnderstudyStoreStale
+        expr: max by (understudy_group) (understudy_replica_store_stale) == 1
         for: 10s
         labels: {severity: critical}
         annotations:
-          summary: etcd has less than {{ $labels.understudy_group }} has known, so its calls wait. Don't stop replicas.
-          see: docs/production.md#when-etcd-is-lost-emptied-or-restored
+          summary: etcd has stale data for group {{ $labels.understudy_group }}, so calls wait. Do not stop replicas.
+          runbook: docs/operations/runbooks/etcd-lost.md
       - alert: UnderstudyDataLoss
-        expr: sum by (understudy_group) (increase(understudy_client_lost_total[10m])) > 0
+        expr: sum by (understudy_group) (increase(understudy_client_sessions_lost_total[10m])) > 0
         labels: {severity: critical}
         annotations:
-          summary: Clients of {{ $labels.understudy_group }} were told that what they have seen is lost.
-          see: docs/production.md#when-the-group-is-down
+          summary: Clients of group {{ $labels.understudy_group }} received DataLoss.
+          runbook: docs/operations/runbooks/group-down.md
 
-      # One more death, and they do.
-      - alert: UnderstudyAlone
+      # Redundancy is reduced.
+      - alert: UnderstudyUnderReplicated
         expr: >-
           understudy_replica_in_sync < 2
           and on (understudy_group, understudy_replica_name)
-          understudy_replica_status{understudy_replica_role="leading"} == 1
+          understudy_replica_role{understudy_replica_role="primary"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Only {{ $labels.understudy_replica_name }} has the state of {{ $labels.understudy_group }}.
-          see: docs/production.md#restarts-and-how-long-to-wait
+          summary: >-
+            {{ $labels.understudy_replica_name }} is the only in-sync replica of group {{ $labels.understudy_group }}.
+          runbook: docs/operations/runbooks/replica-lagging.md
       - alert: UnderstudyNotReady
         expr: understudy_replica_ready == 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: The replica {{ $labels.understudy_replica_name }} of {{ $labels.understudy_group }} isn't ready.
-          see: docs/production.md#health-and-readiness
+          summary: Replica {{ $labels.understudy_replica_name }} of group {{ $labels.understudy_group }} is not ready.
+          runbook: docs/operations/runbooks/replica-lagging.md
 
-      # Something is wrong, and callers don't notice yet.
-      - alert: UnderstudyReplicasDiffer
-        expr: increase(understudy_replica_differing_total[10m]) > 0
+      # Problems that do not affect callers yet.
+      - alert: UnderstudyNondeterminism
+        expr: increase(understudy_replica_digest_mismatches_total[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: A handler of {{ $labels.understudy_group }} isn't deterministic.
-          see: docs/production.md#when-replicas-differ
-      - alert: UnderstudyManyPrimaries
+          summary: A handler of group {{ $labels.understudy_group }} is nondeterministic.
+          runbook: docs/operations/runbooks/nondeterminism.md
+      - alert: UnderstudyFrequentFailovers
         expr: max by (understudy_group) (changes(understudy_replica_epoch[15m])) > 3
         labels: {severity: warning}
         annotations:
-          summary: The group {{ $labels.understudy_group }} has had {{ $value }} new primaries within 15 minutes.
-          see: docs/production.md#log-lines
-      - alert: UnderstudyBehind
+          summary: Group {{ $labels.understudy_group }} changed its primary {{ $value }} times in 15 minutes.
+          runbook: docs/operations/runbooks/no-primary.md
+      - alert: UnderstudyReplicaLagging
         expr: understudy_replica_lag_seconds > 1
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: >-
-            The replica {{ $labels.understudy_replica_name }} of {{ $labels.understudy_group }} is too slow: a takeover
-            by it would take longer.
-          see: docs/production.md#limits
-      - alert: UnderstudyMemory
+            Replica {{ $labels.understudy_replica_name }} of group {{ $labels.understudy_group }} is lagging,
+            which would slow down a failover.
+          runbook: docs/operations/runbooks/replica-lagging.md
+      - alert: UnderstudyMemoryHigh
         expr: >-
           sum without (understudy_memory_use) (understudy_replica_memory_usage_bytes)
           / understudy_replica_memory_limit_bytes > 0.75
@@ -74,12 +74,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: >-
-            The replica {{ $labels.understudy_replica_name }} of {{ $labels.understudy_group }} has
-            {{ $value | humanizePercentage }} of its memory taken. Soon something gives way.
-          see: docs/production.md#memory
-      - alert: UnderstudyForged
-        expr: increase(understudy_replica_forged_total[10m]) > 0
+            Replica {{ $labels.understudy_replica_name }} of group {{ $labels.understudy_group }} uses
+            {{ $value | humanizePercentage }} of its memory limit. Backups may be evicted and calls throttled.
+          runbook: docs/operations/runbooks/replica-lagging.md
+      - alert: UnderstudyAuthFailures
+        expr: increase(understudy_replica_auth_failures_total[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: Somebody who isn't of {{ $labels.understudy_group }} speaks to its replicas.
-          see: docs/production.md#log-lines
+          summary: Group {{ $labels.understudy_group }} received ordering information with an invalid MAC.
+          runbook: docs/operations/tls.md

@@ -13,53 +13,52 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 )
 
-// contract is what Run runs.
 var contract = []testCase{
 	{"no group", noGroup},
-	{"create", create},
+	{"concurrent creates have one winner", create},
 	{"create is won by one", createHasOneWinner},
 	{"create needs a live registration", createNeedsLiveRegistration},
-	{"create in the place of another", replaceGroup},
+	{"create replaces a dead group", replaceGroup},
 	{"elect", elect},
-	{"elect is won by one", electHasOneWinner},
-	{"elect needs to be in sync", electNeedsInSync},
+	{"concurrent elections have one winner", electHasOneWinner},
+	{"elect requires in-sync membership", electNeedsInSync},
 	{"elect needs a live registration", electNeedsLiveRegistration},
 	{"elect needs the lease of this registration", electNeedsThisLease},
 	{"elect removes only the incarnation that was primary", electRemovesOnlyFormer},
-	{"epochs grow, and are revisions", epochsGrow},
-	{"in sync", inSync},
-	{"in sync by a deposed primary", inSyncDeposed},
-	{"in sync concurrently", inSyncConcurrently},
-	{"in sync and incarnations", inSyncIncarnations},
+	{"epochs are increasing store revisions", epochsGrow},
+	{"add and remove in-sync members", inSync},
+	{"deposed primary cannot change the in-sync set", inSyncDeposed},
+	{"concurrent in-sync changes", inSyncConcurrently},
+	{"in-sync set distinguishes incarnations", inSyncIncarnations},
 	{"handover", handover},
 	{"handover needs a successor", handoverNeedsASuccessor},
-	{"handover or election", handoverOrElection},
+	{"handover races with election", handoverOrElection},
 	{"handover raises the protocol", handoverRaisesTheProtocol},
-	{"an heir is elected", electRecoveredReplica},
+	{"recovered replica is elected", electRecoveredReplica},
 	{"skipped entries are stored", skippedEntries},
 	{"only an in-sync member sets the watermark", watermark},
 	{"repair", repair},
 	{"unknown outcome of create", unknownCreate},
 	{"unknown outcome of elect", unknownElect},
 	{"unknown outcome of add", unknownAdd},
-	{"unknown outcome of add, of the past", unknownAddOfOldIncarnation},
+	{"delayed add of an old incarnation", unknownAddOfOldIncarnation},
 	{"unknown outcome of remove", unknownRemove},
 	{"unknown outcome of handover", unknownHandover},
 	{"unknown outcome of register", unknownRegister},
 	{"name taken", nameTaken},
-	{"name is won by one", registerHasOneWinner},
-	{"name is displaced by one", displaceHasOneWinner},
+	{"concurrent registrations have one winner", registerHasOneWinner},
+	{"concurrent displacements have one winner", displaceHasOneWinner},
 	{"name displaced", nameDisplaced},
-	{"name taken while away", nameTakenDuringPartition},
+	{"name taken during a partition", nameTakenDuringPartition},
 	{"same incarnation registers again", sameIncarnation},
 	{"close", closeRegistration},
-	{"close while away", closeDuringPartition},
+	{"close during a partition", closeDuringPartition},
 	{"lease lost and replaced", leaseReplaced},
 	{"watch", watch},
 	{"watch is coalesced", watchCoalesced},
-	{"watch survives a cut", watchSurvivesPartition},
-	{"store away", storeUnavailable},
-	{"groups are apart", groupsAreIsolated},
+	{"watch survives a partition", watchSurvivesPartition},
+	{"store unavailable", storeUnavailable},
+	{"groups are isolated", groupsAreIsolated},
 	{"invalid arguments", invalidArguments},
 }
 
@@ -110,7 +109,7 @@ func create(t *testing.T, h *harness) {
 	}
 }
 
-// race runs f for each node at once.
+// race runs f concurrently for all nodes.
 func race(nodes []*node, f func(i int, n *node)) {
 	var wg sync.WaitGroup
 	start := make(chan struct{})
@@ -124,7 +123,8 @@ func race(nodes []*node, f func(i int, n *node)) {
 	wg.Wait()
 }
 
-// oneWon checks that one racer won and the others got want, and returns the winner's index.
+// wantOneWinner checks that one call succeeded and the rest returned want. It returns the winner's
+// index.
 func wantOneWinner(t *testing.T, call string, errs []error, want error) int {
 	t.Helper()
 	winner := -1
@@ -133,13 +133,13 @@ func wantOneWinner(t *testing.T, call string, errs []error, want error) int {
 		case err != nil:
 			wantErr(t, call, err, want)
 		case winner >= 0:
-			t.Errorf("%s was won by %d and %d", call, winner, i)
+			t.Errorf("%s succeeded for both node %d and node %d", call, winner, i)
 		default:
 			winner = i
 		}
 	}
 	if winner < 0 {
-		t.Fatalf("%s was won by nobody", call)
+		t.Fatalf("%s failed on every node", call)
 	}
 	return winner
 }
@@ -155,7 +155,7 @@ func createHasOneWinner(t *testing.T, h *harness) {
 	wantPrimary(t, s, nodes[w].me, epochs[w])
 	wantInSync(t, s, nodes[w].me)
 	if s.Group.ID != nodes[w].me.Incarnation {
-		t.Errorf("group is %v's, primary is %v", s.Group, s.Primary)
+		t.Errorf("group %v was not created by the primary %v", s.Group, s.Primary)
 	}
 }
 
@@ -171,7 +171,6 @@ func createNeedsLiveRegistration(t *testing.T, h *harness) {
 	}
 }
 
-// R8.
 func elect(t *testing.T, h *harness) {
 	nodes, first := h.bootstrap(t, "a", "b", "c")
 	a, b, c := nodes[0], nodes[1], nodes[2]
@@ -203,7 +202,7 @@ func elect(t *testing.T, h *harness) {
 func electHasOneWinner(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b", "c", "d")
 	for range 5 {
-		// The former primary comes back each time, so that there is always a race of three.
+		// Each round adds the former primary back, so that three nodes always compete.
 		var racers []*node
 		s := nodes[0].read()
 		for _, n := range nodes {
@@ -215,14 +214,14 @@ func electHasOneWinner(t *testing.T, h *harness) {
 		race(racers, func(i int, n *node) { epochs[i], errs[i] = n.Elect(h.ctx, n.self, epoch, false) })
 		w := wantOneWinner(t, "Elect", errs, election.ErrElectionLost)
 		if epochs[w] <= epoch {
-			t.Fatalf("epoch %d follows %d", epochs[w], epoch)
+			t.Fatalf("epoch = %d, want more than %d", epochs[w], epoch)
 		}
 		former := s.Primary
 		epoch = epochs[w]
 		s = nodes[0].read()
 		wantPrimary(t, s, racers[w].me, epoch)
 		if s.IsInSync(former) || len(s.InSync) != 3 {
-			t.Errorf("in sync are %v, after %v was primary", s.InSync, former)
+			t.Errorf("InSync = %v, want 3 members without the former primary %v", s.InSync, former)
 		}
 		racers[w].add(epoch, former)
 	}
@@ -232,9 +231,9 @@ func electNeedsInSync(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
 	d := h.node(t, "d", 4)
 	_, err := d.Elect(h.ctx, d.self, epoch, false)
-	wantErr(t, "Elect by one who never was in sync", err, election.ErrNotInSync)
+	wantErr(t, "Elect by a replica that was never in sync", err, election.ErrNotInSync)
 
-	// b's next incarnation isn't in sync, though its name is.
+	// A new incarnation of b does not inherit in-sync membership.
 	if err := nodes[1].self.Close(h.ctx); err != nil {
 		t.Fatal(err)
 	}
@@ -247,7 +246,7 @@ func electNeedsInSync(t *testing.T, h *harness) {
 	wantInSync(t, s, nodes[0].me, nodes[1].me)
 }
 
-// The lease is over, and the registration doesn't know.
+// Elect fails once the lease has expired, even if the registration has not noticed.
 func electNeedsLiveRegistration(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a")
 	a, b := nodes[0], h.shortLeaseNode(t, "b", 2)
@@ -259,8 +258,8 @@ func electNeedsLiveRegistration(t *testing.T, h *harness) {
 	wantPrimary(t, a.read(), a.me, epoch)
 
 	b.Heal()
-	await(t, h.ctx, a, "b's return", alive(b.me, true))
-	// The store shows the new lease before the registration has heard that it has it.
+	await(t, h.ctx, a, "b's re-registration", alive(b.me, true))
+	// The new lease can appear in the store before the registration has recorded it.
 	second := b.electAlive(epoch)
 	wantPrimary(t, a.read(), b.me, second)
 }
@@ -268,9 +267,9 @@ func electNeedsLiveRegistration(t *testing.T, h *harness) {
 func electNeedsThisLease(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
 	b := nodes[1]
-	again := h.node(t, "b", b.me.Incarnation) // the same incarnation: the newest registration counts
+	again := h.node(t, "b", b.me.Incarnation) // the newest registration of an incarnation wins
 	_, err := b.Elect(h.ctx, b.self, epoch, false)
-	wantErr(t, "Elect under another's lease", err, election.ErrNotRegistered)
+	wantErr(t, "Elect with a superseded registration", err, election.ErrNotRegistered)
 	again.elect(epoch)
 }
 
@@ -280,8 +279,8 @@ func electRemovesOnlyFormer(t *testing.T, h *harness) {
 	if err := a.self.Close(h.ctx); err != nil {
 		t.Fatal(err)
 	}
-	// a/2 gets in sync in the epoch of a/1 (as a restarted name may, design section 10), and stays
-	// when b is elected.
+	// A restarted a joins the in-sync set during its old incarnation's epoch. Electing b must not
+	// remove it.
 	a2 := h.node(t, "a", 2)
 	b.add(epoch, a2.me)
 	second := b.elect(epoch)
@@ -320,24 +319,23 @@ func epochsGrow(t *testing.T, h *harness) {
 	}
 }
 
-// R13.
 func inSync(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a")
 	a, b, c := nodes[0], h.node(t, "b", 2), h.node(t, "c", 3)
 	a.add(epoch, c.me)
 	a.add(epoch, b.me)
-	a.add(epoch, b.me) // twice is once
+	a.add(epoch, b.me) // idempotent
 	wantInSync(t, a.read(), a.me, b.me, c.me)
 	a.remove(epoch, b.me)
 	a.remove(epoch, b.me) // absent
 	a.remove(epoch, member("never", 1))
 	wantInSync(t, a.read(), a.me, c.me)
 	wantErr(t, "RemoveInSync of the primary", a.RemoveInSync(h.ctx, epoch, a.me), election.ErrPrimary)
-	wantErr(t, "AddInSync of nobody", a.AddInSync(h.ctx, epoch, member("nobody", 1)), election.ErrNotRegistered)
+	wantErr(t, "AddInSync(unknown)", a.AddInSync(h.ctx, epoch, member("unknown", 1)), election.ErrNotRegistered)
 	wantErr(t, "AddInSync of another incarnation", a.AddInSync(h.ctx, epoch, member("b", 9)), election.ErrNotRegistered)
 	s := a.read()
 	wantInSync(t, s, a.me, c.me)
-	wantPrimary(t, s, a.me, epoch) // no change of insync is a new epoch
+	wantPrimary(t, s, a.me, epoch) // in-sync changes do not start an epoch
 	if s.Group != testGroup {
 		t.Errorf("group is %+v", s.Group)
 	}
@@ -354,7 +352,7 @@ func inSyncDeposed(t *testing.T, h *harness) {
 		}
 		wantErr(t, "AddInSync", a.AddInSync(h.ctx, epoch, d.me), election.ErrDeposed)
 		wantErr(t, "AddInSync of a member", a.AddInSync(h.ctx, epoch, c.me), election.ErrDeposed)
-		wantErr(t, "AddInSync of nobody", a.AddInSync(h.ctx, epoch, member("nobody", 1)), election.ErrDeposed)
+		wantErr(t, "AddInSync(unknown)", a.AddInSync(h.ctx, epoch, member("unknown", 1)), election.ErrDeposed)
 		wantErr(t, "RemoveInSync", a.RemoveInSync(h.ctx, epoch, c.me), election.ErrDeposed)
 		wantErr(t, "RemoveInSync of an absent member", a.RemoveInSync(h.ctx, epoch, d.me), election.ErrDeposed)
 		_, err := c.Elect(h.ctx, c.self, epoch, false)
@@ -390,13 +388,13 @@ func inSyncIncarnations(t *testing.T, h *harness) {
 		t.Fatal(err)
 	}
 	b2 := h.node(t, "b", 2)
-	wantInSync(t, a.read(), a.me, b1.me) // registering changes nobody's being in sync
+	wantInSync(t, a.read(), a.me, b1.me) // registering does not change the in-sync set
 	wantErr(t, "AddInSync of the past incarnation", a.AddInSync(h.ctx, epoch, b1.me), election.ErrNotRegistered)
-	a.remove(epoch, b2.me) // not in sync yet: nothing happens
+	a.remove(epoch, b2.me) // no-op: not in sync yet
 	wantInSync(t, a.read(), a.me, b1.me)
-	a.add(epoch, b2.me) // replaces
+	a.add(epoch, b2.me) // replaces b1
 	wantInSync(t, a.read(), a.me, b2.me)
-	a.remove(epoch, b1.me) // no more in sync: nothing happens
+	a.remove(epoch, b1.me) // no-op: no longer in sync
 	wantInSync(t, a.read(), a.me, b2.me)
 	b2.elect(epoch)
 }
@@ -407,7 +405,7 @@ func unknownCreate(t *testing.T, h *harness) {
 	_, err := n.Create(h.ctx, testGroup, n.self)
 	wantUnknown(t, "Create", err)
 	if s := n.read(); !s.Group.IsZero() {
-		t.Fatalf("there is a group already: %+v", s)
+		t.Fatalf("group exists before the transaction was released: %+v", s)
 	}
 	release()
 	s := n.read()
@@ -422,7 +420,7 @@ func unknownElect(t *testing.T, h *harness) {
 	nodes, first := h.bootstrap(t, "a", "b", "c")
 	b, c := nodes[1], nodes[2]
 
-	// It arrives, and Read says so.
+	// The delayed transaction commits, and Read shows the result.
 	release := b.HoldNext()
 	_, err := b.Elect(h.ctx, b.self, first, false)
 	wantUnknown(t, "Elect", err)
@@ -436,7 +434,7 @@ func unknownElect(t *testing.T, h *harness) {
 	_, err = b.Elect(h.ctx, b.self, first, false)
 	wantErr(t, "Elect again", err, election.ErrElectionLost)
 
-	// It arrives too late: another try was faster.
+	// The delayed transaction loses to a retry.
 	second := s.Epoch
 	release = c.HoldNext()
 	_, err = c.Elect(h.ctx, c.self, second, false)
@@ -446,8 +444,8 @@ func unknownElect(t *testing.T, h *harness) {
 	wantPrimary(t, c.read(), c.me, third)
 }
 
-// A member that was removed stays out, even if an AddInSync of it is still on its way: else it
-// could be elected without what was acknowledged after its removal.
+// A delayed AddInSync must not bring back a removed member, which could then be elected although it
+// is missing acknowledged writes.
 func unknownAdd(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a")
 	a, b, c := nodes[0], h.node(t, "b", 2), h.node(t, "c", 3)
@@ -467,11 +465,11 @@ func unknownAdd(t *testing.T, h *harness) {
 
 	release = a.HoldNext()
 	wantUnknown(t, "AddInSync", a.AddInSync(h.ctx, epoch, b.me))
-	a.add(epoch, c.me) // any change settles it
+	a.add(epoch, c.me) // any change invalidates the delayed transaction
 	release()
 	wantInSync(t, a.read(), a.me, c.me)
 
-	// A new epoch settles it too.
+	// A new epoch also invalidates the delayed transaction.
 	release = a.HoldNext()
 	wantUnknown(t, "AddInSync", a.AddInSync(h.ctx, epoch, b.me))
 	second := c.elect(epoch)
@@ -481,7 +479,7 @@ func unknownAdd(t *testing.T, h *harness) {
 	wantInSync(t, s, c.me)
 }
 
-// What was decided of one incarnation isn't done to the next.
+// A delayed AddInSync fails once another incarnation has registered under the name.
 func unknownAddOfOldIncarnation(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a")
 	a, b := nodes[0], h.node(t, "b", 2)
@@ -508,12 +506,12 @@ func unknownRemove(t *testing.T, h *harness) {
 
 	release = a.HoldNext()
 	wantUnknown(t, "RemoveInSync", a.RemoveInSync(h.ctx, epoch, b.me))
-	a.add(epoch, b.me) // it is there, and yet this settles it
+	a.add(epoch, b.me) // even a no-op invalidates the delayed removal
 	release()
 	wantInSync(t, a.read(), a.me, b.me)
 }
 
-// A registration that nobody learnt of expires, and doesn't keep its own incarnation out.
+// A registration with an unknown outcome expires, and does not block a retry.
 func unknownRegister(t *testing.T, h *harness) {
 	other := h.Client(t, group)
 	m := member("a", 1)
@@ -524,7 +522,7 @@ func unknownRegister(t *testing.T, h *harness) {
 	wantUnknown(t, "Register", err)
 	release()
 	if after := read(t, h.ctx, other); after.Revision == before.Revision {
-		t.Error("the registration never took place")
+		t.Error("the delayed registration did not commit")
 	}
 	await(t, h.ctx, other, "its expiry", alive(m, false))
 
@@ -534,7 +532,7 @@ func unknownRegister(t *testing.T, h *harness) {
 	wantUnknown(t, "Register", err)
 	n := h.nodeAt(t, c, "a", 1)
 	release()
-	n.create() // under the lease of n's registration, not of the one that came late
+	n.create() // succeeds only if the delayed registration did not replace n's lease
 }
 
 func nameTaken(t *testing.T, h *harness) {
@@ -559,7 +557,7 @@ func displaceHasOneWinner(t *testing.T, h *harness) {
 	registerRace(t, h, h.node(t, "a", 9).me)
 }
 
-// registerRace lets three incarnations of a name register at once.
+// registerRace registers three incarnations of one name concurrently.
 func registerRace(t *testing.T, h *harness, displaces election.Member) {
 	nodes := []*node{{me: member("a", 1)}, {me: member("a", 2)}, {me: member("a", 3)}}
 	for _, n := range nodes {
@@ -572,13 +570,13 @@ func registerRace(t *testing.T, h *harness, displaces election.Member) {
 		if err == nil {
 			closeLater(t, nodes[i].self)
 			if winner >= 0 {
-				t.Errorf("%v and %v have the name", nodes[winner].me, nodes[i].me)
+				t.Errorf("both %v and %v registered the name", nodes[winner].me, nodes[i].me)
 			}
 			winner = i
 		}
 	}
 	if winner < 0 {
-		t.Fatalf("nobody got the name: %v", errs)
+		t.Fatalf("all registrations failed: %v", errs)
 	}
 	for i, err := range errs {
 		if i != winner {
@@ -586,7 +584,7 @@ func registerRace(t *testing.T, h *harness, displaces election.Member) {
 		}
 	}
 	if s := read(t, h.ctx, nodes[winner]); !alive(nodes[winner].me, true)(s) {
-		t.Errorf("%v won, and isn't in %+v", nodes[winner].me, s)
+		t.Errorf("winner %v is not registered in %+v", nodes[winner].me, s)
 	}
 }
 
@@ -602,10 +600,10 @@ func nameDisplaced(t *testing.T, h *harness) {
 	}
 	closeLater(t, a2)
 	wantTaken(t, "Err", awaitLost(t, h.ctx, a.self), a2.Replica())
-	// One transaction: nobody sees the name free.
+	// Displacement is atomic, so a watch never sees the name unregistered.
 	for s := range seen {
 		if _, ok := s.Replica("a"); !ok {
-			t.Errorf("nobody holds the name in %+v", s)
+			t.Errorf("name is unregistered in %+v", s)
 		}
 		if alive(a2.Replica().Member, true)(s) {
 			break
@@ -616,17 +614,17 @@ func nameDisplaced(t *testing.T, h *harness) {
 	if err == nil {
 		t.Error("a displaced registration was elected")
 	}
-	// The displaced one's end doesn't touch its successor.
+	// Closing the displaced registration does not affect its successor.
 	if err := a.self.Close(h.ctx); err != nil {
 		t.Errorf("Close = %v", err)
 	}
 	wantTaken(t, "Err after Close", a.self.Err(), a2.Replica())
 	if s := read(t, h.ctx, c); !alive(a2.Replica().Member, true)(s) {
-		t.Errorf("after the displaced one's Close: %+v", s)
+		t.Errorf("closing the displaced registration removed its successor: %+v", s)
 	}
 	wantNotLost(t, a2)
 	_, err = c.Register(h.ctx, replica(a.me), member("a", 3))
-	wantTaken(t, "Register by the displaced one", err, a2.Replica())
+	wantTaken(t, "Register by the displaced incarnation", err, a2.Replica())
 }
 
 func nameTakenDuringPartition(t *testing.T, h *harness) {
@@ -640,7 +638,7 @@ func nameTakenDuringPartition(t *testing.T, h *harness) {
 	wantTaken(t, "Err", awaitLost(t, h.ctx, a.self), replica(a2.me))
 	wantNotLost(t, a2.self)
 	if s := a2.read(); !alive(a2.me, true)(s) {
-		t.Errorf("after a's return: %+v", s)
+		t.Errorf("new incarnation is not registered after Heal: %+v", s)
 	}
 }
 
@@ -675,9 +673,9 @@ func closeRegistration(t *testing.T, h *harness) {
 	}
 	s := a.read()
 	if !alive(b.me, false)(s) {
-		t.Errorf("after Close: %+v", s)
+		t.Errorf("still registered after Close: %+v", s)
 	}
-	wantInSync(t, s, a.me, b.me) // a lease ends nobody's being in sync
+	wantInSync(t, s, a.me, b.me) // deregistering does not change the in-sync set
 	_, err := b.Elect(h.ctx, b.self, epoch, false)
 	wantErr(t, "Elect after Close", err, election.ErrNotRegistered)
 	if got := b.self.Replica(); got != replica(b.me) {
@@ -688,15 +686,15 @@ func closeRegistration(t *testing.T, h *harness) {
 func closeDuringPartition(t *testing.T, h *harness) {
 	a, b, c := h.node(t, "a", 1), h.shortLeaseNode(t, "b", 2), h.node(t, "c", 3)
 	const timeout = 50 * time.Millisecond
-	for _, n := range []*node{b, c} { // c's lease would last far longer than that
+	for _, n := range []*node{b, c} { // c's TTL is far longer than the timeout
 		n.Partition()
 		ctx, cancel := context.WithTimeout(h.ctx, timeout)
 		begin := time.Now()
 		if err := n.self.Close(ctx); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("Close = %v, want the deadline", err)
+			t.Errorf("Close = %v, want DeadlineExceeded", err)
 		}
 		if took := time.Since(begin); took > timeout+slack {
-			t.Errorf("Close took %v, with %v to do it", took, timeout)
+			t.Errorf("Close took %v with a timeout of %v", took, timeout)
 		}
 		cancel()
 		if err := awaitLost(t, h.ctx, n.self); err != election.ErrClosed {
@@ -718,9 +716,9 @@ func leaseReplaced(t *testing.T, h *harness) {
 		b.Partition()
 		await(t, h.ctx, a, "b's expiry", alive(b.me, false))
 		b.Heal()
-		s := await(t, h.ctx, a, "b's return", alive(b.me, true))
+		s := await(t, h.ctx, a, "b's re-registration", alive(b.me, true))
 		if r, _ := s.Replica("b"); r != replica(b.me) {
-			t.Errorf("b returned as %v", r)
+			t.Errorf("b re-registered with different data: %v", r)
 		}
 		wantNotLost(t, b.self)
 		wantInSync(t, s, a.me, b.me)
@@ -750,7 +748,7 @@ func watch(t *testing.T, h *harness) {
 	next("a's registration", alive(a.me, true))
 	first := a.create()
 	s := next("the group", func(s election.State) bool { return s.Epoch == first })
-	// All of one revision.
+	// All keys written by Create appear in the same State.
 	wantPrimary(t, s, a.me, first)
 	wantInSync(t, s, a.me)
 	if s.Group != testGroup || s.Revision < int64(first) {
@@ -766,7 +764,7 @@ func watch(t *testing.T, h *harness) {
 	if err := a.self.Close(h.ctx); err != nil {
 		t.Fatal(err)
 	}
-	s = next("a's end", alive(a.me, false))
+	s = next("a's deregistration", alive(a.me, false))
 	got := b.read()
 	got.Revision = s.Revision
 	if !reflect.DeepEqual(s, got) {
@@ -777,8 +775,7 @@ func watch(t *testing.T, h *harness) {
 	}
 }
 
-// A receiver that is slow gets the newest State, with nothing before it but what it had not yet
-// received.
+// A slow receiver skips intermediate states and receives the latest.
 func watchCoalesced(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
 	a, b := nodes[0], nodes[1]
@@ -790,7 +787,7 @@ func watchCoalesced(t *testing.T, h *harness) {
 		a.add(epoch, b.me)
 	}
 	a.remove(epoch, b.me)
-	// Another watch has seen the end, so the slow one may have.
+	// Give the slow watch time to catch up by waiting on a second one.
 	await(t, h.ctx, a, "b's removal", func(s election.State) bool { return !s.IsInSync(b.me) })
 	received := 0
 	for s := range states {
@@ -800,7 +797,7 @@ func watchCoalesced(t *testing.T, h *harness) {
 		}
 	}
 	if received > 10 {
-		t.Errorf("a receiver that was away for 41 changes received %d States", received)
+		t.Errorf("received %d states for 41 changes, want at most 10", received)
 	}
 }
 
@@ -818,7 +815,7 @@ func watchSurvivesPartition(t *testing.T, h *harness) {
 	third := a.elect(second)
 	select {
 	case s := <-states:
-		t.Errorf("through a cut link came %+v", s)
+		t.Errorf("received %+v during the partition", s)
 	default:
 	}
 	c.Heal()
@@ -828,16 +825,16 @@ func watchSurvivesPartition(t *testing.T, h *harness) {
 			return
 		}
 	}
-	t.Error("the newest State never came")
+	t.Error("watch did not deliver the latest State")
 }
 
-// Every method ends with its context, and says what it must about the outcome.
+// During an outage every method returns when its context is done.
 func storeUnavailable(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
 	a, b := nodes[0], nodes[1]
 	fresh := h.Client(t, group) // without a connection yet
 	later := a.read()
-	later.Epoch++ // what arrives after all must change nothing
+	later.Epoch++ // a wrong epoch makes a delayed Handover harmless
 	h.SetDown(true)
 	const timeout = 100 * time.Millisecond
 	within := func(call string, f func(ctx context.Context) error) {
@@ -846,12 +843,12 @@ func storeUnavailable(t *testing.T, h *harness) {
 		begin := time.Now()
 		err := f(ctx)
 		if err == nil {
-			t.Errorf("%s = nil while the store is away", call)
+			t.Errorf("%s succeeded while the store was down", call)
 		} else if !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("%s = %v, want the deadline", call, err)
+			t.Errorf("%s = %v, want DeadlineExceeded", call, err)
 		}
 		if took := time.Since(begin); took > timeout+slack {
-			t.Errorf("%s took %v, with %v to do it", call, took, timeout)
+			t.Errorf("%s took %v with a timeout of %v", call, took, timeout)
 		}
 	}
 	for _, c := range []Client{a, fresh} {
@@ -873,15 +870,15 @@ func storeUnavailable(t *testing.T, h *harness) {
 	ended, cancel := context.WithCancel(h.ctx)
 	cancel()
 	_, err := a.Create(ended, testGroup, a.self)
-	wantErr(t, "Create with a context that has ended", err, context.Canceled)
+	wantErr(t, "Create with a canceled context", err, context.Canceled)
 	for range fresh.Watch(ended) {
-		t.Error("Watch sent while the store is away")
+		t.Error("Watch sent a State while the store was down")
 	}
-	// A watch that begins now is served when the store is back.
+	// A watch started during the outage delivers once the store is back.
 	states := fresh.Watch(h.ctx)
 	h.SetDown(false)
 	if s, ok := <-states; !ok || s.Primary != a.me {
-		t.Errorf("after the return: %+v, %v", s, ok)
+		t.Errorf("Watch after the outage = %+v, %v; want primary a", s, ok)
 	}
 	await(t, h.ctx, fresh, "both", func(s election.State) bool { return alive(a.me, true)(s) && alive(b.me, true)(s) })
 	wantNotLost(t, a.self)
@@ -934,7 +931,7 @@ func invalidArguments(t *testing.T, h *harness) {
 		ended, cancel := context.WithCancel(h.ctx)
 		cancel()
 		for range other.Watch(ended) {
-			t.Error("Watch of a group with a bad name sent something")
+			t.Error("Watch sent a State for an invalid group name")
 		}
 	}
 	for _, r := range []election.Replica{
@@ -952,11 +949,11 @@ func invalidArguments(t *testing.T, h *harness) {
 		want("Create", err)
 	}
 	_, err := c.Create(h.ctx, testGroup, nil)
-	want("Create by nobody", err)
+	want("Create with a nil registration", err)
 	_, err = c.Elect(h.ctx, nil, 1, false)
-	want("Elect of nobody", err)
+	want("Elect with a nil registration", err)
 	_, err = c.Handover(h.ctx, election.State{Epoch: 1}, member("b", 1), 0, false, election.Group{})
-	want("Handover without a first place", err)
+	want("Handover with first order number 0", err)
 	if s := a.read(); len(s.Replicas) != 1 || !s.Group.IsZero() {
 		t.Errorf("invalid calls left %+v", s)
 	}

@@ -1,12 +1,11 @@
-// Package electiontest is the contract of election.Election as tests: whatever passes Run may stand
-// under a replica.
+// Package electiontest is a conformance suite for implementations of election.Election. A replica
+// can use any implementation that passes [Run].
 //
 //	func TestContract(t *testing.T) {
 //		electiontest.Run(t, func(t *testing.T) electiontest.Factory { … })
 //	}
 //
-// No case waits on the clock: each waits for a State, for an error, or for the end of a context
-// that it made.
+// The cases never sleep. They wait only for states, errors and their own contexts.
 package electiontest
 
 import (
@@ -19,41 +18,41 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 )
 
-// A Factory is one store, empty when it is opened, with faults.
+// A Factory provides clients and fault injection for one initially empty store.
 type Factory struct {
-	// Client returns one more process's handle of a group. Its leases outlive a case's slowest run,
-	// so that none expires that isn't meant to.
+	// Client returns a new handle to a group. Its lease TTL must exceed the duration of any case.
 	Client func(t *testing.T, group string) Client
-	// Brief is Client with leases that expire soon, for those that are meant to. Nil: Client's do.
+	// ShortLeaseClient is like Client, but for cases that wait for a lease to expire. It defaults
+	// to Client.
 	ShortLeaseClient func(t *testing.T, group string) Client
-	// SetDown takes the store away from every client, and brings it back.
+	// SetDown starts or ends an outage for all clients.
 	SetDown func(down bool)
-	// Put writes keys and their values, for RunMalformed. Nil if the store has no keys.
+	// Put writes raw keys and values. Only RunMalformed needs it.
 	Put func(t *testing.T, values map[string]string)
 }
 
-// A Client is one process's handle, with a link of its own.
+// A Client is an Election with its own connection to the store, into which faults can be injected.
 type Client interface {
 	election.Election
-	// Cut lets nothing through until Mend. Leases expire at the store, operations wait.
+	// Partition blocks all traffic until Heal. Operations block and leases expire.
 	Partition()
 	Heal()
-	// HoldNext holds the next transaction: its caller is told that the outcome is unknown, and
-	// release lets it arrive at the store. Release returns when the store has answered.
+	// HoldNext delays the next transaction, whose caller receives an unknown outcome. release
+	// delivers the transaction and waits until the store has processed it.
 	HoldNext() (release func())
 }
 
 const (
-	caseTimeout = 2 * time.Minute // ends a case whose State never comes
+	caseTimeout = 2 * time.Minute
 	slack       = 5 * time.Second // how late a call may return after its deadline, on a busy machine
 )
 
-// Run runs the contract; open is called once for each case.
+// Run runs the conformance suite as subtests of t. It calls open once per case.
 func Run(t *testing.T, open func(t *testing.T) Factory) {
 	RunIn(t, func(t *testing.T, f func(*testing.T)) { f(t) }, open)
 }
 
-// RunIn is Run with each case run by in, such as synctest.Test.
+// RunIn is like Run, but wraps each case with in, for example synctest.Test.
 func RunIn(t *testing.T, in func(t *testing.T, f func(*testing.T)), open func(t *testing.T) Factory) {
 	run(t, contract, in, open)
 }
@@ -79,13 +78,13 @@ func run(t *testing.T, cases []testCase, in func(*testing.T, func(*testing.T)), 
 	}
 }
 
-// harness is a Factory and short words for what every case does.
+// harness adds helpers to a Factory.
 type harness struct {
 	Factory
 	ctx context.Context
 }
 
-// group is the group of most cases.
+// group is the group name that most cases use.
 const group = "greeter"
 
 var testGroup = election.Group{ID: 0xfeed, Protocol: 3, Level: "stable"}
@@ -108,7 +107,7 @@ type node struct {
 	me   election.Member
 }
 
-// node registers one more process of the group.
+// node creates a client and registers a replica with it.
 func (h *harness) node(t *testing.T, name string, incarnation uint64) *node {
 	t.Helper()
 	return h.nodeAt(t, h.Client(t, group), name, incarnation)
@@ -125,7 +124,7 @@ func (h *harness) nodeAt(t *testing.T, c Client, name string, incarnation uint64
 	return &node{Client: c, t: t, h: h, self: r, me: m}
 }
 
-// closeLater ends a registration with the test; the store may be away then.
+// closeLater closes r when the test ends, without waiting for the store, which may be down.
 func closeLater(t *testing.T, r election.Registration) {
 	t.Cleanup(func() {
 		ended, cancel := context.WithCancel(context.Background())
@@ -134,14 +133,14 @@ func closeLater(t *testing.T, r election.Registration) {
 	})
 }
 
-// brief registers one more process, whose lease expires soon. On a slow machine it may do so before
-// its time; it comes back, and addAlive and electAlive wait for that.
+// shortLeaseNode is like node, but with a short lease. On a slow machine the lease may expire
+// early; addAlive and electAlive wait for re-registration.
 func (h *harness) shortLeaseNode(t *testing.T, name string, incarnation uint64) *node {
 	t.Helper()
 	return h.nodeAt(t, h.ShortLeaseClient(t, group), name, incarnation)
 }
 
-// founded returns a group of these nodes, all in sync, the first being primary, and its epoch.
+// bootstrap creates a group in which all named nodes are in sync and the first is the primary.
 func (h *harness) bootstrap(t *testing.T, names ...string) (nodes []*node, epoch uint64) {
 	t.Helper()
 	for i, name := range names {
@@ -156,13 +155,13 @@ func (h *harness) bootstrap(t *testing.T, names ...string) (nodes []*node, epoch
 	return nodes, epoch
 }
 
-// addAlive is add of a brief node, as soon as it is registered.
+// addAlive is like add, but retries until m is registered.
 func (n *node) addAlive(epoch uint64, m election.Member) {
 	n.t.Helper()
 	n.retry("AddInSync", func() error { return n.AddInSync(n.h.ctx, epoch, m) })
 }
 
-// electAlive is elect of a brief node, as soon as its registration knows its lease.
+// electAlive is like elect, but retries until n is registered.
 func (n *node) electAlive(seen uint64) (epoch uint64) {
 	n.t.Helper()
 	n.retry("Elect", func() (err error) {
@@ -244,11 +243,11 @@ func await(
 			return last
 		}
 	}
-	t.Fatalf("never seen: %s; last seen %+v", what, last)
+	t.Fatalf("timed out waiting for %s; last state %+v", what, last)
 	return last
 }
 
-// alive says that this incarnation is registered, or that nobody of its name is.
+// alive returns a predicate: m is registered or, if want is false, its name is unregistered.
 func alive(m election.Member, want bool) func(election.State) bool {
 	return func(s election.State) bool {
 		r, ok := s.Replica(m.Name)
@@ -259,7 +258,7 @@ func alive(m election.Member, want bool) func(election.State) bool {
 	}
 }
 
-// wantErr checks an error that must be want, and not be unknown.
+// wantErr checks that err matches want and has a known outcome.
 func wantErr(t *testing.T, call string, err, want error) {
 	t.Helper()
 	if !errors.Is(err, want) {
@@ -289,7 +288,7 @@ func wantTaken(t *testing.T, call string, err error, holder election.Replica) {
 func wantInSync(t *testing.T, s election.State, want ...election.Member) {
 	t.Helper()
 	if !slices.Equal(s.InSync, want) {
-		t.Errorf("in sync are %v, want %v", s.InSync, want)
+		t.Errorf("InSync = %v, want %v", s.InSync, want)
 	}
 }
 
@@ -303,16 +302,16 @@ func wantPrimary(t *testing.T, s election.State, m election.Member, epoch uint64
 	}
 }
 
-// lost waits for the loss of a registration.
+// awaitLost waits until r is lost and returns the cause.
 func awaitLost(t *testing.T, ctx context.Context, r election.Registration) error {
 	t.Helper()
 	select {
 	case <-r.Lost():
 	case <-ctx.Done():
-		t.Fatalf("%v was never lost", r.Replica().Member)
+		t.Fatalf("timed out waiting for registration %v to be lost", r.Replica().Member)
 	}
 	if r.Err() == nil {
-		t.Errorf("%v is lost without a reason", r.Replica().Member)
+		t.Errorf("registration %v is lost, but Err = nil", r.Replica().Member)
 	}
 	return r.Err()
 }
@@ -321,10 +320,10 @@ func wantNotLost(t *testing.T, r election.Registration) {
 	t.Helper()
 	select {
 	case <-r.Lost():
-		t.Errorf("%v is lost: %v", r.Replica().Member, r.Err())
+		t.Errorf("registration %v was lost: %v", r.Replica().Member, r.Err())
 	default:
 		if err := r.Err(); err != nil {
-			t.Errorf("%v isn't lost, but its Err is %v", r.Replica().Member, err)
+			t.Errorf("registration %v is not lost, but Err = %v", r.Replica().Member, err)
 		}
 	}
 }

@@ -17,7 +17,7 @@ func (n *node) handOver(to election.Member, first uint64) (epoch uint64) {
 	return epoch
 }
 
-// wantFirst checks who is primary, and where its epoch starts, as the former one has said.
+// wantFirst checks the primary, the epoch and the epoch's first order number.
 func wantFirst(t *testing.T, s election.State, m election.Member, epoch, first uint64) {
 	t.Helper()
 	wantPrimary(t, s, m, epoch)
@@ -26,7 +26,6 @@ func wantFirst(t *testing.T, s election.State, m election.Member, epoch, first u
 	}
 }
 
-// R14.
 func handover(t *testing.T, h *harness) {
 	nodes, _ := h.bootstrap(t, "a", "b", "c")
 	a, b, c := nodes[0], nodes[1], nodes[2]
@@ -36,8 +35,8 @@ func handover(t *testing.T, h *harness) {
 	wantFirst(t, s, b.me, second, 7)
 	wantInSync(t, s, a.me, b.me, c.me)
 	if second <= uint64(before.Revision) || s.Revision != int64(second) || s.InSyncRevision != int64(second) {
-		t.Errorf("epoch %d, after revision %d; now that is %d, and the fence %d", second, before.Revision, s.Revision,
-			s.InSyncRevision)
+		t.Errorf("epoch = %d, want above %d and equal to Revision %d and InSyncRevision %d",
+			second, before.Revision, s.Revision, s.InSyncRevision)
 	}
 	if m, e, err := c.Primary(h.ctx); m != b.me || e != second || err != nil {
 		t.Errorf("Primary = %v, %d, %v, want %v in %d", m, e, err, b.me, second)
@@ -45,14 +44,14 @@ func handover(t *testing.T, h *harness) {
 	_, err := a.Handover(h.ctx, before, c.me, 8, false, election.Group{})
 	wantErr(t, "Handover by a former primary", err, election.ErrDeposed)
 	_, err = b.Handover(h.ctx, s, b.me, 8, false, election.Group{})
-	wantErr(t, "Handover to oneself", err, election.ErrPrimary)
+	wantErr(t, "Handover to the primary", err, election.ErrPrimary)
 
-	// And back, in the same incarnation. Who leaves can't be elected any more.
+	// Hand back to the same incarnation, which then hands over and leaves the in-sync set.
 	third := b.handOver(a.me, 9)
 	wantFirst(t, b.read(), a.me, third, 9)
 	fourth, err := a.Handover(h.ctx, a.read(), c.me, 10, true, election.Group{Level: "higher"})
 	if err != nil {
-		t.Fatalf("Handover by who leaves = %v", err)
+		t.Fatalf("Handover with removeFormer = %v", err)
 	}
 	s = c.read()
 	raised := testGroup
@@ -62,7 +61,7 @@ func handover(t *testing.T, h *harness) {
 	wantFirst(t, s, c.me, fourth, 10)
 	wantInSync(t, s, b.me, c.me)
 
-	// Who is elected was promised nothing.
+	// An election resets FirstOrderNum.
 	fifth := b.elect(fourth)
 	if s = c.read(); s.Group != raised {
 		t.Errorf("after an election the group is %+v, want %+v", s.Group, raised)
@@ -76,12 +75,12 @@ func handoverNeedsASuccessor(t *testing.T, h *harness) {
 	a, b, d := nodes[0], nodes[1], h.node(t, "d", 4)
 	seen := a.read()
 	_, err := a.Handover(h.ctx, seen, d.me, 7, false, election.Group{})
-	wantErr(t, "Handover to who isn't in sync", err, election.ErrNotInSync)
+	wantErr(t, "Handover to a replica that is not in sync", err, election.ErrNotInSync)
 	_, err = a.Handover(h.ctx, seen, member("b", 9), 7, false, election.Group{})
 	wantErr(t, "Handover to another incarnation", err, election.ErrNotInSync)
 	a.add(epoch, d.me)
 	_, err = a.Handover(h.ctx, seen, b.me, 7, false, election.Group{})
-	wantErr(t, "Handover after a change of who is in sync", err, election.ErrStaleView)
+	wantErr(t, "Handover after an in-sync change", err, election.ErrStaleView)
 	a.remove(epoch, d.me)
 	seen = a.read()
 	if err := b.self.Close(h.ctx); err != nil {
@@ -89,14 +88,14 @@ func handoverNeedsASuccessor(t *testing.T, h *harness) {
 	}
 	for _, seen := range []election.State{seen, a.read()} {
 		_, err = a.Handover(h.ctx, seen, b.me, 7, true, election.Group{})
-		wantErr(t, "Handover to who isn't registered", err, election.ErrNotRegistered)
+		wantErr(t, "Handover to an unregistered replica", err, election.ErrNotRegistered)
 	}
 	s := a.read()
 	wantFirst(t, s, a.me, epoch, 0)
 	wantInSync(t, s, a.me, b.me, nodes[2].me)
 }
 
-// handoverRaisesTheProtocol only when all who are alive, or may be elected, are known to speak it.
+// The protocol can be raised only if every registered or in-sync replica is known to support it.
 func handoverRaisesTheProtocol(t *testing.T, h *harness) {
 	a, b := h.node(t, "a", 1), h.node(t, "b", 3)
 	a.add(a.create(), b.me)
@@ -105,7 +104,7 @@ func handoverRaisesTheProtocol(t *testing.T, h *harness) {
 		t.Helper()
 		_, err := a.Handover(h.ctx, a.read(), b.me, 7, false, raise)
 		if !errors.Is(err, election.ErrOutdated) || !strings.HasSuffix(err.Error(), ": "+name) {
-			t.Errorf("%s: Handover = %v, want %s named", call, err, name)
+			t.Errorf("%s: Handover = %v, want ErrOutdated listing %s", call, err, name)
 		}
 	}
 	old := h.node(t, "old", 2)
@@ -113,20 +112,20 @@ func handoverRaisesTheProtocol(t *testing.T, h *harness) {
 	if err := old.self.Close(h.ctx); err != nil {
 		t.Fatal(err)
 	}
-	away := h.node(t, "away", 5)
-	a.add(a.read().Epoch, away.me)
-	if err := away.self.Close(h.ctx); err != nil {
+	offline := h.node(t, "offline", 5)
+	a.add(a.read().Epoch, offline.me)
+	if err := offline.self.Close(h.ctx); err != nil {
 		t.Fatal(err)
 	}
-	refused("who is in sync isn't registered", "away")
-	a.remove(a.read().Epoch, away.me)
+	refused("an in-sync replica is unregistered", "offline")
+	a.remove(a.read().Epoch, offline.me)
 	if _, err := a.Handover(h.ctx, a.read(), b.me, 7, false, raise); err != nil {
 		t.Fatalf("Handover = %v", err)
 	}
 	want := testGroup
 	want.Protocol++
 	if s := a.read(); s.Group != want || s.Primary != b.me {
-		t.Errorf("the group is %+v, and %v leads", s.Group, s.Primary)
+		t.Errorf("group = %+v, primary = %v; want the raised protocol and b", s.Group, s.Primary)
 	}
 }
 
@@ -166,13 +165,13 @@ func handoverOrElection(t *testing.T, h *harness) {
 			epoch = epochs[1]
 			other.add(epoch, now.me)
 		default:
-			t.Fatalf("nobody has won: %v", errs)
+			t.Fatalf("both Handover and Elect failed: %v", errs)
 		}
 	}
 }
 
-// A handover that is still on its way can't take place once its primary has changed who is in sync,
-// though that has changed nothing: so that one may go on.
+// Any in-sync change, even a no-op, invalidates a delayed handover, so the primary can then safely
+// resume.
 func unknownHandover(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b", "c")
 	a, b := nodes[0], nodes[1]
@@ -194,11 +193,11 @@ func unknownHandover(t *testing.T, h *harness) {
 	wantErr(t, "AddInSync after a handover", a.AddInSync(h.ctx, epoch, a.me), election.ErrDeposed)
 	s = a.read()
 	if wantFirst(t, s, b.me, s.Epoch, 7); s.Epoch <= epoch {
-		t.Errorf("epoch %d follows %d", s.Epoch, epoch)
+		t.Errorf("epoch = %d, want more than %d", s.Epoch, epoch)
 	}
 	wantInSync(t, s, a.me, b.me, nodes[2].me)
 
-	// An election settles it, too.
+	// An election also invalidates a delayed handover.
 	release = b.HoldNext()
 	_, err = b.Handover(h.ctx, s, a.me, 8, false, election.Group{})
 	wantUnknown(t, "Handover", err)

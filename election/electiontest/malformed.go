@@ -9,8 +9,8 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 )
 
-// RunMalformed runs the part of the contract that is about keys which somebody else has written;
-// the Factory needs Put.
+// RunMalformed checks how an implementation handles malformed and unknown keys. It requires
+// Factory.Put.
 func RunMalformed(t *testing.T, open func(t *testing.T) Factory) {
 	run(t, malformedKeys, func(t *testing.T, f func(*testing.T)) { f(t) }, open)
 }
@@ -18,19 +18,19 @@ func RunMalformed(t *testing.T, open func(t *testing.T) Factory) {
 var malformedKeys = []testCase{
 	{"malformed replica is left out", malformedReplica},
 	{"malformed primary", malformedPrimary},
-	{"malformed in sync", malformedInSync},
+	{"malformed in-sync key", malformedInSync},
 	{"malformed id", malformedID},
 	{"unknown keys", unknownKeys},
 	{"handover to a later version", handoverToALaterVersion},
 	{"too many keys", tooManyKeys},
-	{"id is gone", missingID},
-	{"only somebody in sync", onlyInSync},
-	{"only id", onlyID},
+	{"id is missing", missingID},
+	{"only an in-sync key exists", onlyInSync},
+	{"only id exists", onlyID},
 }
 
 const prefix = "/understudy/" + group + "/"
 
-// long is more than any value may have.
+// long exceeds the maximum value size.
 var long = strings.Repeat("x", 100_000)
 
 func (h *harness) put(t *testing.T, key, value string) {
@@ -42,14 +42,14 @@ func wantMalformed(t *testing.T, call string, err error, key string) {
 	t.Helper()
 	var bad *election.MalformedError
 	if !errors.As(err, &bad) || bad.Key != key {
-		t.Errorf("%s = %v, want %q named as malformed", call, err, key)
+		t.Errorf("%s = %v, want a MalformedError for %q", call, err, key)
 	}
 	if election.IsUnknown(err) {
 		t.Errorf("%s = %v, want a known outcome", call, err)
 	}
 }
 
-// handoverToALaterVersion, whose registration has more in it than this one knows of.
+// Handover must accept a successor whose registration contains unknown fields.
 func handoverToALaterVersion(t *testing.T, h *harness) {
 	nodes, _ := h.bootstrap(t, "a", "b")
 	a, b := nodes[0], nodes[1]
@@ -68,7 +68,7 @@ func malformedReplica(t *testing.T, h *harness) {
 		h.put(t, prefix+"replicas/"+name, value)
 	}
 	if s := a.read(); len(s.Replicas) != 2 {
-		t.Errorf("replicas are %v", s.Replicas)
+		t.Errorf("Replicas = %v, want a and b", s.Replicas)
 	}
 	if err := a.AddInSync(h.ctx, epoch, member("c", 1)); !errors.Is(err, election.ErrNotRegistered) {
 		t.Errorf("AddInSync of a malformed replica = %v", err)
@@ -95,24 +95,24 @@ func malformedPrimary(t *testing.T, h *harness) {
 		wantMalformed(t, "Elect", err, prefix+"primary")
 	}
 	wantErr(t, "AddInSync", a.AddInSync(h.ctx, epoch, b.me), election.ErrDeposed)
-	// A watch that is up is silent, and goes on when the key is whole again.
+	// A watch sends nothing until the key is valid again.
 	states := b.Watch(h.ctx)
 	h.put(t, prefix+"primary", `{"name":"b","incarnation":"a1"}`)
 	if s := <-states; s.Primary != b.me {
-		t.Errorf("Watch has %+v", s)
+		t.Errorf("Watch sent %+v, want primary b", s)
 	}
 }
 
 func malformedInSync(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
 	a, b := nodes[0], nodes[1]
-	for _, value := range []string{"", "0", "A1", "00a1", long} { // a1 is b's, spelt wrongly
+	for _, value := range []string{"", "0", "A1", "00a1", long} { // b's incarnation is a1
 		h.put(t, prefix+"insync/b", value)
 		_, err := a.Read(h.ctx)
 		wantMalformed(t, "Read", err, prefix+"insync/b")
 		_, err = b.Elect(h.ctx, b.self, epoch, false)
 		wantErr(t, "Elect", err, election.ErrNotInSync)
-		// The primary can't remove what isn't that incarnation, but can replace it.
+		// RemoveInSync ignores the malformed value, and AddInSync overwrites it.
 		a.remove(epoch, b.me)
 		a.add(epoch, b.me)
 		wantInSync(t, a.read(), a.me, b.me)
@@ -157,10 +157,10 @@ func tooManyKeys(t *testing.T, h *harness) {
 	_, err := nodes[0].Read(h.ctx)
 	wantMalformed(t, "Read", err, prefix)
 	wantMalformed(t, "RemoveInSync", nodes[0].RemoveInSync(h.ctx, epoch, nodes[1].me), prefix)
-	nodes[1].elect(epoch) // reads what it needs, and no more
+	nodes[1].elect(epoch) // Elect does not list all keys
 }
 
-// A group that lost its id isn't made anew over who is in sync.
+// A group whose `id` is missing must not be re-created over its remaining keys.
 func missingID(t *testing.T, h *harness) {
 	n := h.node(t, "a", 1)
 	h.put(t, prefix+"primary", `{"name":"a","incarnation":"1"}`)
@@ -183,7 +183,7 @@ func onlyInSync(t *testing.T, h *harness) {
 	n := h.node(t, "a", 1)
 	h.put(t, prefix+"insync/b", "1")
 	_, err := n.Create(h.ctx, testGroup, n.self)
-	wantMalformed(t, "Create over somebody in sync", err, prefix+"id")
+	wantMalformed(t, "Create over an in-sync key", err, prefix+"id")
 }
 
 func onlyID(t *testing.T, h *harness) {

@@ -6,7 +6,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 )
 
-// heir registers a process that has, from its disk, the state of an incarnation of that name.
+// recoveredNode registers a replica that has recovered an earlier incarnation's state from disk.
 func (h *harness) recoveredNode(t *testing.T, of election.Member, incarnation uint64) *node {
 	t.Helper()
 	c, r := h.Client(t, group), replica(member(of.Name, incarnation))
@@ -19,30 +19,31 @@ func (h *harness) recoveredNode(t *testing.T, of election.Member, incarnation ui
 	return &node{Client: c, t: t, h: h, self: self, me: r.Member}
 }
 
-// D5: an heir is elected in the place of who it was, and removes nobody.
+// When a recovered replica is elected, it replaces its earlier incarnation in the in-sync set and
+// removes no other member.
 func electRecoveredReplica(t *testing.T, h *harness) {
 	nodes, first := h.bootstrap(t, "a", "b", "c")
 	a, b, c := nodes[0], nodes[1], nodes[2]
 	again := h.recoveredNode(t, b.me, 11)
 	s := c.read()
 	if r, ok := s.Replica("b"); !ok || r.RecoveredFrom != b.me.Incarnation || !s.Eligible(r) || s.IsInSync(r.Member) {
-		t.Errorf("b is registered as %+v, and may stand: %v", r, s.Eligible(r))
+		t.Errorf("b is registered as %+v, Eligible = %v; want eligible but not in sync", r, s.Eligible(r))
 	}
 	second := again.elect(first)
 	s = c.read()
 	wantPrimary(t, s, again.me, second)
 	wantInSync(t, s, a.me, again.me, c.me)
 
-	// The former primary's heir, and that of who isn't in sync any more.
+	// A recovered primary is eligible, but a recovered replica that was evicted is not.
 	former := h.recoveredNode(t, again.me, 12)
 	third := former.elect(second)
 	wantInSync(t, c.read(), a.me, former.me, c.me)
 	former.remove(third, a.me)
 	late := h.recoveredNode(t, a.me, 13)
 	_, err := late.Elect(h.ctx, late.self, third, false)
-	wantErr(t, "Elect of an heir of who was removed", err, election.ErrNotInSync)
+	wantErr(t, "Elect after recovering an evicted incarnation", err, election.ErrNotInSync)
 
-	// Who is in sync as itself removes the former primary, unless it wants to keep that.
+	// An ordinary election removes the former primary, unless keepFormer is set.
 	fourth, err := c.Elect(h.ctx, c.self, third, true)
 	if err != nil {
 		t.Fatal(err)

@@ -31,7 +31,7 @@ func repair(t *testing.T, h *harness) {
 		wantPrimary(t, got, b.me, want.Epoch)
 		wantInSync(t, got, b.me, c.me)
 		if got.InSyncRevision <= want.Revision {
-			t.Errorf("Fence = %d, want more than %d", got.InSyncRevision, want.Revision)
+			t.Errorf("InSyncRevision = %d, want more than %d", got.InSyncRevision, want.Revision)
 		}
 		if !slices.Equal(got.Skipped, want.Skipped) {
 			t.Errorf("Skipped = %q, want %q", got.Skipped, want.Skipped)

@@ -6,8 +6,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 )
 
-// replacing: a group takes the place of another one, whoever is in sync there; only of the one that
-// it names.
+// Create replaces only the group named in Replaces, and only once that group is down.
 func replaceGroup(t *testing.T, h *harness) {
 	a, b, c := h.node(t, "a", 1), h.node(t, "b", 2), h.node(t, "c", 3)
 	first := a.create()
@@ -16,33 +15,34 @@ func replaceGroup(t *testing.T, h *harness) {
 	}
 	before := a.read()
 	if before.InSyncRevision <= int64(first) {
-		t.Errorf("after epoch %d and a change of who is in sync, the fence is %d", first, before.InSyncRevision)
+		t.Errorf("epoch %d: InSyncRevision = %d after AddInSync, want it above the epoch", first, before.InSyncRevision)
 	}
 	other := election.Group{ID: 7, Level: testGroup.Level}
 	_, err := c.Create(h.ctx, other.Replacing(6, election.Group{}), c.self)
-	wantErr(t, "Create in the place of a group that isn't there", err, election.ErrExists)
+	wantErr(t, "Create replacing the wrong group ID", err, election.ErrExists)
 	_, err = c.Create(h.ctx, other.Replacing(testGroup.ID, before.Group), c.self)
-	wantErr(t, "Create in the place of a group that is alive", err, election.ErrAlive)
+	wantErr(t, "Create replacing a live group", err, election.ErrAlive)
 	for _, n := range []*node{a, b} {
 		if err := n.self.Close(h.ctx); err != nil {
 			t.Fatal(err)
 		}
 	}
-	b = h.node(t, "b", 4) // another incarnation of one who was in sync
+	b = h.node(t, "b", 4) // a new incarnation, which is not in sync
 	epoch, err := b.Create(h.ctx, other.Replacing(testGroup.ID, before.Group), b.self)
 	if err != nil {
-		t.Fatalf("Create in the place of another: %v", err)
+		t.Fatalf("Create replacing a dead group: %v", err)
 	}
 	s := b.read()
 	wantPrimary(t, s, b.me, epoch)
 	wantInSync(t, s, b.me)
-	if s.Group.ID != 7 || !s.Group.HasReplaced(testGroup.ID) || s.Group.HasReplaced(7) || s.InSyncRevision != int64(epoch) {
-		t.Errorf("the group is %+v, fence %d, epoch %d", s.Group, s.InSyncRevision, epoch)
+	if s.Group.ID != 7 || !s.Group.HasReplaced(testGroup.ID) || s.Group.HasReplaced(7) ||
+		s.InSyncRevision != int64(epoch) {
+		t.Errorf("after replacement: group %+v, InSyncRevision %d, epoch %d", s.Group, s.InSyncRevision, epoch)
 	}
-	wantErr(t, "AddInSync in the old group's name", a.AddInSync(h.ctx, first, c.me), election.ErrDeposed)
+	wantErr(t, "AddInSync with the old group's epoch", a.AddInSync(h.ctx, first, c.me), election.ErrDeposed)
 	_, err = c.Create(h.ctx, other.Replacing(testGroup.ID, election.Group{}), c.self)
-	wantErr(t, "Create in the place of a group that was replaced", err, election.ErrExists)
-	// Once more: it names both.
+	wantErr(t, "Create replacing an already replaced group", err, election.ErrExists)
+	// A second replacement lists both predecessors.
 	if err := b.self.Close(h.ctx); err != nil {
 		t.Fatal(err)
 	}
@@ -51,6 +51,6 @@ func replaceGroup(t *testing.T, h *harness) {
 		t.Fatal(err)
 	}
 	if g := c.read().Group; !g.HasReplaced(7) || !g.HasReplaced(testGroup.ID) {
-		t.Errorf("the group is %+v", g)
+		t.Errorf("group = %+v, want both predecessors in Replaces", g)
 	}
 }

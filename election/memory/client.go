@@ -12,10 +12,10 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 )
 
-// A Client is one process's handle of one group. Its methods may run concurrently.
+// A Client is one process's handle to a group. Its methods are safe for concurrent use.
 //
-// Transactions and reads happen in one instant, after the store's latency; a call whose context
-// ends before its answer is back fails, a transaction with an unknown outcome even if it never
+// Operations execute atomically after the store's latency. A call fails if its context is done
+// before the response arrives. A transaction then reports an unknown outcome, even if it never
 // reached the store.
 type Client struct {
 	store *Store
@@ -24,18 +24,18 @@ type Client struct {
 	// Guarded by store.mu:
 	partitioned   bool
 	registrations []*registration // neither lost nor closed
-	holding       bool            // the next transaction is to be held
-	held          []func()        // transactions that are on their way
+	holding       bool            // hold the next transaction
+	held          []func()        // transactions delayed by HoldNext
 }
 
 var _ election.Election = (*Client)(nil)
 
-// Cut breaks the link between this client and the store: operations wait for the end of their
-// context or for Mend, watches are silent, and registrations expire after their TTL.
+// Partition disconnects the client from the store. Operations block until Heal or until their
+// context is done, watches stall, and registrations expire after their TTL.
 func (c *Client) Partition() { c.setPartitioned(true) }
 
-// Mend restores the link. Registrations that had expired come back at once, those whose name was
-// taken are lost.
+// Heal ends a partition. Expired registrations are restored immediately, or lost if their name was
+// taken.
 func (c *Client) Heal() { c.setPartitioned(false) }
 
 func (c *Client) setPartitioned(partitioned bool) {
@@ -47,9 +47,8 @@ func (c *Client) setPartitioned(partitioned bool) {
 	}
 }
 
-// HoldNext holds this client's next transaction (of Register, Create, Elect, AddInSync,
-// RemoveInSync or Handover): its caller is told at once that the outcome is unknown, while it is on
-// its way. Release lets what is held arrive at the store, however late.
+// HoldNext delays the client's next transaction. Its caller immediately receives an unknown
+// outcome, and the transaction reaches the store when release is called.
 func (c *Client) HoldNext() (release func()) {
 	c.store.mu.Lock()
 	defer c.store.mu.Unlock()
@@ -101,7 +100,7 @@ func (c *Client) Register(
 	}
 	r := &registration{client: c, replica: replica, lost: make(chan struct{})}
 	for {
-		// Two operations, as with etcd: who is seen to hold the name is who is replaced.
+		// Read, then compare and swap, as the etcd implementation does.
 		var seen *registration
 		if err := c.do(ctx, "register", false, func(g *group) error {
 			seen = g.registrations[replica.Name]
@@ -116,7 +115,7 @@ func (c *Client) Register(
 			if g.registrations[replica.Name] != seen {
 				return errConflict
 			}
-			// Until the caller has it, it is nobody's, and lives no longer than its TTL.
+			// The lease is not renewed until the caller receives the response.
 			r.orphan = true
 			r.put(g)
 			return nil
@@ -148,7 +147,7 @@ func (c *Client) Create(ctx context.Context, record election.Group, self electio
 	if err := record.Validate(); err != nil {
 		return 0, err
 	}
-	var epoch uint64 // not a result: a held transaction writes it late
+	var epoch uint64 // not a named result: a held transaction writes it after the return
 	err = c.do(ctx, "create", true, func(g *group) error {
 		switch {
 		case !g.record.IsZero() && !strings.HasPrefix(record.Replaces+",", strconv.FormatUint(g.record.ID, 16)+","):
@@ -179,8 +178,7 @@ func (c *Client) Elect(ctx context.Context, self election.Registration, seen uin
 		return 0, err
 	}
 	me := r.replica.Member
-	// Two operations, as with etcd: what is decided by the first is no transaction, whose outcome
-	// could be unknown.
+	// Read first, as the etcd implementation does. A failure at this stage has a known outcome.
 	seenPrimary := func(g *group) error {
 		switch {
 		case g.epoch == 0 || uint64(g.epoch) != seen:
@@ -205,7 +203,7 @@ func (c *Client) Elect(ctx context.Context, self election.Registration, seen uin
 			return election.ErrNotRegistered
 		case g.inSync[me.Name] != me && !r.replica.Is(g.inSync[me.Name]):
 			return election.ErrNotInSync
-		case g.inSync[me.Name] != me: // its heir, who removes nobody
+		case g.inSync[me.Name] != me: // a recovered replica replaces its earlier incarnation only
 			g.inSync[me.Name] = me
 		case !keepFormer:
 			g.removeInSync(g.primary)
@@ -220,20 +218,19 @@ func (c *Client) Elect(ctx context.Context, self election.Registration, seen uin
 	return epoch, nil
 }
 
-// newEpoch ends a transaction that puts `primary`.
+// newEpoch sets the primary and commits the transaction.
 func (c *Client) newEpoch(g *group, primary election.Replica, first uint64) {
 	g.primary, g.versions, g.first, g.epoch = primary.Member, primary.Versions, first, c.store.rev+1
 	c.store.commit(g)
 }
 
-// leave takes an incarnation out of those in sync, and no later one of its name.
+// removeInSync removes m from the in-sync set, but no other incarnation of its name.
 func (g *group) removeInSync(m election.Member) {
 	if g.inSync[m.Name] == m {
 		delete(g.inSync, m.Name)
 	}
 }
 
-// registered reports whether an incarnation is.
 func (g *group) checkRegistered(m election.Member) error {
 	if r := g.registrations[m.Name]; r == nil || r.replica.Member != m {
 		return election.ErrNotRegistered
@@ -269,7 +266,7 @@ func (c *Client) Handover(
 	if err := seen.CheckHandover(to, first, raise); err != nil {
 		return 0, err
 	}
-	var epoch uint64 // not a result: a held transaction writes it late
+	var epoch uint64 // not a named result: a held transaction writes it after the return
 	err := c.do(ctx, "handover", true, func(g *group) error {
 		switch {
 		case uint64(g.epoch) != seen.Epoch:
@@ -350,10 +347,10 @@ func (c *Client) Repair(ctx context.Context, seen, want election.State) error {
 	})
 }
 
-var errConflict = errors.New("another change came between")
+var errConflict = errors.New("concurrent modification")
 
-// changeInSync decides and then changes, as two operations, because etcd takes two; the fence lets
-// no held change take place once a later one has.
+// changeInSync reads and then writes, as the etcd implementation does. Comparing inSyncRevision
+// prevents a held change from committing after a later one.
 func (c *Client) changeInSync(
 	ctx context.Context, op string, epoch uint64, m election.Member, decide func(*group) error, change func(*group),
 ) error {
@@ -415,11 +412,11 @@ func (c *Client) Watch(ctx context.Context) <-chan election.State {
 	return w.out
 }
 
-// own returns a registration that this store made for this group.
+// checkRegistration verifies that self was created by this store for this group.
 func (c *Client) checkRegistration(self election.Registration) (*registration, error) {
 	r, ok := self.(*registration)
 	if !ok || r.client.store != c.store || r.client.name != c.name {
-		return nil, &election.InvalidError{Field: "registration", Reason: "is not of this group"}
+		return nil, &election.InvalidError{Field: "registration", Reason: "belongs to another group"}
 	}
 	return r, nil
 }
@@ -431,11 +428,10 @@ func (c *Client) invalid() error {
 	return nil
 }
 
-// reachable reports whether this client reaches the store.
 func (c *Client) reachable() bool { return !c.partitioned && !c.store.down }
 
-// do runs f in the store, there and back taking the latency, and as long as the link is cut or the
-// store down. A transaction that ctx cuts short has an unknown outcome.
+// do simulates a round trip that runs f in the store. It blocks while the store is unreachable. A
+// transaction interrupted by ctx has an unknown outcome.
 func (c *Client) do(ctx context.Context, op string, transaction bool, f func(*group) error) error {
 	if err := c.invalid(); err != nil {
 		return err
@@ -450,7 +446,7 @@ func (c *Client) do(ctx context.Context, op string, transaction bool, f func(*gr
 		return fmt.Errorf("election: %s: %w", op, err)
 	}
 	var result error
-	late := false // f is done when the test releases it
+	late := false // f is deferred until the test releases it
 	if err := c.transmit(ctx, func() {
 		if late = transaction && c.holding; late {
 			c.holding = false
@@ -470,8 +466,8 @@ func (c *Client) do(ctx context.Context, op string, transaction bool, f func(*gr
 	return result
 }
 
-// travel takes the latency, waits until the store is reachable, and then calls arrived, which has
-// the store to itself; or returns the context's error.
+// transmit waits for the one-way latency and for the store to be reachable, then calls deliver with
+// store.mu held. It fails only if ctx is done.
 func (c *Client) transmit(ctx context.Context, deliver func()) error {
 	if c.store.latency > 0 {
 		timer := time.NewTimer(c.store.latency)
@@ -495,7 +491,8 @@ func (c *Client) transmit(ctx context.Context, deliver func()) error {
 	}
 }
 
-// arrive calls arrived if the store is reachable; else moved is closed when that may have changed.
+// tryDeliver calls deliver if the store is reachable. Otherwise it returns a channel that is closed
+// when reachability may have changed.
 func (c *Client) tryDeliver(deliver func()) (linkChange <-chan struct{}, ok bool) {
 	c.store.mu.Lock()
 	defer c.store.mu.Unlock()

@@ -1,15 +1,14 @@
-// Package memory is an election.Election in memory, for tests in virtual time: it behaves as etcd
-// does, and fails as etcd fails, at the instant that a test says.
+// Package memory implements election.Election in memory, for tests in virtual time. It mimics etcd
+// and lets a test inject failures at exact instants.
 //
 //	store := memory.NewStore()
-//	e := store.Client("greeter")  // one per process
-//	e.Cut()                       // the process can't reach the store; its lease expires
-//	e.Mend()                      // it registers again
-//	store.SetDown(true)           // nobody can reach the store; no lease expires
+//	e := store.Client("greeter") // one per process
+//	e.Partition()                // the process cannot reach the store; its lease expires
+//	e.Heal()                     // it registers again
+//	store.SetDown(true)          // no process can reach the store; leases do not expire
 //
-// A Store has no goroutine of its own. Made inside a testing/synctest bubble it is of that bubble:
-// its timers and the channels it returns. Whatever order several clients act in at one virtual
-// instant is theirs; the store takes no random decision.
+// A Store starts no goroutines and makes no random decisions. If it is created in a
+// testing/synctest bubble, its timers and channels belong to that bubble.
 package memory
 
 import (
@@ -28,25 +27,25 @@ import (
 // An Option configures NewStore.
 type Option func(*Store)
 
-// TTL sets how long a registration lives on when its client can't reach the store. Default
-// election.DefaultTTL. It counts from the instant of the cut.
+// TTL sets how long a registration survives after its client is partitioned. The default is
+// election.DefaultTTL.
 func TTL(ttl time.Duration) Option { return func(s *Store) { s.ttl = ttl } }
 
-// Latency sets how long each way between a client and the store takes: an operation takes at least
-// twice that, a change is seen by watches after it. Default 0.
+// Latency sets the one-way delay between a client and the store. An operation takes at least two
+// delays and a watch notification takes one. The default is 0.
 func Latency(oneWay time.Duration) Option { return func(s *Store) { s.latency = oneWay } }
 
-// A Store stands for one etcd cluster. Its methods may run concurrently.
+// A Store simulates one etcd cluster. Its methods are safe for concurrent use.
 type Store struct {
 	ttl     time.Duration
 	latency time.Duration
 
-	mu         sync.Mutex // guards all below, and every field of group, registration, watcher and Client
-	rev        int64      // grows by one with each transaction that changes something
+	mu         sync.Mutex // guards the fields below and those of group, registration, watcher and Client
+	rev        int64      // incremented by every write
 	down       bool
 	groups     map[string]*group
 	clients    []*Client
-	linkChange chan struct{} // closed, and made anew, when the store or a link comes back
+	linkChange chan struct{} // closed and replaced when reachability changes
 }
 
 // NewStore returns an empty store that is up.
@@ -58,10 +57,10 @@ func NewStore(opts ...Option) *Store {
 	return s
 }
 
-// Group returns the election of a group, as Client does.
+// Group is like Client, but returns the interface type.
 func (s *Store) Group(name string) election.Election { return s.Client(name) }
 
-// Client returns one process's handle of a group, with a link of its own.
+// Client returns a new handle to a group, which can be partitioned independently of others.
 func (s *Store) Client(group string) *Client {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -70,9 +69,9 @@ func (s *Store) Client(group string) *Client {
 	return c
 }
 
-// SetDown takes the store away from everybody, or brings it back with all that it held. While it is
-// down every operation waits for the end of its context or for the store's return, and no lease
-// expires; when it comes back each lease has its whole TTL again, as in etcd.
+// SetDown starts or ends an outage of the whole store; no data is lost. During an outage,
+// operations block and leases do not expire. Afterwards every lease restarts with its full TTL, as
+// in etcd.
 func (s *Store) SetDown(down bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -90,30 +89,28 @@ func (s *Store) Revision() int64 {
 	return s.rev
 }
 
-// State returns what the store holds for a group at this instant, without the latency, and whether
-// it is up or down.
+// State returns a group's current state immediately, even if the store is down.
 func (s *Store) State(group string) election.State {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.state(s.group(group))
 }
 
-// A Backup is what a store held at some instant, leases excepted.
+// A Backup is a copy of a store's data, excluding registrations.
 type Backup struct {
 	rev    int64
 	groups map[string]*group
 }
 
-// Backup copies what the store holds.
+// Backup returns a copy of the store's current data.
 func (s *Store) Backup() *Backup {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return &Backup{rev: s.rev, groups: cloneGroups(s.groups)}
 }
 
-// Restore puts a backup in place of what the store holds, as when etcd is restored: revisions go
-// back. A nil backup leaves an empty store. Every lease is gone; those who reach the store register
-// again at once.
+// Restore rolls the store's data and revision back to b, or empties the store if b is nil. All
+// leases are dropped, and connected clients re-register immediately.
 func (s *Store) Restore(b *Backup) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -134,8 +131,8 @@ func (s *Store) Restore(b *Backup) {
 	s.handleLinkChange()
 }
 
-// Delete takes the group's id, its primary and who is in sync away, as whoever deletes keys does;
-// or only those named: "id", "primary", "insync". Registrations stay, and revisions go on.
+// Delete simulates the accidental deletion of a group's keys: any of "id", "primary" and "insync",
+// or all three by default. Registrations are kept and the revision advances.
 func (s *Store) Delete(name string, keys ...string) {
 	gone := func(key string) bool { return len(keys) == 0 || slices.Contains(keys, key) }
 	s.Tamper(name, func(state *election.State) {
@@ -151,16 +148,16 @@ func (s *Store) Delete(name string, keys ...string) {
 	})
 }
 
-// Tamper changes what the store holds of a group, as somebody does who writes etcd's keys: its
-// Group, Primary, Epoch, First, Fence and InSync. The revision moves, as with any change.
+// Tamper simulates an external write to a group's keys and advances the revision. change may modify
+// Group, Primary, Epoch, FirstOrderNum, Versions, InSyncRevision and InSync.
 func (s *Store) Tamper(name string, change func(*election.State)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	g := s.group(name)
 	state := s.state(g)
 	change(&state)
-	g.record, g.primary, g.epoch, g.inSyncRevision = state.Group, state.Primary, int64(state.Epoch), state.InSyncRevision
-	g.first, g.versions = state.FirstOrderNum, state.Versions
+	g.record, g.primary, g.epoch = state.Group, state.Primary, int64(state.Epoch)
+	g.first, g.versions, g.inSyncRevision = state.FirstOrderNum, state.Versions, state.InSyncRevision
 	clear(g.inSync)
 	for _, m := range state.InSync {
 		g.inSync[m.Name] = m
@@ -172,7 +169,8 @@ func cloneGroups(groups map[string]*group) map[string]*group {
 	clones := map[string]*group{}
 	for name, g := range groups {
 		clone := newGroup()
-		clone.record, clone.inSyncRevision, clone.primary, clone.epoch, clone.first = g.record, g.inSyncRevision, g.primary, g.epoch, g.first
+		clone.record, clone.inSyncRevision = g.record, g.inSyncRevision
+		clone.primary, clone.epoch, clone.first = g.primary, g.epoch, g.first
 		clone.versions, clone.skipped, clone.watermark = g.versions, maps.Clone(g.skipped), g.watermark
 		for _, m := range g.inSync {
 			clone.inSync[m.Name] = m
@@ -182,7 +180,7 @@ func cloneGroups(groups map[string]*group) map[string]*group {
 	return clones
 }
 
-// A group is what the keys of one group hold.
+// A group holds the stored data of one group.
 type group struct {
 	record         election.Group
 	inSyncRevision int64 // ModRevision of `id`: see election.Election.AddInSync
@@ -192,7 +190,7 @@ type group struct {
 	versions       string
 	skipped        map[string]bool
 	inSync         map[string]election.Member
-	// registrations are those alive, by name.
+	// registrations holds the live registrations by name.
 	registrations map[string]*registration
 	watchers      []*watcher
 	watermark     election.Watermark
@@ -203,7 +201,7 @@ func newGroup() *group {
 		skipped: map[string]bool{}}
 }
 
-// group returns the group's keys, none if there are none yet.
+// group returns the named group's data, creating an empty entry if needed.
 func (s *Store) group(name string) *group {
 	g := s.groups[name]
 	if g == nil {
@@ -215,8 +213,8 @@ func (s *Store) group(name string) *group {
 
 func (s *Store) state(g *group) election.State {
 	state := election.State{Revision: s.rev, Group: g.record, Primary: g.primary, Epoch: uint64(g.epoch),
-		FirstOrderNum: g.first, Versions: g.versions, InSyncRevision: g.inSyncRevision, Skipped: slices.Sorted(maps.Keys(g.skipped)),
-		Watermark: g.watermark}
+		FirstOrderNum: g.first, Versions: g.versions, InSyncRevision: g.inSyncRevision,
+		Skipped: slices.Sorted(maps.Keys(g.skipped)), Watermark: g.watermark}
 	for _, m := range g.inSync {
 		state.InSync = append(state.InSync, m)
 	}
@@ -228,7 +226,7 @@ func (s *Store) state(g *group) election.State {
 	return state
 }
 
-// changed ends a transaction that changed g: it takes a revision, and tells the watchers.
+// commit advances and returns the revision, and notifies the watchers of g.
 func (s *Store) commit(g *group) int64 {
 	s.rev++
 	s.notify(g)
@@ -241,10 +239,10 @@ func (s *Store) notify(g *group) {
 	}
 }
 
-// linksChanged follows a change of down or of any client's cut: leases run or rest, those who can
-// come back do, and waiting operations look again.
+// handleLinkChange runs after a partition or outage starts or ends. It updates lease timers,
+// re-registers connected clients and wakes blocked operations.
 func (s *Store) handleLinkChange() {
-	// Everything in an order of its own: what happens at one instant mustn't depend on a map's.
+	// Iterate in sorted order to stay deterministic.
 	for _, name := range slices.Sorted(maps.Keys(s.groups)) {
 		g := s.groups[name]
 		for _, name := range slices.Sorted(maps.Keys(g.registrations)) {
@@ -265,17 +263,17 @@ func (s *Store) handleLinkChange() {
 	s.linkChange = make(chan struct{})
 }
 
-// A watcher is one Watch.
+// A watcher is the state of one Watch call.
 type watcher struct {
 	client *Client
-	out    chan election.State // holds the newest State that wasn't received yet
-	sent   *election.State     // what was sent last
+	out    chan election.State // buffers the latest State
+	sent   *election.State     // last State sent
 	done   bool                // out is closed
-	seq    uint64              // the newest notification
-	seen   uint64              // the newest that has arrived
+	seq    uint64              // number of the last notification issued
+	seen   uint64              // number of the last notification delivered
 }
 
-// tell sends w what g is now, after the latency, if w's client is reachable then.
+// notifyWatcher delivers g's current state to w after the latency, if w is then reachable.
 func (s *Store) notifyWatcher(w *watcher, g *group) {
 	w.seq++
 	seq, state := w.seq, s.state(g)
@@ -292,7 +290,7 @@ func (s *Store) notifyWatcher(w *watcher, g *group) {
 
 func (w *watcher) deliver(seq uint64, state election.State) {
 	if w.done || seq <= w.seen || !w.client.reachable() {
-		return // when the link is mended, everybody is told again
+		return // handleLinkChange notifies all watchers again
 	}
 	w.seen = seq
 	if w.sent != nil {
@@ -303,25 +301,24 @@ func (w *watcher) deliver(seq uint64, state election.State) {
 		}
 	}
 	select {
-	case <-w.out: // too old
+	case <-w.out: // drop the outdated State
 	default:
 	}
 	w.sent = &state
-	state.InSync, state.Replicas = slices.Clone(state.InSync), slices.Clone(state.Replicas) // the receiver's own
+	state.InSync, state.Replicas = slices.Clone(state.InSync), slices.Clone(state.Replicas) // the receiver owns them
 	state.Skipped = slices.Clone(state.Skipped)
 	w.out <- state
 }
 
-// A registration is alive while group.registrations holds it. Else it is on its way back, lost or
-// closed.
+// A registration is live while it is in group.registrations, and otherwise expired, lost or closed.
 type registration struct {
 	client     *Client
 	replica    election.Replica
 	lost       chan struct{}
 	err        error
-	orphan     bool // its maker never learnt of it, so nobody keeps it alive
+	orphan     bool // no client renews the lease
 	timer      *time.Timer
-	generation int // counts the timer's starts: a timer that fires late finds another one
+	generation int // incremented per timer, to detect stale callbacks
 }
 
 var _ election.Registration = (*registration)(nil)
@@ -354,16 +351,14 @@ func (r *registration) Close(ctx context.Context) error {
 		r.withdraw(g)
 		return nil
 	}); err != nil {
-		return fmt.Errorf("election: close: the lease expires by itself: %w", err)
+		return fmt.Errorf("election: close: lease not revoked and left to expire: %w", err)
 	}
 	return nil
 }
 
-// alive reports whether r stands in g.
 func (r *registration) alive(g *group) bool { return g.registrations[r.replica.Name] == r }
 
-// put makes r stand in g, over whoever holds the name; a holder who can learn of it is lost at
-// once.
+// put registers r in g. A previous holder of the name is lost immediately if it is reachable.
 func (r *registration) put(g *group) {
 	if old := g.registrations[r.replica.Name]; old != nil && old != r {
 		old.stopTimer()
@@ -377,7 +372,7 @@ func (r *registration) put(g *group) {
 	r.client.store.commit(g)
 }
 
-// withdraw takes r out of g, if it stands there.
+// withdraw removes r from g, if present.
 func (r *registration) withdraw(g *group) {
 	r.stopTimer()
 	if r.alive(g) {
@@ -386,7 +381,7 @@ func (r *registration) withdraw(g *group) {
 	}
 }
 
-// comeBack puts r back after its lease expired, or loses it to who took the name meanwhile.
+// reregister restores r after its lease has expired, or marks it lost if the name was taken.
 func (r *registration) reregister() {
 	if r.err != nil || r.orphan {
 		return
@@ -415,8 +410,7 @@ func (r *registration) lose(cause error) {
 	})
 }
 
-// linkChanged starts the TTL when nobody keeps r alive, and stops it when somebody does or the
-// store is down.
+// updateLeaseTimer runs the expiry timer only while the store is up and no client renews r.
 func (r *registration) updateLeaseTimer() {
 	s := r.client.store
 	g := s.group(r.client.name)

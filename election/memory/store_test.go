@@ -33,13 +33,13 @@ func alive(t *testing.T, e election.Election, name string) bool {
 	return ok
 }
 
-// settle lets everything happen that happens up to d from now.
+// settle advances virtual time by d and waits until all goroutines are blocked.
 func settle(d time.Duration) {
 	time.Sleep(d) // virtual
 	synctest.Wait()
 }
 
-// A lease lasts its TTL from the cut, to the instant.
+// A lease expires exactly one TTL after the partition starts.
 func TestLeaseExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := memory.NewStore(memory.TTL(4 * time.Second))
@@ -47,7 +47,7 @@ func TestLeaseExpires(t *testing.T) {
 		register(t, a, "a")
 		settle(time.Hour)
 		if !alive(t, b, "a") {
-			t.Fatal("a lease expired though nothing was cut")
+			t.Fatal("lease expired without a partition")
 		}
 		a.Partition()
 		settle(4*time.Second - 1)
@@ -60,7 +60,7 @@ func TestLeaseExpires(t *testing.T) {
 		}
 		a.Heal()
 		if !alive(t, b, "a") {
-			t.Error("the registration did not come back")
+			t.Error("registration was not restored after Heal")
 		}
 		a.Partition()
 		settle(3 * time.Second)
@@ -68,13 +68,13 @@ func TestLeaseExpires(t *testing.T) {
 		a.Partition()
 		settle(3 * time.Second)
 		if !alive(t, b, "a") {
-			t.Error("the TTL did not begin anew with the second cut")
+			t.Error("the second partition did not restart the TTL")
 		}
 	})
 }
 
-// While the store is down no lease expires, and when it comes back each has its whole TTL: of who
-// is cut off, and of who closed without being heard.
+// After an outage every lease has its full TTL again, whether its client is partitioned or failed
+// to revoke it.
 func TestLeaseDoesNotExpireWhileStoreIsDown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := memory.NewStore(memory.TTL(4 * time.Second))
@@ -86,15 +86,15 @@ func TestLeaseDoesNotExpireWhileStoreIsDown(t *testing.T) {
 		soon, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		if err := closed.Close(soon); err == nil {
-			t.Error("Close through a cut link = nil")
+			t.Error("Close succeeded during a partition")
 		}
-		settle(2 * time.Second) // 3 s since the cut
+		settle(2 * time.Second) // 3 s since the partition
 		store.SetDown(true)
 		settle(time.Hour)
 		store.SetDown(false)
 		settle(4*time.Second - 1)
 		if !alive(t, c, "a") || !alive(t, c, "b") {
-			t.Error("a lease had less than its TTL after the store's return")
+			t.Error("lease expired less than one TTL after the outage")
 		}
 		settle(1)
 		if alive(t, c, "a") || alive(t, c, "b") {
@@ -103,7 +103,6 @@ func TestLeaseDoesNotExpireWhileStoreIsDown(t *testing.T) {
 	})
 }
 
-// A transaction whose answer is lost has taken place.
 func TestTransactionCommitsDespiteLostResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := memory.NewStore(memory.Latency(10 * time.Millisecond))
@@ -118,7 +117,7 @@ func TestTransactionCommitsDespiteLostResponse(t *testing.T) {
 			t.Errorf("Create = %v, want an unknown outcome by the deadline", err)
 		}
 		if took := time.Since(begin); took != time.Second {
-			t.Errorf("it took %v", took)
+			t.Errorf("Create took %v, want 1s", took)
 		}
 		s, err := b.Read(t.Context())
 		if err != nil || s.Primary != member("a") {
@@ -127,12 +126,11 @@ func TestTransactionCommitsDespiteLostResponse(t *testing.T) {
 	})
 }
 
-// A registration whose maker never learnt of it expires.
 func TestRegistrationExpiresAfterLostResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := memory.NewStore(memory.Latency(10*time.Millisecond), memory.TTL(4*time.Second))
 		a, b := store.Client("g"), store.Client("g")
-		time.AfterFunc(35*time.Millisecond, a.Partition) // one operation there and back, another there
+		time.AfterFunc(35*time.Millisecond, a.Partition) // after the write commits, before its response
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		if _, err := a.Register(ctx, election.Replica{Member: member("a"), Addr: "a:1"},
@@ -140,12 +138,12 @@ func TestRegistrationExpiresAfterLostResponse(t *testing.T) {
 			t.Fatalf("Register = %v, want an unknown outcome", err)
 		}
 		if !alive(t, b, "a") {
-			t.Error("the registration did not take place")
+			t.Error("registration did not commit")
 		}
 		a.Heal()
 		settle(4 * time.Second)
 		if alive(t, b, "a") {
-			t.Error("nobody's registration lives on")
+			t.Error("orphaned registration did not expire")
 		}
 	})
 }
@@ -171,8 +169,7 @@ func TestLatency(t *testing.T) {
 	})
 }
 
-// A restored store goes back in revisions, its leases are gone, and those who reach it register
-// again.
+// Restore rolls back the revision and drops all leases. Connected clients re-register.
 func TestRestoreRollsBackStore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := memory.NewStore()
@@ -206,7 +203,7 @@ func TestRestoreRollsBackStore(t *testing.T) {
 			t.Errorf("restored: %+v", s)
 		}
 		if !alive(t, a, "a") || alive(t, a, "b") {
-			t.Error("after the restore, who reaches the store isn't who is alive")
+			t.Error("after Restore, want only the connected client a to be registered")
 		}
 		b.Heal()
 		second, err := b.Elect(t.Context(), selfB, first, false)
@@ -226,7 +223,7 @@ func Example() {
 	store := memory.NewStore()
 	a, b := store.Client("greeter"), store.Client("greeter")
 
-	// a founds the group, and takes b in sync.
+	// a creates the group and adds b to the in-sync set.
 	selfA, _ := a.Register(ctx,
 		election.Replica{Member: election.Member{Name: "a", Incarnation: 1}, Addr: "a.example:1"}, election.Member{})
 	selfB, _ := b.Register(ctx,
@@ -239,7 +236,7 @@ func Example() {
 		fmt.Println(err)
 	}
 
-	// b stands, and a finds itself deposed.
+	// b wins an election, which deposes a.
 	if _, err := b.Elect(ctx, selfB, epoch, false); err != nil {
 		fmt.Println(err)
 	}
@@ -250,13 +247,12 @@ func Example() {
 	state, _ := a.Read(ctx)
 	fmt.Println("primary:", state.Primary, "in sync:", state.InSync)
 	// Output:
-	// election: deposed, the epoch is over
-	// election: the primary has changed since it was seen
+	// election: deposed: the epoch has ended
+	// election: lost: the primary has changed
 	// primary: b#1 in sync: [b#1]
 }
 
-// Whoever has asked before somebody deletes the group's id is elected by a store that isn't the
-// group's any more.
+// An election that is in flight when `id` is deleted must not commit.
 func TestElectFailsAfterGroupIDIsDeleted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := memory.NewStore()
@@ -277,7 +273,37 @@ func TestElectFailsAfterGroupIDIsDeleted(t *testing.T) {
 		store.Delete("g", "id")
 		release()
 		if m, now, err := a.Primary(t.Context()); m != member("a") || now != epoch || err != nil {
-			t.Errorf("%v leads in epoch %d, %v", m, now, err)
+			t.Errorf("Primary = %v, %d, %v; want a in the original epoch", m, now, err)
 		}
 	})
+}
+
+// A partitioned client's requests block until their deadline, and succeed again after Heal.
+func ExampleClient_Partition() {
+	client := memory.NewStore(memory.TTL(time.Second), memory.Latency(time.Millisecond)).Client("greeter")
+	client.Partition()
+	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Millisecond)
+	defer cancel()
+	_, err := client.Read(ctx)
+	fmt.Println(err)
+
+	client.Heal()
+	_, err = client.Read(context.Background())
+	fmt.Println(err)
+	// Output:
+	// election: read: context deadline exceeded
+	// <nil>
+}
+
+// Restoring a backup rolls back both the data and the revision.
+func ExampleStore_Restore() {
+	store := memory.NewStore()
+	backup := store.Backup()
+	store.Tamper("greeter", func(s *election.State) { s.Group.ID = 7 })
+	fmt.Println("group", store.State("greeter").Group.ID, "revision", store.Revision())
+	store.Restore(backup)
+	fmt.Println("group", store.State("greeter").Group.ID, "revision", store.Revision())
+	// Output:
+	// group 7 revision 2
+	// group 0 revision 1
 }

@@ -20,53 +20,54 @@ import (
 	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
 )
 
-// accounts is the replicated service that has the money. Its handlers call another replicated
-// service, and an ordinary one, as any client does.
+// accounts is the replicated service that holds the balances. Its handlers use generated gRPC
+// clients to call the ledger, which is replicated, and the notifier, which is not.
 type accounts struct {
 	bankpb.UnimplementedAccountsServer
 	ledger   bankpb.LedgerClient
 	notifier bankpb.NotifierClient
 
-	mu    sync.Mutex // guards books: turns follow one another, but Statement reads while they go on
+	mu    sync.Mutex // guards books, because read-only methods run concurrently with other handlers
 	books *bankpb.Books
 }
 
 var owners = []string{"ada", "ben", "cleo", "dan", "eve", "finn", "gail", "hugo"}
 
 const (
-	opening = 1_000_000 // what each owner has at first
-	kept    = 1000      // entries of each account, at least; as many may be there besides
-	shown   = 100       // entries of a statement that begins
+	openingBalance  = 1_000_000
+	minRetained     = 1000 // each account retains up to twice this many entries
+	statementLength = 100  // number of recent entries in a statement
 )
 
 func newAccounts(ledger, notifier grpc.ClientConnInterface) *accounts {
 	a := &accounts{ledger: bankpb.NewLedgerClient(ledger), notifier: bankpb.NewNotifierClient(notifier),
 		books: &bankpb.Books{Accounts: map[string]*bankpb.Account{}, Orders: map[string]*bankpb.StandingOrder{}}}
 	for _, owner := range owners {
-		a.books.Accounts[owner] = &bankpb.Account{Balance: opening}
+		a.books.Accounts[owner] = &bankpb.Account{Balance: openingBalance}
 	}
 	return a
 }
 
-// Transfer runs on every replica, and each gets the same answers from outside. Only the primary
-// asks for them.
+// Transfer runs on every replica. Only the primary sends the nested calls; the backups receive the
+// recorded results.
 func (a *accounts) Transfer(ctx context.Context, req *bankpb.TransferRequest) (*bankpb.Posting, error) {
 	p, unposted, err := a.move(understudy.Now(ctx), req)
 	if err != nil {
 		return nil, err
 	}
-	// The ledger is called once, whoever dies in either group. Should it be away for so long that
-	// the call fails, then the next transfer brings what it may lack.
+	// The ledger executes this call once, even across a failover in either group. If the ledger is
+	// unreachable and the call fails, the next transfer resends the postings.
 	if _, err := a.ledger.Post(ctx, &bankpb.PostRequest{Postings: unposted}); err == nil {
-		a.posted()
+		a.clearUnposted()
 	}
-	// The notifier is called at least once. When it is away nobody is told, and the transfer is
-	// made all the same.
+	// The notifier may receive this call more than once. Notification is best effort, so an error
+	// does not fail the transfer.
 	_, _ = a.notifier.Notify(ctx, &bankpb.Notice{Text: describe(p)})
 	return p, nil
 }
 
-// move moves the money, and returns what the ledger may lack.
+// move updates both accounts. It returns the new posting and all postings that the ledger has not
+// acknowledged.
 func (a *accounts) move(
 	now time.Time, req *bankpb.TransferRequest,
 ) (p *bankpb.Posting, unposted []*bankpb.Posting, err error) {
@@ -75,47 +76,47 @@ func (a *accounts) move(
 	from, to, amount := a.books.Accounts[req.GetFrom()], a.books.Accounts[req.GetTo()], req.GetAmount()
 	switch {
 	case from == nil || to == nil || from == to || amount <= 0:
-		return nil, nil, status.Errorf(codes.InvalidArgument, "%q can't pay %q %d", req.GetFrom(), req.GetTo(), amount)
+		return nil, nil, status.Errorf(codes.InvalidArgument, "%q cannot pay %q %d", req.GetFrom(), req.GetTo(), amount)
 	case from.Balance < amount:
-		return nil, nil, status.Errorf(codes.FailedPrecondition, "%s has %d, and can't pay %d", req.GetFrom(),
+		return nil, nil, status.Errorf(codes.FailedPrecondition, "%s has %d and cannot pay %d", req.GetFrom(),
 			from.Balance, amount)
 	}
 	a.books.Last++
 	p = &bankpb.Posting{Number: a.books.Last, At: timestamppb.New(now), From: req.GetFrom(), To: req.GetTo(),
 		Amount: amount, Memo: req.GetMemo()}
-	enter(from, p, -amount)
-	enter(to, p, amount)
+	addEntry(from, p, -amount)
+	addEntry(to, p, amount)
 	a.books.Unposted = append(a.books.Unposted, p)
 	return p, a.books.Unposted, nil
 }
 
-// enter writes a posting's part to an account.
-func enter(in *bankpb.Account, p *bankpb.Posting, amount int64) {
-	in.Balance += amount
-	e := &bankpb.Entry{Number: 1, Posting: p, Balance: in.Balance}
-	if n := len(in.Entries); n > 0 {
-		e.Number = in.Entries[n-1].Number + 1
+// addEntry records one side of a posting in an account.
+func addEntry(account *bankpb.Account, p *bankpb.Posting, amount int64) {
+	account.Balance += amount
+	e := &bankpb.Entry{Number: 1, Posting: p, Balance: account.Balance}
+	if n := len(account.Entries); n > 0 {
+		e.Number = account.Entries[n-1].Number + 1
 	}
-	if len(in.Entries) == 2*kept {
-		in.Entries = slices.Clone(in.Entries[kept:])
+	if len(account.Entries) == 2*minRetained {
+		account.Entries = slices.Clone(account.Entries[minRetained:])
 	}
-	in.Entries = append(in.Entries, e)
+	account.Entries = append(account.Entries, e)
 }
 
-func (a *accounts) posted() {
+func (a *accounts) clearUnposted() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.books.Unposted = nil
 }
 
-// describe is a posting as one reads it.
+// describe formats a posting for display.
 func describe(p *bankpb.Posting) string {
 	return fmt.Sprintf("%d, %s: %s pays %s %d for %s", p.GetNumber(), p.GetAt().AsTime().Format(time.TimeOnly),
 		p.GetFrom(), p.GetTo(), p.GetAmount(), p.GetMemo())
 }
 
-// Statement only reads, so the primary alone does it, while turns go on. If the primary dies, the
-// next one goes on after the last entry that the client has.
+// Statement is read-only, so it runs only on the primary, concurrently with other handlers. After a
+// failover, the new primary resumes after the last entry that the client received.
 func (a *accounts) Statement(req *bankpb.StatementRequest, stream grpc.ServerStreamingServer[bankpb.Entry]) error {
 	last := new(bankpb.Entry)
 	understudy.LastDelivered(stream.Context(), last)
@@ -131,28 +132,29 @@ func (a *accounts) Statement(req *bankpb.StatementRequest, stream grpc.ServerStr
 	return nil
 }
 
-// after returns an account's entries after a number; 0: the newest ones. Entries never change.
+// after returns the account's entries after the given number, or the most recent entries if number
+// is 0. Entries are immutable.
 func (a *accounts) after(account string, number uint64) ([]*bankpb.Entry, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	of := a.books.Accounts[account]
-	if of == nil {
-		return nil, status.Errorf(codes.NotFound, "there is no account %q", account)
+	acct := a.books.Accounts[account]
+	if acct == nil {
+		return nil, status.Errorf(codes.NotFound, "account %q not found", account)
 	}
 	if number == 0 {
-		return slices.Clone(of.Entries[max(0, len(of.Entries)-shown):]), nil
+		return slices.Clone(acct.Entries[max(0, len(acct.Entries)-statementLength):]), nil
 	}
-	i, found := slices.BinarySearchFunc(of.Entries, number, func(e *bankpb.Entry, number uint64) int {
+	i, found := slices.BinarySearchFunc(acct.Entries, number, func(e *bankpb.Entry, number uint64) int {
 		return cmp.Compare(e.Number, number)
 	})
 	if !found {
-		return nil, status.Errorf(codes.Aborted, "%s's entry %d isn't kept any more", account, number)
+		return nil, status.Errorf(codes.Aborted, "account %s no longer retains entry %d", account, number)
 	}
-	return slices.Clone(of.Entries[i+1:]), nil
+	return slices.Clone(acct.Entries[i+1:]), nil
 }
 
-// Snapshot is called between turns. What it returns may write while later turns go on, so it writes
-// from a copy.
+// Snapshot captures the state between calls. The returned function may run concurrently with later
+// calls, so it writes a copy.
 func (a *accounts) Snapshot() (func(io.Writer) error, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -164,7 +166,7 @@ func (a *accounts) Snapshot() (func(io.Writer) error, error) {
 	return func(w io.Writer) error { return write(w, copied) }, nil
 }
 
-// Restore replaces the state by what a Snapshot wrote.
+// Restore replaces the state with a snapshot.
 func (a *accounts) Restore(r io.Reader) error {
 	books := new(bankpb.Books)
 	if err := read(r, books); err != nil {
@@ -179,7 +181,7 @@ func (a *accounts) Restore(r io.Reader) error {
 	return nil
 }
 
-// balances are what each owner has.
+// balances returns the balance of each account.
 func (a *accounts) balances() map[string]int64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()

@@ -8,90 +8,90 @@ import (
 	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
-// state is what a replica says of itself to the play: one of the accounts, or one of the ledger.
+// state is a replica's final state. Accounts replicas set Balances; ledger replicas set Ledger.
 type state struct {
-	Balances map[string]int64 `json:"balances,omitempty"`
-	Written  *bankpb.Written  `json:"written,omitempty"`
+	Balances map[string]int64    `json:"balances,omitempty"`
+	Ledger   *bankpb.LedgerState `json:"ledger,omitempty"`
 }
 
-// audit compares what the callers were told with the accounts, the ledger and the notifier.
-func (n *notifier) audit(callers told, replicas map[string]state, _ string) demo.Verdict {
+// audit checks the callers' receipts against the accounts, the ledger and the notifier.
+func (n *notifier) audit(callers receipts, replicas map[string]state, _ string) demo.Verdict {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	a := auditor{Verdict: n.found}
-	var ledger *bankpb.Written
+	a := auditor{Verdict: n.verdict}
+	var ledger *bankpb.LedgerState
 	for _, name := range slices.Sorted(maps.Keys(replicas)) {
-		switch written := replicas[name].Written; {
+		switch written := replicas[name].Ledger; {
 		case written == nil:
 		case ledger == nil:
 			ledger = written
-		case !slices.Equal(texts(written.Postings), texts(ledger.Postings)) || written.Again != ledger.Again:
-			a.loses("%s has another ledger than the replicas before it", name)
+		case !slices.Equal(texts(written.Postings), texts(ledger.Postings)) || written.Duplicates != ledger.Duplicates:
+			a.reportLost("ledger replica %s differs from the first ledger replica", name)
 		}
 	}
 	if ledger == nil {
-		a.loses("nobody has the ledger")
+		a.reportLost("no ledger replica returned its state")
 		return a.Verdict
 	}
-	a.money(replicas, ledger.Postings)
-	a.postings(callers, ledger)
-	a.notices(n.told, ledger.Postings)
-	a.Find("%d transfers; the notifier was told of %d, and of %d again", len(ledger.Postings), len(n.told), n.again)
+	a.checkBalances(replicas, ledger.Postings)
+	a.checkPostings(callers, ledger)
+	a.checkNotices(n.notices, ledger.Postings)
+	a.Addf("%d transfers, %d notifications, %d redelivered", len(ledger.Postings), len(n.notices), n.redelivered)
 	return a.Verdict
 }
 
 type auditor struct{ demo.Verdict }
 
-func (a *auditor) loses(format string, args ...any) {
+func (a *auditor) reportLost(format string, args ...any) {
 	a.Lost++
-	a.Find(format, args...)
+	a.Addf(format, args...)
 }
 
-func (a *auditor) doubles(format string, args ...any) {
+func (a *auditor) reportDuplicate(format string, args ...any) {
 	a.Duplicated++
-	a.Find(format, args...)
+	a.Addf(format, args...)
 }
 
-// money: none has come from nowhere, or is gone, and each owner has what the ledger says.
-func (a *auditor) money(replicas map[string]state, postings []*bankpb.Posting) {
-	should := map[string]int64{}
+// checkBalances checks that the total is unchanged and that each balance matches the ledger.
+func (a *auditor) checkBalances(replicas map[string]state, postings []*bankpb.Posting) {
+	want := map[string]int64{}
 	for _, owner := range owners {
-		should[owner] = opening
+		want[owner] = openingBalance
 	}
 	for _, p := range postings {
-		should[p.From] -= p.Amount
-		should[p.To] += p.Amount
+		want[p.From] -= p.Amount
+		want[p.To] += p.Amount
 	}
 	for _, name := range slices.Sorted(maps.Keys(replicas)) {
-		if replicas[name].Written != nil {
+		if replicas[name].Ledger != nil {
 			continue
 		}
 		sum := int64(0)
 		for _, balance := range replicas[name].Balances {
 			sum += balance
 		}
-		if all := int64(len(owners) * opening); sum != all {
-			a.loses("%s has %d in all accounts, and should have %d", name, sum, all)
+		if all := int64(len(owners) * openingBalance); sum != all {
+			a.reportLost("replica %s: total balance is %d, want %d", name, sum, all)
 		}
-		if has := replicas[name].Balances; !maps.Equal(has, should) {
-			a.loses("%s has %v, by the ledger it should have %v", name, has, should)
+		if got := replicas[name].Balances; !maps.Equal(got, want) {
+			a.reportLost("replica %s: balances are %v, but the ledger implies %v", name, got, want)
 		}
 	}
 }
 
-// postings: the ledger has what callers were told, and each of their transfers once.
-func (a *auditor) postings(callers told, ledger *bankpb.Written) {
-	if ledger.Again > 0 {
-		a.Duplicated += int(ledger.Again)
-		a.Find("%d postings came to the ledger again", ledger.Again)
+// checkPostings checks that every acknowledged transfer is in the ledger exactly once.
+func (a *auditor) checkPostings(callers receipts, ledger *bankpb.LedgerState) {
+	if ledger.Duplicates > 0 {
+		a.Duplicated += int(ledger.Duplicates)
+		a.Addf("the ledger received %d duplicate postings", ledger.Duplicates)
 	}
 	memos := map[string]uint64{}
 	for i, p := range ledger.Postings {
 		if first := memos[p.Memo]; first != 0 {
-			a.doubles("%s was transferred as %d and %d", p.Memo, first, p.Number)
+			a.reportDuplicate("%s was transferred twice, as postings %d and %d", p.Memo, first, p.Number)
 		}
 		if memos[p.Memo] = p.Number; p.Number != uint64(i+1) {
-			a.loses("posting %d is in the place of %d", p.Number, i+1)
+			a.reportLost("posting %d is at ledger position %d", p.Number, i+1)
 		}
 	}
 	written := map[string]bool{}
@@ -100,34 +100,34 @@ func (a *auditor) postings(callers told, ledger *bankpb.Written) {
 	}
 	for _, text := range texts(callers.Transfers) {
 		if !written[text] {
-			a.loses("the ledger lacks %q", text)
+			a.reportLost("transfer %q is missing from the ledger", text)
 		}
 	}
 	for _, memo := range callers.Payments {
 		if memos[memo] == 0 {
-			a.loses("the ledger lacks %q, of a standing order", memo)
+			a.reportLost("standing order payment %q is missing from the ledger", memo)
 		}
 	}
 }
 
-// notices: the notifier was told of each posting, by one id, and of nothing else.
-func (a *auditor) notices(told map[string]string, postings []*bankpb.Posting) {
+// checkNotices checks that notifications and postings correspond one to one.
+func (a *auditor) checkNotices(notices map[string]string, postings []*bankpb.Posting) {
 	ids := map[string][]string{}
-	for id, text := range told {
+	for id, text := range notices {
 		ids[text] = append(ids[text], id)
 	}
 	for _, text := range texts(postings) {
 		switch by := ids[text]; len(by) {
 		case 0:
-			a.loses("the notifier wasn't told %q", text)
+			a.reportLost("no notification for posting %q", text)
 		case 1:
 		default:
-			a.doubles("the notifier was told %q by several ids, %q", text, by)
+			a.reportDuplicate("notification %q arrived with several call IDs: %q", text, by)
 		}
 		delete(ids, text)
 	}
 	for text := range ids {
-		a.doubles("the notifier was told %q, which isn't in the ledger", text)
+		a.reportDuplicate("notification %q has no posting in the ledger", text)
 	}
 }
 

@@ -26,28 +26,27 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// The test binary is also the program that runs as a child.
+// The demo re-executes the test binary to start its child processes.
 func TestMain(m *testing.M) {
-	if len(os.Args) > 1 && slices.Contains([]string{"replica", ledgers, "client"}, os.Args[1]) {
+	if len(os.Args) > 1 && slices.Contains([]string{"replica", ledgerCommand, "client"}, os.Args[1]) {
 		os.Exit(dispatch(os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
 	}
 	goleak.VerifyTestMain(m,
 		goleak.IgnoreTopFunction("github.com/understudy-rpc/understudy/internal/testutil/process.startAll"))
 }
 
-// The whole, with real processes: the primaries of both groups are killed and come back, and
-// nothing is amiss.
-func TestPlay(t *testing.T) {
-	play, stop, err := newPlay(runConfig{callers: 4,
+// Runs the demo with real processes, killing and restarting the primaries of both groups.
+func TestDemoSurvivesFailover(t *testing.T) {
+	runner, stop, err := newDemo(runConfig{callers: 4,
 		Config: demo.Config{Duration: time.Minute, KillEvery: 1700 * time.Millisecond, Replicas: 3}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer stop()
-	demotest.Survives(t, play)
+	demotest.CheckFailover(t, runner)
 }
 
-// bank is both groups and a notifier, in fake time.
+// bank runs both groups and a notifier on a simulated network in fake time.
 type bank struct {
 	accounts, ledger *understudytest.Cluster
 	notifier         *notifier
@@ -88,12 +87,12 @@ func newBank(t *testing.T) *bank {
 	return b
 }
 
-func (b *bank) transfers(t *testing.T, amount int64, memo string) (*bankpb.Posting, error) {
+func (b *bank) transfer(t *testing.T, amount int64, memo string) (*bankpb.Posting, error) {
 	return b.client.Transfer(t.Context(), &bankpb.TransferRequest{From: "ada", To: "ben", Amount: amount, Memo: memo})
 }
 
-// agree compares the books of all, but of accounts' replicas that don't live.
-func (b *bank) agree(t *testing.T, callers told, live ...int) {
+// audit checks the receipts against the ledger, the notifier and the given accounts replicas.
+func (b *bank) audit(t *testing.T, callers receipts, live ...int) {
 	t.Helper()
 	b.accounts.AwaitExecuted()
 	b.ledger.AwaitExecuted()
@@ -102,48 +101,48 @@ func (b *bank) agree(t *testing.T, callers told, live ...int) {
 		states[fmt.Sprint("a", i)] = state{Balances: b.accounts.State(i).(*accounts).balances()}
 	}
 	for i := range 3 {
-		states[fmt.Sprint("l", i)] = state{Written: b.ledger.State(i).(*ledger).all()}
+		states[fmt.Sprint("l", i)] = state{Ledger: b.ledger.State(i).(*ledger).copyState()}
 	}
 	if v := b.notifier.audit(callers, states, ""); v.Lost+v.Duplicated > 0 {
 		t.Errorf("%+v", v)
 	}
 }
 
-// When the ledger is away, transfers go on, and it has them when it is back. Who can't pay moves
-// nothing.
+// Transfers succeed while the ledger is unreachable and are posted after it returns. A transfer
+// with insufficient funds has no effect.
 func TestLedgerCatchesUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := newBank(t)
-		var callers told
-		pays := func(memo string) {
+		var callers receipts
+		pay := func(memo string) {
 			t.Helper()
-			p, err := b.transfers(t, 1000, memo)
+			p, err := b.transfer(t, 1000, memo)
 			if err != nil {
 				t.Fatal(err)
 			}
 			callers.Transfers = append(callers.Transfers, p)
 		}
-		pays("before")
-		if _, err := b.transfers(t, opening, "too much"); status.Code(err) != codes.FailedPrecondition {
-			t.Errorf("ada pays more than she has: %v", err)
+		pay("before")
+		if _, err := b.transfer(t, openingBalance, "too much"); status.Code(err) != codes.FailedPrecondition {
+			t.Errorf("overdraft: got %v, want FailedPrecondition", err)
 		}
-		cut := func(f func(simnet.Link)) {
+		forEachLink := func(f func(simnet.Link)) {
 			for i := range 9 {
-				mine, its := fmt.Sprint("accounts", i/3), fmt.Sprint("replica", i%3)
-				f(simnet.Link{From: mine, To: its})
-				f(simnet.Link{From: its, To: mine})
+				caller, callee := fmt.Sprint("accounts", i/3), fmt.Sprint("replica", i%3)
+				f(simnet.Link{From: caller, To: callee})
+				f(simnet.Link{From: callee, To: caller})
 			}
 		}
-		cut(b.ledger.Network().Partition)
-		pays("meanwhile")
-		cut(b.ledger.Network().Heal)
+		forEachLink(b.ledger.Network().Partition)
+		pay("meanwhile")
+		forEachLink(b.ledger.Network().Heal)
 		time.Sleep(2 * time.Second)
-		pays("after")
-		b.agree(t, callers, 0, 1, 2)
+		pay("after")
+		b.audit(t, callers, 0, 1, 2)
 	})
 }
 
-// A standing order goes on when the primary dies, and ends.
+// A standing order makes all its payments across a failover and is then removed.
 func TestStandingOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := newBank(t)
@@ -153,72 +152,72 @@ func TestStandingOrder(t *testing.T) {
 			t.Fatal(err)
 		}
 		if _, err := b.client.Order(t.Context(), rent); status.Code(err) != codes.AlreadyExists {
-			t.Errorf("the same order again: %v", err)
+			t.Errorf("duplicate order: got %v, want AlreadyExists", err)
 		}
 		nothing := &bankpb.StandingOrder{Times: 3, Every: durationpb.New(time.Minute)}
 		if _, err := b.client.Order(t.Context(), nothing); status.Code(err) != codes.InvalidArgument {
-			t.Errorf("an order without a transfer: %v", err)
+			t.Errorf("order without a transfer: got %v, want InvalidArgument", err)
 		}
 		time.Sleep(90 * time.Second)
 		b.accounts.Kill(0)
 		time.Sleep(100 * time.Second)
 		if left, err := b.client.Orders(t.Context(), new(emptypb.Empty)); err != nil || len(left.GetOrders()) > 0 {
-			t.Errorf("%v goes on, %v", left, err)
+			t.Errorf("Orders() = %v, %v; want no orders", left, err)
 		}
-		b.agree(t, told{Payments: []string{"rent #3", "rent #2", "rent #1"}}, 1, 2)
+		b.audit(t, receipts{Payments: []string{"rent #3", "rent #2", "rent #1"}}, 1, 2)
 	})
 }
 
-// known is all that the audit compares.
-type known struct {
-	told             told
+type auditInput struct {
+	receipts         receipts
 	accounts, ledger state
 	notifier         *notifier
 }
 
-// The audit finds money that is gone, and whatever else is amiss.
-func TestAudit(t *testing.T) {
+func TestAuditDetectsInconsistencies(t *testing.T) {
 	t.Parallel()
 	type found struct{ lost, duplicated int }
-	for claim, c := range map[string]struct {
-		spoil func(*known)
-		want  found
+	for name, c := range map[string]struct {
+		corrupt func(*auditInput)
+		want    found
 	}{
-		"all is well": {func(*known) {}, found{}},
-		// The sum is wrong then, and an account.
-		"money is gone": {func(k *known) { k.accounts.Balances["ada"]-- }, found{lost: 2}},
-		"money is in another account": {func(k *known) {
+		"consistent": {func(*auditInput) {}, found{}},
+		// Both the total and one balance are wrong.
+		"money is gone": {func(k *auditInput) { k.accounts.Balances["ada"]-- }, found{lost: 2}},
+		"money is in another account": {func(k *auditInput) {
 			k.accounts.Balances["ada"]--
 			k.accounts.Balances["ben"]++
 		}, found{lost: 1}},
-		"a caller was told something else": {func(k *known) { k.told.Transfers[0].Memo = "tea" }, found{lost: 1}},
-		"an order wasn't paid":             {func(k *known) { k.told.Payments = []string{"rent #1"} }, found{lost: 1}},
-		// The second one's reply and notice are of something else then.
-		"a transfer was made twice": {func(k *known) {
-			k.ledger.Written.Postings[1].Memo = k.ledger.Written.Postings[0].Memo
+		"receipt differs from posting": {func(k *auditInput) { k.receipts.Transfers[0].Memo = "tea" }, found{lost: 1}},
+		"unpaid standing order": {func(k *auditInput) {
+			k.receipts.Payments = []string{"rent #1"}
+		}, found{lost: 1}},
+		// The second receipt and notification then no longer match the ledger either.
+		"a transfer was made twice": {func(k *auditInput) {
+			k.ledger.Ledger.Postings[1].Memo = k.ledger.Ledger.Postings[0].Memo
 		}, found{lost: 2, duplicated: 2}},
-		"a posting came again": {func(k *known) { k.ledger.Written.Again++ }, found{duplicated: 1}},
-		"nobody was told":      {func(k *known) { delete(k.notifier.told, "id1") }, found{lost: 1}},
-		"somebody was told by two ids": {func(k *known) {
-			k.notifier.told["id7"] = k.notifier.told["id1"]
+		"duplicate posting":    {func(k *auditInput) { k.ledger.Ledger.Duplicates++ }, found{duplicated: 1}},
+		"missing notification": {func(k *auditInput) { delete(k.notifier.notices, "id1") }, found{lost: 1}},
+		"notification with two call IDs": {func(k *auditInput) {
+			k.notifier.notices["id7"] = k.notifier.notices["id1"]
 		}, found{duplicated: 1}},
 	} {
-		t.Run(claim, func(t *testing.T) {
+		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			k := agreed(t)
-			c.spoil(k)
-			v := k.notifier.audit(k.told, map[string]state{"a": k.accounts, "d": k.ledger}, "a")
+			k := consistentInput(t)
+			c.corrupt(k)
+			v := k.notifier.audit(k.receipts, map[string]state{"a": k.accounts, "d": k.ledger}, "a")
 			if got := (found{v.Lost, v.Duplicated}); got != c.want {
-				t.Errorf("found %+v, want %+v: %q", got, c.want, v.Findings)
+				t.Errorf("got %+v, want %+v: %q", got, c.want, v.Findings)
 			}
 		})
 	}
 }
 
-// agreed is what is known after three transfers.
-func agreed(t *testing.T) *known {
+// consistentInput returns the audit input after three successful transfers.
+func consistentInput(t *testing.T) *auditInput {
 	n, a, l := newNotifier(), newAccounts(nil, nil), newLedger()
-	var callers told
+	var callers receipts
 	for i := range 3 {
 		p, unposted, err := a.move(time.Unix(int64(i), 0), &bankpb.TransferRequest{
 			From: owners[i], To: owners[i+1], Amount: 5, Memo: fmt.Sprint("invoice ", i)})
@@ -228,9 +227,10 @@ func agreed(t *testing.T) *known {
 		if _, err := l.Post(t.Context(), &bankpb.PostRequest{Postings: unposted}); err != nil {
 			t.Fatal(err)
 		}
-		a.posted()
-		n.told[fmt.Sprint("id", i)] = describe(p)
+		a.clearUnposted()
+		n.notices[fmt.Sprint("id", i)] = describe(p)
 		callers.Transfers = append(callers.Transfers, proto.CloneOf(p))
 	}
-	return &known{told: callers, accounts: state{Balances: a.balances()}, ledger: state{Written: l.all()}, notifier: n}
+	return &auditInput{receipts: callers, accounts: state{Balances: a.balances()},
+		ledger: state{Ledger: l.copyState()}, notifier: n}
 }

@@ -1,4 +1,4 @@
-# A module of its own, as every example's.
+# A separate buf module, exempt from the library's lint and wire compatibility checks.
 version: v2
 modules:
   - path: .

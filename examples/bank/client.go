@@ -16,23 +16,23 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// dial is an ordinary client with another target. Callers have it, and so have handlers of the
-// accounts, for the ledger.
-func dial(to demo.Part, group string, errOut io.Writer, more ...transport.Option) (*grpc.ClientConn, error) {
+// dial connects to a replica group. The load generator uses it to reach the accounts service, and
+// the accounts service to reach the ledger.
+func dial(to demo.ProcessConfig, group string, errOut io.Writer, more ...transport.Option) (*grpc.ClientConn, error) {
 	options := interceptor.DialOptions(append(more, transport.WithLogger(demo.Logger(errOut, to.Verbose)))...)
 	return grpc.NewClient("replicated://"+to.Etcd+"/"+group,
 		append(options, grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 }
 
-// clientMain is the subcommand client, which the play starts: callers who transfer without pause.
+// clientMain runs the client subcommand, which generates the demo's load.
 func clientMain(cfg clientConfig, in io.Reader, out, errOut io.Writer) int {
-	conn, err := dial(cfg.Part, cfg.Group, errOut)
+	conn, err := dial(cfg.ProcessConfig, cfg.Group, errOut)
 	if err != nil {
 		fmt.Fprintln(errOut, err)
 		return 1
 	}
 	defer conn.Close()
-	signal.Ignore(syscall.SIGINT) // it is meant for the parent, whose terminal this is
+	signal.Ignore(syscall.SIGINT) // the parent process handles Ctrl-C
 	l := newLoad(bankpb.NewAccountsClient(conn), cfg.callers)
 	if err := l.Serve(context.Background(), in, out, l); err != nil {
 		fmt.Fprintln(errOut, err)

@@ -13,55 +13,55 @@ import (
 	"github.com/understudy-rpc/understudy/examples/bank/bankpb"
 )
 
-// ledger is another replicated service, whose client the accounts are. It knows nothing of that.
+// ledger is a replicated service that records every transfer. It needs no special code to accept
+// calls from another replicated service.
 type ledger struct {
 	bankpb.UnimplementedLedgerServer
 
-	mu      sync.Mutex // guards written: the play asks for it at any time
-	written *bankpb.Written
+	mu    sync.Mutex // guards state, which the demo may read at any time
+	state *bankpb.LedgerState
 }
 
-func newLedger() *ledger { return &ledger{written: new(bankpb.Written)} }
+func newLedger() *ledger { return &ledger{state: new(bankpb.LedgerState)} }
 
-// Post writes down what is new. What the accounts took for lost, since no answer came, may be
-// there.
+// Post appends new postings. It skips duplicates, because the accounts service resends postings
+// after a call with an unknown outcome.
 func (l *ledger) Post(_ context.Context, req *bankpb.PostRequest) (*emptypb.Empty, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, p := range req.GetPostings() {
-		switch next := uint64(len(l.written.Postings)) + 1; {
+		switch next := uint64(len(l.state.Postings)) + 1; {
 		case p.GetNumber() < next:
-			l.written.Again++
+			l.state.Duplicates++
 		case p.GetNumber() > next:
 			return nil, status.Errorf(codes.FailedPrecondition, "posting %d is missing before %d", next, p.GetNumber())
 		default:
-			l.written.Postings = append(l.written.Postings, p)
+			l.state.Postings = append(l.state.Postings, p)
 		}
 	}
 	return &emptypb.Empty{}, nil
 }
 
-// Snapshot writes from a copy: see accounts.Snapshot.
+// Snapshot writes a copy of the state, like accounts.Snapshot.
 func (l *ledger) Snapshot() (func(io.Writer) error, error) {
-	copied := l.all()
+	copied := l.copyState()
 	return func(w io.Writer) error { return write(w, copied) }, nil
 }
 
-// Restore replaces the state by what a Snapshot wrote.
+// Restore replaces the state with a snapshot.
 func (l *ledger) Restore(r io.Reader) error {
-	written := new(bankpb.Written)
+	written := new(bankpb.LedgerState)
 	if err := read(r, written); err != nil {
 		return err
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.written = written
+	l.state = written
 	return nil
 }
 
-// all is a copy of what is written.
-func (l *ledger) all() *bankpb.Written {
+func (l *ledger) copyState() *bankpb.LedgerState {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return &bankpb.Written{Postings: slices.Clone(l.written.Postings), Again: l.written.Again}
+	return &bankpb.LedgerState{Postings: slices.Clone(l.state.Postings), Duplicates: l.state.Duplicates}
 }

@@ -17,31 +17,32 @@ import (
 )
 
 const (
-	callTimeout = 10 * time.Second
-	afterFailed = 100 * time.Millisecond // callers don't spin on errors
-	reads       = 10                     // each so many calls, one is for a statement
-	orders      = 25                     // … and one is a standing order, beginning with the first
-	payments    = 3                      // of each order
-	between     = 300 * time.Millisecond // two of them
+	callTimeout      = 10 * time.Second
+	errorBackoff     = 100 * time.Millisecond // pause after a failed call
+	readEvery        = 10                     // every nth call reads a statement
+	orderEvery       = 25                     // every nth call creates a standing order
+	paymentsPerOrder = 3
+	paymentInterval  = 300 * time.Millisecond
 )
 
-// A load is callers who transfer money, and now and then read statements, or give standing orders.
+// load runs callers that make transfers, and occasionally read statements or create standing
+// orders.
 type load struct {
-	demo.Calls
+	demo.Recorder
 	accounts bankpb.AccountsClient
 	callers  int
 
 	stopping chan struct{}
-	calling  sync.WaitGroup
+	wg       sync.WaitGroup
 
-	mu   sync.Mutex // guards told
-	told told
+	mu       sync.Mutex // guards receipts
+	receipts receipts
 }
 
-// told is what callers know to be in the ledger.
-type told struct {
+// receipts lists the acknowledged operations, all of which must appear in the ledger.
+type receipts struct {
 	Transfers []*bankpb.Posting `json:"transfers"`
-	Payments  []string          `json:"payments"` // their memos
+	Payments  []string          `json:"payments"` // memos of the standing order payments
 }
 
 func newLoad(a bankpb.AccountsClient, callers int) *load {
@@ -51,13 +52,13 @@ func newLoad(a bankpb.AccountsClient, callers int) *load {
 // Start implements demo.Load.
 func (l *load) Start() {
 	for caller := range l.callers {
-		l.calling.Go(func() {
-			for n := 1; !l.stopped(0); n++ {
+		l.wg.Go(func() {
+			for n := 1; !l.sleep(0); n++ {
 				call := l.transfer
 				switch {
-				case n%reads == 0:
+				case n%readEvery == 0:
 					call = l.read
-				case n%orders == 1:
+				case n%orderEvery == 1:
 					call = l.order
 				}
 				ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
@@ -65,15 +66,15 @@ func (l *load) Start() {
 				err := call(ctx, fmt.Sprintf("invoice %d/%d", caller, n))
 				cancel()
 				if l.Add(began, err); err != nil {
-					l.stopped(afterFailed)
+					l.sleep(errorBackoff)
 				}
 			}
 		})
 	}
 }
 
-// stopped waits, and says at once when the load is stopped.
-func (l *load) stopped(d time.Duration) bool {
+// sleep waits for d. It returns true early if the load is stopped.
+func (l *load) sleep(d time.Duration) bool {
 	select {
 	case <-l.stopping:
 		return true
@@ -82,56 +83,55 @@ func (l *load) stopped(d time.Duration) bool {
 	}
 }
 
-// Stop implements demo.Load: it returns the transfers that callers know to be made, when the last
-// standing order is over.
+// Stop implements demo.Load. It waits for the standing orders to finish and returns the receipts.
 func (l *load) Stop() any {
 	close(l.stopping)
-	l.calling.Wait()
+	l.wg.Wait()
 	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 	defer cancel()
 	for {
 		left, err := l.accounts.Orders(ctx, new(emptypb.Empty))
 		if len(left.GetOrders()) == 0 || err != nil {
-			return l.told
+			return l.receipts
 		}
-		time.Sleep(between / 10)
+		time.Sleep(paymentInterval / 10)
 	}
 }
 
-// transfer makes one, whose memo nobody else uses.
+// transfer makes a random transfer. The memo must be unique.
 func (l *load) transfer(ctx context.Context, memo string) error {
-	p, err := l.accounts.Transfer(ctx, anyTransfer(memo))
+	p, err := l.accounts.Transfer(ctx, randomTransfer(memo))
 	if err != nil {
 		return err
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.told.Transfers = append(l.told.Transfers, p)
+	l.receipts.Transfers = append(l.receipts.Transfers, p)
 	return nil
 }
 
-func anyTransfer(memo string) *bankpb.TransferRequest {
+func randomTransfer(memo string) *bankpb.TransferRequest {
 	from := rand.N(len(owners))
 	to := (from + 1 + rand.N(len(owners)-1)) % len(owners)
 	return &bankpb.TransferRequest{From: owners[from], To: owners[to], Amount: 1 + rand.Int64N(100), Memo: memo}
 }
 
-// order gives a standing order.
+// order creates a standing order.
 func (l *load) order(ctx context.Context, memo string) error {
-	_, err := l.accounts.Order(ctx, &bankpb.StandingOrder{Transfer: anyTransfer(memo), Every: durationpb.New(between),
-		Times: payments})
+	_, err := l.accounts.Order(ctx, &bankpb.StandingOrder{Transfer: randomTransfer(memo),
+		Every: durationpb.New(paymentInterval), Times: paymentsPerOrder})
 	if err != nil {
 		return err
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for i := range payments {
-		l.told.Payments = append(l.told.Payments, payment(memo, uint32(i+1)))
+	for i := range paymentsPerOrder {
+		l.receipts.Payments = append(l.receipts.Payments, paymentMemo(memo, uint32(i+1)))
 	}
 	return nil
 }
 
-// read reads a statement: each entry follows the one before, and so does the balance.
+// read fetches a statement and checks that its entries are consecutive and its balances add up.
 func (l *load) read(ctx context.Context, _ string) error {
 	account := owners[rand.N(len(owners))]
 	stream, err := l.accounts.Statement(ctx, &bankpb.StatementRequest{Account: account})

@@ -1,15 +1,13 @@
-// Command bank shows handlers that call other services: those of the accounts, which are
-// replicated, have each transfer written down by a ledger, which is replicated, too, and tell a
-// notifier, which isn't. No money is lost, and none is moved or written down twice, whatever is
-// killed meanwhile.
+// Command bank demonstrates handlers that call other services. A replicated accounts service
+// records each transfer in a replicated ledger and reports it to an unreplicated notifier.
+// Failovers in either group neither lose nor duplicate a transfer.
 //
 //	go -C examples/bank run .
 //
-// starts an etcd, a notifier, three replicas of the accounts, three of the ledger and a client,
-// kills the primaries of both groups again and again, and reports: see README.md.
+// starts etcd, the notifier, three replicas of each service and a client. It repeatedly kills both
+// primaries, then audits the result. See README.md.
 //
-// What replication asks of a server's author is in accounts.go, ledger.go and replica.go. The play
-// itself is in examples/internal/demo.
+// The services are in accounts.go and ledger.go, and the server setup is in replica.go.
 package main
 
 import (
@@ -40,41 +38,42 @@ type (
 		notifier string
 	}
 	clientConfig struct {
-		demo.Part
+		demo.ProcessConfig
 		callers int
 	}
 )
 
-const group, ledgers = "bank", "ledger"
+const group, ledgerCommand = "bank", "ledger"
 
 // Flags declares the flags of a replica of either group.
 func (c *replicaConfig) Flags(f *flag.FlagSet, group string) {
 	c.ReplicaConfig.Flags(f, group)
-	f.StringVar(&c.journal, "journal", "", "`folder` of the journal; by default the state is in memory")
+	f.StringVar(&c.journal, "journal", "", "journal `directory` (default: state is in memory only)")
 }
 
-// dispatch runs the subcommand that args begin with, and returns the exit code: 2 when args can't
-// be understood.
+// dispatch runs the subcommand in args. It returns the exit code, which is 2 for invalid arguments.
 func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 	name := ""
-	if len(args) > 0 && slices.Contains([]string{"replica", ledgers, "client", "etcd"}, args[0]) {
+	if len(args) > 0 && slices.Contains([]string{"replica", ledgerCommand, "client", "etcd"}, args[0]) {
 		name, args = args[0], args[1:]
 	}
 	flags := flag.NewFlagSet(strings.TrimSpace("bank "+name), flag.ContinueOnError)
 	flags.SetOutput(errOut)
-	callers := func(n *int) { flags.IntVar(n, "callers", 16, "how many callers, each with one call at a time") }
+	callers := func(n *int) { flags.IntVar(n, "callers", 16, "number of concurrent callers") }
 	var err error
 	var run func() int
 	switch name {
 	case "replica":
 		var cfg accountsConfig
 		cfg.Flags(flags, group)
-		flags.StringVar(&cfg.notifier, "notifier", "127.0.0.1:50070", "`host:port` of who is told of transfers")
-		err = demo.Parse(flags, args, func() error { return errors.Join(cfg.Check(), demo.Endpoints(cfg.notifier)) })
+		flags.StringVar(&cfg.notifier, "notifier", "127.0.0.1:50070", "`host:port` of the notifier")
+		err = demo.Parse(flags, args, func() error {
+			return errors.Join(cfg.Check(), demo.CheckEndpoints(cfg.notifier))
+		})
 		run = func() int { return accountsMain(cfg, in, out, errOut) }
-	case ledgers:
+	case ledgerCommand:
 		var cfg replicaConfig
-		cfg.Flags(flags, demo.BehindName(group, ledgers))
+		cfg.Flags(flags, demo.DownstreamName(group, ledgerCommand))
 		err = demo.Parse(flags, args, cfg.Check)
 		run = func() int { return ledgerMain(cfg, in, out, errOut) }
 	case "client":
@@ -93,10 +92,9 @@ func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 		cfg.Flags(flags)
 		callers(&cfg.callers)
 		err = demo.Parse(flags, args, func() error {
-			return errors.Join(cfg.Check(), demo.Within("callers", cfg.callers, 1, 1000),
-				demo.Within("replicas", cfg.Replicas, 1, 13), // of each group, and all have a letter
-				demo.Complain(cfg.Async, "without waiting for their disks the groups would forget different calls: "+
-					"leave out --async"))
+			return errors.Join(cfg.Check(), demo.CheckRange("callers", cfg.callers, 1, 1000),
+				demo.CheckRange("replicas", cfg.Replicas, 1, 13), // both groups share the names a to z
+				demo.ErrorIf(cfg.Async, "--async is not supported: a power cut could leave the groups inconsistent"))
 		})
 		run = func() int { return runMain(cfg, out, errOut) }
 	}
@@ -110,22 +108,22 @@ func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 }
 
 func runMain(cfg runConfig, out, errOut io.Writer) int {
-	play, stop, err := newPlay(cfg)
+	runner, stop, err := newDemo(cfg)
 	if err != nil {
 		fmt.Fprintln(errOut, err)
 		return 1
 	}
 	defer stop()
-	return play.Main(out, errOut)
+	return runner.Main(out, errOut)
 }
 
-// newPlay is the whole. The notifier serves until stop is called.
-func newPlay(cfg runConfig) (play *demo.Play, stop func(), err error) {
+// newDemo configures the demo and starts the notifier, which runs until stop is called.
+func newDemo(cfg runConfig) (runner *demo.Runner, stop func(), err error) {
 	n := newNotifier()
 	addr, stop, err := n.serve()
-	return &demo.Play{
-		Config: cfg.Config, Group: group, Behind: ledgers, Disks: true, Judge: demo.Judging(n.audit),
-		Cast: fmt.Sprintf("%d callers", cfg.callers), Client: []string{"--callers", fmt.Sprint(cfg.callers)},
-		Replica: func(int) []string { return []string{"--notifier", addr} },
+	return &demo.Runner{
+		Config: cfg.Config, Group: group, Downstream: ledgerCommand, HasJournal: true, Verify: demo.Verifier(n.audit),
+		Workload: fmt.Sprintf("%d callers", cfg.callers), ClientArgs: []string{"--callers", fmt.Sprint(cfg.callers)},
+		ReplicaArgs: func(int) []string { return []string{"--notifier", addr} },
 	}, stop, err
 }

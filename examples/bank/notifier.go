@@ -13,20 +13,20 @@ import (
 	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
-// notifier is an ordinary server. All that it knows of replication is that a call may come again,
-// with the same id: then nobody gets a second message.
+// notifier is a plain gRPC server. A failover in the calling group can redeliver a call, so it
+// deduplicates by call ID.
 type notifier struct {
 	bankpb.UnimplementedNotifierServer
 
-	mu    sync.Mutex        // guards what follows
-	told  map[string]string // the texts, by their calls' ids
-	again int               // calls came that had come before
-	found demo.Verdict      // of these, the ones with another text
+	mu          sync.Mutex        // guards the fields below
+	notices     map[string]string // notification text by call ID
+	redelivered int               // number of duplicate calls
+	verdict     demo.Verdict      // records call IDs reused with a different text
 }
 
-func newNotifier() *notifier { return &notifier{told: map[string]string{}} }
+func newNotifier() *notifier { return &notifier{notices: map[string]string{}} }
 
-// Notify would send a message to somebody's phone.
+// Notify records the notice. A real notifier would send a text message.
 func (n *notifier) Notify(ctx context.Context, notice *bankpb.Notice) (*emptypb.Empty, error) {
 	id := ""
 	if ids := metadata.ValueFromIncomingContext(ctx, "understudy-call-id"); len(ids) > 0 {
@@ -34,20 +34,20 @@ func (n *notifier) Notify(ctx context.Context, notice *bankpb.Notice) (*emptypb.
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	text, known := n.told[id]
+	text, known := n.notices[id]
 	switch {
 	case !known:
-		n.told[id] = notice.GetText()
+		n.notices[id] = notice.GetText()
 	case text == notice.GetText():
-		n.again++
+		n.redelivered++
 	default:
-		n.found.Duplicated++
-		n.found.Find("the notifier was told %q and %q by one id, %q", text, notice.GetText(), id)
+		n.verdict.Duplicated++
+		n.verdict.Addf("notifications %q and %q have the same call ID %q", text, notice.GetText(), id)
 	}
 	return &emptypb.Empty{}, nil
 }
 
-// serve serves in this process, at an address that it returns, until stop is called.
+// serve starts the notifier in this process and returns its address.
 func (n *notifier) serve() (addr string, stop func(), err error) {
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

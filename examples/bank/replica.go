@@ -17,10 +17,10 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// accountsMain is the subcommand replica: one of the accounts. It has two connections for its
-// handlers.
+// accountsMain runs the replica subcommand: one replica of the accounts service.
 func accountsMain(cfg accountsConfig, in io.Reader, out, errOut io.Writer) int {
-	ledger, err := dial(cfg.Part, demo.BehindName(cfg.Group, ledgers), errOut, transport.WithHandlerCallsOnly())
+	ledger, err := dial(cfg.ProcessConfig, demo.DownstreamName(cfg.Group, ledgerCommand), errOut,
+		transport.WithHandlerCallsOnly())
 	if err != nil {
 		fmt.Fprintln(errOut, err)
 		return 1
@@ -38,20 +38,20 @@ func accountsMain(cfg accountsConfig, in io.Reader, out, errOut io.Writer) int {
 		func(s grpc.ServiceRegistrar) { bankpb.RegisterAccountsServer(s, a) })
 }
 
-// ledgerMain is the subcommand ledger: one replica of the ledger.
+// ledgerMain runs the ledger subcommand: one replica of the ledger service.
 func ledgerMain(cfg replicaConfig, in io.Reader, out, errOut io.Writer) int {
 	l := newLedger()
-	return serve(cfg, in, out, errOut, l, func() any { return state{Written: l.all()} },
+	return serve(cfg, in, out, errOut, l, func() any { return state{Ledger: l.copyState()} },
 		func(s grpc.ServiceRegistrar) { bankpb.RegisterLedgerServer(s, l) })
 }
 
-// serve is an ordinary gRPC server and four lines.
+// serve runs one replica of either service and returns the exit code.
 func serve(
 	cfg replicaConfig, in io.Reader, out, errOut io.Writer, service replica.Snapshotter, state func() any,
 	register func(grpc.ServiceRegistrar),
 ) int {
 	process := &demo.Replica{State: state}
-	serves := func(ctx context.Context, told func(replica.Failover)) error {
+	run := func(ctx context.Context, onFailover func(replica.Failover)) error {
 		lis, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
 			return err
@@ -62,8 +62,8 @@ func serve(
 			return err
 		}
 		defer peers.Close()
-		options := append(cfg.Options(), replica.WithPeerListener(peers, nil, nil), replica.WithFailoverHook(told),
-			replica.WithLogger(demo.Logger(errOut, cfg.Verbose)))
+		options := append(cfg.Options(), replica.WithPeerListener(peers, nil, nil),
+			replica.WithFailoverHook(onFailover), replica.WithLogger(demo.Logger(errOut, cfg.Verbose)))
 		if cfg.journal != "" {
 			j, err := disk.Open(cfg.journal, disk.Sync)
 			if err != nil {
@@ -76,10 +76,10 @@ func serve(
 		if err != nil {
 			return err
 		}
-		process.Joined(r)
+		process.SetReplica(r)
 		server := grpc.NewServer(interceptor.ServerOptions(r)...)
 		register(r.Registrar(server))
 		return r.Serve(ctx, server, lis)
 	}
-	return process.Run(cfg.ReplicaConfig, in, out, errOut, serves)
+	return process.Run(cfg.ReplicaConfig, in, out, errOut, run)
 }

@@ -12,19 +12,20 @@ import (
 	"github.com/understudy-rpc/understudy/examples/chat/chatpb"
 )
 
-// archive is what was said lately in each room. Turns follow one another, but History reads while
-// they go on: hence the lock. Lines never change.
+// archive stores the recent lines of each room. It needs a lock because History is read-only and
+// runs concurrently with other handlers. Stored lines are immutable.
 type archive struct {
 	mu    sync.Mutex // guards rooms
 	rooms map[string][]*chatpb.Line
 }
 
-// kept is how many lines of each room are, at least; as many may be there besides.
-const kept = 1000
+// minRetained is the number of lines left after a room is trimmed, which happens at twice that
+// size.
+const minRetained = 1000
 
 func newArchive() *archive { return &archive{rooms: map[string][]*chatpb.Line{}} }
 
-// add numbers a line, and keeps it.
+// add assigns the room's next line number to line and stores it.
 func (a *archive) add(room string, line *chatpb.Line) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -33,13 +34,13 @@ func (a *archive) add(room string, line *chatpb.Line) {
 	if n := len(lines); n > 0 {
 		line.Number = lines[n-1].Number + 1
 	}
-	if len(lines) == 2*kept {
-		lines = slices.Clone(lines[kept:])
+	if len(lines) == 2*minRetained {
+		lines = slices.Clone(lines[minRetained:])
 	}
 	a.rooms[room] = append(lines, line)
 }
 
-// after returns the lines of a room after a number, as far as they are there.
+// after returns the room's retained lines with numbers greater than number.
 func (a *archive) after(room string, number uint64) []*chatpb.Line {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -50,8 +51,8 @@ func (a *archive) after(room string, number uint64) []*chatpb.Line {
 	return slices.Clone(lines[i:])
 }
 
-// Snapshot is called between turns. What it returns may write while later turns go on, so it writes
-// from a copy.
+// Snapshot captures the state while no handler is modifying it. The returned function may run
+// concurrently with later calls, so it writes a copy.
 func (a *archive) Snapshot() (write func(io.Writer) error, err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -68,7 +69,7 @@ func (a *archive) Snapshot() (write func(io.Writer) error, err error) {
 	}, nil
 }
 
-// Restore replaces the state by what a Snapshot wrote.
+// Restore replaces the state with a snapshot.
 func (a *archive) Restore(r io.Reader) error {
 	b, err := io.ReadAll(r)
 	if err != nil {
@@ -87,21 +88,20 @@ func (a *archive) Restore(r io.Reader) error {
 	return nil
 }
 
-// transcripts are the lines that there are, as one reads them.
+// transcripts returns the formatted lines of each room.
 func (a *archive) transcripts() map[string][]string {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	all := map[string][]string{}
 	for room, lines := range a.rooms {
 		for _, line := range lines {
-			all[room] = append(all[room], transcribe(line))
+			all[room] = append(all[room], formatLine(line))
 		}
 	}
 	return all
 }
 
-// transcribe is a line as one reads it.
-func transcribe(line *chatpb.Line) string {
+func formatLine(line *chatpb.Line) string {
 	text := fmt.Sprintf("%d %s ", line.Number, line.At.AsTime().Format(time.TimeOnly))
 	if line.Name != "" {
 		text += line.Name + ": "

@@ -1,4 +1,4 @@
-# `go generate ./...`: the code lies beside its .proto. The plugins are the library's own.
+# go generate ./... writes the code next to each .proto file. tools/go.mod pins the plugins.
 version: v2
 inputs:
   - directory: .

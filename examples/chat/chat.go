@@ -16,89 +16,88 @@ import (
 	"github.com/understudy-rpc/understudy/examples/chat/chatpb"
 )
 
-// chat is the replicated service. Its state is what was said; and who is there, which each call of
-// Talk puts into its Local. It is all that a service's author writes: three handlers, and what
-// archive.go has.
+// chat is the replicated service. Its snapshot contains only the archive. Each guest is saved
+// separately, as the stream state of its Talk call.
 type chat struct {
 	chatpb.UnimplementedChatServer
 	*archive
 
-	guests map[uint64]*chatpb.Guest // by the numbers of their calls
+	guests map[uint64]*chatpb.Guest // by stream ID
 }
 
 func newChat() *chat { return &chat{archive: newArchive(), guests: map[uint64]*chatpb.Guest{}} }
 
-// mostUnheard is how many lines a guest may be behind.
-const mostUnheard = 10_000
+// maxPending is the number of unsent lines at which a slow guest is disconnected.
+const maxPending = 10_000
 
-// Talk sends a guest what is said in its room, as fast as it reads, while listen hears what it
-// says. A replica that joins the group calls Talk again, for each guest who is there: then Local
-// fills me in, and Talk goes to where it waited.
+// Talk sends the room's lines to a guest, while receive handles the guest's messages. A replica
+// that joins the group calls Talk again for each open stream. StreamState then restores me, so the
+// handler reaches the same blocking call as on the other replicas.
 func (c *chat) Talk(stream grpc.BidiStreamingServer[chatpb.TalkRequest, chatpb.Line]) error {
 	ctx, me := stream.Context(), new(chatpb.Guest)
 	understudy.StreamState(ctx, me)
 	c.guests[understudy.StreamID(ctx)] = me
 	defer c.leave(ctx, me)
-	understudy.Go(ctx, func(ctx context.Context) { c.listen(ctx, me, stream) })
+	understudy.Go(ctx, func(ctx context.Context) { c.receive(ctx, me, stream) })
 	for {
-		err := understudy.Wait(ctx, func() bool { return len(me.Unheard) > 0 || me.Leaves })
-		if err != nil || len(me.Unheard) == 0 {
+		err := understudy.Wait(ctx, func() bool { return len(me.Pending) > 0 || me.Leaving })
+		if err != nil || len(me.Pending) == 0 {
 			return err
 		}
-		if err := stream.Send(me.Unheard[0]); err != nil {
+		if err := stream.Send(me.Pending[0]); err != nil {
 			return err
 		}
-		if len(me.Unheard) == mostUnheard {
-			return status.Errorf(codes.ResourceExhausted, "%s is %d lines behind", me.Name, mostUnheard)
+		if len(me.Pending) == maxPending {
+			return status.Errorf(codes.ResourceExhausted, "%s is %d lines behind", me.Name, maxPending)
 		}
-		me.Unheard = me.Unheard[1:]
+		me.Pending = me.Pending[1:]
 	}
 }
 
-// listen hears what a guest says, until it says no more.
-func (c *chat) listen(
+// receive handles a guest's messages until the guest closes its side of the stream.
+func (c *chat) receive(
 	ctx context.Context, me *chatpb.Guest, stream grpc.BidiStreamingServer[chatpb.TalkRequest, chatpb.Line],
 ) {
 	for {
-		said, err := stream.Recv()
+		req, err := stream.Recv()
 		switch {
 		case errors.Is(err, io.EOF):
-			c.say(ctx, me.Room, "", me.Name+" leaves")
-			me.Leaves = true
+			c.broadcast(ctx, me.Room, "", me.Name+" left")
+			me.Leaving = true
 			return
-		case err != nil: // Talk is told, too
+		case err != nil: // Talk gets an error too
 			return
 		case me.Name == "":
-			me.Room, me.Name = said.GetRoom(), cmp.Or(said.GetName(), "somebody")
-			c.say(ctx, me.Room, "", me.Name+" comes")
+			me.Room, me.Name = req.GetRoom(), cmp.Or(req.GetName(), "anonymous")
+			c.broadcast(ctx, me.Room, "", me.Name+" joined")
 		default:
-			c.say(ctx, me.Room, me.Name, said.GetText())
+			c.broadcast(ctx, me.Room, me.Name, req.GetText())
 		}
 	}
 }
 
-// say keeps a line, and gives it to all who are in the room. Nothing is sent here: so nobody waits
-// for a guest who reads slowly, and the order of the map doesn't matter.
-func (c *chat) say(ctx context.Context, room, name, text string) {
+// broadcast archives a line and queues it for every guest in the room. It does not send, so a slow
+// guest cannot block it and the map's iteration order does not affect the result.
+func (c *chat) broadcast(ctx context.Context, room, name, text string) {
 	line := &chatpb.Line{At: timestamppb.New(understudy.Now(ctx)), Name: name, Text: text}
 	c.add(room, line)
 	for _, g := range c.guests {
-		if g.Room == room && !g.Leaves && len(g.Unheard) < mostUnheard {
-			g.Unheard = append(g.Unheard, line)
+		if g.Room == room && !g.Leaving && len(g.Pending) < maxPending {
+			g.Pending = append(g.Pending, line)
 		}
 	}
 }
 
-// leave is the end of a call, whichever it is.
+// leave removes a guest when its Talk call returns.
 func (c *chat) leave(ctx context.Context, me *chatpb.Guest) {
 	delete(c.guests, understudy.StreamID(ctx))
-	if me.Name != "" && !me.Leaves {
-		c.say(ctx, me.Room, "", me.Name+" is gone")
+	if me.Name != "" && !me.Leaving {
+		c.broadcast(ctx, me.Room, "", me.Name+" disconnected")
 	}
 }
 
-// History only reads, so the primary alone does it, while turns go on. If the primary dies, the
-// next one goes on after the last line that the client has.
+// History is read-only, so it runs only on the primary, concurrently with other handlers. After a
+// failover, the new primary resumes after the last line that the client received.
 func (c *chat) History(req *chatpb.HistoryRequest, stream grpc.ServerStreamingServer[chatpb.Line]) error {
 	last := new(chatpb.Line)
 	understudy.LastDelivered(stream.Context(), last)
@@ -110,12 +109,13 @@ func (c *chat) History(req *chatpb.HistoryRequest, stream grpc.ServerStreamingSe
 	return nil
 }
 
-// Attach keeps in its Local what it will reply: so a replica can join in the middle of a file.
-func (c *chat) Attach(stream grpc.ClientStreamingServer[chatpb.Piece, chatpb.Attachment]) error {
+// Attach keeps the running size and checksum in its stream state, so that a replica can join during
+// an upload.
+func (c *chat) Attach(stream grpc.ClientStreamingServer[chatpb.Chunk, chatpb.Attachment]) error {
 	ctx, got := stream.Context(), new(chatpb.Attachment)
 	understudy.StreamState(ctx, got)
 	for {
-		piece, err := stream.Recv()
+		chunk, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
 			got.Id = understudy.StreamID(ctx)
 			return stream.SendAndClose(got)
@@ -123,7 +123,7 @@ func (c *chat) Attach(stream grpc.ClientStreamingServer[chatpb.Piece, chatpb.Att
 		if err != nil {
 			return err
 		}
-		got.Size += uint64(len(piece.GetData()))
-		got.Crc32 = crc32.Update(got.Crc32, crc32.IEEETable, piece.GetData())
+		got.Size += uint64(len(chunk.GetData()))
+		got.Crc32 = crc32.Update(got.Crc32, crc32.IEEETable, chunk.GetData())
 	}
 }

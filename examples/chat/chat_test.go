@@ -24,7 +24,7 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// The test binary is also the program that runs as a child.
+// The demo re-executes the test binary to start its child processes.
 func TestMain(m *testing.M) {
 	if len(os.Args) > 1 && (os.Args[1] == "replica" || os.Args[1] == "client") {
 		os.Exit(dispatch(os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
@@ -33,19 +33,19 @@ func TestMain(m *testing.M) {
 		goleak.IgnoreTopFunction("github.com/understudy-rpc/understudy/internal/testutil/process.startAll"))
 }
 
-// The whole, with real processes: the primary is killed and comes back, and nothing is amiss.
-func TestPlay(t *testing.T) {
-	demotest.Survives(t, newPlay(runConfig{guests: 8,
+// Runs the demo with real processes, killing and restarting the primary.
+func TestDemoSurvivesFailover(t *testing.T) {
+	demotest.CheckFailover(t, newDemo(runConfig{guests: 8,
 		Config: demo.Config{Duration: time.Minute, KillEvery: 2700 * time.Millisecond, Replicas: 3}}))
 }
 
-// cluster is a chat of three replicas, in fake time.
+// cluster runs three chat replicas in fake time.
 type cluster struct {
 	*understudytest.Cluster
 	t *testing.T
 }
 
-func play(t *testing.T, f func(*testing.T, cluster)) {
+func withCluster(t *testing.T, f func(*testing.T, cluster)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f(t, cluster{understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
@@ -56,9 +56,8 @@ func play(t *testing.T, f func(*testing.T, cluster)) {
 	})
 }
 
-// renew kills the primary, and starts it again: so after three times nobody is there who was there
-// at first.
-func (c cluster) renew() {
+// restartPrimary kills the primary, restarts it after the failover, and waits until it is in-sync.
+func (c cluster) restartPrimary() {
 	c.t.Helper()
 	i := c.Primary()
 	c.Kill(i)
@@ -69,13 +68,13 @@ func (c cluster) renew() {
 
 func (c cluster) client(host string) chatpb.ChatClient { return chatpb.NewChatClient(c.Dial(host)) }
 
-// person is who talks in a test.
-type person struct {
+// testGuest is the client side of one Talk stream.
+type testGuest struct {
 	t      *testing.T
 	stream grpc.BidiStreamingClient[chatpb.TalkRequest, chatpb.Line]
 }
 
-func (c cluster) comes(name string) person {
+func (c cluster) join(name string) testGuest {
 	c.t.Helper()
 	stream, err := c.client(name).Talk(c.t.Context())
 	if err == nil {
@@ -84,101 +83,100 @@ func (c cluster) comes(name string) person {
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	return person{c.t, stream}
+	return testGuest{c.t, stream}
 }
 
-func (p person) says(text string) {
-	p.t.Helper()
-	if err := p.stream.Send(&chatpb.TalkRequest{Text: text}); err != nil {
-		p.t.Fatal(err)
+func (g testGuest) send(text string) {
+	g.t.Helper()
+	if err := g.stream.Send(&chatpb.TalkRequest{Text: text}); err != nil {
+		g.t.Fatal(err)
 	}
 }
 
-func (p person) hears(want string) {
-	p.t.Helper()
-	line, err := p.stream.Recv()
+func (g testGuest) expect(want string) {
+	g.t.Helper()
+	line, err := g.stream.Recv()
 	if got := strings.TrimPrefix(line.GetName()+": "+line.GetText(), ": "); err != nil || got != want {
-		p.t.Fatalf("heard %q, %v, want %q", got, err, want)
+		g.t.Fatalf("Recv() = %q, %v; want %q", got, err, want)
 	}
 }
 
-func TestGuestsStayWhenReplicasDieAndJoin(t *testing.T) {
-	play(t, func(t *testing.T, c cluster) {
-		ada := c.comes("ada")
-		ada.hears("ada comes")
-		ben := c.comes("ben")
-		ada.hears("ben comes")
-		ben.hears("ben comes")
+func TestStreamsSurviveFailoverAndRejoin(t *testing.T) {
+	withCluster(t, func(t *testing.T, c cluster) {
+		ada := c.join("ada")
+		ada.expect("ada joined")
+		ben := c.join("ben")
+		ada.expect("ben joined")
+		ben.expect("ben joined")
 		for i := range 4 {
-			ada.says(fmt.Sprint(i))
-			c.renew()
-			ben.hears(fmt.Sprint("ada: ", i))
-			ada.hears(fmt.Sprint("ada: ", i))
+			ada.send(fmt.Sprint(i))
+			c.restartPrimary()
+			ben.expect(fmt.Sprint("ada: ", i))
+			ada.expect(fmt.Sprint("ada: ", i))
 		}
 		if err := ben.stream.CloseSend(); err != nil {
 			t.Fatal(err)
 		}
-		ada.hears("ben leaves")
-		ben.hears("ben leaves")
+		ada.expect("ben left")
+		ben.expect("ben left")
 		if _, err := ben.stream.Recv(); !errors.Is(err, io.EOF) {
-			t.Errorf("ben has left, and hears %v", err)
+			t.Errorf("Recv after leaving: got %v, want EOF", err)
 		}
 	})
 }
 
-// A guest who reads nothing for a while holds up nobody, and has missed nothing, whoever dies and
-// joins meanwhile.
-func TestSlowGuestHearsAllInTheEnd(t *testing.T) {
-	play(t, func(t *testing.T, c cluster) {
-		slow := c.comes("slow")
-		slow.hears("slow comes")
-		ada := c.comes("ada")
-		ada.hears("ada comes")
+// A guest that stops reading does not block the others and misses no line, even across failovers.
+func TestSlowGuestReceivesAllLines(t *testing.T) {
+	withCluster(t, func(t *testing.T, c cluster) {
+		slow := c.join("slow")
+		slow.expect("slow joined")
+		ada := c.join("ada")
+		ada.expect("ada joined")
 		long := strings.Repeat("x", 1000)
-		for i := range 200 { // three windows
-			ada.says(fmt.Sprint(i, long))
-			ada.hears(fmt.Sprint("ada: ", i, long))
+		for i := range 200 { // three flow-control windows of data
+			ada.send(fmt.Sprint(i, long))
+			ada.expect(fmt.Sprint("ada: ", i, long))
 			if i%50 == 49 {
-				c.renew()
+				c.restartPrimary()
 			}
 		}
-		slow.hears("ada comes")
+		slow.expect("ada joined")
 		for i := range 200 {
-			slow.hears(fmt.Sprint("ada: ", i, long))
+			slow.expect(fmt.Sprint("ada: ", i, long))
 		}
 	})
 }
 
-func TestGuestWhoNeverReadsIsShownOut(t *testing.T) {
-	play(t, func(t *testing.T, c cluster) {
-		slow := c.comes("slow")
-		slow.hears("slow comes")
-		ada := c.comes("ada")
-		ada.hears("ada comes")
-		for range mostUnheard + 5000 { // the window's, besides
-			ada.says("")
-			ada.hears("ada: ")
+func TestStalledGuestIsDisconnected(t *testing.T) {
+	withCluster(t, func(t *testing.T, c cluster) {
+		slow := c.join("slow")
+		slow.expect("slow joined")
+		ada := c.join("ada")
+		ada.expect("ada joined")
+		for range maxPending + 5000 { // the extra lines fill the flow-control window
+			ada.send("")
+			ada.expect("ada: ")
 		}
 		var err error
-		heard := 0
-		for ; err == nil; heard++ {
+		received := 0
+		for ; err == nil; received++ {
 			_, err = slow.stream.Recv()
 		}
-		if status.Code(err) != codes.ResourceExhausted || heard > 5000 {
-			t.Errorf("it has heard %d lines, and is told %v", heard, err)
+		if status.Code(err) != codes.ResourceExhausted || received > 5000 {
+			t.Errorf("received %d lines, then %v; want at most 5000, then ResourceExhausted", received, err)
 		}
-		ada.hears("slow is gone")
+		ada.expect("slow disconnected")
 	})
 }
 
-func TestHistoryGoesOnWhenThePrimaryDies(t *testing.T) {
-	play(t, func(t *testing.T, c cluster) {
-		ada := c.comes("ada")
-		ada.hears("ada comes")
+func TestHistoryResumesAfterFailover(t *testing.T) {
+	withCluster(t, func(t *testing.T, c cluster) {
+		ada := c.join("ada")
+		ada.expect("ada joined")
 		long := strings.Repeat("x", 1000)
 		for range 300 {
-			ada.says(long)
-			ada.hears("ada: " + long)
+			ada.send(long)
+			ada.expect("ada: " + long)
 		}
 		history, err := c.client("reader").History(t.Context(), &chatpb.HistoryRequest{Room: "lobby"})
 		if err != nil {
@@ -187,27 +185,27 @@ func TestHistoryGoesOnWhenThePrimaryDies(t *testing.T) {
 		for n := uint64(1); n <= 301; n++ {
 			line, err := history.Recv()
 			if err != nil || line.Number != n {
-				t.Fatalf("line %d is %d, %v", n, line.GetNumber(), err)
+				t.Fatalf("reading line %d: got line %d, %v", n, line.GetNumber(), err)
 			}
 			if n == 10 {
 				c.Kill(c.Primary())
 			}
 		}
 		if _, err := history.Recv(); !errors.Is(err, io.EOF) {
-			t.Errorf("after the last line comes %v", err)
+			t.Errorf("Recv after the last line: got %v, want EOF", err)
 		}
 	})
 }
 
-func TestAttachmentIsWholeWhenReplicasDieAndJoin(t *testing.T) {
-	play(t, func(t *testing.T, c cluster) {
+func TestUploadSurvivesFailoverAndRejoin(t *testing.T) {
+	withCluster(t, func(t *testing.T, c cluster) {
 		file := bytes.Repeat([]byte("0123456789"), 10_000)
-		pieces := 0
+		chunks := 0
 		got, err := attach(t.Context(), c.client("ada"), readerFunc(func(b []byte) (int, error) {
-			if pieces++; pieces%3 == 0 {
-				c.renew()
+			if chunks++; chunks%3 == 0 {
+				c.restartPrimary()
 			}
-			at := min((pieces-1)*len(b), len(file))
+			at := min((chunks-1)*len(b), len(file))
 			n := copy(b, file[at:])
 			if n == 0 {
 				return 0, io.EOF
@@ -215,7 +213,7 @@ func TestAttachmentIsWholeWhenReplicasDieAndJoin(t *testing.T) {
 			return n, nil
 		}))
 		if err != nil || got.Size != uint64(len(file)) || got.Crc32 != crc32.ChecksumIEEE(file) {
-			t.Errorf("it has got %v, %v", got, err)
+			t.Errorf("attach() = %v, %v; want the file's size and checksum", got, err)
 		}
 	})
 }

@@ -17,14 +17,14 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// dial is an ordinary client with another target.
-func dial(to demo.Part, errOut io.Writer) (*grpc.ClientConn, error) {
+// dial connects to the replica group. Only the target and the dial options differ from plain gRPC.
+func dial(to demo.ProcessConfig, errOut io.Writer) (*grpc.ClientConn, error) {
 	options := interceptor.DialOptions(transport.WithLogger(demo.Logger(errOut, to.Verbose)))
 	return grpc.NewClient("replicated://"+to.Etcd+"/"+to.Group,
 		append(options, grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 }
 
-// attach sends a file in pieces.
+// attach uploads a file in chunks.
 func attach(ctx context.Context, chat chatpb.ChatClient, file io.Reader) (*chatpb.Attachment, error) {
 	stream, err := chat.Attach(ctx)
 	if err != nil {
@@ -32,8 +32,8 @@ func attach(ctx context.Context, chat chatpb.ChatClient, file io.Reader) (*chatp
 	}
 	for data := make([]byte, 16<<10); ; {
 		n, err := io.ReadFull(file, data)
-		if n > 0 && stream.Send(&chatpb.Piece{Data: data[:n]}) != nil {
-			return stream.CloseAndRecv() // which says why
+		if n > 0 && stream.Send(&chatpb.Chunk{Data: data[:n]}) != nil {
+			return stream.CloseAndRecv() // returns the stream's error
 		}
 		switch {
 		case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF):
@@ -44,15 +44,15 @@ func attach(ctx context.Context, chat chatpb.ChatClient, file io.Reader) (*chatp
 	}
 }
 
-// clientMain is the subcommand client, which the play starts: guests who talk without pause.
+// clientMain runs the client subcommand, which generates the demo's load.
 func clientMain(cfg clientConfig, in io.Reader, out, errOut io.Writer) int {
-	conn, err := dial(cfg.Part, errOut)
+	conn, err := dial(cfg.ProcessConfig, errOut)
 	if err != nil {
 		fmt.Fprintln(errOut, err)
 		return 1
 	}
 	defer conn.Close()
-	signal.Ignore(syscall.SIGINT) // it is meant for the parent, whose terminal this is
+	signal.Ignore(syscall.SIGINT) // the parent process handles Ctrl-C
 	l := newLoad(chatpb.NewChatClient(conn), cfg.guests)
 	if err := l.Serve(context.Background(), in, out, l); err != nil {
 		fmt.Fprintln(errOut, err)

@@ -20,65 +20,65 @@ import (
 var rooms = []string{"lobby", "kitchen", "garden"}
 
 const (
-	hangs       = 10 * time.Second       // a guest who hears nothing of what it has said
-	rest        = time.Second            // of slow guests, after each line of theirs
-	beside      = 100 * time.Millisecond // between attachments, and between histories
-	afterFailed = 100 * time.Millisecond // nobody spins on errors
+	callTimeout        = 10 * time.Second       // for one echoed line, upload or history read
+	slowGuestPause     = time.Second            // how long a slow guest stops reading after each line
+	backgroundInterval = 100 * time.Millisecond // between uploads, and between history reads
+	errorBackoff       = 100 * time.Millisecond // pause after a failed call
 )
 
-// A load is guests who talk, and others who attach files and read histories meanwhile.
+// load runs the chatting guests, plus one file uploader and one history reader.
 type load struct {
-	demo.Calls
-	chat   chatpb.ChatClient
-	guests int
-	book   *book
+	demo.Recorder
+	chat    chatpb.ChatClient
+	guests  int
+	checker *checker
 
 	stopping chan struct{}
-	calling  sync.WaitGroup
+	wg       sync.WaitGroup
 }
 
 func newLoad(c chatpb.ChatClient, guests int) *load {
-	return &load{chat: c, guests: guests, book: newBook(), stopping: make(chan struct{})}
+	return &load{chat: c, guests: guests, checker: newChecker(), stopping: make(chan struct{})}
 }
 
 // Start implements demo.Load.
 func (l *load) Start() {
 	for i := range l.guests {
-		g := &guest{load: l, name: fmt.Sprintf("guest%d", i), room: rooms[i%len(rooms)], stays: 1000}
+		g := &guest{load: l, name: fmt.Sprintf("guest%d", i), room: rooms[i%len(rooms)], linesPerVisit: 1000}
 		if i%4 == 3 {
-			g.name, g.slow, g.stays = fmt.Sprintf("slow%d", i), true, 3
+			g.name, g.slow, g.linesPerVisit = fmt.Sprintf("slow%d", i), true, 3
 		}
 		l.repeat(0, g.visit)
 	}
-	l.repeat(beside, l.attach)
-	l.repeat(beside, l.read)
+	l.repeat(backgroundInterval, l.attach)
+	l.repeat(backgroundInterval, l.read)
 }
 
-// Stop implements demo.Load: all guests leave, and hear the rest of what was said until then.
+// Stop implements demo.Load. Each guest leaves its room and reads its remaining lines.
 func (l *load) Stop() any {
 	close(l.stopping)
-	l.calling.Wait()
-	return l.book.verdict()
+	l.wg.Wait()
+	return l.checker.verdict()
 }
 
-// repeat does something again and again, until the load is stopped. What fails is counted.
+// repeat calls do in a background loop until the load is stopped, and records its failures.
 func (l *load) repeat(pause time.Duration, do func(context.Context) error) {
-	l.calling.Go(func() {
-		for wait := pause; !l.pause(wait); {
+	l.wg.Go(func() {
+		for wait := pause; !l.sleep(wait); {
 			ctx, cancel := context.WithCancel(context.Background())
 			began := time.Now()
 			wait = pause
 			if err := do(ctx); err != nil {
 				l.Add(began, err)
-				wait = afterFailed
+				wait = errorBackoff
 			}
 			cancel()
 		}
 	})
 }
 
-// pause returns true, at once, when the load is stopped.
-func (l *load) pause(d time.Duration) (stopped bool) {
+// sleep waits for d. It returns true early if the load is stopped.
+func (l *load) sleep(d time.Duration) (stopped bool) {
 	select {
 	case <-l.stopping:
 		return true
@@ -95,50 +95,50 @@ func (l *load) pause(d time.Duration) (stopped bool) {
 	}
 }
 
-// A guest visits one room, again and again.
+// guest is a simulated user that repeatedly joins and leaves one room.
 type guest struct {
 	*load
-	name, room string
-	stays      int    // for so many lines of its own
-	slow       bool   // it rests, and doesn't read meanwhile
-	next       uint64 // the number of the line that it should hear now; 0: it has just come
+	name, room    string
+	linesPerVisit int
+	slow          bool   // stops reading after each line that it sends
+	next          uint64 // next expected line number; 0 before the first line
 }
 
-// visit is one call of Talk: the guest comes, says its lines, each when it has heard the one
-// before, and leaves.
+// visit makes one Talk call. The guest joins, sends each line after the previous one is echoed, and
+// leaves.
 func (g *guest) visit(ctx context.Context) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	late := time.AfterFunc(hangs, func() { cancel(errors.New("it hears nothing")) })
-	defer late.Stop()
+	timeout := time.AfterFunc(callTimeout, func() { cancel(errors.New("timed out waiting for the echo")) })
+	defer timeout.Stop()
 	stream, err := g.chat.Talk(ctx)
 	if err != nil {
 		return err
 	}
 	g.next = 0
 	began := time.Now()
-	_ = stream.Send(&chatpb.TalkRequest{Room: g.room, Name: g.name}) // if it fails, Recv says why
-	if err := g.hear(stream, "", g.name+" comes"); err != nil {
+	_ = stream.Send(&chatpb.TalkRequest{Room: g.room, Name: g.name}) // Recv returns any error
+	if err := g.awaitEcho(stream, "", g.name+" joined"); err != nil {
 		return err
 	}
-	for said := 1; said <= g.stays; said++ {
-		if !g.slow { // else the time would be its own
+	for n := 1; n <= g.linesPerVisit; n++ {
+		if !g.slow { // a slow guest's latency would measure its own backlog
 			g.Add(began, nil)
 		}
-		if g.pause(0) || g.slow && g.pause(rest) {
+		if g.sleep(0) || g.slow && g.sleep(slowGuestPause) {
 			break
 		}
-		late.Reset(hangs)
+		timeout.Reset(callTimeout)
 		began = time.Now()
-		text := fmt.Sprint("line ", said)
+		text := fmt.Sprint("line ", n)
 		_ = stream.Send(&chatpb.TalkRequest{Text: text})
-		if err := g.hear(stream, g.name, text); err != nil {
+		if err := g.awaitEcho(stream, g.name, text); err != nil {
 			return err
 		}
 	}
-	late.Reset(hangs)
+	timeout.Reset(callTimeout)
 	_ = stream.CloseSend()
-	if err := g.hear(stream, "", g.name+" leaves"); err != nil {
+	if err := g.awaitEcho(stream, "", g.name+" left"); err != nil {
 		return err
 	}
 	line, err := stream.Recv()
@@ -146,51 +146,52 @@ func (g *guest) visit(ctx context.Context) error {
 		return nil
 	}
 	if err == nil {
-		g.book.misses(g.name, g.room, transcribe(line), "good bye")
+		g.checker.reportBadEcho(g.name, g.room, formatLine(line), "end of stream")
 	}
 	return err
 }
 
-// hear reads until the guest's own line comes, which it has just said.
-func (g *guest) hear(stream grpc.BidiStreamingClient[chatpb.TalkRequest, chatpb.Line], name, text string) error {
+// awaitEcho reads and checks lines until the line that the guest just sent arrives.
+func (g *guest) awaitEcho(stream grpc.BidiStreamingClient[chatpb.TalkRequest, chatpb.Line], name, text string) error {
 	for {
 		line, err := stream.Recv()
 		if err != nil {
 			return err
 		}
-		came := g.next == 0
-		g.next = g.book.hears(g.name, g.room, line, g.next)
+		first := g.next == 0
+		g.next = g.checker.observe(g.name, g.room, line, g.next)
 		if line.GetName() == name && line.GetText() == text {
 			return nil
 		}
-		if came || line.GetName() == g.name {
-			g.book.misses(g.name, g.room, transcribe(line), text)
+		if first || line.GetName() == g.name {
+			g.checker.reportBadEcho(g.name, g.room, formatLine(line), text)
 		}
 	}
 }
 
-// attach sends a file.
+// attach uploads a random file and checks the reply.
 func (l *load) attach(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, hangs)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	file := bytes.Repeat([]byte(fmt.Sprint(rand.Uint64())), 10_000)
 	got, err := attach(ctx, l.chat, bytes.NewReader(file))
 	if err == nil && (got.GetSize() != uint64(len(file)) || got.GetCrc32() != crc32.ChecksumIEEE(file)) {
-		err = fmt.Errorf("of %d bytes an attachment has %d, or others", len(file), got.GetSize())
+		err = fmt.Errorf("attach: size or checksum mismatch: sent %d bytes, server counted %d",
+			len(file), got.GetSize())
 	}
 	return err
 }
 
-// read reads a history.
+// read fetches and checks the history of a random room.
 func (l *load) read(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, hangs)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	room := rooms[rand.N(len(rooms))]
 	stream, err := l.chat.History(ctx, &chatpb.HistoryRequest{Room: room})
 	for next := uint64(0); err == nil; {
 		var line *chatpb.Line
 		if line, err = stream.Recv(); err == nil {
-			next = l.book.hears("a reader", room, line, next)
+			next = l.checker.observe("a reader", room, line, next)
 		}
 	}
 	if errors.Is(err, io.EOF) {

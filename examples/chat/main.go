@@ -1,13 +1,12 @@
-// Command chat shows streaming calls that go on when processes die: rooms in which everybody hears
-// the same, in the same order, whatever is killed meanwhile.
+// Command chat demonstrates streams that survive failovers. All guests in a room receive the same
+// lines in the same order, even when the primary crashes.
 //
 //	go -C examples/chat run .
 //
-// starts an etcd, three replicas and a client with guests, kills the primary every three seconds,
-// and reports. With --serve the replicas wait for persons, who come with --talk: see README.md.
+// starts etcd, three replicas and a client, kills the primary every three seconds, and prints a
+// report. README.md describes interactive use with --serve and --talk.
 //
-// What replication asks of a server's author is in chat.go, archive.go and replica.go, what of a
-// client's in client.go. The play itself is in examples/internal/demo.
+// The service is in chat.go and archive.go, the server in replica.go and the client in client.go.
 package main
 
 import (
@@ -32,15 +31,14 @@ type (
 		talker
 	}
 	clientConfig struct {
-		demo.Part
+		demo.ProcessConfig
 		guests int
 	}
 )
 
 const group = "chat"
 
-// dispatch runs the subcommand that args begin with, and returns the exit code: 2 when args can't
-// be understood.
+// dispatch runs the subcommand in args. It returns the exit code, which is 2 for invalid arguments.
 func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 	name := ""
 	if len(args) > 0 && slices.Contains([]string{"replica", "client", "etcd"}, args[0]) {
@@ -48,7 +46,7 @@ func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 	}
 	flags := flag.NewFlagSet(strings.TrimSpace("chat "+name), flag.ContinueOnError)
 	flags.SetOutput(errOut)
-	guests := func(n *int) { flags.IntVar(n, "guests", 12, "how many guests talk; each fourth one reads slowly") }
+	guests := func(n *int) { flags.IntVar(n, "guests", 12, "number of guests; every fourth one reads slowly") }
 	var err error
 	var run func() int
 	switch name {
@@ -72,12 +70,13 @@ func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 		var cfg runConfig
 		cfg.Flags(flags)
 		guests(&cfg.guests)
-		flags.BoolVar(&cfg.serve, "serve", false, "keep the replicas running for persons, and kill nobody")
-		flags.StringVar(&cfg.name, "talk", "", "talk yourself, by this `name`; --etcd says where")
-		flags.StringVar(&cfg.room, "room", rooms[0], "the `room` that --talk comes to")
+		flags.BoolVar(&cfg.serve, "serve", false, "run the replicas for interactive use, without load or kills")
+		flags.StringVar(&cfg.name, "talk", "", "chat interactively under this `name`; requires --etcd")
+		flags.StringVar(&cfg.room, "room", rooms[0], "`room` to join with --talk")
 		err = demo.Parse(flags, args, func() error {
-			return errors.Join(cfg.Check(), demo.Within("guests", cfg.guests, 1, 1000),
-				demo.Complain(cfg.name != "" && cfg.Etcd == "", "--talk needs --etcd, which --serve has told"))
+			return errors.Join(cfg.Check(), demo.CheckRange("guests", cfg.guests, 1, 1000),
+				demo.ErrorIf(cfg.name != "" && cfg.Etcd == "",
+					"--talk requires --etcd; use the address printed by --serve"))
 		})
 		run = func() int { return runMain(cfg, in, out, errOut) }
 	}
@@ -93,20 +92,19 @@ func dispatch(args []string, in io.Reader, out, errOut io.Writer) int {
 func runMain(cfg runConfig, in io.Reader, out, errOut io.Writer) int {
 	switch {
 	case cfg.name != "":
-		return cfg.talk(demo.Part{Etcd: cfg.Etcd, Group: group}, in, out, errOut)
+		return cfg.talk(demo.ProcessConfig{Etcd: cfg.Etcd, Group: group}, in, out, errOut)
 	case cfg.serve:
-		return newPlay(cfg).Serve(out, errOut, func(etcd string) {
-			fmt.Fprintf(out, "talk in other terminals:\n\n"+
+		return newDemo(cfg).Serve(out, errOut, func(etcd string) {
+			fmt.Fprintf(out, "To chat, run this in other terminals:\n\n"+
 				"    go -C examples/chat run . --talk ada --room lobby --etcd %s\n\n", etcd)
 		})
 	}
-	return newPlay(cfg).Main(out, errOut)
+	return newDemo(cfg).Main(out, errOut)
 }
 
-// newPlay is the whole.
-func newPlay(cfg runConfig) *demo.Play {
-	return &demo.Play{
-		Config: cfg.Config, Group: group, Judge: demo.Judging(judge),
-		Cast: fmt.Sprintf("%d guests", cfg.guests), Client: []string{"--guests", fmt.Sprint(cfg.guests)},
+func newDemo(cfg runConfig) *demo.Runner {
+	return &demo.Runner{
+		Config: cfg.Config, Group: group, Verify: demo.Verifier(verify),
+		Workload: fmt.Sprintf("%d guests", cfg.guests), ClientArgs: []string{"--guests", fmt.Sprint(cfg.guests)},
 	}
 }

@@ -13,11 +13,11 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// replicaMain is the subcommand replica: an ordinary gRPC server and four lines.
+// replicaMain runs the replica subcommand: one replica of the chat service.
 func replicaMain(cfg demo.ReplicaConfig, in io.Reader, out, errOut io.Writer) int {
 	c := newChat()
 	process := &demo.Replica{State: func() any { return c.transcripts() }}
-	return process.Run(cfg, in, out, errOut, func(ctx context.Context, told func(replica.Failover)) error {
+	return process.Run(cfg, in, out, errOut, func(ctx context.Context, onFailover func(replica.Failover)) error {
 		lis, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
 			return err
@@ -29,12 +29,12 @@ func replicaMain(cfg demo.ReplicaConfig, in io.Reader, out, errOut io.Writer) in
 		}
 		defer peers.Close()
 		r, err := replica.New(ctx, "etcd://"+cfg.Etcd+"/"+cfg.Group, replica.State(c), append(cfg.Options(),
-			replica.WithPeerListener(peers, nil, nil), replica.WithFailoverHook(told),
+			replica.WithPeerListener(peers, nil, nil), replica.WithFailoverHook(onFailover),
 			replica.WithLogger(demo.Logger(errOut, cfg.Verbose)))...)
 		if err != nil {
 			return err
 		}
-		process.Joined(r)
+		process.SetReplica(r)
 		server := grpc.NewServer(interceptor.ServerOptions(r)...)
 		chatpb.RegisterChatServer(r.Registrar(server), c)
 		return r.Serve(ctx, server, lis)

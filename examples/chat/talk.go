@@ -16,12 +16,11 @@ import (
 	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
-// talker is a person at a terminal.
+// talker is the interactive chat client.
 type talker struct{ name, room string }
 
-// talk is an ordinary client of a bidirectional stream: it knows nothing of replicas, and of their
-// death. Ctrl-D leaves.
-func (t talker) talk(to demo.Part, in io.Reader, out, errOut io.Writer) int {
+// talk chats until in reaches EOF. It is ordinary gRPC streaming code, with no failover handling.
+func (t talker) talk(to demo.ProcessConfig, in io.Reader, out, errOut io.Writer) int {
 	conn, err := dial(to, errOut)
 	if err != nil {
 		fmt.Fprintln(errOut, err)
@@ -36,9 +35,9 @@ func (t talker) talk(to demo.Part, in io.Reader, out, errOut io.Writer) int {
 		err = stream.Send(&chatpb.TalkRequest{Room: t.room, Name: t.name})
 	}
 	if err == nil {
-		fmt.Fprintln(out, "say something; or /history, or /attach FILE; Ctrl-D leaves")
-		go t.says(ctx, chat, stream, in, out)
-		err = hear(stream, out)
+		fmt.Fprintln(out, "Type a message, /history or /attach FILE. Press Ctrl-D to leave.")
+		go t.sendInput(ctx, chat, stream, in, out)
+		err = printLines(stream, out)
 	}
 	if err != nil {
 		fmt.Fprintln(errOut, err)
@@ -47,8 +46,8 @@ func (t talker) talk(to demo.Part, in io.Reader, out, errOut io.Writer) int {
 	return 0
 }
 
-// hear writes down what comes, until all has.
-func hear(stream interface{ Recv() (*chatpb.Line, error) }, out io.Writer) error {
+// printLines prints received lines until the stream ends.
+func printLines(stream interface{ Recv() (*chatpb.Line, error) }, out io.Writer) error {
 	for {
 		line, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
@@ -57,12 +56,12 @@ func hear(stream interface{ Recv() (*chatpb.Line, error) }, out io.Writer) error
 		if err != nil {
 			return err
 		}
-		fmt.Fprintln(out, transcribe(line))
+		fmt.Fprintln(out, formatLine(line))
 	}
 }
 
-// says says what is typed.
-func (t talker) says(
+// sendInput sends each line of in to the room and handles the /history and /attach commands.
+func (t talker) sendInput(
 	ctx context.Context, chat chatpb.ChatClient, stream grpc.BidiStreamingClient[chatpb.TalkRequest, chatpb.Line],
 	in io.Reader, out io.Writer,
 ) {
@@ -75,7 +74,7 @@ func (t talker) says(
 		case text == "/history":
 			history, err := chat.History(ctx, &chatpb.HistoryRequest{Room: t.room})
 			if err == nil {
-				err = hear(history, out)
+				err = printLines(history, out)
 			}
 			if err != nil {
 				fmt.Fprintln(out, err)
@@ -87,10 +86,10 @@ func (t talker) says(
 				fmt.Fprintln(out, err)
 				continue
 			}
-			text = fmt.Sprintf("here is %s: attachment %d, %d bytes, crc32 %08x", file, got.GetId(), got.GetSize(),
+			text = fmt.Sprintf("uploaded %s: attachment %d, %d bytes, crc32 %08x", file, got.GetId(), got.GetSize(),
 				got.GetCrc32())
 		}
-		_ = stream.Send(&chatpb.TalkRequest{Text: text}) // if it fails, hear says why
+		_ = stream.Send(&chatpb.TalkRequest{Text: text}) // printLines returns any error
 	}
 	_ = stream.CloseSend()
 }

@@ -1,4 +1,4 @@
-# A module of its own: gRPC's stock service keeps its stock names, which buf's lint of the library would refuse.
+# A separate buf module, exempt from the library's lint and wire compatibility checks.
 version: v2
 modules:
   - path: .

@@ -19,7 +19,7 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// TestGreeterSurvives kills the primary between two calls: the second one still counts as second.
+// TestGreeterSurvives kills the primary between two calls and checks that the count is preserved.
 func TestGreeterSurvives(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
@@ -62,7 +62,7 @@ func TestSayHelloCountsEachName(t *testing.T) {
 		t.Error(diff)
 	}
 	if _, err := g.SayHello(t.Context(), &helloworld.HelloRequest{}); status.Code(err) != codes.InvalidArgument {
-		t.Errorf("greeting nobody: %v", err)
+		t.Errorf("empty name: got %v, want InvalidArgument", err)
 	}
 	if diff := cmp.Diff(map[string]uint64{"ann": 3, "ben": 2}, g.counts); diff != "" {
 		t.Error(diff)
@@ -79,7 +79,7 @@ func TestRestoreReplacesTheState(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	greet(t, from, "ann") // a later turn, which the snapshot doesn't have
+	greet(t, from, "ann") // must not appear in the snapshot
 	var b bytes.Buffer
 	if err := write(&b); err != nil {
 		t.Fatal(err)
@@ -95,8 +95,8 @@ func TestRestoreReplacesTheState(t *testing.T) {
 	}
 }
 
-// A new group's state is empty, and travels too.
-func TestRestoreOfNothing(t *testing.T) {
+// A replica that joins a new group restores an empty snapshot.
+func TestRestoreEmptySnapshot(t *testing.T) {
 	t.Parallel()
 	write, err := newGreeter().Snapshot()
 	if err != nil {
@@ -112,11 +112,11 @@ func TestRestoreOfNothing(t *testing.T) {
 		t.Fatal(err)
 	}
 	if n := greet(t, g, "ann"); n != 1 {
-		t.Errorf("the first greeting is number %d", n)
+		t.Errorf("the first greeting is number %d, want 1", n)
 	}
 }
 
-func TestRestoreRefusesAndKeeps(t *testing.T) {
+func TestInvalidSnapshotLeavesStateUnchanged(t *testing.T) {
 	t.Parallel()
 	for _, bad := range []string{"", "null", "[]", `{"ann":`, `{"ann":-1}`, `{"ann":"1"}`} {
 		g := newGreeter()
@@ -130,8 +130,9 @@ func TestRestoreRefusesAndKeeps(t *testing.T) {
 	}
 }
 
-// write runs concurrently with later turns, and writes none of them: what the race detector is for.
-func TestSnapshotIsOfOneMoment(t *testing.T) {
+// The snapshot is written concurrently with later calls and must not include them. This test is
+// most effective with the race detector.
+func TestSnapshotExcludesLaterCalls(t *testing.T) {
 	t.Parallel()
 	g := newGreeter()
 	greet(t, g, "ann")
@@ -151,6 +152,6 @@ func TestSnapshotIsOfOneMoment(t *testing.T) {
 	}
 	writing.Wait()
 	if got := strings.TrimSpace(b.String()); got != `{"ann":1}` {
-		t.Errorf("the snapshot is %s", got)
+		t.Errorf("snapshot = %s, want only the first greeting", got)
 	}
 }

@@ -1,13 +1,11 @@
-// Package budget counts what a replica keeps in memory for its group, and says what is left of what
-// it may keep.
+// Package budget tracks the memory that a replica uses for replication, and computes quotas.
 //
-// Whoever keeps something counts its bytes in an [Account]. Nothing is refused, and nobody waits
-// here: who has to decide that asks what is left. All of it is one bound, of which nobody can take
-// everything:
+// Components charge their buffers to an [Account]. The package never blocks or rejects; callers
+// check the quotas and apply backpressure. The limit is divided so that no consumer can exhaust it:
 //
-//	5/8  the log, and what is kept for clients, of which that may be 3/8
-//	2/8  requests that wait, and what of the above isn't taken
-//	1/8  is divided equally among all sessions, however greedy some of them are
+//	5/8  the log and the data retained for clients, the latter at most 3/8
+//	2/8  requests waiting to be ordered, which may also use any free part of the above
+//	1/8  a reserve that is divided equally among all sessions
 package budget
 
 import (
@@ -15,106 +13,105 @@ import (
 	"sync/atomic"
 )
 
-// Account is how many bytes are kept for one purpose. The zero value is ready. Its methods may be
-// called concurrently; those of nil do nothing.
+// Account counts the bytes used for one purpose. The zero value is ready to use. It is safe for
+// concurrent use.
 type Account struct {
 	bytes  atomic.Int64
-	parent *Account // that these count for, too; nil: none
+	parent *Account // also charged, if not nil
 }
 
-// Within returns an account whose bytes count for another one, too.
+// SubAccount returns an account that also charges a.
 func SubAccount(a *Account) Account { return Account{parent: a} }
 
-// Add counts more bytes, or less than nothing for what isn't kept any more.
+// Add charges bytes, or releases them if negative. It does nothing on a nil Account.
 func (a *Account) Add(bytes int) {
 	for ; a != nil && bytes != 0; a = a.parent {
 		a.bytes.Add(int64(bytes))
 	}
 }
 
-// Set counts what somebody else knows, who alone sets it. It isn't for accounts within another one.
+// Set replaces the count. The account must have a single writer and no parent.
 func (a *Account) Set(bytes int) {
 	if a.bytes.Load() != int64(bytes) {
 		a.bytes.Store(int64(bytes))
 	}
 }
 
-// Bytes is how many there are.
+// Bytes returns the current count.
 func (a *Account) Bytes() int { return int(a.bytes.Load()) }
 
-// Budget is what a replica may keep in one of its lives, and what it does.
+// Budget is the memory limit and usage of one incarnation of a replica.
 type Budget struct {
 	limit    int
-	sessions atomic.Int32 // among which the last eighth is divided
+	sessions atomic.Int32 // number of sessions that share the reserve
 
-	Waiting  Account // requests that nobody has ordered yet
-	Log      Account // those that are ordered, until they are executed and every replica has them
-	Replies  Account // until their clients have them
-	Streams  Account // what streaming calls' handlers haven't received, and their clients haven't taken
-	Queues   Account // what is to be sent to clients, and to other replicas
-	Transfer Account // what a replica that joins keeps until it has its state
-	Timers   Account // of the group's own
+	Waiting  Account // requests that are not ordered yet
+	Log      Account // ordered requests, until they are executed and fully replicated
+	Replies  Account // replies, until clients acknowledge them
+	Streams  Account // stream messages that handlers have not received or clients have not acknowledged
+	Queues   Account // send queues to clients and peers
+	Transfer Account // data that a joining replica buffers until it has restored the state
+	Timers   Account // pending timers
 }
 
-// New returns a budget of so many bytes.
+// New returns a budget of limit bytes.
 func New(limit int) *Budget { return &Budget{limit: limit} }
 
-// Unbounded returns a budget that only counts.
+// Unbounded returns a budget that tracks usage without a limit.
 func Unbounded() *Budget { return New(math.MaxInt) }
 
-// Shared says among how many sessions the memory is shared.
+// SetSessions sets the number of sessions that share the reserve.
 func (b *Budget) SetSessions(sessions int) {
 	if n := int32(sessions); b.sessions.Load() != n {
 		b.sessions.Store(n)
 	}
 }
 
-// Bound is how many bytes may be kept.
+// Limit returns the limit in bytes.
 func (b *Budget) Limit() int { return b.limit }
 
-// ForClients is what is kept since clients haven't taken it, or may ask for it again.
+// ClientBytes returns the size of the data that clients have not read or may request again.
 func (b *Budget) ClientBytes() int { return b.Replies.Bytes() + b.Streams.Bytes() + b.Queues.Bytes() }
 
-// Taken is all that is kept.
+// Used returns the total of all accounts.
 func (b *Budget) Used() int {
 	return b.Waiting.Bytes() + b.Log.Bytes() + b.Transfer.Bytes() + b.Timers.Bytes() + b.ClientBytes()
 }
 
-// stays is what timers have, which can't give way. More than half of the bound isn't counted when
-// others ask what is left: they may have been accepted by replicas with more memory.
+// timerBytes returns the timer usage that reduces other quotas. It is capped at half the limit,
+// because timers cannot be dropped and a primary with more memory may have accepted them.
 func (b *Budget) timerBytes() int { return min(b.Timers.Bytes(), b.limit/2) }
 
-// ForLog is how many bytes the log may have, beside what else is kept; always an eighth of the
-// bound.
+// LogLimit returns how many bytes the log may use now: at least an eighth of the limit.
 func (b *Budget) LogLimit() int {
 	return max(b.limit/8, b.limit/8*5-b.ClientBytes()-b.Transfer.Bytes()-b.timerBytes())
 }
 
-// Fits says whether a session of which so much waits here may have more: up to Fair, or half of
-// what is left. Who has nothing may have one request that takes all that is left.
+// FitsRequest reports whether a session with pending bytes of waiting requests may add size more.
+// Its quota is the smaller of RequestQuota and half the available memory. A session with nothing
+// pending may use all available memory for one request.
 func (b *Budget) FitsRequest(pending, size int) bool {
 	return pending+size <= b.quota(b.RequestQuota(), b.available()) || pending == 0 && size <= b.available()
 }
 
-// Fair is how much of one session may wait while half of the bound is free.
+// RequestQuota returns a session's quota for waiting requests when memory is plentiful.
 func (b *Budget) RequestQuota() int { return b.limit / 8 }
 
-// Share is how much may be kept for one session's client, of its replies, or of what it doesn't
-// read: a sixteenth of the bound, or half of what is left, or left for clients.
+// ReplyQuota returns a session's quota for retained replies or unread output: a sixteenth of the
+// limit, but at most half of the memory still available for clients.
 func (b *Budget) ReplyQuota() int {
 	return b.quota(b.limit/16, min(b.available(), b.limit/8*3-b.ClientBytes()))
 }
 
-// left is what anyone may take: not the last eighth.
+// available returns the free memory, excluding the reserve.
 func (b *Budget) available() int { return b.limit/8*7 - b.Used() + b.Timers.Bytes() - b.timerBytes() }
 
-// share is what one session may have of something: so much at most, and half of what is left of it;
-// but always its part of the last eighth of the bound: half of that for what waits, and half for
-// what is kept.
+// quota returns min(ceiling, available/2), but at least the session's part of the reserve. Half of
+// the reserve is for requests and half for replies.
 func (b *Budget) quota(ceiling, available int) int {
 	return max(min(ceiling, available/2), b.limit/16/(int(b.sessions.Load())+8))
 }
 
-// Keeps says whether another reply of so many bytes can be kept beside what is for clients already.
-// One may take more than a session's share, but not all that the log needs.
+// FitsReply reports whether a reply of the given size can be retained. A reply may exceed its
+// session's quota, but must leave memory for the log.
 func (b *Budget) FitsReply(reply int) bool { return b.ClientBytes()+reply <= b.limit/16*9 }

@@ -1,14 +1,13 @@
-// Package cut has the form in which a replica's state leaves its memory: a cut is the state after
-// one turn, whole, with what the protocol knows as of that turn. It is the same on the wire and in
-// a file.
+// Package checkpoint encodes checkpoints: a snapshot of the service together with the protocol
+// state at the same log entry. The format is the same on the wire and on disk.
 //
-//	head     8 bytes: the format, and its number
-//	history  what the protocol knows, as messages that are preceded by their lengths
-//	state    the application's bytes
-//	end      how long these two are, and a CRC32C of all before it
+//	header   8 bytes: magic string and format version
+//	history  the protocol state, as length-prefixed messages
+//	state    the service's snapshot
+//	footer   the lengths of history and state, and a CRC32C of all preceding bytes
 //
-// So a cut is written in one go, to any io.Writer, and whoever reads it knows that it is whole
-// before anything of it is used. A [Spool] takes one that comes over a network.
+// A checkpoint is written in one pass to any io.Writer, and is verified before any of it is used. A
+// [Spool] buffers a checkpoint that arrives over the network.
 package checkpoint
 
 import (
@@ -25,24 +24,24 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// ChunkSize is the most that Write gives its writer at once, in bytes. A message of it fits into
-// gRPC's buffers of 32 KiB: for larger ones it takes 1 MiB, and clears all of it, each time.
+// ChunkSize is the maximum number of bytes that Write passes to its writer at once. A chunk fits
+// gRPC's pooled 32 KiB buffers. For each larger message gRPC would clear a 1 MiB buffer.
 const ChunkSize = 32<<10 - 64
 
 const (
-	magic     = "usdycut" // what a cut begins with
-	format    = 1         // in the byte behind that
+	magic     = "usdycut"
+	format    = 1 // the byte after magic
 	headerLen = int64(len(magic) + 1)
 	footerLen = 8 + 8 + 4
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// whole is the checksum of whatever has its own checksum behind it, such as nothing.
+// crcResidue is the CRC of any data that is followed by its own CRC.
 var crcResidue = crc32.Checksum(make([]byte, 4), castagnoli)
 
-// Write writes a cut: the parts of its history, and the application's bytes, which state writes. An
-// error leaves a cut that Open refuses; it is w's, if w had one.
+// Write writes a checkpoint that consists of history and the output of state. After an error, Open
+// rejects the partial output. An error from w takes precedence over one from state.
 func Write(w io.Writer, history []*pb.History, state func(io.Writer) error) error {
 	c := &writer{w: w}
 	c.write(append([]byte(magic), format))
@@ -55,7 +54,7 @@ func Write(w io.Writer, history []*pb.History, state func(io.Writer) error) erro
 	historyLen := c.written - start
 	start = c.written
 	switch err := state(c); {
-	case c.err != nil: // who writes the state may have ignored it
+	case c.err != nil: // state may have ignored the write error
 		return c.err
 	case err != nil:
 		return err
@@ -67,8 +66,7 @@ func Write(w io.Writer, history []*pb.History, state func(io.Writer) error) erro
 	return c.err
 }
 
-// writer gathers what is written into chunks, and counts and sums it. After an error it writes
-// nothing more, and keeps the error.
+// writer buffers data into chunks and tracks its length and checksum. Errors are sticky.
 type writer struct {
 	w       io.Writer
 	chunk   []byte
@@ -108,23 +106,22 @@ func (c *writer) flush() {
 	}
 }
 
-// Cut is a cut that is whole.
+// Checkpoint is a verified checkpoint.
 type Checkpoint struct {
 	History *pb.History
 
 	r            io.ReaderAt
-	offset, size int64 // where the application's bytes are
+	offset, size int64 // of the service's snapshot in r
 }
 
-// State reads the application's bytes. Each call begins at their beginning.
+// State returns a new reader of the service's snapshot.
 func (c *Checkpoint) State() io.Reader { return io.NewSectionReader(c.r, c.offset, c.size) }
 
-// ErrDamaged is in Open's error when a cut isn't what was written: it has been cut off, or changed.
-var ErrCorrupt = errors.New("cut: it isn't whole")
+// ErrCorrupt is wrapped by Open's error if a checkpoint was truncated or modified.
+var ErrCorrupt = errors.New("checkpoint: corrupt or truncated")
 
-// Open reads all of a cut, which r has from its beginning, in so many bytes. It returns it only if
-// it is whole. Its errors are ErrDamaged, one that names a format which this version can't read,
-// and r's. r must stay as it is while the cut is in use.
+// Open verifies the checkpoint in the first size bytes of r. It fails with ErrCorrupt, an
+// unsupported-format error or an error from r. r must not change while the result is in use.
 func Open(r io.ReaderAt, size int64) (*Checkpoint, error) {
 	sum := crc32.New(castagnoli)
 	if _, err := io.CopyBuffer(sum, io.NewSectionReader(r, 0, size), make([]byte, ChunkSize)); err != nil {
@@ -133,20 +130,20 @@ func Open(r io.ReaderAt, size int64) (*Checkpoint, error) {
 	return open(r, size, sum.Sum32())
 }
 
-// open is Open for who knows the checksum of all bytes.
+// open is like Open, but takes the precomputed CRC of the input.
 func open(r io.ReaderAt, size int64, sum uint32) (*Checkpoint, error) {
 	if size < headerLen+footerLen {
-		return nil, fmt.Errorf("%w: it has %d bytes", ErrCorrupt, size)
+		return nil, fmt.Errorf("%w: only %d bytes", ErrCorrupt, size)
 	}
 	header, err := readAt(r, 0, headerLen)
 	if err != nil {
 		return nil, err
 	}
 	if string(header[:len(magic)]) != magic || sum != crcResidue {
-		return nil, fmt.Errorf("%w: its beginning, or its checksum, isn't a cut's", ErrCorrupt)
+		return nil, fmt.Errorf("%w: bad magic string or checksum", ErrCorrupt)
 	}
 	if f := header[len(magic)]; f != format {
-		return nil, fmt.Errorf("cut: it is of format %d, and this version reads format %d", f, format)
+		return nil, fmt.Errorf("checkpoint: unsupported format %d; this version reads format %d", f, format)
 	}
 	footer, err := readAt(r, size-footerLen, footerLen)
 	if err != nil {
@@ -154,7 +151,7 @@ func open(r io.ReaderAt, size int64, sum uint32) (*Checkpoint, error) {
 	}
 	historyLen, stateLen := binary.LittleEndian.Uint64(footer), binary.LittleEndian.Uint64(footer[8:])
 	if bodyLen := uint64(size - headerLen - footerLen); historyLen > bodyLen || stateLen != bodyLen-historyLen {
-		return nil, fmt.Errorf("%w: its parts are said to have %d and %d bytes, and have %d", ErrCorrupt, historyLen,
+		return nil, fmt.Errorf("%w: footer declares %d + %d bytes, found %d", ErrCorrupt, historyLen,
 			stateLen, bodyLen)
 	}
 	c := &Checkpoint{History: new(pb.History), r: r, offset: headerLen + int64(historyLen), size: int64(stateLen)}
@@ -166,12 +163,11 @@ func open(r io.ReaderAt, size int64, sum uint32) (*Checkpoint, error) {
 		case errors.Is(err, io.EOF):
 			return c, nil
 		case err != nil:
-			return nil, fmt.Errorf("cut: its history: %w", err)
+			return nil, fmt.Errorf("checkpoint: decode history: %w", err)
 		}
 	}
 }
 
-// part reads some bytes.
 func readAt(r io.ReaderAt, off, size int64) ([]byte, error) {
 	b := make([]byte, size)
 	_, err := io.ReadFull(io.NewSectionReader(r, off, size), b)

@@ -19,9 +19,9 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-const maxMemory = 6 << 20 // of a spool
+const maxMemory = 6 << 20 // the memory limit of the spools under test
 
-// history is one in parts, as it is written, and whole.
+// history returns a sample history, both split into parts and merged.
 func history() (parts []*pb.History, whole *pb.History) {
 	parts = []*pb.History{
 		{Executed: 7, LastTime: 3, Digest: 9, Starts: []*pb.Start{{Epoch: 1, FirstOrderNum: 1}}},
@@ -43,7 +43,7 @@ func stateWriter(state []byte) func(io.Writer) error {
 	}
 }
 
-// TestCutIsReadAsWritten: in memory and in a file, as often as it is asked for.
+// A checkpoint can be read back repeatedly, whether it is spooled in memory or in a file.
 func TestRoundTrip(t *testing.T) {
 	t.Parallel()
 	for name, size := range map[string]int{"empty": 0, "small": 1000, "large": maxMemory + 1000} {
@@ -57,14 +57,14 @@ func TestRoundTrip(t *testing.T) {
 				t.Fatal(err)
 			}
 			if inFile := s.file != nil; inFile != (size > maxMemory) {
-				t.Errorf("%d bytes are in a file: %v", size, inFile)
+				t.Errorf("size %d: unexpected spill to file = %v", size, inFile)
 			}
 			c, err := s.Checkpoint()
 			if err != nil {
 				t.Fatal(err)
 			}
 			if !proto.Equal(c.History, whole) {
-				t.Error("the history has changed")
+				t.Error("decoded history differs from the original")
 			}
 			for range 2 {
 				if size <= 1000 {
@@ -73,7 +73,7 @@ func TestRoundTrip(t *testing.T) {
 					}
 				}
 				if read, err := io.ReadAll(c.State()); err != nil || !bytes.Equal(read, state) {
-					t.Errorf("the state has changed: %v", err)
+					t.Errorf("decoded state differs from the original (err = %v)", err)
 				}
 			}
 			if err := s.Close(); err != nil {
@@ -83,15 +83,15 @@ func TestRoundTrip(t *testing.T) {
 	}
 }
 
-// TestChunkFitsIntoGRPCsBuffer: the next larger one has 1 MiB, and is cleared for each message.
+// gRPC's next buffer size is 1 MiB, which it would clear for every chunk.
 func TestChunkFitsGRPCBuffer(t *testing.T) {
 	t.Parallel()
 	if size := proto.Size(&pb.FetchCheckpointResponse{Chunk: make([]byte, ChunkSize)}); size > 32<<10 {
-		t.Errorf("a chunk's message has %d bytes", size)
+		t.Errorf("chunk message has %d bytes, want at most 32 KiB", size)
 	}
 }
 
-// TestDamagedCutIsRefused: whatever bit has changed, and wherever it ends.
+// Open detects every single-bit error and every truncation.
 func TestOpenRejectsCorruptCheckpoint(t *testing.T) {
 	t.Parallel()
 	var b bytes.Buffer
@@ -104,17 +104,16 @@ func TestOpenRejectsCorruptCheckpoint(t *testing.T) {
 		damaged[bit/8] ^= 1 << (bit % 8)
 		c, err := Open(bytes.NewReader(damaged), int64(len(damaged)))
 		if c != nil || !errors.Is(err, ErrCorrupt) {
-			t.Errorf("bit %d is changed: %v", bit, err)
+			t.Errorf("Open with bit %d flipped = %v, want ErrCorrupt", bit, err)
 		}
 	}
 	for size := range len(whole) {
 		if c, err := Open(bytes.NewReader(whole), int64(size)); c != nil || !errors.Is(err, ErrCorrupt) {
-			t.Errorf("it ends after %d bytes: %v", size, err)
+			t.Errorf("Open truncated to %d bytes = %v, want ErrCorrupt", size, err)
 		}
 	}
 }
 
-// TestAnotherFormatIsNamed: it isn't damage.
 func TestOpenReportsUnsupportedFormat(t *testing.T) {
 	t.Parallel()
 	b := append([]byte(magic), format+1)
@@ -122,11 +121,11 @@ func TestOpenReportsUnsupportedFormat(t *testing.T) {
 	b = binary.LittleEndian.AppendUint32(b, crc32.Checksum(b, castagnoli))
 	_, err := Open(bytes.NewReader(b), int64(len(b)))
 	if err == nil || errors.Is(err, ErrCorrupt) || !strings.Contains(err.Error(), "format 2") {
-		t.Errorf("format 2: %v", err)
+		t.Errorf("Open = %v, want an error that names format 2 and is not ErrCorrupt", err)
 	}
 }
 
-// TestBrokenOffCutIsRefused: who writes the state fails, or ignores that its writer has.
+// Write fails if the state function fails, and also if that function ignores a write error.
 func TestFailedWriteLeavesInvalidCheckpoint(t *testing.T) {
 	t.Parallel()
 	broken := errors.New("broken")
@@ -136,17 +135,17 @@ func TestFailedWriteLeavesInvalidCheckpoint(t *testing.T) {
 		return broken
 	})
 	if !errors.Is(err, broken) {
-		t.Errorf("Write: %v", err)
+		t.Errorf("Write = %v, want the state function's error", err)
 	}
 	if c, err := s.Checkpoint(); c != nil || !errors.Is(err, ErrCorrupt) {
-		t.Errorf("Cut: %v", err)
+		t.Errorf("Checkpoint = %v, want ErrCorrupt", err)
 	}
 	err = Write(failingWriter{broken}, nil, func(w io.Writer) error {
 		_, _ = w.Write(make([]byte, 3*ChunkSize))
 		return nil
 	})
 	if !errors.Is(err, broken) {
-		t.Errorf("the writer has failed, and Write says %v", err)
+		t.Errorf("Write = %v, want the writer's error", err)
 	}
 }
 
@@ -154,7 +153,6 @@ type failingWriter struct{ error }
 
 func (f failingWriter) Write([]byte) (int, error) { return 0, f.error }
 
-// TestSpoolsFileIsNobodyElses: it has no name, and where no file can be, the error says so.
 func TestSpoolSpillsToUnlinkedFile(t *testing.T) {
 	t.Parallel()
 	dir, account := t.TempDir(), budget.Account{}
@@ -164,22 +162,22 @@ func TestSpoolSpillsToUnlinkedFile(t *testing.T) {
 			t.Fatal(err)
 		}
 		if has := len(slices.Concat(s.memory...)); account.Bytes() != has {
-			t.Errorf("%d bytes are in memory, and %d are counted", has, account.Bytes())
+			t.Errorf("spool holds %d bytes in memory, but the account shows %d", has, account.Bytes())
 		}
 	}
 	if entries, err := os.ReadDir(dir); err != nil || len(entries) > 0 && !s.removeOnClose {
-		t.Errorf("the folder has %v, %v", entries, err)
+		t.Errorf("ReadDir = %v, %v; want an empty directory", entries, err)
 	}
 	if err := s.Close(); err != nil {
 		t.Error(err)
 	}
 	_, err := NewSpool(dir+"/none", maxMemory, nil).Write(make([]byte, maxMemory+1))
-	if !errors.Is(err, os.ErrNotExist) || !strings.Contains(err.Error(), "need a file") {
-		t.Errorf("without the folder: %v", err)
+	if !errors.Is(err, os.ErrNotExist) || !strings.Contains(err.Error(), "create spool file") {
+		t.Errorf("Write with a missing directory = %v, want ErrNotExist", err)
 	}
 }
 
-// FuzzOpen: nothing that isn't whole is taken, and nothing that is makes it fail.
+// FuzzOpen checks that every checkpoint that Open accepts survives a round trip.
 func FuzzOpen(f *testing.F) {
 	for _, state := range []string{"", "state"} {
 		var b bytes.Buffer
@@ -203,7 +201,7 @@ func FuzzOpen(f *testing.F) {
 		}
 		if back, err := Open(bytes.NewReader(again.Bytes()), int64(again.Len())); err != nil ||
 			!proto.Equal(back.History, c.History) {
-			t.Fatalf("written again: %v", err)
+			t.Fatalf("round trip changed the history (err = %v)", err)
 		}
 	})
 }

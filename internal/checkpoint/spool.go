@@ -10,31 +10,31 @@ import (
 	"github.com/understudy-rpc/understudy/internal/budget"
 )
 
-// Spool keeps a cut while it comes: a small one in memory, a larger one in a file that nobody else
-// sees, and that is gone with the process. It isn't safe for concurrent use.
+// Spool buffers an incoming checkpoint: a small one in memory, a large one in an unlinked temporary
+// file. It is not safe for concurrent use.
 type Spool struct {
 	dir           string
-	maxMemory     int // in memory, in bytes
+	maxMemory     int // bytes
 	account       *budget.Account
-	memory        [][]byte // parts of memoryPart bytes, all but the last of them full
-	file          *os.File // nil: all is in memory
-	removeOnClose bool     // the system can't remove a file that is open: Close does
+	memory        [][]byte // all blocks but the last have blockSize bytes
+	file          *os.File // nil while the data is in memory
+	removeOnClose bool     // the OS cannot unlink an open file
 	size          int64
 	sum           uint32
 }
 
-// NewSpool returns an empty spool, which keeps so many bytes in memory at most, and counts these in
-// an account; nil: nowhere. Its file, if it needs one, is in folder; the default is os.TempDir's.
-// Close must follow.
+// NewSpool returns an empty spool that holds up to memoryLimit bytes in memory and charges them to
+// account, which may be nil. Beyond that it uses a file in dir, or in os.TempDir if dir is empty.
+// The caller must close the spool.
 func NewSpool(dir string, memoryLimit int, account *budget.Account) *Spool {
 	return &Spool{dir: dir, maxMemory: memoryLimit, account: account}
 }
 
-// Write implements io.Writer. After an error the spool is of no use.
+// Write implements io.Writer. The spool is unusable after an error.
 func (s *Spool) Write(b []byte) (n int, err error) {
 	if s.file == nil && int(s.size)+len(b) > s.maxMemory {
 		if err := s.spill(); err != nil {
-			return 0, fmt.Errorf("cut: more than %d bytes need a file: %w", s.maxMemory, err)
+			return 0, fmt.Errorf("checkpoint: create spool file for more than %d bytes: %w", s.maxMemory, err)
 		}
 	}
 	if s.file == nil {
@@ -47,10 +47,10 @@ func (s *Spool) Write(b []byte) (n int, err error) {
 	return n, err
 }
 
-// memoryPart is small beside what a replica holds, and most states fit into one.
+// blockSize is small relative to a replica's memory, yet large enough for most checkpoints.
 const blockSize = 256 << 10
 
-// keep keeps bytes in memory, and copies nothing that it has.
+// buffer appends b in memory. Using blocks avoids copying all earlier data as the spool grows.
 func (s *Spool) buffer(b []byte) int {
 	s.account.Add(len(b))
 	for rest := b; len(rest) > 0; {
@@ -66,7 +66,7 @@ func (s *Spool) buffer(b []byte) int {
 	return len(b)
 }
 
-// inMemory reads what is there.
+// blocks reads the in-memory contents of a Spool.
 type blocks [][]byte
 
 // ReadAt implements io.ReaderAt.
@@ -81,9 +81,9 @@ func (m blocks) ReadAt(b []byte, off int64) (n int, err error) {
 	return n, nil
 }
 
-// spill moves what is in memory to a file.
+// spill moves the buffered data to a file.
 func (s *Spool) spill() error {
-	f, err := os.CreateTemp(s.dir, "understudy-*.cut")
+	f, err := os.CreateTemp(s.dir, "understudy-*.checkpoint")
 	if err != nil {
 		return err
 	}
@@ -97,7 +97,7 @@ func (s *Spool) spill() error {
 	return nil
 }
 
-// Cut returns the cut, if it is whole. It can be used until Close; nothing may be written any more.
+// Checkpoint verifies and returns the contents, which are valid until Close. No Write may follow.
 func (s *Spool) Checkpoint() (*Checkpoint, error) {
 	if s.file != nil {
 		return open(s.file, s.size, s.sum)
@@ -112,7 +112,7 @@ func (s *Spool) freeMemory() {
 	s.memory = nil
 }
 
-// Close gives up what is kept.
+// Close releases the spool's memory and file.
 func (s *Spool) Close() error {
 	s.freeMemory()
 	if s.file == nil {

@@ -9,26 +9,24 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// This file has how calls enter a session that has room for few.
-
-// place is a call's, in the line of a session that had no room; the zero value is none.
+// ticket is a call's entry in the admission queue of a full session. The zero value is not queued.
 type ticket struct {
 	session *session
-	wake    chan struct{} // has room for one: it is first, or may enter now
+	wake    chan struct{} // capacity 1; signals that the call should check for capacity again
 }
 
-// entrance is what a call waits for that can't begin yet: any of these.
+// admissionWait lists the events that can unblock a call that was not admitted.
 type admissionWait struct {
 	rejected <-chan struct{} // the primary has too few replicas to open the session
 
 	ready, changed <-chan struct{}
-	after          time.Duration // 0: no time brings it
-	full           bool          // it has a session, and no room there
+	after          time.Duration // polling delay; 0 for none
+	full           bool          // the session is open but has no capacity
 }
 
-// admit says whether a request of so many bytes may be issued at all, and what it waits for while
-// no session is open. One that was maybe made before waits for a group that is down, too: nobody
-// can say that it isn't executed.
+// admit returns an error if the request must not be sent, or the events to wait for if no session
+// is open. A call that may already have been executed waits even if the group is down, because the
+// error would claim that it was not executed.
 func (cl *Client) admit(size int, maybeExecuted bool) (until admissionWait, err error) {
 	s := cl.session
 	if err, cl.loss = cl.loss, nil; err != nil {
@@ -54,8 +52,8 @@ func (cl *Client) checkSize(size int) error {
 	return nil
 }
 
-// enter says what a call of so many bytes waits for, in its place in the line, while there is no
-// room for it, or others came before.
+// acquire admits a request of size bytes and returns a zero wait. If the session is full or other
+// calls are queued first, it queues the ticket and returns the events to wait for.
 func (t *ticket) acquire(s *session, size int, kind requestKind) (until admissionWait) {
 	skipsQueue := kind == kindRead || kind == kindPoisonInput
 	if t.session != s {
@@ -77,15 +75,15 @@ func (t *ticket) acquire(s *session, size int, kind requestKind) (until admissio
 	return until
 }
 
-// leave takes the call out of the line, where the next one may have room.
+// release removes the ticket from the queue and wakes the next call.
 func (t *ticket) release() {
 	if s := t.session; s != nil {
-		s.admissionQueue = slices.DeleteFunc(s.admissionQueue, func(other chan struct{}) bool { return other == t.wake })
+		s.admissionQueue = slices.DeleteFunc(s.admissionQueue, func(c chan struct{}) bool { return c == t.wake })
 		s.wakeNext()
 	}
 }
 
-// newCall begins a call in a session that has room.
+// newCall registers an admitted call with the session.
 func (s *session) newCall(ctx context.Context, r *Request, readOnly bool) *call {
 	c := &call{Request: r, ctx: ctx, session: s, maybeExecuted: r.MaybeExecuted}
 	if r.SeqNum > 0 {
@@ -116,8 +114,7 @@ func (s *session) newCall(ctx context.Context, r *Request, readOnly bool) *call 
 	return c
 }
 
-// enqueue gives a message of the call its seqNum, and its frame to every replica but the primary,
-// unless that is to pass it on.
+// enqueue assigns a seqNum to a message, and queues its frame for the backups unless it is relayed.
 func (c *call) enqueue(method string, message []byte) *retained {
 	s := c.session
 	relayed := c.chooseRelay(len(message))
@@ -129,7 +126,7 @@ func (c *call) enqueue(method string, message []byte) *retained {
 	return r
 }
 
-// awaitEntrance waits. It fails when the call ends first, which maybe was made before.
+// awaitAdmission blocks until one of the events in until occurs, or the call is canceled.
 func (cl *Client) awaitAdmission(ctx context.Context, until admissionWait, maybeExecuted bool) error {
 	var after <-chan time.Time
 	if until.after > 0 {
@@ -146,7 +143,7 @@ func (cl *Client) awaitAdmission(ctx context.Context, until admissionWait, maybe
 	case <-cl.ctx.Done():
 		return ErrClosed
 	case <-ctx.Done():
-		cause := "too much is outstanding on the connection, or a call that may end its replica is alone there"
+		cause := "too much is outstanding on the connection, or a call that may have crashed a primary is running alone"
 		if !until.full {
 			cause = cl.diagnose()
 		}
@@ -155,14 +152,12 @@ func (cl *Client) awaitAdmission(ctx context.Context, until admissionWait, maybe
 	return nil
 }
 
-// why is problem, for a call that ends.
 func (cl *Client) diagnose() string {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	return cl.diagnoseLocked()
 }
 
-// giveUp is for a call that doesn't begin.
 func (cl *Client) cancelAdmission(p *ticket) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()

@@ -13,7 +13,6 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// TestCallsWithoutRoomWaitUnsent: until one ends, or they do themselves.
 func TestCallWaitsUnsentWhileSessionIsFull(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -33,19 +32,19 @@ func TestCallWaitsUnsentWhileSessionIsFull(t *testing.T) {
 		_, err = cl.begin(ctx, r, false, new(prepared))
 		if cause := new(Error); !errors.As(err, &cause) || cause.Kind != Canceled || cause.Sent ||
 			!strings.HasPrefix(err.Error(), "too much is outstanding") {
-			t.Errorf("%v", err)
+			t.Errorf("begin = %v, want an unsent call canceled by backpressure", err)
 		}
 		time.AfterFunc(time.Second, func() { first.end(endAbandoned) })
 		start := time.Now()
 		c, err := cl.begin(t.Context(), r, false, new(prepared))
 		if err != nil || c.outstanding != 1 || time.Since(start) != time.Second {
-			t.Errorf("%+v, %v, after %v", c, err, time.Since(start))
+			t.Errorf("begin = %+v, %v after %v; want 1 outstanding after 1s", c, err, time.Since(start))
 		}
 	})
 }
 
-// TestRoomIsGivenInTurn: calls that wait for room enter in the order in which they came, even
-// before one that would fit; the first one asks the primary what has become stable, now and again.
+// A small call does not overtake a larger one. The head of the queue polls the primary for the
+// stable point, which frees capacity.
 func TestCallsAreAdmittedInFIFOOrder(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -60,7 +59,7 @@ func TestCallsAreAdmittedInFIFOOrder(t *testing.T) {
 		var canceledErr error
 		for i, size := range []int{maxRetained / 3, maxRetained / 3, 100, 0} {
 			ctx, cancel := context.WithCancel(t.Context())
-			if i == 1 { // who gives up doesn't hold up the others
+			if i == 1 { // a canceled call must not block the queue
 				time.AfterFunc(time.Second, cancel)
 			}
 			go func() {
@@ -82,7 +81,7 @@ func TestCallsAreAdmittedInFIFOOrder(t *testing.T) {
 			cl.mu.Lock()
 			defer cl.mu.Unlock()
 			if !l.sender.orderRequest.GetStable() || l.sender.orderRequest.Epoch != 10 {
-				t.Errorf("asked %v", l.sender.orderRequest)
+				t.Errorf("order request = %v, want one for the stable point of epoch 10", l.sender.orderRequest)
 			}
 			l.sender.orderRequest = nil
 		}
@@ -92,12 +91,12 @@ func TestCallsAreAdmittedInFIFOOrder(t *testing.T) {
 			cl.mu.Lock()
 			defer cl.mu.Unlock()
 			if !slices.Equal(order, want) {
-				t.Errorf("those who have entered are %v, want %v", order, want)
+				t.Errorf("admitted calls = %v, want %v", order, want)
 			}
 		}
 		wantRequest(0)
 		wantRequest(orderRequestInterval)
-		wantAdmitted() // though the last two fit
+		wantAdmitted() // none, although the last two would fit
 		end := func(r *retained) {
 			cl.mu.Lock()
 			defer cl.mu.Unlock()
@@ -106,17 +105,17 @@ func TestCallsAreAdmittedInFIFOOrder(t *testing.T) {
 		}
 		end(held[1])
 		wantAdmitted(0)
-		wantRequest(0) // by the second
+		wantRequest(0) // from the second call
 		time.Sleep(time.Second)
 		wantAdmitted(0, 2, 3)
 		if cause := new(Error); !errors.As(canceledErr, &cause) || cause.Kind != Canceled {
-			t.Errorf("the second one: %v", canceledErr)
+			t.Errorf("second call = %v, want kind Canceled", canceledErr)
 		}
 	})
 }
 
-// TestStreamingCallsHoldUpNoOthers: one too many is refused; and while a call is to be alone, and
-// others wait for that, a streaming call's messages pass them.
+// A stream above the limit is rejected, while unary calls continue. The messages of a poison stream
+// overtake the calls that wait for its isolation to end.
 func TestStreamLimitDoesNotBlockOtherCalls(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -130,14 +129,14 @@ func TestStreamLimitDoesNotBlockOtherCalls(t *testing.T) {
 		}
 		_, err := cl.Stream(t.Context(), &Request{Method: "/a/b"})
 		if cause := new(Error); !errors.As(err, &cause) || cause.Kind != TooManyStreams {
-			t.Errorf("one more: %v", err)
+			t.Errorf("Stream above the limit = %v, want kind TooManyStreams", err)
 		}
 		begin := func(ctx context.Context) error {
 			_, err := cl.begin(ctx, &Request{Method: "/a/b"}, false, new(prepared))
 			return err
 		}
 		if err := begin(t.Context()); err != nil {
-			t.Errorf("a call beside them: %v", err)
+			t.Errorf("unary call at the stream limit: %v", err)
 		}
 
 		cl.mu.Lock()
@@ -148,7 +147,7 @@ func TestStreamLimitDoesNotBlockOtherCalls(t *testing.T) {
 		go func() { _ = begin(ctx) }()
 		synctest.Wait()
 		if err := st.Send(ctx, []byte("x")); err != nil {
-			t.Errorf("a message: %v", err)
+			t.Errorf("Send on the poison stream: %v", err)
 		}
 	})
 }

@@ -9,22 +9,22 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// This file follows one unary call from top to bottom:
+// A unary call reads from top to bottom:
 //
 //	Call → begin → prepare → carrier.roundTrip → decide → return, or retry
 //
 // A streaming call takes the same path; its round trip lasts as long as its RPC.
 
-// An Attempt carries a request to a replica.
+// An Attempt sends a call's request to a replica.
 type Attempt interface {
-	// Invoke makes one attempt, and returns when it has ended, or ctx has. There is one at a time,
-	// and each may have to carry the request again.
+	// Invoke makes one attempt and blocks until it ends or ctx is done. It is called again for each
+	// retry, never concurrently.
 	Invoke(ctx context.Context, replica string, h wire.Header) AttemptResult
 }
 
-// Call makes one call: FIG. 8 on the way out, FIG. 9 on the way back. It returns nil when the last
-// attempt's response is to be handed over; else that attempt's error, if it is the outcome, an
-// *Error, or ErrClosed. The message mustn't change, even later: it may have to be sent again.
+// Call sends a request (FIG. 8) and processes the reply (FIG. 9), retrying as needed. It returns
+// nil if the last attempt's response may be delivered. Otherwise it returns that attempt's error,
+// an *Error or ErrClosed. r.Message must never be modified: it may be resent after Call returns.
 func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 	var first prepared
 	for readOnly := r.ReadOnly; ; {
@@ -48,10 +48,10 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 	}
 }
 
-// begin waits for an open session with room for the call, enqueues its frame for every replica but
-// the primary, and prepares the first attempt. In that order, seqNums leave on every stream.
+// begin waits for an open session with capacity, queues the call's frame for the backups, and
+// prepares the first attempt. Every stream sends frames in the order in which calls begin.
 //
-// A read-only call has no seqNum, and nobody but the primary sees it.
+// A read-only call has no seqNum and goes to the primary only.
 func (cl *Client) begin(ctx context.Context, r *Request, readOnly bool, first *prepared) (*call, error) {
 	var p ticket
 	if o := r.OneWay; o != nil && o.predecessorTried != nil {
@@ -73,7 +73,7 @@ func (cl *Client) begin(ctx context.Context, r *Request, readOnly bool, first *p
 	}
 }
 
-// enter begins the call if it can begin now.
+// tryBegin is the non-blocking step of begin. It returns the call, or the events to wait for.
 func (cl *Client) tryBegin(ctx context.Context, r *Request, readOnly bool, p *ticket, first *prepared) (
 	c *call, until admissionWait, err error,
 ) {
@@ -113,7 +113,8 @@ func (cl *Client) tryBegin(ctx context.Context, r *Request, readOnly bool, p *ti
 	}
 	p.release()
 	if r.SeqNum != 0 && r.SeqNum < s.frames.next() {
-		return nil, until, errorf(ProtocolViolation, "understudy: call %d of the group's session was made before", r.SeqNum)
+		return nil, until, errorf(ProtocolViolation,
+			"understudy: nested call: seqNum %d was already used in this session", r.SeqNum)
 	}
 	c = s.newCall(ctx, r, readOnly)
 	if r.OneWay != nil {
@@ -123,7 +124,7 @@ func (cl *Client) tryBegin(ctx context.Context, r *Request, readOnly bool, p *ti
 	return c, until, nil
 }
 
-// A carrier takes one attempt to the primary and brings back the reply.
+// A carrier sends one attempt to the primary and receives the reply.
 type carrier interface {
 	// roundTrip blocks until the attempt ends and returns its verdict. The caller must not hold the
 	// lock. p is passed by value so that it stays off the heap.
@@ -192,22 +193,22 @@ func (c *call) prepareRPC(p *prepared) {
 		Outstanding: orderstate.SeqNum(c.outstanding), Level: c.level, Token: s.token,
 		After: wire.Distance(c.predecessor()),
 	}
-	if cl.callerEpoch == 0 { // else the next process in this session may hold less (N3)
+	if cl.callerEpoch == 0 { // a calling group's next primary inherits the session and may hold less
 		held := s.order.HeldUpTo()
 		p.header.HeldUpTo, p.header.DestOrderInfo = held, s.envelopes(held)
 	}
 	p.header.Relay = s.frames.isRelayed(c.seqNum)
 	if c.stream != nil {
-		p.header.StreamFields = &wire.StreamFields{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Accepted: c.stream.accepted}
+		p.header.StreamFields = &wire.StreamFields{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN,
+			Accepted: c.stream.accepted}
 	}
 }
 
-// run makes attempts, of which the first is prepared, until one decides. verdictMove and
-// verdictOrder say that nothing was executed, nor will be, and that the call is to be made on
-// another session, or as one that is ordered; any other verdict that the call has ended.
+// run makes attempts, starting with the prepared one, until the verdict is final. After
+// verdictNewSession or verdictRetryOrdered the call was not executed and must begin again.
 func (c *call) run(a Attempt, p *prepared) (v verdict, err error) {
 	returned := false
-	defer func() { // code of the user's may panic in Invoke, and a caller's caller recover
+	defer func() { // user code may panic in Invoke, and the application may recover
 		if !returned {
 			c.abandon()
 		}
@@ -217,10 +218,10 @@ func (c *call) run(a Attempt, p *prepared) (v verdict, err error) {
 	return v, err
 }
 
-// attempts is the retry loop.
 func (c *call) retryLoop(a Attempt, p *prepared) (verdict, error) {
 	cl := c.session.client
-	backoff := Backoff{Base: 5 * time.Millisecond, Max: 100 * time.Millisecond, seed: jitterSeed(c.session.nonce, c.seqNum)}
+	backoff := Backoff{Base: 5 * time.Millisecond, Max: 100 * time.Millisecond,
+		seed: jitterSeed(c.session.nonce, c.seqNum)}
 	for made := 0; ; c.prepareRetry(p) {
 		v := verdictRetry
 		if p.carrier != nil {
@@ -270,14 +271,13 @@ func (c *call) retryLoop(a Attempt, p *prepared) (verdict, error) {
 	}
 }
 
-// next prepares another attempt.
 func (c *call) prepareRetry(p *prepared) {
 	c.session.client.mu.Lock()
 	defer c.session.client.mu.Unlock()
 	c.prepare(p, false)
 }
 
-// roundTrip waits for Link.answered, which processes the replies of a batch under one lock.
+// roundTrip waits for Link.handleReply, which processes the replies of a batch under one lock.
 func (mux) roundTrip(c *call, _ Attempt, _ prepared) verdict {
 	s := c.session
 	c.notifyQueued()
@@ -294,13 +294,13 @@ func (mux) roundTrip(c *call, _ Attempt, _ prepared) verdict {
 	switch l := c.attempt.link; {
 	case c.delivered:
 		return verdictAccept
-	case l != nil: // nothing has come
+	case l != nil: // no reply has arrived
 		if s.withdrawMux(c); l.hasSent(c) {
 			l.sender.cancelled = append(l.sender.cancelled, c.seqNum)
 			l.sender.notify()
 		}
 		return verdictCanceled
-	case c.verdict == verdictAccept: // it was held
+	case c.verdict == verdictAccept: // a held reply has become acceptable
 		c.accept()
 	}
 	return c.verdict
@@ -311,7 +311,8 @@ func (rpc) roundTrip(c *call, a Attempt, p prepared) verdict {
 	return c.handleResult(a.Invoke(p.ctx, p.replica, p.header), sent, p.replica)
 }
 
-// arrived is FIG. 9, whether or not the reply will be accepted, and then the first judgement of it.
+// handleResult records a reply's order information (FIG. 9), even if the reply is then dropped, and
+// returns the initial verdict.
 func (c *call) handleResult(result AttemptResult, sent time.Duration, from string) verdict {
 	s := c.session
 	cl := s.client
@@ -328,7 +329,7 @@ func (c *call) handleResult(result AttemptResult, sent time.Duration, from strin
 	}
 	if result.HeaderErr != nil {
 		cl.Counts.Malformed.Add(1)
-		cl.log.Error("a reply's header is malformed", "method", c.Method, "replica", from, "err", result.HeaderErr)
+		cl.log.Error("received malformed reply header", "method", c.Method, "replica", from, "err", result.HeaderErr)
 		result.Header = nil
 	}
 	if h := result.Header; h != nil {
@@ -345,13 +346,15 @@ func (c *call) handleResult(result AttemptResult, sent time.Duration, from strin
 	return c.apply(c.classify(&result))
 }
 
-// decide is R1, R1b, R9 and R10 for the reply that the call holds.
+// decide accepts, holds or retries a reply. Accepting requires the current epoch (the fencing
+// rule), an unexpired lease (the primary lease rule), all earlier order entries (the
+// order-before-reply rule) and, at Stable, an acknowledgement from every required backup.
 func (c *call) decide(now time.Duration) verdict {
 	h, s := c.reply.header, c.session
-	// R10. An interceptor's own answer, which had no turn, has no authority either.
+	// A reply that an interceptor produced without running the handler carries no lease.
 	left := time.Duration(h.LeaseRemainingUs) * time.Microsecond
 	if c.reply.ticked {
-		left -= left / driftDivisor // it counts from a tick (S11)
+		left -= left / driftDivisor // allow for clock drift since the tick
 	}
 	if (left > 0 || h.OrderNum > 0) && now-c.reply.sent >= left {
 		s.client.Counts.Expired.Add(1)
@@ -368,7 +371,7 @@ func (c *call) decide(now time.Duration) verdict {
 		s.client.Counts.Fenced.Add(1)
 		return verdictRetry
 	}
-	if s.endErr != nil { // nothing more will be learnt on this session
+	if s.endErr != nil { // an ended session receives no more order information
 		c.reply = reply{err: sessionError(s.number, s.endErr)}
 		return verdictUnknown
 	}
@@ -386,21 +389,21 @@ func (c *call) apply(v verdict) verdict {
 	return v
 }
 
-// accepts hands over what the call holds: its reply, or something that a streaming call has said.
+// accept delivers the pending reply, or the pending output of a streaming call.
 func (c *call) accept() {
 	if c.stream == nil || !c.stream.acceptOutput(c.reply.header) {
 		c.endLocked(endAccepted)
 	}
 }
 
-// end ends the call with another verdict than verdictAccept.
+// end ends a call whose reply was not accepted.
 func (c *call) end(outcome callOutcome) {
 	c.session.client.mu.Lock()
 	defer c.session.client.mu.Unlock()
 	c.endLocked(outcome)
 }
 
-// abandon ends a call whose goroutine doesn't come back.
+// abandon ends a call whose goroutine is panicking or exiting.
 func (c *call) abandon() {
 	c.session.client.mu.Lock()
 	defer c.session.client.mu.Unlock()

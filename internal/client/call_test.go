@@ -12,31 +12,31 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// attempts is an Attempt that a test answers.
+// attemptFunc adapts a function to Attempt.
 type attemptFunc func(replica string, h wire.Header) AttemptResult
 
 func (a attemptFunc) Invoke(_ context.Context, replica string, h wire.Header) AttemptResult {
 	return a(replica, h)
 }
 
-// ordered is a primary's signed answer: the call is the first of its epoch, and 2 is its orderNum.
+// orderedResult returns a successful reply with orderNum 2, the first of the given epoch.
 func orderedResult(epoch orderstate.Epoch) AttemptResult {
 	h := &wire.Header{SourceEpoch: epoch, OrderNum: 2, LeaseRemainingUs: uint32(time.Second / time.Microsecond)}
 	h.Announce(orderstate.Announcement{Envelope: orderstate.Envelope{Epoch: epoch, EpochFirst: 2, First: 2, Count: 1}})
 	return AttemptResult{Header: h, Sent: true}
 }
 
-// TestCallOutlivesItsPrimary: it is issued again, under its seqNum, to the one that another
-// replica's stream names.
+// The retry keeps its seqNum and goes to the primary announced on the session's stream.
 func TestCallIsRetriedAtNewPrimary(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cl, l := newOpenClient(t)
 		var to []string
-		err := cl.Call(t.Context(), &Request{Method: "/a/b"}, attemptFunc(func(replica string, h wire.Header) AttemptResult {
+		r := &Request{Method: "/a/b"}
+		err := cl.Call(t.Context(), r, attemptFunc(func(replica string, h wire.Header) AttemptResult {
 			to = append(to, replica)
 			if h.SeqNum != 1 || h.Session != 1 || h.Token != 1 {
-				t.Errorf("issued with %+v", h)
+				t.Errorf("request header = %+v, want seqNum, session and token 1", h)
 			}
 			if replica == "b" {
 				return orderedResult(20)
@@ -50,19 +50,20 @@ func TestCallIsRetriedAtNewPrimary(t *testing.T) {
 					t.Error(err)
 				}
 			})
-			return AttemptResult{Err: errors.New("it is gone"), Failure: FailureUnavailable, Sent: true}
+			return AttemptResult{Err: errors.New("connection lost"), Failure: FailureUnavailable, Sent: true}
 		}))
 		if err != nil || len(to) < 2 || to[0] != "a" || to[len(to)-1] != "b" {
-			t.Errorf("%v, issued to %v", err, to)
+			t.Errorf("Call = %v after attempts at %v, want success after a, then b", err, to)
 		}
 		failovers, retries := cl.Counts.Failovers.Load(), int(cl.Counts.Retries.Load())
 		if cl.Primary() != "b" || failovers != 1 || retries != len(to)-1 {
-			t.Errorf("primary %s after %d failovers and %d retries", cl.Primary(), failovers, retries)
+			t.Errorf("got primary %s, %d failovers, %d retries; want b, 1, and every retry counted",
+				cl.Primary(), failovers, retries)
 		}
 	})
 }
 
-// TestErrorsSayWhetherACallWasExecuted: by their kind, whatever ends the call.
+// Once an attempt may have been executed, no error may claim that the call was not.
 func TestErrorKindAfterPossibleExecution(t *testing.T) {
 	t.Parallel()
 	broken := errors.New("broken")
@@ -73,11 +74,11 @@ func TestErrorKindAfterPossibleExecution(t *testing.T) {
 		end  AttemptResult
 		kind Kind
 	}{
-		"nobody has signed an error":       {AttemptResult{Err: broken, Sent: true}, External},
-		"nobody has signed a response":     {AttemptResult{Sent: true}, ProtocolViolation},
-		"it was answered before":           {refusal(pb.RejectReason_REJECT_REASON_ANSWERED), ProtocolViolation},
-		"its session is unknown meanwhile": {refusal(pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION), Unknown},
-		"every attempt may arrive":         {AttemptResult{Err: broken, Failure: FailureUnavailable, Sent: true}, Canceled},
+		"error without header":       {AttemptResult{Err: broken, Sent: true}, External},
+		"response without header":    {AttemptResult{Sent: true}, ProtocolViolation},
+		"reply discarded":            {refusal(pb.RejectReason_REJECT_REASON_ANSWERED), ProtocolViolation},
+		"session expired":            {refusal(pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION), Unknown},
+		"unavailable until deadline": {AttemptResult{Err: broken, Failure: FailureUnavailable, Sent: true}, Canceled},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -87,14 +88,14 @@ func TestErrorKindAfterPossibleExecution(t *testing.T) {
 				defer cancel()
 				made := 0
 				err := cl.Call(ctx, &Request{Method: "/a/b"}, attemptFunc(func(string, wire.Header) AttemptResult {
-					if made++; made == 1 { // it may have been executed
+					if made++; made == 1 { // the first attempt has an unknown outcome
 						return AttemptResult{Err: broken, Failure: FailureUnavailable, Sent: true}
 					}
 					return tt.end
 				}))
 				var cause *Error
 				if !errors.As(err, &cause) || cause.Kind != tt.kind || cause.Kind == Canceled && !cause.Sent {
-					t.Errorf("%+v; want the kind %d", err, tt.kind)
+					t.Errorf("Call = %+v, want kind %d", err, tt.kind)
 				}
 			})
 		})

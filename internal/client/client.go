@@ -1,29 +1,13 @@
-// Package source is the source of a group's calls (FIG. 6): requests that are sent to every
-// replica, what comes back from each, and what may be believed of it. A call is executed at most
-// once, whatever dies, and nothing that its caller has seen is undone, or the caller is told.
+// Package client implements the client side of the protocol, the patent's source (FIG. 6).
+// It sends requests to the replicas, retries them across failovers, and decides when a reply
+// may be accepted. A call is executed at most once, and an accepted reply is never undone without a
+// DataLoss error. Start reading at call.go.
 //
-// It speaks no gRPC. Its user makes one Source for each group that it calls, and drives it: an
-// Attempt carries one request to one replica, a Link is told what a replica's stream says and hands
-// out what goes there, and the group's election is watched for it. A client process does so today
-// (package transport).
+// The package does not use gRPC. Package transport creates one Client per group and drives it: it
+// implements Attempt, connects each Link to a replica's stream, and supplies views of the store.
 //
-// Everything is under one lock, which is Source.mu and never held across anything that can block.
-// Exported methods take it, and so does what waits (wait.go) and what timers call; every other
-// method is called with it held. From the bottom up:
-//
-//	relay.go               fan-out or relay through the primary
-//	frames.go              requests that may have to be sent again
-//	cursor.go, sender.go   what goes on one stream next (FIG. 8), and how soon
-//	state.go               what the lock guards
-//	link.go                one stream's way out
-//	ended.go               which calls have ended, for replicas that keep their replies
-//	session.go             epochs, announcements, and how a session ends
-//	group.go, stream.go    what the store says, and a replica on its stream
-//	late.go, poison.go     calls that take long, and calls that kill
-//	arrival.go             what becomes of an attempt
-//	room.go, wait.go       admission, held replies and backoff
-//	call.go                one call, from top to bottom
-//	oneway.go              the queue of one-way calls
+// Client.mu guards all state and is never held while blocking. Exported methods, timer callbacks
+// and the blocking steps of a call acquire it. Other methods require it to be held.
 package client
 
 import (
@@ -42,43 +26,43 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// A Source issues calls to one group. Its methods may run concurrently.
+// A Client makes calls to one group. It is safe for concurrent use.
 type Client struct {
-	ctx          context.Context // ends with the source
+	ctx          context.Context // done when the client is closed
 	log          *logs.Logger
-	elapsed      clock.Clock // R10's
+	elapsed      clock.Clock // measures the primary lease
 	prefix       Prefix
-	protocol     uint32 // the newest: see wire.Protocol
+	protocol     uint32 // newest supported version; see wire.Protocol
 	Counts       Counters
-	addrsChanged chan struct{} // see Stale
+	addrsChanged chan struct{}
 
-	mu               sync.Mutex // guards what follows, and all that it leads to
+	mu               sync.Mutex // guards the fields below and all state reachable from them
 	group            group
 	level            pb.Level
-	keys             []string        // of metadata that handlers may read
+	keys             []string        // metadata keys that handlers may read
 	primary          election.Member // of the acknowledged epoch; zero while none is known
 	session          *session
 	links            []*Link
-	changed          chan struct{}            // closed, and another one made, when an attempt that failed may do better
-	closedGracefully map[election.Member]bool // who has ended its stream in order
-	loss             error                    // *Error of the kind Lost that no call has been told yet
+	changed          chan struct{}            // closed and replaced when a retry may now succeed
+	closedGracefully map[election.Member]bool // replicas that ended their stream without crashing
+	loss             error                    // DataLoss error to return from the next call
 	keepalive        keepalive
 	ticks            ticks
 	oneWay           oneWayQueue
 
-	callerEpoch uint64 // the epoch of the group that this process speaks for; 0: it is a client
+	callerEpoch uint64 // the calling group's epoch for nested calls; 0 for an ordinary client
 }
 
-// group is what the store says of the group.
+// group is the client's view of the group's record in the store.
 type group struct {
-	id          uint64            // as the store's view has it; 0 before
-	guard       *storeguard.Store // whether the store may be believed
-	version     *pb.StoreVersion  // as a replica has sealed it
-	storeErr    error             // why the store isn't believed now; nil: it is
-	downSince   time.Time         // since when, by this process's clock, no in-sync replica is registered; zero: one is
-	inSync      []election.Member // as it was believed last
-	hadSession  bool              // a session was open once
-	replacedErr error             // *Error: the group was replaced, and every call fails with it
+	id          uint64            // 0 before the first view
+	guard       *storeguard.Store // detects a stale store
+	version     *pb.StoreVersion  // last version received, signed by a replica
+	storeErr    error             // why the store is considered stale; nil if it is trusted
+	downSince   time.Time         // local time since which no in-sync replica is registered, or zero
+	inSync      []election.Member // from the last trusted view
+	hadSession  bool
+	replacedErr error // set once the group was replaced; fails every call
 
 	// epoch is that of the last trusted view. After a sign of a rollback it becomes minEpoch, below
 	// which no reply is accepted: a restored store can renew a deposed primary's lease.
@@ -87,79 +71,79 @@ type group struct {
 	primary election.Member // in the latest view of the store
 }
 
-// late is how often calls in flight were looked for that take long (late.go).
+// keepalive is the state of the periodic check for half-open connections.
 type keepalive struct {
 	checks  uint64
-	running bool   // some are in flight
-	next    uint64 // the next seqNum at the last look
+	running bool   // the timer is armed
+	next    uint64 // the session's next seqNum at the last check
 	timer   *time.Timer
 }
 
-// session is the unit of at-most-once: this source on the connection.
+// session is the scope within which the group deduplicates calls by seqNum.
 type session struct {
 	client *Client
 	nonce  orderstate.Nonce
-	number uint64        // the orderNum of its opening; 0 while it isn't open
-	token  uint64        // proves to the primary that a request is of this session
-	begun  chan struct{} // closed when the session is open, or over
-	endErr error         // why it has ended
-	ended  chan struct{} // closed when it has
-	prev   *session      // which has ended, while it has calls in flight
+	number uint64        // orderNum of the entry that opened it; 0 until then
+	token  uint64        // authenticates the session's requests to the primary
+	begun  chan struct{} // closed when the session opens or ends
+	endErr error         // why the session ended
+	ended  chan struct{} // closed when the session ends
+	prev   *session      // an earlier session that still has calls in flight
 
 	outcome *pb.ExpiredSession // the group's record of the session after it expired; nil if unknown
 
 	order      *orderstate.Source
-	knownEpoch orderstate.Epoch // whose start it has taken last, and so all that was known of those before
+	knownEpoch orderstate.Epoch // latest epoch whose start, and earlier history, the session has received
 	frames     frames
 	reads      map[*call]struct{} // read-only calls in flight
 	calls      streamingCalls
 	// announced is the last orderNum of the announcements received in the acknowledged epoch.
 	announced orderstate.OrderNum
-	// waiting are the calls that hold a reply (R1, R1b).
+	// waiting holds the calls whose reply waits for order entries or acknowledgements.
 	waiting []*call
-	// suspects are calls with which two primaries have died, in the order in which they are issued,
-	// each alone.
+	// poison holds the calls that were in flight during two crashes. They are retried one at a
+	// time, in this order.
 	poison         []*call
-	admissionQueue []chan struct{} // of calls that wait for room, in the order in which they came; each has room for one
-	lastRequest    orderRequest    // what was asked last (R1)
+	admissionQueue []chan struct{} // wake channels of the calls that wait for capacity, oldest first
+	lastRequest    orderRequest
 	report         completionReport
 
 	openRejected chan struct{} // closed and replaced when the primary has too few replicas to open it
 }
 
-// question is what was asked last, and when.
+// orderRequest records a request for order entries, to limit the rate of repeats.
 type orderRequest struct {
 	epoch orderstate.Epoch
 	held  orderstate.OrderNum
 	at    time.Duration
 }
 
-// telling is what replicas are told of the calls that have ended (ended.go).
+// completionReport is the state for reporting completed calls to the replicas.
 type completionReport struct {
-	last  *pb.CompletedCalls // what they were told last
-	timer *time.Timer        // of what is told lazily; nil before the first time
-	due   bool               // it runs
+	last  *pb.CompletedCalls // resent on each new stream
+	timer *time.Timer        // for delayed reports; created on first use
+	due   bool               // the timer is armed
 }
 
 func newSession(cl *Client) *session {
 	s := &session{client: cl, begun: make(chan struct{}), ended: make(chan struct{}), order: orderstate.NewSource(),
 		frames: newFrames(), reads: map[*call]struct{}{}, openRejected: make(chan struct{}),
 		calls: streamingCalls{open: map[uint64]*call{}, reads: map[*call]struct{}{}}}
-	_, _ = rand.Read(s.nonce[:]) // never fails, says its documentation
+	_, _ = rand.Read(s.nonce[:]) // documented never to fail
 	return s
 }
 
-// A Request is what a caller asks for: the same in every session and every attempt.
+// A Request describes a call. It is shared by all attempts, across sessions.
 type Request struct {
-	Method   string   // a full name, as wire.ValidMethod accepts
-	Message  []byte   // every frame and attempt carries the same bytes, which a digest binds to the order
-	Level    pb.Level // a lower one than the group's changes nothing
-	ReadOnly bool     // the method is
-	FanOut   bool     // never ask the primary to relay the request
-	Nested   bool     // another group's handler calls, outside that group's session
+	Method   string   // full method name; see wire.ValidMethod
+	Message  []byte   // identical in every frame and attempt, because the order includes its digest
+	Level    pb.Level // ignored if below the group's level
+	ReadOnly bool
+	FanOut   bool // never ask the primary to relay the request
+	Nested   bool // made by another group's handler, but not in that group's session
 
-	Mux      MuxReceiver         // nil: the call needs an RPC of its own
-	Metadata []*pb.MetadataEntry // of a call that shares its session's stream
+	Mux      MuxReceiver         // nil if the call needs its own RPC
+	Metadata []*pb.MetadataEntry // gRPC metadata of a multiplexed call
 
 	// OneWay is the queue entry of a one-way call, and nil for other calls.
 	OneWay *OneWay
@@ -167,12 +151,12 @@ type Request struct {
 	// It may be called more than once.
 	Queued func()
 
-	SeqNum        uint64  // of a call for a group, which numbers its calls itself; else 0
-	Session       Session // … in this session: in another one it would be new
-	MaybeExecuted bool    // … which another process may have made
+	SeqNum        uint64  // assigned by the calling group for a nested call; otherwise 0
+	Session       Session // the only session in which SeqNum is deduplicated
+	MaybeExecuted bool    // a former primary of the calling group may have sent the call
 
-	prefixed bool    // Message begins with what Prefix has returned
-	stream   *Stream // nil: the call is unary
+	prefixed bool    // Message already starts with the result of Prefix
+	stream   *Stream // nil for a unary call
 }
 
 func (r *Request) notifyQueued() {
@@ -181,71 +165,69 @@ func (r *Request) notifyQueued() {
 	}
 }
 
-// Session is what the next primary must know of a session.
+// Session identifies a calling group's session, so that its next primary can resume it.
 type Session struct {
 	Group, Number, Token uint64
 	Nonce                orderstate.Nonce
 }
 
-// A Sharer is a request that may share its session's stream to the primary with others.
+// A MuxReceiver receives the reply to a call that is multiplexed on the session's stream.
 type MuxReceiver interface {
-	// Answered takes the reply that has come there, and adds its code to the header. It mustn't
-	// wait.
+	// HandleReply stores the reply and sets its status code in h. It must not block.
 	HandleReply(r *pb.Reply, h *wire.Header) (f Failure, err error)
 }
 
-// Prefix returns what goes in front of a request, given the keys of metadata that the group's
-// handlers may read; nil: nothing.
+// Prefix encodes the outgoing metadata with the given keys, to be prepended to a request. It
+// returns nil if there is none.
 type Prefix func(ctx context.Context, keys []string) []byte
 
-// call is one call on a session, under one seqNum; a streaming call has more, and goes by that of
-// its opening. Its attempts follow each other; each goes to the primary of the epoch that is
-// acknowledged then.
+// call is the state of one call in one session. It is identified by its seqNum, or for a streaming
+// call by that of its opening. Attempts are sequential, and each goes to the current primary.
 type call struct {
-	*Request // constant, as is what follows, up to retained
+	*Request // the fields from here through retained are immutable
 	ctx      context.Context
 	session  *session
-	level    pb.Level // 0: the group's own is enough
-	seqNum   uint64   // 0: read-only, without a frame
-	// outstanding is the low-water mark as a difference. Replicas bind it to the order, so that
-	// every copy of the message has the same.
+	level    pb.Level // 0 if the group's level is sufficient
+	seqNum   uint64   // 0 for a read-only call, which has no frame
+	// outstanding is seqNum minus the low-water mark. It must be the same in every copy of the
+	// request, because replicas bind it to the order.
 	outstanding uint64
 	retained    *retained
 
 	attempt       attemptState
 	maybeExecuted bool          // some attempt may have been executed
 	verdict       verdict       // on the last attempt
-	crashes       []crash       // of primaries, during an attempt
+	crashes       []crash       // primaries that disconnected during an attempt
 	reply         reply         // of the last attempt
-	wake          chan struct{} // a verdict was found while the reply was held; has room for one; nil before
-	delivered     bool          // the reply of a call that shares a stream was handed over
+	wake          chan struct{} // capacity 1; signals a verdict on a held or multiplexed reply; may be nil
+	delivered     bool          // the multiplexed reply was accepted on arrival
 }
 
-// verdict is what becomes of an attempt.
+// verdict is the action to take after an attempt.
 type verdict uint8
 
 const (
 	verdictWait         verdict = iota // hold the reply
-	verdictRetry                       // issue the call again
-	verdictAccept                      // hand the reply over
-	verdictRejected                    // hand the error over: the call wasn't executed, and never will be
-	verdictUnknown                     // hand the error over: nobody knows whether it was executed
-	verdictNewSession                  // make the call on another session
-	verdictRetryOrdered                // make the read-only call as one that is ordered
+	verdictRetry                       // retry the call
+	verdictAccept                      // deliver the reply
+	verdictRejected                    // return the error; the call was not executed and never will be
+	verdictUnknown                     // return the error; the outcome is unknown
+	verdictNewSession                  // restart the call in a new session
+	verdictRetryOrdered                // restart the read-only call as an ordered call
 	verdictCanceled                    // the call's context has ended
 )
 
-// try is a call's present attempt, or the last one.
+// attemptState describes a call's current or most recent attempt.
 type attemptState struct {
 	epoch      orderstate.Epoch
-	cancel     context.CancelFunc // nil while there is none
-	link       *Link              // on whose stream it is; nil: an RPC's
-	fetch      bool               // its reply is there, for an RPC
-	canceled   bool               // this source has cancelled it
-	startCheck uint64             // late.looks when it began
+	cancel     context.CancelFunc // nil unless an RPC is in flight
+	link       *Link              // nil unless a multiplexed attempt is in flight
+	fetch      bool               // the reply is ready but must be fetched by an RPC
+	canceled   bool               // this client canceled the attempt
+	startCheck uint64             // keepalive.checks when the attempt started
 }
 
-// withdraw ends the attempt of a call that shares a stream; an RPC goes on with it.
+// withdrawMux ends a multiplexed attempt. The call is retried as an RPC.
 func (s *session) withdrawMux(c *call) {
 	c.maybeExecuted = c.maybeExecuted || c.attempt.link.hasSent(c)
 	c.attempt.link = nil
@@ -253,63 +235,63 @@ func (s *session) withdrawMux(c *call) {
 	notify(c.wake)
 }
 
-// hasSent says whether a call that shares the stream is on its way.
+// hasSent reports whether a multiplexed call's frame has been taken for sending.
 func (l *Link) hasSent(c *call) bool { return c.seqNum < l.cursor.next }
 
-// reply is what an attempt has brought.
+// reply is the result of an attempt, pending acceptance.
 type reply struct {
-	header *wire.Header  // nil: none
-	err    error         // nil with a response
-	sent   time.Duration // when the request was sent, by the elapsed clock, or a tick
-	ticked bool          // a tick
-	size   int           // of the response
+	header *wire.Header  // nil if absent
+	err    error         // nil if a response arrived
+	sent   time.Duration // when the request or tick was sent, on the elapsed clock
+	ticked bool          // sent refers to a tick
+	size   int           // of the response, in bytes
 }
 
-// death is a primary that broke off while an attempt was with it.
+// crash records a primary whose connection broke during an attempt.
 type crash struct {
 	epoch   orderstate.Epoch
 	primary election.Member
-	at      time.Duration // by the elapsed clock
+	at      time.Duration // on the elapsed clock
 }
 
-// A Link is what a source knows of one replica's stream, which is made anew whenever it ends. Its
-// user calls Begin, then Receive with each message, and End; and beside that, once the replica has
-// welcomed the stream, what sender.go has.
+// A Link is the state of the session's stream to one replica, across reconnects. For each stream,
+// call Begin, then Receive for each message, then End. After the first message, a second goroutine
+// sends by calling Wake, Take and MarkSent.
 type Link struct {
-	// What is exported is constant.
+	// The exported fields are immutable.
 	Name, Addr string
-	Ctx        context.Context // ends when the replica is gone from the group, or has another address
+	Ctx        context.Context // done when the replica leaves the group or changes its address
 	client     *Client
 	stop       context.CancelFunc
 
-	// The present stream:
+	// State of the current stream.
 	session     *session
-	restart     context.CancelFunc // ends it; nil without one
-	up          bool               // the replica has welcomed it
-	number      uint64             // of the session, as it was welcomed
-	supportsMux bool               // the replica has said so
-	closed      chan struct{}      // not nil: say goodbye; closed when the stream has ended
+	restart     context.CancelFunc // cancels the stream; nil if there is none
+	up          bool               // the Welcome has arrived
+	number      uint64             // session number in the Welcome
+	supportsMux bool               // the replica accepts multiplexed calls
+	closed      chan struct{}      // set to request a graceful close; closed when the stream ends
 	cursor      cursor
 	sender      sender
 	probe       probe
 
 	peer           peer
-	streamErr      error // why the last stream ended
-	rejected       bool  // by not letting this client in
-	sessionUnknown bool  // by not knowing the session
-	dialErr        error // why the last connection failed; nil: there is one, or none was tried
-	generation     int   // which connection is wanted: see Address
-	pingedAt       uint64
-	received       uint64 // messages, on all streams
+	streamErr      error  // why the last stream ended
+	rejected       bool   // the replica rejected this client
+	sessionUnknown bool   // the replica did not know the session
+	dialErr        error  // error of the last connection attempt, if it failed
+	generation     int    // see Address
+	pingedAt       uint64 // keepalive.checks at the unanswered ping; 0 if none
+	received       uint64 // messages received on all streams
 }
 
-// peer is who welcomed a link's stream, as of the last Welcome.
+// peer describes a link's replica, as of its last Welcome.
 type peer struct {
 	member     election.Member
-	id         orderstate.Replica // the same, as acknowledgements and required sets name it
-	maxRequest uint64             // bytes of a request that it takes; 0: not known
-	maxWaiting uint64             // bytes of this source's requests that it lets wait; 0: not known
-	relays     bool               // requests on, as the primary (R17)
+	id         orderstate.Replica // member, as named in acknowledgements and required sets
+	maxRequest uint64             // request size limit in bytes; 0 if unknown
+	maxWaiting uint64             // bytes of requests that it buffers per session; 0 if unknown
+	relays     bool               // it supports relaying requests to the backups
 }
 
 // Counters count events without a lock. transport.Stats documents them.
@@ -317,11 +299,12 @@ type Counters struct {
 	Retries, Fenced, Expired, Failovers, Malformed, Lost atomic.Uint64
 }
 
-// New returns a Source that ends with ctx: every call fails with ErrClosed then. elapsed is the
-// clock of R10: it must count the time during which the machine is suspended, and never go back.
+// New returns a Client that runs until ctx ends, after which calls fail with ErrClosed. elapsed
+// measures the primary lease, so it must be monotonic and keep running during system suspend.
 func New(ctx context.Context, log *logs.Logger, elapsed clock.Clock, prefix Prefix) *Client {
 	s := &Client{ctx: ctx, log: log, elapsed: elapsed, prefix: prefix, protocol: wire.Protocol,
-		addrsChanged: make(chan struct{}, 1), changed: make(chan struct{}), closedGracefully: map[election.Member]bool{}}
+		addrsChanged: make(chan struct{}, 1), changed: make(chan struct{}),
+		closedGracefully: map[election.Member]bool{}}
 	s.session = newSession(s)
 	s.oneWay = oneWayQueue{admission: make(chan struct{}, 1), window: maxOneWayWindow}
 	return s
@@ -349,21 +332,20 @@ func (cl *Client) CanMultiplex() bool {
 	return l != nil && l.supportsMux
 }
 
-// Primary is the name of the primary, empty while none is known.
+// Primary returns the primary's name, or "" if it is unknown.
 func (cl *Client) Primary() string {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	return cl.primary.Name
 }
 
-// broadcast tells every call whose last attempt failed that the next one may do better.
+// broadcast wakes the calls that are waiting to retry.
 func (cl *Client) broadcast() {
 	close(cl.changed)
 	cl.changed = make(chan struct{})
 }
 
-// toPrimary is the link to the primary of the acknowledged epoch, whom the RPCs reach, if its
-// stream is there.
+// primaryLink returns the link to the current primary, or nil if its stream is not up.
 func (cl *Client) primaryLink() *Link {
 	for _, l := range cl.links {
 		if l.up && l.isPrimary() {
@@ -377,7 +359,7 @@ func (l *Link) isPrimary() bool {
 	return !l.client.primary.IsZero() && l.peer.member == l.client.primary
 }
 
-// inFlight are the calls that haven't ended.
+// inFlight iterates over the calls that have not ended.
 func (s *session) inFlight(yield func(*call) bool) {
 	for _, calls := range [...]map[*call]struct{}{s.reads, s.calls.reads} {
 		for c := range calls {
@@ -394,7 +376,7 @@ func (s *session) inFlight(yield func(*call) bool) {
 	s.frames.inFlight(yield)
 }
 
-// unlessDone is nil if no call of the session is in flight, nor of those before it.
+// pruneDone removes sessions without calls in flight from the list at s, and returns its new head.
 func (s *session) pruneDone() *session {
 	if s == nil {
 		return nil
@@ -406,21 +388,19 @@ func (s *session) pruneDone() *session {
 	return s.prev
 }
 
-// isOpen says whether calls may begin in the session. Who goes on with another process's must have
-// heard a replica first: they all say which metadata its requests carry.
+// isOpen reports whether calls may begin. A session inherited from another process first needs a
+// Welcome, which lists the metadata keys that requests must carry.
 func (s *session) isOpen() bool {
 	return s.number != 0 && (s.client.callerEpoch == 0 || s.client.level != pb.Level_LEVEL_UNSPECIFIED)
 }
 
-// reads says whether the call is read-only.
 func (c *call) isReadOnly() bool { return c.seqNum == 0 }
 
-// isStable says whether R1b applies.
+// isStable reports whether the call runs at level Stable.
 func (c *call) isStable() bool {
 	return max(c.level, c.session.client.level) == pb.Level_LEVEL_STABLE
 }
 
-// stop cancels the present attempt.
 func (c *call) cancelAttempt() {
 	if c.attempt.link != nil {
 		c.session.withdrawMux(c)

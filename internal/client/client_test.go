@@ -20,21 +20,20 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// TestPausesDouble: up to a bound, each within 20 %.
 func TestBackoffDoublesUpToMax(t *testing.T) {
 	t.Parallel()
 	p := Backoff{Base: 10, Max: 100}
 	for range 2 {
 		for _, want := range []float64{10, 20, 40, 80, 100, 100} {
 			if got := float64(p.Next()); got < 0.8*want-1 || got > 1.2*want {
-				t.Errorf("%v; want %v", got, want)
+				t.Errorf("Next = %v, want about %v", got, want)
 			}
 		}
 		p.Reset()
 	}
 }
 
-// welcomed returns a source with one link, whose session is open.
+// newOpenClient returns a client with an open session and a link to primary a.
 func newOpenClient(tb testing.TB) (*Client, *Link) {
 	ctx, cancel := context.WithCancel(context.Background())
 	tb.Cleanup(cancel)
@@ -55,8 +54,7 @@ func newOpenClient(tb testing.TB) (*Client, *Link) {
 	return cl, l
 }
 
-// A session retains no more than the replica takes that has the least memory, of those that it is
-// attached to; and 1 MiB, whatever they say.
+// The limit stays between minRetained and maxRetained, whatever the replicas report.
 func TestRetryBufferUsesSmallestReplicaLimit(t *testing.T) {
 	t.Parallel()
 	cl, a := newOpenClient(t)
@@ -72,14 +70,14 @@ func TestRetryBufferUsesSmallestReplicaLimit(t *testing.T) {
 			t.Fatal(err)
 		}
 		if cl.session.frames.maxBytes != tt.want {
-			t.Errorf("beside a replica that takes %d it retains %d, want %d", tt.limit, cl.session.frames.maxBytes,
+			t.Errorf("replica limit %d: buffer limit = %d, want %d", tt.limit, cl.session.frames.maxBytes,
 				tt.want)
 		}
 		b.End(StreamEnd{})
 	}
 }
 
-// flying returns a call of a session whose attempt is under way.
+// newInFlightCall returns a call with an attempt in flight.
 func newInFlightCall(ctx context.Context, s *session) *call {
 	c := &call{Request: new(Request), ctx: ctx, session: s,
 		attempt: attemptState{epoch: s.order.Epoch(), cancel: func() {}}}
@@ -87,8 +85,7 @@ func newInFlightCall(ctx context.Context, s *session) *call {
 	return c
 }
 
-// FuzzStream: whatever a replica says on its stream, this source doesn't panic, and what it answers
-// is well formed.
+// FuzzStream checks that no message from a replica makes the client panic or send invalid data.
 func FuzzStream(f *testing.F) {
 	for _, msg := range []*pb.AttachResponse{
 		{},
@@ -111,7 +108,8 @@ func FuzzStream(f *testing.F) {
 		cl, l := newOpenClient(t)
 		cl.mu.Lock()
 		s := cl.session
-		s.frames.end(s.frames.add(&pb.Frame{Method: "/a/b", Session: 1, Group: 1}, newUnaryCall(nil)), endAbandoned, 0, 0)
+		s.frames.end(s.frames.add(&pb.Frame{Method: "/a/b", Session: 1, Group: 1}, newUnaryCall(nil)), endAbandoned, 0,
+			0)
 		s.frames.add(&pb.Frame{Method: "/a/b", Session: 1, Group: 1}, newUnaryCall(s))
 		cl.mu.Unlock()
 		for _, b := range [][]byte{first, second} {
@@ -134,8 +132,8 @@ func FuzzStream(f *testing.F) {
 	})
 }
 
-// FuzzReplyHeader: whatever a reply's message or trailer has, it is judged without a panic, and
-// isn't accepted but by the rules.
+// FuzzReplyHeader checks that no reply header causes a panic, and that only valid ones are
+// accepted.
 func FuzzReplyHeader(f *testing.F) {
 	for _, h := range []*pb.Header{
 		{},
@@ -175,13 +173,11 @@ func FuzzReplyHeader(f *testing.F) {
 		err := h.Parse([]byte(value))
 		if err != nil || h.RejectReason != 0 || h.SourceEpoch != 10 || cl.session.order.HeldUpTo() < h.OrderNum ||
 			h.OrderNum > 0 && h.LeaseRemainingUs == 0 {
-			t.Errorf("accepted %v, %v", h, err)
+			t.Errorf("accepted invalid header %v (parse error: %v)", h, err)
 		}
 	})
 }
 
-// TestEpochsFenceFormerSessions: a call of a session that has ended isn't forgotten by the epochs
-// that come.
 func TestNewEpochCancelsAttemptsOfEndedSession(t *testing.T) {
 	t.Parallel()
 	cl, _ := newOpenClient(t)
@@ -192,22 +188,20 @@ func TestNewEpochCancelsAttemptsOfEndedSession(t *testing.T) {
 	stopped := false
 	c.attempt.cancel = func() { stopped = true }
 	old.end(errUnknownSession)
-	if e := cl.session.order.Epoch(); e != 10 { // R9: fences what the new session hears, too
-		t.Errorf("the new session has acknowledged %d", e)
+	if e := cl.session.order.Epoch(); e != 10 { // the new session must fence older epochs too
+		t.Errorf("epoch of the new session = %d, want 10", e)
 	}
 	cl.session.newEpoch(20, cl.primary)
 	if !stopped {
-		t.Error("the attempt goes on")
+		t.Error("the ended session's attempt was not canceled")
 	}
 	old.frames.end(c.retained, endAbandoned, 0, 0)
 	cl.session.newEpoch(30, cl.primary)
 	if cl.session.prev != nil {
-		t.Error("the session is kept")
+		t.Error("the ended session is still referenced after its last call")
 	}
 }
 
-// TestRepliesOvertakenByLossAreDropped: a reply of the new epoch that arrives when its session is
-// lost isn't handed over.
 func TestReplyAfterDataLossIsDropped(t *testing.T) {
 	t.Parallel()
 	cl, _ := newOpenClient(t)
@@ -216,7 +210,7 @@ func TestReplyAfterDataLossIsDropped(t *testing.T) {
 		c := newInFlightCall(t.Context(), s)
 		v := c.handleResult(AttemptResult{Header: h}, cl.elapsed(), "a")
 		if cause := new(Error); v == verdictUnknown && (!errors.As(c.reply.err, &cause) || cause.Kind != DataLoss) {
-			t.Errorf("%v", c.reply.err)
+			t.Errorf("reply error = %v, want kind DataLoss", c.reply.err)
 		}
 		return v
 	}
@@ -226,34 +220,33 @@ func TestReplyAfterDataLossIsDropped(t *testing.T) {
 	}
 	if v := arrive(&wire.Header{SourceEpoch: 10, OrderNum: 2, LeaseRemainingUs: 1e9,
 		SourceOrderInfo: run(10, 1)}); v != verdictAccept {
-		t.Fatalf("%v", v)
+		t.Fatalf("verdict in the first epoch = %v, want verdictAccept", v)
 	}
 	cl.mu.Lock()
 	s.newEpoch(20, cl.primary)
 	cl.mu.Unlock()
 	if v := arrive(&wire.Header{SourceEpoch: 20, OrderNum: 2, LeaseRemainingUs: 1e9,
 		SourceOrderInfo: run(20, 2)}); v != verdictWait {
-		t.Errorf("before the epoch's start is known: %v", v)
+		t.Errorf("verdict before EpochStart = %v, want verdictWait", v)
 	}
 	cl.mu.Lock()
 	err := s.start(&pb.EpochStart{Epoch: 20, FirstOrderNum: 2, Stable: 1}, nil)
 	cl.mu.Unlock()
 	if err == nil {
-		t.Error("nothing is lost")
+		t.Error("start succeeded, want a data loss error")
 	}
 	if v := arrive(&wire.Header{SourceEpoch: 20, OrderNum: 2, LeaseRemainingUs: 1e9,
 		SourceOrderInfo: run(20, 2)}); v != verdictUnknown {
-		t.Errorf("after: %v", v)
+		t.Errorf("verdict after data loss = %v, want verdictUnknown", v)
 	}
 }
 
-// BenchmarkFrames is one frame's way onto a backup's stream, by how many go together: enqueued,
-// taken into a message, marshalled, acknowledged as the reply of a stable call.
+// BenchmarkFrames measures queuing, batching, marshalling and releasing a frame, by batch size.
 func BenchmarkFrames(b *testing.B) {
 	for _, batchSize := range []int{1, 8, 64} {
 		b.Run(fmt.Sprint(batchSize), func(b *testing.B) {
 			cl, l := newOpenClient(b)
-			l.peer.member = election.Member{Name: "b", Incarnation: 2} // not the primary, whom RPCs reach
+			l.peer.member = election.Member{Name: "b", Incarnation: 2} // only backups receive frames
 			l.restart = nil
 			s, payload, c := cl.session, make([]byte, 100), newUnaryCall(nil)
 			kept := make([]*retained, batchSize)

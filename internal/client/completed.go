@@ -2,24 +2,23 @@ package client
 
 import "time"
 
-// This file has how replicas learn which calls have ended, whose replies they needn't keep. The
-// next request tells them, by its mark; what is here is for sources that make none, and for replies
-// above a mark that a slow call holds back.
+// Replicas keep a reply until they learn that its call has completed, normally from the low-water
+// mark of the next request. An explicit report is needed if the client goes idle, or if a slow call
+// holds the mark back.
 
 const (
-	// A source tells replicas which calls have ended when they may keep so many bytes of replies
-	// for it: at once, or lazily.
+	// Unreported reply bytes that trigger an immediate report and a delayed report.
 	promptReportBytes = 1 << 20
 	lazyReportBytes   = 4 << 10
-	// tellEnded is how long lazily is: by then the next request has mostly told it.
+	// lazyReportDelay is long enough that the next request usually makes the report unnecessary.
 	lazyReportDelay = time.Second
 )
 
-// tellOfEnds is called when a call has ended.
+// scheduleReport sends or schedules a report, if one is needed after a call has ended.
 func (s *session) scheduleReport() {
 	t := &s.report
 	switch {
-	case s.client.callerEpoch != 0: // its next call says so, when its replicas know what came of this one (N4)
+	case s.client.callerEpoch != 0: // the calling group may need the reply again; its next call releases it
 	case s.frames.unreported >= promptReportBytes:
 		s.reportCompleted()
 	case s.frames.unreported < lazyReportBytes || t.due || s.endErr != nil:
@@ -32,7 +31,7 @@ func (s *session) scheduleReport() {
 	}
 }
 
-// tellLazily is what the timer calls.
+// reportLazily is the report timer's callback.
 func (s *session) reportLazily() {
 	s.client.mu.Lock()
 	defer s.client.mu.Unlock()
@@ -42,7 +41,7 @@ func (s *session) reportLazily() {
 	}
 }
 
-// tellEnded tells every replica which calls have ended, so that it needn't keep their replies.
+// reportCompleted sends the completed calls to every replica, so that it can discard their replies.
 func (s *session) reportCompleted() {
 	s.report.last = s.frames.takeCompleted()
 	for _, l := range s.client.links {

@@ -8,20 +8,20 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// cursor is FIG. 8 for one stream: how far the session's frames, and pendingRemoteOrder, have gone
-// there. The zero value has sent nothing.
+// cursor tracks how much of the session's frames and pendingRemoteOrder has been sent on one stream
+// (FIG. 8). The zero value has sent nothing.
 type cursor struct {
 	next        uint64      // the seqNum of the next frame to send
-	flushTo     uint64      // frames up to here are sent even to the primary (R12), and if it passes them on
-	reflected   uint64      // as orderstate.Source.Multicast counts
+	flushTo     uint64      // frames up to here are sent even to the primary, and even if relayed
+	reflected   uint64      // position in pendingRemoteOrder; see orderstate.Source.Multicast
 	sent        uint64      // the seqNum of the last frame that was taken for sending
 	acked       uint64      // the replica has acknowledged frames up to here
-	awaitingAck bool        // patience runs: one that was sent isn't acknowledged
-	ackTimer    *time.Timer // nil until it is first needed, and one for all frames
+	awaitingAck bool        // ackTimer is running
+	ackTimer    *time.Timer // shared by all frames; created on first use
 }
 
-// rewind makes it go over all of pendingRemoteOrder again, and over the frames that the stream
-// hasn't had, or all that are retained.
+// rewind schedules all of pendingRemoteOrder and the unsent frames for sending. If all is set, it
+// schedules every retained frame.
 func (c *cursor) rewind(f *frames, all bool) {
 	if all {
 		c.next = f.base
@@ -30,12 +30,12 @@ func (c *cursor) rewind(f *frames, all bool) {
 	c.flushTo = f.next() - 1
 }
 
-// isFlushed says whether every frame has gone that goes to the primary, too.
+// isFlushed reports whether all frames scheduled by rewind have been taken.
 func (c *cursor) isFlushed() bool { return c.next > c.flushTo }
 
-// take moves the cursor over the frames of one message, or over one large frame, in several. To the
-// primary go those of calls that share its stream; RPCs carry the others. It says whether there are
-// no more.
+// take returns the next batch of frames, or the chunks of one large frame, and reports whether it
+// reached the end. toPrimary is non-nil on the primary's stream, which after a flush carries only
+// multiplexed calls.
 func (c *cursor) take(f *frames, toPrimary *orderstate.Source) (msgs []*pb.AttachRequest, all bool) {
 	size := 0
 	c.next = max(c.next, f.base)
@@ -72,7 +72,7 @@ func (c *cursor) take(f *frames, toPrimary *orderstate.Source) (msgs []*pb.Attac
 	return msgs, true
 }
 
-// issue moves the cursor over new frames, and takes those of calls that share the primary's stream.
+// takeMux returns the next batch of multiplexed calls, skipping the frames that RPCs carry.
 func (c *cursor) takeMux(f *frames, s *orderstate.Source) (msgs []*pb.AttachRequest, all bool) {
 	var msg *pb.AttachRequest
 	size := 0
@@ -99,8 +99,7 @@ func (c *cursor) takeMux(f *frames, s *orderstate.Source) (msgs []*pb.AttachRequ
 	return msgs, true
 }
 
-// takeRuns moves it over pendingRemoteOrder, which goes with the last of the messages, or in
-// further ones.
+// takeRuns appends the unsent part of pendingRemoteOrder to msgs, adding messages as needed.
 func (c *cursor) takeRuns(s *orderstate.Source, msgs []*pb.AttachRequest) []*pb.AttachRequest {
 	var runs []orderstate.Announcement
 	runs, c.reflected = s.Multicast(c.reflected)
@@ -117,7 +116,6 @@ func (c *cursor) takeRuns(s *orderstate.Source, msgs []*pb.AttachRequest) []*pb.
 	return msgs
 }
 
-// calm ends the wait for an acknowledgement.
 func (c *cursor) stopAckTimer() {
 	if c.awaitingAck {
 		c.ackTimer.Stop()

@@ -11,42 +11,42 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// Kind is what an Error means for the caller.
+// Kind classifies an Error.
 type Kind uint8
 
-// The kinds of errors. What is said of an outcome holds whatever dies.
+// Error kinds. "Not executed" is final: no later failure can cause the call to be executed.
 const (
-	// Ended: the call's context has, or the Source. Sent says whether the outcome is unknown.
+	// Canceled means that the call's context ended. The outcome is unknown if Error.Sent is set.
 	Canceled Kind = iota
-	// Down: the group is, and the call wasn't executed, nor will be.
+	// Down means that the group is unavailable. The call was not executed.
 	Down
-	// TooLarge: the request is, for the primary; it wasn't executed.
+	// TooLarge means that the request exceeds the primary's limit. The call was not executed.
 	TooLarge
-	// TooMany: the session has as many streaming calls as it may; another one wasn't executed.
+	// TooManyStreams means that the session is at its stream limit. The call was not executed.
 	TooManyStreams
-	// Refused: no replica lets this client in, as Cause says; the call wasn't executed.
+	// Rejected means that every replica rejects this client. The call was not executed.
 	Rejected
-	// Mismatched: a replica, or the group, speaks another protocol; the call wasn't executed.
+	// ProtocolMismatch means that the group's version is unsupported. The call was not executed.
 	ProtocolMismatch
-	// Lost: something that this process was told before is lost.
+	// DataLoss means that the group lost the effect of a reply that this client had accepted.
 	DataLoss
-	// Replaced: so was the group, before the call; it wasn't executed.
+	// Replaced means that an operator replaced the group. The call was not executed.
 	Replaced
-	// Unknown: the outcome is.
+	// Unknown means that the call may or may not have been executed.
 	Unknown
-	// Broken: the replica, or what stands before it, breaks the protocol; the outcome is unknown.
+	// ProtocolViolation means that the replica or a proxy misbehaved. The outcome is unknown.
 	ProtocolViolation
-	// Foreign: the attempt failed as Cause says, and no replica says so.
+	// External means that gRPC or an interceptor failed the attempt with Error.Cause.
 	External
-	// Over: the session is, and the call wasn't executed in it, nor will be. Only for a group.
+	// SessionExpired means that a calling group's session has ended. The call was not executed.
 	SessionExpired
 )
 
-// An Error ends a call whose last attempt didn't say how.
+// An Error is a failure that the client determined, as opposed to one that a replica returned.
 type Error struct {
 	Kind  Kind
-	Sent  bool  // with Ended: an attempt may have been executed
-	Cause error // with Refused, and Foreign
+	Sent  bool  // for Canceled: an attempt may have been executed
+	Cause error // for Rejected and External
 	text  string
 }
 
@@ -55,33 +55,33 @@ func (e *Error) Error() string { return e.text }
 // Unwrap returns the cause.
 func (e *Error) Unwrap() error { return e.Cause }
 
-// errUnheard ends a call for a group whose session is over: another session is the group's to open.
-var errGroupSessionExpired = errorf(SessionExpired, "understudy: the called group has forgotten the session of this one")
+// errGroupSessionExpired fails a nested call. The calling group must open a new session.
+var errGroupSessionExpired = errorf(SessionExpired, "understudy: nested call: session expired at the called group")
 
-// ErrClosed ends the calls of a Source that has ended.
-var ErrClosed = errors.New("the source has ended")
+// ErrClosed is returned for calls on a Client whose context has ended.
+var ErrClosed = errors.New("client is closed")
 
 var (
-	// errUnknownSession ends a session that the group doesn't know (R11).
-	errUnknownSession = errors.New("understudy: the group doesn't know the session any more")
-	// errSession ends a stream whose session has ended, or isn't the one that was opened.
-	errWrongSession = errors.New("transport: the stream is of another session")
-	// errOpened ends a stream that was welcomed before the session was open; the next Welcome will
-	// open it.
-	errEpochStarted = errors.New("transport: the gate of the epoch is open: ask for the session again")
+	// errUnknownSession ends a session that the group does not know.
+	errUnknownSession = errors.New("understudy: session expired")
+	// errWrongSession closes a stream that does not belong to the current session.
+	errWrongSession = errors.New("transport: stream belongs to another session")
+	// errEpochStarted closes a stream that was set up during a takeover, so that the next Welcome
+	// can open the session.
+	errEpochStarted = errors.New("transport: new primary is serving; reconnecting to open the session")
 )
 
 func isUnknownSession(endErr error) bool { return errors.Is(endErr, errUnknownSession) }
 
-// replacedError ends the sessions of a group that was begun anew without its state.
+// replacedError ends the sessions of a group that was re-created without its state.
 type replacedError struct{ old, by uint64 }
 
 func (e *replacedError) Error() string {
-	return fmt.Sprintf("the group with id %x was replaced: an operator has begun it anew, as %x, without its state",
+	return fmt.Sprintf("the group with id %x was replaced: an operator re-created it as %x, without its state",
 		e.old, e.by)
 }
 
-// malformedError marks what a replica should not have sent.
+// malformedError reports an invalid message from a replica.
 type malformedError struct{ err error }
 
 func malformed(format string, args ...any) error {
@@ -100,7 +100,7 @@ func errLost(err *orderstate.LostError) error {
 }
 
 func errReplaced(cause *replacedError) error {
-	return errorf(DataLoss, "understudy: %v; what its callers have seen is lost", cause)
+	return errorf(DataLoss, "understudy: %v; earlier writes are lost", cause)
 }
 
 func errRedial(cause *replacedError) error {
@@ -113,54 +113,56 @@ func errDown(since time.Time, inSync []election.Member) error {
 		names[i] = m.Name
 	}
 	return errorf(Down,
-		"understudy: the group is down since %s at the latest: none of its last in-sync replicas (%s) is registered: "+
-			"they have ended, or don't reach etcd",
+		"understudy: the group is down since %s or earlier: none of its last in-sync replicas (%s) is registered; "+
+			"check that they are running and can reach etcd",
 		since.UTC().Format(time.RFC3339), strings.Join(names, ", "))
 }
 
 func errRejected(cause error) error {
-	return &Error{Kind: Rejected, Cause: cause, text: "every replica refuses this client; nothing was sent"}
+	return &Error{Kind: Rejected, Cause: cause, text: "every replica rejects this client; nothing was sent"}
 }
 
 func errProtocol(supported, active uint32) error {
-	return errorf(ProtocolMismatch, "understudy: the group's protocol is %d, and this client speaks %s", active,
+	return errorf(ProtocolMismatch, "understudy: the group's protocol is %d, but this client supports %s", active,
 		wire.DescribeUnsupported(supported, active))
 }
 
 func errTooLarge(size int, limit uint64) error {
-	return errorf(TooLarge, "understudy: the request has %d bytes; at most %d are sent", size, limit)
+	return errorf(TooLarge, "understudy: the request has %d bytes; the send limit is %d", size, limit)
 }
 
 func errTooMany() error {
-	return errorf(TooManyStreams, "understudy: this ClientConn has %d streaming calls, and may have no more", wire.MaxStreams)
+	return errorf(TooManyStreams, "understudy: open stream: this ClientConn is at its limit of %d streaming calls",
+		wire.MaxStreams)
 }
 
-// errPoison ends a call that was alone with the last of the primaries that have died with it.
+// errPoison fails a call that crashed a third primary while it was running in isolation.
 func errPoison(method string, crashed []string) error {
 	return errorf(Unknown,
-		"understudy: %s isn't issued again: the primaries %s have died, one after the other, while they executed "+
+		"understudy: %s is not retried: primaries %s crashed in succession while executing "+
 			"it; its outcome is unknown", method, strings.Join(crashed, ", "))
 }
 
 func errSessionExpired(number uint64) error {
 	return errorf(Unknown,
-		"understudy: the group doesn't know session %d any more; the outcome of the call is unknown", number)
+		"understudy: session %d expired; the outcome of the call is unknown", number)
 }
 
 func errNotResumable(method string) error {
-	return errorf(Down, "understudy: the replica that %s read from is gone, and the call can't go on elsewhere: its "+
-		"handler hasn't asked for understudy.Last", method)
+	return errorf(Down, "understudy: resume %s: the serving replica is gone; to make the stream resumable, "+
+		"call understudy.LastDelivered in its handler", method)
 }
 
 func errReplyDiscarded(number, seqNum uint64) error {
 	return errorf(ProtocolViolation,
-		"understudy: the group says that the caller has its reply to seqNum %d of session %d, which it hasn't", seqNum,
+		"understudy: the group discarded the reply to seqNum %d of session %d before it was delivered", seqNum,
 		number)
 }
 
 func errNoHeader(method string, headerErr error) error {
 	return errorf(ProtocolViolation,
-		"understudy: a reply to %s without a valid header: is the service served by a replica? (%v)", method, headerErr)
+		"understudy: received a reply to %s without a valid header (%v); check that the server is a replica",
+		method, headerErr)
 }
 
 func errCanceled(sent bool, cause string) error {
@@ -169,7 +171,7 @@ func errCanceled(sent bool, cause string) error {
 
 func errExternal(err error) error { return &Error{Kind: External, Cause: err, text: err.Error()} }
 
-// endOf turns the reason for which a session ended into what its calls are told.
+// sessionError converts the cause of a session's end into the error for its calls.
 func sessionError(number uint64, endErr error) error {
 	var lost *orderstate.LostError
 	if errors.As(endErr, &lost) {
@@ -184,13 +186,13 @@ func sessionError(number uint64, endErr error) error {
 	return errSessionExpired(number)
 }
 
-// Failure is what an attempt's error says of the request.
+// Failure classifies an attempt's error.
 type Failure uint8
 
-// Failures. Each may come from a replica, from an interceptor on either side, or be made here.
+// Failure classes. The error may come from a replica, from an interceptor or from this client.
 const (
 	FailureOther       Failure = iota
-	FailureCanceled            // the attempt was cancelled, or its time was over
-	FailureUnavailable         // the connection is, or the replica: not executed, if a replica says so
-	FailureExhausted           // somebody has no room: not executed, if a replica says so
+	FailureCanceled            // the attempt was canceled or timed out
+	FailureUnavailable         // connection or replica lost; not executed if the replica returned it
+	FailureExhausted           // a limit was reached; not executed if the replica returned it
 )

@@ -8,64 +8,61 @@ import (
 )
 
 const (
-	// maxOutstanding bounds the seqNums from the lowest call that hasn't ended to the next one.
+	// maxOutstanding bounds the distance in seqNums from the oldest call in flight to the next one.
 	maxOutstanding = 8192
-	// maxRetained bounds the bytes that a session retains; a replica with less memory says how many
-	// it takes, of which leastRetained are believed.
+	// maxRetained bounds a session's retry buffer, in bytes. A replica with little memory can lower
+	// the bound, but not below minRetained.
 	maxRetained = 16 << 20
 	minRetained = 1 << 20
-	// frameOverhead is what a retained frame is counted for besides its message.
+	// frameOverhead is the number of bytes charged for a frame in addition to its message.
 	frameOverhead = 256
 )
 
-// retained is one request of the session, for as long as it may have to be sent again.
+// retained is a request that may have to be resent. It is released once every in-sync replica holds
+// it or it can no longer be executed, depending on how its call ended:
 //
-// It is forgotten when every in-sync replica is known to hold it, or nobody will ever execute it:
-//
-//	accepted   its reply was handed over: when its orderNum is stable
-//	refused    the group has said that it isn't executed and never will be: at once
-//	abandoned  nobody knows whether it is executed: when every member of the required set has
-//	           acknowledged the frame, or when a later message,
-//	           by whose mark it can't be ordered any more, is stable itself
+//	accepted   when its orderNum is stable
+//	rejected   immediately
+//	abandoned  when every required backup has acknowledged the frame, or when a later
+//	           request whose low-water mark covers it is stable
 type retained struct {
-	frame      *pb.Frame // nil: forgotten
-	call       *call     // nil: ended; an input of a streaming call ends when its place is known
-	lowWater   uint64    // the low-water mark that it declares
+	frame      *pb.Frame // nil once released
+	call       *call     // nil once the call has ended or, for a stream input, once it is ordered
+	lowWater   uint64    // the low-water mark sent with this request
 	order      orderstate.OrderNum
-	replyBytes int // bytes of the reply, once the call has ended, while replicas may keep it
+	replyBytes int // size of the completed call's reply, while replicas may still keep it
 }
 
 func (r *retained) size() int { return len(r.frame.GetMessage()) + frameOverhead }
 
-// frames are the requests of one session, from the lowest that is retained, with no gap in seqNum.
+// frames is a session's retry buffer. It holds requests with consecutive seqNums.
 type frames struct {
 	base     uint64 // the seqNum of list[0]
 	list     []*retained
-	lowWater uint64 // every seqNum up to here has its reply handed over, or was abandoned
+	lowWater uint64 // every call up to this seqNum has ended
 	relay
 	bytes    int
-	maxBytes int // bytes
-	// flying is how many of list have unary calls.
+	maxBytes int
+	// unaryInFlight counts the entries of list whose unary call has not ended.
 	unaryInFlight int
-	// accepted and not known stable, lowest orderNum first.
+	// accepted holds accepted requests that are not yet known to be stable, lowest orderNum first.
 	accepted byOrder
-	// abandoned and not forgotten, lowest seqNum first.
+	// abandoned holds abandoned requests that are not yet released.
 	abandoned []*retained
-	// unsaid are the bytes of replies to calls that have ended, as far as replicas haven't been
-	// told that; below are those up to mark, which the next request tells.
+	// unreported is the size of the replies whose completion the replicas have not learned yet.
+	// belowLowWater is the part that the next request will report implicitly.
 	unreported, belowLowWater int
-	// settled is the highest mark of a message that is stable: nothing up to it will be ordered any
-	// more.
+	// settled is the highest low-water mark of a stable request. No seqNum up to it can be ordered
+	// any more.
 	settled uint64
 }
 
 func newFrames() frames { return frames{base: 1, maxBytes: maxRetained} }
 
-// next is the next seqNum.
+// next returns the next unused seqNum.
 func (f *frames) next() uint64 { return f.base + uint64(len(f.list)) }
 
-// skipTo makes a seqNum the next one. Those before it were another process's, or of calls that
-// never began.
+// skipTo advances the next seqNum, past those used by another process or by calls that never began.
 func (f *frames) skipTo(seqNum uint64) {
 	if len(f.list) == 0 {
 		f.base, f.lowWater = seqNum, seqNum-1
@@ -77,15 +74,15 @@ func (f *frames) skipTo(seqNum uint64) {
 	f.advance()
 }
 
-// fits says whether a request of so many bytes may be added now. One that is alone always does.
+// fits reports whether a request of size bytes can be added. An empty buffer accepts any size.
 func (f *frames) fits(size int) bool {
 	return f.next()-f.lowWater <= maxOutstanding && !f.isFull(size)
 }
 
-// full says whether so many bytes are too many to retain besides what is.
+// isFull reports whether size more bytes would exceed the byte limit.
 func (f *frames) isFull(size int) bool { return f.bytes > 0 && f.bytes+size+frameOverhead > f.maxBytes }
 
-// add gives the frame its seqNum, and its mark.
+// add sets the frame's seqNum and low-water mark, and retains it.
 func (f *frames) add(frame *pb.Frame, c *call) *retained {
 	frame.SeqNum = f.next()
 	frame.Outstanding = frame.SeqNum - f.lowWater
@@ -99,13 +96,12 @@ func (f *frames) add(frame *pb.Frame, c *call) *retained {
 	return r
 }
 
-// from returns the retained frames from a seqNum on; some of them may be forgotten.
+// from returns the entries from seqNum on, including released ones.
 func (f *frames) from(seqNum uint64) []*retained {
 	return f.list[min(max(seqNum, f.base)-f.base, uint64(len(f.list))):]
 }
 
-// issues says whether the frame goes to the primary as a call that shares the stream, with its
-// metadata.
+// muxMetadata reports whether the request is a multiplexed call, and returns its gRPC metadata.
 func (r *retained) muxMetadata() (metadata []*pb.MetadataEntry, ok bool) {
 	switch c := r.call; {
 	case r.frame == nil || c == nil:
@@ -115,7 +111,7 @@ func (r *retained) muxMetadata() (metadata []*pb.MetadataEntry, ok bool) {
 	}
 }
 
-// inFlight are the unary calls that haven't ended.
+// inFlight iterates over the unary calls that have not ended.
 func (f *frames) inFlight(yield func(*call) bool) {
 	for _, r := range f.from(f.lowWater + 1) {
 		if r.call != nil && r.call.stream == nil && !yield(r.call) {
@@ -124,16 +120,16 @@ func (f *frames) inFlight(yield func(*call) bool) {
 	}
 }
 
-// How a call ended.
+// callOutcome is how a call ended.
 type callOutcome uint8
 
 const (
 	endAbandoned callOutcome = iota // the outcome is unknown
 	endRejected                     // not executed, and never will be
-	endAccepted                     // its reply was handed over
+	endAccepted                     // the reply was delivered
 )
 
-// end says how the call with this frame has ended; order is its orderNum, if it was accepted.
+// end records the outcome of r's call. order is its orderNum if it was accepted.
 func (f *frames) end(r *retained, outcome callOutcome, order, stable orderstate.OrderNum) {
 	if r.call.stream == nil {
 		f.unaryInFlight--
@@ -152,7 +148,7 @@ func (f *frames) end(r *retained, outcome callOutcome, order, stable orderstate.
 	f.sweep(stable, nil)
 }
 
-// advance moves the mark over the calls that have ended.
+// advance moves the low-water mark past the calls that have ended.
 func (f *frames) advance() {
 	for _, r := range f.from(f.lowWater + 1) {
 		if r.call != nil {
@@ -164,7 +160,7 @@ func (f *frames) advance() {
 	}
 }
 
-// ended is what replicas are told of the calls that have ended.
+// takeCompleted returns a report of the completed calls and marks them as reported.
 func (f *frames) takeCompleted() *pb.CompletedCalls {
 	e := &pb.CompletedCalls{UpTo: f.lowWater}
 	for i, r := range f.from(f.lowWater + 1) {
@@ -181,8 +177,8 @@ func (f *frames) takeCompleted() *pb.CompletedCalls {
 	return e
 }
 
-// sweep forgets what it can. acknowledged is the lowest seqNum up to which every member of the
-// required set has acknowledged frames; nil if it isn't known.
+// sweep releases the requests that are no longer needed. acknowledged, if not nil, returns the
+// seqNum up to which every required backup has acknowledged frames.
 func (f *frames) sweep(stable orderstate.OrderNum, acknowledged func() uint64) {
 	for len(f.accepted) > 0 && f.accepted[0].order <= stable {
 		r := heap.Pop(&f.accepted).(*retained)
@@ -219,7 +215,7 @@ func (f *frames) release(r *retained) {
 	r.frame = nil
 }
 
-// byOrder is a heap.
+// byOrder is a min-heap by orderNum.
 type byOrder []*retained
 
 func (h byOrder) Len() int           { return len(h) }

@@ -11,14 +11,12 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// TestFramesAreForgottenWhenNobodyNeedsThem: which requests are retained, after each of these
-// steps.
 func TestFramesAreReleasedWhenNoLongerNeeded(t *testing.T) {
 	t.Parallel()
 	const none = 0
 	for _, tt := range []struct {
 		name string
-		do   func(f *frames, r []*retained) // of seqNums 1 to 4, in flight
+		do   func(f *frames, r []*retained) // r has seqNums 1 to 4, all in flight
 		want string
 	}{
 		{"in flight", func(f *frames, r []*retained) { f.sweep(99, func() uint64 { return 4 }) }, "[1 2 3 4] 0"},
@@ -33,12 +31,12 @@ func TestFramesAreReleasedWhenNoLongerNeeded(t *testing.T) {
 			f.end(r[1], endAccepted, 11, 9)
 			f.sweep(11, nil)
 		}, "[1 3 4] 0"},
-		{"refused", func(f *frames, r []*retained) { f.end(r[1], endRejected, none, 0) }, "[1 3 4] 0"},
+		{"rejected", func(f *frames, r []*retained) { f.end(r[1], endRejected, none, 0) }, "[1 3 4] 0"},
 		{"accepted without an orderNum", func(f *frames, r []*retained) {
 			f.end(r[0], endAccepted, none, 0)
 		}, "[2 3 4] 1"},
 		{"abandoned", func(f *frames, r []*retained) { f.end(r[0], endAbandoned, none, 99) }, "[1 2 3 4] 1"},
-		{"abandoned, acknowledged by few", func(f *frames, r []*retained) {
+		{"abandoned, not acknowledged by all", func(f *frames, r []*retained) {
 			f.end(r[1], endAbandoned, none, 0)
 			f.sweep(99, func() uint64 { return 1 })
 		}, "[1 2 3 4] 0"},
@@ -46,17 +44,17 @@ func TestFramesAreReleasedWhenNoLongerNeeded(t *testing.T) {
 			f.end(r[1], endAbandoned, none, 0)
 			f.sweep(0, func() uint64 { return 2 })
 		}, "[1 3 4] 0"},
-		{"abandoned, a later mark is accepted", func(f *frames, r []*retained) {
+		{"abandoned, covered by an accepted request", func(f *frames, r []*retained) {
 			f.end(r[0], endAbandoned, none, 0)
-			f.end(f.add(new(pb.Frame), newUnaryCall(nil)), endAccepted, 20, 19) // declares mark 1
+			f.end(f.add(new(pb.Frame), newUnaryCall(nil)), endAccepted, 20, 19) // carries low-water mark 1
 		}, "[1 2 3 4 5] 1"},
-		{"abandoned, a later mark is stable", func(f *frames, r []*retained) {
+		{"abandoned, covered by a stable request", func(f *frames, r []*retained) {
 			f.end(r[0], endAbandoned, none, 0)
 			f.end(r[1], endAbandoned, none, 0)
-			f.end(r[2], endAccepted, 19, 18) // declares 0
+			f.end(r[2], endAccepted, 19, 18) // carries low-water mark 0
 			later := f.add(new(pb.Frame), newUnaryCall(nil))
 			if later.frame.SeqNum != 5 || later.frame.Outstanding != 2 {
-				t.Errorf("%v", later.frame)
+				t.Errorf("frame = %v, want seqNum 5 with 2 outstanding", later.frame)
 			}
 			f.end(later, endAccepted, 20, 20)
 		}, "[4] 3"},
@@ -75,16 +73,15 @@ func TestFramesAreReleasedWhenNoLongerNeeded(t *testing.T) {
 				}
 			}
 			if got := fmt.Sprint(left, " ", f.lowWater); got != tt.want {
-				t.Errorf("retained, mark: %s; want %s", got, tt.want)
+				t.Errorf("retained seqNums and low-water mark = %s, want %s", got, tt.want)
 			}
 			if f.bytes != len(left)*frameOverhead {
-				t.Errorf("%d bytes for %d frames", f.bytes, len(left))
+				t.Errorf("got %d bytes, want the overhead of %d frames", f.bytes, len(left))
 			}
 		})
 	}
 }
 
-// TestFramesAddUp ends random calls at random, and checks what must hold after every step.
 func TestFrameAccountingUnderRandomOperations(t *testing.T) {
 	t.Parallel()
 	rng := rand.New(rand.NewPCG(1, 2))
@@ -111,28 +108,27 @@ func TestFrameAccountingUnderRandomOperations(t *testing.T) {
 			if r.call != nil {
 				seen++
 				if f.base+uint64(i) <= f.lowWater {
-					t.Fatalf("seqNum %d is in flight, the mark is %d", f.base+uint64(i), f.lowWater)
+					t.Fatalf("seqNum %d is in flight, but the low-water mark is %d", f.base+uint64(i), f.lowWater)
 				}
 				if r.frame == nil {
-					t.Fatalf("seqNum %d is in flight, and forgotten", f.base+uint64(i))
+					t.Fatalf("seqNum %d was released while in flight", f.base+uint64(i))
 				}
 			}
 			if r.frame != nil {
 				bytes += r.size()
 				if r.frame.SeqNum != f.base+uint64(i) || r.frame.Outstanding > r.frame.SeqNum ||
 					r.frame.Outstanding == 0 {
-					t.Fatalf("frame %v at %d", r.frame, f.base+uint64(i))
+					t.Fatalf("inconsistent frame %v at seqNum %d", r.frame, f.base+uint64(i))
 				}
 			}
 		}
 		if bytes != f.bytes || seen != len(inFlight) || len(f.list) > 0 && f.list[0].frame == nil {
-			t.Fatalf("%d bytes of %d, %d in flight of %d", f.bytes, bytes, seen, len(inFlight))
+			t.Fatalf("got %d bytes, want %d; got %d in flight, want %d", f.bytes, bytes, seen, len(inFlight))
 		}
 	}
 }
 
-// TestEndsAreToldOnce: what replicas are told of the calls that have ended, and what the next
-// request tells them anyway.
+// A completion is reported either explicitly or by the next request's low-water mark.
 func TestCompletedCallsAreReportedOnce(t *testing.T) {
 	f := newFrames()
 	var r []*retained
@@ -146,57 +142,55 @@ func TestCompletedCallsAreReportedOnce(t *testing.T) {
 	wantUnreported := func(when string, want int) {
 		t.Helper()
 		if f.unreported != want {
-			t.Errorf("%s: %d bytes are unsaid, want %d", when, f.unreported, want)
+			t.Errorf("%s: %d bytes unreported, want %d", when, f.unreported, want)
 		}
 	}
 	end(1, 10)
 	end(2, 20)
 	end(4, 40)
-	wantUnreported("three have ended", 70)
+	wantUnreported("after three calls ended", 70)
 	f.add(&pb.Frame{}, newUnaryCall(nil))
-	wantUnreported("a request has declared two", 40)
+	wantUnreported("after a request covered two of them", 40)
 	end(11, 110)
 	end(5, 50)
 	if e := f.takeCompleted(); e.UpTo != 2 || !slices.Equal(e.Above, []byte{0b110, 0b1}) {
-		t.Errorf("told %v", e)
+		t.Errorf("report = %v, want up to 2, and 4, 5, 11", e)
 	}
-	wantUnreported("all is told", 0)
+	wantUnreported("after a report", 0)
 	end(3, 30)
-	wantUnreported("one more", 30)
+	wantUnreported("after another call ended", 30)
 	if e := f.takeCompleted(); e.UpTo != 5 || !slices.Equal(e.Above, []byte{0b100000}) {
-		t.Errorf("told %v", e)
+		t.Errorf("report = %v, want up to 5, and 11", e)
 	}
 	f.add(&pb.Frame{}, newUnaryCall(nil))
-	wantUnreported("what was told isn't again", 0)
+	wantUnreported("after a request covered reported calls", 0)
 }
 
-// TestFramesAreBounded: in number, and in the bytes that are retained; a request alone always has
-// room.
+// The buffer limits both the number and the size of frames, but always accepts a single request.
 func TestFramesAreBounded(t *testing.T) {
 	t.Parallel()
 	f := newFrames()
 	if !f.fits(wire.MaxMessage) {
-		t.Error("no room for one request")
+		t.Error("empty buffer rejects a request of the maximum size")
 	}
 	for range maxOutstanding {
 		if !f.fits(1) {
-			t.Fatal("no room")
+			t.Fatal("buffer is full below maxOutstanding")
 		}
 		f.add(new(pb.Frame), newUnaryCall(nil))
 	}
 	if f.fits(1) {
-		t.Error("more are outstanding than may be")
+		t.Error("buffer accepts more than maxOutstanding frames")
 	}
 	f = newFrames()
 	big := f.add(&pb.Frame{Message: make([]byte, maxRetained/2)}, newUnaryCall(nil))
 	if f.fits(maxRetained / 2) {
-		t.Error("more is retained than may be")
+		t.Error("buffer accepts more than maxRetained bytes")
 	}
 	f.end(big, endRejected, 0, 0)
 	if !f.fits(maxRetained / 2) {
-		t.Error("no room")
+		t.Error("buffer is still full after its only frame was released")
 	}
 }
 
-// unary is a unary call of a session.
 func newUnaryCall(s *session) *call { return &call{Request: new(Request), session: s} }

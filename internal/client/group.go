@@ -14,27 +14,22 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// This file has what is believed of the group as a whole: who its replicas are, those whom the
-// election lists, and those who have left it while their stream lives, since the store may forget
-// replicas while it is away; whether the store may be believed now (trust.Store); and whether
-// the group is down, or was replaced.
-
-// Address is where one replica is reached, on the how-manieth connection: the source wants another
-// one when it says a higher number.
+// Address is a replica's name and network address. Incrementing Generation requests a new
+// connection to the same address.
 type Address struct {
 	Name, Addr string
 	Generation int
 }
 
-// Trust gives the source what judges the store. It is called before the first view.
+// SetGuard sets the guard that detects a stale store. It must be called before ObserveView.
 func (cl *Client) SetGuard(t *storeguard.Store) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	cl.group.guard = t
 }
 
-// Viewed takes a view of the store, and says whether it is believed. An error says that the group
-// speaks another protocol, and can't be called.
+// ObserveView applies a view of the store unless it is stale, and reports whether it was trusted.
+// It returns an error if the group uses an unsupported protocol version.
 func (cl *Client) ObserveView(view election.State) (trusted bool, err error) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
@@ -48,10 +43,10 @@ func (cl *Client) ObserveView(view election.State) (trusted bool, err error) {
 	case view.StoreError == nil:
 		err = cl.applyView(view)
 		if before != nil {
-			cl.log.Info("the store is believed again")
+			cl.log.Info("store is no longer stale")
 		}
 	case before == nil || before.Error() != view.StoreError.Error():
-		cl.log.Error("the store isn't believed: calls go on with the replicas that are known", "err", view.StoreError)
+		cl.log.Error("store is stale; continuing with the known replicas", "err", view.StoreError)
 	}
 	return view.StoreError == nil, err
 }
@@ -60,7 +55,7 @@ func (cl *Client) applyView(view election.State) error {
 	g := &cl.group
 	switch current := view.Group; {
 	case current.ID == 0:
-	case !wire.Supports(cl.protocol, current.Protocol) && (current.ID == g.id || !g.hadSession): // else see replaced
+	case !wire.Supports(cl.protocol, current.Protocol) && (current.ID == g.id || !g.hadSession):
 		return errProtocol(cl.protocol, current.Protocol)
 	case current.ID == g.id:
 	case g.id == 0:
@@ -80,15 +75,15 @@ func (cl *Client) applyView(view election.State) error {
 	return nil
 }
 
-// replaced: an operator has begun the group anew, without its state, as the store's record says. A
-// source that had a session is told what it has lost; this source isn't for the new group, whose
-// state knows nothing of what this program has done.
+// handleReplacement handles a group that an operator re-created without its state. A client that
+// had a session reports the data loss and then fails every call, because the application may depend
+// on the old state. Any other client switches to the new group.
 func (cl *Client) handleReplacement(by uint64) {
 	g := &cl.group
 	if g.replacedErr != nil {
 		return
 	}
-	if !g.hadSession { // nothing was done in the old group
+	if !g.hadSession {
 		g.id, g.minEpoch = by, 0
 		cl.session.end(errUnknownSession)
 		cl.session.order, cl.primary = newSession(cl).order, election.Member{}
@@ -100,7 +95,7 @@ func (cl *Client) handleReplacement(by uint64) {
 	cl.session.end(cause)
 }
 
-// marked takes how far a replica has seen the store, and keeps it for others.
+// observeVersion records the store version that a replica reported, to forward it to the others.
 func (g *group) observeVersion(m *pb.StoreVersion) {
 	const macSize = 16
 	if m == nil || len(m.Mac) != macSize {
@@ -110,10 +105,11 @@ func (g *group) observeVersion(m *pb.StoreVersion) {
 	if m.Epoch < g.epoch { // an eviction in a restored store can arrive before the watch detects it
 		g.minEpoch = g.epoch
 	}
-	g.guard.Learn(storeguard.Version{Group: g.id, Revision: m.Revision, Epoch: m.Epoch, InSyncRevision: m.InSyncRevision})
+	g.guard.Learn(storeguard.Version{Group: g.id, Revision: m.Revision, Epoch: m.Epoch,
+		InSyncRevision: m.InSyncRevision})
 }
 
-// unavailable is an error if no call may be sent now: the group was replaced, or is down.
+// checkAvailable returns an error if the group was replaced or is down.
 func (cl *Client) checkAvailable() error {
 	g := &cl.group
 	switch {
@@ -125,8 +121,7 @@ func (cl *Client) checkAvailable() error {
 	return errDown(g.downSince, g.inSync)
 }
 
-// refused is what a call is told that waits for a session while every replica refuses this client:
-// nil while there is one that doesn't.
+// checkRejected returns an error if every replica rejects this client.
 func (cl *Client) checkRejected() error {
 	for _, l := range cl.links {
 		if !l.rejected {
@@ -139,7 +134,7 @@ func (cl *Client) checkRejected() error {
 	return errRejected(cl.links[len(cl.links)-1].streamErr)
 }
 
-// problem says what a call waits for, for its error: which replicas aren't reached, and why.
+// diagnoseLocked describes why calls are blocked, including each unreachable replica.
 func (cl *Client) diagnoseLocked() string {
 	var b strings.Builder
 	if cl.group.storeErr != nil {
@@ -150,8 +145,8 @@ func (cl *Client) diagnoseLocked() string {
 	}
 	switch {
 	case len(cl.links) == 0:
-		b.WriteString("no replica of this group is registered in the store: is the group's name right, and does " +
-			"replica.Serve run?")
+		b.WriteString("no replica of this group is registered in the store: check the group name and that " +
+			"replica.Serve is running")
 	case cl.session.number == 0:
 		b.WriteString("no session is open")
 	default:
@@ -168,15 +163,15 @@ func (cl *Client) diagnoseLocked() string {
 	return b.String()
 }
 
-// Group is the group's id, as the store says; 0 before it has.
+// Group returns the group's ID, or 0 before the store has provided it.
 func (cl *Client) Group() uint64 {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	return cl.group.id
 }
 
-// Addresses are those of the replicas listed, and of those who are gone from the list while their
-// stream lives; by name.
+// Addresses returns the replicas in view, by name. It includes unlisted replicas that still have a
+// stream, because registrations can expire during an outage of the store.
 func (cl *Client) Addresses(view election.State) map[string]Address {
 	addrs := map[string]Address{}
 	cl.mu.Lock()
@@ -195,11 +190,11 @@ func (cl *Client) Addresses(view election.State) map[string]Address {
 	return addrs
 }
 
-// Stale has a value when Addresses may give others than before.
+// AddressesChanged returns a channel that signals when the result of Addresses may have changed.
 func (cl *Client) AddressesChanged() <-chan struct{} { return cl.addrsChanged }
 
-// Relink ends the links to replicas that are gone, and to those with another address, and returns
-// new ones: their streams are the caller's to keep.
+// UpdateLinks stops the links to replicas that were removed or have moved, and returns the links
+// that it added. The caller must maintain a stream for each of them.
 func (cl *Client) UpdateLinks(addrs map[string]Address) (added []*Link) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
@@ -213,7 +208,7 @@ func (cl *Client) UpdateLinks(addrs map[string]Address) (added []*Link) {
 		return false
 	})
 	for name, a := range addrs {
-		if has[name] || cl.group.id == 0 { // nobody is welcome before the store has named the group
+		if has[name] || cl.group.id == 0 { // a Welcome cannot be verified without the group's ID
 			continue
 		}
 		l := &Link{client: cl, Name: name, Addr: a.Addr, sender: sender{wake: make(chan struct{}, 1)}}
@@ -225,7 +220,7 @@ func (cl *Client) UpdateLinks(addrs map[string]Address) (added []*Link) {
 	return added
 }
 
-// Reached notes what became of connecting to a replica.
+// RecordDial records the result of connecting to a replica.
 func (cl *Client) RecordDial(name, addr string, err error) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
@@ -239,8 +234,8 @@ func (cl *Client) RecordDial(name, addr string, err error) {
 	cl.refreshHellos()
 }
 
-// Reconnected is called when a new connection to a replica is there: what went over the old one
-// begins anew, the stream, and the attempts if that is the primary.
+// HandleReconnect restarts the stream to a replica whose connection was replaced. If that replica
+// is the primary, it also retries the calls in flight.
 func (cl *Client) HandleReconnect(name string) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()

@@ -4,17 +4,12 @@ import (
 	"time"
 )
 
-// This file knows what to do about a connection on which nothing is heard. It may be half-open: a
-// NAT has forgotten it, or the machine at its other end has gone without a word. Nobody tells, what
-// is sent on it is lost, and a new stream or RPC goes the same way. So the replica is asked for an
-// answer, and if nothing comes, connected to anew.
-
-// lateEvery is how often calls in flight are looked at. One that was there at the last two looks is
-// late: its primary is asked, on the stream, whether it hears; if it has said nothing there by the
-// next look but one, it is given a new connection, where the call is issued again.
+// keepaliveInterval is the period of the check for half-open connections, which silently drop every
+// stream and RPC after a NAT timeout or a host failure. If a call stays in flight for two checks,
+// the client pings the primary. After two more without a message, it reconnects and retries.
 const keepaliveInterval = 250 * time.Millisecond
 
-// attempted notes that an attempt begins.
+// startKeepalive records the start of an attempt and makes sure that the timer is running.
 func (c *call) startKeepalive() {
 	cl := c.session.client
 	keepalive := &cl.keepalive
@@ -30,7 +25,7 @@ func (c *call) startKeepalive() {
 	}
 }
 
-// lookForLate is what the timer calls. It looks at the calls in flight, as long as there are any.
+// checkKeepalive is the timer's callback. It re-arms the timer while calls or pings are pending.
 func (cl *Client) checkKeepalive() {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
@@ -41,7 +36,8 @@ func (cl *Client) checkKeepalive() {
 		cl.session.reportStreams()
 	}
 	all := cl.keepalive.checkPingAll(cl.session, active, late)
-	if cl.keepalive.running = (active || all || cl.session.frames.needsPing) && cl.ctx.Err() == nil; !cl.keepalive.running {
+	cl.keepalive.running = (active || all || cl.session.frames.needsPing) && cl.ctx.Err() == nil
+	if !cl.keepalive.running {
 		return
 	}
 	cl.keepalive.timer.Reset(keepaliveInterval)
@@ -49,7 +45,7 @@ func (cl *Client) checkKeepalive() {
 		cl.session.refreshTick()
 	}
 	if l := cl.primaryLink(); l != nil && len(cl.session.calls.open)+len(cl.session.calls.reads) > 0 {
-		late = late || l.sender.tick || l.pingedAt != 0 // hear whether the connection lives, though nobody waits
+		late = late || l.sender.tick || l.pingedAt != 0 // idle streaming calls need a liveness check too
 	}
 	for _, l := range cl.links {
 		switch {
@@ -65,7 +61,7 @@ func (cl *Client) checkKeepalive() {
 	}
 }
 
-// someLate says whether attempts are under way, and whether one of them is late.
+// scanAttempts reports whether any attempt is in flight, and whether one is overdue.
 func (cl *Client) scanAttempts() (active, late bool) {
 	for s := cl.session; s != nil; s = s.prev {
 		for c := range s.inFlight {

@@ -7,39 +7,39 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// Unheard is how long a replica may take to acknowledge a frame, or the beginning of a stream;
-// then it gets a new connection and a new stream, so that the replica learns that it can't be
-// heard (R11). It acknowledges within 250 ms, and a stream at once.
+// AckTimeout limits the wait for a replica to acknowledge a frame (normally within 250 ms) or a new
+// stream (normally at once). On expiry the client replaces the connection and the stream, which
+// also lets the replica notice that the session is disconnected.
 const AckTimeout = time.Second
 
-// enqueued tells the link that a frame was added.
+// notifyFrame signals a backup's sender that a frame was queued.
 func (l *Link) notifyFrame(urgent bool) {
 	if l.up && !l.isPrimary() {
 		l.sender.notifyFrame(urgent)
 	}
 }
 
-// reflect makes the link send the frames that it hasn't sent yet, or all that are retained, then
-// all of pendingRemoteOrder, then that the epoch is acknowledged (R12).
+// reflect sends what a takeover needs from this client, in order: the unsent frames (or all
+// retained frames), all of pendingRemoteOrder, and the acknowledgement of the epoch.
 func (l *Link) reflect(all bool) {
 	l.cursor.rewind(&l.session.frames, all)
 	l.sender.ackEpoch = l.session.order.Epoch()
-	l.sender.streams = l.session.calls.used // whoever leads has to know which have ended
+	l.sender.streams = l.session.calls.used // a new primary must learn which streaming calls have ended
 	l.sender.flush()
 }
 
-// Wake has a value when there is something to send: call Take then.
+// Wake returns a channel that signals when Take may have messages.
 func (l *Link) Wake() <-chan struct{} { return l.sender.wake }
 
-// MayLinger says whether what is to be sent may wait for more.
+// MayLinger reports whether the sender may wait for more frames to fill a batch.
 func (l *Link) MayLinger() bool {
 	l.client.mu.Lock()
 	defer l.client.mu.Unlock()
 	return !l.sender.urgent && l.sender.queued < maxBatch
 }
 
-// Take is FIG. 8's second loop for this stream: the messages to send next, none if there is nothing
-// to say. Call it until then, and Sent each time when they have gone.
+// Take returns the next messages to send (FIG. 8, second loop). Call it until it returns none, and
+// call MarkSent after sending each result.
 func (l *Link) Take() []*pb.AttachRequest {
 	l.client.mu.Lock()
 	defer l.client.mu.Unlock()
@@ -71,7 +71,7 @@ func (l *Link) Take() []*pb.AttachRequest {
 		msgs = append(msgs, new(pb.AttachRequest))
 	}
 	multiplexed := msgs[0].CallEpoch != 0
-	if !multiplexed { // else the primary has made them, and held_up_to says all
+	if !multiplexed { // the primary created the runs, so HeldUpTo is enough for it
 		msgs = l.cursor.takeRuns(s.order, msgs)
 	}
 	last := msgs[len(msgs)-1]
@@ -80,7 +80,7 @@ func (l *Link) Take() []*pb.AttachRequest {
 	}
 	last.AcknowledgedEpoch, last.OrderRequest, last.Completed, last.Ping = uint64(ackEpoch), orderReq, completed, ping
 	last.Cancelled, last.Witness = cancelled, witness
-	// whoever leads from now on needs one
+	// An epoch acknowledgement includes a tick, because the new primary has none yet.
 	if tick || ackEpoch != 0 || multiplexed && l.client.elapsed()-out.lastTick >= tickInterval {
 		out.lastTick = l.client.elapsed()
 		last.Tick = l.client.ticks.next(out.lastTick)
@@ -91,16 +91,15 @@ func (l *Link) Take() []*pb.AttachRequest {
 	return msgs
 }
 
-// Sent says that what was taken has gone. The acknowledgement of its frames is waited for: a
-// network that drops what is sent says nothing, and ends nothing.
+// MarkSent records that the result of Take was sent. It starts the acknowledgement timeout, because
+// a network that drops packets produces no error.
 func (l *Link) MarkSent() {
 	l.client.mu.Lock()
 	defer l.client.mu.Unlock()
 	l.startAckTimer()
 }
 
-// Moved says that another part of a large frame has gone, so that the frame, or one before it, may
-// take longer to be acknowledged.
+// ExtendAckTimeout restarts the acknowledgement timeout after a chunk of a large frame was sent.
 func (l *Link) ExtendAckTimeout() {
 	l.client.mu.Lock()
 	defer l.client.mu.Unlock()
@@ -122,7 +121,7 @@ func (l *Link) startAckTimer() {
 	c.awaitingAck = true
 }
 
-// acknowledged notes that the replica holds the frames up to one.
+// handleAck records that the replica holds the frames up to a seqNum.
 func (l *Link) handleAck(upTo uint64) {
 	if upTo <= l.cursor.acked {
 		return
@@ -132,17 +131,16 @@ func (l *Link) handleAck(upTo uint64) {
 	l.startAckTimer()
 }
 
-// Leaves says whether the sender is to end the stream in order.
+// IsClosing reports whether the sender should close the stream gracefully.
 func (l *Link) IsClosing() bool {
 	l.client.mu.Lock()
 	defer l.client.mu.Unlock()
 	return l.closed != nil
 }
 
-// Goodbye tells the primary that the session is over, so that no takeover waits for it: an orderly
-// close of the stream, which the primary answers with its own. The channel is closed when it has;
-// it is nil if there is nobody to tell, or calls are in flight: that session isn't over, and its
-// end is left to the primary's time-out.
+// CloseSession ends the session by closing the primary's stream gracefully, so that no takeover
+// waits for this client. The returned channel is closed when the stream has ended. It is nil if
+// there is no such stream or calls are in flight; the session is then left to expire.
 func (cl *Client) CloseSession() <-chan struct{} {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
@@ -155,19 +153,19 @@ func (cl *Client) CloseSession() <-chan struct{} {
 	return l.closed
 }
 
-// Renew asks for a new connection to the replica: the present one says nothing.
+// Reconnect requests a new connection to the replica because the current one is unresponsive.
 func (l *Link) Reconnect() {
 	l.client.mu.Lock()
 	defer l.client.mu.Unlock()
 	l.reconnectLocked()
 }
 
-// unacknowledged also begins the stream anew on the present connection, which may be dead in one
-// direction only.
+// handleAckTimeout reconnects. It also restarts the stream on the current connection, which may
+// have failed in one direction only.
 func (l *Link) handleAckTimeout() {
 	l.client.mu.Lock()
 	defer l.client.mu.Unlock()
-	if !l.cursor.awaitingAck { // it came meanwhile
+	if !l.cursor.awaitingAck { // the acknowledgement raced with the timer
 		return
 	}
 	l.reconnectLocked()
@@ -177,13 +175,12 @@ func (l *Link) handleAckTimeout() {
 }
 
 func (l *Link) reconnectLocked() {
-	l.client.log.Info("nothing is heard on a connection", "replica", l.Name, "addr", l.Addr)
+	l.client.log.Info("connection is unresponsive; reconnecting", "replica", l.Name, "addr", l.Addr)
 	l.generation++
 	l.client.refreshAddresses()
 }
 
-// lookAgain lets who drives the links drop replicas that are gone from the list, now that a stream
-// has ended, or make a connection anew.
+// refreshAddresses signals AddressesChanged, to drop unlisted replicas or replace a connection.
 func (cl *Client) refreshAddresses() {
 	select {
 	case cl.addrsChanged <- struct{}{}:

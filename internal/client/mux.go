@@ -8,11 +8,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// This file has calls that share their session's stream to the primary: their frames go there as
-// they go to every replica, many in one message, and so do the replies. Only a call's first attempt
-// is made so, and only while nothing is amiss: whatever comes between, an RPC goes on with it.
-
-// replied takes the replies to calls that share the stream.
+// handleReplies processes a batch of replies to multiplexed calls.
 func (l *Link) handleReplies(s *session, r *pb.Replies) {
 	if r == nil {
 		return
@@ -21,7 +17,7 @@ func (l *Link) handleReplies(s *session, r *pb.Replies) {
 	headers := make([]wire.Header, len(r.Replies))
 	for i, one := range r.Replies {
 		c := s.frames.callOf(one.GetSeqNum())
-		if c == nil || c.stream != nil || c.attempt.link != l { // its caller has gone, or an RPC goes on with it
+		if c == nil || c.stream != nil || c.attempt.link != l { // canceled, or being retried as an RPC
 			continue
 		}
 		h := &headers[i]
@@ -34,7 +30,7 @@ func (l *Link) handleReplies(s *session, r *pb.Replies) {
 	}
 }
 
-// answered judges the reply to a call that shares the stream.
+// handleReply classifies the reply to a multiplexed call and wakes its caller.
 func (l *Link) handleReply(c *call, h *wire.Header, r *pb.Reply, sent time.Duration) {
 	if r.GetFetchByRpc() {
 		c.attempt.fetch = true
@@ -49,7 +45,7 @@ func (l *Link) handleReply(c *call, h *wire.Header, r *pb.Reply, sent time.Durat
 	notify(c.wake)
 }
 
-// parted is called when a link's stream has ended, in order or not.
+// withdrawCalls makes the multiplexed calls of an ended stream retry as RPCs.
 func (l *Link) withdrawCalls(s *session, graceful bool) {
 	for c := range s.frames.inFlight {
 		if c.attempt.link != l {
@@ -62,7 +58,7 @@ func (l *Link) withdrawCalls(s *session, graceful bool) {
 	}
 }
 
-// callOf is the unary call in flight with a seqNum; nil if there is none.
+// callOf returns the call in flight with the given seqNum, or nil.
 func (f *frames) callOf(seqNum uint64) *call {
 	if seqNum < f.base || seqNum >= f.next() {
 		return nil

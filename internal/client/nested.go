@@ -7,9 +7,9 @@ import (
 	"github.com/understudy-rpc/understudy/internal/logs"
 )
 
-// NewSpeaker returns a Source that calls another group on behalf of the group whose primary this
-// process is in epoch. It resumes the session at, unless that is zero. It has only one session:
-// when that ends, calls fail with an Error of the kind Over.
+// NewGroupClient returns a Client that makes nested calls on behalf of the group whose primary this
+// process is in epoch. It resumes the session at, unless that is zero. Once that session ends, its
+// calls fail with SessionExpired instead of moving to a new session.
 func NewGroupClient(
 	ctx context.Context, log *logs.Logger, elapsed clock.Clock, prefix Prefix, epoch uint64, at Session,
 ) *Client {
@@ -22,7 +22,7 @@ func NewGroupClient(
 	return cl
 }
 
-// Open waits until there is a session.
+// Open blocks until a session is open and returns it.
 func (cl *Client) Open(ctx context.Context) (at Session, err error) {
 	for {
 		cl.mu.Lock()
@@ -39,7 +39,7 @@ func (cl *Client) Open(ctx context.Context) (at Session, err error) {
 	}
 }
 
-// Has says whether a session isn't over.
+// HasSession reports whether at is still the client's current session.
 func (cl *Client) HasSession(at Session) bool {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()

@@ -13,9 +13,8 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// TestCallOfAGroupStaysInItsSession: the called group has forgotten the session before the call is
-// made, which the group's former primary may have made there. In another session it would be
-// executed again.
+// The calling group's former primary may have made the call in the expired session, so sending it
+// in a new session could execute it twice.
 func TestNestedCallIsNotRetriedInNewSession(t *testing.T) {
 	t.Parallel()
 	for maybeExecuted, want := range map[bool]Kind{true: Unknown, false: SessionExpired} {
@@ -38,18 +37,17 @@ func TestNestedCallIsNotRetriedInNewSession(t *testing.T) {
 			welcome(5)
 			err := cl.Call(t.Context(), &Request{Method: "/a/b", SeqNum: 2, Session: at, MaybeExecuted: maybeExecuted},
 				attemptFunc(func(_ string, h wire.Header) AttemptResult {
-					t.Errorf("call %d is made in session %d", h.SeqNum, h.Session)
+					t.Errorf("call %d was sent in session %d, want no attempt", h.SeqNum, h.Session)
 					return AttemptResult{Err: errors.New("broken")}
 				}))
 			if cause := new(Error); !errors.As(err, &cause) || cause.Kind != want {
-				t.Errorf("again: %v: %v", maybeExecuted, err)
+				t.Errorf("MaybeExecuted = %v: wrong error kind: %v", maybeExecuted, err)
 			}
 		})
 	}
 }
 
-// TestGroupDoesntSayWhatItsPrimaryHolds: the next primary, which has the session then, may hold
-// less.
+// The calling group's next primary inherits the session and may hold fewer order entries.
 func TestNestedCallOmitsHeldUpTo(t *testing.T) {
 	t.Parallel()
 	cl, _ := newOpenClient(t)
@@ -58,7 +56,7 @@ func TestNestedCallOmitsHeldUpTo(t *testing.T) {
 	_ = cl.Call(t.Context(), &Request{Method: "/a/b", SeqNum: 1, Session: Session{Nonce: cl.session.nonce}},
 		attemptFunc(func(_ string, h wire.Header) AttemptResult {
 			if h.HeldUpTo != 0 || held == 0 {
-				t.Errorf("the call says that the order is held up to %d, and it is up to %d", h.HeldUpTo, held)
+				t.Errorf("header has HeldUpTo %d, client holds %d; want 0 and nonzero", h.HeldUpTo, held)
 			}
 			return AttemptResult{Err: errors.New("broken"), Sent: true}
 		}))

@@ -16,7 +16,7 @@ const (
 	// queue accepts a call of any size.
 	maxOneWayCalls = 8192
 	maxOneWayBytes = 16 << 20
-	// maxOneWayWindow bounds the calls in flight. It leaves a part of maxFlying to other calls.
+	// maxOneWayWindow bounds the calls in flight. It leaves a part of maxInFlight to other calls.
 	maxOneWayWindow = 512
 	// firstSessionTimeout limits how long the first one-way calls wait for the client to connect.
 	firstSessionTimeout = time.Second
@@ -41,11 +41,11 @@ type oneWayQueue struct {
 	lastErr          error  // of the most recent failure
 	loss             error  // data loss that may include finished calls, until Flush returns it
 
-	// expired is the last session that the group forgot, until its successor is open.
+	// expired is the last session that expired, until its successor is open.
 	expired *session
 }
 
-// A OneWay is an entry of a Source's queue of one-way calls.
+// A OneWay is an entry of a Client's queue of one-way calls.
 type OneWay struct {
 	// Size is the number of bytes that the call counts against the queue's limit.
 	Size int
@@ -162,7 +162,8 @@ func (cl *Client) Flush(ctx context.Context) (failed int, err error) {
 	q := &cl.oneWay
 	reported := q.reported
 	if !cl.drainOneWay(ctx) {
-		return 0, errCanceled(true, fmt.Sprintf("%d one-way calls remain queued; %s", len(q.calls), cl.diagnoseLocked()))
+		return 0, errCanceled(true, fmt.Sprintf("%d one-way calls remain queued; %s",
+			len(q.calls), cl.diagnoseLocked()))
 	}
 	failed, q.reported = int(q.failed-reported), q.failed
 	if err, q.loss = q.loss, nil; err == nil && failed > 0 {
@@ -261,7 +262,7 @@ func (q *oneWayQueue) recordLoss(err error) {
 	}
 }
 
-// predecessor returns the distance in seqNums to the call that must be ordered before k, or 0.
+// predecessor returns the distance in seqNums to the call that must be ordered before c, or 0.
 func (c *call) predecessor() uint64 {
 	if c.OneWay == nil {
 		return 0
@@ -275,7 +276,7 @@ func (c *call) predecessor() uint64 {
 	return 0
 }
 
-// retriesAfter reports whether k is a one-way call and the primary's rejection may be temporary.
+// isRetryable reports whether c is a one-way call and the primary's rejection may be temporary.
 func (c *call) isRetryable(f Failure) bool {
 	return c.OneWay != nil && f != FailureOther && len(c.Message) <= wire.MaxMessage
 }
@@ -328,7 +329,7 @@ func wasOrdered(e *pb.ExpiredSession, seqNum uint64) bool {
 	return i/8 < uint64(len(e.GetOrdered())) && e.GetOrdered()[i/8]&(1<<(i%8)) != 0
 }
 
-// awaitSignal releases mu until c is ready. It returns false if the Source has ended.
+// awaitSignal releases mu until c is ready. It returns false if the Client is closed.
 func (cl *Client) awaitSignal(c <-chan struct{}) bool {
 	cl.mu.Unlock()
 	defer cl.mu.Lock()

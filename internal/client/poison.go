@@ -5,15 +5,14 @@ import (
 	"time"
 )
 
-// This file has calls that may be the reason for which primaries die: a request that ends the
-// process which executes it would end one replica after the other. Which of the calls in flight it
-// is nobody knows, until one is alone.
+// A poison call crashes the process that executes it, so retrying it would crash every replica. To
+// tell it from the other calls in flight, the client retries each candidate in isolation.
 
-// away is how long a primary's stream stays away before the last death of a suspect counts, while
-// no other primary is known.
+// crashConfirmTimeout is how long a third primary must stay disconnected before it counts as
+// crashed, unless a new epoch starts first.
 const crashConfirmTimeout = time.Second
 
-// brokeOff notes that the connection broke with an attempt of the present epoch.
+// recordCrash records that the connection to the primary broke during an attempt, once per epoch.
 func (c *call) recordCrash() {
 	cl := c.session.client
 	if c.stream != nil && c.stream.isIdle() {
@@ -26,8 +25,8 @@ func (c *call) recordCrash() {
 	c.crashes = append(c.crashes, crash{c.attempt.epoch, cl.primary, cl.elapsed()})
 }
 
-// died names the primaries whose processes have died with this call: not those whose stream is
-// there, nor those that have ended it in order (a stop, an eviction, another primary).
+// crashedPrimaries returns the primaries that crashed during this call. It excludes those that are
+// connected again or closed their stream gracefully, as on shutdown, eviction or deposition.
 func (c *call) crashedPrimaries() (names []string) {
 	cl := c.session.client
 	for i, d := range c.crashes {
@@ -41,9 +40,8 @@ func (c *call) crashedPrimaries() (names []string) {
 	return names
 }
 
-// suspect says what becomes of a call with which primaries may have died. With two it is held back
-// until the session's others have ended, but for those that are held back, too; then it is issued
-// alone. With a third one it has ended.
+// checkPoison returns the verdict on a possible poison call. After two crashes the call waits for
+// the session's ordinary calls to end and is retried in isolation. After a third crash it fails.
 func (c *call) checkPoison() verdict {
 	s := c.session
 	switch crashed := c.crashedPrimaries(); {
@@ -57,9 +55,9 @@ func (c *call) checkPoison() verdict {
 	if !slices.Contains(s.poison, c) {
 		s.poison = append(s.poison, c)
 		for _, other := range s.calls.open {
-			notify(other.stream.writable) // its messages may pass others now
+			notify(other.stream.writable) // a poison stream may now skip the admission queue
 		}
-		s.client.broadcast() // the others may be alone now
+		s.client.broadcast() // another poison call may now be isolated
 	}
 	if c.isIsolated() {
 		return verdictRetry
@@ -67,7 +65,7 @@ func (c *call) checkPoison() verdict {
 	return verdictWait
 }
 
-// isAlone says whether it is a suspect's turn.
+// isIsolated reports whether c is the first poison call and no ordinary call is active.
 func (c *call) isIsolated() bool {
 	s := c.session
 	for other := range s.inFlight {

@@ -10,8 +10,8 @@ import (
 )
 
 // errRecovered ends the sessions at a group that an operator has recovered from a journal.
-var errRecovered = errorf(DataLoss, "understudy: the group was recovered from one replica's journal, and writes missing "+
-	"from that journal are lost; later calls go to the recovered group")
+var errRecovered = errorf(DataLoss, "understudy: the group was recovered from one replica's journal, and writes "+
+	"missing from that journal are lost; later calls go to the recovered group")
 
 // resume switches to the group that was recovered from the current one. Its epochs and its secret
 // are unrelated to the old ones, but it has the old sessions and their replies.
@@ -28,7 +28,7 @@ func (cl *Client) resume(id uint64) {
 	s := cl.session
 	s.order = orderstate.NewSource()
 	if cl.callerEpoch != 0 {
-		s.nonce, s.number = old.nonce, old.number // the Welcome brings the new token
+		s.nonce, s.number = old.nonce, old.number // the next Welcome carries the new token
 		return
 	}
 	cl.Counts.Lost.Add(1)

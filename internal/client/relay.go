@@ -7,9 +7,9 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
-// This file decides how a request reaches the backups. A high-rate client fans out: it sends its
-// frames to every replica, in batches. A low-rate client has nothing to batch, so it sends to the
-// primary only, which relays the requests of all such clients in one batch.
+// A request reaches the backups in one of two ways (the relay rule). A high-rate client fans out:
+// it sends its frames to every replica, in batches. A low-rate client has nothing to batch, so it
+// sends to the primary only, which relays the requests of all such clients in one batch.
 
 // relay is the relay state of one session.
 type relay struct {
@@ -49,9 +49,9 @@ func (s *session) fanOut(upTo uint64, urgent bool) {
 	}
 }
 
-// asksAll says whether the backups are asked, too. At Stable a call would wait for one that doesn't
-// hear, and no frame shows that while the primary passes calls on (R17). So they are asked when a
-// call is late, and once there was none for a while, until all have answered.
+// checkPingAll decides whether to ping the backups too. At Stable a dead connection to a backup
+// blocks calls, and relayed calls send no frames that would reveal it. So backups are pinged when a
+// call is overdue or the session goes idle, and are monitored until all have responded.
 func (ka *keepalive) checkPingAll(s *session, some, late bool) bool {
 	f := &s.frames
 	quiet := !some && f.next() == ka.next
@@ -64,30 +64,29 @@ func (ka *keepalive) checkPingAll(s *session, some, late bool) bool {
 }
 
 const (
-	// often is how many calls a second are many: three frames go in one message then. At Stable
-	// nobody waits for more, so that takes more calls.
+	// highRate is the threshold in calls per second; at that rate a batch holds three frames.
+	// Frames are sent without delay at Stable, so batching needs a higher rate.
 	highRate, highRateAtStable = 1000, 10_000
-	// settles is how much many calls a source is ahead, or behind, when it becomes the other.
+	// bucketSize is the capacity of the leaky bucket, as the time that it takes to drain.
 	bucketSize = time.Second
-	// showsEvery is how often a frame goes to all anyway: nothing else would show that a connection
-	// is dead.
+	// fanOutInterval is how often a low-rate client fans out anyway, to detect dead connections.
 	fanOutInterval = 10 * time.Second
 )
 
-// pace is how often a session calls. Each call costs a share of a second, and time pays for it. Who
-// owes a second calls often, who owes nothing calls seldom, and in between it stays as it was.
+// rateEstimator is a leaky bucket with hysteresis: a session becomes high-rate when the bucket
+// fills and low-rate when it empties.
 type rateEstimator struct {
-	emptyAt    time.Duration // when all is, by the elapsed clock
+	emptyAt    time.Duration // when the bucket will be empty, on the elapsed clock
 	lowRate    bool
-	lastFanOut time.Duration // when a frame went to all though the session calls seldom
+	lastFanOut time.Duration // time of the last periodic fan-out
 }
 
-// begins lets a session begin as one that calls often, and whose streams have just begun.
+// reset fills the bucket, so that a new session starts as high-rate.
 func (e *rateEstimator) reset(now time.Duration) {
 	*e = rateEstimator{emptyAt: now + bucketSize, lastFanOut: now}
 }
 
-// calls counts a call, and says whether the primary is to pass it on.
+// record counts a call and reports whether the primary should relay it.
 func (e *rateEstimator) record(now time.Duration, stable bool) (relayed bool) {
 	cost := time.Second / highRate
 	if stable {

@@ -11,8 +11,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// TestPaceChangesLate: a session that makes more or less than a thousand calls a second for a while
-// isn't another one at once.
+// Crossing 1,000 calls per second only briefly does not change a session's classification.
 func TestRateEstimatorHysteresis(t *testing.T) {
 	t.Parallel()
 	var p rateEstimator
@@ -23,14 +22,14 @@ func TestRateEstimatorHysteresis(t *testing.T) {
 		during    time.Duration
 		lowRate   bool
 	}{
-		{100, 500 * time.Millisecond, false}, // it has just begun
+		{100, 500 * time.Millisecond, false}, // a new session starts as high-rate
 		{100, 700 * time.Millisecond, true},
 		{900, 10 * time.Second, true},
 		{1100, 5 * time.Second, true},
 		{1100, 6 * time.Second, false},
 		{900, 5 * time.Second, false},
 		{900, 6 * time.Second, true},
-		{1_000_000, 900 * time.Microsecond, true}, // 900 at once
+		{1_000_000, 900 * time.Microsecond, true}, // a burst of 900
 		{1_000_000, 200 * time.Microsecond, false},
 		{1, 3 * time.Second, true},
 	} {
@@ -41,15 +40,17 @@ func TestRateEstimatorHysteresis(t *testing.T) {
 			}
 		}
 		if p.lowRate != step.lowRate {
-			t.Errorf("after %v with %d calls a second it calls seldom: %v", step.during, step.perSecond, p.lowRate)
+			t.Errorf("after %v at %d calls/s: lowRate = %v, want the opposite", step.during, step.perSecond, p.lowRate)
 		}
-		if limit := 1 + int(step.during/fanOutInterval); fannedOut > limit || step.during >= fanOutInterval && fannedOut == 0 {
-			t.Errorf("in %v with %d calls a second %d went to all", step.during, step.perSecond, fannedOut)
+		if limit := 1 + int(step.during/fanOutInterval); fannedOut > limit ||
+			step.during >= fanOutInterval && fannedOut == 0 {
+			t.Errorf("%v at %d calls/s: %d fan-outs, want one per fanOutInterval",
+				step.during, step.perSecond, fannedOut)
 		}
 	}
 }
 
-// TestMoreCallsAreManyAtStable: frames don't wait for others there, so that few share a message.
+// Frames are not delayed at Stable, so batching pays off only at a higher rate.
 func TestHighRateThresholdIsHigherAtStable(t *testing.T) {
 	t.Parallel()
 	for _, stable := range []bool{false, true} {
@@ -63,12 +64,12 @@ func TestHighRateThresholdIsHigherAtStable(t *testing.T) {
 			p.record(now, stable)
 		}
 		if p.lowRate != stable {
-			t.Errorf("with 5000 calls a second, at Stable: %v, it calls seldom: %v", stable, p.lowRate)
+			t.Errorf("5000 calls/s, stable = %v: lowRate = %v, want the opposite", stable, p.lowRate)
 		}
 	}
 }
 
-// another is a backup besides a, which has welcomed the source.
+// addBackup adds a connected backup named b.
 func addBackup(t *testing.T, cl *Client, a *Link) *Link {
 	links := cl.UpdateLinks(map[string]Address{"a": {Name: "a", Addr: "a:1"}, "b": {Name: "b", Addr: "b:1"}})
 	b := links[slices.IndexFunc(links, func(l *Link) bool { return l != a })]
@@ -85,7 +86,7 @@ func sendWelcome(t *testing.T, b *Link) {
 	}
 }
 
-// framesTo are the seqNums of what is sent on a link.
+// framesTo drains a link and returns the seqNums of its frames.
 func framesTo(l *Link) (all []uint64) {
 	for msgs := l.Take(); len(msgs) > 0; msgs = l.Take() {
 		for _, m := range msgs {
@@ -97,33 +98,32 @@ func framesTo(l *Link) (all []uint64) {
 	return all
 }
 
-// TestWhatIsHeldBackGoesWhenItIsMissed: the primary passes a request on, and the source sends it to
-// another replica when that may not have happened, or won't.
+// The client sends a relayed request to the backups itself whenever the relay may have failed.
 func TestRelayedRequestFallsBackToFanOut(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
 		then func(t *testing.T, c *call, b *Link)
-		want []uint64 // of frames that b is sent
+		want []uint64 // seqNums sent to backup b
 	}{
-		"nothing happens":     {func(*testing.T, *call, *Link) {}, nil},
-		"its caller has gone": {func(_ *testing.T, c *call, _ *Link) { c.end(endAbandoned) }, []uint64{1}},
-		"it was refused":      {func(_ *testing.T, c *call, _ *Link) { c.end(endRejected) }, nil},
-		"there is another primary": {func(_ *testing.T, c *call, b *Link) {
+		"no failure":     {func(*testing.T, *call, *Link) {}, nil},
+		"call abandoned": {func(_ *testing.T, c *call, _ *Link) { c.end(endAbandoned) }, []uint64{1}},
+		"call rejected":  {func(_ *testing.T, c *call, _ *Link) { c.end(endRejected) }, nil},
+		"primary changes": {func(_ *testing.T, c *call, b *Link) {
 			c.session.client.mu.Lock()
 			defer c.session.client.mu.Unlock()
 			c.session.newEpoch(20, election.Member{Name: "c", Incarnation: 3})
 		}, []uint64{1}},
-		"the stream begins anew": {func(t *testing.T, _ *call, b *Link) {
+		"stream reconnects": {func(t *testing.T, _ *call, b *Link) {
 			b.End(StreamEnd{})
 			sendWelcome(t, b)
 		}, []uint64{1}},
-		"the next one goes to all": {func(_ *testing.T, c *call, _ *Link) {
+		"next request fans out": {func(_ *testing.T, c *call, _ *Link) {
 			c.session.client.mu.Lock()
 			defer c.session.client.mu.Unlock()
 			c.session.frames.rate.reset(c.session.client.elapsed())
 			c.session.newCall(context.Background(), &Request{Method: "/a/b"}, false)
 		}, []uint64{1, 2}},
-		"the next one is large": {func(_ *testing.T, c *call, _ *Link) {
+		"next request is large": {func(_ *testing.T, c *call, _ *Link) {
 			c.session.client.mu.Lock()
 			defer c.session.client.mu.Unlock()
 			c.session.newCall(context.Background(), &Request{Message: make([]byte, wire.MaxInMessage+1)}, false)
@@ -139,11 +139,11 @@ func TestRelayedRequestFallsBackToFanOut(t *testing.T) {
 			c.prepare(&p, true)
 			cl.mu.Unlock()
 			if early := framesTo(b); !p.header.Relay || len(early) > 0 {
-				t.Fatalf("it is to be passed on: %v; b is sent %v", p.header.Relay, early)
+				t.Fatalf("Relay = %v, frames to b = %v; want true and none", p.header.Relay, early)
 			}
 			tt.then(t, c, b)
 			if got := framesTo(b); !slices.Equal(got, tt.want) {
-				t.Errorf("b is sent %v, want %v", got, tt.want)
+				t.Errorf("frames to b = %v, want %v", got, tt.want)
 			}
 		})
 	}

@@ -8,21 +8,21 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// An Arrival is how an attempt has ended.
+// An AttemptResult describes how one attempt of a call ended.
 type AttemptResult struct {
-	Header    *wire.Header // what a replica's middleware has signed; nil: nothing
-	HeaderErr error        // why a header that has come can't be read
-	Err       error        // the attempt's own; nil with a response
-	Failure   Failure      // of which kind that is
+	Header    *wire.Header // set by the replica's middleware; nil if absent
+	HeaderErr error        // why a received header could not be parsed
+	Err       error        // nil if a response arrived
+	Failure   Failure      // the class of Err
 	Sent      bool         // the request may have been sent
-	Size      int          // bytes of the response's message
+	Size      int          // of the response message, in bytes
 }
 
-// judge is the first look at an attempt's end.
+// classify returns the initial verdict on a finished attempt.
 func (c *call) classify(result *AttemptResult) verdict {
 	s, h := c.session, c.reply.header
 	headerless := h == nil || h.SourceEpoch == 0 && h.RejectReason == pb.RejectReason_REJECT_REASON_UNSPECIFIED
-	// or its reply was lost here: it was too large, perhaps
+	// A successful reply that failed locally, for example on a size limit, counts as headerless.
 	if headerless || h.OrderNum > 0 && h.Code == 0 && c.reply.err != nil {
 		c.reply.header = nil
 		return c.classifyHeaderless(result)
@@ -34,9 +34,9 @@ func (c *call) classify(result *AttemptResult) verdict {
 	maybeExecutedBefore := c.maybeExecuted
 	c.maybeExecuted = true
 	switch {
-	case h.RejectReason == pb.RejectReason_REJECT_REASON_NOT_PRIMARY: // or no longer: it may have been
+	case h.RejectReason == pb.RejectReason_REJECT_REASON_NOT_PRIMARY: // it may have executed the call earlier
 		return verdictRetry
-	case fenced: // R9
+	case fenced: // the reply is from an older epoch
 		return verdictRetry
 	case h.RejectReason == pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION:
 		s.end(errUnknownSession)
@@ -54,21 +54,23 @@ func (c *call) classify(result *AttemptResult) verdict {
 	case h.RejectReason == pb.RejectReason_REJECT_REASON_RETRY_ORDERED && c.isReadOnly():
 		return verdictRetryOrdered
 	case h.RejectReason == pb.RejectReason_REJECT_REASON_ANSWERED && c.stream != nil && s.knownEpoch < s.order.Epoch():
-		return verdictRetry // its opening is lost: where the epoch starts says so, and is on its way
-	case h.RejectReason != pb.RejectReason_REJECT_REASON_UNSPECIFIED: // answered, which can't be
-		if s.client.callerEpoch == 0 { // else another replica speaks for the group by now, and has made the call
-			s.client.log.Error("the group has no reply for a call in flight", "session", s.number, "seqNum", c.seqNum,
-				"outstanding", c.outstanding, "mark", s.frames.lowWater, "issuedBefore", maybeExecutedBefore, "err", c.reply.err)
+		return verdictRetry // the stream's opening was lost; the pending EpochStart will report that
+	case h.RejectReason != pb.RejectReason_REJECT_REASON_UNSPECIFIED: // the group has discarded the reply
+		if s.client.callerEpoch == 0 { // for a nested call it means that a newer primary has completed the call
+			s.client.log.Error("group discarded the reply to a call in flight", "session", s.number, "seq_num",
+				c.seqNum,
+				"outstanding", c.outstanding, "low_water", s.frames.lowWater, "maybe_executed",
+				maybeExecutedBefore, "err", c.reply.err)
 		}
 		c.reply.err = errReplyDiscarded(s.number, c.seqNum)
 		return verdictUnknown
-	case c.stream != nil && h.OrderNum > 0 && h.Number != c.stream.accepted+1: // what came before is lost
+	case c.stream != nil && h.OrderNum > 0 && h.Number != c.stream.accepted+1: // an earlier output is missing
 		return verdictRetry
 	case h.OrderNum == 0 && c.reply.err != nil && c.isRetryable(result.Failure):
 		return verdictRetry
 	case h.OrderNum == 0 && c.reply.err != nil:
 		switch result.Failure {
-		case FailureCanceled: // the RPC ended there, perhaps after its turn; or it is an interceptor's own
+		case FailureCanceled: // canceled at the server, possibly after execution, or by an interceptor
 			return c.checkCanceled(verdictUnknown)
 		case FailureUnavailable, FailureExhausted:
 			return verdictRejected
@@ -76,12 +78,12 @@ func (c *call) classify(result *AttemptResult) verdict {
 		if maybeExecutedBefore {
 			return verdictUnknown
 		}
-		return verdictRejected // refused before its turn
+		return verdictRejected // rejected before execution
 	}
 	return c.decide(s.client.elapsed())
 }
 
-// foreign judges an end that no replica's middleware has signed.
+// classifyHeaderless returns the verdict on a result without a header from the replica.
 func (c *call) classifyHeaderless(result *AttemptResult) verdict {
 	c.maybeExecuted = c.maybeExecuted || result.Sent
 	r := &c.reply
@@ -89,7 +91,7 @@ func (c *call) classifyHeaderless(result *AttemptResult) verdict {
 	case r.err == nil:
 		r.err = errNoHeader(c.Method, result.HeaderErr)
 		return verdictUnknown
-	case result.Failure == FailureUnavailable && c.ctx.Err() == nil: // a connection, or a replica, that is gone
+	case result.Failure == FailureUnavailable && c.ctx.Err() == nil: // the connection or the replica failed
 		if result.Sent && !c.attempt.canceled {
 			c.recordCrash()
 		}
@@ -101,14 +103,14 @@ func (c *call) classifyHeaderless(result *AttemptResult) verdict {
 	if !c.maybeExecuted {
 		v = verdictRejected
 	}
-	// an interceptor's: of the server, before ours, or of the client, after ours
+	// The error comes from gRPC or from an interceptor between our client and server middleware.
 	if v = c.checkCanceled(v); v == verdictUnknown || v == verdictRejected {
 		r.err = errExternal(r.err)
 	}
 	return v
 }
 
-// expired judges an error that this source itself may have caused: v if it hasn't.
+// checkCanceled returns v, unless this client caused the error by canceling the call or attempt.
 func (c *call) checkCanceled(v verdict) verdict {
 	switch {
 	case c.ctx.Err() != nil, c.session.client.ctx.Err() != nil:
@@ -120,7 +122,7 @@ func (c *call) checkCanceled(v verdict) verdict {
 	}
 }
 
-// commonHeader is what the header of everything in one message has.
+// commonHeader converts the header fields that all replies of a batch share.
 func commonHeader(c *pb.Header) (h wire.Header) {
 	h = wire.Header{SourceEpoch: orderstate.Epoch(c.GetSourceEpoch()),
 		FirstOrderNum: orderstate.OrderNum(c.GetFirstOrderNum()), RequiredSet: c.GetRequiredSet()}

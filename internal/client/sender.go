@@ -7,24 +7,23 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// batch is how many frames wait for no others.
+// maxBatch is the number of queued frames that are sent without further delay.
 const maxBatch = 128
 
-// sender is when one stream's sender is to look, and what it is to say besides what its cursor
-// finds.
+// sender holds a stream's pending control messages and wakes the goroutine that sends them.
 type sender struct {
-	wake         chan struct{}      // has room for one
-	queued       int                // frames added since it last looked
-	urgent       bool               // no lingering
-	ackEpoch     orderstate.Epoch   // acknowledged, once all is flushed; 0: nothing new
-	orderRequest *pb.OrderRequest   // nil: none
-	completed    *pb.CompletedCalls // which calls have ended; nil: nothing new
-	ping         bool               // ask the replica to answer
+	wake         chan struct{}      // capacity 1
+	queued       int                // frames added since the last complete Take
+	urgent       bool               // send without waiting to fill a batch
+	ackEpoch     orderstate.Epoch   // epoch to acknowledge after the flush; 0 if none
+	orderRequest *pb.OrderRequest   // nil if none
+	completed    *pb.CompletedCalls // nil if there is nothing to report
+	ping         bool               // send a ping
 	witness      uint64             // the stamp of a probe to confirm; 0: none
-	tick         bool               // send one
-	lastTick     time.Duration      // when one was sent
-	streams      bool               // say which streaming calls there are
-	cancelled    []uint64           // calls that share the stream, and whose callers have gone
+	tick         bool               // send a tick
+	lastTick     time.Duration      // when the last tick was sent
+	streams      bool               // send the list of open streaming calls
+	cancelled    []uint64           // seqNums of canceled multiplexed calls
 }
 
 func (s *sender) notify() {
@@ -39,14 +38,14 @@ func (s *sender) flush() {
 	s.notify()
 }
 
-// tell lets it say which calls have ended, whenever it looks.
+// reportCompleted queues a report for the next batch.
 func (s *sender) reportCompleted(completed *pb.CompletedCalls) {
 	s.completed = completed
 	s.notify()
 }
 
-// ask lets it ask the replica, at once. What is stable the replica tells whoever asks for
-// announcements, too.
+// requestOrder sends q immediately. A pending request for announcements is not replaced, because
+// its response includes the stable point too.
 func (s *sender) requestOrder(q *pb.OrderRequest) {
 	if s.orderRequest == nil || s.orderRequest.Stable {
 		s.orderRequest = q
@@ -54,7 +53,7 @@ func (s *sender) requestOrder(q *pb.OrderRequest) {
 	s.flush()
 }
 
-// enqueued tells it that a frame was added.
+// notifyFrame counts a new frame, and wakes the sender if a batch starts, fills or becomes urgent.
 func (s *sender) notifyFrame(urgent bool) {
 	s.queued++
 	wake := s.queued == 1 || s.queued == maxBatch || urgent && !s.urgent

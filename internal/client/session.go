@@ -11,15 +11,15 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// maxFlying bounds the calls that haven't ended, so that a replica, which lets 1,000 RPCs of a
-// session wait, refuses none; an attempt that was cut may still wait there.
+// maxInFlight bounds a session's concurrent calls. It is below the replica's limit of 1,000 waiting
+// RPCs per session, because canceled attempts may still count there.
 const maxInFlight = 900
 
-// askEvery is how often the primary is asked the same.
+// orderRequestInterval is the minimum time between identical order requests.
 const orderRequestInterval = 20 * time.Millisecond
 
-// newEpoch acknowledges an epoch (R9): replies not yet accepted are dropped, their calls go to the
-// new primary at once, and every replica gets this source's answer (R12).
+// newEpoch acknowledges an epoch, which fences older ones. It drops held replies, retries calls at
+// the new primary, and sends every replica the frames and order entries that the takeover needs.
 func (s *session) newEpoch(epoch orderstate.Epoch, p election.Member) {
 	cl := s.client
 	before := cl.primary
@@ -30,7 +30,7 @@ func (s *session) newEpoch(epoch orderstate.Epoch, p election.Member) {
 	s.announced = 0
 	if !before.IsZero() && before != p {
 		cl.Counts.Failovers.Add(1)
-		cl.log.Info("another primary", "primary", p.String(), "epoch", uint64(epoch), "was", before.String())
+		cl.log.Info("primary changed", "primary", p.String(), "epoch", uint64(epoch), "previous", before.String())
 	}
 	for sess := s; sess != nil; sess = sess.prev {
 		for c := range sess.inFlight {
@@ -40,22 +40,23 @@ func (s *session) newEpoch(epoch orderstate.Epoch, p election.Member) {
 		}
 	}
 	s.prev = s.prev.pruneDone()
-	s.frames.fanOutUpTo = s.frames.next() - 1 // who leads now hasn't been asked to pass them on
+	s.frames.fanOutUpTo = s.frames.next() - 1 // the new primary will not relay earlier requests
 	s.recheckHeld()
 	for _, l := range cl.links {
 		if l.session == s && l.up {
-			l.reflect(l.peer.member == before) // whose frames the RPCs carried
+			l.reflect(l.peer.member == before) // the old primary received RPCs instead of frames
 		}
 	}
 	cl.broadcast()
 }
 
-// start learns where the acknowledged epoch starts. A LostError ends the session (I5).
+// start records where the acknowledged epoch starts. It ends the session with DataLoss if the epoch
+// omits an entry that an accepted reply depended on.
 func (s *session) start(e *pb.EpochStart, earlier []orderstate.Start) error {
 	if e.GetLevel() < 0 || e.GetLevel() > pb.Level_LEVEL_STABLE {
-		return malformed("epoch %d is at level %d", e.GetEpoch(), e.GetLevel())
+		return malformed("epoch %d has invalid level %d", e.GetEpoch(), e.GetLevel())
 	}
-	if p := e.GetProtocol(); p != 0 && !wire.Supports(s.client.protocol, p) { // nothing of the epoch is accepted
+	if p := e.GetProtocol(); p != 0 && !wire.Supports(s.client.protocol, p) { // accept no reply of this epoch
 		return errProtocol(s.client.protocol, p)
 	}
 	err := s.order.Start(orderstate.Epoch(e.GetEpoch()), orderstate.OrderNum(e.GetFirstOrderNum()),
@@ -69,11 +70,11 @@ func (s *session) start(e *pb.EpochStart, earlier []orderstate.Start) error {
 		s.advance()
 		return nil
 	case errors.As(err, &fenced):
-		return nil // old news; and NewEpoch comes before the start of its epoch
+		return nil // outdated, since NewEpoch always precedes the start of its epoch
 	case errors.As(err, &lost):
 		s.client.Counts.Lost.Add(1)
 		s.client.loss = errLost(lost)
-		s.client.log.Error("the session is lost", "session", s.number, "err", err)
+		s.client.log.Error("session ended with data loss", "session", s.number, "err", err)
 		s.end(err)
 		return err
 	default:
@@ -81,7 +82,7 @@ func (s *session) start(e *pb.EpochStart, earlier []orderstate.Start) error {
 	}
 }
 
-// announce is FIG. 9's second loop for one announcement.
+// announce records one run of order entries (FIG. 9, second loop).
 func (s *session) announce(run orderstate.Announcement) error {
 	if err := s.order.Receive(run); err != nil {
 		return malformed("%w", err)
@@ -92,9 +93,8 @@ func (s *session) announce(run orderstate.Announcement) error {
 	return nil
 }
 
-// learned is called when the stable point, pendingRemoteOrder or the acknowledgements may have
-// moved: frames are forgotten that nobody will need, which makes room for calls, and replies may be
-// handed over.
+// advance releases frames and rechecks held replies. Call it whenever the stable point,
+// pendingRemoteOrder or the acknowledgements may have changed.
 func (s *session) advance() {
 	bytes := s.frames.bytes
 	s.frames.sweep(s.order.Stable(), s.framesAcked)
@@ -104,8 +104,8 @@ func (s *session) advance() {
 	s.recheckHeld()
 }
 
-// framesHeld is up to where every member of the required set has acknowledged the session's frames;
-// 0 if the set isn't known, or one of its members has no stream.
+// framesAcked returns the seqNum up to which every required backup has acknowledged frames. It
+// returns 0 if the required set is unknown or one of its members has no stream.
 func (s *session) framesAcked() uint64 {
 	number, members := s.order.Required()
 	if number == 0 {
@@ -122,7 +122,7 @@ func (s *session) framesAcked() uint64 {
 	return held
 }
 
-// end ends the session; another one is opened in its place.
+// end ends the session and starts to open a new one.
 func (s *session) end(cause error) {
 	if s.endErr != nil {
 		return
@@ -158,31 +158,31 @@ func (s *session) end(cause error) {
 	cl.broadcast()
 }
 
-// entrant is what asks for room in a session.
+// requestKind selects the admission limits that apply to a request.
 type requestKind uint8
 
 const (
 	kindCall        requestKind = iota
 	kindRead                    // a read-only call, which has no frame
 	kindInput                   // a message of a streaming call
-	kindPoisonInput             // the same, of one that is to be alone: it may need its messages to get on
+	kindPoisonInput             // a message of a poison stream, which may need it to make progress
 )
 
-// takes says whether the session has room for a message of so many bytes: for no other call's while
-// one that may end its replica is to be alone.
+// hasCapacity reports whether the session can admit a message of size bytes. While a poison call is
+// being isolated, only the inputs of poison streams are admitted.
 func (s *session) hasCapacity(size int, kind requestKind) bool {
-	room := kind == kindRead || s.frames.fits(size)
+	fits := kind == kindRead || s.frames.fits(size)
 	switch kind {
 	case kindPoisonInput:
-		return room
+		return fits
 	case kindInput:
-		return room && len(s.poison) == 0
+		return fits && len(s.poison) == 0
 	default:
-		return room && len(s.poison) == 0 && s.frames.unaryInFlight+len(s.reads) < maxInFlight
+		return fits && len(s.poison) == 0 && s.frames.unaryInFlight+len(s.reads) < maxInFlight
 	}
 }
 
-// makeRoom lets whoever is first in line look again.
+// wakeNext wakes the first call in the admission queue.
 func (s *session) wakeNext() {
 	if len(s.admissionQueue) == 0 {
 		return
@@ -193,11 +193,11 @@ func (s *session) wakeNext() {
 	}
 }
 
-// ask tells the primary that a reply waits for announcements (R1).
+// requestOrder asks the primary for the order entries that a held reply is waiting for.
 func (s *session) requestOrder(order orderstate.OrderNum, now time.Duration) {
 	held := s.order.HeldUpTo()
 	if held >= order {
-		return // R1b: acknowledgements come by themselves
+		return // the reply waits for acknowledgements, which backups send unprompted
 	}
 	q := orderRequest{s.order.Epoch(), held, now}
 	if last := s.lastRequest; q.epoch == last.epoch && q.held == last.held && now-last.at < orderRequestInterval {
@@ -208,7 +208,7 @@ func (s *session) requestOrder(order orderstate.OrderNum, now time.Duration) {
 	}
 }
 
-// askPrimary sends a question, if the primary has a stream of the session.
+// sendOrderRequest queues q for the primary. It returns false if the session has no stream to it.
 func (s *session) sendOrderRequest(q *pb.OrderRequest) bool {
 	l := s.client.primaryLink()
 	if l == nil || l.session != s {
@@ -218,8 +218,8 @@ func (s *session) sendOrderRequest(q *pb.OrderRequest) bool {
 	return true
 }
 
-// envelopes are those of destOrderInfo that HeldUpTo doesn't say already: announcements above a
-// gap. A header has room for a few (R5); the streams carry them all.
+// envelopes returns the runs that the client holds above a gap, which HeldUpTo cannot express. It
+// returns only as many as fit in a header; the streams carry all of them.
 func (s *session) envelopes(held orderstate.OrderNum) (runs []orderstate.Announcement) {
 	const maxEnvelopes = 16
 	if s.announced <= held {
@@ -234,13 +234,13 @@ func (s *session) envelopes(held orderstate.OrderNum) (runs []orderstate.Announc
 	return runs
 }
 
-// leave takes the call out of its session's flight.
+// endLocked removes the call from its session.
 func (c *call) endLocked(outcome callOutcome) {
 	s := c.session
-	if len(s.poison) > 0 { // who may be alone now, or none is left
+	if len(s.poison) > 0 { // the next poison call may now be isolated, or none may remain
 		c.clearPoison()
 		s.client.broadcast()
-		defer s.wakeNext() // whichever way it leaves
+		defer s.wakeNext()
 	}
 	switch {
 	case c.isReadOnly():
@@ -258,7 +258,7 @@ func (c *call) endLocked(outcome callOutcome) {
 		order = c.reply.header.OrderNum
 	}
 	if c.retained.replyBytes = c.reply.size; outcome == endAbandoned {
-		c.retained.replyBytes = lazyReportBytes // who knows
+		c.retained.replyBytes = lazyReportBytes // size unknown; assume enough to trigger a report
 	}
 	s.endRequest(c.retained, outcome, order)
 	s.scheduleReport()
@@ -273,12 +273,12 @@ func (s *session) endRequest(r *retained, outcome callOutcome, order orderstate.
 	s.frames.end(r, outcome, order, s.order.Stable())
 }
 
-// trust takes the call out of the suspects (poison.go).
+// clearPoison removes the call from the session's poison candidates.
 func (c *call) clearPoison() {
 	c.session.poison = slices.DeleteFunc(c.session.poison, func(other *call) bool { return other == c })
 }
 
-// dropWaiting takes the call out of those that hold a reply.
+// dropWaiting removes the call from the list of calls with a held reply.
 func (c *call) dropWaiting() {
 	s := c.session
 	if i := slices.Index(s.waiting, c); i >= 0 {

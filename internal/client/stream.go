@@ -13,17 +13,16 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// This file has a stream from its beginning to its end, and what a replica says on it. Everything
-// is bounded before it is kept.
+// Limits on messages from replicas, checked before anything is stored.
 
 const (
 	maxReplicas = 1 << 10 // in a required set
 	maxStarts   = 1 << 10 // epochs in an EpochStart
 	maxID       = 256     // bytes of a replica's id
-	maxKeys     = 1 << 8  // of metadata
+	maxKeys     = 1 << 8  // metadata keys in a Welcome
 )
 
-// Begin begins a stream, with its first message. restart ends it.
+// Begin registers a new stream and returns its first message. restart must cancel the stream.
 func (l *Link) Begin(restart context.CancelFunc) *pb.Hello {
 	cl := l.client
 	cl.mu.Lock()
@@ -40,18 +39,18 @@ func (l *Link) Begin(restart context.CancelFunc) *pb.Hello {
 	return hello
 }
 
-// StreamEnd is how a stream has ended. That it ended in order, and that the session is unknown,
-// must be the replica's own word: a bare status could come from anything on the way.
+// StreamEnd describes how a stream ended. Graceful and SessionUnknown must come from the replica's
+// trailer, because any proxy or interceptor can produce a bare status.
 type StreamEnd struct {
 	Err            error
-	Graceful       bool // the replica has ended it, which lives
-	Rejected       bool // the replica doesn't let this client in
-	SessionUnknown bool // the replica doesn't know the session of the Hello
+	Graceful       bool // the replica closed the stream and did not crash
+	Rejected       bool // the replica rejects this client
+	SessionUnknown bool // the replica does not know the session in the Hello
 
 	UnderReplicated bool // the primary has too few replicas to open a session
 }
 
-// End is called when a stream has ended.
+// End records that the current stream has ended.
 func (l *Link) End(e StreamEnd) {
 	cl := l.client
 	cl.mu.Lock()
@@ -87,12 +86,11 @@ func (l *Link) End(e StreamEnd) {
 	}
 	if bad := new(malformedError); errors.As(e.Err, &bad) {
 		cl.Counts.Malformed.Add(1)
-		cl.log.Error("a stream was cut", "replica", l.Name, "addr", l.Addr, "err", e.Err)
+		cl.log.Error("closed session stream after malformed message", "replica", l.Name, "addr", l.Addr, "err", e.Err)
 	}
 }
 
-// parts notes that a replica has ended its stream in order: what breaks off with it has broken off
-// for that reason.
+// recordGracefulClose keeps calls that fail at m from being mistaken for poison calls.
 func (cl *Client) recordGracefulClose(m election.Member) {
 	const maxEntries = 1 << 10
 	if len(cl.closedGracefully) >= maxEntries {
@@ -101,8 +99,7 @@ func (cl *Client) recordGracefulClose(m election.Member) {
 	cl.closedGracefully[m] = true
 }
 
-// disowned ends the session when the primary says on its stream that it doesn't know it (R11), or
-// when no replica is left that does.
+// handleUnknownSession ends s once the primary, or every replica, has reported it as unknown.
 func (l *Link) handleUnknownSession(s *session) {
 	if l.client.session != s {
 		return
@@ -114,9 +111,9 @@ func (l *Link) handleUnknownSession(s *session) {
 	}
 }
 
-// Receive takes one message. An error ends the stream.
+// Receive processes one message from the replica. After an error the caller must close the stream.
 func (l *Link) Receive(msg *pb.AttachResponse) error {
-	if w := msg.Welcome; w != nil && !wire.Supports(l.client.protocol, w.Protocol) { // the rest may mean something else
+	if w := msg.Welcome; w != nil && !wire.Supports(l.client.protocol, w.Protocol) { // before parsing the rest
 		return errProtocol(l.client.protocol, w.Protocol)
 	}
 	n, err := parseEpochUpdate(msg.NewEpoch, msg.EpochStart, msg.RequiredSet)
@@ -137,9 +134,9 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 	l.received++
 	switch {
 	case msg.Welcome != nil && l.up:
-		return malformed("a second Welcome")
+		return malformed("duplicate Welcome")
 	case msg.Welcome == nil && !l.up:
-		return malformed("a message before the Welcome")
+		return malformed("message before Welcome")
 	case msg.Welcome != nil:
 		if err := l.handleWelcome(s, msg.Welcome); err != nil {
 			return err
@@ -170,7 +167,7 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 		s.order.Acknowledge(l.peer.id, orderstate.Epoch(a.Epoch), orderstate.OrderNum(a.OrderNum))
 	}
 	if msg.FramesUpTo >= s.frames.next() {
-		return malformed("seqNum %d is acknowledged, which was never sent", msg.FramesUpTo)
+		return malformed("acknowledgement of unsent seqNum %d", msg.FramesUpTo)
 	}
 	l.handleAck(msg.FramesUpTo)
 	l.supportsMux = l.supportsMux || msg.SupportsMultiplexing
@@ -179,8 +176,8 @@ func (l *Link) Receive(msg *pb.AttachResponse) error {
 	return nil
 }
 
-// welcome takes the first message of a stream. What it says of the group's primary comes before
-// this source sends anything on the stream.
+// handleWelcome processes a stream's first message. It applies the epoch information before the
+// client sends anything more on the stream.
 func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 	cl := l.client
 	member := election.Member{Name: w.Replica, Incarnation: w.Incarnation}
@@ -190,14 +187,14 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 		return err
 	case w.Session == 0 || w.Token == 0 || w.Group == 0 || member.Validate() != nil || w.Level < 0 ||
 		w.Level > pb.Level_LEVEL_STABLE || len(w.Metadata) > maxKeys:
-		return malformed("a Welcome by %v to session %d of group %d at level %d", member, w.Session, w.Group, w.Level)
+		return malformed("invalid Welcome from %v: session %d, group %d, level %d", member, w.Session, w.Group, w.Level)
 	case w.Group != group || w.Replica != l.Name:
-		return fmt.Errorf("transport: %s's address %s is answered by %s of group %x; the store has %s of group "+
-			"%x there (do several replicas advertise one address?)", l.Name, l.Addr, w.Replica, w.Group, l.Name, group)
+		return fmt.Errorf("transport: connect to %s at %s: reached %s of group %x instead of %s of group "+
+			"%x; check that each replica advertises its own address", l.Name, l.Addr, w.Replica, w.Group, l.Name, group)
 	case s.number != 0 && w.Session != s.number:
 		return errWrongSession
 	}
-	cl.level, cl.keys = max(cl.level, w.Level), w.Metadata // a backup may not know yet that it was raised
+	cl.level, cl.keys = max(cl.level, w.Level), w.Metadata // a backup may report an outdated level
 	l.peer = peer{member, orderstate.Replica(member.String()), w.MaxRequest, w.MaxWaiting,
 		w.SupportsRelay}
 	l.number = w.Session
@@ -205,13 +202,12 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 		s.token = w.Token
 	}
 	if n.epoch == s.order.Epoch() && n.primary != member && n.primary != cl.primary {
-		n.epoch = 0 // a backup's word of who leads, which it may be about to learn anew
+		n.epoch = 0 // a backup's view of the primary may be outdated
 	}
 	if err := s.applyUpdate(n); err != nil {
 		return err
 	}
-	// R11: the session is open when the primary of the acknowledged epoch says so, once its gate is
-	// open.
+	// Only the current primary can open the session, and only once it is serving.
 	if e := s.order.Epoch(); s.number == 0 && n.primary == member && n.epoch == e && n.start != nil &&
 		orderstate.Epoch(n.start.Epoch) == e {
 		s.adopt(w.Session, w.Token)
@@ -231,7 +227,7 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 	return nil
 }
 
-// retains finds out how many bytes the session may retain: no more than any of its replicas takes.
+// updateBufferLimit sets the retry buffer's limit to the smallest limit of the connected replicas.
 func (s *session) updateBufferLimit() {
 	s.frames.maxBytes = maxRetained
 	for _, l := range s.client.links {
@@ -241,8 +237,8 @@ func (s *session) updateBufferLimit() {
 	}
 }
 
-// adopt takes the session's number and token. A stream that was welcomed to another one, whose
-// opening was lost, begins anew.
+// adopt marks the session open. It restarts streams whose Welcome had a different session number,
+// which happens when an earlier opening was lost in a failover.
 func (s *session) adopt(number, token uint64) {
 	cl := s.client
 	s.number, s.token, cl.group.hadSession = number, token, true
@@ -253,14 +249,14 @@ func (s *session) adopt(number, token uint64) {
 			l.restart()
 		}
 	}
-	cl.log.Info("a session is open", "session", number, "group", fmt.Sprintf("%x", cl.group.id))
+	cl.log.Info("opened session", "session", number, "group", fmt.Sprintf("%x", cl.group.id))
 }
 
-// news is what a Welcome, or any later message, says of the group's primary.
+// epochUpdate is the validated epoch information in a message from a replica.
 type epochUpdate struct {
-	epoch    orderstate.Epoch // another one; 0: no
+	epoch    orderstate.Epoch // 0 if the message announces no epoch
 	primary  election.Member  // of that epoch
-	fence    int64            // as the primary has read it since its election
+	fence    int64            // in-sync revision that the primary read after its election
 	start    *pb.EpochStart
 	earlier  []orderstate.Start
 	set      *pb.RequiredSet
@@ -272,23 +268,24 @@ func parseEpochUpdate(newEpoch *pb.NewEpoch, start *pb.EpochStart, set *pb.Requi
 		n.epoch, n.fence = orderstate.Epoch(newEpoch.Epoch), newEpoch.InSyncRevision
 		n.primary = election.Member{Name: newEpoch.Primary, Incarnation: newEpoch.Incarnation}
 		if n.epoch == 0 || n.primary.Validate() != nil {
-			return n, malformed("epoch %d of %q", n.epoch, newEpoch.Primary)
+			return n, malformed("invalid NewEpoch: epoch %d, primary %q", n.epoch, newEpoch.Primary)
 		}
 	}
 	if n.start = start; start != nil {
 		if len(start.Earlier) > maxStarts || start.Epoch == 0 || start.FirstOrderNum == 0 {
-			return n, malformed("epoch %d starts at %d, after %d others", start.Epoch, start.FirstOrderNum,
+			return n, malformed("invalid EpochStart: epoch %d, start %d, %d earlier epochs",
+				start.Epoch, start.FirstOrderNum,
 				len(start.Earlier))
 		}
 		n.earlier = wire.StartsFromProto(start.Earlier)
 	}
 	if n.set = set; set != nil {
 		if len(set.Replicas) > maxReplicas {
-			return n, malformed("a required set of %d", len(set.Replicas))
+			return n, malformed("required set has too many members: %d", len(set.Replicas))
 		}
 		for _, r := range set.Replicas {
 			if r == "" || len(r) > maxID {
-				return n, malformed("a replica's id has %d bytes", len(r))
+				return n, malformed("replica ID has invalid length %d", len(r))
 			}
 			n.required = append(n.required, orderstate.Replica(r))
 		}
@@ -296,7 +293,7 @@ func parseEpochUpdate(newEpoch *pb.NewEpoch, start *pb.EpochStart, set *pb.Requi
 	return n, nil
 }
 
-// take learns the news, in the order in which they hold.
+// applyUpdate applies the new epoch, its start and its required set, which depend on that order.
 func (s *session) applyUpdate(n epochUpdate) error {
 	cl := s.client
 	if n.epoch != 0 {
@@ -306,8 +303,8 @@ func (s *session) applyUpdate(n epochUpdate) error {
 		}
 		if n.epoch == s.order.Epoch() && !cl.primary.IsZero() && n.primary != cl.primary {
 			return fmt.Errorf(
-				"transport: epoch %d is %v's, and %v has it, too: the store was restored from before, and has "+
-					"elected again", n.epoch, cl.primary, n.primary,
+				"transport: epoch %d has two primaries, %v and %v: the store was restored from a backup and "+
+					"reused the epoch", n.epoch, cl.primary, n.primary,
 			)
 		}
 		s.newEpoch(n.epoch, n.primary)

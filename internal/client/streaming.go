@@ -12,89 +12,89 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// A Stream is a streaming call. What its caller sends are messages of the session, its inputs: each
-// has its seqNum and its frame, and is sent again until its place is known. What comes are outputs,
-// numbered: each is accepted as a reply is (S6). An attempt is one gRPC stream to the primary; when
-// it breaks, the next one goes on where it was.
+// A Stream is a streaming call. Each message that the caller sends is an input: it has its own
+// seqNum and frame, and is resent until it is ordered. Each message from the handler is a numbered
+// output, accepted under the same conditions as a unary reply. An attempt is one gRPC stream to the
+// primary; if it breaks, the next attempt resumes the call.
 //
 // Send, Close and Receive may be called concurrently, each by one goroutine at a time.
 type Stream struct {
 	client   *Client
 	request  Request
-	readable chan struct{} // has room for one: Receive may have something
-	writable chan struct{} // has room for one: the window may
-	drained  chan struct{} // has room for one: the caller has taken something that a read-only call has brought
+	readable chan struct{} // capacity 1; wakes Receive
+	writable chan struct{} // capacity 1; wakes Send
+	drained  chan struct{} // capacity 1; the caller consumed an output of a read-only call
 
-	// Guarded by the source's lock, and call nil before it has begun:
+	// Guarded by Client.mu. call is nil until the call is admitted.
 	call    *call
-	first   prepared // its first attempt
-	ended   bool     // nothing may be added
-	endErr  error    // how it has ended, once that is told; io.EOF: the handler has returned nil
+	first   prepared // the first attempt
+	ended   bool     // no more inputs may be added
+	endErr  error    // set when Run returns; io.EOF if the handler returned nil
 	carrier Carrier
-	sending bool        // somebody sends inputs on the carrier, and has the header
-	header  wire.Header // of the input that is sent
+	sending bool        // a goroutine is in flush, and owns header
+	header  wire.Header // reused for each input
 
 	sendState
 	recvState
 }
 
-// sendings are a streaming call's inputs, by their numbers.
+// sendState tracks a streaming call's inputs, which are numbered from 1.
 type sendState struct {
-	inputs   []input // those that the handler isn't known to have received
-	lowest   uint64  // the number of the first of them
-	ordered  uint64  // the inputs up to here are known to be in the order
-	sent     uint64  // the inputs up to here were sent on the present attempt
-	received uint64  // the inputs up to here have been received by the handler
-	closed   bool    // the caller sends no more
-	waiting  int     // of the others, as they count in the window
+	inputs   []input // not yet known to have reached the handler
+	lowest   uint64  // number of inputs[0]
+	ordered  uint64  // last input known to be ordered
+	sent     uint64  // last input sent on the current attempt
+	received uint64  // last input that the handler has received
+	closed   bool    // Close was called
+	waiting  int     // flow-control window used by inputs, in bytes
 }
 
-// hearings are its outputs.
+// recvState tracks a streaming call's outputs.
 type recvState struct {
-	accepted   uint64   // the outputs up to here are accepted
-	arrived    output   // the one that is being judged
-	last       []byte   // of a read-only call that can go on at another primary: the last message; nil: it can't
-	resumable  bool     // its handler has said so
-	outputs    []output // accepted, and not taken by the caller
-	totalBytes int      // bytes of all of them
-	taken      uint64   // the caller has taken the outputs up to here
-	windowUsed int      // what it has taken since it last said so; of a read-only call, what it hasn't taken
+	accepted   uint64   // number of the last accepted output
+	arrived    output   // the output that is pending acceptance
+	last       []byte   // last message of a resumable read-only call; otherwise nil
+	resumable  bool     // the handler called understudy.LastDelivered
+	outputs    []output // accepted but not yet consumed by the caller
+	totalBytes int      // size of all accepted outputs
+	taken      uint64   // number of the last consumed output
+	windowUsed int      // bytes consumed but not yet credited; for a read-only call, bytes not consumed
 }
 
-// input is one message of the caller's.
+// input is a message from the caller.
 type input struct {
-	retained *retained // nil: its place is known
+	retained *retained // nil once the input is ordered
 	frame    *pb.Frame
-	size     int // as it counts in the window; 0: it has no message
+	size     int // cost in the flow-control window; 0 for a control message
 }
 
-// output is one message of the handler's.
+// output is a message from the handler.
 type output struct {
 	part    pb.StreamMessageType
 	message []byte
 }
 
-// streamingCalls are a session's.
+// streamingCalls tracks the streaming calls of a session.
 type streamingCalls struct {
-	open          map[uint64]*call   // by their openings' seqNums
-	reads         map[*call]struct{} // read-only ones, of which only the primary knows
-	used          bool               // there were any but those
-	ended         int                // which replicas haven't been told
-	retainedBytes int                // bytes that they may keep of what those have said
+	open          map[uint64]*call   // ordered calls, by the seqNum of their opening
+	reads         map[*call]struct{} // read-only calls, known to the primary only
+	used          bool               // open has had at least one entry
+	ended         int                // calls that ended since the last report
+	retainedBytes int                // output bytes that replicas may still keep for the ended calls
 }
 
-// A Carrier is one attempt's gRPC stream to the primary. Send is called by one goroutine at a time;
-// the message mustn't be changed, and h is used again. io.EOF says that the stream has ended: how,
-// whoever hears it is told.
+// A Carrier sends inputs on one attempt's gRPC stream. Send is never called concurrently, and must
+// not modify message or retain h. It returns io.EOF if the stream has ended; the receiving
+// goroutine gets the status.
 type Carrier interface {
 	Send(h *wire.Header, message []byte) error
 }
 
-// ErrEnded is what Send says of a call that has ended; Receive has the reason.
+// ErrEnded is returned by Send after the call has ended. Receive returns the cause.
 var ErrEnded = errors.New("the streaming call has ended")
 
-// Stream begins a streaming call. Its first message is in r, if the method has one only. Run
-// carries it. The errors are those of Call.
+// Stream begins a streaming call, which the caller must then Run. For a method without client
+// streaming, r holds the only request message. The errors are those of Call.
 func (cl *Client) Stream(ctx context.Context, r *Request) (*Stream, error) {
 	st := &Stream{client: cl, request: *r, readable: make(chan struct{}, 1), writable: make(chan struct{}, 1),
 		drained: make(chan struct{}, 1), header: wire.Header{StreamFields: new(wire.StreamFields)},
@@ -108,7 +108,7 @@ func (cl *Client) Stream(ctx context.Context, r *Request) (*Stream, error) {
 	return st, nil
 }
 
-// begins is called when the call has its session, and its opening a seqNum.
+// bind attaches the stream to its admitted call and queues the opening as the first input.
 func (st *Stream) bind(c *call) {
 	st.call = c
 	calls := &c.session.calls
@@ -123,10 +123,10 @@ func (st *Stream) bind(c *call) {
 	c.session.refreshTick()
 }
 
-// Run makes attempts until the call has ended, and says how: nil, if the handler has returned nil.
-// It is called once, in a goroutine of its own. An attempt that ends that goroutine ends the call.
+// Run makes attempts until the call ends, and returns nil if the handler returned nil. Call it
+// once, in its own goroutine. If an attempt calls runtime.Goexit, the call fails.
 func (st *Stream) Run(a Attempt) error {
-	end := error(errorf(ProtocolViolation, "understudy: an interceptor has exited its goroutine in %s", st.request.Method))
+	end := error(errorf(ProtocolViolation, "understudy: an interceptor called runtime.Goexit in %s", st.request.Method))
 	defer func() {
 		st.client.mu.Lock()
 		defer st.client.mu.Unlock()
@@ -136,7 +136,7 @@ func (st *Stream) Run(a Attempt) error {
 	}()
 	v, err := st.call.run(a, &st.first)
 	if v == verdictNewSession || v == verdictRetryOrdered {
-		err = errorf(Down, "understudy: the session ended before the call began; it wasn't executed")
+		err = errorf(Down, "understudy: the session ended before the call began; it was not executed")
 	}
 	if end = err; err == nil {
 		end = io.EOF
@@ -144,7 +144,7 @@ func (st *Stream) Run(a Attempt) error {
 	return err
 }
 
-// Carry lets an attempt's stream carry what isn't known to be in the order, and what follows.
+// SetCarrier switches to a new attempt's stream and resends the inputs not known to be ordered.
 func (st *Stream) SetCarrier(c Carrier) {
 	st.client.mu.Lock()
 	st.carrier, st.sent = c, max(st.ordered, st.lowest-1)
@@ -152,7 +152,7 @@ func (st *Stream) SetCarrier(c Carrier) {
 	st.flush()
 }
 
-// flush sends the inputs that the present attempt hasn't carried, unless somebody does already.
+// flush sends the pending inputs on the current attempt, unless another goroutine is doing so.
 func (st *Stream) flush() {
 	st.client.mu.Lock()
 	defer st.client.mu.Unlock()
@@ -180,7 +180,7 @@ func (st *Stream) flush() {
 		st.client.mu.Lock()
 		switch {
 		case err == nil || st.carrier != c:
-		case errors.Is(err, io.EOF): // it has ended, and what it has brought says how: the handler may have returned
+		case errors.Is(err, io.EOF): // stop sending but keep receiving: the handler may have returned
 			st.sent = math.MaxUint64
 		default:
 			st.carrier = nil
@@ -189,8 +189,8 @@ func (st *Stream) flush() {
 	}
 }
 
-// lastBehind is what follows the opening of a read-only call that goes on at another primary: the
-// last message that has come.
+// resumeMessage returns the last delivered message, encoded to follow the opening of a resumed
+// read-only call. It returns nil for any other input.
 func (st *Stream) resumeMessage(input uint64) []byte {
 	if input != 1 || !st.call.isReadOnly() || st.accepted == 0 {
 		return nil
@@ -199,11 +199,11 @@ func (st *Stream) resumeMessage(input uint64) []byte {
 	return in.Wrap(st.last)
 }
 
-// newest is the number of the last input.
+// newest returns the number of the last input.
 func (st *Stream) newest() uint64 { return st.lowest + uint64(len(st.inputs)) - 1 }
 
-// Send sends a message. It waits while the handler hasn't received what was sent, or the session
-// has no room. It returns ErrEnded when the call has ended, or ctx's cause.
+// Send sends a message. It blocks while the flow-control window or the session is full. It returns
+// ErrEnded if the call has ended, or the cause of ctx.
 func (st *Stream) Send(ctx context.Context, message []byte) error {
 	var p ticket
 	defer func() {
@@ -225,7 +225,7 @@ func (st *Stream) Send(ctx context.Context, message []byte) error {
 	}
 }
 
-// enters adds a message, or says what it waits for besides the window.
+// trySend sends a message if there is capacity. Otherwise it returns a channel to wait on.
 func (st *Stream) trySend(p *ticket, message []byte) (until <-chan struct{}, err error) {
 	st.client.mu.Lock()
 	size := wire.WindowCost(len(message))
@@ -233,7 +233,7 @@ func (st *Stream) trySend(p *ticket, message []byte) (until <-chan struct{}, err
 	case st.ended:
 		err = ErrEnded
 	case st.waiting > 0 && st.waiting+size > wire.Window && (!st.call.isReadOnly() || st.waiting >= wire.Window/4):
-		until = st.writable // a read-only call's handler doesn't tell of less than a quarter of the window
+		until = st.writable // a read-only handler reports progress only per quarter window
 	default:
 		kind := kindInput
 		if slices.Contains(st.call.session.poison, st.call) {
@@ -254,7 +254,7 @@ func (st *Stream) trySend(p *ticket, message []byte) (until <-chan struct{}, err
 	return until, err
 }
 
-// adds adds an input, which says what the caller has taken.
+// addInput queues an input, which also returns credit for the outputs consumed so far.
 func (st *Stream) addInput(part pb.StreamMessageType, message []byte, size int) {
 	in := wire.Input{Type: part, Stream: orderstate.SeqNum(max(st.call.seqNum, 1)), Number: st.newest() + 1,
 		Accepted: st.taken}
@@ -267,12 +267,12 @@ func (st *Stream) addInput(part pb.StreamMessageType, message []byte, size int) 
 	}
 	r := st.call.enqueue("", payload)
 	st.inputs = append(st.inputs, input{retained: r, frame: r.frame, size: size})
-	if st.ordered == in.Number-1 { // it is the only one that is waited for
+	if st.ordered == in.Number-1 { // the stream was idle, so the keepalive timeout starts now
 		st.call.attempt.startCheck = st.client.keepalive.checks
 	}
 }
 
-// Close says that no message follows. It never waits, and may be called again.
+// Close half-closes the stream without waiting for capacity. It is idempotent.
 func (st *Stream) Close() {
 	st.client.mu.Lock()
 	if !st.ended && !st.closed {
@@ -283,9 +283,8 @@ func (st *Stream) Close() {
 	st.flush()
 }
 
-// Hear takes what the present attempt brings, and returns when it is accepted, or never will be:
-// then h may be used again, if it says true. It says false when the attempt is of no use any more.
-// from is the replica.
+// HandleOutput blocks until an output from the named replica is accepted or dropped. If it returns
+// true, h may be reused. If it returns false, the caller must end the attempt.
 func (st *Stream) HandleOutput(h *wire.Header, message []byte, from string) bool {
 	v := st.classify(h, message, from)
 	if v == verdictWait {
@@ -302,8 +301,8 @@ func (st *Stream) HandleOutput(h *wire.Header, message []byte, from string) bool
 	return false
 }
 
-// awaitReader waits while the caller hasn't taken what a read-only call has brought: for that there
-// are no credits, and gRPC's own flow control stops the handler.
+// awaitReader blocks while a read-only call has a full window of unconsumed outputs. Such calls
+// have no credits, so gRPC's flow control must apply the backpressure.
 func (st *Stream) awaitReader() {
 	for st.isFull() {
 		select {
@@ -320,13 +319,13 @@ func (st *Stream) isFull() bool {
 	return st.call.isReadOnly() && st.windowUsed > wire.Window
 }
 
-// reopens says whether a read-only call can go on at another primary: from its beginning, while
-// nothing has come, or behind the last message, if its handler has asked for that.
+// canResume reports whether a read-only call can continue at another primary: from the start if it
+// has had no output, or after the last message if its handler supports that.
 func (st *Stream) canResume() bool {
 	return st.lowest == 1 && (st.accepted == 0 || st.last != nil && len(st.inputs) == 1)
 }
 
-// judge is the first look at an output: FIG. 9, and whether it may be accepted.
+// classify records an output's order information (FIG. 9) and returns the initial verdict.
 func (st *Stream) classify(h *wire.Header, message []byte, from string) verdict {
 	c, cl := st.call, st.client
 	cl.mu.Lock()
@@ -343,11 +342,11 @@ func (st *Stream) classify(h *wire.Header, message []byte, from string) verdict 
 		}
 	}
 	if h.Number > st.accepted+1 || h.OrderNum == 0 {
-		bad = malformed("output %d at %d comes after %d", h.Number, h.OrderNum, st.accepted)
+		bad = malformed("unexpected output %d with orderNum %d after output %d", h.Number, h.OrderNum, st.accepted)
 	}
 	if bad != nil {
 		cl.Counts.Malformed.Add(1)
-		cl.log.Error("an output's header is malformed", "method", c.Method, "replica", from, "err", bad)
+		cl.log.Error("received malformed stream message header", "method", c.Method, "replica", from, "err", bad)
 		return verdictRetry
 	}
 	s.order.LearnStable(h.SourceEpoch, h.Stable)
@@ -357,20 +356,21 @@ func (st *Stream) classify(h *wire.Header, message []byte, from string) verdict 
 	return c.apply(c.decide(cl.elapsed()))
 }
 
-// hears takes an output that is accepted. It says false of the end, which is the call's reply.
+// acceptOutput queues an accepted output for the caller. It returns false if h ends the call.
 func (st *Stream) acceptOutput(h *wire.Header) bool {
 	if h == nil || h.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_END || h.OrderNum == 0 {
 		return false
 	}
 	st.applyProgress(h)
-	if st.isNextOutput(h.Number) { // else it came again
+	if st.isNextOutput(h.Number) {
 		st.accepted = max(st.accepted, h.Number)
 		st.outputs = append(st.outputs, st.arrived)
 		st.totalBytes += len(st.arrived.message)
 		if st.call.isReadOnly() {
 			st.windowUsed += wire.WindowCost(len(st.arrived.message))
 		}
-		if st.resumable = st.resumable || h.Resumable; st.resumable && st.arrived.part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE {
+		st.resumable = st.resumable || h.Resumable
+		if st.resumable && st.arrived.part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE {
 			st.last = st.arrived.message
 		}
 		notify(st.readable)
@@ -379,15 +379,15 @@ func (st *Stream) acceptOutput(h *wire.Header) bool {
 	return true
 }
 
-// isNews says whether the output that is accepted is one for the caller, and the next. A read-only
-// call's header has no number.
+// isNextOutput reports whether the accepted output is neither a duplicate nor a progress report.
+// The header metadata of a read-only call has no number.
 func (st *Stream) isNextOutput(number uint64) bool {
 	return st.arrived.part != pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS && number == st.accepted+1 ||
 		st.arrived.part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER && number == 0 && st.call.isReadOnly()
 }
 
-// progress takes what an accepted output says of the inputs: the place of those that are in the
-// order is told as a reply would be (S7), and what the handler has received makes room.
+// applyProgress applies the input acknowledgements in an accepted output. Ordered inputs complete
+// like unary calls, and inputs that the handler has received free the window.
 func (st *Stream) applyProgress(h *wire.Header) {
 	s := st.call.session
 	if upTo := min(h.Accepted, st.newest()); upTo > st.ordered {
@@ -398,10 +398,10 @@ func (st *Stream) applyProgress(h *wire.Header) {
 			}
 		}
 		st.ordered = upTo
-		st.call.crashes = nil // that primary has executed them, and lives
+		st.call.crashes = nil // the primary survived these inputs
 		if len(s.poison) > 0 {
 			st.call.clearPoison()
-			s.client.broadcast() // who may be alone now
+			s.client.broadcast() // another poison call may now be isolated
 		}
 		s.wakeNext()
 	}
@@ -410,7 +410,7 @@ func (st *Stream) applyProgress(h *wire.Header) {
 		for len(st.inputs) > 0 && st.lowest <= upTo {
 			st.waiting -= st.inputs[0].size
 			st.inputs[0] = input{}
-			if len(st.inputs) == 1 && cap(st.inputs) == 1 { // one message at a time has the same room
+			if len(st.inputs) == 1 && cap(st.inputs) == 1 { // reuse the array to avoid an allocation
 				st.inputs = st.inputs[:0]
 			} else {
 				st.inputs = st.inputs[1:]
@@ -421,16 +421,15 @@ func (st *Stream) applyProgress(h *wire.Header) {
 	}
 }
 
-// isQuiet says whether the call has sent nothing whose place isn't known.
+// isIdle reports whether no input is waiting to be ordered.
 func (st *Stream) isIdle() bool { return st.ordered == st.newest() || st.call.isReadOnly() }
 
-// leaves takes the call out of its session's flight. What it has sent beyond the last input that
-// was told may be ordered, or not.
+// finish removes the call from its session. Unacknowledged inputs may or may not be ordered.
 func (st *Stream) finish(outcome callOutcome) {
-	st.ended = true // what came now nobody would end, and the session's mark would stay there
+	st.ended = true // a later input would never complete, and would block the low-water mark
 	c := st.call
 	s := c.session
-	hasEnded := outcome == endAccepted && c.reply.header.OrderNum > 0 // else its handler may run
+	hasEnded := outcome == endAccepted && c.reply.header.OrderNum > 0 // otherwise the handler may still run
 	if outcome == endAccepted {
 		st.applyProgress(c.reply.header)
 		outcome = endAbandoned
@@ -449,11 +448,11 @@ func (st *Stream) finish(outcome callOutcome) {
 	}
 }
 
-// promptStreams is how many streaming calls may end before the replicas are told at once.
+// promptReportStreams is the number of ended streaming calls that triggers an immediate report.
 const promptReportStreams = 100
 
-// tellStreams tells every replica which streaming calls there are: the primary ends the others, and
-// all forget what those have said.
+// reportStreams sends the list of open streaming calls to every replica. The primary aborts the
+// unlisted calls, and all replicas discard their outputs.
 func (s *session) reportStreams() {
 	s.calls.ended, s.calls.retainedBytes = 0, 0
 	for _, l := range s.client.links {
@@ -464,7 +463,6 @@ func (s *session) reportStreams() {
 	}
 }
 
-// streams is what tellStreams tells.
 func (s *session) openStreams() *pb.OpenStreams {
 	t := &pb.OpenStreams{UpTo: s.frames.next() - 1}
 	for seqNum := range s.calls.open {
@@ -473,20 +471,19 @@ func (s *session) openStreams() *pb.OpenStreams {
 	return t
 }
 
-// Receive returns the next message of the handler's, or its header metadata. It returns how the
-// call has ended when all was received: io.EOF, if the handler has returned nil.
+// Receive returns the handler's next message or its header metadata. After the last one it returns
+// the call's error, or io.EOF if the handler returned nil.
 func (st *Stream) Receive() (part pb.StreamMessageType, message []byte, err error) {
 	for {
 		o, ok, err := st.take()
 		if ok || err != nil {
 			return o.part, o.message, err
 		}
-		<-st.readable // Run returns when the call's context ends, and says so
+		<-st.readable // Run also signals this when the call's context ends
 	}
 }
 
-// take takes an output, and lets the handler go on when half of the window is free that it hasn't
-// been told of (S8).
+// take dequeues an output, and sends credit to the handler once half of the window is consumed.
 func (st *Stream) take() (o output, ok bool, err error) {
 	st.client.mu.Lock()
 	if len(st.outputs) == 0 {
@@ -495,7 +492,7 @@ func (st *Stream) take() (o output, ok bool, err error) {
 	}
 	o = st.outputs[0]
 	st.outputs[0] = output{}
-	if len(st.outputs) == 1 && cap(st.outputs) == 1 { // one message at a time has the same room
+	if len(st.outputs) == 1 && cap(st.outputs) == 1 { // reuse the array to avoid an allocation
 		st.outputs = st.outputs[:0]
 	} else {
 		st.outputs = st.outputs[1:]
@@ -526,7 +523,7 @@ func notify(c chan struct{}) {
 	}
 }
 
-// ticks lets the primary have a tick, if its last one is old.
+// refreshTick sends the primary a tick if streaming calls are open and the last tick is old.
 func (s *session) refreshTick() {
 	l := s.client.primaryLink()
 	if l == nil || l.session != s || len(s.calls.open)+len(s.calls.reads) == 0 {

@@ -14,13 +14,13 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// carried is a primary's end of a streaming call's attempts.
+// fakePrimary records the inputs of a streaming call.
 type fakePrimary struct {
 	st        *Stream
 	attempts  int
-	got       []orderstate.SeqNum // on the present attempt
-	relayed   int                 // so many of them, on all attempts, the primary is to pass on
-	failAfter int                 // so many messages come, and then the stream has failed
+	got       []orderstate.SeqNum // on the current attempt
+	relayed   int                 // inputs marked for relay, on all attempts
+	failAfter int                 // the first attempt fails after this many inputs
 }
 
 // Invoke implements Attempt.
@@ -44,7 +44,7 @@ func (p *fakePrimary) Send(h *wire.Header, _ []byte) error {
 	return nil
 }
 
-// carries begins a streaming call, and sends two messages. leave lets the caller go.
+// startStream begins a streaming call and sends two messages. abandon cancels the call.
 func startStream(t *testing.T, cl *Client, p *fakePrimary) (abandon func()) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
@@ -69,8 +69,8 @@ func startStream(t *testing.T, cl *Client, p *fakePrimary) (abandon func()) {
 	return abandon
 }
 
-// Between the call's end and word of that to its caller nothing is added: nobody would end it, and
-// in the end no call could begin on the connection.
+// An input added after the call ended, but before the caller noticed, would never complete and
+// would eventually block every call on the connection.
 func TestEndedStreamRejectsInputs(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -82,20 +82,19 @@ func TestEndedStreamRejectsInputs(t *testing.T) {
 		next := cl.session.frames.next()
 		cl.mu.Unlock()
 		if err := p.st.Send(t.Context(), []byte("x")); !errors.Is(err, ErrEnded) {
-			t.Errorf("a message is sent: %v", err)
+			t.Errorf("Send = %v, want ErrEnded", err)
 		}
 		p.st.Close()
 		cl.mu.Lock()
 		defer cl.mu.Unlock()
 		if now := cl.session.frames.next(); now != next {
-			t.Errorf("%d frames were added", now-next)
+			t.Errorf("%d frames were added, want 0", now-next)
 		}
 	})
 }
 
-// What a primary says of the order of inputs is a reply without content: it counts when the source
-// holds the order up to there (S7). Else a primary that dies would take inputs with it that nobody
-// sends again.
+// An input acknowledgement is accepted like a reply. Otherwise the client would stop resending
+// inputs whose order could still be lost with the primary.
 func TestInputAckWaitsForEarlierOrderEntries(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -107,27 +106,27 @@ func TestInputAckWaitsForEarlierOrderEntries(t *testing.T) {
 		cl.mu.Unlock()
 		accepted := make(chan bool, 1)
 		go func() {
-			progress := &wire.StreamFields{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS, Accepted: 3, Tick: tick}
+			progress := &wire.StreamFields{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS, Accepted: 3,
+				Tick: tick}
 			accepted <- p.st.HandleOutput(&wire.Header{SourceEpoch: 10, FirstOrderNum: 1, OrderNum: 4, Stable: 1,
 				LeaseRemainingUs: 1e6, StreamFields: progress}, nil, "a")
 		}()
 		synctest.Wait()
 		cl.mu.Lock()
 		if p.st.ordered != 0 {
-			t.Errorf("inputs up to %d are taken for ordered, and their order isn't held", p.st.ordered)
+			t.Errorf("ordered = %d before the order entries arrived, want 0", p.st.ordered)
 		}
 		err := cl.session.announce(orderstate.Announcement{Envelope: orderstate.Envelope{Epoch: 10, EpochFirst: 1,
 			First: 2, Count: 3}})
 		cl.session.advance()
 		cl.mu.Unlock()
 		if synctest.Wait(); err != nil || !<-accepted || p.st.ordered != 3 {
-			t.Errorf("once it is held inputs up to %d are taken for ordered, %v", p.st.ordered, err)
+			t.Errorf("ordered = %d, %v after the order entries arrived; want 3", p.st.ordered, err)
 		}
 	})
 }
 
-// A streaming call with which two primaries have died is alone until a primary has executed what it
-// had sent, and lives. The call may go on for ever, so others don't wait for its end.
+// A stream may stay open indefinitely, so its isolation ends once a primary survives its inputs.
 func TestStreamProgressEndsPoisonIsolation(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -151,22 +150,22 @@ func TestStreamProgressEndsPoisonIsolation(t *testing.T) {
 		}()
 		synctest.Wait()
 		if len(start) > 0 {
-			t.Fatal("another call begins, and the stream isn't alone")
+			t.Fatal("another call began during the stream's isolation")
 		}
 		progress := &wire.StreamFields{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS, Accepted: 3, Tick: tick}
-		if !p.st.HandleOutput(&wire.Header{SourceEpoch: 10, FirstOrderNum: 1, OrderNum: 4, Stable: 1, LeaseRemainingUs: 1e6,
-			StreamFields: progress}, nil, "a") {
-			t.Fatal("the progress isn't accepted")
+		if !p.st.HandleOutput(&wire.Header{SourceEpoch: 10, FirstOrderNum: 1, OrderNum: 4, Stable: 1,
+			LeaseRemainingUs: 1e6,
+			StreamFields:     progress}, nil, "a") {
+			t.Fatal("progress report was not accepted")
 		}
 		synctest.Wait()
 		if len(start) == 0 {
-			t.Error("the other call waits for the stream's end")
+			t.Error("the other call is still blocked after the stream made progress")
 		}
 	})
 }
 
-// A call that is to be alone waits for the messages that are under way on streams, and no further
-// ones leave: a busy stream always has some.
+// A busy stream always has inputs in flight, so isolating a call requires blocking new inputs.
 func TestPoisonIsolationPausesBusyStreams(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -192,49 +191,50 @@ func TestPoisonIsolationPausesBusyStreams(t *testing.T) {
 		go func() { sent <- p.st.Send(t.Context(), []byte("x")) }()
 		synctest.Wait()
 		if len(sent) > 0 {
-			t.Error("a message leaves, and a call is to be alone")
+			t.Error("Send completed during another call's isolation")
 		}
 		progress := &wire.StreamFields{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS, Accepted: 3, Tick: tick}
-		if !p.st.HandleOutput(&wire.Header{SourceEpoch: 10, FirstOrderNum: 1, OrderNum: 5, Stable: 1, LeaseRemainingUs: 1e6,
-			StreamFields: progress}, nil, "a") {
-			t.Fatal("the progress isn't accepted")
+		if !p.st.HandleOutput(&wire.Header{SourceEpoch: 10, FirstOrderNum: 1, OrderNum: 5, Stable: 1,
+			LeaseRemainingUs: 1e6,
+			StreamFields:     progress}, nil, "a") {
+			t.Fatal("progress report was not accepted")
 		}
 		select {
 		case <-changed:
 		default:
-			t.Error("the call isn't told that it may be alone")
+			t.Error("the poison call was not woken when the stream went idle")
 		}
 		cl.mu.Lock()
 		if !c.isIsolated() {
-			t.Error("the call isn't alone")
+			t.Error("isIsolated = false, want true")
 		}
 		c.endLocked(endRejected)
 		cl.mu.Unlock()
 		synctest.Wait()
 		if len(sent) == 0 {
-			t.Error("the message doesn't leave when the call has ended")
+			t.Error("Send is still blocked after the poison call ended")
 		}
 	})
 }
 
-// gRPC may revive a stream on which a message couldn't be sent, without that message: so an attempt
-// that has failed to send is over, and the next one brings all.
+// gRPC may transparently retry a stream without the message that failed. So the client must start a
+// new attempt, which resends all inputs.
 func TestFailedSendEndsTheAttempt(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cl, _ := newOpenClient(t)
 		p := &fakePrimary{failAfter: 2}
 		startStream(t, cl, p)
-		time.Sleep(time.Second) // fake
+		time.Sleep(time.Second) // fake time
 		synctest.Wait()
 		if p.attempts != 2 || len(p.got) != 3 || p.got[0] != 1 || p.got[2] != 3 {
-			t.Errorf("attempt %d has brought %v", p.attempts, p.got)
+			t.Errorf("attempt %d carried seqNums %v, want attempt 2 with [1 2 3]", p.attempts, p.got)
 		}
 	})
 }
 
-// A new primary may have taken the opening of a call that goes on for answered, since it has lost
-// its order: then the epoch's start says what is lost (I5), and it may come after the refusal.
+// A new primary that lost a stream's opening rejects the stream as already answered. The client
+// must wait for the EpochStart, which reports the loss and may arrive after the rejection.
 func TestLostStreamOpeningIsRetriedUntilEpochStartIsKnown(t *testing.T) {
 	t.Parallel()
 	cl, _ := newOpenClient(t)
@@ -246,16 +246,15 @@ func TestLostStreamOpeningIsRetriedUntilEpochStartIsKnown(t *testing.T) {
 	}
 	cl.session.order.NewEpoch(20)
 	if v := refused(); v != verdictRetry {
-		t.Errorf("before it knows where the epoch starts, the verdict is %d", v)
+		t.Errorf("verdict before EpochStart = %d, want verdictRetry", v)
 	}
 	cl.session.knownEpoch = 20
 	if v := refused(); v != verdictUnknown {
-		t.Errorf("when it does, the verdict is %d", v)
+		t.Errorf("verdict after EpochStart = %d, want verdictUnknown", v)
 	}
 }
 
-// A streaming call's messages are passed on as calls are (R17): nobody else gets them from the
-// source, until it can't know any more what has become of them.
+// Inputs are relayed like unary requests, until the client can no longer learn their outcome.
 func TestAbandonedStreamFansOutRelayedInputs(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -267,11 +266,11 @@ func TestAbandonedStreamFansOutRelayedInputs(t *testing.T) {
 		p := &fakePrimary{failAfter: 10}
 		abandon := startStream(t, cl, p)
 		if early := framesTo(b); p.relayed != 3 || len(early) > 0 {
-			t.Errorf("%d of 3 messages are to be passed on; b is sent %v", p.relayed, early)
+			t.Errorf("%d inputs relayed, frames to b = %v; want 3 and none", p.relayed, early)
 		}
 		abandon()
 		if got := framesTo(b); !slices.Equal(got, []uint64{1, 2, 3}) {
-			t.Errorf("once its caller has gone, b is sent %v", got)
+			t.Errorf("frames to b after cancellation = %v, want [1 2 3]", got)
 		}
 	})
 }

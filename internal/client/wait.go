@@ -2,12 +2,10 @@ package client
 
 import "time"
 
-// This file has the slow paths of a call: holding a reply, and backing off before a retry.
-
-// askAfter is how long a reply has waited under R1 when this source asks.
+// orderRequestDelay is how long a reply is held before the client requests the missing entries.
 const orderRequestDelay = 5 * time.Millisecond
 
-// holds notes that the call holds a reply, about which examine decides later.
+// hold adds the call to those whose reply recheckHeld will decide.
 func (c *call) hold() {
 	if c.wake == nil {
 		c.wake = make(chan struct{}, 1)
@@ -15,7 +13,7 @@ func (c *call) hold() {
 	c.session.waiting = append(c.session.waiting, c)
 }
 
-// examine decides about the replies that wait.
+// recheckHeld re-evaluates the held replies and wakes the calls that have a verdict.
 func (s *session) recheckHeld() {
 	if len(s.waiting) == 0 {
 		return
@@ -33,7 +31,7 @@ func (s *session) recheckHeld() {
 	s.waiting = remaining
 }
 
-// await holds a reply until there is a verdict (R1, R1b), or the call ends.
+// await blocks until the held reply has a verdict or the call is canceled.
 func (c *call) await() verdict {
 	timer := time.NewTimer(orderRequestDelay)
 	defer timer.Stop()
@@ -55,7 +53,7 @@ func (c *call) await() verdict {
 	}
 }
 
-// look says what became of the reply that is held. late: ask for what it waits for.
+// recheck re-evaluates the held reply. If late is set, it requests the missing order entries.
 func (c *call) recheck(late, canceled bool) verdict {
 	s := c.session
 	s.client.mu.Lock()
@@ -80,8 +78,7 @@ func (c *call) recheck(late, canceled bool) verdict {
 	return c.verdict
 }
 
-// pause waits until another attempt may do better: at once in another epoch, else after a change,
-// or a while.
+// backOff waits before a retry. A new epoch or another relevant change ends the wait early.
 func (c *call) backOff(b *Backoff) verdict {
 	cl := c.session.client
 	v, changed := c.mayRetry()
@@ -106,7 +103,8 @@ func (c *call) backOff(b *Backoff) verdict {
 	return verdictRetry
 }
 
-// mayRetry says whether there may be another attempt: at once, or after what it returns.
+// mayRetry returns verdictRetry if the call can be retried. after is nil for an immediate retry,
+// and is otherwise closed when the backoff should end early.
 func (c *call) mayRetry() (v verdict, after <-chan struct{}) {
 	s := c.session
 	cl := s.client
@@ -133,7 +131,7 @@ func (c *call) mayRetry() (v verdict, after <-chan struct{}) {
 	return verdictRetry, cl.changed
 }
 
-// suspected holds a call back with which two primaries have died, until it is alone.
+// awaitIsolation blocks a possible poison call until it can be retried alone.
 func (c *call) awaitIsolation() verdict {
 	cl := c.session.client
 	for {

@@ -1,15 +1,15 @@
-// Package clock is the one clock by which elapsed time is told where a lease's safety depends on it
-// (R10): it never stops while the machine is suspended, and never jumps.
+// Package clock measures elapsed time for the primary lease. A lease is safe only with a clock that
+// never jumps and keeps running while the machine is suspended.
 package clock
 
 import "time"
 
-// Clock tells the time since some fixed moment. Two readings of one Clock may be subtracted,
-// nothing else. It may be used concurrently.
+// Clock returns the time since an arbitrary origin. Only the difference between two readings of the
+// same Clock is meaningful. It is safe for concurrent use.
 type Clock func() time.Duration
 
-// Monotonic is time.Now's monotonic reading. It is right in fake time, and stops while the machine
-// is suspended on systems where System doesn't.
+// Monotonic returns Go's monotonic clock. It works under testing/synctest, but unlike System it may
+// stop while the machine is suspended.
 func Monotonic() Clock {
 	start := time.Now()
 	return func() time.Duration { return time.Since(start) }

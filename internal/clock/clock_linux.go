@@ -7,13 +7,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// System is CLOCK_BOOTTIME on Linux: it counts suspend.
+// System returns a clock that follows CLOCK_BOOTTIME, which includes time spent suspended.
 //
-// To read that is a system call, some ten times as dear as time.Now, which isn't one. So it is read
-// only when the machine may have been suspended since the last time: suspending moves the wall
-// clock against the monotonic one, by as much as it moves CLOCK_BOOTTIME. Who sets the wall clock,
-// or corrects it, does that too, and costs a system call. A suspend that is missed is shorter than
-// tolerance, far less than the margin that R10 has for clocks.
+// Reading CLOCK_BOOTTIME is a system call, about ten times slower than time.Now. The clock
+// therefore caches its offset from the monotonic clock. A suspend shifts the wall clock by the same
+// amount, so the offset is refreshed whenever the wall clock shifts. An undetected suspend is
+// shorter than tolerance, which is far below the lease's margin for clock drift.
 func System() Clock {
 	start := time.Now()
 	wallStart := start.UnixNano()
@@ -37,15 +36,14 @@ func System() Clock {
 
 const tolerance = time.Millisecond
 
-// suspending is the monotonic clock, and how far CLOCK_BOOTTIME was ahead of it when that was last
-// read.
+// bootClock approximates CLOCK_BOOTTIME as the monotonic clock plus a cached offset.
 type bootClock struct {
-	monotonic func() (elapsed, wall time.Duration) // since one moment; only the first never jumps
+	monotonic func() (elapsed, wall time.Duration) // from a common origin; wall may jump
 	boottime  func() (time.Duration, error)
 	last      atomic.Pointer[offsets]
 }
 
-// reading is how far two clocks were ahead of the monotonic one, at some moment.
+// offsets records how far CLOCK_BOOTTIME and the wall clock were ahead of the monotonic clock.
 type offsets struct{ boottime, wall time.Duration }
 
 func (c *bootClock) elapsed() time.Duration {
@@ -58,8 +56,8 @@ func (c *bootClock) elapsed() time.Duration {
 	return elapsed + last.boottime
 }
 
-// measure reads CLOCK_BOOTTIME between two readings of the others, which tell how wrong it may be;
-// who was preempted there reads again.
+// measure reads CLOCK_BOOTTIME between two monotonic readings, whose distance bounds the error. It
+// retries if the goroutine was preempted between them.
 func (c *bootClock) measure() *offsets {
 	var best *offsets
 	var least time.Duration
@@ -67,7 +65,7 @@ func (c *bootClock) measure() *offsets {
 		before, _ := c.monotonic()
 		b, err := c.boottime()
 		elapsed, wall := c.monotonic()
-		if took := elapsed - before; err == nil && (best == nil || took < least) { // it fails never, or always
+		if took := elapsed - before; err == nil && (best == nil || took < least) { // System checked for errors
 			best, least = &offsets{boottime: b - elapsed, wall: wall - elapsed}, took
 		}
 		if least < tolerance/10 {

@@ -5,8 +5,7 @@ import (
 	"time"
 )
 
-// TestSuspendCounts: what the machine sleeps through has elapsed at the first reading after it, and
-// to set the wall clock is no sleep.
+// The first reading after a suspend includes it, but setting the wall clock has no effect.
 func TestElapsedTimeIncludesSuspend(t *testing.T) {
 	t.Parallel()
 	var mono, wall, suspended time.Duration
@@ -15,7 +14,7 @@ func TestElapsedTimeIncludesSuspend(t *testing.T) {
 		monotonic: func() (time.Duration, time.Duration) { return mono, wall },
 		boottime: func() (time.Duration, error) {
 			reads++
-			return 5*time.Hour + mono + suspended, nil // the machine was up for 5 hours before
+			return 5*time.Hour + mono + suspended, nil // 5 hours of earlier uptime
 		},
 	}
 	c.last.Store(c.measure())
@@ -23,14 +22,14 @@ func TestElapsedTimeIncludesSuspend(t *testing.T) {
 	check := func(what string, wantReads int) {
 		t.Helper()
 		if got := c.elapsed() - first; got != mono+suspended {
-			t.Errorf("%s: %v have elapsed, the clock says %v", what, mono+suspended, got)
+			t.Errorf("%s: want elapsed time %v, got %v", what, mono+suspended, got)
 		}
 		if reads != wantReads {
-			t.Errorf("%s: CLOCK_BOOTTIME was read %d times, not %d", what, reads, wantReads)
+			t.Errorf("%s: got %d reads of CLOCK_BOOTTIME, want %d", what, reads, wantReads)
 		}
 	}
-	check("at once", 1)
-	mono, wall = time.Second, time.Second+500*time.Microsecond // slewed as fast as Linux does
+	check("initially", 1)
+	mono, wall = time.Second, time.Second+500*time.Microsecond // Linux's maximum slew rate
 	check("a second", 1)
 	suspended += 90 * time.Second
 	wall += suspended
@@ -42,7 +41,6 @@ func TestElapsedTimeIncludesSuspend(t *testing.T) {
 	check("another suspend", 4)
 }
 
-// TestPreempted: a reading that took long is taken again, so that the clock doesn't run ahead.
 func TestMeasureRetriesAfterPreemption(t *testing.T) {
 	t.Parallel()
 	var mono time.Duration
@@ -59,28 +57,27 @@ func TestMeasureRetriesAfterPreemption(t *testing.T) {
 	}
 	c.last.Store(c.measure())
 	if got := c.elapsed(); got != mono {
-		t.Errorf("%v have elapsed, the clock says %v", mono, got)
+		t.Errorf("want elapsed time %v, got %v", mono, got)
 	}
 }
 
-// TestSystem: the real clock goes on with the real time, and not back.
 func TestSystemTracksRealTime(t *testing.T) {
 	t.Parallel()
-	const maxError = 5 * time.Millisecond // that it may be wrong by
+	const maxError = 5 * time.Millisecond
 	system, start := System(), time.Now()
 	first := system()
 	inner := time.Now()
 	for last := first; time.Since(start) < 20*time.Millisecond; {
 		now := system()
 		if now < last {
-			t.Fatalf("%v after %v", now, last)
+			t.Fatalf("clock went backwards: %v after %v", now, last)
 		}
 		last = now
 	}
 	least := time.Since(inner) // this test may be preempted between any two lines
 	d := system() - first
 	if atMost := time.Since(start); d < least-maxError || d > atMost+maxError {
-		t.Errorf("it says %v of %v to %v", d, least, atMost)
+		t.Errorf("elapsed time = %v, want between %v and %v", d, least, atMost)
 	}
 }
 

@@ -2,5 +2,5 @@
 
 package clock
 
-// System is time.Now's monotonic reading.
+// System returns Go's monotonic clock.
 func System() Clock { return Monotonic() }

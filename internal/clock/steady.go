@@ -5,27 +5,25 @@ import (
 	"time"
 )
 
-// Steady is a wall clock that never goes back. While what it follows is behind what was told, it
-// goes on at half the speed of elapsed time, until the other has caught up: a clock that was an
-// hour ahead, and was set right, is right here after two hours at the latest. It may not be used
-// concurrently.
+// Steady is a wall clock that never decreases. While the underlying clock is behind the last
+// result, Steady advances at half speed, so it absorbs a one-hour step back within two hours. It is
+// not safe for concurrent use.
 type Steady struct {
 	wall    func() time.Time
 	elapsed Clock
-	last    int64 // told last
+	last    int64 // the last result, in Unix microseconds
 
-	behind bool          // what it follows is, since this one told from, at a reading of elapsed
-	from   int64         // in microseconds, as all that is told
-	since  time.Duration // that reading
+	behind bool          // the wall clock is behind last
+	from   int64         // the value of last when the wall clock fell behind
+	since  time.Duration // the value of elapsed at that time
 }
 
-// NewSteady returns one that follows a wall clock.
+// NewSteady returns a Steady that follows wall.
 func NewSteady(wall func() time.Time, elapsed Clock) *Steady {
 	return &Steady{wall: wall, elapsed: elapsed}
 }
 
-// Next tells the time in microseconds since 1970: nothing below what it told before, nor below what
-// another has.
+// Next returns the time in Unix microseconds. It is at least floor and at least the last result.
 func (s *Steady) Next(floor int64) int64 {
 	s.last = max(s.last, floor)
 	wall := s.wall().UnixMicro()
@@ -43,13 +41,13 @@ func (s *Steady) Next(floor int64) int64 {
 
 type wallKey struct{}
 
-// WithWall gives a replica that is joined with this context another wall clock than time.Now: a
-// test lets it leap.
+// WithWall returns a context that makes replica.New use wall instead of time.Now, so that tests can
+// simulate clock jumps.
 func WithWall(ctx context.Context, wall func() time.Time) context.Context {
 	return context.WithValue(ctx, wallKey{}, wall)
 }
 
-// Wall is a context's wall clock.
+// Wall returns the wall clock set by WithWall, or time.Now.
 func Wall(ctx context.Context) func() time.Time {
 	if wall, ok := ctx.Value(wallKey{}).(func() time.Time); ok {
 		return wall

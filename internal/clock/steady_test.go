@@ -5,8 +5,7 @@ import (
 	"time"
 )
 
-// TestSteadyNeverGoesBack: a wall clock that was ahead, and was set right, is caught up with at
-// half speed; one that leaps ahead is followed.
+// Steady follows a forward jump immediately, and runs at half speed after a backward jump.
 func TestSteadyIsMonotonic(t *testing.T) {
 	t.Parallel()
 	var elapsed, leap time.Duration
@@ -15,7 +14,7 @@ func TestSteadyIsMonotonic(t *testing.T) {
 	check := func(floor, want time.Duration) {
 		t.Helper()
 		if got := s.Next(start.Add(floor).UnixMicro()); got != start.Add(want).UnixMicro() {
-			t.Errorf("%v after the start it tells %v, want %v", elapsed, time.UnixMicro(got).Sub(start), want)
+			t.Errorf("after %v: Next = %v, want %v", elapsed, time.UnixMicro(got).Sub(start), want)
 		}
 	}
 	check(0, 0)
@@ -23,18 +22,18 @@ func TestSteadyIsMonotonic(t *testing.T) {
 	check(0, time.Hour)
 	leap = 0
 	check(0, time.Hour)
-	for range 100 { // steps that are half a microsecond each aren't lost
+	for range 100 { // half-microsecond steps must not be rounded away
 		elapsed += time.Microsecond
 		s.Next(0)
 	}
 	check(0, time.Hour+50*time.Microsecond)
 	elapsed = time.Hour
 	check(0, 90*time.Minute)
-	elapsed = 95 * time.Minute // the other has caught up with what was told last
+	elapsed = 95 * time.Minute // the wall clock has passed the last result
 	check(0, 95*time.Minute)
 	elapsed = 2*time.Hour + time.Second
 	check(0, 2*time.Hour+time.Second)
-	// What another has told, whose clock was ahead: a primary that takes over.
+	// Simulate a takeover from a primary whose clock was ahead.
 	check(3*time.Hour, 3*time.Hour)
 	elapsed += time.Minute
 	check(3*time.Hour, 3*time.Hour+30*time.Second)

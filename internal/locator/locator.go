@@ -27,7 +27,7 @@ func Parse(scheme, text string) (Target, error) {
 	const form = "://host:port[,host:port]/group"
 	rest, ok := strings.CutPrefix(text, scheme+"://")
 	if !ok {
-		return Target{}, fmt.Errorf("target %q isn't of the form %s", text, scheme+form)
+		return Target{}, fmt.Errorf("target %q is not of the form %s", text, scheme+form)
 	}
 	hosts, group, _ := strings.Cut(rest, "/")
 	if err := election.ValidName(group); err != nil {
@@ -39,7 +39,7 @@ func Parse(scheme, text string) (Target, error) {
 	}
 	for _, e := range t.Endpoints {
 		if _, port, err := net.SplitHostPort(e); err != nil || port == "" {
-			return Target{}, fmt.Errorf("target %q: %q isn't host:port", text, e)
+			return Target{}, fmt.Errorf("target %q: %q is not host:port", text, e)
 		}
 	}
 	return t, nil

@@ -28,17 +28,17 @@ func TestParseTarget(t *testing.T) {
 		got, err := Parse("replicated", text)
 		if (err == nil) != (want.Group != "") || got.Group != want.Group ||
 			!slices.Equal(got.Endpoints, want.Endpoints) {
-			t.Errorf("%s: %+v, %v", text, got, err)
+			t.Errorf("Parse(%q) = %+v, %v: unexpected result", text, got, err)
 		}
 	}
 }
 
-// FuzzTarget: a target that is taken names a valid group.
+// FuzzTarget checks that every accepted target names a group.
 func FuzzTarget(f *testing.F) {
 	f.Add("replicated://127.0.0.1:2379,[::1]:1/greeter")
 	f.Fuzz(func(t *testing.T, s string) {
 		if target, err := Parse("replicated", s); err == nil && target.Group == "" {
-			t.Errorf("%+v", target)
+			t.Errorf("Parse accepted %+v, which has no group", target)
 		}
 	})
 }

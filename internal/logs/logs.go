@@ -1,8 +1,6 @@
-// Package logs stands between the library and its user's logger. A user's slog.Handler is code that
-// the library knows nothing of: it may block (a full pipe), panic, or ask the replica, or the
-// client, that logs. So it is never called where the library logs, which may be under a lock, but
-// in a goroutine that lives while there are lines. New takes the user's logger; nothing else of the
-// library may have it.
+// Package logs isolates the library from the user's slog.Handler, which may block, panic or call
+// back into the library. The library logs while holding locks, so records are queued and handled in
+// a separate goroutine. No other package may use the user's logger directly.
 package logs
 
 import (
@@ -12,20 +10,19 @@ import (
 	"time"
 )
 
-// limit is how many lines may wait for the user's handler. Those beyond are dropped, and counted.
+// maxQueued is the capacity of the queue. Further records are dropped and counted.
 const maxQueued = 1024
 
-// Logger hands lines to a user's logger, in the order in which they were logged. Its methods never
-// wait, and may be called concurrently, under any lock. What they are given mustn't change
-// afterwards.
+// Logger forwards records to the user's logger in order. Logging never blocks, and is safe for
+// concurrent use and under any lock. Arguments must not be modified after they are logged.
 type Logger struct {
 	*slog.Logger
-	queue   *queue // nil: discards
+	queue   *queue // nil if records are discarded
 	warning *lastWarning
 	limiter *rateLimiter
 }
 
-// New returns a Logger for the user's; nil discards.
+// New returns a Logger that forwards to user, or discards records if user is nil.
 func New(user *slog.Logger) *Logger {
 	h := &handler{warning: &lastWarning{}}
 	if user != nil && user.Handler() != slog.DiscardHandler {
@@ -34,16 +31,15 @@ func New(user *slog.Logger) *Logger {
 	return &Logger{slog.New(h), h.queue, h.warning, &rateLimiter{}}
 }
 
-// Default returns a Logger for the program's default one.
+// Default returns a Logger that forwards to slog.Default().
 func Default() *Logger { return New(slog.Default()) }
 
-// With is slog.Logger's.
+// With is like [slog.Logger.With].
 func (l *Logger) With(args ...any) *Logger {
 	return &Logger{l.Logger.With(args...), l.queue, l.warning, l.limiter}
 }
 
-// Flush waits until the user's handler has had all lines, for so long at most. It must not be
-// called under a lock.
+// Flush waits until the queue is empty or the timeout expires. The caller must not hold a lock.
 func (l *Logger) Flush(timeout time.Duration) {
 	if l.queue == nil {
 		return
@@ -57,17 +53,17 @@ func (l *Logger) Flush(timeout time.Duration) {
 	}
 }
 
-// handler is what stands for the user's, or for one that is derived from it, which is made when it
-// is needed: to derive it is the user's code, too.
+// handler queues records for the user's handler. It applies WithAttrs and WithGroup lazily, because
+// they run user code too.
 type handler struct {
-	queue   *queue // nil: discards
+	queue   *queue // nil if records are discarded
 	warning *lastWarning
-	parent  *handler // nil: this is the user's own
+	parent  *handler // nil for the root handler
 	derive  func(slog.Handler) slog.Handler
-	user    slog.Handler // used by the queue's goroutine alone, but for the user's own
+	user    slog.Handler // after New, accessed only by the queue's goroutine
 }
 
-// Enabled implements slog.Handler. Whether the user's is, is asked later.
+// Enabled implements slog.Handler. The user's handler is consulted later, in emit.
 func (h *handler) Enabled(_ context.Context, l slog.Level) bool {
 	return h.queue != nil || l >= slog.LevelWarn
 }
@@ -95,7 +91,7 @@ func (h *handler) derived(with func(slog.Handler) slog.Handler) *handler {
 	return &handler{queue: h.queue, warning: h.warning, parent: h, derive: with}
 }
 
-// users is the user's handler.
+// userHandler returns the user's handler with h's attributes and groups applied.
 func (h *handler) userHandler() slog.Handler {
 	if h.user == nil {
 		h.user = h.derive(h.parent.userHandler())
@@ -103,21 +99,21 @@ func (h *handler) userHandler() slog.Handler {
 	return h.user
 }
 
-// line is one line that waits.
+// line is a queued record.
 type line struct {
 	handler *handler
 	record  slog.Record
-	dropped int // before it
+	dropped int // number of records dropped just before this one
 }
 
-// queue has the lines that wait. Its goroutine ends when there are none, and is started again.
+// queue holds pending records. Its goroutine starts on demand and exits when the queue is empty.
 type queue struct {
-	mu      sync.Mutex // guards what follows; never held while the user's handler is called
+	mu      sync.Mutex // guards the fields below; never held while calling the user's handler
 	lines   []line
-	dropped int      // since the last line
-	last    *handler // of the last line that was handled
+	dropped int      // records dropped since the last queued one
+	last    *handler // the handler of the last dequeued record
 	running bool
-	empty   chan struct{} // closed when all lines are handled; nil while nobody waits for that
+	empty   chan struct{} // closed when the queue drains; nil if there are no waiters
 }
 
 func (q *queue) add(l line) {
@@ -135,7 +131,7 @@ func (q *queue) add(l line) {
 	}
 }
 
-// drained returns a channel that is closed when there are no lines.
+// drained returns a channel that is closed when the queue is empty.
 func (q *queue) drained() <-chan struct{} {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -150,11 +146,11 @@ func (q *queue) drained() <-chan struct{} {
 	return empty
 }
 
-// run handles lines until there are none.
+// run handles records until the queue is empty.
 func (q *queue) run() {
 	done := false
 	defer func() {
-		if !done { // the user's handler has ended the goroutine
+		if !done { // the user's handler called runtime.Goexit
 			go q.run()
 		}
 	}()
@@ -172,7 +168,7 @@ func (q *queue) run() {
 	}
 }
 
-// next takes the next line. Where others were lost, one comes first that only says how many.
+// next dequeues a record. If records were dropped before it, next first returns only their count.
 func (q *queue) next() (line, bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -200,7 +196,7 @@ func (q *queue) next() (line, bool) {
 	return line{}, false
 }
 
-// handle counts a line as lost on which the user's handler panics, or ends the goroutine.
+// handle emits a record, and counts it as dropped if the user's handler panics or calls Goexit.
 func (q *queue) handle(l line) {
 	handled := false
 	defer func() {
@@ -213,8 +209,8 @@ func (q *queue) handle(l line) {
 	handled = l.handler.emit(l.record)
 }
 
-// say calls the user's handler, and returns false if that has panicked. What it returns as an error
-// nobody can be told.
+// emit calls the user's handler and returns false if it panics. There is nowhere to report the
+// handler's error, so it is ignored.
 func (h *handler) emit(r slog.Record) (ok bool) {
 	defer func() { _ = recover() }()
 	ctx := context.Background()
@@ -226,7 +222,7 @@ func (h *handler) emit(r slog.Record) (ok bool) {
 
 func droppedRecord(n int) slog.Record {
 	r := slog.NewRecord(time.Now(), slog.LevelWarn,
-		"lines were dropped: the log's handler is too slow, or it has panicked", 0)
+		"dropped log lines: handler is too slow or panicked", 0)
 	r.Add("lines", n)
 	return r
 }

@@ -14,7 +14,7 @@ import (
 	"time"
 )
 
-// sink is a user's handler: it notes the lines, after it has done what a test wants.
+// sink is a slog.Handler that calls a test hook and then records the line.
 type sink struct {
 	hook  func(message string)
 	with  string
@@ -68,13 +68,13 @@ func TestRecordsAreHandledInOrder(t *testing.T) {
 		other := l.With("a", 1)
 		l.Info("one", "n", 1)
 		other.Warn("two")
-		l.Debug("isn't enabled")
+		l.Debug("below the handler's level")
 		other.With("b", 2).Error("three")
 		s.expect(t, "one n=1", "two[a=1]", "three[a=1][b=2]")
 	})
 }
 
-// TestLoggingUnderALock: the handler takes the lock under which was logged.
+// The user's handler may acquire a lock that is held during the logging call.
 func TestLoggingUnderALock(t *testing.T) {
 	t.Parallel()
 	var mu sync.Mutex
@@ -85,11 +85,11 @@ func TestLoggingUnderALock(t *testing.T) {
 	mu.Unlock()
 	l.Flush(10 * time.Second)
 	if got := s.got(); len(got) != 1 {
-		t.Errorf("got %q", got)
+		t.Errorf("got %q, want one line", got)
 	}
 }
 
-// TestBlockedSinkHoldsUpNobody: what it can't take is dropped, and counted where it is missing.
+// Records that overflow the queue are dropped, and their count is logged at the gap.
 func TestBlockedHandlerDoesNotBlockLogging(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -104,7 +104,7 @@ func TestBlockedHandlerDoesNotBlockLogging(t *testing.T) {
 		began := time.Now()
 		l.Flush(100 * time.Millisecond)
 		if passed := time.Since(began); passed != 100*time.Millisecond {
-			t.Errorf("Flush took %v", passed)
+			t.Errorf("Flush took %v, want 100ms", passed)
 		}
 		close(unblock)
 		synctest.Wait()
@@ -112,12 +112,11 @@ func TestBlockedHandlerDoesNotBlockLogging(t *testing.T) {
 		synctest.Wait()
 		got := s.got()
 		if len(got) != 1+maxQueued+2 || !strings.HasSuffix(got[1+maxQueued], "lines=5") || got[2+maxQueued] != "after" {
-			t.Errorf("%d lines, at last %q", len(got), got[max(len(got)-3, 0):])
+			t.Errorf("got %d lines ending in %q, want 5 reported as dropped", len(got), got[max(len(got)-3, 0):])
 		}
 	})
 }
 
-// TestHandlerThatBreaks: panics and ends of its goroutine cost their lines, no others.
 func TestHandlerPanicDropsOnlyThatRecord(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -134,12 +133,12 @@ func TestHandlerPanicDropsOnlyThatRecord(t *testing.T) {
 			l.Info(m)
 			l.Flush(time.Second)
 		}
-		const lost = "lines were dropped: the log's handler is too slow, or it has panicked lines=1"
+		const lost = "dropped log lines: handler is too slow or panicked lines=1"
 		s.expect(t, "one", lost, "two", lost, "three")
 	})
 }
 
-// TestHandlerThatAlwaysPanics: saying how many lines were lost doesn't go on for ever.
+// A panic while reporting dropped records must not cause an endless loop of reports.
 func TestHandlerThatAlwaysPanics(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -153,30 +152,30 @@ func TestHandlerThatAlwaysPanics(t *testing.T) {
 
 func TestDiscardingLoggerDoesNotAllocate(t *testing.T) {
 	for _, l := range []*Logger{New(nil), New(slog.New(slog.DiscardHandler)).With("a", 1)} {
-		if n := testing.AllocsPerRun(10, func() { l.Info("nobody") }); n > 0 {
-			t.Errorf("%v allocations", n)
+		if n := testing.AllocsPerRun(10, func() { l.Info("discarded") }); n > 0 {
+			t.Errorf("got %v allocations, want 0", n)
 		}
 		l.Flush(time.Hour)
 	}
 }
 
-// The last line at Warn or above can be asked for, also where nobody reads the log.
+// LastWarning works even if the logger discards its records.
 func TestLastWarning(t *testing.T) {
 	t.Parallel()
 	for _, user := range []*slog.Logger{nil, slog.New(newSink(func(string) {}))} {
 		l := New(user)
 		if at, text := l.LastWarning(); text != "" || !at.IsZero() {
-			t.Errorf("before any: %q at %v", text, at)
+			t.Errorf("initial LastWarning = %q at %v, want none", text, at)
 		}
 		began := time.Now()
-		l.With("replica", "a").Warn("can't join", "because", errors.New("a is b"), "stack", "goroutine 1")
+		l.With("replica", "a").Warn("join failed", "err", errors.New("timeout"), "stack", "goroutine 1")
 		l.Info("joined")
-		if at, text := l.LastWarning(); text != "can't join because=a is b" || at.Before(began) {
-			t.Errorf("%q at %v", text, at)
+		if at, text := l.LastWarning(); text != "join failed err=timeout" || at.Before(began) {
+			t.Errorf("LastWarning = %q at %v, want the join failure", text, at)
 		}
 		l.Error(strings.Repeat("ä", maxWarningLen))
 		if _, text := l.LastWarning(); text != strings.Repeat("ä", maxWarningLen/2) {
-			t.Errorf("%d bytes of a long one", len(text))
+			t.Errorf("long warning has %d bytes, want it truncated to maxWarningLen", len(text))
 		}
 	}
 }

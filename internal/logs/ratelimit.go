@@ -7,32 +7,31 @@ import (
 	"time"
 )
 
-// Rarely logs a line about what others have caused, unless one of its kind, which msg names, was
-// logged less than a second ago: so nobody fills a log. The next one says how many were left out.
+// RateLimited logs each msg at most once per second, so that clients and peers cannot flood the
+// log. The next record includes the number of suppressed ones.
 func (l *Logger) RateLimited(now time.Duration, level slog.Level, msg string, args ...any) {
 	suppressed, ok := l.limiter.allow(msg, now)
 	if !ok {
 		return
 	}
 	if suppressed > 0 {
-		args = append(args, "leftOut", suppressed)
+		args = append(args, "suppressed", suppressed)
 	}
 	l.Log(context.Background(), level, msg, args...)
 }
 
-// rareLines lets one line of a kind through in each second.
+// rateLimiter allows one record per message per second.
 type rateLimiter struct {
-	mu       sync.Mutex // guards kinds
+	mu       sync.Mutex // guards messages
 	messages map[string]*messageLimit
 }
 
 type messageLimit struct {
 	next       time.Duration
-	suppressed int // since the last line
+	suppressed int // since the last allowed record
 }
 
-// next says whether a line of a kind may be logged now, and how many were left out since the last
-// one.
+// allow reports whether msg may be logged now, and how often it was suppressed since the last time.
 func (r *rateLimiter) allow(msg string, now time.Duration) (suppressed int, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -7,10 +7,10 @@ import (
 	"time"
 )
 
-// maxProblem bounds the text of a problem, in bytes.
+// maxWarningLen limits the text that LastWarning returns, in bytes.
 const maxWarningLen = 1024
 
-// problem keeps the last line at Warn or above, whether or not somebody reads the log.
+// lastWarning holds the latest record at level Warn or above, even if logging is disabled.
 type lastWarning struct{ last atomic.Pointer[slog.Record] }
 
 func (w *lastWarning) record(r slog.Record) {
@@ -20,10 +20,9 @@ func (w *lastWarning) record(r slog.Record) {
 	}
 }
 
-// LastProblem is the last line at Warn or above that was logged here, or by a Logger that shares
-// With with this one: its message, and what was given with it, but for stacks; at most 1 KiB. It is
-// empty if there was none. It calls the String and Error methods of what was given, which may be
-// the user's code: so it must not be called under a lock.
+// LastWarning returns the latest record at level Warn or above, or zero values. Loggers related by
+// With share it. The text omits stack traces and is truncated to 1 KiB. Formatting the attributes
+// may run user code, so the caller must not hold a lock.
 func (l *Logger) LastWarning() (at time.Time, text string) {
 	r := l.warning.last.Load()
 	if r == nil {

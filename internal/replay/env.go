@@ -2,6 +2,6 @@ package replay
 
 import "os"
 
-// Shared says that tests let calls share their session's stream wherever nothing else is said, so
-// that one suite runs over both carriers: UNDERSTUDY_SHARED is set.
+// Multiplexed makes tests multiplex calls by default, so that the same suite can run with and
+// without multiplexing.
 var Multiplexed = os.Getenv("UNDERSTUDY_SHARED") != ""

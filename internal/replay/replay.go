@@ -1,5 +1,5 @@
-// Package rehearsal lets package understudytest execute again what a replica has executed: it can't
-// import what executes.
+// Package replay lets package understudytest record and re-execute a replica's log entries. It
+// exists because understudytest cannot import the executor.
 package replay
 
 import (
@@ -9,57 +9,57 @@ import (
 	"strconv"
 )
 
-// Turn is one that a backup has executed. Only a [Stage] knows what is in it.
+// Turn is a log entry that a backup has executed. It is opaque except to a [Replayer].
 type Turn any
 
-// Rehearsal is between a test and the replica that is joined with it.
+// Hooks connects a test to a replica's executor.
 type Hooks struct {
-	// Heard, if it isn't nil, is given each turn that the replica executes as a backup.
+	// OnTurn, if not nil, is called for each entry that the replica executes as a backup.
 	OnTurn func(Turn)
-	// Strays, if it isn't nil, is told of a method whose handler has used its stream in a goroutine
-	// that isn't one of its turns'. To look costs some microseconds each time.
+	// OnUnmanagedGoroutine, if not nil, is called when a handler uses its stream from a goroutine
+	// not started with understudy.Go. The check adds a few microseconds to each stream operation.
 	OnUnmanagedGoroutine func(method string)
-	// Stage is the replica's application, for who doesn't serve it. Join sets it.
+	// Replayer is set by replica.New. It may be used only if the replica is not serving.
 	Replayer Replayer
 }
 
-// Stage is an application that a test drives.
+// Replayer executes recorded turns against an instance of the service.
 type Replayer interface {
-	// Take executes a turn.
+	// Execute executes one turn.
 	Execute(Turn) Output
-	// Enter makes it go on from where another stage is: with its state, and with its streaming
-	// handlers, which are entered again. It says false if one of these can't be.
+	// RestoreFrom copies another Replayer's state and resumes its streaming handlers. It returns
+	// false if a handler is not resumable.
 	RestoreFrom(Replayer) (ok bool, err error)
-	// State is what the application's Snapshot writes.
+	// State returns the service's snapshot.
 	State() ([]byte, error)
-	// End ends the streaming handlers.
+	// Close stops the streaming handlers.
 	Close()
 }
 
-// Said is what a turn has said.
+// Output summarizes the replies and stream messages that a turn produced.
 type Output struct {
 	OrderNum, Digest uint64
-	Method           string // empty: it was of no method
+	Method           string // empty if the turn ran no method
 }
 
 type key struct{}
 
-// With gives a replica that is joined with the context a rehearsal.
+// NewContext returns a context that makes replica.New install h.
 func NewContext(ctx context.Context, h *Hooks) context.Context {
 	return context.WithValue(ctx, key{}, h)
 }
 
-// From returns a context's rehearsal; nil if it has none.
+// FromContext returns the hooks in ctx, or nil.
 func FromContext(ctx context.Context) *Hooks {
 	h, _ := ctx.Value(key{}).(*Hooks)
 	return h
 }
 
-// Goroutine is the number of the one that calls it.
+// GoroutineID returns the ID of the calling goroutine.
 func GoroutineID() uint64 {
 	var stack [64]byte
 	n := runtime.Stack(stack[:], false)
 	number, _, _ := bytes.Cut(bytes.TrimPrefix(stack[:n], []byte("goroutine ")), []byte(" "))
-	id, _ := strconv.ParseUint(string(number), 10, 64) // else nobody's
+	id, _ := strconv.ParseUint(string(number), 10, 64) // 0 on error, which matches no goroutine
 	return id
 }

@@ -11,7 +11,7 @@ import (
 // A Claim is a primary's own knowledge of the group's record.
 type Claim struct {
 	Epoch uint64
-	// ElectionFence is the group's fence at the start of the epoch.
+	// InSyncRevision is the group's in-sync revision at the start of the epoch.
 	InSyncRevision int64
 	// InSync lists the primary and the backups that hold every acknowledged write.
 	InSync []election.Member
@@ -39,9 +39,9 @@ func (g *Store) planRepair(stale election.State, c Claim) (election.State, error
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	want := g.newest
-	// A fence that this primary has neither read nor written is another primary's. Either of the
-	// two may be the product of a restored store. This one wins only if the operator has chosen it,
-	// by putting its epoch back after a rollback.
+	// An in-sync revision that this primary has neither read nor written comes from another
+	// primary. Either of the two may have been elected from a restored store. This one wins only if
+	// the operator has chosen it, by putting its epoch back after a rollback.
 	foreignChange := g.known.InSyncRevision > want.InSyncRevision && g.wroteAfter < want.InSyncRevision
 	chosen := g.rolledBackEpoch == c.Epoch && stale.Epoch == c.Epoch
 	switch latest := max(g.known.Epoch, stale.Epoch); {
@@ -57,8 +57,8 @@ func (g *Store) planRepair(stale election.State, c Claim) (election.State, error
 	return want, nil
 }
 
-// write runs a transaction that moves the fence above the revision of before. It records that
-// lower bound at once, because the store may be rolled back before it can be read again.
+// write runs a transaction that raises InSyncRevision above before.Revision. It records that lower
+// bound immediately, because the store may be rolled back before the next read.
 func (g *Store) write(ctx context.Context, op string, before election.State, transaction func() error) error {
 	err := transaction()
 	if err == nil || election.IsUnknown(err) {
@@ -72,7 +72,8 @@ func (g *Store) write(ctx context.Context, op string, before election.State, tra
 	return g.confirm(ctx, op, err)
 }
 
-// compareEpochs looks for signs of a rollback in s, which was read after before was known.
+// compareEpochs looks for signs of a rollback in s. before is the version known when the read
+// started.
 func (g *Store) compareEpochs(before Version, s election.State) {
 	g.mu.Lock()
 	last, diverged := g.newest, false

@@ -38,8 +38,11 @@ func TestRollbackOfUnreadWriteIsDetected(t *testing.T) {
 func TestReassertRefusesAnotherHistory(t *testing.T) {
 	t.Parallel()
 	for name, diverge := range map[string]func(*storeguard.Store, *election.State){
-		"the predecessor wrote after the election": func(_ *storeguard.Store, s *election.State) { s.Epoch--; s.InSyncRevision++ },
-		"another primary has the same epoch":       func(_ *storeguard.Store, s *election.State) { s.Primary = member("b") },
+		"the predecessor wrote after the election": func(_ *storeguard.Store, s *election.State) {
+			s.Epoch--
+			s.InSyncRevision++
+		},
+		"another primary has the same epoch": func(_ *storeguard.Store, s *election.State) { s.Primary = member("b") },
 		"the election missed an eviction": func(guard *storeguard.Store, s *election.State) {
 			guard.Learn(storeguard.Version{Group: s.Group.ID, Epoch: s.Epoch - 1, InSyncRevision: s.InSyncRevision + 1})
 		},

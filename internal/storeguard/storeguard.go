@@ -1,6 +1,6 @@
-// Package trust believes a group's store only as long as that never goes back. Who has known a
-// group takes no word that is older than what it knows, nor another group for this one: by what a
-// store that was emptied, replaced or restored says, nobody is elected, evicted or deposed.
+// Package storeguard detects an election store that was emptied, replaced or restored from a
+// backup. It remembers the latest version of a group's record and rejects older or unrelated ones,
+// so that stale data cannot elect, evict or depose a replica.
 package storeguard
 
 import (
@@ -15,85 +15,81 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 )
 
-// A Mark is how far the store had got with a group, as somebody has seen it. It travels between
-// those who know the group, so that a store which was restored from a backup is found out by
-// whoever has seen more.
+// A Version identifies the latest record of a group that a process has seen. Processes exchange
+// versions, so that each can detect the rollback of changes that only another has seen.
 type Version struct {
-	// Group is the group's id; 0: none is known.
+	// Group is the group's ID, or 0 if no group is known.
 	Group uint64
-	// Revision is the store's, Epoch and Fence are the group's; see State.
+	// The remaining fields are as in election.State.
 	Revision       int64
 	Epoch          uint64
 	InSyncRevision int64
 }
 
-// A SuspectError says that the store's word on a group can't be the newest, or isn't of that group:
-// the store was emptied, replaced, or restored from a backup, or somebody changed the group's keys.
-// Nothing may be concluded from what it says, and least of all that a state isn't needed any more.
+// A StaleError reports that the store's record is outdated, inconsistent or from another group.
+// Callers must not act on that record, and in particular must not discard state because of it.
 type StaleError struct {
-	// Group is the id of the group that is known; 0: none is.
+	// Group is the ID of the expected group, or 0 if no group is known.
 	Group  uint64
 	Reason string
 }
 
 func (e *StaleError) Error() string {
-	text := "election: the store is suspect: " + e.Reason
+	text := "election: the store is stale: " + e.Reason
 	if e.Group == 0 {
 		return text
 	}
-	return text + fmt.Sprintf("; group %x keeps its state, and its calls wait, until the store makes sense again"+
-		" (to keep the data, bring back etcd's newest data, or use replica.RecoverFrom with a journal;"+
-		" to discard it: replica.ReplaceGroup(%q))", e.Group,
+	return text + fmt.Sprintf("; group %x keeps its state and blocks calls until the store is repaired"+
+		" (to keep the data, restore etcd's latest data or use replica.WithRecoverFrom with a journal;"+
+		" to discard it: replica.WithReplaceGroup(%q))", e.Group,
 		strconv.FormatUint(e.Group, 16))
 }
 
-// IsSuspect reports whether err comes from a store that isn't believed.
+// IsStale reports whether err is or wraps a *StaleError.
 func IsStale(err error) bool {
 	var staleErr *StaleError
 	return errors.As(err, &staleErr)
 }
 
-// recheck is how often a store that is suspect is read again.
+// recheckInterval is how often a stale store is reread.
 const recheckInterval = 250 * time.Millisecond
 
-// Store is an election with a memory. Where it doesn't believe what is below, it returns a
-// *SuspectError, and sends States with Suspect set.
+// Store wraps an Election with rollback detection. While the underlying store is stale, its methods
+// return a *StaleError and Watch sets State.StoreError.
 //
-// A group is over only when the store's record of another one names it as replaced
-// (Group.Replaces), which an operator's act has written. Then Store knows the new one.
+// Store switches to another group only if an operator has listed the known one in Group.Replaces.
 type Store struct {
 	election.Election
 	// OnDiverged, if set before the first use, is called once for each epoch that does not descend
 	// from the last trusted record. The error wraps ErrDiverged.
 	OnDiverged func(error)
 
-	mu       sync.Mutex // guards:
+	mu       sync.Mutex // guards the fields below
 	known    Version
-	inSync   []election.Member          // as of known's Epoch and Fence; nil: not known
-	newest   election.State             // that was believed
-	staleErr error                      // as a Watch has found it
-	watches  map[chan struct{}]struct{} // each is told when somebody has seen more; has room for one
+	inSync   []election.Member          // the in-sync set at version known; nil if unknown
+	newest   election.State             // the last accepted State
+	staleErr error                      // set by Watch
+	watches  map[chan struct{}]struct{} // signaled when Learn advances known; capacity 1
 
 	wroteAfter      int64  // the revision that preceded this process's last possible write
 	rolledBackEpoch uint64 // the last epoch that the store was seen to lose
 	divergedEpoch   uint64 // the last epoch that was reported to OnDiverged
 }
 
-// New returns e with a memory, which is empty at first.
+// New returns a Store that wraps e and knows no group yet.
 func New(e election.Election) *Store {
 	return &Store{Election: e, watches: map[chan struct{}]struct{}{}}
 }
 
-// Known is the newest that this process knows, to be told to others.
+// Known returns the latest version known to this process.
 func (g *Store) Known() Version {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.known
 }
 
-// Learn takes the word of a member of the group for what it has seen. The caller has made sure who
-// speaks. A Mark of another group than the known one is passed over. So is the revision, which
-// moves with what others write to the store.
+// Learn merges a version reported by a group member, which the caller must have authenticated. It
+// ignores versions of other groups. It also ignores Revision, which unrelated writes advance.
 func (g *Store) Learn(v Version) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -113,7 +109,7 @@ func (g *Store) Learn(v Version) {
 	g.known.InSyncRevision = max(g.known.InSyncRevision, v.InSyncRevision)
 }
 
-// Read is Election.Read, or a *SuspectError.
+// Read is like Election.Read, but returns a *StaleError for a stale record.
 func (g *Store) Read(ctx context.Context) (election.State, error) {
 	before, inSync := g.baseline()
 	s, err := g.Election.Read(ctx)
@@ -128,20 +124,19 @@ func (g *Store) Read(ctx context.Context) (election.State, error) {
 	return s, nil
 }
 
-// JudgeMark returns an error if somebody was elected in m's epoch by a store that lacked what is
-// known: an election sees every change of who is in sync that came before it.
+// CheckElection returns an error if v's epoch was started from stale data. A valid election
+// reflects every earlier change of the in-sync set.
 func (g *Store) CheckElection(v Version) error {
 	known, _ := g.baseline()
 	if v.Epoch > known.Epoch && v.InSyncRevision < known.InSyncRevision {
-		return fmt.Errorf("election: epoch %d was begun by a store that was restored from before: it had who was in "+
-			"sync at"+
-			" revision %d, and that was changed at revision %d", v.Epoch, v.InSyncRevision, known.InSyncRevision)
+		return fmt.Errorf("election: epoch %d was started from a restored store: in-sync revision %d is older than %d",
+			v.Epoch, v.InSyncRevision, known.InSyncRevision)
 	}
 	return nil
 }
 
-// Relearn takes the word of a member of the group instead of what was known: it has shown that this
-// was read in a store that isn't the group's.
+// Reset replaces the known version with v. Call it when a group member has shown that the known
+// version was read from a stale store.
 func (g *Store) Reset(v Version) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -150,14 +145,13 @@ func (g *Store) Reset(v Version) {
 	}
 }
 
-// Judge returns a *SuspectError if a State, which was read before, can't be the newest by what is
-// known now.
+// Check returns a *StaleError if s is older than, or inconsistent with, the known version.
 func (g *Store) Check(s election.State) error {
 	known, inSync := g.baseline()
 	return known.check(s, inSync)
 }
 
-// Primary is Election.Primary. What it says is looked at as a whole unless it is what was known.
+// Primary is like Election.Primary, but validates an unexpected result with a full Read.
 func (g *Store) Primary(ctx context.Context) (election.Member, uint64, error) {
 	g.mu.Lock()
 	primary, known, staleErr := g.newest.Primary, g.known, g.staleErr
@@ -170,18 +164,17 @@ func (g *Store) Primary(ctx context.Context) (election.Member, uint64, error) {
 	return s.Primary, s.Epoch, err
 }
 
-// AddInSync is Election.AddInSync.
+// AddInSync implements election.Election.
 func (g *Store) AddInSync(ctx context.Context, epoch uint64, m election.Member) error {
 	return g.change(ctx, "add in sync", func() error { return g.Election.AddInSync(ctx, epoch, m) })
 }
 
-// RemoveInSync is Election.RemoveInSync.
+// RemoveInSync implements election.Election.
 func (g *Store) RemoveInSync(ctx context.Context, epoch uint64, m election.Member) error {
 	return g.change(ctx, "remove in sync", func() error { return g.Election.RemoveInSync(ctx, epoch, m) })
 }
 
-// Handover is Election.Handover. The view is judged by what is known now, and nothing is read
-// before.
+// Handover implements election.Election. It validates seen without reading the store first.
 func (g *Store) Handover(
 	ctx context.Context, seen election.State, to election.Member, first uint64, removeFormer bool, raise election.Group,
 ) (epoch uint64, err error) {
@@ -192,8 +185,8 @@ func (g *Store) Handover(
 	return epoch, g.confirm(ctx, "handover", err)
 }
 
-// change makes a change in a store that is believed before and afterwards. One that a suspect store
-// has made, or refused, has an unknown outcome: the store that comes back needn't have it.
+// change runs the write f and validates the store before and after. If the store is stale
+// afterwards, the outcome is unknown, because the repaired store may or may not contain the write.
 func (g *Store) change(ctx context.Context, op string, f func() error) error {
 	before, err := g.Read(ctx)
 	if err != nil {
@@ -202,7 +195,8 @@ func (g *Store) change(ctx context.Context, op string, f func() error) error {
 	return g.write(ctx, op, before, f)
 }
 
-// confirm returns what became of a change, by what the store says afterwards.
+// confirm rereads the store after a write that returned err, and reports an unknown outcome if the
+// store is stale.
 func (g *Store) confirm(ctx context.Context, op string, err error) error {
 	if election.IsUnknown(err) {
 		return err
@@ -210,13 +204,13 @@ func (g *Store) confirm(ctx context.Context, op string, err error) error {
 	if _, staleErr := g.Read(ctx); staleErr != nil && IsStale(staleErr) {
 		return &election.UnknownOutcomeError{Op: op, Err: staleErr}
 	} else if staleErr != nil && err == nil {
-		return nil // etcd went away after it had answered
+		return nil // the write succeeded; only the reread failed
 	}
 	return err
 }
 
-// Watch is Election.Watch. While the store is suspect it sends the State that was believed last,
-// with Suspect set, and reads the store again every 250 ms.
+// Watch is like Election.Watch. While the store is stale, it sends the last accepted State with
+// StoreError set, and rereads the store every 250 ms.
 func (g *Store) Watch(ctx context.Context) <-chan election.State {
 	out, advanced := make(chan election.State, 1), make(chan struct{}, 1)
 	g.mu.Lock()
@@ -245,7 +239,7 @@ func (g *Store) Watch(ctx context.Context) <-chan election.State {
 				if w.staleErr != nil || g.isBehind() {
 					w.confirm(ctx)
 				}
-			case <-advanced: // the store's own watch has the time to say it, too
+			case <-advanced: // give the underlying watch time to deliver the new version
 				ticker.Reset(recheckInterval)
 				continue
 			}
@@ -260,20 +254,20 @@ func (g *Store) Watch(ctx context.Context) <-chan election.State {
 	return out
 }
 
-// trustedWatch is one Watch, of one goroutine.
+// guardedWatch is the state of one Watch call, owned by its goroutine.
 type guardedWatch struct {
 	guard    *Store
-	out      chan election.State // has room for one
+	out      chan election.State // capacity 1
 	staleErr error
 	ticking  bool
-	revision int64 // of the store's newest word
+	revision int64 // last revision from the underlying watch
 }
 
-// look judges what the store's own watch has sent. That may be older than what was read meanwhile:
-// so what isn't believed is read again.
+// handle validates a State from the underlying watch. A watch can lag behind reads, so a State that
+// looks stale is confirmed with a read.
 func (w *guardedWatch) handle(ctx context.Context, s election.State) {
 	before, inSync := w.guard.baseline()
-	before.Revision, w.revision = w.revision, s.Revision // a read has others' changes, too
+	before.Revision, w.revision = w.revision, s.Revision // reads also count unrelated writes
 	if before.check(s, inSync) != nil || w.staleErr != nil {
 		w.confirm(ctx)
 		return
@@ -283,7 +277,7 @@ func (w *guardedWatch) handle(ctx context.Context, s election.State) {
 	w.send(s)
 }
 
-// confirm reads the store, and tells what it finds.
+// confirm reads the store and sends the result.
 func (w *guardedWatch) confirm(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, 4*recheckInterval)
 	defer cancel()
@@ -293,10 +287,10 @@ func (w *guardedWatch) confirm(ctx context.Context) {
 		w.staleErr = nil
 	case IsStale(err):
 		if w.staleErr != nil && w.staleErr.Error() == err.Error() {
-			return // the receiver knows
+			return // already reported
 		}
 		w.staleErr = err
-	default: // away: the store's own watch says nothing either
+	default: // the store is unavailable; send nothing, like the underlying watch
 		if w.staleErr == nil {
 			w.staleErr = errUnconfirmed
 		}
@@ -311,10 +305,10 @@ func (w *guardedWatch) confirm(ctx context.Context) {
 	w.send(s)
 }
 
-// errUnconfirmed lets a store be read again that went away before it could be judged.
-var errUnconfirmed = errors.New("election: the store went away")
+// errUnconfirmed keeps the watch polling a store that became unavailable before it was validated.
+var errUnconfirmed = errors.New("election: store unavailable")
 
-// send replaces what wasn't received yet. The receiver owns what it gets.
+// send replaces the buffered State with a copy of s, which the receiver owns.
 func (w *guardedWatch) send(s election.State) {
 	s.InSync, s.Replicas = slices.Clone(s.InSync), slices.Clone(s.Replicas)
 	s.Skipped = slices.Clone(s.Skipped)
@@ -325,7 +319,7 @@ func (w *guardedWatch) send(s election.State) {
 	w.out <- s
 }
 
-// behind says whether somebody has seen more than any State that was believed.
+// isBehind reports whether the known version is newer than the last accepted State.
 func (g *Store) isBehind() bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -338,14 +332,14 @@ func (g *Store) baseline() (Version, []election.Member) {
 	return g.known, g.inSync
 }
 
-// believe remembers a State that was judged, unless something newer was meanwhile.
+// accept records a validated State, unless a newer version has become known in the meantime.
 func (g *Store) accept(s election.State) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	replaced := g.known.Group != 0 && s.Group.ID != g.known.Group
 	switch {
 	case replaced && !s.Group.HasReplaced(g.known.Group):
-		return // a State from before the group that is known by now
+		return // s belongs to a group that has since been replaced
 	case replaced:
 		g.known, g.wroteAfter, g.rolledBackEpoch, g.divergedEpoch = Version{}, 0, 0, 0
 	case s.Revision < g.known.Revision || s.Epoch < g.known.Epoch || s.InSyncRevision < g.known.InSyncRevision:
@@ -356,7 +350,8 @@ func (g *Store) accept(s election.State) {
 	g.inSync = slices.Clone(s.InSync)
 }
 
-// judge says what is wrong with a State that was read after m and inSync were known.
+// check returns a *StaleError if s is inconsistent, or cannot follow version v with the given
+// in-sync set.
 func (v Version) check(s election.State, inSync []election.Member) error {
 	staleErr := func(format string, args ...any) error {
 		return &StaleError{Group: v.Group, Reason: fmt.Sprintf(format, args...)}
@@ -364,27 +359,27 @@ func (v Version) check(s election.State, inSync []election.Member) error {
 	replaced := v.Group != 0 && s.Group.HasReplaced(v.Group)
 	switch {
 	case s.Group.IsZero() && (!s.Primary.IsZero() || len(s.InSync) > 0):
-		return staleErr("the group's id is missing, though it has a primary or somebody in sync")
+		return staleErr("the group's id is missing, but it has a primary or in-sync members")
 	case s.Group.IsZero() && v.Group != 0:
-		return staleErr("it has nothing of the group")
+		return staleErr("the group's record is missing")
 	case s.Group.IsZero():
 		return nil
 	case v.Group != 0 && s.Group.ID != v.Group && !replaced:
-		return staleErr("it has another group, with id %x, which doesn't replace this one", s.Group.ID)
+		return staleErr("found another group with id %x, which does not replace this one", s.Group.ID)
 	case s.Primary.IsZero():
 		return staleErr("the group's primary is missing")
 	case !s.IsInSync(s.Primary):
-		return staleErr("the primary %v isn't in sync", s.Primary)
+		return staleErr("primary %v is not in the in-sync set", s.Primary)
 	case replaced || v.Group == 0:
 		return nil
 	case s.Epoch < v.Epoch:
-		return staleErr("its epoch is %d, after epoch %d had begun", s.Epoch, v.Epoch)
+		return staleErr("epoch %d is older than known epoch %d", s.Epoch, v.Epoch)
 	case s.InSyncRevision < v.InSyncRevision:
-		return staleErr("it has who was in sync at revision %d, and that was changed at revision %d", s.InSyncRevision, v.InSyncRevision)
+		return staleErr("in-sync revision %d is older than known revision %d", s.InSyncRevision, v.InSyncRevision)
 	case s.Revision < v.Revision:
-		return staleErr("its revision is %d, and was %d", s.Revision, v.Revision)
+		return staleErr("revision %d is older than known revision %d", s.Revision, v.Revision)
 	case s.Epoch == v.Epoch && s.InSyncRevision == v.InSyncRevision && inSync != nil && !slices.Equal(s.InSync, inSync):
-		return staleErr("who is in sync was changed behind the group's back")
+		return staleErr("the in-sync set was modified externally")
 	}
 	return nil
 }

@@ -12,10 +12,9 @@ import (
 	"github.com/understudy-rpc/understudy/internal/storeguard"
 )
 
-// member of these tests' group, by which its name says which.
 func member(name string) election.Member { return election.Member{Name: name, Incarnation: 1} }
 
-// group makes a group of a, who leads, and b.
+// group creates a group with primary a and in-sync backup b.
 func group(t *testing.T, store *memory.Store) (client *memory.Client, epoch uint64) {
 	t.Helper()
 	client = store.Client("g")
@@ -37,8 +36,6 @@ func group(t *testing.T, store *memory.Store) (client *memory.Client, epoch uint
 	return client, epoch
 }
 
-// TestTrustedBelievesNothingOlder: who has seen more than what the store says is told that the
-// store is suspect, by each method that says something.
 func TestRolledBackStoreIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -56,8 +53,8 @@ func TestRolledBackStoreIsRejected(t *testing.T) {
 		store.Restore(old)
 		wantStale := func(what string, err error) {
 			t.Helper()
-			if !storeguard.IsStale(err) || !strings.Contains(err.Error(), `replica.ReplaceGroup("feed")`) {
-				t.Errorf("%s: %v", what, err)
+			if !storeguard.IsStale(err) || !strings.Contains(err.Error(), `replica.WithReplaceGroup("feed")`) {
+				t.Errorf("%s = %v, want a StaleError with the remedy", what, err)
 			}
 		}
 		_, err := guard.Read(ctx)
@@ -65,10 +62,9 @@ func TestRolledBackStoreIsRejected(t *testing.T) {
 		wantStale("AddInSync", guard.AddInSync(ctx, epoch, member("b")))
 		wantStale("RemoveInSync", guard.RemoveInSync(ctx, epoch, member("b")))
 		if _, err := storeguard.New(client).Read(ctx); err != nil {
-			t.Errorf("who knows nothing: %v", err)
+			t.Errorf("Read by a new guard = %v, want nil", err)
 		}
-		// A peer that has seen less tells nothing; one that has seen more makes the store suspect
-		// for who hadn't.
+		// Learning an older version has no effect. Learning a newer one exposes the rollback.
 		other := storeguard.New(client)
 		if _, err := other.Read(ctx); err != nil {
 			t.Fatal(err)
@@ -76,18 +72,18 @@ func TestRolledBackStoreIsRejected(t *testing.T) {
 		guard.Learn(other.Known())
 		other.Learn(storeguard.Version{Group: 1, Revision: 1 << 40})
 		if _, err := other.Read(ctx); err != nil {
-			t.Errorf("another group's mark counts: %v", err)
+			t.Errorf("Read after learning another group's version = %v, want nil", err)
 		}
 		other.Learn(guard.Known())
 		_, err = other.Read(ctx)
-		wantStale("Read, after a peer's word", err)
-		if err := guard.CheckElection(storeguard.Version{Epoch: epoch + 100, InSyncRevision: other.Known().InSyncRevision - 1}); err == nil {
-			t.Error("an epoch counts that a store from before has begun")
+		wantStale("Read after learning a newer version", err)
+		stale := storeguard.Version{Epoch: epoch + 100, InSyncRevision: other.Known().InSyncRevision - 1}
+		if err := guard.CheckElection(stale); err == nil {
+			t.Error("CheckElection accepted an epoch started from stale data")
 		}
 	})
 }
 
-// TestTrustedWatchSaysWhenTheStoreIsSuspect, and when it isn't any more.
 func TestWatchReportsStaleStoreAndRecovery(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -107,22 +103,22 @@ func TestWatchReportsStaleStoreAndRecovery(t *testing.T) {
 		}
 		first := newest()
 		if first.StoreError != nil || first.Group.ID != 0xfeed {
-			t.Fatalf("first: %+v", first)
+			t.Fatalf("initial state = %+v, want group feed without StoreError", first)
 		}
 		good := store.Backup()
 		store.Restore(nil)
 		if s := newest(); !storeguard.IsStale(s.StoreError) || s.Group != first.Group || len(s.InSync) != 2 {
-			t.Errorf("the store is empty: %+v", s)
+			t.Errorf("state of emptied store = %+v, want the last valid state with StoreError", s)
 		}
 		if s := newest(); s.Revision != 0 {
-			t.Errorf("and again: %+v", s)
+			t.Errorf("stale store was reported twice: %+v", s)
 		}
 		if _, _, err := guard.Primary(ctx); !storeguard.IsStale(err) {
-			t.Errorf("Primary: %v", err)
+			t.Errorf("Primary = %v, want a StaleError", err)
 		}
 		store.Restore(good)
 		if s := newest(); s.StoreError != nil || s.Epoch != first.Epoch {
-			t.Errorf("the store is as it was: %+v", s)
+			t.Errorf("state of repaired store = %+v, want the original epoch without StoreError", s)
 		}
 		cancel()
 		for range views {

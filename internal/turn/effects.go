@@ -11,78 +11,79 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Outside is what a turn can do outside its group (N1).
+// Effects provides side effects, goroutines and timers to a running handler.
 type Effects interface {
-	// Act does it on the replica that leads, and returns there, and on every other replica, what
-	// has come out, as it is in the order. Its error is a status that no other replica has seen:
-	// this one's state is of no use any more. ctx ends with the turn.
+	// Perform runs the effect on the primary and returns its logged result on every replica. An
+	// error is a status local to this replica, whose state is then unusable. ctx is canceled when
+	// the turn ends.
 	Perform(ctx context.Context, t *Turn, a *Effect) (EffectResult, error)
-	// Begin lets f run in the turn, when its handler waits, and Runs says whether such a function
-	// does now. wait waits for its end.
+	// Spawn runs f as a coroutine when the handler next blocks; wait blocks until f returns.
+	// InCoroutine reports whether such a coroutine is running.
 	Spawn(t *Turn, f func()) (wait func())
 	InCoroutine() bool
-	// At lets the group call one of its methods at a time, in microseconds since 1970.
+	// Schedule sets a timer that calls method at a time given in Unix microseconds.
 	Schedule(t *Turn, at int64, method string, message []byte) error
 }
 
-// Act is something that a turn does outside its group.
+// Effect describes a side effect or a nested call to another service.
 type Effect struct {
-	Name     string // for who wonders why the turn takes long
-	Digest   uint32 // a digest of what is asked for: deterministic handlers ask the same everywhere
-	MaxBytes int    // bytes of an outcome; more is an error in its place
-	// Do does it. One replica after the other may call it, with the same id. ctx ends when the
-	// replica doesn't lead any more; then Do isn't waited for.
+	Name     string // identifies the effect in logs
+	Digest   uint32 // of the request; equal on all replicas if the handler is deterministic
+	MaxBytes int    // a larger result is replaced by an error
+	// Do performs the effect. Successive primaries may call it with the same ID. When the replica
+	// stops being primary, ctx is canceled and the result is ignored.
 	Do func(ctx context.Context, d EffectInfo) EffectResult
-	// On names the group that is called; empty: it isn't one. Then there is a session at it, for
-	// which Open is called first, as Do is.
+	// Target is the called group, or empty if the callee is not replicated. If there is no session
+	// with Target yet, Open is called before Do, under the same rules.
 	Target string
 	Open   func(ctx context.Context, d EffectInfo) (Session, error)
-	// Speak lets the other group hear who leads this one now, in their session. It doesn't wait.
+	// Announce notifies Target that this replica now owns the session. It must not block.
 	Announce func(d EffectInfo)
 }
 
-// Doing is what who does something must know.
+// EffectInfo is passed to the function that performs a side effect.
 type EffectInfo struct {
-	ID          string          // names the act, for ever
-	Retry       bool            // another replica may have done it before
-	EpochCtx    context.Context // ends when the replica doesn't lead any more
-	Epoch       uint64          // of its reign
-	SessionName string          // a name for At: a group that is called several times at once has several
-	Session     Session         // zero without one
+	ID          string          // the idempotency key
+	Retry       bool            // an earlier primary may already have performed the effect
+	EpochCtx    context.Context // canceled when the replica stops being primary
+	Epoch       uint64          // of the calling group
+	SessionName string          // distinguishes the sessions of concurrent calls to one group
+	Session     Session         // zero if there is none
 }
 
-// Session is what one group has at another one (N3). It is part of its state.
+// Session is a group's client session with another group. It is part of the caller's replicated
+// state, so that the callee can deduplicate a call that a new primary retries.
 type Session struct {
 	Group, Number, Token uint64
 	Nonce                [16]byte
-	Calls                uint64 // were begun in it, by one group or the other's former primaries
+	Calls                uint64 // number of calls started, including by earlier primaries
 }
 
-// Outcome is what has come out: a message, or an error, which becomes a status.
+// EffectResult is the result of an Effect: a message, or an error that is converted to a status.
 type EffectResult struct {
 	Message         []byte
 	Err             error
 	Header, Trailer metadata.MD
-	SessionEnded    bool // the session has: the next call needs another one
-	NotExecuted     bool // … and this one, too: the other group doesn't know it, and never will
+	SessionEnded    bool // the next call needs a new session
+	NotExecuted     bool // the callee will never execute this call; retry it in a new session
 }
 
-// acts lets a unary handler, besides what it has begun with understudy.Go, do one thing at a time
-// outside, and nothing after its turn: it may have other goroutines.
+// effectGuard rejects effects that a unary handler's plain goroutines start concurrently or after
+// the turn. It does not apply to goroutines started with understudy.Go.
 type effectGuard struct {
-	mu     sync.Mutex // held by who does something
+	mu     sync.Mutex // held during an effect
 	ended  atomic.Bool
-	cancel atomic.Pointer[context.CancelFunc] // of what is being done; nil: nothing was
+	cancel atomic.Pointer[context.CancelFunc] // cancels the latest effect; nil before the first
 }
 
 var (
 	errConcurrentEffects = status.Error(codes.FailedPrecondition,
-		"understudy: a handler's goroutines call outside its group at the same time: in which order can't be told")
+		"understudy: concurrent side effects have no deterministic order; start goroutines with understudy.Go")
 	errAfterTurn = status.Error(codes.FailedPrecondition,
-		"understudy: a handler's goroutine calls outside its group after the handler's turn")
+		"understudy: side effect started after the handler returned")
 )
 
-// Act does something outside the group of the turn, which must have an Outside.
+// Perform performs a side effect. t.Effects must not be nil.
 func (t *Turn) Perform(e *Effect) (EffectResult, error) {
 	if t.stream != nil || t.Effects.InCoroutine() {
 		return t.Effects.Perform(context.Background(), t, e)
@@ -100,7 +101,7 @@ func (t *Turn) Perform(e *Effect) (EffectResult, error) {
 	return t.Effects.Perform(ctx, t, e)
 }
 
-// End is called when a unary handler has returned: nothing is done outside from then on.
+// End is called when a unary handler returns. It cancels a running effect and rejects new ones.
 func (t *Turn) End() {
 	t.guard.ended.Store(true)
 	if stop := t.guard.cancel.Load(); stop != nil {
@@ -110,17 +111,16 @@ func (t *Turn) End() {
 	}
 }
 
-// MostActs is how much a turn may do outside.
+// MaxEffects is the maximum number of side effects in one turn.
 const MaxEffects = 1 << 16
 
-// Next names the next thing that the turn does outside: the same on every replica, and never again,
-// in the group with that id, with which the name begins. Its number is from 1; MostActs are
-// allowed.
+// NextEffect returns the ID and the 1-based number of the turn's next side effect. The ID starts
+// with the group's ID, is the same on every replica and is never reused.
 func (p *Position) NextEffect(group uint64) (id string, number int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.effects++
-	// The epoch tells turns apart that had one place, the first of which was lost.
+	// The epoch is needed because a failover can reassign the order number of a lost entry.
 	return fmt.Sprintf("%x-%d-%d-%d", group, p.order.First, p.order.OrderNum, p.effects), p.effects
 }
 

@@ -11,25 +11,25 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// Place is a turn's place in the order, and what a handler learns by it.
+// Position is a turn's position in the log, which determines its time and random numbers.
 type Position struct {
-	secret []byte // the group's
+	secret []byte // the group secret
 
-	mu       sync.Mutex // guards what follows: handlers may have goroutines
+	mu       sync.Mutex // guards the fields below, because a handler may start goroutines
 	order    orderstate.OrderInfo
 	rand     *rand.Rand
-	effects  int  // were begun
-	wallTime bool // it is no turn's: the time is the wall's
+	effects  int  // number of side effects started
+	wallTime bool // Now returns the wall clock; set for read-only streams
 }
 
-// Take makes it the place of another turn, in a group with that secret.
+// Reset moves p to the start of another turn.
 func (p *Position) Reset(order orderstate.OrderInfo, secret []byte) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.order, p.secret, p.rand, p.effects = order, secret, nil, 0
 }
 
-// Follow makes it another's place, from which Rand goes on.
+// CopyFrom moves p to other's turn, continuing its random sequence and its effect numbers.
 func (p *Position) CopyFrom(other *Position) {
 	other.mu.Lock()
 	order, secret, rand, acts := other.order, other.secret, other.rand, other.effects
@@ -39,28 +39,28 @@ func (p *Position) CopyFrom(other *Position) {
 	p.order, p.secret, p.rand, p.effects = order, secret, rand, acts
 }
 
-// OrderNum is the turn's place in the order.
+// OrderNum returns the order number of the turn's log entry.
 func (p *Position) OrderNum() orderstate.OrderNum {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.order.OrderNum
 }
 
-// Epoch is the one in which the message was first ordered.
+// Epoch returns the epoch in which the entry was first ordered.
 func (p *Position) Epoch() orderstate.Epoch {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.order.First
 }
 
-// Session is whose message has the turn.
+// Session returns the client session that the entry belongs to.
 func (p *Position) Session() orderstate.Session {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.order.Session
 }
 
-// Now is the time that the primary recorded when it first ordered the message.
+// Now returns the time that the primary recorded when it first ordered the entry.
 func (p *Position) Now() time.Time {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -70,8 +70,7 @@ func (p *Position) Now() time.Time {
 	return time.UnixMicro(p.order.Time).UTC()
 }
 
-// Rand is seeded from the group's secret, and the epoch and orderNum in which the message was first
-// ordered.
+// Rand returns a generator seeded from the group secret and the entry's epoch and order number.
 func (p *Position) Rand() *rand.Rand {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -1,5 +1,5 @@
-// Package turn carries a turn in the context of the handler that takes it: what a handler may
-// depend on besides its state and its request (R7), and what it says besides its reply.
+// Package turn attaches the current turn, the execution of one log entry, to a handler's context. A
+// turn supplies deterministic time and random numbers, and records response metadata.
 package turn
 
 import (
@@ -19,34 +19,34 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// Turn is one turn of one replica, or those of a streaming call, which follow one another. It is
-// also the grpc.ServerTransportStream of the context, so that grpc.SetHeader and grpc.SetTrailer
-// work on every replica, and are recorded.
+// Turn is the execution environment of one handler. A streaming call uses one Turn for all its
+// turns. Turn implements grpc.ServerTransportStream so that grpc.SetHeader and grpc.SetTrailer work
+// on every replica.
 type Turn struct {
 	*Position
-	position Position // which it is, but for a streaming call
+	position Position // backs the embedded pointer, except in replicated streaming calls
 	method   string
-	stream   Streaming // nil: the method is unary
+	stream   Streaming // nil for unary methods
 	guard    effectGuard
 
-	// Outside is set before the handler has the turn; nil: nothing that it learns is ordered.
+	// Effects is set before the handler runs. If it is nil, side effects are not replicated.
 	Effects Effects
-	// Group is the id of the group whose turns wait for this unary read; 0: none do.
+	// Group is the ID of the group whose turns this unary read blocks, or 0. Nested calls use it to
+	// detect deadlocks.
 	Group uint64
 
-	mu              sync.Mutex // guards what follows: handlers may have goroutines
+	mu              sync.Mutex // guards the fields below, because a handler may start goroutines
 	header, trailer metadata.MD
 }
 
-// New returns the turn in which a message of a method takes its place in the order. secret is the
-// group's.
+// New returns the turn for an ordered unary request. secret is the group secret.
 func New(method string, order orderstate.OrderInfo, secret []byte) *Turn {
 	t := &Turn{method: method, position: Position{secret: secret, order: order}}
 	t.Position = &t.position
 	return t
 }
 
-// Streaming is what the handler of a streaming method can do besides; package understudy says what.
+// Streaming implements the streaming functions of package understudy, which documents them.
 type Streaming interface {
 	ID() uint64
 	Wait(until func() bool) error
@@ -54,50 +54,50 @@ type Streaming interface {
 	StreamState(m proto.Message) bool
 	LastDelivered(m proto.Message) bool
 	SendHeader(md metadata.MD) error
-	HeaderSent() bool // the header metadata was sent
+	HeaderSent() bool
 }
 
-// NewStreaming returns the turns of a streaming call's handler: place is always the present one's.
+// NewStreaming returns the Turn of a streaming call. The caller advances pos for each turn.
 func NewStreaming(method string, pos *Position, stream Streaming) *Turn {
 	return &Turn{Position: pos, method: method, stream: stream}
 }
 
-// NewReading returns what the handler of a read-only streaming method has in the place of turns: it
-// runs beside them.
+// NewStreamingRead returns the Turn of a read-only streaming call, which is not ordered and runs
+// concurrently with other handlers.
 func NewStreamingRead(method string, stream Streaming) *Turn {
 	t := NewRead(method, orderstate.OrderInfo{})
 	t.stream, t.position.wallTime = stream, true
 	return t
 }
 
-// Streaming is nil in a unary method's turn.
+// Streaming returns the turn's stream, or nil for a unary method.
 func (t *Turn) Streaming() Streaming { return t.stream }
 
-// NewRead returns the turn of a read-only method, which has no place of its own in the order: seen
-// is of the last one that it sees. Its Rand is seeded afresh.
+// NewRead returns the Turn of a read-only call, which has no log entry. seen is the last entry
+// visible to the call. Rand is seeded randomly.
 func NewRead(method string, seen orderstate.OrderInfo) *Turn {
 	t := New(method, seen, nil)
 	var seed [32]byte
-	_, _ = crand.Read(seed[:]) // never fails, says its documentation
+	_, _ = crand.Read(seed[:]) // documented never to fail
 	t.position.rand = rand.New(rand.NewChaCha8(seed))
 	return t
 }
 
 type key struct{}
 
-// Context returns the context that a handler gets: it carries the turn and nothing else, is never
-// cancelled, and has no deadline (R7).
+// Context returns the handler's context. To keep handlers deterministic, it holds no other values,
+// has no deadline and is never canceled.
 func (t *Turn) Context() context.Context {
 	return grpc.NewContextWithServerTransportStream(turnContext{t}, t)
 }
 
-// ReadContext returns the context that a read-only handler gets: it carries the turn, and ends as
-// rpc does. No replica's state depends on a read.
+// ReadContext returns a read-only handler's context. It inherits the deadline and cancellation of
+// rpc, which is safe because reads do not change the state.
 func (t *Turn) ReadContext(rpc context.Context) context.Context {
 	return grpc.NewContextWithServerTransportStream(readContext{turnContext{t}, rpc}, t)
 }
 
-// readCarrier is a carrier that ends.
+// readContext is a turnContext that is canceled with its RPC.
 type readContext struct {
 	turnContext
 	rpc context.Context
@@ -112,7 +112,7 @@ func (c readContext) Done() <-chan struct{} { return c.rpc.Done() }
 // Err implements context.Context.
 func (c readContext) Err() error { return c.rpc.Err() }
 
-// carrier is the context that carries a turn.
+// turnContext is a root context whose only value is a Turn.
 type turnContext struct{ *Turn }
 
 // Deadline implements context.Context.
@@ -132,7 +132,7 @@ func (c turnContext) Value(k any) any {
 	return nil
 }
 
-// FromContext returns the turn, nil outside of one.
+// FromContext returns the Turn in ctx, or nil.
 func FromContext(ctx context.Context) *Turn {
 	t, _ := ctx.Value(key{}).(*Turn)
 	return t
@@ -141,10 +141,10 @@ func FromContext(ctx context.Context) *Turn {
 // Method implements grpc.ServerTransportStream.
 func (t *Turn) Method() string { return t.method }
 
-// SetHeader implements grpc.ServerTransportStream: it records. What can't be sent is refused.
+// SetHeader implements grpc.ServerTransportStream. It validates and records md.
 func (t *Turn) SetHeader(md metadata.MD) error {
 	if t.stream != nil && t.stream.HeaderSent() {
-		return status.Error(codes.Internal, "understudy: the header was sent already")
+		return status.Error(codes.Internal, "understudy: header already sent")
 	}
 	if err := CheckMetadata(md); err != nil {
 		return err
@@ -155,7 +155,7 @@ func (t *Turn) SetHeader(md metadata.MD) error {
 	return nil
 }
 
-// SendHeader implements grpc.ServerTransportStream: a unary method's header leaves with the reply.
+// SendHeader implements grpc.ServerTransportStream. A unary call's header is sent with the reply.
 func (t *Turn) SendHeader(md metadata.MD) error {
 	if t.stream != nil {
 		return t.stream.SendHeader(md)
@@ -163,7 +163,7 @@ func (t *Turn) SendHeader(md metadata.MD) error {
 	return t.SetHeader(md)
 }
 
-// SetTrailer implements grpc.ServerTransportStream: it records. What can't be sent is refused.
+// SetTrailer implements grpc.ServerTransportStream. It validates and records md.
 func (t *Turn) SetTrailer(md metadata.MD) error {
 	if err := CheckMetadata(md); err != nil {
 		return err
@@ -174,35 +174,35 @@ func (t *Turn) SetTrailer(md metadata.MD) error {
 	return nil
 }
 
-// Metadata returns what the handler has set.
+// Metadata returns the header and trailer that the handler has set.
 func (t *Turn) Metadata() (header, trailer metadata.MD) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.header, t.trailer
 }
 
-// Restore makes this what the handler has set, whatever that is.
+// RestoreMetadata replaces the recorded header and trailer without validating them.
 func (t *Turn) RestoreMetadata(header, trailer metadata.MD) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.header, t.trailer = header, trailer
 }
 
-// CheckMetadata refuses metadata that neither gRPC nor a snapshot can carry: it wouldn't be there
-// after a failover, or take the reply with it.
+// CheckMetadata rejects metadata that gRPC or a checkpoint cannot encode. Such metadata would be
+// lost in a failover, or would make sending the reply fail.
 func CheckMetadata(md metadata.MD) error {
 	for k, vs := range md {
 		if k == "" || strings.ContainsFunc(k, func(r rune) bool {
 			return (r < 'a' || r > 'z') && (r < '0' || r > '9') && r != '-' && r != '_' && r != '.'
 		}) {
 			return status.Errorf(codes.Internal,
-				"understudy: the metadata key %q has other characters than 0-9, a-z, '-', '_' and '.'", k)
+				"understudy: invalid metadata key %q; use only 0-9, a-z, '-', '_' and '.'", k)
 		}
 		for _, v := range vs {
 			unprintable := func(r rune) bool { return r < ' ' || r > '~' }
 			if !strings.HasSuffix(k, "-bin") && strings.ContainsFunc(v, unprintable) {
 				return status.Errorf(codes.Internal,
-					"understudy: the metadata value of %q isn't of printable ASCII; a key for others ends in -bin", k)
+					"understudy: metadata value of %q is not printable ASCII; use a key that ends in -bin", k)
 			}
 		}
 	}

@@ -1,5 +1,5 @@
 package wire
 
-// ChainKey is where a call's metadata names the groups whose turns wait for it, by their ids. Every
-// replica's handler has it, so that whoever calls on knows them (N5).
+// ChainKey is the metadata key that lists the IDs of the groups blocked on a nested call. Handlers
+// on every replica receive it, so that further nested calls can detect a cycle.
 const ChainKey = "understudy-chain"

@@ -13,9 +13,8 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// CodecName is the content subtype of the streams between sources and replicas, and of snapshots.
-// Its codec is gRPC's for protobuf, but that large messages cost less. A replica that doesn't know
-// it takes gRPC's.
+// CodecName is the content subtype of session streams and checkpoint transfers. The codec is
+// wire-compatible with gRPC's proto codec, which is the fallback, but cheaper for large messages.
 const CodecName = "understudy"
 
 func init() { encoding.RegisterCodecV2(codec{encoding.GetCodecV2(grpcproto.Name)}) }
@@ -25,8 +24,7 @@ type codec struct{ encoding.CodecV2 }
 // Name implements encoding.CodecV2.
 func (codec) Name() string { return CodecName }
 
-// Marshal implements encoding.CodecV2. Retained messages that are large aren't copied for each
-// replica.
+// Marshal implements encoding.CodecV2. It avoids copying a large request once per replica.
 func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 	req, ok := v.(*pb.AttachRequest)
 	if !ok {
@@ -46,8 +44,8 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 	return buffers, nil
 }
 
-// Unmarshal implements encoding.CodecV2. gRPC's takes 1 MiB for what is larger than 32 KiB, and
-// clears all of it, each time.
+// Unmarshal implements encoding.CodecV2. It has its own buffer pool, because gRPC's codec clears a
+// 1 MiB buffer for every message above 32 KiB.
 func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
 	m, ok := v.(proto.Message)
 	size := data.Len()
@@ -65,8 +63,8 @@ func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
 	return proto.Unmarshal(*buf, m)
 }
 
-// reuse reads a part of a cut into the room that m has from the one before: a state is many of
-// them, and would else be as much garbage. It returns false if there is anything else.
+// unmarshalChunk decodes a checkpoint chunk into m's existing buffer, so that a transfer does not
+// allocate the size of the whole state. It returns false if b is anything but a single chunk.
 func unmarshalChunk(m *pb.FetchCheckpointResponse, b []byte) bool {
 	const chunkField = 1
 	field, kind, n := protowire.ConsumeTag(b)
@@ -81,7 +79,7 @@ func unmarshalChunk(m *pb.FetchCheckpointResponse, b []byte) bool {
 	return true
 }
 
-// buffers have room for one message each, which is read from there, and copied.
+// buffers holds scratch buffers for Unmarshal. Decoded messages never alias them.
 var buffers = sync.Pool{New: func() any { return new([]byte) }}
 
 const (

@@ -11,7 +11,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// framed is a message as gRPC hands it to a codec: in the frames of HTTP/2.
+// framed splits b into buffers the size of HTTP/2 frames, as gRPC passes them to a codec.
 func framed(b []byte) (data mem.BufferSlice) {
 	for len(b) > 0 {
 		n := min(len(b), 16<<10)
@@ -21,7 +21,7 @@ func framed(b []byte) (data mem.BufferSlice) {
 	return data
 }
 
-// TestCodecReadsWhatItWrites, of each size, and what it has read before stays as it was.
+// Messages of all sizes round-trip, and buffer reuse does not corrupt earlier results.
 func TestCodecRoundTrip(t *testing.T) {
 	t.Parallel()
 	codec := encoding.GetCodecV2(CodecName)
@@ -38,21 +38,20 @@ func TestCodecRoundTrip(t *testing.T) {
 		}
 		got := new(pb.AttachRequest)
 		if err := codec.Unmarshal(framed(data.Materialize()), got); err != nil || !proto.Equal(got, req) {
-			t.Errorf("%d bytes come as another message: %v", size, err)
+			t.Errorf("message of %d bytes did not round-trip: %v", size, err)
 		}
 		before = append(before, got)
 		for j, r := range before {
 			if m := r.GetFrames()[0].GetMessage(); !bytes.Equal(m, bytes.Repeat([]byte{byte(j)}, len(m))) {
-				t.Errorf("message %d has changed since", j)
+				t.Errorf("a later Unmarshal overwrote message %d", j)
 			}
 		}
 	}
 	if err := codec.Unmarshal(framed(bytes.Repeat([]byte{0xff}, 100<<10)), new(pb.AttachRequest)); err == nil {
-		t.Error("what is no message was read")
+		t.Error("Unmarshal accepted malformed input")
 	}
 }
 
-// TestStateIsReadIntoTheSameRoom: part after part, and what isn't one comes as it is.
 func TestCheckpointChunksReuseBuffer(t *testing.T) {
 	t.Parallel()
 	codec := encoding.GetCodecV2(CodecName)
@@ -64,8 +63,8 @@ func TestCheckpointChunksReuseBuffer(t *testing.T) {
 			t.Fatal(err)
 		}
 		if err := codec.Unmarshal(data, got); err != nil || !proto.Equal(got, want) {
-			t.Errorf("%d bytes, %q come as %d bytes, %q: %v", len(want.GetChunk()), want.GetBlockingMethod(), len(got.GetChunk()),
-				got.GetBlockingMethod(), err)
+			t.Errorf("sent %d bytes, %q; got %d bytes, %q, %v", len(want.GetChunk()), want.GetBlockingMethod(),
+				len(got.GetChunk()), got.GetBlockingMethod(), err)
 		}
 	}
 	read(&pb.FetchCheckpointResponse{BlockingMethod: "Talk"})
@@ -74,18 +73,17 @@ func TestCheckpointChunksReuseBuffer(t *testing.T) {
 	buffer := &got.Chunk[0]
 	read(&pb.FetchCheckpointResponse{Chunk: []byte{2}})
 	if &got.Chunk[0] != buffer {
-		t.Error("the next part has taken other room")
+		t.Error("the second chunk did not reuse the buffer")
 	}
 	read(&pb.FetchCheckpointResponse{BlockingMethod: "Talk"})
 	read(&pb.FetchCheckpointResponse{})
 	read(&pb.FetchCheckpointResponse{Chunk: []byte{3}, BlockingMethod: "both"})
 	if err := codec.Unmarshal(framed([]byte{0xff}), got); err == nil {
-		t.Error("what is no message was read")
+		t.Error("Unmarshal accepted malformed input")
 	}
 }
 
-// BenchmarkCodecReceives is what it costs to read a large message of a stream between a source and
-// a replica.
+// BenchmarkCodecReceives measures decoding a large AttachRequest.
 func BenchmarkCodecReceives(b *testing.B) {
 	buf, _ := proto.Marshal(&pb.AttachRequest{Frames: []*pb.Frame{goodFrame(100 << 10)}})
 	data := framed(buf)

@@ -12,8 +12,8 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// Chunks splits a frame whose message is larger than ChunkSize: the first chunk has all fields, the
-// following ones message and more. Most frames are one chunk, and returned as they are.
+// Chunks splits f into frames of at most ChunkSize message bytes. The first has all fields, the
+// others only Message and RemainingBytes. A frame that fits is returned unchanged.
 func Chunks(f *pb.Frame) []*pb.Frame {
 	if len(f.GetMessage()) <= ChunkSize {
 		return []*pb.Frame{f}
@@ -33,17 +33,16 @@ func Chunks(f *pb.Frame) []*pb.Frame {
 	return chunks
 }
 
-// bare is a frame without its message.
 func withoutMessage(f *pb.Frame) *pb.Frame {
 	return &pb.Frame{Group: f.Group, Session: f.Session, SeqNum: f.SeqNum, Outstanding: f.Outstanding, Method: f.Method,
 		RemainingBytes: f.RemainingBytes, Level: f.Level, TimeoutUs: f.TimeoutUs, Relay: f.Relay, After: f.After}
 }
 
-// byReference is from how many bytes on a frame's message isn't copied to be sent.
+// minZeroCopy is the size from which a frame's message is sent without copying.
 const minZeroCopy = 4 << 10
 
-// parts encodes a source's message in parts, of which large messages of frames are their own bytes;
-// nil if it has none.
+// marshalParts encodes req as a list of buffers that alias its large messages. It returns nil if
+// req has no large message.
 func marshalParts(req *pb.AttachRequest) ([][]byte, error) {
 	if !slices.ContainsFunc(req.GetFrames(), func(f *pb.Frame) bool { return len(f.GetMessage()) >= minZeroCopy }) {
 		return nil, nil
@@ -76,7 +75,7 @@ func marshalParts(req *pb.AttachRequest) ([][]byte, error) {
 		}
 	}
 	frames := req.Frames
-	req.Frames = nil // for a moment: the message is the caller's, its frames are others', too
+	req.Frames = nil // req belongs to the caller; only the frames are shared
 	buf, err := proto.MarshalOptions{}.MarshalAppend(buf, req)
 	req.Frames = frames
 	if err != nil {
@@ -88,22 +87,22 @@ func marshalParts(req *pb.AttachRequest) ([][]byte, error) {
 	return parts, nil
 }
 
-// Fields of AttachRequest and Frame.
+// Field numbers in AttachRequest and Frame.
 const (
 	attachFrames = 2
 	frameMessage = 6
 )
 
-// growth is by how much a frame's room may exceed what has come of it.
+// maxGrowth limits a partial frame's buffer to this multiple of the bytes received.
 const maxGrowth = 8
 
-// Assembler puts the frames of one stream together from their chunks. The zero value is ready.
+// Assembler reassembles the frames of one stream from chunks. The zero value is ready to use.
 type Assembler struct {
 	partial *pb.Frame
-	dropped bool // partial was
+	dropped bool // discard the remaining chunks of partial
 }
 
-// Held is how many bytes are kept of a frame that isn't whole yet.
+// Buffered returns the number of bytes allocated for an incomplete frame.
 func (a *Assembler) Buffered() int {
 	if a.partial == nil {
 		return 0
@@ -111,21 +110,20 @@ func (a *Assembler) Buffered() int {
 	return cap(a.partial.Message)
 }
 
-// Begun is the seqNum of the frame that isn't whole yet; 0 if there is none.
+// PendingSeqNum returns the sequence number of the incomplete frame, or 0 if there is none.
 func (a *Assembler) PendingSeqNum() orderstate.SeqNum {
 	return orderstate.SeqNum(a.partial.GetSeqNum())
 }
 
-// Drop gives up the frame that isn't whole yet, if there is one. What is to come of it is checked,
-// and passed over.
+// Drop discards the incomplete frame, if any. Add validates and skips its remaining chunks.
 func (a *Assembler) Drop() {
 	if a.partial != nil {
 		a.partial.Message, a.dropped = nil, true
 	}
 }
 
-// Add takes the next chunk, and returns a frame when it is whole. What is declared is bounded
-// before it is allocated; a malformed chunk ends the stream.
+// Add appends a chunk. It returns the frame once it is complete, and nil until then. After an error
+// the caller must close the stream.
 func (a *Assembler) Add(f *pb.Frame) (*pb.Frame, error) {
 	if a.partial == nil {
 		if err := CheckFrame(f); err != nil {
@@ -140,7 +138,7 @@ func (a *Assembler) Add(f *pb.Frame) (*pb.Frame, error) {
 	p := a.partial
 	if f.GetMethod() != "" || f.GetSession() != 0 || len(f.GetMessage()) == 0 ||
 		uint64(len(f.GetMessage()))+uint64(f.GetRemainingBytes()) != uint64(p.RemainingBytes) {
-		return nil, errors.New("wire: a chunk doesn't continue its frame")
+		return nil, errors.New("wire: chunk does not continue the current frame")
 	}
 	if a.dropped {
 		if p.RemainingBytes = f.GetRemainingBytes(); p.RemainingBytes == 0 {
@@ -149,7 +147,7 @@ func (a *Assembler) Add(f *pb.Frame) (*pb.Frame, error) {
 		return nil, nil
 	}
 	if whole := len(p.Message) + int(p.RemainingBytes); cap(p.Message)-len(p.Message) < len(f.GetMessage()) {
-		// Room for what is declared, but never more than some times what has come.
+		// The declared size is untrusted, so grow only in proportion to the bytes received.
 		p.Message = append(make([]byte, 0, min(whole, maxGrowth*(len(p.Message)+len(f.GetMessage())))), p.Message...)
 	}
 	p.Message = append(p.Message, f.GetMessage()...)
@@ -161,25 +159,25 @@ func (a *Assembler) Add(f *pb.Frame) (*pb.Frame, error) {
 	return p, nil
 }
 
-// CheckFrame checks what a frame, or its first part, must have.
+// CheckFrame validates a frame or its first chunk.
 func CheckFrame(f *pb.Frame) error {
 	switch {
 	case f.GetSession() == 0 || f.GetSeqNum() == 0:
-		return errors.New("wire: a frame needs a session and a seqNum")
+		return errors.New("wire: frame needs a session and a seqNum")
 	case f.GetOutstanding() == 0 || f.GetOutstanding() > f.GetSeqNum():
-		return fmt.Errorf("wire: seqNum %d can't have %d outstanding", f.GetSeqNum(), f.GetOutstanding())
+		return fmt.Errorf("wire: seqNum %d cannot have %d outstanding calls", f.GetSeqNum(), f.GetOutstanding())
 	case f.GetMethod() == "" && !hasHeader(f.GetMessage()):
-		return errors.New("wire: a frame without a method doesn't go on with a streaming call")
+		return errors.New("wire: frame without a method is not a stream input")
 	case len(f.GetMethod()) > MaxMethod:
-		return fmt.Errorf("wire: a frame's method has %d bytes", len(f.GetMethod()))
+		return fmt.Errorf("wire: method name of %d bytes is too long", len(f.GetMethod()))
 	case uint64(len(f.GetMessage()))+uint64(f.GetRemainingBytes()) > MaxMessage:
-		return fmt.Errorf("wire: a frame of %d bytes; at most %d are taken",
+		return fmt.Errorf("wire: frame of %d bytes exceeds the limit of %d",
 			uint64(len(f.GetMessage()))+uint64(f.GetRemainingBytes()), MaxMessage)
 	}
 	return nil
 }
 
-// FrameMessage returns the name of a frame's message, and the low-water mark that it declares.
+// FrameMessage returns the ID of a frame's message and the low-water mark that it declares.
 func FrameMessage(f *pb.Frame) (orderstate.MessageID, orderstate.SeqNum) {
 	return orderstate.MessageID{Session: orderstate.Session(f.GetSession()), SeqNum: orderstate.SeqNum(f.GetSeqNum())},
 		orderstate.SeqNum(f.GetSeqNum() - f.GetOutstanding())

@@ -15,7 +15,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// pattern makes n bytes in which no place looks like another.
+// pattern returns n non-periodic bytes, so that a misplaced chunk is detected.
 func pattern(n int) []byte {
 	b := make([]byte, n)
 	for i := range b {
@@ -29,14 +29,12 @@ func goodFrame(n int) *pb.Frame {
 		Level: pb.Level_LEVEL_STABLE, TimeoutUs: 4, Relay: true, After: 1}
 }
 
-// TestChunkedFramesAreThemselvesAgain: a frame of any size is itself again, whatever fields it has,
-// and no chunk is beyond its bound.
 func TestChunkedFrameRoundTrip(t *testing.T) {
 	t.Parallel()
 	fields := (&pb.Frame{}).ProtoReflect().Descriptor().Fields()
-	for i := range fields.Len() { // a field that is new must be carried, too
-		if f := fields.Get(i); f.Name() != "more" && !goodFrame(1).ProtoReflect().Has(f) {
-			t.Errorf("the test's frame has no %s", f.Name())
+	for i := range fields.Len() { // goodFrame must set any new field
+		if f := fields.Get(i); f.Name() != "remaining_bytes" && !goodFrame(1).ProtoReflect().Has(f) {
+			t.Errorf("goodFrame does not set %s", f.Name())
 		}
 	}
 	for _, n := range []int{0, 1, ChunkSize - 1, ChunkSize, ChunkSize + 1, 2 * ChunkSize, 2*ChunkSize + 1, 5<<20 + 3} {
@@ -44,53 +42,52 @@ func TestChunkedFrameRoundTrip(t *testing.T) {
 		want := proto.Clone(f)
 		chunks := Chunks(f)
 		if most := max(1, (n+ChunkSize-1)/ChunkSize); len(chunks) != most {
-			t.Errorf("%d bytes are %d chunks, want %d", n, len(chunks), most)
+			t.Errorf("%d bytes: got %d chunks, want %d", n, len(chunks), most)
 		}
 		var a Assembler
-		for round := range 2 { // of one assembler, frame after frame
+		for round := range 2 { // the assembler is reusable
 			for i, c := range chunks {
 				if len(c.GetMessage()) > ChunkSize {
-					t.Errorf("%d bytes: chunk %d has %d", n, i, len(c.GetMessage()))
+					t.Errorf("%d bytes: chunk %d has size %d, want at most ChunkSize", n, i, len(c.GetMessage()))
 				}
 				if i > 0 {
 					c.ProtoReflect().Range(func(f protoreflect.FieldDescriptor, _ protoreflect.Value) bool {
-						if f.Name() != "message" && f.Name() != "more" {
-							t.Errorf("chunk %d has %s", i, f.Name())
+						if f.Name() != "message" && f.Name() != "remaining_bytes" {
+							t.Errorf("chunk %d has unexpected field %s", i, f.Name())
 						}
 						return true
 					})
 				}
-				got, err := a.Add(proto.Clone(c).(*pb.Frame)) // as it arrives
+				got, err := a.Add(proto.Clone(c).(*pb.Frame))
 				switch {
 				case err != nil:
 					t.Fatalf("%d bytes, round %d, chunk %d: %v", n, round, i, err)
 				case i < len(chunks)-1 && got != nil:
-					t.Fatalf("%d bytes: whole after chunk %d of %d", n, i, len(chunks))
+					t.Fatalf("%d bytes: frame completed early, at chunk %d of %d", n, i, len(chunks))
 				case i == len(chunks)-1 && !proto.Equal(got, want):
-					t.Errorf("%d bytes come out as %d", n, len(got.GetMessage()))
+					t.Errorf("frame of %d bytes differs after reassembly (%d bytes)", n, len(got.GetMessage()))
 				}
 			}
 		}
 		if !proto.Equal(f, want) {
-			t.Errorf("%d bytes: the frame itself has changed", n)
+			t.Errorf("%d bytes: Chunks modified its argument", n)
 		}
 	}
 }
 
-// Parts are a message's encoding, whatever it has, and large messages in them aren't copies.
 func TestMarshalPartsDoesNotCopyLargeMessages(t *testing.T) {
 	rest := &pb.AttachRequest{
 		Hello: &pb.Hello{Nonce: pattern(16)}, DestOrderInfo: []*pb.Run{{Epoch: 3, Sealed: pattern(40)}},
 		AcknowledgedEpoch: 4, OrderRequest: &pb.OrderRequest{Epoch: 5, HeldUpTo: 6},
 		Completed: &pb.CompletedCalls{UpTo: 7, Above: pattern(3)}, KnownEpoch: 8, Ping: true, Tick: 9,
-		OpenStreams: &pb.OpenStreams{UpTo: 10, Open: []uint64{11}}, CallEpoch: 12, HeldUpTo: 13, Cancelled: []uint64{14},
-		Metadata: []*pb.CallMetadata{{SeqNum: 15}}, Witness: 16,
+		OpenStreams: &pb.OpenStreams{UpTo: 10, Open: []uint64{11}}, CallEpoch: 12, HeldUpTo: 13,
+		Cancelled: []uint64{14}, Metadata: []*pb.CallMetadata{{SeqNum: 15}}, Witness: 16,
 	}
 	if fields := rest.ProtoReflect().Descriptor().Fields().Len(); fields != 15 {
-		t.Errorf("AttachRequest has %d fields: this test knows 15", fields)
+		t.Errorf("AttachRequest has %d fields, want 15; update this test", fields)
 	}
 	if fields := new(pb.Frame).ProtoReflect().Descriptor().Fields().Len(); fields != 11 {
-		t.Errorf("Frame has %d fields: parts knows 11", fields)
+		t.Errorf("Frame has %d fields, want 11; update withoutMessage", fields)
 	}
 	more := goodFrame(minZeroCopy)
 	more.RemainingBytes = 8
@@ -116,13 +113,13 @@ func TestMarshalPartsDoesNotCopyLargeMessages(t *testing.T) {
 			}
 			if len(large) == 0 {
 				if encoded != nil {
-					t.Errorf("%v: %d parts, and nothing is large", sizes, len(encoded))
+					t.Errorf("%v: got %d parts, want none without a large message", sizes, len(encoded))
 				}
 				continue
 			}
 			var got pb.AttachRequest
 			if err := proto.Unmarshal(bytes.Join(encoded, nil), &got); err != nil || !proto.Equal(&got, req) {
-				t.Errorf("%v: the parts are of another message: %v", sizes, err)
+				t.Errorf("%v: the parts do not decode to the request: %v", sizes, err)
 			}
 			for _, message := range large {
 				if !slices.ContainsFunc(encoded, func(p []byte) bool {
@@ -135,7 +132,6 @@ func TestMarshalPartsDoesNotCopyLargeMessages(t *testing.T) {
 	}
 }
 
-// TestAssemblerRefusesOtherChunks: chunks that aren't.
 func TestAssemblerRejectsMalformedChunks(t *testing.T) {
 	t.Parallel()
 	change := func(c func(*pb.Frame)) *pb.Frame {
@@ -158,30 +154,30 @@ func TestAssemblerRejectsMalformedChunks(t *testing.T) {
 		})}, "needs a session and a seqNum"},
 		"none outstanding": {[]*pb.Frame{change(func(f *pb.Frame) {
 			f.Outstanding = 0
-		})}, "can't have 0 outstanding"},
-		"a mark below 0": {[]*pb.Frame{change(func(f *pb.Frame) {
+		})}, "cannot have 0 outstanding"},
+		"negative low-water mark": {[]*pb.Frame{change(func(f *pb.Frame) {
 			f.Outstanding = 8
-		})}, "can't have 8 outstanding"},
+		})}, "cannot have 8 outstanding"},
 		"no method": {[]*pb.Frame{change(func(f *pb.Frame) { f.Method = "" })}, "without a method"},
 		"a long method": {[]*pb.Frame{change(func(f *pb.Frame) {
 			f.Method = strings.Repeat("m", MaxMethod+1)
-		})}, "method has 1025 bytes"},
+		})}, "method name of 1025 bytes"},
 		"too large": {[]*pb.Frame{change(func(f *pb.Frame) {
 			f.RemainingBytes = MaxMessage - 9
-		})}, "a frame of 67108865 bytes; at most 67108864 are taken"},
+		})}, "frame of 67108865 bytes exceeds the limit of 67108864"},
 		"4 GiB": {[]*pb.Frame{change(func(f *pb.Frame) {
 			f.RemainingBytes = math.MaxUint32
-		})}, "a frame of 4294967305 bytes"},
-		"another frame begins":       {[]*pb.Frame{begin, goodFrame(20)}, "doesn't continue"},
-		"a session in a later chunk": {[]*pb.Frame{begin, {Session: 1, Message: pattern(20)}}, "doesn't continue"},
-		"a method in a later chunk":  {[]*pb.Frame{begin, {Method: "/m", Message: pattern(20)}}, "doesn't continue"},
-		"a chunk of nothing":         {[]*pb.Frame{begin, chunk(0, 20)}, "doesn't continue"},
-		"nil in the middle":          {[]*pb.Frame{begin, nil}, "doesn't continue"},
-		"too few":                    {[]*pb.Frame{begin, chunk(10, 9)}, "doesn't continue"},
-		"too many":                   {[]*pb.Frame{begin, chunk(10, 11)}, "doesn't continue"},
-		"more than was declared":     {[]*pb.Frame{begin, chunk(21, 0)}, "doesn't continue"},
-		"a sum that wraps around":    {[]*pb.Frame{begin, chunk(21, math.MaxUint32)}, "doesn't continue"},
-		"the third of two":           {[]*pb.Frame{begin, chunk(20, 0), chunk(1, 0)}, "needs a session"},
+		})}, "frame of 4294967305 bytes"},
+		"another frame begins":       {[]*pb.Frame{begin, goodFrame(20)}, "does not continue"},
+		"a session in a later chunk": {[]*pb.Frame{begin, {Session: 1, Message: pattern(20)}}, "does not continue"},
+		"a method in a later chunk":  {[]*pb.Frame{begin, {Method: "/m", Message: pattern(20)}}, "does not continue"},
+		"empty chunk":                {[]*pb.Frame{begin, chunk(0, 20)}, "does not continue"},
+		"nil in the middle":          {[]*pb.Frame{begin, nil}, "does not continue"},
+		"too few":                    {[]*pb.Frame{begin, chunk(10, 9)}, "does not continue"},
+		"too many":                   {[]*pb.Frame{begin, chunk(10, 11)}, "does not continue"},
+		"more than was declared":     {[]*pb.Frame{begin, chunk(21, 0)}, "does not continue"},
+		"a sum that wraps around":    {[]*pb.Frame{begin, chunk(21, math.MaxUint32)}, "does not continue"},
+		"chunk after the last":       {[]*pb.Frame{begin, chunk(20, 0), chunk(1, 0)}, "needs a session"},
 	} {
 		var a Assembler
 		for i, c := range tt.chunks {
@@ -200,19 +196,17 @@ func TestAssemblerRejectsMalformedChunks(t *testing.T) {
 		f.Method = strings.Repeat("m", MaxMethod)
 		f.RemainingBytes = MaxMessage - 10
 	})); f != nil || err != nil {
-		t.Errorf("at the bounds: %v, %v", f, err)
+		t.Errorf("Add at the size limits = %v, %v; want nil, nil", f, err)
 	}
 	if n := cap(a.partial.Message); n > 1<<10 {
-		t.Errorf("%d bytes are allocated for what is declared", n)
+		t.Errorf("allocated %d bytes for data that has not arrived", n)
 	}
 	id, mark := FrameMessage(goodFrame(0))
 	if id != (orderstate.MessageID{Session: 1, SeqNum: 7}) || mark != 4 {
-		t.Errorf("got %v, answered up to %d", id, mark)
+		t.Errorf("FrameMessage = %v, %d; want 1/7, 4", id, mark)
 	}
 }
 
-// TestDroppedFramesArePassedOver: the rest of a frame that was given up is checked, and isn't kept;
-// the next frame is.
 func TestAssemblerSkipsDroppedFrame(t *testing.T) {
 	t.Parallel()
 	var a Assembler
@@ -227,15 +221,15 @@ func TestAssemblerSkipsDroppedFrame(t *testing.T) {
 		f.RemainingBytes = 20
 		return f
 	}
-	a.Drop() // nothing
+	a.Drop() // no-op without a partial frame
 	add(begin(), nil)
 	if a.Buffered() < 10 {
-		t.Errorf("%d bytes are kept of 10", a.Buffered())
+		t.Errorf("Buffered = %d, want at least 10", a.Buffered())
 	}
 	a.Drop()
 	add(&pb.Frame{Message: pattern(15), RemainingBytes: 5}, nil)
 	if a.Buffered() != 0 {
-		t.Errorf("%d bytes are kept of a frame that was dropped", a.Buffered())
+		t.Errorf("Buffered = %d after Drop, want 0", a.Buffered())
 	}
 	add(&pb.Frame{Message: pattern(5)}, nil)
 	add(goodFrame(3), goodFrame(3))
@@ -247,13 +241,12 @@ func TestAssemblerSkipsDroppedFrame(t *testing.T) {
 	add(begin(), nil)
 	a.Drop()
 	if _, err := a.Add(&pb.Frame{Message: pattern(15), RemainingBytes: 6}); err == nil {
-		t.Error("a chunk that doesn't continue a dropped frame was taken")
+		t.Error("Add accepted an invalid continuation of a dropped frame")
 	}
 }
 
-// FuzzAssembler: whatever chunks come, frames are what their chunks say, within their bound, or
-// there is an error. Each chunk is 2 bytes of its message's length, 4 of more, 1 of what else it
-// has.
+// FuzzAssembler checks that arbitrary chunks yield an error or their concatenation, in bounded
+// memory. Each chunk uses 7 input bytes: length (2), remaining bytes (4) and other fields (1).
 func FuzzAssembler(f *testing.F) {
 	f.Add([]byte{1, 0, 0, 0, 0, 0, 1})
 	f.Add([]byte{10, 0, 20, 0, 0, 0, 1, 20, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 1})
@@ -277,7 +270,7 @@ func FuzzAssembler(f *testing.F) {
 			got, err := a.Add(c)
 			if err != nil {
 				if got != nil {
-					t.Fatalf("an error, and %v", got)
+					t.Fatalf("Add returned both an error and frame %v", got)
 				}
 				return // the stream ends
 			}
@@ -288,13 +281,13 @@ func FuzzAssembler(f *testing.F) {
 			}
 			if got == nil && (more == 0 || cap(a.partial.Message) > 2*len(sent)+4096 ||
 				uint64(len(sent))+uint64(more) > MaxMessage) {
-				t.Fatalf("%d bytes are kept, in %d, with %d to come", len(sent), cap(a.partial.Message), more)
+				t.Fatalf("invalid partial frame: %d bytes, capacity %d, %d remaining", len(sent),
+					cap(a.partial.Message), more)
 			}
 		}
 	})
 }
 
-// TestRunFromProtoRefusesWhatIsOutOfBounds: what an envelope may say.
 func TestRunFromProtoChecksBounds(t *testing.T) {
 	t.Parallel()
 	good := &pb.Run{Epoch: 1, EpochFirst: 2, First: 3, Count: 4, Sealed: []byte("sealed")}
@@ -304,17 +297,17 @@ func TestRunFromProtoChecksBounds(t *testing.T) {
 	}{
 		"good":          {good, ""},
 		"longest":       {&pb.Run{Epoch: 1, EpochFirst: 1, First: 1, Count: MaxRun}, ""},
-		"last there is": {&pb.Run{Epoch: 1, EpochFirst: 1, First: math.MaxUint64, Count: 1}, ""},
-		"nil":           {nil, "has a field of 0"},
-		"no epoch":      {&pb.Run{EpochFirst: 2, First: 3, Count: 4}, "has a field of 0"},
-		"no start":      {&pb.Run{Epoch: 1, First: 3, Count: 4}, "has a field of 0"},
-		"no first":      {&pb.Run{Epoch: 1, EpochFirst: 2, Count: 4}, "has a field of 0"},
-		"no count":      {&pb.Run{Epoch: 1, EpochFirst: 2, First: 3}, "has a field of 0"},
+		"maximum first": {&pb.Run{Epoch: 1, EpochFirst: 1, First: math.MaxUint64, Count: 1}, ""},
+		"nil":           {nil, "has a zero field"},
+		"no epoch":      {&pb.Run{EpochFirst: 2, First: 3, Count: 4}, "has a zero field"},
+		"no start":      {&pb.Run{Epoch: 1, First: 3, Count: 4}, "has a zero field"},
+		"no first":      {&pb.Run{Epoch: 1, EpochFirst: 2, Count: 4}, "has a zero field"},
+		"no count":      {&pb.Run{Epoch: 1, EpochFirst: 2, First: 3}, "has a zero field"},
 		"too long":      {&pb.Run{Epoch: 1, EpochFirst: 2, First: 3, Count: MaxRun + 1}, "more than 65536 entries"},
 		"far too long": {&pb.Run{Epoch: 1, EpochFirst: 2, First: 3, Count: math.MaxUint32},
 			"more than 65536 entries"},
-		"over the edge": {&pb.Run{Epoch: 1, EpochFirst: 2, First: math.MaxUint64, Count: 2}, "overflows"},
-		"over the edge ": {&pb.Run{Epoch: 1, EpochFirst: 2, First: math.MaxUint64 - MaxRun + 2, Count: MaxRun},
+		"overflow": {&pb.Run{Epoch: 1, EpochFirst: 2, First: math.MaxUint64, Count: 2}, "overflows"},
+		"long overflow": {&pb.Run{Epoch: 1, EpochFirst: 2, First: math.MaxUint64 - MaxRun + 2, Count: MaxRun},
 			"overflows"},
 	} {
 		a, err := RunFromProto(tt.run)
@@ -323,7 +316,7 @@ func TestRunFromProtoChecksBounds(t *testing.T) {
 				t.Errorf("%s: got %v, want %q", name, err, tt.wantErr)
 			}
 			if as, err := RunsFromProto([]*pb.Run{good, tt.run}); err == nil || as != nil {
-				t.Errorf("%s, with a good one: got %v, %v", name, as, err)
+				t.Errorf("%s after a valid run: got %v, %v; want an error", name, as, err)
 			}
 			continue
 		}
@@ -335,17 +328,16 @@ func TestRunFromProtoChecksBounds(t *testing.T) {
 		}
 	}
 	if as, err := RunsFromProto(nil); as != nil || err != nil || runsToProto(nil, false) != nil {
-		t.Errorf("no runs are %v, %v", as, err)
+		t.Errorf("RunsFromProto(nil) = %v, %v; want nil, nil", as, err)
 	}
 	as, err := RunsFromProto([]*pb.Run{good, good})
 	if err != nil || len(runsToProto(as, true)) != 2 ||
 		!slices.Equal(Envelopes(as), []orderstate.Envelope{as[0].Envelope, as[0].Envelope}) {
-		t.Errorf("two are %v, %v", as, err)
+		t.Errorf("RunsFromProto = %v, %v; want two runs", as, err)
 	}
 }
 
-// FuzzRunFromProto: whatever bytes come as a run are an announcement within its bounds, which goes
-// back to the same, or an error.
+// FuzzRunFromProto checks that every accepted run is within bounds and round-trips.
 func FuzzRunFromProto(f *testing.F) {
 	for _, r := range []*pb.Run{{}, {Epoch: 1, EpochFirst: 2, First: 3, Count: 4, Sealed: []byte("sealed")},
 		{Epoch: 1, EpochFirst: 1, First: math.MaxUint64, Count: math.MaxUint32}} {
@@ -366,14 +358,14 @@ func FuzzRunFromProto(f *testing.F) {
 		}
 		if a.Epoch == 0 || a.EpochFirst == 0 || a.First == 0 || a.Count < 1 || a.Count > MaxRun || a.Last() < a.First ||
 			fmt.Sprint(a.Envelope) == "" {
-			t.Fatalf("%v is taken", a.Envelope)
+			t.Fatalf("accepted invalid envelope %v", a.Envelope)
 		}
 		again, err := RunFromProto(RunToProto(a, false))
 		if err != nil || again.Envelope != a.Envelope || !bytes.Equal(again.Sealed, a.Sealed) {
-			t.Fatalf("%v comes back as %v, %v", a, again, err)
+			t.Fatalf("round trip of %v = %v, %v", a, again, err)
 		}
 		if _, err := testSeal().Open(a); err == nil {
-			t.Fatalf("%v was sealed by nobody", a)
+			t.Fatalf("Open accepted unsealed run %v", a)
 		}
 	})
 }

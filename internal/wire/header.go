@@ -1,8 +1,8 @@
-// Package wire turns what travels between processes into what package orderstate works on, and
-// back: nothing from the network gets further without having been bounded and checked here.
+// Package wire converts between network messages and the types of package orderstate. It validates
+// and bounds all input from the network.
 //
-// It has the header and its two carriers, gRPC metadata and the message (Header), runs with their
-// seals (Seal), frames in chunks (Chunks, Assembler), and the sizes that bound them all.
+// It provides the call header ([Header]), authenticated order entries ([Seal]) and the chunking of
+// large requests ([Chunks], [Assembler]).
 package wire
 
 import (
@@ -20,32 +20,30 @@ import (
 )
 
 const (
-	// HeaderKey is the one metadata key: in the header of requests, in the trailer of replies.
+	// HeaderKey is the key of the Header in request metadata and in reply trailers.
 	HeaderKey = "understudy-bin"
-	// MaxHeader bounds a header that is sent (R5), in bytes before base64; what doesn't fit goes on
-	// the session's stream.
+	// MaxHeader limits an outgoing header, in bytes before base64 (the header limit rule). Entries
+	// that do not fit are sent on the session stream.
 	MaxHeader = 2 << 10
-	// maxHeaderRead bounds a header that is read.
+	// maxHeaderRead limits an incoming header.
 	maxHeaderRead = 8 << 10
-	// MaxMessage bounds one request's bytes.
+	// MaxMessage is the maximum size of a request.
 	MaxMessage = 64 << 20
-	// MaxInMessage bounds a message that carries the header itself.
+	// MaxInMessage is the maximum size of a message that has a header prefix.
 	MaxInMessage = 64 << 10
-	// MaxMethod bounds a full method name.
+	// MaxMethod is the maximum length of a full method name.
 	MaxMethod = 1 << 10
-	// ChunkSize bounds what one frame, and one message on a stream of ours, carries.
+	// ChunkSize is the maximum payload of a frame or other internal stream message.
 	ChunkSize = 256 << 10
-	// StreamWindow and ConnWindow are the bytes that a receiver lets a sender have on their way, on
-	// one stream of HTTP/2 and on one connection. They are fixed, since the alternative costs a
-	// ping, and its answer, each time that something is received while none is under way: two more
-	// packets for each lone frame, request or reply.
+	// StreamWindow and ConnWindow are the HTTP/2 flow-control windows. They are static because
+	// gRPC's dynamic windows cost a ping and its acknowledgement for every isolated message.
 	StreamWindow = 1 << 20
 	ConnWindow   = 4 << 20
 )
 
-// Header is the Header of header.proto, whose comments say what each field is. Each call makes and
-// reads two of them, so that they are coded here by hand, without reflection or garbage; a fuzz
-// target holds this against the protobuf library.
+// Header mirrors the Header message in header.proto, which documents the fields. Every call encodes
+// and decodes two headers, so the codec is handwritten to avoid reflection and allocation.
+// FuzzParseHeader compares it with the protobuf library.
 type Header struct {
 	Session               orderstate.Session
 	SeqNum                orderstate.SeqNum
@@ -58,20 +56,20 @@ type Header struct {
 	OrderNum              orderstate.OrderNum
 	FirstOrderNum, Stable orderstate.OrderNum
 	RequiredSet           uint64
-	LeaseRemainingUs      uint32 // at most MaxAuthority
+	LeaseRemainingUs      uint32 // at most MaxLease
 	Level                 pb.Level
 	RejectReason          pb.RejectReason
 	After                 uint16 // a distance between seqNums
-	Code                  uint8  // a codes.Code, of which there are 17
+	Code                  uint8  // a codes.Code
 	Relay                 bool
 	Token                 uint64
-	*StreamFields         // nil: of a unary call, whose header hasn't these fields
+	*StreamFields         // nil for a unary call
 
-	inlineRun [1]orderstate.Announcement // the room of SourceOrderInfo, while one run is all it has
+	inlineRun [1]orderstate.Announcement // backs SourceOrderInfo if it has one run
 }
 
-// Streamed are the fields of streaming calls' headers. Whoever reads such a header gives it room
-// for them.
+// StreamFields are the header fields of streaming calls. Parse fills them only if the caller has
+// allocated them.
 type StreamFields struct {
 	Type                       pb.StreamMessageType
 	Stream                     orderstate.SeqNum
@@ -80,7 +78,7 @@ type StreamFields struct {
 	BodyFollows, Resumable     bool
 }
 
-// Announce makes a run the header's SourceOrderInfo.
+// Announce sets SourceOrderInfo to the single run a, without allocating.
 func (h *Header) Announce(a orderstate.Announcement) { h.SourceOrderInfo = append(h.inlineRun[:0], a) }
 
 // The numbers of the fields in header.proto.
@@ -122,8 +120,7 @@ const (
 	runSealed
 )
 
-// AppendTo appends the header, as the protobuf library would marshal it but for the order of
-// fields.
+// AppendTo appends the protobuf encoding of h to b. Fields are not in numerical order.
 func (h *Header) AppendTo(b []byte) []byte {
 	b = h.appendNumbers(b)
 	for _, a := range h.DestOrderInfo {
@@ -178,7 +175,7 @@ func (h *Header) Size() int {
 	return n
 }
 
-// mostNumbers is what the fields that are numbers take at most.
+// maxNumbersSize is the maximum encoded size of all numeric fields.
 const maxNumbersSize = fieldAfter * (2 + binary.MaxVarintLen64)
 
 // appendNumber appends a field, unless it is 0.
@@ -214,7 +211,7 @@ func appendRun(b []byte, field protowire.Number, a orderstate.Announcement) []by
 	return b
 }
 
-// MaxAuthority is the most that a header says is left of a primary's authority.
+// MaxLease is the longest remaining lease that a header can report.
 const MaxLease = time.Hour
 
 func clampLeaseUs(v uint64) uint32 { return uint32(min(v, uint64(MaxLease/time.Microsecond))) }
@@ -225,19 +222,18 @@ func StatusCode(code uint32) uint8 { return uint8(min(code, math.MaxUint8)) }
 // Distance converts a distance between seqNums to Header.After. One that is too large saturates.
 func Distance(v uint64) uint16 { return uint16(min(v, math.MaxUint16)) }
 
-// SetAuthority says how much is left of the primary's authority.
+// SetLeaseRemaining sets the remaining primary lease, clamped to [0, MaxLease].
 func (h *Header) SetLeaseRemaining(left time.Duration) {
 	h.LeaseRemainingUs = clampLeaseUs(uint64(max(left, 0) / time.Microsecond))
 }
 
-var errMalformedHeader = errors.New("wire: the header is malformed")
+var errMalformedHeader = errors.New("wire: malformed header")
 
-// Parse reads a header, whatever carried it, and checks what holds for both directions. It aliases
-// nothing of b. Unknown fields are passed over. After an error h is of no use. A Header mustn't be
-// copied once it was read.
+// Parse decodes a request or reply header, skipping unknown fields. It does not retain b. After an
+// error h is invalid. A parsed Header must not be copied.
 func (h *Header) Parse(b []byte) error {
 	if len(b) > maxHeaderRead {
-		return fmt.Errorf("wire: a header of %d bytes; at most %d are read", len(b), maxHeaderRead)
+		return fmt.Errorf("wire: header of %d bytes exceeds the limit of %d", len(b), maxHeaderRead)
 	}
 	*h = Header{StreamFields: h.StreamFields}
 	if h.StreamFields != nil {
@@ -325,7 +321,7 @@ func (s *StreamFields) set(field protowire.Number, v uint64) {
 	}
 }
 
-// parseRun reads one announcement, and checks its bounds. The seal isn't looked at.
+// parseRun decodes a run and checks its bounds, but not its seal.
 func parseRun(b []byte) (a orderstate.Announcement, err error) {
 	var count uint32
 	err = rangeFields(b, func(field protowire.Number, v uint64) {
@@ -352,8 +348,8 @@ func parseRun(b []byte) (a orderstate.Announcement, err error) {
 	return a, err
 }
 
-// fields calls number or bytes for each field of a message. A field of another type is passed over,
-// as an unknown one is.
+// rangeFields calls number for each varint field of b, and bytes for each length-delimited field.
+// It skips other wire types.
 func rangeFields(b []byte, number func(protowire.Number, uint64), bytes func(protowire.Number, []byte) error) error {
 	for len(b) > 0 {
 		field, kind, n := protowire.ConsumeTag(b)
@@ -385,26 +381,25 @@ func rangeFields(b []byte, number func(protowire.Number, uint64), bytes func(pro
 	return nil
 }
 
-// MetadataValue returns what gRPC metadata has under HeaderKey to carry a header.
+// MetadataValue returns the encoding of h to store under HeaderKey.
 func (h *Header) MetadataValue() string { return string(h.AppendTo(make([]byte, 0, h.Size()))) }
 
-// FromMetadata reads the header that metadata carries: values is what it has under HeaderKey.
+// FromMetadata decodes h from the metadata values under HeaderKey.
 func (h *Header) FromMetadata(values []string) error {
 	if len(values) != 1 {
-		return fmt.Errorf("wire: %d headers under %s, there must be one", len(values), HeaderKey)
+		return fmt.Errorf("wire: got %d values for %s, want 1", len(values), HeaderKey)
 	}
 	return h.Parse([]byte(values[0]))
 }
 
-// headerField is the header's other carrier: one length-delimited field in front of the message's
-// own bytes. Its number is the highest there is, so that no message has one of its own, and whoever
-// doesn't know it sees an unknown field.
+// headerField is the field number of a header that is prefixed to a message. The highest valid
+// number avoids collisions with application fields, and other decoders see an unknown field.
 const headerField protowire.Number = protowire.MaxValidNumber
 
-// headerTag is how a message begins that carries a header.
+// headerTag starts every message that has a header prefix.
 var headerTag = string(protowire.AppendTag(nil, headerField, protowire.BytesType))
 
-// appendFront appends what comes before a header of so many bytes.
+// appendPrefix appends the tag and length that precede a header of the given size.
 func appendPrefix(b []byte, size int) []byte {
 	return protowire.AppendVarint(append(b, headerTag...), uint64(size))
 }
@@ -413,8 +408,7 @@ func hasHeader(b []byte) bool {
 	return len(b) >= len(headerTag) && string(b[:len(headerTag)]) == headerTag
 }
 
-// CutHeader splits a message into the bytes of the header that it carries, nil if it has none, and
-// its own.
+// SplitHeader splits b into its header prefix, which is nil if absent, and the payload.
 func SplitHeader(b []byte) (header, message []byte, err error) {
 	if !hasHeader(b) {
 		return nil, b, nil
@@ -426,8 +420,7 @@ func SplitHeader(b []byte) (header, message []byte, err error) {
 	return header, b[len(headerTag)+n:], nil
 }
 
-// FromMessage reads the header that a message carries, if it does, and returns the message's own
-// bytes, which alias b.
+// FromMessage decodes the header prefix of b, if any, and returns the payload, which aliases b.
 func (h *Header) FromMessage(b []byte) (message []byte, carried bool, err error) {
 	header, message, err := SplitHeader(b)
 	if err != nil || header == nil {
@@ -436,14 +429,13 @@ func (h *Header) FromMessage(b []byte) (message []byte, carried bool, err error)
 	return message, true, h.Parse(header)
 }
 
-// CheckRequest checks what a request's header must have. Without a seqNum it is of a read-only
-// method.
+// CheckRequest validates a request header. A SeqNum of 0 denotes a read-only call.
 func CheckRequest(h *Header) error {
 	switch {
 	case h.Session == 0:
-		return errors.New("wire: a request needs a session")
+		return errors.New("wire: request needs a session")
 	case (h.Outstanding == 0) != (h.SeqNum == 0) || h.Outstanding > h.SeqNum:
-		return fmt.Errorf("wire: seqNum %d can't have %d outstanding", h.SeqNum, h.Outstanding)
+		return fmt.Errorf("wire: seqNum %d cannot have %d outstanding calls", h.SeqNum, h.Outstanding)
 	case h.After != 0 && orderstate.SeqNum(h.After) >= h.Outstanding:
 		return fmt.Errorf("wire: the predecessor of seqNum %d is not outstanding", h.SeqNum)
 	case h.Level < 0 || h.Level > pb.Level_LEVEL_STABLE:
@@ -452,12 +444,12 @@ func CheckRequest(h *Header) error {
 	return nil
 }
 
-// Request returns the name of the message that a request's header declares, and the low-water mark.
+// Request returns the message ID and the low-water mark of a request header.
 func (h *Header) Request() (id orderstate.MessageID, answeredUpTo orderstate.SeqNum) {
 	return orderstate.MessageID{Session: h.Session, SeqNum: h.SeqNum}, h.SeqNum - h.Outstanding
 }
 
-// StartsToProto wraps a table of epoch starts.
+// StartsToProto converts epoch starts to their wire form.
 func StartsToProto(starts []orderstate.Start) []*pb.Start {
 	ps := make([]*pb.Start, len(starts))
 	for i, s := range starts {
@@ -466,7 +458,7 @@ func StartsToProto(starts []orderstate.Start) []*pb.Start {
 	return ps
 }
 
-// StartsFromProto reads a table of epoch starts.
+// StartsFromProto is the inverse of StartsToProto.
 func StartsFromProto(ps []*pb.Start) []orderstate.Start {
 	starts := make([]orderstate.Start, len(ps))
 	for i, p := range ps {

@@ -17,7 +17,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// asProto is the same header as the protobuf library has it.
+// asProto converts h to the generated message type.
 func asProto(h *Header) *pb.Header {
 	stream := h.StreamFields
 	if stream == nil {
@@ -28,10 +28,11 @@ func asProto(h *Header) *pb.Header {
 		DestEpoch: uint64(h.DestEpoch), HeldUpTo: uint64(h.HeldUpTo), Outstanding: uint64(h.Outstanding),
 		DestOrderInfo: runsToProto(h.DestOrderInfo, false), SourceOrderInfo: runsToProto(h.SourceOrderInfo, false),
 		OrderNum: uint64(h.OrderNum), FirstOrderNum: uint64(h.FirstOrderNum), Stable: uint64(h.Stable),
-		RequiredSet: h.RequiredSet, LeaseRemainingUs: uint64(h.LeaseRemainingUs), Level: h.Level, RejectReason: h.RejectReason,
-		Code: uint32(h.Code), Token: h.Token,
-		Type: stream.Type, Stream: uint64(stream.Stream), Number: stream.Number, Accepted: stream.Accepted, Received: stream.Received,
-		Tick: stream.Tick, BodyFollows: stream.BodyFollows, Resumable: stream.Resumable, Relay: h.Relay,
+		RequiredSet: h.RequiredSet, LeaseRemainingUs: uint64(h.LeaseRemainingUs), Level: h.Level,
+		RejectReason: h.RejectReason, Code: uint32(h.Code), Token: h.Token,
+		Type: stream.Type, Stream: uint64(stream.Stream), Number: stream.Number, Accepted: stream.Accepted,
+		Received: stream.Received,
+		Tick:     stream.Tick, BodyFollows: stream.BodyFollows, Resumable: stream.Resumable, Relay: h.Relay,
 		After: uint64(h.After),
 	}
 }
@@ -45,13 +46,11 @@ func marshal(t testing.TB, h *pb.Header) string {
 	return string(b)
 }
 
-// roomy has room for all fields.
 func newStreamHeader() *Header { return &Header{StreamFields: new(StreamFields)} }
 
-// same compares what two headers say.
 func same(a, b *Header) bool { return proto.Equal(asProto(a), asProto(b)) }
 
-// request and reply are what the headers of most calls look like.
+// request and reply are typical headers.
 var (
 	request = &Header{Session: 1000, SeqNum: 1 << 20, DestEpoch: 1 << 20, HeldUpTo: 1 << 27, Outstanding: 64,
 		Token: 1<<48 - 1}
@@ -62,30 +61,28 @@ var (
 	}
 )
 
-// full has every field.
+// full returns a header with every field set.
 func full() *Header {
 	envelope := orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: 2, Count: 3}
 	return &Header{
 		Session: 1, SeqNum: 2, SourceEpoch: 3, DestEpoch: 4, HeldUpTo: 5, Outstanding: 1, OrderNum: 6, FirstOrderNum: 7,
 		Stable: 8, RequiredSet: 9, LeaseRemainingUs: 10,
-		Level: pb.Level_LEVEL_STABLE, RejectReason: pb.RejectReason_REJECT_REASON_ANSWERED, Code: uint8(codes.DataLoss), Token: 11,
-		Relay: true, After: 1,
-		StreamFields: &StreamFields{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_END, Stream: 12, Number: 13, Accepted: 14, Received: 15, Tick: 16,
-			BodyFollows: true, Resumable: true},
+		Level: pb.Level_LEVEL_STABLE, RejectReason: pb.RejectReason_REJECT_REASON_ANSWERED, Code: uint8(codes.DataLoss),
+		Token: 11, Relay: true, After: 1,
+		StreamFields: &StreamFields{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_END, Stream: 12, Number: 13,
+			Accepted: 14, Received: 15, Tick: 16, BodyFollows: true, Resumable: true},
 		DestOrderInfo: []orderstate.Announcement{{Envelope: envelope},
 			{Envelope: orderstate.Envelope{Epoch: 9, EpochFirst: 9, First: math.MaxUint64, Count: 1}}},
 		SourceOrderInfo: []orderstate.Announcement{{Envelope: envelope, Sealed: []byte("sealed")}},
 	}
 }
 
-// TestHeaderIsProtobuf: every field is where header.proto has it, in both directions; Size is what
-// AppendTo adds.
 func TestHeaderEncodingMatchesProtobuf(t *testing.T) {
 	t.Parallel()
 	v := reflect.ValueOf(full()).Elem()
 	for i := range v.NumField() {
 		if v.Type().Field(i).IsExported() && v.Field(i).IsZero() {
-			t.Errorf("the full header has no %s", v.Type().Field(i).Name)
+			t.Errorf("full() does not set %s", v.Type().Field(i).Name)
 		}
 	}
 	const most = math.MaxUint64
@@ -98,7 +95,7 @@ func TestHeaderEncodingMatchesProtobuf(t *testing.T) {
 	} {
 		b := h.AppendTo([]byte("before"))[len("before"):]
 		if len(b) != h.Size() {
-			t.Errorf("%+v has %d bytes, and says %d", h, len(b), h.Size())
+			t.Errorf("%+v encodes to %d bytes, but Size = %d", h, len(b), h.Size())
 		}
 		p := new(pb.Header)
 		if err := proto.Unmarshal(b, p); err != nil || !proto.Equal(p, asProto(h)) {
@@ -106,26 +103,24 @@ func TestHeaderEncodingMatchesProtobuf(t *testing.T) {
 		}
 		again := newStreamHeader()
 		if err := again.Parse([]byte(marshal(t, asProto(h)))); err != nil || !same(again, h) {
-			t.Errorf("%+v is read as %+v, %v", h, again, err)
+			t.Errorf("round trip of %+v = %+v, %v", h, again, err)
 		}
 	}
 }
 
-// TestRequestHeaderSize: what a request always carries is at most 57 bytes, before base64, for
-// values below 2^49: thousands of years at a million messages a second.
+// A request's fixed fields take at most 57 bytes before base64, for values below 2^49.
 func TestRequestHeaderSize(t *testing.T) {
 	t.Parallel()
 	const most = 1<<49 - 1
 	if n := (&Header{Session: most, SeqNum: most, SourceEpoch: most, DestEpoch: most, HeldUpTo: most, Outstanding: most,
 		Token: most}).Size(); n > 57 {
-		t.Errorf("%d bytes", n)
+		t.Errorf("Size = %d, want at most 57", n)
 	}
 	if n := base64.RawStdEncoding.EncodedLen(request.Size()); n > 40 {
-		t.Errorf("an ordinary one has %d bytes in base64", n)
+		t.Errorf("typical header has %d bytes in base64, want at most 40", n)
 	}
 }
 
-// TestHeadersThatAreReadAndThatArent: what is read, and what isn't.
 func TestFromMetadataValidatesHeader(t *testing.T) {
 	t.Parallel()
 	value := full().MetadataValue()
@@ -142,31 +137,31 @@ func TestFromMetadataValidatesHeader(t *testing.T) {
 	}
 	h := newStreamHeader()
 	if err := h.FromMetadata([]string{padding(maxHeaderRead)}); err != nil || h.Session != 1 {
-		t.Errorf("at the bound: %v", err)
+		t.Errorf("header of the maximum size: %v", err)
 	}
 	for name, tt := range map[string]struct {
 		values  []string
 		wantErr string
 	}{
-		"none":           {nil, "0 headers under understudy-bin, there must be one"},
-		"two":            {[]string{value, value}, "2 headers under understudy-bin, there must be one"},
-		"beyond":         {[]string{padding(maxHeaderRead + 1)}, "a header of 8193 bytes; at most 8192 are read"},
-		"garbage":        {[]string{"\xff"}, "the header is malformed"},
-		"a length":       {[]string{"\x3a\xff\xff\xff\xff\x0f"}, "the header is malformed"},
-		"no number":      {[]string{"\x08"}, "the header is malformed"},
-		"a long number":  {[]string{"\x08" + strings.Repeat("\xff", 11)}, "the header is malformed"},
-		"field 0":        {[]string{"\x00\x00"}, "the header is malformed"},
-		"a group":        {[]string{strings.Repeat("\x0b", 8000)}, "the header is malformed"},
-		"a run's length": {[]string{marshal(t, &pb.Header{}) + "\x3a\x02\x2a\x09"}, "the header is malformed"},
-		"an empty run":   {[]string{"\x3a\x00"}, "has a field of 0"},
+		"none":           {nil, "got 0 values for understudy-bin, want 1"},
+		"two":            {[]string{value, value}, "got 2 values for understudy-bin, want 1"},
+		"oversized":      {[]string{padding(maxHeaderRead + 1)}, "header of 8193 bytes exceeds the limit of 8192"},
+		"garbage":        {[]string{"\xff"}, "malformed header"},
+		"bad length":     {[]string{"\x3a\xff\xff\xff\xff\x0f"}, "malformed header"},
+		"no number":      {[]string{"\x08"}, "malformed header"},
+		"a long number":  {[]string{"\x08" + strings.Repeat("\xff", 11)}, "malformed header"},
+		"field 0":        {[]string{"\x00\x00"}, "malformed header"},
+		"a group":        {[]string{strings.Repeat("\x0b", 8000)}, "malformed header"},
+		"a run's length": {[]string{marshal(t, &pb.Header{}) + "\x3a\x02\x2a\x09"}, "malformed header"},
+		"an empty run":   {[]string{"\x3a\x00"}, "has a zero field"},
 		"a wrong type":   {[]string{"\x0a\x01\x00"}, ""},
-		"a fixed one":    {[]string{"\x09\x01\x00\x00\x00\x00\x00\x00\x00"}, ""},
-		"an unknown one": {[]string{"\xf8\x07\x01"}, ""},
+		"fixed64 field":  {[]string{"\x09\x01\x00\x00\x00\x00\x00\x00\x00"}, ""},
+		"unknown field":  {[]string{"\xf8\x07\x01"}, ""},
 	} {
 		err := h.FromMetadata(tt.values)
 		if tt.wantErr == "" {
 			if err != nil || h.Session != 0 {
-				t.Errorf("%s: got %v, %v; unknown fields are no error", name, h, err)
+				t.Errorf("%s: got %v, %v; want the unknown field ignored", name, h, err)
 			}
 		} else if err == nil || !strings.Contains(err.Error(), tt.wantErr) {
 			t.Errorf("%s: got %v, want %q", name, err, tt.wantErr)
@@ -174,8 +169,6 @@ func TestFromMetadataValidatesHeader(t *testing.T) {
 	}
 }
 
-// TestHeaderComesOffAMessageAgain: a header goes in front of a message and comes off again,
-// whatever the message is; one without stays as it is.
 func TestHeaderPrefixRoundTrip(t *testing.T) {
 	t.Parallel()
 	for _, message := range []string{"", "x", headerTag, string(full().Prefix()) + "again"} {
@@ -188,27 +181,26 @@ func TestHeaderPrefixRoundTrip(t *testing.T) {
 	for _, message := range []string{"", "x", headerTag[1:], headerTag[:4]} {
 		if rest, carried, err := new(Header).FromMessage([]byte(message)); carried || string(rest) != message ||
 			err != nil {
-			t.Errorf("got %q, %v of %q", rest, err, message)
+			t.Errorf("got %q, %v for %q, want it unchanged", rest, err, message)
 		}
 	}
 	if rest, carried, err := new(Header).FromMessage([]byte(headerTag + "\x00rest")); err != nil || !carried ||
 		string(rest) != "rest" {
-		t.Errorf("got %q, %v of an empty header", rest, err)
+		t.Errorf("empty header: got %q, %v; want the payload", rest, err)
 	}
 	for _, message := range []string{headerTag, headerTag + "\x01", headerTag +
 		"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x7f"} {
 		if rest, carried, err := new(Header).FromMessage([]byte(message)); err == nil || carried || rest != nil {
-			t.Errorf("got %q of %q", rest, message)
+			t.Errorf("got %q for %q, want an error", rest, message)
 		}
 	}
-	// To whoever doesn't know the field it is an unknown one.
+	// Other decoders treat the prefix as an unknown field.
 	p := new(pb.MessageID)
 	if err := proto.Unmarshal(append(full().Prefix(), "\x08\x07"...), p); err != nil || p.Session != 7 {
 		t.Errorf("got %v, %v", p, err)
 	}
 }
 
-// TestRequestsSayWhoTheyAre: a request must say who it is.
 func TestCheckRequest(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
@@ -221,9 +213,9 @@ func TestCheckRequest(t *testing.T) {
 		"read-only":         {&Header{Session: 1}, ""},
 		"nothing":           {&Header{}, "needs a session"},
 		"no session":        {&Header{SeqNum: 1, Outstanding: 1}, "needs a session"},
-		"no seqNum":         {&Header{Session: 1, Outstanding: 1}, "seqNum 0 can't have 1 outstanding"},
-		"none outstanding":  {&Header{Session: 1, SeqNum: 1}, "seqNum 1 can't have 0 outstanding"},
-		"a mark below 0":    {&Header{Session: 1, SeqNum: 1, Outstanding: 2}, "seqNum 1 can't have 2 outstanding"},
+		"no seqNum":         {&Header{Session: 1, Outstanding: 1}, "seqNum 0 cannot have 1 outstanding"},
+		"none outstanding":  {&Header{Session: 1, SeqNum: 1}, "seqNum 1 cannot have 0 outstanding"},
+		"excess pending":    {&Header{Session: 1, SeqNum: 1, Outstanding: 2}, "seqNum 1 cannot have 2 outstanding"},
 		"an unknown level":  {&Header{Session: 1, SeqNum: 1, Outstanding: 1, Level: 4}, "unknown level 4"},
 		"a level below 0":   {&Header{Session: 1, SeqNum: 1, Outstanding: 1, Level: -1}, "unknown level -1"},
 		"the lowest level":  {&Header{Session: 1, SeqNum: 1, Outstanding: 1, Level: math.MinInt32}, "unknown level"},
@@ -236,11 +228,10 @@ func TestCheckRequest(t *testing.T) {
 	}
 	id, mark := (&Header{Session: 3, SeqNum: 10, Outstanding: 4}).Request()
 	if id != (orderstate.MessageID{Session: 3, SeqNum: 10}) || mark != 6 {
-		t.Errorf("got %v, answered up to %d", id, mark)
+		t.Errorf("Request = %v, %d; want 3/10, 6", id, mark)
 	}
 }
 
-// TestStartsAreReadAsWritten: a table of epochs goes there and back.
 func TestEpochStartsRoundTrip(t *testing.T) {
 	t.Parallel()
 	for _, want := range [][]orderstate.Start{{}, {{Epoch: 1, First: 1}},
@@ -251,9 +242,8 @@ func TestEpochStartsRoundTrip(t *testing.T) {
 	}
 }
 
-// FuzzParseHeader: whatever carries a header has one, or an error; it is what the protobuf library
-// reads, and its own bytes are read as that header; one that passes CheckRequest names a message
-// above its mark.
+// FuzzParseHeader checks that Parse agrees with the protobuf library, that headers round-trip, and
+// that a valid request is above its own low-water mark.
 func FuzzParseHeader(f *testing.F) {
 	for _, h := range []*Header{{}, request, reply, full(), {SourceEpoch: 3, OrderNum: 9, RejectReason: 1, Level: -5}} {
 		f.Add(h.MetadataValue(), false)
@@ -261,7 +251,7 @@ func FuzzParseHeader(f *testing.F) {
 	}
 	f.Add("\x3a\xff\xff\xff\xff\x0f", false)
 	f.Fuzz(func(t *testing.T, value string, inMessage bool) {
-		h := newStreamHeader() // what is read replaces what it has
+		h := newStreamHeader() // Parse must overwrite existing values
 		h.Session, h.SourceOrderInfo, h.Number = 77, make([]orderstate.Announcement, 3), 7
 		var err error
 		if inMessage {
@@ -269,13 +259,13 @@ func FuzzParseHeader(f *testing.F) {
 				value)
 			var rest []byte
 			if rest, _, err = h.FromMessage(append(message, "rest"...)); err == nil && string(rest) != "rest" {
-				t.Fatalf("%q is left", rest)
+				t.Fatalf("payload = %q, want rest", rest)
 			}
 		} else {
 			err = h.FromMetadata([]string{value})
 		}
 		if err == nil && len(value) > maxHeaderRead {
-			t.Fatalf("%d bytes are read", len(value))
+			t.Fatalf("accepted an oversized header of %d bytes", len(value))
 		}
 		p := new(pb.Header)
 		known := proto.UnmarshalOptions{DiscardUnknown: true}.Unmarshal([]byte(value), p)
@@ -285,7 +275,7 @@ func FuzzParseHeader(f *testing.F) {
 			_, dest := RunsFromProto(p.DestOrderInfo)
 			_, source := RunsFromProto(p.SourceOrderInfo)
 			if known == nil && dest == nil && source == nil && len(value) <= maxHeaderRead {
-				t.Fatalf("%v, and the protobuf library reads %v", err, p)
+				t.Fatalf("Parse failed with %v, but the protobuf library decodes %v", err, p)
 			}
 			return
 		}
@@ -295,12 +285,12 @@ func FuzzParseHeader(f *testing.F) {
 		b := h.AppendTo(nil)
 		again := newStreamHeader()
 		if err := again.Parse(b); len(b) != h.Size() || err != nil || !bytes.Equal(again.AppendTo(nil), b) {
-			t.Fatalf("%+v is read again as %+v, %v", h, again, err)
+			t.Fatalf("round trip of %+v = %+v, %v", h, again, err)
 		}
 		if CheckRequest(h) == nil {
-			// 0 and 0: read-only
+			// Both are 0 for a read-only call.
 			if id, mark := h.Request(); id.Session == 0 || id.SeqNum <= mark && (id.SeqNum != 0 || mark != 0) {
-				t.Fatalf("message %v is answered up to %d", id, mark)
+				t.Fatalf("accepted message %v with low-water mark %d", id, mark)
 			}
 		}
 	})
@@ -327,13 +317,12 @@ func BenchmarkHeader(b *testing.B) {
 	}
 }
 
-// Front returns what goes in front of a message's bytes to carry a header.
+// Prefix returns h encoded as a message prefix.
 func (h *Header) Prefix() []byte {
 	size := h.Size()
 	return h.AppendTo(appendPrefix(make([]byte, 0, len(headerTag)+protowire.SizeBytes(size)), size))
 }
 
-// runsToProto wraps several.
 func runsToProto(as []orderstate.Announcement, envelope bool) []*pb.Run {
 	if len(as) == 0 {
 		return nil

@@ -11,23 +11,23 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// MaxStreams bounds the streaming calls of a session.
+// MaxStreams is the maximum number of open streaming calls per session.
 const MaxStreams = 1000
 
-// Input says what a message of a streaming call is. It stands in front of the message's own bytes,
-// in frames, logs and digests, too, so that every replica takes it for the same.
+// Input describes a client message of a streaming call. It prefixes the payload in frames, logs and
+// digests, so that all replicas interpret the message identically.
 type Input struct {
 	Type     pb.StreamMessageType
-	Stream   orderstate.SeqNum // of the call's opening; 0 in the opening itself
-	Number   uint64            // among the call's inputs, from 1
-	Accepted uint64            // the caller has taken the outputs up to here
-	Caller   metadata.MD       // of the opening: what the handler may read of its caller's metadata
+	Stream   orderstate.SeqNum // the message that opened the call; 0 in that message
+	Number   uint64            // position among the call's inputs, from 1
+	Accepted uint64            // the last output that the caller has consumed
+	Caller   metadata.MD       // metadata visible to the handler; first input only
 }
 
-// mostInput is how many bytes the fields of an input have at most.
+// maxInputSize is the maximum encoded size of an Input, excluding Caller.
 const maxInputSize = 4 * (2 + binary.MaxVarintLen64)
 
-// appendTo appends the fields, which are some of a Header's.
+// appendTo encodes in as the corresponding fields of a Header.
 func (in *Input) appendTo(b []byte) []byte {
 	for i, v := range [...]uint64{uint64(in.Type), uint64(in.Stream), in.Number, in.Accepted} {
 		b = appendNumber(b, fieldType+protowire.Number(i), v)
@@ -35,7 +35,7 @@ func (in *Input) appendTo(b []byte) []byte {
 	return b
 }
 
-// Wrap returns a message's own bytes with what it is in front of them.
+// Wrap returns a copy of message prefixed with in.
 func (in *Input) Wrap(message []byte) []byte {
 	var buf [maxInputSize]byte
 	h := in.appendTo(buf[:0])
@@ -43,7 +43,7 @@ func (in *Input) Wrap(message []byte) []byte {
 	return append(append(appendPrefix(b, len(h)), h...), message...)
 }
 
-// ParseInput reads an input, and returns the message's own bytes, which alias b.
+// ParseInput decodes and validates the prefix of b. The returned payload aliases b.
 func ParseInput(b []byte) (in Input, message []byte, err error) {
 	caller, b, err := SplitMetadata(b)
 	if err != nil {
@@ -54,30 +54,30 @@ func ParseInput(b []byte) (in Input, message []byte, err error) {
 		return in, nil, err
 	}
 	carried := header != nil
-	var h StreamFields // of a Header, whose other fields an input hasn't
+	var h StreamFields
 	if err := rangeFields(header, h.set, func(protowire.Number, []byte) error { return nil }); err != nil {
 		return in, nil, err
 	}
 	in = Input{Type: h.Type, Stream: h.Stream, Number: h.Number, Accepted: h.Accepted, Caller: caller}
 	opens := in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN
 	switch in.Type {
-	case pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE, pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT,
+	case pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE,
+		pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE, pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT,
 		pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST:
 	default:
 		carried = false
 	}
 	if !carried || opens != (in.Stream == 0) || opens != (in.Number == 1) || in.Number == 0 ||
 		!opens && caller != nil {
-		return in, nil, fmt.Errorf("wire: a streaming call has no message that is %v, number %d of %d", in.Type,
+		return in, nil, fmt.Errorf("wire: invalid stream input: type %v, number %d, stream %d", in.Type,
 			in.Number, in.Stream)
 	}
 	return in, message, nil
 }
 
-// Window is how much of a streaming call's messages, in one direction, may be on their way: the
-// sender waits while the other side hasn't received what was sent. A message that is larger goes
-// alone.
+// Window is the flow-control window of a streaming call, in bytes per direction. A larger message
+// is sent only when nothing else is in flight.
 const Window = 64 << 10
 
-// InWindow is what a message of so many bytes counts.
+// WindowCost returns how much of the Window a message of the given size uses.
 func WindowCost(size int) int { return size + 64 }

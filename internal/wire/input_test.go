@@ -11,20 +11,18 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// TestInputsAreHeaders: what stands in front of a streaming call's message is a Header, whatever
-// its numbers are, and is read again.
 func TestInputPrefixIsValidHeader(t *testing.T) {
 	t.Parallel()
 	message := []byte("\x0a\x05hello")
 	for _, in := range []Input{
 		{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1},
 		{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: 7, Number: 2},
-		{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, Stream: orderstate.SeqNum(math.MaxUint64), Number: math.MaxUint64,
-			Accepted: math.MaxUint64},
+		{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, Stream: orderstate.SeqNum(math.MaxUint64),
+			Number: math.MaxUint64, Accepted: math.MaxUint64},
 	} {
 		b := in.Wrap(message)
 		if cap(b) != len(b) {
-			t.Errorf("%+v: %d bytes have room for %d", in, len(b), cap(b))
+			t.Errorf("%+v: length %d, capacity %d; want equal", in, len(b), cap(b))
 		}
 		front, own, err := SplitHeader(b)
 		h, want := new(pb.Header), &pb.Header{Type: in.Type, Stream: uint64(in.Stream), Number: in.Number,

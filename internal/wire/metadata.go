@@ -11,7 +11,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// MetadataToProto wraps metadata, in the same order on every replica.
+// MetadataToProto converts md to entries sorted by key, so that the result is deterministic.
 func MetadataToProto(md metadata.MD) []*pb.MetadataEntry {
 	if len(md) == 0 {
 		return nil
@@ -20,14 +20,14 @@ func MetadataToProto(md metadata.MD) []*pb.MetadataEntry {
 	for _, k := range slices.Sorted(maps.Keys(md)) {
 		e := &pb.MetadataEntry{Key: k}
 		for _, v := range md[k] {
-			e.Values = append(e.Values, []byte(v)) // -bin values needn't be UTF-8
+			e.Values = append(e.Values, []byte(v)) // -bin values need not be UTF-8
 		}
 		es = append(es, e)
 	}
 	return es
 }
 
-// MetadataFromProto reads metadata.
+// MetadataFromProto is the inverse of MetadataToProto.
 func MetadataFromProto(es []*pb.MetadataEntry) metadata.MD {
 	var md metadata.MD
 	for _, e := range es {
@@ -41,18 +41,17 @@ func MetadataFromProto(es []*pb.MetadataEntry) metadata.MD {
 	return md
 }
 
-// metadataTag is how a message begins that carries what its handler may read of the caller's
-// metadata: a field with the second-highest number there is. It is a part of what is ordered, so
-// that every replica's handler reads the same.
+// metadataTag starts a request that embeds caller metadata, as a field with the second-highest
+// valid number. Embedding replicates the metadata, so handlers on all replicas see the same.
 var metadataTag = string(protowire.AppendTag(nil, headerField-1, protowire.BytesType))
 
-// PutMetadata returns what goes in front of a message to carry metadata.
+// MetadataPrefix returns the prefix that embeds md in a request.
 func MetadataPrefix(md metadata.MD) ([]byte, error) {
 	b, err := MarshalMetadata(md)
 	return protowire.AppendBytes([]byte(metadataTag), b), err
 }
 
-// CutMetadata splits a message into the metadata that it carries, if it does, and the rest.
+// SplitMetadata splits b into its embedded metadata, if any, and the remaining bytes.
 func SplitMetadata(b []byte) (md metadata.MD, message []byte, err error) {
 	if len(b) < len(metadataTag) || string(b[:len(metadataTag)]) != metadataTag {
 		return nil, b, nil
@@ -65,12 +64,12 @@ func SplitMetadata(b []byte) (md metadata.MD, message []byte, err error) {
 	return md, b[len(metadataTag)+n:], err
 }
 
-// MetadataBytes is what an output of a streaming call has that is its header metadata.
+// MarshalMetadata encodes md deterministically.
 func MarshalMetadata(md metadata.MD) ([]byte, error) {
 	return proto.MarshalOptions{Deterministic: true}.Marshal(&pb.Metadata{Entries: MetadataToProto(md)})
 }
 
-// MetadataOf is the inverse of MetadataBytes.
+// UnmarshalMetadata is the inverse of MarshalMetadata.
 func UnmarshalMetadata(b []byte) (metadata.MD, error) {
 	var m pb.Metadata
 	if err := proto.Unmarshal(b, &m); err != nil {

@@ -13,24 +13,23 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// ValidMethod says whether a full method name can be part of a message.
+// ValidMethod reports whether fullMethod is valid UTF-8 of at most MaxMethod bytes.
 func ValidMethod(fullMethod string) bool {
 	return len(fullMethod) <= MaxMethod && utf8.ValidString(fullMethod)
 }
 
-// promises is what a method's descriptor says of it.
+// methodOptions are the options in a method's descriptor that affect replication.
 type methodOptions struct{ readOnly, oneWay bool }
 
-// known remembers promises, by full method name.
+// optionsCache maps full method names to methodOptions.
 var optionsCache sync.Map
 
-// ReadOnly says whether a method, by its full name, is declared to have no side effects (option
-// idempotency_level = NO_SIDE_EFFECTS). A method whose descriptor isn't linked into this process
-// isn't known to be: it is ordered, which is always right.
+// ReadOnly reports whether a method has idempotency_level = NO_SIDE_EFFECTS. It returns false if
+// the descriptor is not linked into the program, because ordering a call is always safe.
 func ReadOnly(fullMethod string) bool { return lookupOptions(fullMethod).readOnly }
 
-// OneWay says whether a method, by its full name, is declared to be one that nobody waits for
-// (option understudy.v1.one_way). Without a descriptor its callers wait.
+// OneWay reports whether a method has the option understudy.v1.one_way. It returns false if the
+// descriptor is not linked into the program.
 func OneWay(fullMethod string) bool { return lookupOptions(fullMethod).oneWay }
 
 func lookupOptions(fullMethod string) methodOptions {
@@ -53,8 +52,7 @@ func lookupOptions(fullMethod string) methodOptions {
 	return p
 }
 
-// Messages returns the types of what a method's callers and its handler send; nil where a type
-// isn't linked into this process.
+// Messages returns a method's message types. A type that is not linked into the program is nil.
 func Messages(fullMethod string) (request, reply protoreflect.MessageType) {
 	found, err := protoregistry.GlobalFiles.FindDescriptorByName(
 		protoreflect.FullName(strings.ReplaceAll(strings.TrimPrefix(fullMethod, "/"), "/", ".")),

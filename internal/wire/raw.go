@@ -8,26 +8,26 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 )
 
-// Raw is a proto.Message that is its own bytes: a request as it was received (the digest is over
-// these bytes, and backups execute these bytes), a reply as the reply log has it. It goes through
-// gRPC's proto codec, so that compression and limits are as ever.
+// Raw is a proto.Message that holds encoded bytes. Digests, backups and the reply log need the
+// exact bytes of a message. Raw passes through gRPC's proto codec, so compression and size limits
+// still apply.
 type Raw struct {
 	protoreflect.Message
-	// Header is in front of Bytes: it is read when r is unmarshalled, and written when r is
-	// marshalled, after which it mustn't change until the next Hold; nil: there is none.
+	// Header, if not nil, is encoded and decoded as a prefix of Bytes. After marshalling it must
+	// not change until the next Init.
 	Header *Header
 	Bytes  []byte
-	size   uint32 // the encoded header's, once it is known: gRPC asks twice before it marshals
+	size   uint32 // cached header size; gRPC asks for it twice before marshalling
 
-	// Of an unmarshalled one.
-	HasHeader bool  // there was a header
-	Malformed error // it can't be read
+	// Set by Unmarshal.
+	HasHeader bool
+	Malformed error // the error from parsing the header
 }
 
-// Hold makes r the message of some bytes, without a header.
+// Init resets r to hold b, without a header.
 func (r *Raw) Init(b []byte) { *r = Raw{Message: noMessage, Bytes: b} }
 
-// noMessage has what nobody calls of a Raw's protoreflect.Message.
+// noMessage supplies the protoreflect.Message methods that are never called on a Raw.
 var noMessage = (*emptypb.Empty)(nil).ProtoReflect()
 
 // ProtoReflect implements proto.Message.
@@ -75,12 +75,11 @@ var rawMethods = protoiface.Methods{
 		if r.Header != nil {
 			message, r.HasHeader, r.Malformed = r.Header.FromMessage(in.Buf)
 		}
-		// gRPC takes its buffer back; and the log, which counts a message's own bytes, should keep
-		// no others
+		// Copy, because gRPC reuses its buffer and the log accounts only for the payload.
 		r.Bytes = append([]byte(nil), message...)
 		return protoiface.UnmarshalOutput{Flags: protoiface.UnmarshalInitialized}, nil
 	},
-	// Whether required fields are there is for the message that the bytes are.
+	// Required fields are checked when the bytes are decoded into the real message type.
 	CheckInitialized: func(protoiface.CheckInitializedInput) (protoiface.CheckInitializedOutput, error) {
 		return protoiface.CheckInitializedOutput{}, nil
 	},

@@ -35,8 +35,7 @@ func TestRawPreservesBytes(t *testing.T) {
 	}
 }
 
-// TestRequestKeepsNothingOfItsHeader: the log pins a request's bytes, and counts its message's
-// only; and gRPC takes back the buffer that both came in.
+// The log retains Raw.Bytes but accounts only for the payload, and gRPC reuses the buffer.
 func TestRawDoesNotRetainReceiveBuffer(t *testing.T) {
 	t.Parallel()
 	sealed := bytes.Repeat([]byte("s"), 4<<10)
@@ -53,7 +52,7 @@ func TestRawDoesNotRetainReceiveBuffer(t *testing.T) {
 		case r.Malformed != nil || !r.HasHeader || string(r.Bytes) != message:
 			t.Errorf("%q was received as %q, with a header: %v, %v", message, r.Bytes, r.HasHeader, r.Malformed)
 		case cap(r.Bytes) > 32:
-			t.Errorf("a message of %d bytes keeps %d", len(message), cap(r.Bytes))
+			t.Errorf("payload of %d bytes has capacity %d, want at most 32", len(message), cap(r.Bytes))
 		case got.SeqNum != 9 || len(got.SourceOrderInfo) != 1 || !bytes.Equal(got.SourceOrderInfo[0].Sealed, sealed):
 			t.Errorf("the header was received as %+v", &got)
 		}
@@ -63,14 +62,14 @@ func TestRawDoesNotRetainReceiveBuffer(t *testing.T) {
 			t.Errorf("%q was received as %q, with a header: %v, %v", message, r.Bytes, r.HasHeader, r.Malformed)
 		}
 	}
-	for _, cut := range []int{len(front) - 1, 10} {
-		if r := received(t, front[:cut], new(Header)); r.Malformed == nil || r.Bytes != nil {
-			t.Errorf("%d bytes of a header of %d: %v, and %d bytes", cut, len(front), r.Malformed, len(r.Bytes))
+	for _, n := range []int{len(front) - 1, 10} {
+		if r := received(t, front[:n], new(Header)); r.Malformed == nil || r.Bytes != nil {
+			t.Errorf("header truncated to %d of %d bytes: err %v, %d bytes", n, len(front), r.Malformed, len(r.Bytes))
 		}
 	}
 }
 
-// received is a request as gRPC's codec reads it.
+// received unmarshals b into a Raw, as gRPC's codec does.
 func received(t *testing.T, b []byte, h *Header) *Raw {
 	t.Helper()
 	r := new(Raw)
@@ -82,7 +81,7 @@ func received(t *testing.T, b []byte, h *Header) *Raw {
 	return r
 }
 
-// BenchmarkReceive is what it costs to read a request, whose header it carries.
+// BenchmarkReceive measures decoding a request with a header prefix.
 func BenchmarkReceive(b *testing.B) {
 	h := Header{Session: 7, SeqNum: 9, Outstanding: 1, SourceEpoch: 1, DestEpoch: 1, HeldUpTo: 100}
 	buf := append(h.Prefix(), make([]byte, 100)...)
@@ -97,7 +96,7 @@ func BenchmarkReceive(b *testing.B) {
 	}
 }
 
-// BenchmarkSend is what gRPC does with a reply.
+// BenchmarkSend measures encoding a reply with gRPC's codec.
 func BenchmarkSend(b *testing.B) {
 	codec := encoding.GetCodecV2(grpcproto.Name)
 	message := make([]byte, 100)

@@ -15,36 +15,35 @@ import (
 
 const (
 	macSize = 16
-	// digestSize is what an entry carries of its message's digest: forging one takes 2⁴⁷ tries on
-	// average, each of them seen and refused by the group.
+	// digestSize is the length of an entry's truncated message digest. A forgery takes 2⁴⁷ online
+	// attempts on average.
 	digestSize = 6
-	// MaxRun bounds the entries of one run.
+	// MaxRun is the maximum number of entries in a run.
 	MaxRun = 1 << 16
-	// minEntry is the least that an entry takes when packed: flags, time, digest.
+	// minEntry is the minimum size of a packed entry: flags, time, digest.
 	minEntry = 2 + digestSize
-	// maxEntry is the most: flags, sub-kind, session, seqNum, epoch, time, digest.
+	// maxEntry is the maximum size: flags, sub-kind, session, seqNum, epoch, time, digest.
 	maxEntry = 2 + 4*binary.MaxVarintLen64 + digestSize
 )
 
-// MostEntries is how many entries of a run fit at most in some sealed bytes.
+// MaxEntries returns an upper bound on the entries in a sealed run of the given size.
 func MaxEntries(bytes int) int { return (bytes - macSize) / minEntry }
 
-// FewestEntries is how many entries of a run fit at least in some sealed bytes.
+// MinEntries returns how many entries always fit in a sealed run of the given size.
 func MinEntries(bytes int) int { return (bytes - macSize) / maxEntry }
 
-// ErrForged says that a run's seal doesn't fit: some source changed it, or it is from another
-// group.
-var ErrForged = errors.New("wire: a run's seal doesn't fit")
+// ErrForged means that a run was modified in transit or belongs to another group.
+var ErrForged = errors.New("wire: order entries failed authentication")
 
-// ErrUnknownNote says that a run has a note of a kind that this version doesn't know.
-var ErrUnknownControl = errors.New("wire: a note of an unknown kind: another version has sealed it")
+// ErrUnknownControl means that a run contains a control entry that this release does not support.
+var ErrUnknownControl = errors.New("wire: unknown kind of control entry, written by another release")
 
-// Seal keys the MACs of one group (docs/concepts.md, "seal"). It may be used concurrently.
+// Seal computes and verifies the MACs of one group. It is safe for concurrent use.
 type Seal struct {
 	macs sync.Pool
 }
 
-// NewSeal takes the group's secret.
+// NewSeal returns a Seal keyed with a copy of the group secret.
 func NewSeal(secret []byte) *Seal {
 	key := append([]byte(nil), secret...)
 	return &Seal{macs: sync.Pool{New: func() any { return &mac{h: hmac.New(sha256.New, key)} }}}
@@ -56,7 +55,7 @@ type mac struct {
 	sum [sha256.Size]byte
 }
 
-// Domains keep a MAC of one kind from serving as another's.
+// Domain separators prevent a MAC from being reused for another purpose.
 const (
 	domainRun          = 'r'
 	domainMessage      = 'm'
@@ -65,7 +64,7 @@ const (
 	domainStoreVersion = 's'
 )
 
-// Digest binds a message to its bytes. method and payload are what will be executed.
+// Digest returns a MAC that binds a message ID to the method and payload to execute.
 func (s *Seal) Digest(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, method string, payload []byte) uint64 {
 	m := s.macs.Get().(*mac)
 	defer s.macs.Put(m)
@@ -85,8 +84,8 @@ func (s *Seal) DigestOpening(n orderstate.Nonce) uint64 {
 	return m.digest(append(m.buf[:0], domainOpening), n[:])
 }
 
-// Token is what a session's requests carry: only its source, which has it with its welcome, and the
-// replicas know it. It is never 0.
+// Token returns the nonzero credential that authenticates a session's requests. Only the replicas
+// and the session's client know it.
 func (s *Seal) Token(session orderstate.Session, n orderstate.Nonce) uint64 {
 	m := s.macs.Get().(*mac)
 	defer s.macs.Put(m)
@@ -124,7 +123,7 @@ func (s *Seal) Close(r orderstate.Run) orderstate.Announcement {
 	return orderstate.Announcement{Envelope: r.Envelope, Sealed: append(packed, m.tag(r.Envelope, packed)...)}
 }
 
-// Open checks an announcement's seal and unpacks it. Errors: ErrForged, or what is malformed.
+// Open verifies and unpacks an announcement. It returns ErrForged if the MAC does not match.
 func (s *Seal) Open(a orderstate.Announcement) (orderstate.Run, error) {
 	if len(a.Sealed) < macSize {
 		return orderstate.Run{}, fmt.Errorf("%w: run %v has %d bytes", ErrForged, a.Envelope, len(a.Sealed))
@@ -139,21 +138,20 @@ func (s *Seal) Open(a orderstate.Announcement) (orderstate.Run, error) {
 	return unpack(a.Envelope, packed)
 }
 
-// The packing of one entry:
+// A packed entry consists of:
 //
-//	flags     kind (2 bits), known: session is in the run's table,
-//	          next: seqNum is one more than the session's last, first: First is the run's epoch
-//	sub-kind  of a note: 1 break, 2 mark, 3 outcome, 4 timer
-//	session   known: index into the table, else the session, which enters it
-//	seqNum    unless next: the seqNum
-//	First     unless first: the epoch
-//	Time      microseconds since the entry before
+//	flags     the kind (2 bits), flagKnown, flagNext and flagFirst
+//	sub-kind  control entries only: 1 abort, 2 barrier, 3 effect result, 4 timer
+//	session   an index into the run's session table if flagKnown, else a session to add to it
+//	seqNum    omitted if flagNext: it follows the session's previous one
+//	First     omitted if flagFirst: it equals the run's epoch
+//	Time      microseconds since the previous entry
 //	Digest    6 bytes
 //
-// All numbers are varints. The table has tableSize places, used in turn.
+// All numbers are varints. The session table is a ring of tableSize slots.
 const (
 	flagKind    = 3
-	kindControl = 3 // of flagKind: what the sub-kind says, from 1 to lastNote
+	kindControl = 3 // a sub-kind from 1 to lastControl follows
 	lastControl = byte(orderstate.Timer-orderstate.Abort) + 1
 	flagKnown   = 1 << 2
 	flagNext    = 1 << 3
@@ -225,7 +223,7 @@ func pack(b []byte, r orderstate.Run) []byte {
 
 func unpack(e orderstate.Envelope, b []byte) (orderstate.Run, error) {
 	if e.Count < 0 || e.Count > MaxRun || e.Count > len(b)/minEntry {
-		return orderstate.Run{}, fmt.Errorf("wire: run %v can't have %d entries in %d bytes", e, e.Count, len(b))
+		return orderstate.Run{}, fmt.Errorf("wire: run %v cannot have %d entries in %d bytes", e, e.Count, len(b))
 	}
 	r := orderstate.Run{Envelope: e, Entries: make([]orderstate.OrderInfo, e.Count)}
 	var t table
@@ -246,7 +244,7 @@ func unpack(e orderstate.Envelope, b []byte) (orderstate.Run, error) {
 		if flags&flagKnown != 0 {
 			at := rd.uvarint()
 			if at >= uint64(min(t.n, tableSize)) {
-				return orderstate.Run{}, fmt.Errorf("wire: run %v refers to session place %d of %d", e, at, t.n)
+				return orderstate.Run{}, fmt.Errorf("wire: run %v refers to session index %d of %d", e, at, t.n)
 			}
 			i = int(at)
 			o.Session = t.sessions[i]
@@ -273,7 +271,7 @@ func unpack(e orderstate.Envelope, b []byte) (orderstate.Run, error) {
 		r.Entries[n] = o
 	}
 	if len(rd.b) != 0 {
-		return orderstate.Run{}, fmt.Errorf("wire: run %v has %d bytes too many", e, len(rd.b))
+		return orderstate.Run{}, fmt.Errorf("wire: run %v has %d trailing bytes", e, len(rd.b))
 	}
 	return r, nil
 }
@@ -314,7 +312,7 @@ func (r *reader) varint() int64 {
 	return v
 }
 
-// RunToProto wraps an announcement for sending; with envelope only, its envelope.
+// RunToProto converts a to its wire form. If envelope is set, it omits the sealed entries.
 func RunToProto(a orderstate.Announcement, envelope bool) *pb.Run {
 	r := &pb.Run{Epoch: uint64(a.Epoch), EpochFirst: uint64(a.EpochFirst), First: uint64(a.First),
 		Count: uint32(a.Count)}
@@ -324,7 +322,7 @@ func RunToProto(a orderstate.Announcement, envelope bool) *pb.Run {
 	return r
 }
 
-// RunFromProto checks a run's bounds. The seal isn't looked at.
+// RunFromProto converts r and checks its bounds, but not its seal.
 func RunFromProto(r *pb.Run) (orderstate.Announcement, error) {
 	a := orderstate.Announcement{
 		Envelope: orderstate.Envelope{
@@ -339,7 +337,7 @@ func RunFromProto(r *pb.Run) (orderstate.Announcement, error) {
 func checkRun(a orderstate.Announcement) error {
 	switch {
 	case a.Epoch == 0 || a.EpochFirst == 0 || a.First == 0 || a.Count == 0:
-		return fmt.Errorf("wire: run %v has a field of 0", a.Envelope)
+		return fmt.Errorf("wire: run %v has a zero field", a.Envelope)
 	case a.Count > MaxRun:
 		return fmt.Errorf("wire: run %v has more than %d entries", a.Envelope, MaxRun)
 	case a.Last() < a.First:
@@ -348,7 +346,7 @@ func checkRun(a orderstate.Announcement) error {
 	return nil
 }
 
-// RunsFromProto checks several.
+// RunsFromProto applies RunFromProto to each run.
 func RunsFromProto(rs []*pb.Run) ([]orderstate.Announcement, error) {
 	if len(rs) == 0 {
 		return nil, nil

@@ -15,10 +15,9 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// testSeal is keyed with what no group has.
 func testSeal() *Seal { return NewSeal([]byte("a secret of thirty-two bytes....")) }
 
-// run makes a run of epoch e from first on; its entries get their orderNums.
+// run returns a run of epoch e, numbering its entries from first.
 func run(e orderstate.Epoch, first orderstate.OrderNum, entries ...orderstate.OrderInfo) orderstate.Run {
 	for i := range entries {
 		entries[i].OrderNum = first + orderstate.OrderNum(i)
@@ -31,8 +30,7 @@ func equal(a, b orderstate.Run) bool {
 	return a.Envelope == b.Envelope && slices.Equal(a.Entries, b.Entries)
 }
 
-// ordinary makes n entries of so many sessions, as a primary does: seqNums in order, times a few
-// microseconds apart.
+// typicalEntries returns n entries with consecutive seqNums per session and closely spaced times.
 func typicalEntries(n, sessions int) []orderstate.OrderInfo {
 	rng := rand.New(rand.NewPCG(1, 2))
 	next := make([]orderstate.SeqNum, sessions)
@@ -50,7 +48,6 @@ func typicalEntries(n, sessions int) []orderstate.OrderInfo {
 
 const digestMax = 1<<48 - 1
 
-// TestWhatIsSealedOpensAsItWas: what is closed is what is opened.
 func TestSealRoundTrip(t *testing.T) {
 	t.Parallel()
 	open := func(s orderstate.Session) orderstate.OrderInfo {
@@ -60,35 +57,35 @@ func TestSealRoundTrip(t *testing.T) {
 		First: math.MaxUint64, Time: math.MaxInt64, Digest: digestMax}
 	least := orderstate.OrderInfo{Time: math.MinInt64}
 	for name, r := range map[string]orderstate.Run{
-		"nothing":              run(7, 1),
-		"one":                  run(7, 1, typicalEntries(1, 1)...),
-		"one session":          run(7, 100, typicalEntries(100, 1)...),
-		"as many as the table": run(7, 100, typicalEntries(1000, tableSize)...),
-		"one more":             run(7, 100, typicalEntries(1000, tableSize+1)...),
-		"twice the table":      run(7, 100, typicalEntries(1000, 2*tableSize)...),
-		"a session each":       run(7, 100, typicalEntries(3000, 2000)...),
+		"nothing":                run(7, 1),
+		"one":                    run(7, 1, typicalEntries(1, 1)...),
+		"one session":            run(7, 100, typicalEntries(100, 1)...),
+		"full session table":     run(7, 100, typicalEntries(1000, tableSize)...),
+		"session table overflow": run(7, 100, typicalEntries(1000, tableSize+1)...),
+		"twice the table":        run(7, 100, typicalEntries(1000, 2*tableSize)...),
+		"a session each":         run(7, 100, typicalEntries(3000, 2000)...),
 		"openings and requests": run(7, 3, open(3), open(4),
 			orderstate.OrderInfo{Session: 3, SeqNum: 1, First: 7, Time: 6, Digest: 2}, open(6),
 			orderstate.OrderInfo{Session: 6, SeqNum: 1, First: 7, Time: 6, Digest: 2}),
 		"expiry": run(7, 3, open(3),
 			orderstate.OrderInfo{Kind: orderstate.Expire, Session: 3, First: 7, Time: 6},
 			orderstate.OrderInfo{Kind: orderstate.Expire, Session: 2, First: 7, Time: 6}),
-		"notes": run(7, 3, open(3),
+		"control entries": run(7, 3, open(3),
 			orderstate.OrderInfo{Kind: orderstate.Abort, Session: 3, SeqNum: 1, First: 7, Time: 6},
 			orderstate.OrderInfo{Kind: orderstate.Barrier, First: 7, Time: 6},
 			orderstate.OrderInfo{Kind: orderstate.EffectResult, SeqNum: 1, First: 7, Time: 6, Digest: 2},
 			orderstate.OrderInfo{Kind: orderstate.Timer, SeqNum: 2, First: 6, Time: 7}),
-		"first ordered before": run(7, 3,
+		"entries from older epochs": run(7, 3,
 			orderstate.OrderInfo{Session: 1, SeqNum: 9, First: 6, Time: 6, Digest: 2},
 			orderstate.OrderInfo{Session: 1, SeqNum: 10, First: 7, Time: 6, Digest: 2},
 			orderstate.OrderInfo{Session: 1, SeqNum: 11, First: 3, Time: 6}),
-		"the largest of all":     run(math.MaxUint64, math.MaxUint64, most),
-		"the largest, and after": run(math.MaxUint64, 1, most, least, most, least),
-		"seqNums that go back": run(7, 1, orderstate.OrderInfo{Session: 1, SeqNum: 5},
+		"maximum values":       run(math.MaxUint64, math.MaxUint64, most),
+		"alternating extremes": run(math.MaxUint64, 1, most, least, most, least),
+		"decreasing seqNums": run(7, 1, orderstate.OrderInfo{Session: 1, SeqNum: 5},
 			orderstate.OrderInfo{Session: 1, SeqNum: 4}, orderstate.OrderInfo{Session: 1, SeqNum: 4}),
-		"seqNum 1 of sessions that have left the table": run(7, 1,
+		"repeated seqNum 1": run(7, 1,
 			slices.Repeat([]orderstate.OrderInfo{{Session: 1, SeqNum: 1}, {Session: 2, SeqNum: 1}}, 2)...),
-		"as long as can be": run(7, 1, typicalEntries(MaxRun, 5)...),
+		"maximum length": run(7, 1, typicalEntries(MaxRun, 5)...),
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -104,7 +101,7 @@ func TestSealRoundTrip(t *testing.T) {
 	}
 }
 
-// TestPackedBytes: a kind's bytes are what they were, whatever is added.
+// TestPackedBytes pins the wire encoding of every entry kind.
 func TestPackedBytes(t *testing.T) {
 	t.Parallel()
 	r := run(7, 3)
@@ -115,27 +112,27 @@ func TestPackedBytes(t *testing.T) {
 	want := "18" + "03" + "14" + "000000000001" + // request, the first of a session
 		"05" + "00" + "01" + "06" + "00" + "000000000001" + // open, from the epoch before
 		"1e" + "00" + "00" + "000000000001" + // expire
-		"07" + "01" + "00" + "02" + "06" + "00" + "000000000001" + // break
-		"1f" + "02" + "00" + "00" + "000000000001" + // mark
-		"07" + "03" + "00" + "03" + "06" + "00" + "000000000001" + // outcome
+		"07" + "01" + "00" + "02" + "06" + "00" + "000000000001" + // abort
+		"1f" + "02" + "00" + "00" + "000000000001" + // barrier
+		"07" + "03" + "00" + "03" + "06" + "00" + "000000000001" + // effect result
 		"1f" + "04" + "00" + "00" + "000000000001" // timer
 	if got := hex.EncodeToString(pack(nil, r)); got != want {
 		t.Errorf("packed\n%s, want\n%s", got, want)
 	}
 }
 
-// TestBusySessionsEntriesTakeADozenBytes: an entry of a busy session takes about a dozen bytes.
+// An entry of a busy session takes about 12 bytes.
 func TestPackedEntrySize(t *testing.T) {
 	t.Parallel()
 	for _, sessions := range []int{1, 10, tableSize} {
 		const n = 64
-		if got := len(testSeal().Close(run(7, 1000, typicalEntries(n, sessions)...)).Sealed); got > 13*n+10*sessions+macSize {
+		a := testSeal().Close(run(7, 1000, typicalEntries(n, sessions)...))
+		if got := len(a.Sealed); got > 13*n+10*sessions+macSize {
 			t.Errorf("%d entries of %d sessions take %d bytes", n, sessions, got)
 		}
 	}
 }
 
-// TestForgeries: nothing can be changed in a sealed run, nor can it be opened with another key.
 func TestOpenRejectsForgedRuns(t *testing.T) {
 	t.Parallel()
 	s := testSeal()
@@ -152,7 +149,7 @@ func TestOpenRejectsForgedRuns(t *testing.T) {
 			b.Sealed[i] ^= 1 << bit
 			forged(fmt.Sprintf("bit %d of byte %d", bit, i), b)
 		}
-		forged(fmt.Sprintf("cut at %d", i), orderstate.Announcement{Envelope: a.Envelope, Sealed: a.Sealed[:i]})
+		forged(fmt.Sprintf("truncated at %d", i), orderstate.Announcement{Envelope: a.Envelope, Sealed: a.Sealed[:i]})
 	}
 	for what, change := range map[string]func(*orderstate.Envelope){
 		"epoch": func(e *orderstate.Envelope) {
@@ -170,27 +167,26 @@ func TestOpenRejectsForgedRuns(t *testing.T) {
 		forged(what, b)
 	}
 	forged("nothing", orderstate.Announcement{Envelope: a.Envelope})
-	forged("a zero more", orderstate.Announcement{Envelope: a.Envelope, Sealed: append(slices.Clone(a.Sealed), 0)})
+	forged("trailing zero", orderstate.Announcement{Envelope: a.Envelope, Sealed: append(slices.Clone(a.Sealed), 0)})
 	if _, err := NewSeal([]byte("another")).Open(a); !errors.Is(err, ErrForged) {
-		t.Errorf("another group's: %v", err)
+		t.Errorf("Open with another key = %v, want ErrForged", err)
 	}
 	secret := []byte("a secret of thirty-two bytes....")
 	keyed := NewSeal(secret)
 	secret[0]++
 	if _, err := keyed.Open(a); err != nil {
-		t.Errorf("a seal's key changed with its caller's slice: %v", err)
+		t.Errorf("NewSeal did not copy the secret: %v", err)
 	}
 }
 
-// sealed seals bytes that no primary packs.
+// sealed appends a valid MAC to arbitrary bytes.
 func sealed(s *Seal, e orderstate.Envelope, packed []byte) orderstate.Announcement {
 	m := s.macs.Get().(*mac)
 	defer s.macs.Put(m)
 	return orderstate.Announcement{Envelope: e, Sealed: append(slices.Clone(packed), m.tag(e, packed)...)}
 }
 
-// TestMalformedRunsAreRefused: what a key's holder has packed wrongly is an error, and nothing is
-// allocated for what it declares.
+// A malformed run with a valid MAC is rejected without allocating for its declared size.
 func TestOpenRejectsMalformedRuns(t *testing.T) {
 	t.Parallel()
 	s := testSeal()
@@ -202,31 +198,31 @@ func TestOpenRejectsMalformedRuns(t *testing.T) {
 		packed  []byte
 		wantErr string
 	}{
-		"more entries than bytes":  {2, good, "can't have 2 entries in 9 bytes"},
-		"a count below 0":          {-1, good, "can't have"},
-		"a count beyond the bound": {MaxRun + 1, make([]byte, 10*(MaxRun+1)), "can't have"},
-		"the largest count":        {math.MaxInt, good, "can't have"},
-		"bytes too many":           {1, append(slices.Clone(good), 0), "1 bytes too many"},
-		"no entries, and bytes":    {0, good, "9 bytes too many"},
-		"a place that isn't there": {1, entry(flagKnown|flagNext|flagFirst, 0, 0), "refers to session place 0 of 0"},
-		"a place far away": {1,
+		"more entries than bytes":  {2, good, "cannot have 2 entries in 9 bytes"},
+		"a count below 0":          {-1, good, "cannot have"},
+		"a count beyond the bound": {MaxRun + 1, make([]byte, 10*(MaxRun+1)), "cannot have"},
+		"the largest count":        {math.MaxInt, good, "cannot have"},
+		"trailing bytes":           {1, append(slices.Clone(good), 0), "1 trailing bytes"},
+		"bytes without entries":    {0, good, "9 trailing bytes"},
+		"unknown session index":    {1, entry(flagKnown|flagNext|flagFirst, 0, 0), "refers to session index 0 of 0"},
+		"huge session index": {1,
 			entry(flagKnown|flagNext|flagFirst, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01, 0),
-			"refers to session place"},
-		"a note before the first": {1, entry(kindControl|flagNext|flagFirst, 0, 9, 0), "note of an unknown kind"},
-		"a note after the last": {1, entry(kindControl|flagNext|flagFirst, 5, 9, 0),
-			"unknown kind: another version has sealed it: 5, entry 0"},
-		"the highest note": {1, entry(kindControl|flagNext|flagFirst, 255, 9, 0), "note of an unknown kind"},
-		"a note without its kind": {2, append(entry(flagNext|flagFirst, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff,
+			"refers to session index"},
+		"control kind 0": {1, entry(kindControl|flagNext|flagFirst, 0, 9, 0), "unknown kind of control"},
+		"unknown control kind": {1, entry(kindControl|flagNext|flagFirst, 5, 9, 0),
+			"written by another release: 5, entry 0"},
+		"control kind 255": {1, entry(kindControl|flagNext|flagFirst, 255, 9, 0), "unknown kind of control"},
+		"missing control kind": {2, append(entry(flagNext|flagFirst, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff,
 			0xff, 0x01, 0), flagNext|flagFirst|kindControl), "malformed at entry 1"},
-		"a varint that doesn't end": {1,
+		"unterminated varint": {1,
 			entry(flagNext|flagFirst, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff),
 			"malformed at entry 0"},
 		"a varint over 64 bits": {1,
 			entry(flagNext|flagFirst, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x02, 0),
 			"malformed at entry 0"},
-		"cut in a varint": {1, append([]byte{flagNext | flagFirst}, bytes.Repeat([]byte{0xff}, 9)...),
+		"truncated varint": {1, append([]byte{flagNext | flagFirst}, bytes.Repeat([]byte{0xff}, 9)...),
 			"malformed at entry 0"},
-		"cut in the digest": {2, append(slices.Clone(good), flagNext|flagFirst, 9, 0, 1, 2, 3, 4),
+		"truncated digest": {2, append(slices.Clone(good), flagNext|flagFirst, 9, 0, 1, 2, 3, 4),
 			"malformed at entry 1"},
 	} {
 		e := orderstate.Envelope{Epoch: 7, EpochFirst: 1, First: 1, Count: tt.count}
@@ -239,12 +235,10 @@ func TestOpenRejectsMalformedRuns(t *testing.T) {
 		good)); err != nil ||
 		!slices.Equal(r.Entries,
 			[]orderstate.OrderInfo{{OrderNum: 5, Session: 9, SeqNum: 1, First: 7, Digest: 0x010203040506}}) {
-		t.Errorf("the good one: %v, %v", r, err)
+		t.Errorf("valid run: got %v, %v", r, err)
 	}
 }
 
-// TestDigestDependsOnAllThatIsExecuted: it depends on all that is executed, on the key, and on what
-// it is a digest of.
 func TestDigestDependsOnEveryInput(t *testing.T) {
 	t.Parallel()
 	s := testSeal()
@@ -271,12 +265,10 @@ func TestDigestDependsOnEveryInput(t *testing.T) {
 		seen[d] = what
 	}
 	if a, b := s.Digest(id, 1, "/a/b", []byte("payload")), testSeal().Digest(id, 1, "/a/b", []byte("payload")); a != b {
-		t.Errorf("one message has the digests %x and %x", a, b)
+		t.Errorf("Digest is not deterministic: %x and %x", a, b)
 	}
 }
 
-// TestTokenIsOfSessionNonceAndKey: it depends on the session, its nonce and the key, is no digest,
-// and never 0.
 func TestTokenDependsOnSessionNonceAndKey(t *testing.T) {
 	t.Parallel()
 	s := testSeal()
@@ -297,11 +289,10 @@ func TestTokenDependsOnSessionNonceAndKey(t *testing.T) {
 		seen[token] = what
 	}
 	if a, b := s.Token(1, nonce), testSeal().Token(1, nonce); a != b {
-		t.Errorf("one session has the tokens %x and %x", a, b)
+		t.Errorf("Token is not deterministic: %x and %x", a, b)
 	}
 }
 
-// TestSealConcurrently uses one seal from everywhere.
 func TestSealConcurrently(t *testing.T) {
 	t.Parallel()
 	s := testSeal()
@@ -323,7 +314,7 @@ func TestSealConcurrently(t *testing.T) {
 	all.Wait()
 }
 
-// FuzzSealOpen: whatever run is closed opens as it was, and not if a bit of it has changed.
+// FuzzSealOpen checks that every run round-trips and that a flipped bit is detected.
 func FuzzSealOpen(f *testing.F) {
 	f.Add(uint64(7), uint64(1), []byte{}, uint(0))
 	f.Add(uint64(7), uint64(100), []byte("some entries of a run, a few sessions among them"), uint(77))
@@ -342,8 +333,7 @@ func FuzzSealOpen(f *testing.F) {
 	})
 }
 
-// entriesOf makes entries of arbitrary bytes: sessions that come back, seqNums in order and not,
-// all kinds.
+// entriesOf derives entries of all kinds from data, with repeated sessions and irregular seqNums.
 func entriesOf(data []byte) []orderstate.OrderInfo {
 	var entries []orderstate.OrderInfo
 	var last orderstate.OrderInfo
@@ -372,11 +362,12 @@ func entriesOf(data []byte) []orderstate.OrderInfo {
 	return entries
 }
 
-// FuzzUnpack: whatever the holder of the key has packed is a run, or an error; its entries are no
-// more than its bytes can hold, and what is a run packs to the same run again.
+// FuzzUnpack checks that arbitrary bytes with a valid MAC yield an error or a run that round-trips,
+// and that allocation is proportional to the input.
 func FuzzUnpack(f *testing.F) {
 	s := testSeal()
-	for _, r := range []orderstate.Run{run(7, 1), run(7, 100, typicalEntries(5, 2)...), run(7, 1, typicalEntries(100, 40)...)} {
+	for _, r := range []orderstate.Run{run(7, 1), run(7, 100, typicalEntries(5, 2)...),
+		run(7, 1, typicalEntries(100, 40)...)} {
 		a := s.Close(r)
 		f.Add(uint32(r.Count), a.Sealed[:len(a.Sealed)-macSize])
 	}
@@ -385,11 +376,11 @@ func FuzzUnpack(f *testing.F) {
 		e := orderstate.Envelope{Epoch: 7, EpochFirst: 1, First: 5, Count: int(count)}
 		r, err := s.Open(sealed(s, e, packed))
 		if errors.Is(err, ErrForged) {
-			t.Fatalf("a run's own seal doesn't fit: %v", err)
+			t.Fatalf("valid MAC was rejected: %v", err)
 		}
 		if err != nil {
 			if len(r.Entries) > 0 {
-				t.Fatalf("an error, and %d entries", len(r.Entries))
+				t.Fatalf("Open returned both an error and %d entries", len(r.Entries))
 			}
 			return
 		}
@@ -444,8 +435,6 @@ func BenchmarkDigest(b *testing.B) {
 	}
 }
 
-// TestEntriesFit: so many entries fit however large they are, and one more doesn't if they are as
-// small as can be.
 func TestMinAndMaxEntries(t *testing.T) {
 	t.Parallel()
 	const limit = 1000
@@ -456,7 +445,7 @@ func TestMinAndMaxEntries(t *testing.T) {
 		}
 		return len(testSeal().Close(r).Sealed)
 	}
-	largest := func(i int) orderstate.OrderInfo { // each of another session, and the times as far apart as can be
+	largest := func(i int) orderstate.OrderInfo { // distinct sessions and maximal time deltas
 		return orderstate.OrderInfo{Session: math.MaxUint64 - orderstate.Session(i), SeqNum: math.MaxUint64,
 			First: math.MaxUint64, Time: math.MaxInt64 * int64(i%2*2-1)}
 	}

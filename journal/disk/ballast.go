@@ -8,10 +8,10 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// room is what is kept back for a full disk: a write that finds none has this much, once. Without
-// it the first one would end the journal.
+// ballast is a file that reserves disk space. It is deleted when a write finds the disk full, so
+// that the write can be retried instead of failing the journal.
 type ballast struct {
-	dir      directory // beneath what asks for the room
+	dir      directory // without the wrapFS layer
 	released atomic.Bool
 }
 
@@ -20,7 +20,7 @@ const (
 	ballastSize = 64 << 20
 )
 
-// given returns files whose writes have the room if there is no other.
+// wrapFS returns a file system that releases the ballast when the disk is full.
 func (b *ballast) wrapFS() vfs.FS {
 	return vfs.OnDiskFull(b.dir.fs, func() {
 		b.released.Store(true)
@@ -28,10 +28,9 @@ func (b *ballast) wrapFS() vfs.FS {
 	})
 }
 
-// keep keeps room back, if there is some. Where a file can't have blocks without bytes there is
-// none.
+// reserve allocates the ballast. It does nothing if the disk is full or cannot preallocate.
 func (b *ballast) reserve() error {
-	// One that is there may be a copy, which has no blocks.
+	// Preallocate even if the file exists, because a copied ballast has no blocks.
 	f, err := b.dir.fs.OpenReadWrite(b.dir.join(ballastName), vfs.WriteCategoryUnspecified)
 	if err == nil {
 		err = errors.Join(f.Preallocate(0, ballastSize), f.Close())
@@ -45,9 +44,9 @@ func (b *ballast) reserve() error {
 	return err
 }
 
-// returns keeps room back again after a change that has freed some.
+// restore reserves a released ballast again after a successful change, which may have freed space.
 func (b *ballast) restore(change error) {
 	if change == nil && b.released.Load() {
-		_ = b.reserve() // the next change tries again
+		_ = b.reserve() // retried after the next change
 	}
 }

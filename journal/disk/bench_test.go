@@ -28,8 +28,8 @@ func openForBenchmark(b *testing.B, d journal.Durability) *Journal {
 	return j
 }
 
-// BenchmarkDurable appends groups of records, and waits for each group. BenchmarkDisk is what the
-// disk itself takes for the same.
+// BenchmarkDurable appends batches of records and waits for each. BenchmarkDisk is its baseline,
+// with raw writes and fdatasync.
 func BenchmarkDurable(b *testing.B) {
 	for _, c := range groups {
 		b.Run(c.String(), func(b *testing.B) {
@@ -58,7 +58,7 @@ func BenchmarkDisk(b *testing.B) {
 				b.Fatal(err)
 			}
 			defer f.Close()
-			const fileSize = 16 << 20 // as a log has: its size doesn't change with each write
+			const fileSize = 16 << 20 // preallocated like a write-ahead log, so that writes do not grow it
 			if err := unix.Fallocate(int(f.Fd()), 0, 0, fileSize); err != nil {
 				b.Skip(err)
 			}
@@ -85,14 +85,14 @@ func (g batchOf) String() string { return fmt.Sprintf("%dx%d", g.records, g.size
 
 var groups = []batchOf{{1, 200}, {64, 200}, {4, 128 << 10}}
 
-// BenchmarkAppend is what a record costs that nobody waits for.
+// BenchmarkAppend measures Append without waiting for each record to become durable.
 func BenchmarkAppend(b *testing.B) {
 	j := openForBenchmark(b, Async)
 	record := make([]byte, 200)
 	var n uint64
 	for i := 0; b.Loop(); i++ {
 		n = j.Append(record)
-		if i%64 == 0 { // as a replica does, which isn't ahead for long
+		if i%64 == 0 { // bound the backlog, as a replica does
 			if _, err := j.WaitDurable(b.Context(), max(n, 65_536)-65_536); err != nil {
 				b.Fatal(err)
 			}

@@ -16,24 +16,24 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-const checkpointsName = "cuts"
+const checkpointsName = "checkpoints"
 
-func checkpointName(number uint64) string { return strconv.FormatUint(number, 10) + ".cut" }
+func checkpointName(number uint64) string { return strconv.FormatUint(number, 10) + ".checkpoint" }
 
-// cutWriter is a cut that is written, in a file of its own. Nothing refers to it until it is whole
-// and durable.
+// checkpointWriter writes a checkpoint to its own file. The log refers to the file only once it is
+// complete and durable.
 type checkpointWriter struct {
 	j       *Journal
-	resetAt uint64 // the state that it is of
+	resetAt uint64 // state.ResetAt when the checkpoint was started
 	number  uint64
 
 	file      vfs.File
 	buf       *bufio.Writer
 	crc       hash.Hash32
 	size      int64
-	err       error // of the file; what it has is useless then
-	finished  bool  // the file is durable, and closed
-	committed bool  // the journal may refer to it
+	err       error // first write error, which invalidates the file
+	finished  bool  // the file is closed
+	committed bool  // the log may refer to the file, so Close must not remove it
 }
 
 func newCheckpointWriter(j *Journal, resetAt, number uint64) (*checkpointWriter, error) {
@@ -41,17 +41,18 @@ func newCheckpointWriter(j *Journal, resetAt, number uint64) (*checkpointWriter,
 	if err != nil {
 		return nil, fmt.Errorf("disk: %w", err)
 	}
-	// A large cut would else hold up the log's next fsync.
+	// Sync incrementally, so that a large checkpoint does not stall the log's next fsync.
 	f = vfs.NewSyncingFile(f, vfs.SyncingFileOptions{BytesPerSync: 1 << 20})
 	return &checkpointWriter{
-		j: j, resetAt: resetAt, number: number, file: f, buf: bufio.NewWriterSize(f, 64<<10), crc: crc32.New(castagnoli),
+		j: j, resetAt: resetAt, number: number, file: f, buf: bufio.NewWriterSize(f, 64<<10),
+		crc: crc32.New(castagnoli),
 	}, nil
 }
 
-// Write implements journal.Cut.
+// Write implements journal.CheckpointWriter.
 func (c *checkpointWriter) Write(b []byte) (int, error) {
 	if c.finished {
-		return 0, errors.New("disk: the cut is complete")
+		return 0, errors.New("disk: write checkpoint: already finished")
 	}
 	_, _ = c.crc.Write(b)
 	n, err := c.buf.Write(b)
@@ -62,11 +63,11 @@ func (c *checkpointWriter) Write(b []byte) (int, error) {
 
 func (c *checkpointWriter) setErr(err error) {
 	if err != nil && c.err == nil {
-		c.err = fmt.Errorf("disk: the cut can't be written: %w", err)
+		c.err = fmt.Errorf("disk: write checkpoint: %w", err)
 	}
 }
 
-// Read implements journal.Cut.
+// Read implements journal.CheckpointWriter.
 func (c *checkpointWriter) Read() (journal.File, error) {
 	if !c.finished {
 		c.setErr(c.buf.Flush())
@@ -77,7 +78,7 @@ func (c *checkpointWriter) Read() (journal.File, error) {
 	return c.j.dir.openCheckpoint(c.number)
 }
 
-// Keep implements journal.Cut.
+// Commit implements journal.CheckpointWriter.
 func (c *checkpointWriter) Commit(upTo uint64) error {
 	file, err := c.finish()
 	if err != nil {
@@ -102,7 +103,8 @@ func (c *checkpointWriter) finish() (*checkpointFile, error) {
 			c.setErr(c.j.dir.sync(checkpointsName))
 		}
 	}
-	return &checkpointFile{c.number, c.size, c.crc.Sum32(), fileID(c.j.dir.join(checkpointsName, checkpointName(c.number)))}, c.err
+	id := fileID(c.j.dir.join(checkpointsName, checkpointName(c.number)))
+	return &checkpointFile{c.number, c.size, c.crc.Sum32(), id}, c.err
 }
 
 // isCopy reports whether a checkpoint's file is known not to be the one that the journal wrote.
@@ -111,7 +113,7 @@ func (d directory) isCopy(c *checkpointFile) bool {
 	return c.FileID != "" && id != "" && id != c.FileID
 }
 
-// Close implements journal.Cut.
+// Close implements journal.CheckpointWriter.
 func (c *checkpointWriter) Close() error {
 	if !c.finished {
 		c.finished = true
@@ -125,11 +127,10 @@ func (c *checkpointWriter) Close() error {
 	return nil
 }
 
-// openCut opens a cut to read it.
 func (d directory) openCheckpoint(number uint64) (journal.File, error) {
 	f, err := d.fs.Open(d.join(checkpointsName, checkpointName(number)), vfs.SequentialReadsOption)
 	if err != nil {
-		return nil, fmt.Errorf("the cut can't be read: %w", err)
+		return nil, fmt.Errorf("open checkpoint: %w", err)
 	}
 	info, err := f.Stat()
 	if err != nil {
@@ -146,12 +147,12 @@ type file struct {
 // Size implements journal.File.
 func (f file) Size() int64 { return f.size }
 
-// removeCut removes a cut to which nothing refers. If it can't, the next start does.
+// removeCheckpoint removes an unreferenced checkpoint. If that fails, the next Open retries.
 func (d directory) removeCheckpoint(number uint64) {
 	_ = d.fs.Remove(d.join(checkpointsName, checkpointName(number)))
 }
 
-// verify reads a cut, and says what is wrong with it.
+// verify checks a checkpoint's size and CRC.
 func (d directory) verify(c *checkpointFile) error {
 	f, err := d.openCheckpoint(c.Number)
 	if err != nil {
@@ -163,12 +164,12 @@ func (d directory) verify(c *checkpointFile) error {
 	case err != nil:
 		return err
 	case size != c.Size || crc.Sum32() != c.CRC:
-		return fmt.Errorf("the cut %s is damaged", checkpointName(c.Number))
+		return fmt.Errorf("checkpoint %s has the wrong size or checksum", checkpointName(c.Number))
 	}
 	return nil
 }
 
-// onlyCut removes what is left of cuts that weren't kept, and returns the highest number of any.
+// pruneCheckpoints removes every checkpoint but kept, and returns the highest number found.
 func (d directory) pruneCheckpoints(kept *checkpointFile) (highest uint64, err error) {
 	names, err := d.fs.List(d.join(checkpointsName))
 	if err != nil {
@@ -176,9 +177,9 @@ func (d directory) pruneCheckpoints(kept *checkpointFile) (highest uint64, err e
 	}
 	slices.Sort(names)
 	for _, name := range names {
-		number, err := strconv.ParseUint(strings.TrimSuffix(name, ".cut"), 10, 64)
+		number, err := strconv.ParseUint(strings.TrimSuffix(name, ".checkpoint"), 10, 64)
 		if err != nil || name != checkpointName(number) {
-			continue // it isn't ours
+			continue // not a checkpoint file
 		}
 		highest = max(highest, number)
 		if kept == nil || number != kept.Number {

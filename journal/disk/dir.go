@@ -19,7 +19,7 @@ import (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// folder is the directory, but for what Pebble does in log/.
+// directory accesses a journal's files, except for those that Pebble manages in log/.
 type directory struct {
 	fs   vfs.FS
 	path string
@@ -29,7 +29,7 @@ func (d directory) join(names ...string) string {
 	return d.fs.PathJoin(append([]string{d.path}, names...)...)
 }
 
-// has says whether there is a file of that name.
+// has reports whether the named file exists.
 func (d directory) has(name string) (bool, error) {
 	_, err := d.fs.Stat(d.join(name))
 	if errors.Is(err, fs.ErrNotExist) {
@@ -38,7 +38,7 @@ func (d directory) has(name string) (bool, error) {
 	return err == nil, err
 }
 
-// makeAll makes the directory, and those above it that aren't there.
+// mkdirAll durably creates the directory and any missing parents.
 func (d directory) mkdirAll() error {
 	var made []string
 	for path := d.path; ; path = d.fs.PathDir(path) {
@@ -62,7 +62,7 @@ func (d directory) mkdirAll() error {
 	return nil
 }
 
-// make makes a folder below.
+// mkdir durably creates a subdirectory.
 func (d directory) mkdir(name string) error {
 	if err := d.fs.MkdirAll(d.join(name), 0o700); err != nil {
 		return err
@@ -70,7 +70,7 @@ func (d directory) mkdir(name string) error {
 	return d.sync()
 }
 
-// sync makes durable which files there are in a folder.
+// sync makes the entries of the directory, or of a subdirectory, durable.
 func (d directory) sync(below ...string) error {
 	dir, err := d.fs.OpenDir(d.join(below...))
 	if err != nil {
@@ -89,11 +89,10 @@ func (d directory) read(name string) ([]byte, error) {
 	return io.ReadAll(io.LimitReader(f, 1<<20))
 }
 
-// nextSuffix is of what replaces a small file.
+// nextSuffix marks a temporary file that will be renamed over its target.
 const nextSuffix = ".next"
 
-// write replaces a small file, which nobody else may read. After a crash it is the old one, or the
-// new one.
+// write atomically and durably replaces a small file, with owner-only permissions.
 func (d directory) write(name string, content []byte) error {
 	next := d.join(name + nextSuffix)
 	f, err := d.fs.Create(next, vfs.WriteCategoryUnspecified)
@@ -118,7 +117,7 @@ func (d directory) write(name string, content []byte) error {
 	return d.sync()
 }
 
-// group is what GROUP has: a line of JSON, and its CRC.
+// groupFile is the content of GROUP, stored as a line of JSON followed by its CRC.
 type groupFile struct {
 	Format     int
 	Group      string // in hexadecimal, as in the log and in errors
@@ -128,8 +127,8 @@ type groupFile struct {
 	Durability string
 }
 
-// format is that of the directory. A program refuses one that it doesn't know.
-const format = 1
+// format is the version of the directory layout. checkLayout rejects format 1.
+const format = 2
 
 const groupName = "GROUP"
 
@@ -156,17 +155,18 @@ func withCRC(line []byte) []byte {
 	return fmt.Appendf(line, "\n%08x\n", crc32.Checksum(line, castagnoli))
 }
 
-// newerError says that a later version wrote the directory. That isn't damage.
+// newerFormatError reports a directory written by a newer release. It is not corruption.
 type newerFormatError int
 
 func (e newerFormatError) Error() string {
-	return fmt.Sprintf("the directory has format %d, and this version reads up to %d: use a later one", int(e), format)
+	return fmt.Sprintf("the directory has format %d, but this version reads up to %d; upgrade Understudy",
+		int(e), format)
 }
 
 func decodeOwner(b []byte) (o journal.Owner, durability string, err error) {
 	line, crc, ok := bytes.Cut(b, []byte("\n"))
 	if !ok || string(crc) != fmt.Sprintf("%08x\n", crc32.Checksum(line, castagnoli)) {
-		return o, "", errors.New("GROUP is damaged")
+		return o, "", errors.New("GROUP has the wrong checksum")
 	}
 	var g groupFile
 	if err := json.Unmarshal(line, &g); err != nil {
@@ -177,14 +177,14 @@ func decodeOwner(b []byte) (o journal.Owner, durability string, err error) {
 	}
 	id, err := strconv.ParseUint(g.Group, 16, 64)
 	if err != nil || id == 0 {
-		return o, "", fmt.Errorf("GROUP is malformed: the group's id is %q", g.Group)
+		return o, "", fmt.Errorf("GROUP is malformed: invalid group ID %q", g.Group)
 	}
 	return journal.Owner{Group: id, Service: g.Service, Replica: g.Replica, Secret: g.Secret}, g.Durability, nil
 }
 
-// putAside moves what can't be trusted out of the way. Nothing is deleted.
+// quarantine moves the named files to a new subdirectory. It deletes nothing.
 func (d directory) quarantine(names []string) error {
-	to := "damaged-" + time.Now().UTC().Format("2006-01-02T15.04.05.000000000")
+	to := "corrupt-" + time.Now().UTC().Format("2006-01-02T15.04.05.000000000")
 	if err := d.mkdir(to); err != nil {
 		return err
 	}

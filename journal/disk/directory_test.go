@@ -35,15 +35,13 @@ func TestConformance(t *testing.T) {
 	}
 }
 
-// TestWhatIsMissingIsNamedAndPutAside takes away, or cuts short, one file after the other of a
-// directory.
 func TestMissingFileIsReportedAndRestIsQuarantined(t *testing.T) {
 	t.Parallel()
 	full := vfs.NewCrashableMem()
 	writeFixture(t, full)
 	for _, c := range []struct{ file, want string }{
 		{"GROUP", "GROUP is missing"},
-		{"cuts/1.cut", "1.cut"},
+		{"checkpoints/1.checkpoint", "1.checkpoint"},
 		{"log", "does not exist"},
 		{"log/*.sst", "000005"},
 		{"log/*7.log", "was durable up to"},
@@ -61,7 +59,7 @@ func TestMissingFileIsReportedAndRestIsQuarantined(t *testing.T) {
 			}
 			must(t, fs.RemoveAll(gone))
 			if _, corrupt, err := inspectMem(t, fs); err != nil || !strings.Contains(fmt.Sprint(corrupt), c.want) {
-				t.Errorf("without %s Inspect says %v, %v", gone, corrupt, err)
+				t.Errorf("Inspect without %s = %v, %v; want corruption that names the file", gone, corrupt, err)
 			}
 			j, err := openIn(fs, Sync)
 			must(t, err)
@@ -69,13 +67,13 @@ func TestMissingFileIsReportedAndRestIsQuarantined(t *testing.T) {
 			p, err := j.Load()
 			must(t, err)
 			if p.Corrupt == nil || !strings.Contains(p.Corrupt.Error(), c.want) || !p.IsEmpty() {
-				t.Fatalf("without %s the journal has %+v", gone, p)
+				t.Fatalf("Load without %s = %+v, want empty and corrupt", gone, p)
 			}
 			names, err := fs.List(testDir)
 			must(t, err)
-			i := slices.IndexFunc(names, func(name string) bool { return strings.HasPrefix(name, "damaged-") })
+			i := slices.IndexFunc(names, func(name string) bool { return strings.HasPrefix(name, "corrupt-") })
 			if i < 0 {
-				t.Fatalf("nothing was put aside: %v", names)
+				t.Fatalf("no quarantine directory among %v", names)
 			}
 			aside := files(t, fs, fs.PathJoin(testDir, names[i]))
 			for _, path := range before {
@@ -85,24 +83,24 @@ func TestMissingFileIsReportedAndRestIsQuarantined(t *testing.T) {
 					t.Errorf("%s was deleted", path)
 				}
 			}
-			must(t, j.Reset(testOwner, 3, nil)) // it goes on
+			must(t, j.Reset(testOwner, 3, nil)) // the journal is usable again
 		})
 	}
 }
 
-// inspected is what Inspect says of a directory in memory, which mustn't change.
+// inspectMem inspects an in-memory directory and checks that it is not modified.
 func inspectMem(t *testing.T, fs *vfs.MemFS) (h loaded, corrupt, err error) {
 	t.Helper()
 	before := fs.String()
 	err = directory{readOnlyFS{fs}, testDir}.inspect(func(p journal.Contents, durability string) (err error) {
 		if p.Owner.Group != 0 && durability != "sync" {
-			t.Errorf("its durability is %q", durability)
+			t.Errorf("durability = %q, want sync", durability)
 		}
 		h, corrupt, err = readContents(p)
 		return err
 	})
 	if after := fs.String(); after != before {
-		t.Errorf("the directory was\n%s\nand is\n%s", before, after)
+		t.Errorf("Inspect changed the directory from\n%s\nto\n%s", before, after)
 	}
 	return h, corrupt, err
 }
@@ -111,22 +109,22 @@ func TestInspectChangesNothing(t *testing.T) {
 	t.Parallel()
 	mem := vfs.NewCrashableMem()
 	if _, _, err := inspectMem(t, mem); err == nil {
-		t.Error("a directory that isn't there was inspected")
+		t.Error("Inspect of a missing directory succeeded")
 	}
 	writeFixture(t, mem)
 	if got, corrupt, err := inspectMem(t, mem.CrashClone(vfs.CrashCloneCfg{})); corrupt != nil || err != nil ||
 		!reflect.DeepEqual(got, fixtureContents) {
-		t.Errorf("it has %+v, %v, %v; want %+v", got, corrupt, err, fixtureContents)
+		t.Errorf("Inspect = %+v, %v, %v; want %+v", got, corrupt, err, fixtureContents)
 	}
 	fs := vfs.NewCrashableMem()
 	j, err := openIn(fs, Sync)
 	must(t, errors.Join(err, j.Close()))
 	if got, corrupt, err := inspectMem(t, fs); corrupt != nil || err != nil || got.Owner.Group != 0 {
-		t.Errorf("a new directory has %+v, %v, %v", got, corrupt, err)
+		t.Errorf("Inspect of a new directory = %+v, %v, %v; want empty contents", got, corrupt, err)
 	}
 }
 
-// TestAFullDiskHasRoomForACut lets a disk be full until the ballast is gone.
+// The injected ENOSPC lasts until the ballast is deleted.
 func TestFullDiskReleasesBallastUntilCheckpoint(t *testing.T) {
 	t.Parallel()
 	mem := vfs.NewCrashableMem()
@@ -141,26 +139,25 @@ func TestFullDiskReleasesBallastUntilCheckpoint(t *testing.T) {
 	must(t, err)
 	must(t, j.Reset(testOwner, 1, nil))
 	if j.Full() {
-		t.Fatal("the disk isn't full yet")
+		t.Fatal("Full = true before the disk filled up")
 	}
 	full.On()
 	n := j.Append([]byte("x"))
 	must(t, j.queue.flush())
 	if !j.Full() {
-		t.Fatal("nobody is told that the disk is full")
+		t.Fatal("Full = false after ENOSPC")
 	}
 	full.Off()
 	c, err := j.NewCheckpoint()
 	must(t, err)
 	must(t, errors.Join(c.Commit(n), c.Close()))
 	if j.Full() {
-		t.Error("there is room again, and it isn't kept back")
+		t.Error("Full = true after a checkpoint freed space")
 	}
 	must(t, j.Close())
 }
 
-// TestACutThatIsRefusedLeavesNoFile makes one of a state that is replaced meanwhile: it is as large
-// as that was.
+// A checkpoint that Reset has made obsolete may be large, so its file must be removed.
 func TestRejectedCheckpointLeavesNoFile(t *testing.T) {
 	t.Parallel()
 	mem := vfs.NewCrashableMem()
@@ -171,16 +168,16 @@ func TestRejectedCheckpointLeavesNoFile(t *testing.T) {
 	must(t, err)
 	must(t, j.Reset(testOwner, 2, nil))
 	if err := c.Commit(0); err == nil {
-		t.Error("it is kept")
+		t.Error("Commit succeeded after Reset, want an error")
 	}
 	must(t, c.Close())
 	if left := files(t, mem, mem.PathJoin(testDir, checkpointsName)); len(left) > 0 {
-		t.Errorf("there is %v", left)
+		t.Errorf("leftover checkpoint files: %v", left)
 	}
 	must(t, j.Close())
 }
 
-// TestAFailedJournalStaysLocked tells that what is beneath may still write.
+// Pebble may still write to the directory of a failed journal.
 func TestFailedJournalStaysLocked(t *testing.T) {
 	t.Parallel()
 	mem := vfs.NewCrashableMem()
@@ -199,20 +196,21 @@ func TestFailedJournalStaysLocked(t *testing.T) {
 	_, err = j.WaitDurable(t.Context(), n-1)
 	broken.Off()
 	if !errors.Is(err, syscall.EIO) {
-		t.Fatalf("a record whose sync has failed is durable: %v", err)
+		t.Fatalf("WaitDurable after a failed sync = %v, want EIO", err)
 	}
 	for what, again := range map[string]error{
-		"Begin": j.Reset(testOwner, 2, nil), "Continue": j.AddIncarnation(2), "Close": j.Close(), "Durable": func() error {
+		"Reset": j.Reset(testOwner, 2, nil), "AddIncarnation": j.AddIncarnation(2), "Close": j.Close(),
+		"WaitDurable": func() error {
 			_, err := j.WaitDurable(t.Context(), 0)
 			return err
 		}(),
 	} {
 		if !errors.Is(again, syscall.EIO) {
-			t.Errorf("after that, %s returned %v", what, again)
+			t.Errorf("%s on the failed journal = %v, want EIO", what, again)
 		}
 	}
 	if again, err := openIn(mem, Sync); err == nil {
-		t.Error("the directory was opened again, though the first journal may still write there", again.Close())
+		t.Error("Open succeeded while the failed journal may still write; Close:", again.Close())
 	}
 }
 
@@ -222,11 +220,11 @@ func TestDurabilityMismatchIsRejected(t *testing.T) {
 	writeFixture(t, fs)
 	fs = fs.CrashClone(vfs.CrashCloneCfg{})
 	_, err := openIn(fs, Async)
-	if err == nil || !strings.Contains(err.Error(), "for sync, and can't be opened for async") {
-		t.Errorf("a directory for sync was opened for async: %v", err)
+	if err == nil || !strings.Contains(err.Error(), "durability sync and cannot be opened with async") {
+		t.Errorf("Open of a sync directory with Async = %v, want a durability error", err)
 	}
 	if _, err := openIn(fs, journal.InMemory); err == nil {
-		t.Error("a directory was opened for memory")
+		t.Error("Open with InMemory succeeded")
 	}
 	checkFixture(t, fs)
 }
@@ -242,7 +240,7 @@ func checkFixture(t *testing.T, fs vfs.FS) {
 	}
 }
 
-// TestALaterFormatIsRefused changes nothing, so that the later version can still use it.
+// The directory must stay usable by the newer release.
 func TestNewerFormatIsRejected(t *testing.T) {
 	t.Parallel()
 	fs := vfs.NewCrashableMem()
@@ -252,9 +250,9 @@ func TestNewerFormatIsRejected(t *testing.T) {
 	now, err := d.read(groupName)
 	must(t, err)
 	line, _, _ := strings.Cut(string(now), "\n")
-	must(t, d.write(groupName, withCRC([]byte(strings.Replace(line, `"Format":1`, `"Format":2`, 1)))))
+	must(t, d.write(groupName, withCRC([]byte(strings.Replace(line, `"Format":2`, `"Format":3`, 1)))))
 	if _, err := openIn(fs, Sync); !errors.As(err, new(newerFormatError)) {
-		t.Errorf("a directory of a later format was opened: %v", err)
+		t.Errorf("Open of a newer format = %v, want newerFormatError", err)
 	}
 	must(t, d.write(groupName, now))
 	checkFixture(t, fs)
@@ -266,14 +264,14 @@ func TestUnrelatedDirectoryIsNotModified(t *testing.T) {
 	must(t, os.MkdirAll(filepath.Join(dir, "log"), 0o755))
 	must(t, os.WriteFile(filepath.Join(dir, "log", "theirs"), []byte("x"), 0o644))
 	if _, err := Open(dir, Sync); err == nil {
-		t.Error("somebody else's directory was taken for an empty one")
+		t.Error("Open of an unrelated directory succeeded")
 	}
 	if found := files(t, vfs.Default, dir); !slices.Equal(found, []string{filepath.Join(dir, "log", "theirs")}) {
-		t.Errorf("it has %v now", found)
+		t.Errorf("files after Open = %v, want only the original file", found)
 	}
 }
 
-// TestOnlyTheOwnerReadsTheJournal: also where the directory was there before, as systemd makes it.
+// This also holds inside an existing world-readable directory, such as one created by systemd.
 func TestFilePermissionsAreOwnerOnly(t *testing.T) {
 	t.Parallel()
 	for _, exists := range []bool{false, true} {
@@ -285,7 +283,8 @@ func TestFilePermissionsAreOwnerOnly(t *testing.T) {
 		j, err := Open(dir, Sync)
 		must(t, err)
 		must(t, errors.Join(j.Reset(testOwner, 1, nil), j.Close()))
-		for name, want := range map[string]os.FileMode{"": top, groupName: 0o600, logName: 0o700, checkpointsName: 0o700} {
+		for name, want := range map[string]os.FileMode{"": top, groupName: 0o600, logName: 0o700,
+			checkpointsName: 0o700} {
 			info, err := os.Stat(filepath.Join(dir, name))
 			must(t, err)
 			if got := info.Mode().Perm(); got != want {
@@ -295,7 +294,7 @@ func TestFilePermissionsAreOwnerOnly(t *testing.T) {
 	}
 }
 
-// TestACopyHasRoomKeptBack: whoever copies a directory copies the room's file without its blocks.
+// Copying a directory does not copy the ballast's preallocated blocks.
 func TestCopiedBallastIsReallocated(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
@@ -311,12 +310,11 @@ func TestCopiedBallastIsReallocated(t *testing.T) {
 	before := blocks()
 	must(t, errors.Join(os.Remove(ballast), os.WriteFile(ballast, nil, 0o600)))
 	if now := blocks(); now != before {
-		t.Errorf("a copy has %d blocks kept back, want %d", now, before)
+		t.Errorf("copied ballast has %d blocks, want %d", now, before)
 	}
 }
 
-// TestASecondProcessIsToldOfTheFirst begins this program anew, as the process that has the
-// directory.
+// The test runs itself as a child process, which holds the lock.
 func TestLockErrorNamesHolder(t *testing.T) {
 	t.Parallel()
 	const dirEnv = "UNDERSTUDY_HOLDS"
@@ -340,16 +338,16 @@ func TestLockErrorNamesHolder(t *testing.T) {
 	}
 	_, err = open(directory{vfs.Default, dir}, Sync, 0)
 	if pid := fmt.Sprintf("process %d on ", first.Process.Pid); err == nil || !strings.Contains(err.Error(), pid) {
-		t.Errorf("two processes have one directory; the second was told: %v", err)
+		t.Errorf("Open of a locked directory = %v, want an error that names the holder", err)
 	}
-	report := func(p journal.Contents, _ string) error { return fmt.Errorf("lives %d", p.Incarnations) }
+	report := func(p journal.Contents, _ string) error { return fmt.Errorf("incarnations %d", p.Incarnations) }
 	used := fmt.Sprintf("in use by process %d on ", first.Process.Pid)
 	if err := Inspect(dir, report); !strings.Contains(err.Error(), used) {
 		t.Errorf("Inspect of a directory in use: %v", err)
 	}
 	must(t, first.Process.Kill())
 	_ = first.Wait()
-	if err := Inspect(dir, report); err.Error() != "lives [1]" {
+	if err := Inspect(dir, report); err.Error() != "incarnations [1]" {
 		t.Errorf("Inspect: %v", err)
 	}
 	j, err := Open(dir, Sync)
@@ -357,13 +355,34 @@ func TestLockErrorNamesHolder(t *testing.T) {
 	got, corrupt, err := readAll(j)
 	must(t, errors.Join(corrupt, err, j.Close()))
 	if !slices.Equal(got.Incarnations, []uint64{1}) {
-		t.Errorf("what the killed process had is gone: %+v", got)
+		t.Errorf("contents after the holder was killed = %+v, want incarnation 1", got)
 	}
 }
 
-var golden = flag.Bool("golden", false, "write testdata/format<n> for the format that there is now")
+// Format 1 used other file names. It must not be mistaken for an empty or corrupt journal, even if
+// one of its files is missing.
+func TestFormat1IsRejectedUnmodified(t *testing.T) {
+	t.Parallel()
+	for _, missing := range []string{"nothing", groupName, "MARK", "cuts"} {
+		mem := vfs.NewCrashableMem()
+		_, err := vfs.Clone(vfs.Default, mem, "testdata/format1", testDir)
+		must(t, errors.Join(err, mem.RemoveAll(mem.PathJoin(testDir, missing))))
+		before := mem.String()
+		_, openErr := openIn(mem, Sync)
+		_, _, inspectErr := inspectMem(t, mem)
+		for op, err := range map[string]error{"Open": openErr, "Inspect": inspectErr} {
+			if err == nil || !strings.Contains(err.Error(), "has format 1, which this version cannot read") {
+				t.Errorf("%s with %s missing = %v, want a format error", op, missing, err)
+			}
+		}
+		if after := mem.String(); after != before {
+			t.Errorf("Open with %s missing changed the directory from\n%s\nto\n%s", missing, before, after)
+		}
+	}
+}
 
-// TestEachFormatIsRead opens directories as the versions have written them.
+var golden = flag.Bool("golden", false, "write testdata/format<n> for the current format")
+
 func TestSupportedFormatsAreReadable(t *testing.T) {
 	t.Parallel()
 	if *golden {
@@ -371,16 +390,16 @@ func TestSupportedFormatsAreReadable(t *testing.T) {
 		writeFixture(t, mem)
 		dir := fmt.Sprintf("testdata/format%d", format)
 		must(t, os.RemoveAll(dir))
-		must(t, mem.Remove(mem.PathJoin(testDir, holderName))) // this process, on this machine
+		must(t, mem.Remove(mem.PathJoin(testDir, holderName))) // contains this machine's hostname and PID
 		_, err := vfs.Clone(mem, vfs.Default, testDir, dir)
 		must(t, err)
 	}
-	for n := 1; n <= format; n++ {
+	for n := 2; n <= format; n++ {
 		mem := vfs.NewCrashableMem()
 		exists, err := vfs.Clone(vfs.Default, mem, fmt.Sprintf("testdata/format%d", n), testDir)
 		must(t, err)
 		if !exists {
-			t.Errorf("there is no directory of format %d", n)
+			t.Errorf("testdata/format%d is missing; run with -golden", n)
 			continue
 		}
 		checkFixture(t, mem)

@@ -1,17 +1,18 @@
-// Package disk keeps a replica's state in a directory, as package journal describes it. It is a
-// module of its own, so that who keeps states in memory doesn't link a storage engine.
+// Package disk implements journal.Journal in a directory. It is a separate module, so that
+// in-memory services do not link a storage engine.
 //
-// The directory is one replica's. It holds the group's secret, so only its owner may read it:
+// A directory belongs to one replica. It contains the group's secret, so only its owner may read
+// it. Its files are:
 //
-//	UNDERSTUDY    what makes the directory ours: nothing is touched in one that has files and not this
-//	LOCK          held by the process that uses the directory; HOLDER says which one that is
-//	GROUP         whose it is: written once
-//	log/          the records after the cut, and which cut that is, in Pebble
-//	cuts/         the cut
-//	MARK          up to which record log/ was durable, 50 ms later
+//	UNDERSTUDY    marks a journal; Open rejects a non-empty directory without it
+//	LOCK          locked by the process that uses the directory, which HOLDER names
+//	GROUP         the owning group and replica; written once
+//	log/          a Pebble database with the records and a reference to the checkpoint
+//	checkpoints/  the checkpoint
+//	DURABLE       the highest durable record number, at most 50 ms behind
 //	EXECUTING     the entry that the replica is executing, to detect crash loops; never synced
-//	BALLAST       room that is given up when the disk is full
-//	damaged-…/    what couldn't be trusted any more, and was put aside; nothing here reads it
+//	BALLAST       reserved space that is released when the disk is full
+//	corrupt-…/    files that were quarantined after corruption; never read again
 //	ahead-…/      a journal with entries that the group does not have; see [Journal.SetAside]
 //
 // Do not restore an older copy of a directory: it is missing writes that the replica acknowledged.
@@ -19,5 +20,5 @@
 //
 // An open journal fails when its directory, or a file that it needs, is deleted, renamed, replaced,
 // unmounted or overwritten. It checks the files that it has written before it reports records as
-// durable, and all files every 250 ms. Damage in the middle of a file is found by the next Open.
+// durable, and all files every 250 ms. Corruption inside a file is found by the next Open.
 package disk

@@ -9,11 +9,10 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// mark is the file that says up to which number the log was durable, a little later than it was.
-// Without it a log that has lost its end to rot reads like one whose end was never written: Pebble
-// finds such damage only if there is a later block of 32 KiB, and drops the last changes of its
-// manifest without a word. The mark has two places, and writes them in turn, so that a torn write
-// leaves the other.
+// durableIndex is a file that records, with a short delay, how far the log is durable. Without it,
+// a corrupt tail would look like a tail that was never written: Pebble detects such corruption only
+// if a later 32 KiB block exists, and silently drops the last edits of its manifest. Writes
+// alternate between two slots, so that a torn write leaves one intact.
 type durableIndex struct {
 	file vfs.File
 	upTo uint64
@@ -21,11 +20,11 @@ type durableIndex struct {
 }
 
 const (
-	durableName = "MARK"
-	slotStride  = 4096 // bytes between the two places
+	durableName = "DURABLE"
+	slotStride  = 4096 // bytes between the two slots
 )
 
-// openMark opens the mark, or makes it.
+// openDurableIndex opens or creates the index.
 func openDurableIndex(d directory) (*durableIndex, error) {
 	exists, err := d.has(durableName)
 	if err != nil {
@@ -54,7 +53,7 @@ func openDurableIndex(d directory) (*durableIndex, error) {
 	return m, nil
 }
 
-// set marks that the log is durable up to a number.
+// set records that the log is durable up to a record number.
 func (x *durableIndex) set(upTo uint64) error {
 	if upTo == x.upTo {
 		return nil
@@ -71,7 +70,7 @@ func (x *durableIndex) set(upTo uint64) error {
 
 func (x *durableIndex) close() error { return x.file.Close() }
 
-// markSize is 8 bytes of the number, and 4 of their CRC.
+// slotSize is the size of an 8-byte record number and its 4-byte CRC.
 const slotSize = 12
 
 func encodeSlot(upTo uint64) []byte {

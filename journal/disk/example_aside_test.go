@@ -2,7 +2,6 @@ package disk_test
 
 import (
 	"fmt"
-	"log"
 	"os"
 	"path/filepath"
 
@@ -10,13 +9,8 @@ import (
 	"github.com/understudy-rpc/understudy/journal/disk"
 )
 
-// A journal that was set aside is an ordinary journal: open it to pass it to replica.RecoverFrom.
+// A journal that was set aside is an ordinary journal, suitable for replica.WithRecoverFrom.
 func ExampleJournal_SetAside() {
-	check := func(err error) {
-		if err != nil {
-			log.Panic(err)
-		}
-	}
 	dir, err := os.MkdirTemp("", "journal")
 	check(err)
 	defer os.RemoveAll(dir)

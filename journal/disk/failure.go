@@ -5,12 +5,11 @@ import (
 	"sync"
 )
 
-// failure is the first thing that went wrong with a directory, or its end. There is no second: the
-// store beneath isn't touched any more.
+// failure holds a journal's first error, or errClosed. Once it is set, Pebble is no longer used.
 type failure struct {
 	once sync.Once
 	done chan struct{}
-	err  error // constant once it has happened
+	err  error // immutable once done is closed
 }
 
 func newFailure() *failure { return &failure{done: make(chan struct{})} }
@@ -22,7 +21,7 @@ func (f *failure) set(err error) {
 	})
 }
 
-// get returns it, or nil.
+// get returns the error, or nil.
 func (f *failure) get() error {
 	select {
 	case <-f.done:
@@ -32,8 +31,8 @@ func (f *failure) get() error {
 	}
 }
 
-// park notes a failure, and never returns. Pebble goes on after some errors as if nothing had
-// happened, and retries others: so the goroutine in which it says so stops there.
+// park records err and blocks indefinitely. Pebble ignores some errors and retries others, so the
+// goroutine that reports one must not return to Pebble.
 func (f *failure) park(err error) {
 	f.set(err)
 	select {}
@@ -45,13 +44,13 @@ func (f *failure) Infof(string, ...any) {}
 // Errorf implements pebble.Logger.
 func (f *failure) Errorf(string, ...any) {}
 
-// Fatalf implements pebble.Logger. By default the process ends here. If it returned, Pebble would
-// go on as if what has failed were durable.
+// Fatalf implements pebble.Logger. It parks instead of exiting the process. If it returned, Pebble
+// would treat the failed write as durable.
 func (f *failure) Fatalf(format string, args ...any) {
 	for _, a := range args {
 		if err, ok := a.(error); ok {
-			f.park(fmt.Errorf("disk: the log can't be written: %w", err))
+			f.park(fmt.Errorf("disk: write log: %w", err))
 		}
 	}
-	f.park(fmt.Errorf("disk: the log can't be written: "+format, args...))
+	f.park(fmt.Errorf("disk: write log: "+format, args...))
 }

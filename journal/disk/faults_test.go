@@ -23,7 +23,7 @@ var testOwner = journal.Owner{Group: 7, Service: "greeter", Replica: "a", Secret
 
 const testDir = "/journal"
 
-// every is which share of the cases a test takes: one in UNDERSTUDY_EVERY. make flips takes all.
+// testStride returns n such that fault tests run every nth case. "make flips" sets it to 1.
 func testStride(t *testing.T) int {
 	s := os.Getenv("UNDERSTUDY_EVERY")
 	if s == "" {
@@ -40,8 +40,8 @@ func openIn(fs vfs.FS, d journal.Durability) (*Journal, error) {
 	return open(directory{fs, testDir}, d, 0)
 }
 
-// checked opens what a crash has left, and says what is wrong with it. It goes on from there, and
-// looks again after another crash.
+// checkRecovery checks a crashed journal against h. It then appends a record and checks that the
+// record survives a second crash.
 func checkRecovery(fs *vfs.MemFS, d journal.Durability, h *journaltest.History, guaranteed int) error {
 	j, err := openIn(fs, d)
 	if err != nil {
@@ -69,7 +69,7 @@ func checkRecovery(fs *vfs.MemFS, d journal.Durability, h *journaltest.History, 
 	if _, err := j.WaitDurable(context.Background(), n-1); err != nil {
 		return err
 	}
-	if err := j.store.wal.sync(); err != nil { // at Async nobody waits for that
+	if err := j.store.wal.sync(); err != nil { // at Async, WaitDurable does not wait for fsync
 		return err
 	}
 	again, err := openIn(fs.CrashClone(vfs.CrashCloneCfg{}), d)
@@ -78,7 +78,7 @@ func checkRecovery(fs *vfs.MemFS, d journal.Durability, h *journaltest.History, 
 	}
 	defer again.Close()
 	if after, err := count(again); err != nil || after != before+1 {
-		return fmt.Errorf("%d records are there after the second crash, want %d: %v", after, before+1, err)
+		return fmt.Errorf("got %d records after the second crash, want %d: %v", after, before+1, err)
 	}
 	return nil
 }
@@ -97,8 +97,8 @@ func count(j *Journal) (n int, err error) {
 	return n, nil
 }
 
-// TestAPowerCutAtAnyOperationLosesNothingDurable cuts the power before each operation that changes
-// a file or a folder. What wasn't synced is gone, is there, or is there in part.
+// The test simulates a power loss before each write, keeping none, half or all of the unsynced
+// data.
 func TestPowerLossAtAnyOperationKeepsDurableData(t *testing.T) {
 	t.Parallel()
 	for _, d := range []journal.Durability{Async, Sync} {
@@ -122,7 +122,7 @@ func TestPowerLossAtAnyOperationKeepsDurableData(t *testing.T) {
 					guaranteed := h.Guaranteed(kept < 100)
 					left := mem.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: kept, RNG: rng})
 					if err := checkRecovery(left, d, h, guaranteed); err != nil {
-						t.Errorf("power cut before operation %d, with %d %% of what wasn't synced: %v", ops, kept, err)
+						t.Errorf("power loss before operation %d, keeping %d%% of unsynced data: %v", ops, kept, err)
 						return nil
 					}
 					crashes++
@@ -136,13 +136,12 @@ func TestPowerLossAtAnyOperationKeepsDurableData(t *testing.T) {
 			if err := errors.Join(h.Play(j, 150), j.Close()); err != nil {
 				t.Fatal(err)
 			}
-			t.Logf("%d power cuts at %d operations", crashes, ops)
+			t.Logf("%d power losses in %d operations", crashes, ops)
 		})
 	}
 }
 
-// TestAnOperationThatFailsIsNeverTakenForDone lets one operation after the other fail, once, and
-// then kills the process, or cuts the power.
+// The test fails each operation in turn, then simulates a process crash and a power loss.
 func TestFailedOperationIsNeverReportedDurable(t *testing.T) {
 	t.Parallel()
 	for _, errno := range []syscall.Errno{syscall.EIO, syscall.ENOSPC} {
@@ -158,20 +157,19 @@ func TestFailedOperationIsNeverReportedDurable(t *testing.T) {
 				if passed {
 					harmless++
 				} else if errno == syscall.ENOSPC {
-					t.Errorf("the disk was full at operation %d (%s), then had room, and the journal ended", i, failedOp)
+					t.Errorf("journal failed after a transient ENOSPC at operation %d (%s)", i, failedOp)
 				}
 			}
 		})
 	}
 }
 
-// takesRoom are the operations that a full disk fails. When it says so of a sync, nobody knows what
-// is lost.
+// allocatingOps can be retried after ENOSPC. A sync cannot, because it may have lost data.
 var allocatingOps = []errorfs.OpKind{errorfs.OpCreate, errorfs.OpMkdirAll, errorfs.OpRename, errorfs.OpReuseForWrite,
 	errorfs.OpFileWrite, errorfs.OpFileWriteAt, errorfs.OpFilePreallocate}
 
-// failing lets the i-th operation fail, and says which one that was, if there were so many, and
-// whether the journal went on.
+// failNthOp fails the ith operation and checks recovery. It describes that operation, or returns ""
+// if there were fewer, and reports whether the journal kept working.
 func failNthOp(t *testing.T, errno syscall.Errno, i int) (failedOp string, passed bool) {
 	var mu sync.Mutex
 	ops := 0
@@ -199,7 +197,7 @@ func failNthOp(t *testing.T, errno syscall.Errno, i int) (failedOp string, passe
 		guaranteed := h.Guaranteed(true)
 		left := mem.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: kept, RNG: rand.New(rand.NewPCG(4, 4))})
 		if err := checkRecovery(left, Sync, h, guaranteed); err != nil {
-			t.Errorf("operation %d (%s) failed, and %d %% of what wasn't synced is there: %v", i, failedOp, kept, err)
+			t.Errorf("operation %d (%s) failed, keeping %d%% of unsynced data: %v", i, failedOp, kept, err)
 		}
 	}
 	return failedOp, err == nil

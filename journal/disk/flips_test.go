@@ -15,7 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-// held is all that a journal gives back.
+// loaded is a journal's contents in comparable form.
 type loaded struct {
 	Owner        journal.Owner
 	Incarnations []uint64
@@ -56,20 +56,19 @@ func readContents(p journal.Contents) (h loaded, corrupt, err error) {
 	return h, p.Corrupt, nil
 }
 
-// inSmall is what small has written.
-var fixtureContents = loaded{testOwner, []uint64{1, 2}, "the state after some turn", []string{"first", "second", "third"}}
+// fixtureContents is the state that writeFixture stores.
+var fixtureContents = loaded{testOwner, []uint64{1, 2}, "checkpoint data", []string{"first", "second", "third"}}
 
-// small fills a directory with a little of everything: a cut, records that Pebble has sorted away,
-// and records in its log.
+// writeFixture writes a checkpoint, records in a Pebble table, and records in the write-ahead log.
 func writeFixture(t *testing.T, fs vfs.FS) {
 	t.Helper()
 	j, err := openIn(fs, Sync)
 	must(t, err)
 	must(t, j.Reset(testOwner, 1, nil))
-	n := j.Append([]byte("below the cut"))
+	n := j.Append([]byte("before the checkpoint"))
 	c, err := j.NewCheckpoint()
 	must(t, err)
-	_, err = io.WriteString(c, "the state after some turn")
+	_, err = io.WriteString(c, "checkpoint data")
 	must(t, err)
 	must(t, errors.Join(c.Commit(n), c.Close()))
 	j.Append([]byte("first"))
@@ -77,13 +76,13 @@ func writeFixture(t *testing.T, fs vfs.FS) {
 
 	j, err = openIn(fs, Sync)
 	must(t, err)
-	t.Cleanup(func() { _ = j.Close() }) // until then its process was killed
+	t.Cleanup(func() { _ = j.Close() }) // stays open, so that clones look like a crash
 	must(t, j.AddIncarnation(2))
 	j.Append([]byte("second"))
 	must(t, j.queue.flush())
 	j.Append([]byte("third"))
 	must(t, j.queue.flush())
-	for durable := uint64(0); durable < j.queue.durableUpTo(); time.Sleep(time.Millisecond) { // a goroutine marks it
+	for durable := uint64(0); durable < j.queue.durableUpTo(); time.Sleep(time.Millisecond) { // updated asynchronously
 		m, err := openDurableIndex(j.dir)
 		must(t, err)
 		durable = m.upTo
@@ -103,7 +102,7 @@ func must(t *testing.T, err error) {
 	}
 }
 
-// files lists the files in and below a folder.
+// files lists the files under dir, recursively.
 func files(t *testing.T, fs vfs.FS, dir string) (found []string) {
 	t.Helper()
 	names, err := fs.List(dir)
@@ -121,22 +120,21 @@ func files(t *testing.T, fs vfs.FS, dir string) (found []string) {
 	return found
 }
 
-// TestEachFlippedBitIsNamedOrHarmless flips one bit after the other of all files. It asks the mark
-// first, so nothing is left that may be lost.
+// The fixture's durable index is up to date, so any missing record must be detected.
 func TestEachFlippedBitIsDetectedOrHarmless(t *testing.T) {
 	t.Parallel()
 	mem := vfs.NewCrashableMem()
 	writeFixture(t, mem)
 	stride, bits, detected := testStride(t), 0, 0
 	if stride > 1 {
-		stride *= 97 // there are many, and most are alike
+		stride *= 97 // sample more sparsely, because most bits are alike
 	}
 	for _, path := range files(t, mem, testDir) {
 		lost := 0
 		content, err := mem.CrashClone(vfs.CrashCloneCfg{}).UnsafeGetFileDataBuffer(path)
 		must(t, err)
 		for bit := range len(content) * 8 {
-			footer := strings.HasSuffix(path, ".sst") && bit/8 >= len(content)-53 // about some of it Pebble panics
+			footer := strings.HasSuffix(path, ".sst") && bit/8 >= len(content)-53 // can make Pebble panic
 			if bits++; bits%stride != 0 && !footer {
 				continue
 			}
@@ -154,9 +152,9 @@ func TestEachFlippedBitIsDetectedOrHarmless(t *testing.T) {
 				detected++
 			}
 		}
-		t.Logf("%s: %d bytes, %d flips lose something silently", path, len(content), lost)
+		t.Logf("%s: %d bytes, %d flips lost data silently", path, len(content), lost)
 	}
-	t.Logf("%d bits, every %d. flipped, %d named", bits, stride, detected)
+	t.Logf("%d bits, one in %d flipped, %d detected", bits, stride, detected)
 }
 
 func openFlipped(fs vfs.FS) (detected, lost error) {
@@ -169,7 +167,7 @@ func openFlipped(fs vfs.FS) (detected, lost error) {
 		return err, j.Close()
 	}
 	if !reflect.DeepEqual(got, fixtureContents) {
-		return nil, errors.Join(fmt.Errorf("the journal has %+v", got), j.Close())
+		return nil, errors.Join(fmt.Errorf("undetected corruption: got %+v", got), j.Close())
 	}
 	return nil, j.Close()
 }

@@ -6,8 +6,7 @@ import (
 	"testing"
 )
 
-// FuzzDecode reads what may be in the files of a directory. What is read is written again, and must
-// be the same then.
+// FuzzDecode checks that every value that a file decoder accepts survives a round trip.
 func FuzzDecode(f *testing.F) {
 	owner, err := encodeOwner(testOwner, Sync)
 	if err != nil {
@@ -15,7 +14,8 @@ func FuzzDecode(f *testing.F) {
 	}
 	f.Add(owner)
 	f.Add(withCRC([]byte(`{"Format":1,"Group":"0"}`)))
-	f.Add(state{ResetAt: 1, CompactedTo: 2, Incarnations: []uint64{1, 2}, Checkpoint: &checkpointFile{Number: 3, Size: 4, CRC: 5}}.encode())
+	f.Add(state{ResetAt: 1, CompactedTo: 2, Incarnations: []uint64{1, 2},
+		Checkpoint: &checkpointFile{Number: 3, Size: 4, CRC: 5}}.encode())
 	f.Add(encodeSlot(7))
 	f.Add(appendRecord(appendRecord(nil, []byte("a record")), nil))
 	f.Add(recordKey(8))
@@ -24,19 +24,19 @@ func FuzzDecode(f *testing.F) {
 			again, err := encodeOwner(o, Sync)
 			must(t, err)
 			if o2, _, err := decodeOwner(again); err != nil || !reflect.DeepEqual(o, o2) {
-				t.Errorf("%+v (%s) became %+v: %v", o, d, o2, err)
+				t.Errorf("owner %+v (%s) round-trips to %+v: %v", o, d, o2, err)
 			}
 		}
 		if s, err := decodeState(b); err == nil {
 			if s2, err := decodeState(s.encode()); err != nil || !reflect.DeepEqual(s, s2) {
-				t.Errorf("%+v became %+v: %v", s, s2, err)
+				t.Errorf("state %+v round-trips to %+v: %v", s, s2, err)
 			}
 		}
 		if upTo, ok := decodeSlot(b); ok && !bytes.Equal(encodeSlot(upTo), b) {
-			t.Errorf("the mark %x became %x", b, encodeSlot(upTo))
+			t.Errorf("slot %x round-trips to %x", b, encodeSlot(upTo))
 		}
 		if n, err := parseRecordKey(b); err == nil && !bytes.Equal(recordKey(n), b) {
-			t.Errorf("the key %x became %x", b, recordKey(n))
+			t.Errorf("key %x round-trips to %x", b, recordKey(n))
 		}
 		for rest := b; len(rest) > 0; {
 			record, next, err := splitRecord(rest)
@@ -44,7 +44,8 @@ func FuzzDecode(f *testing.F) {
 				break
 			}
 			if len(record)+len(next) >= len(rest) {
-				t.Fatalf("%d bytes gave a record of %d, and left %d", len(rest), len(record), len(next))
+				t.Fatalf("splitRecord of %d bytes returned %d and %d, want fewer in total",
+					len(rest), len(record), len(next))
 			}
 			rest = next
 		}

@@ -11,8 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-// head is whose the journal is, and where it begins. Changes follow one another, and each returns
-// when it is durable.
+// head holds the journal's owner and metadata. Changes are serialized and return once durable.
 type head struct {
 	dir        directory
 	durability journal.Durability
@@ -23,26 +22,27 @@ type head struct {
 	state state
 }
 
-// state is where the journal begins. The zero value is of one without a state.
+// state is the journal's metadata. The zero value describes an empty journal. Its field names, and
+// those of checkpointFile, are part of the on-disk format.
 type state struct {
-	ResetAt      uint64          // number of the change that began it; 0: it is to be the next one
-	CompactedTo  uint64          // the records up to here are forgotten
-	Incarnations []uint64        // of the replica whose state it is
+	ResetAt      uint64          // entry number of the last Reset; 0 until change assigns it
+	CompactedTo  uint64          // records up to this number are discarded
+	Incarnations []uint64        // oldest first
 	Checkpoint   *checkpointFile `json:",omitempty"`
 }
 
-// cutFile is a cut that is durable.
+// checkpointFile describes a durable checkpoint.
 type checkpointFile struct {
-	Number uint64 // which names the file
+	Number uint64 // determines the file name
 	Size   int64
-	CRC    uint32 // of Castagnoli's polynomial
+	CRC    uint32 // CRC-32C
 	FileID string `json:",omitempty"` // see fileID
 }
 
 func (s state) encode() []byte {
 	b, err := json.Marshal(s)
 	if err != nil {
-		panic(err) // there is nothing in it that can't be
+		panic(err) // unreachable: every field can be marshalled
 	}
 	return b
 }
@@ -51,7 +51,8 @@ func decodeState(b []byte) (s state, err error) {
 	if err := json.Unmarshal(b, &s); err != nil {
 		return s, fmt.Errorf("the log's state is malformed: %w", err)
 	}
-	if s.ResetAt == 0 || s.CompactedTo < s.ResetAt || len(s.Incarnations) == 0 || s.Checkpoint != nil && s.Checkpoint.Size < 0 {
+	if s.ResetAt == 0 || s.CompactedTo < s.ResetAt || len(s.Incarnations) == 0 ||
+		s.Checkpoint != nil && s.Checkpoint.Size < 0 {
 		return s, fmt.Errorf("the log's state is malformed: %s", b)
 	}
 	return s, nil
@@ -59,17 +60,17 @@ func decodeState(b []byte) (s state, err error) {
 
 var (
 	errEmpty    = errors.New("disk: the journal has no state")
-	errReplaced = errors.New("disk: the cut is of a state that was replaced")
+	errReplaced = errors.New("disk: commit checkpoint: the journal was reset after the checkpoint started")
 )
 
-// read returns owner and state, which the caller mustn't change.
+// read returns the owner and the state, which the caller must not modify.
 func (h *head) read() (journal.Owner, state) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.owner, h.state
 }
 
-// begin replaces the state.
+// reset replaces the state.
 func (h *head) reset(owner journal.Owner, incarnation uint64, checkpoint *checkpointFile) error {
 	return h.change(func(s *state) error {
 		*s = state{Incarnations: []uint64{incarnation}, Checkpoint: checkpoint}
@@ -77,7 +78,6 @@ func (h *head) reset(owner journal.Owner, incarnation uint64, checkpoint *checkp
 	})
 }
 
-// goOn adds an incarnation.
 func (h *head) addIncarnation(incarnation uint64) error {
 	return h.change(func(s *state) error {
 		if len(s.Incarnations) == 0 {
@@ -88,7 +88,7 @@ func (h *head) addIncarnation(incarnation uint64) error {
 	})
 }
 
-// cut replaces the cut of a state that has begun there.
+// commit replaces the checkpoint, unless the journal has been reset since resetAt.
 func (h *head) commit(resetAt uint64, checkpoint *checkpointFile, upTo uint64) error {
 	return h.change(func(s *state) error {
 		switch {
@@ -102,7 +102,7 @@ func (h *head) commit(resetAt uint64, checkpoint *checkpointFile, upTo uint64) e
 	})
 }
 
-// change edits the state. It is durable with all that was appended before.
+// change edits the state and waits until it is durable, along with all earlier records.
 func (h *head) change(edit func(*state) error) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -128,7 +128,7 @@ func (h *head) change(edit func(*state) error) error {
 	return nil
 }
 
-// belongsTo makes the directory an owner's, or says whose it is.
+// setOwner stores the first owner, and returns an OwnerError for any different one.
 func (h *head) setOwner(owner journal.Owner) error {
 	switch has := h.owner; {
 	case owner.Group == 0:

@@ -12,10 +12,11 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-// Inspect reads the directory of a journal that no process uses, this one least of all, and changes
-// nothing there. look is given what the journal's replica would find: what Journal.Past says, which
-// can be read until look returns, and what the directory promises: "async", "sync", or nothing
-// while it is nobody's. Its error is Inspect's.
+// Inspect reads a journal without modifying it. No process may have it open, including this one. It
+// is supported on Unix only.
+//
+// Inspect calls visit and returns its error. contents is what [Journal.Load] would return, and is
+// valid until visit returns. durability is "async", "sync", or "" if there is no owner yet.
 func Inspect(dir string, visit func(contents journal.Contents, durability string) error) error {
 	d := directory{readOnlyFS{vfs.Default}, dir}
 	var visitErr error
@@ -38,7 +39,10 @@ func (d directory) inspect(visit func(journal.Contents, string) error) error {
 		return err
 	}
 	if !slices.Contains(names, markerName) {
-		return fmt.Errorf("%s isn't a journal's directory: it has no file %s", d.path, markerName)
+		return fmt.Errorf("%s is not a journal directory: it has no file %s", d.path, markerName)
+	}
+	if err := d.checkLayout(names); err != nil {
+		return err
 	}
 	found, err := d.scan("")
 	contents := journal.Contents{Owner: found.owner}
@@ -61,13 +65,13 @@ func (d directory) inspect(visit func(journal.Contents, string) error) error {
 	return errors.Join(visit(contents, found.durability), log.db.Close())
 }
 
-// unchanging are files that are only read.
+// readOnlyFS rejects modifications.
 type readOnlyFS struct{ vfs.FS }
 
-// errChanges would be a bug: nothing here is to be changed.
-var errReadOnly = errors.New("the directory is only read")
+// errReadOnly indicates a bug, because Inspect must not write.
+var errReadOnly = errors.New("the directory is open read-only")
 
-// OpenReadWrite implements vfs.FS. A file that isn't there is an empty one.
+// OpenReadWrite implements vfs.FS. A missing file reads as empty.
 func (r readOnlyFS) OpenReadWrite(name string, _ vfs.DiskWriteCategory, opts ...vfs.OpenOption) (vfs.File, error) {
 	f, err := r.Open(name, opts...)
 	if errors.Is(err, os.ErrNotExist) {
@@ -76,7 +80,7 @@ func (r readOnlyFS) OpenReadWrite(name string, _ vfs.DiskWriteCategory, opts ...
 	return f, err
 }
 
-// Lock implements vfs.FS: isUsed has looked whether there is one.
+// Lock implements vfs.FS. It takes no lock; Inspect calls checkUnlocked instead.
 func (readOnlyFS) Lock(string) (io.Closer, error) { return io.NopCloser(nil), nil }
 
 // Create implements vfs.FS.

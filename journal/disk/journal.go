@@ -13,26 +13,26 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-// What Open is given.
+// Durability modes for Open.
 const (
-	// Async lets a replica acknowledge only what the system has, so that the death of processes
-	// alone loses nothing. Nobody waits for the disk, which has it 50 ms later.
+	// Async acknowledges a record once the operating system has it, and syncs within 50 ms. A
+	// process crash loses nothing; a power loss may lose the last 50 ms.
 	Async = journal.Async
-	// Sync lets a replica acknowledge only what is durable.
+	// Sync acknowledges a record once it is synced to disk.
 	Sync = journal.Sync
 )
 
-// flushEvery is for how long what was appended may not be durable, and for how long what is durable
-// may not be marked as that.
+// flushInterval bounds the delay until a record is synced and the durable index is updated.
 const flushInterval = 50 * time.Millisecond
 
 var errClosed = errors.New("disk: the journal is closed")
 
-// Journal is a journal in a directory. Open makes it.
+// Journal implements journal.Journal in a directory. Create it with [Open]. It is safe for
+// concurrent use.
 type Journal struct {
 	dir     directory
 	failure *failure
-	corrupt error // why the former state was put aside
+	corrupt error // why Open quarantined the previous state
 	ballast *ballast
 	guard   *guard
 	lock    io.Closer
@@ -42,20 +42,20 @@ type Journal struct {
 	store          *store
 	index          *durableIndex
 	crash          crashFile
-	lastCheckpoint atomic.Uint64 // the highest number of a cut
+	lastCheckpoint atomic.Uint64 // highest checkpoint number used
 
-	open    context.Context // until Close
+	open    context.Context // canceled by Close
 	close   context.CancelFunc
 	running sync.WaitGroup
 	once    sync.Once
 	ended   chan struct{}
-	err     error // of Close
+	err     error // result of Close
 }
 
 // Durability implements journal.Journal.
 func (j *Journal) Durability() journal.Durability { return j.head.durability }
 
-// Past implements journal.Journal. What was appended before is in it.
+// Load implements journal.Journal. The result includes all records appended so far.
 func (j *Journal) Load() (journal.Contents, error) {
 	if err := j.queue.flush(); err != nil {
 		return journal.Contents{}, err
@@ -73,14 +73,14 @@ func (j *Journal) Load() (journal.Contents, error) {
 	return p, nil
 }
 
-// Begin implements journal.Journal.
+// Reset implements journal.Journal.
 func (j *Journal) Reset(owner journal.Owner, incarnation uint64, checkpoint journal.CheckpointWriter) error {
 	if checkpoint == nil {
 		return j.head.reset(owner, incarnation, nil)
 	}
 	c, ok := checkpoint.(*checkpointWriter)
 	if !ok || c.j != j {
-		return errors.New("disk: the cut isn't this journal's")
+		return errors.New("disk: reset: the checkpoint belongs to another journal")
 	}
 	file, err := c.finish()
 	if err != nil {
@@ -92,21 +92,21 @@ func (j *Journal) Reset(owner journal.Owner, incarnation uint64, checkpoint jour
 	return err
 }
 
-// Continue implements journal.Journal.
+// AddIncarnation implements journal.Journal.
 func (j *Journal) AddIncarnation(incarnation uint64) error { return j.head.addIncarnation(incarnation) }
 
 // Append implements journal.Journal.
 func (j *Journal) Append(parts ...[]byte) uint64 { return j.queue.add(parts) }
 
-// Sync implements journal.Journal.
+// RequestSync implements journal.Journal.
 func (j *Journal) RequestSync() { j.queue.requestSync() }
 
-// Durable implements journal.Journal.
+// WaitDurable implements journal.Journal.
 func (j *Journal) WaitDurable(ctx context.Context, above uint64) (uint64, error) {
 	return j.queue.waitDurable(ctx, above)
 }
 
-// Cut implements journal.Journal.
+// NewCheckpoint implements journal.Journal.
 func (j *Journal) NewCheckpoint() (journal.CheckpointWriter, error) {
 	if err := j.failure.get(); err != nil {
 		return nil, err
@@ -119,12 +119,12 @@ func (j *Journal) NewCheckpoint() (journal.CheckpointWriter, error) {
 	return c, nil
 }
 
-// Full says that the disk was full, and that the journal lives on what it had kept back for that:
-// 64 MiB. A cut frees the log, and keeps room back again if there is some; else the journal will
-// fail.
+// Full reports whether the disk filled up and the journal is using its 64 MiB reserve. Committing a
+// checkpoint compacts the log and restores the reserve if possible. If the reserve runs out first,
+// the journal fails.
 func (j *Journal) Full() bool { return j.ballast.released.Load() }
 
-// start starts the goroutines that write what is appended, and that see it become durable.
+// start starts the background goroutines, which Close stops.
 func (j *Journal) start() {
 	j.open, j.close = context.WithCancel(context.Background())
 	j.ended = make(chan struct{})
@@ -133,8 +133,7 @@ func (j *Journal) start() {
 	j.running.Go(j.watchStorage)
 }
 
-// write writes what was appended, in groups: nobody counts on what isn't written, so it waits until
-// somebody wants that, and takes all that has come meanwhile.
+// writeLoop implements group commit: on each sync request it writes all queued entries together.
 func (j *Journal) writeLoop() {
 	var spare []entry
 	w := writer{store: j.store}
@@ -162,8 +161,7 @@ func (j *Journal) writeLoop() {
 	}
 }
 
-// flushes makes durable what was appended a while ago, whether somebody wants that or not. It marks
-// that, too.
+// flushLoop syncs records within flushInterval even without a request, and updates the index.
 func (j *Journal) flushLoop() {
 	for {
 		select {
@@ -172,7 +170,7 @@ func (j *Journal) flushLoop() {
 			return
 		}
 		select {
-		case <-time.After(flushInterval / 2): // to sync takes some time, too
+		case <-time.After(flushInterval / 2): // leave time for the sync itself
 		case <-j.open.Done():
 			return
 		}
@@ -183,7 +181,7 @@ func (j *Journal) flushLoop() {
 	}
 }
 
-// marks makes durable what is written, and marks it.
+// updateIndex syncs the written records and stores their highest number in the durable index.
 func (j *Journal) updateIndex() {
 	upTo, err := j.queue.durableUpTo(), error(nil)
 	if j.Durability() == Async {
@@ -197,8 +195,8 @@ func (j *Journal) updateIndex() {
 	}
 }
 
-// Close implements journal.Journal. The directory of a journal that has failed stays locked until
-// the process ends, since what is beneath may still write there.
+// Close implements journal.Journal. The directory of a failed journal stays locked until the
+// process exits, because the storage engine may still write to it.
 func (j *Journal) Close() error {
 	j.close()
 	j.once.Do(func() { go j.shutdown() })

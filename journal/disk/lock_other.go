@@ -4,7 +4,7 @@ package disk
 
 import "errors"
 
-// isUsed can't be told here without changing the directory.
+// checkUnlocked always fails, because testing the lock would modify the directory.
 func (directory) checkUnlocked() error {
-	return errors.New("this system can't tell whether a process uses the directory")
+	return errors.New("check directory lock: not supported on this platform")
 }

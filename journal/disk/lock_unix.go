@@ -12,7 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// isUsed says which process has the directory's lock.
+// checkUnlocked returns an error that names the holder if another process has locked the directory.
 func (d directory) checkUnlocked() error {
 	f, err := os.Open(d.join(lockName))
 	if errors.Is(err, os.ErrNotExist) {

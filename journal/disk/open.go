@@ -13,7 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-// lockWait is how long Open waits for a process that is about to die.
+// lockTimeout is how long Open waits for an exiting process to release the lock.
 const lockTimeout = 5 * time.Second
 
 const (
@@ -23,19 +23,19 @@ const (
 	logName    = "log"
 )
 
-// sign is what makes a directory ours: without it nothing there is touched.
+// markerText is the content of the marker file, without which a directory is never modified.
 const markerText = "This is the journal of a replica of an Understudy group: github.com/understudy-rpc/understudy.\n" +
-	"Don't change, copy or put back what is in it.\n"
+	"Do not modify these files or restore them from a copy.\n"
 
-// Open opens the journal in a directory, or makes both. durability is Async or Sync, and stays what
-// it was first.
+// Open opens the journal in dir, creating both if necessary. durability must be Async or Sync, and
+// cannot change once the journal has a state.
 //
-// It reads all that is there, so that nothing is built on what can't be read. A log whose end was
-// never durable is cut off there. If something that was durable is missing, or damaged, it is put
-// aside with all that depends on it, and the journal has no state: Past says why. Where that can't
-// be told, as when the disk doesn't answer, Open returns an error, and changes nothing.
+// Open verifies all stored data, and drops a log tail that was never durable. If durable data is
+// missing or corrupt, Open moves the affected files to a subdirectory and returns an empty journal
+// whose Contents.Corrupt has the cause. After an I/O error, or for an unsupported format, it
+// returns an error and leaves the data unchanged.
 //
-// It waits for 5 s for another process that uses the directory, and then says which one does.
+// If another process uses the directory, Open waits up to 5 s and then returns an error naming it.
 func Open(dir string, durability journal.Durability) (*Journal, error) {
 	fs, err := newFS(dir)
 	var j *Journal
@@ -50,7 +50,7 @@ func Open(dir string, durability journal.Durability) (*Journal, error) {
 
 func open(d directory, durability journal.Durability, wait time.Duration) (*Journal, error) {
 	if durability != Async && durability != Sync {
-		return nil, fmt.Errorf("a journal is Async or Sync, and not %v", durability)
+		return nil, fmt.Errorf("invalid durability %v; use Async or Sync", durability)
 	}
 	f, reserve := newFailure(), &ballast{dir: d}
 	d.fs = reserve.wrapFS()
@@ -77,7 +77,7 @@ func open(d directory, durability journal.Durability, wait time.Duration) (*Jour
 		err = reserve.reserve()
 	}
 	if err != nil {
-		if f.get() == nil { // else something may still write there
+		if f.get() == nil { // after a failure Pebble may still write, so keep the lock
 			_ = lock.Close()
 		}
 		return nil, err
@@ -90,24 +90,38 @@ func open(d directory, durability journal.Durability, wait time.Duration) (*Jour
 	return j, nil
 }
 
-// isOurs makes a directory ours, unless it is somebody else's.
+// claim creates the directory and its marker file. It rejects a directory with unrelated files or
+// an obsolete format.
 func (d directory) claim() error {
 	if err := d.mkdirAll(); err != nil {
 		return err
 	}
 	names, err := d.fs.List(d.path)
-	if err != nil || slices.Contains(names, markerName) {
+	if err != nil {
 		return err
+	}
+	if slices.Contains(names, markerName) {
+		return d.checkLayout(names)
 	}
 	for _, name := range names {
 		if name != markerName+nextSuffix && name != "lost+found" {
-			return fmt.Errorf("%s has a file %s and isn't a journal's directory: name an empty one", d.path, name)
+			return fmt.Errorf("%s contains %s and is not a journal directory; use an empty directory", d.path, name)
 		}
 	}
 	return d.write(markerName, []byte(markerText))
 }
 
-// lock locks the directory.
+// checkLayout rejects the file names of format 1, which scan would mistake for a corrupt or empty
+// journal. It does not rely on the number in GROUP, because that file may be missing.
+func (d directory) checkLayout(names []string) error {
+	if slices.Contains(names, "MARK") || slices.Contains(names, "cuts") {
+		return fmt.Errorf("%s has format 1, which this version cannot read; use the version that wrote it, "+
+			"or move it away to start without its data", d.path)
+	}
+	return nil
+}
+
+// lock locks the directory, retrying for up to wait, and records this process in HOLDER.
 func (d directory) lock(wait time.Duration) (io.Closer, error) {
 	const pause = 100 * time.Millisecond
 	for {
@@ -130,20 +144,19 @@ func (d directory) lock(wait time.Duration) (io.Closer, error) {
 	}
 }
 
-// damageError says what can't be trusted any more.
+// corruptionError reports missing or corrupt data.
 type corruptionError struct {
 	dir   string
 	cause error
-	names []string // the names of all that depends on it
+	names []string // files to quarantine
 }
 
 func (e *corruptionError) Error() string {
-	return fmt.Sprintf("disk: %s is damaged: %v", e.dir, e.cause)
+	return fmt.Sprintf("disk: %s is corrupt: %v", e.dir, e.cause)
 }
 func (e *corruptionError) Unwrap() error { return e.cause }
 
-// damaged says that something is, unless the system has said no more than that it can't be read
-// now.
+// asCorruption wraps err in a corruptionError, unless it is a system error that may be transient.
 func (d directory) asCorruption(err error, names ...string) error {
 	if errno := syscall.Errno(0); errors.As(err, &errno) && errno != syscall.ENOENT {
 		return err
@@ -151,17 +164,17 @@ func (d directory) asCorruption(err error, names ...string) error {
 	return &corruptionError{d.path, err, append(names, logName, checkpointsName, durableName)}
 }
 
-// found is what a directory has.
+// scanResult describes the verified contents of a directory.
 type scanResult struct {
-	owner      journal.Owner // nobody, while there was no state
-	durability string        // empty: there is no owner
+	owner      journal.Owner // zero before the first Reset
+	durability string        // empty if there is no owner
 	state      state
 	last       uint64 // the number of the last entry
 }
 
-// find reads all that there is, opens nothing, and changes nothing but a mark that isn't there.
-// With a damageError it returns what can be used still. The directory must be for a durability,
-// unless that is empty.
+// scan verifies the directory. It leaves no file open, and writes only a missing durable index.
+// With a corruptionError it also returns the part that is intact. durability, if not empty, must
+// match the stored value.
 func (d directory) scan(durability string) (scanResult, error) {
 	owner, stored, err := d.readOwner(durability)
 	if err != nil {
@@ -187,7 +200,7 @@ func (d directory) scan(durability string) (scanResult, error) {
 	return scanResult{owner, stored, s, last}, nil
 }
 
-// whose reads whose the directory is: nobody's, while it has no state.
+// readOwner reads GROUP. It returns a zero owner if the file does not exist.
 func (d directory) readOwner(durability string) (owner journal.Owner, stored string, err error) {
 	exists, err := d.has(groupName)
 	if err != nil || !exists {
@@ -204,18 +217,19 @@ func (d directory) readOwner(durability string) (owner journal.Owner, stored str
 	case err != nil:
 		return owner, stored, d.asCorruption(err, groupName)
 	case durability != "" && durability != stored:
-		return owner, stored, fmt.Errorf("%s is a directory for %s, and can't be opened for %s", d.path, stored, durability)
+		return owner, stored, fmt.Errorf("%s has durability %s and cannot be opened with %s",
+			d.path, stored, durability)
 	}
 	return owner, stored, nil
 }
 
-// clean removes what a start has left that came to nothing. Whose a directory is, is written before
-// its first state.
+// clean removes the files of a journal without an owner. They hold no data, because the owner is
+// written before the first state.
 func (d directory) clean() error {
 	return errors.Join(d.fs.RemoveAll(d.join(logName)), d.fs.RemoveAll(d.join(checkpointsName)), d.sync())
 }
 
-// check reads the log and the cut, and returns where the log begins and ends.
+// check verifies the log and the checkpoint, and returns the state and the last entry's number.
 func (d directory) check(durable uint64) (s state, last uint64, err error) {
 	log, err := readStore(d)
 	if err != nil {
@@ -229,25 +243,25 @@ func (d directory) check(durable uint64) (s state, last uint64, err error) {
 	case err != nil:
 		return s, 0, err
 	case last < durable:
-		return s, 0, fmt.Errorf("the log ends at record %d, and was durable up to %d", last, durable)
+		return s, 0, fmt.Errorf("the log ends at record %d, but was durable up to %d", last, durable)
 	case s.Checkpoint != nil:
 		return s, last, d.verify(s.Checkpoint)
 	}
 	return s, last, nil
 }
 
-// guarded returns what Pebble panics with: it does about damage that no checksum shows, as in where
-// a block is.
+// catchPanic converts a panic into an error. Pebble panics on corruption that no checksum covers,
+// such as a bad block offset.
 func catchPanic(read func() error) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
-			err = fmt.Errorf("the log can't be read: %v", p)
+			err = fmt.Errorf("read log: %v", p)
 		}
 	}()
 	return read()
 }
 
-// load opens what was found, to go on with it.
+// load opens a scanned directory for writing.
 func load(d directory, found scanResult, durability journal.Durability, f *failure) (*Journal, error) {
 	g, err := newGuard(d)
 	if err != nil {
@@ -261,7 +275,7 @@ func load(d directory, found scanResult, durability journal.Durability, f *failu
 	if err != nil {
 		return nil, err
 	}
-	if err := d.mkdir(logName); err != nil { // Pebble would let others read what is there
+	if err := d.mkdir(logName); err != nil { // Pebble would create it world-readable
 		return nil, err
 	}
 	log, err := openStore(d, durability, f)

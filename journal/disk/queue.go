@@ -5,28 +5,28 @@ import (
 	"sync"
 )
 
-// queue has what was appended, and how far that has come.
+// queue buffers entries for the writer and tracks which are durable.
 type queue struct {
 	failure *failure
 
 	mu       sync.Mutex
-	entries  []entry // that nobody writes yet
-	bytes    int     // of these
-	hasState bool    // there is a state: without one nobody needs a record
-	last     uint64  // number of the last one that was appended
+	entries  []entry // not yet taken by the writer
+	bytes    int     // total size of entries
+	hasState bool    // records are dropped until the first Reset
+	last     uint64  // number of the last appended entry
 	durable  uint64
-	advanced chan struct{} // closed when durable moves; nil: nobody waits
+	advanced chan struct{} // closed when durable advances; nil without waiters
 
-	filled, syncRequested chan struct{} // capacity 1: there are entries; somebody waits for them
+	filled, syncRequested chan struct{} // capacity 1; wake flushLoop and writeLoop respectively
 }
 
-// entry is a record, or a change of the state, which has a number, too.
+// entry is a record or a state change. Both consume a number.
 type entry struct {
 	record [][]byte // in parts
 	change *change
 }
 
-// change replaces the state, and forgets the records up to a number.
+// change replaces the state and discards the records up to a number.
 type change struct {
 	state []byte
 	upTo  uint64
@@ -56,7 +56,7 @@ func (q *queue) add(record [][]byte) uint64 {
 	return q.append(entry{record: record})
 }
 
-// append is called with mu. What nobody will write isn't kept.
+// append numbers e and queues it, unless the journal has failed. The caller holds mu.
 func (q *queue) append(e entry) uint64 {
 	q.last++
 	if q.failure.get() != nil {
@@ -75,7 +75,7 @@ func (q *queue) append(e entry) uint64 {
 	return q.last
 }
 
-// adds appends a change, which knows the number that it has.
+// addChange appends the change that c builds from its entry number, and returns that number.
 func (q *queue) addChange(c func(number uint64) *change) uint64 {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -83,7 +83,7 @@ func (q *queue) addChange(c func(number uint64) *change) uint64 {
 	return q.append(entry{change: c(q.last + 1)})
 }
 
-// hurries asks for what is there to be written now.
+// requestSync wakes the writer if entries are queued.
 func (q *queue) requestSync() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -92,7 +92,7 @@ func (q *queue) requestSync() {
 	}
 }
 
-// take returns what there is to write, and the number of the first entry. into is used again.
+// take returns the queued entries and the number of the first. It reuses into as the next buffer.
 func (q *queue) take(into []entry) (entries []entry, first uint64) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -100,11 +100,11 @@ func (q *queue) take(into []entry) (entries []entry, first uint64) {
 	return entries, q.last + 1 - uint64(len(entries))
 }
 
-// isDurable notes that the entries up to a number are.
+// setDurable records that the entries up to a number are durable.
 func (q *queue) setDurable(upTo uint64) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.failure.get() != nil { // before that was noted, nobody knows
+	if q.failure.get() != nil { // the failure may have affected these entries
 		return
 	}
 	q.durable = upTo
@@ -114,14 +114,13 @@ func (q *queue) setDurable(upTo uint64) {
 	}
 }
 
-// upTo is the number up to which entries are durable.
 func (q *queue) durableUpTo() uint64 {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.durable
 }
 
-// flush waits until all that was appended is durable.
+// flush blocks until all appended entries are durable.
 func (q *queue) flush() error {
 	q.mu.Lock()
 	last, durable := q.last, q.durable
@@ -134,7 +133,7 @@ func (q *queue) flush() error {
 	return err
 }
 
-// waits waits until more than the entries up to above are durable.
+// waitDurable blocks until the highest durable number exceeds above.
 func (q *queue) waitDurable(ctx context.Context, above uint64) (uint64, error) {
 	for {
 		if err := q.failure.get(); err != nil {

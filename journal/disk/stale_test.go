@@ -68,7 +68,9 @@ func TestChangedStorageFailsJournal(t *testing.T) {
 		}},
 		{"overwritten", false, func(dir, old string) error { return overwrite(old, dir, "log/*.log") }},
 		{"overwritten while idle", true, func(dir, old string) error { return overwrite(old, dir, "log/*.log") }},
-		{"checkpoint deleted", true, func(dir, _ string) error { return os.RemoveAll(filepath.Join(dir, checkpointsName)) }},
+		{"checkpoint deleted", true, func(dir, _ string) error {
+			return os.RemoveAll(filepath.Join(dir, checkpointsName))
+		}},
 		{"owner truncated", true, func(dir, _ string) error { return os.Truncate(filepath.Join(dir, groupName), 0) }},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
@@ -86,7 +88,7 @@ func TestChangedStorageFailsJournal(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 			defer cancel()
 			if _, err := j.WaitDurable(ctx, durable); err == nil || !strings.Contains(err.Error(), "storage changed") {
-				t.Errorf("Durable returned %v", err)
+				t.Errorf("WaitDurable = %v, want a storage change error", err)
 			}
 		})
 	}

@@ -12,12 +12,10 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-// store is Pebble with the keys of a journal:
+// store is the Pebble database. It has a single writer and these keys:
 //
-//	s             the state: a JSON object
-//	r<number>     records without a gap from that number on, 8 bytes, the highest first
-//
-// One goroutine writes.
+//	s          the state, as JSON
+//	r<number>  a pack of consecutive records starting at number (8 bytes, big-endian)
 type store struct {
 	db      *pebble.DB
 	failure *failure
@@ -29,37 +27,35 @@ var stateKey = []byte("s")
 
 func recordKey(n uint64) []byte { return binary.BigEndian.AppendUint64([]byte("r"), n) }
 
-// firstOf is what recordKey has made a key of.
+// parseRecordKey is the inverse of recordKey.
 func parseRecordKey(key []byte) (uint64, error) {
 	if len(key) != 9 || key[0] != 'r' {
-		return 0, fmt.Errorf("the log has a key %q", key)
+		return 0, fmt.Errorf("invalid log key %q", key)
 	}
 	return binary.BigEndian.Uint64(key[1:]), nil
 }
 
 const memTableSize = 16 << 20
 
-// options are Pebble's.
 func (d directory) options(f *failure, durability journal.Durability) *pebble.Options {
 	opts := &pebble.Options{
 		FS: d.fs, Logger: f, MaxOpenFiles: 100, CacheSize: 1 << 20,
 		MemTableSize: memTableSize, MemTableStopWritesThreshold: 4,
-		// The first that tells, block by block, a log that was cut off from a damaged one: by what
-		// was synced.
+		// The first format that records sync offsets, to distinguish a torn tail from corruption.
 		FormatMajorVersion: pebble.FormatWALSyncChunks,
 		EventListener: &pebble.EventListener{
-			BackgroundError: func(err error) { f.park(fmt.Errorf("disk: the log can't be written: %w", err)) },
-			DataCorruption:  func(pebble.DataCorruptionInfo) {}, // whoever reads has the error, too
+			BackgroundError: func(err error) { f.park(fmt.Errorf("disk: write log: %w", err)) },
+			DataCorruption:  func(pebble.DataCorruptionInfo) {}, // the read returns the error too
 		},
 	}
-	if durability == Async { // Pebble doesn't know what was; the mark does
+	if durability == Async { // deferred syncs would make those offsets wrong; the durable index is used
 		opts.FormatMajorVersion = pebble.FormatWALSyncChunks - 1
 	}
 	opts.ApplyCompressionSettings(func() pebble.DBCompressionSettings { return pebble.DBCompressionNone })
 	return opts
 }
 
-// openStore opens Pebble, or makes it.
+// openStore opens or creates the database.
 func openStore(d directory, durability journal.Durability, f *failure) (*store, error) {
 	wal := newWALFS(d.fs, f, durability == Async)
 	opts := d.options(f, durability)
@@ -71,7 +67,7 @@ func openStore(d directory, durability journal.Durability, f *failure) (*store, 
 	return s, err
 }
 
-// readStore opens Pebble without changing anything.
+// readStore opens the database read-only.
 func readStore(d directory) (*store, error) {
 	f := newFailure()
 	opts := d.options(f, Async)
@@ -79,7 +75,7 @@ func readStore(d directory) (*store, error) {
 	return openPebble(d, opts, f)
 }
 
-// openPebble opens Pebble in a goroutine of its own, since that is where it stops if it fails.
+// openPebble calls pebble.Open in its own goroutine, because a failure parks that goroutine.
 func openPebble(d directory, opts *pebble.Options, f *failure) (*store, error) {
 	type result struct {
 		db  *pebble.DB
@@ -90,7 +86,7 @@ func openPebble(d directory, opts *pebble.Options, f *failure) (*store, error) {
 		var r result
 		defer func() {
 			if p := recover(); p != nil {
-				r.err = fmt.Errorf("the log can't be read: %v", p)
+				r.err = fmt.Errorf("read log: %v", p)
 			}
 			done <- r
 		}()
@@ -107,10 +103,10 @@ func openPebble(d directory, opts *pebble.Options, f *failure) (*store, error) {
 	}
 }
 
-// check reads everything, and returns the state, and the number of the last entry.
+// check reads all records, and returns the state and the number of the last entry.
 func (s *store) check() (state, uint64, error) {
 	v, closer, err := s.db.Get(stateKey)
-	if errors.Is(err, pebble.ErrNotFound) { // the first change of it wasn't durable
+	if errors.Is(err, pebble.ErrNotFound) { // no Reset became durable
 		return state{}, 0, nil
 	}
 	if err != nil {
@@ -130,23 +126,23 @@ func (s *store) check() (state, uint64, error) {
 	return current, last, nil
 }
 
-// write applies a batch, and says whether the log has it: what Sync promises is durable then, and
-// what Async does, the system's.
+// write applies a batch and reports whether it succeeded. The batch is then synced or, at Async,
+// written to the operating system.
 func (s *store) write(b *pebble.Batch) (ok bool) {
 	defer func() {
-		if p := recover(); p != nil { // a write before has failed
-			s.failure.set(fmt.Errorf("disk: the log can't be written: %v", p))
+		if p := recover(); p != nil { // Pebble panics if an earlier write failed
+			s.failure.set(fmt.Errorf("disk: write log: %v", p))
 		}
 	}()
 	if err := errors.Join(s.db.Apply(b, pebble.Sync), b.Close()); err != nil {
-		s.failure.set(fmt.Errorf("disk: the log can't be written: %w", err))
+		s.failure.set(fmt.Errorf("disk: write log: %w", err))
 		return false
 	}
 	return s.failure.get() == nil
 }
 
-// appendRecord adds a record to those of a key. An empty one stands for a number that no record
-// has.
+// appendRecord appends a length-prefixed record to a pack. An empty record is a placeholder for the
+// number of a state change.
 func appendRecord(pack []byte, parts ...[]byte) []byte {
 	size := 0
 	for _, part := range parts {
@@ -159,7 +155,7 @@ func appendRecord(pack []byte, parts ...[]byte) []byte {
 	return pack
 }
 
-// cutRecord takes the first record from those of a key.
+// splitRecord returns the first record of a pack and the remainder.
 func splitRecord(pack []byte) (record, rest []byte, err error) {
 	n, k := binary.Uvarint(pack)
 	if k <= 0 || n > uint64(len(pack)-k) {
@@ -168,13 +164,13 @@ func splitRecord(pack []byte) (record, rest []byte, err error) {
 	return pack[k : k+int(n) : k+int(n)], pack[k+int(n):], nil
 }
 
-// record is a record as it is read back. An empty one has a number, and nothing else.
+// record is a stored record. data is empty for a placeholder.
 type record struct {
 	number uint64
 	data   []byte
 }
 
-// records returns what is there above a number, without a gap.
+// records iterates over the records after above. A gap is an error.
 func (s *store) records(above uint64) iter.Seq2[record, error] {
 	return func(yield func(record, error) bool) {
 		err := s.scan(above, func(r record) bool { return yield(r, nil) })
@@ -191,7 +187,7 @@ func (s *store) scan(above uint64, yield func(record) bool) error {
 	}
 	defer it.Close()
 	next := above + 1
-	ok := it.SeekLT(recordKey(next + 1)) // these may begin below
+	ok := it.SeekLT(recordKey(next + 1)) // the pack that contains next may start before it
 	if !ok {
 		ok = it.First()
 	}
@@ -214,7 +210,7 @@ func (s *store) scan(above uint64, yield func(record) bool) error {
 			case n < next:
 				continue
 			case n > next:
-				return fmt.Errorf("the log lacks the records %d to %d", next, n-1)
+				return fmt.Errorf("the log is missing records %d to %d", next, n-1)
 			}
 			next++
 			if !yield(record{n, data}) {
@@ -225,7 +221,7 @@ func (s *store) scan(above uint64, yield func(record) bool) error {
 	return it.Error()
 }
 
-// forget removes the records up to a number, but for those that share a key with later ones.
+// compact deletes the records up to a number, except those that share a pack with later ones.
 func (s *store) compact(b *pebble.Batch, upTo uint64) error {
 	it, err := s.db.NewIter(&pebble.IterOptions{LowerBound: recordKey(0), UpperBound: []byte("s")})
 	if err != nil {
@@ -238,7 +234,7 @@ func (s *store) compact(b *pebble.Batch, upTo uint64) error {
 	return b.DeleteRange(recordKey(0), append([]byte(nil), it.Key()...), nil)
 }
 
-// past is records as a journal gives them back.
+// payloads iterates over the data of the records after above, skipping placeholders.
 func (s *store) payloads(above uint64) iter.Seq2[[]byte, error] {
 	return func(yield func([]byte, error) bool) {
 		for r, err := range s.records(above) {

@@ -4,6 +4,6 @@ package disk
 
 import "github.com/cockroachdb/pebble/v2/vfs"
 
-// beneath is the file layer beneath a directory. Builds with the tag powercut have one that records
-// what was synced, so that a power cut can be played.
+// newFS returns the file system for a directory. The build tags powercut and disturbed replace it
+// to inject faults.
 func newFS(string) (vfs.FS, error) { return vfs.Default, nil }

@@ -7,12 +7,10 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 )
 
-// Disturb is called before each operation that changes a file or a folder, and its error is the
-// operation's: what it makes of a disk, a test has to say. It is set before a journal is opened.
-// Only builds with the tag disturbed have it.
+// Disturb is a test hook that runs before each file system write and can delay or fail it. Set it
+// before opening a journal. It exists only with the build tag disturbed.
 var Disturb = func() error { return nil }
 
-// beneath is the file layer beneath a directory.
 func newFS(string) (vfs.FS, error) {
 	return errorfs.Wrap(vfs.Default, errorfs.InjectorFunc(func(op errorfs.Op) error {
 		if op.Kind.ReadOrWrite() != errorfs.OpIsWrite {

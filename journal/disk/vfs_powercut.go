@@ -17,13 +17,13 @@ func newFS(dir string) (vfs.FS, error) {
 	return recorded{vfs.Default, r}, err
 }
 
-// recorded is a file layer that records what is synced.
+// recorded is a file system that records syncs, so that a test can simulate a power loss.
 type recorded struct {
 	vfs.FS
 	r *powercut.Recorder
 }
 
-// file wraps what is written to.
+// file wraps a file that was opened for writing.
 func (l recorded) file(f vfs.File, name string, err error) (vfs.File, error) {
 	if err != nil {
 		return nil, err
@@ -103,7 +103,7 @@ type recordedFile struct {
 	vfs.File
 	r       *powercut.Recorder
 	number  int
-	written atomic.Int64 // by Write: the file may have more room
+	written atomic.Int64 // bytes passed to Write; a preallocated file is larger
 }
 
 func (f *recordedFile) Write(b []byte) (int, error) {

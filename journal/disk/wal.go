@@ -10,18 +10,18 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// walFS is the file layer beneath Pebble. It does two things for the write-ahead log's files.
+// walFS changes two things about Pebble's write-ahead log files.
 //
-// Whatever fails there ends the journal, and the goroutine stops where it is: Pebble ends the
-// process when it can't close a log, or begin the next one.
+// An I/O error fails the journal and parks the goroutine, because Pebble would exit the process if
+// it could not close or create a log.
 //
-// At Async nobody waits for the disk: what Pebble wants to be synced is written, and sync syncs it.
+// At Async, Pebble's sync calls do nothing, and walFS.sync syncs the files later.
 type walFS struct {
 	vfs.FS
 	failure *failure
-	async   bool // at Async
+	async   bool
 
-	mu   sync.Mutex // held by who syncs or closes one of these
+	mu   sync.Mutex // guards open; held while syncing or closing a file
 	open map[*walFile]struct{}
 }
 
@@ -34,10 +34,10 @@ func newWALFS(fs vfs.FS, f *failure, async bool) *walFS {
 	return &walFS{FS: fs, failure: f, async: async, open: map[*walFile]struct{}{}}
 }
 
-// works returns only if there is no error.
+// parkOnError fails the journal and blocks indefinitely if err is not nil.
 func (w *walFS) parkOnError(err error) {
 	if err != nil {
-		w.failure.park(fmt.Errorf("disk: the log can't be written: %w", err))
+		w.failure.park(fmt.Errorf("disk: write log: %w", err))
 	}
 }
 
@@ -51,7 +51,7 @@ func (w *walFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	}
 	w.parkOnError(err)
 	if f.Fd() != vfs.InvalidFd {
-		_ = os.Truncate(name, memTableSize) // else each sync would have to write the file's size, too
+		_ = os.Truncate(name, memTableSize) // so that a sync does not have to update the file size
 	}
 	return w.track(f), nil
 }
@@ -74,7 +74,7 @@ func (w *walFS) track(f vfs.File) vfs.File {
 	return opened
 }
 
-// sync syncs what was written.
+// sync syncs all open log files.
 func (w *walFS) sync() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -104,7 +104,7 @@ func (f *walFile) SyncData() error {
 // Sync implements vfs.File.
 func (f *walFile) Sync() error { return f.SyncData() }
 
-// Close implements vfs.File. Pebble takes what is in a closed one for synced.
+// Close implements vfs.File. It syncs first, because Pebble assumes that a closed log is durable.
 func (f *walFile) Close() error {
 	f.fs.parkOnError(f.syncAndClose())
 	return nil
@@ -117,7 +117,7 @@ func (f *walFile) syncAndClose() error {
 	return errors.Join(f.File.SyncData(), f.File.Close())
 }
 
-// OpenDir implements vfs.FS. A new log is one when its folder is synced.
+// OpenDir implements vfs.FS. Syncing the directory is part of creating a log, so it is wrapped too.
 func (w *walFS) OpenDir(name string) (vfs.File, error) {
 	f, err := w.FS.OpenDir(name)
 	if err != nil {

@@ -13,8 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-// TestADiskThatFailsBetweenTwoLogsEndsTheJournal, and not the process, as Pebble does when it can't
-// close a log, or begin the next one.
+// By default Pebble exits the process if it cannot close a log or create the next one.
 func TestWALRotationErrorFailsJournalNotProcess(t *testing.T) {
 	t.Parallel()
 	for what, kind := range map[string]errorfs.OpKind{
@@ -41,7 +40,7 @@ func TestWALRotationErrorFailsJournalNotProcess(t *testing.T) {
 					}
 				}
 				if !errors.Is(err, syscall.EIO) {
-					t.Errorf("the journal's error is %v", err)
+					t.Errorf("WaitDurable = %v, want EIO", err)
 				}
 			})
 		}

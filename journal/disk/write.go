@@ -6,18 +6,18 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// packMost is how many bytes of records may share a key before the last one that does.
+// maxPackSize is the size in bytes above which the next record starts a new pack.
 const maxPackSize = 1 << 20
 
-// writer writes entries in a batch. A change of the state has one of its own, behind what was there
-// before, and is durable whatever the journal promises.
+// writer writes entries in Pebble batches. A state change gets its own batch after the earlier
+// records, and is synced even at Async.
 type writer struct {
 	store *store
 
 	next  uint64 // the number of the next entry
 	batch *pebble.Batch
-	pack  []byte // of the last key
-	first uint64 // and its number
+	pack  []byte // records that will be stored under one key
+	first uint64 // number of the first record in pack
 }
 
 func (w *writer) writeAll(entries []entry) bool {
@@ -44,8 +44,7 @@ func (w *writer) add(record [][]byte) {
 	w.next++
 }
 
-// put adds the records that share a key to the batch. Only a batch that has failed before returns
-// an error.
+// put adds the current pack to the batch. Set can fail only on a batch that has already failed.
 func (w *writer) put() {
 	if w.batch == nil {
 		w.batch = w.store.db.NewBatch()
@@ -59,7 +58,7 @@ func (w *writer) put() {
 func (w *writer) change(c *change) bool {
 	w.put()
 	if err := w.store.compact(w.batch, c.upTo); err != nil {
-		w.store.failure.set(fmt.Errorf("disk: the log can't be read: %w", err))
+		w.store.failure.set(fmt.Errorf("disk: read log: %w", err))
 		return false
 	}
 	_ = w.batch.Set(stateKey, c.state, nil)
@@ -67,7 +66,7 @@ func (w *writer) change(c *change) bool {
 		return false
 	}
 	if err := w.store.wal.sync(); err != nil {
-		w.store.failure.set(fmt.Errorf("disk: the log can't be written: %w", err))
+		w.store.failure.set(fmt.Errorf("disk: write log: %w", err))
 		return false
 	}
 	return true

@@ -13,34 +13,35 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-// History plays steps with a journal, and knows what the journal may have after a crash at any
-// moment: what it has after some number of the steps, and not before what was said to be durable.
+// History runs random operations on a journal and records the expected state after each step. After
+// a crash, the journal must hold one of those states, no older than the last durable one.
+// Guaranteed and Check may be called concurrently with Play.
 type History struct {
 	owner journal.Owner
 	rng   *rand.Rand
 
 	mu      sync.Mutex
 	states  []content // after each step
-	written int       // of these, the last that outlasts the process
-	durable int       // and the last that outlasts a power cut, too
+	written int       // index of the last state that must survive a process crash
+	durable int       // index of the last state that must survive power loss
 }
 
-// content is what a journal holds.
+// content is a model of a journal's state.
 type content struct {
-	last         uint64 // the number of its last record, or a little more
+	last         uint64 // at least the number of the last record
 	incarnations []uint64
-	checkpoint   []byte // nil: none
+	checkpoint   []byte // nil if there is none
 	records      []string
 	numbers      []uint64 // of the records
 }
 
-// NewHistory begins a history with an empty journal. The seed decides what is written.
+// NewHistory returns the history of an empty journal. seed determines the operations.
 func NewHistory(owner journal.Owner, seed uint64) *History {
 	return &History{owner: owner, rng: rand.New(rand.NewPCG(seed, 0)), states: []content{{}}}
 }
 
-// Promised is how many of the steps can't be undone from now on: by the process's death, or by a
-// power cut.
+// Guaranteed returns the number of steps that must survive a process crash or, if powerLoss is set,
+// a power loss.
 func (h *History) Guaranteed(powerLoss bool) int {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -50,7 +51,7 @@ func (h *History) Guaranteed(powerLoss bool) int {
 	return h.written
 }
 
-// steps adds a state, whose durability is unknown.
+// addState records a state that is not yet durable and returns its index.
 func (h *History) addState(next content) int {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -72,8 +73,8 @@ func (h *History) current() content {
 	return h.states[len(h.states)-1]
 }
 
-// Play makes so many steps, each of them one that a replica makes: it begins a state, appends
-// records, waits for them, and makes cuts. After an error the journal is of no use any more.
+// Play runs the given number of random steps: resets, new incarnations, appends, syncs and
+// checkpoints. After an error the journal is unusable.
 func (h *History) Play(j journal.Journal, steps int) error {
 	for range steps {
 		if err := h.step(j); err != nil {
@@ -105,7 +106,7 @@ func (h *History) step(j journal.Journal) error {
 	}
 }
 
-// bytes are those of a record, or a cut: mostly few, sometimes some blocks.
+// randomBytes returns data that is usually small and sometimes spans several log blocks.
 func (h *History) randomBytes() []byte {
 	b := make([]byte, 1+h.rng.IntN(200))
 	if h.rng.IntN(8) == 0 {
@@ -121,14 +122,14 @@ func (h *History) appendRecord(j journal.Journal, now content) {
 	b, next := h.randomBytes(), now
 	next.records = append(slices.Clone(now.records), string(b))
 	next.numbers = append(slices.Clone(now.numbers), 0)
-	h.mu.Lock() // a crash finds the record with the step
+	h.mu.Lock() // Check must not see the record before its state is recorded
 	defer h.mu.Unlock()
 	next.last = j.Append(b)
 	next.numbers[len(next.numbers)-1] = next.last
 	h.states = append(h.states, next)
 }
 
-// Settle waits until all that was appended is as durable as the journal promises.
+// WaitDurable blocks until all appended records are durable, and updates Guaranteed.
 func (h *History) WaitDurable(j journal.Journal) error {
 	h.mu.Lock()
 	step, last := len(h.states)-1, h.states[len(h.states)-1].last
@@ -139,7 +140,7 @@ func (h *History) WaitDurable(j journal.Journal) error {
 	j.RequestSync()
 	upTo, err := j.WaitDurable(context.Background(), last-1)
 	if err == nil && upTo < last {
-		return fmt.Errorf("Durable(%d) returned %d", last-1, upTo)
+		return fmt.Errorf("WaitDurable(%d) = %d, want a higher number", last-1, upTo)
 	}
 	if err == nil {
 		h.guarantee(step, j.Durability() == journal.Sync)
@@ -147,7 +148,7 @@ func (h *History) WaitDurable(j journal.Journal) error {
 	return err
 }
 
-// settled is what follows a change of the state.
+// recordCommit marks step as safe from power loss if err is nil, and returns err.
 func (h *History) recordCommit(step int, err error) error {
 	if err == nil {
 		h.guarantee(step, true)
@@ -167,7 +168,7 @@ func (h *History) reset(j journal.Journal, incarnation uint64, state []byte) (er
 	return h.recordCommit(step, j.Reset(h.owner, incarnation, checkpoint))
 }
 
-// cut keeps a cut below which some of the records are forgotten.
+// checkpoint writes a checkpoint that covers a random prefix of the records.
 func (h *History) checkpoint(j journal.Journal, now content) error {
 	state := h.randomBytes()
 	checkpoint, err := writeCheckpoint(j, state)
@@ -184,7 +185,7 @@ func (h *History) checkpoint(j journal.Journal, now content) error {
 		upTo = now.numbers[discarded-1]
 	}
 	if h.rng.IntN(4) == 0 {
-		return checkpoint.Close() // it came to nothing
+		return checkpoint.Close() // discard it without committing
 	}
 	step := h.addState(next)
 	return h.recordCommit(step, errors.Join(checkpoint.Commit(upTo), checkpoint.Close()))
@@ -205,15 +206,15 @@ func writeCheckpoint(j journal.Journal, state []byte) (journal.CheckpointWriter,
 	return checkpoint, nil
 }
 
-// Check says what is wrong with what a journal has after a crash, when at least so many steps were
-// promised. The history goes on from there.
+// Check returns an error unless p, loaded after a crash, matches the state after some step at or
+// beyond guaranteed.
 func (h *History) Check(p journal.Contents, guaranteed int) error {
 	found, err := read(p)
 	if err != nil {
 		return err
 	}
 	if p.Corrupt != nil {
-		return fmt.Errorf("a crash was taken for damage: %w", p.Corrupt)
+		return fmt.Errorf("crash was reported as corruption: %w", p.Corrupt)
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -224,12 +225,13 @@ func (h *History) Check(p journal.Contents, guaranteed int) error {
 			return nil
 		}
 	}
-	return fmt.Errorf("the journal has %v, as after none of the steps %d to %d; the last one had %v", found, guaranteed,
+	return fmt.Errorf("journal has %v, which matches none of steps %d to %d; the last step had %v", found, guaranteed,
 		len(h.states)-1, h.states[len(h.states)-1])
 }
 
 func (c content) String() string {
-	return fmt.Sprintf("%d incarnations, a cut of %d bytes (%v) and %d records", len(c.incarnations), len(c.checkpoint), c.checkpoint != nil,
+	return fmt.Sprintf("%d incarnations, a checkpoint of %d bytes (present: %v) and %d records",
+		len(c.incarnations), len(c.checkpoint), c.checkpoint != nil,
 		len(c.records))
 }
 
@@ -239,7 +241,7 @@ func readFile(f journal.File) ([]byte, error) {
 	return b, errors.Join(err, f.Close())
 }
 
-// read reads all that a past has.
+// read loads the checkpoint and all records of p.
 func read(p journal.Contents) (c content, err error) {
 	c.incarnations = p.Incarnations
 	if p.Checkpoint != nil {

@@ -1,11 +1,9 @@
-// Package journaltest is the contract of journal.Journal as tests: whatever passes Run may stand
-// under a replica. For what must survive a crash there is [History].
+// Package journaltest is a conformance suite for implementations of journal.Journal. Use [Run] for
+// the contract and [History] for crash tests. No test sleeps.
 //
-//	func TestContract(t *testing.T) {
-//		journaltest.Run(t, func(t *testing.T) journaltest.Place { … })
+//	func TestConformance(t *testing.T) {
+//		journaltest.Run(t, func(t *testing.T) journaltest.Storage { … })
 //	}
-//
-// No case waits on the clock.
 package journaltest
 
 import (
@@ -19,38 +17,38 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-// Place is where a journal is kept.
+// Storage is the backing store of the journal under test.
 type Storage struct {
-	// Open opens the journal, or opens it again after Close.
+	// Open opens the journal, or reopens it after Close.
 	Open func() (journal.Journal, error)
-	// Forgets says that nothing is there when it is opened again.
+	// Volatile is set if the journal stores nothing, so that it always loads as empty.
 	Volatile bool
 }
 
 var owner = journal.Owner{Group: 7, Service: "greeter", Replica: "a", Secret: []byte("secret")}
 
-// Run runs the contract; place is called once for each case, and returns an empty place.
+// Run runs the conformance tests. It calls newStorage once per subtest for an empty Storage.
 func Run(t *testing.T, newStorage func(t *testing.T) Storage) {
 	for _, c := range []struct {
 		claim string
 		f     func(t *testing.T, h *harness)
 	}{
-		{"an empty one has no past", testEmpty},
-		{"what was appended is there again", testReopen},
+		{"new journal is empty", testEmpty},
+		{"records survive reopening", testReopen},
 		{"records are in the order of their numbers", testOrder},
-		{"durable is waited for", testWaitDurable},
-		{"a wait ends with its context, and with the journal", testWaitDurableEnds},
-		{"a state replaces the one before", testReset},
-		{"a cut replaces the records up to a number", testCommit},
-		{"records that are forgotten before they are read are missed", testReadAfterCommit},
-		{"a cut can be read while it is written", testReadCheckpoint},
-		{"a cut that isn't kept changes nothing", testDiscardCheckpoint},
-		{"a cut of a state that was replaced can't be kept", testStaleCheckpoint},
-		{"an incarnation is added", testAddIncarnation},
+		{"WaitDurable returns the durable record number", testWaitDurable},
+		{"WaitDurable ends on cancellation and on Close", testWaitDurableEnds},
+		{"Reset replaces the state", testReset},
+		{"Commit discards the covered records", testCommit},
+		{"reading records after Commit yields no gap", testReadAfterCommit},
+		{"checkpoint is readable before Commit", testReadCheckpoint},
+		{"uncommitted checkpoint changes nothing", testDiscardCheckpoint},
+		{"checkpoint started before Reset cannot be committed", testStaleCheckpoint},
+		{"AddIncarnation keeps the records", testAddIncarnation},
 		{"setting a state aside does not change it", testSetAside},
-		{"another owner is refused", testOtherOwner},
-		{"a closed one returns errors", testClosed},
-		{"a long history is there again", testLongHistory},
+		{"different owner is rejected", testOtherOwner},
+		{"closed journal returns errors", testClosed},
+		{"random history survives reopening", testLongHistory},
 	} {
 		t.Run(c.claim, func(t *testing.T) {
 			h := &harness{T: t, Storage: newStorage(t)}
@@ -74,7 +72,7 @@ func (h *harness) open() {
 	h.j = j
 }
 
-// again closes the journal, opens it, and returns what it has then.
+// reopen closes and reopens the journal, and returns its contents.
 func (h *harness) reopen() content {
 	h.Helper()
 	h.ok(h.j.Close())
@@ -98,14 +96,15 @@ func (h *harness) ok(err error) {
 	}
 }
 
-// wants compares what there is; what is forgotten isn't.
+// expect checks the journal's contents. A volatile journal must be empty instead.
 func (h *harness) expect(got content, incarnations []uint64, checkpoint string, records ...string) {
 	h.Helper()
 	if h.Volatile {
 		incarnations, checkpoint, records = nil, "", nil
 	}
-	if !slices.Equal(got.incarnations, incarnations) || string(got.checkpoint) != checkpoint || !slices.Equal(got.records, records) {
-		h.Errorf("the journal has the incarnations %v, the cut %q, the records %q; want %v, %q, %q", got.incarnations, got.checkpoint,
+	if !slices.Equal(got.incarnations, incarnations) || string(got.checkpoint) != checkpoint ||
+		!slices.Equal(got.records, records) {
+		h.Errorf("got incarnations %v, checkpoint %q, records %q; want %v, %q, %q", got.incarnations, got.checkpoint,
 			got.records, incarnations, checkpoint, records)
 	}
 }
@@ -121,7 +120,7 @@ func testEmpty(t *testing.T, h *harness) {
 	p, err := h.j.Load()
 	h.ok(err)
 	if !p.IsEmpty() || p.Owner.Group != 0 || p.Corrupt != nil {
-		t.Errorf("the empty journal has %+v", p)
+		t.Errorf("Load = %+v, want empty contents", p)
 	}
 }
 
@@ -157,7 +156,7 @@ func testOrder(t *testing.T, h *harness) {
 	wg.Wait()
 	got := h.reopen()
 	if len(got.records) != 400 && !h.Volatile {
-		t.Errorf("%d records are there, want 400", len(got.records))
+		t.Errorf("got %d records, want 400", len(got.records))
 	}
 	for last := uint64(0); len(got.records) > 0; got.records = got.records[1:] {
 		n := numbers[got.records[0]]
@@ -182,7 +181,7 @@ func testWaitDurable(t *testing.T, h *harness) {
 		upTo, _ := h.j.WaitDurable(t.Context(), n)
 		later <- upTo
 	}()
-	next := h.j.Append([]byte("y")) // nobody asks for it: it is durable all the same
+	next := h.j.Append([]byte("y")) // becomes durable without RequestSync
 	if upTo := <-later; upTo != next {
 		t.Errorf("durable up to %d, want %d", upTo, next)
 	}
@@ -191,11 +190,11 @@ func testWaitDurable(t *testing.T, h *harness) {
 func testWaitDurableEnds(t *testing.T, h *harness) {
 	h.ok(h.j.Reset(owner, 1, nil))
 	n := h.j.Append([]byte("x"))
-	cause := errors.New("the test's")
+	cause := errors.New("canceled by the test")
 	ctx, cancel := context.WithCancelCause(t.Context())
 	cancel(cause)
 	if _, err := h.j.WaitDurable(ctx, n+1); !errors.Is(err, cause) {
-		t.Errorf("the wait ended with %v, want %v", err, cause)
+		t.Errorf("WaitDurable = %v, want %v", err, cause)
 	}
 	done := make(chan error)
 	go func() {
@@ -204,7 +203,7 @@ func testWaitDurableEnds(t *testing.T, h *harness) {
 	}()
 	h.ok(h.j.Close())
 	if err := <-done; err == nil {
-		t.Error("the wait ended without an error, though the journal was closed")
+		t.Error("WaitDurable succeeded after Close, want an error")
 	}
 	h.open()
 }
@@ -239,7 +238,6 @@ func testCommit(_ *testing.T, h *harness) {
 	h.expect(h.reopen(), []uint64{1}, "next")
 }
 
-// readsLate: whatever comes is what was appended, without a gap.
 func testReadAfterCommit(_ *testing.T, h *harness) {
 	h.ok(h.j.Reset(owner, 1, nil))
 	all := []string{"one", "two", "three"}
@@ -253,7 +251,7 @@ func testReadAfterCommit(_ *testing.T, h *harness) {
 	h.ok(c.Close())
 	if got, err := read(p); err == nil && !h.Volatile && !slices.Equal(got.records, all) &&
 		!slices.Equal(got.records, all[2:]) {
-		h.Errorf("the records are %q", got.records)
+		h.Errorf("records = %q, want all of them or those after the checkpoint", got.records)
 	}
 }
 
@@ -291,13 +289,13 @@ func testDiscardCheckpoint(_ *testing.T, h *harness) {
 
 func testStaleCheckpoint(t *testing.T, h *harness) {
 	if h.Volatile {
-		t.Skip("it has no state")
+		t.Skip("a volatile journal has no state")
 	}
 	h.ok(h.j.Reset(owner, 1, nil))
 	late := h.checkpoint("late")
 	h.ok(h.j.Reset(owner, 2, nil))
 	if err := late.Commit(0); err == nil {
-		t.Error("a cut was kept whose state was replaced")
+		t.Error("Commit succeeded after Reset, want an error")
 	}
 	h.ok(late.Close())
 	h.expect(h.reopen(), []uint64{2}, "")
@@ -305,7 +303,7 @@ func testStaleCheckpoint(t *testing.T, h *harness) {
 
 func testAddIncarnation(t *testing.T, h *harness) {
 	if err := h.j.AddIncarnation(1); err == nil && !h.Volatile {
-		t.Error("a journal without a state was continued")
+		t.Error("AddIncarnation succeeded on an empty journal, want an error")
 	}
 	h.ok(h.j.Reset(owner, 1, nil))
 	h.j.Append([]byte("x"))
@@ -316,7 +314,7 @@ func testAddIncarnation(t *testing.T, h *harness) {
 
 func testOtherOwner(t *testing.T, h *harness) {
 	if h.Volatile {
-		t.Skip("it is nobody's")
+		t.Skip("a volatile journal has no owner")
 	}
 	h.ok(h.j.Reset(owner, 1, nil))
 	h.j.Append([]byte("x"))
@@ -328,14 +326,14 @@ func testOtherOwner(t *testing.T, h *harness) {
 		err := h.j.Reset(other, 2, nil)
 		if e := (*journal.OwnerError)(nil); !errors.As(err, &e) || e.Has.String() != owner.String() ||
 			e.Wants.String() != other.String() {
-			t.Errorf("%v began a state in the journal of %v: %v", other, owner, err)
+			t.Errorf("Reset by %v on the journal of %v = %v, want an OwnerError", other, owner, err)
 		}
 	}
 	h.expect(h.reopen(), []uint64{1}, "", "x")
 	p, err := h.j.Load()
 	h.ok(err)
 	if p.Owner.String() != owner.String() || string(p.Owner.Secret) != string(owner.Secret) {
-		t.Errorf("the journal is of %v, want %v", p.Owner, owner)
+		t.Errorf("Owner = %v, want %v", p.Owner, owner)
 	}
 }
 
@@ -346,13 +344,13 @@ func testClosed(t *testing.T, h *harness) {
 	h.j.Append([]byte("x"))
 	h.j.RequestSync()
 	if err := h.j.Reset(owner, 2, nil); err == nil {
-		t.Error("a closed journal began a state")
+		t.Error("Reset succeeded after Close")
 	}
 	if err := h.j.AddIncarnation(2); err == nil {
-		t.Error("a closed journal went on")
+		t.Error("AddIncarnation succeeded after Close")
 	}
 	if _, err := h.j.NewCheckpoint(); err == nil {
-		t.Error("a closed journal made a cut")
+		t.Error("NewCheckpoint succeeded after Close")
 	}
 	h.open()
 	h.expect(h.load(), []uint64{1}, "")

@@ -15,12 +15,12 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
-// Build builds the processes' binaries into dir. With clocks, those of replicas and clients have
-// clocks of their own, which can be stepped. Without a rule, as make mutants names it, the protocol
-// must break promises, and a run must notice.
+// Build compiles the ledger and etcd binaries into dir. If clocks is set, each ledger process has
+// an adjustable wall clock. without, if not empty, names a protocol rule to disable (see make
+// mutants), to check that a run detects the resulting violations.
 func Build(dir string, clocks bool, without string) error {
 	args := []string{process.RaceFlag}
-	tags := []string{"disturbed"} // disks, see journal.Disk
+	tags := []string{"disturbed"} // enables disk faults; see ledger.Disk
 	if without != "" {
 		tags = append(tags, "mutants")
 		args = append(args, "-ldflags",
@@ -46,9 +46,9 @@ func build(dir, name string, args ...string) error {
 		"github.com/understudy-rpc/understudy/test/cmd/"+name, args...)
 }
 
-// stepClocks returns an overlay in which time.Now is off by what time.Step has said: the wall clock
-// of one process, as stepping the machine's does it to all of them. The kernel has no namespace for
-// that clock, and the machine is others', too.
+// stepClocks writes a build overlay that adds time.Step, which offsets time.Now in one process.
+// Linux has no namespace for the wall clock, and stepping the machine's would affect other
+// programs.
 func stepClocks(dir string) (overlay string, err error) {
 	out, err := exec.Command("go", "env", "GOROOT").Output()
 	if err != nil {
@@ -62,7 +62,7 @@ func stepClocks(dir string) (overlay string, err error) {
 	const reads = "func Now() Time {\n\tsec, nsec, mono := runtimeNow()\n"
 	if strings.Count(string(source), reads) != 1 {
 		return "", fmt.Errorf(
-			"chaos: time.Now of %s is another than the one that clocks are stepped in; try without -clocks",
+			"chaos: cannot patch time.Now in %s; run with -clocks=false",
 			runtime.Version(),
 		)
 	}
@@ -89,7 +89,7 @@ import "sync/atomic"
 
 var step atomic.Int64
 
-// Step sets by how much the wall clock is off. The monotonic clock and timers stay as they are.
+// Step sets the wall clock's offset. The monotonic clock and timers are unaffected.
 func Step(d Duration) { step.Store(int64(d)) }
 
 func stepped(sec int64, nsec int32) (int64, int32) {

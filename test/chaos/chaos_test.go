@@ -17,9 +17,10 @@ import (
 	"github.com/understudy-rpc/understudy"
 )
 
-var dir = flag.String("chaos.dir", "", "of what the test outside has prepared for the one inside")
+var dir = flag.String("chaos.dir", "", "directory with the binaries built by the parent test process")
 
-// inside runs the test again in namespaces of its own, and reports whether this is there.
+// inside reports whether the test runs in private namespaces. If not, it first reruns the test
+// there.
 func inside(t *testing.T, args ...string) bool {
 	t.Helper()
 	if Inside() {
@@ -34,7 +35,7 @@ func inside(t *testing.T, args ...string) bool {
 	return false
 }
 
-// A share of what make chaos does, in namespaces if there are any; and over relays, shorter then.
+// A short version of make chaos. It runs in network namespaces, if available, and over TCP relays.
 func TestShortChaosRun(t *testing.T) {
 	c := Config{
 		Seed: 11, Duration: 4 * time.Second, Bin: *dir, Dir: *dir, Out: t.Output(), // two groups, and then one
@@ -60,8 +61,8 @@ func TestShortChaosRun(t *testing.T) {
 	}
 }
 
-// A direction that is dropped is silent, on connections that there are too, and the other one
-// isn't; what was sent arrives when it heals. A reset is seen at both ends.
+// Dropping one direction silently affects both new and open connections, but not the reverse
+// direction. The data arrives after healing. Both ends observe a reset.
 func TestNamespaceNetworkDropsAndResets(t *testing.T) {
 	if !inside(t) {
 		return
@@ -95,28 +96,28 @@ func TestNamespaceNetworkDropsAndResets(t *testing.T) {
 		return read(t, to, within)
 	}
 	if !arrives(near, far, time.Second) || !arrives(far, near, time.Second) {
-		t.Fatal("nothing arrives, and nothing is dropped")
+		t.Fatal("no data arrives on a healthy network")
 	}
 	if err := l.drop([]pair{{"p", "q"}}); err != nil {
 		t.Fatal(err)
 	}
 	if !arrives(near, far, time.Second) {
-		t.Error("what q sends is dropped too")
+		t.Error("dropping p->q also dropped q->p")
 	}
 	if arrives(far, near, 300*time.Millisecond) {
-		t.Error("what p sends arrives")
+		t.Error("data arrived although p->q is dropped")
 	}
 	if conn, err := dial(); err == nil {
-		t.Error("a new connection is made")
+		t.Error("dial succeeded although p->q is dropped")
 		conn.Close()
 	} else if nerr := net.Error(nil); !errors.As(err, &nerr) || !nerr.Timeout() {
-		t.Errorf("a new connection doesn't fail in silence: %v", err)
+		t.Errorf("dial = %v, want a timeout", err)
 	}
 	if err := l.heal(); err != nil {
 		t.Fatal(err)
 	}
 	if !read(t, near, 10*time.Second) {
-		t.Error("what was sent doesn't arrive after healing")
+		t.Error("pending data did not arrive after healing")
 	}
 	if err := l.reset("p", "q"); err != nil {
 		t.Fatal(err)
@@ -125,15 +126,15 @@ func TestNamespaceNetworkDropsAndResets(t *testing.T) {
 		_ = end.SetReadDeadline(time.Now().Add(time.Second))
 		if _, err := end.Read(make([]byte, 1)); !errors.Is(err, syscall.ECONNRESET) &&
 			!errors.Is(err, syscall.ECONNABORTED) {
-			t.Errorf("an end sees %v", err)
+			t.Errorf("Read = %v, want a connection reset", err)
 		}
 	}
 }
 
-// dialLimit is longer than it takes to send a lost SYN again.
+// dialTimeout is long enough to retransmit a lost SYN.
 const dialTimeout = 3 * time.Second
 
-// read says whether a byte arrives in time.
+// read reports whether a byte arrives in time.
 func read(t *testing.T, conn net.Conn, within time.Duration) bool {
 	t.Helper()
 	if err := conn.SetReadDeadline(time.Now().Add(within)); err != nil {
@@ -146,12 +147,12 @@ func read(t *testing.T, conn net.Conn, within time.Duration) bool {
 	return err == nil
 }
 
-// on runs f on a host: the sockets that it makes are there.
+// on runs f in the host's network namespace.
 func on(t *testing.T, host string, f func()) {
 	t.Helper()
 	done := make(chan error)
 	go func() {
-		runtime.LockOSThread() // and never unlocked: the thread ends with the goroutine
+		runtime.LockOSThread() // never unlocked, so the thread exits with the goroutine
 		ns, err := os.Open("/run/netns/" + host)
 		if err == nil {
 			err = unix.Setns(int(ns.Fd()), unix.CLONE_NEWNET)

@@ -15,8 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
-// A loss that callers are told of is a broken promise unless two faults explain it, and always at
-// Stable.
+// DataLoss is a violation unless a double fault explains it, and is always one at Stable.
 func TestDataLossRequiresDoubleFault(t *testing.T) {
 	t.Parallel()
 	for _, test := range []struct {
@@ -30,9 +29,9 @@ func TestDataLossRequiresDoubleFault(t *testing.T) {
 		{"a client", understudy.Reflected, phase{clientKilled: true}, false},
 		{"both", understudy.Reflected, phase{replicaImpaired: true, clientKilled: true}, true},
 		{"both, at Stable", understudy.Stable, phase{replicaImpaired: true, clientKilled: true}, false},
-		{"a client away for a moment", understudy.Direct,
+		{"client briefly unreachable", understudy.Direct,
 			phase{replicaImpaired: true, clientImpairedAt: time.Second, healed: 2 * time.Second}, false},
-		{"a client away for long", understudy.Direct,
+		{"client unreachable beyond the lease", understudy.Direct,
 			phase{replicaImpaired: true, clientImpairedAt: time.Second, healed: 3 * time.Second}, true},
 	} {
 		p := test.phase
@@ -43,12 +42,11 @@ func TestDataLossRequiresDoubleFault(t *testing.T) {
 		}}
 		p.w = &world{scenario: scenario{level: test.level}, groups: []*group{{ledgers: []*cluster.Ledger{l}}}}
 		if violations := p.failures(2); test.excused != (len(violations) == 0) || test.excused != (p.w.unmasked == 0) {
-			t.Errorf("%s: %d calls, %v", test.name, p.w.unmasked, violations)
+			t.Errorf("%s: %d unexcused losses, violations %v", test.name, p.w.unmasked, violations)
 		}
 	}
 }
 
-// What all replicas had executed stays where it was, whatever clients were told.
 func TestRewrittenHistoryIsDetected(t *testing.T) {
 	t.Parallel()
 	x := func(call uint64) ledger.Entry { return ledger.Entry{Client: "x", Call: call} }
@@ -70,8 +68,8 @@ func TestRewrittenHistoryIsDetected(t *testing.T) {
 	}
 }
 
-// A call that a handler has made must be there once, where the handler was told, and in its place
-// among the others; and nothing may be there that no handler has asked for.
+// Each nested call must execute exactly once, in order, at the position that it returned. The
+// downstream group must contain no other entries from the caller.
 func TestNestedCallViolationsAreDetected(t *testing.T) {
 	t.Parallel()
 	x := func(call uint64) ledger.Entry { return ledger.Entry{Client: "front", Call: call} }
@@ -82,13 +80,14 @@ func TestNestedCallViolationsAreDetected(t *testing.T) {
 		downstream []ledger.Entry
 		sound      bool
 	}{
-		{"all there", nested(ledger.Call{Call: 1, Position: 1}, ledger.Call{Call: 3, Position: 2}),
+		{"valid", nested(ledger.Call{Call: 1, Position: 1}, ledger.Call{Call: 3, Position: 2}),
 			[]ledger.Entry{x(1), x(3)}, true},
-		{"lost", nested(ledger.Call{Call: 1, Position: 1}, ledger.Call{Call: 3, Position: 2}), []ledger.Entry{x(1)}, false},
+		{"lost", nested(ledger.Call{Call: 1, Position: 1}, ledger.Call{Call: 3, Position: 2}), []ledger.Entry{x(1)},
+			false},
 		{"twice", nested(ledger.Call{Call: 1, Position: 1}), []ledger.Entry{x(1), x(1)}, false},
-		{"of a turn that is gone", nested(ledger.Call{Call: 1, Position: 1}), []ledger.Entry{x(1), x(3)}, false},
+		{"caller's turn lost", nested(ledger.Call{Call: 1, Position: 1}), []ledger.Entry{x(1), x(3)}, false},
 		{"failed", nested(ledger.Call{Call: 1, Code: codes.DataLoss}), []ledger.Entry{x(1)}, false},
-		{"in another order", nested(ledger.Call{Call: 1, Position: 2}, ledger.Call{Call: 3, Position: 1}),
+		{"reordered", nested(ledger.Call{Call: 1, Position: 2}, ledger.Call{Call: 3, Position: 1}),
 			[]ledger.Entry{x(3), x(1)}, false},
 	} {
 		w := &world{}
@@ -102,7 +101,6 @@ func TestNestedCallViolationsAreDetected(t *testing.T) {
 	}
 }
 
-// What may be drawn is what has a weight; by its name, anything.
 func TestKindsByName(t *testing.T) {
 	t.Parallel()
 	all, err := kindsByName(nil)
@@ -111,7 +109,7 @@ func TestKindsByName(t *testing.T) {
 	}
 	for _, k := range all {
 		if k.weight == 0 {
-			t.Errorf("%s is drawn", k.name)
+			t.Errorf("%s is selected by default despite weight 0", k.name)
 		}
 	}
 	two, err := kindsByName([]string{keysDeleted, clockStepped})
@@ -119,18 +117,17 @@ func TestKindsByName(t *testing.T) {
 		t.Error(two, err)
 	}
 	if _, err := kindsByName([]string{"no such"}); err == nil {
-		t.Error("an unknown fault is no error")
+		t.Error("kindsByName accepted an unknown fault")
 	}
 }
 
-// Nobody's incarnation may end by what is done to etcd or to clients alone.
 func TestEtcdAndClientFaultsSpareReplicas(t *testing.T) {
 	t.Parallel()
 	for _, k := range kinds {
 		want := strings.HasPrefix(k.name, "etcd ") || slices.Contains(
 			[]string{"client killed", "client stopped", "keys deleted", "twin started"}, k.name)
 		if k.sparesReplicas() != want {
-			t.Errorf("%s: %v", k.name, k.sparesReplicas())
+			t.Errorf("%s: sparesReplicas = %v, want the opposite", k.name, k.sparesReplicas())
 		}
 	}
 }

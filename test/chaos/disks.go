@@ -17,26 +17,23 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
-// This file has replicas that keep their states on disks, and what befalls these. Only there may
-// all replicas of a group die at once.
-//
-// Each replica has a small file system of its own, in memory, which is filled up. That a disk is
-// slow, hangs or fails, its process plays: see ledger.Disk.
+// Each replica's disk is a small tmpfs that can be filled. Slow, hung and failing disks are
+// simulated inside the replica process; see ledger.Disk.
 
-// diskSize is what docs/production.md says that a small state needs.
+// diskSize is the documented disk requirement for a small state.
 const diskSize = 256 << 20
 
-// ailment is what a phase has done to a replica's disk.
+// diskFault tracks the faults injected into a replica's disk.
 type diskFault struct {
-	diskFaulty bool // it is, or was in this phase
+	diskFaulty bool // a fault was injected in this phase
 	filler     *os.File
-	stopFill   chan struct{} // closed to end who takes all that becomes free; nil: nobody does
-	fillDone   chan struct{} // closed when that has ended
+	stopFill   chan struct{} // closed to stop keepFull; nil if it is not running
+	fillDone   chan struct{} // closed when keepFull has stopped
 }
 
 func (n *node) disk() string { return filepath.Join(n.w.dir, n.host+".disk") }
 
-// diskArguments are those of a process that keeps its state in this folder of a disk.
+// diskArguments returns the flags that put a replica's journal in subdir of the node's disk.
 func (n *node) diskArguments(subdir string) []string {
 	if n.w.disks == "" {
 		return nil
@@ -44,7 +41,8 @@ func (n *node) diskArguments(subdir string) []string {
 	return []string{"-disk", filepath.Join(n.disk(), subdir), "-durability", n.w.disks}
 }
 
-// giveDisks gives each replica a disk. Without namespaces it is a folder, which is never full.
+// mountDisks creates each replica's disk. Without namespaces it is a plain directory and cannot be
+// filled.
 func (w *world) mountDisks() error {
 	for _, n := range w.replicas {
 		if err := os.MkdirAll(n.disk(), 0o755); err != nil {
@@ -60,7 +58,7 @@ func (w *world) mountDisks() error {
 	return nil
 }
 
-// takeDisks gives the memory back.
+// unmountDisks releases the disks' memory.
 func (w *world) unmountDisks() (err error) {
 	for _, n := range w.replicas {
 		n.freeDisk()
@@ -71,7 +69,7 @@ func (w *world) unmountDisks() (err error) {
 	return err
 }
 
-// fill takes all that is free on the disk.
+// fill allocates all free space on the disk.
 func (n *node) fill() error {
 	if n.filler == nil {
 		var err error
@@ -98,7 +96,7 @@ func (n *node) fill() error {
 	return nil
 }
 
-// keepFull takes what becomes free, too, until the disk is emptied.
+// keepFull keeps allocating any freed space until freeDisk is called.
 func (n *node) keepFull() {
 	n.stopFill, n.fillDone = make(chan struct{}), make(chan struct{})
 	go func() {
@@ -106,7 +104,7 @@ func (n *node) keepFull() {
 		for tick := time.Tick(time.Millisecond); ; {
 			select {
 			case <-tick:
-				_ = n.fill() // there is room again, or there isn't
+				_ = n.fill() // retried on the next tick
 			case <-n.stopFill:
 				return
 			}
@@ -114,7 +112,7 @@ func (n *node) keepFull() {
 	}()
 }
 
-// empties makes room again.
+// freeDisk undoes fill and keepFull.
 func (n *node) freeDisk() {
 	if n.stopFill != nil {
 		close(n.stopFill)
@@ -122,12 +120,12 @@ func (n *node) freeDisk() {
 	}
 	if n.filler != nil {
 		n.filler.Close()
-		_ = os.Remove(n.filler.Name()) // else it is full still, which is noticed
+		_ = os.Remove(n.filler.Name()) // a disk that stays full fails the run later
 	}
 	n.stopFill, n.fillDone, n.filler = nil, nil, nil
 }
 
-// killAll kills all replicas of a group, if what they hold is on their disks.
+// killAll kills all replicas of a group, provided that it can recover from disk.
 func killAll(_ context.Context, p *phase) (string, error) {
 	if p.w.etcdStale || !p.group.isDurable() {
 		return "", nil
@@ -143,8 +141,8 @@ func killAll(_ context.Context, p *phase) (string, error) {
 	return strings.Join(killed, " "), nil
 }
 
-// fillDisk fills a replica's disk: once, or for good, so that its journal fails when it has used
-// what it has kept back.
+// fillDisk fills a replica's disk, either once or continuously. In the latter case the journal
+// fails when its reserved space runs out.
 func fillDisk(ctx context.Context, p *phase) (string, error) {
 	r := p.pickHealthyDisk()
 	if r == nil || !Inside() {
@@ -152,7 +150,7 @@ func fillDisk(ctx context.Context, p *phase) (string, error) {
 	}
 	if p.rng.IntN(2) == 0 {
 		r.diskFaulty, p.replicaImpaired = true, true
-		return r.host + "'s", r.fill()
+		return r.host, r.fill()
 	}
 	if !p.allowDiskFailure(ctx, r) {
 		return "", nil
@@ -161,11 +159,11 @@ func fillDisk(ctx context.Context, p *phase) (string, error) {
 		return "", err
 	}
 	r.keepFull()
-	return r.host + "'s, and stays full", nil
+	return r.host + ", kept full", nil
 }
 
-// diskOf draws a replica that runs, and has a disk to which nothing has happened yet: the primary,
-// or any.
+// pickHealthyDisk picks the primary or a random running replica. It returns nil if that replica has
+// no disk or already has a disk fault.
 func (p *phase) pickHealthyDisk() *node {
 	r := p.primary()
 	if p.rng.IntN(2) == 0 {
@@ -177,7 +175,7 @@ func (p *phase) pickHealthyDisk() *node {
 	return r
 }
 
-// mayFail notes that a replica will end by itself, unless the group needs it.
+// allowDiskFailure reports whether the group can survive r's exit, and if so marks r's disk faulty.
 func (p *phase) allowDiskFailure(ctx context.Context, r *node) bool {
 	r.diskFaulty = true
 	r.diskFaulty = p.allowLoss(ctx, r)
@@ -185,14 +183,14 @@ func (p *phase) allowDiskFailure(ctx context.Context, r *node) bool {
 	return r.diskFaulty
 }
 
-// keepsAll says whether a group has on its disks all that it must, though all its processes die
-// now. At Async that is so while no disk is in trouble.
+// isDurable reports whether the group would lose no data if all its processes died now. At Async
+// that requires healthy disks.
 func (g *group) isDurable() bool {
 	return g.w.disks == "Sync" ||
 		g.w.disks == "Async" && !slices.ContainsFunc(g.replicas, func(n *node) bool { return n.diskFaulty })
 }
 
-// ail makes a replica's disk slow, lets it hang, or lets it fail.
+// injectDiskFault returns an injector that applies the fault from d to one replica's disk.
 func injectDiskFault(d func(*phase) (ledger.Disk, string)) func(context.Context, *phase) (string, error) {
 	return func(ctx context.Context, p *phase) (string, error) {
 		r := p.pickHealthyDisk()
@@ -207,23 +205,23 @@ func injectDiskFault(d func(*phase) (ledger.Disk, string)) func(context.Context,
 
 func slowDisk(p *phase) (ledger.Disk, string) {
 	delay := time.Duration(1+p.rng.IntN(100)) * time.Millisecond
-	return ledger.Disk{Delay: delay}, fmt.Sprintf("'s, by %v", delay)
+	return ledger.Disk{Delay: delay}, fmt.Sprintf(", delay %v", delay)
 }
 
-// hangs: after 5 s a replica is given up for it (docs/production.md).
+// hungDisk sometimes extends the fault beyond the 5 s after which the replica counts as failed.
 func hungDisk(p *phase) (ledger.Disk, string) {
 	if p.rng.IntN(3) == 0 {
 		p.hold = max(p.hold, time.Duration(5000+p.rng.IntN(3000))*time.Millisecond)
 	}
-	return ledger.Disk{Hangs: true}, "'s"
+	return ledger.Disk{Hangs: true}, ""
 }
 
-func failingDisk(*phase) (ledger.Disk, string) { return ledger.Disk{Fails: true}, "'s" }
+func failingDisk(*phase) (ledger.Disk, string) { return ledger.Disk{Fails: true}, "" }
 
-// failed says whether the process has ended by itself, as it does when its disk is full or broken.
+// failed reports whether the process has exited after a disk fault.
 func (n *node) failed() bool { return n.diskFaulty && n.process != nil && n.process.Exited() }
 
-// mend ends what the process plays.
+// repairDisk clears the simulated disk faults.
 func (n *node) repairDisk(ctx context.Context) error {
 	err := n.command(ctx, ledger.Command{Do: ledger.DoDisk, Disk: new(ledger.Disk)})
 	if n.failed() {
@@ -232,7 +230,7 @@ func (n *node) repairDisk(ctx context.Context) error {
 	return err
 }
 
-// supervise starts replicas again that have failed.
+// supervise restarts replicas that exited after a disk fault.
 func (w *world) supervise(ctx context.Context) error {
 	for _, n := range w.replicas {
 		if !n.failed() {

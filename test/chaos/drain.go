@@ -9,9 +9,10 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
-// rest lets every client's calls end, and makes no more. Their ledgers are complete then.
+// drainClients stops all callers and waits for calls in flight, so that the ledgers are complete.
 func (w *world) drainClients(ctx context.Context) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, callTimeout+recoveryTimeout, fmt.Errorf("calls don't end by their deadlines"))
+	ctx, cancel := context.WithTimeoutCause(ctx, callTimeout+recoveryTimeout,
+		fmt.Errorf("calls outlived their deadlines"))
 	defer cancel()
 	ended := make(chan error, len(w.clients))
 	for _, x := range w.clients {

@@ -13,16 +13,15 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
-// A kind is a kind of fault. make makes one in a phase, and says what it did; "" means that it
-// can't be made now.
+// A faultKind is a type of fault. inject returns a description of the injected fault, or "" if it
+// does not apply at the moment.
 type faultKind struct {
 	name   string
-	weight int // 0: it is drawn only where it is asked for by name
+	weight int // relative probability; 0 means only when selected by name
 	inject func(context.Context, *phase) (detail string, err error)
 }
 
-// spares says whether a fault of this kind leaves every replica as it is: who leads, leads on, and
-// no incarnation ends.
+// sparesReplicas reports whether this kind of fault must cause no failover or eviction.
 func (k faultKind) sparesReplicas() bool {
 	return strings.HasPrefix(k.name, "etcd") || strings.HasPrefix(k.name, "client") && k.name != clientAndPrimary &&
 		k.name != clientIsolated ||
@@ -100,13 +99,13 @@ const (
 	duplicateStarted = "twin started"
 )
 
-// named returns the kinds of these names, or without names those that are drawn by themselves.
+// kindsByName returns the named kinds or, if names is empty, all kinds with a nonzero weight.
 func kindsByName(names []string) ([]faultKind, error) {
 	var of []faultKind
 	for _, name := range names {
 		i := slices.IndexFunc(kinds, func(k faultKind) bool { return k.name == name })
 		if i < 0 {
-			return nil, fmt.Errorf("there is no fault %q", name)
+			return nil, fmt.Errorf("unknown fault %q", name)
 		}
 		k := kinds[i]
 		k.weight = max(1, k.weight)
@@ -118,7 +117,7 @@ func kindsByName(names []string) ([]faultKind, error) {
 	return of, nil
 }
 
-// draw draws a kind of fault.
+// draw picks a random kind according to the weights.
 func draw(rng *rand.Rand, kinds []faultKind) faultKind {
 	sum := 0
 	for _, k := range kinds {
@@ -133,7 +132,7 @@ func draw(rng *rand.Rand, kinds []faultKind) faultKind {
 	panic("unreachable")
 }
 
-// pick draws one of those for which ok holds, or returns nil.
+// pick returns a random node that satisfies ok, or nil.
 func (p *phase) pick(nodes []*node, ok func(*node) bool) *node {
 	nodes = slices.DeleteFunc(slices.Clone(nodes), func(n *node) bool { return !ok(n) })
 	if len(nodes) == 0 {
@@ -157,12 +156,11 @@ func (p *phase) backup() *node {
 
 func (p *phase) client() *node { return p.pick(p.group.clients, (*node).isRunning) }
 
-// replica draws a replica's host, whether it runs or not.
+// replica returns the host of a random replica, running or not.
 func (p *phase) replica() string { return p.group.replicas[p.rng.IntN(len(p.group.replicas))].host }
 
-// killReplica kills a replica, and a client at the same moment unless that is nil. The replica is
-// stopped first, and etcd asked who is in-sync: the last one alive is spared, unless all is on
-// disk.
+// killReplica kills r together with client, which may be nil. It suspends r while it checks the
+// in-sync set, and spares the last in-sync replica unless the group can recover from disk.
 func (p *phase) killReplica(ctx context.Context, r, client *node) (string, error) {
 	if r == nil {
 		return "", nil
@@ -184,7 +182,7 @@ func (p *phase) killReplica(ctx context.Context, r, client *node) (string, error
 	return detail, nil
 }
 
-// killBoth kills the primary whose handlers call, and the one that they call.
+// killBoth kills the primaries of the calling group and the downstream group.
 func killBoth(ctx context.Context, p *phase) (string, error) {
 	if len(p.w.groups) < 2 {
 		return "", nil
@@ -202,10 +200,10 @@ func killBoth(ctx context.Context, p *phase) (string, error) {
 	return strings.Join(killed, ", "), nil
 }
 
-// survive says whether the group can do without a replica's process: another one is in-sync, and
-// has a process, or all is on disks. Then it may be down until the phase heals.
+// allowLoss reports whether the group can survive the loss of r: another in-sync replica is alive,
+// or the group can recover from disk. In the latter case it marks the group as down for this phase.
 func (p *phase) allowLoss(ctx context.Context, r *node) bool {
-	if p.w.etcdStale { // what etcd says isn't so
+	if p.w.etcdStale { // the in-sync set in etcd is unreliable
 		return false
 	}
 	s, err := r.group.read(ctx)
@@ -237,7 +235,7 @@ func (p *phase) stopNode(n *node) (string, error) {
 	return n.host + " is stopped", n.stop()
 }
 
-// hurt notes who can't be counted on.
+// markImpaired records that a host is suspended or partly unreachable.
 func (p *phase) markImpaired(host string) {
 	if slices.Contains(clientHosts, host) && p.clientImpairedAt == 0 {
 		p.clientImpairedAt = process.Now()
@@ -245,7 +243,7 @@ func (p *phase) markImpaired(host string) {
 	p.replicaImpaired = p.replicaImpaired || slices.Contains(replicaHosts, host)
 }
 
-// drop loses what goes in these directions, and notes who doesn't hear whom.
+// drop discards traffic in the given directions and marks the affected hosts as impaired.
 func (p *phase) drop(pairs []pair) error {
 	for _, d := range pairs {
 		if !slices.Contains(etcdHosts, d.from) && !slices.Contains(etcdHosts, d.to) {
@@ -258,7 +256,7 @@ func (p *phase) drop(pairs []pair) error {
 	return p.w.net.drop(pairs)
 }
 
-// partition cuts two sets off from each other.
+// partition drops all traffic between two sets of hosts.
 func (p *phase) partition(a, b []string) (string, error) {
 	return fmt.Sprintf("%s | %s", strings.Join(a, " "), strings.Join(b, " ")),
 		p.drop(append(directions(a, b), directions(b, a)...))
@@ -277,7 +275,7 @@ func others(hosts []string, but ...string) []string {
 	return slices.DeleteFunc(slices.Clone(hosts), func(h string) bool { return slices.Contains(but, h) })
 }
 
-// twoSets draws two sets, neither empty, that are all hosts.
+// twoSets randomly splits hosts into two non-empty sets.
 func (p *phase) twoSets(hosts []string) (a, b []string) {
 	hosts = slices.Clone(hosts)
 	p.rng.Shuffle(len(hosts), func(i, j int) { hosts[i], hosts[j] = hosts[j], hosts[i] })
@@ -301,8 +299,7 @@ func partitionFromEtcd(_ context.Context, p *phase) (string, error) {
 	return p.partition([]string{r.host}, etcdHosts)
 }
 
-// leaveClient leaves one client on the primary's side of a partition, and everybody else on the
-// other.
+// isolateClientWithPrimary partitions the primary and one client from all other hosts.
 func isolateClientWithPrimary(_ context.Context, p *phase) (string, error) {
 	r, x := p.primary(), p.client()
 	if r == nil || x == nil {
@@ -311,10 +308,10 @@ func isolateClientWithPrimary(_ context.Context, p *phase) (string, error) {
 	return p.partition([]string{r.host, x.host}, others(p.w.hosts(), r.host, x.host))
 }
 
-// oneWay loses what one set sends to another.
+// oneWay drops traffic from one set of hosts to another, but not the reverse.
 func oneWay(_ context.Context, p *phase) (string, error) {
 	a, b := p.twoSets(p.w.hosts())
-	if p.rng.IntN(2) == 0 { // one link, with a replica at an end
+	if p.rng.IntN(2) == 0 { // a single link to or from a replica
 		r := p.replica()
 		rest := others(p.w.hosts(), r)
 		a, b = []string{r}, []string{rest[p.rng.IntN(len(rest))]}
@@ -341,8 +338,8 @@ func resetConnections(_ context.Context, p *phase) (string, error) {
 	return fmt.Sprintf("%s with %s", r, strings.Join(with, " ")), nil
 }
 
-// stepClock steps the wall clock of a replica or a client, by up to a minute in either way; healing
-// steps it back.
+// stepClock moves the wall clock of a replica or client by up to a minute in either direction,
+// until the phase heals.
 func stepClock(ctx context.Context, p *phase) (string, error) {
 	n := p.pick(slices.Concat(p.group.replicas, p.group.clients), (*node).isRunning)
 	if p.rng.IntN(2) == 0 {
@@ -364,7 +361,7 @@ func stepClock(ctx context.Context, p *phase) (string, error) {
 
 func (p *phase) etcdNode() *node { return p.pick(p.w.etcds, (*node).isRunning) }
 
-// etcdLeader is the node that its nodes elected, or nil.
+// etcdLeader returns etcd's Raft leader, or nil.
 func (p *phase) etcdLeader(ctx context.Context) *node {
 	for _, n := range p.w.etcds {
 		if !n.isRunning() {
@@ -380,7 +377,7 @@ func (p *phase) etcdLeader(ctx context.Context) *node {
 	return nil
 }
 
-// loseEtcd kills or stops a node, unless another is lost: quorums are lost by loseQuorum.
+// loseEtcd kills or suspends an etcd node, unless that would lose the quorum.
 func (p *phase) loseEtcd(n *node, kill bool) (string, error) {
 	if n == nil || slices.ContainsFunc(p.w.etcds, func(n *node) bool { return !n.isRunning() }) {
 		return "", nil
@@ -392,8 +389,7 @@ func (p *phase) loseEtcd(n *node, kill bool) (string, error) {
 	return n.host + " is stopped", n.stop()
 }
 
-// loseQuorum kills or stops two nodes or all three, for longer than a primary may go on without
-// etcd (A).
+// loseQuorum kills or suspends two or three etcd nodes for longer than the primary lease.
 func loseQuorum(_ context.Context, p *phase) (string, error) {
 	if slices.ContainsFunc(p.w.etcds, func(n *node) bool { return !n.isRunning() }) {
 		return "", nil

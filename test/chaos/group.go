@@ -18,40 +18,41 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
-// A group is the replicas of one journal, and its clients.
+// A group holds the replicas and clients of one ledger service.
 type group struct {
 	w                 *world
 	name              string
 	replicas, clients []*node
-	caller            *group // whose handlers call this one; nil for none
+	caller            *group // the group whose handlers call this one, or nil
 	store             election.Election
-	inSync            election.State // what whole has seen last
-	down, wasDown     bool           // all in-sync replicas have died: in this phase; in any
+	inSync            election.State // etcd's record at the last successful checkHealthy
+	down, wasDown     bool           // all in-sync replicas died in this phase (down) or in any (wasDown)
 
 	ledgers []*cluster.Ledger // guarded by world.mu
 
-	verdict cluster.Verdict // the last one
-	history ledger.Dump     // what all replicas had executed at the end of the last phase
+	verdict cluster.Verdict // result of the last checkHistory
+	history ledger.Dump     // the replicas' common state at the end of the last phase
 }
 
-// leader is the replica that leads in the highest epoch.
+// primary returns the running primary with the highest epoch.
 func (g *group) primary() (*node, error) {
 	g.w.mu.Lock()
 	defer g.w.mu.Unlock()
 	var primary *node
 	for _, r := range g.replicas {
-		if r.isRunning() && r.status.Role == replica.RolePrimary && (primary == nil || r.status.Epoch > primary.status.Epoch) {
+		if r.isRunning() && r.status.Role == replica.RolePrimary &&
+			(primary == nil || r.status.Epoch > primary.status.Epoch) {
 			primary = r
 		}
 	}
 	if primary == nil {
-		return nil, fmt.Errorf("no replica of %s leads: %s", g.name, g.w.describe())
+		return nil, fmt.Errorf("group %s has no primary: %s", g.name, g.w.describe())
 	}
 	return primary, nil
 }
 
-// whole says why the replicas aren't all in-sync, their processes of now, with one that leads and
-// others that follow it.
+// checkHealthy returns an error unless the current processes of all replicas are in sync, with one
+// as the primary and the others as its backups.
 func (g *group) checkHealthy(ctx context.Context) error {
 	primary, err := g.primary()
 	if err != nil {
@@ -59,14 +60,14 @@ func (g *group) checkHealthy(ctx context.Context) error {
 	}
 	for _, r := range g.replicas {
 		if r.process != nil && r.process.Exited() {
-			return fmt.Errorf("%s has ended by itself: %w", r.host, r.process.Err)
+			return fmt.Errorf("%s exited unexpectedly: %w", r.host, r.process.Err)
 		}
 	}
 	g.w.mu.Lock()
 	epoch := primary.status.Epoch
 	for _, r := range g.replicas {
 		if r != primary && (!r.isRunning() || r.status.Role != replica.RoleBackup || r.status.Epoch != epoch) {
-			err = fmt.Errorf("%s doesn't follow %s: %s", r.host, primary.host, g.w.describe())
+			err = fmt.Errorf("%s is not a backup of %s: %s", r.host, primary.host, g.w.describe())
 		}
 	}
 	g.w.mu.Unlock()
@@ -77,18 +78,17 @@ func (g *group) checkHealthy(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	// A process follows after it has registered, so that this isn't about an earlier one of that
-	// name.
+	// A process registers before it becomes a backup, so s cannot refer to its predecessor.
 	for _, r := range g.replicas {
 		if now, ok := s.Replica(r.host); !ok || !s.IsInSync(now.Member) || s.Epoch != epoch {
-			return fmt.Errorf("%s isn't in-sync in epoch %d: etcd says %+v", r.host, epoch, s)
+			return fmt.Errorf("%s is not in sync in epoch %d: etcd has %+v", r.host, epoch, s)
 		}
 	}
 	g.inSync = s
 	return nil
 }
 
-// read asks etcd who is primary and in-sync.
+// read returns the group's record from etcd.
 func (g *group) read(ctx context.Context) (election.State, error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
@@ -97,8 +97,8 @@ func (g *group) read(ctx context.Context) (election.State, error) {
 
 var errDiffers = errors.New("differs from the primary")
 
-// settled waits until all replicas have executed the same turns, compares their states, and returns
-// what they are.
+// awaitConvergence waits until all replicas have caught up, and returns their state if it is
+// identical.
 func (g *group) awaitConvergence(ctx context.Context) (*ledger.Dump, error) {
 	ctx, cancel := context.WithTimeout(ctx, recoveryTimeout)
 	defer cancel()
@@ -116,7 +116,7 @@ func (g *group) awaitConvergence(ctx context.Context) (*ledger.Dump, error) {
 	}
 	reference := e.Dump
 	for _, r := range g.replicas {
-		// Sessions may expire meanwhile, which are turns that leave the journal as it is.
+		// Session expiry may add turns in the meantime, but does not change the ledger.
 		if _, err := r.child.Call(ctx, ledger.Command{Do: ledger.DoExecuted, Count: executed}); err != nil {
 			return nil, err
 		}
@@ -132,11 +132,11 @@ func (g *group) awaitConvergence(ctx context.Context) (*ledger.Dump, error) {
 	return reference, nil
 }
 
-// judge compares what every client was told with what was executed. No client has a call in flight,
-// and the caller was judged before.
+// checkHistory compares the clients' results with the execution history. The clients must be
+// drained, and g.caller must have been checked first.
 //
-// What all replicas had executed when all of them were well is there for ever: that a client was
-// told of a loss, or died, excuses no loss of it.
+// The previous phase's history must be a prefix of this one. All replicas had executed it, so
+// neither DataLoss nor a client's death excuses losing it.
 func (g *group) checkHistory(history *ledger.Dump) cluster.Verdict {
 	g.w.mu.Lock()
 	defer g.w.mu.Unlock()
@@ -157,18 +157,18 @@ func (g *group) checkHistory(history *ledger.Dump) cluster.Verdict {
 	return g.verdict
 }
 
-// asked are the calls that the group's handlers have made: one client's, to whom nothing is
-// forgiven. Nobody knows when they were.
+// nestedLedger returns the group's nested calls as the ledger of a client that may lose nothing.
+// The calls have no timestamps.
 func (g *group) nestedLedger() cluster.Ledger {
-	l := cluster.Ledger{Client: g.name, Started: uint64(len(g.history.Entries)), Calls: slices.Clone(g.history.NestedCalls)}
+	l := cluster.Ledger{Client: g.name, Started: uint64(len(g.history.Entries)),
+		Calls: slices.Clone(g.history.NestedCalls)}
 	for i := range l.Calls {
 		l.Calls[i].End = math.MaxInt64
 	}
 	return l
 }
 
-// misled says which calls to this group, by handlers of the other one, have failed, or were
-// executed in another order than they were made.
+// checkNestedCalls reports nested calls to this group that failed or executed out of order.
 func (g *group) checkNestedCalls() (violations []error) {
 	if g.caller == nil {
 		return nil
@@ -176,12 +176,12 @@ func (g *group) checkNestedCalls() (violations []error) {
 	last, front := uint64(0), g.caller.name
 	for _, c := range g.caller.history.NestedCalls {
 		switch {
-		case c.Code == codes.Unavailable && g.wasDown: // it wasn't executed, which judge sees
+		case c.Code == codes.Unavailable && g.wasDown: // checkHistory verifies that it was not executed
 		case c.Code != codes.OK:
-			violations = append(violations, fmt.Errorf("a call of the handler at %d of %s failed: %v: %s", c.Call, front,
+			violations = append(violations, fmt.Errorf("nested call %d from %s failed: %v: %s", c.Call, front,
 				c.Code, c.Text))
 		case c.Position <= last:
-			violations = append(violations, fmt.Errorf("what the handler at %d of %s has asked for stands at %d, behind %d",
+			violations = append(violations, fmt.Errorf("nested call %d from %s has position %d, want more than %d",
 				c.Call, front, c.Position, last))
 		}
 		last = max(last, c.Position)

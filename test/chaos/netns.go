@@ -20,16 +20,15 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
-// insideVariable tells a process that it is the one inside.
+// insideVariable is the environment variable that marks a process started by Enter.
 const insideVariable = "UNDERSTUDY_CHAOS_INSIDE"
 
 // Inside reports whether this process was started by Enter.
 func Inside() bool { return os.Getenv(insideVariable) != "" }
 
-// Enter runs this program again in network and mount namespaces of its own (and a user namespace
-// unless it is root), and waits for it. Whatever is made inside, namespaces, bridge and links,
-// lives no longer than the last process in it, so that nothing is left even if this program is
-// killed. args replace its own arguments.
+// Enter re-executes this program with args in new network and mount namespaces (and a user
+// namespace, unless it is root), and waits for it. The kernel removes everything created there when
+// the last process exits, so nothing leaks even if this program is killed.
 func Enter(args []string) error {
 	self, err := os.Executable()
 	if err != nil {
@@ -40,7 +39,7 @@ func Enter(args []string) error {
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = os.Stdin, os.Stdout, os.Stderr
 	cmd.SysProcAttr = namespaces()
 	cmd.SysProcAttr.Pdeathsig = syscall.SIGTERM
-	runtime.LockOSThread() // the signal comes when the thread ends
+	runtime.LockOSThread() // Pdeathsig fires when this thread exits
 	defer runtime.UnlockOSThread()
 	signals := make(chan os.Signal, 1)
 	signal.Notify(signals, syscall.SIGINT, syscall.SIGTERM)
@@ -51,7 +50,7 @@ func Enter(args []string) error {
 	go func() {
 		defer close(forwarded)
 		for s := range signals {
-			_ = cmd.Process.Signal(s) // it fails only when the process has ended
+			_ = cmd.Process.Signal(s) // fails only if the process has exited
 		}
 	}()
 	err = cmd.Wait()
@@ -61,7 +60,7 @@ func Enter(args []string) error {
 	return err
 }
 
-// namespaces are those that a process is started in.
+// namespaces returns the attributes that start a process in new namespaces.
 func namespaces() *syscall.SysProcAttr {
 	attr := &syscall.SysProcAttr{Cloneflags: unix.CLONE_NEWNET | unix.CLONE_NEWNS}
 	if os.Getuid() != 0 {
@@ -72,21 +71,20 @@ func namespaces() *syscall.SysProcAttr {
 	return attr
 }
 
-// A lab is a network of hosts, each a network namespace on one bridge. What one host sends to
-// another is cut by sending it to a hardware address that nobody has: it is lost without a word,
-// one way, on connections that there are and on new ones, as with a DROP rule, and the kernel needs
-// no packet filter for it.
+// A namespaceNet connects one network namespace per host to a bridge. It drops traffic in one
+// direction by pointing the sender's neighbor entry at an unused MAC address. That acts like a DROP
+// rule, but needs no packet filter.
 type namespaceNet struct {
 	hosts   []string
 	dropped map[pair]bool
 }
 
-// pair is a direction: what from sends to is meant.
+// pair is a directed link between two hosts.
 type pair struct{ from, to string }
 
-// newLab makes the network. The process must be inside.
+// newNamespaceNet creates the network. The process must have been started by Enter.
 func newNamespaceNet(hosts ...string) (*namespaceNet, error) {
-	// Mounts must not show outside. ip keeps its names for namespaces in /run/netns.
+	// ip mounts namespaces under /run/netns. Keep those mounts private to this process tree.
 	if err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, ""); err != nil {
 		return nil, fmt.Errorf("chaos: make mounts private: %w", err)
 	}
@@ -123,8 +121,8 @@ func newNamespaceNet(hosts ...string) (*namespaceNet, error) {
 	return l, process.Poll(context.Background(), recoveryTimeout, l.checkLinksUp)
 }
 
-// up says why the bridge doesn't reach every host yet: the kernel notices later that links have a
-// carrier.
+// checkLinksUp returns an error until all bridge ports are up. The kernel detects the carrier
+// asynchronously.
 func (n *namespaceNet) checkLinksUp() error {
 	out, err := exec.Command("ip", "-brief", "link", "show", "master", "bridge").Output()
 	if err != nil {
@@ -154,9 +152,10 @@ func (n *namespaceNet) mac(host string) string {
 func (n *namespaceNet) on(host string) []string { return []string{"ip", "netns", "exec", host} }
 
 func (n *namespaceNet) via(string) string { return "" }
-func (n *namespaceNet) close() error      { return nil } // the kernel does it
+func (n *namespaceNet) close() error      { return nil } // the kernel cleans up
 
-// neighbour is the entry by which from reaches to, or doesn't.
+// neighbour returns the ip command that lets from reach to, or blackholes it if the link is
+// dropped.
 func (n *namespaceNet) neighbour(from, to string) string {
 	mac := n.mac(to)
 	if n.dropped[pair{from, to}] {
@@ -165,7 +164,7 @@ func (n *namespaceNet) neighbour(from, to string) string {
 	return fmt.Sprintf("neigh replace %s lladdr %s nud permanent dev eth0", n.addr(to), mac)
 }
 
-// drop loses what is sent in these directions, until heal.
+// drop discards traffic in the given directions until heal.
 func (n *namespaceNet) drop(pairs []pair) error {
 	for _, p := range pairs {
 		n.dropped[p] = true
@@ -173,7 +172,7 @@ func (n *namespaceNet) drop(pairs []pair) error {
 	return n.apply(pairs)
 }
 
-// heal lets everything through again.
+// heal restores all dropped links.
 func (n *namespaceNet) heal() error {
 	var pairs []pair
 	for p := range n.dropped {
@@ -205,7 +204,7 @@ func (n *namespaceNet) reset(a, b string) error {
 	return nil
 }
 
-// ip runs commands of ip, in a host's namespace unless that is "".
+// ip runs a batch of ip(8) commands in the host's namespace, or in the current one if host is "".
 func ip(host string, commands []string) error {
 	args := []string{"-batch", "-"}
 	if host != "" {
@@ -219,11 +218,11 @@ func ip(host string, commands []string) error {
 	return nil
 }
 
-// Possible says why namespaces can't be used here, or nil.
+// CheckNamespaces returns an error if this machine cannot use network namespaces.
 func CheckNamespaces() error {
 	for _, tool := range []string{"ip", "ss"} {
 		if _, err := exec.LookPath(tool); err != nil {
-			return fmt.Errorf("chaos: %w (of iproute2)", err)
+			return fmt.Errorf("chaos: %w; install iproute2", err)
 		}
 	}
 	trueBinary, err := exec.LookPath("true")
@@ -233,7 +232,7 @@ func CheckNamespaces() error {
 	probe := exec.Command(trueBinary)
 	probe.SysProcAttr = namespaces()
 	if err := probe.Run(); err != nil {
-		return errors.Join(errors.New("chaos: this machine allows no network namespaces"), err)
+		return errors.Join(errors.New("chaos: network namespaces are not permitted on this machine"), err)
 	}
 	return nil
 }

@@ -21,38 +21,38 @@ import (
 )
 
 const (
-	primaryLease    = time.Second      // A of the design (R10)
-	recoveryTimeout = 30 * time.Second // after which a healed group is said not to come back
+	primaryLease    = time.Second
+	recoveryTimeout = 30 * time.Second // time allowed for a group to recover after healing
 )
 
-// A fault is one that was made.
+// A fault records one injected fault.
 type fault struct {
 	kind, detail string
 	at           time.Duration
-	maxLatency   time.Duration // the longest of the calls in flight from then until the phase's end
+	maxLatency   time.Duration // over the calls in flight from the fault to the end of the phase
 }
 
-// A phase makes a few faults at once, lets them last, heals everything, and sees whether the group
-// comes back and has kept its promises.
+// A phase injects a few overlapping faults, waits, heals them, and verifies that the groups recover
+// without violating their guarantees.
 type phase struct {
 	w      *world
-	group  *group // that is hit next
+	group  *group // target of the next fault
 	kinds  []faultKind
 	rng    *rand.Rand
 	log    func(format string, args ...any)
 	faults []fault
-	hold   time.Duration // for which the faults last after the last one
-	spared bool          // every fault leaves the replicas as they are
+	hold   time.Duration // wait between the last fault and healing
+	spared bool          // all faults so far satisfy sparesReplicas
 
-	// Whether a replica died, stood still, or was out of somebody's reach; whether a client died;
-	// and since when one stood still or was out of somebody's reach.
+	// Inputs to isDoubleFault. A replica is impaired if it was killed, suspended or partly
+	// unreachable; a client, if it was suspended or partly unreachable.
 	replicaImpaired, clientKilled bool
 	clientImpairedAt, healed      time.Duration
 }
 
-// run is a phase. An error is a promise not kept, unless it is context's.
+// run executes the phase. Any error other than the context's counts as a violation.
 func (p *phase) run(ctx context.Context) error {
-	if err := p.awaitRecovery(ctx); err != nil { // again: who wasn't heard in the last phase is evicted half a second later
+	if err := p.awaitRecovery(ctx); err != nil { // the previous phase may cause a late eviction
 		return err
 	}
 	from := process.Now()
@@ -85,7 +85,8 @@ func (p *phase) run(ctx context.Context) error {
 	for i := range p.faults {
 		p.w.mu.Lock()
 		for _, l := range p.w.ledgers() {
-			p.faults[i].maxLatency = max(p.faults[i].maxLatency, cluster.Longest([]cluster.Ledger{*l}, p.faults[i].at, to))
+			p.faults[i].maxLatency = max(p.faults[i].maxLatency,
+				cluster.Longest([]cluster.Ledger{*l}, p.faults[i].at, to))
 		}
 		p.w.mu.Unlock()
 	}
@@ -103,9 +104,9 @@ func (p *phase) String() string {
 	return "after " + strings.Join(detail, ", ")
 }
 
-// hurtAll makes the faults, and waits as long as they last.
+// injectFaults injects one to three faults and waits for p.hold.
 func (p *phase) injectFaults(ctx context.Context) error {
-	count := 1 + min(p.rng.IntN(3), p.rng.IntN(3)) // one in five ninths, two in three, three in one
+	count := 1 + min(p.rng.IntN(3), p.rng.IntN(3)) // 1, 2 or 3 with probability 5/9, 3/9 and 1/9
 	p.hold = p.drawDuration()
 	for tries := 0; len(p.faults) < count && tries < 10; tries++ {
 		p.group = p.w.groups[p.rng.IntN(len(p.w.groups))]
@@ -128,8 +129,8 @@ func (p *phase) injectFaults(ctx context.Context) error {
 	return sleep(ctx, p.hold)
 }
 
-// lasting draws for how long faults last: mostly shorter than what the protocol waits for anything,
-// and sometimes longer than all of it (ReconcileTimeout is 3 s).
+// drawDuration returns a random fault duration. It is usually below the protocol's timeouts, and
+// sometimes above the 3 s that a takeover waits for a session.
 func (p *phase) drawDuration() time.Duration {
 	least, most := 50, 600
 	switch at := p.rng.IntN(10); {
@@ -141,7 +142,7 @@ func (p *phase) drawDuration() time.Duration {
 	return time.Duration(least+p.rng.IntN(most-least)) * time.Millisecond
 }
 
-// last is how long a fault lasts: the program does nothing meanwhile.
+// sleep waits for d or until ctx is done.
 func sleep(ctx context.Context, d time.Duration) error {
 	select {
 	case <-time.After(d):
@@ -151,7 +152,7 @@ func sleep(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// heal ends all faults, in any order, and starts what was killed.
+// heal ends all faults in random order and restarts killed processes.
 func (p *phase) heal(ctx context.Context) error {
 	for _, r := range p.w.replicas {
 		if err := r.stopForeign(ctx); err != nil {
@@ -223,7 +224,7 @@ func (p *phase) heal(ctx context.Context) error {
 	return nil
 }
 
-// cameBack waits until each client's calls are answered again, and all replicas are in-sync.
+// awaitRecovery waits until every client has completed a new call and all replicas are in sync.
 func (p *phase) awaitRecovery(ctx context.Context) error {
 	for _, x := range p.w.clients {
 		err := process.Poll(ctx, recoveryTimeout, func() error {
@@ -240,23 +241,25 @@ func (p *phase) awaitRecovery(ctx context.Context) error {
 					return nil
 				}
 			}
-			return fmt.Errorf("%s has no reply of a call made since all is healed: %s", x.host, p.w.describe())
+			return fmt.Errorf("%s has had no successful call since healing: %s", x.host, p.w.describe())
 		})
 		if err != nil {
 			return err
 		}
 	}
-	return process.Poll(ctx, recoveryTimeout, func() error { return errors.Join(p.w.supervise(ctx), p.w.checkHealthy(ctx)) })
+	return process.Poll(ctx, recoveryTimeout, func() error {
+		return errors.Join(p.w.supervise(ctx), p.w.checkHealthy(ctx))
+	})
 }
 
-// judge lets the clients rest, compares the replicas' states, and the replies with what was
-// executed.
+// verify drains the clients, checks the replicas' states and the clients' results, and restarts the
+// load.
 func (p *phase) verify(ctx context.Context, from time.Duration, before []election.State) error {
 	if err := p.w.drainClients(ctx); err != nil {
 		return err
 	}
 	var violations []error
-	for i, g := range p.w.groups { // calls that handlers make end before those that they are made in
+	for i, g := range p.w.groups { // nested calls finish before their parents, so they are drained too
 		if err := p.compare(ctx, g); err != nil {
 			violations = append(violations, err)
 		}
@@ -264,13 +267,13 @@ func (p *phase) verify(ctx context.Context, from time.Duration, before []electio
 			!slices.Equal(after.InSync, before[i].InSync)) {
 			p.w.gone++
 			violations = append(violations,
-				fmt.Errorf("a replica that was healthy is gone: in-sync were %v in epoch %d, and are %v in epoch %d",
+				fmt.Errorf("healthy replica lost: in-sync set changed from %v (epoch %d) to %v (epoch %d)",
 					before[i].InSync, before[i].Epoch, after.InSync, after.Epoch))
 		}
 	}
 	if p.w.undone > 0 {
 		violations = append(violations,
-			fmt.Errorf("%d calls of earlier phases aren't where they were on all replicas", p.w.undone))
+			fmt.Errorf("%d fully replicated calls of earlier phases were lost or moved", p.w.undone))
 	}
 	if violations = append(violations, p.failures(from)...); len(violations) > 0 {
 		return errors.Join(violations...)
@@ -283,7 +286,7 @@ func (p *phase) verify(ctx context.Context, from time.Duration, before []electio
 	return nil
 }
 
-// compare compares what a group's replicas have executed, and what its callers were told.
+// compare checks a group's execution history against the results that its callers received.
 func (p *phase) compare(ctx context.Context, g *group) error {
 	var history *ledger.Dump
 	settle := func() (err error) { history, err = g.awaitConvergence(ctx); return err }
@@ -296,36 +299,36 @@ func (p *phase) compare(ctx context.Context, g *group) error {
 	excused := g.verdict.Excused
 	v := g.checkHistory(history)
 	if v.Excused != excused {
-		p.log("%d calls are lost in two faults at once, and their callers told or dead", v.Excused-excused)
+		p.log("%d calls lost in a double fault; their clients got DataLoss or were killed", v.Excused-excused)
 	}
 	violations := g.checkNestedCalls()
 	if !v.OK() {
 		violations = append(violations, fmt.Errorf("%s: %v: %s", g.name, v, strings.Join(v.Findings, "; ")))
 	}
 	if history.Backward > 0 {
-		violations = append(violations, fmt.Errorf("time went back %d times in %s", history.Backward, g.name))
+		violations = append(violations, fmt.Errorf("time went backwards %d times in %s", history.Backward, g.name))
 	}
 	return errors.Join(violations...)
 }
 
-// twoFaults says whether callers may be told of a loss: below Stable, when a replica was hurt, and
-// a client at the same time. A client that is away is one only after a takeover may go on without
-// it (R12.2).
+// isDoubleFault reports whether DataLoss is permitted: below Stable, if both a replica and a client
+// failed. An impaired client counts only if it was impaired for longer than a takeover waits for
+// it.
 func (p *phase) isDoubleFault() bool {
-	away := p.clientImpairedAt != 0 && p.healed-p.clientImpairedAt > primaryLease+primaryLease/10
-	return p.w.level < understudy.Stable && p.replicaImpaired && (p.clientKilled || away)
+	offline := p.clientImpairedAt != 0 && p.healed-p.clientImpairedAt > primaryLease+primaryLease/10
+	return p.w.level < understudy.Stable && p.replicaImpaired && (p.clientKilled || offline)
 }
 
-// leaves says whether a member may be out of the chat: others have sent it more than its window at
-// once (S8), or it was away for too long (S10).
+// isExpectedChatError reports whether a chat stream may fail with code, because broadcasts
+// overflowed its flow-control window or its client was unreachable for too long.
 func (p *phase) isExpectedChatError(code codes.Code) bool {
 	const streamTimeout = 3 * time.Second
 	return code == codes.ResourceExhausted ||
 		code == codes.Canceled && p.clientImpairedAt != 0 && p.healed-p.clientImpairedAt > streamTimeout
 }
 
-// failures says which calls failed though the level masks the phase's faults: the only errors that
-// there may be are DataLoss, after two faults, and Unavailable, while the group was down.
+// failures reports calls that failed although the level should have masked the faults. It allows
+// DataLoss after a double fault, Unavailable while the group was down, and expected chat errors.
 func (p *phase) failures(from time.Duration) (violations []error) {
 	p.w.mu.Lock()
 	defer p.w.mu.Unlock()

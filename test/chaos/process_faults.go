@@ -15,11 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
-// Here processes are started that shouldn't be, or where another one was, and replicas are asked to
-// end.
-
-// startReplica starts a replica of a group beside what the world knows: its name is that of the
-// host that it is on.
+// startReplica starts an extra replica process, named after its host, that w does not track.
 func (w *world) startReplica(
 	host, group, log string, onEvent func(ledger.Event), args ...string,
 ) (*ledger.Process, error) {
@@ -33,8 +29,9 @@ func (w *world) startReplica(
 	return process.StartChild[ledger.Command](spec(host, append(argv, args...), file), onEvent)
 }
 
-// twin starts a second process of a name that lives, for a while: with the group's credentials, or
-// with others. Nobody else is hurt yet: who can't be reached may be replaced.
+// startDuplicate briefly runs a second process with a live replica's name, sometimes with different
+// credentials. It must be the phase's first fault, because an unreachable replica may legitimately
+// be displaced.
 func startDuplicate(ctx context.Context, p *phase) (string, error) {
 	n := p.pick(p.group.replicas, (*node).isRunning)
 	if n == nil || len(p.faults) > 0 {
@@ -51,11 +48,11 @@ func startDuplicate(ctx context.Context, p *phase) (string, error) {
 		}
 		detail, args = detail+", with other credentials", []string{"-peer-tls", subdir}
 	}
-	subdir := fmt.Sprintf("twin%d", p.w.phases)
+	subdir := fmt.Sprintf("duplicate%d", p.w.phases)
 	args = append(args, n.diskArguments(subdir)...)
-	defer os.RemoveAll(filepath.Join(n.disk(), subdir)) // which has no room for two for long
+	defer os.RemoveAll(filepath.Join(n.disk(), subdir)) // the disk is too small to keep two journals
 	began := make(chan replica.Status, 1)
-	second, err := p.w.startReplica(n.host, n.group.name, n.host+"-twin.log", func(e ledger.Event) {
+	second, err := p.w.startReplica(n.host, n.group.name, n.host+"-duplicate.log", func(e ledger.Event) {
 		if e.Status != nil && e.Status.Role != replica.RoleJoining && e.Status.Role != replica.RoleStopped {
 			select {
 			case began <- *e.Status:
@@ -69,7 +66,7 @@ func startDuplicate(ctx context.Context, p *phase) (string, error) {
 	defer second.KillAndWait()
 	select {
 	case s := <-began:
-		return "", fmt.Errorf("%s has the name: it is %s", detail, s.Role)
+		return "", fmt.Errorf("%s took over the name and reached role %s", detail, s.Role)
 	case <-second.Done:
 	case <-time.After(time.Duration(500+p.rng.IntN(4000)) * time.Millisecond):
 	case <-ctx.Done():
@@ -78,12 +75,11 @@ func startDuplicate(ctx context.Context, p *phase) (string, error) {
 	return detail, nil
 }
 
-// stopGrace is how long a replica may take that is asked to end while there is nothing else wrong:
-// the 5 s for which gRPC's GracefulStop waits for a connection whose other end doesn't answer, as
-// one that is half-open since an earlier phase; 1 s; and what a busy machine adds.
+// stopGrace bounds a graceful shutdown in the absence of other faults: 5 s that GracefulStop may
+// wait for a connection left half-open by an earlier phase, 1 s for the shutdown, and slack.
 const stopGrace = 10 * time.Second
 
-// terminate asks a replica to end, as a supervisor does, unless it is the last one in-sync.
+// terminate sends SIGTERM to a replica whose loss the group can survive.
 func terminate(ctx context.Context, p *phase) (string, error) {
 	r := p.primary()
 	if p.rng.IntN(2) == 0 {
@@ -97,24 +93,24 @@ func terminate(ctx context.Context, p *phase) (string, error) {
 		return "", err
 	}
 	limit := stopGrace
-	if len(p.faults) > 0 { // its last calls may be held up
+	if len(p.faults) > 0 { // other faults may delay its last calls
 		limit = recoveryTimeout
 	}
 	select {
 	case <-r.process.Done:
 	case <-time.After(limit):
 		r.process.Quit()
-		return "", fmt.Errorf("%s is terminated, and doesn't end within %v", r.host, limit)
+		return "", fmt.Errorf("%s did not exit within %v of SIGTERM", r.host, limit)
 	case <-ctx.Done():
 		return "", context.Cause(ctx)
 	}
 	p.replicaImpaired = true
 	took := process.Now() - start
 	r.kill()
-	return fmt.Sprintf("%s ends within %v", r.host, took.Round(time.Millisecond)), nil
+	return fmt.Sprintf("%s exited after %v", r.host, took.Round(time.Millisecond)), nil
 }
 
-// reuseAddress kills a replica, and starts one of another group where it was, of the same name.
+// reuseAddress kills a replica and starts one of another group with the same name and address.
 func reuseAddress(ctx context.Context, p *phase) (string, error) {
 	r := p.pick(p.group.replicas, (*node).isRunning)
 	if p.rng.IntN(2) == 0 {
@@ -129,10 +125,10 @@ func reuseAddress(ctx context.Context, p *phase) (string, error) {
 	r.foreign, err = p.w.startReplica(r.host, other, r.host+"-other.log", func(ledger.Event) {},
 		"-port", replicaPort, "-peer-port", peerPort)
 	p.hold = max(p.hold, time.Duration(500+p.rng.IntN(3000))*time.Millisecond)
-	return fmt.Sprintf("%s, and group %s is there", detail, other), err
+	return fmt.Sprintf("%s, and group %s reuses its address", detail, other), err
 }
 
-// evict ends the process of another group on this host, which must not have executed anything.
+// stopForeign kills the replica started by reuseAddress, and checks that it executed no calls.
 func (n *node) stopForeign(ctx context.Context) error {
 	s := n.foreign
 	if s == nil {
@@ -140,20 +136,20 @@ func (n *node) stopForeign(ctx context.Context) error {
 	}
 	n.foreign = nil
 	defer s.KillAndWait()
-	ctx, cancel := context.WithTimeoutCause(ctx, recoveryTimeout, errors.New("no answer"))
+	ctx, cancel := context.WithTimeoutCause(ctx, recoveryTimeout, errors.New("command timed out"))
 	defer cancel()
 	e, err := s.Call(ctx, ledger.Command{Do: ledger.DoDump})
 	switch {
 	case err != nil:
 		return fmt.Errorf("another group's replica on %s: %w", n.host, err)
 	case len(e.Dump.Entries) > 0:
-		return fmt.Errorf("%d calls were executed by another group, at the address that was %s's", len(e.Dump.Entries),
+		return fmt.Errorf("another group executed %d calls at the former address of %s", len(e.Dump.Entries),
 			n.host)
 	}
 	return nil
 }
 
-// strand leaves the connections half-open that a process has dialled to replicas: they never heal.
+// makeHalfOpen makes a process's outgoing connections to replicas permanently half-open.
 func makeHalfOpen(ctx context.Context, p *phase) (string, error) {
 	n := p.client()
 	if p.rng.IntN(2) == 0 {
@@ -163,5 +159,5 @@ func makeHalfOpen(ctx context.Context, p *phase) (string, error) {
 		return "", nil
 	}
 	p.markImpaired(n.host)
-	return "those that " + n.host + " has dialled", n.command(ctx, ledger.Command{Do: ledger.DoHalfOpen})
+	return "from " + n.host, n.command(ctx, ledger.Command{Do: ledger.DoHalfOpen})
 }

@@ -42,11 +42,11 @@ func newRelays(hosts ...string) (*relays, error) {
 }
 
 func (r *relays) String() string {
-	return fmt.Sprintf("%d hosts on the loopback with a TCP relay each (etcd's nodes hear each other always)",
+	return fmt.Sprintf("%d loopback hosts with one TCP relay each (etcd nodes cannot be partitioned)",
 		len(r.hosts))
 }
 
-// addr is where a host listens: other runs on this machine have other addresses.
+// addr returns a host's IP address, which includes the PID to keep concurrent runs apart.
 func (r *relays) addr(host string) string {
 	pid := os.Getpid()
 	return fmt.Sprintf("127.%d.%d.%d", 1+pid>>8&127, pid&255, slices.Index(r.hosts, host)+10)

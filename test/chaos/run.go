@@ -1,18 +1,14 @@
 //go:build linux
 
-// Package chaos runs replicas of the journal service at each level, clients of it, and an etcd of
-// three nodes, each a process on a host of its own, makes faults drawn from a seed, and says after
-// every few of them whether the group came back, whether the replicas are in one state, and whether
-// every caller was told the truth. Mostly there is a second group, which the handlers of the first
-// one call: then each of these calls must be there once, too, whoever died in either group. And
-// mostly replicas keep their states on disks, which get slow or full, hang or fail.
+// Package chaos injects random faults into a cluster of real processes: replicas and clients of the
+// ledger service, and three etcd nodes. After every few faults it checks that the group recovers,
+// that the replicas agree, and that every reply matches the execution history. Most scenarios add
+// disks, and a second group whose nested calls must also execute exactly once.
 //
-// The hosts are network namespaces on a bridge, or else there is a TCP relay before each. A fault
-// is what a machine room does: processes killed and stopped, cables cut in one direction or both,
-// connections reset or half-open, etcd without a quorum; and what people do: etcd's data deleted or
-// restored, a process started twice, or where another one was, and replicas asked to end. The seed
-// decides what is drawn; when it strikes, the machine decides, so that a seed repeats the kind of a
-// run and not its course.
+// Each process has its own host, which is a network namespace or sits behind a TCP relay. Faults
+// include killed and suspended processes, one-way and two-way partitions, reset and half-open
+// connections, disk faults, loss of etcd's quorum or data, and duplicate replicas. The seed
+// determines the random choices but not the timing, so runs are not exactly reproducible.
 package chaos
 
 import (
@@ -29,49 +25,49 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
-// A network is what the hosts are on. Its methods are called from one goroutine.
+// A network connects the hosts. Its methods are called from one goroutine.
 type network interface {
 	fmt.Stringer
-	addr(host string) string      // that its processes listen on
-	on(host string) []string      // the command that runs another one there
-	via(host string) string       // the relay that its processes dial through, or ""
-	drop(directions []pair) error // loses what is sent in these directions, until heal
+	addr(host string) string      // the host's IP address
+	on(host string) []string      // command prefix that runs a program on the host
+	via(host string) string       // address of the host's relay, or ""
+	drop(directions []pair) error // discards traffic in these directions until heal
 	heal() error
 	reset(a, b string) error // resets every connection between two hosts, at both ends
 	close() error
 }
 
-// Config is what a run is told.
+// Config configures Run.
 type Config struct {
 	Seed     uint64
-	Duration time.Duration      // of the faults at all levels together
-	Levels   []understudy.Level // one after the other, each with a group of its own
-	Groups   int                // 2: handlers of one call another one; 1: one alone; 0: it is drawn
-	Disks    string             // the replicas': Async, Sync or none; empty: it is drawn
-	Faults   []string           // by their names; those that are drawn by themselves without it
-	Bin      string             // where Build has put the processes
+	Duration time.Duration      // total, divided evenly among the levels
+	Levels   []understudy.Level // run in sequence, each with a new cluster
+	Groups   int                // 1, 2 (with nested calls), or 0 for random
+	Disks    string             // Async, Sync, none, or empty for random
+	Faults   []string           // names of the faults to inject; empty for the default set
+	Bin      string             // directory passed to Build
 	Dir      string             // for logs and etcd's data
-	Relays   bool               // instead of namespaces
-	Clocks   bool               // Build was told to give replicas and clients clocks that can be stepped
-	Out      io.Writer          // a line for each fault
+	Relays   bool               // use TCP relays instead of namespaces
+	Clocks   bool               // the binaries were built with adjustable clocks
+	Out      io.Writer          // receives one line per fault
 }
 
-// A Report is what a run has seen.
+// A Report summarizes a run.
 type Report struct {
 	faults                                         []fault
 	calls, lost, duplicated, contradicted, excused int
-	gone                                           int // replicas that were healthy
+	gone                                           int // unwarranted failovers and evictions
 }
 
-// Run makes faults until the duration is over, a promise is broken, or ctx ends; the last two are
-// errors. Without relays it must run in the process that Enter has started.
+// Run injects faults for c.Duration. It returns an error if a guarantee is violated or ctx is done.
+// Unless c.Relays is set, it must run in a process started by Enter.
 func Run(ctx context.Context, c Config) (r Report, err error) {
 	drawn, err := kindsByName(c.Faults)
 	if err != nil {
 		return r, err
 	}
 	drawn = slices.DeleteFunc(drawn, func(k faultKind) bool {
-		return k.name == clockStepped && !c.Clocks || k.name == etcdPartitioned && c.Relays // relays can't
+		return k.name == clockStepped && !c.Clocks || k.name == etcdPartitioned && c.Relays // unsupported in this setup
 	})
 	var n network
 	if c.Relays {
@@ -97,7 +93,7 @@ func Run(ctx context.Context, c Config) (r Report, err error) {
 	return r, nil
 }
 
-// A scene is what plays for a share of the time.
+// A scenario is the cluster configuration for one part of a run.
 type scenario struct {
 	level  understudy.Level
 	second bool   // there is a second group, which the first one's handlers call
@@ -105,17 +101,18 @@ type scenario struct {
 }
 
 func (s scenario) String() string {
-	text := "a group"
+	text := "one group"
 	if s.second {
 		text = "two groups"
 	}
 	if s.disks != "" {
-		text += ", on disks that are " + s.disks
+		text += ", disk durability " + s.disks
 	}
 	return fmt.Sprintf("%s, at %v", text, s.level)
 }
 
-// scenes draws one for each level. Of three, two have a second group, and each has other disks.
+// scenarios picks one scenario per level. Of every three, two have a second group, and each has a
+// different disk mode.
 func (c Config) scenarios(rng *rand.Rand) (all []scenario) {
 	seconds, disks := rng.Perm(3), rng.Perm(3)
 	for i, level := range c.Levels {
@@ -131,7 +128,7 @@ func (c Config) scenarios(rng *rand.Rand) (all []scenario) {
 	return all
 }
 
-// at makes faults in one scene for its share of the time.
+// runScenario runs phases in one scenario for its share of the total duration.
 func (r *Report) runScenario(
 	ctx context.Context, c Config, s scenario, drawn []faultKind, n network, rng *rand.Rand,
 	log func(string, ...any),
@@ -163,7 +160,7 @@ func (r *Report) runScenario(
 	return nil
 }
 
-// add counts what the last verdicts on the world's groups say.
+// add adds the final verdicts of w's groups to the totals.
 func (r *Report) add(w *world) {
 	for _, g := range w.groups {
 		v := g.verdict
@@ -178,13 +175,13 @@ func (r *Report) add(w *world) {
 	r.contradicted += w.mismatches
 }
 
-// Write writes the table, and the line that sums up.
+// Write prints a table of latencies by fault kind and a summary line.
 func (r Report) Write(out io.Writer) {
 	held := map[string][]time.Duration{}
 	for _, f := range r.faults {
 		held[f.kind] = append(held[f.kind], f.maxLatency)
 	}
-	fmt.Fprintf(out, "\n%-32s %6s  %s\n%-32s %6s %8s %8s\n", "", "", "longest call held up", "fault", "made", "p50",
+	fmt.Fprintf(out, "\n%-32s %6s  %s\n%-32s %6s %8s %8s\n", "", "", "worst call latency", "fault", "count", "p50",
 		"max")
 	for _, k := range kinds {
 		h := held[k.name]
@@ -195,7 +192,7 @@ func (r Report) Write(out io.Writer) {
 		fmt.Fprintf(out, "%-32s %6d %6.2f s %6.2f s\n", k.name, len(h), h[len(h)/2].Seconds(), h[len(h)-1].Seconds())
 	}
 	if r.excused > 0 {
-		fmt.Fprintf(out, "%d calls were lost in two faults at once, and their callers told or killed\n", r.excused)
+		fmt.Fprintf(out, "%d calls were lost in double faults; their clients got DataLoss or were killed\n", r.excused)
 	}
 	fmt.Fprintf(out, "faults=%d calls=%d lost=%d duplicated=%d contradicted=%d gone=%d\n",
 		len(r.faults), r.calls, r.lost, r.duplicated, r.contradicted, r.gone)

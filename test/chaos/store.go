@@ -14,16 +14,15 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// What is done here to etcd is done to all of its nodes, by who runs it, and is undone when the
-// phase heals: keys are deleted, and the data is gone, or that of an earlier day. The data of now
-// is kept meanwhile.
+// These faults simulate operator errors on the whole etcd cluster: deleted keys, wiped data and
+// restored backups. The latest data is saved first, and restored when the phase heals.
 
 const keys = "/understudy/"
 
 func (w *world) data(host string) string { return filepath.Join(w.dir, host+".data") }
 
-// copyData copies the data of every node. They are killed, or stand still: what is copied is what a
-// crash would leave.
+// copyData copies every etcd node's data. The nodes must be killed or suspended, which makes the
+// copy crash-consistent.
 func (w *world) copyData(from, to func(host string) string) error {
 	for _, n := range w.etcds {
 		if err := os.RemoveAll(to(n.host)); err != nil {
@@ -36,16 +35,16 @@ func (w *world) copyData(from, to func(host string) string) error {
 	return nil
 }
 
-// inFolder names the copies of the nodes' data in one folder.
+// backupPath returns a function that maps a host to its directory in the named backup.
 func (w *world) backupPath(name string) func(host string) string {
 	return func(host string) string { return filepath.Join(w.dir, name, host) }
 }
 
-// save copies the data of now, for which all nodes stand still for a moment.
+// save briefly suspends all etcd nodes and backs up their data.
 func (w *world) save(name string) error {
 	defer func() {
 		for _, n := range w.etcds {
-			_ = n.resume() // it fails only when the process has ended, which is noticed elsewhere
+			_ = n.resume() // fails only if the process has exited, which is detected elsewhere
 		}
 	}()
 	for _, n := range w.etcds {
@@ -57,16 +56,17 @@ func (w *world) save(name string) error {
 }
 
 const (
-	newest  = "newest"  // the data of before the fault
-	earlier = "earlier" // that of an earlier phase
+	newest  = "newest"  // backup taken just before the fault
+	earlier = "earlier" // backup taken in an earlier phase
 )
 
-// etcdWhole says whether every node runs, on the data of now.
+// isEtcdHealthy reports whether all etcd nodes are running with current data.
 func (w *world) isEtcdHealthy() bool {
 	return !w.etcdStale && !slices.ContainsFunc(w.etcds, func(n *node) bool { return !n.isRunning() })
 }
 
-// replaceData lets etcd run on other data until the phase heals: on a copy, or on none.
+// replaceData restarts etcd from the named backup, or empty if the name is "", until the phase
+// heals.
 func (p *phase) replaceData(copied string) error {
 	w := p.w
 	for _, n := range w.etcds {
@@ -99,18 +99,18 @@ func emptyEtcd(_ context.Context, p *phase) (string, error) {
 	if !p.w.isEtcdHealthy() {
 		return "", nil
 	}
-	return "its data is gone", p.replaceData("")
+	return "all data wiped", p.replaceData("")
 }
 
 func restoreEtcd(_ context.Context, p *phase) (string, error) {
 	if !p.w.isEtcdHealthy() || p.w.savedIn == 0 || p.w.savedIn == p.w.phases {
 		return "", nil
 	}
-	return fmt.Sprintf("as it was %d phases ago", p.w.phases-p.w.savedIn), p.replaceData(earlier)
+	return fmt.Sprintf("from a backup taken %d phases ago", p.w.phases-p.w.savedIn), p.replaceData(earlier)
 }
 
-// deleteKeys deletes the keys of all groups, or some of each, unless a group is changed meanwhile:
-// its replicas would have seen what the copy doesn't have.
+// deleteKeys deletes some or all keys of every group. It does nothing if a group changes during the
+// backup, because the backup would then be stale.
 func deleteKeys(ctx context.Context, p *phase) (string, error) {
 	w := p.w
 	if !w.isEtcdHealthy() {
@@ -123,7 +123,7 @@ func deleteKeys(ctx context.Context, p *phase) (string, error) {
 		for _, key := range []string{keys + g.name + "/id", keys + g.name + "/primary"} {
 			got, err := w.etcd.Get(ctx, key)
 			if err != nil || len(got.Kvs) != 1 {
-				return "", nil // it is cut off, perhaps
+				return "", nil // etcd may be partitioned
 			}
 			unchanged = append(unchanged, clientv3.Compare(clientv3.ModRevision(key), "=", got.Kvs[0].ModRevision))
 		}
@@ -140,15 +140,15 @@ func deleteKeys(ctx context.Context, p *phase) (string, error) {
 	if err == nil && !done.Succeeded {
 		return "", nil
 	}
-	// Replicas register again by themselves, and the group goes on meanwhile: to put back the data
-	// of before would be another fault, which nobody has asked for.
-	w.etcdStale = which != "replicas/" // also if the outcome isn't known
+	// Deleted registrations come back automatically while the group keeps running. Restoring the
+	// backup in that case would be an additional, unintended fault.
+	w.etcdStale = which != "replicas/" // even if the outcome is unknown
 	p.hold = max(p.hold, primaryLease+time.Duration(500+p.rng.IntN(2500))*time.Millisecond)
 	return keys + "*/" + which, nil
 }
 
-// putBack kills etcd's nodes, and puts the data of before the fault in place. They are to be
-// launched. It returns up to which revision anyone may have seen the store.
+// restoreLatest kills etcd and restores the data from before the fault; the caller restarts it. It
+// returns the highest revision that a process may have seen.
 func (w *world) restoreLatest(ctx context.Context) (seen int64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 300*time.Millisecond)
 	defer cancel()
@@ -164,14 +164,14 @@ func (w *world) restoreLatest(ctx context.Context) (seen int64, err error) {
 	return seen, w.copyData(w.backupPath(newest), w.data)
 }
 
-// advance brings the store's revision above what anyone has seen, as who restores an etcd has to.
+// bumpRevision raises etcd's revision above seen, as an operator must after a restore.
 func (w *world) bumpRevision(ctx context.Context, seen int64) error {
 	ctx, cancel := context.WithTimeout(ctx, recoveryTimeout)
 	defer cancel()
 	for {
 		put, err := w.etcd.Put(ctx, "/restored", "")
 		if err != nil {
-			return fmt.Errorf("etcd's revision can't be advanced beyond %d: %w", seen, err)
+			return fmt.Errorf("advance etcd's revision beyond %d: %w", seen, err)
 		}
 		if put.Header.Revision > seen {
 			return nil
@@ -179,8 +179,8 @@ func (w *world) bumpRevision(ctx context.Context, seen int64) error {
 	}
 }
 
-// stopEtcdAndKill lets one node of etcd hang, and kills the primary: an election must not wait for
-// that node.
+// stopEtcdAndKill suspends one etcd node and kills the primary. The election must not wait for that
+// node.
 func stopEtcdAndKill(ctx context.Context, p *phase) (string, error) {
 	if !p.w.isEtcdHealthy() {
 		return "", nil

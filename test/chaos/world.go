@@ -25,86 +25,85 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
-// The hosts of the lab. A name of a replica or of an etcd node is that of its host; clients that
-// are killed are followed by others on the same host.
+// Host names. Replicas and etcd nodes are named after their hosts. A killed client is replaced by a
+// new one on the same host.
 var (
 	etcdHosts    = []string{"etcd1", "etcd2", "etcd3"}
-	replicaHosts = []string{"a", "b", "c", "d", "e", "f"} // the last three are of a second group
-	clientHosts  = []string{"x", "y", "z"}                // the last one calls that, if it is there
+	replicaHosts = []string{"a", "b", "c", "d", "e", "f"} // the last three form the second group
+	clientHosts  = []string{"x", "y", "z"}                // z calls the second group, if there is one
 )
 
 func allHosts() []string { return slices.Concat(etcdHosts, replicaHosts, clientHosts) }
 
-// The ports of every replica's host: each process of a name is where the one before it was.
+// Ports are fixed, so that a restarted replica keeps its addresses.
 const (
 	replicaPort = "7000"
 	peerPort    = "7001"
 )
 
-// deadline is that of each call. Only a hang exceeds it.
+// callTimeout is long enough that only a hang exceeds it.
 const callTimeout = 30 * time.Second
 
-// drawLoad draws what a client does in one phase: it leaves two processors time to spare, on
-// average.
+// drawLoad returns a random workload for one phase. On average it does not saturate two cores.
 func drawLoad(rng *rand.Rand) ledger.Load {
 	l := ledger.Load{Callers: 1 + rng.IntN(8), Pause: time.Duration(1+rng.IntN(30)) * time.Millisecond,
 		Deadline: callTimeout, Chats: 1}
 	switch rng.IntN(6) {
 	case 0:
 		l.Padding = rng.IntN(20_000)
-	case 1: // more than a chunk of a frame
+	case 1: // large enough to be sent in several chunks
 		l.Callers, l.Padding = 1, rng.IntN(600_000)
 	}
 	return l
 }
 
-// A node is a host and the process on it. All but what is said of mu belongs to the goroutine that
-// makes the faults.
+// A node is a host and its process. Fields not guarded by world.mu belong to the goroutine that
+// injects faults.
 type node struct {
 	w           *world
-	group       *group // whose replica or client it is; nil for etcd
+	group       *group // nil for etcd
 	host        string
-	process     *process.Process // nil: it was killed, and not started again
-	child       *ledger.Process  // the same, of a replica or a client
+	process     *process.Process // nil while killed
+	child       *ledger.Process  // control interface of process; nil for etcd
 	stopped     bool
-	clockSkewed bool // its clock was stepped
-	started     int  // processes until now
+	clockSkewed bool
+	started     int // number of processes started
 
-	foreign *ledger.Process // of another group, where this one's was; nil for none
+	foreign *ledger.Process // another group's replica at this node's address, or nil
 	diskFault
 
 	// Guarded by world.mu:
-	status replica.Status  // of a replica
-	ledger *cluster.Ledger // of a client, its process of now
+	status replica.Status  // replicas only
+	ledger *cluster.Ledger // clients only: the current process's history
 }
 
-// A world is one group at one level, or two, with an etcd and clients.
+// A world is the cluster for one scenario: etcd and one or two groups with their clients.
 type world struct {
 	net network
 	rng *rand.Rand
 	scenario
-	bin  string // where the binaries are
+	bin  string // directory of the binaries
 	dir  string // for logs and etcd's data
 	etcd *clientv3.Client
 
-	etcds, replicas, clients []*node  // of all groups
-	groups                   []*group // handlers of the first one call the second one
+	etcds, replicas, clients []*node  // across all groups
+	groups                   []*group // the first group's handlers call the second
 
-	phases        int  // until now
-	savedIn       int  // the phase in which etcd's data was copied as earlier; 0 for none
-	etcdStale     bool // etcd runs on other data than the groups', which is kept as newest
-	foreignGroups int  // groups that were started where one of ours was
+	phases        int  // number of phases started
+	savedIn       int  // phase in which the backup named earlier was taken, or 0
+	etcdStale     bool // etcd's data is wrong; the backup named newest has the correct data
+	foreignGroups int  // number of groups started by reuseAddress
 
-	mu sync.Mutex // guards what nodes and clients say
+	mu sync.Mutex // guards the statuses and ledgers that the processes report
 
-	unmasked   int // calls that failed as lost (DataLoss) though no two faults explain it
+	unmasked   int // DataLoss errors without a double fault
 	mismatches int // comparisons in which replicas differed
-	undone     int // calls that all replicas had executed, and that aren't there any more
-	gone       int // phases after which a replica was gone that nothing had happened to
+	undone     int // fully replicated calls that were later lost or moved
+	gone       int // phases with an unwarranted failover or eviction
 }
 
-// newWorld starts everything, and returns when the replicas are in-sync. close ends it, also after
-// an error.
+// newWorld starts all processes and waits until the replicas are in sync. The caller must call
+// close, even after an error.
 func newWorld(
 	ctx context.Context, net network, rng *rand.Rand, s scenario, bin, dir string,
 ) (*world, error) {
@@ -119,7 +118,7 @@ func newWorld(
 			return w, err
 		}
 	}
-	for _, n := range w.etcds { // none is ready before there is a quorum
+	for _, n := range w.etcds { // a node is not ready until there is a quorum
 		if err := n.launch(); err != nil {
 			return w, err
 		}
@@ -139,8 +138,9 @@ func newWorld(
 			if err := n.start(ctx); err != nil {
 				return w, err
 			}
-			if i == 0 { // it makes the group
-				if err := process.Poll(ctx, recoveryTimeout, func() error { _, err := g.primary(); return err }); err != nil {
+			if i == 0 { // the first replica creates the group
+				checkPrimary := func() error { _, err := g.primary(); return err }
+				if err := process.Poll(ctx, recoveryTimeout, checkPrimary); err != nil {
 					return w, err
 				}
 			}
@@ -157,13 +157,13 @@ func newWorld(
 	return w, nil
 }
 
-// found says who is of which group: of one, or of two.
+// assignGroups divides the replica and client hosts among the groups.
 func (w *world) assignGroups() {
 	g := &group{w: w, name: "chaos"}
 	w.groups = []*group{g}
 	g.replicas, g.clients = w.nodes(g, replicaHosts[:3]), w.nodes(g, clientHosts)
 	if w.second {
-		downstream := &group{w: w, name: "behind", caller: g, replicas: w.nodes(nil, replicaHosts[3:])}
+		downstream := &group{w: w, name: "downstream", caller: g, replicas: w.nodes(nil, replicaHosts[3:])}
 		g.clients, downstream.clients = g.clients[:2], g.clients[2:]
 		for _, n := range slices.Concat(downstream.replicas, downstream.clients) {
 			n.group = downstream
@@ -182,7 +182,7 @@ func (w *world) nodes(of *group, hosts []string) (nodes []*node) {
 	return nodes
 }
 
-// ledgers are those of all clients. mu is held.
+// ledgers returns the ledgers of all clients. It requires mu.
 func (w *world) ledgers() (all []*cluster.Ledger) {
 	for _, g := range w.groups {
 		all = append(all, g.ledgers...)
@@ -190,7 +190,7 @@ func (w *world) ledgers() (all []*cluster.Ledger) {
 	return all
 }
 
-// hosts are those that have a node.
+// hosts returns the hosts that this scenario uses.
 func (w *world) hosts() []string { return hosts(slices.Concat(w.etcds, w.replicas, w.clients)) }
 
 func hosts(nodes []*node) (names []string) {
@@ -200,7 +200,7 @@ func hosts(nodes []*node) (names []string) {
 	return names
 }
 
-// whole says why the replicas of some group aren't all in-sync.
+// checkHealthy returns an error unless all replicas of all groups are in sync.
 func (w *world) checkHealthy(ctx context.Context) error {
 	for _, g := range w.groups {
 		if err := g.checkHealthy(ctx); err != nil {
@@ -210,7 +210,7 @@ func (w *world) checkHealthy(ctx context.Context) error {
 	return nil
 }
 
-// quit makes the processes log what their goroutines do: something hangs, or is wrong.
+// dumpStacks makes all replicas and clients log their goroutines and exit.
 func (w *world) dumpStacks() {
 	for _, n := range slices.Concat(w.replicas, w.clients) {
 		if n.isRunning() {
@@ -219,7 +219,7 @@ func (w *world) dumpStacks() {
 	}
 }
 
-// close kills every process, and says what must not be in any log.
+// close kills every process and reports races, panics and journal corruption found in the logs.
 func (w *world) close() error {
 	for _, n := range slices.Concat(w.clients, w.replicas, w.etcds) {
 		if n.process != nil {
@@ -243,7 +243,7 @@ func (w *world) searchLogs() (found error) {
 	for _, h := range slices.Concat(replicaHosts, clientHosts) {
 		path := filepath.Join(w.dir, h+".log")
 		log, err := os.Open(path)
-		if errors.Is(err, os.ErrNotExist) { // it was never started
+		if errors.Is(err, os.ErrNotExist) { // the host is unused
 			continue
 		}
 		if err != nil {
@@ -254,13 +254,13 @@ func (w *world) searchLogs() (found error) {
 			line, err := lines.ReadString('\n')
 			for _, bad := range []string{"WARNING: DATA RACE", "panic: ", "fatal error: "} {
 				if strings.HasPrefix(line, bad) {
-					found = errors.Join(found, fmt.Errorf("%s says %q", path, line))
+					found = errors.Join(found, fmt.Errorf("%s contains %q", path, line))
 				}
 			}
-			if strings.Contains(line, "can't be trusted") {
-				found = errors.Join(found, fmt.Errorf("%s has lost what was on disk: %s", path, line))
+			if strings.Contains(line, "journal is corrupt and was set aside") {
+				found = errors.Join(found, fmt.Errorf("%s reports a corrupt journal: %s", path, line))
 			}
-			if err != nil { // the end
+			if err != nil { // EOF
 				break
 			}
 		}
@@ -281,7 +281,7 @@ func (n *node) isEtcd() bool    { return slices.Contains(etcdHosts, n.host) }
 func (n *node) isReplica() bool { return slices.Contains(replicaHosts, n.host) }
 func (n *node) isClient() bool  { return slices.Contains(clientHosts, n.host) }
 
-// launch starts a process on the host. Its first word may be to come.
+// launch starts the node's process without waiting for it to be ready.
 func (n *node) launch() error {
 	log, err := os.OpenFile(filepath.Join(n.w.dir, n.host+".log"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
 	if err != nil {
@@ -307,7 +307,7 @@ func (n *node) launch() error {
 			"-level", n.w.level.String())
 		argv = append(argv, n.diskArguments("journal")...)
 		if n.w.second && n.group == n.w.groups[0] {
-			argv = append(argv, "-behind", n.w.groups[1].name)
+			argv = append(argv, "-downstream", n.w.groups[1].name)
 		}
 		return n.startChild(spec(n.host, argv, log), func(e ledger.Event) { n.setStatus(e.Status) })
 	default:
@@ -332,7 +332,7 @@ func (n *node) launch() error {
 	return err
 }
 
-// talk starts a process of the journal.
+// startChild starts a ledger process.
 func (n *node) startChild(s process.Spec, onEvent func(ledger.Event)) error {
 	p, err := process.StartChild[ledger.Command](s, onEvent)
 	if err == nil {
@@ -353,7 +353,7 @@ func (n *node) setStatus(s *replica.Status) {
 	}
 }
 
-// start starts a process, and a client's callers.
+// start launches the process, waits for it and, on a client, starts the load.
 func (n *node) start(ctx context.Context) error {
 	if err := n.launch(); err != nil {
 		return err
@@ -367,7 +367,7 @@ func (n *node) start(ctx context.Context) error {
 	return nil
 }
 
-// kill is kill -9.
+// kill sends SIGKILL and waits for the process to exit.
 func (n *node) kill() {
 	n.process.KillAndWait()
 	n.process, n.child, n.stopped, n.clockSkewed = nil, nil, false, false
@@ -403,15 +403,15 @@ func (n *node) resume() error {
 	return err
 }
 
-// stepClock sets by how much the process's clock is off.
+// stepClock sets the offset of the process's wall clock.
 func (n *node) stepClock(ctx context.Context, off time.Duration) error {
 	return n.command(ctx, ledger.Command{Do: ledger.DoClock, Offset: off})
 }
 
-// runs says whether the node's process lives and isn't stopped.
+// isRunning reports whether the process is alive and not suspended.
 func (n *node) isRunning() bool { return n.process != nil && !n.stopped && !n.failed() }
 
-// describe says what the replicas last said of themselves. mu is held.
+// describe formats each replica's last status. It requires mu.
 func (w *world) describe() string {
 	var b strings.Builder
 	for _, r := range w.replicas {
@@ -420,14 +420,14 @@ func (w *world) describe() string {
 	return b.String()
 }
 
-// load makes a client's callers begin, or go on after a rest.
+// load starts a random workload on a client.
 func (n *node) load(ctx context.Context, rng *rand.Rand) error {
 	l := drawLoad(rng)
 	return n.command(ctx, ledger.Command{Do: ledger.DoLoad, Load: &l})
 }
 
 func (n *node) command(ctx context.Context, c ledger.Command) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, recoveryTimeout, errors.New("no answer"))
+	ctx, cancel := context.WithTimeoutCause(ctx, recoveryTimeout, errors.New("command timed out"))
 	defer cancel()
 	_, err := n.child.Call(ctx, c)
 	return err

@@ -33,12 +33,12 @@ import (
 	clients "github.com/understudy-rpc/understudy/transport"
 )
 
-// place has an etcd and replicas, real ones, which know each other by one certificate.
+// testEnv runs a real etcd and real replicas, which all use one certificate.
 type testEnv struct {
 	t    *testing.T
 	etcd *etcdnode.Node
 	pem  struct{ ca, cert, key string } // PEM files
-	tls  *tls.Config                    // for both ends
+	tls  *tls.Config                    // for clients and servers
 }
 
 func newTestEnv(t *testing.T) *testEnv {
@@ -57,7 +57,7 @@ func newTestEnv(t *testing.T) *testEnv {
 	return p
 }
 
-// certify makes a certificate that is its own CA, and is good for everything on this host.
+// generateCert creates a self-signed client and server certificate for 127.0.0.1.
 func (env *testEnv) generateCert() {
 	env.t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
@@ -98,7 +98,7 @@ func (env *testEnv) generateCert() {
 		ClientAuth: tls.RequireAndVerifyClientCert}
 }
 
-// service says its replica's name in one method, which is what no service should.
+// service is deliberately nondeterministic: Name and FailOnB depend on the replica's name.
 type service string
 
 var echo = testservice.Describe("test.Echo",
@@ -115,7 +115,7 @@ var echo = testservice.Describe("test.Echo",
 	}),
 )
 
-// start starts a replica, and returns how to stop it.
+// start starts a replica and returns a function that stops it.
 func (env *testEnv) start(name string, opts ...replica.Option) (stop func()) {
 	env.t.Helper()
 	listen := func() net.Listener {
@@ -143,7 +143,7 @@ func (env *testEnv) start(name string, opts ...replica.Option) (stop func()) {
 		stopped = true
 		gone, cancel := context.WithCancel(context.Background())
 		cancel()
-		_ = r.Stop(gone) // at once
+		_ = r.Stop(gone) // the canceled context skips the handover
 		if err := <-ended; err != nil {
 			env.t.Errorf("%s: %v", name, err)
 		}
@@ -152,7 +152,7 @@ func (env *testEnv) start(name string, opts ...replica.Option) (stop func()) {
 	return stop
 }
 
-// call makes calls of the group.
+// call makes n Echo calls to the group.
 func (env *testEnv) call(n int) { env.callMethod("Echo", n) }
 
 func (env *testEnv) callMethod(method string, n int) {

@@ -21,7 +21,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/test/conformance/generated/connectrpc/conformance/v1"
 )
 
-// serveClient makes the calls that the runner spec for, one after the other.
+// serveClient executes the runner's call requests in sequence.
 func serveClient(ctx context.Context) error {
 	conns := map[string]*grpc.ClientConn{}
 	defer func() {
@@ -60,7 +60,7 @@ func dial(target string, spec *pb.ClientCompatRequest) (*grpc.ClientConn, error)
 	if cert := spec.GetServerTlsCert(); len(cert) > 0 {
 		c := &tls.Config{RootCAs: x509.NewCertPool(), ServerName: spec.GetHost(), MinVersion: tls.VersionTLS12}
 		if !c.RootCAs.AppendCertsFromPEM(cert) {
-			return nil, errors.New("the server's certificate can't be read")
+			return nil, errors.New("cannot parse the server certificate")
 		}
 		if own := spec.GetClientTlsCreds(); own != nil {
 			pair, err := tls.X509KeyPair(own.GetCert(), own.GetKey())
@@ -74,7 +74,7 @@ func dial(target string, spec *pb.ClientCompatRequest) (*grpc.ClientConn, error)
 	return grpc.NewClient(target, append(interceptor.DialOptions(), grpc.WithTransportCredentials(creds))...)
 }
 
-// call is one, and what has come of it.
+// call holds the specification and the result of one RPC.
 type call struct {
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -111,10 +111,10 @@ func makeCall(
 	case "BidiStream":
 		return c.result, c.bidiStream(client)
 	}
-	return nil, fmt.Errorf("there is no method %s", spec.GetMethod())
+	return nil, fmt.Errorf("unknown method %s", spec.GetMethod())
 }
 
-// sent is called when all was sent.
+// scheduleCancel applies any cancellation that the test case requests after the last send.
 func (c *call) scheduleCancel() {
 	switch when := c.spec.GetCancel().GetCancelTiming().(type) {
 	case *pb.ClientCompatRequest_Cancel_AfterCloseSendMs:
@@ -126,7 +126,7 @@ func (c *call) scheduleCancel() {
 	}
 }
 
-// record takes a message, or the call's end, and resp whether there may be more.
+// record stores a response or the final status, and reports whether more responses may follow.
 func (c *call) record(p *pb.ConformancePayload, err error) bool {
 	switch {
 	case errors.Is(err, io.EOF):
@@ -147,13 +147,14 @@ func (c *call) metadata(header, trailer metadata.MD) {
 	c.result.ResponseHeaders, c.result.ResponseTrailers = fromMetadata(header), fromMetadata(trailer)
 }
 
-// ends is for a stream that has ended.
+// finish records the headers and trailers of a completed stream.
 func (c *call) finish(stream grpc.ClientStream) {
 	header, _ := stream.Header()
 	c.metadata(header, stream.Trailer())
 }
 
-// sendAll sends the messages, and closes. each is called after each.
+// sendAll sends all requests and closes the send direction. It calls each after every message, and
+// stops if that returns false.
 func sendAll[Req any, PReq interface {
 	*Req
 	proto.Message

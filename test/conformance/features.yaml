@@ -1,4 +1,4 @@
-# What is tested, in the runner's words.
+# Features that the conformance runner tests.
 features:
   versions: [HTTP_VERSION_2]
   protocols: [PROTOCOL_GRPC]

@@ -13,7 +13,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
-	_ "google.golang.org/grpc/encoding/gzip" // the server takes it, too
+	_ "google.golang.org/grpc/encoding/gzip" // also registers gzip for the server
 
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/replica"
@@ -23,8 +23,7 @@ import (
 
 const group = "conformance"
 
-// serveGroup serves one group, with an etcd of its own, whose address is what the runner hands to
-// the client.
+// serveGroup runs a group with an embedded etcd, and reports etcd's address as the server address.
 func serveGroup(ctx context.Context) error {
 	var spec pb.ServerCompatRequest
 	if err := read(&spec); err != nil {
@@ -85,13 +84,13 @@ func serverCredentials(spec *pb.ServerCompatRequest) (credentials.TransportCrede
 	if cert := spec.GetClientTlsCert(); len(cert) > 0 {
 		c.ClientAuth, c.ClientCAs = tls.RequireAndVerifyClientCert, x509.NewCertPool()
 		if !c.ClientCAs.AppendCertsFromPEM(cert) {
-			return nil, errors.New("the client's certificate can't be read")
+			return nil, errors.New("cannot parse the client certificate")
 		}
 	}
 	return credentials.NewTLS(c), nil
 }
 
-// stateless is the state of the service, which has none.
+// stateless is a Snapshotter for a service without state.
 type stateless struct{}
 
 func (stateless) Snapshot() (func(io.Writer) error, error) {

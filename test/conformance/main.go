@@ -31,8 +31,7 @@ func main() {
 	}
 }
 
-// The runner talks to its programs on their standard input and output, in messages that begin with
-// their length.
+// The runner exchanges length-prefixed messages with this program over stdin and stdout.
 
 func read(m proto.Message) error {
 	var length [4]byte

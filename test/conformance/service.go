@@ -18,8 +18,8 @@ import (
 	pb "github.com/understudy-rpc/understudy/test/conformance/generated/connectrpc/conformance/v1"
 )
 
-// service is the runner's: each request says what is to be answered, and an answer says what was
-// asked.
+// service implements ConformanceService. Each request defines its response, which echoes the
+// request.
 type service struct {
 	pb.UnimplementedConformanceServiceServer
 }
@@ -63,7 +63,9 @@ func (service) ServerStream(req *pb.ServerStreamRequest, stream pb.ConformanceSe
 
 func (service) BidiStream(stream pb.ConformanceService_BidiStreamServer) error {
 	ctx := stream.Context()
-	a := responder{send: func(p *pb.ConformancePayload) error { return stream.Send(&pb.BidiStreamResponse{Payload: p}) }}
+	a := responder{send: func(p *pb.ConformancePayload) error {
+		return stream.Send(&pb.BidiStreamResponse{Payload: p})
+	}}
 	var all []proto.Message
 	for first, fullDuplex := true, false; ; first = false {
 		req, err := stream.Recv()
@@ -97,7 +99,7 @@ func (service) BidiStream(stream pb.ConformanceService_BidiStreamServer) error {
 	return a.finish(requestInfo(ctx, all...))
 }
 
-// responder are those of a stream.
+// responder sends the responses of one stream.
 type responder struct {
 	def  *pb.StreamResponseDefinition
 	send func(*pb.ConformancePayload) error
@@ -110,8 +112,8 @@ func (a *responder) next(info *pb.ConformancePayload_RequestInfo) error {
 	return a.send(&pb.ConformancePayload{Data: a.def.GetResponseData()[a.sent-1], RequestInfo: info})
 }
 
-// rest says all that is left, and how the call ends. Only the first word of a call says what was
-// asked.
+// finish sends the remaining responses and returns the final status. Only the call's first response
+// or error carries info.
 func (a *responder) finish(info *pb.ConformancePayload_RequestInfo) error {
 	if a.sent > 0 {
 		info = nil
@@ -125,7 +127,7 @@ func (a *responder) finish(info *pb.ConformancePayload_RequestInfo) error {
 	return failure(a.def.GetError(), info)
 }
 
-// answer is that of a method without a server's stream.
+// unaryResponse builds the response of a unary or client-streaming method.
 func unaryResponse(
 	ctx context.Context, def *pb.UnaryResponseDefinition, all ...proto.Message,
 ) (*pb.ConformancePayload, error) {
@@ -150,7 +152,7 @@ func setMetadata(ctx context.Context, def interface {
 	return grpc.SetTrailer(ctx, toMetadata(def.GetResponseTrailers()))
 }
 
-// failure is an error with what was asked among its details.
+// failure converts e to a gRPC error with info in its details.
 func failure(e *pb.Error, info *pb.ConformancePayload_RequestInfo) error {
 	if e == nil {
 		return nil
@@ -162,7 +164,7 @@ func failure(e *pb.Error, info *pb.ConformancePayload_RequestInfo) error {
 	return grpcstatus.ErrorProto(s)
 }
 
-// asked is what the runner wants to hear of a request.
+// requestInfo describes the received requests, headers and timeout for the runner.
 func requestInfo(ctx context.Context, all ...proto.Message) *pb.ConformancePayload_RequestInfo {
 	md, _ := metadata.FromIncomingContext(ctx)
 	info := &pb.ConformancePayload_RequestInfo{RequestHeaders: fromMetadata(md)}
@@ -178,7 +180,7 @@ func requestInfo(ctx context.Context, all ...proto.Message) *pb.ConformancePaylo
 func packed(m proto.Message) *anypb.Any {
 	a, err := anypb.New(m)
 	if err != nil {
-		panic(err) // it has come as such
+		panic(err) // unreachable: m was just unmarshaled
 	}
 	return a
 }

@@ -31,7 +31,8 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// certificate makes one of 127.0.0.1's, in files, and what a client needs to trust it.
+// certificate writes a self-signed certificate for 127.0.0.1. It returns the file paths and a
+// client configuration that trusts it.
 func certificate(t *testing.T) (cert, key string, clientTLS *tls.Config) {
 	t.Helper()
 	k, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
@@ -66,15 +67,15 @@ func certificate(t *testing.T) (cert, key string, clientTLS *tls.Config) {
 	return cert, key, &tls.Config{RootCAs: pool}
 }
 
-// TestEtcdWithTLSAndUsers: replicas and clients enter an etcd with TLS and users, whose rights are
-// for the keys of their group only: a client's to read them.
+// Replicas and clients work with an etcd that requires TLS and authentication. Their permissions
+// cover only the group's keys, and the client's are read-only.
 func TestEtcdWithTLSAndUsers(t *testing.T) {
 	cert, key, clientTLS := certificate(t)
 	etcd, err := etcdnode.Start(t.Context(), etcdnode.Config{
 		Dir: t.TempDir(), TLS: etcdtls.TLSInfo{CertFile: cert, KeyFile: key},
 		Change: func(cfg *embed.Config) {
 			useFastTimings(cfg)
-			cfg.BcryptCost = 4 // the least: under the race detector the default takes seconds for each login
+			cfg.BcryptCost = 4 // the minimum; with the race detector the default takes seconds per login
 		},
 	})
 	if err != nil {
@@ -152,7 +153,7 @@ func TestEtcdWithTLSAndUsers(t *testing.T) {
 				return
 			}
 		}
-		t.Fatalf("never %d in-sync", n)
+		t.Fatalf("timed out waiting for %d in-sync replicas", n)
 	}
 	first, _ := serve("a", "journal", "secret", clientTLS)
 	inSync(1)
@@ -174,8 +175,7 @@ func TestEtcdWithTLSAndUsers(t *testing.T) {
 	inSync(1)
 }
 
-// TestUsersLogInOnce: what a user of etcd does costs no further login, which are dear, until etcd
-// has forgotten who it is.
+// Authentication is expensive, so the client repeats it only after etcd has invalidated the token.
 func TestEtcdAuthTokenIsReused(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
@@ -210,11 +210,11 @@ func TestEtcdAuthTokenIsReused(t *testing.T) {
 	defer client.Close()
 	streams := func() {
 		t.Helper()
-		for range 10 { // each watch has a stream of its own
+		for range 10 { // each Watcher opens a new stream
 			watching, stop := context.WithCancel(clientv3.WithRequireLeader(ctx))
 			w := clientv3.NewWatcher(client)
 			if resp := <-w.Watch(watching, "x", clientv3.WithCreatedNotify()); !resp.Created || resp.Err() != nil {
-				t.Fatalf("a watch began with %+v", resp)
+				t.Fatalf("first watch response = %+v, want Created", resp)
 			}
 			stop()
 			_ = w.Close()
@@ -226,7 +226,7 @@ func TestEtcdAuthTokenIsReused(t *testing.T) {
 	before := etcd.Server.Server.CommittedIndex()
 	streams()
 	if now := etcd.Server.Server.CommittedIndex(); now != before {
-		t.Errorf("10 streams have added %d entries to etcd's log", now-before)
+		t.Errorf("10 streams added %d entries to etcd's log, want 0", now-before)
 	}
 	if err := etcd.Stop(); err != nil {
 		t.Fatal(err)
@@ -236,7 +236,7 @@ func TestEtcdAuthTokenIsReused(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = etcd.Stop() }()
-	first := clientv3.NewWatcher(client) // whoever finds that out asks again
+	first := clientv3.NewWatcher(client) // this watch may fail, which drops the invalid token
 	<-first.Watch(clientv3.WithRequireLeader(ctx), "x", clientv3.WithCreatedNotify())
 	_ = first.Close()
 	streams()

@@ -20,9 +20,10 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
-// What follows tries replicas and clients in this process: what they leave in it is seen.
+// These tests run replicas and clients in the test process, so that they can detect goroutine
+// leaks.
 
-// blackhole accepts connections and never says anything.
+// blackhole starts a server that accepts connections and never responds.
 func blackhole(t *testing.T) (addr string) {
 	t.Helper()
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
@@ -46,7 +47,7 @@ func blackhole(t *testing.T) (addr string) {
 	return lis.Addr().String()
 }
 
-// serveHere serves a replica in this process until ctx ends; ended has what Serve returned.
+// serveInProcess runs a replica until ctx is done. ended receives the result of Serve.
 func serveInProcess(t *testing.T, ctx context.Context, etcd, name string) (r *replica.Replica, ended chan error) {
 	t.Helper()
 	j := ledger.New(0)
@@ -83,7 +84,7 @@ func appendEntry(ctx context.Context, conn *grpc.ClientConn, call uint64, limit 
 	return err
 }
 
-// awaitHere asks again and again until there is no error.
+// eventually polls check until it returns nil.
 func eventually(t *testing.T, check func() error) {
 	t.Helper()
 	if err := process.Poll(context.Background(), 10*time.Second+slack, check); err != nil {
@@ -91,7 +92,7 @@ func eventually(t *testing.T, check func() error) {
 	}
 }
 
-// nothingIsLeft waits until no goroutine of the library is left in this process.
+// awaitNoGoroutines waits until all of the library's goroutines have exited.
 func awaitNoGoroutines(t *testing.T) {
 	t.Helper()
 	eventually(t, func() error {
@@ -99,7 +100,7 @@ func awaitNoGoroutines(t *testing.T) {
 		for g := range strings.SplitSeq(string(stacks[:runtime.Stack(stacks, true)]), "\n\n") {
 			for _, of := range []string{"replica", "transport", "election", "interceptor"} {
 				if strings.Contains(g, "github.com/understudy-rpc/understudy/"+of) {
-					return fmt.Errorf("a goroutine is left:\n%.1500s", g)
+					return fmt.Errorf("leaked goroutine:\n%.1500s", g)
 				}
 			}
 		}
@@ -107,37 +108,37 @@ func awaitNoGoroutines(t *testing.T) {
 	})
 }
 
-// soon fails the test if f takes long.
+// wantFast fails the test if f takes more than a few seconds.
 func wantFast(t *testing.T, what string, f func()) {
 	t.Helper()
 	began := time.Now()
 	f()
 	took := time.Since(began).Round(time.Millisecond)
-	t.Logf("%s takes %v", what, took)
+	t.Logf("%s took %v", what, took)
 	if took > 2*time.Second+slack/4 {
-		t.Errorf("%s takes %v", what, took)
+		t.Errorf("%s was too slow: %v", what, took)
 	}
 }
 
-// A client whose etcd never answers closes at once; a replica whose etcd never answers ends with
-// its context. Neither leaves anything.
+// If etcd never responds, Close returns promptly, Serve returns when its context is done, and
+// neither leaks goroutines.
 func TestCloseWithoutEtcd(t *testing.T) {
 	hole := blackhole(t)
 	conn := dialInProcess(t, hole)
 	if err := appendEntry(t.Context(), conn, 1, 300*time.Millisecond); err == nil {
-		t.Error("a call was answered")
+		t.Error("call succeeded without etcd")
 	}
 	wantFast(t, "Close", func() { conn.Close() })
 
 	ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
 	defer cancel()
 	_, ended := serveInProcess(t, ctx, hole, "a")
-	wantFast(t, "Serve, with a context of 500 ms,", func() { <-ended })
-	wantFast(t, "the end of every goroutine", func() { awaitNoGoroutines(t) })
+	wantFast(t, "Serve with a 500 ms timeout", func() { <-ended })
+	wantFast(t, "goroutine shutdown", func() { awaitNoGoroutines(t) })
 }
 
-// While etcd hangs, a primary stops soon, and so do those that stand for election in its place; a
-// client closes at once. They leave nothing.
+// While etcd hangs, the primary, campaigning backups and a client all shut down promptly, without
+// leaking goroutines.
 func TestStopWhileEtcdHangs(t *testing.T) {
 	etcd := etcdproc.Start(t)
 	link := newProxy(t, etcd.Addr())
@@ -153,7 +154,7 @@ func TestStopWhileEtcdHangs(t *testing.T) {
 					return nil
 				}
 			}
-			return fmt.Errorf("no primary has %d in-sync", inSync)
+			return fmt.Errorf("no primary has %d in-sync replicas", inSync)
 		}
 	}
 	for i, name := range []string{"a", "b", "c"} {
@@ -166,9 +167,9 @@ func TestStopWhileEtcdHangs(t *testing.T) {
 		t.Fatal(err)
 	}
 	link.Stall()
-	time.Sleep(1500 * time.Millisecond) // for which etcd hangs: nobody has authority any more
+	time.Sleep(1500 * time.Millisecond) // let the primary lease expire
 	stop := func(name string, s served) {
-		wantFast(t, fmt.Sprintf("Stop of %s, which is %s,", name, s.r.Status().Role), func() {
+		wantFast(t, fmt.Sprintf("Stop of %s (%s)", name, s.r.Status().Role), func() {
 			ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 			defer cancel()
 			if err := s.r.Stop(ctx); err != nil {
@@ -183,11 +184,11 @@ func TestStopWhileEtcdHangs(t *testing.T) {
 			stop(name, s)
 		}
 	}
-	time.Sleep(700 * time.Millisecond) // for which the others know that they have no primary
+	time.Sleep(700 * time.Millisecond) // let the backups detect the loss of the primary
 	for name, s := range replicas {
 		stop(name, s)
 	}
 	wantFast(t, "Close", func() { conn.Close() })
 	link.Resume()
-	wantFast(t, "the end of every goroutine", func() { awaitNoGoroutines(t) })
+	wantFast(t, "goroutine shutdown", func() { awaitNoGoroutines(t) })
 }

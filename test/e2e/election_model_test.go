@@ -14,8 +14,8 @@ import (
 	"github.com/understudy-rpc/understudy/election/memory"
 )
 
-// The election in memory is what tests in virtual time stand on: step by step it answers as etcd
-// does.
+// Tests in virtual time rely on the in-memory store, so it must return the same results as etcd for
+// a random sequence of operations.
 func TestElectionMemoryMatchesEtcd(t *testing.T) {
 	t.Parallel()
 	const steps = 300
@@ -54,13 +54,14 @@ func TestElectionMemoryMatchesEtcd(t *testing.T) {
 	}
 }
 
-// An op is one step; numbers choose among what a side has, so that it means the same on both.
+// An op is one step. It refers to registrations and epochs by index, so that it applies to both
+// backends.
 type op struct {
 	kind      string
 	member    election.Member
 	displaces election.Member
-	slot      int  // of a registration
-	ofSlot    bool // who is to be added is the slot's
+	slot      int  // index of a registration
+	ofSlot    bool // add the slot's member instead of member
 	epoch     int  // how many epochs ago
 }
 
@@ -80,7 +81,7 @@ func drawOp(rng *rand.Rand) op {
 	return o
 }
 
-// A side is one implementation under the same steps.
+// A backend is one of the implementations under comparison.
 type backend struct {
 	name     string
 	client   electiontest.Client
@@ -91,8 +92,7 @@ type backend struct {
 	results  []string
 }
 
-// do takes a step, and notes what came of it and what the group is then, epochs being numbered from
-// 0.
+// do applies o and records the result and the group's state, with epochs numbered consecutively.
 func (s *backend) do(t *testing.T, ctx context.Context, o op) {
 	t.Helper()
 	answer := s.apply(t, ctx, o)
@@ -101,10 +101,10 @@ func (s *backend) do(t *testing.T, ctx context.Context, o op) {
 		t.Fatalf("%s: Read = %v", s.name, err)
 	}
 	if state.Epoch != 0 && !slices.Contains(s.epochs, state.Epoch) {
-		s.epochs = append(s.epochs, state.Epoch) // of a transaction that was held
+		s.epochs = append(s.epochs, state.Epoch) // a held transaction has committed
 	}
 	if len(s.epochs) > 0 && state.Epoch != slices.Max(s.epochs) {
-		t.Errorf("%s: epoch %d of %v", s.name, state.Epoch, s.epochs)
+		t.Errorf("%s: epoch = %d, want the highest of %v", s.name, state.Epoch, s.epochs)
 	}
 	var lost []string
 	for i, r := range s.slots {
@@ -125,8 +125,8 @@ func (s *backend) apply(t *testing.T, ctx context.Context, o op) string {
 	self := s.slots[o.slot]
 	switch o.kind {
 	case "register":
-		if s.holding { // its lease would make the outcome a matter of time
-			return "not now"
+		if s.holding { // the result would depend on when the lease expires
+			return "skipped"
 		}
 		r, err := s.client.Register(ctx, election.Replica{Member: o.member, Addr: "h:1"}, o.displaces)
 		if err == nil {
@@ -139,7 +139,7 @@ func (s *backend) apply(t *testing.T, ctx context.Context, o op) string {
 		return classify(err)
 	case "close":
 		if self == nil {
-			return "nobody"
+			return "empty slot"
 		}
 		err := self.Close(ctx)
 		s.slots[o.slot] = nil
@@ -148,7 +148,7 @@ func (s *backend) apply(t *testing.T, ctx context.Context, o op) string {
 		var err error
 		var began uint64
 		if self == nil {
-			return "nobody"
+			return "empty slot"
 		} else if o.kind == "create" {
 			began, err = s.client.Create(ctx, election.Group{ID: 1 + o.member.Incarnation}, self)
 		} else {
@@ -174,7 +174,7 @@ func (s *backend) apply(t *testing.T, ctx context.Context, o op) string {
 		return classify(err)
 	case "hold":
 		if s.holding || len(s.epochs) == 0 {
-			return "not now"
+			return "skipped"
 		}
 		s.holding = true
 		s.releases = append(s.releases, s.client.HoldNext())
@@ -188,14 +188,14 @@ func (s *backend) apply(t *testing.T, ctx context.Context, o op) string {
 	}
 }
 
-// sent notes that a held transaction is on its way.
+// noteHeld clears holding once a transaction has been held.
 func (s *backend) noteHeld(err error) {
 	if election.IsUnknown(err) {
 		s.holding = false
 	}
 }
 
-// settle waits until those whose name r has taken know it, which takes etcd a moment.
+// settle waits until the registrations displaced by r are lost, which is asynchronous with etcd.
 func (s *backend) settle(t *testing.T, ctx context.Context, r election.Registration) {
 	for _, other := range s.slots {
 		if other == nil || other == r || other.Replica().Name != r.Replica().Name {
@@ -204,7 +204,7 @@ func (s *backend) settle(t *testing.T, ctx context.Context, r election.Registrat
 		select {
 		case <-other.Lost():
 		case <-ctx.Done():
-			t.Fatalf("%s: %v never learnt that it lost the name to %v", s.name, other.Replica(), r.Replica())
+			t.Fatalf("%s: %v did not detect that it lost the name to %v", s.name, other.Replica(), r.Replica())
 		}
 	}
 }

@@ -19,7 +19,7 @@ func etcdAt(t *testing.T, addr string) election.Election {
 	return election.NewEtcd(dialEtcd(t, addr), "greeter", election.WithTTL(shortTTL))
 }
 
-// mustFail runs f with a deadline, while etcd is away.
+// mustFail checks that f fails within the timeout while etcd is unavailable.
 func mustFail(
 	t *testing.T, ctx context.Context, timeout time.Duration, call string, f func(context.Context) error,
 ) error {
@@ -29,15 +29,15 @@ func mustFail(
 	begin := time.Now()
 	err := f(ctx)
 	if err == nil {
-		t.Errorf("%s = nil while etcd is away", call)
+		t.Errorf("%s succeeded while etcd was unavailable", call)
 	}
 	if took := time.Since(begin); took > timeout+3*time.Second {
-		t.Errorf("%s took %v, with %v to do it", call, took, timeout)
+		t.Errorf("%s took %v with a timeout of %v", call, took, timeout)
 	}
 	return err
 }
 
-// What is in etcd survives its death; registrations and watches go on by themselves.
+// The group's record survives an etcd crash, and registrations and watches resume automatically.
 func TestElectionEtcdKilled(t *testing.T) {
 	t.Parallel()
 	ctx := electionContext(t)
@@ -74,7 +74,7 @@ func TestElectionEtcdKilled(t *testing.T) {
 		t.Fatal(err)
 	}
 	if s.Primary != memberA || s.Epoch != first || s.Group != before.Group || !slices.Equal(s.InSync, before.InSync) {
-		t.Errorf("etcd came back with %+v, it had %+v", s, before)
+		t.Errorf("state after restart = %+v, want %+v", s, before)
 	}
 	awaitElection(t, ctx, e, "both alive", func(s election.State) bool { return len(s.Replicas) == 2 })
 	second := electWhenRegistered(t, ctx, e, rs[1], first)
@@ -84,16 +84,16 @@ func TestElectionEtcdKilled(t *testing.T) {
 		}
 	}
 	if ctx.Err() != nil {
-		t.Error("the watch that was there before never saw the election")
+		t.Error("the existing watch did not deliver the election")
 	}
 	for _, r := range rs {
 		if r.Err() != nil {
-			t.Errorf("%v is lost: %v", r.Replica().Member, r.Err())
+			t.Errorf("registration %v was lost: %v", r.Replica().Member, r.Err())
 		}
 	}
 }
 
-// electSoon elects r as soon as its lease is back.
+// electWhenRegistered elects r, retrying until it has re-registered.
 func electWhenRegistered(
 	t *testing.T, ctx context.Context, e election.Election, r election.Registration, seen uint64,
 ) (epoch uint64) {
@@ -105,8 +105,7 @@ func electWhenRegistered(
 	return epoch
 }
 
-// An etcd that stands still answers nobody, for longer than the leases last; then it answers
-// everything at once.
+// etcd is suspended for longer than the lease TTL, and then serves all pending requests at once.
 func TestElectionEtcdStopped(t *testing.T) {
 	t.Parallel()
 	ctx := electionContext(t)
@@ -135,7 +134,7 @@ func TestElectionEtcdStopped(t *testing.T) {
 
 	s := awaitElection(t, ctx, e, "all alive", func(s election.State) bool { return len(s.Replicas) == 3 })
 	if s.Primary != memberA || s.Epoch != first || len(s.InSync) != 3 {
-		t.Errorf("etcd went on with %+v", s)
+		t.Errorf("state changed while etcd was suspended: %+v", s)
 	}
 	second := electWhenRegistered(t, ctx, e, rs[1], first)
 	s = awaitElection(t, ctx, e, "the election", func(s election.State) bool { return s.Epoch == second })
@@ -144,22 +143,20 @@ func TestElectionEtcdStopped(t *testing.T) {
 	}
 	for _, r := range rs {
 		if r.Err() != nil {
-			t.Errorf("%v is lost: %v", r.Replica().Member, r.Err())
+			t.Errorf("registration %v was lost: %v", r.Replica().Member, r.Err())
 		}
 	}
 }
 
-// A member of etcd that hangs, of those that a client has connections to, holds nothing up:
-// registrations live on, reads and elections take a tenth of a second longer, and a watch goes to
-// another member. (Two addresses of one etcd stand for two members: the network to one of them
-// accepts everything, and brings nothing.)
+// With one hung etcd member, registrations stay alive, requests take about 100 ms longer, and
+// watches move to another member. Two proxies to one etcd simulate two members.
 func TestElectionMemberHangs(t *testing.T) {
 	ctx := electionContext(t)
 	etcd := etcdproc.Start(t)
 	links := []*proxy{newProxy(t, etcd.Addr()), newProxy(t, etcd.Addr())}
 	e := election.NewEtcd(dialEtcd(t, links[0].Addr(), links[1].Addr()), "greeter", election.WithTTL(shortTTL))
 	rs, epoch := bootstrapGroup(t, ctx, e, memberA, memberB, memberC)
-	for range 10 { // both connections are there
+	for range 10 { // establish both connections
 		if _, err := e.Read(ctx); err != nil {
 			t.Fatal(err)
 		}
@@ -207,32 +204,31 @@ func TestElectionMemberHangs(t *testing.T) {
 		for until := time.Now().Add(3 * shortTTL); time.Now().Before(until); {
 			s, err := e.Read(ctx)
 			if err != nil || len(s.Replicas) != 3 {
-				t.Fatalf("with a member that hangs: %v, %+v", err, s.Replicas)
+				t.Fatalf("Read with a hung member = %v, %+v; want 3 replicas", err, s.Replicas)
 			}
 			select {
-			case <-time.After(100 * time.Millisecond): // real: a lease runs out in real time
+			case <-time.After(100 * time.Millisecond): // etcd leases expire in real time
 			case <-ctx.Done():
 			}
 		}
 		for _, r := range rs {
 			if r.Err() != nil {
-				t.Errorf("%v is lost: %v", r.Replica().Member, r.Err())
+				t.Errorf("registration %v was lost: %v", r.Replica().Member, r.Err())
 			}
 		}
 		hung.Resume()
 	}
 }
 
-// A replaced etcd shows by its Group and its revision, to a watch too: that one waits for a
-// revision that the new etcd hasn't reached. When it is back, with an earlier lease of each
-// replica, they are registered as before.
+// An emptied etcd is detectable by its Group and revision, even by a watch that waits for a higher
+// revision. When the old data returns, with outdated leases, the registrations recover.
 func TestElectionEtcdReplaced(t *testing.T) {
 	t.Parallel()
 	ctx := electionContext(t)
 	etcd := etcdproc.Start(t)
 	e := etcdAt(t, etcd.Addr())
 	rs, first := bootstrapGroup(t, ctx, e, memberA, memberB)
-	for range 20 { // so that the revision is well above what the new etcd reaches at once
+	for range 20 { // raise the revision well above that of a new etcd
 		if err := e.AddInSync(ctx, first, memberB); err != nil {
 			t.Fatal(err)
 		}
@@ -253,7 +249,7 @@ func TestElectionEtcdReplaced(t *testing.T) {
 		}
 	}
 	if ctx.Err() != nil {
-		t.Error("the watch that was there before never saw that etcd was replaced")
+		t.Error("the existing watch did not detect that etcd was replaced")
 	}
 	_, err := e.Elect(ctx, rs[1], first, false)
 	if !errors.Is(err, election.ErrElectionLost) {
@@ -270,12 +266,12 @@ func TestElectionEtcdReplaced(t *testing.T) {
 	electWhenRegistered(t, ctx, e, rs[0], second)
 	for _, r := range rs {
 		if r.Err() != nil {
-			t.Errorf("%v is lost: %v", r.Replica().Member, r.Err())
+			t.Errorf("registration %v was lost: %v", r.Replica().Member, r.Err())
 		}
 	}
 }
 
-// An etcd restored from a backup shows by its revision.
+// An etcd restored from a backup is detectable by its lower revision.
 func TestElectionEtcdRestored(t *testing.T) {
 	t.Parallel()
 	ctx := electionContext(t)
@@ -298,12 +294,11 @@ func TestElectionEtcdRestored(t *testing.T) {
 		t.Fatal(err)
 	}
 	if s.Primary != memberA || s.Epoch != first || s.Group != after.Group || s.Revision >= after.Revision {
-		t.Errorf("the restored etcd has %+v; epoch %d had begun at revision %d", s, second, after.Revision)
+		t.Errorf("restored state = %+v, want the state before epoch %d and revision %d", s, second, after.Revision)
 	}
 }
 
-// I7: one primary per epoch, whatever happens to etcd, and whoever believes what about an unknown
-// outcome.
+// Each epoch has a single primary, despite etcd crashes and unknown outcomes.
 func TestElectionUnderKills(t *testing.T) {
 	t.Parallel()
 	const elections, kills = 60, 4
@@ -320,7 +315,7 @@ func TestElectionUnderKills(t *testing.T) {
 	var work sync.WaitGroup
 	for i, m := range members {
 		e := etcdAt(t, etcd.Addr())
-		work.Go(func() { // stands whenever it may
+		work.Go(func() { // campaign continuously
 			rng := rand.New(rand.NewPCG(1, uint64(i)))
 			for enough.Err() == nil {
 				try, cancel := context.WithTimeout(enough, time.Duration(1+rng.IntN(100))*time.Millisecond)
@@ -331,7 +326,7 @@ func TestElectionUnderKills(t *testing.T) {
 				}
 			}
 		})
-		work.Go(func() { // sees what is there
+		work.Go(func() { // record the primaries that a watch observes
 			var last election.State
 			for s := range e.Watch(enough) {
 				history.observe(t, s.Epoch, s.Primary, "watch of "+m.Name)
@@ -343,7 +338,7 @@ func TestElectionUnderKills(t *testing.T) {
 		})
 	}
 	for kill := range kills {
-		// Spread over the test: the next kill when so many elections have been seen.
+		// Spread the kills evenly over the elections.
 		at := (kill + 1) * elections / (kills + 1)
 		for range founder.Watch(enough) {
 			if history.len() >= at {
@@ -363,7 +358,7 @@ func TestElectionUnderKills(t *testing.T) {
 	t.Logf("%d epochs, %d unknown outcomes", history.len(), history.unknown)
 }
 
-// electionHistory is what anybody has seen of who was primary when.
+// electionHistory records the observed primary of each epoch.
 type electionHistory struct {
 	mu        sync.Mutex // guards all below
 	primaries map[uint64]election.Member
@@ -381,13 +376,12 @@ func (h *electionHistory) observe(t *testing.T, epoch uint64, m election.Member,
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if before, ok := h.primaries[epoch]; ok && before != m {
-		t.Errorf("%s: %v is primary in epoch %d, which was %v's", where, m, epoch, before)
+		t.Errorf("%s: %v is primary in epoch %d, but so was %v", where, m, epoch, before)
 	}
 	h.primaries[epoch] = m
 }
 
-// step reads, and then does what a replica would: the primary takes in sync who isn't, another one
-// stands.
+// step acts like a replica: the primary adds missing in-sync members, and a backup campaigns.
 func (h *electionHistory) step(t *testing.T, ctx context.Context, e election.Election, self election.Registration) {
 	me := self.Replica().Member
 	s, err := e.Read(ctx)
@@ -398,23 +392,24 @@ func (h *electionHistory) step(t *testing.T, ctx context.Context, e election.Ele
 	if s.Primary == me {
 		for _, r := range s.Replicas {
 			if !s.IsInSync(r.Member) {
-				h.checkError(t, fmt.Sprintf("AddInSync by %v", me), e.AddInSync(ctx, s.Epoch, r.Member), election.ErrDeposed,
-					election.ErrNotRegistered)
+				h.checkError(t, fmt.Sprintf("AddInSync by %v", me), e.AddInSync(ctx, s.Epoch, r.Member),
+					election.ErrDeposed, election.ErrNotRegistered)
 			}
 		}
 		return
 	}
 	epoch, err := e.Elect(ctx, self, s.Epoch, false)
-	h.checkError(t, fmt.Sprintf("Elect of %v", me), err, election.ErrElectionLost, election.ErrNotInSync, election.ErrNotRegistered)
+	h.checkError(t, fmt.Sprintf("Elect of %v", me), err, election.ErrElectionLost, election.ErrNotInSync,
+		election.ErrNotRegistered)
 	if err == nil {
 		h.observe(t, epoch, me, "elect")
 		if epoch <= s.Epoch {
-			t.Errorf("epoch %d follows %d", epoch, s.Epoch)
+			t.Errorf("epoch = %d, want more than %d", epoch, s.Epoch)
 		}
 	}
 }
 
-// note counts unknown outcomes, and checks that a known one has a reason that it may have.
+// checkError counts unknown outcomes and fails on errors other than context errors and allowed.
 func (h *electionHistory) checkError(t *testing.T, call string, err error, allowed ...error) {
 	if election.IsUnknown(err) {
 		h.mu.Lock()

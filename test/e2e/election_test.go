@@ -1,4 +1,4 @@
-// Package e2e tests the whole product, and what it stands on, against real etcd.
+// Package e2e contains end-to-end tests with real processes and a real etcd.
 package e2e
 
 import (
@@ -22,10 +22,10 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdproc"
 )
 
-const electionTestTimeout = 2 * time.Minute // ends a test whose State never comes
+const electionTestTimeout = 2 * time.Minute
 
-// Two TTLs: a busy machine keeps no brief lease alive, so leases are brief only where they are
-// meant to expire.
+// A busy machine may fail to renew a short lease, so shortTTL is only for leases that should
+// expire.
 const (
 	electionTTL = 20 * time.Second
 	shortTTL    = 2 * time.Second
@@ -42,13 +42,13 @@ func embeddedEtcd(t *testing.T) string {
 	return etcd.Addr
 }
 
-// quick are the timings of an etcd of these tests. It doesn't fsync.
+// useFastTimings shortens etcd's timeouts and disables fsync.
 func useFastTimings(cfg *embed.Config) {
 	cfg.TickMs, cfg.ElectionMs = 10, 100
 	cfg.UnsafeNoFsync = true
 }
 
-// dialEtcd returns a client that ends with the test.
+// dialEtcd returns a client that is closed when the test ends.
 func dialEtcd(t *testing.T, addrs ...string) *clientv3.Client {
 	t.Helper()
 	client, err := election.Dial(addrs)
@@ -59,7 +59,7 @@ func dialEtcd(t *testing.T, addrs ...string) *clientv3.Client {
 	return client
 }
 
-// etcdElection is one process's handle: an etcd client behind a link of its own.
+// etcdElection implements electiontest.Client with an etcd client behind its own proxy.
 type etcdElection struct {
 	election.Election
 	link *proxy
@@ -82,7 +82,7 @@ func (e *etcdElection) Partition()                 { e.link.Stall() }
 func (e *etcdElection) Heal()                      { e.link.Resume() }
 func (e *etcdElection) HoldNext() (release func()) { return e.kv.holdNext() }
 
-// holdingKV holds a transaction on its way to etcd, as a slow network or a slow server would.
+// holdingKV delays a transaction, as a slow network or server would.
 type holdingKV struct {
 	clientv3.KV
 
@@ -101,7 +101,7 @@ func (kv *holdingKV) holdNext() (release func()) {
 		held := kv.held
 		kv.holding, kv.held = false, nil
 		for _, txn := range held {
-			_, _ = txn.Commit() // nobody waits for the answer
+			_, _ = txn.Commit() // the caller has already returned
 		}
 	}
 }
@@ -130,7 +130,7 @@ func (heldTxn) Commit() (*clientv3.TxnResponse, error) {
 func openEtcd(t *testing.T) electiontest.Factory {
 	addr := embeddedEtcd(t)
 	direct := dialEtcd(t, addr)
-	var mu sync.Mutex // guards:
+	var mu sync.Mutex // guards links
 	var links []*proxy
 	client := func(ttl time.Duration) func(*testing.T, string) electiontest.Client {
 		return func(t *testing.T, group string) electiontest.Client {
@@ -161,7 +161,7 @@ func openEtcd(t *testing.T) electiontest.Factory {
 			for key, value := range values {
 				puts = append(puts, clientv3.OpPut(key, value))
 			}
-			for batch := range slices.Chunk(puts, 100) { // etcd takes 128 in one transaction
+			for batch := range slices.Chunk(puts, 100) { // etcd allows 128 operations per transaction
 				if _, err := direct.Txn(t.Context()).Then(batch...).Commit(); err != nil {
 					t.Fatal(err)
 				}
@@ -185,7 +185,7 @@ func TestElectionMalformed(t *testing.T) {
 	electiontest.RunMalformed(t, openEtcd)
 }
 
-// registered registers a replica, and withdraws it with the test.
+// register registers a replica until the test ends.
 func register(t *testing.T, ctx context.Context, e election.Election, m election.Member) election.Registration {
 	t.Helper()
 	return registerOver(t, ctx, e, m, election.Member{})
@@ -207,7 +207,7 @@ func registerOver(
 	return r
 }
 
-// foundElection makes a group of which all are in sync and the first is primary.
+// bootstrapGroup creates a group in which all members are in sync and the first is the primary.
 func bootstrapGroup(
 	t *testing.T, ctx context.Context, e election.Election, ms ...election.Member,
 ) (rs []election.Registration, epoch uint64) {
@@ -226,7 +226,7 @@ func bootstrapGroup(
 	return rs, epoch
 }
 
-// untilRegistered repeats f until a lease that had expired is back.
+// untilRegistered retries f while it returns ErrNotRegistered.
 func untilRegistered(t *testing.T, f func() error) {
 	t.Helper()
 	for {
@@ -253,7 +253,7 @@ func awaitElection(
 			return last
 		}
 	}
-	t.Fatalf("never seen: %s; last seen %+v", what, last)
+	t.Fatalf("timed out waiting for %s; last state %+v", what, last)
 	return last
 }
 
@@ -269,7 +269,7 @@ func electionContext(t *testing.T) context.Context {
 	return ctx
 }
 
-// Etcd's own tools and resolvers read what replicas register.
+// Registrations are readable by etcd's naming/endpoints package.
 func TestElectionNamingEndpoints(t *testing.T) {
 	t.Parallel()
 	ctx := electionContext(t)
@@ -292,8 +292,7 @@ func TestElectionNamingEndpoints(t *testing.T) {
 	}
 }
 
-// A watch that was away while what it missed was compacted lists again; so does a registration's,
-// once.
+// A watch relists if the revisions that it missed were compacted. Registrations are unaffected.
 func TestElectionCompaction(t *testing.T) {
 	t.Parallel()
 	ctx := electionContext(t)
@@ -304,13 +303,13 @@ func TestElectionCompaction(t *testing.T) {
 
 	log := &countingHandler{counts: map[string]int{}}
 	link := newProxy(t, addr)
-	away := election.NewEtcd(dialEtcd(t, link.Addr()), "greeter", election.WithTTL(electionTTL),
+	offline := election.NewEtcd(dialEtcd(t, link.Addr()), "greeter", election.WithTTL(electionTTL),
 		election.WithLogger(slog.New(log)))
-	displaced := register(t, ctx, away, memberC)
-	stays := register(t, ctx, away, election.Member{Name: "d", Incarnation: 0xd})
-	states := away.Watch(ctx)
+	displaced := register(t, ctx, offline, memberC)
+	stays := register(t, ctx, offline, election.Member{Name: "d", Incarnation: 0xd})
+	states := offline.Watch(ctx)
 	<-states
-	// Not stalled but cut: a connection that only stalls brings what it missed, compacted or not.
+	// Close the connections: a stalled one would still deliver the events despite compaction.
 	link.Partition()
 	second, err := e.Elect(ctx, rs[1], first, false)
 	if err != nil {
@@ -334,30 +333,29 @@ func TestElectionCompaction(t *testing.T) {
 		}
 	}
 	if ctx.Err() != nil {
-		t.Error("the watch never saw what happened while it was away")
+		t.Error("the watch did not catch up after the partition")
 	}
 	select {
 	case <-displaced.Lost():
 	case <-ctx.Done():
-		t.Error("the displaced registration never learnt of it")
+		t.Error("the displaced registration was not reported as lost")
 	}
-	// While another one's lease expires, the one that stays has time to find that it has gone, were
-	// that what it sees.
+	// Wait for another lease to expire, which gives stays time to report a spurious loss.
 	abandoned := newEtcdElection(t, addr, "greeter", shortTTL)
 	register(t, ctx, abandoned, election.Member{Name: "e", Incarnation: 0xe})
 	abandoned.Partition()
 	awaitElection(t, ctx, e, "an expiry", func(s election.State) bool { _, ok := s.Replica("e"); return !ok })
 	if err := stays.Err(); err != nil {
-		t.Errorf("the registration that nobody displaced is lost: %v", err)
+		t.Errorf("a registration that was not displaced was lost: %v", err)
 	}
-	if n := log.count("registering again"); n != 0 {
-		t.Errorf("a registration was made again %d times", n)
+	if n := log.count("registration lapsed; re-registering"); n != 0 {
+		t.Errorf("re-registered %d times, want 0", n)
 	}
 }
 
 // countingHandler counts log records by message.
 type countingHandler struct {
-	mu     sync.Mutex // guards:
+	mu     sync.Mutex // guards counts
 	counts map[string]int
 }
 
@@ -378,7 +376,6 @@ func (h *countingHandler) count(message string) int {
 	return h.counts[message]
 }
 
-// A process that dies without a word is gone after its TTL.
 func TestElectionAbandonedRegistrationExpires(t *testing.T) {
 	t.Parallel()
 	ctx := electionContext(t)
@@ -399,9 +396,8 @@ func TestElectionAbandonedRegistrationExpires(t *testing.T) {
 	}
 }
 
-// Nothing runs on after the registrations are closed and the watches' contexts have ended.
 func TestElectionLeaksNoGoroutines(t *testing.T) {
-	addr := etcdproc.Start(t).Addr() // embedded, it would start goroutines of its own at any time
+	addr := etcdproc.Start(t).Addr() // an embedded etcd would start goroutines in this process
 	ctx := electionContext(t)
 	before := goleak.IgnoreCurrent()
 	client, err := election.Dial([]string{addr})

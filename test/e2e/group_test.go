@@ -16,11 +16,10 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
-// The times of the design that bounds are made of. What a test allows beyond them is for a machine
-// that is busy with something else.
+// Latency bounds are built from the protocol's timeouts, plus slack for a busy machine.
 const (
-	primaryLease     = time.Second            // A
-	heartbeatTimeout = 500 * time.Millisecond // then a replica is suspected
+	primaryLease     = time.Second
+	heartbeatTimeout = 500 * time.Millisecond
 	slack            = 8 * time.Second
 )
 
@@ -30,7 +29,7 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-// atEachLevel runs a scenario at each level, next to the others.
+// atEachLevel runs a scenario at every replication level, in parallel.
 func atEachLevel(t *testing.T, scenario func(*testing.T, understudy.Level)) {
 	t.Parallel()
 	for l := understudy.Reflected; l <= understudy.Stable; l++ {
@@ -54,8 +53,7 @@ func threeUnderLoad(t *testing.T, l understudy.Level) (c *cluster.Cluster, x, y 
 	return c, x, y
 }
 
-// However often the primary is killed under load, no call fails, none is lost, and none is executed
-// twice.
+// Repeatedly killing the primary under load causes no failed, lost or duplicated calls.
 func TestPrimaryKilled(t *testing.T) {
 	atEachLevel(t, func(t *testing.T, l understudy.Level) {
 		const kills = 3
@@ -79,11 +77,10 @@ func TestPrimaryKilled(t *testing.T) {
 	})
 }
 
-// A primary that stands still is replaced; what it says afterwards is refused by whoever hears only
-// it, and it comes back as another incarnation.
+// A suspended primary is replaced and later rejoins as a new incarnation. Its late replies are
+// rejected even by a client that can reach no other replica.
 //
-// Below Stable the client on the old primary's side is a second fault: it may be told that it lost
-// something.
+// Below Stable, isolating that client is a second fault, so it may receive DataLoss.
 func TestPrimaryStopped(t *testing.T) {
 	atEachLevel(t, func(t *testing.T, l understudy.Level) {
 		c := cluster.New(t, l)
@@ -99,8 +96,8 @@ func TestPrimaryStopped(t *testing.T) {
 		c.AwaitInSync("a", "b", "c")
 		old := c.Primary()
 		epoch := old.Epoch()
-		// Replies to y are on their way when the primary stops, and stay so until others have taken
-		// over. They come by the old connection only: a client that has a new one closes it.
+		// Stall the replies to y until after the takeover. Refuse new connections, because y would
+		// close the old one after reconnecting.
 		links[old.Name].StallReplies()
 		links[old.Name].Refuse()
 		y.AwaitHeld(old, cluster.Steady.Callers)
@@ -130,7 +127,7 @@ func TestPrimaryStopped(t *testing.T) {
 		x.Await(20)
 		y.Await(20)
 		if c.Primary() != next {
-			t.Logf("the primary isn't %s any more", next.Name)
+			t.Logf("%s is no longer the primary", next.Name)
 		}
 		r := c.Finish()
 		if l == understudy.Stable {
@@ -139,11 +136,11 @@ func TestPrimaryStopped(t *testing.T) {
 			r.FailedOnly(codes.DataLoss)
 		}
 		r.MaxLatency("x, when the primary stopped", stopped, stopped+time.Second, x)
-		r.MaxLatency("x, when it went on", continued, continued+time.Second, x)
+		r.MaxLatency("x, when the old primary resumed", continued, continued+time.Second, x)
 	})
 }
 
-// While etcd is away calls are held up, and nobody takes over from anybody; then they complete.
+// Calls block during an etcd outage and complete afterwards, without a failover.
 func TestEtcdOutageDelaysCalls(t *testing.T) {
 	t.Parallel()
 	for _, fault := range []struct {
@@ -151,8 +148,8 @@ func TestEtcdOutageDelaysCalls(t *testing.T) {
 		fail, repair func(*etcdproc.Server)
 		description  string
 	}{
-		{"Stopped", (*etcdproc.Server).Stop, (*etcdproc.Server).Continue, "it stands still"},
-		{"Killed", (*etcdproc.Server).Kill, (*etcdproc.Server).Restart, "it is killed, and restarted on its data"},
+		{"Stopped", (*etcdproc.Server).Stop, (*etcdproc.Server).Continue, "etcd is suspended"},
+		{"Killed", (*etcdproc.Server).Kill, (*etcdproc.Server).Restart, "etcd is killed and restarted"},
 	} {
 		t.Run(fault.name, func(t *testing.T) {
 			t.Parallel()
@@ -168,16 +165,16 @@ func TestEtcdOutageDelaysCalls(t *testing.T) {
 			y.Await(20)
 			r := c.Finish().NoneFailed()
 			if now := c.Primary().Epoch(); now != epoch {
-				t.Errorf("the epoch was %d, and is %d", epoch, now)
+				t.Errorf("epoch changed from %d to %d", epoch, now)
 			}
-			if held := r.MaxLatency("while etcd was away", from, to); held > to-from+primaryLease+slack {
-				t.Errorf("a call was held up for %v, etcd was away for %v", held, to-from)
+			if held := r.MaxLatency("etcd outage", from, to); held > to-from+primaryLease+slack {
+				t.Errorf("a call took %v for an etcd outage of %v", held, to-from)
 			}
 		})
 	}
 }
 
-// When a client dies together with the primary, the others lose nothing, and go on.
+// If a client dies together with the primary, the other clients continue without silent loss.
 func TestClientAndPrimaryKilled(t *testing.T) {
 	atEachLevel(t, func(t *testing.T, l understudy.Level) {
 		c, x, y := threeUnderLoad(t, l)
@@ -197,17 +194,16 @@ func TestClientAndPrimaryKilled(t *testing.T) {
 		if l == understudy.Stable {
 			r.NoneFailed()
 		} else {
-			r.FailedOnly(codes.DataLoss) // z's last message may have died with all its holders
+			r.FailedOnly(codes.DataLoss) // z's last request may have reached only the primary
 		}
 		t.Logf("%+v", next.Failovers())
 		if held := r.MaxLatency("takeover", at, at+time.Second); held > primaryLease+primaryLease/10+slack {
-			t.Errorf("a call was held up for %v", held)
+			t.Errorf("a call took too long: %v", held)
 		}
 	})
 }
 
-// A group whose backups are all dead goes on with its primary alone, at Stable once they are
-// evicted.
+// The primary keeps serving after all backups die. At Stable it must evict them first.
 func TestBackupsKilled(t *testing.T) {
 	atEachLevel(t, func(t *testing.T, l understudy.Level) {
 		c, x, y := threeUnderLoad(t, l)
@@ -222,9 +218,9 @@ func TestBackupsKilled(t *testing.T) {
 		y.Await(50)
 		c.AwaitInSync(p.Name)
 		r := c.Finish().NoneFailed()
-		r.MaxLatency("the backups' death", at-100*time.Millisecond, at+time.Second)
+		r.MaxLatency("backups killed", at-100*time.Millisecond, at+time.Second)
 		if now := c.Primary(); now != p {
-			t.Errorf("the primary is %s, it was %s", now.Name, p.Name)
+			t.Errorf("primary = %s, want %s", now.Name, p.Name)
 		}
 	})
 }
@@ -255,7 +251,7 @@ func TestMinInSync(t *testing.T) {
 	c.Finish().FailedOnly(codes.Unavailable)
 }
 
-// When the successor is killed as soon as it is elected, the last replica takes over from both.
+// If the new primary is killed right after its election, the last replica takes over.
 func TestSuccessorKilled(t *testing.T) {
 	atEachLevel(t, func(t *testing.T, l understudy.Level) {
 		c, x, y := threeUnderLoad(t, l)
@@ -276,9 +272,9 @@ func TestSuccessorKilled(t *testing.T) {
 	})
 }
 
-// When all replicas are dead, calls that may have been executed wait until their own deadlines, and
-// others end at once, as never to be executed: callers are told that the group is down, and since
-// when. A replica that is started says so, too, and makes no new one.
+// When all replicas are dead, calls that may have executed wait for their deadlines, and the others
+// fail immediately with Unavailable. A restarted replica logs that the group is down and does not
+// re-create it.
 func TestAllKilled(t *testing.T) {
 	t.Parallel()
 	c := cluster.New(t, understudy.Reflected)
@@ -293,7 +289,7 @@ func TestAllKilled(t *testing.T) {
 	a := c.Replica("a")
 	a.Start()
 	a.AwaitLog("the group is down")
-	x.AwaitFailed(4) // they may have begun before
+	x.AwaitFailed(4) // these calls may have started before the restart
 	x.AwaitFailed(4)
 	x.Finish()
 	waited, refused := 0, 0
@@ -312,16 +308,16 @@ func TestAllKilled(t *testing.T) {
 		}
 	}
 	if role := a.Status().Role; role != "joining" {
-		t.Errorf("the replica that was started again is %s", role)
+		t.Errorf("restarted replica has role %s, want joining", role)
 	}
 	if refused == 0 {
-		t.Error("no caller was told that the group is down")
+		t.Error("no call reported that the group is down")
 	}
-	t.Logf("%d calls ended by their deadlines, %d at once", waited, refused)
+	t.Logf("%d calls timed out, %d failed immediately", waited, refused)
 }
 
-// A backup that stands still slows no call below Stable, and each at most until it is evicted at
-// Stable; then it comes back.
+// A suspended backup delays calls only at Stable, and only until it is evicted. It rejoins when
+// resumed.
 func TestBackupStopped(t *testing.T) {
 	atEachLevel(t, func(t *testing.T, l understudy.Level) {
 		c, x, y := threeUnderLoad(t, l)
@@ -344,11 +340,11 @@ func TestBackupStopped(t *testing.T) {
 		if l == understudy.Stable {
 			bound += heartbeatTimeout + primaryLease
 		}
-		if held := r.MaxLatency("until it was evicted", at, evicted); held > bound {
-			t.Errorf("a call was held up for %v", held)
+		if held := r.MaxLatency("until eviction", at, evicted); held > bound {
+			t.Errorf("a call took too long: %v", held)
 		}
 		if now := c.Primary().Epoch(); now != epoch {
-			t.Logf("the epoch was %d, and is %d", epoch, now)
+			t.Logf("epoch changed from %d to %d", epoch, now)
 		}
 	})
 }
@@ -362,8 +358,8 @@ func othersOf(name string) (others []string) {
 	return others
 }
 
-// A process that is started again has its name at once, whatever is left of the one before it; and
-// of two live processes the second can't have the name of the first.
+// A restarted process reclaims its name without waiting for the old lease, but a second process
+// cannot take the name of a live one.
 func TestReplicaNameIsExclusiveAndReusable(t *testing.T) {
 	t.Parallel()
 	c, x, _ := threeUnderLoad(t, understudy.Direct)
@@ -371,17 +367,17 @@ func TestReplicaNameIsExclusiveAndReusable(t *testing.T) {
 		at := r.Kill()
 		r.Start()
 		r.AwaitRole(replica.RoleBackup, 0)
-		t.Logf("%s follows %v after its predecessor's death", r.Name, (c.Now() - at).Round(time.Millisecond))
+		t.Logf("%s rejoined %v after it was killed", r.Name, (c.Now() - at).Round(time.Millisecond))
 		c.AwaitInSync("a", "b", "c")
 	}
 	x.Await(20)
 	for _, r := range []*cluster.Replica{c.Primary(), c.Replica("b")} {
 		log, err := r.RunDuplicate()
 		if err == nil {
-			t.Errorf("a second %s ended without an error", r.Name)
+			t.Errorf("duplicate of %s exited without an error", r.Name)
 		}
 		if want := fmt.Sprintf("the name %q is taken", r.Name); !strings.Contains(log, want) {
-			t.Errorf("a second %s doesn't say %q:\n%s", r.Name, want, log)
+			t.Errorf("duplicate of %s did not log %q:\n%s", r.Name, want, log)
 		}
 	}
 	x.Await(20)
@@ -389,7 +385,7 @@ func TestReplicaNameIsExclusiveAndReusable(t *testing.T) {
 	c.Finish().NoneFailed()
 }
 
-// A replica joins with a state of 20 MiB while calls go on, and then leads.
+// A replica receives a 20 MiB state under load and then becomes the primary.
 func TestJoinWithLargeState(t *testing.T) {
 	atEachLevel(t, func(t *testing.T, l understudy.Level) {
 		if l == understudy.Direct {
@@ -409,19 +405,19 @@ func TestJoinWithLargeState(t *testing.T) {
 		epoch := a.Epoch()
 		at := a.Kill()
 		if next := c.AwaitPrimary(epoch); next != b {
-			t.Errorf("%s leads", next.Name)
+			t.Errorf("primary = %s, want b", next.Name)
 		}
 		x.Await(50)
 		a.Start()
 		c.AwaitInSync("a", "b")
 		r := c.Finish().NoneFailed()
 		t.Logf("b was in-sync after %v", (to - from).Round(time.Millisecond))
-		r.MaxLatency("while it joined", from, to)
-		r.MaxLatency("while it took over", at, at+time.Second)
+		r.MaxLatency("during the join", from, to)
+		r.MaxLatency("during the takeover", at, at+time.Second)
 	})
 }
 
-// Calls in flight on a connection that is reset complete, once.
+// Calls in flight on a connection that is reset complete exactly once.
 func TestConnectionReset(t *testing.T) {
 	atEachLevel(t, func(t *testing.T, l understudy.Level) {
 		c, links, x := behindLinks(t, l)
@@ -433,8 +429,8 @@ func TestConnectionReset(t *testing.T) {
 	})
 }
 
-// Calls in flight on a connection to the primary that is half-open complete, once, when it breaks
-// at last, and when another primary takes over: that, the client hears from the others.
+// Calls in flight on a half-open connection to the primary complete exactly once, either when the
+// connection is reset or when a backup announces its takeover.
 func TestConnectionHalfOpen(t *testing.T) {
 	atEachLevel(t, func(t *testing.T, l understudy.Level) {
 		c, links, x := behindLinks(t, l)
@@ -458,8 +454,8 @@ func TestConnectionHalfOpen(t *testing.T) {
 	})
 }
 
-// behindLinks starts replicas a and b, and a client x that reaches each over a link, and calls
-// nearly without a pause.
+// behindLinks starts replicas a and b, and a heavily loaded client that reaches each through a
+// proxy.
 func behindLinks(
 	t *testing.T, l understudy.Level,
 ) (c *cluster.Cluster, links map[string]*proxy, x *cluster.Client) {
@@ -475,8 +471,8 @@ func behindLinks(
 	return c, links, x
 }
 
-// linksTo puts a link between a client and each replica. A replica that is started again is reached
-// without.
+// linksTo routes a client through one proxy per replica. A restarted replica has a new address and
+// bypasses its proxy.
 func linksTo(t *testing.T, c *cluster.Cluster, x *cluster.Client, names ...string) map[string]*proxy {
 	t.Helper()
 	links, routes := map[string]*proxy{}, map[string]string{}

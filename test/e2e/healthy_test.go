@@ -12,9 +12,8 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
-// Whichever process stands still for 300 ms, nobody is deposed or evicted for it.
-//
-// It isn't parallel: what else runs here would make it stand still for longer.
+// Suspending any process for 300 ms causes no failover or eviction. The test is not parallel,
+// because other tests would prolong the pause.
 func TestShortPauseCausesNoFailover(t *testing.T) {
 	const stall = 300 * time.Millisecond
 	c, x, y := threeUnderLoad(t, understudy.Stable)
@@ -43,15 +42,15 @@ func TestShortPauseCausesNoFailover(t *testing.T) {
 			c.Sleep(stall)
 		}
 		if current := c.Group(); current.Epoch != initial.Epoch || !slices.Equal(current.InSync, initial.InSync) {
-			t.Errorf("%s stood still for %v: in-sync were %v in epoch %d, and are %v in epoch %d",
+			t.Errorf("pausing %s for %v changed the in-sync set from %v (epoch %d) to %v (epoch %d)",
 				target.name, stall, initial.InSync, initial.Epoch, current.InSync, current.Epoch)
 		}
 	}
 	c.Finish().NoneFailed()
 }
 
-// The address of a replica that died is another group's, whose replica has the same name: no client
-// of ours is served by it, neither one that knows the group nor one that comes only now.
+// A replica of another group takes over a dead replica's address and name. It must not serve our
+// group's clients, whether existing or new.
 func TestAddressReused(t *testing.T) {
 	t.Parallel()
 	c := cluster.New(t, understudy.Stable)
@@ -83,8 +82,8 @@ func TestAddressReused(t *testing.T) {
 	c.Finish().NoneFailed()
 }
 
-// A name is its process's as long as that lives: further processes of all names, with the group's
-// credentials or with others, change nothing.
+// Processes that reuse the names of live replicas do not disturb the group, with or without its
+// credentials.
 func TestDuplicateReplicasAreRejected(t *testing.T) {
 	t.Parallel()
 	for _, credentials := range []string{"Same", "Others"} {
@@ -112,15 +111,15 @@ func TestDuplicateReplicasAreRejected(t *testing.T) {
 			for _, name := range []string{"a", "b", "c"} {
 				r := c.Replica(name)
 				if credentials == "Same" {
-					duplicates = append(duplicates, r.StartDuplicate("twin"))
+					duplicates = append(duplicates, r.StartDuplicate("duplicate"))
 				} else {
-					duplicates = append(duplicates, r.StartDuplicate("twin", "-peer-tls", others))
+					duplicates = append(duplicates, r.StartDuplicate("duplicate", "-peer-tls", others))
 				}
 			}
 			c.Sleep(2 * election.DefaultTTL)
 			for _, duplicate := range duplicates {
 				if role := duplicate.Role(); role != "" && role != replica.RoleJoining && role != replica.RoleStopped {
-					t.Errorf("a twin is %s", role)
+					t.Errorf("a duplicate replica reached role %s", role)
 				}
 				duplicate.Kill()
 			}
@@ -131,8 +130,7 @@ func TestDuplicateReplicasAreRejected(t *testing.T) {
 	}
 }
 
-// A replica that is terminated, and so stops its server gracefully, hands over what it has ordered,
-// and ends soon. Nobody notices.
+// On SIGTERM a replica hands over if it is the primary, and exits promptly.
 func TestGracefulStopFailsNoCalls(t *testing.T) {
 	atEachLevel(t, func(t *testing.T, l understudy.Level) {
 		c, x, y := threeUnderLoad(t, l)
@@ -144,16 +142,16 @@ func TestGracefulStopFailsNoCalls(t *testing.T) {
 				r = c.Replica(othersOf(p.Name)[0])
 			}
 			at, took := r.Terminate()
-			t.Logf("%s (leads: %t) ends within %v", r.Name, isPrimary, took.Round(time.Millisecond))
+			t.Logf("%s (primary: %t) exited after %v", r.Name, isPrimary, took.Round(time.Millisecond))
 			if took > time.Second+slack {
-				t.Errorf("%s ends only after %v", r.Name, took)
+				t.Errorf("%s took too long to exit: %v", r.Name, took)
 			}
 			if isPrimary {
 				c.AwaitPrimary(epoch)
 			}
 			x.Await(20)
 			y.Await(20)
-			t.Logf("calls are answered again within %v", c.Now()-at)
+			t.Logf("calls resumed within %v", c.Now()-at)
 			r.Start()
 			c.AwaitInSync("a", "b", "c")
 		}
@@ -161,8 +159,8 @@ func TestGracefulStopFailsNoCalls(t *testing.T) {
 	})
 }
 
-// A client whose connections a NAT has forgotten, while it was idle, makes new ones: its next call
-// is answered, and others' calls aren't held up.
+// A NAT drops an idle client's connections. The client reconnects on its next call, without
+// delaying other clients.
 func TestIdleClientRecoversFromHalfOpenConnections(t *testing.T) {
 	atEachLevel(t, func(t *testing.T, l understudy.Level) {
 		c := cluster.New(t, l)
@@ -179,7 +177,7 @@ func TestIdleClientRecoversFromHalfOpenConnections(t *testing.T) {
 		r := c.Finish().NoneFailed()
 		if held := r.MaxLatency("x, after its connections are half-open", at, at+time.Second,
 			x); held > 5*time.Second+slack {
-			t.Errorf("a call was held up for %v", held)
+			t.Errorf("a call took too long: %v", held)
 		}
 		r.MaxLatency("y", at, at+time.Second, y)
 	})

@@ -11,10 +11,10 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdproc"
 )
 
-// fullKV is an etcd that has reached its quota.
+// fullKV simulates an etcd that reaches its storage quota.
 type fullKV struct {
 	clientv3.KV
-	fillOnNext, full bool // it does the next transaction, by which it is full; or it is full by now
+	fillOnNext, full bool // with fillOnNext, the next write commits but returns ErrNoSpace
 }
 
 func (kv *fullKV) Txn(ctx context.Context) clientv3.Txn { return &fullTxn{kv.KV.Txn(ctx), kv, false} }
@@ -45,11 +45,11 @@ func (t *fullTxn) Commit() (*clientv3.TxnResponse, error) {
 	return nil, rpctypes.ErrNoSpace
 }
 
-// TestQuotaIsReached: etcd does the transaction by which it reaches its quota, and says that it has
-// no space. So that one's outcome isn't known; those that it refuses from then on never take place.
+// etcd commits the transaction that exceeds its quota, yet returns ErrNoSpace, so its outcome must
+// be reported as unknown. Later transactions are definitely rejected.
 func TestEtcdQuotaErrorHasUnknownOutcome(t *testing.T) {
 	var addrs []string
-	for _, node := range etcdproc.StartMembers(t, 3) { // some lag behind
+	for _, node := range etcdproc.StartMembers(t, 3) { // several members, so that some lag
 		addrs = append(addrs, node.Addr())
 	}
 	client := dialEtcd(t, addrs...)
@@ -77,10 +77,10 @@ func TestEtcdQuotaErrorHasUnknownOutcome(t *testing.T) {
 		kv.full = false
 		now, readErr := e.Read(t.Context())
 		if readErr != nil || !now.IsInSync(member("b").Member) {
-			t.Fatalf("in-sync are %v, %v", now.InSync, readErr)
+			t.Fatalf("InSync = %v, %v; want b included", now.InSync, readErr)
 		}
 		if !election.IsUnknown(err) {
-			t.Fatalf("a change that has taken place: %v, want that nobody knows", err)
+			t.Fatalf("committed AddInSync = %v, want an unknown outcome", err)
 		}
 		if err := e.RemoveInSync(t.Context(), epoch, member("b").Member); err != nil {
 			t.Fatal(err)
@@ -88,10 +88,10 @@ func TestEtcdQuotaErrorHasUnknownOutcome(t *testing.T) {
 	}
 	kv.full = true
 	if err := e.AddInSync(t.Context(), epoch, member("c").Member); err == nil || election.IsUnknown(err) {
-		t.Errorf("a change that was refused: %v, want that it hasn't taken place", err)
+		t.Errorf("rejected AddInSync = %v, want a definite failure", err)
 	}
 	now, err := e.Read(t.Context())
 	if err != nil || now.IsInSync(member("c").Member) {
-		t.Errorf("in-sync are %v, %v", now.InSync, err)
+		t.Errorf("InSync = %v, %v; want c excluded", now.InSync, err)
 	}
 }

@@ -16,25 +16,24 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
-// unharmed fails the test unless the group has the replicas, their processes and incarnations, that
-// it had, and the same one leads.
+// wantGroupUnchanged checks that the group, epoch, primary and in-sync set still match initial.
 func wantGroupUnchanged(t *testing.T, c *cluster.Cluster, initial election.State) {
 	t.Helper()
 	current := c.Group()
 	if current.Group != initial.Group || current.Epoch != initial.Epoch || current.Primary != initial.Primary ||
 		!slices.Equal(current.InSync, initial.InSync) {
-		t.Errorf("the group was %+v\nand is %+v", initial, current)
+		t.Errorf("group changed from %+v\nto %+v", initial, current)
 	}
 }
 
-// While etcd isn't the one that the group knows, calls are held up, nobody gives up anything, and
-// every replica says so. When etcd is right again, all goes on: no call has failed, and none is
-// lost.
+// While etcd's data is stale, calls block and every replica reports the error and keeps its state.
+// After the repair, no call has failed or been lost.
 func TestStaleEtcdBlocksCallsUntilRepaired(t *testing.T) {
 	t.Parallel()
 	for _, fault := range []struct {
 		name string
-		// prepare may change the group. make makes it wrong, and returns how it is put right.
+		// prepare may change the group. inject corrupts etcd and returns a function that repairs
+		// it.
 		prepare func(c *cluster.Cluster) (data string)
 		inject  func(c *cluster.Cluster, data string) (repair func())
 	}{
@@ -83,14 +82,14 @@ func TestStaleEtcdBlocksCallsUntilRepaired(t *testing.T) {
 			before := len(x.Calls())
 			c.Sleep(200 * time.Millisecond)
 			if n := len(x.Calls()) - before; n > 0 {
-				t.Errorf("%d calls ended while etcd was wrong", n)
+				t.Errorf("%d calls completed while etcd was stale", n)
 			}
 			repair()
 			x.Await(20)
 			y.Await(20)
 			r := c.Finish().NoneFailed()
 			wantGroupUnchanged(t, c, initial)
-			r.MaxLatency("while etcd was wrong", at, at+outage)
+			r.MaxLatency("while etcd was stale", at, at+outage)
 		})
 	}
 }
@@ -123,9 +122,8 @@ func TestPrimaryRepairsRestoredEtcd(t *testing.T) {
 	c.Finish().NoneFailed()
 }
 
-// A process that knows no group makes one in an etcd that was emptied. It has nothing to do with
-// the group that was there: no call of that one's clients is executed by it, whose replicas and
-// clients wait for their etcd, and go on with it.
+// A new process creates an unrelated group in an emptied etcd. That group must not serve the
+// original group's clients, which resume once etcd's data is restored.
 func TestAnotherGroupInAnEmptyEtcd(t *testing.T) {
 	t.Parallel()
 	c, x, y := threeUnderLoad(t, understudy.Stable)
@@ -136,7 +134,7 @@ func TestAnotherGroupInAnEmptyEtcd(t *testing.T) {
 	other.AwaitRole(replica.RolePrimary)
 	c.Sleep(2 * time.Second)
 	if n := other.Executed(); n > 0 {
-		t.Errorf("%d calls of the group that was there were executed by another one", n)
+		t.Errorf("the new group executed %d calls meant for the original group", n)
 	}
 	other.Kill()
 	c.ReplaceEtcdData(newest)
@@ -146,8 +144,8 @@ func TestAnotherGroupInAnEmptyEtcd(t *testing.T) {
 	wantGroupUnchanged(t, c, initial)
 }
 
-// A group whose processes are all dead is begun anew by an operator's act only. Then its clients
-// are told that what was stable is lost, and to dial again; whoever dials again is served.
+// Only an operator can replace a group whose replicas are all dead. Existing clients then receive
+// DataLoss followed by FailedPrecondition, and new clients are served.
 func TestGroupIsReplaced(t *testing.T) {
 	t.Parallel()
 	c, x, y := threeUnderLoad(t, understudy.Stable)
@@ -159,15 +157,15 @@ func TestGroupIsReplaced(t *testing.T) {
 	}
 	b := c.Replica("b")
 	b.Start()
-	c.Sleep(4 * time.Second)                          // longer than the leases of the dead
-	if now := c.Group(); now.Group != initial.Group { // one may have been elected before it died
-		t.Fatalf("the group was %+v, and is %+v, and nobody has said so", initial, now)
+	c.Sleep(4 * time.Second)                          // let the dead replicas' leases expire
+	if now := c.Group(); now.Group != initial.Group { // the epoch may have changed between the kills
+		t.Fatalf("group changed from %+v to %+v without an operator request", initial, now)
 	}
 	b.Kill()
 	b.ReplaceGroup(initial.Group.ID)
 	c.AwaitInSync("b")
 	for _, name := range []string{"a", "c"} {
-		c.Replica(name).ReplaceGroup(initial.Group.ID) // which is no longer there
+		c.Replica(name).ReplaceGroup(initial.Group.ID) // no effect: already replaced
 	}
 	c.AwaitInSync("a", "b", "c")
 	if now := c.Group(); now.Group == initial.Group {
@@ -180,11 +178,11 @@ func TestGroupIsReplaced(t *testing.T) {
 		failed := slices.DeleteFunc(client.Calls(), func(c ledger.Call) bool { return c.Code == codes.OK })
 		slices.SortFunc(failed, func(a, b ledger.Call) int { return cmp.Compare(a.End, b.End) })
 		firstLoss := slices.IndexFunc(failed, func(c ledger.Call) bool { return c.Code == codes.DataLoss })
-		if firstLoss < 0 || failed[firstLoss].Start > failed[0].End { // one of those that began at once is told
-			t.Errorf("%s isn't told at once that something is lost, but by failed call %d", client.Name, firstLoss)
+		if firstLoss < 0 || failed[firstLoss].Start > failed[0].End { // must be among the first concurrent calls
+			t.Errorf("%s: first DataLoss is failure %d, want it among the first calls", client.Name, firstLoss)
 		}
 		if last := failed[len(failed)-1].Code; last != codes.FailedPrecondition {
-			t.Errorf("%s's calls ended as %v in the end", client.Name, last)
+			t.Errorf("%s: last call failed with %v, want FailedPrecondition", client.Name, last)
 		}
 	}
 	z := c.StartClient("z")
@@ -193,7 +191,7 @@ func TestGroupIsReplaced(t *testing.T) {
 	c.Finish().FailedOnly(codes.DataLoss, codes.FailedPrecondition)
 }
 
-// An election doesn't wait for a node of etcd that hangs, whichever it is.
+// No single hung etcd node blocks an election.
 func TestEtcdNodeHangs(t *testing.T) {
 	t.Parallel()
 	c := cluster.NewOn(t, understudy.Stable, etcdproc.StartMembers(t, 3)...)
@@ -209,9 +207,9 @@ func TestEtcdNodeHangs(t *testing.T) {
 		c.AwaitPrimary(epoch)
 		x.Await(20)
 		took := c.Now() - at
-		t.Logf("node %d hangs: calls are answered %v after the primary's death", i+1, took.Round(time.Millisecond))
+		t.Logf("node %d hung: calls resumed %v after the primary was killed", i+1, took.Round(time.Millisecond))
 		if took > 2*time.Second+slack {
-			t.Errorf("node %d hangs: calls are answered %v after the primary's death", i+1, took)
+			t.Errorf("node %d hung: failover took too long: %v", i+1, took)
 		}
 		node.Continue()
 		p.Start()

@@ -7,18 +7,18 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/cluster"
 )
 
-// Replicas and clients are brought to the next version of the library one by one, under load, and
-// one replica back and forth. The two versions work together, and no call fails.
+// Replicas and clients are upgraded one by one under load, and one replica is rolled back and
+// upgraded again. No call fails.
 func TestRollingLibraryUpgrade(t *testing.T) {
 	atEachLevel(t, func(t *testing.T, l understudy.Level) {
 		c, x, y := threeUnderLoad(t, l)
-		late := c.StartClient("late", "-speaks", "2")
+		late := c.StartClient("late", "-protocol", "2")
 		late.Load(cluster.Steady)
 		x.Finish()
 		for _, step := range [][2]string{{"a", "2"}, {"b", "2"}, {"b", "1"}, {"c", "2"}, {"b", "2"}} {
 			r := c.Replica(step[0])
 			r.Terminate()
-			r.StartWith("-speaks", step[1])
+			r.StartWith("-protocol", step[1])
 			c.AwaitInSync("a", "b", "c")
 			y.Await(20)
 			late.Await(20)

@@ -11,7 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// simple makes a case of what needs a stub only.
+// simple adapts an interop function that needs only a client stub.
 func simple(do func(context.Context, testgrpc.TestServiceClient, ...grpc.CallOption)) testCase {
 	return func(ctx context.Context, c *understudytest.Cluster) {
 		do(ctx, testgrpc.NewTestServiceClient(c.Dial("client")))
@@ -20,7 +20,7 @@ func simple(do func(context.Context, testgrpc.TestServiceClient, ...grpc.CallOpt
 
 type testCase func(context.Context, *understudytest.Cluster)
 
-// cases are gRPC's own, by the names of their description.
+// cases are gRPC's interop test cases, keyed by their official names.
 var cases = map[string]testCase{
 	"empty_unary":                 simple(interop.DoEmptyUnaryCall),
 	"large_unary":                 simple(interop.DoLargeUnaryCall),
@@ -55,7 +55,7 @@ var cases = map[string]testCase{
 	},
 }
 
-// soak makes one call after the other. None may take as long as gRPC's own test allows by default.
+// soak makes sequential calls, each within the soak test's default latency limit.
 func soak(ctx context.Context, channel func() (*grpc.ClientConn, func())) {
 	interop.DoSoakTest(ctx, interop.SoakTestConfig{
 		RequestSize: 271828, ResponseSize: 314159, PerIterationMaxAcceptableLatency: time.Second,

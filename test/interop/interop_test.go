@@ -1,5 +1,4 @@
-// Package interop shows that stock gRPC code works through a replicated group. It is a module of
-// its own, since what it runs requires much that the library doesn't.
+// Package interop runs grpc-go's interoperability tests against a replicated group.
 package interop
 
 import (
@@ -29,7 +28,7 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// failures is gRPC's logger. Its test cases end the process when they fail: here they panic first.
+// panicLogger panics on Fatal, which gRPC's test cases call on failure, instead of exiting.
 type panicLogger struct{ grpclog.LoggerV2 }
 
 type failure string
@@ -38,7 +37,7 @@ func (panicLogger) Fatal(args ...any)                 { panic(failure(fmt.Sprint
 func (panicLogger) Fatalln(args ...any)               { panic(failure(fmt.Sprintln(args...))) }
 func (panicLogger) Fatalf(format string, args ...any) { panic(failure(fmt.Sprintf(format, args...))) }
 
-// stateless is the state of gRPC's test server, which has none.
+// stateless is a Snapshotter for a service without state.
 type stateless struct{}
 
 func (stateless) Snapshot() (func(io.Writer) error, error) {
@@ -46,8 +45,8 @@ func (stateless) Snapshot() (func(io.Writer) error, error) {
 }
 func (stateless) Restore(io.Reader) error { return nil }
 
-// server is gRPC's own. It has a name besides, which gRPC's own server program would give it: that
-// of the group, which is one server to its clients.
+// server adds a server ID to gRPC's test server. All replicas use the same ID, because clients see
+// the group as one server.
 type server struct{ testgrpc.TestServiceServer }
 
 func (s server) UnaryCall(ctx context.Context, req *testgrpc.SimpleRequest) (*testgrpc.SimpleResponse, error) {
@@ -65,15 +64,15 @@ func register(s grpc.ServiceRegistrar) replica.Snapshotter {
 
 var toClient = simnet.Link{From: "replica0", To: "client"}
 
-// run runs a case on a new group. The primary dies at the k-th message that it sends to the client;
-// 0: it doesn't. It returns how many it has sent.
+// run runs a case on a new group. If k > 0, it kills the primary at its k-th message to the client.
+// It returns the number of messages that the primary sent.
 func run(t *testing.T, f testCase, level understudy.Level, k int) (sent int) {
 	c := understudytest.New(t, 3, register, understudytest.Level(level), understudytest.ReplicaOptions(
 		replica.WithIncomingMetadata("x-grpc-test-echo-initial", "x-grpc-test-echo-trailing-bin")))
 	if k > 0 {
 		c.KillWhen(0, toClient, k, k%2 == 0)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second) // fake
+	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second) // virtual time
 	defer cancel()
 	defer func() {
 		switch p := recover().(type) {
@@ -89,17 +88,17 @@ func run(t *testing.T, f testCase, level understudy.Level, k int) (sent int) {
 	}()
 	f(ctx, c)
 	if sent = c.Network().Writes()[toClient]; sent < k {
-		t.Errorf("the primary has outlived the case: it has sent %d messages", sent)
+		t.Errorf("the primary was not killed: it sent only %d messages", sent)
 	}
 	return sent
 }
 
-// TestCases has gRPC's own test client and test server, unchanged, at either end of a group.
+// TestCases runs gRPC's unmodified test client and server, with and without a failover.
 func TestCases(t *testing.T) {
 	for _, name := range slices.Sorted(maps.Keys(cases)) {
 		for _, level := range []understudy.Level{understudy.Reflected, understudy.Stable} {
 			sent := 0
-			t.Run(fmt.Sprintf("%s/%v/nobody dies", name, level), func(t *testing.T) {
+			t.Run(fmt.Sprintf("%s/%v/no failure", name, level), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) { sent = run(t, cases[name], level, 0) })
 			})
 			for _, k := range []int{1 + sent/5, 1 + 2*sent/5} {

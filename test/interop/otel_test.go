@@ -17,8 +17,8 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// TestSpansOfStreams: OpenTelemetry's stats handlers see a streaming call as an RPC to each primary
-// that has carried it, all in the caller's trace, and the server's spans below the client's.
+// OpenTelemetry's stats handlers see a streaming call as one RPC per primary that served it. All
+// spans are in the caller's trace, with each server span a child of a client span.
 func TestSpansOfStreams(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		spans := tracetest.NewSpanRecorder()
@@ -39,7 +39,7 @@ func TestSpansOfStreams(t *testing.T) {
 		caller.End()
 		synctest.Wait()
 
-		children := map[string][]trace.ReadOnlySpan{} // by their parents
+		children := map[string][]trace.ReadOnlySpan{} // by parent span ID
 		for _, s := range spans.Ended() {
 			if s.SpanContext().TraceID() == caller.SpanContext().TraceID() {
 				parent := s.Parent().SpanID().String()
@@ -50,18 +50,18 @@ func TestSpansOfStreams(t *testing.T) {
 		for _, attempt := range children[caller.SpanContext().SpanID().String()] {
 			for _, s := range children[attempt.SpanContext().SpanID().String()] {
 				if served++; s.Name() != "grpc.testing.TestService/FullDuplexCall" || s.Name() != attempt.Name() {
-					t.Errorf("%s has served %s", s.Name(), attempt.Name())
+					t.Errorf("server span %s, client span %s; want FullDuplexCall for both", s.Name(), attempt.Name())
 				}
 			}
 		}
-		if served != 2 { // an attempt at one that is dead isn't served
-			t.Errorf("%d primaries have served the call", served)
+		if served != 2 { // attempts on the dead primary have no server span
+			t.Errorf("got %d server spans, want 2", served)
 		}
 	})
 }
 
-// TestSpansOfSharedCalls: OpenTelemetry's stats handlers see a call that shares its session's
-// stream as an RPC like any, in the caller's trace on both sides.
+// OpenTelemetry's stats handlers see a multiplexed call as an ordinary RPC in the caller's trace,
+// on both sides.
 func TestSpansOfMultiplexedCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		spans := tracetest.NewSpanRecorder()
@@ -72,10 +72,10 @@ func TestSpansOfMultiplexedCalls(t *testing.T) {
 			understudytest.ReplicaOptions(replica.WithMultiplexing(otelgrpc.NewServerHandler(opts...))),
 			understudytest.ClientOptions(transport.WithMultiplexing(otelgrpc.NewClientHandler(opts...))))
 		client := testgrpc.NewTestServiceClient(c.Dial("client"))
-		interop.DoEmptyUnaryCall(t.Context(), client) // an RPC
+		interop.DoEmptyUnaryCall(t.Context(), client) // the first call is not multiplexed
 		synctest.Wait()
 		if n := len(spans.Ended()); n != 0 {
-			t.Fatalf("%d spans of an RPC that gRPC tells of", n)
+			t.Fatalf("got %d spans for a call that was not multiplexed, want 0", n)
 		}
 		ctx, caller := provider.Tracer("").Start(t.Context(), "caller")
 		interop.DoEmptyUnaryCall(ctx, client)
@@ -83,12 +83,13 @@ func TestSpansOfMultiplexedCalls(t *testing.T) {
 		caller.End()
 		ended := spans.Ended()
 		if len(ended) != 3 {
-			t.Fatalf("%d spans, want the server's, the client's, the caller's", len(ended))
+			t.Fatalf("got %d spans, want 3 (server, client, caller)", len(ended))
 		}
 		for i, name := range []string{"grpc.testing.TestService/EmptyCall", "grpc.testing.TestService/EmptyCall"} {
 			s, parent := ended[i], ended[i+1].SpanContext()
 			if s.Name() != name || s.Parent().SpanID() != parent.SpanID() || s.Parent().TraceID() != parent.TraceID() {
-				t.Errorf("span %d is %s, below %v, want %v", i, s.Name(), s.Parent().SpanID(), parent.SpanID())
+				t.Errorf("span %d is %s with parent %v, want parent %v",
+					i, s.Name(), s.Parent().SpanID(), parent.SpanID())
 			}
 		}
 	})

@@ -2,14 +2,14 @@ package modelcheck
 
 import "fmt"
 
-// action is one step. x, y are nodes, or a source and the number of one of its calls.
+// action is one state transition. x and y are nodes, or a client and the index of its call.
 type action struct {
 	do   verb
 	x, y int8
-	// disturbs: it is a fault, or what need not happen; whatever waits must come without it.
+	// optional marks faults and other actions that liveness must not depend on.
 	optional bool
-	other    bool   // it is the called group's
-	number   uint16 // of these
+	other    bool   // the action belongs to the called group
+	number   uint16 // its index among the called group's actions
 }
 
 type verb uint8
@@ -78,73 +78,73 @@ func (a action) String() string {
 	case fetch:
 		return fmt.Sprintf("S%d fetches", a.x+1)
 	case detectExit:
-		return fmt.Sprintf("S%d sees that C%d is gone", a.x+1, a.y+1)
+		return fmt.Sprintf("S%d detects the exit of C%d", a.x+1, a.y+1)
 	case crash:
-		return nodeName(a.x) + " dies"
+		return nodeName(a.x) + " crashes"
 	case dropPackets:
-		return fmt.Sprintf("lost: what %s had sent to %s", nodeName(a.x), nodeName(a.y))
+		return fmt.Sprintf("lost: packets from %s to %s", nodeName(a.x), nodeName(a.y))
 	case resetStream:
-		return fmt.Sprintf("cut: %s–%s, and connected again", nodeName(a.x), nodeName(a.y))
+		return fmt.Sprintf("stream %s–%s is reset", nodeName(a.x), nodeName(a.y))
 	case elect:
 		return fmt.Sprintf("S%d is elected", a.x+1)
 	case timeOutSession:
-		return fmt.Sprintf("S%d gives C%d up", a.x+1, a.y+1)
+		return fmt.Sprintf("S%d times out C%d", a.x+1, a.y+1)
 	case evict:
 		return fmt.Sprintf("S%d evicts S%d", a.x+1, a.y+1)
 	case restore:
-		return fmt.Sprintf("the store has S%d in-sync again", a.x+1)
+		return fmt.Sprintf("etcd is restored with S%d in-sync", a.x+1)
 	case join:
 		return fmt.Sprintf("S%d joins with S%d's snapshot", a.x+1, a.y+1)
 	case admit:
-		return fmt.Sprintf("S%d is written to in-sync", a.x+1)
+		return fmt.Sprintf("S%d becomes in-sync", a.x+1)
 	case partition:
-		return fmt.Sprintf("S%d can't hear C%d", a.x+1, a.y+1)
+		return fmt.Sprintf("S%d is partitioned from C%d", a.x+1, a.y+1)
 	case startRead:
 		return fmt.Sprintf("C%d reads", a.x+1)
 	case deliverRead:
 		return fmt.Sprintf("RPC of C%d's read", a.x+1)
 	case expireLease:
-		return "A passes"
+		return "the old lease expires"
 	case deliverOutput:
-		return fmt.Sprintf("C%d's stream", a.x+1)
+		return fmt.Sprintf("C%d receives an output", a.x+1)
 	case abortStream:
-		return fmt.Sprintf("S%d breaks C%d's stream off", a.x+1, a.y+1)
+		return fmt.Sprintf("S%d aborts C%d's stream", a.x+1, a.y+1)
 	case orderBarrier:
-		return fmt.Sprintf("S%d sets a mark", a.x+1)
+		return fmt.Sprintf("S%d orders a barrier", a.x+1)
 	case wait:
 		return "time passes"
 	case sendTick:
 		return fmt.Sprintf("C%d sends a tick", a.x+1)
 	case startHandover:
-		return fmt.Sprintf("S%d shuts its gate, to hand over to S%d", a.x+1, a.y+1)
+		return fmt.Sprintf("S%d stops serving to hand over to S%d", a.x+1, a.y+1)
 	case proposeHandover:
 		return fmt.Sprintf("S%d asks the store to make S%d primary", a.x+1, a.y+1)
 	case commitHandover:
-		return fmt.Sprintf("the store has what S%d asked for", a.x+1)
+		return fmt.Sprintf("etcd processes S%d's handover", a.x+1)
 	case resolveHandover:
-		return fmt.Sprintf("S%d makes sure whether it is primary", a.x+1)
+		return fmt.Sprintf("S%d checks whether it is still primary", a.x+1)
 	case acceptHandover:
-		return fmt.Sprintf("S%d sees that it is primary", a.x+1)
+		return fmt.Sprintf("S%d accepts the handover", a.x+1)
 	case flushDisk:
-		return fmt.Sprintf("S%d's disk has all", a.x+1)
+		return fmt.Sprintf("S%d syncs its disk", a.x+1)
 	case restart:
-		return fmt.Sprintf("S%d is started again", a.x+1)
+		return fmt.Sprintf("S%d restarts", a.x+1)
 	case restartEmpty:
-		return fmt.Sprintf("S%d is started again with an empty disk", a.x+1)
+		return fmt.Sprintf("S%d restarts with an empty disk", a.x+1)
 	case pullCheckpoint:
 		return fmt.Sprintf("S%d receives S%d's state", a.x+1, a.y+1)
 	case runEffect:
-		return fmt.Sprintf("S%d's turn does something outside", a.x+1)
+		return fmt.Sprintf("S%d runs a side effect", a.x+1)
 	case finishEffect:
-		return fmt.Sprintf("S%d's turn learns what has come of it", a.x+1)
+		return fmt.Sprintf("S%d orders the effect result", a.x+1)
 	case timeOutCall:
-		return fmt.Sprintf("S%d's turn gives its call up", a.x+1)
+		return fmt.Sprintf("S%d's nested call times out", a.x+1)
 	default:
-		return fmt.Sprintf("S%d hears C%d again", a.x+1, a.y+1)
+		return fmt.Sprintf("S%d reconnects to C%d", a.x+1, a.y+1)
 	}
 }
 
-// enabled appends what can happen, always in one order.
+// enabled appends all possible actions in a deterministic order.
 func (w *world) enabled(as []action) []action {
 	as = w.enabledNetwork(as)
 	as = w.enabledSources(as)
@@ -200,7 +200,8 @@ func (w *world) enabledSources(as []action) []action {
 		if s.reads < w.scope.Reads && !s.read.asked && s.ready {
 			as = append(as, action{do: startRead, x: j, optional: true})
 		}
-		if f := s.read.flight; f != nil && (f.kind == reply || w.matchesEpoch(s.read.to, f.epoch) && w.canServeRead(s.read.to, j)) {
+		if f := s.read.flight; f != nil && (f.kind == reply || w.matchesEpoch(s.read.to, f.epoch) &&
+			w.canServeRead(s.read.to, j)) {
 			as = append(as, action{do: deliverRead, x: j})
 		}
 		if s.chat.flight != nil {
@@ -217,7 +218,8 @@ func (w *world) enabledSources(as []action) []action {
 		}
 		for i := range int8(w.scope.Replicas) {
 			if w.partitioned(i, node(j)) {
-				as = append(as, action{do: heal, x: i, y: j, optional: w.record.primary != i}) // calls go on without it
+				// Liveness requires healing only a partition from the primary.
+				as = append(as, action{do: heal, x: i, y: j, optional: w.record.primary != i})
 			} else if left.Partitions > 0 && w.alive(i) && w.inSync(i) && w.replicas[i].backup != nil {
 				as = append(as, action{do: partition, x: i, y: j, optional: true})
 			}
@@ -314,7 +316,7 @@ func (w *world) enabledReplicas(as []action) []action {
 	return as
 }
 
-// apply does one action, and checks what holds after it. The receiver isn't changed.
+// apply returns the state after action a, without modifying w.
 func (w *world) apply(a action) (to *world) {
 	c := *w
 	to = &c
@@ -338,7 +340,7 @@ func (w *world) apply(a action) (to *world) {
 	return to
 }
 
-// settle is what follows a step at once.
+// settle performs the work that is modelled as atomic with the preceding step.
 func (w *world) settle() {
 	if w.scope.Disks {
 		w.writeJournals()
@@ -450,7 +452,7 @@ func (w *world) step(a action) {
 	}
 }
 
-// deliver takes the first packet of a link.
+// deliver processes the first packet of a link.
 func (w *world) deliver(from, to int8) {
 	packets := w.links[between(from, to)].packets
 	p := packets[0]
@@ -505,7 +507,7 @@ func (w *world) deliver(from, to int8) {
 func (w *world) toSource(j, from int8, p *packet) {
 	switch p.kind {
 	case ack:
-		if w.isGroupClient(j) { // who has just come learns of the epoch by any stream's welcome
+		if w.isGroupClient(j) { // a new caller learns the epoch from any replica's welcome
 			w.enterEpoch(w.s(j), p.epoch)
 		}
 		w.s(j).state.Acknowledge(replicaName(from), p.epoch, p.k)
@@ -523,8 +525,8 @@ func (w *world) toSource(j, from int8, p *packet) {
 	}
 }
 
-// fetch: a backup gets what it lacks from whoever lives and has it (¶47); who takes over from its
-// peers, since sources answer.
+// fetch copies a backup's missing messages from live processes (¶47). A takeover fetches only from
+// its peers, because clients send their messages when they respond to it.
 func (w *world) fetch(i int8) {
 	r := w.r(i)
 	var list []message

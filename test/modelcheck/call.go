@@ -7,7 +7,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// issue is a source's next call.
+// issue starts the next call of client j.
 func (w *world) issue(j int8) {
 	s := w.s(j)
 	id := orderstate.MessageID{Session: sessionOf(j), SeqNum: seqNum(len(s.calls) + 1)}
@@ -17,7 +17,7 @@ func (w *world) issue(j int8) {
 	w.issueAs(j, m)
 }
 
-// issueAs sends a call to all replicas, or to the primary alone (R17).
+// issueAs sends m to all replicas, or only to the primary if the client uses the relay.
 func (w *world) issueAs(j int8, m message) {
 	s := w.s(j)
 	s.calls = append(s.calls, call{message: m})
@@ -32,11 +32,10 @@ func (w *world) issueAs(j int8, m message) {
 	}
 }
 
-// holdsBack says whether a source sends its messages to the primary alone, which passes them on
-// with their order, until somebody asks for them (R17).
+// usesRelay reports whether client j relies on the primary to relay its requests to the backups.
 func (w *world) usesRelay(j int8) bool { return int(j) < w.scope.Relayed }
 
-// passesOn is the messages of an order that the backups get from nobody else (R17).
+// relayedMessages returns the messages of a run that primary i must relay.
 func (w *world) relayedMessages(i int8, order run) (list []message) {
 	for _, o := range order.Entries {
 		if o.Kind != orderstate.Request || !w.usesRelay(sourceOf(o.Session)) || without(r17) {
@@ -49,7 +48,7 @@ func (w *world) relayedMessages(i int8, order run) (list []message) {
 	return list
 }
 
-// tells is the messages that a source sends who asks, and on a new stream.
+// messagesToResend returns the messages that client j sends to a takeover or on a new stream.
 func (w *world) messagesToResend(j int8) []message {
 	if w.usesRelay(j) && without(r17Asked) {
 		return nil
@@ -57,26 +56,26 @@ func (w *world) messagesToResend(j int8) []message {
 	return w.sources[j].messages()
 }
 
-// reflect is FIG. 8 at the source: what the next message to a replica reflects.
+// reflect returns the announcements that s has not yet sent to a replica (FIG. 8).
 func (w *world) reflect(s *source, to int8) []orderstate.Announcement {
 	list, now := s.state.Multicast(s.reflected[to])
 	s.reflected[to] = now
 	return list
 }
 
-// request sends the RPC of a call to whom the source takes for the primary.
+// request sends call i of client j to the client's current primary.
 func (w *world) request(j int8, i int) {
 	s := w.s(j)
 	c := &s.calls[i]
 	c.flight, c.waiting, c.to = nil, orderstate.Reply{}, s.primaryID
 	if !w.alive(s.primaryID) || w.partitioned(s.primaryID, node(j)) {
-		return // it is issued again in the next epoch, or when the connection is there
+		return // retried in the next epoch or after reconnecting
 	}
 	c.flight = w.intern(&packet{kind: request, epoch: s.state.Epoch(), k: w.reportedHeld(j),
 		list: []message{c.message}, sealed: w.reflect(s, s.primaryID)})
 }
 
-// reissue sends the RPCs of all calls that have no reply.
+// retry resends all incomplete calls of client j.
 func (w *world) retry(j int8) {
 	for i, c := range w.sources[j].calls {
 		if !c.done {
@@ -89,14 +88,14 @@ func (w *world) retry(j int8) {
 	w.reopenStream(j)
 }
 
-// serve: the RPC arrives at the primary: FIG. 9, FIG. 7, the turn, and FIG. 8.
+// serve orders and executes a request at the primary, and queues its reply (FIG. 7 to 9).
 func (w *world) serve(j int8, i int) {
 	c := &w.s(j).calls[i]
 	p, to := c.flight, c.to
 	c.flight = nil
 	r := w.r(to)
 	if r.primary == nil || r.primary.Epoch() != p.epoch {
-		w.fail("S%d gets a request of epoch %d, which it doesn't lead", to+1, p.epoch)
+		w.fail("S%d received a request for epoch %d, of which it is not the primary", to+1, p.epoch)
 		return
 	}
 	envelopes := make([]orderstate.Envelope, len(p.sealed))
@@ -114,17 +113,17 @@ func (w *world) serve(j int8, i int) {
 		o.OrderNum = r.turnOf(m.MessageID)
 		w.logf("S%d has executed %s as %d", to+1, formatID(m.MessageID), o.OrderNum)
 	default:
-		if c.done { // it was given up, and others have come after it
+		if c.done { // it timed out, and later calls advanced the low-water mark
 			return
 		}
 		if w.isReplaced(j) {
-			c.done, c.effect.result = true, rejected // the next primary has gone on
+			c.done, c.effect.result = true, rejected // the calling group's next primary has made later calls
 			return
 		}
-		w.fail("S%d says that %s is %v, and it has no reply", to+1, formatID(m.MessageID), v)
+		w.fail("S%d classified pending call %s as %v", to+1, formatID(m.MessageID), v)
 		return
 	}
-	for _, backup := range r.primary.DetachedAt(m.Session) { // it has this message from nobody else (R11)
+	for _, backup := range r.primary.DetachedAt(m.Session) { // relay to backups that the client cannot reach
 		w.send(to, replicaNumber(backup), &packet{kind: push, epoch: p.epoch, list: []message{m}})
 	}
 	if changes.Push {
@@ -134,13 +133,13 @@ func (w *world) serve(j int8, i int) {
 		w.multicast(to, r.primary.Push(r.primary.Stable()), []message{m})
 	}
 	if w.hasEffect(r.executed[o.OrderNum-1]) {
-		o.OrderNum++ // what has come of it
+		o.OrderNum++ // the reply depends on the effect result
 	}
 	r.replies = append(r.replies, pendingReply{j, m.SeqNum, o.OrderNum, p.k})
 	w.releaseReplies(to)
 }
 
-// clock is a primary's: no two have the same.
+// clock returns a timestamp for primary i that differs between epochs.
 func (w *world) clock(i int8) int64 {
 	p := w.replicas[i].primary
 	return int64(p.Epoch())*1000 + int64(p.Last())
@@ -153,8 +152,8 @@ func (r *replica) turnOf(id orderstate.MessageID) orderNum {
 	}) + 1)
 }
 
-// pay sends the replies that may leave (R11): FIG. 8 at the primary. One whose RPC has ended
-// meanwhile goes nowhere.
+// releaseReplies sends the pending replies that are no longer blocked (FIG. 8). It drops those
+// whose RPC has ended.
 func (w *world) releaseReplies(i int8) {
 	canReply := func(o pendingReply) bool {
 		p := w.replicas[i].primary
@@ -194,7 +193,7 @@ func (w *world) releaseReplies(i int8) {
 	})
 }
 
-// trim leaves a reply what fits its header, and puts the rest on the session's stream (R5).
+// trim returns the entries that fit in a reply header, and sends the rest on the session stream.
 func (w *world) trim(i int8, o pendingReply, r run) run {
 	p, n := w.replicas[i].primary, w.scope.Header
 	if n == 0 || r.Count <= n {
@@ -205,13 +204,13 @@ func (w *world) trim(i int8, o pendingReply, r run) run {
 	return p.Multicast(sessionOf(o.source), rest.Last(), r.Last(), nil)
 }
 
-// replied: the reply arrives at the source: FIG. 9.
+// receiveReply delivers the reply to call i of client j (FIG. 9).
 func (w *world) receiveReply(j int8, i int) {
 	s := w.s(j)
 	c := &s.calls[i]
 	p := c.flight
 	c.flight = nil
-	if c.done { // it was given up
+	if c.done { // the call timed out
 		return
 	}
 	if w.scope.Chat && without(s7) {
@@ -221,11 +220,11 @@ func (w *world) receiveReply(j int8, i int) {
 	w.learn(j, p)
 	s.state.Require(p.epoch, p.number, p.members)
 	if w.scope.Header == 0 && !w.isGroupClient(j) && p.epoch == s.state.Epoch() && s.state.HeldUpTo() < p.k {
-		w.fail("R2: the reply to %s depends on %d, and C%d holds the order up to %d only", formatID(c.message.MessageID),
+		w.fail("reply to %s depends on entry %d, but C%d holds the order only up to %d", formatID(c.message.MessageID),
 			p.k, j+1, s.state.HeldUpTo())
 	}
 	if p.epoch < w.record.expiredBelow && !without(r10) {
-		w.logf("C%d drops the reply to %s: its primary has no authority", j+1, formatID(c.message.MessageID))
+		w.logf("C%d drops the reply to %s: the primary lease has expired", j+1, formatID(c.message.MessageID))
 		return
 	}
 	c.waiting = orderstate.Reply{Epoch: p.epoch, OrderNum: p.k, Number: p.number,
@@ -234,7 +233,7 @@ func (w *world) receiveReply(j int8, i int) {
 	w.acceptReplies(j)
 }
 
-// learn takes announcements, and the stable point.
+// learn passes the announcements and the stable point in p to client j.
 func (w *world) learn(j int8, p *packet) {
 	s := w.s(j)
 	for _, a := range p.sealed {
@@ -245,7 +244,7 @@ func (w *world) learn(j int8, p *packet) {
 	s.state.LearnStable(p.epoch, p.stable)
 }
 
-// handOver hands over the replies that may be.
+// acceptReplies completes the calls whose replies client j can now accept.
 func (w *world) acceptReplies(j int8) {
 	s := w.s(j)
 	for i := range s.calls {
@@ -272,7 +271,7 @@ func (w *world) acceptReplies(j int8) {
 	w.acceptOutput(j)
 }
 
-// ask: a source that waits under R1 asks for the announcements that it lacks.
+// ask fetches the entries that client j needs before it can accept a reply.
 func (w *world) ask(j int8) {
 	s := w.s(j)
 	r := w.replicas[s.primaryID]
@@ -285,7 +284,7 @@ func (w *world) ask(j int8) {
 	w.acceptReplies(j)
 }
 
-// lacks says whether a source waits under R1, and could ask.
+// needsOrder reports whether client j is missing entries for a reply and can reach the primary.
 func (w *world) needsOrder(j int8) bool {
 	s := w.sources[j]
 	r := w.replicas[s.primaryID]
@@ -298,7 +297,7 @@ func (w *world) needsOrder(j int8) bool {
 			}))
 }
 
-// null is a null message to the backups (FIG. 7, R4).
+// null sends a null message to the backups (FIG. 7).
 func (w *world) null(i int8) {
 	r := w.r(i)
 	order := r.primary.Null()
@@ -306,7 +305,7 @@ func (w *world) null(i int8) {
 	w.multicast(i, order, w.relayedMessages(i, order))
 }
 
-// multicast sends order, and messages, to the members of the required set.
+// multicast sends entries and messages to the required set.
 func (w *world) multicast(i int8, order run, list []message) {
 	p := w.replicas[i].primary
 	_, members := p.Required()
@@ -316,14 +315,14 @@ func (w *world) multicast(i int8, order run, list []message) {
 	}
 }
 
-// taken: a backup, or a takeover, is given messages and order: FIG. 10.
+// replicate delivers entries and messages to a backup or takeover (FIG. 10).
 func (w *world) replicate(i int8, rs []run, list []message) {
 	r := w.r(i)
 	f := r.asBackup()
 	if f == nil {
 		return
 	}
-	for range 2 { // some make the session of others known
+	for range 2 { // the first pass may open sessions that other messages need
 		for _, m := range list {
 			f.AddMessage(m)
 		}
@@ -339,7 +338,7 @@ func (w *world) replicate(i int8, rs []run, list []message) {
 	}
 }
 
-// receive is FIG. 10, with I6.
+// receive delivers a run, and checks that one from an older epoch changes nothing.
 func (w *world) receive(i int8, order run) {
 	r := w.r(i)
 	f := r.asBackup()
@@ -351,39 +350,38 @@ func (w *world) receive(i int8, order run) {
 	_, err := f.Receive(order)
 	w.checkBackupError(i, err)
 	if old && string(before) != string(r.appendTo(nil)) {
-		w.fail("I6: S%d is in epoch %d, and takes %s", i+1, f.Epoch(), formatRun(order))
+		w.fail("not fenced: S%d is in epoch %d, but accepted %s", i+1, f.Epoch(), formatRun(order))
 	}
 }
 
-// diverged: an in-sync replica can't have.
+// checkBackupError logs err, or reports a violation if an in-sync replica has diverged.
 func (w *world) checkBackupError(i int8, err error) {
 	if errors.As(err, new(*orderstate.UnstableError)) && w.record.restored {
-		w.logf("S%d refuses: %v", i+1, err)
+		w.logf("S%d rejects the epoch: %v", i+1, err)
 		return
 	}
 	d := (*orderstate.DivergedError)(nil)
 	if errors.As(err, &d) && w.inSync(i) {
-		w.fail("S%d is in-sync: %w", i+1, err)
+		w.fail("in-sync replica S%d diverged: %w", i+1, err)
 	} else if err != nil {
 		w.logf("S%d: %v", i+1, err)
 	}
 }
 
-// execute takes messageOrder: a backup's, or the tail of what a takeover found ordered.
+// execute runs all ready entries of a backup or of a takeover's tail.
 func (w *world) execute(r *replica, messageOrder interface {
 	Next() (orderstate.Ordered, message, bool)
 }) {
 	for o, m, ok := messageOrder.Next(); ok; o, m, ok = messageOrder.Next() {
 		if o.Kind.HasMessage() && m.Digest != o.Digest {
-			w.fail("I1: %v is executed with other bytes than were ordered", o)
+			w.fail("disagreement: the message executed for %v has the wrong digest", o)
 		}
 		w.checkEffectOrder(r, o)
 		r.executed = append(r.executed, w.executeTurn(newTurn(o)))
 	}
 }
 
-// acknowledge: a backup says what it holds, if that is news: to its primary, and at Stable to the
-// sources.
+// acknowledge reports new progress of backup i to the primary and, at Stable, to the clients.
 func (w *world) acknowledge(i int8) {
 	r := w.replicas[i]
 	if r.status != up || r.backup == nil {
@@ -401,8 +399,8 @@ func (w *world) acknowledge(i int8) {
 	}
 }
 
-// hasNew says whether something of a source's is ordered above k: a backup acknowledges to whose
-// message it was. Whom a turn speaks to it can't know before it has executed it (S12).
+// hasNew reports whether client j has an entry above k. A backup acknowledges only to an entry's
+// sender, because the recipients of its outputs are unknown until it is executed.
 func (r *replica) hasNew(j int8, k orderNum) bool {
 	return slices.ContainsFunc(r.history().Above(k), func(o orderstate.Ordered) bool {
 		return o.Session == sessionOf(j)
@@ -415,7 +413,7 @@ func (w *world) acknowledgeTo(i, to int8) {
 	}
 }
 
-// acknowledged: the primary hears it.
+// receiveAck delivers an acknowledgement to primary i.
 func (w *world) receiveAck(i, from int8, p *packet) {
 	r := w.r(i)
 	if r.primary == nil {
@@ -427,7 +425,7 @@ func (w *world) receiveAck(i, from int8, p *packet) {
 	w.advance(i)
 }
 
-// moved: the stable point has moved, or the required set has changed.
+// advance unblocks primary i after a change of the stable point or the required set.
 func (w *world) advance(i int8) {
 	w.startServing(i)
 	w.releaseReplies(i)

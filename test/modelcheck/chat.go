@@ -6,18 +6,17 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// chat is a source's streaming call, in scopes with Chat. The source's first message opens it; all
-// that it sends are inputs, and the reply to one says only that it is ordered (S7). Whatever
-// anybody says is put out on every stream that is open: so a turn sends outputs that its own source
-// hasn't asked for (S6).
+// chat is a client's streaming call in scopes with Chat. The client's first message opens it, and
+// replies only acknowledge inputs. Each input is broadcast to all open streams, so a turn produces
+// outputs for other sessions too.
 type chat struct {
-	flight   *packet // the next output, on its way
-	waiting  output  // arrived, and not accepted yet (R1)
+	flight   *packet // the output in transit
+	waiting  output  // received but not yet accepted
 	accepted []output
-	ticks    []uint8 // when each was sent, in scopes with Time (S11)
+	ticks    []uint8 // the send time of each tick, in scopes with Time
 }
 
-// output is what a turn has put out on a stream.
+// output is a message that a turn sent on a stream.
 type output struct {
 	reply orderstate.Reply
 	turn  turn
@@ -44,9 +43,8 @@ func (c chat) clone() chat {
 	return c
 }
 
-// outputs returns the turns of a replica that have put something out on a source's stream, and
-// whether the handler is still at work. It ends with a break. Who has joined has no handler for
-// what was open at its snapshot (S15).
+// outputs returns the turns that produced an output for client j, and whether its handler is still
+// running. An abort ends the handler. A joiner has no handler for calls opened before its snapshot.
 func (r *replica) outputs(j int8) (turns []orderNum, running bool) {
 	for i, t := range r.executed {
 		its := t.session == sessionOf(j) && t.seqNum == 1
@@ -59,7 +57,7 @@ func (r *replica) outputs(j int8) (turns []orderNum, running bool) {
 	return turns, running
 }
 
-// speak sends each source the next output of its stream, if that may leave.
+// sendOutputs sends each idle client its next output, if that is not blocked.
 func (w *world) sendOutputs(i int8) {
 	r := w.replicas[i]
 	if r.status != up || r.primary == nil || !r.serving {
@@ -67,8 +65,8 @@ func (w *world) sendOutputs(i int8) {
 	}
 	for j := range int8(w.scope.Sources) {
 		s := w.sources[j]
-		if s.status != up || !s.ready || s.primaryID != i || s.state.Epoch() != r.primary.Epoch() || w.partitioned(i, node(j)) ||
-			s.chat.flight != nil || s.chat.waiting.reply.Epoch != 0 {
+		if s.status != up || !s.ready || s.primaryID != i || s.state.Epoch() != r.primary.Epoch() ||
+			w.partitioned(i, node(j)) || s.chat.flight != nil || s.chat.waiting.reply.Epoch != 0 {
 			continue
 		}
 		if turns, _ := r.outputs(j); len(turns) > len(s.chat.accepted) {
@@ -77,18 +75,19 @@ func (w *world) sendOutputs(i int8) {
 	}
 }
 
-// putOut sends what the turn k has put out on a source's stream.
+// sendOutput sends the output of turn k to client j, if it is not blocked.
 func (w *world) sendOutput(i, j int8, k orderNum) {
 	p, t := w.replicas[i].primary, w.replicas[i].executed[k-1]
 	number, members := p.Required()
-	out := &packet{kind: streamOutput, epoch: p.Epoch(), k: k, stable: p.Stable(), number: number, members: members, turn: t}
+	out := &packet{kind: streamOutput, epoch: p.Epoch(), k: k, stable: p.Stable(), number: number, members: members,
+		turn: t}
 	switch {
 	case t.kind == orderstate.Abort && without(s6End):
 		out.k = 0
 	case !p.CanReply(sessionOf(j), k) && !without(r11Outputs):
 		return
 	case w.scope.Level == Stable && t.session != sessionOf(j) && p.Stable() < k && !without(s12):
-		return // backups acknowledge to the source whose message it was
+		return // backups acknowledge only to the entry's sender
 	default:
 		out.sealed = []orderstate.Announcement{seal(p.Multicast(sessionOf(j), 0, k, nil))}
 	}
@@ -99,11 +98,11 @@ func (w *world) sendOutput(i, j int8, k orderNum) {
 		}
 		out.tick, out.left = latest.number, until-latest.at
 	}
-	w.logf("S%d says on C%d's stream what %d has put out", i+1, j+1, k)
+	w.logf("S%d sends C%d the output of entry %d", i+1, j+1, k)
 	w.s(j).chat.flight = w.intern(out)
 }
 
-// hears: an output arrives at its source.
+// receiveOutput delivers the output in transit to client j.
 func (w *world) receiveOutput(j int8) {
 	s := w.s(j)
 	p := s.chat.flight
@@ -111,8 +110,8 @@ func (w *world) receiveOutput(j int8) {
 	w.learn(j, p)
 	s.state.Require(p.epoch, p.number, p.members)
 	if !w.leaseValid(s, p) {
-		w.logf("C%d drops it: its primary has no authority", j+1)
-		w.reopenStream(j) // which has the output again
+		w.logf("C%d drops the output: the primary lease has expired", j+1)
+		w.reopenStream(j) // the new stream resends the output
 		return
 	}
 	s.chat.waiting = output{
@@ -121,7 +120,7 @@ func (w *world) receiveOutput(j int8) {
 	w.acceptReplies(j)
 }
 
-// handOverOutput is S6: an output is accepted as a reply is.
+// acceptOutput accepts a waiting output under the same conditions as a reply.
 func (w *world) acceptOutput(j int8) {
 	s := w.s(j)
 	o := s.chat.waiting
@@ -130,10 +129,10 @@ func (w *world) acceptOutput(j int8) {
 	}
 	switch d := s.state.Accept(o.reply); d {
 	case orderstate.Accept:
-		w.logf("C%d accepts what %d has put out", j+1, o.reply.OrderNum)
+		w.logf("C%d accepts the output of entry %d", j+1, o.reply.OrderNum)
 		w.checkAccepted(j, o.reply)
 		if w.scope.Time > 0 && o.reply.Epoch < w.record.expiredBelow {
-			w.fail("R10: C%d accepts an output of epoch %d, and A has passed since the next was elected", j+1,
+			w.fail("C%d accepted an output of epoch %d after its lease expired", j+1,
 				o.reply.Epoch)
 		}
 		s.chat.accepted, s.chat.waiting = append(s.chat.accepted, o), output{}
@@ -142,8 +141,7 @@ func (w *world) acceptOutput(j int8) {
 	}
 }
 
-// continues is I5 for streams: what a source has heard is what the primary's handler has put out,
-// from the first on.
+// checkOutputsPreserved checks that the outputs accepted by client j are a prefix of primary i's.
 func (w *world) checkOutputsPreserved(i, j int8) {
 	accepted := w.sources[j].chat.accepted
 	if len(accepted) == 0 {
@@ -153,23 +151,23 @@ func (w *world) checkOutputsPreserved(i, j int8) {
 	turns, _ := r.outputs(j)
 	for n, o := range accepted {
 		if n >= len(turns) || r.executed[turns[n]-1] != o.turn {
-			w.fail("I5: C%d has heard what %d had put out in epoch %d; in epoch %d its stream goes on otherwise, and "+
-				"nobody has said so", j+1, o.reply.OrderNum, o.reply.Epoch, r.primary.Epoch())
+			w.fail("silent loss: C%d accepted the output of entry %d in epoch %d, but epoch %d "+
+				"dropped it", j+1, o.reply.OrderNum, o.reply.Epoch, r.primary.Epoch())
 		}
 	}
 }
 
-// speakAlike is I1 for streams: replicas that have executed the same have put out the same.
+// checkOutputsAgree checks that two replicas at the same entry have produced the same outputs.
 func (w *world) checkOutputsAgree(n, i int8) {
 	for j := range int8(w.scope.Sources) {
 		one, _ := w.replicas[n].outputs(j)
 		if other, _ := w.replicas[i].outputs(j); !slices.Equal(one, other) {
-			w.fail("I1: on C%d's stream S%d has put something out at %v, and S%d at %v", j+1, n+1, one, i+1, other)
+			w.fail("disagreement: outputs for C%d differ: S%d has %v, S%d has %v", j+1, n+1, one, i+1, other)
 		}
 	}
 }
 
-// inputsFollow: no replica executes an input without those before it.
+// checkInputOrder checks that replica i executed each client's inputs in order and without gaps.
 func (w *world) checkInputOrder(i int8) {
 	var last [maxSources]seqNum
 	for _, t := range w.replicas[i].executed {
@@ -179,13 +177,13 @@ func (w *world) checkInputOrder(i int8) {
 		if j := sourceOf(t.session); t.seqNum == last[j]+1 {
 			last[j]++
 		} else {
-			w.fail("S7: S%d executes c%d.%d after c%d.%d", i+1, t.session, t.seqNum, t.session, last[j])
+			w.fail("S%d executed input c%d.%d directly after c%d.%d", i+1, t.session, t.seqNum, t.session, last[j])
 		}
 	}
 }
 
-// enabledNotes appends the notes that a primary may order now: a mark only where no handler is at
-// work, since none can be begun again here (S15).
+// enabledControl appends the control entries that primary i may order. A barrier requires that no
+// handler is running, because the model cannot resume handlers.
 func (w *world) enabledControl(i int8, as []action) []action {
 	left := &w.record.left
 	if r := w.replicas[i]; left.Aborts+left.Barriers == 0 || r.primary == nil || !w.serves(i) {
@@ -205,7 +203,7 @@ func (w *world) enabledControl(i int8, as []action) []action {
 	return as
 }
 
-// note orders the break of a source's streaming call, or a mark.
+// orderControl orders a stream abort or a checkpoint barrier.
 func (w *world) orderControl(a action) {
 	r, left := w.r(a.x), &w.g().left
 	now := w.clock(a.x)
@@ -225,19 +223,19 @@ func (w *world) orderControl(a action) {
 	}
 }
 
-// atMark is S15: a snapshot is taken where the last turn was a mark.
+// atBarrier reports whether the donor may take a snapshot: with streams, only at a barrier.
 func (w *world) atBarrier(donor *replica) bool {
 	n := len(donor.executed)
 	return !w.scope.Chat || n > 0 && donor.executed[n-1].kind == orderstate.Barrier || without(s15)
 }
 
-// authorityLasts is A in scopes with Time, where all clocks run at one speed.
+// leaseDuration is the primary lease in scopes with Time. The model has no clock drift.
 const leaseDuration = 2
 
-// tick is the newest one that a replica has had of a source, and when that arrived (S11).
+// tick is the latest tick that a replica received from a client, with its arrival time.
 type tick struct{ number, at uint8 }
 
-// authority is until when a replica has authority: it reads the store as often as can be.
+// leaseExpiry returns the end of the lease of replica i, assuming continuous renewal until deposed.
 func (w *world) leaseExpiry(i int8) uint8 {
 	if w.record.primary == i {
 		return w.record.now + leaseDuration
@@ -245,7 +243,7 @@ func (w *world) leaseExpiry(i int8) uint8 {
 	return w.record.elected + leaseDuration
 }
 
-// timePasses: when a primary was elected for A, none before it has authority (R10).
+// advanceTime advances the clock. Older leases expire leaseDuration after an election.
 func (w *world) advanceTime() {
 	g := w.g()
 	if g.now++; g.epoch > 1 && g.now >= g.elected+leaseDuration {
@@ -253,7 +251,7 @@ func (w *world) advanceTime() {
 	}
 }
 
-// ticks: a source sends the next one to whom it takes for the primary.
+// sendTick sends a new tick from client j to its primary.
 func (w *world) sendTick(j int8) {
 	s := w.s(j)
 	if n := len(s.chat.ticks); without(s11Numbered) {
@@ -263,7 +261,7 @@ func (w *world) sendTick(j int8) {
 	w.send(node(j), s.primaryID, &packet{kind: clockTick, tick: uint8(len(s.chat.ticks))})
 }
 
-// beginsStream: a source has opened its stream anew, and its opening has brought a tick.
+// reopenStream reopens the stream of client j, which also delivers a tick.
 func (w *world) reopenStream(j int8) {
 	s := w.s(j)
 	if s.chat.flight = nil; w.scope.Time == 0 || !w.alive(s.primaryID) {
@@ -273,8 +271,8 @@ func (w *world) reopenStream(j int8) {
 	w.r(s.primaryID).ticked[j] = tick{uint8(len(s.chat.ticks)), w.record.now}
 }
 
-// inAuthority says whether a source may accept an output, as far as authority goes (S11). Where no
-// time passes that is idealised, as for replies.
+// leaseValid reports whether output p arrived within its primary's lease. In scopes without Time,
+// lease expiry is a global event, as it is for replies.
 func (w *world) leaseValid(s *source, p *packet) bool {
 	switch {
 	case w.scope.Time == 0:

@@ -7,8 +7,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// checkReplica is what holds of one replica, whatever the others are. It is asked once of each that
-// is reached.
+// checkReplica checks the local invariants of a replica, once per distinct replica state.
 func checkReplica(r *replica) error {
 	if r.status != up {
 		return nil
@@ -28,13 +27,13 @@ func checkReplica(r *replica) error {
 	for i, t := range r.executed {
 		for k, other := range r.executed[:i] {
 			if t.session == other.session && t.seqNum == other.seqNum && t.kind == other.kind && !t.kind.IsControl() {
-				return fmt.Errorf("I4: %s is executed as %d and as %d",
+				return fmt.Errorf("duplicate: %s is executed as %d and as %d",
 					formatID(orderstate.MessageID{Session: t.session, SeqNum: t.seqNum}), k+1, i+1)
 			}
 		}
 	}
 	if h, k := r.history(), orderNum(len(r.executed)); k > h.Last() || k < h.CompactedTo() {
-		return fmt.Errorf("I2: %d are executed, and the order is held from %d to %d", k, h.CompactedTo(), h.Last())
+		return fmt.Errorf("gap: executed up to %d, outside the log from %d to %d", k, h.CompactedTo(), h.Last())
 	}
 	return nil
 }
@@ -46,7 +45,7 @@ func checkSource(s *source) error {
 	return s.state.Valid()
 }
 
-// check is what holds of every state.
+// check verifies the global invariants.
 func (w *world) check() {
 	for i := range int8(w.scope.Replicas) {
 		if r := w.replicas[i]; r.status == up && w.inSync(i) && !w.record.restored {
@@ -68,9 +67,9 @@ func (w *world) check() {
 		if s.status != up || !s.ready || s.state.Epoch() != p.primary.Epoch() {
 			continue
 		}
-		for _, c := range s.calls { // I5, when nothing was said
+		for _, c := range s.calls { // without a LostError, every accepted reply must survive
 			if k := c.orderNum; c.done && k > 0 && !p.repliedAt(c.message.MessageID, k) {
-				w.fail("I5: C%d has accepted %s as %d in epoch %d; in epoch %d it isn't there, and nobody has said so",
+				w.fail("silent loss: C%d accepted %s at entry %d in epoch %d, but epoch %d dropped it",
 					j+1, formatID(c.message.MessageID), k, c.epoch, p.primary.Epoch())
 			}
 		}
@@ -82,7 +81,7 @@ func (t turn) is(id orderstate.MessageID) bool {
 	return t.kind == orderstate.Request && t.session == id.Session && t.seqNum == id.SeqNum
 }
 
-// agrees is I1.
+// checkAgreement checks that r executed the same turns as the in-sync replicas before index i.
 func (w *world) checkAgreement(i int8, r *replica) {
 	for n := range i {
 		other := w.replicas[n]
@@ -91,7 +90,8 @@ func (w *world) checkAgreement(i int8, r *replica) {
 		}
 		for k := range min(len(r.executed), len(other.executed)) {
 			if r.executed[k] != other.executed[k] {
-				w.fail("I1: as %d, S%d executes %v and S%d %v", k+1, n+1, other.executed[k], i+1, r.executed[k])
+				w.fail("disagreement: entry %d: S%d executed %v, S%d %v", k+1, n+1, other.executed[k], i+1,
+					r.executed[k])
 			}
 		}
 		if w.scope.Chat && len(r.executed) == len(other.executed) {
@@ -100,49 +100,50 @@ func (w *world) checkAgreement(i int8, r *replica) {
 	}
 }
 
-// holdsStable is R3: what anyone knows to be stable is held.
+// checkHoldsStable checks that in-sync replica r holds every entry considered stable anywhere.
 func (w *world) checkHoldsStable(i int8, r *replica) {
 	last := r.history().Last()
 	for n := range int8(w.scope.Replicas) {
 		if p := w.replicas[n]; p.status == up && p.primary != nil && last < p.primary.Stable() {
-			w.fail("R3: S%d takes %d for stable, and S%d, which is in-sync, holds %d", n+1, p.primary.Stable(), i+1,
+			w.fail("S%d has stable point %d, but in-sync S%d holds only %d", n+1, p.primary.Stable(), i+1,
 				last)
 		}
 	}
 	for j := range int8(w.scope.Sources) {
 		if s := w.sources[j]; s.status == up && last < s.state.Stable() {
-			w.fail("R3: C%d takes %d for stable, and S%d, which is in-sync, holds %d", j+1, s.state.Stable(), i+1, last)
+			w.fail("C%d has stable point %d, but in-sync S%d holds only %d", j+1, s.state.Stable(), i+1, last)
 		}
 	}
 }
 
-// externalised is I3, R1b, and I6, where a reply is handed over.
+// checkAccepted checks that an accepted reply is from the client's epoch, that the client holds its
+// order, and at Stable that all in-sync replicas do.
 func (w *world) checkAccepted(j int8, reply orderstate.Reply) {
 	s := w.sources[j]
 	if reply.Epoch != s.state.Epoch() {
-		w.fail("I6: C%d accepts a reply of epoch %d in %d", j+1, reply.Epoch, s.state.Epoch())
+		w.fail("not fenced: C%d accepts a reply of epoch %d in %d", j+1, reply.Epoch, s.state.Epoch())
 	}
 	for k := s.state.Stable() + 1; k <= reply.OrderNum; k++ {
 		if !slices.ContainsFunc(s.state.PendingRemoteOrder(), func(a orderstate.Announcement) bool {
 			return a.Epoch == reply.Epoch && a.First <= k && k <= a.Last()
 		}) {
-			w.fail("I3: C%d accepts %d without the announcement of %d", j+1, reply.OrderNum, k)
+			w.fail("missing order: C%d accepts %d without the announcement of %d", j+1, reply.OrderNum, k)
 		}
 	}
 	for i := range int8(w.scope.Replicas) {
 		if r := w.replicas[i]; w.stableIn(reply.Epoch) && !w.record.restored && r.status == up && w.inSync(i) &&
 			r.history().Last() < reply.OrderNum {
-			w.fail("R1b: C%d accepts %d, S%d is in-sync and holds %d", j+1, reply.OrderNum, i+1, r.history().Last())
+			w.fail("C%d accepted entry %d, but in-sync S%d holds only %d", j+1, reply.OrderNum, i+1, r.history().Last())
 		}
 	}
 }
 
-// keptAll is I5 where N is fixed: below Stable what a source has accepted is lost only if a message
-// died with all its holders, or the source was given up; at Stable, never. held is the history of
-// replica i just before it completed the takeover.
+// checkNoLoss checks the accepted replies when replica i completes a takeover. Below Stable one may
+// be lost only if all holders of a message crashed or its session timed out; at Stable never. held
+// is the replica's history just before completion.
 func (w *world) checkNoLoss(i int8, held *orderstate.History) {
 	if w.record.restored {
-		return // what is lost is told
+		return // after an etcd rollback, losses need only be reported
 	}
 	p := w.replicas[i].primary
 	n := p.First() - 1
@@ -166,19 +167,19 @@ func (w *world) checkNoLoss(i int8, held *orderstate.History) {
 	}
 }
 
-// gone: what a source has accepted as k isn't in the epoch that a replica begins.
+// checkLossAllowed reports a violation if the loss of accepted entry k was avoidable.
 func (w *world) checkLossAllowed(i, j int8, held *orderstate.History, accepted string, in epoch, k orderNum) {
 	p := w.replicas[i].primary
 	if w.stableIn(w.record.epoch) || w.isGroupClient(j) {
-		w.fail("I5: C%d has accepted %s as %d, and epoch %d starts at %d", j+1, accepted, k, p.Epoch(), p.First())
+		w.fail("C%d accepted %s at entry %d, but epoch %d starts at %d", j+1, accepted, k, p.Epoch(), p.First())
 	} else if by := w.survivor(w.sources[j], held, in, p.First()); by != "" {
-		w.fail("I5: C%d has accepted %s as %d in epoch %d; epoch %d starts at %d, though %s", j+1, accepted, k, in,
+		w.fail("C%d accepted %s at entry %d in epoch %d; epoch %d starts at %d, although %s", j+1, accepted, k, in,
 			p.Epoch(), p.First(), by)
 	}
 }
 
-// survives says who holds the message that a source knows to be ordered as k in an epoch; "" if
-// that died.
+// survivor explains why entry k of epoch e should have been recovered. It returns "" if all copies
+// of its message were lost.
 func (w *world) survivor(s *source, held *orderstate.History, e epoch, k orderNum) string {
 	for _, r := range unsealAll(s.state.PendingRemoteOrder()) {
 		if r.Epoch != e || k < r.First || k > r.Last() {
@@ -200,50 +201,50 @@ func (w *world) survivor(s *source, held *orderstate.History, e epoch, k orderNu
 		}
 		for n := range int8(w.scope.Replicas) {
 			if d := w.replicas[n].disk.durable; w.record.awaited&(1<<n) != 0 && !w.alive(n) && d.has(id) {
-				return fmt.Sprintf("S%d has %s on its disk (D6)", n+1, formatID(id))
+				return fmt.Sprintf("S%d has %s on its disk", n+1, formatID(id))
 			}
 		}
 		if owner := sourceOf(id.Session); id.SeqNum > 0 && w.alive(node(owner)) && !w.isReplaced(owner) &&
 			w.record.skipped&(1<<owner) == 0 {
-			return fmt.Sprintf("C%d lives, which sent %s", owner+1, formatID(id))
+			return fmt.Sprintf("C%d is alive and sent %s", owner+1, formatID(id))
 		}
 		return ""
 	}
-	return "nobody would tell that source's announcements"
+	return "the client should have retained the announcement"
 }
 
-// lost: a source is told that a reply which it has accepted isn't in the order any more (I5).
+// reportLoss ends the session of client j after a LostError, and checks that the loss was allowed.
 func (w *world) reportLoss(j int8, err error) {
 	spared := w.record.skipped == 0 && w.scope.Faults.ClientCrashes == 0 && !w.isReplaced(1)
 	if !w.record.restored && (w.stableIn(w.record.epoch) || spared || w.isGroupClient(j)) {
-		w.fail("I5: C%d is told: %w, and no source was lost", j+1, err)
+		w.fail("C%d lost a reply that should have survived: %w", j+1, err)
 	}
-	w.logf("C%d is told: %v", j+1, err)
+	w.logf("C%d fails: %v", j+1, err)
 	w.s(j).lossReported = true
 	w.end(node(j), gone)
 }
 
-// unrest says what is still to come; "" if all is done that can be.
+// pendingWork describes work that must eventually finish, or returns "" if there is none.
 func (w *world) pendingWork() string {
 	p := w.replicas[w.record.primary]
 	switch {
 	case w.record.restored:
-		return "" // who refuses what isn't the group's waits for its store
+		return "" // no progress is required until etcd is repaired
 	case w.scope.Disks && w.scope.Faults.LostDisks == 0 && w.allJoin():
-		return "all wait for a primary, and nobody may lead"
+		return "all replicas are joining, and none is eligible"
 	case p.status != up, w.isRecovering(w.record.primary):
-		return "" // there is no further epoch in this scope, or nobody to lead it
+		return "" // the scope has no epoch or candidate left
 	case p.backup != nil:
-		return fmt.Sprintf("S%d doesn't see that it is primary", w.record.primary+1)
+		return fmt.Sprintf("S%d has not accepted the handover", w.record.primary+1)
 	case p.primary == nil && w.waitsForRecovery(w.record.primary):
-		return "" // those that have died must come back
+		return "" // crashed peers must restart first
 	case p.primary == nil:
 		peers, sessions := p.takeover.Waiting()
 		return fmt.Sprintf("S%d waits for %v %v", w.record.primary+1, peers, sessions)
 	case w.awaitsEffect(p):
-		return fmt.Sprintf("S%d's turn waits for what is outside", w.record.primary+1)
+		return fmt.Sprintf("S%d waits for a side effect", w.record.primary+1)
 	case !p.serving:
-		return fmt.Sprintf("S%d's gate stays closed", w.record.primary+1)
+		return fmt.Sprintf("S%d is not serving", w.record.primary+1)
 	}
 	for j := range int8(w.scope.Sources) {
 		for _, c := range w.sources[j].calls {
@@ -254,17 +255,17 @@ func (w *world) pendingWork() string {
 	}
 	for j := range int8(w.scope.Sources) {
 		if turns, _ := p.outputs(j); w.scope.Chat && w.alive(node(j)) && len(w.sources[j].chat.accepted) < len(turns) {
-			return fmt.Sprintf("C%d waits for what %d has put out", j+1, turns[len(w.sources[j].chat.accepted)])
+			return fmt.Sprintf("C%d waits for the output of entry %d", j+1, turns[len(w.sources[j].chat.accepted)])
 		}
 	}
 	for j := range int8(w.scope.Sources) {
 		if w.alive(node(j)) && w.sources[j].read.asked {
-			return fmt.Sprintf("C%d waits for what it reads", j+1)
+			return fmt.Sprintf("C%d waits for a read", j+1)
 		}
 	}
 	for i := range int8(w.scope.Replicas) {
 		if r := w.replicas[i]; w.inSync(i) && (r.status != up || r.history().Last() != p.primary.Last()) {
-			return fmt.Sprintf("S%d is in-sync, and is left behind", i+1)
+			return fmt.Sprintf("in-sync replica S%d has not caught up", i+1)
 		}
 	}
 	if w.other != nil {

@@ -6,28 +6,27 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// disk is what is left of a replica when its process has ended, in scopes with Disks.
+// disk is a replica's storage in scopes with Disks. Only the durable journal survives a crash.
 type disk struct {
-	written, durable *journal // nil: nothing
+	written, durable *journal // nil if empty
 }
 
-// isDurable says whether all that was written is.
+// isDurable reports whether all writes have been synced.
 func (d disk) isDurable() bool {
 	return d.written == nil || d.durable != nil && len(d.written.executed) == len(d.durable.executed) &&
 		d.written.last() == d.durable.last() && slices.Equal(d.written.starts, d.durable.starts)
 }
 
-// idles says whether a replica is an heir whom nobody counts yet, as what it is now.
+// isRecovering reports whether replica i has restarted from disk and not yet joined a takeover.
 func (w *world) isRecovering(i int8) bool {
 	r := w.replicas[i]
 	return r.status == up && r.recovering && r.backup != nil
 }
 
-// kept is what a replica has written: a cut, which is the state after some turns, and what was
-// ordered since. It doesn't change.
+// journal is an immutable checkpoint with the log after it.
 type journal struct {
-	state    *orderstate.History // as of the cut
-	executed []turn              // up to there
+	state    *orderstate.History // the protocol state at the checkpoint
+	executed []turn              // the turns in the checkpoint
 	starts   []orderstate.Start
 	order    []orderstate.Ordered
 	messages []message
@@ -50,13 +49,13 @@ func (j *journal) appendTo(b []byte) []byte {
 	return b
 }
 
-// has says whether a message was kept, or executed.
+// has reports whether the checkpoint or the log includes a message.
 func (j *journal) has(id orderstate.MessageID) bool {
 	return j != nil && (slices.ContainsFunc(j.executed, func(t turn) bool { return t.is(id) }) ||
 		slices.ContainsFunc(j.messages, func(m message) bool { return m.MessageID == id }))
 }
 
-// last is up to where the order was kept.
+// last returns the journal's last order number.
 func (j *journal) last() orderNum {
 	if j == nil {
 		return 0
@@ -64,8 +63,7 @@ func (j *journal) last() orderNum {
 	return orderNum(len(j.executed) + len(j.order))
 }
 
-// cutAt is what a replica's disk has of the state after so many turns, and of what was ordered
-// since.
+// checkpointAt returns a journal with a checkpoint at entry k and the later entries of r.
 func (r *replica) checkpointAt(k orderNum) *journal {
 	h := r.history()
 	state, err := orderstate.NewHistory(k, h.TimeAt(k), h.Starts(), h.SessionStates(k))
@@ -74,7 +72,7 @@ func (r *replica) checkpointAt(k orderNum) *journal {
 	return d.with(h)
 }
 
-// with is what was kept, and what a history has since.
+// with returns a copy of j extended by the newer entries of h.
 func (j *journal) with(h *orderstate.History) *journal {
 	c := *j
 	c.starts = slices.Clone(h.Starts())
@@ -88,14 +86,14 @@ func (j *journal) with(h *orderstate.History) *journal {
 	return &c
 }
 
-// writes: each replica writes at once what it comes to hold.
+// writeJournals writes the new entries of every modified replica, without syncing them.
 func (w *world) writeJournals() {
 	for i := range int8(w.scope.Replicas) {
 		if w.owned&(1<<(ownReplica+int(i))) == 0 || w.replicas[i].status != up {
 			continue
 		}
 		r := w.r(i)
-		if r.disk.written == nil { // it has just joined, or begun
+		if r.disk.written == nil { // a new replica
 			r.disk.written = r.checkpointAt(orderNum(len(r.executed)))
 			if r.joinedAt == 0 || !without(d3Joiner) {
 				r.disk.durable = r.disk.written
@@ -109,7 +107,7 @@ func (w *world) writeJournals() {
 		if k := orderNum(len(r.executed)); w.scope.Truncate && !w.awaitsEffect(r) &&
 			k > orderNum(len(r.disk.written.executed)) && (k <= r.stable() || without(d1)) {
 			r.disk.written = r.checkpointAt(k)
-			r.disk.durable = r.disk.written // a cut is used when it is durable, with all that was written before
+			r.disk.durable = r.disk.written // committing a checkpoint syncs all earlier writes
 			w.reportDurable(i)
 		}
 	}
@@ -122,18 +120,18 @@ func (r *replica) epoch() epoch {
 	return r.asBackup().Epoch()
 }
 
-// allJoin says whether all replicas live, and none has a state.
+// allJoin reports whether all replicas are waiting to join.
 func (w *world) allJoin() bool {
 	return !slices.ContainsFunc(w.replicas[:w.scope.Replicas], func(r *replica) bool { return r.status != absent })
 }
 
-// waitsFor says whether a takeover waits for a peer.
+// waitsFor reports whether the takeover of r is waiting for peer n.
 func (r *replica) waitsFor(n int8) bool {
 	peers, _ := r.takeover.Waiting()
 	return slices.Contains(peers, replicaName(n))
 }
 
-// stable is what a replica knows to be stable.
+// stable returns the stable point of r, or 0 during a takeover.
 func (r *replica) stable() orderNum {
 	switch {
 	case r.primary != nil:
@@ -144,14 +142,14 @@ func (r *replica) stable() orderNum {
 	return 0
 }
 
-// flush: what was written is durable now.
+// flush syncs the disk of replica i.
 func (w *world) flush(i int8) {
 	r := w.r(i)
 	r.disk.durable = r.disk.written
 	w.reportDurable(i)
 }
 
-// settles: what is durable may be acknowledged (D3).
+// reportDurable passes the durable position to the protocol state, which may then acknowledge it.
 func (w *world) reportDurable(i int8) {
 	r := w.r(i)
 	d := r.disk.durable
@@ -176,13 +174,12 @@ func (w *world) reportDurable(i int8) {
 	}
 }
 
-// isKept says whether a reply's turn is durable at the primary itself, where that is promised (D3).
+// isDurable reports whether entry k is on the disk of primary i, or does not need to be.
 func (w *world) isDurable(i int8, k orderNum) bool {
 	return !w.scope.Disks || w.scope.Level != Stable || without(d3Primary) || w.replicas[i].disk.durable.last() >= k
 }
 
-// restart starts a replica that has died. It is the heir of what it was, if its disk is whole, and
-// that is in-sync still; else it joins.
+// restart restarts a crashed replica, with an empty disk if lost is set.
 func (w *world) restart(i int8, lost bool) {
 	g, r := w.g(), w.r(i)
 	g.left.Restarts--
@@ -193,7 +190,8 @@ func (w *world) restart(i int8, lost bool) {
 	w.newIncarnation(i)
 }
 
-// beginsAgain begins another life of a replica. A process that lives has all that it has written.
+// newIncarnation recovers replica i from its journal if it has one and is still in-sync. Otherwise
+// the replica must rejoin. Unsynced writes survive if the process did not crash.
 func (w *world) newIncarnation(i int8) {
 	g, r := w.record, w.r(i)
 	d := r.disk.written
@@ -201,14 +199,15 @@ func (w *world) newIncarnation(i int8) {
 	if !w.inSync(i) || d == nil && !without(d4) {
 		return
 	}
-	*r = replica{status: up, recovering: true, logIncomplete: w.scope.Level != Stable, primaryID: g.primary, disk: disk{d, d}}
+	*r = replica{status: up, recovering: true, logIncomplete: w.scope.Level != Stable, primaryID: g.primary,
+		disk: disk{d, d}}
 	r.backup = w.recoverBackup(d)
 	if d != nil {
 		r.executed = slices.Clone(d.executed)
 	}
 	for n := range int8(maxNodes) {
 		if n != i && (n >= maxReplicas && n-maxReplicas < int8(w.scope.Sources) || n < int8(w.scope.Replicas)) {
-			w.clear(n, i) // what it had sent has come before, or never does
+			w.clear(n, i) // packets of the previous incarnation can no longer arrive
 			w.connect(min(n, i), max(n, i))
 		}
 	}
@@ -226,24 +225,23 @@ func (w *world) recoverBackup(d *journal) *orderstate.Backup {
 	b, err := orderstate.RecoverBackup(state, w.record.epoch, true)
 	must(err)
 	if err := b.Replay(d.starts, d.order, d.messages); err != nil {
-		w.fail("D4: what was kept can't be used: %w", err)
+		w.fail("journal replay failed: %w", err)
 	}
 	return b
 }
 
-// asked: who leads, or takes over, and is asked by an heir that was elected in its place, is its
-// own heir then.
+// restartIfDeposed makes a primary or takeover recover from its journal when it sees a newer epoch.
 func (w *world) restartIfDeposed(i int8, e epoch) {
 	if r := w.replicas[i]; w.scope.Disks && r.backup == nil && r.epoch() < e {
-		w.logf("S%d is deposed, and begins again", i+1)
+		w.logf("S%d is deposed and restarts", i+1)
 		w.end(i, gone)
 		w.r(i).disk = r.disk
 		w.newIncarnation(i)
 	}
 }
 
-// waitsForHeirs says whether a takeover waits for who is in-sync and dead: an heir below Stable may
-// lack what that has (D6).
+// waitsForRecovery reports whether a takeover must wait for crashed in-sync peers. Below Stable,
+// their disks may have entries that a recovered replica is missing.
 func (w *world) waitsForRecovery(i int8) bool {
 	r := w.replicas[i]
 	return r.logIncomplete && r.takeover != nil && !without(d6Waits)

@@ -1,6 +1,6 @@
 package modelcheck
 
-// handing is how far a primary has come in handing over (R14).
+// handover is the progress of a primary's handover.
 type handover struct {
 	to    int8
 	stage stage
@@ -10,19 +10,18 @@ type stage uint8
 
 const (
 	noHandover stage = iota
-	draining         // its gate is shut, until all is stable
-	proposed         // it has asked the store, and isn't certain what became of that
+	draining         // not serving; waiting until all entries are stable
+	proposed         // the etcd transaction was sent, and its result is unknown
 )
 
-// offer is a transaction on its way to the store: it may take place at any time, or never. The zero
-// value is none.
+// offer is a pending handover transaction, which may commit at any time or never. Zero means none.
 type offer struct {
-	epoch epoch // in whose name
+	epoch epoch // the proposing primary's epoch
 	to    int8
 	first orderNum
 }
 
-// enabledHandover appends what a replica can do about a handover.
+// enabledHandover appends the handover actions of replica i.
 func (w *world) enabledHandover(i int8, as []action) []action {
 	r, g := w.replicas[i], w.record
 	switch {
@@ -49,7 +48,7 @@ func (w *world) enabledHandover(i int8, as []action) []action {
 	return append(as, action{do: resolveHandover, x: i})
 }
 
-// shutGate: a primary orders nothing more, and its backups get what they may lack.
+// startHandover stops primary i from ordering, and sends its unstable entries to the backups.
 func (w *world) startHandover(i, to int8) {
 	w.g().left.Handovers--
 	r := w.r(i)
@@ -64,12 +63,12 @@ func (w *world) proposeHandover(i int8) {
 	w.g().offer = offer{r.primary.Epoch(), r.handover.to, first}
 }
 
-// passOn: the transaction takes place, if it may. Whom it makes primary needn't live.
+// commitHandover applies the pending transaction if it is still valid, even for a dead successor.
 func (w *world) commitHandover() {
 	g := w.g()
 	o := g.offer
 	if g.offer = (offer{}); g.epoch != o.epoch || !w.inSync(o.to) {
-		w.logf("it is refused")
+		w.logf("the transaction fails")
 		return
 	}
 	if w.scope.Leaving {
@@ -81,13 +80,13 @@ func (w *world) commitHandover() {
 	}
 }
 
-// stableIn says whether an epoch is at Stable. The store says so, and only a handover changes it.
+// stableIn reports whether epoch e runs at level Stable. Only a handover changes the level.
 func (w *world) stableIn(e epoch) bool {
 	return w.scope.Level == Stable || w.record.raised != 0 && e >= w.record.raised
 }
 
-// makeSure: a primary changes who is in-sync, though nothing is to be changed. If the store lets
-// it, no handover can take place any more, and it leads on. If not, another one leads.
+// resolveHandover rewrites the unchanged in-sync set, which invalidates a pending handover. The
+// primary resumes serving if the write succeeds, and steps down otherwise.
 func (w *world) resolveHandover(i int8) {
 	r := w.r(i)
 	if w.record.primary != i || w.record.epoch != r.primary.Epoch() {
@@ -101,14 +100,14 @@ func (w *world) resolveHandover(i int8) {
 	w.releaseReplies(i)
 }
 
-// yields: who asks a primary that may have handed over was handed over to, or elected after that.
+// demoteIfSucceeded demotes a primary with a pending handover when it sees the newer epoch e.
 func (w *world) demoteIfSucceeded(i int8, e epoch) {
 	if r := w.replicas[i]; r.primary != nil && r.handover.stage == proposed && e > r.primary.Epoch() {
 		w.demote(i)
 	}
 }
 
-// demote makes a backup of a primary that has handed over, unless it was to leave, or was deposed.
+// demote turns a former primary into a backup, or stops it if it is no longer in-sync.
 func (w *world) demote(i int8) {
 	if !w.inSync(i) {
 		w.end(i, gone)
@@ -116,21 +115,21 @@ func (w *world) demote(i int8) {
 	}
 	r := w.r(i)
 	if w.awaitsEffect(r) {
-		w.fail("R14: S%d has handed over in the middle of a turn, which can't go on as a backup's", i+1)
+		w.fail("S%d handed over in the middle of a turn", i+1)
 	}
 	b, err := r.primary.Demote()
 	if err != nil {
-		w.fail("S%d has handed over: %w", i+1, err)
+		w.fail("S%d failed to step down: %w", i+1, err)
 		return
 	}
 	r.acked = acked{r.primary.Epoch(), b.Last()}
 	r.backup, r.primary, r.handover, r.replies, r.primaryID = b, nil, handover{}, nil, i
 }
 
-// succeed: a backup sees in the store that it was handed over to.
+// acceptHandover starts the takeover of a backup that etcd names as the successor.
 func (w *world) acceptHandover(i int8) {
 	r, g := w.r(i), w.record
-	if without(r14Store) { // it would hear of it from who hands over, if that lives
+	if without(r14Store) { // only a live former primary can report the epoch's start
 		former := false
 		for n := range int8(w.scope.Replicas) {
 			former = former || w.alive(n) && w.replicas[n].handover.stage == proposed

@@ -2,26 +2,24 @@ package modelcheck
 
 import "encoding/binary"
 
-// part is a piece of a state. Once interned it is shared by all states that have it, and never
-// changed.
+// part is a component of a state. An interned part is immutable and shared between states.
 type part interface {
 	appendTo([]byte) []byte
 }
 
-// pool gives equal parts one number, and keeps one of them. Numbers are given in the order of
-// discovery, so that the same search gives the same.
+// pool interns parts. It assigns IDs in order of discovery, so searches are reproducible.
 type pool[T part] struct {
 	ids      map[string]uint32
 	all      []T
 	buf      []byte
-	validate func(T) error // checks a part that is new
+	validate func(T) error // called once for each new part
 }
 
 func newPool[T part](validate func(T) error) *pool[T] {
 	return &pool[T]{ids: map[string]uint32{}, validate: validate}
 }
 
-// intern returns the number of a part, and the one that stands for all that are equal.
+// intern returns the ID and the canonical instance of v.
 func (p *pool[T]) intern(v T) (uint32, T, error) {
 	p.buf = v.appendTo(p.buf[:0])
 	if id, ok := p.ids[string(p.buf)]; ok {

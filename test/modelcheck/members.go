@@ -4,7 +4,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// end takes a process out: what has reached the network may still arrive.
+// end stops node n. Packets that it has already sent may still arrive.
 func (w *world) end(n int8, f status) {
 	if n >= maxReplicas {
 		s := w.s(n - maxReplicas)
@@ -30,7 +30,6 @@ func (w *world) end(n int8, f status) {
 	}
 }
 
-// s0 is a source, or none.
 func orEmpty(s *source) *source {
 	if s == nil {
 		return &source{}
@@ -38,7 +37,7 @@ func orEmpty(s *source) *source {
 	return s
 }
 
-// crash is of a replica, or of a source.
+// crash stops a replica or client and charges the fault budget.
 func (w *world) crash(n int8) {
 	if g := w.g(); n >= maxReplicas {
 		g.left.ClientCrashes--
@@ -48,7 +47,7 @@ func (w *world) crash(n int8) {
 	w.end(n, gone)
 }
 
-// gonePush: the primary sees that a source is gone, and pushes its messages and orders (R4).
+// detectExit makes primary i send the entries and messages of a crashed client to the backups.
 func (w *world) detectExit(i, j int8) {
 	r := w.r(i)
 	r.ended |= 1 << j
@@ -66,15 +65,14 @@ func (w *world) pushAll(i, j int8) {
 	w.multicast(i, p.Push(p.Stable()), list)
 }
 
-// cut drops what is on its way between two, and opens the stream again.
+// resetStream drops the packets between two nodes and reconnects them.
 func (w *world) resetStream(a, b int8) {
 	w.g().left.Resets--
 	w.clear(a, b)
 	w.connect(a, b)
 }
 
-// connect is what a new stream carries, and what the two ends do about the old one's end. a is the
-// lower node.
+// connect performs the handshake of a new stream between nodes a < b.
 func (w *world) connect(a, b int8) {
 	if !w.alive(a) || !w.alive(b) {
 		return
@@ -97,8 +95,8 @@ func (w *world) connect(a, b int8) {
 	}
 }
 
-// tellAgain: a backup's new stream to its primary begins with no session attached, there first, and
-// says whom it hears, and whom it doesn't any more (R11).
+// resendAttachments detaches all sessions of backup i at the primary, as a new stream does, and
+// resends the backup's attach and detach requests.
 func (w *world) resendAttachments(i, to int8) {
 	if !w.scope.Attaching || w.replicas[to].primary == nil {
 		return
@@ -145,17 +143,16 @@ func (w *world) connectSource(i, j int8) {
 	if s.primaryID != i || !s.ready {
 		return
 	}
-	w.pushAll(i, j) // R4: a session's stream has closed
+	w.pushAll(i, j) // the client's previous stream has closed
 	for n := range s.calls {
 		s.calls[n].flight = nil
 	}
 	w.retry(j)
 }
 
-// evict: the primary, or who takes over, takes a replica out of in-sync: etcd first, then the
-// required set, then its streams are cut (R13).
+// evict removes replica out from the in-sync set in etcd, and then from the required set.
 func (w *world) evict(i, out int8) {
-	if w.isRecovering(out) && without(d5) { // the store has it as what it is now, and not as what is evicted
+	if w.isRecovering(out) && without(d5) { // the mutant's new incarnation stays in-sync
 		w.release(i, out)
 		return
 	}
@@ -164,13 +161,13 @@ func (w *world) evict(i, out int8) {
 	}
 	if !without(r13EtcdFirst) {
 		w.g().inSync &^= 1 << out
-		w.g().offer = offer{} // it can't take place any more, as election.Handover says
+		w.g().offer = offer{} // an in-sync change invalidates a pending handover
 	} else if w.alive(out) && w.replicas[i].primary != nil {
 		w.release(i, out)
 		return
 	}
 	switch {
-	case w.isRecovering(out): // it sees that, and joins
+	case w.isRecovering(out): // it notices the eviction and rejoins
 		w.end(out, absent)
 	case w.alive(out) && w.scope.Faults.Restores > 0:
 		w.isolate(out)
@@ -180,7 +177,7 @@ func (w *world) evict(i, out int8) {
 	w.release(i, out)
 }
 
-// sleeps: a replica is cut off from all.
+// isolate partitions replica n from all other nodes.
 func (w *world) isolate(n int8) {
 	w.r(n).status = isolated
 	for other := range int8(maxNodes) {
@@ -188,7 +185,7 @@ func (w *world) isolate(n int8) {
 	}
 }
 
-// restore: the store is as it was before a replica was evicted, which wakes up.
+// restore rolls etcd back to before the eviction of replica n, and reconnects that replica.
 func (w *world) restore(n int8) {
 	g := w.g()
 	g.left.Restores--
@@ -218,7 +215,7 @@ func (w *world) release(i, out int8) {
 	}
 }
 
-// tellRequired pushes the required set on the sessions' streams (R1b).
+// sendRequired sends the required set to all clients.
 func (w *world) sendRequired(i int8) {
 	p := w.replicas[i].primary
 	number, members := p.Required()
@@ -227,16 +224,16 @@ func (w *world) sendRequired(i int8) {
 	}
 }
 
-// counted says whether a replica is counted by another, or kept in-sync.
+// counted reports whether replica n is in-sync or in the required set of replica i.
 func (w *world) counted(i, n int8) bool {
 	return w.inSync(n) || w.replicas[i].primary != nil && w.member(i, n)
 }
 
-// mayJoin says whether a replica may begin to join, with the snapshot of a donor (R13).
+// mayJoin reports whether replica n can start joining with a snapshot from donor.
 func (w *world) mayJoin(n, donor int8) bool {
 	i := w.record.primary
 	p, d := w.replicas[i], w.replicas[donor]
-	if w.scope.Disks && w.counted(i, n) { // as what it was
+	if w.scope.Disks && w.counted(i, n) { // its previous incarnation is still a member
 		return false
 	}
 	if w.replicas[n].status != absent || p.status != up || p.primary == nil || !p.serving || d.status != up ||
@@ -246,7 +243,7 @@ func (w *world) mayJoin(n, donor int8) bool {
 	return d.primary != nil || d.backup != nil && d.backup.Started() && d.backup.Epoch() == w.record.epoch
 }
 
-// join is R13, grow: it is counted in first, then has a snapshot, and the log after it.
+// join adds replica n to the required set, then gives it the donor's snapshot and the later log.
 func (w *world) join(n, donor int8) {
 	i := w.record.primary
 	p := w.r(i).primary
@@ -262,7 +259,8 @@ func (w *world) join(n, donor int8) {
 	b, err := orderstate.NewBackup(state, p.Epoch(), p.First())
 	must(err)
 	w.take(ownReplica + int(n))
-	w.replicas[n] = &replica{backup: b, executed: append([]turn(nil), d.executed...), joining: k, joinedAt: k, primaryID: i}
+	w.replicas[n] = &replica{backup: b, executed: append([]turn(nil), d.executed...), joining: k, joinedAt: k,
+		primaryID: i}
 	after := run{Envelope: orderstate.Envelope{Epoch: p.Epoch(), EpochFirst: p.First(), First: k + 1}}
 	for _, o := range h.Above(k) {
 		after.Entries = append(after.Entries, o.OrderInfo)
@@ -278,7 +276,7 @@ func (w *world) join(n, donor int8) {
 	}
 }
 
-// mayAdmit says whether a joiner may be written to in-sync.
+// mayAdmit reports whether joiner n may be added to the in-sync set.
 func (w *world) mayAdmit(n int8) bool {
 	i := w.record.primary
 	r, j := w.replicas[i], w.replicas[n]
@@ -304,7 +302,7 @@ func (w *world) admit(n int8) {
 	w.r(n).joining = 0
 }
 
-// sever: a source and a backup can't hear each other any more.
+// partition disconnects backup i from client j until heal.
 func (w *world) partition(i, j int8) {
 	g := w.g()
 	g.left.Partitions--
@@ -313,7 +311,7 @@ func (w *world) partition(i, j int8) {
 	w.detach(i, j)
 }
 
-// detach: a source's stream to a backup has ended; the backup tells its primary (R11).
+// detach reports to the primary that client j has disconnected from backup i.
 func (w *world) detach(i, j int8) {
 	if !w.scope.Attaching {
 		return
@@ -327,8 +325,7 @@ func (w *world) detach(i, j int8) {
 	}
 }
 
-// confirm: the primary notes it; the confirmation follows what the replies that it has sent depend
-// on.
+// confirm handles a detach request: the primary sends its log, then the confirmation.
 func (w *world) confirm(i, to int8, p *packet) {
 	r := w.r(i)
 	if r.primary == nil {
@@ -346,14 +343,13 @@ func (w *world) confirm(i, to int8, p *packet) {
 	w.send(i, to, &packet{kind: confirmed, epoch: e, session: p.session, number: p.number, k: upTo})
 }
 
-// mend: they hear each other again.
+// heal ends the partition between replica i and client j.
 func (w *world) heal(i, j int8) {
 	w.g().partitions &^= partitionBit(j, i)
 	w.connect(i, node(j))
 }
 
-// answering is the epoch that a source acknowledges on its streams to backups, where that is
-// explored.
+// helloEpoch returns the epoch that s acknowledges to backups, or 0 in scopes without Attaching.
 func (w *world) helloEpoch(s *source) epoch {
 	if !w.scope.Attaching {
 		return 0
@@ -361,7 +357,7 @@ func (w *world) helloEpoch(s *source) epoch {
 	return s.state.Epoch()
 }
 
-// answersAll: a source acknowledges an epoch to those that don't lead it, too.
+// helloBackups sends the epoch and retained data of client j to all backups except but.
 func (w *world) helloBackups(j, but int8) {
 	s := w.sources[j]
 	for i := range int8(w.scope.Replicas) {
@@ -372,7 +368,7 @@ func (w *world) helloBackups(j, but int8) {
 	}
 }
 
-// answers: the backup has heard all that the source holds, which has acknowledged an epoch.
+// receiveHello records that client j has acknowledged epoch e and resent its data to backup i.
 func (w *world) receiveHello(i, j int8, e epoch) {
 	if r := w.r(i); r.primary == nil && w.scope.Attaching {
 		r.answered[j] = e
@@ -380,8 +376,7 @@ func (w *world) receiveHello(i, j int8, e epoch) {
 	}
 }
 
-// attach: a backup that hears a source, in the epoch that it follows itself, tells the primary
-// (R11).
+// attach notifies the primary if client j is connected to backup i and has reached its epoch.
 func (w *world) attach(i, j int8) {
 	r := w.r(i)
 	if r.backup == nil || r.answered[j] < r.backup.Epoch() || r.answered[j] == 0 {
@@ -392,7 +387,7 @@ func (w *world) attach(i, j int8) {
 	}
 }
 
-// attachAll: a backup hears all sources, and its primary knows, where attaching isn't explored.
+// attachAll attaches the sessions at backup i. Without Attaching, the primary is updated directly.
 func (w *world) attachAll(i int8) {
 	r := w.r(i)
 	for j := range int8(w.scope.Sources) {
@@ -400,13 +395,14 @@ func (w *world) attachAll(i int8) {
 			w.attach(i, j)
 			continue
 		}
-		if r.asBackup().Attach(sessionOf(j)) && w.replicas[r.primaryID].status == up && w.replicas[r.primaryID].primary != nil {
+		if r.asBackup().Attach(sessionOf(j)) && w.replicas[r.primaryID].status == up &&
+			w.replicas[r.primaryID].primary != nil {
 			w.r(r.primaryID).primary.Attach(replicaName(i), sessionOf(j))
 		}
 	}
 }
 
-// truncate cuts the history wherever it may be.
+// truncate compacts the logs of all modified replicas as far as possible.
 func (w *world) truncate() {
 	for i := range int8(w.scope.Replicas) {
 		if w.owned&(1<<(ownReplica+int(i))) == 0 || w.replicas[i].status != up {

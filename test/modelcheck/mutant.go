@@ -4,11 +4,10 @@ package modelcheck
 
 import "github.com/understudy-rpc/understudy/orderstate"
 
-// without says whether a rule is taken away (make mutants). It is not.
+// without reports whether a rule is disabled. That requires the mutants build tag.
 func without(rule) bool { return false }
 
-// mutated says that some rule is taken away, so that what shows it is to be found, not what stands
-// in the way of it.
+// mutated disables the Valid checks, so that a mutant must be caught by its observable effect.
 const mutated = false
 
 func deleteSent(*orderstate.Source) {}

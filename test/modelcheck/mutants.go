@@ -8,164 +8,162 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// Mutant is a rule that can be taken away, and where that shows.
+// Mutant is a rule to disable, with the scope in which to search for a violation.
 type Mutant struct {
 	Rule string
 	// Scope is the name of one of Scopes.
 	Scope string
-	// Unseen says why nothing is to be seen, where the rule is a second line behind others.
-	Unseen string
+	// Redundant, if set, explains why other rules mask the mutant, so no violation is expected.
+	Redundant string
 }
 
-// Mutants has a row for each rule that can be taken away.
+// Mutants lists every rule that the model checker can disable.
 var Mutants = mutants()
 
 func mutants() []Mutant {
 	var ms []Mutant
-	for _, seen := range seen {
-		ms = append(ms, Mutant{Rule: seen[0], Scope: seen[1]})
+	for _, row := range detected {
+		ms = append(ms, Mutant{Rule: row[0], Scope: row[1]})
 	}
-	return append(ms, unseen...)
+	return append(ms, redundant...)
 }
 
-// unseen is what was explored without, and wasn't missed.
-var unseen = []Mutant{
+// redundant lists the mutants that cause no violation.
+var redundant = []Mutant{
 	{
-		"R3: acknowledgements count in their epoch", "again",
-		"a backup acknowledges to who leads its epoch, on that one's stream",
+		"R3 retention: acks are valid only in their epoch", "again",
+		"a backup sends acknowledgements only to the primary of their epoch",
 	},
 	{
-		"R11: a stream begins with none attached", "detached3",
-		"a backup keeps what it waits for, and what was on an old stream never arrives after what is on the new one " +
-			"here; that is the runtime's to ensure",
+		"R11 session tracking: a new stream detaches all sessions", "detached3",
+		"the backup keeps its attachments, and the model never reorders messages across streams",
 	},
 	{
-		"R12.4", "detached5",
-		"replies wait for a peer that hasn't said, in this epoch, that it hears their session, or holds what they " +
-			"depend on (R11); and until a peer holds what is below the epoch, its takeover waits for all",
+		"R12.4 sync-before-serve", "detached5",
+		"replies wait for detached backups, and a backup that is behind the epoch's start waits for all sessions",
 	},
 	{
-		"R17", "sparse",
-		"a backup fetches a message whose order has come without it",
+		"R17 relay", "relay",
+		"a backup fetches missing messages",
 	},
 	{
-		"R12.3: the highest epoch wins", "partition",
-		"an entry brings where its epoch starts, so that the table has made the other one void already",
+		"R12.3 log selection: the highest epoch wins", "partition",
+		"each run carries its epoch's start, which already supersedes the older entry",
 	},
 }
 
-// seen is each rule with the scope that shows it to be needed.
-var seen = [][2]string{
-	{"R17: who is asked sends what it has held back", "sparse"},
-	{"R1", "headers"},
-	{"R1b", "stable1"},
-	{"R1b: acknowledgements count in their epoch", "joinagain"},
-	{"R1b: a change of the required set is pushed", "evict"},
-	{"R2: what was sent isn't held", "replies"},
-	{"R2: held is 0 in a new epoch", "stable1"},
-	{"FIG. 8: what is reflected stays", "streams1"},
-	{"R3: one source's reflection isn't enough", "replies"},
-	{"R3: every in-sync backup", "again"},
-	{"R3: held with the message", "nulls"},
-	{"R4", "nulls"},
-	{"R7: Rand is seeded by the epoch of the first order", "again"},
-	{"R8: the former primary leaves in-sync", "partition"},
-	{"R9: a source accepts no reply from below its epoch", "partition"},
-	{"R9: a backup accepts nothing from below its epoch", "partition"},
-	{"R9: what is void is dropped", "partition"},
-	{"I5: lost by any later epoch", "skipped"},
-	{"I5: stable means in every later epoch", "oldstore"},
-	{"I5: a backup refuses an epoch that lacks what is stable", "oldstore"},
-	{"R10", "reads"},
-	{"R11: reads wait for the deaf", "readsdeaf"},
-	{"R12.4: calls wait at Stable, as reads do", "readsstable"},
-	{"R11: detached when confirmed", "detached"},
-	{"R11: the confirmation follows what replies depend on", "detached"},
-	{"R11: replies wait for the deaf", "detached"},
-	{"R11: a confirmation has a number", "detached3"},
-	{"R11: a session begins detached", "detached"},
-	{"R11: an epoch begins with none attached", "detached6"},
-	{"R11: who is attached is waited for", "detached"},
-	{"R11: what is below the epoch is held", "detached5"},
-	{"R12.1: nothing is executed between the answer and the start", "deaths"},
-	{"R12.1: nothing is acknowledged between the answer and the start", "again"},
-	{"R12.2: every in-sync peer answers", "again"},
-	{"R12.2: every session answers", "takeover3"},
-	{"R12.2: who is named by what is lacked answers", "detached2"},
-	{"R12.3: (stable, N] is pending", "again"},
-	{"R12.3: the table says what is void", "partition"},
-	{"R13: a joiner is counted before it is in-sync", "join"},
-	{"R13: a joiner holds all that is ordered before it is in-sync", "join"},
-	{"R13: its snapshot is stable before a joiner is in-sync", "join"},
-	{"R13: etcd first, when a replica is evicted", "evict"},
-	{"R12.3: a takeover is told notes", "notes3"},
-	{"R11: outputs wait for the deaf", "chatdeaf"},
-	{"S6: a broken call's end is an output", "notes"},
-	{"S7", "chat"},
-	{"S7: an input stays until it is stable", "chat"},
-	{"S11", "chattime"},
-	{"S11: an output names the tick that it counts from", "chattime"},
-	{"S11: a tick that is sent again has another number", "chattime"},
-	{"S12", "chatstable"},
-	{"S15", "notesjoin"},
-	{"D1: a cut is of what is stable", "powercuts"},
-	{"D3: what is acknowledged is durable", "power"},
-	{"D3: a reply at Stable is durable at its primary", "power"},
-	{"D3: a joiner's cut is durable before it is in-sync", "powerjoin"},
-	{"D4: an heir has the disk of who was in-sync", "powerlost"},
-	{"D5: an heir doesn't take its place by itself", "powerold"},
-	{"D6: an heir's election leaves the former primary in-sync", "powerlow2"},
-	{"D6: an heir below Stable waits for all", "powerlow2"},
-	{"D7: an heir waits for every session", "powerlow"},
-	{"R14: all is stable before a handover", "handover"},
-	{"R14: the promise is in the store", "handover"},
-	{"R14: a gate opens again when no handover can take place", "handover"},
-	{"R14: who may have handed over shows nothing", "handoverreads"},
-	{"R14: a turn is over before a handover", "outsidehandover"},
-	{"R15: a cut counts when it is stable", "passive"},
-	{"R15: a cut doesn't count when its turn is void", "passivevoid"},
-	{"N1", "outside"},
-	{"N2: what is done outside waits until all is stable", "outside"},
-	{"N2: replies wait until outcomes are stable", "outside"},
-	{"N2: a group is called at Stable, whatever the other's level is", "nested"},
-	{"N3: who speaks for a group doesn't say what it holds", "nestedsecond"},
-	{"N3: each replica counts the calls", "nestedsecond"},
-	{"N3: a call declares the same mark, whoever makes it", "nestedagain"},
-	{"N4", "nested"},
-	{"R12.4: the gate doesn't wait for a turn that calls, nor that for the gate", "nested"},
+// detected pairs each rule with a scope that has a violation without it.
+var detected = [][2]string{
+	{"R17 relay: clients resend relayed requests", "relay"},
+	{"R1 order-before-reply", "headers"},
+	{"R1b stable acknowledgement", "stable1"},
+	{"R1b stable acknowledgement: acks are valid only in their epoch", "joinagain"},
+	{"R1b stable acknowledgement: clients receive required set changes", "evict"},
+	{"R2 complete piggyback: sent entries do not count as held", "replies"},
+	{"R2 complete piggyback: HeldUpTo resets in a new epoch", "stable1"},
+	{"FIG. 8 reflection: clients retain reflected entries", "streams1"},
+	{"R3 retention: reflection does not make an entry stable", "replies"},
+	{"R3 retention: every required backup must acknowledge", "again"},
+	{"R3 retention: an ack requires the message", "nulls"},
+	{"R4 null message", "nulls"},
+	{"R7 determinism: an entry keeps its original epoch", "again"},
+	{"R8 atomic election: the former primary leaves the in-sync set", "partition"},
+	{"R9 fencing: clients reject older epochs", "partition"},
+	{"R9 fencing: backups reject older epochs", "partition"},
+	{"R9 fencing: superseded entries are dropped", "partition"},
+	{"I5 no silent loss: clients check every later epoch", "skipped"},
+	{"I5 no silent loss: clients detect lost stable entries", "oldstore"},
+	{"I5 no silent loss: backups refuse to drop stable entries", "oldstore"},
+	{"R10 primary lease", "reads"},
+	{"R11 session tracking: reads wait for detached backups", "readsdetached"},
+	{"R12.4 sync-before-serve: calls wait for the old lease at Stable", "readsstable"},
+	{"R11 session tracking: detaching requires a confirmation", "detached"},
+	{"R11 session tracking: entries precede the confirmation", "detached"},
+	{"R11 session tracking: replies wait for detached backups", "detached"},
+	{"R11 session tracking: stale confirmations are ignored", "detached3"},
+	{"R11 session tracking: a new session is detached", "detached"},
+	{"R11 session tracking: a new epoch detaches all sessions", "detached6"},
+	{"R11 session tracking: a takeover waits for attached sessions", "detached"},
+	{"R11 session tracking: detaching requires all earlier epochs", "detached5"},
+	{"R12.1 takeover prepare: no execution before the epoch starts", "clientcrash"},
+	{"R12.1 takeover prepare: no acks before the epoch starts", "again"},
+	{"R12.2 takeover wait: all in-sync peers must respond", "again"},
+	{"R12.2 takeover wait: all attached sessions must respond", "takeover3"},
+	{"R12.2 takeover wait: senders of missing messages must respond", "detached2"},
+	{"R12.3 log selection: inherited entries stay unstable", "again"},
+	{"R12.3 log selection: epoch starts supersede older entries", "partition"},
+	{"R13 membership order: a joiner is required before it is in-sync", "join"},
+	{"R13 membership order: a joiner catches up before it is in-sync", "join"},
+	{"R13 membership order: a joiner's snapshot must be stable", "join"},
+	{"R13 membership order: eviction updates etcd first", "evict"},
+	{"R12.3 log selection: peers report control entries", "control3"},
+	{"R11 session tracking: outputs wait for detached backups", "chatdetached"},
+	{"S6 output acceptance: an abort status is treated as an output", "control"},
+	{"S7 input acknowledgement", "chat"},
+	{"S7 input acknowledgement: inputs are retained until stable", "chat"},
+	{"S11 output lease", "chattime"},
+	{"S11 output lease: an output identifies its tick", "chattime"},
+	{"S11 output lease: tick numbers are not reused", "chattime"},
+	{"S12 cross-session output", "chatstable"},
+	{"S15 checkpoint barrier", "controljoin"},
+	{"D1 stable checkpoint", "powercompact"},
+	{"D3 durable acknowledgement: acks wait for the disk", "power"},
+	{"D3 durable acknowledgement: replies wait for the primary's disk", "power"},
+	{"D3 durable acknowledgement: a joiner's checkpoint must be durable", "powerjoin"},
+	{"D4 journal identity", "powerlost"},
+	{"D5 recovery by election", "powerold"},
+	{"D6 recovery peer wait: the former primary stays in-sync", "powerlow2"},
+	{"D6 recovery peer wait: all peers must respond below Stable", "powerlow2"},
+	{"D7 recovery session wait", "powerlow"},
+	{"R14 atomic handover: all entries are stable first", "handover"},
+	{"R14 atomic handover: etcd records the epoch's start", "handover"},
+	{"R14 atomic handover: resuming cancels the pending transaction", "handover"},
+	{"R14 atomic handover: no reads during a handover", "handoverreads"},
+	{"R14 atomic handover: the current turn finishes first", "effecthandover"},
+	{"R15 stable passive checkpoint: unstable checkpoints are rejected", "passive"},
+	{"R15 stable passive checkpoint: superseded checkpoints are rejected", "passivestale"},
+	{"N1 ordered effect result", "effect"},
+	{"N2 output commit: side effects wait for a stable log", "effect"},
+	{"N2 output commit: replies wait for stable effect results", "effect"},
+	{"N2 output commit: nested calls always use Stable", "nested"},
+	{"N3 group session: a calling group does not report HeldUpTo", "nestedsecond"},
+	{"N3 group session: every replica counts nested calls", "nestedsecond"},
+	{"N3 group session: retries declare the same low-water mark", "nestedagain"},
+	{"N4 nested reply retention", "nested"},
+	{"R12.4 sync-before-serve: nested calls may run before serving", "nested"},
 }
 
-// Tested is each rule of how a replica runs streaming calls, which exploration has no part in, with
-// the test of replica/internal/executor that shows it to be needed.
+// Tested pairs the streaming rules that are not modelled with the test in replica/internal/executor
+// that fails without them.
 var Tested = [][2]string{
-	{"S2", "TestInputsAreQueuedUntilReceived"},
-	{"S5", "TestOutputsAreRetainedUntilAcknowledged"},
-	{"S8", "TestSlowReaderBlocksOnlyItsOwnStream"},
-	{"S16", "TestDrainStreamsCancelsBlockedHandlers"},
+	{"S2 input queue", "TestInputsAreQueuedUntilReceived"},
+	{"S5 output retention", "TestOutputsAreRetainedUntilAcknowledged"},
+	{"S8 stream flow control", "TestSlowReaderBlocksOnlyItsOwnStream"},
+	{"S16 drain-before-restore", "TestDrainStreamsCancelsBlockedHandlers"},
 }
 
-// Caught is what became of a mutant.
+// Caught is the result of checking a mutant.
 type Caught struct {
 	Mutant
 	Result
 }
 
-// AsSaid says whether it was caught, or wasn't for a known reason.
-func (c Caught) AsSaid() bool { return (c.Violation != nil) == (c.Unseen == "") }
+// AsExpected reports whether the search found a violation exactly if the rule is not redundant.
+func (c Caught) AsExpected() bool { return (c.Violation != nil) == (c.Redundant == "") }
 
 func (c Caught) String() string {
-	line := fmt.Sprintf("%-64s %-9s %8d states  ", c.Rule, c.Mutant.Scope, c.States)
+	line := fmt.Sprintf("%-80s %-14s %8d states  ", c.Rule, c.Mutant.Scope, c.States)
 	switch {
 	case c.Violation != nil:
 		return line + fmt.Sprintf("%2d steps: %v", c.Depth+1, c.Violation)
-	case c.Unseen != "":
-		return line + "not missed: " + c.Unseen
+	case c.Redundant != "":
+		return line + "redundant: " + c.Redundant
 	default:
 		return line + "NOT CAUGHT"
 	}
 }
 
-// Catch takes a rule away, and explores.
+// Catch disables the rule and searches its scope.
 func (m Mutant) Catch(limits Limits) Caught {
 	orderstate.Without = m.Rule
 	for _, s := range Scopes {

@@ -8,8 +8,7 @@ import (
 	"testing"
 )
 
-// TestEveryRuleHasItsSwitch: a rule that no switch takes away would never be missed, and a switch
-// without a row never asked about.
+// Every rule constant must guard some code and have a row in mutants.go, and vice versa.
 func TestEveryRuleHasMutant(t *testing.T) {
 	t.Parallel()
 	rows := map[string]bool{}
@@ -20,27 +19,27 @@ func TestEveryRuleHasMutant(t *testing.T) {
 	rules := map[string]bool{}
 	for _, dir := range []string{".", "../../orderstate", "../../replica/internal/executor"} {
 		source := readAll(t, dir+"/*.go")
-		if found := regexp.MustCompile(`without\("[A-Z][^"]*"\)`).FindString(source); found != "" {
-			t.Errorf("%s: %s has a name that isn't in rules.go", dir, found)
+		if found := regexp.MustCompile(`(without|disabled)\("[A-Z][^"]*"\)`).FindString(source); found != "" {
+			t.Errorf("%s: %s uses a literal instead of a constant from rules.go", dir, found)
 		}
 		for _, m := range regexp.MustCompile(`(?m)^\t(\w+) +rule = "([^"]+)"$`).FindAllStringSubmatch(
 			readAll(t, dir+"/rules.go"), -1) {
 			rules[m[2]] = true
-			if !strings.Contains(source, "without("+m[1]+")") {
-				t.Errorf("%s: nothing takes %q away", dir, m[2])
+			if !strings.Contains(source, "without("+m[1]+")") && !strings.Contains(source, "disabled("+m[1]+")") {
+				t.Errorf("%s: no code disables %q", dir, m[2])
 			}
 			if !rows[m[2]] {
-				t.Errorf("%s: %q has no row", dir, m[2])
+				t.Errorf("%s: %q has no row in mutants.go", dir, m[2])
 			}
 		}
 	}
 	for rule := range rows {
 		if !rules[rule] {
-			t.Errorf("%q is no rule", rule)
+			t.Errorf("%q is not declared in any rules.go", rule)
 		}
 	}
 	if len(rows) < 30 {
-		t.Errorf("only %d rows are found", len(rows))
+		t.Errorf("found %d rows, want at least 30", len(rows))
 	}
 }
 

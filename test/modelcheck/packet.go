@@ -18,32 +18,32 @@ type (
 	run      = orderstate.Run
 )
 
-// kind is what a packet says.
+// kind is the type of a packet.
 type kind uint8
 
 const (
-	frame         kind = iota // a source to a replica: messages and reflected announcements
-	hello                     // the same, on a new stream: all that the source holds
+	frame         kind = iota // client to replica: messages and reflected announcements
+	hello                     // client to replica: all retained data, on a new stream
 	request                   // the RPC
 	reply                     // its reply
-	ack                       // a backup: order and messages are held up to k
-	push                      // a primary: order, and maybe messages
-	newEpoch                  // who was elected
-	peerState                 // the answer of a peer
-	sessionState              // and of a session
-	epochStart                // a primary: where its epoch starts
-	requiredSet               // a primary to a source: the required set
-	detachRequest             // a backup can't hear a session (R11)
-	confirmed                 // the primary has noted it, and all up to k was sent before
-	attachRequest             // a backup hears a session
+	ack                       // from a backup: it holds the log up to k
+	push                      // from the primary: entries, and optionally messages
+	newEpoch                  // from a newly elected primary
+	peerState                 // a peer's response to newEpoch
+	sessionState              // a client's response to newEpoch
+	epochStart                // from the primary: the epoch's first order number
+	requiredSet               // primary to client
+	detachRequest             // backup to primary: a client has disconnected
+	confirmed                 // the response to detachRequest, sent after the entries up to k
+	attachRequest             // backup to primary: a client has connected
 	streamOutput              // an output of a streaming call
-	clockTick                 // a source: from now on authority may be counted from here (S11)
+	clockTick                 // client to primary: a reference point for the lease
 )
 
 var kinds = [...]string{"frame", "hello", "request", "reply", "ack", "push", "new epoch", "answer", "answer", "start",
-	"required set", "can't hear", "confirmation", "hears", "output", "tick"}
+	"required set", "detach", "confirmation", "attach", "output", "tick"}
 
-// packet is on its way. It never changes.
+// packet is an immutable network message.
 type packet struct {
 	id      uint32
 	kind    kind
@@ -56,11 +56,11 @@ type packet struct {
 	session session
 	table   []orderstate.Start
 	runs    []run
-	sealed  []orderstate.Announcement // what of runs is for a source to carry
+	sealed  []orderstate.Announcement // runs sent to or from a client
 	list    []message
-	turn    turn  // of an output; or the newest outcome that a reply depends on
-	tick    uint8 // which it names
-	left    uint8 // of authority, from when that arrived
+	turn    turn  // an output's turn, or the last effect result that a reply depends on
+	tick    uint8 // a tick number
+	left    uint8 // the remaining lease at the arrival of that tick
 }
 
 func (p *packet) appendTo(b []byte) []byte {
@@ -101,7 +101,7 @@ func appendRun(b []byte, r run) []byte {
 	return b
 }
 
-// seal hides a run from the source that carries it.
+// seal encodes a run as an announcement, without a MAC.
 func seal(r run) orderstate.Announcement {
 	return orderstate.Announcement{Envelope: r.Envelope, Sealed: appendRun(nil, r)}
 }
@@ -165,7 +165,7 @@ func (p *packet) String() string {
 	return strings.Join(words, " ")
 }
 
-// inWords prints a run as a reader of the patent would.
+// formatRun formats r as messages with order numbers, then the epoch: [c1.1=2 c1.2=3]@1.
 func formatRun(r run) string {
 	words := make([]string, len(r.Entries))
 	for i, o := range r.Entries {
@@ -181,10 +181,10 @@ func formatEntry(o orderstate.OrderInfo) string {
 	return o.String()
 }
 
-// called is the name of the message q of session n: c1.2.
+// formatID formats a message ID; c1.2 is the second message of session 1.
 func formatID(id orderstate.MessageID) string {
 	if id.SeqNum == 0 && id.Session > maxSessions {
-		return fmt.Sprintf("%d:outcome", id.Session)
+		return fmt.Sprintf("%d:effect", id.Session)
 	}
 	if id.SeqNum == 0 {
 		return fmt.Sprintf("open%d", id.Session)
@@ -192,7 +192,7 @@ func formatID(id orderstate.MessageID) string {
 	return fmt.Sprintf("c%d.%d", id.Session, id.SeqNum)
 }
 
-// link is what is on its way from one to another, in order.
+// link is a one-way FIFO queue of packets between two nodes.
 type link struct {
 	id      uint32
 	packets []*packet

@@ -6,37 +6,36 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// fate is where a process is in its life.
+// status is the lifecycle state of a process.
 type status uint8
 
 const (
 	up       status = iota
-	absent          // yet to join
-	gone            // crashed, evicted, or told that its session is lost
-	isolated        // evicted, and cut off from all: it doesn't know it
+	absent          // has not joined yet
+	gone            // crashed, evicted, or ended by a LostError
+	isolated        // evicted and partitioned, so unaware of the eviction
 )
 
-// record is etcd's, and what the outside knows: how often each fault may still happen, who is cut
-// off.
+// record is the global state: the group's record in etcd, the fault budget and checker bookkeeping.
 type record struct {
 	id           uint32
 	epoch        epoch
 	primary      int8
 	inSync       uint8 // a bit per replica
 	left         Faults
-	partitions   uint16   // a bit per source and replica: they can't hear each other
-	expiredBelow epoch    // what is from below has no authority any more (R10)
-	accepted     orderNum // the highest of what sources have accepted, in scopes with reads
-	restored     bool     // the store has gone back: what was stable may be lost, if it is told
-	skipped      uint8    // sources that a takeover has given up while they lived: what they alone knew may be lost
+	partitions   uint16   // see partitionBit
+	expiredBelow epoch    // the leases of older epochs have expired
+	accepted     orderNum // the highest entry accepted by any client, in scopes with Reads
+	restored     bool     // etcd was rolled back, so stable entries may be lost
+	skipped      uint8    // a bit per live client that a takeover timed out; its replies may be lost
 	now          uint8    // in scopes with Time
-	elected      uint8    // when the present primary was
-	first        orderNum // where its epoch starts, if that was handed over (R14); 0: it was elected
+	elected      uint8    // the time of the last election
+	first        orderNum // the epoch's start after a handover; 0 after an election
 	offer        offer
-	effects      []effect // in scopes with Outside
-	observed     []turn   // outcomes that callers have seen something of
-	awaited      uint8    // who was in-sync when the present primary was elected, if that one may lack something
-	raised       epoch    // which a handover has begun at Stable; 0: none
+	effects      []effect // in scopes with Effects
+	observed     []turn   // effect results that accepted replies depend on
+	awaited      uint8    // the in-sync set at the last election, if the winner's log was incomplete
+	raised       epoch    // the epoch from which a handover raised the level to Stable, or 0
 }
 
 func (g *record) appendTo(b []byte) []byte {
@@ -47,8 +46,8 @@ func (g *record) appendTo(b []byte) []byte {
 	b = append(b, byte(g.epoch), byte(g.primary), g.inSync, byte(g.partitions), byte(g.partitions>>8), g.skipped,
 		byte(g.expiredBelow), byte(g.accepted), g.now, g.elected, g.awaited, byte(g.first),
 		byte(g.offer.epoch), byte(g.offer.to), byte(g.offer.first), byte(g.raised))
-	for _, n := range [...]int{f.Crashes, f.ClientCrashes, f.Losses, f.Resets, f.Partitions, f.Depositions, f.Evictions, f.Skips,
-		f.Restores, f.Aborts, f.Barriers, f.Handovers, f.Restarts, f.LostDisks, f.Pulls, f.Timeouts} {
+	for _, n := range [...]int{f.Crashes, f.ClientCrashes, f.Losses, f.Resets, f.Partitions, f.Depositions, f.Evictions,
+		f.Skips, f.Restores, f.Aborts, f.Barriers, f.Handovers, f.Restarts, f.LostDisks, f.Pulls, f.Timeouts} {
 		b = append(b, byte(n))
 	}
 	b = appendInts(b, len(g.effects), len(g.observed))
@@ -61,14 +60,14 @@ func (g *record) appendTo(b []byte) []byte {
 	return b
 }
 
-// turn is what agreement is about (I1).
+// turn is the part of an executed entry on which all replicas must agree.
 type turn struct {
 	session session
 	seqNum  seqNum
 	kind    orderstate.Kind
 	time    int64
 	first   epoch
-	result  uint64 // outside
+	result  uint64 // the digest of a request or effect result
 }
 
 func (t turn) appendTo(b []byte) []byte {
@@ -83,7 +82,7 @@ func newTurn(o orderstate.Ordered) turn {
 	return t
 }
 
-// owed is a reply that mustn't leave yet (R11).
+// pendingReply is a reply that the primary may not send yet.
 type pendingReply struct {
 	source   int8
 	seqNum   seqNum
@@ -100,23 +99,23 @@ type replica struct {
 	primary       *orderstate.Primary
 	executed      []turn // from orderNum 1
 	replies       []pendingReply
-	serving       bool  // the gate (R12.4)
-	primaryID     int8  // who leads the epoch that it follows
-	acked         acked // what it has said last
+	serving       bool
+	primaryID     int8  // the primary of this replica's epoch
+	acked         acked // the last acknowledgement sent
 	joining       orderNum
-	sent          [maxSources]orderNum // to a source, in mutants only
-	epochAcks     uint8                // sources that have answered it, at Stable
-	ended         uint8                // sources whose end it has seen, and has pushed for (R4)
-	answered      [maxSources]epoch    // by a source on its present stream, in scopes with attaching
-	joinedAt      orderNum             // the turn of the snapshot that it joined with
+	sent          [maxSources]orderNum // the last entry sent to each client; mutants only
+	epochAcks     uint8                // a bit per client that acknowledged the epoch, at Stable
+	ended         uint8                // a bit per client whose exit was handled
+	answered      [maxSources]epoch    // the epoch acknowledged on each client's current stream
+	joinedAt      orderNum             // the order number of the snapshot that it joined with
 	ticked        [maxSources]tick     // in scopes with Time
-	handover      handover             // over, as the primary
-	recovering    bool                 // of what it was before it was started again; nobody counts it yet
-	logIncomplete bool                 // what others may have on their disks (D6); until it knows a later epoch's start
+	handover      handover
+	recovering    bool // restarted from disk, and not yet part of an epoch
+	logIncomplete bool // peers may have more on disk; cleared once it has caught up
 	disk          disk
-	pulled        checkpoint // of another replica, which doesn't count yet
-	effectResult  uint64     // what the present turn has brought from outside, which is to be ordered
-	caller        int8       // which of the calling group's primaries: the latest that has spoken here (N3)
+	pulled        checkpoint // received from a donor, but not adopted yet
+	effectResult  uint64     // the current turn's result, not ordered yet
+	caller        int8       // the newest primary of the calling group that has connected
 }
 
 type acked struct {
@@ -138,8 +137,8 @@ func (r *replica) appendTo(b []byte) []byte {
 		b = r.backup.AppendTo(b)
 	}
 	b = appendInts(b, uint64(len(r.executed)), uint64(len(r.replies)), uint64(r.primaryID), uint64(r.acked.epoch),
-		uint64(r.acked.k), uint64(r.joining), uint64(r.ended), uint64(r.epochAcks), uint64(r.joinedAt), uint64(r.handover.to),
-		uint64(r.handover.stage), r.effectResult, uint64(r.caller))
+		uint64(r.acked.k), uint64(r.joining), uint64(r.ended), uint64(r.epochAcks), uint64(r.joinedAt),
+		uint64(r.handover.to), uint64(r.handover.stage), r.effectResult, uint64(r.caller))
 	for _, t := range r.executed {
 		b = t.appendTo(b)
 	}
@@ -150,7 +149,8 @@ func (r *replica) appendTo(b []byte) []byte {
 		b = appendInts(b, uint64(o.source), uint64(o.seqNum), uint64(o.orderNum), uint64(o.held))
 	}
 	b = r.pulled.appendTo(b)
-	return appendBools(appendInts(appendInts(b, r.sent[:]...), r.answered[:]...), r.serving, r.recovering, r.logIncomplete)
+	return appendBools(appendInts(appendInts(b, r.sent[:]...), r.answered[:]...), r.serving, r.recovering,
+		r.logIncomplete)
 }
 
 func (r *replica) clone() *replica {
@@ -174,7 +174,7 @@ func (r *replica) history() *orderstate.History {
 	return r.asBackup().History()
 }
 
-// follower is what a backup has in common with a takeover, which may be deposed, and then follows.
+// backupRole is the common interface of Backup and Takeover.
 type backupRole interface {
 	History() *orderstate.History
 	Epoch() epoch
@@ -191,7 +191,7 @@ type backupRole interface {
 	ConfirmDetach(n session, number uint64, upTo orderNum)
 }
 
-// follows is the replica in so far as it follows; nil if it leads.
+// asBackup returns the replica's Backup or Takeover, or nil for a primary.
 func (r *replica) asBackup() backupRole {
 	switch {
 	case r.takeover != nil:
@@ -202,34 +202,34 @@ func (r *replica) asBackup() backupRole {
 	return nil
 }
 
-// call is one of a source's calls.
+// call is the state of one call at its client.
 type call struct {
 	message message
 	done    bool
-	// where it was accepted.
+	// The position of the accepted reply.
 	epoch    epoch
 	orderNum orderNum
-	// the RPC: on its way to a replica, or back, or arrived and waiting (R1).
+	// The current attempt: its target, the packet in transit, and a reply that is not yet accepted.
 	to      int8
 	flight  *packet
 	waiting orderstate.Reply
-	effect  turn // the newest outcome that this one depends on
-	lost    bool // an epoch has begun without it, which may be
+	effect  turn // the last effect result that the reply depends on
+	lost    bool // a later epoch dropped the call, and that was already checked
 }
 
 // source is an unreplicated client.
 type source struct {
 	id           uint32
 	status       status
-	lossReported bool // that a reply which it has accepted is lost
+	lossReported bool // the session ended with a LostError
 	state        *orderstate.Source
 	primaryID    int8
-	ready        bool // it knows where its epoch starts
+	ready        bool // it has received the start of its epoch
 
 	reflected [maxReplicas]uint64
 	calls     []call
 	read      read
-	reads     int // issued
+	reads     int // the number of reads started
 	chat      chat
 }
 
@@ -273,7 +273,7 @@ func (s *source) answered() seqNum {
 	return seqNum(len(s.calls))
 }
 
-// messages is what a source still holds: all that it has sent.
+// messages returns the client's retained messages, which in the model are all that it has sent.
 func (s *source) messages() []message {
 	list := make([]message, 0, len(s.calls))
 	for _, c := range s.calls {
@@ -284,7 +284,7 @@ func (s *source) messages() []message {
 	return list
 }
 
-// isNext says whether no input before a call's is still on its way: they travel on one stream.
+// isNext reports whether input i can be delivered, because no earlier input is still in transit.
 func (s *source) isNext(i int) bool {
 	return !slices.ContainsFunc(s.calls[:i], func(c call) bool { return c.flight != nil && c.flight.kind == request })
 }

@@ -2,15 +2,15 @@ package modelcheck
 
 import "github.com/understudy-rpc/understudy/orderstate"
 
-// read is a source's read-only call: no order, no log, no fan-out; it names the orderNum that it
-// saw (R1).
+// read is a read-only call. It goes only to the primary and is not ordered. Its reply carries the
+// last order number that it observed.
 type read struct {
 	asked   bool
-	floor   orderNum // what had been accepted, by anyone, when it was issued
+	floor   orderNum // the highest entry that any client had accepted when the read began
 	to      int8
 	flight  *packet
 	waiting orderstate.Reply
-	effect  turn // the newest outcome that it depends on
+	effect  turn // the last effect result that the read observed
 }
 
 func (r *read) appendTo(b []byte) []byte {
@@ -22,7 +22,7 @@ func (r *read) appendTo(b []byte) []byte {
 	return b
 }
 
-// issueRead is a source's next read.
+// issueRead starts the next read of client j.
 func (w *world) issueRead(j int8) {
 	s := w.s(j)
 	s.reads++
@@ -38,10 +38,10 @@ func (w *world) requestRead(j int8) {
 	}
 }
 
-// undisputed says whether no source accepts anything of an older epoch any more. At Stable the gate
-// opens before the sessions have answered: what is accepted then, an older primary, which still has
-// authority, doesn't show to whom it serves a read. So calls and reads wait there until each
-// session has acknowledged the epoch, or A has passed. Who has handed over shows nothing (R14).
+// undisputed reports whether no client can accept a reply from an older epoch. A takeover at Stable
+// does not wait for sessions, so the old primary could serve stale reads within its lease. Calls
+// therefore wait until all sessions acknowledge the epoch or that lease expires. A handover needs
+// no wait, because the old primary has stopped serving.
 func (w *world) undisputed(i int8) bool {
 	r := w.replicas[i]
 	if w.record.primary == i && w.record.first != 0 {
@@ -58,26 +58,26 @@ func (w *world) undisputed(i int8) bool {
 	return true
 }
 
-// leads says whether a replica leads the epoch of a request. Else it refuses that, and the source
-// issues it again in the next one.
+// matchesEpoch returns false if replica i is the primary of an epoch other than e. It then rejects
+// the request, and the client retries in the next epoch.
 func (w *world) matchesEpoch(i int8, e epoch) bool {
 	p := w.replicas[i].primary
 	return p == nil || p.Epoch() == e
 }
 
-// serves says whether a primary serves the calls that arrive.
+// serves reports whether replica i can order a request now.
 func (w *world) serves(i int8) bool {
 	r := w.replicas[i]
 	return r.primary != nil && r.serving && !w.awaitsEffect(r) && (w.undisputed(i) || without(r124Calls))
 }
 
-// shows says whether a primary answers a read of a source. A takeover by a backup that can't hear
-// the source doesn't wait for it, nor for A: so that backup must hold what the read depends on, and
-// still follow this epoch when the read has arrived (R11). To order the read, and wait for the
-// acknowledgement, comes to the same.
+// canServeRead reports whether primary i can serve a read of client j. A backup that has the
+// session detached could take over without waiting for it or for the lease. So that backup must
+// hold the observed entries and still be in this epoch, which is equivalent to ordering the read.
 func (w *world) canServeRead(i, j int8) bool {
 	r := w.replicas[i]
-	if r.primary == nil || w.awaitsEffect(r) || !r.serving && !(without(r14Reads) && r.handover.stage > 0) || !w.undisputed(i) {
+	if r.primary == nil || w.awaitsEffect(r) || !r.serving && !(without(r14Reads) && r.handover.stage > 0) ||
+		!w.undisputed(i) {
 		return false
 	}
 	if !r.primary.CanReply(sessionOf(j), r.primary.Last()) {
@@ -98,13 +98,13 @@ func (w *world) canServeRead(i, j int8) bool {
 	return true
 }
 
-// serveRead answers with the state as it is.
+// serveRead replies to the read of client j from the primary's current state.
 func (w *world) serveRead(j int8) {
 	s := w.s(j)
 	to, p := s.read.to, s.read.flight
 	primary := w.replicas[to].primary
 	number, members := primary.Required()
-	w.logf("S%d shows C%d its state at %d", to+1, j+1, primary.Last())
+	w.logf("S%d serves a read of C%d at entry %d", to+1, j+1, primary.Last())
 	s.read.flight = w.intern(&packet{
 		kind: reply, epoch: p.epoch, k: primary.Last(), stable: primary.Stable(), number: number, members: members,
 		sealed: []orderstate.Announcement{seal(primary.Multicast(sessionOf(j), p.k, primary.Last(), nil))},
@@ -112,7 +112,7 @@ func (w *world) serveRead(j int8) {
 	})
 }
 
-// readReplied: the reply arrives.
+// receiveRead delivers the reply to the read of client j.
 func (w *world) receiveRead(j int8) {
 	s := w.s(j)
 	p := s.read.flight
@@ -120,7 +120,7 @@ func (w *world) receiveRead(j int8) {
 	w.learn(j, p)
 	s.state.Require(p.epoch, p.number, p.members)
 	if p.epoch < w.record.expiredBelow && !without(r10) {
-		w.logf("C%d drops it: its primary has no authority", j+1)
+		w.logf("C%d drops the read: the primary lease has expired", j+1)
 		return
 	}
 	s.read.waiting = orderstate.Reply{Epoch: p.epoch, OrderNum: p.k, Number: p.number, Stable: w.scope.Level == Stable}
@@ -128,8 +128,7 @@ func (w *world) receiveRead(j int8) {
 	w.acceptReplies(j)
 }
 
-// handOverRead hands a read's reply over: it mustn't be older than what anyone had accepted before
-// it was issued.
+// acceptRead completes a read if possible, and checks that it observed all earlier accepted calls.
 func (w *world) acceptRead(j int8) {
 	s := w.s(j)
 	if s.read.waiting.Epoch == 0 {
@@ -138,9 +137,9 @@ func (w *world) acceptRead(j int8) {
 	switch d := s.state.Accept(s.read.waiting); d {
 	case orderstate.Accept:
 		saw := s.read.waiting.OrderNum
-		w.logf("C%d accepts what it read at %d", j+1, saw)
+		w.logf("C%d accepts the read at entry %d", j+1, saw)
 		if saw < s.read.floor {
-			w.fail("R10: C%d reads the state at %d of epoch %d, and the call at %d was accepted before", j+1, saw,
+			w.fail("stale read: C%d read at entry %d of epoch %d after entry %d was accepted", j+1, saw,
 				s.read.waiting.Epoch, s.read.floor)
 		}
 		w.observeEffect(s.read.effect)
@@ -150,7 +149,7 @@ func (w *world) acceptRead(j int8) {
 	}
 }
 
-// forgetLost: what was accepted beyond N is lost, and told (I5): nobody need see it.
+// forgetLost exempts the entries after n, which a takeover dropped, from the stale-read check.
 func (w *world) forgetLost(n orderNum) {
 	if n >= w.record.accepted {
 		return
@@ -163,6 +162,5 @@ func (w *world) forgetLost(n orderNum) {
 	}
 }
 
-// authorityEnds: A has passed since the last election, so that no older primary transmits, and no
-// source accepts what it has (R10).
+// expireLease expires the leases of all earlier primaries, so clients reject their replies.
 func (w *world) expireLease() { w.g().expiredBelow = w.record.epoch }

@@ -4,61 +4,55 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// Scope bounds a group, and says what may happen to it.
+// Scope defines the size of a modelled group, its workload and its faults.
 type Scope struct {
-	Name string
-	// Why says what the scope is to find.
+	Name        string
 	Description string
 	Level       Level
 	Replicas    int
 	Sources     int
-	// Calls is how many each source issues, of which at most Outstanding wait for their replies.
+	// Calls is the number of calls per client. At most Outstanding of them are concurrent.
 	Calls       [maxSessions]int
 	Outstanding int
-	// Header is how many announcements a reply carries at most (R5): the rest goes on the session's
-	// stream. 0 is no bound.
+	// Header limits the entries in a reply; the rest use the session stream. 0 means no limit.
 	Header int
-	// Reads is how many read-only calls each source issues, one at a time.
+	// Reads is the number of sequential read-only calls per client.
 	Reads int
 	// Max is pendingSourceOrderMax.
 	Max int
-	// Begin is what has happened already, as a trace says it: from there on all is explored.
+	// Begin lists actions to apply before the search, exactly as a trace prints them.
 	Begin []string
-	// Epochs is how many there may be.
+	// Epochs is the maximum number of epochs.
 	Epochs orderstate.Epoch
-	// What may befall the group, and how often.
 	Faults Faults
-	// Absent is how many of the replicas are yet to join.
+	// Absent is the number of replicas that have not joined initially.
 	Absent int
-	// Bound is how many states make explore visits, where it can't visit all; 0 is no bound.
+	// Bound limits the states that "make explore" visits. 0 means no limit.
 	Bound int
-	// Truncate: the history is cut wherever it may be.
+	// Truncate compacts logs as early as possible.
 	Truncate bool
-	// Attaching: sessions begin detached, and who hears one says so (R11). Else each is attached in
-	// the step in which it might be said.
+	// Attaching models attach and detach messages. Otherwise sessions attach instantly.
 	Attaching bool
-	// Sparse is how many of the sources hold their frames back (R17): the first ones.
+	// Relayed is the number of clients, from the first, that send requests only to the primary.
 	Relayed int
-	// Passive is how many of the replicas don't execute while they follow: the last ones.
+	// Passive is the number of replicas, from the last, that do not execute as backups.
 	Passive int
-	// Chat: each source's first call opens a streaming call, and the others are its inputs.
+	// Chat makes each client's calls the inputs of one streaming call.
 	Chat bool
-	// Outside: the turn of each source's first call learns something outside the group.
+	// Effects gives each client's first call a side effect.
 	Effects bool
-	// Called is another group, which these turns call (called.go); else the world outside is
-	// idealised.
+	// Called, if set, turns the side effects into nested calls to a second modelled group.
 	Called *Scope
-	// Disks: each replica has one, and promises that what it has acknowledged is there (D3). All
-	// may die, and are started again.
+	// Disks gives each replica a synchronous journal. All replicas may then crash and restart.
 	Disks bool
-	// Leaving: a primary that hands over leaves in-sync, and ends.
+	// Leaving makes a primary leave the in-sync set and stop after a handover.
 	Leaving bool
 	Raises  bool // the first handover raises the level to Stable
-	// Time is for how long time passes, where authority is counted by it (S11); A is 2.
+	// Time is the number of clock steps, for modelling the lease explicitly. A lease lasts 2 steps.
 	Time uint8
 }
 
-// Level is section 3's knob.
+// Level is the group's replication level.
 type Level uint8
 
 const (
@@ -69,33 +63,32 @@ const (
 
 func (l Level) String() string { return [...]string{"reflected", "direct", "stable"}[l] }
 
-// Faults is how often each may happen.
+// Faults is the maximum number of each kind of fault or optional event.
 type Faults struct {
-	// Crashes are of replicas, Deaths of sources.
+	// Crashes stop a replica, and ClientCrashes a client.
 	Crashes, ClientCrashes int
-	// Losses are of a call's request or reply; the call is issued again.
+	// Losses drop a request or reply, and the client retries.
 	Losses int
-	// Cuts are of a stream, with what was on it.
+	// Resets close a stream and drop its packets.
 	Resets int
-	// Breaks leave a source and a backup that can't hear each other, till that mends.
+	// Partitions disconnect a client from a backup until healed.
 	Partitions int
-	// Depositions are elections while the primary lives.
+	// Depositions are elections while the primary is alive.
 	Depositions int
-	// Evictions are of replicas that live.
+	// Evictions remove a live replica from the in-sync set.
 	Evictions int
-	// Skips are of sessions that live: a takeover waits no longer for them.
+	// Skips make a takeover time out a live session.
 	Skips int
-	// Restores are of the store, to before an eviction: who was evicted, lives and doesn't know it
-	// is in-sync again.
+	// Restores roll etcd back, so that an evicted replica is in-sync again.
 	Restores int
-	// Ends are of streaming calls, which the primary breaks; Marks are places for snapshots.
+	// Aborts end a streaming call, and Barriers allow a checkpoint.
 	Aborts, Barriers int
-	// Handovers are begun by primaries.
+	// Handovers counts attempts, whether or not they succeed.
 	Handovers int
-	// Restarts are of replicas that have died; Lost are those that find their disks empty.
+	// Restarts revive a crashed replica. Up to LostDisks of them find an empty disk.
 	Restarts, LostDisks int
-	// Pulls are of another replica's state, by a passive backup.
+	// Pulls transfer a checkpoint to a passive backup.
 	Pulls int
-	// Timeouts are of turns that call another group.
+	// Timeouts abandon a nested call.
 	Timeouts int
 }

@@ -9,16 +9,14 @@ import (
 
 // Limits bounds a search.
 type Limits struct {
-	// States is how many may be visited; 0 is no bound.
+	// States is the maximum number of states to visit. 0 means no limit.
 	States int
-	// Walks is how many random walks go on from the beginning, each until nothing but faults is
-	// left, where not all could be visited.
+	// Walks is the number of random walks to run if the search is incomplete.
 	Walks int
 }
 
-// Within returns limits for so much memory, in MiB, and at most so many states (0: no bound). A
-// state takes 24 to 56 bytes among those visited, and 144 while it waits to be visited itself,
-// which up to half of them do; the parts of states are few.
+// Within returns limits for mem MiB of memory and, if states is not 0, at most that many states. A
+// visited state takes 24 to 56 bytes. Up to half of them are queued, at another 144 bytes each.
 func Within(mem, states int) Limits {
 	limit := mem << 20 / 128
 	if states > 0 {
@@ -27,21 +25,21 @@ func Within(mem, states int) Limits {
 	return Limits{States: limit}
 }
 
-// Result is what a search has found.
+// Result is the result of a search.
 type Result struct {
 	Scope  string
 	States int
-	Depth  int // up to where all were visited
-	Walks  int // beyond that, at random
-	// Complete: every state within the scope was visited.
+	Depth  int // all states up to this depth were visited
+	Walks  int // the number of random walks
+	// Complete reports whether every state of the scope was visited.
 	Complete bool
-	// Broken is the first rule that was found broken, and Trace a shortest way to it.
+	// Violation is the first violation found, and Trace the actions that lead to it.
 	Violation error
 	Trace     string
 	Time      time.Duration
 }
 
-// String is a line.
+// String returns a one-line summary, followed by the violation and its trace, if any.
 func (r Result) String() string {
 	extent := "bounded"
 	if r.Complete {
@@ -57,7 +55,7 @@ func (r Result) String() string {
 	return line
 }
 
-// step is how a state was reached first.
+// step is the transition that first reached a state.
 type step struct {
 	parent uint32
 	action uint16
@@ -75,8 +73,7 @@ type queued struct {
 	index uint32
 }
 
-// Search visits the states of a scope, breadth first, until a rule is broken, all are visited, or
-// the limits are reached.
+// Search explores a scope breadth first, until it finds a violation, finishes, or reaches a limit.
 func Search(scope Scope, limits Limits) Result {
 	begun := time.Now()
 	s := &search{universe: newUniverse(&scope), seen: newTable()}
@@ -122,7 +119,7 @@ func (s *search) run(limits Limits) (r Result) {
 			}
 			if quiet {
 				if waits := w.pendingWork(); waits != "" {
-					r.Violation, r.Trace = fmt.Errorf("for ever: %s", waits), s.trace(q.index)
+					r.Violation, r.Trace = fmt.Errorf("deadlock: %s", waits), s.trace(q.index)
 					return r
 				}
 			}
@@ -136,7 +133,7 @@ func (s *search) run(limits Limits) (r Result) {
 	return r
 }
 
-// begin does what has happened already.
+// begin applies Scope.Begin to a new group and returns the resulting state.
 func (s *search) begin(output *strings.Builder) (vector, error) {
 	w := s.bootstrap()
 	v := w.vector()
@@ -144,7 +141,7 @@ func (s *search) begin(output *strings.Builder) (vector, error) {
 		as := w.enabled(nil)
 		n := slices.IndexFunc(as, func(a action) bool { return a.String() == words })
 		if n < 0 {
-			return v, fmt.Errorf("%q can't happen: only %v can", words, as)
+			return v, fmt.Errorf("action %q is not among the enabled actions %v", words, as)
 		}
 		if w.log = output; output != nil {
 			fmt.Fprintf(output, "%3d %s\n", i+1, words)
@@ -155,7 +152,7 @@ func (s *search) begin(output *strings.Builder) (vector, error) {
 	return v, nil
 }
 
-// trace tells how a state was reached, and what came then.
+// trace formats the path to the state with the given index, followed by the actions in then.
 func (s *search) trace(index uint32, then ...action) string {
 	var path []uint16
 	for ; index != 0; index = s.steps[index].parent {

@@ -1,7 +1,7 @@
 package modelcheck
 
-// table is the set of states visited, by 128 bits of a hash of each: of 10^7 states two are taken
-// for one with a probability of 10^-25.
+// table is the set of visited states, stored as 128-bit hashes. The probability of a collision
+// among 10^7 states is about 10^-25.
 type table struct {
 	slots [][2]uint64
 	count int
@@ -9,7 +9,7 @@ type table struct {
 
 func newTable() *table { return &table{slots: make([][2]uint64, 1<<12)} }
 
-// add says whether a state is new.
+// add inserts v and reports whether it was new.
 func (t *table) add(v vector) bool {
 	if 4*t.count > 3*len(t.slots) {
 		old := t.slots
@@ -39,14 +39,14 @@ func (t *table) slot(h [2]uint64) *[2]uint64 {
 	}
 }
 
-// hash is two independent multiply-and-fold hashes of a state's parts, the same in every run.
+// hash returns two independent, deterministic 64-bit hashes of v.
 func hash(v vector) [2]uint64 {
 	a, b := uint64(0x9e3779b97f4a7c15), uint64(0xc2b2ae3d27d4eb4f)
 	for _, x := range v {
 		a = mix(a^uint64(x), 0xff51afd7ed558ccd)
 		b = mix(b+uint64(x), 0xc4ceb9fe1a85ec53)
 	}
-	return [2]uint64{mix(a, 0x94d049bb133111eb) | 1, b} // never zero: that is an empty slot
+	return [2]uint64{mix(a, 0x94d049bb133111eb) | 1, b} // zero marks an empty slot
 }
 
 func mix(x, by uint64) uint64 {

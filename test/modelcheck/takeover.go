@@ -7,14 +7,14 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// mayStand says whether a replica may be elected (R8).
+// eligible reports whether replica i may be elected.
 func (w *world) eligible(i int8) bool {
 	r := w.replicas[i]
 	return r.status == up && w.inSync(i) && r.backup != nil && (w.record.primary != i || r.recovering) &&
 		w.record.epoch < w.scope.Epochs
 }
 
-// elect is R8, and the first step of R12.
+// elect records replica i as the primary in etcd and begins its takeover.
 func (w *world) elect(i int8) {
 	g := w.g()
 	if w.alive(g.primary) && !w.isRecovering(g.primary) {
@@ -24,7 +24,7 @@ func (w *world) elect(i int8) {
 	if g.awaited = 0; r.logIncomplete {
 		g.awaited = g.inSync
 	}
-	keeps := r.recovering || r.logIncomplete // whose log has the most, and who is asked (D6)
+	keeps := r.recovering || r.logIncomplete // the former primary may have the longest log
 	if !without(r8Former) && (!keeps || without(d6Former)) {
 		g.inSync &^= 1 << g.primary
 	}
@@ -33,21 +33,21 @@ func (w *world) elect(i int8) {
 	w.takeOver(i, t, err)
 }
 
-// begins is an election, or a handover, in the store.
+// beginEpoch applies an election or a handover to the record in etcd.
 func (w *world) beginEpoch(i int8, first orderNum) {
 	g := w.g()
 	g.epoch, g.primary, g.elected, g.first, g.offer = g.epoch+1, i, g.now, first, offer{}
-	for n := range int8(w.scope.Replicas) { // a transfer begun in an older epoch starts again (R13)
+	for n := range int8(w.scope.Replicas) { // unfinished joins restart in the new epoch
 		if w.alive(n) && w.replicas[n].joining > 0 && !w.inSync(n) {
 			w.end(n, absent)
 		}
 	}
 }
 
-// takeOver tells everybody of the epoch.
+// takeOver announces the new epoch to all peers and clients.
 func (w *world) takeOver(i int8, t *orderstate.Takeover, err error) {
 	if err != nil {
-		w.fail("S%d is in-sync, and can't take over: %w", i+1, err)
+		w.fail("in-sync replica S%d cannot take over: %w", i+1, err)
 		return
 	}
 	r, e := w.r(i), w.record.epoch
@@ -71,7 +71,7 @@ func (w *world) peers(i int8) []name {
 	return peers
 }
 
-// ids are the messages that there can be.
+// ids returns all message IDs that are possible in the scope.
 func (w *world) ids() []orderstate.MessageID {
 	var ids []orderstate.MessageID
 	for j := range int8(w.scope.sessions()) {
@@ -79,7 +79,7 @@ func (w *world) ids() []orderstate.MessageID {
 			ids = append(ids, orderstate.MessageID{Session: sessionOf(j), SeqNum: seqNum(q)})
 		}
 	}
-	if w.scope.Effects { // outcomes are named by their places, behind those of the openings
+	if w.scope.Effects { // an effect result's ID is its order number
 		for k := range len(ids) {
 			ids = append(ids, orderstate.MessageID{Session: session(w.scope.Sources + k + 1)})
 		}
@@ -87,7 +87,7 @@ func (w *world) ids() []orderstate.MessageID {
 	return ids
 }
 
-// held is the messages that a replica holds.
+// held returns the messages that replica i holds.
 func (w *world) held(i int8) []message {
 	var list []message
 	for _, id := range w.ids() {
@@ -98,7 +98,7 @@ func (w *world) held(i int8) []message {
 	return list
 }
 
-// runs makes of what a replica knows runs of one epoch with no gap.
+// runs groups entries into consecutive runs of one epoch each.
 func runs(known []orderstate.Ordered, h *orderstate.History) []run {
 	var rs []run
 	for _, o := range known {
@@ -117,7 +117,7 @@ func runs(known []orderstate.Ordered, h *orderstate.History) []run {
 	return rs
 }
 
-// peerAnswers: a peer acknowledges an epoch (R12.1), and says what it knows.
+// preparePeer makes replica i acknowledge epoch e and send its log to the new primary.
 func (w *world) preparePeer(i, from int8, e epoch) {
 	r := w.r(i)
 	w.demoteIfSucceeded(i, e)
@@ -138,21 +138,21 @@ func (w *world) preparePeer(i, from int8, e epoch) {
 	})
 }
 
-// peerAnswered: the takeover merges it.
+// mergePeer delivers a peer's log to the takeover of replica i.
 func (w *world) mergePeer(i, from int8, p *packet) {
 	r := w.r(i)
 	if r.takeover == nil || r.takeover.Epoch() != p.epoch {
 		return
 	}
 	if err := r.takeover.MergePeer(p.table, p.runs); err != nil {
-		w.fail("S%d, of S%d: %w", i+1, from+1, err)
+		w.fail("S%d: merge from S%d: %w", i+1, from+1, err)
 	}
 	w.replicate(i, nil, p.list)
 	r.takeover.FinishPeer(replicaName(from))
 	w.completeTakeover(i)
 }
 
-// sessionAnswers: a source acknowledges an epoch (R9), and says what it holds.
+// prepareSession makes client j acknowledge epoch e and send its retained data to the new primary.
 func (w *world) prepareSession(j, from int8, e epoch) {
 	s := w.s(j)
 	changes := w.enterEpoch(s, e)
@@ -162,10 +162,11 @@ func (w *world) prepareSession(j, from int8, e epoch) {
 	if changes {
 		w.helloBackups(j, from)
 	}
-	w.send(node(j), from, &packet{kind: sessionState, epoch: e, sealed: s.state.PendingRemoteOrder(), list: w.messagesToResend(j)})
+	w.send(node(j), from, &packet{kind: sessionState, epoch: e, sealed: s.state.PendingRemoteOrder(),
+		list: w.messagesToResend(j)})
 }
 
-// moveOn: a source acknowledges an epoch; replies that it hasn't accepted are dropped (R9).
+// enterEpoch reports whether e is new to s, and if so drops the replies that s has not accepted.
 func (w *world) enterEpoch(s *source, e epoch) bool {
 	if !s.state.NewEpoch(e) {
 		return false
@@ -178,7 +179,7 @@ func (w *world) enterEpoch(s *source, e epoch) bool {
 	return true
 }
 
-// sessionAnswered: the takeover merges it.
+// mergeSession delivers the data of client j to the takeover of replica i.
 func (w *world) mergeSession(i int8, j int8, p *packet) {
 	r := w.r(i)
 	if w.scope.Reads > 0 && w.scope.Level == Stable {
@@ -188,14 +189,14 @@ func (w *world) mergeSession(i int8, j int8, p *packet) {
 		return
 	}
 	if err := r.takeover.MergeSession(unsealAll(p.sealed)); err != nil {
-		w.fail("S%d, of C%d: %w", i+1, j+1, err)
+		w.fail("S%d: merge from C%d: %w", i+1, j+1, err)
 	}
 	w.replicate(i, nil, p.list)
 	r.takeover.FinishSession(sessionOf(j))
 	w.completeTakeover(i)
 }
 
-// waitsFor says whether a takeover waits for a source.
+// waitsFor reports whether the takeover of replica i is waiting for client j.
 func (w *world) waitsFor(i, j int8) bool {
 	r := w.replicas[i]
 	if r.status != up || r.takeover == nil {
@@ -205,8 +206,7 @@ func (w *world) waitsFor(i, j int8) bool {
 	return slices.Contains(sessions, sessionOf(j))
 }
 
-// giveUp: the takeover waits no longer for a source: A has passed, so that this accepts nothing of
-// an older epoch (R10).
+// timeOutSession stops a takeover from waiting for client j. The old lease has expired by then.
 func (w *world) timeOutSession(i, j int8) {
 	r := w.r(i)
 	g := w.g()
@@ -218,19 +218,19 @@ func (w *world) timeOutSession(i, j int8) {
 	w.completeTakeover(i)
 }
 
-// fix is R12.3, as soon as nobody is waited for: whatever comes later might as well have been late.
+// completeTakeover starts the epoch of replica i if no response is outstanding.
 func (w *world) completeTakeover(i int8) {
 	r := w.r(i)
 	if r.takeover == nil {
 		return
 	}
 	if peers, _ := r.takeover.Waiting(); len(peers) == 0 {
-		w.fetch(i) // ¶47: what the peers may have got since they answered (R12.1)
+		w.fetch(i) // peers may have received more messages since they responded (¶47)
 	}
 	if peers, sessions := r.takeover.Waiting(); len(peers)+len(sessions) > 0 {
 		w.logf("S%d waits for %v %v", i+1, peers, sessions)
 		if w.record.first != 0 && w.record.primary == i {
-			w.fail("R14: S%d was handed over to, and waits for %v %v", i+1, peers, sessions)
+			w.fail("S%d waits for %v %v after a handover", i+1, peers, sessions)
 		}
 		return
 	}
@@ -238,20 +238,20 @@ func (w *world) completeTakeover(i int8) {
 	if w.stableIn(w.record.epoch) {
 		limit = 0
 	}
-	held := r.takeover.Clone().History() // Fix drops the messages that it leaves unordered
+	held := r.takeover.Clone().History() // Complete drops unordered messages
 	p, tail, err := r.takeover.Complete(limit)
 	if errors.As(err, new(*orderstate.FencedError)) {
 		w.logf("S%d: %v", i+1, err)
 		return
 	}
 	if err != nil {
-		w.fail("S%d is in-sync, and can't take over: %w", i+1, err)
+		w.fail("in-sync replica S%d cannot take over: %w", i+1, err)
 		return
 	}
 	w.logf("S%d: epoch %d starts at %d", i+1, p.Epoch(), p.First())
 	w.execute(r, tail)
 	r.primary, r.takeover, r.answered, r.recovering, r.logIncomplete = p, nil, [maxSources]epoch{}, false, false
-	if w.record.primary == i { // else it was deposed meanwhile, and its epoch never opens
+	if w.record.primary == i { // a deposed primary never starts serving
 		w.checkNoLoss(i, held)
 		w.forgetLost(p.First() - 1)
 	}
@@ -262,14 +262,14 @@ func (w *world) completeTakeover(i int8) {
 	w.startServing(i)
 }
 
-// tellStart tells a peer where the epoch starts, and what it may lack (R12.4).
+// sendStart sends the epoch's start and the unstable entries to a peer.
 func (w *world) sendStart(i, to int8) {
 	p := w.replicas[i].primary
 	start := &packet{
-		kind: epochStart, epoch: p.Epoch(), first: p.First(), stable: p.Stable(), table: slices.Clone(p.History().Starts()),
-		runs: []run{p.Push(p.Stable())}, list: w.held(i),
+		kind: epochStart, epoch: p.Epoch(), first: p.First(), stable: p.Stable(),
+		table: slices.Clone(p.History().Starts()), runs: []run{p.Push(p.Stable())}, list: w.held(i),
 	}
-	if w.scope.Attaching { // the one may come without the other
+	if w.scope.Attaching { // the start may arrive without the entries
 		push := &packet{kind: push, epoch: p.Epoch(), stable: p.Stable(), runs: start.runs, list: start.list}
 		start.runs, start.list = nil, nil
 		w.send(i, to, start)
@@ -279,7 +279,7 @@ func (w *world) sendStart(i, to int8) {
 	w.send(i, to, start)
 }
 
-// started: a backup learns it.
+// startBackup delivers the epoch's start to backup i.
 func (w *world) startBackup(i, from int8, p *packet) {
 	r := w.r(i)
 	w.demoteIfSucceeded(i, p.epoch)
@@ -298,11 +298,11 @@ func (w *world) startBackup(i, from int8, p *packet) {
 	w.attachAll(i)
 }
 
-// gate is R12.4: when every in-sync peer holds what is up to N, the sessions learn N, and calls are
-// taken.
+// startServing lets primary i accept calls once it is ready, and sends clients the epoch's start.
 func (w *world) startServing(i int8) {
 	r := w.r(i)
-	if r.serving || r.primary == nil || w.awaitsEffect(r) || !r.primary.ReadyToServe() || r.handover.stage != noHandover {
+	if r.serving || r.primary == nil || w.awaitsEffect(r) || !r.primary.ReadyToServe() ||
+		r.handover.stage != noHandover {
 		return
 	}
 	r.serving = true
@@ -318,7 +318,7 @@ func (w *world) sendClientStart(i, j int8) {
 		table: slices.Clone(p.History().Starts()), number: number, members: members})
 }
 
-// resumes: a source learns where the epoch starts, and issues its calls again.
+// resumeClient delivers the epoch's start to client j, which retries its calls.
 func (w *world) resumeClient(j, from int8, p *packet) {
 	s := w.s(j)
 	if w.enterEpoch(s, p.epoch) {

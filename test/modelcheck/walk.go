@@ -6,8 +6,7 @@ import (
 	"strings"
 )
 
-// walks goes at random where not all states can be visited: to the end, which is deeper than
-// breadth first gets. The same scope has the same walks.
+// walks runs n reproducible random walks, which reach deeper states than a bounded search.
 func (s *search) walks(r *Result, n int) {
 	var path []action
 	for r.Walks < n && r.Violation == nil {
@@ -19,8 +18,8 @@ func (s *search) walks(r *Result, n int) {
 	}
 }
 
-// walk goes from the beginning until nothing but faults is left, or a rule is broken. Faults, and
-// what needn't happen, are rarer than the rest.
+// walk applies random actions until none changes the state or it finds a violation. It picks
+// optional actions less often.
 func (s *search) walk(random *rand.Rand, path []action) ([]action, error) {
 	v, err := s.begin(nil)
 	if err != nil {
@@ -57,12 +56,12 @@ func (s *search) walk(random *rand.Rand, path []action) ([]action, error) {
 			return path, to.violation
 		}
 		if waits := s.at(v).deadlock(); waits != "" {
-			return path, fmt.Errorf("for ever: %s", waits)
+			return path, fmt.Errorf("deadlock: %s", waits)
 		}
 	}
 }
 
-// waits says what waits for ever in a state; "" if it isn't the end.
+// deadlock describes the pending work if only optional actions can change w. Otherwise it is "".
 func (w *world) deadlock() string {
 	if w.pendingWork() == "" {
 		return ""
@@ -79,7 +78,7 @@ func (w *world) deadlock() string {
 	return w.pendingWork()
 }
 
-// retrace tells a walk.
+// retrace replays path and returns its trace.
 func (s *search) retrace(path []action) string {
 	var out strings.Builder
 	first, _ := s.begin(&out)

@@ -15,7 +15,7 @@ const (
 	maxParts    = 1 + maxNodes + maxLinks + 1
 )
 
-// universe is what all states of a scope share: the parts that there are.
+// universe holds the interned parts that all states of a scope share.
 type universe struct {
 	scope    *Scope
 	records  *pool[*record]
@@ -23,7 +23,7 @@ type universe struct {
 	sources  *pool[*source]
 	links    *pool[*link]
 	packets  *pool[*packet]
-	called   *calledGroup // nil without one
+	called   *calledGroup // nil unless Scope.Called is set
 }
 
 func newUniverse(scope *Scope) *universe {
@@ -33,25 +33,24 @@ func newUniverse(scope *Scope) *universe {
 	}
 }
 
-// world is one state. Its parts are shared with other states: who changes one replaces it first
-// (own).
+// world is one state. Its parts are copy-on-write: modify them only through r, s, g and setLink.
 type world struct {
 	*universe
 	record    *record
 	replicas  [maxReplicas]*replica
 	sources   [maxSources]*source
 	links     [maxLinks]*link  // see between
-	other     *world           // the called group; nil without one
-	otherID   uint32           // its state's number
-	owned     uint64           // parts that are this world's own
-	violation error            // the first rule that was broken
-	log       *strings.Builder // nil unless someone listens
+	other     *world           // the called group, or nil
+	otherID   uint32           // the ID of the called group's state
+	owned     uint64           // a bit per part that was already copied
+	violation error            // the first violation
+	log       *strings.Builder // nil unless a trace is being recorded
 }
 
-// vector is a state by the numbers of its parts.
+// vector identifies a state by the IDs of its parts.
 type vector [maxParts]uint32
 
-// own bits.
+// Bit positions in world.owned.
 const (
 	ownRecord = iota
 	ownReplica
@@ -66,7 +65,7 @@ func (w *world) take(bit int) (already bool) {
 	return already
 }
 
-// r returns a replica to be changed.
+// r returns replica i for modification.
 func (w *world) r(i int8) *replica {
 	if !w.take(ownReplica + int(i)) {
 		w.replicas[i] = w.replicas[i].clone()
@@ -74,7 +73,7 @@ func (w *world) r(i int8) *replica {
 	return w.replicas[i]
 }
 
-// s returns a source to be changed.
+// s returns client j for modification.
 func (w *world) s(j int8) *source {
 	if !w.take(ownSource + int(j)) {
 		w.sources[j] = w.sources[j].clone()
@@ -82,7 +81,7 @@ func (w *world) s(j int8) *source {
 	return w.sources[j]
 }
 
-// g returns the record to be changed.
+// g returns the global record for modification.
 func (w *world) g() *record {
 	if !w.take(ownRecord) {
 		c := *w.record
@@ -96,10 +95,10 @@ func (w *world) setLink(at int, packets []*packet) {
 	w.links[at] = &link{packets: packets}
 }
 
-// nodes: replicas are 0…, sources from maxReplicas on.
+// node returns the node number of a client. Replicas have the numbers below maxReplicas.
 func node(source int8) int8 { return maxReplicas + source }
 
-// between is the place of a link. Sources have none to each other: that is a replica's to itself.
+// between returns the index of a link. Client pairs map to 0, which is always empty.
 func between(from, to int8) int {
 	switch {
 	case to < maxReplicas:
@@ -121,19 +120,18 @@ func replicaName(i int8) name { return name([]byte{'S', byte('1' + i)}) }
 
 func replicaNumber(n name) int8 { return int8(n[1] - '1') }
 
-// deafness is the bit that says that a source and a replica can't hear each other.
+// partitionBit returns the bit for a client and a replica in record.partitions.
 func partitionBit(source, replica int8) uint16 { return 1 << (int(source)*maxReplicas + int(replica)) }
 
-// maxSessions: a third source goes on with the second one's session (called.go).
+// maxSessions is below maxSources because the third client resumes the second one's session.
 const maxSessions = 2
 
-// sessionOf is the session of a source: they are opened before all else.
+// sessionOf returns a client's session. The sessions are opened by the first entries.
 func sessionOf(source int8) session { return min(session(source+1), maxSessions) }
 
-// sourceOf is the first source of a session.
+// sourceOf returns the first client of session n.
 func sourceOf(n session) int8 { return int8(n - 1) }
 
-// sessions is how many there are.
 func (s *Scope) sessions() int { return min(s.Sources, maxSessions) }
 
 func (w *world) alive(n int8) bool {
@@ -145,7 +143,7 @@ func (w *world) alive(n int8) bool {
 
 func (w *world) inSync(i int8) bool { return w.record.inSync&(1<<i) != 0 }
 
-// cutOff says whether two can't hear each other.
+// partitioned reports whether nodes a and b cannot communicate.
 func (w *world) partitioned(a, b int8) bool {
 	if a > b {
 		a, b = b, a
@@ -159,16 +157,16 @@ func (w *world) intern(p *packet) *packet {
 	return p
 }
 
-// send puts a packet on a link. An acknowledgement stands for the one before it.
+// send queues a packet. An acknowledgement replaces one at the end of the queue.
 func (w *world) send(from, to int8, p *packet) {
 	if !w.alive(to) || w.partitioned(from, to) || w.callerFenced(from, to) {
 		return
 	}
-	if from == to { // it has handed over, and hasn't heard of its successor yet
+	if from == to { // a demoted primary that has not yet learned its successor
 		return
 	}
 	if from < maxReplicas && to < maxReplicas && w.isRecovering(to) && p.kind != newEpoch {
-		return // it was for what that was
+		return // addressed to the previous incarnation
 	}
 	at := between(from, to)
 	packets := w.links[at].packets
@@ -178,7 +176,7 @@ func (w *world) send(from, to int8, p *packet) {
 	w.setLink(at, append(packets[:len(packets):len(packets)], w.intern(p)))
 }
 
-// clear drops what is on its way between two.
+// clear drops all packets between a and b.
 func (w *world) clear(a, b int8) {
 	for _, at := range [...]int{between(a, b), between(b, a)} {
 		if len(w.links[at].packets) > 0 {
@@ -193,14 +191,14 @@ func (w *world) logf(format string, args ...any) {
 	}
 }
 
-// fail notes that a rule is broken.
+// fail records the first violation.
 func (w *world) fail(format string, args ...any) {
 	if w.violation == nil {
 		w.violation = fmt.Errorf(format, args...)
 	}
 }
 
-// vector interns what is new in a world, and returns its state.
+// vector interns the modified parts of w and returns its state vector.
 func (w *world) vector() (v vector) {
 	v[0] = internPart(w, ownRecord, w.records, &w.record)
 	for i := range w.scope.Replicas {
@@ -217,7 +215,7 @@ func (w *world) vector() (v vector) {
 	return v
 }
 
-// keep interns a part if it is the world's own.
+// internPart interns a part if it was modified, and returns its ID.
 func internPart[T interface {
 	part
 	number() *uint32
@@ -256,7 +254,7 @@ func (u *universe) at(v vector) *world {
 	return w
 }
 
-// founded is a new group, whose sessions are open and known to all (R11).
+// bootstrap returns a new group whose sessions are open on all replicas.
 func (u *universe) bootstrap() *world {
 	scope := u.scope
 	members := make([]name, 0, maxReplicas)
@@ -304,7 +302,7 @@ func (u *universe) bootstrap() *world {
 		}
 	}
 	for j := range int8(scope.Sources) {
-		if j >= maxSessions { // speakers begins it
+		if j >= maxSessions { // started later by updateCallers
 			w.sources[j] = &source{status: absent}
 			continue
 		}
@@ -346,7 +344,7 @@ func newHistory() *orderstate.History {
 	return h
 }
 
-// must is for what this package can only have got wrong itself.
+// must panics on an error that indicates a bug in the model.
 func must(err error) {
 	if err != nil {
 		panic(err)

@@ -81,7 +81,8 @@ func TestNestedCallUsesTheGivenTimeout(t *testing.T) {
 						}
 						return 0, addWithoutDeadline(ctx, conn)
 					}
-				}), understudytest.ClientOptions(transport.WithDefaultTimeout(time.Minute)), understudytest.Logger(verbose))
+				}), understudytest.ClientOptions(transport.WithDefaultTimeout(time.Minute)),
+					understudytest.Logger(verbose))
 				start, before := time.Now(), c.View()
 				err := addWithoutDeadline(t.Context(), c.Dial("client"))
 				if took := time.Since(start).Round(time.Second); err == nil || took != tc.want {
@@ -181,7 +182,8 @@ func TestStopWaitsForUnreplicatedCallWithinDeadline(t *testing.T) {
 		lis, _ := net.Listen("replica")
 		peers, _ := net.Listen("replica")
 		r, err := replica.New(t.Context(), "etcd:///test", replica.Stateless(), replica.WithName("replica"),
-			replica.WithElection(memory.NewStore().Client("test")), replica.WithPeerListener(peers, nil, nil), replica.WithInsecurePeers(),
+			replica.WithElection(memory.NewStore().Client("test")), replica.WithPeerListener(peers, nil, nil),
+			replica.WithInsecurePeers(),
 			replica.WithClock(func() time.Duration { return time.Since(start) }), replica.WithLogger(verbose))
 		if err != nil {
 			t.Fatal(err)

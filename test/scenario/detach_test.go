@@ -46,7 +46,8 @@ func TestDepartedClientDoesNotDelayTakeover(t *testing.T) {
 					reports := make(chan replica.Failover, 3)
 					c := understudytest.New(t, 3, registerCounter, understudytest.Level(level),
 						understudytest.Logger(verbose),
-						understudytest.ReplicaOptions(replica.WithFailoverHook(func(f replica.Failover) { reports <- f })))
+						understudytest.ReplicaOptions(
+							replica.WithFailoverHook(func(f replica.Failover) { reports <- f })))
 					stays, leaving := c.Dial("stays"), c.Dial("leaving")
 					for _, conn := range []*grpc.ClientConn{stays, leaving} {
 						if _, err := add(t.Context(), conn, "x"); err != nil {
@@ -207,7 +208,9 @@ type riggedElection struct {
 	mayWin func() bool
 }
 
-func (s riggedElection) Elect(ctx context.Context, self election.Registration, seen uint64, keeps bool) (uint64, error) {
+func (s riggedElection) Elect(
+	ctx context.Context, self election.Registration, seen uint64, keeps bool,
+) (uint64, error) {
 	if !s.mayWin() {
 		return 0, election.ErrElectionLost
 	}

@@ -51,7 +51,7 @@ func TestSimultaneousStreamAbortsAreDeterministic(t *testing.T) {
 		if n := len(c.State(0).(*testservice.Room).Lines()); n != 10 {
 			t.Errorf("got %d chat lines, want 10", n)
 		}
-		if got := log.lines("has said something else"); len(got) > 0 {
+		if got := log.lines("handler output differs"); len(got) > 0 {
 			t.Errorf("unexpected digest mismatch: %q", got)
 		}
 	})

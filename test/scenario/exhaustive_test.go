@@ -135,7 +135,8 @@ func checkHistory(t *testing.T, c *understudytest.Cluster, alive []int, results 
 			t.Errorf("replica %d executed %d calls, want %d", i, len(j.executed), clients*callsEach)
 		}
 		if !slices.Equal(j.executed, longest.executed) {
-			t.Errorf("agreement: replica %d executed %v, replica %d executed %v", i, j.executed, alive[0], longest.executed)
+			t.Errorf("agreement: replica %d executed %v, replica %d executed %v",
+				i, j.executed, alive[0], longest.executed)
 		}
 	}
 	numbers := slices.Sorted(maps.Values(results))

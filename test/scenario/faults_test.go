@@ -192,7 +192,8 @@ func (l *load) check(alive []int, allowed ...codes.Code) {
 			for at < min(len(other), len(reference)) && other[at] == reference[at] {
 				at++
 			}
-			t.Errorf("agreement: replica %d has %d entries, replica %d has %d; first mismatch at index %d", i, len(other),
+			t.Errorf("agreement: replica %d has %d entries, replica %d has %d; first mismatch at index %d",
+				i, len(other),
 				alive[0], len(reference), at)
 		}
 	}

@@ -242,9 +242,9 @@ func TestHandoverErrors(t *testing.T) {
 			of       int
 			to, want string
 		}{
-			{1, "", `replica1 isn't the primary; as it knows, "replica0" is`},
-			{0, "replica0", "replica0 isn't in-sync"},
-			{0, "nobody", "nobody isn't in-sync"},
+			{1, "", `replica1 is not the primary (last known primary: "replica0")`},
+			{0, "replica0", "replica0 is not in-sync"},
+			{0, "unknown", "unknown is not in-sync"},
 		} {
 			if err := c.Replica(tt.of).Handover(ctx, tt.to); err == nil || !strings.Contains(err.Error(), tt.want) {
 				t.Errorf("%d to %q: %v, want %q", tt.of, tt.to, err, tt.want)
@@ -259,7 +259,8 @@ func TestHandoverErrors(t *testing.T) {
 		}
 		c.Kill(1)
 		time.Sleep(time.Second)
-		if err := c.Replica(0).Handover(ctx, ""); err == nil || !strings.Contains(err.Error(), "nobody else") {
+		if err := c.Replica(0).Handover(ctx, ""); err == nil ||
+			!strings.Contains(err.Error(), "no reachable in-sync backup") {
 			t.Errorf("Handover without a backup returned %v", err)
 		}
 		l.settle([]int{0})

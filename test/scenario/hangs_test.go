@@ -57,7 +57,7 @@ func TestBackupThatHangsIsEvicted(t *testing.T) {
 				if inSync(c, "replica1") || !inSync(c, "replica2") {
 					t.Errorf("in-sync set = %v, want only replica1 evicted", c.View().InSync)
 				}
-				log.want(t, "evicted", "replica1", "a handler hangs")
+				log.want(t, "evicted", "replica1", "execution stalled")
 				if n, err := add(t.Context(), conn, "x"); n != 2 || err != nil {
 					t.Errorf("add() = %d, %v; want 2", n, err)
 				}
@@ -112,7 +112,7 @@ func TestBackupWithFullLogIsEvicted(t *testing.T) {
 		if inSync(c, "replica1") {
 			t.Errorf("in-sync set = %v, want replica1 evicted", c.View().InSync)
 		}
-		log.want(t, "evicted", "replica1", "more messages that it hasn't executed")
+		log.want(t, "evicted", "replica1", "backlog of unexecuted requests")
 	})
 }
 

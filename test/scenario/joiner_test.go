@@ -69,11 +69,11 @@ func TestHungRestoreDoesNotBlockGroup(t *testing.T) {
 		c.Start(c.AddReplica())
 		time.Sleep(time.Second)
 		floodLog(t, conn)
-		log.want(t, "level=WARN", "cut a joiner's stream", "half of its bound")
+		log.want(t, "level=WARN", "disconnected joiner", "half of its limit")
 		awaitStatus(t, c, 2, time.Second, func(s replica.Status) bool {
-			return strings.Contains(s.JoinFailure, "half of its bound")
+			return strings.Contains(s.JoinFailure, "half of its limit")
 		})
-		log.want(t, "level=WARN", "can't join the group", "half of its bound")
+		log.want(t, "level=WARN", "cannot join the group", "half of its limit")
 		release()
 		awaitStatus(t, c, 2, time.Minute, joined)
 	})
@@ -164,7 +164,7 @@ func TestJoinerReplacesUnreachableDonor(t *testing.T) {
 		c.Start(c.AddReplica())
 		awaitStatus(t, c, 2, 20*time.Second, joined)
 		donorDone.Wait() // the donor has aborted the transfer too
-		log.want(t, "can't join the group", "nothing of the snapshot has moved")
+		log.want(t, "cannot join the group", "state transfer stalled")
 	})
 }
 
@@ -200,8 +200,8 @@ func TestFailingJoinsBackOff(t *testing.T) {
 		if s := c.Replica(1).Status(); !strings.Contains(s.JoinFailure, "out of space") {
 			t.Errorf("joiner status = %+v, want Restore's error in JoinFailure", s)
 		}
-		log.want(t, "level=WARN", "can't join the group", "failures=1 ")
-		log.want(t, "level=ERROR", "can't join the group", "failures=7 ")
+		log.want(t, "level=WARN", "cannot join the group", "failures=1 ")
+		log.want(t, "level=ERROR", "cannot join the group", "failures=7 ")
 		fixed.Store(true)
 		awaitStatus(t, c, 1, time.Minute, joined)
 	})

@@ -41,9 +41,10 @@ func TestLargeMessageOnASlowNetwork(t *testing.T) {
 		}
 		c.AwaitExecuted()
 		if lines := append(log.lines("evicted"),
-			append(log.lines("lost the primary"), log.lines("can't fetch")...)...); len(lines) > 0 ||
+			append(log.lines("lost connection to primary"), log.lines("cannot fetch")...)...); len(lines) > 0 ||
 			!inSync(c, "replica1") {
-			t.Errorf("want replica1 in-sync and no failures; got in-sync set %v and log lines %q", c.View().InSync, lines)
+			t.Errorf("want replica1 in-sync and no failures; got in-sync set %v and log lines %q",
+				c.View().InSync, lines)
 		}
 	})
 }
@@ -69,7 +70,7 @@ func TestLargeFrameOnASlowNetwork(t *testing.T) {
 			}
 		}
 		time.Sleep(5 * time.Second)
-		if lines := log.lines("a stream ended"); len(lines) > 0 {
+		if lines := log.lines("session stream ended"); len(lines) > 0 {
 			t.Errorf("a session stream was closed: %q", lines)
 		}
 	})

@@ -173,7 +173,7 @@ func TestOneWayCallsExecuteOnceInOrder(t *testing.T) {
 			time.Sleep(33 * time.Second)
 			r.Store().SetDown(false)
 		}},
-		"below MinInSync": {options{stable, understudytest.ReplicaOptions(replica.WithMinInSync(2))}, func(r *oneWayRig) {
+		"below MinInSync": {options{stable, minInSync(2)}, func(r *oneWayRig) {
 			r.Kill(1)
 			r.Kill(2)
 			time.Sleep(time.Second)

@@ -94,7 +94,8 @@ func TestReplayIsBounded(t *testing.T) {
 			c.Kill(0)
 			report := <-reports
 			if limit := 1250 * time.Millisecond; report.Replay > limit || behind > limit {
-				t.Errorf("step %d: replay of %d entries took %v (estimate %v), want at most 1.25s", k, report.Replayed, report.Replay,
+				t.Errorf("step %d: replay of %d entries took %v (estimate %v), want at most 1.25s",
+					k, report.Replayed, report.Replay,
 					behind)
 			}
 			if diff := (report.Replay - behind).Abs(); diff > 150*time.Millisecond {

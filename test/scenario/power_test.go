@@ -302,7 +302,8 @@ func TestFailedDiskStopsOnlyItsReplica(t *testing.T) {
 		before := load.calls()
 		time.Sleep(time.Second)
 		if err := load.finish(); err != nil || load.losses > 0 || load.calls() < before+100 {
-			t.Errorf("got error %v, %d DataLoss errors and %d calls after the disk failed", err, load.losses, load.calls()-before)
+			t.Errorf("got error %v, %d DataLoss errors and %d calls after the disk failed",
+				err, load.losses, load.calls()-before)
 		}
 		if err := c.AwaitExit(0); err == nil || !strings.Contains(err.Error(), "the disk is broken") {
 			t.Errorf("Serve returned %v", err)
@@ -360,7 +361,8 @@ func TestIncompatibleVersionCannotRecoverJournal(t *testing.T) {
 		c.PowerCut(0, 1)
 		options = []replica.Option{replica.WithVersion("2")}
 		c.Start(0)
-		if err := c.AwaitExit(0); err == nil || !strings.Contains(err.Error(), `replica.CompatibleWith("1")`) {
+		if err := c.AwaitExit(0); err == nil ||
+			!strings.Contains(err.Error(), `replica.WithCompatibleVersions("1")`) {
 			t.Errorf("Serve returned %v", err)
 		}
 		options = append(options, replica.WithCompatibleVersions("1"))
@@ -401,7 +403,8 @@ func TestJournalOfAnotherReplicaIsRejected(t *testing.T) {
 		journals["replica1"].Crash()
 		journals["replica1"] = fakedisk.New(disks.Async, 0)
 		c.Start(1)
-		if mismatch := new(replica.MismatchError); !errors.As(c.AwaitExit(1), &mismatch) || mismatch.Field != "durability" {
+		if mismatch := new(replica.MismatchError); !errors.As(c.AwaitExit(1), &mismatch) ||
+			mismatch.Field != "durability" {
 			t.Errorf("Serve with an Async journal returned %v, want a durability mismatch", mismatch)
 		}
 	})
@@ -471,7 +474,7 @@ func TestRestartedReplicaCatchesUpFromLog(t *testing.T) {
 					time.Sleep(100 * time.Millisecond)
 					c.Start(victim)
 					c.AwaitInSync(3)
-					if !logged.has("catches up with what its journal has") || logged.has("takes a snapshot") {
+					if !logged.has("catching up from journal") || logged.has("fetching a checkpoint") {
 						t.Error("replica rejoined from a snapshot, want catch-up from the log")
 					}
 				}
@@ -499,7 +502,8 @@ func TestReplicaWithLongJournalRejoinsFromSnapshot(t *testing.T) {
 				time.Sleep(50 * time.Millisecond)
 				return h.ledger.add(ctx, name)
 			}
-		}), log.option(), understudytest.Journals(disks.Sync), understudytest.ReplicaOptions(replica.WithMemoryLimit(32<<20)))
+		}), log.option(), understudytest.Journals(disks.Sync),
+			understudytest.ReplicaOptions(replica.WithMemoryLimit(32<<20)))
 		conn := c.Dial("client")
 		for range 31 { // just below half of the memory limit, which triggers a checkpoint
 			if _, err := add(t.Context(), conn, strings.Repeat("x", 512<<10)); err != nil {
@@ -511,10 +515,10 @@ func TestReplicaWithLongJournalRejoinsFromSnapshot(t *testing.T) {
 		c.AwaitInSync(2)
 		c.Start(victim)
 		c.AwaitInSync(3)
-		if dropped := log.lines("cut a joiner's stream"); len(dropped) > 0 {
+		if dropped := log.lines("disconnected joiner"); len(dropped) > 0 {
 			t.Errorf("the primary dropped the joiner: %s", dropped)
 		}
-		log.want(t, "takes a snapshot", "its cut")
+		log.want(t, "fetching a checkpoint", "since the last checkpoint")
 	})
 }
 
@@ -637,7 +641,8 @@ func TestAsyncRecoveryWaitsForAllReplicas(t *testing.T) {
 				if how == "operator" {
 					forceRecover(t, c)
 				}
-				isPrimary := c.Replica(1).Status().Role == replica.RolePrimary || c.Replica(2).Status().Role == replica.RolePrimary
+				isPrimary := c.Replica(1).Status().Role == replica.RolePrimary ||
+					c.Replica(2).Status().Role == replica.RolePrimary
 				if isPrimary != (how != "") {
 					t.Errorf("serving without replica 0 = %v, want the opposite", isPrimary)
 				}
@@ -664,7 +669,8 @@ func forceRecover(t *testing.T, c *understudytest.Cluster) {
 			t.Fatal(err)
 		}
 		for _, name := range []string{"replica1", "replica0"} { // replica1 is up, so it must be rejected
-			_, err := pb.NewAdminClient(conn).ForceRecover(t.Context(), &pb.ForceRecoverRequest{Group: "test", Replica: name})
+			_, err := pb.NewAdminClient(conn).ForceRecover(t.Context(),
+				&pb.ForceRecoverRequest{Group: "test", Replica: name})
 			if (err == nil) != (elected && name == "replica0") {
 				t.Errorf("replica %d (elected: %v): ForceRecover(%s) returned %v", i, elected, name, err)
 			}

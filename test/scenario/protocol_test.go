@@ -84,7 +84,9 @@ func finalizeUpgrade(t *testing.T, c *understudytest.Cluster, protocol uint32) e
 // the old version is rejected with an error that names both versions.
 func TestRollingProtocolUpgrade(t *testing.T) {
 	for _, level := range levels {
-		t.Run(level.String(), func(t *testing.T) { synctest.Test(t, func(t *testing.T) { runRollingUpgrade(t, level) }) })
+		t.Run(level.String(), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { runRollingUpgrade(t, level) })
+		})
 	}
 }
 
@@ -118,15 +120,15 @@ func runRollingUpgrade(t *testing.T, level understudy.Level) {
 			}
 		}
 	}
-	wantError("a client is old", finalizeUpgrade(t, c, next), "1 clients that are connected don't speak protocol 2")
+	wantError("a client is old", finalizeUpgrade(t, c, next), "1 connected clients do not support protocol 2")
 	last := l.addClient("last")
 	former()
 	last()
-	wantError("a replica is old", finalizeUpgrade(t, c, next), "these replicas don't speak protocol 2", ": replica2")
+	wantError("a replica is old", finalizeUpgrade(t, c, next), "replicas do not support protocol 2", ": replica2")
 	wire.Protocol = next
 	restart(t, c, 2)
 	c.AwaitInSync(3)
-	wantError("unsupported version", finalizeUpgrade(t, c, next+1), "can't be raised to 3: it is 1")
+	wantError("unsupported version", finalizeUpgrade(t, c, next+1), "cannot upgrade to protocol 3 from protocol 1")
 	if err := finalizeUpgrade(t, c, next); err != nil {
 		t.Fatal(err)
 	}
@@ -137,14 +139,14 @@ func runRollingUpgrade(t *testing.T, level understudy.Level) {
 
 	wire.Protocol = now
 	_, err := add(t.Context(), c.Dial("old"), "old")
-	wantError("an old client", err, "the group's protocol is 2, and this client speaks 1", "newer version")
+	wantError("an old client", err, "the group's protocol is 2, but this client supports 1", "newer version")
 	if status.Code(err) != codes.FailedPrecondition {
 		t.Error(err)
 	}
 	backup := (c.Primary() + 1) % 3
 	restart(t, c, backup)
 	err = c.AwaitExit(backup)
-	wantError("an old replica", err, "the group's protocol is 2, and this replica speaks 1", "newer version")
+	wantError("an old replica", err, "the group's protocol is 2, but this replica supports 1", "newer version")
 	if mismatch := new(replica.MismatchError); !errors.As(err, &mismatch) || mismatch.Field != "protocol" {
 		t.Error(err)
 	}

@@ -99,7 +99,8 @@ func TestQuarantinedPrimaryHandsOverInsideSideEffect(t *testing.T) {
 			for faulty := 1; faulty <= 2; faulty++ { // either backup may win the election
 				t.Run(fmt.Sprint(minInSync, standby, faulty), func(t *testing.T) {
 					synctest.Test(t, func(t *testing.T) {
-						d := newDeployment(t, 3, disks.Sync, replica.WithPassive(standby), replica.WithMinInSync(minInSync))
+						d := newDeployment(t, 3, disks.Sync, replica.WithPassive(standby),
+							replica.WithMinInSync(minInSync))
 						d.restart(release{"1", "lowers"}, faulty)
 						d.add(time.Second, "Ann")
 						d.startSlowEffect()

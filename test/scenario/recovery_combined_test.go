@@ -18,7 +18,8 @@ import (
 // forEachMode runs f on a group with one item. upgrade changes the release of later processes.
 func forEachMode(t *testing.T, f func(g *scriptGroup, upgrade func())) {
 	for name, mode := range map[string]replica.Option{
-		"active": replica.WithMinInSync(1), "floor": replica.WithMinInSync(2), "cold": replica.WithPassive(replica.Cold),
+		"active": replica.WithMinInSync(1), "floor": replica.WithMinInSync(2),
+		"cold": replica.WithPassive(replica.Cold),
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -190,7 +191,7 @@ func (c *rollbackCluster) wantRefusal() {
 	if !c.View().IsDown() || len(c.log.lines("set aside")) > 0 {
 		c.t.Fatal("the stale replica took over")
 	}
-	c.log.want(c.t, "level=ERROR", "only in-sync replica is stale", "RecoverFrom", "AcceptDataLoss")
+	c.log.want(c.t, "level=ERROR", "only in-sync replica is stale", "WithRecoverFrom", "WithForceRecovery")
 }
 
 // After a shutdown only the last MinInSync replicas are in-sync.
@@ -233,7 +234,7 @@ func TestStaleDirectoryOfLastReplicaToStop(t *testing.T) {
 	}
 }
 
-func TestStaleSoleReplicaNeedsAcceptDataLoss(t *testing.T) {
+func TestStaleSoleReplicaNeedsForceRecovery(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newRollbackCluster(t, understudy.Stable, disks.Sync)
 		c.shutDown(false, 2, 1)
@@ -271,7 +272,7 @@ func TestRepeatedRecoveryNamesTheRemedy(t *testing.T) {
 		id := fmt.Sprintf("%x", c.View().Group.ID)
 		kill()
 		recoverFrom(c.disks[2])
-		c.log.want(t, "ignoring RecoverFrom", id)
+		c.log.want(t, "ignoring WithRecoverFrom", id)
 		kill()
 		recoverFrom(c.disks[2], replica.WithReplaceGroup(id))
 		c.write(1)

@@ -278,7 +278,9 @@ func TestRecoveryKeepsPendingWork(t *testing.T) {
 		{"Go", func(g *scriptGroup) { g.begin("go:once:a go:once:a") }, "a a", 2},
 		{"stream", func(g *scriptGroup) { g.openStream("once:b timer:add:c", "once:a") }, "a b c", 2},
 	} {
-		for mode, opts := range map[string][]replica.Option{"active": nil, "cold": {replica.WithPassive(replica.Cold)}} {
+		for mode, opts := range map[string][]replica.Option{
+			"active": nil, "cold": {replica.WithPassive(replica.Cold)},
+		} {
 			t.Run(tc.name+"/"+mode, func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					g := newScriptGroup(t, nil, disks.Sync, opts...)

@@ -119,7 +119,8 @@ func newDeployment(t *testing.T, n int, durability disks.Durability, opts ...rep
 		return g
 	}, understudytest.Level(understudy.Stable), understudytest.Journals(durability), understudytest.Logger(verbose),
 		understudytest.EachReplica(func(string) []replica.Option {
-			return append([]replica.Option{replica.WithVersion(d.next.version), replica.WithCompatibleVersions("0")}, d.options...)
+			return append([]replica.Option{replica.WithVersion(d.next.version), replica.WithCompatibleVersions("0")},
+				d.options...)
 		}))
 	d.conn = d.Dial("client")
 	return d

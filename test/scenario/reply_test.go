@@ -59,7 +59,7 @@ func TestTooLargeReplyIsAnError(t *testing.T) {
 		conn := c.Dial("client")
 		_, err := add(t.Context(), conn, "large")
 		if status.Code(err) != codes.ResourceExhausted ||
-			!strings.Contains(err.Error(), "/test.Counter/Add was executed, and its reply has") {
+			!strings.Contains(err.Error(), "/test.Counter/Add was executed, but its reply has") {
 			t.Errorf("call returned %v, want ResourceExhausted for an oversized reply", err)
 		}
 		if n, err := add(t.Context(), conn, "x"); n != 2 || err != nil {
@@ -85,7 +85,7 @@ func TestUnsendableMethodIsRefused(t *testing.T) {
 			t.Errorf("add() = %d, %v; want 1", n, err)
 		}
 		time.Sleep(time.Second)
-		if lines := log.lines("a stream ended"); len(lines) > 0 {
+		if lines := log.lines("session stream ended"); len(lines) > 0 {
 			t.Errorf("a session stream was closed: %q", lines)
 		}
 	})
@@ -149,10 +149,10 @@ func TestSlowReadsAreLogged(t *testing.T) {
 		if err := <-read; err != nil {
 			t.Error(err)
 		}
-		log.want(t, "level=WARN", "a read-only method takes long", "/test.Counter/Get", "waiting=1")
-		lines := len(log.lines("a read-only method takes long"))
+		log.want(t, "level=WARN", "slow read-only handler", "/test.Counter/Get", "waiting=1")
+		lines := len(log.lines("slow read-only handler"))
 		time.Sleep(5 * time.Second)
-		if n := len(log.lines("a read-only method takes long")); n != lines || n > 4 {
+		if n := len(log.lines("slow read-only handler")); n != lines || n > 4 {
 			t.Errorf("got %d warnings during the read and %d in total, want the same number and at most 4", lines, n)
 		}
 	})

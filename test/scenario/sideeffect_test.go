@@ -97,7 +97,8 @@ func (b *buyer) addConcurrently(ctx context.Context, name string) (int64, error)
 		return []byte("third"), nil
 	})
 	if err == nil && (string(third) != "third" || len(recorded) != 2) {
-		b.shop.fail(fmt.Sprintf("%s: third side effect returned %q with receipts %v, want two receipts", name, third, recorded))
+		b.shop.fail(fmt.Sprintf("%s: third side effect returned %q with receipts %v, want two receipts",
+			name, third, recorded))
 	}
 	n, err := b.ledger.add(ctx, name)
 	b.ledger.recordEffect(strings.Join(recorded, "; "))

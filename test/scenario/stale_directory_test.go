@@ -239,7 +239,8 @@ func TestJournalAheadIsSetAside(t *testing.T) {
 
 				old := c.disks[1].Aside()[0]
 				t.Cleanup(old.Crash)
-				c.disks[1], c.options = fakedisk.New(disks.Sync, 0), []replica.Option{replica.WithRecoverFrom(old.Open())}
+				c.disks[1], c.options = fakedisk.New(disks.Sync, 0),
+					[]replica.Option{replica.WithRecoverFrom(old.Open())}
 				c.boot(time.Second, 1)
 				c.count = acknowledged
 				c.write(1)

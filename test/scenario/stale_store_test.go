@@ -57,8 +57,8 @@ func TestGroupKeepsStateWhileStoreIsDamaged(t *testing.T) {
 					time.Sleep(8 * time.Second) // longer than a lease and than the interval between full store reads
 					for i := range 3 {
 						s := c.Replica(i).Status()
-						if s.StoreError == "" || s.Epoch != before.Epoch ||
-							s.Role != map[bool]replica.Role{true: replica.RolePrimary, false: replica.RoleBackup}[i == 0] {
+						role := map[bool]replica.Role{true: replica.RolePrimary, false: replica.RoleBackup}[i == 0]
+						if s.StoreError == "" || s.Epoch != before.Epoch || s.Role != role {
 							t.Errorf("replica %d has unexpected status %+v", i, s)
 						}
 					}
@@ -231,7 +231,8 @@ func TestDeposedPrimaryDetectsStaleStore(t *testing.T) {
 				}
 				time.Sleep(8 * time.Second)
 				if s := c.Replica(0).Status(); s.StoreError == "" || len(c.View().InSync) != 3 {
-					t.Errorf("old primary has status %+v and in-sync set %v, want a store error and 3 members", s, c.View().InSync)
+					t.Errorf("old primary has status %+v and in-sync set %v, want a store error and 3 members",
+						s, c.View().InSync)
 				}
 				for i := 1; i < 3; i++ {
 					if s := c.Replica(i).Status(); s.Epoch != good.Epoch || s.Role == replica.RoleStopped ||

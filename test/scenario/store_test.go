@@ -223,7 +223,8 @@ func TestSuccessorWaitsForOldPrimaryLease(t *testing.T) {
 		defer l.mu.Unlock()
 		last := l.calls[len(l.calls)-1]
 		if last.err != nil || last.end > opened {
-			t.Errorf("%q ended at %v, want success before the new primary started serving at %v", last.name, last.end, opened)
+			t.Errorf("%q ended at %v, want success before the new primary started serving at %v",
+				last.name, last.end, opened)
 		}
 		go l.finish()
 		healLink(c, "client0", "replica1")
@@ -277,20 +278,21 @@ func TestJoinerStaysConnectedWhileAddInSyncIsRetried(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex
 		tries := map[election.Member]int{}
-		c := understudytest.New(t, 1, registerRoom, understudytest.Logger(verbose), hookStore(func(_ string, s *hookedStore) {
-			s.add = func(ctx context.Context, epoch uint64, m election.Member) error {
-				mu.Lock()
-				tries[m]++
-				n := tries[m]
-				mu.Unlock()
-				if n == 1 || n == 4 { // the other attempts do not reach etcd
-					if err := s.Election.AddInSync(ctx, epoch, m); err != nil || n == 4 {
-						return err
+		c := understudytest.New(t, 1, registerRoom, understudytest.Logger(verbose),
+			hookStore(func(_ string, s *hookedStore) {
+				s.add = func(ctx context.Context, epoch uint64, m election.Member) error {
+					mu.Lock()
+					tries[m]++
+					n := tries[m]
+					mu.Unlock()
+					if n == 1 || n == 4 { // the other attempts do not reach etcd
+						if err := s.Election.AddInSync(ctx, epoch, m); err != nil || n == 4 {
+							return err
+						}
 					}
+					return &election.UnknownOutcomeError{Op: "add", Err: errors.New("etcd is unavailable")}
 				}
-				return &election.UnknownOutcomeError{Op: "add", Err: errors.New("etcd is unavailable")}
-			}
-		}))
+			}))
 		for _, l := range []simnet.Link{{From: "replica0", To: "replica1"}, {From: "replica1", To: "replica0"}} {
 			c.Network().Slow(l, 40*time.Millisecond) // a disconnected joiner could not reconnect in time
 		}

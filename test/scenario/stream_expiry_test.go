@@ -63,7 +63,8 @@ func TestStreamIsCanceledAfterLongDisconnect(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		reconnect()
 		line, err := testservice.Receive(stream)
-		if status.Code(err) != codes.Canceled || !strings.Contains(err.Error(), "the caller has gone") {
+		if status.Code(err) != codes.Canceled ||
+			!strings.Contains(err.Error(), "client canceled the call or disconnected") {
 			t.Errorf("Receive() = %q, %v; want Canceled because the stream expired", line, err)
 		}
 		c.AwaitExecuted()

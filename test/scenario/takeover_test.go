@@ -32,7 +32,8 @@ func TestUnresponsivePrimaryIsReplacedAfterStoreOutage(t *testing.T) {
 				time.Sleep(3*time.Second + time.Duration(k%4)*170*time.Millisecond)
 				c.Store().SetDown(false)
 				back := time.Now()
-				for c.Replica(1).Status().Role != replica.RolePrimary && c.Replica(2).Status().Role != replica.RolePrimary {
+				for c.Replica(1).Status().Role != replica.RolePrimary &&
+					c.Replica(2).Status().Role != replica.RolePrimary {
 					time.Sleep(time.Millisecond)
 					if time.Since(back) > 30*time.Second {
 						t.Fatal("no primary was elected")

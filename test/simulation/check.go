@@ -37,7 +37,8 @@ type verifier struct {
 // porcupine's linearizability search.
 func Check(rec *Record, timeout time.Duration) []string {
 	v := &verifier{
-		rec: rec, violations: slices.Clone(rec.Problems), index: map[string]int{}, dataLossAt: map[string]time.Duration{},
+		rec: rec, violations: slices.Clone(rec.Problems), index: map[string]int{},
+		dataLossAt: map[string]time.Duration{},
 	}
 	if n := rec.Coverage.Counts()[tooLarge]; n > 0 {
 		v.failf("header limit: %d headers were too large", n)
@@ -116,7 +117,8 @@ func (v *verifier) checkLedger() {
 		follows := e.OrderNum > last.OrderNum || e.Request.Chat && e.OrderNum == last.OrderNum
 		switch {
 		case v.index[e.Request.ID] != 0:
-			v.failf("at-most-once: %s was executed twice, as entries %d and %d", e.Request.ID, v.index[e.Request.ID], k+1)
+			v.failf("at-most-once: %s was executed twice, as entries %d and %d",
+				e.Request.ID, v.index[e.Request.ID], k+1)
 		case strings.HasPrefix(e.Request.ID, hostileID) && v.rec.Plan.Hostile:
 		case !gone && (!known || r != e.Request || r.Read):
 			v.failf("ledger: no client sent %+v", e)
@@ -194,7 +196,8 @@ func (v *verifier) checkLostReply(c Call, at int) {
 	loss := v.rec.Loss
 	switch {
 	case c.Stable && !(loss.Possible && loss.Damaged && v.rec.Plan.Disks == journal.Async):
-		v.failf("data loss: Stable call %v is not in the ledger (entry %d: %v)", c, at, entryAt(v.order, at-1+len(v.order)*boolToInt(at == 0)))
+		v.failf("data loss: Stable call %v is not in the ledger (entry %d: %v)",
+			c, at, entryAt(v.order, at-1+len(v.order)*boolToInt(at == 0)))
 	case loss.Possible && loss.wasDurable(c.Ended) && !v.hasClientFault() && !c.Buffered:
 		v.failf("durability: %v was accepted long before any power cut but is not in the ledger", c)
 	case v.dataLossAt[c.Host] >= accepted && v.dataLossAt[c.Host] > 0:
@@ -273,7 +276,8 @@ func (v *verifier) checkFenced(c Call) {
 			continue
 		}
 		if c.Ended > opened {
-			v.failf("primary lease: %v was accepted after epoch %d, which superseded it, started serving at %v", c, f.Epoch, opened)
+			v.failf("primary lease: %v was accepted after epoch %d, which superseded it, started serving at %v",
+				c, f.Epoch, opened)
 		}
 		return
 	}
@@ -397,7 +401,7 @@ func (v *verifier) checkLiveness() {
 // Only plans with disks crash that many.
 func (v *verifier) isPoison(c Call) bool {
 	return v.rec.Plan.Disks != journal.InMemory && c.Code == codes.Unknown &&
-		strings.Contains(c.Err.Error(), "have died, one after the other")
+		strings.Contains(c.Err.Error(), "crashed in succession")
 }
 
 // checkHostileImpact checks that a hostile client neither fails nor noticeably delays other

@@ -117,7 +117,7 @@ func (n *nemesis) damageStore(f Fault, old *storeBackup) func() {
 	return n.restoreStore
 }
 
-// originalStore holds the contents of the store from before damageStore.
+// originalStore holds the undamaged contents of the store.
 type originalStore struct {
 	backup    *memory.Backup
 	view      election.State

@@ -69,7 +69,8 @@ func (c *copyCounter) count(orderNum uint64, since time.Time) (n int) {
 	defer c.mu.Unlock()
 	for _, p := range c.processes {
 		s := p.Status()
-		if s.Ordered >= orderNum || p.at.After(since) || s.Ordered == 0 || strings.Contains(s.NotReadyReason, "in-sync yet") {
+		if s.Ordered >= orderNum || p.at.After(since) || s.Ordered == 0 ||
+			strings.Contains(s.NotReadyReason, "in-sync yet") {
 			n++
 		}
 	}

@@ -103,7 +103,8 @@ func (h *hostile) attack() {
 		h.send(h.d.IntN(len(h.conns)), &pb.AttachRequest{Frames: wire.Chunks(f)[:1]})
 	case "forge order": // order entries that the primary never issued
 		first := 1 + h.d.Uint64N(1000)
-		forged := &pb.Run{Epoch: h.knownEpoch(), EpochFirst: 1 + h.d.Uint64N(first), First: first, Count: 1 + h.d.Uint32N(50),
+		forged := &pb.Run{Epoch: h.knownEpoch(), EpochFirst: 1 + h.d.Uint64N(first), First: first,
+			Count:  1 + h.d.Uint32N(50),
 			Sealed: h.nonce()}
 		h.send(h.d.IntN(len(h.conns)), &pb.AttachRequest{DestOrderInfo: []*pb.Run{forged}})
 	case "future epoch": // acknowledge an epoch that does not exist

@@ -42,7 +42,8 @@ func (h *hostile) attackStreams() {
 		id, in := h.next(), wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}
 		inputs := []rawInput{h.newInput(method, id, in, "")}
 		for k := range messages {
-			in = wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: orderstate.SeqNum(id), Number: uint64(k + 2)}
+			in = wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: orderstate.SeqNum(id),
+				Number: uint64(k + 2)}
 			if k == messages/2 {
 				switch kind {
 				case "skip a number":

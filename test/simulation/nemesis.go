@@ -416,7 +416,8 @@ func (n *nemesis) storePartition(hosts []string) (start, heal func()) {
 			}
 		}
 	}
-	return each(1, func(i int) { n.r.cluster.Link(i).Partition() }), each(-1, func(i int) { n.r.cluster.Link(i).Heal() })
+	return each(1, func(i int) { n.r.cluster.Link(i).Partition() }),
+		each(-1, func(i int) { n.r.cluster.Link(i).Heal() })
 }
 
 // delayCommit delays the next store transaction of replica i, which sees an unknown outcome.

@@ -106,7 +106,8 @@ func (p Plan) String() string {
 		"quiet=%d min=%d reads=%d%% reader=%v stable=%d%% short_deadline=%d%% large=%d%% idle=%v hostile=%v "+
 		"stream_workers=%d slow_recv=%d%% cancel=%d%% passive=%b disks=%v\n",
 		p.Seed, p.Liveness, p.Level, p.Replicas, p.Clients, p.Workers, p.Workload, p.Scope, p.Load,
-		p.HealAt, p.ThinkTime, p.QuietClient, p.MinInSync, p.ReadPct, p.Reader, p.StablePct, p.ShortDeadlinePct, p.LargePct, p.IdleTime, p.Hostile,
+		p.HealAt, p.ThinkTime, p.QuietClient, p.MinInSync, p.ReadPct, p.Reader, p.StablePct, p.ShortDeadlinePct,
+		p.LargePct, p.IdleTime, p.Hostile,
 		p.StreamWorkers, p.SlowRecvPct, p.CancelPct, p.Passive, p.Disks)
 	for _, h := range p.hosts() {
 		if d := p.Drift[h]; d != 0 {
@@ -408,7 +409,8 @@ func (p Plan) fault(d rng) Fault {
 		}
 		return f
 	}
-	f.Kind = oneOf(d, "crash", "crash", "crash", "crash at message", "crash at message", "pause", "pause", "partition", "partition",
+	f.Kind = oneOf(d, "crash", "crash", "crash", "crash at message", "crash at message", "pause", "pause", "partition",
+		"partition",
 		"drop", "drop", "slow", "reset", "reset", "store down", "store partition", "late commit", "client")
 	switch f.Kind {
 	case "crash":

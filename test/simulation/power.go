@@ -114,7 +114,8 @@ func (n *nemesis) loss() Loss {
 	defer n.mu.Unlock()
 	d := n.disks
 	return Loss{
-		Damaged: d.damaged, Since: d.lossWindows, Disks: len(d.lost), Possible: d.allDown && len(d.lossWindows) > 0 && !n.r.plan.isDurable(),
+		Damaged: d.damaged, Since: d.lossWindows, Disks: len(d.lost), Possible: d.allDown && len(d.lossWindows) > 0 &&
+			!n.r.plan.isDurable(),
 		Hung: slices.ContainsFunc(n.r.plan.Faults, func(f Fault) bool { return f.Kind == "disk hangs" }),
 	}
 }
@@ -175,18 +176,19 @@ func (n *nemesis) mayLoseDisk(i int, serving bool) bool {
 		return false
 	}
 	inSync := n.lockedView().InSync
-	if !slices.ContainsFunc(inSync, func(m election.Member) bool { return hostIndex(m.Name) != i && !n.disks.lost[m] }) {
+	intact := func(m election.Member) bool { return hostIndex(m.Name) != i && !n.disks.lost[m] }
+	if !slices.ContainsFunc(inSync, intact) {
 		return false
 	}
 	waits := slices.ContainsFunc(inSync, func(m election.Member) bool {
-		return hostIndex(m.Name) != i && !n.crashed[hostIndex(m.Name)] // a crashed replica restarts with AcceptDataLoss
+		return hostIndex(m.Name) != i && !n.crashed[hostIndex(m.Name)] // a crashed one restarts with forced recovery
 	})
 	return serving || n.r.plan.isDurable() || !waits
 }
 
-// acceptDataLoss reports whether an operator would now start a replica with AcceptDataLoss: no
+// needsForceRecovery reports whether an operator would now force a recovery: no
 // primary is serving, and recovery would wait indefinitely for a lost disk.
-func (n *nemesis) acceptDataLoss() bool {
+func (n *nemesis) needsForceRecovery() bool {
 	if n == nil || n.r.plan.Disks == journal.InMemory || n.r.plan.isDurable() || n.isServing() {
 		return false
 	}

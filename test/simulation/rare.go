@@ -75,9 +75,9 @@ var Rare = []string{
 	"a takeover timed out on a connected session",
 	"a takeover evicted a peer",
 	copiesCounted,
-	"evicted",
+	"evicted member",
 	healthyPrimary,
-	"in-sync",
+	"added joiner to the in-sync set",
 	"a primary was deposed",
 	"a new process took its predecessor's name",
 	"a reply from an old epoch was fenced",
@@ -97,7 +97,7 @@ var Rare = []string{
 	relayed,
 	"a read was accepted",
 	storeStale,
-	"the store is believed again",
+	"etcd data is no longer stale",
 	"a call waited until a stale store was restored",
 	"a wall clock jumped",
 	"the store was slow",
@@ -164,31 +164,32 @@ func (l countingHandler) Enabled(_ context.Context, level slog.Level) bool {
 
 func (l countingHandler) Handle(ctx context.Context, r slog.Record) error {
 	switch r.Message {
-	case "took over", "evicted", "in-sync", "a session is open", storeStale, "the store is believed again":
+	case "took over", "evicted member", "added joiner to the in-sync set", "opened session", storeStale,
+		"etcd data is no longer stale":
 		l.c.add(r.Message, 1)
 	case mismatched:
 		l.c.add(mismatched, 1)
-	case "has what it had":
+	case "recovered state from journal":
 		l.c.add(recovered, 1)
-	case "an in-sync peer is back, with what it has kept":
+	case "in-sync peer restarted from its journal":
 		l.c.add(adopted, 1)
-	case "catches up with what its journal has":
+	case "catching up from journal":
 		l.c.add(caughtUp, 1)
-	case "an in-sync peer doesn't answer":
+	case "evicting an unresponsive in-sync peer":
 		l.c.add("a takeover evicted a peer", 1)
-	case "taking the name of a predecessor whose address this name's new process has":
+	case "replacing the registration of a stopped predecessor":
 		l.c.add("a new process took its predecessor's name", 1)
-	case "beginning again as a new incarnation":
+	case "rejoining as a new incarnation":
 		l.c.add("a primary was deposed", 1)
-	case "a backup can't hear a session":
+	case "session detached from backup":
 		l.c.recordDetached("a session was detached", r)
-	case "doesn't wait for a session that it couldn't hear":
+	case "takeover skips detached session":
 		l.c.recordDetached("a takeover skipped a detached session", r)
-	case "gave up a session":
+	case "takeover timed out waiting for session":
 		r.Attrs(func(a slog.Attr) bool {
-			if a.Key == "hasStream" && a.Value.Bool() {
+			if a.Key == "connected" && a.Value.Bool() {
 				l.c.add("a takeover timed out on a connected session", 1)
-			} else if a.Key == "hasStream" {
+			} else if a.Key == "connected" {
 				l.c.add("a takeover timed out on a disconnected session", 1)
 			}
 			return true
@@ -261,7 +262,7 @@ const retriedOrdered = "a detached session's read was retried as an ordered call
 
 const relayed = "a primary relayed a request"
 
-const storeStale = "the store isn't believed: state and log are kept, and calls wait"
+const storeStale = "etcd data is stale; keeping state and log, and blocking calls"
 
 // Events of streaming calls.
 const (

@@ -157,9 +157,10 @@ func TestClientRejectsReplyAfterLeaseExpiry(t *testing.T) {
 	late := 0
 	for k := range moments {
 		p := Plan{
-			Seed: uint64(1 + k), Replicas: 3, Clients: 2, Workers: 2, Workload: "register", Scope: Anything, QuietClient: -1,
-			MinInSync: 1,
-			Load:      6 * time.Second, HealAt: 6 * time.Second, ThinkTime: 20 * time.Millisecond,
+			Seed: uint64(1 + k), Replicas: 3, Clients: 2, Workers: 2, Workload: "register", Scope: Anything,
+			QuietClient: -1,
+			MinInSync:   1,
+			Load:        6 * time.Second, HealAt: 6 * time.Second, ThinkTime: 20 * time.Millisecond,
 			Faults: []Fault{
 				{At: 500 * time.Millisecond, For: 5 * time.Second, Kind: "partition", Mode: "both",
 					Hosts: []string{"primary", "client0"}, Store: true},

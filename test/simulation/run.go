@@ -235,7 +235,8 @@ func (r *run) start(t testing.TB, log io.Writer) {
 		understudytest.WallClocks(r.wall), understudytest.WrapElection(r.wrapElection),
 		understudytest.EachReplica(r.replicaOptions),
 		understudytest.ReplicaOptions(replica.WithFailoverHook(r.failover),
-			replica.WithMinInSync(p.MinInSync), replica.WithMultiplexing()), understudytest.ClientOptions(p.clientOptions()...))
+			replica.WithMinInSync(p.MinInSync), replica.WithMultiplexing()),
+		understudytest.ClientOptions(p.clientOptions()...))
 	for i := range p.Replicas {
 		r.copies.track(i, r.cluster.Replica(i))
 	}
@@ -277,7 +278,7 @@ func (r *run) replicaOptions(host string) (opts []replica.Option) {
 	if r.plan.Disks != journal.InMemory {
 		opts = append(opts, replica.WithJournal(r.disks[hostIndex(host)].Open()))
 	}
-	if r.nemesis.acceptDataLoss() {
+	if r.nemesis.needsForceRecovery() {
 		opts = append(opts, replica.WithForceRecovery())
 	}
 	return append(opts, r.releaseOptions()...)
@@ -325,7 +326,8 @@ func (r *run) makeFinalCalls(healed time.Duration) {
 				call(r.plan.read(d, fmt.Sprintf("last%d.read", i)))
 			}
 			if r.plan.StreamWorkers > 0 {
-				t := StreamCall{Worker: -1 - i, ID: fmt.Sprintf("last%d.talk", i), Host: host, Method: "Chat", Final: true}
+				t := StreamCall{Worker: -1 - i, ID: fmt.Sprintf("last%d.chat", i), Host: host, Method: "Chat",
+					Final: true}
 				r.runStream(conn, t, false, newRNG(r.plan.Seed, uint64(20_000+i)), nil)
 			}
 		})
@@ -401,7 +403,7 @@ func (r *run) record(failures *failureRecorder) Record {
 		if r.second == nil { // otherwise nested call results use order numbers too
 			r.coverage.add("a session's end was replicated",
 				int(r.cluster.Replica(0).Status().Executed)-len(rec.Replicas[0].Ledger)-
-					r.coverage.Counts()["a session is open"]-r.coverage.Counts()[retriedOrdered])
+					r.coverage.Counts()["opened session"]-r.coverage.Counts()[retriedOrdered])
 		}
 		for _, c := range r.clients {
 			r.coverage.client(r.cluster.Monitor(c.host()).Stats())

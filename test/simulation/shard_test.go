@@ -84,9 +84,11 @@ func runShards(t *testing.T, n int) {
 	for i := range parts {
 		wg.Go(func() {
 			p, file := &parts[i], filepath.Join(dir, fmt.Sprint(i))
-			p.output, p.err = exec.CommandContext(t.Context(), os.Args[0], "-test.timeout=0", "-test.run=^TestSimulate$",
+			p.output, p.err = exec.CommandContext(t.Context(), os.Args[0], "-test.timeout=0",
+				"-test.run=^TestSimulate$",
 				fmt.Sprint("-first=", *first+uint64(i)), fmt.Sprint("-seeds=", *seeds-i),
-				fmt.Sprint("-check-timeout=", *checkTimeout), fmt.Sprint("-shard.count=", n), "-shard.file="+file).CombinedOutput()
+				fmt.Sprint("-check-timeout=", *checkTimeout), fmt.Sprint("-shard.count=", n),
+				"-shard.file="+file).CombinedOutput()
 			b, err := os.ReadFile(file)
 			if err == nil {
 				err = json.Unmarshal(b, &p.totals)

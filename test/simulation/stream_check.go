@@ -74,7 +74,8 @@ func (v *verifier) checkSent(t StreamCall) {
 		case at == 0:
 			last = len(v.order) + 1
 		case at <= last:
-			v.failf("input order: request %d of %v was executed as entry %d, but not after all earlier requests", i+1, t, at)
+			v.failf("input order: request %d of %v was executed as entry %d, but not after all earlier requests",
+				i+1, t, at)
 			return
 		default:
 			last = at
@@ -85,5 +86,6 @@ func (v *verifier) checkSent(t StreamCall) {
 // mayDisconnectClient reports whether the fault can separate a client from the primary for long
 // enough to expire its streams.
 func (f Fault) mayDisconnectClient() bool {
-	return f.affectsClients() || f.For > 2*time.Second && slices.Contains([]string{"pause", "partition", "drop"}, f.Kind)
+	return f.affectsClients() || f.For > 2*time.Second &&
+		slices.Contains([]string{"pause", "partition", "drop"}, f.Kind)
 }

@@ -43,7 +43,8 @@ type ReceivedOutput struct {
 }
 
 func (s StreamCall) String() string {
-	return fmt.Sprintf("%s %s stable=%v [%v, %v], %d sent, %d received after entry %d → %v", s.Method, s.ID, s.Stable, s.Began,
+	return fmt.Sprintf("%s %s stable=%v [%v, %v], %d sent, %d received after entry %d → %v",
+		s.Method, s.ID, s.Stable, s.Began,
 		s.Ended, len(s.Sent), len(s.Received), s.From, s.Err)
 }
 

@@ -168,7 +168,8 @@ func (s *Service) follow(stream grpc.ServerStream) error {
 		if int64(len(s.Ledger)) == at.A {
 			return nil
 		}
-		if err := stream.SendMsg(wrapperspb.String(text(newOutput(int(at.A)+1, s.Ledger[at.A])) + padding)); err != nil {
+		out := newOutput(int(at.A)+1, s.Ledger[at.A])
+		if err := stream.SendMsg(wrapperspb.String(text(out) + padding)); err != nil {
 			return err
 		}
 		at.A++

@@ -1,6 +1,6 @@
-// Package manifests checks the Kubernetes manifests of the examples: they are decoded strictly into
-// the types of k8s.io/api, and what one part says of another has to be true. It is a module of its
-// own, so that nobody else requires Kubernetes; its test is run by make test.
+// Package manifests checks the examples' Kubernetes manifests. It decodes them strictly into the
+// k8s.io/api types, and its tests check that the objects are consistent. It is in the tools module
+// so that the library does not depend on Kubernetes.
 package manifests
 
 import (
@@ -16,7 +16,7 @@ import (
 	"sigs.k8s.io/yaml"
 )
 
-// Manifests are what a file declares, by name.
+// Manifests holds the objects declared in one file, by name.
 type Manifests struct {
 	ConfigMaps   map[string]*corev1.ConfigMap
 	Services     map[string]*corev1.Service
@@ -24,9 +24,8 @@ type Manifests struct {
 	StatefulSets map[string]*appsv1.StatefulSet
 }
 
-// Decode reads a file of YAML documents as Kubernetes' API server would, and more strictly: a field
-// that its type doesn't have, or has in another case, one that is given twice, and a kind that
-// isn't checked here are errors.
+// Decode parses a multi-document YAML file. It rejects unknown, duplicate and wrongly capitalized
+// fields, and kinds that Manifests does not support.
 func Decode(file []byte) (*Manifests, error) {
 	m := &Manifests{
 		map[string]*corev1.ConfigMap{}, map[string]*corev1.Service{}, map[string]*policyv1.PodDisruptionBudget{},
@@ -52,18 +51,18 @@ func (m *Manifests) add(doc []byte) error {
 	}
 	switch kind.APIVersion + " " + kind.Kind {
 	case "v1 ConfigMap":
-		return into(m.ConfigMaps, b, func(c *corev1.ConfigMap) string { return c.Name })
+		return decodeInto(m.ConfigMaps, b, func(c *corev1.ConfigMap) string { return c.Name })
 	case "v1 Service":
-		return into(m.Services, b, func(s *corev1.Service) string { return s.Name })
+		return decodeInto(m.Services, b, func(s *corev1.Service) string { return s.Name })
 	case "policy/v1 PodDisruptionBudget":
-		return into(m.Budgets, b, func(p *policyv1.PodDisruptionBudget) string { return p.Name })
+		return decodeInto(m.Budgets, b, func(p *policyv1.PodDisruptionBudget) string { return p.Name })
 	case "apps/v1 StatefulSet":
-		return into(m.StatefulSets, b, func(s *appsv1.StatefulSet) string { return s.Name })
+		return decodeInto(m.StatefulSets, b, func(s *appsv1.StatefulSet) string { return s.Name })
 	}
-	return fmt.Errorf("kind %s of %s isn't checked yet: add it", kind.Kind, kind.APIVersion)
+	return fmt.Errorf("unsupported kind %s in %s; add it to Manifests", kind.Kind, kind.APIVersion)
 }
 
-func into[T any](all map[string]*T, b []byte, name func(*T) string) error {
+func decodeInto[T any](all map[string]*T, b []byte, name func(*T) string) error {
 	v := new(T)
 	strict, err := kjson.UnmarshalStrict(b, v)
 	if err := errors.Join(append(strict, err)...); err != nil {

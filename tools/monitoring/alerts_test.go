@@ -11,14 +11,14 @@ import (
 	"github.com/prometheus/prometheus/storage"
 )
 
-// healthy is a group while all is well, as Prometheus has it: 20 minutes, in promtool's notation.
+// healthy returns 20 minutes of samples from a healthy group, in promtool notation.
 func healthy() map[string]string {
-	series := map[string]string{`understudy_client_lost_total{understudy_group="g"}`: "0x120"}
+	series := map[string]string{`understudy_client_sessions_lost_total{understudy_group="g"}`: "0x120"}
 	for _, name := range []string{"a", "b", "c"} {
 		of := fmt.Sprintf(`understudy_group="g",understudy_replica_name=%q`, name)
 		for metric, values := range map[string]string{
-			"ready": "1x120", "in_sync": "3x120", "suspicion": "0x120", "epoch": "7x120", "lag_seconds": "0x120",
-			"differing_total": "0x120", "forged_total": "0x120", "memory_limit_bytes": "1000x120",
+			"ready": "1x120", "in_sync": "3x120", "store_stale": "0x120", "epoch": "7x120", "lag_seconds": "0x120",
+			"digest_mismatches_total": "0x120", "auth_failures_total": "0x120", "memory_limit_bytes": "1000x120",
 		} {
 			series["understudy_replica_"+metric+"{"+of+"}"] = values
 		}
@@ -26,37 +26,37 @@ func healthy() map[string]string {
 			series[fmt.Sprintf("understudy_replica_memory_usage_bytes{%s,understudy_memory_use=%q}", of, use)] = values
 		}
 		isPrimary := map[bool]string{true: "1x120", false: "0x120"}
-		series["understudy_replica_status{"+of+`,understudy_replica_role="leading"}`] = isPrimary[name == "a"]
-		series["understudy_replica_status{"+of+`,understudy_replica_role="following"}`] = isPrimary[name != "a"]
+		series["understudy_replica_role{"+of+`,understudy_replica_role="primary"}`] = isPrimary[name == "a"]
+		series["understudy_replica_role{"+of+`,understudy_replica_role="backup"}`] = isPrimary[name != "a"]
 	}
 	return series
 }
 
-// TestAlerts: each alert is raised by what it is for, and by nothing else here.
+// Each fault fires exactly its own alert, and a healthy group fires none.
 func TestAlerts(t *testing.T) {
 	t.Parallel()
 	const (
 		a         = `{understudy_group="g",understudy_replica_name="a"}`
-		isPrimary = `understudy_replica_status{understudy_group="g",understudy_replica_name="a",` +
-			`understudy_replica_role="leading"}`
+		isPrimary = `understudy_replica_role{understudy_group="g",understudy_replica_name="a",` +
+			`understudy_replica_role="primary"}`
 	)
 	causes := map[string]map[string]string{
-		"":                           {},
-		"UnderstudyNoPrimary":        {isPrimary: "0x120"},
-		"UnderstudyStoreNotBelieved": {"understudy_replica_suspicion" + a: "1x120"},
-		"UnderstudyDataLoss":         {`understudy_client_lost_total{understudy_group="g"}`: "0x90 1x30"},
-		"UnderstudyAlone":            {"understudy_replica_in_sync" + a: "1x120"},
-		"UnderstudyNotReady":         {"understudy_replica_ready" + a: "0x120"},
-		"UnderstudyReplicasDiffer":   {"understudy_replica_differing_total" + a: "0x90 2x30"},
-		"UnderstudyManyPrimaries":    {"understudy_replica_epoch" + a: "7x60 8x10 9x10 10x10 11x30"},
-		"UnderstudyBehind":           {"understudy_replica_lag_seconds" + a: "3x120"},
-		"UnderstudyMemory":           {"understudy_replica_memory_limit_bytes" + a: "600x120"},
-		"UnderstudyForged":           {"understudy_replica_forged_total" + a: "0x90 1x30"},
+		"":                            {},
+		"UnderstudyNoPrimary":         {isPrimary: "0x120"},
+		"UnderstudyStoreStale":        {"understudy_replica_store_stale" + a: "1x120"},
+		"UnderstudyDataLoss":          {`understudy_client_sessions_lost_total{understudy_group="g"}`: "0x90 1x30"},
+		"UnderstudyUnderReplicated":   {"understudy_replica_in_sync" + a: "1x120"},
+		"UnderstudyNotReady":          {"understudy_replica_ready" + a: "0x120"},
+		"UnderstudyNondeterminism":    {"understudy_replica_digest_mismatches_total" + a: "0x90 2x30"},
+		"UnderstudyFrequentFailovers": {"understudy_replica_epoch" + a: "7x60 8x10 9x10 10x10 11x30"},
+		"UnderstudyReplicaLagging":    {"understudy_replica_lag_seconds" + a: "3x120"},
+		"UnderstudyMemoryHigh":        {"understudy_replica_memory_limit_bytes" + a: "600x120"},
+		"UnderstudyAuthFailures":      {"understudy_replica_auth_failures_total" + a: "0x90 1x30"},
 	}
 	rules := alerts(t)
 	for _, r := range rules {
 		if causes[r.Alert] == nil {
-			t.Errorf("nothing here raises %s", r.Alert)
+			t.Errorf("no test case for alert %s", r.Alert)
 		}
 	}
 	engine := promql.NewEngine(promql.EngineOpts{MaxSamples: 100_000, Timeout: time.Minute, Parser: parse})
@@ -65,7 +65,7 @@ func TestAlerts(t *testing.T) {
 		series := healthy()
 		for s := range cause {
 			if series[s] == "" {
-				t.Errorf("%s: all is well without %s", want, s)
+				t.Errorf("%s: series %s is not in the healthy baseline", want, s)
 			}
 		}
 		maps.Copy(series, cause)
@@ -90,7 +90,7 @@ func TestAlerts(t *testing.T) {
 			q.Close()
 		}
 		if got := strings.Join(raised, " "); got != want {
-			t.Errorf("what is to raise %q raises %q", want, got)
+			t.Errorf("fired alerts = %q, want %q", got, want)
 		}
 	}
 }

@@ -11,15 +11,16 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 )
 
-// data is what a query sees, instead of Prometheus' database, which takes minutes to build.
+// memQuerier serves series from memory. It avoids the Prometheus TSDB, which takes minutes to
+// compile.
 type memQuerier struct {
 	storage.Querier
 	series []promql.Series
 }
 
-const scrapeInterval = 10 * time.Second // a value
+const scrapeInterval = 10 * time.Second
 
-// loaded parses series in promtool's notation.
+// loadSeries parses series in promtool notation.
 func loadSeries(t *testing.T, described []string) *memQuerier {
 	t.Helper()
 	d := &memQuerier{Querier: storage.NoopQuerier()}
@@ -39,7 +40,9 @@ func loadSeries(t *testing.T, described []string) *memQuerier {
 }
 
 // Select implements storage.Querier.
-func (d *memQuerier) Select(_ context.Context, _ bool, _ *storage.SelectHints, by ...*labels.Matcher) storage.SeriesSet {
+func (d *memQuerier) Select(
+	_ context.Context, _ bool, _ *storage.SelectHints, by ...*labels.Matcher,
+) storage.SeriesSet {
 	found := &seriesSet{}
 	for _, s := range d.series {
 		if matches(s.Metric, by) {

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"log/slog"
 	"os"
-	"regexp"
 	"strings"
 	"testing"
 
@@ -18,7 +17,7 @@ const docs = "../../docs/"
 
 var parse = parser.NewParser(parser.Options{})
 
-// alerts are the file's, as Prometheus reads it.
+// alerts parses alerts.yaml with the Prometheus rule parser.
 func alerts(t *testing.T) []rulefmt.Rule {
 	t.Helper()
 	groups, errs := rulefmt.ParseFile(docs+"monitoring/alerts.yaml", false, model.LegacyValidation, parse,
@@ -33,7 +32,7 @@ func alerts(t *testing.T) []rulefmt.Rule {
 	return rules
 }
 
-// queries are the dashboard's, by the titles of their panels, with Grafana's variables filled in.
+// queries returns the dashboard's queries by panel title, with Grafana variables substituted.
 func queries(t *testing.T) map[string][]string {
 	t.Helper()
 	b, err := os.ReadFile(docs + "monitoring/dashboard.json")
@@ -59,21 +58,11 @@ func queries(t *testing.T) map[string][]string {
 	return of
 }
 
-// TestAlertsSayWhereToLook: each names a heading of docs/production.md.
 func TestAlertRunbooksExist(t *testing.T) {
 	t.Parallel()
-	text, err := os.ReadFile(docs + "production.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	headings := map[string]bool{}
-	for _, h := range regexp.MustCompile(`(?m)^#+ (.*)$`).FindAllStringSubmatch(string(text), -1) {
-		anchor := regexp.MustCompile(`[^a-z0-9 -]`).ReplaceAllString(strings.ToLower(h[1]), "")
-		headings["docs/production.md#"+strings.ReplaceAll(anchor, " ", "-")] = true
-	}
 	for _, r := range alerts(t) {
-		if !headings[r.Annotations["see"]] {
-			t.Errorf("%s: there is no %q", r.Alert, r.Annotations["see"])
+		if _, err := os.ReadFile("../../" + r.Annotations["runbook"]); err != nil {
+			t.Errorf("%s: read runbook: %v", r.Alert, err)
 		}
 	}
 }

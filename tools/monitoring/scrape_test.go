@@ -19,11 +19,11 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 )
 
-// TestGreeterHasThem: each query parses, and whatever it selects is there when Prometheus asks the
-// greeter, while primaries are killed.
+// Every alert and dashboard query must parse, and must select series that the greeter demo exports
+// while its primaries are killed.
 func TestGreeterExportsQueriedMetrics(t *testing.T) {
 	t.Parallel()
-	missing := map[string][]*labels.Matcher{} // by what selects it
+	missing := map[string][]*labels.Matcher{} // keyed by alert or panel, and selector
 	selects := func(where, query string) {
 		expr, err := parse.ParseExpr(query)
 		if err != nil {
@@ -46,7 +46,7 @@ func TestGreeterExportsQueriedMetrics(t *testing.T) {
 		}
 	}
 	if len(missing) < 20 {
-		t.Fatalf("only %d selectors", len(missing))
+		t.Fatalf("found %d selectors, want at least 20", len(missing))
 	}
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -63,12 +63,12 @@ func TestGreeterExportsQueriedMetrics(t *testing.T) {
 			}
 		}
 		select {
-		case <-time.After(200 * time.Millisecond): // between two scrapes
+		case <-time.After(200 * time.Millisecond):
 		case <-ctx.Done():
 		}
 	}
 	for what := range missing {
-		t.Errorf("the greeter has nothing of %s", what)
+		t.Errorf("the greeter exports no series for %s", what)
 	}
 }
 
@@ -81,8 +81,8 @@ func matches(series labels.Labels, matchers []*labels.Matcher) bool {
 	return true
 }
 
-// greeter starts one, whose primaries are killed, and returns the ports of the client and the
-// replicas.
+// startGreeter runs the greeter demo with periodic failovers, and returns the metrics ports of its
+// client and replicas.
 func startGreeter(ctx context.Context, t *testing.T) (ports []int) {
 	t.Helper()
 	binary := filepath.Join(t.TempDir(), "greeter")
@@ -96,7 +96,7 @@ func startGreeter(ctx context.Context, t *testing.T) (ports []int) {
 	run := exec.CommandContext(ctx, binary, "--duration", "1m", "--kill-every", "2s", "--callers", "2",
 		"--metrics", fmt.Sprintf("127.0.0.1:%d", first))
 	run.Stdout, run.Stderr = &out, &out
-	run.Cancel = func() error { return run.Process.Signal(os.Interrupt) } // it ends its processes
+	run.Cancel = func() error { return run.Process.Signal(os.Interrupt) } // lets the demo stop its child processes
 	run.WaitDelay = 20 * time.Second
 	if err := run.Start(); err != nil {
 		t.Fatal(err)
@@ -111,7 +111,7 @@ func startGreeter(ctx context.Context, t *testing.T) (ports []int) {
 	return []int{first, first + 1, first + 2, first + 3}
 }
 
-// free returns the first of n ports in a row that nobody listens on.
+// freePorts returns the first of n consecutive free ports.
 func freePorts(t *testing.T, n int) int {
 	t.Helper()
 	for range 100 {
@@ -134,11 +134,11 @@ func freePorts(t *testing.T, n int) int {
 			return first
 		}
 	}
-	t.Fatal("no ports in a row are free")
+	t.Fatal("found no consecutive free ports")
 	return 0
 }
 
-// scrape asks as Prometheus does. Who isn't there has nothing.
+// scrape returns the series exported on port, or nil if the process is down.
 func scrape(ctx context.Context, t *testing.T, port int) (found []labels.Labels) {
 	t.Helper()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, fmt.Sprintf("http://127.0.0.1:%d/metrics", port), nil)
@@ -152,7 +152,7 @@ func scrape(ctx context.Context, t *testing.T, port int) (found []labels.Labels)
 	defer resp.Body.Close()
 	body, err := io.ReadAll(resp.Body)
 	if err != nil {
-		return nil // it was killed
+		return nil // the process was killed during the scrape
 	}
 	p := textparse.NewPromParser(body, labels.NewSymbolTable(), false)
 	for {

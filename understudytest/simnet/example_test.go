@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log"
+	"time"
 
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
@@ -34,4 +35,24 @@ func ExampleNetwork_ResetEnd() {
 	_, err = conn.Read(make([]byte, 1))
 	fmt.Println(err)
 	// Output: use of closed network connection
+}
+
+func ExampleNetwork_Partition() {
+	network, link := simnet.New(), simnet.Link{From: "client", To: "server"}
+	lis, err := network.Listen("server")
+	if err != nil {
+		log.Fatal(err)
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Millisecond)
+	defer cancel()
+	network.Partition(link)
+	_, err = network.Dialer("client")(ctx, lis.Addr().String())
+	fmt.Println("partitioned:", err)
+
+	network.Heal(link)
+	_, err = network.Dialer("client")(context.Background(), lis.Addr().String())
+	fmt.Println("healed:", err)
+	// Output:
+	// partitioned: context deadline exceeded
+	// healed: <nil>
 }

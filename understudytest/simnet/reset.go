@@ -1,7 +1,7 @@
 package simnet
 
 // Refuse resets the connections between a link's hosts, and makes dials from l.From to l.To fail
-// with "connection refused" until Mend, like a firewall's reject rule. l.To can still dial l.From.
+// with "connection refused" until Heal, like a firewall's reject rule. l.To can still dial l.From.
 func (n *Network) Refuse(l Link) {
 	n.mu.Lock()
 	n.refused[l] = true

@@ -1,10 +1,9 @@
-// Package simnet is a network in one process, for tests in fake time: between hosts that are names,
-// with a latency of its own for each direction of each pair, and faults: a host that dies or stands
-// still, a direction that is cut or slow, connections that are lost, and a trigger on the k-th
-// write of a link.
+// Package simnet is an in-process network for tests in fake time. Hosts are identified by name, and
+// each direction between two hosts has its own latency. A test can kill or pause hosts, partition
+// or slow links, reset connections, and intercept individual writes.
 //
-// Everything it makes (goroutines, timers, channels) belongs to the goroutine's synctest bubble
-// that made it, and is gone when both ends of a connection are closed.
+// A connection's timers and channels belong to the synctest bubble that created it, and are
+// released when both ends are closed.
 package simnet
 
 import (
@@ -24,7 +23,7 @@ type Link struct{ From, To string }
 
 // Network connects hosts.
 type Network struct {
-	mu          sync.Mutex // guards what follows
+	mu          sync.Mutex // guards the fields below
 	listeners   map[string]*listener
 	dead        map[string]bool
 	partitioned map[Link]bool
@@ -40,22 +39,23 @@ type Network struct {
 // New returns a network without faults.
 func New() *Network {
 	return &Network{
-		listeners: map[string]*listener{}, dead: map[string]bool{}, partitioned: map[Link]bool{}, paused: map[string]bool{},
-		slow: delays{}, refused: map[Link]bool{},
+		listeners: map[string]*listener{}, dead: map[string]bool{}, partitioned: map[Link]bool{},
+		paused: map[string]bool{},
+		slow:   delays{}, refused: map[Link]bool{},
 		writes: map[Link]int{}, dials: map[Link]int{}, conns: map[*conn]struct{}{},
 	}
 }
 
-// OnWrite is called before each write on a link with the link's number of writes so far, this one
-// counted, while no lock is held that faults need; it may kill hosts. What it calls lost never
-// arrives, silently: the host died before it. nil takes it away.
+// OnWrite sets a hook that runs before each write; nil removes it. f receives the link's write
+// count, including this write, and returns true to drop the write silently. It runs without locks
+// held, so it may inject faults.
 func (n *Network) OnWrite(f func(l Link, writes int) (lost bool)) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.onWrite = f
 }
 
-// Writes returns how many writes each link has seen.
+// Writes returns the number of writes on each link.
 func (n *Network) Writes() map[Link]int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -66,8 +66,8 @@ func (n *Network) Writes() map[Link]int {
 	return c
 }
 
-// Kill makes a host die as a process does: what it wrote before is delivered, what it writes later
-// isn't; its connections and listeners are closed at the others' ends after the latency.
+// Kill simulates a crash of host. Earlier writes are delivered and later ones are dropped. Its
+// listeners close, and its peers read EOF after the link latency.
 func (n *Network) Kill(host string) {
 	n.mu.Lock()
 	n.dead[host] = true
@@ -89,23 +89,22 @@ func (n *Network) Kill(host string) {
 	}
 }
 
-// Revive lets a dead host's name be used again, by a new process.
+// Revive lets a killed host use the network again.
 func (n *Network) Revive(host string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	delete(n.dead, host)
 }
 
-// Cut discards silently what one host sends to another from now on, and refuses new connections
-// either way, until Mend.
+// Partition silently drops all writes on l, and blocks dials in both directions, until Heal.
 func (n *Network) Partition(l Link) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.partitioned[l] = true
 }
 
-// Mend ends a cut. What was discarded stays lost, so the connections of the pair are reset.
-// It also undoes Refuse.
+// Heal undoes Partition and Refuse. It closes the connections between the two hosts, because their
+// dropped bytes cannot be recovered.
 func (n *Network) Heal(l Link) {
 	n.mu.Lock()
 	delete(n.partitioned, l)
@@ -122,13 +121,11 @@ func (n *Network) Heal(l Link) {
 	}
 }
 
-// Pause makes a host stand still, as others see it: what it writes, and what they write to it,
-// arrives after Resume, and nothing is lost. Its goroutines and timers run on (they are the
-// bubble's), so what it decides meanwhile is decided too early; what it had decided before, and
-// sends too late, is as of a process that was stopped between the two.
+// Pause holds all traffic to and from host until Resume, without loss. To other hosts it looks like
+// a suspended process, but its goroutines and timers keep running.
 func (n *Network) Pause(host string) { n.hold(host, true) }
 
-// Resume ends a pause: what was held arrives after the latency.
+// Resume undoes Pause. Held data arrives after the link latency.
 func (n *Network) Resume(host string) { n.hold(host, false) }
 
 func (n *Network) hold(host string, held bool) {
@@ -142,15 +139,15 @@ func (n *Network) hold(host string, held bool) {
 	}
 }
 
-// Slow adds to a link's latency from now on; 0 is as before. Nothing overtakes what was written
-// earlier on the same connection.
+// Slow sets the extra latency of future writes on l; 0 removes it. Writes on a connection are never
+// reordered.
 func (n *Network) Slow(l Link, extra time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.slow[l] = extra
 }
 
-// Reset loses the connections between two hosts, and what is on its way on them.
+// Reset closes the connections between two hosts and drops the data in flight.
 func (n *Network) Reset(a, b string) {
 	n.mu.Lock()
 	var lost []*conn
@@ -165,10 +162,10 @@ func (n *Network) Reset(a, b string) {
 	}
 }
 
-// delays are what links take beyond their latency.
+// delays holds each link's extra latency.
 type delays map[Link]time.Duration
 
-// of is how long what is written now on a link takes.
+// of returns the total latency of l.
 func (d delays) of(l Link) time.Duration { return latency(l) + d[l] }
 
 // Listen listens on a host; the address is host:port for the next free port.
@@ -207,7 +204,7 @@ func (n *Network) Dialer(host string) func(context.Context, string) (net.Conn, e
 		n.mu.Unlock()
 		switch {
 		case dead:
-			return nil, errors.New("simnet: this host is dead")
+			return nil, errors.New("simnet: dial from a killed host")
 		case unreachable:
 			<-ctx.Done()
 			return nil, ctx.Err()
@@ -238,8 +235,8 @@ func sleep(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// latency is a link's: constant, 50 to 150 µs, different for nearly every link, so that seeds
-// repeat.
+// latency returns the base latency of l, 50 to 150 µs. It is constant and nearly unique per link,
+// which avoids simultaneous events and keeps seeded runs reproducible.
 func latency(l Link) time.Duration {
 	h := fnv.New32a()
 	_, _ = io.WriteString(h, l.From+">"+l.To)
@@ -323,8 +320,7 @@ func (c *conn) Write(b []byte) (int, error) {
 
 func (c *conn) Read(b []byte) (int, error) { return c.in.read(b) }
 
-// Close closes both directions: the other end reads what is on its way, then EOF; this end reads
-// nothing more.
+// Close closes both directions. The peer reads the data in flight and then EOF.
 func (c *conn) Close() error {
 	c.once.Do(func() {
 		c.n.mu.Lock()
@@ -354,14 +350,14 @@ func (c *conn) SetReadDeadline(t time.Time) error {
 
 func (c *conn) SetWriteDeadline(time.Time) error { return nil } // writes don't block
 
-// pipe is one direction: bytes with the time at which they arrive.
+// pipe is one direction of a connection: a queue of segments with arrival times.
 type pipe struct {
 	mu       sync.Mutex
 	changed  chan struct{}
 	queue    []segment
-	eof      time.Time // when the end arrives; zero while open
+	eof      time.Time // when EOF arrives; zero while open
 	arrives  schedule
-	gone     bool // the reader has left
+	gone     bool // the reading end is closed
 	held     bool // one of the hosts is paused
 	deadline time.Time
 }
@@ -385,9 +381,8 @@ func (p *pipe) write(b []byte, lost bool, delay time.Duration) (int, error) {
 	case !p.eof.IsZero():
 		return 0, net.ErrClosed
 	case lost, p.gone:
-		// As TCP does: the writer learns of it by reading. (If the write failed before, gRPC would
-		// try the same connection again and again, and in fake time no later moment would ever
-		// come.)
+		// As with TCP, the writer discovers the failure by reading. If the write failed first, gRPC
+		// would retry on the same connection in a busy loop, and fake time would never advance.
 		return len(b), nil
 	}
 	p.queue = append(p.queue, segment{p.arrives.after(delay), append([]byte(nil), b...)})
@@ -395,10 +390,10 @@ func (p *pipe) write(b []byte, lost bool, delay time.Duration) (int, error) {
 	return len(b), nil
 }
 
-// schedule is when what was written last arrives.
+// schedule tracks the arrival time of the latest write.
 type schedule struct{ last time.Time }
 
-// after is when what is written now arrives: after what was written before.
+// after returns the arrival time of a new write, which is never before that of an earlier one.
 func (s *schedule) after(delay time.Duration) time.Time {
 	if at := time.Now().Add(delay); at.After(s.last) {
 		s.last = at
@@ -415,7 +410,7 @@ func (p *pipe) finish(delay time.Duration) {
 	}
 }
 
-// hold keeps everything from arriving, or lets it arrive.
+// hold suspends or resumes delivery.
 func (p *pipe) hold(held bool, delay time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

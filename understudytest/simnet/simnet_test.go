@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// ends are those of a connection from a to b.
+// connect returns both ends of a new connection from host a to host b.
 func connect(t *testing.T, n *Network) (near, far io.ReadWriteCloser) {
 	t.Helper()
 	lis, err := n.Listen("b")
@@ -28,7 +28,7 @@ func connect(t *testing.T, n *Network) (near, far io.ReadWriteCloser) {
 	return near, far
 }
 
-// arrives reads one byte, and says how long that took.
+// timeRead reads one byte and returns how long that took.
 func timeRead(t *testing.T, from io.Reader, want byte) time.Duration {
 	t.Helper()
 	began := time.Now()
@@ -48,8 +48,7 @@ func write(t *testing.T, to io.Writer, b byte) {
 
 var linkAB = Link{"a", "b"}
 
-// TestPause: what is on its way to a host that stands still, or from it, arrives when it goes on,
-// and in order.
+// Data to or from a paused host arrives in order after Resume.
 func TestPause(t *testing.T) {
 	for _, host := range []string{"a", "b"} {
 		synctest.Test(t, func(t *testing.T) {
@@ -60,16 +59,16 @@ func TestPause(t *testing.T) {
 			write(t, near, '2')
 			time.AfterFunc(time.Second, func() { n.Resume(host) })
 			if took, want := timeRead(t, far, '1'), time.Second+latency(linkAB); took != want {
-				t.Errorf("after %v; want %v", took, want)
+				t.Errorf("first byte arrived after %v, want %v", took, want)
 			}
 			if took := timeRead(t, far, '2'); took != 0 {
-				t.Errorf("%v later", took)
+				t.Errorf("second byte arrived %v after the first, want 0", took)
 			}
 		})
 	}
 }
 
-// TestSlow: a slow link delays; what was written when it was slow isn't overtaken.
+// A later write does not overtake one that Slow has delayed.
 func TestSlow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := New()
@@ -79,15 +78,15 @@ func TestSlow(t *testing.T) {
 		n.Slow(linkAB, 0)
 		write(t, near, '2')
 		if took, want := timeRead(t, far, '1'), time.Second+latency(linkAB); took != want {
-			t.Errorf("after %v; want %v", took, want)
+			t.Errorf("first byte arrived after %v, want %v", took, want)
 		}
 		if took := timeRead(t, far, '2'); took != 0 {
-			t.Errorf("%v later", took)
+			t.Errorf("second byte arrived %v after the first, want 0", took)
 		}
 	})
 }
 
-// TestReset: both ends are closed, and what was on its way is lost.
+// Reset closes both ends and drops the data in flight.
 func TestReset(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := New()
@@ -96,14 +95,13 @@ func TestReset(t *testing.T) {
 		n.Reset("b", "a")
 		for _, end := range []io.Reader{near, far} {
 			if k, err := end.Read(make([]byte, 1)); err == nil {
-				t.Errorf("read %d bytes", k)
+				t.Errorf("read %d bytes after Reset, want an error", k)
 			}
 		}
 	})
 }
 
-// TestStrand: what is sent on a half-open connection never arrives, nor does its end; a new
-// connection is as ever.
+// A half-open connection delivers neither data nor EOF. New connections work normally.
 func TestHalfOpen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := New()
@@ -120,7 +118,7 @@ func TestHalfOpen(t *testing.T) {
 		}()
 		select {
 		case <-done:
-			t.Error("the other end has heard something")
+			t.Error("Read returned on a half-open connection")
 		case <-time.After(time.Hour):
 		}
 		_ = far.Close()

@@ -29,7 +29,7 @@ type TransferRequest struct {
 	From   string                 `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
 	To     string                 `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"`
 	Amount int64                  `protobuf:"varint,3,opt,name=amount,proto3" json:"amount,omitempty"`
-	// What it is for.
+	// The purpose of the transfer.
 	Memo          string `protobuf:"bytes,4,opt,name=memo,proto3" json:"memo,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -95,10 +95,10 @@ func (x *TransferRequest) GetMemo() string {
 
 type StandingOrder struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its memo names the order. Each transfer's own memo has a number behind that.
+	// The transfer to repeat. Its memo identifies the order; each payment appends a number to it.
 	Transfer *TransferRequest     `protobuf:"bytes,1,opt,name=transfer,proto3" json:"transfer,omitempty"`
 	Every    *durationpb.Duration `protobuf:"bytes,2,opt,name=every,proto3" json:"every,omitempty"`
-	// How many transfers are to come.
+	// The number of remaining payments.
 	Times         uint32 `protobuf:"varint,3,opt,name=times,proto3" json:"times,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -244,10 +244,10 @@ func (x *PayRequest) GetMemo() string {
 	return ""
 }
 
-// Posting is a transfer that was made.
+// Posting is a completed transfer.
 type Posting struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// From 1, without a gap.
+	// Consecutive, starting at 1.
 	Number        uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
 	At            *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=at,proto3" json:"at,omitempty"`
 	From          string                 `protobuf:"bytes,3,opt,name=from,proto3" json:"from,omitempty"`
@@ -420,10 +420,10 @@ func (x *StatementRequest) GetAccount() string {
 
 type Entry struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// From 1 in each account, without a gap.
+	// Consecutive within an account, starting at 1.
 	Number  uint64   `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
 	Posting *Posting `protobuf:"bytes,2,opt,name=posting,proto3" json:"posting,omitempty"`
-	// What the account has then.
+	// The balance after the posting.
 	Balance       int64 `protobuf:"varint,3,opt,name=balance,proto3" json:"balance,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -576,31 +576,31 @@ func (x *Account) GetEntries() []*Entry {
 	return nil
 }
 
-// Written is the state of the ledger.
-type Written struct {
+// LedgerState is the state of the Ledger service.
+type LedgerState struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// By their numbers.
+	// Sorted by number.
 	Postings []*Posting `protobuf:"bytes,1,rep,name=postings,proto3" json:"postings,omitempty"`
-	// How many were posted that were there.
-	Again         uint64 `protobuf:"varint,2,opt,name=again,proto3" json:"again,omitempty"`
+	// The number of duplicate postings received.
+	Duplicates    uint64 `protobuf:"varint,2,opt,name=duplicates,proto3" json:"duplicates,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Written) Reset() {
-	*x = Written{}
+func (x *LedgerState) Reset() {
+	*x = LedgerState{}
 	mi := &file_bankpb_bank_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Written) String() string {
+func (x *LedgerState) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Written) ProtoMessage() {}
+func (*LedgerState) ProtoMessage() {}
 
-func (x *Written) ProtoReflect() protoreflect.Message {
+func (x *LedgerState) ProtoReflect() protoreflect.Message {
 	mi := &file_bankpb_bank_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -612,34 +612,34 @@ func (x *Written) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Written.ProtoReflect.Descriptor instead.
-func (*Written) Descriptor() ([]byte, []int) {
+// Deprecated: Use LedgerState.ProtoReflect.Descriptor instead.
+func (*LedgerState) Descriptor() ([]byte, []int) {
 	return file_bankpb_bank_proto_rawDescGZIP(), []int{10}
 }
 
-func (x *Written) GetPostings() []*Posting {
+func (x *LedgerState) GetPostings() []*Posting {
 	if x != nil {
 		return x.Postings
 	}
 	return nil
 }
 
-func (x *Written) GetAgain() uint64 {
+func (x *LedgerState) GetDuplicates() uint64 {
 	if x != nil {
-		return x.Again
+		return x.Duplicates
 	}
 	return 0
 }
 
-// Books is the state of the accounts.
+// Books is the state of the Accounts service.
 type Books struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Accounts map[string]*Account    `protobuf:"bytes,1,rep,name=accounts,proto3" json:"accounts,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The newest posting's number.
 	Last uint64 `protobuf:"varint,2,opt,name=last,proto3" json:"last,omitempty"`
-	// That the ledger may lack.
+	// Postings that the ledger has not acknowledged.
 	Unposted []*Posting `protobuf:"bytes,3,rep,name=unposted,proto3" json:"unposted,omitempty"`
-	// By their memos.
+	// Active standing orders, by memo.
 	Orders        map[string]*StandingOrder `protobuf:"bytes,4,rep,name=orders,proto3" json:"orders,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -741,10 +741,12 @@ const file_bankpb_bank_proto_rawDesc = "" +
 	"\x04text\x18\x01 \x01(\tR\x04text\"J\n" +
 	"\aAccount\x12\x18\n" +
 	"\abalance\x18\x01 \x01(\x03R\abalance\x12%\n" +
-	"\aentries\x18\x02 \x03(\v2\v.bank.EntryR\aentries\"J\n" +
-	"\aWritten\x12)\n" +
-	"\bpostings\x18\x01 \x03(\v2\r.bank.PostingR\bpostings\x12\x14\n" +
-	"\x05again\x18\x02 \x01(\x04R\x05again\"\xca\x02\n" +
+	"\aentries\x18\x02 \x03(\v2\v.bank.EntryR\aentries\"X\n" +
+	"\vLedgerState\x12)\n" +
+	"\bpostings\x18\x01 \x03(\v2\r.bank.PostingR\bpostings\x12\x1e\n" +
+	"\n" +
+	"duplicates\x18\x02 \x01(\x04R\n" +
+	"duplicates\"\xca\x02\n" +
 	"\x05Books\x125\n" +
 	"\baccounts\x18\x01 \x03(\v2\x19.bank.Books.AccountsEntryR\baccounts\x12\x12\n" +
 	"\x04last\x18\x02 \x01(\x04R\x04last\x12)\n" +
@@ -791,7 +793,7 @@ var file_bankpb_bank_proto_goTypes = []any{
 	(*Entry)(nil),                 // 7: bank.Entry
 	(*Notice)(nil),                // 8: bank.Notice
 	(*Account)(nil),               // 9: bank.Account
-	(*Written)(nil),               // 10: bank.Written
+	(*LedgerState)(nil),           // 10: bank.LedgerState
 	(*Books)(nil),                 // 11: bank.Books
 	nil,                           // 12: bank.Books.AccountsEntry
 	nil,                           // 13: bank.Books.OrdersEntry
@@ -807,7 +809,7 @@ var file_bankpb_bank_proto_depIdxs = []int32{
 	4,  // 4: bank.PostRequest.postings:type_name -> bank.Posting
 	4,  // 5: bank.Entry.posting:type_name -> bank.Posting
 	7,  // 6: bank.Account.entries:type_name -> bank.Entry
-	4,  // 7: bank.Written.postings:type_name -> bank.Posting
+	4,  // 7: bank.LedgerState.postings:type_name -> bank.Posting
 	12, // 8: bank.Books.accounts:type_name -> bank.Books.AccountsEntry
 	4,  // 9: bank.Books.unposted:type_name -> bank.Posting
 	13, // 10: bank.Books.orders:type_name -> bank.Books.OrdersEntry

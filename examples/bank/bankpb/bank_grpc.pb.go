@@ -31,17 +31,17 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Accounts have the money.
+// Accounts holds the balances.
 type AccountsClient interface {
-	// Transfer moves money from one account to another one. Nobody can owe any.
+	// Transfer moves money between two accounts. It rejects overdrafts.
 	Transfer(ctx context.Context, in *TransferRequest, opts ...grpc.CallOption) (*Posting, error)
-	// Order makes a transfer several times, beginning later: a standing order.
+	// Order creates a standing order, which repeats a transfer at a fixed interval.
 	Order(ctx context.Context, in *StandingOrder, opts ...grpc.CallOption) (*emptypb.Empty, error)
-	// Pay makes the next transfer of a standing order. The accounts call it themselves.
+	// Pay makes the next transfer of a standing order. The service schedules these calls itself.
 	Pay(ctx context.Context, in *PayRequest, opts ...grpc.CallOption) (*Posting, error)
-	// Orders are those that go on.
+	// Orders lists the active standing orders.
 	Orders(ctx context.Context, in *emptypb.Empty, opts ...grpc.CallOption) (*StandingOrders, error)
-	// Statement is what has come to an account lately, and gone.
+	// Statement streams the recent entries of an account.
 	Statement(ctx context.Context, in *StatementRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Entry], error)
 }
 
@@ -116,17 +116,17 @@ type Accounts_StatementClient = grpc.ServerStreamingClient[Entry]
 // All implementations must embed UnimplementedAccountsServer
 // for forward compatibility.
 //
-// Accounts have the money.
+// Accounts holds the balances.
 type AccountsServer interface {
-	// Transfer moves money from one account to another one. Nobody can owe any.
+	// Transfer moves money between two accounts. It rejects overdrafts.
 	Transfer(context.Context, *TransferRequest) (*Posting, error)
-	// Order makes a transfer several times, beginning later: a standing order.
+	// Order creates a standing order, which repeats a transfer at a fixed interval.
 	Order(context.Context, *StandingOrder) (*emptypb.Empty, error)
-	// Pay makes the next transfer of a standing order. The accounts call it themselves.
+	// Pay makes the next transfer of a standing order. The service schedules these calls itself.
 	Pay(context.Context, *PayRequest) (*Posting, error)
-	// Orders are those that go on.
+	// Orders lists the active standing orders.
 	Orders(context.Context, *emptypb.Empty) (*StandingOrders, error)
-	// Statement is what has come to an account lately, and gone.
+	// Statement streams the recent entries of an account.
 	Statement(*StatementRequest, grpc.ServerStreamingServer[Entry]) error
 	mustEmbedUnimplementedAccountsServer()
 }
@@ -299,9 +299,9 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Ledger has every transfer, for ever.
+// Ledger keeps a permanent record of all transfers.
 type LedgerClient interface {
-	// Post writes down those that it hasn't yet.
+	// Post appends postings, skipping those already recorded.
 	Post(ctx context.Context, in *PostRequest, opts ...grpc.CallOption) (*emptypb.Empty, error)
 }
 
@@ -327,9 +327,9 @@ func (c *ledgerClient) Post(ctx context.Context, in *PostRequest, opts ...grpc.C
 // All implementations must embed UnimplementedLedgerServer
 // for forward compatibility.
 //
-// Ledger has every transfer, for ever.
+// Ledger keeps a permanent record of all transfers.
 type LedgerServer interface {
-	// Post writes down those that it hasn't yet.
+	// Post appends postings, skipping those already recorded.
 	Post(context.Context, *PostRequest) (*emptypb.Empty, error)
 	mustEmbedUnimplementedLedgerServer()
 }
@@ -407,7 +407,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Notifier tells people what has become of their money.
+// Notifier informs customers of their transfers.
 type NotifierClient interface {
 	Notify(ctx context.Context, in *Notice, opts ...grpc.CallOption) (*emptypb.Empty, error)
 }
@@ -434,7 +434,7 @@ func (c *notifierClient) Notify(ctx context.Context, in *Notice, opts ...grpc.Ca
 // All implementations must embed UnimplementedNotifierServer
 // for forward compatibility.
 //
-// Notifier tells people what has become of their money.
+// Notifier informs customers of their transfers.
 type NotifierServer interface {
 	Notify(context.Context, *Notice) (*emptypb.Empty, error)
 	mustEmbedUnimplementedNotifierServer()

@@ -1,6 +1,5 @@
-// Package bankpb is the bank's messages and services, generated from bank.proto. Nothing in it
-// knows of replication.
+// Package bankpb is generated from bank.proto. It contains no replication-specific code.
 package bankpb
 
-// buf finds its template and its module in the folder above.
+// The buf configuration is in the parent directory.
 //go:generate sh -c "cd .. && go tool -modfile=../../tools/buf.mod buf generate"

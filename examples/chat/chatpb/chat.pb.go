@@ -24,10 +24,10 @@ const (
 
 type TalkRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Where a guest comes to, and who it is: in its first message.
+	// The room to join and the guest's name. Set only in the first message.
 	Room string `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	// What it says: in all others.
+	// The text to post. Set in all later messages.
 	Text          string `protobuf:"bytes,3,opt,name=text,proto3" json:"text,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -130,10 +130,10 @@ func (x *HistoryRequest) GetRoom() string {
 
 type Line struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// From 1 in each room.
+	// Consecutive within a room, starting at 1.
 	Number uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
 	At     *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=at,proto3" json:"at,omitempty"`
-	// Who says it; empty: the room does.
+	// The author, or empty for join and leave announcements.
 	Name          string `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"`
 	Text          string `protobuf:"bytes,4,opt,name=text,proto3" json:"text,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -198,27 +198,27 @@ func (x *Line) GetText() string {
 	return ""
 }
 
-type Piece struct {
+type Chunk struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Data          []byte                 `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Piece) Reset() {
-	*x = Piece{}
+func (x *Chunk) Reset() {
+	*x = Chunk{}
 	mi := &file_chatpb_chat_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Piece) String() string {
+func (x *Chunk) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Piece) ProtoMessage() {}
+func (*Chunk) ProtoMessage() {}
 
-func (x *Piece) ProtoReflect() protoreflect.Message {
+func (x *Chunk) ProtoReflect() protoreflect.Message {
 	mi := &file_chatpb_chat_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -230,12 +230,12 @@ func (x *Piece) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Piece.ProtoReflect.Descriptor instead.
-func (*Piece) Descriptor() ([]byte, []int) {
+// Deprecated: Use Chunk.ProtoReflect.Descriptor instead.
+func (*Chunk) Descriptor() ([]byte, []int) {
 	return file_chatpb_chat_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *Piece) GetData() []byte {
+func (x *Chunk) GetData() []byte {
 	if x != nil {
 		return x.Data
 	}
@@ -302,14 +302,15 @@ func (x *Attachment) GetCrc32() uint32 {
 	return 0
 }
 
-// Guest is what a replica that joins the group must know of a call of Talk.
+// Guest is the state that a joining replica needs to resume a Talk call.
 type Guest struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	Room    string                 `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
-	Name    string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Unheard []*Line                `protobuf:"bytes,3,rep,name=unheard,proto3" json:"unheard,omitempty"`
-	// It says no more, and stays until it has heard all.
-	Leaves        bool `protobuf:"varint,4,opt,name=leaves,proto3" json:"leaves,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Room  string                 `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
+	Name  string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// Lines not yet sent to the guest.
+	Pending []*Line `protobuf:"bytes,3,rep,name=pending,proto3" json:"pending,omitempty"`
+	// The guest has closed its side of the stream. The call ends once pending is empty.
+	Leaving       bool `protobuf:"varint,4,opt,name=leaving,proto3" json:"leaving,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -358,21 +359,21 @@ func (x *Guest) GetName() string {
 	return ""
 }
 
-func (x *Guest) GetUnheard() []*Line {
+func (x *Guest) GetPending() []*Line {
 	if x != nil {
-		return x.Unheard
+		return x.Pending
 	}
 	return nil
 }
 
-func (x *Guest) GetLeaves() bool {
+func (x *Guest) GetLeaving() bool {
 	if x != nil {
-		return x.Leaves
+		return x.Leaving
 	}
 	return false
 }
 
-// Rooms is the state, by the rooms' names.
+// Rooms is the snapshot of the archive, by room name.
 type Rooms struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Rooms         map[string]*Lines      `protobuf:"bytes,1,rep,name=rooms,proto3" json:"rooms,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -477,19 +478,19 @@ const file_chatpb_chat_proto_rawDesc = "" +
 	"\x02at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x12\n" +
 	"\x04name\x18\x03 \x01(\tR\x04name\x12\x12\n" +
 	"\x04text\x18\x04 \x01(\tR\x04text\"\x1b\n" +
-	"\x05Piece\x12\x12\n" +
+	"\x05Chunk\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\"F\n" +
 	"\n" +
 	"Attachment\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x04R\x04size\x12\x14\n" +
-	"\x05crc32\x18\x03 \x01(\rR\x05crc32\"m\n" +
+	"\x05crc32\x18\x03 \x01(\rR\x05crc32\"o\n" +
 	"\x05Guest\x12\x12\n" +
 	"\x04room\x18\x01 \x01(\tR\x04room\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12$\n" +
-	"\aunheard\x18\x03 \x03(\v2\n" +
-	".chat.LineR\aunheard\x12\x16\n" +
-	"\x06leaves\x18\x04 \x01(\bR\x06leaves\"|\n" +
+	"\apending\x18\x03 \x03(\v2\n" +
+	".chat.LineR\apending\x12\x18\n" +
+	"\aleaving\x18\x04 \x01(\bR\aleaving\"|\n" +
 	"\x05Rooms\x12,\n" +
 	"\x05rooms\x18\x01 \x03(\v2\x16.chat.Rooms.RoomsEntryR\x05rooms\x1aE\n" +
 	"\n" +
@@ -504,7 +505,7 @@ const file_chatpb_chat_proto_rawDesc = "" +
 	".chat.Line(\x010\x01\x122\n" +
 	"\aHistory\x12\x14.chat.HistoryRequest\x1a\n" +
 	".chat.Line\"\x03\x90\x02\x010\x01\x12)\n" +
-	"\x06Attach\x12\v.chat.Piece\x1a\x10.chat.Attachment(\x01B;Z9github.com/understudy-rpc/understudy/examples/chat/chatpbb\x06proto3"
+	"\x06Attach\x12\v.chat.Chunk\x1a\x10.chat.Attachment(\x01B;Z9github.com/understudy-rpc/understudy/examples/chat/chatpbb\x06proto3"
 
 var (
 	file_chatpb_chat_proto_rawDescOnce sync.Once
@@ -523,7 +524,7 @@ var file_chatpb_chat_proto_goTypes = []any{
 	(*TalkRequest)(nil),           // 0: chat.TalkRequest
 	(*HistoryRequest)(nil),        // 1: chat.HistoryRequest
 	(*Line)(nil),                  // 2: chat.Line
-	(*Piece)(nil),                 // 3: chat.Piece
+	(*Chunk)(nil),                 // 3: chat.Chunk
 	(*Attachment)(nil),            // 4: chat.Attachment
 	(*Guest)(nil),                 // 5: chat.Guest
 	(*Rooms)(nil),                 // 6: chat.Rooms
@@ -533,13 +534,13 @@ var file_chatpb_chat_proto_goTypes = []any{
 }
 var file_chatpb_chat_proto_depIdxs = []int32{
 	9, // 0: chat.Line.at:type_name -> google.protobuf.Timestamp
-	2, // 1: chat.Guest.unheard:type_name -> chat.Line
+	2, // 1: chat.Guest.pending:type_name -> chat.Line
 	8, // 2: chat.Rooms.rooms:type_name -> chat.Rooms.RoomsEntry
 	2, // 3: chat.Lines.lines:type_name -> chat.Line
 	7, // 4: chat.Rooms.RoomsEntry.value:type_name -> chat.Lines
 	0, // 5: chat.Chat.Talk:input_type -> chat.TalkRequest
 	1, // 6: chat.Chat.History:input_type -> chat.HistoryRequest
-	3, // 7: chat.Chat.Attach:input_type -> chat.Piece
+	3, // 7: chat.Chat.Attach:input_type -> chat.Chunk
 	2, // 8: chat.Chat.Talk:output_type -> chat.Line
 	2, // 9: chat.Chat.History:output_type -> chat.Line
 	4, // 10: chat.Chat.Attach:output_type -> chat.Attachment

@@ -28,15 +28,15 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Chat has rooms. A room is there as soon as somebody comes.
+// Chat provides chat rooms. A room is created when its first guest joins.
 type ChatClient interface {
-	// Talk is a guest's stay in a room: it hears all that is said there, its own words among it, until
-	// it sends no more.
+	// Talk joins a room. The guest receives every new line, including its own, until it closes its
+	// side of the stream.
 	Talk(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[TalkRequest, Line], error)
-	// History is what was said in a room lately.
+	// History streams the recent lines of a room.
 	History(ctx context.Context, in *HistoryRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Line], error)
-	// Attach takes a file in pieces, and says what it has got.
-	Attach(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[Piece, Attachment], error)
+	// Attach uploads a file in chunks and returns its size and checksum.
+	Attach(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[Chunk, Attachment], error)
 }
 
 type chatClient struct {
@@ -79,32 +79,32 @@ func (c *chatClient) History(ctx context.Context, in *HistoryRequest, opts ...gr
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Chat_HistoryClient = grpc.ServerStreamingClient[Line]
 
-func (c *chatClient) Attach(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[Piece, Attachment], error) {
+func (c *chatClient) Attach(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[Chunk, Attachment], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &Chat_ServiceDesc.Streams[2], Chat_Attach_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
-	x := &grpc.GenericClientStream[Piece, Attachment]{ClientStream: stream}
+	x := &grpc.GenericClientStream[Chunk, Attachment]{ClientStream: stream}
 	return x, nil
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Chat_AttachClient = grpc.ClientStreamingClient[Piece, Attachment]
+type Chat_AttachClient = grpc.ClientStreamingClient[Chunk, Attachment]
 
 // ChatServer is the server API for Chat service.
 // All implementations must embed UnimplementedChatServer
 // for forward compatibility.
 //
-// Chat has rooms. A room is there as soon as somebody comes.
+// Chat provides chat rooms. A room is created when its first guest joins.
 type ChatServer interface {
-	// Talk is a guest's stay in a room: it hears all that is said there, its own words among it, until
-	// it sends no more.
+	// Talk joins a room. The guest receives every new line, including its own, until it closes its
+	// side of the stream.
 	Talk(grpc.BidiStreamingServer[TalkRequest, Line]) error
-	// History is what was said in a room lately.
+	// History streams the recent lines of a room.
 	History(*HistoryRequest, grpc.ServerStreamingServer[Line]) error
-	// Attach takes a file in pieces, and says what it has got.
-	Attach(grpc.ClientStreamingServer[Piece, Attachment]) error
+	// Attach uploads a file in chunks and returns its size and checksum.
+	Attach(grpc.ClientStreamingServer[Chunk, Attachment]) error
 	mustEmbedUnimplementedChatServer()
 }
 
@@ -121,7 +121,7 @@ func (UnimplementedChatServer) Talk(grpc.BidiStreamingServer[TalkRequest, Line])
 func (UnimplementedChatServer) History(*HistoryRequest, grpc.ServerStreamingServer[Line]) error {
 	return status.Error(codes.Unimplemented, "method History not implemented")
 }
-func (UnimplementedChatServer) Attach(grpc.ClientStreamingServer[Piece, Attachment]) error {
+func (UnimplementedChatServer) Attach(grpc.ClientStreamingServer[Chunk, Attachment]) error {
 	return status.Error(codes.Unimplemented, "method Attach not implemented")
 }
 func (UnimplementedChatServer) mustEmbedUnimplementedChatServer() {}
@@ -164,11 +164,11 @@ func _Chat_History_Handler(srv interface{}, stream grpc.ServerStream) error {
 type Chat_HistoryServer = grpc.ServerStreamingServer[Line]
 
 func _Chat_Attach_Handler(srv interface{}, stream grpc.ServerStream) error {
-	return srv.(ChatServer).Attach(&grpc.GenericServerStream[Piece, Attachment]{ServerStream: stream})
+	return srv.(ChatServer).Attach(&grpc.GenericServerStream[Chunk, Attachment]{ServerStream: stream})
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Chat_AttachServer = grpc.ClientStreamingServer[Piece, Attachment]
+type Chat_AttachServer = grpc.ClientStreamingServer[Chunk, Attachment]
 
 // Chat_ServiceDesc is the grpc.ServiceDesc for Chat service.
 // It's only intended for direct use with grpc.RegisterService,

@@ -1,6 +1,5 @@
-// Package chatpb is the chat's messages and service, generated from chat.proto. Nothing in it knows
-// of replication.
+// Package chatpb is generated from chat.proto. It contains no replication-specific code.
 package chatpb
 
-// buf finds its template and its module in the folder above.
+// The buf configuration is in the parent directory.
 //go:generate sh -c "cd .. && go tool -modfile=../../tools/buf.mod buf generate"

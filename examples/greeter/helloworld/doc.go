@@ -1,6 +1,6 @@
-// Package helloworld is the stock gRPC greeter's messages and service, generated from
-// helloworld.proto. Nothing in it knows of replication.
+// Package helloworld is generated from gRPC's standard helloworld.proto. It contains no
+// replication-specific code.
 package helloworld
 
-// buf finds its template and its module in the folder above.
+// The buf configuration is in the parent directory.
 //go:generate sh -c "cd .. && go tool -modfile=../../tools/buf.mod buf generate"

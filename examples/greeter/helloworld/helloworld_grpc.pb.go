@@ -26,7 +26,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// The service that gRPC's own quick start has, in every language.
+// Greeter is the service from the gRPC quick start.
 type GreeterClient interface {
 	// Sends a greeting.
 	SayHello(ctx context.Context, in *HelloRequest, opts ...grpc.CallOption) (*HelloReply, error)
@@ -54,7 +54,7 @@ func (c *greeterClient) SayHello(ctx context.Context, in *HelloRequest, opts ...
 // All implementations must embed UnimplementedGreeterServer
 // for forward compatibility.
 //
-// The service that gRPC's own quick start has, in every language.
+// Greeter is the service from the gRPC quick start.
 type GreeterServer interface {
 	// Sends a greeting.
 	SayHello(context.Context, *HelloRequest) (*HelloReply, error)

@@ -1,27 +1,28 @@
-# Three replicas of the greeter. What is said here is explained in docs/production.md; yours to change are
-# the image, the namespace, the group's name, the resources, and what the ConfigMap and the two Secrets hold:
+# Three greeter replicas; see docs/operations/kubernetes.md. Adapt the image, namespace, group
+# name, resources and ConfigMap, and create two Secrets:
 #
 #   kubectl create secret generic greeter-tls      --from-file=ca.crt --from-file=tls.crt --from-file=tls.key
 #   kubectl create secret generic greeter-etcd-tls --from-file=ca.crt --from-file=tls.crt --from-file=tls.key
 #
-# (cert-manager makes Secrets of the same form.) The first is the replicas' own certificate, for their clients
-# and for each other; the second is what etcd knows them by.
+# The first holds the certificate that replicas present to clients and to each other. The second
+# holds their etcd client certificate. cert-manager creates Secrets in the same format.
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: greeter
 data:
-  # The group's etcd: host:port[,host:port]. It isn't the one that Kubernetes itself is kept in.
+  # etcd endpoints, as host:port[,host:port]. Do not use the Kubernetes control plane's etcd.
   etcd: etcd-0.etcd:2379,etcd-1.etcd:2379,etcd-2.etcd:2379
 ---
-# Headless: it only gives each pod a name, greeter-0.greeter and so on. Clients ask etcd where the replicas are.
+# The headless Service only gives each pod a DNS name, such as greeter-0.greeter. Clients discover
+# the replicas through etcd.
 apiVersion: v1
 kind: Service
 metadata:
   name: greeter
 spec:
   clusterIP: None
-  # A replica that joins isn't ready yet, and the others, and clients, have to reach it by then.
+  # Peers and clients must be able to reach a joining replica before it is ready.
   publishNotReadyAddresses: true
   selector:
     app: greeter
@@ -31,7 +32,8 @@ spec:
     - name: peers
       port: 8444
 ---
-# One at a time, and only while the others are ready: so a node is drained, too, without losing the state.
+# Evict one pod at a time, and only while the others are ready, so that draining nodes cannot lose
+# the state.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -50,8 +52,8 @@ metadata:
 spec:
   serviceName: greeter
   replicas: 3
-  # All start at once; a rolling update still takes one after the other, each when the one before is ready.
-  # With OrderedReady a pod that can't be ready would keep the others from coming back.
+  # With OrderedReady, one unready pod would block the others from restarting. Rolling updates
+  # still replace one pod at a time and wait for it to become ready.
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
@@ -63,7 +65,7 @@ spec:
       labels:
         app: greeter
     spec:
-      # SIGTERM is an orderly stop: a primary hands over, calls in flight end. It takes about a second.
+      # On SIGTERM a primary hands over and finishes its calls, which takes about a second.
       terminationGracePeriodSeconds: 30
       automountServiceAccountToken: false
       affinity:
@@ -102,7 +104,7 @@ spec:
             - --tls=/etc/greeter/tls
             - --health=0.0.0.0:8081
           env:
-            # The pod's name is the replica's: it outlives the pod.
+            # The pod name is stable across restarts, so it serves as the replica name.
             - name: POD_NAME
               valueFrom:
                 fieldRef:
@@ -123,15 +125,16 @@ spec:
               containerPort: 8444
             - name: health
               containerPort: 8081
-          # Ready is in-sync: the next pod may be restarted. (Probes can't do TLS: so they have a port of their own.)
+          # A replica is ready when it is in-sync, so the next pod can then restart safely. The
+          # health port is separate because probes do not support TLS.
           readinessProbe:
             grpc:
               port: 8081
             periodSeconds: 2
             timeoutSeconds: 1
             failureThreshold: 2
-          # Alive is whoever accepts. A replica that isn't ready may be joining, or wait for etcd: to kill it
-          # for that would lose its state.
+          # Check only that the port accepts connections. An unready replica may be joining or
+          # waiting for etcd, and killing it would lose its state.
           livenessProbe:
             tcpSocket:
               port: health
@@ -139,8 +142,8 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 3
           resources:
-            # The state, twice while a snapshot is made or taken, and the log, at most 256 MiB. No limit of
-            # the CPU: a process that is stopped for half a second is taken for dead.
+            # Allow for twice the state size during snapshot and restore, plus up to 256 MiB of
+            # log. Set no CPU limit: half a second of throttling looks like a failure.
             requests:
               cpu: "1"
               memory: 1Gi
@@ -158,7 +161,7 @@ spec:
             - name: etcd-tls
               mountPath: /etc/greeter/etcd-tls
               readOnly: true
-            # Where a replica that joins keeps a state of more than 16 MiB until it is restored (replica.Spool).
+            # A joining replica buffers snapshots over 16 MiB here (replica.WithSpoolDir).
             - name: tmp
               mountPath: /tmp
       volumes:

@@ -8,62 +8,62 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// child is this program with a subcommand, at the other end of pipes.
+// child is a replica or client process, controlled through its stdin and stdout.
 type child = process.Child[command, event]
 
-// A command asks a child for something. It is answered by one event.
+// command is a request to a child process, which replies with one event.
 type command struct {
-	Do    string      `json:"do"`
-	Marks []time.Time `json:"marks,omitempty"` // of doGaps
+	Do         string      `json:"do"`
+	FaultTimes []time.Time `json:"fault_times,omitempty"` // argument of doGaps
 }
 
 func (c command) String() string { return c.Do }
 
-// What a command can ask for.
+// Values of command.Do.
 const (
-	doStatus = "status" // a replica's status
-	doDump   = "dump"   // a replica's state
-	doStart  = "start"  // the client's callers begin
-	doStats  = "stats"  // the client's calls so far
-	doStop   = "stop"   // the client's callers end their last calls; answered with its tally
-	doGaps   = "gaps"   // the longest call at each of Marks
-	doYield  = "yield"  // the primary hands over
+	doStatus   = "status"   // replica: return the status
+	doDump     = "dump"     // replica: return the service state
+	doStart    = "start"    // client: start the load
+	doStats    = "stats"    // client: return the call counts so far
+	doStop     = "stop"     // client: stop the load and return the tally
+	doGaps     = "gaps"     // client: return the slowest call for each of FaultTimes
+	doHandover = "handover" // primary: hand over to a backup
 )
 
-// An event answers a command, or is what a child says unasked. One field at most is set.
+// event is a child's reply to a command, or an unsolicited notification. At most one field is set.
 type event struct {
 	Status   *Status         `json:"status,omitempty"`
 	Failover *failover       `json:"failover,omitempty"`
 	Dump     json.RawMessage `json:"dump,omitempty"`
 	Stats    *stats          `json:"stats,omitempty"`
 	Tally    *Tally          `json:"tally,omitempty"`
-	Gaps     []heldCall      `json:"gaps,omitempty"`
+	Gaps     []timedCall     `json:"gaps,omitempty"`
 }
 
-// Status is what a replica says of itself.
+// Status is the part of a replica's status that the demo uses.
 type Status struct {
-	Role     replica.Role `json:"role"`
-	Primary  string       `json:"primary"`
-	Epoch    uint64       `json:"epoch"`
-	InSync   []string     `json:"in_sync"`
-	Executed uint64       `json:"executed"`
-	Stable   uint64       `json:"stable"`
-	Compared uint64       `json:"compared"` // turns, with the primary's
-	Differed uint64       `json:"differed"` // of these
-	Process  int          `json:"process"`  // its number
+	Role       replica.Role `json:"role"`
+	Primary    string       `json:"primary"`
+	Epoch      uint64       `json:"epoch"`
+	InSync     []string     `json:"in_sync"`
+	Executed   uint64       `json:"executed"`
+	Stable     uint64       `json:"stable"`
+	Compared   uint64       `json:"compared"`   // executions compared with the primary's
+	Mismatches uint64       `json:"mismatches"` // comparisons that failed
+	PID        int          `json:"pid"`
 }
 
-// failover is what a new primary says of the takeover, in wall-clock time.
+// failover is a new primary's report of its takeover, with wall-clock times.
 type failover struct {
 	From      string    `json:"from"`
 	To        string    `json:"to"`
 	Epoch     uint64    `json:"epoch"`
-	Suspected time.Time `json:"suspected"` // the former primary was
-	Elected   time.Time `json:"elected"`   // the election was won
-	Opened    time.Time `json:"opened"`    // calls are served again
+	Suspected time.Time `json:"suspected"` // when the old primary's failure was detected
+	Elected   time.Time `json:"elected"`   // when the new primary was elected
+	Serving   time.Time `json:"serving"`   // when it started serving
 }
 
-// stats are the client's calls up to At.
+// stats holds the client's cumulative call counts at time At.
 type stats struct {
 	At     time.Time `json:"at"`
 	Calls  int       `json:"calls"`

@@ -13,18 +13,18 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
-// Etcd is the embedded etcd as a subcommand, for those who have no other.
+// Etcd is the etcd subcommand, which runs an embedded single-node etcd.
 type Etcd struct{ Listen string }
 
-// Flags declares its flags.
+// Flags registers the subcommand's flags.
 func (e *Etcd) Flags(f *flag.FlagSet) {
 	f.StringVar(&e.Listen, "listen", DefaultEtcd, "`host:port` to serve clients on")
 }
 
-// Check says what is wrong with them.
-func (e *Etcd) Check() error { return Endpoints(e.Listen) }
+// Check validates the flags.
+func (e *Etcd) Check() error { return CheckEndpoints(e.Listen) }
 
-// Run serves until Ctrl-C, and returns the exit code.
+// Run serves until the process is interrupted and returns the exit code.
 func (e *Etcd) Run(out, errOut io.Writer) int {
 	ctx, restore := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer restore()
@@ -33,7 +33,7 @@ func (e *Etcd) Run(out, errOut io.Writer) int {
 		fmt.Fprintln(errOut, err)
 		return 1
 	}
-	fmt.Fprintf(out, "etcd serves on %s\n", node.Addr)
+	fmt.Fprintf(out, "etcd listening on %s\n", node.Addr)
 	select {
 	case <-ctx.Done():
 		err = node.Stop()

@@ -12,112 +12,111 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// Config is what is set of a play on the command line. See the flags' usage.
+// Config holds a demo's command-line settings. Flags describes each one.
 type Config struct {
 	Duration  time.Duration
 	KillEvery time.Duration
 	NoKill    bool
-	Scenario  string // empty: primaries are killed
-	Mode      string // of the backups; empty: all execute
+	Scenario  string // empty: kill the primary periodically
+	Mode      string // empty: all backups are semi-active
 	Replicas  int
 	Level     understudy.Level
-	Etcd      string // empty: an embedded one
-	Logs      string // empty: nowhere
+	Etcd      string // empty: start an embedded etcd
+	Logs      string // empty: write no log files
 	Async     bool
 }
 
-// Part is what the play says to each process that it starts, or a person at a terminal.
-type Part struct {
+// ProcessConfig holds the flags common to the replica and client subcommands.
+type ProcessConfig struct {
 	Etcd, Group string
 	Verbose     bool
 	Control     bool
 }
 
-// ReplicaConfig is what it says to a replica besides.
+// ReplicaConfig holds the flags of the replica subcommand.
 type ReplicaConfig struct {
-	Part
+	ProcessConfig
 	Name, Peers string
 	Level       understudy.Level
 	Passive     bool
 	Version     string
-	Compatible  string // with this version; empty: with none
+	Compatible  string // a service version that may run in the same group; optional
 }
 
-// DefaultEtcd is where a person's own etcd serves.
+// DefaultEtcd is the default address of a local etcd.
 const DefaultEtcd = "127.0.0.1:2379"
 
-const maxReplicas = 26 // a to z
+const maxReplicas = 26 // replicas are named a to z
 
-const passive, mixed = "passive", "mixed" // modes
+const passive, mixed = "passive", "mixed" // values of --mode
 
-// Flags declares the flags of a play.
+// Flags registers the demo's flags.
 func (c *Config) Flags(f *flag.FlagSet) {
-	f.DurationVar(&c.Duration, "duration", 20*time.Second, "how long the callers call")
+	f.DurationVar(&c.Duration, "duration", 20*time.Second, "how long to run the load")
 	f.DurationVar(&c.KillEvery, "kill-every", 3*time.Second,
-		"how often the primary is killed; it is started again 1 s later")
-	f.BoolVar(&c.NoKill, "no-kill", false, "kill nobody")
+		"interval between kills of the primary, which restarts after 1 s")
+	f.BoolVar(&c.NoKill, "no-kill", false, "inject no failures")
 	f.StringVar(&c.Scenario, "scenario", "", fmt.Sprintf(
-		"another `scenario` than kills; handover: primaries hand over to each other, %d times; upgrade: another "+
-			"version of the service takes the place of one replica after the other; power-cut: at level stable all "+
-			"replicas are killed at once, %d times, and have on disk what was synced", handovers, powerCuts))
-	f.BoolVar(&c.Async, "async", false, "in the scenario power-cut: the replicas don't wait for their disks")
+		"`scenario` to run instead of killing the primary: handover (%d planned handovers), "+
+			"upgrade (a rolling upgrade) or power-cut (%d simulated power cuts of all replicas, at level stable)",
+		handovers, powerCuts))
+	f.BoolVar(&c.Async, "async", false, "with --scenario power-cut, reply without waiting for disk syncs")
 	f.StringVar(&c.Mode, "mode", "", fmt.Sprintf(
-		"which `backups` execute only when they take over; %s: all, %s: every other", passive, mixed))
-	f.IntVar(&c.Replicas, "replicas", 3, "how many replicas, each a process of its own")
+		"backup `mode`: %s (backups defer execution until takeover) or %s (every second one does)", passive, mixed))
+	f.IntVar(&c.Replicas, "replicas", 3, "number of replica processes")
 	f.StringVar(&c.Etcd, "etcd", "",
-		"`host:port[,host:port]` of an etcd to use instead of an embedded one; the group has a new name in it")
-	f.StringVar(&c.Logs, "logs", "", "an existing `folder` for all that the replicas and the client log")
+		"`host:port[,host:port]` of an existing etcd, in which each run creates a new group (default: embedded)")
+	f.StringVar(&c.Logs, "logs", "", "existing `directory` for the replica and client logs")
 	levelVar(f, &c.Level)
 }
 
-// Check says what is wrong with them.
+// Check validates the flags.
 func (c *Config) Check() error {
-	etcd := Endpoints(c.Etcd)
+	etcd := CheckEndpoints(c.Etcd)
 	if c.Etcd == "" {
 		etcd = nil
 	}
 	return errors.Join(
-		positive("duration", c.Duration),
-		positive("kill-every", c.KillEvery),
-		Within("replicas", c.Replicas, 1, maxReplicas),
-		Complain(c.Replicas == 1 && !c.NoKill, "--replicas 1 leaves nobody to take over: add --no-kill"),
-		Complain(c.Scenario != "" && c.Scenario != handover && c.Scenario != upgrade && c.Scenario != powerCut,
-			"there is no --scenario %q; there are %s, %s and %s", c.Scenario, handover, upgrade, powerCut),
-		Complain(c.Scenario == upgrade && c.Mode != "", "a passive backup executes nothing that could be compared: "+
-			"leave out --mode"),
-		Complain(c.Mode != "" && c.Mode != passive && c.Mode != mixed, "there is no --mode %q; there are %s and %s",
+		checkPositive("duration", c.Duration),
+		checkPositive("kill-every", c.KillEvery),
+		CheckRange("replicas", c.Replicas, 1, maxReplicas),
+		ErrorIf(c.Replicas == 1 && !c.NoKill, "--replicas 1 leaves no backup to take over; add --no-kill"),
+		ErrorIf(c.Scenario != "" && c.Scenario != handover && c.Scenario != upgrade && c.Scenario != powerCut,
+			"unknown --scenario %q; use %s, %s or %s", c.Scenario, handover, upgrade, powerCut),
+		ErrorIf(c.Scenario == upgrade && c.Mode != "",
+			"--scenario upgrade cannot compare the results of passive backups; omit --mode"),
+		ErrorIf(c.Mode != "" && c.Mode != passive && c.Mode != mixed, "unknown --mode %q; use %s or %s",
 			c.Mode, passive, mixed),
-		Complain(c.Mode != "" && c.Scenario == powerCut, "a replica that has a disk can't be passive yet: "+
-			"leave out --mode"),
+		ErrorIf(c.Mode != "" && c.Scenario == powerCut, "passive replicas do not support a journal; omit --mode"),
 		etcd,
 	)
 }
 
-// Flags declares the flags of each process; group is its group's name by default.
-func (p *Part) Flags(f *flag.FlagSet, group string) {
-	f.StringVar(&p.Etcd, "etcd", DefaultEtcd, "`host:port[,host:port]` of the etcd")
+// Flags registers the common flags. group is the default for --group.
+func (p *ProcessConfig) Flags(f *flag.FlagSet, group string) {
+	f.StringVar(&p.Etcd, "etcd", DefaultEtcd, "etcd endpoints, as `host:port[,host:port]`")
 	f.StringVar(&p.Group, "group", group, "the group's `name`")
 	f.BoolVar(&p.Verbose, "verbose", false, "log everything to stderr, not only warnings")
 	f.BoolVar(&p.Control, "control", false,
-		"take commands from stdin and write events to stdout, as the parent process does")
+		"read commands from stdin and write events to stdout (used by the demo)")
 }
 
-// Check says what is wrong with them.
-func (p *Part) Check() error { return Endpoints(p.Etcd) }
+// Check validates the flags.
+func (p *ProcessConfig) Check() error { return CheckEndpoints(p.Etcd) }
 
-// Flags declares the flags of a replica.
+// Flags registers the replica's flags. group is the default for --group.
 func (c *ReplicaConfig) Flags(f *flag.FlagSet, group string) {
-	f.StringVar(&c.Name, "name", "", "the replica's `name`, which outlives its processes")
+	f.StringVar(&c.Name, "name", "", "replica `name`; keep it the same across restarts")
 	f.StringVar(&c.Peers, "peers", "127.0.0.1:0",
-		"`host:port` for the other replicas; with a port of its own, a replica that was killed is back at once")
-	f.BoolVar(&c.Passive, "passive", false, "execute only as the primary, or to take over")
+		"`host:port` for traffic between replicas; a fixed port lets a restarted replica rejoin immediately")
+	f.BoolVar(&c.Passive, "passive", false, "as a backup, defer execution until takeover")
 	levelVar(f, &c.Level)
 	f.StringVar(&c.Version, "version", "", "the service's `version`")
-	f.StringVar(&c.Compatible, "compatible-with", "", "a `version` that does the same")
-	c.Part.Flags(f, group)
+	f.StringVar(&c.Compatible, "compatible-with", "", "another service `version` that may run in the same group")
+	c.ProcessConfig.Flags(f, group)
 }
 
-// Options are those that these flags ask of replica.Join.
+// Options converts the flags to options for replica.New.
 func (c *ReplicaConfig) Options() []replica.Option {
 	options := []replica.Option{replica.WithName(c.Name), replica.WithLevel(c.Level), replica.WithVersion(c.Version)}
 	if c.Compatible != "" {
@@ -129,9 +128,9 @@ func (c *ReplicaConfig) Options() []replica.Option {
 	return options
 }
 
-// Check says what is wrong with them.
+// Check validates the flags.
 func (c *ReplicaConfig) Check() error {
-	return errors.Join(Complain(c.Name == "", "--name is missing"), c.Part.Check())
+	return errors.Join(ErrorIf(c.Name == "", "--name is required"), c.ProcessConfig.Check())
 }
 
 func levelVar(f *flag.FlagSet, level *understudy.Level) {
@@ -141,16 +140,15 @@ func levelVar(f *flag.FlagSet, level *understudy.Level) {
 	})
 }
 
-// Parse reads args: flags alone, which check then looks at together. The subcommands come first:
-// they were looked for before. What is wrong, usage and help have been written to the flags' output
-// when it returns an error, which is flag.ErrHelp when help was asked for.
+// Parse parses args, which must not include the subcommand, and then calls check. It prints any
+// error or help text to the flag set's output. It returns flag.ErrHelp if help was requested.
 func Parse(flags *flag.FlagSet, args []string, check func() error) error {
 	err := flags.Parse(args)
 	if err != nil {
 		return err
 	}
 	if flags.NArg() > 0 {
-		err = fmt.Errorf("what is %q? Subcommands, replica, client and etcd, come first", flags.Arg(0))
+		err = fmt.Errorf("unexpected argument %q; a subcommand must precede the flags", flags.Arg(0))
 	} else {
 		err = check()
 	}
@@ -160,28 +158,28 @@ func Parse(flags *flag.FlagSet, args []string, check func() error) error {
 	return err
 }
 
-func positive(name string, d time.Duration) error {
-	return Complain(d <= 0, "--%s must be positive", name)
+func checkPositive(name string, d time.Duration) error {
+	return ErrorIf(d <= 0, "--%s must be positive", name)
 }
 
-// Within complains of a flag that isn't.
-func Within(name string, n, least, most int) error {
-	return Complain(n < least || n > most, "--%s must be from %d to %d", name, least, most)
+// CheckRange returns an error if n, the value of the named flag, is outside [lo, hi].
+func CheckRange(name string, n, lo, hi int) error {
+	return ErrorIf(n < lo || n > hi, "--%s must be from %d to %d", name, lo, hi)
 }
 
-// Complain returns an error if something is wrong.
-func Complain(wrong bool, format string, args ...any) error {
-	if !wrong {
+// ErrorIf returns a formatted error if cond is true, and nil otherwise.
+func ErrorIf(cond bool, format string, args ...any) error {
+	if !cond {
 		return nil
 	}
 	return fmt.Errorf(format, args...)
 }
 
-// Endpoints checks a list of host:port.
-func Endpoints(list string) error {
+// CheckEndpoints validates a comma-separated list of host:port addresses.
+func CheckEndpoints(list string) error {
 	for _, hostport := range strings.Split(list, ",") {
 		if host, port, err := net.SplitHostPort(hostport); err != nil || host == "" || port == "" {
-			return fmt.Errorf("%q is no host:port", hostport)
+			return fmt.Errorf("%q is not a host:port", hostport)
 		}
 	}
 	return nil

@@ -12,26 +12,26 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// A group is the replicas under the parent's hands.
+// group is the set of supervised replicas of one service.
 type group []*member
 
-// A view is what the replicas said of themselves, all asked at once.
-type view []viewed
+// view holds the status of each replica in a group, polled concurrently.
+type view []replicaView
 
-type viewed struct {
+type replicaView struct {
 	name   string
-	up     bool // it answered; else status is zero
+	up     bool // whether the replica responded; if not, status is zero
 	status Status
 }
 
-// askTimeout bounds a question to a replica's process: one that is busy says so by not answering.
-const askTimeout = 500 * time.Millisecond
+// queryTimeout bounds a status query. A replica that exceeds it is shown as down.
+const queryTimeout = 500 * time.Millisecond
 
-// view asks all replicas for their status.
+// view polls the status of all replicas.
 func (g group) view(ctx context.Context) view {
 	v := make(view, len(g))
-	g.each(ctx, doStatus, askTimeout, func(i int, e event, err error) {
-		v[i] = viewed{name: g[i].name, up: err == nil && e.Status != nil}
+	g.each(ctx, doStatus, queryTimeout, func(i int, e event, err error) {
+		v[i] = replicaView{name: g[i].name, up: err == nil && e.Status != nil}
 		if v[i].up {
 			v[i].status = *e.Status
 		}
@@ -39,7 +39,7 @@ func (g group) view(ctx context.Context) view {
 	return v
 }
 
-// dumps asks all replicas for their state. A replica that doesn't give it is an error.
+// dumps fetches each replica's service state. It returns one error per replica that fails to reply.
 func (g group) dumps(ctx context.Context) (map[string]json.RawMessage, []error) {
 	dumps, errs := make([]json.RawMessage, len(g)), make([]error, len(g))
 	g.each(ctx, doDump, 5*time.Second, func(i int, e event, err error) { dumps[i], errs[i] = e.Dump, err })
@@ -52,57 +52,56 @@ func (g group) dumps(ctx context.Context) (map[string]json.RawMessage, []error) 
 	return states, slices.DeleteFunc(errs, func(err error) bool { return err == nil })
 }
 
-// each puts one question to all, and returns when each has answered or failed.
+// each sends a command to all replicas concurrently and passes each result to then.
 func (g group) each(ctx context.Context, do string, timeout time.Duration, then func(i int, e event, err error)) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	var asking sync.WaitGroup
+	var wg sync.WaitGroup
 	for i, m := range g {
-		asking.Go(func() {
-			e, err := m.ask(ctx, command{Do: do})
+		wg.Go(func() {
+			e, err := m.call(ctx, command{Do: do})
 			then(i, e, err)
 		})
 	}
-	asking.Wait()
+	wg.Wait()
 }
 
-// leader is the replica that leads, in the highest epoch if several say so: one that was deposed
-// may not know yet.
-func (v view) leader() (viewed, bool) {
-	var leader viewed
+// primary returns the primary with the highest epoch. A deposed primary may still report that role.
+func (v view) primary() (replicaView, bool) {
+	var primary replicaView
 	for _, r := range v {
-		if r.up && r.status.Role == replica.RolePrimary && (!leader.up || r.status.Epoch > leader.status.Epoch) {
-			leader = r
+		if r.up && r.status.Role == replica.RolePrimary && (!primary.up || r.status.Epoch > primary.status.Epoch) {
+			primary = r
 		}
 	}
-	return leader, leader.up
+	return primary, primary.up
 }
 
-// whole returns nil when one replica leads, and every other follows it in-sync: then any one may
-// die.
-func (v view) whole() error {
-	leader, ok := v.leader()
+// checkInSync returns nil if there is a primary and all other replicas are its in-sync backups,
+// which makes it safe to kill any one of them.
+func (v view) checkInSync() error {
+	primary, ok := v.primary()
 	if !ok {
-		return fmt.Errorf("nobody leads")
+		return fmt.Errorf("no primary")
 	}
 	for _, r := range v {
 		switch {
 		case !r.up:
-			return fmt.Errorf("%s doesn't answer", r.name)
-		case r.name == leader.name:
-		case r.status.Role != replica.RoleBackup || r.status.Epoch != leader.status.Epoch:
-			return fmt.Errorf("%s is %s in epoch %d, %s leads in epoch %d", r.name, r.status.Role, r.status.Epoch,
-				leader.name, leader.status.Epoch)
-		case !slices.Contains(leader.status.InSync, r.name):
-			return fmt.Errorf("%s isn't in-sync yet", r.name)
+			return fmt.Errorf("%s is down", r.name)
+		case r.name == primary.name:
+		case r.status.Role != replica.RoleBackup || r.status.Epoch != primary.status.Epoch:
+			return fmt.Errorf("%s is %s in epoch %d, %s is primary in epoch %d", r.name, r.status.Role, r.status.Epoch,
+				primary.name, primary.status.Epoch)
+		case !slices.Contains(primary.status.InSync, r.name):
+			return fmt.Errorf("%s is not in-sync", r.name)
 		}
 	}
 	return nil
 }
 
-// even returns nil when the group is whole and all have executed equally far.
-func (v view) even() error {
-	if err := v.whole(); err != nil {
+// checkConverged returns nil if all replicas are in-sync and have executed the same entries.
+func (v view) checkConverged() error {
+	if err := v.checkInSync(); err != nil {
 		return err
 	}
 	for _, r := range v[1:] {
@@ -114,8 +113,8 @@ func (v view) even() error {
 	return nil
 }
 
-// await asks all replicas again and again until accept finds nothing to object to. When ctx ends
-// first, it returns accept's last objection.
+// await polls the replicas until accept returns nil. If ctx is done first, it returns accept's last
+// error.
 func (g group) await(ctx context.Context, accept func(view) error) (view, error) {
 	for {
 		v := g.view(ctx)
@@ -131,9 +130,9 @@ func (g group) await(ctx context.Context, accept func(view) error) (view, error)
 	}
 }
 
-// String is one line's part on the group: who leads, in which epoch, and who is in-sync.
+// String formats the primary, the epoch and the in-sync set for a progress line.
 func (v view) String() string {
-	leader, ok := v.leader()
+	primary, ok := v.primary()
 	if !ok {
 		var roles []string
 		for _, r := range v {
@@ -145,6 +144,6 @@ func (v view) String() string {
 		}
 		return "no primary (" + strings.Join(roles, ", ") + ")"
 	}
-	return fmt.Sprintf("primary %s   epoch %-4d in-sync %s", leader.name, leader.status.Epoch,
-		strings.Join(slices.Sorted(slices.Values(leader.status.InSync)), " "))
+	return fmt.Sprintf("primary %s   epoch %-4d in-sync %s", primary.name, primary.status.Epoch,
+		strings.Join(slices.Sorted(slices.Values(primary.status.InSync)), " "))
 }

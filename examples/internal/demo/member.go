@@ -11,33 +11,33 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
-// A member is a replica's name, and the processes that bear it one after the other: whichever way
-// one ends, the next starts after rest. Its methods may run concurrently.
+// member supervises one named replica and restarts its process whenever it exits. It is safe for
+// concurrent use.
 type member struct {
-	name    string
-	program string      // empty: this one
-	disk    string      // its folder, in which a power cut leaves only what was synced; empty: none
-	logs    io.Writer   // of all its processes; may be nil
-	event   func(event) // called with what they say unasked
-	say     func(string, ...any)
-	rest    time.Duration // how long the name is without a process
+	name         string
+	program      string      // executable to run; empty for the current one
+	journalDir   string      // journal directory, if any; a kill discards its unsynced data
+	logs         io.Writer   // receives the logs of every process; may be nil
+	onEvent      func(event) // called for each unsolicited event
+	logf         func(string, ...any)
+	restartDelay time.Duration
 
-	mu     sync.Mutex // guards what follows
-	args   []string   // of the next process
-	now    *child     // nil while there is none
-	killed bool       // now was killed, or ended, on purpose
+	mu      sync.Mutex // guards the fields below
+	args    []string   // arguments for the next start
+	current *child     // nil between processes
+	killed  bool       // whether current was stopped deliberately
 }
 
 // supervise keeps the member running until ctx ends; then it stops the process and returns.
 func (m *member) supervise(ctx context.Context) {
 	for first := true; ctx.Err() == nil; first = false {
-		spec := process.Spec{Name: m.name, Program: m.program, Args: m.next(), Copy: m.logs}
-		p, err := process.StartChild[command](spec, m.event)
+		spec := process.Spec{Name: m.name, Program: m.program, Args: m.nextArgs(), Copy: m.logs}
+		p, err := process.StartChild[command](spec, m.onEvent)
 		if err != nil {
-			m.say("%s can't be started: %v", m.name, err)
+			m.logf("start %s: %v", m.name, err)
 		} else {
 			if !first {
-				m.say("%s is started again", m.name)
+				m.logf("%s restarted", m.name)
 			}
 			m.set(p)
 			select {
@@ -48,31 +48,31 @@ func (m *member) supervise(ctx context.Context) {
 				return
 			}
 			if !m.set(nil) {
-				m.say("%v", p.ExitError())
-			} else if m.disk != "" {
-				if err := powercut.Rebuild(m.disk); err != nil {
-					m.say("%s: %v", m.name, err)
+				m.logf("%v", p.ExitError())
+			} else if m.journalDir != "" {
+				if err := powercut.Rebuild(m.journalDir); err != nil {
+					m.logf("%s: %v", m.name, err)
 				}
 			}
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(m.rest):
+		case <-time.After(m.restartDelay):
 		}
 	}
 }
 
-func (m *member) next() (args []string) {
+func (m *member) nextArgs() (args []string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.args
 }
 
-// replace ends the process that there is now, in order. The next one has further arguments.
+// replace stops the current process gracefully. It restarts with args appended to its arguments.
 func (m *member) replace(args ...string) {
 	m.mu.Lock()
 	m.args = append(slices.Clip(m.args), args...)
-	p := m.now
+	p := m.current
 	m.killed = p != nil
 	m.mu.Unlock()
 	if p != nil {
@@ -80,36 +80,36 @@ func (m *member) replace(args ...string) {
 	}
 }
 
-// set says whether the process until now was killed on purpose.
+// set replaces the current process and reports whether the previous one was stopped deliberately.
 func (m *member) set(p *child) (killed bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	killed, m.killed, m.now = m.killed, false, p
+	killed, m.killed, m.current = m.killed, false, p
 	return killed
 }
 
-// process returns the process that there is now, or nil.
+// process returns the current process, or nil.
 func (m *member) process() *child {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.now
+	return m.current
 }
 
-// kill is kill -9 of the process, and says when. It is false when there is none.
+// kill sends SIGKILL and returns the time of the kill. It returns false if no process is running.
 func (m *member) kill() (time.Time, bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.now == nil {
+	if m.current == nil {
 		return time.Time{}, false
 	}
 	m.killed = true
 	at := time.Now()
-	m.now.Kill()
+	m.current.Kill()
 	return at, true
 }
 
-// ask asks the process that there is now.
-func (m *member) ask(ctx context.Context, c command) (event, error) {
+// call sends a command to the current process and waits for the reply.
+func (m *member) call(ctx context.Context, c command) (event, error) {
 	p := m.process()
 	if p == nil {
 		return event{}, process.ErrExited

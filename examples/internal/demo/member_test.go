@@ -15,25 +15,24 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
-// The test binary is also the program that runs as a child: an example's subcommands, and "child"
-// for the test of the supervision itself.
+// The tests re-execute the test binary to start their child processes.
 func TestMain(m *testing.M) {
 	if len(os.Args) > 1 {
 		switch os.Args[1] {
 		case "child":
-			os.Exit(playChild())
+			os.Exit(runChild())
 		case "replica":
-			os.Exit(playReplica(os.Args[2:]))
+			os.Exit(runReplica(os.Args[2:]))
 		case "client":
-			os.Exit(playClient(os.Args[2:]))
+			os.Exit(runClient(os.Args[2:]))
 		}
 	}
 	goleak.VerifyTestMain(m,
 		goleak.IgnoreTopFunction("github.com/understudy-rpc/understudy/internal/testutil/process.startAll"))
 }
 
-// playChild answers doStatus, says one event unasked, and fails when it is told to.
-func playChild() int {
+// runChild sends one unsolicited event, answers doStatus, and exits on the command "fail".
+func runChild() int {
 	parent := process.NewLink[command, event](os.Stdout)
 	parent.Notify(event{Failover: &failover{}})
 	err := parent.Serve(context.Background(), os.Stdin, func(_ context.Context, c command) (event, error) {
@@ -52,49 +51,49 @@ func playChild() int {
 	return 0
 }
 
-func TestMemberIsStartedAgain(t *testing.T) {
+func TestMemberRestartsProcess(t *testing.T) {
 	t.Parallel()
-	begun, said := make(chan event, 10), make(chan string, 10)
-	m := &member{name: "m", args: []string{"child"}, rest: time.Millisecond,
-		event: func(e event) { begun <- e },
-		say:   func(format string, args ...any) { said <- fmt.Sprintf(format, args...) }}
+	started, logged := make(chan event, 10), make(chan string, 10)
+	m := &member{name: "m", args: []string{"child"}, restartDelay: time.Millisecond,
+		onEvent: func(e event) { started <- e },
+		logf:    func(format string, args ...any) { logged <- fmt.Sprintf(format, args...) }}
 	if _, ok := m.kill(); ok {
-		t.Error("killed one that isn't there")
+		t.Error("kill succeeded before the process started")
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	var supervising sync.WaitGroup
 	supervising.Go(func() { m.supervise(ctx) })
-	<-begun
+	<-started
 	first := m.process()
 	if at, ok := m.kill(); !ok || at.IsZero() {
-		t.Error("not killed")
+		t.Error("kill failed on a running process")
 	}
-	if got := <-said; got != "m is started again" { // and no word on its end, which was meant
-		t.Errorf("said %q", got)
+	if got := <-logged; got != "m restarted" { // a deliberate kill logs no exit error
+		t.Errorf("logged %q, want the restart", got)
 	}
-	<-begun
+	<-started
 	second := m.process()
 	if second == nil || second == first {
-		t.Fatal("it is the same process")
+		t.Fatal("no new process after the kill")
 	}
 	if _, err := second.Call(t.Context(), command{Do: "fail"}); !errors.Is(err, process.ErrExited) {
 		t.Error(err)
 	}
-	if got := <-said; !strings.HasPrefix(got, "m ended by itself: exit status 3\n") ||
+	if got := <-logged; !strings.HasPrefix(got, "m exited unexpectedly: exit status 3\n") ||
 		!strings.Contains(got, "the child fails") {
-		t.Errorf("said %q", got)
+		t.Errorf("logged %q, want the exit status and stderr", got)
 	}
-	if got := <-said; got != "m is started again" {
-		t.Errorf("said %q", got)
+	if got := <-logged; got != "m restarted" {
+		t.Errorf("logged %q, want the restart", got)
 	}
-	<-begun
-	e, err := m.ask(t.Context(), command{Do: doStatus})
+	<-started
+	e, err := m.call(t.Context(), command{Do: doStatus})
 	if err != nil || e.Status == nil {
-		t.Errorf("%+v, %v", e, err)
+		t.Errorf("status command = %+v, %v; want a status", e, err)
 	}
 	cancel()
 	supervising.Wait()
-	if _, err := m.ask(t.Context(), command{Do: doStatus}); !errors.Is(err, process.ErrExited) {
-		t.Errorf("after the end: %v", err)
+	if _, err := m.call(t.Context(), command{Do: doStatus}); !errors.Is(err, process.ErrExited) {
+		t.Errorf("call after shutdown: got %v, want ErrExited", err)
 	}
 }

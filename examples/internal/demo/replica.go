@@ -16,31 +16,31 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// A Replica is what the play, or a person at a terminal, sees of a replica's process.
+// Replica reports a replica process's status to the parent Runner or to the terminal.
 type Replica struct {
-	// State returns a copy of the service's state, for Play.Judge, through JSON. It is called at
-	// any time.
+	// State returns a copy of the service state, which is passed to Runner.Verify as JSON. It may
+	// run concurrently with handlers.
 	State func() any
 
-	joined atomic.Pointer[replica.Replica] // nil until it has
+	replica atomic.Pointer[replica.Replica] // nil until SetReplica is called
 }
 
-// Run serves until whoever looks on has gone: the play, or without control a person at a terminal.
-// serve serves until its context ends, and gives told to replica.OnFailover. Run returns the exit
-// code.
+// Run calls serve and returns the exit code. It cancels serve's context when the parent closes in
+// or, without --control, when the process is interrupted. serve must pass onFailover to
+// replica.WithFailoverHook.
 func (r *Replica) Run(
 	cfg ReplicaConfig, in io.Reader, out, errOut io.Writer,
-	serve func(ctx context.Context, told func(replica.Failover)) error,
+	serve func(ctx context.Context, onFailover func(replica.Failover)) error,
 ) int {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	var told func(replica.Failover)
+	var onFailover func(replica.Failover)
 	if cfg.Control {
-		signal.Ignore(os.Interrupt) // it is meant for the parent, whose terminal this is
+		signal.Ignore(os.Interrupt) // the parent process handles Ctrl-C
 		parent := process.NewLink[command, event](out)
-		told = func(f replica.Failover) { parent.Notify(event{Failover: toFailover(f)}) }
+		onFailover = func(f replica.Failover) { parent.Notify(event{Failover: toFailover(f)}) }
 		go func() {
-			if err := parent.Serve(ctx, in, r.answer); err != nil {
+			if err := parent.Serve(ctx, in, r.handle); err != nil {
 				fmt.Fprintln(errOut, err)
 			}
 			cancel()
@@ -49,34 +49,34 @@ func (r *Replica) Run(
 		var restore context.CancelFunc
 		ctx, restore = signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
 		defer restore()
-		told = func(f replica.Failover) { fmt.Fprintln(out, failoverLine(*toFailover(f))) }
+		onFailover = func(f replica.Failover) { fmt.Fprintln(out, failoverLine(*toFailover(f))) }
 		fmt.Fprintf(out, "replica %s, process %d\n", cfg.Name, os.Getpid())
 		go r.show(ctx, out)
 	}
-	if err := serve(ctx, told); err != nil && ctx.Err() == nil {
+	if err := serve(ctx, onFailover); err != nil && ctx.Err() == nil {
 		fmt.Fprintln(errOut, err)
 		return 1
 	}
 	return 0
 }
 
-// Joined says that this process's replica has joined.
-func (r *Replica) Joined(as *replica.Replica) { r.joined.Store(as) }
+// SetReplica sets the replica to report on.
+func (r *Replica) SetReplica(rep *replica.Replica) { r.replica.Store(rep) }
 
-// Status is what this replica says of itself now.
+// Status returns the replica's current status.
 func (r *Replica) Status() Status {
-	s := Status{Role: replica.RoleJoining, Process: os.Getpid()}
-	if joined := r.joined.Load(); joined != nil {
+	s := Status{Role: replica.RoleJoining, PID: os.Getpid()}
+	if joined := r.replica.Load(); joined != nil {
 		now := joined.Status()
 		s.Role, s.Primary, s.Epoch, s.InSync = now.Role, now.Primary, now.Epoch, now.InSync
 		s.Executed, s.Stable = now.Executed, now.Stable
-		s.Compared, s.Differed = now.Compared, now.Mismatches
+		s.Compared, s.Mismatches = now.Compared, now.Mismatches
 	}
 	return s
 }
 
-// answer answers the play's commands.
-func (r *Replica) answer(ctx context.Context, c command) (event, error) {
+// handle executes a command from the parent process.
+func (r *Replica) handle(ctx context.Context, c command) (event, error) {
 	switch c.Do {
 	case doStatus:
 		now := r.Status()
@@ -84,14 +84,13 @@ func (r *Replica) answer(ctx context.Context, c command) (event, error) {
 	case doDump:
 		dump, err := json.Marshal(r.State())
 		return event{Dump: dump}, err
-	case doYield:
-		return event{}, r.joined.Load().Handover(ctx, "") // who leads has joined
+	case doHandover:
+		return event{}, r.replica.Load().Handover(ctx, "") // only a primary gets this command, so it is set
 	}
 	return event{}, process.Unknown(c)
 }
 
-// show is for a person at a terminal: it writes a line when the replica's part in the group
-// changes, and once a second while it executes.
+// show polls the status every second and prints it if it changed.
 func (r *Replica) show(ctx context.Context, out io.Writer) {
 	var last string
 	tick := time.NewTicker(time.Second)
@@ -111,10 +110,10 @@ func (r *Replica) show(ctx context.Context, out io.Writer) {
 
 func toFailover(f replica.Failover) *failover {
 	return &failover{From: f.From, To: f.To, Epoch: f.Epoch, Suspected: f.SuspectedAt, Elected: f.ElectedAt,
-		Opened: f.ServingAt}
+		Serving: f.ServingAt}
 }
 
-// Logger writes warnings to out, or everything.
+// Logger returns a logger that writes warnings and errors to out, or all levels if verbose is set.
 func Logger(out io.Writer, verbose bool) *slog.Logger {
 	level := slog.LevelWarn
 	if verbose {

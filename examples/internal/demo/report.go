@@ -12,26 +12,26 @@ import (
 	"google.golang.org/grpc/codes"
 )
 
-// A kill is a replica that the parent has killed, or let hand over.
+// kill records that the demo killed a primary or asked it to hand over.
 type kill struct {
 	name string
 	at   time.Time
 }
 
-// A row is one line of the table: a failover, or a kill that none followed.
+// row is a line of the failover table: a failover, or a kill that no failover followed.
 type row struct {
-	at       time.Time // of the kill; of the suspicion, when nobody was killed
-	died     string    // "-" when nobody was killed
-	tookOver string    // empty when nobody did
-	epoch    uint64
+	at        time.Time // time of the kill, or of the failure detection if there was no kill
+	killed    string    // "-" if there was no kill
+	successor string    // empty if no replica took over
+	epoch     uint64
 	// Negative when not known.
 	detection, election, takeover time.Duration
-	longest                       heldCall // in flight at that time, or begun later
+	longest                       timedCall // slowest call in flight at the kill or started after it
 }
 
 const unknownDuration = time.Duration(-1)
 
-// rows are those of one group.
+// rows returns the table rows for this group's kills and failovers.
 func (g group) rows(kills []kill, failovers []failover) []row {
 	other := func(name string) bool {
 		return !slices.ContainsFunc(g, func(m *member) bool { return m.name == name })
@@ -40,8 +40,8 @@ func (g group) rows(kills []kill, failovers []failover) []row {
 		slices.DeleteFunc(slices.Clone(failovers), func(f failover) bool { return other(f.To) }))
 }
 
-// rows matches the failovers with the kills that they follow, in the order of time. The longest
-// calls are filled in later.
+// rows matches each failover with the kill that caused it and sorts the result by time. fillGaps
+// adds the slowest calls later.
 func rows(kills []kill, failovers []failover) []row {
 	failovers = slices.SortedFunc(slices.Values(failovers), func(a, b failover) int {
 		return cmp.Compare(a.Epoch, b.Epoch)
@@ -52,31 +52,32 @@ func rows(kills []kill, failovers []failover) []row {
 	match := func(i int, explains func(kill) bool) {
 		f, r := failovers[i], &table[i]
 		for j, k := range slices.Backward(kills) {
-			if !matched[j] && !k.at.After(f.Opened) && explains(k) {
+			if !matched[j] && !k.at.After(f.Serving) && explains(k) {
 				matched[j] = true
-				r.at, r.died, r.detection = k.at, k.name, between(k.at, f.Suspected)
+				r.at, r.killed, r.detection = k.at, k.name, between(k.at, f.Suspected)
 				return
 			}
 		}
 	}
 	for i, f := range failovers {
-		table[i] = row{at: f.Suspected, died: "-", tookOver: f.To, epoch: f.Epoch, detection: unknownDuration,
-			election: between(f.Suspected, f.Elected), takeover: between(f.Elected, f.Opened)}
+		table[i] = row{at: f.Suspected, killed: "-", successor: f.To, epoch: f.Epoch, detection: unknownDuration,
+			election: between(f.Suspected, f.Elected), takeover: between(f.Elected, f.Serving)}
 		match(i, func(k kill) bool { return k.name == f.From })
 	}
-	// Somebody may have been elected in between, who was replaced before it had taken over.
+	// A failover's From differs from the killed primary if another replica was elected in between
+	// but did not complete its takeover.
 	for i, f := range failovers {
-		if table[i].died == "-" {
+		if table[i].killed == "-" {
 			match(i, func(k kill) bool {
 				return !slices.ContainsFunc(failovers, func(other failover) bool {
-					return other.Epoch < f.Epoch && other.Opened.After(k.at)
+					return other.Epoch < f.Epoch && other.Serving.After(k.at)
 				})
 			})
 		}
 	}
 	for i, k := range kills {
 		if !matched[i] {
-			table = append(table, row{at: k.at, died: k.name,
+			table = append(table, row{at: k.at, killed: k.name,
 				detection: unknownDuration, election: unknownDuration, takeover: unknownDuration})
 		}
 	}
@@ -84,8 +85,8 @@ func rows(kills []kill, failovers []failover) []row {
 	return table
 }
 
-// between is not known when either time isn't. (A primary can be suspected just before it is
-// killed: that took 0.)
+// between returns the elapsed time, or unknownDuration if either time is zero. It clamps negative
+// results to 0, because a backup can suspect the primary just before the kill.
 func between(from, to time.Time) time.Duration {
 	if from.IsZero() || to.IsZero() {
 		return unknownDuration
@@ -93,25 +94,26 @@ func between(from, to time.Time) time.Duration {
 	return max(to.Sub(from), 0)
 }
 
-// printTable writes a line a row. began is when the callers began, and former what has become of
-// the former primaries.
+// printTable prints the failover table with times relative to began. former is the heading of the
+// column that names the old primary.
 func printTable(out io.Writer, began time.Time, former string, table []row) {
-	fmt.Fprintf(out, "%8s  %-5s %-9s %6s  %10s %10s %10s %10s  %s\n", "at", former, "took over", "epoch", "detection",
-		"election", "takeover", "held up", "begun")
+	fmt.Fprintf(out, "%8s  %-6s %-9s %6s  %10s %10s %10s %10s  %s\n", "at", former, "successor", "epoch", "detection",
+		"election", "takeover", "slowest", "started")
 	for _, r := range table {
 		epoch := "-"
-		if r.tookOver != "" {
+		if r.successor != "" {
 			epoch = fmt.Sprint(r.epoch)
 		}
-		fmt.Fprintf(out, "%6.1f s  %-5s %-9s %6s  %10s %10s %10s %10s  %s\n", r.at.Sub(began).Seconds(), r.died,
-			cmp.Or(r.tookOver, "nobody"), epoch,
+		fmt.Fprintf(out, "%6.1f s  %-6s %-9s %6s  %10s %10s %10s %10s  %s\n", r.at.Sub(began).Seconds(), r.killed,
+			cmp.Or(r.successor, "none"), epoch,
 			inMilliseconds(r.detection), inMilliseconds(r.election), inMilliseconds(r.takeover),
-			inMilliseconds(r.longest.Took), r.begun())
+			inMilliseconds(r.longest.Took), r.started())
 	}
 }
 
-// begun tells a call that the death held up from one that something else did, such as the restart.
-func (r row) begun() string {
+// started formats when the slowest call started relative to the kill. This distinguishes a call
+// delayed by the failover from one delayed by a later event, such as the restart.
+func (r row) started() string {
 	switch after := r.longest.Start.Sub(r.at); {
 	case r.longest.Took == 0:
 		return "-"
@@ -129,41 +131,42 @@ func inMilliseconds(d time.Duration) string {
 	return fmt.Sprintf("%.1f ms", float64(d)/float64(time.Millisecond))
 }
 
-// milliseconds rounds.
+// milliseconds rounds d to whole milliseconds.
 func milliseconds(d time.Duration) int64 { return d.Round(time.Millisecond).Milliseconds() }
 
-// An outcome is what the last line says.
+// outcome holds the values of the result line.
 type outcome struct {
 	calls, failed, lost, duplicated int
 	gaps                            []time.Duration // one for each failover
-	async                           bool            // what was lost was told, and doesn't count
-	told, undone                    int
+	async                           bool            // whether data loss is tolerated if callers were notified
+	dataLossErrors, undone          int
 }
 
-// newOutcome takes the rows that are failovers.
+// newOutcome summarizes a run. It ignores rows without a failover.
 func newOutcome(t Tally, v Verdict, table []row) outcome {
 	o := outcome{calls: t.Calls, failed: t.Failed, lost: v.Lost, duplicated: v.Duplicated}
 	for _, r := range table {
-		if r.tookOver != "" {
+		if r.successor != "" {
 			o.gaps = append(o.gaps, r.longest.Took)
 		}
 	}
 	return o
 }
 
-// mayLose is the outcome where what a power cut undoes is to be told.
-func (o outcome) mayLose(t Tally) outcome {
-	o.async, o.told = true, t.Failures[codes.DataLoss.String()].Count
-	if o.failed -= o.told; o.told > 0 {
+// allowReportedLoss adjusts the outcome for asynchronous journals, where a power cut may undo
+// recent calls. Such losses are not errors if callers received DataLoss.
+func (o outcome) allowReportedLoss(t Tally) outcome {
+	o.async, o.dataLossErrors = true, t.Failures[codes.DataLoss.String()].Count
+	if o.failed -= o.dataLossErrors; o.dataLossErrors > 0 {
 		o.undone, o.lost, o.duplicated = o.lost+o.duplicated, 0, 0
 	}
 	return o
 }
 
-// ok says whether nothing failed, was lost or duplicated.
+// ok reports whether no call failed, was lost or was duplicated.
 func (o outcome) ok() bool { return o.failed+o.lost+o.duplicated == 0 }
 
-// String is the last line, which programs read.
+// String formats the result line. Scripts parse it, so its format must not change.
 func (o outcome) String() string {
 	var p50, longest time.Duration
 	if gaps := slices.Sorted(slices.Values(o.gaps)); len(gaps) > 0 {
@@ -172,29 +175,29 @@ func (o outcome) String() string {
 	line := fmt.Sprintf("calls=%d failed=%d lost=%d duplicated=%d failovers=%d gap_p50_ms=%d gap_max_ms=%d",
 		o.calls, o.failed, o.lost, o.duplicated, len(o.gaps), milliseconds(p50), milliseconds(longest))
 	if o.async {
-		line += fmt.Sprintf(" told=%d undone=%d", o.told, o.undone)
+		line += fmt.Sprintf(" told=%d undone=%d", o.dataLossErrors, o.undone)
 	}
 	return line
 }
 
-// Print writes what calls failed with.
+// Print writes one line per status code of the failed calls.
 func (t Tally) Print(out io.Writer) {
 	for _, code := range slices.Sorted(maps.Keys(t.Failures)) {
-		fmt.Fprintf(out, "failed: %d with %s, the first: %s\n", t.Failures[code].Count, code, t.Failures[code].First)
+		fmt.Fprintf(out, "failed: %d with %s, first error: %s\n", t.Failures[code].Count, code, t.Failures[code].First)
 	}
 }
 
-// A Verdict is what comparing what the callers know with the replicas' states says.
+// Verdict is the result of checking the client's observations against the replicas' states.
 type Verdict struct {
 	Lost, Duplicated int
-	Findings         []string // in words; the first maxFindings
-	More             int      // findings left out
+	Findings         []string // descriptions, at most maxFindings
+	More             int      // number of omitted findings
 }
 
 const maxFindings = 20
 
-// Find adds a finding.
-func (v *Verdict) Find(format string, args ...any) {
+// Addf adds a finding.
+func (v *Verdict) Addf(format string, args ...any) {
 	if len(v.Findings) == maxFindings {
 		v.More++
 		return
@@ -202,17 +205,17 @@ func (v *Verdict) Find(format string, args ...any) {
 	v.Findings = append(v.Findings, fmt.Sprintf(format, args...))
 }
 
-// Print writes what was found.
+// Print writes the findings.
 func (v Verdict) Print(out io.Writer) {
 	for _, f := range v.Findings {
 		fmt.Fprintln(out, f)
 	}
 	if v.More > 0 {
-		fmt.Fprintf(out, "and %d findings more\n", v.More)
+		fmt.Fprintf(out, "and %d more findings\n", v.More)
 	}
 }
 
-// statsLine begins the line of a second.
+// statsLine formats the elapsed time and the call rate for a progress line.
 func statsLine(began time.Time, last, now stats) string {
 	perSecond := 0.0
 	if took := now.At.Sub(last.At).Seconds(); took > 0 {
@@ -225,12 +228,11 @@ func statsLine(began time.Time, last, now stats) string {
 	return line
 }
 
-// failoverLine is said when somebody has taken over.
 func failoverLine(f failover) string {
 	return fmt.Sprintf("%s took over from %s in epoch %d", f.To, f.From, f.Epoch)
 }
 
-// String is a replica's own line.
+// String formats the status line of a standalone replica.
 func (s Status) String() string {
 	if s.Epoch == 0 {
 		return string(s.Role)

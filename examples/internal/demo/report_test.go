@@ -8,87 +8,89 @@ import (
 	"github.com/google/go-cmp/cmp"
 )
 
-// A takeover by `to`, suspected, elected and opened at so many ms.
-func took(from, to string, epoch uint64, suspected, elected, opened int) failover {
+// newFailover builds a failover from times in milliseconds.
+func newFailover(from, to string, epoch uint64, suspected, elected, serving int) failover {
 	return failover{From: from, To: to, Epoch: epoch, Suspected: at(suspected), Elected: at(elected),
-		Opened: at(opened)}
+		Serving: at(serving)}
 }
 
 func TestRows(t *testing.T) {
 	t.Parallel()
 	no := unknownDuration
 	for _, c := range []struct {
-		claim     string
+		name      string
 		kills     []kill
 		failovers []failover
 		want      []row
 	}{
-		{claim: "nothing happened", want: []row{}},
-		{claim: "a kill and its failover",
-			kills: []kill{{"a", at(3000)}}, failovers: []failover{took("a", "b", 9, 3012, 3016, 3025)},
-			want: []row{{at(3000), "a", "b", 9, ms(12), ms(4), ms(9), heldCall{}}}},
-		{claim: "in the order of time, whoever told first; told twice is one",
+		{name: "nothing happened", want: []row{}},
+		{name: "a kill and its failover",
+			kills: []kill{{"a", at(3000)}}, failovers: []failover{newFailover("a", "b", 9, 3012, 3016, 3025)},
+			want: []row{{at(3000), "a", "b", 9, ms(12), ms(4), ms(9), timedCall{}}}},
+		{name: "reports are sorted and deduplicated",
 			kills: []kill{{"a", at(3000)}, {"b", at(6000)}},
 			failovers: []failover{
-				took("b", "a", 30, 6001, 6002, 6003), took("a", "b", 9, 3001, 3003, 3006),
-				took("b", "a", 30, 6001, 6002, 6003),
+				newFailover("b", "a", 30, 6001, 6002, 6003), newFailover("a", "b", 9, 3001, 3003, 3006),
+				newFailover("b", "a", 30, 6001, 6002, 6003),
 			},
 			want: []row{
-				{at(3000), "a", "b", 9, ms(1), ms(2), ms(3), heldCall{}},
-				{at(6000), "b", "a", 30, ms(1), ms(1), ms(1), heldCall{}},
+				{at(3000), "a", "b", 9, ms(1), ms(2), ms(3), timedCall{}},
+				{at(6000), "b", "a", 30, ms(1), ms(1), ms(1), timedCall{}},
 			}},
-		{claim: "a kill that nobody took over from",
+		{name: "kill without a failover",
 			kills: []kill{{"a", at(3000)}},
-			want:  []row{{at(3000), "a", "", 0, no, no, no, heldCall{}}}},
-		{claim: "a failover that nobody was killed for",
-			failovers: []failover{took("a", "b", 9, 3012, 3016, 3025)},
-			want:      []row{{at(3012), "-", "b", 9, no, ms(4), ms(9), heldCall{}}}},
-		{claim: "a kill doesn't explain a failover before it",
+			want:  []row{{at(3000), "a", "", 0, no, no, no, timedCall{}}}},
+		{name: "failover without a kill",
+			failovers: []failover{newFailover("a", "b", 9, 3012, 3016, 3025)},
+			want:      []row{{at(3012), "-", "b", 9, no, ms(4), ms(9), timedCall{}}}},
+		{name: "kill does not match an earlier failover",
 			kills:     []kill{{"a", at(3000)}},
-			failovers: []failover{took("a", "b", 9, 2000, 2001, 2002)},
+			failovers: []failover{newFailover("a", "b", 9, 2000, 2001, 2002)},
 			want: []row{
-				{at(2000), "-", "b", 9, no, ms(1), ms(1), heldCall{}},
-				{at(3000), "a", "", 0, no, no, no, heldCall{}},
+				{at(2000), "-", "b", 9, no, ms(1), ms(1), timedCall{}},
+				{at(3000), "a", "", 0, no, no, no, timedCall{}},
 			}},
-		{claim: "a kill explains the first failover after it from somebody who was elected in between",
-			kills:     []kill{{"c", at(3000)}},
-			failovers: []failover{took("a", "b", 9, 3040, 3050, 3060), took("b", "a", 12, 3100, 3101, 3102)},
+		{name: "kill matches the next failover after an incomplete takeover",
+			kills: []kill{{"c", at(3000)}},
+			failovers: []failover{newFailover("a", "b", 9, 3040, 3050, 3060),
+				newFailover("b", "a", 12, 3100, 3101, 3102)},
 			want: []row{
-				{at(3000), "c", "b", 9, ms(40), ms(10), ms(10), heldCall{}},
-				{at(3100), "-", "a", 12, no, ms(1), ms(1), heldCall{}},
+				{at(3000), "c", "b", 9, ms(40), ms(10), ms(10), timedCall{}},
+				{at(3100), "-", "a", 12, no, ms(1), ms(1), timedCall{}},
 			}},
-		{claim: "a kill that has its failover explains no other",
+		{name: "kill matches only one failover",
 			kills: []kill{{"a", at(3000)}},
-			failovers: []failover{took("c", "a", 8, 1000, 1001, 1002), took("a", "b", 9, 3001, 3002, 3003),
-				took("b", "c", 10, 4000, 4001, 4002)},
+			failovers: []failover{newFailover("c", "a", 8, 1000, 1001, 1002),
+				newFailover("a", "b", 9, 3001, 3002, 3003), newFailover("b", "c", 10, 4000, 4001, 4002)},
 			want: []row{
-				{at(1000), "-", "a", 8, no, ms(1), ms(1), heldCall{}},
-				{at(3000), "a", "b", 9, ms(1), ms(1), ms(1), heldCall{}},
-				{at(4000), "-", "c", 10, no, ms(1), ms(1), heldCall{}},
+				{at(1000), "-", "a", 8, no, ms(1), ms(1), timedCall{}},
+				{at(3000), "a", "b", 9, ms(1), ms(1), ms(1), timedCall{}},
+				{at(4000), "-", "c", 10, no, ms(1), ms(1), timedCall{}},
 			}},
-		{claim: "each kill explains one failover, the latest first",
+		{name: "repeated kills of one replica",
+			kills: []kill{{"a", at(3000)}, {"a", at(9000)}},
+			failovers: []failover{newFailover("a", "b", 9, 3001, 3002, 3003),
+				newFailover("a", "b", 20, 9001, 9002, 9003)},
+			want: []row{
+				{at(3000), "a", "b", 9, ms(1), ms(1), ms(1), timedCall{}},
+				{at(9000), "a", "b", 20, ms(1), ms(1), ms(1), timedCall{}},
+			}},
+		{name: "a failover follows the latest kill before it",
 			kills:     []kill{{"a", at(3000)}, {"a", at(9000)}},
-			failovers: []failover{took("a", "b", 9, 3001, 3002, 3003), took("a", "b", 20, 9001, 9002, 9003)},
+			failovers: []failover{newFailover("a", "b", 20, 9001, 9002, 9003)},
 			want: []row{
-				{at(3000), "a", "b", 9, ms(1), ms(1), ms(1), heldCall{}},
-				{at(9000), "a", "b", 20, ms(1), ms(1), ms(1), heldCall{}},
+				{at(3000), "a", "", 0, no, no, no, timedCall{}},
+				{at(9000), "a", "b", 20, ms(1), ms(1), ms(1), timedCall{}},
 			}},
-		{claim: "a failover follows the latest kill before it",
-			kills:     []kill{{"a", at(3000)}, {"a", at(9000)}},
-			failovers: []failover{took("a", "b", 20, 9001, 9002, 9003)},
-			want: []row{
-				{at(3000), "a", "", 0, no, no, no, heldCall{}},
-				{at(9000), "a", "b", 20, ms(1), ms(1), ms(1), heldCall{}},
-			}},
-		{claim: "suspected just before it died",
-			kills: []kill{{"a", at(3000)}}, failovers: []failover{took("a", "b", 9, 2999, 3016, 3025)},
-			want: []row{{at(3000), "a", "b", 9, 0, ms(17), ms(9), heldCall{}}}},
-		{claim: "a time that isn't known",
+		{name: "primary suspected just before the kill",
+			kills: []kill{{"a", at(3000)}}, failovers: []failover{newFailover("a", "b", 9, 2999, 3016, 3025)},
+			want: []row{{at(3000), "a", "b", 9, 0, ms(17), ms(9), timedCall{}}}},
+		{name: "unknown detection time",
 			kills:     []kill{{"a", at(3000)}},
-			failovers: []failover{{From: "a", To: "b", Epoch: 9, Elected: at(3016), Opened: at(3025)}},
-			want:      []row{{at(3000), "a", "b", 9, no, no, ms(9), heldCall{}}}},
+			failovers: []failover{{From: "a", To: "b", Epoch: 9, Elected: at(3016), Serving: at(3025)}},
+			want:      []row{{at(3000), "a", "b", 9, no, no, ms(9), timedCall{}}}},
 	} {
-		t.Run(c.claim, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
 			if diff := cmp.Diff(c.want, rows(c.kills, c.failovers), cmp.AllowUnexported(row{})); diff != "" {
 				t.Error(diff)
@@ -100,16 +102,16 @@ func TestRows(t *testing.T) {
 func TestPrintTable(t *testing.T) {
 	t.Parallel()
 	var b strings.Builder
-	printTable(&b, at(0), "died", []row{
-		{at(3000), "a", "b", 9, ms(12), ms(4), 9400 * time.Microsecond, heldCall{at(2999), ms(41)}},
-		{at(16040), "-", "a", 1234, unknownDuration, ms(4), ms(9), heldCall{at(17140), ms(1041)}},
-		{at(18000), "a", "", 0, unknownDuration, unknownDuration, unknownDuration, heldCall{}},
+	printTable(&b, at(0), "killed", []row{
+		{at(3000), "a", "b", 9, ms(12), ms(4), 9400 * time.Microsecond, timedCall{at(2999), ms(41)}},
+		{at(16040), "-", "a", 1234, unknownDuration, ms(4), ms(9), timedCall{at(17140), ms(1041)}},
+		{at(18000), "a", "", 0, unknownDuration, unknownDuration, unknownDuration, timedCall{}},
 	})
 	want := `
-      at  died  took over  epoch   detection   election   takeover    held up  begun
-   3.0 s  a     b              9     12.0 ms     4.0 ms     9.4 ms    41.0 ms  before
-  16.0 s  -     a           1234           -     4.0 ms     9.0 ms  1041.0 ms  1.1 s after
-  18.0 s  a     nobody         -           -          -          -     0.0 ms  -
+      at  killed successor  epoch   detection   election   takeover    slowest  started
+   3.0 s  a      b              9     12.0 ms     4.0 ms     9.4 ms    41.0 ms  before
+  16.0 s  -      a           1234           -     4.0 ms     9.0 ms  1041.0 ms  1.1 s after
+  18.0 s  a      none           -           -          -          -     0.0 ms  -
 `
 	if diff := cmp.Diff(strings.TrimPrefix(want, "\n"), b.String()); diff != "" {
 		t.Error(diff)
@@ -119,7 +121,7 @@ func TestPrintTable(t *testing.T) {
 func TestOutcome(t *testing.T) {
 	t.Parallel()
 	gap := func(tookOver string, ms int) row {
-		return row{tookOver: tookOver, longest: heldCall{Took: time.Duration(ms) * time.Millisecond}}
+		return row{successor: tookOver, longest: timedCall{Took: time.Duration(ms) * time.Millisecond}}
 	}
 	for _, c := range []struct {
 		tally   Tally
@@ -138,9 +140,9 @@ func TestOutcome(t *testing.T) {
 		{verdict: Verdict{Lost: 4}, want: "calls=0 failed=0 lost=4 duplicated=0 failovers=0 gap_p50_ms=0 gap_max_ms=0"},
 		{verdict: Verdict{Duplicated: 5},
 			want: "calls=0 failed=0 lost=0 duplicated=5 failovers=0 gap_p50_ms=0 gap_max_ms=0"},
-		{table: []row{{tookOver: "a"}},
+		{table: []row{{successor: "a"}},
 			want: "calls=0 failed=0 lost=0 duplicated=0 failovers=1 gap_p50_ms=0 gap_max_ms=0", ok: true},
-		{table: []row{{tookOver: "a", longest: heldCall{Took: 1500 * time.Microsecond}}},
+		{table: []row{{successor: "a", longest: timedCall{Took: 1500 * time.Microsecond}}},
 			want: "calls=0 failed=0 lost=0 duplicated=0 failovers=1 gap_p50_ms=2 gap_max_ms=2", ok: true},
 	} {
 		o := newOutcome(c.tally, c.verdict, c.table)
@@ -156,10 +158,10 @@ func TestOutcome(t *testing.T) {
 func TestPrintFailuresAndFindings(t *testing.T) {
 	t.Parallel()
 	var b strings.Builder
-	Tally{Failures: map[string]Failure{"Unknown": {1, "one"}, "DataLoss": {12, "told"}}}.Print(&b)
+	Tally{Failures: map[string]Failure{"Unknown": {1, "one"}, "DataLoss": {12, "lost"}}}.Print(&b)
 	Verdict{Findings: []string{"this", "that"}, More: 3}.Print(&b)
-	want := "failed: 12 with DataLoss, the first: told\nfailed: 1 with Unknown, the first: one\nthis\nthat\nand 3 " +
-		"findings more\n"
+	want := "failed: 12 with DataLoss, first error: lost\nfailed: 1 with Unknown, first error: one\n" +
+		"this\nthat\nand 3 more findings\n"
 	if diff := cmp.Diff(want, b.String()); diff != "" {
 		t.Error(diff)
 	}

@@ -12,142 +12,144 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// handover is a scenario: primaries hand over to each other, so many times, evenly.
+// The handover scenario moves the primary role at regular intervals.
 const (
 	handover  = "handover"
 	handovers = 20
 )
 
-// powerCut is another one: the power is cut under all replicas at once, so many times, evenly.
+// The power-cut scenario kills all replicas simultaneously at regular intervals.
 const (
 	powerCut  = "power-cut"
 	powerCuts = 3
 )
 
-// upgrade is a third one: version 2 of the service takes the place of version 1, one by one.
+// The upgrade scenario performs a rolling upgrade from service version 1 to 2.
 const (
-	upgrade = "upgrade"
-	proof   = 1000 // turns that each backup compares before the next replica is replaced
+	upgrade     = "upgrade"
+	minCompared = 1000 // executions that each backup must verify before the next restart
 )
 
-// plot is the scenario in words.
-func (p *Play) plot() string {
+func (r *Runner) describeScenario() string {
 	switch {
-	case p.NoKill:
-		return "nobody is killed"
-	case p.Scenario == handover:
+	case r.NoKill:
+		return "no failures are injected"
+	case r.Scenario == handover:
 		return fmt.Sprintf("the primary hands over %d times", handovers)
-	case p.Scenario == upgrade:
+	case r.Scenario == upgrade:
 		return "the service is upgraded"
-	case p.Scenario == powerCut:
+	case r.Scenario == powerCut:
 		return fmt.Sprintf("the power is cut %d times", powerCuts)
-	case p.Behind != "":
-		return fmt.Sprintf("the primary is killed every %v, and that of %s every %v", p.KillEvery, p.Behind, p.pause(1))
+	case r.Downstream != "":
+		return fmt.Sprintf("the primary is killed every %v, the %s primary every %v",
+			r.KillEvery, r.Downstream, r.killInterval(1))
 	default:
-		return fmt.Sprintf("the primary is killed every %v", p.KillEvery)
+		return fmt.Sprintf("the primary is killed every %v", r.KillEvery)
 	}
 }
 
-// pause is how often the primary of a group is killed: each third time of the first one's, both die
-// at once.
-func (p *Play) pause(group int) time.Duration { return p.KillEvery * time.Duration(2+group) / 2 }
+// killInterval returns the interval between kills in a group. The second group's is 1.5 times the
+// first's, so every third kill in the first group hits both primaries at once.
+func (r *Runner) killInterval(group int) time.Duration {
+	return r.KillEvery * time.Duration(2+group) / 2
+}
 
-// compile makes this program anew, with a file layer beneath its journals that records what is
+// compile rebuilds this program with the powercut tag, which makes journals record which data was
 // synced.
-func (s *scenery) compile(ctx context.Context) (program string, err error) {
-	folder, err := os.MkdirTemp("", "understudy-power-cut-")
+func (c *cluster) compile(ctx context.Context) (program string, err error) {
+	dir, err := os.MkdirTemp("", "understudy-power-cut-")
 	if err != nil {
 		return "", err
 	}
-	s.disks = folder
-	s.ends = slices.Insert(s.ends, 0, func() { os.RemoveAll(folder) })
-	program = filepath.Join(folder, "replica")
+	c.journalRoot = dir
+	c.cleanups = slices.Insert(c.cleanups, 0, func() { os.RemoveAll(dir) })
+	program = filepath.Join(dir, "replica")
 	return program, process.Build(ctx, program, ".", "-tags", "powercut")
 }
 
-// cutPower kills all replicas of a group at once. On their disks they find what was synced.
-func (p *Play) cutPower(ctx context.Context, g group) {
+// cutPower runs the power-cut scenario. The replicas restart with only the data they had synced.
+func (r *Runner) cutPower(ctx context.Context, g group) {
 	for i := range powerCuts {
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(time.Until(p.began.Add(p.Duration * time.Duration(i+1) / (powerCuts + 1)))):
+		case <-time.After(time.Until(r.began.Add(r.Duration * time.Duration(i+1) / (powerCuts + 1)))):
 		}
-		v, err := g.await(ctx, view.whole)
+		v, err := g.await(ctx, view.checkInSync)
 		if err != nil {
 			return
 		}
-		leader, _ := v.leader()
+		primary, _ := v.primary()
 		for _, m := range g {
-			if at, ok := m.kill(); ok && m.name == leader.name {
-				p.mu.Lock()
-				p.kills = append(p.kills, kill{m.name, at})
-				p.mu.Unlock()
+			if at, ok := m.kill(); ok && m.name == primary.name {
+				r.mu.Lock()
+				r.kills = append(r.kills, kill{m.name, at})
+				r.mu.Unlock()
 			}
 		}
-		p.say("the power is cut")
+		r.logf("power cut")
 	}
 }
 
-// upgrades replaces one replica of a group after the other, the primary last.
-func (p *Play) upgrades(ctx context.Context, g group) {
+// rollingUpgrade restarts the group's replicas with version 2 one at a time, the primary last.
+func (r *Runner) rollingUpgrade(ctx context.Context, g group) {
 	old := slices.Clone(g)
 	for len(old) > 0 {
-		v, err := g.await(ctx, view.proved)
+		v, err := g.await(ctx, view.checkCompared)
 		if err != nil {
 			return
 		}
-		leader, _ := v.leader()
-		next := max(0, slices.IndexFunc(old, func(m *member) bool { return m.name != leader.name }))
+		primary, _ := v.primary()
+		next := max(0, slices.IndexFunc(old, func(m *member) bool { return m.name != primary.name }))
 		m := old[next]
 		old = slices.Delete(old, next, next+1)
-		p.mu.Lock()
-		if p.old--; m.name == leader.name {
-			p.kills = append(p.kills, kill{m.name, time.Now()})
+		r.mu.Lock()
+		if r.notUpgraded--; m.name == primary.name {
+			r.kills = append(r.kills, kill{m.name, time.Now()})
 		}
-		p.mu.Unlock()
-		p.say("%s makes room for version 2", m.name)
+		r.mu.Unlock()
+		r.logf("upgrading %s to version 2", m.name)
 		m.replace("--version", "2", "--compatible-with", "1")
 	}
 }
 
-// proved returns nil when the group is whole, and each backup has said the same as the primary for
-// long enough.
-func (v view) proved() error {
-	if err := v.whole(); err != nil {
+// checkCompared returns nil if all replicas are in-sync and each backup has compared at least
+// minCompared executions with the primary's, without a mismatch.
+func (v view) checkCompared() error {
+	if err := v.checkInSync(); err != nil {
 		return err
 	}
 	for _, r := range v {
-		if s := r.status; s.Role == replica.RoleBackup && (s.Compared < proof || s.Differed > 0) {
-			return fmt.Errorf("%s has compared %d turns with the primary's, and %d differ", r.name, s.Compared,
-				s.Differed)
+		if s := r.status; s.Role == replica.RoleBackup && (s.Compared < minCompared || s.Mismatches > 0) {
+			return fmt.Errorf("%s compared %d executions with the primary's and found %d mismatches",
+				r.name, s.Compared, s.Mismatches)
 		}
 	}
 	return nil
 }
 
-// handOver lets one primary of a group after the other hand over to the next.
-func (p *Play) handOver(ctx context.Context, g group) {
+// handOver runs the handover scenario.
+func (r *Runner) handOver(ctx context.Context, g group) {
 	for i := range handovers {
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(time.Until(p.began.Add(p.Duration * time.Duration(i+1) / (handovers + 1)))):
+		case <-time.After(time.Until(r.began.Add(r.Duration * time.Duration(i+1) / (handovers + 1)))):
 		}
-		v, err := g.await(ctx, view.whole)
+		v, err := g.await(ctx, view.checkInSync)
 		if err != nil { // ctx has ended
 			return
 		}
-		leader, _ := v.leader()
+		primary, _ := v.primary()
 		for _, m := range g {
-			if m.name != leader.name {
+			if m.name != primary.name {
 				continue
 			}
-			p.mu.Lock()
-			p.kills = append(p.kills, kill{m.name, time.Now()})
-			p.mu.Unlock()
-			if _, err := m.ask(ctx, command{Do: doYield}); err != nil {
-				p.say("%s hasn't handed over: %v", m.name, err)
+			r.mu.Lock()
+			r.kills = append(r.kills, kill{m.name, time.Now()})
+			r.mu.Unlock()
+			if _, err := m.call(ctx, command{Do: doHandover}); err != nil {
+				r.logf("handover from %s failed: %v", m.name, err)
 			}
 		}
 	}

@@ -16,21 +16,19 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// clientMain is the subcommand client: an ordinary gRPC client with another target, and callers
-// that greet.
+// clientMain runs the client subcommand, which generates the demo's load.
 func clientMain(cfg clientConfig, in io.Reader, out, errOut io.Writer) int {
-	// The callers' context: it ends with the process only, since a call that is cut off has an
-	// unknown outcome.
+	// Ctrl-C does not cancel this context, because a canceled call has an unknown outcome.
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 
-	creds, err := cfg.tls.dial()
+	creds, err := cfg.tls.dialCredentials()
 	if err != nil {
 		fmt.Fprintln(errOut, err)
 		return 1
 	}
 	monitor := new(transport.Monitor)
-	observer, stopMetrics, err := answerMetrics(cfg.metrics)
+	observer, stopMetrics, err := serveMetrics(cfg.metrics)
 	if err == nil {
 		defer stopMetrics()
 		err = observer.Client(cfg.Group, monitor)
@@ -58,7 +56,7 @@ func clientMain(cfg clientConfig, in io.Reader, out, errOut io.Writer) int {
 
 	l := newLoad(ctx, helloworld.NewGreeterClient(conn), cfg.callers)
 	if cfg.Control {
-		signal.Ignore(os.Interrupt) // it is meant for the parent, whose terminal this is
+		signal.Ignore(os.Interrupt) // the parent process handles Ctrl-C
 		err = l.Serve(ctx, in, out, l)
 		if err != nil {
 			fmt.Fprintln(errOut, err)
@@ -66,12 +64,11 @@ func clientMain(cfg clientConfig, in io.Reader, out, errOut io.Writer) int {
 		}
 		return 0
 	}
-	return playClient(cfg, l, out)
+	return runStandalone(cfg, l, out)
 }
 
-// playClient is for a person at a terminal: it shows a line a second, until the duration or Ctrl-C
-// ends it.
-func playClient(cfg clientConfig, l *load, out io.Writer) int {
+// runStandalone runs the load and prints progress until the duration elapses or Ctrl-C is pressed.
+func runStandalone(cfg clientConfig, l *load, out io.Writer) int {
 	ctx, restore := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer restore()
 	if cfg.duration > 0 {
@@ -81,12 +78,13 @@ func playClient(cfg clientConfig, l *load, out io.Writer) int {
 	}
 	l.Start()
 	l.Show(ctx, out)
-	restore() // a second Ctrl-C doesn't wait for the last calls
+	restore() // let a second Ctrl-C exit without waiting for calls in flight
 	l.Stop()
 	t := l.Tally()
 	t.Print(out)
-	// no state to compare with: numbers below the highest given can be missing, or twice
-	v := judge(l.ledger.copy(), nil, "")
+	// The replicas' states are unavailable here, so check only for gaps and duplicates in the
+	// replies.
+	v := verify(l.ledger.copy(), nil, "")
 	v.Print(out)
 	fmt.Fprintf(out, "calls=%d failed=%d lost=%d duplicated=%d\n", t.Calls, t.Failed, v.Lost, v.Duplicated)
 	if t.Failed+v.Lost+v.Duplicated > 0 {

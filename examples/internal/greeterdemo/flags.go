@@ -12,30 +12,30 @@ import (
 	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
-// What can be set on the command line. See the flags' usage.
+// Command-line settings. The parse functions below describe each flag.
 type (
 	runConfig struct {
 		demo.Config
 		callers int
-		metrics string // empty: none
+		metrics string
 	}
 	replicaConfig struct {
 		demo.ReplicaConfig
 		listen            string
-		advertise, health string // empty: the address of listen, and no probes
-		metrics           string // empty: none
-		replace           string // empty: no group
+		advertise, health string
+		metrics           string
+		replace           string // ID of the group to replace
 		journal           string // empty: the state is in memory only
-		recover           string // empty: there is no old one
+		recover           string // directory of an old journal to recover from
 		async             bool
-		tls, etcdTLS      identity
+		tls, etcdTLS      certDir
 	}
 	clientConfig struct {
-		demo.Part
-		tls, etcdTLS identity
+		demo.ProcessConfig
+		tls, etcdTLS certDir
 		callers      int
-		metrics      string        // empty: none
-		duration     time.Duration // 0: for ever
+		metrics      string
+		duration     time.Duration // 0: until interrupted
 	}
 )
 
@@ -57,8 +57,8 @@ func parseRun(args []string, errOut io.Writer) (cfg runConfig, err error) {
 	err = parse("", args, errOut, func(f *flag.FlagSet) {
 		cfg.Flags(f)
 		callersVar(f, &cfg.callers)
-		f.StringVar(&cfg.metrics, "metrics", "", "`host:port` where Prometheus finds the client's metrics; "+
-			"the replicas' are at the ports after it")
+		f.StringVar(&cfg.metrics, "metrics", "",
+			"`host:port` for the client's Prometheus metrics; the replicas use the following ports")
 	}, func() error { return errors.Join(cfg.Check(), checkCallers(cfg.callers), checkMetrics(cfg.metrics)) })
 	return cfg, err
 }
@@ -67,13 +67,13 @@ func parseReplica(args []string, errOut io.Writer) (cfg replicaConfig, err error
 	err = parse("replica", args, errOut, func(f *flag.FlagSet) {
 		cfg.Flags(f, defaultGroup)
 		f.StringVar(&cfg.listen, "listen", "127.0.0.1:0", "`host:port` to serve on")
-		f.StringVar(&cfg.advertise, "advertise", "", "`host:port` that clients dial (default what --listen says)")
+		f.StringVar(&cfg.advertise, "advertise", "", "`host:port` that clients dial (default: the --listen address)")
 		f.StringVar(&cfg.health, "health", "", "`host:port` for probes (grpc.health.v1, in plaintext); none by default")
 		metricsVar(f, &cfg.metrics)
-		f.StringVar(&cfg.replace, "replace-group", "", "begin the group with this `id`, whose state is lost, anew")
-		f.StringVar(&cfg.journal, "journal", "", "`folder` of the journal; by default the state is in memory")
-		f.StringVar(&cfg.recover, "recover", "", "`folder` of an old journal, with which the group is begun anew")
-		f.BoolVar(&cfg.async, "async", false, "don't wait for the journal's disk")
+		f.StringVar(&cfg.replace, "replace-group", "", "replace the group with this `id` after its state was lost")
+		f.StringVar(&cfg.journal, "journal", "", "journal `directory` (default: state is in memory only)")
+		f.StringVar(&cfg.recover, "recover", "", "`directory` of an old journal from which to re-create the group")
+		f.BoolVar(&cfg.async, "async", false, "reply without waiting for the journal to sync")
 		tlsVars(f, &cfg.tls, &cfg.etcdTLS)
 	}, cfg.Check)
 	return cfg, err
@@ -84,12 +84,12 @@ func parseClient(args []string, errOut io.Writer) (cfg clientConfig, err error) 
 		cfg.Flags(f, defaultGroup)
 		callersVar(f, &cfg.callers)
 		metricsVar(f, &cfg.metrics)
-		f.DurationVar(&cfg.duration, "duration", 0, "how long they call; 0 is until Ctrl-C")
+		f.DurationVar(&cfg.duration, "duration", 0, "how long to run the load; 0 runs until Ctrl-C")
 		tlsVars(f, &cfg.tls, &cfg.etcdTLS)
 	}, func() error {
 		return errors.Join(
 			checkCallers(cfg.callers),
-			demo.Complain(cfg.duration < 0, "--duration can't be negative"),
+			demo.ErrorIf(cfg.duration < 0, "--duration must not be negative"),
 			cfg.Check(),
 		)
 	})
@@ -102,34 +102,34 @@ func parseEtcd(args []string, errOut io.Writer) (cfg demo.Etcd, err error) {
 }
 
 func callersVar(f *flag.FlagSet, callers *int) {
-	f.IntVar(callers, "callers", defaultCallers, "how many callers, each with one call at a time")
+	f.IntVar(callers, "callers", defaultCallers, "number of concurrent callers")
 }
 
-func checkCallers(callers int) error { return demo.Within("callers", callers, 1, maxCallers) }
+func checkCallers(callers int) error { return demo.CheckRange("callers", callers, 1, maxCallers) }
 
 func metricsVar(f *flag.FlagSet, metrics *string) {
-	f.StringVar(metrics, "metrics", "", "`host:port` where Prometheus finds metrics; none by default")
+	f.StringVar(metrics, "metrics", "", "`host:port` for Prometheus metrics (default: disabled)")
 }
 
-// checkMetrics: the ports after it are needed, too.
+// checkMetrics requires a fixed port low enough for the replicas to use the following ports.
 func checkMetrics(addr string) error {
 	if addr == "" {
 		return nil
 	}
 	_, port, err := net.SplitHostPort(addr)
 	n, notNumber := strconv.Atoi(port)
-	return demo.Complain(err != nil || notNumber != nil || n < 1 || n > 65000,
-		"--metrics: %q is no host:port with a port from 1 to 65000", addr)
+	return demo.ErrorIf(err != nil || notNumber != nil || n < 1 || n > 65000,
+		"--metrics: %q is not a host:port with a port from 1 to 65000", addr)
 }
 
-// portAfter is the address whose port is the n-th after that of addr.
+// portAfter returns addr with its port increased by n.
 func portAfter(addr string, n int) string {
 	host, port, _ := net.SplitHostPort(addr)
 	first, _ := strconv.Atoi(port)
 	return net.JoinHostPort(host, strconv.Itoa(first+n))
 }
 
-func tlsVars(f *flag.FlagSet, group, etcd *identity) {
-	f.StringVar((*string)(group), "tls", "", "`folder` with ca.crt, tls.crt and tls.key; plaintext without")
-	f.StringVar((*string)(etcd), "etcd-tls", "", "the same for the connection to etcd")
+func tlsVars(f *flag.FlagSet, group, etcd *certDir) {
+	f.StringVar((*string)(group), "tls", "", "`directory` with ca.crt, tls.crt and tls.key (default: plaintext)")
+	f.StringVar((*string)(etcd), "etcd-tls", "", "like --tls, for the connection to etcd")
 }

@@ -24,7 +24,7 @@ func TestFlags(t *testing.T) {
 		parse   func([]string, io.Writer) (any, error)
 		args    string
 		want    any
-		refused string // what is said of args that are no good
+		wantErr string // substring of the expected error output
 	}{
 		{parse: run,
 			want: runConfig{Config: demo.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 3},
@@ -46,55 +46,58 @@ func TestFlags(t *testing.T) {
 		{parse: run, args: "--metrics 127.0.0.1:9464",
 			want: runConfig{Config: demo.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 3},
 				callers: 16, metrics: "127.0.0.1:9464"}},
-		{parse: run, args: "--metrics :0", refused: `":0" is no host:port with a port`},
-		{parse: run, args: "--metrics 9464", refused: `"9464" is no host:port with a port`},
-		{parse: run, args: "--scenario flood", refused: `no --scenario "flood"`},
+		{parse: run, args: "--metrics :0", wantErr: `":0" is not a host:port with a port`},
+		{parse: run, args: "--metrics 9464", wantErr: `"9464" is not a host:port with a port`},
+		{parse: run, args: "--scenario flood", wantErr: `unknown --scenario "flood"`},
 		{parse: run, args: "--mode mixed",
 			want: runConfig{Config: demo.Config{Duration: 20 * time.Second, KillEvery: 3 * time.Second, Replicas: 3,
 				Mode: "mixed"}, callers: 16}},
-		{parse: run, args: "--mode warm", refused: `no --mode "warm"`},
-		{parse: run, args: "--replicas 1", refused: "--no-kill"},
-		{parse: run, args: "--replicas 0 --no-kill", refused: "--replicas must be from 1 to 26"},
-		{parse: run, args: "--replicas 27", refused: "--replicas must be from 1 to 26"},
-		{parse: run, args: "--callers 0", refused: "--callers must be from 1 to 10000"},
-		{parse: run, args: "--duration 0s", refused: "--duration must be positive"},
-		{parse: run, args: "--kill-every -1s", refused: "--kill-every must be positive"},
-		{parse: run, args: "--level raft", refused: `unknown level "raft"`},
-		{parse: run, args: "--etcd localhost", refused: `"localhost" is no host:port`},
-		{parse: run, args: "--etcd a:1,", refused: `"" is no host:port`},
-		{parse: run, args: "--etcd http://a:1", refused: "no host:port"},
-		{parse: run, args: "--chaos", refused: "flag provided but not defined"},
-		{parse: run, args: "--no-kill replica", refused: `what is "replica"?`},
+		{parse: run, args: "--mode warm", wantErr: `unknown --mode "warm"`},
+		{parse: run, args: "--replicas 1", wantErr: "--no-kill"},
+		{parse: run, args: "--replicas 0 --no-kill", wantErr: "--replicas must be from 1 to 26"},
+		{parse: run, args: "--replicas 27", wantErr: "--replicas must be from 1 to 26"},
+		{parse: run, args: "--callers 0", wantErr: "--callers must be from 1 to 10000"},
+		{parse: run, args: "--duration 0s", wantErr: "--duration must be positive"},
+		{parse: run, args: "--kill-every -1s", wantErr: "--kill-every must be positive"},
+		{parse: run, args: "--level raft", wantErr: `unknown level "raft"`},
+		{parse: run, args: "--etcd localhost", wantErr: `"localhost" is not a host:port`},
+		{parse: run, args: "--etcd a:1,", wantErr: `"" is not a host:port`},
+		{parse: run, args: "--etcd http://a:1", wantErr: "not a host:port"},
+		{parse: run, args: "--chaos", wantErr: "flag provided but not defined"},
+		{parse: run, args: "--no-kill replica", wantErr: `unexpected argument "replica"`},
 		{parse: replica, args: "--name a",
 			want: replicaConfig{listen: "127.0.0.1:0", ReplicaConfig: demo.ReplicaConfig{
-				Name: "a", Peers: "127.0.0.1:0", Part: demo.Part{Etcd: "127.0.0.1:2379", Group: "greeter"}}}},
+				Name: "a", Peers: "127.0.0.1:0",
+				ProcessConfig: demo.ProcessConfig{Etcd: "127.0.0.1:2379", Group: "greeter"}}}},
 		{parse: replica, args: "--name b --listen :50051 --peers 10.0.0.1:50052 --etcd h:1 --group g --level stable " +
 			"--verbose --control",
 			want: replicaConfig{listen: ":50051", ReplicaConfig: demo.ReplicaConfig{Name: "b", Peers: "10.0.0.1:50052",
-				Level: understudy.Stable, Part: demo.Part{Etcd: "h:1", Group: "g", Verbose: true, Control: true}}}},
-		{parse: replica, refused: "--name is missing"},
-		{parse: replica, args: "--name a --etcd=", refused: "no host:port"},
+				Level:         understudy.Stable,
+				ProcessConfig: demo.ProcessConfig{Etcd: "h:1", Group: "g", Verbose: true, Control: true}}}},
+		{parse: replica, wantErr: "--name is required"},
+		{parse: replica, args: "--name a --etcd=", wantErr: "not a host:port"},
 		{parse: client,
-			want: clientConfig{Part: demo.Part{Etcd: "127.0.0.1:2379", Group: "greeter"}, callers: 16}},
+			want: clientConfig{ProcessConfig: demo.ProcessConfig{Etcd: "127.0.0.1:2379", Group: "greeter"},
+				callers: 16}},
 		{parse: client, args: "--callers 2 --duration 5s --etcd h:1 --group g --verbose --control",
-			want: clientConfig{Part: demo.Part{Etcd: "h:1", Group: "g", Verbose: true, Control: true},
+			want: clientConfig{ProcessConfig: demo.ProcessConfig{Etcd: "h:1", Group: "g", Verbose: true, Control: true},
 				callers: 2, duration: 5 * time.Second}},
-		{parse: client, args: "--duration -5s", refused: "--duration can't be negative"},
-		{parse: client, args: "--callers 10001", refused: "--callers must be"},
+		{parse: client, args: "--duration -5s", wantErr: "--duration must not be negative"},
+		{parse: client, args: "--callers 10001", wantErr: "--callers must be"},
 		{parse: etcd, want: demo.Etcd{Listen: "127.0.0.1:2379"}},
 		{parse: etcd, args: "--listen 127.0.0.1:0", want: demo.Etcd{Listen: "127.0.0.1:0"}},
-		{parse: etcd, args: "--listen 2379", refused: "no host:port"},
+		{parse: etcd, args: "--listen 2379", wantErr: "not a host:port"},
 	} {
-		var said strings.Builder
-		got, err := c.parse(strings.Fields(c.args), &said)
-		if c.refused != "" {
-			if err == nil || !strings.Contains(said.String(), c.refused) {
-				t.Errorf("%s: %v, and said %q", c.args, err, said.String())
+		var output strings.Builder
+		got, err := c.parse(strings.Fields(c.args), &output)
+		if c.wantErr != "" {
+			if err == nil || !strings.Contains(output.String(), c.wantErr) {
+				t.Errorf("%s: got error %v and output %q, want %q", c.args, err, output.String(), c.wantErr)
 			}
 			continue
 		}
-		if err != nil || said.Len() > 0 {
-			t.Errorf("%s: %v, and said %q", c.args, err, said.String())
+		if err != nil || output.Len() > 0 {
+			t.Errorf("%s: got error %v and output %q, want neither", c.args, err, output.String())
 		}
 		if diff := cmp.Diff(c.want, got,
 			cmp.AllowUnexported(runConfig{}, replicaConfig{}, clientConfig{})); diff != "" {
@@ -105,23 +108,23 @@ func TestFlags(t *testing.T) {
 
 func TestHelp(t *testing.T) {
 	t.Parallel()
-	var said strings.Builder
-	if _, err := parseRun([]string{"--help"}, &said); !errors.Is(err, flag.ErrHelp) {
-		t.Errorf("help is %v", err)
+	var output strings.Builder
+	if _, err := parseRun([]string{"--help"}, &output); !errors.Is(err, flag.ErrHelp) {
+		t.Errorf("--help: got %v, want flag.ErrHelp", err)
 	}
 	for _, name := range []string{"duration", "kill-every", "callers", "level", "replicas", "etcd", "no-kill"} {
-		if !strings.Contains(said.String(), "-"+name) {
-			t.Errorf("the help doesn't name --%s:\n%s", name, said.String())
+		if !strings.Contains(output.String(), "-"+name) {
+			t.Errorf("help text omits --%s:\n%s", name, output.String())
 		}
 	}
 }
 
-func TestDispatchRefuses(t *testing.T) {
+func TestUsageExitCodes(t *testing.T) {
 	t.Parallel()
 	for args, want := range map[string]int{"--help": 0, "replica -h": 0, "client --chaos": 2, "etcd x": 2,
 		"replicas": 2, "replica": 2} {
 		if got := Main(nil, strings.Fields(args), strings.NewReader(""), io.Discard, io.Discard); got != want {
-			t.Errorf("%s: %d, want %d", args, got, want)
+			t.Errorf("%s: exit code %d, want %d", args, got, want)
 		}
 	}
 }

@@ -11,44 +11,43 @@ import (
 	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
-// A ledger is what the callers of this process know: which numbers each name was given. Its methods
-// may run concurrently.
+// ledger records the greeting numbers that the callers received for each name. It is safe for
+// concurrent use.
 type ledger struct {
 	mu       sync.Mutex // guards accounts
 	accounts map[string]*account
 }
 
-// An account is one name's part of a ledger.
+// account holds the ledger's records for one name.
 type account struct {
-	Given numbers `json:"given"`
-	// Repeated counts the numbers given once more than once.
+	Received numbers `json:"received"`
+	// Repeated counts replies with a number that had already been received.
 	Repeated int `json:"repeated,omitempty"`
-	// Unknown has an entry for each call of unknown outcome: the highest number that was known to
-	// be given when the call began. If the call took a number, it is a higher one.
+	// Unknown has one entry per call with an unknown outcome: the highest number received before
+	// the call started. If the call was executed, its number is higher.
 	Unknown []uint64 `json:"unknown,omitempty"`
 }
 
 func newLedger() *ledger { return &ledger{accounts: map[string]*account{}} }
 
-// begin is called before each call. It returns the highest number given to name up to now.
+// begin returns the highest number received for name so far. Call it before each RPC.
 func (l *ledger) begin(name string) (floor uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.account(name).Given.max()
+	return l.account(name).Received.max()
 }
 
-// given is called when a caller got n.
-func (l *ledger) given(name string, n uint64) {
+// recordReply records a reply with greeting number n.
+func (l *ledger) recordReply(name string, n uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if a := l.account(name); !a.Given.add(n) {
+	if a := l.account(name); !a.Received.add(n) {
 		a.Repeated++
 	}
 }
 
-// unknown is called when a call failed that may or may not have taken a number. floor is what begin
-// returned.
-func (l *ledger) unknown(name string, floor uint64) {
+// recordUnknown records a failed call that may have been executed. floor is the result of begin.
+func (l *ledger) recordUnknown(name string, floor uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	a := l.account(name)
@@ -64,36 +63,31 @@ func (l *ledger) account(name string) *account {
 	return a
 }
 
-// copy returns the accounts as they are now.
+// copy returns a deep copy of the accounts.
 func (l *ledger) copy() map[string]account {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	accounts := make(map[string]account, len(l.accounts))
 	for name, a := range l.accounts {
-		accounts[name] = account{slices.Clone(a.Given), a.Repeated, slices.Clone(a.Unknown)}
+		accounts[name] = account{slices.Clone(a.Received), a.Repeated, slices.Clone(a.Unknown)}
 	}
 	return accounts
 }
 
-// judge compares what the callers were given with the replicas' final states, by replica. The state
-// of reference counts where replicas differ; without any state, the highest number given counts as
-// the final one.
+// verify checks the received greeting numbers against the replicas' final states. The final count
+// of a name is the reference replica's or, without that state, the highest number received.
 //
-// Duplicated: a number that was given n times counts n-1.
+// A number received n times counts as n-1 duplicates. Each of the following counts as one loss:
+//   - a received number above the final count, which means that an acknowledged call was undone;
+//   - a number up to the final count that no caller received and no call with an unknown outcome
+//     explains, which means that a reply was lost or a call was executed twice;
+//   - a replica whose final count for a name differs from the reference's.
 //
-// Lost, one for each:
-//   - a number given that is above the final count: what a caller saw was undone;
-//   - a number up to the final count that nobody was given, and that no call of unknown outcome can account for: either
-//     a reply was lost, or a call was executed twice;
-//   - a name and replica whose final count isn't the reference's.
-//
-// A call of unknown outcome (its deadline passed, say) may have taken a number or not, so it
-// accounts for one missing number at most, and only for one above all that were given for its name
-// before it began: it can't have been executed before it was made. It may have been executed at any
-// time later, so there is no upper bound. Missing numbers are matched with such calls so that as
-// few as possible are lost. A call that failed for certain without being executed accounts for
-// nothing.
-func judge(accounts map[string]account, states map[string]map[string]uint64, reference string) demo.Verdict {
+// A call with an unknown outcome, such as one that timed out, explains at most one missing number.
+// That number must exceed all numbers received before the call started. There is no upper bound,
+// because the call may have been executed at any later time. verify matches such calls to missing
+// numbers so as to minimize the losses. A call known not to have been executed explains nothing.
+func verify(accounts map[string]account, states map[string]map[string]uint64, reference string) demo.Verdict {
 	var v demo.Verdict
 	names := map[string]bool{}
 	for name := range accounts {
@@ -109,42 +103,40 @@ func judge(accounts map[string]account, states map[string]map[string]uint64, ref
 	for _, name := range slices.Sorted(maps.Keys(names)) {
 		a, count := accounts[name], final[name]
 		if !known {
-			count = a.Given.max()
+			count = a.Received.max()
 		}
 		if a.Repeated > 0 {
 			v.Duplicated += a.Repeated
-			v.Find("%s: %d numbers were given more than once", name, a.Repeated)
+			v.Addf("%s: %d duplicate greeting numbers", name, a.Repeated)
 		}
-		if n := a.Given.above(count); n > 0 {
+		if n := a.Received.above(count); n > 0 {
 			v.Lost += n
-			v.Find("%s: %d numbers up to %d were given, but %s has counted to %d only", name, n, a.Given.max(),
-				reference, count)
+			v.Addf("%s: %d acknowledged greetings up to number %d were undone; %s has count %d",
+				name, n, a.Received.max(), reference, count)
 		}
-		if n := a.Given.unaccounted(count, a.Unknown); n > 0 {
+		if n := a.Received.unaccounted(count, a.Unknown); n > 0 {
 			v.Lost += n
-			v.Find("%s: %d of the numbers up to %d were given to nobody", name, n, count)
+			v.Addf("%s: %d of the greetings up to number %d reached no caller", name, n, count)
 		}
 		for _, replica := range replicas {
 			if got := states[replica][name]; known && got != count {
 				v.Lost++
-				v.Find("%s: %s has counted to %d, %s to %d", name, replica, got, reference, count)
+				v.Addf("%s: replica %s has count %d, replica %s has %d", name, replica, got, reference, count)
 			}
 		}
 	}
 	return v
 }
 
-// numbers is a set of numbers, as the fewest spans that cover it: ascending, with gaps between
-// them.
+// numbers is a set of positive integers, stored as sorted, non-adjacent spans.
 type numbers []span
 
-// span is the numbers from its first to its second element, both in it.
+// span is an inclusive range.
 type span [2]uint64
 
-// add adds n, which isn't 0, and says whether it is new.
+// add inserts n, which must not be 0, and reports whether it was absent.
 func (s *numbers) add(n uint64) bool {
-	// The first span that doesn't end before n-1; mostly the last, since numbers come nearly in
-	// order.
+	// Find the first span that contains, touches or follows n.
 	i := sort.Search(len(*s), func(i int) bool { return (*s)[i][1] >= n-1 })
 	if i == len(*s) {
 		*s = append(*s, span{n, n})
@@ -168,7 +160,7 @@ func (s *numbers) add(n uint64) bool {
 	return true
 }
 
-// max is the highest number, 0 if there is none.
+// max returns the highest number, or 0 if the set is empty.
 func (s numbers) max() uint64 {
 	if len(s) == 0 {
 		return 0
@@ -187,7 +179,7 @@ func (s numbers) above(n uint64) int {
 	return count
 }
 
-// missing is what 1..last has and s doesn't.
+// missing returns the numbers in 1..last that are not in s.
 func (s numbers) missing(last uint64) numbers {
 	var m numbers
 	next := uint64(1)
@@ -209,20 +201,20 @@ func (s numbers) missing(last uint64) numbers {
 	return m
 }
 
-// unaccounted counts the numbers missing from 1..last for which there is no call of unknown
-// outcome: each of floors may account for one number above it.
+// unaccounted counts the missing numbers in 1..last that no call with an unknown outcome explains.
+// Each element of floors can explain one number greater than itself.
 //
-// Going upwards, a floor that was passed is good for every number to come, so it doesn't matter
-// which is taken.
+// Greedy matching in ascending order is optimal, because a floor below one missing number is also
+// below all later ones.
 func (s numbers) unaccounted(last uint64, floors []uint64) int {
 	floors = slices.SortedFunc(slices.Values(floors), cmp.Compare[uint64])
-	calls, lost := uint64(0), uint64(0) // calls: passed, and not taken yet
+	calls, lost := uint64(0), uint64(0) // calls counts the unmatched floors below from
 	for _, gap := range s.missing(last) {
 		for from, to := gap[0], uint64(0); to < gap[1]; from = to + 1 {
 			for len(floors) > 0 && floors[0] < from {
 				calls, floors = calls+1, floors[1:]
 			}
-			to = gap[1] // calls is the same for from..to
+			to = gap[1] // no further floor becomes usable within from..to
 			if len(floors) > 0 {
 				to = min(to, floors[0])
 			}

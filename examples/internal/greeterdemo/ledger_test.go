@@ -13,7 +13,6 @@ import (
 	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
-// set makes numbers.
 func set(all ...uint64) numbers {
 	var s numbers
 	for _, n := range all {
@@ -22,10 +21,10 @@ func set(all ...uint64) numbers {
 	return s
 }
 
-// upTo makes 1..n.
+// upTo returns the set 1..n.
 func upTo(n uint64) numbers { return numbers{{1, n}} }
 
-// numbers against a map, in random order.
+// Compares numbers with a map under random insertions.
 func TestNumbersAreASet(t *testing.T) {
 	t.Parallel()
 	for seed := range uint64(200) {
@@ -69,11 +68,11 @@ func TestNumbersAreASet(t *testing.T) {
 	}
 }
 
-// valid checks what the type says of itself.
+// valid checks the invariant of numbers.
 func (s numbers) valid() error {
 	for i, sp := range s {
 		if sp[0] < 1 || sp[0] > sp[1] || i > 0 && sp[0] <= s[i-1][1]+1 {
-			return fmt.Errorf("%v isn't ascending with gaps", s)
+			return fmt.Errorf("spans %v are not sorted and non-adjacent", s)
 		}
 	}
 	return nil
@@ -89,8 +88,8 @@ func (s numbers) all() []uint64 {
 	return all
 }
 
-// A broken server can say any number.
-func TestNumbersAtTheEdge(t *testing.T) {
+// A faulty server can return any uint64, so the arithmetic must not overflow.
+func TestNumbersDoNotOverflow(t *testing.T) {
 	t.Parallel()
 	const most = 1<<64 - 1
 	s := set(most, most-1, 1, most)
@@ -98,18 +97,18 @@ func TestNumbersAtTheEdge(t *testing.T) {
 		t.Error(diff)
 	}
 	if n := s.above(1); n != 2 {
-		t.Errorf("above(1) = %d", n)
+		t.Errorf("above(1) = %d, want 2", n)
 	}
 	if diff := cmp.Diff(numbers{{2, most - 2}}, s.missing(most)); diff != "" {
 		t.Error(diff)
 	}
 	if n := set(1).unaccounted(most, []uint64{0, 5, most}); n != 1<<63-1 {
-		t.Errorf("unaccounted = %d", n)
+		t.Errorf("unaccounted = %d, want MaxInt64", n)
 	}
 }
 
-// unaccounted against trying every way to give calls the missing numbers.
-func TestUnaccountedIsTheLeast(t *testing.T) {
+// Compares the greedy matching with an exhaustive search.
+func TestUnaccountedIsMinimal(t *testing.T) {
 	t.Parallel()
 	for seed := range uint64(500) {
 		rng := rand.New(rand.NewPCG(seed, 1))
@@ -128,7 +127,7 @@ func TestUnaccountedIsTheLeast(t *testing.T) {
 			t.Fatalf("seed %d: %v.unaccounted(%d, %v) = %d, want %d", seed, s, last, floors, got, want)
 		}
 		if !slices.Equal(before, floors) {
-			t.Fatalf("seed %d: the floors were changed", seed)
+			t.Fatalf("seed %d: unaccounted modified its argument", seed)
 		}
 	}
 }
@@ -147,60 +146,60 @@ func leastUnaccounted(missing, floors []uint64) int {
 	return least
 }
 
-func TestJudge(t *testing.T) {
+func TestVerify(t *testing.T) {
 	t.Parallel()
 	type states = map[string]map[string]uint64
 	alike := func(counts map[string]uint64) states { return states{"a": counts, "b": maps.Clone(counts)} }
 	for _, c := range []struct {
-		claim            string
+		name             string
 		accounts         map[string]account
 		states           states
 		lost, duplicated int
 	}{
-		{claim: "nothing is nothing"},
-		{claim: "all numbers given once", states: alike(map[string]uint64{"ann": 3, "ben": 1}),
-			accounts: map[string]account{"ann": {Given: upTo(3)}, "ben": {Given: upTo(1)}}},
-		{claim: "a number given three times is duplicated twice", states: alike(map[string]uint64{"ann": 3}),
+		{name: "no calls"},
+		{name: "each number received once", states: alike(map[string]uint64{"ann": 3, "ben": 1}),
+			accounts: map[string]account{"ann": {Received: upTo(3)}, "ben": {Received: upTo(1)}}},
+		{name: "number received three times is two duplicates", states: alike(map[string]uint64{"ann": 3}),
 			duplicated: 2,
-			accounts:   map[string]account{"ann": {Given: upTo(3), Repeated: 2}}},
-		{claim: "a number that nobody was given is lost", states: alike(map[string]uint64{"ann": 3}), lost: 1,
-			accounts: map[string]account{"ann": {Given: set(1, 3)}}},
-		{claim: "also the last ones", states: alike(map[string]uint64{"ann": 5}), lost: 2,
-			accounts: map[string]account{"ann": {Given: upTo(3)}}},
-		{claim: "unless a call of unknown outcome may have it", states: alike(map[string]uint64{"ann": 3}),
-			accounts: map[string]account{"ann": {Given: set(1, 3), Unknown: []uint64{1}}}},
-		{claim: "even when it was executed later", states: alike(map[string]uint64{"ann": 9}),
-			accounts: map[string]account{"ann": {Given: upTo(8), Unknown: []uint64{2}}}},
-		{claim: "but no call has a number given before it began", states: alike(map[string]uint64{"ann": 3}), lost: 1,
-			accounts: map[string]account{"ann": {Given: set(1, 3), Unknown: []uint64{3}}}},
-		{claim: "one call accounts for one number", states: alike(map[string]uint64{"ann": 4}), lost: 1,
-			accounts: map[string]account{"ann": {Given: set(1, 4), Unknown: []uint64{1}}}},
-		{claim: "one name's call doesn't account for another's number",
+			accounts:   map[string]account{"ann": {Received: upTo(3), Repeated: 2}}},
+		{name: "gap in the received numbers", states: alike(map[string]uint64{"ann": 3}), lost: 1,
+			accounts: map[string]account{"ann": {Received: set(1, 3)}}},
+		{name: "highest numbers not received", states: alike(map[string]uint64{"ann": 5}), lost: 2,
+			accounts: map[string]account{"ann": {Received: upTo(3)}}},
+		{name: "unknown outcome explains a gap", states: alike(map[string]uint64{"ann": 3}),
+			accounts: map[string]account{"ann": {Received: set(1, 3), Unknown: []uint64{1}}}},
+		{name: "unknown outcome explains a much later gap", states: alike(map[string]uint64{"ann": 9}),
+			accounts: map[string]account{"ann": {Received: upTo(8), Unknown: []uint64{2}}}},
+		{name: "unknown outcome cannot explain an earlier gap", states: alike(map[string]uint64{"ann": 3}), lost: 1,
+			accounts: map[string]account{"ann": {Received: set(1, 3), Unknown: []uint64{3}}}},
+		{name: "unknown outcome explains only one number", states: alike(map[string]uint64{"ann": 4}), lost: 1,
+			accounts: map[string]account{"ann": {Received: set(1, 4), Unknown: []uint64{1}}}},
+		{name: "unknown outcome cannot explain another name's gap",
 			states: alike(map[string]uint64{"ann": 2, "ben": 1}), lost: 1,
-			accounts: map[string]account{"ann": {Given: set(2)}, "ben": {Given: upTo(1), Unknown: []uint64{0}}}},
-		{claim: "a call of unknown outcome needn't have taken a number", states: alike(map[string]uint64{"ann": 3}),
-			accounts: map[string]account{"ann": {Given: upTo(3), Unknown: []uint64{0, 1, 3}}}},
-		{claim: "what was given and isn't in the state is lost", states: alike(map[string]uint64{"ann": 3}), lost: 2,
-			accounts: map[string]account{"ann": {Given: upTo(5)}}},
-		{claim: "a name that was forgotten, too", states: alike(map[string]uint64{}), lost: 2,
-			accounts: map[string]account{"ann": {Given: upTo(2)}}},
-		{claim: "greetings of a name that nobody knows are lost", states: alike(map[string]uint64{"ann": 2}), lost: 2},
-		{claim: "replicas that differ have lost, one for each name", lost: 2,
+			accounts: map[string]account{"ann": {Received: set(2)}, "ben": {Received: upTo(1), Unknown: []uint64{0}}}},
+		{name: "unknown outcome without execution", states: alike(map[string]uint64{"ann": 3}),
+			accounts: map[string]account{"ann": {Received: upTo(3), Unknown: []uint64{0, 1, 3}}}},
+		{name: "received numbers exceed the final count", states: alike(map[string]uint64{"ann": 3}), lost: 2,
+			accounts: map[string]account{"ann": {Received: upTo(5)}}},
+		{name: "name missing from all replicas", states: alike(map[string]uint64{}), lost: 2,
+			accounts: map[string]account{"ann": {Received: upTo(2)}}},
+		{name: "state has a name that was never sent", states: alike(map[string]uint64{"ann": 2}), lost: 2},
+		{name: "one loss per mismatched replica and name", lost: 2,
 			states:   states{"a": {"ann": 3, "ben": 1}, "b": {"ann": 2, "ben": 1}, "c": {"ann": 3, "ben": 2}},
-			accounts: map[string]account{"ann": {Given: upTo(3)}, "ben": {Given: upTo(1)}}},
-		{claim: "a replica without the name differs", lost: 1, states: states{"a": {"ann": 3}, "b": {}},
-			accounts: map[string]account{"ann": {Given: upTo(3)}}},
-		{claim: "a replica with a name too many differs", lost: 1,
+			accounts: map[string]account{"ann": {Received: upTo(3)}, "ben": {Received: upTo(1)}}},
+		{name: "name missing from one replica", lost: 1, states: states{"a": {"ann": 3}, "b": {}},
+			accounts: map[string]account{"ann": {Received: upTo(3)}}},
+		{name: "extra name on one replica", lost: 1,
 			states:   states{"a": {"ann": 3}, "b": {"ann": 3, "ben": 1}},
-			accounts: map[string]account{"ann": {Given: upTo(3)}}},
-		{claim: "without a state, the highest number given is the last", lost: 1, duplicated: 1,
-			accounts: map[string]account{"ann": {Given: set(1, 3), Repeated: 1}, "ben": {Given: upTo(7)}}},
-		{claim: "all at once", states: alike(map[string]uint64{"ann": 4}), lost: 2, duplicated: 1,
-			accounts: map[string]account{"ann": {Given: set(1, 2, 5), Repeated: 1, Unknown: []uint64{2}}}},
+			accounts: map[string]account{"ann": {Received: upTo(3)}}},
+		{name: "without states the highest received number is the final count", lost: 1, duplicated: 1,
+			accounts: map[string]account{"ann": {Received: set(1, 3), Repeated: 1}, "ben": {Received: upTo(7)}}},
+		{name: "losses and duplicates together", states: alike(map[string]uint64{"ann": 4}), lost: 2, duplicated: 1,
+			accounts: map[string]account{"ann": {Received: set(1, 2, 5), Repeated: 1, Unknown: []uint64{2}}}},
 	} {
-		t.Run(c.claim, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
-			v := judge(c.accounts, c.states, "a")
+			v := verify(c.accounts, c.states, "a")
 			if v.Lost != c.lost || v.Duplicated != c.duplicated {
 				t.Errorf("lost %d, duplicated %d, want %d and %d: %q", v.Lost, v.Duplicated, c.lost, c.duplicated,
 					v.Findings)
@@ -212,29 +211,29 @@ func TestJudge(t *testing.T) {
 	}
 }
 
-func TestJudgeSaysWhat(t *testing.T) {
+func TestVerifyDescribesFindings(t *testing.T) {
 	t.Parallel()
 	accounts := map[string]account{
-		"ann": {Given: set(1, 2, 4), Repeated: 1},
-		"ben": {Given: upTo(9)},
+		"ann": {Received: set(1, 2, 4), Repeated: 1},
+		"ben": {Received: upTo(9)},
 	}
 	states := map[string]map[string]uint64{"a": {"ann": 4, "ben": 8}, "b": {"ann": 4, "ben": 7}}
 	want := demo.Verdict{Lost: 3, Duplicated: 1, Findings: []string{
-		"ann: 1 numbers were given more than once",
-		"ann: 1 of the numbers up to 4 were given to nobody",
-		"ben: 1 numbers up to 9 were given, but a has counted to 8 only",
-		"ben: b has counted to 7, a to 8",
+		"ann: 1 duplicate greeting numbers",
+		"ann: 1 of the greetings up to number 4 reached no caller",
+		"ben: 1 acknowledged greetings up to number 9 were undone; a has count 8",
+		"ben: replica b has count 7, replica a has 8",
 	}}
-	if diff := cmp.Diff(want, judge(accounts, states, "a")); diff != "" {
+	if diff := cmp.Diff(want, verify(accounts, states, "a")); diff != "" {
 		t.Error(diff)
 	}
 
 	for i := range 30 {
-		accounts[fmt.Sprintf("carl-%02d", i)] = account{Given: set(2)}
+		accounts[fmt.Sprintf("carl-%02d", i)] = account{Received: set(2)}
 	}
-	v := judge(accounts, nil, "")
+	v := verify(accounts, nil, "")
 	if v.More == 0 || len(v.Findings)+v.More != 32 {
-		t.Errorf("%d findings and %d more", len(v.Findings), v.More)
+		t.Errorf("got %d findings and %d omitted, want 32 in total with some omitted", len(v.Findings), v.More)
 	}
 }
 
@@ -243,23 +242,23 @@ func TestLedger(t *testing.T) {
 	l := newLedger()
 	for _, n := range []uint64{1, 2, 2, 5, 4} {
 		l.begin("ann")
-		l.given("ann", n)
+		l.recordReply("ann", n)
 	}
 	if floor := l.begin("ann"); floor != 5 {
-		t.Errorf("the floor is %d", floor)
+		t.Errorf("begin() = %d, want 5", floor)
 	}
-	l.unknown("ann", 5)
-	l.unknown("ben", l.begin("ben"))
+	l.recordUnknown("ann", 5)
+	l.recordUnknown("ben", l.begin("ben"))
 	got := l.copy()
-	l.given("ann", 3) // not in the copy
+	l.recordReply("ann", 3) // not in the copy
 	want := map[string]account{
-		"ann": {Given: numbers{{1, 2}, {4, 5}}, Repeated: 1, Unknown: []uint64{5}},
+		"ann": {Received: numbers{{1, 2}, {4, 5}}, Repeated: 1, Unknown: []uint64{5}},
 		"ben": {Unknown: []uint64{0}},
 	}
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Error(diff)
 	}
-	// It travels to the parent.
+	// The accounts are sent to the parent process as JSON.
 	b, err := json.Marshal(got)
 	if err != nil {
 		t.Fatal(err)

@@ -15,24 +15,24 @@ import (
 )
 
 const (
-	callTimeout = 10 * time.Second
-	afterFailed = 100 * time.Millisecond // callers don't spin on errors
-	ownNames    = 4                      // of each caller
-	sharedNames = 4
+	callTimeout  = 10 * time.Second
+	errorBackoff = 100 * time.Millisecond // pause after a failed call
+	ownNames     = 4                      // private names per caller
+	sharedNames  = 4
 )
 
-// A load is callers, each with one call in flight at a time. Its methods may run concurrently, but
-// for Start and Stop: first Start, once, then Stop.
+// load runs concurrent callers, each with one call in flight. Call Start once, then Stop. The other
+// methods are safe for concurrent use.
 type load struct {
-	demo.Calls
-	ctx     context.Context // of every call
+	demo.Recorder
+	ctx     context.Context // parent context of every call
 	greeter helloworld.GreeterClient
 	callers int
-	run     string // begins every name, so that each run's names are new
+	run     string // random prefix that makes the names unique to this run
 	ledger  *ledger
 
 	stopping chan struct{}
-	calling  sync.WaitGroup
+	wg       sync.WaitGroup
 }
 
 func newLoad(ctx context.Context, g helloworld.GreeterClient, callers int) *load {
@@ -45,19 +45,19 @@ func newLoad(ctx context.Context, g helloworld.GreeterClient, callers int) *load
 // Start implements demo.Load.
 func (l *load) Start() {
 	for caller := range l.callers {
-		l.calling.Go(func() { l.caller(caller) })
+		l.wg.Go(func() { l.runCaller(caller) })
 	}
 }
 
-// Stop implements demo.Load: every caller ends its call, which takes callTimeout at most.
+// Stop implements demo.Load. It waits at most callTimeout for calls in flight.
 func (l *load) Stop() any {
 	close(l.stopping)
-	l.calling.Wait()
+	l.wg.Wait()
 	return l.ledger.copy()
 }
 
-// caller greets names of its own and names that all share, by turns.
-func (l *load) caller(caller int) {
+// runCaller alternates between greeting the caller's private names and the shared names.
+func (l *load) runCaller(caller int) {
 	for n := 0; ; n++ {
 		select {
 		case <-l.stopping:
@@ -74,12 +74,12 @@ func (l *load) caller(caller int) {
 		select {
 		case <-l.stopping:
 			return
-		case <-time.After(afterFailed):
+		case <-time.After(errorBackoff):
 		}
 	}
 }
 
-// call makes one call, and books its outcome. It is false when the call failed.
+// call makes one call, records its outcome, and reports whether it succeeded.
 func (l *load) call(name string) bool {
 	floor := l.ledger.begin(name)
 	ctx, cancel := context.WithTimeout(l.ctx, callTimeout)
@@ -92,17 +92,17 @@ func (l *load) call(name string) bool {
 	}
 	switch {
 	case err == nil:
-		l.ledger.given(name, n)
+		l.ledger.recordReply(name, n)
 	case !notExecuted(err):
-		l.ledger.unknown(name, floor)
+		l.ledger.recordUnknown(name, floor)
 	}
 	l.Add(start, err)
 	return err == nil
 }
 
-// notExecuted says whether a call failed without being executed, now or ever: the library promises
-// it for these two codes. Of all other errors the outcome is unknown. (A library that breaks the
-// promise shows in the ledger, as a number that nobody was given.)
+// notExecuted reports whether err guarantees that the call was not and will not be executed. All
+// other errors leave the outcome unknown. If the library breaks this guarantee, verify finds a
+// number that no caller received.
 func notExecuted(err error) bool {
 	code := status.Code(err)
 	return code == codes.Unavailable || code == codes.ResourceExhausted

@@ -13,81 +13,82 @@ import (
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
 )
 
-// direct is a client without a network: call is asked what becomes of the nth call, from 1.
-type direct struct {
+// fakeClient calls the service directly. Its call function decides the outcome of the nth call,
+// counting from 1.
+type fakeClient struct {
 	server *lockedService
 	calls  atomic.Int64
 	call   func(n int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply, error)
 }
 
-func (d *direct) SayHello(
+func (d *fakeClient) SayHello(
 	ctx context.Context, req *helloworld.HelloRequest, _ ...grpc.CallOption,
 ) (*helloworld.HelloReply, error) {
 	execute := func() (*helloworld.HelloReply, error) { return d.server.SayHello(ctx, req) }
 	return d.call(d.calls.Add(1), execute)
 }
 
-type outcomeOf = func(n int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply, error)
+type callFunc = func(n int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply, error)
 
-// What a load of four callers makes of a hundred calls or so, one of which is strange.
-func TestLoadBooksEachOutcome(t *testing.T) {
+// Four callers make about 100 calls, with a fault injected into the 50th.
+func TestLoadRecordsEachOutcome(t *testing.T) {
 	t.Parallel()
-	strange := func(what outcomeOf) outcomeOf {
+	inject := func(fault callFunc) callFunc {
 		return func(n int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply, error) {
 			if n == 50 {
-				return what(n, execute)
+				return fault(n, execute)
 			}
 			return execute()
 		}
 	}
 	for _, c := range []struct {
-		claim                    string
-		call                     outcomeOf
+		name                     string
+		call                     callFunc
 		failed, lost, duplicated int
 		code                     string
 	}{
-		{claim: "all well", call: strange(func(_ int64,
+		{name: "no fault", call: inject(func(_ int64,
 			execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply, error) {
 			return execute()
 		})},
-		{claim: "refused and not executed", failed: 1, code: "Unavailable",
-			call: strange(func(int64, func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply, error) {
+		{name: "rejected and not executed", failed: 1, code: "Unavailable",
+			call: inject(func(int64, func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply, error) {
 				return nil, status.Error(codes.Unavailable, "no")
 			})},
-		{claim: "refused, yet executed: a promise broken", failed: 1, lost: 1, code: "ResourceExhausted",
-			call: strange(func(_ int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply,
+		{name: "rejected but executed", failed: 1, lost: 1, code: "ResourceExhausted",
+			call: inject(func(_ int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply,
 				error) {
 				_, _ = execute()
 				return nil, status.Error(codes.ResourceExhausted, "no")
 			})},
-		{claim: "unknown and executed", failed: 1, code: "DeadlineExceeded",
-			call: strange(func(_ int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply,
+		{name: "unknown outcome, executed", failed: 1, code: "DeadlineExceeded",
+			call: inject(func(_ int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply,
 				error) {
 				_, _ = execute()
 				return nil, status.Error(codes.DeadlineExceeded, "too late")
 			})},
-		{claim: "unknown and not executed", failed: 1, code: "Canceled",
-			call: strange(func(int64, func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply, error) {
+		{name: "unknown outcome, not executed", failed: 1, code: "Canceled",
+			call: inject(func(int64, func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply, error) {
 				return nil, status.Error(codes.Canceled, "never mind")
 			})},
-		{claim: "executed twice", lost: 1,
-			call: strange(func(_ int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply,
+		{name: "executed twice", lost: 1,
+			call: inject(func(_ int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply,
 				error) {
 				_, _ = execute()
 				return execute()
 			})},
-		{claim: "no greeting", failed: 1, code: "unreadable reply",
-			call: strange(func(_ int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply,
+		{name: "malformed reply", failed: 1, code: "unreadable reply",
+			call: inject(func(_ int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply,
 				error) {
 				_, err := execute()
 				return &helloworld.HelloReply{Message: "Good bye"}, err
 			})},
 	} {
-		t.Run(c.claim, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
 			server, enough := newGreeter(), make(chan struct{})
 			l := newLoad(t.Context(),
-				&direct{server: server,
+				&fakeClient{server: server,
 					call: func(n int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply,
 						error) {
 						if n == 100 {
@@ -99,7 +100,7 @@ func TestLoadBooksEachOutcome(t *testing.T) {
 			<-enough
 			l.Stop()
 			got := l.Tally()
-			v := judge(l.ledger.copy(), map[string]map[string]uint64{"a": readCounts(t, server)}, "a")
+			v := verify(l.ledger.copy(), map[string]map[string]uint64{"a": readCounts(t, server)}, "a")
 			if got.Calls < 100 || got.Failed != c.failed || v.Lost != c.lost || v.Duplicated != c.duplicated {
 				t.Errorf("%d calls, %d failed, %d lost, %d duplicated: %q", got.Calls, got.Failed, v.Lost, v.Duplicated,
 					v.Findings)
@@ -111,12 +112,12 @@ func TestLoadBooksEachOutcome(t *testing.T) {
 	}
 }
 
-// Callers greet names of their own and shared ones.
+// Callers greet both private and shared names.
 func TestLoadSharesNames(t *testing.T) {
 	t.Parallel()
 	server, enough := newGreeter(), make(chan struct{})
 	l := newLoad(t.Context(),
-		&direct{server: server,
+		&fakeClient{server: server,
 			call: func(n int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply, error) {
 				if n == 2000 {
 					close(enough)
@@ -135,6 +136,6 @@ func TestLoadSharesNames(t *testing.T) {
 		}
 	}
 	if shared != sharedNames || own < ownNames || own > 3*ownNames {
-		t.Errorf("%d shared names, %d own", shared, own)
+		t.Errorf("got %d shared and %d private names, want 4 and 4 to 12", shared, own)
 	}
 }

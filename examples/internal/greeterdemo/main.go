@@ -47,14 +47,14 @@ func usage(err error, run func() int) int {
 
 // New returns the demo with the given number of concurrent callers. If metrics is not empty, the
 // client serves metrics on that host:port and the replicas on the following ports.
-func New(cfg demo.Config, callers int, metrics string) *demo.Play {
-	p := &demo.Play{
-		Config: cfg, Group: defaultGroup, Judge: demo.Judging(judge), Disks: true,
-		Cast: fmt.Sprintf("%d callers", callers), Client: []string{"--callers", fmt.Sprint(callers)},
+func New(cfg demo.Config, callers int, metrics string) *demo.Runner {
+	p := &demo.Runner{
+		Config: cfg, Group: defaultGroup, Verify: demo.Verifier(verify), HasJournal: true,
+		Workload: fmt.Sprintf("%d callers", callers), ClientArgs: []string{"--callers", fmt.Sprint(callers)},
 	}
 	if metrics != "" {
-		p.Client = append(p.Client, "--metrics", metrics)
-		p.Replica = func(i int) []string { return []string{"--metrics", portAfter(metrics, 1+i)} }
+		p.ClientArgs = append(p.ClientArgs, "--metrics", metrics)
+		p.ReplicaArgs = func(i int) []string { return []string{"--metrics", portAfter(metrics, 1+i)} }
 	}
 	return p
 }

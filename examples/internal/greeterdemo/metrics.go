@@ -14,9 +14,10 @@ import (
 	"github.com/understudy-rpc/understudy/understudyotel"
 )
 
-// answerMetrics reports replicas and clients to Prometheus, which asks at addr; an empty one is for
-// nobody. (Who collects traces has another provider than noop's: each takeover is one.)
-func answerMetrics(addr string) (o *understudyotel.Observer, stop func(), err error) {
+// serveMetrics returns an observer whose metrics are served to Prometheus on addr. If addr is
+// empty, it starts no server. To export a trace for each takeover, replace the no-op tracer
+// provider.
+func serveMetrics(addr string) (o *understudyotel.Observer, stop func(), err error) {
 	registry := prometheus.NewRegistry()
 	reader, err := exporter.New(exporter.WithRegisterer(registry), exporter.WithoutScopeInfo())
 	if err != nil {

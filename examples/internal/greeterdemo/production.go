@@ -18,84 +18,82 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// What a replica needs besides, on machines of its own: see docs/production.md.
+// certDir is a directory with a certificate (tls.crt), its key (tls.key) and the trusted CA
+// (ca.crt), in the layout of Kubernetes and cert-manager. An empty certDir selects plaintext. The
+// certificate is reloaded for each connection, so it can be renewed without a restart. See
+// docs/operations/tls.md.
+type certDir string
 
-// identity is a folder with who one is, and who others may be: a certificate in tls.crt, its key in
-// tls.key, and the CA of everybody's certificates in ca.crt, as Kubernetes and cert-manager write
-// them. The empty one is plaintext. The certificate is read anew for each connection, so that it
-// may be renewed.
-type identity string
-
-func (i identity) certificate() (*tls.Certificate, error) {
-	c, err := tls.LoadX509KeyPair(filepath.Join(string(i), "tls.crt"), filepath.Join(string(i), "tls.key"))
+func (d certDir) certificate() (*tls.Certificate, error) {
+	c, err := tls.LoadX509KeyPair(filepath.Join(string(d), "tls.crt"), filepath.Join(string(d), "tls.key"))
 	return &c, err
 }
 
-// cas returns the CA's certificates, and an error if anything in the folder is no good.
-func (i identity) cas() (*x509.CertPool, error) {
-	if _, err := i.certificate(); err != nil {
+// caPool loads the CA certificates. It also checks the key pair, so that a bad one fails at
+// startup.
+func (d certDir) caPool() (*x509.CertPool, error) {
+	if _, err := d.certificate(); err != nil {
 		return nil, err
 	}
-	b, err := os.ReadFile(filepath.Join(string(i), "ca.crt"))
+	b, err := os.ReadFile(filepath.Join(string(d), "ca.crt"))
 	if err != nil {
 		return nil, err
 	}
 	pool := x509.NewCertPool()
 	if !pool.AppendCertsFromPEM(b) {
-		return nil, fmt.Errorf("%s/ca.crt has no certificate", i)
+		return nil, fmt.Errorf("%s/ca.crt has no certificate", d)
 	}
 	return pool, nil
 }
 
-// client is for those who dial: they show the certificate to whoever asks.
-func (i identity) client() (*tls.Config, error) {
-	cas, err := i.cas()
+// client returns a client configuration that presents the certificate on request.
+func (d certDir) client() (*tls.Config, error) {
+	cas, err := d.caPool()
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13, RootCAs: cas,
-		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return i.certificate() },
+		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return d.certificate() },
 	}, err
 }
 
-// server is for those who listen.
-func (i identity) server(ask tls.ClientAuthType) (*tls.Config, error) {
-	cas, err := i.cas()
+// server returns a server configuration with the given client authentication policy.
+func (d certDir) server(auth tls.ClientAuthType) (*tls.Config, error) {
+	cas, err := d.caPool()
 	return &tls.Config{
-		MinVersion: tls.VersionTLS13, ClientCAs: cas, ClientAuth: ask,
-		GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return i.certificate() },
+		MinVersion: tls.VersionTLS13, ClientCAs: cas, ClientAuth: auth,
+		GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return d.certificate() },
 	}, err
 }
 
-// etcd is for an etcd that listens.
-func (i identity) etcd() transport.TLSInfo {
-	file := func(name string) string { return filepath.Join(string(i), name) }
+// etcd returns the configuration for an etcd server that requires client certificates.
+func (d certDir) etcd() transport.TLSInfo {
+	file := func(name string) string { return filepath.Join(string(d), name) }
 	return transport.TLSInfo{CertFile: file("tls.crt"), KeyFile: file("tls.key"), TrustedCAFile: file("ca.crt"),
 		ClientCertAuth: true}
 }
 
-// dial is how a client reaches the replicas.
-func (i identity) dial() (credentials.TransportCredentials, error) {
-	if i == "" {
+// dialCredentials returns the credentials that a client uses to connect to the replicas.
+func (d certDir) dialCredentials() (credentials.TransportCredentials, error) {
+	if d == "" {
 		return insecure.NewCredentials(), nil
 	}
-	cfg, err := i.client()
+	cfg, err := d.client()
 	return credentials.NewTLS(cfg), err
 }
 
-// serve is how a replica is reached: by its clients, and, on peers, by the other replicas, who must
-// show their own certificates.
-func (i identity) serve(peers net.Listener) (grpc.ServerOption, replica.Option, error) {
-	if i == "" {
+// serverOptions configures a replica with TLS for clients and mutual TLS on the peer listener.
+func (d certDir) serverOptions(peers net.Listener) (grpc.ServerOption, replica.Option, error) {
+	if d == "" {
 		return grpc.Creds(insecure.NewCredentials()), replica.WithPeerListener(peers, nil, nil), nil
 	}
-	clients, err := i.server(tls.NoClientCert)
+	clients, err := d.server(tls.NoClientCert)
 	if err != nil {
 		return nil, nil, err
 	}
-	mutual, err := i.server(tls.RequireAndVerifyClientCert)
+	mutual, err := d.server(tls.RequireAndVerifyClientCert)
 	if err != nil {
 		return nil, nil, err
 	}
-	dial, err := i.client()
+	dial, err := d.client()
 	if err != nil {
 		return nil, nil, err
 	}
@@ -103,9 +101,9 @@ func (i identity) serve(peers net.Listener) (grpc.ServerOption, replica.Option, 
 		replica.WithPeerListener(peers, credentials.NewTLS(dial), credentials.NewTLS(mutual)), nil
 }
 
-// answerProbes serves a replica's health on a port of its own: Kubernetes' probes know no
-// certificates.
-func answerProbes(addr string, h *health.Server) (stop func(), err error) {
+// serveProbes serves the health service on a separate plaintext port, because Kubernetes gRPC
+// probes do not support TLS.
+func serveProbes(addr string, h *health.Server) (stop func(), err error) {
 	if addr == "" {
 		return func() {}, nil
 	}

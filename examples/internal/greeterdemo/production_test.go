@@ -36,7 +36,7 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// TestManifestArgs: the arguments in the StatefulSet are flags of this program.
+// The StatefulSet's arguments must parse as flags of the replica subcommand.
 func TestManifestArgs(t *testing.T) {
 	t.Parallel()
 	file, err := os.ReadFile("../../greeter/kubernetes/greeter.yaml")
@@ -51,40 +51,40 @@ func TestManifestArgs(t *testing.T) {
 			"etcd-0.etcd:2379,etcd-1.etcd:2379").Replace(m[1]))
 	}
 	if len(args) < 2 || args[0] != "replica" {
-		t.Fatalf("the arguments are %q", args)
+		t.Fatalf("args = %q, want the replica subcommand and its flags", args)
 	}
-	var said bytes.Buffer
-	cfg, err := parseReplica(args[1:], &said)
+	var output bytes.Buffer
+	cfg, err := parseReplica(args[1:], &output)
 	if err != nil {
-		t.Fatalf("%v, and said %s", err, said.String())
+		t.Fatalf("parseReplica: %v; output: %s", err, output.String())
 	}
 	want := replicaConfig{
 		ReplicaConfig: demo.ReplicaConfig{Name: "greeter-0", Peers: "0.0.0.0:8444", Level: understudy.Stable,
-			Part: demo.Part{Group: "greeter", Etcd: "etcd-0.etcd:2379,etcd-1.etcd:2379"}},
+			ProcessConfig: demo.ProcessConfig{Group: "greeter", Etcd: "etcd-0.etcd:2379,etcd-1.etcd:2379"}},
 		listen: "0.0.0.0:8443", advertise: "greeter-0.greeter.shop.svc.cluster.local:8443",
 		health: "0.0.0.0:8081", tls: "/etc/greeter/tls", etcdTLS: "/etc/greeter/etcd-tls",
 	}
 	if cfg != want {
-		t.Errorf("they are\n%+v, want\n%+v", cfg, want)
+		t.Errorf("config:\n got %+v\nwant %+v", cfg, want)
 	}
 }
 
-// authority issues certificates.
-type authority struct {
+// testCA issues certificates.
+type testCA struct {
 	t    *testing.T
 	cert *x509.Certificate
 	key  *ecdsa.PrivateKey
 	pem  []byte
 }
 
-func newAuthority(t *testing.T) *authority {
-	a := &authority{t: t}
+func newTestCA(t *testing.T) *testCA {
+	a := &testCA{t: t}
 	a.cert, a.key, a.pem = a.issue(&x509.Certificate{IsCA: true, BasicConstraintsValid: true,
 		KeyUsage: x509.KeyUsageCertSign})
 	return a
 }
 
-func (a *authority) issue(c *x509.Certificate) (*x509.Certificate, *ecdsa.PrivateKey, []byte) {
+func (a *testCA) issue(c *x509.Certificate) (*x509.Certificate, *ecdsa.PrivateKey, []byte) {
 	a.t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -107,8 +107,8 @@ func (a *authority) issue(c *x509.Certificate) (*x509.Certificate, *ecdsa.Privat
 	return cert, key, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
 }
 
-// identity makes a folder with a certificate for some names.
-func (a *authority) identity(names ...string) identity {
+// newCertDir creates a directory with a certificate for the given DNS names and IP addresses.
+func (a *testCA) newCertDir(names ...string) certDir {
 	a.t.Helper()
 	c := &x509.Certificate{
 		KeyUsage:    x509.KeyUsageDigitalSignature,
@@ -126,25 +126,24 @@ func (a *authority) identity(names ...string) identity {
 	if err != nil {
 		a.t.Fatal(err)
 	}
-	folder := a.t.TempDir()
+	dir := a.t.TempDir()
 	for name, b := range map[string][]byte{
 		"ca.crt": a.pem, "tls.crt": cert, "tls.key": pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}),
 	} {
-		if err := os.WriteFile(filepath.Join(folder, name), b, 0o600); err != nil {
+		if err := os.WriteFile(filepath.Join(dir, name), b, 0o600); err != nil {
 			a.t.Fatal(err)
 		}
 	}
-	return identity(folder)
+	return certDir(dir)
 }
 
-// TestRollingRestartFailsNoCall: three replicas with certificates, whose clients verify the
-// group's name, restarted one after the other, each when the probe of the one before says
-// SERVING. No call fails, and no greeting is lost.
+// Three replicas with TLS are restarted one at a time, each after the previous one's health probe
+// reports SERVING. Clients verify the group name in the certificate. No call may fail or be lost.
 func TestRollingRestartFailsNoCall(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	ca := newAuthority(t)
-	etcd, err := etcdnode.Start(ctx, etcdnode.Config{TLS: ca.identity("127.0.0.1").etcd()})
+	ca := newTestCA(t)
+	etcd, err := etcdnode.Start(ctx, etcdnode.Config{TLS: ca.newCertDir("127.0.0.1").etcd()})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -152,15 +151,15 @@ func TestRollingRestartFailsNoCall(t *testing.T) {
 
 	type running struct {
 		cfg  replicaConfig
-		s    *served
+		s    *replicaServer
 		stop context.CancelFunc
 		done chan error
 	}
 	start := func(cfg replicaConfig) *running {
 		ctx, stop := context.WithCancel(ctx)
-		r := &running{cfg, newServed(newGreeter()), stop, make(chan error, 1)}
+		r := &running{cfg, newReplicaServer(newGreeter()), stop, make(chan error, 1)}
 		go func() { r.done <- r.s.serve(ctx, cfg, slog.New(slog.DiscardHandler), func(replica.Failover) {}) }()
-		serving(ctx, t, cfg.health)
+		awaitServing(ctx, t, cfg.health)
 		return r
 	}
 	end := func(r *running) {
@@ -179,8 +178,8 @@ func TestRollingRestartFailsNoCall(t *testing.T) {
 		}
 		group = append(group, start(replicaConfig{
 			ReplicaConfig: demo.ReplicaConfig{Name: name, Peers: addrs[1], Level: understudy.Stable,
-				Part: demo.Part{Group: "greeter", Etcd: etcd.Addr}},
-			tls: ca.identity("greeter", "127.0.0.1"), etcdTLS: ca.identity(),
+				ProcessConfig: demo.ProcessConfig{Group: "greeter", Etcd: etcd.Addr}},
+			tls: ca.newCertDir("greeter", "127.0.0.1"), etcdTLS: ca.newCertDir(),
 			listen: addrs[0], health: addrs[2],
 		}))
 	}
@@ -190,12 +189,12 @@ func TestRollingRestartFailsNoCall(t *testing.T) {
 		}
 	}()
 
-	client := func(i identity) *grpc.ClientConn {
-		creds, err := i.dial()
+	client := func(i certDir) *grpc.ClientConn {
+		creds, err := i.dialCredentials()
 		if err != nil {
 			t.Fatal(err)
 		}
-		toEtcd, err := ca.identity().client()
+		toEtcd, err := ca.newCertDir().client()
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -214,12 +213,12 @@ func TestRollingRestartFailsNoCall(t *testing.T) {
 		_, err := helloworld.NewGreeterClient(conn).SayHello(ctx, &helloworld.HelloRequest{Name: "Ada"})
 		return err
 	}
-	conn := client(ca.identity())
+	conn := client(ca.newCertDir())
 	if err := greet(conn, 10*time.Second); err != nil {
 		t.Fatal(err)
 	}
-	if err := greet(client(newAuthority(t).identity()), time.Second); err == nil {
-		t.Error("a client that knows another CA was answered")
+	if err := greet(client(newTestCA(t).newCertDir()), time.Second); err == nil {
+		t.Error("call succeeded although the client trusts a different CA")
 	}
 
 	stop, count := make(chan struct{}), make(chan uint64)
@@ -250,13 +249,13 @@ func TestRollingRestartFailsNoCall(t *testing.T) {
 			time.Sleep(time.Millisecond)
 		}
 		if got := readCounts(t, r.s.greeter); !maps.Equal(got, map[string]uint64{"Ada": want}) {
-			t.Errorf("%s has counted %v, the client %d", r.cfg.Name, got, want)
+			t.Errorf("%s: counts = %v, want %d for Ada", r.cfg.Name, got, want)
 		}
 	}
 }
 
-// serving waits as a readiness probe does.
-func serving(ctx context.Context, t *testing.T, addr string) {
+// awaitServing waits until the health service at addr reports SERVING.
+func awaitServing(ctx context.Context, t *testing.T, addr string) {
 	t.Helper()
 	conn, err := grpc.NewClient(addr, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {

@@ -17,27 +17,29 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// replicaMain is the subcommand replica.
+// replicaMain runs the replica subcommand.
 func replicaMain(service Service, cfg replicaConfig, in io.Reader, out, errOut io.Writer) int {
-	s := newServed(service)
-	return s.Run(cfg.ReplicaConfig, in, out, errOut, func(ctx context.Context, told func(replica.Failover)) error {
-		return s.serve(ctx, cfg, demo.Logger(errOut, cfg.Verbose), told)
+	s := newReplicaServer(service)
+	return s.Run(cfg.ReplicaConfig, in, out, errOut, func(ctx context.Context, hook func(replica.Failover)) error {
+		return s.serve(ctx, cfg, demo.Logger(errOut, cfg.Verbose), hook)
 	})
 }
 
-// served is what this process serves.
-type served struct {
+// replicaServer is one greeter replica.
+type replicaServer struct {
 	demo.Replica
 	greeter *lockedService
 }
 
-func newServed(service Service) *served {
+func newReplicaServer(service Service) *replicaServer {
 	g := &lockedService{Service: service}
-	return &served{Replica: demo.Replica{State: func() any { return g }}, greeter: g}
+	return &replicaServer{Replica: demo.Replica{State: func() any { return g }}, greeter: g}
 }
 
 // serve serves the greeter until ctx ends, with TLS, probes, metrics and a journal as configured.
-func (s *served) serve(ctx context.Context, cfg replicaConfig, log *slog.Logger, told func(replica.Failover)) error {
+func (s *replicaServer) serve(
+	ctx context.Context, cfg replicaConfig, log *slog.Logger, onFailover func(replica.Failover),
+) error {
 	lis, err := net.Listen("tcp", cfg.listen)
 	if err != nil {
 		return err
@@ -48,18 +50,18 @@ func (s *served) serve(ctx context.Context, cfg replicaConfig, log *slog.Logger,
 		return err
 	}
 	defer peers.Close()
-	creds, reachable, err := cfg.tls.serve(peers)
+	creds, peerOption, err := cfg.tls.serverOptions(peers)
 	if err != nil {
 		return err
 	}
-	observer, stopMetrics, err := answerMetrics(cfg.metrics)
+	observer, stopMetrics, err := serveMetrics(cfg.metrics)
 	if err != nil {
 		return err
 	}
 	defer stopMetrics()
 	statuses := health.NewServer()
-	options := append(cfg.Options(), reachable, replica.WithHealthServer(statuses), replica.WithLogger(log),
-		replica.WithFailoverHook(func(f replica.Failover) { told(f); observer.Failover(f) }))
+	options := append(cfg.Options(), peerOption, replica.WithHealthServer(statuses), replica.WithLogger(log),
+		replica.WithFailoverHook(func(f replica.Failover) { onFailover(f); observer.Failover(f) }))
 	if cfg.advertise != "" {
 		options = append(options, replica.WithAdvertiseAddr(cfg.advertise))
 	}
@@ -71,35 +73,35 @@ func (s *served) serve(ctx context.Context, cfg replicaConfig, log *slog.Logger,
 		if err != nil {
 			return err
 		}
-		options = append(options, replica.WithEtcd(etcd, "", "")) // it knows users by their certificates
+		options = append(options, replica.WithEtcd(etcd, "", "")) // etcd authenticates by client certificate
 	}
 	durability := disk.Sync
 	if cfg.async {
 		durability = disk.Async
 	}
-	for _, kept := range []struct {
-		folder string
-		as     func(journal.Journal) replica.Option
+	for _, spec := range []struct {
+		dir    string
+		option func(journal.Journal) replica.Option
 	}{{cfg.journal, replica.WithJournal}, {cfg.recover, replica.WithRecoverFrom}} {
-		if kept.folder == "" {
+		if spec.dir == "" {
 			continue
 		}
-		j, err := disk.Open(kept.folder, durability)
+		j, err := disk.Open(spec.dir, durability)
 		if err != nil {
 			return err
 		}
 		defer j.Close()
-		options = append(options, kept.as(j))
+		options = append(options, spec.option(j))
 	}
 	r, err := replica.New(ctx, "etcd://"+cfg.Etcd+"/"+cfg.Group, replica.State(s.greeter), options...)
 	if err != nil {
 		return err
 	}
-	s.Joined(r)
+	s.SetReplica(r)
 	if err := observer.Replica(r); err != nil {
 		return err
 	}
-	stopProbes, err := answerProbes(cfg.health, statuses)
+	stopProbes, err := serveProbes(cfg.health, statuses)
 	if err != nil {
 		return err
 	}

@@ -55,18 +55,17 @@ func (s *lockedService) MarshalJSON() ([]byte, error) {
 	return b.Bytes(), err
 }
 
-// greeting is the reply's text.
+// greeting returns the expected text of the nth reply for name.
 func greeting(name string, n uint64) string {
 	return "Hello " + name + ", greeting " + strconv.FormatUint(n, 10)
 }
 
-// parseGreeting is the inverse of greeting for the name that was asked for, whatever that name
-// contains.
+// parseGreeting extracts the number from a reply for name, which may contain any characters.
 func parseGreeting(name, message string) (uint64, error) {
 	digits, ok := strings.CutPrefix(message, "Hello "+name+", greeting ")
 	n, err := strconv.ParseUint(digits, 10, 64)
 	if !ok || err != nil || n == 0 || greeting(name, n) != message {
-		return 0, fmt.Errorf("%.100q is no greeting of %.100q", message, name)
+		return 0, fmt.Errorf("reply %.100q is not a greeting for %.100q", message, name)
 	}
 	return n, nil
 }

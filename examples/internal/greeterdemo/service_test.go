@@ -53,7 +53,7 @@ func TestParseGreeting(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {
 		name, message string
-		want          uint64 // 0: refused
+		want          uint64 // 0 if an error is expected
 	}{
 		{"ann", "Hello ann, greeting 1", 1},
 		{"ann", "Hello ann, greeting 18446744073709551615", 1<<64 - 1},

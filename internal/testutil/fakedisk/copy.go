@@ -14,7 +14,7 @@ func (d *Disk) Snapshot() *Disk {
 	return d.with(d.durable)
 }
 
-// Copy is like Snapshot, but models a copy of the files: the journal reports journal.Past.Copied.
+// Copy is like Snapshot, but models a copy of the files: the journal sets Contents.Copied.
 func (d *Disk) Copy() *Disk {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -25,7 +25,8 @@ func (d *Disk) Copy() *Disk {
 
 // with returns a disk of the same kind that contains s.
 func (d *Disk) with(s state) *Disk {
-	return &Disk{durability: d.durability, latency: d.latency, written: s.clone(), flushed: s.clone(), durable: s.clone()}
+	return &Disk{durability: d.durability, latency: d.latency, written: s.clone(), flushed: s.clone(),
+		durable: s.clone()}
 }
 
 // Aside returns the journals that were set aside on this disk, oldest first.

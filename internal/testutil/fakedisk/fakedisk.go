@@ -1,5 +1,5 @@
-// Package fakedisk has journals in memory that outlast those who write them, but for what wasn't
-// durable when the power was cut. They are for tests in fake time, where no disk answers.
+// Package fakedisk provides in-memory journals for tests in virtual time. A journal survives a
+// simulated process crash, and loses its unsynced data in a simulated power cut.
 package fakedisk
 
 import (
@@ -13,20 +13,20 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-// room is for how many records there is on a disk.
+// maxRecords is the number of records above which a disk reports that it is full.
 const maxRecords = 1000
 
-// flushEvery is for how long at most what was appended isn't durable.
+// flushInterval is how often appended records are synced without an explicit request.
 const flushInterval = 25 * time.Millisecond
 
-// Disk has one replica's journal. Its methods may be called concurrently.
+// Disk stores one replica's journal. Its methods are safe for concurrent use.
 type Disk struct {
 	durability journal.Durability
-	latency    time.Duration // of a sync
+	latency    time.Duration // duration of a sync
 
-	mu      sync.Mutex // guards what follows
-	written state      // and what the next journal has, unless the power is cut
-	flushed state      // what the system has, at Async: that is left when the process has died
+	mu      sync.Mutex // guards the fields below
+	written state      // all writes so far
+	flushed state      // writes in the OS page cache, which survive a process crash at Async
 	durable state
 	open    *Journal
 	hangs   bool
@@ -35,24 +35,24 @@ type Disk struct {
 	aside   []*Disk
 }
 
-// state is what a journal has. It doesn't change, but for appends.
+// state is a journal's contents. Its slices are append-only, so copies may share them.
 type state struct {
 	owner        journal.Owner
 	incarnations []uint64
-	resetAt      uint64 // the number of what began it
+	resetAt      uint64 // journal position of the last Reset
 	checkpoint   []byte
-	copied       bool // since the checkpoint was written
+	copied       bool // the files were copied since the last checkpoint
 	last         uint64
 	numbers      []uint64
 	records      [][]byte
 }
 
-// New returns an empty disk whose syncs take so long.
+// New returns an empty disk with the given sync latency.
 func New(d journal.Durability, latency time.Duration) *Disk {
 	return &Disk{durability: d, latency: latency}
 }
 
-// Open returns the journal that is there. The one before mustn't be used any more: it has failed.
+// Open opens the disk's journal. A previously opened Journal fails as if by Crash.
 func (d *Disk) Open() *Journal {
 	d.Crash()
 	d.mu.Lock()
@@ -63,8 +63,8 @@ func (d *Disk) Open() *Journal {
 	return d.open
 }
 
-// Leave ends the journal that is open, as its process has died. What was appended is there; at
-// Async only what the system had by then.
+// Crash fails the open journal as if its process had died. All appended records survive, except
+// that unflushed ones are lost at Async.
 func (d *Disk) Crash() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -76,28 +76,28 @@ func (d *Disk) Crash() {
 	}
 }
 
-// Break ends the journal that is open with an error, as a disk does that can't be written.
+// Break fails the open journal with a write error.
 func (d *Disk) Break() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.open.fail(errBroken)
 }
 
-// Fill says whether the disk is full from now on, whatever is cut off.
+// Fill sets whether the disk is full, regardless of compaction.
 func (d *Disk) Fill(full bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.full = full
 }
 
-// Hang says whether the disk takes nothing from now on, and says nothing of it.
+// Hang sets whether flushes and syncs stall without an error.
 func (d *Disk) Hang(hangs bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.hangs = hangs
 }
 
-// CutPower is Leave, and forgets what isn't durable.
+// CutPower is like Crash, but also discards all unsynced data.
 func (d *Disk) CutPower() {
 	d.Crash()
 	d.mu.Lock()
@@ -106,7 +106,8 @@ func (d *Disk) CutPower() {
 }
 
 func (s state) clone() state {
-	s.incarnations, s.numbers, s.records = slices.Clone(s.incarnations), slices.Clone(s.numbers), slices.Clone(s.records)
+	s.incarnations = slices.Clone(s.incarnations)
+	s.numbers, s.records = slices.Clone(s.numbers), slices.Clone(s.records)
 	return s
 }
 
@@ -116,7 +117,7 @@ var (
 	errBroken  = errors.New("fakedisk: the disk is broken")
 )
 
-// Journal is a journal.Journal.
+// Journal implements journal.Journal.
 type Journal struct {
 	disk          *Disk
 	ctx           context.Context
@@ -125,7 +126,7 @@ type Journal struct {
 
 	// guarded by the disk's mu
 	err      error
-	progress chan struct{} // closed, and made anew, when more is durable
+	progress chan struct{} // closed and replaced after each flush or sync
 }
 
 func (j *Journal) fail(err error) {
@@ -135,7 +136,7 @@ func (j *Journal) fail(err error) {
 	}
 }
 
-// flushes makes durable what was written, when somebody asks for it, or after a while.
+// flushLoop makes writes durable, on request and periodically.
 func (j *Journal) flushLoop() {
 	t := time.NewTicker(flushInterval)
 	defer t.Stop()
@@ -163,7 +164,7 @@ func (j *Journal) flushLoop() {
 		if j.disk.latency > 0 {
 			select {
 			case <-time.After(j.disk.latency):
-			case <-j.ctx.Done(): // a test's bubble ends with its goroutines
+			case <-j.ctx.Done(): // a synctest bubble cannot end until this goroutine exits
 				return
 			}
 		}
@@ -181,7 +182,7 @@ func (j *Journal) signalProgress() {
 	j.progress = make(chan struct{})
 }
 
-// Full says that the disk wants a cut, as disk.Journal.Full does.
+// Full reports whether the journal needs a checkpoint to free space, like disk.Journal.Full.
 func (j *Journal) Full() bool {
 	j.disk.mu.Lock()
 	defer j.disk.mu.Unlock()
@@ -207,7 +208,7 @@ func (j *Journal) CrashRecord() []byte {
 // Durability implements journal.Journal.
 func (j *Journal) Durability() journal.Durability { return j.disk.durability }
 
-// Past implements journal.Journal.
+// Load implements journal.Journal.
 func (j *Journal) Load() (journal.Contents, error) {
 	j.disk.mu.Lock()
 	defer j.disk.mu.Unlock()
@@ -229,7 +230,7 @@ func (j *Journal) Load() (journal.Contents, error) {
 	return p, nil
 }
 
-// change makes a change, and waits until it is durable.
+// change applies edit and waits until the result is durable.
 func (j *Journal) change(edit func(*state) error) error {
 	j.disk.mu.Lock()
 	err := j.err
@@ -250,7 +251,7 @@ func (j *Journal) change(edit func(*state) error) error {
 		j.RequestSync()
 		_, err = j.WaitDurable(context.Background(), number-1)
 	}
-	if err == nil && j.disk.durability == journal.Async { // who makes a change waits for the disk all the same
+	if err == nil && j.disk.durability == journal.Async { // unlike appends, these changes are always synced
 		j.disk.mu.Lock()
 		defer j.disk.mu.Unlock()
 		if j.disk.durable.last < number {
@@ -260,7 +261,7 @@ func (j *Journal) change(edit func(*state) error) error {
 	return err
 }
 
-// Begin implements journal.Journal.
+// Reset implements journal.Journal.
 func (j *Journal) Reset(owner journal.Owner, incarnation uint64, c journal.CheckpointWriter) error {
 	return j.change(func(s *state) error {
 		if has := s.owner; has.Group != 0 && (has.Group != owner.Group || has.Service != owner.Service ||
@@ -275,11 +276,11 @@ func (j *Journal) Reset(owner journal.Owner, incarnation uint64, c journal.Check
 	})
 }
 
-// Continue implements journal.Journal.
+// AddIncarnation implements journal.Journal.
 func (j *Journal) AddIncarnation(incarnation uint64) error {
 	return j.change(func(s *state) error {
 		if len(s.incarnations) == 0 {
-			return errors.New("fakedisk: no state")
+			return errors.New("fakedisk: journal is empty")
 		}
 		s.incarnations = append(slices.Clone(s.incarnations), incarnation)
 		return nil
@@ -299,7 +300,7 @@ func (j *Journal) Append(parts ...[]byte) uint64 {
 	return s.last
 }
 
-// Sync implements journal.Journal.
+// RequestSync implements journal.Journal.
 func (j *Journal) RequestSync() {
 	select {
 	case j.syncRequested <- struct{}{}:
@@ -307,7 +308,7 @@ func (j *Journal) RequestSync() {
 	}
 }
 
-// Durable implements journal.Journal.
+// WaitDurable implements journal.Journal.
 func (j *Journal) WaitDurable(ctx context.Context, above uint64) (uint64, error) {
 	for {
 		j.disk.mu.Lock()
@@ -328,7 +329,7 @@ func (j *Journal) WaitDurable(ctx context.Context, above uint64) (uint64, error)
 	}
 }
 
-// Cut implements journal.Journal.
+// NewCheckpoint implements journal.Journal.
 func (j *Journal) NewCheckpoint() (journal.CheckpointWriter, error) {
 	j.disk.mu.Lock()
 	defer j.disk.mu.Unlock()
@@ -352,7 +353,7 @@ func (j *Journal) Close() error {
 
 type checkpointWriter struct {
 	j       *Journal
-	resetAt uint64 // of the state as of which it is
+	resetAt uint64 // state.resetAt when the checkpoint was started
 	written bytes.Buffer
 }
 
@@ -361,14 +362,12 @@ func (c *checkpointWriter) bytes() []byte { return append([]byte{}, c.written.By
 // Write implements io.Writer.
 func (c *checkpointWriter) Write(b []byte) (int, error) { return c.written.Write(b) }
 
-// Read implements journal.Cut.
 func (c *checkpointWriter) Read() (journal.File, error) { return file{bytes.NewReader(c.bytes())}, nil }
 
-// Keep implements journal.Cut.
 func (c *checkpointWriter) Commit(upTo uint64) error {
 	return c.j.change(func(s *state) error {
 		if len(s.incarnations) == 0 || s.resetAt != c.resetAt {
-			return errors.New("fakedisk: the cut is of a state that was replaced")
+			return errors.New("fakedisk: journal was reset after the checkpoint started")
 		}
 		n, _ := slices.BinarySearch(s.numbers, upTo+1)
 		s.checkpoint, s.numbers, s.records = c.bytes(), s.numbers[n:], s.records[n:]
@@ -377,7 +376,6 @@ func (c *checkpointWriter) Commit(upTo uint64) error {
 	})
 }
 
-// Close implements journal.Cut.
 func (*checkpointWriter) Close() error { return nil }
 
 type file struct{ *bytes.Reader }

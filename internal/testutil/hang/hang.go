@@ -1,6 +1,6 @@
-// Package hang says who keeps a test from going on. In a testing/synctest bubble time stands still
-// while anyone waits for a mutex; if its holder waits for time, the test hangs, and go test's own
-// report, at its time-out, has hundreds of goroutines.
+// Package hang diagnoses hung testing/synctest bubbles. Virtual time does not advance while a
+// goroutine waits for a mutex, so a test hangs if the holder waits for a timer. This package
+// summarizes the hundreds of stacks that go test would print at its timeout.
 package hang
 
 import (
@@ -18,12 +18,12 @@ import (
 	"time"
 )
 
-// early is by how much the report comes before go test's own.
+// reportMargin is how long before the go test timeout the check runs.
 const reportMargin = 10 * time.Second
 
-// Run runs a package's tests, and returns their exit code. If a bubble hangs shortly before
-// -timeout, it reports that to standard error, and ends the process with 2; what is only slow is go
-// test's to report.
+// Run runs a package's tests and returns their exit code. If a bubble is hung shortly before
+// -timeout, Run prints a report to standard error and exits with status 2. Tests that are merely
+// slow are left to go test.
 func Run(m interface{ Run() int }) int {
 	flag.Parse()
 	if limit := timeout(); limit > reportMargin {
@@ -32,8 +32,8 @@ func Run(m interface{ Run() int }) int {
 	return m.Run()
 }
 
-// Watch is what Run does for one of many tests: it reports if a bubble hangs after limit, and says
-// what does. It ends when stop is called.
+// Watch is like Run for a single named test. It checks for a hung bubble after limit, unless stop
+// is called first.
 func Watch(limit time.Duration, name string) (stop func() bool) {
 	return time.AfterFunc(limit, func() {
 		if report(os.Stderr, stacks()) {
@@ -68,15 +68,14 @@ var (
 	arguments = regexp.MustCompile(`\((0x|\{|\.\.\.|\)).*$`)
 )
 
-// place is where goroutines wait alike.
+// A waitSite groups goroutines with the same state and call chain.
 type waitSite struct {
 	durably bool
 	where   string
 }
 
-// report writes, if a bubble hangs, all stacks, and then what those of a bubble that hangs wait
-// for, one place a line, with how many wait there, and last who may be the reason. A bubble hangs
-// in which someone waits, but not durably.
+// report returns whether dump contains a hung bubble: one with a goroutine that is blocked, but not
+// durably. If so, it writes the dump and the goroutine count of each wait site, likely causes last.
 func report(w io.Writer, dump []byte) bool {
 	bubbles := map[string]map[waitSite]int{}
 	hangs := map[string]bool{}
@@ -102,7 +101,7 @@ func report(w io.Writer, dump []byte) bool {
 	_, _ = w.Write(dump)
 	for bubble := range hangs {
 		sites := bubbles[bubble]
-		_, _ = fmt.Fprintf(w, "\n\nsynctest bubble %s hangs. There wait:\n", bubble)
+		_, _ = fmt.Fprintf(w, "\n\nsynctest bubble %s hangs. Blocked goroutines:\n", bubble)
 		for _, p := range slices.SortedFunc(maps.Keys(sites), func(a, b waitSite) int {
 			switch {
 			case a.durably && !b.durably:
@@ -118,8 +117,8 @@ func report(w io.Writer, dump []byte) bool {
 	return true
 }
 
-// chain is where a goroutine waits: the innermost frame that isn't the runtime's, and those of this
-// module, from the inside.
+// chain condenses a stack to its innermost non-runtime frame and this module's frames, innermost
+// first.
 func chain(stack string) string {
 	var frames []string
 	for line := range strings.Lines(stack) {

@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// hangs makes a process of this test's own hang.
+// hangEnv is set in the child process that should hang.
 const hangEnv = "UNDERSTUDY_TEST_HANGS"
 
 func TestMain(m *testing.M) { os.Exit(Run(m)) }
@@ -22,16 +22,17 @@ func TestRun(t *testing.T) {
 			var mu sync.Mutex
 			mu.Lock()
 			go func() { mu.Lock() }()
-			time.Sleep(time.Hour) // fake, and never over
+			time.Sleep(time.Hour) // never returns: virtual time is blocked
 		})
 	}
-	cmd := exec.Command(os.Args[0], "-test.run", "^TestRun$", "-test.timeout", (reportMargin + 100*time.Millisecond).String())
+	cmd := exec.Command(os.Args[0], "-test.run", "^TestRun$", "-test.timeout",
+		(reportMargin + 100*time.Millisecond).String())
 	cmd.Env = append(os.Environ(), hangEnv+"=1")
-	out, _ := cmd.CombinedOutput() // its exit code says it
+	out, _ := cmd.CombinedOutput() // the exit code is checked below
 	if code := cmd.ProcessState.ExitCode(); code != 2 ||
 		!strings.HasSuffix(string(out),
 			"   1  sync.Mutex.Lock: internal/testutil/hang.TestRun.func1.1\na test hangs\n") {
-		t.Errorf("ended with %d: %s", code, out)
+		t.Errorf("exit code %d, want 2 and a hang report; output: %s", code, out)
 	}
 }
 
@@ -48,11 +49,11 @@ runtime.Gosched()
 	/usr/local/go/src/runtime/proc.go:391 +0x14
 
 goroutine 11 [select (durable), 14 minutes, synctest bubble 4]:
-google.golang.org/grpc.(*pickerWrapper).pick(0xc00063a950, {0x12608d0, 0xc0000d5ec0}, 0x1, {{0x1212645?, 0x0?}, {0x12608d0?, 0xc0000d5ec0?}})
+google.golang.org/grpc.(*pickerWrapper).pick(0xc00063a950, 0x1, {{0x1212645?, 0x0?}, {0x12608d0?, 0xc0000d5ec0?}})
 	/home/x/picker_wrapper.go:123 +0x1d9
 google.golang.org/grpc.(*GenericClientStream[...]).Recv(0x126b9c0)
 	/home/x/stream_interfaces.go:185 +0x91
-github.com/understudy-rpc/understudy/replica.(*incarnation).read(0xc00003cc88, {0x1260908, 0xc00094a3c0}, {0x126a628, 0xc000f22750}, 0x1)
+github.com/understudy-rpc/understudy/replica.(*incarnation).read(0xc00003cc88, {0x1260908, 0xc00094a3c0}, 0x1)
 	/home/x/replica/follow.go:208 +0xb1b
 created by github.com/understudy-rpc/understudy/understudytest.(*Cluster).Start in goroutine 63925
 	/home/x/understudytest/cluster.go:159 +0x1474
@@ -77,22 +78,22 @@ time.Sleep(0x1)
 func TestReport(t *testing.T) {
 	var b strings.Builder
 	if !report(&b, []byte(dump)) {
-		t.Error("nothing hangs")
+		t.Error("report found no hung bubble")
 	}
 	const want = `
 
-synctest bubble 4 hangs. There wait:
+synctest bubble 4 hangs. Blocked goroutines:
    1  select (durable): google.golang.org/grpc.(*pickerWrapper).pick < replica.(*incarnation).read
    1  sleep (durable): time.Sleep
    1  sync.Mutex.Lock: google.golang.org/grpc.(*clientStream).withRetry < replica.(*incarnation).startAcks.func1
 `
 	if got, all := strings.CutPrefix(b.String(), dump); !all || got != want {
-		t.Errorf("after all stacks (%v) it says %s", all, got)
+		t.Errorf("unexpected report (starts with the dump: %v): %s", all, got)
 	}
 
 	b.Reset()
-	// that is go test's to report
+	// A bubble that is merely slow is not reported.
 	if slow, _, _ := strings.Cut(dump, "goroutine 11"); report(&b, []byte(slow)) || b.Len() > 0 {
-		t.Errorf("nothing hangs, and it says %s", b.String())
+		t.Errorf("unexpected report without a hung bubble: %s", b.String())
 	}
 }

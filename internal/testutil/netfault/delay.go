@@ -8,32 +8,30 @@ import (
 )
 
 // delayed adds a fixed latency to writes without reordering them or limiting bandwidth. Wrap both
-// ends of a connection to delay both directions.
-//
-// It is used instead of netem, which isn't there on every machine and would need root.
+// ends of a connection to delay both directions. Unlike netem, it is portable and does not need
+// root.
 type delayed struct {
 	net.Conn
 	delay time.Duration
 
-	mu      sync.Mutex // guards what follows
-	changed sync.Cond  // of mu: the queue, or closing
+	mu      sync.Mutex // guards the fields below
+	changed sync.Cond  // signaled when queue or closing changes
 	queue   []delayedWrite
-	bytes   int // in queue
+	bytes   int // total size of queue
 	closing bool
-	err     error // of the wire: the next Write returns it
+	err     error // error from the underlying connection, returned by the next Write
 
-	closed chan struct{} // closed when the wire is
+	closed chan struct{} // closed after the underlying connection is closed
 }
 
-// A parcel is one write under way.
 type delayedWrite struct {
 	due   time.Time
 	bytes []byte
 }
 
 const (
-	maxQueuedBytes = 64 << 20    // bytes: a Write beyond them waits, as for a peer that doesn't read
-	flushGrace     = time.Second // after Close, for what is under way
+	maxQueuedBytes = 64 << 20    // Write blocks above this limit
+	flushGrace     = time.Second // time allowed for queued writes after Close
 )
 
 // Delay returns a connection that delivers each write to conn after d, or conn itself if d is 0.
@@ -47,7 +45,7 @@ func Delay(conn net.Conn, d time.Duration) net.Conn {
 	return c
 }
 
-// Write returns at once; b may be used again.
+// Write queues a copy of b. It blocks only if the queue is full.
 func (c *delayed) Write(b []byte) (int, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -66,7 +64,7 @@ func (c *delayed) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// Close lets what is under way arrive before the end of the connection does. Reads end at once.
+// Close interrupts reads immediately, and closes the connection once queued writes are delivered.
 func (c *delayed) Close() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -79,7 +77,7 @@ func (c *delayed) Close() error {
 	return errors.Join(c.Conn.SetReadDeadline(now), c.Conn.SetWriteDeadline(now.Add(c.delay+flushGrace)))
 }
 
-// Read is that of the wire, until Close.
+// Read reads without delay. After Close it returns net.ErrClosed.
 func (c *delayed) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
 	if err != nil {
@@ -92,7 +90,8 @@ func (c *delayed) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// deliver writes to the wire what is due, until Close and nothing is under way, or the wire fails.
+// deliver performs each queued write when it is due. It returns after a write error, or when the
+// queue has drained after Close.
 func (c *delayed) deliver() {
 	defer close(c.closed)
 	defer c.Conn.Close()
@@ -118,7 +117,7 @@ func (c *delayed) deliver() {
 	}
 }
 
-// next waits for something to deliver.
+// next blocks until it can dequeue a write. It returns false if c is closed and drained.
 func (c *delayed) next() (delayedWrite, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

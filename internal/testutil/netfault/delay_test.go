@@ -9,8 +9,7 @@ import (
 	"time"
 )
 
-// pair is a connection of a server with a client: the server's end delayed, the client's end with
-// delay d of its own.
+// pair returns both ends of a TCP connection, each delayed by d.
 func pair(t *testing.T, d time.Duration) (server, client net.Conn) {
 	t.Helper()
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
@@ -39,7 +38,7 @@ func pair(t *testing.T, d time.Duration) (server, client net.Conn) {
 	return server, client
 }
 
-// A round trip takes two delays, however much is sent at once, and the bytes keep their order.
+// Pipelined round trips take two delays in total and preserve byte order.
 func TestDelay(t *testing.T) {
 	t.Parallel()
 	const d = 20 * time.Millisecond
@@ -61,7 +60,7 @@ func TestDelay(t *testing.T) {
 		}
 	}
 	if took := time.Since(begun); took > d {
-		t.Errorf("the writes took %v: they should return at once", took)
+		t.Errorf("writes blocked for %v", took)
 	}
 	got := make([]byte, len(sent))
 	if _, err := io.ReadFull(client, got); err != nil || !bytes.Equal(got, sent) {
@@ -72,7 +71,7 @@ func TestDelay(t *testing.T) {
 	}
 }
 
-// What was written before Close arrives; nothing can be written or read after it.
+// Close delivers earlier writes and fails later reads and writes.
 func TestDelayedClose(t *testing.T) {
 	t.Parallel()
 	server, client := pair(t, 5*time.Millisecond)
@@ -81,7 +80,7 @@ func TestDelayedClose(t *testing.T) {
 		_, err := client.Read(make([]byte, 1))
 		reading <- err
 	}()
-	if _, err := client.Write([]byte("farewell")); err != nil {
+	if _, err := client.Write([]byte("goodbye")); err != nil {
 		t.Fatal(err)
 	}
 	if err := client.Close(); err != nil {
@@ -90,7 +89,7 @@ func TestDelayedClose(t *testing.T) {
 	if _, err := client.Write([]byte("more")); !errors.Is(err, net.ErrClosed) {
 		t.Errorf("a write after Close: %v", err)
 	}
-	if got, err := io.ReadAll(server); string(got) != "farewell" || err != nil {
+	if got, err := io.ReadAll(server); string(got) != "goodbye" || err != nil {
 		t.Errorf("%q, %v", got, err)
 	}
 	if err := <-reading; !errors.Is(err, net.ErrClosed) {
@@ -98,7 +97,7 @@ func TestDelayedClose(t *testing.T) {
 	}
 }
 
-// A wire that broke is told to who writes.
+// Write eventually returns the error of the underlying connection.
 func TestDelayedError(t *testing.T) {
 	t.Parallel()
 	server, client := pair(t, time.Millisecond)

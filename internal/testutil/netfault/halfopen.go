@@ -52,11 +52,11 @@ type trackedConn struct {
 	halfOpen atomic.Bool
 	once     sync.Once
 	closed   chan struct{}
-	draining bool // the reader's
+	draining bool // accessed only by the reader
 }
 
-// Read reads nothing more when the connection is half-open. The other end may still send as much as
-// it likes.
+// Read blocks until Close once the connection is half-open. Incoming data is discarded, so the
+// peer's writes never block.
 func (c *trackedConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
 	if !c.halfOpen.Load() {
@@ -80,7 +80,7 @@ func (c *trackedConn) Write(b []byte) (int, error) {
 	return c.Conn.Write(b)
 }
 
-// Close keeps the socket of a half-open connection open, else the kernel would tell the other end.
+// Close leaves the socket of a half-open connection open, so that the peer receives no FIN.
 func (c *trackedConn) Close() error {
 	c.set.mu.Lock()
 	delete(c.set.conns, c)

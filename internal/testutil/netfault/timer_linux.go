@@ -7,12 +7,11 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// timer waits more exactly than Go's own, which are good to a millisecond in a process that has
-// nothing else to do: the network poller takes its time-out in milliseconds. A file descriptor
-// wakes it in time.
+// timer uses a timerfd for sub-millisecond precision. In an idle process Go's timers are only
+// accurate to a millisecond, the resolution of the network poller's timeout.
 type timer struct {
 	fd   int
-	file *os.File // nil: it couldn't be made
+	file *os.File // nil if timerfd is unavailable
 }
 
 func newTimer() timer {

@@ -4,7 +4,7 @@ package netfault
 
 import "time"
 
-// timer: see timer_linux.go.
+// timer is the portable fallback for the timerfd implementation in timer_linux.go.
 type timer struct{}
 
 func newTimer() timer { return timer{} }

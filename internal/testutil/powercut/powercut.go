@@ -1,6 +1,6 @@
-// Package powercut makes of a folder what would be left of it after a power cut, though only its
-// process was killed: a [Recorder] notes what was synced, of files and of folders, and [Rebuild]
-// undoes the rest. Nothing that is released links it.
+// Package powercut simulates the effect of a power failure on a directory. A [Recorder] logs every
+// file and directory sync. After the process is killed, [Rebuild] discards all unsynced changes.
+// Release builds do not link this package.
 package powercut
 
 import (
@@ -15,33 +15,32 @@ import (
 	"sync"
 )
 
-// folderEntry is a folder among the entries of another one; files are numbered from 1.
+// dirEntry is the file number that denotes a subdirectory. Files are numbered from 1.
 const dirEntry = 0
 
-// synced is a line of the record: a file's bytes, or a folder's entries, are durable.
+// A syncEvent is one line of the log: the durable size of a file or entries of a directory.
 type syncEvent struct {
 	File int   `json:"file,omitempty"`
 	Size int64 `json:"size,omitempty"`
 
-	Dir     *string        `json:"folder,omitempty"` // relative
+	Dir     *string        `json:"dir,omitempty"` // relative to the root
 	Entries map[string]int `json:"entries,omitempty"`
 }
 
-// Recorder records what becomes durable below a folder. Each file is kept by a link of its own, so
-// that one that is removed is there again, if its removal wasn't synced. Its methods may be called
-// concurrently.
+// Recorder logs the syncs under a directory. It keeps a hard link to every file, so that an
+// unsynced removal can be undone. Its methods are safe for concurrent use.
 type Recorder struct {
 	root, record string
 
-	mu   sync.Mutex // guards what follows
+	mu   sync.Mutex // guards the fields below
 	log  *os.File
 	last int
-	dirs map[string]map[string]int // what there is now, by relative path
+	dirs map[string]map[string]int // current entries of each directory, by relative path
 }
 
 func recordOf(root string) string { return filepath.Clean(root) + ".synced" }
 
-// NewRecorder begins with what there is: that counts as durable.
+// NewRecorder starts recording under root. Existing files count as durable.
 func NewRecorder(root string) (*Recorder, error) {
 	r := &Recorder{root: root, record: recordOf(root), dirs: map[string]map[string]int{".": {}}}
 	if err := errors.Join(os.MkdirAll(root, 0o700), os.RemoveAll(r.record), os.Mkdir(r.record, 0o700)); err != nil {
@@ -73,7 +72,7 @@ func NewRecorder(root string) (*Recorder, error) {
 	return r, err
 }
 
-// at returns the entries among which a path is, and its name there.
+// lookup returns the entries of path's parent directory and path's base name.
 func (r *Recorder) lookup(path string) (entries map[string]int, name string) {
 	dir, err := filepath.Rel(r.root, filepath.Dir(path))
 	if err != nil || r.dirs[dir] == nil {
@@ -82,7 +81,7 @@ func (r *Recorder) lookup(path string) (entries map[string]int, name string) {
 	return r.dirs[dir], filepath.Base(path)
 }
 
-// Created notes a new file.
+// Created records a new file.
 func (r *Recorder) Created(path string) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -92,7 +91,7 @@ func (r *Recorder) Created(path string) error {
 	return os.Link(path, filepath.Join(r.record, strconv.Itoa(r.last)))
 }
 
-// MadeFolder notes a folder, which may have been there.
+// CreatedDir records a directory, unless it is already known.
 func (r *Recorder) CreatedDir(path string) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -105,7 +104,7 @@ func (r *Recorder) CreatedDir(path string) error {
 	return err
 }
 
-// Removed notes that a file, or a folder with all that is in it, is gone.
+// Removed records the removal of a file or directory tree.
 func (r *Recorder) Removed(path string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -116,7 +115,7 @@ func (r *Recorder) Removed(path string) {
 	}
 }
 
-// Renamed notes a file's new name; with keeps it has its old one, too.
+// Renamed records a rename or, if keepOld is set, a hard link.
 func (r *Recorder) Renamed(from, to string, keepOld bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -128,7 +127,7 @@ func (r *Recorder) Renamed(from, to string, keepOld bool) {
 	}
 }
 
-// Number is that of a file that is there, by which it is known whatever its name is.
+// Number returns an existing file's identifier, which is stable across renames.
 func (r *Recorder) Number(path string) int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -136,15 +135,15 @@ func (r *Recorder) Number(path string) int {
 	return entries[name]
 }
 
-// Synced notes that so many bytes of a file are durable.
+// Synced records that the first size bytes of a file are durable.
 func (r *Recorder) Synced(path string, size int64) error { return r.SyncedFile(r.Number(path), size) }
 
-// SyncedFile is Synced of a file's number.
+// SyncedFile is like Synced, but identifies the file by its Number.
 func (r *Recorder) SyncedFile(number int, size int64) error {
 	return r.write(syncEvent{File: number, Size: size})
 }
 
-// SyncedFolder notes that a folder's entries are durable.
+// SyncedDir records that a directory's entries are durable.
 func (r *Recorder) SyncedDir(path string) error {
 	dir, err := filepath.Rel(r.root, path)
 	if err != nil || !filepath.IsLocal(dir) {
@@ -166,8 +165,7 @@ func (r *Recorder) write(s syncEvent) error {
 	return err
 }
 
-// Rebuild makes of a folder, whose process has been killed, what a power cut at that moment would
-// have left for certain.
+// Rebuild reduces root to the data that was synced. The recording process must have exited.
 func Rebuild(root string) error {
 	record := recordOf(root)
 	log, err := os.Open(filepath.Join(record, "log"))
@@ -179,7 +177,7 @@ func Rebuild(root string) error {
 	for lines := json.NewDecoder(log); ; {
 		var s syncEvent
 		switch err := lines.Decode(&s); {
-		case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF): // the process died while it wrote this
+		case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF): // the last line may be truncated
 			if err := os.RemoveAll(root); err != nil {
 				return err
 			}
@@ -188,7 +186,7 @@ func Rebuild(root string) error {
 			}
 			return os.RemoveAll(record)
 		case err != nil:
-			return fmt.Errorf("powercut: the record of %s: %w", root, err)
+			return fmt.Errorf("powercut: read sync log of %s: %w", root, err)
 		case s.Dir != nil:
 			dirs[*s.Dir] = s.Entries
 		default:

@@ -10,18 +10,18 @@ import (
 	"sync"
 )
 
-// Two processes talk in JSON, a value a line: commands to a child's stdin, events from its stdout.
-// A child ends when its stdin does. What is said is an object, whose fields id and error are this
-// package's: an event answers the command of its id, or has none, and is said unasked. The bench
-// talks so with the programs of other revisions: this may be added to, but keeps its meaning.
+// Parent and child exchange one JSON object per line: commands on the child's stdin and events on
+// its stdout. An event with an id is the reply to that command; one without is a notification. The
+// child exits when its stdin closes. Benchmarks use this protocol with binaries of older revisions,
+// so changes must be backward compatible.
 
-// head is what this package says.
+// header holds the JSON fields that this package reserves in every message.
 type header struct {
 	ID    int    `json:"id,omitempty"`
 	Error string `json:"error,omitempty"`
 }
 
-// encode returns an object's line, with h's fields before its own.
+// encode returns one line of JSON that merges the fields of h and object.
 func encode(h header, object any) ([]byte, error) {
 	line, err := json.Marshal(h)
 	if err != nil {
@@ -41,8 +41,8 @@ func encode(h header, object any) ([]byte, error) {
 	return append(line, '\n'), nil
 }
 
-// A Partner is a process that answers commands C, and says events E. A command's String is what it
-// asks for, in errors.
+// A Child is a process that accepts commands of type C and emits events of type E. A command's
+// String method names it in errors.
 type Child[C fmt.Stringer, E any] struct {
 	*Process
 	onEvent func(E)
@@ -57,8 +57,7 @@ type reply[E any] struct {
 	err   string
 }
 
-// Talk starts a process that is talked with. unasked is called, from one goroutine, with each event
-// that isn't an answer.
+// StartChild starts a Child. onEvent is called for each notification, from a single goroutine.
 func StartChild[C fmt.Stringer, E any](s Spec, onEvent func(E)) (*Child[C, E], error) {
 	process, stdout, err := start(s)
 	if err != nil {
@@ -69,12 +68,12 @@ func StartChild[C fmt.Stringer, E any](s Spec, onEvent func(E)) (*Child[C, E], e
 	return p, nil
 }
 
-// hear delivers an event.
+// dispatch routes a line of output to the pending Call or to onEvent.
 func (p *Child[C, E]) dispatch(line []byte) {
 	var h header
 	var r reply[E]
 	if err := errors.Join(json.Unmarshal(line, &h), json.Unmarshal(line, &r.event)); err != nil {
-		fmt.Fprintf(p.logWriter, "%s said what is no event: %.200q\n", p.Name, line)
+		fmt.Fprintf(p.logWriter, "%s wrote a malformed event: %.200q\n", p.Name, line)
 		return
 	}
 	if h.ID == 0 {
@@ -91,8 +90,8 @@ func (p *Child[C, E]) dispatch(line []byte) {
 	}
 }
 
-// Ask sends a command and waits for its answer, until ctx or the process ends. An answer that is an
-// error is returned as one.
+// Call sends a command and waits for the reply. It fails if the child's handler fails, the child
+// exits or ctx is done.
 func (p *Child[C, E]) Call(ctx context.Context, c C) (E, error) {
 	answer := make(chan reply[E], 1)
 	p.mu.Lock()
@@ -123,7 +122,7 @@ func (p *Child[C, E]) Call(ctx context.Context, c C) (E, error) {
 	return r.event, fmt.Errorf("%s: %v: %w", p.Name, c, err)
 }
 
-// send writes one line. Commands are short and few, so a pipe always has room for them.
+// send writes one command. Commands are small and rare, so the pipe never fills up.
 func (p *Child[C, E]) send(id int, c C) error {
 	line, err := encode(header{ID: id}, c)
 	if err != nil {
@@ -135,31 +134,31 @@ func (p *Child[C, E]) send(id int, c C) error {
 	return err
 }
 
-// A Link is a child's end of the pipes. Its methods may run concurrently.
+// A Link is the child's end of the pipes. Its methods are safe for concurrent use.
 type Link[C fmt.Stringer, E any] struct {
 	mu  sync.Mutex // held while a line is written
 	out io.Writer
 }
 
-// NewLink returns a link that writes to out: os.Stdout.
+// NewLink returns a Link that writes to out, usually os.Stdout.
 func NewLink[C fmt.Stringer, E any](out io.Writer) *Link[C, E] { return &Link[C, E]{out: out} }
 
-// Tell says an event unasked. When who started this process is gone nobody is left to be told, and
-// Serve is about to end.
+// Notify sends a notification. Write errors are ignored: they mean that the parent has exited, so
+// Serve is about to return.
 func (l *Link[C, E]) Notify(e E) { l.send(header{}, e) }
 
 func (l *Link[C, E]) send(h header, e E) {
 	line, err := encode(h, e)
 	if err != nil {
-		line, _ = encode(header{ID: h.ID, Error: err.Error()}, struct{}{}) // these two can be encoded
+		line, _ = encode(header{ID: h.ID, Error: err.Error()}, struct{}{}) // cannot fail
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	_, _ = l.out.Write(line)
 }
 
-// Serve answers commands, each in a goroutine of its own, until in ends: os.Stdin. Then it cancels
-// what it started, waits for it and returns.
+// Serve reads commands from in, usually os.Stdin, and handles each in its own goroutine. At EOF it
+// cancels the handlers and waits for them.
 func (l *Link[C, E]) Serve(ctx context.Context, in io.Reader, handle func(context.Context, C) (E, error)) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var handlers sync.WaitGroup
@@ -176,7 +175,7 @@ func (l *Link[C, E]) Serve(ctx context.Context, in io.Reader, handle func(contex
 		var h header
 		var c C
 		if err := errors.Join(json.Unmarshal(line, &h), json.Unmarshal(line, &c)); err != nil {
-			return fmt.Errorf("what was asked is no command: %w", err)
+			return fmt.Errorf("decode command: %w", err)
 		}
 		handlers.Go(func() {
 			e, err := handle(ctx, c)
@@ -189,5 +188,5 @@ func (l *Link[C, E]) Serve(ctx context.Context, in io.Reader, handle func(contex
 	}
 }
 
-// Unknown is the answer to a command that isn't for this process.
+// Unknown returns the error for an unsupported command.
 func Unknown(c fmt.Stringer) error { return fmt.Errorf("unknown command %q", c) }

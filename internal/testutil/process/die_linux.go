@@ -5,8 +5,8 @@ import (
 	"syscall"
 )
 
-// exitWithParent makes a process die when the thread that starts it does, even if it is stopped. It
-// has a group of its own: what is typed at the terminal is meant for who started it.
+// exitWithParent kills the child, even a stopped one, when the thread that started it exits. The
+// child has its own process group, so that terminal signals reach only the parent.
 func exitWithParent(cmd *exec.Cmd) {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 }

@@ -4,5 +4,5 @@ package process
 
 import "os/exec"
 
-// exitWithParent: here the end of its stdin tells a process.
+// exitWithParent does nothing on this platform. The child exits when its stdin closes.
 func exitWithParent(*exec.Cmd) {}

@@ -7,6 +7,6 @@ import (
 	"syscall"
 )
 
-// exitWithParent gives a process a group of its own: should its starter die while it is stopped,
-// the kernel hangs it up. Else the end of its stdin tells it.
+// exitWithParent gives the child its own process group, so that it receives SIGHUP if it is stopped
+// when the parent dies. A running child exits when its stdin closes.
 func exitWithParent(cmd *exec.Cmd) { cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} }

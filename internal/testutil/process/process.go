@@ -1,16 +1,16 @@
-// Package process runs programs at the other end of pipes: it talks with them, ends, kills, stops
-// and continues them, and sees to it that none outlives who started it.
+// Package process manages child processes for demos, benchmarks and end-to-end tests. It exchanges
+// messages with them over pipes, signals them, and ensures that they do not outlive the parent.
 //
-//	p, err := process.Talk[command, event](process.Spec{Name: "a", Args: []string{"replica"}}, heard)
-//	e, err := p.Ask(ctx, command{Do: "status"})
+// In the parent:
+//
+//	p, err := process.StartChild[command](process.Spec{Name: "a", Args: args}, onEvent)
+//	e, err := p.Call(ctx, command{Do: "status"})
 //	p.Kill()
 //
-// and in the other process
+// In the child:
 //
 //	link := process.NewLink[command, event](os.Stdout)
-//	err := link.Serve(ctx, os.Stdin, answer)
-//
-// It is for examples, measurements and end-to-end tests, in modules of their own.
+//	err := link.Serve(ctx, os.Stdin, handle)
 package process
 
 import (
@@ -27,32 +27,33 @@ import (
 	"time"
 )
 
-// Spec says what runs, and where its log goes.
+// Spec describes a process to start.
 type Spec struct {
-	Name    string   // in errors
-	Program string   // a path; empty: this process's own program
-	Args    []string // of the program
+	Name    string // used in error messages
+	Program string // path; defaults to the current executable
+	Args    []string
 
-	// Stderr is what the process logs to by itself, so that nothing is lost when this process dies.
-	// It is closed when the process has ended. Without it the end of the log is kept (Process.Log).
+	// Stderr, if set, is written directly by the child, so that its log survives a crash of the
+	// parent. It is closed when the child exits. If it is nil, Process.Log returns the tail of the
+	// log.
 	Stderr *os.File
-	// Copy, if it isn't nil, gets all that is logged too, without Stderr.
+	// Copy, if set, receives a copy of the log. It is ignored if Stderr is set.
 	Copy io.Writer
 }
 
-// A Process is a program that runs, or has run. Its methods may run concurrently, but for Stop. Who
-// starts it awaits Done.
+// A Process is a running or exited child process. Its methods, except Stop, are safe for concurrent
+// use. The caller that starts it must wait for Done.
 type Process struct {
 	Name string
 
-	// Begun is closed when the process has written its first line, which FirstLine then returns.
+	// Started is closed when the process has written its first line; see FirstLine.
 	Started <-chan struct{}
-	// Done is closed when it has ended. Then Err says how, as exec.Cmd.Wait.
+	// Done is closed when the process has exited. Err then holds the result of exec.Cmd.Wait.
 	Done <-chan struct{}
 	Err  error
 
 	cmd       *exec.Cmd
-	logWriter io.Writer // where it logs to
+	logWriter io.Writer
 	log       tail
 
 	writing sync.Mutex // held while a line is written to its stdin
@@ -62,8 +63,8 @@ type Process struct {
 	started, done chan struct{}
 }
 
-// Start starts a process that isn't talked with: what it writes after its first line is dropped. It
-// is to end when its stdin does.
+// Start starts a process that accepts no commands. Output after its first line is discarded. The
+// program must exit when its stdin closes.
 func Start(s Spec) (*Process, error) {
 	p, stdout, err := start(s)
 	if err == nil {
@@ -72,7 +73,7 @@ func Start(s Spec) (*Process, error) {
 	return p, err
 }
 
-// start starts a process, which is to be read.
+// start starts a process. The caller must pass stdout to p.read.
 func start(s Spec) (p *Process, stdout io.Reader, err error) {
 	p = &Process{Name: s.Name, started: make(chan struct{}), done: make(chan struct{})}
 	p.Started, p.Done = p.started, p.done
@@ -111,8 +112,8 @@ func start(s Spec) (p *Process, stdout io.Reader, err error) {
 	return p, stdout, nil
 }
 
-// starter is the one thread that starts processes. It never ends before this process does, as Linux
-// demands of who starts a process that shall die with it (exitWithParent).
+// starter starts all processes from one thread that never exits, because Linux sends Pdeathsig when
+// the starting thread exits.
 var starter = sync.OnceValue(func() chan<- func() {
 	starts := make(chan func())
 	go startAll(starts)
@@ -126,14 +127,14 @@ func startAll(starts <-chan func()) {
 	}
 }
 
-// read hands out the lines that the process writes, until it ends, and then says so.
+// read calls line for each line of output, then waits for the process and closes p.done.
 func (p *Process) read(stdout io.Reader, line func([]byte)) {
-	for lines, begun := bufio.NewReader(stdout), false; ; begun = true {
+	for lines, started := bufio.NewReader(stdout), false; ; started = true {
 		text, err := lines.ReadBytes('\n')
-		if err != nil { // it has ended, or was killed in the middle of a line
+		if err != nil { // the process exited, possibly in the middle of a line
 			break
 		}
-		if !begun {
+		if !started {
 			p.first = strings.TrimRight(string(text), "\r\n")
 			close(p.started)
 		}
@@ -146,16 +147,16 @@ func (p *Process) read(stdout io.Reader, line func([]byte)) {
 	close(p.done)
 }
 
-// FirstLine is what the process has written first, when Begun is closed.
+// FirstLine returns the first line of output. It is valid once Started is closed.
 func (p *Process) FirstLine() string { return p.first }
 
-// Log is the end of what the process has logged until now. It is empty if that goes to Spec.Stderr.
+// Log returns the last 4 KiB of standard error, or "" if Spec.Stderr was set.
 func (p *Process) Log() string { return p.log.String() }
 
-// ErrEnded is why a process that has ended doesn't answer.
-var ErrExited = errors.New("the process has ended")
+// ErrExited means that the process exited before it replied.
+var ErrExited = errors.New("process exited")
 
-// Ended reports whether the process has ended.
+// Exited reports whether the process has exited.
 func (p *Process) Exited() bool {
 	select {
 	case <-p.done:
@@ -165,26 +166,25 @@ func (p *Process) Exited() bool {
 	}
 }
 
-// Why says how the process has ended by itself, and what it logged last. Done must be closed.
+// ExitError describes an unexpected exit, including the tail of the log. Done must be closed.
 func (p *Process) ExitError() error {
-	err := fmt.Errorf("%s ended by itself: %w", p.Name, cmp.Or(p.Err, ErrExited))
+	err := fmt.Errorf("%s exited unexpectedly: %w", p.Name, cmp.Or(p.Err, ErrExited))
 	if log := p.Log(); log != "" {
 		err = fmt.Errorf("%w\n%s", err, log)
 	}
 	return err
 }
 
-// Kill is kill -9, in whatever state the process is. It returns at once.
-func (p *Process) Kill() { _ = p.cmd.Process.Kill() } // it fails only when the process has ended
+// Kill sends SIGKILL and returns without waiting.
+func (p *Process) Kill() { _ = p.cmd.Process.Kill() } // fails only if the process has exited
 
-// KillAndWait is Kill; it returns when the process is gone.
+// KillAndWait sends SIGKILL and waits for the process to exit.
 func (p *Process) KillAndWait() {
 	p.Kill()
 	<-p.done
 }
 
-// End asks the process to end, by the end of its stdin, kills it after grace, and waits for its
-// end.
+// Shutdown closes the process's stdin and waits for it to exit, killing it after grace.
 func (p *Process) Shutdown(grace time.Duration) {
 	p.stdin.Close()
 	select {
@@ -195,7 +195,7 @@ func (p *Process) Shutdown(grace time.Duration) {
 	p.KillAndWait()
 }
 
-// State is what the kernel says of the process, where it does.
+// State returns the process state from /proc, if available, for diagnostics.
 func (p *Process) State() string {
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", p.cmd.Process.Pid))
 	if err != nil {
@@ -210,7 +210,7 @@ func (p *Process) State() string {
 	return "unknown"
 }
 
-// tail keeps the end of what is written to it.
+// tail is a writer that retains the last tailLength bytes.
 type tail struct {
 	mu  sync.Mutex // guards end
 	end []byte

@@ -15,7 +15,7 @@ import (
 	"go.uber.org/goleak"
 )
 
-// The test binary is also the program that is started: "talk" is talked with, "plain" isn't.
+// The test binary is also the child: "talk" serves commands, and "plain" only prints.
 func TestMain(m *testing.M) {
 	if len(os.Args) > 1 {
 		switch os.Args[1] {
@@ -39,24 +39,24 @@ type command struct {
 func (c command) String() string { return c.Do }
 
 type event struct {
-	Text string `json:"said,omitempty"`
+	Text string `json:"text,omitempty"`
 }
 
-// talk says its arguments unasked, then answers what it is asked for.
+// runChild sends its arguments as a notification and then serves commands.
 func runChild(args []string) int {
 	link := NewLink[command, event](os.Stdout)
-	fmt.Fprintln(os.Stderr, "the child has begun")
+	fmt.Fprintln(os.Stderr, "child started")
 	link.Notify(event{strings.Join(args, " ")})
 	err := link.Serve(context.Background(), os.Stdin, func(ctx context.Context, c command) (event, error) {
 		switch c.Do {
-		case "say":
+		case "echo":
 			return event{strings.Join(args, " ")}, nil
 		case "nothing":
 			return event{}, nil
 		case "fail":
 			fmt.Fprintln(os.Stderr, "the child fails")
 			os.Exit(3)
-		case "babble":
+		case "garbage":
 			fmt.Println("no event")
 		case "hang":
 			<-ctx.Done()
@@ -70,7 +70,7 @@ func runChild(args []string) int {
 	return 0
 }
 
-// startTalk starts one whose unasked events are counted.
+// startTestChild starts runChild in a new process and returns a channel of its notifications.
 func startTestChild(t *testing.T, args ...string) (p *Child[command, event], received <-chan event) {
 	t.Helper()
 	events := make(chan event, 100)
@@ -88,12 +88,12 @@ func TestChildRepliesToCommands(t *testing.T) {
 	p, received := startTestChild(t, "well", "brought", "up")
 	<-p.Started
 	if e := <-received; e.Text != "well brought up" {
-		t.Errorf("it said %+v", e)
+		t.Errorf("notification = %+v, want the child's arguments", e)
 	}
 	var calls sync.WaitGroup
 	for range 10 {
 		calls.Go(func() {
-			if e, err := p.Call(t.Context(), command{"say"}); err != nil || e.Text != "well brought up" {
+			if e, err := p.Call(t.Context(), command{"echo"}); err != nil || e.Text != "well brought up" {
 				t.Errorf("%+v, %v", e, err)
 			}
 		})
@@ -106,8 +106,8 @@ func TestChildRepliesToCommands(t *testing.T) {
 		err.Error() != `child: dance: unknown command "dance"` {
 		t.Errorf("dance: %v", err)
 	}
-	if _, err := p.Call(t.Context(), command{"babble"}); err == nil || !strings.Contains(p.Log(), "no event") {
-		t.Errorf("after babble: %v, %s", err, p.Log())
+	if _, err := p.Call(t.Context(), command{"garbage"}); err == nil || !strings.Contains(p.Log(), "no event") {
+		t.Errorf("Call = %v, log %q; want an error and the malformed line in the log", err, p.Log())
 	}
 	canceled, cancel := context.WithCancelCause(t.Context())
 	cancel(io.ErrNoProgress)
@@ -116,7 +116,7 @@ func TestChildRepliesToCommands(t *testing.T) {
 	}
 }
 
-// The end of its stdin is the end of a child, also of one that is busy.
+// The child exits even while it is handling a command.
 func TestChildExitsWhenStdinCloses(t *testing.T) {
 	t.Parallel()
 	p, received := startTestChild(t)
@@ -126,10 +126,10 @@ func TestChildExitsWhenStdinCloses(t *testing.T) {
 	}
 	p.Shutdown(time.Minute)
 	if p.Err != nil {
-		t.Errorf("it ended with %v", p.Err)
+		t.Errorf("child exited with %v, want success", p.Err)
 	}
-	if _, err := p.Call(t.Context(), command{"say"}); err == nil {
-		t.Error("it answers after its end")
+	if _, err := p.Call(t.Context(), command{"echo"}); err == nil {
+		t.Error("Call succeeded after the child exited")
 	}
 }
 
@@ -146,7 +146,7 @@ func TestChildExitFailsPendingCalls(t *testing.T) {
 			var calls sync.WaitGroup
 			calls.Go(func() {
 				if _, err := p.Call(t.Context(), command{"hang"}); err == nil {
-					t.Error("it was answered")
+					t.Error("pending Call succeeded, want an error")
 				}
 			})
 			if err := end(p); err != nil {
@@ -154,8 +154,8 @@ func TestChildExitFailsPendingCalls(t *testing.T) {
 			}
 			calls.Wait()
 			<-p.Done
-			if !p.Exited() || p.Err == nil || !strings.Contains(p.ExitError().Error(), "the child has begun") {
-				t.Errorf("it ended with %v", p.ExitError())
+			if !p.Exited() || p.Err == nil || !strings.Contains(p.ExitError().Error(), "child started") {
+				t.Errorf("ExitError = %v, want a failure that includes the log", p.ExitError())
 			}
 		})
 	}
@@ -169,15 +169,15 @@ func TestFirstLine(t *testing.T) {
 	}
 	<-p.Started
 	if got := p.FirstLine(); got != "ready" {
-		t.Errorf("it said %q", got)
+		t.Errorf("FirstLine = %q, want ready", got)
 	}
 	p.Shutdown(time.Minute)
 	if p.Err != nil {
-		t.Errorf("it ended with %v", p.Err)
+		t.Errorf("child exited with %v, want success", p.Err)
 	}
 }
 
-// A log that is a file gets all, of processes that follow each other, and what they say amiss.
+// The log file collects the stderr and malformed output of successive processes.
 func TestProcessLogsToAFile(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "log")
@@ -190,21 +190,21 @@ func TestProcessLogsToAFile(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := p.Call(t.Context(), command{"babble"}); err == nil {
-			t.Error("it babbles, and says so")
+		if _, err := p.Call(t.Context(), command{"garbage"}); err == nil {
+			t.Error("Call succeeded, want an error")
 		}
 		p.Shutdown(time.Minute)
 		if p.Log() != "" {
-			t.Errorf("the log's end is kept, too: %q", p.Log())
+			t.Errorf("Log = %q, want it empty when Stderr is set", p.Log())
 		}
 	}
 	log, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, line := range []string{"the child has begun\n", "child said what is no event: \"no event\\n\"\n"} {
+	for _, line := range []string{"child started\n", "child wrote a malformed event: \"no event\\n\"\n"} {
 		if strings.Count(string(log), line) != 2 {
-			t.Errorf("%q isn't there twice:\n%s", line, log)
+			t.Errorf("want %q twice in the log:\n%s", line, log)
 		}
 	}
 }

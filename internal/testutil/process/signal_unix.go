@@ -9,25 +9,24 @@ import (
 	"time"
 )
 
-// Terminate is SIGTERM: the process is asked to end in order.
+// Terminate sends SIGTERM to request a graceful shutdown.
 func (p *Process) Terminate() error { return p.cmd.Process.Signal(syscall.SIGTERM) }
 
-// Quit is SIGQUIT: a process in Go ends, and logs what its goroutines were doing. It returns when
-// that is done, or takes too long.
+// Quit sends SIGQUIT, which makes a Go program dump its goroutines and exit, and waits up to 5 s.
 func (p *Process) Quit() {
-	_ = p.cmd.Process.Signal(syscall.SIGQUIT) // it fails only when the process has ended
+	_ = p.cmd.Process.Signal(syscall.SIGQUIT) // fails only if the process has exited
 	select {
 	case <-p.done:
 	case <-time.After(5 * time.Second):
 	}
 }
 
-// Stop is SIGSTOP; it returns when the process stands still.
+// Stop sends SIGSTOP and waits until the process is suspended.
 func (p *Process) Stop() error {
 	if err := p.cmd.Process.Signal(syscall.SIGSTOP); err != nil {
 		return err
 	}
-	// A stopped child is reported once to whoever waits for it so; it isn't reaped by that.
+	// WUNTRACED reports a stopped child once, without reaping it.
 	var status syscall.WaitStatus
 	for {
 		pid, err := syscall.Wait4(p.cmd.Process.Pid, &status, syscall.WUNTRACED, nil)
@@ -41,5 +40,5 @@ func (p *Process) Stop() error {
 	}
 }
 
-// Continue is SIGCONT.
+// Continue sends SIGCONT.
 func (p *Process) Continue() error { return p.cmd.Process.Signal(syscall.SIGCONT) }

@@ -20,13 +20,13 @@ func TestStoppedProcessResumes(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	answered := make(chan error, 1)
 	go func() {
-		_, err := p.Call(ctx, command{"say"})
+		_, err := p.Call(ctx, command{"echo"})
 		answered <- err
 	}()
 	select {
 	case err := <-answered:
-		t.Errorf("it answers while it is stopped: %v", err)
-	case <-time.After(50 * time.Millisecond): // real: the process isn't in this one
+		t.Errorf("Call returned while the child was stopped: %v", err)
+	case <-time.After(50 * time.Millisecond): // another process cannot use virtual time
 	}
 	cancel()
 	if err := <-answered; !errors.Is(err, context.Canceled) {
@@ -35,7 +35,7 @@ func TestStoppedProcessResumes(t *testing.T) {
 	if err := p.Continue(); err != nil {
 		t.Fatal(err)
 	}
-	if e, err := p.Call(t.Context(), command{"say"}); err != nil || e.Text != "still here" {
+	if e, err := p.Call(t.Context(), command{"echo"}); err != nil || e.Text != "still here" {
 		t.Errorf("%+v, %v", e, err)
 	}
 	if err := p.Terminate(); err != nil {
@@ -43,7 +43,7 @@ func TestStoppedProcessResumes(t *testing.T) {
 	}
 	<-p.Done
 	if p.Err == nil || p.Err.Error() != "signal: terminated" {
-		t.Errorf("it ended with %v", p.Err)
+		t.Errorf("child exited with %v, want SIGTERM", p.Err)
 	}
 }
 

@@ -16,28 +16,27 @@ import (
 	"github.com/understudy-rpc/understudy"
 )
 
-// Room is a service with each kind of streams. Its state is what was said in it.
+// Room is a chat service with one method of each streaming kind. Its state is the chat history.
 //
-//	Talk       both stream: the first message is a name; then its caller hears all that was said, and
-//	           what everybody says from then on
-//	Upload     the client streams: texts, of which the reply is the number and the length
-//	Statement  the server streams: as many messages as the request is long, each with the whole of it
-//	Watch      the same, read-only: each line with its number, and those that follow
+//	Talk       bidirectional: the first message is a name; sends the history, then every new line
+//	Upload     client streaming: returns the number and total length of the messages
+//	Statement  server streaming: echoes the request once per byte of its length
+//	Watch      server streaming, read-only: sends all past and future lines, numbered
 //
-// Talk's handler can be entered again by a replica that joins; the others can't.
+// Only Talk's handler can be resumed on a joining replica.
 type Room struct {
-	mu      sync.Mutex // tests read lines, too
+	mu      sync.Mutex // needed because tests read lines concurrently
 	lines   []string
-	more    chan struct{} // closed when there are more
+	more    chan struct{} // closed and replaced when a line is added
 	members map[uint64]grpc.ServerStream
 }
 
-// NewRoom returns an empty one.
+// NewRoom returns an empty Room.
 func NewRoom() *Room {
 	return &Room{members: map[uint64]grpc.ServerStream{}, more: make(chan struct{})}
 }
 
-// RoomDesc is its description.
+// RoomDesc is the service descriptor for Room.
 var RoomDesc = Describe("test.Room",
 	textStream("Talk", true, true, (*Room).talk),
 	textStream("Upload", true, false, (*Room).upload),
@@ -48,7 +47,7 @@ func textStream(name string, client, server bool, do func(*Room, grpc.ServerStre
 	return Streaming[*Room, *wrapperspb.StringValue, *wrapperspb.StringValue](name, client, server, do)
 }
 
-// Lines are what was said.
+// Lines returns a copy of the chat history.
 func (r *Room) Lines() []string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -59,7 +58,7 @@ func (r *Room) talk(stream grpc.ServerStream) error {
 	ctx, me := stream.Context(), new(wrapperspb.StringValue)
 	understudy.StreamState(ctx, me)
 	id := understudy.StreamID(ctx)
-	if me.Value != "" { // on a replica that joins
+	if me.Value != "" { // resumed on a joining replica
 		r.members[id] = stream
 	}
 	defer delete(r.members, id)
@@ -89,7 +88,7 @@ func (r *Room) talk(stream grpc.ServerStream) error {
 	}
 }
 
-// say tells all members, in the same order on each replica.
+// broadcast records a line and sends it to all members in a deterministic order.
 func (r *Room) broadcast(line string) {
 	r.mu.Lock()
 	r.lines = append(r.lines, line)
@@ -97,7 +96,7 @@ func (r *Room) broadcast(line string) {
 	r.more = make(chan struct{})
 	r.mu.Unlock()
 	for _, id := range slices.Sorted(maps.Keys(r.members)) {
-		_ = Send(r.members[id], line) // one that can't hear is told itself
+		_ = Send(r.members[id], line) // that member's own handler sees the failure
 	}
 }
 
@@ -144,7 +143,7 @@ func (r *Room) watch(stream grpc.ServerStream) error {
 				return err
 			}
 		}
-		select { // it takes no turns
+		select { // a read-only handler runs outside turns, so it may block
 		case <-more:
 		case <-stream.Context().Done():
 			return stream.Context().Err()
@@ -152,12 +151,12 @@ func (r *Room) watch(stream grpc.ServerStream) error {
 	}
 }
 
-// Send sends a text, and Receive receives one, on either side's stream.
+// Send sends a string on a client or server stream.
 func Send(stream interface{ SendMsg(any) error }, text string) error {
 	return stream.SendMsg(wrapperspb.String(text))
 }
 
-// Receive is Send's inverse.
+// Receive receives a string from a client or server stream.
 func Receive(stream interface{ RecvMsg(any) error }) (string, error) {
 	var m wrapperspb.StringValue
 	err := stream.RecvMsg(&m)

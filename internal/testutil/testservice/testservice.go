@@ -1,10 +1,11 @@
-// Package testservice describes gRPC services to tests, as generated code would: from functions.
+// Package testservice builds gRPC service descriptors from functions, so that tests need no
+// generated code.
 //
 //	var desc = testservice.Describe("test.Counter",
 //		testservice.Unary("Add", counter.add),
 //		testservice.Unary("Get", counter.get).ReadOnly())
 //
-// where counter is what the service's implementations have in common: an interface, or one type.
+// Here counter is the interface or concrete type of the service implementation.
 package testservice
 
 import (
@@ -20,17 +21,17 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// A Method is a unary one, or streams.
+// A Method describes a unary or streaming method.
 type Method struct {
 	name     string
 	in, out  protoreflect.MessageDescriptor
-	options  *descriptorpb.MethodOptions          // nil: none, and the service needn't be registered
-	describe func(service string) grpc.MethodDesc // nil: it streams
+	options  *descriptorpb.MethodOptions          // if set, Describe registers a proto descriptor
+	describe func(service string) grpc.MethodDesc // nil for a streaming method
 	stream   grpc.StreamDesc
 }
 
-// Streaming returns a method whose client, or server, or both, send any number of messages. In and
-// Out are only their types.
+// Streaming returns a method that streams from the client, the server or both. In and Out are used
+// only for the descriptor.
 func Streaming[S any, In, Out proto.Message](
 	name string, client, server bool, do func(S, grpc.ServerStream) error,
 ) Method {
@@ -43,7 +44,7 @@ func Streaming[S any, In, Out proto.Message](
 	}
 }
 
-// Unary returns a method that does this.
+// Unary returns a unary method with the handler do.
 func Unary[S any, In, Out proto.Message](name string, do func(S, context.Context, In) (Out, error)) Method {
 	var in In
 	var out Out
@@ -77,21 +78,21 @@ func Unary[S any, In, Out proto.Message](name string, do func(S, context.Context
 	}
 }
 
-// ReadOnly returns the method as one whose descriptor says that it has no side effects.
+// ReadOnly returns m with the idempotency level NO_SIDE_EFFECTS.
 func (m Method) ReadOnly() Method {
 	m.options = &descriptorpb.MethodOptions{IdempotencyLevel: descriptorpb.MethodOptions_NO_SIDE_EFFECTS.Enum()}
 	return m
 }
 
-// OneWay returns the method as one that nobody waits for.
+// OneWay returns m with the one_way option set.
 func (m Method) OneWay() Method {
 	m.options = &descriptorpb.MethodOptions{}
 	proto.SetExtension(m.options, pb.E_OneWay, true)
 	return m
 }
 
-// Describe returns a service's description. If one of its methods has options, it registers what a
-// generated file would; then a service is to be described once only.
+// Describe returns a service descriptor. If any method has options, it also registers the proto
+// descriptor globally, and must then be called only once for that service.
 func Describe(service string, methods ...Method) grpc.ServiceDesc {
 	desc := grpc.ServiceDesc{ServiceName: service, HandlerType: (*any)(nil)}
 	options := false

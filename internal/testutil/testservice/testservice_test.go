@@ -22,8 +22,8 @@ func (l lengths) length(_ context.Context, s *wrapperspb.StringValue) (*wrappers
 	return wrapperspb.Int64(int64(len(s.GetValue()))), nil
 }
 
-// A described service is called as a generated one: with interceptors and without, on the server's
-// own implementation. Only a read-only method needs what says so.
+// Handlers behave like generated ones, with and without an interceptor. A proto descriptor is
+// registered only if a method has options.
 func TestDescribedServiceIsCalled(t *testing.T) {
 	t.Parallel()
 	desc := Describe("test.Lengths", Unary("Of", lengths.length), Unary("Get", lengths.length).ReadOnly())

@@ -23,7 +23,7 @@ const (
 
 type StatusRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The group's name; a replica of another one refuses.
+	// The group name. A replica of another group rejects the request.
 	Group         string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -68,7 +68,7 @@ func (x *StatusRequest) GetGroup() string {
 
 type StatusResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A replica.Status as JSON: that type alone says what there is to know. Who reads it skips what it doesn't know.
+	// A JSON-encoded replica.Status. Readers must ignore unknown fields.
 	Status        []byte `protobuf:"bytes,1,opt,name=status,proto3" json:"status,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -114,11 +114,12 @@ func (x *StatusResponse) GetStatus() []byte {
 type HandoverRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	// The successor's name; empty: the one that has executed most.
+	// The successor's name. If empty, the backup that has executed the most entries is chosen.
 	To string `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"`
-	// The group's level from the next epoch on, which is higher than the present one; 0: it stays.
+	// If set, raises the group's level from the next epoch on.
 	Level Level `protobuf:"varint,3,opt,name=level,proto3,enum=understudy.v1.Level" json:"level,omitempty"`
-	// The number of the protocol that is in force from the next epoch on: the present one's successor, which all replicas and clients must speak; 0: it stays.
+	// If set, activates this protocol version from the next epoch on. It must be the active version
+	// plus one, and all replicas and clients must support it.
 	Protocol      uint32 `protobuf:"varint,4,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -184,7 +185,7 @@ func (x *HandoverRequest) GetProtocol() uint32 {
 
 type HandoverResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Who leads now, as the replica knows.
+	// The new primary, as seen by this replica.
 	Primary       string `protobuf:"bytes,1,opt,name=primary,proto3" json:"primary,omitempty"`
 	Epoch         uint64 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -432,7 +433,7 @@ func (x *ForceRecoverResponse) GetEpoch() uint64 {
 type ReplaceGroupRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	// The id of the group whose state is given up.
+	// The ID of the group to discard.
 	Replaces      uint64 `protobuf:"fixed64,2,opt,name=replaces,proto3" json:"replaces,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -484,7 +485,7 @@ func (x *ReplaceGroupRequest) GetReplaces() uint64 {
 
 type ReplaceGroupResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The id of the group that is there now.
+	// The ID of the new group.
 	Id            uint64 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -30,17 +30,20 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Operator is for the people who run a group, and their tools. It is served on the replicas' own listener: whoever may speak there is as good as a replica.
+// Admin is the API for operators and their tools. It is served on the peer listener, so its callers
+// are trusted as much as replicas.
 type AdminClient interface {
-	// What the replica knows of itself.
+	// Returns the replica's status.
 	Status(ctx context.Context, in *StatusRequest, opts ...grpc.CallOption) (*StatusResponse, error)
-	// The replica, which leads, hands over to another in-sync one (R14), and answers when that leads.
+	// Transfers the primary role to another in-sync replica, and returns when that one is primary.
 	Handover(ctx context.Context, in *HandoverRequest, opts ...grpc.CallOption) (*HandoverResponse, error)
 	// Accepts the state of this quarantined replica, and returns when the replica serves as primary.
 	Promote(ctx context.Context, in *PromoteRequest, opts ...grpc.CallOption) (*PromoteResponse, error)
-	// The replica, which waits for a primary since the group is down, begins the group anew with the state that its service has, and answers when it leads.
+	// Re-creates a group that is down from this replica's application state, and returns when the
+	// replica is primary.
 	ReplaceGroup(ctx context.Context, in *ReplaceGroupRequest, opts ...grpc.CallOption) (*ReplaceGroupResponse, error)
-	// The replica, which was elected after all had ended, goes on without one that may have more on its disk, and answers when it leads.
+	// Stops this recovering primary from waiting for a replica that may have more data on disk, and
+	// returns when it serves.
 	ForceRecover(ctx context.Context, in *ForceRecoverRequest, opts ...grpc.CallOption) (*ForceRecoverResponse, error)
 }
 
@@ -106,17 +109,20 @@ func (c *adminClient) ForceRecover(ctx context.Context, in *ForceRecoverRequest,
 // All implementations must embed UnimplementedAdminServer
 // for forward compatibility.
 //
-// Operator is for the people who run a group, and their tools. It is served on the replicas' own listener: whoever may speak there is as good as a replica.
+// Admin is the API for operators and their tools. It is served on the peer listener, so its callers
+// are trusted as much as replicas.
 type AdminServer interface {
-	// What the replica knows of itself.
+	// Returns the replica's status.
 	Status(context.Context, *StatusRequest) (*StatusResponse, error)
-	// The replica, which leads, hands over to another in-sync one (R14), and answers when that leads.
+	// Transfers the primary role to another in-sync replica, and returns when that one is primary.
 	Handover(context.Context, *HandoverRequest) (*HandoverResponse, error)
 	// Accepts the state of this quarantined replica, and returns when the replica serves as primary.
 	Promote(context.Context, *PromoteRequest) (*PromoteResponse, error)
-	// The replica, which waits for a primary since the group is down, begins the group anew with the state that its service has, and answers when it leads.
+	// Re-creates a group that is down from this replica's application state, and returns when the
+	// replica is primary.
 	ReplaceGroup(context.Context, *ReplaceGroupRequest) (*ReplaceGroupResponse, error)
-	// The replica, which was elected after all had ended, goes on without one that may have more on its disk, and answers when it leads.
+	// Stops this recovering primary from waiting for a replica that may have more data on disk, and
+	// returns when it serves.
 	ForceRecover(context.Context, *ForceRecoverRequest) (*ForceRecoverResponse, error)
 	mustEmbedUnimplementedAdminServer()
 }

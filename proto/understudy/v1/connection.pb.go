@@ -21,36 +21,37 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// AttachRequest is what a source sends; the first one carries `hello` and nothing else.
+// AttachRequest is a message from a client. The first one contains only `hello`.
 type AttachRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Hello *Hello                 `protobuf:"bytes,1,opt,name=hello,proto3" json:"hello,omitempty"`
-	// Requests for the log of a replica that isn't the primary, in order of enqueueing.
+	// Requests in the order in which they were queued; see call_epoch.
 	Frames []*Frame `protobuf:"bytes,2,rep,name=frames,proto3" json:"frames,omitempty"`
-	// FIG. 8: pendingRemoteOrder, reflected; whole runs.
+	// Complete runs reflected from pendingRemoteOrder (FIG. 8).
 	DestOrderInfo []*Run `protobuf:"bytes,3,rep,name=dest_order_info,json=destOrderInfo,proto3" json:"dest_order_info,omitempty"`
-	// R9: the source has acknowledged this epoch, accepts nothing from below, and has sent on this stream, before this, all that
-	// R12 asks of it: its pendingRemoteOrder and its unacknowledged frames.
+	// The client now rejects older epochs. It has already sent everything that a takeover needs on
+	// this stream: its pendingRemoteOrder and its unacknowledged frames.
 	AcknowledgedEpoch uint64 `protobuf:"varint,4,opt,name=acknowledged_epoch,json=acknowledgedEpoch,proto3" json:"acknowledged_epoch,omitempty"`
-	// What the source waits for, and only the primary can tell it.
+	// Sent only to the primary.
 	OrderRequest *OrderRequest `protobuf:"bytes,5,opt,name=order_request,json=orderRequest,proto3" json:"order_request,omitempty"`
-	// Calls whose replies the source won't ask for again: said now and then, so that replicas needn't keep these replies.
+	// Sent periodically, so that replicas can discard the replies of these calls.
 	Completed *CompletedCalls `protobuf:"bytes,6,opt,name=completed,proto3" json:"completed,omitempty"`
-	// With acknowledged_epoch, as in Hello.
+	// See Hello.known_epoch. Set together with acknowledged_epoch.
 	KnownEpoch uint64 `protobuf:"varint,7,opt,name=known_epoch,json=knownEpoch,proto3" json:"known_epoch,omitempty"`
-	// The replica answers at once, whatever its role, with `hailed`: the source hears nothing, and asks whether the connection lives.
+	// A liveness check. A replica in any role responds immediately with `pong`.
 	Ping bool `protobuf:"varint,8,opt,name=ping,proto3" json:"ping,omitempty"`
-	// To the primary, while the source has streaming calls: outputs say how much authority was left when this came.
-	Tick uint64 `protobuf:"varint,9,opt,name=tick,proto3" json:"tick,omitempty"`
-	// Which streaming calls the source still has.
+	// Identifies a client clock sample. The primary reports its lease in streaming outputs relative
+	// to the arrival of the latest tick.
+	Tick        uint64       `protobuf:"varint,9,opt,name=tick,proto3" json:"tick,omitempty"`
 	OpenStreams *OpenStreams `protobuf:"bytes,10,opt,name=open_streams,json=openStreams,proto3" json:"open_streams,omitempty"`
-	// The frames here are calls, for the primary of this epoch to execute; their replies come on this stream. 0: they are for the log.
+	// If nonzero, the frames are multiplexed calls for the primary of this epoch, which replies on
+	// this stream. Otherwise the replica only logs them.
 	CallEpoch uint64 `protobuf:"varint,11,opt,name=call_epoch,json=callEpoch,proto3" json:"call_epoch,omitempty"`
-	// With issued_in: as in Header.
+	// See Header.held_up_to. Set together with call_epoch.
 	HeldUpTo uint64 `protobuf:"varint,12,opt,name=held_up_to,json=heldUpTo,proto3" json:"held_up_to,omitempty"`
-	// Calls that were issued here, and whose callers have gone: those that aren't ordered yet needn't be.
+	// The seq_nums of cancelled multiplexed calls. The primary may skip any that are not yet ordered.
 	Cancelled []uint64 `protobuf:"varint,13,rep,packed,name=cancelled,proto3" json:"cancelled,omitempty"`
-	// With issued_in: the metadata of those calls that have some, in their order.
+	// The metadata of the multiplexed calls that have any, in frame order.
 	Metadata []*CallMetadata `protobuf:"bytes,14,rep,name=metadata,proto3" json:"metadata,omitempty"`
 	// The stamp of this replica's latest Probe, if the primary is unavailable to the client too.
 	Witness       uint64 `protobuf:"varint,15,opt,name=witness,proto3" json:"witness,omitempty"`
@@ -193,7 +194,7 @@ func (x *AttachRequest) GetWitness() uint64 {
 	return 0
 }
 
-// CallMetadata is what a call has besides its frame, for the server's interceptors.
+// CallMetadata is the gRPC metadata of a multiplexed call, for the server's interceptors.
 type CallMetadata struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	SeqNum        uint64                 `protobuf:"varint,1,opt,name=seq_num,json=seqNum,proto3" json:"seq_num,omitempty"`
@@ -246,14 +247,14 @@ func (x *CallMetadata) GetEntries() []*MetadataEntry {
 	return nil
 }
 
-// OpenStreams are a session's streaming calls: of those that were opened up to `up_to`, all but `open` have ended for the source, which
-// has their outputs, or wants none. The primary ends what still runs.
+// OpenStreams lists a session's active streaming calls. The client has finished with every other
+// call opened at or before `up_to`, and the primary aborts any of those that are still running.
 type OpenStreams struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	UpTo  uint64                 `protobuf:"varint,1,opt,name=up_to,json=upTo,proto3" json:"up_to,omitempty"`
-	// The seqNums of their openings; at most 1,000.
+	// The seq_nums that opened the calls; at most 1,000.
 	Open []uint64 `protobuf:"varint,2,rep,packed,name=open,proto3" json:"open,omitempty"`
-	// Where the primary passes them on: a source's own stream is of its session.
+	// Set only when the primary forwards the list to a backup.
 	Session       uint64 `protobuf:"varint,3,opt,name=session,proto3" json:"session,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -310,12 +311,12 @@ func (x *OpenStreams) GetSession() uint64 {
 	return 0
 }
 
-// CompletedCalls names calls of a session that have ended: the source has their replies, or has given them up.
+// CompletedCalls lists the calls whose replies the client has received or abandoned.
 type CompletedCalls struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// All up to here.
+	// All calls up to this seq_num are complete.
 	UpTo uint64 `protobuf:"varint,1,opt,name=up_to,json=upTo,proto3" json:"up_to,omitempty"`
-	// And of those above, bit i of byte j says so of seqNum up_to + 1 + 8j + i; at most 1 KiB.
+	// Bit i of byte j is set if call up_to + 1 + 8j + i is complete; at most 1 KiB.
 	Above         []byte `protobuf:"bytes,2,opt,name=above,proto3" json:"above,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -368,19 +369,19 @@ func (x *CompletedCalls) GetAbove() []byte {
 // Hello opens a session (session = 0) or attaches this stream to it.
 type Hello struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 16 random bytes, made by the source, kept for the session's life: deduplicates the opening, and proves who owns the session.
-	Nonce []byte `protobuf:"bytes,1,opt,name=nonce,proto3" json:"nonce,omitempty"`
-	// 0: open one.
+	// 16 random bytes chosen by the client. They deduplicate the opening and prove session ownership.
+	Nonce   []byte `protobuf:"bytes,1,opt,name=nonce,proto3" json:"nonce,omitempty"`
 	Session uint64 `protobuf:"varint,2,opt,name=session,proto3" json:"session,omitempty"`
-	// The group as the store's view has it; another one is refused.
+	// The group ID from etcd. A replica of another group rejects the stream.
 	Group uint64 `protobuf:"fixed64,3,opt,name=group,proto3" json:"group,omitempty"`
-	// The newest number of the protocol that the source speaks, besides the one before (internal/wire). It is refused if neither is the one in force.
+	// The client supports this protocol version and the previous one. One of them must be active.
 	Protocol uint32 `protobuf:"varint,5,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	// The source knows where each epoch up to this one starts, as far as that decides anything for it: it needs to be told of later ones only.
+	// The client needs the starts of only the epochs after this one.
 	KnownEpoch uint64 `protobuf:"varint,4,opt,name=known_epoch,json=knownEpoch,proto3" json:"known_epoch,omitempty"`
-	// The source is a group, and its primary speaks for it, in this epoch of its own: who leads in a lower one is refused. 0: a client.
+	// If the client is the primary of a calling group, its epoch; otherwise 0. Replicas reject
+	// earlier primaries of that group.
 	SourceEpoch uint64 `protobuf:"varint,6,opt,name=source_epoch,json=sourceEpoch,proto3" json:"source_epoch,omitempty"`
-	// How far the source has seen the store, as a replica has sealed it: one that has seen less holds the store suspect.
+	// The newest signed store version that the client has received, used to detect a stale store.
 	StoreVersion *StoreVersion `protobuf:"bytes,7,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	// The nonce of the client's previous session, if that has expired. It requests Welcome.expired.
 	ExpiredNonce []byte `protobuf:"bytes,8,opt,name=expired_nonce,json=expiredNonce,proto3" json:"expired_nonce,omitempty"`
@@ -484,14 +485,14 @@ func (x *Hello) GetUnreachablePrimary() uint64 {
 	return 0
 }
 
-// StoreVersion is how far somebody has seen the store with the group. On its way through a source it is sealed, since a source's word for it isn't taken.
+// StoreVersion identifies a state of the group's record in etcd. Replicas sign the versions that
+// they send to clients, because clients are not trusted.
 type StoreVersion struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The store's revision, the group's epoch, and the revision of the last change of who is in-sync.
-	Revision       int64  `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
-	Epoch          uint64 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	InSyncRevision int64  `protobuf:"varint,3,opt,name=in_sync_revision,json=inSyncRevision,proto3" json:"in_sync_revision,omitempty"`
-	// 16 bytes of HMAC-SHA256 under the group's secret; absent between replicas.
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Revision       int64                  `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
+	Epoch          uint64                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	InSyncRevision int64                  `protobuf:"varint,3,opt,name=in_sync_revision,json=inSyncRevision,proto3" json:"in_sync_revision,omitempty"`
+	// A 16-byte HMAC-SHA256 keyed with the group secret; empty between replicas.
 	Mac           []byte `protobuf:"bytes,4,opt,name=mac,proto3" json:"mac,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -555,7 +556,7 @@ func (x *StoreVersion) GetMac() []byte {
 	return nil
 }
 
-// Frame is one request on its way to a replica that isn't the primary.
+// Frame is a request sent on the Attach stream.
 type Frame struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The id of the destination group.
@@ -564,19 +565,19 @@ type Frame struct {
 	SeqNum  uint64 `protobuf:"varint,3,opt,name=seq_num,json=seqNum,proto3" json:"seq_num,omitempty"`
 	// As in Header.
 	Outstanding uint64 `protobuf:"varint,4,opt,name=outstanding,proto3" json:"outstanding,omitempty"`
-	// The full method name; empty if the message goes on with a streaming call, since that says which one.
+	// The full method name; empty for all but the first input of a streaming call.
 	Method string `protobuf:"bytes,5,opt,name=method,proto3" json:"method,omitempty"`
-	// The request's bytes, or a part of them.
+	// The encoded request, or a chunk of at most 256 KiB.
 	Message []byte `protobuf:"bytes,6,opt,name=message,proto3" json:"message,omitempty"`
-	// Bytes of the message that follow in the next frames, which carry `message` and `more` only (frames are chunked at 256 KiB).
+	// The size of the chunks still to come. They set only `message` and `remaining_bytes`.
 	RemainingBytes uint32 `protobuf:"varint,7,opt,name=remaining_bytes,json=remainingBytes,proto3" json:"remaining_bytes,omitempty"`
 	// As in Header.
 	Level Level `protobuf:"varint,8,opt,name=level,proto3,enum=understudy.v1.Level" json:"level,omitempty"`
-	// How long the caller waits, for the primary, if the frame is a call; 0: it doesn't say.
+	// The timeout of a multiplexed call; 0 if it has none.
 	TimeoutUs uint64 `protobuf:"varint,9,opt,name=timeout_us,json=timeoutUs,proto3" json:"timeout_us,omitempty"`
-	// As in Header, if the frame is a call.
+	// As in Header, for a multiplexed call.
 	Relay bool `protobuf:"varint,10,opt,name=relay,proto3" json:"relay,omitempty"`
-	// As in Header, if the frame is a call.
+	// As in Header, for a multiplexed call.
 	After         uint64 `protobuf:"varint,11,opt,name=after,proto3" json:"after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -689,13 +690,13 @@ func (x *Frame) GetAfter() uint64 {
 	return 0
 }
 
-// OrderRequest asks the primary for announcements that a held reply depends on (R1), or for what has become stable.
+// OrderRequest asks the primary for the entries that a reply depends on, or for the stable point.
 type OrderRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Epoch uint64                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	// The source holds everything up to here, and waits for more.
+	// The client needs the entries after this order number.
 	HeldUpTo uint64 `protobuf:"varint,2,opt,name=held_up_to,json=heldUpTo,proto3" json:"held_up_to,omitempty"`
-	// It waits for what it retains to be stable, so that it may forget that (R3), and for nothing else.
+	// The client needs only the stable point, so that it can free its retry buffer.
 	Stable        bool `protobuf:"varint,3,opt,name=stable,proto3" json:"stable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -752,33 +753,33 @@ func (x *OrderRequest) GetStable() bool {
 	return false
 }
 
-// AttachResponse is what a replica sends on the stream.
+// AttachResponse is a message from a replica to a client.
 type AttachResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Once, first: the session is open and known to this replica.
+	// First message only: the session is open at this replica.
 	Welcome *Welcome `protobuf:"bytes,1,opt,name=welcome,proto3" json:"welcome,omitempty"`
-	// Frames of the session that this replica holds: every seqNum up to here that was sent to it. Cumulative.
+	// Cumulative acknowledgement: the replica holds all frames sent to it up to this seq_num.
 	FramesUpTo uint64 `protobuf:"varint,2,opt,name=frames_up_to,json=framesUpTo,proto3" json:"frames_up_to,omitempty"`
-	// This replica holds order and messages up to order_num in epoch (R1b).
+	// The replica holds all entries and their messages up to this point.
 	Acknowledgement *Acknowledgement `protobuf:"bytes,3,opt,name=acknowledgement,proto3" json:"acknowledgement,omitempty"`
-	// R12: another primary; acknowledge it.
+	// A new primary was elected. The client must acknowledge its epoch.
 	NewEpoch *NewEpoch `protobuf:"bytes,4,opt,name=new_epoch,json=newEpoch,proto3" json:"new_epoch,omitempty"`
-	// R12: where the epoch starts: N is known, and the gate is open.
+	// The takeover is complete and the primary is serving.
 	EpochStart *EpochStart `protobuf:"bytes,5,opt,name=epoch_start,json=epochStart,proto3" json:"epoch_start,omitempty"`
-	// R1b: the required set changed.
+	// Sent when the required set changes.
 	RequiredSet *RequiredSet `protobuf:"bytes,6,opt,name=required_set,json=requiredSet,proto3" json:"required_set,omitempty"`
-	// A null message (R4, R5): announcements that didn't travel on a reply; only from the primary.
+	// A null message from the primary: order entries that were not piggybacked on a reply.
 	SourceOrderInfo []*Run `protobuf:"bytes,7,rep,name=source_order_info,json=sourceOrderInfo,proto3" json:"source_order_info,omitempty"`
-	// With source_order_info: up to where the primary knows stable, in `stable_epoch`.
+	// The stable point in `stable_epoch`. Sent with source_order_info.
 	Stable      uint64 `protobuf:"varint,8,opt,name=stable,proto3" json:"stable,omitempty"`
 	StableEpoch uint64 `protobuf:"varint,9,opt,name=stable_epoch,json=stableEpoch,proto3" json:"stable_epoch,omitempty"`
-	// With the welcome, and with each required set: for a hello to come.
+	// Sent with `welcome` and `required_set`. The client returns it in its next Hello.
 	StoreVersion *StoreVersion `protobuf:"bytes,10,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
-	// The answer to `hail`.
+	// The response to AttachRequest.ping.
 	Pong bool `protobuf:"varint,11,opt,name=pong,proto3" json:"pong,omitempty"`
-	// What has become of calls that were issued on this stream. What they depend on is in source_order_info, here or before.
+	// The entries that these replies depend on are in this or an earlier source_order_info.
 	Replies *Replies `protobuf:"bytes,12,opt,name=replies,proto3" json:"replies,omitempty"`
-	// The replica takes calls on this stream.
+	// The replica accepts multiplexed calls on this stream.
 	SupportsMultiplexing bool `protobuf:"varint,13,opt,name=supports_multiplexing,json=supportsMultiplexing,proto3" json:"supports_multiplexing,omitempty"`
 	// From a backup that has lost the primary.
 	Probe *Probe `protobuf:"bytes,14,opt,name=probe,proto3" json:"probe,omitempty"`
@@ -987,10 +988,10 @@ func (x *Probe) GetIncarnation() uint64 {
 	return 0
 }
 
-// Replies are those of calls that share their session's stream.
+// Replies is a batch of replies to multiplexed calls.
 type Replies struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What holds for all: source_epoch, first_order_num, required_set, authority_us and tick.
+	// The shared fields: source_epoch, first_order_num, required_set, lease_remaining_us and tick.
 	Common        *Header  `protobuf:"bytes,1,opt,name=common,proto3" json:"common,omitempty"`
 	Replies       []*Reply `protobuf:"bytes,2,rep,name=replies,proto3" json:"replies,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1041,22 +1042,22 @@ func (x *Replies) GetReplies() []*Reply {
 	return nil
 }
 
-// Reply is what has become of one call.
+// Reply is the result of one multiplexed call.
 type Reply struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	SeqNum uint64                 `protobuf:"varint,1,opt,name=seq_num,json=seqNum,proto3" json:"seq_num,omitempty"`
 	// As in Header.
 	OrderNum     uint64       `protobuf:"varint,2,opt,name=order_num,json=orderNum,proto3" json:"order_num,omitempty"`
 	RejectReason RejectReason `protobuf:"varint,3,opt,name=reject_reason,json=rejectReason,proto3,enum=understudy.v1.RejectReason" json:"reject_reason,omitempty"`
-	// The reply's own bytes, if there is no status.
+	// The encoded response, if the call succeeded.
 	Message []byte `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
-	// A marshalled google.rpc.Status: an error.
+	// An encoded google.rpc.Status, if the call failed.
 	Status  []byte           `protobuf:"bytes,5,opt,name=status,proto3" json:"status,omitempty"`
 	Header  []*MetadataEntry `protobuf:"bytes,6,rep,name=header,proto3" json:"header,omitempty"`
 	Trailer []*MetadataEntry `protobuf:"bytes,7,rep,name=trailer,proto3" json:"trailer,omitempty"`
-	// The reply is large, and there for who asks for it by an RPC.
+	// The response is too large for this stream. The client must fetch it with a separate RPC.
 	FetchByRpc bool `protobuf:"varint,8,opt,name=fetch_by_rpc,json=fetchByRpc,proto3" json:"fetch_by_rpc,omitempty"`
-	// An interceptor in front of Understudy's has answered, which says nothing of whether the call was executed.
+	// An outer interceptor produced this result, so the call may or may not have been executed.
 	FromInterceptor bool `protobuf:"varint,9,opt,name=from_interceptor,json=fromInterceptor,proto3" json:"from_interceptor,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -1159,26 +1160,28 @@ type Welcome struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Session uint64                 `protobuf:"varint,1,opt,name=session,proto3" json:"session,omitempty"`
 	Group   uint64                 `protobuf:"fixed64,2,opt,name=group,proto3" json:"group,omitempty"`
-	// The replica that speaks.
+	// The name of the sending replica.
 	Replica     string `protobuf:"bytes,3,opt,name=replica,proto3" json:"replica,omitempty"`
 	Incarnation uint64 `protobuf:"varint,4,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	Level       Level  `protobuf:"varint,5,opt,name=level,proto3,enum=understudy.v1.Level" json:"level,omitempty"`
 	// The primary of the highest epoch that this replica has acknowledged.
 	Primary *NewEpoch `protobuf:"bytes,6,opt,name=primary,proto3" json:"primary,omitempty"`
-	// Where that epoch starts; absent while a takeover hasn't fixed it.
+	// The start of that epoch; absent until its takeover is complete.
 	EpochStart  *EpochStart  `protobuf:"bytes,7,opt,name=epoch_start,json=epochStart,proto3" json:"epoch_start,omitempty"`
 	RequiredSet *RequiredSet `protobuf:"bytes,8,opt,name=required_set,json=requiredSet,proto3" json:"required_set,omitempty"`
-	// What the session's requests must carry (Header.token): 6 bytes of HMAC-SHA256 under the group's secret over session and nonce, never 0, and the same at each replica.
+	// The value for Header.token: 6 bytes of an HMAC-SHA256 of the session and its nonce, keyed with
+	// the group secret. It is never 0, and is the same at every replica.
 	Token uint64 `protobuf:"varint,9,opt,name=token,proto3" json:"token,omitempty"`
-	// The number of the protocol that is in force. A source that doesn't speak it ends the stream.
+	// The active protocol version. A client that does not support it closes the stream.
 	Protocol uint32 `protobuf:"varint,10,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	// The keys of incoming metadata that handlers may read: the source puts them into each request, too.
+	// The metadata keys that handlers may read. The client embeds their values in each request.
 	Metadata []string `protobuf:"bytes,11,rep,name=metadata,proto3" json:"metadata,omitempty"`
-	// The most bytes of a request that the replica's server takes (grpc.MaxRecvMsgSize); 0: not known.
+	// The server's grpc.MaxRecvMsgSize; 0 if unknown.
 	MaxRequest uint64 `protobuf:"varint,12,opt,name=max_request,json=maxRequest,proto3" json:"max_request,omitempty"`
-	// How many bytes of the session's requests may wait at the replica while it has much room. Beyond it refuses more; but one request alone may be larger. 0: not known.
+	// The session's quota for queued request bytes when memory is plentiful; 0 if unknown. The
+	// replica rejects requests beyond it, except that a single request may be larger.
 	MaxWaiting uint64 `protobuf:"varint,13,opt,name=max_waiting,json=maxWaiting,proto3" json:"max_waiting,omitempty"`
-	// As the primary, the replica passes requests on (Header.pass_on).
+	// The replica honors Header.relay when it is the primary.
 	SupportsRelay bool `protobuf:"varint,14,opt,name=supports_relay,json=supportsRelay,proto3" json:"supports_relay,omitempty"`
 	// The session named by Hello.expired_nonce; absent if the replica has no record of it.
 	Expired       *ExpiredSession `protobuf:"bytes,15,opt,name=expired,proto3" json:"expired,omitempty"`
@@ -1441,7 +1444,8 @@ type NewEpoch struct {
 	Epoch       uint64                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	Primary     string                 `protobuf:"bytes,2,opt,name=primary,proto3" json:"primary,omitempty"`
 	Incarnation uint64                 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	// The store's revision of the last change of who is in-sync, as the primary has read it after its election. Who has seen a higher one before knows that a store from before has elected it.
+	// The etcd revision of the last in-sync change, as read by the primary after its election. If the
+	// receiver has seen a higher one, the primary was elected from stale etcd data.
 	InSyncRevision int64 `protobuf:"varint,4,opt,name=in_sync_revision,json=inSyncRevision,proto3" json:"in_sync_revision,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1505,16 +1509,16 @@ func (x *NewEpoch) GetInSyncRevision() int64 {
 	return 0
 }
 
-// EpochStart says where an epoch starts, and where each earlier one that is still told apart did.
+// EpochStart gives the first order number of an epoch and of the earlier epochs still retained.
 type EpochStart struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Epoch         uint64                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	FirstOrderNum uint64                 `protobuf:"varint,2,opt,name=first_order_num,json=firstOrderNum,proto3" json:"first_order_num,omitempty"`
 	Stable        uint64                 `protobuf:"varint,3,opt,name=stable,proto3" json:"stable,omitempty"`
 	Earlier       []*Start               `protobuf:"bytes,4,rep,name=earlier,proto3" json:"earlier,omitempty"`
-	// The group's level in this epoch: no reply of it is accepted by a lower one.
+	// The group's level in this epoch. Clients apply at least this level to every reply.
 	Level Level `protobuf:"varint,5,opt,name=level,proto3,enum=understudy.v1.Level" json:"level,omitempty"`
-	// The number of the protocol that is in force from this epoch on. Whoever doesn't speak it takes nothing of the epoch.
+	// The active protocol version from this epoch on. A receiver without it must ignore the epoch.
 	Protocol      uint32 `protobuf:"varint,6,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1644,8 +1648,8 @@ func (x *Start) GetFirstOrderNum() uint64 {
 	return 0
 }
 
-// RequiredSet names those whose acknowledgement a reply at Stable needs: the in-sync backups, and joiners (R13).
-// The primary itself isn't listed.
+// RequiredSet lists the replicas that must acknowledge a call at level Stable: the in-sync backups
+// and the joiners that are about to become in-sync. It excludes the primary.
 type RequiredSet struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Epoch         uint64                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`

@@ -26,8 +26,8 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Connection is the multicast connection of FIG. 6 between a source and one replica of its destination:
-// one long-lived stream per (source process, replica), served beside the user's services.
+// Connection is the multicast connection of FIG. 6: one long-lived stream from each client to each
+// replica. It is served alongside the application's services.
 type ConnectionClient interface {
 	Attach(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[AttachRequest, AttachResponse], error)
 }
@@ -57,8 +57,8 @@ type Connection_AttachClient = grpc.BidiStreamingClient[AttachRequest, AttachRes
 // All implementations must embed UnimplementedConnectionServer
 // for forward compatibility.
 //
-// Connection is the multicast connection of FIG. 6 between a source and one replica of its destination:
-// one long-lived stream per (source process, replica), served beside the user's services.
+// Connection is the multicast connection of FIG. 6: one long-lived stream from each client to each
+// replica. It is served alongside the application's services.
 type ConnectionServer interface {
 	Attach(grpc.BidiStreamingServer[AttachRequest, AttachResponse]) error
 	mustEmbedUnimplementedConnectionServer()

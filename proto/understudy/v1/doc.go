@@ -1,4 +1,3 @@
-// Package understudyv1 is the wire format of Understudy, generated from the .proto files beside it:
-// what sources and replicas say to each other. It isn't an API; nothing outside this module should
-// need it.
+// Package understudyv1 contains the generated code for the protocol between clients and replicas.
+// Applications should not need to use it directly.
 package understudyv1

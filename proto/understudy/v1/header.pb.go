@@ -4,8 +4,8 @@
 // 	protoc        (unknown)
 // source: understudy/v1/header.proto
 
-// The wire format of Understudy. Everything in it may come from a hostile or broken peer:
-// readers bound each field before they allocate for it (package internal/wire).
+// The wire protocol of Understudy. Any message may come from a faulty or hostile peer, so receivers
+// check sizes before they allocate (see internal/wire).
 
 package understudyv1
 
@@ -24,26 +24,26 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// StreamMessageType says what a message of a streaming call is.
+// StreamMessageType is the type of a message in a streaming call.
 type StreamMessageType int32
 
 const (
 	StreamMessageType_STREAM_MESSAGE_TYPE_UNSPECIFIED StreamMessageType = 0
-	// Input: the call begins. Its request, if the method has one only, is in it.
+	// Input: opens the call. It contains the request of a server-streaming method.
 	StreamMessageType_STREAM_MESSAGE_TYPE_OPEN StreamMessageType = 1
-	// A message of the caller's, or of the handler's.
+	// An application message, in either direction.
 	StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE StreamMessageType = 2
-	// Input: the caller sends no more messages.
+	// Input: the caller has finished sending.
 	StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE StreamMessageType = 3
-	// Input: nothing but `accepted`.
+	// Input: flow control; carries only `accepted`.
 	StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT StreamMessageType = 4
 	// Output: the handler's header metadata.
 	StreamMessageType_STREAM_MESSAGE_TYPE_HEADER StreamMessageType = 5
-	// Output: nothing but `accepted` and `received`.
+	// Output: flow control; carries only `accepted` and `received`.
 	StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS StreamMessageType = 6
-	// Output: the call has ended, as the status says; in the trailer.
+	// Output: the final status, sent in the trailer.
 	StreamMessageType_STREAM_MESSAGE_TYPE_END StreamMessageType = 7
-	// To the handler of a read-only call that goes on: the last message that its caller has.
+	// Input: the last message delivered to the caller, for a read-only handler that resumes.
 	StreamMessageType_STREAM_MESSAGE_TYPE_LAST StreamMessageType = 8
 )
 
@@ -100,7 +100,7 @@ func (StreamMessageType) EnumDescriptor() ([]byte, []int) {
 	return file_understudy_v1_header_proto_rawDescGZIP(), []int{0}
 }
 
-// Level says how order reaches the backups, and when the caller has its reply.
+// Level determines how the order reaches the backups and when a client may accept a reply.
 type Level int32
 
 const (
@@ -153,23 +153,25 @@ func (Level) EnumDescriptor() ([]byte, []int) {
 	return file_understudy_v1_header_proto_rawDescGZIP(), []int{1}
 }
 
-// RejectReason marks a reply by which a destination says that it has not executed the request; and the end of a stream, in whose trailer a
-// header has it and nothing else. A bare status says nothing of the kind: whatever is on the way may make one up.
+// RejectReason reports that a replica did not execute a request or, in a trailer, why it closed a
+// stream. A gRPC status alone proves neither, because any proxy can generate one.
 type RejectReason int32
 
 const (
 	RejectReason_REJECT_REASON_UNSPECIFIED RejectReason = 0
-	// Not the primary, or no longer, or the request's dest_epoch is an older one (R9), or it can't be taken yet: issue it again, under the same seqNum, to the primary.
+	// The replica is not the serving primary of dest_epoch. Retry at the primary with the same
+	// seq_num.
 	RejectReason_REJECT_REASON_NOT_PRIMARY RejectReason = 1
-	// The session is unknown: never opened, or expired (R11).
+	// The session was never opened or has expired.
 	RejectReason_REJECT_REASON_UNKNOWN_SESSION RejectReason = 2
-	// At or below the session's low-water mark.
+	// The seq_num is at or below the session's low-water mark.
 	RejectReason_REJECT_REASON_ANSWERED RejectReason = 3
-	// A read-only request of a session that some backup can't hear (R11): that backup might take over, and order, without the session's knowing. Issue it as an ordered request.
+	// Retry this read-only call as an ordered call. Its session is detached from a backup, which
+	// could take over without notifying the client, so an unordered read could be stale.
 	RejectReason_REJECT_REASON_RETRY_ORDERED RejectReason = 4
-	// The follower isn't in-sync any more (R13): it begins anew.
+	// The backup was removed from the in-sync set and must rejoin.
 	RejectReason_REJECT_REASON_EVICTED RejectReason = 5
-	// Another protocol is spoken here.
+	// The sender does not support the active protocol version.
 	RejectReason_REJECT_REASON_PROTOCOL RejectReason = 6
 	// Fewer than MinInSync replicas are available. This attempt was not executed, but an earlier one may be in the
 	// log of a replica that can still be elected: retry the call if there was one, and fail it otherwise.
@@ -227,68 +229,67 @@ func (RejectReason) EnumDescriptor() ([]byte, []int) {
 	return file_understudy_v1_header_proto_rawDescGZIP(), []int{2}
 }
 
-// Header is the patent's messageHeader (FIG. 8). One message serves both directions. A unary RPC carries it in gRPC metadata
-// and in the trailer, under `understudy-bin`. Each message of a streaming call carries it as a leading field with the highest
-// valid field number.
-//
-// In a request the source's epoch is 0 while the source isn't replicated; in a reply the destination's is.
+// Header is the patent's messageHeader (FIG. 8), for both requests and replies. A unary RPC carries
+// it in the `understudy-bin` metadata and trailer. A streaming message carries it as a leading
+// field with the highest valid field number. internal/wire hard-codes the field numbers.
 type Header struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The session of the source on the connection; the orderNum of its opening.
+	// The client's session, identified by the order number of the entry that opened it.
 	Session uint64 `protobuf:"varint,1,opt,name=session,proto3" json:"session,omitempty"`
-	// Per session, from 1; 0 in a request of a read-only method, which isn't ordered.
+	// The request's number in its session, from 1; 0 for a read-only call, which is not ordered.
 	SeqNum uint64 `protobuf:"varint,2,opt,name=seq_num,json=seqNum,proto3" json:"seq_num,omitempty"`
-	// The epoch of the sending group (0: not replicated).
+	// The epoch of the sending group; 0 if the sender is not replicated.
 	SourceEpoch uint64 `protobuf:"varint,3,opt,name=source_epoch,json=sourceEpoch,proto3" json:"source_epoch,omitempty"`
-	// The epoch of the receiving group that the sender has acknowledged.
+	// The receiving group's epoch, as acknowledged by the sender; 0 if the receiver is not a group.
 	DestEpoch uint64 `protobuf:"varint,4,opt,name=dest_epoch,json=destEpoch,proto3" json:"dest_epoch,omitempty"`
-	// Request: up to where the session holds, or knows stable, every announcement valid in dest_epoch (R2).
+	// Request: the client holds, or knows to be stable, all order entries of dest_epoch up to this.
 	HeldUpTo uint64 `protobuf:"varint,5,opt,name=held_up_to,json=heldUpTo,proto3" json:"held_up_to,omitempty"`
-	// Request: seq_num minus the low-water mark: every seqNum at or below the mark has its reply or was abandoned.
+	// Request: seq_num minus the low-water mark, up to which all calls are complete or abandoned.
 	Outstanding uint64 `protobuf:"varint,6,opt,name=outstanding,proto3" json:"outstanding,omitempty"`
-	// Announcements of the receiving group, reflected to it (FIG. 8). In an RPC to the primary: envelopes only.
+	// The receiving group's order, reflected back to it (FIG. 8). The primary gets only envelopes.
 	DestOrderInfo []*Run `protobuf:"bytes,7,rep,name=dest_order_info,json=destOrderInfo,proto3" json:"dest_order_info,omitempty"`
-	// Announcements of the sending group (FIG. 8).
+	// The sending group's order (FIG. 8).
 	SourceOrderInfo []*Run `protobuf:"bytes,8,rep,name=source_order_info,json=sourceOrderInfo,proto3" json:"source_order_info,omitempty"`
-	// Reply: this message's own orderNum, or that of the last turn that a read-only method saw; 0 when it had no turn (refused before).
+	// Reply: the call's order number, or the last one that a read-only call observed; 0 if rejected.
 	OrderNum uint64 `protobuf:"varint,9,opt,name=order_num,json=orderNum,proto3" json:"order_num,omitempty"`
-	// Reply: the first orderNum of source_epoch.
+	// Reply: the first order number of source_epoch.
 	FirstOrderNum uint64 `protobuf:"varint,10,opt,name=first_order_num,json=firstOrderNum,proto3" json:"first_order_num,omitempty"`
-	// Reply: up to where every in-sync backup holds every announcement and message, in source_epoch.
+	// Reply: every in-sync backup holds all entries and messages up to this order number.
 	Stable uint64 `protobuf:"varint,11,opt,name=stable,proto3" json:"stable,omitempty"`
-	// Reply: the number, within source_epoch, of the required set (R1b, R13).
+	// Reply: the version of the RequiredSet within source_epoch.
 	RequiredSet uint64 `protobuf:"varint,12,opt,name=required_set,json=requiredSet,proto3" json:"required_set,omitempty"`
-	// Reply: what was left of the primary's authority, in microseconds from the receipt of the request (R10).
+	// Reply: the remaining primary lease, in microseconds from the arrival of the request.
 	LeaseRemainingUs uint64 `protobuf:"varint,13,opt,name=lease_remaining_us,json=leaseRemainingUs,proto3" json:"lease_remaining_us,omitempty"`
-	// Request: the level asked for this call (see Level); at least the group's.
+	// Request: the level for this call, at least the group's.
 	Level Level `protobuf:"varint,14,opt,name=level,proto3,enum=understudy.v1.Level" json:"level,omitempty"`
-	// Reply: why the primary didn't take the request.
+	// Reply: the reason why the request was not executed.
 	RejectReason RejectReason `protobuf:"varint,15,opt,name=reject_reason,json=rejectReason,proto3,enum=understudy.v1.RejectReason" json:"reject_reason,omitempty"`
-	// Reply: the gRPC status code of the primary's answer. Where it is 0 (OK) and the call has an error, the source couldn't receive the reply; the message was executed.
+	// Reply: the gRPC status code that the primary returned. If it is OK and the RPC failed, the call
+	// was executed but the client could not receive the reply.
 	Code uint32 `protobuf:"varint,16,opt,name=code,proto3" json:"code,omitempty"`
-	// Request: the session's token, as its Welcome has it. It proves that the request is of the source that opened the session: without it nothing of the request is believed.
-	Token uint64 `protobuf:"varint,17,opt,name=token,proto3" json:"token,omitempty"`
-	// What the message is.
-	Type StreamMessageType `protobuf:"varint,18,opt,name=type,proto3,enum=understudy.v1.StreamMessageType" json:"type,omitempty"`
-	// Input: the seqNum of the call's opening, which names it in its session; 0 in the opening.
+	// Request: Welcome.token. It authenticates the session; no other field is trusted without it.
+	Token uint64            `protobuf:"varint,17,opt,name=token,proto3" json:"token,omitempty"`
+	Type  StreamMessageType `protobuf:"varint,18,opt,name=type,proto3,enum=understudy.v1.StreamMessageType" json:"type,omitempty"`
+	// Input: the seq_num of the message that opened the call; 0 in that message.
 	Stream uint64 `protobuf:"varint,19,opt,name=stream,proto3" json:"stream,omitempty"`
-	// The message's number in its direction, from 1; 0 for PART_PROGRESS.
+	// The message's number in its direction, from 1; 0 for a progress message.
 	Number uint64 `protobuf:"varint,20,opt,name=number,proto3" json:"number,omitempty"`
-	// Input: the caller has taken the outputs up to this number. In the metadata of an RPC that carries the call: its source has them.
-	// Output: the inputs up to this number are in the order, at order_num or before.
+	// Input: the caller has consumed the outputs up to this number. RPC metadata: the client has
+	// received them. Output: the inputs up to this number are ordered at or before order_num.
 	Accepted uint64 `protobuf:"varint,21,opt,name=accepted,proto3" json:"accepted,omitempty"`
 	// Output: the handler has received the inputs up to this number.
 	Received uint64 `protobuf:"varint,22,opt,name=received,proto3" json:"received,omitempty"`
-	// Output: authority_us counts from the receipt of this tick (AttachRequest.tick), since there is no request to count from.
+	// Output: the AttachRequest.tick from whose arrival lease_remaining_us is measured.
 	Tick uint64 `protobuf:"varint,23,opt,name=tick,proto3" json:"tick,omitempty"`
-	// The message's own bytes come alone, in the next one.
+	// The payload follows in the next message, without a header.
 	BodyFollows bool `protobuf:"varint,24,opt,name=body_follows,json=bodyFollows,proto3" json:"body_follows,omitempty"`
-	// Output of a read-only call: its handler has asked for the last message, so that the call can go on at another primary.
+	// Output of a read-only call: the handler called LastDelivered, so it can resume after failover.
 	Resumable bool `protobuf:"varint,25,opt,name=resumable,proto3" json:"resumable,omitempty"`
-	// Request: the source sends this message to nobody else for now. The primary passes it on to the backups, with its place (R17). It
-	// is said only to who has said to do so (Welcome.passes_on).
+	// Request: the client sent this message only to the primary, which must relay it to the backups.
+	// Requires Welcome.supports_relay.
 	Relay bool `protobuf:"varint,26,opt,name=relay,proto3" json:"relay,omitempty"`
-	// Request: seq_num minus that of the previous one-way call, which must be ordered first; 0: none. Less than outstanding.
+	// Request: seq_num minus that of the previous one-way call, which must be ordered first; 0 if
+	// there is none. Less than `outstanding`.
 	After         uint64 `protobuf:"varint,27,opt,name=after,proto3" json:"after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -513,19 +514,19 @@ func (x *Header) GetAfter() uint64 {
 	return 0
 }
 
-// Run is an announcement: orderInfos of one epoch with no gap, sealed by the primary that ordered them.
-// A source reads the envelope only, and reflects the rest verbatim.
+// Run is a sequence of consecutive order entries, authenticated by the primary of one epoch. A
+// client reads only the envelope (fields 1 to 4) and reflects the run unchanged.
 type Run struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Epoch uint64                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	// The first orderNum of that epoch.
+	// The first order number of the epoch.
 	EpochFirst uint64 `protobuf:"varint,2,opt,name=epoch_first,json=epochFirst,proto3" json:"epoch_first,omitempty"`
-	// orderNum of the first entry.
+	// The order number of the first entry.
 	First uint64 `protobuf:"varint,3,opt,name=first,proto3" json:"first,omitempty"`
 	// Number of entries.
 	Count uint32 `protobuf:"varint,4,opt,name=count,proto3" json:"count,omitempty"`
-	// The orderInfos, packed by internal/wire, then 16 bytes of HMAC-SHA256 under the group's secret over envelope and
-	// orderInfos; absent in an envelope.
+	// The entries, packed by internal/wire, followed by a 16-byte HMAC-SHA256 of the envelope and the
+	// entries, keyed with the group secret. Empty if only the envelope is sent.
 	Sealed        []byte `protobuf:"bytes,5,opt,name=sealed,proto3" json:"sealed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -21,16 +21,16 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// JournalRecord is a record of a replica's journal: what it has come to hold since the record before.
+// JournalRecord contains the changes to a replica's log since the previous record.
 type JournalRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Where epochs start that weren't known before.
+	// Newly learned epoch starts.
 	Starts []*Start `protobuf:"bytes,1,rep,name=starts,proto3" json:"starts,omitempty"`
-	// The order has grown by these entries, sealed as on the wire, each run by those of one epoch.
+	// The appended entries, sealed as on the wire. Each run belongs to one epoch.
 	Order []*Run `protobuf:"bytes,2,rep,name=order,proto3" json:"order,omitempty"`
-	// The store, as far as this replica has seen it by then.
+	// The newest store version that the replica had seen.
 	StoreVersion *StoreVersion `protobuf:"bytes,3,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
-	// Messages that the entries order, in their order.
+	// The messages of the appended entries, in order.
 	Messages []*LoggedMessage `protobuf:"bytes,4,rep,name=messages,proto3" json:"messages,omitempty"`
 	// Checksums of entries in this record or earlier ones. A record may contain nothing else.
 	Checksums *Checksums `protobuf:"bytes,5,opt,name=checksums,proto3" json:"checksums,omitempty"`

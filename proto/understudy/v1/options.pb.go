@@ -42,8 +42,8 @@ var file_understudy_v1_options_proto_extTypes = []protoimpl.ExtensionInfo{
 
 // Extension fields to descriptorpb.MethodOptions.
 var (
-	// Not built yet, and refused when the service is served: messages whose keys differ may take their turns in
-	// parallel. It is the name of a field of the request.
+	// Names a request field; calls with different values may run in parallel. Not implemented yet:
+	// Serve rejects a service that uses it.
 	//
 	// optional string key = 51871;
 	E_Key = &file_understudy_v1_options_proto_extTypes[0]

@@ -25,20 +25,21 @@ type ReplicateRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// First message of the stream only.
 	Hello *ReplicateHello `protobuf:"bytes,1,opt,name=hello,proto3" json:"hello,omitempty"`
-	// The follower holds order and messages up to here (R3); counts in its epoch only.
+	// The backup holds all entries and messages up to this point. Valid only in its epoch.
 	Acknowledgement *Acknowledgement `protobuf:"bytes,2,opt,name=acknowledgement,proto3" json:"acknowledgement,omitempty"`
-	// A joiner has restored its snapshot; what it holds since is in its acknowledgements.
+	// The joiner has restored its checkpoint. Acknowledgements report its further progress.
 	Restored bool `protobuf:"varint,3,opt,name=restored,proto3" json:"restored,omitempty"`
-	// R11: sessions that the follower hears, and sessions that it can't hear any more. A new stream begins with none attached.
+	// Sessions that have connected to or disconnected from the backup. All start detached on a new
+	// stream.
 	Attach []uint64         `protobuf:"varint,4,rep,packed,name=attach,proto3" json:"attach,omitempty"`
 	Detach []*DetachRequest `protobuf:"bytes,5,rep,name=detach,proto3" json:"detach,omitempty"`
-	// Every turn up to here is in the follower's state.
+	// The last order number that the backup has executed.
 	Executed uint64 `protobuf:"varint,6,opt,name=executed,proto3" json:"executed,omitempty"`
-	// The follower is to give somebody a snapshot, and waits for streaming calls whose handlers can't be entered again.
+	// The backup must donate a checkpoint, but is blocked by streaming handlers that cannot resume.
 	NeedsBarrier bool `protobuf:"varint,7,opt,name=needs_barrier,json=needsBarrier,proto3" json:"needs_barrier,omitempty"`
-	// The follower's turns have said something else than the primary's: which ones?
+	// The backup has a digest mismatch and needs per-entry digests to locate it.
 	NeedsDigests bool `protobuf:"varint,8,opt,name=needs_digests,json=needsDigests,proto3" json:"needs_digests,omitempty"`
-	// The follower's log is three quarters full. If that is because it executes less than the others, it can't stay in-sync.
+	// The backup's log is three quarters full. It is evicted if slow execution is the cause.
 	LogFull bool `protobuf:"varint,9,opt,name=log_full,json=logFull,proto3" json:"log_full,omitempty"`
 	// The backup is known to differ: it must be neither donor nor successor.
 	Quarantined bool `protobuf:"varint,10,opt,name=quarantined,proto3" json:"quarantined,omitempty"`
@@ -158,7 +159,7 @@ func (x *ReplicateRequest) GetResyncing() bool {
 type DetachRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Session uint64                 `protobuf:"varint,1,opt,name=session,proto3" json:"session,omitempty"`
-	// The follower numbers what it asks.
+	// A request number, echoed in DetachConfirmation.
 	Number        uint64 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -214,17 +215,17 @@ type ReplicateHello struct {
 	Replica     string                 `protobuf:"bytes,2,opt,name=replica,proto3" json:"replica,omitempty"`
 	Incarnation uint64                 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	Epoch       uint64                 `protobuf:"varint,4,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	// True while the follower isn't in-sync and has no state yet.
+	// The replica is not in-sync and has no state yet.
 	Joining bool `protobuf:"varint,5,opt,name=joining,proto3" json:"joining,omitempty"`
-	// The service's version at the follower, and those that do the same, separated by commas.
+	// The backup's service version and the versions compatible with it, separated by commas.
 	Versions string `protobuf:"bytes,6,opt,name=versions,proto3" json:"versions,omitempty"`
 	Level    Level  `protobuf:"varint,7,opt,name=level,proto3,enum=understudy.v1.Level" json:"level,omitempty"`
-	// The newest number of the protocol that the follower speaks, besides the one before. It is refused if neither is the one in force.
+	// The backup supports this protocol version and the previous one. One of them must be active.
 	Protocol     uint32        `protobuf:"varint,8,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	StoreVersion *StoreVersion `protobuf:"bytes,10,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
-	// A joiner's last transfer, from the replica of this name, has failed: another one is to give the snapshot, if there is one.
+	// The donor of the joiner's last failed transfer. The primary picks another one if it can.
 	AvoidDonor string `protobuf:"bytes,11,opt,name=avoid_donor,json=avoidDonor,proto3" json:"avoid_donor,omitempty"`
-	// The joiner's turns have differed from the primary's, or its state was from who has: the primary itself is to give it.
+	// The joiner or its last donor had a digest mismatch, so the primary must be the donor.
 	DigestMismatch bool `protobuf:"varint,12,opt,name=digest_mismatch,json=digestMismatch,proto3" json:"digest_mismatch,omitempty"`
 	// The first entry whose checksum the backup needs, or 0 if it needs none.
 	ChecksumsFrom uint64 `protobuf:"varint,13,opt,name=checksums_from,json=checksumsFrom,proto3" json:"checksums_from,omitempty"`
@@ -358,36 +359,35 @@ func (x *ReplicateHello) GetProcessId() uint64 {
 type ReplicateResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// First message of the stream.
-	Welcome *ReplicateWelcome `protobuf:"bytes,1,opt,name=welcome,proto3" json:"welcome,omitempty"`
-	// R12.4: where the epoch starts.
-	EpochStart *EpochStart `protobuf:"bytes,2,opt,name=epoch_start,json=epochStart,proto3" json:"epoch_start,omitempty"`
-	// A null message: announcements, sealed as on their way through a source, so that there is one way to read them.
+	Welcome    *ReplicateWelcome `protobuf:"bytes,1,opt,name=welcome,proto3" json:"welcome,omitempty"`
+	EpochStart *EpochStart       `protobuf:"bytes,2,opt,name=epoch_start,json=epochStart,proto3" json:"epoch_start,omitempty"`
+	// A null message. Runs are sealed like reflected ones, so that one decoder handles both.
 	SourceOrderInfo []*Run `protobuf:"bytes,3,rep,name=source_order_info,json=sourceOrderInfo,proto3" json:"source_order_info,omitempty"`
 	Stable          uint64 `protobuf:"varint,4,opt,name=stable,proto3" json:"stable,omitempty"`
-	// Messages that the followers may not have from their sources.
+	// Messages that the backup may not have received from the clients.
 	Messages []*LoggedMessage `protobuf:"bytes,5,rep,name=messages,proto3" json:"messages,omitempty"`
-	// R13: the follower was written to in-sync.
+	// The backup was added to the in-sync set.
 	InSync bool `protobuf:"varint,7,opt,name=in_sync,json=inSync,proto3" json:"in_sync,omitempty"`
-	// R11: confirmations; all that they depend on is in this message, or in one before it.
+	// The entries that these confirmations depend on are in this message or an earlier one.
 	Detached []*DetachConfirmation `protobuf:"bytes,8,rep,name=detached,proto3" json:"detached,omitempty"`
-	// Somebody waits for what this follower holds, up to here: acknowledge each step, at once (0: when it is convenient).
+	// The backup must acknowledge progress immediately up to this order number; 0 allows delay.
 	Acknowledge uint64 `protobuf:"varint,9,opt,name=acknowledge,proto3" json:"acknowledge,omitempty"`
-	// The primary's newest turn that is over, and the sum of the digests of what all turns have said up to there. If
-	// the follower wants them, the sums up to each turn before come first, of the newest 4,096.
+	// The primary's last completed turn, and the cumulative output digest up to it. After
+	// needs_digests, the cumulative digests of up to 4,096 recent turns come first.
 	Executed uint64   `protobuf:"varint,10,opt,name=executed,proto3" json:"executed,omitempty"`
 	Digests  []uint64 `protobuf:"fixed64,11,rep,packed,name=digests,proto3" json:"digests,omitempty"`
-	// How long the primary's turns have taken, all together, in microseconds. A passive backup knows by that how long it
-	// would take for its own. Messages that come in parts have it, and what follows, in the last one.
+	// The primary's total execution time, from which a passive backup estimates its replay time. If a
+	// response is split, only the last part has this field and the following ones.
 	TurnTimeUs *uint64 `protobuf:"varint,12,opt,name=turn_time_us,json=turnTimeUs,proto3,oneof" json:"turn_time_us,omitempty"`
-	// This follower is to succeed the primary: a passive one executes until this isn't said any more.
+	// The backup is the target of a handover. A passive backup executes entries while this is set.
 	IsSuccessor bool `protobuf:"varint,13,opt,name=is_successor,json=isSuccessor,proto3" json:"is_successor,omitempty"`
-	// Which streaming calls sources have, as each has said last to the primary: the follower forgets what the others have
-	// said, though it may not hear the source.
+	// The latest lists from clients. They let the backup discard the outputs of finished calls even
+	// if it is not connected to the client.
 	OpenStreams []*OpenStreams `protobuf:"bytes,14,rep,name=open_streams,json=openStreams,proto3" json:"open_streams,omitempty"`
 	// The number of sessions that have a stream to the primary. Sent with turn_time_us.
 	Clients uint32 `protobuf:"varint,6,opt,name=clients,proto3" json:"clients,omitempty"`
 	// Values are sent only to a backup that set checksums_from.
-	Checksums     *Checksums `protobuf:"bytes,15,opt,name=checksums,proto3" json:"checksums,omitempty"` // A heartbeat carries nothing else.
+	Checksums     *Checksums `protobuf:"bytes,15,opt,name=checksums,proto3" json:"checksums,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -657,7 +657,7 @@ type DetachConfirmation struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Session uint64                 `protobuf:"varint,1,opt,name=session,proto3" json:"session,omitempty"`
 	Number  uint64                 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
-	// What was sent to the session depends on nothing above.
+	// No reply sent to the session depends on an entry after this one.
 	UpTo          uint64 `protobuf:"varint,3,opt,name=up_to,json=upTo,proto3" json:"up_to,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -717,18 +717,18 @@ func (x *DetachConfirmation) GetUpTo() uint64 {
 type ReplicateWelcome struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Group uint64                 `protobuf:"fixed64,1,opt,name=group,proto3" json:"group,omitempty"`
-	// The group's secret (keys the MACs and Rand), 32 bytes.
+	// The 32-byte group secret, which keys the MACs and seeds understudy.Rand.
 	Secret []byte `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`
-	// For a joiner: the replica to take the snapshot from.
+	// For a joiner: the replica from which to fetch a checkpoint.
 	Donor     string `protobuf:"bytes,3,opt,name=donor,proto3" json:"donor,omitempty"`
 	DonorAddr string `protobuf:"bytes,4,opt,name=donor_addr,json=donorAddr,proto3" json:"donor_addr,omitempty"`
-	// For a joiner: the primary keeps the order above this orderNum for it.
+	// For a joiner: the primary retains the entries after this order number.
 	RetainedAbove uint64 `protobuf:"varint,5,opt,name=retained_above,json=retainedAbove,proto3" json:"retained_above,omitempty"`
-	// The number of the protocol that is in force. A follower that doesn't speak it ends.
+	// The active protocol version. A backup that does not support it stops.
 	Protocol uint32 `protobuf:"varint,6,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	// Which program the primary runs: another build may write some texts otherwise.
+	// Identifies the primary's executable. Different builds may format some text differently.
 	Build uint64 `protobuf:"fixed64,7,opt,name=build,proto3" json:"build,omitempty"`
-	// The primary's: another process may have had its name and its address before.
+	// The primary's incarnation. An earlier process may have used the same name and address.
 	Incarnation   uint64        `protobuf:"varint,8,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	StoreVersion  *StoreVersion `protobuf:"bytes,9,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -828,7 +828,7 @@ func (x *ReplicateWelcome) GetStoreVersion() *StoreVersion {
 	return nil
 }
 
-// LoggedMessage is a message as the log holds it.
+// LoggedMessage is a message in a replica's log.
 type LoggedMessage struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Session     uint64                 `protobuf:"varint,1,opt,name=session,proto3" json:"session,omitempty"`
@@ -836,9 +836,10 @@ type LoggedMessage struct {
 	Outstanding uint64                 `protobuf:"varint,3,opt,name=outstanding,proto3" json:"outstanding,omitempty"`
 	Method      string                 `protobuf:"bytes,4,opt,name=method,proto3" json:"method,omitempty"`
 	Message     []byte                 `protobuf:"bytes,5,opt,name=message,proto3" json:"message,omitempty"`
-	// Bytes of the message that follow in the next ones, which carry `message` and `more` only: so that whoever waits sees it move.
+	// The size of the chunks still to come, which set only `message` and `remaining_bytes`. Chunking
+	// lets the receiver observe progress.
 	RemainingBytes uint32 `protobuf:"varint,6,opt,name=remaining_bytes,json=remainingBytes,proto3" json:"remaining_bytes,omitempty"`
-	// The message is an EffectResult, and `session` is its place.
+	// `message` is an EffectResult, and `session` is its order number.
 	IsEffectResult bool `protobuf:"varint,7,opt,name=is_effect_result,json=isEffectResult,proto3" json:"is_effect_result,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -923,19 +924,20 @@ func (x *LoggedMessage) GetIsEffectResult() bool {
 	return false
 }
 
-// EffectResult is what a turn has learnt from outside its group.
+// EffectResult is the result of a side effect or nested call.
 type EffectResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A google.rpc.Status, unless what came is a message.
+	// An encoded google.rpc.Status, if it failed.
 	Status  []byte           `protobuf:"bytes,1,opt,name=status,proto3" json:"status,omitempty"`
 	Message []byte           `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
 	Header  []*MetadataEntry `protobuf:"bytes,3,rep,name=header,proto3" json:"header,omitempty"`
 	Trailer []*MetadataEntry `protobuf:"bytes,4,rep,name=trailer,proto3" json:"trailer,omitempty"`
-	// The group has opened a session at another one.
+	// Set if the effect opened a session with another group.
 	Session *GroupSession `protobuf:"bytes,5,opt,name=session,proto3" json:"session,omitempty"`
-	// Which of the things it is, from 1, that the turn has done outside.
+	// The position of the effect within its turn, from 1.
 	EffectIndex uint64 `protobuf:"varint,8,opt,name=effect_index,json=effectIndex,proto3" json:"effect_index,omitempty"`
-	// The session has ended; and the call wasn't executed there, nor will be.
+	// The session with the called group has ended. If not_executed is set, the call did not run and
+	// never will.
 	SessionEnded  bool `protobuf:"varint,6,opt,name=session_ended,json=sessionEnded,proto3" json:"session_ended,omitempty"`
 	NotExecuted   bool `protobuf:"varint,7,opt,name=not_executed,json=notExecuted,proto3" json:"not_executed,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1028,16 +1030,16 @@ func (x *EffectResult) GetNotExecuted() bool {
 	return false
 }
 
-// GroupSession is what a group has at another one that its turns call.
+// GroupSession is the session that a group uses for nested calls to another group.
 type GroupSession struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What its handlers call the other group.
+	// The name by which handlers address the called group.
 	Name    string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Group   uint64 `protobuf:"fixed64,2,opt,name=group,proto3" json:"group,omitempty"`
 	Session uint64 `protobuf:"varint,3,opt,name=session,proto3" json:"session,omitempty"`
 	Token   uint64 `protobuf:"fixed64,4,opt,name=token,proto3" json:"token,omitempty"`
 	Nonce   []byte `protobuf:"bytes,5,opt,name=nonce,proto3" json:"nonce,omitempty"`
-	// How many calls were begun in it.
+	// The number of calls started in the session.
 	Calls         uint64 `protobuf:"varint,6,opt,name=calls,proto3" json:"calls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1119,7 +1121,8 @@ type PrepareRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Group    uint64                 `protobuf:"fixed64,1,opt,name=group,proto3" json:"group,omitempty"`
 	NewEpoch *NewEpoch              `protobuf:"bytes,2,opt,name=new_epoch,json=newEpoch,proto3" json:"new_epoch,omitempty"`
-	// As the caller has read it since it was elected: who has seen more refuses, and says what.
+	// The version that the caller read after its election. A replica that has seen a newer one
+	// rejects the request.
 	StoreVersion  *StoreVersion `protobuf:"bytes,3,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1178,17 +1181,17 @@ func (x *PrepareRequest) GetStoreVersion() *StoreVersion {
 
 type PrepareResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// First message: what the replica knows of epochs.
+	// First message: the epoch starts known to the replica.
 	Starts []*Start `protobuf:"bytes,1,rep,name=starts,proto3" json:"starts,omitempty"`
-	// Announcements that it holds above the stable point, as runs.
+	// The replica's entries above the stable point.
 	Order []*Run `protobuf:"bytes,4,rep,name=order,proto3" json:"order,omitempty"`
 	// True in the last message.
 	Done bool `protobuf:"varint,5,opt,name=done,proto3" json:"done,omitempty"`
-	// First message: the replica has all that is stable, up to here, and doesn't tell that.
+	// First message: the entries up to this order number are stable and omitted from `order`.
 	CompactedTo uint64 `protobuf:"varint,6,opt,name=compacted_to,json=compactedTo,proto3" json:"compacted_to,omitempty"`
 	// First message: the order number after the end of the replica's log. Older releases may send 0.
 	NextOrderNum uint64 `protobuf:"varint,2,opt,name=next_order_num,json=nextOrderNum,proto3" json:"next_order_num,omitempty"`
-	// First message, when the caller's mark is refused: nothing else is said then.
+	// Set alone, in the first message, if the caller's store version is stale.
 	StoreVersion  *StoreVersion `protobuf:"bytes,3,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1479,18 +1482,17 @@ type PreVoteResponse struct {
 	PrimaryConnected bool                   `protobuf:"varint,1,opt,name=primary_connected,json=primaryConnected,proto3" json:"primary_connected,omitempty"`
 	// The highest epoch that the replica has acknowledged.
 	AcknowledgedEpoch uint64 `protobuf:"varint,2,opt,name=acknowledged_epoch,json=acknowledgedEpoch,proto3" json:"acknowledged_epoch,omitempty"`
-	// Who answers: an address may be another incarnation's by now, or another replica's, or another group's.
+	// The responder's identity. The address may now belong to another incarnation, replica or group.
 	Incarnation uint64 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	Replica     string `protobuf:"bytes,4,opt,name=replica,proto3" json:"replica,omitempty"`
-	// The group's name.
-	GroupName string `protobuf:"bytes,5,opt,name=group_name,json=groupName,proto3" json:"group_name,omitempty"`
-	// It was elected, and may wait for others that come back with what their disks have.
+	GroupName   string `protobuf:"bytes,5,opt,name=group_name,json=groupName,proto3" json:"group_name,omitempty"`
+	// The replica was elected, and may be waiting for other replicas to recover from disk.
 	TakingOver bool `protobuf:"varint,6,opt,name=taking_over,json=takingOver,proto3" json:"taking_over,omitempty"`
-	// It may lack something that was accepted: it is back with what its disk has, and hasn't caught up.
+	// The replica recovered from disk and has not caught up, so it may be missing accepted writes.
 	LogIncomplete bool `protobuf:"varint,7,opt,name=log_incomplete,json=logIncomplete,proto3" json:"log_incomplete,omitempty"`
 	// The replica is known to differ, and serves only if an operator promotes it.
 	Quarantined bool `protobuf:"varint,8,opt,name=quarantined,proto3" json:"quarantined,omitempty"`
-	// If both know the same group.
+	// Set only if the group IDs match.
 	StoreVersion  *StoreVersion `protobuf:"bytes,9,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1594,11 +1596,11 @@ type FetchCheckpointRequest struct {
 	Group       uint64                 `protobuf:"fixed64,1,opt,name=group,proto3" json:"group,omitempty"`
 	Replica     string                 `protobuf:"bytes,2,opt,name=replica,proto3" json:"replica,omitempty"`
 	Incarnation uint64                 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	// The epoch that the joiner follows; a transfer begun in an older epoch starts again (R13).
+	// The joiner's epoch. A transfer restarts when the epoch changes.
 	Epoch uint64 `protobuf:"varint,4,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	// The primary keeps the order for the joiner from here on, so the snapshot must hold every turn up to here.
+	// The checkpoint must include this entry, because the primary retains only later ones.
 	ExecutedAtLeast uint64 `protobuf:"varint,5,opt,name=executed_at_least,json=executedAtLeast,proto3" json:"executed_at_least,omitempty"`
-	// Who asks can wait: no streaming call is broken for this snapshot.
+	// Wait for streaming calls that block the checkpoint instead of aborting them.
 	WaitForStreams bool `protobuf:"varint,6,opt,name=wait_for_streams,json=waitForStreams,proto3" json:"wait_for_streams,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1784,11 +1786,11 @@ func (x *FingerprintResponse) GetSum() []byte {
 	return nil
 }
 
-// FetchLogRequest asks for the records of a journal from the one on that has a turn.
+// FetchLogRequest asks for journal records, starting with the one that contains entry `from`.
 type FetchLogRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Group uint64                 `protobuf:"fixed64,1,opt,name=group,proto3" json:"group,omitempty"`
-	// The last turn that the joiner has. It compares its entry with what comes.
+	// The joiner's last order number. It compares that entry with the one returned.
 	From          uint64 `protobuf:"varint,2,opt,name=from,proto3" json:"from,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1840,7 +1842,7 @@ func (x *FetchLogRequest) GetFrom() uint64 {
 
 type FetchLogResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A JournalRecord, as the journal has it.
+	// An encoded JournalRecord.
 	Record        []byte `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1883,11 +1885,12 @@ func (x *FetchLogResponse) GetRecord() []byte {
 	return nil
 }
 
-// FetchCheckpointResponse is one chunk of a cut, whose form package internal/checkpoint has. An empty one says that the donor waits.
+// FetchCheckpointResponse is a chunk in the format of internal/checkpoint. An empty chunk is a
+// keepalive from a donor that is waiting.
 type FetchCheckpointResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Chunk []byte                 `protobuf:"bytes,1,opt,name=chunk,proto3" json:"chunk,omitempty"`
-	// A method of streaming calls that the donor waits for: their handlers can't be entered again.
+	// A streaming method whose handlers cannot resume and therefore delay the checkpoint.
 	BlockingMethod string `protobuf:"bytes,2,opt,name=blocking_method,json=blockingMethod,proto3" json:"blocking_method,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1937,20 +1940,20 @@ func (x *FetchCheckpointResponse) GetBlockingMethod() string {
 	return ""
 }
 
-// History is a replica's protocol state at a turn's boundary, as a cut has it; parts of it append.
+// History is the protocol state in a checkpoint. It may be split into parts, which are merged.
 type History struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Every turn up to here is in the state.
+	// The last order number that the checkpoint includes.
 	Executed uint64          `protobuf:"varint,1,opt,name=executed,proto3" json:"executed,omitempty"`
 	Starts   []*Start        `protobuf:"bytes,2,rep,name=starts,proto3" json:"starts,omitempty"`
 	Sessions []*SessionState `protobuf:"bytes,3,rep,name=sessions,proto3" json:"sessions,omitempty"`
 	Replies  []*LoggedReply  `protobuf:"bytes,4,rep,name=replies,proto3" json:"replies,omitempty"`
-	// The recorded time of the last turn, in microseconds since 1970; Now never goes back.
+	// The time of the last turn in Unix microseconds. It keeps understudy.Now monotonic.
 	LastTime int64          `protobuf:"varint,5,opt,name=last_time,json=lastTime,proto3" json:"last_time,omitempty"`
 	Streams  []*StreamState `protobuf:"bytes,6,rep,name=streams,proto3" json:"streams,omitempty"`
-	// The sum of the digests of what all turns have said.
+	// The cumulative digest of the output of all turns.
 	Digest uint64 `protobuf:"fixed64,7,opt,name=digest,proto3" json:"digest,omitempty"`
-	// The sessions that the group has at others.
+	// The group's sessions with other groups.
 	GroupSessions []*GroupSession `protobuf:"bytes,8,rep,name=group_sessions,json=groupSessions,proto3" json:"group_sessions,omitempty"`
 	Timers        []*Timer        `protobuf:"bytes,9,rep,name=timers,proto3" json:"timers,omitempty"`
 	// The newest store version that the replica had seen. The records that a checkpoint replaces also carry it.
@@ -2059,15 +2062,15 @@ func (x *History) GetStoreVersion() *StoreVersion {
 	return nil
 }
 
-// Timer is a call that the group makes of itself.
+// Timer is a scheduled call to one of the group's own methods.
 type Timer struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Number uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
-	// When, in microseconds since 1970.
+	// The due time in Unix microseconds.
 	At      int64  `protobuf:"varint,2,opt,name=at,proto3" json:"at,omitempty"`
 	Method  string `protobuf:"bytes,3,opt,name=method,proto3" json:"method,omitempty"`
 	Message []byte `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
-	// Whose calls have asked for it, or their timers in turn: it is of that session's share.
+	// The session that scheduled the timer, directly or through other timers. It uses that quota.
 	Session uint64 `protobuf:"varint,5,opt,name=session,proto3" json:"session,omitempty"`
 	// The order number of the turn that scheduled it. It identifies the timer together with `number`, which is reused.
 	ScheduledBy   uint64 `protobuf:"varint,6,opt,name=scheduled_by,json=scheduledBy,proto3" json:"scheduled_by,omitempty"`
@@ -2147,41 +2150,43 @@ func (x *Timer) GetScheduledBy() uint64 {
 	return 0
 }
 
-// StreamState is a streaming call.
+// StreamState is the state of a streaming call in a checkpoint.
 type StreamState struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Session uint64                 `protobuf:"varint,1,opt,name=session,proto3" json:"session,omitempty"`
-	// The seqNum of its opening, and the opening's place.
+	// The seq_num and order number of the message that opened the call.
 	Stream   uint64 `protobuf:"varint,2,opt,name=stream,proto3" json:"stream,omitempty"`
 	OpenedAt uint64 `protobuf:"varint,3,opt,name=opened_at,json=openedAt,proto3" json:"opened_at,omitempty"`
 	Method   string `protobuf:"bytes,4,opt,name=method,proto3" json:"method,omitempty"`
-	// Messages that its caller has sent and its handler hasn't received, with their numbers.
+	// Messages that the handler has not received yet, and their numbers.
 	Queue        [][]byte `protobuf:"bytes,5,rep,name=queue,proto3" json:"queue,omitempty"`
 	QueueNumbers []uint64 `protobuf:"varint,18,rep,packed,name=queue_numbers,json=queueNumbers,proto3" json:"queue_numbers,omitempty"`
-	// The caller sends no more messages.
+	// The caller has finished sending.
 	Closed bool `protobuf:"varint,6,opt,name=closed,proto3" json:"closed,omitempty"`
-	// How many inputs are in the order, the place of the last one, and how many the handler has received.
+	// The number of ordered inputs, the order number of the last, and the number that the handler has
+	// received.
 	Inputs   uint64 `protobuf:"varint,7,opt,name=inputs,proto3" json:"inputs,omitempty"`
 	InputsAt uint64 `protobuf:"varint,8,opt,name=inputs_at,json=inputsAt,proto3" json:"inputs_at,omitempty"`
 	Received uint64 `protobuf:"varint,9,opt,name=received,proto3" json:"received,omitempty"`
-	// The caller has taken the outputs up to this number; the others follow it.
+	// The caller has consumed the outputs up to this number. `outputs` holds the rest.
 	Accepted uint64    `protobuf:"varint,10,opt,name=accepted,proto3" json:"accepted,omitempty"`
 	Outputs  []*Output `protobuf:"bytes,11,rep,name=outputs,proto3" json:"outputs,omitempty"`
-	// Header metadata that is set, and not sent while header_sent is false; and trailer metadata.
+	// The response metadata. The header is pending until header_sent is set.
 	Header     []*MetadataEntry `protobuf:"bytes,12,rep,name=header,proto3" json:"header,omitempty"`
 	HeaderSent bool             `protobuf:"varint,13,opt,name=header_sent,json=headerSent,proto3" json:"header_sent,omitempty"`
 	Trailer    []*MetadataEntry `protobuf:"bytes,14,rep,name=trailer,proto3" json:"trailer,omitempty"`
-	// What the handler may read of its caller's metadata.
+	// The caller's metadata that is visible to the handler.
 	Caller []*MetadataEntry `protobuf:"bytes,20,rep,name=caller,proto3" json:"caller,omitempty"`
-	// What understudy.Local keeps, and the full name of that message's type.
+	// The value of understudy.StreamState, and its full type name.
 	Local     []byte `protobuf:"bytes,15,opt,name=local,proto3" json:"local,omitempty"`
 	LocalType string `protobuf:"bytes,22,opt,name=local_type,json=localType,proto3" json:"local_type,omitempty"`
-	// The handler has ended; and how, which is among the outputs until the caller has it.
+	// The handler has returned. Its final status is retained until the caller has received it.
 	Ended bool         `protobuf:"varint,19,opt,name=ended,proto3" json:"ended,omitempty"`
 	End   *LoggedReply `protobuf:"bytes,16,opt,name=end,proto3" json:"end,omitempty"`
-	// What the handler's goroutines wait for, in the order in which they began. Entered again, they must wait for the same.
+	// The operation that each handler goroutine is blocked in, in the order in which the goroutines
+	// started. A resumed handler must block in the same operations.
 	Waits []string `protobuf:"bytes,17,rep,name=waits,proto3" json:"waits,omitempty"`
-	// For each of them, if it waits for a condition, which one it was to do so: they go on in this order.
+	// For each goroutine that waits for a condition, its position in the wake-up order.
 	WaitsSince    []uint64 `protobuf:"varint,21,rep,packed,name=waits_since,json=waitsSince,proto3" json:"waits_since,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2371,16 +2376,16 @@ func (x *StreamState) GetWaitsSince() []uint64 {
 	return nil
 }
 
-// Output is something that a streaming call has said to its caller.
+// Output is a message from a streaming handler to its caller.
 type Output struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Type    StreamMessageType      `protobuf:"varint,1,opt,name=type,proto3,enum=understudy.v1.StreamMessageType" json:"type,omitempty"`
 	Message []byte                 `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
-	// Of the turn that has said it.
+	// The turn that produced the output.
 	OrderNum uint64 `protobuf:"varint,3,opt,name=order_num,json=orderNum,proto3" json:"order_num,omitempty"`
-	// That turn was another session's.
+	// That turn belonged to another session.
 	OtherSession bool `protobuf:"varint,4,opt,name=other_session,json=otherSession,proto3" json:"other_session,omitempty"`
-	// As of that turn: see StreamState.
+	// The values of the StreamState fields at that turn.
 	Inputs        uint64 `protobuf:"varint,5,opt,name=inputs,proto3" json:"inputs,omitempty"`
 	InputsAt      uint64 `protobuf:"varint,6,opt,name=inputs_at,json=inputsAt,proto3" json:"inputs_at,omitempty"`
 	Received      uint64 `protobuf:"varint,7,opt,name=received,proto3" json:"received,omitempty"`
@@ -2467,7 +2472,7 @@ func (x *Output) GetReceived() uint64 {
 	return 0
 }
 
-// Metadata is what an output of PART_HEADER has.
+// Metadata is the payload of a STREAM_MESSAGE_TYPE_HEADER output.
 type Metadata struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Entries       []*MetadataEntry       `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
@@ -2518,7 +2523,7 @@ type SessionState struct {
 	Nonce   []byte                 `protobuf:"bytes,2,opt,name=nonce,proto3" json:"nonce,omitempty"`
 	// The low-water mark that executed messages have declared.
 	AnsweredUpTo uint64 `protobuf:"varint,3,opt,name=answered_up_to,json=answeredUpTo,proto3" json:"answered_up_to,omitempty"`
-	// For how long the donor hasn't had a stream of the session, in microseconds; 0 if it has one.
+	// How long the session has been disconnected from the donor; 0 if it is connected.
 	AbsentUs      uint64 `protobuf:"varint,4,opt,name=absent_us,json=absentUs,proto3" json:"absent_us,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2588,13 +2593,13 @@ type LoggedReply struct {
 	Session  uint64                 `protobuf:"varint,1,opt,name=session,proto3" json:"session,omitempty"`
 	SeqNum   uint64                 `protobuf:"varint,2,opt,name=seq_num,json=seqNum,proto3" json:"seq_num,omitempty"`
 	OrderNum uint64                 `protobuf:"varint,3,opt,name=order_num,json=orderNum,proto3" json:"order_num,omitempty"`
-	// The reply's bytes, if the code is OK.
+	// The encoded response, if the call succeeded.
 	Message []byte `protobuf:"bytes,4,opt,name=message,proto3" json:"message,omitempty"`
-	// A marshalled google.rpc.Status, if it isn't.
+	// An encoded google.rpc.Status, if the call failed.
 	Status  []byte           `protobuf:"bytes,5,opt,name=status,proto3" json:"status,omitempty"`
 	Header  []*MetadataEntry `protobuf:"bytes,6,rep,name=header,proto3" json:"header,omitempty"`
 	Trailer []*MetadataEntry `protobuf:"bytes,7,rep,name=trailer,proto3" json:"trailer,omitempty"`
-	// The source has said that it won't ask for the reply again: only its place is kept.
+	// The client reported the call complete, so only its order number is retained.
 	Completed     bool `protobuf:"varint,8,opt,name=completed,proto3" json:"completed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

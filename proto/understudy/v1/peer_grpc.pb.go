@@ -32,21 +32,23 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Peer is spoken between the replicas of one group, on a listener of its own: the patent's local connection (¶20).
+// Peer is the protocol between the replicas of a group, the patent's local connection (¶20). It is
+// served on a separate listener.
 type PeerClient interface {
-	// One stream per (backup or joiner, primary), opened by the backup; null messages and heartbeats one way, acknowledgements the other.
+	// Opened by each backup or joiner. The primary sends entries and heartbeats, and the backup sends
+	// acknowledgements.
 	Replicate(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ReplicateRequest, ReplicateResponse], error)
-	// R12.1: the caller was elected in an epoch; the answer fences the deposed primary and gives what this replica holds.
+	// Called by a newly elected primary. The replica fences older epochs and returns its log.
 	Prepare(ctx context.Context, in *PrepareRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[PrepareResponse], error)
-	// Messages (and nothing else) that the caller lacks (¶47).
+	// Returns messages that the caller is missing, without their order entries (¶47).
 	Fetch(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchResponse], error)
-	// Does this replica hear the primary of this epoch? (Failure detection.)
+	// Reports whether this replica is connected to the primary of an epoch.
 	PreVote(ctx context.Context, in *PreVoteRequest, opts ...grpc.CallOption) (*PreVoteResponse, error)
-	// A snapshot for a joiner, in chunks.
+	// Returns a checkpoint in chunks.
 	FetchCheckpoint(ctx context.Context, in *FetchCheckpointRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchCheckpointResponse], error)
-	// What was ordered since a joiner was away, if this replica's journal has that: FAILED_PRECONDITION if it hasn't.
+	// Returns the journal records that a joiner missed, or FAILED_PRECONDITION if they are gone.
 	FetchLog(ctx context.Context, in *FetchLogRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchLogResponse], error)
-	// A hash of this replica's state, for a backup whose replies have differed.
+	// Returns a hash of this replica's state, for a backup with a digest mismatch.
 	Fingerprint(ctx context.Context, in *FingerprintRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FingerprintResponse], error)
 }
 
@@ -180,21 +182,23 @@ type Peer_FingerprintClient = grpc.ServerStreamingClient[FingerprintResponse]
 // All implementations must embed UnimplementedPeerServer
 // for forward compatibility.
 //
-// Peer is spoken between the replicas of one group, on a listener of its own: the patent's local connection (¶20).
+// Peer is the protocol between the replicas of a group, the patent's local connection (¶20). It is
+// served on a separate listener.
 type PeerServer interface {
-	// One stream per (backup or joiner, primary), opened by the backup; null messages and heartbeats one way, acknowledgements the other.
+	// Opened by each backup or joiner. The primary sends entries and heartbeats, and the backup sends
+	// acknowledgements.
 	Replicate(grpc.BidiStreamingServer[ReplicateRequest, ReplicateResponse]) error
-	// R12.1: the caller was elected in an epoch; the answer fences the deposed primary and gives what this replica holds.
+	// Called by a newly elected primary. The replica fences older epochs and returns its log.
 	Prepare(*PrepareRequest, grpc.ServerStreamingServer[PrepareResponse]) error
-	// Messages (and nothing else) that the caller lacks (¶47).
+	// Returns messages that the caller is missing, without their order entries (¶47).
 	Fetch(*FetchRequest, grpc.ServerStreamingServer[FetchResponse]) error
-	// Does this replica hear the primary of this epoch? (Failure detection.)
+	// Reports whether this replica is connected to the primary of an epoch.
 	PreVote(context.Context, *PreVoteRequest) (*PreVoteResponse, error)
-	// A snapshot for a joiner, in chunks.
+	// Returns a checkpoint in chunks.
 	FetchCheckpoint(*FetchCheckpointRequest, grpc.ServerStreamingServer[FetchCheckpointResponse]) error
-	// What was ordered since a joiner was away, if this replica's journal has that: FAILED_PRECONDITION if it hasn't.
+	// Returns the journal records that a joiner missed, or FAILED_PRECONDITION if they are gone.
 	FetchLog(*FetchLogRequest, grpc.ServerStreamingServer[FetchLogResponse]) error
-	// A hash of this replica's state, for a backup whose replies have differed.
+	// Returns a hash of this replica's state, for a backup with a digest mismatch.
 	Fingerprint(*FingerprintRequest, grpc.ServerStreamingServer[FingerprintResponse]) error
 	mustEmbedUnimplementedPeerServer()
 }

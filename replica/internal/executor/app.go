@@ -18,20 +18,20 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
-// App is the application of one process: its methods, its state, and the turns that it takes. There
-// is one state, so a turn that was taken in one life of the replica holds up the next life, too.
+// App is the user's service: its methods, its state and the sequencer that serializes access to it.
+// All incarnations of a replica share one App, so a stuck handler also blocks the next incarnation.
 type App struct {
 	state            State
 	log              *logs.Logger
 	clock            clock.Clock
 	methods          map[string]*Method
-	hasReadOnly      bool // some method is read-only
-	sessionsPerEpoch bool // a power cut may undo turns that were stable
+	hasReadOnly      bool
+	sessionsPerEpoch bool // see UseSessionsPerEpoch
 	turns            sequencer
-	hooks            replay.Hooks // empty, but in tests
+	hooks            replay.Hooks // zero outside tests
 }
 
-// State is the application's state, a replica.Snapshotter; that is where its contract is.
+// State mirrors replica.Snapshotter, which documents the contract.
 type State interface {
 	Snapshot() (write func(io.Writer) error, err error)
 	Restore(io.Reader) error
@@ -42,59 +42,60 @@ func NewApp(state State, log *logs.Logger, clock clock.Clock) *App {
 	return &App{state: state, log: log, clock: clock, methods: map[string]*Method{}}
 }
 
-// Register adds a method; all are registered before the first turn.
+// Register adds a method. It must be called before the first turn.
 func (a *App) Register(m *Method) {
 	a.methods[m.Name] = m
 	a.hasReadOnly = a.hasReadOnly || m.ReadOnly
 }
 
-// Reads says whether some method is read-only.
+// HasReadOnly reports whether any method is read-only.
 func (a *App) HasReadOnly() bool { return a.hasReadOnly }
 
-// Method returns the method of a full name; nil if none was registered.
+// Method returns the method with the given full name, or nil.
 func (a *App) Method(name string) *Method { return a.methods[name] }
 
-// Executes names what the turn executes: a method, or what is done with the state; empty if it
-// executes nothing.
+// Executing returns the name of the running method, "Snapshot" or "Restore", or "" if idle.
 func (a *App) Executing() string { return a.turns.executing() }
 
-// Watch returns a function that names the method of a turn which was executing already when it was
-// called the last time.
+// WatchTurns returns a polling function that reports a method that has been running since the
+// previous poll.
 func (a *App) WatchTurns() (slow func() (method string, ok bool)) { return a.turns.watch() }
 
-// SlowReads names the read-only methods that were executing already when it was called the last
-// time but one, and says how many turns and reads wait.
+// SlowReads returns the read-only methods that have been running since the previous call, and the
+// number of queued turns and reads.
 func (a *App) SlowReads() (methods []string, waiting int) { return a.turns.slowReads() }
 
 // Method is a method of a replicated service.
 type Method struct {
-	Name     string // the full one
+	Name     string // the full gRPC method name
 	ReadOnly bool   // declared to have no side effects
-	// Of a streaming method, which side sends any number of messages.
+	// ClientStreams and ServerStreams are as in grpc.StreamDesc.
 	ClientStreams, ServerStreams bool
 
 	service     any
-	handle      grpc.MethodHandler // the generated one; nil: it is streaming
+	handle      grpc.MethodHandler // nil for streaming methods
 	interceptor grpc.UnaryServerInterceptor
-	info        grpc.UnaryServerInfo // what these are given
-	serve       grpc.StreamHandler   // the generated one; nil: it is unary
+	info        grpc.UnaryServerInfo // passed to interceptor
+	serve       grpc.StreamHandler   // nil for unary methods
 
-	request, reply protoreflect.MessageType // of a streaming method, if its descriptor is linked
+	request, reply protoreflect.MessageType // set for streaming methods with a registered descriptor
 }
 
-// IsStreaming says whether its callers or its handler may send any number of messages.
+// IsStreaming reports whether m is a streaming method.
 func (m *Method) IsStreaming() bool { return m.serve != nil }
 
-// NewMethod returns the method with a full name that service implements; inTurn runs in each of its
-// turns, on every replica ([ChainInTurn]).
+// NewMethod returns a unary method. interceptor wraps the handler on every replica.
 func NewMethod(name string, service any, handle grpc.MethodHandler, interceptor grpc.UnaryServerInterceptor) *Method {
-	return &Method{Name: name, ReadOnly: wire.ReadOnly(name), service: service, handle: handle, interceptor: interceptor,
-		info: grpc.UnaryServerInfo{Server: service, FullMethod: name}}
+	return &Method{Name: name, ReadOnly: wire.ReadOnly(name), service: service, handle: handle,
+		interceptor: interceptor,
+		info:        grpc.UnaryServerInfo{Server: service, FullMethod: name}}
 }
 
-// NewStreaming returns the streaming method with a full name that service implements; inTurn run
-// around its handler, on every replica, the first outermost.
-func NewStreaming(name string, service any, desc *grpc.StreamDesc, interceptors []grpc.StreamServerInterceptor) *Method {
+// NewStreaming returns a streaming method. The interceptors wrap the handler on every replica, the
+// first outermost.
+func NewStreaming(
+	name string, service any, desc *grpc.StreamDesc, interceptors []grpc.StreamServerInterceptor,
+) *Method {
 	m := &Method{Name: name, ReadOnly: wire.ReadOnly(name), ClientStreams: desc.ClientStreams,
 		ServerStreams: desc.ServerStreams, service: service, serve: desc.Handler}
 	info := &grpc.StreamServerInfo{FullMethod: name, IsClientStream: desc.ClientStreams,
@@ -107,11 +108,11 @@ func NewStreaming(name string, service any, desc *grpc.StreamDesc, interceptors 
 	return m
 }
 
-// NewRequest is an empty message of a streaming method's callers; one that keeps all as unknown
-// fields if its type isn't known.
+// NewRequest returns an empty request of a streaming method. If the type is not registered, the
+// message preserves its contents as unknown fields.
 func (m *Method) NewRequest() proto.Message { return newMessage(m.request) }
 
-// NewReply is NewRequest for what the method's handler sends.
+// NewReply is like NewRequest for the response type.
 func (m *Method) NewReply() proto.Message { return newMessage(m.reply) }
 
 func newMessage(t protoreflect.MessageType) proto.Message {
@@ -121,20 +122,19 @@ func newMessage(t protoreflect.MessageType) proto.Message {
 	return t.New().Interface()
 }
 
-// Marshal is how a reply, or a message of a streaming call, is sent: the same bytes on every
-// replica.
+// Marshal encodes a reply or stream message deterministically.
 func Marshal(v any) ([]byte, error) {
 	m, ok := v.(proto.Message)
 	if !ok {
-		return nil, status.Errorf(codes.Internal, "understudy: a message of type %T is no protobuf message", v)
+		return nil, status.Errorf(codes.Internal, "understudy: message type %T is not a protobuf message", v)
 	}
 	return proto.MarshalOptions{Deterministic: true}.Marshal(m)
 }
 
-// Unmarshal reads a request's bytes, or those of a streaming call's message.
+// Unmarshal decodes a request or stream message.
 func Unmarshal(b []byte, v any) error { return unmarshal(b)(v) }
 
-// Through unmarshals a request, and calls the chain with it, around the handler.
+// Invoke decodes a request and calls the handler through chain.
 func (m *Method) Invoke(ctx context.Context, request []byte, chain grpc.UnaryServerInterceptor) (any, error) {
 	return m.handle(m.service, ctx, unmarshal(request), chain)
 }
@@ -143,18 +143,18 @@ func unmarshal(b []byte) func(any) error {
 	return func(v any) error {
 		m, ok := v.(proto.Message)
 		if !ok {
-			return status.Errorf(codes.Internal, "understudy: a request of type %T is no protobuf message", v)
+			return status.Errorf(codes.Internal, "understudy: request type %T is not a protobuf message", v)
 		}
 		if err := proto.Unmarshal(b, m); err != nil {
-			return status.Errorf(codes.Internal, "understudy: the request can't be unmarshalled: %v", err)
+			return status.Errorf(codes.Internal, "understudy: unmarshal request: %v", err)
 		}
 		return nil
 	}
 }
 
-// ChainInTurn makes one interceptor of those that run in every replica's turn, the first outermost.
+// ChainInterceptors combines replicated interceptors into one, the first outermost.
 func ChainInterceptors(all []grpc.UnaryServerInterceptor) grpc.UnaryServerInterceptor {
-	if len(all) == 0 { // calls pay for none
+	if len(all) == 0 { // fast path
 		return func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 			return handler(ctx, req)
 		}

@@ -7,35 +7,35 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// Comparison is of what this replica's turns have said with what another's have, which tells it the
-// sums of its digests. It isn't safe for concurrent use.
+// Comparison detects nondeterminism by comparing this replica's output digests with a peer's. It is
+// not safe for concurrent use.
 //
-// The sums may be apart by what was found before, or by what came before the two were compared: so
-// one turn's digest counts, which is what it has added to the sum.
+// The peer sends running sums, which may already differ because of an earlier mismatch. Only a
+// change in their difference indicates a new mismatch.
 type Comparison struct {
 	// Unlocated is a mismatch of the sums whose entry is not known yet, or nil. Locating it needs
 	// the other replica's sum at each entry.
 	Unlocated *Mismatch
 
 	own     *Digests
-	joiner  bool                // the state was another replica's, which may have differed already
-	upTo    orderstate.OrderNum // the turns up to here are compared; 0: none is
-	offset  Digest              // the other's sum there less this one's
-	pending *peerSums           // waits until its turns are over here
+	joiner  bool                // the state came from a donor, which may already have differed from the peer
+	upTo    orderstate.OrderNum // the last compared entry, or 0
+	offset  Digest              // the peer's sum minus the local sum at upTo
+	pending *peerSums           // held until this replica has executed the same entries
 }
 
-// told are another replica's sums: up to the turn last, and up to each that came before.
+// peerSums are a peer's running sums for consecutive entries that end at last.
 type peerSums struct {
 	last orderstate.OrderNum
 	sums []uint64
 }
 
-// Difference is a turn that has said something else at another replica.
+// Mismatch describes an entry whose output differs between two replicas.
 type Mismatch struct {
-	// The turn's place. If it isn't known any more, it is from First to Last.
+	// First and Last bound the entry's order number. They are equal if it is known exactly.
 	First, Last orderstate.OrderNum
-	Method      string // empty: it isn't known, or the turn was no method's
-	Detail      string // has differed
+	Method      string // empty if unknown, or if the entry ran no method
+	Detail      string // the part of the output that differs
 	// Significant is set if messages or status codes differ, not only error texts or metadata.
 	Significant bool
 	// Replayed is set if the verification of a replay found the mismatch.
@@ -71,23 +71,23 @@ func (d *Mismatch) merge(later *Mismatch) *Mismatch {
 	return d
 }
 
-// Compare begins to compare with another replica. What has differed before that isn't known any
-// more counts for who joins only: it can get the right state at once.
+// Compare starts a comparison with a peer. A mismatch older than the retained digests is reported
+// only to a joiner, which can fetch the correct state immediately.
 func (d *Digests) Compare(joiner bool) *Comparison { return &Comparison{own: d, joiner: joiner} }
 
-// CompareAfter begins to compare with a replica that has the same sum at entry k.
+// CompareAfter starts a comparison with a peer that has the same sum at entry k.
 func (d *Digests) CompareAfter(k orderstate.OrderNum) *Comparison {
 	return &Comparison{own: d, upTo: k}
 }
 
-// Hears takes what the other replica has told. Until its turns are over here, what comes next is
-// left out, unless it says more.
+// Receive stores the peer's sums for FindMismatch. A single sum does not replace pending sums, but
+// a per-entry list does.
 func (c *Comparison) Receive(last orderstate.OrderNum, sums []uint64) error {
 	if len(sums) == 0 {
 		return nil
 	}
 	if len(sums) > MaxDigests || uint64(len(sums)) > uint64(last)+1 {
-		return fmt.Errorf("replica: %d digests of turns up to %d can't be", len(sums), last)
+		return fmt.Errorf("replica: invalid digests: %d sums for entries up to %d", len(sums), last)
 	}
 	if c.pending == nil || len(sums) > 1 {
 		c.pending = &peerSums{last, sums}
@@ -95,10 +95,10 @@ func (c *Comparison) Receive(last orderstate.OrderNum, sums []uint64) error {
 	return nil
 }
 
-// UpTo is the last turn that is compared; 0: none is.
+// UpTo returns the last compared entry, or 0.
 func (c *Comparison) UpTo() orderstate.OrderNum { return c.upTo }
 
-// Finds returns the next turn that has differed; nil if none has that is known yet.
+// FindMismatch compares the pending sums, and returns a mismatch that it can locate, or nil.
 func (c *Comparison) FindMismatch() *Mismatch {
 	t := c.pending
 	if t == nil || c.own.Last() < t.last {
@@ -107,7 +107,7 @@ func (c *Comparison) FindMismatch() *Mismatch {
 	c.pending = nil
 	ours, ok := c.own.sum(t.last)
 	if !ok || t.last < c.upTo {
-		return nil // this replica has joined later, or knows more already
+		return nil // the local sum is not retained, or the entry was already compared
 	}
 	offset := decodeDigest(t.sums[len(t.sums)-1]).minus(ours)
 	if offset == c.offset {
@@ -123,7 +123,8 @@ func (c *Comparison) FindMismatch() *Mismatch {
 	other := t.sums[len(t.sums)-1-int(t.last-since):]
 	own = own[since-first:]
 	var found *Mismatch
-	if delta := decodeDigest(other[0]).minus(own[0].sum).minus(c.offset); delta != (Digest{}) && (c.upTo > 0 || c.joiner) {
+	if delta := decodeDigest(other[0]).minus(own[0].sum).minus(c.offset); delta != (Digest{}) &&
+		(c.upTo > 0 || c.joiner) {
 		found = newMismatch(c.upTo+1, since, delta)
 	}
 	c.upTo, c.offset, c.Unlocated = t.last, offset, nil
@@ -141,7 +142,7 @@ func (c *Comparison) FindMismatch() *Mismatch {
 	return found
 }
 
-// what names that in which two digests differ.
+// describe names the parts of the output that a difference of two digests involves.
 func (d Digest) describe() string {
 	switch {
 	case d.rest == 0:

@@ -13,58 +13,54 @@ import (
 	"github.com/understudy-rpc/understudy/internal/replay"
 )
 
-// coroutine is a goroutine of a streaming handler: the handler's own, or one that it has begun with
-// understudy.Go. It runs only while a turn lets it, and until it parks. So one runs at a time, and
-// in the same order on every replica (S4).
+// coroutine runs a streaming handler or a function passed to understudy.Go. It runs only when the
+// turn holder resumes it, and until it parks. Coroutines therefore run one at a time, in the same
+// order on every replica. Control passes directly through iter.Pull, bypassing Go's scheduler.
 //
-// A turn and its coroutines hand over to each other as an iterator and its user do, without Go's
-// scheduler: next lets the coroutine go on, and returns when it parks. Of the two one is always
-// waiting.
-//
-// User code may have other goroutines, begun with the go statement. What such a one does while its
-// coroutine runs can't be told from what that does. So the first of them that parks gives the turn
-// back, and waits in its place, and the others are refused: whatever they do, a turn ends once.
+// User code may also start unmanaged goroutines with the go statement. Their calls cannot be
+// distinguished from those of the running coroutine. The first goroutine to park yields on behalf
+// of the coroutine and the others get an error, so control is returned exactly once.
 type coroutine struct {
 	owner       coroutineOwner
-	body        func()                  // nil once it has begun
-	onExit      func(inTurn bool)       // follows, in a turn
-	next        func() (struct{}, bool) // whoever waits goes on, until somebody parks
-	yield       func(struct{}) bool     // gives the turn back, and waits for next
-	stop        func()                  // ends what exits
-	exiting     atomic.Bool             // its goroutine has ended, or does
-	goexit      bool                    // by runtime.Goexit, which isn't to end who has the turn
-	cond        func() bool             // what it waits for, if that is a condition
-	ignoreAbort bool                    // until alone lets it go on, whatever has become of its call
-	waitSeq     uint64                  // which one it is of all that have waited for a condition, or a client; 0: neither
-	condPanic   any                     // what until has panicked with
-	waitReason  string                  // what it waits for, as a snapshot says
+	body        func()                  // nil once started
+	onExit      func(inTurn bool)       // called after body, with the turn held
+	next        func() (struct{}, bool) // resumes the coroutine and returns when it parks
+	yield       func(struct{}) bool     // returns control to the turn holder until the next resume
+	stop        func()                  // lets a pending runtime.Goexit finish
+	exiting     atomic.Bool             // the goroutine is exiting or has exited
+	goexit      bool                    // body called runtime.Goexit, which must not reach the turn holder
+	cond        func() bool             // the awaited condition, or nil
+	ignoreAbort bool                    // keep waiting for cond even if the call is aborted
+	waitSeq     uint64                  // FIFO rank while blocked on a condition or in Send, otherwise 0
+	condPanic   any                     // the value that cond panicked with
+	waitReason  string                  // stored in checkpoints, and compared after a restore
 	done        bool
-	goroutineID atomic.Uint64 // its goroutine's, where a test wants to know
+	goroutineID atomic.Uint64 // set only if scheduler.trackIDs is
 }
 
-// caller is the streaming call that a coroutine belongs to.
+// coroutineOwner is the call that a coroutine belongs to.
 type coroutineOwner interface {
 	method() *string
 	isAborted() bool
 }
 
-// coroutines are those of a machine. All but running belongs to who has the turn, which is one
-// goroutine after the other: that which has taken it, and each coroutine that it resumes.
+// scheduler runs coroutines deterministically. All fields except running are guarded by the turn,
+// which its holder lends to each coroutine that it resumes.
 type scheduler struct {
-	turns         *sequencer                // is told what runs
-	trackIDs      bool                      // a test wants to know the goroutines
-	running       atomic.Pointer[coroutine] // nil: none; who takes it away gives the turn back
-	afterLateExit func()                    // settles what has ended outside of the turns
-	afterRun      func()                    // lets what was begun outside come to its end
-	ready         []*coroutine              // may go on, in this order
-	waiting       []*coroutine              // for their conditions, in the order in which they parked
-	lastWaitSeq   uint64                    // how many have waited for a condition, or a client
+	turns         *sequencer                // notified of the running method, for the watchdog
+	trackIDs      bool                      // record goroutine IDs, for tests
+	running       atomic.Pointer[coroutine] // the goroutine that swaps this to nil must yield
+	afterLateExit func()                    // called after a coroutine has exited outside a turn
+	afterRun      func()                    // completes the side effects that a coroutine started
+	ready         []*coroutine              // runnable, in FIFO order
+	waiting       []*coroutine              // blocked on conditions, in FIFO order
+	lastWaitSeq   uint64
 
 	beforeRun func(*coroutine) // may abandon the coroutine; optional
 }
 
-// settle lets the coroutines run, one after the other, until all have parked: first those for which
-// something has come, then those whose condition holds by now (S4).
+// runAll runs coroutines until none is runnable. Ready coroutines run before those whose condition
+// has become true.
 func (s *scheduler) runAll() {
 	for c := s.next(); c != nil; c = s.next() {
 		s.run(c)
@@ -72,7 +68,7 @@ func (s *scheduler) runAll() {
 	}
 }
 
-// runs lets one run until it parks, or ends.
+// run resumes c until it parks or exits.
 func (s *scheduler) run(c *coroutine) {
 	s.turns.setExecuting(c.owner.method())
 	if s.beforeRun != nil {
@@ -85,16 +81,16 @@ func (s *scheduler) run(c *coroutine) {
 			s.runBody(c, f)
 		})
 	}
-	if c.exiting.Load() { // it ends outside of the turns, or has
+	if c.exiting.Load() { // c exited outside a turn
 		return
 	}
 	if c.next(); c.goexit {
-		go c.stop() // which ends with it
+		go c.stop() // stop propagates the Goexit to its caller
 	}
 }
 
-// sibling returns one that may go on, of those that one handler has begun: all but what waits for a
-// change of the state.
+// nextOf dequeues a runnable coroutine of owner, or returns nil. It skips those blocked in
+// understudy.Wait.
 func (s *scheduler) nextOf(owner coroutineOwner) *coroutine {
 	if c := removeFirst(&s.ready, func(c *coroutine) bool { return c.owner == owner }); c != nil {
 		return c
@@ -102,11 +98,11 @@ func (s *scheduler) nextOf(owner coroutineOwner) *coroutine {
 	return removeFirst(&s.waiting, func(c *coroutine) bool { return c.owner == owner && c.ignoreAbort && c.poll() })
 }
 
-// begin is a coroutine's goroutine.
+// runBody is the main function of a coroutine's goroutine.
 func (s *scheduler) runBody(c *coroutine, f func()) {
 	returned := false
-	defer func() { // also when f ends the goroutine
-		c.exiting.Store(true) // first: a turn that begins now doesn't wait for it
+	defer func() { // also runs after runtime.Goexit
+		c.exiting.Store(true) // set first, so that a new turn does not wait for c
 		if s.running.CompareAndSwap(c, nil) {
 			c.onExit(true)
 			c.done = true
@@ -146,18 +142,18 @@ func removeFirst(queue *[]*coroutine, match func(*coroutine) bool) (c *coroutine
 	return c
 }
 
-// starts lets a new coroutine run in this turn.
+// spawn creates a coroutine that starts in the current turn.
 func (s *scheduler) spawn(owner coroutineOwner, f func(), onExit func(inTurn bool)) *coroutine {
 	c := &coroutine{owner: owner, body: f, onExit: onExit}
 	s.ready = append(s.ready, c)
 	return c
 }
 
-// resumes lets some go on in this turn.
+// wake makes coroutines runnable in the current turn.
 func (s *scheduler) wake(cs ...*coroutine) { s.ready = append(s.ready, cs...) }
 
-// park ends what the coroutine that runs does in this turn, after waits has noted for what; it
-// returns when a turn lets it go on. It says false to who isn't, or isn't any more, that coroutine.
+// park calls enqueue and suspends c until a turn resumes it. It returns false if c is not running
+// or exits in the meantime, which means that the caller is an unmanaged goroutine.
 func (s *scheduler) park(c *coroutine, reason string, enqueue func()) bool {
 	if !s.running.CompareAndSwap(c, nil) {
 		return false
@@ -166,21 +162,21 @@ func (s *scheduler) park(c *coroutine, reason string, enqueue func()) bool {
 	enqueue()
 	for {
 		c.yield(struct{}{})
-		if c.done { // this isn't its own goroutine, whose end lets this one go
+		if c.done { // an unmanaged goroutine was released by the exit of c
 			return false
 		}
-		s.running.Store(c) // who has the turn waits by now
+		s.running.Store(c) // the turn holder is blocked in c.next
 		if !c.exiting.Load() {
 			return true
 		}
-		// Its own goroutine has ended since the turn looked, and waits for the next one.
-		if !s.running.CompareAndSwap(c, nil) { // its end has given the turn back
+		// c's goroutine exited after the check in run, and is waiting for the turn.
+		if !s.running.CompareAndSwap(c, nil) { // the exit has already returned control
 			return false
 		}
 	}
 }
 
-// await parks until a condition holds, which is looked at once in each turn, at least.
+// await parks c until cond is true. Every later turn evaluates cond at least once.
 func (s *scheduler) await(c *coroutine, cond func() bool, ignoreAbort bool) bool {
 	if !s.park(c, "a condition", func() {
 		c.cond, c.ignoreAbort = cond, ignoreAbort
@@ -190,7 +186,7 @@ func (s *scheduler) await(c *coroutine, cond func() bool, ignoreAbort bool) bool
 		return false
 	}
 	c.cond, c.waitSeq = nil, 0
-	if p := c.condPanic; p != nil { // in the goroutine that has asked
+	if p := c.condPanic; p != nil { // re-raise in the goroutine that supplied cond
 		c.condPanic = nil
 		if p == any(errGoexit) {
 			runtime.Goexit()
@@ -200,14 +196,13 @@ func (s *scheduler) await(c *coroutine, cond func() bool, ignoreAbort bool) bool
 	return true
 }
 
-// waits numbers what a coroutine waits for, so that those who wait go on in the same order at a
-// replica that joins.
+// assignWaitSeq records when c blocked, so that a joining replica wakes waiters in the same order.
 func (s *scheduler) assignWaitSeq(c *coroutine) {
 	s.lastWaitSeq++
 	c.waitSeq = s.lastWaitSeq
 }
 
-// holds says whether one that waits for a condition may go on.
+// poll evaluates c's condition and reports whether c can resume.
 func (c *coroutine) poll() (runnable bool) {
 	if c.done || c.condPanic != nil || !c.ignoreAbort && c.owner.isAborted() {
 		return true
@@ -216,7 +211,7 @@ func (c *coroutine) poll() (runnable bool) {
 	defer func() {
 		if p := recover(); p != nil {
 			c.condPanic, runnable = p, true
-		} else if !returned { // this goroutine ends, which has only looked; the next turn ends the one that has asked
+		} else if !returned { // cond called Goexit in the turn holder's goroutine; the next turn ends c
 			c.condPanic = errGoexit
 		}
 	}()
@@ -226,6 +221,5 @@ func (c *coroutine) poll() (runnable bool) {
 }
 
 var errNoTurn = status.Error(codes.FailedPrecondition,
-	"understudy: a streaming handler's goroutine does something outside of its turns: begin it with understudy.Go. Or "+
-		"a unary handler sends on a stream: let it change the state, and the stream's own handler say that, with "+
-		"understudy.Wait")
+	"understudy: stream used outside a streaming handler's turn; start goroutines with understudy.Go; "+
+		"a unary handler must change the state and let the stream's handler send after understudy.Wait")

@@ -14,8 +14,8 @@ type fakeOwner struct{}
 func (fakeOwner) method() *string { return new(string) }
 func (fakeOwner) isAborted() bool { return false }
 
-// A handler's own goroutines, begun with the go statement, park when they like, and the handler
-// ends when it likes, also by runtime.Goexit. Whatever they do, each turn ends, and so do they.
+// Goroutines started with the go statement may park at any time, and the handler may return or call
+// runtime.Goexit at any time. Every turn and every goroutine must still finish.
 func TestUnmanagedGoroutinesCannotBlockTurn(t *testing.T) {
 	t.Parallel()
 	turns := new(sequencer)
@@ -61,8 +61,7 @@ func TestUnmanagedGoroutinesCannotBlockTurn(t *testing.T) {
 	all.Wait()
 }
 
-// TestLockedThreadsEndTheProcess: a handler may not wait while it keeps an OS thread. Go's runtime
-// sees to that, in a process of its own here.
+// The Go runtime aborts the process in this case, so the test runs in a subprocess.
 func TestParkingWithLockedOSThreadIsFatal(t *testing.T) {
 	t.Parallel()
 	const child = "UNDERSTUDY_LOCKS_A_THREAD"
@@ -81,6 +80,6 @@ func TestParkingWithLockedOSThreadIsFatal(t *testing.T) {
 	cmd.Env = append(os.Environ(), child+"=1")
 	const want = "OS thread locking must match"
 	if out, err := cmd.CombinedOutput(); err == nil || !strings.Contains(string(out), want) {
-		t.Errorf("the process has ended with %v, and doesn't say %q:\n%s", err, want, out)
+		t.Errorf("subprocess exited with %v, want a failure containing %q:\n%s", err, want, out)
 	}
 }

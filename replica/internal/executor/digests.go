@@ -13,8 +13,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// Digest is of what turns have said: of messages, and of the rest, which is how calls have ended,
-// and metadata.
+// Digest summarizes handler output in two parts: the messages, and the rest (status and metadata).
 type Digest struct{ messages, rest uint32 }
 
 func (d Digest) plus(e Digest) Digest  { return Digest{d.messages + e.messages, d.rest + e.rest} }
@@ -30,44 +29,43 @@ func (d Digest) significant() bool { return d.messages != 0 || d.rest%(1<<codeBi
 
 func (r *Reply) code() uint32 { return uint32(r.st.GetCode()) }
 
-// at is a turn's digest as it counts in the sum. That differs from place to place: so two turns
-// that have said each other's words don't make up for it.
+// weighted scales d by a factor derived from order number k, so that swapping the outputs of two
+// entries changes the sum.
 func (d Digest) weighted(k orderstate.OrderNum) Digest {
 	odd := 2*uint32(k) + 1
 	return Digest{d.messages * odd, d.rest * odd}
 }
 
-// number is a digest as it travels.
+// encode returns the wire form of d.
 func (d Digest) encode() uint64         { return uint64(d.messages)<<32 | uint64(d.rest) }
 func decodeDigest(number uint64) Digest { return Digest{uint32(number >> 32), uint32(number)} }
 
-// MaxDigests is of how many turns a replica keeps the digests.
+// MaxDigests is the number of recent entries whose digests a replica retains.
 const MaxDigests = 4096
 
-// Digests are the sums of what this replica's turns have said, up to each of the newest ones.
-// Replicas whose handlers are deterministic have the same (R7). What is read between turns isn't in
-// them.
+// Digests holds the running sum of the output digests at each recent entry. Replicas compare the
+// sums to enforce the determinism rule. Read-only calls are not included.
 type Digests struct {
-	// Of the present turn; it belongs to who has that.
+	// These accumulate the current entry, and are guarded by the turn.
 	turn    Digest
 	output  output
 	scratch []byte
 
-	mu    sync.Mutex          // guards what follows
-	first orderstate.OrderNum // the oldest one that is kept
-	last  orderstate.OrderNum // the newest turn that is over
+	mu    sync.Mutex          // guards the fields below
+	first orderstate.OrderNum // the oldest retained entry
+	last  orderstate.OrderNum // the newest completed entry
 	ring  [MaxDigests]prefixSum
 }
 
-// summed is the sum up to a turn.
+// prefixSum is the sum of the digests up to and including an entry.
 type prefixSum struct {
 	sum    Digest
-	method *string // whose turn it was; nil: nobody's
+	method *string // the method that the entry ran, or nil
 }
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// replies adds a unary call's reply to the present turn; nil: it has none.
+// addReply adds a unary reply, which may be nil, to the current digest.
 func (d *Digests) addReply(r *Reply) {
 	if r == nil {
 		return
@@ -81,16 +79,16 @@ func (d *Digests) addReply(r *Reply) {
 	d.turn = d.turn.plus(Digest{sum, d.hashStatus(0, r)<<codeBits + r.code()})
 }
 
-// asks adds what the present turn asks for outside its group.
+// addEffect adds the digest of a side effect's request to the current digest.
 func (d *Digests) addEffect(sum uint32) {
 	d.turn.messages += sum
 	d.output.add(sum, nil, 0)
 }
 
-// endsWith is a digest of how a call has ended, and of its metadata; it begins with another one.
+// hashStatus extends the CRC sum with the status and metadata of r.
 func (d *Digests) hashStatus(sum uint32, r *Reply) uint32 {
 	if r.st != nil {
-		b, _ := proto.MarshalOptions{Deterministic: true}.Marshal(r.st) // it was checked when it was said
+		b, _ := proto.MarshalOptions{Deterministic: true}.Marshal(r.st) // validated by sanitize
 		sum = crc32.Update(sum, castagnoli, wire.Canonical(r.st, b))
 	}
 	if len(r.Header)+len(r.Trailer) > 0 {
@@ -102,9 +100,11 @@ func (d *Digests) hashStatus(sum uint32, r *Reply) uint32 {
 	return sum
 }
 
-// says adds an output of a streaming call to the present turn. It counts which one of its call's
-// outputs it is, and not what other calls were told before: no caller sees that.
-func (d *Digests) addOutput(openedAt orderstate.OrderNum, number uint64, part pb.StreamMessageType, message []byte, end *Reply) {
+// addOutput adds a stream output to the current digest. The result depends on the output's position
+// in its stream, but not on the interleaving of streams, which no client can observe.
+func (d *Digests) addOutput(
+	openedAt orderstate.OrderNum, number uint64, part pb.StreamMessageType, message []byte, end *Reply,
+) {
 	d.scratch = binary.AppendUvarint(d.scratch[:0], uint64(openedAt))
 	d.scratch = binary.AppendUvarint(d.scratch, number)
 	d.scratch = binary.AppendUvarint(d.scratch, uint64(part))
@@ -122,7 +122,7 @@ func (d *Digests) addOutput(openedAt orderstate.OrderNum, number uint64, part pb
 	}
 }
 
-// ends ends the present turn, of a method, or nobody's, unless it has ended.
+// endTurn records the current digest for entry k, unless k is already recorded. method may be nil.
 func (d *Digests) endTurn(k orderstate.OrderNum, method *string) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -131,7 +131,7 @@ func (d *Digests) endTurn(k orderstate.OrderNum, method *string) {
 	}
 	weighted := d.turn.weighted(k)
 	d.turn = Digest{}
-	for d.last < k { // those between have said nothing
+	for d.last < k { // skipped entries had no output
 		sum := d.ring[d.last%MaxDigests].sum
 		d.last++
 		d.ring[d.last%MaxDigests] = prefixSum{sum: sum}
@@ -140,7 +140,7 @@ func (d *Digests) endTurn(k orderstate.OrderNum, method *string) {
 	d.first = max(d.first, d.last-min(d.last, MaxDigests-1))
 }
 
-// begins makes it go on behind another replica's turn.
+// reset discards all digests and continues from sum at entry k.
 func (d *Digests) reset(k orderstate.OrderNum, sum Digest) {
 	d.turn, d.output = Digest{}, output{}
 	d.mu.Lock()
@@ -149,15 +149,15 @@ func (d *Digests) reset(k orderstate.OrderNum, sum Digest) {
 	d.ring[k%MaxDigests] = prefixSum{sum: sum}
 }
 
-// Last is the newest turn of which it has the digest.
+// Last returns the newest entry that has a digest.
 func (d *Digests) Last() orderstate.OrderNum {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.last
 }
 
-// Newest is the sum up to the newest turn, or, if all are wanted, up to each that is kept. They are
-// appended to into, which may be nil.
+// Newest returns the sum at the newest entry, or at every retained entry if all is set. It reuses
+// the storage of into, which may be nil.
 func (d *Digests) Newest(all bool, into []uint64) (last orderstate.OrderNum, sums []uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -172,14 +172,14 @@ func (d *Digests) Newest(all bool, into []uint64) (last orderstate.OrderNum, sum
 	return d.last, sums
 }
 
-// sum is the sum up to a turn, if it is kept.
+// sum returns the sum at entry k, and whether it is retained.
 func (d *Digests) sum(k orderstate.OrderNum) (sum Digest, ok bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.ring[k%MaxDigests].sum, k >= d.first && k <= d.last
 }
 
-// method names whose turn it was, of one that is kept.
+// method returns the method that entry k ran. The entry must be retained.
 func (d *Digests) method(k orderstate.OrderNum) string {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -189,7 +189,7 @@ func (d *Digests) method(k orderstate.OrderNum) string {
 	return ""
 }
 
-// upTo returns the sums that are kept up to a turn, and of which turn the first one is.
+// upTo returns the retained sums of the entries from first to last.
 func (d *Digests) upTo(last orderstate.OrderNum) (first orderstate.OrderNum, sums []prefixSum) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

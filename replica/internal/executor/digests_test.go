@@ -17,13 +17,13 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// digest is a machine's sum up to its newest turn.
+// digest returns the running sum of m's digests.
 func digest(m *Machine) uint64 {
 	_, sums := m.Digests.Newest(false, nil)
 	return sums[0]
 }
 
-// replays executes entries, as a backup does.
+// replayAll executes entries as a backup does.
 func replayAll(t *testing.T, m *Machine, turns ...Entry) {
 	t.Helper()
 	for turns = slices.Clone(turns); len(turns) > 0; {
@@ -31,8 +31,7 @@ func replayAll(t *testing.T, m *Machine, turns ...Entry) {
 	}
 }
 
-// A reply with a map, and an error with one in its details, are the same bytes on every replica,
-// whatever the order in which a map's entries come.
+// Maps in replies and in error details must encode identically, regardless of iteration order.
 func TestRepliesAreMarshaledDeterministically(t *testing.T) {
 	t.Parallel()
 	many := map[string]any{}
@@ -62,16 +61,16 @@ func TestRepliesAreMarshaledDeterministically(t *testing.T) {
 		}
 		if digest(m) != digest(first) || !slices.Equal(loggedReply(m, 1).Payload, loggedReply(first, 1).Payload) ||
 			!proto.Equal(loggedReply(m, 2).st, loggedReply(first, 2).st) {
-			t.Fatalf("%x, %x", digest(m), digest(first))
+			t.Fatalf("output differs between runs: digests %x and %x", digest(m), digest(first))
 		}
 	}
 	if status.Code(loggedReply(first, 2).Err()) != codes.NotFound {
-		t.Errorf("%v", loggedReply(first, 2).Err())
+		t.Errorf("got %v, want NotFound", loggedReply(first, 2).Err())
 	}
 }
 
-// differing returns two replicas that execute n turns, of which the second one says something else
-// in some.
+// mismatchedPair returns two machines that have executed n requests. The second fails the requests
+// selected by when.
 func mismatchedPair(t *testing.T, n int, when func(turn int) bool) (local, remote *Machine) {
 	t.Helper()
 	machines := [2]*Machine{}
@@ -79,7 +78,7 @@ func mismatchedPair(t *testing.T, n int, when func(turn int) bool) (local, remot
 		turn := 0
 		m := newMachine(&lineStore{handle: func(context.Context, string) (any, error) {
 			if turn++; i == 1 && when(turn) {
-				return nil, status.Error(codes.NotFound, "here only")
+				return nil, status.Error(codes.NotFound, "injected mismatch")
 			}
 			return nil, nil
 		}})
@@ -93,7 +92,7 @@ func mismatchedPair(t *testing.T, n int, when func(turn int) bool) (local, remot
 	return machines[0], machines[1]
 }
 
-// compares tells a replica all that another one tells, and is asked, and returns what that finds.
+// compare feeds the digests of remote to c, and returns the mismatch that c finds, or nil.
 func compare(t *testing.T, c *Comparison, remote *Machine) *Mismatch {
 	t.Helper()
 	for range 2 {
@@ -107,7 +106,7 @@ func compare(t *testing.T, c *Comparison, remote *Machine) *Mismatch {
 	return nil
 }
 
-// A turn that says something else is found by its place and method, and once.
+// A mismatch is reported once, with its order number and method.
 func TestComparisonLocatesMismatch(t *testing.T) {
 	t.Parallel()
 	for _, n := range []int{20, 5000} {
@@ -116,20 +115,19 @@ func TestComparisonLocatesMismatch(t *testing.T) {
 		d := compare(t, c, remote)
 		if want := orderstate.OrderNum(n - 10 + 1); d == nil || d.First != want || d.Last != want ||
 			d.Method != method || d.Detail != "status or metadata" {
-			t.Errorf("of %d turns: %+v", n, d)
+			t.Errorf("%d requests: got %+v, want a status mismatch 10 entries before the end", n, d)
 		}
 		if d := compare(t, c, remote); d != nil || c.Unlocated != nil {
-			t.Errorf("again: %+v", d)
+			t.Errorf("second comparison = %+v, want no mismatch", d)
 		}
 	}
 	local, remote := mismatchedPair(t, 20, func(int) bool { return false })
 	if d := compare(t, local.Digests.Compare(false), remote); d != nil {
-		t.Errorf("without a difference: %+v", d)
+		t.Errorf("comparison of equal replicas = %+v, want nil", d)
 	}
 }
 
-// What streaming calls say has the same digest at who executes one message after the other, at who
-// executes many together, and at who has joined between.
+// The primary executes messages one at a time, a backup in batches, and a joiner from a checkpoint.
 func TestStreamDigestsMatchOnAllReplicas(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, broadcast)
@@ -153,15 +151,14 @@ func TestStreamDigestsMatchOnAllReplicas(t *testing.T) {
 	} {
 		replayAll(t, tt.m, tt.ordered...)
 		if digest(tt.m) != digest(s.Machine) || digest(tt.m) == 0 {
-			t.Errorf("%s has %x, the primary %x", name, digest(tt.m), digest(s.Machine))
+			t.Errorf("%s: digest = %x, want the primary's %x", name, digest(tt.m), digest(s.Machine))
 		}
 		if d := compare(t, tt.m.Digests.Compare(false), s.Machine); d != nil {
-			t.Errorf("%s: %+v", name, d)
+			t.Errorf("%s: unexpected mismatch: %+v", name, d)
 		}
 	}
 }
 
-// What can't be told is an error; what is ahead waits until its turns are over here.
 func TestComparisonRejectsInvalidAndDefersFutureDigests(t *testing.T) {
 	t.Parallel()
 	local, remote := mismatchedPair(t, 3, func(turn int) bool { return turn == 2 })
@@ -171,24 +168,24 @@ func TestComparisonRejectsInvalidAndDefersFutureDigests(t *testing.T) {
 		sums int
 	}{{0, 2}, {3, 5}, {1 << 60, MaxDigests + 1}} {
 		if err := c.Receive(tt.last, make([]uint64, tt.sums)); err == nil {
-			t.Errorf("%d sums up to %d are taken", tt.sums, tt.last)
+			t.Errorf("Receive accepted %d sums ending at entry %d, want an error", tt.sums, tt.last)
 		}
 	}
 	replayAll(t, remote, request(t, 4, ""), request(t, 5, ""))
 	c.Unlocated = new(Mismatch)
 	if d := compare(t, c, remote); d != nil {
-		t.Errorf("before it was executed: %+v", d)
+		t.Errorf("got %+v before the entries were executed locally, want nil", d)
 	}
-	if err := c.Receive(1<<60, []uint64{1}); err != nil { // doesn't replace what waits
+	if err := c.Receive(1<<60, []uint64{1}); err != nil { // must not replace the pending sums
 		t.Error(err)
 	}
 	replayAll(t, local, request(t, 4, ""), request(t, 5, ""))
 	if d := c.FindMismatch(); d == nil || d.First != 3 {
-		t.Errorf("%+v", d)
+		t.Errorf("got %+v, want a mismatch at entry 3", d)
 	}
 }
 
-// A difference that has left the window is named by what is left: the turns among which it is.
+// A mismatch older than the retained digests cannot be located exactly.
 func TestOldMismatchIsReportedAsRange(t *testing.T) {
 	t.Parallel()
 	local, remote := mismatchedPair(t, 2*MaxDigests, func(turn int) bool { return turn == 100 })
@@ -196,13 +193,13 @@ func TestOldMismatchIsReportedAsRange(t *testing.T) {
 	c.upTo = 50
 	if d := compare(t, c, remote); d == nil || d.First != 51 || d.Last <= 100 || d.Last > MaxDigests+2 ||
 		d.Method != "" {
-		t.Errorf("%+v", d)
+		t.Errorf("got %+v, want a range that starts at 51 and includes 101", d)
 	}
 	if d := compare(t, local.Digests.Compare(false), remote); d != nil {
-		t.Errorf("to who has compared nothing, it is of before: %+v", d)
+		t.Errorf("new comparison = %+v, want the old mismatch ignored", d)
 	}
 	if d := compare(t, local.Digests.Compare(true), remote); d == nil || d.First != 1 {
-		t.Errorf("to who has joined it is of the snapshot: %+v", d)
+		t.Errorf("joiner's comparison = %+v, want a range that starts at 1", d)
 	}
 }
 

@@ -1,18 +1,20 @@
-// Package machine runs a replicated application on one replica: it executes what is ordered, one
-// turn at a time, keeps what each turn has said, and gives and takes snapshots at a turn's
-// boundary. It executes what it is told to; it knows nothing of roles, epochs or other replicas.
+// Package executor runs the user's service on one replica. It executes log entries in order,
+// retains their output for retries, and takes and restores snapshots between entries. It does not
+// decide the order and does not communicate with other replicas.
 //
-// An [App] is the application of the process: its methods, its state, and the turns, which outlive
-// a [Machine]. A Machine is the application in one life of the replica: what its turns have said,
-// and how far it has executed. Whoever has a turn ([Machine.Take]) does one thing in it:
+// An [App] holds the service's methods and state for the lifetime of the process. A [Machine] holds
+// the execution state of one incarnation: replies, streams, timers and the last executed entry.
 //
-//	Execute     a message that was just ordered here (FIG. 7)
-//	Own         an entry of the group's own, which executes no handler
-//	Snapshot    the state is given
-//	Restore     the state is replaced
+// A turn is a period of exclusive access to the service's state. Between [Machine.AcquireTurn] and
+// [Machine.ReleaseTurn], the caller does one of the following:
 //
-// and ends it ([Machine.End]). [Machine.Replay] takes a turn by itself for many messages, and
-// [Machine.Read] reads between turns.
+//	Execute       runs a request that this replica has just ordered (FIG. 7)
+//	ApplyControl  applies a control entry, such as the opening of a session
+//	Snapshot      captures the state
+//	Restore       replaces the state
 //
-// A Machine's mutex is a leaf: nothing is called while it is held.
+// [Machine.Replay] acquires the turn itself for a batch of entries. [Machine.Read] runs between
+// turns.
+//
+// A Machine's mutexes are leaves in the lock order.
 package executor

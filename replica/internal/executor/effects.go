@@ -20,47 +20,49 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// Outcomes is where what turns learn from outside has its places (N1). Its errors are statuses, and
-// say that this life of the replica is over, or that ctx is.
+// EffectLog stores the results of side effects in the replicated log. Its errors are gRPC statuses,
+// and mean that the incarnation or ctx has ended.
 type EffectLog interface {
-	// AwaitEffect returns turns with the next entry of the order behind them; or as they are, once this
-	// replica leads, has nothing more that is ordered, and all of that is stable: then it is to
-	// find out itself (N2).
+	// AwaitEffect waits for the next log entry and appends it to turns. If this replica is the
+	// primary, has no further entries, and all earlier ones are stable, it returns turns unchanged.
+	// The caller must then perform the effect itself.
 	AwaitEffect(ctx context.Context, turns []Entry, replaying bool) ([]Entry, error)
-	// OrderEffect gives an outcome the next place. It follows an Await that has brought nothing.
+	// OrderEffect appends a result to the log, after AwaitEffect has returned no new entry.
 	OrderEffect(result []byte) (Entry, error)
-	// AbandonEffect says that an outcome isn't waited for any more, so that this replica's turn goes on as
-	// no other's does. Then nothing that it says may leave.
+	// AbandonEffect reports that the handler continues without a result. Its output will differ
+	// from that of other replicas and must not be sent.
 	AbandonEffect()
-	// EffectQuota is how many bytes the outcomes of one turn may have together: they are kept until it is
-	// over.
+	// EffectQuota returns the limit in bytes on one turn's results, which are retained until it
+	// ends.
 	EffectQuota() int
-	// Group is the group's id.
+	// Group returns the group's ID.
 	Group() uint64
-	// Reign is the replica's, after such an Await.
+	// EpochContext returns the primary's context and epoch, after AwaitEffect has returned no
+	// entry.
 	EpochContext() (ctx context.Context, epoch uint64)
 }
 
-// outside is what turns do outside their group. It belongs to who has the turn.
+// effectRunner implements the ordered effect result rule: the primary performs a side effect and
+// logs the result, and backups read the result from the log. It is guarded by the turn.
 type effectRunner struct {
 	app         *App
 	digests     *Digests
 	scheduler   *scheduler
-	log         EffectLog           // nil: only what was ordered can be had
-	replay      *replayState        // the turn is of one; nil: it is the primary's own
-	last        orderstate.OrderNum // of the newest outcome that a turn has taken
-	resultBytes int                 // bytes of the present turn's outcomes
-	waited      time.Duration       // for outcomes, since it was asked last
+	log         EffectLog           // if nil, only results in the replayed batch are available
+	replay      *replayState        // nil while the primary executes a new entry
+	last        orderstate.OrderNum // the newest result that a handler has consumed
+	resultBytes int                 // total size of the current turn's results
+	waited      time.Duration       // time blocked on results since the last excludeWait
 
-	pending    []*pendingEffect                 // that the present turn waits for, in the order in which they were begun
-	done       chan *pendingEffect              // brings those whose outcomes this replica is to order
-	spawned    []*coroutine                     // that a unary handler has begun
-	sessions   map[string]turn.Session          // the group's, at others
-	announcers map[string]func(turn.EffectInfo) // in these, as far as this replica has executed a call there
+	pending    []*pendingEffect                 // effects awaiting a result, in start order
+	done       chan *pendingEffect              // delivers the results of effects performed locally
+	spawned    []*coroutine                     // started by the current unary handler
+	sessions   map[string]turn.Session          // this group's client sessions with other groups
+	announcers map[string]func(turn.EffectInfo) // by session; known once this replica has executed a call in it
 	timers     timers
-	busy       map[string]bool // of these, those with a call
+	busy       map[string]bool // sessions with a call in progress
 
-	failed      error // of one of own's that has panicked; nil: none has
+	failed      error // set if a spawned coroutine panicked
 	checksums   ChecksumLog
 	interrupted bool // the incarnation ended while a turn waited for an effect result
 }
@@ -73,29 +75,29 @@ func newEffectRunner(app *App, d *Digests, timers *budget.Account) *effectRunner
 	return er
 }
 
-// act is something that a turn does outside, until the turn has taken what has come out.
+// pendingEffect is a side effect whose result the handler has not received yet.
 type pendingEffect struct {
 	*turn.Effect
 	info    turn.EffectInfo
-	number  int        // among the turn's
-	waiter  *coroutine // waits for it; nil: a unary handler itself
-	started bool       // by this replica
+	number  int        // 1-based index within the turn
+	waiter  *coroutine // nil if a unary handler itself is waiting
+	started bool       // this replica is performing the effect
 	done    bool
 	result  turn.EffectResult
 	opened  turn.Session
 	err     error
 }
 
-// replay is some entries that are executed, one after the other. It belongs to who has the turn.
+// replayState tracks the progress of Replay through a batch. It is guarded by the turn.
 type replayState struct {
 	turns    *[]Entry
-	n        int // are executed, or being so
-	current  int // whose turn it is: the last of these that isn't an outcome
-	reported int // of them, over was
+	n        int // number of entries started
+	current  int // index of the running entry, which is never an effect result
+	reported int // number of entries passed to onDone
 	onDone   func([]Entry)
 }
 
-// tells says that the turns before upTo are over.
+// reportDone passes the unreported entries before index upTo to onDone.
 func (r *replayState) reportDone(upTo int) {
 	if done := (*r.turns)[r.reported:upTo]; len(done) > 0 {
 		r.reported = upTo
@@ -103,8 +105,9 @@ func (r *replayState) reportDone(upTo int) {
 	}
 }
 
-// learns lets the present turn take the next outcome that no turn has taken yet; nil if it isn't
-// known. Entries that end several calls are ordered together, before what their handlers learn.
+// consumeResult assigns the next unconsumed effect result to the running entry. e is nil if the
+// batch has none, and ok is false if none can follow. It skips control entries, because stream
+// aborts that are ordered together precede all their results.
 func (r *replayState) consumeResult() (e *Entry, ok bool) {
 	for i := r.n; i < len(*r.turns); i++ {
 		switch e := &(*r.turns)[i]; {
@@ -120,10 +123,11 @@ func (r *replayState) consumeResult() (e *Entry, ok bool) {
 	return nil, true
 }
 
-var errIncarnationEnded = status.Error(codes.Canceled, "understudy: this replica isn't a member of the group any more")
+var errIncarnationEnded = status.Error(codes.Canceled, "understudy: replica is no longer a member of the group")
 
-// Act implements turn.Outside. A session at another group is opened by an act of its own, so that
-// whoever leads next knows it before anything is called (N3). It has one call at a time.
+// Perform implements turn.Effects. Opening a session with another group is a separate logged
+// effect, so that any later primary knows the session before a call uses it (the group session
+// rule). A session carries one call at a time.
 func (er *effectRunner) Perform(ctx context.Context, t *turn.Turn, a *turn.Effect) (res turn.EffectResult, err error) {
 	if a.Target == "" {
 		res, _, err = er.perform(ctx, t, a, turn.EffectInfo{})
@@ -137,7 +141,7 @@ func (er *effectRunner) Perform(ctx context.Context, t *turn.Turn, a *turn.Effec
 	for n := 1; er.busy[key]; n++ {
 		if key = fmt.Sprintf("%s#%d", name, n); n == maxConcurrentCalls {
 			return res, status.Errorf(codes.ResourceExhausted,
-				"understudy: %s calls %s %d times at once, and may do no more", t.Method(), a.Target, n)
+				"understudy: %s: too many concurrent calls to %s (limit %d)", t.Method(), a.Target, n)
 		}
 	}
 	er.busy[key], er.announcers[key] = true, a.Announce
@@ -147,7 +151,8 @@ func (er *effectRunner) Perform(ctx context.Context, t *turn.Turn, a *turn.Effec
 		if !ok {
 			open := *a
 			open.Do = nil
-			if res, session, err = er.perform(ctx, t, &open, turn.EffectInfo{SessionName: key}); err != nil || res.Err != nil {
+			if res, session, err = er.perform(ctx, t, &open, turn.EffectInfo{SessionName: key}); err != nil ||
+				res.Err != nil {
 				return res, err
 			}
 		}
@@ -164,14 +169,14 @@ func (er *effectRunner) Perform(ctx context.Context, t *turn.Turn, a *turn.Effec
 	return res, err
 }
 
-// Forgets says that a power cut may undo turns that were stable, on all replicas. What they have
-// called is done. So each epoch has sessions of its own at other groups: else a call would have the
-// number of one that is forgotten, and be answered as that was.
+// UseSessionsPerEpoch makes each epoch open new sessions with other groups. It is required if a
+// power failure can lose stable entries on all replicas. A new call could otherwise reuse the
+// sequence number of a lost call, and receive that call's reply.
 func (a *App) UseSessionsPerEpoch() { a.sessionsPerEpoch = true }
 
-// inEpoch names the session of an epoch at a group, and leaves those of older ones.
+// epochSessionName returns the name of the epoch's session with group, and drops older sessions.
 func (er *effectRunner) epochSessionName(group string, epoch orderstate.Epoch) string {
-	name := fmt.Sprintf("%s%%%d", group, epoch) // no group's name has a %
+	name := fmt.Sprintf("%s%%%d", group, epoch) // group names cannot contain %
 	for key := range er.sessions {
 		if strings.HasPrefix(key, group+"%") && !strings.HasPrefix(key, name) {
 			delete(er.sessions, key)
@@ -181,12 +186,12 @@ func (er *effectRunner) epochSessionName(group string, epoch orderstate.Epoch) s
 	return name
 }
 
-// speaks lets other groups hear this replica in all sessions.
+// announce notifies every called group that this replica is now the primary.
 func (er *effectRunner) announce() {
 	d := turn.EffectInfo{}
 	for d.SessionName, d.Session = range er.sessions {
 		if d.EpochCtx, d.Epoch = er.log.EpochContext(); d.Epoch == 0 {
-			return // it has handed over since
+			return // no longer the primary
 		}
 		if announce := er.announcers[d.SessionName]; announce != nil {
 			announce(d)
@@ -195,12 +200,12 @@ func (er *effectRunner) announce() {
 }
 
 const (
-	maxConcurrentCalls = 16 // calls of one group, in a turn
-	maxSessionAttempts = 3  // are tried for one call, should the other group forget one after the other
+	maxConcurrentCalls = 16 // to one group in one turn
+	maxSessionAttempts = 3  // per call, in case the called group keeps expiring sessions
 )
 
-// act does one thing, or learns what has come of it; that may be a session. Meanwhile others may go
-// on that the same handler has begun.
+// perform runs one effect, or replays its logged result. The handler's other coroutines may run
+// while it waits.
 func (er *effectRunner) perform(
 	ctx context.Context, t *turn.Turn, a *turn.Effect, d turn.EffectInfo,
 ) (res turn.EffectResult, opened turn.Session, err error) {
@@ -211,7 +216,7 @@ func (er *effectRunner) perform(
 	p := &pendingEffect{Effect: a, info: d}
 	if p.info.ID, p.number = t.NextEffect(group); p.number > turn.MaxEffects {
 		return res, opened, status.Errorf(codes.ResourceExhausted,
-			"understudy: a turn may do %d things outside its group; %s does more", turn.MaxEffects, t.Method())
+			"understudy: more than %d side effects in one turn of %s", turn.MaxEffects, t.Method())
 	}
 	if p.number == 1 {
 		er.resultBytes = 0
@@ -229,33 +234,33 @@ func (er *effectRunner) perform(
 	return p.result, p.opened, p.err
 }
 
-// drive lets go on what one handler has begun, and takes outcomes, until a condition holds. Nobody
-// else runs before the handler's turn is over.
+// runUntil runs owner's coroutines and delivers effect results until cond is true. Other handlers
+// do not run in the meantime.
 func (er *effectRunner) runUntil(ctx context.Context, owner coroutineOwner, cond func() bool) {
 	for !cond() {
 		if c := er.scheduler.nextOf(owner); c != nil {
 			er.scheduler.run(c)
 		} else if len(er.pending) > 0 {
-			label := *owner.method() + ", which waits for " + er.pending[0].Name
+			label := *owner.method() + ", waiting for " + er.pending[0].Name
 			er.app.turns.setExecuting(&label)
 			began := er.app.clock()
 			er.deliverResult(ctx)
 			er.waited += er.app.clock() - began
 		} else {
-			er.app.log.Error("what a handler has begun with understudy.Go waits for itself", "method", *owner.method())
+			er.app.log.Error("deadlock among goroutines started with understudy.Go", "method", *owner.method())
 			return
 		}
 	}
 }
 
-// settles ends the acts of a streaming handler's goroutines, before another one's run.
+// finishPending completes a streaming handler's side effects before another handler runs.
 func (er *effectRunner) finishPending() {
 	if len(er.pending) > 0 {
 		er.runUntil(context.Background(), er.pending[0].waiter.owner, func() bool { return len(er.pending) == 0 })
 	}
 }
 
-// learns takes the next outcome: of the order, or one that this replica orders.
+// deliverResult completes one pending effect, from the log or by performing the pending effects.
 func (er *effectRunner) deliverResult(ctx context.Context) {
 	var e *Entry
 	var err error
@@ -273,7 +278,7 @@ func (er *effectRunner) deliverResult(ctx context.Context) {
 		switch {
 		case errors.Is(err, errUnexpectedEffect): // the quarantine withholds replies until it is resolved
 			er.digests.output.defect = "a side effect that the primary did not perform"
-		case ctx.Err() == nil && er.log != nil: // else the turn is over, and one of its goroutines isn't
+		case ctx.Err() == nil && er.log != nil: // ctx ends if a goroutine outlives its handler
 			er.log.AbandonEffect()
 			er.interrupted = true
 		}
@@ -289,7 +294,7 @@ func (er *effectRunner) deliverResult(ctx context.Context) {
 	if i < 0 && p.GetEffectIndex() <= turn.SkippedEffects && er.pending[0].number > turn.SkippedEffects {
 		return // the result belongs to a skipped task
 	}
-	if i < 0 { // the digests will say so, too
+	if i < 0 { // the digest comparison also detects this
 		er.complete(er.pending[0], errUnexpectedEffect)
 		return
 	}
@@ -297,7 +302,7 @@ func (er *effectRunner) deliverResult(ctx context.Context) {
 	er.complete(er.pending[i], nil)
 }
 
-// ends lets who has waited for an act go on.
+// complete removes p from the pending effects and wakes its waiter.
 func (er *effectRunner) complete(p *pendingEffect, err error) {
 	p.done, p.err = true, err
 	er.pending = slices.DeleteFunc(er.pending, func(a *pendingEffect) bool { return a == p })
@@ -306,7 +311,8 @@ func (er *effectRunner) complete(p *pendingEffect, err error) {
 	}
 }
 
-// ordered returns the next outcome of the order; nil if this replica is to find it out.
+// loggedResult waits for the next result in the log. It returns nil if this replica must perform
+// the effect.
 func (er *effectRunner) loggedResult(ctx context.Context) (*Entry, error) {
 	r := er.replay
 	if r == nil {
@@ -321,7 +327,7 @@ func (er *effectRunner) loggedResult(ctx context.Context) (*Entry, error) {
 		if e != nil {
 			return e, nil
 		}
-		r.reportDone(r.current) // what came before needn't wait for this turn
+		r.reportDone(r.current) // earlier entries need not wait for this effect
 		known := len(*r.turns)
 		more, err := er.log.AwaitEffect(ctx, *r.turns, true)
 		if *r.turns = more; err != nil || len(more) == known {
@@ -330,20 +336,20 @@ func (er *effectRunner) loggedResult(ctx context.Context) (*Entry, error) {
 	}
 }
 
-// begins begins an act on this replica, in a goroutine of its own.
+// start performs p in a new goroutine, unless it has already started.
 func (er *effectRunner) start(ctx context.Context, p *pendingEffect) {
 	if p.started {
 		return
 	}
 	p.started = true
 	if p.waiter != nil {
-		ctx = context.Background() // the present one ends with what the handler itself does
+		ctx = context.Background() // ctx covers only the handler's own effect
 	}
 	p.info.Retry = er.replay != nil
 	p.info.EpochCtx, p.info.Epoch = er.log.EpochContext()
 	effectCtx, stop := context.WithCancel(p.info.EpochCtx)
 	unhook := context.AfterFunc(ctx, stop)
-	full := er.resultBytes >= er.log.EffectQuota() && !p.info.Retry // else it may have been done
+	full := er.resultBytes >= er.log.EffectQuota() && !p.info.Retry // a retry may already have run
 	go func() {
 		defer stop()
 		defer unhook()
@@ -351,8 +357,7 @@ func (er *effectRunner) start(ctx context.Context, p *pendingEffect) {
 		err := er.app.RunIsolated(effectCtx, p.Name, func() error {
 			if full {
 				attempt.result.Err = status.Error(codes.ResourceExhausted,
-					"understudy: the turn has learnt as much from outside the group as may be kept: nothing more is "+
-						"done there")
+					"understudy: side effect not performed: the results of this turn exceed the memory quota")
 			} else if p.Do != nil {
 				attempt.result = p.Do(effectCtx, p.info)
 			} else {
@@ -361,9 +366,9 @@ func (er *effectRunner) start(ctx context.Context, p *pendingEffect) {
 			return nil
 		})
 		finished := attempt
-		if err != nil { // it may be written still
+		if err != nil { // the effect's goroutine may still write to attempt
 			finished = &pendingEffect{number: p.number, result: turn.EffectResult{Err: status.Errorf(codes.Internal,
-				"understudy: the function given to %s has panicked, or ended its goroutine", p.Name)}}
+				"understudy: function passed to %s panicked or called runtime.Goexit", p.Name)}}
 		}
 		select {
 		case er.done <- finished:
@@ -372,7 +377,7 @@ func (er *effectRunner) start(ctx context.Context, p *pendingEffect) {
 	}()
 }
 
-// orders orders the next outcome that this replica has found out.
+// orderResult waits for a locally performed effect and appends its result to the log.
 func (er *effectRunner) orderResult(ctx context.Context) (*Entry, error) {
 	epochCtx := er.pending[0].info.EpochCtx
 	select {
@@ -397,19 +402,19 @@ func (er *effectRunner) orderResult(ctx context.Context) (*Entry, error) {
 	return nil, errIncarnationEnded
 }
 
-// worked is how long turns have taken of some time: without what they have waited for.
+// excludeWait subtracts the time spent waiting for side effects from took, and resets that time.
 func (er *effectRunner) excludeWait(took time.Duration) int64 {
 	took, er.waited = took-er.waited, 0
 	return int64(took)
 }
 
-// unary is a unary handler, as the caller of what it has begun.
+// unaryOwner is the coroutineOwner of a unary call.
 type unaryOwner struct{ t *turn.Turn }
 
 func (u unaryOwner) method() *string { m := u.t.Method(); return &m }
 func (unaryOwner) isAborted() bool   { return false }
 
-// At implements turn.Outside.
+// Schedule implements turn.Effects.
 func (er *effectRunner) Schedule(t *turn.Turn, at int64, method string, message []byte) error {
 	err := er.timers.add(t.Session(), t.OrderNum(), at, method, message)
 	if err != nil { // a handler that ignores the error must still differ from one that set the timer
@@ -419,10 +424,10 @@ func (er *effectRunner) Schedule(t *turn.Turn, at int64, method string, message 
 	return err
 }
 
-// Runs implements turn.Outside.
+// InCoroutine implements turn.Effects.
 func (er *effectRunner) InCoroutine() bool { return er.scheduler.running.Load() != nil }
 
-// Begin implements turn.Outside.
+// Spawn implements turn.Effects.
 func (er *effectRunner) Spawn(t *turn.Turn, f func()) (wait func()) {
 	c := er.scheduler.spawn(unaryOwner{t}, func() { er.app.protect(t, &er.failed, f) }, func(bool) {})
 	er.spawned = append(er.spawned, c)
@@ -436,8 +441,8 @@ func (er *effectRunner) Spawn(t *turn.Turn, f func()) (wait func()) {
 	}
 }
 
-// joins waits for what a unary handler has begun: the turn isn't over before. It returns the error
-// of one that has panicked.
+// awaitSpawned runs a unary handler's coroutines to completion. It returns an error if one
+// panicked.
 func (er *effectRunner) awaitSpawned(t *turn.Turn) (failed error) {
 	if len(er.spawned) == 0 {
 		return nil
@@ -449,8 +454,8 @@ func (er *effectRunner) awaitSpawned(t *turn.Turn) (failed error) {
 	return failed
 }
 
-// encode makes the bytes that every replica decodes, the one that has found out, too. In the place
-// of too many there is an error.
+// encodeResult encodes an effect's result for the log, or an error if it exceeds maxBytes. The
+// primary decodes these bytes too, so that all replicas see the same value.
 func encodeResult(a *pendingEffect, maxBytes int) []byte {
 	res := a.result
 	p := &pb.EffectResult{EffectIndex: uint64(a.number), Message: res.Message, Header: wire.MetadataToProto(res.Header),
@@ -463,29 +468,31 @@ func encodeResult(a *pendingEffect, maxBytes int) []byte {
 		reply.setError(res.Err)
 		reply.sanitize("")
 		p.Message = nil
-		p.Status, _ = proto.MarshalOptions{Deterministic: true}.Marshal(reply.st) // it is tidy
+		p.Status, _ = proto.MarshalOptions{Deterministic: true}.Marshal(reply.st) // validated by sanitize
 	}
 	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(p)
 	switch size := len(p.Message) + len(p.Status); {
 	case err != nil:
-		return encodeResult(&pendingEffect{number: a.number, result: turn.EffectResult{SessionEnded: res.SessionEnded, Err: status.Errorf(codes.Internal,
-			"understudy: metadata from outside is malformed: %v", err)}}, maxBytes)
+		return encodeResult(&pendingEffect{number: a.number, result: turn.EffectResult{SessionEnded: res.SessionEnded,
+			Err: status.Errorf(codes.Internal, "understudy: malformed side effect metadata: %v", err)}}, maxBytes)
 	case size > maxBytes:
-		return encodeResult(&pendingEffect{number: a.number, result: turn.EffectResult{SessionEnded: res.SessionEnded, Err: status.Errorf(codes.ResourceExhausted,
-			"understudy: %d bytes have come from outside the group; at most %d are kept", size, maxBytes)}}, size)
+		return encodeResult(&pendingEffect{number: a.number, result: turn.EffectResult{SessionEnded: res.SessionEnded,
+			Err: status.Errorf(codes.ResourceExhausted,
+				"understudy: side effect result has %d bytes (limit %d)", size, maxBytes)}}, size)
 	}
 	return b
 }
 
-// decode is of bytes whose digest is right: a replica of the group has encoded them.
+// decodeResult is the inverse of encodeResult. The input was already verified against its digest.
 func decodeResult(b []byte) (p *pb.EffectResult, res turn.EffectResult) {
 	p = new(pb.EffectResult)
 	if err := proto.Unmarshal(b, p); err != nil {
-		res.Err = status.Errorf(codes.Internal, "understudy: an outcome is malformed: %v", err)
+		res.Err = status.Errorf(codes.Internal, "understudy: malformed side effect result: %v", err)
 		return p, res
 	}
 	res = turn.EffectResult{Message: p.GetMessage(), Header: wire.MetadataFromProto(p.GetHeader()),
-		Trailer: wire.MetadataFromProto(p.GetTrailer()), SessionEnded: p.GetSessionEnded(), NotExecuted: p.GetNotExecuted()}
+		Trailer: wire.MetadataFromProto(p.GetTrailer()), SessionEnded: p.GetSessionEnded(),
+		NotExecuted: p.GetNotExecuted()}
 	if len(p.GetStatus()) > 0 {
 		st := new(spb.Status)
 		if res.Err = proto.Unmarshal(p.GetStatus(), st); res.Err == nil {
@@ -506,5 +513,5 @@ func sessionFromProto(p *pb.GroupSession) turn.Session {
 	return s
 }
 
-var errUnexpectedEffect = status.Error(codes.Internal, "understudy: a handler calls outside its group where it didn't on the "+
-	"primary: it isn't deterministic")
+var errUnexpectedEffect = status.Error(codes.Internal,
+	"understudy: nondeterministic handler: the primary did not perform this side effect")

@@ -2,13 +2,13 @@ package executor
 
 import "github.com/understudy-rpc/understudy/orderstate"
 
-// Body is the body of a message that executes a method.
+// Body is the content of a logged request or stream message.
 type Body struct {
-	Method  string // empty: of what a streaming call's caller sends after the opening, which says whose it is
+	Method  string // empty for stream messages after the first; their payload identifies the stream
 	Payload []byte
 }
 
-// said is what the reply log has of a message of a streaming call.
+// streamReply returns the reply log's record for a stream message. Only the opening has one.
 func (b *Body) streamReply(k orderstate.OrderNum) *Reply {
 	if b.Method == "" {
 		return nil
@@ -16,17 +16,16 @@ func (b *Body) streamReply(k orderstate.OrderNum) *Reply {
 	return tombstone(k)
 }
 
-// Entry is one of messageOrder, with its message if it has one.
+// Entry is an executable log entry (the patent's messageOrder) with its message, if any.
 type Entry struct {
 	orderstate.Ordered
 	Logged   orderstate.Message
 	reply    *Reply
-	results  []Entry // the outcomes that its turn has taken
-	consumed bool    // it is one that a turn has taken
+	results  []Entry // the effect results that this entry's handler consumed
+	consumed bool    // this entry is an effect result that a handler has consumed
 }
 
-// rehearsed is a turn that was executed, for a test: an entry, and the outcomes that it has taken;
-// with the group's secret, which seeds Rand.
+// recordedTurn is a replay.Turn: an entry, its effect results, and the secret that seeds Rand.
 type recordedTurn struct {
 	entries []Entry
 	secret  []byte

@@ -19,8 +19,8 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// handler is the handler's end of a streaming call: its grpc.ServerStream, and what package
-// understudy does for it.
+// handler is the view of a Stream that user code gets. It implements grpc.ServerStream,
+// turn.Streaming and turn.Effects.
 type handler struct{ st *Stream }
 
 func newStream(rt *streamRuntime, method *Method, caller metadata.MD, o orderstate.OrderInfo) *Stream {
@@ -32,7 +32,7 @@ func newStream(rt *streamRuntime, method *Method, caller metadata.MD, o ordersta
 	return st
 }
 
-// begins lets the handler run, in this turn first.
+// start schedules the user's handler to run in the current turn.
 func (h handler) start() {
 	st := h.st
 	var err error
@@ -40,14 +40,14 @@ func (h handler) start() {
 		st.runtime.app.protect(st.turn, &err, func() { err = st.Method.serve(st.Method.service, h) })
 	}, func(inTurn bool) {
 		if !inTurn {
-			st.runtime.app.log.Error("a streaming handler has returned outside of its turns", "method", st.Method.Name)
+			st.runtime.app.log.Error("streaming handler returned outside a turn", "method", st.Method.Name)
 			err = errNoTurn
 		}
 		h.finish(err)
 	}))
 }
 
-// ends says how the handler has ended, after all else.
+// finish emits the call's status as its last output.
 func (h handler) finish(err error) {
 	st := h.st
 	if st.abortErr != nil {
@@ -58,10 +58,10 @@ func (h handler) finish(err error) {
 	o.Type, o.End = pb.StreamMessageType_STREAM_MESSAGE_TYPE_END, FinalReply(st.Method, st.turn, err)
 	st.out.put(o)
 	st.markDirty()
-	st.abort(errStreamEnded) // for what the handler has begun, and for others that send here
+	st.abort(errStreamEnded) // unblocks the handler's coroutines and fails later sends
 }
 
-// EndOf is how a call has ended whose handler has returned err.
+// FinalReply returns the status and trailer of a streaming call whose handler returned err.
 func FinalReply(method *Method, t *turn.Turn, err error) *Reply {
 	_, trailer := t.Metadata()
 	end := &Reply{Trailer: userMetadata(trailer)}
@@ -72,23 +72,25 @@ func FinalReply(method *Method, t *turn.Turn, err error) *Reply {
 	return end
 }
 
-// runs is the coroutine of a streaming handler that runs now; nil if none does. Whether it is that
-// one who asks, only a test wants to know: to look costs more than a turn.
+// current returns the running coroutine of any streaming handler, or nil. Only tests verify that
+// the caller is that coroutine, because the check costs more than a whole turn.
 func (h handler) current() *coroutine {
 	c := h.st.runtime.running.Load()
-	if report := h.st.runtime.app.hooks.OnUnmanagedGoroutine; report != nil && (c == nil || c.goroutineID.Load() != replay.GoroutineID()) {
+	if report := h.st.runtime.app.hooks.OnUnmanagedGoroutine; report != nil &&
+		(c == nil || c.goroutineID.Load() != replay.GoroutineID()) {
 		report(h.st.Method.Name)
 		return nil
 	}
 	if c != nil {
-		if _, ok := c.owner.(*Stream); !ok { // a unary handler has begun it
+		if _, ok := c.owner.(*Stream); !ok { // started by a unary handler
 			return nil
 		}
 	}
 	return c
 }
 
-// Context implements grpc.ServerStream. It ends when the call is broken, and has no deadline (S9).
+// Context implements grpc.ServerStream. The context has no deadline. It is canceled when the call
+// is aborted, which happens at the same log entry on every replica.
 func (h handler) Context() context.Context { return h.st.ctx }
 
 // SetHeader implements grpc.ServerStream.
@@ -99,7 +101,7 @@ func (h handler) SendHeader(md metadata.MD) error {
 	if h.current() == nil {
 		return errNoTurn
 	}
-	if err := h.SetHeader(md); err != nil || h.st.resume.active { // else it was sent before
+	if err := h.SetHeader(md); err != nil || h.st.resume.active { // a resuming handler already sent it
 		return err
 	}
 	h.st.flushHeader(true)
@@ -110,13 +112,14 @@ func (h handler) SendHeader(md metadata.MD) error {
 // SetTrailer implements grpc.ServerStream.
 func (h handler) SetTrailer(md metadata.MD) { _ = h.st.turn.SetTrailer(md) }
 
-// hasRoom says whether a message may be sent now: those who have waited come first.
+// canSend reports whether message fits the send window and no earlier sender is blocked.
 func (st *Stream) canSend(message []byte) bool {
 	return len(st.writers) == 0 && st.out.fits(message) || disabled(ruleWindow)
 }
 
-// SendMsg implements grpc.ServerStream. On the handler's own stream it waits while the client
-// hasn't taken what was sent; another's call ends when its client doesn't read (S8).
+// SendMsg implements grpc.ServerStream and the stream flow control rule. If the window is full, the
+// stream's own handler blocks. A send by another handler aborts the stream instead, so that a slow
+// reader cannot stall other calls.
 func (h handler) SendMsg(v any) error {
 	st, c := h.st, h.current()
 	if c == nil {
@@ -149,7 +152,7 @@ func (h handler) SendMsg(v any) error {
 		}
 		sum := fnv.New64a()
 		_, _ = sum.Write(canonical)
-		if !st.runtime.park(c, fmt.Sprintf("the client, to take a message (%x)", sum.Sum64()), func() {
+		if !st.runtime.park(c, fmt.Sprintf("send window (%x)", sum.Sum64()), func() {
 			st.runtime.assignWaitSeq(c)
 			st.writers = append(st.writers, c)
 		}) {
@@ -160,7 +163,7 @@ func (h handler) SendMsg(v any) error {
 	return st.abortErr
 }
 
-// RecvMsg implements grpc.ServerStream. The turn ends where it waits.
+// RecvMsg implements grpc.ServerStream. If no message is queued, it parks until a later turn.
 func (h handler) RecvMsg(v any) error {
 	st, c := h.st, h.current()
 	if c == nil {
@@ -180,7 +183,7 @@ func (h handler) RecvMsg(v any) error {
 			return io.EOF
 		}
 		if st.in.reader != nil || c.owner != coroutineOwner(st) {
-			return status.Errorf(codes.Internal, "understudy: %s receives in two goroutines at once", st.Method.Name)
+			return status.Errorf(codes.Internal, "understudy: %s: concurrent calls to Recv", st.Method.Name)
 		}
 		if !st.runtime.park(c, "a message", func() { st.in.reader = c }) {
 			return errNoTurn
@@ -189,10 +192,10 @@ func (h handler) RecvMsg(v any) error {
 	return st.abortErr
 }
 
-// IsHeaded implements turn.Streaming.
+// HeaderSent implements turn.Streaming.
 func (h handler) HeaderSent() bool { return h.st.out.isHeaderSent() && !h.st.resume.active }
 
-// ID implements turn.Streaming: an opening's place names its call.
+// ID implements turn.Streaming. It returns the order number of the stream's opening.
 func (h handler) ID() uint64 { return uint64(h.st.openedAt) }
 
 // Wait implements turn.Streaming.
@@ -202,8 +205,8 @@ func (h handler) Wait(cond func() bool) error {
 		return errNoTurn
 	}
 	owner := c.owner.(*Stream)
-	// First all are entered again, unless the handler has passed the condition where it was: then
-	// it goes on before those whose calls are younger, if it can.
+	// During a restore, cond is not evaluated until all handlers have restarted. The exception is a
+	// handler that was already past its condition: it must proceed before those of newer streams.
 	mayPoll := !owner.resume.active || owner.resume.pastCondition && c == owner.coroutines[0]
 	for ; !mayPoll || !cond(); mayPoll = true {
 		if owner.abortErr != nil {
@@ -220,7 +223,7 @@ func (h handler) Wait(cond func() bool) error {
 func (h handler) Go(f func()) (wait func()) {
 	st := h.st
 	if h.current() == nil {
-		st.runtime.app.log.Error("understudy.Go was called outside of a turn, and has begun nothing", "method",
+		st.runtime.app.log.Error("ignored understudy.Go outside a turn", "method",
 			st.Method.Name)
 		return func() {}
 	}
@@ -230,7 +233,7 @@ func (h handler) Go(f func()) (wait func()) {
 			st.abort(err)
 		}
 	})
-	if len(st.coroutines) == cap(st.coroutines) { // a handler may begin any number, one after the other
+	if len(st.coroutines) == cap(st.coroutines) { // prune, since a handler may start any number over time
 		st.coroutines = slices.DeleteFunc(st.coroutines, func(c *coroutine) bool { return c.done })
 	}
 	st.coroutines = append(st.coroutines, child)
@@ -243,7 +246,7 @@ func (h handler) Go(f func()) (wait func()) {
 	}
 }
 
-// Local implements turn.Streaming.
+// StreamState implements turn.Streaming.
 func (h handler) StreamState(m proto.Message) bool {
 	resume := &h.st.resume
 	resume.state = m
@@ -258,25 +261,25 @@ func (h handler) StreamState(m proto.Message) bool {
 	return true
 }
 
-// Runs implements turn.Outside.
+// InCoroutine implements turn.Effects.
 func (h handler) InCoroutine() bool { return h.current() != nil }
 
-// Begin implements turn.Outside.
+// Spawn implements turn.Effects.
 func (h handler) Spawn(_ *turn.Turn, f func()) (wait func()) { return h.Go(f) }
 
-// At implements turn.Outside.
+// Schedule implements turn.Effects.
 func (h handler) Schedule(t *turn.Turn, at int64, method string, message []byte) error {
 	switch c := h.current(); {
 	case c == nil:
 		return errNoTurn
-	case c.owner.(*Stream).resume.active: // it was done before
+	case c.owner.(*Stream).resume.active: // a resuming handler must not set the timer twice
 		c.owner.(*Stream).resume.deviated = true
 		return errStreamEnded
 	}
 	return h.st.runtime.effects.Schedule(t, at, method, message)
 }
 
-// Act implements turn.Outside.
+// Perform implements turn.Effects.
 func (h handler) Perform(ctx context.Context, t *turn.Turn, a *turn.Effect) (turn.EffectResult, error) {
 	c := h.current()
 	if c == nil {
@@ -285,12 +288,12 @@ func (h handler) Perform(ctx context.Context, t *turn.Turn, a *turn.Effect) (tur
 	switch owner := c.owner.(*Stream); {
 	case owner.runtime.draining:
 		return turn.EffectResult{}, errIncarnationEnded
-	case owner.resume.active: // it was done before
+	case owner.resume.active: // a resuming handler must not repeat the effect
 		owner.resume.deviated = true
 		return turn.EffectResult{}, errStreamEnded
 	}
 	return h.st.runtime.effects.Perform(ctx, t, a)
 }
 
-// Last implements turn.Streaming: an ordered call goes on by itself.
+// LastDelivered implements turn.Streaming. It applies only to read-only streams.
 func (h handler) LastDelivered(proto.Message) bool { return false }

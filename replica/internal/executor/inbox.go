@@ -5,23 +5,23 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
-// inbox has the messages of a streaming call's caller that the handler hasn't received (S2). It
-// belongs to who has the turn.
+// inbox queues a stream's client messages until the handler receives them. It is guarded by the
+// turn.
 type inbox struct {
 	queue   []queued
-	size    int             // as it counts in the window
-	account *budget.Account // that it counts for, too
-	closed  bool            // the caller sends no more
-	reader  *coroutine      // that waits for a message; nil: none
+	size    int             // flow control cost of queue
+	account *budget.Account // charged with size
+	closed  bool            // no more messages are accepted
+	reader  *coroutine      // blocked in Recv, or nil
 }
 
-// queued is a message with its number among the call's inputs.
+// queued is a client message with its sequence number in the stream.
 type queued struct {
 	number  uint64
 	message []byte
 }
 
-// fits says whether a source that keeps its window can have sent a message (S3).
+// fits reports whether message is within the client's flow control window.
 func (in *inbox) fits(message []byte) bool {
 	return len(in.queue) == 0 || in.size+wire.WindowCost(len(message)) <= wire.Window
 }
@@ -38,7 +38,7 @@ func (in *inbox) take() queued {
 	switch {
 	case len(in.queue) > 1:
 		in.queue = in.queue[1:]
-	case cap(in.queue) > 1: // there were many
+	case cap(in.queue) > 1: // release the array after a burst
 		in.queue = nil
 	default:
 		in.queue = in.queue[:0]
@@ -48,7 +48,7 @@ func (in *inbox) take() queued {
 	return next
 }
 
-// close forgets what nobody will receive any more.
+// close discards the queued messages.
 func (in *inbox) close() {
 	in.account.Add(-in.size)
 	*in = inbox{closed: true}

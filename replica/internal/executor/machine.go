@@ -19,25 +19,25 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// Machine is the application in one life of a replica. Its methods may be called concurrently;
-// those that say "in a turn" only by who has taken one.
+// Machine is the replicated state machine of one incarnation. It is safe for concurrent use, but
+// some methods require the caller to hold the turn.
 type Machine struct {
 	Digests   *Digests     // constant
 	Checksums *ChecksumLog // constant
 	Verify    func(Result) // called in the turn of each replayed entry; set before the first turn
 
 	app      *App
-	secret   []byte // the group's; set before the first turn, and constant then
+	secret   []byte // the group secret; set before the first turn
 	effects  *effectRunner
 	executed atomic.Uint64
-	turnTime atomic.Int64 // of all turns that executed a method
+	turnTime atomic.Int64 // total execution time in nanoseconds
 	replies  *replyLog
 	streams  *streams
 	origin   ProtocolState       // set by Import
 	reported orderstate.OrderNum // the last entry whose checksum was computed; guarded by the turn
 }
 
-// New returns a machine that has executed nothing, and counts in memory what it keeps for clients.
+// New returns a machine that has executed nothing. It charges its buffers to memory.
 func New(app *App, memory *budget.Budget) *Machine {
 	d := new(Digests)
 	effects := newEffectRunner(app, d, &memory.Timers)
@@ -47,10 +47,10 @@ func New(app *App, memory *budget.Budget) *Machine {
 	return m
 }
 
-// NextTimer is when the next of a machine's timers runs out, in microseconds since 1970.
+// NextTimer returns when the earliest timer is due, in Unix microseconds.
 func (m *Machine) NextTimer() int64 { return m.effects.timers.next.Load() }
 
-// FirstTimer names the next of a machine's timers; 0: there is none. In a turn.
+// FirstTimer returns the number of the earliest timer, or 0. The caller must hold the turn.
 func (m *Machine) FirstTimer() orderstate.SeqNum {
 	if ts := &m.effects.timers; len(ts.all) > 0 {
 		return orderstate.SeqNum(ts.all[0].GetNumber())
@@ -58,11 +58,11 @@ func (m *Machine) FirstTimer() orderstate.SeqNum {
 	return 0
 }
 
-// SetOutcomes gives a machine what it has outcomes from, before its first turn.
+// SetEffectLog sets the log for side effect results. It must be called before the first turn.
 func (m *Machine) SetEffectLog(o EffectLog) { m.effects.log = o }
 
-// AnnouncePrimary lets the groups that this one has called hear this replica, which leads now: else they may
-// wait for the former one (R12.2). It waits for a turn.
+// AnnouncePrimary notifies the groups that this one has called of the new primary, so that their
+// own takeovers do not wait for the old one. It acquires the turn.
 func (m *Machine) AnnouncePrimary(ctx context.Context) {
 	if m.AcquireTurn(ctx) == nil {
 		m.effects.announce()
@@ -70,38 +70,37 @@ func (m *Machine) AnnouncePrimary(ctx context.Context) {
 	}
 }
 
-// Begin gives it its group's secret, for a group that begins with the state as it is.
+// Bootstrap sets the secret of a new group, which starts from the service's current state.
 func (m *Machine) Bootstrap(secret []byte) { m.secret = secret }
 
-// Close ends whatever waits for replies: there will be no more.
+// Close unblocks all callers of AwaitReply and AwaitQuota.
 func (m *Machine) Close() { m.replies.close() }
 
-// Executed is how far the order is executed: everything up to here is in the state, and what it has
-// said in the reply log.
+// Executed returns the last entry that the state and the reply log include.
 func (m *Machine) Executed() orderstate.OrderNum { return orderstate.OrderNum(m.executed.Load()) }
 
-// TurnTime is how long the turns have taken, all together, that have executed a method.
+// TurnTime returns the total time spent executing handlers.
 func (m *Machine) TurnTime() time.Duration { return time.Duration(m.turnTime.Load()) }
 
-// Take waits for a turn; ctx may end the wait, with its cause. Turns are taken in the order of
-// reception (¶42).
+// AcquireTurn waits for exclusive access to the state, or until ctx is done. Turns are granted in
+// order of arrival (¶42).
 func (m *Machine) AcquireTurn(ctx context.Context) error { return m.app.turns.acquire(ctx) }
 
-// End ends a turn.
+// ReleaseTurn ends the current turn.
 func (m *Machine) ReleaseTurn() { m.app.turns.release() }
 
-// Own does the turn of an entry of the group's own: a session's opening, or its end. It runs no
-// user code; Settle does, afterwards. In a turn.
+// ApplyControl applies a control entry, such as the opening or expiry of a session. User code that
+// the entry triggers runs later, in FinishControl. The caller must hold the turn.
 func (m *Machine) ApplyControl(o orderstate.OrderInfo) {
 	m.streams.controls = append(m.streams.controls, o)
 	m.replies.applyControl(o)
 	m.executed.Store(uint64(o.OrderNum))
 }
 
-// Invocation is a call of a method's handler, as the server's chain of interceptors hands it on.
+// Invocation is a unary call as it leaves the server's interceptor chain.
 type Invocation struct {
 	Method  *Method
-	Caller  metadata.MD // what the handler may read of the caller's metadata
+	Caller  metadata.MD // the incoming metadata that is visible to the handler
 	Req     any
 	Handler grpc.UnaryHandler
 }
@@ -110,9 +109,9 @@ func (i *Invocation) run(ctx context.Context) (any, error) {
 	return i.Method.interceptor(ctx, i.Req, &i.Method.info, i.Handler)
 }
 
-// Execute executes a request that was just ordered, and logs what it says, which is said then;
-// however the handler ends: one that ends the goroutine does so, and Execute doesn't return. The
-// value is what the handler has returned, nil with an error. In a turn.
+// Execute runs a newly ordered request, fills in reply and logs it. It returns the handler's
+// response, or nil on error. If the handler calls runtime.Goexit, the reply is still logged but
+// Execute does not return. The caller must hold the turn.
 func (m *Machine) Execute(
 	i *Invocation, o orderstate.OrderInfo, answeredUpTo orderstate.SeqNum, reply *Reply,
 ) (value any) {
@@ -120,7 +119,7 @@ func (m *Machine) Execute(
 	return m.runUnary(i.Method, i.Caller, o, reply, i)
 }
 
-// log ends the turn of a message that was just ordered.
+// finishRequest records the digest and reply of a newly ordered message and marks it executed.
 func (m *Machine) finishRequest(
 	method *Method, o orderstate.OrderInfo, answeredUpTo orderstate.SeqNum, reply *Reply, began time.Duration,
 ) {
@@ -131,8 +130,10 @@ func (m *Machine) finishRequest(
 	m.executed.Store(uint64(max(o.OrderNum, m.effects.last)))
 }
 
-// take takes a method's turn.
-func (m *Machine) runUnary(method *Method, caller metadata.MD, o orderstate.OrderInfo, reply *Reply, w handlerCall) (value any) {
+// runUnary runs a unary handler, its coroutines, and the streaming handlers that it unblocks.
+func (m *Machine) runUnary(
+	method *Method, caller metadata.MD, o orderstate.OrderInfo, reply *Reply, w handlerCall,
+) (value any) {
 	reply.OrderNum = o.OrderNum
 	m.app.turns.setExecuting(&method.Name)
 	t := turn.New(method.Name, o, m.secret)
@@ -144,7 +145,7 @@ func (m *Machine) runUnary(method *Method, caller metadata.MD, o orderstate.Orde
 			value = nil
 		}
 		t.End()
-		reply.OrderNum = max(o.OrderNum, m.effects.last) // its source is to know of what it depends on
+		reply.OrderNum = max(o.OrderNum, m.effects.last) // the reply also depends on the effect results
 	}()
 	value = m.app.call(WithCaller(t.Context(), caller), t, reply, w)
 	if msg, ok := value.(proto.Message); ok {
@@ -153,7 +154,7 @@ func (m *Machine) runUnary(method *Method, caller metadata.MD, o orderstate.Orde
 	return value
 }
 
-// WithCaller returns a context in which a handler can read what it may of its caller's metadata.
+// WithCaller attaches caller to ctx as incoming metadata.
 func WithCaller(ctx context.Context, caller metadata.MD) context.Context {
 	if len(caller) == 0 {
 		return ctx
@@ -161,17 +162,18 @@ func WithCaller(ctx context.Context, caller metadata.MD) context.Context {
 	return metadata.NewIncomingContext(ctx, caller)
 }
 
-// TakeRead waits until no turn is taken, for a method that is read-only; ctx may end the wait, with
-// its cause. EndRead wants the place that is returned.
+// AcquireRead waits for shared access to the state, or until ctx is done. The caller must pass slot
+// to ReleaseRead.
 func (m *Machine) AcquireRead(ctx context.Context, method *Method) (slot int, err error) {
 	return m.app.turns.acquireRead(ctx, &method.Name)
 }
 
-// EndRead ends a read.
+// ReleaseRead ends the access granted by AcquireRead.
 func (m *Machine) ReleaseRead(slot int) { m.app.turns.releaseRead(slot) }
 
-// Read executes a read-only method, between TakeRead and EndRead: it sees all up to seen, at that
-// time. Its context ends as rpc does. What it says is said then, and isn't logged.
+// Read runs a read-only method between AcquireRead and ReleaseRead. seen supplies the last visible
+// entry and the time. The handler's context is canceled with rpc. reply is filled in, but not
+// logged.
 func (m *Machine) Read(rpc context.Context, i *Invocation, seen orderstate.OrderInfo, reply *Reply) (value any) {
 	reply.OrderNum = seen.OrderNum
 	t := turn.NewRead(i.Method.Name, seen)
@@ -181,17 +183,16 @@ func (m *Machine) Read(rpc context.Context, i *Invocation, seen orderstate.Order
 	return m.app.call(WithCaller(t.ReadContext(rpc), i.Caller), t, reply, i)
 }
 
-// AtOnce and atOnceFor bound the turns that a backup takes together: who wants to be between them
-// waits so long, or for one handler.
+// MaxBatch and maxBatchTime limit the entries that a backup replays without releasing the turn.
+// Other users of the turn wait for at most that time plus one handler.
 const (
 	MaxBatch     = 32
 	maxBatchTime = 10 * time.Millisecond
 )
 
-// Replay executes entries of messageOrder, one after the other, in one turn: a backup's, or those
-// that a takeover executes before its gate opens. It takes them off, and hands them to executed, at
-// the turn's end: not all when they take long, at least one though; and when ctx, or a handler the
-// goroutine, ends.
+// Replay acquires the turn and executes a batch of log entries, on a backup or during a takeover.
+// It removes the completed entries from *turns and passes them to executed. It stops early after
+// maxBatchTime, at a checkpoint barrier, when ctx is done, or if a handler calls runtime.Goexit.
 func (m *Machine) Replay(ctx context.Context, turns *[]Entry, executed func([]Entry)) {
 	if m.app.turns.acquire(ctx) != nil {
 		return
@@ -201,7 +202,7 @@ func (m *Machine) Replay(ctx context.Context, turns *[]Entry, executed func([]En
 	defer func() {
 		m.effects.replay = nil
 		m.turnTime.Add(m.effects.excludeWait(m.app.clock() - began))
-		for r.n < len(*turns) && (*turns)[r.n].consumed { // a snapshot that is taken next has it in the state
+		for r.n < len(*turns) && (*turns)[r.n].consumed { // the state already reflects these results
 			r.n++
 		}
 		r.reportDone(r.n)
@@ -214,7 +215,7 @@ func (m *Machine) Replay(ctx context.Context, turns *[]Entry, executed func([]En
 	for r.n < len(*turns) && ctx.Err() == nil {
 		t := &(*turns)[r.n]
 		r.n++
-		if t.Kind == orderstate.EffectResult { // the turn before has taken it
+		if t.Kind == orderstate.EffectResult { // consumed by an earlier entry's handler
 			continue
 		}
 		r.current = r.n - 1
@@ -233,7 +234,7 @@ func (m *Machine) Replay(ctx context.Context, turns *[]Entry, executed func([]En
 	}
 }
 
-// finishReplay ends turns of a replay, whose replies are logged then.
+// finishReplay logs the replies of replayed entries and marks them executed.
 func (m *Machine) finishReplay(done []Entry, executed func([]Entry)) {
 	m.replies.apply(done)
 	m.executed.Store(uint64(done[len(done)-1].OrderNum))
@@ -247,7 +248,7 @@ func (m *Machine) finishReplay(done []Entry, executed func([]Entry)) {
 	}
 }
 
-// executeControl does what an entry does that is no request.
+// executeControl executes an entry other than a request, and any user code that it triggers.
 func (m *Machine) executeControl(o orderstate.OrderInfo) {
 	m.effects.timers.firingSession = 0
 	m.Digests.output.aborted = o.Kind != orderstate.Timer
@@ -263,14 +264,14 @@ func (m *Machine) executeControl(o orderstate.OrderInfo) {
 			return reply.Err()
 		})
 		if !ok {
-			m.Digests.addEffect(1) // this replica differs, and is told so
+			m.Digests.addEffect(1) // force a digest mismatch
 			m.Digests.output.defect = "this replica does not have the timer or its method"
 		}
 	}
 	m.streams.runHandlers()
 }
 
-// replaying is a call of a method's handler with a message of the log.
+// replayedCall invokes a handler with a request from the log.
 type replayedCall struct {
 	method  *Method
 	payload []byte
@@ -283,7 +284,7 @@ func (r *replayedCall) run(ctx context.Context) (any, error) {
 func (m *Machine) replay(t *Entry) {
 	body := t.Logged.Body.(*Body)
 	name := &body.Method
-	defer func() { // however a handler ends
+	defer func() { // also runs after runtime.Goexit
 		m.streams.guard.Leave()
 		m.Digests.addReply(t.reply)
 		m.endTurn(t.OrderNum, name)
@@ -308,23 +309,23 @@ func (m *Machine) replay(t *Entry) {
 		m.Digests.output.aborted = true
 		return
 	}
-	if method == nil { // the primary has executed it, so this replica runs another version of the service
-		m.app.log.Error("an ordered message of an unknown method: is this another version of the service?", "method",
-			body.Method, "orderNum", t.OrderNum)
+	if method == nil { // the primary runs a different version of the service
+		m.app.log.Error("log entry calls an unknown method; check the service version", "method",
+			body.Method, "order_num", t.OrderNum)
 		m.Digests.output.defect = "this release does not have the method"
 		t.reply.OrderNum = t.OrderNum
 		t.reply.setError(status.Error(codes.Unimplemented, "unknown method "+body.Method))
 		return
 	}
 	caller, message, err := wire.SplitMetadata(body.Payload)
-	if err != nil { // the primary had refused it
+	if err != nil { // the primary rejects such requests
 		message = body.Payload
 	}
 	m.runUnary(method, caller, t.OrderInfo, t.reply, &replayedCall{method, message})
 }
 
-// Await returns the reply to a request that is executed, or being executed; at is its place, 0 if
-// that isn't known. It returns nil if ctx ends before, or the machine is closed.
+// AwaitReply returns the reply to a request that is running or has run. at is its order number, or
+// 0 if unknown. AwaitReply returns nil if ctx is done or the machine is closed first.
 func (m *Machine) AwaitReply(ctx context.Context, id orderstate.MessageID, at orderstate.OrderNum) *Reply {
 	if at > 0 && m.Executed() >= at {
 		reply, _ := m.replies.get(id, true)
@@ -333,17 +334,17 @@ func (m *Machine) AwaitReply(ctx context.Context, id orderstate.MessageID, at or
 	return m.replies.await(ctx, id)
 }
 
-// Declared drops the replies that a session's source doesn't ask for again: those up to upTo, and
-// those whose bits are set in above, of which the first is of upTo+1.
+// DiscardReplies drops the replies that the client will not request again: those up to upTo, and
+// upTo+1+i for each bit i set in above.
 func (m *Machine) DiscardReplies(s orderstate.Session, upTo orderstate.SeqNum, above []byte) {
 	m.replies.discard(s, upTo, above)
 }
 
-// Beyond says whether more bytes of a session's replies are kept than its share (budget.Share).
+// OverQuota reports whether a session's retained replies exceed budget.ReplyQuota.
 func (m *Machine) OverQuota(s orderstate.Session) bool { return m.replies.overQuota(s) }
 
-// AwaitShare waits until a session isn't Beyond, or the machine is closed. If ctx ends before, it
-// says false, and how many bytes of replies are kept for the session.
+// AwaitQuota waits until a session is within its quota or the machine is closed. If ctx is done
+// first, it returns the session's usage in bytes and false.
 func (m *Machine) AwaitQuota(ctx context.Context, s orderstate.Session) (used int, within bool) {
 	return m.replies.awaitQuota(ctx, s)
 }

@@ -28,7 +28,7 @@ import (
 
 const method = "/a.B/C"
 
-// journal is a state: what was said to it. how is what its method does with each request.
+// lineStore is a test service that records each request. handle, if set, computes the reply.
 type lineStore struct {
 	lines  []string
 	handle func(ctx context.Context, line string) (any, error)
@@ -53,10 +53,10 @@ func (store *lineStore) write(ctx context.Context, line string) (any, error) {
 	if store.handle != nil {
 		return store.handle(ctx, line)
 	}
-	return wrapperspb.String("said " + line), nil
+	return wrapperspb.String("echo " + line), nil
 }
 
-// begins returns a machine whose group has begun, with session 1 open.
+// newMachine returns a bootstrapped machine with session 1 open.
 func newMachine(store *lineStore) *Machine { return newMachineWithBudget(store, budget.New(256<<20)) }
 
 func newMachineWithBudget(store *lineStore, memory *budget.Budget) *Machine {
@@ -75,7 +75,7 @@ func newMachineWithBudget(store *lineStore, memory *budget.Budget) *Machine {
 	return m
 }
 
-// request is session 1's request n, which is ordered behind its opening.
+// request returns the log entry for request n of session 1.
 func request(t *testing.T, n int, line string) Entry {
 	t.Helper()
 	b, err := proto.Marshal(wrapperspb.String(line))
@@ -87,7 +87,7 @@ func request(t *testing.T, n int, line string) Entry {
 		Logged: orderstate.Message{MessageID: o.Message(), Body: &Body{Method: method, Payload: b}}}
 }
 
-// said is what the reply log has of session 1's request n.
+// loggedReply returns the logged reply to request n of session 1, or nil.
 func loggedReply(m *Machine, n int) *Reply {
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
@@ -98,12 +98,11 @@ func text(t *testing.T, r *Reply) string {
 	t.Helper()
 	var s wrapperspb.StringValue
 	if r == nil || proto.Unmarshal(r.Payload, &s) != nil {
-		t.Errorf("no reply: %+v", r)
+		t.Errorf("got %+v, want a string reply", r)
 	}
 	return s.Value
 }
 
-// However a handler ends, its turn's reply is logged, and the next turn goes on.
 func TestReplyIsLoggedHoweverHandlerExits(t *testing.T) {
 	t.Parallel()
 	store := &lineStore{handle: func(ctx context.Context, line string) (any, error) {
@@ -111,13 +110,13 @@ func TestReplyIsLoggedHoweverHandlerExits(t *testing.T) {
 		case "fails":
 			return wrapperspb.String("and a reply"), status.Error(codes.NotFound, "no such line")
 		case "panics":
-			panic("no line today")
+			panic("injected panic")
 		case "exits":
 			runtime.Goexit()
 		case "another type":
 			return line, nil
 		}
-		return wrapperspb.String("said " + line), grpc.SetHeader(ctx, metadata.Pairs("a", line))
+		return wrapperspb.String("echo " + line), grpc.SetHeader(ctx, metadata.Pairs("a", line))
 	}}
 	m := newMachine(store)
 	for i, tt := range []struct {
@@ -129,7 +128,7 @@ func TestReplyIsLoggedHoweverHandlerExits(t *testing.T) {
 	} {
 		n := i + 1
 		if m.AcquireTurn(t.Context()) != nil {
-			t.Fatal("no turn")
+			t.Fatal("AcquireTurn failed")
 		}
 		var reply Reply
 		var value any
@@ -139,7 +138,9 @@ func TestReplyIsLoggedHoweverHandlerExits(t *testing.T) {
 			defer m.ReleaseTurn()
 			method := m.app.Method(method)
 			i := &Invocation{Method: &Method{Name: method.Name,
-				interceptor: func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, h grpc.UnaryHandler) (any, error) {
+				interceptor: func(
+					ctx context.Context, req any, _ *grpc.UnaryServerInfo, h grpc.UnaryHandler,
+				) (any, error) {
 					return h(ctx, req)
 				}},
 				Req: tt.line, Handler: func(ctx context.Context, req any) (any, error) {
@@ -151,17 +152,17 @@ func TestReplyIsLoggedHoweverHandlerExits(t *testing.T) {
 		<-finished
 		if returned == (tt.line == "exits") || status.Code(reply.Err()) != tt.code || loggedReply(m, n) != &reply ||
 			m.Executed() != orderstate.OrderNum(n+1) || (value != nil) != (tt.code == codes.OK) {
-			t.Errorf("%s: returned %v, %v: %v, executed up to %d", tt.line, returned, value, reply.Err(), m.Executed())
+			t.Errorf("%s: returned=%v value=%v err=%v executed=%d", tt.line, returned, value, reply.Err(), m.Executed())
 		}
 		if tt.code == codes.OK &&
-			(text(t, &reply) != "said "+tt.line || !slices.Equal(reply.Header["a"], []string{tt.line})) {
-			t.Errorf("%s: %q, %v", tt.line, text(t, &reply), reply.Header)
+			(text(t, &reply) != "echo "+tt.line || !slices.Equal(reply.Header["a"], []string{tt.line})) {
+			t.Errorf("%s: got reply %q and header %v, want both to echo the request",
+				tt.line, text(t, &reply), reply.Header)
 		}
 	}
 }
 
-// What another replica has ordered is executed in its order, with its place, and says the same; a
-// method that isn't known here is an error, which its caller may see after a failover.
+// An entry for an unknown method logs an Unimplemented reply, and the replay continues.
 func TestReplayExecutesEntriesInOrder(t *testing.T) {
 	t.Parallel()
 	var orderNums []orderstate.OrderNum
@@ -171,7 +172,7 @@ func TestReplayExecutesEntriesInOrder(t *testing.T) {
 		if line == "exits" {
 			runtime.Goexit()
 		}
-		return wrapperspb.String("said " + line), nil
+		return wrapperspb.String("echo " + line), nil
 	}
 	m := newMachine(store)
 	turns := []Entry{request(t, 1, "a"), request(t, 2, "exits"), request(t, 3, "b"), request(t, 4, "c")}
@@ -179,7 +180,7 @@ func TestReplayExecutesEntriesInOrder(t *testing.T) {
 	executed := 0
 	for len(turns) > 0 {
 		finished := make(chan struct{})
-		go func() { // "exits" ends it
+		go func() { // one request calls runtime.Goexit
 			defer close(finished)
 			m.Replay(t.Context(), &turns, func(done []Entry) { executed += len(done) })
 		}()
@@ -187,16 +188,17 @@ func TestReplayExecutesEntriesInOrder(t *testing.T) {
 	}
 	if executed != 4 || m.Executed() != 5 || !slices.Equal(orderNums, []orderstate.OrderNum{2, 3, 5}) ||
 		!slices.Equal(store.lines, []string{"a", "exits", "c"}) {
-		t.Errorf("%d turns, up to %d, at %v: %q", executed, m.Executed(), orderNums, store.lines)
+		t.Errorf("got %d entries, Executed %d, order numbers %v, state %q; want 4, 5, [2 3 5], [a exits c]",
+			executed, m.Executed(), orderNums, store.lines)
 	}
-	if text(t, loggedReply(m, 1)) != "said a" || status.Code(loggedReply(m, 2).Err()) != codes.Internal ||
-		status.Code(loggedReply(m, 3).Err()) != codes.Unimplemented || text(t, loggedReply(m, 4)) != "said c" {
-		t.Errorf("%v, %v, %v, %v", loggedReply(m, 1), loggedReply(m, 2).Err(), loggedReply(m, 3).Err(), loggedReply(m, 4))
+	if text(t, loggedReply(m, 1)) != "echo a" || status.Code(loggedReply(m, 2).Err()) != codes.Internal ||
+		status.Code(loggedReply(m, 3).Err()) != codes.Unimplemented || text(t, loggedReply(m, 4)) != "echo c" {
+		t.Errorf("replies = %v, %v, %v, %v; want OK, Internal, Unimplemented, OK",
+			loggedReply(m, 1), loggedReply(m, 2).Err(), loggedReply(m, 3).Err(), loggedReply(m, 4))
 	}
 }
 
-// TestReplayTakesOneTurnForMany: others wait for one handler, or 10 ms, and the batch then goes on
-// where it was; when its context ends it stops behind the handler that runs.
+// Replay releases the turn after maxBatchTime. If canceled, it stops after the running handler.
 func TestReplayBatchesEntries(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -215,14 +217,15 @@ func TestReplayBatchesEntries(t *testing.T) {
 		for len(turns) > 1 {
 			m.Replay(ctx, &turns, func(done []Entry) { replayed++ })
 		}
-		if m.Replay(ctx, &turns, nil); replayed != 2 || len(turns) != 1 || m.Executed() != 6 || loggedReply(m, 6) != nil {
-			t.Errorf("%d turns, %d entries left, executed up to %d", replayed, len(turns), m.Executed())
+		if m.Replay(ctx, &turns, nil); replayed != 2 || len(turns) != 1 || m.Executed() != 6 ||
+			loggedReply(m, 6) != nil {
+			t.Errorf("got %d batches, %d entries left, Executed %d; want 2, 1, 6", replayed, len(turns), m.Executed())
 		}
 	})
 }
 
-// A turn's outcomes are executed with it, however long it takes: whoever is between two turns finds
-// in the state what they have changed, and takes a snapshot of that.
+// A batch must not end between an entry and its effect results, even after maxBatchTime. A snapshot
+// taken there would contain changes beyond Executed.
 func TestReplayBatchIncludesEffectResults(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMachine(&lineStore{handle: func(ctx context.Context, _ string) (any, error) {
@@ -231,20 +234,21 @@ func TestReplayBatchIncludesEffectResults(t *testing.T) {
 			return wrapperspb.String(string(price)), err
 		}})
 		price := encodeResult(&pendingEffect{number: 1, result: turn.EffectResult{Message: []byte("5")}}, 1)
-		outcome := Entry{Logged: orderstate.Message{Body: &Body{Payload: price}}}
-		outcome.OrderInfo = orderstate.OrderInfo{OrderNum: 3, Session: 3, Kind: orderstate.EffectResult}
+		result := Entry{Logged: orderstate.Message{Body: &Body{Payload: price}}}
+		result.OrderInfo = orderstate.OrderInfo{OrderNum: 3, Session: 3, Kind: orderstate.EffectResult}
 		next := request(t, 2, "two")
 		next.OrderNum = 4
-		turns := []Entry{request(t, 1, "one"), outcome, next}
+		turns := []Entry{request(t, 1, "one"), result, next}
 		m.Replay(t.Context(), &turns, func([]Entry) {})
 		if r := loggedReply(m, 1); m.Executed() != 3 || r.OrderNum != 3 || text(t, r) != "5" || len(turns) != 1 {
-			t.Errorf("%d is executed, %q was said at %d, and %d turns are left", m.Executed(), text(t, r), r.OrderNum,
+			t.Errorf("got Executed %d, reply %q at entry %d, %d entries left; want 3, 5, 3, 1",
+				m.Executed(), text(t, r), r.OrderNum,
 				len(turns))
 		}
 	})
 }
 
-// alone is the order of a group of one: outcomes have their places at once.
+// soloEffectLog is the EffectLog of a single-replica group. It orders results immediately.
 type soloEffectLog struct {
 	ctx  context.Context
 	last orderstate.OrderNum
@@ -256,7 +260,8 @@ func (*soloEffectLog) AwaitEffect(_ context.Context, turns []Entry, _ bool) ([]E
 func (a *soloEffectLog) OrderEffect(payload []byte) (Entry, error) {
 	a.last++
 	e := Entry{Logged: orderstate.Message{Body: &Body{Payload: payload}}}
-	e.OrderInfo = orderstate.OrderInfo{OrderNum: a.last, Session: orderstate.Session(a.last), Kind: orderstate.EffectResult}
+	e.OrderInfo = orderstate.OrderInfo{OrderNum: a.last, Session: orderstate.Session(a.last),
+		Kind: orderstate.EffectResult}
 	return e, nil
 }
 func (*soloEffectLog) AbandonEffect()                            {}
@@ -264,7 +269,7 @@ func (*soloEffectLog) EffectQuota() int                          { return 1 << 3
 func (*soloEffectLog) Group() uint64                             { return 1 }
 func (a *soloEffectLog) EpochContext() (context.Context, uint64) { return a.ctx, 1 }
 
-// What a timer's turn waits for outside isn't taken off the time of the turns that follow.
+// A timer's wait for a side effect is deducted from its own execution time, not from later turns.
 func TestTimerExecutionTimeExcludesSideEffects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMachine(&lineStore{handle: func(ctx context.Context, _ string) (any, error) {
@@ -283,13 +288,14 @@ func TestTimerExecutionTimeExcludesSideEffects(t *testing.T) {
 		m.ApplyControl(orderstate.OrderInfo{OrderNum: 2, SeqNum: m.FirstTimer(), Kind: orderstate.Timer})
 		m.FinishControl(false)
 		if m.Executed() != 3 || m.TurnTime() != time.Second || m.effects.waited != 0 {
-			t.Errorf("%d is executed, in %v, and %v are to be taken off", m.Executed(), m.TurnTime(), m.effects.waited)
+			t.Errorf("got Executed %d, TurnTime %v, undeducted wait %v; want 3, 1s, 0s",
+				m.Executed(), m.TurnTime(), m.effects.waited)
 		}
 	})
 }
 
-// What timers keep has a bound, of which each session has a share, however greedy the others are,
-// and whoever's timers ask for more. It is the same on who has them from a snapshot.
+// One session cannot exhaust the timer capacity, even through timers that schedule timers. The
+// quotas are the same after a restore.
 func TestTimerQuotaPerSession(t *testing.T) {
 	t.Parallel()
 	for name, message := range map[string][]byte{"many": nil, "large": make([]byte, maxTimerMessage)} {
@@ -306,30 +312,31 @@ func TestTimerQuotaPerSession(t *testing.T) {
 			all := min(maxTimers, maxTimerBytes/max(1, len(message)))
 			greedy, second := fill(m, 1), fill(m, 2)
 			if greedy != all/3 || second < all/5 || fill(m, 1) > 0 {
-				t.Errorf("of %d timers one session has %d, and the next one %d", all, greedy, second)
+				t.Errorf("capacity %d: sessions got %d and %d timers, want a third and at least a fifth",
+					all, greedy, second)
 			}
 			if kept := (greedy + second) * (timerOverhead + len(message)); memory.Used() != kept {
-				t.Errorf("%d bytes are counted, want %d", memory.Used(), kept)
+				t.Errorf("memory usage = %d bytes, want %d", memory.Used(), kept)
 			}
 			joiner.effects.timers.restore(slices.Clone(m.effects.timers.all))
 			for _, m := range []*Machine{m, joiner} {
 				if n := fill(m, 1); n > 0 {
-					t.Errorf("a session has %d more", n)
+					t.Errorf("session at its quota added %d timers, want 0", n)
 				}
 				m.ApplyControl(orderstate.OrderInfo{OrderNum: 2, SeqNum: m.FirstTimer(), Kind: orderstate.Timer})
 				m.FinishControl(false)
-				if n := fill(m, 0); n > 0 { // in the turn of one that the first session has asked for
-					t.Errorf("a session's timer has %d more", n)
+				if n := fill(m, 0); n > 0 { // as if called by a timer of session 1
+					t.Errorf("timer of a session at its quota added %d timers, want 0", n)
 				}
 				if fill(m, 3) == 0 {
-					t.Error("another session has none")
+					t.Error("a new session cannot add any timer")
 				}
 			}
 		})
 	}
 }
 
-// A group's name may be another's with an @ and more behind it.
+// One group's name may be a prefix of another's.
 func TestNewEpochDropsOnlyTargetGroupSessions(t *testing.T) {
 	t.Parallel()
 	out := newMachine(new(lineStore)).effects
@@ -338,15 +345,14 @@ func TestNewEpochDropsOnlyTargetGroupSessions(t *testing.T) {
 		out.sessions[out.epochSessionName(group, 5)+"#1"] = turn.Session{Number: 2}
 	}
 	if out.epochSessionName("bank", 5); len(out.sessions) != 4 {
-		t.Errorf("in the same epoch: %v", out.sessions)
+		t.Errorf("sessions in the same epoch = %v, want 4", out.sessions)
 	}
 	if out.epochSessionName("bank", 6); len(out.sessions) != 2 {
-		t.Errorf("in the next one: %v", out.sessions)
+		t.Errorf("sessions in the next epoch = %v, want 2", out.sessions)
 	}
 }
 
-// A machine that is restored from another's snapshot goes on where that was: with its state, its
-// replies, and nothing of what came later.
+// A restored machine has the state and the replies as of the snapshot, and no later changes.
 func TestSnapshotIsRestored(t *testing.T) {
 	t.Parallel()
 	m := newMachine(&lineStore{})
@@ -369,46 +375,49 @@ func TestSnapshotIsRestored(t *testing.T) {
 	restored := New(NewApp(store, logs.New(nil), clock.Monotonic()), budget.New(256<<20))
 	got, replies, err := ReadHistory(ckpt.History)
 	if err != nil || got.Executed != 4 || got.LastTime != 9 || got.Absent[1] != time.Second {
-		t.Fatalf("%+v, %v", got, err)
+		t.Fatalf("ReadHistory = %+v, %v; want the saved protocol state", got, err)
 	}
 	if err := restored.Restore([]byte("secret"), got.Executed, replies, ckpt.State()); err != nil {
 		t.Fatal(err)
 	}
 	if !slices.Equal(store.lines, []string{"a", "b", "c"}) || restored.Executed() != 4 {
-		t.Errorf("%q up to %d", store.lines, restored.Executed())
+		t.Errorf("restored %q at entry %d, want [a b c] at 4", store.lines, restored.Executed())
 	}
-	if loggedReply(restored, 1) != nil || !loggedReply(restored, 2).Discarded || loggedReply(restored, 2).OrderNum != 3 ||
-		text(t, loggedReply(restored, 3)) != "said c" || loggedReply(restored, 4) != nil {
-		t.Errorf("%v, %+v, %+v, %v", loggedReply(restored, 1), loggedReply(restored, 2), loggedReply(restored, 3), loggedReply(restored, 4))
+	if loggedReply(restored, 1) != nil || !loggedReply(restored, 2).Discarded ||
+		loggedReply(restored, 2).OrderNum != 3 ||
+		text(t, loggedReply(restored, 3)) != "echo c" || loggedReply(restored, 4) != nil {
+		t.Errorf("replies = %v, %+v, %+v, %v; want nil, a tombstone, a reply, nil",
+			loggedReply(restored, 1), loggedReply(restored, 2), loggedReply(restored, 3), loggedReply(restored, 4))
 	}
-	if want := restored.replies.memory.Replies.Bytes(); want != loggedReply(restored, 2).size+loggedReply(restored, 3).size {
-		t.Errorf("%d bytes of replies", want)
+	want := restored.replies.memory.Replies.Bytes()
+	if want != loggedReply(restored, 2).size+loggedReply(restored, 3).size {
+		t.Errorf("reply account = %d bytes, want the size of the restored replies", want)
 	}
 
 	protocol.Sessions[0].Ordered[7] = 4
 	if _, err := m.Snapshot(protocol); status.Code(err) != codes.Internal {
-		t.Errorf("without a reply that it should have: %v", err)
+		t.Errorf("Snapshot with a missing reply = %v, want Internal", err)
 	}
 }
 
-// A state that can't be given, or taken, changes nothing.
+// A failed Restore also leaves Executed unchanged.
 func TestSnapshotAndRestoreFailuresAreReported(t *testing.T) {
 	t.Parallel()
 	for name, state := range map[string]faultyState{
-		"fails":  {func() error { return errors.New("no state today") }},
-		"panics": {func() error { panic("no state today") }},
+		"fails":  {func() error { return errors.New("injected error") }},
+		"panics": {func() error { panic("injected panic") }},
 		"exits":  {func() error { runtime.Goexit(); return nil }},
 		"is nil": {func() error { return nil }},
 	} {
 		m := New(NewApp(state, logs.New(nil), clock.Monotonic()), budget.New(256<<20))
 		if _, err := m.Snapshot(ProtocolState{}); status.Code(err) != codes.Internal ||
 			!strings.Contains(err.Error(), "Snapshot: ") {
-			t.Errorf("a Snapshot that %s: %v", name, err)
+			t.Errorf("Snapshot that %s: got %v, want Internal", name, err)
 		}
 		err := m.Restore(nil, 7, SavedState{log: newReplyLog(budget.New(256 << 20))}, nil)
 		if (err == nil) != (name == "is nil") || IsAbnormalExit(err) != (name == "panics" || name == "exits") ||
 			(m.Executed() == 7) != (err == nil) {
-			t.Errorf("a Restore that %s: %v, executed up to %d", name, err, m.Executed())
+			t.Errorf("Restore that %s: unexpected err = %v or Executed = %d", name, err, m.Executed())
 		}
 	}
 }
@@ -418,13 +427,15 @@ type faultyState struct{ fail func() error }
 func (b faultyState) Snapshot() (func(io.Writer) error, error) { return nil, b.fail() }
 func (b faultyState) Restore(io.Reader) error                  { return b.fail() }
 
-// Who waits for a reply, or for its session's share of replies, is woken by it, by what the source
-// declares, and by the machine's end.
+// AwaitReply returns when the reply is logged, AwaitQuota when replies are discarded, and both when
+// the machine is closed.
 func TestReplyAndQuotaWaitersAreWoken(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		large := make([]byte, 16<<20)
-		m := newMachine(&lineStore{handle: func(context.Context, string) (any, error) { return wrapperspb.Bytes(large), nil }})
+		m := newMachine(&lineStore{handle: func(context.Context, string) (any, error) {
+			return wrapperspb.Bytes(large), nil
+		}})
 		id := orderstate.MessageID{Session: 1, SeqNum: 1}
 		awaitReply := func() (got <-chan *Reply) {
 			c := make(chan *Reply, 1)
@@ -436,10 +447,10 @@ func TestReplyAndQuotaWaitersAreWoken(t *testing.T) {
 		turns := []Entry{request(t, 1, "")}
 		m.Replay(t.Context(), &turns, func([]Entry) {})
 		if r := <-got; r == nil || len(r.Payload) < len(large) {
-			t.Errorf("%+v", r)
+			t.Errorf("AwaitReply = %+v, want the large reply", r)
 		}
 		if !m.OverQuota(1) || m.OverQuota(2) {
-			t.Error("a sixteenth of all is a session's share, of its own replies")
+			t.Error("want only session 1 over its quota")
 		}
 		awaitQuota := func(ctx context.Context) <-chan bool {
 			c := make(chan bool, 1)
@@ -453,10 +464,10 @@ func TestReplyAndQuotaWaitersAreWoken(t *testing.T) {
 		cancelable, cancel := context.WithCancel(t.Context())
 		one, other := awaitQuota(cancelable), awaitQuota(t.Context())
 		if cancel(); <-one {
-			t.Error("who gave up is within its share")
+			t.Error("canceled AwaitQuota = true, want false")
 		}
 		if m.DiscardReplies(1, 1, nil); !<-other || m.OverQuota(1) {
-			t.Error("who has declared is beyond its share")
+			t.Error("session is still over its quota after DiscardReplies")
 		}
 
 		turns = []Entry{request(t, 2, "")}
@@ -464,10 +475,10 @@ func TestReplyAndQuotaWaitersAreWoken(t *testing.T) {
 		id.SeqNum = 3
 		got, other = awaitReply(), awaitQuota(t.Context())
 		if m.Close(); <-got != nil || !<-other {
-			t.Error("who waits at the end gets a reply")
+			t.Error("after Close, want AwaitReply = nil and AwaitQuota = true")
 		}
 		if r := m.AwaitReply(t.Context(), orderstate.MessageID{Session: 1, SeqNum: 2}, 0); r != nil {
-			t.Errorf("after the end: %+v", r)
+			t.Errorf("AwaitReply after Close = %+v, want nil", r)
 		}
 	})
 }

@@ -2,6 +2,6 @@
 
 package executor
 
-// without says whether a rule is taken away, to see that a test notices (make mutants). It is not,
-// and the compiler knows.
+// disabled reports whether mutation testing (make mutants) has turned off a rule. In normal builds
+// it is constant, so the compiler removes the checks.
 func disabled(rule) bool { return false }

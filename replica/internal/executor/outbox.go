@@ -12,50 +12,50 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// Progress is how far a streaming call has come with what its caller sends.
+// Progress reports how far a stream has processed the client's messages (inputs).
 type Progress struct {
-	Inputs   uint64              // are in the order
-	InputsAt orderstate.OrderNum // the last one's place
-	Received uint64              // the handler has them
-	Bytes    uint64              // of them, as they count in the window, since this replica has the call
+	Inputs   uint64              // number of inputs ordered
+	InputsAt orderstate.OrderNum // order number of the last input
+	Received uint64              // the last input that the handler has received
+	Bytes    uint64              // flow control cost of the inputs received on this replica
 }
 
-// Output is something that a streaming call says to its caller.
+// Output is a header, message, progress report or final status to send to a stream's client.
 type Output struct {
-	Progress                          // as of its turn
-	Number       uint64               // from 1; 0 for PART_PROGRESS
-	Type         pb.StreamMessageType // what it is
-	OrderNum     orderstate.OrderNum  // its turn's
-	OtherSession bool                 // that was another session's
+	Progress            // when the output was produced
+	Number       uint64 // starts at 1; 0 for progress reports
+	Type         pb.StreamMessageType
+	OrderNum     orderstate.OrderNum // the entry that produced the output
+	OtherSession bool                // that entry belongs to another session
 	Message      []byte
-	End          *Reply // of PART_END
+	End          *Reply // set in the final output
 
 	canonical []byte // if not nil, replaces Message in the digest
 }
 
-// Sender sends what a streaming call says. It is woken when there is something new.
+// Sender transmits a stream's outputs to the client. Wake signals new output or progress.
 type Sender interface{ Wake() }
 
-// outbox has what a streaming call has said, until its caller has taken it (S5), and how far the
-// call has come. Turns write it; whoever sends it reads it meanwhile.
+// outbox holds a stream's outputs until the client acknowledges them, so that a new primary can
+// resend them (the output retention rule). Handlers write to it while the Sender reads.
 type outbox struct {
 	openedAt orderstate.OrderNum // constant
-	digests  *Digests            // constant; they belong to who has the turn
+	digests  *Digests            // constant; its contents are guarded by the turn
 
-	mu sync.Mutex // guards what follows
+	mu sync.Mutex // guards the fields below
 	Progress
-	acked      uint64          // the caller has taken the outputs up to here
-	outputs    []Output        // the others, the end among them
-	size       int             // as they count in the window
-	account    *budget.Account // that they count for, too
-	headerSent bool            // header metadata can't be set any more
-	ended      bool            // the handler has
-	sender     Sender          // nil: nobody sends it here
-	senderSeq  uint64          // up to this one have sent it
+	acked      uint64          // the last output that the client acknowledged
+	outputs    []Output        // unacknowledged, including the final status
+	size       int             // flow control cost of outputs
+	account    *budget.Account // charged with size
+	headerSent bool            // header metadata can no longer be set
+	ended      bool            // the handler has returned
+	sender     Sender          // nil if none is attached
+	senderSeq  uint64          // the highest number passed to attach
 }
 
-// comes notes an input, and what the caller has taken: it says false of one that can't be the next,
-// or that has taken what was never said.
+// recordInput records an input and discards the outputs that it acknowledges. ok is false if the
+// input is out of sequence or acknowledges output that does not exist.
 func (out *outbox) recordInput(in *wire.Input, at orderstate.OrderNum) (ok, freed bool) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
@@ -70,7 +70,7 @@ func (out *outbox) recordInput(in *wire.Input, at orderstate.OrderNum) (ok, free
 	return true, true
 }
 
-// takes forgets the outputs up to one that the caller has taken.
+// discardUpTo drops acknowledged outputs. The caller must hold out.mu.
 func (out *outbox) discardUpTo(upTo uint64) {
 	n := int(upTo - out.acked)
 	for _, o := range out.outputs[:n] {
@@ -79,7 +79,7 @@ func (out *outbox) discardUpTo(upTo uint64) {
 	out.outputs, out.acked = slices.Delete(out.outputs, 0, n), upTo
 }
 
-// received notes that the handler has a message.
+// markReceived records that the handler has received q.
 func (out *outbox) markReceived(q queued) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
@@ -87,14 +87,14 @@ func (out *outbox) markReceived(q queued) {
 	out.Bytes += uint64(wire.WindowCost(len(q.message)))
 }
 
-// fits says whether the window has room for a message (S8).
+// fits reports whether message fits the send window.
 func (out *outbox) fits(message []byte) bool {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	return out.size == 0 || out.size+wire.WindowCost(len(message)) <= wire.Window
 }
 
-// head says the header metadata, before all else; if there is none, only when that is asked for.
+// putHeader emits the header, at most once. An empty header is omitted unless force is set.
 func (out *outbox) putHeader(header metadata.MD, force bool, o Output) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
@@ -108,7 +108,7 @@ func (out *outbox) putHeader(header metadata.MD, force bool, o Output) {
 	}
 }
 
-// say adds an output, whose number and progress are given here.
+// put appends o, and assigns its Number and Progress.
 func (out *outbox) put(o Output) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
@@ -132,7 +132,7 @@ func (out *outbox) addSize(by int) {
 	out.account.Add(by)
 }
 
-// counts lets what is kept, and what will be, count for an account; nil: for none.
+// setAccount moves the current and future usage to a, which may be nil.
 func (out *outbox) setAccount(a *budget.Account) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
@@ -153,8 +153,6 @@ func (out *outbox) isHeaderSent() bool {
 	return out.headerSent
 }
 
-// attach makes s the one who sends, unless a later one does, or did, and returns who did before;
-// nil: nobody.
 func (out *outbox) attach(s Sender, number uint64) (previous Sender, ok bool) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
@@ -165,14 +163,12 @@ func (out *outbox) attach(s Sender, number uint64) (previous Sender, ok bool) {
 	return previous, true
 }
 
-// who is the one who sends; nil: nobody.
 func (out *outbox) currentSender() Sender {
 	out.mu.Lock()
 	defer out.mu.Unlock()
 	return out.sender
 }
 
-// detach takes that back, unless another one sends by now.
 func (out *outbox) detach(s Sender) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
@@ -181,8 +177,6 @@ func (out *outbox) detach(s Sender) {
 	}
 }
 
-// next is what comes after an output; if that was all, how far the call has come. It says false to
-// who doesn't send any more.
 func (out *outbox) next(to Sender, after uint64) (o Output, attached bool) {
 	out.mu.Lock()
 	defer out.mu.Unlock()
@@ -195,5 +189,7 @@ func (out *outbox) next(to Sender, after uint64) (o Output, attached bool) {
 	if i := max(after, out.acked) - out.acked; i < uint64(len(out.outputs)) {
 		return out.outputs[i], true
 	}
-	return Output{Progress: out.Progress, Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS, OrderNum: out.InputsAt}, true
+	return Output{
+		Progress: out.Progress, Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS, OrderNum: out.InputsAt,
+	}, true
 }

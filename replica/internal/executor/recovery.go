@@ -9,8 +9,8 @@ import (
 )
 
 // AbortStreams cancels every open streaming call, each in a turn of its own that is recorded with
-// the given epoch and time. Unlike in Unwind, the handlers' cleanup may schedule timers and perform
-// side effects.
+// the given epoch and time. Unlike in DrainStreams, the handlers' cleanup may schedule timers and
+// perform side effects.
 //
 // It first forgets the sessions at other groups. They may have expired, and entries that this
 // machine has not seen may have used their next sequence numbers.
@@ -43,7 +43,7 @@ func (m *Machine) AbortStreams(ctx context.Context, epoch orderstate.Epoch, now 
 }
 
 // Export returns the library state that a recovered group starts with: the order number, the time
-// and the sessions of past, the sessions' replies, and the timers. The caller must hold the turn.
+// and the sessions of protocol, their replies, and the timers. The caller must hold the turn.
 func (m *Machine) Export(protocol ProtocolState) (*pb.History, error) {
 	h, err := m.replies.history(protocol)
 	if err != nil {

@@ -10,22 +10,22 @@ import (
 	"github.com/understudy-rpc/understudy/internal/replay"
 )
 
-// Rehearse gives a test what it wants of the application.
+// SetHooks installs test hooks and sets r.Replayer.
 func (a *App) SetHooks(r *replay.Hooks) {
 	a.hooks = *r
 	r.Replayer = &replayer{New(a, budget.Unbounded())}
 }
 
-// stageOf is a machine that a test drives.
+// replayer lets a test drive a Machine directly.
 type replayer struct{ m *Machine }
 
-// Take implements rehearsal.Stage.
+// Execute implements replay.Replayer.
 func (s *replayer) Execute(turn replay.Turn) replay.Output {
 	r := turn.(recordedTurn)
 	s.m.secret = r.secret
 	first := r.entries[0]
 	turns, done := slices.Clone(r.entries), make(chan struct{})
-	go func() { // which a handler may end
+	go func() { // the handler may call runtime.Goexit
 		defer close(done)
 		s.m.Replay(context.Background(), &turns, func([]Entry) {})
 	}()
@@ -39,7 +39,7 @@ func (s *replayer) Execute(turn replay.Turn) replay.Output {
 	return out
 }
 
-// Enter implements rehearsal.Stage.
+// RestoreFrom implements replay.Replayer.
 func (s *replayer) RestoreFrom(other replay.Replayer) (ok bool, err error) {
 	from := other.(*replayer).m
 	if method, _ := from.NonResumableStreams(); method != "" {
@@ -65,7 +65,7 @@ func (s *replayer) RestoreFrom(other replay.Replayer) (ok bool, err error) {
 	return true, s.m.Restore(from.secret, protocol.Executed, saved, ckpt.State())
 }
 
-// State implements rehearsal.Stage.
+// State implements replay.Replayer.
 func (s *replayer) State() ([]byte, error) {
 	write, err := s.m.app.state.Snapshot()
 	if err != nil {
@@ -76,5 +76,5 @@ func (s *replayer) State() ([]byte, error) {
 	return state.Bytes(), err
 }
 
-// End implements rehearsal.Stage.
+// Close implements replay.Replayer.
 func (s *replayer) Close() { s.m.DrainStreams() }

@@ -13,27 +13,27 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// Reply is what a turn has said: one entry of the reply log. It is constant once it is logged.
+// Reply is the result of a call. It must not be modified once it is in the reply log.
 type Reply struct {
 	OrderNum        orderstate.OrderNum
-	Payload         []byte // the reply's bytes, unless it is an error
+	Payload         []byte // the marshaled response; nil on error
 	Header, Trailer metadata.MD
-	Discarded       bool // its source has said that it won't ask for it again: nothing but its place is here
+	Discarded       bool // the contents were dropped; only OrderNum is valid
 
-	st   *spb.Status // the error
-	size int         // as it counts in the reply log
+	st   *spb.Status // nil on success
+	size int         // bytes charged to the reply log
 
 	canonical []byte // Payload as it counts in the digest; released at the end of the turn
 }
 
-// onlyPlace is what the reply log has of a message without a reply, if it has anything: an opening
-// of a streaming call, for which a copy of it may wait.
+// tombstone returns a Reply that records only an order number. It stands for a discarded reply or
+// for a stream's opening, so that a retry can see that the message was executed.
 func tombstone(k orderstate.OrderNum) *Reply { return &Reply{OrderNum: k, Discarded: true} }
 
-// replyOverhead is what a logged reply counts besides its own bytes.
+// replyOverhead is the memory charged for a logged reply in addition to its contents.
 const replyOverhead = 128
 
-// bytes is what a reply counts.
+// bytes returns the memory to charge for r.
 func (r *Reply) bytes() int {
 	n := replyOverhead + len(r.Payload)
 	if r.st != nil {
@@ -50,7 +50,7 @@ func (r *Reply) bytes() int {
 	return n
 }
 
-// Err is the error that the turn has said; nil if it has said a reply.
+// Err returns the call's status error, or nil.
 func (r *Reply) Err() error {
 	if r.st == nil {
 		return nil
@@ -58,31 +58,31 @@ func (r *Reply) Err() error {
 	return status.FromProto(r.st).Err()
 }
 
-// replyLog holds what executed turns have said, until their session's source has it. Which sessions
-// there are, and what is ordered of them, is orderstate's to know.
+// replyLog retains replies until their clients acknowledge them, so that a retried call is answered
+// without running again. Package orderstate tracks which requests have been ordered.
 type replyLog struct {
 	memory *budget.Budget // constant
 
-	mu       sync.Mutex // guards what follows
+	mu       sync.Mutex // guards the fields below
 	sessions map[orderstate.Session]*sessionReplies
 	waiting  map[orderstate.MessageID]chan struct{}
 	closed   bool
 }
 
-// repliesOf is one session's.
+// sessionReplies is one session's part of the reply log.
 type sessionReplies struct {
 	replies     map[orderstate.SeqNum]*Reply
-	compactedTo orderstate.SeqNum // up to here
-	bytes       int               // of replies
-	freed       chan struct{}     // closed when there are fewer; nil while nobody waits for that
+	compactedTo orderstate.SeqNum // replies up to here have been removed
+	bytes       int               // total size of replies
+	freed       chan struct{}     // closed when replies are dropped; nil if there are no waiters
 	completed   completedSet
-	hasStreams  bool // it has messages without a reply: those of streaming calls
+	hasStreams  bool // the session has sent stream messages, which have no replies
 }
 
-// done is which calls of a session its source has said to be done with.
+// completedSet is the set of calls that a client has reported as completed.
 type completedSet struct {
 	upTo  orderstate.SeqNum
-	from  orderstate.SeqNum // above says of from+1, from+2, …
+	from  orderstate.SeqNum // bit i of above stands for call from+1+i
 	above []byte
 }
 
@@ -99,8 +99,7 @@ func newReplyLog(memory *budget.Budget) *replyLog {
 		waiting: map[orderstate.MessageID]chan struct{}{}}
 }
 
-// do does the turns of some entries: what is said of a request is logged, and who waits for it is
-// woken.
+// apply records the replies and session changes of replayed entries.
 func (l *replyLog) apply(turns []Entry) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -113,7 +112,7 @@ func (l *replyLog) apply(turns []Entry) {
 	}
 }
 
-// own is do for one entry of the group's own.
+// applyControl opens or expires a session, according to the kind of o.
 func (l *replyLog) applyControl(o orderstate.OrderInfo) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -129,7 +128,7 @@ func (l *replyLog) applyControlLocked(o orderstate.OrderInfo) {
 	}
 }
 
-// log is do for one request.
+// log is like put, but acquires l.mu.
 func (l *replyLog) log(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, reply *Reply) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -150,9 +149,8 @@ func (l *replyLog) expire(n orderstate.Session) {
 	}
 }
 
-// keep logs a session's reply, or nothing but its place: if the source has it, or there is no room.
-// Then a call that is issued again, since its reply was lost on the way, is told that it was
-// answered.
+// store retains r, or only a tombstone if the client has completed the call or memory is short. A
+// retry that finds a tombstone is rejected as already answered.
 func (l *replyLog) store(s *sessionReplies, q orderstate.SeqNum, r *Reply) {
 	l.remove(s, q)
 	size := r.bytes()
@@ -173,9 +171,8 @@ func (l *replyLog) remove(s *sessionReplies, q orderstate.SeqNum) {
 	}
 }
 
-// declared: a source has said which of its calls have ended. Their replies are dropped at once.
-// What is ordered, and what becomes of a message, doesn't depend on that: whoever asks for such a
-// reply all the same is told that it was answered.
+// discard replaces the replies to completed calls with tombstones. This need not be ordered: it
+// affects neither the state nor duplicate detection.
 func (l *replyLog) discard(n orderstate.Session, upTo orderstate.SeqNum, above []byte) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -195,9 +192,8 @@ func (l *replyLog) discard(n orderstate.Session, upTo orderstate.SeqNum, above [
 	s.notifyFreed()
 }
 
-// beyond says whether a session's replies are more than its share.
 func (l *replyLog) overQuota(n orderstate.Session) bool {
-	if l.memory.Replies.Bytes() <= l.memory.ReplyQuota() { // as it is nearly always: nobody's are
+	if l.memory.Replies.Bytes() <= l.memory.ReplyQuota() { // fast path: even the total is within quota
 		return false
 	}
 	l.mu.Lock()
@@ -206,8 +202,6 @@ func (l *replyLog) overQuota(n orderstate.Session) bool {
 	return s != nil && s.bytes > l.memory.ReplyQuota()
 }
 
-// awaitShare waits until a session's replies are within its share, or the log is closed. If ctx
-// ends before, it says false, and how many bytes they are.
 func (l *replyLog) awaitQuota(ctx context.Context, n orderstate.Session) (used int, within bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -241,8 +235,8 @@ func (s *sessionReplies) notifyFreed() {
 	}
 }
 
-// put logs a reply, nil if there is none, and forgets those that its message's mark says are
-// answered. Who waits for it is woken.
+// put logs r unless it is nil, removes the replies up to the client's low-water mark answeredUpTo,
+// and wakes the waiters for id. The caller must hold l.mu.
 func (l *replyLog) put(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, r *Reply) {
 	if s := l.sessions[id.Session]; s != nil {
 		if r == nil {
@@ -261,7 +255,8 @@ func (l *replyLog) put(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, 
 	}
 }
 
-// answer forgets the replies up to a mark, in no more steps than these are numbers, or replies.
+// compact removes the replies up to upTo. It iterates over the map or over the range of sequence
+// numbers, whichever is smaller.
 func (l *replyLog) compact(s *sessionReplies, upTo orderstate.SeqNum) {
 	if upTo-s.compactedTo > orderstate.SeqNum(len(s.replies)) {
 		for q := range s.replies {
@@ -277,8 +272,7 @@ func (l *replyLog) compact(s *sessionReplies, upTo orderstate.SeqNum) {
 	}
 }
 
-// await returns a reply once it is there: of an execution that is over, or in progress. It returns
-// nil if ctx ends before, or the log is closed.
+// await waits for the reply to id. It returns nil if ctx is done or the log is closed first.
 func (l *replyLog) await(ctx context.Context, id orderstate.MessageID) *Reply {
 	reply, logged := l.get(id, false)
 	if logged != nil {
@@ -291,8 +285,8 @@ func (l *replyLog) await(ctx context.Context, id orderstate.MessageID) *Reply {
 	return reply
 }
 
-// get returns a reply, or a channel that is closed when it is there; neither from a closed log. Of
-// what is executed, and has no reply there, only the place is known.
+// get returns the reply to id, or a channel that is closed when it is logged. If executed is set, a
+// missing reply yields a tombstone. A closed log returns nil, nil.
 func (l *replyLog) get(id orderstate.MessageID, executed bool) (*Reply, <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -315,7 +309,7 @@ func (l *replyLog) get(id orderstate.MessageID, executed bool) (*Reply, <-chan s
 	return nil, w
 }
 
-// begin makes the log one that holds what other does, which nobody else has.
+// restore takes ownership of the contents of other.
 func (l *replyLog) restore(other *replyLog) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -323,7 +317,7 @@ func (l *replyLog) restore(other *replyLog) {
 	l.memory.Replies.Set(other.memory.Replies.Bytes())
 }
 
-// close ends every wait.
+// close wakes all waiters.
 func (l *replyLog) close() {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -14,16 +14,12 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// This file has streaming calls in snapshots. A handler's stack is state, and can't be sent: so the
-// replica that joins calls the handler again, which finds what it has put into understudy.Local,
-// and goes to where it waited (S15).
-
-// maxLocal bounds what a call may keep in understudy.Local: with the largest messages that wait in
-// both directions it must fit in one message between replicas.
+// maxStreamState limits the size of a StreamState message. Together with the largest queued input
+// and output, it must fit in one message between replicas.
 const maxStreamState = 512 << 10
 
-// Stays names a method whose streaming calls can't go to another replica now, since its handler
-// hasn't called understudy.Local, or keeps there what can't be sent, and all such calls. In a turn.
+// NonResumableStreams returns the open streams whose StreamState is missing or cannot be encoded,
+// and the method of one of them. They prevent checkpoints. The caller must hold the turn.
 func (m *Machine) NonResumableStreams() (method string, calls []orderstate.MessageID) {
 	for _, st := range m.streams.all() {
 		if st.out.hasEnded() {
@@ -36,8 +32,8 @@ func (m *Machine) NonResumableStreams() (method string, calls []orderstate.Messa
 	return method, calls
 }
 
-// AtMark lets f be called in the next turn that is a mark: there no streaming call is open that
-// can't go to another replica. forget takes that back.
+// OnBarrier arranges for f to run, with the turn held, at the next checkpoint barrier: a log entry
+// at which all open streams are resumable.
 func (m *Machine) OnBarrier(f func()) (cancel func()) {
 	ss := m.streams
 	ss.mu.Lock()
@@ -50,7 +46,7 @@ func (m *Machine) OnBarrier(f func()) (cancel func()) {
 	}
 }
 
-// marked calls those who wait for a mark, which has just been executed. In its turn.
+// notifyBarrier runs and removes the OnBarrier callbacks. The caller must hold the turn.
 func (ss *streams) notifyBarrier() {
 	ss.mu.Lock()
 	waiting := slices.Collect(maps.Keys(ss.onBarrier))
@@ -61,7 +57,7 @@ func (ss *streams) notifyBarrier() {
 	}
 }
 
-// states are all streaming calls, for a snapshot. In a turn.
+// states encodes all streams for a checkpoint. The caller must hold the turn.
 func (ss *streams) states() ([]*pb.StreamState, error) {
 	var states []*pb.StreamState
 	for _, st := range ss.all() {
@@ -85,7 +81,7 @@ func (st *Stream) state() (*pb.StreamState, error) {
 		s.WaitsSince = append(s.WaitsSince, c.waitSeq)
 	}
 	queue := st.in.queue
-	if !st.Method.ClientStreams && !st.out.hasEnded() { // the handler that is entered again receives it again
+	if !st.Method.ClientStreams && !st.out.hasEnded() { // a resumed handler receives its request again
 		queue = st.request
 	}
 	for _, q := range queue {
@@ -100,20 +96,20 @@ func (st *Stream) state() (*pb.StreamState, error) {
 	return s, err
 }
 
-// local is what the handler keeps in understudy.Local.
+// marshalState encodes the message that the handler passed to understudy.StreamState.
 func (st *Stream) marshalState() (b []byte, err error) {
 	if st.resume.state == nil {
-		err = errors.New("its handler hasn't called understudy.Local")
+		err = errors.New("handler has not called understudy.StreamState")
 	} else if b, err = proto.Marshal(st.resume.state); len(b) > maxStreamState {
-		err = fmt.Errorf("it keeps %d bytes in understudy.Local, at most %d may be", len(b), maxStreamState)
+		err = fmt.Errorf("understudy.StreamState has %d bytes (limit %d)", len(b), maxStreamState)
 	}
 	if err != nil {
-		err = fmt.Errorf("replica: %s can't be entered again: %w", st.Method.Name, err)
+		err = fmt.Errorf("replica: cannot resume %s: %w", st.Method.Name, err)
 	}
 	return b, err
 }
 
-// waits is what the handler's goroutines wait for, in the order in which they have begun.
+// waitReasons returns the reason why each of the handler's coroutines is blocked, in start order.
 func (st *Stream) waitReasons() (waits []string) {
 	st.coroutines = slices.DeleteFunc(st.coroutines, func(c *coroutine) bool { return c.done })
 	for _, c := range st.coroutines {
@@ -140,8 +136,9 @@ func (out *outbox) state(s *pb.StreamState) (err error) {
 func (out *outbox) restore(s *pb.StreamState) error {
 	for _, o := range s.GetOutputs() {
 		out.Progress = Progress{o.GetInputs(), orderstate.OrderNum(o.GetInputsAt()), o.GetReceived(), 0}
-		output := Output{Type: o.GetType(), OrderNum: orderstate.OrderNum(o.GetOrderNum()), OtherSession: o.GetOtherSession(),
-			Message: o.GetMessage()}
+		output := Output{Type: o.GetType(), OrderNum: orderstate.OrderNum(o.GetOrderNum()),
+			OtherSession: o.GetOtherSession(),
+			Message:      o.GetMessage()}
 		if output.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_END {
 			var err error
 			if output.End, err = replyFromProto(s.GetEnd()); err != nil {
@@ -155,8 +152,9 @@ func (out *outbox) restore(s *pb.StreamState) error {
 	return nil
 }
 
-// restore makes the streaming calls those of a snapshot, and enters their handlers again, in the
-// order in which they were opened. In a turn.
+// restore recreates the streams of a checkpoint. Stacks cannot be transferred, so it restarts the
+// handlers in opening order, and checks that each uses its StreamState to block at the same point
+// as before. The caller must hold the turn.
 func (ss *streams) restore(states []*pb.StreamState) error {
 	for _, s := range states {
 		st, err := ss.streamFromProto(s)
@@ -171,7 +169,7 @@ func (ss *streams) restore(states []*pb.StreamState) error {
 		st.resume.active, st.resume.pastCondition = true, len(s.GetWaits()) > 0 && s.GetWaits()[0] != "a condition"
 		handler{st}.start()
 	}
-	ss.runAll() // once all have begun: what one waits for may be up to what others do there
+	ss.runAll() // only now, because a handler's condition may depend on other handlers
 	for _, s := range states {
 		st := ss.get(streamID(s))
 		if s.GetEnded() {
@@ -179,16 +177,16 @@ func (ss *streams) restore(states []*pb.StreamState) error {
 		}
 		st.turn.RestoreMetadata(wire.MetadataFromProto(s.GetHeader()), wire.MetadataFromProto(s.GetTrailer()))
 		if st.resume.mismatchedType != "" {
-			return fmt.Errorf("replica: %s was entered again, and calls understudy.Local with a %s, where it had a "+
-				"%s: is this another version of the service?", s.GetMethod(), st.resume.mismatchedType, st.resume.restoredType)
+			return fmt.Errorf("replica: resume %s: understudy.StreamState has type %s, but the checkpoint has "+
+				"%s; check the service version", s.GetMethod(), st.resume.mismatchedType, st.resume.restoredType)
 		}
 		if waits := st.waitReasons(); st.resume.deviated || st.out.hasEnded() || !slices.Equal(waits, s.GetWaits()) {
-			return fmt.Errorf("replica: %s was entered again, and waits for %q, where it waited for %q: whatever its "+
-				"handler puts into understudy.Local must be true each time it waits, and bring it there", s.GetMethod(),
+			return fmt.Errorf("replica: resume %s: handler waits for %q, but waited for %q at the checkpoint; "+
+				"keep understudy.StreamState up to date and use it to return to the same point", s.GetMethod(),
 				waits, s.GetWaits())
 		}
 		if len(s.GetWaitsSince()) != len(st.coroutines) {
-			return fmt.Errorf("replica: streaming call %v of a snapshot is malformed", st.ID)
+			return fmt.Errorf("replica: malformed stream %v in checkpoint", st.ID)
 		}
 		for i, c := range st.coroutines {
 			c.waitSeq = s.GetWaitsSince()[i]
@@ -211,16 +209,16 @@ func streamID(s *pb.StreamState) orderstate.MessageID {
 	return orderstate.MessageID{Session: orderstate.Session(s.GetSession()), SeqNum: orderstate.SeqNum(s.GetStream())}
 }
 
-// restored is a streaming call as a snapshot has it, without its handler.
+// streamFromProto decodes a stream without starting its handler.
 func (ss *streams) streamFromProto(s *pb.StreamState) (*Stream, error) {
 	method := ss.app.methods[s.GetMethod()]
 	if method == nil || !method.IsStreaming() {
-		return nil, fmt.Errorf("replica: a snapshot has a streaming call of %s, which isn't such a method here: is "+
-			"this another version of the service?", s.GetMethod())
+		return nil, fmt.Errorf("replica: checkpoint has a call to unknown streaming method %s; "+
+			"check the service version", s.GetMethod())
 	}
 	id := streamID(s)
 	if ss.get(id) != nil || id.SeqNum == 0 || len(s.GetQueue()) != len(s.GetQueueNumbers()) {
-		return nil, fmt.Errorf("replica: streaming call %v of a snapshot is malformed", id)
+		return nil, fmt.Errorf("replica: malformed stream %v in checkpoint", id)
 	}
 	o := orderstate.OrderInfo{Session: id.Session, SeqNum: id.SeqNum, OrderNum: orderstate.OrderNum(s.GetOpenedAt())}
 	st := newStream(ss.streamRuntime, method, wire.MetadataFromProto(s.GetCaller()), o)

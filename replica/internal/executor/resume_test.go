@@ -20,7 +20,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// joins restores a snapshot of s on another replica.
+// join restores a checkpoint of s into a new machine that uses the given handler.
 func (s *script) join(handle func(*chatState, grpc.ServerStream) error) (*script, error) {
 	s.t.Helper()
 	snapshot, err := s.Machine.Snapshot(ProtocolState{Executed: s.orderNum})
@@ -31,7 +31,7 @@ func (s *script) join(handle func(*chatState, grpc.ServerStream) error) (*script
 	return joiner, joiner.restoreFrom(s, snapshot)
 }
 
-// restores makes s go on with another one's snapshot.
+// restoreFrom restores a snapshot of another script into s, and copies that script's counters.
 func (s *script) restoreFrom(joiner *script, snapshot *Snapshot) error {
 	s.t.Helper()
 	ckpt := toCheckpoint(s.t, snapshot)
@@ -44,7 +44,7 @@ func (s *script) restoreFrom(joiner *script, snapshot *Snapshot) error {
 	return s.Restore([]byte("secret"), joiner.orderNum, replies, ckpt.State())
 }
 
-// written is a snapshot as another replica receives it.
+// toCheckpoint encodes and decodes a snapshot, as a state transfer does.
 func toCheckpoint(t *testing.T, s *Snapshot) *checkpoint.Checkpoint {
 	t.Helper()
 	spool := checkpoint.NewSpool("", 1<<20, nil)
@@ -58,11 +58,11 @@ func toCheckpoint(t *testing.T, s *Snapshot) *checkpoint.Checkpoint {
 	return ckpt
 }
 
-// counts sends back how many lines it has had, and which is kept in Local.
+// broadcast sends each line to all streams, followed by a counter that it keeps in StreamState.
 func broadcast(r *chatState, stream grpc.ServerStream) error {
 	at := new(wrapperspb.Int64Value)
 	if !understudy.StreamState(stream.Context(), at) {
-		r.lines = append(r.lines, "came")
+		r.lines = append(r.lines, "opened")
 	}
 	r.members[understudy.StreamID(stream.Context())] = stream
 	for {
@@ -85,7 +85,7 @@ func broadcast(r *chatState, stream grpc.ServerStream) error {
 	}
 }
 
-// A replica that joins after any turn has the same calls, and goes on as the others do (S15).
+// The output is the same regardless of the entry at which the replica joins.
 func TestRestoreResumesStreamHandlers(t *testing.T) {
 	t.Parallel()
 	for join := range 6 {
@@ -103,16 +103,14 @@ func TestRestoreResumesStreamHandlers(t *testing.T) {
 			s.send([]orderstate.MessageID{a, b}[i%2], "x")
 		}
 		if got := s.received(a); got != "x1 x1 x2 x2 x3" {
-			t.Errorf("joined after %d, a hears %q", join, got)
+			t.Errorf("join after %d messages: unexpected output %q", join, got)
 		}
-		if got := strings.Join(s.state.lines, " "); got != "came came" {
-			t.Errorf("joined after %d, the room has %q", join, got)
+		if got := strings.Join(s.state.lines, " "); got != "opened opened" {
+			t.Errorf("join after %d messages: state = %q, want each stream initialized once", join, got)
 		}
 	}
 }
 
-// A machine takes one state after the other. The handlers that knew the one before have ended by
-// then (S16), and the calls go on as on the other replica.
 func TestRepeatedRestoreStopsPreviousHandlers(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, broadcast)
@@ -124,7 +122,7 @@ func TestRepeatedRestoreStopsPreviousHandlers(t *testing.T) {
 	})
 	for n := range 3 {
 		if err != nil || ended != 2*n {
-			t.Fatalf("the state %d: %v; %d handlers have ended", n, err, ended)
+			t.Fatalf("restore %d: err = %v, %d handlers stopped; want two per earlier restore", n, err, ended)
 		}
 		s.send(a, "x")
 		s.send(b, "x")
@@ -139,12 +137,12 @@ func TestRepeatedRestoreStopsPreviousHandlers(t *testing.T) {
 	s.send(a, "x")
 	joiner.send(a, "x")
 	if got, want := joiner.received(a), s.received(a); got != want || want != "x1 x1 x2 x2 x3 x3 x4" {
-		t.Errorf("a hears %q, and of the other replica %q", want, got)
+		t.Errorf("original sent %q, restored machine sent %q; want both complete", want, got)
 	}
 }
 
-// statement sends as many messages of half a window as its request is long; Local has how many are
-// still to come.
+// countdown sends one half-window message per byte of its request. It keeps the remaining count in
+// StreamState.
 func countdown(_ *chatState, stream grpc.ServerStream) error {
 	request, err := receive(stream)
 	rest := new(wrapperspb.Int64Value)
@@ -157,7 +155,6 @@ func countdown(_ *chatState, stream grpc.ServerStream) error {
 	return err
 }
 
-// A handler that has only a request receives it again on a replica that joins.
 func TestResumedHandlerReceivesOriginalRequest(t *testing.T) {
 	t.Parallel()
 	for join := range 3 {
@@ -177,12 +174,12 @@ func TestResumedHandlerReceivesOriginalRequest(t *testing.T) {
 			s.input(a, pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, "")
 		}
 		if got := strings.Join(strings.Fields(received), " "); got != "abc3 abc2 abc1 OK" {
-			t.Errorf("joined after %d, it hears %q", join, got)
+			t.Errorf("join after %d messages: got %q, want abc3 abc2 abc1 OK", join, got)
 		}
 	}
 }
 
-// watch sends the room's lines as they come; Local has how many it has sent.
+// watch streams the lines of the shared state. It keeps the number sent in StreamState.
 func watch(r *chatState, stream grpc.ServerStream) error {
 	ctx, sent := stream.Context(), new(wrapperspb.Int64Value)
 	understudy.StreamState(ctx, sent)
@@ -197,7 +194,7 @@ func watch(r *chatState, stream grpc.ServerStream) error {
 	}
 }
 
-// A handler that waits for its client, behind a condition that has come true, gets there again.
+// A handler that was blocked in Send after a Wait must pass that Wait again when it resumes.
 func TestResumedHandlerPassesSatisfiedWait(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, watch)
@@ -215,11 +212,11 @@ func TestResumedHandlerPassesSatisfiedWait(t *testing.T) {
 		joiner.input(a, pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, "")
 	}
 	if got := joiner.received(a); !strings.HasPrefix(got, "2x") {
-		t.Errorf("at last it hears %.10q", got)
+		t.Errorf("last message = %.10q, want prefix 2x", got)
 	}
 }
 
-// Who waits for what only one can have, goes on in the same order on a replica that joins.
+// When two handlers wait for one item, the same handler must get it on a restored replica.
 func TestRestorePreservesOrderOfWaiters(t *testing.T) {
 	t.Parallel()
 	consume := func(r *chatState, stream grpc.ServerStream) error {
@@ -240,29 +237,28 @@ func TestRestorePreservesOrderOfWaiters(t *testing.T) {
 	}
 	s := newScript(t, true, consume)
 	a, b := s.open(1, ""), s.open(2, "")
-	s.send(b, "I want it")
-	s.send(a, "so do I")
+	s.send(b, "first waiter")
+	s.send(a, "second waiter")
 	joiner, err := s.join(consume)
 	if err != nil {
 		t.Fatal(err)
 	}
-	for name, s := range map[string]*script{"the others": s, "the one that joins": joiner} {
+	for name, s := range map[string]*script{"original": s, "joiner": joiner} {
 		s.state.lines = []string{"it"}
-		s.control(orderstate.MessageID{Session: 2, SeqNum: 99}, orderstate.Abort) // of nobody
+		s.control(orderstate.MessageID{Session: 2, SeqNum: 99}, orderstate.Abort) // runs an empty turn
 		if got := s.received(b); got != "it OK" {
-			t.Errorf("%s: a hears %q, b %q", name, s.received(a), got)
+			t.Errorf("%s: a received %q, b received %q; want b to get the item", name, s.received(a), got)
 		}
 	}
 }
 
-// A handler that does more than to go where it waited, or that can't be entered again, fails the
-// join by name.
+// The join fails, naming the method, if a handler has no StreamState or resumes at another point.
 func TestNonResumableHandlerFailsJoin(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, echo)
 	s.open(1, "")
 	if _, err := s.join(echo); err == nil || !strings.Contains(err.Error(), chatMethod) {
-		t.Errorf("without Local: %v", err)
+		t.Errorf("without StreamState: got %v, want an error that names the method", err)
 	}
 	local := func(then func(*chatState, grpc.ServerStream) error) func(*chatState, grpc.ServerStream) error {
 		return func(r *chatState, stream grpc.ServerStream) error {
@@ -282,13 +278,13 @@ func TestNonResumableHandlerFailsJoin(t *testing.T) {
 		s := newScript(t, true, local(then))
 		s.open(1, "")
 		if _, err := s.join(local(then)); err == nil || !strings.Contains(err.Error(), chatMethod) {
-			t.Errorf("one that %s: %v", name, err)
+			t.Errorf("handler that %s on resume: got %v, want an error that names the method", name, err)
 		}
 	}
 }
 
-// A message in Local that is of another type on the replica that joins fails the join. One that is
-// too large, or can't be marshalled, is as good as none: the join would wait for ever.
+// A StreamState of another type fails the join. One that is too large or cannot be marshaled must
+// count as non-resumable; otherwise the join would be retried indefinitely.
 func TestInvalidStreamStateFailsJoin(t *testing.T) {
 	t.Parallel()
 	withState := func(m proto.Message) func(*chatState, grpc.ServerStream) error {
@@ -300,33 +296,33 @@ func TestInvalidStreamStateFailsJoin(t *testing.T) {
 	s := newScript(t, true, withState(wrapperspb.String("text")))
 	s.open(1, "")
 	if _, calls := s.NonResumableStreams(); len(calls) > 0 {
-		t.Errorf("%v can't move", calls)
+		t.Errorf("non-resumable streams = %v, want none", calls)
 	}
 	if _, err := s.join(withState(wrapperspb.Bytes(nil))); err == nil ||
 		!strings.Contains(err.Error(), "google.protobuf.BytesValue") {
-		t.Errorf("of another type: %v", err)
+		t.Errorf("got %v, want an error that names the mismatched type", err)
 	}
 	for name, m := range map[string]proto.Message{
-		"too large": wrapperspb.String(strings.Repeat("x", 1<<20)), "no UTF-8": wrapperspb.String("\xff"),
+		"invalid UTF-8": wrapperspb.String(strings.Repeat("x", 1<<20)), "no UTF-8": wrapperspb.String("\xff"),
 	} {
 		s := newScript(t, true, withState(m))
 		id := s.open(1, "")
-		if method, calls := s.NonResumableStreams(); method != chatMethod || !slices.Equal(calls, []orderstate.MessageID{id}) {
-			t.Errorf("%s: %v of %s can't move", name, calls, method)
+		if method, calls := s.NonResumableStreams(); method != chatMethod ||
+			!slices.Equal(calls, []orderstate.MessageID{id}) {
+			t.Errorf("%s: non-resumable streams = %v of %s, want the open stream", name, calls, method)
 		}
 		if _, err := s.join(withState(m)); err == nil || !strings.Contains(err.Error(), chatMethod) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want an error that names the method", name, err)
 		}
 	}
 }
 
-// Two goroutines of one handler wait for its client to read. They go on in the same order on a
-// replica that joins, whichever was begun first.
+// Coroutines blocked in Send resume in the order in which they blocked, not in start order.
 func TestRestorePreservesOrderOfBlockedSenders(t *testing.T) {
 	t.Parallel()
 	half := strings.Repeat(" ", wire.Window/2+100)
 	twoWriters := func(r *chatState, stream grpc.ServerStream) error {
-		ctx, state := stream.Context(), new(wrapperspb.StringValue) // how many lines each has told
+		ctx, state := stream.Context(), new(wrapperspb.StringValue) // lines sent per writer
 		understudy.StreamState(ctx, state)
 		var counts [2]int
 		_, _ = fmt.Sscan(state.Value, &counts[0], &counts[1])
@@ -335,7 +331,7 @@ func TestRestorePreservesOrderOfBlockedSenders(t *testing.T) {
 				if err := understudy.Wait(ctx, func() bool { return len(r.lines) > counts[writer]+late }); err != nil {
 					return err
 				}
-				if err := send(stream, fmt.Sprint(writer, "tells", counts[writer], half)); err != nil {
+				if err := send(stream, fmt.Sprint(writer, ":", counts[writer], half)); err != nil {
 					return err
 				}
 				counts[writer]++
@@ -347,9 +343,9 @@ func TestRestorePreservesOrderOfBlockedSenders(t *testing.T) {
 	}
 	s := newScript(t, true, twoWriters)
 	a := s.open(1, "")
-	for range 3 { // the second one says a line, waits with the next; the first one waits behind that
+	for range 3 { // writer 1 sends a line and blocks on the next; then writer 0 blocks
 		s.state.lines = append(s.state.lines, "x")
-		s.control(orderstate.MessageID{Session: 2, SeqNum: 99}, orderstate.Abort) // of nobody
+		s.control(orderstate.MessageID{Session: 2, SeqNum: 99}, orderstate.Abort) // runs an empty turn
 	}
 	joiner, err := s.join(twoWriters)
 	if err != nil {
@@ -364,13 +360,11 @@ func TestRestorePreservesOrderOfBlockedSenders(t *testing.T) {
 		}
 		received[i] = strings.Join(strings.Fields(received[i]), " ")
 	}
-	if received[0] != received[1] || received[0] != "1tells0 1tells1 1tells2 0tells0" {
-		t.Errorf("the others say %q, the one that joins %q", received[0], received[1])
+	if received[0] != received[1] || received[0] != "1:0 1:1 1:2 0:0" {
+		t.Errorf("original sent %q, joiner sent %q; want writer 1 first on both", received[0], received[1])
 	}
 }
 
-// What a handler has set of metadata before it waited, it sets again when it is entered again. It
-// is there once.
 func TestResumedHandlerDoesNotDuplicateMetadata(t *testing.T) {
 	t.Parallel()
 	for _, sent := range []bool{false, true} {
@@ -390,7 +384,7 @@ func TestResumedHandlerDoesNotDuplicateMetadata(t *testing.T) {
 		a := s.open(1, "")
 		joiner, err := s.join(setMetadata)
 		if err != nil {
-			t.Fatalf("sent: %v: %v", sent, err)
+			t.Fatalf("header sent = %v: join: %v", sent, err)
 		}
 		var outputs [2]string
 		for i, s := range []*script{s, joiner} {
@@ -404,13 +398,12 @@ func TestResumedHandlerDoesNotDuplicateMetadata(t *testing.T) {
 			}
 		}
 		if outputs[0] != outputs[1] || !strings.Contains(outputs[0], "<nil> map[b:[2]]") {
-			t.Errorf("sent: %v: the others say %s, the one that joins %s", sent, outputs[0], outputs[1])
+			t.Errorf("header sent = %v: original sent %s, joiner sent %s; want the same", sent, outputs[0], outputs[1])
 		}
 	}
 }
 
-// What a handler waits for may be up to who else is there, which each says when it is entered: so
-// all are, before any condition is looked at.
+// A condition may depend on state that other handlers rebuild when they resume.
 func TestRestoreResumesAllHandlersBeforeEvaluatingConditions(t *testing.T) {
 	t.Parallel()
 	handle := func(r *chatState, stream grpc.ServerStream) error {
@@ -423,7 +416,7 @@ func TestRestoreResumesAllHandlersBeforeEvaluatingConditions(t *testing.T) {
 			_, err := receive(stream)
 			return err
 		}
-		err := understudy.Wait(ctx, func() bool { return len(r.lines) > 0 }) // until the party has begun
+		err := understudy.Wait(ctx, func() bool { return len(r.lines) > 0 }) // wait for the start signal
 		if err == nil {
 			err = understudy.Wait(ctx, func() bool { return len(r.members) == 1 })
 		}
@@ -434,23 +427,22 @@ func TestRestoreResumesAllHandlersBeforeEvaluatingConditions(t *testing.T) {
 	}
 	s := newScript(t, true, handle)
 	host, guest := s.open(1, ""), s.open(2, "")
-	s.state.lines = []string{"it has begun"}
-	s.control(orderstate.MessageID{Session: 2, SeqNum: 99}, orderstate.Abort) // of nobody
+	s.state.lines = []string{"start"}
+	s.control(orderstate.MessageID{Session: 2, SeqNum: 99}, orderstate.Abort) // runs an empty turn
 	joiner, err := s.join(handle)
 	if err != nil {
 		t.Fatal(err)
 	}
-	for name, s := range map[string]*script{"the others": s, "the one that joins": joiner} {
+	for name, s := range map[string]*script{"original": s, "joiner": joiner} {
 		before := s.received(host)
 		s.send(guest, "goodbye")
 		if after := s.received(host); before != "" || after != "all have left OK" {
-			t.Errorf("%s: the host hears %q, and then %q", name, before, after)
+			t.Errorf("%s: host received %q, then %q; want output only after the guest left", name, before, after)
 		}
 	}
 }
 
-// Handlers that wait for their callers are entered in the order of their calls, whatever conditions
-// they have passed.
+// The order must hold even if an older handler passes through a Wait as it resumes.
 func TestRestoreResumesHandlersInOpeningOrder(t *testing.T) {
 	t.Parallel()
 	handle := func(r *chatState, stream grpc.ServerStream) error {
@@ -483,9 +475,9 @@ func TestRestoreResumesHandlersInOpeningOrder(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for name, s := range map[string]*script{"the others": s, "the one that joins": joiner} {
+	for name, s := range map[string]*script{"original": s, "joiner": joiner} {
 		if s.send(guest, "hello"); s.received(host) != "hello" {
-			t.Errorf("%s: the host hears %q", name, s.received(host))
+			t.Errorf("%s: host received %q, want hello", name, s.received(host))
 		}
 	}
 }

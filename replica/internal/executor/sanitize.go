@@ -12,15 +12,13 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
-// This file checks what user code has said in its turn, once and alike on every replica: the reply
-// log has only what can be sent, to the caller and in a snapshot.
-
-// tidies makes a reply one that can be sent. What gRPC does with a text that isn't UTF-8, or
-// details that can't be marshalled, is done here already; what is too large becomes an error.
+// sanitize ensures that r can be sent to the client and stored in a checkpoint, identically on
+// every replica. Like gRPC, it repairs invalid UTF-8 and drops details that cannot be marshaled. It
+// replaces an oversized reply with an error.
 func (r *Reply) sanitize(method string) {
 	if r.st != nil {
 		r.st.Message = validUTF8(r.st.GetMessage())
-		for _, detail := range r.st.GetDetails() { // who made it may not have asked for the same bytes everywhere
+		for _, detail := range r.st.GetDetails() { // the handler may not have marshaled them deterministically
 			if m, err := detail.UnmarshalNew(); err == nil {
 				_ = anypb.MarshalFrom(detail, m, proto.MarshalOptions{AllowPartial: true, Deterministic: true})
 			}
@@ -36,7 +34,7 @@ func (r *Reply) sanitize(method string) {
 	}
 }
 
-// validUTF8 is a text as gRPC sends it.
+// validUTF8 replaces each invalid byte with U+FFFD, as gRPC does.
 func validUTF8(s string) string {
 	if utf8.ValidString(s) {
 		return s
@@ -46,12 +44,12 @@ func validUTF8(s string) string {
 
 func errReplyTooLarge(method string, size int) *status.Status {
 	return status.Newf(codes.ResourceExhausted,
-		"understudy: %s was executed, and its reply has %d bytes: at most %d are sent", method, size, wire.MaxMessage)
+		"understudy: %s was executed, but its reply has %d bytes (limit %d)", method, size, wire.MaxMessage)
 }
 
-// errMarshal says why a reply can't be marshalled, in a text that is the same whichever build of
-// the protobuf library made it: that varies a space.
+// errMarshal returns the error for a reply that cannot be marshaled. It normalizes the space that
+// the protobuf library varies between builds, so that all replicas produce the same text.
 func errMarshal(method string, err error) error {
-	return status.Errorf(codes.Internal, "understudy: the reply of %s can't be marshalled: %s", method,
+	return status.Errorf(codes.Internal, "understudy: marshal reply of %s: %s", method,
 		strings.ReplaceAll(validUTF8(err.Error()), "\u00a0", " "))
 }

@@ -8,19 +8,18 @@ import (
 	"sync/atomic"
 )
 
-// sequencer grants turns, one at a time, in the order of reception (¶42), and between them to
-// read-only methods, to any number at once. The wait of whoever gives up costs the others nothing;
-// without contention a turn costs one mutex.
+// sequencer is a cancelable FIFO readers-writer lock on the service's state. It grants exclusive
+// turns in order of arrival (¶42), and lets read-only methods run concurrently between them.
 type sequencer struct {
 	mu    sync.Mutex // guards queue
 	queue queue
 
-	// For the watchdog: what the turn executes, and how many turns have executed something.
+	// For the watchdog: the running method, and the number of methods started so far.
 	method  atomic.Pointer[string]
 	entered atomic.Uint64
 }
 
-// take waits for a turn; ctx may end the wait, with its cause.
+// acquire waits for the turn, or until ctx is done.
 func (s *sequencer) acquire(ctx context.Context) error {
 	s.mu.Lock()
 	w := s.queue.acquire()
@@ -31,7 +30,6 @@ func (s *sequencer) acquire(ctx context.Context) error {
 	return s.wait(ctx, w, s.release)
 }
 
-// end ends a turn.
 func (s *sequencer) release() {
 	s.method.Store(nil)
 	s.mu.Lock()
@@ -39,8 +37,8 @@ func (s *sequencer) release() {
 	s.queue.release()
 }
 
-// read waits until no turn is taken; who waits for one already comes first. ctx may end the wait,
-// with its cause. endRead wants the place that is returned.
+// acquireRead waits for shared access behind any queued turns, or until ctx is done. The caller
+// must pass slot to releaseRead.
 func (s *sequencer) acquireRead(ctx context.Context, method *string) (slot int, err error) {
 	s.mu.Lock()
 	slot, w := s.queue.acquireRead(method)
@@ -52,14 +50,13 @@ func (s *sequencer) acquireRead(ctx context.Context, method *string) (slot int, 
 	return w.slot, err
 }
 
-// endRead ends a read.
 func (s *sequencer) releaseRead(slot int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.queue.releaseRead(slot)
 }
 
-// wait waits until w is granted; end ends what was.
+// wait blocks until w is granted access or ctx is done.
 func (s *sequencer) wait(ctx context.Context, w *waiter, release func()) error {
 	select {
 	case <-w.granted:
@@ -69,36 +66,36 @@ func (s *sequencer) wait(ctx context.Context, w *waiter, release func()) error {
 	s.mu.Lock()
 	removed := s.queue.remove(w)
 	s.mu.Unlock()
-	if !removed { // granted at the same time: pass it on
+	if !removed { // the grant raced with the cancellation
 		release()
 	}
 	return ctx.Err()
 }
 
-// queue says who has the turn, who reads, and who waits. It isn't safe for concurrent use.
+// queue is the lock state of a sequencer. It is not safe for concurrent use.
 type queue struct {
-	busy    bool         // a turn is taken
-	readers int          // that read now
-	slots   []readerSlot // of the readers
-	free    []int        // places that nobody has
-	polls   uint64       // the watchdog has taken so many at the readers
-	waiting list.List    // of *waiter
+	busy    bool // the turn is held
+	readers int  // number of active readers
+	slots   []readerSlot
+	free    []int     // indexes of unused slots
+	polls   uint64    // number of calls to slow
+	waiting list.List // of *waiter
 }
 
 type waiter struct {
-	readMethod *string       // nil: it waits for a turn
-	slot       int           // the reader's place, once it is granted
-	granted    chan struct{} // closed then
-	element    *list.Element // in the queue
+	readMethod *string       // nil if waiting for an exclusive turn
+	slot       int           // set when a reader is granted access
+	granted    chan struct{} // closed when access is granted
+	element    *list.Element // in queue.waiting
 }
 
-// place is one reader's, for the watchdog.
+// readerSlot describes an active reader for the watchdog.
 type readerSlot struct {
-	method *string // nil: free
-	since  uint64  // looks
+	method *string // nil if the slot is unused
+	since  uint64  // queue.polls when the read started
 }
 
-// take takes a turn, or returns who waits for one.
+// acquire takes the turn and returns nil, or enqueues and returns a waiter.
 func (q *queue) acquire() *waiter {
 	if q.busy || q.readers > 0 {
 		return q.enqueue(nil)
@@ -112,7 +109,7 @@ func (q *queue) release() {
 	q.grant()
 }
 
-// read gives a reader its place, or returns who waits for one.
+// acquireRead admits a reader, or enqueues and returns a waiter.
 func (q *queue) acquireRead(method *string) (slot int, w *waiter) {
 	if q.busy || q.waiting.Len() > 0 {
 		return 0, q.enqueue(method)
@@ -120,7 +117,6 @@ func (q *queue) acquireRead(method *string) (slot int, w *waiter) {
 	return q.addReader(method), nil
 }
 
-// enter gives a reader its place.
 func (q *queue) addReader(method *string) (slot int) {
 	q.readers++
 	if n := len(q.free); n > 0 {
@@ -145,7 +141,7 @@ func (q *queue) enqueue(readMethod *string) *waiter {
 	return w
 }
 
-// leave takes out who waits; it says false of one who was granted.
+// remove dequeues w. It returns false if w has already been granted access.
 func (q *queue) remove(w *waiter) bool {
 	select {
 	case <-w.granted:
@@ -153,11 +149,11 @@ func (q *queue) remove(w *waiter) bool {
 	default:
 	}
 	q.waiting.Remove(w.element)
-	q.grant() // those behind may have waited for this one only
+	q.grant() // readers queued behind w may now proceed
 	return true
 }
 
-// grant lets those in who have waited longest: one turn, or reads up to the next turn.
+// grant admits the head of the queue: one turn, or all readers before the next turn.
 func (q *queue) grant() {
 	for !q.busy && q.waiting.Len() > 0 {
 		w := q.waiting.Front().Value.(*waiter)
@@ -174,7 +170,7 @@ func (q *queue) grant() {
 	}
 }
 
-// slow names the methods of readers that read already when it was called the last time but one.
+// slow returns the methods of the readers that were already active at the previous call.
 func (q *queue) slow() (methods []string) {
 	q.polls++
 	for _, p := range q.slots {
@@ -185,21 +181,18 @@ func (q *queue) slow() (methods []string) {
 	return methods
 }
 
-// slowReads names the methods of readers that read already when it was called the last time but
-// one, and says how many turns and reads wait.
 func (s *sequencer) slowReads() (methods []string, waiting int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.queue.slow(), s.queue.waiting.Len()
 }
 
-// running notes what the turn executes, for the watchdog.
+// setExecuting records the running method for the watchdog.
 func (s *sequencer) setExecuting(method *string) {
 	s.entered.Add(1)
 	s.method.Store(method)
 }
 
-// executes names what the turn executes; empty if it executes nothing.
 func (s *sequencer) executing() string {
 	if m := s.method.Load(); m != nil {
 		return *m
@@ -207,12 +200,10 @@ func (s *sequencer) executing() string {
 	return ""
 }
 
-// watch returns a function that names the method of a turn which was executing already when it was
-// called the last time.
 func (s *sequencer) watch() (slow func() (method string, ok bool)) {
 	var before uint64
 	return func() (string, bool) {
-		method := s.method.Load() // first: a turn is counted before it names its method
+		method := s.method.Load() // load first, because setExecuting stores it last
 		turn := s.entered.Load()
 		same := turn == before
 		before = turn

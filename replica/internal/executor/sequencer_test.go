@@ -24,13 +24,13 @@ func TestSequencerIsFIFO(t *testing.T) {
 					s.release()
 				}
 			}()
-			synctest.Wait() // it waits in the queue
+			synctest.Wait() // until the goroutine is queued
 		}
 		s.release()
 		synctest.Wait()
 		for i, n := range got {
 			if i != n {
-				t.Fatalf("turns were granted in the order %v", got)
+				t.Fatalf("turns were granted in the order %v, want ascending", got)
 			}
 		}
 		if len(got) != 5 {
@@ -52,14 +52,14 @@ func TestCanceledWaiterDoesNotBlockSequencer(t *testing.T) {
 		synctest.Wait()
 		cancel()
 		if err := <-canceled; !errors.Is(err, context.Canceled) {
-			t.Fatalf("who gave up got %v", err)
+			t.Fatalf("canceled acquire = %v, want context.Canceled", err)
 		}
 		s.release()
 		if err := <-granted; err != nil {
 			t.Fatal(err)
 		}
 		s.release()
-		// Granted and cancelled at once: whoever wins, the turn isn't lost.
+		// The turn must not leak when a grant races with a cancellation.
 		for range 100 {
 			_ = s.acquire(t.Context())
 			ctx, cancel := context.WithCancel(t.Context())
@@ -89,7 +89,7 @@ func TestWatchReportsSlowMethod(t *testing.T) {
 	poll := func(what, want string) {
 		t.Helper()
 		if m, ok := slow(); m != want || ok != (want != "") {
-			t.Errorf("%s: %q, %v", what, m, ok)
+			t.Errorf("%s: unexpected slow method %q, %v", what, m, ok)
 		}
 	}
 	poll("no turn yet", "")
@@ -101,15 +101,15 @@ func TestWatchReportsSlowMethod(t *testing.T) {
 		s.release()
 	}
 	turn(func() {
-		poll("a turn, seen for the first time", "")
-		poll("and again", name)
-		poll("and again", name)
+		poll("first poll during a turn", "")
+		poll("second poll", name)
+		poll("third poll", name)
 	})
-	poll("a turn that is over", "")
+	poll("after the turn", "")
 	turn(func() { poll("another turn", "") })
-	turn(func() { poll("a third, while the one before was executing at the last look", "") })
+	turn(func() { poll("a different turn than at the previous poll", "") })
 	turn(func() {})
-	turn(func() { poll("after one that nobody saw", "") })
+	turn(func() { poll("after a turn between polls", "") })
 }
 
 func BenchmarkTurnUncontended(b *testing.B) {
@@ -122,8 +122,7 @@ func BenchmarkTurnUncontended(b *testing.B) {
 	}
 }
 
-// Reads go together, never with a turn, and don't overtake a turn that waits; who gives up leaves
-// nobody behind.
+// Reads never overlap a turn or overtake a queued one. Canceling a queued turn unblocks them.
 func TestReadsRunConcurrentlyBetweenTurns(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -147,7 +146,7 @@ func TestReadsRunConcurrentlyBetweenTurns(t *testing.T) {
 			defer mu.Unlock()
 			slices.Sort(got)
 			if !slices.Equal(got, want) {
-				t.Fatalf("%v have entered, want %v", got, want)
+				t.Fatalf("admitted %v, want %v", got, want)
 			}
 			got = nil
 		}

@@ -22,17 +22,17 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// Past is what the protocol knows as of an executed turn, for a snapshot of the state as of that.
+// ProtocolState is the replication protocol's state as of an executed entry.
 type ProtocolState struct {
 	Executed orderstate.OrderNum
 	LastTime int64 // orderstate.History.TimeAt
 	Starts   []orderstate.Start
 	Sessions []orderstate.SessionState
-	Absent   map[orderstate.Session]time.Duration // how long a session has had no stream; 0: it has one
+	Absent   map[orderstate.Session]time.Duration // how long each client has been disconnected, or 0
 	Store    *pb.StoreVersion                     // the newest store version seen; may be nil
 }
 
-// Snapshot is a state with its past, and with the replies that belong to it.
+// Snapshot is a checkpoint that has been captured but not yet written.
 type Snapshot struct {
 	app     *App
 	history *pb.History
@@ -42,14 +42,14 @@ type Snapshot struct {
 	LastTurn orderstate.OrderNum
 }
 
-// What the watchdog calls turns that execute no method.
+// Names under which the watchdog reports the service's Restore and Snapshot methods.
 var restoring, snapshotting = "Restore", "Snapshot"
 
-// Snapshot gives the state; past is as of what is executed. In a turn.
+// Snapshot captures the state. protocol must be as of Executed. The caller must hold the turn.
 func (m *Machine) Snapshot(protocol ProtocolState) (*Snapshot, error) {
 	h, err := m.replies.history(protocol)
 	if err != nil {
-		return nil, status.Errorf(codes.Internal, "understudy: the reply log can't be sent: %v", err)
+		return nil, status.Errorf(codes.Internal, "understudy: encode reply log: %v", err)
 	}
 	if h.Streams, err = m.streams.states(); err != nil {
 		return nil, status.Errorf(codes.Internal, "understudy: %v", err)
@@ -75,7 +75,7 @@ func (a *App) snapshot() (write func(io.Writer) error, err error) {
 		return err
 	})
 	if err == nil && write == nil {
-		err = errors.New("it has returned no function, and no error")
+		err = errors.New("returned a nil function and a nil error")
 	}
 	if err != nil {
 		return nil, status.Errorf(codes.Internal, "understudy: Snapshot: %v", err)
@@ -83,19 +83,19 @@ func (a *App) snapshot() (write func(io.Writer) error, err error) {
 	return write, nil
 }
 
-// Executed is the turn as of which it is.
+// Executed returns the last entry that the snapshot includes.
 func (s *Snapshot) Executed() orderstate.OrderNum {
 	return orderstate.OrderNum(s.history.GetExecuted())
 }
 
-// Write writes the snapshot as a cut, while later turns run.
+// Write writes the snapshot in checkpoint format. It may run concurrently with later turns.
 func (s *Snapshot) Write(w io.Writer) error {
 	return checkpoint.Write(w, split(s.history), func(w io.Writer) error {
 		return s.app.RunIsolated(context.Background(), "writing a snapshot", func() error { return s.write(w) })
 	})
 }
 
-// Replies are those of a snapshot that was read.
+// SavedState is the executor's part of a decoded checkpoint.
 type SavedState struct {
 	log      *replyLog
 	streams  []*pb.StreamState
@@ -104,8 +104,7 @@ type SavedState struct {
 	timers   []*pb.Timer
 }
 
-// ReadHistory reads the history of another replica's cut. Whether such a past can be
-// is orderstate.NewHistory's to say.
+// ReadHistory decodes the history of a checkpoint. orderstate.NewHistory checks its consistency.
 func ReadHistory(h *pb.History) (ProtocolState, SavedState, error) {
 	protocol := ProtocolState{
 		Executed: orderstate.OrderNum(h.GetExecuted()), LastTime: h.GetLastTime(),
@@ -117,7 +116,7 @@ func ReadHistory(h *pb.History) (ProtocolState, SavedState, error) {
 	for _, p := range h.GetSessions() {
 		n := orderstate.Session(p.GetSession())
 		if len(p.GetNonce()) != len(orderstate.Nonce{}) {
-			return protocol, SavedState{}, fmt.Errorf("replica: session %d of a snapshot has a nonce of %d bytes", n,
+			return protocol, SavedState{}, fmt.Errorf("replica: checkpoint: session %d has an invalid %d-byte nonce", n,
 				len(p.GetNonce()))
 		}
 		index[n] = len(protocol.Sessions)
@@ -132,7 +131,7 @@ func ReadHistory(h *pb.History) (ProtocolState, SavedState, error) {
 		n, q := orderstate.Session(p.GetSession()), orderstate.SeqNum(p.GetSeqNum())
 		i, known := index[n]
 		if !known {
-			return protocol, SavedState{}, fmt.Errorf("replica: a snapshot has a reply of session %d, and no such session", n)
+			return protocol, SavedState{}, fmt.Errorf("replica: checkpoint: reply for unknown session %d", n)
 		}
 		r, err := replyFromProto(p)
 		if err != nil {
@@ -148,14 +147,13 @@ func ReadHistory(h *pb.History) (ProtocolState, SavedState, error) {
 	return protocol, SavedState{log, h.GetStreams(), decodeDigest(h.GetDigest()), sessions, h.GetTimers()}, nil
 }
 
-// maxAbsentUs is longer than any session may be absent.
+// maxAbsentUs clamps decoded durations. It exceeds the session timeout.
 const maxAbsentUs = uint64(24 * time.Hour / time.Microsecond)
 
-// Restore replaces the state by what is read of a snapshot's, and what the machine knows by the
-// snapshot's past and replies. After an error it must be called again before anything is executed.
-// In a turn.
+// Restore replaces the state of the service and of the machine with a checkpoint. After an error,
+// nothing may be executed until a later Restore succeeds. The caller must hold the turn.
 func (m *Machine) Restore(secret []byte, executed orderstate.OrderNum, saved SavedState, state io.Reader) error {
-	m.streams.drain() // their handlers know the state that was (S16)
+	m.streams.drain() // the drain-before-restore rule: old handlers must not modify the new state
 	m.streams.reset()
 	m.app.turns.setExecuting(&restoring)
 	err := m.app.RunIsolated(context.Background(), restoring, func() error { return m.app.state.Restore(state) })
@@ -167,16 +165,16 @@ func (m *Machine) Restore(secret []byte, executed orderstate.OrderNum, saved Sav
 	m.effects.timers.restore(saved.timers)
 	m.replies.restore(saved.log)
 	m.executed.Store(uint64(executed))
-	defer m.Digests.reset(executed, saved.digest) // what handlers say that are entered again was said before
+	defer m.Digests.reset(executed, saved.digest) // the saved sum already includes restored outputs
 	return m.streams.restore(saved.streams)
 }
 
-// history is a past, and the replies that belong to it: those that are logged of what it says is
-// ordered.
+// history encodes protocol together with the logged replies to its ordered requests.
 func (l *replyLog) history(protocol ProtocolState) (*pb.History, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	h := &pb.History{Executed: uint64(protocol.Executed), LastTime: protocol.LastTime, Starts: wire.StartsToProto(protocol.Starts)}
+	h := &pb.History{Executed: uint64(protocol.Executed), LastTime: protocol.LastTime,
+		Starts: wire.StartsToProto(protocol.Starts)}
 	for _, s := range protocol.Sessions {
 		h.Sessions = append(h.Sessions, &pb.SessionState{
 			Session: uint64(s.Session), Nonce: s.Nonce[:], AnsweredUpTo: uint64(s.AnsweredUpTo),
@@ -185,7 +183,7 @@ func (l *replyLog) history(protocol ProtocolState) (*pb.History, error) {
 		logged := l.sessions[s.Session]
 		for q, k := range s.Ordered {
 			if logged == nil || logged.replies[q] == nil && !logged.hasStreams {
-				return nil, fmt.Errorf("replica: message %d/%d is executed, and its reply isn't logged", s.Session, q)
+				return nil, fmt.Errorf("replica: no logged reply for executed request %d/%d", s.Session, q)
 			}
 			r := logged.replies[q]
 			if r == nil {
@@ -201,7 +199,7 @@ func (l *replyLog) history(protocol ProtocolState) (*pb.History, error) {
 	return h, nil
 }
 
-// split keeps each message on the stream within the chunk size, or at one entry.
+// split divides h into messages of at most wire.ChunkSize. A larger item gets a message of its own.
 func split(h *pb.History) []*pb.History {
 	parts := []*pb.History{{Executed: h.GetExecuted(), LastTime: h.GetLastTime(), Starts: h.GetStarts(),
 		Digest: h.GetDigest(), GroupSessions: h.GetGroupSessions(), StoreVersion: h.GetStoreVersion()}}
@@ -239,7 +237,7 @@ func replyToProto(id orderstate.MessageID, r *Reply) (*pb.LoggedReply, error) {
 		Header: wire.MetadataToProto(r.Header), Trailer: wire.MetadataToProto(r.Trailer)}
 	if r.st != nil {
 		var err error
-		if p.Status, err = proto.Marshal(r.st); err != nil { // it was checked in its turn
+		if p.Status, err = proto.Marshal(r.st); err != nil { // validated by sanitize
 			return nil, err
 		}
 	}
@@ -253,7 +251,8 @@ func replyFromProto(p *pb.LoggedReply) (*Reply, error) {
 	if len(p.GetStatus()) > 0 {
 		r.st = new(spb.Status)
 		if err := proto.Unmarshal(p.GetStatus(), r.st); err != nil {
-			return nil, fmt.Errorf("replica: the status of logged reply %d/%d: %w", p.GetSession(), p.GetSeqNum(), err)
+			return nil, fmt.Errorf("replica: decode status of logged reply %d/%d: %w", p.GetSession(), p.GetSeqNum(),
+				err)
 		}
 	}
 	return r, nil

@@ -13,7 +13,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// FuzzHistory: the protocol's part of a snapshot. What is taken can be written, and read again.
+// FuzzHistory checks that every accepted checkpoint history survives a round trip.
 func FuzzHistory(f *testing.F) {
 	reply := &Reply{OrderNum: 3, Payload: []byte("reply"), Header: metadata.Pairs("a", "b"),
 		Trailer: metadata.Pairs("c-bin", "\xff")}
@@ -64,7 +64,7 @@ func FuzzHistory(f *testing.F) {
 		}
 		again, _, err := ReadHistory(whole)
 		if err != nil || fmt.Sprint(again) != fmt.Sprint(protocol) {
-			t.Fatalf("%+v, %v; want %+v", again, err, protocol)
+			t.Fatalf("ReadHistory = %+v, %v; want %+v", again, err, protocol)
 		}
 		for id, s := range replies.log.sessions {
 			for q, r := range s.replies {
@@ -74,7 +74,7 @@ func FuzzHistory(f *testing.F) {
 				}
 				back, err := replyFromProto(p)
 				if err != nil || back.OrderNum != r.OrderNum || !bytes.Equal(back.Payload, r.Payload) {
-					t.Fatalf("%v, %v", back, err)
+					t.Fatalf("replyFromProto = %v, %v; want the original reply", back, err)
 				}
 			}
 		}

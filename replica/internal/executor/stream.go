@@ -14,53 +14,53 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// Stream is a streaming call at this replica, with its handler. Every replica has one, in the same
-// state at the same place of the order; at the primary, somebody sends what it says.
+// Stream is a replicated streaming call. Every replica runs its handler and has the same stream
+// state at the same log entry. Only the primary attaches a Sender to transmit the output.
 //
-// All but what is in out belongs to who has the turn.
+// All mutable fields except out are guarded by the turn.
 type Stream struct {
-	ID     orderstate.MessageID // of its opening
+	ID     orderstate.MessageID // of the message that opened the stream
 	Method *Method
 
 	runtime  *streamRuntime
 	openedAt orderstate.OrderNum
-	caller   metadata.MD // what the handler may read of it
+	caller   metadata.MD // the incoming metadata that is visible to the handler
 	turn     *turn.Turn
 	ctx      context.Context
 	cancel   context.CancelCauseFunc
 
 	in         inbox
-	request    []queued // of a method without a client's stream: its only message, which is received first
+	request    []queued // the single request of a server-streaming call, retained for checkpoints
 	out        outbox
-	dirty      bool         // who sends is to be woken at the turn's end
-	abortErr   error        // a status: the handler is to end, or has
-	coroutines []*coroutine // of the handler, those that are over among them
-	writers    []*coroutine // that wait for the caller to take what was said
+	dirty      bool         // the Sender must be woken at the end of the turn
+	abortErr   error        // a status error, set once the call is aborted or has ended
+	coroutines []*coroutine // may include finished ones
+	writers    []*coroutine // blocked in Send
 	resume     resumeState
 
 	cleaning bool // the guard was consulted about the handler's cleanup
 }
 
-// reentry is what lets a replica that joins enter a handler again.
+// resumeState is used to resume a handler from a checkpoint.
 type resumeState struct {
-	state          proto.Message // of understudy.Local; nil: the handler can't be entered again
-	restored       []byte        // what local is to have
-	restoredType   string        // the type that restored is of
-	mismatchedType string        // the type of local, which is another one
-	active         bool          // the handler goes to where it waited on another replica
-	deviated       bool          // it has done more on its way
-	pastCondition  bool          // the handler's own goroutine waited for something else than a condition
+	state          proto.Message // passed to understudy.StreamState; nil if the handler is not resumable
+	restored       []byte        // the checkpoint's value for state
+	restoredType   string        // the message type of restored
+	mismatchedType string        // the type of state, if restored cannot be decoded into it
+	active         bool          // the handler is returning to the point where it was blocked
+	deviated       bool          // while active, it sent on another stream, set a timer or tried a side effect
+	pastCondition  bool          // its main coroutine was blocked on something other than a condition
 }
 
-// stage is where the handlers of streaming calls run.
+// streamRuntime is the environment that all streaming handlers of a machine share.
 type streamRuntime struct {
 	scheduler
 	app      *App
 	digests  *Digests
 	effects  *effectRunner
-	position turn.Position // the present turn's
-	dirty    []*Stream     // that have something new to send
-	draining bool          // the state is of no use any more, so nothing is done outside (S16)
+	position turn.Position // of the current turn
+	dirty    []*Stream     // streams with new output or progress
+	draining bool          // the state is being discarded, so side effects are rejected
 
 	guard     Guard
 	skippedAt int64 // the recorded time of the last turn that skipped a cleanup; 0 if none did
@@ -74,7 +74,7 @@ func newStreamRuntime(app *App, d *Digests, effects *effectRunner) *streamRuntim
 	return rt
 }
 
-// settles lets the handlers go on, and wakes those who send what was said. It runs user code.
+// runHandlers runs all runnable handlers, and then wakes the senders of dirty streams.
 func (rt *streamRuntime) runHandlers() {
 	rt.runAll()
 	rt.guard.Leave()
@@ -90,15 +90,15 @@ func (rt *streamRuntime) runHandlers() {
 func (st *Stream) method() *string { return &st.Method.Name }
 func (st *Stream) isAborted() bool { return st.abortErr != nil }
 
-// tells notes that there is something new to send.
+// markDirty schedules a wake-up of the stream's Sender.
 func (st *Stream) markDirty() {
 	if !st.dirty {
 		st.dirty, st.runtime.dirty = true, append(st.runtime.dirty, st)
 	}
 }
 
-// takes takes a message of the caller's, after the opening. What can't be of a source that keeps
-// the protocol ends the call, at the same place on every replica.
+// handleInput processes a client message other than the opening. A protocol violation aborts the
+// call, at the same entry on every replica.
 func (st *Stream) handleInput(in *wire.Input, o orderstate.OrderInfo, message []byte) {
 	ok, freed := st.out.recordInput(in, o.OrderNum)
 	if freed {
@@ -106,7 +106,7 @@ func (st *Stream) handleInput(in *wire.Input, o orderstate.OrderInfo, message []
 		st.writers = nil
 	}
 	switch {
-	case st.abortErr != nil: // nobody receives it
+	case st.abortErr != nil: // discard the input
 	case !ok:
 		st.abort(errBadSequence)
 	case in.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT:
@@ -117,7 +117,7 @@ func (st *Stream) handleInput(in *wire.Input, o orderstate.OrderInfo, message []
 		st.wakeReader()
 	case !st.in.fits(message):
 		st.abort(errWindowExceeded)
-	case disabled(ruleQueue) && st.in.reader == nil: // nobody waits for it
+	case disabled(ruleQueue) && st.in.reader == nil: // mutant: drop the message instead of queueing it
 	default:
 		st.in.put(in.Number, message)
 		st.wakeReader()
@@ -126,16 +126,16 @@ func (st *Stream) handleInput(in *wire.Input, o orderstate.OrderInfo, message []
 
 var (
 	errBadSequence = status.Error(codes.InvalidArgument,
-		"understudy: the caller has left out a message, or takes what was never sent")
-	errSendAfterClose = status.Error(codes.InvalidArgument, "understudy: the caller has sent a message after its last")
+		"understudy: client skipped a stream message or acknowledged one that was never sent")
+	errSendAfterClose = status.Error(codes.InvalidArgument, "understudy: client sent a message after CloseSend")
 	errWindowExceeded = status.Error(codes.ResourceExhausted,
-		"understudy: the caller sends more than its window before the handler has received it")
+		"understudy: client exceeded the stream's flow control window")
 	errSlowReader = status.Error(codes.ResourceExhausted,
-		"understudy: the client doesn't take what others have sent it")
+		"understudy: client reads too slowly for the messages that other handlers send to its stream")
 	errStreamEnded = status.Error(codes.Unavailable, "understudy: the streaming call has ended")
 )
 
-// arrived lets the coroutine go on that receives.
+// wakeReader wakes the coroutine that is blocked in Recv, if any.
 func (st *Stream) wakeReader() {
 	if c := st.in.reader; c != nil {
 		st.in.reader = nil
@@ -143,8 +143,8 @@ func (st *Stream) wakeReader() {
 	}
 }
 
-// breaks ends the call with an error, which its handler is told by whatever it waits for, or calls
-// next, and its caller whatever the handler makes of that.
+// abort fails the call. The handler's blocked and future stream operations return cause, and the
+// client receives cause regardless of the handler's return value.
 func (st *Stream) abort(cause error) {
 	if st.abortErr != nil {
 		return
@@ -157,13 +157,13 @@ func (st *Stream) abort(cause error) {
 	st.in.close()
 }
 
-// says is an output of the present turn.
+// newOutput returns an empty Output attributed to the current entry.
 func (st *Stream) newOutput() Output {
 	pos := &st.runtime.position
 	return Output{OrderNum: max(pos.OrderNum(), st.runtime.effects.last), OtherSession: pos.Session() != st.ID.Session}
 }
 
-// heads says the header metadata that the handler has set, unless it was said.
+// flushHeader emits the header, at most once. An empty header is omitted unless force is set.
 func (st *Stream) flushHeader(force bool) {
 	if st.out.isHeaderSent() {
 		return
@@ -172,17 +172,17 @@ func (st *Stream) flushHeader(force bool) {
 	st.out.putHeader(header, force, st.newOutput())
 }
 
-// Attach makes s the one who sends what the call says, and returns who did before; nil: nobody. It
-// says false if one with a higher number has come before.
+// Attach makes s the stream's sender and returns the previous one, if any. It returns false if a
+// sender with a higher number has already attached.
 func (st *Stream) Attach(s Sender, number uint64) (previous Sender, ok bool) {
 	return st.out.attach(s, number)
 }
 
-// Detach takes that back, unless another one sends by now.
+// Detach removes s if it is still the stream's sender.
 func (st *Stream) Detach(s Sender) { st.out.detach(s) }
 
-// Next is what the call says after an output, to who sends it; if that was all, how far the call
-// has come. It says false to who doesn't send it any more.
+// Next returns the output that follows number after, or a progress report if there is none. It
+// returns false if to is no longer the stream's sender.
 func (st *Stream) Next(to Sender, after uint64) (o Output, attached bool) {
 	return st.out.next(to, after)
 }

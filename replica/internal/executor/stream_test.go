@@ -31,7 +31,7 @@ import (
 
 const chatMethod = "/a.B/Talk"
 
-// room is a state that streaming calls share: lines, which everybody hears.
+// chatState is the service state that the test's streaming handlers share.
 type chatState struct {
 	lines   []string
 	members map[uint64]grpc.ServerStream
@@ -54,7 +54,7 @@ func (r *chatState) Restore(from io.Reader) error {
 	return err
 }
 
-// script drives a machine as whoever has its order does.
+// script drives a machine as a primary would.
 type script struct {
 	*Machine
 	t        *testing.T
@@ -64,10 +64,10 @@ type script struct {
 	number   map[orderstate.MessageID]uint64
 	acked    map[orderstate.MessageID]uint64
 
-	ordered []Entry // since its sessions were opened
+	ordered []Entry // all entries after the session openings
 }
 
-// talks returns a machine with sessions 1 and 2, whose method does how.
+// newScript returns a script with sessions 1 and 2 open and one streaming method.
 func newScript(t *testing.T, clientStreams bool, handle func(*chatState, grpc.ServerStream) error) *script {
 	t.Helper()
 	s := &script{t: t, state: &chatState{members: map[uint64]grpc.ServerStream{}, handle: handle},
@@ -88,7 +88,7 @@ func newScript(t *testing.T, clientStreams bool, handle func(*chatState, grpc.Se
 	return s
 }
 
-// gives orders an input of a call; an opening makes one.
+// input orders and executes a client message, and returns the ID of its stream.
 func (s *script) input(id orderstate.MessageID, part pb.StreamMessageType, text string) orderstate.MessageID {
 	s.t.Helper()
 	s.seqNum[id.Session]++
@@ -107,7 +107,7 @@ func (s *script) input(id orderstate.MessageID, part pb.StreamMessageType, text 
 		s.t.Fatal(err)
 	}
 	if s.AcquireTurn(s.t.Context()) != nil {
-		s.t.Fatal("no turn")
+		s.t.Fatal("AcquireTurn failed")
 	}
 	defer s.ReleaseTurn()
 	body := &Body{Payload: in.Wrap(message)}
@@ -130,12 +130,12 @@ func (s *script) send(id orderstate.MessageID, text string) {
 	s.input(id, pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, text)
 }
 
-// ends orders an entry of the group's own.
+// control orders and executes a control entry.
 func (s *script) control(id orderstate.MessageID, kind orderstate.Kind) {
 	s.t.Helper()
 	s.orderNum++
 	if s.AcquireTurn(s.t.Context()) != nil {
-		s.t.Fatal("no turn")
+		s.t.Fatal("AcquireTurn failed")
 	}
 	defer s.ReleaseTurn()
 	o := orderstate.OrderInfo{OrderNum: s.orderNum, Session: id.Session, SeqNum: id.SeqNum, Kind: kind}
@@ -144,12 +144,11 @@ func (s *script) control(id orderstate.MessageID, kind orderstate.Kind) {
 	s.FinishControl(kind == orderstate.Barrier)
 }
 
-// reader is who sends what a call says.
 type fakeSender struct{ woken int }
 
 func (r *fakeSender) Wake() { r.woken++ }
 
-// outputs are what a call has said that its caller hasn't taken.
+// outputs returns a stream's unacknowledged outputs.
 func (s *script) outputs(id orderstate.MessageID) (outs []Output) {
 	st, r := s.Stream(id), new(fakeSender)
 	st.Attach(r, 1)
@@ -163,11 +162,11 @@ func (s *script) outputs(id orderstate.MessageID) (outs []Output) {
 	}
 }
 
-// hears is what a call has said that its caller hasn't taken, and how it has ended.
+// received formats a stream's unacknowledged messages and its final status code.
 func (s *script) received(id orderstate.MessageID) string {
 	s.t.Helper()
 	if s.Stream(id) == nil {
-		return "nothing is known"
+		return "unknown stream"
 	}
 	var lines []string
 	for _, o := range s.outputs(id) {
@@ -176,7 +175,7 @@ func (s *script) received(id orderstate.MessageID) string {
 		case o.End != nil:
 			lines = append(lines, status.Code(o.End.Err()).String())
 		case proto.Unmarshal(o.Message, &line) != nil:
-			s.t.Errorf("%v has said what is no text", id)
+			s.t.Errorf("stream %v sent a message that is not a StringValue", id)
 		default:
 			lines = append(lines, line.Value)
 		}
@@ -194,7 +193,7 @@ func receive(stream grpc.ServerStream) (string, error) {
 	return m.Value, err
 }
 
-// echo sends back what it receives.
+// echo replies to each message with its text and an exclamation mark.
 func echo(_ *chatState, stream grpc.ServerStream) error {
 	for {
 		line, err := receive(stream)
@@ -210,7 +209,6 @@ func echo(_ *chatState, stream grpc.ServerStream) error {
 	}
 }
 
-// A handler goes on with each message, and says its outputs in that turn.
 func TestStreamHandlerRunsUntilItBlocks(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, echo)
@@ -220,21 +218,20 @@ func TestStreamHandlerRunsUntilItBlocks(t *testing.T) {
 	s.send(a, "three")
 	s.input(a, pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE, "")
 	if got := s.received(a); got != "one! three! bye OK" {
-		t.Errorf("a hears %q", got)
+		t.Errorf("a received %q, want one! three! bye OK", got)
 	}
 	if got := s.received(b); got != "two!" {
-		t.Errorf("b hears %q", got)
+		t.Errorf("b received %q, want two!", got)
 	}
 	s.acked[a] = 2
 	if got := s.received(a); got != "bye OK" {
-		t.Errorf("after two were taken a hears %q", got)
+		t.Errorf("after acknowledging two outputs, got %q, want bye OK", got)
 	}
 	if s.Executed() != s.orderNum {
-		t.Errorf("%d turns are executed of %d", s.Executed(), s.orderNum)
+		t.Errorf("Executed = %d, want %d", s.Executed(), s.orderNum)
 	}
 }
 
-// A method without a client's stream has its only message with the opening.
 func TestServerStreamReceivesRequestOnOpen(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, false, func(_ *chatState, stream grpc.ServerStream) error {
@@ -245,11 +242,11 @@ func TestServerStreamReceivesRequestOnOpen(t *testing.T) {
 		return err
 	})
 	if got := s.received(s.open(1, "a")); got != "a0 a1 a2 OK" {
-		t.Errorf("it hears %q", got)
+		t.Errorf("received %q, want a0 a1 a2 OK", got)
 	}
 }
 
-// A message has its place when it comes, and waits there for its handler (S2).
+// A message is ordered when it arrives, even if the handler is not blocked in Recv.
 func TestInputsAreQueuedUntilReceived(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, func(r *chatState, stream grpc.ServerStream) error {
@@ -262,17 +259,16 @@ func TestInputsAreQueuedUntilReceived(t *testing.T) {
 	s.send(a, "one")
 	s.send(a, "two")
 	if got := s.received(a); got != "" {
-		t.Errorf("a hears %q of a handler that waits for something else", got)
+		t.Errorf("received %q while the handler is in Wait, want nothing", got)
 	}
 	s.state.lines = append(s.state.lines, "now")
 	s.send(a, "three")
 	if got := s.received(a); got != "one! two! three!" {
-		t.Errorf("a hears %q", got)
+		t.Errorf("received %q, want one! two! three!", got)
 	}
 }
 
-// Whoever carries the call next has all that its caller hasn't taken, however often it was sent
-// (S5).
+// Each new sender must get all unacknowledged outputs, even if they have been sent before.
 func TestOutputsAreRetainedUntilAcknowledged(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, echo)
@@ -282,28 +278,27 @@ func TestOutputsAreRetainedUntilAcknowledged(t *testing.T) {
 	}
 	for range 3 {
 		if got := s.received(a); got != "one! two! three!" {
-			t.Errorf("a hears %q", got)
+			t.Errorf("received %q, want one! two! three!", got)
 		}
 	}
 	s.acked[a] = 2
 	s.input(a, pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, "")
 	if got := s.received(a); got != "three!" {
-		t.Errorf("after two were taken a hears %q", got)
+		t.Errorf("after acknowledging two outputs, got %q, want three!", got)
 	}
 }
 
-// When a life is over its handlers have ended, whatever they waited for (S16).
 func TestDrainStreamsCancelsBlockedHandlers(t *testing.T) {
 	t.Parallel()
 	for name, waits := range map[string]func(grpc.ServerStream) error{
-		"for a message": func(stream grpc.ServerStream) error {
+		"Recv": func(stream grpc.ServerStream) error {
 			_, err := receive(stream)
 			return err
 		},
-		"for a condition": func(stream grpc.ServerStream) error {
+		"Wait": func(stream grpc.ServerStream) error {
 			return understudy.Wait(stream.Context(), func() bool { return false })
 		},
-		"for its client": func(stream grpc.ServerStream) (err error) {
+		"Send": func(stream grpc.ServerStream) (err error) {
 			for err == nil {
 				err = send(stream, strings.Repeat("x", wire.Window/2))
 			}
@@ -317,32 +312,34 @@ func TestDrainStreamsCancelsBlockedHandlers(t *testing.T) {
 		})
 		s.open(1, "")
 		if handlerErr != nil {
-			t.Fatalf("one that waits %s was told %v", name, handlerErr)
+			t.Fatalf("%s returned %v before DrainStreams, want it to block", name, handlerErr)
 		}
 		if s.DrainStreams(); status.Code(handlerErr) != codes.Canceled {
-			t.Errorf("one that waits %s was told %v", name, handlerErr)
+			t.Errorf("%s returned %v after DrainStreams, want Canceled", name, handlerErr)
 		}
 	}
 }
 
-// A source's word for which calls it has says nothing of those that it has begun since: it comes on
-// another stream, and may overtake them, or be overtaken.
+// A client's list of open streams travels on a separate RPC, so it can arrive after newer streams
+// have opened.
 func TestPruneStreamsIgnoresNewerStreams(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, echo)
 	a, b, c := s.open(1, ""), s.open(1, ""), s.open(1, "")
-	if abort := s.PruneStreams(1, b.SeqNum, []uint64{uint64(a.SeqNum)}); !slices.Equal(abort, []orderstate.SeqNum{b.SeqNum}) {
-		t.Errorf("%v are to be broken, and not %v", abort, b.SeqNum)
+	first := s.PruneStreams(1, b.SeqNum, []uint64{uint64(a.SeqNum)})
+	if !slices.Equal(first, []orderstate.SeqNum{b.SeqNum}) {
+		t.Errorf("streams to abort = %v, want [%v]", first, b.SeqNum)
 	}
 	s.control(b, orderstate.Abort)
 	s.control(c, orderstate.Abort)
 	abort := s.PruneStreams(1, b.SeqNum, []uint64{uint64(a.SeqNum)})
 	if len(abort) > 0 || s.Stream(b) != nil || s.Stream(c) == nil {
-		t.Errorf("%v are to be broken; kept are %v and %v", abort, s.Stream(b), s.Stream(c))
+		t.Errorf("streams to abort = %v, b = %v, c = %v; want none to abort and only c retained",
+			abort, s.Stream(b), s.Stream(c))
 	}
 }
 
-// Conditions are looked at in the order in which they began to wait, after each that goes on.
+// Conditions are evaluated in FIFO order, starting over after each handler that resumes.
 func TestWaitersResumeInFIFOOrder(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, func(r *chatState, stream grpc.ServerStream) error {
@@ -366,11 +363,11 @@ func TestWaitersResumeInFIFOOrder(t *testing.T) {
 	s.send(a, "wait")
 	s.send(c, "go")
 	if got := strings.Join(s.state.lines, " "); got != "go5 wait4 wait3" {
-		t.Errorf("they went on as %q", got)
+		t.Errorf("execution order = %q, want go5 wait4 wait3", got)
 	}
 }
 
-// What a handler begins with Go runs in its turns, and its end is waited for there.
+// A goroutine started with understudy.Go can send while the handler receives, and can be awaited.
 func TestGoRunsInTurns(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, func(r *chatState, stream grpc.ServerStream) error {
@@ -400,12 +397,11 @@ func TestGoRunsInTurns(t *testing.T) {
 	s.send(a, "two")
 	s.input(a, pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE, "")
 	if got := s.received(a); got != "sent one sent two all OK" {
-		t.Errorf("it hears %q", got)
+		t.Errorf("received %q, want sent one sent two all OK", got)
 	}
 }
 
-// A client that doesn't read stops its own handler, until it has taken something; what others send
-// it ends the call (S8).
+// A full window blocks the stream's own handler. A send by another handler aborts the stream.
 func TestSlowReaderBlocksOnlyItsOwnStream(t *testing.T) {
 	t.Parallel()
 	half := strings.Repeat("x", wire.Window/2)
@@ -435,27 +431,27 @@ func TestSlowReaderBlocksOnlyItsOwnStream(t *testing.T) {
 	a, b := s.open(1, ""), s.open(2, "")
 	s.send(a, "a")
 	if got := strings.Join(s.state.lines, " "); got != "a0" {
-		t.Fatalf("without room it has gone on to %q", got)
+		t.Fatalf("completed sends with a full window = %q, want a0", got)
 	}
 	s.send(b, "b")
 	s.acked[a] = 1
 	s.input(a, pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, "")
 	if got := strings.Join(s.state.lines, " "); got != "a0 b0 a1" {
-		t.Errorf("they have gone on to %q", got)
+		t.Errorf("completed sends = %q, want a0 b0 a1", got)
 	}
 	s.acked[a] = 2
 	s.input(a, pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT, "")
 	s.acked[a] = 3
-	s.send(a, "all") // and b has taken nothing
+	s.send(a, "all") // b has acknowledged nothing
 	if got := s.received(b); !strings.HasSuffix(got, "ResourceExhausted") {
-		t.Errorf("b, which doesn't read, hears … %q", got[max(0, len(got)-40):])
+		t.Errorf("slow reader's output ends in %q, want ResourceExhausted", got[max(0, len(got)-40):])
 	}
 	if got := s.received(a); len(got) != len(half) {
-		t.Errorf("a hears %d bytes", len(got))
+		t.Errorf("a received %d bytes, want half a window", len(got))
 	}
 }
 
-// However a call ends, its handler is told in that turn, and its caller as the replicas have it.
+// An aborted handler gets an error in the same turn, and cannot hide the status from the client.
 func TestStreamTerminationStatus(t *testing.T) {
 	t.Parallel()
 	var handlerErr []error
@@ -464,10 +460,10 @@ func TestStreamTerminationStatus(t *testing.T) {
 			line, err := receive(stream)
 			if err != nil {
 				handlerErr = append(handlerErr, err, stream.Context().Err())
-				return nil // it hides it
+				return nil // swallow the error
 			}
 			if line == "panic" {
-				panic("no line today")
+				panic("injected panic")
 			}
 		}
 	})
@@ -477,33 +473,33 @@ func TestStreamTerminationStatus(t *testing.T) {
 		want string
 	}{
 		{"a panic", func(id orderstate.MessageID) { s.send(id, "panic") }, "Internal"},
-		{"a break", func(id orderstate.MessageID) { s.control(id, orderstate.Abort) }, "Canceled"},
-		{"a message too many", func(id orderstate.MessageID) {
+		{"an abort", func(id orderstate.MessageID) { s.control(id, orderstate.Abort) }, "Canceled"},
+		{"a message after CloseSend", func(id orderstate.MessageID) {
 			s.input(id, pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE, "")
 			s.send(id, "more")
 		}, "OK"},
-		{"a number that was left out", func(id orderstate.MessageID) { s.number[id]++; s.send(id, "") },
+		{"a sequence gap", func(id orderstate.MessageID) { s.number[id]++; s.send(id, "") },
 			"InvalidArgument"},
-		{"what was never sent", func(id orderstate.MessageID) { s.acked[id] = 7; s.send(id, ""); s.acked[id] = 0 },
+		{"an invalid ack", func(id orderstate.MessageID) { s.acked[id] = 7; s.send(id, ""); s.acked[id] = 0 },
 			"InvalidArgument"},
-		{"the session's end", func(id orderstate.MessageID) {
+		{"session expiry", func(id orderstate.MessageID) {
 			s.control(orderstate.MessageID{Session: 1}, orderstate.Expire)
-		}, "nothing is known"},
+		}, "unknown stream"},
 	} {
 		handlerErr = nil
 		id := s.open(1, "")
 		tt.end(id)
 		if got := s.received(id); got != tt.want {
-			t.Errorf("%s: its caller hears %q, not %q", tt.name, got, tt.want)
+			t.Errorf("%s: client received %q, want %q", tt.name, got, tt.want)
 		}
-		if tt.name != "a panic" && tt.want != "OK" && (len(handlerErr) != 2 || handlerErr[0] == nil || handlerErr[1] == nil) {
-			t.Errorf("%s: its handler was told %v", tt.name, handlerErr)
+		if tt.name != "a panic" && tt.want != "OK" && (len(handlerErr) != 2 || handlerErr[0] == nil ||
+			handlerErr[1] == nil) {
+			t.Errorf("%s: Recv and context errors = %v, want both set", tt.name, handlerErr)
 		}
 	}
 }
 
-// Calls that are broken in one turn are told one after the other, each at its own place, as where
-// the entries are replayed.
+// Each handler must see the order number of its own abort entry, as it would on a backup.
 func TestBatchedAbortsHaveSeparateOrderNumbers(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, func(r *chatState, stream grpc.ServerStream) error {
@@ -514,16 +510,17 @@ func TestBatchedAbortsHaveSeparateOrderNumbers(t *testing.T) {
 	a, b := s.open(1, ""), s.open(2, "")
 	for _, id := range []orderstate.MessageID{a, b} {
 		s.orderNum++
-		s.ApplyControl(orderstate.OrderInfo{OrderNum: s.orderNum, Session: id.Session, SeqNum: id.SeqNum, Kind: orderstate.Abort})
+		s.ApplyControl(orderstate.OrderInfo{OrderNum: s.orderNum, Session: id.Session, SeqNum: id.SeqNum,
+			Kind: orderstate.Abort})
 	}
 	s.FinishControl(false)
 	if got := strings.Join(s.state.lines, " "); got != "5 6" {
-		t.Errorf("they were told at %s", got)
+		t.Errorf("handlers saw order numbers %s, want 5 6", got)
 	}
 }
 
-// A handler that waits for a condition goes on in the turn of a unary call that makes it true, and
-// draws what that one hasn't drawn.
+// A waiting handler resumes in the turn of the unary call that satisfies its condition, and
+// continues that call's random sequence.
 func TestUnaryCallsWakeWaiters(t *testing.T) {
 	t.Parallel()
 	draw := func(ctx context.Context) string {
@@ -543,12 +540,12 @@ func TestUnaryCallsWakeWaiters(t *testing.T) {
 			return nil, nil
 		}}}, orderstate.OrderInfo{OrderNum: s.orderNum, Session: 2, SeqNum: 1}, 0, new(Reply))
 	if got := s.state.lines; len(got) != 2 || got[0][:2] != "4 " || got[1][:2] != "4 " || got[0] == got[1] {
-		t.Errorf("drawn was %q", got)
+		t.Errorf("got %q, want two different random numbers at entry 4", got)
 	}
 }
 
-// Nobody's message overtakes one for which a handler waits that it can be sent: the client that
-// others can't tell is one that doesn't read.
+// While a stream's handler is blocked in Send, another handler must not send on that stream, even
+// if its message would fit the window.
 func TestSendDoesNotOvertakeBlockedSend(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, func(r *chatState, stream grpc.ServerStream) error {
@@ -558,7 +555,7 @@ func TestSendDoesNotOvertakeBlockedSend(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			for _, size := range []int{2, 3} { // thirds of a window: the second one waits
+			for _, size := range []int{2, 3} { // the second round of sends overflows the window
 				if line == "a" {
 					err = errors.Join(err, send(stream, strings.Repeat("a", size*wire.Window/6)))
 				}
@@ -576,11 +573,11 @@ func TestSendDoesNotOvertakeBlockedSend(t *testing.T) {
 	s.send(a, "a")
 	s.send(b, "b")
 	if got := s.received(a); strings.Contains(got, "b") {
-		t.Errorf("it hears … %q", got[max(0, len(got)-30):])
+		t.Errorf("output ends in %q, want no message from b", got[max(0, len(got)-30):])
 	}
 }
 
-// Header metadata comes first, the trailer with the end; both as any replica has them.
+// The header is the first output, and the trailer accompanies the final status.
 func TestMetadataOfStreams(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, func(_ *chatState, stream grpc.ServerStream) error {
@@ -592,22 +589,23 @@ func TestMetadataOfStreams(t *testing.T) {
 			return err
 		}
 		if stream.SetHeader(metadata.Pairs("d", "4")) == nil {
-			return errors.New("the header can be set after a message")
+			return errors.New("SetHeader succeeded after Send")
 		}
 		return nil
 	})
 	outs := s.outputs(s.open(1, ""))
-	if len(outs) != 3 || outs[0].Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER || outs[2].End == nil || outs[2].End.Err() != nil ||
+	if len(outs) != 3 || outs[0].Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER || outs[2].End == nil ||
+		outs[2].End.Err() != nil ||
 		outs[2].End.Trailer.Get("c")[0] != "3" {
-		t.Fatalf("it says %+v", outs)
+		t.Fatalf("outputs = %+v, want header, message, and OK with trailer", outs)
 	}
 	var md pb.Metadata
 	if err := proto.Unmarshal(outs[0].Message, &md); err != nil || len(md.Entries) != 2 || md.Entries[0].Key != "a" {
-		t.Errorf("the header is %v, %v", &md, err)
+		t.Errorf("header = %v, %v; want keys a and b", &md, err)
 	}
 }
 
-// A unary handler can't send on streams, nor can what it has begun with understudy.Go: it is told.
+// Send fails with FailedPrecondition, also in a goroutine started with understudy.Go.
 func TestUnaryHandlerCannotSendOnStream(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, func(r *chatState, stream grpc.ServerStream) error {
@@ -631,15 +629,14 @@ func TestUnaryHandlerCannotSendOnStream(t *testing.T) {
 				return wrapperspb.String(""), nil
 			}}}, orderstate.OrderInfo{OrderNum: s.orderNum, Session: 2, SeqNum: s.seqNum[2]}, 0, reply)
 		if status.Code(err) != codes.FailedPrecondition || reply.Err() != nil {
-			t.Errorf("begun with Go: %v: %v, and the call has ended with %v", useGo, err, reply.Err())
+			t.Errorf("useGo = %v: Send = %v, call status = %v; want FailedPrecondition, OK", useGo, err, reply.Err())
 		}
 	}
 	if got := s.received(a); got != "" {
-		t.Errorf("it hears %q", got)
+		t.Errorf("received %q, want nothing", got)
 	}
 }
 
-// What a handler has begun with understudy.Go, and has ended, is forgotten while the call goes on.
 func TestFinishedCoroutinesAreReleased(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, func(_ *chatState, stream grpc.ServerStream) error {
@@ -655,12 +652,11 @@ func TestFinishedCoroutinesAreReleased(t *testing.T) {
 		s.send(a, "x")
 	}
 	if n := len(s.Stream(a).coroutines); n > 10 {
-		t.Errorf("%d goroutines are kept", n)
+		t.Errorf("stream retains %d coroutines, want at most 10", n)
 	}
 }
 
-// A condition that ends the goroutine, as a test's FailNow does, ends its own call. Whoever had the
-// turn has only looked; those who wait behind it go on in the next one.
+// A condition may call runtime.Goexit, as t.FailNow does. Later waiters resume in the next turn.
 func TestGoexitInConditionFailsOnlyItsCall(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, func(r *chatState, stream grpc.ServerStream) error {
@@ -681,17 +677,17 @@ func TestGoexitInConditionFailsOnlyItsCall(t *testing.T) {
 		done := make(chan struct{})
 		go func() {
 			defer close(done)
-			s.control(orderstate.MessageID{Session: 2, SeqNum: 99}, orderstate.Abort) // of nobody
+			s.control(orderstate.MessageID{Session: 2, SeqNum: 99}, orderstate.Abort) // runs an empty turn
 		}()
 		<-done
 	}
 	if got, other := s.received(a), s.received(b); !strings.HasPrefix(got, "Internal") || other != "woken OK" {
-		t.Errorf("the one whose condition exits hears %q, the other one %q", got, other)
+		t.Errorf("streams received %q and %q, want Internal and woken OK", got, other)
 	}
 }
 
-// A handler with a goroutine that it hasn't begun with understudy.Go, as ordinary gRPC code has,
-// costs its own call only: no turn waits for it, and no other handler runs beside a turn.
+// Ordinary gRPC handlers often use the go statement. That may fail the handler's own call, but must
+// not block a turn or let another handler run outside one.
 func TestUnmanagedGoroutineAffectsOnlyItsCall(t *testing.T) {
 	t.Parallel()
 	lines := func(stream grpc.ServerStream) (<-chan string, <-chan error) {
@@ -717,7 +713,7 @@ func TestUnmanagedGoroutineAffectsOnlyItsCall(t *testing.T) {
 			for {
 				select {
 				case line := <-lines:
-					time.Sleep(time.Millisecond) // fake: the goroutine waits for more
+					time.Sleep(time.Millisecond) // in fake time, lets the goroutine block in Recv
 					if err := send(stream, line); err != nil {
 						return err
 					}
@@ -750,26 +746,26 @@ func TestUnmanagedGoroutineAffectsOnlyItsCall(t *testing.T) {
 					return echo(r, stream)
 				})
 				a, b := s.open(1, ""), s.open(2, "")
-				time.Sleep(time.Second) // fake
+				time.Sleep(time.Second)
 				for i := range 5 {
 					s.send(b, "y")
-					time.Sleep(time.Second) // fake
+					time.Sleep(time.Second)
 					if s.send(a, "x"); i == 2 && end != orderstate.Request {
 						s.control(a, end)
 					}
 				}
 				if got := s.received(b); got != "y! y! y! y! y!" {
-					t.Errorf("beside one that %s another call hears %q", name, got)
+					t.Errorf("handler that %s: the other stream received %q, want five echoes", name, got)
 				}
 				if got := s.received(a); end == orderstate.Abort && got == "" {
-					t.Errorf("of one that %s nobody hears the end", name)
+					t.Errorf("handler that %s: no final status after the abort", name)
 				}
 			})
 		}
 	}
 }
 
-// BenchmarkStreamTurn is a turn of a streaming call: a message, and its answer.
+// BenchmarkStreamTurn measures the delivery of one stream message and its response.
 func BenchmarkStreamTurn(b *testing.B) {
 	s := &script{state: &chatState{handle: echo}}
 	app := NewApp(s.state, logs.New(nil), clock.Monotonic())

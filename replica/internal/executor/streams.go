@@ -19,34 +19,35 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// streams are the streaming calls of a machine. What changes them has its place in the order: the
-// messages of their callers (inputs), and what ends them.
+// streams holds a machine's streaming calls. Client messages and aborts reach them only through the
+// log.
 type streams struct {
 	*streamRuntime
-	controls []orderstate.OrderInfo // entries of the group's own that settle has to do; of who has the turn
+	controls []orderstate.OrderInfo // entries awaiting FinishControl; guarded by the turn
 
-	mu        sync.Mutex // guards what follows
+	mu        sync.Mutex // guards the fields below
 	calls     map[orderstate.Session]*sessionStreams
 	n         int
-	account   *budget.Account      // for all
-	onBarrier map[*func()]struct{} // are called at a mark
+	account   *budget.Account      // the parent of the per-session accounts
+	onBarrier map[*func()]struct{} // callbacks for the next checkpoint barrier
 }
 
-// callsOf are a session's.
+// sessionStreams holds the streams of one session.
 type sessionStreams struct {
-	open    map[orderstate.SeqNum]*Stream // by their openings
+	open    map[orderstate.SeqNum]*Stream // by the sequence number of the opening message
 	account budget.Account
 }
 
-// Load is how many streaming calls there are, and how many bytes are kept for them.
+// Load is a number of streams and the bytes buffered for them.
 type Load struct{ Calls, Bytes int }
 
 func newStreams(app *App, d *Digests, effects *effectRunner, account *budget.Account) *streams {
-	return &streams{streamRuntime: newStreamRuntime(app, d, effects), account: account, calls: map[orderstate.Session]*sessionStreams{},
+	return &streams{streamRuntime: newStreamRuntime(app, d, effects), account: account,
+		calls:     map[orderstate.Session]*sessionStreams{},
 		onBarrier: map[*func()]struct{}{}}
 }
 
-// Stream returns a streaming call by the name of its opening; nil if it isn't known, or no more.
+// Stream returns the stream that message id opened, or nil.
 func (m *Machine) Stream(id orderstate.MessageID) *Stream { return m.streams.get(id) }
 
 func (ss *streams) get(id orderstate.MessageID) *Stream {
@@ -73,8 +74,8 @@ func (ss *streams) put(st *Stream) {
 	st.out.setAccount(&calls.account)
 }
 
-// Deliver executes a message of a streaming call that was just ordered: the call's handler gets it,
-// and goes on until it waits for more. In a turn.
+// Deliver passes a newly ordered message to its stream, and runs the handlers until they block. The
+// caller must hold the turn.
 func (m *Machine) Deliver(method *Method, o orderstate.OrderInfo, answeredUpTo orderstate.SeqNum, body *Body) {
 	defer m.finishRequest(method, o, answeredUpTo, body.streamReply(o.OrderNum), m.app.clock())
 	m.streams.position.Reset(o, m.secret)
@@ -82,8 +83,9 @@ func (m *Machine) Deliver(method *Method, o orderstate.OrderInfo, answeredUpTo o
 	m.streams.runHandlers()
 }
 
-// Settle lets the handlers of streaming calls go on after Own, of which the last entry was a mark,
-// or not. It runs user code, in a goroutine that this may end. In a turn.
+// FinishControl runs the user code that the entries passed to ApplyControl trigger. barrier is set
+// if the last of them was a checkpoint barrier. User code runs in a separate goroutine because it
+// may call runtime.Goexit. The caller must hold the turn.
 func (m *Machine) FinishControl(barrier bool) {
 	settled := make(chan struct{})
 	go func() {
@@ -97,7 +99,7 @@ func (m *Machine) finishControl(barrier bool) {
 	began := m.app.clock()
 	defer func() { m.turnTime.Add(m.effects.excludeWait(m.app.clock() - began)) }()
 	defer func() { m.streams.controls = m.streams.controls[:0] }()
-	for _, o := range m.streams.controls { // one after the other, as they are replayed
+	for _, o := range m.streams.controls { // one at a time, as a backup replays them
 		m.executeControl(o)
 		m.endTurn(o.OrderNum, m.app.turns.method.Load())
 	}
@@ -107,7 +109,7 @@ func (m *Machine) finishControl(barrier bool) {
 	}
 }
 
-// follow lets those go on in a unary call's turn that wait for what it has changed.
+// runWaiters resumes, within unary turn t, the handlers whose conditions have become true.
 func (ss *streams) runWaiters(t *turn.Turn) {
 	if len(ss.waiting) > 0 {
 		ss.position.CopyFrom(t.Position)
@@ -115,9 +117,8 @@ func (ss *streams) runWaiters(t *turn.Turn) {
 	}
 }
 
-// deliver gives a message to its call. What can't be of a source that keeps the protocol ends the
-// call, at the same place on every replica. An opening has its method. It returns the call, nil if
-// there is none: the front door refuses such messages.
+// deliver routes a message to its stream, or opens a stream of method. It returns nil for a
+// malformed message or an unknown stream, both of which the server rejects before ordering.
 func (ss *streams) deliver(method *Method, o orderstate.OrderInfo, payload []byte) *Stream {
 	in, message, err := wire.ParseInput(payload)
 	switch {
@@ -135,7 +136,8 @@ func (ss *streams) deliver(method *Method, o orderstate.OrderInfo, payload []byt
 	return ss.open(method, in.Caller, o, message)
 }
 
-// open begins a call. A method without a client's stream has its only message with the opening.
+// open creates a stream and schedules its handler. For a server-streaming method, message is the
+// request.
 func (ss *streams) open(method *Method, caller metadata.MD, o orderstate.OrderInfo, message []byte) *Stream {
 	st := newStream(ss.streamRuntime, method, caller, o)
 	st.out.Progress = Progress{Inputs: 1, InputsAt: o.OrderNum, Received: 1}
@@ -150,7 +152,7 @@ func (ss *streams) open(method *Method, caller metadata.MD, o orderstate.OrderIn
 	return st
 }
 
-// own does what an entry of the group's own does to streaming calls, without user code.
+// applyControl aborts the streams that an Abort or Expire entry affects. It runs no user code.
 func (ss *streams) applyControl(o orderstate.OrderInfo, secret []byte) {
 	if o.Kind != orderstate.Expire && o.Kind != orderstate.Abort {
 		return
@@ -181,12 +183,11 @@ func (ss *streams) applyControl(o orderstate.OrderInfo, secret []byte) {
 	}
 }
 
-// inOrder sorts calls by their openings' places.
 func sortedByOpening(calls iter.Seq[*Stream]) []*Stream {
 	return slices.SortedFunc(calls, func(a, b *Stream) int { return cmp.Compare(a.openedAt, b.openedAt) })
 }
 
-// all are the calls, in the order in which they were opened.
+// all returns the streams in opening order.
 func (ss *streams) all() []*Stream {
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
@@ -201,10 +202,12 @@ func (ss *streams) all() []*Stream {
 	})
 }
 
-// Keep forgets the streaming calls of a session, of those opened up to a seqNum, that have ended
-// here, and that the source doesn't have any more: open, which is sorted, has those. It returns the
-// others that it doesn't have: they are to be broken.
-func (m *Machine) PruneStreams(s orderstate.Session, upTo orderstate.SeqNum, open []uint64) (running []orderstate.SeqNum) {
+// PruneStreams handles a client's sorted list of open streams, which covers those opened up to
+// upTo. It removes unlisted streams that have ended, and returns unlisted streams that are still
+// running. The caller should abort those.
+func (m *Machine) PruneStreams(
+	s orderstate.Session, upTo orderstate.SeqNum, open []uint64,
+) (running []orderstate.SeqNum) {
 	ss := m.streams
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
@@ -231,7 +234,7 @@ func (m *Machine) PruneStreams(s orderstate.Session, upTo orderstate.SeqNum, ope
 	return running
 }
 
-// Running are the streaming calls of a session that haven't ended here.
+// RunningStreams returns the streams of a session whose handlers have not returned.
 func (m *Machine) RunningStreams(s orderstate.Session) (running []orderstate.SeqNum) {
 	ss := m.streams
 	ss.mu.Lock()
@@ -247,7 +250,7 @@ func (m *Machine) RunningStreams(s orderstate.Session) (running []orderstate.Seq
 	return running
 }
 
-// Streams is what a session has of streaming calls here, and what all have.
+// StreamLoad returns the load of session s and of all sessions.
 func (m *Machine) StreamLoad(s orderstate.Session) (own, all Load) {
 	ss := m.streams
 	ss.mu.Lock()
@@ -258,8 +261,8 @@ func (m *Machine) StreamLoad(s orderstate.Session) (own, all Load) {
 	return own, Load{ss.n, ss.account.Bytes()}
 }
 
-// Unwind ends the handlers of streaming calls, whose state is of no use any more, and returns when
-// they have ended: the next life has the same state (S16). If there are any, it takes a turn.
+// DrainStreams aborts all streaming handlers and waits for them to return, so that they cannot
+// modify the state in the next incarnation. It acquires the turn if there are any streams.
 func (m *Machine) DrainStreams() {
 	if len(m.streams.all()) == 0 || m.app.turns.acquire(context.Background()) != nil {
 		return
@@ -268,7 +271,7 @@ func (m *Machine) DrainStreams() {
 	m.streams.drain()
 }
 
-// unwind is Unwind for who has a turn.
+// drain is like DrainStreams, but the caller must hold the turn.
 func (ss *streams) drain() {
 	if disabled(ruleDrain) {
 		return
@@ -282,7 +285,7 @@ func (ss *streams) drain() {
 	ss.guard.Leave()
 }
 
-// empties forgets all calls, whose handlers have ended.
+// reset removes all streams. Their handlers must have returned.
 func (ss *streams) reset() {
 	for _, st := range ss.all() {
 		st.out.setAccount(nil)
@@ -293,14 +296,14 @@ func (ss *streams) reset() {
 	ss.n = 0
 }
 
-// errBroken is what a call's handler is told that is ended from outside.
+// abortError returns the status of a stream that control entry o aborts.
 func abortError(o orderstate.OrderInfo) error {
 	switch {
 	case o.Kind == orderstate.Expire:
-		return status.Error(codes.Canceled, "understudy: the caller's session has ended")
+		return status.Error(codes.Canceled, "understudy: client session has ended")
 	case o.Digest == uint64(orderstate.ReplicaJoins):
-		return status.Error(codes.Aborted, "understudy: a replica joins the group, and the handler can't be entered "+
-			"again there, since it hasn't called understudy.Local, or keeps too much there: make the call again")
+		return status.Error(codes.Aborted, "understudy: stream aborted so that a replica can join: "+
+			"its handler's understudy.StreamState is missing or too large; retry the call")
 	}
-	return status.Error(codes.Canceled, "understudy: the caller has gone")
+	return status.Error(codes.Canceled, "understudy: client canceled the call or disconnected")
 }

@@ -15,33 +15,33 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// Bounds of what a group may ask itself to be called for.
+// Limits on pending timers. They ignore the memory limit, because all replicas must agree on them.
 const (
 	maxTimers       = 100_000
 	maxTimerMessage = 64 << 10
-	maxTimerBytes   = 64 << 20 // together; the same on all replicas, whatever memory they have
-	timerOverhead   = 128      // of memory, besides its message
+	maxTimerBytes   = 64 << 20 // total size of all messages
+	timerOverhead   = 128      // bytes charged per timer in addition to its message
 )
 
-// timers are the calls that the group makes of itself, the next one first. They are state; but for
-// next they belong to who has the turn.
+// timers is a min-heap of the calls scheduled with understudy.Schedule. It is part of the
+// replicated state. All fields except next are guarded by the turn.
 type timers struct {
 	app  *App
 	all  []*pb.Timer
-	last uint64       // the highest number in all; 0: there is none
-	size int          // of their messages
-	next atomic.Int64 // when the first one runs out, in microseconds since 1970
+	last uint64       // the highest timer number in all, or 0
+	size int          // total size of the messages
+	next atomic.Int64 // the earliest due time, in Unix microseconds
 
-	usage         map[uint64]timerUsage // each session
-	firingSession uint64                // the session of the timer that has its turn; 0: none has
-	memory        *budget.Account       // where they count
+	usage         map[uint64]timerUsage // by session
+	firingSession uint64                // the session of the running timer, or 0
+	memory        *budget.Account
 
 	// missing holds the methods of restored timers that this release cannot call. Such timers stay
 	// pending until a release that has the method is the primary.
 	missing map[string]bool
 }
 
-// timersOf are those that one session's calls have asked for, or their timers in turn.
+// timerUsage counts the timers that a session has scheduled, directly or through other timers.
 type timerUsage struct{ count, size int }
 
 func (ts *timers) Len() int { return len(ts.all) }
@@ -66,7 +66,7 @@ func (ts *timers) dueAt(t *pb.Timer) int64 {
 	return t.GetAt()
 }
 
-// moved notes when the first one runs out.
+// publish updates the earliest due time and the memory account.
 func (ts *timers) publish() {
 	next := int64(math.MaxInt64)
 	if len(ts.all) > 0 {
@@ -76,7 +76,7 @@ func (ts *timers) publish() {
 	ts.memory.Set(ts.size + timerOverhead*len(ts.all))
 }
 
-// counts counts a timer more, or one less.
+// charge adds t to the usage if sign is 1, and subtracts it if sign is -1.
 func (ts *timers) charge(t *pb.Timer, sign int) {
 	size := sign * len(t.GetMessage())
 	ts.size += size
@@ -88,8 +88,8 @@ func (ts *timers) charge(t *pb.Timer, sign int) {
 	ts.usage[t.GetSession()] = usage
 }
 
-// recount finds the highest number: who has a snapshot knows of no others, and is to give the same
-// ones as everybody.
+// recomputeLast derives last from the pending timers. A checkpoint contains only those, and a
+// restored replica must assign the same numbers as the others.
 func (ts *timers) recomputeLast() {
 	ts.last = 0
 	for _, t := range ts.all {
@@ -97,7 +97,7 @@ func (ts *timers) recomputeLast() {
 	}
 }
 
-// begin makes them those of a snapshot.
+// restore replaces the timers with those of a checkpoint.
 func (ts *timers) restore(all []*pb.Timer) {
 	ts.all, ts.size, ts.usage = all, 0, map[uint64]timerUsage{}
 	ts.missing = map[string]bool{}
@@ -106,7 +106,7 @@ func (ts *timers) restore(all []*pb.Timer) {
 		if m := ts.app.methods[t.GetMethod()]; (m == nil || m.IsStreaming()) && !ts.missing[t.GetMethod()] {
 			ts.missing[t.GetMethod()] = true
 			ts.app.log.Error("this release lacks the method of a pending timer; keeping the timer",
-				"method", t.GetMethod(), "orderNum", t.GetScheduledBy())
+				"method", t.GetMethod(), "order_num", t.GetScheduledBy())
 		}
 	}
 	ts.recomputeLast()
@@ -114,21 +114,22 @@ func (ts *timers) restore(all []*pb.Timer) {
 	ts.publish()
 }
 
-// add is turn.Outside's At, in turn k, of this session.
+// add schedules a timer for entry k of session s. If s is 0, the running timer's session is
+// charged.
 func (ts *timers) add(s orderstate.Session, k orderstate.OrderNum, at int64, method string, message []byte) error {
 	m, session := ts.app.methods[method], cmp.Or(uint64(s), ts.firingSession)
 	usage := ts.usage[session]
 	switch {
 	case m == nil || m.IsStreaming() || m.ReadOnly:
 		return status.Errorf(codes.InvalidArgument,
-			"understudy: At: %q isn't a unary method of the group's that changes its state", method)
+			"understudy: Schedule: method %q is unknown, streaming or read-only", method)
 	case len(message) > maxTimerMessage:
 		return status.Errorf(codes.ResourceExhausted,
-			"understudy: At: a timer's message may have %d bytes, this one has %d", maxTimerMessage, len(message))
+			"understudy: Schedule: message exceeds the limit of %d bytes (got %d)", maxTimerMessage, len(message))
 	case usage.count+1 > (maxTimers-len(ts.all))/2 || usage.size+len(message) > (maxTimerBytes-ts.size)/2:
 		return status.Errorf(codes.ResourceExhausted,
-			"understudy: At: the group waits for %d times, with %d bytes, %d of them, with %d, for the session: it "+
-				"may have half as many as are left of %d, and of %d bytes",
+			"understudy: Schedule: timer quota exceeded: the group has %d timers (%d bytes), this session %d "+
+				"(%d bytes); a session may use half as much as remains of %d timers and %d bytes",
 			len(ts.all), ts.size, usage.count, usage.size, maxTimers, maxTimerBytes)
 	}
 	ts.last++
@@ -139,10 +140,10 @@ func (ts *timers) add(s orderstate.Session, k orderstate.OrderNum, at int64, met
 	return nil
 }
 
-// fires makes the call of a timer that has run out, in its turn. It says false if this replica has
-// no such timer, or cannot call its method.
+// fire removes and runs the timer that entry o names. It returns false if this replica lacks the
+// timer or its method.
 func (ts *timers) fire(o orderstate.OrderInfo, call func(*Method, *pb.Timer) error) bool {
-	// It is the first one, unless the primary's release has other methods.
+	// The timer is at index 0, unless the primary's release has different methods.
 	i := slices.IndexFunc(ts.all, func(t *pb.Timer) bool { return t.GetNumber() == uint64(o.SeqNum) })
 	if i < 0 {
 		return false
@@ -155,16 +156,16 @@ func (ts *timers) fire(o orderstate.OrderInfo, call func(*Method, *pb.Timer) err
 	ts.publish()
 	m := ts.app.methods[t.GetMethod()]
 	if ts.missing[t.GetMethod()] {
-		ts.app.log.Error("a timer is of an unknown method: is this another version of the service?", "method",
-			t.GetMethod(), "orderNum", o.OrderNum)
+		ts.app.log.Error("timer calls an unknown method; check the service version", "method",
+			t.GetMethod(), "order_num", o.OrderNum)
 		return false
 	}
 	ts.firingSession = t.GetSession()
 	done := make(chan struct{})
-	go func() { // which the handler may end
+	go func() { // the handler may call runtime.Goexit
 		defer close(done)
 		if err := call(m, t); err != nil {
-			ts.app.log.Warn("a call that a timer has made failed", "method", m.Name, "error", err)
+			ts.app.log.Warn("timer call failed", "method", m.Name, "err", err)
 		}
 	}()
 	<-done

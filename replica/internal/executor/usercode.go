@@ -16,18 +16,14 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
-// This file stands between the library and its users' code, which may return, panic, end its
-// goroutine (runtime.Goexit: testing's FailNow, for one), or never come back. Log handlers are
-// internal/logs' affair.
-
-// work is how a handler is called.
+// handlerCall invokes a unary handler, for a live request or a replayed one.
 type handlerCall interface {
 	run(context.Context) (any, error)
 }
 
-// call calls a handler, and keeps in said all that it says; also if it panics, or ends the
-// goroutine, in which case call doesn't return. All user code of a turn runs here. The value is nil
-// with an error.
+// call runs a unary handler and stores its response, status and metadata in reply, even if it
+// panics or calls runtime.Goexit. It returns the response, or nil on error. After Goexit it does
+// not return.
 func (a *App) call(ctx context.Context, t *turn.Turn, reply *Reply, w handlerCall) (value any) {
 	returned := false
 	defer func() {
@@ -45,13 +41,13 @@ func (a *App) call(ctx context.Context, t *turn.Turn, reply *Reply, w handlerCal
 	if err == nil {
 		switch msg := value.(type) {
 		case proto.Message:
-			// Within the turn: a later one may change what the handler has returned.
+			// Marshal now, because a later turn may modify the returned message.
 			if reply.Payload, err = Marshal(msg); err != nil {
 				err = errMarshal(t.Method(), err)
 			}
 		case nil: // gRPC sends an empty message
 		default:
-			err = status.Errorf(codes.Internal, "understudy: a reply of type %T is no protobuf message", value)
+			err = status.Errorf(codes.Internal, "understudy: reply type %T is not a protobuf message", value)
 		}
 	}
 	if err != nil {
@@ -62,7 +58,7 @@ func (a *App) call(ctx context.Context, t *turn.Turn, reply *Reply, w handlerCal
 	return value
 }
 
-// fails makes an error what a turn has said.
+// setError replaces the payload with the status of err.
 func (r *Reply) setError(err error) {
 	st, ok := status.FromError(err)
 	if !ok {
@@ -74,7 +70,7 @@ func (r *Reply) setError(err error) {
 	r.Payload, r.canonical, r.st = nil, nil, st.Proto()
 }
 
-// withoutOurs is metadata of the user's, without our key.
+// userMetadata returns md without the key that the protocol reserves.
 func userMetadata(md metadata.MD) metadata.MD {
 	if _, ok := md[wire.HeaderKey]; ok {
 		md = md.Copy() // the handler's goroutines may read it
@@ -83,14 +79,14 @@ func userMetadata(md metadata.MD) metadata.MD {
 	return md
 }
 
-// HeaderBytes are those of a PART_HEADER's message.
+// HeaderBytes encodes header metadata as the payload of a stream's header message.
 func HeaderBytes(header metadata.MD) []byte {
-	b, _ := wire.MarshalMetadata(userMetadata(header)) // it was checked when it was set
+	b, _ := wire.MarshalMetadata(userMetadata(header)) // validated by SetHeader
 	return b
 }
 
-// Read runs the handler of a read-only streaming method, beside the turns, in a goroutine of its
-// own, and says how it has ended.
+// ServeReadStream runs a read-only streaming handler in a new goroutine, concurrently with turns.
+// The returned channel receives the handler's result.
 func (a *App) ServeReadStream(m *Method, t *turn.Turn, stream grpc.ServerStream) (ended <-chan error) {
 	result := make(chan error, 1)
 	go func() {
@@ -114,16 +110,15 @@ func (a *App) protect(t *turn.Turn, err *error, f func()) {
 	returned = true
 }
 
-// errExits is why user code brought no result.
-var errGoexit = errors.New("it has ended its goroutine (runtime.Goexit)")
+var errGoexit = errors.New("called runtime.Goexit")
 
-// panicError is why user code brought no result.
+// panicError reports a panic in user code.
 type panicError struct{ value string }
 
-func (e *panicError) Error() string { return "it panicked: " + e.value }
+func (e *panicError) Error() string { return "panicked: " + e.value }
 
-// Apart runs user code in a goroutine of its own, and waits for it, or for the end of ctx; then it
-// is left alone. A panic is logged, and its error, as is that of a goroutine that ends.
+// RunIsolated runs user code in a new goroutine, and converts a panic or runtime.Goexit to an
+// error. If ctx is done first, it returns and leaves f running.
 func (a *App) RunIsolated(ctx context.Context, name string, f func() error) error {
 	ended := make(chan error, 1)
 	go func() {
@@ -144,16 +139,16 @@ func (a *App) RunIsolated(ctx context.Context, name string, f func() error) erro
 	}
 }
 
-// Broke says whether an error of Apart's isn't the user's own.
+// IsAbnormalExit reports whether an error from RunIsolated stands for a panic or runtime.Goexit.
 func IsAbnormalExit(err error) bool {
 	var p *panicError
 	return errors.Is(err, errGoexit) || errors.As(err, &p)
 }
 
-// panicked logs a panic of user code's, in its goroutine: to format what was panicked with may be
-// user code, too.
+// logPanic logs a panic with its stack. It must run in the panicking goroutine, because formatting
+// p may call user code.
 func (a *App) logPanic(p any, where ...any) error {
-	const maxStack = 16 << 10 // of a stack, whose innermost frames come first
+	const maxStack = 16 << 10 // truncation keeps the innermost frames
 	stack := debug.Stack()
 	e := &panicError{fmt.Sprint(p)}
 	a.log.Error("user code panicked",
@@ -161,24 +156,24 @@ func (a *App) logPanic(p any, where ...any) error {
 	return e
 }
 
-// brokeOff is what a turn has said whose handler panicked with p, or, if that is nil, has ended its
-// goroutine: the same on every replica (R7).
+// abnormalExit logs that a handler panicked with p, or called runtime.Goexit if p is nil. The
+// returned status omits p, so that it is the same on every replica.
 func (a *App) abnormalExit(t *turn.Turn, p any) error {
 	if p == nil {
-		a.log.Error("a handler has ended its goroutine (runtime.Goexit)", "method", t.Method(), "orderNum",
+		a.log.Error("handler called runtime.Goexit", "method", t.Method(), "order_num",
 			t.OrderNum())
 		return ErrExited(t.Method())
 	}
-	_ = a.logPanic(p, "method", t.Method(), "orderNum", t.OrderNum())
+	_ = a.logPanic(p, "method", t.Method(), "order_num", t.OrderNum())
 	return status.Errorf(codes.Internal, "understudy: %s panicked", t.Method())
 }
 
-// ErrExited is what is said of a method whose handler has ended its goroutine.
+// ErrExited returns the status of a call whose handler called runtime.Goexit.
 func ErrExited(method string) error {
-	return status.Errorf(codes.Internal, "understudy: %s has ended its goroutine (runtime.Goexit)", method)
+	return status.Errorf(codes.Internal, "understudy: %s called runtime.Goexit", method)
 }
 
-// Panicked logs a panic of user code's that runs in no turn, and returns what is said of it.
+// ReportPanic logs a panic in a server interceptor and returns the status for the client.
 func (a *App) ReportPanic(p any, method string) error {
 	_ = a.logPanic(p, "method", method)
 	return status.Errorf(codes.Internal, "understudy: an interceptor of %s panicked", method)

@@ -13,7 +13,6 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// Who waits for room in the log is let in as soon as there is some.
 func TestRequestResumesWhenLogHasSpace(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newTestPrimary(t)
@@ -39,13 +38,12 @@ func TestRequestResumesWhenLogHasSpace(t *testing.T) {
 		err := m.primary().awaitLogSpace(context.Background(), 1)
 		m.mu.Unlock()
 		if waited := time.Since(began); err != nil || waited != 10*time.Millisecond {
-			t.Errorf("after %v: %v", waited, err)
+			t.Errorf("awaitLogSpace returned after %v with %v, want 10ms and nil", waited, err)
 		}
 	})
 }
 
-// A backup that is full of what nobody has ordered has room for calls once it leads: who still
-// wants such a message sends it again.
+// Unordered requests must not fill a new primary's log. Clients retry those that they still need.
 func TestNewPrimaryDropsUnorderedMessages(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
@@ -63,11 +61,11 @@ func TestNewPrimaryDropsUnorderedMessages(t *testing.T) {
 	}
 	newPrimary(m, p, nil, peerSet{})
 	if err := m.primary().awaitLogSpace(t.Context(), 1); err != nil || p.History().Bytes() != 0 {
-		t.Errorf("with %d bytes that nobody has ordered: %v", p.History().Bytes(), err)
+		t.Errorf("log has %d bytes and awaitLogSpace = %v, want 0 and nil", p.History().Bytes(), err)
 	}
 }
 
-// While the log is more than half full, a session that has filled it waits, and the others don't.
+// When the log is more than half full, only the session that filled it waits.
 func TestLogQuotaIsPerSession(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newTestPrimary(t)
@@ -87,17 +85,17 @@ func TestLogQuotaIsPerSession(t *testing.T) {
 		}
 		orders(memory / 4)
 		if err := m.primary().awaitLogSpace(t.Context(), 1); err != nil {
-			t.Errorf("a quarter, of one: %v", err)
+			t.Errorf("awaitLogSpace with a quarter of the memory used: %v", err)
 		}
 		orders(memory / 4)
 		wantCode(t, m.primary().awaitLogSpace(t.Context(), 1), codes.ResourceExhausted)
 		if err := m.primary().awaitLogSpace(t.Context(), 2); err != nil {
-			t.Errorf("another session: %v", err)
+			t.Errorf("awaitLogSpace for another session: %v", err)
 		}
 	})
 }
 
-// A source without room is told what is stable at once, and again when that has moved.
+// A client that requests the stable point receives it immediately, and again when it advances.
 func TestClientRequestsStablePoint(t *testing.T) {
 	t.Parallel()
 	m := newTestPrimary(t)
@@ -108,37 +106,36 @@ func TestClientRequestsStablePoint(t *testing.T) {
 	wantStable := func(what string, want uint64) {
 		t.Helper()
 		if got := cs.out.next.GetStable(); got != want || want > 0 && cs.out.next.GetStableEpoch() != 1 {
-			t.Errorf("%s: told %d, want %d", what, got, want)
+			t.Errorf("%s: sent stable point %d, want %d", what, got, want)
 		}
 		cs.out.take()
 	}
 	open, _, _ := m.primary().state.Open(orderstate.Nonce{1}, 1, nil, m.primary().now())
 	_, _ = m.primary().state.Acknowledge("backup", 1, open.OrderNum)
 	m.notify(changes{Changes: orderstate.Changes{Stable: true}})
-	wantStable("nobody has asked", 0)
+	wantStable("before any request", 0)
 	o, _, _ := m.primary().state.Order(orderstate.Message{MessageID: orderstate.MessageID{Session: 1, SeqNum: 1}},
 		m.primary().now())
 
 	cs.handleOrderRequest(&pb.OrderRequest{Epoch: 2, Stable: true})
-	wantStable("asked in another epoch", 0)
+	wantStable("request for another epoch", 0)
 	cs.handleOrderRequest(&pb.OrderRequest{Epoch: 1, Stable: true})
-	wantStable("asked", 1)
+	wantStable("after the request", 1)
 	if len(cs.out.next.GetSourceOrderInfo()) > 0 {
-		t.Errorf("announced: %v", cs.out.next.GetSourceOrderInfo())
+		t.Errorf("sent order entries %v, want none", cs.out.next.GetSourceOrderInfo())
 	}
 	_, _ = m.primary().state.Acknowledge("backup", 1, o.OrderNum)
 	m.notify(changes{Changes: orderstate.Changes{Stable: true}})
-	wantStable("it has moved", 2)
+	wantStable("stable point advanced", 2)
 	m.notify(changes{Changes: orderstate.Changes{Stable: true}})
-	wantStable("it was told", 0)
+	wantStable("request already answered", 0)
 	cs.handleOrderRequest(&pb.OrderRequest{Epoch: 1, Stable: true})
-	if wantStable("all is stable", 2); len(m.primary().stableWaiters) > 0 {
-		t.Error("all is stable, and it waits")
+	if wantStable("whole log is stable", 2); len(m.primary().stableWaiters) > 0 {
+		t.Error("client is still registered as a waiter although the whole log is stable")
 	}
 }
 
-// A backup whose log has many bytes acknowledges all that it holds at once: sources can't forget
-// them before.
+// Clients cannot free their retry buffers until the backups acknowledge the requests.
 func TestLargeLogIsAcknowledgedImmediately(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
@@ -166,14 +163,14 @@ func TestLargeLogIsAcknowledgedImmediately(t *testing.T) {
 		}
 	}
 	if holds(1, maxUnackedBytes) {
-		t.Error("it acknowledges what others will make it acknowledge")
+		t.Error("backup acknowledged immediately below the size threshold")
 	}
 	if !holds(2, 1) {
-		t.Error("it doesn't acknowledge, and holds many bytes")
+		t.Error("backup did not acknowledge immediately above the size threshold")
 	}
 }
 
-// A source that asks again and again, and doesn't read, has what it lacks queued once.
+// Repeated order requests from a client that is not reading must not grow its send queue.
 func TestOrderRequestReplacesQueuedRuns(t *testing.T) {
 	t.Parallel()
 	m := newTestPrimary(t)
@@ -182,7 +179,7 @@ func TestOrderRequestReplacesQueuedRuns(t *testing.T) {
 	defer m.mu.Unlock()
 	m.primary().state.Open(orderstate.Nonce{1}, 1, nil, m.primary().now())
 	cs := &ClientStream{m: m, session: 1, bound: true, out: newOutbox[pb.AttachResponse](&m.Memory.Queues,
-		func(err error) { t.Errorf("cut: %v", err) })}
+		func(err error) { t.Errorf("stream closed: %v", err) })}
 	for q := range orderstate.SeqNum(1000) {
 		m.primary().state.Order(orderstate.Message{MessageID: orderstate.MessageID{Session: 1, SeqNum: q + 1}},
 			m.primary().now())
@@ -191,16 +188,16 @@ func TestOrderRequestReplacesQueuedRuns(t *testing.T) {
 	runs := cs.out.next.GetSourceOrderInfo()
 	if len(runs) != 1 || runs[0].GetFirst() != 1 || runs[0].GetCount() != 1001 ||
 		cs.out.size != len(runs[0].GetSealed()) || m.Memory.Queues.Bytes() != cs.out.size {
-		t.Errorf("%d runs of %d bytes are queued", len(runs), cs.out.size)
+		t.Errorf("queued %d runs (%d bytes), want one run of entries 1 to 1001", len(runs), cs.out.size)
 	}
 	cs.handleOrderRequest(&pb.OrderRequest{Epoch: 1, HeldUpTo: 900})
 	runs = cs.out.next.GetSourceOrderInfo()
 	if len(runs) != 1 || runs[0].GetFirst() != 901 || runs[0].GetCount() != 101 {
-		t.Errorf("queued for who holds 900: %v", runs)
+		t.Errorf("queued %v, want one run of entries 901 to 1001", runs)
 	}
 }
 
-// A call waits for room as long as its deadline allows, and still learns that it was not executed.
+// A call waits for log space until just before its deadline, and is then rejected as not executed.
 func TestWaitForLogSpaceUsesCallDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newTestPrimary(t)
@@ -217,7 +214,7 @@ func TestWaitForLogSpaceUsesCallDeadline(t *testing.T) {
 		start := time.Now()
 		wantCode(t, pr.awaitLogSpace(ctx, 1), codes.ResourceExhausted)
 		if waited := time.Since(start); waited < 59*time.Second {
-			t.Errorf("rejected after %v", waited)
+			t.Errorf("rejected after %v, want at least 59s", waited)
 		}
 	})
 }

@@ -14,18 +14,19 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// following is a backup: FIG. 10. It tells the primary which sessions it hears, on streams of their
-// own; a takeover of this backup waits for these, and replies to all others wait for it (R11).
+// backup is the backup role (FIG. 10). It reports to the primary which sessions are attached, that
+// is, connected to this replica. A takeover by this replica waits for the attached sessions.
+// Replies to all other sessions wait for this replica's acknowledgement instead.
 type backup struct {
 	m          *Member
 	state      *orderstate.Backup
 	start      *pb.EpochStart // of the acknowledged epoch, once known
 	inSync     bool
-	missing    chan struct{} // capacity 1: messages are ordered and not held
+	missing    chan struct{} // capacity 1; signalled when ordered requests are missing
 	penalties  map[orderstate.Session]*fetchPenalty
 	compared   comparison
 	resync     *Resync // the attempt in progress, or nil
-	recovering bool    // of who was in-sync, and may lack what others hold (D6)
+	recovering bool    // restarted from its journal and not caught up yet
 
 	primaryClients int  // sessions connected to the primary, as it last reported
 	replaysEarly   bool // it has no primary, and verifies its log before it campaigns
@@ -48,8 +49,8 @@ func newBackup(m *Member, b *orderstate.Backup, start *pb.EpochStart) *backup {
 	}
 }
 
-// isHeard says whether a source has acknowledged the epoch on its stream, before which it has sent
-// all that it holds (R12.1), and is trusted to send the rest.
+// isAttachable reports whether a client has acknowledged the epoch and is not penalized. A client
+// sends all its order entries before it acknowledges an epoch.
 func (bk *backup) isAttachable(cs *ClientStream) bool {
 	if cs == nil || cs.acknowledged < bk.state.Epoch() {
 		return false
@@ -58,8 +59,8 @@ func (bk *backup) isAttachable(cs *ClientStream) bool {
 	return s == nil || s.until == 0
 }
 
-// tellAll begins anew with the primary, on a new stream: there no session is attached but those
-// that are told from now on.
+// reportSessions reports every session on a new replication stream, where the primary initially
+// treats all sessions as detached.
 func (bk *backup) reportSessions() {
 	bk.attachAll()
 	for _, s := range bk.state.Attached() {
@@ -69,60 +70,57 @@ func (bk *backup) reportSessions() {
 	}
 }
 
-// tellHeard tells all that are heard: on a new stream, and when the epoch has started.
 func (bk *backup) attachAll() {
 	for _, cs := range bk.m.clients.bySession {
 		bk.maybeAttach(cs)
 	}
 }
 
-// canHear: a source has sent something, or this backup's epoch has started.
+// maybeAttach attaches the session if it qualifies, and notifies the primary.
 func (bk *backup) maybeAttach(cs *ClientStream) {
 	if bk.isAttachable(cs) && bk.state.Attach(cs.session) {
 		bk.m.upstream.queueAttach(cs.session)
 	}
 }
 
-// cantHear: the session's stream has ended.
+// detach asks the primary to detach a session.
 func (bk *backup) detach(s orderstate.Session) {
 	if number, ok := bk.state.Detach(s); ok {
 		bk.m.upstream.queueDetach(s, number)
 	}
 }
 
-// confirmed takes the primary's confirmations.
 func (bk *backup) confirmDetached(detached []*pb.DetachConfirmation) {
 	for _, d := range detached {
 		bk.state.ConfirmDetach(orderstate.Session(d.GetSession()), d.GetNumber(), orderstate.OrderNum(d.GetUpTo()))
 	}
 }
 
-// errUnheard ends a stream that carries nothing, while the session's messages are ordered: nothing
-// tells this backup that a network drops what the source sends.
+// errStreamStalled closes a client stream that delivers nothing while the session's requests are
+// being ordered. A backup has no other way to detect that the network drops the client's packets.
 var errStreamStalled = status.Error(codes.Unavailable,
-	"understudy: nothing comes on the stream, and the session's messages are ordered")
+	"understudy: session stream stalled: ordered requests are not arriving")
 
-// suspect is a session whose messages had to be fetched, though its source has a stream here. Each
-// fetch holds up what is ordered after the message, whoever it is of, and a crash of the primary
-// meanwhile would lose that. So who makes this backup fetch again and again is as good as detached
-// for a while: the primary sends its messages with the order, and only its own replies wait.
+// fetchPenalty tracks a connected session whose requests this backup had to fetch from the primary.
+// Each fetch delays all later entries, which a primary crash would then lose. A session that causes
+// repeated fetches is therefore detached for a while: the primary forwards its requests, and only
+// its own replies are delayed.
 type fetchPenalty struct {
-	// grows with each time that something was fetched, and goes back with each message that is
-	// ordered
+	// score increases with each fetch and decreases with each ordered request.
 	score    int
-	until    time.Duration // as good as detached until then; 0: no
-	duration time.Duration // for how long, the last time
+	until    time.Duration // end of the current penalty; 0 if there is none
+	duration time.Duration // of the most recent penalty
 }
 
 const (
 	penaltyStep      = 16
-	penaltyThreshold = 5 * penaltyStep / 2 // the third time, unless much was ordered between
+	penaltyThreshold = 5 * penaltyStep / 2 // reached by three fetches in close succession
 	minPenalty       = time.Second
 	maxPenalty       = time.Minute
 )
 
-// missed notes that messages have to be fetched whose sources have streams here; before has those
-// of the look before.
+// recordFetches penalizes the connected sessions whose requests must be fetched. It does not count
+// the requests in before, which the previous round has counted.
 func (bk *backup) recordFetches(ids []orderstate.MessageID, before map[orderstate.MessageID]bool) {
 	now := bk.m.Clock()
 	counted := map[orderstate.Session]bool{}
@@ -151,7 +149,7 @@ func (bk *backup) recordFetches(ids []orderstate.MessageID, before map[orderstat
 	}
 }
 
-// forgive tries again with those whose time is over.
+// expirePenalties reattaches the sessions whose penalty has ended.
 func (bk *backup) expirePenalties() {
 	now := bk.m.Clock()
 	for n, s := range bk.penalties {
@@ -162,7 +160,7 @@ func (bk *backup) expirePenalties() {
 	}
 }
 
-// cutUnheard ends the streams on which nothing has come for too long.
+// closeStalledStreams closes client streams that have stopped delivering requests.
 func (bk *backup) closeStalledStreams() {
 	now := bk.m.Clock()
 	for _, cs := range bk.m.clients.bySession {
@@ -172,7 +170,8 @@ func (bk *backup) closeStalledStreams() {
 	}
 }
 
-// grows acknowledges what the order has grown by, once it may, and fetches what it lacks.
+// handleLogGrowth triggers a fetch of missing requests and acknowledges new entries. With a
+// journal, SetDurable sends the acknowledgement instead.
 func (bk *backup) handleLogGrowth(ch orderstate.Changes) {
 	if ch.Missing {
 		signal(bk.missing)
@@ -197,14 +196,15 @@ func (bk *backup) handleLogGrowth(ch orderstate.Changes) {
 	}
 }
 
-// isAwaited says whether somebody waits for this backup's word that it holds an entry.
+// isAwaited reports whether a client or the primary waits for the acknowledgement of an entry.
 func (bk *backup) isAwaited(o orderstate.Ordered) bool {
 	cs := bk.m.clients.bySession[o.Session]
-	return o.Kind == orderstate.Open || cs != nil && bk.state.Started() && (cs.stable || bk.m.level() == understudy.Stable)
+	return o.Kind == orderstate.Open ||
+		cs != nil && bk.state.Started() && (cs.stable || bk.m.level() == understudy.Stable)
 }
 
-// holds acknowledges the entries above before, up to last, which this backup holds, durably if it
-// must.
+// acknowledgeRange acknowledges the entries in (before, last], which must be in the journal, if
+// any.
 func (bk *backup) acknowledgeRange(before, last orderstate.OrderNum) {
 	if last <= before {
 		return
@@ -224,7 +224,7 @@ func (bk *backup) acknowledgeRange(before, last orderstate.OrderNum) {
 	}
 }
 
-// says is what a backup says now.
+// nextRequest builds the next message to the primary.
 func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 	req := &pb.ReplicateRequest{
 		Restored: true, Executed: uint64(bk.m.stateOrderNum(bk.m.standby)),
@@ -239,10 +239,10 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 	return req
 }
 
-// isFull says whether the log is three quarters full.
+// isFull reports whether the log uses at least three quarters of its memory budget.
 func (bk *backup) isFull() bool { return bk.m.Memory.Log.Bytes() >= bk.m.Memory.LogLimit()/4*3 }
 
-// followed takes one message of the primary. It takes mu.
+// handleResponse processes one message from the primary. It acquires mu.
 func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error {
 	announced, err := wire.RunsFromProto(resp.GetSourceOrderInfo())
 	if err != nil {
@@ -257,7 +257,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		bk.primaryClients = int(min(resp.GetClients(), maxSessions))
 	}
 	var ch changes
-	defer func() { bk.m.notify(ch) }() // what has moved has, whatever is wrong with the rest
+	defer func() { bk.m.notify(ch) }() // also after an error, for the changes already made
 	if s := resp.GetEpochStart(); s != nil && orderstate.Epoch(s.GetEpoch()) == bk.state.Epoch() {
 		started, err := bk.state.Start(orderstate.Epoch(s.GetEpoch()), orderstate.OrderNum(s.GetFirstOrderNum()),
 			wire.StartsFromProto(s.GetEarlier()))
@@ -270,7 +270,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		ch.Changes = started
 		bk.start, bk.replaysEarly = s, false
 		bk.m.dropSuperseded(bk.history())
-		bk.m.raiseLevel(understudy.Level(s.GetLevel()) - 1) // the store's word may come late
+		bk.m.raiseLevel(understudy.Level(s.GetLevel()) - 1) // the update from etcd may arrive later
 		bk.m.raiseProtocol(s.GetProtocol())
 		bk.attachAll()
 		u.scheduleAck()
@@ -307,7 +307,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 	}
 	if resp.GetInSync() && !bk.inSync {
 		bk.inSync = true
-		bk.m.Log.Info("joined", "epoch", bk.state.Epoch(), "at", bk.state.Last())
+		bk.m.Log.Info("joined the in-sync set", "epoch", bk.state.Epoch(), "at", bk.state.Last())
 		ch.state = true
 	}
 	ch.compactable = true
@@ -315,14 +315,14 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 	return bk.receiveDigests(u, resp)
 }
 
-// catchesUp: an heir holds all from before its epoch, and so is a backup like any other.
+// maybeFinishRecovery ends recovery once the backup has all entries that precede the current epoch.
 func (bk *backup) maybeFinishRecovery() {
 	if bk.recovering && bk.state.Started() && bk.state.Last()+1 >= orderstate.OrderNum(bk.start.GetFirstOrderNum()) {
 		bk.recovering = false
 	}
 }
 
-// receive is FIG. 10 for announcements that were checked.
+// receive applies verified order entries (FIG. 10).
 func (bk *backup) receive(runs []orderstate.Run) (ch orderstate.Changes, err error) {
 	for _, r := range runs {
 		received, err := bk.state.Receive(r)
@@ -337,7 +337,7 @@ func (bk *backup) receive(runs []orderstate.Run) (ch orderstate.Changes, err err
 	return ch, nil
 }
 
-// logMessage logs a message that a peer has sent, once the last part of it has come.
+// logMessage adds a chunk from a peer, and logs the request once it is complete.
 func (bk *backup) logMessage(stream *messageAssembler, p *pb.LoggedMessage) (ch orderstate.Changes, err error) {
 	p, err = stream.add(p)
 	if p == nil {
@@ -350,9 +350,8 @@ func (bk *backup) logMessage(stream *messageAssembler, p *pb.LoggedMessage) (ch 
 	return ch, err
 }
 
-// late says whether a message that is lacked since then must be fetched: its source's stream has
-// brought nothing for as long, or later messages, or is too slow. Large messages are long on their
-// way, and to fetch them would make that longer.
+// shouldFetch reports whether a missing request must be fetched because the client's stream is
+// idle, has skipped it, or is too slow. A fetch would only slow down a large request in transit.
 func (bk *backup) shouldFetch(id orderstate.MessageID, since, now time.Duration) bool {
 	if now-since < FetchDelay {
 		return false

@@ -15,7 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// Follower is the stream of a backup, or a joiner, for whoever serves it at the primary.
+// BackupStream is the primary's end of the replication stream of a backup or a joiner.
 type BackupStream struct {
 	Member  election.Member
 	Primary *Primary
@@ -23,47 +23,47 @@ type BackupStream struct {
 	// The member's mu guards the remaining fields.
 	peer      *peer
 	out       outbox[pb.ReplicateResponse]
-	maxQueued int                 // bytes that may be queued in it; constant
-	sent      orderstate.OrderNum // the stream has carried the order up to here
-	// passedOn are messages that it gets from nobody else, and with the order (R17)
+	maxQueued int                 // limit of out in bytes; constant
+	sent      orderstate.OrderNum // last order entry queued on this stream
+	// relayed lists the requests of low-rate clients to send with the next order entries.
 	relayed       []orderstate.MessageID
-	streamReports map[orderstate.Session]struct{} // whose streaming calls it is to be told of
+	streamReports map[orderstate.Session]struct{} // sessions whose open streams must be forwarded
 	lastRecv      time.Duration
 
 	lapsed     time.Duration // when its last gap longer than the heartbeat timeout ended
 	snapshotAt time.Duration // when it requested this replica's snapshot; 0 if it has not
 
-	restoredAt   time.Duration       // when it first said to have a state; 0: it hasn't yet
-	donor        string              // while joining: who gives the snapshot
-	keptAbove    orderstate.OrderNum // while joining: the log is kept from here on
-	executed     orderstate.OrderNum // what it says to have executed
-	progressAt   time.Duration       // when that has moved, or wasn't less than what was executed here
-	donatedAt    time.Duration       // when it was seen to give a joiner its snapshot; 0: never
-	full         bool                // it says that it keeps too much that it hasn't executed
-	ackTarget    orderstate.OrderNum // what it has to acknowledge within fullSilence, since owesSince; 0: nothing
+	restoredAt   time.Duration       // when the peer first reported a restored state, or 0
+	donor        string              // while joining: the replica that sends the snapshot
+	keptAbove    orderstate.OrderNum // while joining: the log is retained above this entry
+	executed     orderstate.OrderNum // as the peer last reported
+	progressAt   time.Duration       // when executed last advanced or was up to date
+	donatedAt    time.Duration       // when the peer was last seen sending a snapshot, or 0
+	full         bool                // the peer reports that its log is nearly full
+	ackTarget    orderstate.OrderNum // entry whose acknowledgement checkAckLag is timing, or 0
 	ackTargetAt  time.Duration
-	wantsBarrier bool // a snapshot that it is to give waits for streaming calls
+	wantsBarrier bool // open streaming calls block the peer's snapshot
 	resyncing    bool // it has yet to compare or replace its state
 
-	digested     orderstate.OrderNum // the turn up to which it was told the digest
-	wantsDigests bool                // it wants those of the turns before, too
+	digested     orderstate.OrderNum // last entry whose digest was sent
+	wantsDigests bool                // the peer needs earlier digests to locate a mismatch
 	askedDigests bool                // its last message asked for them
-	sums         []uint64            // the room of those that are told
+	sums         []uint64            // reusable buffer for digests
 
 	wantsChecksums bool
 	checksummed    orderstate.OrderNum // the stream has carried the checksums up to this entry
 }
 
-// Follower makes a stream a follower's, if this replica leads. cut ends the stream. While this
-// replica takes over, or who joins is counted as who he was, nil comes back after a while: the
-// follower is to hear a heartbeat, and to be brought again.
+// AcceptBackup registers a replication stream at the primary. During a takeover, or while a
+// joiner's former incarnation is still in-sync, it waits briefly and returns nil, nil. The caller
+// must then send a heartbeat and retry.
 func (m *Member) AcceptBackup(
 	ctx context.Context, hello *pb.ReplicateHello, cancelStream context.CancelCauseFunc,
 ) (*BackupStream, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if hello != nil { // all else may mean something else in another protocol
-		if err := m.CheckProtocol("the follower", hello.GetProtocol()); err != nil {
+	if hello != nil { // check first: the other fields depend on the protocol version
+		if err := m.CheckProtocol("the backup", hello.GetProtocol()); err != nil {
 			return nil, err
 		}
 	}
@@ -93,7 +93,7 @@ func (m *Member) AcceptBackup(
 	member := p != nil && p.stage.isMember()
 	switch {
 	case other.Validate() != nil || other == m.Self:
-		return nil, status.Errorf(codes.InvalidArgument, "understudy: %v can't follow %v", other, m.Self)
+		return nil, status.Errorf(codes.InvalidArgument, "understudy: %v cannot be a backup of %v", other, m.Self)
 	case epoch > pr.Epoch:
 		pr.Handover.stepDown()
 		return nil, status.Error(codes.Unavailable, ErrDeposed.Error())
@@ -108,23 +108,23 @@ func (m *Member) AcceptBackup(
 	return pr.addStream(other, hello, cancelStream), nil
 }
 
-// countsOnFormer says whether a joiner's former incarnation is in-sync, and has a journal. That is
-// evicted first: the joiner may put another state in the journal's place, and a takeover after a
-// power cut would wait for what it had (D6).
-// A retained incarnation is not evicted first; the joiner's new journal can recover it instead.
+// hasFormerIncarnation reports whether a joiner's former incarnation is in-sync and has a journal.
+// It must be evicted first: the joiner may overwrite the journal, on which recovery after a power
+// failure would depend. A retained incarnation is exempt, because the new journal can recover it.
 func (m *Member) hasFormerIncarnation(joiner election.Member) bool {
 	return m.writer.journal != nil && m.role.peerSet().contains(func(p *peer) bool {
 		return p.member.Name == joiner.Name && p.member != joiner && p.stage.isMember() && !p.retained
 	})
 }
 
-// admits makes a stream of another replica a follower's: a backup's, or a joiner's, whose snapshot
-// comes from a donor, but not from the one that it avoids.
-func (pr *Primary) addStream(other election.Member, hello *pb.ReplicateHello, cancelStream context.CancelCauseFunc) *BackupStream {
+// addStream registers the stream of a backup or a joiner, and chooses a joiner's snapshot donor.
+func (pr *Primary) addStream(
+	other election.Member, hello *pb.ReplicateHello, cancelStream context.CancelCauseFunc,
+) *BackupStream {
 	m, tr, id := pr.m, pr.Tracker, replicaID(other)
 	p := tr.peers[id]
 	if p != nil && p.stream != nil {
-		p.stream.out.cancel(errors.New("replica: another stream of the same follower"))
+		p.stream.out.cancel(errors.New("replica: replaced by a newer stream from the same backup"))
 		tr.removeStream(p.stream)
 	}
 	if p == nil || !p.stage.isMember() {
@@ -138,10 +138,11 @@ func (pr *Primary) addStream(other election.Member, hello *pb.ReplicateHello, ca
 		bs.streamReports[s] = struct{}{}
 	}
 	pr.state.DetachAll(id)
-	w := &pb.ReplicateWelcome{Protocol: m.protocol(), Group: m.group, Secret: m.secret, StoreVersion: m.storeVersion(), Build: m.Build,
+	w := &pb.ReplicateWelcome{Protocol: m.protocol(), Group: m.group, Secret: m.secret, StoreVersion: m.storeVersion(),
+		Build:       m.Build,
 		Incarnation: m.Self.Incarnation}
 	if bs.isJoining() {
-		bs.sent = pr.state.History().CompactedTo() // and nothing above is cut until it is in-sync
+		bs.sent = pr.state.History().CompactedTo() // compaction stops here until the joiner is in-sync
 		if tr.hasRetained() {
 			// The joiner may replace a retained journal, so its state must include every
 			// acknowledged write. The unstable log may also be too large for its queue.
@@ -158,13 +159,13 @@ func (pr *Primary) addStream(other election.Member, hello *pb.ReplicateHello, ca
 	out := bs.out.enqueue()
 	out.Welcome, out.EpochStart = w, pr.start
 	p.stream, p.lost = bs, 0
-	bs.relayed = m.clients.relayedMessages(pr.state.PendingSourceOrder()) // it may have been lost with the stream before
+	bs.relayed = m.clients.relayedMessages(pr.state.PendingSourceOrder()) // the old stream may have lost them
 	tr.catchUp(bs)
 	return bs
 }
 
-// Take takes a follower's word for what it holds (R3), and whom it hears. It says whether a joiner
-// is to grow: it is counted, and must be written to in-sync.
+// Receive processes a backup's acknowledgement and session changes. It returns true when a joiner
+// has entered the required set and the caller must add it to the in-sync set in the store.
 func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error) {
 	pr, m, p := bs.Primary, bs.Primary.m, bs.peer
 	m.mu.Lock()
@@ -205,25 +206,25 @@ func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error
 			m.notify(changes{compactable: true})
 			return false, nil
 		}
-		if bs.lastRecv-bs.restoredAt < HeartbeatTimeout && !pr.Tracker.allAttached(bs) { // replies to the others will wait for it (R11)
-			return false, nil
+		if bs.lastRecv-bs.restoredAt < HeartbeatTimeout && !pr.Tracker.allAttached(bs) {
+			return false, nil // detached sessions would wait for it
 		}
-		// R13, grow: count it first; its acknowledgements so far count from now on.
+		// Membership order rule: a joiner is required before it becomes eligible for election.
 		p.stage = stageRequired
 		m.notify(changes{Changes: pr.state.Require(p.id)})
 		admit = true
 	}
 	ch, err := pr.state.Acknowledge(p.id, pr.Epoch, k)
-	// who lets it grow waits for a joiner, whatever was stable before it came
+	// AwaitCaughtUp waits for a joiner's acknowledgement even if the stable point does not move.
 	m.notify(changes{Changes: ch, acked: bs.isJoining() || pr.Tracker.hasRetained()})
 	return admit, err
 }
 
-// Wakes tells when there is something to send before the next heartbeat.
+// Ready returns a channel that is signalled when a message is due before the next heartbeat.
 func (bs *BackupStream) Ready() <-chan struct{} { return bs.out.wake }
 
-// Next is what a follower is told now: if there is nothing else, it is a heartbeat. What is too
-// large for one message comes before it, in parts.
+// Next dequeues the next message, which is at least a heartbeat. Oversized content is returned in
+// parts, which must be sent first.
 func (bs *BackupStream) Next() (parts []*pb.ReplicateResponse, last *pb.ReplicateResponse) {
 	bs.Primary.m.mu.Lock()
 	bs.out.message().Stable = uint64(bs.Primary.state.Stable())
@@ -243,18 +244,18 @@ func (bs *BackupStream) Next() (parts []*pb.ReplicateResponse, last *pb.Replicat
 	return splitResponse(last), last
 }
 
-// AwaitHeld waits until a joiner that is to grow holds what was ordered by now, so that it may be
-// written to in-sync (R13). It says false of one that has left.
+// AwaitCaughtUp waits until a joiner has all entries ordered so far and may be added to the in-sync
+// set. It returns false if the joiner disconnects or ctx ends.
 func (bs *BackupStream) AwaitCaughtUp(ctx context.Context) bool {
 	pr, p := bs.Primary, bs.peer
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
 	if p.stream != bs {
-		return false // who removed it has released it
+		return false // removeStream has taken it out of the required set
 	}
-	// What was stable before it was counted, it may lack: nothing else sends it that. And its
-	// snapshot may hold turns that another backup doesn't yet; from a joiner that led, that one
-	// couldn't get them. So everyone must hold all of it first.
+	// The joiner may be missing entries that became stable before it was required. Its snapshot may
+	// also include entries that another backup is missing, and that the joiner could not supply as
+	// primary. So wait until all members have the whole log.
 	pr.Tracker.catchUp(bs)
 	target := pr.state.Last()
 	err := pr.m.awaitProgress(ctx, func() bool {
@@ -263,16 +264,16 @@ func (bs *BackupStream) AwaitCaughtUp(ctx context.Context) bool {
 			held >= target && pr.Tracker.mayAdmit(target) && pr.m.Clock() < pr.leaseExpiry
 	})
 	if err != nil || p.stream != bs {
-		return false // as above
+		return false
 	}
-	// From here on it may be in-sync, whatever becomes of its stream: so it stays in the required
-	// set until its removal from etcd is certain.
+	// From now on etcd may list the joiner as in-sync, even if its stream closes. It stays in the
+	// required set until its removal from etcd is certain.
 	p.stage = stageAdding
 	return true
 }
 
-// Added is what becomes of a joiner that was written to in-sync, or, with an error, wasn't. It says
-// false when nobody knows, and the joiner is there: then it is to be written again.
+// FinishAdd applies the result of adding a joiner to the in-sync set. It returns false if the
+// outcome is unknown and the joiner is still connected; the caller must then retry.
 func (bs *BackupStream) FinishAdd(err error) (settled bool) {
 	pr, m, p := bs.Primary, bs.Primary.m, bs.peer
 	m.mu.Lock()
@@ -283,22 +284,22 @@ func (bs *BackupStream) FinishAdd(err error) (settled bool) {
 		p.stream.enqueue(0).InSync = true
 		pr.Tracker.removeFormer(p)
 		signal(pr.Tracker.Departures) // retained members may be evicted now
-		m.Log.Info("in-sync", "joiner", p.member.String())
+		m.Log.Info("added joiner to the in-sync set", "joiner", p.member.String())
 		m.notify(changes{compactable: true, state: true})
 	case err != nil && election.IsUnknown(err) && p.stream == bs:
 		return false
 	case err == nil || election.IsUnknown(err):
-		p.stage = stageInSync // unknown counts as not done, and may be
-		bs.out.cancel(errors.New("replica: the joiner left, or etcd is away"))
+		p.stage = stageInSync // the write may have succeeded, so an eviction is needed
+		bs.out.cancel(errors.New("replica: the joiner disconnected or etcd is unreachable"))
 	default:
-		m.Log.Warn("a joiner can't become in-sync", "joiner", p.member.String(), "error", err)
+		m.Log.Warn("failed to add joiner to the in-sync set", "joiner", p.member.String(), "err", err)
 		bs.out.cancel(err)
 		pr.Tracker.remove(p)
 	}
 	return true
 }
 
-// Leave forgets a follower whose stream has ended.
+// Close unregisters the stream after it has ended.
 func (bs *BackupStream) Close() {
 	m := bs.Primary.m
 	m.mu.Lock()
@@ -308,8 +309,8 @@ func (bs *BackupStream) Close() {
 	}
 }
 
-// AwaitHeir waits for a joiner that is there, if nobody else is in-sync. It says whether this
-// primary stays the last one. From now on the floor is at least two.
+// AwaitSuccessor waits for a connected joiner if no backup is in-sync. It reports whether this
+// primary remains the last in-sync replica. From now on the floor is at least two.
 func (m *Member) AwaitSuccessor(ctx context.Context) (last bool) {
 	m.awaitSuccessorReplay(ctx)
 	m.mu.Lock()
@@ -331,7 +332,7 @@ func (m *Member) AwaitSuccessor(ctx context.Context) (last bool) {
 	return false
 }
 
-// Doubt notes that it isn't known whether a member was evicted.
+// MarkEvictionUnknown records that an attempt to evict a member had an unknown outcome.
 func (m *Member) MarkEvictionUnknown(other election.Member) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -340,52 +341,51 @@ func (m *Member) MarkEvictionUnknown(other election.Member) {
 	}
 }
 
-// joins says whether a follower isn't in-sync yet: it gets messages with their order, and the log
-// is kept for it.
+// isJoining reports whether the peer is not yet in-sync. The primary retains the log for a joiner,
+// and sends it all requests along with their order.
 func (bs *BackupStream) isJoining() bool { return bs.peer.stage < stageInSync }
 
-// tells says what this replica's turns have said, if there were more since.
+// sendDigests adds the digests of newly executed entries to resp.
 func (bs *BackupStream) sendDigests(d *executor.Digests, resp *pb.ReplicateResponse) {
 	if d.Last() > bs.digested || bs.wantsDigests {
-		last, sums := d.Newest(bs.wantsDigests, bs.sums) // what was told before is sent
+		last, sums := d.Newest(bs.wantsDigests, bs.sums) // the previous message was sent, so reuse its buffer
 		resp.Executed, resp.Digests, bs.sums = uint64(last), sums, sums
 		bs.digested, bs.wantsDigests = last, false
 	}
 }
 
-// tellCalls passes on what sources have said of their streaming calls since.
+// sendOpenStreams forwards the clients' latest reports of their open streaming calls.
 func (bs *BackupStream) sendOpenStreams(open map[orderstate.Session]*pb.OpenStreams, resp *pb.ReplicateResponse) {
 	for s := range bs.streamReports {
 		if len(resp.OpenStreams) == maxStreamReports {
-			return // the next heartbeat goes on
+			return // the next heartbeat carries the rest
 		}
 		delete(bs.streamReports, s)
-		if t := open[s]; t != nil { // else the session has ended
+		if t := open[s]; t != nil { // nil if the session has ended
 			resp.OpenStreams = append(resp.OpenStreams, t)
 		}
 	}
 }
 
-// callsAtOnce is of how many sessions one message tells: each may have wire.MaxStreams calls.
+// maxStreamReports limits the reports per message. Each can list wire.MaxStreams calls.
 const maxStreamReports = 64
 
-// say returns what the follower is sent next, to be added to. Bytes beyond the queue's bound cut
-// the stream (R6).
+// enqueue accounts for more bytes and returns the pending message to add them to. It closes the
+// stream if the queue overflows, so that a slow backup cannot delay calls.
 func (bs *BackupStream) enqueue(bytes int) *pb.ReplicateResponse {
 	bs.out.addSize(bytes)
 	if bs.out.size > bs.maxQueued {
-		bs.out.cancel(errors.New("replica: a follower's queue is full"))
+		bs.out.cancel(errors.New("replica: the backup's send queue is full"))
 	}
 	return bs.out.enqueue()
 }
 
-// sayRun queues a part of the order.
 func (bs *BackupStream) enqueueRun(sealed *pb.Run) {
 	out := bs.enqueue(len(sealed.Sealed))
 	out.SourceOrderInfo = append(out.SourceOrderInfo, sealed)
 }
 
-// executes notes how far a follower says to be.
+// recordProgress records how far the backup has executed. here is the primary's own position.
 func (bs *BackupStream) recordProgress(here orderstate.OrderNum, req *pb.ReplicateRequest) {
 	k := orderstate.OrderNum(req.GetExecuted())
 	if k > bs.executed || k >= here || req.GetQuarantined() && req.GetResyncing() {

@@ -11,7 +11,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// knows makes a member that follows know more sessions, each with a stream of its own.
+// addSessions gives a backup the given number of sessions, and returns their streams.
 func addSessions(t testing.TB, m *Member, sessions int) []*ClientStream {
 	t.Helper()
 	var states []orderstate.SessionState
@@ -32,15 +32,14 @@ func addSessions(t testing.TB, m *Member, sessions int) []*ClientStream {
 	return all
 }
 
-// logs gives a stream one frame, as take does.
+// logTestFrame logs a request of the given size, as Receive would.
 func (cs *ClientStream) logTestFrame(q orderstate.SeqNum, size int) bool {
 	return cs.logFrame(orderstate.Message{MessageID: orderstate.MessageID{Session: cs.session, SeqNum: q},
 		Digest: uint64(q), Size: size})
 }
 
-// TestUnorderedFramesAreBoundedForEachSession: of frames that nobody orders one session has an
-// eighth of a backup's memory, and 8,192 seqNums, wherever they are; what is beyond is dropped and
-// counted, and costs nobody else.
+// A session's unordered frames are limited to an eighth of a backup's memory and to 8,192 requests.
+// The backup drops and counts the excess, without affecting other sessions.
 func TestUnorderedFramesAreBoundedForEachSession(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
@@ -52,27 +51,28 @@ func TestUnorderedFramesAreBoundedForEachSession(t *testing.T) {
 		t.Helper()
 		usage := m.backup().state.History().Usage(cs.session)
 		if usage.Waiting != messages || usage.WaitingBytes != size || int(m.Stats.Dropped.Load()) != dropped {
-			t.Errorf("%s: %+v is held, %d dropped; want %d of %d bytes, %d", what, usage, m.Stats.Dropped.Load(),
+			t.Errorf("%s: usage %+v, %d dropped; want %d requests, %d bytes, %d dropped",
+				what, usage, m.Stats.Dropped.Load(),
 				messages, size, dropped)
 		}
 	}
 	for q := range orderstate.SeqNum(10_000) {
 		hostile.logTestFrame(1+q*1000, 1)
 	}
-	check("small ones, with gaps", hostile, maxOutstanding, maxOutstanding, 10_000-maxOutstanding)
+	check("small frames with gaps", hostile, maxOutstanding, maxOutstanding, 10_000-maxOutstanding)
 	m.Stats.Dropped.Store(0)
 	hostile.logTestFrame(1, 1)
-	check("the same again", hostile, maxOutstanding, maxOutstanding, 0)
+	check("duplicate frame", hostile, maxOutstanding, maxOutstanding, 0)
 
 	bytes.logTestFrame(1, memory/8)
 	bytes.logTestFrame(2, 1)
 	bytes.logTestFrame(3, 0)
-	check("a share's bytes", bytes, 2, memory/8, 1)
+	check("byte quota", bytes, 2, memory/8, 1)
 	large.logTestFrame(1, wire.MaxMessage)
 	large.logTestFrame(2, 1)
-	check("the greatest, alone", large, 1, wire.MaxMessage, 2)
+	check("one frame of the maximum size", large, 1, wire.MaxMessage, 2)
 
-	// If many do that, there is something left for the others.
+	// Memory remains for a new session even if many sessions exhaust their quotas.
 	for _, cs := range streams[3:19] {
 		cs.logTestFrame(100, wire.MaxMessage)
 		for q := range orderstate.SeqNum(64) {
@@ -82,14 +82,14 @@ func TestUnorderedFramesAreBoundedForEachSession(t *testing.T) {
 	last := streams[19]
 	m.Stats.Dropped.Store(0)
 	last.logTestFrame(1, 256<<10)
-	check("who comes last", last, 1, 256<<10, 0)
+	check("last session", last, 1, 256<<10, 0)
 	if taken := m.Memory.Used(); taken > memory || m.Memory.Waiting.Bytes() != taken {
-		t.Errorf("%d bytes are taken of %d, and %d wait", taken, memory, m.Memory.Waiting.Bytes())
+		t.Errorf("used %d of %d bytes, %d for unordered frames; want only those, within the limit",
+			taken, memory, m.Memory.Waiting.Bytes())
 	}
 }
 
-// TestAnnouncedFrameIsKept: a frame that the order waits for is kept, however full the log is, and
-// whoever filled it.
+// A frame that is already ordered is exempt from the quota, because execution waits for it.
 func TestAnnouncedFrameIsKept(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
@@ -102,7 +102,7 @@ func TestAnnouncedFrameIsKept(t *testing.T) {
 	frame := orderstate.Message{MessageID: orderstate.MessageID{Session: 2, SeqNum: 1 << 20}, Digest: 7,
 		Size: wire.MaxMessage}
 	if cs.logFrame(frame) {
-		t.Error("a frame beyond the share was kept")
+		t.Error("unordered frame over the quota was logged")
 	}
 	_, err := m.backup().state.Receive(orderstate.Run{
 		Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 3, First: 3, Count: 1},
@@ -114,15 +114,15 @@ func TestAnnouncedFrameIsKept(t *testing.T) {
 	}
 	other := frame
 	if other.Digest = 8; cs.logFrame(other) {
-		t.Error("a frame with other bytes was kept")
+		t.Error("frame with the wrong digest was logged")
 	}
 	if !cs.logFrame(frame) || m.backup().state.Last() != 3 {
-		t.Errorf("the frame was dropped, and the order ends at %d", m.backup().state.Last())
+		t.Errorf("ordered frame was dropped: log ends at %d, want 3", m.backup().state.Last())
 	}
 }
 
-// TestDroppedFramesAreNotAcknowledged: a source forgets an abandoned call's frame when every backup
-// has acknowledged it, so a dropped one, and any above it, mustn't be.
+// A client discards an abandoned call's frame once every backup has acknowledged it. A backup must
+// therefore not acknowledge a dropped frame or any later one.
 func TestDroppedFramesAreNotAcknowledged(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
@@ -147,8 +147,7 @@ func TestDroppedFramesAreNotAcknowledged(t *testing.T) {
 	}
 }
 
-// TestPartialFramesAreBounded: what sources send of frames that they never end is of the log's
-// bytes, and of each session's share.
+// Incomplete frames count against the memory limit and against their session's quota.
 func TestPartialFramesAreBounded(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
@@ -170,7 +169,7 @@ func TestPartialFramesAreBounded(t *testing.T) {
 		t.Helper()
 		if m.clients.partial != partial || m.Stats.Dropped.Load() != dropped ||
 			m.backup().state.History().MessageCount() != held {
-			t.Errorf("%s %d bytes are kept, %d frames dropped, %d held; want %d, %d, %d", when, m.clients.partial,
+			t.Errorf("%s: %d partial bytes, %d frames dropped, %d held; want %d, %d, %d", when, m.clients.partial,
 				m.Stats.Dropped.Load(), m.backup().state.History().MessageCount(), partial, dropped, held)
 		}
 	}
@@ -179,37 +178,37 @@ func TestPartialFramesAreBounded(t *testing.T) {
 	for i := range 3 {
 		begin(i, 1, some, 1)
 	}
-	check("with three", 3*(large-1), 0, 0) // three of the greatest, and no more
+	check("three maximum-size frames", 3*(large-1), 0, 0)
 	begin(3, 1, some, 1)
-	check("beyond what large ones may have", 3*(large-1), 1, 0)
+	check("fourth maximum-size frame", 3*(large-1), 1, 0)
 	begin(4, 1, make([]byte, 2), 1)
-	check("with a small one", 3*(large-1)+2, 1, 0)
+	check("small frame", 3*(large-1)+2, 1, 0)
 	begin(5, 1, make([]byte, 8<<10), 0)
 	begin(5, 2, make([]byte, memory/8), 1)
-	check("beyond a session's share", 3*(large-1)+2, 2, 1)
+	check("over the session's quota", 3*(large-1)+2, 2, 1)
 	send(3, &pb.Frame{Message: make([]byte, 1)})
 	begin(3, 2, nil, 0)
 	send(4, &pb.Frame{Message: make([]byte, 1)})
-	check("with what is whole", 3*(large-1), 2, 3)
+	check("completed frames", 3*(large-1), 2, 3)
 	if streams[3].assembler.Buffered() != 0 || streams[3].Next() != nil || streams[4].Next().GetFramesUpTo() != 1 {
-		t.Error("a frame that was dropped, or one above it, was acknowledged, or another one wasn't")
+		t.Error("want no buffer or acknowledgement on stream 3, which dropped a frame, and an acknowledgement on 4")
 	}
 	streams[2].Detach()
 	send(0, &pb.Frame{Message: make([]byte, 1)})
-	check("the greatest, once whole, isn't counted twice", large-1, 2, 4)
+	check("completed maximum-size frame", large-1, 2, 4)
 	for _, cs := range streams {
 		cs.Detach()
 	}
 	check("without streams", 0, 2, 4)
-	// who receives may notice it last
+	// The receiving goroutine may still deliver a message after Detach.
 	if streams[3].Receive(&pb.AttachRequest{Frames: []*pb.Frame{{Message: make([]byte, 2)}}}) == nil {
-		t.Error("a stream that has ended goes on")
+		t.Error("Receive on a closed stream succeeded")
 	}
 	check("on a stream that has ended", 0, 2, 4)
 }
 
-// TestQueuesOfStreamsAreBounded: what is queued for a source, or for a follower, that doesn't
-// read is bounded; then its stream is cut (R6). All sources together have half of the memory.
+// The stream of a client or backup that is not reading is closed when its send queue is full. All
+// client queues together may use half of the memory.
 func TestSendQueuesAreBounded(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
@@ -228,16 +227,17 @@ func TestSendQueuesAreBounded(t *testing.T) {
 			cs.addRun(run)
 		}
 		if n == 0 && queued.Bytes() != memory/16 {
-			t.Errorf("a source's stream was cut after %d bytes, want %d", queued.Bytes(), memory/16)
+			t.Errorf("client stream was closed after %d bytes, want %d", queued.Bytes(), memory/16)
 		}
 		if queued.Bytes()-before != cs.out.size || queued.Bytes() > memory/2 {
-			t.Errorf("%d bytes are queued for all, %d before, %d for one", queued.Bytes(), before, cs.out.size)
+			t.Errorf("total queued = %d, want %d + %d and at most half of the memory",
+				queued.Bytes(), before, cs.out.size)
 		}
 		wantCode(t, context.Cause(ctx), codes.ResourceExhausted)
 		if n%2 == 0 {
 			cs.Detach()
 			if queued.Bytes() != before {
-				t.Errorf("%d bytes are left of a stream that has ended", queued.Bytes()-before)
+				t.Errorf("closed stream still accounts for %d bytes, want 0", queued.Bytes()-before)
 			}
 		}
 	}
@@ -246,41 +246,41 @@ func TestSendQueuesAreBounded(t *testing.T) {
 	bs := &BackupStream{out: newOutbox[pb.ReplicateResponse](nil, cancelStream), maxQueued: MaxQueueBytes}
 	bs.enqueue(MaxQueueBytes)
 	if ctx.Err() != nil {
-		t.Error("a follower's stream was cut at its bound, not beyond it")
+		t.Error("backup stream was closed at exactly its queue limit")
 	}
 	bs.enqueue(1)
 	if ctx.Err() == nil {
-		t.Error("a follower's stream wasn't cut")
+		t.Error("backup stream stayed open above its queue limit")
 	}
 }
 
-// TestAttachmentEmptiesItsQueue: what was sent no longer counts.
 func TestSentRunsFreeQueueQuota(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
 	cs := &ClientStream{m: m, bound: true, out: newOutbox[pb.AttachResponse](nil, func(err error) {
-		t.Errorf("cut: %v", err)
+		t.Errorf("stream closed: %v", err)
 	})}
 	run := orderstate.Announcement{Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: 1, Count: 1},
 		Sealed: make([]byte, 1<<20)}
 	for range 3 * MaxQueueBytes >> 20 {
 		cs.addRun(run)
 		if out := cs.Next(); len(out.GetSourceOrderInfo()) != 1 {
-			t.Fatalf("sent %d runs", len(out.GetSourceOrderInfo()))
+			t.Fatalf("sent %d runs, want 1", len(out.GetSourceOrderInfo()))
 		}
 	}
 	if cs.Next() != nil {
-		t.Error("there was more")
+		t.Error("Next returned a message from an empty queue")
 	}
 }
 
-// A source may go on talking to a backup when its session has ended. Nothing is kept of that.
+// A client can still send to a backup after its session has ended. That must not leak memory.
 func TestOpenStreamsOfClosedSessionAreIgnored(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if err := m.clients.setOpenStreams(99, &pb.OpenStreams{UpTo: 1, Open: []uint64{1}}); err != nil || len(m.clients.openStreams) > 0 {
-		t.Errorf("%d are kept; %v", len(m.clients.openStreams), err)
+	if err := m.clients.setOpenStreams(99, &pb.OpenStreams{UpTo: 1, Open: []uint64{1}}); err != nil ||
+		len(m.clients.openStreams) > 0 {
+		t.Errorf("stored %d reports with error %v, want 0 and nil", len(m.clients.openStreams), err)
 	}
 }

@@ -24,8 +24,8 @@ func (m *Member) HasLog() bool {
 
 // FinalSnapshot captures the state of a replica that is stopping, and returns it with the journal
 // position that it replaces. It waits for execution within the context that limit returns, and up
-// to Silence for confirmation. If only the confirmation fails, it returns the snapshot with the
-// error.
+// to HeartbeatTimeout for confirmation. If only the confirmation fails, it returns the snapshot
+// with the error.
 func (m *Member) FinalSnapshot(
 	ctx context.Context, limit func() (context.Context, func()),
 ) (*executor.Snapshot, JournalPosition, error) {

@@ -11,10 +11,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// This file has how large messages travel between replicas: in chunks, so that whoever waits for
-// one sees it move, and the heartbeat that every message is doesn't wait for it.
-
-// chunked splits a message of the log into chunks.
+// splitMessage splits a logged request into chunks. The receiver then sees progress during a large
+// transfer, and each chunk counts as a heartbeat.
 func splitMessage(p *pb.LoggedMessage) []*pb.LoggedMessage {
 	if len(p.GetMessage()) <= wire.ChunkSize {
 		return []*pb.LoggedMessage{p}
@@ -31,16 +29,16 @@ func splitMessage(p *pb.LoggedMessage) []*pb.LoggedMessage {
 	return chunks
 }
 
-// parts puts the messages of one stream together from their chunks. The zero value is ready.
+// messageAssembler reassembles the chunked requests of one stream. The zero value is ready to use.
 type messageAssembler struct{ partial *pb.LoggedMessage }
 
-// add returns a message when it is whole.
+// add appends a chunk. It returns the request once it is complete, and nil before.
 func (a *messageAssembler) add(p *pb.LoggedMessage) (*pb.LoggedMessage, error) {
 	have, more := len(p.GetMessage()), uint64(p.GetRemainingBytes())
 	if a.partial == nil {
 		switch {
 		case uint64(have)+more > wire.MaxMessage:
-			return nil, fmt.Errorf("replica: a message of %d bytes; at most %d are taken", uint64(have)+more,
+			return nil, fmt.Errorf("replica: message has %d bytes; the limit is %d", uint64(have)+more,
 				wire.MaxMessage)
 		case more == 0:
 			return p, nil
@@ -50,7 +48,7 @@ func (a *messageAssembler) add(p *pb.LoggedMessage) (*pb.LoggedMessage, error) {
 	}
 	whole := a.partial
 	if p.GetSession() != 0 || have == 0 || uint64(have)+more != uint64(whole.RemainingBytes) {
-		return nil, errors.New("replica: a chunk doesn't continue its message")
+		return nil, errors.New("replica: chunk does not continue the previous message")
 	}
 	whole.Message, whole.RemainingBytes = append(whole.Message, p.GetMessage()...), p.GetRemainingBytes()
 	if more > 0 {
@@ -60,9 +58,8 @@ func (a *messageAssembler) add(p *pb.LoggedMessage) (*pb.LoggedMessage, error) {
 	return whole, nil
 }
 
-// before splits what a follower is sent, so that no part is much larger than a chunk, and returns
-// the parts that come before what is left of it; mostly none. Messages come first, as they come
-// before the order in one part, and after the welcome.
+// splitResponse moves the requests of an oversized response into responses of about one chunk each,
+// which must be sent before out. The sequence stays: welcome, requests, order entries.
 func splitResponse(out *pb.ReplicateResponse) []*pb.ReplicateResponse {
 	size := 0
 	for _, m := range out.Messages {
@@ -87,7 +84,7 @@ func splitResponse(out *pb.ReplicateResponse) []*pb.ReplicateResponse {
 	return append(split, part)
 }
 
-// split cuts a run behind its first n entries.
+// splitRun splits a run after its first n entries.
 func splitRun(r orderstate.Run, n int) (older, newer orderstate.Run) {
 	older, newer = r, r
 	older.Count, older.Entries = n, r.Entries[:n]
@@ -95,7 +92,7 @@ func splitRun(r orderstate.Run, n int) (older, newer orderstate.Run) {
 	return older, newer
 }
 
-// messageOf checks a message that a peer has sent.
+// decodeMessage validates and converts a logged request from a peer or a journal.
 func (cm *common) decodeMessage(p *pb.LoggedMessage) (orderstate.Message, error) {
 	id := orderstate.MessageID{Session: orderstate.Session(p.GetSession()), SeqNum: orderstate.SeqNum(p.GetSeqNum())}
 	if id.SeqNum == 0 && p.GetIsEffectResult() {
@@ -104,24 +101,24 @@ func (cm *common) decodeMessage(p *pb.LoggedMessage) (orderstate.Message, error)
 	if id.SeqNum == 0 {
 		if len(p.GetMessage()) != len(orderstate.Nonce{}) {
 			return orderstate.Message{},
-				fmt.Errorf("replica: the opening of session %d has a nonce of %d bytes", id.Session,
+				fmt.Errorf("replica: open entry of session %d has an invalid nonce length %d", id.Session,
 					len(p.GetMessage()))
 		}
 		n := orderstate.Nonce(p.GetMessage())
 		return orderstate.Message{MessageID: id, Digest: cm.seal.DigestOpening(n), Nonce: n, Size: entryOverhead}, nil
 	}
 	if p.GetOutstanding() == 0 || p.GetOutstanding() > p.GetSeqNum() {
-		return orderstate.Message{}, fmt.Errorf("replica: message %v can't have %d outstanding", id, p.GetOutstanding())
+		return orderstate.Message{}, fmt.Errorf("replica: message %v has an invalid outstanding count %d",
+			id, p.GetOutstanding())
 	}
 	mark := orderstate.SeqNum(p.GetSeqNum() - p.GetOutstanding())
 	return cm.Message(id, mark, p.GetMethod(), p.GetMessage()), nil
 }
 
-// entryOverhead is what a message of the log takes besides its bytes: measured, as the heap grows
-// by it.
+// entryOverhead is the measured heap usage of a logged request, in bytes, excluding its payload.
 const entryOverhead = 320
 
-// Message is a request as it is logged and ordered.
+// Message builds the log representation of a request.
 func (cm *common) Message(
 	id orderstate.MessageID, answeredUpTo orderstate.SeqNum, method string, payload []byte,
 ) orderstate.Message {
@@ -131,14 +128,13 @@ func (cm *common) Message(
 	}
 }
 
-// loggedMessage wraps a message of the log; an opening's bytes are its nonce.
+// loggedMessage converts m to its wire form. The payload of a session's open entry is its nonce.
 func loggedMessage(m orderstate.Message) *pb.LoggedMessage {
 	p := new(pb.LoggedMessage)
 	fillLoggedMessage(p, m)
 	return p
 }
 
-// wraps makes p the wrapping of a message of the log.
 func fillLoggedMessage(p *pb.LoggedMessage, m orderstate.Message) {
 	p.Session, p.SeqNum, p.Outstanding = uint64(m.Session), uint64(m.SeqNum), uint64(m.SeqNum-m.AnsweredUpTo)
 	if body, ok := m.Body.(*executor.Body); ok {
@@ -148,14 +144,15 @@ func fillLoggedMessage(p *pb.LoggedMessage, m orderstate.Message) {
 	}
 }
 
-// open checks the seals of announcements; a forged one is refused and counted (section 11).
+// verifyRuns returns the runs whose seals (MACs) are valid. It counts and logs the others.
 func (cm *common) verifyRuns(announced []orderstate.Announcement) []orderstate.Run {
 	var runs []orderstate.Run
 	for _, a := range announced {
 		r, err := cm.seal.Open(a)
 		if err != nil {
 			cm.Stats.AuthFailures.Add(1)
-			cm.logThrottled(slog.LevelWarn, "refused an announcement", "run", a.Envelope.String(), "error", err)
+			cm.logThrottled(slog.LevelWarn, "rejected order announcement with invalid seal",
+				"run", a.Envelope.String(), "err", err)
 			continue
 		}
 		runs = append(runs, r)
@@ -163,14 +160,14 @@ func (cm *common) verifyRuns(announced []orderstate.Announcement) []orderstate.R
 	return runs
 }
 
-// runsOf makes runs of a history's entries: of one epoch each, without gaps.
+// sealRuns groups entries into sealed runs, each contiguous and within one epoch.
 func (cm *common) sealRuns(h *orderstate.History, known []orderstate.Ordered) ([]*pb.Run, error) {
 	var runs []*pb.Run
 	for len(known) > 0 {
 		first := known[0]
 		start, ok := h.StartOf(first.Epoch)
 		if !ok {
-			return nil, fmt.Errorf("replica: no start is known of epoch %d", first.Epoch)
+			return nil, fmt.Errorf("replica: the start of epoch %d is unknown", first.Epoch)
 		}
 		r := orderstate.Run{Envelope: orderstate.Envelope{Epoch: first.Epoch, EpochFirst: start, First: first.OrderNum},
 			Entries: make([]orderstate.OrderInfo, 0, min(len(known), wire.MaxRun))}

@@ -10,8 +10,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// TestLargeMessagesTravelInParts: what a follower is sent comes in parts that are no larger than a
-// chunk, in the same order, and is the same when it is whole.
+// A large response is split into parts of at most one chunk, which reassemble to the same messages.
 func TestLargeMessagesAreChunked(t *testing.T) {
 	t.Parallel()
 	var sent []*pb.LoggedMessage
@@ -26,11 +25,12 @@ func TestLargeMessagesAreChunked(t *testing.T) {
 	split := append(splitResponse(out), out)
 	for i, part := range split {
 		if n := proto.Size(part); n > wire.ChunkSize+1<<10 {
-			t.Errorf("part %d has %d bytes", i, n)
+			t.Errorf("part %d has %d bytes, want at most about one chunk", i, n)
 		}
 		if (part.Welcome != nil && part.EpochStart != nil) != (i == 0) ||
 			(part.Stable == 7 && part.InSync && len(part.SourceOrderInfo) == 1) != (i == len(split)-1) {
-			t.Errorf("part %d has %v", i, part.Welcome)
+			t.Errorf("part %d (welcome %v): want the welcome only in the first part and the order only in the last",
+				i, part.Welcome)
 		}
 		for _, c := range part.Messages {
 			m, err := stream.add(c)
@@ -43,11 +43,11 @@ func TestLargeMessagesAreChunked(t *testing.T) {
 		}
 	}
 	if len(got) != len(sent) {
-		t.Fatalf("%d messages came of %d", len(got), len(sent))
+		t.Fatalf("got %d messages, want %d", len(got), len(sent))
 	}
 	for i := range got {
 		if !proto.Equal(got[i], sent[i]) {
-			t.Errorf("message %d came as one of %d bytes", i, len(got[i].Message))
+			t.Errorf("reassembled message %d (%d bytes) differs from the original", i, len(got[i].Message))
 		}
 	}
 	if small := (&pb.ReplicateResponse{Stable: 3, Messages: sent[:2]}); splitResponse(small) != nil {
@@ -55,19 +55,20 @@ func TestLargeMessagesAreChunked(t *testing.T) {
 	}
 }
 
-// TestPartsThatDontFitAreRefused: a message is bounded before it has come, and nothing else can
-// be put into it.
+// The first chunk declares the message size, which is limited and which later chunks must match.
 func TestInvalidChunksAreRejected(t *testing.T) {
 	t.Parallel()
 	for what, chunks := range map[string][]*pb.LoggedMessage{
 		"too large": {{Session: 1, SeqNum: 1, Message: []byte("x"), RemainingBytes: wire.MaxMessage}},
-		"another begins": {{Session: 1, SeqNum: 1, Message: []byte("x"), RemainingBytes: 1},
+		"interleaved message": {{Session: 1, SeqNum: 1, Message: []byte("x"), RemainingBytes: 1},
 			{Session: 1, SeqNum: 2, Message: []byte("x")}},
-		"nothing comes":    {{Session: 1, SeqNum: 1, Message: []byte("x"), RemainingBytes: 1}, {RemainingBytes: 1}},
-		"less is to come":  {{Session: 1, SeqNum: 1, Message: []byte("x"), RemainingBytes: 5}, {Message: []byte("x"), RemainingBytes: 3}},
-		"more has come":    {{Session: 1, SeqNum: 1, Message: []byte("x"), RemainingBytes: 1}, {Message: []byte("xx")}},
-		"more is to come":  {{Session: 1, SeqNum: 1, Message: []byte("x"), RemainingBytes: 2}, {Message: []byte("x"), RemainingBytes: 2}},
-		"it never was one": {{Message: []byte("x"), RemainingBytes: 1}, {Message: []byte("x"), RemainingBytes: 1}},
+		"empty chunk": {{Session: 1, SeqNum: 1, Message: []byte("x"), RemainingBytes: 1}, {RemainingBytes: 1}},
+		"size shrinks": {{Session: 1, SeqNum: 1, Message: []byte("x"), RemainingBytes: 5},
+			{Message: []byte("x"), RemainingBytes: 3}},
+		"excess data": {{Session: 1, SeqNum: 1, Message: []byte("x"), RemainingBytes: 1}, {Message: []byte("xx")}},
+		"size grows": {{Session: 1, SeqNum: 1, Message: []byte("x"), RemainingBytes: 2},
+			{Message: []byte("x"), RemainingBytes: 2}},
+		"no first chunk": {{Message: []byte("x"), RemainingBytes: 1}, {Message: []byte("x"), RemainingBytes: 1}},
 	} {
 		var stream messageAssembler
 		var err error
@@ -77,7 +78,7 @@ func TestInvalidChunksAreRejected(t *testing.T) {
 			}
 		}
 		if err == nil {
-			t.Errorf("%s: it was taken", what)
+			t.Errorf("%s: add succeeded, want an error", what)
 		}
 	}
 }

@@ -9,17 +9,17 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// brought is what a message of the source has brought, checked.
+// clientBatch is the validated content of one message from a client.
 type clientBatch struct {
-	messages []orderstate.Message // of the frames that are whole now
-	stable   bool                 // a frame is at Stable
-	runs     []orderstate.Run     // reflected
+	messages []orderstate.Message // the requests that are now fully assembled
+	stable   bool                 // at least one request is at level Stable
+	runs     []orderstate.Run     // order entries that the client reflects
 }
 
-// check reads what must be right of a message of the source, whatever this member is.
+// decodeClientBatch performs the checks that do not depend on the role. It does not need mu.
 func (cm *common) decodeClientBatch(req *pb.AttachRequest, assembler *wire.Assembler) (b clientBatch, err error) {
 	if req.GetHello() != nil {
-		return b, errors.New("a second hello")
+		return b, errors.New("duplicate hello")
 	}
 	frames := req.GetFrames()
 	if req.GetCallEpoch() != 0 {
@@ -40,7 +40,7 @@ func (cm *common) decodeClientBatch(req *pb.AttachRequest, assembler *wire.Assem
 			continue
 		}
 		if f.GetGroup() != cm.group {
-			return b, fmt.Errorf("a frame for group %x, this is a replica of group %x", f.GetGroup(), cm.group)
+			return b, fmt.Errorf("frame is for group %x, but this replica belongs to group %x", f.GetGroup(), cm.group)
 		}
 		id, answeredUpTo := wire.FrameMessage(f)
 		b.stable = b.stable || f.GetLevel() == pb.Level_LEVEL_STABLE
@@ -51,20 +51,20 @@ func (cm *common) decodeClientBatch(req *pb.AttachRequest, assembler *wire.Assem
 		return b, err
 	}
 	if n := len(req.GetCompleted().GetAbove()); n > maxOutstanding/8 {
-		return b, fmt.Errorf("%d bytes say which calls have ended, at most %d may", n, maxOutstanding/8)
+		return b, fmt.Errorf("completed-calls bitmap has %d bytes; the limit is %d", n, maxOutstanding/8)
 	}
 	b.runs = cm.verifyRuns(announced)
-	// no good source has one: it reflects what replicas have sealed
+	// A correct client reflects only runs that a replica has sealed.
 	if forged := len(announced) - len(b.runs); forged > 0 {
 		return b, fmt.Errorf(
-			"%d announcements whose seals don't fit: the source has changed them, or they are another group's", forged,
+			"%d order announcements have invalid seals: they were modified or belong to another group", forged,
 		)
 	}
 	return b, nil
 }
 
-// Take takes one message of the source: frames to the log, announcements to FIG. 10. Only the one
-// who receives calls it.
+// Receive logs the requests in a client's message and applies its order entries (FIG. 10). Only the
+// stream's receiving goroutine may call it.
 func (cs *ClientStream) Receive(req *pb.AttachRequest) error {
 	m, assembler := cs.m, &cs.assembler
 	b, err := m.decodeClientBatch(req, assembler)
@@ -74,10 +74,10 @@ func (cs *ClientStream) Receive(req *pb.AttachRequest) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if cs.closed {
-		return errors.New("the stream has ended") // what gRPC had received before must leave nothing behind
+		return errors.New("the stream has ended") // a message buffered by gRPC must not leak state
 	}
 	if !cs.bound {
-		return errors.New("a source must wait for its welcome")
+		return errors.New("client sent a message before the session was established")
 	}
 	if req.GetCallEpoch() != 0 {
 		if err := cs.recordCalls(cs.session, req.GetFrames()); err != nil {
@@ -85,13 +85,13 @@ func (cs *ClientStream) Receive(req *pb.AttachRequest) error {
 		}
 	}
 	cs.stable = cs.stable || b.stable
-	if cs.recordProgress(b.messages, assembler) { // nothing else says that a message is on its way
+	if cs.recordProgress(b.messages, assembler) { // duplicates must not postpone a fetch
 		cs.lastFrameAt, cs.fetchingSince = m.Clock(), 0
 	}
 	cs.accountPartial(assembler)
 	for _, msg := range b.messages {
 		if msg.Session != cs.session {
-			return fmt.Errorf("a frame of session %d on the stream of session %d", msg.Session, cs.session)
+			return fmt.Errorf("received a frame of session %d on the stream of session %d", msg.Session, cs.session)
 		}
 		cs.dropped = !cs.logFrame(msg) || cs.dropped
 		if !cs.dropped {
@@ -111,8 +111,7 @@ func (cs *ClientStream) Receive(req *pb.AttachRequest) error {
 	return m.clients.setOpenStreams(cs.session, req.GetOpenStreams())
 }
 
-// says takes what the source says of itself: what it waits for, which of its calls have ended, and
-// which epochs it knows.
+// handleControl processes order requests, completed calls, pings, ticks and epoch acknowledgements.
 func (cs *ClientStream) handleControl(req *pb.AttachRequest) {
 	if w := req.GetOrderRequest(); w != nil {
 		cs.handleOrderRequest(w)
@@ -130,7 +129,7 @@ func (cs *ClientStream) handleControl(req *pb.AttachRequest) {
 	}
 	cs.m.suspicion.addWitness(cs.session, req.GetWitness())
 	if cs.ticks.record(req.GetTick(), cs.m.Clock()) {
-		cs.m.notify(changes{state: true}) // what its streaming calls say may leave
+		cs.m.notify(changes{state: true}) // stream outputs may be waiting for this tick
 	}
 	e := orderstate.Epoch(req.GetAcknowledgedEpoch())
 	if e <= cs.acknowledged {
@@ -148,8 +147,8 @@ func (cs *ClientStream) handleControl(req *pb.AttachRequest) {
 	}
 }
 
-// brings says whether the stream gets on: a source sends frames in the order of their seqNums. What
-// comes again may come for ever.
+// recordProgress reports whether the stream delivered new request data. Clients send frames in
+// seqNum order. Duplicates do not count, because a client could repeat them indefinitely.
 func (cs *ClientStream) recordProgress(messages []orderstate.Message, frames *wire.Assembler) bool {
 	isNew := len(messages) == 0 && frames.PendingSeqNum() > cs.newest
 	for _, m := range messages {
@@ -160,8 +159,7 @@ func (cs *ClientStream) recordProgress(messages []orderstate.Message, frames *wi
 	return isNew
 }
 
-// reflected takes announcements that a source reflects: FIG. 9 at the primary, FIG. 10 at a backup,
-// R12 in a takeover.
+// receiveReflected applies order entries that a client has passed back (FIG. 9 and 10).
 func (cl *clients) receiveReflected(cs *ClientStream, runs []orderstate.Run) error {
 	if len(runs) == 0 {
 		return nil
@@ -190,30 +188,29 @@ func (cl *clients) receiveReflected(cs *ClientStream, runs []orderstate.Run) err
 	return nil
 }
 
-// newEpoch tells the source who was elected (R12.1).
+// sendNewEpoch notifies the client that this replica was elected.
 func (cs *ClientStream) sendNewEpoch() {
 	if !cs.bound {
-		return // its welcome says it
+		return // the Welcome message will include the epoch
 	}
 	m := cs.m
 	cs.out.enqueue().NewEpoch = newEpochToProto(m.role.epoch(), m.Self, m.fence)
 }
 
-// lead tells the source where the epoch of this primary starts, and its required set (R12.4).
+// sendEpochStart sends the client the epoch's first order number and required set.
 func (cs *ClientStream) sendEpochStart(start *pb.EpochStart, set *pb.RequiredSet) {
 	if !cs.bound {
-		return // its welcome says all that
+		return // the Welcome message will include both
 	}
 	out := cs.out.enqueue()
 	out.EpochStart, out.RequiredSet = cs.filterStarts(start), set
 }
 
-// sourceRun bounds the entries of a run on a source's stream, so that no message on it is larger
-// than least.
+// maxClientRun limits the entries in a run sent to a client, so that the run fits in one chunk.
 var maxClientRun = wire.MinEntries(wire.ChunkSize)
 
-// announce sends the source a run of this primary's, but for what its stream has carried already
-// (R5). The source holds what is below the run, or it is stable, or announced.
+// announce queues the entries of r that this stream has not carried yet. All entries before r must
+// be stable, held by the client, or already announced.
 func (cs *ClientStream) announce(r orderstate.Run) {
 	if cs.announced >= r.First {
 		_, r = splitRun(r, int(min(cs.announced, r.Last())-r.First+1))
@@ -226,7 +223,6 @@ func (cs *ClientStream) announce(r orderstate.Run) {
 	}
 }
 
-// addRun queues one announcement.
 func (cs *ClientStream) addRun(run orderstate.Announcement) {
 	if cs.reserve(len(run.Sealed), 0) {
 		out := cs.out.enqueue()
@@ -234,8 +230,9 @@ func (cs *ClientStream) addRun(run orderstate.Announcement) {
 	}
 }
 
-// waits answers a source that waits under R1: a null message with what it lacks (R4). One that
-// waits for room hears what is stable, and again when that has moved.
+// handleOrderRequest sends a client the order entries that it needs to accept a reply. A client
+// whose retry buffer is full requests the stable point instead, and receives it again when it
+// advances.
 func (cs *ClientStream) handleOrderRequest(w *pb.OrderRequest) {
 	pr := cs.m.servingPrimary()
 	if pr == nil || orderstate.Epoch(w.GetEpoch()) != pr.state.Epoch() {
@@ -244,7 +241,7 @@ func (cs *ClientStream) handleOrderRequest(w *pb.OrderRequest) {
 	p := pr.state
 	if w.GetStable() {
 		if cs.sendStable(p); p.Stable() < p.Last() {
-			pr.stableWaiters[cs] = struct{}{} // the backups, whose logs are as full, acknowledge unasked
+			pr.stableWaiters[cs] = struct{}{} // backups with large logs acknowledge without a request
 		}
 		return
 	}
@@ -252,14 +249,14 @@ func (cs *ClientStream) handleOrderRequest(w *pb.OrderRequest) {
 	if r.Count > wire.MaxRun {
 		r, _ = splitRun(r, wire.MaxRun)
 	}
-	cs.dropQueuedRuns()        // what isn't sent is in what it lacks, or it holds it
-	cs.announced = r.First - 1 // what it lacks it is told again
+	cs.dropQueuedRuns()        // r supersedes them
+	cs.announced = r.First - 1 // resend entries that may have been lost
 	cs.announce(r)
 	cs.out.enqueue().RequiredSet = pr.required()
 	cs.sendStable(p)
 }
 
-// declares drops the replies that the source has said not to need.
+// applyCompleted discards the logged replies that the client no longer needs.
 func (cs *ClientStream) applyCompleted() {
 	if cs.completed != nil {
 		cs.m.Executor.DiscardReplies(cs.session, orderstate.SeqNum(cs.completed.GetUpTo()), cs.completed.GetAbove())
@@ -267,11 +264,11 @@ func (cs *ClientStream) applyCompleted() {
 	}
 }
 
-// fewStarts are told to whoever asks: it takes more to find out who needs them.
+// maxUnfilteredStarts is the number of epoch starts up to which filtering is not worth its cost.
 const maxUnfilteredStarts = 16
 
-// starts is where an epoch starts, without those before it that decide nothing for the source: it
-// knows of them, or they start before its session was opened. Sources take no more than 1,024.
+// filterStarts returns s without the earlier epochs that the client already knows or that precede
+// its session. Clients reject more than 1,024 epoch starts.
 func (cs *ClientStream) filterStarts(s *pb.EpochStart) *pb.EpochStart {
 	if len(s.GetEarlier()) <= maxUnfilteredStarts {
 		return s
@@ -286,7 +283,7 @@ func (cs *ClientStream) filterStarts(s *pb.EpochStart) *pb.EpochStart {
 	return mine
 }
 
-// unqueue takes all announcements back that aren't sent.
+// dropQueuedRuns removes the unsent order entries from the send queue.
 func (cs *ClientStream) dropQueuedRuns() {
 	if out := cs.out.next; out != nil {
 		for _, r := range out.SourceOrderInfo {
@@ -296,8 +293,8 @@ func (cs *ClientStream) dropQueuedRuns() {
 	}
 }
 
-// TellLazily tells one of so many parts of the sources what is told lazily: to tell many at once
-// holds up calls.
+// SendPeriodicUpdates sends non-urgent acknowledgements to the sessions whose number modulo parts
+// is part. Updating all sessions at once would delay calls.
 func (m *Member) SendPeriodicUpdates(part, parts orderstate.Session) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -308,13 +305,13 @@ func (m *Member) SendPeriodicUpdates(part, parts orderstate.Session) {
 	}
 	for s := range m.clients.openStreams {
 		if s%parts == part {
-			m.clients.pruneAbandoned(s) // what has ended here since the source has said that it doesn't have it
+			m.clients.pruneAbandoned(s) // handlers may have returned since the client's last report
 		}
 	}
 }
 
-// tellLazily acknowledges what frames the source has sent since it was last told; and tells it, if
-// it makes no calls, what has become stable of its own, so that it can forget that.
+// sendPeriodicUpdate acknowledges new frames, and sends an idle client the stable point so that it
+// can free its retry buffer.
 func (cs *ClientStream) sendPeriodicUpdate() {
 	cs.applyCompleted()
 	if cs.frames > cs.framesAcked {
@@ -328,16 +325,16 @@ func (cs *ClientStream) sendPeriodicUpdate() {
 		return
 	}
 	info := cs.m.clients.known[cs.session]
-	if info == nil || info.relayFrom == 0 || cs.checkIdle(cs.m.Clock()) { // else its next reply says it (R17)
+	if info == nil || info.relayFrom == 0 || cs.checkIdle(cs.m.Clock()) { // or its next reply carries it
 		cs.sendStable(pr.state)
 	}
 }
 
-// Wakes tells when there may be something to send.
+// Ready returns a channel that is signalled when Next may have a message.
 func (cs *ClientStream) Ready() <-chan struct{} { return cs.out.wake }
 
-// Next takes what is to be sent next, nil if there is nothing: of the runs no more than a chunk, or
-// one, and so of the replies.
+// Next dequeues the next message, or returns nil. Its runs and its replies are each limited to one
+// chunk, or to a single larger element.
 func (cs *ClientStream) Next() *pb.AttachResponse {
 	cs.m.mu.Lock()
 	defer cs.m.mu.Unlock()
@@ -370,7 +367,7 @@ func (cs *ClientStream) Next() *pb.AttachResponse {
 	return out
 }
 
-// chunk splits what is queued: what one message carries, and the rest with its size.
+// splitBatch returns the elements that fit in one message, the remainder, and the remainder's size.
 func splitBatch[E any](all []E, size func(E) int) (now, later []E, left int) {
 	n, sum := 0, 0
 	for n < len(all) && (n == 0 || sum+size(all[n]) <= wire.ChunkSize) {

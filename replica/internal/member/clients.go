@@ -15,20 +15,20 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// sources are the streams of sources to this replica.
+// clients tracks the client streams and sessions of this replica.
 type clients struct {
 	m         *Member
 	attached  map[*ClientStream]struct{}
 	bySession map[orderstate.Session]*ClientStream
-	partial   int                                  // bytes that are kept of frames that aren't whole yet
-	absent    map[orderstate.Session]time.Duration // since when a session has no stream here
+	partial   int                                  // bytes buffered for incomplete frames
+	absent    map[orderstate.Session]time.Duration // when each disconnected session lost its stream
 
-	openStreams    map[orderstate.Session]*pb.OpenStreams // as the sources have said last
-	streamRPCCount uint64                                 // RPCs that carried streaming calls, ever
-	rpcs           rpcUsage                               // that wait
-	known          map[orderstate.Session]*sessionInfo    // of sessions that are open
-	waiters        map[orderstate.Nonce]*sessionWaiters   // streams wait until these have opened their sessions
-	openings       chan struct{}                          // has room for the openings that are under way
+	openStreams    map[orderstate.Session]*pb.OpenStreams // as each client last reported
+	streamRPCCount uint64                                 // total number of admitted streaming RPCs
+	rpcs           rpcUsage                               // pending RPCs of all sessions
+	known          map[orderstate.Session]*sessionInfo    // the open sessions
+	waiters        map[orderstate.Nonce]*sessionWaiters   // streams whose session is not open yet
+	openings       chan struct{}                          // semaphore that limits concurrent session opens
 	expired        expiredSessions
 }
 
@@ -41,50 +41,50 @@ func newClients(m *Member) clients {
 	}
 }
 
-// Attachment is one source's stream at this replica.
+// ClientStream is the replica's end of a client's session stream.
 type ClientStream struct {
 	m *Member
 
 	nonce       orderstate.Nonce
-	callerEpoch uint64 // the epoch of a group, for which its primary speaks; 0: it is a client
-	protocol    uint32 // the newest that it speaks
+	callerEpoch uint64 // the client's own epoch if it is a replicated group, otherwise 0
+	protocol    uint32 // the newest protocol version that the client supports
 
 	expired orderstate.Nonce   // of the client's previous session; zero if it named none
-	session orderstate.Session // 0 until bound, if the source doesn't know it
+	session orderstate.Session // 0 for a new session, until the stream is bound
 	out     outbox[pb.AttachResponse]
 
-	frames        orderstate.SeqNum // held up to here, of those that were sent
-	newest        orderstate.SeqNum // of all whole ones that came on the stream
-	lastFrameAt   time.Duration     // when a frame above all that had come, or a part of one, came
-	fetchingSince time.Duration     // since when this backup has had to fetch the session's messages; 0: frames come
-	lastRelayAt   time.Duration     // when the primary passed on a message of the session last (R17); 0: never
-	dropped       bool              // one was dropped: nothing above it may be acknowledged on this stream
-	partial       int               // bytes of a frame that isn't whole yet
+	frames        orderstate.SeqNum // highest frame that may be acknowledged
+	newest        orderstate.SeqNum // highest complete frame received
+	lastFrameAt   time.Duration     // when new request data last arrived
+	fetchingSince time.Duration     // when this backup began to fetch the session's requests, or 0
+	lastRelayAt   time.Duration     // when the primary last relayed a request of the session, or 0
+	dropped       bool              // a frame was dropped, so later ones must not be acknowledged
+	partial       int               // bytes buffered for an incomplete frame
 
 	MuxOffer
-	assembler wire.Assembler // of who receives, which takes it without mu
+	assembler wire.Assembler // owned by the receiving goroutine; not guarded by mu
 
 	unreachablePrimary uint64 // from the Hello
 
-	closed       bool             // the stream has ended
-	bound        bool             // the session is known here, and the source was welcomed
-	knownEpoch   orderstate.Epoch // the source knows where the epochs up to this one start
-	acknowledged orderstate.Epoch // by the source, on this stream: it has sent what it had to (R12.1)
-	stable       bool             // it has sent frames at Stable
+	closed       bool
+	bound        bool             // the session is open here and the Welcome is queued
+	knownEpoch   orderstate.Epoch // the client knows the starts of the epochs up to this one
+	acknowledged orderstate.Epoch // newest epoch that the client has acknowledged on this stream
+	stable       bool             // the client has sent requests at level Stable
 	ticks        ticks
-	completed    *pb.CompletedCalls // what the source has said last of its calls; nil once that has taken effect
-	completedAt  time.Duration      // when something of that took effect
+	completed    *pb.CompletedCalls // the client's latest report; nil once it is applied
+	completedAt  time.Duration      // when a report was last applied
 	framesAcked  orderstate.SeqNum
 
-	lastOrder  orderstate.OrderNum // of a reply to it
+	lastOrder  orderstate.OrderNum // highest order number in a reply to this client
 	stableSent orderstate.OrderNum
-	seen       orderstate.OrderNum // lastOrder, at a lazy look
-	seenAt     time.Duration       // when that was seen first
+	seen       orderstate.OrderNum // lastOrder at the previous checkIdle
+	seenAt     time.Duration       // when seen last changed
 
-	announced orderstate.OrderNum // leading: what the source hadn't said to hold, up to here, is on this stream (R5)
+	announced orderstate.OrderNum // at the primary: the last order entry queued on this stream
 }
 
-// isQuiet says whether no reply has left for some seconds.
+// checkIdle reports whether no reply has been sent for idleStableDelay.
 func (cs *ClientStream) checkIdle(now time.Duration) bool {
 	if cs.lastOrder != cs.seen {
 		cs.seen, cs.seenAt = cs.lastOrder, now
@@ -92,54 +92,53 @@ func (cs *ClientStream) checkIdle(now time.Duration) bool {
 	return now-cs.seenAt >= idleStableDelay
 }
 
-// Offer is what a stream has for calls that share it.
+// MuxOffer holds the state that a session stream needs for multiplexed calls.
 type MuxOffer struct {
-	CanMultiplex func() bool // whether it takes any by now; nil: never. Set before Attach
-	advertised   bool        // the source knows
-	token        uint64      // that the session's requests carry; constant once bound
+	CanMultiplex func() bool // nil if multiplexing is disabled; set it before Attach
+	advertised   bool        // the client was notified that it can multiplex
+	token        uint64      // constant once the stream is bound
 }
 
-// Token is what the session's requests carry, once the source was welcomed.
+// Token returns the token that authenticates the session's requests. It is valid after Attach.
 func (o *MuxOffer) Token() uint64 { return o.token }
 
-// tells says whether the source is to be told now that calls are taken.
+// advertise returns true once, when multiplexing first becomes available.
 func (o *MuxOffer) advertise() bool {
 	first := !o.advertised && o.CanMultiplex != nil && o.CanMultiplex()
 	o.advertised = o.advertised || first
 	return first
 }
 
-// queues counts what is queued next. A source that doesn't read is cut: beyond its share, and some
-// room beside that.
-func (cs *ClientStream) reserve(size, beside int) bool {
+// reserve accounts for size more bytes in the send queue. If the queue would exceed the session's
+// quota by more than extra, it closes the stream and returns false.
+func (cs *ClientStream) reserve(size, extra int) bool {
 	if cs.closed {
 		return false
 	}
 	share := cs.m.Memory.ReplyQuota()
-	if cs.out.size+size > share+beside {
+	if cs.out.size+size > share+extra {
 		cs.out.cancel(status.Errorf(codes.ResourceExhausted,
-			"understudy: %d bytes are queued for the source, which doesn't read: its share is %d", cs.out.size, share))
+			"understudy: client is not reading: %d bytes are queued, and the quota is %d", cs.out.size, share))
 		return false
 	}
 	cs.out.addSize(size)
 	return true
 }
 
-// coming is an opening that streams wait for.
+// sessionWaiters counts the streams that wait for one session to be opened.
 type sessionWaiters struct {
-	opened  chan struct{} // closed then
+	opened  chan struct{} // closed when the session opens
 	streams int
 }
 
-// knows says whether a nonce's session is open here.
+// hasSession reports whether the session with nonce n is open on this replica.
 func (cl *clients) hasSession(n orderstate.Nonce) bool {
 	_, known := cl.m.role.history().Opened(n)
 	return known
 }
 
-// comes waits until a session may have been opened by a nonce here: until it was, or something rare
-// has changed. Nothing else wakes it, however much is ordered, since anyone may wait here for what
-// never comes.
+// awaitSession waits until the session with nonce n opens, the member's state changes, or the poll
+// interval ends. Other entries do not wake it, because any client can wait for an invented nonce.
 func (cl *clients) awaitSession(ctx context.Context, n orderstate.Nonce) error {
 	c := cl.waiters[n]
 	if c == nil {
@@ -165,7 +164,7 @@ func (cl *clients) awaitSession(ctx context.Context, n orderstate.Nonce) error {
 	return cmp.Or(context.Cause(cl.m.ctx), context.Cause(ctx))
 }
 
-// opened wakes the streams whose session was opened.
+// notifyOpened wakes the streams that wait for the session with nonce n.
 func (cl *clients) notifyOpened(n orderstate.Nonce) {
 	if c := cl.waiters[n]; c != nil {
 		close(c.opened)
@@ -173,21 +172,21 @@ func (cl *clients) notifyOpened(n orderstate.Nonce) {
 	}
 }
 
-// rpcs counts RPCs that wait.
+// rpcUsage is the number and total size of pending RPCs.
 type rpcUsage struct{ n, bytes int }
 
-// knownSession is what is kept here of a session that is open, besides its order and its replies.
+// sessionInfo is the local, unreplicated state of an open session.
 type sessionInfo struct {
-	token uint64   // what its requests carry
-	rpcs  rpcUsage // of those that wait here
-	// the RPCs that carry its streaming calls here, or will, in the order in which they have come
+	token uint64 // authenticates the session's requests
+	rpcs  rpcUsage
+	// streamRPCs lists the RPCs of the session's streaming calls, oldest first.
 	streamRPCs  []*streamRPC
-	callerEpoch uint64 // the highest of its streams' so far
-	// From here on its requests are to be passed on (R17); 0: none was yet.
+	callerEpoch uint64 // highest ClientStream.callerEpoch seen
+	// relayFrom is the first request that the primary must relay to the backups, or 0 if none.
 	relayFrom orderstate.SeqNum
 }
 
-// carrier is an RPC that carries a streaming call.
+// streamRPC is an RPC that carries a streaming call.
 type streamRPC struct{ cancel context.CancelFunc }
 
 func (r *rpcUsage) add(n, bytes int) {
@@ -195,30 +194,30 @@ func (r *rpcUsage) add(n, bytes int) {
 	r.bytes += bytes
 }
 
-// acknowledge tells the source what a backup holds (R1b).
+// acknowledge sends the client the end of this backup's log. Calls at Stable wait for it.
 func (cs *ClientStream) acknowledge(b *orderstate.Backup) {
 	if e, k, ok := b.Acknowledgement(); ok {
 		cs.out.enqueue().Acknowledgement = &pb.Acknowledgement{Epoch: uint64(e), OrderNum: uint64(k)}
 	}
 }
 
-// tellStable tells the source what is stable.
+// sendStable sends the client the stable (committed) order number.
 func (cs *ClientStream) sendStable(p *orderstate.Primary) {
 	out := cs.out.enqueue()
 	out.Stable, out.StableEpoch = uint64(p.Stable()), uint64(p.Epoch())
 	cs.stableSent = p.Stable()
 }
 
-// has takes a source's word for which streaming calls it has; nil: it has said nothing. What the
-// others have said is forgotten.
+// setOpenStreams records which streaming calls a client still has open, and frees the buffered
+// outputs of the others. t may be nil.
 func (cl *clients) setOpenStreams(s orderstate.Session, t *pb.OpenStreams) error {
 	if len(t.GetOpen()) > wire.MaxStreams {
-		return fmt.Errorf("%d streaming calls are open, at most %d may be", len(t.GetOpen()), wire.MaxStreams)
+		return fmt.Errorf("client reports %d open streaming calls; the limit is %d", len(t.GetOpen()), wire.MaxStreams)
 	}
-	if t == nil || t.GetUpTo() < cl.openStreams[s].GetUpTo() { // or it was passed on, and is older
+	if t == nil || t.GetUpTo() < cl.openStreams[s].GetUpTo() { // a report forwarded by the primary can be outdated
 		return nil
 	}
-	if _, isOpen := cl.m.role.history().Nonce(s); !isOpen { // nothing would end what were kept of it
+	if _, isOpen := cl.m.role.history().Nonce(s); !isOpen { // the report would never be removed
 		return nil
 	}
 	slices.Sort(t.Open)
@@ -228,8 +227,8 @@ func (cl *clients) setOpenStreams(s orderstate.Session, t *pb.OpenStreams) error
 	return nil
 }
 
-// deserted returns the streaming calls whose source doesn't have them any more, and forgets those
-// of them that have ended. A call may come here after its source has said that.
+// pruneAbandoned returns the streaming calls that the client has abandoned, and removes those that
+// have finished. A call can reach this replica after the client has reported it as closed.
 func (cl *clients) pruneAbandoned(s orderstate.Session) []orderstate.SeqNum {
 	t := cl.openStreams[s]
 	if t == nil {

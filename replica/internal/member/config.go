@@ -22,44 +22,44 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// Config is what a member is given. It is constant.
+// Config is the immutable configuration of a Member.
 type Config struct {
 	Self            election.Member
 	ProcessID       uint64           // shared by all incarnations of this process
-	PeerAddr        string           // where the others reach it
-	Level           understudy.Level // that it asks for: the group may have a higher one
-	Versions        string           // of the service: see election.Replica
-	Build           uint64           // which program this is; 0: it isn't known
+	PeerAddr        string           // address that other replicas dial
+	Level           understudy.Level // requested level; the group's may be higher
+	Versions        string           // service versions; see election.Replica
+	Build           uint64           // identifies the binary; 0 if unknown
 	MinInSync       int
-	MaxRequest      int                        // bytes that the server takes; 0: not known
+	MaxRequest      int                        // the server's request size limit in bytes; 0 if unknown
 	Metadata        []string                   // keys that handlers may read
-	CheckCompatible func(election.State) error // says why this replica can't join a group
+	CheckCompatible func(election.State) error // returns an error if this replica cannot join the group
 
 	Clock          clock.Clock
 	Wall           func() time.Time
 	Log            *logs.Logger
 	Store          StoreGuard
-	Journal        journal.Journal   // nil: none
-	AcceptDataLoss bool              // an heir goes on without who may have more
-	Executor       *executor.Machine // the application in this life
-	Memory         *budget.Budget    // of this life, the machine's among it
-	HasReadOnly    bool              // the application has a method that is read-only
-	Standby        Standby           // what this replica does while it follows
+	Journal        journal.Journal   // nil disables persistence
+	AcceptDataLoss bool              // recovery need not wait for replicas with newer data
+	Executor       *executor.Machine // runs the service in this incarnation
+	Memory         *budget.Budget    // budget of this incarnation, shared with Executor
+	HasReadOnly    bool              // the service has a read-only method
+	Standby        Standby
 	Stats          *Stats
 	Quarantine     *Quarantine // shared by all incarnations
 	Stateless      bool        // the service has no snapshot to compare
 }
 
-// Standby is what a replica does while it follows.
+// Standby selects how a replica behaves as a backup.
 type Standby int
 
 const (
 	SemiActive Standby = iota
-	Warm               // it is passive: it executes nothing
-	Cold               // and the application hasn't the state, either
+	Warm               // passive: restores checkpoints, but executes no requests
+	Cold               // passive, and restores a checkpoint only to become primary
 )
 
-// Marks remembers how far the store was seen, and judges by that: a trust.Store.
+// StoreGuard tracks the newest known store version to detect a stale store. See package storeguard.
 type StoreGuard interface {
 	Known() storeguard.Version
 	Learn(storeguard.Version)
@@ -67,45 +67,45 @@ type StoreGuard interface {
 	CheckElection(storeguard.Version) error
 }
 
-// Stats count what has happened since the process started.
+// Stats holds counters that accumulate over all incarnations of the process.
 type Stats struct {
 	Turns, Duplicates, Rejected, AuthFailures, Dropped, Relayed, Compared, Mismatches atomic.Uint64
 
-	FirstMismatch atomic.Pointer[executor.Mismatch] // the first one; nil: none was found
+	FirstMismatch atomic.Pointer[executor.Mismatch] // nil if there was none
 }
 
-// common is what all parts of a member share, and which doesn't change.
+// common holds the configuration and the group identity that all parts of a Member share.
 type common struct {
 	Config
-	ctx context.Context // of this life
+	ctx context.Context // ends with the incarnation
 	end context.CancelCauseFunc
 
-	raisedLevel    atomic.Int32  // the group's level; 0: Level is it
-	activeProtocol atomic.Uint32 // the number of the protocol
+	raisedLevel    atomic.Int32 // the group's level if it is above Config.Level, otherwise 0
+	activeProtocol atomic.Uint32
 
 	replay replayRecord
 
-	// Set before the first role, and constant then.
+	// The fields below are set when the member obtains a state, and are constant afterwards.
 	group  uint64
 	secret []byte
 	seal   *wire.Seal
 }
 
-// rarely logs a line about what a client has caused.
+// logThrottled logs with a rate limit. It is for events that a client can trigger repeatedly.
 func (cm *common) logThrottled(level slog.Level, msg string, args ...any) {
 	cm.Log.RateLimited(cm.Clock(), level, msg, args...)
 }
 
-// level is the group's. It only grows, from one epoch to the next.
+// level returns the group's level. It can only increase, and only between epochs.
 func (cm *common) level() understudy.Level {
 	return max(cm.Level, understudy.Level(cm.raisedLevel.Load()))
 }
 
-// protocol is the number that is in force. It only grows, from one epoch to the next. What is new
-// with a number is written only when this is at least that.
+// protocol returns the active protocol version. It can only increase, and only between epochs. A
+// feature must not be used before the version that introduces it is active.
 func (cm *common) protocol() uint32 { return cm.activeProtocol.Load() }
 
-// recorded takes the group's level and protocol as the store has them.
+// applyGroupRecord adopts the level and the protocol version from the group's record in the store.
 func (cm *common) applyGroupRecord(g election.Group) {
 	if l, err := understudy.ParseLevel(g.Level); err == nil {
 		cm.raiseLevel(l)
@@ -119,13 +119,14 @@ func (cm *common) raiseProtocol(protocol uint32) {
 	}
 }
 
-// Admits refuses who doesn't speak the protocol that is in force, given the newest that he speaks.
+// CheckProtocol rejects a client or peer that does not support the active protocol version, given
+// the newest version that it supports.
 func (cm *common) CheckProtocol(subject string, newest uint32) error {
-	if cm.protocol() == 0 || wire.Supports(newest, cm.protocol()) { // 0: it has no group yet
+	if cm.protocol() == 0 || wire.Supports(newest, cm.protocol()) { // 0 before the member has a group
 		return nil
 	}
 	return &RejectedError{Reason: pb.RejectReason_REJECT_REASON_PROTOCOL, Code: codes.FailedPrecondition,
-		Text: fmt.Sprintf("understudy: the group's protocol is %d, and %s speaks %s", cm.protocol(), subject,
+		Text: fmt.Sprintf("understudy: the group's protocol is %d, but %s supports %s", cm.protocol(), subject,
 			wire.DescribeUnsupported(newest, cm.protocol()))}
 }
 
@@ -135,8 +136,8 @@ func (cm *common) raiseLevel(l understudy.Level) {
 	}
 }
 
-// pendingMax is pendingSourceOrderMax: at Direct and above every order is multicast at once (FIG.
-// 5).
+// pendingMax returns how many order entries the primary may accumulate before it sends them to the
+// backups. At Direct and above it sends each entry immediately (FIG. 5).
 func (cm *common) pendingMax() int {
 	if cm.level() == understudy.Reflected {
 		return pendingSourceOrderMax
@@ -144,7 +145,7 @@ func (cm *common) pendingMax() int {
 	return 0
 }
 
-// isOf says why this replica doesn't answer to those of a group.
+// checkGroup returns an error unless this replica has the state of the given group.
 func (cm *common) checkGroup(group uint64) error {
 	switch cm.group {
 	case 0:
@@ -153,6 +154,6 @@ func (cm *common) checkGroup(group uint64) error {
 		return nil
 	default:
 		return status.Errorf(codes.FailedPrecondition,
-			"understudy: a peer of group %x, this is a replica of group %x", group, cm.group)
+			"understudy: peer belongs to group %x, but this replica belongs to group %x", group, cm.group)
 	}
 }

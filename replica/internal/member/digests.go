@@ -8,25 +8,25 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// comparison is how a backup finds that its turns have said something else than the primary's: its
-// state may be another one, so it mustn't be elected (R7).
+// comparison enforces the determinism rule by comparing a backup's output digests with the
+// primary's. After a mismatch the backup's state may be wrong, so it must not be elected.
 type comparison struct {
 	*common
 	epoch orderstate.Epoch     // the primary's
-	build uint64               // which program that is
+	build uint64               // the primary's Config.Build
 	since orderstate.OrderNum  // later entries were ordered while this replica was a backup
 	with  *executor.Comparison // nil before the first message of an epoch
 }
 
-// begins makes a backup of an epoch's own primary compare with the next one.
+// reset prepares the former primary of epoch e to compare its output with its successor's.
 func (c *comparison) reset(e orderstate.Epoch) {
 	c.epoch, c.with = e, c.Executor.Digests.Compare(false)
 }
 
-// wants says whether the digests of the turns before are wanted, too.
+// needsHistory reports whether earlier digests are needed to locate a mismatch.
 func (c *comparison) needsHistory() bool { return c.with != nil && c.with.Unlocated != nil }
 
-// hears takes what the turns of an epoch's primary have said.
+// receive stores the digests sent by the primary of epoch e.
 func (c *comparison) receive(e orderstate.Epoch, resp *pb.ReplicateResponse) error {
 	if c.with == nil || c.epoch != e {
 		c.epoch, c.with = e, c.Executor.Digests.Compare(c.with == nil)
@@ -61,7 +61,7 @@ func (bk *backup) compareDigests() {
 	}
 	before, wanted := c.with.UpTo(), c.needsHistory()
 	d := c.with.FindMismatch()
-	if before > 0 { // else it is where they begin
+	if before > 0 { // the first digest is only the baseline
 		c.Stats.Compared.Add(uint64(c.with.UpTo() - before))
 	}
 	if d != nil {
@@ -75,7 +75,8 @@ func (bk *backup) compareDigests() {
 // harmless method may explain it.
 func (bk *backup) reportUnlocated() {
 	c := &bk.compared
-	if c.needsHistory() && (c.with.UpTo() > 0 || c.since == 0) && !(bk.canCompareState() && c.Quarantine.anyHarmless()) {
+	if c.needsHistory() && (c.with.UpTo() > 0 || c.since == 0) &&
+		!(bk.canCompareState() && c.Quarantine.anyHarmless()) {
 		d := c.with.Unlocated
 		c.with.Unlocated = nil
 		bk.reportMismatch(d)
@@ -91,9 +92,9 @@ func (bk *backup) reportMismatch(d *executor.Mismatch) {
 	if bk.canCompareState() {
 		level = slog.LevelWarn // an error follows if the state differs too
 	}
-	c.logThrottled(level, "a turn has said something else than at the primary: is its handler deterministic?",
-		"method", d.Method, "orderNum", uint64(d.First), "upTo", uint64(d.Last), "differs", d.Detail, "anotherBuild",
-		another)
+	c.logThrottled(level, "handler output differs from the primary's; check that the handler is deterministic",
+		"method", d.Method, "order_num", uint64(d.First), "up_to", uint64(d.Last), "mismatch", d.Detail,
+		"different_build", another)
 	if another && !d.Significant { // protobuf varies the text of its errors between builds
 		return
 	}

@@ -1,22 +1,20 @@
-// Package member is what a replica is in its group: all of its state that isn't the application's,
-// under one lock, which nobody else ever takes.
+// Package member holds the protocol state of a replica under a single private mutex.
 //
-// A [Member] has one role at a time: it joins, follows, takes over or leads. It is driven by those
-// who have streams, RPCs and etcd. They tell it what has come, and it returns what is to be sent or
-// done next. It starts no goroutine; where a method waits, it says so. Each exported method is one
-// step: what it does is done at once for everybody else, unless it waits.
+// A [Member] has one role at a time: joining, backup, taking over or primary. Packages server and
+// node drive it: they pass in the messages and etcd updates that they receive, and it returns the
+// messages to send. It starts no goroutines. Each exported method is atomic unless it is documented
+// to wait.
 //
-//	Request       a call, or a stream's message, at the primary     request.go
-//	Attachment    a source's stream                                 session.go, attach.go
-//	Upstream      the stream to the primary                         upstream.go
-//	Follower      the stream of a backup, or a joiner               follower.go
-//	TakingOver    who was elected, until it leads (R12)             takeover.go
-//	Leading       the primary, in its reign                         primary.go, tracker.go
+//	Request       a call or a stream message at the primary   request.go
+//	ClientStream  a client's session stream                   session.go, client_stream.go
+//	Upstream      a backup's stream to the primary            upstream.go
+//	BackupStream  the primary's end of that stream            backup_stream.go
+//	Takeover      an elected backup, until its epoch starts   takeover.go
+//	Primary       the primary of one epoch                    primary.go, tracker.go
 //
-// Inside, whoever changes something says what has moved, and Member.after alone knows who waits for
-// that.
+// Code that modifies the state describes the change to Member.notify, which wakes the waiters.
 //
-// The lock is never held while something is sent, executed, or asked of the store. Turns are taken
-// before it. Methods that aren't exported are called with it, but for the few that take it
-// themselves, and say so; those that wait give it up meanwhile. Who panics may never give it up.
+// The mutex, mu, is never held during a network send, a handler or a store request. The executor's
+// turn (the exclusive right to run a handler) is acquired before mu. Unexported methods require mu
+// unless documented otherwise, and release it while they wait. A panic may leave mu locked.
 package member

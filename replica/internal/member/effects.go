@@ -10,11 +10,11 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// errActs ends a life in which a turn goes on that was handed over.
+// errHandoverDuringEffect ends an incarnation whose handler starts a side effect after a handover.
 var errHandoverDuringEffect = status.Error(codes.Canceled,
-	"understudy: this replica has handed over in the middle of a turn that calls outside its group")
+	"understudy: replica handed over while a handler was waiting to run a side effect")
 
-// AwaitEffect implements machine.Outcomes.
+// AwaitEffect implements executor.EffectLog.
 func (m *Member) AwaitEffect(ctx context.Context, turns []executor.Entry, replays bool) ([]executor.Entry, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -50,13 +50,15 @@ func (m *Member) AwaitEffect(ctx context.Context, turns []executor.Entry, replay
 		case pr.Tracker.mayRunEffect():
 			m.inEffect = true
 			return turns, nil
-		case !sent: // nobody else does it so soon
+		case !sent: // do not wait for the next null message
 			sent = true
 			pr.Tracker.sendNewest()
 		}
 		pr.Tracker.effectWaiting = true
 		m.notify(changes{acked: !pr.serving}) // a joiner may be admitted now
-		err := m.awaitProgress(ctx, func() bool { return pr.isOver() || pr.Handover.offered || pr.Tracker.mayRunEffect() })
+		err := m.awaitProgress(ctx, func() bool {
+			return pr.isOver() || pr.Handover.offered || pr.Tracker.mayRunEffect()
+		})
 		pr.Tracker.effectWaiting = false
 		if err != nil {
 			return turns, m.effectWaitError(ctx)
@@ -64,15 +66,15 @@ func (m *Member) AwaitEffect(ctx context.Context, turns []executor.Entry, replay
 	}
 }
 
-// gaveUp is why an outcome isn't waited for any more.
+// effectWaitError returns the error for an interrupted wait for a side effect's result.
 func (cm *common) effectWaitError(ctx context.Context) error {
 	if ctx.Err() != nil {
 		return status.FromContextError(ctx.Err()).Err()
 	}
-	return status.Error(codes.Canceled, "understudy: this replica isn't a member of the group any more")
+	return status.Error(codes.Canceled, "understudy: this replica is no longer a member of the group")
 }
 
-// OrderEffect implements machine.Outcomes.
+// OrderEffect implements executor.EffectLog.
 func (m *Member) OrderEffect(payload []byte) (executor.Entry, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -87,31 +89,31 @@ func (m *Member) OrderEffect(payload []byte) (executor.Entry, error) {
 	return executor.Entry{Ordered: orderstate.Ordered{OrderInfo: info, Epoch: pr.Epoch}, Logged: logged}, nil
 }
 
-// AbandonEffect implements machine.Outcomes.
+// AbandonEffect implements executor.EffectLog.
 func (m *Member) AbandonEffect() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.effectAbandoned = true
 }
 
-// EffectQuota implements machine.Outcomes.
+// EffectQuota implements executor.EffectLog.
 func (m *Member) EffectQuota() int {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.Memory.LogLimit() / 2
 }
 
-// Group implements machine.Outcomes.
+// Group implements executor.EffectLog.
 func (m *Member) Group() uint64 { return m.group }
 
-// Reign implements machine.Outcomes.
+// EpochContext implements executor.EffectLog.
 func (m *Member) EpochContext() (context.Context, uint64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if pr := m.primary(); pr != nil {
 		return pr.Ctx, uint64(pr.Epoch)
 	}
-	return m.ctx, 0 // which has ended
+	return m.ctx, 0 // m.ctx is already cancelled
 }
 
 // InSideEffect reports whether the current turn has started a side effect or a nested call here.

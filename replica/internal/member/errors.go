@@ -13,35 +13,35 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// What callers and streams are told. Unavailable and ResourceExhausted mean: not executed, and
-// never will be under this seqNum.
+// In errors sent to clients, Unavailable and ResourceExhausted mean that the request was not
+// executed and never will be under this seqNum.
 
-// RefusedError is why a replica doesn't take a request, or a stream. The header in the trailer says
-// so: a bare status could come from anything on the way.
+// RejectedError rejects a request or a stream. The reason is sent in the trailer, because a bare
+// status could also come from a proxy or an interceptor.
 type RejectedError struct {
 	Reason pb.RejectReason
-	Code   codes.Code // for who isn't one of ours
+	Code   codes.Code // for clients and interceptors that do not read the trailer
 	Text   string
 }
 
 func (e *RejectedError) Error() string { return e.Text }
 
-// GRPCStatus is the status that goes with the refusal.
+// GRPCStatus returns the status to send with the rejection.
 func (e *RejectedError) GRPCStatus() *status.Status { return status.New(e.Code, e.Text) }
 
-// Why a request is refused, or a stream.
+// Rejections of requests and streams.
 var (
 	ErrNotPrimary = &RejectedError{pb.RejectReason_REJECT_REASON_NOT_PRIMARY, codes.Unavailable,
-		"understudy: this replica isn't the primary"}
+		"understudy: this replica is not the primary"}
 	ErrAnswered = &RejectedError{pb.RejectReason_REJECT_REASON_ANSWERED, codes.FailedPrecondition,
-		"understudy: the call is below its session's low-water mark: it was answered, or given up"}
-	// ErrNotKept is the same of one that was executed.
+		"understudy: call is below the session's low-water mark: it was already answered or abandoned"}
+	// ErrReplyDiscarded rejects the retry of an executed call whose reply is no longer logged.
 	ErrReplyDiscarded = &RejectedError{pb.RejectReason_REJECT_REASON_ANSWERED, codes.FailedPrecondition,
-		"understudy: the call's reply isn't kept: its caller has said to have it, or there was no room"}
-	// errCarriers: a connection that is gone leaves RPCs here until that is noticed, and its source
-	// has begun as many anew. No call ends by that: it tries again, and the oldest have made room.
+		"understudy: reply was discarded: the client acknowledged it, or the reply log was full"}
+	// errTooManyStreamRPCs occurs when a client reopens its streams before the server notices that
+	// the old connection is dead. The server cancels the oldest RPCs, and the client retries.
 	errTooManyStreamRPCs = &RejectedError{pb.RejectReason_REJECT_REASON_NOT_PRIMARY, codes.ResourceExhausted,
-		"understudy: the session has too many RPCs of streaming calls: those that have broken off haven't ended yet"}
+		"understudy: the session has too many streaming RPCs: disconnected ones are still open"}
 	// errSessionBusy makes the client retry. A client stays below the quota by its own count, but
 	// the calls that it has abandoned count here until their goroutines have finished.
 	errSessionBusy = &RejectedError{pb.RejectReason_REJECT_REASON_NOT_PRIMARY, codes.ResourceExhausted,
@@ -49,18 +49,17 @@ var (
 	errUnknownSession = &RejectedError{pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION, codes.FailedPrecondition,
 		"understudy: the session is unknown: it was never opened, or it expired"}
 	errRetryOrdered = &RejectedError{pb.RejectReason_REJECT_REASON_RETRY_ORDERED, codes.Unavailable,
-		"understudy: a backup can't hear the session: what is read for it must be ordered"}
+		"understudy: a backup is not connected to this client; retry the read as an ordered call"}
 
-	// of streams
 	errResend = status.Error(codes.Unavailable,
-		"replica: had no room for a message that is ordered: the source is to send it again")
+		"replica: an ordered request was dropped for lack of memory; the client must resend it")
 	errEvicted = &RejectedError{pb.RejectReason_REJECT_REASON_EVICTED, codes.Aborted,
 		"replica: evicted: no longer in-sync"}
 )
 
-// DismissedError refuses a source whose session isn't open here. It is still to be told where the
-// present epoch starts: if its opening was lost with what it has accepted (I5), its callers must be
-// told, and not begin anew as after a long absence.
+// UnknownSessionError rejects a client whose session is not open. Last must still be sent: from the
+// epoch start in it, the client can distinguish an expired session from one that a failover lost
+// together with accepted replies, which it must report to its callers.
 type UnknownSessionError struct {
 	*RejectedError
 	Last *pb.AttachResponse
@@ -68,14 +67,14 @@ type UnknownSessionError struct {
 
 func (e *UnknownSessionError) Unwrap() error { return e.RejectedError }
 
-// errSessionLost refuses the stream of a session that isn't open any more.
+// errSessionLost rejects the stream of a session that is no longer open.
 func errSessionLost(format string, s orderstate.Session) *RejectedError {
 	return &RejectedError{pb.RejectReason_REJECT_REASON_UNKNOWN_SESSION, codes.NotFound, fmt.Sprintf(format, s)}
 }
 
 func errWrongToken(s orderstate.Session) error {
 	return status.Errorf(codes.PermissionDenied,
-		"understudy: session %d belongs to another source: the request doesn't carry its token", s)
+		"understudy: session %d belongs to another client: invalid session token", s)
 }
 
 func errMinInSync(have, want int) *RejectedError {
@@ -85,22 +84,22 @@ func errMinInSync(have, want int) *RejectedError {
 
 func errLogFull(log int, memory *budget.Budget) error {
 	return status.Errorf(codes.ResourceExhausted,
-		"understudy: the log is full, with %d bytes: the backups don't acknowledge, and can't be evicted; or the "+
-			"replica's memory is taken by other things (replica.Memory): %d of %d bytes are", log, memory.Used(),
+		"understudy: the log is full (%d bytes): backups are not acknowledging and cannot be evicted, or "+
+			"memory is exhausted (%d of %d bytes used); check etcd and replica.WithMemoryLimit", log, memory.Used(),
 		memory.Limit())
 }
 
-// errShare refuses what is beyond one session's share of what all have.
+// errQuota rejects a request that exceeds its session's quota.
 func errQuota(format string, args ...any) error {
-	return status.Errorf(codes.ResourceExhausted, "understudy: "+format+": make fewer calls at once, or smaller ones",
+	return status.Errorf(codes.ResourceExhausted, "understudy: "+format+"; make fewer concurrent calls or smaller ones",
 		args...)
 }
 
-// refusal is why a request that isn't fresh has no turn.
+// verdictError returns the error for a request that cannot be ordered because it is not new.
 func verdictError(v orderstate.Verdict) error {
 	switch v {
-	case orderstate.Duplicate: // the front door waits for what the copy says
-		return status.Error(codes.Aborted, "understudy: a copy of this RPC has had its turn")
+	case orderstate.Duplicate: // the server then waits for the reply of the other attempt
+		return status.Error(codes.Aborted, "understudy: another attempt of this call was already ordered")
 	case orderstate.Unknown:
 		return errUnknownSession
 	default:
@@ -108,8 +107,8 @@ func verdictError(v orderstate.Verdict) error {
 	}
 }
 
-// GaveUp is what the caller sees of a wait that has ended: its own end, or that of the life, after
-// which whoever leads will take the request.
+// WaitError returns the error for an interrupted wait: the status of ctx if it has ended, and
+// otherwise ErrNotPrimary, which makes the client retry at the next primary.
 func WaitError(ctx context.Context) error {
 	if ctx.Err() != nil {
 		return status.FromContextError(ctx.Err()).Err()
@@ -117,17 +116,17 @@ func WaitError(ctx context.Context) error {
 	return ErrNotPrimary
 }
 
-// Why a life ends, or a stream between replicas.
+// Causes that end an incarnation or a stream between replicas.
 var (
 	ErrDeposed = errors.New("replica: deposed: another replica was elected")
-	// ErrHandedOver ends the reign of a replica that stays, as a backup.
-	ErrHandedOver = errors.New("replica: it has handed over")
+	// ErrHandedOver ends the epoch of a primary that remains in the group as a backup.
+	ErrHandedOver = errors.New("replica: handed over to another replica")
 
 	errNewEpoch    = errors.New("replica: another primary was elected")
 	errPrimary     = errors.New("replica: this replica is the primary")
-	errNoSuccessor = errors.New("replica: nobody else is in-sync, and heard")
+	errNoSuccessor = errors.New("replica: handover: no reachable in-sync backup")
 
-	errHeartbeatTimeout = errors.New("replica: it isn't heard")
-	errDeregistered     = errors.New("replica: it has left")
-	errPinsLog          = errors.New("replica: the log that is kept for a joiner is at half of its bound")
+	errHeartbeatTimeout = errors.New("replica: heartbeat timeout")
+	errDeregistered     = errors.New("replica: member left the group")
+	errPinsLog          = errors.New("replica: the log retained for a joiner reached half of its limit")
 )

@@ -8,8 +8,8 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// What comes without a frame, or with one that has come before, doesn't put off that the source's
-// messages are fetched: else any client could, and hold up what is ordered after them.
+// Empty messages and duplicate frames must not postpone a fetch. Otherwise any client could block
+// all entries that are ordered after its own.
 func TestOnlyNewFramesCountAsProgress(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
@@ -20,7 +20,7 @@ func TestOnlyNewFramesCountAsProgress(t *testing.T) {
 	frame := func(q uint64, more uint32) *pb.AttachRequest {
 		f := &pb.Frame{Group: m.group, Session: 1, SeqNum: q, Outstanding: q, Method: "/m", Message: []byte("x"),
 			RemainingBytes: more}
-		if q == 0 { // the rest
+		if q == 0 { // continuation chunk
 			f = &pb.Frame{Message: []byte("y")}
 		}
 		return &pb.AttachRequest{Frames: []*pb.Frame{f}}
@@ -33,8 +33,8 @@ func TestOnlyNewFramesCountAsProgress(t *testing.T) {
 		{&pb.AttachRequest{OrderRequest: &pb.OrderRequest{Epoch: 1}}, false},
 		{frame(5, 1), true},
 		{frame(0, 0), true},
-		{frame(5, 0), false}, // again
-		{frame(4, 0), false}, // from before
+		{frame(5, 0), false}, // duplicate
+		{frame(4, 0), false}, // older
 		{frame(4, 1), false},
 		{frame(0, 0), false},
 		{frame(6, 0), true},
@@ -44,12 +44,12 @@ func TestOnlyNewFramesCountAsProgress(t *testing.T) {
 			t.Fatal(err)
 		}
 		if progress := cs.lastFrameAt == now; progress != tt.progress {
-			t.Errorf("after %v: heard is %v", tt.req, progress)
+			t.Errorf("after %v: got progress = %v, want the opposite", tt.req, progress)
 		}
 	}
 }
 
-// A message that its source's stream is bringing isn't fetched, unless that takes too long.
+// A backup fetches a request that is arriving from its client only after maxFetchDelay.
 func TestInFlightMessagesAreNotFetched(t *testing.T) {
 	const missing = time.Hour
 	on := func(change func(*ClientStream)) *ClientStream {
@@ -59,24 +59,24 @@ func TestInFlightMessagesAreNotFetched(t *testing.T) {
 	}
 	coming := on(func(a *ClientStream) { a.lastFrameAt = missing + 2*FetchDelay })
 	for name, tt := range map[string]struct {
-		a     *ClientStream // of the message's session; nil: none
+		a     *ClientStream // the session's stream, or nil
 		since time.Duration
 		late  bool
 	}{
 		"just ordered, without a stream": {nil, FetchDelay - 1, false},
 		"without a stream":               {nil, FetchDelay, true},
-		"on its way":                     {coming, 3*FetchDelay - 1, false},
-		"the stream is silent":           {coming, 3 * FetchDelay, true},
-		"too long on its way": {on(func(a *ClientStream) {
+		"in flight":                      {coming, 3*FetchDelay - 1, false},
+		"idle stream":                    {coming, 3 * FetchDelay, true},
+		"in flight for too long": {on(func(a *ClientStream) {
 			a.lastFrameAt = missing + maxFetchDelay
 		}), maxFetchDelay, true},
-		"nearly so": {on(func(a *ClientStream) {
+		"just before maxFetchDelay": {on(func(a *ClientStream) {
 			a.lastFrameAt = missing + maxFetchDelay
 		}), maxFetchDelay - 1, false},
-		"the stream has brought later": {on(func(a *ClientStream) {
+		"skipped by the stream": {on(func(a *ClientStream) {
 			a.lastFrameAt, a.frames = missing+FetchDelay, 7
 		}), FetchDelay, true},
-		"it was dropped, or one before": {on(func(a *ClientStream) {
+		"frame dropped": {on(func(a *ClientStream) {
 			a.lastFrameAt, a.dropped = missing+FetchDelay, true
 		}), FetchDelay, true},
 		"dropped, and ordered just now": {on(func(a *ClientStream) {
@@ -89,13 +89,12 @@ func TestInFlightMessagesAreNotFetched(t *testing.T) {
 		}
 		late := bk.shouldFetch(orderstate.MessageID{Session: 1, SeqNum: 7}, missing, missing+tt.since)
 		if late != tt.late {
-			t.Errorf("%s: late is %v", name, late)
+			t.Errorf("%s: shouldFetch = %v, want the opposite", name, late)
 		}
 	}
 }
 
-// A session whose messages have to be fetched again and again is as good as detached, for longer
-// and longer; one that is late now and then isn't.
+// Repeated fetches detach a session for exponentially growing periods. Occasional fetches do not.
 func TestSessionsThatAreAlwaysLateAreDetached(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
@@ -140,29 +139,29 @@ func TestSessionsThatAreAlwaysLateAreDetached(t *testing.T) {
 		req := new(pb.ReplicateRequest)
 		m.upstream.drainSessionChanges(req)
 		if len(req.Attach) != attached || len(req.Detach) != detached {
-			t.Errorf("%s: told %v", when, req)
+			t.Errorf("%s: got %v, want %d attaches and %d detaches", when, req, attached, detached)
 		}
 	}
 	for range 10 {
 		misses(honest)
 		orders(honest, 20)
 	}
-	wantReport("late now and then", 0, 0)
+	wantReport("occasional fetches", 0, 0)
 	misses(hostile)
 	misses(hostile)
 	m.backup().recordFetches([]orderstate.MessageID{{Session: hostile.session, SeqNum: q}},
 		map[orderstate.MessageID]bool{{Session: hostile.session, SeqNum: q}: true})
-	wantReport("fetched twice, and once more of it", 0, 0)
+	wantReport("two fetches and a retry", 0, 0)
 	for penalty := minPenalty; penalty < 2*maxPenalty; penalty *= 2 {
 		for range 3 {
 			misses(hostile)
-			orders(hostile, 2) // between them
+			orders(hostile, 2) // too few to offset the fetch
 		}
-		wantReport("again and again", 0, 1)
+		wantReport("repeated fetches", 0, 1)
 		m.backup().maybeAttach(hostile)
 		now += min(penalty, maxPenalty) - 1
-		wantReport("for a while", 0, 0)
+		wantReport("during the penalty", 0, 0)
 		now++
-		wantReport("then it may try again", 1, 0)
+		wantReport("after the penalty", 1, 0)
 	}
 }

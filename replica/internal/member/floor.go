@@ -26,7 +26,7 @@ const (
 	blockedSnapshotTimeout = 4 * HeartbeatTimeout
 )
 
-var errBlocksJoiner = errors.New("replica: a side effect waits for it, and blocks the snapshot for a joiner")
+var errBlocksJoiner = errors.New("replica: a side effect waits for this member and blocks a joiner's snapshot")
 
 // floor returns the minimum number of replicas, including this one. A stopping primary needs
 // another replica to keep the state.
@@ -212,7 +212,8 @@ func (tr *Tracker) mayRunEffect() bool {
 func (tr *Tracker) snapshotOverdue() bool {
 	return !tr.m.stopping && tr.belowFloor() && tr.peers.count(func(p *peer) bool {
 		bs := p.stream
-		return p.stage == stageEmpty && bs != nil && bs.snapshotAt != 0 && tr.m.Clock()-bs.snapshotAt > blockedSnapshotTimeout
+		return p.stage == stageEmpty && bs != nil && bs.snapshotAt != 0 &&
+			tr.m.Clock()-bs.snapshotAt > blockedSnapshotTimeout
 	}) > 0
 }
 

@@ -11,8 +11,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// A message that decodes is taken, or refused with an error: never a panic, and the state stays
-// valid.
+// The fuzz targets check that no decodable message causes a panic or violates an invariant.
 
 func marshal(t testing.TB, m proto.Message) []byte {
 	t.Helper()
@@ -23,8 +22,7 @@ func marshal(t testing.TB, m proto.Message) []byte {
 	return b
 }
 
-// sealed is a run of epoch 1 as a primary with the test's key announces it: session 1's messages
-// from orderNum 2 on.
+// sealedRun returns n entries of session 1 in epoch 1, from order number 2, under the test secret.
 func sealedRun(n int) *pb.Run {
 	r := orderstate.Run{Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: 2, Count: n}}
 	for i := range n {
@@ -35,7 +33,7 @@ func sealedRun(n int) *pb.Run {
 	return wire.RunToProto(wire.NewSeal(make([]byte, secretSize)).Close(r), false)
 }
 
-// FuzzFollowed: what a primary sends to a backup.
+// FuzzUpstreamReceive fuzzes the messages from a primary to a backup.
 func FuzzUpstreamReceive(f *testing.F) {
 	for _, m := range []*pb.ReplicateResponse{
 		{},
@@ -58,7 +56,7 @@ func FuzzUpstreamReceive(f *testing.F) {
 		m.mu.Lock()
 		m.backup().state.Detach(1)
 		m.mu.Unlock()
-		for range 2 { // what is repeated changes nothing
+		for range 2 { // also exercise duplicate delivery
 			if m.backup().handleResponse(m.upstream, &sent) != nil {
 				return
 			}
@@ -67,7 +65,7 @@ func FuzzUpstreamReceive(f *testing.F) {
 	})
 }
 
-// FuzzTake: what a source sends to a backup.
+// FuzzClientStreamReceive fuzzes the messages from a client to a backup.
 func FuzzClientStreamReceive(f *testing.F) {
 	frame := &pb.Frame{Group: 7, Session: 1, SeqNum: 1, Outstanding: 1, Method: "/a/b", Message: []byte("x")}
 	for _, m := range []*pb.AttachRequest{
@@ -97,7 +95,7 @@ func FuzzClientStreamReceive(f *testing.F) {
 	})
 }
 
-// FuzzAcknowledged: what a backup sends to its primary.
+// FuzzBackupStreamReceive fuzzes the messages from a backup to the primary.
 func FuzzBackupStreamReceive(f *testing.F) {
 	for _, m := range []*pb.ReplicateRequest{
 		{},
@@ -134,8 +132,8 @@ func checkValid(t *testing.T, err error) {
 	}
 }
 
-// BenchmarkTake is one frame's way into a backup's log and out of it, by how many come together
-// with their order: read, checked against the seal, ordered, taken from messageOrder.
+// BenchmarkClientStreamReceive measures a backup's cost to decode, verify, log and dequeue one
+// request, for several batch sizes.
 func BenchmarkClientStreamReceive(b *testing.B) {
 	for _, together := range []int{1, 8, 64} {
 		b.Run(fmt.Sprint(together), func(b *testing.B) {

@@ -8,17 +8,17 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// Succession is how a primary hands over to another replica (R14).
+// Handover transfers the primary role to a backup. It implements the atomic handover rule.
 type Handover struct {
 	pr      *Primary
-	end     context.CancelCauseFunc // of the reign
-	offered bool                    // the store was asked to make another one primary: it may have done so
-	to      *BackupStream           // who is to succeed: a passive one executes meanwhile
+	end     context.CancelCauseFunc // cancels Primary.Ctx
+	offered bool                    // the handover transaction may have been committed
+	to      *BackupStream           // the chosen successor; a passive one starts executing
 }
 
-// Successor returns the in-sync replica of a name, or of no name the one that has executed most,
-// once that has executed what this one had when it was asked: so that callers don't wait for one
-// that is far behind.
+// AwaitSuccessor returns the named in-sync backup, or the best candidate if name is empty. It waits
+// until that backup has executed as far as the primary had on entry, so that calls are not blocked
+// while it catches up.
 func (h *Handover) AwaitSuccessor(ctx context.Context, name string) (to election.Member, err error) {
 	pr, m := h.pr, h.pr.m
 	m.mu.Lock()
@@ -44,7 +44,7 @@ func (h *Handover) AwaitSuccessor(ctx context.Context, name string) (to election
 		case bs == nil && name == "":
 			return election.Member{}, errNoSuccessor
 		case bs == nil:
-			return election.Member{}, fmt.Errorf("replica: %s isn't in-sync, or isn't heard", name)
+			return election.Member{}, fmt.Errorf("replica: handover: %s is not in-sync or is unreachable", name)
 		case bs.executed >= target:
 			return bs.peer.member, nil
 		}
@@ -52,18 +52,18 @@ func (h *Handover) AwaitSuccessor(ctx context.Context, name string) (to election
 			h.to = bs
 			signal(bs.out.wake)
 		}
-		err := m.awaitChange(ctx, HeartbeatInterval/4) // each heartbeat says how far it is
+		err := m.awaitChange(ctx, HeartbeatInterval/4) // heartbeats report the successor's progress
 		switch {
 		case m.ctx.Err() != nil:
 			return election.Member{}, err
 		case ctx.Err() != nil:
-			return election.Member{}, fmt.Errorf("replica: %v has executed up to %d, and this one %d: %w",
+			return election.Member{}, fmt.Errorf("replica: handover: %v has executed up to entry %d of %d: %w",
 				bs.peer.member, bs.executed, target, context.Cause(ctx))
 		}
 	}
 }
 
-// Heir is Successor, without a wait.
+// Successor returns the best candidate for a handover, without waiting for it to catch up.
 func (h *Handover) Successor() (election.Member, error) {
 	h.pr.m.mu.Lock()
 	defer h.pr.m.mu.Unlock()
@@ -73,15 +73,15 @@ func (h *Handover) Successor() (election.Member, error) {
 	return election.Member{}, errNoSuccessor
 }
 
-// Leaves notes that this replica goes.
+// MarkStopping records that a graceful stop has begun.
 func (h *Handover) MarkStopping() {
 	h.pr.m.mu.Lock()
 	defer h.pr.m.mu.Unlock()
 	h.pr.m.stopping = true
 }
 
-// MayRaise says why a number of the protocol can't be put in force: there are clients that don't
-// speak it. Whether replicas do is the store's to say.
+// CheckProtocolUpgrade returns an error if a connected client does not support the protocol
+// version. The store checks the replicas.
 func (h *Handover) CheckProtocolUpgrade(protocol uint32) error {
 	h.pr.m.mu.Lock()
 	defer h.pr.m.mu.Unlock()
@@ -92,20 +92,20 @@ func (h *Handover) CheckProtocolUpgrade(protocol uint32) error {
 		}
 	}
 	if old > 0 {
-		return fmt.Errorf("replica: %d clients that are connected don't speak protocol %d: build them with a newer "+
+		return fmt.Errorf("replica: %d connected clients do not support protocol %d; rebuild them with a newer "+
 			"version of Understudy, or stop them", old, protocol)
 	}
 	return nil
 }
 
-// Leads is this replica as the primary, nil if it isn't, or its gate isn't open.
+// ServingPrimary returns the primary role, or nil unless this replica is serving as primary.
 func (m *Member) ServingPrimary() *Primary {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.servingPrimary()
 }
 
-// successor is who may be handed over to: a passive backup if it is named, or there is no other.
+// successor returns the best eligible backup, restricted to name unless that is empty, or nil.
 func (tr *Tracker) successor(name string) (best *BackupStream) {
 	now := tr.m.Clock()
 	for _, p := range tr.peers {
@@ -120,8 +120,8 @@ func (tr *Tracker) successor(name string) (best *BackupStream) {
 	return best
 }
 
-// succeeds says whether calls wait less for one backup than for another one. Those of a source that
-// doesn't reach it would wait longest.
+// isBetterSuccessor reports whether a handover to bs would delay calls less than one to other.
+// Clients that cannot reach the successor would wait longest, so they count first.
 func (tr *Tracker) isBetterSuccessor(f, other *BackupStream) bool {
 	detached, otherDetached := tr.countDetached(f), tr.countDetached(other)
 	switch a, b := tr.isPassive(f), tr.isPassive(other); {
@@ -136,7 +136,7 @@ func (tr *Tracker) isBetterSuccessor(f, other *BackupStream) bool {
 	}
 }
 
-// missedBy is how many sessions that have a stream here a follower doesn't hear.
+// countDetached returns the number of the primary's clients that are not attached to a backup.
 func (tr *Tracker) countDetached(bs *BackupStream) (n int) {
 	for s := range tr.m.clients.bySession {
 		if !tr.pr.state.AttachedAt(bs.peer.id, s) {
@@ -146,16 +146,14 @@ func (tr *Tracker) countDetached(bs *BackupStream) (n int) {
 	return n
 }
 
-// idles says whether a follower is passive.
 func (tr *Tracker) isPassive(bs *BackupStream) bool {
 	r, _ := registered(tr.m.view, bs.peer.member)
 	return r.Passive
 }
 
-// Offer shuts the gate: calls wait from now on, for whoever leads then. It waits until every
-// in-sync replica holds what is ordered, and returns where the next epoch starts: with that the
-// store may be asked, and Deposed or Keep must follow. If ctx ends before, the gate opens again,
-// unless this replica leaves.
+// Offer stops serving, waits until every in-sync replica has the whole log, and returns the first
+// order number of the next epoch. The caller then runs the store transaction, followed by StepDown
+// or Abort. If ctx ends first, serving resumes unless stopping is set.
 func (h *Handover) Offer(ctx context.Context, stopping bool) (first orderstate.OrderNum, err error) {
 	pr, m := h.pr, h.pr.m
 	m.mu.Lock()
@@ -164,7 +162,7 @@ func (h *Handover) Offer(ctx context.Context, stopping bool) (first orderstate.O
 		return 0, ErrNotPrimary
 	}
 	pr.serving = false
-	for _, p := range pr.Tracker.peers { // of sources that have gone, too
+	for _, p := range pr.Tracker.peers { // send the requests too, because their clients may have disconnected
 		if bs := p.stream; bs != nil {
 			pr.Tracker.catchUp(bs)
 			pr.Tracker.sendMessages(bs, func(orderstate.Session) bool { return true })
@@ -173,7 +171,7 @@ func (h *Handover) Offer(ctx context.Context, stopping bool) (first orderstate.O
 	err = m.awaitProgress(ctx, func() bool {
 		var ok bool
 		first, ok = pr.state.HandoverPoint()
-		// a turn that is yet to learn something couldn't go on as a backup's (N1)
+		// A running handler may still start a side effect, which a backup could not complete.
 		over := stopping || pr.effectWithheld || m.Executor.Executed() == pr.state.Last() && !m.settling
 		return pr.isOver() || ok && over && !m.inEffect && m.Clock() < pr.leaseExpiry
 	})
@@ -187,7 +185,7 @@ func (h *Handover) Offer(ctx context.Context, stopping bool) (first orderstate.O
 	return first, err
 }
 
-// Keep opens the gate again, if it was shut: no handover can take place any more.
+// Abort resumes serving. The caller must ensure that the handover transaction can no longer commit.
 func (h *Handover) Abort() {
 	h.pr.m.mu.Lock()
 	defer h.pr.m.mu.Unlock()
@@ -201,7 +199,7 @@ func (h *Handover) abort() {
 	h.pr.m.notify(changes{state: true})
 }
 
-// Deposed notes that the store has another epoch than this primary's.
+// StepDown ends the primary role after the store has moved to another epoch.
 func (h *Handover) StepDown() {
 	h.pr.m.mu.Lock()
 	defer h.pr.m.mu.Unlock()
@@ -210,9 +208,9 @@ func (h *Handover) StepDown() {
 	}
 }
 
-// deposed ends the reign, since another replica leads. A primary that has offered that stays, as a
-// backup in the epoch that was its own: who leads now will ask it. If it was deposed by an election
-// after all, that one doesn't count it, and says so. Any other begins anew.
+// stepDown ends the incarnation, unless the primary has offered a handover. In that case it becomes
+// a backup in its own epoch and waits for the successor's Prepare. If an election replaced it
+// instead of the handover, the new primary rejects it as evicted.
 func (h *Handover) stepDown() {
 	pr, m := h.pr, h.pr.m
 	if !h.offered {
@@ -238,7 +236,7 @@ func (h *Handover) stepDown() {
 			f.out.drop()
 		}
 	}
-	// What it has said to hold of the sources' frames, it has said as the primary, who needs none.
+	// The primary acknowledged client frames without logging them, so the clients must resend them.
 	for cs := range m.clients.attached {
 		cs.out.cancel(ErrHandedOver)
 	}

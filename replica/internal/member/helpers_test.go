@@ -23,7 +23,7 @@ import (
 
 const (
 	secretSize = 32
-	memory     = 256 << 20 // of a member
+	memory     = 256 << 20 // memory limit of a test member
 )
 
 // stateless is an application without a state.
@@ -35,7 +35,7 @@ func (stateless) Snapshot() (func(io.Writer) error, error) {
 
 func (stateless) Restore(io.Reader) error { return nil }
 
-// joins returns a member without a state, and its application.
+// newTestMember returns a member without a state, and its application.
 func newTestMember(t testing.TB, name string, c clock.Clock) (*Member, *executor.App) {
 	t.Helper()
 	log, budget := logs.New(nil), budget.New(memory)
@@ -43,14 +43,14 @@ func newTestMember(t testing.TB, name string, c clock.Clock) (*Member, *executor
 	ctx, end := context.WithCancelCause(t.Context())
 	t.Cleanup(func() { end(errTestDone) })
 	return New(ctx, end, Config{
-		Self: election.Member{Name: name, Incarnation: 1}, Clock: c, Wall: time.Now, Log: log, Store: storeguard.New(nil),
-		Executor: executor.New(app, budget), Memory: budget, Stats: new(Stats),
+		Self: election.Member{Name: name, Incarnation: 1}, Clock: c, Wall: time.Now, Log: log,
+		Store: storeguard.New(nil), Executor: executor.New(app, budget), Memory: budget, Stats: new(Stats),
 	}), app
 }
 
-var errTestDone = errors.New("the test ends it")
+var errTestDone = errors.New("test finished")
 
-// backup returns a member that follows epoch 1, and knows session 1.
+// newTestBackup returns a backup in epoch 1, with session 1 open.
 func newTestBackup(t testing.TB) *Member {
 	t.Helper()
 	m, _ := newTestMember(t, "a", clock.System())
@@ -58,7 +58,7 @@ func newTestBackup(t testing.TB) *Member {
 	return m
 }
 
-// follows makes a member one that follows epoch 1, and knows session 1.
+// makeBackup turns m into a backup in epoch 1, with session 1 open.
 func makeBackup(t testing.TB, m *Member) {
 	t.Helper()
 	h, err := orderstate.NewHistory(1, 0, nil, []orderstate.SessionState{{Session: 1}})
@@ -73,8 +73,8 @@ func makeBackup(t testing.TB, m *Member) {
 	m.upstream = newUpstream(m, nil)
 }
 
-// leadingAlone returns a member that leads a group whose backup, "backup", acknowledges when it is
-// told to.
+// newTestPrimary returns a serving primary with one required backup, named "backup". The test must
+// supply that backup's acknowledgements.
 func newTestPrimary(t testing.TB) *Member {
 	t.Helper()
 	m, _ := newTestMember(t, "primary", clock.System())
@@ -92,9 +92,10 @@ func newTestPrimary(t testing.TB) *Member {
 	return m
 }
 
-// streams gives another replica a stream at a primary.
+// addBackupStream connects a peer to the primary m.
 func addBackupStream(m *Member, p *peer, cancelStream context.CancelCauseFunc) *BackupStream {
-	p.stream = &BackupStream{Member: p.member, Primary: m.primary(), peer: p, out: newOutbox[pb.ReplicateResponse](nil, cancelStream)}
+	p.stream = &BackupStream{Member: p.member, Primary: m.primary(), peer: p,
+		out: newOutbox[pb.ReplicateResponse](nil, cancelStream)}
 	m.primary().Tracker.peers[p.id] = p
 	return p.stream
 }

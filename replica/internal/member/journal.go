@@ -15,28 +15,27 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// keeper writes to the replica's journal what it comes to hold, whatever its role: the order as it
-// grows, with its messages, and where the epochs start. Whoever reads that, from the cut on, holds
-// the same. Acknowledgements wait for what the journal has (D3).
+// journalWriter appends order entries, their requests and epoch starts to the journal, in every
+// role. Acknowledgements wait for these records (the durable acknowledgement rule).
 //
-// What has come is written in one record: when somebody waits for it, and else a little later.
-// While the journal has one that isn't durable, more isn't written. So what waits for a slow disk
-// is in the log, which is bounded, and has no copy here.
+// It batches new entries into one record, which it writes immediately if there is a waiter and
+// shortly afterwards otherwise. At most one such record is in flight, so the backlog of a slow disk
+// stays in the bounded log and is not copied.
 type journalWriter struct {
 	*common
-	journal journal.Journal // nil: nothing is kept
-	due     chan struct{}   // capacity 1: there is something to write
-	closed  bool            // the next incarnation may write by now
+	journal journal.Journal // nil without persistence
+	due     chan struct{}   // capacity 1; signalled when there is data to write
+	closed  bool            // the journal now belongs to the next incarnation
 
 	written progress
 	durable progress
-	urgent  bool          // somebody waits for what isn't written
-	since   time.Duration // when the last record was written; 0: it is durable
-	held    int           // bytes of the log then
+	urgent  bool          // an acknowledgement is waiting for unwritten entries
+	since   time.Duration // when the record in flight was written; 0 if there is none
+	held    int           // size of the log in bytes at the last write
 
 	number       uint64              // of the last record
-	checkpointAt orderstate.OrderNum // the journal's cut is as of this turn, or a later one
-	logged       int                 // bytes of the records after it
+	checkpointAt orderstate.OrderNum // the journal's checkpoint includes at least this entry
+	logged       int                 // bytes written since that checkpoint
 
 	checksummed orderstate.OrderNum // the journal has the known checksums up to this entry
 
@@ -49,7 +48,7 @@ func (w *journalWriter) position() JournalPosition {
 	return JournalPosition{Number: w.number, Last: w.written.last, logged: w.logged, generation: w.generation}
 }
 
-// progress is how far the order, and the starts of epochs, have come.
+// progress identifies the newest epoch start and the newest entry in the journal.
 type progress struct {
 	epoch orderstate.Epoch
 	last  orderstate.OrderNum
@@ -63,12 +62,12 @@ func newJournalWriter(c *common) journalWriter {
 	return journalWriter{common: c, journal: j, due: make(chan struct{}, 1)}
 }
 
-// outlastsPower says whether what was acknowledged is there after a power cut.
+// survivesPowerLoss reports whether the journal syncs entries before they are acknowledged.
 func (w *journalWriter) survivesPowerLoss() bool {
 	return w.journal != nil && w.journal.Durability() == journal.Sync
 }
 
-// begins: the journal begins with the state that a backup has.
+// initBackup records that the journal already contains the backup's initial state.
 func (w *journalWriter) initBackup(b *orderstate.Backup) {
 	w.startAt(b.History())
 	if w.journal != nil {
@@ -82,19 +81,19 @@ func (w *journalWriter) startAt(h *orderstate.History) {
 	w.written.last, w.durable.last, w.checkpointAt, w.logged = h.Last(), h.Last(), h.CompactedTo(), h.Logged()
 }
 
-// lacks says whether a history has more than was written, and may be.
+// hasUnwritten reports whether the journal is writable and h has data that is not in it.
 func (w *journalWriter) hasUnwritten(h *orderstate.History) bool {
 	return w.journal != nil && !w.closed && h != nil && (h.Last() > w.written.last || w.hasNewEpoch(h))
 }
 
-// begun says whether an epoch has started since.
+// hasNewEpoch reports whether h has an epoch start that is not written yet.
 func (w *journalWriter) hasNewEpoch(h *orderstate.History) bool {
 	starts := h.Starts()
 	return len(starts) > 0 && starts[len(starts)-1].Epoch > w.written.epoch
 }
 
-// keeps looks at what is held. For the start of an epoch the gate waits, here and at the others.
-// What nobody else is to hold would die with this process.
+// schedule writes new entries now or later. An epoch start is urgent because the primary cannot
+// serve without it, and so are the entries of a primary that has no backups.
 func (w *journalWriter) schedule(h *orderstate.History, alone bool) {
 	switch {
 	case !w.hasUnwritten(h):
@@ -108,14 +107,14 @@ func (w *journalWriter) schedule(h *orderstate.History, alone bool) {
 	}
 }
 
-// wants is called when somebody waits for what is held.
+// flush writes pending entries now, or as soon as the record in flight is durable.
 func (w *journalWriter) flush(h *orderstate.History) {
 	if w.urgent = w.hasUnwritten(h); w.urgent && w.since == 0 {
 		w.writeRecord(h)
 	}
 }
 
-// writes writes what has come since it was called last, or as much of it as a record may have.
+// writeRecord appends as many pending entries as fit in one record.
 func (w *journalWriter) writeRecord(h *orderstate.History) {
 	record := new(pb.JournalRecord)
 	if w.hasNewEpoch(h) {
@@ -155,7 +154,7 @@ func (w *journalWriter) writeRecord(h *orderstate.History) {
 	w.journal.RequestSync()
 }
 
-// fitting is how many entries fit in a record with their messages: one at least.
+// entriesPerRecord returns how many entries fit in a record with their requests, at least one.
 func entriesPerRecord(h *orderstate.History, entries []orderstate.Ordered) int {
 	bytes := 0
 	for i, o := range entries {
@@ -167,8 +166,8 @@ func entriesPerRecord(h *orderstate.History, entries []orderstate.Ordered) int {
 	return len(entries)
 }
 
-// encodeKept encodes a record with the messages of entries, in parts, so that a large message isn't
-// copied.
+// encodeRecord encodes a record with the requests of entries. It returns several slices to avoid
+// copying large payloads.
 func encodeRecord(record *pb.JournalRecord, h *orderstate.History, entries []orderstate.Ordered) [][]byte {
 	size := proto.Size(record)
 	for _, o := range entries {
@@ -177,7 +176,7 @@ func encodeRecord(record *pb.JournalRecord, h *orderstate.History, entries []ord
 		}
 	}
 	options := proto.MarshalOptions{}
-	b, _ := options.MarshalAppend(make([]byte, 0, size), record) // it has no text that could be malformed
+	b, _ := options.MarshalAppend(make([]byte, 0, size), record) // cannot fail: no invalid UTF-8
 	var parts [][]byte
 	var p pb.LoggedMessage
 	for _, o := range entries {
@@ -191,7 +190,7 @@ func encodeRecord(record *pb.JournalRecord, h *orderstate.History, entries []ord
 		size := proto.Size(&p) + protowire.SizeTag(payloadField) + protowire.SizeBytes(len(body))
 		b = protowire.AppendTag(b, messagesField, protowire.BytesType)
 		b = protowire.AppendVarint(b, uint64(size))
-		b, _ = options.MarshalAppend(b, &p) // a method's name has come as a string of protobuf, or of HTTP/2
+		b, _ = options.MarshalAppend(b, &p) // cannot fail: the method name is valid UTF-8
 		b = protowire.AppendTag(b, payloadField, protowire.BytesType)
 		b = protowire.AppendVarint(b, uint64(len(body)))
 		if len(body) <= maxCopyBytes {
@@ -204,19 +203,18 @@ func encodeRecord(record *pb.JournalRecord, h *orderstate.History, entries []ord
 }
 
 const (
-	maxRecordBytes              = 1 << 20  // bytes of messages; one may have more
-	messagesField, payloadField = 4, 5     // fields of pb.Kept and pb.LoggedMessage
-	maxCopyBytes                = 16 << 10 // bytes of a message that are copied
-	recordOverhead              = 64       // what a message takes there besides, about
+	maxRecordBytes              = 1 << 20  // request bytes per record, unless one request is larger
+	messagesField, payloadField = 4, 5     // field numbers in pb.JournalRecord and pb.LoggedMessage
+	maxCopyBytes                = 16 << 10 // larger payloads are referenced instead of copied
+	recordOverhead              = 64       // estimated encoding overhead per request, in bytes
 )
 
-// has says whether what a reply at Stable depends on is in the journal, if it must be.
+// isDurable reports whether the entries up to last are durable. It is true without a journal.
 func (w *journalWriter) isDurable(last orderstate.OrderNum) bool {
 	return w.journal == nil || w.durable.last >= last
 }
 
-// settles takes the number up to which records are durable. It says how far that was before, and
-// whether it is further now.
+// markDurable records that the records up to upTo are durable, and returns the previous progress.
 func (w *journalWriter) markDurable(upTo uint64) (before progress, advanced bool) {
 	if before = w.durable; w.since == 0 || upTo < w.number {
 		return before, false
@@ -225,13 +223,12 @@ func (w *journalWriter) markDurable(upTo uint64) (before progress, advanced bool
 	return before, true
 }
 
-// isSlow says whether the disk takes longer than it should.
+// isSlow reports whether a write has been in flight for longer than a heartbeat interval.
 func (w *journalWriter) isSlow() bool { return w.since != 0 && w.Clock()-w.since > HeartbeatInterval }
 
-// hangs says whether the disk has taken nothing for too long.
 func (w *journalWriter) isStalled() bool { return w.since != 0 && w.Clock()-w.since > stallTimeout }
 
-// SetDurable takes the number up to which the journal's records are durable.
+// SetDurable records that the journal is durable up to record upTo, and acknowledges its entries.
 func (m *Member) SetDurable(upTo uint64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -252,11 +249,11 @@ func (m *Member) SetDurable(upTo uint64) {
 	m.notify(changes{Changes: ch})
 }
 
-// JournalDue tells when there is something for the journal that nobody waits for. It may be written a
-// little later, with what comes meanwhile.
+// JournalDue returns a channel that is signalled when there is non-urgent data to write. The caller
+// may delay FlushJournal to batch it.
 func (m *Member) JournalDue() <-chan struct{} { return m.writer.due }
 
-// FlushJournal writes it.
+// FlushJournal writes pending entries and checksums.
 func (m *Member) FlushJournal() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -266,11 +263,10 @@ func (m *Member) FlushJournal() {
 	}
 }
 
-// errDiskHangs is why a replica leaves whose disk takes nothing.
-var errDiskStalled = errors.New("replica: the journal's disk has taken nothing for too long")
+var errDiskStalled = errors.New("replica: journal write timed out: the disk is stalled")
 
-// CheckDiskStall ends this life if the disk has taken nothing for so long that the others are better off
-// without it (R6).
+// CheckDiskStall ends the incarnation if a journal write has stalled, so that the group can
+// continue without it. A primary with no backup keeps waiting.
 func (m *Member) CheckDiskStall() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -279,43 +275,44 @@ func (m *Member) CheckDiskStall() {
 	}
 }
 
-// Mark is how far the journal has come: a cut as of the turn Last, or a later one, replaces the
+// JournalPosition is a point in the journal. A checkpoint that includes entry Last replaces the
 // records up to Number.
 type JournalPosition struct {
 	Number uint64
 	Last   orderstate.OrderNum
-	logged int // bytes since the cut before
+	logged int // bytes since the previous checkpoint
 
-	generation int // of the state; see keeper
+	generation int // see journalWriter.generation
 }
 
-// CutDue says whether the journal has enough behind its cut for another one.
+// CheckpointDue returns the end of the journal, and whether the journal needs a new checkpoint.
 func (m *Member) CheckpointDue() (JournalPosition, bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	k, minimum := &m.writer, 1
-	if m.primary() != nil { // a Snapshot holds up calls there
+	if m.primary() != nil { // checkpoint half as often, because a snapshot blocks calls
 		minimum = 2
 	}
-	due := k.logged >= minimum*m.Memory.Limit()/4 || k.written.last >= k.checkpointAt+orderstate.OrderNum(minimum*journalCheckpointTurns)
+	due := k.logged >= minimum*m.Memory.Limit()/4 ||
+		k.written.last >= k.checkpointAt+orderstate.OrderNum(minimum*journalCheckpointTurns)
 	return k.position(), due && m.role.stable() > k.checkpointAt
 }
 
-// JournalHas says whether the journal has the entry of a turn behind its cut, with all that came then.
+// JournalHas reports whether the journal's log contains entry k.
 func (m *Member) JournalHas(k orderstate.OrderNum) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.writer.journal != nil && m.writer.checkpointAt < k && k <= m.writer.written.last
 }
 
-// JournalSnapshot gives the state after the turn least, or a later one, for a cut. A passive backup has
-// none but those that it takes from others. While a streaming call is open whose handler can't be
-// entered again, it gives none, unless the log is at its bound: then the primary breaks such calls
-// (S15).
+// JournalSnapshot returns a snapshot that includes entry minimum, for a checkpoint. It returns nil
+// on a passive backup or for a quarantined state. It also returns nil while a non-resumable
+// streaming call is open, unless the journal is at its limit; the primary then aborts such calls.
 func (m *Member) JournalSnapshot(ctx context.Context, minimum orderstate.OrderNum) (*executor.Snapshot, error) {
 	m.mu.Lock()
 	k := &m.writer
-	epoch, full := m.role.epoch(), k.logged >= m.Memory.Limit()/4*3 || k.written.last >= k.checkpointAt+4*journalCheckpointTurns
+	epoch, full := m.role.epoch(), k.logged >= m.Memory.Limit()/4*3 ||
+		k.written.last >= k.checkpointAt+4*journalCheckpointTurns
 	idle := m.backup() != nil && m.standby.isIdle()
 	m.mu.Unlock()
 	if idle || m.Quarantine.evidence().state != nil {
@@ -335,23 +332,22 @@ func (m *Member) JournalSnapshot(ctx context.Context, minimum orderstate.OrderNu
 		func(string) error { return nil })
 }
 
-// IsStable says whether the order is known to be stable up to a turn: only then may a cut as of
-// that be used (D1).
+// IsStable reports whether entry k is known to be stable (committed). A checkpoint may contain only
+// stable entries, because a later epoch can replace the others.
 func (m *Member) IsStable(k orderstate.OrderNum) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.role.stable() >= k
 }
 
-// NeedsCheckpoint says whether the journal begins with an earlier cut than one that replaces all up to a
-// mark.
+// NeedsCheckpoint reports whether a checkpoint at the given position is still current.
 func (m *Member) NeedsCheckpoint(at JournalPosition) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return at.Last >= m.writer.checkpointAt && at.generation == m.writer.generation
 }
 
-// RecordCheckpoint notes that the journal begins with a cut that replaces all up to a mark.
+// RecordCheckpoint records that a checkpoint has replaced the journal up to the given position.
 func (m *Member) RecordCheckpoint(at JournalPosition) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -17,7 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// written is a journal whose records are durable when the test says so.
+// fakeJournal collects records in memory. They become durable when the test calls SetDurable.
 type fakeJournal struct {
 	journal.Memory
 	records [][]byte
@@ -32,7 +32,7 @@ func (w *fakeJournal) Append(parts ...[]byte) uint64 {
 	return uint64(len(w.records))
 }
 
-// recalls reads what a journal has, as a backup's input.
+// load rebuilds a backup's log from the records.
 func (w *fakeJournal) load(t *testing.T, m *Member) *orderstate.Backup {
 	t.Helper()
 	h, err := orderstate.NewHistory(0, 0, nil, nil)
@@ -71,7 +71,7 @@ func (w *fakeJournal) load(t *testing.T, m *Member) *orderstate.Backup {
 	return b
 }
 
-// keepsJournal gives a member a journal, and a seal to read it by.
+// addJournal gives m a fakeJournal and a seal.
 func addJournal(m *Member) *fakeJournal {
 	w := new(fakeJournal)
 	m.Journal, m.seal = w, wire.NewSeal(make([]byte, secretSize))
@@ -79,7 +79,7 @@ func addJournal(m *Member) *fakeJournal {
 	return w
 }
 
-// orders orders an opening and some calls at a primary, one of which is large.
+// orderTestCalls opens a session at the primary and orders four calls, one of them large.
 func orderTestCalls(t *testing.T, m *Member) {
 	t.Helper()
 	m.mu.Lock()
@@ -92,7 +92,7 @@ func orderTestCalls(t *testing.T, m *Member) {
 		id := orderstate.MessageID{Session: 1, SeqNum: orderstate.SeqNum(q + 1)}
 		_, v, ch := pr.state.Order(m.Message(id, 0, "/a.b/C", bytes.Repeat([]byte{byte(q)}, size)), 2)
 		if v != orderstate.Fresh {
-			t.Fatalf("%v is %v", id, v)
+			t.Fatalf("Order(%v) = %v, want Fresh", id, v)
 		}
 		if q != 2 { // two of them share a record
 			m.notify(changes{Changes: ch})
@@ -105,10 +105,10 @@ func TestJournalMatchesPrimaryLog(t *testing.T) {
 	m := newTestPrimary(t)
 	w := addJournal(m)
 	orderTestCalls(t, m)
-	m.Close() // whatever wasn't written is then
+	m.Close() // flushes the journal
 	h, again := m.role.history(), w.load(t, m).History()
 	if !reflect.DeepEqual(again.Above(0), h.Above(0)) || h.Last() != 5 {
-		t.Errorf("the journal has the order %v, and the primary %v", again.Above(0), h.Above(0))
+		t.Errorf("journal entries = %v, want %v", again.Above(0), h.Above(0))
 	}
 	for _, o := range h.Above(0) {
 		a, _ := again.Lookup(o.Message())
@@ -117,29 +117,29 @@ func TestJournalMatchesPrimaryLog(t *testing.T) {
 		got, _ := a.Body.(*executor.Body)
 		if want != nil && (got.Method != want.Method || !bytes.Equal(got.Payload, want.Payload)) ||
 			a.Nonce != b.Nonce || a.Digest != b.Digest {
-			t.Errorf("the journal has another message for %v", o)
+			t.Errorf("journaled request of entry %v differs from the primary's", o)
 		}
 	}
 }
 
-// What nobody else holds would die with the process: it is written at once, and what comes while
-// the disk is at work with the next record.
+// Without a backup, unwritten entries would be lost with the process. Entries that arrive during a
+// write go into the next record.
 func TestPrimaryWithoutBackupsWritesJournalImmediately(t *testing.T) {
 	t.Parallel()
 	m := newTestPrimary(t)
 	w := addJournal(m)
 	orderTestCalls(t, m)
 	if len(w.records) != 1 {
-		t.Errorf("%d records are written, and none is durable", len(w.records))
+		t.Errorf("got %d records before the first is durable, want 1", len(w.records))
 	}
 	m.SetDurable(1)
 	if last := w.load(t, m).Last(); last != 5 || len(w.records) != 2 {
-		t.Errorf("then %d records have the order up to %d", len(w.records), last)
+		t.Errorf("got %d records up to entry %d, want 2 up to entry 5", len(w.records), last)
 	}
 }
 
-// Whatever the log has, a record has 1 MiB of messages, or one message, and the next one comes once
-// it is durable: so a slow disk costs no memory but the log's.
+// A record holds 1 MiB of requests or a single request, and the next is written only when it is
+// durable. A slow disk therefore uses no memory beyond the log.
 func TestSlowDiskHasOneBoundedRecordInFlight(t *testing.T) {
 	t.Parallel()
 	m := newTestPrimary(t)
@@ -159,15 +159,15 @@ func TestSlowDiskHasOneBoundedRecordInFlight(t *testing.T) {
 		m.mu.Unlock()
 	}
 	if len(w.records) != 1 {
-		t.Errorf("%d records are written, and none is durable", len(w.records))
+		t.Errorf("got %d records before the first is durable, want 1", len(w.records))
 	}
 	for wrote := 0; len(w.records) > wrote; {
 		if len(w.records) > wrote+1 {
-			t.Fatalf("%d records are written at once", len(w.records)-wrote)
+			t.Fatalf("got %d records in flight, want 1", len(w.records)-wrote)
 		}
 		size := len(w.records[wrote])
 		if size > 4*maxRecordBytes || size > maxRecordBytes+maxRecordBytes/4 && size < 3*maxRecordBytes {
-			t.Errorf("a record has %d bytes", size)
+			t.Errorf("record has %d bytes, want at most maxRecordBytes or a single large request", size)
 		}
 		wrote = len(w.records)
 		m.SetDurable(uint64(wrote))
@@ -175,13 +175,12 @@ func TestSlowDiskHasOneBoundedRecordInFlight(t *testing.T) {
 	}
 	h, again := pr.history(), w.load(t, m).History()
 	if !reflect.DeepEqual(again.Above(0), h.Above(0)) || h.Last() != 17 || len(w.records) < 5 {
-		t.Errorf("after %d records, the journal has the order %v, and the primary %v", len(w.records), again.Above(0),
+		t.Errorf("after %d records: journal entries = %v, want %v", len(w.records), again.Above(0),
 			h.Above(0))
 	}
 }
 
-// A null message, or a request, may still be on its way when an incarnation ends. The next one
-// reads the journal then, and writes to it.
+// A null message or a request may still be in progress when the next incarnation takes the journal.
 func TestClosedMemberDoesNotWriteJournal(t *testing.T) {
 	t.Parallel()
 	m := newTestPrimary(t)
@@ -197,11 +196,10 @@ func TestClosedMemberDoesNotWriteJournal(t *testing.T) {
 	pr.SendNull()
 	m.FlushJournal()
 	if len(w.records) > wrote {
-		t.Errorf("it has written %d records more", len(w.records)-wrote)
+		t.Errorf("got %d new records after Close, want 0", len(w.records)-wrote)
 	}
 }
 
-// Who reads its journal has no state yet, and no messages for others.
 func TestMemberRejectsPeersWhileLoadingJournal(t *testing.T) {
 	t.Parallel()
 	m, _ := newTestMember(t, "a", clock.System())
@@ -218,12 +216,13 @@ func TestMemberRejectsPeersWhileLoadingJournal(t *testing.T) {
 		t.Fatal(err)
 	}
 	if parts := a.FetchMessage(&pb.MessageID{Session: 1, SeqNum: 1}); parts != nil {
-		t.Errorf("it has %v", parts)
+		t.Errorf("FetchMessage = %v, want nil", parts)
 	}
 }
 
-// Two heirs that one has written to in-sync who died before it asked them let each other lead: one
-// that has acknowledged an older epoch than it is asked for may lack something all the same.
+// A new primary can add two recovering replicas to the in-sync set and fail before it sends
+// Prepare. If they reported an incomplete log only for their own epoch, each would wait for the
+// other.
 func TestRecoveringReplicaReportsIncompleteLogInAnyEpoch(t *testing.T) {
 	t.Parallel()
 	m, _ := newTestMember(t, "a", clock.System())
@@ -234,8 +233,9 @@ func TestRecoveringReplicaReportsIncompleteLogInAnyEpoch(t *testing.T) {
 	}
 	h.Start(nil)
 	for epoch := range uint64(3) {
-		if resp := m.PreVote(&pb.PreVoteRequest{Group: 7, Epoch: epoch}); !resp.GetLogIncomplete() || resp.GetPrimaryConnected() {
-			t.Errorf("epoch %d: %v", epoch, resp)
+		if resp := m.PreVote(&pb.PreVoteRequest{Group: 7, Epoch: epoch}); !resp.GetLogIncomplete() ||
+			resp.GetPrimaryConnected() {
+			t.Errorf("PreVote(epoch %d) = %v, want an incomplete log and no primary", epoch, resp)
 		}
 	}
 }
@@ -254,17 +254,17 @@ func TestStableReplyWaitsForPrimaryDiskSync(t *testing.T) {
 		t.Fatal(err)
 	}
 	if (pendingOutput{pr, 1, 5, true, false}).isSafe() || pr.state.Stable() != 0 {
-		t.Errorf("a reply may leave, and %d is stable, though nothing is durable here", pr.state.Stable())
+		t.Errorf("before the sync: want the reply blocked and stable point 0, got stable point %d", pr.state.Stable())
 	}
 	if !(pendingOutput{pr, 1, 5, false, false}).isSafe() {
 		t.Error("a reply below Stable waits for the disk")
 	}
 	settle()
-	settle() // what came while the disk was at work
+	settle() // the entries that arrived during the first write
 	if !(pendingOutput{pr, 1, 5, true, false}).isSafe() || pr.state.Stable() != 5 {
-		t.Errorf("5 can't leave, or isn't stable, but %d, though all is durable", pr.state.Stable())
+		t.Errorf("after the sync: want the reply released and stable point 5, got stable point %d", pr.state.Stable())
 	}
 	if m.writer.since != 0 || m.writer.hasUnwritten(pr.history()) {
-		t.Error("something waits for the disk, and all is durable")
+		t.Error("journal writer still has pending data after the last sync")
 	}
 }

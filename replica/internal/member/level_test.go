@@ -7,8 +7,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// TestRaisedLevelIsThePrimarysWord: a backup needn't wait for the store to know that callers want
-// its acknowledgements.
+// A backup must start acknowledging to clients at Stable without waiting for an update from etcd.
 func TestBackupLearnsRaisedLevelFromPrimary(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
@@ -23,7 +22,7 @@ func TestBackupLearnsRaisedLevelFromPrimary(t *testing.T) {
 			EpochStart: &pb.EpochStart{Epoch: 1, FirstOrderNum: 1, Level: tt.sent},
 		})
 		if m.level() != tt.want || err != nil {
-			t.Errorf("told %v, it is at %v: %v", tt.sent, m.level(), err)
+			t.Errorf("after receiving %v: level = %v, err = %v; want %v", tt.sent, m.level(), err, tt.want)
 		}
 	}
 }

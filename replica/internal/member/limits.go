@@ -2,38 +2,38 @@ package member
 
 import "time"
 
-// The times of the protocol that a member keeps, as docs/concepts.md lists them.
+// Protocol timeouts. See docs/reference/limits-and-timeouts.md.
 const (
-	LeaseDuration        = time.Second            // A (R10)
-	leaseMargin          = LeaseDuration / 10     // A's tolerance
-	HeartbeatInterval    = 100 * time.Millisecond // how often replicas say that they live
-	HeartbeatTimeout     = 500 * time.Millisecond // without a heartbeat: suspect
-	joinHeartbeatTimeout = 10 * HeartbeatTimeout  // a joiner's patience
-	ReconnectTimeout     = 50 * time.Millisecond  // a backup whose stream broke has this long to come back
-	FetchDelay           = 20 * time.Millisecond  // ordered and not held for this long, nor on its way: fetch it
-	maxFetchDelay        = 10 * FetchDelay        // on its way or not
-	relayTimeout         = 15 * time.Second       // who calls seldom sends a frame to all every 10 s (R17)
-	idleStableDelay      = 5 * time.Second        // who calls seldom, and stops, hears then what is stable (R17)
-	// how often at most a stream's word that calls have ended takes effect at once; it does lazily
+	LeaseDuration        = time.Second        // how long a primary may reply after starting to read etcd
+	leaseMargin          = LeaseDuration / 10 // allowance for clock drift
+	HeartbeatInterval    = 100 * time.Millisecond
+	HeartbeatTimeout     = 500 * time.Millisecond // a peer is suspected after this long without a message
+	joinHeartbeatTimeout = 10 * HeartbeatTimeout  // applies between a joiner and the primary
+	ReconnectTimeout     = 50 * time.Millisecond  // time for a backup to reopen a broken stream
+	FetchDelay           = 20 * time.Millisecond  // wait for a missing request before fetching it
+	maxFetchDelay        = 10 * FetchDelay        // the same wait if the request is in transit
+	relayTimeout         = 15 * time.Second       // exceeds the 10 s between a low-rate client's direct sends
+	idleStableDelay      = 5 * time.Second        // an idle low-rate client then receives the stable point
+	// completedInterval limits how often a client's completed calls are applied on arrival.
 	completedInterval   = 20 * time.Millisecond
-	reconcileTimeout    = 3 * time.Second  // R12.2
+	reconcileTimeout    = 3 * time.Second  // a takeover's wait for a connected client
 	sessionTimeout      = 30 * time.Second // a session without a stream for this long expires
-	orphanStreamTimeout = 3 * time.Second  // a session without a stream for so long loses its streaming calls (S10)
-	streamDrainTimeout  = 10 * time.Second // a joiner waits so long for streaming calls that can't be entered again
-	maxTickAge          = 8 * time.Second  // what streaming calls say wait for a younger tick of their source (S11)
-	sessionGrace        = 10 * time.Second // but none expires so soon after a takeover
-	sessionPollInterval = time.Second      // how often a stream looks whether its session is known by now
-	TransferTimeout     = 10 * time.Second // a transfer of which nothing comes for so long has failed
-	// while the log is nearly full, a member has so long to acknowledge what is ordered
+	orphanStreamTimeout = 3 * time.Second  // streaming calls of a disconnected client are then aborted
+	streamDrainTimeout  = 10 * time.Second // a joiner's wait for non-resumable streaming calls
+	maxTickAge          = 8 * time.Second  // stream outputs need a client tick newer than this
+	sessionGrace        = 10 * time.Second // minimum time to reconnect after a takeover
+	sessionPollInterval = time.Second      // how often a stream rechecks for its session
+	TransferTimeout     = 10 * time.Second // a state transfer fails after this long without progress
+	// fullLogAckTimeout is a backup's time to acknowledge while the log is nearly full.
 	fullLogAckTimeout = time.Second
-	// who executes nothing for so long, while another replica has got further, leaves
+	// stallTimeout is how long a replica may execute nothing while another replica is ahead.
 	stallTimeout       = 5 * time.Second
-	RecoveryTimeout    = 10 * time.Second // an heir lets others come back, before it goes on without them (D6)
-	checkpointInterval = 10 * time.Second // a passive backup takes a newer state at least so often (R16)
-	checkpointReplay   = time.Second      // and sooner if the primary's turns since have taken so long
+	RecoveryTimeout    = 10 * time.Second // a recovering replica's wait for its peers to restart
+	checkpointInterval = 10 * time.Second // maximum age of a passive backup's checkpoint
+	checkpointReplay   = time.Second      // maximum estimated replay time of a passive backup
 )
 
-// The times of the pre-vote.
+// Pre-vote timeouts.
 const (
 	// WitnessTimeout is the minimum wait of a backup that has no witnesses. By then a live primary
 	// has evicted it, or a better connected backup has been elected.
@@ -44,25 +44,23 @@ const (
 	withdrawInterval = 2 * WitnessTimeout
 )
 
-// What a member bounds, besides its memory (Config.Memory).
+// Size limits, in addition to Config.Memory.
 const (
-	pendingSourceOrderMax = 64      // FIG. 7, R4, below Direct
-	maxUnackedFrames      = 1 << 10 // a source hears of its frames at least this often (frames), too
-	maxUnackedEntries     = 64      // a backup acknowledges at least this often (entries)
-	maxUnackedBytes       = 1 << 20 // and all that it holds, while its log has messages of more bytes
+	pendingSourceOrderMax = 64      // unsent entries that trigger a null message at Reflected (FIG. 7)
+	maxUnackedFrames      = 1 << 10 // client frames that trigger an acknowledgement
+	maxUnackedEntries     = 64      // entries that trigger a backup's acknowledgement
+	maxUnackedBytes       = 1 << 20 // with a larger log, a backup acknowledges every entry immediately
 	maxLog                = 1 << 18 // entries of the log
-	// turns that a journal may have behind its cut, before it begins with another one; twice as
-	// many at the primary
+	// journalCheckpointTurns entries trigger a checkpoint; twice as many at the primary.
 	journalCheckpointTurns = 1 << 16
-	// messages of one session that nobody has ordered, and replies that its source hasn't declared
-	// to have, each
+	// maxOutstanding limits both a session's unordered requests and its unacknowledged replies.
 	maxOutstanding = 1 << 13
-	maxSessions    = 10_000   // of a group; and streams that wait for theirs, at a replica
+	maxSessions    = 10_000   // per group; also limits the streams that wait for a session
 	maxStreams     = 10_000   // streaming calls of a group
-	maxOpenings    = 256      // under way at once
-	MaxQueueBytes  = 64 << 20 // bytes queued for a follower, or a quarter of the memory; then it is cut (R6)
-	FetchBatch     = 1024     // messages that are asked for at once
-	// what a passive backup logs behind its state, before it takes a newer one (R16)
+	maxOpenings    = 256      // sessions being opened concurrently
+	MaxQueueBytes  = 64 << 20 // send queue of one backup, capped at a quarter of the memory limit
+	FetchBatch     = 1024     // requests per fetch
+	// A passive backup fetches a new checkpoint when its log reaches either of these sizes.
 	checkpointTurns = 1 << 14
 	checkpointBytes = 64 << 20
 )

@@ -10,19 +10,19 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// Member is what a replica is in its group, in one life: all that one lock guards.
+// Member is the protocol state of one incarnation of a replica. It is safe for concurrent use.
 type Member struct {
 	*common
 	mu      sync.Mutex
-	standby *standby // nil: it executes while it follows
+	standby *standby // nil unless the replica is passive
 	signals signals
 	role    role
 
-	view     election.State // the newest that is believed; what was, not what is
-	storeErr error          // why the store isn't believed now; nil: it is
+	view     election.State // newest accepted view of the store; may be out of date
+	storeErr error          // non-nil while the store is stale
 
 	knownPrimary election.Member // of the acknowledged epoch
-	fence        int64           // as the leader has read it since its election (pb.NewEpoch)
+	fence        int64           // in-sync revision that the primary read after its election
 	upstream     *Upstream       // to the primary; nil without one
 
 	suspicion *Suspicion // of the primary; nil while its messages arrive
@@ -30,17 +30,17 @@ type Member struct {
 
 	writer           journalWriter
 	clients          clients
-	replaceGroup     uint64           // the group whose place an operator has this replica take; 0: none
-	blockedSnapshots int              // snapshots that wait for streaming calls whose handlers can't be entered again
-	inEffect         bool             // the primary's turn has begun to find something out, and orders it
-	settling         bool             // a turn of the group's own, which counts as executed, lets handlers go on
-	effectAbandoned  bool             // a turn has gone on without what it was to learn: nothing that is said may leave
-	taken            []executor.Entry // from messageOrder, and not executed yet; the executor's
+	replaceGroup     uint64           // ID of the group that an operator asked to replace, or 0
+	blockedSnapshots int              // snapshots waiting for non-resumable streaming calls
+	inEffect         bool             // the current handler has started a side effect
+	settling         bool             // handlers woken by a control entry are still running
+	effectAbandoned  bool             // a handler continued without an effect's result; blocks all replies
+	taken            []executor.Entry // dequeued but not yet executed; owned by the Replay goroutine
 
 	awaitsEffect bool // the executor waits for the primary to order the result of a side effect
 }
 
-// New returns a member without a state. Its life is ctx, which end ends, with the reason.
+// New returns a member without a state. ctx spans the incarnation, and end must cancel it.
 func New(ctx context.Context, end context.CancelCauseFunc, c Config) *Member {
 	if c.Quarantine == nil {
 		c.Quarantine = new(Quarantine)
@@ -54,11 +54,11 @@ func New(ctx context.Context, end context.CancelCauseFunc, c Config) *Member {
 	return m
 }
 
-// Close ends the member's role. Its life must have ended.
+// Close flushes the journal and stops the member. The incarnation's context must have ended.
 func (m *Member) Close() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for h := m.role.history(); m.writer.hasUnwritten(h); { // who begins anew with the journal has it
+	for h := m.role.history(); m.writer.hasUnwritten(h); { // the next incarnation reads the journal
 		m.writer.writeRecord(h)
 	}
 	m.writer.writeChecksums()
@@ -68,27 +68,26 @@ func (m *Member) Close() {
 	m.notify(changes{state: true})
 }
 
-// moved is what an event has moved: in the protocol's state, and besides. Whoever changes something
-// says so, and after alone knows who is to be told, or waits for it.
+// changes describes the effects of an event, so that notify can wake the right waiters.
 type changes struct {
 	orderstate.Changes
-	state       bool // role, epoch, gate, authority, who is in-sync or answers, what is believed of the store
-	executed    bool // turns were
-	acked       bool // what a joiner has acknowledged
-	runnable    bool // what is held already may be executed
-	compactable bool // what must be kept is less
+	state       bool // infrequent: role, epoch, serving, lease, membership or store view
+	executed    bool // entries were executed
+	acked       bool // a joiner acknowledged entries
+	runnable    bool // entries already in the log may now be executed
+	compactable bool // less of the log must be retained
 }
 
-// bells are what goroutines wait for.
+// signals holds the channels on which goroutines wait for changes.
 type signals struct {
-	changed    chan struct{} // closed, and made anew, at what is rare
-	progress   chan struct{} // closed, and made anew, at all that replies wait for, while somebody waits
-	waiting    int           // for progress
-	ackWaiters int           // of these, for what the members acknowledge, too
-	work       chan struct{} // capacity 1: there may be something to execute
+	changed    chan struct{} // closed and replaced when changes.state is set
+	progress   chan struct{} // closed and replaced when execution or replication advances
+	waiting    int           // goroutines waiting on progress
+	ackWaiters int           // those of them that need acknowledgements from backups
+	work       chan struct{} // capacity 1; signalled when there may be entries to execute
 }
 
-// after does what follows when something has moved.
+// notify schedules the writes and messages that follow from a change, and wakes the waiters.
 func (m *Member) notify(ch changes) {
 	pr := m.primary()
 	if m.writer.journal != nil && m.ctx.Err() == nil {
@@ -110,7 +109,7 @@ func (m *Member) notify(ch changes) {
 		}
 		clear(pr.stableWaiters)
 	}
-	if (ch.Stable || ch.Ready) && pr != nil && !pr.serving { // that may open, or a reign end
+	if (ch.Stable || ch.Ready) && pr != nil && !pr.serving { // StartServing or a handover may be waiting
 		ch.state = true
 	}
 	if ch.Push && pr != nil {
@@ -132,8 +131,8 @@ func (m *Member) notify(ch changes) {
 	}
 }
 
-// forget cuts the log at what is executed, stable, and not kept for a joiner. What the journal
-// lacks isn't forgotten: it may be stable without a joiner's word.
+// compactLog drops the entries that are executed, stable and not needed by a joiner. It keeps
+// entries that are not in the journal yet, which can be stable while this replica is joining.
 func (m *Member) compactLog() {
 	executed := m.Executor.Executed()
 	if m.writer.journal != nil {
@@ -150,8 +149,8 @@ func (m *Member) compactLog() {
 	}
 }
 
-// await waits until cond holds, and says why it can't any more. It gives up mu while it waits.
-// What cond says depends on what is rare.
+// await releases mu until cond is true, or until ctx or the incarnation ends. It re-evaluates cond
+// only when changes.state is signalled.
 func (m *Member) await(ctx context.Context, cond func() bool) error {
 	for !cond() {
 		if err := m.awaitSignal(ctx, m.signals.changed, nil); err != nil {
@@ -161,8 +160,8 @@ func (m *Member) await(ctx context.Context, cond func() bool) error {
 	return nil
 }
 
-// awaitProgress is await for a condition that turns, the stable point or what a member has
-// acknowledged decide, too: the members are asked to acknowledge at once.
+// awaitProgress is like await, but also wakes when execution or replication advances. It asks the
+// backups to acknowledge immediately.
 func (m *Member) awaitProgress(ctx context.Context, cond func() bool) error {
 	if cond() {
 		return nil
@@ -173,7 +172,7 @@ func (m *Member) awaitProgress(ctx context.Context, cond func() bool) error {
 	return m.awaitDisk(ctx, cond)
 }
 
-// awaitDisk is awaitProgress for what this replica's own disk decides: no member is asked.
+// awaitDisk is like awaitProgress, but only flushes the journal and requests no acknowledgements.
 func (m *Member) awaitDisk(ctx context.Context, cond func() bool) error {
 	if cond() {
 		return nil
@@ -191,14 +190,14 @@ func (m *Member) awaitDisk(ctx context.Context, cond func() bool) error {
 	return nil
 }
 
-// awaitChange releases mu until bells.changed is signalled or the timeout expires.
+// awaitChange releases mu until signals.changed is signalled or the timeout expires.
 func (m *Member) awaitChange(ctx context.Context, timeout time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	return m.awaitSignal(ctx, m.signals.changed, nil)
 }
 
-// rings gives up mu until one of two bells has rung.
+// awaitSignal releases mu until either channel is signalled, or until ctx or the incarnation ends.
 func (m *Member) awaitSignal(ctx context.Context, one, other <-chan struct{}) error {
 	m.mu.Unlock()
 	select {
@@ -217,25 +216,24 @@ func (m *Member) awaitSignal(ctx context.Context, one, other <-chan struct{}) er
 	return nil
 }
 
-// role is what a replica is in its group now, with all that it knows as that, and not longer. It is
-// guarded by the member's mu.
+// role holds the state that is specific to the member's current role. It is guarded by mu.
 type role interface {
-	public() Role                 // as Status has it
+	public() Role
 	epoch() orderstate.Epoch      // the acknowledged one; 0 without a state
-	history() *orderstate.History // what is held; nil without a state
+	history() *orderstate.History // the log; nil without a state
 	stable() orderstate.OrderNum
-	wasInSync() bool  // has been in-sync in this life
-	peerSet() peerSet // the other replicas; nil for who doesn't need to know them
+	wasInSync() bool  // has been in-sync during this incarnation
+	peerSet() peerSet // nil except at the primary and during a takeover
 
-	// logs is what messages and order are logged to: by a backup, also while it takes over. The
-	// primary has its messages from the RPCs.
+	// asBackup returns the state in which a backup logs requests, also during its takeover. It
+	// returns nil in other roles; the primary receives requests as calls.
 	asBackup() *backup
 }
 
-// Role names what a replica is in its group.
+// Role identifies a replica's function in its group.
 type Role int
 
-// The roles, in the order in which a replica may come to them.
+// The roles, in lifecycle order.
 const (
 	RoleJoining Role = iota
 	RoleBackup
@@ -255,20 +253,20 @@ func (joining) wasInSync() bool              { return false }
 func (joining) peerSet() peerSet             { return nil }
 func (joining) asBackup() *backup            { return nil }
 
-// ended is what a member was.
+// stopped wraps the last role of a closed member.
 type stopped struct{ role }
 
 func (stopped) public() Role      { return RoleStopped }
 func (stopped) peerSet() peerSet  { return nil }
 func (stopped) asBackup() *backup { return nil }
 
-// leading is this replica as primary, nil if it isn't.
+// primary returns the primary role, or nil.
 func (m *Member) primary() *Primary {
 	pr, _ := m.role.(*Primary)
 	return pr
 }
 
-// ordering is this replica as a primary whose gate is open, nil if it isn't.
+// servingPrimary returns the primary role if it is accepting calls, or nil.
 func (m *Member) servingPrimary() *Primary {
 	if pr := m.primary(); pr != nil && pr.serving {
 		return pr
@@ -276,13 +274,13 @@ func (m *Member) servingPrimary() *Primary {
 	return nil
 }
 
-// following is this replica as a backup, nil if it isn't.
+// backup returns the backup role, or nil.
 func (m *Member) backup() *backup {
 	bk, _ := m.role.(*backup)
 	return bk
 }
 
-// own does the turn of an entry of the group's own. In a turn.
+// executeControl executes a control entry, such as a session expiry. The caller must hold the turn.
 func (m *Member) executeControl(o orderstate.OrderInfo) {
 	if o.Kind == orderstate.Expire {
 		m.clients.expired.record(m.role.history(), o.Session)
@@ -293,7 +291,7 @@ func (m *Member) executeControl(o orderstate.OrderInfo) {
 	m.finishTurn()
 }
 
-// turned: the primary has just executed a turn.
+// finishTurn records that the primary has executed an entry.
 func (m *Member) finishTurn() {
 	m.Stats.Turns.Add(1)
 	m.inEffect = false

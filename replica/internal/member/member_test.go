@@ -19,29 +19,31 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// TestMember runs the scripts in testdata: what members do at each event, without
-// goroutines, streams, etcd, or time that passes by itself. -rewrite writes what happens into them.
+// TestMember runs the scripts in testdata, which drive members one event at a time, without
+// goroutines, gRPC, etcd or real time. The -rewrite flag updates the expected output.
 //
-//	group a             a makes a group, and leads it
-//	join b              b opens a stream to the primary; of a new primary it is a member already
-//	restore b           b has its snapshot, and becomes a backup
-//	open                the primary orders the opening of a session, whose number is its order's
-//	order 1             … a message of session 1, which those that hear it have already
-//	hear b 1, deaf b 1  the session's stream to b has acknowledged the epoch; has ended
-//	tell b              the primary's stream carries to b what there is to say
-//	null                the primary sends a null message to all: the order that none has carried
-//	say b               b says what it holds, and whom it hears
-//	add b [unknown]     b was written to in-sync, or may have been; "add b refused": it wasn't
-//	evict b             b was taken out of in-sync
-//	part b              b's stream to the primary has ended
-//	leaves 1 5          whether the reply to session 1 that is 5th may leave
-//	pass 600ms          time goes by, in which the members with streams but those named are heard
-//	look                whom the primary finds gone
-//	elect b             b is elected
-//	answer c            c tells whoever takes over what it knows (R12.1)
-//	know b 1            session 1 has told b what it knows
-//	give-up             whoever takes over gives up those whose time is over
-//	fix, gate           it fixes N; it opens its gate
+//	bootstrap a        a creates a group and becomes its primary
+//	join b             b opens a replication stream, as a joiner or as an existing member
+//	restore b          b restores its snapshot and becomes a backup
+//	open               the primary opens a session, numbered by its entry
+//	order 1            session 1 sends a request to its connected replicas; the primary orders it
+//	attach b 1         session 1 connects to b and acknowledges the epoch
+//	detach b 1         session 1 disconnects from b
+//	send b             b receives the primary's next message
+//	null               the primary queues its unsent order entries for all backups
+//	ack b              the primary receives b's next message
+//	add b [outcome]    b is added to the in-sync set; the outcome may be "unknown" or "refused"
+//	evict b            b is removed from the in-sync set
+//	disconnect b       b's replication stream ends
+//	releasable 1 5     prints whether the reply to session 1 at entry 5 may be sent
+//	advance 600ms [b]  time passes; all connected backups except b send heartbeats
+//	check              the primary checks for failed backups and joiners
+//	elect b            b wins an election and begins a takeover
+//	prepare c          c answers the takeover's Prepare
+//	ack-epoch b 1      session 1 acknowledges b's epoch
+//	timeout            the takeover abandons overdue sessions
+//	complete           the takeover completes
+//	serve              the new primary starts serving if it can
 func TestMember(t *testing.T) {
 	scripts, err := filepath.Glob("testdata/*.txt")
 	if err != nil || len(scripts) == 0 {
@@ -67,23 +69,23 @@ func TestMember(t *testing.T) {
 	}
 }
 
-// members is a group whose members are told by hand what happens.
+// scriptedGroup is a group of members driven by a script.
 type scriptedGroup struct {
 	t       *testing.T
 	out     *strings.Builder
 	now     time.Duration
 	all     map[string]*scriptedReplica
-	primary *scriptedReplica // or who takes over
+	primary *scriptedReplica // or the replica that is taking over
 	seqNums map[orderstate.Session]orderstate.SeqNum
 }
 
-// scripted is one replica: as itself, and its stream to the primary at both ends.
+// scriptedReplica is a member with both ends of its replication stream.
 type scriptedReplica struct {
 	name     string
 	m        *Member
 	up       *Upstream
 	stream   *BackupStream
-	buffered []*pb.ReplicateResponse // until it has its snapshot
+	buffered []*pb.ReplicateResponse // received before the snapshot was restored
 }
 
 func (g *scriptedGroup) printf(format string, args ...any) { fmt.Fprintf(g.out, format+"\n", args...) }
@@ -98,11 +100,11 @@ func (g *scriptedGroup) replica(name string) *scriptedReplica {
 	return s
 }
 
-// cut says why a stream was cut.
+// cancelFunc returns a function that prints why a replica's stream was closed.
 func (g *scriptedGroup) cancelFunc(name string) context.CancelCauseFunc {
 	return func(err error) {
 		if err != nil {
-			g.printf("%s's stream is cut: %v", name, err)
+			g.printf("%s's stream is closed: %v", name, err)
 		}
 	}
 }
@@ -124,7 +126,7 @@ func (g *scriptedGroup) do(command []string) error {
 		pr = g.primary.m.primary()
 	}
 	switch command[0] {
-	case "group":
+	case "bootstrap":
 		return g.bootstrap(b)
 	case "join":
 		g.join(pr, b)
@@ -134,7 +136,7 @@ func (g *scriptedGroup) do(command []string) error {
 		return g.open(pr)
 	case "order":
 		return g.order(pr, orderstate.Session(number(1)))
-	case "hear":
+	case "attach":
 		s := orderstate.Session(number(2))
 		m := b.m
 		cs := &ClientStream{m: m, session: s, bound: true, acknowledged: m.role.epoch(),
@@ -143,14 +145,14 @@ func (g *scriptedGroup) do(command []string) error {
 		if bk := m.backup(); bk != nil {
 			bk.maybeAttach(cs)
 		}
-	case "deaf":
+	case "detach":
 		b.m.clients.bySession[orderstate.Session(number(2))].Detach()
-	case "tell":
+	case "send":
 		_, resp := b.stream.Next()
 		return g.deliverToBackup(b, resp)
 	case "null":
 		pr.SendNull()
-	case "say":
+	case "ack":
 		return g.deliverToPrimary(pr, b)
 	case "add":
 		b.stream.peer.stage = stageAdding
@@ -160,12 +162,12 @@ func (g *scriptedGroup) do(command []string) error {
 	case "evict":
 		pr.Tracker.FinishEviction(FailedMember{b.m.Self, errHeartbeatTimeout})
 		g.printTracker(pr)
-	case "part":
+	case "disconnect":
 		b.stream.Close()
 		g.printTracker(pr)
-	case "leaves":
+	case "releasable":
 		g.printf("%v", pendingOutput{pr, orderstate.Session(number(1)), number(2), false, false}.isSafe())
-	case "pass":
+	case "advance":
 		d, err := time.ParseDuration(command[1])
 		g.now += d
 		for name, s := range g.all {
@@ -174,25 +176,25 @@ func (g *scriptedGroup) do(command []string) error {
 			}
 		}
 		return err
-	case "look":
+	case "check":
 		for _, failed := range pr.Tracker.CheckMembers(0) {
-			g.printf("%s is gone: %v", failed.Member.Name, failed.Cause)
+			g.printf("%s has failed: %v", failed.Member.Name, failed.Cause)
 		}
 		pr.Tracker.DropFailedJoiners()
 	case "elect":
 		return g.elect(b)
-	case "answer":
+	case "prepare":
 		return g.prepare(b)
-	case "know":
+	case "ack-epoch":
 		g.primary.m.takeover().handleSessionAck(orderstate.Session(number(2)))
 		g.printTakeover()
-	case "give-up":
+	case "timeout":
 		t := g.primary.m.takeover()
 		_, sessions := t.state.Waiting()
 		t.election.ObservedAt = g.now - 2*LeaseDuration
 		t.timeOutSessions(sessions)
 		g.printTakeover()
-	case "fix":
+	case "complete":
 		pr, err := g.primary.m.takeover().complete()
 		if err != nil {
 			return err
@@ -202,9 +204,9 @@ func (g *scriptedGroup) do(command []string) error {
 		}
 		g.printf("the epoch begins at %d", pr.state.First())
 		g.printTracker(pr)
-	case "gate":
+	case "serve":
 		pr.serving = pr.state.ReadyToServe() && pr.m.Executor.Executed() >= pr.state.First()-1
-		g.printf("open: %v", pr.serving)
+		g.printf("serving: %v", pr.serving)
 	default:
 		return errors.New("no such command")
 	}
@@ -229,7 +231,7 @@ func (g *scriptedGroup) join(pr *Primary, b *scriptedReplica) {
 	g.printTracker(pr)
 }
 
-// restores gives a joiner what the primary has, as of its last turn.
+// restore gives a joiner the primary's current state.
 func (g *scriptedGroup) restore(b *scriptedReplica) error {
 	past, err := g.primary.m.protocolState(g.primary.m.primary().Epoch)
 	if err != nil {
@@ -273,7 +275,7 @@ func (g *scriptedGroup) order(pr *Primary, s orderstate.Session) error {
 	g.seqNums[s]++
 	id := orderstate.MessageID{Session: s, SeqNum: g.seqNums[s]}
 	m := pr.m.Message(id, 0, "/a/b", nil)
-	for _, r := range g.all { // its frame
+	for _, r := range g.all { // the client sends the request to the backups
 		if cs := r.m.clients.bySession[s]; cs != nil {
 			cs.logFrame(m)
 		}
@@ -281,12 +283,12 @@ func (g *scriptedGroup) order(pr *Primary, s orderstate.Session) error {
 	o, err := (&Request{Message: m, primary: pr}).order()
 	if err == nil {
 		pr.m.executeControl(o)
-		g.printf("%v is %d", id, o.OrderNum)
+		g.printf("request %v is entry %d", id, o.OrderNum)
 	}
 	return err
 }
 
-// told lets a replica take what the primary's stream has carried.
+// deliverToBackup prints a message from the primary, and lets b process and execute it.
 func (g *scriptedGroup) deliverToBackup(b *scriptedReplica, resp *pb.ReplicateResponse) error {
 	var what []string
 	add := func(is bool, format string, args ...any) {
@@ -297,7 +299,7 @@ func (g *scriptedGroup) deliverToBackup(b *scriptedReplica, resp *pb.ReplicateRe
 	bk := b.m.backup()
 	if bk == nil {
 		b.buffered = append(b.buffered, resp)
-		add(resp.GetWelcome() != nil, "a welcome, whose donor is %s, with what is kept above %d",
+		add(resp.GetWelcome() != nil, "welcome, donor %s, log retained above %d",
 			resp.GetWelcome().GetDonor(), resp.GetWelcome().GetRetainedAbove())
 	}
 	for _, r := range resp.GetSourceOrderInfo() {
@@ -309,9 +311,9 @@ func (g *scriptedGroup) deliverToBackup(b *scriptedReplica, resp *pb.ReplicateRe
 	for _, d := range resp.GetDetached() {
 		add(true, "session %d is detached, with replies up to %d", d.GetSession(), d.GetUpTo())
 	}
-	add(resp.GetInSync(), "it is in-sync")
+	add(resp.GetInSync(), "in-sync")
 	add(resp.GetAcknowledge() > 0, "the primary waits for %d", resp.GetAcknowledge())
-	g.printf("%s is told: %s", b.name, strings.Join(append(what, fmt.Sprintf("stable %d", resp.GetStable())), "; "))
+	g.printf("%s receives: %s", b.name, strings.Join(append(what, fmt.Sprintf("stable %d", resp.GetStable())), "; "))
 	if bk == nil {
 		return nil
 	}
@@ -325,36 +327,36 @@ func (g *scriptedGroup) deliverToBackup(b *scriptedReplica, resp *pb.ReplicateRe
 	if len(turns) > 0 {
 		b.m.finishReplay(turns)
 	}
-	g.printf("%s holds %d, and lacks %v", b.name, bk.state.Last(), bk.state.Missing(9))
+	g.printf("%s holds %d, missing %v", b.name, bk.state.Last(), bk.state.Missing(9))
 	return nil
 }
 
-// said lets the primary take what a replica has to say.
+// deliverToPrimary prints the next message of b and passes it to the primary.
 func (g *scriptedGroup) deliverToPrimary(pr *Primary, b *scriptedReplica) error {
 	req := b.up.Next()
 	slices.Sort(req.Attach)
 	for _, s := range req.GetAttach() {
-		g.printf("%s hears session %d", b.name, s)
+		g.printf("%s attaches session %d", b.name, s)
 	}
 	for _, d := range req.GetDetach() {
-		g.printf("%s doesn't hear session %d", b.name, d.GetSession())
+		g.printf("%s detaches session %d", b.name, d.GetSession())
 	}
 	if k := req.GetAcknowledgement(); k != nil {
 		g.printf("%s acknowledges %d", b.name, k.GetOrderNum())
 	}
 	admit, err := b.stream.Receive(req)
 	if admit {
-		g.printf("%s is to grow", b.name)
+		g.printf("%s may be added to the in-sync set", b.name)
 	}
 	g.printTracker(pr)
 	return err
 }
 
-// roster says what the primary knows of the others.
+// printTracker prints the primary's view of its peers.
 func (g *scriptedGroup) printTracker(pr *Primary) {
 	var all []string
 	for _, p := range pr.Tracker.peers {
-		stage := [...]string{"empty", "restored", "counted", "adding", "in-sync"}[p.stage]
+		stage := [...]string{"empty", "restored", "required", "adding", "in-sync"}[p.stage]
 		if p.stream == nil {
 			stage += " without a stream"
 		}
@@ -362,7 +364,7 @@ func (g *scriptedGroup) printTracker(pr *Primary) {
 	}
 	slices.Sort(all)
 	_, required := pr.state.Required()
-	g.printf("%s: stable %d of %d, required %v, others [%s]", pr.m.Self.Name, pr.state.Stable(), pr.state.Last(),
+	g.printf("%s: stable %d of %d, required %v, peers [%s]", pr.m.Self.Name, pr.state.Stable(), pr.state.Last(),
 		required, strings.Join(all, ", "))
 }
 
@@ -384,11 +386,11 @@ func (g *scriptedGroup) elect(b *scriptedReplica) error {
 	return err
 }
 
-// waits says for whom a takeover waits.
+// printTakeover prints the peers, sessions and requests that the takeover is waiting for.
 func (g *scriptedGroup) printTakeover() {
 	t := g.primary.m.takeover()
 	peers, sessions := t.state.Waiting()
-	g.printf("%s waits for peers %v, sessions %v; it holds %d, and lacks %v", g.primary.name, peers, sessions,
+	g.printf("%s waits for peers %v, sessions %v; it holds %d, missing %v", g.primary.name, peers, sessions,
 		t.state.Last(), t.state.Missing(9))
 }
 

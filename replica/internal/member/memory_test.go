@@ -12,15 +12,14 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// elapses makes a member's clock one that tells fake time.
+// useFakeClock makes the member's clock follow synctest's fake time.
 func useFakeClock(m *Member) {
 	began := time.Now()
 	m.Clock = func() time.Duration { return time.Since(began) }
 }
 
-// A member that is heard and acknowledges nothing is evicted a second after the log is three
-// quarters full, before calls are refused. One that acknowledges each second's order in the next
-// one stays, and so do all while there is room.
+// A backup that sends heartbeats but no acknowledgements is evicted one second after the log is
+// three quarters full, before calls are rejected. A backup that lags by under a second stays.
 func TestBackupThatBlocksCompactionIsEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newTestPrimary(t)
@@ -52,7 +51,7 @@ func TestBackupThatBlocksCompactionIsEvicted(t *testing.T) {
 				time.Sleep(100 * time.Millisecond)
 				m.mu.Lock()
 				slow.lastRecv, dead.lastRecv = m.Clock(), m.Clock()
-				slow.executed, dead.executed = m.Executor.Executed(), m.Executor.Executed() // it isn't about that
+				slow.executed, dead.executed = m.Executor.Executed(), m.Executor.Executed() // not stalled
 				m.mu.Unlock()
 				failed = append(failed, pr.Tracker.CheckMembers(0)...)
 			}
@@ -65,43 +64,42 @@ func TestBackupThatBlocksCompactionIsEvicted(t *testing.T) {
 		pass(0)
 		pass(0)
 		if len(failed) > 0 {
-			t.Errorf("while there is room: %v", failed)
+			t.Errorf("evicted %v while the log had space", failed)
 		}
 		m.mu.Lock()
 		order(10)
 		m.mu.Unlock()
 		pass(pr.state.Last())
 		if len(failed) > 0 {
-			t.Errorf("at once: %v", failed)
+			t.Errorf("evicted %v before the timeout", failed)
 		}
 		m.mu.Lock()
 		order(1)
 		m.mu.Unlock()
 		pass(pr.state.Last() - 1)
 		if len(failed) == 0 {
-			t.Fatal("nobody is evicted")
+			t.Fatal("no backup was evicted")
 		}
 		for _, g := range failed {
 			if g.Member != dead.peer.member || !errors.Is(g.Cause, errAckTimeout) {
-				t.Errorf("%+v", g)
+				t.Errorf("evicted %+v, want the dead backup with errAckTimeout", g)
 			}
 		}
 	})
 }
 
-// A backup says that its log is three quarters full. It must go if it executes less than the
-// others, and not if others hold up the log.
+// A backup's log can also be full because another replica blocks compaction. That is not its fault.
 func TestBackupWithFullLogIsEvictedOnlyIfLagging(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
 	m.mu.Lock()
 	bk := m.backup()
 	if bk.nextRequest(m.upstream).GetLogFull() {
-		t.Error("an empty log is full")
+		t.Error("empty log is reported as full")
 	}
 	m.Memory.Log.Set(m.Memory.LogLimit() / 4 * 3)
 	if !bk.nextRequest(m.upstream).GetLogFull() {
-		t.Error("three quarters are said to be room")
+		t.Error("log at three quarters of its limit is not reported as full")
 	}
 	m.mu.Unlock()
 
@@ -114,17 +112,17 @@ func TestBackupWithFullLogIsEvictedOnlyIfLagging(t *testing.T) {
 	at.restoredAt = 1
 	at.recordProgress(1, &pb.ReplicateRequest{LogFull: true})
 	if err := p.primary().Tracker.checkProgress(at, 0); err != nil {
-		t.Errorf("while nothing is stable that it hasn't executed: %v", err)
+		t.Errorf("checkProgress with all stable entries executed = %v, want nil", err)
 	}
 	if _, err := p.primary().state.Acknowledge("backup", 1, 1); err != nil {
 		t.Fatal(err)
 	}
 	if err := p.primary().Tracker.checkProgress(at, 0); !errors.Is(err, errBacklogFull) {
-		t.Errorf("behind the others: %v", err)
+		t.Errorf("checkProgress of a lagging backup = %v, want errBacklogFull", err)
 	}
 }
 
-// A backup whose log is full, and which has something to execute, fetches nothing more.
+// A backup with a full log fetches missing requests only when it has nothing left to execute.
 func TestBackupWithFullLogStopsFetching(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
@@ -132,7 +130,8 @@ func TestBackupWithFullLogStopsFetching(t *testing.T) {
 	m.mu.Lock()
 	bk := m.backup()
 	logs := func(q orderstate.SeqNum, orders int) {
-		bk.state.AddMessage(orderstate.Message{MessageID: orderstate.MessageID{Session: 1, SeqNum: q}, Digest: uint64(q)})
+		bk.state.AddMessage(orderstate.Message{MessageID: orderstate.MessageID{Session: 1, SeqNum: q},
+			Digest: uint64(q)})
 		r := orderstate.Run{Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: orderstate.OrderNum(q + 1),
 			Count: orders}}
 		for n := range orders {
@@ -146,7 +145,7 @@ func TestBackupWithFullLogStopsFetching(t *testing.T) {
 		}
 		m.notify(changes{Changes: received})
 	}
-	logs(1, 2) // the second one is lacked
+	logs(1, 2) // the second request is missing
 	m.Clock = func() time.Duration { return time.Hour }
 	fetches := func() int {
 		m.mu.Unlock()
@@ -159,20 +158,20 @@ func TestBackupWithFullLogStopsFetching(t *testing.T) {
 		return len(late)
 	}
 	if n := fetches(); n != 1 {
-		t.Errorf("with room %d are fetched", n)
+		t.Errorf("log with space: fetched %d requests, want 1", n)
 	}
 	m.Memory.Log.Set(m.Memory.LogLimit())
 	if n := fetches(); n != 0 {
-		t.Errorf("without room, and with something to execute, %d are fetched", n)
+		t.Errorf("full log with unexecuted entries: fetched %d requests, want 0", n)
 	}
 	m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: 2})
 	if n := fetches(); n != 1 {
-		t.Errorf("without room, and with nothing to execute, %d are fetched", n)
+		t.Errorf("full log, all executed: fetched %d requests, want 1", n)
 	}
 	m.mu.Unlock()
 }
 
-// A request counts once: while it waits, and in the log then.
+// A request's memory moves from the waiting account to the log account when it is ordered.
 func TestRequestMemoryIsCountedOnce(t *testing.T) {
 	t.Parallel()
 	m := newTestPrimary(t)
@@ -189,7 +188,7 @@ func TestRequestMemoryIsCountedOnce(t *testing.T) {
 	counts := func(when string, waiting, log int) {
 		t.Helper()
 		if m.Memory.Waiting.Bytes() != waiting || m.Memory.Log.Bytes() != log {
-			t.Errorf("%s %d wait, and %d are in the log; want %d, %d", when, m.Memory.Waiting.Bytes(),
+			t.Errorf("%s %d bytes waiting and %d in the log, want %d and %d", when, m.Memory.Waiting.Bytes(),
 				m.Memory.Log.Bytes(), waiting, log)
 		}
 	}
@@ -223,8 +222,7 @@ func (r *Request) admit(m *Member, h *wire.Header, bytes int) (before orderstate
 	return m.Admit(context.Background(), r, h, bytes)
 }
 
-// What clients leave lying about doesn't let joiners be dropped sooner than the log's own part
-// says, of which there is always some.
+// Unacknowledged replies cannot shrink the log's budget below its minimum, which joiners rely on.
 func TestLogKeepsMinimumBudgetWhenRepliesFillMemory(t *testing.T) {
 	t.Parallel()
 	m := newTestPrimary(t)
@@ -249,15 +247,13 @@ func TestLogKeepsMinimumBudgetWhenRepliesFillMemory(t *testing.T) {
 	m.Memory.Replies.Add(memory)
 	order(memory/16 - 1)
 	if dropped || joiner.peer.stream == nil {
-		t.Fatal("the joiner was dropped")
+		t.Fatal("joiner was dropped while it pinned less than half of the log's budget")
 	}
 	if order(1); !dropped {
-		t.Error("half of the log's part is kept for a joiner")
+		t.Error("joiner was not dropped although it pins half of the log's budget")
 	}
 }
 
-// What was queued for the followers of a primary that has handed over isn't kept by the backup that
-// it is.
 func TestHandoverFreesSendQueues(t *testing.T) {
 	t.Parallel()
 	m := newTestPrimary(t)
@@ -274,6 +270,6 @@ func TestHandoverFreesSendQueues(t *testing.T) {
 	pr.Handover.offered = true
 	pr.Handover.stepDown()
 	if m.backup() == nil || m.Memory.Queues.Bytes() != 0 {
-		t.Errorf("it is %T, and %d bytes are queued", m.role, m.Memory.Queues.Bytes())
+		t.Errorf("got role %T with %d bytes queued, want a backup with 0", m.role, m.Memory.Queues.Bytes())
 	}
 }

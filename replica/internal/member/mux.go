@@ -12,14 +12,11 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// This file has calls that share their session's stream, and their replies.
-
-// checkCalls checks the frames of calls, which are whole, and their metadata, which is in the same
-// order.
+// checkCalls validates multiplexed calls. Their metadata must be in the same order as the frames.
 func (cm *common) checkCalls(frames []*pb.Frame, metadata []*pb.CallMetadata) error {
 	for _, f := range frames {
 		if f.GetRemainingBytes() > 0 || len(f.GetMessage()) > wire.MaxInMessage || f.GetGroup() != cm.group {
-			return errors.New("a frame can't be a call: it is a part, or too large, or another group's")
+			return errors.New("invalid multiplexed call: the frame is incomplete, too large, or for another group")
 		}
 		if err := wire.CheckFrame(f); err != nil {
 			return err
@@ -29,25 +26,24 @@ func (cm *common) checkCalls(frames []*pb.Frame, metadata []*pb.CallMetadata) er
 		}
 	}
 	if len(metadata) > 0 {
-		return fmt.Errorf("there is metadata of call %d, and no such call behind those before", metadata[0].GetSeqNum())
+		return fmt.Errorf("metadata for call %d is out of order or matches no call", metadata[0].GetSeqNum())
 	}
 	return nil
 }
 
-// issued notes calls that the source has sent here, which are of its session.
+// recordCalls checks that multiplexed calls belong to the session, and marks them as received.
 func (cs *ClientStream) recordCalls(session orderstate.Session, calls []*pb.Frame) error {
 	for _, f := range calls {
 		if orderstate.Session(f.GetSession()) != session {
-			return errors.New("a call of another session")
+			return errors.New("multiplexed call belongs to another session")
 		}
 		cs.frames = max(cs.frames, orderstate.SeqNum(f.GetSeqNum()))
 	}
 	return nil
 }
 
-// Reply queues the reply to a request that came on this stream, when it may leave: what it depends
-// on goes there with it (Next). ctx ends the wait, and then nothing leaves. logged says that an RPC
-// would find the same reply, and may have to.
+// Reply waits until the reply to a multiplexed call may be released, and queues it. It queues
+// nothing if ctx ends. logged means that the client can also fetch the reply with an RPC.
 func (cs *ClientStream) Reply(ctx context.Context, r *Request, reply *pb.Reply, logged bool) {
 	m := cs.m
 	m.mu.Lock()
@@ -58,7 +54,7 @@ func (cs *ClientStream) Reply(ctx context.Context, r *Request, reply *pb.Reply, 
 		}
 	}
 	m.clients.releaseQuota(r)
-	if !cs.closed && ctx.Err() == nil { // else it may say no more than that the stream has ended
+	if !cs.closed && ctx.Err() == nil { // otherwise the reply may only reflect the stream's cancellation
 		cs.queueReply(reply, logged)
 	}
 }
@@ -66,7 +62,7 @@ func (cs *ClientStream) Reply(ctx context.Context, r *Request, reply *pb.Reply, 
 func (cs *ClientStream) queueReply(reply *pb.Reply, logged bool) {
 	size := sizeOfReply(reply)
 	if logged && cs.out.size+size > cs.m.Memory.ReplyQuota() {
-		reply, size = &pb.Reply{SeqNum: reply.SeqNum, FetchByRpc: true}, queuedOverhead // it has room when it is asked for
+		reply, size = &pb.Reply{SeqNum: reply.SeqNum, FetchByRpc: true}, queuedOverhead // the queue is full
 	}
 	if !cs.reserve(size, muxQueueReserve) {
 		return
@@ -78,11 +74,10 @@ func (cs *ClientStream) queueReply(reply *pb.Reply, logged bool) {
 	out.Replies.Replies = append(out.Replies.Replies, reply)
 }
 
-// queuedOverhead is what a reply takes in a queue besides its bytes.
+// queuedOverhead is the memory usage of a queued reply, in bytes, excluding its content.
 const queuedOverhead = 200
 
-// words is room for a word about each call that may be under way, though there is none for its
-// reply.
+// muxQueueReserve is extra queue capacity for one empty reply per pending call.
 const muxQueueReserve = MaxRPCsPerSession * queuedOverhead
 
 func sizeOfReply(r *pb.Reply) int {
@@ -95,13 +90,14 @@ func sizeOfReply(r *pb.Reply) int {
 	return size
 }
 
-// depends adds to replies that leave now what they depend on. Without authority nothing leaves; the
-// source asks again by an RPC. What is left to announce is returned.
+// releaseBatch adds the epoch and the lease to a batch of replies, and returns the order entries to
+// send with them. Without a valid lease it rejects the calls, and the client retries them as RPCs.
 func (cs *ClientStream) releaseBatch(out *pb.AttachResponse) (r orderstate.Run) {
 	pr := cs.m.primary()
 	if (pendingOutput{Primary: pr}).release(muxBatch) != nil { // waiting would block the whole session stream
 		for i, r := range out.Replies.Replies {
-			out.Replies.Replies[i] = &pb.Reply{SeqNum: r.SeqNum, RejectReason: pb.RejectReason_REJECT_REASON_NOT_PRIMARY}
+			out.Replies.Replies[i] = &pb.Reply{SeqNum: r.SeqNum,
+				RejectReason: pb.RejectReason_REJECT_REASON_NOT_PRIMARY}
 		}
 		out.Replies.Common = &pb.Header{SourceEpoch: uint64(cs.m.role.epoch())}
 		return r

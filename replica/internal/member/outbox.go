@@ -6,40 +6,39 @@ import (
 	"github.com/understudy-rpc/understudy/internal/budget"
 )
 
-// outbox is what a stream sends next, as one message, and how much that is. The message is filled
-// in place until whoever sends takes it, whole: nothing is copied field by field. It is guarded by
-// the member's mu.
+// outbox accumulates the next message of a stream. Producers fill the message in place until the
+// sending goroutine takes it. It is guarded by the member's mu.
 type outbox[M any] struct {
-	wake    chan struct{} // capacity 1: there may be something to send
+	wake    chan struct{} // capacity 1; wakes the sending goroutine
 	cancel  context.CancelCauseFunc
-	next    *M              // nil: nothing is to be sent
-	size    int             // bytes that are queued in it
-	account *budget.Account // that they count for, too
+	next    *M              // nil if nothing is queued
+	size    int             // queued bytes
+	account *budget.Account // charged with size
 }
 
 func newOutbox[M any](kept *budget.Account, cancelStream context.CancelCauseFunc) outbox[M] {
 	return outbox[M]{wake: make(chan struct{}, 1), cancel: cancelStream, account: kept}
 }
 
-// grows notes that more bytes are queued, or less than nothing for those that aren't any more.
+// addSize adjusts the number of queued bytes. The argument may be negative.
 func (o *outbox[M]) addSize(bytes int) {
 	o.size += bytes
 	o.account.Add(bytes)
 }
 
-// drop forgets what is queued.
+// drop discards the pending message.
 func (o *outbox[M]) drop() {
 	o.addSize(-o.size)
 	o.next = nil
 }
 
-// say returns the message that is sent next, to be added to, and wakes who sends it.
+// enqueue returns the pending message for modification, and wakes the sender.
 func (o *outbox[M]) enqueue() *M {
 	signal(o.wake)
 	return o.message()
 }
 
-// message is say for who sends it.
+// message is like enqueue, but does not wake the sender.
 func (o *outbox[M]) message() *M {
 	if o.next == nil {
 		o.next = new(M)
@@ -47,15 +46,14 @@ func (o *outbox[M]) message() *M {
 	return o.next
 }
 
-// take takes the message that is to be sent now; nil if there is nothing to say. It isn't changed
-// any more.
+// take removes and returns the pending message, or nil. The caller owns the result.
 func (o *outbox[M]) take() (out *M) {
 	out = o.next
 	o.drop()
 	return out
 }
 
-// signal rings a bell of capacity 1, unless it rings already.
+// signal performs a non-blocking send on a channel of capacity 1.
 func signal(c chan struct{}) {
 	select {
 	case c <- struct{}{}:

@@ -12,8 +12,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// behind is a primary that has ordered entries of one session which its backup hasn't acknowledged,
-// and the stream of that session.
+// newBackloggedPrimary returns a primary with unacknowledged entries, and their session's stream.
 func newBackloggedPrimary(t testing.TB, entries int) (*Member, *ClientStream) {
 	t.Helper()
 	m := newTestPrimary(t)
@@ -27,7 +26,7 @@ func newBackloggedPrimary(t testing.TB, entries int) (*Member, *ClientStream) {
 	}
 	m.primary().state.Attach("backup", opening.Session)
 	cs := &ClientStream{m: m, session: opening.Session, bound: true, out: newOutbox[pb.AttachResponse](nil,
-		func(err error) { t.Errorf("cut: %v", err) })}
+		func(err error) { t.Errorf("stream closed: %v", err) })}
 	m.clients.bySession[cs.session] = cs
 	orderMore(m, cs.session, 1, entries)
 	return m, cs
@@ -41,8 +40,7 @@ func orderMore(m *Member, s orderstate.Session, first orderstate.SeqNum, n int) 
 	}
 }
 
-// replies makes the header of the reply to an entry, of a caller whose session held nothing when it
-// called.
+// replyHeader returns the header of the reply to entry k, for a client that holds no entries.
 func replyHeader(t testing.TB, m *Member, cs *ClientStream, k orderstate.OrderNum) *wire.Header {
 	t.Helper()
 	r := &Request{primary: m.primary()}
@@ -54,7 +52,7 @@ func replyHeader(t testing.TB, m *Member, cs *ClientStream, k orderstate.OrderNu
 	return h
 }
 
-// source is what a client does with announcements.
+// newTestClient returns a client's order state in epoch 1.
 func newTestClient(t testing.TB) *orderstate.Source {
 	t.Helper()
 	s := orderstate.NewSource()
@@ -74,13 +72,12 @@ func receiveAll(t testing.TB, s *orderstate.Source, announced ...orderstate.Anno
 	}
 }
 
-// drain reads a stream, as a client with its bounds does; it returns how many bytes of runs there
-// were.
+// drain delivers all queued runs to s, checks their sizes and seals, and returns their total bytes.
 func drain(t testing.TB, cs *ClientStream, s *orderstate.Source) (bytes int) {
 	t.Helper()
 	for out := cs.Next(); out != nil; out = cs.Next() {
 		if cs.out.next != nil && len(cs.out.wake) == 0 {
-			t.Error("the sender wasn't woken for the rest")
+			t.Error("messages remain queued, but the sender was not woken")
 		}
 		runs, err := wire.RunsFromProto(out.GetSourceOrderInfo())
 		if err != nil {
@@ -88,7 +85,7 @@ func drain(t testing.TB, cs *ClientStream, s *orderstate.Source) (bytes int) {
 		}
 		for i, r := range runs {
 			if bytes += len(r.Sealed); i > 0 && proto.Size(out) > wire.ChunkSize+1<<10 {
-				t.Errorf("a message has %d bytes and %d runs", proto.Size(out), len(runs))
+				t.Errorf("message has %d bytes in %d runs, want at most one chunk", proto.Size(out), len(runs))
 			}
 			if _, err := cs.m.seal.Open(r); err != nil {
 				t.Error(err)
@@ -99,9 +96,8 @@ func drain(t testing.TB, cs *ClientStream, s *orderstate.Source) (bytes int) {
 	return bytes
 }
 
-// TestOverflowIsAnnouncedOnce: many callers of a session that was idle while much was ordered wake
-// at once. What doesn't fit on their replies is sent on the stream once, in messages that a client
-// takes (R5), and with that each reply can be accepted (R1).
+// An idle session makes many concurrent calls after many entries were ordered. The entries that do
+// not fit in the reply headers are sent on the stream exactly once, in messages of bounded size.
 func TestOverflowIsAnnouncedOnce(t *testing.T) {
 	t.Parallel()
 	const entries, callers = 20_000, 64
@@ -109,20 +105,21 @@ func TestOverflowIsAnnouncedOnce(t *testing.T) {
 	s := newTestClient(t)
 	last := m.primary().state.Last()
 	for i := range orderstate.OrderNum(callers) {
-		h := replyHeader(t, m, cs, last-(i*37)%callers) // in no order
+		h := replyHeader(t, m, cs, last-(i*37)%callers) // out of order
 		if h.Size() > wire.MaxHeader {
-			t.Errorf("a header of %d bytes", h.Size())
+			t.Errorf("header has %d bytes, want at most wire.MaxHeader", h.Size())
 		}
 		if i > 0 && len(h.SourceOrderInfo) > 0 && h.SourceOrderInfo[0].First <= cs.announced {
-			t.Errorf("a reply carries %v, the stream up to %d", h.SourceOrderInfo[0].Envelope, cs.announced)
+			t.Errorf("reply carries %v, but the stream already has the entries up to %d",
+				h.SourceOrderInfo[0].Envelope, cs.announced)
 		}
 		receiveAll(t, s, h.SourceOrderInfo...)
 	}
 	if bytes := drain(t, cs, s); bytes > 20*entries {
-		t.Errorf("the stream carried %d bytes for %d entries", bytes, entries)
+		t.Errorf("stream carried %d bytes for %d entries, want at most 20 each", bytes, entries)
 	}
 	if s.HeldUpTo() != last {
-		t.Errorf("the source holds %d of %d", s.HeldUpTo(), last)
+		t.Errorf("client holds entries up to %d, want %d", s.HeldUpTo(), last)
 	}
 	m.mu.Lock()
 	orderMore(m, cs.session, entries+1, 1000)
@@ -130,15 +127,14 @@ func TestOverflowIsAnnouncedOnce(t *testing.T) {
 	last = m.primary().state.Last()
 	receiveAll(t, s, replyHeader(t, m, cs, last).SourceOrderInfo...)
 	if bytes := drain(t, cs, s); bytes > 20*1000 {
-		t.Errorf("the stream carried %d bytes for %d more entries", bytes, 1000)
+		t.Errorf("stream carried %d bytes for %d more entries, want at most 20 each", bytes, 1000)
 	}
 	if s.HeldUpTo() != last {
-		t.Errorf("the source holds %d of %d", s.HeldUpTo(), last)
+		t.Errorf("client holds entries up to %d, want %d", s.HeldUpTo(), last)
 	}
 }
 
-// TestOverlappingRunsAreAnnouncedOnce: two replies may be made at the same time, neither knowing of
-// the other's run.
+// Concurrent replies can produce overlapping runs.
 func TestOverlappingRunsAreAnnouncedOnce(t *testing.T) {
 	t.Parallel()
 	m, cs := newBackloggedPrimary(t, 1000)
@@ -151,11 +147,11 @@ func TestOverlappingRunsAreAnnouncedOnce(t *testing.T) {
 	out := cs.Next().GetSourceOrderInfo()
 	if len(out) != 2 || out[0].GetFirst() != uint64(first.First) || out[0].GetCount() != uint32(first.Count) ||
 		out[1].GetFirst() != 601 || out[1].GetCount() != 400 {
-		t.Errorf("the stream carried %v", out)
+		t.Errorf("stream carried %v, want one run up to 600 and one from 601 to 1000", out)
 	}
 }
 
-// TestANewStreamHasAnnouncedNothing: what an earlier stream carried may be lost.
+// The entries sent on the previous stream may have been lost.
 func TestNewStreamResendsOrder(t *testing.T) {
 	t.Parallel()
 	m, cs := newBackloggedPrimary(t, 1000)
@@ -169,18 +165,16 @@ func TestNewStreamResendsOrder(t *testing.T) {
 	receiveAll(t, s, replyHeader(t, m, cs, last).SourceOrderInfo...)
 	drain(t, cs, s)
 	if s.HeldUpTo() != last {
-		t.Errorf("the source holds %d of %d", s.HeldUpTo(), last)
+		t.Errorf("client holds entries up to %d, want %d", s.HeldUpTo(), last)
 	}
 }
 
-// TestWhoWaitsIsToldAgain: a source that says what it holds gets the rest, whatever its stream has
-// carried.
 func TestOrderRequestResendsLostEntries(t *testing.T) {
 	t.Parallel()
 	m, cs := newBackloggedPrimary(t, 1000)
 	last := m.primary().state.Last()
 	h := replyHeader(t, m, cs, last)
-	for cs.Next() != nil { // lost
+	for cs.Next() != nil { // discard the queued entries
 	}
 	s := newTestClient(t)
 	receiveAll(t, s, h.SourceOrderInfo...)
@@ -190,11 +184,11 @@ func TestOrderRequestResendsLostEntries(t *testing.T) {
 	}
 	drain(t, cs, s)
 	if s.HeldUpTo() != last {
-		t.Errorf("the source holds %d of %d", s.HeldUpTo(), last)
+		t.Errorf("client holds entries up to %d, want %d", s.HeldUpTo(), last)
 	}
 }
 
-// TestRunsAreWithinTheirBound: a client takes no run of more entries than MaxRun.
+// Clients reject runs with more than wire.MaxRun entries.
 func TestRunsDoNotExceedMaxRun(t *testing.T) {
 	t.Parallel()
 	m, cs := newBackloggedPrimary(t, 2*wire.MaxRun+10)
@@ -203,12 +197,11 @@ func TestRunsDoNotExceedMaxRun(t *testing.T) {
 	receiveAll(t, s, replyHeader(t, m, cs, last).SourceOrderInfo...)
 	drain(t, cs, s)
 	if s.HeldUpTo() != last {
-		t.Errorf("the source holds %d of %d", s.HeldUpTo(), last)
+		t.Errorf("client holds entries up to %d, want %d", s.HeldUpTo(), last)
 	}
 }
 
-// Whoever makes a reply may have looked its stream up before that has ended: nothing is queued
-// there any more, which would count for ever.
+// A reply can look up its stream just before the stream ends. Queueing on it would leak quota.
 func TestNothingIsQueuedOnEndedStreams(t *testing.T) {
 	t.Parallel()
 	m, cs := newBackloggedPrimary(t, 1000)
@@ -219,6 +212,6 @@ func TestNothingIsQueuedOnEndedStreams(t *testing.T) {
 	pr := m.primary()
 	cs.overflow(pr.state.Multicast(cs.session, 0, pr.state.Last(), nil))
 	if n := m.Memory.Queues.Bytes(); n != 0 {
-		t.Errorf("%d bytes are queued", n)
+		t.Errorf("%d bytes are queued, want 0", n)
 	}
 }

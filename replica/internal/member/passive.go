@@ -11,41 +11,39 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// State is another replica's, which has come whole. The application is given it later, maybe never.
+// State is a complete checkpoint from another replica that has not been restored yet.
 type State interface {
-	// Cut is the state. It can be used until Close, and read again.
+	// Checkpoint opens the checkpoint. It may be called repeatedly until Close.
 	Checkpoint() (*checkpoint.Checkpoint, error)
 	Close() error
 }
 
-// standby is what a replica has that executes nothing while it follows (FIG. 2): the state of
-// another replica, with its own log behind that. The methods of nil are those of a replica that
-// executes. It is guarded by the member's mu.
+// standby is the state of a passive backup (FIG. 2), which keeps a checkpoint and the subsequent
+// log instead of executing. A nil *standby represents a semi-active backup. It is guarded by mu.
 type standby struct {
 	*common
 
-	at          orderstate.OrderNum // the state is as of this turn
-	state       State               // has it, until the application does
-	restoring   bool                // the application is being given it
-	since       time.Duration       // when it was taken
-	awake       bool                // it executes all the same, since it is to succeed the primary (R14)
-	executing   bool                // it executes turns now, which may wait for what follows them: no state replaces that
-	behind      time.Duration       // how long the primary's turns have taken since
-	before      time.Duration       // the part of behind that the next state will have
-	blockedBy   string              // a method whose streaming calls postpone that
-	restoreTime time.Duration       // by Restore, since it doesn't follow any more
+	at          orderstate.OrderNum // last entry in the checkpoint
+	state       State               // nil once the service has restored it
+	restoring   bool                // a restore is in progress
+	since       time.Duration       // when the checkpoint was adopted
+	awake       bool                // executes entries because it is about to become primary
+	executing   bool                // a running handler may need later entries, so no checkpoint is adopted
+	behind      time.Duration       // the primary's execution time since the checkpoint
+	before      time.Duration       // the part of behind that the next checkpoint covers
+	blockedBy   string              // method whose streaming calls delay the next checkpoint
+	restoreTime time.Duration       // duration of the restore during a takeover
 }
 
-// begins is the state that this backup begins with; state has it, or is nil when the application
-// does.
+// reset sets the initial checkpoint. state is nil if the service has already restored it.
 func (s *standby) reset(at orderstate.OrderNum, state State) {
 	if s != nil {
 		*s = standby{common: s.common, at: at, state: state, since: s.Clock()}
 	}
 }
 
-// hears takes how long the primary's turns have taken since it began, and whether this backup is to
-// succeed it. It says whether that has changed.
+// update records the primary's cumulative execution time and whether this backup is its chosen
+// successor. It reports whether the latter has changed.
 func (s *standby) update(u *Upstream, resp *pb.ReplicateResponse) (changed bool) {
 	if s == nil || resp.TurnTimeUs == nil {
 		return false
@@ -59,13 +57,12 @@ func (s *standby) update(u *Upstream, resp *pb.ReplicateResponse) (changed bool)
 	return changed
 }
 
-// idles says whether a backup executes nothing.
+// isIdle reports whether the backup is passive and not preparing to become primary.
 func (s *standby) isIdle() bool { return s != nil && !s.awake }
 
-// isBehind says whether the application hasn't the state yet.
 func (s *standby) needsRestore() bool { return s != nil && s.state != nil }
 
-// reached is the turn that a backup's state is after, whoever has executed that.
+// stateOrderNum returns the last entry that this replica has executed or has in a checkpoint.
 func (cm *common) stateOrderNum(s *standby) orderstate.OrderNum {
 	if s == nil {
 		return cm.Executor.Executed()
@@ -73,26 +70,28 @@ func (cm *common) stateOrderNum(s *standby) orderstate.OrderNum {
 	return max(s.at, cm.Executor.Executed())
 }
 
-// lacks is how many turns the log has behind the state.
+// backlog returns the number of entries that a takeover would have to execute.
 func (s *standby) backlog(b *orderstate.Backup) orderstate.OrderNum {
 	return b.Last() - s.stateOrderNum(s)
 }
 
-// hurries says whether the log behind the state is at half of its bound.
+// isUrgent reports whether the log has reached half of its limit.
 func (s *standby) isUrgent(b *orderstate.Backup) bool {
 	return s.backlog(b) >= maxLog/2 || b.History().Logged() >= s.Memory.LogLimit()/2
 }
 
-// isDue says whether it is time for another state (R16).
+// isDue reports whether the backup needs a newer checkpoint (the passive refresh rule).
 func (s *standby) isDue(b *orderstate.Backup) bool {
 	return s.backlog(b) >= checkpointTurns || s.behind >= checkpointReplay || s.Clock()-s.since >= checkpointInterval ||
 		b.History().Logged() >= min(checkpointBytes, s.Memory.LogLimit()/4)
 }
 
-// RefreshDue says whether this backup is to take another state now, from whom, and what that is asked
-// (R16). rested says that the last transfer is long ago for its length. A replica that avoid names
-// is asked only if there is no other.
-func (m *Member) RefreshDue(cooledDown bool, avoid string) (donor election.Replica, req *pb.FetchCheckpointRequest, due bool) {
+// RefreshDue reports whether this passive backup should fetch a checkpoint now, and returns the
+// donor and the request. cooledDown means that the pause after the previous transfer is over. The
+// replica named avoid is the donor of last resort.
+func (m *Member) RefreshDue(
+	cooledDown bool, avoid string,
+) (donor election.Replica, req *pb.FetchCheckpointRequest, due bool) {
 	s := m.standby
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -113,8 +112,7 @@ func (m *Member) RefreshDue(cooledDown bool, avoid string) (donor election.Repli
 	}, due
 }
 
-// refreshDonor chooses who gives the state: a backup that executes, if there is one, so that the primary's
-// turns aren't held up.
+// refreshDonor prefers a semi-active backup, because a snapshot blocks calls at the primary.
 func (m *Member) refreshDonor(avoid string) (donor election.Replica, ok bool) {
 	best := 0
 	for _, other := range m.view.InSync {
@@ -136,8 +134,8 @@ func (m *Member) refreshDonor(avoid string) (donor election.Replica, ok bool) {
 	return donor, best > 0
 }
 
-// ReportRefreshBlocked notes for which method's streaming calls the donor waits. It says when that has lasted for
-// too long: the donor is to be asked again, and breaks them then.
+// ReportRefreshBlocked records the method whose streaming calls block the donor. It returns an
+// error once the refresh is urgent; the caller must then retry, which aborts those calls.
 func (m *Member) ReportRefreshBlocked(req *pb.FetchCheckpointRequest, method string) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -148,8 +146,8 @@ func (m *Member) ReportRefreshBlocked(req *pb.FetchCheckpointRequest, method str
 	return nil
 }
 
-// AdoptCheckpoint makes a state that has come whole this backup's, as soon as it counts (R15). Until then the
-// one before stays. An error says that it doesn't: then nobody closes it.
+// AdoptCheckpoint replaces the backup's checkpoint once the new one is stable, so that no later
+// epoch can replace its entries. It takes ownership of state only on success.
 func (m *Member) AdoptCheckpoint(ctx context.Context, state State, at orderstate.OrderNum, in orderstate.Epoch) error {
 	s := m.standby
 	m.mu.Lock()
@@ -173,23 +171,22 @@ func (m *Member) AdoptCheckpoint(ctx context.Context, state State, at orderstate
 	return nil
 }
 
-// BeginRestore returns the state that the application is to have now: that of a warm backup at once,
-// that of a cold one once it is to lead; and the group's secret. nil: there is none. Who executes
-// turns calls it.
+// BeginRestore returns the checkpoint to restore now, or nil, and the group's secret. A cold backup
+// restores only to become primary. Only the goroutine that calls Replay may call it.
 func (m *Member) BeginRestore() (state State, secret []byte) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	s := m.standby
 	bk := m.backup()
 	if !s.needsRestore() || m.Standby == Cold && !s.restoring && !s.awake && bk != nil && !bk.resync.paused() ||
-		len(m.taken) > 0 { // their handler has ended its goroutine
+		len(m.taken) > 0 { // left over from a handler that called runtime.Goexit
 		return nil, nil
 	}
 	s.restoring = true
 	return s.state, m.secret
 }
 
-// EndRestore: the application has the state, and took so long for that.
+// EndRestore records that the service has restored the checkpoint.
 func (m *Member) EndRestore(took time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -202,7 +199,7 @@ func (m *Member) EndRestore(took time.Duration) {
 	m.notify(changes{state: true, runnable: true})
 }
 
-// HasLastCopy says whether nobody else is known to have the state.
+// HasLastCopy reports whether no other replica is known to have the state.
 func (m *Member) HasLastCopy() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -212,7 +209,7 @@ func (m *Member) HasLastCopy() bool {
 	return m.role.peerSet().members() == 0
 }
 
-// CloseCheckpoint gives up the state, of which nobody must read any more.
+// CloseCheckpoint releases an unrestored checkpoint, which must have no remaining readers.
 func (m *Member) CloseCheckpoint() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -222,7 +219,7 @@ func (m *Member) CloseCheckpoint() {
 }
 
 var (
-	errRefreshUrgent = errors.New("replica: the log of a passive backup is at half of its bound")
-	errOutdated      = errors.New("replica: a state has come too late: another primary was elected, or this backup " +
-		"executes by now")
+	errRefreshUrgent = errors.New("replica: the log of a passive backup reached half of its limit")
+	errOutdated      = errors.New("replica: checkpoint is outdated: another primary was elected, or this backup " +
+		"has started executing")
 )

@@ -15,8 +15,6 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// This file has what a member answers to the other replicas.
-
 // CheckGroup returns an error unless this replica has the state of the given group. It must succeed
 // before a request of a peer is served.
 func (m *Member) CheckGroup(group uint64) error {
@@ -25,14 +23,14 @@ func (m *Member) CheckGroup(group uint64) error {
 	return m.checkGroup(group)
 }
 
-// Asks is the question to another replica whether it hears the primary of an epoch.
+// PreVoteRequest builds the request that asks a peer whether it can reach the primary of epoch.
 func (m *Member) PreVoteRequest(epoch uint64) *pb.PreVoteRequest {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return &pb.PreVoteRequest{Group: m.group, Epoch: epoch, StoreVersion: m.storeVersion()}
 }
 
-// Hears says whether this replica hears the primary of an epoch: the primary hears itself.
+// PreVote reports whether this replica is, or is connected to, the primary of the requested epoch.
 func (m *Member) PreVote(req *pb.PreVoteRequest) *pb.PreVoteResponse {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -64,16 +62,16 @@ func (m *Member) PreVote(req *pb.PreVoteRequest) *pb.PreVoteResponse {
 	return resp
 }
 
-// Answer tells who was elected all that this backup knows, in chunks, and acknowledges the epoch
-// (R9, R12.1).
-// A primary that a store from before has elected is told how far the store was seen.
+// Prepare acknowledges a new epoch, which fences the old primary, and returns this backup's order
+// entries in chunks. If the sender was elected from stale etcd data, Prepare returns only the
+// newest known store version.
 func (m *Member) Prepare(req *pb.PrepareRequest) ([]*pb.PrepareResponse, error) {
 	elected := req.GetNewEpoch()
 	e := orderstate.Epoch(elected.GetEpoch())
 	seen := storeguard.Version{Group: m.group, Epoch: uint64(e), InSyncRevision: elected.GetInSyncRevision()}
 	if err := m.Store.CheckElection(seen); err != nil {
-		m.Log.Error("refused a primary that a store from before has elected", "primary",
-			elected.GetPrimary(), "error", err)
+		m.Log.Error("rejected primary elected from stale etcd data; etcd may have been restored from a backup",
+			"primary", elected.GetPrimary(), "err", err)
 		return []*pb.PrepareResponse{{StoreVersion: m.storeVersion()}}, nil
 	}
 	m.ObserveStoreVersion(req.GetStoreVersion())
@@ -87,7 +85,7 @@ func (m *Member) Prepare(req *pb.PrepareRequest) ([]*pb.PrepareResponse, error) 
 		if e > m.role.epoch() && m.role.history() != nil {
 			m.end(ErrDeposed)
 		}
-		return nil, status.Error(codes.FailedPrecondition, "understudy: this replica isn't a backup")
+		return nil, status.Error(codes.FailedPrecondition, "understudy: this replica is not a backup")
 	}
 	known, err := bk.state.Prepare(e)
 	if err != nil {
@@ -118,7 +116,7 @@ func (m *Member) Prepare(req *pb.PrepareRequest) ([]*pb.PrepareResponse, error) 
 	return parts, nil
 }
 
-// Logged is a message of the log, in chunks; none if it isn't there (¶47).
+// FetchMessage returns a logged request in chunks, or nil if it is not in the log (¶47).
 func (m *Member) FetchMessage(id *pb.MessageID) []*pb.LoggedMessage {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -131,10 +129,10 @@ func (m *Member) FetchMessage(id *pb.MessageID) []*pb.LoggedMessage {
 	return splitMessage(loggedMessage(logged))
 }
 
-// Snapshot gives a joiner, or a passive backup, the state as of a turn's boundary, no earlier than
-// the turn that it asks for. While streaming calls are open whose handlers can't be entered again,
-// it waits, and calls waits every second with the name of their method. If who asks isn't patient,
-// the primary breaks these calls in the end, and orders a mark (S15).
+// Snapshot captures the state between two turns, at or after the requested entry. While
+// non-resumable streaming calls are open it waits, and calls onBlocked with their method once per
+// second. Unless req.WaitForStreams is set, the primary eventually aborts those calls and orders a
+// checkpoint barrier.
 func (m *Member) Snapshot(
 	ctx context.Context, req *pb.FetchCheckpointRequest, onBlocked func(method string) error,
 ) (*executor.Snapshot, error) {
@@ -188,12 +186,11 @@ func (m *Member) Snapshot(
 	}
 }
 
-// errStale refuses a snapshot for who follows another epoch: a transfer begun in an older one
-// starts again (R13).
+// errEpochChanged makes the requester restart a state transfer that began in another epoch.
 var errEpochChanged = status.Error(codes.Unavailable, "understudy: the epoch has changed")
 
-// isIn says whether what a replica has executed is in the order of an epoch: it leads that, or
-// follows it, and knows where it starts.
+// inEpoch reports whether r is the primary of epoch e, or a backup that knows where e starts. Only
+// then are its executed entries known to be part of that epoch's log.
 func inEpoch(r role, e orderstate.Epoch) bool {
 	if bk, ok := r.(*backup); ok {
 		in, _, ok := bk.state.Acknowledgement()
@@ -203,7 +200,7 @@ func inEpoch(r role, e orderstate.Epoch) bool {
 	return ok && pr.Epoch == e
 }
 
-// awaitExecuted waits until this replica has executed so much, in an epoch.
+// awaitExecuted waits until this replica has executed entry minimum in epoch e. It acquires mu.
 func (m *Member) awaitExecuted(ctx context.Context, e orderstate.Epoch, minimum orderstate.OrderNum) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -216,15 +213,15 @@ func (m *Member) awaitExecuted(ctx context.Context, e orderstate.Epoch, minimum 
 	return err
 }
 
-// gives counts the snapshots that wait for streaming calls.
+// addBlockedSnapshots adjusts the number of snapshots that wait for streams. It acquires mu.
 func (m *Member) addBlockedSnapshots(n int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.blockedSnapshots += n
 }
 
-// past is what the protocol knows as of the last executed turn, if that is in an epoch's order. In
-// a turn. It takes mu.
+// protocolState is like executedProtocolState, but fails outside epoch e and for a quarantined
+// state. It acquires mu.
 func (m *Member) protocolState(e orderstate.Epoch) (executor.ProtocolState, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -237,8 +234,8 @@ func (m *Member) protocolState(e orderstate.Epoch) (executor.ProtocolState, erro
 	return m.executedProtocolState(), nil
 }
 
-// executedPast returns the protocol state as of the last executed entry. The caller must hold the
-// turn and the mutex.
+// executedProtocolState returns the protocol state as of the last executed entry. The caller must
+// hold the turn and mu.
 func (m *Member) executedProtocolState() executor.ProtocolState {
 	h, executed := m.role.history(), m.Executor.Executed()
 	past := executor.ProtocolState{

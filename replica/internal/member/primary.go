@@ -16,35 +16,35 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// Leading is the primary: FIG. 7, 8 and 9.
+// Primary is the primary role for one epoch (FIG. 7, 8 and 9). Its exported fields are constant.
 type Primary struct {
-	Epoch    orderstate.Epoch // constant, as are the next ones
-	Ctx      context.Context  // ends when this replica doesn't lead any more
+	Epoch    orderstate.Epoch
+	Ctx      context.Context // ends when this replica stops being the primary
 	Tracker  *Tracker
 	Reaper   *StreamReaper
 	Handover *Handover
 
 	m     *Member
 	state *orderstate.Primary
-	tail  *orderstate.Tail // what a takeover found ordered, and isn't executed yet; nil without one
+	tail  *orderstate.Tail // unexecuted entries inherited from the takeover; may be nil
 	start *pb.EpochStart   // of its epoch
 
-	serving     bool                   // calls may be ordered (R12.4)
+	serving     bool                   // calls may be ordered
 	served      bool                   // it has started serving in this epoch
 	withheld    bool                   // only the quarantine keeps it from starting
-	leaseExpiry time.Duration          // up to this reading of the clock it may transmit (R10)
-	wall        *clock.Steady          // what is recorded as a turn's time
+	leaseExpiry time.Duration          // clock reading until which it may send replies
+	wall        *clock.Steady          // provides the timestamps of entries
 	push        chan struct{}          // capacity 1: a null message is due
-	idleChecks  [2]orderstate.OrderNum // where the order ended when NullIfIdle was called last, and before that
+	idleChecks  [2]orderstate.OrderNum // end of the log at the last two calls of SendNullIfIdle
 
-	// requests between the front door and their turn; a channel where a copy waits
+	// arriving holds the admitted, unexecuted requests. The channel is nil unless a retry waits.
 	arriving      map[orderstate.MessageID]chan struct{}
-	stableWaiters map[*ClientStream]struct{} // whose sources wait for what is to become stable
-	slotWaiters   int                        // how many openings wait for a session to end
+	stableWaiters map[*ClientStream]struct{} // clients waiting for the stable point to advance
+	slotWaiters   int                        // new sessions blocked by maxSessions
 
-	caughtUp     CatchUp             // as far as it is known
-	stalledAt    orderstate.OrderNum // what was executed when it moved last, or when no backup was ahead
-	stalledSince time.Duration       // when that was
+	caughtUp     CatchUp             // complete once it is serving
+	stalledAt    orderstate.OrderNum // last executed entry at stalledSince
+	stalledSince time.Duration       // when execution last advanced or no backup was ahead
 
 	// successors holds the one-way calls that wait for a predecessor, by its ID.
 	successors map[orderstate.MessageID]chan struct{}
@@ -54,14 +54,14 @@ type Primary struct {
 	effectWithheld bool
 }
 
-// CatchUp is what a replica that took over did before calls were taken.
+// CatchUp describes the work that a new primary did before it started serving.
 type CatchUp struct {
-	Turns   int           // that it hadn't executed yet
-	Restore time.Duration // how long Restore took; 0: there was nothing to restore any more
-	Replay  time.Duration // and the turns
+	Turns   int           // entries that remained to be executed
+	Restore time.Duration // duration of Restore; 0 if none was needed
+	Replay  time.Duration // time spent executing those entries
 }
 
-// newLeading makes a replica its group's primary, with what a takeover has left.
+// newPrimary switches the member to the primary role.
 func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers peerSet) *Primary {
 	pr := &Primary{
 		Epoch: p.Epoch(), m: m, state: p, tail: tail,
@@ -88,8 +88,7 @@ func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers p
 		if m.clients.bySession[s] != nil {
 			continue
 		}
-		// Who has had no stream here for long may have had one at the former primary: it has a
-		// little to come.
+		// The client may have been connected only to the former primary. Give it time to reconnect.
 		since, ok := m.clients.absent[s]
 		if minimum := now - (sessionTimeout - sessionGrace); !ok {
 			since = now
@@ -98,7 +97,7 @@ func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers p
 		}
 		m.clients.absent[s] = since
 	}
-	m.notify(changes{state: true, runnable: true}) // what is up to N may be executed
+	m.notify(changes{state: true, runnable: true}) // the inherited entries may now be executed
 	return pr
 }
 
@@ -110,12 +109,12 @@ func (*Primary) wasInSync() bool                 { return true }
 func (pr *Primary) peerSet() peerSet             { return pr.Tracker.peers }
 func (*Primary) asBackup() *backup               { return nil }
 
-// over says whether the reign has ended.
+// isOver reports whether the member has left this role.
 func (pr *Primary) isOver() bool { return pr.m.role != role(pr) }
 
-// room waits while the log has all that it may, and refuses when that lasts: the backups don't
-// acknowledge, and etcd, without which they can't be evicted, is away. While less than half is
-// free, a session beyond its share waits alone.
+// awaitLogSpace applies backpressure while the log is full, and rejects the request on timeout.
+// That happens if backups do not acknowledge and cannot be evicted because etcd is unreachable.
+// Once the log is half full, a session that exceeds its quota waits without delaying the others.
 func (pr *Primary) awaitLogSpace(ctx context.Context, s orderstate.Session) error {
 	var used, capacity, own int
 	free := func() bool {
@@ -139,7 +138,7 @@ func (pr *Primary) awaitLogSpace(ctx context.Context, s orderstate.Session) erro
 	}
 	limit := reconcileTimeout
 	if pr.m.writer.isSlow() {
-		limit += stallTimeout // a disk that hangs costs the primary its place first
+		limit += stallTimeout // long enough for a stalled disk to cause a failover
 	}
 	waiting, cancel := withQuotaTimeout(ctx, limit)
 	defer cancel()
@@ -149,8 +148,8 @@ func (pr *Primary) awaitLogSpace(ctx context.Context, s orderstate.Session) erro
 		return nil
 	case ctx.Err() == nil && waiting.Err() != nil && own > 0:
 		return errQuota(
-			"%d bytes of requests are kept for the session, of %d for all, which may be %d; it may have a quarter of "+
-				"what is left while that is less than half", own, used, capacity,
+			"log quota exceeded: the session uses %d bytes and all sessions %d of %d; a session may use "+
+				"a quarter of the free space once the log is half full", own, used, capacity,
 		)
 	case ctx.Err() == nil && waiting.Err() != nil:
 		return errLogFull(used, pr.m.Memory)
@@ -159,37 +158,37 @@ func (pr *Primary) awaitLogSpace(ctx context.Context, s orderstate.Session) erro
 	}
 }
 
-// inShare says why a request can't be ordered now: too many replies of its session are kept, which
-// nobody has declared to have. It is asked in the request's turn, so that nothing comes between.
+// checkReplyQuota returns an error if the session has too many unacknowledged replies. The caller
+// must hold the turn, so that no reply is added before the request is ordered.
 func (pr *Primary) checkReplyQuota(m orderstate.Message) error {
 	usage := pr.state.History().Usage(m.Session)
-	// A source that keeps the bound by the distance of its seqNums has no more ordered, whatever
-	// came first.
-	crowded := usage.Outstanding > maxOutstanding || usage.Outstanding == maxOutstanding && m.AnsweredUpTo <= usage.AnsweredUpTo
+	// A client that limits its window of seqNums never exceeds this limit, in any arrival order.
+	crowded := usage.Outstanding > maxOutstanding ||
+		usage.Outstanding == maxOutstanding && m.AnsweredUpTo <= usage.AnsweredUpTo
 	beyond := pr.m.Executor.OverQuota(m.Session)
 	switch {
 	case !crowded && !beyond:
 		return nil
 	case pr.state.Classify(m.MessageID, m.AnsweredUpTo) != orderstate.Fresh:
-		return nil // it isn't ordered anyway
+		return nil // the request will not be ordered anyway
 	case crowded:
 		return errQuota(
-			"%d calls of the session are answered, and it hasn't declared that it has the replies; at most %d may be",
+			"reply quota exceeded: the session has %d unacknowledged replies, and the limit is %d",
 			usage.Outstanding, maxOutstanding,
 		)
 	}
-	pr.m.Executor.DiscardReplies(m.Session, m.AnsweredUpTo, nil) // what it says itself counts, though it isn't ordered yet
+	pr.m.Executor.DiscardReplies(m.Session, m.AnsweredUpTo, nil) // apply the request's own acknowledgement early
 	if pr.m.Executor.OverQuota(m.Session) {
 		return errReplyQuota
 	}
 	return nil
 }
 
-// now is the time that a primary records for a turn, in microseconds since 1970.
+// now returns the timestamp for the next entry, in microseconds since 1970.
 func (pr *Primary) now() int64 { return pr.wall.Next(pr.state.History().LastTime()) }
 
-// ownTurn takes a turn for an entry of the group's own (a session's opening, its expiry): order
-// runs with mu, which ownTurn takes.
+// controlTurn acquires the turn and mu, and calls order to append a control entry, such as the
+// opening or expiry of a session. order also reports whether to send the entry immediately.
 func (pr *Primary) controlTurn(
 	ctx context.Context, order func(now int64) (orderstate.OrderInfo, bool),
 ) (o orderstate.OrderInfo, err error) {
@@ -197,7 +196,7 @@ func (pr *Primary) controlTurn(
 		return o, err
 	}
 	defer pr.m.Executor.ReleaseTurn()
-	defer func() { // it is user code, and mu isn't held any more
+	defer func() { // runs user code, so it must follow the release of mu
 		pr.m.Executor.FinishControl(o.Kind == orderstate.Barrier)
 		pr.m.mu.Lock()
 		defer pr.m.mu.Unlock()
@@ -205,7 +204,7 @@ func (pr *Primary) controlTurn(
 		if pr.m.writer.hasChecksums() {
 			signal(pr.m.writer.due)
 		}
-		if pr.m.inEffect || !pr.serving { // it has taken outcomes, too; or a handover waits for its end
+		if pr.m.inEffect || !pr.serving { // effect results were ordered, or a handover is waiting
 			pr.m.inEffect = false
 			pr.m.notify(changes{executed: true})
 		}
@@ -221,8 +220,8 @@ func (pr *Primary) controlTurn(
 	return o, nil
 }
 
-// forget cuts the log at what is executed, stable, and not kept for a joiner. A joiner for which
-// too much is kept is dropped.
+// compactLog drops the entries that are executed, stable and not needed by a joiner. It disconnects
+// the joiners if they pin half of the log.
 func (pr *Primary) compactLog(executed orderstate.OrderNum) {
 	upTo := min(executed, pr.Tracker.keptAbove())
 	h := pr.state.History()
@@ -234,7 +233,7 @@ func (pr *Primary) compactLog(executed orderstate.OrderNum) {
 	pr.state.Compact(upTo)
 }
 
-// missesWhoLeft rings when a member has left.
+// signalDepartures signals Tracker.Departures if a member has deregistered.
 func (pr *Primary) signalDepartures() {
 	for _, p := range pr.Tracker.peers {
 		if p.hasLeft(pr.m.view) {
@@ -243,7 +242,7 @@ func (pr *Primary) signalDepartures() {
 	}
 }
 
-// required is the required set as it travels.
+// required returns the wire form of the set of replicas that must acknowledge an entry.
 func (pr *Primary) required() *pb.RequiredSet {
 	number, members := pr.state.Required()
 	set := &pb.RequiredSet{Epoch: uint64(pr.state.Epoch()), Number: number}
@@ -253,7 +252,7 @@ func (pr *Primary) required() *pb.RequiredSet {
 	return set
 }
 
-// tellRequired pushes the required set on the sessions' streams (R1b).
+// broadcastRequired sends the required set to all clients, which need it for calls at Stable.
 func (pr *Primary) broadcastRequired() {
 	set, mark := pr.required(), pr.m.sealedStoreVersion()
 	for cs := range pr.m.clients.attached {
@@ -264,10 +263,10 @@ func (pr *Primary) broadcastRequired() {
 	}
 }
 
-// errReplies says that a session must have its replies first.
-var errReplyQuota = errors.New("replica: too many replies are kept for the session")
+// errReplyQuota makes a request wait until its client has acknowledged earlier replies.
+var errReplyQuota = errors.New("replica: the session has too many unacknowledged replies")
 
-// Found makes this replica the first primary of a group that it has made.
+// Bootstrap makes this replica the first primary of a group that it has just created.
 func (m *Member) Bootstrap(group election.Group, secret []byte, e orderstate.Epoch) (*Primary, error) {
 	origin := m.Executor.Origin()
 	history, err := orderstate.NewHistory(origin.Executed, origin.LastTime, nil, origin.Sessions)
@@ -297,8 +296,9 @@ func (m *Member) Bootstrap(group election.Group, secret []byte, e orderstate.Epo
 	return newPrimary(m, primary, nil, peerSet{}), nil
 }
 
-// Open opens the gate when R12.4 allows, and returns the first place of the epoch, and what was to
-// be done before. After ErrQuarantined the primary may hand over, or call Open again.
+// StartServing waits until the inherited entries are executed here and held by the in-sync backups
+// (the sync-before-serve rule), and then accepts calls. It returns the epoch's first order number.
+// After ErrQuarantined the primary may hand over or retry.
 func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum, before CatchUp, err error) {
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
@@ -320,9 +320,9 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 		pr.caughtUp.Restore = s.restoreTime
 	}
 	pr.serving = true
-	pr.start = proto.CloneOf(pr.start) // the followers have the other one, and are sending it
+	pr.start = proto.CloneOf(pr.start) // the backup streams may be marshalling the original
 	pr.start.Stable = uint64(pr.state.Stable())
-	pr.m.notify(changes{state: true}) // requests that wait come before the news to sources, of whom there may be many
+	pr.m.notify(changes{state: true}) // wake pending requests before notifying all clients
 	set := pr.required()
 	for cs := range pr.m.clients.attached {
 		cs.sendEpochStart(pr.start, set)
@@ -330,8 +330,8 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 	return pr.state.First(), pr.caughtUp, nil
 }
 
-// Extend gives authority for A from the start of a read that has named this primary (R10), unless
-// it has lapsed, and the other replicas weren't heard since.
+// ExtendLease renews the primary lease from start, the beginning of an etcd read that confirmed
+// this primary. It returns false if the lease has expired and peersConfirmed is not set.
 func (pr *Primary) ExtendLease(start time.Duration, peersConfirmed bool) bool {
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
@@ -344,18 +344,18 @@ func (pr *Primary) ExtendLease(start time.Duration, peersConfirmed bool) bool {
 	return true
 }
 
-// Left is for how long this primary has authority: may transmit, and change who is in-sync.
+// LeaseRemaining returns how long this primary may still send replies and change the in-sync set.
 func (pr *Primary) LeaseRemaining() time.Duration {
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
 	return pr.leaseExpiry - pr.m.Clock()
 }
 
-// Pushes tells when a null message is due.
+// NullDue returns a channel that is signalled when SendNull should be called.
 func (pr *Primary) NullDue() <-chan struct{} { return pr.push }
 
-// Null queues one null message for every follower, with the messages that are passed on. At Stable
-// its own disk has the order after that: the others' disks are longer about it.
+// SendNull queues a null message (order entries without a reply) and the relayed requests for each
+// backup. At Stable it flushes the local journal last, because the backups' writes take longer.
 func (pr *Primary) SendNull() {
 	pr.m.mu.Lock()
 	pr.Tracker.relayPending = false
@@ -385,9 +385,8 @@ func (pr *Primary) SendNull() {
 	}
 }
 
-// NullIfIdle is Null for an order that no null message has carried, if its oldest entry was there
-// already when it was called the last time but one. An entry's recorded time wouldn't say how old
-// it is: that is of a wall clock, perhaps another replica's, which leaps.
+// SendNullIfIdle calls SendNull if an entry has stayed unsent for two calls of this method. It does
+// not use the entries' timestamps, which come from a wall clock that can jump.
 func (pr *Primary) SendNullIfIdle() {
 	pr.m.mu.Lock()
 	o, ok := pr.state.Unpushed()
@@ -399,8 +398,8 @@ func (pr *Primary) SendNullIfIdle() {
 	}
 }
 
-// Overdue returns the sessions that have had no stream for too long (R11), for Expire. While an
-// opening waits for one to end, that is not so long.
+// TakeExpiredSessions returns the sessions that have been disconnected for too long; the caller
+// must pass them to Expire. The timeout is shorter while new sessions are blocked by maxSessions.
 func (pr *Primary) TakeExpiredSessions() []orderstate.Session {
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
@@ -417,7 +416,7 @@ func (pr *Primary) TakeExpiredSessions() []orderstate.Session {
 			over = append(over, s)
 		}
 	}
-	if pr.slotWaiters > 0 { // no more than are waited for
+	if pr.slotWaiters > 0 { // expire only as many as needed, oldest first
 		slices.SortFunc(over, func(a, b orderstate.Session) int {
 			return cmp.Compare(pr.m.clients.absent[a], pr.m.clients.absent[b])
 		})
@@ -429,8 +428,7 @@ func (pr *Primary) TakeExpiredSessions() []orderstate.Session {
 	return over
 }
 
-// Expire orders the end of a session, unless its source has come back meanwhile. It waits for a
-// turn.
+// Expire waits for the turn and ends a session, unless its client has reconnected.
 func (pr *Primary) Expire(s orderstate.Session) {
 	_, _ = pr.controlTurn(pr.m.ctx, func(at int64) (orderstate.OrderInfo, bool) {
 		if pr.m.clients.bySession[s] != nil {
@@ -444,16 +442,16 @@ func (pr *Primary) Expire(s orderstate.Session) {
 	})
 }
 
-// Outrun ends a primary that executes nothing, for as long as it wouldn't bear of a backup,
-// while one has got further: whoever was elected, or called, waits for a handler that hangs here
-// only. Nobody loses anything when it ends: the others hold all that it has ordered.
+// StepDownIfStalled ends the incarnation and returns true if execution has stalled while a backup
+// is ahead, which means that a handler hangs only here. It does so only when the whole log is
+// stable, so no data is lost.
 func (pr *Primary) StepDownIfStalled() bool {
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
 	ahead := false
 	for _, p := range pr.Tracker.peers {
 		if p.stage.isMember() && p.stream != nil && p.stream.executed > pr.m.Executor.Executed() {
-			ahead = ahead || !pr.Tracker.isPassive(p.stream) // one that is has a state to restore, as this one may have
+			ahead = ahead || !pr.Tracker.isPassive(p.stream) // a passive backup would have to restore first
 		}
 	}
 	now := pr.m.Clock()

@@ -8,25 +8,21 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// This file has what becomes of a replica that is heard, and holds all, and doesn't execute:
-// heartbeats aren't progress. Such a backup leaves in-sync; such a primary ends, if another replica
-// has got further.
-
 var (
 	errExecutionStalled = fmt.Errorf(
-		"replica: another replica has executed more, and nothing was executed here for %v: a handler hangs",
+		"replica: execution stalled for %v while another replica is ahead; a handler may be blocked",
 		stallTimeout,
 	)
-	errBacklogFull    = errors.New("replica: it holds more messages that it hasn't executed than a log may have")
-	errCatchUpStalled = fmt.Errorf("replica: calls wait for it, and what it holds of the order hasn't grown for %v",
+	errBacklogFull    = errors.New("replica: backlog of unexecuted requests exceeds the log limit")
+	errCatchUpStalled = fmt.Errorf("replica: backup blocks calls: its log has not advanced for %v",
 		stallTimeout)
-	errAckTimeout = fmt.Errorf("replica: the log is nearly full, since it hasn't acknowledged for %v what was ordered",
+	errAckTimeout = fmt.Errorf("replica: backup has not acknowledged for %v and the log is nearly full",
 		fullLogAckTimeout)
 )
 
-// stuck says why a follower that is heard can't stay: it executes nothing though there is something
-// to execute; or what it hasn't executed is more than a log may have; or it holds up the log of
-// all. A slow one that moves stays.
+// checkProgress returns an error if a backup must be evicted although it sends heartbeats: its
+// execution has stalled, its backlog is too large, or it blocks log compaction. A slow backup that
+// makes progress passes.
 func (tr *Tracker) checkProgress(bs *BackupStream, now time.Duration) error {
 	if bs.peer.stage == stageEmpty || bs.restoredAt == 0 {
 		return nil
@@ -36,7 +32,7 @@ func (tr *Tracker) checkProgress(bs *BackupStream, now time.Duration) error {
 		bs.donatedAt = now
 	}
 	if bs.donatedAt != 0 && now-bs.donatedAt <= stallTimeout {
-		limit += TransferTimeout // its Snapshot took a turn, and it has to catch up
+		limit += TransferTimeout // the snapshot paused its execution
 	}
 	held, _ := tr.pr.state.Acknowledged(bs.peer.id)
 	switch {
@@ -48,10 +44,9 @@ func (tr *Tracker) checkProgress(bs *BackupStream, now time.Duration) error {
 	return bs.checkAckLag(tr.pr, held, now)
 }
 
-// lags says why calls are about to wait for a follower that holds the order up to held: the log is
-// three quarters full, and for a while it hasn't acknowledged what was ordered by then, which is
-// noted here. Or they wait already, since the gate does, for a passive one that comes to hold no
-// more: what it lacks may be forgotten here, and a state is only given once the gate is open.
+// checkAckLag returns an error if a backup's acknowledgements are overdue while the log is three
+// quarters full. It also detects a passive backup that keeps a new primary from serving: its
+// missing entries may be compacted, and it cannot fetch a checkpoint until serving starts.
 func (bs *BackupStream) checkAckLag(pr *Primary, held orderstate.OrderNum, now time.Duration) error {
 	owes, limit, cause := pr.state.Last(), fullLogAckTimeout, errAckTimeout
 	waits := !pr.serving && pr.Tracker.isPassive(bs)
@@ -69,15 +64,15 @@ func (bs *BackupStream) checkAckLag(pr *Primary, held orderstate.OrderNum, now t
 	return nil
 }
 
-// gives says whether a follower is giving a joiner its snapshot.
+// isDonor reports whether a backup is sending a snapshot to a joiner.
 func (tr *Tracker) isDonor(bs *BackupStream) bool {
 	return tr.peers.contains(func(p *peer) bool {
 		return p.stage == stageEmpty && p.stream != nil && p.stream.donor == bs.peer.member.Name
 	})
 }
 
-// Gone lists the members that aren't there, or don't move. began is when the epoch did: peers that
-// answered have Silence to open their streams. Members that the floor needs are retained instead.
+// CheckMembers returns the unreachable or stalled members to evict. Those needed for MinInSync are
+// retained instead. Backups have HeartbeatTimeout from began, the start of the epoch, to connect.
 func (tr *Tracker) CheckMembers(began time.Duration) []FailedMember {
 	tr.m.mu.Lock()
 	defer tr.m.mu.Unlock()
@@ -86,7 +81,7 @@ func (tr *Tracker) CheckMembers(began time.Duration) []FailedMember {
 	for _, p := range tr.peers {
 		bs := p.stream
 		switch {
-		case p.stage != stageInSync: // its removal must come after it was added
+		case p.stage != stageInSync: // an eviction must not overtake the write that adds the member
 		case p.hasLeft(tr.m.view):
 			failed = append(failed, FailedMember{p.member, errDeregistered})
 		case bs != nil && now-bs.lastRecv > HeartbeatTimeout,
@@ -103,8 +98,8 @@ func (tr *Tracker) CheckMembers(began time.Duration) []FailedMember {
 	return tr.applyFloor(failed, now)
 }
 
-// DropSilent cuts the joiners that aren't heard, or don't move: one that is counted holds up the
-// stable point.
+// DropFailedJoiners disconnects unreachable or stalled joiners. A joiner in the required set has a
+// shorter timeout, because it blocks the stable point.
 func (tr *Tracker) DropFailedJoiners() {
 	tr.m.mu.Lock()
 	defer tr.m.mu.Unlock()

@@ -192,7 +192,7 @@ func (m *Member) AwaitEligible(ctx context.Context, e orderstate.Epoch) {
 // repeat is set. It returns the number of the record, or 0 if it appended none.
 func (m *Member) saveQuarantine(repeat bool) uint64 {
 	k, e := &m.writer, m.Quarantine.evidence()
-	// During RecoverFrom the journal is the new group's, and must stay empty.
+	// During WithRecoverFrom the journal is the new group's, and must stay empty.
 	if k.journal == nil || k.closed || m.role.history() == nil || m.role.epoch() == recoveryEpoch {
 		return 0
 	}

@@ -7,11 +7,8 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// This file has what one session may have of what all share: one that takes too much costs only
-// itself.
-
-// keeps counts what a stream keeps of a frame that isn't whole yet. It is of its session's share;
-// beyond that such a frame is dropped, as one that is whole would be.
+// accountPartial charges an incomplete frame to the session's quota, or drops it if it is too
+// large.
 func (cs *ClientStream) accountPartial(frames *wire.Assembler) {
 	m := cs.m
 	held := frames.Buffered()
@@ -25,7 +22,7 @@ func (cs *ClientStream) accountPartial(frames *wire.Assembler) {
 		return
 	}
 	m.clients.updateBudget()
-	t := m.takeover() // what it has asked for again may be as much, of all, as a log
+	t := m.takeover() // frames resent for a takeover may use the whole log budget
 	asked := t != nil && t.resending[cs.session] && m.clients.partial+held <= m.Memory.LogLimit()
 	if !asked && !m.Memory.FitsRequest(m.role.history().Usage(cs.session).WaitingBytes, held) {
 		cs.recordDrop(held)
@@ -36,9 +33,9 @@ func (cs *ClientStream) accountPartial(frames *wire.Assembler) {
 	m.clients.partial += held
 }
 
-// logFrame logs a message for its order to come. The primary has its messages from the RPCs. Frames
-// beyond the session's share of the log are dropped: what is ordered of them is fetched. But one
-// that was announced is always kept: the order waits for it. It says false of one that was dropped.
+// logFrame stores a request at a backup until its order arrives. It returns false if it dropped the
+// request because of the session's quota; the backup fetches it later if needed. A request that is
+// already ordered is never dropped, because execution is waiting for it.
 func (cs *ClientStream) logFrame(msg orderstate.Message) bool {
 	m := cs.m
 	bk := m.role.asBackup()
@@ -61,7 +58,7 @@ func (cs *ClientStream) logFrame(msg orderstate.Message) bool {
 	return true
 }
 
-// drops notes that a frame was dropped, and says so once for each stream.
+// recordDrop counts a dropped frame, and logs the first one of each stream.
 func (cs *ClientStream) recordDrop(size int) {
 	m := cs.m
 	m.Stats.Dropped.Add(1)
@@ -71,7 +68,7 @@ func (cs *ClientStream) recordDrop(size int) {
 	cs.dropped = true
 	usage := m.role.history().Usage(cs.session)
 	m.logThrottled(slog.LevelWarn,
-		"dropped a request that nobody has ordered, beyond its session's share of the log: what is ordered is fetched",
-		"session", uint64(cs.session), "bytes", size, "waiting", usage.Waiting, "waitingBytes", usage.WaitingBytes,
-		"taken", m.Memory.Used(), "memory", m.Memory.Limit())
+		"dropped unordered request over the session's quota; it will be fetched if it is ordered",
+		"session", uint64(cs.session), "bytes", size, "waiting", usage.Waiting, "waiting_bytes", usage.WaitingBytes,
+		"memory_used", m.Memory.Used(), "memory_limit", m.Memory.Limit())
 }

@@ -9,8 +9,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// A session has at most 8,192 replies that its source hasn't declared to have: counted, wherever
-// the seqNums are.
+// A session may have 8,192 unacknowledged replies, regardless of gaps between their seqNums.
 func TestUnacknowledgedRepliesAreBounded(t *testing.T) {
 	t.Parallel()
 	m := newTestPrimary(t)
@@ -25,35 +24,34 @@ func TestUnacknowledgedRepliesAreBounded(t *testing.T) {
 		m.primary().state.Order(asked, m.primary().now())
 		return nil
 	}
-	// A good source's come in any order, and the next ones declare the first.
+	// The requests of a correct client can arrive in any order.
 	for q := orderstate.SeqNum(2 * maxOutstanding); q > 0; q -= 2 {
 		if err := order(q, 0); err != nil {
-			t.Fatalf("%d: %v", q, err)
+			t.Fatalf("request %d: %v", q, err)
 		}
 	}
 	wantCode(t, order(3*maxOutstanding, 0), codes.ResourceExhausted)
 	if err := order(2, 0); err != nil {
-		t.Errorf("a duplicate: %v", err)
+		t.Errorf("duplicate request was rejected: %v", err)
 	}
 	if err := order(2*maxOutstanding+2, maxOutstanding); err != nil {
-		t.Errorf("with a mark: %v", err)
+		t.Errorf("request that acknowledges replies was rejected: %v", err)
 	}
 	if n := m.primary().state.History().Usage(1).Outstanding; n != maxOutstanding/2+1 {
-		t.Errorf("%d are outstanding", n)
+		t.Errorf("got %d outstanding replies, want maxOutstanding/2+1", n)
 	}
-	// Marks in a gap free nothing.
+	// Moving the low-water mark over unused seqNums frees no quota.
 	for q := orderstate.SeqNum(0); q < maxOutstanding; q++ {
 		if err := order(1<<40+q, maxOutstanding+1); err != nil {
 			break
 		}
 	}
 	if n := m.primary().state.History().Usage(1).Outstanding; n != maxOutstanding {
-		t.Errorf("%d are outstanding", n)
+		t.Errorf("got %d outstanding replies, want maxOutstanding", n)
 	}
 }
 
-// A source isn't told again where thousands of epochs started, of which it knows, or which were
-// before its session: it would take them for malformed, and be locked out.
+// A client rejects a message with thousands of epoch starts as malformed, and could never attach.
 func TestIrrelevantEpochStartsAreNotSent(t *testing.T) {
 	t.Parallel()
 	s := &pb.EpochStart{Epoch: 3001, FirstOrderNum: 6002, Stable: 9}
@@ -64,19 +62,19 @@ func TestIrrelevantEpochStartsAreNotSent(t *testing.T) {
 		a           *ClientStream
 		first, left int
 	}{
-		"was there":            {&ClientStream{session: 1, knownEpoch: 2998}, 2999, 2},
-		"is told for the time": {&ClientStream{session: 5990}, 2996, 5},
-		"knows all":            {&ClientStream{session: 1, knownEpoch: 3000}, 0, 0},
+		"knows most epochs": {&ClientStream{session: 1, knownEpoch: 2998}, 2999, 2},
+		"recent session":    {&ClientStream{session: 5990}, 2996, 5},
+		"knows all epochs":  {&ClientStream{session: 1, knownEpoch: 3000}, 0, 0},
 	} {
 		got := tt.a.filterStarts(s)
 		if len(got.Earlier) != tt.left || got.Epoch != 3001 || got.FirstOrderNum != 6002 || got.Stable != 9 {
-			t.Errorf("who %s: told %v of %d", what, got.Epoch, len(got.Earlier))
+			t.Errorf("%s: got epoch %d with %d starts, want 3001 with %d", what, got.Epoch, len(got.Earlier), tt.left)
 		} else if tt.left > 0 && got.Earlier[0].Epoch != uint64(tt.first) {
-			t.Errorf("who %s: told from %d on", what, got.Earlier[0].Epoch)
+			t.Errorf("%s: first start is epoch %d, want %d", what, got.Earlier[0].Epoch, tt.first)
 		}
 	}
 	few := &pb.EpochStart{Epoch: 3, Earlier: s.Earlier[:2]}
 	if (&ClientStream{knownEpoch: 2}).filterStarts(few) != few || (&ClientStream{}).filterStarts(nil) != nil {
-		t.Error("a few are copied")
+		t.Error("filterStarts copied a short list, want it returned unchanged")
 	}
 }

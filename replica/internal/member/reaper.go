@@ -6,23 +6,23 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// Breaker finds streaming calls that are to be broken (S10, S15), and breaks them.
+// StreamReaper aborts streaming calls whose client has disappeared or that block a snapshot.
 type StreamReaper struct {
 	pr    *Primary
-	began time.Duration // the reign: who couldn't reach a backup has its time from then on
-	// Since when a joiner waits for calls whose handlers can't be entered again; 0: none does.
+	began time.Duration // start of the epoch; disconnect timeouts count from here at the earliest
+	// blockedSince is when non-resumable calls began to block a snapshot, or 0.
 	blockedSince time.Duration
-	lastCheck    time.Duration // last
+	lastCheck    time.Duration
 }
 
-// Breaks are streaming calls at whose other end nobody is, and whether all are to go that keep a
-// replica from joining.
+// StreamAborts lists abandoned streaming calls. If Join is set, all non-resumable calls must also
+// be aborted, so that a replica can join.
 type StreamAborts struct {
 	Calls []orderstate.MessageID
 	Join  bool
 }
 
-// Due returns what is to be broken now.
+// Due returns the calls to abort now.
 func (r *StreamReaper) Due() (due StreamAborts) {
 	m := r.pr.m
 	m.mu.Lock()
@@ -62,11 +62,10 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 	return due
 }
 
-// IsNone says whether nothing is to be done.
+// IsEmpty reports whether there is nothing to abort.
 func (d StreamAborts) IsEmpty() bool { return len(d.Calls) == 0 && !d.Join }
 
-// Break orders the ends of calls, and a mark behind those of a joiner's, all in one turn, for which
-// it waits.
+// Abort waits for the turn and orders the aborts, followed by a checkpoint barrier if due.Join.
 func (r *StreamReaper) Abort(due StreamAborts) {
 	pr := r.pr
 	_, _ = pr.controlTurn(pr.m.ctx, func(at int64) (o orderstate.OrderInfo, push bool) {
@@ -84,7 +83,7 @@ func (r *StreamReaper) Abort(due StreamAborts) {
 			return o, push
 		}
 		method, calls := pr.m.Executor.NonResumableStreams()
-		pr.m.Log.Warn("broke streaming calls, so that a replica can join: it can't enter their handlers again",
+		pr.m.Log.Warn("aborted non-resumable streaming calls so that a replica can join",
 			"method", method, "calls", len(calls))
 		breaks(calls, orderstate.ReplicaJoins)
 		o, _, _ = pr.state.OrderBarrier(at)
@@ -93,15 +92,15 @@ func (r *StreamReaper) Abort(due StreamAborts) {
 	})
 }
 
-// ticks are what a source sends while it has streaming calls. The authority of what these say
-// counts from the newest one (S11), and without any the source has gone.
+// ticks tracks the numbered heartbeats that a client sends while it has streaming calls. The lease
+// in a stream output is relative to the newest tick.
 type ticks struct {
 	newest uint64
 	at     time.Duration // when that was received
-	missed time.Duration // since when one should have come; 0: they come
+	missed time.Duration // since when a tick is overdue, or 0
 }
 
-// take takes one, and says whether it was waited for.
+// record stores a tick, and reports whether it replaces an expired one.
 func (t *ticks) record(n uint64, now time.Duration) (isNew bool) {
 	if n <= t.newest {
 		return false
@@ -113,8 +112,8 @@ func (t *ticks) record(n uint64, now time.Duration) (isNew bool) {
 
 func (t *ticks) isFresh(now time.Duration) bool { return t.newest != 0 && now-t.at < maxTickAge }
 
-// miss says whether none has come for so long, though some should, that the source has gone: its
-// connection may be half-open.
+// checkTimeout reports whether an expected tick is so late that the client counts as disconnected.
+// Its connection may be half-open.
 func (t *ticks) checkTimeout(now time.Duration, should bool) bool {
 	switch {
 	case !should:

@@ -18,8 +18,8 @@ import (
 // epoch, so other groups accept its nested calls and reject those of former primaries.
 const recoveryEpoch = math.MaxInt64
 
-// Recovery replays the journal of a lost group and completes the work that the group left
-// unfinished. It implements machine.Outcomes: the group has no primary, so this replica performs
+// GroupRecovery replays the journal of a lost group and completes the work that the group left
+// unfinished. It implements executor.EffectLog: the group has no primary, so this replica performs
 // the side effects whose results are not in the log, under their original idempotency keys.
 //
 // It appends their results to the old journal. A recovery that is interrupted and repeated reads
@@ -36,7 +36,7 @@ type GroupRecovery struct {
 	last  orderstate.OrderNum // the newest entry, including results
 }
 
-// NewRecovery prepares the recovery of log, which was read from old. Call it before log.Executes.
+// NewGroupRecovery prepares to recover log, which was read from old. Call it before log.ExecuteAll.
 func NewGroupRecovery(log *Recovery, old journal.Journal) *GroupRecovery {
 	r := &GroupRecovery{EffectLog: log.m, m: log.m, log: log, journal: old, phase: log.m.ctx}
 	log.m.Executor.SetEffectLog(r)
@@ -44,7 +44,7 @@ func NewGroupRecovery(log *Recovery, old journal.Journal) *GroupRecovery {
 }
 
 // Finish ends the streaming calls of the old group's clients and returns the library state for
-// machine.Import. Call it after the log has been executed.
+// executor.Machine.Import. Call it after the log has been executed.
 func (r *GroupRecovery) Finish(ctx context.Context) (*pb.History, error) {
 	m := r.m
 	m.mu.Lock()
@@ -71,7 +71,7 @@ func (r *GroupRecovery) Finish(ctx context.Context) (*pb.History, error) {
 	return m.Executor.Export(past)
 }
 
-// AwaitEffect implements machine.Outcomes. It blocks only while the state is quarantined.
+// AwaitEffect implements executor.EffectLog. It blocks only while the state is quarantined.
 func (r *GroupRecovery) AwaitEffect(ctx context.Context, turns []executor.Entry, _ bool) ([]executor.Entry, error) {
 	r.m.mu.Lock()
 	defer r.m.mu.Unlock()
@@ -94,16 +94,17 @@ func (r *GroupRecovery) AwaitEffect(ctx context.Context, turns []executor.Entry,
 	return turns, nil
 }
 
-// OrderEffect implements machine.Outcomes. It returns when the result is durable.
+// OrderEffect implements executor.EffectLog. It returns when the result is durable.
 func (r *GroupRecovery) OrderEffect(outcome []byte) (executor.Entry, error) {
-	record, err := proto.Marshal(&pb.JournalRecord{RecoveryResult: &pb.RecoveryResult{Turn: uint64(r.turn), EffectResult: outcome}})
+	record, err := proto.Marshal(&pb.JournalRecord{RecoveryResult: &pb.RecoveryResult{Turn: uint64(r.turn),
+		EffectResult: outcome}})
 	if err == nil {
 		n := r.journal.Append(record)
 		r.journal.RequestSync()
 		_, err = r.journal.WaitDurable(r.m.ctx, n-1)
 	}
 	if err != nil {
-		r.m.end(fmt.Errorf("replica: RecoverFrom: %w", err))
+		r.m.end(fmt.Errorf("replica: WithRecoverFrom: %w", err))
 		return executor.Entry{}, ErrNotPrimary
 	}
 	return r.nextEntry(outcome), nil
@@ -119,5 +120,5 @@ func (r *GroupRecovery) nextEntry(outcome []byte) executor.Entry {
 	}
 }
 
-// Reign implements machine.Outcomes.
+// EpochContext implements executor.EffectLog.
 func (r *GroupRecovery) EpochContext() (context.Context, uint64) { return r.phase, recoveryEpoch }

@@ -19,11 +19,10 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// Heir is a replica that has from its journal what an earlier incarnation of it has held, which is
-// in-sync still (D4). It is a backup that knows of no epoch's start: it executes nothing before it
-// is told one, or was elected.
+// Recovery rebuilds a backup from the journal of an earlier incarnation that is still in-sync. The
+// backup executes nothing until it learns where the current epoch starts or is elected itself.
 type Recovery struct {
-	Staleness Staleness // set before Begins
+	Staleness Staleness // set before Start
 
 	m      *Member
 	group  uint64
@@ -31,14 +30,14 @@ type Recovery struct {
 	past   executor.ProtocolState
 	view   election.State
 
-	localLast orderstate.OrderNum // what its own journal has
-	overlaps  bool                // another journal has the last entry of that, too
+	localLast orderstate.OrderNum // last entry from this replica's own journal
+	overlaps  bool                // the peer's records include localLast
 
-	results []*pb.RecoveryResult // that an interrupted Recovery appended after the last entry
+	results []*pb.RecoveryResult // appended after the last entry by an interrupted GroupRecovery
 }
 
-// NewHeir makes one of a member that has nothing yet, as of the journal's cut. Recall adds what was
-// ordered since; then Begins must follow, or nothing.
+// NewRecovery begins a recovery at the journal's checkpoint. m must have no state yet. Call
+// ReplayRecord for each later record and then Start, or discard the Recovery.
 func NewRecovery(m *Member, of journal.Owner, past executor.ProtocolState, view election.State) (*Recovery, error) {
 	history, err := orderstate.NewHistory(past.Executed, past.LastTime, past.Starts, past.Sessions)
 	if err != nil {
@@ -58,10 +57,10 @@ func NewRecovery(m *Member, of journal.Owner, past executor.ProtocolState, view 
 	return &Recovery{m: m, group: of.Group, backup: b, past: past, view: view}, nil
 }
 
-var errJournalGap = errors.New("replica: the other journal doesn't go on where this one ends")
+var errJournalGap = errors.New("replica: the peer's journal does not continue the local journal")
 
-// Recall takes a record of the journal. Of another one's, the first that has an order must have the
-// last entry of its own.
+// ReplayRecord adds a journal record to the log. After BeginPeerRecords, the first record with
+// entries must include the last local entry.
 func (rec *Recovery) ReplayRecord(record []byte) error {
 	var kept pb.JournalRecord
 	if err := proto.Unmarshal(record, &kept); err != nil {
@@ -87,7 +86,7 @@ func (rec *Recovery) ReplayRecord(record []byte) error {
 			return err
 		}
 	}
-	if kept.GetStoreVersion() != nil && rec.view.Group.ID == rec.group { // else it was another store
+	if kept.GetStoreVersion() != nil && rec.view.Group.ID == rec.group { // another group may use another store
 		rec.m.Store.Learn(storeVersionFromProto(rec.group, kept.GetStoreVersion()))
 	}
 	if result := kept.GetRecoveryResult(); result != nil {
@@ -111,23 +110,23 @@ func (rec *Recovery) ReplayRecord(record []byte) error {
 	return nil
 }
 
-// Last is the last turn that was ordered, of those that it knows.
+// Last returns the order number of the last recovered entry.
 func (rec *Recovery) Last() orderstate.OrderNum { return rec.backup.Last() }
 
 // LastTime returns the recorded time of the last entry, in microseconds since 1970.
 func (rec *Recovery) LastTime() int64 { return rec.backup.History().LastTime() }
 
-// IsLong says whether it has half of what a log may have. With more than that it may not join: it
-// would be sent away while it executes that, and come back with more.
+// IsLogHalfFull reports whether the recovered log is too large to join with. The replica would be
+// evicted while it executes the backlog, and return with an even larger one.
 func (rec *Recovery) IsLogHalfFull() bool {
 	return rec.backup.History().Logged() >= rec.m.Memory.LogLimit()/2
 }
 
-// Others says that the records that follow are of another replica's journal.
+// BeginPeerRecords marks the following records as coming from another replica's journal.
 func (rec *Recovery) BeginPeerRecords() { rec.localLast = rec.backup.Last() }
 
-// Joins makes a backup of it in an epoch that others have begun, if it has all up to least, and
-// what its own journal has was the group's.
+// Join returns the recovered log as a backup of a running epoch. The log must reach entry minimum,
+// and the peer's records must have confirmed the last local entry.
 func (rec *Recovery) Join(
 	start *pb.EpochStart, minimum orderstate.OrderNum,
 ) (b *orderstate.Backup, absent map[orderstate.Session]time.Duration, err error) {
@@ -139,7 +138,7 @@ func (rec *Recovery) Join(
 	return rec.backup, rec.past.Absent, err
 }
 
-// RecordEnds is the last turn in a record of a journal, 0 if it has none.
+// LastEntryInRecord returns the last order number in a journal record, or 0 if there is none.
 func LastEntryInRecord(record []byte) (orderstate.OrderNum, error) {
 	var kept pb.JournalRecord
 	err := proto.Unmarshal(record, &kept)
@@ -153,26 +152,26 @@ func LastEntryInRecord(record []byte) (orderstate.OrderNum, error) {
 	return 0, err
 }
 
-// Begins makes the member what it was, in a group as it was seen. later is the cut's state, or nil
-// if the application has it.
+// Start makes the member an in-sync backup with the recovered log. later is the checkpoint, or nil
+// if the service has already restored it.
 func (rec *Recovery) Start(later State) {
 	m, bk := rec.m, newBackup(rec.m, rec.backup, nil)
 	bk.inSync, bk.recovering, bk.staleness = true, true, rec.Staleness
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	now := m.Clock()
-	for _, s := range rec.backup.History().Sessions() { // nobody had a stream while it was away
+	for _, s := range rec.backup.History().Sessions() { // all clients are disconnected after a restart
 		m.clients.absent[s] = now
 	}
 	m.role, m.group, m.knownPrimary, m.fence = bk, rec.group, rec.view.Primary, rec.view.InSyncRevision
-	m.applyGroupRecord(rec.view.Group) // sources are told the protocol from now on
+	m.applyGroupRecord(rec.view.Group) // clients can attach now, and need the protocol version
 	m.writer.initBackup(rec.backup)
 	m.standby.reset(rec.backup.History().CompactedTo(), later)
 	m.notify(changes{state: true})
 }
 
-// Executes makes a backup of it that nobody leads, and which executes all that it has. It returns
-// when that is done. Nothing else can come of this life. later is as in Begins.
+// ExecuteAll executes the whole recovered log without a primary, and waits until that is done. The
+// incarnation cannot join a group afterwards. later is as in Start.
 func (rec *Recovery) ExecuteAll(ctx context.Context, later State) error {
 	if _, err := rec.backup.Start(recoveryEpoch, rec.backup.Last()+1, nil); err != nil {
 		return err
@@ -189,7 +188,7 @@ func (rec *Recovery) ExecuteAll(ctx context.Context, later State) error {
 	return m.awaitProgress(ctx, func() bool { return m.Executor.Executed() >= rec.backup.Last() && !m.Quarantined() })
 }
 
-// AwaitOthers waits until all that are in-sync are registered, as themselves or by their heirs.
+// AwaitPeers waits until every in-sync replica is registered, possibly as a recovered incarnation.
 func (rec *Recovery) AwaitPeers(ctx context.Context) {
 	m := rec.m
 	m.mu.Lock()
@@ -204,8 +203,8 @@ func (rec *Recovery) AwaitPeers(ctx context.Context) {
 	})
 }
 
-// MayLack says whether a replica is an heir that may lack what others have on their disks: so it
-// may leave nobody out, unless an operator accepts that (D6).
+// MayBeIncomplete reports whether this recovering replica may be missing acknowledged writes. If
+// so, its takeover must wait for all in-sync replicas, unless an operator accepts data loss.
 func (m *Member) MayBeIncomplete() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -213,21 +212,21 @@ func (m *Member) MayBeIncomplete() bool {
 	return bk != nil && bk.mayBeIncomplete()
 }
 
-// mayLack is MayLack. All that was accepted is on each disk only at Stable, with journals that are
-// durable and not stale.
+// mayBeIncomplete implements MayBeIncomplete. A journal is known to have every acknowledged write
+// only at level Stable, and only if it is synced and not stale.
 func (bk *backup) mayBeIncomplete() bool {
 	stale := bk.staleness.Copied || bk.isBehind()
-	return bk.recovering && (bk.m.level() != understudy.Stable || !bk.m.writer.survivesPowerLoss() || stale) && !bk.m.AcceptDataLoss
+	return bk.recovering && (bk.m.level() != understudy.Stable || !bk.m.writer.survivesPowerLoss() || stale) &&
+		!bk.m.AcceptDataLoss
 }
 
-// GiveUp lets the takeover of an heir go on without an in-sync replica that may have more on its
-// disk, by an operator's act.
+// ForceRecover lets a recovery continue without the named replica, at the risk of losing writes.
 func (m *Member) ForceRecover(name string) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	t := m.takeover()
 	if t == nil || !t.former.mayBeIncomplete() {
-		return errors.New("replica: this replica waits for nobody's disk")
+		return errors.New("replica: force recovery: this replica is not waiting for any peer")
 	}
 	for _, p := range t.peers {
 		if r, ok := m.view.Replica(name); p.member.Name == name && !(ok && r.Is(p.member)) {
@@ -235,12 +234,12 @@ func (m *Member) ForceRecover(name string) error {
 			return nil
 		}
 	}
-	return fmt.Errorf("replica: this replica doesn't wait for what %q has on its disk", name)
+	return fmt.Errorf("replica: force recovery: this replica is not waiting for %q", name)
 }
 
-// Patience is how long a takeover waits for a peer's answer before it may evict it (D6). An heir
-// lets others come back, but not one whose name is back without what it had. If it may lack
-// something, it never evicts.
+// PeerTimeout returns how long the takeover waits for a peer before it may evict it (the recovery
+// peer wait rule). A recovering replica gives the peer time to restart, unless the peer has already
+// restarted without its journal. If its own log may be incomplete, it waits indefinitely.
 func (t *Takeover) PeerTimeout(peer election.Member) time.Duration {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
@@ -259,7 +258,7 @@ func (t *Takeover) PeerTimeout(peer election.Member) time.Duration {
 	return RecoveryTimeout
 }
 
-// HeirOf is the replica that is registered as the heir of an in-sync peer.
+// RecoveredIncarnation returns the registered incarnation that has recovered the journal of peer.
 func (t *Takeover) RecoveredIncarnation(peer election.Member) (election.Member, bool) {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
@@ -270,7 +269,7 @@ func (t *Takeover) RecoveredIncarnation(peer election.Member) (election.Member, 
 	return r.Member, ok && r.Member != peer && r.Is(peer)
 }
 
-// Adopt counts a peer's heir in its place: it was written to in-sync, and is to be asked.
+// Adopt makes the takeover wait for recovered, which has replaced peer in the store's in-sync set.
 func (t *Takeover) Adopt(peer, recovered election.Member) {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()

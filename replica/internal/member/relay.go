@@ -9,8 +9,8 @@ import (
 // A low-rate client sends its requests only to the primary, which relays them to the backups
 // together with their order. This saves the client one write for each backup.
 
-// says notes whether a request is to be passed on. A source that sends one to every replica sends
-// them those before it, too.
+// setRelay records whether request q must be relayed. A client that sends a request to all replicas
+// also sends them its earlier requests.
 func (s *sessionInfo) setRelay(q orderstate.SeqNum, relay bool) {
 	switch {
 	case s == nil || q == 0:
@@ -21,12 +21,11 @@ func (s *sessionInfo) setRelay(q orderstate.SeqNum, relay bool) {
 	}
 }
 
-// passesOn says whether one is.
 func (s *sessionInfo) shouldRelay(q orderstate.SeqNum) bool {
 	return s != nil && s.relayFrom != 0 && q >= s.relayFrom
 }
 
-// passedOn names the messages of an order that the primary was to pass on.
+// relayedMessages returns the requests in order that the primary must relay.
 func (cl *clients) relayedMessages(order []orderstate.Ordered) (ids []orderstate.MessageID) {
 	for _, o := range order {
 		if o.Kind == orderstate.Request && cl.known[o.Session].shouldRelay(o.SeqNum) {
@@ -36,9 +35,8 @@ func (cl *clients) relayedMessages(order []orderstate.Ordered) (ids []orderstate
 	return ids
 }
 
-// passOn lets the backups have a message that has just been ordered, if its source sends it to
-// nobody else (R17): with the order, which nothing else pushes if it lingers. Who doesn't hear the
-// source has it already.
+// relay schedules a newly ordered request of a low-rate client for the next null message. mayDelay
+// means that none is due yet. Backups where the session is detached already have the request.
 func (tr *Tracker) relay(r *Request, mayDelay bool) {
 	if !r.info.shouldRelay(r.SeqNum) {
 		return
@@ -55,8 +53,8 @@ func (tr *Tracker) relay(r *Request, mayDelay bool) {
 	}
 }
 
-// sendPassedOn queues what is to be passed on. A joiner has all messages with the order. Who takes
-// little of what is queued fetches the rest.
+// sendRelayed queues the relayed requests. It skips joiners, which receive all requests anyway, and
+// backups with a half-full queue, which fetch them later.
 func (bs *BackupStream) sendRelayed(tr *Tracker) {
 	for _, id := range bs.relayed {
 		if !bs.isJoining() && bs.out.size < bs.maxQueued/2 {
@@ -66,8 +64,8 @@ func (bs *BackupStream) sendRelayed(tr *Tracker) {
 	bs.relayed = bs.relayed[:0]
 }
 
-// isPassedOn says whether the primary passes on the session's messages, as far as this backup can
-// tell: then it isn't the source's stream that lacks them (R17).
+// isRelayed reports whether the primary has recently relayed a request of this session. If so, a
+// missing request does not indicate a problem with the client's stream.
 func (cs *ClientStream) isRelayed(now time.Duration) bool {
 	return cs.lastRelayAt != 0 && now-cs.lastRelayAt < relayTimeout
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// leaving is what is to be sent to a session's source, and depends on the order up to k.
+// pendingOutput is a reply or a stream output that depends on the entries up to k.
 type pendingOutput struct {
 	*Primary
 	session             orderstate.Session
@@ -57,15 +57,14 @@ func (o pendingOutput) release(kind releaseKind) error {
 	return nil
 }
 
-// may says whether it may be sent (R11). What must be durable is, here, too (D3).
+// isSafe reports whether the output's entries are as replicated and durable as its level requires.
 func (o pendingOutput) isSafe() bool {
 	return o.isReplicated() && (!o.stable || o.m.writer.isDurable(o.k))
 }
 
-// isHeld says whether the others let it. At Stable, a member that can't hear the session can't
-// acknowledge to its source either (R1b): so the reply waits until all members have acknowledged
-// here, and says so by its stable point. So does what a read-only method has seen at Stable, which
-// nobody acknowledges to its source. Nothing leaves once a turn has strayed.
+// isReplicated reports whether the backups have acknowledged enough for the output to be sent. At
+// Stable the client normally collects the acknowledgements itself. It receives none for a read, or
+// from a backup where it is detached, so those outputs wait here until entry k is stable.
 func (o pendingOutput) isReplicated() bool {
 	p := o.state
 	return !o.m.effectAbandoned && p.CanReply(o.session, o.k) && o.Tracker.floorAllows(o.k, o.stable) &&
@@ -95,10 +94,9 @@ func (o pendingOutput) awaitRelease(ctx context.Context, kind releaseKind, req *
 	return decision
 }
 
-// Reply waits until a reply may leave, and makes its header: FIG. 8's first loop, with R2, R5 and
-// R10. The header has its place and its code already; the source has said to hold the order up to
-// heldUpTo. It waits while the primary's authority has run out (etcd is away), and refuses when the
-// primary was deposed: then nothing leaves.
+// Reply waits until the reply may be released, and adds to h the lease and the order entries after
+// heldUpTo (first loop of FIG. 8). The order number and status code must already be set. Reply
+// waits while the lease is expired, and fails if the primary is deposed.
 func (r *Request) Reply(ctx context.Context, heldUpTo orderstate.OrderNum, h *wire.Header) error {
 	pr, m := r.primary, r.primary.m
 	m.mu.Lock()
@@ -117,9 +115,8 @@ func (r *Request) Reply(ctx context.Context, heldUpTo orderstate.OrderNum, h *wi
 	return nil
 }
 
-// announces is FIG. 8's first loop for what leaves to a source, whose header has its place: what
-// the source doesn't hold is announced in it, once closes has sealed the run, whose entries are
-// scratch.
+// prepareHeader fills in h and returns the entries that the client is missing (first loop of FIG.
+// 8). The caller must pass run to sealHeader and then return scratch to entryPool.
 func (pr *Primary) prepareHeader(
 	s orderstate.Session, client *ClientStream, heldUpTo orderstate.OrderNum, h *wire.Header,
 ) (run orderstate.Run, scratch *[]orderstate.OrderInfo) {
@@ -128,19 +125,19 @@ func (pr *Primary) prepareHeader(
 	scratch = entryPool.Get().(*[]orderstate.OrderInfo)
 	if client != nil {
 		client.lastOrder, client.stableSent = max(client.lastOrder, k), p.Stable()
-		heldUpTo = max(heldUpTo, client.announced) // R5: the stream has it, or soon will
+		heldUpTo = max(heldUpTo, client.announced) // already queued on the session stream
 	}
 	run = p.Multicast(s, heldUpTo, k, *scratch)
 	if run.Count > 0 {
 		*scratch = run.Entries
 	}
-	if run.Count > wire.MaxEntries(maxHeaderRunBytes) { // don't seal it first
+	if run.Count > wire.MaxEntries(maxHeaderRunBytes) { // certainly too large, so avoid sealing it twice
 		run = client.overflow(run)
 	}
 	return run, scratch
 }
 
-// closes seals a run into the header, or what fits there (R5). It takes mu.
+// sealHeader seals as much of run into h as fits (the header limit rule). It may acquire mu.
 func (pr *Primary) sealHeader(client *ClientStream, run orderstate.Run, h *wire.Header) {
 	if run.Count == 0 {
 		return
@@ -154,19 +151,18 @@ func (pr *Primary) sealHeader(client *ClientStream, run orderstate.Run, h *wire.
 	}
 	h.Announce(announcement)
 	if h.Size() > wire.MaxHeader {
-		h.SourceOrderInfo = nil // never fails a call: the source asks on its stream (R1)
+		h.SourceOrderInfo = nil // do not fail the call; the client requests the entries on its stream
 	}
 }
 
-// entries are those of a run until it is sealed.
+// entryPool holds buffers for the entries of a run until it is sealed.
 var entryPool = sync.Pool{New: func() any { return new([]orderstate.OrderInfo) }}
 
-// inHeader is how many bytes a run may have in a reply's header, of which 160 are for the rest.
+// maxHeaderRunBytes limits the run in a reply header, leaving 160 bytes for the other fields.
 const maxHeaderRunBytes = wire.MaxHeader - 160
 
-// overflow queues of a run what can't go on the reply, and returns the newest entries, which fit in
-// a header whatever they are (R5). Without a stream the source asks for the rest, once it has one
-// (R1).
+// overflow returns the newest entries of r that are certain to fit in a header, and queues the rest
+// on the stream. If cs is nil, the client requests the rest after it reconnects.
 func (cs *ClientStream) overflow(r orderstate.Run) (newest orderstate.Run) {
 	older, newest := splitRun(r, max(r.Count-wire.MinEntries(maxHeaderRunBytes), 0))
 	if cs != nil {

@@ -5,11 +5,9 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// This file has the turns of what was ordered elsewhere, or is the group's own.
-
-// Replay executes some of what is ordered here: a backup's turns, and those that a takeover found
-// ordered. When there is nothing, it waits for that, or for the end of the life. One goroutine
-// calls it again and again; when a handler has ended that one, another goes on.
+// Replay executes a batch of entries that another primary has ordered, or waits until there is work
+// or the incarnation ends. A single goroutine calls it in a loop. If a handler exits that
+// goroutine, a new one continues the batch.
 func (m *Member) Replay() {
 	m.mu.Lock()
 	m.taken = m.takeEntries(m.taken, executor.MaxBatch, false)
@@ -27,9 +25,9 @@ func (m *Member) Replay() {
 	}
 }
 
-// next takes from messageOrder, until there are so many turns; while leading what was ordered
-// before the epoch. A passive backup takes nothing, but what a turn waits for that has begun: it
-// was to succeed the primary then.
+// takeEntries appends executable entries to turns, up to a length of capacity. A primary takes only
+// entries of earlier epochs. An idle passive backup takes entries only if begun is set, which means
+// that a running handler is waiting for them.
 func (m *Member) takeEntries(turns []executor.Entry, capacity int, begun bool) []executor.Entry {
 	var next func() (orderstate.Ordered, orderstate.Message, bool)
 	switch role := m.role.(type) {
@@ -63,7 +61,7 @@ func (m *Member) takeEntries(turns []executor.Entry, capacity int, begun bool) [
 	return turns
 }
 
-// replayed acts on turns that were executed. In their turn. It takes mu.
+// finishReplay updates the member after a batch. The caller must hold the turn. It acquires mu.
 func (m *Member) finishReplay(turns []executor.Entry) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -88,5 +86,5 @@ func (m *Member) finishReplay(turns []executor.Entry) {
 	if bk := m.backup(); bk != nil {
 		bk.compareDigests()
 	}
-	m.notify(changes{executed: true, state: m.backup() == nil}) // who opens the gate waits for the last one
+	m.notify(changes{executed: true, state: m.backup() == nil}) // StartServing waits for the last entry
 }

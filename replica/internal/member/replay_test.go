@@ -16,8 +16,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// replaying is a backup that holds one batch of messages, and their order; handler is what executes
-// each.
+// newReplayBackup returns a backup with one full batch of ordered requests for handler.
 func newReplayBackup(t *testing.T, handler func(m *Member)) *Member {
 	t.Helper()
 	m, app := newTestMember(t, "a", clock.System())
@@ -47,7 +46,7 @@ func newReplayBackup(t *testing.T, handler func(m *Member)) *Member {
 	return m
 }
 
-// executes executes what a member has ordered, until its life ends.
+// startReplay calls Replay in a new goroutine until the incarnation ends.
 func startReplay(m *Member) *sync.WaitGroup {
 	var running sync.WaitGroup
 	running.Go(func() {
@@ -58,8 +57,7 @@ func startReplay(m *Member) *sync.WaitGroup {
 	return &running
 }
 
-// executed checks that the first n messages are recorded as executed, with their replies, and no
-// other is.
+// checkExecuted checks that exactly the first n requests were executed and have logged replies.
 func checkExecuted(t *testing.T, m *Member, n int) {
 	t.Helper()
 	noWait, cancel := context.WithCancel(t.Context())
@@ -70,13 +68,12 @@ func checkExecuted(t *testing.T, m *Member, n int) {
 	for i := range executor.MaxBatch {
 		reply := m.Executor.AwaitReply(noWait, orderstate.MessageID{Session: 1, SeqNum: orderstate.SeqNum(i + 1)}, 0)
 		if logged := reply != nil; logged != (i < n) {
-			t.Errorf("the reply to message %d is logged: %v, %v", i+1, logged, reply)
+			t.Errorf("request %d: logged = %v (reply %v), want the opposite", i+1, logged, reply)
 		}
 	}
 }
 
-// TestReplayEndsWithItsIncarnation: whoever stops a replica waits for one handler, not for a batch
-// of them. What was executed is recorded, nothing else.
+// Stopping a replica waits for the current handler only, not for the rest of the batch.
 func TestReplayEndsWithItsIncarnation(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -88,17 +85,16 @@ func TestReplayEndsWithItsIncarnation(t *testing.T) {
 		})
 		startReplay(m).Wait()
 		if calls != 3 {
-			t.Errorf("%d handlers were called", calls)
+			t.Errorf("got %d handler calls, want 3", calls)
 		}
 		checkExecuted(t, m, 3)
 	})
 }
 
-// TestReplayWaitsForNoTurnAfterItsEnd: one that waits for its turn gives up.
 func TestBlockedReplayReturnsWhenIncarnationEnds(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		m := newReplayBackup(t, func(*Member) { t.Error("a handler was called") })
+		m := newReplayBackup(t, func(*Member) { t.Error("unexpected handler call") })
 		if err := m.Executor.AcquireTurn(t.Context()); err != nil {
 			t.Fatal(err)
 		}
@@ -111,8 +107,8 @@ func TestBlockedReplayReturnsWhenIncarnationEnds(t *testing.T) {
 	})
 }
 
-// TestReplayLetsOthersIn: who wants to be between turns waits some 10 ms, or for one handler,
-// however long a batch takes; the batch then goes on where it was.
+// A goroutine that needs the executor's turn waits for at most 10 ms plus one handler. The batch
+// then resumes.
 func TestReplayYieldsDuringLongBatch(t *testing.T) {
 	t.Parallel()
 	for _, each := range []time.Duration{4 * time.Millisecond, time.Second} {
@@ -127,10 +123,10 @@ func TestReplayYieldsDuringLongBatch(t *testing.T) {
 			waited := time.Since(began)
 			m.Executor.ReleaseTurn()
 			if waited > 10*time.Millisecond+each {
-				t.Errorf("waited %v for handlers of %v", waited, each)
+				t.Errorf("waited %v for the turn, want at most 10ms plus one handler (%v)", waited, each)
 			}
 			checkExecuted(t, m, int(waited/each))
-			time.Sleep(executor.MaxBatch * each) // fake: what the batch takes
+			time.Sleep(executor.MaxBatch * each) // the duration of the batch, in fake time
 			synctest.Wait()
 			checkExecuted(t, m, executor.MaxBatch)
 			m.end(errTestDone)
@@ -139,8 +135,8 @@ func TestReplayYieldsDuringLongBatch(t *testing.T) {
 	}
 }
 
-// TestNoStateReplacesATurn: a passive backup that executes, since it is to succeed the primary,
-// takes no other state. A turn of its may wait for what was ordered behind it, and that state has.
+// A passive successor must not adopt a checkpoint while a handler runs, because the handler may
+// wait for a later entry that the checkpoint would remove from the log.
 func TestCheckpointIsNotAdoptedDuringExecution(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -168,7 +164,7 @@ func TestCheckpointIsNotAdoptedDuringExecution(t *testing.T) {
 		m.standby = &standby{common: m.common, awake: true}
 		startReplay(m).Wait()
 		if !errors.Is(took, errOutdated) {
-			t.Errorf("a state was taken in the middle of a turn: %v", took)
+			t.Errorf("AdoptCheckpoint during a handler = %v, want errOutdated", took)
 		}
 	})
 }

@@ -14,49 +14,44 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// Request is a request on its way through the primary, from when it is admitted until its reply may
-// leave: a call's, or one of a stream's messages.
+// Request tracks a call or a stream message at the primary, from admission until its reply is
+// released. The steps are Admit, TakeTurn, Execute, EndTurn and Reply.
 type Request struct {
-	// Message is what is to be ordered. Admit says whose it is; whoever brings the request adds the
-	// rest, if it is to have a turn (Member.Message). Without a seqNum it only reads.
+	// Admit sets the ID of Message. The caller sets the rest with Member.Message before TakeTurn. A
+	// seqNum of 0 marks a read-only request.
 	orderstate.Message
 
 	received  time.Duration
-	primary   *Primary     // who has admitted it
-	info      *sessionInfo // that it counts for; nil: none that is known here
-	bytes     uint32       // that it counts for
-	charged   bool         // it waits
+	primary   *Primary     // set by Admit
+	info      *sessionInfo // nil if the session is unknown
+	bytes     uint32       // size charged to the session's quota
+	charged   bool         // currently counts against the quota
 	stable    bool         // at level Stable
 	stage     requestStage
-	MidStream bool // it is of a streaming call that has begun: it waits for replicas, where a call is refused
+	MidStream bool // belongs to an open stream, so it waits for MinInSync instead of failing
 }
 
-// passage is how far a request has come that is to be ordered.
 type requestStage uint8
 
 const (
-	requestPending requestStage = iota // to its turn
-	requestOrdered                     // this one, or a copy of it: its turn finishes (R7)
-	requestDropped                     // whoever brought it was done with it before: it won't be ordered
+	requestPending requestStage = iota // not ordered yet
+	requestOrdered                     // this or another attempt was ordered, and will run to completion
+	requestDropped                     // abandoned by the caller; will never be ordered
 )
 
-// These are the steps of a request at the primary, in their order. Each is one step for the
-// lock, unless it waits.
-
-// Admit waits until this replica may take requests, and judges one of so many bytes, whose header
-// has passed wire.CheckRequest. The epoch that its source has acknowledged must be this primary's
-// own (R9). One that was ordered before has its reply from there: then its place is returned, else
-// 0.
+// Admit waits until the primary is serving and has capacity for a request of the given size. h must
+// have passed wire.CheckRequest, and is rejected unless it names this primary's epoch. Admit
+// returns the order number of a duplicate request, whose reply is logged, or 0 for a new request.
 func (m *Member) Admit(
 	ctx context.Context, r *Request, h *wire.Header, bytes int,
 ) (before orderstate.OrderNum, err error) {
 	received := time.Duration(0)
-	if !r.MidStream { // what a streaming call says leaves by the source's ticks
+	if !r.MidStream { // stream outputs measure the lease from the client's ticks instead
 		received = m.Clock()
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if id, answeredUpTo := h.Request(); r.MessageID != id { // else a turn of it may go on, and read it
+	if id, answeredUpTo := h.Request(); r.MessageID != id { // avoid a write that races with a running handler
 		r.MessageID, r.AnsweredUpTo = id, answeredUpTo
 	}
 	r.received, r.bytes = received, uint32(bytes)
@@ -80,7 +75,7 @@ func (m *Member) Admit(
 		m.clients.releaseQuota(r)
 		return 0, err
 	}
-	if r.primary != pr { // as above
+	if r.primary != pr { // avoid the same race
 		r.primary = pr
 	}
 	if v == orderstate.Duplicate {
@@ -89,8 +84,8 @@ func (m *Member) Admit(
 	return before, nil
 }
 
-// enter waits until this replica may take requests, refuses what isn't for this primary, or not of
-// the session's source, or beyond its share, and does FIG. 9. The request counts from then on.
+// enter checks the request's epoch and token, charges it to the session's quota, waits until the
+// primary is serving, and applies the order entries that the client reflects (FIG. 9).
 func (r *Request) enter(ctx context.Context, m *Member, h *wire.Header) (*Primary, error) {
 	if m.primary() == nil && m.takeover() == nil || h.DestEpoch != m.role.epoch() {
 		return nil, ErrNotPrimary
@@ -102,7 +97,7 @@ func (r *Request) enter(ctx context.Context, m *Member, h *wire.Header) (*Primar
 	m.clients.known[h.Session].setRelay(r.SeqNum, h.Relay)
 	if err := m.clients.acquireQuota(r, h.Session); err != nil {
 		if r.SeqNum != 0 && (pr == nil || pr.isKnown(r)) {
-			return nil, ErrNotPrimary // it may have been ordered. So it comes again, perhaps when there is room
+			return nil, ErrNotPrimary // it may have been executed, so make the client retry
 		}
 		return nil, err
 	}
@@ -119,7 +114,7 @@ func (r *Request) enter(ctx context.Context, m *Member, h *wire.Header) (*Primar
 	return pr, nil
 }
 
-// judge says whether a request may go to its turn, once there is room for it: then it is fresh.
+// classify determines whether a request is new. If so, it waits for MinInSync and for log space.
 func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict, error) {
 	m, p, id := pr.m, pr.state, r.MessageID
 	if id.SeqNum == 0 {
@@ -137,7 +132,7 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 		if !arriving {
 			break
 		}
-		// A copy of this request is on its way to its turn: what becomes of it decides.
+		// Another attempt of this request is pending. Wait for its outcome.
 		if done == nil {
 			done = make(chan struct{})
 			pr.arriving[id] = done
@@ -153,7 +148,7 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 		}
 	}
 	if !pr.isEstablished(id.Session) {
-		return orderstate.Unknown, nil // R11: nobody was told its number yet
+		return orderstate.Unknown, nil // no client can have received this session number yet
 	}
 	if err := r.awaitFloor(ctx, pr); err != nil {
 		return 0, err
@@ -165,13 +160,13 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 	return orderstate.Fresh, nil
 }
 
-// isKnown says whether a request was ordered, or a copy of it is on its way to its turn.
+// isKnown reports whether the request was ordered or another attempt of it is pending.
 func (pr *Primary) isKnown(r *Request) bool {
 	_, arriving := pr.arriving[r.MessageID]
 	return arriving || pr.state.Classify(r.MessageID, r.AnsweredUpTo) != orderstate.Fresh
 }
 
-// arrived: a request that was judged fresh has had its turn, or never will have it.
+// finishArrival wakes the retries of a request that has been executed or dropped.
 func (pr *Primary) finishArrival(id orderstate.MessageID) {
 	if done := pr.arriving[id]; done != nil {
 		close(done)
@@ -179,12 +174,11 @@ func (pr *Primary) finishArrival(id orderstate.MessageID) {
 	delete(pr.arriving, id)
 }
 
-// Admitted says whether Admit has let the request in.
+// Admitted reports whether Admit has succeeded.
 func (r *Request) Admitted() bool { return r.primary != nil }
 
-// TakeTurn waits for a turn, and orders the request (FIG. 7). Without an error the turn goes on
-// until EndTurn. A request whose caller has gone is dropped un-ordered; once ordered, the turn
-// finishes (R7).
+// TakeTurn acquires the executor's turn and orders the request (FIG. 7). On success the caller must
+// execute the request and call EndTurn, even if ctx ends, because the backups execute it too.
 func (r *Request) TakeTurn(ctx context.Context) (orderstate.OrderInfo, error) {
 	m := r.primary.m
 	var waiting context.Context
@@ -192,7 +186,7 @@ func (r *Request) TakeTurn(ctx context.Context) (orderstate.OrderInfo, error) {
 		if err := m.Executor.AcquireTurn(ctx); err != nil {
 			return orderstate.OrderInfo{}, status.FromContextError(err).Err()
 		}
-		err := ctx.Err() // the turn was free, or came at the same time
+		err := ctx.Err() // AcquireTurn can succeed after ctx has ended
 		if err != nil {
 			m.Executor.ReleaseTurn()
 			return orderstate.OrderInfo{}, status.FromContextError(err).Err()
@@ -205,7 +199,7 @@ func (r *Request) TakeTurn(ctx context.Context) (orderstate.OrderInfo, error) {
 		if !errors.Is(err, errReplyQuota) {
 			return o, err
 		}
-		if waiting == nil { // all waits together
+		if waiting == nil { // one timeout covers all iterations
 			var cancel context.CancelFunc
 			waiting, cancel = withQuotaTimeout(ctx, reconcileTimeout)
 			defer cancel()
@@ -216,8 +210,8 @@ func (r *Request) TakeTurn(ctx context.Context) (orderstate.OrderInfo, error) {
 	}
 }
 
-// awaitReplies waits until the source of a request has declared that it has some of its replies,
-// which waiting bounds. Whether this is the primary yet, its turn says.
+// awaitReplyQuota waits until the client has acknowledged enough replies or waiting ends. It does
+// not check that this replica is still the primary; order does.
 func (r *Request) awaitReplyQuota(ctx, waiting context.Context) error {
 	own, within := r.primary.m.Executor.AwaitQuota(waiting, r.Session)
 	switch {
@@ -228,14 +222,14 @@ func (r *Request) awaitReplyQuota(ctx, waiting context.Context) error {
 	default:
 		memory := r.primary.m.Memory
 		return errQuota(
-			"%d bytes of replies are kept for the session, since it hasn't declared that it has them; its share is a "+
-				"sixteenth of the replica's memory (replica.Memory), or less while others have much: now %d of %d",
+			"reply quota exceeded: the session has %d bytes of unacknowledged replies; its quota is "+
+				"currently %d of %d bytes (at most a sixteenth of replica.WithMemoryLimit)",
 			own, memory.ReplyQuota(), memory.Limit(),
 		)
 	}
 }
 
-// order is FIG. 7 for a request that has its turn. It takes mu.
+// order assigns the request its order number (FIG. 7). The caller holds the turn. It acquires mu.
 func (r *Request) order() (orderstate.OrderInfo, error) {
 	pr := r.primary
 	pr.m.mu.Lock()
@@ -251,8 +245,8 @@ func (r *Request) order() (orderstate.OrderInfo, error) {
 	switch v {
 	case orderstate.Fresh:
 		r.stage = requestOrdered
-		pr.m.clients.releaseQuota(r) // the log has it
-		if ch.Push {                 // as it says when somebody doesn't hear the session
+		pr.m.clients.releaseQuota(r) // now charged to the log
+		if ch.Push {                 // always set if the session is detached at a backup
 			pr.Tracker.sendToDetached(r.MessageID)
 		}
 		pr.Tracker.relay(r, !push)
@@ -261,7 +255,7 @@ func (r *Request) order() (orderstate.OrderInfo, error) {
 		r.stage = requestOrdered
 		pr.finishArrival(r.MessageID)
 	}
-	// what is stable is told once the turn is over
+	// A change of the stable point is signalled when the turn ends.
 	pr.m.notify(changes{Changes: orderstate.Changes{Push: push}})
 	pr.Tracker.flushPending = pr.Tracker.flushPending || r.stable
 	if v != orderstate.Fresh {
@@ -270,12 +264,12 @@ func (r *Request) order() (orderstate.OrderInfo, error) {
 	return o, nil
 }
 
-// Execute runs the handler of a call that has its turn.
+// Execute runs the handler. It must follow a successful TakeTurn.
 func (r *Request) Execute(i *executor.Invocation, o orderstate.OrderInfo, reply *executor.Reply) (value any) {
 	return r.primary.m.Executor.Execute(i, o, r.AnsweredUpTo, reply)
 }
 
-// EndTurn ends the turn of a request that was executed, however that has ended.
+// EndTurn releases the turn. It must be called however the handler ends.
 func (r *Request) EndTurn() {
 	pr, m := r.primary, r.primary.m
 	m.mu.Lock()
@@ -285,7 +279,7 @@ func (r *Request) EndTurn() {
 	m.Executor.ReleaseTurn()
 }
 
-// Read executes a read-only method between turns, of which it has seen all up to its orderNum.
+// Read executes a read-only method between turns. The reply depends on all entries executed so far.
 func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *executor.Reply) (value any, err error) {
 	pr, m := r.primary, r.primary.m
 	slot, err := m.Executor.AcquireRead(ctx, i.Method)
@@ -306,8 +300,7 @@ func (r *Request) Read(ctx context.Context, i *executor.Invocation, reply *execu
 	return m.Executor.Read(ctx, i, seen, reply), nil
 }
 
-// Drop is for who is done with a request, and may not have waited for its turn. One that isn't
-// ordered then never will be.
+// Drop abandons the request. If it is not ordered yet, it never will be, and Drop returns true.
 func (r *Request) Drop() (dropped bool) {
 	pr, m := r.primary, r.primary.m
 	m.mu.Lock()
@@ -320,7 +313,7 @@ func (r *Request) Drop() (dropped bool) {
 	return r.stage == requestDropped
 }
 
-// IsOrdered says whether the request, or a copy of it, was ordered.
+// IsOrdered reports whether this or another attempt of the request was ordered.
 func (r *Request) IsOrdered() bool {
 	if r.primary == nil {
 		return false
@@ -330,7 +323,7 @@ func (r *Request) IsOrdered() bool {
 	return r.stage == requestOrdered
 }
 
-// Refuse notes that a request is refused, and returns the epoch, of which its source is told.
+// Reject releases the quota of a rejected request, and returns the epoch to report to the client.
 func (m *Member) Reject(r *Request) orderstate.Epoch {
 	m.Stats.Rejected.Add(1)
 	m.mu.Lock()
@@ -339,14 +332,13 @@ func (m *Member) Reject(r *Request) orderstate.Epoch {
 	return m.role.epoch()
 }
 
-// This is what bounds the requests that wait at a replica: for its gate, for room, for their turns,
-// or for their replies to leave.
+// Limits on pending requests, including those whose reply has not been released yet.
 const (
 	maxRPCs           = 10_000
-	MaxRPCsPerSession = 1_000 // and calls that share its stream
+	MaxRPCsPerSession = 1_000 // includes multiplexed calls
 )
 
-// waits counts a request of a session, or refuses it.
+// acquireQuota charges a request to session n, or returns an error if it exceeds a limit.
 func (cl *clients) acquireQuota(r *Request, n orderstate.Session) error {
 	size := int(r.bytes)
 	info := cl.known[n]
@@ -358,8 +350,8 @@ func (cl *clients) acquireQuota(r *Request, n orderstate.Session) error {
 		return errSessionBusy
 	}
 	if cl.rpcs.n >= maxRPCs || size > 0 && !cl.m.Memory.FitsRequest(own.bytes, size) {
-		return errQuota("%d RPCs of %d bytes wait for the session, and %d for all; a session may have %d, and an "+
-			"eighth of the replica's memory (replica.Memory), or less while little is free: %d of %d bytes are taken",
+		return errQuota("request quota exceeded: the session has %d pending RPCs (%d bytes) and the replica %d; "+
+			"a session may have %d, within an eighth of replica.WithMemoryLimit (%d of %d bytes used)",
 			own.n, own.bytes, cl.rpcs.n, MaxRPCsPerSession, cl.m.Memory.Used(), cl.m.Memory.Limit())
 	}
 	r.info = info
@@ -367,7 +359,7 @@ func (cl *clients) acquireQuota(r *Request, n orderstate.Session) error {
 	return nil
 }
 
-// waitsOn counts a request that can't be refused any more.
+// chargeQuota charges a request without checking the limits. It is idempotent.
 func (cl *clients) chargeQuota(r *Request) {
 	if r.charged {
 		return
@@ -380,7 +372,7 @@ func (cl *clients) chargeQuota(r *Request) {
 	cl.updateBudget()
 }
 
-// goesOn: a request doesn't wait any more.
+// releaseQuota undoes chargeQuota. It is idempotent.
 func (cl *clients) releaseQuota(r *Request) {
 	if !r.charged {
 		return
@@ -393,8 +385,8 @@ func (cl *clients) releaseQuota(r *Request) {
 	cl.updateBudget()
 }
 
-// counts tells the budget what is kept of requests. Whoever asks it for room has called this since
-// that has changed.
+// updateBudget publishes the memory usage of requests. It must follow every change of that usage,
+// before the budget is next consulted.
 func (cl *clients) updateBudget() {
 	memory, waiting := cl.m.Memory, cl.rpcs.bytes+cl.partial
 	if h := cl.m.role.history(); h != nil {

@@ -29,7 +29,7 @@ type Resync struct {
 
 var (
 	errResyncInterrupted = errors.New("replica: resynchronisation was interrupted")
-	errResyncBacklog     = errors.New("replica: the log filled up during resynchronisation; raise replica.Memory")
+	errResyncBacklog     = errors.New("replica: log full during resynchronisation; raise replica.WithMemoryLimit")
 )
 
 // AwaitMismatch waits until this backup has an unresolved mismatch and a primary that serves.
@@ -53,7 +53,8 @@ func (m *Member) BeginResync() (*Resync, error) {
 	}
 	bk, e := m.backup(), m.Quarantine.evidence()
 	r := &Resync{
-		Primary: primary, Replace: e.replace || !bk.canCompareState(), Secret: m.secret, bk: bk, limit: bk.state.Dispatched(),
+		Primary: primary, Replace: e.replace ||
+			!bk.canCompareState(), Secret: m.secret, bk: bk, limit: bk.state.Dispatched(),
 	}
 	if r.Replace {
 		m.writer.generation++
@@ -121,7 +122,8 @@ func (r *Resync) abortIfBacklogged() {
 		return
 	}
 	b := r.bk.state
-	if b.Dispatched() >= r.limit && (b.Last()-b.Dispatched() >= maxLog/2 || b.History().Logged() >= r.bk.m.Memory.LogLimit()/2) {
+	if b.Dispatched() >= r.limit && (b.Last()-b.Dispatched() >= maxLog/2 ||
+		b.History().Logged() >= r.bk.m.Memory.LogLimit()/2) {
 		r.cancel(errResyncBacklog)
 	}
 }

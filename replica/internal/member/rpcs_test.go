@@ -9,8 +9,8 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// A call may come again, whose reply was lost, when its session has no room for another one. To
-// refuse it would say that it wasn't executed: so it has to come once more.
+// The retry of an executed call can arrive while its session is over quota. ResourceExhausted would
+// imply that the call was not executed, so the primary must request another retry instead.
 func TestOrderedCallOverQuotaIsRetried(t *testing.T) {
 	t.Parallel()
 	m := newTestPrimary(t)
@@ -35,29 +35,28 @@ func TestOrderedCallOverQuotaIsRetried(t *testing.T) {
 		return err
 	}
 	if err := comes(1); err != ErrNotPrimary {
-		t.Errorf("one that was ordered: %v", err)
+		t.Errorf("ordered call: got %v, want ErrNotPrimary", err)
 	}
 	wantCode(t, comes(2), codes.ResourceExhausted)
 	h := wire.Header{Session: o.Session, SeqNum: 1, Outstanding: 1, DestEpoch: 1, Token: token}
 	if _, err := m.AdmitStream(t.Context(), &h); err != ErrNotPrimary {
-		t.Errorf("a streaming call that goes on: %v", err)
+		t.Errorf("resumed streaming call: got %v, want ErrNotPrimary", err)
 	}
 	m.mu.Lock()
 	pr.arriving[orderstate.MessageID{Session: o.Session, SeqNum: 2}] = nil
 	m.mu.Unlock()
 	if err := comes(2); err != ErrNotPrimary {
-		t.Errorf("one that waits for its turn: %v", err)
+		t.Errorf("call with a pending attempt: got %v, want ErrNotPrimary", err)
 	}
 	m.mu.Lock()
 	pr.serving = false
 	m.mu.Unlock()
 	if err := comes(2); err != ErrNotPrimary {
-		t.Errorf("before it is known what was ordered: %v", err)
+		t.Errorf("primary not serving yet: got %v, want ErrNotPrimary", err)
 	}
 }
 
-// RPCs that wait have a bound for all, and a share for each session; a forged one, of another's
-// session, doesn't count.
+// The test also checks that requests with a forged token do not use up the session's quota.
 func TestPendingRPCsHaveGlobalAndSessionLimits(t *testing.T) {
 	t.Parallel()
 	m := newTestPrimary(t)
@@ -83,7 +82,7 @@ func TestPendingRPCsHaveGlobalAndSessionLimits(t *testing.T) {
 	for n := range MaxRPCsPerSession {
 		c, err := enters(1, 1)
 		if err != nil {
-			t.Fatalf("%d: %v", n, err)
+			t.Fatalf("request %d: %v", n, err)
 		}
 		first = c
 	}
@@ -92,15 +91,15 @@ func TestPendingRPCsHaveGlobalAndSessionLimits(t *testing.T) {
 	m.clients.releaseQuota(first)
 	m.clients.releaseQuota(first)
 	if _, err := enters(1, 1); err != nil {
-		t.Errorf("after one has gone on: %v", err)
+		t.Errorf("request after releasing quota: %v", err)
 	}
 	if _, err := enters(2, wire.MaxMessage); err != nil {
-		t.Errorf("the greatest: %v", err)
+		t.Errorf("request of the maximum size: %v", err)
 	}
 	_, err = enters(2, 1)
 	wantCode(t, err, codes.ResourceExhausted)
 	if _, err := enters(3, 1<<20); err != nil {
-		t.Errorf("another session's: %v", err)
+		t.Errorf("request of another session: %v", err)
 	}
 	for s := orderstate.Session(4); m.clients.rpcs.n < maxRPCs; s++ {
 		for range min(MaxRPCsPerSession, maxRPCs-m.clients.rpcs.n) {

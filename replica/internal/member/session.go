@@ -13,29 +13,27 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// This file has the life of a session at a replica (R11): it is opened, its source is welcomed,
-// parts, says goodbye, or is expired. What its streams carry is in attach.go.
-
-// Attachment begins a source's stream, whose first message was its hello. cut ends the stream.
+// NewClientStream returns the state for a session stream whose first message was hello.
 func (m *Member) NewClientStream(hello *pb.Hello, cancelStream context.CancelCauseFunc) (*ClientStream, error) {
 	if g := hello.GetGroup(); g != 0 && g != m.group {
 		return nil, status.Errorf(codes.FailedPrecondition,
-			"understudy: the source is attached to group %x, this is a replica of group %x", g, m.group)
+			"understudy: client is attached to group %x, but this replica belongs to group %x", g, m.group)
 	}
 	m.observeClientStoreVersion(hello)
 	var expired orderstate.Nonce
 	copy(expired[:], hello.GetExpiredNonce())
 	return &ClientStream{
-		m: m, nonce: orderstate.Nonce(hello.GetNonce()), callerEpoch: hello.GetSourceEpoch(), protocol: hello.GetProtocol(),
-		session: orderstate.Session(hello.GetSession()), expired: expired,
-		out: newOutbox[pb.AttachResponse](&m.Memory.Queues, cancelStream), knownEpoch: orderstate.Epoch(hello.GetKnownEpoch()),
+		m: m, nonce: orderstate.Nonce(hello.GetNonce()), callerEpoch: hello.GetSourceEpoch(),
+		protocol: hello.GetProtocol(),
+		session:  orderstate.Session(hello.GetSession()), expired: expired,
+		out:                newOutbox[pb.AttachResponse](&m.Memory.Queues, cancelStream),
+		knownEpoch:         orderstate.Epoch(hello.GetKnownEpoch()),
 		unreachablePrimary: hello.GetUnreachablePrimary(),
 	}, nil
 }
 
-// Attach binds a stream to its session: it opens one (R11), or finds the one that the source names,
-// and then welcomes the source. A session that nobody opened is refused. Whatever comes of it, the
-// stream is detached at its end.
+// Attach binds the stream to a new or existing session and queues the Welcome. It waits until the
+// session is open here, and rejects an unknown session. Detach must follow, even after an error.
 func (cs *ClientStream) Attach(ctx context.Context) error {
 	m, cl := cs.m, &cs.m.clients
 	m.mu.Lock()
@@ -46,7 +44,7 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 	}
 	if n := len(cl.attached) - len(cl.bySession); n > maxSessions && !cl.hasSession(cs.nonce) {
 		return status.Errorf(codes.ResourceExhausted,
-			"understudy: %d streams wait for their sessions here, at most %d may: try again later", n, maxSessions)
+			"understudy: %d streams are waiting for a session, and the limit is %d; retry later", n, maxSessions)
 	}
 	opens, began := false, m.Clock()
 	defer func() {
@@ -59,16 +57,17 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 		pr := m.servingPrimary()
 		switch {
 		case known && cs.session != 0 && cs.session != s:
-			return status.Errorf(codes.PermissionDenied, "understudy: session %d belongs to another source", cs.session)
+			return status.Errorf(codes.PermissionDenied, "understudy: session %d belongs to another client", cs.session)
 		case known:
 			resumed := cs.session != 0
 			cs.session = s
 			return cl.welcome(ctx, cs, resumed)
-		// who leads knows all
+		// A serving primary knows every open session.
 		case cs.session != 0 && (m.role.history().Last() >= orderstate.OrderNum(cs.session) || pr != nil):
 			cause := errSessionLost("understudy: session %d is unknown: it was never opened, or it expired", cs.session)
-			return &UnknownSessionError{cause, &pb.AttachResponse{Welcome: cl.newWelcome(cs, cl.m.seal.Token(cs.session, cs.nonce))}}
-		// some at once: whoever waits for the stable point costs the others something
+			return &UnknownSessionError{cause,
+				&pb.AttachResponse{Welcome: cl.newWelcome(cs, cl.m.seal.Token(cs.session, cs.nonce))}}
+		// Limit concurrent opens, because each waiter for the stable point slows down other calls.
 		case cs.session == 0 && pr != nil && !opens:
 			m.mu.Unlock()
 			select {
@@ -100,7 +99,7 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 				}
 				m.executeControl(o)
 				cl.notifyOpened(cs.nonce)
-				cl.absent[o.Session] = m.Clock() // until its source is welcomed, which may be gone
+				cl.absent[o.Session] = m.Clock() // expires if the client has already disconnected
 				pr.Tracker.sendControl(o)
 				return o, false
 			})
@@ -110,8 +109,8 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 			}
 			continue
 		}
-		if m.Clock()-began > reconcileTimeout { // else who waits for what never comes would keep others out
-			return status.Error(codes.Unavailable, "understudy: the session isn't known here yet: attach again")
+		if m.Clock()-began > reconcileTimeout { // free the slot; the session may never be opened
+			return status.Error(codes.Unavailable, "understudy: this replica does not know the session yet; reconnect")
 		}
 		if err := cl.awaitSession(ctx, cs.nonce); err != nil {
 			return err
@@ -119,8 +118,8 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 	}
 }
 
-// awaitRoom waits while the group has as many sessions as it may have, and refuses when that
-// lasts. Those that have had no stream for longest end meanwhile (Overdue).
+// awaitSessionSlot waits until the group is below maxSessions, and fails on timeout. Meanwhile
+// TakeExpiredSessions expires the sessions that have been disconnected longest.
 func (cl *clients) awaitSessionSlot(ctx context.Context, pr *Primary) error {
 	hasSlot := func() bool { return pr.isOver() || pr.state.History().OpenSessions() < maxSessions }
 	if hasSlot() {
@@ -133,14 +132,14 @@ func (cl *clients) awaitSessionSlot(ctx context.Context, pr *Primary) error {
 	pr.slotWaiters--
 	if err != nil && ctx.Err() == nil && waiting.Err() != nil {
 		return status.Errorf(codes.ResourceExhausted,
-			"understudy: the group has %d sessions, one for each ClientConn, and may have no more: close some, or "+
-				"share them", maxSessions)
+			"understudy: the group has reached its limit of %d sessions (one per ClientConn); close or "+
+				"reuse connections", maxSessions)
 	}
 	return err
 }
 
-// welcome tells the source that its session is known here. The primary does so only when every
-// in-sync backup knows it (R11).
+// welcome confirms the session to the client. The primary first waits until every in-sync backup
+// knows the session, so that no takeover can overlook it (the session tracking rule).
 func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) error {
 	err := cl.m.awaitProgress(ctx, func() bool {
 		switch role := cl.m.role.(type) {
@@ -156,7 +155,7 @@ func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) 
 		return err
 	}
 	if !cl.m.role.history().Known(cs.session) {
-		return errSessionLost("understudy: session %d expired before its source was welcomed", cs.session)
+		return errSessionLost("understudy: session %d expired before it was established", cs.session)
 	}
 	token := cl.token(cs.session, cs.nonce)
 	if err := cl.known[cs.session].fenceCaller(cs); err != nil {
@@ -181,18 +180,17 @@ func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) 
 	return nil
 }
 
-// hears lets a stream speak for its session, unless the session is a group's, and its primary of a
-// later epoch has spoken (N3).
+// fenceCaller rejects a deposed primary of a calling group (the group session rule).
 func (s *sessionInfo) fenceCaller(cs *ClientStream) error {
 	if cs.callerEpoch < s.callerEpoch {
 		return status.Error(codes.FailedPrecondition,
-			"understudy: the source is a group, and another of its replicas leads by now")
+			"understudy: the calling replica is no longer the primary of its group")
 	}
 	s.callerEpoch = cs.callerEpoch
 	return nil
 }
 
-// greets is what the source of a session is told first.
+// newWelcome builds the first response on a session stream.
 func (cl *clients) newWelcome(cs *ClientStream, token uint64) *pb.Welcome {
 	welcome := &pb.Welcome{
 		Protocol: cl.m.protocol(), Session: uint64(cs.session), Group: cl.m.group, Replica: cl.m.Self.Name,
@@ -212,8 +210,7 @@ func (cl *clients) newWelcome(cs *ClientStream, token uint64) *pb.Welcome {
 	return welcome
 }
 
-// token is what the requests of a session that is open here must carry. It is made once, so that no
-// call pays for it.
+// token returns the token that authenticates an open session's requests. It is cached.
 func (cl *clients) token(s orderstate.Session, n orderstate.Nonce) uint64 {
 	info := cl.known[s]
 	if info == nil {
@@ -223,14 +220,14 @@ func (cl *clients) token(s orderstate.Session, n orderstate.Nonce) uint64 {
 	return info.token
 }
 
-// owns checks that a request is of the source to which its session belongs: anyone can guess the
-// session's number. One whose session isn't open is left to Judge.
+// checkToken verifies that a request comes from the session's owner, because session numbers are
+// guessable. The primary rejects unknown sessions later, in classify.
 func (cl *clients) checkToken(h *wire.Header) error {
 	nonce, open := cl.m.role.history().Nonce(h.Session)
 	switch {
 	case !open && cl.m.primary() != nil:
 		return nil
-	case !open: // whoever was told of it has it from one that every in-sync replica knows
+	case !open: // every in-sync replica knows the established sessions
 		return ErrNotPrimary
 	}
 	if d := h.Token ^ cl.token(h.Session, nonce); subtle.ConstantTimeEq(int32(d), 0)&subtle.ConstantTimeEq(int32(d>>32),
@@ -240,7 +237,7 @@ func (cl *clients) checkToken(h *wire.Header) error {
 	return nil
 }
 
-// Detach notes that a stream has ended.
+// Detach unregisters the stream after it has ended.
 func (cs *ClientStream) Detach() {
 	m, cl := cs.m, &cs.m.clients
 	m.mu.Lock()
@@ -261,22 +258,22 @@ func (cs *ClientStream) Detach() {
 	cl.absent[cs.session] = m.Clock()
 	switch role := m.role.(type) {
 	case *Primary:
-		role.Tracker.pushSession(cs.session) // R4
+		role.Tracker.pushSession(cs.session)
 	case *backup:
 		role.detach(cs.session)
 	case *Takeover:
-		m.notify(changes{state: true}) // it waits less long for a session without a stream
+		m.notify(changes{state: true}) // the takeover has a shorter timeout for disconnected clients
 	}
 }
 
-// Goodbye ends the session of a source that has closed its connection in an orderly way, so that no
-// takeover waits for it. Anyone but the primary only loses the stream.
+// CloseSession ends the session of a client that has closed gracefully, so that no takeover waits
+// for it. It has no effect on a backup.
 func (cs *ClientStream) CloseSession(ctx context.Context) {
 	m, cl := cs.m, &cs.m.clients
 	m.mu.Lock()
 	pr := m.primary()
 	m.mu.Unlock()
-	if pr == nil { // then the session expires by its time-out
+	if pr == nil { // the session will time out
 		return
 	}
 	_, _ = pr.controlTurn(ctx, func(at int64) (orderstate.OrderInfo, bool) {

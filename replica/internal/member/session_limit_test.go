@@ -12,7 +12,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// crowded is a primary that leads alone, with as many sessions as a group may have.
+// newFullPrimary returns a primary without backups that has maxSessions connected sessions.
 func newFullPrimary(t *testing.T) *Member {
 	t.Helper()
 	m := newTestPrimary(t)
@@ -29,31 +29,28 @@ func newFullPrimary(t *testing.T) *Member {
 	return m
 }
 
-// opens opens one more session.
 func openSession(t *testing.T, m *Member, n byte) error {
 	t.Helper()
 	cs := &ClientStream{m: m, nonce: orderstate.Nonce{n, n, 2}, out: newOutbox[pb.AttachResponse](nil, nil)}
 	return cs.Attach(t.Context())
 }
 
-// With 10,000 sessions whose sources are there, another one waits, and is refused; those that are
-// there notice nothing.
+// With 10,000 connected sessions, a new one waits and is then rejected. The others stay open.
 func TestSessionOverLimitIsRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newFullPrimary(t)
 		began := time.Now()
 		wantCode(t, openSession(t, m, 1), codes.ResourceExhausted)
 		if waited := time.Since(began); waited != reconcileTimeout {
-			t.Errorf("after %v", waited)
+			t.Errorf("rejected after %v, want reconcileTimeout", waited)
 		}
 		if n := m.primary().state.History().OpenSessions(); n != maxSessions {
-			t.Errorf("%d sessions", n)
+			t.Errorf("got %d sessions, want maxSessions", n)
 		}
 	})
 }
 
-// The session that has been without a stream for longest ends early for one that is opened, and no
-// other.
+// Exactly one session expires early for each new session.
 func TestLongestDisconnectedSessionExpiresAtLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newFullPrimary(t)
@@ -67,7 +64,7 @@ func TestLongestDisconnectedSessionExpiresAtLimit(t *testing.T) {
 				m.primary().Expire(s)
 			}
 		}
-		expire() // nobody wants their places
+		expire() // no effect, because no new session is waiting
 		synctest.Wait()
 		go func() {
 			for range 10 {
@@ -83,13 +80,13 @@ func TestLongestDisconnectedSessionExpiresAtLimit(t *testing.T) {
 		defer m.mu.Unlock()
 		h := m.role.history()
 		if h.Known(7) || !h.Known(3) || !h.Known(5) || h.OpenSessions() != maxSessions {
-			t.Errorf("known are 7: %v, 3: %v, 5: %v, of %d", h.Known(7), h.Known(3), h.Known(5), h.OpenSessions())
+			t.Errorf("open: 7=%v 3=%v 5=%v, %d in total; want only 7 expired",
+				h.Known(7), h.Known(3), h.Known(5), h.OpenSessions())
 		}
 	})
 }
 
-// Streams that wait for what never comes cost the others nothing: no turn wakes them, nor an
-// opening that isn't theirs.
+// A stream that waits for its session is not woken by other entries or other sessions.
 func TestSessionWaiterIgnoresUnrelatedEvents(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newTestPrimary(t)
@@ -116,14 +113,15 @@ func TestSessionWaiterIgnoresUnrelatedEvents(t *testing.T) {
 		synctest.Wait()
 		m.mu.Lock()
 		if woken != 1 || len(m.clients.waiters) != 2 {
-			t.Errorf("%d were woken, %d nonces are waited for", woken, len(m.clients.waiters))
+			t.Errorf("got %d woken and %d waiting, want 1 and 2", woken, len(m.clients.waiters))
 		}
 		m.mu.Unlock()
 		time.Sleep(2 * sessionPollInterval)
 		m.mu.Lock()
 		defer m.mu.Unlock()
 		if woken != 3 || len(m.clients.waiters) != 0 {
-			t.Errorf("later %d were woken, %d nonces are waited for", woken, len(m.clients.waiters))
+			t.Errorf("after the poll interval: got %d woken and %d waiting, want 3 and 0",
+				woken, len(m.clients.waiters))
 		}
 	})
 }

@@ -9,7 +9,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// RecoverFrom rejects a journal that contains both entries and the epoch that supersedes them.
+// WithRecoverFrom rejects a journal that contains both entries and the epoch that supersedes them.
 func TestSupersedingEpochIsNotJournaled(t *testing.T) {
 	t.Parallel()
 	m, _ := newTestMember(t, "a", clock.System())

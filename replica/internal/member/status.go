@@ -8,30 +8,30 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// Status is what a member says of itself.
+// Status is a point-in-time summary of a member.
 type Status struct {
 	Role       Role
 	Level      understudy.Level // the group's
-	Protocol   uint32           // that is in force
+	Protocol   uint32           // the active version
 	Primary    string           // as this replica knows it
 	Epoch      orderstate.Epoch
-	InSync     []string            // as the store has it, without Retained
+	InSync     []string            // according to the store, excluding Retained
 	Retained   []string            // at the primary: failed members that stay eligible
-	Joined     bool                // this replica has been in-sync in this life
-	Ordered    orderstate.OrderNum // order and messages are held up to here
-	Lag        time.Duration       // between the first turn that isn't executed, and the last that is ordered
+	Joined     bool                // has been in-sync during this incarnation
+	Ordered    orderstate.OrderNum // the log is complete up to this entry
+	Lag        time.Duration       // time between the first unexecuted entry and the last entry
 	Stable     orderstate.OrderNum
-	StoreError error // why the store isn't believed; nil: it is
-	Detached   int   // at the primary: how many backups can't hear one session, summed over the sessions
-	Sessions   int   // that it knows
+	StoreError error // non-nil while the store is stale
+	Detached   int   // at the primary: number of (session, backup) pairs that are disconnected
+	Sessions   int   // open sessions
 	Waiting    int   // streams that wait for their sessions
-	// Of a passive backup: how long the primary's turns have taken that it would have to execute,
-	// and the method whose streaming calls keep it from taking a newer state.
+	// For a passive backup: the estimated time to replay its log, and the method whose streaming
+	// calls block its next checkpoint.
 	Behind    time.Duration
 	BlockedBy string
 }
 
-// Status says what this member is now.
+// Status returns the member's current status.
 func (m *Member) Status() Status {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -78,44 +78,44 @@ func (m *Member) AwaitState(ctx context.Context) error {
 	return m.await(ctx, func() bool { return m.role != joining{} && m.role.epoch() != recoveryEpoch })
 }
 
-// Unready says what this replica waits for before the next one may be restarted; it is empty when
-// this one is ready. joins says that it joins, or begins again without having been in-sync.
+// NotReadyReason returns why it is not yet safe to restart another replica, or "" if this replica
+// is ready. joins reports that it has no state, or is restarting without having been in-sync.
 func (m *Member) NotReadyReason() (waitsFor string, joins bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
-	case m.storeErr != nil: // whoever is restarted now can't join
+	case m.storeErr != nil: // a replica restarted now could not rejoin
 		return m.storeErr.Error(), false
 	case m.ctx.Err() != nil:
-		return "it begins again as a new incarnation, or ends", !m.role.wasInSync()
+		return "it is rejoining the group or stopping", !m.role.wasInSync()
 	}
 	if reason := m.Quarantine.Reason(); reason != "" {
 		return "it is quarantined: " + reason, !m.role.wasInSync()
 	}
 	switch role := m.role.(type) {
 	case stopped:
-		return "it begins again as a new incarnation, or ends", !role.wasInSync()
+		return "it is rejoining the group or stopping", !role.wasInSync()
 	case joining:
-		return "it waits for a primary and its state", true
+		return "it is waiting for a primary and a state transfer", true
 	case *backup:
 		switch {
 		case role.epoch() == recoveryEpoch:
-			return "it is replaying the journal given to RecoverFrom", false
+			return "it is replaying the journal given to WithRecoverFrom", false
 		case !role.inSync:
-			return "it has a state, and isn't in-sync yet", false
+			return "it is catching up and is not in-sync yet", false
 		case !m.upstream.isConnected(m.Clock()):
-			return "it doesn't hear its primary", false
+			return "it is not connected to the primary", false
 		case m.standby == nil && uint64(m.Executor.Executed()) < m.replay.recovered.Load():
 			return "it is replaying its journal", false
 		}
 	case *Takeover:
-		return "it leads, and executes no calls yet, or no more", false
+		return "it is the primary but is not serving", false
 	case *Primary:
 		switch {
 		case !role.serving:
-			return "it leads, and executes no calls yet, or no more", false
+			return "it is the primary but is not serving", false
 		case role.leaseExpiry <= m.Clock():
-			return "it leads, and etcd hasn't said so for too long", false
+			return "its primary lease has expired; check the connection to etcd", false
 		}
 	}
 	return "", false

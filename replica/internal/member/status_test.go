@@ -7,8 +7,6 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// A backup says up to where it holds the order, and how much time the turns span that it hasn't
-// executed.
 func TestBackupStatusReportsLag(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
@@ -28,10 +26,10 @@ func TestBackupStatusReportsLag(t *testing.T) {
 	m.mu.Unlock()
 	m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: 1})
 	if s := m.Status(); s.Ordered != 4 || s.Lag != 4*time.Millisecond || s.Sessions != 1 {
-		t.Errorf("with all left: %+v", s)
+		t.Errorf("three unexecuted entries: got %+v, want Ordered 4, Lag 4ms, Sessions 1", s)
 	}
 	m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: 3})
 	if s := m.Status(); s.Lag != 0 {
-		t.Errorf("with one left: %+v", s)
+		t.Errorf("one unexecuted entry: got %+v, want Lag 0", s)
 	}
 }

@@ -11,41 +11,40 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// This file has the marks by which replicas and sources tell each other what they have seen of the
-// store.
+// Replicas and clients exchange the newest store version that they have seen, to detect an etcd
+// that was rolled back.
 
-// markToProto is a mark as it travels between replicas.
 func storeVersionToProto(m storeguard.Version) *pb.StoreVersion {
 	return &pb.StoreVersion{Revision: m.Revision, Epoch: m.Epoch, InSyncRevision: m.InSyncRevision}
 }
 
 func storeVersionFromProto(group uint64, m *pb.StoreVersion) storeguard.Version {
-	return storeguard.Version{Group: group, Revision: m.GetRevision(), Epoch: m.GetEpoch(), InSyncRevision: m.GetInSyncRevision()}
+	return storeguard.Version{Group: group, Revision: m.GetRevision(), Epoch: m.GetEpoch(),
+		InSyncRevision: m.GetInSyncRevision()}
 }
 
-// newEpochToProto is what sources and peers are told of an epoch.
-func newEpochToProto(e orderstate.Epoch, primary election.Member, fence int64) *pb.NewEpoch {
-	return &pb.NewEpoch{Epoch: uint64(e), Primary: primary.Name, Incarnation: primary.Incarnation, InSyncRevision: fence}
+func newEpochToProto(e orderstate.Epoch, primary election.Member, rev int64) *pb.NewEpoch {
+	return &pb.NewEpoch{Epoch: uint64(e), Primary: primary.Name, Incarnation: primary.Incarnation, InSyncRevision: rev}
 }
 
-// mark is how far this replica has seen the store, for another one.
+// storeVersion returns the newest known store version, for sending to a peer.
 func (cm *common) storeVersion() *pb.StoreVersion { return storeVersionToProto(cm.Store.Known()) }
 
-// Learn takes another replica's mark of the store.
+// ObserveStoreVersion records a store version received from a peer. m may be nil.
 func (cm *common) ObserveStoreVersion(m *pb.StoreVersion) {
 	if m != nil {
 		cm.Store.Learn(storeVersionFromProto(cm.group, m))
 	}
 }
 
-// sealedMark is how far this replica has seen the store, for a source to bring to other replicas.
+// sealedStoreVersion returns the store version with a MAC, so that a client can forward it.
 func (cm *common) sealedStoreVersion() *pb.StoreVersion {
 	m := cm.storeVersion()
 	cm.seal.SignStoreVersion(m)
 	return m
 }
 
-// broughtBy takes a mark that a source brings: if a replica of this group has sealed it.
+// observeClientStoreVersion records a store version forwarded by a client, if its MAC is valid.
 func (cm *common) observeClientStoreVersion(hello *pb.Hello) {
 	switch m := hello.GetStoreVersion(); {
 	case m == nil:
@@ -56,11 +55,10 @@ func (cm *common) observeClientStoreVersion(hello *pb.Hello) {
 	}
 }
 
-// disown ends an incarnation that was elected by a store which lacked what a peer has seen: it
-// isn't the primary of anything.
+// abandonStaleElection ends an incarnation that was elected by a store older than a peer has seen.
 func (cm *common) abandonStaleElection(peer election.Member, m *pb.StoreVersion) error {
 	cm.Store.Reset(storeVersionFromProto(cm.group, m))
-	err := fmt.Errorf("replica: elected by a store from before: %v has seen a change of who is in-sync at revision %d",
+	err := fmt.Errorf("replica: elected from stale etcd data: %v has seen the in-sync set change at revision %d",
 		peer, m.GetInSyncRevision())
 	cm.end(err)
 	return err

@@ -15,25 +15,23 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// This file has what streaming calls need besides: what their callers send are requests like any
-// (request.go), and what they say leaves as replies do.
-
-// Streaming is one gRPC stream that carries a streaming call, at the primary.
+// StreamingCall is the primary's state for one RPC that carries a streaming call. Each message from
+// the client is a Request, and each output is released like a reply.
 type StreamingCall struct {
-	Ctx    context.Context      // ends when this replica doesn't lead any more, or newer ones need the room
-	Call   orderstate.MessageID // its opening
-	Number uint64               // of those that came here
+	Ctx    context.Context      // ends with the primary role, or when newer RPCs displace this one
+	Call   orderstate.MessageID // the request that opened the call
+	Number uint64               // increases with each admitted RPC
 
 	m        *Member
 	pr       *Primary
 	rpc      *streamRPC
-	heldUpTo orderstate.OrderNum // by the source, as it has said here, or was told here
+	heldUpTo orderstate.OrderNum // the client has, or was sent, the order up to this entry
 	stable   bool                // at level Stable
-	info     *sessionInfo        // that it counts for
+	info     *sessionInfo
 }
 
-// Carry lets a source's stream carry a streaming call, whose header is of the RPC's metadata. It
-// waits until this replica may take requests.
+// AdmitStream waits until the primary is serving, and admits the RPC of a new or resumed streaming
+// call. h is the header from the RPC's metadata.
 func (m *Member) AdmitStream(ctx context.Context, h *wire.Header) (*StreamingCall, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -53,14 +51,14 @@ func (m *Member) AdmitStream(ctx context.Context, h *wire.Header) (*StreamingCal
 		return nil, ErrAnswered
 	}
 	own, all := m.Executor.StreamLoad(id.Session)
-	const capacity = 2 * wire.MaxStreams // those that have ended are told now and then
+	const capacity = 2 * wire.MaxStreams // clients report finished calls with a delay
 	if isNew && (own.Calls >= capacity || all.Calls >= maxStreams) {
 		return nil, status.Errorf(codes.ResourceExhausted,
-			"understudy: the session has %d streaming calls, and all have %d: %d and %d are the most",
+			"understudy: too many streaming calls: the session has %d and the group %d; the limits are %d and %d",
 			own.Calls, all.Calls, wire.MaxStreams, maxStreams)
 	}
 	if len(info.streamRPCs) >= capacity {
-		for _, old := range info.streamRPCs[:capacity-wire.MaxStreams] { // a source has no more than the others
+		for _, old := range info.streamRPCs[:capacity-wire.MaxStreams] { // only the newest can still be in use
 			old.cancel()
 		}
 		return nil, errTooManyStreamRPCs
@@ -73,7 +71,7 @@ func (m *Member) AdmitStream(ctx context.Context, h *wire.Header) (*StreamingCal
 		stable: r.stable, info: info, rpc: rpc}, nil
 }
 
-// Close is called when the RPC ends.
+// Close must be called when the RPC ends.
 func (s *StreamingCall) Close() {
 	s.m.mu.Lock()
 	defer s.m.mu.Unlock()
@@ -81,10 +79,9 @@ func (s *StreamingCall) Close() {
 	s.rpc.cancel()
 }
 
-// Fits refuses a message of so many bytes while too much is kept for the session's streaming calls:
-// what it has sent that their handlers haven't received, and what these have said that it hasn't
-// taken (S18). It may have half as much as is left of a quarter of the memory, so that something
-// always is; or one larger message while there is much room.
+// CheckQuota rejects a message if the session's streams buffer too many unread inputs and outputs
+// (the stream limits rule). Streams may use a quarter of the memory, and one session half of the
+// unused part of that. A single larger message is allowed while enough memory is free.
 func (s *StreamingCall) CheckQuota(bytes int) error {
 	memory := s.m.Memory
 	own, all := s.m.Executor.StreamLoad(s.Call.Session)
@@ -92,15 +89,14 @@ func (s *StreamingCall) CheckQuota(bytes int) error {
 		memory.FitsReply(bytes) {
 		return nil
 	}
-	return errQuota("%d bytes are kept for the session's streaming calls, of %d for all; it may have half as much as "+
-		"is left of %d, a quarter of the replica's memory (replica.Memory)", own.Bytes, all.Bytes, memory.Limit()/4)
+	return errQuota("stream quota exceeded: the session buffers %d bytes and all sessions %d; a session may use half "+
+		"of the unused part of %d bytes (a quarter of replica.WithMemoryLimit)", own.Bytes, all.Bytes, memory.Limit()/4)
 }
 
-// Deliver gives a message of a streaming call, which has its turn, to the call's handler, and ends
-// the turn.
+// Deliver passes a stream message to its handler and releases the turn. It must follow TakeTurn.
 func (r *Request) Deliver(method *executor.Method, o orderstate.OrderInfo) {
 	pr, m := r.primary, r.primary.m
-	defer func() { // whatever user code does
+	defer func() { // even if the handler panics or exits the goroutine
 		m.mu.Lock()
 		m.clients.releaseQuota(r)
 		m.finishTurn()
@@ -111,21 +107,20 @@ func (r *Request) Deliver(method *executor.Method, o orderstate.OrderInfo) {
 	m.Executor.Deliver(method, o, r.AnsweredUpTo, r.Body.(*executor.Body))
 }
 
-// Holds notes up to where the source says to hold the order.
+// SetHeldUpTo records that the client has the order entries up to upTo.
 func (s *StreamingCall) SetHeldUpTo(upTo orderstate.OrderNum) {
 	s.m.mu.Lock()
 	defer s.m.mu.Unlock()
 	s.heldUpTo = max(s.heldUpTo, upTo)
 }
 
-// Leaves waits until an output may leave, and makes its header, as Request.Reply does for a reply;
-// the header has its place already. One whose turn was another session's is foreign: at Stable
-// nobody acknowledges that to this source, so it leaves when it is stable (S12). What is left of
-// the authority counts from the source's newest tick (S11).
+// Release waits until an output may be sent and completes its header, like Request.Reply. The lease
+// is relative to the client's newest tick. otherSession marks an output caused by another session's
+// request: backups do not acknowledge that to this client, so at Stable it waits to be stable.
 //
-// What a read-only call says has no turn: it has seen no more than what is ordered by now (S17). It
-// waits while a takeover wouldn't wait for its session (R11).
-func (s *StreamingCall) Release(ctx context.Context, h *wire.Header, foreign bool) error {
+// An output of a read-only call depends on all entries ordered so far. It also waits while the
+// session is detached at a backup, because a takeover there would not wait for the client.
+func (s *StreamingCall) Release(ctx context.Context, h *wire.Header, otherSession bool) error {
 	pr, m := s.pr, s.m
 	m.mu.Lock()
 	kind := streamOutput
@@ -133,7 +128,7 @@ func (s *StreamingCall) Release(ctx context.Context, h *wire.Header, foreign boo
 		kind, h.OrderNum = readOnlyOutput, pr.state.Last()
 	}
 	k := h.OrderNum
-	output := pendingOutput{pr, s.Call.Session, k, s.stable, foreign || kind == readOnlyOutput}
+	output := pendingOutput{pr, s.Call.Session, k, s.stable, otherSession || kind == readOnlyOutput}
 	if err := output.awaitRelease(ctx, kind, nil); err != nil {
 		m.mu.Unlock()
 		return err
@@ -142,14 +137,14 @@ func (s *StreamingCall) Release(ctx context.Context, h *wire.Header, foreign boo
 	h.Tick = client.ticks.newest
 	h.SetLeaseRemaining(pr.leaseExpiry - client.ticks.at)
 	run, scratch := pr.prepareHeader(s.Call.Session, client, s.heldUpTo, h)
-	s.heldUpTo = max(s.heldUpTo, k) // this stream brings it before what comes next
+	s.heldUpTo = max(s.heldUpTo, k) // the stream delivers these entries before the next output
 	m.mu.Unlock()
 	pr.sealHeader(client, run, h)
 	entryPool.Put(scratch)
 	return nil
 }
 
-// ticked says whether a session's source has a stream here, and a tick of it has come lately.
+// hasFreshTick reports whether the session is connected and has sent a tick recently.
 func (cl *clients) hasFreshTick(s orderstate.Session, now time.Duration) bool {
 	cs := cl.bySession[s]
 	return cs != nil && cs.ticks.isFresh(now)

@@ -14,13 +14,12 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
 )
 
-// What is kept for streaming calls has a bound, of which each session may have half of what is left
-// (S18): what their handlers don't receive, and what their callers don't take.
+// A session's unread stream inputs and outputs may use half of the free stream memory.
 func TestStreamBuffersHavePerSessionQuota(t *testing.T) {
 	t.Parallel()
 	m, app := newTestMember(t, "a", clock.Monotonic())
 	const name = "/a.B/Talk"
-	message := make([]byte, 15<<20) // it is kept as it is, not copied
+	message := make([]byte, 15<<20) // buffered without a copy
 	method := executor.NewStreaming(name, nil, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true,
 		Handler: func(_ any, stream grpc.ServerStream) error {
 			return understudy.Wait(stream.Context(), func() bool { return false })
@@ -62,7 +61,7 @@ func TestStreamBuffersHavePerSessionQuota(t *testing.T) {
 	m.Executor.FinishControl(false)
 	m.Executor.PruneStreams(2, 1, nil)
 	if own, all := m.Executor.StreamLoad(2); own != (executor.Load{}) || all != (executor.Load{}) {
-		t.Errorf("of calls that have ended %+v are kept, and %+v for all", own, all)
+		t.Errorf("after all calls ended: session load %+v, total %+v; want zero", own, all)
 	}
 	fits(1, codes.OK)
 }

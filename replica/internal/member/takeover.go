@@ -14,32 +14,33 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// TakingOver is a backup that was elected: R12, until N is fixed.
+// Takeover is the role of an elected backup while it collects the previous epoch's entries from
+// peers and clients. It ends when the start of the new epoch is determined.
 type Takeover struct {
-	// What is reported of it, once N is fixed.
+	// These statistics are valid once the takeover is complete.
 	PeersAnswered, SessionsAwaited, SessionsTimedOut int
 
 	m         *Member
-	former    *backup // what it was, and holds
+	former    *backup // holds the log
 	election  Election
 	state     *orderstate.Takeover
 	peers     peerSet                     // in-sync, and not evicted
 	peerLogs  []peerLog                   // of the peers that have answered
-	abandoned []string                    // names of those whose disks an operator has given up
-	resending map[orderstate.Session]bool // asked to send all once more, and awaited; false: it has
-	awaited   int                         // sessions that may answer before Reconcile looks at all of them again
+	abandoned []string                    // names passed to ForceRecover
+	resending map[orderstate.Session]bool // sessions asked to resend their requests; false once done
+	awaited   int                         // session acknowledgements left before Reconcile is woken
 }
 
-// Election says how this replica came to lead.
+// Election describes the election that this replica has won.
 type Election struct {
 	Epoch       orderstate.Epoch
-	View        election.State // after it
+	View        election.State // after the election
 	Former      election.Member
-	LeaseExpiry time.Duration // up to when, by the clock: the view is a read that names this replica (R10)
-	ObservedAt  time.Duration // when, by the clock, this replica saw its own election
+	LeaseExpiry time.Duration // initial primary lease, on the member's clock
+	ObservedAt  time.Duration // when this replica learned the result, on the member's clock
 }
 
-// takingOver is this replica as one that was elected, nil if it isn't.
+// takeover returns the takeover in progress, or nil.
 func (m *Member) takeover() *Takeover {
 	t, _ := m.role.(*Takeover)
 	return t
@@ -53,17 +54,16 @@ func (*Takeover) wasInSync() bool                { return true }
 func (t *Takeover) peerSet() peerSet             { return t.peers }
 func (t *Takeover) asBackup() *backup            { return t.former }
 
-// over says whether N is fixed, or the life has ended.
 func (t *Takeover) isOver() bool { return t.m.role != role(t) }
 
-// IsFixed says whether N is: who leads then evicts those that are gone.
+// IsComplete reports whether the takeover has ended. From then on the primary evicts failed peers.
 func (t *Takeover) IsComplete() bool {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
 	return t.isOver()
 }
 
-// answered: a session has acknowledged the epoch.
+// handleSessionAck records that a client has acknowledged the new epoch.
 func (t *Takeover) handleSessionAck(s orderstate.Session) {
 	t.markAnswered(s)
 	if t.awaited--; t.awaited <= 0 {
@@ -71,7 +71,7 @@ func (t *Takeover) handleSessionAck(s orderstate.Session) {
 	}
 }
 
-// hasAnswered: it has, or was given up.
+// markAnswered stops waiting for a session that has answered or timed out.
 func (t *Takeover) markAnswered(s orderstate.Session) {
 	t.state.FinishSession(s)
 	if t.resending[s] {
@@ -79,8 +79,8 @@ func (t *Takeover) markAnswered(s orderstate.Session) {
 	}
 }
 
-// Elected is R12.1: S2 tells the sessions of its epoch, which fences S1. It returns the peers that
-// are to be asked.
+// BeginTakeover announces the new epoch to the clients, which fences the old primary (the takeover
+// prepare rule). It returns the peers to which the caller must send Prepare.
 func (m *Member) BeginTakeover(e Election) (*Takeover, []election.Member, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -91,7 +91,7 @@ func (m *Member) BeginTakeover(e Election) (*Takeover, []election.Member, error)
 	t := &Takeover{m: m, former: bk, election: e, peers: peerSet{}, resending: map[orderstate.Session]bool{}}
 	var peers []election.Member
 	var ids []orderstate.Replica
-	for _, other := range e.View.InSync { // who has handed over among them (R14)
+	for _, other := range e.View.InSync { // includes the former primary after a handover
 		if other != m.Self {
 			peers, ids = append(peers, other), append(ids, t.peers.add(other, stageInSync).id)
 		}
@@ -111,32 +111,31 @@ func (m *Member) BeginTakeover(e Election) (*Takeover, []election.Member, error)
 	return t, peers, nil
 }
 
-// begin begins the takeover: one of who has handed over waits for nobody (R14).
+// begin initializes the takeover. After a handover it waits for neither peers nor clients.
 func (t *Takeover) begin(peers []orderstate.Replica) (err error) {
 	m, b, e := t.m, t.former.state, t.election
-	// At Stable peers are enough for what was ordered. But as long as a session may accept what S1
-	// has read for it, nothing new may be ordered. And before a handover the level may have been a
-	// lower one.
+	// At Stable the peers have every acknowledged write. Clients still matter if they could accept
+	// a stale read from the old primary, or if a handover may just have raised the level.
 	waitForSessions := m.level() != understudy.Stable || m.HasReadOnly || e.View.FirstOrderNum != 0
-	m.applyGroupRecord(e.View.Group) // from now on
+	m.applyGroupRecord(e.View.Group) // applies to the new epoch only
 	if e.View.FirstOrderNum != 0 {
 		if t.state, err = b.AcceptHandover(e.Epoch, orderstate.OrderNum(e.View.FirstOrderNum), peers); err == nil {
 			return nil
 		}
-		m.Log.Error("can't begin where the former primary has said, and asks everybody", "error", err)
+		m.Log.Error("cannot start at the handover point; falling back to a full takeover", "err", err)
 	}
 	if t.state, err = b.BeginTakeover(e.Epoch, peers, waitForSessions); err != nil {
 		return err
 	}
 	for _, s := range b.History().Sessions() {
 		if waitForSessions && b.Detached(s) {
-			m.logThrottled(slog.LevelInfo, "doesn't wait for a session that it couldn't hear", "session", uint64(s))
+			m.logThrottled(slog.LevelInfo, "takeover skips detached session", "session", uint64(s))
 		}
 	}
 	return nil
 }
 
-// Asks is what a peer is asked.
+// PrepareRequest builds the request that announces the new epoch to a peer.
 func (t *Takeover) PrepareRequest() *pb.PrepareRequest {
 	return &pb.PrepareRequest{
 		Group: t.m.group, StoreVersion: t.m.storeVersion(),
@@ -144,7 +143,7 @@ func (t *Takeover) PrepareRequest() *pb.PrepareRequest {
 	}
 }
 
-// Take takes a part of a peer's answer, and says whether that was the last one.
+// Receive processes one part of a peer's Prepare response, and reports whether it was the last.
 func (t *Takeover) Receive(peer election.Member, resp *pb.PrepareResponse) (done bool, err error) {
 	if resp.GetStoreVersion() != nil {
 		return false, t.m.abandonStaleElection(peer, resp.GetStoreVersion())
@@ -154,8 +153,8 @@ func (t *Takeover) Receive(peer election.Member, resp *pb.PrepareResponse) (done
 		return false, err
 	}
 	runs := t.m.verifyRuns(announced)
-	if len(runs) < len(announced) { // what it knows isn't less by that
-		return false, errors.New("replica: the peer's answer can't be read")
+	if len(runs) < len(announced) { // ignoring a run could lose entries
+		return false, errors.New("replica: takeover: the peer's response has an invalid seal")
 	}
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
@@ -170,7 +169,7 @@ func (t *Takeover) Receive(peer election.Member, resp *pb.PrepareResponse) (done
 	case errors.As(err, new(*orderstate.UnstableError)):
 		return false, err // this replica's state is kept; the peer is asked again, or evicted
 	case err != nil:
-		t.m.end(err) // what the peers hold can't be merged: nothing that this replica does now would be right
+		t.m.end(err) // the logs conflict, so continuing would be unsafe
 		return false, err
 	case resp.GetDone():
 		t.state.FinishPeer(replicaID(peer))
@@ -182,7 +181,7 @@ func (t *Takeover) Receive(peer election.Member, resp *pb.PrepareResponse) (done
 	return resp.GetDone(), nil
 }
 
-// Evicted notes that a peer that didn't answer was taken out of in-sync.
+// FinishEviction stops waiting for a peer that was removed from the in-sync set.
 func (t *Takeover) FinishEviction(peer election.Member) {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
@@ -193,9 +192,9 @@ func (t *Takeover) FinishEviction(peer election.Member) {
 	t.m.notify(changes{state: true})
 }
 
-// Reconcile is R12.2 and 3: it waits for whom it must, fixes N, and makes this replica the primary.
-// Before, it may return messages that are ordered, and that nobody has sent: they are to be fetched
-// from the peers (¶47), and it is to be called again, with these.
+// Reconcile waits for peers and clients (the takeover wait rule) and makes this replica the
+// primary. If ordered requests are missing, it returns their IDs instead. The caller must fetch
+// them from the peers (¶47) and call Reconcile again with those IDs.
 func (t *Takeover) Reconcile(fetched []orderstate.MessageID) (
 	pr *Primary, missing []orderstate.MessageID, err error,
 ) {
@@ -212,8 +211,7 @@ func (t *Takeover) Reconcile(fetched []orderstate.MessageID) (
 		}
 		t.awaited = len(sessions)
 		wait := t.timeOutSessions(sessions)
-		// also while sessions are waited for: one that is detached only as long as a message of its
-		// is lacked
+		// Fetch while waiting for clients: a detached session is awaited only for missing requests.
 		if len(peers) == 0 && !fetchFailed {
 			if missing := t.state.Missing(FetchBatch); len(missing) > 0 {
 				return nil, missing, nil
@@ -236,9 +234,9 @@ func (t *Takeover) Reconcile(fetched []orderstate.MessageID) (
 	return pr, nil, err
 }
 
-// asksAgain begins the streams of sessions anew some of whose messages are ordered, and were
-// dropped here for want of room (R12.2). The sources still have them, since they weren't
-// acknowledged. It says false if there are none, or they have sent all again.
+// requestResend closes the streams of clients whose ordered requests this replica dropped for lack
+// of memory. They reconnect and resend all unacknowledged requests. It asks each client once, and
+// reports whether it asked any.
 func (t *Takeover) requestResend() (requested bool) {
 	for _, id := range t.state.Missing(FetchBatch) {
 		cs := t.m.clients.bySession[id.Session]
@@ -250,7 +248,7 @@ func (t *Takeover) requestResend() (requested bool) {
 	return requested
 }
 
-// Peers are where the in-sync peers are reached.
+// Peers returns the registrations of the in-sync peers that have not failed.
 func (t *Takeover) Peers() (peers []election.Replica) {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
@@ -262,9 +260,9 @@ func (t *Takeover) Peers() (peers []election.Replica) {
 	return peers
 }
 
-// giveUp gives up the sessions whose time is over, and returns how long the others may take: 0 when
-// there are none. A session without a stream has A + margin since S2 saw its own election: no reply
-// of S1 is accepted after that (R10). Any other has the reconcile timeout.
+// timeOutSessions abandons overdue sessions, and returns the time until the next timeout, or 0 if
+// no session remains. A disconnected client is awaited until the old primary's lease has certainly
+// expired, after which it accepts no old replies. A connected client has reconcileTimeout.
 func (t *Takeover) timeOutSessions(sessions []orderstate.Session) time.Duration {
 	passed := t.m.Clock() - t.election.ObservedAt
 	var wait time.Duration
@@ -274,7 +272,8 @@ func (t *Takeover) timeOutSessions(sessions []orderstate.Session) time.Duration 
 			limit = LeaseDuration + leaseMargin
 		}
 		if passed > limit {
-			t.m.logThrottled(slog.LevelInfo, "gave up a session", "session", uint64(s), "hasStream", hasStream)
+			t.m.logThrottled(slog.LevelInfo, "takeover timed out waiting for session",
+				"session", uint64(s), "connected", hasStream)
 			t.SessionsTimedOut++
 			t.awaited--
 			t.markAnswered(s)
@@ -287,7 +286,7 @@ func (t *Takeover) timeOutSessions(sessions []orderstate.Session) time.Duration 
 	return wait
 }
 
-// heard notes whose streams came up since the election: they have acknowledged it already.
+// markAcknowledged stops waiting for clients that have already acknowledged the new epoch.
 func (t *Takeover) markAcknowledged(sessions []orderstate.Session) {
 	for _, s := range sessions {
 		if cs := t.m.clients.bySession[s]; cs != nil && cs.acknowledged >= t.epoch() {
@@ -296,7 +295,7 @@ func (t *Takeover) markAcknowledged(sessions []orderstate.Session) {
 	}
 }
 
-// fix fixes N, and makes this replica the primary (R12.3).
+// complete determines where the new epoch starts, and switches to the primary role.
 func (t *Takeover) complete() (*Primary, error) {
 	if err := t.checkFetched(); err != nil {
 		return nil, err
@@ -308,7 +307,7 @@ func (t *Takeover) complete() (*Primary, error) {
 	t.PeersAnswered = t.peers.count((*peer).isAvailable)
 	pr := newPrimary(t.m, primary, tail, t.peers)
 	pr.Tracker.lastLoss = "no backup remained after the takeover from " + t.election.Former.Name
-	pr.leaseExpiry = t.election.LeaseExpiry // else the first replies would wait for another read
+	pr.leaseExpiry = t.election.LeaseExpiry // saves the first replies an etcd read
 	for _, p := range t.peers {
 		if p.retained {
 			pr.Tracker.retain(p, errHeartbeatTimeout)

@@ -7,7 +7,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// endsSoon is a context that has ended when it is asked for the second time.
+// lateCancelContext is a context whose Err reports cancellation from its second call on.
 type lateCancelContext struct {
 	context.Context
 	asked int
@@ -20,8 +20,8 @@ func (c *lateCancelContext) Err() error {
 	return nil
 }
 
-// An incarnation that ends while it takes over says so, at whatever moment: else it would lead
-// without a primary's state, and panic with its mutex held, on which its end waits.
+// Reconcile must return an error whenever the incarnation ends. Otherwise its caller would use a
+// nil Primary and panic with the mutex held, which blocks shutdown.
 func TestTakeoverEndsWithItsIncarnation(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
@@ -36,7 +36,7 @@ func TestTakeoverEndsWithItsIncarnation(t *testing.T) {
 	done := make(chan struct{})
 	defer close(done)
 	go func() {
-		for { // until it has noticed
+		for { // keep waking Reconcile
 			select {
 			case <-done:
 				return
@@ -48,6 +48,6 @@ func TestTakeoverEndsWithItsIncarnation(t *testing.T) {
 		}
 	}()
 	if pr, _, err := taking.Reconcile(nil); pr != nil || err == nil {
-		t.Errorf("reconciled: %v, %v", pr, err)
+		t.Errorf("Reconcile = %v, %v; want nil and an error", pr, err)
 	}
 }

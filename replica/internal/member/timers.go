@@ -6,16 +6,17 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// Timers are the group's own, at the primary.
+// Timers fires the group's replicated timers at the primary.
 type Timers struct {
 	pr     *Primary
 	firing atomic.Bool
 }
 
-// NewTimers returns those of a reign.
+// NewTimers returns the Timers for this epoch.
 func (pr *Primary) NewTimers() *Timers { return &Timers{pr: pr} }
 
-// Due says whether one has run out, for Fire, which isn't called while it runs.
+// Due reports whether a timer has expired and Fire is not running. If so, the caller must call
+// Fire.
 func (t *Timers) Due() bool {
 	return t.pr.m.Executor.NextTimer() <= t.now() && t.firing.CompareAndSwap(false, true)
 }
@@ -26,7 +27,7 @@ func (t *Timers) now() int64 {
 	return t.pr.now()
 }
 
-// Fire lets those have their turns that have run out, one after the other.
+// Fire orders and executes the expired timers, one at a time.
 func (t *Timers) Fire() {
 	defer t.firing.Store(false)
 	m := t.pr.m
@@ -43,8 +44,7 @@ func (t *Timers) Fire() {
 	}
 }
 
-// mayOrder says whether the group takes what changes its state: as for a call, there must be room
-// in the log, and replicas enough. Timers wait for that.
+// mayOrder waits for log space and reports whether the group accepts writes, as for a call.
 func (t *Timers) mayOrder() bool {
 	m := t.pr.m
 	m.mu.Lock()

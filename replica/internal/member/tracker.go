@@ -14,33 +14,32 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// stage is how far another replica has come into in-sync (R13).
+// stage is a peer's progress towards the in-sync set.
 type stage int
 
 const (
-	stageEmpty    stage = iota // it has a stream, and no state yet
-	stageRestored              // it has its snapshot
-	stageRequired              // it is in the required set, and not in-sync: that comes first
-	stageAdding                // it is being written to in-sync: it may be, whatever becomes of its stream
+	stageEmpty    stage = iota // connected, without a state
+	stageRestored              // has restored its snapshot
+	stageRequired              // must acknowledge entries, but cannot be elected yet
+	stageAdding                // the write that adds it to the in-sync set may have committed
 	stageInSync
 )
 
-// isMember says whether a replica of this stage may be in-sync, as far as etcd is concerned.
+// isMember reports whether etcd may list the peer as in-sync.
 func (s stage) isMember() bool { return s >= stageAdding }
 
-// isRequired says whether a replica of this stage is in the required set.
+// isRequired reports whether entries need the peer's acknowledgement to become stable.
 func (s stage) isRequired() bool { return s >= stageRequired }
 
-// peer is another replica, as the primary knows it: one that may be in-sync, or has a stream here.
-// It is guarded by the member's mu.
+// peer is the primary's record of a replica that is connected or may be in-sync. Guarded by mu.
 type peer struct {
 	member          election.Member
 	id              orderstate.Replica
 	process         uint64 // Config.ProcessID of the peer; 0 until it has connected
 	stage           stage
-	evictionUnknown bool          // its eviction may take place yet
-	lost            time.Duration // when a member's stream ended; 0: it has had none in this epoch
-	stream          *BackupStream // nil without one
+	evictionUnknown bool          // an eviction with an unknown outcome may still commit
+	lost            time.Duration // when its stream ended; 0 if it has had none in this epoch
+	stream          *BackupStream // nil while disconnected
 
 	quarantined bool // as it last reported
 	inEpoch     bool // it has sent an acknowledgement in this epoch
@@ -48,32 +47,31 @@ type peer struct {
 	revoked     bool // it is retained, but no longer in etcd's in-sync set
 }
 
-// others has the other replicas of the group. While taking over, they are those that are in-sync.
+// peerSet holds the other replicas. During a takeover it holds only the in-sync ones.
 type peerSet map[orderstate.Replica]*peer
 
-// replicaID is how a member is called in acknowledgements and required sets.
+// replicaID returns the identifier of a member in acknowledgements and required sets.
 func replicaID(m election.Member) orderstate.Replica { return orderstate.Replica(m.String()) }
 
-// add makes a record for a replica.
 func (o peerSet) add(m election.Member, s stage) *peer {
 	p := &peer{member: m, id: replicaID(m), stage: s}
 	o[p.id] = p
 	return p
 }
 
-// members is how many may be in-sync.
+// members returns the number of peers that may be in-sync.
 func (o peerSet) members() int {
 	return o.count(func(p *peer) bool { return p.stage.isMember() })
 }
 
-// hasLeft says whether a member's stream has ended, and a view of the store doesn't list it any
-// more: most likely it was stopped in order. It doesn't come back as who it was.
+// hasLeft reports whether an in-sync peer has disconnected and deregistered, usually after a
+// graceful stop. That incarnation never returns.
 func (p *peer) hasLeft(view election.State) bool {
 	r, _ := view.Replica(p.member.Name)
 	return p.stage == stageInSync && p.stream == nil && p.lost != 0 && r.Member != p.member && view.IsInSync(p.member)
 }
 
-// wake lets all streams say what is asked of their followers.
+// wake makes every backup stream send its next message immediately.
 func (o peerSet) wake() {
 	for _, p := range o {
 		if p.stream != nil {
@@ -98,10 +96,10 @@ func (p *peer) isConnected(now time.Duration) bool {
 	return p.stream != nil && now-p.stream.lastRecv <= HeartbeatTimeout
 }
 
-// Roster is the primary's side of the streams to the other replicas.
+// Tracker tracks the backups and joiners of a primary, and sends them the log.
 type Tracker struct {
-	Departures chan struct{} // capacity 1: a member has left, and calls may wait for it until it is evicted
-	RelayDue   chan struct{} // capacity 1: something is to be passed on, and may linger (R17)
+	Departures chan struct{} // capacity 1; signalled when a member should be evicted promptly
+	RelayDue   chan struct{} // capacity 1; signalled when requests wait to be relayed in a batch
 
 	m     *Member
 	pr    *Primary
@@ -110,14 +108,14 @@ type Tracker struct {
 	evictions     evictions
 	effectWaiting bool // a handler waits for mayRunEffect
 
-	relayPending bool // that was said, and no null message has come since
-	flushPending bool // somebody waits for the journal to have what the next null message tells
+	relayPending bool // RelayDue was signalled since the last null message
+	flushPending bool // the next null message must flush the journal
 
 	unprotected bool   // the loss of the last backup was logged
 	lastLoss    string // why the most recent backup was lost
 }
 
-// keptAbove is from where on the log is kept for joiners.
+// keptAbove returns the order number above which the log must be retained for joiners.
 func (tr *Tracker) keptAbove() orderstate.OrderNum {
 	above := orderstate.OrderNum(math.MaxUint64)
 	for _, p := range tr.peers {
@@ -128,7 +126,7 @@ func (tr *Tracker) keptAbove() orderstate.OrderNum {
 	return above
 }
 
-// sendOwn sends the opening of a session (R11), or an outcome, which nobody else has.
+// sendControl sends an entry whose payload only the primary has: a new session or an effect result.
 func (tr *Tracker) sendControl(o orderstate.OrderInfo) {
 	for _, p := range tr.peers {
 		if bs := p.stream; bs != nil {
@@ -138,8 +136,8 @@ func (tr *Tracker) sendControl(o orderstate.OrderInfo) {
 	}
 }
 
-// sendNewest sends the newest of the order at once, for a turn that waits until it is stable: its
-// source, which may wait for more to send, and the next reply aren't waited for.
+// sendNewest sends the newest entry and its request immediately, for a handler that waits until it
+// is stable. The client may be delaying its own copy to batch it.
 func (tr *Tracker) sendNewest() {
 	p := tr.pr.state
 	for _, other := range tr.peers {
@@ -152,8 +150,8 @@ func (tr *Tracker) sendNewest() {
 	}
 }
 
-// catchUp queues what a follower's stream hasn't carried; a joiner gets the messages, too, since
-// sources may not send it theirs yet.
+// catchUp queues the order entries that the stream has not carried yet. A joiner also receives the
+// requests, because clients may not be connected to it yet.
 func (tr *Tracker) catchUp(bs *BackupStream) {
 	bs.sendRelayed(tr)
 	if !bs.isJoining() {
@@ -178,7 +176,7 @@ func (tr *Tracker) catchUp(bs *BackupStream) {
 	signal(bs.out.wake)
 }
 
-// sendMessage queues one message of the log.
+// sendMessage queues a request if it is in the log.
 func (tr *Tracker) sendMessage(bs *BackupStream, id orderstate.MessageID) {
 	if m, ok := tr.pr.state.History().Lookup(id); ok {
 		out := bs.enqueue(m.Size)
@@ -186,8 +184,7 @@ func (tr *Tracker) sendMessage(bs *BackupStream, id orderstate.MessageID) {
 	}
 }
 
-// sendMessages queues the pending messages of some sessions, which their sources can't send; a
-// joiner has them with their order.
+// sendMessages queues the unstable requests of the matching sessions. Joiners already have them.
 func (tr *Tracker) sendMessages(bs *BackupStream, of func(orderstate.Session) bool) {
 	if bs.isJoining() {
 		return
@@ -199,8 +196,8 @@ func (tr *Tracker) sendMessages(bs *BackupStream, of func(orderstate.Session) bo
 	}
 }
 
-// sendToDeaf sends a message that has just been ordered to the backups that don't hear its session;
-// its order follows as a null message. A joiner has its messages with that.
+// sendToDetached sends a newly ordered request to the backups that its client cannot reach. The
+// order follows in a null message, which also carries the request to joiners.
 func (tr *Tracker) sendToDetached(id orderstate.MessageID) {
 	for _, detached := range tr.pr.state.DetachedAt(id.Session) {
 		if p := tr.peers[detached]; p != nil && p.stream != nil && !p.stream.isJoining() {
@@ -209,8 +206,8 @@ func (tr *Tracker) sendToDetached(id orderstate.MessageID) {
 	}
 }
 
-// passCalls lets the followers know what a source says of its streaming calls. One that they don't
-// hear could fill their memory.
+// forwardOpenStreams forwards a client's list of open streaming calls. Without it, a backup that
+// the client cannot reach would keep the outputs of finished calls indefinitely.
 func (tr *Tracker) forwardOpenStreams(s orderstate.Session) {
 	for _, p := range tr.peers {
 		if p.stream != nil {
@@ -219,8 +216,7 @@ func (tr *Tracker) forwardOpenStreams(s orderstate.Session) {
 	}
 }
 
-// pushSession sends the backups a session's messages and orders that they may lack: its source
-// can't any more (R4).
+// pushSession sends the backups the unstable requests of a disconnected client, with their order.
 func (tr *Tracker) pushSession(s orderstate.Session) {
 	for _, p := range tr.peers {
 		if bs := p.stream; bs != nil {
@@ -230,8 +226,8 @@ func (tr *Tracker) pushSession(s orderstate.Session) {
 	}
 }
 
-// heardBy is the primary's side: whom a follower hears, and whom it doesn't any more. All that may
-// have been sent to a session goes to the follower before the confirmation.
+// updateAttached applies a backup's attach and detach requests. Before it confirms a detach, it
+// sends the backup every entry that the session's replies may depend on.
 func (tr *Tracker) updateAttached(bs *BackupStream, req *pb.ReplicateRequest) {
 	var ch orderstate.Changes
 	for _, s := range req.GetAttach() {
@@ -242,9 +238,9 @@ func (tr *Tracker) updateAttached(bs *BackupStream, req *pb.ReplicateRequest) {
 	var confirmed []*pb.DetachConfirmation
 	for _, d := range req.GetDetach() {
 		s := orderstate.Session(d.GetSession())
-		if upTo, ok := tr.pr.state.Detach(bs.peer.id, s); ok { // else the session has ended meanwhile
-			tr.m.logThrottled(slog.LevelInfo, "a backup can't hear a session", "backup", bs.peer.member.String(), "session",
-				d.GetSession())
+		if upTo, ok := tr.pr.state.Detach(bs.peer.id, s); ok { // false if the session has ended
+			tr.m.logThrottled(slog.LevelInfo, "session detached from backup",
+				"backup", bs.peer.member.String(), "session", d.GetSession())
 			sessions = append(sessions, s)
 			confirmed = append(confirmed,
 				&pb.DetachConfirmation{Session: d.GetSession(), Number: d.GetNumber(), UpTo: uint64(upTo)})
@@ -259,7 +255,7 @@ func (tr *Tracker) updateAttached(bs *BackupStream, req *pb.ReplicateRequest) {
 	out.Detached = append(out.Detached, confirmed...)
 }
 
-// hearsAll says whether a follower hears every session that has a stream here.
+// allAttached reports whether all clients of the primary are also attached to the backup.
 func (tr *Tracker) allAttached(bs *BackupStream) bool {
 	for s := range tr.m.clients.bySession {
 		if !tr.pr.state.AttachedAt(bs.peer.id, s) {
@@ -269,7 +265,7 @@ func (tr *Tracker) allAttached(bs *BackupStream) bool {
 	return true
 }
 
-// parted takes a follower out of the followers, if it is one still.
+// removeStream unregisters a stream, and reports whether it was still registered.
 func (tr *Tracker) removeStream(bs *BackupStream) bool {
 	p := bs.peer
 	if p.stream != bs {
@@ -281,7 +277,7 @@ func (tr *Tracker) removeStream(bs *BackupStream) bool {
 	case p.stage.isMember():
 		p.lost = tr.m.Clock()
 	case p.stage == stageRequired:
-		tr.remove(p) // R13: a joiner that fails leaves the required set
+		tr.remove(p) // safe without an eviction, because it was never in-sync
 	default:
 		delete(tr.peers, p.id)
 		tr.pr.state.DetachAll(p.id)
@@ -290,8 +286,7 @@ func (tr *Tracker) removeStream(bs *BackupStream) bool {
 	return true
 }
 
-// remove forgets a replica, and takes it out of the required set. A stream that it still has is
-// cut.
+// remove deletes a peer, takes it out of the required set and closes its stream.
 func (tr *Tracker) remove(p *peer) {
 	delete(tr.peers, p.id)
 	if bs := p.stream; bs != nil {
@@ -302,8 +297,8 @@ func (tr *Tracker) remove(p *peer) {
 	tr.m.notify(changes{Changes: tr.pr.state.Release(p.id), state: true})
 }
 
-// BackAgain lists the members that are there, and whose eviction was tried with an unknown outcome:
-// it may have taken place, or do so at any time.
+// UnresolvedEvictions returns the connected members whose eviction had an unknown outcome. Such an
+// eviction may have committed, or may still commit.
 func (tr *Tracker) UnresolvedEvictions() (back []election.Member) {
 	tr.m.mu.Lock()
 	defer tr.m.mu.Unlock()
@@ -315,7 +310,7 @@ func (tr *Tracker) UnresolvedEvictions() (back []election.Member) {
 	return back
 }
 
-// dropPinning cuts the joiners for which the log is kept.
+// dropJoiners disconnects all joiners, so that the log can be compacted.
 func (tr *Tracker) dropJoiners() {
 	for _, p := range tr.peers {
 		if bs := p.stream; bs != nil && bs.isJoining() {
@@ -324,16 +319,16 @@ func (tr *Tracker) dropJoiners() {
 	}
 }
 
-// drop cuts a joiner's stream, and forgets it at once: whoever sends to it may notice late.
+// drop closes a joiner's stream and unregisters it immediately, because its sender may be blocked.
 func (tr *Tracker) drop(bs *BackupStream, cause error) {
-	tr.m.Log.Warn("cut a joiner's stream", "joiner", bs.peer.member.String(), "because", cause)
+	tr.m.Log.Warn("disconnected joiner", "joiner", bs.peer.member.String(), "err", cause)
 	bs.out.cancel(cause)
 	tr.removeStream(bs)
 }
 
-// donor chooses who gives a joiner its snapshot: a backup if there is one, so that the primary's
-// turns aren't held up; but not the one from which the joiner couldn't get it, and none if it has
-// differed from this primary.
+// donor chooses the replica that sends a joiner its snapshot. It prefers a backup, because a
+// snapshot blocks calls at the primary. It skips a donor that has failed for this joiner, and
+// always chooses the primary for a joiner that had a digest mismatch.
 func (tr *Tracker) donor(hello *pb.ReplicateHello) (name, addr string) {
 	if tr.belowFloor() { // there are no calls to delay, and a backup may be waiting for a side effect
 		return tr.m.Self.Name, tr.m.PeerAddr
@@ -351,26 +346,26 @@ func (tr *Tracker) donor(hello *pb.ReplicateHello) (name, addr string) {
 	return tr.m.Self.Name, tr.m.PeerAddr
 }
 
-// isLast says whether nobody else is in-sync.
+// isLast reports whether the primary has no connected in-sync backup.
 func (tr *Tracker) isLast() bool {
 	now := tr.m.Clock()
 	return tr.m.ctx.Err() == nil && !tr.pr.isOver() &&
 		!tr.peers.contains(func(p *peer) bool { return p.stage == stageInSync && p.isConnected(now) })
 }
 
-// hasJoiner says whether somebody is joining, who can be written to in-sync.
+// hasJoiner reports whether a joiner is connected and the primary holds the lease needed to add it.
 func (tr *Tracker) hasJoiner() bool {
 	now := tr.m.Clock()
 	return now < tr.pr.leaseExpiry &&
 		tr.peers.contains(func(p *peer) bool { return p.isConnected(now) && p.stream.isJoining() })
 }
 
-// wantsMark says whether a backup is to give a snapshot, and waits for streaming calls.
+// wantsBarrier reports whether streaming calls block a backup's snapshot.
 func (tr *Tracker) wantsBarrier() bool {
 	return tr.peers.contains(func(p *peer) bool { return p.stream != nil && p.stream.wantsBarrier })
 }
 
-// Kept notes that a member was written to in-sync again: no removal from before can take place.
+// CancelEviction records that a member was added again, so that no earlier eviction can commit.
 func (tr *Tracker) CancelEviction(other election.Member) {
 	tr.m.mu.Lock()
 	defer tr.m.mu.Unlock()
@@ -379,7 +374,7 @@ func (tr *Tracker) CancelEviction(other election.Member) {
 	}
 }
 
-// Evicted notes that a member was taken out of in-sync. Its stream is cut.
+// FinishEviction records that a member was removed from the in-sync set, and closes its stream.
 func (tr *Tracker) FinishEviction(failed FailedMember) {
 	tr.m.mu.Lock()
 	defer tr.m.mu.Unlock()
@@ -394,7 +389,7 @@ func (tr *Tracker) FinishEviction(failed FailedMember) {
 				"probation", d)
 		}
 	}
-	tr.m.Log.Info("evicted", "member", failed.Member.String(), "because", failed.Cause)
+	tr.m.Log.Info("evicted member", "member", failed.Member.String(), "err", failed.Cause)
 	tr.lastLoss = fmt.Sprintf("%s was evicted: %v", failed.Member.Name, failed.Cause)
 	if p != nil {
 		tr.remove(p)
@@ -402,7 +397,7 @@ func (tr *Tracker) FinishEviction(failed FailedMember) {
 	tr.m.notify(changes{compactable: true, state: true}) // its next incarnation may wait to join
 }
 
-// Leaving is a member that must leave in-sync, and why.
+// FailedMember is a member that must be evicted, with the cause.
 type FailedMember struct {
 	Member election.Member
 	Cause  error

@@ -13,8 +13,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// TestJoinerKeepsABoundedPart: what a joiner hears while it restores its snapshot is bounded, and
-// heartbeats don't count.
+// The test also checks that consecutive heartbeats replace each other in the buffer.
 func TestJoinBufferIsBounded(t *testing.T) {
 	t.Parallel()
 	k := joinBuffer{memory: budget.New(memory)}
@@ -31,20 +30,20 @@ func TestJoinBufferIsBounded(t *testing.T) {
 		}
 	}
 	if len(k.responses) != 2*n || k.responses[0].GetStable() != 2 {
-		t.Errorf("%d messages are kept of %d, and as many heartbeats; the first has %d", len(k.responses), n,
+		t.Errorf("buffered %d responses, want 2 × %d; the first has stable point %d, want 2", len(k.responses), n,
 			k.responses[0].GetStable())
 	}
 	if err := errors.Join(k.add(large), k.add(large)); !errors.Is(err, errJoinBufferFull) {
-		t.Errorf("beyond the bound: %v", err)
+		t.Errorf("add over the limit = %v, want errJoinBufferFull", err)
 	}
 	kept := k.memory.Transfer.Bytes()
 	if k.drop(); kept < memory/2 || k.memory.Used() != 0 {
-		t.Errorf("%d bytes counted, and %d are left", kept, k.memory.Used())
+		t.Errorf("accounted %d bytes before drop and %d after, want half of the memory and 0", kept, k.memory.Used())
 	}
 }
 
-// TestSilentJoinerIsDropped: one that is counted holds up the stable point, so it has no longer
-// than a member; one that isn't has more patience.
+// A joiner in the required set blocks the stable point, so it has a member's heartbeat timeout.
+// Other joiners have a longer one.
 func TestUnresponsiveJoinerIsDropped(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newTestPrimary(t)
@@ -68,21 +67,22 @@ func TestUnresponsiveJoinerIsDropped(t *testing.T) {
 		time.Sleep(HeartbeatTimeout + time.Millisecond)
 		m.primary().Tracker.DropFailedJoiners()
 		if early.Err() != nil || !errors.Is(context.Cause(late), errHeartbeatTimeout) {
-			t.Errorf("after %v: %v, %v", HeartbeatTimeout, context.Cause(early), context.Cause(late))
+			t.Errorf("after %v: got %v and %v, want nil and errHeartbeatTimeout",
+				HeartbeatTimeout, context.Cause(early), context.Cause(late))
 		}
 		if _, set := m.primary().state.Required(); len(set) != 1 {
-			t.Errorf("required are %v", set)
+			t.Errorf("required set = %v, want only the backup", set)
 		}
 		time.Sleep(joinHeartbeatTimeout)
 		m.primary().Tracker.DropFailedJoiners()
 		if !errors.Is(context.Cause(early), errHeartbeatTimeout) || len(m.primary().Tracker.peers) != 0 {
-			t.Errorf("after %v: %v", joinHeartbeatTimeout, context.Cause(early))
+			t.Errorf("after %v: got %v, want errHeartbeatTimeout and no peers",
+				joinHeartbeatTimeout, context.Cause(early))
 		}
 	})
 }
 
-// TestNothingIsKeptForWhoHasLeft: a joiner may leave as soon as it is counted, before it is written
-// to in-sync. What is queued for it then would count for ever.
+// A joiner can disconnect before it is added to the in-sync set. Queueing for it would leak quota.
 func TestNothingIsQueuedForDisconnectedJoiner(t *testing.T) {
 	t.Parallel()
 	m, _ := newBackloggedPrimary(t, 1000)
@@ -92,10 +92,10 @@ func TestNothingIsQueuedForDisconnectedJoiner(t *testing.T) {
 	m.mu.Unlock()
 	bs.Close()
 	if bs.AwaitCaughtUp(t.Context()) {
-		t.Error("it is to be in-sync")
+		t.Error("AwaitCaughtUp = true for a disconnected joiner")
 	}
 	if n := m.Memory.Queues.Bytes(); n != 0 {
-		t.Errorf("%d bytes are queued", n)
+		t.Errorf("%d bytes are queued, want 0", n)
 	}
 }
 

@@ -15,7 +15,8 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// Upstream is a stream to the primary, for whoever reads it, writes it, and fetches what it names.
+// Upstream is a backup's end of the replication stream. Three goroutines use it: one receives, one
+// sends, and one fetches missing requests.
 type Upstream struct {
 	Primary election.Replica
 	Hello   *pb.ReplicateHello
@@ -23,25 +24,25 @@ type Upstream struct {
 
 	// The member's mu guards the fields up to detach.
 	cancel    context.CancelCauseFunc
-	lastRecv  time.Duration // when the primary was last heard, or the stream begun
-	connected bool          // it was heard on this stream
+	lastRecv  time.Duration // initially the time when the stream was opened
+	connected bool          // a message has arrived on this stream
 	serving   bool          // the primary has sent digests, so it has started serving
 	incoming  messageAssembler
-	turnTime  time.Duration // how long the primary says that its turns have taken
+	turnTime  time.Duration // the primary's cumulative execution time
 
-	due    chan struct{}       // capacity 1: an acknowledgement is
-	acked  orderstate.OrderNum // told to the primary
-	asked  orderstate.OrderNum // the primary waits for what is held up to here: each step is acknowledged at once
+	due    chan struct{}       // capacity 1; signalled when an acknowledgement is due
+	acked  orderstate.OrderNum // last acknowledgement sent
+	asked  orderstate.OrderNum // the primary wants immediate acknowledgements up to this entry
 	attach map[orderstate.Session]bool
-	detach map[orderstate.Session]uint64 // as which number
+	detach map[orderstate.Session]uint64 // the value numbers the detach request
 
-	// of who reads
-	backup *backup // nil: a joiner that has no state yet
+	// Owned by the receiving goroutine.
+	backup *backup // nil while a joiner has no state
 	buffer joinBuffer
 
-	// of who fetches
-	missingSince map[orderstate.MessageID]time.Duration // when it was seen first that a message is lacked
-	fetched      map[orderstate.MessageID]bool          // the last time
+	// Owned by the fetching goroutine.
+	missingSince map[orderstate.MessageID]time.Duration
+	fetched      map[orderstate.MessageID]bool // requests fetched in the previous round
 }
 
 func newUpstream(m *Member, cancelStream context.CancelCauseFunc) *Upstream {
@@ -51,7 +52,7 @@ func newUpstream(m *Member, cancelStream context.CancelCauseFunc) *Upstream {
 	}
 }
 
-// Upstream begins a stream to the primary that is known. cut ends the stream; Leave must follow.
+// NewUpstream prepares a stream to the known primary. The caller must call Close on the result.
 func (m *Member) NewUpstream(cancelStream context.CancelCauseFunc) (*Upstream, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -60,7 +61,7 @@ func (m *Member) NewUpstream(cancelStream context.CancelCauseFunc) (*Upstream, e
 		return nil, ErrHandedOver
 	}
 	if !ok {
-		return nil, errors.New("replica: the primary isn't registered")
+		return nil, errors.New("replica: the primary is not registered")
 	}
 	bk := m.backup()
 	m.upstream = newUpstream(m, cancelStream)
@@ -74,8 +75,7 @@ func (m *Member) NewUpstream(cancelStream context.CancelCauseFunc) (*Upstream, e
 	return m.upstream, nil
 }
 
-// Opened begins anew with the primary: there no session is attached but those that are told from
-// now on.
+// ReportSessions queues the state of every session. Call it once the stream is open.
 func (u *Upstream) ReportSessions() {
 	if u.backup != nil {
 		u.m.mu.Lock()
@@ -84,7 +84,7 @@ func (u *Upstream) ReportSessions() {
 	}
 }
 
-// Leave notes that the stream has ended.
+// Close unregisters the stream after it has ended.
 func (u *Upstream) Close() {
 	u.m.mu.Lock()
 	defer u.m.mu.Unlock()
@@ -98,9 +98,8 @@ func (u *Upstream) Close() {
 	u.buffer.drop()
 }
 
-// IsSilent says whether the primary isn't heard for too long. A joiner is patient while the store
-// names no other primary: it can't be elected, and a transfer that begins again takes the longer,
-// the busier everyone is.
+// TimedOut reports whether the primary's heartbeat has timed out. A joiner has a longer timeout
+// while the primary is unchanged: it cannot be elected, and restarting a transfer adds load.
 func (u *Upstream) TimedOut() bool {
 	u.m.mu.Lock()
 	defer u.m.mu.Unlock()
@@ -111,7 +110,7 @@ func (u *Upstream) TimedOut() bool {
 	return u.m.Clock()-u.lastRecv > limit
 }
 
-// Take takes one message of the primary. A joiner keeps it until it has its state.
+// Receive processes a message from the primary. A joiner buffers it until it has a state.
 func (u *Upstream) Receive(resp *pb.ReplicateResponse) error {
 	if u.backup != nil {
 		return u.backup.handleResponse(u, resp)
@@ -122,8 +121,8 @@ func (u *Upstream) Receive(resp *pb.ReplicateResponse) error {
 	return u.buffer.add(resp)
 }
 
-// Join makes a joiner a backup of the group that has welcomed it, with the state that it has
-// restored, or, if it is passive, has in a spool; and takes what the primary has sent since.
+// Join turns a joiner into a backup and applies the buffered messages. state is the unrestored
+// checkpoint of a passive backup, and nil otherwise.
 func (u *Upstream) Join(
 	b *orderstate.Backup, state State, absent map[orderstate.Session]time.Duration, w *pb.ReplicateWelcome,
 	start *pb.EpochStart,
@@ -158,10 +157,10 @@ func (u *Upstream) Join(
 	return nil
 }
 
-// Due tells when there is something to say before the next heartbeat.
+// Due returns a channel that is signalled when a message is due before the next heartbeat.
 func (u *Upstream) Due() <-chan struct{} { return u.due }
 
-// Next is what a follower says now; nil when it is none any more.
+// Next returns the next message to the primary, or nil if the member is no longer a backup.
 func (u *Upstream) Next() *pb.ReplicateRequest {
 	u.m.mu.Lock()
 	defer u.m.mu.Unlock()
@@ -174,8 +173,7 @@ func (u *Upstream) Next() *pb.ReplicateRequest {
 	return nil
 }
 
-// Listen ends the streams of sources on which nothing has come for too long, and hears those again
-// whose time is over. It is done with each heartbeat.
+// Tick closes stalled client streams and expires penalties. Call it once per heartbeat.
 func (u *Upstream) Tick() {
 	u.m.mu.Lock()
 	defer u.m.mu.Unlock()
@@ -186,8 +184,8 @@ func (u *Upstream) Tick() {
 	}
 }
 
-// AwaitLate waits until messages are lacked that are ordered, and returns those that are late from
-// their source, and have to be fetched (¶47): none, if all may be on their way.
+// AwaitLate waits until ordered requests are missing, and returns those to fetch now (¶47). The
+// result is empty if all of them may still be in transit from their clients.
 func (u *Upstream) AwaitLate(ctx context.Context) ([]orderstate.MessageID, error) {
 	bk, m := u.backup, u.m
 	select {
@@ -197,14 +195,14 @@ func (u *Upstream) AwaitLate(ctx context.Context) ([]orderstate.MessageID, error
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if ctx.Err() != nil { // the backup may be the primary's tail by now
+	if ctx.Err() != nil { // a takeover may have consumed the backup's state
 		return nil, ctx.Err()
 	}
 	missing := bk.state.Missing(FetchBatch)
 	if len(missing) > 0 {
-		signal(bk.missing) // look again, until they have come
+		signal(bk.missing) // recheck until they have arrived
 		if bk.isFull() && m.Executor.Executed() < bk.state.Last() {
-			return nil, nil // it has enough to do
+			return nil, nil // execute the backlog first
 		}
 	}
 	now, before := m.Clock(), u.missingSince
@@ -215,7 +213,9 @@ func (u *Upstream) AwaitLate(ctx context.Context) ([]orderstate.MessageID, error
 			u.missingSince[id] = at
 		}
 	}
-	late := slices.DeleteFunc(missing, func(id orderstate.MessageID) bool { return !bk.shouldFetch(id, u.missingSince[id], now) })
+	late := slices.DeleteFunc(missing, func(id orderstate.MessageID) bool {
+		return !bk.shouldFetch(id, u.missingSince[id], now)
+	})
 	bk.recordFetches(late, u.fetched)
 	u.fetched = make(map[orderstate.MessageID]bool, len(late))
 	for _, id := range late {
@@ -224,13 +224,13 @@ func (u *Upstream) AwaitLate(ctx context.Context) ([]orderstate.MessageID, error
 	return late, nil
 }
 
-// keptBack is what a joiner hears from the primary while it restores its snapshot. It has half of
-// the memory, as has what the primary keeps for a joiner.
+// joinBuffer holds the primary's messages while a joiner restores its snapshot. It may use half of
+// the memory limit, like the log that the primary retains for the joiner.
 type joinBuffer struct {
 	memory    *budget.Budget
 	responses []*pb.ReplicateResponse
 	bytes     int
-	heartbeat bool // the last one is nothing else
+	heartbeat bool // the last response is only a heartbeat
 }
 
 func (b *joinBuffer) drop() {
@@ -242,7 +242,7 @@ func (b *joinBuffer) add(resp *pb.ReplicateResponse) error {
 	heartbeat := resp.GetWelcome() == nil && resp.GetEpochStart() == nil && !resp.GetInSync() &&
 		len(resp.GetSourceOrderInfo())+len(resp.GetMessages())+len(resp.GetDetached())+
 			len(resp.GetOpenStreams()) == 0 && resp.GetChecksums() == nil
-	if heartbeat && b.heartbeat { // the newer one says all that this one did
+	if heartbeat && b.heartbeat { // a heartbeat supersedes the previous one
 		b.responses[len(b.responses)-1] = resp
 		return nil
 	}
@@ -257,10 +257,10 @@ func (b *joinBuffer) add(resp *pb.ReplicateResponse) error {
 	return nil
 }
 
-var errJoinBufferFull = errors.New("replica: more was ordered than a joiner may keep while it restores its snapshot")
+var errJoinBufferFull = errors.New("replica: join buffer overflowed while the snapshot was being restored")
 
-// IsInSync takes from a view whether this backup is in-sync: its primary may have written that, and
-// died before it said so (R13).
+// UpdateInSync updates and returns this backup's in-sync status from a view of the store. The
+// primary may have added the backup and failed before notifying it.
 func (m *Member) UpdateInSync(view election.State) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -271,14 +271,14 @@ func (m *Member) UpdateInSync(view election.State) bool {
 	return bk != nil && bk.inSync
 }
 
-// Fetch is some messages on their way from another replica that was asked for them.
+// Fetch receives missing requests from another replica.
 type Fetch struct {
 	m         *Member
 	assembler messageAssembler
 	bytes     int
 }
 
-// NewFetch begins it, with what the other replica is asked.
+// NewFetch returns a Fetch for ids, and the request to send.
 func NewFetch(m *Member, ids []orderstate.MessageID) (*Fetch, *pb.FetchRequest) {
 	req := &pb.FetchRequest{Group: m.group}
 	for _, id := range ids {
@@ -287,8 +287,8 @@ func NewFetch(m *Member, ids []orderstate.MessageID) (*Fetch, *pb.FetchRequest) 
 	return &Fetch{m: m}, req
 }
 
-// Take logs messages that have come. It says when that is enough: the rest is asked for again, if
-// this backup may still hold it.
+// Receive logs fetched requests. It returns true once the fetch has reached its size limit; a later
+// fetch requests the remainder if the log has space.
 func (f *Fetch) Receive(messages []*pb.LoggedMessage) (enough bool, err error) {
 	f.m.mu.Lock()
 	defer f.m.mu.Unlock()
@@ -306,23 +306,21 @@ func (f *Fetch) Receive(messages []*pb.LoggedMessage) (enough bool, err error) {
 	return f.bytes > wire.MaxMessage, err
 }
 
-// isHeard notes that the primary is.
 func (u *Upstream) recordRecv(now time.Duration) { u.lastRecv, u.connected = now, true }
 
-// hears says whether the primary is heard. Without a stream it isn't.
+// isConnected reports whether the primary's heartbeats are arriving. u may be nil.
 func (u *Upstream) isConnected(now time.Duration) bool {
 	return u != nil && u.connected && now-u.lastRecv < HeartbeatTimeout
 }
 
-// isDue asks for an acknowledgement at once. Without a stream, the next one begins with it.
+// scheduleAck triggers an acknowledgement. u may be nil, because every new stream begins with one.
 func (u *Upstream) scheduleAck() {
 	if u != nil {
 		signal(u.due)
 	}
 }
 
-// grows asks for an acknowledgement of a longer order if the primary waits for it, or else would
-// hear of much at once.
+// maybeScheduleAck triggers an acknowledgement if the primary is waiting or a threshold is reached.
 func (u *Upstream) maybeScheduleAck(b *orderstate.Backup) {
 	_, held, _ := b.Acknowledgement()
 	if u != nil && (u.ackPending() || held >= u.acked+maxUnackedEntries || b.History().Logged() > maxUnackedBytes) {
@@ -330,7 +328,8 @@ func (u *Upstream) maybeScheduleAck(b *orderstate.Backup) {
 	}
 }
 
-// waitsFor: the primary waits for what is held up to k. It says whether it hasn't been told that.
+// handleAckRequest records that the primary waits for entry k, and reports whether k is still
+// unacknowledged.
 func (u *Upstream) handleAckRequest(k orderstate.OrderNum) bool {
 	if k > u.acked {
 		u.asked = max(u.asked, k)
@@ -339,10 +338,9 @@ func (u *Upstream) handleAckRequest(k orderstate.OrderNum) bool {
 	return k > u.acked
 }
 
-// owes says whether the primary waits for more than it was told.
+// ackPending reports whether the primary is waiting for an acknowledgement.
 func (u *Upstream) ackPending() bool { return u != nil && u.acked < u.asked }
 
-// attached tells the primary that a session is heard.
 func (u *Upstream) queueAttach(s orderstate.Session) {
 	if u != nil {
 		delete(u.detach, s)
@@ -351,7 +349,6 @@ func (u *Upstream) queueAttach(s orderstate.Session) {
 	}
 }
 
-// detached tells the primary that a session isn't heard any more, with the number of that.
 func (u *Upstream) queueDetach(s orderstate.Session, number uint64) {
 	if u != nil {
 		delete(u.attach, s)
@@ -360,7 +357,7 @@ func (u *Upstream) queueDetach(s orderstate.Session, number uint64) {
 	}
 }
 
-// tell puts what there is to say of sessions into a message for the primary.
+// drainSessionChanges moves the queued attach and detach requests into req.
 func (u *Upstream) drainSessionChanges(req *pb.ReplicateRequest) {
 	for s := range u.attach {
 		req.Attach = append(req.Attach, uint64(s))

@@ -18,7 +18,7 @@ import (
 // replayRecord is what a replica needs to verify entries that it executes long after a primary
 // accepted them, possibly with different code: entries from a journal, and all entries of a passive
 // backup. It describes the primaries' execution, never this replica's replay, so a faulty release
-// cannot vouch for itself. The checksums are in Machine.Checksums.
+// cannot vouch for itself. The checksums are in Executor.Checksums.
 //
 // The member's mutex guards all fields except recovered.
 type replayRecord struct {
@@ -58,7 +58,7 @@ func (cm *common) otherRelease(after, upTo orderstate.OrderNum) *pb.Release {
 	return nil
 }
 
-// version returns the value of this replica's Version option.
+// version returns the value of this replica's WithVersion option.
 func (cm *common) version() string {
 	own, _, _ := strings.Cut(cm.Versions, ",")
 	return own
@@ -169,8 +169,9 @@ func (m *Member) Verify(r executor.Result) {
 		}
 		what = "this release rejects a request that may have succeeded"
 	case other == nil && executor.Reordered(want, r.Checksum):
-		m.logThrottled(slog.LevelWarn, "replayed reply has the same content in a different order; sort it in the handler",
-			"method", r.Method, "orderNum", uint64(r.OrderNum))
+		m.logThrottled(slog.LevelWarn,
+			"replayed reply has the same content in a different order; sort it in the handler",
+			"method", r.Method, "order_num", uint64(r.OrderNum))
 		return
 	}
 	if other != nil {
@@ -183,7 +184,7 @@ func (m *Member) Verify(r executor.Result) {
 		m.Stats.Mismatches.Add(1)
 		m.Stats.FirstMismatch.CompareAndSwap(nil, d)
 		m.Log.Error("replay does not match the original execution; quarantining this replica",
-			"orderNum", uint64(d.First), "method", d.Method, "mismatch", what)
+			"order_num", uint64(d.First), "method", d.Method, "mismatch", what)
 		// A request accepted while this replica was running shows that the two releases cannot
 		// share a group. An older request may be one that no client sends any more.
 		proven := want != executor.NoChecksum || r.Defect != ""

@@ -11,10 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
-// This file has what a member is told of the store, and whom it follows by that.
-
-// Viewed takes a view of the store. One that can't be the newest is suspect: then nothing is
-// concluded from it.
+// ObserveView applies a view of the store. If the view is stale, it records only the error.
 func (m *Member) ObserveView(view election.State) {
 	m.mu.Lock()
 	before := m.storeErr
@@ -32,9 +29,9 @@ func (m *Member) ObserveView(view election.State) {
 	m.mu.Unlock()
 	switch {
 	case view.StoreError != nil && (before == nil || before.Error() != view.StoreError.Error()):
-		m.Log.Error("the store isn't believed: state and log are kept, and calls wait", "error", view.StoreError)
+		m.Log.Error("etcd data is stale; keeping state and log, and blocking calls", "err", view.StoreError)
 	case view.StoreError == nil && before != nil:
-		m.Log.Info("the store is believed again")
+		m.Log.Info("etcd data is no longer stale")
 	}
 }
 
@@ -47,15 +44,15 @@ func isOlder(view, current election.State) bool {
 	return view.Group.IsZero() || current.Group.HasReplaced(view.Group.ID)
 }
 
-// View is the newest view that is believed.
+// View returns the newest accepted view of the store.
 func (m *Member) View() election.State {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.view
 }
 
-// Acknowledged is the newest view, but with the primary and the epoch that this replica has
-// acknowledged. The error says why it can't be in that group.
+// AcknowledgedView returns the newest view, with the primary and the epoch that this replica has
+// acknowledged. It also returns an error if the replica is incompatible with the group.
 func (m *Member) AcknowledgedView() (election.State, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -64,13 +61,13 @@ func (m *Member) AcknowledgedView() (election.State, error) {
 	return view, m.checkCompatible()
 }
 
-// compatible compares this replica with the group that it joins, or has joined: that has the last
-// word on versions, whoever leads later.
+// checkCompatible returns an error if this replica cannot be in the group. Versions are checked
+// only until it has joined, regardless of later primaries.
 func (m *Member) checkCompatible() error {
 	switch g := m.view.Group; {
 	case g.IsZero():
 		return nil
-	case m.group != 0 && m.group != g.ID: // the view is believed
+	case m.group != 0 && m.group != g.ID: // m.view is never stale
 		return errReplaced
 	case m.role != joining{}:
 		return nil
@@ -79,14 +76,14 @@ func (m *Member) checkCompatible() error {
 	}
 }
 
-// GoTogether says whether two replicas may be in one group, by their versions and those that each
-// is compatible with: whoever does the same as a third one does the same.
+// VersionsCompatible reports whether two comma-separated version lists intersect. Two releases that
+// behave like the same third release are compatible with each other.
 func VersionsCompatible(one, other string) bool {
 	others := strings.Split(other, ",")
 	return slices.ContainsFunc(strings.Split(one, ","), func(v string) bool { return slices.Contains(others, v) })
 }
 
-// Registered is where another replica is reached, if it is registered.
+// Registered returns the registration of the given incarnation, if it has one.
 func (m *Member) Registered(other election.Member) (election.Replica, bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -98,9 +95,9 @@ func registered(view election.State, other election.Member) (election.Replica, b
 	return r, ok && r.Member == other
 }
 
-// FindLeader waits until the store names a primary that is alive, which is followed then. Who has a
-// state knows whom it has followed. If replaces isn't 0, an operator wants this replica to begin
-// the group anew instead, in the place of the one with this id, which is down.
+// FindPrimary waits until the store names a registered primary, and records it. It returns
+// immediately if the member has a state. A non-zero result is the ID of a failed group that an
+// operator has asked this replica to replace instead.
 func (m *Member) FindPrimary() (replaces uint64, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -129,16 +126,16 @@ func (m *Member) FindPrimary() (replaces uint64, err error) {
 	}
 }
 
-// BeginAnew lets a replica that waits in FindLeader take the place of a group that is down, by an
-// operator's act. The error says why it mustn't. The store has the last word.
+// ReplaceGroup asks a replica that is waiting in FindPrimary to replace a group that is down. Its
+// checks are preliminary; the store transaction decides.
 func (m *Member) ReplaceGroup(old uint64) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
 	case m.view.Group.ID != old:
-		return fmt.Errorf("replica: the group to be replaced is %x, and there is group %x", old, m.view.Group.ID)
+		return fmt.Errorf("replica: cannot replace group %x: the current group is %x", old, m.view.Group.ID)
 	case m.role != (joining{}):
-		return errors.New("replica: this replica has the group's state, or is about to: wait for it")
+		return errors.New("replica: cannot replace the group: this replica has its state; wait for it to recover")
 	case !m.view.IsDown():
 		return GroupNotDownError(old, m.view.InSync)
 	}
@@ -147,22 +144,22 @@ func (m *Member) ReplaceGroup(old uint64) error {
 	return nil
 }
 
-// NotDown is why a group can't be begun anew.
+// GroupNotDownError returns the error for an attempt to replace a group that is still running.
 func GroupNotDownError(group uint64, inSync []election.Member) error {
-	return fmt.Errorf("replica: group %x isn't begun anew: in-sync replicas of it are alive (%v); stop them first",
+	return fmt.Errorf("replica: cannot replace group %x: in-sync replicas are still running (%v); stop them first",
 		group, inSync)
 }
 
-// AwaitEpoch waits until this replica acknowledges an epoch, or a later one: until it is asked by
-// who was elected (R12.1). It says false if ctx ends before.
+// AwaitEpoch waits until this replica has answered the Prepare of epoch e or a later one. It
+// returns false if ctx ends first.
 func (m *Member) AwaitEpoch(ctx context.Context, e orderstate.Epoch) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.await(ctx, func() bool { return m.role.epoch() >= e }) == nil
 }
 
-// AwaitPrimary is AwaitEpoch for the epoch of a view. Its primary, if it hasn't asked, is followed
-// all the same: its answer to the stream says whether it still counts this replica.
+// AwaitPrimary is like AwaitEpoch for the epoch of view. If no Prepare arrives, it still switches
+// to the view's primary, which rejects the replication stream if this replica was evicted.
 func (m *Member) AwaitPrimary(ctx context.Context, view election.State) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -174,12 +171,12 @@ func (m *Member) AwaitPrimary(ctx context.Context, view election.State) {
 }
 
 var (
-	// errReplaced ends an incarnation whose group an operator has begun anew, without its state.
+	// errReplaced ends an incarnation whose group an operator has replaced.
 	errReplaced = errors.New(
-		"replica: the group was replaced: an operator has begun it anew, without the state that this replica had",
+		"replica: the group was replaced: an operator re-created it without this replica's state",
 	)
-	errDown = errors.New("replica: the group is down: the processes that had its state have ended, or don't reach " +
-		"etcd. It comes back when one of these does, or one with its disk. If none will, keep the data by starting " +
-		"a replica with replica.RecoverFrom and the newest journal (see understudyctl inspect). Only if no journal " +
-		"is left, discard the data with replica.ReplaceGroup or understudyctl new-group")
+	errDown = errors.New("replica: the group is down: all in-sync replicas have stopped or cannot reach " +
+		"etcd. Restart one of them with its journal. If that is impossible, keep the data by starting " +
+		"a replica with replica.WithRecoverFrom and the newest journal (see understudyctl inspect). Only if no " +
+		"journal is left, discard the data with replica.WithReplaceGroup or understudyctl replace-group")
 )

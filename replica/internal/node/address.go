@@ -9,27 +9,27 @@ import (
 	"strings"
 )
 
-var errWildcard = errors.New("it is every address of whoever dials it, and so nobody's")
+var errWildcard = errors.New("cannot advertise a wildcard address")
 
-// CheckAddress returns an error unless addr is host:port, of one host.
+// CheckAddress returns an error unless addr is a host:port that names a specific host.
 func CheckAddress(addr string) error {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
-		return fmt.Errorf("%q isn't host:port", addr)
+		return fmt.Errorf("%q is not host:port", addr)
 	}
 	if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 {
-		return fmt.Errorf("%q isn't host:port: its port isn't a number from 1 to 65535", addr)
+		return fmt.Errorf("%q is not host:port: port must be a number from 1 to 65535", addr)
 	}
 	if host == "" || strings.ContainsAny(host, "/ \t") {
-		return fmt.Errorf("%q isn't host:port: it names no host", addr)
+		return fmt.Errorf("%q is not host:port: missing or invalid host", addr)
 	}
 	if ip, err := netip.ParseAddr(host); err == nil && ip.Unmap().IsUnspecified() {
-		return fmt.Errorf("%q can't be dialled from another host: %w", addr, errWildcard)
+		return fmt.Errorf("%q: %w", addr, errWildcard)
 	}
 	return nil
 }
 
-// loopback says whether a listener can be reached from this host only.
+// isLoopback reports whether a is reachable only from this host.
 func isLoopback(a net.Addr) bool {
 	host, _, err := net.SplitHostPort(a.String())
 	if err != nil {
@@ -39,14 +39,14 @@ func isLoopback(a net.Addr) bool {
 	return ip != nil && ip.IsLoopback()
 }
 
-// publish finds out what to publish, given the listeners' own addresses.
+// resolveAddresses sets the addresses to advertise, which default to those of the listeners.
 func (n *Node) resolveAddresses(clients, peers net.Addr) error {
 	n.addr = n.config.Advertise
 	if n.addr == "" {
 		n.addr = clients.String()
 		if err := CheckAddress(n.addr); err != nil {
 			return fmt.Errorf(
-				"replica: the address of Serve's listener: %w: say what clients dial with replica.Advertise", err,
+				"replica: client listener: %w; use replica.WithAdvertiseAddr", err,
 			)
 		}
 	}
@@ -62,34 +62,31 @@ func (n *Node) resolveAddresses(clients, peers net.Addr) error {
 		n.peerAddr, err = net.JoinHostPort(host, port), nil
 	}
 	if err != nil {
-		return fmt.Errorf(
-			"replica: the address of the replicas' own listener: %w: say what they dial with replica.AdvertisePeers",
-			err,
-		)
+		return fmt.Errorf("replica: peer listener: %w; use replica.WithAdvertisePeerAddr", err)
 	}
 	return nil
 }
 
-// listenPeers returns the replicas' own listener. In plaintext it must not be reachable from
-// elsewhere, unless the user says so.
+// listenPeers returns the listener for traffic between replicas. Without TLS it must be a loopback
+// listener, unless the user has opted out.
 func (n *Node) listenPeers(lis net.Listener) (net.Listener, error) {
 	peers := n.config.PeerListener
 	if peers == nil {
 		host, _, err := net.SplitHostPort(lis.Addr().String())
 		if err != nil {
 			return nil, fmt.Errorf(
-				"replica: no listener for the replicas can be derived from %s: give one with replica.Peers", lis.Addr(),
+				"replica: cannot derive a peer listener from %s; use replica.WithPeerListener", lis.Addr(),
 			)
 		}
 		if peers, err = net.Listen("tcp", net.JoinHostPort(host, "0")); err != nil {
-			return nil, fmt.Errorf("replica: the replicas' own listener: %w", err)
+			return nil, fmt.Errorf("replica: peer listener: %w", err)
 		}
 	}
 	if n.config.PeerServerCreds == nil && !n.config.InsecurePeers && !isLoopback(peers.Addr()) {
 		_ = peers.Close()
 		return nil, fmt.Errorf(
-			"replica: the replicas' own listener %s can be reached from elsewhere: give mutual TLS with "+
-				"replica.Peers, or accept plaintext with replica.InsecurePeers", peers.Addr(),
+			"replica: peer listener %s is reachable from other hosts; configure mutual TLS with "+
+				"replica.WithPeerListener, or allow plaintext with replica.WithInsecurePeers", peers.Addr(),
 		)
 	}
 	return peers, nil

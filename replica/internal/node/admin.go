@@ -13,13 +13,13 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// operatorServer serves Operator on the replicas' own listener.
+// adminServer serves the Admin service on the peer listener.
 type adminServer struct {
 	pb.UnimplementedAdminServer
 	n *Node
 }
 
-// of refuses what is meant for a replica of another group, which had this address before.
+// checkGroup rejects requests for another group, whose replica may have had this address before.
 func (a *adminServer) checkGroup(group string) error {
 	if group != a.n.group {
 		return status.Errorf(codes.NotFound, "understudy: this is a replica of group %q, not of %q", a.n.group, group)
@@ -27,7 +27,7 @@ func (a *adminServer) checkGroup(group string) error {
 	return nil
 }
 
-// Status implements pb.OperatorServer.
+// Status implements pb.AdminServer.
 func (a *adminServer) Status(_ context.Context, req *pb.StatusRequest) (*pb.StatusResponse, error) {
 	if err := a.checkGroup(req.GetGroup()); err != nil {
 		return nil, err
@@ -36,7 +36,7 @@ func (a *adminServer) Status(_ context.Context, req *pb.StatusRequest) (*pb.Stat
 	return &pb.StatusResponse{Status: s}, err
 }
 
-// Handover implements pb.OperatorServer.
+// Handover implements pb.AdminServer.
 func (a *adminServer) Handover(ctx context.Context, req *pb.HandoverRequest) (*pb.HandoverResponse, error) {
 	if err := a.checkGroup(req.GetGroup()); err != nil {
 		return nil, err
@@ -44,13 +44,13 @@ func (a *adminServer) Handover(ctx context.Context, req *pb.HandoverRequest) (*p
 	raise := election.Group{Protocol: req.GetProtocol()}
 	if in := a.n.current(); in != nil && raise.Protocol != 0 && raise.Protocol != in.m.Status().Protocol+1 {
 		return nil, status.Errorf(codes.FailedPrecondition,
-			"understudy: the group's protocol can't be raised to %d: it is %d", raise.Protocol, in.m.Status().Protocol)
+			"understudy: cannot upgrade to protocol %d from protocol %d", raise.Protocol, in.m.Status().Protocol)
 	}
 	if req.GetLevel() != pb.Level_LEVEL_UNSPECIFIED {
 		level := understudy.Level(req.GetLevel() - 1)
 		if in := a.n.current(); in != nil && (level <= in.m.Status().Level || level > understudy.Stable) {
 			return nil, status.Errorf(codes.FailedPrecondition,
-				"understudy: the group's level can't be raised to %v: it is %v", level, in.m.Status().Level)
+				"understudy: cannot raise the level to %v from %v", level, in.m.Status().Level)
 		}
 		raise.Level = level.String()
 	}
@@ -61,7 +61,7 @@ func (a *adminServer) Handover(ctx context.Context, req *pb.HandoverRequest) (*p
 	return &pb.HandoverResponse{Primary: now.Primary, Epoch: uint64(now.Epoch)}, nil
 }
 
-// GiveUp implements pb.OperatorServer.
+// ForceRecover implements pb.AdminServer.
 func (a *adminServer) ForceRecover(ctx context.Context, req *pb.ForceRecoverRequest) (*pb.ForceRecoverResponse, error) {
 	if err := a.checkGroup(req.GetGroup()); err != nil {
 		return nil, err
@@ -73,7 +73,7 @@ func (a *adminServer) ForceRecover(ctx context.Context, req *pb.ForceRecoverRequ
 	if err := in.m.ForceRecover(req.GetReplica()); err != nil {
 		return nil, adminError(ctx, err)
 	}
-	in.log.Warn("goes on without what another replica may have on its disk, as an operator wants", "replica",
+	in.log.Warn("operator forced recovery without a replica; its writes may be lost", "peer",
 		req.GetReplica())
 	if err := a.n.Ready(ctx); err != nil {
 		return nil, adminError(ctx, err)
@@ -81,7 +81,7 @@ func (a *adminServer) ForceRecover(ctx context.Context, req *pb.ForceRecoverRequ
 	return &pb.ForceRecoverResponse{Epoch: uint64(a.n.Status().Epoch)}, nil
 }
 
-// ReplaceGroup implements pb.OperatorServer.
+// ReplaceGroup implements pb.AdminServer.
 func (a *adminServer) ReplaceGroup(
 	ctx context.Context, req *pb.ReplaceGroupRequest,
 ) (*pb.ReplaceGroupResponse, error) {
@@ -92,7 +92,7 @@ func (a *adminServer) ReplaceGroup(
 	if in == nil {
 		return nil, errNotRunning
 	}
-	if err := in.checkCanBootstrap(); err != nil { // else this replica would end of it
+	if err := in.checkCanBootstrap(); err != nil { // the same error in bootstrap would end Serve
 		return nil, adminError(ctx, err)
 	}
 	if err := in.m.ReplaceGroup(req.GetReplaces()); err != nil {
@@ -106,12 +106,12 @@ func (a *adminServer) ReplaceGroup(
 		return nil, adminError(ctx, err)
 	}
 	if view.Primary.Name != a.n.config.Name {
-		return nil, adminError(ctx, fmt.Errorf("replica: another one has begun the group anew: %v", view.Primary))
+		return nil, adminError(ctx, fmt.Errorf("replica: the group was already replaced by %v", view.Primary))
 	}
 	return &pb.ReplaceGroupResponse{Id: view.Group.ID}, nil
 }
 
-// refusal is why something wasn't done, in words for a person.
+// adminError converts err to a gRPC status for the operator.
 func adminError(ctx context.Context, err error) error {
 	if ctx.Err() != nil {
 		return status.Error(status.FromContextError(ctx.Err()).Code(), err.Error())
@@ -119,7 +119,7 @@ func adminError(ctx context.Context, err error) error {
 	return status.Error(codes.FailedPrecondition, err.Error())
 }
 
-// Promote implements pb.OperatorServer.
+// Promote implements pb.AdminServer.
 func (a *adminServer) Promote(ctx context.Context, req *pb.PromoteRequest) (*pb.PromoteResponse, error) {
 	if err := a.checkGroup(req.GetGroup()); err != nil {
 		return nil, err

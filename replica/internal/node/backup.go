@@ -21,9 +21,8 @@ import (
 // upstream is the stream to the primary.
 type upstream = grpc.BidiStreamingClient[pb.ReplicateRequest, pb.ReplicateResponse]
 
-// follow is a backup's life: it joins, follows one primary after the other, and stands for election
-// when it suspects that there is none. It returns why it can't go on; the replica then begins
-// again, as a new incarnation.
+// runBackup joins the group, replicates from successive primaries, and campaigns when the primary
+// appears to have failed. It returns the error that ends the incarnation.
 func (in *incarnation) runBackup() error {
 	for {
 		replaces, err := in.m.FindPrimary()
@@ -45,22 +44,19 @@ func (in *incarnation) runBackup() error {
 		case in.ctx.Err() != nil:
 			return context.Cause(in.ctx)
 		case !now.Joined && !in.wasAdmitted(now):
-			return fmt.Errorf("replica: the state transfer ended: %w", err)
+			return fmt.Errorf("replica: state transfer failed: %w", err)
 		case errors.Is(err, errEvicted) || isDiverged(err):
 			return err
 		case errors.As(err, new(*orderstate.UnstableError)):
-			in.log.Error(
-				"refused an epoch that lacks what is stable: an in-sync replica didn't begin it; state and log "+
-					"are kept", "error", err,
-			)
+			in.log.Error("rejected an epoch that is missing stable entries; keeping the state and log", "err", err)
 			if err := in.pause(member.HeartbeatTimeout); err != nil {
 				return err
 			}
 			continue
 		case now.Epoch > before && before != 0:
-			continue // another primary has asked (R12.1): follow it
+			continue // a new primary has sent Prepare; connect to it
 		}
-		in.log.RateLimited(in.n.clock(), slog.LevelInfo, "lost the primary", "error", err)
+		in.log.RateLimited(in.n.clock(), slog.LevelInfo, "lost connection to primary", "err", err)
 		won, err := in.campaign(now.Epoch, time.Now())
 		if err != nil {
 			return err
@@ -74,8 +70,8 @@ func (in *incarnation) runBackup() error {
 	}
 }
 
-// admitted asks etcd whether a joiner with a state is in-sync: its primary may have written that,
-// and died before it said so (R13). While etcd doesn't answer, it may be.
+// wasAdmitted checks in etcd whether a joiner that has restored the state is in-sync. The primary
+// may have added it and failed before notifying it. wasAdmitted retries until etcd responds.
 func (in *incarnation) wasAdmitted(now member.Status) bool {
 	if now.Role != member.RoleBackup {
 		return false
@@ -98,7 +94,7 @@ func isDiverged(err error) bool {
 	return errors.As(err, &diverged)
 }
 
-// followOnce follows the known leader on one stream, until that ends.
+// replicate opens a replication stream to the primary and processes it until it ends.
 func (in *incarnation) replicate() error {
 	ctx, cancel := context.WithCancelCause(in.ctx)
 	defer cancel(nil)
@@ -134,8 +130,8 @@ func (in *incarnation) replicate() error {
 	return err
 }
 
-// receiveFrom receives from the primary, for who speaks up to this protocol. That it has evicted
-// this replica is its own word, which nothing on the way can say.
+// receiveFrom receives a message from the primary and checks its protocol version. Eviction is
+// detected from the trailer, because a proxy could produce any status code.
 func receiveFrom(stream upstream, protocol uint32) (*pb.ReplicateResponse, error) {
 	resp, err := stream.Recv()
 	if err != nil {
@@ -150,7 +146,7 @@ func receiveFrom(stream upstream, protocol uint32) (*pb.ReplicateResponse, error
 	return resp, nil
 }
 
-// listen cuts the stream when the primary is silent.
+// watchHeartbeats closes the stream when the primary's heartbeat times out.
 func watchHeartbeats(ctx context.Context, closeStream context.CancelCauseFunc, u *member.Upstream) {
 	t := time.NewTicker(member.HeartbeatInterval / 2)
 	defer t.Stop()
@@ -158,7 +154,7 @@ func watchHeartbeats(ctx context.Context, closeStream context.CancelCauseFunc, u
 		select {
 		case <-t.C:
 			if u.TimedOut() {
-				closeStream(errors.New("replica: the primary is silent"))
+				closeStream(errors.New("replica: primary heartbeat timed out"))
 				return
 			}
 		case <-ctx.Done():
@@ -167,7 +163,7 @@ func watchHeartbeats(ctx context.Context, closeStream context.CancelCauseFunc, u
 	}
 }
 
-// readPrimary takes what the primary sends a backup.
+// readPrimary processes the replication stream of a backup that already has the state.
 func (in *incarnation) readPrimary(ctx context.Context, stream upstream, u *member.Upstream) error {
 	for first := true; ; first = false {
 		resp, err := receiveFrom(stream, in.n.config.Protocol)
@@ -177,23 +173,23 @@ func (in *incarnation) readPrimary(ctx context.Context, stream upstream, u *memb
 		if err := u.Receive(resp); err != nil {
 			return err
 		}
-		if first { // not before: see startAcks
+		if first { // startAcks must follow the first response
 			in.startAcks(ctx, stream, u)
 			in.spawn(func() { in.fetchLoop(ctx, u) })
 		}
 	}
 }
 
-// errSuccessor is why a joiner asks the store again.
-var errPrimaryRestarted = errors.New("replica: another process has the primary's name and address by now")
+// errPrimaryRestarted makes a joiner look up the primary in the store again.
+var errPrimaryRestarted = errors.New("replica: a new process has the primary's name and address")
 
-// readJoining takes what the primary sends a joiner, which gets its snapshot meanwhile.
+// readJoining processes the replication stream of a joiner, and fetches the state concurrently.
 func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *member.Upstream) error {
 	var welcome *pb.ReplicateWelcome
 	var start *pb.EpochStart
 	states := make(chan *joinState, 1)
-	failed := make(chan error, 2)                  // of the two that are started here
-	transfer, stop := ctx, context.CancelFunc(nil) // until it begins
+	failed := make(chan error, 2)                  // one slot for each goroutine below
+	transfer, stop := ctx, context.CancelFunc(nil) // replaced when the transfer starts
 	responses := make(chan *pb.ReplicateResponse)
 	go func() {
 		for {
@@ -220,14 +216,15 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 			}
 			welcome, start = resp.GetWelcome(), resp.GetEpochStart()
 			if is := welcome.GetIncarnation(); is != 0 && is != u.Primary.Incarnation {
-				return errPrimaryRestarted // it would be taken for the one before by whoever asks this replica
+				return errPrimaryRestarted // this replica would report the old primary as alive
 			}
 			var stallCtx context.Context
 			var timer *stallTimer
 			stallCtx, timer, stop = withStallTimer(ctx, member.TransferTimeout, &errStalled)
 			defer stop()
 			transfer = stallCtx
-			// The next incarnation doesn't begin before this ends: both restore one state.
+			// Use spawn so that the next incarnation waits: both would restore into the same
+			// service.
 			in.spawn(func() {
 				if state, err := in.fetchState(stallCtx, timer, welcome, start); err != nil {
 					failed <- err
@@ -245,16 +242,15 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 			in.spawn(func() { in.fetchLoop(ctx, u) })
 		case err := <-failed:
 			return err
-		case <-transfer.Done(): // or the stream was cut; who receives may not say so
+		case <-transfer.Done(): // also covers a closed stream, which the receiver may not report
 			return context.Cause(transfer)
 		}
 	}
 }
 
-// startAcks acknowledges: at once when asked to, and at every heartbeat, which is all that a joiner
-// says before it has a state. It ends with the stream's context. The primary must have been heard
-// on the stream: until then gRPC may take another connection for it, once, and whoever sends
-// meanwhile waits for that on a mutex, deaf to the context.
+// startAcks sends acknowledgements on demand and at every heartbeat until ctx is done. It must be
+// called only after the first response. Until then gRPC may transparently retry the stream, and a
+// concurrent Send would block on a mutex regardless of ctx.
 func (in *incarnation) startAcks(ctx context.Context, stream upstream, u *member.Upstream) {
 	in.spawn(func() {
 		t := time.NewTicker(member.HeartbeatInterval)
@@ -262,11 +258,11 @@ func (in *incarnation) startAcks(ctx context.Context, stream upstream, u *member
 		for {
 			req := u.Next()
 			if req == nil || stream.Send(req) != nil {
-				return // whoever reads sees why
+				return // Recv returns the stream's error
 			}
 			select {
 			case <-u.Due():
-				runtime.Gosched() // as in pusher
+				runtime.Gosched() // let more entries arrive, to batch acknowledgements
 			case <-t.C:
 				u.Tick()
 			case <-ctx.Done():
@@ -276,7 +272,7 @@ func (in *incarnation) startAcks(ctx context.Context, stream upstream, u *member
 	})
 }
 
-// fetcher asks the primary for messages that are ordered, and late from their source (¶47).
+// fetchLoop asks the primary for ordered requests that have not arrived from their clients (¶47).
 func (in *incarnation) fetchLoop(ctx context.Context, u *member.Upstream) {
 	for {
 		late, err := u.AwaitLate(ctx)
@@ -285,7 +281,7 @@ func (in *incarnation) fetchLoop(ctx context.Context, u *member.Upstream) {
 		}
 		if len(late) > 0 {
 			if err := in.fetch(ctx, u.Primary, late); err != nil && ctx.Err() == nil {
-				in.log.Info("can't fetch messages", "from", u.Primary.Member.String(), "error", err)
+				in.log.Info("cannot fetch messages", "from", u.Primary.Member.String(), "err", err)
 			}
 		}
 		select {
@@ -296,9 +292,9 @@ func (in *incarnation) fetchLoop(ctx context.Context, u *member.Upstream) {
 	}
 }
 
-var errFetchStalled = fmt.Errorf("replica: nothing of the messages asked for has come for %v", member.HeartbeatTimeout)
+var errFetchStalled = fmt.Errorf("replica: fetch stalled for %v", member.HeartbeatTimeout)
 
-// fetch gets messages from another replica, and logs them.
+// fetch requests messages from a peer and adds them to the log.
 func (in *incarnation) fetch(ctx context.Context, from election.Replica, ids []orderstate.MessageID) error {
 	peer, err := in.peers.client(from.PeerAddr)
 	if err != nil {

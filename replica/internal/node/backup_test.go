@@ -23,14 +23,14 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/server"
 )
 
-// followStream is a stream to a primary that says what the test says.
+// fakeUpstream is a replication stream whose responses the test supplies.
 type fakeUpstream struct {
 	grpc.ClientStream
 	ctx       context.Context
 	responses chan *pb.ReplicateResponse
 	sent      chan *pb.ReplicateRequest
 
-	err     error // with which it has ended; nil: it hasn't
+	err     error // returned by Recv if not nil
 	trailer metadata.MD
 }
 
@@ -53,38 +53,35 @@ func (s *fakeUpstream) Recv() (*pb.ReplicateResponse, error) {
 
 func (s *fakeUpstream) Trailer() metadata.MD { return s.trailer }
 
-// TestEvictionIsThePrimarysOwnWord: a stream that ends with a status that anything on the way can
-// make up evicts nobody; the refusal in its trailer does, whatever the status.
+// A proxy can produce any status code, so only the primary's trailer may signal an eviction.
 func TestEvictionIsDetectedByTrailerNotStatus(t *testing.T) {
 	for _, c := range []codes.Code{codes.Aborted, codes.Unavailable} {
 		err := status.Error(c, errEvicted.Error())
 		if _, got := receiveFrom(&fakeUpstream{err: err}, 1); errors.Is(got, errEvicted) {
-			t.Errorf("%v without a trailer: %v", c, got)
+			t.Errorf("%v without a trailer: got %v, want no eviction", c, got)
 		}
-		for _, r := range []pb.RejectReason{pb.RejectReason_REJECT_REASON_EVICTED, pb.RejectReason_REJECT_REASON_NOT_PRIMARY} {
+		for _, r := range []pb.RejectReason{pb.RejectReason_REJECT_REASON_EVICTED,
+			pb.RejectReason_REJECT_REASON_NOT_PRIMARY} {
 			_, got := receiveFrom(&fakeUpstream{err: err, trailer: server.RejectTrailer(r)}, 1)
 			if errors.Is(got, errEvicted) != (r == pb.RejectReason_REJECT_REASON_EVICTED) {
-				t.Errorf("%v with %v in the trailer: %v", c, r, got)
+				t.Errorf("%v with trailer %v: got %v, want errEvicted only for EVICTED", c, r, got)
 			}
 		}
 	}
 }
 
-// TestPrimaryOfAnotherProtocolEndsItsFollower ends its follower by name, before anything of its
-// welcome is read.
 func TestBackupRejectsUnsupportedProtocol(t *testing.T) {
 	stream := &fakeUpstream{ctx: t.Context(), responses: make(chan *pb.ReplicateResponse, 1)}
 	stream.responses <- &pb.ReplicateResponse{Welcome: &pb.ReplicateWelcome{Protocol: 2}}
 	_, err := receiveFrom(stream, 1)
 	if mismatch := new(MismatchError); !errors.As(err, &mismatch) || mismatch.Field != "protocol" ||
 		mismatch.Local != "1" || mismatch.Group != "2" {
-		t.Errorf("got %v", err)
+		t.Errorf("got %v, want a MismatchError for protocols 1 and 2", err)
 	}
 }
 
-// A backup says nothing on a new stream before it has heard the primary there: gRPC may still be
-// taking another connection for it, and would hold up who sends for as long as that takes, whatever
-// becomes of the context.
+// Before the first response gRPC may retry the stream, and Send would block regardless of its
+// context.
 func TestBackupSendsNoAckBeforeFirstResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		in := newIncarnation(t.Context(), New(t.Context(), Config{
@@ -93,16 +90,17 @@ func TestBackupSendsNoAckBeforeFirstResponse(t *testing.T) {
 		}))
 		ctx, cancel := context.WithCancelCause(in.ctx)
 		u := joinAsBackup(t, in, cancel)
-		stream := &fakeUpstream{ctx: ctx, responses: make(chan *pb.ReplicateResponse), sent: make(chan *pb.ReplicateRequest, 1)}
+		stream := &fakeUpstream{ctx: ctx, responses: make(chan *pb.ReplicateResponse),
+			sent: make(chan *pb.ReplicateRequest, 1)}
 		ended := make(chan error)
 		go func() { ended <- in.readPrimary(ctx, stream, u) }()
 		synctest.Wait()
 		if len(stream.sent) > 0 {
-			t.Errorf("it has sent %v, and heard nothing", <-stream.sent)
+			t.Errorf("backup sent %v before the first response", <-stream.sent)
 		}
 		stream.responses <- &pb.ReplicateResponse{}
 		if req := <-stream.sent; !req.GetRestored() {
-			t.Errorf("it has heard a heartbeat, and sent %v", req)
+			t.Errorf("after a heartbeat, backup sent %v, want Restored set", req)
 		}
 		cancel(nil)
 		<-ended
@@ -111,7 +109,7 @@ func TestBackupSendsNoAckBeforeFirstResponse(t *testing.T) {
 	})
 }
 
-// follows makes a replica follow a primary, with a state.
+// joinAsBackup makes in a backup with an empty history.
 func joinAsBackup(t *testing.T, in *incarnation, closeStream context.CancelCauseFunc) *member.Upstream {
 	t.Helper()
 	primary := election.Replica{Member: election.Member{Name: "a", Incarnation: 1}}

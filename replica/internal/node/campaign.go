@@ -15,9 +15,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// stand decides whether to stand for election, and does: nobody in-sync hears the primary, and etcd
-// still names the epoch that this replica knows (R8). It returns how it was elected; nil when there
-// is, or may be, a primary to follow.
+// campaign runs for election if the pre-vote confirms that the primary is unreachable and etcd
+// shows no newer epoch. It returns nil, nil if the replica should try to replicate again.
 func (in *incarnation) campaign(epoch orderstate.Epoch, suspected time.Time) (*electionResult, error) {
 	ctx, cancel := context.WithTimeout(in.ctx, member.LeaseDuration)
 	defer cancel()
@@ -26,11 +25,11 @@ func (in *incarnation) campaign(epoch orderstate.Epoch, suspected time.Time) (*e
 		return nil, err
 	}
 	e := electionResult{Election: member.Election{Former: known.Primary}, suspected: suspected}
-	if view := in.m.View(); view.Primary == in.self && view.Epoch > uint64(epoch) { // it was handed over to
+	if view := in.m.View(); view.Primary == in.self && view.Epoch > uint64(epoch) { // the primary handed over
 		return in.electionOutcome(epoch, e)
 	}
 	vote := in.startPreVote(known)
-	if in.pingPrimary(ctx, known) { // a connection can break without anyone dying
+	if in.pingPrimary(ctx, known) { // only the connection failed
 		vote.suspicion.ResetWait()
 		return nil, nil
 	}
@@ -49,20 +48,20 @@ func (in *incarnation) campaign(epoch orderstate.Epoch, suspected time.Time) (*e
 	}
 	switch {
 	case view.Primary == in.self:
-		// It was handed over to; or it stood before, didn't learn the outcome, and the transaction
-		// took place later.
+		// Either the primary handed over, or an earlier campaign with an unknown outcome committed
+		// late.
 		return in.electionOutcome(epoch, e)
 	case !view.Eligible(in.reg.Replica()):
 		return nil, errEvicted
 	case orderstate.Epoch(known.Epoch) > epoch:
-		return nil, nil // another primary has asked meanwhile (R12.1): it is the former one that isn't heard
-	// a store that was replaced or restored, or a primary that such a one has elected
+		return nil, nil // a new primary has sent Prepare in the meantime
+	// The store was replaced or rolled back.
 	case view.Epoch < known.Epoch:
 		return nil, in.pauseBeforeRetry(epoch,
-			fmt.Errorf("replica: the store has epoch %d, and epoch %d was acknowledged", view.Epoch, known.Epoch))
+			fmt.Errorf("replica: store has epoch %d, older than acknowledged epoch %d", view.Epoch, known.Epoch))
 	case view.Primary != known.Primary || view.Epoch > known.Epoch && in.pingPrimary(ctx, view):
-		// Somebody else was elected; it will ask (R12.1). One that didn't, nor is heard now, has
-		// died before it could.
+		// Another replica was elected and will send Prepare. (If that replica is already known and
+		// unreachable, it has failed too, and the campaign continues.)
 		return nil, in.awaitEpoch(view)
 	}
 	if in.m.ReplayBeforeCampaign() {
@@ -87,7 +86,7 @@ func (in *incarnation) campaign(epoch orderstate.Epoch, suspected time.Time) (*e
 		}
 		return nil, context.Cause(in.ctx)
 	}
-	if err := in.n.store.Check(view); err != nil { // a peer has seen more
+	if err := in.n.store.Check(view); err != nil { // a peer has seen a newer store version
 		return nil, in.pauseBeforeRetry(epoch, err)
 	}
 	keep := in.m.IsRecovering() || in.mustRetainPrimary(view, append(peers, in.self.Name))
@@ -97,18 +96,19 @@ func (in *incarnation) campaign(epoch orderstate.Epoch, suspected time.Time) (*e
 		return in.electionOutcome(epoch, e)
 	case in.ctx.Err() != nil:
 		return nil, context.Cause(in.ctx)
-	// somebody was faster, or it was evicted, or the lease is being renewed: the next view says
+	// This replica lost the race, was evicted, or is renewing its registration. The retry finds out
+	// which.
 	case errors.Is(err, election.ErrElectionLost), errors.Is(err, election.ErrNotInSync),
 		errors.Is(err, election.ErrNotRegistered), errors.Is(err, election.ErrPrimary):
 	default:
-		in.log.RateLimited(in.n.clock(), slog.LevelWarn, "nobody leads, and the store doesn't elect this replica",
-			"error", err)
+		in.log.RateLimited(in.n.clock(), slog.LevelWarn, "campaign failed; the group has no primary",
+			"err", err)
 	}
 	return nil, in.pauseBeforeRetry(epoch, nil)
 }
 
-// yields gives the backups that execute a head start, if there are any: they have less to do before
-// they take calls. It says whether one of them has asked within half a second.
+// yieldToActiveBackup delays a passive backup's campaign if there is a semi-active backup, which
+// can take over faster. It reports whether a new epoch began within the heartbeat timeout.
 func (in *incarnation) yieldToActiveBackup(view election.State) bool {
 	if in.n.config.Standby == member.SemiActive {
 		return false
@@ -123,9 +123,9 @@ func (in *incarnation) yieldToActiveBackup(view election.State) bool {
 	return false
 }
 
-// electionOutcome reads how an election ended. From here on only this replica changes in-sync: the
-// view before may lack a joiner that the former primary wrote at the last moment. And only now does
-// it see its own election, since when the former one's authority runs out (R12.2).
+// electionOutcome reads the store to learn whether this replica won. The read is needed even after
+// a successful election: the earlier view may miss a joiner that the old primary added at the last
+// moment. The wait for the old primary's lease to expire also starts at this read.
 func (in *incarnation) electionOutcome(epoch orderstate.Epoch, e electionResult) (*electionResult, error) {
 	for {
 		began := in.n.clock()
@@ -136,7 +136,8 @@ func (in *incarnation) electionOutcome(epoch orderstate.Epoch, e electionResult)
 			if view.Primary != in.self {
 				return nil, in.pauseBeforeRetry(epoch, nil)
 			}
-			e.Epoch, e.View, e.LeaseExpiry, e.ObservedAt, e.at = orderstate.Epoch(view.Epoch), view, began+member.LeaseDuration,
+			e.Epoch, e.View, e.LeaseExpiry, e.ObservedAt, e.at = orderstate.Epoch(view.Epoch), view,
+				began+member.LeaseDuration,
 				in.n.clock(), time.Now()
 			return &e, nil
 		}
@@ -146,14 +147,14 @@ func (in *incarnation) electionOutcome(epoch orderstate.Epoch, e electionResult)
 	}
 }
 
-// elected says how this replica came to lead.
+// electionResult describes an election that this replica won.
 type electionResult struct {
 	member.Election
 	suspected time.Time
 	at        time.Time
 }
 
-// hearsPrimary says whether the primary of a view answers, as such.
+// pingPrimary reports whether the primary of view responds and still acts as primary.
 func (in *incarnation) pingPrimary(ctx context.Context, view election.State) bool {
 	r, ok := view.Replica(view.Primary.Name)
 	if !ok || r.Member != view.Primary || r.Member == in.self {
@@ -163,8 +164,10 @@ func (in *incarnation) pingPrimary(ctx context.Context, view election.State) boo
 	return resp.GetPrimaryConnected()
 }
 
-// hears asks a replica whether it hears the primary of an epoch. Without an error it has answered.
-func (in *incarnation) requestPreVote(ctx context.Context, r election.Replica, epoch uint64) (*pb.PreVoteResponse, error) {
+// requestPreVote asks r whether it is connected to the primary of epoch.
+func (in *incarnation) requestPreVote(
+	ctx context.Context, r election.Replica, epoch uint64,
+) (*pb.PreVoteResponse, error) {
 	peer, err := in.peers.client(r.PeerAddr)
 	if err != nil {
 		return nil, err
@@ -176,9 +179,8 @@ func (in *incarnation) requestPreVote(ctx context.Context, r election.Replica, e
 	return resp, err
 }
 
-// awaitEpoch waits a little for a new primary's question (R12.1). One that doesn't come, from a
-// primary that etcd names, is followed all the same: its answer to the stream says whether it still
-// counts this replica.
+// awaitEpoch briefly waits for the new primary's Prepare request. If none arrives, the backup
+// connects anyway, and learns from the response whether it was evicted.
 func (in *incarnation) awaitEpoch(view election.State) error {
 	ctx, cancel := context.WithTimeout(in.ctx, member.HeartbeatTimeout)
 	defer cancel()
@@ -186,7 +188,7 @@ func (in *incarnation) awaitEpoch(view election.State) error {
 	return context.Cause(in.ctx)
 }
 
-// keepsFormer reports whether the primary of view must stay in the in-sync set when it is replaced.
+// mustRetainPrimary reports whether the primary of view must stay in-sync when it is replaced.
 // That is so if too few replicas remain to acknowledge writes: its journal then stays one of the
 // copies that MinInSync promises. Only the replicas named in responsive count, because a
 // registration outlives its process.

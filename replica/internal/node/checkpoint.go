@@ -88,13 +88,13 @@ func (in *incarnation) writeFinalCheckpoint(ctx context.Context, mayWait func() 
 	return in.commitCheckpoint(ctx, c, at)
 }
 
-// cuts gives the journal a new cut, when it has enough behind the one that it has.
+// checkpointLoop writes a checkpoint when the journal's log is large or old, or the disk is full.
 func (in *incarnation) checkpointLoop() {
 	t := time.NewTicker(member.HeartbeatInterval)
 	defer t.Stop()
 	age := checkpointTimer{since: in.n.clock()}
-	yielded := false                           // the others' disks may be full, too
-	for nextFullCheck := time.Duration(0); ; { // not looked at before
+	yielded := false // hand over only once, because the peers' disks may be full too
+	for nextFullCheck := time.Duration(0); ; {
 		select {
 		case <-t.C:
 		case <-in.ctx.Done():
@@ -102,7 +102,7 @@ func (in *incarnation) checkpointLoop() {
 		}
 		at, due := in.m.CheckpointDue()
 		if now := in.n.clock(); now >= nextFullCheck && in.isDiskFull() {
-			in.log.Warn("the journal's disk is full: a cut may free some of it")
+			in.log.Warn("journal disk is full; writing a checkpoint to free space")
 			due, nextFullCheck = true, now+time.Second
 		}
 		began := in.n.clock()
@@ -110,7 +110,7 @@ func (in *incarnation) checkpointLoop() {
 			continue
 		}
 		if err := in.writeCheckpoint(at); err != nil && in.ctx.Err() == nil {
-			in.log.Warn("can't give the journal a cut", "error", err)
+			in.log.Warn("cannot write checkpoint", "err", err)
 		}
 		age = checkpointTimer{since: in.n.clock(), cost: in.n.clock() - began}
 		if primary := in.m.ServingPrimary(); primary != nil && !yielded && in.isDiskFull() {
@@ -120,23 +120,23 @@ func (in *incarnation) checkpointLoop() {
 	}
 }
 
-// handOverOnFullDisk lets another replica lead, since this one's journal is about to fail.
+// handOverOnFullDisk makes another replica the primary before this one's journal fails.
 func (in *incarnation) handOverOnFullDisk(primary *member.Primary) {
 	ctx, cancel := context.WithTimeout(in.ctx, member.LeaseDuration)
 	defer cancel()
 	if err := (&primaryLoop{in, primary}).handOver(ctx, "", election.Group{}); err != nil {
-		in.log.Warn("leads on, though its journal's disk is full", "error", err)
+		in.log.Warn("journal disk is full and handover failed; remaining primary", "err", err)
 	}
 }
 
-// isFull says whether the journal's disk is: it lives on what it has kept back for that, and fails
-// when that is used up.
+// isDiskFull reports whether the journal is using its reserved space. It fails when that runs out.
 func (in *incarnation) isDiskFull() bool {
 	j, ok := in.n.config.Journal.(interface{ Full() bool })
 	return ok && j.Full()
 }
 
-// cut makes a cut, and lets the journal begin with it once its turns are stable (D1).
+// writeCheckpoint writes a checkpoint and commits it once its entries are stable (the stable
+// checkpoint rule). A later epoch may replace unstable entries, which a checkpoint could not undo.
 func (in *incarnation) writeCheckpoint(at member.JournalPosition) error {
 	state, err := in.m.JournalSnapshot(in.ctx, at.Last)
 	if err != nil || state == nil {
@@ -156,8 +156,10 @@ func (in *incarnation) writeCheckpoint(at member.JournalPosition) error {
 	return in.commitWhenStable(c, state.Executed(), at)
 }
 
-// keepWhenStable commits a checkpoint as of entry executed, once that entry is stable.
-func (in *incarnation) commitWhenStable(c journal.CheckpointWriter, executed orderstate.OrderNum, at member.JournalPosition) error {
+// commitWhenStable commits a checkpoint as of entry executed, once that entry is stable.
+func (in *incarnation) commitWhenStable(
+	c journal.CheckpointWriter, executed orderstate.OrderNum, at member.JournalPosition,
+) error {
 	for !in.m.IsStable(executed) {
 		if err := in.pause(member.HeartbeatInterval); err != nil {
 			return err
@@ -166,9 +168,11 @@ func (in *incarnation) commitWhenStable(c journal.CheckpointWriter, executed ord
 	return in.commitCheckpoint(in.ctx, c, at)
 }
 
-// keep lets the journal begin with a cut whose turns are stable, in the place of all up to a mark.
-func (in *incarnation) commitCheckpoint(ctx context.Context, c journal.CheckpointWriter, at member.JournalPosition) error {
-	// At Async others may have it on disk a little later.
+// commitCheckpoint replaces the journal's records up to at with c, whose entries must be stable.
+func (in *incarnation) commitCheckpoint(
+	ctx context.Context, c journal.CheckpointWriter, at member.JournalPosition,
+) error {
+	// With Async journals, give the peers time to flush the entries.
 	select {
 	case <-time.After(member.HeartbeatInterval):
 	case <-ctx.Done():
@@ -193,11 +197,11 @@ func (in *incarnation) commitCheckpoint(ctx context.Context, c journal.Checkpoin
 	return nil
 }
 
-// pulled is keep for the state that a passive backup has taken.
+// commitFetched commits a checkpoint that a passive backup has fetched, if there is a journal.
 func (in *incarnation) commitFetched(from checkpointSink, at member.JournalPosition) {
 	if k, ok := from.(*journalSink); ok {
 		if err := in.commitCheckpoint(in.ctx, k.w, at); err != nil && in.ctx.Err() == nil {
-			in.log.Warn("can't give the journal a cut", "error", err)
+			in.log.Warn("cannot write checkpoint", "err", err)
 		}
 	}
 }

@@ -34,7 +34,7 @@ type Config struct {
 	Versions        Versions
 	Advertise       string
 	AdvertisePeers  string
-	SpoolDir        string // a folder; empty: the system's for such
+	SpoolDir        string // empty means os.TempDir
 	Standby         member.Standby
 	Level           understudy.Level
 	MinInSync       int
@@ -44,21 +44,21 @@ type Config struct {
 	PeerServerCreds credentials.TransportCredentials
 	InsecurePeers   bool
 	Log             *logs.Logger
-	Replaces        uint64 // the group's id
+	Replaces        uint64 // the ID of the group to replace, or 0
 	OnFailover      func(Failover)
 	Store           election.Election
 	Dial            func(context.Context, string) (net.Conn, error)
 	Clock           clock.Clock
 	Health          *health.Server
-	Build           uint64 // which program this is
-	Protocol        uint32 // the newest that it speaks
+	Build           uint64 // identifies the executable
+	Protocol        uint32 // the newest supported protocol version
 	Journal         journal.Journal
 	AcceptDataLoss  bool
-	RecoverFrom     journal.Journal // nil: none
-	RecoverGroupID  uint64          // the ID of the group that wrote recovers
+	RecoverFrom     journal.Journal // may be nil
+	RecoverGroupID  uint64          // the ID of the group that wrote RecoverFrom
 }
 
-// fits compares the replica with a group that it is to join.
+// checkCompatible returns a MismatchError if the replica cannot join the group of view.
 func (c *Config) checkCompatible(view election.State) error {
 	switch g := view.Group; {
 	case !wire.Supports(c.Protocol, g.Protocol):
@@ -74,14 +74,13 @@ func (c *Config) checkCompatible(view election.State) error {
 	return nil
 }
 
-// hasLevel says whether a group's level is one that this replica may take part in: what it asks for
-// itself, or a higher one.
+// acceptsLevel reports whether the group's level is at least the configured one.
 func (c *Config) acceptsLevel(g election.Group) bool {
 	level, err := understudy.ParseLevel(g.Level)
 	return err == nil && level >= c.Level
 }
 
-// durabilityOf is what a group's record says of its replicas' journals.
+// durabilityOf returns j's durability as it appears in the group's record.
 func durabilityOf(j journal.Journal) string {
 	if j.Durability() == journal.InMemory {
 		return ""
@@ -89,26 +88,26 @@ func durabilityOf(j journal.Journal) string {
 	return j.Durability().String()
 }
 
-// Versions are the service's own, and those that do the same.
+// Versions holds the service's version and the versions declared compatible with it.
 type Versions struct {
 	Own        string
 	Compatible []string
 }
 
-// String is how the store has them.
+// String returns the versions in the store's format.
 func (v *Versions) String() string {
 	return strings.Join(append([]string{v.Own}, v.Compatible...), ",")
 }
 
-// The times of the protocol that aren't a member's, as docs/concepts.md lists them.
+// Timeouts and intervals; see docs/reference/limits-and-timeouts.md. Package member has the others.
 const (
-	preVoteTimeout      = 100 * time.Millisecond // a peer that doesn't answer counts as not hearing
-	idleInterval        = 50 * time.Millisecond  // R4: the idle interval
-	relayDelay          = 3 * time.Millisecond   // how long what is passed on waits for more (R17)
-	lazyUpdateInterval  = 250 * time.Millisecond // how often sources hear what nothing else tells them
-	lazyUpdateShards    = 10                     // of the sessions, who hear lazily one part after the other
-	slowTurnThreshold   = time.Second            // the watchdog names the method of a longer turn
-	restoreStallTimeout = 30 * time.Second       // a Restore that neither reads nor returns has failed
-	maxBackoffDoublings = 8                      // of the pause after an attempt to join that has failed: up to 12.8 s
-	joinErrorThreshold  = 5                      // so many attempts to join that have failed are an error, fewer a warning
+	preVoteTimeout      = 100 * time.Millisecond // a slower peer counts as unreachable
+	idleInterval        = 50 * time.Millisecond  // longest delay before a null message sends the order
+	relayDelay          = 3 * time.Millisecond   // batching delay for relayed requests
+	lazyUpdateInterval  = 250 * time.Millisecond // between progress updates to each client
+	lazyUpdateShards    = 10                     // spreads those updates over the interval
+	slowTurnThreshold   = time.Second            // the watchdog logs handlers that run longer
+	restoreStallTimeout = 30 * time.Second       // fails a Restore that neither reads nor returns
+	maxBackoffDoublings = 8                      // caps the rejoin backoff at 12.8 s
+	joinErrorThreshold  = 5                      // failed joins before logging at Error instead of Warn
 )

@@ -11,25 +11,25 @@ import (
 // The reasons for which an incarnation ends.
 var (
 	errStopped            = errors.New("replica: stopped")
-	errStoppedImmediately = fmt.Errorf("%w at once", errStopped)
+	errStoppedImmediately = fmt.Errorf("%w immediately", errStopped)
 	errEvicted            = errors.New("replica: evicted: no longer in-sync")
 )
 
 // ErrLastInSync reports that the only copy of the state was lost by stopping.
-var ErrLastInSync = errors.New("replica: the last in-sync replica has stopped, and with it goes the group's state")
+var ErrLastInSync = errors.New("replica: stopped the last in-sync replica; the group's state is lost")
 
-// MismatchError says that this replica can't be a member of the group: it was started with
-// something that the group doesn't have.
+// MismatchError reports that the replica's configuration is incompatible with the group's.
 type MismatchError struct {
 	Field, Local, Group string
 
-	text string // of Error, if it is another one
+	text string // overrides the default message
 }
 
 func mismatchedProtocol(local, group uint32) error {
 	return &MismatchError{Field: "protocol", Local: strconv.FormatUint(uint64(local), 10),
 		Group: strconv.FormatUint(uint64(group), 10), text: fmt.Sprintf(
-			"replica: the group's protocol is %d, and this replica speaks %s", group, wire.DescribeUnsupported(local, group))}
+			"replica: the group's protocol is %d, but this replica supports %s", group,
+			wire.DescribeUnsupported(local, group))}
 }
 
 func (e *MismatchError) Error() string {
@@ -38,18 +38,18 @@ func (e *MismatchError) Error() string {
 	}
 	text := fmt.Sprintf("replica: the group's %s is %q, this replica was started with %q", e.Field, e.Group, e.Local)
 	if e.Field == "version" {
-		text += fmt.Sprintf("; if that does the same with the same calls, start it with replica.CompatibleWith(%q); "+
-			"if not, go on with the group's, or begin a group of another name", e.Group)
+		text += fmt.Sprintf("; if both versions behave identically, use replica.WithCompatibleVersions(%q); "+
+			"otherwise run the group's version, or create a group with another name", e.Group)
 	}
 	return text
 }
 
-// startError says that a replica can't be started as it was asked to.
+// startError ends Serve because the replica cannot start as configured.
 type startError struct{ error }
 
 func (e startError) Unwrap() error { return e.error }
 
-// journalError ends Serve: whatever a journal couldn't write, nobody knows what it has.
+// journalError ends Serve, because the journal's contents are unknown after an I/O error.
 type journalError struct{ error }
 
 func (e journalError) Unwrap() error { return e.error }

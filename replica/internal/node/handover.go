@@ -11,18 +11,18 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// offerTimeout limits how long a handover without a deadline blocks calls.
+// handoverTimeout limits how long a handover without a deadline blocks calls.
 const handoverTimeout = time.Second
 
 // Handover makes another replica the primary, and raises the level or protocol that raise sets.
 func (n *Node) Handover(ctx context.Context, to string, raise election.Group) error {
 	in := n.current()
 	if in == nil {
-		return errors.New("replica: Handover: it isn't served yet")
+		return errors.New("replica: Handover: Serve has not started")
 	}
 	primary := in.m.ServingPrimary()
 	if primary == nil {
-		return fmt.Errorf("replica: Handover: %s isn't the primary; as it knows, %q is", n.config.Name,
+		return fmt.Errorf("replica: Handover: %s is not the primary (last known primary: %q)", n.config.Name,
 			in.m.Status().Primary)
 	}
 	done := make(chan error, 1)
@@ -44,7 +44,7 @@ func (n *Node) Handover(ctx context.Context, to string, raise election.Group) er
 	return nil
 }
 
-// handOver hands over, and returns nil when another replica leads.
+// handOver transfers the primary role to the named backup, or to any eligible one if name is empty.
 func (p *primaryLoop) handOver(ctx context.Context, name string, raise election.Group) error {
 	if err := p.primary.Handover.CheckProtocolUpgrade(raise.Protocol); err != nil {
 		return err
@@ -53,7 +53,7 @@ func (p *primaryLoop) handOver(ctx context.Context, name string, raise election.
 	if err != nil {
 		return err
 	}
-	seen, err := p.in.n.store.Read(ctx) // before calls wait
+	seen, err := p.in.n.store.Read(ctx) // read before Offer blocks calls
 	if err == nil {
 		err = seen.CheckHandover(to, 1, raise)
 	}
@@ -71,15 +71,15 @@ func (p *primaryLoop) handOver(ctx context.Context, name string, raise election.
 	if err != nil {
 		return err
 	}
-	p.in.log.Info("hands over", "to", to.String(), "epoch", uint64(p.primary.Epoch), "firstOrderNumThere", uint64(first),
-		"heldAfter", p.in.n.clock()-began)
+	p.in.log.Info("handing over", "to", to.String(), "epoch", uint64(p.primary.Epoch), "first_order_num", uint64(first),
+		"drain_duration", p.in.n.clock()-began)
 	return p.resolveHandover(p.commitHandover(p.primary.Ctx, seen, to, first, false, raise))
 }
 
-var errHandoverTimeout = fmt.Errorf("replica: a turn hasn't ended within %v, or the in-sync replicas didn't hold what was "+
-	"ordered", handoverTimeout)
+var errHandoverTimeout = fmt.Errorf(
+	"replica: timed out after %v waiting for a running handler or for backups to catch up", handoverTimeout)
 
-// offer asks the store to make a successor primary, while this one has authority.
+// commitHandover records the successor as primary in the store, while the lease is valid.
 func (p *primaryLoop) commitHandover(
 	ctx context.Context, seen election.State, to election.Member, first orderstate.OrderNum, leaveInSync bool,
 	raise election.Group,
@@ -97,12 +97,13 @@ func (p *primaryLoop) commitHandover(
 	}
 }
 
-// settle makes certain what became of a handover. Until then this primary orders nothing: it may
-// have none of its orderNums left.
+// resolveHandover steps down or resumes serving, depending on the result of commitHandover. While
+// the outcome is unknown the primary orders nothing, because the successor may own the next order
+// numbers.
 func (p *primaryLoop) resolveHandover(err error) error {
 	for unknown := err; ; {
 		switch {
-		case p.primary.Ctx.Err() != nil: // the successor was faster to say it
+		case p.primary.Ctx.Err() != nil: // the successor has already announced its epoch
 			return nil
 		case err == nil || errors.Is(err, election.ErrDeposed):
 			p.primary.Handover.StepDown()
@@ -111,10 +112,10 @@ func (p *primaryLoop) resolveHandover(err error) error {
 			p.primary.Handover.Abort()
 			return err
 		}
-		// That changes nothing, and so does the handover from then on.
+		// This no-op write fences the handover: after it, the delayed transaction cannot commit.
 		if err = p.addInSync(p.in.self); err == nil {
 			p.primary.Handover.Abort()
-			return fmt.Errorf("replica: it hasn't taken place: %w", unknown)
+			return fmt.Errorf("replica: handover was not committed: %w", unknown)
 		}
 		select {
 		case <-time.After(member.ReconnectTimeout / 2):
@@ -123,8 +124,8 @@ func (p *primaryLoop) resolveHandover(err error) error {
 	}
 }
 
-// resigns hands over before this replica goes, if it leads. Whatever becomes of that, it orders
-// nothing more: who takes over without it asks the others.
+// resign hands over before a primary stops. Even if that fails, the primary orders nothing more,
+// and a backup takes over by election.
 //
 // While mayWait reports true, the timeout is suspended during a side effect: the backups wait for
 // its result too, and a successor would have to repeat it.
@@ -134,7 +135,9 @@ func (in *incarnation) resign(mayWait func() bool) {
 		return
 	}
 	primary.Handover.MarkStopping()
-	ctx, cancel := withIdleTimeout(in.ctx, member.HeartbeatTimeout, func() bool { return mayWait() && in.m.InSideEffect() })
+	ctx, cancel := withIdleTimeout(in.ctx, member.HeartbeatTimeout, func() bool {
+		return mayWait() && in.m.InSideEffect()
+	})
 	defer cancel()
 	readCtx, stop := context.WithTimeout(ctx, member.HeartbeatTimeout/2)
 	defer stop()
@@ -146,8 +149,8 @@ func (in *incarnation) resign(mayWait func() bool) {
 		err = (&primaryLoop{in, primary}).commitHandover(ctx, seen, to, first, leaveInSync, election.Group{})
 	}
 	if err != nil {
-		in.log.Info("goes without handing over", "error", err)
+		in.log.Info("stopping without handover", "err", err)
 		return
 	}
-	in.log.Info("has handed over, and goes", "to", to.String())
+	in.log.Info("handed over before stopping", "to", to.String())
 }

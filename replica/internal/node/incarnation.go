@@ -16,29 +16,29 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// incarnation is one life of a replica, from joining its group to being deposed or evicted: its
-// goroutines, and what they are connected to. What it held is not carried into the next one.
+// incarnation holds the goroutines and connections of one membership in the group, from joining
+// until the replica stops, is deposed or is evicted. The next incarnation reuses none of them.
 type incarnation struct {
 	n       *Node
 	self    election.Member
 	log     *logs.Logger
-	machine *executor.Machine // the application in this life
-	memory  *budget.Budget    // what it keeps in this life
+	machine *executor.Machine
+	memory  *budget.Budget
 	m       *member.Member
 	guard   *poisonGuard
 
-	ctx      context.Context // of this life
+	ctx      context.Context // canceled when the incarnation ends
 	end      context.CancelCauseFunc
-	serveCtx context.Context // Serve's
+	serveCtx context.Context // canceled when Serve ends
 	goroutines
 
 	reg           election.Registration
-	recovery      *member.Recovery // of who was in-sync, as was (D4); nil: it isn't one
+	recovery      *member.Recovery // set if the journal of in-sync incarnation recoveredFrom was restored
 	recoveredFrom uint64
 	peers         *peers
 
-	storeReads gapDetector // while it is the primary
-	recovering atomic.Bool // it replays the journal of RecoverFrom
+	storeReads gapDetector // used while the replica is primary
+	recovering atomic.Bool // the journal of WithRecoverFrom is being replayed
 }
 
 func newIncarnation(ctx context.Context, n *Node) *incarnation {
@@ -56,8 +56,9 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 		Metadata:        slices.Concat(n.config.Server.Metadata, []string{wire.ChainKey}),
 		CheckCompatible: n.config.checkCompatible,
 		Clock:           n.clock, Wall: n.wall, Log: in.log, Store: n.store, Executor: in.machine, Memory: memory,
-		HasReadOnly: n.app.HasReadOnly(), Stats: &n.stats, Journal: n.config.Journal, AcceptDataLoss: n.config.AcceptDataLoss,
-		Standby: n.config.Standby, Quarantine: &n.quarantine, Stateless: n.config.Stateless,
+		HasReadOnly: n.app.HasReadOnly(), Stats: &n.stats, Journal: n.config.Journal,
+		AcceptDataLoss: n.config.AcceptDataLoss,
+		Standby:        n.config.Standby, Quarantine: &n.quarantine, Stateless: n.config.Stateless,
 	})
 	in.guard = &poisonGuard{in: in, history: n.crashes}
 	in.machine.SetGuard(in.guard)
@@ -75,18 +76,18 @@ func (in *incarnation) close() {
 		_ = in.reg.Close(ctx) // best effort: the lease expires by itself
 		cancel()
 	}
-	in.spawn(in.machine.DrainStreams) // the next one has the same state
+	in.spawn(in.machine.DrainStreams) // the next incarnation uses the same service state
 	in.awaitGoroutines()
 }
 
-// goroutines are those of a life. None is started once it is waited for their end.
+// goroutines is a wait group that starts no more goroutines once wait has been called.
 type goroutines struct {
-	mu     sync.Mutex // guards over
+	mu     sync.Mutex // guards closed
 	closed bool
 	wg     sync.WaitGroup
 }
 
-// goes starts one.
+// spawn runs f in a new goroutine, unless wait has been called.
 func (g *goroutines) spawn(f func()) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -95,7 +96,6 @@ func (g *goroutines) spawn(f func()) {
 	}
 }
 
-// wait waits for their end.
 func (g *goroutines) wait() {
 	g.mu.Lock()
 	g.closed = true
@@ -103,9 +103,9 @@ func (g *goroutines) wait() {
 	g.wg.Wait()
 }
 
-// awaitGoroutines waits for those of an incarnation that has ended: a handler of the user's, or
-// Restore, may hang. The next one can't begin before, since there is one state; but Serve ends when
-// its context has.
+// awaitGoroutines waits for the goroutines of an ended incarnation. A stuck handler or Restore must
+// block the next incarnation, which shares the service's state, but must not block Serve from
+// returning.
 func (in *incarnation) awaitGoroutines() {
 	done := make(chan struct{})
 	go func() {
@@ -118,16 +118,16 @@ func (in *incarnation) awaitGoroutines() {
 			return
 		}
 		if !warned {
-			in.log.Warn("can't begin again while user code doesn't return", "method", in.n.app.Executing())
+			in.log.Warn("cannot rejoin until user code returns", "method", in.n.app.Executing())
 		}
 	}
 }
 
-// later pauses before the next try, less long if another primary asks: if this replica acknowledges
-// an epoch above epoch. It ends with the incarnation.
+// pauseBeforeRetry logs err, if any, and waits briefly, or until the replica acknowledges an epoch
+// above epoch. It returns an error if the incarnation has ended.
 func (in *incarnation) pauseBeforeRetry(epoch orderstate.Epoch, err error) error {
 	if err != nil {
-		in.log.Info("can't stand for election yet", "error", err)
+		in.log.Info("cannot campaign yet", "err", err)
 	}
 	ctx, cancel := context.WithTimeout(in.ctx, member.ReconnectTimeout/2)
 	defer cancel()
@@ -138,7 +138,7 @@ func (in *incarnation) pauseBeforeRetry(epoch orderstate.Epoch, err error) error
 	return nil
 }
 
-// pause waits for so long, or for the incarnation's end.
+// pause sleeps for d. It returns an error if the incarnation ends first.
 func (in *incarnation) pause(d time.Duration) error {
 	select {
 	case <-time.After(d):

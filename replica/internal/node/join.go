@@ -20,13 +20,13 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// fetchState takes a snapshot from the donor that the primary named. What was ordered since comes
-// on the stream to the primary (R13).
+// fetchState obtains a joiner's state from its own journal, or from the donor that the primary has
+// named. Later entries arrive on the replication stream.
 func (in *incarnation) fetchState(
 	ctx context.Context, timer *stallTimer, w *pb.ReplicateWelcome, start *pb.EpochStart,
 ) (state *joinState, err error) {
 	if start == nil || len(w.GetSecret()) != secretSize || w.GetGroup() == 0 {
-		return nil, errors.New("replica: the primary's welcome is malformed")
+		return nil, errors.New("replica: malformed welcome from primary")
 	}
 	diverged, err := in.compareJournal(timer, start)
 	if err != nil {
@@ -41,9 +41,9 @@ func (in *incarnation) fetchState(
 	case ctx.Err() != nil:
 		return nil, context.Cause(ctx)
 	case !errors.Is(err, errNoUsableJournal):
-		in.log.Info("can't catch up with what its journal has: takes a snapshot", "error", err)
+		in.log.Info("cannot catch up from journal; fetching a checkpoint", "err", err)
 	}
-	in.n.joins.avoidDonor(w.GetDonor()) // unless its snapshot arrives
+	in.n.joins.avoidDonor(w.GetDonor()) // cleared if the transfer succeeds
 	sink, err := in.newSink()
 	if err != nil {
 		return nil, err
@@ -54,7 +54,7 @@ func (in *incarnation) fetchState(
 		ExecutedAtLeast: w.GetRetainedAbove(),
 	}, func(string) error { return nil })
 	if err != nil {
-		return nil, fmt.Errorf("replica: the snapshot of %s: %w", w.GetDonor(), err)
+		return nil, fmt.Errorf("replica: fetch checkpoint from %s: %w", w.GetDonor(), err)
 	}
 	in.n.joins.avoidDonor("")
 	protocol, saved, err := executor.ReadHistory(snapshot.History)
@@ -87,7 +87,7 @@ func (in *incarnation) fetchState(
 	return state, nil
 }
 
-// restore makes the application's state that of a snapshot, in a turn.
+// restore acquires the turn and restores a checkpoint into the service.
 func (in *incarnation) restore(
 	ctx context.Context, timer *stallTimer, secret []byte, executed orderstate.OrderNum, saved executor.SavedState,
 	snapshot *checkpoint.Checkpoint,
@@ -101,8 +101,8 @@ func (in *incarnation) restore(
 	return in.machine.Restore(secret, executed, saved, progressReader{ctx, snapshot.State(), timer})
 }
 
-// receive takes a snapshot from a donor, as a cut, and returns it once it is whole. While the donor
-// waits for the streaming calls of a method, waits is called every second, and may give up.
+// fetchCheckpoint downloads and verifies a donor's checkpoint. While non-resumable streams block
+// the donor, onBlocked is called every second with their method, and may return an error to abort.
 func (in *incarnation) fetchCheckpoint(
 	ctx context.Context, timer *stallTimer, into checkpointSink, donor string, req *pb.FetchCheckpointRequest,
 	onBlocked func(method string) error,
@@ -137,14 +137,14 @@ func (in *incarnation) fetchCheckpoint(
 	}
 }
 
-// sendSnapshot is the donor's side.
+// sendCheckpoint is the donor's side of fetchCheckpoint.
 func sendCheckpoint(
 	ctx context.Context, donor *member.Member, req *pb.FetchCheckpointRequest,
 	stream grpc.ServerStreamingServer[pb.FetchCheckpointResponse], timer *stallTimer,
 ) error {
 	snapshot, err := donor.Snapshot(ctx, req, func(method string) error {
 		timer.reset()
-		return stream.Send(&pb.FetchCheckpointResponse{BlockingMethod: method}) // so that who asks waits, too
+		return stream.Send(&pb.FetchCheckpointResponse{BlockingMethod: method}) // keeps the receiver waiting
 	})
 	if err != nil {
 		return err
@@ -160,7 +160,7 @@ func sendCheckpoint(
 	return err
 }
 
-// chunkSender sends what is written to it, and keeps its error.
+// chunkSender sends each write as a checkpoint chunk, and records the last error.
 type chunkSender struct {
 	ctx    context.Context
 	stream grpc.ServerStreamingServer[pb.FetchCheckpointResponse]
@@ -170,9 +170,9 @@ type chunkSender struct {
 
 // Write implements io.Writer.
 func (w *chunkSender) Write(b []byte) (int, error) {
-	if w.err = context.Cause(w.ctx); w.err == nil { // else the RPC has ended
-		// It is encoded when Send returns, and the replicas' own server has no stats handlers that
-		// might read it later.
+	if w.err = context.Cause(w.ctx); w.err == nil {
+		// b needs no copy: Send encodes it before returning, and the peer server has no stats
+		// handler that could read it later.
 		w.err = w.stream.Send(&pb.FetchCheckpointResponse{Chunk: b})
 		w.timer.reset()
 	}
@@ -182,15 +182,15 @@ func (w *chunkSender) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// restored is the state that a joiner has from a snapshot, or from its journal.
+// joinState is the state that a joiner has obtained from a donor or from its journal.
 type joinState struct {
 	backup   *orderstate.Backup
-	deferred member.State                         // of a passive replica that doesn't restore it yet
-	absent   map[orderstate.Session]time.Duration // for how long a session has had no stream
+	deferred member.State                         // the checkpoint that a cold backup restores at takeover
+	absent   map[orderstate.Session]time.Duration // how long each client has been disconnected
 }
 
-// catchUp gives a replica that joins the state that its own journal has, if the donor's journal has
-// what was ordered since. Otherwise, which the error says, it needs a snapshot.
+// catchUp restores a joiner from its own journal and fetches the missing entries from the donor's.
+// If it fails, the joiner needs a full checkpoint.
 func (in *incarnation) catchUp(
 	ctx context.Context, timer *stallTimer, w *pb.ReplicateWelcome, start *pb.EpochStart,
 ) (state *joinState, err error) {
@@ -207,7 +207,9 @@ func (in *incarnation) catchUp(
 	}
 	view := in.m.View()
 	view.Epoch = start.GetEpoch()
-	rec, deferred, err := in.restoreJournal(ctx, timer, contents, view, func(rec *member.Recovery) error { return in.receiveLog(ctx, timer, w, rec) })
+	rec, deferred, err := in.restoreJournal(ctx, timer, contents, view, func(rec *member.Recovery) error {
+		return in.receiveLog(ctx, timer, w, rec)
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -222,17 +224,19 @@ func (in *incarnation) catchUp(
 		}
 		return nil, err
 	}
-	in.log.Info("catches up with what its journal has", "at", state.backup.Last())
+	in.log.Info("catching up from journal", "order_num", state.backup.Last())
 	return state, nil
 }
 
 var (
-	errNoUsableJournal = errors.New("replica: there is nothing in a journal to begin with")
-	errLogTooLong      = errors.New("replica: the journal has too much behind its cut")
+	errNoUsableJournal = errors.New("replica: no usable journal")
+	errLogTooLong      = errors.New("replica: too many journal entries since the last checkpoint")
 )
 
-// receiveLog adds to an heir, and to its journal, what the donor's has.
-func (in *incarnation) receiveLog(ctx context.Context, timer *stallTimer, w *pb.ReplicateWelcome, rec *member.Recovery) error {
+// receiveLog appends the donor's newer journal records to rec and to the local journal.
+func (in *incarnation) receiveLog(
+	ctx context.Context, timer *stallTimer, w *pb.ReplicateWelcome, rec *member.Recovery,
+) error {
 	peer, err := in.peers.client(w.GetDonorAddr())
 	if err != nil {
 		return err
@@ -271,11 +275,11 @@ func (in *incarnation) receiveLog(ctx context.Context, timer *stallTimer, w *pb.
 	}
 }
 
-// sendLog gives a replica that joins the journal's records from a turn on; or others, if the
-// journal is given another cut just then. That replica sees whether they go on where its own end.
+// sendLog sends the journal's records starting at entry from. A concurrent checkpoint may remove
+// some of them, so the receiver must check for gaps.
 func (in *incarnation) sendLog(from orderstate.OrderNum, send func(record []byte) error) error {
 	if !in.m.JournalHas(from) {
-		return status.Errorf(codes.FailedPrecondition, "understudy: turn %d isn't in this replica's journal", from)
+		return status.Errorf(codes.FailedPrecondition, "understudy: entry %d is not in this replica's journal", from)
 	}
 	contents, err := in.loadJournal()
 	if err != nil {
@@ -312,16 +316,16 @@ func (in *incarnation) retainedIncarnation() (uint64, bool) {
 	return 0, false
 }
 
-// joins is how a replica's attempts to join its group have gone since it was in-sync. Its methods
-// may be called concurrently.
+// joinAttempts tracks the failed joins since the replica was last in-sync. It is safe for
+// concurrent use.
 type joinAttempts struct {
-	mu     sync.Mutex // guards what follows
+	mu     sync.Mutex // guards the fields below
 	failed int
 	cause  string
-	avoid  string // who gave the last snapshot that didn't arrive
+	avoid  string // the donor of the last failed transfer
 }
 
-// ended records how an incarnation ended, and returns how many in a row have failed to join.
+// record notes how an incarnation ended, and returns the number of consecutive failed joins.
 func (j *joinAttempts) record(joined bool, cause error) int {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -334,21 +338,21 @@ func (j *joinAttempts) record(joined bool, cause error) int {
 	return j.failed
 }
 
-// failure is why the last attempt to join has failed.
+// failure returns the cause of the last failed join.
 func (j *joinAttempts) failure() string {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	return j.cause
 }
 
-// avoids sets the donor that the next transfer shall not come from.
+// avoidDonor sets the donor that the next transfer should not use.
 func (j *joinAttempts) avoidDonor(donor string) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	j.avoid = donor
 }
 
-// asks puts into a joiner's hello who shall give the snapshot.
+// fillHello adds the donor to avoid to hello.
 func (j *joinAttempts) fillHello(hello *pb.ReplicateHello) {
 	j.mu.Lock()
 	defer j.mu.Unlock()

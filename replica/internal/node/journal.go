@@ -16,14 +16,14 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// onDisk does what waits for the journal's disk. It doesn't wait longer than this life lasts.
+// journalIO runs a blocking journal operation. If the incarnation ends first, f is left running.
 func (in *incarnation) journalIO(f func() error) error {
 	done := make(chan error, 1)
 	go func() { done <- f() }()
 	select {
 	case err := <-done:
 		if err != nil {
-			return journalError{fmt.Errorf("replica: the journal: %w", err)}
+			return journalError{fmt.Errorf("replica: journal: %w", err)}
 		}
 		return nil
 	case <-in.ctx.Done():
@@ -31,14 +31,13 @@ func (in *incarnation) journalIO(f func() error) error {
 	}
 }
 
-// past reads what the journal holds.
 func (in *incarnation) loadJournal() (journal.Contents, error) {
 	var contents journal.Contents
 	err := in.journalIO(func() (err error) {
 		contents, err = in.n.config.Journal.Load()
 		return err
 	})
-	if err != nil { // it may still be read
+	if err != nil { // Load may still be running, so contents must not be read
 		return journal.Contents{}, err
 	}
 	return contents, nil
@@ -48,22 +47,22 @@ func (in *incarnation) owner(group uint64, secret []byte) journal.Owner {
 	return journal.Owner{Group: group, Service: in.n.group, Replica: in.self.Name, Secret: secret}
 }
 
-// mayFound says why this replica can't make a group: its journal is of one already.
+// checkCanBootstrap returns an error if the journal already belongs to a group.
 func (in *incarnation) checkCanBootstrap() error {
 	if !in.n.hasJournal() {
 		return nil
 	}
 	contents, err := in.loadJournal()
 	if err == nil && contents.Owner.Group != 0 {
-		err = startError{fmt.Errorf("replica: the journal is %v's, and a new group needs an empty one: stop all "+
-			"replicas of the old one, and move their directories away. To keep the data, then start one replica "+
-			"with replica.RecoverFrom and the newest of them (see understudyctl inspect); without that option the "+
+		err = startError{fmt.Errorf("replica: bootstrap: journal belongs to %v, but a new group needs an empty one; "+
+			"stop all old replicas and move their directories away; to keep the data, then start one replica "+
+			"with replica.WithRecoverFrom and the newest directory (see understudyctl inspect); otherwise the "+
 			"new group starts without the data", contents.Owner)}
 	}
 	return err
 }
 
-// founds lets the journal of a group's first replica begin, with the state that it has.
+// initJournal writes the initial checkpoint of a new group.
 func (in *incarnation) initJournal(group uint64, secret []byte) error {
 	if !in.n.hasJournal() {
 		return nil
@@ -89,8 +88,8 @@ func (in *incarnation) initJournal(group uint64, secret []byte) error {
 	})
 }
 
-// resetJournal lets the journal begin with the snapshot with which this replica joins: before that
-// is durable, it mustn't be in-sync (D3).
+// resetJournal replaces the journal's contents with the checkpoint that a joiner has fetched. The
+// replica must not become in-sync before that is durable.
 func (in *incarnation) resetJournal(from checkpointSink, w *pb.ReplicateWelcome, d divergence) error {
 	k, ok := from.(*journalSink)
 	if !ok {
@@ -113,7 +112,7 @@ func (in *incarnation) resetJournal(from checkpointSink, w *pb.ReplicateWelcome,
 	})
 }
 
-// startJournal begins what a journal needs of this life.
+// startJournal starts the goroutines that maintain the journal.
 func (in *incarnation) startJournal() {
 	if in.n.hasJournal() {
 		in.spawn(in.flushLoop)
@@ -124,10 +123,10 @@ func (in *incarnation) startJournal() {
 	}
 }
 
-// writeAfter is how long what is held may wait to be written, if nobody waits for it.
+// flushDelay is the batching delay for journal writes that no call is waiting for.
 const flushDelay = 25 * time.Millisecond
 
-// writes writes what nobody waits for.
+// flushLoop writes buffered entries to the journal after flushDelay.
 func (in *incarnation) flushLoop() {
 	for ; ; in.m.FlushJournal() {
 		select {
@@ -141,13 +140,13 @@ func (in *incarnation) flushLoop() {
 	}
 }
 
-// settles hears what has become durable.
+// durabilityLoop reports the journal's durable index to the member.
 func (in *incarnation) durabilityLoop() {
 	for upTo := uint64(0); ; {
 		var err error
 		if upTo, err = in.n.config.Journal.WaitDurable(in.ctx, upTo); err != nil {
 			if in.ctx.Err() == nil {
-				in.end(journalError{fmt.Errorf("replica: the journal: %w", err)})
+				in.end(journalError{fmt.Errorf("replica: journal: %w", err)})
 			}
 			return
 		}
@@ -155,7 +154,7 @@ func (in *incarnation) durabilityLoop() {
 	}
 }
 
-// outlasts sees when the disk takes nothing any more. Who makes a cut may wait for it.
+// diskWatchdog detects a stalled disk. checkpointLoop cannot do so, because it blocks on the disk.
 func (in *incarnation) diskWatchdog() {
 	t := time.NewTicker(member.HeartbeatInterval)
 	defer t.Stop()
@@ -198,7 +197,9 @@ func (in *incarnation) compareJournal(timer *stallTimer, start *pb.EpochStart) (
 
 // readEpochs returns the starts of the epochs that ordered a journal's entries, and the order
 // number of the last entry.
-func readEpochs(timer *stallTimer, contents journal.Contents) (starts []orderstate.Start, last orderstate.OrderNum, err error) {
+func readEpochs(
+	timer *stallTimer, contents journal.Contents,
+) (starts []orderstate.Start, last orderstate.OrderNum, err error) {
 	if contents.Checkpoint != nil {
 		file, err := contents.Checkpoint()
 		if err != nil {
@@ -258,7 +259,7 @@ func (in *incarnation) setAsideIfAhead(d divergence) error {
 	default:
 		in.log.Error("journal is ahead of the group and was set aside",
 			"location", location, "entries", d.entries, "last", d.last,
-			"remedy", "if writes are missing, restore them with replica.RecoverFrom; otherwise delete the copy")
+			"remedy", "if writes are missing, restore them with replica.WithRecoverFrom; otherwise delete the copy")
 	}
 	return nil
 }

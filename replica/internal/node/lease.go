@@ -12,16 +12,15 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// authorityRefresh is how often the authority is renewed.
+// leaseRenewInterval is how often the primary renews its lease.
 const leaseRenewInterval = 250 * time.Millisecond
 
-// maxChecks bounds the reads of the primary that are outstanding: as many as begin within A, after
-// which each is given up.
+// maxPendingRenewals limits concurrent renewals. Each times out after one lease duration.
 const maxPendingRenewals = int(member.LeaseDuration / leaseRenewInterval)
 
-// keepAuthority is R10: this primary may transmit for A after the start of each linearizable read
-// that still names it. A read begins every A/4, whether or not those before it were answered: a
-// store that takes long for its answers isn't away. After one that failed the next begins sooner.
+// leaseLoop implements the primary lease rule: the primary may reply for LeaseDuration after the
+// start of each linearizable read that still names it. Reads may overlap, so that a slow store does
+// not cause the lease to expire. A failed read is retried sooner.
 func (p *primaryLoop) leaseLoop() {
 	outstanding := make(chan struct{}, maxPendingRenewals)
 	failed := make(chan struct{}, 1)
@@ -55,13 +54,13 @@ func (p *primaryLoop) leaseLoop() {
 	}
 }
 
-// check reads once who is primary, and says whether it was told. Of several reads under way, the
-// authority is of the one that began last, whichever is answered last.
+// renewLease reads the current primary from the store, and extends the lease or steps down. It
+// returns false if the attempt should be retried. Of overlapping reads, the one that started last
+// determines the lease.
 //
-// A primary whose authority has lapsed was cut off, or the store was away, or is slow: then it may
-// be deposed, and the store be one from before that names it still. So it asks the other replicas
-// first what they have seen of the store, and has no authority before each that was in-sync has
-// answered, or isn't registered any more: its successor is one of them.
+// After its lease has expired, the primary may have been deposed, and a rolled-back store could
+// still name it. Any successor is an in-sync replica, so the lease is renewed only after each of
+// those has reported its store version or is no longer registered.
 func (p *primaryLoop) renewLease() bool {
 	start, known := p.in.n.clock(), p.in.n.store.Known()
 	ctx, cancel := context.WithTimeout(p.primary.Ctx, member.LeaseDuration)
@@ -82,14 +81,14 @@ func (p *primaryLoop) renewLease() bool {
 		return false
 	}
 	if now := p.in.n.store.Known(); now.Epoch != known.Epoch || now.InSyncRevision != known.InSyncRevision {
-		return false // the store is judged anew by what they have seen
+		return false // a peer knows a newer version; check the store against it
 	}
 	return p.primary.ExtendLease(start, true)
 }
 
-// underAuthority is for a change of who is in-sync: it ends after A, and as soon as this primary
-// has no authority any more. A request that is still under way then, as in a partition, might reach
-// a store from before, which names this replica still.
+// withLease returns a context for a membership change. It is canceled when the lease expires, or
+// after LeaseDuration. A request delayed beyond that could reach a rolled-back store that still
+// names this replica as primary.
 func (p *primaryLoop) withLease(ctx context.Context) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithTimeout(ctx, member.LeaseDuration)
 	go func() {
@@ -103,10 +102,8 @@ func (p *primaryLoop) withLease(ctx context.Context) (context.Context, context.C
 	return ctx, cancel
 }
 
-// hearMarks asks all replicas that are registered how far they have seen the store, and takes their
-// word. Whoever lives, and can be reached, has the time to answer over a new connection. It waits
-// for those that are in-sync, and says whether all have answered: the silence of one is no
-// evidence.
+// pollStoreVersions asks all registered replicas for the newest store version they have seen, and
+// reports whether every in-sync one responded. The timeout allows for a new connection.
 func (in *incarnation) pollStoreVersions() bool {
 	view := in.m.View()
 	ctx, cancel := context.WithTimeout(in.ctx, member.HeartbeatTimeout)
@@ -122,7 +119,7 @@ func (in *incarnation) pollStoreVersions() bool {
 					unanswered.Store(true)
 				}
 			})
-		default: // it may know more, and isn't waited for
+		default: // its version is useful, but not required
 			in.spawn(func() {
 				ctx, cancel := context.WithTimeout(in.ctx, member.HeartbeatTimeout)
 				defer cancel()
@@ -134,7 +131,7 @@ func (in *incarnation) pollStoreVersions() bool {
 	return !unanswered.Load()
 }
 
-// hearMark asks one of them, and says whether it was that process which has answered, in this
+// pollStoreVersion asks r, and reports whether that incarnation responded as a member of this
 // group.
 func (in *incarnation) pollStoreVersion(ctx context.Context, r election.Replica) bool {
 	peer, err := in.peers.client(r.PeerAddr)

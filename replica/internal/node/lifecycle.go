@@ -19,8 +19,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// run runs the incarnation until its end, and returns why it ended; then it must be closed. After a
-// panic nothing is closed: to wait for the lock of member, for ever maybe, would hide the panic.
+// run runs the incarnation and returns the reason it ended. The caller must then close it, but not
+// in a defer: after a panic, close could deadlock on the member's lock and hide the panic.
 func (in *incarnation) run() error {
 	view, err := in.firstView()
 	if err != nil {
@@ -39,9 +39,9 @@ func (in *incarnation) run() error {
 		return err
 	}
 	if !bootstrap && in.n.config.RecoverFrom != nil && in.recovery == nil && view.IsDown() {
-		in.log.Warn("ignoring RecoverFrom: the journal's group was already replaced", "remedy", fmt.Sprintf(
+		in.log.Warn("ignoring WithRecoverFrom: the journal's group was already replaced", "remedy", fmt.Sprintf(
 			"start or recover the replicas of group %x; to discard its writes and recover this journal instead, "+
-				"add replica.ReplaceGroup with that ID", view.Group.ID))
+				"add replica.WithReplaceGroup with that ID", view.Group.ID))
 	}
 	if err := in.register(view); err != nil {
 		return err
@@ -61,12 +61,12 @@ func (in *incarnation) run() error {
 			return err
 		}
 	}
-	in.n.recovered = nil // another replica leads, and its state replaces the service's
+	in.n.recovered = nil // another replica is primary, and its state replaces the recovered one
 	in.awaitRestartingPeers()
 	return in.runBackup()
 }
 
-// watch keeps the view.
+// watchStore passes changes in the store to the member.
 func (in *incarnation) watchStore() {
 	for view := range in.n.store.Watch(in.ctx) {
 		in.guard.update(view)
@@ -74,8 +74,7 @@ func (in *incarnation) watchStore() {
 	}
 }
 
-// watchdog names the method of a turn that takes too long: a handler that waits for something
-// outside holds up everyone.
+// watchdog logs slow handlers, which block all other calls.
 func (in *incarnation) watchdog() {
 	t := time.NewTicker(slowTurnThreshold)
 	defer t.Stop()
@@ -84,11 +83,11 @@ func (in *incarnation) watchdog() {
 		select {
 		case <-t.C:
 			if m, ok := slow(); ok {
-				in.log.Warn("a turn takes long", "method", m, "longerThan", slowTurnThreshold)
+				in.log.Warn("slow handler is blocking other calls", "method", m, "threshold", slowTurnThreshold)
 			}
 			if methods, waiting := in.n.app.SlowReads(); len(methods) > 0 {
-				in.log.Warn("a read-only method takes long, and no turn is taken before it ends", "methods", methods,
-					"longerThan", slowTurnThreshold, "waiting", waiting)
+				in.log.Warn("slow read-only handler is blocking writes", "methods", methods,
+					"threshold", slowTurnThreshold, "waiting", waiting)
 			}
 		case <-in.ctx.Done():
 			return
@@ -96,7 +95,8 @@ func (in *incarnation) watchdog() {
 	}
 }
 
-// idler does what is done lazily, for one part of the sessions after the other.
+// lazyUpdateLoop sends periodic updates to one shard of the sessions per tick, and prunes unused
+// peer connections.
 func (in *incarnation) lazyUpdateLoop() {
 	t := time.NewTicker(lazyUpdateInterval / lazyUpdateShards)
 	defer t.Stop()
@@ -113,8 +113,7 @@ func (in *incarnation) lazyUpdateLoop() {
 	}
 }
 
-// executor executes what is ordered, one entry after the other. It goes on in a goroutine of its
-// own if a handler ends this one.
+// executeLoop executes log entries in order. It restarts itself if a handler calls runtime.Goexit.
 func (in *incarnation) executeLoop() {
 	returned := false
 	defer func() {
@@ -132,11 +131,12 @@ func (in *incarnation) executeLoop() {
 	returned = true
 }
 
-// register publishes this incarnation. A predecessor of the same name whose lease hasn't run out is
-// displaced only if it is proved to be gone.
+// register publishes this incarnation in the store. It displaces an unexpired registration of the
+// same name only if that process has provably stopped.
 func (in *incarnation) register(view election.State) error {
 	me := election.Replica{Member: in.self, Addr: in.n.addr, PeerAddr: in.n.peerAddr, Host: hostID(),
-		Passive: in.n.config.Standby != member.SemiActive, RecoveredFrom: in.recoveredFrom, Versions: in.n.config.Versions.String(),
+		Passive: in.n.config.Standby != member.SemiActive, RecoveredFrom: in.recoveredFrom,
+		Versions: in.n.config.Versions.String(),
 		Protocol: in.n.config.Protocol}
 	var displaces election.Member
 	var waiting error
@@ -154,11 +154,11 @@ func (in *incarnation) register(view election.State) error {
 		switch {
 		case alive:
 			return err
-		case probeErr != nil: // it answers, or is proved to be gone, or its lease runs out
+		case probeErr != nil: // retry until the probe is conclusive or the registration expires
 			if waiting == nil || waiting.Error() != probeErr.Error() {
 				in.log.Warn(
-					"the name is taken by a process that may be alive: waiting for its answer, or its lease's end",
-					"holder", taken.Holder.Member.String(), "error", probeErr,
+					"replica name is held by a process that may be alive; waiting for its registration to expire",
+					"holder", taken.Holder.Member.String(), "err", probeErr,
 				)
 			}
 			waiting = probeErr
@@ -167,7 +167,7 @@ func (in *incarnation) register(view election.State) error {
 			}
 			continue
 		}
-		in.log.Info("taking the name of a predecessor whose address this name's new process has", "predecessor",
+		in.log.Info("replacing the registration of a stopped predecessor", "predecessor",
 			taken.Holder.Member.String())
 		displaces = taken.Holder.Member
 	}
@@ -187,9 +187,9 @@ func (in *incarnation) setRegistration(reg election.Registration) {
 	})
 }
 
-// found makes the group, with this replica as its first primary, in the place of the one that an
-// operator gives up (old), or of none, and leads it. It returns nil if this replica is to follow:
-// another one was faster, or was handed over to.
+// bootstrap creates the group and serves as its first primary. old is the ID of the group to
+// replace, or 0. It returns nil if this replica should continue as a backup, because another one
+// created the group first or after a handover.
 func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	if err := in.checkCanBootstrap(); err != nil {
 		return err
@@ -204,7 +204,7 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 		}
 		group = group.Replacing(old, replaced)
 		if p := view.Group.Protocol; wire.Supports(group.Protocol, p) {
-			group.Protocol = p // which its clients speak
+			group.Protocol = p // existing clients support this version
 		}
 	}
 	epoch, err := in.n.store.Create(in.ctx, group, in.reg)
@@ -216,7 +216,7 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 			return readErr
 		case view.Group.ID == id:
 			epoch, err = view.Epoch, nil
-		case view.Group.IsZero(), view.Group.ID == old: // it may take place later, so that this replica must know
+		case view.Group.IsZero(), view.Group.ID == old: // retry, since the first Create may still commit
 			epoch, err = in.n.store.Create(in.ctx, group, in.reg)
 		default:
 			return nil
@@ -239,26 +239,26 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	if err := in.initJournal(id, secret); err != nil {
 		return err
 	}
-	began := in.n.clock() // the authority counts from the first read; this is only its order
+	began := in.n.clock() // the start of the epoch; the lease starts with the first renewal
 	primary, err := in.m.Bootstrap(group, secret, orderstate.Epoch(epoch))
 	if err != nil {
 		return err
 	}
 	if group.Recovered {
 		in.log.Warn("recovered the group from a journal", "replaced", fmt.Sprintf("%x", old),
-			"group", fmt.Sprintf("%x", id), "orderNum", uint64(in.machine.Executed()))
+			"group", fmt.Sprintf("%x", id), "order_num", uint64(in.machine.Executed()))
 	} else if old != 0 {
-		in.log.Warn("began the group anew, without the state of the one that it replaces", "replaced",
+		in.log.Warn("replaced the group and discarded its state", "replaced",
 			fmt.Sprintf("%x", old), "group", fmt.Sprintf("%x", id))
 	}
-	in.log.Info("made the group", "epoch", epoch)
+	in.log.Info("bootstrapped the group", "epoch", epoch)
 	if err := (&primaryLoop{in, primary}).run(began, Failover{}); !errors.Is(err, member.ErrHandedOver) {
 		return err
 	}
 	return nil
 }
 
-// firstView reads the store until it is believed.
+// firstView reads the store, and retries while its data is stale.
 func (in *incarnation) firstView() (election.State, error) {
 	for {
 		view, err := in.n.store.Read(in.ctx)
@@ -272,8 +272,7 @@ func (in *incarnation) firstView() (election.State, error) {
 	}
 }
 
-// begins says whether this replica has to make the group: nobody has, or an operator wants it to be
-// begun anew.
+// shouldBootstrap reports whether the group does not exist yet or must be replaced.
 func (in *incarnation) shouldBootstrap(view election.State) (bool, error) {
 	old := in.n.config.Replaces
 	switch {
@@ -283,8 +282,8 @@ func (in *incarnation) shouldBootstrap(view election.State) (bool, error) {
 		return false, nil
 	case view.Group.ID != old:
 		return false, startError{fmt.Errorf(
-			"replica: ReplaceGroup names group %x, and the store has group %x, which hasn't replaced it; to "+
-				"recover a journal in its place, stop it and pass its ID to ReplaceGroup beside RecoverFrom", old,
+			"replica: WithReplaceGroup names group %x, but the store has unrelated group %x; to recover a "+
+				"journal over it, stop that group and pass its ID to WithReplaceGroup along with WithRecoverFrom", old,
 			view.Group.ID,
 		)}
 	case !view.IsDown():
@@ -294,16 +293,14 @@ func (in *incarnation) shouldBootstrap(view election.State) (bool, error) {
 	}
 }
 
-// isAlive asks at the address of who holds this replica's name whether that incarnation is still
-// there. It is gone, which is nil, only if another incarnation of that name answers there, in the
-// group's name and with its credentials: an address has one process. That may be this process
-// itself, if its address is fixed. Nothing else proves it: a refused connection, a failed handshake
-// and silence can come from a firewall, other credentials, or another machine's loopback. Then
-// there is the end of its lease.
+// probeNameHolder checks whether r, which holds this replica's name, is still running. It returns
+// false, nil only if another incarnation with the same name, group and credentials responds at r's
+// address; that may be this process. A refused connection, failed handshake or timeout is
+// inconclusive and returns an error: the cause could be a firewall, different credentials or
+// another host's loopback address.
 func (in *incarnation) probeNameHolder(r election.Replica) (alive bool, probeErr error) {
 	if host, _, err := net.SplitHostPort(r.PeerAddr); err != nil || isLocalHost(host) && r.Host != hostID() {
-		return false, fmt.Errorf("replica: nothing is said about another machine by what answers here, at %s",
-			r.PeerAddr)
+		return false, fmt.Errorf("replica: cannot probe %s: the address is local to another host", r.PeerAddr)
 	}
 	peer, err := in.peers.client(r.PeerAddr)
 	if err != nil {
@@ -314,23 +311,23 @@ func (in *incarnation) probeNameHolder(r election.Replica) (alive bool, probeErr
 	resp, err := peer.PreVote(ctx, &pb.PreVoteRequest{})
 	switch {
 	case err != nil:
-		return false, fmt.Errorf("replica: asking at %s: %w", r.PeerAddr, err)
+		return false, fmt.Errorf("replica: probe %s: %w", r.PeerAddr, err)
 	case resp.GetGroupName() != in.n.group || resp.GetReplica() != r.Name:
-		return false, fmt.Errorf("replica: at %s answers %s of group %s", r.PeerAddr, resp.GetReplica(),
+		return false, fmt.Errorf("replica: probe %s: unexpected response from replica %s of group %s", r.PeerAddr,
+			resp.GetReplica(),
 			resp.GetGroupName())
 	}
 	return resp.GetIncarnation() == r.Incarnation, nil
 }
 
-// onlyHere says whether a host means each machine itself.
+// isLocalHost reports whether host always refers to the machine that dials it.
 func isLocalHost(host string) bool {
 	ip := net.ParseIP(host)
 	return host == "localhost" || ip != nil && (ip.IsLoopback() || ip.IsUnspecified())
 }
 
-// thisHost tells this machine's boot, and this process's network namespace, from all others: a
-// loopback address is the same place within one only. Elsewhere than on Linux it is the host's
-// name.
+// hostID identifies the scope of loopback addresses: the boot ID and network namespace on Linux,
+// and the hostname elsewhere.
 var hostID = sync.OnceValue(func() string {
 	boot, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
 	namespace, nsErr := os.Readlink("/proc/self/ns/net")

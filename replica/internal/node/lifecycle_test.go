@@ -6,8 +6,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 )
 
-// TestLoopbackElsewhereProvesNothing: another machine's loopback address isn't this one's, so what
-// answers here says nothing about who holds the name there.
+// Dialing a loopback address cannot show whether a process on another host is alive.
 func TestLivenessOfRemoteLoopbackAddressIsUnknown(t *testing.T) {
 	t.Parallel()
 	in := &incarnation{}
@@ -15,10 +14,10 @@ func TestLivenessOfRemoteLoopbackAddressIsUnknown(t *testing.T) {
 		alive, probeErr := in.probeNameHolder(election.Replica{Member: election.Member{Name: "a", Incarnation: 1},
 			PeerAddr: addr, Host: "another"})
 		if alive || probeErr == nil {
-			t.Errorf("%s: alive is %v, %v", addr, alive, probeErr)
+			t.Errorf("probeNameHolder(%s) = %v, %v; want false and an error", addr, alive, probeErr)
 		}
 	}
 	if hostID() == "" {
-		t.Error("this host isn't told apart from others")
+		t.Error("hostID is empty")
 	}
 }

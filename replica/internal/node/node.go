@@ -40,18 +40,18 @@ type Node struct {
 	clock          clock.Clock
 	wall           func() time.Time
 	app            *executor.App
-	addr, peerAddr string // published
-	maxRequest     int    // bytes that the server takes; 0: not known
+	addr, peerAddr string // advertised in the store
+	maxRequest     int    // the gRPC server's receive limit in bytes, or 0 if unknown
 
 	joins      joinAttempts
-	commitLock chan struct{} // capacity 1; full while the journal is given a cut, which waits for the disk
+	commitLock chan struct{} // a cancelable mutex, held while committing a checkpoint
 	stats      member.Stats
-	failover   atomic.Pointer[Failover] // the last one by this replica; nil: none
+	failover   atomic.Pointer[Failover] // this replica's latest takeover, or nil
 
 	quarantine member.Quarantine
 
 	crashes *crashHistory // of config.Journal
-	// recovered is the library state that belongs to the service's state after RecoverFrom has
+	// recovered is the library state that belongs to the service's state after WithRecoverFrom has
 	// replayed the old journal. It is nil before that, and once the group exists. Only
 	// incarnation.run uses it.
 	recovered *pb.History
@@ -101,11 +101,11 @@ const secretSize = 32
 
 func newSecret() []byte {
 	b := make([]byte, secretSize)
-	_, _ = rand.Read(b) // never fails, says its documentation
+	_, _ = rand.Read(b) // documented never to fail
 	return b
 }
 
-// newNumber is random and never 0.
+// randomID returns a random nonzero number.
 func randomID() uint64 {
 	for {
 		if n := binary.LittleEndian.Uint64(newSecret()); n != 0 {
@@ -114,7 +114,7 @@ func randomID() uint64 {
 	}
 }
 
-// signal rings a bell of capacity 1, unless it rings already.
+// signal sends on c without blocking.
 func signal(c chan struct{}) {
 	select {
 	case c <- struct{}{}:

@@ -10,11 +10,12 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// pulls takes states of other replicas, when they are due (R16).
+// refreshLoop periodically fetches a peer's checkpoint, to limit the log that a passive backup must
+// retain and replay at a takeover.
 func (in *incarnation) refreshLoop() {
 	t := time.NewTicker(member.HeartbeatInterval)
 	defer t.Stop()
-	var notBefore time.Duration // until then, by the clock
+	var notBefore time.Duration // the earliest time for a routine refresh
 	avoid := ""
 	for {
 		select {
@@ -29,16 +30,16 @@ func (in *incarnation) refreshLoop() {
 		took, err := in.refresh(donor, req)
 		if avoid = ""; err != nil && in.ctx.Err() == nil {
 			avoid = donor.Name
-			in.log.Info("can't take the state of another replica yet", "from", donor.Member.String(), "error", err)
+			in.log.Info("cannot refresh checkpoint from peer", "from", donor.Member.String(), "err", err)
 		}
 		notBefore = in.n.clock() + transferSpacing*took
 	}
 }
 
-// restsFor is for how many times as long as a transfer took a passive backup begins no other.
+// transferSpacing is the pause between routine transfers, as a multiple of the last one's duration.
 const transferSpacing = 10
 
-// pull takes a donor's state once, and says how long its transfer took.
+// refresh fetches and adopts the donor's checkpoint, and returns the duration of the transfer.
 func (in *incarnation) refresh(donor election.Replica, req *pb.FetchCheckpointRequest) (took time.Duration, err error) {
 	ctx, timer, stop := withStallTimer(in.ctx, member.TransferTimeout, &errStalled)
 	defer stop()
@@ -48,10 +49,10 @@ func (in *incarnation) refresh(donor election.Replica, req *pb.FetchCheckpointRe
 	}
 	defer sink.Close()
 	at, _ := in.m.CheckpointDue()
-	req.ExecutedAtLeast = max(req.GetExecutedAtLeast(), uint64(at.Last)) // it replaces what the journal has by now
+	req.ExecutedAtLeast = max(req.GetExecutedAtLeast(), uint64(at.Last)) // must cover the records it replaces
 	began := in.n.clock()
 	state, err := in.fetchCheckpoint(ctx, timer, sink, donor.PeerAddr, req, func(method string) error {
-		began = in.n.clock() // it begins when the donor doesn't wait any more
+		began = in.n.clock() // exclude the time for which the donor is blocked
 		return in.m.ReportRefreshBlocked(req, method)
 	})
 	took = in.n.clock() - began
@@ -70,9 +71,8 @@ func (in *incarnation) refresh(donor election.Replica, req *pb.FetchCheckpointRe
 	return took, nil
 }
 
-// loads gives the application the state that a passive backup has. After an error it may have half
-// of that: so this life ends then, unless nobody else may have the state. Then it tries again and
-// again.
+// restoreDeferred restores a passive backup's checkpoint into the service. A failure may leave the
+// state partially restored, so handleRestoreError must retry or end the incarnation.
 func (in *incarnation) restoreDeferred(state member.State, secret []byte) {
 	began := in.n.clock()
 	if err := in.restoreCheckpoint(state, secret); err != nil {
@@ -88,7 +88,7 @@ func (in *incarnation) handleRestoreError(err error) {
 	switch {
 	case in.ctx.Err() != nil:
 	case in.m.HasLastCopy():
-		in.log.Error("can't restore the state, which no other replica has: trying again", "error", err)
+		in.log.Error("cannot restore the only copy of the state; retrying", "err", err)
 		_ = in.pause(member.HeartbeatTimeout)
 	default:
 		in.end(err)

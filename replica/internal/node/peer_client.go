@@ -18,34 +18,33 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// maxPeerMessage bounds a message between replicas: a queue's bound, and the frame that overran it.
+// maxPeerMessage limits a message between replicas: a full send queue plus one maximal request.
 const maxPeerMessage = member.MaxQueueBytes + wire.MaxMessage + 1<<20
 
 // peers is one incarnation's connections to the other replicas, by address.
 type peers struct {
 	n     *Node
-	mu    sync.Mutex // guards conns, and when each was asked for
+	mu    sync.Mutex // guards conns and their lastUsed fields
 	conns map[string]*peerConn
 }
 
-// peerConn is the way to one address. A connection that says nothing may be half-open: a NAT has
-// forgotten it, or the machine at the other end is gone. Nobody tells, and a new RPC on it would
-// hang as the one before has. So it is closed when an RPC has ended by its context while nothing
-// was heard there, and the next RPC makes another one.
+// peerConn is a connection to one peer. It can become half-open without an error, for example when
+// a NAT drops it or the peer's host fails, and every new RPC would then hang. peerConn therefore
+// closes the socket when an RPC times out with no data received, so that gRPC reconnects.
 type peerConn struct {
 	cc       *grpc.ClientConn
-	lastUsed time.Duration // when it was asked for last
+	lastUsed time.Duration
 
 	clock    func() time.Duration
-	lastRead atomic.Int64             // when something was read last, by clock
-	conn     atomic.Pointer[net.Conn] // made last
+	lastRead atomic.Int64             // the value of clock when data last arrived
+	conn     atomic.Pointer[net.Conn] // the most recently dialed socket
 }
 
 func newPeers(n *Node) *peers { return &peers{n: n, conns: map[string]*peerConn{}} }
 
-// client returns a client of the replica at an address, whose connection is made if there is none.
-// One that is tried in vain is tried again every silence/2, so that whoever waits for silence sees
-// a try. (grpc.ClientConn.ResetConnectBackoff would try at once; it races with new subconnections.)
+// client returns a client for the peer at addr, connecting if necessary. The reconnect backoff is
+// capped at half the heartbeat timeout, so that every such timeout includes an attempt.
+// (ResetConnectBackoff would reconnect immediately, but it races with new subconnections.)
 func (p *peers) client(addr string) (pb.PeerClient, error) {
 	cc, err := p.conn(addr)
 	if err != nil {
@@ -105,8 +104,8 @@ func (p *peers) conn(addr string) (*grpc.ClientConn, error) {
 	return cc, nil
 }
 
-// prune closes the connections to replicas that have left the view, but for those on which somebody
-// is reached, and those that somebody has just asked for: what isn't closed is dialled for ever.
+// prune closes connections to replicas that have left the view, which gRPC would otherwise redial
+// indefinitely. It keeps those that are connected or were recently used.
 func (p *peers) prune(view election.State) {
 	listed := map[string]bool{}
 	for _, r := range view.Replicas {
@@ -115,7 +114,8 @@ func (p *peers) prune(view election.State) {
 	p.mu.Lock()
 	var left []*peerConn
 	for addr, c := range p.conns {
-		if !listed[addr] && c.cc.GetState() != connectivity.Ready && p.n.clock()-c.lastUsed > 2*member.HeartbeatTimeout {
+		if !listed[addr] && c.cc.GetState() != connectivity.Ready &&
+			p.n.clock()-c.lastUsed > 2*member.HeartbeatTimeout {
 			left = append(left, c)
 			delete(p.conns, addr)
 		}
@@ -131,12 +131,12 @@ func (p *peers) close() {
 	conns := p.conns
 	p.conns = nil
 	p.mu.Unlock()
-	for _, c := range conns { // which may take a while: whoever asks for one now is refused
+	for _, c := range conns { // outside the lock, because Close may block
 		_ = c.cc.Close()
 	}
 }
 
-// heardConn notes when something is read.
+// trackedConn records the time of the last successful read.
 type trackedConn struct {
 	net.Conn
 	c *peerConn
@@ -151,9 +151,8 @@ func (t trackedConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// ended is told that an RPC has ended. If that was by its context, and nothing was heard on the
-// connection since it began, which wasn't just now, or for so long that a replica would be suspect,
-// the connection is closed.
+// closeIfUnresponsive is called when an RPC fails. If ctx is done, it closes the socket if no data
+// has arrived for a heartbeat timeout, or during an RPC that lasted at least preVoteTimeout.
 func (c *peerConn) closeIfUnresponsive(ctx context.Context, began time.Duration) {
 	if ctx.Err() == nil {
 		return
@@ -192,10 +191,10 @@ func (c *peerConn) stream(
 	return &trackedStream{s, ctx, c, began}, nil
 }
 
-// heardStream says when the stream has ended.
+// trackedStream calls closeIfUnresponsive when the stream fails.
 type trackedStream struct {
 	grpc.ClientStream
-	ctx   context.Context // the caller's: the stream's own ends with the stream
+	ctx   context.Context // the caller's context; the stream's own is always done after a failure
 	c     *peerConn
 	began time.Duration
 }

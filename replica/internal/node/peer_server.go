@@ -17,7 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/server"
 )
 
-// peerServer serves Peer on the replicas' own listener.
+// peerServer serves the Peer service on the peer listener.
 type peerServer struct {
 	pb.UnimplementedPeerServer
 	n *Node
@@ -37,7 +37,7 @@ func newPeerServer(n *Node, creds credentials.TransportCredentials) *grpc.Server
 	return s
 }
 
-// of returns what this replica answers to a peer of the same group.
+// memberOf returns the current member, and an error unless it belongs to group.
 func (p *peerServer) memberOf(group uint64) (*member.Member, error) {
 	in := p.n.current()
 	if in == nil {
@@ -46,9 +46,9 @@ func (p *peerServer) memberOf(group uint64) (*member.Member, error) {
 	return in.m, in.m.CheckGroup(group)
 }
 
-var errNotRunning = status.Error(codes.Unavailable, "understudy: this replica isn't running")
+var errNotRunning = status.Error(codes.Unavailable, "understudy: replica is not running")
 
-// Hears implements pb.PeerServer.
+// PreVote implements pb.PeerServer.
 func (p *peerServer) PreVote(_ context.Context, req *pb.PreVoteRequest) (*pb.PreVoteResponse, error) {
 	in := p.n.current()
 	if in == nil {
@@ -59,7 +59,7 @@ func (p *peerServer) PreVote(_ context.Context, req *pb.PreVoteRequest) (*pb.Pre
 	return resp, nil
 }
 
-// Answer implements pb.PeerServer: R9 and R12.1.
+// Prepare implements pb.PeerServer. It fences older epochs and reports the log to the new primary.
 func (p *peerServer) Prepare(req *pb.PrepareRequest, stream grpc.ServerStreamingServer[pb.PrepareResponse]) error {
 	m, err := p.memberOf(req.GetGroup())
 	if err != nil {
@@ -84,7 +84,7 @@ func (p *peerServer) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServ
 		return err
 	}
 	if len(req.GetMessages()) > member.FetchBatch {
-		return status.Errorf(codes.InvalidArgument, "understudy: %d messages at once, at most %d",
+		return status.Errorf(codes.InvalidArgument, "understudy: fetch: %d messages requested (limit %d)",
 			len(req.GetMessages()), member.FetchBatch)
 	}
 	for _, id := range req.GetMessages() {
@@ -97,8 +97,10 @@ func (p *peerServer) Fetch(req *pb.FetchRequest, stream grpc.ServerStreamingServ
 	return nil
 }
 
-// Snapshot implements pb.PeerServer (R13).
-func (p *peerServer) FetchCheckpoint(req *pb.FetchCheckpointRequest, stream grpc.ServerStreamingServer[pb.FetchCheckpointResponse]) error {
+// FetchCheckpoint implements pb.PeerServer.
+func (p *peerServer) FetchCheckpoint(
+	req *pb.FetchCheckpointRequest, stream grpc.ServerStreamingServer[pb.FetchCheckpointResponse],
+) error {
 	m, err := p.memberOf(req.GetGroup())
 	if err != nil {
 		return err
@@ -109,7 +111,7 @@ func (p *peerServer) FetchCheckpoint(req *pb.FetchCheckpointRequest, stream grpc
 	ctx, timer, stop := withStallTimer(stream.Context(), member.TransferTimeout, &errStalled)
 	defer stop()
 	sent := make(chan error, 1)
-	go func() { // which may wait for a joiner that doesn't read
+	go func() { // Send blocks if the joiner stops reading
 		sent <- sendCheckpoint(ctx, m, req, stream, timer)
 	}()
 	select {
@@ -120,7 +122,7 @@ func (p *peerServer) FetchCheckpoint(req *pb.FetchCheckpointRequest, stream grpc
 	return server.StatusOf(err)
 }
 
-// Log implements pb.PeerServer.
+// FetchLog implements pb.PeerServer.
 func (p *peerServer) FetchLog(req *pb.FetchLogRequest, stream grpc.ServerStreamingServer[pb.FetchLogResponse]) error {
 	if _, err := p.memberOf(req.GetGroup()); err != nil {
 		return err
@@ -128,7 +130,7 @@ func (p *peerServer) FetchLog(req *pb.FetchLogRequest, stream grpc.ServerStreami
 	ctx, timer, stop := withStallTimer(stream.Context(), member.TransferTimeout, &errStalled)
 	defer stop()
 	sent := make(chan error, 1)
-	go func() { // which may wait for a joiner that doesn't read, until this returns
+	go func() { // if the joiner stops reading, Send blocks until this handler returns
 		in := p.n.current()
 		sent <- in.sendLog(orderstate.OrderNum(req.GetFrom()), func(record []byte) error {
 			timer.reset()
@@ -143,7 +145,7 @@ func (p *peerServer) FetchLog(req *pb.FetchLogRequest, stream grpc.ServerStreami
 	}
 }
 
-// Follow implements pb.PeerServer: a backup, or a joiner, at the primary.
+// Replicate implements pb.PeerServer. It is the primary's end of a replication stream.
 func (p *peerServer) Replicate(stream grpc.BidiStreamingServer[pb.ReplicateRequest, pb.ReplicateResponse]) error {
 	first, err := stream.Recv()
 	if err != nil {
@@ -164,14 +166,14 @@ func (p *peerServer) Replicate(stream grpc.BidiStreamingServer[pb.ReplicateReque
 	}
 	defer f.Close()
 	received := make(chan error, 1)
-	go func() { received <- in.receiveFromBackup(f, stream) }() // ends with the stream's context, when this returns
+	go func() { received <- in.receiveFromBackup(f, stream) }() // exits when this handler returns
 	sent := make(chan error, 1)
 	go func() { sent <- sendToBackup(ctx, f, stream) }()
 	select {
 	case err = <-received:
 		closeStream(err)
 	case err = <-sent:
-	case <-ctx.Done(): // who sends may be waiting for a follower that doesn't read
+	case <-ctx.Done(): // the sender may be blocked on a backup that has stopped reading
 	}
 	if cause := context.Cause(ctx); cause != nil {
 		err = cause
@@ -179,8 +181,8 @@ func (p *peerServer) Replicate(stream grpc.BidiStreamingServer[pb.ReplicateReque
 	return server.EndStream(stream, err)
 }
 
-// admitFollower makes a stream a follower's, once this replica leads; until then (a takeover is
-// fixing N) the follower hears heartbeats.
+// admitBackup registers a backup's stream with the primary. During a takeover it sends heartbeats
+// until the start of the new epoch is decided.
 func (in *incarnation) admitBackup(
 	ctx context.Context, hello *pb.ReplicateHello, closeStream context.CancelCauseFunc,
 	stream grpc.BidiStreamingServer[pb.ReplicateRequest, pb.ReplicateResponse],
@@ -199,7 +201,7 @@ func (in *incarnation) admitBackup(
 	}
 }
 
-// hearFollower takes what a follower says, until its stream ends.
+// receiveFromBackup processes a backup's acknowledgements until its stream ends.
 func (in *incarnation) receiveFromBackup(
 	f *member.BackupStream, stream grpc.BidiStreamingServer[pb.ReplicateRequest, pb.ReplicateResponse],
 ) error {
@@ -218,7 +220,7 @@ func (in *incarnation) receiveFromBackup(
 	}
 }
 
-// sendFollower sends a follower what is queued for it, or a heartbeat.
+// sendToBackup sends queued entries and heartbeats to a backup.
 func sendToBackup(
 	ctx context.Context, f *member.BackupStream,
 	stream grpc.BidiStreamingServer[pb.ReplicateRequest, pb.ReplicateResponse],
@@ -228,7 +230,7 @@ func sendToBackup(
 	for {
 		select {
 		case <-f.Ready():
-			runtime.Gosched() // as in pusher
+			runtime.Gosched() // let more entries arrive, to batch them
 		case <-t.C:
 		case <-ctx.Done():
 			return context.Cause(ctx)

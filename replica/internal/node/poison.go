@@ -65,7 +65,7 @@ func (h *crashHistory) isLooping() bool {
 	return e != nil && e.Crashes >= poisonCrashes
 }
 
-// poisonGuard implements machine.Guard for one incarnation.
+// poisonGuard implements executor.Guard for one incarnation.
 type poisonGuard struct {
 	in      *incarnation
 	history *crashHistory
@@ -97,7 +97,7 @@ func (g *poisonGuard) isSkipped(t executor.Task) bool {
 	return len(ids) > 0 && slices.Contains(ids, t.ID())
 }
 
-// Enter implements machine.Guard.
+// Enter implements executor.Guard.
 func (g *poisonGuard) Enter(t executor.Task) bool {
 	if h := g.history; h.recorder != nil && (t.Kind != executor.CallTask || t.Time <= h.horizon.Load()) {
 		e := PoisonEntry{ID: t.ID(), Method: t.Method}
@@ -120,7 +120,7 @@ func (g *poisonGuard) Enter(t executor.Task) bool {
 	return true
 }
 
-// Leave implements machine.Guard.
+// Leave implements executor.Guard.
 func (g *poisonGuard) Leave() {
 	id, h := g.current, g.history
 	if id == "" {
@@ -142,7 +142,7 @@ func (g *poisonGuard) delay(t executor.Task, e PoisonEntry) error {
 	}
 	g.history.record(e.ID, e.Crashes) // a restart while waiting neither counts nor resets the count
 	g.in.log.Error("crash loop: the process died repeatedly while executing one entry", "entry", e.ID,
-		"method", e.Method, "crashes", e.Crashes, "retryIn", wait, "remedy", g.remedy(e))
+		"method", e.Method, "crashes", e.Crashes, "retry_in", wait, "remedy", g.remedy(e))
 	g.delayed.Store(&e)
 	defer g.delayed.Store(nil)
 	for ; wait > 0 && !g.isSkipped(t); wait -= member.HeartbeatInterval {

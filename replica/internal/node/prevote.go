@@ -15,7 +15,7 @@ import (
 // thousands would compete with the takeover for CPU.
 const probeSample = 16
 
-// preVote is one attempt of a candidate to tell a failed primary from its own isolation. etcd
+// preVote is one attempt to distinguish a failed primary from an isolated candidate. etcd
 // elects any in-sync replica that asks, and an isolated one would abandon the clients, and with
 // them the acknowledged writes that it has not received. So a candidate needs witnesses: peers and
 // clients that answer it and have lost the primary too. A reset, a refusal or a timeout is no
@@ -106,7 +106,8 @@ func (v preVote) pollPeers(ctx context.Context, view election.State) (witnesses 
 			if resp.GetIncarnation() == r.Incarnation {
 				witnesses = append(witnesses, r.Name)
 			}
-			if r.Member == m && (resp.GetPrimaryConnected() || incomplete && !resp.GetLogIncomplete() && !resp.GetQuarantined()) {
+			if r.Member == m && (resp.GetPrimaryConnected() || incomplete && !resp.GetLogIncomplete() &&
+				!resp.GetQuarantined()) {
 				vetoed = true
 			}
 		})
@@ -118,7 +119,7 @@ func (v preVote) pollPeers(ctx context.Context, view election.State) (witnesses 
 // withdraw removes the candidate's registration briefly. A primary whose lease has expired waits
 // for every registered member, since one might have succeeded it before a rollback of etcd. The
 // withdrawal is how a backup that reaches only etcd confirms that it knows no later epoch than that
-// of view. The backup keeps its state and its place in the in-sync set.
+// of view. The backup keeps its state and stays in the in-sync set.
 func (in *incarnation) withdraw(view election.State) error {
 	self := in.reg.Replica()
 	if _, ok := in.m.Registered(view.Primary); !ok || in.n.store.Check(view) != nil {

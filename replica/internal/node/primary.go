@@ -11,14 +11,14 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// reign is what a primary does by itself: the goroutines of its epoch.
+// primaryLoop runs the primary's background goroutines for one epoch.
 type primaryLoop struct {
 	in      *incarnation
 	primary *member.Primary
 }
 
-// lead runs the epoch: it opens the gate when R12.4 allows, and ends with the reign: with
-// member.ErrHandedOver if this incarnation goes on.
+// run starts serving once the in-sync backups have caught up, and blocks until the epoch ends. It
+// returns member.ErrHandedOver if the incarnation continues as a backup.
 func (p *primaryLoop) run(began time.Duration, report Failover) error {
 	p.in.storeReads.reset(p.in.n.clock())
 	p.in.spawn(p.leaseLoop)
@@ -32,13 +32,13 @@ func (p *primaryLoop) run(began time.Duration, report Failover) error {
 	if report.Epoch != 0 {
 		report.FirstOrderNum, report.ServingAt = uint64(first), time.Now()
 		report.Replayed, report.Restore, report.Replay = before.Turns, before.Restore, before.Replay
-		p.in.log.Info("took over", "from", report.From, "epoch", report.Epoch, "firstOrderNum", report.FirstOrderNum,
+		p.in.log.Info("took over", "from", report.From, "epoch", report.Epoch, "first_order_num", report.FirstOrderNum,
 			"election", report.ElectedAt.Sub(report.SuspectedAt), "takeover", report.ServingAt.Sub(report.ElectedAt),
 			"replayed", before.Turns, "restore", before.Restore, "replay", before.Replay)
 		p.in.n.failover.Store(&report)
 		if f := p.in.n.config.OnFailover; f != nil {
-			go func() { // which doesn't outlive the incarnation, unless f does
-				_ = p.in.n.app.RunIsolated(p.in.ctx, "OnFailover", func() error { f(report); return nil })
+			go func() { // exits with the incarnation, even if f is still running
+				_ = p.in.n.app.RunIsolated(p.in.ctx, "failover hook", func() error { f(report); return nil })
 			}()
 		}
 	}
@@ -46,8 +46,8 @@ func (p *primaryLoop) run(began time.Duration, report Failover) error {
 	return context.Cause(p.primary.Ctx)
 }
 
-// pusher sends null messages (FIG. 7, R4): when one is due, and when the oldest entry that none has
-// carried is an idle interval old. What it passes on waits for more (R17).
+// nullMessageLoop sends the order to the backups in null messages (FIG. 7): on demand, after
+// relayDelay for relayed requests, and when an unsent entry is idleInterval old.
 func (p *primaryLoop) nullMessageLoop() {
 	linger := time.NewTimer(relayDelay)
 	defer linger.Stop()
@@ -56,7 +56,7 @@ func (p *primaryLoop) nullMessageLoop() {
 	for {
 		select {
 		case <-p.primary.NullDue():
-			runtime.Gosched() // whoever can order something does it first: one message takes it all
+			runtime.Gosched() // let runnable calls be ordered first, to batch them
 			linger.Stop()
 			p.primary.SendNull()
 		case <-p.primary.Tracker.RelayDue:
@@ -71,7 +71,8 @@ func (p *primaryLoop) nullMessageLoop() {
 	}
 }
 
-// grow writes a joiner to in-sync when it holds what was ordered by the time it was counted (R13).
+// admitJoiner adds a joiner to the in-sync set. It first waits until the joiner has all entries
+// ordered before its acknowledgements became required (the membership order rule).
 func (p *primaryLoop) admitJoiner(f *member.BackupStream) {
 	if !f.AwaitCaughtUp(p.primary.Ctx) {
 		return
@@ -82,7 +83,7 @@ func (p *primaryLoop) admitJoiner(f *member.BackupStream) {
 		if election.IsUnknown(err) {
 			unknown = err
 		}
-		if err != nil && unknown != nil { // an earlier try may have done it
+		if err != nil && unknown != nil { // an earlier attempt may have committed
 			err = unknown
 		}
 		if f.FinishAdd(err) {
@@ -106,7 +107,8 @@ func (p *primaryLoop) addInSync(m election.Member) error {
 	return err
 }
 
-// keepMembers evicts in-sync replicas that are gone (R6, R13). began is when the epoch did.
+// maintenanceLoop evicts failed backups, aborts abandoned streams, fires timers and expires
+// sessions. began is the start time of the epoch.
 func (p *primaryLoop) maintenanceLoop(began time.Duration) {
 	t := time.NewTicker(member.ReconnectTimeout / 2)
 	defer t.Stop()
@@ -124,7 +126,7 @@ func (p *primaryLoop) maintenanceLoop(began time.Duration) {
 			return
 		}
 		repairer.poll()
-		if p.primary.LeaseRemaining() <= 0 { // it may be deposed, and the store one from before: it changes nothing
+		if p.primary.LeaseRemaining() <= 0 { // possibly deposed, and the store may have been rolled back
 			continue
 		}
 		for _, gone := range p.primary.Tracker.CheckMembers(began) {
@@ -132,7 +134,7 @@ func (p *primaryLoop) maintenanceLoop(began time.Duration) {
 				break
 			}
 			if err := p.evict(gone); err != nil {
-				p.in.log.Warn("can't evict", "member", gone.Member.String(), "error", err)
+				p.in.log.Warn("cannot evict backup", "member", gone.Member.String(), "err", err)
 			}
 		}
 		for _, m := range p.primary.Tracker.UnresolvedEvictions() {
@@ -155,8 +157,9 @@ func (p *primaryLoop) maintenanceLoop(began time.Duration) {
 	}
 }
 
-// evict is R13, shrink: etcd first, then the required set; its stream is cut. An unknown outcome
-// counts as not done, and is tried again.
+// evict removes a backup from the in-sync set in etcd, and only then stops waiting for its
+// acknowledgements and closes its stream (the membership order rule). An unknown outcome counts as
+// a failure and is retried.
 func (p *primaryLoop) evict(gone member.FailedMember) error {
 	if err := p.in.checkEpoch(p.primary.Ctx, uint64(p.primary.Epoch)); err != nil {
 		return err
@@ -176,7 +179,7 @@ func (p *primaryLoop) evict(gone member.FailedMember) error {
 	return err
 }
 
-// shrink takes a member out of in-sync in etcd, in the name of an epoch of this replica.
+// removeInSync removes m from the in-sync set in etcd, provided that e is the current epoch.
 func (in *incarnation) removeInSync(ctx context.Context, e orderstate.Epoch, m election.Member) error {
 	err := in.n.store.RemoveInSync(ctx, uint64(e), m)
 	if election.IsUnknown(err) {
@@ -185,8 +188,8 @@ func (in *incarnation) removeInSync(ctx context.Context, e orderstate.Epoch, m e
 	return err
 }
 
-// keep makes sure that a member is in-sync: once it is written again, no removal from before can
-// take place. It has been in the required set all the time, so it holds what it must (R13).
+// reaffirmInSync rewrites m to the in-sync set, so that an earlier removal with an unknown outcome
+// cannot commit. This is safe because the primary never stopped waiting for m's acknowledgements.
 func (p *primaryLoop) reaffirmInSync(m election.Member) {
 	ctx, cancel := p.withLease(p.primary.Ctx)
 	defer cancel()
@@ -194,8 +197,8 @@ func (p *primaryLoop) reaffirmInSync(m election.Member) {
 	switch {
 	case errors.Is(err, election.ErrDeposed):
 		p.primary.Handover.StepDown()
-	case err != nil: // tried again
-		p.in.log.Info("can't keep a member in-sync", "member", m.String(), "error", err)
+	case err != nil: // maintenanceLoop retries
+		p.in.log.Info("cannot cancel pending eviction", "member", m.String(), "err", err)
 	default:
 		p.primary.Tracker.CancelEviction(m)
 	}

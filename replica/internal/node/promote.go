@@ -118,7 +118,7 @@ func (in *incarnation) awaitPromotion(epoch orderstate.Epoch) error {
 	return context.Cause(in.ctx)
 }
 
-// offerPromotion registers this replica if the replay of RecoverFrom quarantines it, so that an
+// offerPromotion registers this replica if the replay of WithRecoverFrom quarantines it, so that an
 // operator can reach it. The old group is not replaced yet, so the recovery can also be repeated
 // with another release. The returned function ends the incarnation.
 func (in *incarnation) offerPromotion(view election.State) (end func()) {

@@ -16,8 +16,9 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// inherits makes this replica the heir of who it was (D4), if it may be, before it registers as
-// that. begins says that it is to make the group.
+// recoverOwnJournal restores the journal if there is no live primary and an incarnation that wrote
+// it is still in-sync (the journal identity rule). This replica can then be elected on that
+// incarnation's behalf. It must be called before register.
 func (in *incarnation) recoverOwnJournal(view election.State, bootstrap bool) error {
 	if !in.n.hasJournal() {
 		return nil
@@ -27,7 +28,7 @@ func (in *incarnation) recoverOwnJournal(view election.State, bootstrap bool) er
 		return err
 	}
 	if contents.Corrupt != nil {
-		in.log.Error("what the journal had can't be trusted, and was put aside", "error", contents.Corrupt)
+		in.log.Error("journal is corrupt and was set aside", "err", contents.Corrupt)
 	}
 	has, wants := contents.Owner, in.owner(view.Group.ID, nil)
 	switch {
@@ -35,7 +36,7 @@ func (in *incarnation) recoverOwnJournal(view election.State, bootstrap bool) er
 		return nil
 	case has.Group != wants.Group || has.Service != wants.Service || has.Replica != wants.Replica:
 		return startError{fmt.Errorf("replica: %w; check the directory, the name and the etcd endpoints; to keep "+
-			"the data of a group that etcd has lost, use replica.RecoverFrom; to join the current group without "+
+			"the data of a group that etcd has lost, use replica.WithRecoverFrom; to join the current group without "+
 			"this data, move the directory away", &journal.OwnerError{Has: has, Wants: wants})}
 	}
 	in.loadQuarantine(contents)
@@ -60,14 +61,15 @@ func (in *incarnation) recoverOwnJournal(view election.State, bootstrap bool) er
 	case errors.Is(err, errBelowWatermark):
 		in.log.Error("journal of the only in-sync replica is stale; refusing to serve", "err", err,
 			"remedy", "to keep the data, restart with the current directory, or stop all replicas and use "+
-				"replica.RecoverFrom with the newest directory (see understudyctl inspect); to discard the "+
-				"missing writes, restart this replica with replica.AcceptDataLoss")
+				"replica.WithRecoverFrom with the newest directory (see understudyctl inspect); to discard the "+
+				"missing writes, restart this replica with replica.WithForceRecovery")
 		return nil
 	case err != nil:
-		in.log.Error("can't go on with what the journal has, and joins", "error", err)
+		in.log.Error("cannot recover from journal; joining as a new replica", "err", err)
 		return nil
 	}
-	if err := in.journalIO(func() error { return in.n.config.Journal.AddIncarnation(in.self.Incarnation) }); err != nil {
+	err = in.journalIO(func() error { return in.n.config.Journal.AddIncarnation(in.self.Incarnation) })
+	if err != nil {
 		return err
 	}
 	if contents.Copied {
@@ -76,12 +78,13 @@ func (in *incarnation) recoverOwnJournal(view election.State, bootstrap bool) er
 	rec.Staleness = member.Staleness{Copied: contents.Copied, Behind: in.n.behind}
 	rec.Start(state)
 	in.recovery, in.recoveredFrom = rec, view.InSync[at].Incarnation
-	in.log.Info("has what it had", "was", view.InSync[at].String(), "within", in.n.clock()-began)
+	in.log.Info("recovered state from journal", "previous_incarnation", view.InSync[at].String(),
+		"duration", in.n.clock()-began)
 	return nil
 }
 
-// isLed says whether the primary of a view answers: then there is nothing to inherit. One that
-// takes over may wait for what this replica has.
+// hasLivePrimary reports whether the primary of view responds and has completed its takeover. A
+// takeover in progress may be waiting for this replica's journal.
 func (in *incarnation) hasLivePrimary(view election.State) bool {
 	r, ok := view.Replica(view.Primary.Name)
 	if !ok || r.Member != view.Primary {
@@ -97,13 +100,14 @@ func (in *incarnation) hasLivePrimary(view election.State) bool {
 	return err == nil && resp.GetReplica() == r.Name && resp.GetIncarnation() == r.Incarnation && !resp.GetTakingOver()
 }
 
-// recall reads the journal, lets more add to that, and restores the cut, or returns it, for a
-// replica that is to restore it later.
+// restoreJournal reads the journal's log, calls extend, and restores the checkpoint into the
+// service. On a cold backup it returns the checkpoint instead of restoring it.
 func (in *incarnation) restoreJournal(
-	ctx context.Context, timer *stallTimer, contents journal.Contents, view election.State, extend func(*member.Recovery) error,
+	ctx context.Context, timer *stallTimer, contents journal.Contents, view election.State,
+	extend func(*member.Recovery) error,
 ) (rec *member.Recovery, deferred member.State, err error) {
 	if contents.Checkpoint == nil {
-		return nil, nil, errors.New("replica: the journal has no cut")
+		return nil, nil, errors.New("replica: journal has no checkpoint")
 	}
 	file, err := contents.Checkpoint()
 	if err != nil {
@@ -153,7 +157,7 @@ func (in *incarnation) restoreJournal(
 	return rec, nil, in.machine.Restore(contents.Owner.Secret, known.Executed, saved, from)
 }
 
-// awaitsOthers lets the others come back, before an heir looks for a primary, or stands.
+// awaitRestartingPeers gives the peers time to restart before a recovered replica campaigns.
 func (in *incarnation) awaitRestartingPeers() {
 	if in.recovery != nil {
 		ctx, cancel := context.WithTimeout(in.ctx, member.LeaseDuration)
@@ -162,12 +166,12 @@ func (in *incarnation) awaitRestartingPeers() {
 	}
 }
 
-// errRecovered ends the life in which a replica executes what an old journal has. The next one
-// begins the group anew with that.
-var errRecovered = errors.New("replica: it has the state that the old journal had, and begins the group with it")
+// errRecovered ends the incarnation that replayed an old group's journal. The next incarnation
+// bootstraps a group with the resulting state.
+var errRecovered = errors.New("replica: old journal replayed; bootstrapping the group from its state")
 
-// recovers gives the service the state that an old journal has, and executes what was ordered since
-// (D8); the executor runs. It returns why this life ends.
+// recoverOldGroup restores and replays the journal passed to WithRecoverFrom, and returns the error
+// that ends the incarnation. executeLoop must be running.
 func (in *incarnation) recoverOldGroup(view election.State) error {
 	if err := in.checkCanBootstrap(); err != nil { // before any side effect
 		return err
@@ -182,7 +186,7 @@ func (in *incarnation) recoverOldGroup(view election.State) error {
 	in.spawn(in.watchdog)
 	contents, err := old.Load()
 	if err != nil {
-		return journalError{fmt.Errorf("replica: RecoverFrom: %w", err)}
+		return journalError{fmt.Errorf("replica: WithRecoverFrom: %w", err)}
 	}
 	in.loadQuarantine(contents)
 	defer in.offerPromotion(view)()
@@ -200,9 +204,9 @@ func (in *incarnation) recoverOldGroup(view election.State) error {
 	case in.ctx.Err() != nil:
 		return context.Cause(in.ctx)
 	case err != nil:
-		return startError{fmt.Errorf("replica: RecoverFrom: %w", err)}
+		return startError{fmt.Errorf("replica: WithRecoverFrom: %w", err)}
 	}
 	in.n.recovered = state
-	in.log.Info("has executed what an old journal has", "of", contents.Owner.String(), "upTo", rec.Last())
+	in.log.Info("replayed the old group's journal", "owner", contents.Owner.String(), "order_num", rec.Last())
 	return errRecovered
 }

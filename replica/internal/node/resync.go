@@ -113,9 +113,9 @@ func (in *incarnation) compareState(r *member.Resync) (equal bool, err error) {
 	r.Compared(k, equal)
 	if equal {
 		in.log.RateLimited(in.n.clock(), slog.LevelWarn,
-			"replies differ from the primary's, but the state is equal; staying in sync", "orderNum", uint64(k))
+			"replies differ from the primary's, but the state is equal; staying in sync", "order_num", uint64(k))
 	} else {
-		in.log.Error("snapshot differs from the primary's; resynchronising", "orderNum", uint64(k), "err", snapshotErr)
+		in.log.Error("snapshot differs from the primary's; resynchronising", "order_num", uint64(k), "err", snapshotErr)
 	}
 	return equal, nil
 }
@@ -144,7 +144,8 @@ func (in *incarnation) replaceState(r *member.Resync) error {
 	}
 	err = r.AtEntry(ctx, protocol.Executed, func() {
 		for in.ctx.Err() == nil {
-			err := in.machine.Restore(r.Secret, protocol.Executed, saved, progressReader{in.ctx, checkpointAt.State(), nil})
+			err := in.machine.Restore(r.Secret, protocol.Executed, saved,
+				progressReader{in.ctx, checkpointAt.State(), nil})
 			if err == nil {
 				return
 			}
@@ -160,7 +161,7 @@ func (in *incarnation) replaceState(r *member.Resync) error {
 		}
 	}
 	r.Replaced(protocol.Executed)
-	in.log.Info("replaced the state with the primary's", "orderNum", uint64(protocol.Executed))
+	in.log.Info("replaced the state with the primary's", "order_num", uint64(protocol.Executed))
 	return nil
 }
 

@@ -84,7 +84,7 @@ func (s *storeRepairer) repair() error {
 		return err
 	}
 	s.in.log.Warn("repaired the group's record in a store that was rolled back", "epoch", claim.Epoch,
-		"staleEpoch", stale.Epoch, "inSync", fmt.Sprint(claim.InSync), "staleInSync", fmt.Sprint(stale.InSync))
+		"stale_epoch", stale.Epoch, "in_sync", fmt.Sprint(claim.InSync), "stale_in_sync", fmt.Sprint(stale.InSync))
 	return nil
 }
 
@@ -96,7 +96,7 @@ func (s *storeRepairer) confirms(m election.Member, r election.Replica, resp *pb
 		(resp.GetIncarnation() == m.Incarnation || r.Member == m && !s.in.n.hasJournal())
 }
 
-// exchangeMarks sends this replica's store version to the given replicas and learns theirs. It
+// exchangeStoreVersions sends the local store version to the given replicas and learns theirs. It
 // returns the responses that arrive within the timeout, by peer address.
 func (in *incarnation) exchangeStoreVersions(
 	ctx context.Context, replicas []election.Replica, timeout time.Duration,

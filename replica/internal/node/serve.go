@@ -29,7 +29,7 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 	n.mu.Unlock()
 	switch {
 	case before:
-		return errors.New("replica: Serve was called before")
+		return errors.New("replica: Serve was already called")
 	case stoppedEarly:
 		_ = lis.Close()
 		return nil
@@ -52,7 +52,7 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 		return err
 	}
 	if err := n.checkStore(ctx); err != nil {
-		if ctx.Err() != nil { // it was stopped meanwhile
+		if ctx.Err() != nil { // stopped during the check
 			return nil
 		}
 		return err
@@ -73,9 +73,9 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 		select {
 		case err := <-peersServed:
 			reason = err
-		case <-notifier.closed: // the server stops, and lets us know no other way; or its listener has failed
+		case <-notifier.closed: // the only sign that the gRPC server is stopping or its listener has failed
 		case <-ctx.Done():
-			if cause := context.Cause(ctx); cause != context.Cause(parent) { // which is the caller's own affair
+			if cause := context.Cause(ctx); cause != context.Cause(parent) { // the caller's own cause is not an error
 				reason = cause
 			}
 		case <-runCtx.Done():
@@ -94,7 +94,7 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 	err = n.runIncarnations(runCtx)
 	end(errStopped)
 	defer func() { <-checkpointed }()      // the caller closes the journal next
-	if err == nil && notifier.isClosed() { // a GracefulStop waits for the RPCs in flight, as long as they take
+	if err == nil && notifier.isClosed() { // GracefulStop waits for in-flight RPCs without a timeout
 		select {
 		case err = <-served:
 		case <-ctx.Done():
@@ -108,7 +108,7 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 	return err
 }
 
-// lives runs one incarnation after the other.
+// runIncarnations runs successive incarnations until ctx is done or an error is fatal.
 func (n *Node) runIncarnations(ctx context.Context) error {
 	for {
 		in := newIncarnation(ctx, n)
@@ -120,7 +120,7 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 		var taken *election.NameTakenError
 		final := ctx.Err() != nil || errors.As(err, &mismatch) || errors.As(err, &taken) ||
 			errors.As(err, new(startError)) || errors.As(err, new(journalError))
-		if !final { // before it is closed, which waits for a Restore that hangs
+		if !final { // log before close, which blocks if Restore is stuck
 			pause = n.recordIncarnationEnd(in, err)
 		}
 		in.close()
@@ -141,39 +141,39 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 	}
 }
 
-// reach notices early that there is no etcd.
+// checkStore makes Serve fail early if etcd is unreachable.
 func (n *Node) checkStore(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	_, err := n.store.Read(ctx)
-	if err == nil || storeguard.IsStale(err) { // what is suspect may make sense again
+	if err == nil || storeguard.IsStale(err) { // a stale store may be repaired later
 		return nil
 	}
 	if p, ok := n.config.Store.(interface{ Problem(context.Context) error }); ok {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
 		defer cancel()
 		if reason := p.Problem(ctx); reason != nil {
-			return fmt.Errorf("replica: the election store doesn't answer: %w: %w", err, reason)
+			return fmt.Errorf("replica: election store is unreachable: %w: %w", err, reason)
 		}
 	}
-	return fmt.Errorf("replica: the election store doesn't answer: %w", err)
+	return fmt.Errorf("replica: election store is unreachable: %w", err)
 }
 
-// lifeEnded notes how an incarnation has ended that another one will follow, and says when that
-// begins: soon if this one was a member; the pause doubles with each failure to join.
+// recordIncarnationEnd logs why an incarnation ended and returns the pause before the next one. The
+// pause doubles with each consecutive failure to join.
 func (n *Node) recordIncarnationEnd(in *incarnation, cause error) (pause time.Duration) {
 	joined := in.m.Status().Joined
 	failed := n.joins.record(joined, cause)
 	pause = rejoinBackoff(failed)
 	if joined {
-		in.log.Info("beginning again as a new incarnation", "because", cause)
+		in.log.Info("rejoining as a new incarnation", "err", cause)
 		return pause
 	}
 	level := slog.LevelWarn
 	if failed >= joinErrorThreshold {
 		level = slog.LevelError
 	}
-	in.log.Log(in.ctx, level, "can't join the group, beginning again as a new incarnation", "because", cause,
-		"failures", failed, "in", pause)
+	in.log.Log(in.ctx, level, "cannot join the group; retrying as a new incarnation", "err", cause,
+		"failures", failed, "retry_in", pause)
 	return pause
 }

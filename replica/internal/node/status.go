@@ -13,7 +13,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// Status extends the current member's status with what only the node knows.
+// Status extends the current member's status with node-level information.
 type Status struct {
 	member.Status
 	NotReadyReason, JoinFailure, Quarantine string
@@ -73,23 +73,23 @@ func (n *Node) Ready(ctx context.Context) error {
 		}
 		select {
 		case <-n.stopped:
-			return fmt.Errorf("replica: %s isn't ready: Serve has ended, and its error says why", n.config.Name)
+			return fmt.Errorf("replica: %s is not ready: Serve has returned; check its error", n.config.Name)
 		default:
 		}
 		select {
 		case <-t.C:
 		case <-n.stopped:
 		case <-ctx.Done():
-			return fmt.Errorf("replica: %s isn't ready: %s: %w", n.config.Name, notReady, context.Cause(ctx))
+			return fmt.Errorf("replica: %s is not ready: %s: %w", n.config.Name, notReady, context.Cause(ctx))
 		}
 	}
 }
 
-// unready says what this replica waits for; it is empty when it is ready.
+// notReadyReason returns why the replica is not ready, or "" if it is.
 func (n *Node) notReadyReason() string {
 	in := n.current()
 	if in == nil {
-		return "it isn't served yet"
+		return "Serve has not started"
 	}
 	if e := in.guard.delayed.Load(); e != nil {
 		return fmt.Sprintf("crash loop: the process died %d times in %s; %s", e.Crashes, e.Method, in.guard.remedy(*e))
@@ -101,8 +101,8 @@ func (n *Node) notReadyReason() string {
 	return notReady
 }
 
-// reporter keeps a health server's statuses as this replica's readiness is. It looks at each
-// heartbeat: what makes ready is spread over role, stream and clock, and no probe asks more often.
+// healthReporter publishes readiness to a gRPC health server. It polls at every heartbeat, because
+// readiness depends on the role, the replication stream and the time.
 type healthReporter struct {
 	n     *Node
 	stop  context.CancelFunc
@@ -110,7 +110,7 @@ type healthReporter struct {
 	once  sync.Once
 }
 
-// reportHealth begins to report, if there is a health server.
+// reportHealth starts a reporter, which does nothing if no health server is configured.
 func (n *Node) reportHealth() *healthReporter {
 	ctx, stop := context.WithCancel(context.Background())
 	p := &healthReporter{n: n, stop: stop, ended: make(chan struct{})}
@@ -138,7 +138,7 @@ func (n *Node) reportHealth() *healthReporter {
 	return p
 }
 
-// end reports that the replica isn't ready, and nothing after. It may be called again.
+// end stops polling and reports NOT_SERVING. It is idempotent.
 func (r *healthReporter) end() {
 	r.once.Do(func() {
 		r.stop()

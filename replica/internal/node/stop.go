@@ -54,8 +54,8 @@ func (n *Node) stopContext() context.Context {
 	return cmp.Or(n.stopCtx, context.Background())
 }
 
-// awaitsHeir lets a replica that joins have the state, if nobody else is in-sync, before this one
-// goes without Stop.
+// awaitSuccessor lets a joiner finish its state transfer before the last in-sync replica shuts down
+// without a call to Stop.
 func (n *Node) awaitSuccessor(in *incarnation) {
 	ctx := in.ctx
 	if n.hasJournal() { // otherwise a timeout would discard the only copy of the state
@@ -70,7 +70,7 @@ func (n *Node) awaitSuccessor(in *incarnation) {
 
 const successorTimeout = 10 * time.Second
 
-// release closes what was given to Join, and what that has made, however Serve ends, or without it.
+// release closes the peer listener and the etcd client that the node owns.
 func (n *Node) release() {
 	if n.config.PeerListener != nil {
 		_ = n.config.PeerListener.Close()
@@ -80,19 +80,19 @@ func (n *Node) release() {
 	}
 }
 
-// errHangs is Serve's error when it has ended without user code that doesn't return.
+// stuckHandlerError returns an error if user code is still running when Serve returns.
 func (n *Node) stuckHandlerError(drained bool) error {
 	switch m := n.app.Executing(); {
 	case m != "":
-		return fmt.Errorf("replica: Serve has ended while %s didn't return", m)
+		return fmt.Errorf("replica: Serve stopped while %s was still running", m)
 	case !drained:
-		return errors.New("replica: Serve has ended while a handler of the server's didn't return")
+		return errors.New("replica: Serve stopped while a gRPC handler was still running")
 	}
 	return nil
 }
 
-// noted is the listener of Serve's, which notes when the server closes it: first of all that
-// GracefulStop and Stop do.
+// notifyListener signals when it is closed, which is the first step of grpc.Server's Stop and
+// GracefulStop.
 type notifyListener struct {
 	net.Listener
 	once   sync.Once
@@ -118,9 +118,9 @@ func (n *notifyListener) Close() error {
 	return n.Listener.Close()
 }
 
-// drainServer lets replies that are being sent leave; streams of ours have ended with the
-// incarnation. It says false of a server that doesn't end, because a handler hangs. Its timeouts
-// start when no handler is running, or when Stop has no time left.
+// drainServer stops s gracefully, so that pending replies are sent, and then forcibly. It returns
+// false if a stuck handler prevents both. Its timeouts start when no handler is running, or when
+// Stop has no time left.
 func (n *Node) drainServer(s *grpc.Server) bool {
 	done := make(chan struct{})
 	go func() {

@@ -11,14 +11,14 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// takeover drives R12, from the election until N is fixed.
+// takeover performs a new primary's I/O from its election until it has selected the epoch's log.
 type takeover struct {
 	in    *incarnation
 	t     *member.Takeover
 	epoch orderstate.Epoch
 }
 
-// takeOver is R12: it asks peers and sessions, fixes N, and leads.
+// takeOver collects the order from peers and clients, selects the log, and serves as primary.
 func (in *incarnation) takeOver(e electionResult) error {
 	in.log.Info("elected", "epoch", e.Epoch, "from", e.Former.String())
 	t, peers, err := in.m.BeginTakeover(e.Election)
@@ -43,7 +43,7 @@ func (in *incarnation) takeOver(e electionResult) error {
 	})
 }
 
-// askPeer asks one in-sync peer until it has answered, or evicts it.
+// prepareOrEvict retries Prepare on an in-sync peer until it responds or must be evicted.
 func (to *takeover) prepareOrEvict(m election.Member) {
 	warned := false
 	for began := to.in.n.clock(); to.in.ctx.Err() == nil; {
@@ -61,10 +61,10 @@ func (to *takeover) prepareOrEvict(m election.Member) {
 		waited, timeout := to.in.n.clock()-began, to.t.PeerTimeout(m)
 		if waited > member.RecoveryTimeout && timeout > waited && !warned {
 			warned = true
-			to.in.log.Warn("waits for an in-sync replica, which may have more on its disk", "replica", m.String(),
-				"error", err)
+			to.in.log.Warn("waiting for an in-sync replica whose journal may be newer", "peer", m.String(),
+				"err", err)
 		}
-		if timeout > member.HeartbeatTimeout && to.in.m.View().Epoch > uint64(to.epoch) { // nothing else tells who only waits
+		if timeout > member.HeartbeatTimeout && to.in.m.View().Epoch > uint64(to.epoch) { // deposed while waiting
 			to.in.end(member.ErrDeposed)
 			return
 		}
@@ -76,7 +76,7 @@ func (to *takeover) prepareOrEvict(m election.Member) {
 			if behind {
 				to.in.log.Warn("evicting a peer whose log is stale", "peer", m.String(), "err", err)
 			} else {
-				to.in.log.Info("an in-sync peer doesn't answer", "peer", m.String(), "error", err)
+				to.in.log.Info("evicting an unresponsive in-sync peer", "peer", m.String(), "err", err)
 			}
 			ctx, cancel := context.WithTimeout(to.in.ctx, member.LeaseDuration)
 			err = to.in.removeInSync(ctx, to.epoch, m)
@@ -95,7 +95,7 @@ func (to *takeover) prepareOrEvict(m election.Member) {
 	}
 }
 
-// adopt writes to in-sync a peer's heir in the place of that one, and asks it from now on (D5).
+// adopt replaces m in the in-sync set with the incarnation that recovered m's journal.
 func (to *takeover) adopt(m, restarted election.Member) error {
 	ctx, cancel := context.WithTimeout(to.in.ctx, member.LeaseDuration)
 	defer cancel()
@@ -104,25 +104,25 @@ func (to *takeover) adopt(m, restarted election.Member) error {
 	case errors.Is(err, election.ErrDeposed):
 		to.in.end(member.ErrDeposed)
 	case err == nil:
-		to.in.log.Info("an in-sync peer is back, with what it has kept", "peer", m.String(), "as", restarted.String())
+		to.in.log.Info("in-sync peer restarted from its journal", "peer", m.String(), "incarnation", restarted.String())
 		to.t.Adopt(m, restarted)
 	}
 	return err
 }
 
-var errPeerStalled = fmt.Errorf("replica: nothing of the peer's answer has come for %v", member.HeartbeatTimeout)
+var errPeerStalled = fmt.Errorf("replica: Prepare response stalled for %v", member.HeartbeatTimeout)
 
-// peerAnswers asks a peer once.
+// prepare sends one Prepare request. The response may be large, so only a stall times out.
 func (to *takeover) prepare(m election.Member) error {
 	r, ok := to.in.m.Registered(m)
 	if !ok {
-		return errors.New("replica: the peer isn't registered")
+		return errors.New("replica: peer is not registered")
 	}
 	peer, err := to.in.peers.client(r.PeerAddr)
 	if err != nil {
 		return err
 	}
-	ctx, timer, stop := withStallTimer(to.in.ctx, member.HeartbeatTimeout, &errPeerStalled) // what it has to say may be long
+	ctx, timer, stop := withStallTimer(to.in.ctx, member.HeartbeatTimeout, &errPeerStalled)
 	defer stop()
 	stream, err := peer.Prepare(ctx, to.t.PrepareRequest())
 	if err != nil {
@@ -144,8 +144,8 @@ func (to *takeover) prepare(m election.Member) error {
 	return nil
 }
 
-// reconcile waits until N is fixed. Meanwhile it asks every peer for messages that are ordered, and
-// that nobody has sent (¶47).
+// reconcile waits until the log is selected. Meanwhile it asks every peer for ordered requests that
+// this replica is missing (¶47).
 func (to *takeover) reconcile() (*member.Primary, error) {
 	var fetched []orderstate.MessageID
 	for {
@@ -155,7 +155,7 @@ func (to *takeover) reconcile() (*member.Primary, error) {
 		}
 		for _, r := range to.t.Peers() {
 			if err := to.in.fetch(to.in.ctx, r, missing); err != nil {
-				to.in.log.Info("can't fetch messages", "from", r.Member.String(), "error", err)
+				to.in.log.Info("cannot fetch messages", "from", r.Member.String(), "err", err)
 			}
 		}
 		fetched = missing

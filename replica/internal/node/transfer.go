@@ -13,15 +13,15 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// patience ends a context when nothing has moved for too long. Whoever sees something move says so.
-// Its methods may be called concurrently.
+// stallTimer cancels a context when an operation stops making progress. It is safe for concurrent
+// use.
 type stallTimer struct {
 	timer *time.Timer
 	limit atomic.Int64
 	cause atomic.Pointer[error]
 }
 
-// withPatience returns a context that ends with cause unless something moves within limit.
+// withStallTimer returns a context that is canceled with cause if the timer is not reset for limit.
 func withStallTimer(
 	ctx context.Context, limit time.Duration, cause *error,
 ) (context.Context, *stallTimer, context.CancelFunc) {
@@ -36,14 +36,14 @@ func withStallTimer(
 	}
 }
 
-// moved: something has. Nobody (nil) is always patient.
+// reset records progress. It does nothing on a nil timer.
 func (timer *stallTimer) reset() {
 	if timer != nil {
 		timer.timer.Reset(time.Duration(timer.limit.Load()))
 	}
 }
 
-// now waits for something else, which may take so long.
+// setTimeout restarts the timer with a new limit and cause.
 func (timer *stallTimer) setTimeout(limit time.Duration, cause *error) {
 	timer.limit.Store(int64(limit))
 	timer.cause.Store(cause)
@@ -51,13 +51,12 @@ func (timer *stallTimer) setTimeout(limit time.Duration, cause *error) {
 }
 
 var (
-	errStalled        = fmt.Errorf("replica: nothing of the snapshot has moved for %v", member.TransferTimeout)
+	errStalled        = fmt.Errorf("replica: state transfer stalled for %v", member.TransferTimeout)
 	errRestoreStalled = fmt.Errorf("replica: Restore has neither read nor returned for %v", restoreStallTimeout)
-	errRestoreBlocked = errors.New("replica: Restore waits for a turn that hasn't ended: a handler hangs")
+	errRestoreBlocked = errors.New("replica: Restore is blocked by a handler that has not returned")
 )
 
-// movingReader is what Restore reads from: each read is progress. After the transfer's end it reads
-// nothing more.
+// progressReader resets a stall timer on each read, and fails once ctx is done.
 type progressReader struct {
 	ctx   context.Context
 	r     io.Reader
@@ -73,7 +72,7 @@ func (m progressReader) Read(b []byte) (int, error) {
 	return m.r.Read(b)
 }
 
-// movingFile is a cut that is read: each read is progress.
+// progressFile resets a stall timer on each read.
 type progressFile struct {
 	journal.File
 	timer *stallTimer
@@ -85,13 +84,12 @@ func (f progressFile) ReadAt(b []byte, at int64) (int, error) {
 	return f.File.ReadAt(b, at)
 }
 
-// incoming is where a snapshot is while it comes, and is restored: the journal, which begins with
-// it, or a spool.
+// checkpointSink stores an incoming checkpoint: in the journal if there is one, or in a spool.
 type checkpointSink interface {
 	io.WriteCloser
-	// Cut is the snapshot, if it is whole.
+	// Checkpoint verifies and returns the written data.
 	Checkpoint() (*checkpoint.Checkpoint, error)
-	// Leave is the snapshot, when it is whole, for who restores it later. Close doesn't end that.
+	// Detach transfers the verified checkpoint to the caller, so that it remains valid after Close.
 	Detach() member.State
 }
 
@@ -106,24 +104,23 @@ func (in *incarnation) newSink() (checkpointSink, error) {
 	return &journalSink{w: c}, nil
 }
 
-// spool returns one for a snapshot that comes.
 func (in *incarnation) newSpool() *checkpoint.Spool {
 	return checkpoint.NewSpool(in.n.config.SpoolDir, min(in.memory.Limit()/8, 16<<20), &in.memory.Transfer)
 }
 
-// spooled is a snapshot in a spool.
+// spoolSink is the checkpointSink of a replica without a journal.
 type spoolSink struct {
 	*checkpoint.Spool
 	detached bool
 }
 
-// Leave implements incoming.
+// Detach implements checkpointSink.
 func (s *spoolSink) Detach() member.State {
 	s.detached = true
 	return s.Spool
 }
 
-// Close implements incoming.
+// Close implements checkpointSink.
 func (s *spoolSink) Close() error {
 	if s.detached {
 		return nil
@@ -131,24 +128,24 @@ func (s *spoolSink) Close() error {
 	return s.Spool.Close()
 }
 
-// kept is the cut with which a journal has begun. It can be read when that has another one, too.
+// checkpointFile is an open journal checkpoint. It stays readable after a newer one replaces it.
 type checkpointFile struct{ journal.File }
 
-// Cut implements member.State.
+// Checkpoint implements member.State.
 func (f checkpointFile) Checkpoint() (*checkpoint.Checkpoint, error) {
 	return checkpoint.Open(f, f.Size())
 }
 
-// toKeep is a snapshot in the journal.
+// journalSink is a checkpointSink that writes an uncommitted journal checkpoint.
 type journalSink struct {
 	w    journal.CheckpointWriter
-	file journal.File // nil: it wasn't read yet, or another one closes it
+	file journal.File // nil before Checkpoint and after Detach
 }
 
-// Write implements incoming.
+// Write implements checkpointSink.
 func (s *journalSink) Write(b []byte) (int, error) { return s.w.Write(b) }
 
-// Cut implements incoming.
+// Checkpoint implements checkpointSink.
 func (s *journalSink) Checkpoint() (*checkpoint.Checkpoint, error) {
 	file, err := s.w.Read()
 	if err != nil {
@@ -158,14 +155,14 @@ func (s *journalSink) Checkpoint() (*checkpoint.Checkpoint, error) {
 	return checkpoint.Open(file, file.Size())
 }
 
-// Leave implements incoming.
+// Detach implements checkpointSink.
 func (s *journalSink) Detach() member.State {
 	file := s.file
 	s.file = nil
 	return checkpointFile{file}
 }
 
-// Close implements incoming.
+// Close implements checkpointSink.
 func (s *journalSink) Close() error {
 	var err error
 	if s.file != nil {

@@ -68,7 +68,7 @@ func (in *incarnation) recordWatermark(ctx context.Context, view election.State)
 	}
 	ctx, cancel := context.WithTimeout(ctx, member.HeartbeatTimeout)
 	defer cancel()
-	if in.n.config.Journal.Durability() == journal.Async { // a power cut may still lose the entries
+	if in.n.config.Journal.Durability() == journal.Async { // a power failure may still lose the entries
 		select {
 		case <-time.After(member.HeartbeatInterval):
 		case <-ctx.Done():

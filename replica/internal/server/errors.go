@@ -16,23 +16,23 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// gRPC statuses are made here. Unavailable and ResourceExhausted mean: not executed, and never will
-// be under this seqNum.
+// In errors sent to clients, Unavailable and ResourceExhausted mean that the request was not
+// executed and never will be under this seqNum.
 
 func errPlainClient(method string) error {
 	return status.Errorf(codes.FailedPrecondition,
-		"understudy: %s is replicated, and this call comes from a client without the middleware: dial "+
+		"understudy: %s is replicated, but the client does not use the middleware; dial "+
 			"replicated://… with interceptor.DialOptions()", method)
 }
 
 func errRequestReplaced(method string) error {
 	return status.Errorf(codes.Internal,
-		"understudy: an interceptor of the server has replaced the request of %s: every replica executes the bytes "+
-			"that the caller has sent; what changes requests is given to Registrar", method)
+		"understudy: a server interceptor replaced the request of %s, but replicas execute the original; "+
+			"install it with replica.WithReplicatedUnaryInterceptor", method)
 }
 
 func errRequestTooLarge(size int) error {
-	return status.Errorf(codes.ResourceExhausted, "understudy: the request has %d bytes; at most %d are taken", size,
+	return status.Errorf(codes.ResourceExhausted, "understudy: the request has %d bytes; the limit is %d", size,
 		wire.MaxMessage)
 }
 
@@ -40,7 +40,7 @@ func errHeader(err error) error {
 	return status.Errorf(codes.InvalidArgument, "understudy: %v", err)
 }
 
-// EndStream is the status with which a stream ends. A refusal is in its trailer, too.
+// EndStream returns the final status of a stream, and adds any rejection reason to its trailer.
 func EndStream(stream grpc.ServerStream, err error) error {
 	if r := new(member.RejectedError); errors.As(err, &r) {
 		stream.SetTrailer(RejectTrailer(r.Reason))
@@ -48,7 +48,7 @@ func EndStream(stream grpc.ServerStream, err error) error {
 	return StatusOf(err)
 }
 
-// RefusalTrailer returns a trailer that carries the reason for a rejection.
+// RejectTrailer returns a trailer that carries the reason for a rejection.
 func RejectTrailer(r pb.RejectReason) metadata.MD {
 	return metadata.Pairs(wire.HeaderKey, (&wire.Header{RejectReason: r}).MetadataValue())
 }
@@ -68,17 +68,17 @@ func StatusOf(err error) error {
 }
 
 func errMuxReplyTooLarge(size, limit int) error {
-	return status.Errorf(codes.Internal, "understudy: the call was executed, and an interceptor has made its reply %d "+
-		"bytes large; calls that share a stream may have %d then", size, limit)
+	return status.Errorf(codes.Internal, "understudy: the call was executed, but an interceptor enlarged its reply to "+
+		"%d bytes; the limit for multiplexed calls is %d", size, limit)
 }
 
-// errAuthenticate is what a source is told. What was panicked with isn't its business.
+// errAuthenticate converts an authentication failure for the client, hiding any panic value.
 func errAuthenticate(ctx context.Context, err error) error {
 	switch {
 	case ctx.Err() != nil:
 		return status.FromContextError(ctx.Err()).Err()
 	case executor.IsAbnormalExit(err):
-		return status.Error(codes.Internal, "understudy: AuthenticateSession has panicked, or ended its goroutine")
+		return status.Error(codes.Internal, "understudy: the WithSessionAuth function panicked or called Goexit")
 	default:
 		return err
 	}

@@ -25,26 +25,26 @@ import (
 )
 
 // muxCarrier carries a unary call on its session's stream. Its steps in the interceptor chain are
-// empty: sharers.take decodes a whole batch before the chain, and sharing.reply passes the reply to
-// member.Attachment.Reply after it, which releases and queues the reply in one lock section.
+// empty: muxServer.dispatch decodes a whole batch before the chain, and muxCall.reply passes the
+// reply to member.ClientStream.Reply after it, which releases and queues it in one lock section.
 type muxCarrier struct{}
 
 func (muxCarrier) decode(context.Context, *call) error             { return nil }
 func (muxCarrier) release(context.Context, *call) error            { return nil }
 func (muxCarrier) encode(_ *call, trailer metadata.MD) metadata.MD { return trailer }
 
-// learns keeps the server's chain of interceptors, which gRPC shows to an RPC's handler only: so a
-// client's first call is an RPC.
+// captureChain saves the server's interceptor chain for multiplexed calls. gRPC exposes the chain
+// only to a method handler, so the first call must be an ordinary RPC.
 func (s *Server) captureChain(chain grpc.UnaryServerInterceptor) {
 	if s.config.Multiplexing && s.chain.Load() == nil && s.chain.CompareAndSwap(nil, &chain) {
 		if m := s.member.Load(); m != nil {
-			m.SendPeriodicUpdates(0, 1) // all sources, at once
+			m.SendPeriodicUpdates(0, 1) // advertise multiplexing to all clients now
 		}
 	}
 }
 
-// sharesWith says whether calls may share a source's stream. One whose metadata has what gRPC
-// doesn't put there itself needs RPCs: that may be credentials, which are other ones tomorrow.
+// canMultiplex reports whether a session stream may carry calls. Custom metadata on the stream
+// rules that out, because it may contain per-RPC credentials that expire.
 func (s *Server) canMultiplex(ctx context.Context) bool {
 	if !s.config.Multiplexing {
 		return false
@@ -52,7 +52,7 @@ func (s *Server) canMultiplex(ctx context.Context) bool {
 	md, _ := metadata.FromIncomingContext(ctx)
 	for k := range md {
 		if !strings.HasPrefix(k, ":") && !slices.Contains(standardMetadataKeys, k) {
-			s.log.Info("a client's calls don't share its stream: its metadata has a key that RPCs may need", "key", k)
+			s.log.Info("multiplexing disabled for client: its session stream has custom metadata", "key", k)
 			return false
 		}
 	}
@@ -61,29 +61,28 @@ func (s *Server) canMultiplex(ctx context.Context) bool {
 
 var standardMetadataKeys = []string{"content-type", "user-agent", "te", "grpc-accept-encoding", wire.HeaderKey}
 
-// sharers are the calls that share one stream, and the goroutines that serve them: these are kept
-// from one call to the next, with the stacks that they have grown.
+// muxServer serves the multiplexed calls of one session stream. It reuses goroutines to avoid
+// growing a new stack for each call.
 type muxServer struct {
 	server *Server
-	ctx    context.Context // the stream's, with the metadata that all calls have
+	ctx    context.Context // the stream's context, whose metadata every call inherits
 	stream *member.ClientStream
 
 	next chan *muxCall
 
-	mu   sync.Mutex // guards what follows
+	mu   sync.Mutex // guards the fields below
 	open map[orderstate.SeqNum]*muxCall
 	idle int
 }
 
-// maxIdle is how many goroutines of a stream's may wait for another call.
+// maxIdle limits the idle worker goroutines per stream.
 const maxIdle = 64
 
 func newMuxServer(ctx context.Context, s *Server, a *member.ClientStream) *muxServer {
 	return &muxServer{server: s, ctx: ctx, stream: a, next: make(chan *muxCall), open: map[orderstate.SeqNum]*muxCall{}}
 }
 
-// take begins the calls that a message of the source has brought, and ends those whose callers have
-// gone.
+// dispatch applies the cancellations in a client's message and starts its calls.
 func (s *muxServer) dispatch(req *pb.AttachRequest) error {
 	for _, q := range req.GetCancelled() {
 		s.mu.Lock()
@@ -99,12 +98,13 @@ func (s *muxServer) dispatch(req *pb.AttachRequest) error {
 	if s.stream.CanMultiplex == nil || !s.stream.CanMultiplex() {
 		return errMuxDisabled
 	}
-	perCall := req.GetMetadata() // of those calls that have some, in their order
+	perCall := req.GetMetadata() // in frame order; omits calls without metadata
 	for _, f := range req.GetFrames() {
 		parent := s.ctx
 		if len(perCall) > 0 && perCall[0].GetSeqNum() == f.GetSeqNum() {
 			all, _ := metadata.FromIncomingContext(s.ctx)
-			parent = metadata.NewIncomingContext(s.ctx, metadata.Join(all, wire.MetadataFromProto(perCall[0].GetEntries())))
+			parent = metadata.NewIncomingContext(s.ctx,
+				metadata.Join(all, wire.MetadataFromProto(perCall[0].GetEntries())))
 			perCall = perCall[1:]
 		}
 		c := &muxCall{mux: s, frame: f, parent: parent}
@@ -126,16 +126,16 @@ func (s *muxServer) dispatch(req *pb.AttachRequest) error {
 
 const maxTimeoutUs = uint64(time.Hour * 24 * 365 / time.Microsecond)
 
-var errMuxDisabled = errors.New("calls come on a stream on which this replica takes none")
+var errMuxDisabled = errors.New("multiplexing is not enabled on this stream")
 
-// begin lets a goroutine serve the call.
+// begin hands the call to an idle or a new worker.
 func (s *muxServer) begin(c *muxCall) error {
 	s.mu.Lock()
 	if s.open[c.header.SeqNum] != nil {
 		s.mu.Unlock()
-		return fmt.Errorf("call %d comes twice on the stream", c.header.SeqNum)
+		return fmt.Errorf("duplicate multiplexed call %d", c.header.SeqNum)
 	}
-	if len(s.open) >= member.MaxRPCsPerSession { // some whose callers have gone are here still: an RPC goes on
+	if len(s.open) >= member.MaxRPCsPerSession { // cancelled calls still count; make the client use an RPC
 		s.mu.Unlock()
 		s.stream.Reply(s.ctx, new(member.Request), &pb.Reply{SeqNum: c.SeqNum(), FetchByRpc: true}, false)
 		return nil
@@ -157,7 +157,7 @@ func (s *muxServer) begin(c *muxCall) error {
 	return nil
 }
 
-// work serves one call after the other, until the stream ends, or enough others wait for calls.
+// work serves calls until the stream ends or there are enough idle workers.
 func (s *muxServer) work(c *muxCall) {
 	for {
 		c.serve()
@@ -178,20 +178,19 @@ func (s *muxServer) work(c *muxCall) {
 	}
 }
 
-// sharing is a call that shares its session's stream. It is also the call's context, and the
-// grpc.ServerTransportStream on which metadata is set.
+// muxCall is a multiplexed call. It is also its own context and grpc.ServerTransportStream.
 type muxCall struct {
 	call
 	mux      *muxServer
 	frame    *pb.Frame
 	parent   context.Context // the stream's, with the call's metadata
-	deadline time.Time       // zero: none
-	began    time.Time       // to stats handlers
+	deadline time.Time       // zero if there is none
+	began    time.Time       // for stats handlers
 
-	mu            sync.Mutex // guards what follows
+	mu            sync.Mutex // guards the fields below
 	cancelCtx     context.Context
-	cancel        context.CancelFunc // of ends; both are nil until somebody waits for the call's end
-	finished      bool               // the caller has
+	cancel        context.CancelFunc // nil, like cancelCtx, until Done is called
+	finished      bool               // cancelled or completed
 	head, trailer metadata.MD        // of the reply
 }
 
@@ -209,7 +208,7 @@ func (c *muxCall) SetHeader(md metadata.MD) error {
 	return nil
 }
 
-// SendHeader implements grpc.ServerTransportStream: the header leaves with the reply.
+// SendHeader implements grpc.ServerTransportStream. The header is sent with the reply.
 func (c *muxCall) SendHeader(md metadata.MD) error { return c.SetHeader(md) }
 
 // SetTrailer implements grpc.ServerTransportStream.
@@ -223,7 +222,7 @@ func (c *muxCall) SetTrailer(md metadata.MD) error {
 // Deadline implements context.Context.
 func (c *muxCall) Deadline() (time.Time, bool) { return c.deadline, !c.deadline.IsZero() }
 
-// Done implements context.Context. Most calls end before anybody asks.
+// Done implements context.Context. It allocates lazily, because most calls never need it.
 func (c *muxCall) Done() <-chan struct{} {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -261,7 +260,7 @@ func (c *muxCall) Value(key any) any {
 		return &c.call
 	}
 	c.mu.Lock()
-	parent := c.cancelCtx // so that contexts made of this one end with it without a goroutine
+	parent := c.cancelCtx // lets derived contexts propagate cancellation without a goroutine
 	c.mu.Unlock()
 	if parent == nil {
 		parent = c.parent
@@ -269,7 +268,7 @@ func (c *muxCall) Value(key any) any {
 	return parent.Value(key)
 }
 
-// leaves is called when the caller has gone, or the call has been served.
+// finish cancels the call's context.
 func (c *muxCall) finish() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -278,14 +277,13 @@ func (c *muxCall) finish() {
 	}
 }
 
-// tell tells the stats handlers.
 func (c *muxCall) emitStats(s stats.RPCStats) {
 	for _, h := range c.mux.server.config.StatsHandlers {
 		h.HandleRPC(c.parent, s)
 	}
 }
 
-// comes tells the stats handlers of the call.
+// emitBegin reports the start of the call to the stats handlers.
 func (c *muxCall) emitBegin() {
 	c.began = time.Now()
 	for _, h := range c.mux.server.config.StatsHandlers {
@@ -303,7 +301,7 @@ func (c *muxCall) emitBegin() {
 		RecvTime: c.began})
 }
 
-// goes tells the stats handlers how the call has ended.
+// emitEnd reports the result of the call to the stats handlers.
 func (c *muxCall) emitEnd(r *pb.Reply, err error) {
 	c.emitStats(&stats.OutHeader{FullMethod: c.frame.GetMethod(), Header: wire.MetadataFromProto(r.Header)})
 	now := time.Now()
@@ -314,7 +312,7 @@ func (c *muxCall) emitEnd(r *pb.Reply, err error) {
 	c.emitStats(&stats.End{BeginTime: c.began, EndTime: now, Error: err})
 }
 
-// serve serves the call as gRPC would: its method's handler, with the server's chain around it.
+// serve runs the method's handler inside the server's interceptor chain, as gRPC would.
 func (c *muxCall) serve() {
 	if len(c.mux.server.config.StatsHandlers) > 0 {
 		c.emitBegin()
@@ -322,7 +320,7 @@ func (c *muxCall) serve() {
 	var value any
 	var err error
 	returned := false
-	defer func() { // user code may have ended the goroutine; if it panics, the process ends, as ever
+	defer func() { // handles runtime.Goexit; a panic crashes the process, as in plain gRPC
 		if !returned {
 			err = executor.ErrExited(c.frame.GetMethod())
 		}
@@ -332,7 +330,7 @@ func (c *muxCall) serve() {
 	returned = true
 }
 
-// maxOwnReply bounds what an interceptor may make of a reply: one message of a stream carries it.
+// maxMuxReply limits a reply replaced by an interceptor, which must fit in one stream message.
 const maxMuxReply = 2 << 20
 
 func (c *muxCall) handle() (any, error) {
@@ -345,13 +343,15 @@ func (c *muxCall) handle() (any, error) {
 	return c.mux.server.serveUnary(grpc.NewContextWithServerTransportStream(c, c), &c.call)
 }
 
-// reply queues what the call has brought; or that it is in the log, where an RPC fetches it: what
-// is large would hold up others. What an interceptor has made of a reply isn't in the log, though.
+// reply queues the call's result. A large reply would block the stream, so the client fetches it
+// from the reply log with an RPC. A reply replaced by an interceptor is not logged and is sent
+// inline.
 func (c *muxCall) reply(value any, err error, inLog bool) {
 	c.finish()
 	h := &c.replyHeader
 	reply := &pb.Reply{SeqNum: c.SeqNum(), OrderNum: uint64(h.OrderNum), RejectReason: h.RejectReason,
-		FromInterceptor: h.OrderNum == 0 && h.SourceEpoch == 0 && h.RejectReason == pb.RejectReason_REJECT_REASON_UNSPECIFIED}
+		FromInterceptor: h.OrderNum == 0 && h.SourceEpoch == 0 &&
+			h.RejectReason == pb.RejectReason_REJECT_REASON_UNSPECIFIED}
 	logged := false
 	if err == nil {
 		if raw, ok := value.(*wire.Raw); ok {

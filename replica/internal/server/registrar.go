@@ -20,8 +20,7 @@ func (s *Server) Registrar(gs grpc.ServiceRegistrar) grpc.ServiceRegistrar {
 	registered := g.registered()
 	_, connected := registered[pb.Connection_ServiceDesc.ServiceName]
 	g.taken = connected && !s.connected
-	// not in Serve: gRPC ends a process that registers after the server has begun with another
-	// listener
+	// Registering in Serve could be too late: gRPC exits if the server already serves a listener.
 	if !connected && (registered != nil || !s.connected) {
 		gs.RegisterService(&pb.Connection_ServiceDesc, s)
 		s.connected = true
@@ -33,7 +32,7 @@ type registrar struct {
 	server *Server
 	s      grpc.ServiceRegistrar
 
-	taken bool // another replica has the server
+	taken bool // the gRPC server belongs to another replica
 }
 
 // RegisterService implements grpc.ServiceRegistrar.
@@ -49,7 +48,7 @@ func (g *registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 		m := executor.NewMethod(name, impl, desc.Methods[i].Handler, inTurn)
 		if !wire.ValidMethod(name) {
 			g.server.setRegisterErr(fmt.Errorf(
-				"replica: method %q can't be replicated: its name isn't UTF-8, or has more than %d bytes", name,
+				"replica: cannot replicate method %q: its name is not UTF-8 or exceeds %d bytes", name,
 				wire.MaxMethod,
 			))
 		}
@@ -60,7 +59,7 @@ func (g *registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	for i := range d.Streams {
 		name := "/" + desc.ServiceName + "/" + desc.Streams[i].StreamName
 		g.server.app.Register(executor.NewStreaming(name, impl, &desc.Streams[i], g.server.config.ReplicatedStream))
-		// gRPC would count messages otherwise, and callers send credits, too
+		// Always bidirectional, because both sides also send flow-control messages.
 		d.Streams[i] = grpc.StreamDesc{StreamName: desc.Streams[i].StreamName, Handler: serveStream,
 			ClientStreams: true, ServerStreams: true}
 	}
@@ -71,8 +70,8 @@ func (g *registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	g.s.RegisterService(&d, impl)
 }
 
-// fits says whether a service may be registered; where gRPC would end the process, or this replica
-// would, Serve returns an error.
+// checkService reports whether a service may be registered. If not, it makes Serve return an error,
+// where gRPC would exit the process.
 func (g *registrar) checkService(service string) bool {
 	s := g.server
 	s.mu.Lock()
@@ -80,7 +79,7 @@ func (g *registrar) checkService(service string) bool {
 	s.mu.Unlock()
 	switch _, twice := g.registered()[service]; {
 	case abort != nil:
-		abort(fmt.Errorf("replica: service %s was registered after Serve was called: register all services before",
+		abort(fmt.Errorf("replica: service %s was registered after Serve was called; register all services first",
 			service))
 	case g.taken:
 		s.setRegisterErr(
@@ -97,7 +96,7 @@ func (g *registrar) checkService(service string) bool {
 	return false
 }
 
-// registered are the services of the server, if that tells.
+// registered returns the services of the underlying server, or nil if it cannot list them.
 func (g *registrar) registered() map[string]grpc.ServiceInfo {
 	if s, ok := g.s.(interface {
 		GetServiceInfo() map[string]grpc.ServiceInfo
@@ -107,7 +106,7 @@ func (g *registrar) registered() map[string]grpc.ServiceInfo {
 	return nil
 }
 
-// checkOptions finds method options whose promise can't be kept.
+// checkOptions returns an error if a method has an unsupported or invalid proto option.
 func checkOptions(service string) error {
 	found, err := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(service))
 	if err != nil {
@@ -120,7 +119,7 @@ func checkOptions(service string) error {
 	for i := range sd.Methods().Len() {
 		m := sd.Methods().Get(i)
 		if proto.HasExtension(m.Options(), pb.E_Key) {
-			return fmt.Errorf("replica: method %s has option %s, which isn't supported yet", m.FullName(),
+			return fmt.Errorf("replica: method %s has option %s, which is not supported yet", m.FullName(),
 				pb.E_Key.TypeDescriptor().FullName())
 		}
 		name := "/" + service + "/" + string(m.Name())

@@ -39,8 +39,8 @@ func (rpcCarrier) encode(c *call, trailer metadata.MD) metadata.MD {
 	return metadata.Join(trailer, md)
 }
 
-// wrap puts the turn innermost, wherever the user lists interceptors: the generated handler calls
-// what it is given as the interceptor with the user's handler as the last link of the chain.
+// wrap returns a method handler that orders and executes the call as the innermost link of the
+// interceptor chain, regardless of how the user has arranged the interceptors.
 func (s *Server) wrap(m *executor.Method) grpc.MethodHandler {
 	return func(_ any, ctx context.Context, dec func(any) error, interceptor grpc.UnaryServerInterceptor) (any,
 		error) {
@@ -62,19 +62,18 @@ func (s *Server) wrap(m *executor.Method) grpc.MethodHandler {
 	}
 }
 
-// exits is deferred around an RPC, which may not have returned. If user code ends the RPC's
-// goroutine, gRPC would never answer, and the source would wait until its deadline, as would
-// GracefulStop. What had its turn has its reply in the log: the source is told to ask again.
+// handleGoexit must be deferred. If user code calls runtime.Goexit, gRPC never responds, which
+// blocks the client and GracefulStop. handleGoexit sends a status instead. For an ordered call that
+// is Unavailable, so that the client retries and receives the logged reply.
 //
-// gRPC has no way to answer for that in its public API; its stream has the method that it would
-// have called itself. Should a version come that hasn't,
-// TestHandlerThatExitsIsTheSameErrorEverywhere fails, and the source waits.
+// WriteStatus is not public gRPC API. If it disappears,
+// TestHandlerGoexitGivesSameErrorOnAllReplicas fails.
 func (c *call) handleGoexit(ctx context.Context, returned *bool) {
 	if *returned {
 		return
 	}
 	if p := recover(); p != nil {
-		panic(p) // an interceptor's: as without us
+		panic(p) // an interceptor panicked; behave like plain gRPC
 	}
 	st := status.Convert(executor.ErrExited(c.invocation.Method.Name))
 	if c.req.IsOrdered() {

@@ -136,7 +136,7 @@ func (s *Server) Check(gs *grpc.Server) (int, error) {
 		return 0, s.registerErr
 	case len(s.services) > 0 && !connected:
 		return 0, errors.New(
-			"replica: the services are registered on another server: Serve takes the one that was given to Registrar",
+			"replica: the services are registered on another server; pass the same server to Registrar and Serve",
 		)
 	case len(s.services) > 0 && !s.hasUnary.Load():
 		return 0, errors.New("replica: " + missingInterceptor("Unary"))
@@ -147,32 +147,31 @@ func (s *Server) Check(gs *grpc.Server) (int, error) {
 		if !s.services[name] && !s.config.Unreplicated[name] {
 			return 0, fmt.Errorf(
 				"replica: service %s is neither registered through Replica.Registrar nor declared with "+
-					"replica.Unreplicated", name,
+					"replica.WithUnreplicated", name,
 			)
 		}
 	}
 	if len(s.services) == 0 {
-		s.log.Warn("no service is registered, so nobody can call anything: use Replica.Registrar")
+		s.log.Warn("no replicated service is registered; use Replica.Registrar")
 	}
 	return maxRequest, nil
 }
 
-// least is the least that a server's limits of a message's size may be: our own streams, on which
-// it serves sources, carry messages of nearly this size.
+// minMessageLimit is the smallest gRPC message size limit with which session streams work.
 const minMessageLimit = 1 << 20
 
-// checkLimits refuses a server whose limits would cut the sources' streams again and again, and
-// says how many bytes of a request it takes; 0: that isn't known.
+// checkLimits rejects server limits that would break session streams. It returns the maximum
+// request size in bytes, or 0 if that is unknown.
 func checkLimits(l grpcprobe.Limits) (maxRequest int, err error) {
 	if n := l.MaxConcurrentStreams; n < 2 {
 		return 0, fmt.Errorf(
-			"replica: the server was made with grpc.MaxConcurrentStreams(%d): a client's session is a stream, and "+
-				"leaves none for its calls: give at least 2", n,
+			"replica: grpc.MaxConcurrentStreams(%d) is too low: each client's session occupies one stream; "+
+				"use at least 2", n,
 		)
 	}
 	if n := l.MaxSendMsgSize; n < minMessageLimit {
 		return 0, fmt.Errorf(
-			"replica: the server was made with grpc.MaxSendMsgSize(%d): the streams of clients' sessions need at "+
+			"replica: grpc.MaxSendMsgSize(%d) is too low: session streams need at "+
 				"least %d", n, minMessageLimit,
 		)
 	}
@@ -182,14 +181,14 @@ func checkLimits(l grpcprobe.Limits) (maxRequest int, err error) {
 	}
 	if n < minMessageLimit {
 		return 0, fmt.Errorf(
-			"replica: the server was made with grpc.MaxRecvMsgSize(%d): the streams of clients' sessions need at "+
+			"replica: grpc.MaxRecvMsgSize(%d) is too low: session streams need at "+
 				"least %d", n, minMessageLimit,
 		)
 	}
 	return int(n), nil
 }
 
-// caller is what handlers may read of the metadata that came with an RPC.
+// callerMetadata returns the part of an RPC's incoming metadata that handlers may read.
 func (c *Config) callerMetadata(rpc context.Context) metadata.MD {
 	var md metadata.MD
 	for _, k := range c.Metadata {
@@ -203,10 +202,10 @@ func (c *Config) callerMetadata(rpc context.Context) metadata.MD {
 	return md
 }
 
-// checkCaller refuses a request that carries something else for its handler, and so for every
-// replica, than came with its RPC, which the server's interceptors see.
+// checkCaller verifies that the metadata embedded in a request, which handlers see on every
+// replica, equals the RPC's metadata, which the server's interceptors have checked.
 func (c *Config) checkCaller(rpc context.Context, carried metadata.MD) error {
-	if _, ok := carried[wire.ChainKey]; ok { // it permits nothing
+	if _, ok := carried[wire.ChainKey]; ok { // exempt, because it grants no privileges
 		carried = maps.Clone(carried)
 		delete(carried, wire.ChainKey)
 	}
@@ -214,9 +213,9 @@ func (c *Config) checkCaller(rpc context.Context, carried metadata.MD) error {
 	for _, k := range slices.Sorted(maps.Keys(metadata.Join(actual, carried))) {
 		if !slices.Equal(actual[k], carried[k]) {
 			return status.Errorf(codes.PermissionDenied,
-				"understudy: the request has other metadata for its handler than its RPC has: %q. Set it before the "+
-					"call, with metadata.AppendToOutgoingContext: per-RPC credentials, and interceptors behind "+
-					"interceptor.DialOptions, come too late", k)
+				"understudy: metadata %q differs between the request and its RPC; set it before the "+
+					"call with metadata.AppendToOutgoingContext, because per-RPC credentials and interceptors after "+
+					"interceptor.DialOptions run too late", k)
 		}
 	}
 	return nil

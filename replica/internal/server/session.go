@@ -20,12 +20,12 @@ import (
 func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.AttachResponse]) error {
 	ctx, cancel := context.WithCancelCause(stream.Context())
 	defer cancel(nil)
-	// The source learns at once that its connection lives, whatever its stream waits for.
+	// Send the header first, so that the client sees a live connection while the stream waits.
 	if err := stream.SendHeader(nil); err != nil {
 		return err
 	}
 	if f := s.config.Authenticate; f != nil {
-		if err := s.app.RunIsolated(ctx, "AuthenticateSession", func() error { return f(ctx) }); err != nil {
+		if err := s.app.RunIsolated(ctx, "WithSessionAuth", func() error { return f(ctx) }); err != nil {
 			return errAuthenticate(ctx, err)
 		}
 	}
@@ -54,10 +54,10 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 	sent := make(chan error, 1)
 	go func() { sent <- sendLoop(ctx, a, stream) }()
 	received := make(chan error, 1)
-	go func() { // ends with the stream's context, when this returns
+	go func() { // exits when gRPC cancels the stream after Attach returns
 		err := s.receive(ctx, m, a, stream)
 		if !errors.Is(err, io.EOF) {
-			cancel(err) // also while the stream waits for its session
+			cancel(err) // also interrupts the wait for the session
 		}
 		received <- err
 	}()
@@ -65,34 +65,33 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 	if err := a.Attach(ctx); err != nil {
 		cancel(err)
 		if d := new(member.UnknownSessionError); awaitSent(m.Context(), sent) && errors.As(err, &d) {
-			_ = stream.Send(d.Last) // else it is told of the stream's end only
+			_ = stream.Send(d.Last) // best effort
 		}
 		return EndStream(stream, err)
 	}
 	select {
 	case err = <-sent:
 	case err = <-received:
-		if errors.Is(err, io.EOF) { // a source that closes its end says goodbye
+		if errors.Is(err, io.EOF) { // a half-close ends the session gracefully
 			a.CloseSession(ctx)
 			cancel(nil)
 			awaitSent(m.Context(), sent)
 			return nil
 		}
-	case <-ctx.Done(): // who sends may be waiting for a source that doesn't read
+	case <-ctx.Done(): // sendLoop may be blocked by a client that is not reading
 	}
 	cancel(err)
 	if cause := context.Cause(ctx); err == nil || ctx.Err() != nil && cause != nil {
 		err = cause
 	}
-	if m.Context().Err() != nil { // the source is told that this process hasn't died
+	if m.Context().Err() != nil { // the trailer shows the client that the process has not crashed
 		stream.SetTrailer(RejectTrailer(pb.RejectReason_REJECT_REASON_NOT_PRIMARY))
 		return StatusOf(err)
 	}
 	return EndStream(stream, err)
 }
 
-// awaitSent waits until who sends to a source has ended, but not for ever for a source that doesn't
-// read. It says whether it has.
+// awaitSent reports whether sendLoop exits in time. A client that is not reading can block it.
 func awaitSent(memberCtx context.Context, sent <-chan error) bool {
 	select {
 	case <-sent:
@@ -103,28 +102,28 @@ func awaitSent(memberCtx context.Context, sent <-chan error) bool {
 	return false
 }
 
-// checkFirst checks the first message of a source's stream; the protocol first, since another one
-// may mean other things by all else.
+// checkFirst validates the first message of a session stream. It checks the protocol version first,
+// because the meaning of the other fields depends on it.
 func checkFirst(m *member.Member, first *pb.AttachRequest) error {
 	hello := first.GetHello()
 	if hello != nil {
-		if err := m.CheckProtocol("the source", hello.GetProtocol()); err != nil {
+		if err := m.CheckProtocol("the client", hello.GetProtocol()); err != nil {
 			return err
 		}
 	}
 	switch {
 	case len(hello.GetNonce()) != len(orderstate.Nonce{}):
 		return status.Error(codes.InvalidArgument,
-			"understudy: a stream begins with a hello that has a nonce of 16 bytes")
+			"understudy: a session stream must begin with a hello that has a 16-byte nonce")
 	case len(first.GetFrames())+len(first.GetDestOrderInfo()) > 0 || first.GetAcknowledgedEpoch() != 0 ||
 		first.GetOrderRequest() != nil || first.GetPing():
 		return status.Error(codes.InvalidArgument,
-			"understudy: a stream's first message has its hello and nothing else")
+			"understudy: the first message of a session stream must contain only a hello")
 	}
 	return nil
 }
 
-// receive takes what the source sends, until the stream ends.
+// receive processes the client's messages until the stream ends.
 func (s *Server) receive(
 	ctx context.Context, m *member.Member, a *member.ClientStream,
 	stream grpc.BidiStreamingServer[pb.AttachRequest, pb.AttachResponse],
@@ -146,8 +145,7 @@ func (s *Server) receive(
 	}
 }
 
-// sendSource sends what there is to say, as one message, unless its runs are large; the welcome
-// first.
+// sendLoop sends the queued responses to the client in batches.
 func sendLoop(
 	ctx context.Context, a *member.ClientStream,
 	stream grpc.BidiStreamingServer[pb.AttachRequest, pb.AttachResponse],

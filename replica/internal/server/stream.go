@@ -21,9 +21,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// interceptStream serves Connection without the rest of the chain, whose authentication knows
-// nothing of it (AuthenticateSession does). Streaming calls of replicated services are carried,
-// those of others go on as ever.
+// interceptStream serves session streams and replicated streaming calls, and passes other streams
+// through. Session streams skip the rest of the chain; Config.Authenticate protects them instead.
 func (s *Server) interceptStream(
 	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
 ) error {
@@ -37,72 +36,71 @@ func (s *Server) interceptStream(
 	return handler(srv, ss)
 }
 
-// carriage is one gRPC stream that carries a streaming call between its source and the primary:
-// from the call's beginning, or from a failover, until it breaks off, or the call ends. The handler
-// never sees it: its own end is a machine.Stream, on every replica.
+// serverStream is one RPC that carries a streaming call between the client and the primary. After a
+// failover the call continues on a new RPC. The handler sees only an executor.Stream, which exists
+// on every replica.
 //
-//	source ─► gRPC ─► RecvMsg ─► the server's interceptors ─► receive ─► a turn, with the handler
-//	source ◄─ gRPC ◄─ SendMsg ◄─ the server's interceptors ◄─ flush ◄─── what it has said
+//	client ─► gRPC ─► RecvMsg ─► the server's interceptors ─► receive ─► handler
+//	client ◄─ gRPC ◄─ SendMsg ◄─ the server's interceptors ◄─ flush ◄─── handler's outputs
 //
-// It is the grpc.ServerStream that the server's interceptors get. Two goroutines serve it: the
-// RPC's own, which sends what other calls' turns have said, and ends it; and one that receives,
-// takes the turns, and sends what they have said.
+// Two goroutines serve it. recvLoop orders and executes each input and sends the resulting outputs.
+// The RPC's goroutine sends the outputs that other calls cause, and ends the RPC.
 type serverStream struct {
-	grpc.ServerStream // gRPC's own
-	server            *Server
-	m                 *member.Member // nil before the first incarnation
-	method            *executor.Method
-	header            wire.Header       // of the RPC's metadata
-	chain             grpc.ServerStream // what the interceptors have made of this one; itself, if nothing
-	member            *member.StreamingCall
+	grpc.ServerStream
+	server *Server
+	m      *member.Member // nil before the first incarnation
+	method *executor.Method
+	header wire.Header       // of the RPC's metadata
+	chain  grpc.ServerStream // this stream as wrapped by the interceptors
+	member *member.StreamingCall
 
-	// Of who receives:
+	// Owned by recvLoop.
 	in     streamInput
-	closed bool // no message follows, but credits may
+	closed bool // the client may now send only flow-control credits
 
-	resumes bool // the handler of a read-only call has asked for the last message
-	endSent bool // how the call has ended is in the RPC's trailer
+	resumes bool // a read-only handler has called LastDelivered
+	endSent bool // the call's final status is in the trailer
 
-	recvErr chan error    // has room for one: what ends the RPC
-	wake    chan struct{} // has room for one: there may be something to send
-	inTurn  atomic.Bool   // of who receives, who sends then
+	recvErr chan error    // capacity 1; the result of recvLoop
+	wake    chan struct{} // capacity 1; signalled when there may be outputs to send
+	inTurn  atomic.Bool   // recvLoop is running the handler and will flush afterwards
 
-	call     atomic.Pointer[executor.Stream] // nil: the call hasn't begun here
-	sending  chan struct{}                   // has room for who sends, and owns what follows
-	sent     uint64                          // outputs up to here
+	call     atomic.Pointer[executor.Stream] // nil until the call has started on this replica
+	sending  chan struct{}                   // the send lock; guards the fields below
+	sent     uint64                          // number of the last output sent
 	reported executor.Progress
 	out      streamOutput
 }
 
-// arrival is a message of the source's.
+// streamInput is a message received from the client.
 type streamInput struct {
 	raw      wire.Raw
 	header   wire.Header
-	streamed wire.StreamFields // the header's
+	streamed wire.StreamFields // storage for the header's stream fields
 	input    wire.Input
-	payload  []byte // what is ordered: the input, and the message's own bytes
-	message  []byte // these alone
+	payload  []byte // the bytes to order: the encoded input, then message
+	message  []byte // the user's message
 }
 
-// saying is what is being sent through the interceptors.
+// streamOutput is the message that is being sent through the interceptors.
 type streamOutput struct {
 	raw      wire.Raw
 	header   wire.Header
-	streamed wire.StreamFields // the header's
-	typed    proto.Message     // as they see it
+	streamed wire.StreamFields // storage for the header's stream fields
+	typed    proto.Message     // the decoded message passed to the interceptors
 	message  []byte
 }
 
 type serverStreamKey struct{}
 
-// carry serves a streaming call's RPC, as the first of the server's interceptors.
+// handleStream admits the RPC of a streaming call and runs the rest of the interceptor chain.
 func (s *Server) handleStream(
 	srv any, ss grpc.ServerStream, m *executor.Method, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
 ) error {
 	c := &serverStream{ServerStream: ss, method: m, server: s, m: s.member.Load(),
 		header: wire.Header{StreamFields: new(wire.StreamFields)}, recvErr: make(chan error, 1),
 		wake: make(chan struct{}, 1), sending: make(chan struct{}, 1)}
-	info.IsClientStream, info.IsServerStream = m.ClientStreams, m.ServerStreams // Registrar has said both
+	info.IsClientStream, info.IsServerStream = m.ClientStreams, m.ServerStreams // Registrar set both to true
 	err := c.admit()
 	if err == nil {
 		defer c.member.Close()
@@ -111,7 +109,7 @@ func (s *Server) handleStream(
 	return c.finish(err)
 }
 
-// begins reads the RPC's header, and waits until this replica may take it.
+// admit validates the RPC's header and waits until the primary is serving.
 func (c *serverStream) admit() error {
 	values := metadata.ValueFromIncomingContext(c.ServerStream.Context(), wire.HeaderKey)
 	if len(values) == 0 {
@@ -124,7 +122,7 @@ func (c *serverStream) admit() error {
 		return errHeader(err)
 	}
 	if (c.header.SeqNum == 0) != c.method.ReadOnly || c.header.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN {
-		return errHeader(errors.New("a streaming call without its opening"))
+		return errHeader(errors.New("streaming RPC does not begin with a valid open header"))
 	}
 	if c.m == nil {
 		return member.ErrNotPrimary
@@ -137,17 +135,18 @@ func (c *serverStream) admit() error {
 	return nil
 }
 
-// ends puts a header into the trailer, unless the call's own end is there.
+// finish sets the protocol trailer, unless sendEnd has done so, and returns the RPC's status.
 func (c *serverStream) finish(err error) error {
 	if c.endSent {
-		// An interceptor may fail what has ended well: else the caller would miss a message.
+		// Report an interceptor's error even if the handler succeeded, or the client could miss a
+		// message unnoticed.
 		if h, code := &c.out.header, wire.StatusCode(uint32(status.Code(err))); h.Code == 0 && code != 0 {
 			h.Code = code
 			c.ServerStream.SetTrailer(metadata.Pairs(wire.HeaderKey, h.MetadataValue()))
 		}
 		return err
 	}
-	if err != nil && c.isOver() { // whoever leads now goes on with the call
+	if err != nil && c.isOver() { // the client resumes the call at the next primary
 		err = member.ErrNotPrimary
 	}
 	h := wire.Header{}
@@ -163,7 +162,7 @@ func (c *serverStream) finish(err error) error {
 	return err
 }
 
-// isOver says whether this replica doesn't lead any more, or its life has ended.
+// isOver reports whether this replica has stopped being the primary or its incarnation has ended.
 func (c *serverStream) isOver() bool {
 	return c.member != nil && c.member.Ctx.Err() != nil || c.m != nil && c.m.Context().Err() != nil
 }
@@ -173,28 +172,27 @@ func (c *serverStream) Context() context.Context {
 	return context.WithValue(c.ServerStream.Context(), serverStreamKey{}, c)
 }
 
-// serveStream is what Registrar registers as a streaming method's handler: the interceptors' last
-// link.
+// serveStream is the gRPC handler of every replicated streaming method.
 func serveStream(_ any, chain grpc.ServerStream) error {
 	c, _ := chain.Context().Value(serverStreamKey{}).(*serverStream)
 	if c == nil {
 		return errMissingInterceptor("Stream")
 	}
 	c.chain = chain
-	_ = c.ServerStream.SendHeader(nil) // the source learns at once that it is served; or an interceptor has sent it
+	_ = c.ServerStream.SendHeader(nil) // confirms admission; fails if an interceptor has sent it
 	if c.method.ReadOnly {
 		return c.serveReadOnly()
 	}
 	return c.serve()
 }
 
-// serve ends with the call, or with the stream.
+// serve sends outputs until the call or the RPC ends.
 func (c *serverStream) serve() (err error) {
 	ctx, cancel := context.WithCancelCause(c.ServerStream.Context())
 	defer cancel(nil)
 	defer func() {
 		if err != nil && !c.endSent && ctx.Err() != nil {
-			err = context.Cause(ctx) // who waited says only that it was cancelled, which would end the call
+			err = context.Cause(ctx) // a plain Canceled would keep the client from resuming the call
 		}
 	}()
 	stop := context.AfterFunc(c.member.Ctx, func() { cancel(member.ErrNotPrimary) })
@@ -205,7 +203,7 @@ func (c *serverStream) serve() (err error) {
 		}
 	}()
 	c.attach()
-	go c.recvLoop(ctx) // ends with the RPC, when this returns
+	go c.recvLoop(ctx) // exits when gRPC cancels the RPC after serve returns
 	var later <-chan time.Time
 	for {
 		select {
@@ -233,8 +231,8 @@ func (c *serverStream) serve() (err error) {
 	}
 }
 
-// lock waits until nobody else sends. Who does may wait for a client that doesn't read, until the
-// RPC ends: so the end of ctx ends this.
+// lock acquires the send lock. It fails when ctx ends, because the holder may be blocked by a
+// client that is not reading.
 func (c *serverStream) lock(ctx context.Context) error {
 	select {
 	case c.sending <- struct{}{}:
@@ -249,7 +247,8 @@ func (c *serverStream) lock(ctx context.Context) error {
 
 func (c *serverStream) unlock() { <-c.sending }
 
-// attach makes this the stream on which the call says what it says, once the call has begun here.
+// attach routes the call's outputs to this RPC. It returns false if the call has not started here
+// or a newer RPC carries it.
 func (c *serverStream) attach() bool {
 	st := c.m.Executor.Stream(c.member.Call)
 	if st == nil || st.Method != c.method {
@@ -261,22 +260,22 @@ func (c *serverStream) attach() bool {
 	}
 	c.call.Store(st)
 	if before, ok := before.(*serverStream); ok && before != c {
-		before.Wake() // it finds that it isn't asked any more
+		before.Wake() // makes the superseded RPC exit
 	}
 	signal(c.wake)
 	return true
 }
 
-// Wake implements machine.Sender.
+// Wake implements executor.Sender.
 func (c *serverStream) Wake() {
 	if !c.inTurn.Load() {
 		signal(c.wake)
 	}
 }
 
-// receives takes what the source sends, until the stream ends. Interceptors run in it.
+// recvLoop processes the client's messages until the RPC ends. It runs interceptor code.
 func (c *serverStream) recvLoop(ctx context.Context) {
-	err := status.Errorf(codes.Internal, "understudy: an interceptor of the server's has ended the goroutine of %s",
+	err := status.Errorf(codes.Internal, "understudy: a server interceptor called runtime.Goexit in %s",
 		c.method.Name)
 	defer func() {
 		if p := recover(); p != nil {
@@ -292,22 +291,21 @@ func (c *serverStream) recvLoop(ctx context.Context) {
 		if ended, err = c.handleInput(ctx, &c.in); err != nil {
 			return
 		}
-		if ended { // the interceptors return, and their streams aren't to be used any more
+		if ended { // the interceptors are returning, so their streams must not be used
 			<-ctx.Done()
 			return
 		}
 	}
 }
 
-// takes gives an input its place, and the handler its turn, and sends what that has brought. It
-// says true when the call has ended.
+// handleInput orders and executes an input, sends the outputs, and reports whether the call ended.
 func (c *serverStream) handleInput(ctx context.Context, in *streamInput) (ended bool, err error) {
 	if err := c.order(ctx, in); err != nil {
 		return false, err
 	}
 	select {
 	case c.sending <- struct{}{}:
-	default: // who sends looks again
+	default: // the RPC's goroutine holds the send lock; make it flush again
 		signal(c.wake)
 		return false, nil
 	}
@@ -319,7 +317,7 @@ func (c *serverStream) handleInput(ctx context.Context, in *streamInput) (ended 
 	return end != nil, err
 }
 
-// receive gets the next input, through the interceptors if it is a message of the user's.
+// receive reads the next input. User messages pass through the interceptors.
 func (c *serverStream) receive() error {
 	if c.closed || c.isUnwrapped() {
 		return c.read()
@@ -331,7 +329,7 @@ func (c *serverStream) receive() error {
 	return err
 }
 
-// RecvMsg implements grpc.ServerStream, for interceptors, which see the user's messages only.
+// RecvMsg implements grpc.ServerStream for interceptors. It handles protocol messages internally.
 func (c *serverStream) RecvMsg(v any) error {
 	for {
 		if err := c.read(); err != nil {
@@ -340,15 +338,16 @@ func (c *serverStream) RecvMsg(v any) error {
 		switch part := c.in.input.Type; {
 		case part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_CLOSE:
 			return io.EOF
-		case part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN && !c.method.ClientStreams:
+		case part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE,
+			part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN && !c.method.ClientStreams:
 			return executor.Unmarshal(c.in.message, v)
-		case c.method.ReadOnly: // nothing of it is ordered
+		case c.method.ReadOnly: // inputs of a read-only call are not ordered
 			continue
 		}
 		if err := c.order(c.ServerStream.Context(), &c.in); err != nil {
 			return err
 		}
-		signal(c.wake) // who receives goes on, and sends nothing
+		signal(c.wake) // let the RPC's goroutine flush
 	}
 }
 
@@ -368,7 +367,7 @@ func (c *serverStream) read() error {
 		return errHeader(errors.New("a message of a streaming call has no header"))
 	}
 	in.payload = raw.Bytes
-	if in.header.BodyFollows { // its own bytes come alone
+	if in.header.BodyFollows { // the body follows as a separate gRPC message
 		raw.Init(nil)
 		if err := c.readRaw(raw); err != nil {
 			return err
@@ -382,7 +381,7 @@ func (c *serverStream) read() error {
 	return c.check()
 }
 
-// readRaw reads a message. A source never half-closes the RPC: whatever it sends last is an input.
+// readRaw reads one gRPC message. EOF is an error, because clients send CloseSend as an input.
 func (c *serverStream) readRaw(raw *wire.Raw) error {
 	err := c.ServerStream.RecvMsg(raw)
 	if errors.Is(err, io.EOF) {
@@ -391,7 +390,7 @@ func (c *serverStream) readRaw(raw *wire.Raw) error {
 	return err
 }
 
-// check refuses an input that can't be of this call, and what would pass the interceptors by.
+// check rejects an input that belongs to another call or would bypass the interceptors.
 func (c *serverStream) check() error {
 	in := &c.in
 	part, stream := in.input.Type, in.input.Stream
@@ -408,17 +407,18 @@ func (c *serverStream) check() error {
 		return nil
 	case stream != c.member.Call.SeqNum || in.header.SeqNum == 0 || in.header.Outstanding == 0 ||
 		in.header.Outstanding > in.header.SeqNum:
-		return errHeader(fmt.Errorf("message %d of streaming call %d comes on the stream of call %d",
+		return errHeader(fmt.Errorf("message %d of streaming call %d arrived on the RPC of call %d",
 			in.header.SeqNum, stream, c.member.Call.SeqNum))
-	case part != pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN && c.isOtherMethod(): // whose interceptors would not see it
-		return errHeader(fmt.Errorf("streaming call %d is none of %s", stream, c.method.Name))
-	case part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST, closed && part != pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT:
+	case part != pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN && c.isOtherMethod(): // would bypass interceptors
+		return errHeader(fmt.Errorf("streaming call %d does not belong to method %s", stream, c.method.Name))
+	case part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST, closed &&
+		part != pb.StreamMessageType_STREAM_MESSAGE_TYPE_CREDIT:
 		return errHeader(errUnexpectedMessage(stream, part))
 	}
 	return nil
 }
 
-// isOthers says whether the call that this is to carry is another method's.
+// isOtherMethod reports whether the call was opened with a different method than this RPC.
 func (c *serverStream) isOtherMethod() bool {
 	if c.call.Load() != nil {
 		return false
@@ -428,14 +428,13 @@ func (c *serverStream) isOtherMethod() bool {
 }
 
 func errUnexpectedMessage(stream orderstate.SeqNum, part pb.StreamMessageType) error {
-	return fmt.Errorf("streaming call %d has %v out of place, or after its last message", stream, part)
+	return fmt.Errorf("streaming call %d: unexpected %v", stream, part)
 }
 
-// isBare says whether no interceptor wants to see the messages.
+// isUnwrapped reports whether no interceptor has wrapped the stream.
 func (c *serverStream) isUnwrapped() bool { return c.chain == grpc.ServerStream(c) }
 
-// order gives an input its place, and the handler its turn. One that was ordered before has had
-// both.
+// order orders an input and delivers it to the handler, unless it is a duplicate.
 func (c *serverStream) order(ctx context.Context, in *streamInput) error {
 	h := &in.header
 	h.Session, h.Token, h.DestEpoch, h.Level = c.header.Session, c.header.Token, c.header.DestEpoch, c.header.Level
@@ -459,7 +458,7 @@ func (c *serverStream) order(ctx context.Context, in *streamInput) error {
 		}
 	}
 	if (before > 0 || err != nil) && r.Drop() {
-		return err // else a copy has had the turn
+		return err // no other attempt was ordered in the meantime
 	}
 	if in.input.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN && !c.attach() {
 		if c.m.Executor.AwaitReply(ctx, r.MessageID, before) == nil || !c.attach() {
@@ -469,7 +468,7 @@ func (c *serverStream) order(ctx context.Context, in *streamInput) error {
 	return nil
 }
 
-// deliver lets the call's handler have its turn.
+// deliver acquires the turn and runs the handler.
 func (c *serverStream) deliver(ctx context.Context, r *member.Request) error {
 	o, err := r.TakeTurn(ctx)
 	if err != nil {
@@ -481,16 +480,16 @@ func (c *serverStream) deliver(ctx context.Context, r *member.Request) error {
 	return nil
 }
 
-// Progress is told by itself when so much has come since anything was told.
+// A separate flow-control update is sent when unreported progress reaches any of these limits.
 const (
-	progressDelay  = 250 * time.Millisecond // or after this long
+	progressDelay  = 250 * time.Millisecond
 	progressInputs = 16
 	progressBytes  = wire.Window / 4
 )
 
-// flush sends what the call has said and this stream hasn't carried. It returns the call's end,
-// when that comes next, and whether the source is to be told how far the call has come, though not
-// at once: late says that it is time. In sending.
+// flush sends the call's pending outputs. It returns the final output instead of sending it.
+// unreported means that a small flow-control update was deferred; late forces it to be sent. The
+// caller must hold the send lock.
 func (c *serverStream) flush(ctx context.Context, late bool) (end *executor.Output, unreported bool, err error) {
 	call := c.call.Load()
 	if call == nil {
@@ -502,7 +501,7 @@ func (c *serverStream) flush(ctx context.Context, late bool) (end *executor.Outp
 		case !mine: // another stream carries the call
 			return nil, false, member.ErrNotPrimary
 		case o.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_END:
-			last := o // o stays where it is
+			last := o // keeps o from escaping to the heap
 			return &last, false, nil
 		case o.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS:
 			inputs, bytes := o.Inputs-c.reported.Inputs, o.Bytes-c.reported.Bytes
@@ -517,11 +516,11 @@ func (c *serverStream) flush(ctx context.Context, late bool) (end *executor.Outp
 			return nil, false, err
 		}
 		c.sent, c.reported = max(c.sent, o.Number), o.Progress
-		c.out = streamOutput{} // else an idle stream keeps its last message, and what was announced with it
+		c.out = streamOutput{} // an idle stream must not retain its last message
 	}
 }
 
-// leaves makes the header of an output, once that may leave. In sending.
+// release waits until an output may be sent, and builds its header. It requires the send lock.
 func (c *serverStream) release(ctx context.Context, o *executor.Output) error {
 	c.out.streamed = wire.StreamFields{Type: o.Type, Number: o.Number, Accepted: o.Inputs, Received: o.Received,
 		Resumable: c.resumes}
@@ -529,7 +528,7 @@ func (c *serverStream) release(ctx context.Context, o *executor.Output) error {
 	return c.member.Release(ctx, &c.out.header, o.OtherSession)
 }
 
-// sends sends an output, through the interceptors if it is a message of the user's. In sending.
+// send sends an output. User messages pass through the interceptors. It requires the send lock.
 func (c *serverStream) send(ctx context.Context, o *executor.Output) error {
 	if err := c.release(ctx, o); err != nil {
 		return err
@@ -541,13 +540,12 @@ func (c *serverStream) send(ctx context.Context, o *executor.Output) error {
 	}
 	out.typed = c.method.NewReply()
 	if err := proto.Unmarshal(o.Message, out.typed); err != nil {
-		return status.Errorf(codes.Internal, "understudy: a message of %s can't be unmarshalled", c.method.Name)
+		return status.Errorf(codes.Internal, "understudy: cannot unmarshal a response of %s", c.method.Name)
 	}
 	return c.chain.SendMsg(out.typed)
 }
 
-// SendMsg implements grpc.ServerStream, for interceptors. What they don't replace isn't marshalled
-// again.
+// SendMsg implements grpc.ServerStream for interceptors. It marshals v only if they replaced it.
 func (c *serverStream) SendMsg(v any) error {
 	if m, ok := v.(proto.Message); !ok || m != c.out.typed {
 		var err error
@@ -558,8 +556,8 @@ func (c *serverStream) SendMsg(v any) error {
 	return c.write()
 }
 
-// write sends an output by gRPC. A large one goes alone, after its header, so that limits of sizes
-// mean what they say.
+// write passes the current output to gRPC. A large message is sent separately from its header, so
+// that the header does not count against the message size limit.
 func (c *serverStream) write() error {
 	h, message, raw := &c.out.header, c.out.message, &c.out.raw
 	h.BodyFollows = len(message) > 0 && (len(message) > wire.MaxInMessage || c.header.BodyFollows)
@@ -577,7 +575,7 @@ func (c *serverStream) write() error {
 	return c.ServerStream.SendMsg(raw)
 }
 
-// says says how the call has ended: by the RPC's own end, whose trailer has the header. In sending.
+// sendEnd sets the trailer and returns the handler's final status. It requires the send lock.
 func (c *serverStream) sendEnd(ctx context.Context, end *executor.Output) error {
 	if err := c.release(ctx, end); err != nil {
 		return err
@@ -589,7 +587,7 @@ func (c *serverStream) sendEnd(ctx context.Context, end *executor.Output) error 
 	return final.Err()
 }
 
-// signal rings a bell of capacity 1, unless it rings already.
+// signal performs a non-blocking send on a channel of capacity 1.
 func signal(c chan struct{}) {
 	select {
 	case c <- struct{}{}:

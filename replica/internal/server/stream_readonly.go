@@ -19,19 +19,19 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// reading is the handler's end of a read-only streaming call (S17). The primary alone runs the
-// handler, in the RPC's goroutine, beside the turns, and in any Go style. Each message that it
-// sends leaves as the reply of a read-only method does.
+// readOnlyStream is the handler's end of a read-only streaming call. The handler runs only at the
+// primary, concurrently with other handlers, and need not be deterministic. Each output is released
+// like the reply of a read-only unary call.
 type readOnlyStream struct {
-	grpc.ServerStream // of the server's interceptors
+	grpc.ServerStream // as wrapped by the interceptors
 	c                 *serverStream
 	ctx               context.Context
 	turn              *turn.Turn
-	ended             bool        // nothing more will be received
-	headerSent        atomic.Bool // the header metadata was sent
+	ended             bool // nothing more will be received
+	headerSent        atomic.Bool
 }
 
-// reads serves a read-only streaming call.
+// serveReadOnly runs the handler of a read-only streaming call.
 func (c *serverStream) serveReadOnly() error {
 	ctx, cancel := context.WithCancelCause(c.ServerStream.Context())
 	defer cancel(nil)
@@ -49,17 +49,17 @@ func (c *serverStream) serveReadOnly() error {
 			return err
 		}
 		return c.sendEnd(ctx,
-			&executor.Output{Number: c.sent + 1, Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_END, End: executor.FinalReply(c.method, r.turn, err)})
-	case <-c.member.Ctx.Done(): // the handler may wait for a client that doesn't read, until the RPC ends
+			&executor.Output{Number: c.sent + 1, Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_END,
+				End: executor.FinalReply(c.method, r.turn, err)})
+	case <-c.member.Ctx.Done(): // the handler may be blocked by a client that is not reading
 		return member.ErrNotPrimary
 	}
 }
 
-// Context implements grpc.ServerStream. It ends as the RPC does, and when this replica doesn't lead
-// any more.
+// Context implements grpc.ServerStream. The context ends with the RPC or with the primary role.
 func (r *readOnlyStream) Context() context.Context { return r.ctx }
 
-// SetHeader implements grpc.ServerStream: gRPC's own header has left already.
+// SetHeader implements grpc.ServerStream. It buffers md, because gRPC's header is already sent.
 func (r *readOnlyStream) SetHeader(md metadata.MD) error { return r.turn.SetHeader(md) }
 
 // SetTrailer implements grpc.ServerStream.
@@ -77,12 +77,11 @@ func (r *readOnlyStream) SendHeader(md metadata.MD) error {
 	return r.flushHeader(true)
 }
 
-// IsHeaded implements turn.Streaming.
+// HeaderSent implements turn.Streaming.
 func (r *readOnlyStream) HeaderSent() bool { return r.headerSent.Load() }
 
-// heads sends the header metadata, unless it was sent; if there is none, only when that is asked
-// for. It has no number: at another primary the call begins anew while no message has come. In
-// sending.
+// flushHeader sends the header metadata once; an empty header only if asked is set. The header has
+// no output number, so the call can still restart after a failover. It requires the send lock.
 func (r *readOnlyStream) flushHeader(asked bool) error {
 	if r.headerSent.Swap(true) {
 		return nil
@@ -91,7 +90,8 @@ func (r *readOnlyStream) flushHeader(asked bool) error {
 	if !asked && len(header) == 0 {
 		return nil
 	}
-	return r.c.send(r.ctx, &executor.Output{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER, Message: executor.HeaderBytes(header),
+	return r.c.send(r.ctx, &executor.Output{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER,
+		Message:  executor.HeaderBytes(header),
 		Progress: r.c.reported})
 }
 
@@ -109,7 +109,8 @@ func (r *readOnlyStream) SendMsg(v any) error {
 	if err := r.flushHeader(false); err != nil {
 		return err
 	}
-	o := executor.Output{Number: c.sent + 1, Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Message: message, Progress: c.reported}
+	o := executor.Output{Number: c.sent + 1, Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Message: message,
+		Progress: c.reported}
 	if err := c.send(r.ctx, &o); err != nil {
 		return err
 	}
@@ -130,7 +131,7 @@ func (r *readOnlyStream) RecvMsg(v any) error {
 	return r.reportProgress()
 }
 
-// tells lets the caller send more, now and then.
+// reportProgress periodically extends the client's flow-control window.
 func (r *readOnlyStream) reportProgress() error {
 	c := r.c
 	if !c.method.ClientStreams {
@@ -151,15 +152,15 @@ func (r *readOnlyStream) reportProgress() error {
 	return c.send(r.ctx, &executor.Output{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS, Progress: p})
 }
 
-// Last implements turn.Streaming.
+// LastDelivered implements turn.Streaming.
 func (r *readOnlyStream) LastDelivered(m proto.Message) bool {
 	c := r.c
 	c.resumes = true
 	if c.header.Accepted == 0 || c.read() != nil {
 		return false
 	}
-	if c.in.input.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN && c.read() != nil { // it brings no message, so nobody has received it
-		return false
+	if c.in.input.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN && c.read() != nil {
+		return false // skip it: it has no message
 	}
 	if c.in.input.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST {
 		return false
@@ -167,15 +168,15 @@ func (r *readOnlyStream) LastDelivered(m proto.Message) bool {
 	return executor.Unmarshal(c.in.message, m) == nil
 }
 
-// ID implements turn.Streaming, as do the others here: they are for handlers that take turns.
+// ID implements turn.Streaming. Read-only calls have no ID.
 func (*readOnlyStream) ID() uint64 { return 0 }
 
-// Local does nothing.
+// StreamState implements turn.Streaming. Read-only calls have no replicated state.
 func (*readOnlyStream) StreamState(proto.Message) bool { return false }
 
-// Wait is refused.
+// Wait implements turn.Streaming. It always fails.
 func (*readOnlyStream) Wait(func() bool) error {
-	return status.Error(codes.FailedPrecondition, "understudy: a read-only handler waits as any Go code does")
+	return status.Error(codes.FailedPrecondition, "understudy: Wait is not available in a read-only handler")
 }
 
 // Go runs f in a goroutine of its own.

@@ -14,7 +14,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// trailed is an RPC, of which the trailer is kept.
+// trailerRecorder is a grpc.ServerStream that records its trailer.
 type trailerRecorder struct {
 	grpc.ServerStream
 	trailer metadata.MD
@@ -22,8 +22,7 @@ type trailerRecorder struct {
 
 func (t *trailerRecorder) SetTrailer(md metadata.MD) { t.trailer = md }
 
-// Whatever a streaming call waited for when its primary was deposed, its source is told to go to
-// the next one, and not that the call was cancelled.
+// The client must receive NOT_PRIMARY rather than Canceled, so that it resumes the call elsewhere.
 func TestDeposedPrimaryRedirectsStreamingCall(t *testing.T) {
 	t.Parallel()
 	ctx, end := context.WithCancelCause(t.Context())
@@ -35,6 +34,7 @@ func TestDeposedPrimaryRedirectsStreamingCall(t *testing.T) {
 	var h wire.Header
 	if bad := h.FromMetadata(rpc.trailer.Get(wire.HeaderKey)); bad != nil || status.Code(err) != codes.Unavailable ||
 		h.RejectReason != pb.RejectReason_REJECT_REASON_NOT_PRIMARY {
-		t.Errorf("the source is told %v, and %v (%v)", err, h.RejectReason, bad)
+		t.Errorf("got %v with reason %v (trailer error %v), want Unavailable with NOT_PRIMARY",
+			err, h.RejectReason, bad)
 	}
 }

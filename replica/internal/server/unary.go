@@ -30,33 +30,31 @@ type carrier interface {
 	encode(c *call, trailer metadata.MD) metadata.MD
 }
 
-// call is one RPC on its way through the chain of interceptors: from the wrapped handler, which has
-// its bytes, to the front door, which gives it its place, to its turn.
+// call is the state of one attempt of a unary call as it passes through the interceptor chain.
 type call struct {
 	carrier carrier
 	request []byte                      // as received
 	header  wire.Header                 // the request's
 	chain   grpc.UnaryServerInterceptor // the server's
 
-	// The user's handler, the chain's last link, which is known at the chain's beginning, as is its
-	// request: as every replica has it, of the request's own bytes.
+	// invocation holds the user's handler and the request as decoded before any interceptor ran.
 	invocation executor.Invocation
 
-	// What it is for the group's member, once the front door has let it in.
+	// req is valid after admission.
 	req member.Request
 
-	// What the turn has brought, once it has: an interceptor may not wait for that. It is set once.
+	// result is set once. It is atomic because an interceptor may return before the handler does.
 	result     atomic.Pointer[result]
-	turnResult result // what it points to, unless it was a read
+	turnResult result // storage for result, except in read-only calls
 
 	raw         wire.Raw // passes bytes through the gRPC codec: first the request, then the reply
 	replyHeader wire.Header
 }
 
-// result is what a turn, or a read, has brought.
+// result is the outcome of a handler.
 type result struct {
 	reply *executor.Reply
-	value any // what the handler returned, while nobody in the chain replaced it
+	value any // the response message
 }
 
 // callKey passes the call through the context, the only way across gRPC's interceptor chain.
@@ -67,10 +65,10 @@ func callFrom(ctx context.Context) *call {
 	return c
 }
 
-// reads says whether the request is of a read-only method, and to be served without a turn.
+// isReadOnly reports whether the request is served without being ordered.
 func (c *call) isReadOnly() bool { return c.header.SeqNum == 0 }
 
-// serveUnary takes a call, whose bytes are there, through the server's chain to its turn.
+// serveUnary decodes c.request and runs the call through the interceptor chain.
 func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 	caller, message, err := wire.SplitMetadata(c.request)
 	if err != nil {
@@ -83,7 +81,7 @@ func (s *Server) serveUnary(ctx context.Context, c *call) (any, error) {
 	return c.invocation.Method.Invoke(ctx, message, runChain)
 }
 
-// throughChain runs the server's chain around a call's turn.
+// runChain runs the server's interceptors with call.turn as the innermost handler.
 func runChain(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	c := callFrom(ctx)
 	c.invocation.Req, c.invocation.Handler = req, handler
@@ -101,7 +99,7 @@ func (s *Server) interceptUnary(
 	}
 	c := callFrom(ctx)
 	if c == nil {
-		return nil, status.Error(codes.Internal, "understudy: the service wasn't registered through Replica.Registrar")
+		return nil, status.Error(codes.Internal, "understudy: the service was not registered through Replica.Registrar")
 	}
 	if err := c.carrier.decode(ctx, c); err != nil {
 		return nil, err
@@ -127,7 +125,7 @@ func (c *call) process(ctx context.Context, m *member.Member, req any, next grpc
 	case len(payload) > wire.MaxMessage: // too large to send between replicas
 		return result{}, errRequestTooLarge(len(payload))
 	case c.isReadOnly() && !method.ReadOnly:
-		return result{}, errHeader(errors.New("a request without a seqNum, of a method that isn't read-only"))
+		return result{}, errHeader(errors.New("request has no seqNum, but its method is not read-only"))
 	}
 	orderedAt, err := m.Admit(ctx, &c.req, &c.header, len(payload))
 	if err != nil {
@@ -171,8 +169,7 @@ func (c *call) runInterceptors(
 	return value, false, err
 }
 
-// turn is the innermost link of the chain: it waits for its turn, in which the message is ordered
-// (FIG. 7), and executes the handler.
+// turn is the innermost link of the chain. It orders the request (FIG. 7) and runs the handler.
 func (c *call) turn(ctx context.Context, req any) (any, error) {
 	switch {
 	case !c.req.Admitted():
@@ -184,13 +181,13 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 	}
 	o, err := c.req.TakeTurn(ctx)
 	if err != nil {
-		if first := c.result.Load(); first != nil { // an interceptor calls its handler once more
+		if first := c.result.Load(); first != nil { // an interceptor invoked the handler twice
 			return first.value, first.reply.Err()
 		}
 		return nil, err
 	}
 	c.turnResult.reply = new(executor.Reply)
-	defer func() { // however the handler ends
+	defer func() { // even if the handler panics or exits the goroutine
 		c.result.Store(&c.turnResult)
 		c.req.EndTurn()
 	}()
@@ -211,7 +208,7 @@ func (c *call) read(ctx context.Context) (any, error) {
 	}
 	res.value = value
 	if !c.result.CompareAndSwap(nil, &res.result) {
-		first := c.result.Load() // of an interceptor that calls its handler once more
+		first := c.result.Load() // an interceptor invoked the handler twice
 		return first.value, first.reply.Err()
 	}
 	return res.value, res.reply.Err()

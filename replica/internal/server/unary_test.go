@@ -22,25 +22,24 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// TestCallIsOneBlock: a call, with its two headers, fits in the allocator's block of 768 bytes, of
-// which eight are its own; the next larger one has 896.
+// A call and its 8-byte malloc header must fit in the 768-byte size class. The next class is 896.
 func TestCallFitsAllocationSizeClass(t *testing.T) {
 	t.Parallel()
 	if size := unsafe.Sizeof(call{}); size > 768-8 {
-		t.Errorf("a call has %d bytes", size)
+		t.Errorf("call has %d bytes, want at most 760", size)
 	}
 }
 
-// BenchmarkFrontDoor is what a call costs at a primary without backups, between gRPC and the
-// handler.
+// BenchmarkUnaryProcess measures admission, ordering and execution at a primary without backups.
 func BenchmarkUnaryProcess(b *testing.B) {
 	ctx, end := context.WithCancelCause(b.Context())
 	defer end(nil)
 	now, log, limit := clock.System(), logs.Default(), budget.New(128<<20)
 	m := member.New(ctx, end, member.Config{
 		Self: election.Member{Name: "a", Incarnation: 1}, MinInSync: 1, Clock: now, Wall: time.Now, Log: log,
-		Store: storeguard.New(memory.NewStore().Client("test")), Executor: executor.New(executor.NewApp(nil, log, now), limit),
-		Memory: limit, Stats: new(member.Stats), Journal: new(journal.Memory), Quarantine: new(member.Quarantine),
+		Store:    storeguard.New(memory.NewStore().Client("test")),
+		Executor: executor.New(executor.NewApp(nil, log, now), limit),
+		Memory:   limit, Stats: new(member.Stats), Journal: new(journal.Memory), Quarantine: new(member.Quarantine),
 	})
 	l, err := m.Bootstrap(election.Group{ID: 7, Protocol: 1}, make([]byte, 32), 1)
 	if err != nil {

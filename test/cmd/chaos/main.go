@@ -1,13 +1,12 @@
 //go:build linux
 
-// Command chaos makes faults among real processes for a while, and says what became of the calls.
+// Command chaos injects random faults into real processes and checks the replication guarantees.
 //
 //	go run ./cmd/chaos -duration 10m
 //	go run ./cmd/chaos -seed 17 -levels Stable
 //
-// Hosts are network namespaces where there is iproute2 and the machine allows them (to root, or in
-// user namespaces); else processes dial through TCP relays. It fails if a promise of the README was
-// broken; logs stay then.
+// It uses network namespaces if iproute2 is installed and the machine permits them, and TCP relays
+// otherwise. On a violation it exits with status 1 and keeps the logs.
 package main
 
 import (
@@ -29,22 +28,22 @@ import (
 
 func main() {
 	var c chaos.Config
-	flag.Uint64Var(&c.Seed, "seed", rand.Uint64()>>32, "of what is drawn")
-	flag.DurationVar(&c.Duration, "duration", 2*time.Minute, "of the faults")
-	flag.StringVar(&c.Dir, "dir", "", "for logs and data; without it they stay only after a failure")
-	flag.BoolVar(&c.Relays, "relays", false, "TCP relays even if the machine allows namespaces")
-	flag.BoolVar(&c.Clocks, "clocks", true, "steps the clocks of replicas and clients, each its own")
-	flag.StringVar(&c.Bin, "bin", "", "with the processes' binaries; they are built without it")
-	without := flag.String("without", "", "a rule, as make mutants names it: see that it is missed")
-	levels := flag.String("levels", "Reflected,Direct,Stable", "one after the other")
+	flag.Uint64Var(&c.Seed, "seed", rand.Uint64()>>32, "random seed")
+	flag.DurationVar(&c.Duration, "duration", 2*time.Minute, "how long to inject faults")
+	flag.StringVar(&c.Dir, "dir", "", "directory for logs and data (default: temporary, kept after a failure)")
+	flag.BoolVar(&c.Relays, "relays", false, "use TCP relays even if network namespaces are available")
+	flag.BoolVar(&c.Clocks, "clocks", true, "inject wall-clock jumps into replicas and clients")
+	flag.StringVar(&c.Bin, "bin", "", "directory with prebuilt ledger and etcd binaries (default: build them)")
+	without := flag.String("without", "", "protocol rule to disable, as named by make mutants; the run should fail")
+	levels := flag.String("levels", "Reflected,Direct,Stable", "comma-separated levels to run in sequence")
 	flag.IntVar(&c.Groups, "groups", 0,
-		"2: handlers of one group call another one; 1: there is no other; drawn without it")
-	flag.StringVar(&c.Disks, "disks", "", "the replicas': Async, Sync or none; drawn without it")
+		"number of groups: 1, or 2 for nested calls (default: random)")
+	flag.StringVar(&c.Disks, "disks", "", "journal durability: Async, Sync or none (default: random)")
 	faults := flag.String("faults", "",
-		"their names, as the table has them, separated by semicolons; what is drawn by itself without it")
+		"semicolon-separated fault names, as printed in the result table (default: all)")
 	flag.Parse()
 	if !slices.Contains([]string{"", "Async", "Sync", "none"}, c.Disks) {
-		fmt.Fprintf(os.Stderr, "chaos: -disks is %q: say Async, Sync or none\n", c.Disks)
+		fmt.Fprintf(os.Stderr, "chaos: invalid -disks %q: want Async, Sync or none\n", c.Disks)
 		os.Exit(2)
 	}
 	if *faults != "" {
@@ -73,10 +72,10 @@ func main() {
 	}
 }
 
-// errSaid is what the process inside has said already.
-var errReported = errors.New("it failed inside")
+// errReported is a failure whose details have already been printed.
+var errReported = errors.New("chaos run failed")
 
-// outside builds the processes, and makes the faults in namespaces if it can.
+// buildAndRun builds the binaries and runs the test, in namespaces if possible.
 func buildAndRun(c chaos.Config, without string) error {
 	if err := chaos.CheckNamespaces(); err != nil && !c.Relays {
 		fmt.Println(err)
@@ -108,7 +107,7 @@ func buildAndRun(c chaos.Config, without string) error {
 		})
 	}
 	if err != nil {
-		fmt.Fprintln(os.Stderr, "chaos: logs are in", logs)
+		fmt.Fprintf(os.Stderr, "chaos: %v; logs are in %s\n", err, logs)
 		return errReported
 	}
 	return os.RemoveAll(dir)
@@ -122,7 +121,7 @@ func levelNames(levels []understudy.Level) string {
 	return strings.Join(names, ",")
 }
 
-// inside makes the faults.
+// run injects the faults and prints the report.
 func run(c chaos.Config) error {
 	ctx, cancel := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 	defer cancel()

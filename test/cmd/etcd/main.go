@@ -1,8 +1,7 @@
-// Command etcd is one etcd node on a data directory, alone or one of several, for tests that kill,
-// stop and restart a real process.
+// Command etcd runs one etcd node for tests that kill, suspend and restart a real process.
 //
-// It prints "ready <host:port>" when it serves, then nothing. It ends when its standard input does,
-// so that it never outlives the test that started it.
+// It prints "ready <host:port>" once it is serving. It exits when its standard input closes, so
+// that it never outlives the test.
 package main
 
 import (
@@ -22,12 +21,12 @@ import (
 func main() {
 	dir := flag.String("dir", "", "data directory")
 	addr := flag.String("addr", "127.0.0.1:0", "host:port for clients")
-	name := flag.String("name", embed.DefaultName, "of this node among others")
+	name := flag.String("name", embed.DefaultName, "name of this node")
 	peer := flag.String("peer", "127.0.0.1:0", "host:port for the other nodes")
 	nodes := flag.String("nodes", "",
-		"name=http://host:port of every node, separated by commas; this one alone without it")
+		"comma-separated name=http://host:port of all nodes (default: a single node)")
 	tick := flag.Uint("tick", 10, "milliseconds between heartbeats")
-	elect := flag.Uint("election", 100, "milliseconds of the election timeout")
+	elect := flag.Uint("election", 100, "election timeout in milliseconds")
 	fsync := flag.Bool("fsync", false, "fsync before answering")
 	flag.Parse()
 	go func() {
@@ -44,7 +43,7 @@ func serve(dir, addr, name, peer, nodes string, tick, elect uint, fsync bool) er
 	if dir == "" {
 		return errors.New("-dir is required")
 	}
-	wal.SegmentSizeBytes = 1 << 20 // not 64 MiB, which are allocated ahead: tests copy the data
+	wal.SegmentSizeBytes = 1 << 20 // the default preallocates 64 MiB, and tests copy the data
 	etcd, err := etcdnode.Start(context.Background(), etcdnode.Config{
 		Listen: addr, Peers: peer, Dir: dir,
 		Change: func(cfg *embed.Config) {

@@ -15,11 +15,11 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
-// unheard is how many lines a member says before it has heard the first of them: what a takeover
-// has held up comes together, and each member's window must have room for it.
+// maxPendingLines limits the lines that a member has sent but not yet received back. They arrive in
+// a burst after a takeover and must fit in every member's flow-control window.
 const maxPendingLines = 8
 
-// chats is a member of the chat, and another one when its call has ended.
+// chatLoop runs one chat stream after another until the client drains.
 func (c *client) chatLoop(load ledger.Load, draining <-chan struct{}) {
 	for {
 		select {
@@ -29,7 +29,8 @@ func (c *client) chatLoop(load ledger.Load, draining <-chan struct{}) {
 		}
 		c.mu.Lock()
 		c.members++
-		m := &chatter{c: c, number: c.members, slots: make(chan struct{}, maxPendingLines), pending: map[uint64]ledger.Call{}}
+		m := &chatter{c: c, number: c.members, slots: make(chan struct{}, maxPendingLines),
+			pending: map[uint64]ledger.Call{}}
 		c.mu.Unlock()
 		m.chat(load, draining)
 	}
@@ -39,13 +40,13 @@ func (c *client) chatLoop(load ledger.Load, draining <-chan struct{}) {
 type chatter struct {
 	c      *client
 	number uint64
-	slots  chan struct{} // has one for each line that it has said, and not heard
+	slots  chan struct{} // semaphore with one element per pending line
 
-	mu      sync.Mutex // guards what follows
+	mu      sync.Mutex // guards pending
 	pending map[uint64]ledger.Call
 }
 
-// chat says lines until it is time to rest, and hears what all say until the call ends.
+// chat sends lines until the client drains, and receives lines until the stream ends.
 func (m *chatter) chat(load ledger.Load, draining <-chan struct{}) {
 	ctx, cancel := context.WithCancel(context.Background())
 	chat, err := ledger.NewClient(m.c.conn).Chat(ctx)
@@ -61,7 +62,7 @@ func (m *chatter) chat(load ledger.Load, draining <-chan struct{}) {
 	}
 	cancel()
 	sender.Wait()
-	for _, call := range m.pending { // it isn't known what became of these
+	for _, call := range m.pending { // the outcome of these lines is unknown
 		call.End, call.Code, call.Text = process.Now(), status.Code(err), err.Error()
 		if errors.Is(err, io.EOF) {
 			call.Code = codes.Internal
@@ -87,12 +88,12 @@ func (m *chatter) sendLoop(ctx context.Context, chat ledger.Chat, load ledger.Lo
 			return
 		}
 		if chat.Send(m.startCall(), padding) != nil {
-			return // Hear says why
+			return // Recv returns the error
 		}
 	}
 }
 
-// begins notes a line that is about to be said: a call like any other.
+// startCall allocates a call number for the next line and records it as pending.
 func (m *chatter) startCall() ledger.Entry {
 	m.c.mu.Lock()
 	m.c.started++

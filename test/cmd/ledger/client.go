@@ -19,7 +19,7 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// client is a client's process: a stock gRPC client with another target, and callers.
+// client is the state of a client process, which generates load on one gRPC connection.
 type client struct {
 	name    string
 	conn    *grpc.ClientConn
@@ -29,13 +29,13 @@ type client struct {
 	dialled netfault.ConnSet
 	callers sync.WaitGroup
 
-	mu       sync.Mutex // guards what follows
+	mu       sync.Mutex // guards the fields below
 	routes   map[string]string
 	started  uint64
-	members  uint64 // of the chat, until now
+	members  uint64 // number of chat streams opened
 	accepted uint64
-	draining chan struct{} // closed when callers shall make no more calls
-	progress chan struct{} // closed, and made anew, when a call was accepted
+	draining chan struct{} // closed to stop the callers
+	progress chan struct{} // closed and replaced when a call succeeds
 }
 
 func newClient(etcd, group, name, relay string, link *ledger.Link, log *slog.Logger) (*client, error) {
@@ -46,7 +46,7 @@ func newClient(etcd, group, name, relay string, link *ledger.Link, log *slog.Log
 	return c, err
 }
 
-// dial goes another way, if the test said so.
+// dial connects to addr, applying the routes set by DoRoute.
 func (c *client) dial(ctx context.Context, addr string) (net.Conn, error) {
 	c.mu.Lock()
 	to, routed := c.routes[addr]
@@ -55,7 +55,7 @@ func (c *client) dial(ctx context.Context, addr string) (net.Conn, error) {
 		to = addr
 	}
 	if to == "" {
-		return nil, fmt.Errorf("the test allows no way to %s", addr)
+		return nil, fmt.Errorf("route to %s is blocked by the test", addr)
 	}
 	return c.dialled.Track(c.direct)(ctx, to)
 }
@@ -66,7 +66,7 @@ func (c *client) handle(ctx context.Context, cmd ledger.Command) (ledger.Event, 
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		select {
-		case <-c.draining: // callers have rested, and new ones begin
+		case <-c.draining: // restarting after a drain
 			c.draining = make(chan struct{})
 		default:
 		}
@@ -121,12 +121,12 @@ func (c *client) awaitAccepted(ctx context.Context, count uint64) (ledger.Event,
 		select {
 		case <-progress:
 		case <-ctx.Done():
-			return ledger.Event{}, fmt.Errorf("%d calls were accepted, not %d", accepted, count)
+			return ledger.Event{}, fmt.Errorf("%d calls succeeded, want %d", accepted, count)
 		}
 	}
 }
 
-// caller makes one call after the other.
+// callLoop makes sequential calls and reports each result.
 func (c *client) callLoop(load ledger.Load, draining <-chan struct{}) {
 	calls, padding := ledger.NewClient(c.conn), strings.Repeat("x", load.Padding)
 	for made := 0; load.Calls == 0 || made < load.Calls; made++ {
@@ -149,8 +149,8 @@ func (c *client) callLoop(load ledger.Load, draining <-chan struct{}) {
 		if err != nil {
 			call.Code, call.Text = status.Code(err), err.Error()
 		}
-		// The test knows of it before the caller goes on: it counts, even if this process is killed
-		// now.
+		// Report before the next call, so that the result is checked even if this process is
+		// killed.
 		c.link.Notify(ledger.Event{Call: &call})
 		if call.Code == codes.OK {
 			c.countAccepted()
@@ -158,7 +158,7 @@ func (c *client) callLoop(load ledger.Load, draining <-chan struct{}) {
 	}
 }
 
-// accepts counts a call that was accepted.
+// countAccepted counts a successful call and wakes awaitAccepted.
 func (c *client) countAccepted() {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -8,8 +8,8 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
-// durabilities are the promises of a journal, by their names.
+// durabilities maps the values of the -durability flag.
 var durabilities = map[string]journal.Durability{"Async": disk.Async, "Sync": disk.Sync}
 
-// disturb makes the process's disk slow, or broken. A build with the tag disturbed sets it.
-var disturb = func(ledger.Disk) error { return errors.New("this process has the machine's disk") }
+// disturb injects disk faults. It works only with the disturbed build tag.
+var disturb = func(ledger.Disk) error { return errors.New("built without the disturbed tag") }

@@ -11,11 +11,11 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
-// faultyDisk is a disk that is slow, hangs or fails, as the test says.
+// faultyDisk delays, blocks or fails disk operations on the test's command.
 type faultyDisk struct {
-	mu      sync.Mutex // guards what follows
+	mu      sync.Mutex // guards the fields below
 	now     ledger.Disk
-	changed chan struct{} // closed, and made anew, when that changes
+	changed chan struct{} // closed and replaced when the fault changes
 }
 
 func init() {
@@ -32,7 +32,7 @@ func (f *faultyDisk) set(d ledger.Disk) error {
 	return nil
 }
 
-// inject is what an operation does before it begins.
+// inject applies the current fault. It runs before each disk operation.
 func (f *faultyDisk) inject() error {
 	for {
 		f.mu.Lock()

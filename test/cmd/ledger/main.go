@@ -1,12 +1,10 @@
-// Command ledger is a process of an end-to-end test: a replica of the journal service, or a client
-// of it.
+// Command ledger runs a replica or a client of the ledger service for end-to-end tests.
 //
-//	journal replica -etcd 127.0.0.1:2379 -name a -level Stable
-//	journal client -etcd 127.0.0.1:2379 -name x
+//	ledger replica -etcd 127.0.0.1:2379 -name a -level Stable
+//	ledger client -etcd 127.0.0.1:2379 -name x
 //
-// Package journal says how the test speaks with it. It logs to its standard error, and ends when
-// its standard input does; a replica also in order, when it is terminated (SIGTERM), as a stock
-// gRPC server would.
+// Package test/harness/ledger defines its control protocol. It logs to standard error and exits
+// when its standard input closes. A replica also stops gracefully on SIGTERM.
 package main
 
 import (
@@ -24,7 +22,7 @@ import (
 
 func main() {
 	if err := run(); err != nil {
-		fmt.Fprintln(os.Stderr, "journal:", err)
+		fmt.Fprintln(os.Stderr, "ledger:", err)
 		os.Exit(1)
 	}
 }
@@ -35,32 +33,33 @@ func run() error {
 	}
 	flags := flag.NewFlagSet(os.Args[1], flag.ExitOnError)
 	etcd := flags.String("etcd", "", "host:port of etcd, or several separated by commas")
-	name := flags.String("name", "", "of the replica or client")
-	group := flags.String("group", "journal", "to be part of, or to call")
-	relay := flags.String("via", "", "host:port of a relay that everything is dialled through")
-	flags.Func("speaks", "the newest protocol of the library's version that this process is of", func(s string) error {
+	name := flags.String("name", "", "name of the replica or client")
+	group := flags.String("group", "journal", "group to join or call")
+	relay := flags.String("via", "", "host:port of a relay for all outgoing connections")
+	flags.Func("protocol", "newest supported protocol version, to simulate another release", func(s string) error {
 		_, err := fmt.Sscan(s, &wire.Protocol)
 		return err
 	})
 	log := slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	link := process.NewLink[ledger.Command, ledger.Event](os.Stdout)
-	link.Notify(ledger.Event{}) // it has begun
+	link.Notify(ledger.Event{}) // signal that the process has started
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	switch os.Args[1] {
 	case "replica":
-		levelName := flags.String("level", "Reflected", "of the group")
-		minInSync := flags.Int("min", 1, "replicas in-sync, else calls are refused")
-		host := flags.String("host", "127.0.0.1", "to listen on; off loopback, replicas trust whoever reaches them")
-		port := flags.Int("port", 0, "on which clients are served; 0 for a free one")
-		peerPort := flags.Int("peer-port", 0, "on which the other replicas are; 0 for a free one")
-		ballast := flags.Int("ballast", 0, "bytes of a state that begins here")
+		levelName := flags.String("level", "Reflected", "replication level of the group")
+		minInSync := flags.Int("min", 1, "minimum number of in-sync replicas required to accept calls")
+		host := flags.String("host", "127.0.0.1",
+			"address to listen on; without -peer-tls, peers are not authenticated")
+		port := flags.Int("port", 0, "port for clients; 0 picks a free one")
+		peerPort := flags.Int("peer-port", 0, "port for other replicas; 0 picks a free one")
+		ballast := flags.Int("ballast", 0, "bytes of padding in the initial state")
 		tlsDir := flags.String("peer-tls", "",
-			"folder of the certificate by which replicas know each other, see WriteTLS")
-		downstream := flags.String("behind", "", "another group, whose journal is asked to write entries down, too")
-		dir := flags.String("disk", "", "folder of what the replica keeps on disk")
-		durability := flags.String("durability", "Sync", "of that: Async or Sync")
-		replaced := flags.String("replace-group", "", "the id of a group that is given up, and begun anew")
+			"directory with the certificate for mutual TLS between replicas; see ledger.WriteTLS")
+		downstream := flags.String("downstream", "", "group that receives nested calls")
+		dir := flags.String("disk", "", "journal directory")
+		durability := flags.String("durability", "Sync", "journal durability: Async or Sync")
+		replaced := flags.String("replace-group", "", "ID of a group to discard and re-create")
 		_ = flags.Parse(os.Args[2:])
 		level, err := understudy.ParseLevel(*levelName)
 		if err != nil {
@@ -74,7 +73,7 @@ func run() error {
 		go func() {
 			defer cancel()
 			if err := link.Serve(ctx, os.Stdin, r.handle); err != nil {
-				log.Error("control", "error", err)
+				log.Error("control connection failed", "err", err)
 			}
 		}()
 		return r.serve(ctx, *etcd, *name, level, *minInSync, log)

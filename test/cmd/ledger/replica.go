@@ -25,25 +25,25 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// member is a replica's process.
+// member is the state of a replica process.
 type member struct {
 	service    *ledger.Service
 	link       *ledger.Link
 	group      string
 	host       string
-	port       int    // of clients; 0 for a free one
-	peerPort   int    // of the other replicas; 0 for a free one
+	port       int    // for clients; 0 picks a free port
+	peerPort   int    // for other replicas; 0 picks a free port
 	relay      string // "" for none
 	tlsDir     string // "" for plaintext among the replicas
-	replaced   string // "" for none
-	downstream string // another group; "" for none
-	dir        string // of what it keeps on disk; "" for none
+	replaced   string // ID of the group to replace, if any
+	downstream string // group that receives nested calls, if any
+	dir        string // journal directory, if any
 	durability string // Async or Sync
 	dialled    netfault.ConnSet
 	replica    *replica.Replica
 }
 
-// serve serves the journal until ctx ends: a stock gRPC server and four lines.
+// serve runs the replica until ctx is done or the process receives SIGTERM.
 func (m *member) serve(
 	ctx context.Context, etcd, name string, level understudy.Level, minInSync int, log *slog.Logger,
 ) error {
@@ -90,8 +90,8 @@ func (m *member) serve(
 		options = append(options, replica.WithJournal(j))
 	}
 	if m.downstream != "" {
-		conn, err := connect(etcd, m.downstream, m.relay, m.dialled.Track(netfault.Via(m.relay)), transport.WithHandlerCallsOnly(),
-			transport.WithLogger(log))
+		conn, err := connect(etcd, m.downstream, m.relay, m.dialled.Track(netfault.Via(m.relay)),
+			transport.WithHandlerCallsOnly(), transport.WithLogger(log))
 		if err != nil {
 			return err
 		}
@@ -110,7 +110,7 @@ func (m *member) serve(
 	signal.Notify(terminated, syscall.SIGTERM)
 	go func() {
 		<-terminated
-		log.Info("terminated: the server stops gracefully")
+		log.Info("received SIGTERM; stopping gracefully")
 		s.GracefulStop()
 	}()
 	return m.replica.Serve(ctx, s, lis)
@@ -120,7 +120,7 @@ func (m *member) listen(port int) (net.Listener, error) {
 	return net.Listen("tcp", net.JoinHostPort(m.host, strconv.Itoa(port)))
 }
 
-// watch tells the test when this replica's part in the group changes.
+// watch notifies the test whenever the replica's role or view of the group changes.
 func (m *member) watch(ctx context.Context) {
 	var reported replica.Status
 	tick := time.NewTicker(5 * time.Millisecond)
@@ -164,7 +164,7 @@ func (m *member) handle(ctx context.Context, c ledger.Command) (ledger.Event, er
 	return ledger.Event{}, process.Unknown(c)
 }
 
-// executed waits until this replica has executed so far.
+// awaitExecuted waits until the replica has executed count turns.
 func (m *member) awaitExecuted(ctx context.Context, count uint64) (ledger.Event, error) {
 	tick := time.NewTicker(5 * time.Millisecond)
 	defer tick.Stop()

@@ -15,7 +15,8 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// connect is a stock client of a group. Replicas are dialled by dial, and etcd through the relay.
+// connect returns a connection to a group. It reaches replicas with dial, and etcd through relay if
+// that is set.
 func connect(etcd, group, relay string, dial netfault.Dialer, own ...transport.Option) (*grpc.ClientConn, error) {
 	if relay != "" {
 		client, err := dialEtcd(relay, strings.Split(etcd, ",")) // open until the process ends

@@ -1,7 +1,7 @@
-// Command modelcheck visits the states of small groups, and prints for each scope how many there are,
-// or a shortest trace to a rule that is broken.
+// Command modelcheck runs the model checker. For each scope it prints the number of states, or a
+// shortest trace to a violation.
 //
-//	go run ./test/cmd/modelcheck [-mem 4096] [-states 1000000] [-walks 5000] [scope ...]
+//	go -C test run ./cmd/modelcheck [-mem 4096] [-states 1000000] [-walks 5000] [scope ...]
 package main
 
 import (
@@ -15,9 +15,9 @@ import (
 )
 
 func main() {
-	mem := flag.Int("mem", 4096, "how much memory a scope may take, in MiB")
-	walks := flag.Int("walks", 5000, "how many random walks to take where not all states can be visited")
-	states := flag.Int("states", 0, "how many states to visit in each scope, at most, instead of its bound")
+	mem := flag.Int("mem", 4096, "memory limit per scope, in MiB")
+	walks := flag.Int("walks", 5000, "number of random walks after an incomplete search")
+	states := flag.Int("states", 0, "maximum number of states per scope (default: the scope's own bound)")
 	flag.Parse()
 	failed, total := false, 0
 	for _, scope := range modelcheck.Scopes {
@@ -30,7 +30,7 @@ func main() {
 		fmt.Printf("%v  %s\n", r, scope.Description)
 		failed, total = failed || r.Violation != nil, total+r.States
 	}
-	fmt.Printf("%d states in all\n", total)
+	fmt.Printf("%d states in total\n", total)
 	if failed {
 		os.Exit(1)
 	}

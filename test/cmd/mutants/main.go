@@ -1,9 +1,9 @@
 //go:build mutants
 
-// Command mutants takes the rules away one at a time, and explores until that shows: the rule,
-// where, after how many states, and what. Of rules that aren't explored a test has to fail.
+// Command mutants disables one protocol rule at a time and checks that the model checker or a unit
+// test detects it. The arguments select the rules whose labels contain them.
 //
-//	go run -tags mutants ./test/cmd/mutants [-trace] [-mem 4096] [words of a rule]
+//	go -C test run -tags mutants ./cmd/mutants [-trace] [-mem 4096] [text]
 package main
 
 import (
@@ -17,9 +17,9 @@ import (
 )
 
 func main() {
-	mem := flag.Int("mem", 4096, "how much memory a search may take, in MiB")
-	states := flag.Int("states", 1_000_000, "how many states to visit for each, at most")
-	trace := flag.Bool("trace", false, "tell how")
+	mem := flag.Int("mem", 4096, "memory limit per search, in MiB")
+	states := flag.Int("states", 1_000_000, "maximum number of states per mutant")
+	trace := flag.Bool("trace", false, "print the trace to each violation")
 	flag.Parse()
 	missed, words := 0, strings.Join(flag.Args(), " ")
 	for _, m := range modelcheck.Tested {
@@ -36,17 +36,17 @@ func main() {
 		if *trace {
 			fmt.Println(c.Trace)
 		}
-		if !c.AsSaid() {
+		if !c.AsExpected() {
 			missed++
 		}
 	}
 	if missed > 0 {
-		fmt.Printf("%d aren't as said\n", missed)
+		fmt.Printf("%d mutants had an unexpected result\n", missed)
 		os.Exit(1)
 	}
 }
 
-// fails says whether a test fails without a rule.
+// fails reports whether the executor test fails when the rule is disabled.
 func fails(rule, test string) bool {
 	c := exec.Command("go", "test", "-tags", "mutants", "-run", "^"+test+"$",
 		"github.com/understudy-rpc/understudy/replica/internal/executor")
@@ -56,6 +56,6 @@ func fails(rule, test string) bool {
 	if failed {
 		what = "fails"
 	}
-	fmt.Printf("%-64s %s %s\n", rule, test, what)
+	fmt.Printf("%-80s %s %s\n", rule, test, what)
 	return failed
 }

@@ -9,8 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
-// build returns the path of cmd/journal's binary, built once for a test process, in a directory
-// that Clean removes.
+// build compiles test/cmd/ledger once per test process and returns the binary's path.
 var build = sync.OnceValues(func() (string, error) {
 	dir, err := os.MkdirTemp("", "understudy-e2e-")
 	if err != nil {
@@ -22,7 +21,7 @@ var build = sync.OnceValues(func() (string, error) {
 		"github.com/understudy-rpc/understudy/test/cmd/ledger", process.RaceFlag)
 })
 
-var built string // the directory; set by build
+var built string // temporary directory created by build
 
-// Clean removes what was built, after all tests.
-func Clean() { _ = os.RemoveAll(built) } // what stays behind is in the system's temporary directory
+// Clean removes the compiled binary. Call it after all tests have finished.
+func Clean() { _ = os.RemoveAll(built) } // best effort

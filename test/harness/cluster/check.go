@@ -10,37 +10,37 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
-// A Ledger is what is known of one client's calls.
+// A Ledger is the recorded history of one client.
 type Ledger struct {
 	Client string
-	// Killed clients may have begun calls that nobody has heard of.
+	// Killed is set if the client was killed, and so may have started calls that it never reported.
 	Killed bool
-	// Forgiven: what this client was told may be lost with it.
+	// LossAllowed is set if the client's successful calls may be lost, as when it is killed below
+	// Stable.
 	LossAllowed bool
 	Started     uint64
 	Calls       []ledger.Call
-	Received    []ledger.Received // in the chat
+	Received    []ledger.Received // chat lines
 }
 
-// A Verdict is what comparing ledgers with what was executed says.
+// A Verdict is the result of comparing client ledgers with the execution history.
 type Verdict struct {
 	Calls, Failed int
-	// Lost calls were accepted, and aren't in the history.
+	// Lost calls succeeded but are missing from the history.
 	Lost int
-	// Contradicted calls were accepted, and stand at another place than their replies said.
+	// Contradicted calls are at a different position from the one in their reply.
 	Contradicted int
-	// Told calls are lost too, but their client was told so (DataLoss), or died with what it knew
-	// (Forgiven).
+	// Excused calls were lost, but their client received DataLoss or has LossAllowed set.
 	Excused int
 	// Duplicated counts every execution of a call but its first.
 	Duplicated int
-	// Refused calls were executed, although their error said that they never would be.
+	// Refused calls were executed although their error guaranteed that they would not be.
 	Refused int
-	// Reordered calls were executed before one that was accepted before they began.
+	// Reordered calls were executed before a call that had succeeded before they started.
 	Reordered int
-	// Stray entries are of calls that nobody made.
+	// Stray entries match no call of any client.
 	Stray int
-	// Findings says it in words; the first maxFindings of them.
+	// Findings describes the first maxFindings violations.
 	Findings []string
 }
 
@@ -52,7 +52,7 @@ func (v *Verdict) addFinding(format string, args ...any) {
 	}
 }
 
-// Sound reports whether the service kept its promises; calls may have failed nevertheless.
+// OK reports whether no guarantee was violated. Calls may still have failed.
 func (v Verdict) OK() bool {
 	return v.Lost == 0 && v.Contradicted == 0 && v.Duplicated == 0 && v.Refused == 0 && v.Reordered == 0 && v.Stray == 0
 }
@@ -66,22 +66,22 @@ func (v Verdict) String() string {
 	return s
 }
 
-// never is the end of a call whose end nobody has seen.
+// never is the end time of a call that is not known to have succeeded.
 const never = time.Duration(math.MaxInt64)
 
-// Judge compares the clients' ledgers with a history: what one replica has executed, in order.
+// Check compares the clients' ledgers with history, the entries that a replica executed in order.
 func Check(history []ledger.Entry, ledgers []Ledger) Verdict {
 	var v Verdict
-	position := make(map[ledger.Entry]int, len(history)) // from 1
+	position := make(map[ledger.Entry]int, len(history)) // 1-based
 	for i, e := range history {
 		if first, ok := position[e]; ok {
 			v.Duplicated++
-			v.addFinding("%v stands at %d and at %d", e, first, i+1)
+			v.addFinding("%v was executed twice, at positions %d and %d", e, first, i+1)
 			continue
 		}
 		position[e] = i + 1
 	}
-	// When the call at each place began and ended, as far as it is known.
+	// Start and end time of the call at each position, where known.
 	began, ended := make([]time.Duration, len(history)+1), make([]time.Duration, len(history)+1)
 	for i := range ended {
 		ended[i] = never
@@ -104,17 +104,19 @@ func Check(history []ledger.Entry, ledgers []Ledger) Verdict {
 				}
 				if at == 0 {
 					v.Lost++
-					v.addFinding("%v was accepted at %d, and is lost: %d calls were executed", e, c.Position, len(history))
+					v.addFinding("%v returned position %d but is missing from the %d executed calls",
+						e, c.Position, len(history))
 				} else {
 					v.Contradicted++
-					v.addFinding("%v was accepted at %d, and stands at %d of %d", e, c.Position, at, len(history))
+					v.addFinding("%v returned position %d but was executed at %d of %d",
+						e, c.Position, at, len(history))
 				}
 				continue
 			case c.Code != codes.OK:
 				v.Failed++
-				if at != 0 && isRefusal(c.Code) && !c.IsChat { // the chat's other lines may be the reason
+				if at != 0 && isRefusal(c.Code) && !c.IsChat { // a stream error may concern another line
 					v.Refused++
-					v.addFinding("%v was refused (%v: %s), and stands at %d", e, c.Code, c.Text, at)
+					v.addFinding("%v was rejected (%v: %s) but executed at position %d", e, c.Code, c.Text, at)
 				}
 			}
 			if at != 0 {
@@ -132,35 +134,35 @@ func Check(history []ledger.Entry, ledgers []Ledger) Verdict {
 		l, ok := known[e.Client]
 		if !ok || !seen[e] && !l.Killed || !l.Killed && e.Call > l.Started {
 			v.Stray++
-			v.addFinding("%v stands at %d, and nobody has called it", e, i+1)
+			v.addFinding("%v was executed at position %d but never called", e, i+1)
 		}
 	}
 	earliest := never
 	for at := len(history); at > 0; at-- {
 		if earliest < began[at] {
 			v.Reordered++
-			v.addFinding("%v at %d began after the end of a call that stands behind it", history[at-1], at)
+			v.addFinding("%v at position %d started after a later-ordered call had returned", history[at-1], at)
 		}
 		earliest = min(earliest, ended[at])
 	}
 	return v
 }
 
-// hears compares what a client has heard in the chat with what was executed: each of its members
-// hears one line after the other, and leaves out none.
+// checkChat verifies that each of a client's chat members received lines in execution order,
+// without gaps or duplicates.
 func (v *Verdict) checkChat(l Ledger, position map[ledger.Entry]int) {
-	last := map[uint64]uint64{} // places, by members
+	last := map[uint64]uint64{} // last position received, by member
 	lossAt := l.lastDataLoss()
 	for _, h := range l.Received {
 		line := h.Line
 		switch before, some := last[h.Member]; {
 		case some && line.Position <= before:
 			v.Duplicated++
-			v.addFinding("member %d of %s has heard %v at %d after what is at %d", h.Member, l.Client, line.Entry, line.Position,
-				before)
+			v.addFinding("member %d of %s received %v (position %d) after position %d",
+				h.Member, l.Client, line.Entry, line.Position, before)
 		case some && line.After != before:
 			v.Lost++
-			v.addFinding("member %d of %s has heard %v at %d, and not what is at %d before it", h.Member, l.Client,
+			v.addFinding("member %d of %s received %v (position %d) but missed position %d", h.Member, l.Client,
 				line.Entry, line.Position, line.After)
 		}
 		last[h.Member] = line.Position
@@ -170,13 +172,13 @@ func (v *Verdict) checkChat(l Ledger, position map[ledger.Entry]int) {
 			v.Excused++
 		default:
 			v.Contradicted++
-			v.addFinding("member %d of %s has heard %v at %d, and it stands at %d", h.Member, l.Client, line.Entry,
-				line.Position, at)
+			v.addFinding("member %d of %s received %v with position %d, but it was executed at %d",
+				h.Member, l.Client, line.Entry, line.Position, at)
 		}
 	}
 }
 
-// told is up to when the client was told of a loss.
+// lastDataLoss returns when the client last received DataLoss, or -1 if it never did.
 func (l Ledger) lastDataLoss() time.Duration {
 	lossAt := time.Duration(-1)
 	for _, c := range l.Calls {
@@ -187,12 +189,12 @@ func (l Ledger) lastDataLoss() time.Duration {
 	return lossAt
 }
 
-// isRefusal says whether an error promises that the call wasn't executed and never will be.
+// isRefusal reports whether c guarantees that the call is never executed.
 func isRefusal(c codes.Code) bool {
 	return c == codes.Unavailable || c == codes.ResourceExhausted || c == codes.FailedPrecondition
 }
 
-// Longest is the longest of the calls that were in flight at any time in [from, to].
+// Longest returns the highest latency of the calls in flight at any time in [from, to].
 func Longest(ledgers []Ledger, from, to time.Duration) time.Duration {
 	var longest time.Duration
 	for _, l := range ledgers {

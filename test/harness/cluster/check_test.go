@@ -9,7 +9,6 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
-// A sound run stays sound, and each planted fault is found as what it is.
 func TestCheckClassifiesViolations(t *testing.T) {
 	t.Parallel()
 	const ms = time.Millisecond
@@ -37,12 +36,12 @@ func TestCheckClassifiesViolations(t *testing.T) {
 		change  func(x, y *Ledger)
 		want    Verdict
 	}{
-		{"sound", history, nil, sound},
+		{"valid", history, nil, sound},
 		{"lost at the end", history[:2], nil, Verdict{Calls: 3, Lost: 1}},
-		{"lost, and another in its place", []ledger.Entry{x(1), x(2), x(3)}, func(x, _ *Ledger) {
+		{"lost and overwritten", []ledger.Entry{x(1), x(2), x(3)}, func(x, _ *Ledger) {
 			x.Killed = true
 		}, Verdict{Calls: 3, Lost: 1, Contradicted: 1}},
-		{"twice", append(history, x(1)), nil, Verdict{Calls: 3, Duplicated: 1}},
+		{"executed twice", append(history, x(1)), nil, Verdict{Calls: 3, Duplicated: 1}},
 		{"unknown and executed", history, func(_, y *Ledger) {
 			y.Calls[0] = failed(1, codes.DeadlineExceeded, 1*ms, 5*ms)
 		}, Verdict{Calls: 3, Failed: 1}},
@@ -53,18 +52,18 @@ func TestCheckClassifiesViolations(t *testing.T) {
 			y.Calls[0] = failed(1, codes.Unavailable, 1*ms, 5*ms)
 		}, Verdict{Calls: 3, Failed: 1, Refused: 1}},
 		{"never called", append(history, x(3)), nil, Verdict{Calls: 3, Stray: 1}},
-		{"unheard of", append(history, x(3)), func(x, _ *Ledger) { x.Killed = true }, sound},
-		{"by nobody", append(history, ledger.Entry{Client: "z", Call: 1}), nil, Verdict{Calls: 3, Stray: 1}},
+		{"unreported call of a killed client", append(history, x(3)), func(x, _ *Ledger) { x.Killed = true }, sound},
+		{"unknown client", append(history, ledger.Entry{Client: "z", Call: 1}), nil, Verdict{Calls: 3, Stray: 1}},
 		{"out of order", history, func(x, y *Ledger) {
 			x.Calls[0].Start, x.Calls[0].End = 4*ms, 5*ms
 		}, Verdict{Calls: 3, Reordered: 1}},
-		{"told", history[:2], func(x, _ *Ledger) {
+		{"loss reported", history[:2], func(x, _ *Ledger) {
 			x.Started, x.Calls = 3, append(x.Calls, failed(3, codes.DataLoss, 4*ms, 5*ms))
 		}, Verdict{Calls: 4, Failed: 1, Excused: 1}},
-		{"told before it began", history[:2], func(x, _ *Ledger) {
+		{"DataLoss predates the lost call", history[:2], func(x, _ *Ledger) {
 			x.Started, x.Calls = 3, append(x.Calls, failed(3, codes.DataLoss, 0, 1*ms))
 		}, Verdict{Calls: 4, Failed: 1, Lost: 1}},
-		{"forgiven", history[:2], func(x, _ *Ledger) { x.LossAllowed = true }, Verdict{Calls: 3, Excused: 1}},
+		{"loss allowed", history[:2], func(x, _ *Ledger) { x.LossAllowed = true }, Verdict{Calls: 3, Excused: 1}},
 	} {
 		got := Check(test.history, ledgers(test.change))
 		findings := len(got.Findings)
@@ -73,19 +72,18 @@ func TestCheckClassifiesViolations(t *testing.T) {
 			t.Errorf("%s: %v, want %v", test.name, got, test.want)
 		}
 		if got.OK() != (findings == 0) {
-			t.Errorf("%s: sound %v with %d findings", test.name, got.OK(), findings)
+			t.Errorf("%s: OK = %v with %d findings", test.name, got.OK(), findings)
 		}
 	}
 }
 
-// Each member of the chat hears one line after the other, and what it heard is where it was.
 func TestCheckClassifiesChatViolations(t *testing.T) {
 	t.Parallel()
 	x := func(call uint64) ledger.Entry { return ledger.Entry{Client: "x", Call: call} }
 	history := []ledger.Entry{x(1), x(2), x(3), x(4)}
 	line := func(position, after uint64) ledger.Received {
-		return ledger.Received{Member: 1, At: time.Duration(position), Line: ledger.Line{Position: position, After: after,
-			Entry: x(position)}}
+		return ledger.Received{Member: 1, At: time.Duration(position),
+			Line: ledger.Line{Position: position, After: after, Entry: x(position)}}
 	}
 	other := line(3, 2)
 	other.Line.Entry = x(4)
@@ -95,12 +93,12 @@ func TestCheckClassifiesChatViolations(t *testing.T) {
 		lossAt   time.Duration
 		want     Verdict
 	}{
-		{"sound", []ledger.Received{line(2, 1), line(4, 2)}, 0, Verdict{}},
-		{"left out", []ledger.Received{line(1, 0), line(3, 2)}, 0, Verdict{Lost: 1}},
-		{"twice", []ledger.Received{line(1, 0), line(1, 0)}, 0, Verdict{Duplicated: 1}},
-		{"another", []ledger.Received{other}, 0, Verdict{Contradicted: 1}},
-		{"another, and told", []ledger.Received{other}, 5, Verdict{Excused: 1}},
-		{"gone", []ledger.Received{line(5, 4)}, 0, Verdict{Contradicted: 1}},
+		{"valid", []ledger.Received{line(2, 1), line(4, 2)}, 0, Verdict{}},
+		{"line skipped", []ledger.Received{line(1, 0), line(3, 2)}, 0, Verdict{Lost: 1}},
+		{"line duplicated", []ledger.Received{line(1, 0), line(1, 0)}, 0, Verdict{Duplicated: 1}},
+		{"wrong entry", []ledger.Received{other}, 0, Verdict{Contradicted: 1}},
+		{"wrong entry, loss reported", []ledger.Received{other}, 5, Verdict{Excused: 1}},
+		{"entry missing from the history", []ledger.Received{line(5, 4)}, 0, Verdict{Contradicted: 1}},
 	} {
 		l := Ledger{Client: "x", Killed: true, Received: test.received}
 		if test.lossAt > 0 {

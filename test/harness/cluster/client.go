@@ -11,11 +11,10 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// Steady is a load that leaves two processors time to spare, with deadlines that only a hang
-// exceeds.
+// Steady is a light load for a two-core machine, with deadlines that only a hang exceeds.
 var Steady = ledger.Load{Callers: 4, Pause: 10 * time.Millisecond, Deadline: 20 * time.Second}
 
-// Client is a client's process, and the ledger of its calls.
+// Client controls a client process and records its calls.
 type Client struct {
 	Name string
 
@@ -30,7 +29,7 @@ type Client struct {
 	received []ledger.Received
 }
 
-// StartClient starts a client, which makes no calls yet; args are further arguments of its process.
+// StartClient starts an idle client process with the given extra arguments.
 func (c *Cluster) StartClient(name string, args ...string) *Client {
 	c.t.Helper()
 	x := &Client{Name: name, c: c}
@@ -56,13 +55,13 @@ func (x *Client) command(cmd ledger.Command) ledger.Event {
 	return e
 }
 
-// Load makes callers begin, until Rest, or until each has made its calls.
+// Load starts callers, which run until Idle or until each has made l.Calls calls.
 func (x *Client) Load(l ledger.Load) {
 	x.c.t.Helper()
 	x.command(ledger.Command{Do: ledger.DoLoad, Load: &l})
 }
 
-// accepted is how many calls were accepted until now, as far as the test knows.
+// accepted returns the number of successful calls reported so far.
 func (x *Client) accepted() (n int) {
 	for _, call := range x.Calls() {
 		if call.Code == codes.OK {
@@ -72,13 +71,14 @@ func (x *Client) accepted() (n int) {
 	return n
 }
 
-// Await waits until so many further calls were accepted.
+// Await waits until the given number of additional calls have succeeded.
 func (x *Client) Await(further int) {
 	x.c.t.Helper()
 	x.command(ledger.Command{Do: ledger.DoAccepted, Count: uint64(x.accepted() + further)})
 }
 
-// AwaitHeld waits until r has executed so many calls whose replies the client hasn't accepted.
+// AwaitHeld waits until r has executed the given number of calls whose replies the client has not
+// yet accepted.
 func (x *Client) AwaitHeld(r *Replica, calls int) {
 	x.c.t.Helper()
 	for tick := time.Tick(20 * time.Millisecond); ; {
@@ -94,12 +94,12 @@ func (x *Client) AwaitHeld(r *Replica, calls int) {
 		select {
 		case <-tick:
 		case <-x.c.ctx.Done():
-			x.c.failTimeout(x.Name + "'s replies are held up")
+			x.c.failTimeout(x.Name + "'s replies are stalled")
 		}
 	}
 }
 
-// AwaitFailed waits until so many further calls have failed.
+// AwaitFailed waits until the given number of additional calls have failed.
 func (x *Client) AwaitFailed(further int) {
 	x.c.t.Helper()
 	failed := func() (n int) {
@@ -116,30 +116,29 @@ func (x *Client) AwaitFailed(further int) {
 	x.c.await(x.Name+"'s calls fail", func() bool { return failed() >= want })
 }
 
-// Idle makes callers make no more calls until they are loaded again, and waits until the last one
-// has ended.
+// Idle stops the callers until the next Load, and waits for calls in flight.
 func (x *Client) Idle() {
 	x.c.t.Helper()
 	x.started = x.command(ledger.Command{Do: ledger.DoDrain}).Calls
 	x.c.await(x.Name+"'s ledger", func() bool { return len(x.calls) == int(x.started) })
 }
 
-// Rest is Idle for good.
+// Finish is like Idle, but the client must not be loaded again.
 func (x *Client) Finish() {
 	x.c.t.Helper()
 	x.Idle()
 	x.finished = true
 }
 
-// Route makes the client dial addresses as routes says: another one, or none if it is empty.
-// Connections that there are stay as they are.
+// Route redirects the client's future dials from each key of routes to its value. An empty value
+// makes the dial fail. Open connections are unaffected.
 func (x *Client) Route(routes map[string]string) {
 	x.c.t.Helper()
 	x.command(ledger.Command{Do: ledger.DoRoute, Routes: routes})
 }
 
-// Strand leaves the connections to replicas that the client has half-open: nothing that an end
-// sends arrives, ever.
+// HalfOpen permanently drops all traffic on the client's open connections to replicas. It returns
+// the time of the fault.
 func (x *Client) HalfOpen() time.Duration {
 	x.c.t.Helper()
 	at := x.c.record("client %s's connections are half-open", x.Name)
@@ -147,7 +146,7 @@ func (x *Client) HalfOpen() time.Duration {
 	return at
 }
 
-// Stop is SIGSTOP. It returns when the process stands still.
+// Stop sends SIGSTOP and waits until the process is suspended.
 func (x *Client) Stop() {
 	x.c.t.Helper()
 	x.c.record("client %s is stopped", x.Name)
@@ -156,22 +155,22 @@ func (x *Client) Stop() {
 	}
 }
 
-// Continue is SIGCONT.
+// Continue sends SIGCONT.
 func (x *Client) Continue() {
 	x.c.t.Helper()
-	x.c.record("client %s goes on", x.Name)
+	x.c.record("client %s is resumed", x.Name)
 	if err := x.process.Continue(); err != nil {
 		x.c.t.Fatal(err)
 	}
 }
 
-// Stats is what the library's client has counted.
+// Stats returns the client's transport statistics.
 func (x *Client) Stats() transport.Stats {
 	x.c.t.Helper()
 	return *x.command(ledger.Command{Do: ledger.DoStats}).Stats
 }
 
-// Kill is kill -9.
+// Kill sends SIGKILL, waits for the process to exit and returns the time of the fault.
 func (x *Client) Kill() time.Duration {
 	x.c.t.Helper()
 	at := x.c.record("client %s is killed", x.Name)
@@ -180,14 +179,14 @@ func (x *Client) Kill() time.Duration {
 	return at
 }
 
-// Calls returns a copy of the ledger's calls until now.
+// Calls returns a copy of the calls completed so far.
 func (x *Client) Calls() []ledger.Call {
 	x.c.mu.Lock()
 	defer x.c.mu.Unlock()
 	return append([]ledger.Call(nil), x.calls...)
 }
 
-// Heard returns a copy of what the client's members of the chat have heard until now.
+// Received returns a copy of the chat lines received so far.
 func (x *Client) Received() []ledger.Received {
 	x.c.mu.Lock()
 	defer x.c.mu.Unlock()

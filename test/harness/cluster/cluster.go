@@ -1,8 +1,7 @@
 //go:build unix
 
-// Package cluster runs replicas of the journal service, clients of it, and an etcd, each a process
-// that a test kills, stops, continues and starts again; and then says whether the service kept its
-// promises.
+// Package cluster runs etcd and the ledger service's replicas and clients as processes that a test
+// can kill, suspend and restart. At the end it checks the replication guarantees.
 //
 //	c := cluster.New(t, understudy.Stable)
 //	c.StartReplicas("a", "b", "c")
@@ -14,7 +13,7 @@
 //	p.Start()
 //	c.Finish().NoneFailed()
 //
-// Every wait is for an event, and ends with the test's patience. A process never outlives the test.
+// All waits are bounded by a per-test timeout. No process outlives the test.
 package cluster
 
 import (
@@ -38,20 +37,20 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdproc"
 )
 
-// patience is how long a test may take; then whatever it waits for is said not to happen.
+// testTimeout bounds the lifetime of a Cluster. A wait that exceeds it fails the test.
 const testTimeout = 60 * time.Second
 
 const group = "journal"
 
-// LogsVariable names the directory in which the processes' logs stay, one folder for each test.
-// Without it they go with the test, and their ends are shown if it fails.
+// LogsVariable is the environment variable that names a directory for process logs, with one
+// subdirectory per test. If it is unset, logs are temporary. A failed test prints their tails.
 const LogsVariable = "UNDERSTUDY_E2E_LOGS"
 
-// Cluster is one group, its clients and its etcd. Its methods are called from the test's goroutine,
-// and end the test when they can't do what they say.
+// Cluster is one group with its clients and etcd. Its methods must be called from the test's
+// goroutine, and fail the test on error.
 type Cluster struct {
-	Etcd  *etcdproc.Server   // the first of its nodes
-	Etcds []*etcdproc.Server // all of them: mostly it has one
+	Etcd  *etcdproc.Server   // the first etcd node
+	Etcds []*etcdproc.Server // all etcd nodes; usually one
 
 	t      *testing.T
 	ctx    context.Context
@@ -65,31 +64,31 @@ type Cluster struct {
 	clients  []*Client
 	extras   []*Extra
 
-	mu      sync.Mutex    // guards what follows, and what replicas and clients say is guarded so
-	changed chan struct{} // closed, and made anew, when anything changes
+	mu      sync.Mutex    // guards the fields below and marked fields of Replica, Client and Extra
+	changed chan struct{} // closed and replaced on every change
 	faults  []fault
 }
 
-// fault is what a test did, for the report.
+// A fault is an entry in the timeline that is printed on a timeout.
 type fault struct {
 	at   time.Duration
 	what string
 }
 
-// New starts an etcd for a group of this level. Everything ends with the test.
+// New starts etcd for a group of the given level. All processes are killed when the test ends.
 func New(t *testing.T, level understudy.Level) *Cluster {
 	t.Helper()
 	return NewOn(t, level, etcdproc.Start(t))
 }
 
-// NewOn is New on an etcd of these nodes.
+// NewOn is like New, but uses the given etcd nodes.
 func NewOn(t *testing.T, level understudy.Level, etcds ...*etcdproc.Server) *Cluster {
 	t.Helper()
 	binary, err := build() // before the timeout starts: with an empty cache this takes minutes
 	if err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithTimeoutCause(context.Background(), testTimeout, errors.New("the test's patience is over"))
+	ctx, cancel := context.WithTimeoutCause(context.Background(), testTimeout, errors.New("test timed out"))
 	c := &Cluster{Etcd: etcds[0], Etcds: etcds, t: t, ctx: ctx, level: level, changed: make(chan struct{})}
 	c.binary = binary
 	if dir := os.Getenv(LogsVariable); dir != "" {
@@ -129,7 +128,7 @@ func (c *Cluster) closeStore(client *clientv3.Client) {
 	}
 }
 
-// end kills every process, and shows the ends of their logs if the test has failed.
+// shutdown kills every process and, if the test has failed, prints the tails of their logs.
 func (c *Cluster) shutdown() {
 	for _, r := range c.replicas {
 		if r.process != nil {
@@ -148,7 +147,7 @@ func (c *Cluster) shutdown() {
 	}
 }
 
-// searchLogs fails the test for what must not be in any log.
+// searchLogs fails the test if any log shows a data race, a panic or malformed output.
 func (c *Cluster) searchLogs() {
 	for _, path := range c.logFiles() {
 		log, err := os.ReadFile(path)
@@ -156,7 +155,7 @@ func (c *Cluster) searchLogs() {
 			c.t.Error(err)
 			continue
 		}
-		for _, bad := range []string{"WARNING: DATA RACE", "panic: ", "fatal error: ", "said what is no event"} {
+		for _, bad := range []string{"WARNING: DATA RACE", "panic: ", "fatal error: ", "wrote a malformed event"} {
 			if i := strings.Index(string(log), bad); i >= 0 {
 				c.t.Errorf("%s: %.6000s", filepath.Base(path), log[i:])
 			}
@@ -172,9 +171,9 @@ func (c *Cluster) logFiles() []string {
 	return files
 }
 
-const logLines = 40 // of each process that are shown
+const logLines = 40 // lines printed per process
 
-// showLogs shows the ends of the logs, without what goroutines were doing.
+// showLogs prints the tail of each log, omitting goroutine dumps.
 func (c *Cluster) showLogs() {
 	for _, path := range c.logFiles() {
 		log, err := os.ReadFile(path)
@@ -196,7 +195,7 @@ func (c *Cluster) showLogs() {
 
 const pollInterval = 200 * time.Millisecond
 
-// broadcast makes a change that somebody may wait for.
+// broadcast runs change with mu held and wakes all waiters.
 func (c *Cluster) broadcast(change func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -205,7 +204,7 @@ func (c *Cluster) broadcast(change func()) {
 	c.changed = make(chan struct{})
 }
 
-// await waits until cond holds. It is called, with mu held, at every change.
+// await blocks until cond returns true. It calls cond with mu held after every change.
 func (c *Cluster) await(what string, cond func() bool) {
 	c.t.Helper()
 	for {
@@ -217,18 +216,17 @@ func (c *Cluster) await(what string, cond func() bool) {
 		}
 		select {
 		case <-changed:
-		case <-time.After(pollInterval): // what etcd says is told late, or never, after its data was replaced
+		case <-time.After(pollInterval): // the etcd watch is unreliable after etcd's data is replaced
 		case <-c.ctx.Done():
 			c.failTimeout(what)
 		}
 	}
 }
 
-// vain ends the test, whose patience is over. The replicas' logs then say what each of their
-// goroutines was doing.
+// failTimeout fails the test and makes the replicas dump their goroutines to their logs.
 func (c *Cluster) failTimeout(what string) {
 	c.t.Helper()
-	c.t.Errorf("in vain: %s\n%s", what, c.describe())
+	c.t.Errorf("timed out waiting for: %s\n%s", what, c.describe())
 	for _, r := range c.replicas {
 		if r.process != nil && !r.stopped {
 			c.t.Logf("%s is %s", r.Name, r.process.State())
@@ -238,7 +236,7 @@ func (c *Cluster) failTimeout(what string) {
 	c.t.FailNow()
 }
 
-// describe says what the replicas last said of themselves, and what was done to them.
+// describe formats each replica's last status and the timeline of faults.
 func (c *Cluster) describe() string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -249,7 +247,7 @@ func (c *Cluster) describe() string {
 		case r.stopped:
 			how = "stopped"
 		case r.process != nil && r.process.Exited():
-			how = fmt.Sprintf("ended by itself (%v)", r.process.Err)
+			how = fmt.Sprintf("exited unexpectedly (%v)", r.process.Err)
 		case r.process != nil:
 			how = "running"
 		}
@@ -261,24 +259,24 @@ func (c *Cluster) describe() string {
 	return b.String()
 }
 
-// did notes a fault, and returns when.
+// record adds a fault to the timeline and returns its time.
 func (c *Cluster) record(format string, args ...any) time.Duration {
 	f := fault{process.Now(), fmt.Sprintf(format, args...)}
 	c.broadcast(func() { c.faults = append(c.faults, f) })
 	return f.at
 }
 
-// Level is the group's.
+// Level returns the group's replication level.
 func (c *Cluster) Level() understudy.Level { return c.level }
 
-// Now is the clock of the ledgers.
+// Now reads the clock that timestamps calls and faults.
 func (c *Cluster) Now() time.Duration { return process.Now() }
 
-// Last is how long a fault lasts: the test's goroutine does nothing meanwhile.
+// Sleep waits for d, typically to let a fault persist.
 func (c *Cluster) Sleep(d time.Duration) { time.Sleep(d) }
 
-// StartReplicas starts replicas of these names, one after the other so that the first one makes the
-// group, and waits until all are in-sync.
+// StartReplicas starts the named replicas and waits until all are in sync. The first one creates
+// the group.
 func (c *Cluster) StartReplicas(names ...string) {
 	c.t.Helper()
 	for i, name := range names {
@@ -290,10 +288,10 @@ func (c *Cluster) StartReplicas(names ...string) {
 	c.AwaitInSync(names...)
 }
 
-// Primary returns the replica that leads now, or soon will.
+// Primary returns the current primary, waiting for one if necessary.
 func (c *Cluster) Primary() *Replica { return c.AwaitPrimary(0) }
 
-// AwaitPrimary waits until a replica leads in an epoch above that one, and returns it.
+// AwaitPrimary waits for a serving primary in an epoch greater than above.
 func (c *Cluster) AwaitPrimary(above uint64) *Replica {
 	c.t.Helper()
 	var primary *Replica
@@ -304,8 +302,7 @@ func (c *Cluster) AwaitPrimary(above uint64) *Replica {
 	return primary
 }
 
-// AwaitElected waits until a replica was elected in an epoch above that one, and returns it; it may
-// still be taking over.
+// AwaitElected is like AwaitPrimary, but the replica may still be taking over.
 func (c *Cluster) AwaitElected(above uint64) *Replica {
 	c.t.Helper()
 	var elected *Replica
@@ -321,7 +318,7 @@ func (c *Cluster) AwaitElected(above uint64) *Replica {
 	return elected
 }
 
-// leader is the running replica that leads in the highest epoch. mu is held.
+// currentPrimary returns the running primary with the highest epoch, or nil. It requires mu.
 func (c *Cluster) currentPrimary() *Replica {
 	var primary *Replica
 	for _, r := range c.replicas {
@@ -333,8 +330,8 @@ func (c *Cluster) currentPrimary() *Replica {
 	return primary
 }
 
-// AwaitInSync waits until just these replicas are in-sync, their processes of now: one leads and
-// the others follow it.
+// AwaitInSync waits until the in-sync set consists of exactly the current processes of the named
+// replicas, with one as the primary and the others as its backups.
 func (c *Cluster) AwaitInSync(names ...string) {
 	c.t.Helper()
 	names = slices.Sorted(slices.Values(names))
@@ -356,8 +353,8 @@ func (c *Cluster) AwaitInSync(names ...string) {
 	})
 }
 
-// storeSays asks etcd who is in-sync. A replica's process follows after it has registered, so that
-// what is asked now can't be about an earlier process of that name.
+// storeHasInSync reports whether etcd lists exactly names as in sync and registered in epoch. A
+// process registers before it becomes a backup, so the result cannot refer to its predecessor.
 func (c *Cluster) storeHasInSync(epoch uint64, names []string) bool {
 	ctx, cancel := context.WithTimeout(c.ctx, time.Second)
 	defer cancel()
@@ -373,7 +370,7 @@ func (c *Cluster) storeHasInSync(epoch uint64, names []string) bool {
 	return true
 }
 
-// AwaitRegistered waits until etcd has a live registration of just these replicas.
+// AwaitRegistered waits until exactly the named replicas are registered in etcd.
 func (c *Cluster) AwaitRegistered(names ...string) {
 	c.t.Helper()
 	c.await(fmt.Sprintf("%v registered", names), func() bool {

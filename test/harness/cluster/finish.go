@@ -12,16 +12,16 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
-// Result is how a run ended.
+// Result holds the verdict and the client histories of a finished test.
 type Result struct {
 	Verdict
 	Ledgers []Ledger
 	c       *Cluster
 }
 
-// Finish lets the clients come to rest, waits until every replica that runs is in-sync and has
-// executed everything, and fails the test unless all replicas are in one state, and no call was
-// lost, executed twice, executed although it was refused, or out of order.
+// Finish drains the clients and waits until all running replicas are in sync and caught up. It
+// fails the test if their states differ, or if a call was lost, duplicated, reordered, or executed
+// despite being rejected.
 func (c *Cluster) Finish() *Result {
 	c.t.Helper()
 	for _, x := range c.clients {
@@ -50,13 +50,13 @@ func (c *Cluster) Finish() *Result {
 	result.Verdict = Check(reference.Entries, result.Ledgers)
 	c.t.Logf("%v; the longest call took %v", result.Verdict, Longest(result.Ledgers, 0, never).Round(time.Millisecond))
 	if !result.OK() || reference.Backward > 0 {
-		c.t.Errorf("the service broke its promises: time went back %d times; %v", reference.Backward, result.Findings)
+		c.t.Errorf("guarantees violated: time went backwards %d times; %v", reference.Backward, result.Findings)
 	}
 	return result
 }
 
-// settled waits until all replicas have executed the same turns, compares their states, and returns
-// the primary's. Sessions may expire meanwhile, which are turns that leave the journal as it is.
+// awaitConvergence waits until all replicas have caught up, compares their states and returns the
+// primary's. Session expiry may add turns in the meantime, but does not change the ledger.
 func (c *Cluster) awaitConvergence(primary *Replica, all []*Replica) ledger.Dump {
 	c.t.Helper()
 	count := primary.awaitExecuted(0)
@@ -75,7 +75,7 @@ func (c *Cluster) awaitConvergence(primary *Replica, all []*Replica) ledger.Dump
 	return reference
 }
 
-// difference is the first place at which two histories differ.
+// firstDifference returns the first 1-based position at which two histories differ.
 func firstDifference(a, b []ledger.Entry) int {
 	for i := range min(len(a), len(b)) {
 		if a[i] != b[i] {
@@ -91,7 +91,7 @@ func (r *Result) NoneFailed() *Result {
 	return r.FailedOnly()
 }
 
-// FailedOnly fails the test if any call has failed with another code.
+// FailedOnly fails the test if any call failed with a code that is not in allowed.
 func (r *Result) FailedOnly(allowed ...codes.Code) *Result {
 	r.c.t.Helper()
 	shown := 0
@@ -118,8 +118,8 @@ func (r *Result) FailedOnly(allowed ...codes.Code) *Result {
 	return r
 }
 
-// HeldUp is the longest of the calls that these clients, or all, had in flight between two times;
-// it is logged.
+// MaxLatency logs and returns the highest latency of the calls in flight between from and to, for
+// the given clients or, by default, all.
 func (r *Result) MaxLatency(what string, from, to time.Duration, clients ...*Client) time.Duration {
 	r.c.t.Helper()
 	ledgers := slices.DeleteFunc(slices.Clone(r.Ledgers), func(l Ledger) bool {

@@ -11,11 +11,11 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
-// beginLimit is how long a process may take to its first word. Busy machines were seen that let a
-// new process wait for a minute without a single tick of a processor: then another one is started.
+// startTimeout bounds the wait for a process's first event, after which it is restarted. Overloaded
+// machines have been seen to leave a new process unscheduled for a minute.
 const startTimeout = 15 * time.Second
 
-// launch starts a process, and waits for its first word, which comes before it does anything.
+// launch starts a process and waits for its initial empty event.
 func (c *Cluster) launch(name string, args []string, onEvent func(ledger.Event)) *ledger.Process {
 	c.t.Helper()
 	for {
@@ -37,10 +37,10 @@ func (c *Cluster) launch(name string, args []string, onEvent func(ledger.Event))
 		}
 		p.KillAndWait()
 		if c.ctx.Err() != nil {
-			c.failTimeout(name + " begins")
+			c.failTimeout(name + " starts")
 		}
 	}
 }
 
-// logPath is where processes of this name log to.
+// logPath returns the log file shared by all processes with this name.
 func (c *Cluster) logPath(name string) string { return filepath.Join(c.logs, name+".log") }

@@ -14,14 +14,14 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/ledger"
 )
 
-// Replica is a name of the group, and the processes that bear it one after the other.
+// Replica controls the successive processes of one named replica.
 type Replica struct {
 	Name string
 
 	c        *Cluster
 	args     []string
-	peerPort string          // of all its processes
-	process  *ledger.Process // nil while there is none; written with Cluster.mu held
+	peerPort string          // reused across restarts
+	process  *ledger.Process // nil while not running; written with Cluster.mu held
 	stopped  bool
 
 	// Guarded by Cluster.mu:
@@ -30,7 +30,7 @@ type Replica struct {
 	failovers []replica.Failover
 }
 
-// StartReplica starts a replica; args are further arguments of its process.
+// StartReplica starts a replica process with the given extra arguments.
 func (c *Cluster) StartReplica(name string, args ...string) *Replica {
 	c.t.Helper()
 	r := &Replica{Name: name, c: c, args: append([]string{"-level", c.level.String()}, args...)}
@@ -42,7 +42,7 @@ func (c *Cluster) StartReplica(name string, args ...string) *Replica {
 	return r
 }
 
-// StartReplicaOnItsPort is StartReplica, where clients find all its processes at one address, too.
+// StartReplicaOnFixedPort is like StartReplica, but also keeps the client port across restarts.
 func (c *Cluster) StartReplicaOnFixedPort(name string) *Replica {
 	c.t.Helper()
 	return c.StartReplica(name, "-port", c.freePort())
@@ -70,28 +70,28 @@ func (c *Cluster) Replica(name string) *Replica {
 	return nil
 }
 
-// Start starts a process of this name, as a supervisor would after the last one has ended.
+// Start starts a new process for the replica. The previous one must have been killed or terminated.
 func (r *Replica) Start() {
 	r.c.t.Helper()
 	if r.process != nil {
-		r.c.t.Fatalf("%s runs", r.Name)
+		r.c.t.Fatalf("%s is already running", r.Name)
 	}
 	p := r.start()
 	r.c.broadcast(func() { r.process, r.stopped = p, false })
 	r.c.await(r.Name+" listens", func() bool { return r.addr != "" || p.Exited() })
 	if p.Exited() {
-		r.c.t.Fatalf("%s ended at once: %v\n%s", r.Name, p.Err, r.Log())
+		r.c.t.Fatalf("%s exited during startup: %v\n%s", r.Name, p.Err, r.Log())
 	}
 }
 
-// StartWith is Start, with further arguments from now on.
+// StartWith is like Start, but adds arguments to this and all later starts.
 func (r *Replica) StartWith(args ...string) {
 	r.c.t.Helper()
 	r.args = append(r.args, args...)
 	r.Start()
 }
 
-// Replace starts a process that gives the group with this id up, and begins it anew.
+// ReplaceGroup starts the replica with the option to discard and re-create the given group.
 func (r *Replica) ReplaceGroup(group uint64) {
 	r.c.t.Helper()
 	r.args = append(r.args, "-replace-group", fmt.Sprintf("%x", group))
@@ -131,21 +131,21 @@ func (r *Replica) handleEvent(e ledger.Event) {
 	})
 }
 
-// Rival starts another process of the same name, on ports of its own, while the first one lives,
-// waits until the rival has ended, and returns its log and how it ended.
+// RunDuplicate runs a second process with the same name on other ports until it exits, and returns
+// its log and exit error.
 func (r *Replica) RunDuplicate() (log string, err error) {
 	r.c.t.Helper()
-	duplicate := r.StartExtra("rival", r.arguments("0")...)
+	duplicate := r.StartExtra("duplicate", r.arguments("0")...)
 	defer duplicate.Kill()
 	select {
 	case <-duplicate.process.Done:
 	case <-r.c.ctx.Done():
-		r.c.failTimeout("the rival's end")
+		r.c.failTimeout("the duplicate replica exits")
 	}
 	return duplicate.Log(), duplicate.process.Err
 }
 
-// An Other is a process of a replica that isn't of the cluster, or shouldn't be.
+// An Extra is a replica process that must not become a member of the cluster's group.
 type Extra struct {
 	c       *Cluster
 	name    string
@@ -153,8 +153,7 @@ type Extra struct {
 	status  replica.Status // guarded by Cluster.mu
 }
 
-// Beside starts such a process, with these arguments. Its log is found by the replica's name and
-// another word.
+// StartExtra starts an Extra with exactly these arguments. Its log is named <replica>-<suffix>.
 func (r *Replica) StartExtra(suffix string, args ...string) *Extra {
 	r.c.t.Helper()
 	o := &Extra{c: r.c, name: r.Name + "-" + suffix}
@@ -168,39 +167,38 @@ func (r *Replica) StartExtra(suffix string, args ...string) *Extra {
 	return o
 }
 
-// Twin starts another process of the same name, on ports of its own, with further arguments.
+// StartDuplicate starts a second process with the same name on other ports, with extra arguments.
 func (r *Replica) StartDuplicate(suffix string, args ...string) *Extra {
 	r.c.t.Helper()
 	return r.StartExtra(suffix, append(r.arguments("0"), args...)...)
 }
 
-// Squat starts a replica of another group, of the same name and on the same ports; this one's
-// process must be dead.
+// StartForeign starts a replica of another group with r's name and ports. r must not be running.
 func (r *Replica) StartForeign(group string) *Extra {
 	r.c.t.Helper()
 	return r.StartExtra(group, append(r.arguments(r.peerPort), "-group", group)...)
 }
 
-// Kill is kill -9.
+// Kill sends SIGKILL and waits for the process to exit.
 func (o *Extra) Kill() { o.process.KillAndWait() }
 
-// Log returns what the process has logged until now.
+// Log returns the process's log so far.
 func (o *Extra) Log() string { return o.c.log(o.name) }
 
-// AwaitRole waits until the process says that it is this.
+// AwaitRole waits until the process reports the given role.
 func (o *Extra) AwaitRole(role replica.Role) {
 	o.c.t.Helper()
 	o.c.await(fmt.Sprintf("%s is %s", o.name, role), func() bool { return o.status.Role == role })
 }
 
-// Role is what the process last said that it is.
+// Role returns the role that the process last reported.
 func (o *Extra) Role() replica.Role {
 	o.c.mu.Lock()
 	defer o.c.mu.Unlock()
 	return o.status.Role
 }
 
-// Executed is how many calls the process has executed.
+// Executed returns the number of calls that the process has executed.
 func (o *Extra) Executed() int {
 	o.c.t.Helper()
 	e, err := o.process.Call(o.c.ctx, ledger.Command{Do: ledger.DoDump})
@@ -210,7 +208,7 @@ func (o *Extra) Executed() int {
 	return len(e.Dump.Entries)
 }
 
-// Log returns what the replica's processes have logged until now.
+// Log returns the combined log of the replica's processes.
 func (r *Replica) Log() string { return r.c.log(r.Name) }
 
 func (c *Cluster) log(name string) string {
@@ -233,31 +231,31 @@ func (r *Replica) AwaitLog(text string) {
 	}
 }
 
-// Addr is where the replica's process of now serves clients.
+// Addr returns the address at which the current process serves clients.
 func (r *Replica) Addr() string {
 	r.c.mu.Lock()
 	defer r.c.mu.Unlock()
 	return r.addr
 }
 
-// Epoch is the epoch that the replica last said it acknowledges.
+// Epoch returns the epoch that the replica last reported.
 func (r *Replica) Epoch() uint64 { return r.Status().Epoch }
 
-// Status is what the replica last said of itself, when it changed.
+// Status returns the status that the replica last reported.
 func (r *Replica) Status() replica.Status {
 	r.c.mu.Lock()
 	defer r.c.mu.Unlock()
 	return r.status
 }
 
-// Failovers are the takeovers by processes of this name.
+// Failovers returns the takeovers performed by the replica's processes.
 func (r *Replica) Failovers() []replica.Failover {
 	r.c.mu.Lock()
 	defer r.c.mu.Unlock()
 	return r.failovers
 }
 
-// AwaitRole waits until the replica says that it is this, in an epoch above that one.
+// AwaitRole waits until the replica reports the given role in an epoch greater than above.
 func (r *Replica) AwaitRole(role replica.Role, above uint64) {
 	r.c.t.Helper()
 	r.c.await(fmt.Sprintf("%s is %s in an epoch above %d", r.Name, role, above), func() bool {
@@ -265,17 +263,17 @@ func (r *Replica) AwaitRole(role replica.Role, above uint64) {
 	})
 }
 
-// AwaitSuspect waits until the replica says that it doesn't believe etcd.
+// AwaitStoreError waits until the replica reports that etcd's data is stale.
 func (r *Replica) AwaitStoreError() {
 	r.c.t.Helper()
-	r.c.await(r.Name+" suspects etcd", func() bool { return r.status.StoreError != "" })
+	r.c.await(r.Name+" reports stale etcd data", func() bool { return r.status.StoreError != "" })
 }
 
-// Kill is kill -9. It returns when the process is gone, and says when it began.
+// Kill sends SIGKILL, waits for the process to exit and returns the time of the fault.
 func (r *Replica) Kill() time.Duration {
 	r.c.t.Helper()
 	if r.process == nil {
-		r.c.t.Fatalf("%s doesn't run", r.Name)
+		r.c.t.Fatalf("%s is not running", r.Name)
 	}
 	at := r.c.record("%s is killed", r.Name)
 	r.process.KillAndWait()
@@ -283,8 +281,7 @@ func (r *Replica) Kill() time.Duration {
 	return at
 }
 
-// Terminate is SIGTERM: the process stops its server gracefully. It returns when the process has
-// ended, and says when it began and how long that took.
+// Terminate sends SIGTERM and waits for the graceful shutdown. It returns its start and duration.
 func (r *Replica) Terminate() (at, took time.Duration) {
 	r.c.t.Helper()
 	at = r.c.record("%s is terminated", r.Name)
@@ -294,17 +291,17 @@ func (r *Replica) Terminate() (at, took time.Duration) {
 	select {
 	case <-r.process.Done:
 	case <-r.c.ctx.Done():
-		r.c.failTimeout(r.Name + " ends")
+		r.c.failTimeout(r.Name + " exits")
 	}
 	took = process.Now() - at
 	if err := r.process.Err; err != nil {
-		r.c.t.Errorf("%s was terminated, and ends with %v", r.Name, err)
+		r.c.t.Errorf("%s exited with %v after SIGTERM, want success", r.Name, err)
 	}
 	r.c.broadcast(func() { r.process, r.stopped, r.status = nil, false, replica.Status{} })
 	return at, took
 }
 
-// Stop is SIGSTOP. It returns when the process stands still.
+// Stop sends SIGSTOP, waits until the process is suspended and returns the time of the fault.
 func (r *Replica) Stop() time.Duration {
 	r.c.t.Helper()
 	at := r.c.record("%s is stopped", r.Name)
@@ -315,10 +312,10 @@ func (r *Replica) Stop() time.Duration {
 	return at
 }
 
-// Continue is SIGCONT.
+// Continue sends SIGCONT and returns the time at which it did so.
 func (r *Replica) Continue() time.Duration {
 	r.c.t.Helper()
-	at := r.c.record("%s goes on", r.Name)
+	at := r.c.record("%s is resumed", r.Name)
 	if err := r.process.Continue(); err != nil {
 		r.c.t.Fatal(err)
 	}
@@ -326,7 +323,7 @@ func (r *Replica) Continue() time.Duration {
 	return at
 }
 
-// dump asks the replica for its state.
+// dump fetches the replica's state.
 func (r *Replica) dump() ledger.Dump {
 	r.c.t.Helper()
 	e, err := r.process.Call(r.c.ctx, ledger.Command{Do: ledger.DoDump})
@@ -336,7 +333,7 @@ func (r *Replica) dump() ledger.Dump {
 	return *e.Dump
 }
 
-// executed waits until the replica has executed so many turns, and returns how many it has.
+// awaitExecuted waits until the replica has executed count turns, and returns the actual number.
 func (r *Replica) awaitExecuted(count uint64) uint64 {
 	r.c.t.Helper()
 	e, err := r.process.Call(r.c.ctx, ledger.Command{Do: ledger.DoExecuted, Count: count})

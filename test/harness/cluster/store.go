@@ -20,8 +20,7 @@ func (c *Cluster) endpoints() string {
 	return strings.Join(addrs, ",")
 }
 
-// Group returns who leads and who is in-sync, as etcd has it: processes that are replaced, or begin
-// again, are others.
+// Group reads the group's record from etcd.
 func (c *Cluster) Group() election.State {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(c.ctx, 10*time.Second)
@@ -44,17 +43,17 @@ func (c *Cluster) DeleteKeys() {
 	}
 }
 
-// Revision is etcd's.
+// Revision returns etcd's current revision.
 func (c *Cluster) Revision() int64 { return c.advance(0) }
 
-// Advance brings etcd's revision above one that was seen, as whoever restores an etcd has to.
+// BumpRevision raises etcd's revision above seen, as an operator must after a restore.
 func (c *Cluster) BumpRevision(seen int64) {
 	c.t.Helper()
 	for c.advance(1) <= seen {
 	}
 }
 
-// advance writes so often, and returns etcd's revision.
+// advance performs the given number of writes and returns etcd's revision.
 func (c *Cluster) advance(times int) (revision int64) {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(c.ctx, 10*time.Second)
@@ -74,7 +73,7 @@ func (c *Cluster) advance(times int) (revision int64) {
 	return revision
 }
 
-// Data kills etcd, copies its data, and starts it again.
+// BackUpEtcd kills etcd, copies its data and restarts it. It returns the path of the copy.
 func (c *Cluster) BackUpEtcd() (copied string) {
 	c.t.Helper()
 	c.Etcd.Kill()
@@ -83,10 +82,11 @@ func (c *Cluster) BackUpEtcd() (copied string) {
 	return copied
 }
 
-// Replace kills etcd, and starts it on other data, or on none; it returns a copy of what it had.
+// ReplaceEtcdData restarts etcd from a backup, or empty if data is "". It returns a backup of the
+// previous data.
 func (c *Cluster) ReplaceEtcdData(data string) (previous string) {
 	c.t.Helper()
-	c.record("etcd has other data")
+	c.record("etcd's data is replaced")
 	c.Etcd.Kill()
 	previous = c.Etcd.Save()
 	if data == "" {

@@ -1,10 +1,9 @@
-// Package etcdnode runs a node of etcd inside a process: for the greeter, for measurements and for
-// end-to-end tests. It is a module of its own, so that the library's users don't inherit what
-// etcd's server requires.
+// Package etcdnode embeds an etcd server for demos, benchmarks and end-to-end tests. It is outside
+// the library's module, so that users do not inherit the server's dependencies.
 //
 //	n, err := etcdnode.Start(ctx, etcdnode.Config{})
 //	defer n.Stop()
-//	… "etcd://" + n.Addr + "/group"
+//	target := "etcd://" + n.Addr + "/group"
 package etcdnode
 
 import (
@@ -21,27 +20,25 @@ import (
 	"go.uber.org/zap"
 )
 
-// Config says where an etcd serves, and on which data. Its timings are etcd's own defaults, what a
-// user's would do, unless Change says otherwise.
+// Config configures a node. Other settings keep etcd's defaults unless Change overrides them.
 type Config struct {
-	Listen string              // host:port of clients; empty: a free port of the loopback
-	Peers  string              // host:port of other nodes, likewise
-	TLS    transport.TLSInfo   // of clients; with a certificate they need TLS
-	Dir    string              // of the data; empty: a folder that Stop removes
-	Change func(*embed.Config) // changes what else there is, if it isn't nil
+	Listen string              // client host:port; defaults to a free loopback port
+	Peers  string              // peer host:port; defaults to a free loopback port
+	TLS    transport.TLSInfo   // if it has a certificate, clients must use TLS
+	Dir    string              // data directory; defaults to a temporary one that Stop removes
+	Change func(*embed.Config) // optional hook to adjust the etcd configuration
 }
 
-// anyPort is a free one of the loopback.
 const anyPort = "127.0.0.1:0"
 
-// A Node serves, until Stop: an etcd of its own, or one of several nodes.
+// A Node is a running etcd server, either standalone or part of a cluster.
 type Node struct {
 	Addr   string // host:port that it serves clients on
 	Server *embed.Etcd
-	dir    string // to be removed; empty for none
+	dir    string // temporary data directory, if any
 }
 
-// Start starts a node that logs nothing, and returns when it can be used; ctx bounds the wait.
+// Start starts a node with logging disabled, and waits until it is ready or ctx is done.
 func Start(ctx context.Context, c Config) (*Node, error) {
 	n := &Node{}
 	if c.Dir == "" {
@@ -76,14 +73,14 @@ func Start(ctx context.Context, c Config) (*Node, error) {
 		return n, nil
 	case err = <-n.Server.Err():
 	case <-n.Server.Server.StopNotify():
-		err = errors.New("it stopped")
+		err = errors.New("server stopped")
 	case <-ctx.Done():
 		err = context.Cause(ctx)
 	}
 	return nil, errors.Join(fmt.Errorf("embedded etcd: not ready: %w", err), n.Stop())
 }
 
-// Stop ends the etcd, and removes the folder of its data if it was given none.
+// Stop shuts the node down and removes its data directory if that is temporary.
 func (n *Node) Stop() error {
 	closed := make(chan struct{})
 	go func() {
@@ -92,7 +89,7 @@ func (n *Node) Stop() error {
 	}()
 	select {
 	case <-closed:
-	case <-time.After(5 * time.Second): // it would wait for its clients' streams to end
+	case <-time.After(5 * time.Second): // Close blocks while clients have open streams
 	}
 	if n.dir == "" {
 		return nil

@@ -1,17 +1,14 @@
 //go:build unix
 
-// Package etcdproc runs a real etcd process that a test can kill, stop, continue and restart on its
-// data directory.
+// Package etcdproc runs etcd as a process that a test can kill, suspend and restart. It builds
+// test/cmd/etcd on first use.
 //
 //	etcd := etcdproc.Start(t)
 //	client, err := election.Dial([]string{etcd.Addr()})
-//	etcd.Kill()      // SIGKILL
-//	etcd.Restart()   // same data, same port
-//	etcd.Stop()      // SIGSTOP: connections stay open and nothing is answered
-//	etcd.Continue()  // SIGCONT: what was sent meanwhile is answered now
-//
-// It is for tests in packages of the e2e module: the process is its cmd/etcd, built by the go
-// command when the first test needs it.
+//	etcd.Kill()     // SIGKILL
+//	etcd.Restart()  // same data, same port
+//	etcd.Stop()     // SIGSTOP: connections stay open and requests hang
+//	etcd.Continue() // SIGCONT: pending requests are served
 package etcdproc
 
 import (
@@ -28,23 +25,21 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
-// startLimit bounds one start of the process; typically it takes a tenth of a second.
+// startTimeout bounds startup, which typically takes 100 ms.
 const startTimeout = 30 * time.Second
 
-// A Server is one etcd node with a data directory and a port of its own. Its timings are short: a
-// tick of 10 ms, an election timeout of 100 ms, and so leases from 1 s. It doesn't fsync, which
-// SIGKILL doesn't notice. Its methods may not run concurrently; each fails the test at once if it
-// can't do what it says.
+// A Server is one etcd node. It uses a 10 ms tick and a 100 ms election timeout, which allows 1 s
+// leases. It skips fsync, which is not needed to survive SIGKILL. Its methods are not safe for
+// concurrent use, and fail the test on error.
 type Server struct {
 	t         testing.TB
 	dir       string
-	addr      string           // "" until the first start has chosen a port
-	extraArgs []string         // further arguments
-	proc      *process.Process // nil while there is none
+	addr      string // "" until the first start has chosen a port
+	extraArgs []string
+	proc      *process.Process // nil while not running
 }
 
-// Start starts an etcd with an empty data directory, and returns when it serves. It ends with the
-// test, and so does whatever state it is in.
+// Start starts an empty etcd and waits until it is ready. The process is killed when the test ends.
 func Start(t testing.TB) *Server {
 	t.Helper()
 	s := &Server{t: t, dir: t.TempDir()}
@@ -53,8 +48,8 @@ func Start(t testing.TB) *Server {
 	return s
 }
 
-// StartMembers starts an etcd of n nodes, and returns them when each serves. Their timings are
-// three times those of a node alone.
+// StartMembers starts a cluster of n nodes and waits until all are ready. The tick and the election
+// timeout are three times those of a single node.
 func StartMembers(t testing.TB, n int) []*Server {
 	t.Helper()
 	var members []*Server
@@ -74,7 +69,7 @@ func StartMembers(t testing.TB, n int) []*Server {
 	for _, s := range members {
 		t.Cleanup(s.kill)
 		s.extraArgs = append(s.extraArgs, "-nodes", strings.Join(nodes, ","))
-		go func() { started <- s.start() }() // none is ready before most are there
+		go func() { started <- s.start() }() // a node is not ready until there is a quorum
 	}
 	for range members {
 		if err := <-started; err != nil {
@@ -87,27 +82,26 @@ func StartMembers(t testing.TB, n int) []*Server {
 	return members
 }
 
-// Addr returns the host:port of clients; it stays the same after a restart.
+// Addr returns the host:port for clients, which is stable across restarts.
 func (s *Server) Addr() string { return s.addr }
 
-// Running reports whether there is a process, stopped or not.
+// Running reports whether the process exists, even if it is suspended.
 func (s *Server) Running() bool { return s.proc != nil }
 
-// Kill kills the process (SIGKILL) and returns when it is gone.
+// Kill sends SIGKILL and waits for the process to exit.
 func (s *Server) Kill() {
 	s.t.Helper()
 	if !s.Running() {
-		s.t.Fatal("etcdproc: Kill: there is no process")
+		s.t.Fatal("etcdproc: Kill: etcd is not running")
 	}
 	s.kill()
 }
 
-// Restart starts the process again on its data directory and port, after Kill, and returns when it
-// serves.
+// Restart starts a killed node with the same data and port, and waits until it is ready.
 func (s *Server) Restart() {
 	s.t.Helper()
 	if s.Running() {
-		s.t.Fatal("etcdproc: Restart: there is a process; Kill it first")
+		s.t.Fatal("etcdproc: Restart: etcd is running; call Kill first")
 	}
 	if err := s.start(); err != nil {
 		s.kill()
@@ -115,22 +109,22 @@ func (s *Server) Restart() {
 	}
 }
 
-// Wipe removes the data, after Kill: Restart then starts an empty etcd, as one that was replaced.
+// Wipe deletes the data of a killed node.
 func (s *Server) Wipe() {
 	s.t.Helper()
 	if s.Running() {
-		s.t.Fatal("etcdproc: Wipe: there is a process; Kill it first")
+		s.t.Fatal("etcdproc: Wipe: etcd is running; call Kill first")
 	}
 	if err := os.RemoveAll(s.data()); err != nil {
 		s.t.Fatalf("etcdproc: Wipe: %v", err)
 	}
 }
 
-// Save copies the data to a directory that ends with the test, after Kill.
+// Save copies the data of a killed node to a temporary directory and returns its path.
 func (s *Server) Save() (backup string) {
 	s.t.Helper()
 	if s.Running() {
-		s.t.Fatal("etcdproc: Save: there is a process; Kill it first")
+		s.t.Fatal("etcdproc: Save: etcd is running; call Kill first")
 	}
 	backup = filepath.Join(s.t.TempDir(), "backup")
 	if err := os.CopyFS(backup, os.DirFS(s.data())); err != nil {
@@ -139,8 +133,7 @@ func (s *Server) Save() (backup string) {
 	return backup
 }
 
-// Load puts what Save has copied in place of the data, after Kill: Restart then starts an etcd of
-// the past, as one restored from a backup.
+// Load replaces the data of a killed node with a backup from Save.
 func (s *Server) Load(backup string) {
 	s.t.Helper()
 	s.Wipe()
@@ -149,13 +142,13 @@ func (s *Server) Load(backup string) {
 	}
 }
 
-// Stop stops the process (SIGSTOP) and returns when it stands still.
+// Stop sends SIGSTOP and waits until the process is suspended.
 func (s *Server) Stop() {
 	s.t.Helper()
 	s.must("Stop", (*process.Process).Stop)
 }
 
-// Continue lets a stopped process go on (SIGCONT).
+// Continue sends SIGCONT.
 func (s *Server) Continue() {
 	s.t.Helper()
 	s.must("Continue", (*process.Process).Continue)
@@ -164,7 +157,7 @@ func (s *Server) Continue() {
 func (s *Server) must(what string, do func(*process.Process) error) {
 	s.t.Helper()
 	if !s.Running() {
-		s.t.Fatalf("etcdproc: %s: there is no process", what)
+		s.t.Fatalf("etcdproc: %s: etcd is not running", what)
 	}
 	if err := do(s.proc); err != nil {
 		s.t.Fatalf("etcdproc: %s: %v", what, err)
@@ -194,12 +187,11 @@ func (s *Server) start() error {
 	var ok bool
 	if s.addr, ok = strings.CutPrefix(p.FirstLine(), "ready "); !ok {
 		s.kill()
-		return fmt.Errorf("the process said %q, and logged %s", p.FirstLine(), p.Log())
+		return fmt.Errorf("unexpected first line %q; log: %s", p.FirstLine(), p.Log())
 	}
 	return nil
 }
 
-// end kills the process, if there is one, in whatever state it is.
 func (s *Server) kill() {
 	if s.proc != nil {
 		s.proc.KillAndWait()
@@ -207,8 +199,8 @@ func (s *Server) kill() {
 	}
 }
 
-// build returns the path of cmd/etcd's binary, built once per test process. It stays in the user's
-// cache, where the go command finds it up to date the next time.
+// build compiles test/cmd/etcd once per test process and returns the binary's path. The binary is
+// kept in the user's cache directory, so that later runs skip linking.
 var build = sync.OnceValues(func() (string, error) {
 	cache, err := os.UserCacheDir()
 	if err != nil {
@@ -218,7 +210,7 @@ var build = sync.OnceValues(func() (string, error) {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return "", err
 	}
-	// Tests of several packages may come here at once.
+	// Tests of several packages may build concurrently.
 	lock, err := os.Create(filepath.Join(dir, "lock"))
 	if err != nil {
 		return "", err

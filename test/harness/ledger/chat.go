@@ -15,11 +15,10 @@ import (
 	"github.com/understudy-rpc/understudy"
 )
 
-// A Line is what every member of the chat hears of an entry that was said there. Lines follow each
-// other by their places.
+// A Line is a chat message as delivered to every member. Lines are ordered by Position.
 type Line struct {
-	Position uint64 `json:"p"` // in the journal, from 1
-	After    uint64 `json:"a"` // the place of the line before it; 0: it is the first
+	Position uint64 `json:"p"` // 1-based position in the ledger
+	After    uint64 `json:"a"` // position of the previous line; 0 for the first
 	Entry    Entry  `json:"e"`
 }
 
@@ -30,8 +29,8 @@ const chatMethod = "/understudy.e2e.Journal/Chat"
 var chatDesc = grpc.StreamDesc{StreamName: "Chat", ClientStreams: true, ServerStreams: true,
 	Handler: func(srv any, stream grpc.ServerStream) error { return srv.(*Service).chat(stream) }}
 
-// chat writes down what its caller says, and tells all members: the others first, and then the
-// caller, for whom the handler may wait. What it waits with is in Local.
+// chat appends each received entry and broadcasts it. It sends to the caller last, because that
+// send may block. The pending line is stream state, so that a resumed handler still sends it.
 func (svc *Service) chat(stream grpc.ServerStream) error {
 	ctx, pending := stream.Context(), new(wrapperspb.StringValue)
 	id := understudy.StreamID(ctx)
@@ -64,13 +63,13 @@ func (svc *Service) chat(stream grpc.ServerStream) error {
 		pending.Value = svc.appendLine(ctx, e, padding).String()
 		for _, other := range slices.Sorted(maps.Keys(svc.members)) {
 			if other != id {
-				_ = svc.members[other].SendMsg(wrapperspb.String(pending.Value)) // who can't hear is told itself
+				_ = svc.members[other].SendMsg(wrapperspb.String(pending.Value)) // its own handler sees a failure
 			}
 		}
 	}
 }
 
-// say writes down an entry that is said in the chat.
+// appendLine appends a chat entry and links it to the previous one.
 func (svc *Service) appendLine(ctx context.Context, e Entry, padding string) Line {
 	l := Line{Position: svc.append(ctx, e, padding), Entry: e}
 	svc.mu.Lock()
@@ -79,7 +78,7 @@ func (svc *Service) appendLine(ctx context.Context, e Entry, padding string) Lin
 	return l
 }
 
-// Chat is a member's end of the chat.
+// Chat is the client side of a chat stream.
 type Chat struct{ stream grpc.ClientStream }
 
 // Chat joins the chat.
@@ -88,15 +87,15 @@ func (c Client) Chat(ctx context.Context) (Chat, error) {
 	return Chat{stream}, err
 }
 
-// Say writes down an entry, which all members hear.
+// Send appends an entry, which is broadcast to all members.
 func (c Chat) Send(e Entry, padding string) error {
 	return c.stream.SendMsg(wrapperspb.String(e.String() + " " + padding))
 }
 
-// Leave says that nothing more will be said. What was said before is heard until io.EOF.
+// CloseSend leaves the chat. Recv returns the remaining lines and then io.EOF.
 func (c Chat) CloseSend() error { return c.stream.CloseSend() }
 
-// Hear waits for the next line.
+// Recv waits for the next line.
 func (c Chat) Recv() (l Line, err error) {
 	var m wrapperspb.StringValue
 	if err := c.stream.RecvMsg(&m); err != nil {
@@ -104,7 +103,7 @@ func (c Chat) Recv() (l Line, err error) {
 	}
 	var entry string
 	if _, err := fmt.Sscan(m.GetValue(), &l.Position, &l.After, &entry); err != nil {
-		return l, fmt.Errorf("journal: %.50q is no line: %w", m.GetValue(), err)
+		return l, fmt.Errorf("ledger: malformed line %.50q: %w", m.GetValue(), err)
 	}
 	l.Entry, err = parseEntry(entry)
 	return l, err

@@ -10,14 +10,14 @@ import (
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// The test's end of the pipes to a process that runs the journal, and the process's own. The first
-// event that it says is empty: it comes before the process does anything.
+// Process and Link are the parent's and the child's end of the control pipes. A child sends an
+// empty event as soon as it starts.
 type (
 	Process = process.Child[Command, Event]
 	Link    = process.Link[Command, Event]
 )
 
-// A Command asks a process for something. It is answered by one event.
+// A Command is a request to a child process, which replies with one Event.
 type Command struct {
 	Do     string            `json:"do"`
 	Count  uint64            `json:"count,omitempty"`
@@ -29,55 +29,54 @@ type Command struct {
 
 func (c Command) String() string { return c.Do }
 
-// What a command can ask for.
+// Values of Command.Do.
 const (
-	DoClock    = "clock"  // the process's wall clock is off by Off, if it was built for that
-	DoHalfOpen = "strand" // the connections that the process has dialled to replicas are half-open from now on
+	DoClock    = "clock"     // offset the wall clock by Offset; needs the steppedclock build tag
+	DoHalfOpen = "half-open" // make all outgoing connections to replicas half-open
 
-	// Of a replica:
-	DoDump     = "dump"     // its state
-	DoDigest   = "digest"   // its state without the entries
-	DoDisk     = "disk"     // its disk is as Disk says from now on, if it was built for that
-	DoExecuted = "executed" // is answered, with the status, when it has executed Count turns
-	// Of a client:
-	DoLoad     = "load"     // callers begin, also after a rest
-	DoAccepted = "accepted" // is answered when Count calls were accepted, all in all
-	DoDrain    = "rest"     // callers make no more calls; answered when the last one has ended
-	DoRoute    = "route"    // addresses are dialled as Routes says, or not at all if that is empty
+	// Replica commands:
+	DoDump     = "dump"     // return the state
+	DoDigest   = "digest"   // return the state without its entries
+	DoDisk     = "disk"     // inject the faults in Disk; needs the disturbed build tag
+	DoExecuted = "executed" // wait until Count turns have executed, and return the status
+	// Client commands:
+	DoLoad     = "load"     // start callers
+	DoAccepted = "accepted" // wait until Count calls have succeeded in total
+	DoDrain    = "drain"    // stop the callers and wait for calls in flight
+	DoRoute    = "route"    // redirect dials according to Routes; an empty target fails the dial
 	DoStats    = "stats"
 )
 
-// Disk is what a replica's disk suffers from. The zero value is a disk that is well.
+// Disk describes faults that affect every write to a replica's disk. The zero value is healthy.
 type Disk struct {
-	Delay time.Duration `json:"takes,omitempty"` // every change of a file or folder takes so much longer
-	Hangs bool          `json:"hangs,omitempty"` // or has to wait until this is over
-	Fails bool          `json:"fails,omitempty"` // or fails
+	Delay time.Duration `json:"delay,omitempty"` // added latency
+	Hangs bool          `json:"hangs,omitempty"` // writes block until the fault is cleared
+	Fails bool          `json:"fails,omitempty"` // writes return an I/O error
 }
 
-// Load is what a client's callers do.
+// Load describes a client's workload.
 type Load struct {
 	Callers  int           `json:"callers"`
-	Pause    time.Duration `json:"pause"`    // of each caller after a call
-	Deadline time.Duration `json:"deadline"` // of each call
-	Padding  int           `json:"padding"`  // bytes by which requests are larger
-	Calls    int           `json:"calls"`    // of each caller; 0: until DoRest
-	Chats    int           `json:"chats"`    // so many further callers talk in the chat, until DoRest
+	Pause    time.Duration `json:"pause"`    // between the calls of one caller
+	Deadline time.Duration `json:"deadline"` // per call
+	Padding  int           `json:"padding"`  // extra bytes per request
+	Calls    int           `json:"calls"`    // per caller; 0 means until DoDrain
+	Chats    int           `json:"chats"`    // number of chat streams, which run until DoDrain
 }
 
-// An Event answers a command, or is what a process says unasked.
+// An Event is a reply to a Command, or a notification.
 type Event struct {
-	Addr     string            `json:"addr,omitempty"`     // a replica listens
-	Status   *replica.Status   `json:"status,omitempty"`   // a replica's, when it changes
+	Addr     string            `json:"addr,omitempty"`     // a replica's listening address
+	Status   *replica.Status   `json:"status,omitempty"`   // a replica's new status
 	Failover *replica.Failover `json:"failover,omitempty"` // a replica has taken over
 	Dump     *Dump             `json:"dump,omitempty"`
-	Call     *Call             `json:"call,omitempty"`  // a client's call has ended, or what it said was heard
-	Received *Received         `json:"heard,omitempty"` // by a member of the chat
-	Calls    uint64            `json:"calls,omitempty"` // that a client has begun
+	Call     *Call             `json:"call,omitempty"` // a call completed, or a sent chat line was echoed
+	Received *Received         `json:"received,omitempty"`
+	Calls    uint64            `json:"calls,omitempty"` // number of calls that a client has started
 	Stats    *transport.Stats  `json:"stats,omitempty"`
 }
 
-// A Call is one call that has ended. Times are of the machine's monotonic clock, the same in all
-// its processes.
+// A Call records a completed call. Times come from process.Now and are comparable across processes.
 type Call struct {
 	Call     uint64        `json:"n"`
 	Start    time.Duration `json:"s"`
@@ -85,12 +84,12 @@ type Call struct {
 	Position uint64        `json:"p,omitempty"`
 	Code     codes.Code    `json:"c,omitempty"`
 	Text     string        `json:"t,omitempty"`
-	IsChat   bool          `json:"d,omitempty"` // in the chat
+	IsChat   bool          `json:"d,omitempty"` // a chat line rather than a unary call
 }
 
-// Heard is a line of the chat, as one of its members has heard it.
+// Received records the delivery of a chat line to one member.
 type Received struct {
-	Member uint64        `json:"m"` // which it is of the client's, from 1
+	Member uint64        `json:"m"` // 1-based index of the client's chat stream
 	At     time.Duration `json:"t"`
 	Line   Line          `json:"l"`
 }

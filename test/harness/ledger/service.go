@@ -1,10 +1,10 @@
-// Package ledger is the replicated service of the end-to-end tests, and how they speak with the
-// processes that run it.
+// Package ledger provides the replicated service of the end-to-end tests and the control protocol
+// of the processes that run it.
 //
-// The service writes down each call, in the order of the turns, and its reply says at which place:
-// so a test sees exactly what was lost, what was done twice, and whether replicas differ.
+// The service appends each call to a list and returns its position, so a test can detect lost or
+// duplicated calls and diverging replicas.
 //
-//	place, err := journal.NewClient(conn).Append(ctx, journal.Entry{Client: "x", Call: 17}, "")
+//	position, err := ledger.NewClient(conn).Append(ctx, ledger.Entry{Client: "x", Call: 17}, "")
 package ledger
 
 import (
@@ -29,7 +29,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 )
 
-// An Entry is one call of one client, as it identifies itself.
+// An Entry identifies one call of one client.
 type Entry struct {
 	Client string `json:"c"`
 	Call   uint64 `json:"n"`
@@ -41,39 +41,38 @@ func parseEntry(s string) (Entry, error) {
 	client, call, ok := strings.Cut(s, "/")
 	n, err := strconv.ParseUint(call, 10, 64)
 	if !ok || err != nil || client == "" || n == 0 {
-		return Entry{}, fmt.Errorf("journal: %.50q is no entry", s)
+		return Entry{}, fmt.Errorf("ledger: malformed entry %.50q", s)
 	}
 	return Entry{client, n}, nil
 }
 
-// A Digest says what a replica's state is: two that are equal hold the same entries, made at the
-// same times, with the same random numbers.
+// A Digest is a hash of all entries, with the time and random number that each one's turn saw.
 type Digest [sha256.Size]byte
 
-// A Journal is the service and its state. The zero value is empty, and ready to be registered.
+// Service implements the ledger. The zero value is empty and ready to register.
 type Service struct {
 	name       string
-	downstream *Client // see Asks
+	downstream *Client // see SetDownstream
 
-	members map[uint64]grpc.ServerStream // of the chat, by their calls; of who has the turn
+	members map[uint64]grpc.ServerStream // chat streams by ID; accessed only during turns
 
-	mu    sync.Mutex // guards state: turns are serial, but a dump is asked for at any time
+	mu    sync.Mutex // guards state, because Dump runs concurrently with turns
 	state state
 }
 
-// state is what a snapshot holds. Entries only grow, and Ballast never changes, so that a snapshot
+// state is the content of a snapshot. Entries is append-only and Ballast is immutable, so Snapshot
 // copies neither.
 type state struct {
 	Digest      Digest
-	Last        int64 // when the last turn was, in microseconds
-	Backward    int   // turns that were before the one before them
+	Last        int64 // time of the last turn, in Unix microseconds
+	Backward    int   // number of turns in which time went backwards
 	Entries     []Entry
-	LastLine    uint64 // the place of the last one that was said in the chat
-	NestedCalls []Call // of the journal behind this one
+	LastLine    uint64 // position of the last chat line
+	NestedCalls []Call // calls to the downstream group
 	Ballast     []byte
 }
 
-// New returns a journal that drags so many bytes along, which are the same in every journal.
+// New returns a Service whose state is padded with ballast deterministic bytes.
 func New(ballast int) *Service {
 	j := &Service{}
 	if ballast > 0 {
@@ -85,14 +84,13 @@ func New(ballast int) *Service {
 	return j
 }
 
-// Asks makes a journal's handlers call another one, of another group: it is asked to write down
-// every other entry, too, as the call of a client of this name that has the entry's place here. It
-// is called before the journal is served.
+// SetDownstream makes every second entry trigger a nested Append to another group, with name as the
+// client and the entry's position as the call number. Call it before serving.
 func (svc *Service) SetDownstream(downstream Client, name string) {
 	svc.downstream, svc.name = &downstream, name
 }
 
-// append takes a turn, and says where the entry stands.
+// append records e, makes the nested call if one is due, and returns e's position.
 func (svc *Service) append(ctx context.Context, e Entry, padding string) (position uint64) {
 	position = svc.write(ctx, e, padding)
 	if svc.downstream != nil && position%2 == 1 {
@@ -101,11 +99,10 @@ func (svc *Service) append(ctx context.Context, e Entry, padding string) (positi
 	return position
 }
 
-// askLimit is longer than what faults hold up.
+// nestedCallTimeout exceeds any delay that injected faults cause.
 const nestedCallTimeout = 25 * time.Second
 
-// ask asks the journal behind this one, and writes down what it says: that must be the same on
-// every replica.
+// callDownstream makes a nested call and records its result, which must match on all replicas.
 func (svc *Service) callDownstream(ctx context.Context, position uint64) {
 	ctx, cancel := context.WithTimeout(ctx, nestedCallTimeout)
 	defer cancel()
@@ -121,8 +118,8 @@ func (svc *Service) callDownstream(ctx context.Context, position uint64) {
 	s.NestedCalls = append(s.NestedCalls, call)
 }
 
-// write writes an entry down: what it does depends on the state, the request, and the turn's own
-// time and random numbers.
+// write appends e. It mixes the turn's time and random number into the digest, so that any
+// nondeterminism shows.
 func (svc *Service) write(ctx context.Context, e Entry, padding string) (position uint64) {
 	now, random := understudy.Now(ctx).UnixMicro(), understudy.Rand(ctx).Uint64()
 	svc.mu.Lock()
@@ -142,17 +139,17 @@ func (svc *Service) write(ctx context.Context, e Entry, padding string) (positio
 	return uint64(len(s.Entries))
 }
 
-// A Dump is a journal at one moment.
+// A Dump is the state of a Service at one instant.
 type Dump struct {
 	Digest      Digest  `json:"digest"`
 	Backward    int     `json:"backward"`
 	Entries     []Entry `json:"entries"`
-	NestedCalls []Call  `json:"asked,omitempty"` // of the journal behind this one: see Asks
-	Ballast     int     `json:"ballast"`         // bytes
-	Sum         uint32  `json:"sum"`             // of the ballast
+	NestedCalls []Call  `json:"nested,omitempty"` // see SetDownstream
+	Ballast     int     `json:"ballast"`          // bytes
+	Sum         uint32  `json:"sum"`              // CRC-32 of the ballast
 }
 
-// Dump returns the journal as it is now. The entries are not copied.
+// Dump returns the current state. The entries are not copied.
 func (svc *Service) Dump() Dump {
 	svc.mu.Lock()
 	s := svc.state
@@ -172,7 +169,7 @@ func (svc *Service) Snapshot() (write func(io.Writer) error, err error) {
 func (svc *Service) Restore(r io.Reader) error {
 	var s state
 	if err := gob.NewDecoder(r).Decode(&s); err != nil {
-		return fmt.Errorf("journal: restore: %w", err)
+		return fmt.Errorf("ledger: restore: %w", err)
 	}
 	svc.mu.Lock()
 	defer svc.mu.Unlock()
@@ -190,7 +187,7 @@ func describe() grpc.ServiceDesc {
 	return d
 }
 
-// Register registers the journal's service, as generated code would.
+// Register registers the service with s.
 func (svc *Service) Register(s grpc.ServiceRegistrar) { s.RegisterService(&desc, svc) }
 
 func (svc *Service) serveAppend(ctx context.Context, in *wrapperspb.StringValue) (*wrapperspb.UInt64Value, error) {
@@ -208,7 +205,7 @@ type Client struct{ conn grpc.ClientConnInterface }
 // NewClient returns a client that calls over conn.
 func NewClient(conn grpc.ClientConnInterface) Client { return Client{conn} }
 
-// Append writes down an entry, and returns its place, from 1. The padding makes the request larger.
+// Append appends an entry and returns its 1-based position. padding enlarges the request.
 func (c Client) Append(ctx context.Context, e Entry, padding string) (position uint64, err error) {
 	out := new(wrapperspb.UInt64Value)
 	if err := c.conn.Invoke(ctx, method, wrapperspb.String(e.String()+" "+padding), out); err != nil {

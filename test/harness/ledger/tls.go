@@ -23,8 +23,8 @@ const (
 	keyFile  = "key.pem"
 )
 
-// WriteTLS writes a certificate into a folder, for replicas that know each other by it. It is its
-// own authority: replicas with another folder's don't speak to those with this one's.
+// WriteTLS writes a self-signed certificate and key for mutual TLS to dir. Only replicas that use
+// the same directory can connect to each other.
 func WriteTLS(dir string) error {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -55,15 +55,14 @@ func WriteTLS(dir string) error {
 	return nil
 }
 
-// ReadTLS returns the credentials of what WriteTLS has written; nil, for plaintext, without a
-// folder.
+// ReadTLS loads the credentials written by WriteTLS. If dir is empty, it returns nil (plaintext).
 func ReadTLS(dir string) (client, server credentials.TransportCredentials, err error) {
 	if dir == "" {
 		return nil, nil, nil
 	}
 	pair, err := tls.LoadX509KeyPair(filepath.Join(dir, certFile), filepath.Join(dir, keyFile))
 	if err != nil {
-		return nil, nil, fmt.Errorf("journal: %w", err)
+		return nil, nil, fmt.Errorf("ledger: %w", err)
 	}
 	all := x509.NewCertPool()
 	all.AddCert(pair.Leaf)

@@ -5,7 +5,7 @@
 // faults: crashes, isolation of a backup from everything but etcd, and the loss of one disk or one
 // machine. Timeouts are nondeterministic steps, except that a live primary detects a failed backup
 // before that backup may campaign without witnesses. A takeover and an etcd transaction are single
-// steps; package explore and the simulation cover their interleavings.
+// steps; package modelcheck and the simulation cover their interleavings.
 //
 // In every reachable state the tests check that
 //

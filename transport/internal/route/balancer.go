@@ -21,9 +21,9 @@ func (policyBuilder) Build(cc balancer.ClientConn, _ balancer.BuildOptions) bala
 // replicaBalancer keeps one connection to each replica. gRPC calls it from one goroutine at a time.
 type replicaBalancer struct {
 	cc     balancer.ClientConn
-	client *Client // of the first roster
+	client *Client // from the resolver state
 	conns  map[string]*replicaConn
-	next   map[string]*replicaConn // to take the place of one that says nothing, once it is there
+	next   map[string]*replicaConn // pending replacements for unresponsive connections
 }
 
 func (b *replicaBalancer) UpdateClientConnState(s balancer.ClientConnState) error {
@@ -49,8 +49,8 @@ func (b *replicaBalancer) UpdateClientConnState(s balancer.ClientConnState) erro
 	return nil
 }
 
-// connect makes the connection to a replica: in place of the one to an earlier address of its at
-// once, in place of one that says nothing when it is there, since that one may speak again before.
+// connect creates or replaces the connection to a replica. A changed address takes effect at once.
+// An unresponsive connection may still recover, so it stays in use until its replacement is ready.
 func (b *replicaBalancer) connect(a Address, addr resolver.Address) error {
 	name, in := a.Name, b.conns
 	if old := b.conns[name]; old != nil {
@@ -59,7 +59,7 @@ func (b *replicaBalancer) connect(a Address, addr resolver.Address) error {
 			b.drop(name, old)
 		case old.Generation == a.Generation:
 			return nil
-		case b.next[name] != nil || old.state != connectivity.Ready: // it is being made
+		case b.next[name] != nil || old.state != connectivity.Ready: // already connecting
 			old.Generation = a.Generation
 			return nil
 		default:
@@ -67,7 +67,7 @@ func (b *replicaBalancer) connect(a Address, addr resolver.Address) error {
 		}
 	}
 	conn := &replicaConn{Address: a, state: connectivity.Connecting}
-	//lint:ignore SA1019 it says only that SubConns will have one address each, as ours do
+	//lint:ignore SA1019 only multiple addresses per SubConn are deprecated
 	sub, err := b.cc.NewSubConn([]resolver.Address{addr}, balancer.NewSubConnOptions{
 		StateListener: func(s balancer.SubConnState) { b.handleStateChange(name, conn, s) },
 	})
@@ -80,7 +80,7 @@ func (b *replicaBalancer) connect(a Address, addr resolver.Address) error {
 	return nil
 }
 
-// drop ends the connections to a replica. What is under way there isn't cut off by this.
+// drop shuts down the connections to a replica. RPCs in flight continue.
 func (b *replicaBalancer) drop(name string, conn *replicaConn) {
 	conn.sub.Shutdown()
 	delete(b.conns, name)
@@ -90,7 +90,7 @@ func (b *replicaBalancer) drop(name string, conn *replicaConn) {
 	}
 }
 
-// replace puts the next connection to a replica in the place of the present one.
+// replace switches to a replica's pending connection.
 func (b *replicaBalancer) replace(name string) {
 	old, next := b.conns[name], b.next[name]
 	delete(b.next, name)
@@ -100,8 +100,8 @@ func (b *replicaBalancer) replace(name string) {
 	b.publish()
 }
 
-// changed keeps every connection connected: idle is where gRPC puts one that was lost, or whose
-// backoff is over.
+// handleStateChange reconnects idle connections and updates the picker. gRPC makes a connection
+// idle when it is lost or its backoff ends.
 func (b *replicaBalancer) handleStateChange(name string, conn *replicaConn, s balancer.SubConnState) {
 	if s.ConnectivityState == connectivity.Shutdown || b.conns[name] != conn && b.next[name] != conn {
 		return
@@ -129,11 +129,11 @@ func (b *replicaBalancer) handleStateChange(name string, conn *replicaConn, s ba
 			b.client.OnReconnect(name)
 		}
 		return
-	case b.next[name] != nil && conn.state != connectivity.Ready: // the old one is lost, and made anew at once
+	case b.next[name] != nil && conn.state != connectivity.Ready: // the old one is reconnecting anyway
 		b.next[name].sub.Shutdown()
 		delete(b.next, name)
 	}
-	if conn.state != before || s.ConnectionError != nil { // each picker wakes whoever waits for a connection
+	if conn.state != before || s.ConnectionError != nil { // each new picker wakes all blocked RPCs
 		b.publish()
 	}
 }

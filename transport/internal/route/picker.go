@@ -11,23 +11,23 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A Choice is a context that says which replica a call goes to.
+// A Choice is a context that selects the replica for an RPC.
 type Choice struct {
 	context.Context
-	// Replica is its name; with Any, that of the one that is preferred.
+	// Replica is the replica's name.
 	Replica string
-	// Any: whichever replica has a connection.
+	// Any allows another replica if that one is not connected.
 	Any bool
-	// Wait: until there is a connection, instead of failing at once.
+	// Wait blocks the RPC until the replica is connected, instead of failing it.
 	Wait bool
-	// Picks is nil, or called when a connection was found. It mustn't wait.
+	// OnPick, if not nil, is called when a connection is picked. It must not block.
 	OnPick func()
 	picked atomic.Bool
 }
 
 type choiceKey struct{}
 
-// In makes it a child of a context. It is called once.
+// WithParent sets the parent context and returns ch. Call it once.
 func (ch *Choice) WithParent(ctx context.Context) context.Context {
 	ch.Context = ctx
 	return ch
@@ -41,7 +41,7 @@ func (ch *Choice) Value(key any) any {
 	return ch.Context.Value(key)
 }
 
-// Picked says whether a connection was found, so that the call may have been sent.
+// Picked reports whether a connection was picked, in which case the RPC may have been sent.
 func (ch *Choice) Picked() bool { return ch.picked.Load() }
 
 func (ch *Choice) markPicked() {
@@ -50,7 +50,7 @@ func (ch *Choice) markPicked() {
 	}
 }
 
-// IsChosen says whether the context has a Choice.
+// IsChosen reports whether ctx contains a Choice.
 func IsChosen(ctx context.Context) bool { return choiceOf(ctx) != nil }
 
 func choiceOf(ctx context.Context) *Choice {
@@ -86,7 +86,7 @@ func (p picker) Pick(info balancer.PickInfo) (balancer.PickResult, error) {
 	case !known:
 		return balancer.PickResult{},
 			status.Errorf(codes.Unavailable, "understudy: no address of replica %s is known", ch.Replica)
-	default: // a dead replica's calls fail at once
+	default: // fail fast, so that the call can be retried elsewhere
 		return balancer.PickResult{},
 			status.Errorf(codes.Unavailable, "understudy: no connection to replica %s at %s: %v", ch.Replica, conn.Addr,
 				conn.err)
@@ -95,8 +95,8 @@ func (p picker) Pick(info balancer.PickInfo) (balancer.PickResult, error) {
 	return balancer.PickResult{SubConn: conn.sub}, nil
 }
 
-// any is for unreplicated services, with gRPC's usual rules: while something may come of it the
-// call waits; else it fails, unless it has WaitForReady.
+// pickAny picks a connection for an unreplicated service. As usual in gRPC, the RPC waits while a
+// connection is being established, and otherwise fails unless it has WaitForReady.
 func (p picker) pickAny(ch *Choice) (balancer.PickResult, error) {
 	err := balancer.ErrNoSubConnAvailable
 	if len(p.conns) > 0 {

@@ -14,8 +14,7 @@ func init() { resolver.Register(missingResolver{}) }
 var ErrNoResolver = errors.New("transport: the resolver is missing; pass one transport.NewResolver to both " +
 	"grpc.WithResolvers and the client interceptors, or use interceptor.DialOptions()")
 
-// bareScheme stands for the scheme's resolver in a ClientConn that has none of ours, to say what is
-// missing.
+// missingResolver is the global fallback for Scheme. It fails with an error that names the fix.
 type missingResolver struct{}
 
 func (missingResolver) Scheme() string { return Scheme }
@@ -24,8 +23,8 @@ func (missingResolver) Build(resolver.Target, resolver.ClientConn, resolver.Buil
 	return nil, ErrNoResolver
 }
 
-// Builder gives one ClientConn its Client's replicas. It stands in for dns and passthrough
-// too: gRPC chooses these when it can't parse a target as a URL, as with a list of IPv6 addresses.
+// Builder builds the resolver of one ClientConn. It also replaces dns and passthrough, which gRPC
+// falls back to when a target is not a valid URL, such as a list of IPv6 addresses.
 type Builder struct {
 	client *Client
 	scheme string
@@ -34,7 +33,7 @@ type Builder struct {
 // NewBuilder returns the builder for Scheme.
 func NewBuilder(c *Client) Builder { return Builder{c, Scheme} }
 
-// Resolvers are for grpc.WithResolvers, in the ClientConn that the Client serves.
+// Resolvers returns the builders to pass to grpc.WithResolvers.
 func Resolvers(c *Client) []resolver.Builder {
 	return []resolver.Builder{NewBuilder(c), Builder{c, "dns"}, Builder{c, "passthrough"}}
 }
@@ -42,7 +41,7 @@ func Resolvers(c *Client) []resolver.Builder {
 // Scheme implements resolver.Builder.
 func (b Builder) Scheme() string { return b.scheme }
 
-// written is the target as the program has written it.
+// originalTarget reconstructs the target string that the application passed to gRPC.
 func (b Builder) originalTarget(t resolver.Target) string {
 	if t.URL.Scheme == Scheme {
 		return Scheme + "://" + t.URL.Host + "/" + t.Endpoint()
@@ -70,25 +69,25 @@ func (b Builder) Build(
 	return groupResolver{b.client}, nil
 }
 
-// groupResolver ends the Client: gRPC closes it with the ClientConn.
+// groupResolver closes the Client when gRPC closes the ClientConn.
 type groupResolver struct{ client *Client }
 
 func (groupResolver) ResolveNow(resolver.ResolveNowOptions) {}
 func (r groupResolver) Close()                              { r.client.Close() }
 
-// roster is the resolver state's attribute by which a balancer finds its Client, and whom the
-// state's endpoints are.
+// replicaList is the resolver attribute that gives the balancer its Client and the replica behind
+// each endpoint.
 type replicaList struct {
 	client *Client
 	all    []Address
 }
 
-// Equal is for package attributes: each roster is another.
+// Equal makes package attributes compare lists by identity.
 func (r *replicaList) Equal(other any) bool { return other == any(r) }
 
 type replicaListKey struct{}
 
-// publish tells gRPC the replicas, and returns when the load-balancing policy has them.
+// publish passes the replicas to gRPC, and returns once the balancer has received them.
 func publish(c *Client, cc resolver.ClientConn, all []Address) error {
 	r := &replicaList{client: c, all: all}
 	state := resolver.State{Attributes: attributes.New(replicaListKey{}, r)}

@@ -1,5 +1,5 @@
-// Package route takes each RPC and stream of a group's ClientConn to the replica that it is for: it
-// keeps one connection to each, and a call says by a replica's name which one it takes (Choice).
+// Package route keeps one connection to each replica of a group, and routes each RPC to the replica
+// named by the Choice in its context.
 //
 // It is the only package that uses gRPC's experimental packages resolver and balancer.
 package route
@@ -19,22 +19,21 @@ const Scheme = "replicated"
 // name.
 const policy = "understudy"
 
-// A Client is whom gRPC's resolver and balancer of one ClientConn serve. What is called when a
-// connection changes mustn't wait.
+// A Client holds the callbacks of one ClientConn's resolver and balancer. The On callbacks must not
+// block.
 type Client struct {
-	// Group is that of a target, which is the ClientConn's authority.
+	// Group returns a target's group name, which becomes the :authority header.
 	Group func(target string) (string, error)
-	// Open is called when the ClientConn first connects. publish gives it the replicas, and returns
-	// when they are in use.
+	// Open is called when the ClientConn first connects. publish updates its replicas and returns
+	// once they are in use.
 	Open func(target string, publish func([]Address) error) error
-	// Balanced is called when our load-balancing policy has had replicas.
+	// OnBalanced is called after the balancer has received a list of replicas.
 	OnBalanced func()
-	// Lost is called when a connection to a replica has ended. connect makes the next one, and may
-	// be called later.
+	// OnDisconnect is called when a connection is lost. It must call connect, now or later.
 	OnDisconnect func(addr string, connect func())
-	// Reached tells what became of connecting to a replica.
+	// OnDial reports the result of a connection attempt.
 	OnDial func(name, addr string, err error)
-	// Reconnected is called when a replica has another connection, as one was wanted.
+	// OnReconnect is called when a requested replacement connection is in use.
 	OnReconnect func(name string)
 	// Close is called when the ClientConn is closed.
 	Close func()
@@ -43,15 +42,15 @@ type Client struct {
 	Fail          func(error)
 }
 
-// Address is where one replica is reached, on the how-manieth connection: who wants another one
-// says a higher number.
+// Address is a replica's name and network address. Incrementing Generation requests a new
+// connection to the same address.
 type Address struct {
 	Name, Addr string
 	Generation int
 }
 
-// ServiceConfig merges the user's with our policy. Our streams live long: what the user sets for
-// all methods doesn't hold for them.
+// ServiceConfig adds our load-balancing policy to the user's service config. It exempts the
+// long-lived session streams from the user's defaults, such as timeouts.
 func ServiceConfig(user string) (string, error) {
 	merged := map[string]any{}
 	if user != "" {
@@ -66,7 +65,7 @@ func ServiceConfig(user string) (string, error) {
 	}
 	methods, ok := merged["methodConfig"].([]any)
 	if _, given := merged["methodConfig"]; given && !ok {
-		return "", errors.New("transport: WithServiceConfig: methodConfig isn't a list")
+		return "", errors.New("transport: WithServiceConfig: methodConfig is not a list")
 	}
 	merged["methodConfig"] = append(methods,
 		map[string]any{"name": []any{map[string]any{"service": pb.Connection_ServiceDesc.ServiceName}}})

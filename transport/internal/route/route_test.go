@@ -2,7 +2,6 @@ package route
 
 import "testing"
 
-// TestServiceConfigMerge: the user's is kept, with our policy and an exception for our streams.
 func TestServiceConfigMerge(t *testing.T) {
 	t.Parallel()
 	got, err := ServiceConfig(
@@ -11,6 +10,6 @@ func TestServiceConfigMerge(t *testing.T) {
 	const want = `{"healthCheckConfig":{"serviceName":"x"},"loadBalancingConfig":[{"understudy":{}}],` +
 		`"methodConfig":[{"name":[{}],"timeout":"1s"},{"name":[{"service":"understudy.v1.Connection"}]}]}`
 	if err != nil || got != want {
-		t.Errorf("%s, %v", got, err)
+		t.Errorf("ServiceConfig = %s, %v; want %s", got, err, want)
 	}
 }

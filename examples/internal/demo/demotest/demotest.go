@@ -1,4 +1,4 @@
-// Package demotest tests examples by playing them.
+// Package demotest runs an example's demo as a test.
 package demotest
 
 import (
@@ -12,56 +12,57 @@ import (
 	"github.com/understudy-rpc/understudy/examples/internal/demo"
 )
 
-// script is where a play writes. It ends the play when all that it awaits is there.
-type script struct {
+// outputWatcher collects a demo's output and calls stop once all patterns match it.
+type outputWatcher struct {
 	strings.Builder
-	awaits []*regexp.Regexp
-	end    func()
+	patterns []*regexp.Regexp
+	stop     func()
 }
 
-func (s *script) Write(b []byte) (int, error) {
-	n, err := s.Builder.Write(b)
-	if !slices.ContainsFunc(s.awaits, func(r *regexp.Regexp) bool { return !r.MatchString(s.String()) }) {
-		s.end()
+func (w *outputWatcher) Write(b []byte) (int, error) {
+	n, err := w.Builder.Write(b)
+	if !slices.ContainsFunc(w.patterns, func(r *regexp.Regexp) bool { return !r.MatchString(w.String()) }) {
+		w.stop()
 	}
 	return n, err
 }
 
-var lastLine = regexp.MustCompile(
+var resultLine = regexp.MustCompile(
 	`\ncalls=([0-9]+) failed=([0-9]+) lost=([0-9]+) duplicated=([0-9]+) ` +
 		`failovers=([0-9]+) gap_p50_ms=[0-9]+ gap_max_ms=[0-9]+\n$`,
 )
 
-// back finds that a group's first victim is in-sync again after its failover: a line of the seconds
-// says so, or the next primary is killed, which happens only to a whole group.
-func back(names string) *regexp.Regexp {
+// rejoinPattern matches output in which the group's first killed primary is in-sync again. The
+// evidence is either a progress line or the next kill, which requires all replicas to be in-sync.
+func rejoinPattern(names string) *regexp.Regexp {
 	one := "[" + strings.ReplaceAll(names, " ", "") + "]"
-	tookOver, restarted := one+" took over from ", one+" is started again"
+	tookOver, restarted := one+" took over from ", one+" restarted"
 	return regexp.MustCompile(fmt.Sprintf(`(?s)(%s.*%s|%s.*%s).*( in-sync %s\b| kill -9 %s)`,
 		tookOver, restarted, restarted, tookOver, names, one))
 }
 
-// Survives plays with real processes, three replicas of each group among them, until each group's
-// primary was killed and has come back, and fails the test if anything is amiss. The test binary is
-// to be the example's program, too, for the subcommands that the play starts.
-func Survives(t *testing.T, p *demo.Play) {
+// CheckFailover runs the demo, with three replica processes per group, until each group's primary
+// has been killed and has rejoined. It fails the test if any call failed, was lost or was
+// duplicated. The caller's TestMain must run the example's subcommands, because the demo
+// re-executes the test binary.
+func CheckFailover(t *testing.T, runner *demo.Runner) {
 	t.Helper()
 	if testing.Short() {
-		t.Skip("starts an etcd and four processes or more")
+		t.Skip("starts etcd and four processes or more")
 	}
-	early, end := context.WithCancel(t.Context())
+	interrupt, end := context.WithCancel(t.Context())
 	defer end()
-	out := &script{awaits: []*regexp.Regexp{back("a b c")}, end: end}
-	if p.Behind != "" {
-		out.awaits = append(out.awaits, back("d e f"))
+	out := &outputWatcher{patterns: []*regexp.Regexp{rejoinPattern("a b c")}, stop: end}
+	if runner.Downstream != "" {
+		out.patterns = append(out.patterns, rejoinPattern("d e f"))
 	}
-	ok, err := p.Run(t.Context(), early, out)
+	ok, err := runner.Run(t.Context(), interrupt, out)
 	if err != nil || !ok {
-		t.Errorf("ok %v, %v", ok, err)
+		t.Errorf("Run() = %v, %v; want true, nil", ok, err)
 	}
-	m := lastLine.FindStringSubmatch(out.String())
+	m := resultLine.FindStringSubmatch(out.String())
 	if m == nil || m[1] == "0" || m[2] != "0" || m[3] != "0" || m[4] != "0" || m[5] == "0" {
-		t.Errorf("the last line is %q", m)
+		t.Errorf("result line = %q, want some calls, a failover and no errors", m)
 	}
 	t.Log(out.String())
 }

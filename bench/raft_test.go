@@ -1,0 +1,70 @@
+package main
+
+import (
+	"strings"
+	"testing"
+	"time"
+)
+
+// Every Raft system executes the same calls in the same order on all servers, with or without a
+// network delay.
+func TestRaftSystemsReplicateCalls(t *testing.T) {
+	if testing.Short() {
+		t.Skip("starts many processes")
+	}
+	for _, c := range []struct {
+		system string
+		cfg    config
+	}{
+		{"hashicorp", config{Replicas: 3}},
+		{"etcdraft", config{Replicas: 3}},
+		{"dragonboat", config{Replicas: 3}},
+		{"etcd", config{Replicas: 3}},
+		{"hashicorp-disk", config{Replicas: 3}},
+		{"etcd-disk", config{Replicas: 3}},
+		{"etcdraft", config{Replicas: 2, Delay: time.Millisecond}},
+		{"dragonboat", config{Replicas: 2, Delay: time.Millisecond}},
+		{"etcd", config{Replicas: 2, Delay: time.Millisecond}},
+	} {
+		name := c.system
+		if c.cfg.Delay > 0 {
+			name += ", delayed"
+		}
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			c.cfg.Request, c.cfg.Deadline, c.cfg.Tight = 100, 10*time.Second, true
+			s, ok := findSystem(c.system)
+			if !ok {
+				t.Fatal("unknown system")
+			}
+			f, err := startFleet(t.Context(), s, c.cfg, "")
+			defer f.stop()
+			if err != nil {
+				t.Fatal(err)
+			}
+			w, err := f.window(t.Context(), 4, 10*time.Millisecond, 50*time.Millisecond)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if w.Calls == 0 || w.ToPrimary.Out < uint64(100*w.Calls) {
+				t.Errorf("got %d calls and traffic %+v, want at least 100 bytes per call", w.Calls, w.ToPrimary)
+			}
+			// A call needs two round trips: client to leader, and leader to followers.
+			if lo := 4 * c.cfg.Delay; w.P50 < lo {
+				t.Errorf("p50 is %v, less than %v", w.P50, lo)
+			}
+			if bytes := w.BetweenServers.bytes(); bytes == 0 &&
+				(strings.HasPrefix(s.name, "hashicorp") || s.name == "etcdraft" || c.cfg.Delay > 0) {
+				t.Error("no traffic was counted between the servers")
+			}
+			if err := f.check(t.Context()); err != nil {
+				t.Error(err)
+			}
+			f.expect.Adds++
+			if err := f.check(t.Context()); err == nil {
+				t.Error("check did not detect a missing call")
+			}
+			t.Log(w.Calls, w.P50, w.all().cpu()/time.Duration(w.Calls))
+		})
+	}
+}

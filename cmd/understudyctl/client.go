@@ -1,0 +1,196 @@
+package main
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/election"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// globalFlags holds the settings for connecting to etcd and the replicas.
+type globalFlags struct {
+	etcd               []string // host:port
+	etcdTLS            tlsFiles
+	user, passwordFile string
+	peersTLS           tlsFiles
+	insecurePeers      bool
+	timeout            time.Duration
+}
+
+func (flags *globalFlags) register(f *pflag.FlagSet) {
+	f.StringSliceVar(&flags.etcd, "etcd", []string{"127.0.0.1:2379"},
+		"comma-separated `host:port` list of etcd endpoints")
+	flags.etcdTLS.register(f, "etcd", "etcd")
+	f.StringVar(&flags.user, "etcd-user", "", "`name` of an etcd user with read access to /understudy/<group>/")
+	f.StringVar(&flags.passwordFile, "etcd-password-file", "", "`file` containing the etcd user's password")
+	flags.peersTLS.register(f, "peers", "the replicas' peer port")
+	f.BoolVar(&flags.insecurePeers, "insecure-peers", false,
+		"allow plaintext connections to replicas on non-loopback addresses")
+	f.DurationVar(&flags.timeout, "timeout", 5*time.Second, "timeout for a command, or for each poll of watch")
+}
+
+// tlsFiles holds the paths of PEM files. The zero value means plaintext.
+type tlsFiles struct{ ca, cert, key string }
+
+func (c *tlsFiles) register(f *pflag.FlagSet, prefix, server string) {
+	f.StringVar(&c.ca, prefix+"-ca", "", "CA certificate `file` for verifying "+server+" (default: system CAs)")
+	f.StringVar(&c.cert, prefix+"-cert", "", "client certificate `file` for "+server)
+	f.StringVar(&c.key, prefix+"-key", "", "private key `file` for --"+prefix+"-cert")
+}
+
+func (c *tlsFiles) isSet() bool { return *c != tlsFiles{} }
+
+func (c *tlsFiles) config() (*tls.Config, error) {
+	config := &tls.Config{MinVersion: tls.VersionTLS12}
+	if c.ca != "" {
+		b, err := os.ReadFile(c.ca)
+		if err != nil {
+			return nil, err
+		}
+		if config.RootCAs = x509.NewCertPool(); !config.RootCAs.AppendCertsFromPEM(b) {
+			return nil, fmt.Errorf("%s contains no PEM certificate", c.ca)
+		}
+	}
+	if c.cert == "" && c.key == "" {
+		return config, nil
+	}
+	own, err := tls.LoadX509KeyPair(c.cert, c.key)
+	config.Certificates = []tls.Certificate{own}
+	return config, err
+}
+
+// group is a client for one group's etcd records and replicas.
+type group struct {
+	*globalFlags
+	name  string
+	store election.Election
+	etcd  *clientv3.Client
+	peers credentials.TransportCredentials // nil if no certificates were given
+}
+
+// open returns a client for the named group. The caller must close it.
+func (flags *globalFlags) open(name string) (*group, error) {
+	if err := election.ValidName(name); err != nil {
+		return nil, usageError{fmt.Errorf("invalid group name %q: %w", name, err)}
+	}
+	g := &group{globalFlags: flags, name: name}
+	var etcdTLS *tls.Config
+	var password []byte
+	var err error
+	if flags.etcdTLS.isSet() {
+		if etcdTLS, err = flags.etcdTLS.config(); err != nil {
+			return nil, usageError{fmt.Errorf("load etcd certificates: %w", err)}
+		}
+	}
+	if flags.peersTLS.isSet() {
+		peersTLS, err := flags.peersTLS.config()
+		if err != nil {
+			return nil, usageError{fmt.Errorf("load peer certificates: %w", err)}
+		}
+		g.peers = credentials.NewTLS(peersTLS)
+	}
+	if flags.passwordFile != "" {
+		if password, err = os.ReadFile(flags.passwordFile); err != nil {
+			return nil, usageError{err}
+		}
+	}
+	g.etcd, err = election.DialAs(flags.etcd, etcdTLS, flags.user, strings.TrimRight(string(password), "\r\n"))
+	if err != nil {
+		return nil, usageError{err}
+	}
+	g.store = election.NewEtcd(g.etcd, name)
+	return g, nil
+}
+
+func (g *group) close() { _ = g.etcd.Close() }
+
+// read returns the group's state in etcd. It fails if the group does not exist.
+func (g *group) read(ctx context.Context) (election.State, error) {
+	// Diagnose the connection concurrently with the read, so that both finish within --timeout.
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	problem := make(chan error, 1)
+	go func() {
+		defer close(problem)
+		if p, ok := g.store.(interface{ Problem(context.Context) error }); ok {
+			problem <- p.Problem(ctx)
+		}
+	}()
+	view, err := g.store.Read(ctx)
+	if err != nil {
+		if why := <-problem; why != nil {
+			err = why
+		}
+		return view, fmt.Errorf("read group: %w", err)
+	}
+	if view.Group.IsZero() {
+		return view, fmt.Errorf("%w: etcd has no group %q", errNoPrimary, g.name)
+	}
+	return view, nil
+}
+
+var errNoCertificate = errors.New(
+	"was not contacted: a replica certificate is required; set --peers-cert, --peers-key and --peers-ca")
+
+// callAdmin connects to the Admin service of r and calls do.
+func (g *group) callAdmin(r election.Replica, do func(pb.AdminClient) error) error {
+	creds, plain := g.peers, ""
+	if creds == nil {
+		if !g.insecurePeers && !isLoopback(r.PeerAddr) {
+			return fmt.Errorf("%s at %s %w", r.Name, r.PeerAddr, errNoCertificate)
+		}
+		creds, plain = insecure.NewCredentials(), " (using plaintext because --peers-cert is not set)"
+	}
+	conn, err := grpc.NewClient("passthrough:///"+r.PeerAddr, grpc.WithTransportCredentials(creds), grpc.WithNoProxy())
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	if err = do(pb.NewAdminClient(conn)); err != nil {
+		return fmt.Errorf("%s at %s%s: %s", r.Name, r.PeerAddr, plain, status.Convert(err).Message())
+	}
+	return nil
+}
+
+// mutate is callAdmin for requests that change the group. If ctx is done before the replica
+// responds, the error notes that the outcome is unknown.
+func (g *group) mutate(ctx context.Context, r election.Replica, do func(pb.AdminClient) error) error {
+	err := g.callAdmin(r, do)
+	if err != nil && ctx.Err() != nil {
+		err = fmt.Errorf("%w; the operation may still complete, check with understudyctl status", err)
+	}
+	return err
+}
+
+func isLoopback(addr string) bool {
+	host, _, _ := net.SplitHostPort(addr)
+	return host == "localhost" || net.ParseIP(host).IsLoopback()
+}
+
+// withGroup connects to a group and calls f, within the command's timeout.
+func (flags *globalFlags) withGroup(cmd *cobra.Command, name string, f func(context.Context, *group) error) error {
+	ctx, cancel := context.WithTimeout(cmd.Context(), flags.timeout)
+	defer cancel()
+	g, err := flags.open(name)
+	if err != nil {
+		return err
+	}
+	defer g.close()
+	return f(ctx, g)
+}

@@ -1,0 +1,39 @@
+package main
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/spf13/cobra"
+
+	"github.com/understudy-rpc/understudy/election"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+func newFinalizeUpgrade(a *globalFlags) *cobra.Command {
+	return &cobra.Command{
+		Use:   "finalize-upgrade GROUP",
+		Short: "Activate the new protocol version after a library upgrade",
+		Long: `finalize-upgrade activates the next protocol version after a library upgrade. Until then, upgraded
+replicas and clients use the old protocol, so both library versions work together. The change takes
+effect through a handover to another in-sync replica, and no call fails. It cannot be undone.
+
+The command fails while a replica or a connected client runs the old version. Old clients that
+connect afterwards are rejected, so first upgrade all clients, including periodic jobs and the
+replicas of groups that call this one.
+
+This command requires a replica certificate: see --peers-cert.`,
+		Example:           `  understudyctl finalize-upgrade greeter`,
+		Args:              usage(cobra.ExactArgs(1)),
+		ValidArgsFunction: cobra.NoFileCompletions,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return a.raise(cmd, args[0], func(st election.State) (*pb.HandoverRequest, string) {
+				next := st.Group.Protocol + 1
+				if !slices.ContainsFunc(st.Replicas, func(r election.Replica) bool { return r.Protocol >= next }) {
+					return nil, fmt.Sprintf("protocol is %d, the newest that its replicas support", next-1)
+				}
+				return &pb.HandoverRequest{Protocol: next}, fmt.Sprint("protocol is ", next)
+			})
+		},
+	}
+}

@@ -1,0 +1,173 @@
+package replica_test
+
+import (
+	"encoding/json"
+	"fmt"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc/codes"
+
+	disks "github.com/understudy-rpc/understudy/journal"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
+)
+
+// admin connects to the Admin service on the peer port of replica i.
+func (env *hostileEnv) admin(i int) pb.AdminClient {
+	return pb.NewAdminClient(env.dial("operator", fmt.Sprintf("replica%d:2", i)))
+}
+
+// status fetches the status of replica i through the Admin service.
+func (env *hostileEnv) status(i int) (st replica.Status) {
+	env.t.Helper()
+	resp, err := env.admin(i).Status(env.t.Context(), &pb.StatusRequest{Group: "test"})
+	if err != nil {
+		env.t.Fatal(err)
+	}
+	if err := json.Unmarshal(resp.GetStatus(), &st); err != nil {
+		env.t.Fatal(err)
+	}
+	return st
+}
+
+func TestAdminStatusAndHandover(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newHostileEnv(t)
+		s.checkServing()
+		inSync := []string{"replica0", "replica1", "replica2"}
+		for i, role := range []replica.Role{replica.RolePrimary, replica.RoleBackup, replica.RoleBackup} {
+			st := s.status(i)
+			if st.Role != role || st.NotReadyReason != "" || st.Executed == 0 || st.Ordered != st.Executed ||
+				st.Sessions != 2 || st.Memory.Limit == 0 || !slices.Equal(st.InSync, inSync) {
+				t.Errorf("replica %d: unexpected status %+v", i, st)
+			}
+		}
+		_, err := s.admin(0).Status(t.Context(), &pb.StatusRequest{Group: "another"})
+		wantStatus(t, "another group", err, codes.NotFound, "this is a replica of group")
+		_, err = s.admin(1).Handover(t.Context(), &pb.HandoverRequest{Group: "test"})
+		wantStatus(t, "a backup", err, codes.FailedPrecondition, "replica1 is not the primary")
+		_, err = s.admin(0).Handover(t.Context(), &pb.HandoverRequest{Group: "test", To: "nobody"})
+		wantStatus(t, "unknown successor", err, codes.FailedPrecondition, "nobody is not in-sync")
+		resp, err := s.admin(0).Handover(t.Context(), &pb.HandoverRequest{Group: "test", To: "replica1"})
+		if err != nil || resp.GetPrimary() != "replica1" || resp.GetEpoch() != s.c.View().Epoch {
+			t.Errorf("the handover: %v, %v", resp, err)
+		}
+		if st := s.status(1); st.Role != replica.RolePrimary || st.LastFailover.Epoch != s.c.View().Epoch {
+			t.Errorf("successor status = %+v, want primary in the new epoch", st)
+		}
+	})
+}
+
+// After all replicas have lost their state, ReplaceGroup creates a new group on the chosen replica
+// without a restart, and the others join it. It fails for a live group or a wrong ID.
+func TestAdminReplaceGroup(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newHostileEnv(t)
+		replace := func(i int, id uint64) error {
+			_, err := s.admin(i).ReplaceGroup(t.Context(), &pb.ReplaceGroupRequest{Group: "test", Replaces: id})
+			return err
+		}
+		wantStatus(t, "live group", replace(1, s.group), codes.FailedPrecondition, "this replica has its state")
+		for i := range 3 {
+			s.c.Kill(i)
+		}
+		time.Sleep(5 * time.Second)
+		for i := range 3 {
+			s.c.Start(i)
+		}
+		time.Sleep(5 * time.Second)
+		if st := s.status(1); st.Role != replica.RoleJoining || st.LastWarning.Text == "" {
+			t.Errorf("status while the group is down = %+v, want joining with a warning", st)
+		}
+		wantStatus(t, "another group", replace(1, s.group+1), codes.FailedPrecondition, "the current group is")
+		late := make(chan error)
+		go func() { late <- replace(2, s.group) }()
+		err, other := replace(1, s.group), <-late
+		first := 1
+		if err != nil {
+			first, err, other = 2, other, err
+		}
+		wantStatus(t, "concurrent request", other, codes.FailedPrecondition, "the group was already replaced by")
+		if st := s.status(first); err != nil || st.Role != replica.RolePrimary {
+			t.Errorf("ReplaceGroup = %v with status %+v, want nil and primary", err, st)
+		}
+		if g := s.c.View().Group; !g.HasReplaced(s.group) {
+			t.Errorf("stored group %+v has not replaced the old one", g)
+		}
+		s.c.AwaitInSync(3)
+		wantStatus(t, "again", replace(0, s.group), codes.FailedPrecondition, "the current group is")
+	})
+}
+
+// A replica whose journal belongs to the old group rejects ReplaceGroup and keeps running.
+func TestAdminReplaceGroupRequiresEmptyJournal(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newHostileEnv(t, understudytest.Journals(disks.Sync))
+		s.c.Kill(2)
+		s.c.AwaitInSync(2)
+		for i := range 2 {
+			s.c.Kill(i)
+		}
+		time.Sleep(5 * time.Second)
+		s.c.Start(2)
+		time.Sleep(5 * time.Second)
+		_, err := s.admin(2).ReplaceGroup(t.Context(), &pb.ReplaceGroupRequest{Group: "test", Replaces: s.group})
+		wantStatus(t, "with the old group's journal", err, codes.FailedPrecondition, "a new group needs an empty one")
+		if st := s.status(2); st.Role != replica.RoleJoining {
+			t.Errorf("role = %v, want joining", st.Role)
+		}
+	})
+}
+
+// The level of a running group can be raised to Stable, after which calls wait for all backups.
+func TestAdminRaiseLevel(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newHostileEnv(t)
+		took := func() time.Duration {
+			v, start := fmt.Sprint("timed ", len(s.wrote)), time.Now()
+			mustWrite(t, s.good, v)
+			s.wrote = append(s.wrote, v)
+			return time.Since(start)
+		}
+		s.c.Network().Slow(simnet.Link{From: "replica2", To: "good"}, 100*time.Millisecond)
+		if d := took(); d > 50*time.Millisecond {
+			t.Errorf("call at Reflected took %v, want no wait for the slow backup", d)
+		}
+		raise := func(i int, l pb.Level) error {
+			_, err := s.admin(i).Handover(t.Context(), &pb.HandoverRequest{Group: "test", To: "replica1", Level: l})
+			return err
+		}
+		for _, l := range []pb.Level{pb.Level_LEVEL_REFLECTED, pb.Level_LEVEL_STABLE + 1, -1} {
+			wantStatus(t, l.String(), raise(0, l), codes.FailedPrecondition, "cannot raise the level to")
+		}
+		if err := raise(0, pb.Level_LEVEL_STABLE); err != nil {
+			t.Fatal(err)
+		}
+		if l := s.c.View().Group.Level; l != "Stable" {
+			t.Errorf("stored level = %s, want Stable", l)
+		}
+		wantStatus(t, "again", raise(1, pb.Level_LEVEL_STABLE), codes.FailedPrecondition,
+			"cannot raise the level to Stable")
+		for range 3 { // including the first call after the handover
+			if d := took(); d < 100*time.Millisecond {
+				t.Errorf("call at Stable took %v, want it to wait for the slow backup", d)
+			}
+		}
+		s.c.Kill(1)
+		if d := took(); d < 100*time.Millisecond {
+			t.Errorf("call after a failover took %v, want it to wait for the slow backup", d)
+		}
+		s.c.Start(1) // still configured with Reflected
+		s.c.AwaitInSync(3)
+		s.checkServing()
+	})
+}

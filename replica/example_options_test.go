@@ -1,0 +1,154 @@
+package replica_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log"
+	"log/slog"
+	"net"
+	"os"
+	"time"
+
+	"github.com/grpc-ecosystem/go-grpc-middleware/v2/testing/testpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/election/memory"
+	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+// startReplica starts a replica of the echo service and waits until it is ready.
+func startReplica(store *memory.Store, name string, opts ...replica.Option) *replica.Replica {
+	ctx := context.Background()
+	r, err := replica.New(ctx, "etcd:///echo", replica.Stateless(), append(opts, replica.WithName(name),
+		replica.WithElection(store.Client("echo")), replica.WithLogger(slog.New(slog.DiscardHandler)))...)
+	if err != nil {
+		log.Fatal(err)
+	}
+	s := grpc.NewServer(interceptor.ServerOptions(r)...)
+	testpb.RegisterTestServiceServer(r.Registrar(s), echoService{})
+	go func() { _ = r.Serve(ctx, s, listen()) }()
+	if err := r.Ready(ctx); err != nil {
+		log.Fatal(err)
+	}
+	return r
+}
+
+// New validates a configuration without contacting etcd.
+func ExampleNew() {
+	ctx, start := context.Background(), time.Now()
+	r, err := replica.New(ctx, "etcd://127.0.0.1:2379/echo", replica.Stateless(),
+		replica.WithName("a"),
+
+		// Network. In production, pass TLS credentials instead of nil and WithInsecurePeers.
+		replica.WithEtcd(nil, "", ""),
+		replica.WithAdvertiseAddr("a.example.com:50051"),
+		replica.WithAdvertisePeerAddr("a.example.com:50052"),
+		replica.WithPeerListener(listen(), nil, nil),
+		replica.WithInsecurePeers(),
+		replica.WithPeerDialer(func(ctx context.Context, addr string) (net.Conn, error) {
+			return new(net.Dialer).DialContext(ctx, "tcp4", addr)
+		}),
+
+		// Every acknowledged write has at least two copies.
+		replica.WithLevel(understudy.Stable),
+		replica.WithMinInSync(2),
+
+		replica.WithMemoryLimit(64<<20),
+		replica.WithSpoolDir(os.TempDir()),
+		replica.WithMultiplexing(),
+		replica.WithUnreplicated("grpc.channelz.v1.Channelz"),
+		replica.WithClock(func() time.Duration { return time.Since(start) }), // for tests only
+	)
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer r.Stop(ctx)
+
+	memory := r.Status().Memory
+	fmt.Printf("%d of %d MiB used\n", memory.Used()>>20, memory.Limit>>20)
+	// Output: 0 of 64 MiB used
+}
+
+// The primary hands over to a passive backup, whose failover hook reports the change.
+func ExampleReplica_Handover() {
+	ctx, store, failovers := context.Background(), memory.NewStore(), make(chan replica.Failover, 1)
+	a := startReplica(store, "a")
+	b := startReplica(store, "b", replica.WithPassive(replica.Warm),
+		replica.WithFailoverHook(func(f replica.Failover) { failovers <- f }))
+	for len(a.Status().InSync) < 2 {
+		time.Sleep(time.Millisecond)
+	}
+
+	if err := a.Handover(ctx, "b"); err != nil {
+		log.Fatal(err)
+	}
+	f := <-failovers
+	fmt.Println("handed over from", f.From, "to", f.To)
+	_ = a.Stop(ctx)
+	_ = b.Stop(ctx)
+	// Output: handed over from a to b
+}
+
+func ExampleWithSessionAuth() {
+	client, stop := serveEcho(replica.WithSessionAuth(func(ctx context.Context) error {
+		token := metadata.ValueFromIncomingContext(ctx, "authorization")
+		if len(token) != 1 || token[0] != "bearer secret" {
+			return status.Error(codes.Unauthenticated, "invalid token")
+		}
+		return nil
+	}))
+	defer stop()
+
+	_, err := client.Ping(context.Background(), &testpb.PingRequest{}) // the client has no token
+	fmt.Println(status.Code(err))
+	// Output: Unauthenticated
+}
+
+// A group without journals loses its state with its last replica, and must then be replaced.
+func ExampleWithReplaceGroup() {
+	ctx, store := context.Background(), memory.NewStore()
+	err := startReplica(store, "a").Stop(ctx)
+	fmt.Println("state lost:", errors.Is(err, replica.ErrLastInSync))
+
+	id := fmt.Sprintf("%x", store.State("echo").Group.ID) // as shown by understudyctl status
+	r := startReplica(store, "b", replica.WithReplaceGroup(id))
+	defer r.Stop(ctx)
+	fmt.Println(r.Status().Role)
+	// Output:
+	// state lost: true
+	// primary
+}
+
+// A group is re-created in an empty etcd from a journal. Real programs use package journal/disk.
+func ExampleWithRecoverFrom() {
+	ctx, disk := context.Background(), fakedisk.New(journal.Sync, 0)
+	_ = startReplica(memory.NewStore(), "a", replica.WithJournal(disk.Open())).Stop(ctx)
+	disk.Crash()
+
+	r := startReplica(memory.NewStore(), "a", replica.WithRecoverFrom(disk.Open()))
+	fmt.Println(r.Status().Role)
+	_ = r.Stop(ctx)
+	disk.Crash()
+	// Output: primary
+}
+
+// A replica restarts from its journal. It would wait at most 10 s for other in-sync replicas.
+func ExampleWithForceRecovery() {
+	ctx, store, disk := context.Background(), memory.NewStore(), fakedisk.New(journal.Async, 0)
+	_ = startReplica(store, "a", replica.WithJournal(disk.Open())).Stop(ctx)
+	disk.Crash()
+
+	r := startReplica(store, "a", replica.WithJournal(disk.Open()), replica.WithForceRecovery())
+	fmt.Println(r.Status().Role)
+	_ = r.Stop(ctx)
+	disk.Crash()
+	// Output: primary
+}

@@ -1,0 +1,411 @@
+package replica_test
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/grpc-ecosystem/go-grpc-middleware/v2/testing/testpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/encoding/gzip"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/stats"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/transport"
+	"github.com/understudy-rpc/understudy/understudytest"
+)
+
+// These tests cover behaviour specific to multiplexing. The Makefile also runs the rest of the
+// suite with multiplexing enabled.
+
+// statsRecorder is a stats.Handler that counts events and records each call's status code.
+type statsRecorder struct {
+	mu    sync.Mutex // guards the fields below
+	ended map[string][]codes.Code
+	saw   map[string]int // event counts by type
+}
+
+type methodKey struct{}
+
+func (w *statsRecorder) TagRPC(ctx context.Context, info *stats.RPCTagInfo) context.Context {
+	return context.WithValue(ctx, methodKey{}, info.FullMethodName)
+}
+
+func (w *statsRecorder) HandleRPC(ctx context.Context, s stats.RPCStats) {
+	method, _ := ctx.Value(methodKey{}).(string)
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.ended == nil {
+		w.ended, w.saw = map[string][]codes.Code{}, map[string]int{}
+	}
+	if !strings.HasPrefix(method, "/understudy.") {
+		w.saw[fmt.Sprintf("%T", s)]++
+	}
+	if s, ok := s.(*stats.End); ok {
+		w.ended[method] = append(w.ended[method], status.Code(s.Error))
+	}
+}
+
+func (w *statsRecorder) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context {
+	return ctx
+}
+func (w *statsRecorder) HandleConn(context.Context, stats.ConnStats) {}
+
+// count returns the number of events of the given type.
+func (w *statsRecorder) count(event string) int {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.saw[event]
+}
+
+// pings returns and clears the status codes of the finished Ping calls.
+func (w *statsRecorder) pings() []codes.Code {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	ended := w.ended[testpb.TestService_Ping_FullMethodName]
+	delete(w.ended, testpb.TestService_Ping_FullMethodName)
+	return ended
+}
+
+// muxEnv is a group with multiplexing enabled. rpcs and own are gRPC's server and client stats
+// handlers; served and calls are those passed to WithMultiplexing.
+type muxEnv struct {
+	c                        *understudytest.Cluster
+	rpcs, served, calls, own statsRecorder
+}
+
+func newMuxEnv(t *testing.T, w turnHook, opts ...understudytest.Option) *muxEnv {
+	t.Helper()
+	s := new(muxEnv)
+	s.c = startPings(t, w, append([]understudytest.Option{understudytest.ServerOptions(grpc.StatsHandler(&s.rpcs)),
+		understudytest.ReplicaOptions(replica.WithMultiplexing(&s.served)),
+		understudytest.ClientOptions(transport.WithMultiplexing(&s.calls))}, opts...)...)
+	return s
+}
+
+// dial connects a client and warms it up, so that its next calls are multiplexed.
+func (s *muxEnv) dial(t *testing.T, opts ...grpc.DialOption) *grpc.ClientConn {
+	t.Helper()
+	conn := s.c.Dial("client", append(opts, grpc.WithStatsHandler(&s.own))...)
+	mustSend(t, conn, "first")
+	time.Sleep(10 * time.Millisecond) // let the client learn that multiplexing is available
+	for _, w := range []*statsRecorder{&s.rpcs, &s.served, &s.calls, &s.own} {
+		w.pings()
+	}
+	return conn
+}
+
+// Some call options and large requests need their own RPC. Either way, exactly one stats handler on
+// each side sees the call.
+func TestMultiplexingEligibilityAndStats(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newMuxEnv(t, nil)
+		conn := s.dial(t)
+		sent := 0
+		for name, tt := range map[string]struct {
+			rpcs int
+			opts []grpc.CallOption
+			size int
+		}{
+			"no options":      {},
+			"grpc.Header":     {opts: []grpc.CallOption{grpc.Header(&metadata.MD{})}},
+			"size limit":      {opts: []grpc.CallOption{grpc.MaxCallRecvMsgSize(1 << 20)}},
+			"WaitForReady":    {opts: []grpc.CallOption{grpc.WaitForReady(true)}},
+			"call level":      {opts: []grpc.CallOption{transport.CallLevel(3)}},
+			"a compressor":    {rpcs: 1, opts: []grpc.CallOption{grpc.UseCompressor(gzip.Name)}},
+			"credentials":     {rpcs: 1, opts: []grpc.CallOption{grpc.PerRPCCredentials(token("x"))}},
+			"grpc.Peer":       {rpcs: 1, opts: []grpc.CallOption{grpc.Peer(new(peer.Peer))}},
+			"a large request": {rpcs: 1, size: wire.MaxInMessage + 1},
+		} {
+			value := fmt.Sprint(name, strings.Repeat("x", tt.size))
+			if _, err := send(t.Context(), conn, value, tt.opts...); err != nil {
+				t.Errorf("%s: %v", name, err)
+			}
+			sent++
+			time.Sleep(time.Millisecond) // let the stats handlers run
+			for side, has := range map[string][2]int{
+				"gRPC's server": {len(s.rpcs.pings()), tt.rpcs}, "gRPC's client": {len(s.own.pings()), tt.rpcs},
+				"mux server": {len(s.served.pings()), 1 - tt.rpcs}, "mux client": {len(s.calls.pings()), 1 - tt.rpcs},
+			} {
+				if has[0] != has[1] {
+					t.Errorf("%s: %s reported %d calls, want %d", name, side, has[0], has[1])
+				}
+			}
+		}
+		if n := len(agreedTurns(t, s.c, 0, 1, 2)); n != sent+1 {
+			t.Errorf("executed %d calls, want %d", n, sent+1)
+		}
+		// Multiplexed calls must emit the same event types as RPCs, on both sides.
+		for _, side := range [][2]*statsRecorder{{&s.calls, &s.own}, {&s.served, &s.rpcs}} {
+			for event := range side[1].saw {
+				if side[0].saw[event] == 0 && event != "*stats.DelayedPickComplete" {
+					t.Errorf("RPCs emit %s, but multiplexed calls do not", event)
+				}
+			}
+		}
+	})
+}
+
+// Cancellation and deadlines of a multiplexed call reach the server's interceptors, without
+// affecting other calls on the stream.
+func TestMultiplexedCallPropagatesCancellation(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		ended := make(chan error, 1)
+		waits := onValue("waits", func(ctx context.Context, _ any, _ *grpc.UnaryServerInfo,
+			_ grpc.UnaryHandler) (any, error) {
+			<-ctx.Done()
+			ended <- ctx.Err()
+			return nil, status.FromContextError(ctx.Err()).Err()
+		})
+		s := newMuxEnv(t, nil, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(waits)))
+		conn := s.dial(t)
+		for _, tt := range []struct {
+			name   string
+			within func(context.Context) (context.Context, context.CancelFunc)
+			err    error
+			code   codes.Code
+		}{
+			{"cancelled", func(ctx context.Context) (context.Context, context.CancelFunc) {
+				ctx, cancel := context.WithCancel(ctx)
+				time.AfterFunc(time.Second, cancel)
+				return ctx, cancel
+			}, context.Canceled, codes.Canceled},
+			{"late", func(ctx context.Context) (context.Context, context.CancelFunc) {
+				return context.WithTimeout(ctx, time.Second)
+			}, context.DeadlineExceeded, codes.DeadlineExceeded},
+		} {
+			ctx, cancel := tt.within(t.Context())
+			start := time.Now()
+			var others sync.WaitGroup
+			others.Go(func() { mustSend(t, conn, tt.name) })
+			_, err := send(ctx, conn, "waits")
+			cancel()
+			wantStatus(t, tt.name, err, tt.code)
+			if err := <-ended; err != tt.err {
+				t.Errorf("%s: the interceptor's context ended as %v", tt.name, err)
+			}
+			if took := time.Since(start); took > 1100*time.Millisecond {
+				t.Errorf("%s: call took %v, want about 1s", tt.name, took)
+			}
+			others.Wait()
+		}
+		mustSend(t, conn, "last")
+		wantExecutedOnce(t, agreedTurns(t, s.c, 0, 1, 2), "first", "cancelled", "late", "last")
+	})
+}
+
+// A large reply is fetched with a separate RPC so that it does not block the stream. That is
+// impossible for a reply created by an interceptor, which is not in the reply log.
+func TestLargeMultiplexedReplyIsFetchedByRPC(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newMuxEnv(t, nil, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(
+			func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+				reply, err := handler(ctx, req)
+				n := 0
+				if _, scan := fmt.Sscanf(req.(*testpb.PingRequest).Value, "made %d", &n); scan == nil {
+					return &testpb.PingResponse{Value: strings.Repeat("x", n)}, err
+				}
+				return reply, err
+			})))
+		conn := s.dial(t)
+		for _, tt := range []struct {
+			request string
+			size    int
+			rpcs    int
+			err     string
+		}{
+			{request: strings.Repeat("x", wire.MaxInMessage-4), size: wire.MaxInMessage - 4, rpcs: 1},
+			{request: "made 65537", size: wire.MaxInMessage + 1},
+			{request: "made 3000000", err: "an interceptor enlarged its reply to 3000"},
+		} {
+			r, err := send(t.Context(), conn, tt.request)
+			if tt.err != "" {
+				wantStatus(t, tt.request, err, codes.Internal, tt.err)
+			} else if err != nil || len(r.GetValue()) != tt.size {
+				t.Errorf("%.20s: %d bytes, %v", tt.request, len(r.GetValue()), err)
+			}
+			if n, m := len(s.calls.pings()), len(s.own.pings()); n != 1 || m != tt.rpcs {
+				t.Errorf("%.20s: unexpected counts: %d multiplexed attempts, %d RPCs", tt.request, n, m)
+			}
+		}
+	})
+}
+
+// The replies of one round exceed the message size limit, and those of all rounds the queue limit.
+func TestMultiplexedRepliesAreSplitIntoBatches(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newMuxEnv(t, nil)
+		conn := s.dial(t)
+		for round := range 4 {
+			var callers sync.WaitGroup
+			for i := range 100 {
+				callers.Go(func() {
+					large := fmt.Sprint(round, i, strings.Repeat("x", 60<<10))
+					if _, err := send(t.Context(), conn, large); err != nil {
+						t.Errorf("round %d: %v", round, err)
+					}
+				})
+			}
+			callers.Wait()
+		}
+		if n, m := len(s.calls.pings()), len(s.own.pings()); n != 400 || m != 0 {
+			t.Errorf("got %d multiplexed attempts and %d RPCs, want 400 and 0", n, m)
+		}
+	})
+}
+
+// Per-RPC credentials can change between calls, so each call needs its own RPC.
+func TestPerRPCCredentialsDisableMultiplexing(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newMuxEnv(t, nil)
+		conn := s.dial(t, grpc.WithPerRPCCredentials(token("x")))
+		mustSend(t, conn, "second")
+		if n := len(s.rpcs.pings()); n != 1 {
+			t.Errorf("server handled %d RPCs, want 1", n)
+		}
+	})
+}
+
+func TestMultiplexedCallsSurviveFailover(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newMuxEnv(t, nil)
+		conn := s.dial(t)
+		var callers sync.WaitGroup
+		values := []string{"first"}
+		for i := range 20 {
+			values = append(values, fmt.Sprint(i))
+			callers.Go(func() {
+				time.Sleep(time.Duration(i) * 100 * time.Microsecond)
+				mustSend(t, conn, fmt.Sprint(i))
+			})
+		}
+		time.Sleep(time.Millisecond)
+		s.c.Kill(0)
+		callers.Wait()
+		wantExecutedOnce(t, agreedTurns(t, s.c, 1, 2), values...)
+	})
+}
+
+func TestInvalidMultiplexedCallClosesStream(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newHostileEnv(t, understudytest.ReplicaOptions(replica.WithMultiplexing()))
+		calls := func(change func(*pb.AttachRequest)) *pb.AttachRequest {
+			req := frames(s.frame(1, "x"))
+			req.CallEpoch = s.epoch
+			change(req)
+			return req
+		}
+		for _, tt := range []struct {
+			name   string
+			req    *pb.AttachRequest
+			substr string
+		}{
+			{"wrong session", calls(func(r *pb.AttachRequest) { r.Frames[0].Session = 1 }), "another session"},
+			{"wrong group", calls(func(r *pb.AttachRequest) { r.Frames[0].Group++ }), "invalid multiplexed call"},
+			{"partial frame", calls(func(r *pb.AttachRequest) { r.Frames[0].RemainingBytes = 5 }),
+				"invalid multiplexed call"},
+			{"oversized frame", calls(func(r *pb.AttachRequest) {
+				r.Frames[0].Message = make([]byte, wire.MaxInMessage+1)
+			}), "invalid multiplexed call"},
+			{"no seqNum", calls(func(r *pb.AttachRequest) { r.Frames[0].SeqNum = 0 }), ""},
+			{"metadata of another call", calls(func(r *pb.AttachRequest) {
+				r.Metadata = []*pb.CallMetadata{{SeqNum: 2}}
+			}), "metadata"},
+			{"metadata twice", calls(func(r *pb.AttachRequest) {
+				r.Metadata = []*pb.CallMetadata{{SeqNum: 1}, {SeqNum: 1}}
+			}), "metadata"},
+		} {
+			st := s.attachOwn(0)
+			sendAttach(t, st, tt.req)
+			wantStreamError(t, tt.name, st, codes.InvalidArgument, tt.substr)
+			s.checkServing()
+		}
+		// A duplicate call closes the stream unless the original has finished. It is executed at
+		// most once.
+		sendAttach(t, s.attachOwn(0), calls(func(r *pb.AttachRequest) { r.Frames = append(r.Frames, r.Frames[0]) }))
+		time.Sleep(time.Second)
+		if s.c.AwaitExecuted(); len(s.c.State(0).(*recorder).read()) > len(s.wrote) {
+			s.wrote = append(s.wrote, "x")
+		}
+		s.checkServing()
+		st := s.attachOwn(1) // a backup
+		sendAttach(t, st, calls(func(*pb.AttachRequest) {}))
+		wantStreamError(t, "call sent to a backup", st, codes.InvalidArgument, "multiplexing is not enabled")
+		s.checkServing()
+	})
+}
+
+// A client makes calls without reading the replies, until flow control blocks the replica's sends.
+// The replica must free the queued replies, also if the client has half-closed the stream.
+func TestUnreadSessionStreamReleasesMemory(t *testing.T) {
+	t.Parallel()
+	t.Run("open", func(t *testing.T) { testUnreadSessionStream(t, false) })
+	t.Run("closed", func(t *testing.T) { testUnreadSessionStream(t, true) })
+}
+
+func testUnreadSessionStream(t *testing.T, closes bool) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newHostileEnv(t,
+			understudytest.ReplicaOptions(replica.WithMultiplexing(), replica.WithMemoryLimit(16<<20)))
+		st := s.attachOwn(0)
+		for q := range uint64(1500) {
+			f := s.frame(1+q, "")
+			f.Method = "/" + strings.Repeat("x", 1000) // echoed in the error, which makes the reply large
+			sendAttach(t, st, &pb.AttachRequest{CallEpoch: s.epoch, Frames: []*pb.Frame{f}})
+			time.Sleep(time.Millisecond)
+			if closes && q == 300 {
+				if err := st.CloseSend(); err != nil {
+					t.Error(err)
+				}
+				break
+			}
+		}
+		time.Sleep(10 * time.Second)
+		if n := s.c.Replica(0).Status().Memory.Queues; n > 1<<10 {
+			t.Errorf("%d bytes are still queued, want at most 1 KiB", n)
+		}
+		s.checkServing()
+	})
+}
+
+// Each stream is canceled while one of its messages is queued behind a slow handler.
+func TestCanceledStreamsDoNotLeak(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newHostileChatEnv(t, understudytest.ReplicaOptions(replica.WithMultiplexing()))
+		for i := range uint64(10) {
+			sendAttach(t, s.attached, &pb.AttachRequest{Tick: 2 + i})
+			s.seqNum++
+			c := s.startRPC(talk, s.header(s.seqNum))
+			c.sendInput(s.seqNum, wire.Input{Type: typeOpen, Number: 1}, "")
+			time.Sleep(10 * time.Millisecond)
+			slow := s.openCall(list, "-1") // takes a second
+			time.Sleep(10 * time.Millisecond)
+			s.seqNum++
+			c.sendInput(s.seqNum,
+				wire.Input{Type: typeMessage, Stream: orderstate.SeqNum(c.seqNum), Number: 2}, "")
+			time.Sleep(10 * time.Millisecond)
+			c.cancel()
+			slow.wantEnd("a slow call", codes.OK)
+		}
+		s.checkServing()
+	})
+}

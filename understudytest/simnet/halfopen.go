@@ -1,0 +1,20 @@
+package simnet
+
+// HalfOpen makes the existing connections between two hosts silently drop all data and closes, like
+// a NAT that has lost its state. New connections are not affected.
+func (n *Network) HalfOpen(a, b string) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for c := range n.conns {
+		if c.local == a && c.remote == b || c.local == b && c.remote == a {
+			c.halfOpen = true
+		}
+	}
+}
+
+// Dials returns the number of dial attempts on l, successful or not.
+func (n *Network) Dials(l Link) int {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.dials[l]
+}
