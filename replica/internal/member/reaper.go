@@ -56,7 +56,8 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 		r.blockedSince = 0
 	case r.blockedSince == 0:
 		r.blockedSince = now
-	case now-r.blockedSince > streamDrainTimeout:
+	case now-r.blockedSince > streamDrainTimeout,
+		r.pr.Tracker.belowFloor(): // no call can finish until the joiner is in-sync
 		due.Join, r.blockedSince = true, 0
 	}
 	return due
