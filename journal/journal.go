@@ -51,7 +51,8 @@ type Journal interface {
 	// Reset returns once the change is durable. The first call fixes the owner: a different owner
 	// gets an *[OwnerError] and changes nothing.
 	Reset(owner Owner, incarnation uint64, checkpoint CheckpointWriter) error
-	// AddIncarnation appends to Contents.Incarnations and returns once the change is durable.
+	// AddIncarnation appends to Contents.Incarnations, unless that already ends with incarnation.
+	// It returns once the change and all earlier records are synced, even at Async.
 	AddIncarnation(incarnation uint64) error
 	// SetAside makes a durable copy of the state, which later changes do not affect, and returns
 	// its location for an operator. A replica calls it before Reset would discard entries that the

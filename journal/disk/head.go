@@ -83,7 +83,7 @@ func (h *head) addIncarnation(incarnation uint64) error {
 		if len(s.Incarnations) == 0 {
 			return errEmpty
 		}
-		s.Incarnations = append(slices.Clone(s.Incarnations), incarnation)
+		s.Incarnations = slices.Compact(append(slices.Clone(s.Incarnations), incarnation))
 		return nil
 	})
 }

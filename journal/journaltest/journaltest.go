@@ -308,6 +308,7 @@ func testAddIncarnation(t *testing.T, h *harness) {
 	h.ok(h.j.Reset(owner, 1, nil))
 	h.j.Append([]byte("x"))
 	h.ok(h.j.AddIncarnation(2))
+	h.ok(h.j.AddIncarnation(2)) // not listed twice
 	h.j.Append([]byte("y"))
 	h.expect(h.reopen(), []uint64{1, 2}, "", "x", "y")
 }

@@ -282,7 +282,7 @@ func (j *Journal) AddIncarnation(incarnation uint64) error {
 		if len(s.incarnations) == 0 {
 			return errors.New("fakedisk: journal is empty")
 		}
-		s.incarnations = append(slices.Clone(s.incarnations), incarnation)
+		s.incarnations = slices.Compact(append(slices.Clone(s.incarnations), incarnation))
 		return nil
 	})
 }

@@ -213,7 +213,7 @@ func (in *incarnation) catchUp(
 	if err != nil {
 		return nil, err
 	}
-	err = in.journalIO(func() error { return in.n.config.Journal.AddIncarnation(in.self.Incarnation) })
+	err = journalIO(in.ctx, func() error { return in.n.config.Journal.AddIncarnation(in.self.Incarnation) })
 	if err == nil {
 		state = &joinState{deferred: deferred}
 		state.backup, state.absent, err = rec.Join(start, orderstate.OrderNum(w.GetRetainedAbove()))

@@ -16,8 +16,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// journalIO runs a blocking journal operation. If the incarnation ends first, f is left running.
-func (in *incarnation) journalIO(f func() error) error {
+// journalIO runs a blocking journal operation. If ctx ends first, f is left running.
+func journalIO(ctx context.Context, f func() error) error {
 	done := make(chan error, 1)
 	go func() { done <- f() }()
 	select {
@@ -26,14 +26,14 @@ func (in *incarnation) journalIO(f func() error) error {
 			return journalError{fmt.Errorf("replica: journal: %w", err)}
 		}
 		return nil
-	case <-in.ctx.Done():
-		return context.Cause(in.ctx)
+	case <-ctx.Done():
+		return context.Cause(ctx)
 	}
 }
 
 func (in *incarnation) loadJournal() (journal.Contents, error) {
 	var contents journal.Contents
-	err := in.journalIO(func() (err error) {
+	err := journalIO(in.ctx, func() (err error) {
 		contents, err = in.n.config.Journal.Load()
 		return err
 	})
@@ -75,7 +75,7 @@ func (in *incarnation) initJournal(group uint64, secret []byte) error {
 	if err != nil {
 		return err
 	}
-	return in.journalIO(func() error {
+	return journalIO(in.ctx, func() error {
 		c, err := in.n.config.Journal.NewCheckpoint()
 		if err != nil {
 			return err
@@ -100,7 +100,7 @@ func (in *incarnation) resetJournal(from checkpointSink, w *pb.ReplicateWelcome,
 	}
 	j, owner := in.n.config.Journal, in.owner(w.GetGroup(), w.GetSecret())
 	former, retained := in.retainedIncarnation()
-	return in.journalIO(func() error {
+	return journalIO(in.ctx, func() error {
 		if !retained {
 			return j.Reset(owner, in.self.Incarnation, k.w)
 		}
@@ -243,7 +243,7 @@ func (in *incarnation) setAsideIfAhead(d divergence) error {
 	}
 	var location string
 	var failure error // ends only this attempt to join: the journal itself is intact
-	if err := in.journalIO(func() error {
+	if err := journalIO(in.ctx, func() error {
 		location, failure = in.n.config.Journal.SetAside(d.entries)
 		return nil
 	}); err != nil {

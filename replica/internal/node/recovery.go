@@ -68,7 +68,7 @@ func (in *incarnation) recoverOwnJournal(view election.State, bootstrap bool) er
 		in.log.Error("cannot recover from journal; joining as a new replica", "err", err)
 		return nil
 	}
-	err = in.journalIO(func() error { return in.n.config.Journal.AddIncarnation(in.self.Incarnation) })
+	err = journalIO(in.ctx, func() error { return in.n.config.Journal.AddIncarnation(in.self.Incarnation) })
 	if err != nil {
 		return err
 	}

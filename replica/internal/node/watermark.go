@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"time"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/journal"
@@ -52,6 +51,8 @@ func (in *incarnation) maintainWatermark() {
 
 // recordFinalWatermark records a watermark at the end of a graceful stop.
 func (in *incarnation) recordFinalWatermark(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, member.HeartbeatTimeout)
+	defer cancel()
 	if err := in.recordWatermark(ctx, in.m.View()); err != nil {
 		in.log.Info("stopping without updating the watermark", "err", err)
 	}
@@ -66,14 +67,13 @@ func (in *incarnation) recordWatermark(ctx context.Context, view election.State)
 	if view.StoreError != nil {
 		return view.StoreError
 	}
-	ctx, cancel := context.WithTimeout(ctx, member.HeartbeatTimeout)
-	defer cancel()
-	if in.n.config.Journal.Durability() == journal.Async { // a power failure may still lose the entries
-		select {
-		case <-time.After(member.HeartbeatInterval):
-		case <-ctx.Done():
-			return context.Cause(ctx)
+	if j := in.n.config.Journal; j.Durability() == journal.Async {
+		// The entries must survive a power failure, however slow the disk is. This forces a sync.
+		if err := journalIO(ctx, func() error { return j.AddIncarnation(in.self.Incarnation) }); err != nil {
+			return err
 		}
 	}
+	ctx, cancel := context.WithTimeout(ctx, member.HeartbeatTimeout)
+	defer cancel()
 	return in.n.store.SetWatermark(ctx, w)
 }
