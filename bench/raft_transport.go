@@ -39,8 +39,9 @@ func newRaftTransport(m *meter, lis net.Listener, self peer, all []peer) *raftTr
 	w.ctx, w.cancel = context.WithCancel(context.Background())
 	for _, p := range all {
 		if p.ID != self.ID {
-			w.queues[p.ID] = make(chan *raftpb.Message, raftQueue)
-			w.running.Go(func() { w.sendLoop(p.Addr, w.queues[p.ID]) })
+			queue := make(chan *raftpb.Message, raftQueue)
+			w.queues[p.ID] = queue
+			w.running.Go(func() { w.sendLoop(p.Addr, queue) })
 		}
 	}
 	w.running.Go(w.accept)
