@@ -35,7 +35,7 @@ groups:
         annotations:
           summary: >-
             {{ $labels.understudy_replica_name }} is the only in-sync replica of group {{ $labels.understudy_group }}.
-          runbook: docs/operations/runbooks/replica-lagging.md
+          runbook: docs/operations/runbooks/under-replicated.md
       - alert: UnderstudyNotReady
         expr: understudy_replica_ready == 0
         for: 2m

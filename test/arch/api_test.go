@@ -77,11 +77,11 @@ func listAPI(t *testing.T, fsys fs.FS) []string {
 	}
 	var lines []string
 	for _, f := range parse(t, fsys, true) {
-		if f.test || slices.ContainsFunc(strings.Split(f.folder, "/"), private) ||
+		if f.test || slices.ContainsFunc(strings.Split(f.dir, "/"), private) ||
 			testOnlyTag.MatchString(f.source) {
 			continue
 		}
-		pkg := f.folder
+		pkg := f.dir
 		if pkg == "." {
 			pkg = f.syntax.Name.Name
 		}

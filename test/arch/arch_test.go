@@ -1,9 +1,6 @@
-// Package arch holds the architecture's rules as tests, each with its
-// reason. Who breaks a rule on purpose edits the table, and gives a reason too.
-//
-// The rules are checked on the source as it lies in the tree, read by the test
-// itself: an import behind a build tag counts, nothing need compile, and a
-// cached result of go test is never stale.
+// Package arch tests the import rules, the public API and the consistency of the documentation with
+// the code. To change a rule, edit its table and give the reason. The tests parse the source
+// themselves, so they cover all build tags, and source changes invalidate cached results.
 package arch
 
 import (
@@ -23,119 +20,116 @@ import (
 
 const module = "github.com/understudy-rpc/understudy"
 
-// layer says what the packages of a folder may import of this module. A
-// package belongs to the layer with the longest folder that contains it, and
-// may always import its own layer. Tests may import what they like.
+// layer lists the packages of this module that a directory may import. A package belongs to the
+// layer with the longest matching directory, and may import its own layer. Tests are exempt.
 type layer struct {
-	folder string
-	may    []string // folders, each with all below it; "." is the root package alone
-	why    string
+	dir     string
+	allowed []string // directory trees; "." is the root package alone
+	reason  string
 }
 
-// layers is the table: data flows from interceptor over transport and wire to
-// replica and orderstate, and back, so imports go one way too.
+// layers keeps the dependencies between packages one-directional.
 var layers = []layer{
 	{".", []string{"internal/turn"},
-		"handlers import it: it pulls in nothing but what a turn's context holds"},
+		"handlers import this package, so it must have minimal dependencies"},
 	{"proto", nil,
-		"other languages generate the same: it knows nothing of this library"},
+		"generated code must not depend on the library"},
 	{"orderstate", nil,
-		"pure protocol state, so that it can be explored exhaustively"},
+		"the model checker needs pure protocol state"},
 	{"internal/wire", []string{"proto", "orderstate"},
-		"translates between these two, and decides nothing"},
+		"it only converts between protobuf messages and protocol state"},
 	{"election", nil,
-		"usable, and tested, without the rest"},
+		"it must be usable and testable on its own"},
 	{"journal", nil,
-		"what is kept is bytes to it: so a directory can be read, and tested, without a replica"},
+		"it stores opaque bytes, so a journal can be read without a replica"},
 	{"internal/grpcprobe", nil, "reflection on grpc-go's private names, and nothing else"},
 	{"internal/locator", []string{"election"}, "clients and replicas parse targets alike"},
 	{"internal/storeguard", []string{"election"},
-		"remembers what an election has said; users bring elections, and have no need of its memory"},
+		"it detects stale data for any election implementation"},
 	{"internal/client", []string{"proto", "orderstate", "internal/wire", "internal/storeguard", "election"},
-		"a source is driven by a client process, and will be by a group that calls another: it knows neither"},
+		"client processes and calling groups share this code, so it depends on neither"},
 	{"transport", []string{".", "proto", "internal/client", "internal/storeguard", "internal/wire", "internal/turn",
 		"election", "internal/grpcprobe", "internal/locator", "transport/internal/route"},
-		"a client links no replica; levels are the root package's, streams speak proto"},
+		"client binaries must not link the replica"},
 	{"transport/internal/route", []string{"proto"},
-		"the experimental gRPC alone: it knows replicas' names and addresses, and nothing of their protocol"},
+		"it isolates experimental gRPC APIs from the replication protocol"},
 	{"internal/checkpoint", []string{"proto", "internal/budget"},
-		"a state as bytes, on the wire and in files: what it means is for who writes and reads it"},
-	{"replica", []string{".", "proto", "orderstate", "journal", "internal/checkpoint", "internal/storeguard", "internal/wire",
-		"internal/turn", "internal/locator", "election", "transport", "replica/internal"},
-		"a replica is a source too, of forwarded and nested calls; interceptors stay on top of it"},
-	{"replica/internal/node", []string{".", "proto", "orderstate", "journal", "internal/checkpoint", "internal/storeguard",
-		"internal/wire", "election", "replica/internal"},
+		"it encodes checkpoints without interpreting them"},
+	{"replica", []string{".", "proto", "orderstate", "journal", "internal/checkpoint", "internal/storeguard",
+		"internal/wire", "internal/turn", "internal/locator", "election", "transport", "replica/internal"},
+		"a replica is also a client for nested calls; the interceptors depend on it"},
+	{"replica/internal/node", []string{".", "proto", "orderstate", "journal", "internal/checkpoint",
+		"internal/storeguard", "internal/wire", "election", "replica/internal"},
 		"runs the goroutines and talks to etcd and peers; the public API depends on it, never the reverse"},
 	{"replica/internal/server", []string{"proto", "orderstate", "internal/grpcprobe", "internal/wire", "internal/turn",
 		"replica/internal/executor", "replica/internal/member"},
 		"serves clients through a member, independently of etcd, peers and the journal"},
-	{"replica/internal/executor", []string{"proto", "orderstate", "internal/checkpoint", "internal/wire", "internal/turn"},
-		"executes what it is told to: it knows nothing of roles, elections or other replicas"},
-	{"replica/internal/member", []string{".", "proto", "orderstate", "journal", "internal/checkpoint", "internal/storeguard",
-		"internal/wire", "election", "replica/internal/executor"},
-		"one lock's room: packages node and server drive it with streams, RPCs and etcd"},
+	{"replica/internal/executor", []string{"proto", "orderstate", "internal/checkpoint", "internal/wire",
+		"internal/turn"},
+		"execution is independent of roles, elections and peers"},
+	{"replica/internal/member", []string{".", "proto", "orderstate", "journal", "internal/checkpoint",
+		"internal/storeguard", "internal/wire", "election", "replica/internal/executor"},
+		"it holds protocol state under one lock; packages node and server do the I/O"},
 	{"interceptor", []string{"internal/wire", "transport", "replica"},
-		"thin: what a user meets first, and nothing of its own"},
+		"it is a thin entry point without logic of its own"},
 	{"understudytest", []string{".", "proto", "orderstate", "journal", "internal", "election", "transport", "replica",
 		"interceptor"},
-		"a whole cluster in one process"},
+		"it runs a whole group in one process"},
 	{"internal/testutil/fakedisk", []string{"journal"},
 		"a journal for tests in fake time"},
 	{"internal/testutil/testservice", []string{".", "proto/understudy/v1"},
-		"services of tests, whose handlers call what users' handlers call"},
+		"test services use only the public handler API"},
 	{"internal/turn", []string{"orderstate"},
-		"what a turn's context holds, an orderNum among it: handlers and replicas meet here"},
+		"handlers and replicas share the turn's context through this package"},
 	{"internal", nil,
-		"a helper is a leaf: what needs a layer of ours belongs in a layer, with a row here"},
+		"helpers are leaf packages; a package with dependencies needs its own row"},
 }
 
-// ban keeps an import out.
+// ban forbids a set of imports.
 type ban struct {
-	imports []string // import paths, each with all below it
-	in      string   // the folder that may not import them; "" is the whole module
-	except  []string // files and folders in it that may
-	alone   bool     // these packages themselves, and not those below
-	tests   bool     // tests may not either
-	why     string
+	imports []string // import paths, including subpackages
+	in      string   // the directory that the ban applies to; "" is the whole module
+	except  []string // exempt files and directories
+	exact   bool     // do not ban subpackages
+	tests   bool     // also applies to tests
+	reason  string
 }
 
 var bans = []ban{
 	{imports: []string{"time", "sync", "context", "net"}, in: "orderstate",
-		why: "no clock, lock, cancellation or connection: values in, values out"},
+		reason: "pure state machines use no clocks, locks, contexts or connections"},
 	{imports: []string{"os", "math/rand", "crypto/rand", "runtime", "log"}, in: "orderstate",
-		why: "what it returns depends on its arguments alone; randomness is an input"},
+		reason: "results must depend only on arguments"},
 	{imports: []string{"google.golang.org/grpc"}, in: "internal/client",
-		why: "attempts and streams are its driver's: it is tested, and can be used, without a connection"},
-	{imports: []string{"google.golang.org/grpc"}, alone: true, in: "replica/internal/member",
-		why: "it is told what has come, and returns what is to be sent: no stream, server or client is its own"},
+		reason: "package transport does the I/O, so the client is testable without a connection"},
+	{imports: []string{"google.golang.org/grpc"}, exact: true, in: "replica/internal/member",
+		reason: "it processes and returns messages; its callers own the connections"},
 	{imports: []string{"go.etcd.io"}, in: "replica/internal/member",
-		why: "whoever asks the store waits for it, and may not hold the lock meanwhile"},
+		reason: "etcd requests block, so they must not run under the member's lock"},
 	{imports: []string{"google.golang.org/grpc/resolver", "google.golang.org/grpc/balancer"},
 		except: []string{"transport/internal/route"},
-		why:    "these APIs are experimental and do change: one package to mend"},
+		reason: "these APIs are experimental, so their use is confined to one package"},
 	{imports: []string{"go.etcd.io/etcd/client/v3/concurrency"}, tests: true,
-		why: "its Election can lead without a lease (etcd#19597) and forget its key (etcd#22123)"},
+		reason: "its Election can win without a lease (etcd#19597) and lose its key (etcd#22123)"},
 	{imports: []string{"go.etcd.io/etcd/server", "go.etcd.io/etcd/tests"}, tests: true,
-		why: "an embedded etcd costs users 40 modules: examples, bench and test have modules of their own"},
+		reason: "an embedded etcd would add 40 modules to users' dependencies"},
 }
 
-// standardOnly names the folders that import the standard library only.
+// standardOnly lists the directories that import only the standard library.
 var standardOnly = []string{"orderstate"}
 
-// sequential names the folders that start no goroutine and use no channel.
+// sequential lists the directories that use no goroutines or channels.
 var sequential = []string{"orderstate"}
 
-// driven names the folders that start no goroutine, and may wait in their callers'.
-var driven = []string{"replica/internal/member"}
+// noGoroutines lists the directories that may block but may not start goroutines.
+var noGoroutines = []string{"replica/internal/member"}
 
-// hands names the folders that have their users' loggers from options, and hand them to
-// internal/logs, where no lock is held while a user's handler runs; they never log to them, nor
-// keep them.
-var hands = []string{"election", "transport", "replica", "interceptor", "orderstate", "internal", "."}
+// loggerDirs lists the directories that must wrap a user's logger with internal/logs, so that the
+// user's handler never runs under a library lock.
+var loggerDirs = []string{"election", "transport", "replica", "interceptor", "orderstate", "internal", "."}
 
 const logs = "internal/logs"
 
-// TestArchitecture checks the tree.
 func TestArchitecture(t *testing.T) {
 	t.Parallel()
 	for _, v := range violations(t, os.DirFS("../..")) {
@@ -143,17 +137,14 @@ func TestArchitecture(t *testing.T) {
 	}
 }
 
-// TestPackageComments checks that every package of every module says what it
-// promises. The tools have no code.
 func TestPackageComments(t *testing.T) {
 	t.Parallel()
-	for _, v := range uncommented(t, os.DirFS("../..")) {
+	for _, v := range checkPackageComments(t, os.DirFS("../..")) {
 		t.Error(v)
 	}
 }
 
-// TestRulesBite plants one violation at a time, in a tree that has no other.
-func TestRulesBite(t *testing.T) {
+func TestArchitectureCheckDetectsViolations(t *testing.T) {
 	t.Parallel()
 	imports := func(pkg string, paths ...string) string {
 		src := "// Package " + pkg + " is planted.\npackage " + pkg + "\n"
@@ -202,7 +193,7 @@ func TestRulesBite(t *testing.T) {
 	if got := violations(t, tree("", "")); len(got) != 0 {
 		t.Fatalf("the clean tree has violations: %q", got)
 	}
-	if got := uncommented(t, tree("", "")); len(got) != 0 {
+	if got := checkPackageComments(t, tree("", "")); len(got) != 0 {
 		t.Fatalf("the clean tree has packages without a comment: %q", got)
 	}
 
@@ -254,133 +245,132 @@ func TestRulesBite(t *testing.T) {
 		}
 	}
 	for _, file := range []string{"replica/sub/b.go", "e2e/sub/b.go", "internal/sub/b_test.go"} {
-		if got := uncommented(t, tree(file, "// sub.\n\npackage sub\n")); len(got) != 1 {
+		if got := checkPackageComments(t, tree(file, "// sub.\n\npackage sub\n")); len(got) != 1 {
 			t.Errorf("%s has no package comment; reported: %q", file, got)
 		}
 	}
 }
 
-// violations returns what the root module of fsys does against the tables.
+// violations returns the root module's violations of the tables above.
 func violations(t *testing.T, fsys fs.FS) []string {
 	var found []string
-	report := func(file, what, why string) {
-		found = append(found, fmt.Sprintf("%s %s: %s", file, what, why))
+	report := func(file, problem, reason string) {
+		found = append(found, fmt.Sprintf("%s %s: %s", file, problem, reason))
 	}
 	for _, f := range parse(t, fsys, false) {
-		l, ok := layerOf(f.folder)
+		l, ok := layerOf(f.dir)
 		if !ok {
-			report(f.name, "is in no layer", "give its folder a row in the table of layers")
+			report(f.name, "is in no layer", "add its directory to the layers table")
 			continue
 		}
 		for _, imported := range f.imports() {
 			for _, b := range bans {
 				if b.forbids(f, imported) {
-					report(f.name, "imports "+imported, b.why)
+					report(f.name, "imports "+imported, b.reason)
 				}
 			}
 			if f.test {
 				continue
 			}
-			ours, isOurs := strings.CutPrefix(imported+"/", module+"/")
-			ours = path.Clean(ours)
+			local, isLocal := strings.CutPrefix(imported+"/", module+"/")
+			local = path.Clean(local)
 			switch {
-			case isOurs && !l.allows(ours):
-				report(f.name, "imports "+imported, l.folder+" may import "+list(l.may)+" of ours: "+l.why)
-			case !isOurs && !standard(imported) && slices.Contains(standardOnly, l.folder):
-				report(f.name, "imports "+imported, l.folder+" imports the standard library only: "+l.why)
+			case isLocal && !l.allows(local):
+				report(f.name, "imports "+imported, l.dir+" may import "+list(l.allowed)+" from this module: "+l.reason)
+			case !isLocal && !isStandard(imported) && slices.Contains(standardOnly, l.dir):
+				report(f.name, "imports "+imported, l.dir+" imports the standard library only: "+l.reason)
 			}
 		}
-		if !f.test && f.folder != logs && slices.ContainsFunc(hands, func(h string) bool {
-			return under(f.folder, h)
+		if !f.test && f.dir != logs && slices.ContainsFunc(loggerDirs, func(h string) bool {
+			return under(f.dir, h)
 		}) {
-			for _, what := range loggers(f) {
-				report(f.name, what,
-					"a user's log handler may block, or ask who logs: give the logger to logs.New at once, and use "+
-						"what that returns")
+			for _, problem := range checkLoggers(f) {
+				report(f.name, problem,
+					"a user's log handler may block or call the library; wrap the logger with logs.New and use "+
+						"only the result")
 			}
 		}
-		if !f.test && slices.Contains(sequential, l.folder) {
-			if at := concurrency(f.syntax); at != "" {
-				report(f.name, "has a "+at, l.folder+" is sequential: "+l.why)
+		if !f.test && slices.Contains(sequential, l.dir) {
+			if construct := concurrency(f.syntax); construct != "" {
+				report(f.name, "has a "+construct, l.dir+" is sequential: "+l.reason)
 			}
 		}
-		if !f.test && slices.Contains(driven, l.folder) && starts(f.syntax) {
-			report(f.name, "starts a goroutine", l.folder+" is driven: "+l.why)
+		if !f.test && slices.Contains(noGoroutines, l.dir) && startsGoroutine(f.syntax) {
+			report(f.name, "starts a goroutine", l.dir+" must run in its callers' goroutines: "+l.reason)
 		}
 	}
 	return found
 }
 
-// uncommented returns the folders of fsys whose package, in any module, has no
-// package comment. A package made of tests alone needs one too.
-func uncommented(t *testing.T, fsys fs.FS) []string {
+// checkPackageComments reports packages without a package comment, including test-only ones.
+func checkPackageComments(t *testing.T, fsys fs.FS) []string {
 	commented, packages := map[string]bool{}, []string{}
 	for _, f := range parse(t, fsys, true) {
 		if strings.HasSuffix(f.syntax.Name.Name, "_test") {
 			continue
 		}
-		if !slices.Contains(packages, f.folder) {
-			packages = append(packages, f.folder)
+		if !slices.Contains(packages, f.dir) {
+			packages = append(packages, f.dir)
 		}
 		if f.syntax.Doc != nil {
-			commented[f.folder] = true
+			commented[f.dir] = true
 		}
 	}
 	var found []string
-	for _, folder := range packages {
-		if !commented[folder] {
-			found = append(found, "the package in "+folder+
-				" has no package comment: say what it promises, and what its user must write")
+	for _, dir := range packages {
+		if !commented[dir] {
+			found = append(found, "the package in "+dir+
+				" has no package comment")
 		}
 	}
 	return found
 }
 
-// layerOf returns the layer that a folder belongs to, if there is one.
-func layerOf(folder string) (layer, bool) {
+// layerOf returns the layer that contains dir, if any.
+func layerOf(dir string) (layer, bool) {
 	var best layer
 	for _, l := range layers {
-		if under(folder, l.folder) && len(l.folder) >= len(best.folder) {
+		if under(dir, l.dir) && len(l.dir) >= len(best.dir) {
 			best = l
 		}
 	}
-	return best, best.folder != ""
+	return best, best.dir != ""
 }
 
-// allows says whether packages of the layer may import a folder of ours.
-func (l layer) allows(folder string) bool {
-	own, ok := layerOf(folder)
+// allows reports whether the layer may import the package in dir.
+func (l layer) allows(dir string) bool {
+	own, ok := layerOf(dir)
 	switch {
 	case !ok:
 		return false
-	case own.folder == l.folder:
-		return l.folder != "internal" // each helper is a leaf of its own
-	case own.folder == "internal": // leaves are for all
-		return !slices.Contains(standardOnly, l.folder)
+	case own.dir == l.dir:
+		return l.dir != "internal" // helpers may not import each other
+	case own.dir == "internal": // any layer may import a helper
+		return !slices.Contains(standardOnly, l.dir)
 	}
-	return slices.ContainsFunc(l.may, func(m string) bool { return under(folder, m) })
+	return slices.ContainsFunc(l.allowed, func(m string) bool { return under(dir, m) })
 }
 
 func (b ban) forbids(f file, imported string) bool {
-	if f.test && !b.tests || b.in != "" && !under(f.folder, b.in) || slices.ContainsFunc(b.except, func(e string) bool {
+	if f.test && !b.tests || b.in != "" && !under(f.dir, b.in) || slices.ContainsFunc(b.except, func(e string) bool {
 		return under(f.name, e)
 	}) {
 		return false
 	}
 	return slices.ContainsFunc(b.imports, func(p string) bool {
-		return imported == p || !b.alone && under(imported, p)
+		return imported == p || !b.exact && under(imported, p)
 	})
 }
 
-// under says whether a slash-separated path is parent, or below it. The root
-// package has nothing below it.
+// under reports whether the slash-separated path name is parent or inside it. The parent "."
+// matches only itself.
 func under(name, parent string) bool {
 	return name == parent || strings.HasPrefix(name, parent+"/")
 }
 
-// standard says whether an import path is of the standard library: no module's
-// path starts with an element that has no dot.
-func standard(imported string) bool {
+// isStandard reports whether an import path belongs to the standard library, whose first path
+// elements contain no dot.
+func isStandard(imported string) bool {
 	first, _, _ := strings.Cut(imported, "/")
 	return !strings.Contains(first, ".")
 }
@@ -405,9 +395,8 @@ func concurrency(f *ast.File) string {
 	return found
 }
 
-// starts says whether a file starts a goroutine, by itself or by what the standard library has for
-// that.
-func starts(f *ast.File) (found bool) {
+// startsGoroutine reports whether f has a go statement or uses Go or AfterFunc.
+func startsGoroutine(f *ast.File) (found bool) {
 	ast.Inspect(f, func(n ast.Node) bool {
 		switch n := n.(type) {
 		case *ast.GoStmt:
@@ -420,24 +409,24 @@ func starts(f *ast.File) (found bool) {
 	return found
 }
 
-// loggers returns what a file does with log/slog, but for levels, and functions with a parameter of
-// type *slog.Logger that give it to logs.New and do nothing else with it.
-func loggers(f file) (found []string) {
+// checkLoggers reports uses of log/slog other than levels and passing a *slog.Logger parameter to
+// logs.New.
+func checkLoggers(f file) (found []string) {
 	if !slices.Contains(f.imports(), "log/slog") {
 		return nil
 	}
-	types := map[ast.Node]bool{} // of such parameters
+	types := map[ast.Node]bool{} // type expressions of the logger parameters
 	for _, d := range f.syntax.Decls {
 		fn, ok := d.(*ast.FuncDecl)
 		if !ok || fn.Body == nil {
 			continue
 		}
-		users := map[string]bool{}
+		params := map[string]bool{}
 		for _, p := range fn.Type.Params.List {
-			if star, ok := p.Type.(*ast.StarExpr); ok && selected(star.X) == "slog.Logger" {
+			if star, ok := p.Type.(*ast.StarExpr); ok && selectorName(star.X) == "slog.Logger" {
 				types[star.X] = true
 				for _, name := range p.Names {
-					users[name.Name] = true
+					params[name.Name] = true
 				}
 			}
 		}
@@ -448,37 +437,37 @@ func loggers(f file) (found []string) {
 					return false
 				}
 			case *ast.CallExpr:
-				if selected(n.Fun) == "logs.New" {
+				if selectorName(n.Fun) == "logs.New" {
 					_, plain := n.Args[0].(*ast.Ident)
 					return !plain
 				}
 			case *ast.SelectorExpr:
 				if x, ok := n.X.(*ast.Ident); ok {
-					if users[x.Name] {
-						found = append(found, "uses a user's logger")
+					if params[x.Name] {
+						found = append(found, "uses an unwrapped logger")
 					}
-					return false // a field may have a user's logger's name
+					return false // skip the field name, which may equal the parameter's
 				}
 			case *ast.Ident:
-				if users[n.Name] {
-					found = append(found, "keeps a user's logger, or hands it on")
+				if params[n.Name] {
+					found = append(found, "stores or passes an unwrapped logger")
 				}
 			}
 			return true
 		})
 	}
 	ast.Inspect(f.syntax, func(n ast.Node) bool {
-		if s, ok := n.(*ast.SelectorExpr); ok && !types[s] && strings.HasPrefix(selected(s), "slog.") &&
-			!strings.HasPrefix(selected(s), "slog.Level") {
-			found = append(found, "uses "+selected(s))
+		if s, ok := n.(*ast.SelectorExpr); ok && !types[s] && strings.HasPrefix(selectorName(s), "slog.") &&
+			!strings.HasPrefix(selectorName(s), "slog.Level") {
+			found = append(found, "uses "+selectorName(s))
 		}
 		return true
 	})
 	return found
 }
 
-// selected is x.y as text, empty for anything else.
-func selected(e ast.Expr) string {
+// selectorName returns "x.y" for a selector on an identifier, and "" otherwise.
+func selectorName(e ast.Expr) string {
 	s, ok := e.(*ast.SelectorExpr)
 	if !ok {
 		return ""
@@ -493,7 +482,7 @@ func selected(e ast.Expr) string {
 // file is a parsed Go file.
 type file struct {
 	name   string // slash-separated, from the root of the tree
-	folder string
+	dir    string
 	test   bool
 	source string
 	set    *token.FileSet
@@ -510,8 +499,8 @@ func (f file) imports() []string {
 	return paths
 }
 
-// parse reads every Go file of the tree as the go command does, leaving out
-// testdata and hidden folders, and, unless nested, the modules below the root.
+// parse parses the tree's Go files, skipping the directories that the go command ignores. It
+// includes nested modules only if nested is true.
 func parse(t *testing.T, fsys fs.FS, nested bool) []file {
 	t.Helper()
 	var files []file
@@ -554,9 +543,9 @@ func parse(t *testing.T, fsys fs.FS, nested bool) []file {
 	return files
 }
 
-func list(folders []string) string {
-	if len(folders) == 0 {
+func list(dirs []string) string {
+	if len(dirs) == 0 {
 		return "nothing"
 	}
-	return strings.Join(folders, ", ")
+	return strings.Join(dirs, ", ")
 }

@@ -12,16 +12,14 @@ import (
 	"testing/fstest"
 )
 
-// TestDocs checks that what the documents name is there: files, tests, and what packages export.
-func TestDocs(t *testing.T) {
+func TestDocLinksAndNamesExist(t *testing.T) {
 	t.Parallel()
-	for _, v := range misnamed(t, os.DirFS("../..")) {
+	for _, v := range checkDocReferences(t, os.DirFS("../..")) {
 		t.Error(v)
 	}
 }
 
-// TestDocsBite plants one wrong name at a time.
-func TestDocsBite(t *testing.T) {
+func TestDocCheckDetectsBrokenReferences(t *testing.T) {
 	t.Parallel()
 	code := "package replica\nfunc Name() {}\ntype Status struct{}\nfunc (Status) String() {}\nvar V, W int\n"
 	good := "[a](replica/a.go#x) [b](https://b.example/c) `TestOne` `-run ClientDies` replica.Name(x) replica.W " +
@@ -44,7 +42,7 @@ func TestDocsBite(t *testing.T) {
 			"replica/a_test.go": {Data: []byte("package replica\nfunc TestOne() {}\nfunc TestClientDiesOften() {}\n")},
 			"README.md":         {Data: []byte(c.doc)},
 		}
-		if got := misnamed(t, tree); len(got) != c.reported {
+		if got := checkDocReferences(t, tree); len(got) != c.reported {
 			t.Errorf("%q: %d reported, want %d: %q", c.doc, len(got), c.reported, got)
 		}
 	}
@@ -53,21 +51,43 @@ func TestDocsBite(t *testing.T) {
 var (
 	link     = regexp.MustCompile(`\]\(([^)#:]*)(?:#([^)]*))?\)`)
 	testName = regexp.MustCompile("`(Test[A-Z]\\w*|Example\\w*)`")
-	ran      = regexp.MustCompile(`-run '?\^?(\w+)`)
+	runFlag  = regexp.MustCompile(`-run '?\^?(\w+)`)
 	exported = regexp.MustCompile(`\b(replica|transport|interceptor|election|understudy|understudytest)\.([A-Z]\w*)`)
 )
 
-// notYet are names that documents have because they aren't there.
-var notYet = map[string]bool{"understudy.Once": true}
+func readFile(t *testing.T, fsys fs.FS, name string) string {
+	t.Helper()
+	b, err := fs.ReadFile(fsys, name)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(b)
+}
+
+// docPatterns matches the documentation pages.
+var docPatterns = []string{"*.md", "*/README.md", "docs/*.md", "docs/*/*.md", "docs/*/*/*.md"}
+
+// glob returns the sorted names of the files that match any of the patterns.
+func glob(t *testing.T, fsys fs.FS, patterns ...string) (names []string) {
+	t.Helper()
+	for _, pattern := range patterns {
+		matched, err := fs.Glob(fsys, pattern)
+		if err != nil {
+			t.Fatal(err)
+		}
+		names = append(names, matched...)
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
+}
 
 var (
-	anchor  = regexp.MustCompile(`<a id="([^"]+)">`)
-	heading = regexp.MustCompile(`(?m)^#+ (.+)$`)
-	silent  = regexp.MustCompile(`[^\w -]`)
+	anchor      = regexp.MustCompile(`<a id="([^"]+)">`)
+	heading     = regexp.MustCompile(`(?m)^#+ (.+)$`)
+	punctuation = regexp.MustCompile(`[^\w -]`)
 )
 
-// anchors are the places in a document that a link may name: those that it marks, and its headings
-// as GitHub names them.
+// anchors returns a document's link targets: explicit anchors and GitHub's heading IDs.
 func anchors(t *testing.T, fsys fs.FS, doc string) map[string]bool {
 	t.Helper()
 	b, err := fs.ReadFile(fsys, doc)
@@ -79,19 +99,19 @@ func anchors(t *testing.T, fsys fs.FS, doc string) map[string]bool {
 		found[m[1]] = true
 	}
 	for _, m := range heading.FindAllStringSubmatch(string(b), -1) {
-		found[strings.ReplaceAll(silent.ReplaceAllString(strings.ToLower(m[1]), ""), " ", "-")] = true
+		found[strings.ReplaceAll(punctuation.ReplaceAllString(strings.ToLower(m[1]), ""), " ", "-")] = true
 	}
 	return found
 }
 
-// misnamed returns what the documents of the root and of docs name that isn't there.
-func misnamed(t *testing.T, fsys fs.FS) (found []string) {
+// checkDocReferences reports links, tests and exported names in the docs that do not exist.
+func checkDocReferences(t *testing.T, fsys fs.FS) (found []string) {
 	t.Helper()
 	tests, exports := map[string]bool{}, map[string]bool{}
 	for _, f := range parse(t, fsys, true) {
-		folder := path.Base(f.folder)
-		if f.folder == "." {
-			folder = "understudy"
+		dir := path.Base(f.dir)
+		if f.dir == "." {
+			dir = "understudy"
 		}
 		for _, d := range f.syntax.Decls {
 			switch d := d.(type) {
@@ -101,31 +121,23 @@ func misnamed(t *testing.T, fsys fs.FS) (found []string) {
 				case f.test:
 					tests[d.Name.Name] = true
 				default:
-					exports[folder+"."+d.Name.Name] = true
+					exports[dir+"."+d.Name.Name] = true
 				}
 			case *ast.GenDecl:
 				for _, s := range d.Specs {
 					switch s := s.(type) {
 					case *ast.TypeSpec:
-						exports[folder+"."+s.Name.Name] = true
+						exports[dir+"."+s.Name.Name] = true
 					case *ast.ValueSpec:
 						for _, n := range s.Names {
-							exports[folder+"."+n.Name] = true
+							exports[dir+"."+n.Name] = true
 						}
 					}
 				}
 			}
 		}
 	}
-	var docs []string
-	for _, pattern := range []string{"README.md", "CHANGELOG.md", "CONTRIBUTING.md", "docs/*.md"} {
-		matched, err := fs.Glob(fsys, pattern)
-		if err != nil {
-			t.Fatal(err)
-		}
-		docs = append(docs, matched...)
-	}
-	for _, doc := range docs {
+	for _, doc := range glob(t, fsys, docPatterns...) {
 		b, err := fs.ReadFile(fsys, doc)
 		if err != nil {
 			t.Fatal(err)
@@ -136,9 +148,9 @@ func misnamed(t *testing.T, fsys fs.FS) (found []string) {
 				to = path.Join(path.Dir(doc), m[1])
 			}
 			if _, err := fs.Stat(fsys, to); err != nil {
-				found = append(found, doc+" has a link to "+m[1]+", which isn't there")
+				found = append(found, doc+" has a link to "+m[1]+", which does not exist")
 			} else if path.Ext(to) == ".md" && m[2] != "" && !anchors(t, fsys, to)[m[2]] {
-				found = append(found, doc+" has a link to "+m[1]+"#"+m[2]+", and there is no such place")
+				found = append(found, doc+" has a link to "+m[1]+"#"+m[2]+", but the anchor does not exist")
 			}
 		}
 		for _, m := range testName.FindAllStringSubmatch(string(b), -1) {
@@ -146,34 +158,32 @@ func misnamed(t *testing.T, fsys fs.FS) (found []string) {
 				found = append(found, doc+" names "+m[1]+", and there is no such test")
 			}
 		}
-		for _, m := range ran.FindAllStringSubmatch(string(b), -1) {
-			some := false
+		for _, m := range runFlag.FindAllStringSubmatch(string(b), -1) {
+			matched := false
 			for name := range tests {
-				some = some || strings.Contains(name, m[1])
+				matched = matched || strings.Contains(name, m[1])
 			}
-			if !some {
+			if !matched {
 				found = append(found, doc+" has -run "+m[1]+", which runs no test")
 			}
 		}
 		for _, m := range exported.FindAllStringSubmatch(string(b), -1) {
-			if !exports[m[0]] && !notYet[m[0]] {
-				found = append(found, doc+" names "+m[0]+", which isn't exported")
+			if !exports[m[0]] {
+				found = append(found, doc+" names "+m[0]+", which is not exported")
 			}
 		}
 	}
 	return found
 }
 
-// TestReadme checks that the README's Go is code that compiles: each block is a part of a file.
-func TestReadme(t *testing.T) {
+func TestReadmeCodeIsCompiled(t *testing.T) {
 	t.Parallel()
-	for _, v := range uncompiled(t, os.DirFS("../..")) {
+	for _, v := range checkReadmeCode(t, os.DirFS("../..")) {
 		t.Error(v)
 	}
 }
 
-// TestReadmeBites changes what one of two blocks says.
-func TestReadmeBites(t *testing.T) {
+func TestReadmeCheckDetectsOutdatedCode(t *testing.T) {
 	t.Parallel()
 	const readme = "```go\nvar a int\n```\n\n```sh\nls\n```\n\n```go\nvar b = f(\n\t1)\n```\n"
 	for have, reported := range map[string]int{
@@ -182,7 +192,7 @@ func TestReadmeBites(t *testing.T) {
 		"package x\n\nvar c = 1\n":                   2,
 	} {
 		tree := fstest.MapFS{"README.md": {Data: []byte(readme)}, "a.go": {Data: []byte(have)}}
-		if got := uncompiled(t, tree); len(got) != reported {
+		if got := checkReadmeCode(t, tree); len(got) != reported {
 			t.Errorf("%q: %d reported, want %d: %q", have, len(got), reported, got)
 		}
 	}
@@ -190,8 +200,8 @@ func TestReadmeBites(t *testing.T) {
 
 var goBlock = regexp.MustCompile("(?s)\n?```go\n(.*?)```")
 
-// uncompiled returns the Go blocks of the README that no Go file of any module has.
-func uncompiled(t *testing.T, fsys fs.FS) (found []string) {
+// checkReadmeCode reports the README's Go blocks that are not excerpts of a Go file.
+func checkReadmeCode(t *testing.T, fsys fs.FS) (found []string) {
 	t.Helper()
 	readme, err := fs.ReadFile(fsys, "README.md")
 	if err != nil {
@@ -200,77 +210,71 @@ func uncompiled(t *testing.T, fsys fs.FS) (found []string) {
 	files := parse(t, fsys, true)
 	for _, m := range goBlock.FindAllStringSubmatch(string(readme), -1) {
 		if !slices.ContainsFunc(files, func(f file) bool { return strings.Contains(f.source, m[1]) }) {
-			found = append(found, "the README shows code that is in no file, so nobody compiles it:\n"+m[1])
+			found = append(found, "this README code block is not an excerpt of a Go file:\n"+m[1])
 		}
 	}
 	return found
 }
 
-// TestWhereThingsAre checks that what docs/protocol.md says of the code is there: `Primary.Order`
-// is a method or a field of a type of that name, or a package's function; `orderstate/primary.go`
-// is a file.
-func TestWhereThingsAre(t *testing.T) {
+func TestInternalsDocsCiteExistingCode(t *testing.T) {
 	t.Parallel()
-	for _, v := range misplaced(t, os.DirFS("../..")) {
+	for _, v := range checkInternalNames(t, os.DirFS("../..")) {
 		t.Error(v)
 	}
 }
 
-// TestWhereThingsAreBites names what is there, and what isn't.
-func TestWhereThingsAreBites(t *testing.T) {
+func TestInternalsCheckDetectsUnknownNames(t *testing.T) {
 	t.Parallel()
-	const code = "package replica\n\ntype life struct{ gate bool }\nfunc (*life) run() {}\nfunc join() {}\n" +
+	const code = "package replica\n\ntype node struct{ gate bool }\nfunc (*node) run() {}\nfunc join() {}\n" +
 		"type store interface{ Read() }\n"
-	const good = "`life.run`, `life.gate`, `replica.join`, `store.Read`, `replica/a.go`, `doc.go`, `run`"
+	const good = "`node.run`, `node.gate`, `replica.join`, `store.Read`, `replica/a.go`, `doc.go`, `run`"
 	for _, c := range []struct {
 		doc      string
 		reported int
 	}{
 		{good, 0},
-		{good + " `life.walk`", 1},
-		{good + " `death.run`", 1},
+		{good + " `node.walk`", 1},
+		{good + " `other.run`", 1},
 		{good + " `replica/b.go`", 1},
 	} {
-		tree := fstest.MapFS{"replica/a.go": {Data: []byte(code)}, "docs/protocol.md": {Data: []byte(c.doc)}}
-		if got := misplaced(t, tree); len(got) != c.reported {
+		tree := fstest.MapFS{"replica/a.go": {Data: []byte(code)}, protocolPage: {Data: []byte(c.doc)}}
+		if got := checkInternalNames(t, tree); len(got) != c.reported {
 			t.Errorf("%q: %d reported, want %d: %q", c.doc, len(got), c.reported, got)
 		}
 	}
 }
 
 var (
-	placed = regexp.MustCompile("`(\\w+\\.[A-Za-z]\\w*)`")
-	filed  = regexp.MustCompile("`(\\w+/[\\w/]+\\.go)`")
+	qualifiedName = regexp.MustCompile("`(\\w+\\.[A-Za-z]\\w*)`")
+	goFileName    = regexp.MustCompile("`(\\w+/[\\w/]+\\.go)`")
 )
 
-// misplaced returns the names in docs/protocol.md that no type and no package has.
-func misplaced(t *testing.T, fsys fs.FS) (found []string) {
+// checkInternalNames reports files and qualified names, such as Primary.Order, that docs/internals
+// cites but that do not exist.
+func checkInternalNames(t *testing.T, fsys fs.FS) (found []string) {
 	t.Helper()
-	doc, err := fs.ReadFile(fsys, "docs/protocol.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	there := map[string]bool{}
-	for _, f := range parse(t, fsys, false) {
+	declared := map[string]bool{}
+	for _, f := range parse(t, fsys, true) {
 		for _, d := range f.syntax.Decls {
 			switch d := d.(type) {
 			case *ast.FuncDecl:
-				of := path.Base(f.folder)
+				owner := f.syntax.Name.Name
 				if d.Recv != nil {
-					of = receiver(d.Recv.List[0].Type)
+					owner = receiver(d.Recv.List[0].Type)
 				}
-				there[of+"."+d.Name.Name] = true
+				declared[owner+"."+d.Name.Name] = true
 			case *ast.GenDecl:
 				for _, s := range d.Specs {
 					if values, ok := s.(*ast.ValueSpec); ok {
 						for _, n := range values.Names {
-							there[path.Base(f.folder)+"."+n.Name] = true
+							declared[f.syntax.Name.Name+"."+n.Name] = true
 						}
 					}
 					spec, ok := s.(*ast.TypeSpec)
 					if !ok {
 						continue
 					}
+					declared[f.syntax.Name.Name+"."+spec.Name.Name] = true
 					var members *ast.FieldList
 					switch t := spec.Type.(type) {
 					case *ast.StructType:
@@ -282,27 +286,30 @@ func misplaced(t *testing.T, fsys fs.FS) (found []string) {
 					}
 					for _, m := range members.List {
 						for _, n := range m.Names {
-							there[spec.Name.Name+"."+n.Name] = true
+							declared[spec.Name.Name+"."+n.Name] = true
 						}
 					}
 				}
 			}
 		}
 	}
-	for _, m := range placed.FindAllStringSubmatch(string(doc), -1) {
-		if ext := path.Ext(m[1]); ext != ".go" && ext != ".md" && !there[m[1]] {
-			found = append(found, "docs/protocol.md names "+m[1]+", which is nowhere")
+	for _, page := range glob(t, fsys, "docs/internals/*.md") {
+		doc := readFile(t, fsys, page)
+		for _, m := range qualifiedName.FindAllStringSubmatch(doc, -1) {
+			if ext := path.Ext(m[1]); ext != ".go" && ext != ".md" && !declared[m[1]] {
+				found = append(found, page+" names "+m[1]+", which is not declared")
+			}
 		}
-	}
-	for _, m := range filed.FindAllStringSubmatch(string(doc), -1) {
-		if _, err := fs.Stat(fsys, m[1]); err != nil {
-			found = append(found, "docs/protocol.md names the file "+m[1]+", which isn't there")
+		for _, m := range goFileName.FindAllStringSubmatch(doc, -1) {
+			if _, err := fs.Stat(fsys, m[1]); err != nil {
+				found = append(found, page+" names the file "+m[1]+", which does not exist")
+			}
 		}
 	}
 	return found
 }
 
-// receiver is the name of the type whose method it is.
+// receiver returns the type name of a method receiver.
 func receiver(e ast.Expr) string {
 	switch e := e.(type) {
 	case *ast.StarExpr:

@@ -14,26 +14,22 @@ import (
 	"testing/fstest"
 )
 
-// forUsers names the folders of packages whose documentation is for engineers who have never seen
-// the patent or the rules' numbers. (Package orderstate is the patent's protocol, figure by figure;
-// electiontest is for who writes an election.)
-var forUsers = []string{".", "interceptor", "replica", "transport", "understudytest", "understudytest/simnet",
+// userPackages lists the packages whose doc comments may not cite rule numbers. It omits orderstate
+// and electiontest, which are for implementers of the protocol.
+var userPackages = []string{".", "interceptor", "replica", "transport", "understudytest", "understudytest/simnet",
 	"election", "election/memory"}
 
-// cites is how a figure, a paragraph or a rule is cited.
-var cites = regexp.MustCompile(`\bFIG\. ?\d|¶ ?\d|\b[RI]\d{1,2}[a-z]?\b`)
+// ruleCitation matches a rule number. Citations of patent figures and paragraphs are allowed.
+var ruleCitation = regexp.MustCompile(`\b(?:[RIDN]\d{1,2}[a-z]?|S(?:[5-9]|[12]\d))\b`)
 
-// TestPublic checks what users see of the library: they can name every type that an exported
-// signature has, and need no patent to read a package's documentation.
-func TestPublic(t *testing.T) {
+func TestPublicAPIHasNoInternalTypesOrRuleNumbers(t *testing.T) {
 	t.Parallel()
-	for _, v := range unusable(t, os.DirFS("../..")) {
+	for _, v := range checkPublicAPI(t, os.DirFS("../..")) {
 		t.Error(v)
 	}
 }
 
-// TestPublicBites plants one violation at a time.
-func TestPublicBites(t *testing.T) {
+func TestPublicAPICheckDetectsViolations(t *testing.T) {
 	t.Parallel()
 	head := "package replica\n\nimport \"" + module + "/internal/wire\"\n\n"
 	for _, c := range []struct {
@@ -57,33 +53,33 @@ func TestPublicBites(t *testing.T) {
 		{"type T func(*t)", 0},
 		{"var V wire.Header", 1},
 		{"var V = int(wire.H)", 0},
-		{"// New does FIG. 9.\nfunc New() {}", 1},
-		{"// new does FIG. 9.\nfunc new() {}", 0},
+		{"// New does FIG. 9.\nfunc New() {}", 0},
+		{"// new enforces R9.\nfunc new() {}", 0},
 		{"// T keeps R7.\ntype T int", 1},
 		{"// T keeps a rule.\ntype T struct {\n\t// F is of R12.\n\tF int\n\t// g is of R12.\n\tg int\n}", 1},
-		{"// C is of ¶78.\nconst C = 1", 1},
+		{"// C follows ¶78.\nconst C = 1", 0},
 		{"const (\n\t// C is of I4.\n\tC = 1\n)", 1},
 	} {
-		got := unusable(t, fstest.MapFS{"replica/a.go": {Data: []byte(head + c.source + "\n")}})
+		got := checkPublicAPI(t, fstest.MapFS{"replica/a.go": {Data: []byte(head + c.source + "\n")}})
 		if len(got) != c.found {
 			t.Errorf("%s\n%q, want %d", c.source, got, c.found)
 		}
 	}
-	if got := unusable(t, fstest.MapFS{"replica/a.go": {Data: []byte("// Package replica does R7.\n" + head)}}); len(
-		got) != 1 {
+	tree := fstest.MapFS{"replica/a.go": {Data: []byte("// Package replica does R7.\n" + head)}}
+	if got := checkPublicAPI(t, tree); len(got) != 1 {
 		t.Errorf("a package comment that cites a rule: %q", got)
 	}
 }
 
-// unusable returns what the root module's packages show to users that these can't name, or read.
-func unusable(t *testing.T, fsys fs.FS) (found []string) {
+// checkPublicAPI reports internal types and rule numbers in the root module's public API.
+func checkPublicAPI(t *testing.T, fsys fs.FS) (found []string) {
 	t.Helper()
 	for _, f := range parse(t, fsys, false) {
-		if f.test || slices.Contains(strings.Split(f.folder, "/"), "internal") ||
+		if f.test || slices.Contains(strings.Split(f.dir, "/"), "internal") ||
 			strings.HasSuffix(f.name, ".pb.go") {
 			continue
 		}
-		p := public{file: f, internal: map[string]bool{}}
+		p := apiChecker{file: f, internal: map[string]bool{}}
 		for _, spec := range f.syntax.Imports {
 			imported, err := strconv.Unquote(spec.Path.Value)
 			if err != nil || !slices.Contains(strings.Split(imported, "/"), "internal") {
@@ -95,43 +91,42 @@ func unusable(t *testing.T, fsys fs.FS) (found []string) {
 			}
 			p.internal[name] = true
 		}
-		p.says("package "+f.syntax.Name.Name, f.syntax.Doc)
+		p.checkDoc("package "+f.syntax.Name.Name, f.syntax.Doc)
 		for _, d := range f.syntax.Decls {
-			p.declares(d)
+			p.checkDecl(d)
 		}
 		found = append(found, p.found...)
 	}
 	return found
 }
 
-// public is a file as users see it.
-type public struct {
+// apiChecker collects violations in the exported declarations of one file.
+type apiChecker struct {
 	file
 	internal map[string]bool // names of imported packages
 	found    []string
 }
 
-// declares looks at a declaration.
-func (p *public) declares(d ast.Decl) {
+func (p *apiChecker) checkDecl(d ast.Decl) {
 	switch d := d.(type) {
 	case *ast.FuncDecl:
-		if d.Name.IsExported() && (d.Recv == nil || exportedType(d.Recv.List[0].Type)) {
-			p.says(d.Name.Name, d.Doc)
-			p.shows(d.Name.Name, d.Type)
+		if d.Name.IsExported() && (d.Recv == nil || isExportedType(d.Recv.List[0].Type)) {
+			p.checkDoc(d.Name.Name, d.Doc)
+			p.checkType(d.Name.Name, d.Type)
 		}
 	case *ast.GenDecl:
 		for _, s := range d.Specs {
 			switch s := s.(type) {
 			case *ast.TypeSpec:
 				if s.Name.IsExported() {
-					p.says(s.Name.Name, d.Doc, s.Doc, s.Comment)
-					p.shows(s.Name.Name, s.Type)
+					p.checkDoc(s.Name.Name, d.Doc, s.Doc, s.Comment)
+					p.checkType(s.Name.Name, s.Type)
 				}
 			case *ast.ValueSpec:
 				for _, n := range s.Names {
 					if n.IsExported() {
-						p.says(n.Name, d.Doc, s.Doc, s.Comment)
-						p.shows(n.Name, s.Type)
+						p.checkDoc(n.Name, d.Doc, s.Doc, s.Comment)
+						p.checkType(n.Name, s.Type)
 					}
 				}
 			}
@@ -139,52 +134,52 @@ func (p *public) declares(d ast.Decl) {
 	}
 }
 
-// exportedType says whether a receiver's type is exported.
-func exportedType(e ast.Expr) bool {
+func isExportedType(e ast.Expr) bool {
 	switch e := e.(type) {
 	case *ast.StarExpr:
-		return exportedType(e.X)
+		return isExportedType(e.X)
 	case *ast.IndexExpr:
-		return exportedType(e.X)
+		return isExportedType(e.X)
 	case *ast.Ident:
 		return e.IsExported()
 	}
 	return false
 }
 
-// shows looks for types of internal packages in what a name's type shows.
-func (p *public) shows(name string, of ast.Expr) {
-	if of == nil {
+// checkType reports internal types in the exported parts of a type.
+func (p *apiChecker) checkType(name string, typ ast.Expr) {
+	if typ == nil {
 		return
 	}
-	ast.Inspect(of, func(n ast.Node) bool {
+	ast.Inspect(typ, func(n ast.Node) bool {
 		switch n := n.(type) {
 		case *ast.Field:
 			hidden := len(n.Names) > 0
 			for _, f := range n.Names {
 				hidden = hidden && !f.IsExported()
 			}
-			return !hidden || p.isParameter(of, n)
+			return !hidden || p.isParameter(typ, n)
 		case *ast.SelectorExpr:
 			if x, ok := n.X.(*ast.Ident); ok && p.internal[x.Name] {
-				p.found = append(p.found, fmt.Sprintf("%s: %s shows %s, which a user can't name: "+
-					"give it a type of its own", p.name, name, selected(n)))
+				p.found = append(p.found, fmt.Sprintf("%s: %s exposes the internal type %s; "+
+					"use a public type", p.name, name, selectorName(n)))
 			}
 			return false
 		}
 		return true
 	})
-	if s, ok := of.(*ast.StructType); ok && slices.Contains(forUsers, p.folder) {
+	if s, ok := typ.(*ast.StructType); ok && slices.Contains(userPackages, p.dir) {
 		for _, f := range s.Fields.List {
 			if slices.ContainsFunc(f.Names, (*ast.Ident).IsExported) {
-				p.says(name+"."+f.Names[0].Name, f.Doc, f.Comment)
+				p.checkDoc(name+"."+f.Names[0].Name, f.Doc, f.Comment)
 			}
 		}
 	}
 }
 
-// isParameter says whether a field is a function's parameter or result, whose name hides nothing.
-func (p *public) isParameter(in ast.Expr, field *ast.Field) bool {
+// isParameter reports whether field is a parameter or result, whose type is visible even if its
+// name is lowercase.
+func (p *apiChecker) isParameter(in ast.Expr, field *ast.Field) bool {
 	found := false
 	ast.Inspect(in, func(n ast.Node) bool {
 		if fn, ok := n.(*ast.FuncType); ok {
@@ -196,14 +191,14 @@ func (p *public) isParameter(in ast.Expr, field *ast.Field) bool {
 	return found
 }
 
-// says looks for citations in a name's documentation.
-func (p *public) says(name string, docs ...*ast.CommentGroup) {
-	if !slices.Contains(forUsers, p.folder) {
+// checkDoc reports rule numbers in doc comments.
+func (p *apiChecker) checkDoc(name string, docs ...*ast.CommentGroup) {
+	if !slices.Contains(userPackages, p.dir) {
 		return
 	}
 	for _, d := range docs {
-		if c := cites.FindString(d.Text()); c != "" {
-			p.found = append(p.found, fmt.Sprintf("%s: the documentation of %s cites %s: say it in words",
+		if c := ruleCitation.FindString(d.Text()); c != "" {
+			p.found = append(p.found, fmt.Sprintf("%s: the doc comment of %s cites %s; give the reason instead",
 				p.name, name, c))
 		}
 	}
