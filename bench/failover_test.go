@@ -66,7 +66,7 @@ func TestTrialMeasuresFailover(t *testing.T) {
 	}
 }
 
-func TestGapOf(t *testing.T) {
+func TestGapOfMeasuresInterruption(t *testing.T) {
 	t.Parallel()
 	faultAt := time.Now()
 	at := func(started, ended int) callSpan {
@@ -87,8 +87,8 @@ func TestGapOf(t *testing.T) {
 // fakeServer is a counter client whose Add returns the function's error.
 type fakeServer func(context.Context) error
 
-func (a fakeServer) Add(ctx context.Context, _ *counter.AddRequest, _ ...grpc.CallOption) (*counter.AddReply, error) {
-	return &counter.AddReply{}, a(ctx)
+func (s fakeServer) Add(ctx context.Context, _ *counter.AddRequest, _ ...grpc.CallOption) (*counter.AddReply, error) {
+	return &counter.AddReply{}, s(ctx)
 }
 
 // The client finds the new leader, avoids a server that timed out, and stops at the call's
@@ -136,7 +136,7 @@ func TestRetryingClientFindsLeader(t *testing.T) {
 	}
 }
 
-// Renders the section from synthetic trials.
+// Renders the failover section of RESULTS.md from synthetic trials.
 func TestWriteFailovers(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()

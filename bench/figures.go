@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// metric is a quantity computed from a window.
+// metric is a quantity computed from one measurement window, such as CPU time per call.
 type metric struct {
 	name  string // key in JSON output
 	text  string // table label; sub-items are indented

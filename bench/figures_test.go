@@ -111,7 +111,7 @@ func TestQuickOutput(t *testing.T) {
 	for _, line := range []string{"reflected_cpu_x_plain_64=2.00", "reflected_cpu_x_hashicorp_64=0.40",
 		"direct_allocs_client_over_plain_64=20", "hashicorp_calls_x_plain_64=1.00", "plain_p50_1=0.00"} {
 		if !strings.Contains("\n"+b.String(), "\n"+line+"\n") {
-			t.Errorf("%q is missing", line)
+			t.Errorf("output lacks the line %q", line)
 		}
 	}
 	if strings.Contains(b.String(), "hashicorp_cpu_x_hashicorp") || strings.Contains(b.String(), "NaN") {

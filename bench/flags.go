@@ -22,7 +22,7 @@ type (
 		Replicas int           `json:"replicas"`
 		Request  int           `json:"request"`  // bytes
 		Deadline time.Duration `json:"deadline"` // per call; 0: none
-		Delay    time.Duration `json:"delay"`    // one way
+		Delay    time.Duration `json:"delay"`    // added one-way network latency
 		Tight    bool          `json:"tight"`
 		Sessions int           `json:"sessions"` // client connections; 0 means 1
 		Groups   int           `json:"groups"`   // Understudy groups per server process; 0 means 1

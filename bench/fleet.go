@@ -419,8 +419,8 @@ func (f *fleet) usage(ctx context.Context) (reading, error) {
 	return r, err
 }
 
-// each sends a command to all processes concurrently and passes each reply to then. The client has
-// the last index.
+// each sends a command to all processes concurrently and passes each reply to the callback. The
+// client has the last index.
 func (f *fleet) each(ctx context.Context, c command, then func(i int, e event)) error {
 	return requestAll(ctx, f.processes(), c, requestTimeout, then)
 }

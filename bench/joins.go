@@ -25,7 +25,7 @@ const joinWarmUp = 3 * time.Second // also provides the baseline p99
 // joinCase is a scenario in which replicas are killed under load and restarted.
 type joinCase struct {
 	name, system string
-	bulk         int     // MiB
+	bulk         int     // snapshot size in MiB
 	primary      bool    // kill the primary instead of a backup
 	all          bool    // kill all replicas
 	alone        bool    // restart only one replica until calls resume
@@ -36,7 +36,7 @@ type joinCase struct {
 
 // joinCases lists the scenarios in table order.
 var joinCases = []joinCase{
-	// The target is the registration lease plus 1 s.
+	// The target recovery time is the registration lease's TTL plus 1 s.
 	{name: "the primary, in memory", system: "reflected", primary: true, goal: 3},
 	{name: "the primary, on disk", system: "async", primary: true, goal: 1},
 	{name: "a backup with 256 MiB, in memory", system: "reflected", bulk: 256, goal: 10, maxSlowdown: 2},
@@ -44,7 +44,7 @@ var joinCases = []joinCase{
 	{name: "a backup with 1 GiB, in memory", system: "reflected", bulk: 1 << 10, maxExtraMiB: 64},
 	{name: "all, on disk", system: "sync", all: true, goal: 3},
 	{name: "all with 256 MiB, on disk", system: "sync", bulk: 256, all: true, goal: 3},
-	// The target is the wait for the other replicas plus 3 s.
+	// The target recovery time is the timeout for the missing replicas plus 3 s.
 	{name: "all, on disk, only one restarts", system: "sync", all: true, alone: true, goal: 13},
 }
 

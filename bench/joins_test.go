@@ -41,7 +41,7 @@ func TestKillAndRejoin(t *testing.T) {
 	}
 }
 
-// Renders the section from synthetic measurements.
+// Renders the section of RESULTS.md on restarted replicas from synthetic measurements.
 func TestWriteJoins(t *testing.T) {
 	t.Parallel()
 	small := []rejoinResult{{Joiner: 50 << 20, Others: 60 << 20}, {Joiner: 55 << 20, Others: 55 << 20}}

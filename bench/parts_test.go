@@ -17,7 +17,7 @@ func add(t *testing.T, a *adder, key string, delta int64) {
 	}
 }
 
-func TestAdder(t *testing.T) {
+func TestAdderHistoryAndSnapshot(t *testing.T) {
 	t.Parallel()
 	a, b, other := newAdder(), newAdder(), newAdder()
 	add(t, a, "x", 1)
@@ -46,7 +46,7 @@ func TestAdder(t *testing.T) {
 	}
 }
 
-func TestFill(t *testing.T) {
+func TestFillAddsKeysWithoutCountingCalls(t *testing.T) {
 	t.Parallel()
 	a := newAdder()
 	old := a.state()
@@ -57,7 +57,7 @@ func TestFill(t *testing.T) {
 }
 
 // A process counts its own side of each connection.
-func TestMeter(t *testing.T) {
+func TestMeterCountsTraffic(t *testing.T) {
 	t.Parallel()
 	servers, clients := newMeter(0), newMeter(0)
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
@@ -137,7 +137,7 @@ func TestCategorize(t *testing.T) {
 	}
 }
 
-func TestView(t *testing.T) {
+func TestViewDetectsGroupChanges(t *testing.T) {
 	t.Parallel()
 	led := func(epoch uint64, members int) serverReport {
 		return serverReport{Status: groupStatus{IsLeader: true, Epoch: epoch, Members: members}}

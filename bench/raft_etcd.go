@@ -55,7 +55,7 @@ func startEtcdMemberOnDisk(cfg serverConfig, _ *adder, m *meter) (string, startN
 	return newEtcdMember(cfg, m, true)
 }
 
-func newEtcdMember(cfg serverConfig, m *meter, syncs bool) (string, startNode, error) {
+func newEtcdMember(cfg serverConfig, m *meter, fsync bool) (string, startNode, error) {
 	listen, err := process.FreeAddr()
 	if err != nil {
 		return "", nil, err
@@ -71,7 +71,7 @@ func newEtcdMember(cfg serverConfig, m *meter, syncs bool) (string, startNode, e
 	return addr, func(ctx context.Context, self peer, all []peer) (_ consensusNode, err error) {
 		n.nodes = len(all)
 		c := embed.NewConfig()
-		c.Name, c.Dir, c.UnsafeNoFsync = self.Name, filepath.Join(cfg.dir, self.Name), !syncs
+		c.Name, c.Dir, c.UnsafeNoFsync = self.Name, filepath.Join(cfg.dir, self.Name), !fsync
 		c.ZapLoggerBuilder = embed.NewZapLoggerBuilder(zap.NewNop())
 		at := func(addr string) []url.URL { return []url.URL{{Scheme: "http", Host: addr}} }
 		c.ListenClientUrls, c.AdvertiseClientUrls = at("127.0.0.1:0"), at("127.0.0.1:0")

@@ -60,8 +60,8 @@ const (
 	raftSnapshotEntries = 50_000 // entries between snapshots
 	raftRetained        = 10_000 // entries kept after compaction
 	raftQueue           = 4096
-	raftMessage         = 1 << 20 // bytes of entries, as in etcd
-	raftInflight        = 512     // messages, as in etcd
+	raftMessage         = 1 << 20 // maximum bytes of entries per message, as in etcd
+	raftInflight        = 512     // maximum unacknowledged messages per follower, as in etcd
 )
 
 var errDeposed = errors.New("etcdraft: leadership lost; the outcome of the request is unknown")
@@ -156,7 +156,7 @@ func (n *raftNode) run() {
 	}
 }
 
-// receive steps m and any further queued messages.
+// receive passes m and any further queued messages to RawNode.Step.
 func (n *raftNode) receive(m *raftpb.Message) {
 	for range raftQueue {
 		_ = n.core.Step(m) // invalid or stale messages can be ignored

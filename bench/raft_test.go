@@ -51,7 +51,7 @@ func TestRaftSystemsReplicateCalls(t *testing.T) {
 			}
 			// A call needs two round trips: client to leader, and leader to followers.
 			if lo := 4 * c.cfg.Delay; w.P50 < lo {
-				t.Errorf("p50 is %v, less than %v", w.P50, lo)
+				t.Errorf("median latency = %v, want at least %v", w.P50, lo)
 			}
 			if bytes := w.BetweenServers.bytes(); bytes == 0 &&
 				(strings.HasPrefix(s.name, "hashicorp") || s.name == "etcdraft" || c.cfg.Delay > 0) {

@@ -34,18 +34,18 @@ const (
 )
 
 func newRaftTransport(m *meter, lis net.Listener, self peer, all []peer) *raftTransport {
-	w := &raftTransport{received: make(chan *raftpb.Message, raftQueue), queues: map[uint64]chan *raftpb.Message{},
+	t := &raftTransport{received: make(chan *raftpb.Message, raftQueue), queues: map[uint64]chan *raftpb.Message{},
 		meter: m, lis: lis}
-	w.ctx, w.cancel = context.WithCancel(context.Background())
+	t.ctx, t.cancel = context.WithCancel(context.Background())
 	for _, p := range all {
 		if p.ID != self.ID {
 			queue := make(chan *raftpb.Message, raftQueue)
-			w.queues[p.ID] = queue
-			w.running.Go(func() { w.sendLoop(p.Addr, queue) })
+			t.queues[p.ID] = queue
+			t.running.Go(func() { t.sendLoop(p.Addr, queue) })
 		}
 	}
-	w.running.Go(w.accept)
-	return w
+	t.running.Go(t.accept)
+	return t
 }
 
 // send queues m. It returns false if the queue is full.

@@ -66,11 +66,11 @@ func TestLogTicks(t *testing.T) {
 		labels = append(labels, tick.Label)
 	}
 	if got := strings.Join(labels, " "); got != "5 10 20 50 100 200" {
-		t.Error(got)
+		t.Errorf("tick labels = %q, want 5 10 20 50 100 200", got)
 	}
 }
 
-// Renders the section from synthetic windows.
+// Renders a suite's section of RESULTS.md from synthetic measurements.
 func TestWriteSuite(t *testing.T) {
 	t.Parallel()
 	cfg := suiteConfig{suite: suites[0], dir: t.TempDir(), window: time.Second,

@@ -18,7 +18,7 @@ import (
 // revisionsConfig holds the flags of the revisions subcommand.
 type revisionsConfig struct {
 	config
-	base        string  // a commit
+	base        string  // the commit to compare with
 	limit       float64 // highest acceptable CPU ratio
 	limitAllocs float64
 }

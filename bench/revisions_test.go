@@ -57,16 +57,16 @@ func TestEvaluateDetectsRegression(t *testing.T) {
 	} {
 		err := c.ratios.evaluate(io.Discard, 1.03, 1.01)
 		if (err == nil) != (c.fails == "") || err != nil && !strings.Contains(err.Error(), c.fails) {
-			t.Errorf("%s: %v", c.name, err)
+			t.Errorf("%s: evaluate = %v, want error %q", c.name, err, c.fails)
 		}
 		if costs := strings.Contains(c.fails, "×"); costs != errors.Is(err, errRegression) {
-			t.Errorf("%s: %v", c.name, err)
+			t.Errorf("%s: evaluate = %v, want errRegression: %v", c.name, err, costs)
 		}
 	}
 }
 
 // Compares this binary with itself, for enough rounds to include a restart of all processes.
-func TestRevisions(t *testing.T) {
+func TestCompareRevisionsAlternatesOrder(t *testing.T) {
 	if testing.Short() {
 		t.Skip("starts etcd and 16 processes")
 	}
@@ -84,7 +84,8 @@ func TestRevisions(t *testing.T) {
 	for _, p := range r.pairs {
 		first, second := p.windows[p.number%2], p.windows[1-p.number%2]
 		if ratio := p.ratio(revisionCPU); ratio <= 0 || !first.At.Before(second.At) {
-			t.Errorf("round %d: ratio %v, windows at %v and %v", p.number, ratio, first.At, second.At)
+			t.Errorf("round %d: ratio %v, windows at %v and %v; want a positive ratio and ascending times",
+				p.number, ratio, first.At, second.At)
 		}
 	}
 }

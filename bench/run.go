@@ -11,7 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
-// maxRetries limits how often a disturbed window or profile is repeated.
+// maxRetries limits how often a measurement is repeated because the group changed during it.
 const maxRetries = 3
 
 // bench is one run of the benchmark.
@@ -20,7 +20,7 @@ type bench struct {
 	progress io.Writer
 	report   report
 	etcd     *etcdnode.Node
-	fleets   []*fleet // plain gRPC's first
+	fleets   []*fleet // the first is plain gRPC
 	plain    *fleet
 }
 

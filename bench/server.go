@@ -29,18 +29,18 @@ func serverMain(cfg serverConfig, in io.Reader, out, _ io.Writer) error {
 		return err
 	}
 	handle := func(ctx context.Context, c command) (event, error) {
-		j, joins := srv.(raftServer)
+		j, isRaft := srv.(raftServer)
 		switch {
 		case c.Do == doStatus:
 			r := serverReport{Addr: lis.Addr().String(), Status: srv.status(), State: srv.state()}
-			if joins {
+			if isRaft {
 				r.PeerAddr = j.peerAddr()
 			}
 			if t, ok := srv.(failoverReporter); ok {
 				r.Failover = t.lastFailover()
 			}
 			return event{Server: &r}, nil
-		case c.Do == doJoin && joins:
+		case c.Do == doJoin && isRaft:
 			return event{}, j.join(ctx, c.Peers)
 		}
 		return event{}, process.Unknown(c)

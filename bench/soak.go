@@ -44,7 +44,7 @@ type soakReplica struct {
 	name, peers string
 	cgroup      *cgroup
 	child       *child
-	curve       plotter.XYs // minutes, MiB
+	curve       plotter.XYs // memory samples: X in minutes, Y in MiB
 }
 
 const (
@@ -52,7 +52,7 @@ const (
 	soakCycle   = time.Minute
 	soakCallers = 8       // continuous callers, each with its own connection
 	soakIdle    = 64      // clients that make one call in each cycle
-	idleReply   = 1 << 20 // reply size for those calls
+	idleReply   = 1 << 20 // reply size for the idle clients' calls
 	soakCrashes = 8       // clients that crash in each cycle
 	soakMaxMiB  = 256     // highest acceptable memory use per replica
 )
@@ -235,8 +235,8 @@ func (s *soak) run(ctx context.Context) error {
 	return nil
 }
 
-// cycle injects each fault once, then waits until ends.
-func (s *soak) cycle(ctx context.Context, ends time.Time) error {
+// cycle injects each fault once, then sleeps until the cycle's end time.
+func (s *soak) cycle(ctx context.Context, end time.Time) error {
 	pause := func(d time.Duration) {
 		select {
 		case <-time.After(d):
@@ -281,7 +281,7 @@ func (s *soak) cycle(ctx context.Context, ends time.Time) error {
 	if err := s.await(ctx, 3); err != nil {
 		return err
 	}
-	pause(time.Until(ends))
+	pause(time.Until(end))
 	return context.Cause(ctx)
 }
 

@@ -33,7 +33,7 @@ func TestSoakDetectsMemoryGrowth(t *testing.T) {
 			{name: "a", curve: steady}, {name: "b", curve: tt.b}, {name: "c", curve: steady}, {name: "d"}}}
 		err := s.evaluate(io.Discard)
 		if (err != nil) != (tt.want != "") || err != nil && !strings.Contains(err.Error(), tt.want) {
-			t.Errorf("%s: %v", tt.label, err)
+			t.Errorf("%s: evaluate = %v, want error %q", tt.label, err, tt.want)
 		}
 	}
 }

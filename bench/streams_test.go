@@ -36,7 +36,7 @@ func TestStreams(t *testing.T) {
 		}
 		r, _, err := f.burst(t.Context(), streams, 20*time.Millisecond)
 		if err != nil || r.Calls < streams {
-			t.Fatalf("%d calls on %d streams, %v", r.Calls, streams, err)
+			t.Fatalf("burst made %d calls on %d streams, error %v; want at least one each", r.Calls, streams, err)
 		}
 	}
 	if err := f.check(t.Context()); err != nil {
@@ -61,7 +61,7 @@ func TestWriteRows(t *testing.T) {
 	for i, want := range []string{"plain reflected goal", "CPU 20.0 ×2.0 (×1.0 - ×3.0) ≤ ×2.0: met",
 		"time - 301 (301 - 301) ≤ 300: MISSED", "rate 5.00 ×0.50 (×0.50 - ×0.50)"} {
 		if line := strings.Split(got.String(), "\n")[i]; strings.Join(strings.Fields(line), " ") != want {
-			t.Errorf("%q, want %q", line, want)
+			t.Errorf("table row = %q, want %q", line, want)
 		}
 	}
 }

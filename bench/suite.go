@@ -130,12 +130,12 @@ func suiteMain(c suite, args []string, errOut io.Writer) error {
 	defer cancel()
 	cond := observe(ctx)
 	if c.disks {
-		takes, err := measureSyncLatency()
+		latency, err := measureSyncLatency()
 		if err != nil {
 			return err
 		}
 		cfg.text += fmt.Sprintf(" Before the run, appending and syncing 4 KiB took a median of %.0f µs.",
-			microseconds(takes))
+			microseconds(latency))
 	}
 	var reports []*report
 	for _, p := range cfg.phases {

@@ -54,7 +54,7 @@ type groupStatus struct {
 	Epoch uint64 `json:"epoch"`
 	// Members is the size of the in-sync set or the Raft cluster, as reported by the leader.
 	Members int `json:"members"`
-	// Events counts log lines and errors, any of which invalidates a window.
+	// Events counts log lines and errors, any of which invalidates the current measurement.
 	Events uint64 `json:"events"`
 	// Ready reports whether an Understudy replica is in-sync and connected to its primary.
 	Ready bool `json:"ready"`

@@ -92,14 +92,14 @@ func (f *fleet) trial(ctx context.Context, k fault) (t trial, err error) {
 	return t, f.finishTrial(ctx, k, leader, at, &t)
 }
 
-// beginGap starts a gap measurement in client. The returned function waits for the result and may
-// be called more than once.
+// beginGap makes client generate load and measure how long a fault interrupts it. The returned
+// function waits for the result and may be called more than once.
 func (f *fleet) beginGap(ctx context.Context, client *child) func() gapResult {
 	answered := make(chan gapResult, 1)
 	go func() {
 		e, err := client.request(ctx, command{Do: doGap, Callers: gapCallers, For: gapBound}, gapBound+requestTimeout)
 		if err == nil && e.Gap == nil {
-			err = errors.New("no gap was measured")
+			err = errors.New("client did not report the service interruption")
 		}
 		answered <- gapResult{e, err}
 	}()

@@ -9,8 +9,8 @@ import (
 
 // usage is a process's resource consumption since it started, or between two readings.
 type usage struct {
-	User       time.Duration `json:"user"`   // CPU
-	System     time.Duration `json:"system"` // CPU, in the kernel
+	User       time.Duration `json:"user"`   // CPU time in user mode
+	System     time.Duration `json:"system"` // CPU time in the kernel
 	Switches   uint64        `json:"switches"`
 	Allocs     uint64        `json:"allocs"`
 	AllocBytes uint64        `json:"alloc_bytes"`
@@ -18,7 +18,7 @@ type usage struct {
 	Flows      flows         `json:"flows"`
 }
 
-// readUsage returns this process's usage. It stops the world, so do not call it during a window.
+// readUsage returns this process's usage. It stops the world, so do not call it while measuring.
 func readUsage(m *meter) (usage, error) {
 	var ru syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &ru); err != nil {

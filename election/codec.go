@@ -156,8 +156,8 @@ func encodeRepairedPrimary(s State) string {
 		First: s.FirstOrderNum, Versions: s.Versions, Epoch: s.Epoch})
 }
 
-// epoch returns the epoch of an entry of `primary`. It never exceeds the ModRevision, so the next
-// election always has a higher one.
+// epoch returns the epoch that e, the `primary` key, records. It never exceeds the ModRevision, so
+// the next election always has a higher one.
 func (e entry) epoch() uint64 {
 	var j primaryJSON
 	if decode(e.value, &j) != nil || j.Epoch == 0 {

@@ -90,7 +90,7 @@ func TestMalformedEntries(t *testing.T) {
 	long := strings.Repeat("x", 2*maxValue)
 	for _, tt := range []struct {
 		key, value string
-		skipped    bool // rather than an error
+		skipped    bool // want the key to be skipped instead of causing an error
 	}{
 		{key: k.id(), value: ""},
 		{key: k.id(), value: "{"},
@@ -130,7 +130,7 @@ func TestMalformedEntries(t *testing.T) {
 			t.Errorf("%s = %.40q: %+v, %v, want an error that names the key", tt.key, tt.value, s, err)
 		}
 		if bad != nil && len(bad.Error()) > 1000 {
-			t.Errorf("%s = %.40q: the error has %d bytes", tt.key, tt.value, len(bad.Error()))
+			t.Errorf("%s = %.40q: error has %d bytes, want at most 1000", tt.key, tt.value, len(bad.Error()))
 		}
 	}
 }

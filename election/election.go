@@ -344,9 +344,9 @@ type Election interface {
 
 	// Register publishes r under a lease that is renewed until the registration is closed or lost;
 	// ctx bounds only the call. If another incarnation holds the name, Register returns a
-	// *NameTakenError, unless that incarnation is displaces, which the caller has found to be dead.
-	// It is then replaced atomically and its registration is lost. The same incarnation may
-	// register again, for example after an unknown outcome; the newest registration wins.
+	// *NameTakenError. To take the name from a holder known to be dead, pass it as displaces: it is
+	// then replaced atomically and its registration is lost. The same incarnation may register
+	// again, for example after an unknown outcome; the newest registration wins.
 	Register(ctx context.Context, r Replica, displaces Member) (Registration, error)
 
 	// Create atomically creates the group with self as its primary and only in-sync member, and
@@ -362,7 +362,7 @@ type Election interface {
 	// Replica.RecoveredFrom, it replaces that incarnation in the set and removes no other member,
 	// because the others may also recover and must be consulted.
 	//
-	// Elect returns ErrElectionLost if the epoch is no longer seen or there is no group,
+	// Elect returns ErrElectionLost if the epoch differs from seen or there is no group,
 	// ErrNotInSync if self is not eligible, ErrNotRegistered if the lease of self has expired (see
 	// Registration), and ErrPrimary if self is already the primary.
 	//
@@ -385,7 +385,7 @@ type Election interface {
 	// outcome, treat m as in sync; see AddInSync.
 	RemoveInSync(ctx context.Context, epoch uint64, m Member) error
 
-	// Handover makes to the primary in one transaction, without a prior read, and returns the new
+	// Handover makes `to` the primary in one transaction, without a prior read, and returns the new
 	// epoch. first is that epoch's first order number and must not be 0. The former primary stays
 	// in sync unless removeFormer is set. A nonzero Level or Protocol in raise replaces the
 	// group's.

@@ -200,7 +200,7 @@ func (e *etcd) Elect(ctx context.Context, self Registration, seen uint64, keepFo
 }
 
 // elect enforces the atomic election rule. One transaction checks that the group exists, that the
-// epoch is still seen, that incarnation as is in sync and that r's lease is live. It then writes
+// epoch still equals seen, that member `as` is in sync and that r's lease is live. It then writes
 // `primary` and updates the in-sync set. Its revision is the new epoch.
 func (e *etcd) elect(ctx context.Context, r *registration, seen uint64, as Member, keepFormer bool) (uint64, error) {
 	m, key, lease := r.replica.Member, r.key(), r.leaseID()
@@ -273,7 +273,7 @@ func (e *etcd) RemoveInSync(ctx context.Context, epoch uint64, m Member) error {
 	})
 }
 
-// Handover enforces the atomic handover rule.
+// Handover changes the primary and the in-sync set in one transaction (the atomic handover rule).
 func (e *etcd) Handover(
 	ctx context.Context, seen State, to Member, first uint64, removeFormer bool, raise Group,
 ) (uint64, error) {

@@ -96,7 +96,7 @@ func TestHedge(t *testing.T) {
 				}
 				jitter := test.took / 5
 				if counts.started != test.started || took < test.took-jitter || took > test.took+jitter {
-					t.Errorf("%d requests in %v, want %d in %v", counts.started, took, test.started, test.took)
+					t.Errorf("sent %d requests in %v, want %d in %v", counts.started, took, test.started, test.took)
 				}
 			})
 		})

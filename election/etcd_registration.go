@@ -44,8 +44,8 @@ type lease struct {
 	rev     int64         // the ModRevision of the key
 }
 
-// publish writes replicas/<name> under a new lease. The key must be absent or held by the same
-// incarnation or by displaces.
+// publish writes replicas/<name> under a new lease. The key must be absent, or belong to the same
+// incarnation or to the member given in displaces.
 func (e *etcd) publish(ctx context.Context, replica Replica, displaces Member) (*lease, error) {
 	key := e.keys.replica(replica.Name)
 	mod, err := e.checkNameAvailable(ctx, key, replica, displaces)

@@ -97,7 +97,7 @@ func (w *watcher) follow(ctx context.Context, all entries, revision int64) error
 				revision = event.Kv.ModRevision
 				key := string(event.Kv.Key)
 				switch relevant := w.e.isValidKeyLength(key); {
-				case relevant && !all.precede(event):
+				case relevant && !all.matchPrevious(event):
 					return errStoreReplaced
 				case event.Type == clientv3.EventTypeDelete:
 					delete(all, key)
@@ -113,10 +113,10 @@ func (w *watcher) follow(ctx context.Context, all entries, revision int64) error
 	}
 }
 
-// precede reports whether the event's previous value matches the cached entry. If the store is
-// replaced, the etcd client silently resumes the watch on the new one. Applying those events to the
-// old listing would produce a state that never existed.
-func (all entries) precede(event *clientv3.Event) bool {
+// matchPrevious reports whether the event's previous value matches the cached entry. If the store
+// is replaced, the etcd client silently resumes the watch on the new one. Applying those events to
+// the old listing would produce a state that never existed.
+func (all entries) matchPrevious(event *clientv3.Event) bool {
 	known, ok := all[string(event.Kv.Key)]
 	if event.PrevKv == nil {
 		return !ok

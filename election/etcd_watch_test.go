@@ -29,8 +29,8 @@ func TestWatchDetectsEventsFromReplacedStore(t *testing.T) {
 		if test.prev > 0 {
 			event.PrevKv = &mvccpb.KeyValue{Key: []byte(test.key), Value: []byte(test.value), ModRevision: test.prev}
 		}
-		if listed.precede(event) != test.valid {
-			t.Errorf("%s: %v, want %v", test.name, !test.valid, test.valid)
+		if listed.matchPrevious(event) != test.valid {
+			t.Errorf("%s: matchPrevious = %v, want %v", test.name, !test.valid, test.valid)
 		}
 	}
 }

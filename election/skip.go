@@ -11,8 +11,8 @@ import (
 
 var entryID = regexp.MustCompile(`^[a-z]{1,16}-([0-9]{1,19})-[0-9a-f]{8}$`)
 
-// ParseEntryID returns the order number in the ID of a poison entry, such as 42 for
-// "call-42-9f3a61c0". It returns an *InvalidError if id has another form.
+// ParseEntryID returns the order number in the ID of a poison entry (one that crashes replicas),
+// such as 42 for "call-42-9f3a61c0". It returns an *InvalidError if id has another form.
 func ParseEntryID(id string) (orderNum uint64, err error) {
 	match := entryID.FindStringSubmatch(id)
 	if match == nil {

@@ -31,7 +31,7 @@ func TestFanOutDisablesRelay(t *testing.T) {
 			}
 			c.AwaitExecuted()
 			if relayed := c.Replica(c.Primary()).Status().Relayed; (relayed == 0) != fanOut {
-				t.Errorf("fan-out %v: the primary relayed %d requests", fanOut, relayed)
+				t.Errorf("WithFanOut = %v: the primary relayed %d requests, want 0 only if true", fanOut, relayed)
 			}
 		})
 	}

@@ -36,7 +36,7 @@ func (v *visits) Snapshot() (write func(io.Writer) error, err error) {
 func (v *visits) Restore(r io.Reader) error { return json.NewDecoder(r).Decode(&v.count) }
 
 // This example runs one replica and a client with an in-memory election store. To use etcd, omit
-// the two store options and use the targets etcd://127.0.0.1:2379/visits and
+// both WithElection options and use the targets etcd://127.0.0.1:2379/visits and
 // replicated://127.0.0.1:2379/visits.
 func Example() {
 	ctx, stop := context.WithCancel(context.Background())

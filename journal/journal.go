@@ -127,8 +127,8 @@ type Contents struct {
 	// the journal is empty.
 	Corrupt error
 	// Copied reports that the journal's files were copied since its checkpoint was written, so it
-	// may be older than the state that the replica acknowledged. False is no proof of the opposite:
-	// the rollback of a whole volume leaves no trace.
+	// may be older than the state that the replica acknowledged. It can be outdated even if Copied
+	// is false, because the rollback of a whole volume leaves no trace.
 	Copied bool
 	// Checkpoint opens the checkpoint. It is nil if the records start at the initial state.
 	Checkpoint func() (File, error)

@@ -141,7 +141,7 @@ func (b *Backup) removePending(o Ordered) {
 	}
 }
 
-// logEarly stores a message whose session is not open yet, and reports whether it is held.
+// logEarly stores a message whose session is not open yet. It returns false if it discards m.
 func (b *Backup) logEarly(m Message) bool {
 	at := OrderNum(m.Session)
 	if at <= b.Last() {
@@ -157,8 +157,8 @@ func (b *Backup) logEarly(m Message) bool {
 	return true
 }
 
-// Receive processes a reflected run or a null message (FIG. 10). Entries move to pendingDestOrder,
-// and from there to messageOrder once there is no gap and the epoch has started.
+// Receive processes a run of entries that a client reflected or the primary sent (FIG. 10). Entries
+// move to pendingDestOrder, and then to the log once there is no gap and the epoch has started.
 //
 // Runs from any epoch but the acknowledged one are ignored. A malformed run is an error and changes
 // nothing. A [DivergedError] means that the log conflicts with the group's order.
@@ -295,8 +295,8 @@ func (b *Backup) present(o OrderInfo) bool {
 	return ok && m.Digest == o.Digest
 }
 
-// Missing returns up to limit messages that are ordered but not held (¶47), lowest order number
-// first. It stops at the first gap in the order.
+// Missing returns up to limit messages that are ordered but not yet received (¶47), lowest order
+// number first. It stops at the first gap in the order.
 func (b *Backup) Missing(limit int) []MessageID {
 	var ids []MessageID
 	for k := b.Last() + 1; len(ids) < limit; k++ {
@@ -326,7 +326,7 @@ func (b *Backup) hasMissing() bool {
 // Next returns the next entry to execute and its message, if any. It returns false if none is
 // ready.
 func (b *Backup) Next() (Ordered, Message, bool) {
-	// The takeover prepare rule: the new epoch might not include the entry.
+	// Wait for the new epoch's start, which might discard the entry (the takeover prepare rule).
 	if !b.started && !without(r121Executed) {
 		return Ordered{}, Message{}, false
 	}
@@ -348,7 +348,7 @@ func (b *Backup) NextHeld() (Ordered, Message, bool) {
 	return o, b.h.messages.held[o.Message()], true
 }
 
-// Taken returns the last entry that Next has returned, or that a restored state includes.
+// Dispatched returns the last entry that Next has returned, or that a restored state includes.
 func (b *Backup) Dispatched() OrderNum { return b.executed }
 
 // Compact discards the entries up to k, which the application has executed. It keeps entries that

@@ -45,7 +45,7 @@ func TestSnapshotBeyondTheNewEpochHasDiverged(t *testing.T) {
 		t.Errorf("takeover with superseded entry 3 = %v, want DivergedError", err)
 	}
 
-	// A run that arrives before Start must not hide the divergence.
+	// Entries that arrive before Start must not hide the divergence.
 	b = join()
 	_, err = b.Prepare(3)
 	must(t, err)
@@ -110,7 +110,7 @@ func TestCompactKeepsUndispatchedEntries(t *testing.T) {
 	}
 }
 
-func TestEarlyRunWaitsForEpochStart(t *testing.T) {
+func TestBackupDefersEntriesUntilEpochStarts(t *testing.T) {
 	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
 	_, err := b.Prepare(2)
 	must(t, err)
@@ -121,7 +121,7 @@ func TestEarlyRunWaitsForEpochStart(t *testing.T) {
 	if b.Last() != 0 {
 		t.Errorf("Last = %d before Start, want 0", b.Last())
 	}
-	// If another election happens now, the backup must report the run and its epoch's start.
+	// If another election happens now, the backup must report the entry and its epoch's start.
 	known, err := b.Clone().Prepare(3)
 	must(t, err)
 	if first, ok := b.h.StartOf(2); len(known) != 1 || known[0].Epoch != 2 || !ok || first != 2 {
@@ -133,7 +133,7 @@ func TestEarlyRunWaitsForEpochStart(t *testing.T) {
 	}
 }
 
-func TestMalformedRunsAreRefused(t *testing.T) {
+func TestBackupRejectsMalformedEntryBatches(t *testing.T) {
 	entry := func(k OrderNum) OrderInfo { return OrderInfo{OrderNum: k, Session: 1, SeqNum: SeqNum(k), First: 1} }
 	one := func(o OrderInfo) Run {
 		o.OrderNum = 2

@@ -12,9 +12,9 @@ type Changes struct {
 	Ready bool
 	// Replies is set if the result of [Primary.CanReply] may have changed.
 	Replies bool
-	// Required is set if the required set changed and must be sent to the clients.
+	// Required is set if the set of backups that must acknowledge changed; send it to the clients.
 	Required bool
-	// Push is set if a null message is due (FIG. 7).
+	// Push is set if unsent entries must go to the backups now, in a null message (FIG. 7).
 	Push bool
 }
 

@@ -106,10 +106,10 @@ func TestDetachedSessionReplyWaitsForBackupAck(t *testing.T) {
 	p.Detach("S2", 1)
 	k := order(t, p, message(1, 1, 0))
 	if _, _, changes := p.Order(message(1, 2, 0), 1); !changes.Push {
-		t.Error("request of a detached session did not trigger a null message")
+		t.Error("request of a detached session did not trigger a push to the backups")
 	}
 	if _, _, changes := p.Order(message(2, 1, 0), 1); changes.Push {
-		t.Error("request of an attached session triggered a null message")
+		t.Error("request of an attached session triggered a push to the backups")
 	}
 	if p.CanReply(1, k) || !p.CanReply(2, k) {
 		t.Error("want CanReply only for the attached session")
@@ -176,7 +176,7 @@ func TestTakeoverWaitsForDetachedSessionOnlyIfMessageIsMissing(t *testing.T) {
 	waits := func(want ...Session) {
 		t.Helper()
 		if _, sessions := taken.Waiting(); len(sessions) != len(want) || len(want) > 0 && sessions[0] != want[0] {
-			t.Errorf("waits for %v, want %v", sessions, want)
+			t.Errorf("takeover waits for sessions %v, want %v", sessions, want)
 		}
 	}
 	waits(2)

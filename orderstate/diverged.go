@@ -36,7 +36,7 @@ func CountDiverged(own []Start, last OrderNum, group []Start) (uint64, error) {
 		if a, b := EpochAt(own, common), EpochAt(group, common); a == b || a == 0 || b == 0 {
 			break
 		}
-		first := OrderNum(1) // of the range of entries in which neither history changes its epoch
+		first := OrderNum(1) // where the last epoch change of either history, up to common, occurs
 		for _, s := range all {
 			if s.First <= common {
 				first = max(first, s.First)

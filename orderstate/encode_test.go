@@ -173,9 +173,9 @@ func populatedBackup(t *testing.T) *Backup {
 	p, b := newPrimary(t, []Replica{"S2"}, 'a'), newBackup(t)
 	order(t, p, message(1, 1, 0))
 	feed(t, b, p, 0)
-	order(t, p, message(1, 2, 0)) // 3: not held
-	p.Open(Nonce{'b'}, 0, nil, 1) // 4
-	order(t, p, message(4, 1, 0)) // 5: early
+	order(t, p, message(1, 2, 0)) // entry 3, whose message the backup never receives
+	p.Open(Nonce{'b'}, 0, nil, 1) // entry 4
+	order(t, p, message(4, 1, 0)) // entry 5, whose message arrives before its session opens
 	mustChange(t)(b.Receive(p.Push(2)))
 	b.AddMessage(message(4, 1, 0))
 	b.Next()

@@ -8,7 +8,7 @@ import (
 )
 
 // prune(k) never changes which entries above k are superseded, for any sequence of operations.
-func TestPruneAgainstAnUnprunedTable(t *testing.T) {
+func TestPruningEpochTablePreservesSupersededEntries(t *testing.T) {
 	for seed := range uint64(2000) {
 		random := rand.New(rand.NewPCG(seed, 0))
 		var pruned, whole epochTable
@@ -49,7 +49,7 @@ func TestPruneAgainstAnUnprunedTable(t *testing.T) {
 	}
 }
 
-func TestPruneIsBounded(t *testing.T) {
+func TestPruneDropsStartsOfCompactedEpochs(t *testing.T) {
 	var table epochTable
 	for e := range OrderNum(100) {
 		must(t, table.learn(Start{Epoch(e + 1), e + 1}))
@@ -64,7 +64,7 @@ func TestPruneIsBounded(t *testing.T) {
 	}
 }
 
-func TestNoEpochStartsTwice(t *testing.T) {
+func TestEpochTableRejectsConflictingStarts(t *testing.T) {
 	var table epochTable
 	for _, bad := range []Start{{0, 1}, {1, 0}} {
 		if table.learn(bad) == nil {

@@ -12,17 +12,17 @@ import (
 // fuzzInput derives values from bytes, favoring small numbers and overflow boundaries.
 type fuzzInput struct{ data []byte }
 
-func (h *fuzzInput) byte() int {
-	if len(h.data) == 0 {
+func (in *fuzzInput) byte() int {
+	if len(in.data) == 0 {
 		return 0
 	}
-	b := h.data[0]
-	h.data = h.data[1:]
+	b := in.data[0]
+	in.data = in.data[1:]
 	return int(b)
 }
 
-func (h *fuzzInput) number() uint64 {
-	b := h.byte()
+func (in *fuzzInput) number() uint64 {
+	b := in.byte()
 	switch {
 	case b < 200:
 		return uint64(b % 12)
@@ -34,64 +34,64 @@ func (h *fuzzInput) number() uint64 {
 		return 1<<32 - 1 + uint64(b%3)
 	}
 	var raw [8]byte
-	n := copy(raw[:], h.data)
-	h.data = h.data[n:]
+	n := copy(raw[:], in.data)
+	in.data = in.data[n:]
 	return binary.LittleEndian.Uint64(raw[:])
 }
 
 // rarely is true one time in n.
-func (h *fuzzInput) rarely(n int) bool { return h.byte()%n == n-1 }
+func (in *fuzzInput) rarely(n int) bool { return in.byte()%n == n-1 }
 
 // session usually returns an open session, and sometimes an arbitrary one.
-func (h *fuzzInput) session(b *Backup) Session {
+func (in *fuzzInput) session(b *Backup) Session {
 	open := b.h.Sessions()
-	if len(open) == 0 || h.rarely(6) {
-		return Session(h.number())
+	if len(open) == 0 || in.rarely(6) {
+		return Session(in.number())
 	}
-	return open[h.byte()%len(open)]
+	return open[in.byte()%len(open)]
 }
 
-func (h *fuzzInput) digest() uint64 {
-	if h.rarely(12) {
+func (in *fuzzInput) digest() uint64 {
+	if in.rarely(12) {
 		return 1
 	}
 	return 0
 }
 
-func (h *fuzzInput) message(b *Backup) Message {
-	m := Message{MessageID: MessageID{h.session(b), SeqNum(1 + h.byte()%8)}, Digest: h.digest(),
-		Nonce: Nonce{byte(h.byte())}, Size: h.byte()}
-	if h.rarely(3) {
-		m.AnsweredUpTo = SeqNum(h.byte() % 8)
+func (in *fuzzInput) message(b *Backup) Message {
+	m := Message{MessageID: MessageID{in.session(b), SeqNum(1 + in.byte()%8)}, Digest: in.digest(),
+		Nonce: Nonce{byte(in.byte())}, Size: in.byte()}
+	if in.rarely(3) {
+		m.AnsweredUpTo = SeqNum(in.byte() % 8)
 	}
-	if h.rarely(8) {
-		m.SeqNum, m.AnsweredUpTo = SeqNum(h.number()), SeqNum(h.number())
+	if in.rarely(8) {
+		m.SeqNum, m.AnsweredUpTo = SeqNum(in.number()), SeqNum(in.number())
 	}
-	if h.rarely(6) { // an opening
-		m.Session, m.SeqNum = Session(b.Last())+1+Session(h.byte()%4), 0
+	if in.rarely(6) { // a message that opens a session
+		m.Session, m.SeqNum = Session(b.Last())+1+Session(in.byte()%4), 0
 	}
 	return m
 }
 
-func (h *fuzzInput) run(b *Backup, epoch Epoch) Run {
-	r := Run{Envelope: Envelope{Epoch: epoch, EpochFirst: 1, First: b.Last() + 1 + OrderNum(h.byte()%3)}}
+func (in *fuzzInput) run(b *Backup, epoch Epoch) Run {
+	r := Run{Envelope: Envelope{Epoch: epoch, EpochFirst: 1, First: b.Last() + 1 + OrderNum(in.byte()%3)}}
 	if first, ok := b.h.epochs.first(epoch); ok {
 		r.EpochFirst = first
 	}
-	if h.rarely(8) {
-		r.Epoch, r.EpochFirst, r.First = Epoch(h.number()), OrderNum(h.number()), OrderNum(h.number())
+	if in.rarely(8) {
+		r.Epoch, r.EpochFirst, r.First = Epoch(in.number()), OrderNum(in.number()), OrderNum(in.number())
 	}
-	for i := range h.byte() % 5 {
-		o := OrderInfo{OrderNum: r.First + OrderNum(i), Session: h.session(b), SeqNum: SeqNum(1 + h.byte()%8),
-			Digest: h.digest(), First: 1}
-		switch h.byte() % 10 {
+	for i := range in.byte() % 5 {
+		o := OrderInfo{OrderNum: r.First + OrderNum(i), Session: in.session(b), SeqNum: SeqNum(1 + in.byte()%8),
+			Digest: in.digest(), First: 1}
+		switch in.byte() % 10 {
 		case 0, 1, 2:
 			o.Kind, o.Session, o.SeqNum = Open, Session(o.OrderNum), 0
 		case 3:
 			o.Kind, o.SeqNum = Expire, 0
 		case 4:
-			o.Kind, o.SeqNum, o.Time, o.First = Kind(h.byte()%8), SeqNum(h.number()), int64(h.byte()%3),
-				Epoch(h.number())
+			o.Kind, o.SeqNum, o.Time, o.First = Kind(in.byte()%8), SeqNum(in.number()), int64(in.byte()%3),
+				Epoch(in.number())
 		case 5:
 			o.Kind = Abort
 		case 6:
@@ -100,8 +100,8 @@ func (h *fuzzInput) run(b *Backup, epoch Epoch) Run {
 		r.Entries = append(r.Entries, o)
 	}
 	r.Count = len(r.Entries)
-	if h.rarely(30) {
-		r.Count = int(h.number())
+	if in.rarely(30) {
+		r.Count = int(in.number())
 	}
 	return r
 }
@@ -139,9 +139,9 @@ func TestBackupInvariantsHoldForRandomInput(t *testing.T) {
 }
 
 func fuzzBackup(t *testing.T, data []byte) {
-	h := &fuzzInput{data}
-	history, err := NewHistory(OrderNum(h.byte()%3), 0, []Start{{1, 1}},
-		[]SessionState{{Session: Session(h.byte() % 2)}})
+	in := &fuzzInput{data}
+	history, err := NewHistory(OrderNum(in.byte()%3), 0, []Start{{1, 1}},
+		[]SessionState{{Session: Session(in.byte() % 2)}})
 	if err != nil {
 		return
 	}
@@ -155,7 +155,7 @@ func fuzzBackup(t *testing.T, data []byte) {
 		return b
 	}
 	messages, entries, executed := 0, 0, b.executed
-	for len(h.data) > 0 {
+	for len(in.data) > 0 {
 		state, copied := role().AppendTo(nil), clone(role())
 		before := b.Last()
 		wasStarted, missing, stable := b.Started(), len(b.Missing(1)) > 0, b.Stable()
@@ -165,22 +165,22 @@ func fuzzBackup(t *testing.T, data []byte) {
 			changes = changes.Merge(more)
 			messages++
 		}
-		switch h.byte() % 16 {
+		switch in.byte() % 16 {
 		case 0, 1, 2, 3:
-			message(h.message(b))
+			message(in.message(b))
 		case 4, 5, 6, 7:
-			r := h.run(b, b.Epoch())
+			r := in.run(b, b.Epoch())
 			entries += len(r.Entries)
 			changes, _ = role().Receive(r)
 		case 8:
-			for _, id := range b.Missing(h.byte()) { // supply the missing messages
-				m := h.message(b)
+			for _, id := range b.Missing(in.byte()) { // supply the missing messages
+				m := in.message(b)
 				m.MessageID = id
 				message(m)
 			}
 		case 9:
-			changes = b.LearnStable(Epoch(h.number()), OrderNum(h.number()))
-			changes = changes.Merge(b.LearnStable(b.Epoch(), OrderNum(h.number())))
+			changes = b.LearnStable(Epoch(in.number()), OrderNum(in.number()))
+			changes = changes.Merge(b.LearnStable(b.Epoch(), OrderNum(in.number())))
 		case 10:
 			if o, m, ok := b.Next(); ok {
 				executed++
@@ -188,39 +188,40 @@ func fuzzBackup(t *testing.T, data []byte) {
 					t.Fatalf("Next = %v, %v; want entry %d and its message", o, m, executed)
 				}
 			}
-			b.Compact(OrderNum(h.number()))
+			b.Compact(OrderNum(in.number()))
 		case 11:
-			if h.rarely(3) {
-				_, _ = b.Prepare(Epoch(h.number()))
+			if in.rarely(3) {
+				_, _ = b.Prepare(Epoch(in.number()))
 			}
 		case 12:
 			first := b.Last() + 1
-			if h.rarely(4) {
-				first = OrderNum(h.number())
+			if in.rarely(4) {
+				first = OrderNum(in.number())
 			}
 			var earlier []Start
-			if h.rarely(4) {
-				earlier = []Start{{Epoch(h.number()), OrderNum(h.number())}}
+			if in.rarely(4) {
+				earlier = []Start{{Epoch(in.number()), OrderNum(in.number())}}
 			}
 			changes, _ = role().Start(b.Epoch(), first, earlier)
 		case 13:
-			if taken == nil && h.byte()%4 == 0 {
-				taken, _ = b.BeginTakeover(b.Epoch()+Epoch(h.byte()%3), []Replica{"S2"}[:h.byte()%2], h.byte()%2 == 0)
+			if taken == nil && in.byte()%4 == 0 {
+				taken, _ = b.BeginTakeover(b.Epoch()+Epoch(in.byte()%3), []Replica{"S2"}[:in.byte()%2],
+					in.byte()%2 == 0)
 			}
 		case 14:
 			if taken != nil {
-				r := h.run(b, b.Epoch()-1)
+				r := in.run(b, b.Epoch()-1)
 				entries += len(r.Entries)
 				_ = taken.MergePeer(slices.Clone(b.h.epochs.starts), []Run{r})
-				if h.rarely(4) {
-					_ = taken.MergePeer([]Start{{Epoch(h.number()), OrderNum(h.number())}}, nil)
+				if in.rarely(4) {
+					_ = taken.MergePeer([]Start{{Epoch(in.number()), OrderNum(in.number())}}, nil)
 				}
-				_ = taken.MergeSession([]Run{h.run(b, b.Epoch()-1)})
+				_ = taken.MergeSession([]Run{in.run(b, b.Epoch()-1)})
 				entries += 5
-				taken.Missing(h.byte())
+				taken.Missing(in.byte())
 			}
 		case 15:
-			if taken != nil && h.byte()%4 == 0 {
+			if taken != nil && in.byte()%4 == 0 {
 				taken.FinishPeer("S2")
 				for _, n := range b.h.Sessions() {
 					taken.FinishSession(n)
@@ -254,7 +255,8 @@ func fuzzBackup(t *testing.T, data []byte) {
 		}
 		if b.h.MessageCount() > messages || len(b.pendingDestOrder)+b.h.order.len() > entries || early > messages ||
 			len(b.h.epochs.starts) > 2*len(data) {
-			t.Fatalf("holds %d messages of %d, %d entries of %d, %d early, %d starts", b.h.MessageCount(), messages,
+			t.Fatalf("backup stores more than it received: %d/%d messages, %d/%d entries, %d early, %d starts",
+				b.h.MessageCount(), messages,
 				len(b.pendingDestOrder)+b.h.order.len(), entries, early, len(b.h.epochs.starts))
 		}
 		if once, again := role().AppendTo(nil), role().AppendTo(nil); string(once) != string(again) {

@@ -286,18 +286,19 @@ func (w *world) pendingWork() error {
 		return fmt.Errorf("primary %s has crashed", p.name)
 	case p.primary == nil:
 		peers, sessions := p.takeover.Waiting()
-		return fmt.Errorf("%s waits for %v %v", p.name, peers, sessions)
+		return fmt.Errorf("takeover of %s still waits for peers %v and sessions %v", p.name, peers, sessions)
 	}
 	for _, s := range w.sources {
 		for _, c := range s.calls {
 			if !c.done && !s.dead && s.sessionErr == nil && p.primary.h.Known(s.session) {
-				return fmt.Errorf("%s waits for %s", s.name, w.names[c.message.MessageID])
+				return fmt.Errorf("client %s has no reply to %s", s.name, w.names[c.message.MessageID])
 			}
 		}
 	}
 	for name := range w.inSync {
 		if r := w.replicas[name]; r.dead || r.history().Last() != p.primary.Last() {
-			return fmt.Errorf("%s is at %d of %d", name, r.history().Last(), p.primary.Last())
+			return fmt.Errorf("in-sync replica %s is dead or has only %d of %d entries",
+				name, r.history().Last(), p.primary.Last())
 		}
 	}
 	return nil

@@ -11,7 +11,7 @@ import (
 // oracle is a naive reference implementation of Source that never discards announcements.
 type oracle struct {
 	epoch          Epoch
-	first          OrderNum // 0: not known
+	first          OrderNum // the epoch's first order number; 0 if unknown
 	verified       bool
 	stable         OrderNum
 	stableIn       Epoch
@@ -226,7 +226,7 @@ func compareSources(t *testing.T, data []byte) {
 			s.Acknowledge(m, s.Epoch(), k)
 			s.Acknowledge(m, s.Epoch()+1, orders)
 			o.acked[m] = max(o.acked[m], k)
-		default: // a run
+		default: // an announcement of order entries
 			e := s.Epoch()
 			if next()%8 == 0 || e == 0 {
 				e++

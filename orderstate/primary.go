@@ -18,11 +18,11 @@ type Primary struct {
 	h       *History
 	epoch   Epoch
 	first   OrderNum
-	members map[Replica]acknowledgement // the required set
+	members map[Replica]acknowledgement // the required set: backups that must acknowledge entries
 	number  uint64                      // version of the required set
 	stable  OrderNum
-	pushed  OrderNum // the last entry sent in a null message
-	max     int      // pendingSourceOrderMax
+	pushed  OrderNum // the last entry sent directly to the backups; see Null
+	max     int      // how many entries may be unsent before Changes.Push is set
 	// reflected is the last entry that each session has reflected (FIG. 9).
 	reflected map[Session]OrderNum
 	// held is the highest Source.HeldUpTo that each session has reported in this epoch.
@@ -58,8 +58,8 @@ const (
 func (v Verdict) String() string { return [...]string{"fresh", "duplicate", "answered", "unknown"}[v] }
 
 // NewPrimary starts an epoch and takes ownership of h. members are the other in-sync replicas, and
-// stable is the last known stable point, capped at h.Last. A null message is due when more than
-// pendingSourceOrderMax entries are unsent (FIG. 7); 0 requests one for every entry.
+// stable is the last known stable point, capped at h.Last. Changes.Push is set when more than
+// pendingSourceOrderMax entries were not sent to the backups (FIG. 7); 0 sets it for every entry.
 func NewPrimary(
 	h *History, epoch Epoch, stable OrderNum, members []Replica, pendingSourceOrderMax int,
 ) (*Primary, error) {
@@ -186,14 +186,14 @@ func (p *Primary) OrderAbort(n Session, call SeqNum, why Cause, now int64) (o Or
 	return o, Fresh, changes
 }
 
-// OrderBarrier orders a checkpoint barrier. No client reflects it, so a null message is due.
+// OrderBarrier orders a checkpoint barrier. No client forwards it, so the primary must push it.
 func (p *Primary) OrderBarrier(now int64) (o OrderInfo, v Verdict, changes Changes) {
 	o, changes = p.appendEntry(OrderInfo{Kind: Barrier}, now)
 	return o, Fresh, changes
 }
 
 // appendEntry implements FIG. 7: it increments orderNum, appends the orderInfo to
-// pendingSourceOrder, and requests a null message if the list is too long.
+// pendingSourceOrder, and requests a push to the backups if too many entries are unsent.
 func (p *Primary) appendEntry(o OrderInfo, now int64) (OrderInfo, Changes) {
 	o.OrderNum = p.Last() + 1
 	o.First = p.epoch
@@ -209,7 +209,7 @@ func (p *Primary) appendEntry(o OrderInfo, now int64) (OrderInfo, Changes) {
 	return o, Changes{Push: long && !without(r4) || !p.Attached(o.Session)}
 }
 
-// pushedUpTo returns the last entry that is stable or was sent in a null message.
+// pushedUpTo returns the last entry that is stable or was sent directly to the backups.
 func (p *Primary) pushedUpTo() OrderNum { return max(p.pushed, p.stable) }
 
 // PendingSourceOrder returns the entries above the stable point. The slice is read-only and valid
@@ -223,7 +223,7 @@ func (p *Primary) Multicast(n Session, heldUpTo, orderNum OrderNum, into []Order
 	return p.run(max(heldUpTo, p.held[n], p.stable), orderNum, into)
 }
 
-// Null returns the entries for the next null message (FIG. 7) and marks them as sent.
+// Null returns the unsent entries for a null (order-only) message and marks them as sent (FIG. 7).
 func (p *Primary) Null() Run {
 	r := p.run(p.pushedUpTo(), p.Last(), nil)
 	p.pushed = p.Last()
@@ -234,7 +234,7 @@ func (p *Primary) Null() Run {
 // is the stable point or the point from which entries are retained for a joiner.
 func (p *Primary) Push(sent OrderNum) Run { return p.run(sent, p.Last(), nil) }
 
-// Unpushed returns the oldest unstable entry that was not sent in a null message.
+// Unpushed returns the oldest unstable entry that was not yet sent directly to the backups.
 func (p *Primary) Unpushed() (Ordered, bool) { return p.h.at(p.pushedUpTo() + 1) }
 
 // run returns the available entries in (above, upTo]. The run may be empty.

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestMulticastStaysWithinTheOrder(t *testing.T) {
+func TestMulticastClampsRangeToLog(t *testing.T) {
 	p := newPrimary(t, []Replica{"S2"}, 'a')
 	for _, held := range []OrderNum{0, 1, 2, math.MaxUint64 - 1, math.MaxUint64} {
 		for _, k := range []OrderNum{0, 1, 2, math.MaxUint64} {

@@ -78,12 +78,12 @@ func TestReplayRejectsInconsistentJournal(t *testing.T) {
 	order, messages := journaled(t)
 	other := slices.Clone(messages)
 	other[1].Digest++
-	for what, recall := range map[string]func(*Backup) error{
+	for what, replay := range map[string]func(*Backup) error{
 		"a gap":           func(b *Backup) error { return b.Replay(nil, order[1:], messages) },
 		"no message":      func(b *Backup) error { return b.Replay(nil, order, messages[:1]) },
 		"another message": func(b *Backup) error { return b.Replay(nil, order, other) },
 	} {
-		if err := recall(newRecovered(t)); err == nil {
+		if err := replay(newRecovered(t)); err == nil {
 			t.Errorf("Replay with %s succeeded, want an error", what)
 		}
 	}

@@ -28,7 +28,7 @@ type Source struct {
 	stableIn Epoch
 	// deferredStable is the highest stable point received before the epoch was verified.
 	deferredStable OrderNum
-	held           OrderNum // HeldUpTo
+	held           OrderNum // the result of HeldUpTo
 	epochs         epochTable
 	// pendingRemoteOrder holds the unstable announcements, sorted by epoch and order number.
 	pendingRemoteOrder window[pendingRun]
@@ -246,7 +246,7 @@ func (s *Source) insert(a Announcement) {
 	s.extend(at)
 }
 
-// extend advances held over the contiguous runs from index i on.
+// extend advances s.held over the announcements from index i on, until there is a gap.
 func (s *Source) extend(i int) {
 	list := s.pendingRemoteOrder.all()
 	for ; i < len(list) && list[i].First-1 <= s.held; i++ {
@@ -254,7 +254,7 @@ func (s *Source) extend(i int) {
 	}
 }
 
-// base returns the index of the first run of the acknowledged epoch.
+// base returns the index in pendingRemoteOrder at which the acknowledged epoch begins.
 func (s *Source) base() int {
 	base, _ := slices.BinarySearchFunc(s.pendingRemoteOrder.all(), Envelope{Epoch: s.epoch}, byEpochAndFirst)
 	return base

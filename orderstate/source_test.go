@@ -7,7 +7,7 @@ import (
 )
 
 func TestEarlyMessagesDoNotHideLostReply(t *testing.T) {
-	for name, overtakes := range map[string]func(s *Source) error{
+	for name, deliverEarly := range map[string]func(s *Source) error{
 		"nothing":          func(s *Source) error { return nil },
 		"the stable point": func(s *Source) error { s.LearnStable(3, 12); return nil },
 		"a run":            func(s *Source) error { return s.Receive(Announcement{Envelope: Envelope{3, 10, 9, 3}}) },
@@ -28,7 +28,7 @@ func TestEarlyMessagesDoNotHideLostReply(t *testing.T) {
 			}
 			s.NewEpoch(3) // epoch 2 started at 8 and discarded the reply
 			var lost *LostError
-			err := overtakes(s)
+			err := deliverEarly(s)
 			if d := s.Accept(Reply{Epoch: 3, OrderNum: 11}); d == Accept {
 				t.Error("accepted a reply of epoch 3 before verifying that it includes entry 8")
 			}
@@ -70,7 +70,7 @@ func TestMalformedAnnouncementsAreRefused(t *testing.T) {
 	}
 }
 
-func TestLearnStableDropsRedundantRuns(t *testing.T) {
+func TestLearnStableDropsRedundantAnnouncements(t *testing.T) {
 	s := NewSource()
 	s.NewEpoch(1)
 	must(t, s.Receive(Announcement{Envelope: Envelope{1, 1, 1, 4}}))

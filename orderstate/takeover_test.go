@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestSnapshotIsNotStable(t *testing.T) {
+func TestJoinerDoesNotTreatItsSnapshotAsStable(t *testing.T) {
 	p := newPrimary(t, []Replica{"S2", "S3"}, 'a')
 	order(t, p, message(1, 1, 0))
 	h, err := NewHistory(p.Last(), 1, p.History().Starts(), p.h.SessionStates(p.Last()))

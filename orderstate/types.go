@@ -156,7 +156,7 @@ type Message struct {
 // Nonce is a client's random value that deduplicates a session's opening and proves ownership.
 type Nonce [16]byte
 
-// Envelope is the part of a run that a client can read.
+// Envelope is the epoch and range of a [Run] of entries: the part that a client can read.
 type Envelope struct {
 	Epoch Epoch
 	// EpochFirst is the first orderNum of Epoch.
@@ -207,7 +207,7 @@ func (r Run) check() error {
 	return nil
 }
 
-// Announcement is a run with sealed entries. A client stores and reflects it unchanged.
+// Announcement is a [Run] encoded with a MAC. A client forwards it unchanged to the backups.
 type Announcement struct {
 	Envelope
 	Sealed []byte

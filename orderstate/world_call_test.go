@@ -10,7 +10,7 @@ import (
 func (w *world) call(name, label, _ string) error {
 	s := w.sources[name]
 	if s == nil || s.dead || s.sessionErr != nil {
-		return fmt.Errorf("%w: %s calls", errWorld, name)
+		return fmt.Errorf("%w: call: %s is not a live client", errWorld, name)
 	}
 	m := message(s.session, SeqNum(len(s.calls)+1), s.answered())
 	w.names[m.MessageID] = label
@@ -19,7 +19,7 @@ func (w *world) call(name, label, _ string) error {
 	return nil
 }
 
-// answered is the source's low-water mark.
+// answered returns the sequence number up to which all of the client's calls are complete.
 func (s *source) answered() SeqNum {
 	for i, c := range s.calls {
 		if !c.done {
@@ -131,13 +131,13 @@ func (w *world) frame(r *replica, m Message, list []Announcement) bool {
 		w.logf("%s discards %s", r.name, w.names[m.MessageID])
 	}
 	for _, a := range list {
-		w.received(r, w.unseal(a))
+		w.deliverRun(r, w.unseal(a))
 	}
 	w.execute(r)
 	return true
 }
 
-func (w *world) received(r *replica, run Run) {
+func (w *world) deliverRun(r *replica, run Run) {
 	before := r.backup.AppendTo(nil)
 	var err error
 	if r.takeover != nil {
@@ -157,7 +157,7 @@ func (w *world) received(r *replica, run Run) {
 func (w *world) reply(name, label, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.primary == nil {
-		return fmt.Errorf("%w: %s replies", errWorld, name)
+		return fmt.Errorf("%w: reply: %s is not a live primary", errWorld, name)
 	}
 	i := slices.IndexFunc(r.replies, func(o pendingReply) bool { return w.names[o.id] == label })
 	if i < 0 {
@@ -181,7 +181,7 @@ func (w *world) reply(name, label, _ string) error {
 	stable := p.Stable()
 	w.logf("%s replies to %s with %s", name, label, w.run(run))
 	w.send(name, o.to.name, "reply to "+label, func() bool {
-		w.sourceReceives(o.to, a, stable)
+		w.deliverToSource(o.to, a, stable)
 		o.to.state.Require(reply.Epoch, number, members)
 		c := o.to.calls[o.id.SeqNum-1]
 		if reply.Epoch < o.to.at {
@@ -197,7 +197,7 @@ func (w *world) reply(name, label, _ string) error {
 	return nil
 }
 
-func (w *world) sourceReceives(s *source, a Announcement, stable OrderNum) {
+func (w *world) deliverToSource(s *source, a Announcement, stable OrderNum) {
 	before := s.state.AppendTo(nil)
 	if err := s.state.Receive(a); err != nil {
 		w.end(s, err)
@@ -233,11 +233,11 @@ func (w *world) deliverReplies(s *source) {
 	}
 }
 
-// null sends a null message to the backups (FIG. 7).
+// null sends the unsent order entries to the backups, without requests (FIG. 7's null message).
 func (w *world) null(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.primary == nil {
-		return fmt.Errorf("%w: %s sends null messages", errWorld, name)
+		return fmt.Errorf("%w: null: %s is not a live primary", errWorld, name)
 	}
 	w.nullFrom(r)
 	return nil
@@ -254,7 +254,7 @@ func (w *world) nullFrom(r *replica) {
 func (w *world) push(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.primary == nil {
-		return fmt.Errorf("%w: %s pushes", errWorld, name)
+		return fmt.Errorf("%w: push: %s is not a live primary", errWorld, name)
 	}
 	w.toBackups(r, "push", r.primary.Push(r.primary.Stable()), slices.Collect(maps.Values(r.primary.h.messages.held)))
 	return nil
@@ -272,7 +272,7 @@ func (w *world) toBackups(r *replica, label string, run Run, messages []Message)
 			for _, m := range messages {
 				b.backup.AddMessage(m)
 			}
-			w.received(b, run)
+			w.deliverRun(b, run)
 			w.execute(b)
 			w.stable(b, epoch, stable)
 			return true
@@ -290,13 +290,13 @@ func (w *world) stable(r *replica, epoch Epoch, stable OrderNum) {
 func (w *world) nested(name, label, to string) error {
 	r, s := w.replicas[Replica(name)], w.sources[to]
 	if r == nil || s == nil || r.primary == nil {
-		return fmt.Errorf("%w: %s calls %s", errWorld, name, to)
+		return fmt.Errorf("%w: nested: %s is not a primary, or %s is not a client", errWorld, name, to)
 	}
 	run := r.primary.Multicast(s.session, s.state.HeldUpTo(), r.primary.Last(), nil)
 	a, stable := w.seal(run), r.primary.Stable()
 	w.logf("%s sends %s to %s with %s", name, label, to, w.run(run))
 	w.send(name, to, label, func() bool {
-		w.sourceReceives(s, a, stable)
+		w.deliverToSource(s, a, stable)
 		w.logf("%s executes %s", to, label)
 		return true
 	})
@@ -307,7 +307,7 @@ func (w *world) nested(name, label, to string) error {
 func (w *world) reflect(name, label, _ string) error {
 	s := w.sources[name]
 	if s == nil {
-		return fmt.Errorf("%w: %s reflects", errWorld, name)
+		return fmt.Errorf("%w: reflect: unknown client %s", errWorld, name)
 	}
 	for _, to := range sorted(maps.Keys(w.replicas)) {
 		r := w.replicas[to]
@@ -316,7 +316,7 @@ func (w *world) reflect(name, label, _ string) error {
 		w.send(name, string(to), label+" with "+w.announcements(list), func() bool {
 			for _, a := range list {
 				if r.primary == nil {
-					w.received(r, w.unseal(a))
+					w.deliverRun(r, w.unseal(a))
 				} else {
 					r.primary.Receive(s.session, 0, []Envelope{a.Envelope})
 				}
@@ -332,7 +332,7 @@ func (w *world) reflect(name, label, _ string) error {
 func (w *world) ack(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.backup == nil || r.primary != nil {
-		return fmt.Errorf("%w: %s acknowledges", errWorld, name)
+		return fmt.Errorf("%w: ack: %s is not a live backup", errWorld, name)
 	}
 	epoch, k, ok := r.backup.Acknowledgement()
 	if !ok {
@@ -374,7 +374,7 @@ func (w *world) ack(name, _, _ string) error {
 func (w *world) fetch(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.backup == nil || r.primary != nil {
-		return fmt.Errorf("%w: %s fetches", errWorld, name)
+		return fmt.Errorf("%w: fetch: %s is not a live backup", errWorld, name)
 	}
 	for _, id := range r.backup.Missing(100) {
 		from, m, ok := w.holder(r, id)
@@ -418,7 +418,7 @@ func (r *replica) history() *History {
 func (w *world) compact(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead {
-		return fmt.Errorf("%w: %s compacts", errWorld, name)
+		return fmt.Errorf("%w: compact: %s is not a live replica", errWorld, name)
 	}
 	if r.primary != nil {
 		r.primary.Compact(OrderNum(len(r.executed)))

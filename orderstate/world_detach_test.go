@@ -5,7 +5,7 @@ import "fmt"
 func (w *world) backupAndSource(name, target string) (*replica, *source, error) {
 	r, s := w.replicas[Replica(name)], w.sources[target]
 	if r == nil || r.dead || r.backup == nil || r.takeover != nil || s == nil {
-		return nil, nil, fmt.Errorf("%w: no backup %s or no client %s", errWorld, name, target)
+		return nil, nil, fmt.Errorf("%w: %s is not a live backup, or %s is not a client", errWorld, name, target)
 	}
 	return r, s, nil
 }
@@ -55,7 +55,7 @@ func (w *world) attach(name, target, _ string) error {
 func (w *world) stream(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.backup == nil || r.takeover != nil {
-		return fmt.Errorf("%w: %s reconnects", errWorld, name)
+		return fmt.Errorf("%w: stream: %s is not a live backup", errWorld, name)
 	}
 	w.sendToPrimary(r, "hello", func(p *replica) { p.primary.DetachAll(r.name) })
 	for _, n := range r.backup.Attached() {

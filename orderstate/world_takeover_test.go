@@ -16,14 +16,14 @@ func (w *world) crash(name, _, _ string) error {
 		s.dead, w.lossAllowed = true, true
 		return nil
 	}
-	return fmt.Errorf("%w: %s crashes", errWorld, name)
+	return fmt.Errorf("%w: crash: unknown process %s", errWorld, name)
 }
 
 // elect records a new primary in etcd and begins its takeover.
 func (w *world) elect(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || !w.eligible(r) {
-		return fmt.Errorf("%w: %s campaigns", errWorld, name)
+		return fmt.Errorf("%w: elect: %s is not a live in-sync backup", errWorld, name)
 	}
 	delete(w.inSync, w.primary)
 	w.epoch, w.primary = w.epoch+1, r.name
@@ -55,7 +55,7 @@ func (w *world) sendEpoch(r *replica, peers []Replica, sources []string) {
 func (w *world) resend(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.takeover == nil {
-		return fmt.Errorf("%w: %s resends its epoch", errWorld, name)
+		return fmt.Errorf("%w: resend: %s has crashed or was never elected", errWorld, name)
 	}
 	if r.primary != nil {
 		w.sendStart(r)
@@ -159,7 +159,7 @@ func (s *source) messages() []Message {
 func (w *world) timeOut(name, target, _ string) error {
 	r, s := w.replicas[Replica(name)], w.sources[target]
 	if r == nil || r.takeover == nil || r.primary != nil || s == nil {
-		return fmt.Errorf("%w: %s times out %s", errWorld, name, target)
+		return fmt.Errorf("%w: timeout: %s is not taking over, or %s is not a client", errWorld, name, target)
 	}
 	w.lossAllowed = w.lossAllowed || w.level != "stable"
 	s.at = max(s.at, r.takeover.Epoch())
@@ -171,7 +171,7 @@ func (w *world) timeOut(name, target, _ string) error {
 func (w *world) evict(name, target, _ string) error {
 	r, out := w.replicas[Replica(name)], Replica(target)
 	if r == nil || r.dead || w.primary != r.name || out == r.name || w.replicas[out] == nil {
-		return fmt.Errorf("%w: %s evicts %s", errWorld, name, target)
+		return fmt.Errorf("%w: evict: %s is not the live primary, or %s is not its peer", errWorld, name, target)
 	}
 	delete(w.inSync, out)
 	switch {
@@ -193,7 +193,7 @@ func (w *world) evict(name, target, _ string) error {
 func (w *world) oldStore(target, _, _ string) error {
 	r := w.replicas[Replica(target)]
 	if r == nil || w.inSync[r.name] {
-		return fmt.Errorf("%w: an old store has %s in-sync", errWorld, target)
+		return fmt.Errorf("%w: oldstore: replica %s is unknown or already in-sync", errWorld, target)
 	}
 	w.inSync[r.name], w.storeRestored, w.lossAllowed = true, true, true
 	return nil
@@ -218,7 +218,7 @@ func (w *world) sendRequired(r *replica) {
 func (w *world) complete(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.takeover == nil || r.primary != nil {
-		return fmt.Errorf("%w: %s completes its takeover", errWorld, name)
+		return fmt.Errorf("%w: complete: %s has no takeover in progress", errWorld, name)
 	}
 	if peers, sessions := r.takeover.Waiting(); len(peers)+len(sessions) > 0 {
 		w.logf("%s waits for %v %v", name, peers, sessions)
@@ -261,7 +261,7 @@ func (w *world) sendStart(r *replica) {
 			for _, m := range messages {
 				b.backup.AddMessage(m)
 			}
-			w.received(b, push)
+			w.deliverRun(b, push)
 			w.execute(b)
 			w.attachAll(b)
 			return true
@@ -273,7 +273,7 @@ func (w *world) sendStart(r *replica) {
 func (w *world) serve(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.dead || r.primary == nil {
-		return fmt.Errorf("%w: %s starts serving", errWorld, name)
+		return fmt.Errorf("%w: serve: %s is not a live primary", errWorld, name)
 	}
 	p := r.primary
 	if !p.ReadyToServe() {
@@ -310,7 +310,7 @@ func (w *world) serve(name, _, _ string) error {
 func (w *world) reconnect(name, to, _ string) error {
 	s, r := w.sources[name], w.replicas[Replica(to)]
 	if s == nil || s.dead || s.sessionErr != nil || r == nil {
-		return fmt.Errorf("%w: %s connects to %s", errWorld, name, to)
+		return fmt.Errorf("%w: reconnect: %s is not a live client, or %s is not a replica", errWorld, name, to)
 	}
 	list, now := s.state.Multicast(0)
 	s.reflected[r.name] = now
@@ -322,7 +322,7 @@ func (w *world) reconnect(name, to, _ string) error {
 			r.backup.AddMessage(m)
 		}
 		for _, a := range list {
-			w.received(r, w.unseal(a))
+			w.deliverRun(r, w.unseal(a))
 		}
 		w.execute(r)
 		return true
@@ -335,7 +335,7 @@ func (w *world) join(name, primary, donor string) error {
 	r, d := w.replicas[Replica(primary)], w.replicas[Replica(donor)]
 	if r == nil || r.dead || r.primary == nil || d == nil || d.dead || w.replicas[Replica(name)] != nil ||
 		w.primary != r.name || d.history().epochs.newest() != w.epoch {
-		return fmt.Errorf("%w: %s joins", errWorld, name)
+		return fmt.Errorf("%w: join: %s already exists, or its primary or donor is down or outdated", errWorld, name)
 	}
 	r.primary.Require(Replica(name))
 	w.sendRequired(r)
@@ -353,7 +353,7 @@ func (w *world) join(name, primary, donor string) error {
 		log.Entries = append(log.Entries, o.OrderInfo)
 	}
 	log.Count = len(log.Entries)
-	w.received(joined, log)
+	w.deliverRun(joined, log)
 	for range 2 {
 		for _, m := range h.messages.held {
 			joined.backup.AddMessage(m)
@@ -368,7 +368,7 @@ func (w *world) join(name, primary, donor string) error {
 func (w *world) admit(name, primary, _ string) error {
 	r, j := w.replicas[Replica(primary)], w.replicas[Replica(name)]
 	if r == nil || r.primary == nil || r.dead || j == nil || w.primary != r.name {
-		return fmt.Errorf("%w: %s admits %s", errWorld, primary, name)
+		return fmt.Errorf("%w: admit: %s is not the live primary, or %s is not a replica", errWorld, primary, name)
 	}
 	if k, ok := r.primary.Acknowledged(j.name); ok && k >= r.primary.Last() && r.primary.Stable() >= j.joining {
 		w.inSync[j.name] = true
@@ -384,7 +384,7 @@ func (w *world) admit(name, primary, _ string) error {
 func (w *world) expire(name, target, _ string) error {
 	r, s := w.replicas[Replica(name)], w.sources[target]
 	if r == nil || r.primary == nil || s == nil {
-		return fmt.Errorf("%w: %s expires %s", errWorld, name, target)
+		return fmt.Errorf("%w: expire: %s is not a primary, or %s is not a client", errWorld, name, target)
 	}
 	if o, v, _ := r.primary.Expire(s.session, w.tick()); v == Fresh {
 		w.logf("%s ends %s's session as %d", name, target, o.OrderNum)
@@ -402,7 +402,7 @@ func (w *world) abort(name, label, _ string) error {
 		}
 	}
 	if r == nil || r.primary == nil || id.SeqNum == 0 {
-		return fmt.Errorf("%w: %s aborts %s", errWorld, name, label)
+		return fmt.Errorf("%w: abort: %s is not a primary, or %s is not a known call", errWorld, name, label)
 	}
 	o, v, changes := r.primary.OrderAbort(id.Session, id.SeqNum, CallerGone, w.tick())
 	if v != Fresh {
@@ -418,7 +418,7 @@ func (w *world) abort(name, label, _ string) error {
 func (w *world) barrier(name, _, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.primary == nil {
-		return fmt.Errorf("%w: %s orders a barrier", errWorld, name)
+		return fmt.Errorf("%w: barrier: %s is not a primary", errWorld, name)
 	}
 	o, _, changes := r.primary.OrderBarrier(w.tick())
 	w.logf("%s orders a barrier as %d", name, o.OrderNum)
@@ -430,7 +430,7 @@ func (w *world) barrier(name, _, _ string) error {
 func (w *world) effect(name, label, _ string) error {
 	r := w.replicas[Replica(name)]
 	if r == nil || r.primary == nil {
-		return fmt.Errorf("%w: %s orders an effect result", errWorld, name)
+		return fmt.Errorf("%w: effect: %s is not a primary", errWorld, name)
 	}
 	w.now++
 	o, changes := r.primary.OrderEffect(uint64(w.now), nil, 1, w.now)
@@ -454,7 +454,7 @@ func (w *world) effect(name, label, _ string) error {
 	return nil
 }
 
-// executeControl executes a control entry at the primary and sends a null message if one is due.
+// executeControl executes a control entry at the primary and pushes it to the backups if needed.
 func (w *world) executeControl(r *replica, o OrderInfo, changes Changes) {
 	w.executeOne(r, Ordered{OrderInfo: o})
 	if changes.Push {
@@ -466,7 +466,7 @@ func (w *world) executeControl(r *replica, o OrderInfo, changes Changes) {
 func (w *world) pull(name, donor, _ string) error {
 	r, d := w.replicas[Replica(name)], w.replicas[Replica(donor)]
 	if r == nil || r.dead || r.backup == nil || d == nil || d.dead || d == r {
-		return fmt.Errorf("%w: %s pulls a checkpoint from %s", errWorld, name, donor)
+		return fmt.Errorf("%w: pull: %s is not a live backup, or %s is not a live peer", errWorld, name, donor)
 	}
 	if k := OrderNum(len(d.executed)); r.backup.AdoptCheckpoint(k, d.history().epochs.newest()) {
 		r.executed = slices.Clone(d.executed)

@@ -18,12 +18,12 @@ type world struct {
 	detached bool
 	replicas map[Replica]*replica
 	sources  map[string]*source
-	links    map[string][]packet // "C1>S1"
+	links    map[string][]packet // packets in transit, by link, such as "C1>S1"
 	names    map[MessageID]string
 	runs     []Run // indexed by Announcement.Sealed
 	now      int64
 
-	// etcd
+	// The group's record in etcd.
 	epoch   Epoch
 	primary Replica
 	inSync  map[Replica]bool
@@ -265,7 +265,7 @@ func (w *world) find(link, which string) (int, error) {
 	packets := w.links[link]
 	switch {
 	case len(packets) == 0:
-		return 0, fmt.Errorf("%w: nothing is on %s", errWorld, link)
+		return 0, fmt.Errorf("%w: no packet is in transit on link %s", errWorld, link)
 	case which == "":
 		return 0, nil
 	case which == "last":
@@ -273,7 +273,7 @@ func (w *world) find(link, which string) (int, error) {
 	}
 	i := slices.IndexFunc(packets, func(p packet) bool { return strings.Contains(" "+p.label+" ", " "+which+" ") })
 	if i < 0 {
-		return 0, fmt.Errorf("%w: no %s on %s", errWorld, which, link)
+		return 0, fmt.Errorf("%w: no packet labelled %s on link %s", errWorld, which, link)
 	}
 	return i, nil
 }
@@ -286,7 +286,7 @@ func (w *world) lose(link, which, _ string) error {
 	return err
 }
 
-// show prints the patent's lists.
+// show prints the pending order entries of a process or, for "network", the packets in transit.
 func (w *world) show(name, _, _ string) error {
 	if name == "network" {
 		for _, link := range sorted(maps.Keys(w.links)) {

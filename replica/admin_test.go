@@ -56,7 +56,7 @@ func TestAdminStatusAndHandover(t *testing.T) {
 		wantStatus(t, "unknown successor", err, codes.FailedPrecondition, "nobody is not in-sync")
 		resp, err := s.admin(0).Handover(t.Context(), &pb.HandoverRequest{Group: "test", To: "replica1"})
 		if err != nil || resp.GetPrimary() != "replica1" || resp.GetEpoch() != s.c.View().Epoch {
-			t.Errorf("the handover: %v, %v", resp, err)
+			t.Errorf("Handover = %v, %v; want replica1 as primary in the current epoch", resp, err)
 		}
 		if st := s.status(1); st.Role != replica.RolePrimary || st.LastFailover.Epoch != s.c.View().Epoch {
 			t.Errorf("successor status = %+v, want primary in the new epoch", st)

@@ -37,23 +37,23 @@ func onValue(value string, intercept grpc.UnaryServerInterceptor) grpc.UnaryServ
 func TestShortCircuitedCallIsNotExecuted(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		answers := onValue("known", func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
+		cache := onValue("known", func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
 			return &testpb.PingResponse{Value: "known", Counter: -1}, nil
 		})
-		c := startPings(t, nil, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(answers)))
+		c := startPings(t, nil, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(cache)))
 		conn := c.Dial("client")
 		mustSend(t, conn, "first")
 		var trailer metadata.MD
 		resp, err := send(t.Context(), conn, "known", grpc.Trailer(&trailer))
 		if err != nil || resp.GetCounter() != -1 {
-			t.Errorf("got %v, %v", resp, err)
+			t.Errorf("Ping = %v, %v; want the interceptor's reply", resp, err)
 		}
 		mustSend(t, conn, "second")
 		c.Kill(c.Primary())
 		mustSend(t, conn, "third")
 		wantExecutedOnce(t, agreedTurns(t, c, c.Primary()), "first", "second", "third")
 		if resp, err := send(t.Context(), conn, "known"); err != nil || resp.GetCounter() != -1 {
-			t.Errorf("after the failover: got %v, %v", resp, err)
+			t.Errorf("Ping after the failover = %v, %v; want the interceptor's reply", resp, err)
 		}
 	})
 }
@@ -63,10 +63,10 @@ func TestShortCircuitedCallIsNotExecuted(t *testing.T) {
 func TestReplyWithoutProtocolHeaderIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		answers := onValue("known", func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
+		cache := onValue("known", func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
 			return &testpb.PingResponse{Value: "known", Counter: -1}, nil
 		})
-		c := startPings(t, nil, understudytest.ServerOptions(grpc.UnaryInterceptor(answers)))
+		c := startPings(t, nil, understudytest.ServerOptions(grpc.UnaryInterceptor(cache)))
 		conn := c.Dial("client")
 		_, err := send(t.Context(), conn, "known")
 		wantStatus(t, "the call", err, codes.Internal, "without a valid header")
@@ -193,7 +193,7 @@ func TestCallIsRetriedAfterInterceptorPanic(t *testing.T) {
 			return status.Errorf(codes.Unavailable, "%v", p)
 		}))
 		a, panicked := new(arrivals), false
-		once1 := onValue("bad",
+		panicOnce := onValue("bad",
 			func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 				if !panicked {
 					panicked = true
@@ -202,7 +202,7 @@ func TestCallIsRetriedAfterInterceptorPanic(t *testing.T) {
 				return handler(ctx, req)
 			})
 		c := startPings(t, nil, understudytest.ServerOptions(grpc.UnaryInterceptor(chainTwo(a.record, recovered)),
-			grpc.ChainUnaryInterceptor(once1)))
+			grpc.ChainUnaryInterceptor(panicOnce)))
 		mustSend(t, c.Dial("client"), "bad")
 		if times, q := a.count("bad"); times != 2 || q != 1 {
 			t.Errorf("got %d attempts with %d sequence numbers, want 2 with 1", times, q)

@@ -239,7 +239,7 @@ func TestReplyMetadataSurvivesRetryAndFailover(t *testing.T) {
 				} else if resp, err := send(
 					t.Context(), conn, "hello", grpc.Header(&header), grpc.Trailer(&trailer),
 				); err != nil || resp.GetValue() != "hello" || resp.GetCounter() != 2 {
-					t.Errorf("got %v, %v", resp, err)
+					t.Errorf("Ping = %v, %v; want hello with counter 2", resp, err)
 				}
 				l.dead.Wait()
 				if got := header.Get("first"); !slices.Equal(got, []string{"hello", "and second"}) {
@@ -292,7 +292,7 @@ func TestReplyLogSurvivesStateTransfer(t *testing.T) {
 					} else if resp, err := send(
 						t.Context(), conn, "hello", grpc.Header(&header), grpc.Trailer(&trailer),
 					); err != nil || resp.GetValue() != "hello" || resp.GetCounter() != 2 {
-						t.Errorf("got %v, %v", resp, err)
+						t.Errorf("Ping = %v, %v; want hello with counter 2", resp, err)
 					}
 				})
 				time.Sleep(100 * time.Millisecond)

@@ -76,7 +76,7 @@ func TestBackupContinuesBatchAfterHandlerGoexit(t *testing.T) {
 			values = append(values, v)
 			calls.Go(func() {
 				if _, err := send(t.Context(), conn, v); (err != nil) != (i%10 < 2) {
-					t.Errorf("%s: %v", v, err)
+					t.Errorf("%s: error = %v, want one only if the handler called Goexit", v, err)
 				}
 			})
 		}
@@ -181,7 +181,7 @@ func TestNilReplyIsSentAsEmptyMessage(t *testing.T) {
 					err := conn.Invoke(ctx, "/test.Nil/Say", wrapperspb.String("x"), got)
 					cancel()
 					if err != nil || got.Value != "" {
-						t.Errorf("got %q, %v", got, err)
+						t.Errorf("reply = %q, %v; want an empty message", got, err)
 					}
 				}
 				c.AwaitExecuted()

@@ -167,7 +167,7 @@ func TestExtremeHeaderValuesDoNotAffectOtherClients(t *testing.T) {
 		h := s.header(2)
 		h.HeldUpTo = math.MaxUint64 // claims to hold all present and future order entries
 		if h, err := s.call(0, h, "holds all"); err != nil || len(h.GetSourceOrderInfo()) > 0 {
-			t.Errorf("got %v, %v", h, err)
+			t.Errorf("call with maximum HeldUpTo = %v, %v; want a reply without order entries", h, err)
 		}
 		s.wrote = append(s.wrote, "holds all")
 		h = s.header(3)

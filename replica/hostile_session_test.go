@@ -122,7 +122,7 @@ func TestSessionTokenIsSameOnAllReplicas(t *testing.T) {
 			wantStatus(t, "another token", err, codes.PermissionDenied, "belongs to another client")
 			value := fmt.Sprint("in epoch ", s.epoch)
 			if got, err := s.call(p, s.header(seqNum), value); err != nil || got.GetOrderNum() == 0 {
-				t.Fatalf("in epoch %d: got %v, %v", s.epoch, got, err)
+				t.Fatalf("call with the valid token in epoch %d = %v, %v; want it executed", s.epoch, got, err)
 			}
 			s.wrote = append(s.wrote, value)
 			s.checkServing()

@@ -197,7 +197,7 @@ func newHostileChatEnv(t *testing.T, opts ...understudytest.Option) *hostileEnv 
 	t.Helper()
 	s := newHostileEnvWith(t, registerChat, opts...)
 	s.attachToBackups()
-	sendAttach(t, s.attached, &pb.AttachRequest{Tick: 1}) // stream replies state their lease relative to a tick
+	sendAttach(t, s.attached, &pb.AttachRequest{Tick: 1}) // stream replies need a client tick to date their lease
 	return s
 }
 
@@ -663,10 +663,10 @@ func TestHalfOpenStreamsDoNotExhaustStreamLimit(t *testing.T) {
 		}
 		time.Sleep(10 * time.Second)
 		if line, err := testservice.Receive(startCall("hi")); line != "hi" {
-			t.Errorf("another watch: %q, %v", line, err)
+			t.Errorf("new watch received %q, %v; want hi", line, err)
 		}
 		if n := ended.Load(); n > 0 {
-			t.Errorf("%d of %d watches have ended", n, watches)
+			t.Errorf("%d of %d watch streams ended, want all to resume", n, watches)
 		}
 	})
 }

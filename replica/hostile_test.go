@@ -297,7 +297,7 @@ func (env *hostileEnv) mustWrite(seqNum uint64, value string) *pb.Header {
 	env.t.Helper()
 	h, err := env.call(0, env.header(seqNum), value)
 	if err != nil || h.GetOrderNum() == 0 {
-		env.t.Fatalf("got %v, %v", h, err)
+		env.t.Fatalf("valid write = %v, %v; want a reply with an order number", h, err)
 	}
 	env.wrote = append(env.wrote, value)
 	return h

@@ -26,9 +26,9 @@ import (
 func TestInterceptorContextErrorIsNotRetried(t *testing.T) {
 	t.Parallel()
 	for _, code := range []codes.Code{codes.DeadlineExceeded, codes.Canceled} {
-		var asked atomic.Int64
+		var invoked atomic.Int64
 		own := func() error {
-			asked.Add(1)
+			invoked.Add(1)
 			return status.Error(code, "no time for this")
 		}
 		server := onValue("x", func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
@@ -54,14 +54,14 @@ func TestInterceptorContextErrorIsNotRetried(t *testing.T) {
 					c := startPings(t, nil, understudytest.ServerOptions(tt.server...))
 					conn := c.Dial("client", tt.client...)
 					mustSend(t, conn, "first")
-					asked.Store(0)
+					invoked.Store(0)
 					start := time.Now()
 					_, err := send(t.Context(), conn, "x")
 					wantStatus(t, "the call", err, code, "no time for this")
 					// Repeat the call without a deadline.
 					_, err = testpb.NewTestServiceClient(conn).Ping(t.Context(), &testpb.PingRequest{Value: "x"})
 					wantStatus(t, "the call", err, code, "no time for this")
-					if n, took := asked.Load(), time.Since(start); n != 2 || took > time.Second {
+					if n, took := invoked.Load(), time.Since(start); n != 2 || took > time.Second {
 						t.Errorf("interceptor ran %d times in %v, want 2 times within 1s", n, took)
 					}
 					mustSend(t, conn, "second")
@@ -75,7 +75,7 @@ func TestInterceptorContextErrorIsNotRetried(t *testing.T) {
 // A server interceptor sets a shorter deadline than the caller's.
 func TestInterceptorTimeoutReachesCaller(t *testing.T) {
 	t.Parallel()
-	hurried := onValue("x",
+	withTimeout := onValue("x",
 		func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 			ctx, cancel := context.WithTimeout(ctx, time.Second)
 			defer cancel()
@@ -92,8 +92,8 @@ func TestInterceptorTimeoutReachesCaller(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				c := startPings(t, slow,
-					understudytest.ServerOptions([2]grpc.ServerOption{grpc.UnaryInterceptor(hurried),
-						grpc.ChainUnaryInterceptor(hurried)}[pos]))
+					understudytest.ServerOptions([2]grpc.ServerOption{grpc.UnaryInterceptor(withTimeout),
+						grpc.ChainUnaryInterceptor(withTimeout)}[pos]))
 				conn := c.Dial("client")
 				var calls sync.WaitGroup
 				calls.Go(func() { mustSend(t, conn, "slow") })
@@ -121,7 +121,7 @@ func TestHandlerCalledTwiceExecutesOnce(t *testing.T) {
 		second, err2 = handler(ctx, req)
 		return
 	}
-	beside := func(ctx context.Context, req any, handler grpc.UnaryHandler) (first, second any, err1, err2 error) {
+	concurrent := func(ctx context.Context, req any, handler grpc.UnaryHandler) (first, second any, err1, err2 error) {
 		var other sync.WaitGroup
 		other.Go(func() { second, err2 = handler(ctx, req) })
 		first, err1 = handler(ctx, req)
@@ -138,7 +138,7 @@ func TestHandlerCalledTwiceExecutesOnce(t *testing.T) {
 		}, after},
 		"inner, concurrent": {func(i grpc.UnaryServerInterceptor) grpc.ServerOption {
 			return grpc.ChainUnaryInterceptor(i)
-		}, beside},
+		}, concurrent},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -179,7 +179,7 @@ func TestHandlerCalledTwiceExecutesOnce(t *testing.T) {
 // interceptor has replaced.
 func TestInterceptorMayNotReplaceRequest(t *testing.T) {
 	t.Parallel()
-	changes := onValue("x",
+	replace := onValue("x",
 		func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 			other := proto.Clone(req.(proto.Message)).(*testpb.PingRequest)
 			other.Value = "y"
@@ -190,8 +190,8 @@ func TestInterceptorMayNotReplaceRequest(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				c := startPings(t, nil,
-					understudytest.ServerOptions([2]grpc.ServerOption{grpc.UnaryInterceptor(changes),
-						grpc.ChainUnaryInterceptor(changes)}[pos]))
+					understudytest.ServerOptions([2]grpc.ServerOption{grpc.UnaryInterceptor(replace),
+						grpc.ChainUnaryInterceptor(replace)}[pos]))
 				conn := c.Dial("client")
 				mustSend(t, conn, "first")
 				_, err := send(t.Context(), conn, "x")
@@ -206,10 +206,10 @@ func TestInterceptorMayNotReplaceRequest(t *testing.T) {
 // Metadata that user code sets under the protocol's key is dropped, and callers never see that key.
 func TestProtocolMetadataKeyIsReserved(t *testing.T) {
 	t.Parallel()
-	theirs := metadata.MD{wire.HeaderKey: {"\x08\x01 nonsense"}, "mine": {"seen"}}
+	userMD := metadata.MD{wire.HeaderKey: {"\x08\x01 nonsense"}, "mine": {"seen"}}
 	synctest.Test(t, func(t *testing.T) {
 		within := func(ctx context.Context, value string) error {
-			for _, err := range []error{grpc.SetHeader(ctx, theirs), grpc.SetTrailer(ctx, theirs)} {
+			for _, err := range []error{grpc.SetHeader(ctx, userMD), grpc.SetTrailer(ctx, userMD)} {
 				if err != nil {
 					return err
 				}
@@ -219,13 +219,13 @@ func TestProtocolMetadataKeyIsReserved(t *testing.T) {
 			}
 			return nil
 		}
-		talks := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-			if err := grpc.SetHeader(ctx, theirs); err != nil {
+		setMD := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+			if err := grpc.SetHeader(ctx, userMD); err != nil {
 				return nil, err
 			}
 			return handler(ctx, req)
 		}
-		c := startPings(t, within, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(talks)))
+		c := startPings(t, within, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(setMD)))
 		conn := c.Dial("client")
 		for _, value := range []string{"x", "bad", strings.Repeat("large", wire.MaxInMessage/5+1)} {
 			var header, trailer metadata.MD
@@ -233,7 +233,7 @@ func TestProtocolMetadataKeyIsReserved(t *testing.T) {
 			if value == "bad" {
 				wantStatus(t, "the call", err, codes.Aborted, "bad")
 			} else if err != nil || resp.GetValue() != value {
-				t.Errorf("%.10s: %.50v, %v", value, resp, err)
+				t.Errorf("Ping(%.10s) = %.50v, %v; want the value echoed", value, resp, err)
 			}
 			if len(header.Get(wire.HeaderKey)) > 0 || len(trailer.Get(wire.HeaderKey)) > 0 {
 				t.Errorf("%.10s: protocol key is visible in header %q or trailer %q", value, header, trailer)

@@ -35,7 +35,7 @@ func TestServeRejectsTooLowServerLimits(t *testing.T) {
 	}
 }
 
-// The session uses one stream, and calls use the other one at a time.
+// With two HTTP/2 streams, the session stream takes one and the calls share the other.
 func TestMaxConcurrentStreamsOfTwoSuffices(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -93,7 +93,7 @@ func TestClientSizeLimitsExcludeProtocolHeader(t *testing.T) {
 		} {
 			resp, err := send(t.Context(), conn, value)
 			if err != nil || resp.GetValue() != value || proto.Size(resp) != reply {
-				t.Errorf("%s: %v of %d bytes, %v", name, resp, proto.Size(resp), err)
+				t.Errorf("%s: got %v of %d bytes, %v; want success at the limit", name, resp, proto.Size(resp), err)
 			}
 			if name != "receive limit" {
 				_, err = send(t.Context(), conn, value+"x")

@@ -238,8 +238,8 @@ func compareReports(t *testing.T, side string, got, want []string) {
 func TestRejectedStreamEndsOnAllReplicas(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
-		refuses grpc.StreamServerInterceptor
-		code    codes.Code
+		reject grpc.StreamServerInterceptor
+		code   codes.Code
 	}{
 		"a message": {validator.StreamServerInterceptor(), codes.InvalidArgument},
 		"the call":  {auth.StreamServerInterceptor(checkToken), codes.Unauthenticated},
@@ -252,7 +252,7 @@ func TestRejectedStreamEndsOnAllReplicas(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := startPings(t, nil, understudytest.ServerOptions(grpc.ChainStreamInterceptor(
 					recovery.StreamServerInterceptor(recovery.WithRecoveryHandlerContext(new(counter).recovered)),
-					tt.refuses)))
+					tt.reject)))
 				conn := c.Dial("client")
 				mustSend(t, conn, "first")
 				stream, err := testpb.NewTestServiceClient(conn).PingStream(t.Context())

@@ -170,7 +170,7 @@ func (g *wallets) deploy(i int, fee int64) {
 func (g *wallets) wantReady(i int, want bool) {
 	g.t.Helper()
 	if s := g.Replica(i).Status(); (s.NotReadyReason == "") != want {
-		g.t.Fatalf("replica %d is %s and waits for %q; want ready = %v", i, s.Role, s.NotReadyReason, want)
+		g.t.Fatalf("replica %d: role %s, NotReadyReason %q; want ready = %v", i, s.Role, s.NotReadyReason, want)
 	}
 }
 
@@ -181,7 +181,8 @@ func (g *wallets) wantLog(substr ...string) {
 	}
 }
 
-// watch opens a stream that no checkpoint can include, and returns one round trip on it.
+// watch opens a stream whose handler lacks StreamState, which prevents checkpoints. roundTrip sends
+// one message on it and receives the reply.
 func (g *wallets) watch() (roundTrip func()) {
 	s, err := g.conn.NewStream(g.t.Context(), &walletDesc.Streams[0], "/test.Wallet/Watch")
 	if err != nil {
@@ -223,12 +224,13 @@ func TestMapInsideAnyIsNoMismatch(t *testing.T) {
 		g.watch()()
 		time.Sleep(time.Second)
 		if d := g.Replica(1).Status().FirstMismatch; d != nil {
-			t.Errorf("mismatch: %+v", d)
+			t.Errorf("FirstMismatch = %+v, want nil", d)
 		}
 	})
 }
 
-// The backoff must not grow across healthy periods, and the journal must receive the new state.
+// The delay before a resync must not grow across healthy periods, and the backup's journal must
+// receive the new state.
 func TestDivergedBackupResynchronisesInPlace(t *testing.T) {
 	withWallets(t, 2, disks.Sync, func(t *testing.T, g *wallets) {
 		backup := g.View().InSync[1]
@@ -360,7 +362,7 @@ func TestPrimaryWarnsWhenLastBackupIsLost(t *testing.T) {
 			g.Kill(i + 1)
 			time.Sleep(time.Second)
 			if got := g.log.grep("no backup that can take over"); len(got) != i {
-				t.Errorf("after %d kills: %q", i+1, got)
+				t.Errorf("after killing %d of 2 backups: warnings = %q, want one only after the last", i+1, got)
 			}
 		}
 		g.wantLog("level=WARN", "no backup that can take over", "replica2 was evicted")

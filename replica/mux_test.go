@@ -38,43 +38,43 @@ type statsRecorder struct {
 
 type methodKey struct{}
 
-func (w *statsRecorder) TagRPC(ctx context.Context, info *stats.RPCTagInfo) context.Context {
+func (r *statsRecorder) TagRPC(ctx context.Context, info *stats.RPCTagInfo) context.Context {
 	return context.WithValue(ctx, methodKey{}, info.FullMethodName)
 }
 
-func (w *statsRecorder) HandleRPC(ctx context.Context, s stats.RPCStats) {
+func (r *statsRecorder) HandleRPC(ctx context.Context, s stats.RPCStats) {
 	method, _ := ctx.Value(methodKey{}).(string)
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.ended == nil {
-		w.ended, w.saw = map[string][]codes.Code{}, map[string]int{}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.ended == nil {
+		r.ended, r.saw = map[string][]codes.Code{}, map[string]int{}
 	}
 	if !strings.HasPrefix(method, "/understudy.") {
-		w.saw[fmt.Sprintf("%T", s)]++
+		r.saw[fmt.Sprintf("%T", s)]++
 	}
 	if s, ok := s.(*stats.End); ok {
-		w.ended[method] = append(w.ended[method], status.Code(s.Error))
+		r.ended[method] = append(r.ended[method], status.Code(s.Error))
 	}
 }
 
-func (w *statsRecorder) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context {
+func (r *statsRecorder) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context {
 	return ctx
 }
-func (w *statsRecorder) HandleConn(context.Context, stats.ConnStats) {}
+func (r *statsRecorder) HandleConn(context.Context, stats.ConnStats) {}
 
 // count returns the number of events of the given type.
-func (w *statsRecorder) count(event string) int {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.saw[event]
+func (r *statsRecorder) count(event string) int {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.saw[event]
 }
 
 // pings returns and clears the status codes of the finished Ping calls.
-func (w *statsRecorder) pings() []codes.Code {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	ended := w.ended[testpb.TestService_Ping_FullMethodName]
-	delete(w.ended, testpb.TestService_Ping_FullMethodName)
+func (r *statsRecorder) pings() []codes.Code {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	ended := r.ended[testpb.TestService_Ping_FullMethodName]
+	delete(r.ended, testpb.TestService_Ping_FullMethodName)
 	return ended
 }
 
@@ -195,7 +195,7 @@ func TestMultiplexedCallPropagatesCancellation(t *testing.T) {
 			cancel()
 			wantStatus(t, tt.name, err, tt.code)
 			if err := <-ended; err != tt.err {
-				t.Errorf("%s: the interceptor's context ended as %v", tt.name, err)
+				t.Errorf("%s: the interceptor's context ended with the wrong error: %v", tt.name, err)
 			}
 			if took := time.Since(start); took > 1100*time.Millisecond {
 				t.Errorf("%s: call took %v, want about 1s", tt.name, took)
@@ -236,7 +236,7 @@ func TestLargeMultiplexedReplyIsFetchedByRPC(t *testing.T) {
 			if tt.err != "" {
 				wantStatus(t, tt.request, err, codes.Internal, tt.err)
 			} else if err != nil || len(r.GetValue()) != tt.size {
-				t.Errorf("%.20s: %d bytes, %v", tt.request, len(r.GetValue()), err)
+				t.Errorf("%.20s: got %d bytes, %v; want the whole reply", tt.request, len(r.GetValue()), err)
 			}
 			if n, m := len(s.calls.pings()), len(s.own.pings()); n != 1 || m != tt.rpcs {
 				t.Errorf("%.20s: unexpected counts: %d multiplexed attempts, %d RPCs", tt.request, n, m)
@@ -245,7 +245,8 @@ func TestLargeMultiplexedReplyIsFetchedByRPC(t *testing.T) {
 	})
 }
 
-// The replies of one round exceed the message size limit, and those of all rounds the queue limit.
+// The replies of one round exceed the message size limit, and those of all rounds together exceed
+// the send queue's limit.
 func TestMultiplexedRepliesAreSplitIntoBatches(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -93,7 +93,7 @@ func TestNewFailsWithCanceledContext(t *testing.T) {
 	cancel(why)
 	r, err := replica.New(ctx, "etcd://127.0.0.1:1/greeter", replica.Stateless(), replica.WithName("a"))
 	if r != nil || !errors.Is(err, why) {
-		t.Errorf("got %v, %v", r, err)
+		t.Errorf("New = %v, %v; want an error that wraps the context's cause", r, err)
 	}
 }
 

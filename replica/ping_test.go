@@ -197,7 +197,7 @@ func send(
 func mustSend(t *testing.T, conn grpc.ClientConnInterface, value string) {
 	t.Helper()
 	if resp, err := send(t.Context(), conn, value); err != nil || resp.GetValue() != value {
-		t.Errorf("Ping(%q): %v, %v", value, resp, err)
+		t.Errorf("Ping(%q) = %v, %v; want the value echoed", value, resp, err)
 	}
 }
 
@@ -226,43 +226,43 @@ func newServerEnv(t *testing.T) *serverEnv {
 }
 
 // newReplica creates a replica and its listener without starting it.
-func (l *serverEnv) newReplica(
+func (env *serverEnv) newReplica(
 	host string, s replica.Snapshotter, opts ...replica.Option,
 ) (*replica.Replica, net.Listener) {
-	l.t.Helper()
-	lis, err := l.net.Listen(host)
+	env.t.Helper()
+	lis, err := env.net.Listen(host)
 	if err != nil {
-		l.t.Fatal(err)
+		env.t.Fatal(err)
 	}
-	peers, err := l.net.Listen(host)
+	peers, err := env.net.Listen(host)
 	if err != nil {
-		l.t.Fatal(err)
+		env.t.Fatal(err)
 	}
 	if replay.Multiplexed {
 		opts = append(opts, replica.WithMultiplexing())
 	}
-	r, err := replica.New(l.t.Context(), "etcd:///lab", replica.State(s), append([]replica.Option{
-		replica.WithName(host), replica.WithElection(l.store.Client("lab")), replica.WithClock(l.clock),
+	r, err := replica.New(env.t.Context(), "etcd:///lab", replica.State(s), append([]replica.Option{
+		replica.WithName(host), replica.WithElection(env.store.Client("lab")), replica.WithClock(env.clock),
 		replica.WithPeerListener(peers, nil, nil), replica.WithInsecurePeers(),
-		replica.WithPeerDialer(l.net.Dialer(host)), replica.WithLogger(verbose),
+		replica.WithPeerDialer(env.net.Dialer(host)), replica.WithLogger(verbose),
 	}, opts...)...)
 	if err != nil {
-		l.t.Fatal(err)
+		env.t.Fatal(err)
 	}
 	return r, lis
 }
 
 // serve runs r until the test ends. It returns once r is the primary or an in-sync backup.
-func (l *serverEnv) serve(r *replica.Replica, s *grpc.Server, lis net.Listener) {
-	l.t.Helper()
+func (env *serverEnv) serve(r *replica.Replica, s *grpc.Server, lis net.Listener) {
+	env.t.Helper()
 	ended := make(chan error, 1)
 	go func() { ended <- r.Serve(context.Background(), s, lis) }()
-	l.t.Cleanup(func() {
+	env.t.Cleanup(func() {
 		if err := r.Stop(context.Background()); err != nil && !errors.Is(err, replica.ErrLastInSync) {
-			l.t.Error(err)
+			env.t.Error(err)
 		}
 		if err := <-ended; err != nil {
-			l.t.Errorf("Serve: %v", err)
+			env.t.Errorf("Serve: %v", err)
 		}
 	})
 	for range 10_000 {
@@ -272,25 +272,25 @@ func (l *serverEnv) serve(r *replica.Replica, s *grpc.Server, lis net.Listener) 
 		}
 		time.Sleep(time.Millisecond)
 	}
-	l.t.Fatalf("replica is not in-sync after 10 s: %+v", r.Status())
+	env.t.Fatalf("replica is not in-sync after 10 s: %+v", r.Status())
 }
 
 // dial connects a client of the group.
-func (l *serverEnv) dial(host string, opts ...grpc.DialOption) *grpc.ClientConn {
-	l.t.Helper()
+func (env *serverEnv) dial(host string, opts ...grpc.DialOption) *grpc.ClientConn {
+	env.t.Helper()
 	with := []transport.Option{
-		transport.WithElection(l.store.Client("lab")), transport.WithClock(l.clock), transport.WithLogger(verbose)}
+		transport.WithElection(env.store.Client("lab")), transport.WithClock(env.clock), transport.WithLogger(verbose)}
 	if replay.Multiplexed {
 		with = append(with, transport.WithMultiplexing())
 	}
 	base := interceptor.DialOptions(with...)
 	conn, err := grpc.NewClient("replicated://store:1/lab", append(append(base,
-		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(l.net.Dialer(host))),
+		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(env.net.Dialer(host))),
 		opts...)...)
 	if err != nil {
-		l.t.Fatal(err)
+		env.t.Fatal(err)
 	}
-	l.t.Cleanup(func() { _ = conn.Close() })
+	env.t.Cleanup(func() { _ = conn.Close() })
 	return conn
 }
 

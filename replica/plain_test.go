@@ -230,12 +230,12 @@ func TestHeaderAndOnFinishTimingMatchesPlainGRPC(t *testing.T) {
 				t.Error(err)
 			}
 			if header, err := stream.Header(); err != nil || len(header.Get("header")) != 1 {
-				t.Errorf("%s: the header is %v, %v", name, header, err)
+				t.Errorf("%s: Header = %v, %v; want the handler's header", name, header, err)
 			}
 			_ = stream.CloseSend()
 			err = <-received
 			if n := finished.Load(); !errors.Is(err, io.EOF) || n != 1 || len(trailer.Get("trailer")) != 1 {
-				t.Errorf("%s: %v; OnFinish was called %d times, and the trailer is %v", name, err, n, trailer)
+				t.Errorf("%s: got %v, %d OnFinish calls, trailer %v; want EOF, 1 and a trailer", name, err, n, trailer)
 			}
 		}
 	})
@@ -263,12 +263,12 @@ func TestStreamTerminationMatchesPlainGRPC(t *testing.T) {
 			var header metadata.MD
 			got := runSteps(t, conn, "Both", "send header, send reply a, sleep, receive, receive", grpc.Header(&header))
 			if len(header.Get("header")) != 1 || got[3] != "receive: a: OK" {
-				t.Errorf("%s: %q, and the header is %v", name, got, header)
+				t.Errorf("%s: got results %q and header %v, want reply a and the handler's header", name, got, header)
 			}
 			for range 100 {
 				got := runSteps(t, conn, "Both", "send a, send b, send reply c, receive, receive, receive, receive")
 				if got[5] != "receive: c: OK" || got[6] != "receive: : ResourceExhausted with 0 details" {
-					t.Fatalf("%s: %q", name, got)
+					t.Fatalf("%s: got results %q, want all messages and then ResourceExhausted", name, got)
 				}
 			}
 			for i := range wire.MaxStreams + 10 {
@@ -280,7 +280,7 @@ func TestStreamTerminationMatchesPlainGRPC(t *testing.T) {
 					_, err = testservice.Receive(stream)
 				}
 				if status.Code(err) != codes.Internal {
-					t.Fatalf("%s: call %d: %v", name, i, err)
+					t.Fatalf("%s: call %d with two replies = %v, want Internal", name, i, err)
 				}
 			}
 		}
@@ -300,7 +300,7 @@ func TestOnFinishRunsOnceAcrossRetries(t *testing.T) {
 		var finished []error
 		_, err := send(t.Context(), conn, "second", grpc.OnFinish(func(err error) { finished = append(finished, err) }))
 		if err != nil || len(finished) != 1 || finished[0] != nil {
-			t.Errorf("the call: %v; OnFinish was called with %v", err, finished)
+			t.Errorf("Ping = %v, OnFinish received %v; want success, reported once", err, finished)
 		}
 		c.Reap(0)
 	})

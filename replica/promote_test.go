@@ -15,8 +15,8 @@ func (g *wallets) promote(i int, force bool) error {
 	return g.Replica(i).Promote(ctx, force)
 }
 
-// Both backups diverge, and the primary fails before it can provide a replacement.
-func TestPromoteAcceptsLastCopy(t *testing.T) {
+// Both backups diverge, and the primary fails before they can resync from its snapshot.
+func TestQuarantinedBackupCanBePromotedAfterPrimaryFails(t *testing.T) {
 	for _, d := range []disks.Durability{disks.InMemory, disks.Async, disks.Sync} {
 		t.Run(d.String(), func(t *testing.T) {
 			withWallets(t, 3, d, func(t *testing.T, g *wallets) {
@@ -37,7 +37,7 @@ func TestPromoteAcceptsLastCopy(t *testing.T) {
 				time.Sleep(5 * time.Second)
 				g.wantReady(2, false)
 				if q := g.Replica(1).Status().Quarantine; !strings.Contains(q, `entry 2, method "/test.Wallet/Add"`) {
-					t.Errorf("Quarantine = %q", q)
+					t.Errorf("Quarantine = %q, want it to name entry 2 and method Add", q)
 				}
 				if err := g.promote(1, false); err != nil {
 					t.Fatal(err)

@@ -95,7 +95,7 @@ func TestReadOnlyStreamMessagesAreNeverOrdered(t *testing.T) {
 						Number: victim.number + 1}, "sleep")
 					time.Sleep(100 * time.Millisecond)
 					if now := s.c.Replica(0).Status().Ordered; now != ordered {
-						t.Fatalf("%s: %v of call %d was ordered", method, pb.StreamMessageType(part), call)
+						t.Fatalf("%s: message %v of call %d entered the log", method, pb.StreamMessageType(part), call)
 					}
 					c.cancel()
 				}
@@ -135,7 +135,7 @@ func TestReadOnlyBidiStreamResumesAfterFailover(t *testing.T) {
 		for want := range int64(6) {
 			got := new(wrapperspb.Int64Value)
 			if err := stream.RecvMsg(got); err != nil || got.Value != want {
-				t.Fatalf("message %d is %d, %v", want, got.Value, err)
+				t.Fatalf("want message %d, got %d, %v", want, got.Value, err)
 			}
 			if want == 2 {
 				c.Kill(c.Primary())

@@ -72,7 +72,7 @@ func TestReadyOnceInSync(t *testing.T) {
 		ha, hb := health.NewServer(), health.NewServer()
 		a, _, link := p.startWithLink("a", &recorder{}, replica.WithHealthServer(ha), replica.WithMinInSync(2))
 		if err := a.Ready(t.Context()); err != nil || !inSync(a) {
-			t.Fatalf("the first replica: %v, %+v", err, a.Status())
+			t.Fatalf("first replica: Ready = %v, status %+v; want ready and in-sync", err, a.Status())
 		}
 		wantHealth(t, "the first replica", ha, healthpb.HealthCheckResponse_SERVING)
 
@@ -92,7 +92,7 @@ func TestReadyOnceInSync(t *testing.T) {
 		wantHealth(t, "a joiner with a state", hb, healthpb.HealthCheckResponse_NOT_SERVING)
 		link.Heal()
 		if err := b.Ready(t.Context()); err != nil || !inSync(b) || len(b.Status().InSync) != 2 {
-			t.Errorf("the joiner: %v, %+v", err, b.Status())
+			t.Errorf("joiner: Ready = %v, status %+v; want ready with 2 in-sync replicas", err, b.Status())
 		}
 		if err := readyNow(b); err != nil {
 			t.Errorf("Ready with a canceled context = %v, want nil for a ready replica", err)
@@ -292,7 +292,7 @@ func TestRollingUpgradeFailsNoCall(t *testing.T) {
 			return !slices.ContainsFunc(names, func(n string) bool { return !slices.Equal(states[n].read(), want) })
 		})
 		if len(want) < 100 {
-			t.Errorf("only %d calls were made", len(want))
+			t.Errorf("%d calls were made during the upgrade, want at least 100", len(want))
 		}
 		for _, r := range replicas {
 			if s := r.Status(); s.Role == replica.RoleBackup && (s.Compared < 100 || s.FirstMismatch != nil) {

@@ -27,12 +27,12 @@ func TestRecoverFromJournalAfterEtcdLoss(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				opens := func(d *fakedisk.Disk) disks.Journal {
+				open := func(d *fakedisk.Disk) disks.Journal {
 					t.Cleanup(d.Crash)
 					return d.Open()
 				}
 				p, old := newTestEnv(t), fakedisk.New(disks.Sync, 0)
-				a, ended := p.start("a", &recorder{}, replica.WithJournal(opens(old)))
+				a, ended := p.start("a", &recorder{}, replica.WithJournal(open(old)))
 				waitFor(t, "primary", func() bool { return inSync(a) })
 				conn := p.dial("client")
 				var want []string
@@ -46,8 +46,8 @@ func TestRecoverFromJournalAfterEtcdLoss(t *testing.T) {
 
 				p.store.Restore(nil)
 				state := &recorder{}
-				b, _ := p.start("b", state, replica.WithJournal(opens(fakedisk.New(disks.Sync, 0))),
-					replica.WithRecoverFrom(opens(old)), mode)
+				b, _ := p.start("b", state, replica.WithJournal(open(fakedisk.New(disks.Sync, 0))),
+					replica.WithRecoverFrom(open(old)), mode)
 				if err := b.Ready(t.Context()); err != nil {
 					t.Fatal(err)
 				}
@@ -60,12 +60,12 @@ func TestRecoverFromJournalAfterEtcdLoss(t *testing.T) {
 					t.Errorf("old client got %v, want DataLoss", err)
 				}
 				mustWrite(t, p.dial("another"), "last")
-				joins := &recorder{}
-				c, _ := p.start("c", joins, replica.WithJournal(opens(fakedisk.New(disks.Sync, 0))))
+				joiner := &recorder{}
+				c, _ := p.start("c", joiner, replica.WithJournal(open(fakedisk.New(disks.Sync, 0))))
 				if err := c.Ready(t.Context()); err != nil {
 					t.Fatal(err)
 				}
-				waitFor(t, "agreement", func() bool { return slices.Equal(joins.read(), append(want, "last")) })
+				waitFor(t, "agreement", func() bool { return slices.Equal(joiner.read(), append(want, "last")) })
 			})
 		})
 	}

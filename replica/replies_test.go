@@ -97,7 +97,7 @@ func TestDeliveredRepliesAreFreed(t *testing.T) {
 			out := new(wrapperspb.BytesValue)
 			if err := conn.Invoke(t.Context(), large, wrapperspb.Int64(bytes), out); err != nil ||
 				len(out.Value) != int(bytes) {
-				t.Errorf("%d bytes: %d, %v", bytes, len(out.GetValue()), err)
+				t.Errorf("requested a reply of %d bytes, got %d, %v", bytes, len(out.GetValue()), err)
 			}
 		}
 		get(100 << 10)

@@ -313,57 +313,57 @@ type faultyState struct {
 	tries atomic.Int64
 }
 
-func (m *faultyState) hasFault(how string) bool {
-	h := m.fault.Load()
+func (s *faultyState) hasFault(how string) bool {
+	h := s.fault.Load()
 	return h != nil && *h == how
 }
 
-func (m *faultyState) Snapshot() (func(io.Writer) error, error) {
+func (s *faultyState) Snapshot() (func(io.Writer) error, error) {
 	switch {
-	case m.hasFault("Snapshot fails"):
-		m.tries.Add(1)
+	case s.hasFault("Snapshot fails"):
+		s.tries.Add(1)
 		return nil, errors.New("injected Snapshot failure")
-	case m.hasFault("Snapshot panics"):
-		m.tries.Add(1)
+	case s.hasFault("Snapshot panics"):
+		s.tries.Add(1)
 		panic("injected Snapshot failure")
-	case m.hasFault("Snapshot exits"):
-		m.tries.Add(1)
+	case s.hasFault("Snapshot exits"):
+		s.tries.Add(1)
 		runtime.Goexit()
-	case m.hasFault("Snapshot returns nothing"):
-		m.tries.Add(1)
+	case s.hasFault("Snapshot returns nothing"):
+		s.tries.Add(1)
 		return nil, nil
 	}
-	f, err := m.recorder.Snapshot()
+	f, err := s.recorder.Snapshot()
 	return func(w io.Writer) error {
 		switch {
-		case m.hasFault("write fails"):
-			m.tries.Add(1)
+		case s.hasFault("write fails"):
+			s.tries.Add(1)
 			_, _ = w.Write(make([]byte, 1<<20))
 			return errors.New("injected write failure")
-		case m.hasFault("write panics"):
-			m.tries.Add(1)
+		case s.hasFault("write panics"):
+			s.tries.Add(1)
 			panic("injected write failure")
-		case m.hasFault("write exits"):
-			m.tries.Add(1)
+		case s.hasFault("write exits"):
+			s.tries.Add(1)
 			runtime.Goexit()
 		}
 		return f(w)
 	}, err
 }
 
-func (m *faultyState) Restore(r io.Reader) error {
+func (s *faultyState) Restore(r io.Reader) error {
 	switch {
-	case m.hasFault("Restore fails"):
-		m.tries.Add(1)
+	case s.hasFault("Restore fails"):
+		s.tries.Add(1)
 		return errors.New("injected Restore failure")
-	case m.hasFault("Restore panics"):
-		m.tries.Add(1)
+	case s.hasFault("Restore panics"):
+		s.tries.Add(1)
 		panic("injected Restore failure")
-	case m.hasFault("Restore exits"):
-		m.tries.Add(1)
+	case s.hasFault("Restore exits"):
+		s.tries.Add(1)
 		runtime.Goexit()
 	}
-	return m.recorder.Restore(r)
+	return s.recorder.Restore(r)
 }
 
 // While snapshots cannot be written or restored, joins fail and log the cause, but the group keeps

@@ -171,11 +171,11 @@ func TestUnreplicatedServicesAreServedByEachReplica(t *testing.T) {
 				names = append(names, s.Name)
 			}
 			if !slices.Contains(names, testpb.TestServiceFullName) || !slices.Contains(names, "test.Declared") {
-				t.Errorf("%s: reflection lists %v", target, names)
+				t.Errorf("%s: reflection lists %v, want the replicated and the unreplicated service", target, names)
 			}
 			_ = stream.CloseSend()
 			if _, err := stream.Recv(); !errors.Is(err, io.EOF) {
-				t.Errorf("%s: reflection ends with %v", target, err)
+				t.Errorf("%s: reflection stream ended with %v, want EOF", target, err)
 			}
 		}
 		for _, p := range states {
@@ -363,7 +363,7 @@ func TestFailedServeReleasesResources(t *testing.T) {
 
 // Handlers on every replica see only the allowed metadata keys. A request is rejected if its
 // replicated metadata differs from the RPC metadata that interceptors see.
-func TestCallerMetadata(t *testing.T) {
+func TestHandlersSeeOnlyAllowedCallerMetadata(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := newServerEnv(t)
@@ -385,7 +385,7 @@ func TestCallerMetadata(t *testing.T) {
 			testpb.RegisterTestServiceServer(r.Registrar(s), p)
 			l.serve(r, s, lis)
 		}
-		forges := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, next grpc.UnaryInvoker,
+		forge := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, next grpc.UnaryInvoker,
 			opts ...grpc.CallOption) error {
 			if md, _ := metadata.FromOutgoingContext(ctx); len(md.Get("x-forge")) > 0 {
 				md.Set("x-user", "root")
@@ -394,7 +394,7 @@ func TestCallerMetadata(t *testing.T) {
 			return next(ctx, method, req, reply, cc, opts...)
 		}
 		ada := metadata.AppendToOutgoingContext(t.Context(), "x-user", "ada", "x-other", "1")
-		client := testpb.NewTestServiceClient(l.dial("client", grpc.WithChainUnaryInterceptor(forges)))
+		client := testpb.NewTestServiceClient(l.dial("client", grpc.WithChainUnaryInterceptor(forge)))
 		if _, err := client.Ping(ada, &testpb.PingRequest{Value: "a"}); err != nil {
 			t.Fatal(err)
 		}

@@ -78,20 +78,21 @@ func newSessionEnv(t *testing.T) *sessionEnv {
 }
 
 // attach sends a Hello to replica i without waiting for the Welcome.
-func (c *sessionEnv) attach(i int, hello *pb.Hello) (st stream, leave func()) {
-	c.t.Helper()
+func (env *sessionEnv) attach(i int, hello *pb.Hello) (st stream, leave func()) {
+	env.t.Helper()
 	conn, err := grpc.NewClient(fmt.Sprintf("passthrough:///replica%d:1", i),
-		grpc.WithContextDialer(c.c.Network().Dialer("crowd")), grpc.WithTransportCredentials(insecure.NewCredentials()))
+		grpc.WithContextDialer(env.c.Network().Dialer("crowd")),
+		grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
-		c.t.Fatal(err)
+		env.t.Fatal(err)
 	}
-	c.t.Cleanup(func() { _ = conn.Close() })
-	ctx, cancel := context.WithCancel(c.t.Context())
-	c.t.Cleanup(cancel)
+	env.t.Cleanup(func() { _ = conn.Close() })
+	ctx, cancel := context.WithCancel(env.t.Context())
+	env.t.Cleanup(cancel)
 	if st, err = pb.NewConnectionClient(conn).Attach(ctx); err != nil {
-		c.t.Fatal(err)
+		env.t.Fatal(err)
 	}
-	sendAttach(c.t, st, &pb.AttachRequest{Hello: hello})
+	sendAttach(env.t, st, &pb.AttachRequest{Hello: hello})
 	return st, cancel
 }
 
@@ -109,7 +110,7 @@ func TestBackupWaitsForUnknownSessionToOpen(t *testing.T) {
 		other, _ := c.attach(1, &pb.Hello{Protocol: wire.Protocol, Nonce: []byte("never opened ..."), Session: 1 << 40})
 		time.Sleep(time.Second)
 		if n := c.c.Replica(1).Waiting(); n != 2 {
-			t.Errorf("%d streams wait, want 2", n)
+			t.Errorf("%d streams are waiting for their session to open, want 2", n)
 		}
 		opens, _ := c.attach(0, &pb.Hello{Protocol: wire.Protocol, Nonce: mine})
 		if _, err := opens.Recv(); err != nil {
@@ -123,7 +124,7 @@ func TestBackupWaitsForUnknownSessionToOpen(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		wantStreamError(t, "backup after timeout", other, codes.Unavailable, "does not know the session yet")
 		if n := c.c.Replica(1).Waiting(); n != 0 {
-			t.Errorf("%d streams wait, want none", n)
+			t.Errorf("%d streams are waiting for their session to open, want 0", n)
 		}
 	})
 }

@@ -25,11 +25,11 @@ func TestLastReplicaWaitsForSlowJoiner(t *testing.T) {
 			start := time.Now()
 			p.servers[first].GracefulStop()
 			if err := <-ended; err != nil || time.Since(start) > 45*time.Second {
-				t.Errorf("Serve returned %v after %v", err, time.Since(start))
+				t.Errorf("Serve returned %v after %v, want nil within 45s", err, time.Since(start))
 			}
 			time.Sleep(time.Second)
 			if role := joiner.Status().Role; (role == replica.RolePrimary) != joins {
-				t.Errorf("with a Restore of %v, the joiner is %v", restore, role)
+				t.Errorf("Restore took %v: joiner's role = %v, want primary only if Restore is short", restore, role)
 			}
 		})
 	}

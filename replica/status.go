@@ -85,7 +85,7 @@ type Counters struct {
 	Rejected     uint64 // rejected calls and session messages
 	AuthFailures uint64 // ordering information received with an invalid MAC
 	Dropped      uint64 // session messages dropped for lack of memory
-	Relayed      uint64 // requests forwarded to the backups on behalf of low-rate clients
+	Relayed      uint64 // client requests that the primary forwarded to the backups
 	Compared     uint64 // turns whose output this backup compared with the primary's
 	Mismatches   uint64 // failed comparisons, which indicate a nondeterministic handler
 	// FirstMismatch describes the first failed comparison, or is nil.
@@ -141,8 +141,8 @@ type Status struct {
 	Memory       MemoryStatus
 	LastFailover Failover `json:",omitzero"` // this replica's latest takeover, or zero
 	LastWarning  Warning  `json:",omitzero"` // zero if none was logged
-	// Poison is the entry that this replica is delaying because of a crash loop; zero if there is
-	// none.
+	// Poison is the log entry whose execution this replica is delaying because it has repeatedly
+	// crashed the process; zero if there is none.
 	Poison PoisonEntry `json:",omitzero"`
 	Counters
 }

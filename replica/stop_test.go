@@ -285,7 +285,7 @@ func TestServeReturnsDespiteHungHandler(t *testing.T) {
 }
 
 // Stop can precede Serve if a signal arrives during startup.
-func TestStopBeforeServe(t *testing.T) {
+func TestServeReturnsImmediatelyAfterEarlyStop(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		p := newTestEnv(t)
@@ -449,14 +449,14 @@ type delayedRestore struct {
 	delay time.Duration
 }
 
-func (l *delayedRestore) Restore(r io.Reader) error {
-	time.Sleep(l.delay)
-	return l.recorder.Restore(r)
+func (d *delayedRestore) Restore(r io.Reader) error {
+	time.Sleep(d.delay)
+	return d.recorder.Restore(r)
 }
 
 // Stop on the last in-sync replica waits for a join in progress until its deadline. Without a
 // successor it returns ErrLastInSync.
-func TestLastInSyncReplicaWaitsForSuccessor(t *testing.T) {
+func TestLastInSyncReplicaWaitsForJoinInProgress(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		t.Cleanup(func() { time.Sleep(5 * time.Second) }) // let the abandoned Restore return
@@ -496,7 +496,7 @@ func TestLastInSyncReplicaWaitsForSuccessor(t *testing.T) {
 }
 
 // Every way of stopping the last in-sync replica lets a join in progress finish first.
-func TestEveryGracefulStopWaitsForSuccessor(t *testing.T) {
+func TestEveryGracefulStopWaitsForJoinInProgress(t *testing.T) {
 	t.Parallel()
 	type ends = func(r *replica.Replica, s *grpc.Server, end context.CancelCauseFunc)
 	for name, stop := range map[string]ends{

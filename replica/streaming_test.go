@@ -119,7 +119,7 @@ func TestStreamsRenewTheirCredentials(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				var seen sync.Map
 				var calls atomic.Int64
-				checks := func(ctx context.Context) (context.Context, error) {
+				checkOnce := func(ctx context.Context) (context.Context, error) {
 					k, err := auth.AuthFromMD(ctx, "bearer")
 					if _, twice := seen.LoadOrStore(k, true); err == nil && twice {
 						err = status.Error(codes.Unauthenticated, "used before")
@@ -128,7 +128,7 @@ func TestStreamsRenewTheirCredentials(t *testing.T) {
 					return ctx, err
 				}
 				c := startPings(t, nil, understudytest.ServerOptions(
-					grpc.ChainStreamInterceptor(auth.StreamServerInterceptor(checks))))
+					grpc.ChainStreamInterceptor(auth.StreamServerInterceptor(checkOnce))))
 				dial, call := of(new(oneTimeCreds))
 				streamAcrossFailover(t, c, c.Dial("client", dial), call)
 				if n := calls.Load(); n != 2 {
@@ -249,7 +249,7 @@ func (s *filteredStream) SendMsg(m any) error {
 func TestClientInterceptorSendErrorFailsStream(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		refuses := func(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string,
+		reject := func(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string,
 			streamer grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
 			stream, err := streamer(ctx, desc, cc, method, opts...)
 			return &filteredStream{stream, func(m any) error {
@@ -262,7 +262,7 @@ func TestClientInterceptorSendErrorFailsStream(t *testing.T) {
 		}
 		c := startPings(t, nil)
 		for pos, option := range []grpc.DialOption{
-			grpc.WithStreamInterceptor(refuses), grpc.WithChainStreamInterceptor(refuses),
+			grpc.WithStreamInterceptor(reject), grpc.WithChainStreamInterceptor(reject),
 		} {
 			conn := c.Dial(positions[pos], option)
 			if _, err := echoOnce(t, conn, "x"); err != nil {

@@ -82,8 +82,8 @@ func wrapStreams() (understudytest.Option, *atomic.Int32) {
 func TestWrappedStreamDeliversMoreThanOneWindow(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		wraps, _ := wrapStreams()
-		stream, _ := startChat(t, talk, wraps)
+		wrap, _ := wrapStreams()
+		stream, _ := startChat(t, talk, wrap)
 		err := testservice.Send(stream, "many")
 		for i := 0; err == nil && i <= many; i++ {
 			if _, err = testservice.Receive(stream); err != nil {
@@ -96,8 +96,8 @@ func TestWrappedStreamDeliversMoreThanOneWindow(t *testing.T) {
 func TestWrappedStreamIsUnusedAfterInterceptorReturns(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		wraps, late := wrapStreams()
-		stream, _ := startChat(t, talk, wraps)
+		wrap, late := wrapStreams()
+		stream, _ := startChat(t, talk, wrap)
 		if err := testservice.Send(stream, "send later"); err != nil {
 			t.Fatal(err)
 		}
@@ -157,7 +157,7 @@ func TestDefaultSizeLimitExcludesProtocolHeader(t *testing.T) {
 func TestEchoedProtocolHeaderIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		echoes := func(_ any, ss grpc.ServerStream) error {
+		echoAll := func(_ any, ss grpc.ServerStream) error {
 			for {
 				m := new(emptypb.Empty) // preserves the whole message as unknown fields
 				if err := ss.RecvMsg(m); err == io.EOF {
@@ -170,7 +170,7 @@ func TestEchoedProtocolHeaderIsRejected(t *testing.T) {
 				}
 			}
 		}
-		stream, _ := startChat(t, "/test.Plain/Echo", understudytest.ServerOptions(grpc.UnknownServiceHandler(echoes)))
+		stream, _ := startChat(t, "/test.Plain/Echo", understudytest.ServerOptions(grpc.UnknownServiceHandler(echoAll)))
 		start := time.Now()
 		_, err := testservice.Receive(stream)
 		wantStatus(t, "the call", err, codes.Internal, "without a valid header")

@@ -65,13 +65,13 @@ func TestLogHandlerMayReenterBlockOrPanic(t *testing.T) {
 					t.Error(err)
 				}
 				if took := time.Since(start); took > time.Second {
-					t.Errorf("Stop took %v", took)
+					t.Errorf("Stop took %v, want at most 1s", took)
 				}
 				mustWrite(t, conn, "second")
 				start = time.Now()
 				_ = conn.Close()
 				if took := time.Since(start); took > time.Second {
-					t.Errorf("Close took %v", took)
+					t.Errorf("Close took %v, want at most 1s", took)
 				}
 				if lines.Load() == 0 {
 					t.Error("nothing was logged")

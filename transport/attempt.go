@@ -77,7 +77,7 @@ type attempt struct {
 	buffers [1]mem.Buffer // backs the result of Marshal
 
 	received wire.Header
-	size     uint32 // of the reply's message
+	size     uint32 // size of the reply message, in bytes
 	trailer  metadata.MD
 }
 
@@ -90,7 +90,7 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) cli
 		a = new(attempt)
 	}
 	a.request, a.Replica = r, replica
-	if a.OnPick = r.Queued; a.OnPick != nil { // a picked RPC is still sent if Close follows
+	if a.OnPick = r.Queued; a.OnPick != nil { // once it has a connection, the RPC is sent despite Close
 		defer a.OnPick()
 	}
 	a.WithParent(metadata.AppendToOutgoingContext(ctx, wire.HeaderKey, h.MetadataValue()))

@@ -13,10 +13,10 @@ import (
 // BenchmarkCall compares replicated and unreplicated calls to a fake group of three. The difference
 // is the cost of the client and the protocol header.
 func BenchmarkCall(b *testing.B) {
-	for _, callerCtx := range []int{1, 64} {
+	for _, callers := range []int{1, 64} {
 		for name, opts := range map[string][]transport.Option{"plain": {transport.WithUnreplicated("test.Echo")},
 			"replicated": nil} {
-			b.Run(name+"/"+map[int]string{1: "1 caller", 64: "64 callers"}[callerCtx], func(b *testing.B) {
+			b.Run(name+"/"+map[int]string{1: "1 caller", 64: "64 callers"}[callers], func(b *testing.B) {
 				c := newCluster(b, "a", "b", "c")
 				c.noRecording = true
 				if name == "plain" {
@@ -33,7 +33,7 @@ func BenchmarkCall(b *testing.B) {
 				if _, err := callEcho(context.Background(), conn, "hello"); err != nil {
 					b.Fatal(err)
 				}
-				b.SetParallelism(callerCtx)
+				b.SetParallelism(callers)
 				b.ReportAllocs()
 				b.ResetTimer()
 				b.RunParallel(func(next *testing.PB) {

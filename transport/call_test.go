@@ -78,7 +78,7 @@ func TestEveryAttemptCarriesTheSameBytes(t *testing.T) {
 		tries := 0
 		c.set(func() {
 			c.answer = func(q *request) *answer {
-				if strings.Contains(string(q.payload), "slow") { // holds the low-water mark at 1
+				if strings.Contains(string(q.payload), "slow") { // keeps seqNum 2 outstanding
 					a := defaultAnswer(q)
 					a.delay = 100 * time.Millisecond
 					return a
@@ -212,7 +212,8 @@ func TestReplyWaitsForEarlierOrderEntries(t *testing.T) {
 	})
 }
 
-// Each required backup must acknowledge in the reply's epoch, or leave the set.
+// At Stable, a reply waits until each required backup has acknowledged it in the reply's epoch or
+// has been evicted.
 func TestStableRepliesWaitForTheRequiredSet(t *testing.T) {
 	t.Parallel()
 	for name, opts := range map[string]struct {
@@ -231,7 +232,7 @@ func TestStableRepliesWaitForTheRequiredSet(t *testing.T) {
 				c.level = opts.level
 				conn := c.dial(opts.conn...)
 				call := callEchoAsync(ctx, conn, "hello", opts.call...)
-				waits := func(reason string) {
+				wantBlocked := func(reason string) {
 					t.Helper()
 					synctest.Wait()
 					select {
@@ -240,7 +241,7 @@ func TestStableRepliesWaitForTheRequiredSet(t *testing.T) {
 					default:
 					}
 				}
-				waits("no acknowledgements")
+				wantBlocked("no acknowledgements")
 				level := c.received()[0].header.Level
 				if (level == pb.Level_LEVEL_STABLE) != (opts.level != pb.Level_LEVEL_STABLE) {
 					t.Errorf("header level = %v for a group at %v, want it set only above the group's level",
@@ -254,11 +255,11 @@ func TestStableRepliesWaitForTheRequiredSet(t *testing.T) {
 						OrderNum: k}})
 				}
 				ack("b", 10, 2)
-				waits("c is missing")
+				wantBlocked("c is missing")
 				ack("c", 9, 2)
-				waits("c has acknowledged in another epoch")
+				wantBlocked("c has acknowledged in another epoch")
 				ack("c", 10, 1)
-				waits("c has acknowledged an earlier entry")
+				wantBlocked("c has acknowledged an earlier entry")
 				c.set(func() { c.number, c.required = 2, c.required[:1] }) // c is evicted
 				c.broadcast(&pb.AttachResponse{RequiredSet: c.requiredSet()})
 				wantReply(t, "hello from a", <-call)
@@ -303,14 +304,15 @@ func TestRepliesOfOlderEpochsAreDropped(t *testing.T) {
 	})
 }
 
-// Both a reply that is held when the epoch changes and replies that arrive later are dropped.
-func TestNewEpochsDropHeldReplies(t *testing.T) {
+// A new epoch drops the old epoch's replies, whether they await delivery or arrive later.
+func TestNewEpochDropsUndeliveredReplies(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a", "b", "c")
 		c.answer = func(q *request) *answer {
 			if q.replica.member.Name == "a" {
-				return &answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 9, LeaseRemainingUs: 60e6}} // held
+				// The client cannot deliver this reply, because it lacks earlier order entries.
+				return &answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 9, LeaseRemainingUs: 60e6}}
 			}
 			c.mu.Lock()
 			again := q.header.SeqNum == 1 && len(c.calls) < 4
@@ -340,7 +342,8 @@ func TestNewEpochsDropHeldReplies(t *testing.T) {
 	})
 }
 
-// The first reply arrives after the lease has expired. The second is still held when it expires.
+// The first reply arrives after the lease has expired. The second is still waiting for order
+// entries when the lease expires.
 func TestRepliesAfterLeaseExpiryAreDropped(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -355,7 +358,7 @@ func TestRepliesAfterLeaseExpiryAreDropped(t *testing.T) {
 				a.delay = 50 * time.Millisecond
 			case 2:
 				a.delay = 30 * time.Millisecond
-				a.header.OrderNum, a.header.SourceOrderInfo = 7, nil // held
+				a.header.OrderNum, a.header.SourceOrderInfo = 7, nil // waits for missing order entries
 			}
 			return a
 		}
@@ -668,7 +671,7 @@ func TestInvalidRequestsAreNotSent(t *testing.T) {
 	})
 }
 
-// Metadata is the most expensive part of a call.
+// The protocol header must stay small, because metadata is the most expensive part of a call.
 func TestHeadersAreSmall(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -699,7 +702,8 @@ func TestCloseEndsCallsAndGoroutines(t *testing.T) {
 		c.answer = func(q *request) *answer {
 			switch q.header.SeqNum {
 			case 1:
-				return &answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 99, LeaseRemainingUs: 60e6}} // held
+				// The client cannot deliver this reply, because it lacks earlier order entries.
+				return &answer{header: &pb.Header{SourceEpoch: 10, OrderNum: 99, LeaseRemainingUs: 60e6}}
 			default:
 				<-q.ctx.Done()
 				return &answer{err: errors.New("late")}

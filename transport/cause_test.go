@@ -107,7 +107,8 @@ func TestErrorListsDialFailureOfEachReplica(t *testing.T) {
 	}
 }
 
-// The call waits instead if at least one replica's error may be temporary.
+// A call fails immediately if every replica rejects the client, but waits if one replica's error
+// may be temporary.
 func TestCallFailsFastWhenAllReplicasRejectClient(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {

@@ -154,7 +154,7 @@ func (k *secret) GetRequestMetadata(context.Context, ...string) (map[string]stri
 }
 func (k *secret) RequireTransportSecurity() bool { return false }
 
-// Stream interceptors apply to them too.
+// Per-RPC credentials and stream interceptors also apply to the session's streams.
 func TestCredentialsApplyToSessionStreams(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -194,7 +194,7 @@ func TestCredentialsApplyToSessionStreams(t *testing.T) {
 	})
 }
 
-// They carry no protocol header, and go to any replica while the primary is unknown.
+// Unreplicated calls carry no protocol header, and go to any replica while the primary is unknown.
 func TestUnreplicatedCallsGoToThePrimary(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {

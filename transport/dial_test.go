@@ -63,7 +63,7 @@ func TestResolverWithoutStreamsDoesNotGoIdle(t *testing.T) {
 	})
 }
 
-func TestErrorNamesMissingPiece(t *testing.T) {
+func TestErrorNamesMissingResolverOrInterceptor(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
 		c := newCluster(t, "a")

@@ -20,8 +20,8 @@
 //	DataLoss                        possibly executed, and an earlier result has been lost
 //
 // The exception is a reply that exceeds a size limit: it is ResourceExhausted, with a message that
-// the call was executed. DataLoss requires two simultaneous failures. It is returned to every call
-// in flight and to the next call.
+// the call was executed. DataLoss follows crashes or partitions that the group's level does not
+// tolerate, or a recovery or replacement of the group. Calls in flight and the next call get it.
 //
 // A streaming call resumes transparently at the next primary. If it fails, its code does not
 // indicate which earlier messages were processed; only the handler's responses do. Without a

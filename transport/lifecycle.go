@@ -24,13 +24,13 @@ import (
 //
 // Its methods are safe for concurrent use and do not block.
 type lifecycle struct {
-	ctx    context.Context // done once failed or closed
-	cancel context.CancelCauseFunc
-	bound  chan struct{} // closed when conn is set
-	called chan struct{} // closed by markCalled
-	ready  chan struct{} // closed once ready or failed
-	log    *logs.Logger
-	calls  sync.Once // closes called
+	ctx        context.Context // done once failed or closed
+	cancel     context.CancelCauseFunc
+	bound      chan struct{} // closed when conn is set
+	called     chan struct{} // closed by markCalled
+	ready      chan struct{} // closed once ready or failed
+	log        *logs.Logger
+	calledOnce sync.Once // ensures that the channel named called is closed only once
 
 	mu     sync.Mutex       // guards the fields below
 	conn   *grpc.ClientConn // nil before the first call
@@ -83,7 +83,7 @@ func (l *lifecycle) clientConn() *grpc.ClientConn {
 }
 
 // markCalled allows this process's own session to open.
-func (l *lifecycle) markCalled() { l.calls.Do(func() { close(l.called) }) }
+func (l *lifecycle) markCalled() { l.calledOnce.Do(func() { close(l.called) }) }
 
 // open records that gRPC has built the resolver. A second call fails the client.
 func (l *lifecycle) open() error {

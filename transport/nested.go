@@ -97,8 +97,7 @@ func sessionOf(at turn.Session) client.Session {
 	return client.Session{Group: at.Group, Number: at.Number, Token: at.Token, Nonce: at.Nonce}
 }
 
-// idempotencyKeyHeader is the metadata key that carries understudy.IdempotencyKey to a plain
-// server.
+// idempotencyKeyHeader is the metadata key that sends understudy.IdempotencyKey to plain servers.
 const idempotencyKeyHeader = "understudy-call-id"
 
 // ExternalDialOptions returns the options for a connection on which replicated handlers call an
@@ -199,7 +198,7 @@ func extendChain(ctx, handler context.Context, own string, called uint64) (conte
 
 // nestedCall is a call made by a replicated handler.
 type nestedCall struct {
-	ctx       context.Context // the handler's
+	ctx       context.Context // the calling handler's context
 	method    string
 	req, resp any
 	opts      []grpc.CallOption

@@ -73,7 +73,7 @@ func (c *groupConn) invokeOneWay(
 	opts []grpc.CallOption,
 ) (err error) {
 	defer func() {
-		if err != nil { // invoke finishes an accepted call
+		if err != nil { // for an accepted call, invoke runs the OnFinish callbacks
 			_, finish := splitOnFinish(opts)
 			for _, f := range finish {
 				f(err)

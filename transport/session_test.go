@@ -52,7 +52,8 @@ func TestOnlyThePrimaryOpensASession(t *testing.T) {
 	})
 }
 
-// Nor does a Welcome during a takeover. The client reconnects once the new primary is serving.
+// A Welcome from an old epoch or during a takeover opens no session. The client reconnects once the
+// new primary is serving.
 func TestWelcomeFromOldEpochOpensNoSession(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -142,7 +143,7 @@ func checkEpochAck(t *testing.T, s *stream, frames, runs []uint64, epoch uint64)
 		for _, r := range msg.DestOrderInfo {
 			gotRuns = append(gotRuns, r.First+uint64(r.Count)-1)
 			if len(r.Sealed) == 0 {
-				t.Errorf("%s: received a run without its seal", s.replica.member.Name)
+				t.Errorf("%s: received order entries without their MAC", s.replica.member.Name)
 			}
 		}
 		if msg.AcknowledgedEpoch == epoch {
@@ -177,8 +178,8 @@ func hangAtA(q *request) *answer {
 	return nil
 }
 
-// Every replica receives all frames and all of pendingRemoteOrder before the acknowledgement. Later
-// calls do not delay it.
+// Every replica receives all retained frames and order entries before the client acknowledges a new
+// epoch. Later calls do not delay the acknowledgement.
 func TestEpochsAreAcknowledgedAfterAllFrames(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -227,7 +228,7 @@ func TestEpochsAreAcknowledgedAfterAllFrames(t *testing.T) {
 	})
 }
 
-// The next call fails too. Later calls use a new session.
+// Data loss fails the calls in flight and the next call. Later calls use a new session.
 func TestDataLossFailsEveryCallInFlight(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
@@ -257,8 +258,8 @@ func TestDataLossFailsEveryCallInFlight(t *testing.T) {
 	})
 }
 
-// When a session expires, a call with an earlier attempt fails instead, because it may have been
-// executed.
+// When a session expires, a call on its first attempt moves to a new session. A call with an
+// earlier attempt fails, because it may have been executed.
 func TestUnsentCallsMoveToANewSession(t *testing.T) {
 	t.Parallel()
 	runInFakeTime(t, func(t *testing.T, ctx context.Context) {

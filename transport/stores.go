@@ -62,18 +62,18 @@ type sharedWatch struct {
 }
 
 // acquire returns the store for a target, dialing it if necessary, and a Closer that releases it.
-func (all *stores) acquire(t locator.Target, creds locator.Credentials) (election.Election, io.Closer, error) {
+func (p *stores) acquire(t locator.Target, creds locator.Credentials) (election.Election, io.Closer, error) {
 	key := storeKey{strings.Join(t.Endpoints, ",") + "/" + t.Group, creds}
-	all.mu.Lock()
-	defer all.mu.Unlock()
-	s := all.open[key]
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	s := p.open[key]
 	if s == nil {
-		e, client, err := all.dial(t, creds)
+		e, client, err := p.dial(t, creds)
 		if err != nil {
 			return nil, nil, err
 		}
-		s = &store{Election: e, pool: all, key: key, client: client, watchers: map[chan election.State]struct{}{}}
-		all.open[key] = s
+		s = &store{Election: e, pool: p, key: key, client: client, watchers: map[chan election.State]struct{}{}}
+		p.open[key] = s
 	}
 	s.users++
 	return s, closer(sync.OnceValue(s.release)), nil

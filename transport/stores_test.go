@@ -26,7 +26,7 @@ func (d *dialCounter) stores(below func() election.Election) *stores {
 }
 
 // Users with the same target and credentials share a client until the last one releases it.
-func TestStoresAreShared(t *testing.T) {
+func TestConnectionsShareEtcdClient(t *testing.T) {
 	t.Parallel()
 	d := &dialCounter{}
 	group := memory.NewStore()
@@ -136,8 +136,8 @@ func TestWatchersShareOneWatch(t *testing.T) {
 	})
 }
 
-// TestStoresConcurrently is for the race detector.
-func TestStoresConcurrently(t *testing.T) {
+// Concurrent users acquire, watch and release one store. Run with the race detector.
+func TestStorePoolIsSafeForConcurrentUse(t *testing.T) {
 	t.Parallel()
 	d := &dialCounter{}
 	group := memory.NewStore()

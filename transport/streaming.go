@@ -44,7 +44,7 @@ type streamingCall struct {
 	recvState
 
 	mu      sync.Mutex // guards the fields below
-	claimed bool       // see claimStart
+	claimed bool       // a goroutine is responsible for beginning or failing the call
 	trailer metadata.MD
 }
 

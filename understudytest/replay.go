@@ -84,7 +84,8 @@ type replayResult struct {
 	varies  bool // Snapshot's encoding of the same state varies between calls
 }
 
-// newHooks returns hooks that fail the test if a stray goroutine uses a stream.
+// newHooks returns hooks that fail the test if a stream is used in a goroutine that understudy.Go
+// did not start (a stray goroutine).
 func (r *replayer) newHooks() *replay.Hooks {
 	return &replay.Hooks{OnUnmanagedGoroutine: func(method string) {
 		r.mu.Lock()

@@ -15,7 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-func newHandover(a *globalFlags) *cobra.Command {
+func newHandover(flags *globalFlags) *cobra.Command {
 	turns := uint64(0)
 	cmd := &cobra.Command{
 		Use:   "handover GROUP [REPLICA]",
@@ -35,7 +35,7 @@ This command requires a replica certificate: see --peers-cert.`,
   understudyctl handover greeter b --verify-turns 100000
   understudyctl handover greeter b --peers-cert tls.crt --peers-key tls.key --peers-ca ca.crt`,
 		Args:              usage(cobra.RangeArgs(1, 2)),
-		ValidArgsFunction: a.completeReplica,
+		ValidArgsFunction: flags.completeReplica,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			to := ""
 			if len(args) > 1 {
@@ -44,7 +44,7 @@ This command requires a replica certificate: see --peers-cert.`,
 			if turns > 0 && to == "" {
 				return usageError{errors.New("--verify-turns requires a REPLICA argument")}
 			}
-			g, err := a.open(args[0])
+			g, err := flags.open(args[0])
 			if err != nil {
 				return err
 			}
@@ -52,7 +52,7 @@ This command requires a replica certificate: see --peers-cert.`,
 			if err := g.verifyTurns(cmd.Context(), to, turns, cmd.ErrOrStderr()); err != nil {
 				return err
 			}
-			ctx, cancel := context.WithTimeout(cmd.Context(), a.timeout)
+			ctx, cancel := context.WithTimeout(cmd.Context(), flags.timeout)
 			defer cancel()
 			view, err := g.read(ctx)
 			if err != nil {
@@ -140,7 +140,7 @@ func (g *group) statusOfName(ctx context.Context, name string) (*replica.Status,
 	return g.statusOf(ctx, r)
 }
 
-func newReplaceGroup(a *globalFlags) *cobra.Command {
+func newReplaceGroup(flags *globalFlags) *cobra.Command {
 	replaces := ""
 	cmd := &cobra.Command{
 		Use:   "replace-group GROUP REPLICA --replaces ID",
@@ -164,13 +164,13 @@ This command requires a replica certificate: see --peers-cert.`,
 		Example: `  understudyctl status greeter
   understudyctl replace-group greeter a --replaces 4f1c06d4b8a3e57a`,
 		Args:              usage(cobra.ExactArgs(2)),
-		ValidArgsFunction: a.completeReplica,
+		ValidArgsFunction: flags.completeReplica,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			id, err := parseID(replaces)
 			if err != nil {
 				return err
 			}
-			return a.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
+			return flags.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
 				view, err := g.read(ctx)
 				if err != nil {
 					return err

@@ -18,7 +18,7 @@ import (
 )
 
 func newInspect() *cobra.Command {
-	s := &printer{}
+	p := &printer{}
 	cmd := &cobra.Command{
 		Use:   "inspect DIR...",
 		Short: "Verify and summarize journal directories",
@@ -31,7 +31,7 @@ It needs neither etcd nor certificates.`,
   understudyctl inspect backup/a backup/b backup/c --output json`,
 		Args: usage(cobra.MinimumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := s.check(); err != nil {
+			if err := p.check(); err != nil {
 				return err
 			}
 			var all directories
@@ -42,7 +42,7 @@ It needs neither etcd nor certificates.`,
 				}
 				all = append(all, d)
 			}
-			if err := s.write(cmd.OutOrStdout(), all, "  "); err != nil {
+			if err := p.write(cmd.OutOrStdout(), all, "  "); err != nil {
 				return err
 			}
 			if slices.ContainsFunc(all, func(d *directory) bool { return d.Corrupt != "" }) {
@@ -51,7 +51,7 @@ It needs neither etcd nor certificates.`,
 			return nil
 		},
 	}
-	s.register(cmd)
+	p.register(cmd)
 	return cmd
 }
 

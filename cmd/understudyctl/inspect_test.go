@@ -14,6 +14,6 @@ func TestInspectDoesNotRankDifferentGroups(t *testing.T) {
 	}.table(&out)
 	if got := out.String(); strings.Contains(got, "has the newest data") ||
 		!strings.Contains(got, "different group IDs") {
-		t.Errorf("inspect printed:\n%s", got)
+		t.Errorf("inspect must refuse to compare different groups, but printed:\n%s", got)
 	}
 }

@@ -11,7 +11,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-func newRaiseLevel(a *globalFlags) *cobra.Command {
+func newRaiseLevel(flags *globalFlags) *cobra.Command {
 	return &cobra.Command{
 		Use:   "raise-level GROUP LEVEL",
 		Short: "Raise a group's level",
@@ -35,7 +35,7 @@ This command requires a replica certificate: see --peers-cert.`,
 			if err != nil {
 				return usageError{err}
 			}
-			return a.raise(cmd, args[0], func(st election.State) (*pb.HandoverRequest, string) {
+			return flags.raise(cmd, args[0], func(st election.State) (*pb.HandoverRequest, string) {
 				if st.Group.Level == level.String() {
 					return nil, fmt.Sprintf("level is already %v", level)
 				}

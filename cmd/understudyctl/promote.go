@@ -10,7 +10,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-func newPromote(a *globalFlags) *cobra.Command {
+func newPromote(flags *globalFlags) *cobra.Command {
 	force := false
 	cmd := &cobra.Command{
 		Use:   "promote GROUP REPLICA",
@@ -28,9 +28,9 @@ This command requires a replica certificate: see --peers-cert.`,
 		Example: `  understudyctl status greeter
   understudyctl promote greeter b`,
 		Args:              usage(cobra.ExactArgs(2)),
-		ValidArgsFunction: a.completeReplica,
+		ValidArgsFunction: flags.completeReplica,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
+			return flags.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
 				view, err := g.read(ctx)
 				if err != nil && !errors.Is(err, errNoPrimary) { // during WithRecoverFrom etcd may have no group
 					return err

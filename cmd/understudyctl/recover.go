@@ -10,7 +10,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-func newForceRecover(a *globalFlags) *cobra.Command {
+func newForceRecover(flags *globalFlags) *cobra.Command {
 	without := ""
 	cmd := &cobra.Command{
 		Use:   "force-recover GROUP --without REPLICA",
@@ -34,7 +34,7 @@ This command requires a replica certificate: see --peers-cert.`,
 			if without == "" {
 				return usageError{errors.New("--without is required; name the replica whose disk is lost")}
 			}
-			return a.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
+			return flags.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
 				view, err := g.read(ctx)
 				if err != nil {
 					return err

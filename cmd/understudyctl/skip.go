@@ -11,7 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-func newSkip(a *globalFlags) *cobra.Command {
+func newSkip(flags *globalFlags) *cobra.Command {
 	var undo, force bool
 	cmd := &cobra.Command{
 		Use:   "skip GROUP ENTRY",
@@ -34,7 +34,7 @@ replica (see --peers-cert).`,
 			if _, err := election.ParseEntryID(entry); err != nil {
 				return usageError{err}
 			}
-			g, err := a.open(args[0])
+			g, err := flags.open(args[0])
 			if err != nil {
 				return err
 			}
@@ -44,7 +44,7 @@ replica (see --peers-cert).`,
 					return err
 				}
 			}
-			ctx, cancel := context.WithTimeout(cmd.Context(), a.timeout)
+			ctx, cancel := context.WithTimeout(cmd.Context(), flags.timeout)
 			defer cancel()
 			if err := g.store.Skip(ctx, entry, !undo); err != nil {
 				return err

@@ -19,8 +19,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-func newStatus(a *globalFlags) *cobra.Command {
-	s := &printer{}
+func newStatus(flags *globalFlags) *cobra.Command {
+	p := &printer{}
 	cmd := &cobra.Command{
 		Use:   "status GROUP",
 		Short: "Show a group and its replicas",
@@ -33,22 +33,22 @@ primary is waiting in a crash loop.
   understudyctl status greeter --output json | jq '.Replicas[] | select(.Status.NotReadyReason != "") | .Name'`,
 		Args: usage(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := s.check(); err != nil {
+			if err := p.check(); err != nil {
 				return err
 			}
-			return a.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
+			return flags.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
 				st, err := g.collectStatus(ctx)
 				if err != nil {
 					return err
 				}
-				if err := s.write(cmd.OutOrStdout(), st, "  "); err != nil || st.HasPrimary {
+				if err := p.write(cmd.OutOrStdout(), st, "  "); err != nil || st.HasPrimary {
 					return err
 				}
 				return errNoPrimary
 			})
 		},
 	}
-	s.register(cmd)
+	p.register(cmd)
 	return cmd
 }
 
@@ -139,7 +139,7 @@ func (g *group) collectStatus(ctx context.Context) (*groupStatus, error) {
 	return s, nil
 }
 
-// markRetained marks the members that the primary retains. etcd lists them like healthy members.
+// markRetained flags failed members that MinInSync keeps in sync. In etcd they look healthy.
 func (s *groupStatus) markRetained() {
 	i := slices.IndexFunc(s.Replicas, func(r replicaStatus) bool { return r.Name == s.Primary && r.Status != nil })
 	if i < 0 {

@@ -19,13 +19,13 @@ type deadlineAdmin struct {
 	deadline chan time.Time
 }
 
-func (o deadlineAdmin) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusResponse, error) {
+func (a deadlineAdmin) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusResponse, error) {
 	deadline, _ := ctx.Deadline()
-	o.deadline <- deadline
+	a.deadline <- deadline
 	return &pb.StatusResponse{Status: []byte("{}")}, nil
 }
 
-func TestStatusRequestHasTheWholeTimeout(t *testing.T) {
+func TestStatusRequestUsesCommandTimeout(t *testing.T) {
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -42,7 +42,7 @@ func TestStatusRequestHasTheWholeTimeout(t *testing.T) {
 		t.Fatal(err)
 	}
 	if left := time.Until(<-operator.deadline); left < time.Hour/2 {
-		t.Errorf("the request had %v of one hour", left)
+		t.Errorf("request deadline is in %v, want about one hour", left)
 	}
 }
 
@@ -58,14 +58,14 @@ func (hungStore) Problem(ctx context.Context) error {
 	return ctx.Err()
 }
 
-func TestReadEndsWithTheTimeout(t *testing.T) {
+func TestReadTimesOutIfEtcdHangs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		start := time.Now()
 		_, err := (&group{store: hungStore{}}).read(ctx)
 		if took := time.Since(start); err == nil || took != time.Second {
-			t.Errorf("read ended after %v: %v", took, err)
+			t.Errorf("read returned after %v with %v, want an error after 1s", took, err)
 		}
 	})
 }

@@ -10,7 +10,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-func newFinalizeUpgrade(a *globalFlags) *cobra.Command {
+func newFinalizeUpgrade(flags *globalFlags) *cobra.Command {
 	return &cobra.Command{
 		Use:   "finalize-upgrade GROUP",
 		Short: "Activate the new protocol version after a library upgrade",
@@ -27,7 +27,7 @@ This command requires a replica certificate: see --peers-cert.`,
 		Args:              usage(cobra.ExactArgs(1)),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.raise(cmd, args[0], func(st election.State) (*pb.HandoverRequest, string) {
+			return flags.raise(cmd, args[0], func(st election.State) (*pb.HandoverRequest, string) {
 				next := st.Group.Protocol + 1
 				if !slices.ContainsFunc(st.Replicas, func(r election.Replica) bool { return r.Protocol >= next }) {
 					return nil, fmt.Sprintf("protocol is %d, the newest that its replicas support", next-1)

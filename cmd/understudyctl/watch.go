@@ -9,8 +9,8 @@ import (
 	"github.com/spf13/cobra"
 )
 
-func newWatch(a *globalFlags) *cobra.Command {
-	s, interval := &printer{}, time.Second
+func newWatch(flags *globalFlags) *cobra.Command {
+	p, interval := &printer{}, time.Second
 	cmd := &cobra.Command{
 		Use:   "watch GROUP",
 		Short: "Show a group's status periodically",
@@ -22,27 +22,27 @@ unreachable. JSON output has one line per poll.
   understudyctl watch greeter --interval 10s --output json >>greeter.log`,
 		Args: usage(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := s.check(); err != nil {
+			if err := p.check(); err != nil {
 				return err
 			}
 			if interval <= 0 {
 				return usageError{fmt.Errorf("--interval must be positive, got %v", interval)}
 			}
-			g, err := a.open(args[0])
+			g, err := flags.open(args[0])
 			if err != nil {
 				return err
 			}
 			defer g.close()
-			return g.watch(cmd.Context(), s, interval, cmd.OutOrStdout(), cmd.ErrOrStderr())
+			return g.watch(cmd.Context(), p, interval, cmd.OutOrStdout(), cmd.ErrOrStderr())
 		},
 	}
-	s.register(cmd)
+	p.register(cmd)
 	cmd.Flags().DurationVar(&interval, "interval", interval, "time between polls")
 	return cmd
 }
 
 // watch prints the group's status periodically until ctx is done or a write fails.
-func (g *group) watch(ctx context.Context, s *printer, interval time.Duration, out, errOut io.Writer) error {
+func (g *group) watch(ctx context.Context, p *printer, interval time.Duration, out, errOut io.Writer) error {
 	t := time.NewTicker(interval)
 	defer t.Stop()
 	for {
@@ -52,12 +52,12 @@ func (g *group) watch(ctx context.Context, s *printer, interval time.Duration, o
 		if ctx.Err() != nil {
 			return nil
 		}
-		if s.output == "table" && isTerminal(out) {
+		if p.output == "table" && isTerminal(out) {
 			fmt.Fprint(out, "\x1b[H\x1b[J") // clear the screen
 		}
 		if err != nil {
 			fmt.Fprintln(errOut, time.Now().Format(time.DateTime), err)
-		} else if err := s.write(out, st, ""); err != nil {
+		} else if err := p.write(out, st, ""); err != nil {
 			return err
 		}
 		select {

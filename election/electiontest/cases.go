@@ -15,8 +15,8 @@ import (
 
 var contract = []testCase{
 	{"no group", noGroup},
-	{"concurrent creates have one winner", create},
-	{"create is won by one", createHasOneWinner},
+	{"create", create},
+	{"concurrent creates have one winner", createHasOneWinner},
 	{"create needs a live registration", createNeedsLiveRegistration},
 	{"create replaces a dead group", replaceGroup},
 	{"elect", elect},
@@ -66,14 +66,14 @@ func noGroup(t *testing.T, h *harness) {
 	c := h.Client(t, group)
 	s := read(t, h.ctx, c)
 	if s.Revision <= 0 {
-		t.Errorf("the empty store has revision %d", s.Revision)
+		t.Errorf("the empty store has revision %d, want a positive one", s.Revision)
 	}
 	s.Revision = 0
 	if !reflect.DeepEqual(s, election.State{}) {
-		t.Errorf("the empty store has %+v", s)
+		t.Errorf("the empty store has %+v, want the zero State", s)
 	}
 	if m, epoch, err := c.Primary(h.ctx); !m.IsZero() || epoch != 0 || err != nil {
-		t.Errorf("Primary = %v, %d, %v", m, epoch, err)
+		t.Errorf("Primary without a group = %v, %d, %v; want zero values", m, epoch, err)
 	}
 	n := h.node(t, "a", 1)
 	_, err := n.Elect(h.ctx, n.self, 0, false)
@@ -105,7 +105,7 @@ func create(t *testing.T, h *harness) {
 	_, err = n.Create(h.ctx, election.Group{ID: 2}, n.self)
 	wantErr(t, "Create again", err, election.ErrExists)
 	if again := n.read(); again.Group != testGroup {
-		t.Errorf("group is %+v after a second Create", again.Group)
+		t.Errorf("a second Create changed the group to %+v", again.Group)
 	}
 }
 
@@ -167,7 +167,7 @@ func createNeedsLiveRegistration(t *testing.T, h *harness) {
 	_, err := n.Create(h.ctx, testGroup, n.self)
 	wantErr(t, "Create by a closed registration", err, election.ErrNotRegistered)
 	if s := n.read(); !s.Group.IsZero() || !s.Primary.IsZero() || len(s.InSync) > 0 {
-		t.Errorf("a failed Create left %+v", s)
+		t.Errorf("a failed Create changed the state to %+v", s)
 	}
 }
 
@@ -304,10 +304,10 @@ func epochsGrow(t *testing.T, h *harness) {
 		t.Fatal(err)
 	}
 	if theirs <= epoch {
-		t.Errorf("the second group's epoch is %d, after the first's %d", theirs, epoch)
+		t.Errorf("the second group's epoch is %d, want it above the first's %d", theirs, epoch)
 	}
 	if second := nodes[1].elect(epoch); second <= theirs {
-		t.Errorf("the first group's second epoch is %d, after the other group's %d", second, theirs)
+		t.Errorf("the first group's new epoch is %d, want it above the other group's %d", second, theirs)
 	}
 	s := nodes[0].read()
 	if m, e, err := nodes[0].Primary(h.ctx); err != nil || m != s.Primary || e != s.Epoch {
@@ -327,7 +327,7 @@ func inSync(t *testing.T, h *harness) {
 	a.add(epoch, b.me) // idempotent
 	wantInSync(t, a.read(), a.me, b.me, c.me)
 	a.remove(epoch, b.me)
-	a.remove(epoch, b.me) // absent
+	a.remove(epoch, b.me) // no-op: already removed
 	a.remove(epoch, member("never", 1))
 	wantInSync(t, a.read(), a.me, c.me)
 	wantErr(t, "RemoveInSync of the primary", a.RemoveInSync(h.ctx, epoch, a.me), election.ErrPrimary)
@@ -337,7 +337,7 @@ func inSync(t *testing.T, h *harness) {
 	wantInSync(t, s, a.me, c.me)
 	wantPrimary(t, s, a.me, epoch) // in-sync changes do not start an epoch
 	if s.Group != testGroup {
-		t.Errorf("group is %+v", s.Group)
+		t.Errorf("in-sync changes modified the group: %+v", s.Group)
 	}
 }
 
@@ -410,7 +410,7 @@ func unknownCreate(t *testing.T, h *harness) {
 	release()
 	s := n.read()
 	if s.Group != testGroup || s.Primary != n.me {
-		t.Errorf("after the transaction arrived: %+v", s)
+		t.Errorf("state after the delayed Create = %+v, want the new group", s)
 	}
 	_, err = n.Create(h.ctx, testGroup, n.self)
 	wantErr(t, "Create again", err, election.ErrExists)
@@ -428,7 +428,7 @@ func unknownElect(t *testing.T, h *harness) {
 	release()
 	s := b.read()
 	if s.Primary != b.me || s.Epoch <= first {
-		t.Fatalf("after the transaction arrived: %+v", s)
+		t.Fatalf("state after the delayed Elect = %+v, want primary b in a new epoch", s)
 	}
 	wantInSync(t, s, b.me, c.me)
 	_, err = b.Elect(h.ctx, b.self, first, false)
@@ -679,7 +679,7 @@ func closeRegistration(t *testing.T, h *harness) {
 	_, err := b.Elect(h.ctx, b.self, epoch, false)
 	wantErr(t, "Elect after Close", err, election.ErrNotRegistered)
 	if got := b.self.Replica(); got != replica(b.me) {
-		t.Errorf("Replica = %v", got)
+		t.Errorf("Replica after Close = %v, want it unchanged", got)
 	}
 }
 
@@ -742,7 +742,7 @@ func watch(t *testing.T, h *harness) {
 		}
 	}
 	if s, ok := <-states; !ok || !s.Group.IsZero() || len(s.Replicas) > 0 {
-		t.Fatalf("the first State is %+v, %v", s, ok)
+		t.Fatalf("first watched State = %+v, %v; want an empty one", s, ok)
 	}
 	a := h.node(t, "a", 1)
 	next("a's registration", alive(a.me, true))
@@ -752,7 +752,7 @@ func watch(t *testing.T, h *harness) {
 	wantPrimary(t, s, a.me, first)
 	wantInSync(t, s, a.me)
 	if s.Group != testGroup || s.Revision < int64(first) {
-		t.Errorf("the group's first State is %+v", s)
+		t.Errorf("watched State after Create = %+v, want the new group", s)
 	}
 	b := h.node(t, "b", 2)
 	a.add(first, b.me)
@@ -890,16 +890,16 @@ func groupsAreIsolated(t *testing.T, h *harness) {
 	nodes, epoch := h.bootstrap(t, "a", "b")
 	for _, name := range []string{"greete", "greeters", "Greeter"} {
 		if s := read(t, h.ctx, h.Client(t, name)); !s.Group.IsZero() || len(s.Replicas) > 0 {
-			t.Errorf("group %q has %+v", name, s)
+			t.Errorf("unrelated group %q has %+v, want it empty", name, s)
 		}
 	}
 	other := h.Client(t, "greeters")
 	var invalid *election.InvalidError
 	if _, err := other.Create(h.ctx, testGroup, nodes[0].self); !errors.As(err, &invalid) {
-		t.Errorf("Create with another group's registration = %v", err)
+		t.Errorf("Create with another group's registration = %v, want an InvalidError", err)
 	}
 	if _, err := other.Elect(h.ctx, nodes[0].self, epoch, false); !errors.As(err, &invalid) {
-		t.Errorf("Elect with another group's registration = %v", err)
+		t.Errorf("Elect with another group's registration = %v, want an InvalidError", err)
 	}
 }
 
@@ -955,6 +955,6 @@ func invalidArguments(t *testing.T, h *harness) {
 	_, err = c.Handover(h.ctx, election.State{Epoch: 1}, member("b", 1), 0, false, election.Group{})
 	want("Handover with first order number 0", err)
 	if s := a.read(); len(s.Replicas) != 1 || !s.Group.IsZero() {
-		t.Errorf("invalid calls left %+v", s)
+		t.Errorf("invalid calls changed the state to %+v", s)
 	}
 }

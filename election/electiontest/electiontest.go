@@ -52,7 +52,7 @@ func Run(t *testing.T, open func(t *testing.T) Factory) {
 	RunIn(t, func(t *testing.T, f func(*testing.T)) { f(t) }, open)
 }
 
-// RunIn is like Run, but wraps each case with in, for example synctest.Test.
+// RunIn is like Run, but runs each case through the given wrapper, for example synctest.Test.
 func RunIn(t *testing.T, in func(t *testing.T, f func(*testing.T)), open func(t *testing.T) Factory) {
 	run(t, contract, in, open)
 }
@@ -269,7 +269,7 @@ func wantErr(t *testing.T, call string, err, want error) {
 	}
 }
 
-// wantUnknown checks the error of a transaction that was held.
+// wantUnknown checks that err reports an unknown outcome, as it must after HoldNext.
 func wantUnknown(t *testing.T, call string, err error) {
 	t.Helper()
 	if !election.IsUnknown(err) {

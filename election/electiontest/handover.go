@@ -22,7 +22,7 @@ func wantFirst(t *testing.T, s election.State, m election.Member, epoch, first u
 	t.Helper()
 	wantPrimary(t, s, m, epoch)
 	if s.FirstOrderNum != first {
-		t.Errorf("epoch %d starts at %d, want %d", epoch, s.FirstOrderNum, first)
+		t.Errorf("epoch %d starts at order number %d, want %d", epoch, s.FirstOrderNum, first)
 	}
 }
 

@@ -71,7 +71,7 @@ func malformedReplica(t *testing.T, h *harness) {
 		t.Errorf("Replicas = %v, want a and b", s.Replicas)
 	}
 	if err := a.AddInSync(h.ctx, epoch, member("c", 1)); !errors.Is(err, election.ErrNotRegistered) {
-		t.Errorf("AddInSync of a malformed replica = %v", err)
+		t.Errorf("AddInSync of a malformed replica = %v, want ErrNotRegistered", err)
 	}
 	_, err := b.Register(h.ctx, replica(member("d", 1)), election.Member{})
 	wantMalformed(t, "Register over a malformed key", err, prefix+"replicas/d")
@@ -89,7 +89,7 @@ func malformedPrimary(t *testing.T, h *harness) {
 		_, epoch, err := a.Primary(h.ctx)
 		wantMalformed(t, "Primary", err, prefix+"primary")
 		if epoch != 0 {
-			t.Errorf("Primary has epoch %d", epoch)
+			t.Errorf("Primary returned epoch %d for a malformed key, want 0", epoch)
 		}
 		_, err = b.Elect(h.ctx, b.self, 1, false)
 		wantMalformed(t, "Elect", err, prefix+"primary")
@@ -142,7 +142,7 @@ func unknownKeys(t *testing.T, h *harness) {
 	got := nodes[0].read()
 	want.Revision = got.Revision
 	if len(got.InSync) != 2 || len(got.Replicas) != 2 || got.Primary != want.Primary || got.Group != want.Group {
-		t.Errorf("with unknown keys: %+v", got)
+		t.Errorf("unknown keys changed the state to %+v", got)
 	}
 	nodes[1].elect(epoch)
 }

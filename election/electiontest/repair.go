@@ -14,7 +14,7 @@ import (
 func repair(t *testing.T, h *harness) {
 	nodes, first := h.bootstrap(t, "a", "b", "c")
 	a, b, c := nodes[0], nodes[1], nodes[2]
-	// restore writes the record of an election of b that the store has lost.
+	// restore calls Repair as if b had won an election that the store then lost in a rollback.
 	restore := func() election.State {
 		t.Helper()
 		seen := b.read()
@@ -64,7 +64,7 @@ func repair(t *testing.T, h *harness) {
 		want := seen
 		change(&want)
 		if err := c.Repair(h.ctx, seen, want); !errors.As(err, new(*election.InvalidError)) {
-			t.Errorf("Repair with %s = %v", name, err)
+			t.Errorf("Repair with %s = %v, want an InvalidError", name, err)
 		}
 	}
 }

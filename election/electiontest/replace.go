@@ -37,7 +37,7 @@ func replaceGroup(t *testing.T, h *harness) {
 	wantInSync(t, s, b.me)
 	if s.Group.ID != 7 || !s.Group.HasReplaced(testGroup.ID) || s.Group.HasReplaced(7) ||
 		s.InSyncRevision != int64(epoch) {
-		t.Errorf("after replacement: group %+v, InSyncRevision %d, epoch %d", s.Group, s.InSyncRevision, epoch)
+		t.Errorf("got group %+v, InSyncRevision %d; want the replacement at %d", s.Group, s.InSyncRevision, epoch)
 	}
 	wantErr(t, "AddInSync with the old group's epoch", a.AddInSync(h.ctx, first, c.me), election.ErrDeposed)
 	_, err = c.Create(h.ctx, other.Replacing(testGroup.ID, election.Group{}), c.self)

@@ -24,7 +24,7 @@ type Client struct {
 	// Guarded by store.mu:
 	partitioned   bool
 	registrations []*registration // neither lost nor closed
-	holding       bool            // hold the next transaction
+	holding       bool            // set by HoldNext: delay the next transaction
 	held          []func()        // transactions delayed by HoldNext
 }
 
@@ -147,7 +147,7 @@ func (c *Client) Create(ctx context.Context, record election.Group, self electio
 	if err := record.Validate(); err != nil {
 		return 0, err
 	}
-	var epoch uint64 // not a named result: a held transaction writes it after the return
+	var epoch uint64 // not a named result: after HoldNext, it is written once Create has returned
 	err = c.do(ctx, "create", true, func(g *group) error {
 		switch {
 		case !g.record.IsZero() && !strings.HasPrefix(record.Replaces+",", strconv.FormatUint(g.record.ID, 16)+","):
@@ -266,7 +266,7 @@ func (c *Client) Handover(
 	if err := seen.CheckHandover(to, first, raise); err != nil {
 		return 0, err
 	}
-	var epoch uint64 // not a named result: a held transaction writes it after the return
+	var epoch uint64 // not a named result: after HoldNext, it is written once Handover has returned
 	err := c.do(ctx, "handover", true, func(g *group) error {
 		switch {
 		case uint64(g.epoch) != seen.Epoch:
@@ -350,7 +350,7 @@ func (c *Client) Repair(ctx context.Context, seen, want election.State) error {
 var errConflict = errors.New("concurrent modification")
 
 // changeInSync reads and then writes, as the etcd implementation does. Comparing inSyncRevision
-// prevents a held change from committing after a later one.
+// prevents a delayed change from committing after a later one.
 func (c *Client) changeInSync(
 	ctx context.Context, op string, epoch uint64, m election.Member, decide func(*group) error, change func(*group),
 ) error {

@@ -186,7 +186,7 @@ type group struct {
 	inSyncRevision int64 // ModRevision of `id`: see election.Election.AddInSync
 	primary        election.Member
 	epoch          int64
-	first          uint64 // see election.State
+	first          uint64 // election.State.FirstOrderNum
 	versions       string
 	skipped        map[string]bool
 	inSync         map[string]election.Member

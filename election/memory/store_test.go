@@ -35,7 +35,7 @@ func alive(t *testing.T, e election.Election, name string) bool {
 
 // settle advances virtual time by d and waits until all goroutines are blocked.
 func settle(d time.Duration) {
-	time.Sleep(d) // virtual
+	time.Sleep(d)
 	synctest.Wait()
 }
 
@@ -121,7 +121,7 @@ func TestTransactionCommitsDespiteLostResponse(t *testing.T) {
 		}
 		s, err := b.Read(t.Context())
 		if err != nil || s.Primary != member("a") {
-			t.Errorf("Read = %+v, %v", s, err)
+			t.Errorf("Read = %+v, %v; want primary a", s, err)
 		}
 	})
 }
@@ -158,13 +158,13 @@ func TestLatency(t *testing.T) {
 		<-states
 		begin := time.Now()
 		if _, _, err := a.Primary(t.Context()); err != nil || time.Since(begin) != 20*time.Millisecond {
-			t.Errorf("Primary = %v after %v", err, time.Since(begin))
+			t.Errorf("Primary = %v after %v, want nil after 20ms", err, time.Since(begin))
 		}
 		begin = time.Now()
-		register(t, a, "a") // two operations
+		register(t, a, "a") // takes two round trips
 		s := <-states
 		if _, ok := s.Replica("a"); !ok || time.Since(begin) != 40*time.Millisecond {
-			t.Errorf("Watch has %+v after %v", s, time.Since(begin))
+			t.Errorf("Watch sent %+v after %v, want replica a after 40ms", s, time.Since(begin))
 		}
 	})
 }
@@ -200,7 +200,7 @@ func TestRestoreRollsBackStore(t *testing.T) {
 		synctest.Wait()
 		s := <-states
 		if s.Revision > after || s.Primary != member("a") || s.Epoch != first || !s.IsInSync(member("b")) {
-			t.Errorf("restored: %+v", s)
+			t.Errorf("state after Restore = %+v, want the one before b's election", s)
 		}
 		if !alive(t, a, "a") || alive(t, a, "b") {
 			t.Error("after Restore, want only the connected client a to be registered")
@@ -208,12 +208,12 @@ func TestRestoreRollsBackStore(t *testing.T) {
 		b.Heal()
 		second, err := b.Elect(t.Context(), selfB, first, false)
 		if err != nil || second <= first {
-			t.Errorf("Elect = %d, %v", second, err)
+			t.Errorf("Elect after Restore = %d, %v; want a new epoch", second, err)
 		}
 		store.Restore(nil)
 		s, err = a.Read(t.Context())
 		if err != nil || !s.Group.IsZero() || len(s.Replicas) != 2 {
-			t.Errorf("replaced: %+v, %v", s, err)
+			t.Errorf("Read after Restore(nil) = %+v, %v; want two replicas and no group", s, err)
 		}
 	})
 }

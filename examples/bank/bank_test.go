@@ -104,7 +104,7 @@ func (b *bank) audit(t *testing.T, callers receipts, live ...int) {
 		states[fmt.Sprint("l", i)] = state{Ledger: b.ledger.State(i).(*ledger).copyState()}
 	}
 	if v := b.notifier.audit(callers, states, ""); v.Lost+v.Duplicated > 0 {
-		t.Errorf("%+v", v)
+		t.Errorf("audit found lost or duplicated transfers: %+v", v)
 	}
 }
 

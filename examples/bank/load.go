@@ -146,7 +146,7 @@ func (l *load) read(ctx context.Context, _ string) error {
 			amount = -amount
 		}
 		if last != nil && (e.Number != last.Number+1 || e.Balance != last.Balance+amount) {
-			return fmt.Errorf("%s's statement has %v after %v", account, e, last)
+			return fmt.Errorf("%s's statement is inconsistent: entry %v follows %v", account, e, last)
 		}
 		last = e
 	}

@@ -27,10 +27,10 @@ func TestCheckerDetectsInconsistentLines(t *testing.T) {
 			want: demo.Verdict{Lost: 1,
 				Findings: []string{`lobby: ben received "7 01:00:00 ben: what?", others "7 01:00:00 ben: hello"`}}},
 	} {
-		b := newChecker()
-		b.observeAll("ada", c.ada)
-		b.observeAll("ben", c.ben)
-		if diff := cmp.Diff(c.want, b.verdict()); diff != "" {
+		check := newChecker()
+		check.observeAll("ada", c.ada)
+		check.observeAll("ben", c.ben)
+		if diff := cmp.Diff(c.want, check.verdict()); diff != "" {
 			t.Errorf("%s: %s", c.name, diff)
 		}
 	}
@@ -43,9 +43,9 @@ type receivedLine struct {
 
 func (c *checker) observeAll(name string, all []receivedLine) {
 	next := uint64(0)
-	for _, h := range all {
-		l := line("ben", h.text)
-		l.Number = h.number
+	for _, received := range all {
+		l := line("ben", received.text)
+		l.Number = received.number
 		next = c.observe(name, "lobby", l, next)
 	}
 }

@@ -67,7 +67,7 @@ func (t talker) sendInput(
 ) {
 	for typed := bufio.NewScanner(in); typed.Scan(); {
 		text := typed.Text()
-		file, attaches := strings.CutPrefix(text, "/attach ")
+		file, isAttach := strings.CutPrefix(text, "/attach ")
 		switch {
 		case text == "":
 			continue
@@ -80,7 +80,7 @@ func (t talker) sendInput(
 				fmt.Fprintln(out, err)
 			}
 			continue
-		case attaches:
+		case isAttach:
 			got, err := attachFile(ctx, chat, file)
 			if err != nil {
 				fmt.Fprintln(out, err)

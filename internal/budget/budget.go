@@ -88,8 +88,8 @@ func (b *Budget) LogLimit() int {
 }
 
 // FitsRequest reports whether a session with pending bytes of waiting requests may add size more.
-// Its quota is the smaller of RequestQuota and half the available memory. A session with nothing
-// pending may use all available memory for one request.
+// Its quota is the smaller of RequestQuota and half the available memory, but at least its share of
+// the reserve. A session with nothing pending may use all available memory for one request.
 func (b *Budget) FitsRequest(pending, size int) bool {
 	return pending+size <= b.quota(b.RequestQuota(), b.available()) || pending == 0 && size <= b.available()
 }
@@ -97,8 +97,8 @@ func (b *Budget) FitsRequest(pending, size int) bool {
 // RequestQuota returns a session's quota for waiting requests when memory is plentiful.
 func (b *Budget) RequestQuota() int { return b.limit / 8 }
 
-// ReplyQuota returns a session's quota for retained replies or unread output: a sixteenth of the
-// limit, but at most half of the memory still available for clients.
+// ReplyQuota returns a session's quota for retained replies or unread output: the smaller of
+// limit/16 and half the memory left for clients, but at least the session's share of the reserve.
 func (b *Budget) ReplyQuota() int {
 	return b.quota(b.limit/16, min(b.available(), b.limit/8*3-b.ClientBytes()))
 }

@@ -43,7 +43,7 @@ func (cl *Client) admit(size int, maybeExecuted bool) (until admissionWait, err 
 
 // checkSize rejects a request that is known to exceed the primary's limit.
 func (cl *Client) checkSize(size int) error {
-	if size <= wire.MaxInMessage { // enough for any primary
+	if size <= wire.MaxInMessage { // every primary accepts this size
 		return nil
 	}
 	if l := cl.primaryLink(); l != nil && l.peer.maxRequest > 0 && uint64(size) > l.peer.maxRequest {

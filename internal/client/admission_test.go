@@ -43,8 +43,8 @@ func TestCallWaitsUnsentWhileSessionIsFull(t *testing.T) {
 	})
 }
 
-// A small call does not overtake a larger one. The head of the queue polls the primary for the
-// stable point, which frees capacity.
+// A small call does not overtake a larger one. The first queued call asks the primary which
+// requests all replicas hold, so that the client can release them.
 func TestCallsAreAdmittedInFIFOOrder(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -114,8 +114,8 @@ func TestCallsAreAdmittedInFIFOOrder(t *testing.T) {
 	})
 }
 
-// A stream above the limit is rejected, while unary calls continue. The messages of a poison stream
-// overtake the calls that wait for its isolation to end.
+// A stream above the limit is rejected, while unary calls continue. A stream that is suspected of
+// crashing primaries (poison) may send while other calls wait for it.
 func TestStreamLimitDoesNotBlockOtherCalls(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

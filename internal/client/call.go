@@ -9,7 +9,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// A unary call reads from top to bottom:
+// A unary call passes through these functions:
 //
 //	Call → begin → prepare → carrier.roundTrip → decide → return, or retry
 //
@@ -193,7 +193,7 @@ func (c *call) prepareRPC(p *prepared) {
 		Outstanding: orderstate.SeqNum(c.outstanding), Level: c.level, Token: s.token,
 		After: wire.Distance(c.predecessor()),
 	}
-	if cl.callerEpoch == 0 { // a calling group's next primary inherits the session and may hold less
+	if cl.callerEpoch == 0 { // omitted for nested calls: the caller's next primary may hold fewer entries
 		held := s.order.HeldUpTo()
 		p.header.HeldUpTo, p.header.DestOrderInfo = held, s.envelopes(held)
 	}
@@ -354,7 +354,7 @@ func (c *call) decide(now time.Duration) verdict {
 	// A reply that an interceptor produced without running the handler carries no lease.
 	left := time.Duration(h.LeaseRemainingUs) * time.Microsecond
 	if c.reply.ticked {
-		left -= left / driftDivisor // allow for clock drift since the tick
+		left -= left / driftDivisor // allow for clock drift since the tick was sent
 	}
 	if (left > 0 || h.OrderNum > 0) && now-c.reply.sent >= left {
 		s.client.Counts.Expired.Add(1)

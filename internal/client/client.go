@@ -57,15 +57,15 @@ type Client struct {
 type group struct {
 	id          uint64            // 0 before the first view
 	guard       *storeguard.Store // detects a stale store
-	version     *pb.StoreVersion  // last version received, signed by a replica
+	version     *pb.StoreVersion  // latest store version that a replica signed and sent
 	storeErr    error             // why the store is considered stale; nil if it is trusted
 	downSince   time.Time         // local time since which no in-sync replica is registered, or zero
 	inSync      []election.Member // from the last trusted view
 	hadSession  bool
 	replacedErr error // set once the group was replaced; fails every call
 
-	// epoch is that of the last trusted view. After a sign of a rollback it becomes minEpoch, below
-	// which no reply is accepted: a restored store can renew a deposed primary's lease.
+	// epoch is from the last trusted view. If the store appears rolled back, replies from epochs
+	// below minEpoch are not accepted: a restored store can renew a deposed primary's lease.
 	epoch, minEpoch uint64
 
 	primary election.Member // in the latest view of the store
@@ -97,12 +97,12 @@ type session struct {
 	frames     frames
 	reads      map[*call]struct{} // read-only calls in flight
 	calls      streamingCalls
-	// announced is the last orderNum of the announcements received in the acknowledged epoch.
+	// announced is the highest orderNum among the order entries received in the current epoch.
 	announced orderstate.OrderNum
 	// waiting holds the calls whose reply waits for order entries or acknowledgements.
 	waiting []*call
-	// poison holds the calls that were in flight during two crashes. They are retried one at a
-	// time, in this order.
+	// poison holds the calls that were in flight during two primary crashes and may have caused
+	// them. They are retried one at a time, in this order.
 	poison         []*call
 	admissionQueue []chan struct{} // wake channels of the calls that wait for capacity, oldest first
 	lastRequest    orderRequest
@@ -189,16 +189,16 @@ type call struct {
 	session  *session
 	level    pb.Level // 0 if the group's level is sufficient
 	seqNum   uint64   // 0 for a read-only call, which has no frame
-	// outstanding is seqNum minus the low-water mark. It must be the same in every copy of the
-	// request, because replicas bind it to the order.
+	// outstanding is seqNum minus frames.lowWater at the start of the call. It must be the same in
+	// every copy of the request, because replicas check it against the order entry.
 	outstanding uint64
 	retained    *retained
 
 	attempt       attemptState
 	maybeExecuted bool          // some attempt may have been executed
-	verdict       verdict       // on the last attempt
+	verdict       verdict       // action to take after the last attempt
 	crashes       []crash       // primaries that disconnected during an attempt
-	reply         reply         // of the last attempt
+	reply         reply         // result of the last attempt
 	wake          chan struct{} // capacity 1; signals a verdict on a held or multiplexed reply; may be nil
 	delivered     bool          // the multiplexed reply was accepted on arrival
 }
@@ -207,7 +207,7 @@ type call struct {
 type verdict uint8
 
 const (
-	verdictWait         verdict = iota // hold the reply
+	verdictWait         verdict = iota // delay the reply until it is safe to deliver
 	verdictRetry                       // retry the call
 	verdictAccept                      // deliver the reply
 	verdictRejected                    // return the error; the call was not executed and never will be
@@ -243,8 +243,8 @@ type reply struct {
 	header *wire.Header  // nil if absent
 	err    error         // nil if a response arrived
 	sent   time.Duration // when the request or tick was sent, on the elapsed clock
-	ticked bool          // sent refers to a tick
-	size   int           // of the response, in bytes
+	ticked bool          // sent is the send time of a tick, not of a request
+	size   int           // size of the response, in bytes
 }
 
 // crash records a primary whose connection broke during an attempt.
@@ -280,7 +280,7 @@ type Link struct {
 	rejected       bool   // the replica rejected this client
 	sessionUnknown bool   // the replica did not know the session
 	dialErr        error  // error of the last connection attempt, if it failed
-	generation     int    // see Address
+	generation     int    // incremented to request a new connection
 	pingedAt       uint64 // keepalive.checks at the unanswered ping; 0 if none
 	received       uint64 // messages received on all streams
 }
@@ -302,12 +302,12 @@ type Counters struct {
 // New returns a Client that runs until ctx ends, after which calls fail with ErrClosed. elapsed
 // measures the primary lease, so it must be monotonic and keep running during system suspend.
 func New(ctx context.Context, log *logs.Logger, elapsed clock.Clock, prefix Prefix) *Client {
-	s := &Client{ctx: ctx, log: log, elapsed: elapsed, prefix: prefix, protocol: wire.Protocol,
+	cl := &Client{ctx: ctx, log: log, elapsed: elapsed, prefix: prefix, protocol: wire.Protocol,
 		addrsChanged: make(chan struct{}, 1), changed: make(chan struct{}),
 		closedGracefully: map[election.Member]bool{}}
-	s.session = newSession(s)
-	s.oneWay = oneWayQueue{admission: make(chan struct{}, 1), window: maxOneWayWindow}
-	return s
+	cl.session = newSession(cl)
+	cl.oneWay = oneWayQueue{admission: make(chan struct{}, 1), window: maxOneWayWindow}
+	return cl
 }
 
 // Current returns the primary's name, its epoch and the session's number, each zero if unknown.

@@ -2,9 +2,9 @@ package client
 
 import "time"
 
-// Replicas keep a reply until they learn that its call has completed, normally from the low-water
-// mark of the next request. An explicit report is needed if the client goes idle, or if a slow call
-// holds the mark back.
+// Replicas keep a reply until they learn that its call has completed. Each request carries a
+// low-water mark, the seqNum up to which all calls have completed. An explicit report is needed if
+// the client goes idle, or if one slow call keeps the low-water mark from advancing.
 
 const (
 	// Unreported reply bytes that trigger an immediate report and a delayed report.

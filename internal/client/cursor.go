@@ -8,19 +8,19 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// cursor tracks how much of the session's frames and pendingRemoteOrder has been sent on one stream
-// (FIG. 8). The zero value has sent nothing.
+// cursor tracks which of the session's request frames and order entries (pendingRemoteOrder in FIG.
+// 8) have been sent on one stream. The zero value has sent nothing.
 type cursor struct {
 	next        uint64      // the seqNum of the next frame to send
 	flushTo     uint64      // frames up to here are sent even to the primary, and even if relayed
-	reflected   uint64      // position in pendingRemoteOrder; see orderstate.Source.Multicast
+	reflected   uint64      // position of the next order entries to send; see Source.Multicast
 	sent        uint64      // the seqNum of the last frame that was taken for sending
 	acked       uint64      // the replica has acknowledged frames up to here
 	awaitingAck bool        // ackTimer is running
 	ackTimer    *time.Timer // shared by all frames; created on first use
 }
 
-// rewind schedules all of pendingRemoteOrder and the unsent frames for sending. If all is set, it
+// rewind schedules all retained order entries and the unsent frames for sending. If all is set, it
 // schedules every retained frame.
 func (c *cursor) rewind(f *frames, all bool) {
 	if all {
@@ -99,7 +99,7 @@ func (c *cursor) takeMux(f *frames, s *orderstate.Source) (msgs []*pb.AttachRequ
 	return msgs, true
 }
 
-// takeRuns appends the unsent part of pendingRemoteOrder to msgs, adding messages as needed.
+// takeRuns appends the unsent runs of order entries to msgs, adding messages as needed.
 func (c *cursor) takeRuns(s *orderstate.Source, msgs []*pb.AttachRequest) []*pb.AttachRequest {
 	var runs []orderstate.Announcement
 	runs, c.reflected = s.Multicast(c.reflected)

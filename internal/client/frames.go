@@ -28,7 +28,7 @@ const (
 type retained struct {
 	frame      *pb.Frame // nil once released
 	call       *call     // nil once the call has ended or, for a stream input, once it is ordered
-	lowWater   uint64    // the low-water mark sent with this request
+	lowWater   uint64    // frames.lowWater when this request was created
 	order      orderstate.OrderNum
 	replyBytes int // size of the completed call's reply, while replicas may still keep it
 }
@@ -45,15 +45,15 @@ type frames struct {
 	maxBytes int
 	// unaryInFlight counts the entries of list whose unary call has not ended.
 	unaryInFlight int
-	// accepted holds accepted requests that are not yet known to be stable, lowest orderNum first.
+	// accepted holds answered requests that a backup may still lack, lowest orderNum first.
 	accepted byOrder
 	// abandoned holds abandoned requests that are not yet released.
 	abandoned []*retained
 	// unreported is the size of the replies whose completion the replicas have not learned yet.
 	// belowLowWater is the part that the next request will report implicitly.
 	unreported, belowLowWater int
-	// settled is the highest low-water mark of a stable request. No seqNum up to it can be ordered
-	// any more.
+	// settled is the highest lowWater of a request that all in-sync replicas hold. No seqNum up to
+	// it can be ordered any more.
 	settled uint64
 }
 

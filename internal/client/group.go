@@ -102,7 +102,7 @@ func (g *group) observeVersion(m *pb.StoreVersion) {
 		return
 	}
 	g.version = m
-	if m.Epoch < g.epoch { // an eviction in a restored store can arrive before the watch detects it
+	if m.Epoch < g.epoch { // the store may have been restored before the watch could detect it
 		g.minEpoch = g.epoch
 	}
 	g.guard.Learn(storeguard.Version{Group: g.id, Revision: m.Revision, Epoch: m.Epoch,

@@ -269,7 +269,7 @@ func (c *call) predecessor() uint64 {
 	}
 	q := &c.session.client.oneWay
 	if i := q.index(c.OneWay); i > 0 {
-		if d := c.seqNum - q.calls[i-1].call.seqNum; d < c.outstanding { // otherwise it has ended
+		if d := c.seqNum - q.calls[i-1].call.seqNum; d < c.outstanding { // otherwise the predecessor has ended
 			return d
 		}
 	}

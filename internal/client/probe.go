@@ -14,7 +14,7 @@ const probeTimeout = 100 * time.Millisecond
 // probe is a backup's latest request to check the primary. The client replies only if the primary
 // is unavailable to it too, which makes it a witness in that backup's pre-vote.
 type probe struct {
-	stamp   uint64 // to return to the backup; 0 if there is no open request
+	stamp   uint64 // request ID to echo to the backup; 0 if no request is open
 	primary *Link
 	pinging bool // a ping's timeout is pending
 
@@ -86,8 +86,8 @@ func (cl *Client) unreachablePrimary() uint64 {
 	return 0
 }
 
-// refreshHellos restarts the streams to backups that wait for a first session with an outdated
-// report on the primary. Before the Welcome, the Hello is the only message that a backup reads.
+// refreshHellos restarts the streams to backups whose Hello has an outdated UnreachablePrimary.
+// Until a session is open, the Hello is the only message that a backup reads.
 func (cl *Client) refreshHellos() {
 	if cl.session.number != 0 {
 		return

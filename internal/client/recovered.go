@@ -40,8 +40,7 @@ func (r *Request) survivesRecovery(err error) bool {
 	return (r.SeqNum != 0 || r.Nested && r.ReadOnly) && errors.Is(err, errRecovered)
 }
 
-// admitNested is admit for a handler's call. It leaves errRecovered for the connection's other
-// users.
+// admitNested is admit for a handler's call. It neither returns nor clears a pending errRecovered.
 func (cl *Client) admitNested(size int) (admissionWait, error) {
 	if errors.Is(cl.loss, errRecovered) {
 		cl.loss = nil

@@ -52,9 +52,9 @@ func (s *session) fanOut(upTo uint64, urgent bool) {
 // checkPingAll decides whether to ping the backups too. At Stable a dead connection to a backup
 // blocks calls, and relayed calls send no frames that would reveal it. So backups are pinged when a
 // call is overdue or the session goes idle, and are monitored until all have responded.
-func (ka *keepalive) checkPingAll(s *session, some, late bool) bool {
+func (ka *keepalive) checkPingAll(s *session, active, late bool) bool {
 	f := &s.frames
-	quiet := !some && f.next() == ka.next
+	quiet := !active && f.next() == ka.next
 	ka.next = f.next()
 	if f.needsPing && (late || quiet) {
 		f.needsPing = false

@@ -15,7 +15,7 @@ type AttemptResult struct {
 	Err       error        // nil if a response arrived
 	Failure   Failure      // the class of Err
 	Sent      bool         // the request may have been sent
-	Size      int          // of the response message, in bytes
+	Size      int          // size of the response message, in bytes
 }
 
 // classify returns the initial verdict on a finished attempt.

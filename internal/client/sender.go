@@ -19,8 +19,8 @@ type sender struct {
 	orderRequest *pb.OrderRequest   // nil if none
 	completed    *pb.CompletedCalls // nil if there is nothing to report
 	ping         bool               // send a ping
-	witness      uint64             // the stamp of a probe to confirm; 0: none
-	tick         bool               // send a tick
+	witness      uint64             // probe.stamp to echo, confirming the primary is down; 0 if none
+	tick         bool               // send a tick, from which the primary measures its lease
 	lastTick     time.Duration      // when the last tick was sent
 	streams      bool               // send the list of open streaming calls
 	cancelled    []uint64           // seqNums of canceled multiplexed calls
@@ -44,8 +44,8 @@ func (s *sender) reportCompleted(completed *pb.CompletedCalls) {
 	s.notify()
 }
 
-// requestOrder sends q immediately. A pending request for announcements is not replaced, because
-// its response includes the stable point too.
+// requestOrder sends q immediately. A pending request for order entries is not replaced, because
+// its response also reports which entries are stable.
 func (s *sender) requestOrder(q *pb.OrderRequest) {
 	if s.orderRequest == nil || s.orderRequest.Stable {
 		s.orderRequest = q

@@ -82,7 +82,7 @@ func (s *session) start(e *pb.EpochStart, earlier []orderstate.Start) error {
 	}
 }
 
-// announce records one run of order entries (FIG. 9, second loop).
+// announce records a run of consecutive order entries from the primary (FIG. 9, second loop).
 func (s *session) announce(run orderstate.Announcement) error {
 	if err := s.order.Receive(run); err != nil {
 		return malformed("%w", err)
@@ -93,8 +93,8 @@ func (s *session) announce(run orderstate.Announcement) error {
 	return nil
 }
 
-// advance releases frames and rechecks held replies. Call it whenever the stable point,
-// pendingRemoteOrder or the acknowledgements may have changed.
+// advance releases frames and rechecks the replies that await delivery. Call it whenever the stable
+// orderNum, the known order entries or the acknowledgements may have changed.
 func (s *session) advance() {
 	bytes := s.frames.bytes
 	s.frames.sweep(s.order.Stable(), s.framesAcked)
@@ -165,7 +165,7 @@ const (
 	kindCall        requestKind = iota
 	kindRead                    // a read-only call, which has no frame
 	kindInput                   // a message of a streaming call
-	kindPoisonInput             // a message of a poison stream, which may need it to make progress
+	kindPoisonInput             // a message of a stream suspected of crashing primaries
 )
 
 // hasCapacity reports whether the session can admit a message of size bytes. While a poison call is
@@ -218,8 +218,8 @@ func (s *session) sendOrderRequest(q *pb.OrderRequest) bool {
 	return true
 }
 
-// envelopes returns the runs that the client holds above a gap, which HeldUpTo cannot express. It
-// returns only as many as fit in a header; the streams carry all of them.
+// envelopes returns the ranges of order entries that the client has above a gap, which HeldUpTo
+// cannot express. It returns only as many as fit in a header; the streams carry all of them.
 func (s *session) envelopes(held orderstate.OrderNum) (runs []orderstate.Announcement) {
 	const maxEnvelopes = 16
 	if s.announced <= held {

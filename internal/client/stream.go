@@ -211,7 +211,7 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 	if e := s.order.Epoch(); s.number == 0 && n.primary == member && n.epoch == e && n.start != nil &&
 		orderstate.Epoch(n.start.Epoch) == e {
 		s.adopt(w.Session, w.Token)
-		// The opening is stable, and so is the expiry before it: the record is final.
+		// All in-sync replicas have the old session's expiry by now, so w.Expired is final.
 		if old := cl.oneWay.expired; old != nil && old.number == w.GetExpired().GetSession() {
 			old.outcome = w.Expired
 		}
@@ -297,8 +297,8 @@ func parseEpochUpdate(newEpoch *pb.NewEpoch, start *pb.EpochStart, set *pb.Requi
 func (s *session) applyUpdate(n epochUpdate) error {
 	cl := s.client
 	if n.epoch != 0 {
-		mark := storeguard.Version{Group: cl.group.id, Epoch: uint64(n.epoch), InSyncRevision: n.fence}
-		if err := cl.group.guard.CheckElection(mark); err != nil {
+		version := storeguard.Version{Group: cl.group.id, Epoch: uint64(n.epoch), InSyncRevision: n.fence}
+		if err := cl.group.guard.CheckElection(version); err != nil {
 			return err
 		}
 		if n.epoch == s.order.Epoch() && !cl.primary.IsZero() && n.primary != cl.primary {

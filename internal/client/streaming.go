@@ -426,7 +426,7 @@ func (st *Stream) isIdle() bool { return st.ordered == st.newest() || st.call.is
 
 // finish removes the call from its session. Unacknowledged inputs may or may not be ordered.
 func (st *Stream) finish(outcome callOutcome) {
-	st.ended = true // a later input would never complete, and would block the low-water mark
+	st.ended = true // a later input would never complete, so frames.lowWater would stop advancing
 	c := st.call
 	s := c.session
 	hasEnded := outcome == endAccepted && c.reply.header.OrderNum > 0 // otherwise the handler may still run

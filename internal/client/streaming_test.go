@@ -126,7 +126,8 @@ func TestInputAckWaitsForEarlierOrderEntries(t *testing.T) {
 	})
 }
 
-// A stream may stay open indefinitely, so its isolation ends once a primary survives its inputs.
+// A stream suspected of crashing primaries runs alone. It may stay open indefinitely, so other
+// calls resume once a primary survives its messages.
 func TestStreamProgressEndsPoisonIsolation(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -5,7 +5,7 @@ import "time"
 // orderRequestDelay is how long a reply is held before the client requests the missing entries.
 const orderRequestDelay = 5 * time.Millisecond
 
-// hold adds the call to those whose reply recheckHeld will decide.
+// hold delays the delivery of the call's reply until recheckHeld accepts or drops it.
 func (c *call) hold() {
 	if c.wake == nil {
 		c.wake = make(chan struct{}, 1)

@@ -8,7 +8,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 )
 
-// A Claim is a primary's own knowledge of the group's record.
+// A Claim is what a primary knows the group's record should contain; see [Store.Reassert].
 type Claim struct {
 	Epoch uint64
 	// InSyncRevision is the group's in-sync revision at the start of the epoch.
@@ -82,7 +82,7 @@ func (g *Store) compareEpochs(before Version, s election.State) {
 	case s.Epoch < last.Epoch && before.Epoch == last.Epoch:
 		g.rolledBackEpoch = last.Epoch
 	case s.Epoch > last.Epoch && s.Epoch != g.divergedEpoch:
-		// In a single history an election follows, and includes, every change of the epoch before.
+		// Without a rollback, an election comes after every in-sync change of the previous epoch.
 		if diverged = s.InSyncRevision < last.InSyncRevision || int64(s.Epoch) <= last.InSyncRevision; diverged {
 			g.divergedEpoch = s.Epoch
 		}

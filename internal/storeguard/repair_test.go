@@ -27,15 +27,15 @@ func TestRollbackOfUnreadWriteIsDetected(t *testing.T) {
 	client, epoch := group(t, store)
 	guard := storeguard.New(forgetfulStore{client, store})
 	if err := guard.RemoveInSync(t.Context(), epoch, member("b")); !election.IsUnknown(err) {
-		t.Fatalf("RemoveInSync = %v, but the replica can still be elected", err)
+		t.Fatalf("RemoveInSync = %v, want an unknown outcome because the store was rolled back", err)
 	}
 	stale := store.State("g")
 	if err := guard.Reassert(t.Context(), stale, storeguard.Claim{Epoch: epoch, InSync: stale.InSync}); err != nil {
-		t.Errorf("Reassert = %v", err)
+		t.Errorf("Reassert after the rollback = %v, want nil", err)
 	}
 }
 
-func TestReassertRefusesAnotherHistory(t *testing.T) {
+func TestReassertRejectsDivergedStoreRecord(t *testing.T) {
 	t.Parallel()
 	for name, diverge := range map[string]func(*storeguard.Store, *election.State){
 		"the predecessor wrote after the election": func(_ *storeguard.Store, s *election.State) {
@@ -56,7 +56,7 @@ func TestReassertRefusesAnotherHistory(t *testing.T) {
 		claim := storeguard.Claim{Epoch: epoch, InSyncRevision: s.InSyncRevision, InSync: s.InSync}
 		diverge(guard, &s)
 		if err := guard.Reassert(t.Context(), s, claim); !errors.Is(err, storeguard.ErrDiverged) {
-			t.Errorf("%s: Reassert = %v", name, err)
+			t.Errorf("%s: Reassert = %v, want ErrDiverged", name, err)
 		}
 	}
 }

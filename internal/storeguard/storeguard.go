@@ -124,8 +124,8 @@ func (g *Store) Read(ctx context.Context) (election.State, error) {
 	return s, nil
 }
 
-// CheckElection returns an error if v's epoch was started from stale data. A valid election
-// reflects every earlier change of the in-sync set.
+// CheckElection returns an error if v's epoch was started from stale data. A valid election is
+// based on a record that includes every earlier change of the in-sync set.
 func (g *Store) CheckElection(v Version) error {
 	known, _ := g.baseline()
 	if v.Epoch > known.Epoch && v.InSyncRevision < known.InSyncRevision {
@@ -267,7 +267,7 @@ type guardedWatch struct {
 // looks stale is confirmed with a read.
 func (w *guardedWatch) handle(ctx context.Context, s election.State) {
 	before, inSync := w.guard.baseline()
-	before.Revision, w.revision = w.revision, s.Revision // reads also count unrelated writes
+	before.Revision, w.revision = w.revision, s.Revision // a Read's revision includes unrelated writes
 	if before.check(s, inSync) != nil || w.staleErr != nil {
 		w.confirm(ctx)
 		return

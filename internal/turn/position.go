@@ -32,11 +32,11 @@ func (p *Position) Reset(order orderstate.OrderInfo, secret []byte) {
 // CopyFrom moves p to other's turn, continuing its random sequence and its effect numbers.
 func (p *Position) CopyFrom(other *Position) {
 	other.mu.Lock()
-	order, secret, rand, acts := other.order, other.secret, other.rand, other.effects
+	order, secret, rand, effects := other.order, other.secret, other.rand, other.effects
 	other.mu.Unlock()
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.order, p.secret, p.rand, p.effects = order, secret, rand, acts
+	p.order, p.secret, p.rand, p.effects = order, secret, rand, effects
 }
 
 // OrderNum returns the order number of the turn's log entry.

@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/types/known/structpb"
 )
 
-func TestCanonical(t *testing.T) {
+func TestCanonicalEncodesAnyDeterministically(t *testing.T) {
 	t.Parallel()
 	canonical := func(value string) []byte {
 		s := &structpb.Struct{Fields: map[string]*structpb.Value{}}

@@ -83,8 +83,8 @@ func TestCheckpointChunksReuseBuffer(t *testing.T) {
 	}
 }
 
-// BenchmarkCodecReceives measures decoding a large AttachRequest.
-func BenchmarkCodecReceives(b *testing.B) {
+// BenchmarkCodecUnmarshal measures decoding a large AttachRequest.
+func BenchmarkCodecUnmarshal(b *testing.B) {
 	buf, _ := proto.Marshal(&pb.AttachRequest{Frames: []*pb.Frame{goodFrame(100 << 10)}})
 	data := framed(buf)
 	for name, codec := range map[string]encoding.CodecV2{

@@ -277,7 +277,7 @@ func FuzzAssembler(f *testing.F) {
 			sent = append(sent, pattern(n)...)
 			if got != nil && (more != 0 || !bytes.Equal(got.GetMessage(), sent) || got.GetSession() != 1 ||
 				got.GetRemainingBytes() != 0) {
-				t.Fatalf("got %v, %d bytes were sent", got, len(sent))
+				t.Fatalf("reassembled frame %v does not match the %d bytes sent", got, len(sent))
 			}
 			if got == nil && (more == 0 || cap(a.partial.Message) > 2*len(sent)+4096 ||
 				uint64(len(sent))+uint64(more) > MaxMessage) {
@@ -321,10 +321,10 @@ func TestRunFromProtoChecksBounds(t *testing.T) {
 			continue
 		}
 		if err != nil || !proto.Equal(RunToProto(a, false), tt.run) {
-			t.Errorf("%s: got %v, %v", name, a, err)
+			t.Errorf("%s: RunFromProto = %v, %v; want a lossless conversion", name, a, err)
 		}
 		if e := RunToProto(a, true); e.GetSealed() != nil || e.GetCount() != tt.run.GetCount() {
-			t.Errorf("%s: the envelope is %v", name, e)
+			t.Errorf("%s: envelope = %v, want the same count and no entries", name, e)
 		}
 	}
 	if as, err := RunsFromProto(nil); as != nil || err != nil || runsToProto(nil, false) != nil {

@@ -59,7 +59,7 @@ type Header struct {
 	LeaseRemainingUs      uint32 // at most MaxLease
 	Level                 pb.Level
 	RejectReason          pb.RejectReason
-	After                 uint16 // a distance between seqNums
+	After                 uint16 // SeqNum minus that of the call that must precede this one; 0 if none
 	Code                  uint8  // a codes.Code
 	Relay                 bool
 	Token                 uint64
@@ -321,7 +321,7 @@ func (s *StreamFields) set(field protowire.Number, v uint64) {
 	}
 }
 
-// parseRun decodes a run and checks its bounds, but not its seal.
+// parseRun decodes a run of order entries and checks its bounds. It does not verify the MAC.
 func parseRun(b []byte) (a orderstate.Announcement, err error) {
 	var count uint32
 	err = rangeFields(b, func(field protowire.Number, v uint64) {

@@ -175,7 +175,7 @@ func TestHeaderPrefixRoundTrip(t *testing.T) {
 		h := newStreamHeader()
 		rest, carried, err := h.FromMessage(append(full().Prefix(), message...))
 		if err != nil || !carried || !same(h, full()) || string(rest) != message {
-			t.Errorf("got %+v, %q, %v", h, rest, err)
+			t.Errorf("FromMessage = %+v, %q, %v; want the original header and payload", h, rest, err)
 		}
 	}
 	for _, message := range []string{"", "x", headerTag[1:], headerTag[:4]} {
@@ -197,7 +197,7 @@ func TestHeaderPrefixRoundTrip(t *testing.T) {
 	// Other decoders treat the prefix as an unknown field.
 	p := new(pb.MessageID)
 	if err := proto.Unmarshal(append(full().Prefix(), "\x08\x07"...), p); err != nil || p.Session != 7 {
-		t.Errorf("got %v, %v", p, err)
+		t.Errorf("Unmarshal with a header prefix = %v, %v; want session 7", p, err)
 	}
 }
 

@@ -54,7 +54,7 @@ func TestRawDoesNotRetainReceiveBuffer(t *testing.T) {
 		case cap(r.Bytes) > 32:
 			t.Errorf("payload of %d bytes has capacity %d, want at most 32", len(message), cap(r.Bytes))
 		case got.SeqNum != 9 || len(got.SourceOrderInfo) != 1 || !bytes.Equal(got.SourceOrderInfo[0].Sealed, sealed):
-			t.Errorf("the header was received as %+v", &got)
+			t.Errorf("header = %+v, want it intact after the receive buffer was cleared", &got)
 		}
 
 		var none Header

@@ -18,7 +18,7 @@ const (
 	// digestSize is the length of an entry's truncated message digest. A forgery takes 2⁴⁷ online
 	// attempts on average.
 	digestSize = 6
-	// MaxRun is the maximum number of entries in a run.
+	// MaxRun is the maximum length of a run, a batch of consecutive order entries.
 	MaxRun = 1 << 16
 	// minEntry is the minimum size of a packed entry: flags, time, digest.
 	minEntry = 2 + digestSize
@@ -26,13 +26,13 @@ const (
 	maxEntry = 2 + 4*binary.MaxVarintLen64 + digestSize
 )
 
-// MaxEntries returns an upper bound on the entries in a sealed run of the given size.
+// MaxEntries returns an upper bound on the order entries that Seal.Close fits in the given size.
 func MaxEntries(bytes int) int { return (bytes - macSize) / minEntry }
 
-// MinEntries returns how many entries always fit in a sealed run of the given size.
+// MinEntries returns how many order entries Seal.Close always fits in the given size.
 func MinEntries(bytes int) int { return (bytes - macSize) / maxEntry }
 
-// ErrForged means that a run was modified in transit or belongs to another group.
+// ErrForged means that order entries were modified in transit or belong to another group.
 var ErrForged = errors.New("wire: order entries failed authentication")
 
 // ErrUnknownControl means that a run contains a control entry that this release does not support.
@@ -115,7 +115,7 @@ func (m *mac) tag(e orderstate.Envelope, packed []byte) []byte {
 	return m.h.Sum(m.sum[:0])[:macSize]
 }
 
-// Close seals a run into an announcement.
+// Close packs a run of order entries and appends a MAC. It is the inverse of Open.
 func (s *Seal) Close(r orderstate.Run) orderstate.Announcement {
 	m := s.macs.Get().(*mac)
 	defer s.macs.Put(m)
@@ -322,7 +322,7 @@ func RunToProto(a orderstate.Announcement, envelope bool) *pb.Run {
 	return r
 }
 
-// RunFromProto converts r and checks its bounds, but not its seal.
+// RunFromProto converts r and checks its bounds. It does not verify the MAC.
 func RunFromProto(r *pb.Run) (orderstate.Announcement, error) {
 	a := orderstate.Announcement{
 		Envelope: orderstate.Envelope{

@@ -128,7 +128,7 @@ func TestPackedEntrySize(t *testing.T) {
 		const n = 64
 		a := testSeal().Close(run(7, 1000, typicalEntries(n, sessions)...))
 		if got := len(a.Sealed); got > 13*n+10*sessions+macSize {
-			t.Errorf("%d entries of %d sessions take %d bytes", n, sessions, got)
+			t.Errorf("%d entries of %d sessions take %d bytes, want about 12 per entry", n, sessions, got)
 		}
 	}
 }
@@ -140,7 +140,7 @@ func TestOpenRejectsForgedRuns(t *testing.T) {
 	forged := func(what string, a orderstate.Announcement) {
 		t.Helper()
 		if r, err := s.Open(a); !errors.Is(err, ErrForged) || len(r.Entries) > 0 {
-			t.Errorf("%s: got %v, %v", what, r, err)
+			t.Errorf("Open after tampering (%s) = %v, %v; want ErrForged", what, r, err)
 		}
 	}
 	for i := range a.Sealed {
@@ -260,7 +260,7 @@ func TestDigestDependsOnEveryInput(t *testing.T) {
 		"another opening":   s.DigestOpening(orderstate.Nonce{}),
 	} {
 		if other, ok := seen[d]; ok || d > digestMax || d == 0 {
-			t.Errorf("%s and %s have digest %x", what, other, d)
+			t.Errorf("digest of %s is out of range or collides with %q: %x", what, other, d)
 		}
 		seen[d] = what
 	}
@@ -284,7 +284,7 @@ func TestTokenDependsOnSessionNonceAndKey(t *testing.T) {
 		"a message":       s.Digest(orderstate.MessageID{Session: 1}, 0, "", nonce[:]),
 	} {
 		if other, ok := seen[token]; ok || token > digestMax || token == 0 {
-			t.Errorf("%s and %s have token %x", what, other, token)
+			t.Errorf("token of %s is out of range or collides with %q: %x", what, other, token)
 		}
 		seen[token] = what
 	}
@@ -293,7 +293,7 @@ func TestTokenDependsOnSessionNonceAndKey(t *testing.T) {
 	}
 }
 
-func TestSealConcurrently(t *testing.T) {
+func TestSealIsSafeForConcurrentUse(t *testing.T) {
 	t.Parallel()
 	s := testSeal()
 	want := s.Digest(orderstate.MessageID{Session: 1, SeqNum: 1}, 0, "/m", []byte("x"))
@@ -328,7 +328,7 @@ func FuzzSealOpen(f *testing.F) {
 		}
 		a.Sealed[bit/8%uint(len(a.Sealed))] ^= 1 << (bit % 8)
 		if r, err := s.Open(a); !errors.Is(err, ErrForged) || len(r.Entries) > 0 {
-			t.Fatalf("bit %d: got %v, %v", bit, r, err)
+			t.Fatalf("Open with bit %d flipped = %v, %v; want ErrForged", bit, r, err)
 		}
 	})
 }
@@ -385,7 +385,8 @@ func FuzzUnpack(f *testing.F) {
 			return
 		}
 		if r.Envelope != e || len(r.Entries) != e.Count || cap(r.Entries)*minEntry > len(packed)+minEntry {
-			t.Fatalf("%d bytes are a run of %d entries, %d allocated", len(packed), len(r.Entries), cap(r.Entries))
+			t.Fatalf("Open of %d bytes: wrong count or capacity: %d entries, capacity %d",
+				len(packed), len(r.Entries), cap(r.Entries))
 		}
 		again, err := s.Open(s.Close(r))
 		if err != nil || !equal(again, r) {
@@ -450,12 +451,12 @@ func TestMinAndMaxEntries(t *testing.T) {
 			First: math.MaxUint64, Time: math.MaxInt64 * int64(i%2*2-1)}
 	}
 	if n := MinEntries(limit); n < limit/60 || size(n, largest) > limit {
-		t.Errorf("%d of the largest entries have %d bytes", n, size(n, largest))
+		t.Errorf("MinEntries = %d is too low, or its %d bytes exceed the limit", n, size(n, largest))
 	}
 	smallest := func(i int) orderstate.OrderInfo {
 		return orderstate.OrderInfo{SeqNum: orderstate.SeqNum(i + 1), First: 1}
 	}
 	if n := MaxEntries(limit); size(n+1, smallest) <= limit {
-		t.Errorf("%d of the smallest entries have %d bytes", n+1, size(n+1, smallest))
+		t.Errorf("MaxEntries is too low: %d entries fit in %d bytes", n+1, size(n+1, smallest))
 	}
 }

@@ -14,7 +14,7 @@ const (
 	asideTemp   = "ahead" + nextSuffix  // a copy that is not complete yet
 )
 
-// aside identifies a journal that was set aside.
+// aside identifies a copy of the journal that SetAside saved.
 type aside struct{ sequence, entries uint64 }
 
 func (a aside) name() string { return fmt.Sprintf(asideFormat, a.sequence, a.entries) }
@@ -121,7 +121,7 @@ func (s *store) copyTo(dir string) error {
 		return err
 	}
 	done := make(chan error, 1)
-	go func() { done <- catchPanic(func() error { return s.copyTables(dir) }) }() // see failure.park
+	go func() { done <- catchPanic(func() error { return s.copyTables(dir) }) }() // may block indefinitely
 	select {
 	case err := <-done:
 		return err

@@ -18,7 +18,7 @@ const (
 	crashSize   = crashHeader + journal.MaxCrashRecord
 )
 
-// crashFile is opened by the first write.
+// crashFile is the file that stores the crash record. The first SetCrashRecord opens it.
 type crashFile struct {
 	mu     sync.Mutex // guards the fields below
 	file   vfs.File
@@ -43,7 +43,7 @@ func (j *Journal) SetCrashRecord(record []byte) {
 	var b [crashSize]byte
 	b[4] = byte(copy(b[crashHeader:], record))
 	binary.BigEndian.PutUint32(b[:], crc32.Checksum(b[4:], castagnoli))
-	_, _ = c.file.WriteAt(b[:], 0) // a lost record only delays the detection
+	_, _ = c.file.WriteAt(b[:], 0) // a lost record only delays the detection of a crash loop
 }
 
 // CrashRecord implements journal.CrashRecorder.

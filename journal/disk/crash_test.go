@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestCrashRecord(t *testing.T) {
+func TestCrashRecordSurvivesReopenUnlessCorrupt(t *testing.T) {
 	dir, previous := t.TempDir(), ""
 	for _, record := range []string{"call-42-9f3a61c0 2", "", "corrupted below"} {
 		j, err := Open(dir, Sync)
@@ -32,6 +32,6 @@ func TestCrashRecord(t *testing.T) {
 	}
 	defer j.Close()
 	if got := j.CrashRecord(); len(got) > 0 {
-		t.Errorf("CrashRecord of a corrupt file = %q", got)
+		t.Errorf("CrashRecord of a corrupt file = %q, want it empty", got)
 	}
 }

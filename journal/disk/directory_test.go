@@ -343,12 +343,12 @@ func TestLockErrorNamesHolder(t *testing.T) {
 	report := func(p journal.Contents, _ string) error { return fmt.Errorf("incarnations %d", p.Incarnations) }
 	used := fmt.Sprintf("in use by process %d on ", first.Process.Pid)
 	if err := Inspect(dir, report); !strings.Contains(err.Error(), used) {
-		t.Errorf("Inspect of a directory in use: %v", err)
+		t.Errorf("Inspect of a locked directory = %v, want an error that names the holder", err)
 	}
 	must(t, first.Process.Kill())
 	_ = first.Wait()
 	if err := Inspect(dir, report); err.Error() != "incarnations [1]" {
-		t.Errorf("Inspect: %v", err)
+		t.Errorf("Inspect after the lock holder was killed = %v, want incarnations [1]", err)
 	}
 	j, err := Open(dir, Sync)
 	must(t, err)

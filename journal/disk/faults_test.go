@@ -31,7 +31,7 @@ func testStride(t *testing.T) int {
 	}
 	n, err := strconv.Atoi(s)
 	if err != nil || n < 1 {
-		t.Fatalf("UNDERSTUDY_EVERY=%q", s)
+		t.Fatalf("UNDERSTUDY_EVERY = %q, want a positive integer", s)
 	}
 	return n
 }

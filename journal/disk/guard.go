@@ -24,8 +24,8 @@ const (
 // would not find them. So guard checks that each path still refers to the same file, and that the
 // file still has the first and the latest bytes that the journal wrote.
 //
-// It ignores files that do not belong to the operating system, and those outside the journal
-// proper, such as the ballast and copies that were set aside.
+// It ignores in-memory files, and those that recovery does not need, such as the ballast and the
+// copies made by SetAside.
 type guard struct {
 	vfs.FS
 	dir string

@@ -122,7 +122,7 @@ func TestCopiedDirectoryIsDetected(t *testing.T) {
 		}
 		resetState(t, j, "second")
 		if p, err := j.Load(); p.Copied || err != nil {
-			t.Errorf("%s after a checkpoint: Copied = %v, %v", path, p.Copied, err)
+			t.Errorf("%s after a new checkpoint: Copied = %v, %v; want false", path, p.Copied, err)
 		}
 		must(t, j.Close())
 	}

@@ -45,7 +45,7 @@ func Run(t *testing.T, newStorage func(t *testing.T) Storage) {
 		{"uncommitted checkpoint changes nothing", testDiscardCheckpoint},
 		{"checkpoint started before Reset cannot be committed", testStaleCheckpoint},
 		{"AddIncarnation keeps the records", testAddIncarnation},
-		{"setting a state aside does not change it", testSetAside},
+		{"SetAside leaves the journal unchanged", testSetAside},
 		{"different owner is rejected", testOtherOwner},
 		{"closed journal returns errors", testClosed},
 		{"random history survives reopening", testLongHistory},

@@ -38,7 +38,7 @@ func inside(t *testing.T, args ...string) bool {
 // A short version of make chaos. It runs in network namespaces, if available, and over TCP relays.
 func TestShortChaosRun(t *testing.T) {
 	c := Config{
-		Seed: 11, Duration: 4 * time.Second, Bin: *dir, Dir: *dir, Out: t.Output(), // two groups, and then one
+		Seed: 11, Duration: 4 * time.Second, Bin: *dir, Dir: *dir, Out: t.Output(), // seed 11: two groups, then one
 		Levels: []understudy.Level{understudy.Reflected, understudy.Stable},
 	}
 	if !Inside() {

@@ -63,7 +63,7 @@ func TestRewrittenHistoryIsDetected(t *testing.T) {
 	} {
 		g.checkHistory(&ledger.Dump{Entries: step.history})
 		if w.undone != step.undone {
-			t.Errorf("%v: %d undone, want %d", step.history, w.undone, step.undone)
+			t.Errorf("history %v: %d calls counted as lost or moved, want %d", step.history, w.undone, step.undone)
 		}
 	}
 }
@@ -96,7 +96,8 @@ func TestNestedCallViolationsAreDetected(t *testing.T) {
 		g := &group{w: w, caller: front}
 		v := g.checkHistory(&ledger.Dump{Entries: test.downstream})
 		if sound := v.OK() && g.checkNestedCalls() == nil; sound != test.sound {
-			t.Errorf("%s: %v, %v", test.name, v, g.checkNestedCalls())
+			t.Errorf("%s: got verdict %v and violations %v, want valid = %v", test.name, v, g.checkNestedCalls(),
+				test.sound)
 		}
 	}
 }

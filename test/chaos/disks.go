@@ -208,7 +208,8 @@ func slowDisk(p *phase) (ledger.Disk, string) {
 	return ledger.Disk{Delay: delay}, fmt.Sprintf(", delay %v", delay)
 }
 
-// hungDisk sometimes extends the fault beyond the 5 s after which the replica counts as failed.
+// hungDisk returns a fault that blocks disk writes. It sometimes extends the phase beyond the 5 s
+// after which the replica counts as failed.
 func hungDisk(p *phase) (ledger.Disk, string) {
 	if p.rng.IntN(3) == 0 {
 		p.hold = max(p.hold, time.Duration(5000+p.rng.IntN(3000))*time.Millisecond)

@@ -101,7 +101,7 @@ const (
 
 // kindsByName returns the named kinds or, if names is empty, all kinds with a nonzero weight.
 func kindsByName(names []string) ([]faultKind, error) {
-	var of []faultKind
+	var selected []faultKind
 	for _, name := range names {
 		i := slices.IndexFunc(kinds, func(k faultKind) bool { return k.name == name })
 		if i < 0 {
@@ -109,12 +109,12 @@ func kindsByName(names []string) ([]faultKind, error) {
 		}
 		k := kinds[i]
 		k.weight = max(1, k.weight)
-		of = append(of, k)
+		selected = append(selected, k)
 	}
 	if len(names) == 0 {
-		of = slices.DeleteFunc(slices.Clone(kinds), func(k faultKind) bool { return k.weight == 0 })
+		selected = slices.DeleteFunc(slices.Clone(kinds), func(k faultKind) bool { return k.weight == 0 })
 	}
-	return of, nil
+	return selected, nil
 }
 
 // draw picks a random kind according to the weights.

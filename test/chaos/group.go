@@ -78,7 +78,8 @@ func (g *group) checkHealthy(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	// A process registers before it becomes a backup, so s cannot refer to its predecessor.
+	// A process registers before it becomes a backup, so s cannot list an earlier process of the
+	// same replica.
 	for _, r := range g.replicas {
 		if now, ok := s.Replica(r.host); !ok || !s.IsInSync(now.Member) || s.Epoch != epoch {
 			return fmt.Errorf("%s is not in sync in epoch %d: etcd has %+v", r.host, epoch, s)

@@ -42,7 +42,7 @@ type phase struct {
 	log    func(format string, args ...any)
 	faults []fault
 	hold   time.Duration // wait between the last fault and healing
-	spared bool          // all faults so far satisfy sparesReplicas
+	spared bool          // no fault so far justifies a failover or an eviction
 
 	// Inputs to isDoubleFault. A replica is impaired if it was killed, suspended or partly
 	// unreachable; a client, if it was suspended or partly unreachable.

@@ -97,7 +97,7 @@ func Run(ctx context.Context, c Config) (r Report, err error) {
 type scenario struct {
 	level  understudy.Level
 	second bool   // there is a second group, which the first one's handlers call
-	disks  string // Async or Sync; empty: the replicas have none
+	disks  string // journal durability: Async, Sync, or empty for no disks
 }
 
 func (s scenario) String() string {
@@ -177,14 +177,14 @@ func (r *Report) add(w *world) {
 
 // Write prints a table of latencies by fault kind and a summary line.
 func (r Report) Write(out io.Writer) {
-	held := map[string][]time.Duration{}
+	latencies := map[string][]time.Duration{}
 	for _, f := range r.faults {
-		held[f.kind] = append(held[f.kind], f.maxLatency)
+		latencies[f.kind] = append(latencies[f.kind], f.maxLatency)
 	}
 	fmt.Fprintf(out, "\n%-32s %6s  %s\n%-32s %6s %8s %8s\n", "", "", "worst call latency", "fault", "count", "p50",
 		"max")
 	for _, k := range kinds {
-		h := held[k.name]
+		h := latencies[k.name]
 		if len(h) == 0 {
 			continue
 		}

@@ -90,8 +90,8 @@ type world struct {
 	groups                   []*group // the first group's handlers call the second
 
 	phases        int  // number of phases started
-	savedIn       int  // phase in which the backup named earlier was taken, or 0
-	etcdStale     bool // etcd's data is wrong; the backup named newest has the correct data
+	savedIn       int  // phase that last took the "earlier" etcd backup, or 0
+	etcdStale     bool // etcd's data is wrong; the "newest" etcd backup has the correct data
 	foreignGroups int  // number of groups started by reuseAddress
 
 	mu sync.Mutex // guards the statuses and ledgers that the processes report
@@ -175,9 +175,9 @@ func (w *world) assignGroups() {
 	}
 }
 
-func (w *world) nodes(of *group, hosts []string) (nodes []*node) {
+func (w *world) nodes(g *group, hosts []string) (nodes []*node) {
 	for _, h := range hosts {
-		nodes = append(nodes, &node{w: w, group: of, host: h})
+		nodes = append(nodes, &node{w: w, group: g, host: h})
 	}
 	return nodes
 }

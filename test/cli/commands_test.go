@@ -55,28 +55,28 @@ func (env *testEnv) setEnv() {
 
 // With --verify-turns, a handover succeeds only if the backup's output matches the primary's.
 func TestHandoverVerifiesNewVersion(t *testing.T) {
-	p := newTestEnv(t)
-	p.setEnv()
-	p.start("a", replica.WithVersion("1"))
+	env := newTestEnv(t)
+	env.setEnv()
+	env.start("a", replica.WithVersion("1"))
 	waitForOutput(t, "a +primary +yes +(yes|no)", "status", "test")
-	p.start("b", replica.WithVersion("2"), replica.WithCompatibleVersions("1"))
+	env.start("b", replica.WithVersion("2"), replica.WithCompatibleVersions("1"))
 	waitForOutput(t, `version 1, .*VERSION\na +primary .* 1\nb +backup +yes .* 2\n`, "status", "test")
-	p.call(200)
+	env.call(200)
 	waitForOutput(t, `b is (already )?the primary`, "handover", "test", "b", "--verify-turns", "100")
 	waitForOutput(t, `version 2, .*a +backup +yes +yes`, "status", "test")
-	p.callMethod("Name", 1)
+	env.callMethod("Name", 1)
 	wantOutput(t, exitFailed, `a differs from the primary in turn \d+, method /test.Echo/Name: status or`,
 		"handover", "test", "a", "--verify-turns", "1000000")
 }
 
 func TestQuarantinedReleaseNeedsPromotion(t *testing.T) {
-	p := newTestEnv(t)
-	p.setEnv()
-	stop := p.start("a", replica.WithVersion("1"))
+	env := newTestEnv(t)
+	env.setEnv()
+	stop := env.start("a", replica.WithVersion("1"))
 	waitForOutput(t, "a +primary +yes +(yes|no)", "status", "test")
-	p.start("b", replica.WithVersion("2"), replica.WithCompatibleVersions("1"))
+	env.start("b", replica.WithVersion("2"), replica.WithCompatibleVersions("1"))
 	waitForOutput(t, `b +backup +yes +yes`, "status", "test")
-	p.callMethod("FailOnB", 1)
+	env.callMethod("FailOnB", 1)
 	waitForOutput(t, `b is not ready: it is quarantined`, "status", "test")
 	wantOutput(t, exitFailed, `b is quarantined: .*FailOnB`, "handover", "test", "b", "--verify-turns", "1")
 	stop()
@@ -84,37 +84,37 @@ func TestQuarantinedReleaseNeedsPromotion(t *testing.T) {
 }
 
 func TestFinalizeUpgrade(t *testing.T) {
-	p := newTestEnv(t)
-	p.setEnv()
-	stop := p.start("a")
+	env := newTestEnv(t)
+	env.setEnv()
+	stop := env.start("a")
 	waitForOutput(t, "a +primary +yes +(yes|no)", "status", "test")
 	was := wire.Protocol
 	wire.Protocol = was + 1
 	defer func() { wire.Protocol = was }()
-	p.start("b")
+	env.start("b")
 	waitForOutput(t, `b +backup +yes +yes`, "status", "test")
 	wantOutput(t, exitFailed, `replicas do not support protocol 2 or are not registered: a`, "finalize-upgrade", "test")
 	stop()
-	p.start("a")
+	env.start("a")
 	waitForOutput(t, `all replicas support a newer protocol.* run understudyctl finalize-upgrade test\n`, "status",
 		"test")
 	waitForOutput(t, `^the group's protocol is 2 from epoch \d+; [ab] is the primary\n$`, "finalize-upgrade", "test")
 	wantOutput(t, exitOK, `^the group's protocol is 2, the newest that its replicas support\n$`, "finalize-upgrade",
 		"test")
-	p.call(1)
+	env.call(1)
 }
 
 // This test runs the commands on a group of three, from creation to total failure and replacement.
 func TestGroupLifecycle(t *testing.T) {
-	p := newTestEnv(t)
-	p.setEnv()
+	env := newTestEnv(t)
+	env.setEnv()
 	wantOutput(t, exitNoPrimary, `has no group "test"`, "status", "test")
 	var stops []func()
 	for _, name := range []string{"a", "b", "c"} {
-		stops = append(stops, p.start(name))
+		stops = append(stops, env.start(name))
 		waitForOutput(t, name+` +(primary|backup) +yes +yes `, "status", "test")
 	}
-	p.call(5)
+	env.call(5)
 
 	const ready = ` +(primary|backup) +yes +yes +[67] +0 +0.0/\d+ MiB +[01]\n`
 	waitForOutput(t, `^group test \([0-9a-f]+\), level Reflected, epoch \d+
@@ -140,7 +140,7 @@ a`+ready+`b`+ready+`c`+ready, "status", "test")
 	wantOutput(t, exitFailed, `cannot raise the level to Reflected`, "raise-level", "test", "reflected")
 	wantOutput(t, exitOK, `^the group's protocol is 1, the newest that its replicas support\n$`, "finalize-upgrade",
 		"test")
-	p.call(1)
+	env.call(1)
 	waitForOutput(t, `level Stable.*a +backup +yes +yes`, "status", "test")
 	waitForOutput(t, `^a is the primary in epoch \d+\n$`, "handover", "test", "a")
 	wantOutput(t, exitFailed, `a at 127.*is not waiting for any peer`, "force-recover", "test", "--without",
@@ -154,9 +154,9 @@ a`+ready+`b`+ready+`c`+ready, "status", "test")
 	wantOutput(t, exitOK, `a +primary +yes +- .*b +backup +yes +- .*using plaintext because --peers-cert is not set`,
 		"status", "test")
 	wantOutput(t, exitFailed, `using plaintext because --peers-cert is not set`, "handover", "test", "b")
-	t.Setenv("UNDERSTUDYCTL_PEERS_CA", p.pem.ca)
-	t.Setenv("UNDERSTUDYCTL_PEERS_CERT", p.pem.cert)
-	t.Setenv("UNDERSTUDYCTL_PEERS_KEY", p.pem.key)
+	t.Setenv("UNDERSTUDYCTL_PEERS_CA", env.pem.ca)
+	t.Setenv("UNDERSTUDYCTL_PEERS_CERT", env.pem.cert)
+	t.Setenv("UNDERSTUDYCTL_PEERS_KEY", env.pem.key)
 
 	for _, stop := range stops {
 		stop()
@@ -166,10 +166,10 @@ a`+ready+`b`+ready+`c`+ready, "status", "test")
 		wantOutput(t, exitNoPrimary, `the last primary, .*, is no longer registered`, "handover", "test", to)
 	}
 	wantOutput(t, exitFailed, `no replica "a" is registered`, "replace-group", "test", "a", "--replaces", now.ID)
-	p.start("a")
-	p.start("b")
-	waits := regexp.MustCompile(`(?s)b +joining +(gone|no) +no .*b is not ready: it is waiting for a primary`)
-	for code, out := 0, ""; !waits.MatchString(out); {
+	env.start("a")
+	env.start("b")
+	waiting := regexp.MustCompile(`(?s)b +joining +(gone|no) +no .*b is not ready: it is waiting for a primary`)
+	for code, out := 0, ""; !waiting.MatchString(out); {
 		if code, out, _ = ctl("status", "test"); code != exitNoPrimary {
 			t.Fatalf("exit code %d while the group is down, want 3:\n%s", code, out)
 		}
@@ -179,7 +179,7 @@ a`+ready+`b`+ready+`c`+ready, "status", "test")
 	wantOutput(t, exitOK, `^b is the primary of the new group [0-9a-f]+\n$`, "replace-group", "test", "b",
 		"--replaces", now.ID)
 	waitForOutput(t, `a +backup +yes +yes.*b +primary +yes +yes`, "status", "test")
-	p.call(1)
+	env.call(1)
 }
 
 // lineLimiter collects output and cancels the command after a number of lines.
@@ -198,14 +198,14 @@ func (l *lineLimiter) Write(b []byte) (int, error) {
 
 // watch keeps polling while the group does not exist, and writes one JSON line per poll.
 func TestWatch(t *testing.T) {
-	p := newTestEnv(t)
+	env := newTestEnv(t)
 	watch := func(lines int) (out, errOut string) {
 		t.Helper()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		o, e := &lineLimiter{left: lines, cancel: cancel}, &lineLimiter{left: lines, cancel: cancel}
-		if code := run(ctx, []string{"watch", "test", "--interval", "10ms", "-o", "json", "--etcd", p.etcd.Addr,
-			"--etcd-ca", p.pem.ca, "--etcd-cert", p.pem.cert, "--etcd-key", p.pem.key}, o, e); code != exitOK {
+		if code := run(ctx, []string{"watch", "test", "--interval", "10ms", "-o", "json", "--etcd", env.etcd.Addr,
+			"--etcd-ca", env.pem.ca, "--etcd-cert", env.pem.cert, "--etcd-key", env.pem.key}, o, e); code != exitOK {
 			t.Errorf("exit code %d, want 0", code)
 		}
 		return o.buf.String(), e.buf.String()
@@ -213,10 +213,10 @@ func TestWatch(t *testing.T) {
 	if out, errOut := watch(2); out != "" || strings.Count(errOut, `has no group "test"`) < 2 {
 		t.Errorf("want only repeated errors while the group does not exist, got:\n%s%s", out, errOut)
 	}
-	p.start("a")
-	waitForOutput(t, "a +primary", "status", "test", "--etcd", p.etcd.Addr, "--etcd-ca", p.pem.ca, "--etcd-cert",
-		p.pem.cert,
-		"--etcd-key", p.pem.key)
+	env.start("a")
+	waitForOutput(t, "a +primary", "status", "test", "--etcd", env.etcd.Addr, "--etcd-ca", env.pem.ca, "--etcd-cert",
+		env.pem.cert,
+		"--etcd-key", env.pem.key)
 	out, errOut := watch(3)
 	if errOut != "" {
 		t.Error(errOut)
@@ -231,17 +231,17 @@ func TestWatch(t *testing.T) {
 
 // inspect reads a stopped replica's journal and reports corruption.
 func TestInspect(t *testing.T) {
-	p := newTestEnv(t)
-	p.setEnv()
+	env := newTestEnv(t)
+	env.setEnv()
 	dir, empty := t.TempDir(), t.TempDir()
 	wantOutput(t, exitFailed, "is not a journal directory", "inspect", dir)
 	j, err := disk.Open(dir, disk.Async)
 	if err != nil {
 		t.Fatal(err)
 	}
-	stop := p.start("a", replica.WithJournal(j))
+	stop := env.start("a", replica.WithJournal(j))
 	waitForOutput(t, "a +primary +yes +(yes|no)", "status", "test")
-	p.call(5)
+	env.call(5)
 	stop()
 	if err := j.Close(); err != nil {
 		t.Fatal(err)
@@ -265,11 +265,11 @@ func TestInspect(t *testing.T) {
 
 func TestSkip(t *testing.T) {
 	const entry = "call-42-9f3a61c0"
-	p := newTestEnv(t)
-	p.setEnv()
+	env := newTestEnv(t)
+	env.setEnv()
 	wantOutput(t, exitUsage, "invalid entry", "skip", "test", "42")
 	wantOutput(t, exitOK, "skip "+entry, "skip", "test", entry) // without a group, as during WithRecoverFrom
-	p.start("a")
+	env.start("a")
 	waitForOutput(t, "a +primary +yes +yes.*skipped entries: "+entry, "status", "test")
 	wantOutput(t, exitOK, "no longer skip", "skip", "test", entry, "--undo")
 	wantOutput(t, exitFailed, "a is serving", "skip", "test", entry)

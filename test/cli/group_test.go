@@ -43,18 +43,18 @@ type testEnv struct {
 
 func newTestEnv(t *testing.T) *testEnv {
 	t.Helper()
-	p := &testEnv{t: t}
-	p.generateCert()
+	env := &testEnv{t: t}
+	env.generateCert()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	var err error
-	p.etcd, err = etcdnode.Start(ctx, etcdnode.Config{TLS: transport.TLSInfo{CertFile: p.pem.cert, KeyFile: p.pem.key,
-		TrustedCAFile: p.pem.ca, ClientCertAuth: true}})
+	env.etcd, err = etcdnode.Start(ctx, etcdnode.Config{TLS: transport.TLSInfo{CertFile: env.pem.cert,
+		KeyFile: env.pem.key, TrustedCAFile: env.pem.ca, ClientCertAuth: true}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = p.etcd.Stop() })
-	return p
+	t.Cleanup(func() { _ = env.etcd.Stop() })
+	return env
 }
 
 // generateCert creates a self-signed client and server certificate for 127.0.0.1.

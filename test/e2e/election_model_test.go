@@ -93,48 +93,48 @@ type backend struct {
 }
 
 // do applies o and records the result and the group's state, with epochs numbered consecutively.
-func (s *backend) do(t *testing.T, ctx context.Context, o op) {
+func (b *backend) do(t *testing.T, ctx context.Context, o op) {
 	t.Helper()
-	answer := s.apply(t, ctx, o)
-	state, err := s.client.Read(ctx)
+	answer := b.apply(t, ctx, o)
+	state, err := b.client.Read(ctx)
 	if err != nil {
-		t.Fatalf("%s: Read = %v", s.name, err)
+		t.Fatalf("%s: Read = %v", b.name, err)
 	}
-	if state.Epoch != 0 && !slices.Contains(s.epochs, state.Epoch) {
-		s.epochs = append(s.epochs, state.Epoch) // a held transaction has committed
+	if state.Epoch != 0 && !slices.Contains(b.epochs, state.Epoch) {
+		b.epochs = append(b.epochs, state.Epoch) // a transaction delayed by HoldNext has committed
 	}
-	if len(s.epochs) > 0 && state.Epoch != slices.Max(s.epochs) {
-		t.Errorf("%s: epoch = %d, want the highest of %v", s.name, state.Epoch, s.epochs)
+	if len(b.epochs) > 0 && state.Epoch != slices.Max(b.epochs) {
+		t.Errorf("%s: epoch = %d, want the highest of %v", b.name, state.Epoch, b.epochs)
 	}
 	var lost []string
-	for i, r := range s.slots {
+	for i, r := range b.slots {
 		if r != nil && r.Err() != nil {
 			lost = append(lost, fmt.Sprint(i))
 		}
 	}
-	s.results = append(s.results,
+	b.results = append(b.results,
 		fmt.Sprintf("%s %s; group %x, primary %v in epoch %d, in sync %v, alive %v, lost %v", o.kind, answer,
-			state.Group.ID, state.Primary, len(s.epochs), state.InSync, state.Replicas, lost))
+			state.Group.ID, state.Primary, len(b.epochs), state.InSync, state.Replicas, lost))
 }
 
-func (s *backend) apply(t *testing.T, ctx context.Context, o op) string {
+func (b *backend) apply(t *testing.T, ctx context.Context, o op) string {
 	var epoch uint64
-	if i := len(s.epochs) - 1 - o.epoch; i >= 0 {
-		epoch = s.epochs[i]
+	if i := len(b.epochs) - 1 - o.epoch; i >= 0 {
+		epoch = b.epochs[i]
 	}
-	self := s.slots[o.slot]
+	self := b.slots[o.slot]
 	switch o.kind {
 	case "register":
-		if s.holding { // the result would depend on when the lease expires
+		if b.holding { // the result would depend on when the lease expires
 			return "skipped"
 		}
-		r, err := s.client.Register(ctx, election.Replica{Member: o.member, Addr: "h:1"}, o.displaces)
+		r, err := b.client.Register(ctx, election.Replica{Member: o.member, Addr: "h:1"}, o.displaces)
 		if err == nil {
 			if self != nil {
 				_ = self.Close(ctx)
 			}
-			s.slots[o.slot] = r
-			s.settle(t, ctx, r)
+			b.slots[o.slot] = r
+			b.settle(t, ctx, r)
 		}
 		return classify(err)
 	case "close":
@@ -142,7 +142,7 @@ func (s *backend) apply(t *testing.T, ctx context.Context, o op) string {
 			return "empty slot"
 		}
 		err := self.Close(ctx)
-		s.slots[o.slot] = nil
+		b.slots[o.slot] = nil
 		return classify(err)
 	case "create", "elect":
 		var err error
@@ -150,13 +150,13 @@ func (s *backend) apply(t *testing.T, ctx context.Context, o op) string {
 		if self == nil {
 			return "empty slot"
 		} else if o.kind == "create" {
-			began, err = s.client.Create(ctx, election.Group{ID: 1 + o.member.Incarnation}, self)
+			began, err = b.client.Create(ctx, election.Group{ID: 1 + o.member.Incarnation}, self)
 		} else {
-			began, err = s.client.Elect(ctx, self, epoch, false)
+			began, err = b.client.Elect(ctx, self, epoch, false)
 		}
-		s.noteHeld(err)
+		b.noteHeld(err)
 		if err == nil {
-			s.epochs = append(s.epochs, began)
+			b.epochs = append(b.epochs, began)
 		}
 		return classify(err)
 	case "add", "remove":
@@ -166,51 +166,51 @@ func (s *backend) apply(t *testing.T, ctx context.Context, o op) string {
 			if o.ofSlot && self != nil {
 				member = self.Replica().Member
 			}
-			err = s.client.AddInSync(ctx, epoch, member)
+			err = b.client.AddInSync(ctx, epoch, member)
 		} else {
-			err = s.client.RemoveInSync(ctx, epoch, o.member)
+			err = b.client.RemoveInSync(ctx, epoch, o.member)
 		}
-		s.noteHeld(err)
+		b.noteHeld(err)
 		return classify(err)
 	case "hold":
-		if s.holding || len(s.epochs) == 0 {
+		if b.holding || len(b.epochs) == 0 {
 			return "skipped"
 		}
-		s.holding = true
-		s.releases = append(s.releases, s.client.HoldNext())
+		b.holding = true
+		b.releases = append(b.releases, b.client.HoldNext())
 		return "ok"
 	default:
-		for _, release := range s.releases {
+		for _, release := range b.releases {
 			release()
 		}
-		s.releases, s.holding = nil, false
+		b.releases, b.holding = nil, false
 		return "ok"
 	}
 }
 
-// noteHeld clears holding once a transaction has been held.
-func (s *backend) noteHeld(err error) {
+// noteHeld clears s.holding if err shows that HoldNext has delayed a transaction.
+func (b *backend) noteHeld(err error) {
 	if election.IsUnknown(err) {
-		s.holding = false
+		b.holding = false
 	}
 }
 
 // settle waits until the registrations displaced by r are lost, which is asynchronous with etcd.
-func (s *backend) settle(t *testing.T, ctx context.Context, r election.Registration) {
-	for _, other := range s.slots {
+func (b *backend) settle(t *testing.T, ctx context.Context, r election.Registration) {
+	for _, other := range b.slots {
 		if other == nil || other == r || other.Replica().Name != r.Replica().Name {
 			continue
 		}
 		select {
 		case <-other.Lost():
 		case <-ctx.Done():
-			t.Fatalf("%s: %v did not detect that it lost the name to %v", s.name, other.Replica(), r.Replica())
+			t.Fatalf("%s: %v did not detect that it lost the name to %v", b.name, other.Replica(), r.Replica())
 		}
 	}
 }
 
-func (s *backend) end(ctx context.Context) {
-	for _, r := range s.slots {
+func (b *backend) end(ctx context.Context) {
+	for _, r := range b.slots {
 		if r != nil {
 			_ = r.Close(ctx)
 		}

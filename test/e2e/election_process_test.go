@@ -139,7 +139,7 @@ func TestElectionEtcdStopped(t *testing.T) {
 	second := electWhenRegistered(t, ctx, e, rs[1], first)
 	s = awaitElection(t, ctx, e, "the election", func(s election.State) bool { return s.Epoch == second })
 	if s.Primary != memberB || s.IsInSync(memberA) {
-		t.Errorf("after the election: %+v", s)
+		t.Errorf("state after the election = %+v, want b as the primary and a not in sync", s)
 	}
 	for _, r := range rs {
 		if r.Err() != nil {
@@ -169,7 +169,7 @@ func TestElectionMemberHangs(t *testing.T) {
 		quick := func(call string, limit time.Duration) {
 			t.Helper()
 			if took := time.Since(began); took > limit {
-				t.Errorf("%s took %v", call, took)
+				t.Errorf("%s took %v, want at most %v", call, took, limit)
 			}
 			began = time.Now()
 		}
@@ -241,7 +241,7 @@ func TestElectionEtcdReplaced(t *testing.T) {
 	etcd.Restart()
 	s := awaitElection(t, ctx, e, "both alive", func(s election.State) bool { return len(s.Replicas) == 2 })
 	if !s.Group.IsZero() || !s.Primary.IsZero() || s.Revision >= before.Revision {
-		t.Errorf("an empty etcd has %+v", s)
+		t.Errorf("state of the emptied etcd = %+v, want no group, no primary and a lower revision", s)
 	}
 	for s := range states {
 		if s.Group.IsZero() && s.Revision < before.Revision {
@@ -253,7 +253,7 @@ func TestElectionEtcdReplaced(t *testing.T) {
 	}
 	_, err := e.Elect(ctx, rs[1], first, false)
 	if !errors.Is(err, election.ErrElectionLost) {
-		t.Errorf("Elect in an etcd without the group = %v", err)
+		t.Errorf("Elect in an etcd without the group = %v, want ErrElectionLost", err)
 	}
 
 	etcd.Kill()
@@ -331,7 +331,7 @@ func TestElectionUnderKills(t *testing.T) {
 			for s := range e.Watch(enough) {
 				history.observe(t, s.Epoch, s.Primary, "watch of "+m.Name)
 				if s.Revision < last.Revision || s.Epoch < last.Epoch {
-					t.Errorf("%v saw %+v after %+v", m, s, last)
+					t.Errorf("the watch of %v went backwards: got %+v after %+v", m, s, last)
 				}
 				last = s
 			}
@@ -409,7 +409,8 @@ func (h *electionHistory) step(t *testing.T, ctx context.Context, e election.Ele
 	}
 }
 
-// checkError counts unknown outcomes and fails on errors other than context errors and allowed.
+// checkError counts unknown outcomes. It fails the test on any other error, unless that is a
+// context error or is listed in allowed.
 func (h *electionHistory) checkError(t *testing.T, call string, err error, allowed ...error) {
 	if election.IsUnknown(err) {
 		h.mu.Lock()
@@ -425,5 +426,5 @@ func (h *electionHistory) checkError(t *testing.T, call string, err error, allow
 			return
 		}
 	}
-	t.Errorf("%s = %v", call, err)
+	t.Errorf("%s returned an unexpected error: %v", call, err)
 }

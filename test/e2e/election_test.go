@@ -340,7 +340,8 @@ func TestElectionCompaction(t *testing.T) {
 	case <-ctx.Done():
 		t.Error("the displaced registration was not reported as lost")
 	}
-	// Wait for another lease to expire, which gives stays time to report a spurious loss.
+	// Wait for another lease to expire, so that d's registration has time to report a spurious
+	// loss.
 	abandoned := newEtcdElection(t, addr, "greeter", shortTTL)
 	register(t, ctx, abandoned, election.Member{Name: "e", Incarnation: 0xe})
 	abandoned.Partition()
@@ -392,7 +393,7 @@ func TestElectionAbandonedRegistrationExpires(t *testing.T) {
 	}
 	s, err := e.Read(ctx)
 	if err != nil || !slices.Equal(s.InSync, []election.Member{memberA}) {
-		t.Errorf("Read = %+v, %v", s, err)
+		t.Errorf("Read = %+v, %v; want only a in sync", s, err)
 	}
 }
 

@@ -117,9 +117,9 @@ func TestPrimaryStopped(t *testing.T) {
 		c.AwaitInSync("a", "b", "c")
 
 		refused := y.Stats()
-		t.Logf("y on the old primary's side: %+v", refused)
+		t.Logf("stats of client y, which reached only the old primary: %+v", refused)
 		if refused.Expired+refused.Fenced == 0 {
-			t.Error("no late reply was refused")
+			t.Error("the client rejected no late reply from the deposed primary, want at least one")
 		}
 		for _, link := range links {
 			link.Heal()
@@ -167,8 +167,8 @@ func TestEtcdOutageDelaysCalls(t *testing.T) {
 			if now := c.Primary().Epoch(); now != epoch {
 				t.Errorf("epoch changed from %d to %d", epoch, now)
 			}
-			if held := r.MaxLatency("etcd outage", from, to); held > to-from+primaryLease+slack {
-				t.Errorf("a call took %v for an etcd outage of %v", held, to-from)
+			if latency := r.MaxLatency("etcd outage", from, to); latency > to-from+primaryLease+slack {
+				t.Errorf("a call took %v for an etcd outage of %v", latency, to-from)
 			}
 		})
 	}
@@ -197,8 +197,8 @@ func TestClientAndPrimaryKilled(t *testing.T) {
 			r.FailedOnly(codes.DataLoss) // z's last request may have reached only the primary
 		}
 		t.Logf("%+v", next.Failovers())
-		if held := r.MaxLatency("takeover", at, at+time.Second); held > primaryLease+primaryLease/10+slack {
-			t.Errorf("a call took too long: %v", held)
+		if latency := r.MaxLatency("takeover", at, at+time.Second); latency > primaryLease+primaryLease/10+slack {
+			t.Errorf("a call took too long: %v", latency)
 		}
 	})
 }
@@ -301,10 +301,10 @@ func TestAllKilled(t *testing.T) {
 		case call.Code == codes.Unavailable && strings.Contains(call.Text, "the group is down since"):
 			refused++
 		default:
-			t.Errorf("x/%d: %v: %s", call.Call, call.Code, call.Text)
+			t.Errorf("call %d of client x failed unexpectedly: %v: %s", call.Call, call.Code, call.Text)
 		}
-		if held := call.End - call.Start; held > 2*time.Second+slack {
-			t.Errorf("x/%d took %v, its deadline was 2 s", call.Call, held)
+		if latency := call.End - call.Start; latency > 2*time.Second+slack {
+			t.Errorf("x/%d took %v, its deadline was 2 s", call.Call, latency)
 		}
 	}
 	if role := a.Status().Role; role != "joining" {
@@ -340,8 +340,8 @@ func TestBackupStopped(t *testing.T) {
 		if l == understudy.Stable {
 			bound += heartbeatTimeout + primaryLease
 		}
-		if held := r.MaxLatency("until eviction", at, evicted); held > bound {
-			t.Errorf("a call took too long: %v", held)
+		if latency := r.MaxLatency("until eviction", at, evicted); latency > bound {
+			t.Errorf("a call took too long: %v", latency)
 		}
 		if now := c.Primary().Epoch(); now != epoch {
 			t.Logf("epoch changed from %d to %d", epoch, now)

@@ -175,9 +175,9 @@ func TestIdleClientRecoversFromHalfOpenConnections(t *testing.T) {
 		x.Await(20)
 		y.Await(20)
 		r := c.Finish().NoneFailed()
-		if held := r.MaxLatency("x, after its connections are half-open", at, at+time.Second,
-			x); held > 5*time.Second+slack {
-			t.Errorf("a call took too long: %v", held)
+		if latency := r.MaxLatency("x, after its connections are half-open", at, at+time.Second,
+			x); latency > 5*time.Second+slack {
+			t.Errorf("a call took too long: %v", latency)
 		}
 		r.MaxLatency("y", at, at+time.Second, y)
 	})

@@ -169,7 +169,7 @@ func TestGroupIsReplaced(t *testing.T) {
 	}
 	c.AwaitInSync("a", "b", "c")
 	if now := c.Group(); now.Group == initial.Group {
-		t.Fatalf("the group is still %x", now.Group.ID)
+		t.Fatalf("group %x was not replaced", now.Group.ID)
 	}
 	for _, client := range []*cluster.Client{x, y} {
 		client.Load(cluster.Steady)

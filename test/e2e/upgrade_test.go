@@ -7,8 +7,8 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/cluster"
 )
 
-// Replicas and clients are upgraded one by one under load, and one replica is rolled back and
-// upgraded again. No call fails.
+// Replicas are upgraded one by one, and one is rolled back and upgraded again, under load from a
+// client of the old release (y) and one of the new release (late). No call fails.
 func TestRollingLibraryUpgrade(t *testing.T) {
 	atEachLevel(t, func(t *testing.T, l understudy.Level) {
 		c, x, y := threeUnderLoad(t, l)

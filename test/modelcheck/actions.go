@@ -187,7 +187,7 @@ func (w *world) enabledSources(as []action) []action {
 				continue
 			}
 			if c.flight.kind == reply ||
-				w.matchesEpoch(c.to, c.flight.epoch) && w.serves(c.to) && (!w.scope.Chat || s.isNext(i)) {
+				w.matchesEpoch(c.to, c.flight.epoch) && w.isServing(c.to) && (!w.scope.Chat || s.isNext(i)) {
 				as = append(as, action{do: arrive, x: j, y: int8(i)})
 			}
 			if left.Losses > 0 {
@@ -236,7 +236,7 @@ func (w *world) enabledReplicas(as []action) []action {
 			others++
 		}
 	}
-	primaryLives := w.alive(w.record.primary) && !w.isRecovering(w.record.primary)
+	primaryAlive := w.alive(w.record.primary) && !w.isRecovering(w.record.primary)
 	if w.scope.Reads > 0 && w.record.expiredBelow < w.record.epoch && w.record.epoch > 1 {
 		as = append(as, action{do: expireLease})
 	}
@@ -274,8 +274,8 @@ func (w *world) enabledReplicas(as []action) []action {
 		if left.Crashes > 0 && (others > 1 || !w.inSync(i) || w.scope.Disks) {
 			as = append(as, action{do: crash, x: i, optional: true})
 		}
-		if w.eligible(i) && (!primaryLives || left.Depositions > 0) {
-			as = append(as, action{do: elect, x: i, optional: primaryLives})
+		if w.eligible(i) && (!primaryAlive || left.Depositions > 0) {
+			as = append(as, action{do: elect, x: i, optional: primaryAlive})
 		}
 		if w.mayAdmit(i) {
 			as = append(as, action{do: admit, x: i})

@@ -35,7 +35,7 @@ func (w *world) issueAs(j int8, m message) {
 // usesRelay reports whether client j relies on the primary to relay its requests to the backups.
 func (w *world) usesRelay(j int8) bool { return int(j) < w.scope.Relayed }
 
-// relayedMessages returns the messages of a run that primary i must relay.
+// relayedMessages returns the requests among the given entries that primary i must relay.
 func (w *world) relayedMessages(i int8, order run) (list []message) {
 	for _, o := range order.Entries {
 		if o.Kind != orderstate.Request || !w.usesRelay(sourceOf(o.Session)) || without(r17) {
@@ -297,11 +297,11 @@ func (w *world) needsOrder(j int8) bool {
 			}))
 }
 
-// null sends a null message to the backups (FIG. 7).
+// null sends the unsent order entries of primary i to its backups (FIG. 7's null message).
 func (w *world) null(i int8) {
 	r := w.r(i)
 	order := r.primary.Null()
-	w.logf("S%d multicasts a null message with %s", i+1, formatRun(order))
+	w.logf("S%d sends order entries %s to its backups", i+1, formatRun(order))
 	w.multicast(i, order, w.relayedMessages(i, order))
 }
 
@@ -338,7 +338,7 @@ func (w *world) replicate(i int8, rs []run, list []message) {
 	}
 }
 
-// receive delivers a run, and checks that one from an older epoch changes nothing.
+// receive delivers order entries, and checks that those from an older epoch change nothing.
 func (w *world) receive(i int8, order run) {
 	r := w.r(i)
 	f := r.asBackup()

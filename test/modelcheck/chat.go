@@ -47,9 +47,9 @@ func (c chat) clone() chat {
 // running. An abort ends the handler. A joiner has no handler for calls opened before its snapshot.
 func (r *replica) outputs(j int8) (turns []orderNum, running bool) {
 	for i, t := range r.executed {
-		its := t.session == sessionOf(j) && t.seqNum == 1
-		running = running && orderNum(i) != r.joinedAt || its && t.kind == orderstate.Request
-		if running && (t.kind == orderstate.Request || its && t.kind == orderstate.Abort) {
+		isOwn := t.session == sessionOf(j) && t.seqNum == 1
+		running = running && orderNum(i) != r.joinedAt || isOwn && t.kind == orderstate.Request
+		if running && (t.kind == orderstate.Request || isOwn && t.kind == orderstate.Abort) {
 			turns = append(turns, orderNum(i+1))
 			running = t.kind == orderstate.Request
 		}
@@ -186,7 +186,7 @@ func (w *world) checkInputOrder(i int8) {
 // handler is running, because the model cannot resume handlers.
 func (w *world) enabledControl(i int8, as []action) []action {
 	left := &w.record.left
-	if r := w.replicas[i]; left.Aborts+left.Barriers == 0 || r.primary == nil || !w.serves(i) {
+	if r := w.replicas[i]; left.Aborts+left.Barriers == 0 || r.primary == nil || !w.isServing(i) {
 		return as
 	}
 	quiet := true
@@ -232,7 +232,7 @@ func (w *world) atBarrier(donor *replica) bool {
 // leaseDuration is the primary lease in scopes with Time. The model has no clock drift.
 const leaseDuration = 2
 
-// tick is the latest tick that a replica received from a client, with its arrival time.
+// tick is the latest lease-timing message that a replica received from a client, and its arrival.
 type tick struct{ number, at uint8 }
 
 // leaseExpiry returns the end of the lease of replica i, assuming continuous renewal until deposed.
@@ -251,7 +251,7 @@ func (w *world) advanceTime() {
 	}
 }
 
-// sendTick sends a new tick from client j to its primary.
+// sendTick sends the primary a numbered message, from which client j measures the primary's lease.
 func (w *world) sendTick(j int8) {
 	s := w.s(j)
 	if n := len(s.chat.ticks); without(s11Numbered) {

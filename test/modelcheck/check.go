@@ -230,7 +230,7 @@ func (w *world) pendingWork() string {
 	switch {
 	case w.record.restored:
 		return "" // no progress is required until etcd is repaired
-	case w.scope.Disks && w.scope.Faults.LostDisks == 0 && w.allJoin():
+	case w.scope.Disks && w.scope.Faults.LostDisks == 0 && w.allJoining():
 		return "all replicas are joining, and none is eligible"
 	case p.status != up, w.isRecovering(w.record.primary):
 		return "" // the scope has no epoch or candidate left
@@ -240,7 +240,7 @@ func (w *world) pendingWork() string {
 		return "" // crashed peers must restart first
 	case p.primary == nil:
 		peers, sessions := p.takeover.Waiting()
-		return fmt.Sprintf("S%d waits for %v %v", w.record.primary+1, peers, sessions)
+		return fmt.Sprintf("takeover of S%d waits for peers %v and sessions %v", w.record.primary+1, peers, sessions)
 	case w.awaitsEffect(p):
 		return fmt.Sprintf("S%d waits for a side effect", w.record.primary+1)
 	case !p.serving:

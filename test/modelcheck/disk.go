@@ -120,8 +120,8 @@ func (r *replica) epoch() epoch {
 	return r.asBackup().Epoch()
 }
 
-// allJoin reports whether all replicas are waiting to join.
-func (w *world) allJoin() bool {
+// allJoining reports whether all replicas are waiting to join.
+func (w *world) allJoining() bool {
 	return !slices.ContainsFunc(w.replicas[:w.scope.Replicas], func(r *replica) bool { return r.status != absent })
 }
 

@@ -357,7 +357,7 @@ func (w *world) helloEpoch(s *source) epoch {
 	return s.state.Epoch()
 }
 
-// helloBackups sends the epoch and retained data of client j to all backups except but.
+// helloBackups sends the epoch and retained data of client j to all backups, skipping index but.
 func (w *world) helloBackups(j, but int8) {
 	s := w.sources[j]
 	for i := range int8(w.scope.Replicas) {

@@ -134,11 +134,11 @@ func (w *world) stepOther(a action) {
 // updateCallers connects this group's primary to the called group, and disconnects a former one.
 func (w *world) updateCallers() {
 	for i := range int8(maxSources - 1) {
-		r, fate := w.replicas[i], w.other.sources[i+1].status
+		r, st := w.replicas[i], w.other.sources[i+1].status
 		switch {
-		case fate == up && r.primary == nil:
+		case st == up && r.primary == nil:
 			w.called().end(node(i+1), gone)
-		case fate == absent && r.status == up && r.primary != nil:
+		case st == absent && r.status == up && r.primary != nil:
 			w.called().connectNextCaller(i + 1)
 		}
 	}

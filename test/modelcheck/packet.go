@@ -24,8 +24,8 @@ type kind uint8
 const (
 	frame         kind = iota // client to replica: messages and reflected announcements
 	hello                     // client to replica: all retained data, on a new stream
-	request                   // the RPC
-	reply                     // its reply
+	request                   // client to primary: an RPC
+	reply                     // primary to client: the RPC's reply
 	ack                       // from a backup: it holds the log up to k
 	push                      // from the primary: entries, and optionally messages
 	newEpoch                  // from a newly elected primary

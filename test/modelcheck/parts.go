@@ -263,7 +263,7 @@ func (s *source) clone() *source {
 	return &c
 }
 
-// answered is the source's low-water mark.
+// answered returns the sequence number up to which all of the client's calls are complete.
 func (s *source) answered() seqNum {
 	for i, c := range s.calls {
 		if !c.done {

@@ -65,8 +65,8 @@ func (w *world) matchesEpoch(i int8, e epoch) bool {
 	return p == nil || p.Epoch() == e
 }
 
-// serves reports whether replica i can order a request now.
-func (w *world) serves(i int8) bool {
+// isServing reports whether replica i can order a request now.
+func (w *world) isServing(i int8) bool {
 	r := w.replicas[i]
 	return r.primary != nil && r.serving && !w.awaitsEffect(r) && (w.undisputed(i) || without(r124Calls))
 }

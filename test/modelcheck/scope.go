@@ -18,7 +18,7 @@ type Scope struct {
 	Header int
 	// Reads is the number of sequential read-only calls per client.
 	Reads int
-	// Max is pendingSourceOrderMax.
+	// Max is how many entries may be unsent before the primary pushes them to the backups.
 	Max int
 	// Begin lists actions to apply before the search, exactly as a trace prints them.
 	Begin []string

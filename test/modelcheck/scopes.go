@@ -49,7 +49,7 @@ var Scopes = []Scope{
 		Faults:    Faults{Crashes: 1, Partitions: 1}, Bound: 1e6,
 	},
 	{
-		Name: "nulls", Description: "null messages replicate the calls of a crashed client",
+		Name: "nulls", Description: "the primary itself sends the backups the order of a crashed client's calls",
 		Level: Reflected, Replicas: 2, Sources: 2, Calls: [2]int{1, 1}, Outstanding: 1, Max: 1, Epochs: 2,
 		Faults: Faults{Crashes: 1, ClientCrashes: 1, Resets: 1},
 	},

@@ -24,8 +24,8 @@ func (w *world) elect(i int8) {
 	if g.awaited = 0; r.logIncomplete {
 		g.awaited = g.inSync
 	}
-	keeps := r.recovering || r.logIncomplete // the former primary may have the longest log
-	if !without(r8Former) && (!keeps || without(d6Former)) {
+	keepFormer := r.recovering || r.logIncomplete // the former primary may have the longest log
+	if !without(r8Former) && (!keepFormer || without(d6Former)) {
 		g.inSync &^= 1 << g.primary
 	}
 	w.beginEpoch(i, 0)
@@ -155,11 +155,11 @@ func (w *world) mergePeer(i, from int8, p *packet) {
 // prepareSession makes client j acknowledge epoch e and send its retained data to the new primary.
 func (w *world) prepareSession(j, from int8, e epoch) {
 	s := w.s(j)
-	changes := w.enterEpoch(s, e)
+	isNew := w.enterEpoch(s, e)
 	if s.state.Epoch() != e {
 		return
 	}
-	if changes {
+	if isNew {
 		w.helloBackups(j, from)
 	}
 	w.send(node(j), from, &packet{kind: sessionState, epoch: e, sealed: s.state.PendingRemoteOrder(),
@@ -228,9 +228,9 @@ func (w *world) completeTakeover(i int8) {
 		w.fetch(i) // peers may have received more messages since they responded (¶47)
 	}
 	if peers, sessions := r.takeover.Waiting(); len(peers)+len(sessions) > 0 {
-		w.logf("S%d waits for %v %v", i+1, peers, sessions)
+		w.logf("takeover of S%d waits for peers %v and sessions %v", i+1, peers, sessions)
 		if w.record.first != 0 && w.record.primary == i {
-			w.fail("S%d waits for %v %v after a handover", i+1, peers, sessions)
+			w.fail("S%d waits for peers %v and sessions %v, but a handover needs no wait", i+1, peers, sessions)
 		}
 		return
 	}

@@ -14,7 +14,7 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// laggingWatch delivers each view after a delay.
+// laggingWatch is an election store whose Watch delivers each update after a delay.
 type laggingWatch struct {
 	election.Election
 	delay time.Duration

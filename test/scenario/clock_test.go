@@ -17,7 +17,8 @@ import (
 )
 
 // slowLedger delays each call so that the client sends the request to the backups before it knows
-// the order number. Once the client is idle, backups get that number only from a null message.
+// the order number. Once the client is idle, backups get that number only from a null message,
+// which carries ordering information but no request.
 type slowLedger struct{ ledger }
 
 func (l *slowLedger) add(ctx context.Context, name string) (int64, error) {

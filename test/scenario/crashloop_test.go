@@ -26,7 +26,8 @@ func (g *scriptGroup) supervise(what string, done func() bool) {
 	}
 }
 
-// skipPoison waits until a replica reports a poison entry, and skips it as an operator would.
+// skipPoison waits until a replica reports a poison entry (a log entry that crashes it on every
+// replay), and skips that entry as an operator would.
 func (g *scriptGroup) skipPoison(kind, method string) {
 	g.t.Helper()
 	var s replica.Status
@@ -57,8 +58,8 @@ func TestCrashLoopIsReportedAndSkipped(t *testing.T) {
 	}{
 		{"after a side effect", "call", scriptRun, func(g *scriptGroup) { g.begin("once:x die") }, "a z"},
 		{"timer", "timer", scriptRun, func(g *scriptGroup) { g.run("timer:die timer:add:b") }, "a b z"},
-		// The second side effect makes the first result durable. The cleanup must not receive that
-		// result.
+		// The second side effect makes the first one's result durable. After the skip, the side
+		// effect in the stream's cleanup must not receive that result.
 		{"stream", "call", scriptOpen, func(g *scriptGroup) { g.openStream("once:b", "once:x once:y die") }, "a b z"},
 	} {
 		for mode, opts := range map[string][]replica.Option{

@@ -89,14 +89,14 @@ func TestNestedCallUsesTheGivenTimeout(t *testing.T) {
 					t.Errorf("the call ended after %v, want %v: %v", took, tc.want, err)
 				}
 				if now := c.View(); now.Epoch != before.Epoch || fmt.Sprint(now.InSync) != fmt.Sprint(before.InSync) {
-					t.Errorf("the wait changed the group: %+v", now)
+					t.Errorf("waiting for the nested call changed the epoch or the in-sync set: %+v", now)
 				}
 			})
 		})
 	}
 }
 
-// hungStore never completes a diagnosis.
+// hungStore is an election store whose Problem method blocks until its context is done.
 type hungStore struct{ election.Election }
 
 func (hungStore) Problem(ctx context.Context) error {
@@ -116,7 +116,7 @@ func TestStoreDiagnosisDoesNotOutlastDeadline(t *testing.T) {
 		start := time.Now()
 		err := addWithoutDeadline(ctx, conn)
 		if took := time.Since(start); status.Code(err) != codes.DeadlineExceeded || took != timeout {
-			t.Errorf("the call ended after %v: %v", took, err)
+			t.Errorf("the call ended after %v with %v, want DeadlineExceeded after 20ms", took, err)
 		}
 	})
 }
@@ -157,7 +157,7 @@ func TestStopAndHandoverWaitForSlowTurnWithinDeadline(t *testing.T) {
 						t.Error(err)
 					}
 					if sideEffect && runs.Load() != 1 {
-						t.Errorf("the side effect ran %d times", runs.Load())
+						t.Errorf("the side effect ran %d times, want 1", runs.Load())
 					}
 					c.Primary() // the cleanup verifies that Serve abandoned no handler
 				})

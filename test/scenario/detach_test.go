@@ -17,9 +17,10 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-// A client that closes or crashes before the primary fails is detached, so the takeover does not
-// wait for it. One that crashes with the primary delays the takeover by the lease plus its margin.
-// This also applies at Stable, because the service has a read-only method.
+// If a client closes or crashes before the primary fails, the backups detach its session, which
+// means that a takeover does not wait for it. A client that crashes with the primary delays the
+// takeover by the lease plus its margin, even at Stable, because the service has a read-only
+// method.
 func TestDepartedClientDoesNotDelayTakeover(t *testing.T) {
 	for name, leave := range map[string]struct {
 		how   func(c *understudytest.Cluster, leaving *grpc.ClientConn)
@@ -58,11 +59,11 @@ func TestDepartedClientDoesNotDelayTakeover(t *testing.T) {
 					first := c.Primary()
 					leave.how(c, leaving)
 					if n, err := add(t.Context(), stays, "x"); n != 3 || err != nil {
-						t.Fatalf("after the failover: %d, %v", n, err)
+						t.Fatalf("add() after the failover = %d, %v; want 3", n, err)
 					}
 					f := <-reports
 					if took := f.ServingAt.Sub(f.ElectedAt); took < 100*time.Millisecond != leave.quick {
-						t.Errorf("the takeover took %v", took)
+						t.Errorf("the takeover took %v; want under 100ms: %v", took, leave.quick)
 					}
 					// The departed client must not delay a takeover in the next epoch either.
 					c.Reap(first)
@@ -71,12 +72,12 @@ func TestDepartedClientDoesNotDelayTakeover(t *testing.T) {
 					second := c.Primary()
 					c.Crash(second)
 					if n, err := add(t.Context(), stays, "x"); n != 4 || err != nil {
-						t.Fatalf("after the next failover: %d, %v", n, err)
+						t.Fatalf("add() after the second failover = %d, %v; want 4", n, err)
 					}
 					c.Reap(second)
 					f = <-reports
 					if took := f.ServingAt.Sub(f.ElectedAt); took > 100*time.Millisecond {
-						t.Errorf("the next takeover took %v", took)
+						t.Errorf("the second takeover took %v, want at most 100ms", took)
 					}
 				})
 			})
@@ -139,7 +140,7 @@ func TestCallsContinueWhileClientCannotReachBackup(t *testing.T) {
 					}
 					calls++
 					if took := m.end - m.began; took > 4*time.Millisecond {
-						t.Errorf("%q took %v while its session was detached", m.name, took)
+						t.Errorf("%q took %v while its session was detached, want at most 4ms", m.name, took)
 					}
 				}
 				if calls < 50 {
@@ -163,7 +164,7 @@ func TestFailoverKeepsWritesOfDetachedSession(t *testing.T) {
 				c.KillWhen(0, link, c.Network().Writes()[link]+1+k, false)
 				f := <-reports
 				if took := f.ServingAt.Sub(f.ElectedAt); took > 100*time.Millisecond {
-					t.Errorf("the takeover took %v", took)
+					t.Errorf("the takeover took %v, want at most 100ms", took)
 				}
 				c.Reap(0)
 				healLink(c, "client0", "replica1")
@@ -186,9 +187,9 @@ func killAfterReply(c *understudytest.Cluster, i, k int, later time.Duration, un
 	}
 }
 
-// A new client has never reached a backup when the primary crashes. Sessions start detached, so its
-// acknowledged writes survive, even though it reaches the backups only after a takeover would have
-// timed out waiting for it.
+// A new client has never reached a backup when the primary crashes. Sessions start detached (their
+// replies wait until the backups have the request), so its acknowledged writes survive, even though
+// it reaches the backups only after a takeover would have timed out waiting for it.
 func TestFailoverKeepsWritesOfNeverAttachedSession(t *testing.T) {
 	forEachLevel(t, 6, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
@@ -241,7 +242,8 @@ func TestSessionsStartDetachedInNewEpoch(t *testing.T) {
 }
 
 // The primary crashes just as its backup reconnects. All sessions start detached on a new
-// replication stream, so a client that cannot reach the backup loses nothing.
+// replication stream (their replies wait for the backup), so a client that cannot reach the backup
+// loses nothing.
 func TestSessionStaysDetachedAfterBackupReconnects(t *testing.T) {
 	forEachLevel(t, 6, func(t *testing.T, level understudy.Level, k int) {
 		c, l := startDetached(t, level, 2, "both ways")

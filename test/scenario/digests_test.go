@@ -89,7 +89,7 @@ func TestBackupResyncsFromPrimaryAfterDigestMismatch(t *testing.T) {
 		defer mu.Unlock()
 		// Each backup takes one snapshot, to compare it. The primary takes two for each backup.
 		if slices.Sort(snapshots); !slices.Equal(snapshots, []int{0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3, 4}) {
-			t.Errorf("replicas %v took snapshots", snapshots)
+			t.Errorf("snapshots were taken by replicas %v, want 8 by the primary and 1 by each backup", snapshots)
 		}
 		c.AwaitExecuted()
 		for i := range 5 {

@@ -120,9 +120,7 @@ type callRecord struct {
 }
 
 // startLoad starts clients that call in a loop, pausing between calls, until finish is called.
-func startLoad(
-	t *testing.T, c *understudytest.Cluster, clients int, pause time.Duration, opts ...grpc.CallOption,
-) *load {
+func startLoad(t *testing.T, c *understudytest.Cluster, clients int, pause time.Duration) *load {
 	l := &load{t: t, c: c, stop: make(chan struct{})}
 	l.setPause(pause)
 	for i := range clients {
@@ -215,7 +213,7 @@ func (l *load) check(alive []int, allowed ...codes.Code) {
 		case m.err == nil && !m.readOnly && index[name] != m.result:
 			t.Errorf("%q returned index %d, but its index in the ledger is %d", name, m.result, index[name])
 		case m.err != nil && !slices.Contains(allowed, code):
-			t.Errorf("%q (%v to %v): %v", name, m.began, m.end, m.err)
+			t.Errorf("call %q (%v to %v) failed unexpectedly: %v", name, m.began, m.end, m.err)
 		case (code == codes.Unavailable || code == codes.ResourceExhausted) && index[name] != 0:
 			t.Errorf("%q was rejected with %v but executed", name, code)
 		}
@@ -313,7 +311,7 @@ func allExcept(n int, except ...int) (rest []int) {
 	return rest
 }
 
-// spy calls won when its host wins an election.
+// spy wraps an election store and runs the won callback when its host wins an election.
 type spy struct {
 	election.Election
 	host string
@@ -334,7 +332,7 @@ func (s spy) Elect(ctx context.Context, self election.Registration, seen uint64,
 func doubleFailure(t *testing.T, level understudy.Level, n, k int, before bool) int {
 	var mu sync.Mutex
 	var second string
-	count, over := 0, false // over disarms the second crash
+	count, over := 0, false // setting over prevents the second crash
 	c := understudytest.New(t, n, registerLedger, understudytest.Level(level), understudytest.Logger(verbose),
 		passive(k), understudytest.WrapElection(func(host string, e election.Election) election.Election {
 			return spy{e, host, func(host string) {

@@ -23,7 +23,8 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// floorGroup is a group with MinInSync(2) at Stable, unless options override that.
+// floorGroup is a group for testing the minimum size of the in-sync set. It runs at Stable with
+// WithMinInSync(2), unless options override that.
 type floorGroup struct {
 	*understudytest.Cluster
 	t    *testing.T
@@ -101,7 +102,7 @@ func (g floorGroup) stall(replicas ...int) (resume func()) {
 	}
 }
 
-func TestFloorHoldsWaitingReplies(t *testing.T) {
+func TestRepliesWaitBelowMinInSync(t *testing.T) {
 	for name, opts := range map[string][]understudytest.Option{
 		"stable": nil,
 		"raised": {understudytest.Level(understudy.Reflected)},
@@ -142,7 +143,7 @@ func TestFloorHoldsWaitingReplies(t *testing.T) {
 	}
 }
 
-func TestFloorHoldsStreamOutput(t *testing.T) {
+func TestStreamOutputWaitsBelowMinInSync(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := floorGroup{t: t, Cluster: understudytest.New(t, 3, registerRoom, understudytest.Logger(verbose),
 			understudytest.Level(understudy.Stable), minInSync(2))}
@@ -158,7 +159,8 @@ func TestFloorHoldsStreamOutput(t *testing.T) {
 	})
 }
 
-// Joiners replace members that block the stable point, under the same name or another.
+// Crashed backups that stay in the in-sync set because of MinInSync block writes, until joining
+// replicas replace them under the same name or another.
 func TestJoinersReplaceRetainedMembers(t *testing.T) {
 	for _, n := range []int{2, 3} {
 		for _, how := range []string{"memory", "journal", "lost disk", "new name", "cold"} {
@@ -197,7 +199,7 @@ func TestJoinersReplaceRetainedMembers(t *testing.T) {
 }
 
 // The group survives the loss of the disk of the replica that went down last.
-func TestReplicasStayEligibleBelowFloor(t *testing.T) {
+func TestReplicasStayEligibleBelowMinInSync(t *testing.T) {
 	for _, order := range [][]int{{2, 1, 0}, {2, 0, 1}, {0, 1, 2}} {
 		for _, graceful := range []bool{false, true} {
 			runFloor(t, fmt.Sprint(order, graceful), 3, registerLedger, func(t *testing.T, g floorGroup) {
@@ -249,7 +251,7 @@ func TestRetryWaitsForRetainedFormerPrimary(t *testing.T) {
 }
 
 // A successor that is alone does not acknowledge a retried write from its reply log.
-func TestFloorHoldsRepliesAfterTakeover(t *testing.T) {
+func TestRepliesWaitBelowMinInSyncAfterTakeover(t *testing.T) {
 	runFloor(t, "memory", 2, registerLedger, func(t *testing.T, g floorGroup) {
 		drop(g.Cluster, "replica0", "client")
 		waiting := g.write()
@@ -273,13 +275,14 @@ func TestPeerRetainedByTakeoverResumes(t *testing.T) {
 		resume()
 		g.wantWrites(2, 1)
 		if !g.View().IsInSync(stalled) {
-			t.Errorf("%v rejoined, want it to keep its state", stalled)
+			t.Errorf("%v rejoined as a new incarnation, want it to keep its state", stalled)
 		}
 	})
 }
 
-// The primary fails after it has admitted a joiner and before it has evicted the retained member,
-// whose log ends below the joiner's snapshot. Either may be elected.
+// An unreachable backup stays in the in-sync set because of MinInSync. The primary admits a joiner
+// and fails before it evicts that backup, whose log ends before the joiner's snapshot. Either of
+// the two may be elected.
 func TestTakeoverWithJoinerAndRetainedMember(t *testing.T) {
 	for _, loser := range []int{1, 2} {
 		runFloor(t, hostOf(loser), 2, registerLedger, func(t *testing.T, g floorGroup) {
@@ -310,8 +313,9 @@ func firstPrimaryCannotEvict() understudytest.Option {
 	})
 }
 
-// The retained member starts an epoch below the joiner's checkpoint while the joiner is down. After
-// both restart, they must not yield to each other.
+// A lagging backup, kept in sync by MinInSync, is elected while a joiner is down, and starts its
+// epoch before the joiner's checkpoint. After both restart, each must not wait for the other to
+// become primary.
 func TestRestartWithSupersededCheckpoint(t *testing.T) {
 	runFloor(t, "journal", 2, registerLedger, func(t *testing.T, g floorGroup) {
 		g.Link(1).Partition()
@@ -348,8 +352,9 @@ func (l effectLedger) add(ctx context.Context, name string) (int64, error) {
 	return l.ledger.add(ctx, name)
 }
 
-// A side effect waits for the floor, without blocking the joiner that restores the floor.
-func TestFloorHoldsSideEffects(t *testing.T) {
+// A side effect waits until MinInSync replicas are in sync, without blocking the join that restores
+// that number.
+func TestSideEffectsWaitBelowMinInSync(t *testing.T) {
 	for _, lostDisk := range []bool{false, true} {
 		for _, restart := range []bool{false, true} {
 			var effects atomic.Int64
@@ -391,7 +396,7 @@ func TestHandoverKeepsRetainedMember(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		g.wantCode(g.write(), codes.Unavailable)
 		if !inSync(g.Cluster, "replica2") {
-			t.Error("replica2 was evicted below the floor")
+			t.Error("replica2 was evicted, leaving fewer than MinInSync replicas")
 		}
 		resume()
 		g.wantWrites(3, 1)
@@ -401,7 +406,7 @@ func TestHandoverKeepsRetainedMember(t *testing.T) {
 // Stop waits for a joiner that never finishes. The primary must keep its last backup meanwhile.
 func TestStoppingPrimaryKeepsLastBackup(t *testing.T) {
 	runFloor(t, "memory", 2, registerLedger, func(t *testing.T, g floorGroup) {
-		partition(g.Cluster, "replica1", "replica2") // the joiner does not reach its donor
+		partition(g.Cluster, "replica1", "replica2") // block the joiner's snapshot transfer
 		g.Start(g.AddReplica())
 		time.Sleep(200 * time.Millisecond)
 		resume := g.stall(1)
@@ -438,7 +443,7 @@ func TestRepeatedEvictionDelaysReadmission(t *testing.T) {
 			t.Errorf("readmissions took %v seconds, want %v", seconds, want)
 		}
 		flap()
-		g.Kill(1) // below the floor there is no probation
+		g.Kill(1) // below MinInSync, readmission is not delayed
 		time.Sleep(2 * time.Second)
 		g.wantCode(g.write(), codes.OK)
 	})
@@ -455,7 +460,7 @@ func TestFormerPrimaryStaysEligibleAfterDoubleFailure(t *testing.T) {
 			g.Kill(i)
 		}
 		if !inSync(g.Cluster, "replica0") {
-			t.Fatal("replica0 lost its eligibility below the floor")
+			t.Fatal("replica0 was removed from the in-sync set although the group was below MinInSync")
 		}
 		g.LoseDisk(1)
 		g.LoseDisk(2)

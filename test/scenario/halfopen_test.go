@@ -42,7 +42,7 @@ func TestHalfOpenConnectionBetweenBackups(t *testing.T) {
 				}
 				for _, m := range l.calls {
 					if took := m.end - m.began; m.end > killed && took > 250*time.Millisecond {
-						t.Errorf("%s took %v", m.name, took)
+						t.Errorf("%s took %v, want at most 250ms", m.name, took)
 					}
 				}
 			})
@@ -118,7 +118,7 @@ func TestHalfOpenConnectionsOfAClient(t *testing.T) {
 							t.Fatalf("%s: %v", name, err)
 						}
 						if took := time.Since(began); took > limit {
-							t.Errorf("%s took %v", name, took)
+							t.Errorf("call %q took %v, want at most %v", name, took, limit)
 						}
 					}
 					halfOpen := func() {
@@ -161,7 +161,7 @@ func TestHalfOpenConnectionsAtAFailover(t *testing.T) {
 						t.Fatalf("%s: %v", name, err)
 					}
 					if took := time.Since(began); took > 3*time.Second {
-						t.Errorf("%s took %v", name, took)
+						t.Errorf("call %q took %v, want at most 3s", name, took)
 					}
 					if i > 0 {
 						break
@@ -178,7 +178,7 @@ func TestHalfOpenConnectionsAtAFailover(t *testing.T) {
 }
 
 // A slow handler must not look like a dead connection, because the primary still answers pings.
-func TestLongTurnKeepsItsConnection(t *testing.T) {
+func TestSlowHandlerCausesNoReconnect(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerSlowestLedger)
 		conn := c.Dial("client0")

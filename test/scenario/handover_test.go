@@ -45,7 +45,7 @@ func TestHandoversFailNoCall(t *testing.T) {
 			to := (from + 1 + i%2) % 3
 			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 			if err := c.Replica(from).Handover(ctx, fmt.Sprintf("replica%d", to)); err != nil {
-				t.Errorf("iteration %d: %v", i, err)
+				t.Errorf("handover %d failed: %v", i, err)
 			}
 			cancel()
 			if got := c.Primary(); got != to {
@@ -59,9 +59,9 @@ func TestHandoversFailNoCall(t *testing.T) {
 		if after := c.View().InSync; fmt.Sprint(after) != fmt.Sprint(before) {
 			t.Errorf("in-sync set changed from %v to %v", before, after)
 		}
-		t.Logf("longest %v", l.longest(5*time.Millisecond))
+		t.Logf("the longest call took %v", l.longest(5*time.Millisecond))
 		if took := l.longest(5 * time.Millisecond); took > 10*time.Millisecond {
-			t.Errorf("a call took %v", took)
+			t.Errorf("a call took %v, want at most 10ms", took)
 		}
 		l.finish()
 		l.forget("client3", true)
@@ -70,15 +70,16 @@ func TestHandoversFailNoCall(t *testing.T) {
 	})
 }
 
-// runHandover performs a handover under load and injects fault at the k-th message to or from host
-// at, or never if k is 0. It returns the number of such messages until the successor was serving.
-func runHandover(t *testing.T, level understudy.Level, at string, k int, fault func(c *understudytest.Cluster)) (
+// runHandover performs a handover under load and injects fault at the k-th message to or from the
+// given host, or never if k is 0. It returns the number of such messages until the successor was
+// serving.
+func runHandover(t *testing.T, level understudy.Level, host string, k int, fault func(c *understudytest.Cluster)) (
 	c *understudytest.Cluster, l *load, seen int,
 ) {
 	c = understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
 	l = startLoad(t, c, 2, 200*time.Microsecond)
 	time.Sleep(150 * time.Millisecond) // let heartbeats report the backups' progress
-	count := atMessage(c, func(l simnet.Link) bool { return l.From == at || l.To == at }, k, func() { fault(c) })
+	count := atMessage(c, func(l simnet.Link) bool { return l.From == host || l.To == host }, k, func() { fault(c) })
 	ended := make(chan error, 1)
 	go func() {
 		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
@@ -151,7 +152,7 @@ func TestHandoverOfUnknownOutcome(t *testing.T) {
 			t.Errorf("primary is replica%d, but Handover returned %v", c.Primary(), err)
 		}
 		if took := l.longest(150 * time.Millisecond); took > 20*time.Millisecond {
-			t.Errorf("a call took %v", took)
+			t.Errorf("a call took %v, want at most 20ms", took)
 		}
 		l.settle(allExcept(3))
 	})
@@ -203,10 +204,10 @@ func TestStoppingPrimaryDoesNotEvictBackups(t *testing.T) {
 			n   int64
 			err error
 		}
-		waits := make(chan counted, 1)
+		pending := make(chan counted, 1)
 		go func() { // this call does not reach the backups
 			n, err := add(t.Context(), conn, "apples")
-			waits <- counted{n, err}
+			pending <- counted{n, err}
 		}()
 		time.Sleep(250 * time.Millisecond) // so that the heartbeat timeout expires during Stop
 		stopped := make(chan error, 1)
@@ -221,7 +222,7 @@ func TestStoppingPrimaryDoesNotEvictBackups(t *testing.T) {
 		for _, l := range dropped {
 			c.Network().Heal(l)
 		}
-		if got := <-waits; got.err != nil || got.n != 2 {
+		if got := <-pending; got.err != nil || got.n != 2 {
 			t.Errorf("add() = %d, %v; want 2", got.n, got.err)
 		}
 		if n, err := add(t.Context(), conn, "apples"); err != nil || n != 3 {
@@ -247,7 +248,7 @@ func TestHandoverErrors(t *testing.T) {
 			{0, "unknown", "unknown is not in-sync"},
 		} {
 			if err := c.Replica(tt.of).Handover(ctx, tt.to); err == nil || !strings.Contains(err.Error(), tt.want) {
-				t.Errorf("%d to %q: %v, want %q", tt.of, tt.to, err, tt.want)
+				t.Errorf("Handover from replica %d to %q = %v, want an error containing %q", tt.of, tt.to, err, tt.want)
 			}
 		}
 		// The store rejects the handover because the successor is no longer in-sync.

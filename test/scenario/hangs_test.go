@@ -20,15 +20,15 @@ import (
 // registerHanging returns a service whose handler blocks on the given host for the name "hang", and
 // a function that unblocks it.
 func registerHanging(host int) (understudytest.Register, func()) {
-	hangs := make(chan struct{})
+	unblock := make(chan struct{})
 	return registerHooked(func(h *hooked) {
 		h.handle = func(ctx context.Context, name string) (int64, error) {
 			if name == "hang" && h.host == host {
-				<-hangs
+				<-unblock
 			}
 			return h.ledger.add(ctx, name)
 		}
-	}), sync.OnceFunc(func() { close(hangs) })
+	}), sync.OnceFunc(func() { close(unblock) })
 }
 
 func inSync(c *understudytest.Cluster, host string) bool {
@@ -141,7 +141,7 @@ func TestElectedReplicaWithHungHandlerStepsDown(t *testing.T) {
 				c.Kill(0)
 				began := time.Now()
 				if n, err := add(t.Context(), conn, "x"); n != 2 || err != nil {
-					t.Fatalf("after %v: %d, %v", time.Since(began), n, err)
+					t.Fatalf("after %v: add() = %d, %v; want 2", time.Since(began), n, err)
 				}
 				if took := time.Since(began); took < 4*time.Second || took > 8*time.Second {
 					t.Errorf("the failover took %v, want 4s to 8s", took)

@@ -30,7 +30,7 @@ func floodLog(t *testing.T, conn grpc.ClientConnInterface) {
 			t.Fatalf("call %d, after %v: %v", n, time.Since(began), err)
 		}
 		if took := time.Since(began); took > time.Second {
-			t.Errorf("call %d took %v", n, took)
+			t.Errorf("call %d took %v, want at most 1s", n, took)
 		}
 		time.Sleep(10 * time.Millisecond)
 	}
@@ -54,16 +54,16 @@ func joined(s replica.Status) bool { return s.Role == replica.RoleBackup && s.Jo
 // limit. The group keeps serving, and the joiner reports why the join failed.
 func TestHungRestoreDoesNotBlockGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		log, hangs := &logRecorder{}, make(chan struct{})
+		log, unblock := &logRecorder{}, make(chan struct{})
 		c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
 			if h.host == 2 {
 				h.restore = func(r io.Reader) error {
-					<-hangs
+					<-unblock
 					return h.ledger.Restore(r)
 				}
 			}
 		}), log.option())
-		release := sync.OnceFunc(func() { close(hangs) })
+		release := sync.OnceFunc(func() { close(unblock) })
 		t.Cleanup(release) // before the cluster stops
 		conn := c.Dial("client")
 		c.Start(c.AddReplica())
@@ -82,14 +82,14 @@ func TestHungRestoreDoesNotBlockGroup(t *testing.T) {
 // In an idle group, a join whose Restore hangs times out and is retried.
 func TestHungRestoreTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		hangs := make(chan struct{})
-		release := sync.OnceFunc(func() { close(hangs) })
+		unblock := make(chan struct{})
+		release := sync.OnceFunc(func() { close(unblock) })
 		var tries atomic.Int32
 		c := understudytest.New(t, 2, registerHooked(func(h *hooked) {
 			if h.host == 2 {
 				h.restore = func(r io.Reader) error {
 					if tries.Add(1) == 1 {
-						<-hangs
+						<-unblock
 					}
 					return h.ledger.Restore(r)
 				}
@@ -132,8 +132,8 @@ type readerFunc func([]byte) (int, error)
 
 func (f readerFunc) Read(b []byte) (int, error) { return f(b) }
 
-// The joiner is partitioned from its donor during the snapshot transfer. It times out and fetches
-// the snapshot from another replica.
+// A joining replica is partitioned from its donor, the replica that sends it a snapshot. The
+// transfer times out, and the joiner fetches the snapshot from another replica.
 func TestJoinerReplacesUnreachableDonor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var c *understudytest.Cluster
@@ -237,7 +237,7 @@ func TestLargeStateJoins(t *testing.T) {
 			}
 			h.restore = func(r io.Reader) error {
 				if grown := heap() - baseline; grown > limit {
-					t.Errorf("%d MiB are in memory when Restore begins", grown>>20)
+					t.Errorf("the heap grew by %d MiB before Restore began, want at most 48", grown>>20)
 				}
 				b := make([]byte, part)
 				for i := range *stateMiB {
@@ -280,7 +280,7 @@ func TestDonorWithSlowSnapshotIsNotEvicted(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		for _, m := range before {
 			if !c.View().IsInSync(m) {
-				t.Errorf("%v was evicted", m)
+				t.Errorf("%v was evicted during a slow snapshot", m)
 			}
 		}
 		l.finish()

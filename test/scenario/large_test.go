@@ -36,7 +36,7 @@ func TestLargeMessageOnASlowNetwork(t *testing.T) {
 		large := strings.Repeat("x", 8<<20)
 		for n := int64(2); n < 4; n++ {
 			if got, err := add(t.Context(), conn, large); got != n || err != nil {
-				t.Errorf("add() = %d, %v", got, err)
+				t.Errorf("add() = %d, %v; want %d", got, err, n)
 			}
 		}
 		c.AwaitExecuted()

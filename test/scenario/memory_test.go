@@ -82,7 +82,7 @@ func TestManyClientsDontWaitForASlowBackup(t *testing.T) {
 						t.Error(err)
 					}
 					if took := time.Since(began); took > 2500*time.Millisecond {
-						t.Errorf("a call took %v", took)
+						t.Errorf("a call took %v, want at most 2.5s", took)
 					}
 				}
 			})
@@ -122,13 +122,13 @@ func TestClientRespectsReplicaMemoryLimit(t *testing.T) {
 // replica exceeds its memory limit, and a healthy client is still served.
 func TestMemoryIsBoundedUnderCombinedFaults(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		hangs := make(chan struct{})
-		release := sync.OnceFunc(func() { close(hangs) })
+		unblock := make(chan struct{})
+		release := sync.OnceFunc(func() { close(unblock) })
 		c := understudytest.New(t, 3, registerHooked(func(h *hooked) {
 			h.handle = func(ctx context.Context, name string) (int64, error) {
 				switch {
 				case name == "hang" && h.host == 1:
-					<-hangs
+					<-unblock
 				case name == "reply":
 					_ = grpc.SetTrailer(ctx, metadata.MD{"large-bin": {strings.Repeat("x", 3<<20)}})
 				}
@@ -136,7 +136,7 @@ func TestMemoryIsBoundedUnderCombinedFaults(t *testing.T) {
 			}
 			if h.host == 3 {
 				h.restore = func(r io.Reader) error {
-					<-hangs
+					<-unblock
 					return h.ledger.Restore(r)
 				}
 			}
@@ -166,7 +166,7 @@ func TestMemoryIsBoundedUnderCombinedFaults(t *testing.T) {
 				t.Errorf("after client %d crashed: %v", i, err)
 			}
 			if took := time.Since(began); took > time.Second {
-				t.Errorf("after client %d crashed: a call took %v", i, took)
+				t.Errorf("after client %d crashed: a call took %v, want at most 1s", i, took)
 			}
 		}
 		if peak := peaks(); peak[0] < 16<<20 || peak[2] < 16<<20 {

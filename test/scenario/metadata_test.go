@@ -28,7 +28,7 @@ func TestHandlersReadMetadata(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex
 		read := map[string][]string{} // by replica
-		reads := func(host string, ctx context.Context) {
+		recordMetadata := func(host string, ctx context.Context) {
 			md, _ := metadata.FromIncomingContext(ctx)
 			mu.Lock()
 			defer mu.Unlock()
@@ -45,7 +45,7 @@ func TestHandlersReadMetadata(t *testing.T) {
 				return []replica.Option{replica.WithIncomingMetadata("X-User"),
 					replica.WithReplicatedStreamInterceptor(func(srv any, s grpc.ServerStream, _ *grpc.StreamServerInfo,
 						h grpc.StreamHandler) error {
-						reads(host, s.Context())
+						recordMetadata(host, s.Context())
 						return h(srv, s)
 					})}
 			}),
@@ -61,7 +61,7 @@ func TestHandlersReadMetadata(t *testing.T) {
 			ctx := metadata.AppendToOutgoingContext(t.Context(), "x-user", user, "x-other", "1")
 			switch _, err := download(ctx, conn); {
 			case user == "mallory" && status.Code(err) != codes.PermissionDenied, user != "mallory" && err != nil:
-				t.Errorf("%s: %v", user, err)
+				t.Errorf("call as %s returned %v, want only mallory to be denied", user, err)
 			}
 		}
 		c.AwaitExecuted()
@@ -102,15 +102,15 @@ func TestForgedMetadataIsNeverRead(t *testing.T) {
 			return &forger{ClientStream: s, forged: &forged}, err
 		}))
 		ctx := metadata.AppendToOutgoingContext(t.Context(), "x-user", "ada")
-		calls := func() {
+		call := func() {
 			if _, err := download(ctx, conn); err != nil {
 				t.Error(err)
 			}
 		}
-		calls()
+		call()
 		c.AwaitExecuted()
 		c.Kill(c.Primary())
-		calls()
+		call()
 		c.Kill(c.Primary()) // it has the only authentic copy of the last request
 		if _, err := download(ctx, conn); err != nil && status.Code(err) != codes.DataLoss {
 			t.Error(err)

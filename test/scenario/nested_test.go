@@ -39,8 +39,8 @@ func (f *forwarder) add(ctx context.Context, name string) (int64, error) {
 	return n, err
 }
 
-// newTiers returns two groups, where the handlers of front call back. Each front replica has a
-// client host named "frontN" on back's network.
+// newTiers returns two groups: the front group's handlers call the back group. Each front replica
+// has a client host named "frontN" on the back group's network.
 func newTiers(
 	t *testing.T, level understudy.Level, opts ...understudytest.Option,
 ) (front, back *understudytest.Cluster) {
@@ -55,8 +55,8 @@ func newTiers(
 	return front, back
 }
 
-// checkForwarded checks that back executed each of front's calls exactly once, and that front
-// recorded the correct results.
+// checkForwarded checks that the back group executed each of the front group's calls exactly once,
+// and that the front group recorded the correct results.
 func checkForwarded(t *testing.T, front, back []entry) {
 	t.Helper()
 	at := map[string]int{}
@@ -132,7 +132,7 @@ func TestBothPrimariesDieAtOnce(t *testing.T) {
 		l.finish()
 		for _, c := range l.calls {
 			if took := c.end - max(c.began, died); took > 20*time.Millisecond {
-				t.Errorf("%s took %v", c.name, took)
+				t.Errorf("%s took %v, want at most 20ms", c.name, took)
 			}
 		}
 	})
@@ -166,8 +166,9 @@ func TestIdleCallingGroupDoesNotDelayTakeover(t *testing.T) {
 	})
 }
 
-// The nine delays are: one for the request, two until it is stable, three for the nested call at
-// Stable, two until its result is stable, and one for the reply. No step waits for a timer.
+// A call that makes a nested call takes nine one-way network delays: one for the request, two until
+// the backups have it, three for the nested call at Stable, two until the backups have its result,
+// and one for the reply. No step waits for a timer.
 func TestNestedCallTakesNineMessageDelays(t *testing.T) {
 	forEachLevel(t, 1, func(t *testing.T, level understudy.Level, _ int) {
 		const delay = 10 * time.Millisecond
@@ -247,7 +248,7 @@ func TestNestedCallToUnreachableGroupTimesOut(t *testing.T) {
 				began := time.Now()
 				_, err := add(t.Context(), conn, "meanwhile")
 				if took := time.Since(began); status.Code(err) != codes.Unknown || took > 11*time.Second {
-					t.Errorf("call ended after %v with %v", took, err)
+					t.Errorf("call ended after %v with %v, want Unknown within 11s", took, err)
 				}
 				time.Sleep(outage - time.Since(began))
 				forEachLink(back.Network().Heal)
@@ -289,7 +290,7 @@ func TestNestedCallCycleIsRejected(t *testing.T) {
 		began := time.Now()
 		_, err := add(t.Context(), front.Dial("client"), "round")
 		if status.Code(err) != codes.FailedPrecondition || time.Since(began) > time.Second {
-			t.Errorf("call ended after %v with %v", time.Since(began), err)
+			t.Errorf("call ended after %v with %v, want FailedPrecondition within 1s", time.Since(began), err)
 		}
 	})
 }
@@ -377,7 +378,7 @@ func TestDeadlockBetweenGroupsTimesOut(t *testing.T) {
 				_, err := add(t.Context(), conn, "over and out")
 				took, code := time.Since(began), status.Code(err)
 				if took > 3*time.Second || code != codes.OK && code != codes.DeadlineExceeded {
-					t.Errorf("call ended after %v with %v", took, err)
+					t.Errorf("call ended after %v with %v, want success or DeadlineExceeded within 3s", took, err)
 				}
 				if _, err := add(t.Context(), conn, "after"); err != nil {
 					t.Error(err)
@@ -427,9 +428,9 @@ func TestHandlersReadAnotherGroup(t *testing.T) {
 			r.RegisterService(&counterDesc, s)
 			return s
 		}, understudytest.Logger(verbose))
-		conn, writes := front.Dial("client"), back.Dial("writer")
+		conn, writer := front.Dial("client"), back.Dial("writer")
 		for i := range 10 {
-			if _, err := add(t.Context(), writes, fmt.Sprint("write", i)); err != nil {
+			if _, err := add(t.Context(), writer, fmt.Sprint("write", i)); err != nil {
 				t.Fatal(err)
 			}
 			if i == 5 {
@@ -439,7 +440,7 @@ func TestHandlersReadAnotherGroup(t *testing.T) {
 				t.Fatal(err)
 			}
 			if n, err := get(t.Context(), conn); n != int64(i+1) || err != nil {
-				t.Errorf("read %d, %v", n, err)
+				t.Errorf("get() = %d, %v; want %d", n, err, i+1)
 			}
 		}
 		front.AwaitExecuted()
@@ -608,7 +609,7 @@ func TestNestedCallIsNotRetriedInNewSession(t *testing.T) {
 			front.Link(i).Heal()
 		}
 		if err := <-ended; status.Code(err) != codes.Unknown {
-			t.Error(err)
+			t.Errorf("call returned %v, want Unknown", err)
 		}
 		if _, err := add(t.Context(), conn, "after"); err != nil {
 			t.Error(err)

@@ -210,7 +210,8 @@ func TestOneWayCallsExecuteOnceInOrder(t *testing.T) {
 	}
 }
 
-// Without a record of the expired session, calls in flight are reported and never sent twice.
+// If the new primary has no record of an expired session, Flush reports the calls that were in
+// flight as Unknown, and the client does not resend them.
 func TestOneWayUnknownOutcomeIsReported(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newOneWayRig(t)
@@ -270,10 +271,10 @@ func TestOneWayQueueIsBounded(t *testing.T) {
 				}
 			}
 			if err := addOneWay(ctx, r.conn, payload); status.Code(err) != codes.DeadlineExceeded {
-				t.Fatalf("call on a full queue: %v", err)
+				t.Fatalf("call on a full queue returned %v, want DeadlineExceeded", err)
 			}
 			if err := r.flush(time.Second); status.Code(err) != codes.DeadlineExceeded {
-				t.Fatalf("Flush during the outage: %v", err)
+				t.Fatalf("Flush during the outage returned %v, want DeadlineExceeded", err)
 			}
 
 			blocked, flushed := make(chan error, 1), make(chan error, 1)
@@ -284,7 +285,7 @@ func TestOneWayQueueIsBounded(t *testing.T) {
 			wantFlushError(t, <-flushed, capacity, codes.Canceled)
 			for _, err := range []error{<-blocked, r.flush(time.Second)} {
 				if status.Code(err) != codes.Canceled {
-					t.Errorf("after Close: %v", err)
+					t.Errorf("got %v after Close, want Canceled", err)
 				}
 			}
 			r.Store().SetDown(false)
@@ -322,10 +323,10 @@ func TestFlushReportsDataLoss(t *testing.T) {
 		r.Start(0)
 		time.Sleep(3 * time.Second)
 		if err := r.flush(time.Second); status.Code(err) != codes.DataLoss {
-			t.Errorf("Flush: %v", err)
+			t.Errorf("Flush returned %v, want DataLoss", err)
 		}
 		if err := addOneWay(t.Context(), r.conn, "late"); status.Code(err) != codes.FailedPrecondition {
-			t.Errorf("call to the replaced group: %v", err)
+			t.Errorf("call to the replaced group returned %v, want FailedPrecondition", err)
 		}
 	})
 }

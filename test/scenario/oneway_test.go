@@ -34,7 +34,7 @@ func wantExecutedOnce(t *testing.T, l *ledger, n int) {
 	}
 	for name, k := range times {
 		if k != 1 {
-			t.Errorf("%q was executed %d times", name, k)
+			t.Errorf("%q was executed %d times, want 1", name, k)
 		}
 	}
 	if len(times) != n {
@@ -55,7 +55,7 @@ func TestOneWayCallsSurviveFailover(t *testing.T) {
 			}
 			name := wrapperspb.String(fmt.Sprint("message ", i))
 			if err := conn.Invoke(t.Context(), "/test.Counter/Note", name, new(emptypb.Empty)); err != nil {
-				t.Errorf("iteration %d: %v", i, err)
+				t.Errorf("one-way call %d failed: %v", i, err)
 			}
 			name.Value = "reused by the caller"
 			time.Sleep(100 * time.Microsecond)
@@ -104,11 +104,11 @@ func TestOneWayCallsDontWait(t *testing.T) {
 // rejectingLedger returns an error for the name "refuse".
 type rejectingLedger struct{ *ledger }
 
-func (m rejectingLedger) add(ctx context.Context, name string) (int64, error) {
+func (l rejectingLedger) add(ctx context.Context, name string) (int64, error) {
 	if name == "refuse" {
 		return 0, status.Error(codes.FailedPrecondition, "no")
 	}
-	return m.ledger.add(ctx, name)
+	return l.ledger.add(ctx, name)
 }
 
 // A handler's error is not returned by a one-way call, but is counted in the client's Monitor.
@@ -152,11 +152,11 @@ type oneWayForwarder struct {
 	other *grpc.ClientConn
 }
 
-func (n *oneWayForwarder) add(ctx context.Context, name string) (int64, error) {
-	if err := addOneWay(ctx, n.other, name); err != nil {
+func (f *oneWayForwarder) add(ctx context.Context, name string) (int64, error) {
+	if err := addOneWay(ctx, f.other, name); err != nil {
 		return 0, err
 	}
-	return n.ledger.add(ctx, name)
+	return f.ledger.add(ctx, name)
 }
 
 // A handler's one-way call is an ordinary nested call, which the group makes exactly once.

@@ -24,9 +24,9 @@ type crashingCounter struct {
 	beforeAdd func(name string)
 }
 
-func (d *crashingCounter) add(ctx context.Context, name string) (int64, error) {
-	d.beforeAdd(name)
-	return d.counter.add(ctx, name)
+func (c *crashingCounter) add(ctx context.Context, name string) (int64, error) {
+	c.beforeAdd(name)
+	return c.counter.add(ctx, name)
 }
 
 // A request crashes every process that executes it. After two primaries have crashed, the client

@@ -306,7 +306,7 @@ func TestFailedDiskStopsOnlyItsReplica(t *testing.T) {
 				err, load.losses, load.calls()-before)
 		}
 		if err := c.AwaitExit(0); err == nil || !strings.Contains(err.Error(), "the disk is broken") {
-			t.Errorf("Serve returned %v", err)
+			t.Errorf("Serve returned %v, want the disk's error", err)
 		}
 	})
 }
@@ -363,7 +363,7 @@ func TestIncompatibleVersionCannotRecoverJournal(t *testing.T) {
 		c.Start(0)
 		if err := c.AwaitExit(0); err == nil ||
 			!strings.Contains(err.Error(), `replica.WithCompatibleVersions("1")`) {
-			t.Errorf("Serve returned %v", err)
+			t.Errorf("Serve returned %v, want an error that suggests WithCompatibleVersions", err)
 		}
 		options = append(options, replica.WithCompatibleVersions("1"))
 		c.Start(0)
@@ -398,7 +398,7 @@ func TestJournalOfAnotherReplicaIsRejected(t *testing.T) {
 		c.Start(other)
 		err := c.AwaitExit(other)
 		if owner := new(disks.OwnerError); !errors.As(err, &owner) || owner.Has.Replica != "replica1" {
-			t.Errorf("Serve returned %v", err)
+			t.Errorf("Serve returned %v, want an OwnerError that names replica1", err)
 		}
 		journals["replica1"].Crash()
 		journals["replica1"] = fakedisk.New(disks.Async, 0)
@@ -536,10 +536,10 @@ func TestReplicaWithHungDiskIsEvicted(t *testing.T) {
 				return []replica.Option{replica.WithJournal(hanging.Open())}
 			}))
 		load := startCallers(t, 3, func(host string) *grpc.ClientConn { return c.Dial(host) })
-		for round := range 2 { // as the primary, and as a backup
+		for round := range 2 { // replica 0 is the primary in round 0 and a backup in round 1
 			time.Sleep(100 * time.Millisecond)
 			if isPrimary := c.Primary() == 0; isPrimary != (round == 0) {
-				t.Fatalf("round %d: replica 0 is primary: %v", round, isPrimary)
+				t.Fatalf("round %d: replica 0 is primary = %v, want true only in round 0", round, isPrimary)
 			}
 			hanging.Hang(true)
 			c.AwaitInSync(2)

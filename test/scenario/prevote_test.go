@@ -23,7 +23,8 @@ func refuseBoth(c *understudytest.Cluster, a, b string) {
 	c.Network().Refuse(simnet.Link{From: b, To: a})
 }
 
-// resetAtBackup is the worst case: the backup notices at once, the primary only by a timeout.
+// resetAtBackup partitions a link and resets only the backup's end. This is the worst case: the
+// backup notices at once, the primary only after a timeout.
 func resetAtBackup(c *understudytest.Cluster, backup, other string) {
 	c.Network().ResetEnd(backup, other)
 	partition(c, backup, other)
@@ -55,8 +56,9 @@ func hostNames(prefix string, n int) (names []string) {
 	return names
 }
 
-// dialWitnesses connects n idle clients and returns their hosts. A test that needs a live primary
-// to be deposed disconnects them from it.
+// dialWitnesses connects n idle clients and returns their hosts. A backup asks such witnesses to
+// confirm that the primary is unreachable, so a test that needs a live primary to be deposed
+// disconnects them from it.
 func dialWitnesses(t *testing.T, c *understudytest.Cluster, n int) []string {
 	hosts := hostNames("witness", n)
 	for _, host := range hosts {
@@ -69,7 +71,8 @@ func dialWitnesses(t *testing.T, c *understudytest.Cluster, n int) []string {
 
 // Backups that reach etcd and each other, but not the primary, are evicted and no call fails.
 func TestIsolatedBackupIsEvicted(t *testing.T) {
-	// Clients that send to every replica, that let the primary relay, and that are idle.
+	// The pause between calls decides whether a client sends to every replica, lets the primary
+	// relay its requests, or is idle.
 	pauses := []time.Duration{10 * time.Millisecond, 300 * time.Millisecond, time.Hour}
 	for i, tc := range []struct{ replicas, isolated, clientsCutOff int }{
 		{2, 1, 2}, {2, 1, 0}, {3, 1, 2}, {3, 1, 0}, {3, 2, 2}, {3, 2, 1}, {3, 2, 0}, {5, 1, 2}, {5, 3, 2},
@@ -130,7 +133,8 @@ func timeToElection(c *understudytest.Cluster) time.Duration {
 	return time.Since(start)
 }
 
-// Witnesses cost a failover no more than a round trip. A survivor without any still takes over.
+// Asking witnesses (clients and other backups) to confirm the primary's failure delays a failover
+// by at most a round trip. A backup without witnesses still takes over, but later.
 func TestPreVoteDelayAfterPrimaryFailure(t *testing.T) {
 	const ms = time.Millisecond
 	for _, tc := range []struct {
@@ -172,8 +176,9 @@ func TestPreVoteDelayAfterPrimaryFailure(t *testing.T) {
 	}
 }
 
-// A backup that the primary does not evict waits for the primary's registration to expire, if the
-// MinInSync floor keeps it in-sync or if its election would abandon clients.
+// An isolated backup that has not been evicted campaigns only after the primary's registration
+// expires, if MinInSync keeps it in the in-sync set or if the primary has clients that it cannot
+// reach.
 func TestUnwitnessedBackupWaitsForPrimaryRegistration(t *testing.T) {
 	for _, tc := range []struct{ minInSync, clients int }{{2, 0}, {1, 1}} {
 		t.Run(fmt.Sprintf("%+v", tc), func(t *testing.T) {
@@ -204,7 +209,7 @@ func TestUnwitnessedBackupWaitsForPrimaryRegistration(t *testing.T) {
 }
 
 // After an etcd outage the primary cannot renew its lease while a backup is unreachable. Clients
-// that reach both are witnesses then, or the group would stall until the partition heals.
+// that reach both must then report the primary as failed, so that the backup can take over.
 func TestClientsWitnessExpiredPrimaryLease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 2, registerLedger, understudytest.Logger(verbose))
@@ -215,7 +220,7 @@ func TestClientsWitnessExpiredPrimaryLease(t *testing.T) {
 		refuseBoth(c, "replica1", "replica0")
 		c.Store().SetDown(false)
 		if took := timeToElection(c); took > time.Second {
-			t.Errorf("the election took %v", took)
+			t.Errorf("the election took %v, want at most 1s", took)
 		}
 		healLink(c, "replica1", "replica0")
 		l.settle(allExcept(2))
@@ -230,7 +235,7 @@ func TestLeaseIsRenewedDespiteIsolatedBackup(t *testing.T) {
 	}{
 		{2, 1, []string{"replica0", "client"}},
 		{3, 2, []string{"replica0", "replica2", "client"}},
-		{3, 1, []string{"replica0"}}, // replica2 vetoes its campaign
+		{3, 1, []string{"replica0"}}, // replica2 vetoes replica1's campaign
 	} {
 		runFloor(t, fmt.Sprint(tc), tc.replicas, registerLedger, func(t *testing.T, g floorGroup) {
 			epoch := g.View().Epoch
@@ -249,8 +254,9 @@ func TestLeaseIsRenewedDespiteIsolatedBackup(t *testing.T) {
 	}
 }
 
-// The first client of a group is a witness without a session, unless it reaches the primary.
-func TestNewClientIsWitness(t *testing.T) {
+// A new client that has no session yet can confirm to a backup that the primary has failed. It does
+// not do so if it reaches the primary.
+func TestNewClientConfirmsPrimaryFailure(t *testing.T) {
 	for _, crashed := range []bool{true, false} {
 		t.Run(fmt.Sprint("crashed=", crashed), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -274,8 +280,9 @@ func TestNewClientIsWitness(t *testing.T) {
 	}
 }
 
-// The primary and its clients reach only etcd, and the floor retains the backups. New clients must
-// be able to start a failover, because the primary's registration never expires.
+// The primary and its clients are partitioned from the backups, which stay in the in-sync set
+// because of MinInSync. New clients must be able to start a failover, because the primary still
+// reaches etcd and its registration never expires.
 func TestNewClientReplacesIsolatedPrimary(t *testing.T) {
 	runFloor(t, "stable", 3, registerLedger, func(t *testing.T, g floorGroup) {
 		linkFault(refuseBoth).between(g.Cluster, []string{"replica0", "client"}, []string{"replica1", "replica2"})

@@ -97,9 +97,9 @@ func runRollingUpgrade(t *testing.T, level understudy.Level) {
 		understudytest.Journals(disks.Async))
 	l := &load{t: t, c: c, stop: make(chan struct{})}
 	l.setPause(time.Millisecond)
-	former := l.addClient("former")
+	removeOldClient := l.addClient("former")
 	wire.Protocol = next
-	latter := l.addClient("latter") // a client may be upgraded first
+	removeNewClient := l.addClient("latter") // a client may be upgraded first
 	for i, as := range []uint32{next, next, now, next, next} {
 		wire.Protocol = as
 		restart(t, c, []int{0, 1, 1, 2, 1}[i])
@@ -122,7 +122,7 @@ func runRollingUpgrade(t *testing.T, level understudy.Level) {
 	}
 	wantError("a client is old", finalizeUpgrade(t, c, next), "1 connected clients do not support protocol 2")
 	last := l.addClient("last")
-	former()
+	removeOldClient()
 	last()
 	wantError("a replica is old", finalizeUpgrade(t, c, next), "replicas do not support protocol 2", ": replica2")
 	wire.Protocol = next
@@ -141,21 +141,21 @@ func runRollingUpgrade(t *testing.T, level understudy.Level) {
 	_, err := add(t.Context(), c.Dial("old"), "old")
 	wantError("an old client", err, "the group's protocol is 2, but this client supports 1", "newer version")
 	if status.Code(err) != codes.FailedPrecondition {
-		t.Error(err)
+		t.Errorf("the old client's call returned %v, want FailedPrecondition", err)
 	}
 	backup := (c.Primary() + 1) % 3
 	restart(t, c, backup)
 	err = c.AwaitExit(backup)
 	wantError("an old replica", err, "the group's protocol is 2, but this replica supports 1", "newer version")
 	if mismatch := new(replica.MismatchError); !errors.As(err, &mismatch) || mismatch.Field != "protocol" {
-		t.Error(err)
+		t.Errorf("the old replica exited with %v, want a protocol MismatchError", err)
 	}
 	wire.Protocol = next + 1 // also supports version 2
 	c.Start(backup)
 	c.AwaitInSync(3)
 	restart(t, c, c.Primary())
 	c.AwaitInSync(3)
-	latter()
+	removeNewClient()
 	c.AwaitExecuted()
 	l.check(allExcept(3))
 }

@@ -42,7 +42,7 @@ func TestReleaseKeepsTimerOfMissingMethod(t *testing.T) {
 		d.restart(release1, 0)
 		time.Sleep(3 * timerDelay) // the new release is primary and fires only the second timer
 		if s := d.Replica(0).Status(); s.FirstMismatch != nil {
-			t.Errorf("mismatch: %+v", s.FirstMismatch)
+			t.Errorf("unexpected output mismatch between the releases: %+v", s.FirstMismatch)
 		}
 		d.restart(release1, 1)
 		time.Sleep(time.Second)
@@ -92,7 +92,8 @@ func TestQuarantineAppliesToRecoverFrom(t *testing.T) {
 	})
 }
 
-// The replica runs the primary's build, so it finds the mismatch only after its election.
+// A faulty passive backup reports the same version as the primary, so it detects that its output
+// differs only when it replays the log after its election.
 func TestQuarantinedPrimaryHandsOverInsideSideEffect(t *testing.T) {
 	for _, minInSync := range []int{1, 2} {
 		for _, standby := range []replica.Standby{replica.Warm, replica.Cold} {
@@ -201,7 +202,7 @@ func TestStaleDirectoryDefersToQuarantinedPeer(t *testing.T) {
 					d.start(r, 0)
 					time.Sleep(15 * time.Second)
 					if got, err := d.call("List", ""); err == nil {
-						t.Fatalf("the group serves %q", got)
+						t.Fatalf("List returned %q, want the group to refuse calls", got)
 					}
 					want := "Ann Bob"
 					if promote {

@@ -54,7 +54,7 @@ func TestReadsAreNotOrdered(t *testing.T) {
 				t.Errorf("get() = %d, %v; want 1", n, err)
 			}
 			if took := time.Since(began); took > 2*time.Millisecond {
-				t.Errorf("a read took %v", took)
+				t.Errorf("a read took %v, want at most 2ms", took)
 			}
 		}
 		if now := c.Replica(0).Status().Executed; now != executed {
@@ -125,8 +125,9 @@ func TestDeposedPrimaryServesNoStaleReads(t *testing.T) {
 	})
 }
 
-// A takeover does not wait for a detached reader. The old primary must therefore replicate that
-// session's reads like writes, or they could be stale.
+// A takeover does not wait for a detached session, whose client is disconnected from the backup.
+// The old primary must therefore replicate that session's reads like writes, or they could be
+// stale.
 func TestDetachedSessionGetsNoStaleReads(t *testing.T) {
 	forEachLevel(t, 4, func(t *testing.T, level understudy.Level, k int) {
 		c := understudytest.New(t, 2, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
@@ -172,7 +173,7 @@ func (s *torn) Snapshot() (func(io.Writer) error, error) {
 func (s *torn) Restore(io.Reader) error { return nil }
 
 // A read-only method never overlaps with an ordered handler.
-func TestReadsSeeWholeTurns(t *testing.T) {
+func TestReadsSeeNoPartialWrites(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 1, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 			state := &torn{}

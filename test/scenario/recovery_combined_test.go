@@ -15,7 +15,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// forEachMode runs f on a group with one item. upgrade changes the release of later processes.
+// forEachMode runs f on a group that holds the item "a": with active backups, with MinInSync 2, and
+// with cold passive backups. After f calls upgrade, replicas start as version 2.
 func forEachMode(t *testing.T, f func(g *scriptGroup, upgrade func())) {
 	for name, mode := range map[string]replica.Option{
 		"active": replica.WithMinInSync(1), "floor": replica.WithMinInSync(2),
@@ -58,7 +59,7 @@ func (g *scriptGroup) awaitPoison() {
 	})
 }
 
-func TestRecoveryWithOverdueEffect(t *testing.T) {
+func TestRecoveryRunsSideEffectOfOverdueTimer(t *testing.T) {
 	forEachMode(t, func(g *scriptGroup, upgrade func()) {
 		g.openStream("add:b")
 		g.run("timer:once:c")
@@ -151,7 +152,7 @@ func TestCrashLoopEndsWithFixedRelease(t *testing.T) {
 
 // A copied data directory must stay marked as a copy while it waits for the other replicas, even
 // across a checkpoint.
-func TestCopyWaitsAcrossStopAndUpgrade(t *testing.T) {
+func TestCopiedDirectoryWaitsForPeersAcrossStopAndUpgrade(t *testing.T) {
 	for _, age := range []time.Duration{0, 35 * time.Second} {
 		synctest.Test(t, func(t *testing.T) {
 			c := newRollbackCluster(t, understudy.Stable, disks.Sync, replica.WithVersion("1"))
@@ -239,7 +240,7 @@ func TestStaleSoleReplicaNeedsForceRecovery(t *testing.T) {
 		c := newRollbackCluster(t, understudy.Stable, disks.Sync)
 		c.shutDown(false, 2, 1)
 		old := c.disks[0].Snapshot()
-		c.write(5) // only the watermark of the graceful stop covers these
+		c.write(5) // etcd learns of these writes only at the graceful stop
 		c.shutDown(true, 0)
 		c.disks[0] = old
 		c.boot(2*time.Second, 0)
@@ -253,7 +254,7 @@ func TestStaleSoleReplicaNeedsForceRecovery(t *testing.T) {
 	})
 }
 
-func TestRepeatedRecoveryNamesTheRemedy(t *testing.T) {
+func TestSecondRecoverFromRequiresReplaceGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newRollbackCluster(t, understudy.Stable, disks.Sync)
 		c.outage()

@@ -62,7 +62,7 @@ func (s *scriptService) run(ctx context.Context, in *script) (out *script, err e
 		switch op {
 		case "add":
 			s.items = append(s.items, arg)
-		case "once": // takes a second, and adds its result
+		case "once": // run a 1 s side effect and append its result
 			var result []byte
 			result, err = understudy.SideEffect(ctx, func(ctx context.Context) ([]byte, error) {
 				s.group.keys.Store(understudy.IdempotencyKey(ctx), true)
@@ -89,7 +89,7 @@ func (s *scriptService) run(ctx context.Context, in *script) (out *script, err e
 			}
 		case "reject":
 			err = status.Error(codes.InvalidArgument, "rejected")
-		case "die": // on every replica, or on the given one
+		case "die": // crash every replica, or only the one whose index is arg
 			if arg == "" || arg == fmt.Sprint(s.index) {
 				s.group.crash(s.index)
 			}
@@ -102,7 +102,8 @@ func (s *scriptService) run(ctx context.Context, in *script) (out *script, err e
 	return out, nil
 }
 
-// open runs each message. The first message is the cleanup script.
+// open handles a stream and runs each message as a script. The first message is deferred: it runs
+// as cleanup when the stream ends.
 func (s *scriptService) open(stream grpc.ServerStream) error {
 	cleanup := new(script)
 	if err := stream.RecvMsg(cleanup); err != nil {
@@ -181,7 +182,7 @@ func (g *scriptGroup) kill(replicas ...int) {
 	}
 }
 
-// startRecovery kills the group, empties etcd, and starts replica 0 with RecoverFrom.
+// startRecovery kills the group, empties etcd, and starts replica 0 with WithRecoverFrom.
 func (g *scriptGroup) startRecovery() {
 	g.kill(0, 1)
 	g.Store().Restore(nil)
@@ -274,7 +275,7 @@ func TestRecoveryKeepsPendingWork(t *testing.T) {
 		keys    int
 	}{
 		{"timers", func(g *scriptGroup) { g.run("timer:add:a timer:add:b") }, "a b", 0},
-		{"Once", func(g *scriptGroup) { g.begin("SideEffect") }, "a b c", 2},
+		{"SideEffect", func(g *scriptGroup) { g.begin("once:a once:b timer:add:c") }, "a b c", 2},
 		{"Go", func(g *scriptGroup) { g.begin("go:once:a go:once:a") }, "a a", 2},
 		{"stream", func(g *scriptGroup) { g.openStream("once:b timer:add:c", "once:a") }, "a b c", 2},
 	} {
@@ -343,9 +344,9 @@ func TestCallingGroupResumesAfterRecovery(t *testing.T) {
 		back.finishRecovery()
 		front.run("call:add:d read")
 
-		front.restart() // the caller's state still names the first group
+		front.restart() // the caller's state still has the callee's original group ID
 		if got := front.run("call:add:e read"); got != "a b c d e" {
-			t.Errorf("the called group has %q", got)
+			t.Errorf("the called group has items %q, want a to e", got)
 		}
 		front.wantItems("answered")
 	})

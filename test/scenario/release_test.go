@@ -25,7 +25,7 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
-// release is the code of one version of the guest list.
+// release describes one version of the guestList service.
 type release struct {
 	version string
 	defect  string // how it handles Add: "rejects", "lowers", "drops" (the method), "effect" or ""
@@ -80,7 +80,8 @@ func (g *guestList) add(ctx context.Context, in *wrapperspb.StringValue) (*wrapp
 
 const timerDelay = 5 * time.Second
 
-// list returns the guests; on request in an order that depends on when it runs.
+// list returns the guests. The request "schedule" also sets two timers, and "unsorted" simulates
+// map iteration order by reversing the list if deployment.reversed is set.
 func (g *guestList) list(ctx context.Context, in *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {
 	if now := understudy.Now(ctx); in.GetValue() == "schedule" {
 		_ = understudy.Schedule(ctx, now.Add(timerDelay), "/guests.Add/Do", wrapperspb.String("Late"))
@@ -103,8 +104,8 @@ type deployment struct {
 	*understudytest.Cluster
 	t        *testing.T
 	conn     *grpc.ClientConn
-	next     release          // of the next process that starts
-	options  []replica.Option // of the next process that starts
+	next     release          // release of the next process that starts
+	options  []replica.Option // options of the next process that starts
 	effects  atomic.Int32
 	reversed atomic.Bool
 }
@@ -179,19 +180,20 @@ func (d *deployment) wantGuests(want string) {
 	}
 }
 
-// wantRefusal checks that the group does not serve, and that replica i names the first Add.
+// wantRefusal checks that the group refuses calls, and that replica i reports a replay mismatch at
+// the first Add call.
 func (d *deployment) wantRefusal(i int) {
 	d.t.Helper()
 	time.Sleep(3 * time.Second)
 	if got, err := d.call("List", ""); err == nil {
-		d.t.Fatalf("the group serves %q", got)
+		d.t.Fatalf("List returned %q, want the group to refuse calls", got)
 	}
 	if s := d.Replica(i).Status(); !strings.Contains(s.NotReadyReason, "/guests.Add/Do") || s.FirstMismatch == nil ||
 		s.FirstMismatch.OrderNum != 2 {
 		d.t.Fatalf("replica %d: reason %q, mismatch %+v; want entry 2", i, s.NotReadyReason, s.FirstMismatch)
 	}
 	if n := d.effects.Load(); n != 0 {
-		d.t.Errorf("the replay performed %d side effects", n)
+		d.t.Errorf("the replay performed %d side effects, want 0", n)
 	}
 }
 
@@ -325,7 +327,7 @@ func TestReleasePromoteAcceptsReplayedState(t *testing.T) {
 func TestReleaseCompatibleReplayServes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := newDeployment(t, 3, disks.Sync)
-		if _, err := d.call("Add", ""); status.Code(err) != codes.InvalidArgument { // the text names the version
+		if _, err := d.call("Add", ""); status.Code(err) != codes.InvalidArgument { // the message varies by version
 			t.Fatal(err)
 		}
 		d.add(0, "Vip", "Ann")
@@ -375,7 +377,7 @@ func TestReleaseOnPassiveBackup(t *testing.T) {
 		run("yields", 3, func(d *deployment) { d.Kill(0); d.wantGuests("Ann Bob") })
 		run("stop", 2, func(d *deployment) {
 			d.stop(0)
-			if d.next.version != release1.version { // it has the primary's state, but its release is known to differ
+			if d.next.version != release1.version { // its state is correct, but its release is quarantined
 				d.promote(1)
 			}
 			d.wantGuests("Ann Bob")

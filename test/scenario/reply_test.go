@@ -116,15 +116,15 @@ func TestReadEndsWithItsCall(t *testing.T) {
 			}
 			began := time.Now()
 			if _, err := get(ctx, reader); status.FromContextError(want).Code() != status.Code(err) {
-				t.Errorf("the read: %v", err)
+				t.Errorf("the read returned %v, want %v", err, want)
 			}
 			cancel()
 			if _, err := add(t.Context(), writer, "x"); err != nil || time.Since(began) > 1100*time.Millisecond {
-				t.Errorf("after %v another client's call: %v", time.Since(began), err)
+				t.Errorf("the next write ended after %v with %v, want success within 1.1s", time.Since(began), err)
 			}
 		}
 		if len(ended) != 2 || !errors.Is(ended[1], context.Canceled) {
-			t.Errorf("the handlers ended with %v", ended)
+			t.Errorf("the handlers' contexts ended with %v, want two errors, the second Canceled", ended)
 		}
 	})
 }

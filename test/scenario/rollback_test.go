@@ -185,8 +185,8 @@ func TestPrimaryRepairsRolledBackStore(t *testing.T) {
 	}
 }
 
-// An in-sync replica restarts while the store is stale. If a later record could have been lost with
-// it, the group waits for the operator.
+// An in-sync replica restarts while the store is rolled back. If that replica may have been the
+// only one to know of a newer group record, the group waits for the operator.
 func TestRestartWhileStoreIsRolledBack(t *testing.T) {
 	for name, tc := range map[string]struct {
 		restart int
@@ -214,7 +214,7 @@ func TestRestartWhileStoreIsRolledBack(t *testing.T) {
 					before := c.View()
 					time.Sleep(repairTimeout)
 					if now := c.View(); now.InSyncRevision != before.InSyncRevision || now.Epoch != before.Epoch {
-						t.Fatalf("the record was changed to %+v", now)
+						t.Fatalf("the group's record changed to %+v without the operator's confirmation", now)
 					}
 					c.confirmRecord("replica2")
 				}
@@ -248,7 +248,7 @@ func TestDeposedPrimaryDoesNotRepairStore(t *testing.T) {
 		heal()
 		time.Sleep(3 * time.Second)
 		if c.View().InSyncRevision != fence {
-			t.Fatalf("the deposed primary wrote %+v", c.View())
+			t.Fatalf("the deposed primary overwrote the group's record with %+v", c.View())
 		}
 		c.Link(1).Heal()
 		c.Link(2).Heal()

@@ -333,7 +333,7 @@ func TestLargeMessagesAndStatesSurviveAFailover(t *testing.T) {
 }
 
 // Calls blocked on a client's full retry buffer continue as soon as the backups have the earlier
-// requests, without waiting for the periodic update of the stable point.
+// requests, without waiting for the primary's periodic report of what is replicated.
 func TestFullRetryBufferDrainsPromptly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose))
@@ -349,7 +349,7 @@ func TestFullRetryBufferDrainsPromptly(t *testing.T) {
 		}
 		l.wg.Wait()
 		if took := time.Since(began); took > 100*time.Millisecond {
-			t.Errorf("40 calls of 1 MiB took %v", took)
+			t.Errorf("40 calls of 1 MiB took %v, want at most 100ms", took)
 		}
 		l.settle(allExcept(3))
 	})

@@ -58,7 +58,7 @@ func TestOneWayCallsWaitForFirstSessionOnlyOnce(t *testing.T) {
 			}
 		}
 		if took := time.Since(start); took > time.Second {
-			t.Errorf("the calls took %v", took)
+			t.Errorf("five one-way calls took %v, want at most 1s in total", took)
 		}
 	})
 }
@@ -89,7 +89,7 @@ func TestStopCheckpointsAfterSlowTurnWithinDeadline(t *testing.T) {
 			c.Start(n - 1)
 			time.Sleep(8 * time.Second)
 			if len(runs) > 0 {
-				t.Errorf("group of %d: the restart replayed the call", n)
+				t.Errorf("group of %d: the restart replayed the call, want Stop to have checkpointed it", n)
 			}
 		})
 	}

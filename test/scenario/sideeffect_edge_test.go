@@ -20,10 +20,10 @@ import (
 )
 
 // slowEffect runs a side effect that sleeps for the given duration and returns it as a string.
-func slowEffect(ctx context.Context, takes time.Duration) (string, error) {
+func slowEffect(ctx context.Context, delay time.Duration) (string, error) {
 	b, err := understudy.SideEffect(ctx, func(context.Context) ([]byte, error) {
-		time.Sleep(takes)
-		return []byte(takes.String()), nil
+		time.Sleep(delay)
+		return []byte(delay.String()), nil
 	})
 	return string(b), err
 }
@@ -114,7 +114,7 @@ func TestCallCycleThroughReadOnlyMethodFailsFast(t *testing.T) {
 				began := time.Now()
 				err := begin(a.Dial("client"))(ctx)
 				if took := time.Since(began); took > time.Second {
-					t.Errorf("call ended after %v with %v", took, err)
+					t.Errorf("call ended after %v with %v, want it to end within 1s", took, err)
 				}
 			})
 		})
@@ -145,7 +145,7 @@ func TestSideEffectResultsOfOneCallAreLimited(t *testing.T) {
 		}{{"before", codes.OK}, {"much", codes.ResourceExhausted}, {"after", codes.OK}} {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			if _, err := add(ctx, conn, call.name); status.Code(err) != call.want {
-				t.Errorf("%s: %v", call.name, err)
+				t.Errorf("call %q returned %v, want %v", call.name, err, call.want)
 			}
 			cancel()
 		}
@@ -183,7 +183,7 @@ func TestNestedCallHonorsContextAndCallOptions(t *testing.T) {
 			}
 		}
 		if _, err := add(t.Context(), conn, "cancelled"); status.Code(err) != codes.Canceled {
-			t.Errorf("a call with a cancelled context: %v", err)
+			t.Errorf("call with a canceled context returned %v, want Canceled", err)
 		}
 		front.AwaitExecuted()
 		for i := range finished {

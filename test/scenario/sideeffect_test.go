@@ -261,7 +261,7 @@ func TestHandoverWaitsForSideEffects(t *testing.T) {
 		before := c.View().InSync
 		for i := range 10 {
 			if err := c.Replica(c.Primary()).Handover(t.Context(), ""); err != nil {
-				t.Errorf("iteration %d: %v", i, err)
+				t.Errorf("handover %d failed: %v", i, err)
 			}
 			if after := c.View().InSync; fmt.Sprint(after) != fmt.Sprint(before) {
 				t.Fatalf("handover %d: in-sync set changed from %v to %v", i, before, after)

@@ -29,9 +29,9 @@ type sizes struct{ ledger }
 
 func (s *sizes) answer(in string) string {
 	var size int
-	var takes string
-	_, _ = fmt.Sscan(in, &size, &takes)
-	d, _ := time.ParseDuration(takes)
+	var delay string
+	_, _ = fmt.Sscan(in, &size, &delay)
+	d, _ := time.ParseDuration(delay)
 	time.Sleep(d)
 	return strings.Repeat("y", size)
 }
@@ -73,8 +73,8 @@ func registerSizes(s grpc.ServiceRegistrar) replica.Snapshotter {
 }
 
 // do makes a unary call with the given handler duration and approximate request size.
-func do(ctx context.Context, conn *grpc.ClientConn, takes time.Duration, bytes int) error {
-	return conn.Invoke(ctx, "/test.Sizes/Do", wrapperspb.String("0 "+takes.String()+" "+strings.Repeat("x", bytes)),
+func do(ctx context.Context, conn *grpc.ClientConn, delay time.Duration, bytes int) error {
+	return conn.Invoke(ctx, "/test.Sizes/Do", wrapperspb.String("0 "+delay.String()+" "+strings.Repeat("x", bytes)),
 		new(wrapperspb.StringValue))
 }
 
@@ -285,8 +285,8 @@ func TestFullBackupsLoseNothing(t *testing.T) {
 	}
 }
 
-// TestBusyStreamsDoNotFailMultiplexedCalls: streams and multiplexed calls queue up on one
-// connection during a slow turn, and none of them fails.
+// Streams and multiplexed calls queue up on one connection behind a slow handler, and none of them
+// fails.
 func TestBusyStreamsDoNotFailMultiplexedCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerSizes, understudytest.Logger(verbose),

@@ -93,7 +93,7 @@ func (c *rollbackCluster) boot(delay time.Duration, order ...int) {
 	}
 }
 
-// checkIntact checks that the group is complete and has lost nothing.
+// checkIntact checks that all replicas are in sync and that no write was lost.
 func (c *rollbackCluster) checkIntact() {
 	c.t.Helper()
 	c.Primary()
@@ -185,7 +185,8 @@ func (c *rollbackCluster) rollBack(checkpoint bool) {
 	c.disks[2] = old
 }
 
-// The intact replica answers the stale one and fails again before the takeover is complete.
+// A replica with a stale data directory takes over. A peer with current data answers it, and
+// crashes again before the takeover is complete.
 func TestStaleReplicaWaitsForPeerThatFailsAgain(t *testing.T) {
 	for checkpoint, absence := range map[bool]time.Duration{true: 30 * time.Second, false: 12 * time.Second} {
 		t.Run(fmt.Sprint("checkpoint=", checkpoint), func(t *testing.T) {
@@ -217,7 +218,7 @@ func TestJournalAheadIsSetAside(t *testing.T) {
 				c.boot(time.Second, 0)
 				c.log.want(t, "cannot set aside")
 				if inSync := c.View().InSync; len(inSync) != 1 {
-					t.Fatalf("in sync: %v, although the journal could not be set aside", inSync)
+					t.Fatalf("in-sync set = %v, want replica 0 excluded until its journal is set aside", inSync)
 				}
 				c.disks[0].Fill(false)
 				c.AwaitInSync(2)
@@ -249,7 +250,8 @@ func TestJournalAheadIsSetAside(t *testing.T) {
 	}
 }
 
-// A directory from an earlier incarnation counts as a lost disk: with Async an operator decides.
+// A data directory from before the replica last rejoined counts as a lost disk. With Async
+// journals, an operator must then force the recovery.
 func TestEarlierIncarnationNeedsOperatorWithAsync(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newRollbackCluster(t, understudy.Stable, disks.Async)

@@ -19,9 +19,9 @@ func TestStreamHandlerSeesCallerLeave(t *testing.T) {
 	t.Parallel()
 	type cluster = *understudytest.Cluster
 	type conn = *grpc.ClientConn
-	type leaves func(cluster, conn, context.CancelFunc)
+	type leaveFunc func(cluster, conn, context.CancelFunc)
 	for name, tt := range map[string]struct {
-		leave            leaves
+		leave            leaveFunc
 		earliest, latest time.Duration
 	}{
 		"cancels": {func(_ cluster, _ conn, cancel context.CancelFunc) { cancel() },

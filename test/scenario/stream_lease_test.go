@@ -41,7 +41,7 @@ func TestStreamOutputIsAcceptedPromptlyAfterIdlePeriod(t *testing.T) {
 				_, err = testservice.Receive(stream)
 			}
 			if took := time.Since(began); err != nil || took > 10*time.Millisecond {
-				t.Errorf("after %v: %v, %v", name, took, err)
+				t.Errorf("chat %q took %v and returned %v, want success within 10ms", name, took, err)
 			}
 		}
 		talk("nothing")

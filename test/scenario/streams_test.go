@@ -331,7 +331,7 @@ func TestReadOnlyStreamResumesAfterLastMessage(t *testing.T) {
 		for i := 1; i <= 20; i++ {
 			line, err := testservice.Receive(watch)
 			if err != nil || !strings.HasPrefix(line, fmt.Sprint(i, " ")) {
-				t.Fatalf("line %d is %q, %v", i, line, err)
+				t.Fatalf("Receive() of line %d = %q, %v; want that line number as a prefix", i, line, err)
 			}
 		}
 		wg.Wait()

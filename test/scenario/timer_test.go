@@ -214,7 +214,7 @@ func TestScheduleRejectsInvalidCalls(t *testing.T) {
 		conn := c.Dial("client")
 		for _, method := range []string{"/test.Counter/Get", "/test.Counter/None", ""} {
 			if _, err := add(t.Context(), conn, method); status.Code(err) != codes.InvalidArgument {
-				t.Errorf("%q: %v", method, err)
+				t.Errorf("Schedule(%q) returned %v, want InvalidArgument", method, err)
 			}
 		}
 		err := understudy.Schedule(t.Context(), time.Now(), "/test.Counter/Add", nil)
@@ -227,6 +227,6 @@ func TestScheduleRejectsInvalidCalls(t *testing.T) {
 // methodScheduler schedules the method that the request names.
 type methodScheduler struct{ *ledger }
 
-func (r *methodScheduler) add(ctx context.Context, name string) (int64, error) {
+func (s *methodScheduler) add(ctx context.Context, name string) (int64, error) {
 	return 0, understudy.Schedule(ctx, understudy.Now(ctx), name, wrapperspb.String(""))
 }

@@ -123,13 +123,13 @@ func (c *client) leave(graceful bool) func() {
 }
 
 // current waits until the client is up and returns its connection, or nil once stop is closed.
-func (c *client) current(stop <-chan struct{}) (conn *grpc.ClientConn, host string, called bool) {
+func (c *client) current(stop <-chan struct{}) (conn *grpc.ClientConn, host string, hasSession bool) {
 	for {
 		c.mu.Lock()
-		conn, host, called, back := c.conn, c.name(), c.hasSession, c.redialed
+		conn, host, hasSession, back := c.conn, c.name(), c.hasSession, c.redialed
 		c.mu.Unlock()
 		if conn != nil {
-			return conn, host, called
+			return conn, host, hasSession
 		}
 		select {
 		case <-back:
@@ -184,11 +184,11 @@ func (c *client) runReader(worker int, stop <-chan struct{}) {
 
 // call waits for a connection and makes a call. It returns false if stop is closed first.
 func (c *client) call(m Call, deadline time.Duration, stop <-chan struct{}) (Call, bool) {
-	conn, host, called := c.current(stop)
+	conn, host, hasSession := c.current(stop)
 	if conn == nil {
 		return m, false
 	}
-	m.Host, m.OpensSession = host, !called
+	m.Host, m.OpensSession = host, !hasSession
 	m = c.r.call(conn, m, deadline)
 	if m.Outcome == Accepted {
 		c.mu.Lock()

@@ -91,7 +91,7 @@ func (v *verifier) checkCopies() {
 		}
 		v.rec.Coverage.add(copiesCounted, 1)
 		if c.Copies < p.MinInSync {
-			v.failf("floor: %v was acknowledged with %d copies, MinInSync is %d", c, c.Copies, p.MinInSync)
+			v.failf("too few copies: %v was acknowledged with %d copies, MinInSync is %d", c, c.Copies, p.MinInSync)
 		}
 	}
 }

@@ -30,7 +30,7 @@ type hostile struct {
 	wg     sync.WaitGroup
 
 	streams  []stream
-	seqNum   uint64 // the last one used
+	seqNum   uint64 // last sequence number used
 	requests int
 
 	mu                           sync.Mutex // guards the fields below

@@ -91,9 +91,9 @@ func (h *hostile) sendInputs(method string, id uint64, inputs []rawInput, reads 
 		Outstanding: inputs[0].header.Outstanding, DestEpoch: orderstate.Epoch(h.epoch), Token: h.token,
 		StreamFields: &wire.StreamFields{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN}}
 	h.mu.Unlock()
-	conn, lasts := h.conns[hostIndex(h.r.nemesis.host("primary"))], h.d.between(10*time.Millisecond, 3*time.Second)
+	conn, timeout := h.conns[hostIndex(h.r.nemesis.host("primary"))], h.d.between(10*time.Millisecond, 3*time.Second)
 	h.wg.Go(func() {
-		ctx, cancel := context.WithTimeout(h.ctx, lasts)
+		ctx, cancel := context.WithTimeout(h.ctx, timeout)
 		defer cancel()
 		ctx = metadata.AppendToOutgoingContext(ctx, wire.HeaderKey, opening.MetadataValue())
 		stream, err := conn.NewStream(ctx, &bidiDesc, "/"+streamService+"/"+method)

@@ -89,7 +89,7 @@ func (n *nemesis) isolate(mode string, side, rest []string) (heal func()) {
 }
 
 // affectsPrimary reports whether a fault may end or pause a process, change the store's data, move
-// the primary, or separate it from the store or a client. Unlisted kinds are assumed to.
+// the primary, or separate it from the store or a client. It returns true for unlisted kinds.
 func (f Fault) affectsPrimary() bool {
 	notBackup := func(role string) bool { return !strings.HasPrefix(role, "backup") }
 	switch f.Kind {

@@ -304,7 +304,8 @@ func (n *nemesis) restart(i int) {
 	n.disks.runs[i].began = n.r.elapsed()
 }
 
-// crashAt arms the trap, unless one is already armed.
+// crashAt arranges for the primary to crash at message f.K on link. It returns nil if another such
+// crash is pending.
 func (n *nemesis) crashAt(f Fault, link simnet.Link, primary string) func() {
 	t := &trap{victim: hostIndex(primary), link: link, left: f.K, before: f.Before, fired: make(chan struct{})}
 	n.mu.Lock()
@@ -331,7 +332,8 @@ func (n *nemesis) setTrap(t *trap) {
 	n.trap = t
 }
 
-// onWrite is called for every network write, and fires the trap when its count runs out.
+// onWrite is called for every network write. It triggers the crash that crashAt arranged once
+// enough messages have passed.
 func (n *nemesis) onWrite(l simnet.Link, _ int) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -26,7 +26,7 @@ type Plan struct {
 	Scope       Scope
 	Load        time.Duration // how long the workers make calls
 	HealAt      time.Duration // when all faults end
-	ThinkTime   time.Duration // mean pause between a worker's calls; much shorter around faults
+	ThinkTime   time.Duration // mean pause between a worker's calls; much shorter near faults
 	QuietClient int           // index of a client that rarely calls; -1 for none
 	MinInSync   int
 	// ReadPct is the chance, in percent, that a call is followed by a read-only call. If it is 0,

@@ -141,12 +141,12 @@ func (n *nemesis) recordDiskFault(i int, kind string) {
 // reap cleans up a crashed replica and applies its pending disk fault.
 func (n *nemesis) reap(i int) {
 	n.mu.Lock()
-	struck := n.disks.pending[i]
+	fault := n.disks.pending[i]
 	n.disks.pending[i] = ""
 	n.mu.Unlock()
 	n.r.nestedClient(i).inject((*simnet.Network).Kill)
 	n.r.cluster.Kill(i)
-	switch struck {
+	switch fault {
 	case "power cut":
 		n.r.disks[i].CutPower()
 	case "disk lost":
@@ -194,11 +194,11 @@ func (n *nemesis) needsForceRecovery() bool {
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	accepts := slices.ContainsFunc(n.lockedView().InSync, func(m election.Member) bool { return n.disks.lost[m] })
-	if accepts {
+	needed := slices.ContainsFunc(n.lockedView().InSync, func(m election.Member) bool { return n.disks.lost[m] })
+	if needed {
 		n.r.coverage.add(lossAccepted, 1)
 	}
-	return accepts
+	return needed
 }
 
 // wasDurable reports whether a write accepted at the given time reached all disks before any fault.

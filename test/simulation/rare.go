@@ -158,45 +158,45 @@ type countingHandler struct {
 	c Coverage
 }
 
-func (l countingHandler) Enabled(_ context.Context, level slog.Level) bool {
+func (h countingHandler) Enabled(_ context.Context, level slog.Level) bool {
 	return level >= slog.LevelInfo
 }
 
-func (l countingHandler) Handle(ctx context.Context, r slog.Record) error {
+func (h countingHandler) Handle(ctx context.Context, r slog.Record) error {
 	switch r.Message {
 	case "took over", "evicted member", "added joiner to the in-sync set", "opened session", storeStale,
 		"etcd data is no longer stale":
-		l.c.add(r.Message, 1)
+		h.c.add(r.Message, 1)
 	case mismatched:
-		l.c.add(mismatched, 1)
+		h.c.add(mismatched, 1)
 	case "recovered state from journal":
-		l.c.add(recovered, 1)
+		h.c.add(recovered, 1)
 	case "in-sync peer restarted from its journal":
-		l.c.add(adopted, 1)
+		h.c.add(adopted, 1)
 	case "catching up from journal":
-		l.c.add(caughtUp, 1)
+		h.c.add(caughtUp, 1)
 	case "evicting an unresponsive in-sync peer":
-		l.c.add("a takeover evicted a peer", 1)
+		h.c.add("a takeover evicted a peer", 1)
 	case "replacing the registration of a stopped predecessor":
-		l.c.add("a new process took its predecessor's name", 1)
+		h.c.add("a new process took its predecessor's name", 1)
 	case "rejoining as a new incarnation":
-		l.c.add("a primary was deposed", 1)
+		h.c.add("a primary was deposed", 1)
 	case "session detached from backup":
-		l.c.recordDetached("a session was detached", r)
+		h.c.recordDetached("a session was detached", r)
 	case "takeover skips detached session":
-		l.c.recordDetached("a takeover skipped a detached session", r)
+		h.c.recordDetached("a takeover skipped a detached session", r)
 	case "takeover timed out waiting for session":
 		r.Attrs(func(a slog.Attr) bool {
 			if a.Key == "connected" && a.Value.Bool() {
-				l.c.add("a takeover timed out on a connected session", 1)
+				h.c.add("a takeover timed out on a connected session", 1)
 			} else if a.Key == "connected" {
-				l.c.add("a takeover timed out on a disconnected session", 1)
+				h.c.add("a takeover timed out on a disconnected session", 1)
 			}
 			return true
 		})
 	}
-	if l.Handler.Enabled(ctx, r.Level) {
-		return l.Handler.Handle(ctx, r)
+	if h.Handler.Enabled(ctx, r.Level) {
+		return h.Handler.Handle(ctx, r)
 	}
 	return nil
 }
@@ -213,11 +213,11 @@ func (c *counts) recordDetached(event string, r slog.Record) {
 	})
 }
 
-func (l countingHandler) WithAttrs(as []slog.Attr) slog.Handler {
-	return countingHandler{l.Handler.WithAttrs(as), l.c}
+func (h countingHandler) WithAttrs(as []slog.Attr) slog.Handler {
+	return countingHandler{h.Handler.WithAttrs(as), h.c}
 }
-func (l countingHandler) WithGroup(name string) slog.Handler {
-	return countingHandler{l.Handler.WithGroup(name), l.c}
+func (h countingHandler) WithGroup(name string) slog.Handler {
+	return countingHandler{h.Handler.WithGroup(name), h.c}
 }
 
 // headers is a stats.Handler that measures the library's metadata on requests and replies.

@@ -140,7 +140,7 @@ func TestGroupStaysDownAfterAllReplicasLoseState(t *testing.T) {
 		}
 		for i := range 3 {
 			if s := c.Replica(i).Status(); s.Role != replica.RoleJoining || s.Executed != 0 {
-				t.Errorf("replica %d: %+v", i, s)
+				t.Errorf("status of replica %d = %+v, want joining with nothing executed", i, s)
 			}
 		}
 		if want := "the group is down"; !strings.Contains(log.String(), want) {

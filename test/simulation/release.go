@@ -18,7 +18,7 @@ import (
 // effect.
 type Upgrade struct {
 	// Strategy is "rolling" (one replica at a time), "full" (all at once; needs disks) or "canary"
-	// (one backup, after which the primary accepts legacy requests and ends).
+	// (one backup, after which the primary executes legacy requests and is restarted).
 	Strategy string
 	End      string        // the fault that ends a process: "stop", "crash" or "power cut"
 	Defect   string        // the new release "rejects" or "miscounts" legacy requests

@@ -52,7 +52,7 @@ type TraceEvent struct {
 	Text string
 }
 
-func (m TraceEvent) String() string { return fmt.Sprintf("%-12v %s", m.At, m.Text) }
+func (e TraceEvent) String() string { return fmt.Sprintf("%-12v %s", e.At, e.Text) }
 
 // run is the state of a plan that is being executed.
 type run struct {
@@ -70,7 +70,7 @@ type run struct {
 	disks    []*fakedisk.Disk
 	alive    time.Duration // when the group was up again after the last fault
 	leaked   int           // stream handlers still running at the end
-	defect   string        // of the release that starts next; see Upgrade
+	defect   string        // Upgrade.Defect for replicas that start from now on
 
 	first, second         *run  // the other group, if there is one
 	started, healed, over phase // the other group waits for these
@@ -435,24 +435,24 @@ type failureRecorder struct {
 	messages []string
 }
 
-func (p *failureRecorder) Errorf(format string, args ...any) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.messages = append(p.messages, fmt.Sprintf(format, args...))
+func (r *failureRecorder) Errorf(format string, args ...any) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.messages = append(r.messages, fmt.Sprintf(format, args...))
 }
 
 // Fatalf aborts the run with a panic that run.play recovers.
-func (p *failureRecorder) Fatalf(format string, args ...any) {
-	p.Errorf(format, args...)
-	panic(p)
+func (r *failureRecorder) Fatalf(format string, args ...any) {
+	r.Errorf(format, args...)
+	panic(r)
 }
 
-func (p *failureRecorder) Fatal(args ...any) { p.Fatalf("%s", fmt.Sprint(args...)) }
+func (r *failureRecorder) Fatal(args ...any) { r.Fatalf("%s", fmt.Sprint(args...)) }
 
-func (p *failureRecorder) Logf(format string, args ...any) { p.Errorf(format, args...) }
+func (r *failureRecorder) Logf(format string, args ...any) { r.Errorf(format, args...) }
 
-func (p *failureRecorder) all() []string {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return slices.Clone(p.messages)
+func (r *failureRecorder) all() []string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Clone(r.messages)
 }

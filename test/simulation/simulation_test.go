@@ -89,7 +89,7 @@ func TestSimulate(t *testing.T) {
 	}
 }
 
-// minCoverageSeeds is the number of seeds from which every event in Rare must occur.
+// minCoverageSeeds is the smallest -seeds value at which every event in Rare must occur.
 const minCoverageSeeds = 1000
 
 // fixedSeeds has the first ten seeds, and one with a hostile client and a store that hangs and is

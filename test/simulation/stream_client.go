@@ -74,14 +74,14 @@ func (c *client) runStreamWorker(worker int, stop <-chan struct{}) {
 	d := newRNG(p.Seed, uint64(2000+worker))
 	time.Sleep(time.Duration(worker)*1237*time.Microsecond + 719) // stagger the workers
 	for k := 0; ; k++ {
-		conn, host, called := c.current(stop)
+		conn, host, hasSession := c.current(stop)
 		if conn == nil {
 			return
 		}
 		id := fmt.Sprintf("t%d.%d", worker, k)
 		t := StreamCall{Worker: worker, ID: id, Host: host, Stable: d.percent(p.StablePct),
 			Method: oneOf(d, "Chat", "Chat", "Follow", "Follow", "Upload", "Watch")}
-		c.r.runStream(conn, t, !called, d, stop)
+		c.r.runStream(conn, t, !hasSession, d, stop)
 		if !c.pause(p.thinkTime(d, c.r.elapsed(), c.i, k), stop) {
 			return
 		}
@@ -89,7 +89,7 @@ func (c *client) runStreamWorker(worker int, stop <-chan struct{}) {
 }
 
 // runStream makes one streaming call and records it. It stops sending when stop is closed.
-func (r *run) runStream(conn *grpc.ClientConn, call StreamCall, opens bool, d rng, stop <-chan struct{}) {
+func (r *run) runStream(conn *grpc.ClientConn, call StreamCall, opensSession bool, d rng, stop <-chan struct{}) {
 	deadline := r.plan.deadline(d)
 	if call.Final {
 		deadline = time.Minute
@@ -118,7 +118,7 @@ func (r *run) runStream(conn *grpc.ClientConn, call StreamCall, opens bool, d rn
 		sent := make(chan struct{})
 		go func() {
 			defer close(sent)
-			t.sendAll(sendRNG, opens, stop)
+			t.sendAll(sendRNG, opensSession, stop)
 		}()
 		t.receiveAll(d, stop)
 		t.Canceled = ctx.Err() != nil
@@ -129,7 +129,7 @@ func (r *run) runStream(conn *grpc.ClientConn, call StreamCall, opens bool, d rn
 }
 
 // sendAll sends the call's requests.
-func (s *activeStream) sendAll(d rng, opens bool, stop <-chan struct{}) {
+func (s *activeStream) sendAll(d rng, opensSession bool, stop <-chan struct{}) {
 	p := s.r.plan
 	if s.Method == "Watch" {
 		from := int64(0)
@@ -159,7 +159,7 @@ func (s *activeStream) sendAll(d rng, opens bool, stop <-chan struct{}) {
 			}
 			upload = upload.with(r)
 		} else {
-			s.recordSent(r, opens)
+			s.recordSent(r, opensSession)
 		}
 		if s.stream.SendMsg(wrapperspb.String(text(r))) != nil {
 			return
@@ -176,19 +176,19 @@ func (s *activeStream) sendAll(d rng, opens bool, stop <-chan struct{}) {
 		}
 	}
 	if s.Method == "Upload" {
-		s.recordSent(upload, opens)
+		s.recordSent(upload, opensSession)
 	}
 	_ = s.stream.CloseSend()
 }
 
 // recordSent records a request just before it is sent.
-func (s *activeStream) recordSent(r Request, opens bool) {
+func (s *activeStream) recordSent(r Request, opensSession bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	r.Pad = ""
 	s.Sent = append(s.Sent, r.ID)
-	s.calls = append(s.calls, Call{Worker: s.Worker, Host: s.Host, Request: r, Stable: s.Stable, OpensSession: opens,
-		Final: s.Final, Began: s.r.elapsed()})
+	s.calls = append(s.calls, Call{Worker: s.Worker, Host: s.Host, Request: r, Stable: s.Stable,
+		OpensSession: opensSession, Final: s.Final, Began: s.r.elapsed()})
 }
 
 // receiveAll receives outputs, with random pauses, until the call ends.

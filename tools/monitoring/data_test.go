@@ -40,11 +40,11 @@ func loadSeries(t *testing.T, described []string) *memQuerier {
 }
 
 // Select implements storage.Querier.
-func (d *memQuerier) Select(
+func (q *memQuerier) Select(
 	_ context.Context, _ bool, _ *storage.SelectHints, by ...*labels.Matcher,
 ) storage.SeriesSet {
 	found := &seriesSet{}
-	for _, s := range d.series {
+	for _, s := range q.series {
 		if matches(s.Metric, by) {
 			found.left = append(found.left, s)
 		}

@@ -24,7 +24,7 @@ import (
 func TestGreeterExportsQueriedMetrics(t *testing.T) {
 	t.Parallel()
 	missing := map[string][]*labels.Matcher{} // keyed by alert or panel, and selector
-	selects := func(where, query string) {
+	addSelectors := func(where, query string) {
 		expr, err := parse.ParseExpr(query)
 		if err != nil {
 			t.Errorf("%s: %v", where, err)
@@ -38,11 +38,11 @@ func TestGreeterExportsQueriedMetrics(t *testing.T) {
 		})
 	}
 	for _, r := range alerts(t) {
-		selects(r.Alert, r.Expr)
+		addSelectors(r.Alert, r.Expr)
 	}
 	for title, of := range queries(t) {
 		for _, q := range of {
-			selects(title, q)
+			addSelectors(title, q)
 		}
 	}
 	if len(missing) < 20 {

@@ -49,7 +49,7 @@ func write(t *testing.T, to io.Writer, b byte) {
 var linkAB = Link{"a", "b"}
 
 // Data to or from a paused host arrives in order after Resume.
-func TestPause(t *testing.T) {
+func TestPauseDelaysDataUntilResume(t *testing.T) {
 	for _, host := range []string{"a", "b"} {
 		synctest.Test(t, func(t *testing.T) {
 			n := New()
@@ -69,7 +69,7 @@ func TestPause(t *testing.T) {
 }
 
 // A later write does not overtake one that Slow has delayed.
-func TestSlow(t *testing.T) {
+func TestSlowLinkPreservesWriteOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := New()
 		near, far := connect(t, n)
@@ -87,7 +87,7 @@ func TestSlow(t *testing.T) {
 }
 
 // Reset closes both ends and drops the data in flight.
-func TestReset(t *testing.T) {
+func TestResetDropsDataInFlight(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := New()
 		near, far := connect(t, n)
@@ -102,7 +102,7 @@ func TestReset(t *testing.T) {
 }
 
 // A half-open connection delivers neither data nor EOF. New connections work normally.
-func TestHalfOpen(t *testing.T) {
+func TestHalfOpenConnectionDeliversNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := New()
 		near, far := connect(t, n)

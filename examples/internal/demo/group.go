@@ -52,7 +52,7 @@ func (g group) dumps(ctx context.Context) (map[string]json.RawMessage, []error) 
 	return states, slices.DeleteFunc(errs, func(err error) bool { return err == nil })
 }
 
-// each sends a command to all replicas concurrently and passes each result to then.
+// each sends a command to all replicas concurrently and passes each result to the callback.
 func (g group) each(ctx context.Context, do string, timeout time.Duration, then func(i int, e event, err error)) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()

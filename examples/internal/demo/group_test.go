@@ -34,7 +34,7 @@ func number(t *testing.T, s string) (n uint64) {
 	return n
 }
 
-func TestView(t *testing.T) {
+func TestViewChecksSyncAndConvergence(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {
 		name         string
@@ -68,7 +68,7 @@ func TestView(t *testing.T) {
 			t.Parallel()
 			primary, ok := c.view.primary()
 			if primary.name != c.primary || ok != (c.primary != "") {
-				t.Errorf("primary() = %q, %v", primary.name, ok)
+				t.Errorf("primary() = %q, %v; want %q", primary.name, ok, c.primary)
 			}
 			if text(c.view.checkInSync()) != c.inSyncErr {
 				t.Errorf("checkInSync() = %v, want %q", c.view.checkInSync(), c.inSyncErr)
@@ -99,7 +99,7 @@ func TestViewString(t *testing.T) {
 	}
 }
 
-func TestReference(t *testing.T) {
+func TestReferenceReplicaPrefersPrimary(t *testing.T) {
 	t.Parallel()
 	v := parseView(t, "a down", "b backup 5 9", "c primary 5 9 b c")
 	for _, c := range []struct{ known, want string }{{"b c", "c"}, {"b", "b"}, {"a b", "a"}, {"", ""}} {

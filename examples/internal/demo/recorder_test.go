@@ -63,7 +63,7 @@ func TestRecorderHandlesCommands(t *testing.T) {
 	ask(command{Do: doStart})
 	if e := ask(command{Do: doStats}); e.Stats == nil || e.Stats.Calls != 5 || e.Stats.Failed != 3 ||
 		e.Stats.At.Before(before) {
-		t.Errorf("stats: %+v", e.Stats)
+		t.Errorf("stats = %+v, want 5 calls with 3 failures", e.Stats)
 	}
 	want := &Tally{Calls: 5, Failed: 3, Observed: json.RawMessage(`"all is well"`), Failures: map[string]Failure{
 		"DataLoss":         {2, "rpc error: code = DataLoss desc = lost"},
@@ -74,7 +74,7 @@ func TestRecorderHandlesCommands(t *testing.T) {
 	}
 	if e := ask(command{Do: doGaps, FaultTimes: []time.Time{before, time.Now().Add(time.Hour)}}); len(e.Gaps) != 2 ||
 		e.Gaps[0].Took <= 0 || e.Gaps[1].Took != 0 {
-		t.Errorf("gaps: %v", e.Gaps)
+		t.Errorf("gaps = %v, want a slow call for the first fault only", e.Gaps)
 	}
 	if e := ask(command{Do: "dance"}); e.Error == "" {
 		t.Errorf("unknown command: got %+v, want an error", e)

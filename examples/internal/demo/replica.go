@@ -85,7 +85,7 @@ func (r *Replica) handle(ctx context.Context, c command) (event, error) {
 		dump, err := json.Marshal(r.State())
 		return event{Dump: dump}, err
 	case doHandover:
-		return event{}, r.replica.Load().Handover(ctx, "") // only a primary gets this command, so it is set
+		return event{}, r.replica.Load().Handover(ctx, "") // the replica is non-nil: only a primary gets this command
 	}
 	return event{}, process.Unknown(c)
 }

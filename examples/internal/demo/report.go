@@ -24,7 +24,7 @@ type row struct {
 	killed    string    // "-" if there was no kill
 	successor string    // empty if no replica took over
 	epoch     uint64
-	// Negative when not known.
+	// Durations of the failover's phases; negative if unknown.
 	detection, election, takeover time.Duration
 	longest                       timedCall // slowest call in flight at the kill or started after it
 }
@@ -137,7 +137,7 @@ func milliseconds(d time.Duration) int64 { return d.Round(time.Millisecond).Mill
 // outcome holds the values of the result line.
 type outcome struct {
 	calls, failed, lost, duplicated int
-	gaps                            []time.Duration // one for each failover
+	gaps                            []time.Duration // latency of the slowest call in each failover
 	async                           bool            // whether data loss is tolerated if callers were notified
 	dataLossErrors, undone          int
 }

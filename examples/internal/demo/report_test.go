@@ -14,7 +14,7 @@ func newFailover(from, to string, epoch uint64, suspected, elected, serving int)
 		Serving: at(serving)}
 }
 
-func TestRows(t *testing.T) {
+func TestRowsMatchKillsWithFailovers(t *testing.T) {
 	t.Parallel()
 	no := unknownDuration
 	for _, c := range []struct {
@@ -118,7 +118,7 @@ func TestPrintTable(t *testing.T) {
 	}
 }
 
-func TestOutcome(t *testing.T) {
+func TestOutcomeFormatsResultLine(t *testing.T) {
 	t.Parallel()
 	gap := func(tookOver string, ms int) row {
 		return row{successor: tookOver, longest: timedCall{Took: time.Duration(ms) * time.Millisecond}}
@@ -150,7 +150,7 @@ func TestOutcome(t *testing.T) {
 			t.Errorf("got  %s\nwant %s", got, c.want)
 		}
 		if o.ok() != c.ok {
-			t.Errorf("%s: ok is %v", c.want, o.ok())
+			t.Errorf("%s: ok() = %v, want %v", c.want, o.ok(), c.ok)
 		}
 	}
 }

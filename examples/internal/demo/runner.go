@@ -75,8 +75,8 @@ func Verifier[Observed, State any](
 	verify func(observed Observed, states map[string]State, reference string) Verdict,
 ) func(json.RawMessage, map[string]json.RawMessage, string) (Verdict, error) {
 	return func(observed json.RawMessage, dumps map[string]json.RawMessage, reference string) (Verdict, error) {
-		var k Observed
-		err := json.Unmarshal(observed, &k)
+		var decoded Observed
+		err := json.Unmarshal(observed, &decoded)
 		states := map[string]State{}
 		for name, dump := range dumps {
 			var s State
@@ -86,7 +86,7 @@ func Verifier[Observed, State any](
 		if err != nil {
 			return Verdict{}, err
 		}
-		return verify(k, states, reference), nil
+		return verify(decoded, states, reference), nil
 	}
 }
 
@@ -422,7 +422,7 @@ func (r *Runner) fillGaps(ctx context.Context, table []row) error {
 		return err
 	}
 	if len(e.Gaps) != len(faults) {
-		return fmt.Errorf("client: %d gaps for %d failovers", len(e.Gaps), len(faults))
+		return fmt.Errorf("client returned %d latencies for %d failovers", len(e.Gaps), len(faults))
 	}
 	for i := range table {
 		table[i].longest = e.Gaps[i]

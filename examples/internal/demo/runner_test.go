@@ -134,9 +134,9 @@ type lineWatcher struct {
 	line func(string)
 }
 
-func (s *lineWatcher) Write(b []byte) (int, error) {
-	s.line(string(b))
-	return s.Builder.Write(b)
+func (w *lineWatcher) Write(b []byte) (int, error) {
+	w.line(string(b))
+	return w.Builder.Write(b)
 }
 
 func singleReplicaDemo() *Runner {

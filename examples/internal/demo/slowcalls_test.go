@@ -11,7 +11,7 @@ func at(ms int) time.Time { return time.Unix(1000, 0).Add(time.Duration(ms) * ti
 
 func ms(n int) time.Duration { return time.Duration(n) * time.Millisecond }
 
-func TestGaps(t *testing.T) {
+func TestGapsFindSlowestCallPerFault(t *testing.T) {
 	t.Parallel()
 	type calls [][2]int // start and end, in ms
 	for _, c := range []struct {
@@ -46,9 +46,9 @@ func TestGaps(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
-			var h slowCalls
+			var slow slowCalls
 			for _, call := range c.calls {
-				h.add(at(call[0]), at(call[1]))
+				slow.add(at(call[0]), at(call[1]))
 			}
 			faults, want := []time.Time{}, []timedCall{}
 			for i := range c.faults {
@@ -57,12 +57,12 @@ func TestGaps(t *testing.T) {
 					want[i] = timedCall{at(w[0]), ms(w[1] - w[0])}
 				}
 			}
-			if diff := cmp.Diff(want, h.gaps(faults)); diff != "" {
+			if diff := cmp.Diff(want, slow.gaps(faults)); diff != "" {
 				t.Error(diff)
 			}
-			for i := 1; i < len(h.slots); i++ {
-				if h.slots[i].end().Before(h.slots[i-1].end()) {
-					t.Errorf("slot %d is before slot %d", i, i-1)
+			for i := 1; i < len(slow.slots); i++ {
+				if slow.slots[i].end().Before(slow.slots[i-1].end()) {
+					t.Errorf("slots are not sorted: slot %d ends before slot %d", i, i-1)
 				}
 			}
 		})
@@ -71,12 +71,12 @@ func TestGaps(t *testing.T) {
 
 func TestSlowCallsSince(t *testing.T) {
 	t.Parallel()
-	var h slowCalls
+	var slow slowCalls
 	for _, c := range [][2]int{{0, 500}, {590, 600}, {650, 700}, {790, 800}} {
-		h.add(at(c[0]), at(c[1]))
+		slow.add(at(c[0]), at(c[1]))
 	}
 	for since, want := range map[int]int{0: 500, 500: 50, 600: 50, 700: 10, 800: 0} {
-		if got := h.since(at(since)); got != ms(want) {
+		if got := slow.since(at(since)); got != ms(want) {
 			t.Errorf("since %d ms: %v, want %d ms", since, got, want)
 		}
 	}
@@ -85,11 +85,11 @@ func TestSlowCallsSince(t *testing.T) {
 // Memory use depends on the elapsed time, not on the number of calls.
 func TestSlowCallsMemoryIsBounded(t *testing.T) {
 	t.Parallel()
-	var h slowCalls
+	var slow slowCalls
 	for i := range 100_000 {
-		h.add(at(i/100), at(i/100+1))
+		slow.add(at(i/100), at(i/100+1))
 	}
-	if got, most := len(h.slots), int(time.Second/slotLength)+2; got > most {
+	if got, most := len(slow.slots), int(time.Second/slotLength)+2; got > most {
 		t.Errorf("%d slots for a second, want %d at most", got, most)
 	}
 }

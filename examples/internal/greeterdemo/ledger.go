@@ -202,19 +202,20 @@ func (s numbers) missing(last uint64) numbers {
 }
 
 // unaccounted counts the missing numbers in 1..last that no call with an unknown outcome explains.
-// Each element of floors can explain one number greater than itself.
+// floors has one element per such call: the highest number received before it started. The call can
+// explain one number above its floor.
 //
 // Greedy matching in ascending order is optimal, because a floor below one missing number is also
 // below all later ones.
 func (s numbers) unaccounted(last uint64, floors []uint64) int {
 	floors = slices.SortedFunc(slices.Values(floors), cmp.Compare[uint64])
-	calls, lost := uint64(0), uint64(0) // calls counts the unmatched floors below from
+	calls, lost := uint64(0), uint64(0) // calls counts the unknown calls that can still explain a number
 	for _, gap := range s.missing(last) {
 		for from, to := gap[0], uint64(0); to < gap[1]; from = to + 1 {
 			for len(floors) > 0 && floors[0] < from {
 				calls, floors = calls+1, floors[1:]
 			}
-			to = gap[1] // no further floor becomes usable within from..to
+			to = gap[1] // the same calls can explain every number in from..to
 			if len(floors) > 0 {
 				to = min(to, floors[0])
 			}

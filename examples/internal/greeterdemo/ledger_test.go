@@ -24,7 +24,7 @@ func set(all ...uint64) numbers {
 // upTo returns the set 1..n.
 func upTo(n uint64) numbers { return numbers{{1, n}} }
 
-// Compares numbers with a map under random insertions.
+// The numbers type must behave like a map-based set under random insertions.
 func TestNumbersAreASet(t *testing.T) {
 	t.Parallel()
 	for seed := range uint64(200) {
@@ -146,7 +146,7 @@ func leastUnaccounted(missing, floors []uint64) int {
 	return least
 }
 
-func TestVerify(t *testing.T) {
+func TestVerifyCountsLostAndDuplicatedGreetings(t *testing.T) {
 	t.Parallel()
 	type states = map[string]map[string]uint64
 	alike := func(counts map[string]uint64) states { return states{"a": counts, "b": maps.Clone(counts)} }
@@ -205,7 +205,7 @@ func TestVerify(t *testing.T) {
 					v.Findings)
 			}
 			if (len(v.Findings) > 0) != (c.lost+c.duplicated > 0) {
-				t.Errorf("findings: %q", v.Findings)
+				t.Errorf("findings = %q, want some only if calls were lost or duplicated", v.Findings)
 			}
 		})
 	}
@@ -237,7 +237,7 @@ func TestVerifyDescribesFindings(t *testing.T) {
 	}
 }
 
-func TestLedger(t *testing.T) {
+func TestLedgerRecordsCallOutcomes(t *testing.T) {
 	t.Parallel()
 	l := newLedger()
 	for _, n := range []uint64{1, 2, 2, 5, 4} {

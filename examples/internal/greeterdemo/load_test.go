@@ -21,11 +21,11 @@ type fakeClient struct {
 	call   func(n int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply, error)
 }
 
-func (d *fakeClient) SayHello(
+func (c *fakeClient) SayHello(
 	ctx context.Context, req *helloworld.HelloRequest, _ ...grpc.CallOption,
 ) (*helloworld.HelloReply, error) {
-	execute := func() (*helloworld.HelloReply, error) { return d.server.SayHello(ctx, req) }
-	return d.call(d.calls.Add(1), execute)
+	execute := func() (*helloworld.HelloReply, error) { return c.server.SayHello(ctx, req) }
+	return c.call(c.calls.Add(1), execute)
 }
 
 type callFunc = func(n int64, execute func() (*helloworld.HelloReply, error)) (*helloworld.HelloReply, error)
@@ -106,14 +106,14 @@ func TestLoadRecordsEachOutcome(t *testing.T) {
 					v.Findings)
 			}
 			if f := got.Failures[c.code]; c.code != "" && (f.Count != 1 || f.First == "") || len(got.Failures) > 1 {
-				t.Errorf("failures: %v", got.Failures)
+				t.Errorf("failures = %v, want only code %q", got.Failures, c.code)
 			}
 		})
 	}
 }
 
 // Callers greet both private and shared names.
-func TestLoadSharesNames(t *testing.T) {
+func TestLoadGreetsSharedAndPrivateNames(t *testing.T) {
 	t.Parallel()
 	server, enough := newGreeter(), make(chan struct{})
 	l := newLoad(t.Context(),

@@ -71,7 +71,7 @@ func TestParseGreeting(t *testing.T) {
 	} {
 		n, err := parseGreeting(c.name, c.message)
 		if n != c.want || (err == nil) != (c.want > 0) {
-			t.Errorf("parseGreeting(%q, %q) = %d, %v", c.name, c.message, n, err)
+			t.Errorf("parseGreeting(%q, %q) = %d, %v; want %d", c.name, c.message, n, err, c.want)
 		}
 	}
 }

@@ -29,9 +29,9 @@ type Disk struct {
 	flushed state      // writes in the OS page cache, which survive a process crash at Async
 	durable state
 	open    *Journal
-	hangs   bool
+	hung    bool
 	full    bool
-	crash   []byte // the crash record; a power cut keeps it, which is the harder case
+	crash   []byte // set by SetCrashRecord; survives CutPower, which is the harder case for recovery
 	aside   []*Disk
 }
 
@@ -91,10 +91,10 @@ func (d *Disk) Fill(full bool) {
 }
 
 // Hang sets whether flushes and syncs stall without an error.
-func (d *Disk) Hang(hangs bool) {
+func (d *Disk) Hang(hung bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.hangs = hangs
+	d.hung = hung
 }
 
 // CutPower is like Crash, but also discards all unsynced data.
@@ -141,22 +141,22 @@ func (j *Journal) flushLoop() {
 	t := time.NewTicker(flushInterval)
 	defer t.Stop()
 	for {
-		syncs := j.disk.durability == journal.Sync
+		shouldSync := j.disk.durability == journal.Sync
 		select {
 		case <-j.syncRequested:
 		case <-t.C:
-			syncs = true
+			shouldSync = true
 		case <-j.ctx.Done():
 			return
 		}
 		j.disk.mu.Lock()
 		now := j.disk.written
 		now.numbers, now.records = slices.Clip(now.numbers), slices.Clip(now.records)
-		if now.last > j.disk.flushed.last && !j.disk.hangs && j.err == nil {
+		if now.last > j.disk.flushed.last && !j.disk.hung && j.err == nil {
 			j.disk.flushed = now
 			j.signalProgress()
 		}
-		needsSync := syncs && now.last > j.disk.durable.last && !j.disk.hangs
+		needsSync := shouldSync && now.last > j.disk.durable.last && !j.disk.hung
 		j.disk.mu.Unlock()
 		if !needsSync {
 			continue

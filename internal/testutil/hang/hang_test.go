@@ -75,7 +75,7 @@ time.Sleep(0x1)
 	/usr/local/go/src/runtime/time.go:300 +0x6f
 `
 
-func TestReport(t *testing.T) {
+func TestReportListsOnlyHungBubbles(t *testing.T) {
 	var b strings.Builder
 	if !report(&b, []byte(dump)) {
 		t.Error("report found no hung bubble")

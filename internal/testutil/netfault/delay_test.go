@@ -60,19 +60,19 @@ func TestDelay(t *testing.T) {
 		}
 	}
 	if took := time.Since(begun); took > d {
-		t.Errorf("writes blocked for %v", took)
+		t.Errorf("writes blocked for %v, want them to return immediately", took)
 	}
 	got := make([]byte, len(sent))
 	if _, err := io.ReadFull(client, got); err != nil || !bytes.Equal(got, sent) {
-		t.Errorf("%q, %v", got, err)
+		t.Errorf("read %q, %v; want the bytes sent, in order", got, err)
 	}
-	if took := time.Since(begun); took < 2*d || took > 6*d { // ten in a row would take twenty delays
-		t.Errorf("the round trips took %v, each delay is %v", took, d)
+	if took := time.Since(begun); took < 2*d || took > 6*d { // ten sequential round trips would take twenty delays
+		t.Errorf("round trips took %v, want 2 to 6 times the delay of %v", took, d)
 	}
 }
 
 // Close delivers earlier writes and fails later reads and writes.
-func TestDelayedClose(t *testing.T) {
+func TestDelayedCloseFlushesWrites(t *testing.T) {
 	t.Parallel()
 	server, client := pair(t, 5*time.Millisecond)
 	reading := make(chan error, 1)
@@ -87,18 +87,18 @@ func TestDelayedClose(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := client.Write([]byte("more")); !errors.Is(err, net.ErrClosed) {
-		t.Errorf("a write after Close: %v", err)
+		t.Errorf("Write after Close = %v, want net.ErrClosed", err)
 	}
 	if got, err := io.ReadAll(server); string(got) != "goodbye" || err != nil {
-		t.Errorf("%q, %v", got, err)
+		t.Errorf("server read %q, %v; want the data written before Close", got, err)
 	}
 	if err := <-reading; !errors.Is(err, net.ErrClosed) {
-		t.Errorf("a read during Close: %v", err)
+		t.Errorf("Read during Close = %v, want net.ErrClosed", err)
 	}
 }
 
 // Write eventually returns the error of the underlying connection.
-func TestDelayedError(t *testing.T) {
+func TestDelayedWriteReportsConnectionError(t *testing.T) {
 	t.Parallel()
 	server, client := pair(t, time.Millisecond)
 	server.Close()
@@ -107,7 +107,7 @@ func TestDelayedError(t *testing.T) {
 			return
 		}
 		if time.Now().After(deadline) {
-			t.Fatal("writes still succeed")
+			t.Fatal("writes still succeed 5s after the peer closed")
 		}
 	}
 }

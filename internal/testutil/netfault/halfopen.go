@@ -45,7 +45,7 @@ func (s *ConnSet) HalfOpen() {
 	clear(s.conns)
 }
 
-// trackedConn has one reader, as gRPC's connections do.
+// trackedConn is a connection in a ConnSet. Only one goroutine may read from it, as in gRPC.
 type trackedConn struct {
 	net.Conn
 	set      *ConnSet

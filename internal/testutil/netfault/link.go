@@ -108,7 +108,7 @@ func (l *Link) forEach(f func(*forwarded)) {
 	}
 }
 
-// closeSockets requires Link.mu.
+// closeSockets closes both ends of c. The caller must hold Link.mu.
 func (c *forwarded) closeSockets() {
 	for _, s := range c.sockets {
 		s.Close()

@@ -76,7 +76,7 @@ func NewRecorder(root string) (*Recorder, error) {
 func (r *Recorder) lookup(path string) (entries map[string]int, name string) {
 	dir, err := filepath.Rel(r.root, filepath.Dir(path))
 	if err != nil || r.dirs[dir] == nil {
-		return map[string]int{}, "" // above the root
+		return map[string]int{}, "" // path is outside the recorded directory
 	}
 	return r.dirs[dir], filepath.Base(path)
 }
@@ -211,7 +211,7 @@ func rebuild(root, record, dir string, sizes map[int]int64, dirs map[string]map[
 			return err
 		}
 		if path := filepath.Join(root, dir, name); int64(len(content)) <= sizes[number] {
-			err = os.Link(filepath.Join(record, strconv.Itoa(number)), path) // journals detect copies
+			err = os.Link(filepath.Join(record, strconv.Itoa(number)), path) // a copy would look like a backup
 		} else {
 			err = os.WriteFile(path, content[:sizes[number]], 0o600)
 		}

@@ -94,17 +94,17 @@ func TestChildRepliesToCommands(t *testing.T) {
 	for range 10 {
 		calls.Go(func() {
 			if e, err := p.Call(t.Context(), command{"echo"}); err != nil || e.Text != "well brought up" {
-				t.Errorf("%+v, %v", e, err)
+				t.Errorf("Call(echo) = %+v, %v; want the child's arguments", e, err)
 			}
 		})
 	}
 	calls.Wait()
 	if e, err := p.Call(t.Context(), command{"nothing"}); err != nil || e.Text != "" {
-		t.Errorf("nothing: %+v, %v", e, err)
+		t.Errorf("Call(nothing) = %+v, %v; want an empty reply", e, err)
 	}
 	if _, err := p.Call(t.Context(), command{"dance"}); err == nil ||
 		err.Error() != `child: dance: unknown command "dance"` {
-		t.Errorf("dance: %v", err)
+		t.Errorf("Call(dance) = %v, want an unknown command error", err)
 	}
 	if _, err := p.Call(t.Context(), command{"garbage"}); err == nil || !strings.Contains(p.Log(), "no event") {
 		t.Errorf("Call = %v, log %q; want an error and the malformed line in the log", err, p.Log())
@@ -112,7 +112,7 @@ func TestChildRepliesToCommands(t *testing.T) {
 	canceled, cancel := context.WithCancelCause(t.Context())
 	cancel(io.ErrNoProgress)
 	if _, err := p.Call(canceled, command{"hang"}); !errors.Is(err, io.ErrNoProgress) {
-		t.Errorf("hang: %v", err)
+		t.Errorf("canceled Call = %v, want the context's cause", err)
 	}
 }
 
@@ -209,13 +209,13 @@ func TestProcessLogsToAFile(t *testing.T) {
 	}
 }
 
-func TestTail(t *testing.T) {
+func TestTailKeepsLastBytes(t *testing.T) {
 	t.Parallel()
 	var l tail
 	for i := range 10000 {
 		fmt.Fprintln(&l, i)
 	}
 	if got := l.String(); len(got) != tailLength-1 || !strings.HasSuffix(got, "\n9998\n9999") {
-		t.Errorf("%d bytes: …%s", len(got), got[max(0, len(got)-20):])
+		t.Errorf("tail has %d bytes ending in %q, want the last 4 KiB", len(got), got[max(0, len(got)-20):])
 	}
 }

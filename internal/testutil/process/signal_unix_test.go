@@ -36,7 +36,7 @@ func TestStoppedProcessResumes(t *testing.T) {
 		t.Fatal(err)
 	}
 	if e, err := p.Call(t.Context(), command{"echo"}); err != nil || e.Text != "still here" {
-		t.Errorf("%+v, %v", e, err)
+		t.Errorf("Call after Continue = %+v, %v; want the child's arguments", e, err)
 	}
 	if err := p.Terminate(); err != nil {
 		t.Fatal(err)
@@ -53,6 +53,6 @@ func TestQuitDumpsGoroutines(t *testing.T) {
 	<-p.Started
 	p.Quit()
 	if !p.Exited() || !strings.Contains(p.Log(), "goroutine") {
-		t.Errorf("%v\n%s", p.Err, p.Log())
+		t.Errorf("after Quit: exit error %v, want a goroutine dump in the log:\n%s", p.Err, p.Log())
 	}
 }

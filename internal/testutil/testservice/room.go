@@ -143,7 +143,7 @@ func (r *Room) watch(stream grpc.ServerStream) error {
 				return err
 			}
 		}
-		select { // a read-only handler runs outside turns, so it may block
+		select { // a read-only handler runs concurrently with the others, so it may block
 		case <-more:
 		case <-stream.Context().Done():
 			return stream.Context().Err()

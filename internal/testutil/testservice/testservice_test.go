@@ -30,7 +30,7 @@ func TestDescribedServiceIsCalled(t *testing.T) {
 	for i, name := range []string{"Of", "Get"} {
 		m := desc.Methods[i]
 		if m.MethodName != name {
-			t.Errorf("method %d is %s", i, m.MethodName)
+			t.Errorf("method %d has the wrong name %s", i, m.MethodName)
 		}
 		decode := func(in any) error {
 			proto.Merge(in.(proto.Message), wrapperspb.String("four"))
@@ -38,18 +38,18 @@ func TestDescribedServiceIsCalled(t *testing.T) {
 		}
 		out, err := m.Handler(lengths{3}, t.Context(), decode, nil)
 		if err != nil || out.(*wrapperspb.Int64Value).GetValue() != 4 {
-			t.Errorf("%s: %v, %v", name, out, err)
+			t.Errorf("%s = %v, %v; want 4, nil", name, out, err)
 		}
 		intercepted := func(
 			ctx context.Context, in any, i *grpc.UnaryServerInfo, handle grpc.UnaryHandler,
 		) (any, error) {
 			if i.FullMethod != "/test.Lengths/"+name || i.Server != (lengths{5}) {
-				t.Errorf("an interceptor sees %+v", i)
+				t.Errorf("interceptor got the wrong method or server: %+v", i)
 			}
 			return handle(ctx, in)
 		}
 		if out, err := m.Handler(lengths{5}, t.Context(), decode, intercepted); err == nil || out != nil {
-			t.Errorf("%s: %v, %v", name, out, err)
+			t.Errorf("%s with a short input = %v, %v; want only an error", name, out, err)
 		}
 		found, err := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName("test.Lengths." + name))
 		if err != nil {
@@ -57,7 +57,7 @@ func TestDescribedServiceIsCalled(t *testing.T) {
 		}
 		level := found.Options().(*descriptorpb.MethodOptions).GetIdempotencyLevel()
 		if (level == descriptorpb.MethodOptions_NO_SIDE_EFFECTS) != (name == "Get") {
-			t.Errorf("%s: %v", name, level)
+			t.Errorf("%s has idempotency level %v; only Get should be read-only", name, level)
 		}
 	}
 	Describe("test.Other", Unary("Of", lengths.length))

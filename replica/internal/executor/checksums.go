@@ -56,7 +56,7 @@ func (o *output) add(crc uint32, message []byte, code uint32) {
 	o.unordered += sum
 }
 
-// checksum is always odd, which distinguishes it from the markers.
+// checksum is always odd, which distinguishes it from NoChecksum and deferredChecksum.
 func (o *output) checksum() uint64 { return uint64(o.exact)<<32 | uint64(o.unordered<<1|1) }
 
 // endTurn completes the digest and the checksum of entry k. The checksum is recorded if this

@@ -19,7 +19,7 @@ func TestChecksumOfReply(t *testing.T) {
 		t.Errorf("checksum = %#x, want %#x: existing journals would fail verification", got, want)
 	}
 	if a, b := of("ann bob"), of("bob ann"); a == b || !Reordered(a, b) {
-		t.Errorf("checksums of reordered replies: %#x and %#x", a, b)
+		t.Errorf("checksums of reordered replies = %#x and %#x, want them different but Reordered", a, b)
 	}
 	long := strings.Repeat("x", 20<<10)
 	if Reordered(of("19"+long), of("28"+long)) || !Reordered(of("19"+long), of(long+"19")) {
@@ -50,6 +50,6 @@ func TestChecksumLog(t *testing.T) {
 	l.Put(2*checksumSlack+1, 1)
 	l.Compact(3 * checksumSlack)
 	check(2*checksumSlack+1, 1)
-	l.Put(1<<60, 5) // allocates no gap
+	l.Put(1<<60, 5) // must not allocate memory for the gap
 	check(1<<60, 5)
 }

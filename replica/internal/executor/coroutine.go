@@ -35,7 +35,7 @@ type coroutine struct {
 	condPanic   any                     // the value that cond panicked with
 	waitReason  string                  // stored in checkpoints, and compared after a restore
 	done        bool
-	goroutineID atomic.Uint64 // set only if scheduler.trackIDs is
+	goroutineID atomic.Uint64 // 0 unless scheduler.trackIDs is set
 }
 
 // coroutineOwner is the call that a coroutine belongs to.

@@ -215,10 +215,10 @@ func TestComparisonPrefersSignificantMismatch(t *testing.T) {
 	}
 	local := failWith("a", codes.Aborted)
 	if d := compare(t, local.Digests.Compare(false), failWith("b", codes.Aborted)); d == nil || d.Significant {
-		t.Errorf("texts differ: got %#v", d)
+		t.Errorf("only error texts differ: got %#v, want an insignificant mismatch", d)
 	}
 	d := compare(t, local.Digests.Compare(false), failWith("b", codes.Internal))
 	if d == nil || !d.Significant || d.First != 3 {
-		t.Errorf("texts and a code differ: got %#v", d)
+		t.Errorf("error texts and a status code differ: got %#v, want a significant mismatch at entry 3", d)
 	}
 }

@@ -32,13 +32,11 @@ type EffectLog interface {
 	// AbandonEffect reports that the handler continues without a result. Its output will differ
 	// from that of other replicas and must not be sent.
 	AbandonEffect()
-	// EffectQuota returns the limit in bytes on one turn's results, which are retained until it
-	// ends.
+	// EffectQuota returns the limit in bytes on the side effect results of one turn.
 	EffectQuota() int
 	// Group returns the group's ID.
 	Group() uint64
-	// EpochContext returns the primary's context and epoch, after AwaitEffect has returned no
-	// entry.
+	// EpochContext returns the primary's context and epoch, for an effect performed locally.
 	EpochContext() (ctx context.Context, epoch uint64)
 }
 
@@ -441,8 +439,7 @@ func (er *effectRunner) Spawn(t *turn.Turn, f func()) (wait func()) {
 	}
 }
 
-// awaitSpawned runs a unary handler's coroutines to completion. It returns an error if one
-// panicked.
+// awaitSpawned runs a unary handler's coroutines to completion, and fails if one panicked.
 func (er *effectRunner) awaitSpawned(t *turn.Turn) (failed error) {
 	if len(er.spawned) == 0 {
 		return nil

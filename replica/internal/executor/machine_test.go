@@ -257,17 +257,17 @@ type soloEffectLog struct {
 func (*soloEffectLog) AwaitEffect(_ context.Context, turns []Entry, _ bool) ([]Entry, error) {
 	return turns, nil
 }
-func (a *soloEffectLog) OrderEffect(payload []byte) (Entry, error) {
-	a.last++
+func (l *soloEffectLog) OrderEffect(payload []byte) (Entry, error) {
+	l.last++
 	e := Entry{Logged: orderstate.Message{Body: &Body{Payload: payload}}}
-	e.OrderInfo = orderstate.OrderInfo{OrderNum: a.last, Session: orderstate.Session(a.last),
+	e.OrderInfo = orderstate.OrderInfo{OrderNum: l.last, Session: orderstate.Session(l.last),
 		Kind: orderstate.EffectResult}
 	return e, nil
 }
 func (*soloEffectLog) AbandonEffect()                            {}
 func (*soloEffectLog) EffectQuota() int                          { return 1 << 30 }
 func (*soloEffectLog) Group() uint64                             { return 1 }
-func (a *soloEffectLog) EpochContext() (context.Context, uint64) { return a.ctx, 1 }
+func (l *soloEffectLog) EpochContext() (context.Context, uint64) { return l.ctx, 1 }
 
 // A timer's wait for a side effect is deducted from its own execution time, not from later turns.
 func TestTimerExecutionTimeExcludesSideEffects(t *testing.T) {
@@ -424,8 +424,8 @@ func TestSnapshotAndRestoreFailuresAreReported(t *testing.T) {
 
 type faultyState struct{ fail func() error }
 
-func (b faultyState) Snapshot() (func(io.Writer) error, error) { return nil, b.fail() }
-func (b faultyState) Restore(io.Reader) error                  { return b.fail() }
+func (s faultyState) Snapshot() (func(io.Writer) error, error) { return nil, s.fail() }
+func (s faultyState) Restore(io.Reader) error                  { return s.fail() }
 
 // AwaitReply returns when the reply is logged, AwaitQuota when replies are discarded, and both when
 // the machine is closed.

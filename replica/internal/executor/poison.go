@@ -66,8 +66,8 @@ func (noGuard) Leave()          {}
 var errSkipped = status.Error(codes.Aborted,
 	"understudy: an operator skipped this call because it crashed the replicas; its side effects may have happened")
 
-// admit asks the guard whether to run a task. If not, it steps over the numbers that the task may
-// have used outside the group before it crashed, so that later calls are not taken for duplicates.
+// admit asks the guard whether to run a task. If not, it skips the sequence numbers that the task
+// may have used in calls to other groups, so that later calls are not mistaken for duplicates.
 func (m *Machine) admit(t Task) bool {
 	if t.secret = m.secret; m.streams.guard.Enter(t) {
 		return true

@@ -16,7 +16,7 @@ type skipGuard map[TaskKind]orderstate.OrderNum
 func (g skipGuard) Enter(t Task) bool { return g[t.Kind] != t.OrderNum }
 func (skipGuard) Leave()              {}
 
-func TestSkipInStreamingCall(t *testing.T) {
+func TestSkippingPoisonEntryEndsStreamingCall(t *testing.T) {
 	handler := func(r *chatState, stream grpc.ServerStream) error {
 		r.lines = append(r.lines, "start")
 		defer func() { r.lines = append(r.lines, "cleanup") }()

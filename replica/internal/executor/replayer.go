@@ -20,27 +20,27 @@ func (a *App) SetHooks(r *replay.Hooks) {
 type replayer struct{ m *Machine }
 
 // Execute implements replay.Replayer.
-func (s *replayer) Execute(turn replay.Turn) replay.Output {
-	r := turn.(recordedTurn)
-	s.m.secret = r.secret
-	first := r.entries[0]
-	turns, done := slices.Clone(r.entries), make(chan struct{})
+func (r *replayer) Execute(turn replay.Turn) replay.Output {
+	rec := turn.(recordedTurn)
+	r.m.secret = rec.secret
+	first := rec.entries[0]
+	turns, done := slices.Clone(rec.entries), make(chan struct{})
 	go func() { // the handler may call runtime.Goexit
 		defer close(done)
-		s.m.Replay(context.Background(), &turns, func([]Entry) {})
+		r.m.Replay(context.Background(), &turns, func([]Entry) {})
 	}()
 	<-done
-	before, _ := s.m.Digests.sum(first.OrderNum - 1)
-	after, _ := s.m.Digests.sum(first.OrderNum)
+	before, _ := r.m.Digests.sum(first.OrderNum - 1)
+	after, _ := r.m.Digests.sum(first.OrderNum)
 	out := replay.Output{OrderNum: uint64(first.OrderNum), Digest: after.minus(before).encode()}
 	if _, ok := first.Logged.Body.(*Body); ok {
-		out.Method = s.m.Digests.method(first.OrderNum)
+		out.Method = r.m.Digests.method(first.OrderNum)
 	}
 	return out
 }
 
 // RestoreFrom implements replay.Replayer.
-func (s *replayer) RestoreFrom(other replay.Replayer) (ok bool, err error) {
+func (r *replayer) RestoreFrom(other replay.Replayer) (ok bool, err error) {
 	from := other.(*replayer).m
 	if method, _ := from.NonResumableStreams(); method != "" {
 		return false, nil
@@ -62,12 +62,12 @@ func (s *replayer) RestoreFrom(other replay.Replayer) (ok bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	return true, s.m.Restore(from.secret, protocol.Executed, saved, ckpt.State())
+	return true, r.m.Restore(from.secret, protocol.Executed, saved, ckpt.State())
 }
 
 // State implements replay.Replayer.
-func (s *replayer) State() ([]byte, error) {
-	write, err := s.m.app.state.Snapshot()
+func (r *replayer) State() ([]byte, error) {
+	write, err := r.m.app.state.Snapshot()
 	if err != nil {
 		return nil, err
 	}
@@ -77,4 +77,4 @@ func (s *replayer) State() ([]byte, error) {
 }
 
 // Close implements replay.Replayer.
-func (s *replayer) Close() { s.m.DrainStreams() }
+func (r *replayer) Close() { r.m.DrainStreams() }

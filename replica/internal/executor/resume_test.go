@@ -32,16 +32,16 @@ func (s *script) join(handle func(*chatState, grpc.ServerStream) error) (*script
 }
 
 // restoreFrom restores a snapshot of another script into s, and copies that script's counters.
-func (s *script) restoreFrom(joiner *script, snapshot *Snapshot) error {
+func (s *script) restoreFrom(donor *script, snapshot *Snapshot) error {
 	s.t.Helper()
 	ckpt := toCheckpoint(s.t, snapshot)
 	_, replies, err := ReadHistory(ckpt.History)
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	s.orderNum = joiner.orderNum
-	s.seqNum, s.number, s.acked = maps.Clone(joiner.seqNum), maps.Clone(joiner.number), maps.Clone(joiner.acked)
-	return s.Restore([]byte("secret"), joiner.orderNum, replies, ckpt.State())
+	s.orderNum = donor.orderNum
+	s.seqNum, s.number, s.acked = maps.Clone(donor.seqNum), maps.Clone(donor.number), maps.Clone(donor.acked)
+	return s.Restore([]byte("secret"), donor.orderNum, replies, ckpt.State())
 }
 
 // toCheckpoint encodes and decodes a snapshot, as a state transfer does.
@@ -303,7 +303,7 @@ func TestInvalidStreamStateFailsJoin(t *testing.T) {
 		t.Errorf("got %v, want an error that names the mismatched type", err)
 	}
 	for name, m := range map[string]proto.Message{
-		"invalid UTF-8": wrapperspb.String(strings.Repeat("x", 1<<20)), "no UTF-8": wrapperspb.String("\xff"),
+		"too large": wrapperspb.String(strings.Repeat("x", 1<<20)), "invalid UTF-8": wrapperspb.String("\xff"),
 	} {
 		s := newScript(t, true, withState(m))
 		id := s.open(1, "")

@@ -368,7 +368,7 @@ func TestWaitersResumeInFIFOOrder(t *testing.T) {
 }
 
 // A goroutine started with understudy.Go can send while the handler receives, and can be awaited.
-func TestGoRunsInTurns(t *testing.T) {
+func TestGoroutineStartedWithGoCanSendOnStream(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, func(r *chatState, stream grpc.ServerStream) error {
 		ctx, queue, done := stream.Context(), []string{}, false
@@ -578,7 +578,7 @@ func TestSendDoesNotOvertakeBlockedSend(t *testing.T) {
 }
 
 // The header is the first output, and the trailer accompanies the final status.
-func TestMetadataOfStreams(t *testing.T) {
+func TestStreamSendsHeaderFirstAndTrailerLast(t *testing.T) {
 	t.Parallel()
 	s := newScript(t, true, func(_ *chatState, stream grpc.ServerStream) error {
 		if err := stream.SetHeader(metadata.Pairs("a", "1", "b", "2")); err != nil {

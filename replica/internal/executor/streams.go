@@ -159,8 +159,8 @@ func (ss *streams) applyControl(o orderstate.OrderInfo, secret []byte) {
 	}
 	ss.position.Reset(o, secret)
 	if o.Kind == orderstate.Abort {
-		// Aborts that are ordered together precede all their results, including a skipped
-		// cleanup's.
+		// A batch of aborts precedes all its side effect results in the log. If a cleanup in this
+		// batch was skipped, the remaining handlers must not consume its results.
 		if ss.skippedAt != 0 && ss.skippedAt == o.Time {
 			ss.position.SkipEffects()
 		}

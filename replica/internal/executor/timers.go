@@ -58,7 +58,7 @@ func (ts *timers) Pop() any {
 	return t
 }
 
-// dueAt returns when this release fires t as the primary.
+// dueAt returns when t is due, or math.MaxInt64 if this release lacks its method.
 func (ts *timers) dueAt(t *pb.Timer) int64 {
 	if ts.missing[t.GetMethod()] {
 		return math.MaxInt64

@@ -97,8 +97,8 @@ func (a *App) ServeReadStream(m *Method, t *turn.Turn, stream grpc.ServerStream)
 	return result
 }
 
-// protect calls f, and sets *err if f panics or calls runtime.Goexit. After Goexit it does not
-// return, so the error cannot be a result.
+// protect calls f, and sets *err if f panics or calls runtime.Goexit. It takes a pointer because it
+// never returns after Goexit.
 func (a *App) protect(t *turn.Turn, err *error, f func()) {
 	returned := false
 	defer func() {

@@ -77,17 +77,17 @@ func TestLogQuotaIsPerSession(t *testing.T) {
 		m.primary().state.Order(orderstate.Message{MessageID: orderstate.MessageID{Session: 2, SeqNum: 1},
 			Size: 1 << 20},
 			m.primary().now())
-		orders := func(size int) {
+		order := func(size int) {
 			q := orderstate.SeqNum(m.primary().state.Last())
 			m.primary().state.Order(orderstate.Message{MessageID: orderstate.MessageID{Session: 1, SeqNum: q},
 				Size: size},
 				m.primary().now())
 		}
-		orders(memory / 4)
+		order(memory / 4)
 		if err := m.primary().awaitLogSpace(t.Context(), 1); err != nil {
 			t.Errorf("awaitLogSpace with a quarter of the memory used: %v", err)
 		}
-		orders(memory / 4)
+		order(memory / 4)
 		wantCode(t, m.primary().awaitLogSpace(t.Context(), 1), codes.ResourceExhausted)
 		if err := m.primary().awaitLogSpace(t.Context(), 2); err != nil {
 			t.Errorf("awaitLogSpace for another session: %v", err)
@@ -141,7 +141,7 @@ func TestLargeLogIsAcknowledgedImmediately(t *testing.T) {
 	m := newTestBackup(t)
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	holds := func(q orderstate.SeqNum, size int) bool {
+	acksImmediately := func(q orderstate.SeqNum, size int) bool {
 		last := m.backup().state.Last()
 		m.backup().state.AddMessage(orderstate.Message{
 			MessageID: orderstate.MessageID{Session: 1, SeqNum: q}, Digest: uint64(q), Size: size,
@@ -162,10 +162,10 @@ func TestLargeLogIsAcknowledgedImmediately(t *testing.T) {
 			return false
 		}
 	}
-	if holds(1, maxUnackedBytes) {
+	if acksImmediately(1, maxUnackedBytes) {
 		t.Error("backup acknowledged immediately below the size threshold")
 	}
-	if !holds(2, 1) {
+	if !acksImmediately(2, 1) {
 		t.Error("backup did not acknowledge immediately above the size threshold")
 	}
 }

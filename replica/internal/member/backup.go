@@ -31,7 +31,7 @@ type backup struct {
 	primaryClients int  // sessions connected to the primary, as it last reported
 	replaysEarly   bool // it has no primary, and verifies its log before it campaigns
 
-	staleness Staleness // of the journal from which it is recovering
+	staleness Staleness // evidence that the recovered journal is outdated
 }
 
 func (*backup) public() Role                    { return RoleBackup }
@@ -203,8 +203,7 @@ func (bk *backup) isAwaited(o orderstate.Ordered) bool {
 		cs != nil && bk.state.Started() && (cs.stable || bk.m.level() == understudy.Stable)
 }
 
-// acknowledgeRange acknowledges the entries in (before, last], which must be in the journal, if
-// any.
+// acknowledgeRange acknowledges the entries in (before, last]. They must already be journaled.
 func (bk *backup) acknowledgeRange(before, last orderstate.OrderNum) {
 	if last <= before {
 		return
@@ -253,7 +252,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 	defer bk.m.mu.Unlock()
 	u.recordRecv(bk.m.Clock())
 	bk.m.suspicion = nil
-	if resp.TurnTimeUs != nil { // the last part of a message
+	if resp.TurnTimeUs != nil { // set only in the last part of a split message
 		bk.primaryClients = int(min(resp.GetClients(), maxSessions))
 	}
 	var ch changes
@@ -262,7 +261,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		started, err := bk.state.Start(orderstate.Epoch(s.GetEpoch()), orderstate.OrderNum(s.GetFirstOrderNum()),
 			wire.StartsFromProto(s.GetEarlier()))
 		if errors.As(err, new(*orderstate.DivergedError)) {
-			bk.m.end(err) // before the start can reach the journal
+			bk.m.end(err) // before the conflicting epoch start can be journaled
 		}
 		if err != nil {
 			return err

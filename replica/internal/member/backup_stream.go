@@ -30,7 +30,7 @@ type BackupStream struct {
 	streamReports map[orderstate.Session]struct{} // sessions whose open streams must be forwarded
 	lastRecv      time.Duration
 
-	lapsed     time.Duration // when its last gap longer than the heartbeat timeout ended
+	lapsed     time.Duration // when the peer last resumed after a heartbeat timeout
 	snapshotAt time.Duration // when it requested this replica's snapshot; 0 if it has not
 
 	restoredAt   time.Duration       // when the peer first reported a restored state, or 0
@@ -74,7 +74,7 @@ func (m *Member) AcceptBackup(
 	other := election.Member{Name: hello.GetReplica(), Incarnation: hello.GetIncarnation()}
 	notYet := func() bool {
 		p := m.role.peerSet()[replicaID(other)]
-		// A retained member that missed the takeover is about to receive the new epoch.
+		// A member that was down during the takeover, but not evicted, will soon receive Prepare.
 		missedTakeover := p != nil && p.retained && hello.GetEpoch() < uint64(m.role.epoch())
 		return m.takeover() != nil || missedTakeover || hello.GetJoining() && m.hasFormerIncarnation(other)
 	}
@@ -202,12 +202,12 @@ func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error
 			return false, nil
 		}
 		if pr.Tracker.onProbation(bs) {
-			bs.keptAbove = k // or the log would fill up meanwhile
+			bs.keptAbove = k // allow compaction, or the log would fill up during the probation
 			m.notify(changes{compactable: true})
 			return false, nil
 		}
 		if bs.lastRecv-bs.restoredAt < HeartbeatTimeout && !pr.Tracker.allAttached(bs) {
-			return false, nil // detached sessions would wait for it
+			return false, nil // replies to clients not yet connected to the joiner would wait for it
 		}
 		// Membership order rule: a joiner is required before it becomes eligible for election.
 		p.stage = stageRequired
@@ -310,7 +310,7 @@ func (bs *BackupStream) Close() {
 }
 
 // AwaitSuccessor waits for a connected joiner if no backup is in-sync. It reports whether this
-// primary remains the last in-sync replica. From now on the floor is at least two.
+// primary remains the last in-sync replica. From now on the primary never evicts its last backup.
 func (m *Member) AwaitSuccessor(ctx context.Context) (last bool) {
 	m.awaitSuccessorReplay(ctx)
 	m.mu.Lock()

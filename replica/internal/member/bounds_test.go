@@ -143,7 +143,7 @@ func TestDroppedFramesAreNotAcknowledged(t *testing.T) {
 	send(3, 10)
 	held, dropped := m.backup().state.History().MessageCount(), m.Stats.Dropped.Load()
 	if acked := cs.Next().GetFramesUpTo(); held != 3 || dropped != 1 || acked != 1 {
-		t.Errorf("%d are held, %d dropped, acknowledged up to %d; want 3, 1, 1", held, dropped, acked)
+		t.Errorf("%d frames logged, %d dropped, acknowledged up to %d; want 3, 1, 1", held, dropped, acked)
 	}
 }
 

@@ -92,8 +92,8 @@ func (c *comparison) covers(k orderstate.OrderNum) bool {
 	return k <= c.since || c.with != nil && k <= c.with.UpTo()
 }
 
-// capture takes a snapshot that includes at. Unlike a donor's snapshot it needs no current epoch,
-// which a primary no longer has after its handover.
+// capture takes a snapshot that includes entry at.Last. Unlike a donor's snapshot it needs no
+// current epoch, which a primary no longer has after its handover.
 func (m *Member) capture(ctx context.Context, at JournalPosition) (*executor.Snapshot, error) {
 	m.mu.Lock()
 	err := ErrNoState

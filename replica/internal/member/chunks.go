@@ -84,7 +84,7 @@ func splitResponse(out *pb.ReplicateResponse) []*pb.ReplicateResponse {
 	return append(split, part)
 }
 
-// splitRun splits a run after its first n entries.
+// splitRun splits a run (a batch of consecutive order entries) after its first n entries.
 func splitRun(r orderstate.Run, n int) (older, newer orderstate.Run) {
 	older, newer = r, r
 	older.Count, older.Entries = n, r.Entries[:n]
@@ -111,8 +111,8 @@ func (cm *common) decodeMessage(p *pb.LoggedMessage) (orderstate.Message, error)
 		return orderstate.Message{}, fmt.Errorf("replica: message %v has an invalid outstanding count %d",
 			id, p.GetOutstanding())
 	}
-	mark := orderstate.SeqNum(p.GetSeqNum() - p.GetOutstanding())
-	return cm.Message(id, mark, p.GetMethod(), p.GetMessage()), nil
+	answeredUpTo := orderstate.SeqNum(p.GetSeqNum() - p.GetOutstanding())
+	return cm.Message(id, answeredUpTo, p.GetMethod(), p.GetMessage()), nil
 }
 
 // entryOverhead is the measured heap usage of a logged request, in bytes, excluding its payload.
@@ -144,7 +144,7 @@ func fillLoggedMessage(p *pb.LoggedMessage, m orderstate.Message) {
 	}
 }
 
-// verifyRuns returns the runs whose seals (MACs) are valid. It counts and logs the others.
+// verifyRuns returns the batches of order entries with valid MACs. It counts and logs the others.
 func (cm *common) verifyRuns(announced []orderstate.Announcement) []orderstate.Run {
 	var runs []orderstate.Run
 	for _, a := range announced {
@@ -160,7 +160,7 @@ func (cm *common) verifyRuns(announced []orderstate.Announcement) []orderstate.R
 	return runs
 }
 
-// sealRuns groups entries into sealed runs, each contiguous and within one epoch.
+// sealRuns groups entries into authenticated batches, each contiguous and within one epoch.
 func (cm *common) sealRuns(h *orderstate.History, known []orderstate.Ordered) ([]*pb.Run, error) {
 	var runs []*pb.Run
 	for len(known) > 0 {

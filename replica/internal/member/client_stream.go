@@ -13,7 +13,7 @@ import (
 type clientBatch struct {
 	messages []orderstate.Message // the requests that are now fully assembled
 	stable   bool                 // at least one request is at level Stable
-	runs     []orderstate.Run     // order entries that the client reflects
+	runs     []orderstate.Run     // order entries that the client forwards from the primary
 }
 
 // decodeClientBatch performs the checks that do not depend on the role. It does not need mu.
@@ -54,7 +54,7 @@ func (cm *common) decodeClientBatch(req *pb.AttachRequest, assembler *wire.Assem
 		return b, fmt.Errorf("completed-calls bitmap has %d bytes; the limit is %d", n, maxOutstanding/8)
 	}
 	b.runs = cm.verifyRuns(announced)
-	// A correct client reflects only runs that a replica has sealed.
+	// A correct client forwards only order entries that a replica has authenticated.
 	if forged := len(announced) - len(b.runs); forged > 0 {
 		return b, fmt.Errorf(
 			"%d order announcements have invalid seals: they were modified or belong to another group", forged,
@@ -143,7 +143,7 @@ func (cs *ClientStream) handleControl(req *pb.AttachRequest) {
 		}
 	case *backup:
 		role.maybeAttach(cs)
-		cs.m.suspicion.sendProbe(cs) // a client that has just connected may be the missing witness
+		cs.m.suspicion.sendProbe(cs) // the new client may be able to confirm that the primary is down
 	}
 }
 
@@ -206,7 +206,7 @@ func (cs *ClientStream) sendEpochStart(start *pb.EpochStart, set *pb.RequiredSet
 	out.EpochStart, out.RequiredSet = cs.filterStarts(start), set
 }
 
-// maxClientRun limits the entries in a run sent to a client, so that the run fits in one chunk.
+// maxClientRun limits a batch of order entries sent to a client, so that it fits in one chunk.
 var maxClientRun = wire.MinEntries(wire.ChunkSize)
 
 // announce queues the entries of r that this stream has not carried yet. All entries before r must

@@ -64,7 +64,7 @@ type ClientStream struct {
 	MuxOffer
 	assembler wire.Assembler // owned by the receiving goroutine; not guarded by mu
 
-	unreachablePrimary uint64 // from the Hello
+	unreachablePrimary uint64 // incarnation of a primary that the client cannot reach, or 0
 
 	closed       bool
 	bound        bool             // the session is open here and the Welcome is queued

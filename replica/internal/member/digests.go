@@ -71,8 +71,8 @@ func (bk *backup) compareDigests() {
 	}
 }
 
-// reportUnlocated reports a mismatch that a lost primary can no longer help to locate, unless a
-// harmless method may explain it.
+// reportUnlocated reports a digest mismatch whose exact entry was still unknown when the primary
+// disconnected, unless a method whose mismatches never affected the state may explain it.
 func (bk *backup) reportUnlocated() {
 	c := &bk.compared
 	if c.needsHistory() && (c.with.UpTo() > 0 || c.since == 0) &&
@@ -98,8 +98,8 @@ func (bk *backup) reportMismatch(d *executor.Mismatch) {
 	if another && !d.Significant { // protobuf varies the text of its errors between builds
 		return
 	}
-	// The release is not at fault for a state that was already suspect, or for an old entry that
-	// the primary's release may have inherited too.
+	// Blame this build only if the state was not already suspect and the entry is recent. An older
+	// entry may also predate the primary's build.
 	if another && d.Last > c.since && c.Quarantine.evidence().state == nil {
 		c.Quarantine.setRelease(d)
 	}

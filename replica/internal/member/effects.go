@@ -15,7 +15,7 @@ var errHandoverDuringEffect = status.Error(codes.Canceled,
 	"understudy: replica handed over while a handler was waiting to run a side effect")
 
 // AwaitEffect implements executor.EffectLog.
-func (m *Member) AwaitEffect(ctx context.Context, turns []executor.Entry, replays bool) ([]executor.Entry, error) {
+func (m *Member) AwaitEffect(ctx context.Context, turns []executor.Entry, replaying bool) ([]executor.Entry, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	defer func() {
@@ -24,20 +24,20 @@ func (m *Member) AwaitEffect(ctx context.Context, turns []executor.Entry, replay
 		}
 	}()
 	for sent := false; ; {
-		if replays {
+		if replaying {
 			if more := m.takeEntries(turns, len(turns)+1, true); len(more) > len(turns) {
 				return more, nil
 			}
 		}
 		pr, quarantined := m.primary(), m.Quarantined()
-		if withheld := replays && quarantined; pr != nil && pr.effectWithheld != withheld {
+		if withheld := replaying && quarantined; pr != nil && pr.effectWithheld != withheld {
 			pr.effectWithheld = withheld
 			m.notify(changes{state: true})
 		}
 		switch {
 		case m.ctx.Err() != nil: // the handler may be on an error path that no other replica takes
 			return turns, m.effectWaitError(ctx)
-		case pr == nil && !replays:
+		case pr == nil && !replaying:
 			m.end(errHandoverDuringEffect)
 			return turns, errHandoverDuringEffect
 		case pr == nil || pr.Handover.offered || !pr.state.ReadyToServe() || quarantined:
@@ -50,7 +50,7 @@ func (m *Member) AwaitEffect(ctx context.Context, turns []executor.Entry, replay
 		case pr.Tracker.mayRunEffect():
 			m.inEffect = true
 			return turns, nil
-		case !sent: // do not wait for the next null message
+		case !sent: // send the entry to the backups now instead of batching it
 			sent = true
 			pr.Tracker.sendNewest()
 		}

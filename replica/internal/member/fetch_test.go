@@ -52,12 +52,12 @@ func TestOnlyNewFramesCountAsProgress(t *testing.T) {
 // A backup fetches a request that is arriving from its client only after maxFetchDelay.
 func TestInFlightMessagesAreNotFetched(t *testing.T) {
 	const missing = time.Hour
-	on := func(change func(*ClientStream)) *ClientStream {
+	newStream := func(change func(*ClientStream)) *ClientStream {
 		a := &ClientStream{frames: 6, lastFrameAt: missing}
 		change(a)
 		return a
 	}
-	coming := on(func(a *ClientStream) { a.lastFrameAt = missing + 2*FetchDelay })
+	inFlight := newStream(func(a *ClientStream) { a.lastFrameAt = missing + 2*FetchDelay })
 	for name, tt := range map[string]struct {
 		a     *ClientStream // the session's stream, or nil
 		since time.Duration
@@ -65,21 +65,21 @@ func TestInFlightMessagesAreNotFetched(t *testing.T) {
 	}{
 		"just ordered, without a stream": {nil, FetchDelay - 1, false},
 		"without a stream":               {nil, FetchDelay, true},
-		"in flight":                      {coming, 3*FetchDelay - 1, false},
-		"idle stream":                    {coming, 3 * FetchDelay, true},
-		"in flight for too long": {on(func(a *ClientStream) {
+		"in flight":                      {inFlight, 3*FetchDelay - 1, false},
+		"idle stream":                    {inFlight, 3 * FetchDelay, true},
+		"in flight for too long": {newStream(func(a *ClientStream) {
 			a.lastFrameAt = missing + maxFetchDelay
 		}), maxFetchDelay, true},
-		"just before maxFetchDelay": {on(func(a *ClientStream) {
+		"just before maxFetchDelay": {newStream(func(a *ClientStream) {
 			a.lastFrameAt = missing + maxFetchDelay
 		}), maxFetchDelay - 1, false},
-		"skipped by the stream": {on(func(a *ClientStream) {
+		"skipped by the stream": {newStream(func(a *ClientStream) {
 			a.lastFrameAt, a.frames = missing+FetchDelay, 7
 		}), FetchDelay, true},
-		"frame dropped": {on(func(a *ClientStream) {
+		"frame dropped": {newStream(func(a *ClientStream) {
 			a.lastFrameAt, a.dropped = missing+FetchDelay, true
 		}), FetchDelay, true},
-		"dropped, and ordered just now": {on(func(a *ClientStream) {
+		"dropped, and ordered just now": {newStream(func(a *ClientStream) {
 			a.lastFrameAt, a.dropped = missing+FetchDelay, true
 		}), FetchDelay - 1, false},
 	} {
@@ -111,11 +111,11 @@ func TestSessionsThatAreAlwaysLateAreDetached(t *testing.T) {
 	}
 	m.upstream.drainSessionChanges(new(pb.ReplicateRequest))
 	q := orderstate.SeqNum(0)
-	misses := func(cs *ClientStream) {
+	recordFetch := func(cs *ClientStream) {
 		q++
 		m.backup().recordFetches([]orderstate.MessageID{{Session: cs.session, SeqNum: q}}, nil)
 	}
-	orders := func(cs *ClientStream, n int) {
+	order := func(cs *ClientStream, n int) {
 		for range n {
 			q++
 			last := m.backup().state.Last()
@@ -143,19 +143,19 @@ func TestSessionsThatAreAlwaysLateAreDetached(t *testing.T) {
 		}
 	}
 	for range 10 {
-		misses(honest)
-		orders(honest, 20)
+		recordFetch(honest)
+		order(honest, 20)
 	}
 	wantReport("occasional fetches", 0, 0)
-	misses(hostile)
-	misses(hostile)
+	recordFetch(hostile)
+	recordFetch(hostile)
 	m.backup().recordFetches([]orderstate.MessageID{{Session: hostile.session, SeqNum: q}},
 		map[orderstate.MessageID]bool{{Session: hostile.session, SeqNum: q}: true})
 	wantReport("two fetches and a retry", 0, 0)
 	for penalty := minPenalty; penalty < 2*maxPenalty; penalty *= 2 {
 		for range 3 {
-			misses(hostile)
-			orders(hostile, 2) // too few to offset the fetch
+			recordFetch(hostile)
+			order(hostile, 2) // too few to offset the fetch
 		}
 		wantReport("repeated fetches", 0, 1)
 		m.backup().maybeAttach(hostile)

@@ -11,25 +11,25 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// MinInSync is a floor. A failed member is evicted only while enough responsive replicas remain.
-// Otherwise it is retained: it stays in the in-sync set and in the required set. Nothing that it is
-// missing becomes stable, so it stays eligible for election, like an eligible leader replica in
-// Kafka's KIP-966. Retention ends when the member resumes, or when joiners have replaced it.
-// test/modelcheck/floor is a model of these rules.
+// MinInSync is a lower bound (the floor) on the in-sync set. A failed member is evicted only while
+// enough responsive replicas remain. Otherwise it is retained: it stays in-sync and must still
+// acknowledge entries. Nothing that it is missing becomes stable, so it stays electable, like an
+// eligible leader replica in Kafka's KIP-966. Retention ends when the member resumes, or when
+// joiners have replaced it. test/modelcheck/floor is a model of these rules.
 
 const (
 	// responsiveInterval is how recent a backup's last message must be for it to justify the
 	// eviction of another. Backups that stall together are thus retained together.
 	responsiveInterval = HeartbeatTimeout / 2
 	// blockedSnapshotTimeout is how long a joiner's snapshot waits for a handler whose side effect
-	// waits for the floor.
+	// is blocked because fewer than MinInSync replicas are available.
 	blockedSnapshotTimeout = 4 * HeartbeatTimeout
 )
 
 var errBlocksJoiner = errors.New("replica: a side effect waits for this member and blocks a joiner's snapshot")
 
-// floor returns the minimum number of replicas, including this one. A stopping primary needs
-// another replica to keep the state.
+// floor returns the minimum size of the in-sync set, including this replica. It is at least two
+// while the primary is stopping, because another replica must keep the state.
 func (m *Member) floor() int {
 	if m.stopping {
 		return max(m.MinInSync, 2)
@@ -49,13 +49,13 @@ func (tr *Tracker) hasRetained() bool {
 	return tr.m.floor() > 1 && tr.peers.contains((*peer).isRetained)
 }
 
-// floorAllows reports whether a reply that depends on the entries up to k may be sent.
+// floorAllows reports whether MinInSync permits a reply that depends on the entries up to k.
 func (tr *Tracker) floorAllows(k orderstate.OrderNum, stable bool) bool {
 	if tr.m.floor() == 1 {
 		return true
 	}
-	// The client waits for the whole required set, which suffices unless the epoch started with
-	// too few members, or the floor has risen.
+	// At Stable the client waits for acknowledgements from all required replicas. That suffices
+	// unless the epoch started with too few members, or the minimum has risen.
 	if stable && 1+tr.peers.count(func(p *peer) bool { return p.stage == stageInSync }) < tr.m.floor() {
 		return false
 	}
@@ -89,7 +89,7 @@ func (r *Request) awaitFloor(ctx context.Context, pr *Primary) error {
 	return nil
 }
 
-// checkRead refuses a read-only call whose reply would have to wait for the floor.
+// checkRead rejects a read-only call whose reply would block until MinInSync replicas are back.
 func (r *Request) checkRead(pr *Primary) error {
 	err, last := pr.Tracker.floorError(), pr.state.Last()
 	if err == nil || pr.Tracker.floorAllows(last, r.stable) && pr.state.CanReply(r.Session, last) {
@@ -98,7 +98,7 @@ func (r *Request) checkRead(pr *Primary) error {
 	return err
 }
 
-// checkOpen refuses a new session while its opening cannot become stable.
+// checkOpen rejects a new session while too few replicas are available to commit its first entry.
 func (tr *Tracker) checkOpen() error {
 	if tr.hasRetained() && tr.available() < tr.m.MinInSync {
 		return errMinInSync(tr.available(), tr.m.MinInSync)
@@ -106,8 +106,8 @@ func (tr *Tracker) checkOpen() error {
 	return nil
 }
 
-// isEstablished reports whether a client may have received the number of a session. A retained
-// member can hold the stable point below sessions that earlier epochs have established.
+// isEstablished reports whether a client may have received the number of a session. Sessions of
+// earlier epochs always count, because a failed member can keep the stable point below them.
 func (pr *Primary) isEstablished(s orderstate.Session) bool {
 	return orderstate.OrderNum(s) <= max(pr.state.Stable(), pr.state.First()-1)
 }
@@ -121,7 +121,7 @@ func (tr *Tracker) applyFloor(failed []FailedMember, now time.Duration) (evict [
 			slices.ContainsFunc(failed, func(f FailedMember) bool { return f.Member == p.member }) {
 			continue
 		}
-		if p.retained && !p.revoked && p.inEpoch && tr.holds(p, tr.pr.state.First()-1) {
+		if p.retained && !p.revoked && p.inEpoch && tr.hasAcknowledged(p, tr.pr.state.First()-1) {
 			p.retained = false
 			tr.m.Log.Info("retained member resumed", "member", p.member.String())
 			tr.m.notify(changes{state: true})
@@ -142,7 +142,7 @@ func (tr *Tracker) applyFloor(failed []FailedMember, now time.Duration) (evict [
 		if p.stream != nil && !errors.Is(f.Cause, errHeartbeatTimeout) && !tr.m.stopping {
 			p.stream.out.cancel(errEvicted) // it is stuck, and recovers only by rejoining
 		}
-		if blocked && !p.revoked && !tr.holds(p, tr.pr.state.Last()) {
+		if blocked && !p.revoked && !tr.hasAcknowledged(p, tr.pr.state.Last()) {
 			evict = append(evict, FailedMember{p.member, errBlocksJoiner})
 		}
 	}
@@ -152,7 +152,7 @@ func (tr *Tracker) applyFloor(failed []FailedMember, now time.Duration) (evict [
 	return evict
 }
 
-// retain keeps a failed member eligible. The primary does not wait for it to start serving.
+// retain keeps a failed member in the in-sync set. The primary may start serving without it.
 func (tr *Tracker) retain(p *peer, cause error) {
 	p.retained = true
 	tr.m.Log.Warn("failed member retained; calls stop until it resumes or another replica joins",
@@ -179,7 +179,7 @@ func (tr *Tracker) removeFormer(joiner *peer) {
 	}
 }
 
-func (tr *Tracker) holds(p *peer, k orderstate.OrderNum) bool {
+func (tr *Tracker) hasAcknowledged(p *peer, k orderstate.OrderNum) bool {
 	held, _ := tr.pr.state.Acknowledged(p.id)
 	return held >= k
 }
@@ -187,7 +187,7 @@ func (tr *Tracker) holds(p *peer, k orderstate.OrderNum) bool {
 // stableWithout reports whether entry k would be stable without the members that match.
 func (tr *Tracker) stableWithout(match func(*peer) bool, k orderstate.OrderNum) bool {
 	return tr.pr.state.Stable() >= k || tr.m.writer.isDurable(k) &&
-		tr.peers.count(func(p *peer) bool { return p.stage.isRequired() && !match(p) && !tr.holds(p, k) }) == 0
+		!tr.peers.contains(func(p *peer) bool { return p.stage.isRequired() && !match(p) && !tr.hasAcknowledged(p, k) })
 }
 
 // mayAdmit reports whether a joiner that has the entries up to k may be added to the in-sync set.
@@ -207,7 +207,7 @@ func (tr *Tracker) mayRunEffect() bool {
 	return tr.pr.state.Stable() == last && 1+tr.peers.members() >= tr.m.MinInSync
 }
 
-// snapshotOverdue reports whether a joiner that the floor needs has waited too long for a snapshot.
+// snapshotOverdue reports whether a joiner needed for MinInSync has waited too long for a snapshot.
 // A snapshot needs the current handler to return, so the handler must not wait for the joiner.
 func (tr *Tracker) snapshotOverdue() bool {
 	return !tr.m.stopping && tr.belowFloor() && tr.peers.count(func(p *peer) bool {

@@ -114,10 +114,10 @@ func FuzzBackupStreamReceive(f *testing.F) {
 		o, _, _ := m.primary().state.Open(orderstate.Nonce{1}, 1, nil, m.primary().now())
 		m.mu.Lock()
 		m.executeControl(o)
-		follows := addBackupStream(m, &peer{id: "backup", stage: stageInSync}, func(error) {})
+		stream := addBackupStream(m, &peer{id: "backup", stage: stageInSync}, func(error) {})
 		m.mu.Unlock()
 		for range 2 {
-			if _, err := follows.Receive(&sent); err != nil {
+			if _, err := stream.Receive(&sent); err != nil {
 				return
 			}
 		}
@@ -135,20 +135,20 @@ func checkValid(t *testing.T, err error) {
 // BenchmarkClientStreamReceive measures a backup's cost to decode, verify, log and dequeue one
 // request, for several batch sizes.
 func BenchmarkClientStreamReceive(b *testing.B) {
-	for _, together := range []int{1, 8, 64} {
-		b.Run(fmt.Sprint(together), func(b *testing.B) {
+	for _, batch := range []int{1, 8, 64} {
+		b.Run(fmt.Sprint(batch), func(b *testing.B) {
 			m := newTestBackup(b)
 			seal := wire.NewSeal(make([]byte, secretSize))
 			cs := &ClientStream{m: m, session: 1, bound: true, out: newOutbox[pb.AttachResponse](nil, func(error) {})}
 			m.clients.bySession[1] = cs
 			next, payload := uint64(1), make([]byte, 100)
 			b.ReportAllocs()
-			for i := 0; i < b.N; i += together {
+			for i := 0; i < b.N; i += batch {
 				b.StopTimer()
 				req := &pb.AttachRequest{}
 				run := orderstate.Run{Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1,
-					First: orderstate.OrderNum(next + 1), Count: together}}
-				for range together {
+					First: orderstate.OrderNum(next + 1), Count: batch}}
+				for range batch {
 					id := orderstate.MessageID{Session: 1, SeqNum: orderstate.SeqNum(next)}
 					req.Frames = append(req.Frames,
 						&pb.Frame{Group: 7, Session: 1, SeqNum: next, Outstanding: 1, Method: "/a/b", Message: payload})
@@ -181,7 +181,7 @@ func BenchmarkClientStreamReceive(b *testing.B) {
 				m.mu.Unlock()
 			}
 			if m.Executor.Executed() < orderstate.OrderNum(b.N) {
-				b.Errorf("%d of %d were executed", m.Executor.Executed(), b.N)
+				b.Errorf("executed up to entry %d, want at least %d", m.Executor.Executed(), b.N)
 			}
 		})
 	}

@@ -105,7 +105,8 @@ func (m *Member) ServingPrimary() *Primary {
 	return m.servingPrimary()
 }
 
-// successor returns the best eligible backup, restricted to name unless that is empty, or nil.
+// successor returns the stream of the backup that should become primary in a handover, or nil. It
+// must be in-sync, connected and not quarantined, and have the given name unless that is empty.
 func (tr *Tracker) successor(name string) (best *BackupStream) {
 	now := tr.m.Clock()
 	for _, p := range tr.peers {
@@ -120,19 +121,19 @@ func (tr *Tracker) successor(name string) (best *BackupStream) {
 	return best
 }
 
-// isBetterSuccessor reports whether a handover to bs would delay calls less than one to other.
-// Clients that cannot reach the successor would wait longest, so they count first.
-func (tr *Tracker) isBetterSuccessor(f, other *BackupStream) bool {
-	detached, otherDetached := tr.countDetached(f), tr.countDetached(other)
-	switch a, b := tr.isPassive(f), tr.isPassive(other); {
+// isBetterSuccessor reports whether bs is a better handover target than other. It prefers, in
+// order: fewer clients that cannot reach the backup, not being passive, more executed entries.
+func (tr *Tracker) isBetterSuccessor(bs, other *BackupStream) bool {
+	detached, otherDetached := tr.countDetached(bs), tr.countDetached(other)
+	switch a, b := tr.isPassive(bs), tr.isPassive(other); {
 	case detached != otherDetached:
 		return detached < otherDetached
 	case a != b:
 		return b
-	case f.executed != other.executed:
-		return f.executed > other.executed
+	case bs.executed != other.executed:
+		return bs.executed > other.executed
 	default:
-		return f.peer.id < other.peer.id
+		return bs.peer.id < other.peer.id
 	}
 }
 

@@ -289,13 +289,13 @@ type JournalPosition struct {
 func (m *Member) CheckpointDue() (JournalPosition, bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	k, minimum := &m.writer, 1
+	w, minimum := &m.writer, 1
 	if m.primary() != nil { // checkpoint half as often, because a snapshot blocks calls
 		minimum = 2
 	}
-	due := k.logged >= minimum*m.Memory.Limit()/4 ||
-		k.written.last >= k.checkpointAt+orderstate.OrderNum(minimum*journalCheckpointTurns)
-	return k.position(), due && m.role.stable() > k.checkpointAt
+	due := w.logged >= minimum*m.Memory.Limit()/4 ||
+		w.written.last >= w.checkpointAt+orderstate.OrderNum(minimum*journalCheckpointTurns)
+	return w.position(), due && m.role.stable() > w.checkpointAt
 }
 
 // JournalHas reports whether the journal's log contains entry k.
@@ -310,9 +310,9 @@ func (m *Member) JournalHas(k orderstate.OrderNum) bool {
 // streaming call is open, unless the journal is at its limit; the primary then aborts such calls.
 func (m *Member) JournalSnapshot(ctx context.Context, minimum orderstate.OrderNum) (*executor.Snapshot, error) {
 	m.mu.Lock()
-	k := &m.writer
-	epoch, full := m.role.epoch(), k.logged >= m.Memory.Limit()/4*3 ||
-		k.written.last >= k.checkpointAt+4*journalCheckpointTurns
+	w := &m.writer
+	epoch, full := m.role.epoch(), w.logged >= m.Memory.Limit()/4*3 ||
+		w.written.last >= w.checkpointAt+4*journalCheckpointTurns
 	idle := m.backup() != nil && m.standby.isIdle()
 	m.mu.Unlock()
 	if idle || m.Quarantine.evidence().state != nil {

@@ -180,7 +180,7 @@ func TestSlowDiskHasOneBoundedRecordInFlight(t *testing.T) {
 	}
 }
 
-// A null message or a request may still be in progress when the next incarnation takes the journal.
+// SendNull or a request may still be running when the next incarnation takes over the journal.
 func TestClosedMemberDoesNotWriteJournal(t *testing.T) {
 	t.Parallel()
 	m := newTestPrimary(t)
@@ -257,7 +257,7 @@ func TestStableReplyWaitsForPrimaryDiskSync(t *testing.T) {
 		t.Errorf("before the sync: want the reply blocked and stable point 0, got stable point %d", pr.state.Stable())
 	}
 	if !(pendingOutput{pr, 1, 5, false, false}).isSafe() {
-		t.Error("a reply below Stable waits for the disk")
+		t.Error("reply at a level below Stable is blocked, want it released without a disk sync")
 	}
 	settle()
 	settle() // the entries that arrived during the first write

@@ -20,7 +20,7 @@ const (
 	sessionTimeout      = 30 * time.Second // a session without a stream for this long expires
 	orphanStreamTimeout = 3 * time.Second  // streaming calls of a disconnected client are then aborted
 	streamDrainTimeout  = 10 * time.Second // a joiner's wait for non-resumable streaming calls
-	maxTickAge          = 8 * time.Second  // stream outputs need a client tick newer than this
+	maxTickAge          = 8 * time.Second  // stream outputs need a client heartbeat newer than this
 	sessionGrace        = 10 * time.Second // minimum time to reconnect after a takeover
 	sessionPollInterval = time.Second      // how often a stream rechecks for its session
 	TransferTimeout     = 10 * time.Second // a state transfer fails after this long without progress
@@ -35,8 +35,8 @@ const (
 
 // Pre-vote timeouts.
 const (
-	// WitnessTimeout is the minimum wait of a backup that has no witnesses. By then a live primary
-	// has evicted it, or a better connected backup has been elected.
+	// WitnessTimeout is a backup's minimum wait to campaign if no client confirms the primary's
+	// failure. By then a live primary has evicted it, or a better connected backup has won.
 	WitnessTimeout = 3 * HeartbeatTimeout
 	maxWitnessAge  = 2 * HeartbeatTimeout // a client's reply counts for this long after the probe was sent
 	// withdrawInterval is how long pre-votes fail before a backup withdraws its registration. By
@@ -46,7 +46,7 @@ const (
 
 // Size limits, in addition to Config.Memory.
 const (
-	pendingSourceOrderMax = 64      // unsent entries that trigger a null message at Reflected (FIG. 7)
+	pendingSourceOrderMax = 64      // unsent order entries that trigger a send at Reflected (FIG. 7)
 	maxUnackedFrames      = 1 << 10 // client frames that trigger an acknowledgement
 	maxUnackedEntries     = 64      // entries that trigger a backup's acknowledgement
 	maxUnackedBytes       = 1 << 20 // with a larger log, a backup acknowledges every entry immediately

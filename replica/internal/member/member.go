@@ -25,7 +25,7 @@ type Member struct {
 	fence        int64           // in-sync revision that the primary read after its election
 	upstream     *Upstream       // to the primary; nil without one
 
-	suspicion *Suspicion // of the primary; nil while its messages arrive
+	suspicion *Suspicion // evidence that the primary has failed; nil while its messages arrive
 	stopping  bool       // a graceful stop has begun
 
 	writer           journalWriter
@@ -104,8 +104,8 @@ func (m *Member) notify(ch changes) {
 	}
 	m.clients.updateBudget()
 	if ch.Stable && pr != nil {
-		for a := range pr.stableWaiters {
-			a.sendStable(pr.state)
+		for cs := range pr.stableWaiters {
+			cs.sendStable(pr.state)
 		}
 		clear(pr.stableWaiters)
 	}
@@ -179,7 +179,7 @@ func (m *Member) awaitDisk(ctx context.Context, cond func() bool) error {
 	}
 	m.signals.waiting++
 	defer func() { m.signals.waiting-- }()
-	if pr := m.primary(); pr == nil || !pr.Tracker.flushPending { // otherwise the next null message flushes the journal
+	if pr := m.primary(); pr == nil || !pr.Tracker.flushPending { // otherwise SendNull flushes the journal
 		m.writer.flush(m.role.history())
 	}
 	for !cond() {

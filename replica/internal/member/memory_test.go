@@ -26,7 +26,7 @@ func TestBackupThatBlocksCompactionIsEvicted(t *testing.T) {
 		useFakeClock(m)
 		m.seal = wire.NewSeal(make([]byte, secretSize))
 		pr := m.primary()
-		follows := func(name string) *BackupStream {
+		addBackup := func(name string) *BackupStream {
 			p := pr.Tracker.peers.add(memberOf(name), stageInSync)
 			bs := addBackupStream(m, p, nil)
 			bs.restoredAt = 1
@@ -35,7 +35,7 @@ func TestBackupThatBlocksCompactionIsEvicted(t *testing.T) {
 		}
 		m.mu.Lock()
 		m.notify(changes{Changes: pr.state.Release("backup")})
-		slow, dead := follows("slow"), follows("dead")
+		slow, dead := addBackup("slow"), addBackup("dead")
 		pr.state.Open(orderstate.Nonce{1}, 1, nil, pr.now())
 		order := func(part int) {
 			q := orderstate.SeqNum(pr.state.Last())
@@ -129,7 +129,7 @@ func TestBackupWithFullLogStopsFetching(t *testing.T) {
 	u := m.upstream
 	m.mu.Lock()
 	bk := m.backup()
-	logs := func(q orderstate.SeqNum, orders int) {
+	logRequest := func(q orderstate.SeqNum, orders int) {
 		bk.state.AddMessage(orderstate.Message{MessageID: orderstate.MessageID{Session: 1, SeqNum: q},
 			Digest: uint64(q)})
 		r := orderstate.Run{Envelope: orderstate.Envelope{Epoch: 1, EpochFirst: 1, First: orderstate.OrderNum(q + 1),
@@ -145,9 +145,9 @@ func TestBackupWithFullLogStopsFetching(t *testing.T) {
 		}
 		m.notify(changes{Changes: received})
 	}
-	logs(1, 2) // the second request is missing
+	logRequest(1, 2) // the second request is missing
 	m.Clock = func() time.Duration { return time.Hour }
-	fetches := func() int {
+	countFetches := func() int {
 		m.mu.Unlock()
 		defer m.mu.Lock()
 		u.missingSince = map[orderstate.MessageID]time.Duration{{Session: 1, SeqNum: 2}: 0}
@@ -157,15 +157,15 @@ func TestBackupWithFullLogStopsFetching(t *testing.T) {
 		}
 		return len(late)
 	}
-	if n := fetches(); n != 1 {
+	if n := countFetches(); n != 1 {
 		t.Errorf("log with space: fetched %d requests, want 1", n)
 	}
 	m.Memory.Log.Set(m.Memory.LogLimit())
-	if n := fetches(); n != 0 {
+	if n := countFetches(); n != 0 {
 		t.Errorf("full log with unexecuted entries: fetched %d requests, want 0", n)
 	}
 	m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: 2})
-	if n := fetches(); n != 1 {
+	if n := countFetches(); n != 1 {
 		t.Errorf("full log, all executed: fetched %d requests, want 1", n)
 	}
 	m.mu.Unlock()
@@ -185,7 +185,7 @@ func TestRequestMemoryIsCountedOnce(t *testing.T) {
 	}
 	token := m.clients.token(o.Session, orderstate.Nonce{1})
 	m.mu.Unlock()
-	counts := func(when string, waiting, log int) {
+	wantUsage := func(when string, waiting, log int) {
 		t.Helper()
 		if m.Memory.Waiting.Bytes() != waiting || m.Memory.Log.Bytes() != log {
 			t.Errorf("%s %d bytes waiting and %d in the log, want %d and %d", when, m.Memory.Waiting.Bytes(),
@@ -200,20 +200,20 @@ func TestRequestMemoryIsCountedOnce(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	counts("admitted:", size, empty)
+	wantUsage("admitted:", size, empty)
 	r.Message = m.Message(r.MessageID, 0, "/a.B/C", make([]byte, size))
-	placed, err := r.TakeTurn(t.Context())
+	entry, err := r.TakeTurn(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
-	counts("ordered:", 0, empty+size+entryOverhead)
-	m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: placed.OrderNum})
+	wantUsage("ordered:", 0, empty+size+entryOverhead)
+	m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: entry.OrderNum})
 	r.EndTurn()
 	m.mu.Lock()
-	_, err = pr.state.Acknowledge("backup", 1, placed.OrderNum)
+	_, err = pr.state.Acknowledge("backup", 1, entry.OrderNum)
 	m.notify(changes{Changes: orderstate.Changes{Stable: true}})
 	m.mu.Unlock()
-	if counts("stable:", 0, 0); err != nil {
+	if wantUsage("stable:", 0, 0); err != nil {
 		t.Error(err)
 	}
 }

@@ -22,7 +22,7 @@ func (pr *Primary) awaitPredecessor(ctx context.Context, id orderstate.MessageID
 	if pr.state.Classify(id, 0) != orderstate.Fresh {
 		return nil
 	}
-	pr.wakeSuccessor(id) // an earlier attempt, which this one supersedes
+	pr.wakeSuccessor(id) // wake an earlier attempt of this call, which this one supersedes
 	wake := make(chan struct{})
 	pr.successors[id] = wake
 	timer := time.NewTimer(predecessorTimeout)

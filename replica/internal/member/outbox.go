@@ -16,8 +16,8 @@ type outbox[M any] struct {
 	account *budget.Account // charged with size
 }
 
-func newOutbox[M any](kept *budget.Account, cancelStream context.CancelCauseFunc) outbox[M] {
-	return outbox[M]{wake: make(chan struct{}, 1), cancel: cancelStream, account: kept}
+func newOutbox[M any](account *budget.Account, cancelStream context.CancelCauseFunc) outbox[M] {
+	return outbox[M]{wake: make(chan struct{}, 1), cancel: cancelStream, account: account}
 }
 
 // addSize adjusts the number of queued bytes. The argument may be negative.

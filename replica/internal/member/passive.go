@@ -116,8 +116,8 @@ func (m *Member) RefreshDue(
 func (m *Member) refreshDonor(avoid string) (donor election.Replica, ok bool) {
 	best := 0
 	for _, other := range m.view.InSync {
-		r, registers := registered(m.view, other)
-		if !registers || other == m.Self || r.Passive && other != m.knownPrimary {
+		r, isRegistered := registered(m.view, other)
+		if !isRegistered || other == m.Self || r.Passive && other != m.knownPrimary {
 			continue
 		}
 		rank := 1

@@ -152,7 +152,7 @@ func (m *Member) Snapshot(
 		}
 		return r
 	}
-	marked := make(chan result, 1)
+	atBarrier := make(chan result, 1)
 	for n := 0; ; n++ {
 		if err := m.Executor.AcquireTurn(ctx); err != nil {
 			return nil, err
@@ -164,7 +164,7 @@ func (m *Member) Snapshot(
 			return r.snapshot, r.err
 		}
 		if n == 0 {
-			defer m.Executor.OnBarrier(func() { marked <- snapshot() })()
+			defer m.Executor.OnBarrier(func() { atBarrier <- snapshot() })()
 			if !req.GetWaitForStreams() {
 				m.addBlockedSnapshots(1)
 				defer m.addBlockedSnapshots(-1)
@@ -172,7 +172,7 @@ func (m *Member) Snapshot(
 		}
 		m.Executor.ReleaseTurn()
 		select {
-		case r := <-marked:
+		case r := <-atBarrier:
 			return r.snapshot, r.err
 		case <-time.After(HeartbeatInterval):
 		case <-ctx.Done():

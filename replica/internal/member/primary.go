@@ -34,7 +34,7 @@ type Primary struct {
 	withheld    bool                   // only the quarantine keeps it from starting
 	leaseExpiry time.Duration          // clock reading until which it may send replies
 	wall        *clock.Steady          // provides the timestamps of entries
-	push        chan struct{}          // capacity 1: a null message is due
+	push        chan struct{}          // capacity 1; signalled when SendNull is due
 	idleChecks  [2]orderstate.OrderNum // end of the log at the last two calls of SendNullIfIdle
 
 	// arriving holds the admitted, unexecuted requests. The channel is nil unless a retry waits.
@@ -49,8 +49,8 @@ type Primary struct {
 	// successors holds the one-way calls that wait for a predecessor, by its ID.
 	successors map[orderstate.MessageID]chan struct{}
 
-	// effectWithheld is set while the replay has taken the whole log, and the quarantine keeps it
-	// from completing a side effect. The executor can then continue as a backup's.
+	// effectWithheld is set while the last replayed handler waits for a side effect that this
+	// quarantined primary must not run. It may still hand over, and finish the handler as a backup.
 	effectWithheld bool
 }
 
@@ -163,15 +163,15 @@ func (pr *Primary) awaitLogSpace(ctx context.Context, s orderstate.Session) erro
 func (pr *Primary) checkReplyQuota(m orderstate.Message) error {
 	usage := pr.state.History().Usage(m.Session)
 	// A client that limits its window of seqNums never exceeds this limit, in any arrival order.
-	crowded := usage.Outstanding > maxOutstanding ||
+	tooMany := usage.Outstanding > maxOutstanding ||
 		usage.Outstanding == maxOutstanding && m.AnsweredUpTo <= usage.AnsweredUpTo
-	beyond := pr.m.Executor.OverQuota(m.Session)
+	tooLarge := pr.m.Executor.OverQuota(m.Session)
 	switch {
-	case !crowded && !beyond:
+	case !tooMany && !tooLarge:
 		return nil
 	case pr.state.Classify(m.MessageID, m.AnsweredUpTo) != orderstate.Fresh:
 		return nil // the request will not be ordered anyway
-	case crowded:
+	case tooMany:
 		return errQuota(
 			"reply quota exceeded: the session has %d unacknowledged replies, and the limit is %d",
 			usage.Outstanding, maxOutstanding,
@@ -254,11 +254,11 @@ func (pr *Primary) required() *pb.RequiredSet {
 
 // broadcastRequired sends the required set to all clients, which need it for calls at Stable.
 func (pr *Primary) broadcastRequired() {
-	set, mark := pr.required(), pr.m.sealedStoreVersion()
+	set, version := pr.required(), pr.m.sealedStoreVersion()
 	for cs := range pr.m.clients.attached {
 		if cs.bound {
 			out := cs.out.enqueue()
-			out.RequiredSet, out.StoreVersion = set, mark
+			out.RequiredSet, out.StoreVersion = set, version
 		}
 	}
 }

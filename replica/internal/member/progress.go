@@ -48,16 +48,16 @@ func (tr *Tracker) checkProgress(bs *BackupStream, now time.Duration) error {
 // quarters full. It also detects a passive backup that keeps a new primary from serving: its
 // missing entries may be compacted, and it cannot fetch a checkpoint until serving starts.
 func (bs *BackupStream) checkAckLag(pr *Primary, held orderstate.OrderNum, now time.Duration) error {
-	owes, limit, cause := pr.state.Last(), fullLogAckTimeout, errAckTimeout
-	waits := !pr.serving && pr.Tracker.isPassive(bs)
-	if waits {
-		owes, limit, cause = min(held+1, owes), stallTimeout, errCatchUpStalled
+	target, limit, cause := pr.state.Last(), fullLogAckTimeout, errAckTimeout
+	blocking := !pr.serving && pr.Tracker.isPassive(bs)
+	if blocking {
+		target, limit, cause = min(held+1, target), stallTimeout, errCatchUpStalled
 	}
 	switch {
-	case !bs.peer.stage.isRequired() || !waits && pr.state.History().Logged() < pr.m.Memory.LogLimit()/4*3:
+	case !bs.peer.stage.isRequired() || !blocking && pr.state.History().Logged() < pr.m.Memory.LogLimit()/4*3:
 		bs.ackTarget = 0
 	case bs.ackTarget == 0 || held >= bs.ackTarget:
-		bs.ackTarget, bs.ackTargetAt = owes, now
+		bs.ackTarget, bs.ackTargetAt = target, now
 	case now-bs.ackTargetAt > limit:
 		return cause
 	}

@@ -33,7 +33,7 @@ type Quarantine struct {
 	// primary's, and false for one that was involved in a divergence. Harmless methods do not
 	// quarantine: a frequent listing in map order would otherwise leave no electable backup.
 	harmless map[string]bool
-	// release shows that this build behaves unlike the primary's. A new state does not change that.
+	// release is a mismatch between this build and the primary's. Replacing the state keeps it.
 	release *executor.Mismatch
 	// promotions counts the Promote calls in progress, which suspend the quarantine.
 	promotions int
@@ -191,19 +191,19 @@ func (m *Member) AwaitEligible(ctx context.Context, e orderstate.Epoch) {
 // saveQuarantine appends the evidence to the journal if it has changed, or if there is any and
 // repeat is set. It returns the number of the record, or 0 if it appended none.
 func (m *Member) saveQuarantine(repeat bool) uint64 {
-	k, e := &m.writer, m.Quarantine.evidence()
+	w, e := &m.writer, m.Quarantine.evidence()
 	// During WithRecoverFrom the journal is the new group's, and must stay empty.
-	if k.journal == nil || k.closed || m.role.history() == nil || m.role.epoch() == recoveryEpoch {
+	if w.journal == nil || w.closed || m.role.history() == nil || m.role.epoch() == recoveryEpoch {
 		return 0
 	}
 	if e.state != nil && e.state.Replayed { // a restart verifies the entry again, perhaps with other settings
 		e.state = nil
 	}
 	now := evidence{state: e.state, release: e.release}
-	if now == k.quarantine && (!repeat || now == evidence{}) {
+	if now == w.quarantine && (!repeat || now == evidence{}) {
 		return 0
 	}
-	k.quarantine = now
+	w.quarantine = now
 	record, err := proto.Marshal(&pb.JournalRecord{Quarantine: &pb.Quarantine{
 		Build: m.Build, State: mismatchToProto(e.state), Release: mismatchToProto(e.release),
 	}})
@@ -211,8 +211,8 @@ func (m *Member) saveQuarantine(repeat bool) uint64 {
 		m.end(err)
 		return 0
 	}
-	defer k.journal.RequestSync()
-	return k.journal.Append(record)
+	defer w.journal.RequestSync()
+	return w.journal.Append(record)
 }
 
 // RetainQuarantine appends the evidence again and waits until it is durable. It must precede the
@@ -234,11 +234,11 @@ func QuarantineRecord(record []byte) *pb.Quarantine {
 	if field, _, _ := protowire.ConsumeTag(record); field != quarantineField {
 		return nil
 	}
-	var kept pb.JournalRecord
-	if proto.Unmarshal(record, &kept) != nil {
+	var decoded pb.JournalRecord
+	if proto.Unmarshal(record, &decoded) != nil {
 		return nil // recovery rejects the journal
 	}
-	return kept.GetQuarantine()
+	return decoded.GetQuarantine()
 }
 
 // LoadQuarantine restores the evidence from the last quarantine record of a journal whose

@@ -70,7 +70,7 @@ func (d StreamAborts) IsEmpty() bool { return len(d.Calls) == 0 && !d.Join }
 func (r *StreamReaper) Abort(due StreamAborts) {
 	pr := r.pr
 	_, _ = pr.controlTurn(pr.m.ctx, func(at int64) (o orderstate.OrderInfo, push bool) {
-		breaks := func(calls []orderstate.MessageID, cause orderstate.Cause) {
+		abort := func(calls []orderstate.MessageID, cause orderstate.Cause) {
 			for _, id := range calls {
 				ordered, v, moved := pr.state.OrderAbort(id.Session, id.SeqNum, cause, at)
 				if v == orderstate.Fresh {
@@ -79,14 +79,14 @@ func (r *StreamReaper) Abort(due StreamAborts) {
 				}
 			}
 		}
-		breaks(due.Calls, orderstate.CallerGone)
+		abort(due.Calls, orderstate.CallerGone)
 		if !due.Join {
 			return o, push
 		}
 		method, calls := pr.m.Executor.NonResumableStreams()
 		pr.m.Log.Warn("aborted non-resumable streaming calls so that a replica can join",
 			"method", method, "calls", len(calls))
-		breaks(calls, orderstate.ReplicaJoins)
+		abort(calls, orderstate.ReplicaJoins)
 		o, _, _ = pr.state.OrderBarrier(at)
 		pr.m.executeControl(o)
 		return o, true
@@ -115,9 +115,9 @@ func (t *ticks) isFresh(now time.Duration) bool { return t.newest != 0 && now-t.
 
 // checkTimeout reports whether an expected tick is so late that the client counts as disconnected.
 // Its connection may be half-open.
-func (t *ticks) checkTimeout(now time.Duration, should bool) bool {
+func (t *ticks) checkTimeout(now time.Duration, expected bool) bool {
 	switch {
-	case !should:
+	case !expected:
 		t.missed = 0
 	case t.missed == 0:
 		t.missed = now

@@ -62,11 +62,11 @@ var errJournalGap = errors.New("replica: the peer's journal does not continue th
 // ReplayRecord adds a journal record to the log. After BeginPeerRecords, the first record with
 // entries must include the last local entry.
 func (rec *Recovery) ReplayRecord(record []byte) error {
-	var kept pb.JournalRecord
-	if err := proto.Unmarshal(record, &kept); err != nil {
+	var decoded pb.JournalRecord
+	if err := proto.Unmarshal(record, &decoded); err != nil {
 		return err
 	}
-	announced, err := wire.RunsFromProto(kept.GetOrder())
+	announced, err := wire.RunsFromProto(decoded.GetOrder())
 	if err != nil {
 		return err
 	}
@@ -80,16 +80,16 @@ func (rec *Recovery) ReplayRecord(record []byte) error {
 			order = append(order, orderstate.Ordered{OrderInfo: o, Epoch: r.Epoch})
 		}
 	}
-	messages := make([]orderstate.Message, len(kept.GetMessages()))
-	for i, p := range kept.GetMessages() {
+	messages := make([]orderstate.Message, len(decoded.GetMessages()))
+	for i, p := range decoded.GetMessages() {
 		if messages[i], err = rec.m.decodeMessage(p); err != nil {
 			return err
 		}
 	}
-	if kept.GetStoreVersion() != nil && rec.view.Group.ID == rec.group { // another group may use another store
-		rec.m.Store.Learn(storeVersionFromProto(rec.group, kept.GetStoreVersion()))
+	if decoded.GetStoreVersion() != nil && rec.view.Group.ID == rec.group { // another group may use another store
+		rec.m.Store.Learn(storeVersionFromProto(rec.group, decoded.GetStoreVersion()))
 	}
-	if result := kept.GetRecoveryResult(); result != nil {
+	if result := decoded.GetRecoveryResult(); result != nil {
 		rec.results = append(rec.results, result)
 	} else if len(order) > 0 {
 		rec.results = nil // the group continued, and that recovery was abandoned
@@ -100,12 +100,12 @@ func (rec *Recovery) ReplayRecord(record []byte) error {
 		}
 		rec.overlaps = true
 	}
-	if err := rec.backup.Replay(wire.StartsFromProto(kept.GetStarts()), order, messages); err != nil {
+	if err := rec.backup.Replay(wire.StartsFromProto(decoded.GetStarts()), order, messages); err != nil {
 		return err
 	}
 	rec.m.mu.Lock()
 	defer rec.m.mu.Unlock()
-	rec.m.storeChecksums(kept.GetChecksums(), rec.Last())
+	rec.m.storeChecksums(decoded.GetChecksums(), rec.Last())
 	rec.m.replay.recovered.Store(uint64(rec.Last()))
 	return nil
 }
@@ -140,13 +140,13 @@ func (rec *Recovery) Join(
 
 // LastEntryInRecord returns the last order number in a journal record, or 0 if there is none.
 func LastEntryInRecord(record []byte) (orderstate.OrderNum, error) {
-	var kept pb.JournalRecord
-	err := proto.Unmarshal(record, &kept)
-	if runs := kept.GetOrder(); len(runs) > 0 {
+	var decoded pb.JournalRecord
+	err := proto.Unmarshal(record, &decoded)
+	if runs := decoded.GetOrder(); len(runs) > 0 {
 		last := runs[len(runs)-1]
 		return orderstate.OrderNum(last.GetFirst() + uint64(last.GetCount()) - 1), err
 	}
-	if c := kept.GetChecksums(); len(c.GetValues()) > 0 && len(kept.GetStarts()) == 0 {
+	if c := decoded.GetChecksums(); len(c.GetValues()) > 0 && len(decoded.GetStarts()) == 0 {
 		return orderstate.OrderNum(c.GetFirst() + uint64(len(c.GetValues())) - 1), err
 	}
 	return 0, err

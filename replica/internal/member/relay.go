@@ -25,7 +25,7 @@ func (s *sessionInfo) shouldRelay(q orderstate.SeqNum) bool {
 	return s != nil && s.relayFrom != 0 && q >= s.relayFrom
 }
 
-// relayedMessages returns the requests in order that the primary must relay.
+// relayedMessages returns the requests among the given entries that the primary must relay.
 func (cl *clients) relayedMessages(order []orderstate.Ordered) (ids []orderstate.MessageID) {
 	for _, o := range order {
 		if o.Kind == orderstate.Request && cl.known[o.Session].shouldRelay(o.SeqNum) {
@@ -35,7 +35,7 @@ func (cl *clients) relayedMessages(order []orderstate.Ordered) (ids []orderstate
 	return ids
 }
 
-// relay schedules a newly ordered request of a low-rate client for the next null message. mayDelay
+// relay queues a low-rate client's new request for the backups until the next SendNull. mayDelay
 // means that none is due yet. Backups where the session is detached already have the request.
 func (tr *Tracker) relay(r *Request, mayDelay bool) {
 	if !r.info.shouldRelay(r.SeqNum) {

@@ -47,7 +47,7 @@ func (o pendingOutput) release(kind releaseKind) error {
 	switch {
 	case now >= o.leaseExpiry: // the lease has expired, and may be renewed
 		return errPending
-	case streams && !o.m.clients.hasFreshTick(o.session, now): // the client measures the lease from its last tick
+	case streams && !o.m.clients.hasFreshTick(o.session, now): // the client measures the lease from a heartbeat
 		return errPending
 	case kind == readOnlyOutput && (!o.serving || !o.state.Attached(o.session)): // a successor could be serving
 		return errPending
@@ -71,8 +71,8 @@ func (o pendingOutput) isReplicated() bool {
 		(!o.stable || p.Stable() >= o.k || !o.needsStable && p.Attached(o.session))
 }
 
-// awaitRelease waits for a final decision of release. Meanwhile req, which is nil for a stream
-// output, counts against its session's quota.
+// awaitRelease blocks until the output may be sent to the client (nil) or must be rejected (an
+// error). During the wait, req counts against its session's quota. It is nil for a stream output.
 func (o pendingOutput) awaitRelease(ctx context.Context, kind releaseKind, req *Request) (decision error) {
 	decided := func() bool {
 		decision = o.release(kind)

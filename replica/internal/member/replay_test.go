@@ -141,7 +141,7 @@ func TestCheckpointIsNotAdoptedDuringExecution(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const newest = executor.MaxBatch + 2
-		var took error
+		var adoptErr error
 		m := newReplayBackup(t, func(m *Member) {
 			m.mu.Lock()
 			(&ClientStream{m: m, session: 1}).logFrame(orderstate.Message{
@@ -158,13 +158,13 @@ func TestCheckpointIsNotAdoptedDuringExecution(t *testing.T) {
 			if err != nil {
 				t.Error(err)
 			}
-			took = m.AdoptCheckpoint(m.ctx, nil, newest, 1)
+			adoptErr = m.AdoptCheckpoint(m.ctx, nil, newest, 1)
 			m.end(errTestDone)
 		})
 		m.standby = &standby{common: m.common, awake: true}
 		startReplay(m).Wait()
-		if !errors.Is(took, errOutdated) {
-			t.Errorf("AdoptCheckpoint during a handler = %v, want errOutdated", took)
+		if !errors.Is(adoptErr, errOutdated) {
+			t.Errorf("AdoptCheckpoint during a handler = %v, want errOutdated", adoptErr)
 		}
 	})
 }

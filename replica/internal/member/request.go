@@ -46,7 +46,7 @@ func (m *Member) Admit(
 	ctx context.Context, r *Request, h *wire.Header, bytes int,
 ) (before orderstate.OrderNum, err error) {
 	received := time.Duration(0)
-	if !r.MidStream { // stream outputs measure the lease from the client's ticks instead
+	if !r.MidStream { // stream outputs measure the lease from the client's heartbeats instead
 		received = m.Clock()
 	}
 	m.mu.Lock()
@@ -75,7 +75,7 @@ func (m *Member) Admit(
 		m.clients.releaseQuota(r)
 		return 0, err
 	}
-	if r.primary != pr { // avoid the same race
+	if r.primary != pr { // avoid a write that races with a running handler
 		r.primary = pr
 	}
 	if v == orderstate.Duplicate {

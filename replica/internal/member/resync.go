@@ -24,7 +24,7 @@ type Resync struct {
 
 	bk     *backup
 	cancel context.CancelCauseFunc
-	limit  orderstate.OrderNum // no turn begins above this entry; guarded by the member's mu
+	limit  orderstate.OrderNum // execution pauses after this entry; guarded by the member's mu
 }
 
 var (

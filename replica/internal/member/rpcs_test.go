@@ -29,15 +29,15 @@ func TestOrderedCallOverQuotaIsRetried(t *testing.T) {
 		}
 	}
 	m.mu.Unlock()
-	comes := func(q orderstate.SeqNum) error {
+	admit := func(q orderstate.SeqNum) error {
 		_, err := new(Request).admit(m, &wire.Header{Session: o.Session, SeqNum: q, Outstanding: 1, DestEpoch: 1,
 			Token: token}, 1)
 		return err
 	}
-	if err := comes(1); err != ErrNotPrimary {
+	if err := admit(1); err != ErrNotPrimary {
 		t.Errorf("ordered call: got %v, want ErrNotPrimary", err)
 	}
-	wantCode(t, comes(2), codes.ResourceExhausted)
+	wantCode(t, admit(2), codes.ResourceExhausted)
 	h := wire.Header{Session: o.Session, SeqNum: 1, Outstanding: 1, DestEpoch: 1, Token: token}
 	if _, err := m.AdmitStream(t.Context(), &h); err != ErrNotPrimary {
 		t.Errorf("resumed streaming call: got %v, want ErrNotPrimary", err)
@@ -45,13 +45,13 @@ func TestOrderedCallOverQuotaIsRetried(t *testing.T) {
 	m.mu.Lock()
 	pr.arriving[orderstate.MessageID{Session: o.Session, SeqNum: 2}] = nil
 	m.mu.Unlock()
-	if err := comes(2); err != ErrNotPrimary {
+	if err := admit(2); err != ErrNotPrimary {
 		t.Errorf("call with a pending attempt: got %v, want ErrNotPrimary", err)
 	}
 	m.mu.Lock()
 	pr.serving = false
 	m.mu.Unlock()
-	if err := comes(2); err != ErrNotPrimary {
+	if err := admit(2); err != ErrNotPrimary {
 		t.Errorf("primary not serving yet: got %v, want ErrNotPrimary", err)
 	}
 }
@@ -66,7 +66,7 @@ func TestPendingRPCsHaveGlobalAndSessionLimits(t *testing.T) {
 	for n := range byte(20) {
 		m.primary().state.Open(orderstate.Nonce{n}, 1, nil, m.primary().now())
 	}
-	enters := func(s orderstate.Session, bytes int) (*Request, error) {
+	enter := func(s orderstate.Session, bytes int) (*Request, error) {
 		r := &Request{bytes: uint32(bytes)}
 		nonce, _ := m.primary().state.History().Nonce(s)
 		_, err := r.enter(t.Context(), m,
@@ -80,34 +80,34 @@ func TestPendingRPCsHaveGlobalAndSessionLimits(t *testing.T) {
 	}
 	var first *Request
 	for n := range MaxRPCsPerSession {
-		c, err := enters(1, 1)
+		c, err := enter(1, 1)
 		if err != nil {
 			t.Fatalf("request %d: %v", n, err)
 		}
 		first = c
 	}
-	_, err := enters(1, 1)
+	_, err := enter(1, 1)
 	wantCode(t, err, codes.ResourceExhausted)
 	m.clients.releaseQuota(first)
 	m.clients.releaseQuota(first)
-	if _, err := enters(1, 1); err != nil {
+	if _, err := enter(1, 1); err != nil {
 		t.Errorf("request after releasing quota: %v", err)
 	}
-	if _, err := enters(2, wire.MaxMessage); err != nil {
+	if _, err := enter(2, wire.MaxMessage); err != nil {
 		t.Errorf("request of the maximum size: %v", err)
 	}
-	_, err = enters(2, 1)
+	_, err = enter(2, 1)
 	wantCode(t, err, codes.ResourceExhausted)
-	if _, err := enters(3, 1<<20); err != nil {
+	if _, err := enter(3, 1<<20); err != nil {
 		t.Errorf("request of another session: %v", err)
 	}
 	for s := orderstate.Session(4); m.clients.rpcs.n < maxRPCs; s++ {
 		for range min(MaxRPCsPerSession, maxRPCs-m.clients.rpcs.n) {
-			if _, err := enters(s, 0); err != nil {
+			if _, err := enter(s, 0); err != nil {
 				t.Fatal(err)
 			}
 		}
 	}
-	_, err = enters(20, 0)
+	_, err = enter(20, 0)
 	wantCode(t, err, codes.ResourceExhausted)
 }

@@ -46,9 +46,9 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 		return status.Errorf(codes.ResourceExhausted,
 			"understudy: %d streams are waiting for a session, and the limit is %d; retry later", n, maxSessions)
 	}
-	opens, began := false, m.Clock()
+	opening, began := false, m.Clock()
 	defer func() {
-		if opens {
+		if opening {
 			<-cl.openings
 		}
 	}()
@@ -68,16 +68,16 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 			return &UnknownSessionError{cause,
 				&pb.AttachResponse{Welcome: cl.newWelcome(cs, cl.m.seal.Token(cs.session, cs.nonce))}}
 		// Limit concurrent opens, because each waiter for the stable point slows down other calls.
-		case cs.session == 0 && pr != nil && !opens:
+		case cs.session == 0 && pr != nil && !opening:
 			m.mu.Unlock()
 			select {
 			case cl.openings <- struct{}{}:
-				opens = true
+				opening = true
 			case <-ctx.Done():
 			case <-m.ctx.Done():
 			}
 			m.mu.Lock()
-			if !opens {
+			if !opening {
 				return cmp.Or(context.Cause(ctx), context.Cause(m.ctx))
 			}
 			continue

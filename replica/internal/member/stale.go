@@ -85,8 +85,8 @@ type peerLog struct {
 // gap. If this replica is the one behind, its incarnation ends. Only the first part of an answer
 // has the fields that are compared.
 func (t *Takeover) compareLogs(peer election.Member, resp *pb.PrepareResponse) error {
-	// A member that never restarted has every acknowledged write, even if the floor has retained
-	// it and a joiner's checkpoint is ahead. Yielding would discard its state.
+	// A member that never restarted has every acknowledged write, even if it was unreachable and a
+	// joiner's checkpoint is ahead. Abandoning the takeover would discard its state.
 	if base := orderstate.OrderNum(resp.GetCompactedTo()); t.former.recovering && base > t.state.Last() {
 		err := BehindError{Peer: peer.Name, Epoch: t.election.Epoch, Stable: base, Last: t.state.Last()}
 		t.m.end(err)
@@ -131,7 +131,7 @@ func (t *Takeover) waitsForMinInSync(peer election.Member) bool {
 		return false
 	}
 	r, ok := t.m.view.Replica(peer.Name)
-	restarted := ok && r.Member != peer // and is about to be asked
+	restarted := ok && r.Member != peer // the takeover is about to send it Prepare
 	return restarted || len(t.m.view.Replicas) < t.m.MinInSync
 }
 

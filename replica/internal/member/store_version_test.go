@@ -7,13 +7,13 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 )
 
-// A revoked member may be missing a request whose side effect has run. A repair of the store must
-// not make it eligible again.
+// A member that was removed from the in-sync set may be missing a request whose side effect has
+// run. Repairing a rolled-back store must not make it electable again.
 func TestClaimOmitsRevokedMember(t *testing.T) {
 	pr := &Primary{m: newTestBackup(t), Tracker: &Tracker{peers: peerSet{}}}
 	revoked := election.Member{Name: "b", Incarnation: 1}
 	pr.Tracker.peers.add(revoked, stageInSync).revoked = true
 	if claim, _ := pr.Claim(); slices.Contains(claim.InSync, revoked) {
-		t.Errorf("the claim lists %v as in-sync", revoked)
+		t.Errorf("Claim lists the revoked member %v as in-sync, want it omitted", revoked)
 	}
 }

@@ -144,7 +144,7 @@ func (s *StreamingCall) Release(ctx context.Context, h *wire.Header, otherSessio
 	return nil
 }
 
-// hasFreshTick reports whether the session is connected and has sent a tick recently.
+// hasFreshTick reports whether the session is connected and has sent a heartbeat (tick) recently.
 func (cl *clients) hasFreshTick(s orderstate.Session, now time.Duration) bool {
 	cs := cl.bySession[s]
 	return cs != nil && cs.ticks.isFresh(now)

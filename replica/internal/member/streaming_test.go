@@ -27,12 +27,12 @@ func TestStreamBuffersHavePerSessionQuota(t *testing.T) {
 	app.Register(method)
 	t.Cleanup(m.Executor.DrainStreams)
 	var k orderstate.OrderNum
-	orders := func(s orderstate.Session, q orderstate.SeqNum, in wire.Input, message []byte) {
+	order := func(s orderstate.Session, q orderstate.SeqNum, in wire.Input, message []byte) {
 		k++
 		m.Executor.Deliver(method, orderstate.OrderInfo{OrderNum: k, Session: s, SeqNum: q}, 0,
 			&executor.Body{Method: name, Payload: in.Wrap(message)})
 	}
-	fits := func(s orderstate.Session, want codes.Code) {
+	checkQuota := func(s orderstate.Session, want codes.Code) {
 		t.Helper()
 		call := &StreamingCall{Call: orderstate.MessageID{Session: s, SeqNum: 1}, m: m}
 		if err := call.CheckQuota(len(message)); want == codes.OK && err != nil {
@@ -45,15 +45,15 @@ func TestStreamBuffersHavePerSessionQuota(t *testing.T) {
 		k++
 		m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: k, Session: s, Kind: orderstate.Open})
 	}
-	fits(1, codes.OK)
-	orders(1, 1, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}, nil)
-	orders(1, 2, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: 1, Number: 2}, message)
-	fits(1, codes.ResourceExhausted)
-	fits(2, codes.OK)
-	orders(2, 1, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}, nil)
-	orders(2, 2, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: 1, Number: 2}, message)
-	fits(2, codes.ResourceExhausted)
-	fits(3, codes.OK)
+	checkQuota(1, codes.OK)
+	order(1, 1, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}, nil)
+	order(1, 2, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: 1, Number: 2}, message)
+	checkQuota(1, codes.ResourceExhausted)
+	checkQuota(2, codes.OK)
+	order(2, 1, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}, nil)
+	order(2, 2, wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, Stream: 1, Number: 2}, message)
+	checkQuota(2, codes.ResourceExhausted)
+	checkQuota(3, codes.OK)
 	k++
 	m.Executor.ApplyControl(orderstate.OrderInfo{OrderNum: k, Session: 1, Kind: orderstate.Expire})
 	m.Executor.FinishControl(false)
@@ -63,5 +63,5 @@ func TestStreamBuffersHavePerSessionQuota(t *testing.T) {
 	if own, all := m.Executor.StreamLoad(2); own != (executor.Load{}) || all != (executor.Load{}) {
 		t.Errorf("after all calls ended: session load %+v, total %+v; want zero", own, all)
 	}
-	fits(1, codes.OK)
+	checkQuota(1, codes.OK)
 }

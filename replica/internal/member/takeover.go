@@ -153,7 +153,7 @@ func (t *Takeover) Receive(peer election.Member, resp *pb.PrepareResponse) (done
 		return false, err
 	}
 	runs := t.m.verifyRuns(announced)
-	if len(runs) < len(announced) { // ignoring a run could lose entries
+	if len(runs) < len(announced) { // ignoring the invalid part could lose entries
 		return false, errors.New("replica: takeover: the peer's response has an invalid seal")
 	}
 	t.m.mu.Lock()

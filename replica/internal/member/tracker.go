@@ -43,7 +43,7 @@ type peer struct {
 
 	quarantined bool // as it last reported
 	inEpoch     bool // it has sent an acknowledgement in this epoch
-	retained    bool // it has failed, and stays a member because of the floor
+	retained    bool // it has failed, but evicting it would violate MinInSync
 	revoked     bool // it is retained, but no longer in etcd's in-sync set
 }
 
@@ -53,15 +53,15 @@ type peerSet map[orderstate.Replica]*peer
 // replicaID returns the identifier of a member in acknowledgements and required sets.
 func replicaID(m election.Member) orderstate.Replica { return orderstate.Replica(m.String()) }
 
-func (o peerSet) add(m election.Member, s stage) *peer {
+func (ps peerSet) add(m election.Member, s stage) *peer {
 	p := &peer{member: m, id: replicaID(m), stage: s}
-	o[p.id] = p
+	ps[p.id] = p
 	return p
 }
 
 // members returns the number of peers that may be in-sync.
-func (o peerSet) members() int {
-	return o.count(func(p *peer) bool { return p.stage.isMember() })
+func (ps peerSet) members() int {
+	return ps.count(func(p *peer) bool { return p.stage.isMember() })
 }
 
 // hasLeft reports whether an in-sync peer has disconnected and deregistered, usually after a
@@ -72,16 +72,16 @@ func (p *peer) hasLeft(view election.State) bool {
 }
 
 // wake makes every backup stream send its next message immediately.
-func (o peerSet) wake() {
-	for _, p := range o {
+func (ps peerSet) wake() {
+	for _, p := range ps {
 		if p.stream != nil {
 			signal(p.stream.out.wake)
 		}
 	}
 }
 
-func (o peerSet) count(match func(*peer) bool) (n int) {
-	for _, p := range o {
+func (ps peerSet) count(match func(*peer) bool) (n int) {
+	for _, p := range ps {
 		if match(p) {
 			n++
 		}
@@ -89,7 +89,7 @@ func (o peerSet) count(match func(*peer) bool) (n int) {
 	return n
 }
 
-func (o peerSet) contains(match func(*peer) bool) bool { return o.count(match) > 0 }
+func (ps peerSet) contains(match func(*peer) bool) bool { return ps.count(match) > 0 }
 
 // isConnected reports whether the peer has a stream that is within the heartbeat timeout.
 func (p *peer) isConnected(now time.Duration) bool {
@@ -108,8 +108,8 @@ type Tracker struct {
 	evictions     evictions
 	effectWaiting bool // a handler waits for mayRunEffect
 
-	relayPending bool // RelayDue was signalled since the last null message
-	flushPending bool // the next null message must flush the journal
+	relayPending bool // RelayDue was signalled since the last SendNull
+	flushPending bool // the next SendNull must flush the journal
 
 	unprotected bool   // the loss of the last backup was logged
 	lastLoss    string // why the most recent backup was lost
@@ -196,8 +196,8 @@ func (tr *Tracker) sendMessages(bs *BackupStream, of func(orderstate.Session) bo
 	}
 }
 
-// sendToDetached sends a newly ordered request to the backups that its client cannot reach. The
-// order follows in a null message, which also carries the request to joiners.
+// sendToDetached sends a newly ordered request to the backups that its client cannot reach.
+// SendNull later sends its order entry, and also sends the request to joiners.
 func (tr *Tracker) sendToDetached(id orderstate.MessageID) {
 	for _, detached := range tr.pr.state.DetachedAt(id.Session) {
 		if p := tr.peers[detached]; p != nil && p.stream != nil && !p.stream.isJoining() {
@@ -299,15 +299,15 @@ func (tr *Tracker) remove(p *peer) {
 
 // UnresolvedEvictions returns the connected members whose eviction had an unknown outcome. Such an
 // eviction may have committed, or may still commit.
-func (tr *Tracker) UnresolvedEvictions() (back []election.Member) {
+func (tr *Tracker) UnresolvedEvictions() (members []election.Member) {
 	tr.m.mu.Lock()
 	defer tr.m.mu.Unlock()
 	for _, p := range tr.peers {
 		if p.evictionUnknown && p.stage.isMember() && p.stream != nil {
-			back = append(back, p.member)
+			members = append(members, p.member)
 		}
 	}
-	return back
+	return members
 }
 
 // dropJoiners disconnects all joiners, so that the log can be compacted.

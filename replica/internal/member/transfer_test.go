@@ -16,29 +16,29 @@ import (
 // The test also checks that consecutive heartbeats replace each other in the buffer.
 func TestJoinBufferIsBounded(t *testing.T) {
 	t.Parallel()
-	k := joinBuffer{memory: budget.New(memory)}
+	buf := joinBuffer{memory: budget.New(memory)}
 	large := &pb.ReplicateResponse{Messages: []*pb.LoggedMessage{{Message: make([]byte, 1<<20)}}}
 	n := 0
-	for ; k.bytes+1<<20 < memory/2-1<<20; n++ {
+	for ; buf.bytes+1<<20 < memory/2-1<<20; n++ {
 		for stable := range uint64(3) {
-			if err := k.add(&pb.ReplicateResponse{Stable: stable}); err != nil {
+			if err := buf.add(&pb.ReplicateResponse{Stable: stable}); err != nil {
 				t.Fatal(err)
 			}
 		}
-		if err := k.add(large); err != nil {
+		if err := buf.add(large); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if len(k.responses) != 2*n || k.responses[0].GetStable() != 2 {
-		t.Errorf("buffered %d responses, want 2 × %d; the first has stable point %d, want 2", len(k.responses), n,
-			k.responses[0].GetStable())
+	if len(buf.responses) != 2*n || buf.responses[0].GetStable() != 2 {
+		t.Errorf("buffered %d responses, want 2 × %d; the first has stable point %d, want 2", len(buf.responses), n,
+			buf.responses[0].GetStable())
 	}
-	if err := errors.Join(k.add(large), k.add(large)); !errors.Is(err, errJoinBufferFull) {
+	if err := errors.Join(buf.add(large), buf.add(large)); !errors.Is(err, errJoinBufferFull) {
 		t.Errorf("add over the limit = %v, want errJoinBufferFull", err)
 	}
-	kept := k.memory.Transfer.Bytes()
-	if k.drop(); kept < memory/2 || k.memory.Used() != 0 {
-		t.Errorf("accounted %d bytes before drop and %d after, want half of the memory and 0", kept, k.memory.Used())
+	kept := buf.memory.Transfer.Bytes()
+	if buf.drop(); kept < memory/2 || buf.memory.Used() != 0 {
+		t.Errorf("accounted %d bytes before drop and %d after, want half of the memory and 0", kept, buf.memory.Used())
 	}
 }
 
@@ -52,7 +52,7 @@ func TestUnresponsiveJoinerIsDropped(t *testing.T) {
 			began := time.Now()
 			return func() time.Duration { return time.Since(began) }
 		}()
-		joins := func(name string, s stage) context.Context {
+		addJoiner := func(name string, s stage) context.Context {
 			ctx, cancelStream := context.WithCancelCause(t.Context())
 			m.mu.Lock()
 			defer m.mu.Unlock()
@@ -63,7 +63,7 @@ func TestUnresponsiveJoinerIsDropped(t *testing.T) {
 			}
 			return ctx
 		}
-		early, late := joins("early", stageEmpty), joins("late", stageRequired)
+		early, late := addJoiner("early", stageEmpty), addJoiner("late", stageRequired)
 		time.Sleep(HeartbeatTimeout + time.Millisecond)
 		m.primary().Tracker.DropFailedJoiners()
 		if early.Err() != nil || !errors.Is(context.Cause(late), errHeartbeatTimeout) {

@@ -292,12 +292,12 @@ func NewFetch(m *Member, ids []orderstate.MessageID) (*Fetch, *pb.FetchRequest) 
 func (f *Fetch) Receive(messages []*pb.LoggedMessage) (enough bool, err error) {
 	f.m.mu.Lock()
 	defer f.m.mu.Unlock()
-	if logs := f.m.role.asBackup(); logs != nil {
+	if bk := f.m.role.asBackup(); bk != nil {
 		var ch orderstate.Changes
 		for _, p := range messages {
 			if f.bytes += len(p.GetMessage()); err == nil {
 				var logged orderstate.Changes
-				logged, err = logs.logMessage(&f.assembler, p)
+				logged, err = bk.logMessage(&f.assembler, p)
 				ch = ch.Merge(logged)
 			}
 		}

@@ -64,7 +64,7 @@ func (cm *common) version() string {
 	return own
 }
 
-// resetChecksums starts an empty record at the checkpoint of h.
+// resetChecksums discards all checksums and releases, and continues from the checkpoint of h.
 func (cm *common) resetChecksums(h *orderstate.History, epoch orderstate.Epoch) {
 	cm.Executor.Checksums.Reset(h.CompactedTo())
 	cm.replay.releases, cm.replay.epoch = nil, epoch
@@ -83,7 +83,7 @@ func (cm *common) dropSuperseded(h *orderstate.History) {
 	}
 }
 
-// compactChecksums removes what describes only entries up to k.
+// compactChecksums drops the checksums and release records that concern only entries up to k.
 func (cm *common) compactChecksums(k orderstate.OrderNum) {
 	cm.Executor.Checksums.Compact(k)
 	for p := &cm.replay; len(p.releases) > 1 && p.releases[1].GetFirst() <= uint64(k); {
@@ -135,16 +135,16 @@ func (bs *BackupStream) sendChecksums(resp *pb.ReplicateResponse) {
 	}
 }
 
-// verifies reports whether entry k is verified by its checksum. A backup that executes an entry at
-// once compares digests with its primary instead.
-func (cm *common) verifies(k orderstate.OrderNum) bool {
+// shouldVerify reports whether entry k must be verified by its checksum. A backup that executes an
+// entry as soon as it arrives compares digests with its primary instead.
+func (cm *common) shouldVerify(k orderstate.OrderNum) bool {
 	return cm.Standby != SemiActive || uint64(k) <= cm.replay.recovered.Load()
 }
 
 // Verify compares a replayed entry with the primary's execution, and quarantines the state if they
 // differ. The executor calls it at the end of the entry's turn, without the mutex.
 func (m *Member) Verify(r executor.Result) {
-	if !m.verifies(r.OrderNum) && r.Defect == "" {
+	if !m.shouldVerify(r.OrderNum) && r.Defect == "" {
 		return
 	}
 	want := m.Executor.Checksums.Get(r.OrderNum)
@@ -217,7 +217,8 @@ func (m *Member) ReplayBeforeCampaign() (pending bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	bk := m.backup()
-	if at := m.stateOrderNum(m.standby); bk == nil || !m.verifies(at+1) || m.otherRelease(at, bk.state.Last()) == nil {
+	at := m.stateOrderNum(m.standby)
+	if bk == nil || !m.shouldVerify(at+1) || m.otherRelease(at, bk.state.Last()) == nil {
 		return false
 	}
 	bk.replaysEarly = true

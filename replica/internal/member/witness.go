@@ -16,10 +16,10 @@ type Suspicion struct {
 	m       *Member
 	primary election.Member
 	began   time.Duration
-	clients int // that a takeover would affect
+	clients int // number of clients that a takeover would affect
 
 	probed    map[orderstate.Session]time.Duration // when each client was last probed
-	witnesses map[orderstate.Session]time.Duration // when the probe that it confirmed was sent
+	witnesses map[orderstate.Session]time.Duration // clients that confirmed the failure, with the probe's time
 	confirmed chan struct{}                        // capacity 1: witnesses has grown
 
 	waiting      bool
@@ -27,8 +27,8 @@ type Suspicion struct {
 	withdrawAt   time.Duration // 0 until a pre-vote has failed
 }
 
-// Suspect returns the current suspicion of a primary, or starts one. It drops outdated witnesses,
-// so call it before each attempt to campaign.
+// Suspect returns the evidence collected so far that a primary has failed, or starts collecting. It
+// drops outdated confirmations from clients, so call it before each attempt to campaign.
 func (m *Member) Suspect(primary election.Member) *Suspicion {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -137,8 +137,8 @@ func (s *Suspicion) hasNewClientWitness() bool {
 	return false
 }
 
-// ContinueWait returns how long the backup has waited for witnesses. The first call, and the first
-// after ResetWait, starts the wait.
+// ContinueWait returns how long the backup has waited for clients to confirm the primary's failure.
+// The first call, and the first after ResetWait, starts the wait.
 func (s *Suspicion) ContinueWait() time.Duration {
 	s.m.mu.Lock()
 	defer s.m.mu.Unlock()

@@ -92,7 +92,7 @@ func (a *adminServer) ReplaceGroup(
 	if in == nil {
 		return nil, errNotRunning
 	}
-	if err := in.checkCanBootstrap(); err != nil { // the same error in bootstrap would end Serve
+	if err := in.checkCanBootstrap(); err != nil { // check now: failing later would end Serve
 		return nil, adminError(ctx, err)
 	}
 	if err := in.m.ReplaceGroup(req.GetReplaces()); err != nil {

@@ -102,7 +102,7 @@ func (v *Versions) String() string {
 // Timeouts and intervals; see docs/reference/limits-and-timeouts.md. Package member has the others.
 const (
 	preVoteTimeout      = 100 * time.Millisecond // a slower peer counts as unreachable
-	idleInterval        = 50 * time.Millisecond  // longest delay before a null message sends the order
+	idleInterval        = 50 * time.Millisecond  // longest delay before order entries are sent to backups
 	relayDelay          = 3 * time.Millisecond   // batching delay for relayed requests
 	lazyUpdateInterval  = 250 * time.Millisecond // between progress updates to each client
 	lazyUpdateShards    = 10                     // spreads those updates over the interval

@@ -14,7 +14,7 @@ import (
 // handoverTimeout limits how long a handover without a deadline blocks calls.
 const handoverTimeout = time.Second
 
-// Handover makes another replica the primary, and raises the level or protocol that raise sets.
+// Handover makes another replica the primary. If raise has a level or protocol, it is adopted.
 func (n *Node) Handover(ctx context.Context, to string, raise election.Group) error {
 	in := n.current()
 	if in == nil {

@@ -131,8 +131,7 @@ func (in *incarnation) pollStoreVersions() bool {
 	return !unanswered.Load()
 }
 
-// pollStoreVersion asks r, and reports whether that incarnation responded as a member of this
-// group.
+// pollStoreVersion fetches r's store version, and reports whether that incarnation responded.
 func (in *incarnation) pollStoreVersion(ctx context.Context, r election.Replica) bool {
 	peer, err := in.peers.client(r.PeerAddr)
 	if err != nil {

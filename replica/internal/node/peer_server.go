@@ -160,15 +160,15 @@ func (p *peerServer) Replicate(stream grpc.BidiStreamingServer[pb.ReplicateReque
 	defer closeStream(nil)
 	stop := context.AfterFunc(in.ctx, func() { closeStream(context.Cause(in.ctx)) })
 	defer stop()
-	f, err := in.admitBackup(ctx, hello, closeStream, stream)
+	bs, err := in.admitBackup(ctx, hello, closeStream, stream)
 	if err != nil {
 		return server.EndStream(stream, err)
 	}
-	defer f.Close()
+	defer bs.Close()
 	received := make(chan error, 1)
-	go func() { received <- in.receiveFromBackup(f, stream) }() // exits when this handler returns
+	go func() { received <- in.receiveFromBackup(bs, stream) }() // exits when this handler returns
 	sent := make(chan error, 1)
-	go func() { sent <- sendToBackup(ctx, f, stream) }()
+	go func() { sent <- sendToBackup(ctx, bs, stream) }()
 	select {
 	case err = <-received:
 		closeStream(err)
@@ -188,10 +188,10 @@ func (in *incarnation) admitBackup(
 	stream grpc.BidiStreamingServer[pb.ReplicateRequest, pb.ReplicateResponse],
 ) (*member.BackupStream, error) {
 	for {
-		f, err := in.m.AcceptBackup(ctx, hello, closeStream)
+		bs, err := in.m.AcceptBackup(ctx, hello, closeStream)
 		switch {
-		case f != nil || err != nil:
-			return f, err
+		case bs != nil || err != nil:
+			return bs, err
 		case ctx.Err() != nil:
 			return nil, context.Cause(ctx)
 		}
@@ -203,16 +203,16 @@ func (in *incarnation) admitBackup(
 
 // receiveFromBackup processes a backup's acknowledgements until its stream ends.
 func (in *incarnation) receiveFromBackup(
-	f *member.BackupStream, stream grpc.BidiStreamingServer[pb.ReplicateRequest, pb.ReplicateResponse],
+	bs *member.BackupStream, stream grpc.BidiStreamingServer[pb.ReplicateRequest, pb.ReplicateResponse],
 ) error {
 	for {
 		req, err := stream.Recv()
 		if err != nil {
 			return err
 		}
-		caughtUp, err := f.Receive(req)
+		caughtUp, err := bs.Receive(req)
 		if caughtUp {
-			in.spawn(func() { (&primaryLoop{in, f.Primary}).admitJoiner(f) })
+			in.spawn(func() { (&primaryLoop{in, bs.Primary}).admitJoiner(bs) })
 		}
 		if err != nil {
 			return err
@@ -222,20 +222,20 @@ func (in *incarnation) receiveFromBackup(
 
 // sendToBackup sends queued entries and heartbeats to a backup.
 func sendToBackup(
-	ctx context.Context, f *member.BackupStream,
+	ctx context.Context, bs *member.BackupStream,
 	stream grpc.BidiStreamingServer[pb.ReplicateRequest, pb.ReplicateResponse],
 ) error {
 	t := time.NewTicker(member.HeartbeatInterval)
 	defer t.Stop()
 	for {
 		select {
-		case <-f.Ready():
+		case <-bs.Ready():
 			runtime.Gosched() // let more entries arrive, to batch them
 		case <-t.C:
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
-		parts, last := f.Next()
+		parts, last := bs.Next()
 		for _, part := range parts {
 			if err := stream.Send(part); err != nil {
 				return err

@@ -57,7 +57,7 @@ func (h *crashHistory) clearRecord() {
 	}
 }
 
-// cover extends the horizon to a log's last entry, whose primary's clock may have been ahead.
+// cover extends crash recording to a log's last entry, whose primary's clock may have been ahead.
 func (h *crashHistory) cover(last int64) { h.horizon.Store(max(h.horizon.Load(), last)) }
 
 func (h *crashHistory) isLooping() bool {
@@ -77,7 +77,7 @@ type poisonGuard struct {
 // skipList indexes IDs by order number, so that other tasks need not compute theirs.
 type skipList map[uint64][]string
 
-// update takes the operator's decisions from a view of the store.
+// update loads the entries that an operator has chosen to skip from a view of the store.
 func (g *poisonGuard) update(view election.State) {
 	list := skipList{}
 	for _, id := range view.Skipped {

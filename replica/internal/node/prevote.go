@@ -11,8 +11,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// probeSample is how many clients a candidate probes per attempt if one witness is enough. Probing
-// thousands would compete with the takeover for CPU.
+// probeSample is how many clients a candidate asks to check the primary if one confirmation is
+// enough. Asking thousands would compete with the takeover for CPU.
 const probeSample = 16
 
 // preVote is one attempt to distinguish a failed primary from an isolated candidate. etcd
@@ -72,8 +72,8 @@ func (v preVote) decide(ctx context.Context, view election.State, peers int) boo
 	return witnessed
 }
 
-// awaitClients reports whether n clients are witnesses. After a reset it waits only briefly, to let
-// the backup reconnect before it is evicted. After a timeout the clients need their timeout too.
+// awaitClients reports whether n clients confirm that the primary is down. The wait is short after
+// a connection reset, so the backup can reconnect before it is evicted, and longer after a timeout.
 func (v preVote) awaitClients(ctx context.Context, n int) bool {
 	timeout := member.ReconnectTimeout / 2
 	if v.in.n.clock()-v.began >= member.ReconnectTimeout {

@@ -46,8 +46,8 @@ func (p *primaryLoop) run(began time.Duration, report Failover) error {
 	return context.Cause(p.primary.Ctx)
 }
 
-// nullMessageLoop sends the order to the backups in null messages (FIG. 7): on demand, after
-// relayDelay for relayed requests, and when an unsent entry is idleInterval old.
+// nullMessageLoop sends order entries directly to the backups (the null messages of FIG. 7): on
+// demand, after relayDelay for relayed requests, and when an unsent entry is idleInterval old.
 func (p *primaryLoop) nullMessageLoop() {
 	linger := time.NewTimer(relayDelay)
 	defer linger.Stop()
@@ -73,20 +73,20 @@ func (p *primaryLoop) nullMessageLoop() {
 
 // admitJoiner adds a joiner to the in-sync set. It first waits until the joiner has all entries
 // ordered before its acknowledgements became required (the membership order rule).
-func (p *primaryLoop) admitJoiner(f *member.BackupStream) {
-	if !f.AwaitCaughtUp(p.primary.Ctx) {
+func (p *primaryLoop) admitJoiner(bs *member.BackupStream) {
+	if !bs.AwaitCaughtUp(p.primary.Ctx) {
 		return
 	}
 	var unknown error
 	for {
-		err := p.addInSync(f.Member)
+		err := p.addInSync(bs.Member)
 		if election.IsUnknown(err) {
 			unknown = err
 		}
 		if err != nil && unknown != nil { // an earlier attempt may have committed
 			err = unknown
 		}
-		if f.FinishAdd(err) {
+		if bs.FinishAdd(err) {
 			return
 		}
 		select {
@@ -129,12 +129,12 @@ func (p *primaryLoop) maintenanceLoop(began time.Duration) {
 		if p.primary.LeaseRemaining() <= 0 { // possibly deposed, and the store may have been rolled back
 			continue
 		}
-		for _, gone := range p.primary.Tracker.CheckMembers(began) {
-			if p.in.storeReads.isInGap(p.in.n.clock()) { // checkEpoch must follow the gap
+		for _, failed := range p.primary.Tracker.CheckMembers(began) {
+			if p.in.storeReads.isInGap(p.in.n.clock()) { // evict only after contact with the store has resumed
 				break
 			}
-			if err := p.evict(gone); err != nil {
-				p.in.log.Warn("cannot evict backup", "member", gone.Member.String(), "err", err)
+			if err := p.evict(failed); err != nil {
+				p.in.log.Warn("cannot evict backup", "member", failed.Member.String(), "err", err)
 			}
 		}
 		for _, m := range p.primary.Tracker.UnresolvedEvictions() {
@@ -160,19 +160,19 @@ func (p *primaryLoop) maintenanceLoop(began time.Duration) {
 // evict removes a backup from the in-sync set in etcd, and only then stops waiting for its
 // acknowledgements and closes its stream (the membership order rule). An unknown outcome counts as
 // a failure and is retried.
-func (p *primaryLoop) evict(gone member.FailedMember) error {
+func (p *primaryLoop) evict(failed member.FailedMember) error {
 	if err := p.in.checkEpoch(p.primary.Ctx, uint64(p.primary.Epoch)); err != nil {
 		return err
 	}
 	ctx, cancel := p.withLease(p.primary.Ctx)
 	defer cancel()
-	err := p.in.removeInSync(ctx, p.primary.Epoch, gone.Member)
-	if err == nil { // a gap may have begun while the request was in flight
+	err := p.in.removeInSync(ctx, p.primary.Epoch, failed.Member)
+	if err == nil { // contact with the store may have been interrupted during the request
 		err = p.in.checkEpoch(p.primary.Ctx, uint64(p.primary.Epoch))
 	}
 	switch {
 	case err == nil:
-		p.primary.Tracker.FinishEviction(gone)
+		p.primary.Tracker.FinishEviction(failed)
 	case errors.Is(err, election.ErrDeposed):
 		p.primary.Handover.StepDown()
 	}

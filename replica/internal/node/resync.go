@@ -129,7 +129,7 @@ func (in *incarnation) replaceState(r *member.Resync) error {
 		return err
 	}
 	defer sink.Close()
-	checkpointAt, err := in.fetchCheckpoint(ctx, timer, sink, r.Primary.PeerAddr, r.Request, func(method string) error {
+	ckpt, err := in.fetchCheckpoint(ctx, timer, sink, r.Primary.PeerAddr, r.Request, func(method string) error {
 		if r.Request.GetWaitForStreams() {
 			return fmt.Errorf("replica: open streaming calls prevent a checkpoint: %s", method)
 		}
@@ -138,14 +138,14 @@ func (in *incarnation) replaceState(r *member.Resync) error {
 	if err != nil {
 		return err
 	}
-	protocol, saved, err := executor.ReadHistory(checkpointAt.History)
+	protocol, saved, err := executor.ReadHistory(ckpt.History)
 	if err != nil {
 		return err
 	}
 	err = r.AtEntry(ctx, protocol.Executed, func() {
 		for in.ctx.Err() == nil {
 			err := in.machine.Restore(r.Secret, protocol.Executed, saved,
-				progressReader{in.ctx, checkpointAt.State(), nil})
+				progressReader{in.ctx, ckpt.State(), nil})
 			if err == nil {
 				return
 			}

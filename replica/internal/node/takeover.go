@@ -68,7 +68,8 @@ func (to *takeover) prepareOrEvict(m election.Member) {
 			to.in.end(member.ErrDeposed)
 			return
 		}
-		// A retained peer is asked until it answers, so that it can resume with its state.
+		// A peer kept in-sync for MinInSync is retried until it answers, so that it keeps its
+		// state.
 		if behind := errors.Is(err, member.ErrPeerBehind); behind || waited > timeout && !to.t.Retain(m) {
 			if to.t.IsComplete() {
 				return

@@ -64,12 +64,12 @@ type progressReader struct {
 }
 
 // Read implements io.Reader.
-func (m progressReader) Read(b []byte) (int, error) {
-	if m.ctx.Err() != nil {
-		return 0, context.Cause(m.ctx)
+func (p progressReader) Read(b []byte) (int, error) {
+	if p.ctx.Err() != nil {
+		return 0, context.Cause(p.ctx)
 	}
-	m.timer.reset()
-	return m.r.Read(b)
+	p.timer.reset()
+	return p.r.Read(b)
 }
 
 // progressFile resets a stall timer on each read.

@@ -31,8 +31,8 @@ func (in *incarnation) checkWatermark(view election.State, last orderstate.Order
 	return fmt.Errorf("%w: entries %d to %d are missing", errBelowWatermark, last+1, w.OrderNum)
 }
 
-// maintainWatermark records a watermark whenever this replica becomes the only in-sync one, and
-// again after a takeover or a repair of the store. Neither failovers nor calls wait for it.
+// maintainWatermark records the journal's end in the store whenever this replica becomes the only
+// in-sync one, and after a takeover or a store repair. Neither failovers nor calls wait for it.
 func (in *incarnation) maintainWatermark() {
 	type membership struct {
 		epoch     uint64
@@ -49,7 +49,7 @@ func (in *incarnation) maintainWatermark() {
 	}
 }
 
-// recordFinalWatermark records a watermark at the end of a graceful stop.
+// recordFinalWatermark records the journal's end in the store at the end of a graceful stop.
 func (in *incarnation) recordFinalWatermark(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, member.HeartbeatTimeout)
 	defer cancel()

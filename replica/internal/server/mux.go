@@ -141,12 +141,12 @@ func (s *muxServer) begin(c *muxCall) error {
 		return nil
 	}
 	s.open[c.header.SeqNum] = c
-	idles := s.idle > 0
-	if idles {
+	hasIdle := s.idle > 0
+	if hasIdle {
 		s.idle--
 	}
 	s.mu.Unlock()
-	if !idles {
+	if !hasIdle {
 		go s.work(c)
 		return nil
 	}
@@ -162,12 +162,12 @@ func (s *muxServer) work(c *muxCall) {
 	for {
 		c.serve()
 		s.mu.Lock()
-		stays := s.idle < maxIdle
-		if stays {
+		keep := s.idle < maxIdle
+		if keep {
 			s.idle++
 		}
 		s.mu.Unlock()
-		if !stays {
+		if !keep {
 			return
 		}
 		select {

@@ -96,7 +96,7 @@ func (s *Server) awaitState(ctx context.Context) (*member.Member, error) {
 	return nil, status.FromContextError(ctx.Err()).Err()
 }
 
-// CloseRegistration makes any later registration of a service call abort.
+// CloseRegistration ends service registration. Any later attempt passes an error to abort.
 func (s *Server) CloseRegistration(abort func(error)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -41,28 +41,28 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 		return EndStream(stream, err)
 	}
 	hello := first.GetHello()
-	a, err := m.NewClientStream(hello, cancel)
+	cs, err := m.NewClientStream(hello, cancel)
 	if err != nil {
 		return err
 	}
 	if s.canMultiplex(ctx) {
-		a.CanMultiplex = func() bool { return s.chain.Load() != nil }
+		cs.CanMultiplex = func() bool { return s.chain.Load() != nil }
 	}
 	stop := context.AfterFunc(m.Context(), func() { cancel(context.Cause(m.Context())) })
 	defer stop()
 
 	sent := make(chan error, 1)
-	go func() { sent <- sendLoop(ctx, a, stream) }()
+	go func() { sent <- sendLoop(ctx, cs, stream) }()
 	received := make(chan error, 1)
 	go func() { // exits when gRPC cancels the stream after Attach returns
-		err := s.receive(ctx, m, a, stream)
+		err := s.receive(ctx, m, cs, stream)
 		if !errors.Is(err, io.EOF) {
 			cancel(err) // also interrupts the wait for the session
 		}
 		received <- err
 	}()
-	defer a.Detach()
-	if err := a.Attach(ctx); err != nil {
+	defer cs.Detach()
+	if err := cs.Attach(ctx); err != nil {
 		cancel(err)
 		if d := new(member.UnknownSessionError); awaitSent(m.Context(), sent) && errors.As(err, &d) {
 			_ = stream.Send(d.Last) // best effort
@@ -73,7 +73,7 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 	case err = <-sent:
 	case err = <-received:
 		if errors.Is(err, io.EOF) { // a half-close ends the session gracefully
-			a.CloseSession(ctx)
+			cs.CloseSession(ctx)
 			cancel(nil)
 			awaitSent(m.Context(), sent)
 			return nil
@@ -125,16 +125,16 @@ func checkFirst(m *member.Member, first *pb.AttachRequest) error {
 
 // receive processes the client's messages until the stream ends.
 func (s *Server) receive(
-	ctx context.Context, m *member.Member, a *member.ClientStream,
+	ctx context.Context, m *member.Member, cs *member.ClientStream,
 	stream grpc.BidiStreamingServer[pb.AttachRequest, pb.AttachResponse],
 ) error {
-	calls := newMuxServer(ctx, s, a)
+	calls := newMuxServer(ctx, s, cs)
 	for {
 		req, err := stream.Recv()
 		if err != nil {
 			return err
 		}
-		if err := a.Receive(req); err != nil {
+		if err := cs.Receive(req); err != nil {
 			m.Stats.Rejected.Add(1)
 			return status.Errorf(codes.InvalidArgument, "understudy: %v", err)
 		}
@@ -147,17 +147,17 @@ func (s *Server) receive(
 
 // sendLoop sends the queued responses to the client in batches.
 func sendLoop(
-	ctx context.Context, a *member.ClientStream,
+	ctx context.Context, cs *member.ClientStream,
 	stream grpc.BidiStreamingServer[pb.AttachRequest, pb.AttachResponse],
 ) error {
 	for {
 		select {
-		case <-a.Ready():
+		case <-cs.Ready():
 			runtime.Gosched() // lets ready goroutines add to the batch
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
-		if out := a.Next(); out != nil {
+		if out := cs.Next(); out != nil {
 			if err := stream.Send(out); err != nil {
 				return err
 			}

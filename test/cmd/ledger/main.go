@@ -29,7 +29,7 @@ func main() {
 
 func run() error {
 	if len(os.Args) < 2 {
-		return fmt.Errorf("want replica or client")
+		return fmt.Errorf("missing subcommand: want replica or client")
 	}
 	flags := flag.NewFlagSet(os.Args[1], flag.ExitOnError)
 	etcd := flags.String("etcd", "", "host:port of etcd, or several separated by commas")

@@ -23,7 +23,7 @@ func main() {
 	flag.Parse()
 	missed, words := 0, strings.Join(flag.Args(), " ")
 	for _, m := range modelcheck.Tested {
-		if strings.Contains(m[0], words) && !fails(m[0], m[1]) {
+		if strings.Contains(m[0], words) && !failsWithout(m[0], m[1]) {
 			missed++
 		}
 	}
@@ -46,8 +46,8 @@ func main() {
 	}
 }
 
-// fails reports whether the executor test fails when the rule is disabled.
-func fails(rule, test string) bool {
+// failsWithout reports whether the executor test fails when the rule is disabled.
+func failsWithout(rule, test string) bool {
 	c := exec.Command("go", "test", "-tags", "mutants", "-run", "^"+test+"$",
 		"github.com/understudy-rpc/understudy/replica/internal/executor")
 	c.Env = append(os.Environ(), "UNDERSTUDY_WITHOUT="+rule)

@@ -291,7 +291,7 @@ func (c *Cluster) StartReplicas(names ...string) {
 // Primary returns the current primary, waiting for one if necessary.
 func (c *Cluster) Primary() *Replica { return c.AwaitPrimary(0) }
 
-// AwaitPrimary waits for a serving primary in an epoch greater than above.
+// AwaitPrimary waits for a serving primary in an epoch later than the given one.
 func (c *Cluster) AwaitPrimary(above uint64) *Replica {
 	c.t.Helper()
 	var primary *Replica

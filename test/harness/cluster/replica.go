@@ -180,30 +180,30 @@ func (r *Replica) StartForeign(group string) *Extra {
 }
 
 // Kill sends SIGKILL and waits for the process to exit.
-func (o *Extra) Kill() { o.process.KillAndWait() }
+func (x *Extra) Kill() { x.process.KillAndWait() }
 
 // Log returns the process's log so far.
-func (o *Extra) Log() string { return o.c.log(o.name) }
+func (x *Extra) Log() string { return x.c.log(x.name) }
 
 // AwaitRole waits until the process reports the given role.
-func (o *Extra) AwaitRole(role replica.Role) {
-	o.c.t.Helper()
-	o.c.await(fmt.Sprintf("%s is %s", o.name, role), func() bool { return o.status.Role == role })
+func (x *Extra) AwaitRole(role replica.Role) {
+	x.c.t.Helper()
+	x.c.await(fmt.Sprintf("%s is %s", x.name, role), func() bool { return x.status.Role == role })
 }
 
 // Role returns the role that the process last reported.
-func (o *Extra) Role() replica.Role {
-	o.c.mu.Lock()
-	defer o.c.mu.Unlock()
-	return o.status.Role
+func (x *Extra) Role() replica.Role {
+	x.c.mu.Lock()
+	defer x.c.mu.Unlock()
+	return x.status.Role
 }
 
 // Executed returns the number of calls that the process has executed.
-func (o *Extra) Executed() int {
-	o.c.t.Helper()
-	e, err := o.process.Call(o.c.ctx, ledger.Command{Do: ledger.DoDump})
+func (x *Extra) Executed() int {
+	x.c.t.Helper()
+	e, err := x.process.Call(x.c.ctx, ledger.Command{Do: ledger.DoDump})
 	if err != nil {
-		o.c.t.Fatal(err)
+		x.c.t.Fatal(err)
 	}
 	return len(e.Dump.Entries)
 }
@@ -255,7 +255,7 @@ func (r *Replica) Failovers() []replica.Failover {
 	return r.failovers
 }
 
-// AwaitRole waits until the replica reports the given role in an epoch greater than above.
+// AwaitRole waits until the replica reports the role in an epoch later than the given one.
 func (r *Replica) AwaitRole(role replica.Role, above uint64) {
 	r.c.t.Helper()
 	r.c.await(fmt.Sprintf("%s is %s in an epoch above %d", r.Name, role, above), func() bool {

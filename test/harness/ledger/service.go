@@ -72,7 +72,7 @@ type state struct {
 	Ballast     []byte
 }
 
-// New returns a Service whose state is padded with ballast deterministic bytes.
+// New returns a Service whose state is padded with the given number of deterministic bytes.
 func New(ballast int) *Service {
 	j := &Service{}
 	if ballast > 0 {

@@ -111,7 +111,7 @@ func (m model) firstDeadlock(nodes []node) int {
 	var queue []int32
 	for at, n := range nodes {
 		finished := n.serving && n.next > lastWrite && n.acked.has(n.log()) && n.available() >= m.minInSync
-		if finished || n.count(replica.eligible) == 0 { // the latter is a property of its own
+		if finished || n.count(replica.eligible) == 0 { // the latter is reported as noneEligible
 			live[at], queue = true, append(queue, int32(at))
 		}
 	}
@@ -125,7 +125,7 @@ func (m model) firstDeadlock(nodes []node) int {
 	return slices.Index(live, false)
 }
 
-func TestFloorAndPreVote(t *testing.T) {
+func TestMinInSyncAndPreVotePreserveInvariants(t *testing.T) {
 	for _, m := range []model{{2, 4, correct}, {2, 3, neverYield}, {3, 3, correct}} {
 		found, report := m.check(anyProperty)
 		t.Logf("MinInSync %d, %d faults: %s", m.minInSync, m.maxFaults, report)

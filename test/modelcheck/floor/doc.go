@@ -1,4 +1,4 @@
-// Package floor model-checks the MinInSync floor together with the pre-vote. It has only tests.
+// Package floor model-checks MinInSync, the minimum number of in-sync replicas, and the pre-vote.
 //
 // The model is abstract and runs no library code. It has three replicas with synchronous disks at
 // level Stable, a client, two writes of which the first has a side effect, and a bounded number of

@@ -13,11 +13,11 @@ func (w writes) has(other writes) bool { return w&other == other }
 type replica struct {
 	down, destroyed, isolated bool
 	log, checkpoint           writes
-	epoch                     uint8 // the last one that it followed or led
+	epoch                     uint8 // the last epoch in which it was a backup or the primary
 	inSync                    bool  // etcd lists its name
 	recoverable               bool  // its disk belongs to the incarnation that etcd lists
 	following                 bool  // it has a stream to the primary
-	required, retained        bool  // at the primary
+	required, retained        bool  // the primary waits for its acks; it failed but stays in-sync
 	joining                   bool  // it has restored a snapshot, and waits for admission
 }
 
@@ -27,11 +27,11 @@ func (r replica) eligible() bool  { return r.inSync && r.recoverable }
 type state struct {
 	replicas            [3]replica
 	primary             int8
-	serving, registered bool // of the primary
+	serving, registered bool // the primary is running; its etcd registration has not expired
 	epoch, faults       uint8
 	next, acked, effect writes
 	diskLost, revoked   bool
-	violation           property // by the step that led here
+	violation           property // the property violated by the step that led here
 }
 
 // variant names the rule that a model breaks.
@@ -39,7 +39,7 @@ type variant string
 
 const (
 	correct          variant = ""
-	admissionOnly    variant = "the floor is checked only on admission"
+	admissionOnly    variant = "MinInSync is checked only when a request is admitted"
 	evictBelowFloor  variant = "replies wait, but failed members are evicted"
 	evictBeforeAdmit variant = "retained members are evicted before the joiner is admitted"
 	dropFormer       variant = "an election always removes the former primary"
@@ -51,7 +51,7 @@ const (
 	effectWaits      variant = "a side effect always waits for retained members"
 	effectIgnores    variant = "a side effect ignores retained members"
 	campaignOnTimer  variant = "a retained member campaigns while the primary is registered"
-	peersSuffice     variant = "isolated backups are witnesses enough for each other"
+	peersSuffice     variant = "two isolated backups can confirm a primary failure for each other"
 )
 
 // neverYield is correct too: a candidate that has not restarted starts its epoch below a joiner's
@@ -235,7 +235,8 @@ func (m model) connect(s state, r replica, step stepFunc) {
 	}
 }
 
-// mayCampaign is the pre-vote. The client is a witness if it reaches r and not the primary.
+// mayCampaign models the pre-vote: whether r may start an election. The client confirms the
+// primary's failure if it can reach r but not the primary.
 func (m model) mayCampaign(s state, r replica) bool {
 	switch {
 	case r.down || !r.eligible():

@@ -15,8 +15,7 @@ import (
 // Scheme is the scheme of targets.
 const Scheme = "replicated"
 
-// policy is the name of our load-balancing policy: one connection to each replica, chosen by its
-// name.
+// policy names our load-balancing policy, which picks a replica's connection by name.
 const policy = "understudy"
 
 // A Client holds the callbacks of one ClientConn's resolver and balancer. The On callbacks must not
