@@ -59,6 +59,15 @@ func (s *Source) Epoch() Epoch { return s.epoch }
 // Stable returns the last known stable point.
 func (s *Source) Stable() OrderNum { return s.stable }
 
+// Accepted returns the highest order number of an accepted reply that is not known to be stable,
+// or 0 if there is none.
+func (s *Source) Accepted() (last OrderNum) {
+	for _, k := range s.accepted {
+		last = max(last, k)
+	}
+	return last
+}
+
 // NewEpoch acknowledges epoch e and fences older epochs. It reports whether e is new, in which case
 // the caller must drop the replies that it has not accepted and retry their calls.
 func (s *Source) NewEpoch(e Epoch) bool {

@@ -217,8 +217,11 @@ func (c *groupConn) addWork() (done func()) {
 	return c.work.Done
 }
 
-// closeSession ends the session at the primary. It takes one round trip, at most closeTimeout.
+// closeSession waits until the backups hold the acknowledged calls, and then ends the session.
 func (c *groupConn) closeSession() {
+	if !c.client.AwaitStable(closeStableTimeout) {
+		c.cfg.log.Warn("closed connection before backups confirmed its calls")
+	}
 	closed := c.client.CloseSession()
 	if closed == nil {
 		return

@@ -354,11 +354,13 @@ func TestCloseEndsSessionAtPrimary(t *testing.T) {
 	for _, tt := range []struct {
 		name                          string
 		ignoreClose, calls, wantClose bool
+		unstable                      bool
 		took                          time.Duration
 	}{
 		{name: "idle", wantClose: true},
 		{name: "unanswered", wantClose: true, ignoreClose: true, took: 100 * time.Millisecond},
 		{name: "with a call in flight", calls: true},
+		{name: "never stable", wantClose: true, unstable: true, took: time.Second},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
@@ -367,6 +369,9 @@ func TestCloseEndsSessionAtPrimary(t *testing.T) {
 				c.ignoreClose = tt.ignoreClose
 				conn := c.dial()
 				wantReply(t, "hello from a", <-callEchoAsync(ctx, conn, "hello"))
+				if !tt.unstable {
+					c.broadcast(&pb.AttachResponse{Stable: 2, StableEpoch: 10})
+				}
 				if tt.calls {
 					c.set(func() { c.answer = hangAtA })
 					callEchoAsync(ctx, conn, "hello")

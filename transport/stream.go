@@ -22,7 +22,10 @@ const (
 	linger = 3 * time.Millisecond
 	// maxStreamMessage bounds a message on the session's stream in either direction, in bytes.
 	maxStreamMessage = 4 << 20
-	// closeTimeout limits each step of closing a connection.
+	// closeStableTimeout limits how long a closing connection waits for its acknowledged calls to
+	// reach the backups. It allows for a failover or an eviction.
+	closeStableTimeout = time.Second
+	// closeTimeout limits each other step of closing a connection.
 	closeTimeout = 100 * time.Millisecond
 )
 

@@ -109,6 +109,7 @@ type session struct {
 	report         completionReport
 
 	openRejected chan struct{} // closed and replaced when the primary has too few replicas to open it
+	closing      chan struct{} // capacity 1; wakes AwaitStable, and is nil before it
 }
 
 // orderRequest records a request for order entries, to limit the rate of repeats.

@@ -96,6 +96,7 @@ func (s *session) announce(run orderstate.Announcement) error {
 // advance releases frames and rechecks the replies that await delivery. Call it whenever the stable
 // orderNum, the known order entries or the acknowledgements may have changed.
 func (s *session) advance() {
+	notify(s.closing)
 	bytes := s.frames.bytes
 	s.frames.sweep(s.order.Stable(), s.framesAcked)
 	if s.frames.bytes < bytes {

@@ -65,6 +65,7 @@ func (l *Link) End(e StreamEnd) {
 	l.cursor.stopAckTimer()
 	if s != nil {
 		l.withdrawCalls(s, e.Graceful)
+		notify(s.closing)
 	}
 	l.restart, l.session, l.up, l.streamErr, l.rejected = nil, nil, false, e.Err, e.Rejected
 	l.probe.stamp, l.sender.witness = 0, 0

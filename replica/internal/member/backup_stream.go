@@ -237,7 +237,7 @@ func (bs *BackupStream) Next() (parts []*pb.ReplicateResponse, last *pb.Replicat
 	}
 	bs.sendChecksums(last)
 	bs.sendOpenStreams(bs.Primary.m.clients.openStreams, last)
-	if bs.Primary.m.signals.ackWaiters > 0 || !bs.Primary.serving {
+	if bs.Primary.m.signals.ackWaiters > 0 || len(bs.Primary.stableWaiters) > 0 || !bs.Primary.serving {
 		last.Acknowledge = uint64(bs.Primary.state.Last())
 	}
 	bs.Primary.m.mu.Unlock()

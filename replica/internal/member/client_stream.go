@@ -231,8 +231,8 @@ func (cs *ClientStream) addRun(run orderstate.Announcement) {
 }
 
 // handleOrderRequest sends a client the order entries that it needs to accept a reply. A client
-// whose retry buffer is full requests the stable point instead, and receives it again when it
-// advances.
+// that is closing, or whose retry buffer is full, requests the stable point instead, and receives
+// it again when it advances.
 func (cs *ClientStream) handleOrderRequest(w *pb.OrderRequest) {
 	pr := cs.m.servingPrimary()
 	if pr == nil || orderstate.Epoch(w.GetEpoch()) != pr.state.Epoch() {
@@ -241,7 +241,9 @@ func (cs *ClientStream) handleOrderRequest(w *pb.OrderRequest) {
 	p := pr.state
 	if w.GetStable() {
 		if cs.sendStable(p); p.Stable() < p.Last() {
-			pr.stableWaiters[cs] = struct{}{} // backups with large logs acknowledge without a request
+			pr.stableWaiters[cs] = struct{}{}
+			cs.m.notify(changes{Changes: orderstate.Changes{Push: true}})
+			pr.Tracker.peers.wake() // to request acknowledgements
 		}
 		return
 	}

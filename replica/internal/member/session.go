@@ -267,7 +267,8 @@ func (cs *ClientStream) Detach() {
 }
 
 // CloseSession ends the session of a client that has closed gracefully, so that no takeover waits
-// for it. It has no effect on a backup.
+// for it. It waits briefly for the backups to acknowledge the expiry, because until then their
+// pre-vote needs this client as a witness. It has no effect on a backup.
 func (cs *ClientStream) CloseSession(ctx context.Context) {
 	m, cl := cs.m, &cs.m.clients
 	m.mu.Lock()
@@ -276,12 +277,20 @@ func (cs *ClientStream) CloseSession(ctx context.Context) {
 	if pr == nil { // the session will time out
 		return
 	}
+	var last orderstate.OrderNum
 	_, _ = pr.controlTurn(ctx, func(at int64) (orderstate.OrderInfo, bool) {
+		pr.Tracker.pushSession(cs.session) // the client will not resend its requests
 		o, v, _ := pr.state.Expire(cs.session, at)
 		if v == orderstate.Fresh {
 			delete(cl.bySession, cs.session)
 			m.executeControl(o)
 		}
+		last = pr.state.Last()
 		return o, true
 	})
+	ctx, cancel := context.WithTimeout(ctx, HeartbeatTimeout)
+	defer cancel()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	_ = m.awaitProgress(ctx, func() bool { return pr.isOver() || pr.state.Stable() >= last })
 }

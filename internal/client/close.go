@@ -1,0 +1,53 @@
+package client
+
+import (
+	"slices"
+	"time"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// AwaitStable waits until every in-sync replica holds the entries on which the replies accepted so
+// far depend. Until then a takeover may need this client's copy. It returns false after timeout, on
+// data loss, or if no stream is left: a closing connection cannot open new ones.
+func (cl *Client) AwaitStable(timeout time.Duration) bool {
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	s := cl.session
+	target := s.order.Accepted()
+	if target == 0 || cl.level == pb.Level_LEVEL_STABLE {
+		return true
+	}
+	s.closing = make(chan struct{}, 1)
+	s.fanOut(s.frames.next()-1, true)
+	for _, l := range cl.links {
+		if l.up && l.session == s {
+			l.sender.flush()
+		}
+	}
+	timer := time.NewTimer(timeout)
+	defer timer.Stop()
+	var requested orderRequest
+	for timedOut := false; s.endErr == nil; {
+		if s.order.Accepted() == 0 || s.order.Stable() >= target {
+			return true
+		}
+		if timedOut || !slices.ContainsFunc(cl.links, func(l *Link) bool { return l.up }) {
+			return false
+		}
+		// The primary reports one advance of the stable point per request.
+		if q := (orderRequest{epoch: s.knownEpoch, held: s.order.Stable()}); q != requested &&
+			s.sendOrderRequest(&pb.OrderRequest{Epoch: uint64(s.order.Epoch()), Stable: true}) {
+			requested = q
+		}
+		cl.mu.Unlock()
+		select {
+		case <-s.closing:
+		case <-s.ended:
+		case <-timer.C:
+			timedOut = true
+		}
+		cl.mu.Lock()
+	}
+	return false
+}
