@@ -18,7 +18,8 @@
 //	  replica.WithReplicatedUnaryInterceptor  each execution, on every replica
 //
 // Put server-side authentication, rate limiting and logging after ServerOptions. No interceptor may
-// change the request, because backups execute the bytes that the client sent.
+// change the request, because backups execute the bytes that the client sent, or drop the
+// understudy-bin metadata, which carries the order information.
 //
 // A streaming call uses a new RPC after each failover or reconnect. An interceptor after
 // ServerOptions sees each of these RPCs, so a message in flight during a failover may be seen on

@@ -51,8 +51,6 @@ func newRequest(multiplex bool) *request {
 	return &r.request
 }
 
-func standardCodec() encoding.CodecV2 { return encoding.GetCodecV2(grpcproto.Name) }
-
 // marshal encodes the message. As in gRPC, nil is an empty message.
 func (r *request) marshal() (err error) {
 	if r.message == nil {
@@ -93,23 +91,32 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) cli
 	if a.OnPick = r.Queued; a.OnPick != nil { // once it has a connection, the RPC is sent despite Close
 		defer a.OnPick()
 	}
-	a.WithParent(metadata.AppendToOutgoingContext(ctx, wire.HeaderKey, h.MetadataValue()))
-	return a.invoke()
-}
-
-func (a *attempt) invoke() client.AttemptResult {
-	r := a.request
-	opts := append(slices.Grow(r.opts[:len(r.opts):len(r.opts)], 2), grpc.ForceCodecV2(a), grpc.Trailer(&a.trailer))
+	a.WithParent(withHeader(ctx, &h))
+	opts := append(slices.Clip(r.opts), attemptMarker{}, grpc.ForceCodecV2(a), grpc.Trailer(&a.trailer))
 	err := r.invoker(a, r.Method, r.message, r.response, r.conn, opts...)
 	r.hideHeader()
 	end := client.AttemptResult{Err: err, Failure: failureOf(err), Sent: a.Picked(), Size: int(a.size)}
-	if values := a.trailer.Get(wire.HeaderKey); len(values) > 0 {
+	readTrailer(&end, a.trailer, &a.received)
+	return end
+}
+
+// withHeader puts h into the outgoing metadata, replacing any header inherited from another call.
+func withHeader(ctx context.Context, h *wire.Header) context.Context {
+	if md, _ := metadata.FromOutgoingContext(ctx); md[wire.HeaderKey] != nil {
+		delete(md, wire.HeaderKey)
+		ctx = metadata.NewOutgoingContext(ctx, md)
+	}
+	return metadata.AppendToOutgoingContext(ctx, wire.HeaderKey, h.MetadataValue())
+}
+
+// readTrailer decodes the trailer's protocol header, if any, into h and records it in result.
+func readTrailer(result *client.AttemptResult, trailer metadata.MD, h *wire.Header) {
+	if values := trailer[wire.HeaderKey]; len(values) > 0 {
 		// A server interceptor that retries the handler adds several headers; the last one counts.
-		if end.HeaderErr = a.received.FromMetadata(values[len(values)-1:]); end.HeaderErr == nil {
-			end.Header = &a.received
+		if result.HeaderErr = h.FromMetadata(values[len(values)-1:]); result.HeaderErr == nil {
+			result.Header = h
 		}
 	}
-	return end
 }
 
 func failureOf(err error) client.Failure {
@@ -151,7 +158,7 @@ func (a *attempt) Marshal(v any) (mem.BufferSlice, error) {
 // Unmarshal implements encoding.CodecV2.
 func (a *attempt) Unmarshal(data mem.BufferSlice, v any) error {
 	a.size = uint32(data.Len())
-	return standardCodec().Unmarshal(data, v)
+	return encoding.GetCodecV2(grpcproto.Name).Unmarshal(data, v)
 }
 
 func messageOf(v any) proto.Message {

@@ -2,6 +2,7 @@ package transport
 
 import (
 	"context"
+	"slices"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -13,11 +14,20 @@ import (
 	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
 
+// attemptMarker is among the options of every attempt, so that a second interceptor can detect it.
+type attemptMarker struct{ grpc.EmptyCallOption }
+
+var errInstalledTwice = status.Error(codes.FailedPrecondition,
+	"understudy: a client interceptor is installed twice; interceptor.DialOptions already includes both")
+
 // unary is a grpc.UnaryClientInterceptor.
 func (c *groupConn) unary(
 	ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoker grpc.UnaryInvoker,
 	opts ...grpc.CallOption,
 ) error {
+	if slices.Contains(opts, grpc.CallOption(attemptMarker{})) {
+		return errInstalledTwice
+	}
 	t := turn.FromContext(ctx)
 	if t != nil && t.Effects != nil {
 		return c.invokeNested(ctx, t, method, req, reply, conn, invoker, opts)
@@ -48,10 +58,12 @@ func (c *groupConn) stream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, streamer grpc.Streamer,
 	opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	if method == pb.Connection_Attach_FullMethodName && route.IsChosen(ctx) { // a session stream
+	switch attach := method == pb.Connection_Attach_FullMethodName; {
+	case slices.Contains(opts, grpc.CallOption(attemptMarker{})):
+		return nil, errInstalledTwice
+	case attach && route.IsChosen(ctx): // a session stream
 		return streamer(ctx, desc, conn, method, opts...)
-	}
-	if method == pb.Connection_Attach_FullMethodName {
+	case attach:
 		return nil, status.Errorf(codes.Unimplemented, "understudy: %s is reserved for internal use", method)
 	}
 	if t := turn.FromContext(ctx); t != nil && t.Effects != nil {

@@ -71,7 +71,7 @@ func (c *groupConn) newStream(
 ) (grpc.ClientStream, error) {
 	c.calls.Add(1)
 	s := &streamingCall{c: c, desc: desc, conn: conn, streamer: streamer, begun: make(chan struct{}),
-		receiving: make(chan struct{}, 1), recvState: newRecvState()}
+		receiving: make(chan struct{}, 1), recvState: newRecvState(), opts: []grpc.CallOption{attemptMarker{}}}
 	s.ctx, s.cancel = context.WithCancelCause(ctx)
 	stop := context.AfterFunc(c.lifecycle.ctx, func() { s.cancel(nil) })
 	s.finish = append(s.finish, func(error) { stop() })
@@ -215,7 +215,7 @@ func (s *streamingCall) Invoke(ctx context.Context, replica string, h wire.Heade
 	to := &route.Choice{Replica: replica}
 	config := s.conn.GetMethodConfig(s.request.Method)
 	h.BodyFollows = limitsOf(nil, config.MaxReqSize, config.MaxRespSize).tooSmallForHeader()
-	ctx = metadata.AppendToOutgoingContext(to.WithParent(ctx), wire.HeaderKey, h.MetadataValue())
+	ctx = withHeader(to.WithParent(ctx), &h)
 	// Always open a bidirectional stream, or gRPC would reject the extra control messages.
 	both := &grpc.StreamDesc{StreamName: s.desc.StreamName, ClientStreams: true, ServerStreams: true}
 	stream, err := s.streamer(ctx, both, s.conn, s.request.Method, s.opts...)
@@ -286,14 +286,10 @@ func (s *streamingCall) attemptResult(stream grpc.ClientStream, err error, to *r
 	}
 	a.Failure = failureOf(a.Err)
 	trailer := stream.Trailer()
-	values := trailer.Get(wire.HeaderKey)
-	if len(values) == 0 {
+	if len(trailer[wire.HeaderKey]) == 0 {
 		return a
 	}
-	h := wire.Header{StreamFields: new(wire.StreamFields)}
-	if a.HeaderErr = h.FromMetadata(values[len(values)-1:]); a.HeaderErr == nil {
-		a.Header = &h
-	}
+	readTrailer(&a, trailer, &wire.Header{StreamFields: new(wire.StreamFields)})
 	delete(trailer, wire.HeaderKey)
 	s.mu.Lock()
 	defer s.mu.Unlock()

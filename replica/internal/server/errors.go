@@ -19,11 +19,8 @@ import (
 // In errors sent to clients, Unavailable and ResourceExhausted mean that the request was not
 // executed and never will be under this seqNum.
 
-func errPlainClient(method string) error {
-	return status.Errorf(codes.FailedPrecondition,
-		"understudy: %s is replicated, but the client does not use the middleware; dial "+
-			"replicated://… with interceptor.DialOptions()", method)
-}
+var errInstalledTwice = status.Error(codes.Internal,
+	"understudy: a server interceptor is installed twice; interceptor.ServerOptions already includes both")
 
 func errRequestReplaced(method string) error {
 	return status.Errorf(codes.Internal,

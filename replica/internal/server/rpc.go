@@ -16,11 +16,18 @@ import (
 type rpcCarrier struct{}
 
 func (rpcCarrier) decode(ctx context.Context, c *call) error {
+	return readHeader(ctx, c.invocation.Method.Name, &c.header)
+}
+
+// readHeader decodes the protocol header in an RPC's metadata into h.
+func readHeader(ctx context.Context, method string, h *wire.Header) error {
 	values := metadata.ValueFromIncomingContext(ctx, wire.HeaderKey)
 	if len(values) == 0 {
-		return errPlainClient(c.invocation.Method.Name)
+		return status.Errorf(codes.FailedPrecondition,
+			"understudy: %s is replicated, but the call lacks %s metadata; dial replicated://… with "+
+				"interceptor.DialOptions(), and check that no interceptor or proxy drops it", method, wire.HeaderKey)
 	}
-	if err := c.header.FromMetadata(values); err != nil {
+	if err := h.FromMetadata(values); err != nil {
 		return errHeader(err)
 	}
 	return nil

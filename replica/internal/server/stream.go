@@ -111,12 +111,11 @@ func (s *Server) handleStream(
 
 // admit validates the RPC's header and waits until the primary is serving.
 func (c *serverStream) admit() error {
-	values := metadata.ValueFromIncomingContext(c.ServerStream.Context(), wire.HeaderKey)
-	if len(values) == 0 {
-		return errPlainClient(c.method.Name)
+	if c.ServerStream.Context().Value(serverStreamKey{}) != nil {
+		return errInstalledTwice
 	}
-	if err := c.header.FromMetadata(values); err != nil {
-		return errHeader(err)
+	if err := readHeader(c.ServerStream.Context(), c.method.Name, &c.header); err != nil {
+		return err
 	}
 	if err := wire.CheckRequest(&c.header); err != nil {
 		return errHeader(err)

@@ -36,6 +36,7 @@ type call struct {
 	request []byte                      // as received
 	header  wire.Header                 // the request's
 	chain   grpc.UnaryServerInterceptor // the server's
+	entered atomic.Bool                 // interceptUnary is running
 
 	// invocation holds the user's handler and the request as decoded before any interceptor ran.
 	invocation executor.Invocation
@@ -101,6 +102,10 @@ func (s *Server) interceptUnary(
 	if c == nil {
 		return nil, status.Error(codes.Internal, "understudy: the service was not registered through Replica.Registrar")
 	}
+	if c.entered.Swap(true) { // admitting the request again would make it wait for itself
+		return nil, errInstalledTwice
+	}
+	defer c.entered.Store(false) // an earlier interceptor may retry
 	if err := c.carrier.decode(ctx, c); err != nil {
 		return nil, err
 	}
@@ -229,7 +234,7 @@ func (c *call) awaitLogged(ctx context.Context, m *member.Member, at orderstate.
 
 // respond releases the reply (FIG. 8) or rejects the attempt, and sets the response metadata.
 func (c *call) respond(ctx context.Context, m *member.Member, res result, err error) (any, error) {
-	var header, trailer metadata.MD
+	var trailer metadata.MD
 	if res.reply == nil {
 		err = c.reject(m, err)
 	} else {
@@ -237,15 +242,12 @@ func (c *call) respond(ctx context.Context, m *member.Member, res result, err er
 		if releaseErr := c.carrier.release(ctx, c); releaseErr != nil {
 			res.value, err = nil, c.reject(m, releaseErr)
 		} else {
-			header, trailer = res.reply.Header, res.reply.Trailer
+			_ = grpc.SetHeader(ctx, res.reply.Header) // fails if an interceptor has sent the header
+			trailer = res.reply.Trailer
 		}
 	}
-	mdErr := grpc.SetHeader(ctx, header)
-	if mdErr == nil {
-		mdErr = grpc.SetTrailer(ctx, c.carrier.encode(c, trailer))
-	}
-	if mdErr != nil {
-		return nil, status.Errorf(codes.Internal, "understudy: %v", mdErr)
+	if err := grpc.SetTrailer(ctx, c.carrier.encode(c, trailer)); err != nil {
+		return nil, status.Errorf(codes.Internal, "understudy: %v", err)
 	}
 	return res.value, err
 }
