@@ -2,6 +2,7 @@ package interceptor_test
 
 import (
 	"context"
+	"runtime"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -120,5 +121,44 @@ func TestInterceptorMaySendHeader(t *testing.T) {
 				return next(ctx, req)
 			}))
 		checkCalls(t.Context(), t, c.Dial("client"), "", "")
+	})
+}
+
+func (headerService) PingStream(s testpb.TestService_PingStreamServer) error {
+	_, err := s.Recv()
+	for err == nil {
+		_, err = s.Recv()
+	}
+	return err
+}
+
+// exitingStream calls runtime.Goexit in its second RecvMsg.
+type exitingStream struct {
+	grpc.ServerStream
+	calls int
+}
+
+func (s *exitingStream) RecvMsg(m any) error {
+	if s.calls++; s.calls == 2 {
+		runtime.Goexit()
+	}
+	return s.ServerStream.RecvMsg(m)
+}
+
+func TestGoexitAfterFirstMessageFailsStream(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newHeaderCluster(t, grpc.ChainStreamInterceptor(
+			func(srv any, s grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+				return next(srv, &exitingStream{ServerStream: s})
+			}))
+		stream, err := testpb.NewTestServiceClient(c.Dial("client")).PingStream(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		_ = stream.Send(&testpb.PingStreamRequest{}) // Recv reports any error
+		if _, err := stream.Recv(); err == nil || !strings.Contains(err.Error(), "Goexit") {
+			t.Errorf("got %v, want an error that names Goexit", err)
+		}
 	})
 }

@@ -94,9 +94,16 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) cli
 	a.WithParent(withHeader(ctx, &h))
 	opts := append(slices.Clip(r.opts), attemptMarker{}, grpc.ForceCodecV2(a), grpc.Trailer(&a.trailer))
 	err := r.invoker(a, r.Method, r.message, r.response, r.conn, opts...)
-	r.hideHeader()
 	end := client.AttemptResult{Err: err, Failure: failureOf(err), Sent: a.Picked(), Size: int(a.size)}
 	readTrailer(&end, a.trailer, &a.received)
+	for _, o := range r.opts { // hide the protocol header from the caller
+		switch o := o.(type) {
+		case grpc.HeaderCallOption:
+			delete(*o.HeaderAddr, wire.HeaderKey)
+		case grpc.TrailerCallOption:
+			delete(*o.TrailerAddr, wire.HeaderKey)
+		}
+	}
 	return end
 }
 
@@ -129,18 +136,6 @@ func failureOf(err error) client.Failure {
 		return client.FailureExhausted
 	}
 	return client.FailureOther
-}
-
-// hideHeader removes the protocol header from the metadata that is returned to the caller.
-func (r *request) hideHeader() {
-	for _, o := range r.opts {
-		switch o := o.(type) {
-		case grpc.HeaderCallOption:
-			delete(*o.HeaderAddr, wire.HeaderKey)
-		case grpc.TrailerCallOption:
-			delete(*o.TrailerAddr, wire.HeaderKey)
-		}
-	}
 }
 
 // Name implements encoding.CodecV2. It is empty, so that the RPC has the default content type.
@@ -193,9 +188,6 @@ func limitsOf(opts []grpc.CallOption, maxRequest, maxReply *int) limits {
 	}
 	return l
 }
-
-// tooSmallForHeader reports whether adding the protocol header could make a message exceed a limit.
-func (l limits) tooSmallForHeader() bool { return min(l.send, l.receive) < maxSizeWithHeader }
 
 // maxSizeWithHeader is the maximum size of a stream message that includes the protocol header.
 const maxSizeWithHeader = wire.MaxInMessage + 2*wire.MaxHeader

@@ -214,7 +214,8 @@ func (s *streamingCall) end(err error) {
 func (s *streamingCall) Invoke(ctx context.Context, replica string, h wire.Header) client.AttemptResult {
 	to := &route.Choice{Replica: replica}
 	config := s.conn.GetMethodConfig(s.request.Method)
-	h.BodyFollows = limitsOf(nil, config.MaxReqSize, config.MaxRespSize).tooSmallForHeader()
+	l := limitsOf(nil, config.MaxReqSize, config.MaxRespSize)
+	h.BodyFollows = min(l.send, l.receive) < maxSizeWithHeader // the header could push a message over a limit
 	ctx = withHeader(to.WithParent(ctx), &h)
 	// Always open a bidirectional stream, or gRPC would reject the extra control messages.
 	both := &grpc.StreamDesc{StreamName: s.desc.StreamName, ClientStreams: true, ServerStreams: true}

@@ -13,7 +13,8 @@ func (l *Link) handleReplies(s *session, r *pb.Replies) {
 	if r == nil {
 		return
 	}
-	sent := s.client.ticks.sentAt(r.GetCommon().GetTick())
+	common := r.GetCommon()
+	sent := s.client.ticks.sentAt(common.GetTick())
 	headers := make([]wire.Header, len(r.Replies))
 	for i, one := range r.Replies {
 		c := s.frames.callOf(one.GetSeqNum())
@@ -21,7 +22,9 @@ func (l *Link) handleReplies(s *session, r *pb.Replies) {
 			continue
 		}
 		h := &headers[i]
-		*h = commonHeader(r.GetCommon())
+		*h = wire.Header{SourceEpoch: orderstate.Epoch(common.GetSourceEpoch()),
+			FirstOrderNum: orderstate.OrderNum(common.GetFirstOrderNum()), RequiredSet: common.GetRequiredSet()}
+		h.SetLeaseRemaining(time.Duration(common.GetLeaseRemainingUs()) * time.Microsecond)
 		h.OrderNum, h.RejectReason = orderstate.OrderNum(one.GetOrderNum()), one.GetRejectReason()
 		if one.GetFromInterceptor() {
 			h.SourceEpoch = 0

@@ -1,10 +1,7 @@
 package client
 
 import (
-	"time"
-
 	"github.com/understudy-rpc/understudy/internal/wire"
-	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -120,12 +117,4 @@ func (c *call) checkCanceled(v verdict) verdict {
 	default:
 		return v
 	}
-}
-
-// commonHeader converts the header fields that all replies of a batch share.
-func commonHeader(c *pb.Header) (h wire.Header) {
-	h = wire.Header{SourceEpoch: orderstate.Epoch(c.GetSourceEpoch()),
-		FirstOrderNum: orderstate.OrderNum(c.GetFirstOrderNum()), RequiredSet: c.GetRequiredSet()}
-	h.SetLeaseRemaining(time.Duration(c.GetLeaseRemainingUs()) * time.Microsecond)
-	return h
 }

@@ -282,38 +282,37 @@ func (c *serverStream) recvLoop(ctx context.Context) {
 		}
 		c.recvErr <- err
 	}()
-	for {
-		if err = c.receive(); err != nil {
-			return
-		}
-		ended := false
-		if ended, err = c.handleInput(ctx, &c.in); err != nil {
-			return
-		}
-		if ended { // the interceptors are returning, so their streams must not be used
-			<-ctx.Done()
-			return
-		}
-	}
+	err = c.handleInputs(ctx)
 }
 
-// handleInput orders and executes an input, sends the outputs, and reports whether the call ended.
-func (c *serverStream) handleInput(ctx context.Context, in *streamInput) (ended bool, err error) {
-	if err := c.order(ctx, in); err != nil {
-		return false, err
+// handleInputs orders and executes each input and sends its outputs, until the call or RPC ends.
+func (c *serverStream) handleInputs(ctx context.Context) error {
+	for {
+		if err := c.receive(); err != nil {
+			return err
+		}
+		if err := c.order(ctx, &c.in); err != nil {
+			return err
+		}
+		select {
+		case c.sending <- struct{}{}:
+		default: // the RPC's goroutine holds the send lock; make it flush again
+			signal(c.wake)
+			continue
+		}
+		end, unreported, err := c.flush(ctx, false)
+		c.unlock()
+		switch {
+		case err != nil:
+			return err
+		case end != nil: // the interceptors are about to return, so their streams must not be used
+			signal(c.wake)
+			<-ctx.Done()
+			return nil
+		case unreported:
+			signal(c.wake)
+		}
 	}
-	select {
-	case c.sending <- struct{}{}:
-	default: // the RPC's goroutine holds the send lock; make it flush again
-		signal(c.wake)
-		return false, nil
-	}
-	end, unreported, err := c.flush(ctx, false)
-	c.unlock()
-	if err == nil && (end != nil || unreported) {
-		signal(c.wake)
-	}
-	return end != nil, err
 }
 
 // receive reads the next input. User messages pass through the interceptors.
