@@ -28,6 +28,7 @@ func keysOf(group string) keys { return keys{prefix: "/understudy/" + group + "/
 func (k keys) id() string                 { return k.prefix + "id" }
 func (k keys) primary() string            { return k.prefix + "primary" }
 func (k keys) scratch() string            { return k.prefix + "scratch" }
+func (k keys) skipFence() string          { return k.prefix + "skipfence" }
 func (k keys) watermark() string          { return k.prefix + "watermark" }
 func (k keys) inSync(name string) string  { return k.prefix + "insync/" + name }
 func (k keys) replica(name string) string { return k.prefix + "replicas/" + name }

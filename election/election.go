@@ -10,6 +10,7 @@
 //	insync/<name>    a member eligible for election      all of the above
 //	replicas/<name>  a live replica's address (leased)   Register
 //	skip/<entry>     a poison entry to skip              Skip
+//	skipfence        empty; fences delayed writes        Skip
 //	watermark        how far one journal is durable      SetWatermark
 //
 // Repair rewrites the unleased keys after a rollback. It preserves the epoch by recording it in the

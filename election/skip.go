@@ -33,6 +33,8 @@ func (e *etcd) Skip(ctx context.Context, entry string, skip bool) error {
 	if skip {
 		op = clientv3.OpPut(e.keys.skip(entry), "")
 	}
-	_, err := e.commit(ctx, "skip", clientv3.OpTxn(nil, []clientv3.Op{op}, nil))
+	// The entry's own key cannot be the fence, because deleting it resets its revision.
+	fence := e.keys.skipFence()
+	_, err := e.commitFenced(ctx, "skip", fence, nil, op, clientv3.OpPut(fence, ""))
 	return err
 }

@@ -24,8 +24,8 @@ func (e *etcd) SetWatermark(ctx context.Context, w Watermark) error {
 	}
 	inSync := clientv3.Compare(clientv3.Value(e.keys.inSync(w.Member.Name)), "=", encodeInSync(w.Member))
 	put := clientv3.OpPut(e.keys.watermark(), encodeWatermark(w))
-	resp, err := e.commit(ctx, "set watermark", clientv3.OpTxn([]clientv3.Cmp{inSync}, []clientv3.Op{put}, nil))
-	if err == nil && !resp.Succeeded {
+	ok, err := e.commitFenced(ctx, "set watermark", e.keys.watermark(), []clientv3.Cmp{inSync}, put)
+	if err == nil && !ok {
 		return ErrNotInSync
 	}
 	return err
