@@ -50,8 +50,11 @@ func (d directory) inspect(visit func(journal.Contents, string) error) error {
 		contents.Corrupt = corruption
 		return visit(contents, found.durability)
 	}
-	if err != nil || found.state.ResetAt == 0 {
-		return errors.Join(err, visit(contents, found.durability))
+	if err != nil {
+		return err
+	}
+	if found.state.ResetAt == 0 {
+		return visit(contents, found.durability)
 	}
 	log, err := readStore(d)
 	if err != nil {
