@@ -6,6 +6,7 @@ import (
 	"io"
 	"math"
 	"slices"
+	"time"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -212,12 +213,17 @@ func (st *Stream) Send(ctx context.Context, message []byte) error {
 		p.release()
 	}()
 	for {
-		ready, err := st.trySend(&p, message)
-		if err != nil || ready == nil {
+		until, err := st.trySend(&p, message)
+		if err != nil || until.ready == nil {
 			return err
 		}
+		var after <-chan time.Time
+		if until.after > 0 {
+			after = time.After(until.after)
+		}
 		select {
-		case <-ready:
+		case <-until.ready:
+		case <-after:
 		case <-st.writable:
 		case <-ctx.Done():
 			return context.Cause(ctx)
@@ -225,22 +231,21 @@ func (st *Stream) Send(ctx context.Context, message []byte) error {
 	}
 }
 
-// trySend sends a message if there is capacity. Otherwise it returns a channel to wait on.
-func (st *Stream) trySend(p *ticket, message []byte) (until <-chan struct{}, err error) {
+// trySend sends a message if there is capacity. Otherwise it returns the events to wait for.
+func (st *Stream) trySend(p *ticket, message []byte) (until admissionWait, err error) {
 	st.client.mu.Lock()
 	size := wire.WindowCost(len(message))
 	switch {
 	case st.ended:
 		err = ErrEnded
 	case st.waiting > 0 && st.waiting+size > wire.Window && (!st.call.isReadOnly() || st.waiting >= wire.Window/4):
-		until = st.writable // a read-only handler reports progress only per quarter window
+		until.ready = st.writable // a read-only handler reports progress only per quarter window
 	default:
 		kind := kindInput
 		if slices.Contains(st.call.session.poison, st.call) {
 			kind = kindPoisonInput
 		}
-		if e := p.acquire(st.call.session, len(message), kind); e.full {
-			until = e.ready
+		if until = p.acquire(st.call.session, len(message), kind); until.full {
 			break
 		}
 		st.addInput(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, message, size)
@@ -248,7 +253,7 @@ func (st *Stream) trySend(p *ticket, message []byte) (until <-chan struct{}, err
 		*p = ticket{}
 	}
 	st.client.mu.Unlock()
-	if err == nil && until == nil {
+	if err == nil && until.ready == nil {
 		st.flush()
 	}
 	return until, err
@@ -258,13 +263,13 @@ func (st *Stream) trySend(p *ticket, message []byte) (until <-chan struct{}, err
 func (st *Stream) addInput(part pb.StreamMessageType, message []byte, size int) {
 	in := wire.Input{Type: part, Stream: orderstate.SeqNum(max(st.call.seqNum, 1)), Number: st.newest() + 1,
 		Accepted: st.taken}
-	st.windowUsed = 0
 	payload := in.Wrap(message)
 	st.waiting += size
 	if st.call.isReadOnly() {
 		st.inputs = append(st.inputs, input{frame: &pb.Frame{Message: payload}, size: size})
 		return
 	}
+	st.windowUsed = 0
 	r := st.call.enqueue("", payload)
 	st.inputs = append(st.inputs, input{retained: r, frame: r.frame, size: size})
 	if st.ordered == in.Number-1 { // the stream was idle, so the keepalive timeout starts now

@@ -275,3 +275,45 @@ func TestAbandonedStreamFansOutRelayedInputs(t *testing.T) {
 		}
 	})
 }
+
+// A read-only call has no credits, so an input must not free the window of unconsumed outputs.
+func TestReadOnlyInputKeepsOutputWindow(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cl, _ := newOpenClient(t)
+		st, err := cl.Stream(t.Context(), &Request{Method: "/a/b", ReadOnly: true})
+		if err != nil {
+			t.Fatal(err)
+		}
+		st.windowUsed = wire.Window + 1
+		if err := st.Send(t.Context(), nil); err != nil || !st.isFull() {
+			t.Errorf("Send = %v, isFull = %t; want nil, true", err, st.isFull())
+		}
+	})
+}
+
+// Like a unary call, a blocked Send polls for the stable point, which frees retained requests.
+func TestBlockedSendRepeatsOrderRequest(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cl, l := newOpenClient(t)
+		st, err := cl.Stream(t.Context(), &Request{Method: "/a/b"})
+		if err != nil {
+			t.Fatal(err)
+		}
+		cl.mu.Lock()
+		cl.session.frames.maxBytes = 1
+		cl.mu.Unlock()
+		go func() { _ = st.Send(t.Context(), nil) }()
+		for i := range 2 {
+			synctest.Wait()
+			cl.mu.Lock()
+			if !l.sender.orderRequest.GetStable() {
+				t.Errorf("no order request after %d intervals", i)
+			}
+			l.sender.orderRequest = nil
+			cl.mu.Unlock()
+			time.Sleep(orderRequestInterval)
+		}
+	})
+}
