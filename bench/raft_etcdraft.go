@@ -158,10 +158,11 @@ func (n *raftNode) run() {
 
 // receive passes m and any further queued messages to RawNode.Step.
 func (n *raftNode) receive(m *raftpb.Message) {
-	for range raftQueue {
-		_ = n.core.Step(m) // invalid or stale messages can be ignored
+	_ = n.core.Step(m) // invalid or stale messages can be ignored
+	for range raftQueue - 1 {
 		select {
 		case m = <-n.transport.received:
+			_ = n.core.Step(m)
 		default:
 			return
 		}
@@ -172,12 +173,15 @@ func (n *raftNode) receive(m *raftpb.Message) {
 func (n *raftNode) propose(p proposal) {
 	var entries []*raftpb.Entry
 	var ids []uint64
-	for range raftQueue {
+	for {
 		n.lastID++
 		id := n.self<<56 | n.lastID
 		binary.BigEndian.PutUint64(p.request, id)
 		n.waiting[id] = p.done
 		entries, ids = append(entries, &raftpb.Entry{Data: p.request}), append(ids, id)
+		if len(entries) == raftQueue {
+			break
+		}
 		select {
 		case p = <-n.proposals:
 			continue

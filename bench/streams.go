@@ -57,9 +57,9 @@ func streamsMain(args []string, out, errOut io.Writer) error {
 		all = append(all, found...)
 	}
 	cond.end(ctx)
-	fmt.Fprintf(out, "\n%v\n3 replicas at Reflected. Each stream repeatedly sends %d bytes and waits for the "+
+	fmt.Fprintf(out, "\n%v\n3 replicas of system %s. Each stream repeatedly sends %d bytes and waits for the "+
 		"echo. × is the ratio to plain gRPC streams in the adjacent windows: median (min-max).\n\n", cond,
-		cfg.load().Request)
+		cfg.system, cfg.load().Request)
 	return writeRows(out, cfg.system, all)
 }
 
