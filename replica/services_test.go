@@ -110,7 +110,8 @@ func serviceWithOptions(name string, set func(*descriptorpb.MethodOptions)) *grp
 					OutputType: proto.String(".google.protobuf.Empty"), Options: options},
 			}}},
 	}, protoregistry.GlobalFiles)
-	if err == nil {
+	// The file is already registered if the test runs repeatedly.
+	if _, findErr := protoregistry.GlobalFiles.FindFileByPath(name + ".proto"); err == nil && findErr != nil {
 		err = protoregistry.GlobalFiles.RegisterFile(file)
 	}
 	if err != nil {

@@ -252,6 +252,7 @@ func FuzzAssembler(f *testing.F) {
 	f.Add([]byte{10, 0, 20, 0, 0, 0, 1, 20, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 1})
 	f.Add([]byte{10, 0, 30, 0, 0, 0, 1, 20, 0, 10, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0, 0})
 	f.Add([]byte{10, 0, 0xff, 0xff, 0xff, 0xff, 1})
+	f.Add([]byte{0, 4, 0, 0x84, 0, 0, 1, 0, 4, 0, 0x80, 0, 0, 0}) // grows by maxGrowth
 	f.Fuzz(func(t *testing.T, data []byte) {
 		var a Assembler
 		var sent []byte
@@ -279,7 +280,7 @@ func FuzzAssembler(f *testing.F) {
 				got.GetRemainingBytes() != 0) {
 				t.Fatalf("reassembled frame %v does not match the %d bytes sent", got, len(sent))
 			}
-			if got == nil && (more == 0 || cap(a.partial.Message) > 2*len(sent)+4096 ||
+			if got == nil && (more == 0 || cap(a.partial.Message) > maxGrowth*len(sent) ||
 				uint64(len(sent))+uint64(more) > MaxMessage) {
 				t.Fatalf("invalid partial frame: %d bytes, capacity %d, %d remaining", len(sent),
 					cap(a.partial.Message), more)

@@ -66,6 +66,7 @@ func TestEtcdQuotaErrorHasUnknownOutcome(t *testing.T) {
 		if first, err = e.Register(t.Context(), member(name), election.Member{}); err != nil {
 			t.Fatal(err)
 		}
+		defer func(r election.Registration) { _ = r.Close(t.Context()) }(first)
 	}
 	epoch, err := e.Create(t.Context(), election.Group{ID: 1, Protocol: 1, Level: "stable"}, first)
 	if err != nil {

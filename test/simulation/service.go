@@ -3,7 +3,6 @@ package simulation
 import (
 	"context"
 	"encoding/json"
-	"fmt"
 	"io"
 	"slices"
 	"strconv"
@@ -281,7 +280,7 @@ func unary(name string, handle func(s server, ctx context.Context, in string) (s
 }
 
 // Invoke makes one call and returns the service's reply. An application error, such as insufficient
-// funds, is returned as a reply too.
+// funds, is returned as a reply too. A malformed reply is Internal, which the checks reject.
 func Invoke(ctx context.Context, conn grpc.ClientConnInterface, r Request, opts ...grpc.CallOption) (*Reply, error) {
 	in, err := json.Marshal(r)
 	if err != nil {
@@ -309,13 +308,13 @@ func Invoke(ctx context.Context, conn grpc.ClientConnInterface, r Request, opts 
 	}
 	reply := &Reply{}
 	if err := json.Unmarshal([]byte(text), reply); err != nil {
-		return nil, fmt.Errorf("decode reply: %w", err)
+		return nil, status.Errorf(codes.Internal, "decode reply: %v", err)
 	}
 	if got := header.Get("rand"); !slices.Equal(got, []string{strconv.FormatInt(reply.Rand, 10)}) {
-		return nil, fmt.Errorf("header has rand %q, want %d", got, reply.Rand)
+		return nil, status.Errorf(codes.Internal, "header has rand %q, want %d", got, reply.Rand)
 	}
 	if got := trailer.Get("order"); !slices.Equal(got, []string{strconv.FormatUint(reply.OrderNum, 10)}) {
-		return nil, fmt.Errorf("trailer has order %q, want %d", got, reply.OrderNum)
+		return nil, status.Errorf(codes.Internal, "trailer has order %q, want %d", got, reply.OrderNum)
 	}
 	return reply, nil
 }
