@@ -35,7 +35,8 @@ type Snapshotter interface {
 	// Snapshot captures the current state and returns a function that writes it. It is called
 	// between turns and blocks execution on that replica, which is a backup if possible. write may
 	// run concurrently with later turns, so it must not read data that they modify. If Snapshot
-	// takes more than 10 s, no replica can join.
+	// takes more than 10 s, no replica can join. write is not called if the snapshot is abandoned,
+	// so do not rely on it to release a lock.
 	Snapshot() (write func(io.Writer) error, err error)
 	// Restore replaces the state with a snapshot that has been received in full. No turn runs
 	// concurrently, but on a former primary a read-only streaming handler may.

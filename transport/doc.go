@@ -19,9 +19,13 @@
 //	Unknown                         possibly executed; see WithDefaultTimeout
 //	DataLoss                        possibly executed, and an earlier result has been lost
 //
-// The exception is a reply that exceeds a size limit: it is ResourceExhausted, with a message that
-// the call was executed. DataLoss follows crashes or partitions that the group's level does not
-// tolerate, or a recovery or replacement of the group. Calls in flight and the next call get it.
+// The exception is a reply that exceeds a size limit. Above 64 MiB, or above the receive limit of a
+// multiplexed call, it is ResourceExhausted, with a message that the call was executed. If gRPC
+// itself rejects the reply (see grpc.MaxCallRecvMsgSize), it is Internal, with a message that the
+// outcome is unknown.
+//
+// DataLoss follows crashes or partitions that the group's level does not tolerate, or a recovery or
+// replacement of the group. Calls in flight and the next call get it.
 //
 // A streaming call resumes transparently at the next primary. If it fails, its code does not
 // indicate which earlier messages were processed; only the handler's responses do. Without a
