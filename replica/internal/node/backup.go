@@ -57,7 +57,7 @@ func (in *incarnation) runBackup() error {
 			continue // a new primary has sent Prepare; connect to it
 		}
 		in.log.RateLimited(in.n.clock(), slog.LevelInfo, "lost connection to primary", "err", err)
-		won, err := in.campaign(now.Epoch, time.Now())
+		won, err := in.campaign(now.Epoch, err)
 		if err != nil {
 			return err
 		}
@@ -146,6 +146,8 @@ func receiveFrom(stream upstream, protocol uint32) (*pb.ReplicateResponse, error
 	return resp, nil
 }
 
+var errHeartbeatTimeout = errors.New("replica: primary heartbeat timed out")
+
 // watchHeartbeats closes the stream when the primary's heartbeat times out.
 func watchHeartbeats(ctx context.Context, closeStream context.CancelCauseFunc, u *member.Upstream) {
 	t := time.NewTicker(member.HeartbeatInterval / 2)
@@ -154,7 +156,7 @@ func watchHeartbeats(ctx context.Context, closeStream context.CancelCauseFunc, u
 		select {
 		case <-t.C:
 			if u.TimedOut() {
-				closeStream(errors.New("replica: primary heartbeat timed out"))
+				closeStream(errHeartbeatTimeout)
 				return
 			}
 		case <-ctx.Done():

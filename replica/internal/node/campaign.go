@@ -16,19 +16,20 @@ import (
 )
 
 // campaign runs for election if the pre-vote confirms that the primary is unreachable and etcd
-// shows no newer epoch. It returns nil, nil if the replica should try to replicate again.
-func (in *incarnation) campaign(epoch orderstate.Epoch, suspected time.Time) (*electionResult, error) {
+// shows no newer epoch. cause is the error that ended replication. It returns nil, nil if the
+// replica should try to replicate again.
+func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionResult, error) {
 	ctx, cancel := context.WithTimeout(in.ctx, member.LeaseDuration)
 	defer cancel()
 	known, err := in.m.AcknowledgedView()
 	if err != nil {
 		return nil, err
 	}
-	e := electionResult{Election: member.Election{Former: known.Primary}, suspected: suspected}
+	e := electionResult{Election: member.Election{Former: known.Primary}, suspected: time.Now()}
 	if view := in.m.View(); view.Primary == in.self && view.Epoch > uint64(epoch) { // the primary handed over
 		return in.electionOutcome(epoch, e)
 	}
-	vote := in.startPreVote(known)
+	vote := in.startPreVote(known, errors.Is(cause, errHeartbeatTimeout))
 	if in.pingPrimary(ctx, known) { // only the connection failed
 		vote.suspicion.ResetWait()
 		return nil, nil

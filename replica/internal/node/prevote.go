@@ -24,11 +24,12 @@ type preVote struct {
 	in        *incarnation
 	suspicion *member.Suspicion
 	began     time.Duration
+	hung      bool // the primary's heartbeat timed out, as opposed to its connection being reset
 }
 
 // startPreVote probes clients, so that they check the primary while the candidate does.
-func (in *incarnation) startPreVote(known election.State) preVote {
-	v := preVote{in, in.m.Suspect(known.Primary), in.n.clock()}
+func (in *incarnation) startPreVote(known election.State, hung bool) preVote {
+	v := preVote{in, in.m.Suspect(known.Primary), in.n.clock(), hung}
 	if len(known.InSync) > 2 {
 		v.suspicion.Probe(probeSample)
 	} else {
@@ -76,7 +77,7 @@ func (v preVote) decide(ctx context.Context, view election.State, peers int) boo
 // a connection reset, so the backup can reconnect before it is evicted, and longer after a timeout.
 func (v preVote) awaitClients(ctx context.Context, n int) bool {
 	timeout := member.ReconnectTimeout / 2
-	if v.in.n.clock()-v.began >= member.ReconnectTimeout {
+	if v.hung || v.in.n.clock()-v.began >= member.ReconnectTimeout {
 		timeout = 2 * preVoteTimeout
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
