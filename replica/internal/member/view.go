@@ -118,7 +118,7 @@ func (m *Member) FindPrimary() (replaces uint64, err error) {
 		}
 		if !warned && m.view.IsDown() {
 			warned = true
-			m.Log.Error(errDown.Error(), "group", fmt.Sprintf("%x", m.view.Group.ID))
+			m.Log.Error(errDown.Error(), "group_id", fmt.Sprintf("%x", m.view.Group.ID))
 		}
 		if err := m.awaitSignal(m.ctx, m.signals.changed, nil); err != nil {
 			return 0, err
@@ -176,7 +176,7 @@ var (
 		"replica: the group was replaced: an operator re-created it without this replica's state",
 	)
 	errDown = errors.New("replica: the group is down: all in-sync replicas have stopped or cannot reach " +
-		"etcd. Restart one of them with its journal. If that is impossible, keep the data by starting " +
+		"etcd. Restart them with their journals. If that is impossible, keep the data by starting " +
 		"a replica with replica.WithRecoverFrom and the newest journal (see understudyctl inspect). Only if no " +
 		"journal is left, discard the data with replica.WithReplaceGroup or understudyctl replace-group")
 )

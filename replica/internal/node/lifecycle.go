@@ -246,10 +246,10 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	}
 	if group.Recovered {
 		in.log.Warn("recovered the group from a journal", "replaced", fmt.Sprintf("%x", old),
-			"group", fmt.Sprintf("%x", id), "order_num", uint64(in.machine.Executed()))
+			"group_id", fmt.Sprintf("%x", id), "order_num", uint64(in.machine.Executed()))
 	} else if old != 0 {
 		in.log.Warn("replaced the group and discarded its state", "replaced",
-			fmt.Sprintf("%x", old), "group", fmt.Sprintf("%x", id))
+			fmt.Sprintf("%x", old), "group_id", fmt.Sprintf("%x", id))
 	}
 	in.log.Info("bootstrapped the group", "epoch", epoch)
 	if err := (&primaryLoop{in, primary}).run(began, Failover{}); !errors.Is(err, member.ErrHandedOver) {
