@@ -20,7 +20,7 @@ GOTEST = UNDERSTUDY_SEEDS=$(SEEDS) UNDERSTUDY_EVERY=$(EVERY) go test $(TESTFLAGS
 FAILOVER_TEST := ^TestPrimaryKilled$$
 # The packages in test/ that are CPU-bound. The race detector slows them about tenfold,
 # so make test-slow runs them without it.
-NO_RACE := scenario modelcheck arch
+NO_RACE := scenario simulation modelcheck arch
 
 RACE       ?=
 TESTFLAGS  ?= -timeout 15m
@@ -54,15 +54,13 @@ test: ## test every public package and one failover of real processes; RACE=-rac
 	@cd test && $(GOTEST) $(RACE) -count=1 -run '$(FAILOVER_TEST)' ./e2e
 
 # e2e and chaos have real-time deadlines, so they do not run alongside the CPU-bound suites.
-test-slow: ## run the examples and a sample of each suite in test/, most with the race detector
+test-slow: ## run the examples and a sample of each suite in test/, some with the race detector
 	@cd test && $(GOTEST) -count=1 $(NO_RACE:%=./%/...)
 	@echo "test-slow: replica with multiplexing"
 	@UNDERSTUDY_SHARED=1 $(GOTEST) ./replica
 	@cd test && $(GOTEST) -race -count=1 -skip '$(FAILOVER_TEST)' ./e2e/... ./chaos/...
 	@cd test && $(GOTEST) -race -count=1 $$(go list ./... | grep -v $(patsubst %,-e /test/%,$(NO_RACE) e2e chaos))
-	@cd examples && $(GOTEST) -race ./...
-	@echo "test-slow: the simulation is deterministic (without -race, which randomizes scheduling)"
-	@go -C test/simulation test -count=1 -run '^TestRepeats$$' .
+	@cd examples && $(GOTEST) ./...
 
 # To save time, check does not lint packages that import the etcd server, and does not cross-compile.
 check: ## run everything that CI runs: test with -race, lint, check-generated, check-install, test-slow
@@ -72,8 +70,9 @@ check: ## run everything that CI runs: test with -race, lint, check-generated, c
 	@$(MAKE) check-install PLATFORMS=
 	@$(MAKE) test-slow
 
-race: ## run the tests that check omits: bench, the manifests, and the scenarios with -race (20 minutes)
+race: ## run the tests that check omits: bench, the manifests, and the slow suites with -race (20 minutes)
 	cd bench && $(GOTEST) -race ./...
+	cd examples && $(GOTEST) -race ./...
 	cd tools && go test -count=1 ./manifests
 	cd test && $(GOTEST) -race -timeout 60m $(NO_RACE:%=./%/...)
 	UNDERSTUDY_SHARED=1 $(GOTEST) -race -timeout 60m ./replica
