@@ -334,7 +334,7 @@ type window struct {
 	Client  usage `json:"client"`
 	Primary usage `json:"primary"`
 	Backups usage `json:"backups"` // sum over all backups
-	// Network traffic. The first two are measured at the client.
+	// Network traffic. ToPrimary and ToBackups are measured at the client.
 	ToPrimary      traffic `json:"to_primary"`
 	ToBackups      traffic `json:"to_backups"`
 	BetweenServers traffic `json:"between_servers"`

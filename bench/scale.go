@@ -21,7 +21,7 @@ type scaleConfig struct {
 type series struct {
 	title, unit, text string
 	values            []int
-	multiPrimary      bool // client traffic cannot be split into primary and backups
+	multiPrimary      bool // several groups run, so client traffic cannot be split by server role
 	set               func(*config, int)
 }
 

@@ -157,8 +157,8 @@ func encodeRepairedPrimary(s State) string {
 		First: s.FirstOrderNum, Versions: s.Versions, Epoch: s.Epoch})
 }
 
-// epoch returns the epoch that e, the `primary` key, records. It never exceeds the ModRevision, so
-// the next election always has a higher one.
+// epoch returns the epoch stored in e, which must be the `primary` key. The result is capped at the
+// key's ModRevision, so that the next election always produces a higher epoch.
 func (e entry) epoch() uint64 {
 	var j primaryJSON
 	if decode(e.value, &j) != nil || j.Epoch == 0 {

@@ -220,7 +220,8 @@ type State struct {
 	// Skipped lists the IDs of the entries that replicas must not execute, sorted. See
 	// Election.Skip.
 	Skipped []string
-	// Watermark is the most recent watermark, or zero. Its member may no longer be in sync.
+	// Watermark records how far one member's journal is known to be durable, or is zero. That
+	// member may no longer be in sync.
 	Watermark Watermark
 	// StoreError, if not nil, explains why the store is considered stale; the other fields then
 	// hold the last valid view. It is set by wrappers that detect rollbacks, never by this package.
@@ -402,10 +403,11 @@ type Election interface {
 		ctx context.Context, seen State, to Member, first uint64, removeFormer bool, raise Group,
 	) (epoch uint64, err error)
 
-	// Skip adds the ID of a poison entry, as a replica has logged it, to State.Skipped, or removes
-	// it if skip is false. Only skip an entry that the group has not executed, and only remove one
-	// that it has not skipped: otherwise replays diverge. The group need not exist. A malformed ID
-	// is an *InvalidError. Skip is idempotent; retry it after an unknown outcome.
+	// Skip adds entry, the ID of a log entry that crashes replicas (they log this ID), to
+	// State.Skipped, or removes it if skip is false. Do not add an entry that the group has already
+	// executed, or remove one that it has already skipped: replaying the log would then produce a
+	// different state. The group need not exist. A malformed ID is an *InvalidError. Skip is
+	// idempotent; retry it after an unknown outcome.
 	Skip(ctx context.Context, entry string, skip bool) error
 
 	// SetWatermark replaces State.Watermark without changing Epoch or InSyncRevision. It returns

@@ -153,8 +153,8 @@ func (e *etcd) Create(ctx context.Context, g Group, self Registration) (uint64, 
 	}
 }
 
-// planReplacement returns the conditions and deletions that replace the existing group with g. If
-// there is no group, it returns vacant and no deletions.
+// planReplacement returns the transaction conditions and deletions that replace the existing group
+// with g. If no group exists, it returns only vacant, the conditions for creating a new one.
 func (e *etcd) planReplacement(
 	ctx context.Context, g Group, self string, vacant []clientv3.Cmp,
 ) ([]clientv3.Cmp, []clientv3.Op, error) {
@@ -496,7 +496,7 @@ func (e *etcd) commit(ctx context.Context, op string, txn clientv3.Op) (*clientv
 }
 
 // conditionsHold reports whether a transaction's preconditions still hold, which proves that it did
-// not commit. etcd commits the transaction that exceeds its quota, yet returns ErrNoSpace.
+// not commit. ErrNoSpace alone is no proof: etcd may return it for a transaction that committed.
 func (e *etcd) conditionsHold(ctx context.Context, ifs []clientv3.Cmp) bool {
 	resp, err := hedgeIdempotent(ctx, func(ctx context.Context) (*clientv3.TxnResponse, error) {
 		// Without a read in the transaction, etcd would let a lagging member serve it.

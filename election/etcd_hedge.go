@@ -56,7 +56,7 @@ func hedge[T any](
 	defer close(returned)
 	outstanding := map[int]context.CancelFunc{}
 	oldest, limit := 0, attemptTimeout
-	if deadline, ok := ctx.Deadline(); ok { // keep the first request: the store may only be slow
+	if deadline, ok := ctx.Deadline(); ok { // let the first attempt run until the deadline: etcd may only be slow
 		oldest, limit = 1, max(attemptTimeout, time.Until(deadline))
 	}
 	startAttempt := func() {
@@ -85,7 +85,7 @@ func hedge[T any](
 	timer := time.NewTimer(jitter(delay))
 	defer timer.Stop()
 	for {
-		var done <-chan struct{} // while attempts are in flight, they report cancellation
+		var done <-chan struct{} // nil while attempts are in flight: they fail on their own when ctx is done
 		if len(outstanding) == 0 {
 			done = ctx.Done()
 		}
@@ -145,9 +145,9 @@ func (e *etcd) get(ctx context.Context, key string, opts ...clientv3.OpOption) (
 	})
 }
 
-// commitFenced applies ops if conditions hold, and reports whether they held. ops must put the key
-// fence. The transaction compares that key's revision, so that a delayed attempt cannot revert a
-// later write.
+// commitFenced applies ops if conditions hold, and reports whether they held. fence names a key
+// that ops must write. The transaction fails if that key has changed since it was read, so a
+// delayed attempt cannot overwrite a later update.
 func (e *etcd) commitFenced(
 	ctx context.Context, op, fence string, conditions []clientv3.Cmp, ops ...clientv3.Op,
 ) (bool, error) {

@@ -214,8 +214,8 @@ func (r *registration) loseIfNameTaken(err error) bool {
 		return false
 	}
 	if taken.since <= r.newestPut() {
-		// The holder predates our last write, so the store was restored. The key is either our own
-		// under an earlier lease, or will expire.
+		// Keep the registration: the conflicting key is no newer than our last write, so etcd was
+		// restored from a backup. The key is our own under an earlier lease, or will expire.
 		return false
 	}
 	r.lose(taken)
@@ -265,8 +265,8 @@ var (
 	errDeleted = errors.New("registration key was deleted")
 )
 
-// check returns nil if the key is attached to l. Another registration of the same incarnation also
-// counts as taking the name; otherwise the two would overwrite each other indefinitely.
+// check returns nil if the registration key still has lease l. Any other lease is a NameTakenError,
+// even for the same incarnation, or two registrations would overwrite each other indefinitely.
 func (r *registration) check(l *lease, holder Replica, held entry) error {
 	switch {
 	case held.mod == 0:

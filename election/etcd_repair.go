@@ -52,9 +52,9 @@ func (e *etcd) Repair(ctx context.Context, seen, want State) error {
 	return err
 }
 
-// recordUnchanged returns conditions that hold while `id` and `primary` are as in seen. The
-// ModRevision of `primary` is the epoch or, after Repair, which writes both keys, at most
-// InSyncRevision. A later election has a higher revision than either.
+// recordUnchanged returns transaction conditions that fail if the `id` or `primary` key has changed
+// since seen was read. State lacks the ModRevision of `primary`, so a range is accepted: normally
+// it equals Epoch, and after Repair it is at most InSyncRevision. A later election exceeds both.
 func (e *etcd) recordUnchanged(seen State) []clientv3.Cmp {
 	primary, epoch := clientv3.ModRevision(e.keys.primary()), int64(seen.Epoch)
 	return []clientv3.Cmp{

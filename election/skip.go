@@ -33,7 +33,8 @@ func (e *etcd) Skip(ctx context.Context, entry string, skip bool) error {
 	if skip {
 		op = clientv3.OpPut(e.keys.skip(entry), "")
 	}
-	// The entry's own key cannot be the fence, because deleting it resets its revision.
+	// Detect delayed transactions by the revision of a separate key. The entry's own key would not
+	// work, because deleting a key resets its revision.
 	fence := e.keys.skipFence()
 	_, err := e.commitFenced(ctx, "skip", fence, nil, op, clientv3.OpPut(fence, ""))
 	return err

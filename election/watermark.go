@@ -7,9 +7,9 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// A Watermark is a lower bound of the end of one member's journal. A journal of that incarnation
-// that ends earlier is stale. A watermark applies to no other incarnation, so it remains true after
-// elections, after a rollback of the store, and when the group is replaced.
+// A Watermark records a position that one member's journal has reached. If that incarnation's
+// journal later ends before this position, it is stale. A watermark describes only one incarnation,
+// so it stays valid after elections, a rollback of the store, or the replacement of the group.
 type Watermark struct {
 	// Member is the incarnation that wrote the journal.
 	Member Member

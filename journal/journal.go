@@ -120,8 +120,8 @@ func (e *OwnerError) Error() string {
 // Contents is the state stored in a journal.
 type Contents struct {
 	Owner Owner // zero before the first Reset
-	// Incarnations lists the incarnations that wrote this journal, oldest first. The replica can
-	// recover the in-sync membership of any of them.
+	// Incarnations lists the runs of the replica that wrote this journal, oldest first. After a
+	// restart, the replica can take the place of any of them in the group's in-sync set.
 	Incarnations []uint64
 	// Corrupt, if not nil, describes corruption in the stored state. That state is not loaded, so
 	// the journal is empty.

@@ -21,7 +21,7 @@ type Backup struct {
 	// started is set once the first order number of the acknowledged epoch is known.
 	started bool
 	stable  OrderNum
-	// stableIn is the epoch that reported stable. Later epochs must start above stable.
+	// stableIn is the epoch whose primary reported stable. Later epochs must start above stable.
 	stableIn Epoch
 	// pendingDestOrder holds entries that are waiting for earlier entries or for their messages.
 	pendingDestOrder map[OrderNum]Ordered
@@ -29,14 +29,15 @@ type Backup struct {
 	pendingByID map[MessageID]OrderNum
 	// early lists the messages of sessions whose Open entry is not in the log yet.
 	early map[Session][]SeqNum
-	// validIn is the latest epoch known to include all compacted entries, or 0.
+	// validIn is the latest epoch known not to have discarded any of the compacted entries, or 0.
 	validIn Epoch
 	// executed is the last entry returned by Next or covered by AdoptCheckpoint.
 	executed OrderNum
 	// diverged is the order number at which this replica conflicts with the group, or 0.
 	diverged OrderNum
-	// attached holds the sessions that a takeover must wait for; it is cleared when an epoch
-	// starts. Until the log reaches base, a takeover waits for all sessions.
+	// attached holds the client sessions that a takeover must wait for; each new epoch clears it.
+	// Until the log reaches base, the last entry before the epoch, a takeover waits for all
+	// sessions.
 	attached       map[Session]attachment
 	base           OrderNum
 	detachRequests uint64
@@ -79,9 +80,9 @@ func (b *Backup) Started() bool { return b.started }
 // Stable returns the stable point last reported by a primary.
 func (b *Backup) Stable() OrderNum { return b.stable }
 
-// AddMessage logs a message from a client or peer. held is false if the session is unknown or the
-// message is at or below its low-water mark. A message that matches the digest of its order entry
-// is never replaced.
+// AddMessage stores a message from a client or peer. held is false if the session is unknown or its
+// client has already completed or abandoned the call. A stored message that matches the digest in
+// its order entry is never replaced.
 func (b *Backup) AddMessage(m Message) (held bool, changes Changes) {
 	if old, ok := b.h.messages.held[m.MessageID]; ok && (old.Digest == m.Digest || b.IsAnnounced(old)) {
 		return true, Changes{}
@@ -90,7 +91,7 @@ func (b *Backup) AddMessage(m Message) (held bool, changes Changes) {
 		return false, Changes{}
 	}
 	last := b.Last()
-	// If this reveals a divergence, the next Receive reports it.
+	// Ignore a DivergedError here: it is recorded, and the next call of Receive returns it.
 	_ = b.advance()
 	if b.Last() == last {
 		return true, Changes{}
@@ -102,7 +103,7 @@ func (b *Backup) changesSince(last OrderNum) Changes {
 	return Changes{Appended: int(b.Last() - last), Missing: b.hasMissing()}
 }
 
-// IsAnnounced reports whether a pending entry has the ID and digest of m.
+// IsAnnounced reports whether an order entry that is not in the log yet matches m's ID and digest.
 func (b *Backup) IsAnnounced(m Message) bool {
 	if len(b.pendingDestOrder) == 0 {
 		return false
@@ -246,8 +247,9 @@ func (b *Backup) release() error {
 	}
 }
 
-// resolveEarly handles the early messages of session n once entry n is in the log. It assigns them
-// to the session if the entry opened it. Otherwise it keeps only an effect result.
+// resolveEarly handles the messages that arrived for session n before log entry n, which may open
+// that session. If it does, they are assigned to the session. Otherwise they are discarded, except
+// for the entry's own message if the entry is the result of a side effect.
 func (b *Backup) resolveEarly(n Session, ordered Kind) {
 	early, ok := b.early[n]
 	if !ok {
@@ -267,8 +269,8 @@ func (b *Backup) resolveEarly(n Session, ordered Kind) {
 	}
 }
 
-// dropEarly discards the requests of sessions whose Open entry is no longer pending. It keeps
-// opening messages, which may still be ordered.
+// dropEarly discards the requests buffered for unopened sessions that no longer have a pending Open
+// entry. It keeps the messages that open sessions, because the primary may still order them.
 func (b *Backup) dropEarly() {
 	for n, early := range b.early {
 		if o, ok := b.pendingDestOrder[OrderNum(n)]; ok && o.Kind == Open {
@@ -435,7 +437,7 @@ func (b *Backup) Start(e Epoch, first OrderNum, earlier []Start) (Changes, error
 	return b.changesSince(last), err
 }
 
-// learn records epoch starts and checks for entries that they supersede.
+// learn records the first order numbers of epochs, and checks for entries that the epochs discard.
 func (b *Backup) learn(starts ...Start) error {
 	if !slices.ContainsFunc(starts, b.h.epochs.isNew) {
 		return nil
@@ -460,9 +462,9 @@ func (b *Backup) checkStable(table epochTable) error {
 	return &UnstableError{b.stable, b.stableIn}
 }
 
-// adopt installs an extended epoch table and drops superseded pending entries. A superseded entry
-// in the log is a divergence. That includes compacted entries, which need not be stable if they
-// came from a snapshot.
+// adopt replaces the epoch table and drops the pending entries that a later epoch has discarded. It
+// returns a DivergedError if such an entry is already in the log, or even compacted: entries that
+// came from a snapshot need not be committed.
 func (b *Backup) adopt(table epochTable) error {
 	b.h.epochs = table
 	for k, o := range b.pendingDestOrder {
@@ -497,9 +499,10 @@ func (b *Backup) Clone() *Backup {
 	return &c
 }
 
-// AdoptCheckpoint lets a passive backup skip the entries up to k by using a checkpoint taken in
-// epoch in (FIG. 2). No entry returned by Next may still be waiting for one up to k. It returns
-// false and changes nothing unless k is stable, not superseded and not yet executed.
+// AdoptCheckpoint lets a passive backup skip the entries up to k by using another replica's
+// checkpoint (FIG. 2). The argument in is the checkpoint's epoch. No handler may be running or
+// waiting for a skipped entry. AdoptCheckpoint returns false and changes nothing if entry k is
+// uncommitted, already executed, or was discarded by a later epoch.
 func (b *Backup) AdoptCheckpoint(k OrderNum, in Epoch) bool {
 	stable := b.stable
 	if without(r15Stable) {

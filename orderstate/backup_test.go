@@ -54,7 +54,8 @@ func TestSnapshotBeyondTheNewEpochHasDiverged(t *testing.T) {
 		t.Errorf("Start after an early run = %v, want DivergedError", err)
 	}
 
-	// An older epoch start that was pruned from the snapshot is not a divergence.
+	// The backup must not report a divergence when it learns of an old epoch that its snapshot no
+	// longer lists.
 	h, err := NewHistory(3, 1, []Start{{4, 3}}, p.h.SessionStates(3))
 	must(t, err)
 	b, err = NewBackup(h, 4, 3)
@@ -71,7 +72,7 @@ func TestOrderedOpenMessageIsNotOverwritten(t *testing.T) {
 	if m, _ := b.h.Lookup(MessageID{1, 0}); m.Nonce != (Nonce{'a'}) {
 		t.Errorf("opening message of session 1 was overwritten by %v", m)
 	}
-	b.AddMessage(opening(2, 'z')) // entry 2 will be a request instead
+	b.AddMessage(opening(2, 'z')) // claims that entry 2 opens a session, but it will be a request
 	order(t, p, message(1, 1, 0))
 	feed(t, b, p, 0)
 	if m, ok := b.h.Lookup(MessageID{2, 0}); ok {

@@ -2,7 +2,8 @@ package orderstate
 
 import "testing"
 
-// steady is a group that handles sequential calls, with the stable point window entries behind.
+// steady is a benchmark fixture: a primary, a backup and a client that handle sequential calls.
+// window is the number of latest entries that are left uncommitted.
 type steady struct {
 	p      *Primary
 	b      *Backup

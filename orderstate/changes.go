@@ -14,7 +14,7 @@ type Changes struct {
 	Replies bool
 	// Required is set if the set of backups that must acknowledge changed; send it to the clients.
 	Required bool
-	// Push is set if unsent entries must go to the backups now, in a null message (FIG. 7).
+	// Push is set if the caller must send the backups the result of [Primary.Null] now (FIG. 7).
 	Push bool
 }
 

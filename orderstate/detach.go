@@ -27,17 +27,18 @@ import "maps"
 // epoch's start. Attachments remain valid between Prepare and Start, because the new primary does
 // not serve until this backup has acknowledged the start.
 
-// attachment is a backup's record of a session that the primary may consider attached.
+// attachment is a backup's record of a client that the primary may consider connected to it.
 type attachment struct {
 	// number identifies the pending detach request; it is 0 while the client is connected.
 	number uint64
-	// confirmed means that new replies wait for this backup, and that earlier ones depend only on
-	// entries up to upTo.
+	// confirmed is set once the primary has confirmed the detach request. Its new replies to the
+	// client then wait for this backup, and its earlier ones depend only on entries up to upTo.
 	confirmed bool
 	upTo      OrderNum
 }
 
-// unknownBase is Backup.base before any epoch has started. No log reaches it.
+// unknownBase is the value of Backup.base until an epoch starts. It exceeds every order number, so
+// a takeover waits for all sessions.
 const unknownBase = lastOrderNum + 1
 
 // Attach records that session n is connected and has resent its retained messages, so a takeover
@@ -107,7 +108,7 @@ func (b *Backup) Detached(n Session) bool {
 	return !ok || a.confirmed && a.upTo <= b.Last()
 }
 
-// attachments holds the attached sessions of each backup.
+// attachments records, for each backup, the client sessions that are connected to it.
 type attachments map[Replica]map[Session]bool
 
 func (a attachments) add(r Replica, n Session) {
@@ -153,13 +154,13 @@ func (p *Primary) DetachAll(r Replica) {
 	}
 }
 
-// AttachedAt reports whether session n is attached at backup r.
+// AttachedAt reports whether backup r has reported that the client of session n is connected to it.
 func (p *Primary) AttachedAt(r Replica, n Session) bool { return p.attached[r][n] }
 
-// hasDetached reports whether any open session is detached at backup r.
+// hasDetached reports whether the client of any open session is not connected to backup r.
 func (p *Primary) hasDetached(r Replica) bool { return len(p.attached[r]) < len(p.h.sessions.byNonce) }
 
-// Attached reports whether session n is attached at every required backup.
+// Attached reports whether the client of session n is connected to every required backup.
 func (p *Primary) Attached(n Session) bool {
 	for r := range p.members {
 		if !p.AttachedAt(r, n) {

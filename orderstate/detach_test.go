@@ -196,7 +196,8 @@ func TestTakeoverWaitsForDetachedSessionOnlyIfMessageIsMissing(t *testing.T) {
 	must(t, np.Valid())
 }
 
-// Attachments survive Prepare, because the new epoch has sent no replies yet. Start clears them.
+// A backup keeps its record of connected sessions after Prepare, because the new primary has sent
+// no replies yet. Start clears the record.
 func TestNewEpochDetachesAllSessions(t *testing.T) {
 	p, b, number := detached(t)
 	upTo, _ := p.Detach("S2", 1)

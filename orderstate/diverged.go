@@ -22,8 +22,9 @@ func EpochAt(starts []Start, k OrderNum) Epoch {
 }
 
 // CountDiverged returns how many entries at the end of a log are not in the group's history. The
-// log ends at last and has the epoch starts own. An epoch assigns each order number once, so two
-// histories are equal up to an entry that the same epoch ordered in both.
+// log ends at entry last; own and group list where the epochs start in each history. An epoch
+// assigns each order number once, so two histories are equal up to an entry that the same epoch
+// ordered in both.
 //
 // The count is a lower bound if the histories diverged before the oldest known start. It is an
 // error if the log ends before the oldest start of the group.
@@ -36,7 +37,7 @@ func CountDiverged(own []Start, last OrderNum, group []Start) (uint64, error) {
 		if a, b := EpochAt(own, common), EpochAt(group, common); a == b || a == 0 || b == 0 {
 			break
 		}
-		first := OrderNum(1) // where the last epoch change of either history, up to common, occurs
+		first := OrderNum(1) // the highest epoch start in either history that is at most common
 		for _, s := range all {
 			if s.First <= common {
 				first = max(first, s.First)

@@ -59,8 +59,8 @@ func (t *epochTable) superseded(a Epoch, k OrderNum) bool {
 	return false
 }
 
-// prune drops the starts that cannot affect entries above k. A start is redundant if a later epoch
-// starts at or below it, or at or below k+1.
+// prune drops the epochs that are not needed to validate entries above k. An epoch is dropped if a
+// later one starts at the same or a lower order number, or starts at or below k+1.
 func (t *epochTable) prune(k OrderNum) {
 	kept := len(t.starts)
 	var least OrderNum // the lowest start of a later epoch

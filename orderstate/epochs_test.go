@@ -81,7 +81,7 @@ func TestEpochTableRejectsConflictingStarts(t *testing.T) {
 	}
 }
 
-// Epochs without surviving entries do not accumulate.
+// prune drops an epoch if later epochs have discarded all its entries, so the table stays small.
 func TestPruneDropsEmptyEpochs(t *testing.T) {
 	var table epochTable
 	for e := Epoch(1); e <= 2000; e++ {

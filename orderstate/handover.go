@@ -17,9 +17,9 @@ func (p *Primary) HandoverPoint() (first OrderNum, ok bool) {
 	return p.Last() + 1, p.ReadyToServe() && p.stable == p.Last() || without(r14Stable)
 }
 
-// Demote converts a primary that may have handed over into a backup of the same epoch. The backup
-// takes ownership of the history, leaving p without entries or sessions. Demote fails unless
-// HandoverPoint succeeds.
+// Demote turns the primary into a backup of the same epoch, after a handover that has or may have
+// committed. The backup takes ownership of the history, leaving p without entries or sessions.
+// Demote fails unless HandoverPoint succeeds.
 func (p *Primary) Demote() (*Backup, error) {
 	if _, ok := p.HandoverPoint(); !ok {
 		return nil, fmt.Errorf("orderstate: demote: epoch %d has entries up to %d, but is stable only to %d", p.epoch,

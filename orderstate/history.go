@@ -91,7 +91,7 @@ func (h *History) Nonce(s Session) (Nonce, bool) {
 	return Nonce{}, false
 }
 
-// Expired returns the final state of an expired session, until its expiry leaves the log.
+// Expired returns the final state of an expired session, until its Expire entry is compacted.
 func (h *History) Expired(n Session) (SessionState, bool) {
 	s := h.sessions.known[n]
 	if s == nil || s.expired == 0 {
@@ -121,7 +121,7 @@ func (h *History) Sessions() []Session { return h.sessions.numbers() }
 // clamped to [CompactedTo, Last].
 func (h *History) SessionStates(executed OrderNum) []SessionState {
 	executed = min(max(executed, h.compacted), h.Last())
-	marks := map[Session]SeqNum{} // low-water marks declared by uncompacted entries
+	marks := map[Session]SeqNum{} // each session's highest AnsweredUpTo in the log, up to executed
 	for _, o := range h.order.all()[:executed-h.compacted] {
 		if o.Kind == Request {
 			marks[o.Session] = max(marks[o.Session], h.messages.held[o.Message()].AnsweredUpTo)
@@ -197,14 +197,14 @@ func (h *History) Above(k OrderNum) []Ordered {
 	return h.order.all()[max(k, h.compacted)-h.compacted:]
 }
 
-// Newest returns up to n entries from the end of the log, under the same terms as Above.
+// Newest returns up to n of the latest entries. The slice is read-only and valid until h changes.
 func (h *History) Newest(n int) []Ordered {
 	list := h.order.all()
 	return list[len(list)-min(n, len(list)):]
 }
 
-// log stores m unless it is already ordered. It returns false if the session is not open or m is at
-// or below its low-water mark.
+// log stores m unless it is already ordered. It returns false if the session is not open or its
+// client has already completed or abandoned the call.
 func (h *History) log(m Message) bool {
 	s := h.sessions.open(m.Session)
 	if s == nil || m.SeqNum <= s.answered {

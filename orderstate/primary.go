@@ -23,19 +23,19 @@ type Primary struct {
 	stable  OrderNum
 	pushed  OrderNum // the last entry sent directly to the backups; see Null
 	max     int      // how many entries may be unsent before Changes.Push is set
-	// reflected is the last entry that each session has reflected (FIG. 9).
+	// reflected is the last order entry that each client has sent back to the replicas (FIG. 9).
 	reflected map[Session]OrderNum
 	// held is the highest Source.HeldUpTo that each session has reported in this epoch.
 	held map[Session]OrderNum
-	// declared holds low-water marks from requests that were not ordered.
+	// declared holds each session's highest AnsweredUpTo from requests that were not ordered.
 	declared map[Session]SeqNum
 	attached attachments
-	// effects lists the unstable effect results. Replies that depend on one must wait.
+	// effects lists the uncommitted side-effect results. A reply waits until earlier ones commit.
 	effects []OrderNum
 }
 
-// acknowledgement is a required backup's progress in this epoch. started means that it has
-// acknowledged the epoch's start, and joined that ReadyToServe does not wait for it.
+// acknowledgement is a backup's progress in this epoch. started is set once it has acknowledged the
+// epoch's start. joined is set for a new or exempted backup, which ReadyToServe does not wait for.
 type acknowledgement struct {
 	upTo            OrderNum
 	started, joined bool
@@ -47,11 +47,11 @@ type Verdict uint8
 const (
 	// Fresh means that the message is new and must be executed.
 	Fresh Verdict = iota
-	// Duplicate means that it is already ordered. Its reply is or will be in the reply log.
+	// Duplicate means that the message is already ordered. Use the reply from the reply log.
 	Duplicate
-	// Answered means that it is at or below the low-water mark: the client no longer needs a reply.
+	// Answered means that the client has already completed or abandoned the call.
 	Answered
-	// Unknown means that its session was never opened or has expired.
+	// Unknown means that the message's session was never opened or has expired.
 	Unknown
 )
 
@@ -109,7 +109,8 @@ func (p *Primary) First() OrderNum { return p.first }
 // Stable returns the order number up to which all required backups hold entries and messages.
 func (p *Primary) Stable() OrderNum { return p.stable }
 
-// Classify returns the verdict that Order would return, and records the low-water mark.
+// Classify returns the verdict that Order would return, without ordering the message. It also
+// records that the client has finished all its calls up to answeredUpTo.
 func (p *Primary) Classify(id MessageID, answeredUpTo SeqNum) Verdict {
 	v := p.classify(id, answeredUpTo)
 	if v != Unknown && answeredUpTo > max(p.h.sessions.known[id.Session].answered, p.declared[id.Session]) {
@@ -138,7 +139,7 @@ func (p *Primary) Order(m Message, now int64) (o OrderInfo, v Verdict, changes C
 	if v = p.classify(m.MessageID, m.AnsweredUpTo); v != Fresh {
 		return OrderInfo{}, p.Classify(m.MessageID, m.AnsweredUpTo), Changes{}
 	}
-	p.h.messages.add(p.h.sessions.known[m.Session], m) // replaces any copy received in a frame
+	p.h.messages.add(p.h.sessions.known[m.Session], m) // replaces any unordered copy of m
 	o, changes = p.appendEntry(OrderInfo{SeqNum: m.SeqNum, Session: m.Session, Kind: Request, Digest: m.Digest}, now)
 	return o, Fresh, changes
 }
@@ -176,8 +177,9 @@ func (p *Primary) Expire(n Session, now int64) (o OrderInfo, v Verdict, changes 
 	return o, Fresh, changes
 }
 
-// OrderAbort orders the abort of the streaming call that message call opened. It does not check
-// that the call exists, and repeating it is harmless. The verdict is Unknown if n is not open.
+// OrderAbort appends an entry that aborts a streaming call of session n. call is the sequence
+// number of the stream's opening message. OrderAbort does not check that the call exists, and
+// repeating it is harmless. The verdict is Unknown if n is not open.
 func (p *Primary) OrderAbort(n Session, call SeqNum, why Cause, now int64) (o OrderInfo, v Verdict, changes Changes) {
 	if p.h.sessions.open(n) == nil || call == 0 {
 		return OrderInfo{}, Unknown, Changes{}
@@ -186,7 +188,8 @@ func (p *Primary) OrderAbort(n Session, call SeqNum, why Cause, now int64) (o Or
 	return o, Fresh, changes
 }
 
-// OrderBarrier orders a checkpoint barrier. No client forwards it, so the primary must push it.
+// OrderBarrier appends a no-op entry at which a checkpoint may be taken. The caller must send it to
+// the backups directly, because it has no client to forward it.
 func (p *Primary) OrderBarrier(now int64) (o OrderInfo, v Verdict, changes Changes) {
 	o, changes = p.appendEntry(OrderInfo{Kind: Barrier}, now)
 	return o, Fresh, changes
@@ -216,9 +219,10 @@ func (p *Primary) pushedUpTo() OrderNum { return max(p.pushed, p.stable) }
 // until the history changes.
 func (p *Primary) PendingSourceOrder() []Ordered { return p.h.Above(p.stable) }
 
-// Multicast returns the sourceOrderInfo for a reply (the first loop of FIG. 8): all unstable
-// entries up to orderNum that session n has not reported holding, in heldUpTo or in another request
-// of this epoch. The caller owns the run. Its entries reuse into, which may be nil.
+// Multicast returns the order entries to piggyback on a reply (sourceOrderInfo in the first loop of
+// FIG. 8): the uncommitted entries up to orderNum, except those that session n has reported
+// holding, in heldUpTo or in another request of this epoch. The caller owns the result. into is an
+// optional buffer for its entries.
 func (p *Primary) Multicast(n Session, heldUpTo, orderNum OrderNum, into []OrderInfo) Run {
 	return p.run(max(heldUpTo, p.held[n], p.stable), orderNum, into)
 }
@@ -230,8 +234,8 @@ func (p *Primary) Null() Run {
 	return r
 }
 
-// Push returns the uncompacted entries after sent, for a stream to a backup. On a new stream, sent
-// is the stable point or the point from which entries are retained for a joiner.
+// Push returns the log entries to stream to a backup, given that sent is the last one already sent.
+// On a new stream, pass the stable point or, for a joiner, the point after which it needs entries.
 func (p *Primary) Push(sent OrderNum) Run { return p.run(sent, p.Last(), nil) }
 
 // Unpushed returns the oldest unstable entry that was not yet sent directly to the backups.
@@ -270,7 +274,7 @@ func (p *Primary) Receive(n Session, heldUpTo OrderNum, destOrderInfo []Envelope
 	for _, e := range destOrderInfo {
 		if e.Epoch == p.epoch && e.check() == nil && e.Last() <= p.Last() && e.Last() > p.reflected[n] {
 			p.reflected[n] = e.Last()
-			if without(r3OneReflection) { // the literal reading of FIG. 9
+			if without(r3OneReflection) { // mutation test: one client's reflection commits the entry (FIG. 9)
 				p.stable = max(p.stable, e.Last())
 			}
 		}
@@ -327,9 +331,9 @@ func (p *Primary) SetDurable(e Epoch, k OrderNum) Changes {
 	return Changes{Stable: p.advanceStable(), Ready: wasReady != p.ReadyToServe(), Replies: true}
 }
 
-// Require adds a joiner to the required set. It may become in-sync once it has acknowledged all
-// entries ordered so far and its snapshot is stable. Before that, it could not supply the entries
-// between the stable point and its snapshot if it were elected.
+// Require adds the joining replica r to the backups that must acknowledge entries. r may become
+// in-sync once it has acknowledged all entries so far and those in its snapshot are committed. If
+// it were elected earlier, it could not send its peers the uncommitted entries in that snapshot.
 func (p *Primary) Require(r Replica) Changes {
 	if _, ok := p.members[r]; ok {
 		return Changes{}
@@ -339,9 +343,9 @@ func (p *Primary) Require(r Replica) Changes {
 	return Changes{Required: true}
 }
 
-// Exempt stops ReadyToServe from waiting for r. It stays in the required set, so the stable point
-// still waits for it. Until it has acknowledged the epoch's start, the caller must send no reply
-// above the stable point.
+// Exempt lets the primary become ready to serve without backup r. Committing an entry still needs
+// r's acknowledgement. Until r has acknowledged the epoch's start, the caller must not send replies
+// for uncommitted entries.
 func (p *Primary) Exempt(r Replica) Changes {
 	a, ok := p.members[r]
 	if !ok {
@@ -353,7 +357,7 @@ func (p *Primary) Exempt(r Replica) Changes {
 	return Changes{Ready: wasReady != p.ReadyToServe()}
 }
 
-// Release removes r from the required set. r must not be in the in-sync set in etcd any more.
+// Release stops requiring acknowledgements from r. First remove r from the in-sync set in etcd.
 func (p *Primary) Release(r Replica) Changes {
 	if _, ok := p.members[r]; !ok {
 		return Changes{}

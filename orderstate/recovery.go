@@ -6,8 +6,8 @@ import "fmt"
 // stable checkpoint, and Replay adds the later entries. If durably is set, the backup acknowledges
 // only durable entries.
 //
-// It executes and acknowledges nothing until Start or a takeover. Attachments are not journaled, so
-// that takeover waits for every session.
+// The backup executes and acknowledges nothing until Start or a takeover. Such a takeover waits for
+// every session, because the journal does not record which clients were connected.
 func RecoverBackup(h *History, epoch Epoch, durably bool) (*Backup, error) {
 	b, err := NewBackup(h, epoch, 0)
 	if err == nil && durably {
@@ -69,7 +69,7 @@ func (h *History) restoreEntry(o Ordered, m Message) error {
 	return nil
 }
 
-// ReplacePeer makes the takeover wait for the recovered incarnation of peer instead of peer.
+// ReplacePeer records that peer has restarted as recovered, and waits for that incarnation instead.
 func (t *Takeover) ReplacePeer(peer, recovered Replica) {
 	if t.peers[peer] {
 		delete(t.peers, peer)

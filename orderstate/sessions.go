@@ -18,8 +18,8 @@ type session struct {
 	answered      SeqNum   // the low-water mark that ordered messages have declared
 	compactedMark SeqNum   // the low-water mark as of the last compacted entry
 	expired       OrderNum // the Expire entry; 0 while the session is open
-	// calls maps the messages above compactedMark to their order numbers. The value is 0 for a held
-	// message that is not ordered yet; such a message is always above answered.
+	// calls maps each sequence number above compactedMark to its order number, or to 0 if the
+	// message is stored but not ordered yet. Unordered messages up to answered are not kept.
 	calls map[SeqNum]OrderNum
 	// Counters derived from calls; see SessionUsage.
 	waiting load
@@ -115,7 +115,7 @@ func (s *session) answer(mark SeqNum, log *messageLog) {
 	s.answered = mark
 }
 
-// compact advances compactedMark and removes the calls up to it.
+// compact deletes the session's record of the calls with sequence numbers up to mark.
 func (s *session) compact(mark SeqNum) {
 	if mark <= s.compactedMark {
 		return

@@ -24,27 +24,29 @@ type Source struct {
 	// verified means that this epoch is known to include all previously accepted replies.
 	verified bool
 	stable   OrderNum // persists across epochs
-	// stableIn is the epoch that reported stable. Later epochs must start above stable.
+	// stableIn is the epoch whose primary reported stable. Later epochs must start above stable.
 	stableIn Epoch
-	// deferredStable is the highest stable point received before the epoch was verified.
+	// deferredStable is the highest stable point received while unverified. Start applies it.
 	deferredStable OrderNum
 	held           OrderNum // the result of HeldUpTo
 	epochs         epochTable
-	// pendingRemoteOrder holds the unstable announcements, sorted by epoch and order number.
+	// pendingRemoteOrder holds batches of uncommitted order entries, sorted by epoch and position.
 	pendingRemoteOrder window[pendingRun]
 	arrivals           uint64
-	// accepted is the highest unstable order number accepted in each epoch, used to detect loss.
+	// accepted holds, per epoch, the order number of the last uncommitted reply that was returned
+	// to the application. It is used to detect that a failover has lost such a reply.
 	accepted map[Epoch]OrderNum
 	number   uint64 // version of the required set
 	required []Replica
 	acked    map[Replica]OrderNum // acknowledgements in the current epoch
 }
 
-// pendingRun is an announcement with an arrival number, which each stream uses as a cursor.
+// pendingRun is a batch of order entries to forward to the replicas. Batches are numbered on
+// arrival, so that each stream only has to remember the highest number that it has sent.
 type pendingRun struct {
 	Announcement
 	arrival uint64
-	// newest is an upper bound on the arrival numbers of this run and all earlier list elements.
+	// newest is at least the highest arrival up to this list element. It bounds Multicast's search.
 	newest uint64
 }
 
@@ -110,7 +112,7 @@ func (s *Source) Start(e Epoch, first, stable OrderNum, earlier []Start) error {
 	return nil
 }
 
-// learn records epoch starts, which must include that of the acknowledged epoch.
+// learn records the first order numbers of epochs. starts must include the current epoch.
 func (s *Source) learn(first OrderNum, starts ...Start) error {
 	table, err := s.epochs.with(starts...)
 	if err != nil {
@@ -127,7 +129,7 @@ func (s *Source) learn(first OrderNum, starts ...Start) error {
 	return nil
 }
 
-// lost returns a LostError if an accepted or stable entry is superseded.
+// lost returns a LostError if a later epoch has discarded an accepted reply or a committed entry.
 func (s *Source) lost() error {
 	var lost *LostError
 	for a, k := range s.accepted {
@@ -186,7 +188,7 @@ func (s *Source) LearnStable(e Epoch, stable OrderNum) {
 		n++
 	}
 	s.pendingRemoteOrder.drop(n)
-	if n < len(list) && list[n].Epoch != s.epoch { // runs of older epochs sort first
+	if n < len(list) && list[n].Epoch != s.epoch { // a run of an older epoch ended the scan; check the rest too
 		s.pendingRemoteOrder.deleteFunc(s.obsolete)
 	}
 	if s.started && stable > s.held {
@@ -195,7 +197,8 @@ func (s *Source) LearnStable(e Epoch, stable OrderNum) {
 	}
 }
 
-// forgetStable drops the loss-detection state for stable entries, once the epoch is verified.
+// forgetStable stops tracking accepted replies and epoch starts for entries that are now committed.
+// It does nothing until Start has verified that the current epoch lost none of them.
 func (s *Source) forgetStable() {
 	if !s.verified {
 		return
@@ -208,7 +211,8 @@ func (s *Source) forgetStable() {
 	s.epochs.prune(s.stable)
 }
 
-// obsolete reports whether every entry of run i is stable, superseded or also in the next run.
+// obsolete reports whether r, element i of pendingRemoteOrder, can be dropped: each of its entries
+// is committed, was discarded by a later epoch, or is repeated in the next element.
 func (s *Source) obsolete(i int, r pendingRun) bool {
 	if r.Last() <= s.stable || s.epochs.superseded(r.Epoch, max(r.First, s.stable+1)) {
 		return true
@@ -217,8 +221,8 @@ func (s *Source) obsolete(i int, r pendingRun) bool {
 	return i+1 < len(list) && list[i+1].Epoch == r.Epoch && list[i+1].First-1 <= s.stable
 }
 
-// insert adds a and keeps the list minimal: no run is covered by the other runs of its epoch
-// together with the stable entries.
+// insert adds announcement a to pendingRemoteOrder and drops redundant announcements: those whose
+// entries are all committed or contained in other announcements of the same epoch.
 func (s *Source) insert(a Announcement) {
 	list := s.pendingRemoteOrder.all()
 	base := s.base()
@@ -234,16 +238,16 @@ func (s *Source) insert(a Announcement) {
 		return
 	}
 	end := at
-	for end < len(list) && list[end].Last() <= a.Last() { // covered by a
+	for end < len(list) && list[end].Last() <= a.Last() { // find the runs that the new one contains
 		end++
 	}
 	if end == at && at < len(list) && list[at].First-1 <= last(at) {
-		return // a is covered by its neighbours
+		return // the neighbouring runs already contain all of the new entries
 	}
-	if at > base && a.First-1 <= last(at-1) { // a makes the previous run redundant
+	if at > base && a.First-1 <= last(at-1) { // the new run makes the previous one redundant
 		at--
 	}
-	if end+1 < len(list) && list[end+1].First-1 <= a.Last() { // a makes the next run redundant
+	if end+1 < len(list) && list[end+1].First-1 <= a.Last() { // the new run makes the next one redundant
 		end++
 	}
 	s.arrivals++
@@ -255,7 +259,7 @@ func (s *Source) insert(a Announcement) {
 	s.extend(at)
 }
 
-// extend advances s.held over the announcements from index i on, until there is a gap.
+// extend advances s.held to the end of the gap-free entries in pendingRemoteOrder, from index i on.
 func (s *Source) extend(i int) {
 	list := s.pendingRemoteOrder.all()
 	for ; i < len(list) && list[i].First-1 <= s.held; i++ {
@@ -277,8 +281,8 @@ func byEpochAndFirst(r pendingRun, e Envelope) int {
 // known to be stable. It is 0 while the epoch's start is unknown.
 func (s *Source) HeldUpTo() OrderNum { return s.held }
 
-// PendingRemoteOrder returns the patent's list (¶100): every announcement received and not known
-// stable, by epoch and orderNum.
+// PendingRemoteOrder returns the batches of order entries that the client has received and does not
+// know to be committed, sorted by epoch and order number (the list of that name in ¶100).
 func (s *Source) PendingRemoteOrder() []Announcement {
 	list := make([]Announcement, s.pendingRemoteOrder.len())
 	for i, r := range s.pendingRemoteOrder.all() {
@@ -287,9 +291,9 @@ func (s *Source) PendingRemoteOrder() []Announcement {
 	return list
 }
 
-// Multicast returns the destOrderInfo for the next message to a replica (the second loop of FIG.
-// 8). reflected is the cursor returned by the previous call for that replica, or 0 on a new stream.
-// Unlike in the figure, announcements stay in the list until they are stable.
+// Multicast returns the order entries not yet forwarded to one replica, and a new cursor (FIG. 8,
+// second loop). reflected is the previous cursor for that replica, or 0 on a new stream. Unlike in
+// the figure, forwarded entries stay in pendingRemoteOrder until they are committed.
 func (s *Source) Multicast(reflected uint64) (destOrderInfo []Announcement, now uint64) {
 	list := s.pendingRemoteOrder.all()
 	from, n := len(list), 0
@@ -314,7 +318,7 @@ func (s *Source) Multicast(reflected uint64) (destOrderInfo []Announcement, now 
 // Reply holds the fields of a reply that Accept needs.
 type Reply struct {
 	Epoch    Epoch
-	OrderNum OrderNum // 0: not ordered
+	OrderNum OrderNum // 0 if the call has no log entry
 	Number   uint64   // version of the required set
 	Stable   bool     // all required backups must acknowledge the entry
 }
@@ -353,8 +357,9 @@ func (s *Source) Accept(r Reply) Decision {
 	return Accept
 }
 
-// acknowledged reports whether all members of the reply's required set, or of a later version, have
-// acknowledged it (the stable acknowledgement rule).
+// acknowledged reports whether every required backup has acknowledged the entry of reply r (the
+// stable acknowledgement rule). It is false if the client's list of those backups is older than
+// r's.
 func (s *Source) acknowledged(r Reply) bool {
 	if s.number == 0 || s.number < r.Number {
 		return false
@@ -374,7 +379,8 @@ func (s *Source) Acknowledge(m Replica, e Epoch, k OrderNum) {
 	}
 }
 
-// Require records a required set. It ignores other epochs and older versions.
+// Require records which backups must acknowledge entries. number is the version of that list. Lists
+// from other epochs and older versions are ignored.
 func (s *Source) Require(e Epoch, number uint64, members []Replica) {
 	if e == s.epoch && number > s.number {
 		s.number, s.required = number, slices.Clone(members)

@@ -21,7 +21,8 @@ type Takeover struct {
 	epoch  Epoch
 	peers  map[Replica]bool // in-sync peers that have not responded
 	inSync map[Replica]bool // peers that have responded
-	// sessions have neither responded nor timed out. The value is false for a detached session.
+	// sessions holds the client sessions that have neither responded to the takeover nor timed out.
+	// The value is false if this replica already holds every entry that the session has observed.
 	sessions map[Session]bool
 }
 
@@ -107,8 +108,8 @@ func (t *Takeover) MergeSession(order []Run) error { return t.merge(order) }
 // FinishSession stops waiting for session n, which has sent all its state or timed out.
 func (t *Takeover) FinishSession(n Session) { delete(t.sessions, n) }
 
-// merge adds entries of earlier epochs. It skips superseded entries, and the highest epoch wins a
-// conflict (the log selection rule).
+// merge adds entries of earlier epochs, except those that a later epoch has discarded. If two have
+// the same order number, it keeps the one from the higher epoch (the log selection rule).
 func (t *Takeover) merge(order []Run) error {
 	for _, r := range order {
 		if r.Epoch >= t.epoch {
@@ -264,7 +265,7 @@ func (t *Takeover) SetDurable(e Epoch, k OrderNum) { t.b.SetDurable(e, k) }
 
 // The following methods let a deposed takeover continue as a backup of a newer epoch.
 
-// Prepare calls [Backup.Prepare]. After a newer epoch, Complete fails.
+// Prepare calls [Backup.Prepare]. If e is newer than the takeover's epoch, Complete will fail.
 func (t *Takeover) Prepare(e Epoch) ([]Ordered, error) { return t.b.Prepare(e) }
 
 // LearnStable calls [Backup.LearnStable].

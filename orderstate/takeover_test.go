@@ -111,7 +111,7 @@ func TestReadyToServeWaitsForEveryPeer(t *testing.T) {
 	if np.Stable() != 1 || np.First() != 2 {
 		t.Fatal(np.Stable(), np.First())
 	}
-	for _, r := range []Replica{"S3", "S4"} { // so that acknowledgements do not set Changes.Replies
+	for _, r := range []Replica{"S3", "S4"} { // attach the session, so that Acknowledge does not set Changes.Replies
 		np.Attach(r, 1)
 	}
 	if np.ReadyToServe() {

@@ -93,7 +93,7 @@ const (
 // Message returns the ID of the entry's message.
 func (o OrderInfo) Message() MessageID { return MessageID{o.Session, o.SeqNum} }
 
-// check validates the fields against the kind. A session's number precedes its other entries.
+// check validates o's fields for its Kind. A session's entries must come after its Open entry.
 func (o OrderInfo) check() error {
 	switch {
 	case o.Kind == Request && o.SeqNum > 0 && o.Session > 0 && OrderNum(o.Session) < o.OrderNum:
@@ -213,7 +213,7 @@ type Announcement struct {
 	Sealed []byte
 }
 
-// Ordered is an entry with the epoch that announced it, which resolves conflicts in a takeover.
+// Ordered is an entry and the epoch in which it was sent. In a conflict, the higher epoch wins.
 type Ordered struct {
 	OrderInfo
 	Epoch Epoch

@@ -29,7 +29,8 @@ func (s *source) answered() SeqNum {
 	return SeqNum(len(s.calls))
 }
 
-// issue sends m and the reflected order to every replica (FIG. 8).
+// issue sends m to every replica, with the order entries that the client has not yet forwarded to
+// that replica (FIG. 8).
 func (w *world) issue(s *source, m Message) {
 	for _, name := range sorted(maps.Keys(w.replicas)) {
 		r := w.replicas[name]
@@ -303,7 +304,8 @@ func (w *world) nested(name, label, to string) error {
 	return nil
 }
 
-// reflect sends the reflected order on an unordered message, such as a read or a nested reply.
+// reflect makes a client forward its order entries to every replica, on a message that gets no log
+// entry itself, such as a read or the reply to a nested call.
 func (w *world) reflect(name, label, _ string) error {
 	s := w.sources[name]
 	if s == nil {

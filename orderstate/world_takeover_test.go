@@ -108,7 +108,8 @@ func (w *world) preparePeer(p, r *replica, epoch Epoch) bool {
 	return true
 }
 
-// logAll adds messages to a takeover, twice because the first pass may introduce sessions.
+// logAll adds messages to r's takeover. It makes two passes, because a request is dropped if its
+// session is still unknown, and a later message may open that session.
 func (w *world) logAll(r *replica, messages []Message) {
 	for range 2 {
 		for _, m := range messages {

@@ -72,7 +72,7 @@ type source struct {
 	state      *Source
 	dead       bool
 	sessionErr error // the error that ended the session
-	at         Epoch // the primary leases of older epochs have expired
+	at         Epoch // the primaries of all epochs before this one have lost their leases
 	calls      []*call
 	reflected  map[Replica]uint64
 	accepted   []accepted

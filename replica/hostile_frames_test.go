@@ -36,7 +36,8 @@ func (env *hostileEnv) writeWithholdingFrames(seqNum uint64, streams []stream) {
 	env.mustWrite(seqNum, fmt.Sprint("withheld ", seqNum))
 }
 
-// attachToBackups connects the hostile client to both backups and waits until the primary knows.
+// attachToBackups connects the hostile client to both backups, and waits until they have reported
+// the connections to the primary.
 func (env *hostileEnv) attachToBackups() (streams []stream) {
 	env.t.Helper()
 	for i := 1; i < 3; i++ {

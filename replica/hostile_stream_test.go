@@ -202,7 +202,7 @@ func TestForgedOrderEntriesAreRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newHostileEnv(t)
-		for i := range 2 { // otherwise the reply would wait for the backups and carry no order entries
+		for i := range 2 { // connect to the backups, or the reply would wait for them and carry no order entries
 			sendAttach(t, s.attachOwn(1+i), &pb.AttachRequest{AcknowledgedEpoch: s.epoch})
 		}
 		time.Sleep(10 * time.Millisecond)
@@ -380,7 +380,8 @@ func TestFutureEpochAckDoesNotDelayFailover(t *testing.T) {
 	})
 }
 
-// A client floods the replicas with valid and invalid order requests and never reads the responses.
+// A client floods the replicas with valid and invalid requests for order entries, and never reads
+// the responses. The group must keep serving.
 func TestOrderRequestFloodDoesNotBlockGroup(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

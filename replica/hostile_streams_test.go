@@ -197,14 +197,14 @@ func newHostileChatEnv(t *testing.T, opts ...understudytest.Option) *hostileEnv 
 	t.Helper()
 	s := newHostileEnvWith(t, registerChat, opts...)
 	s.attachToBackups()
-	sendAttach(t, s.attached, &pb.AttachRequest{Tick: 1}) // stream replies need a client tick to date their lease
+	sendAttach(t, s.attached, &pb.AttachRequest{Tick: 1}) // the primary reports its lease relative to this message
 	return s
 }
 
 // startRPC opens the RPC for a streaming call without sending a message.
 func (env *hostileEnv) startRPC(method string, h *pb.Header) *hostileCall {
 	env.t.Helper()
-	h.Type, h.Outstanding = typeOpen, h.SeqNum // acknowledge nothing: RPCs may reorder
+	h.Type, h.Outstanding = typeOpen, h.SeqNum // mark earlier calls as unfinished, as their RPCs may arrive later
 	v, err := marshalHeader(h)
 	if err != nil {
 		env.t.Fatal(err)
@@ -499,8 +499,8 @@ func TestStreamHandlerPanicFailsOnlyItsCall(t *testing.T) {
 	})
 }
 
-// An understudy.Wait condition calls runtime.Goexit when it is re-evaluated for another client's
-// session opening.
+// Another client opens a session, which re-evaluates a handler's understudy.Wait condition. The
+// condition calls runtime.Goexit. Only the waiting call may fail.
 func TestGoexitInWaitConditionFailsItsCall(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -560,7 +560,7 @@ func TestBlockedStreamsEndWhenPrimaryIsDeposed(t *testing.T) {
 		}
 		s := newHostileChatEnv(t, understudytest.ServerOptions(grpc.StreamInterceptor(counts)))
 		c := s.openCall(list, "100000")
-		for range 20 { // grant credit without reading
+		for range 20 { // extend the flow-control window without reading any replies
 			time.Sleep(time.Millisecond)
 			c.accepted += 60
 			c.sendNext(typeCredit, "")

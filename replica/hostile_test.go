@@ -34,7 +34,7 @@ import (
 type recorder struct {
 	mu     sync.Mutex // guards values, which tests read concurrently
 	values []string
-	exits  atomic.Bool // makes the Wait condition of "wait for an exit" call runtime.Goexit
+	exits  atomic.Bool // if set, the command "wait for an exit" calls runtime.Goexit in its Wait condition
 }
 
 func (rec *recorder) Snapshot() (func(io.Writer) error, error) {

@@ -208,7 +208,7 @@ func TestHarmlessMismatchKeepsBackupsReady(t *testing.T) {
 			g.wantReady(1, true)
 			g.wantReady(2, true)
 		}
-		g.Kill(0) // a comparison is still pending
+		g.Kill(0) // kill the primary before the backups have compared their state with its state
 		g.add(1, 101)
 		roundTrip()
 		if n := g.wallet(1).restores.Load(); n != 1 {
@@ -229,8 +229,8 @@ func TestMapInsideAnyIsNoMismatch(t *testing.T) {
 	})
 }
 
-// The delay before a resync must not grow across healthy periods, and the backup's journal must
-// receive the new state.
+// A backup that diverges repeatedly restores the primary's state each time, without leaving the
+// in-sync set, and writes that state to its journal. The resync backoff must reset in between.
 func TestDivergedBackupResynchronisesInPlace(t *testing.T) {
 	withWallets(t, 2, disks.Sync, func(t *testing.T, g *wallets) {
 		backup := g.View().InSync[1]
@@ -294,7 +294,8 @@ func TestBackupRejoinsIfResyncCannotRestore(t *testing.T) {
 	})
 }
 
-// A replica that recovers from an Async journal normally defers to any live backup.
+// A replica that restarts from an Async journal normally lets a running backup be elected instead.
+// If that backup is quarantined, the restarted replica must become the primary itself.
 func TestRecoveredPrimaryDoesNotDeferToQuarantinedBackup(t *testing.T) {
 	withWallets(t, 2, disks.Async, func(t *testing.T, g *wallets) {
 		g.deploy(1, 1)
@@ -343,15 +344,15 @@ func TestQuarantineSurvivesRestart(t *testing.T) {
 		g.deploy(1, 1)
 		g.add(10, 10)
 		time.Sleep(time.Second)
-		g.deploy(1, 1) // rejoins
+		g.deploy(1, 1) // restart the quarantined backup, which rejoins the running group
 		g.wantReady(1, false)
 		g.PowerCut(0, 1)
-		g.Start(1) // recovers
+		g.Start(1) // restart it alone, so that it recovers from its journal
 		time.Sleep(5 * time.Second)
 		if g.View().Primary.Name != "replica0" {
 			t.Fatal("the quarantined release was elected")
 		}
-		g.deploy(1, 0) // a rollback needs no promotion
+		g.deploy(1, 0) // rolling back to the original release ends the quarantine without Promote
 		g.add(1, 11)
 	})
 }

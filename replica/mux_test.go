@@ -78,8 +78,8 @@ func (r *statsRecorder) pings() []codes.Code {
 	return ended
 }
 
-// muxEnv is a group with multiplexing enabled. rpcs and own are gRPC's server and client stats
-// handlers; served and calls are those passed to WithMultiplexing.
+// muxEnv is a group with multiplexing enabled and four stats handlers. The fields rpcs (server) and
+// own (client) are installed in gRPC; served (server) and calls (client) go to WithMultiplexing.
 type muxEnv struct {
 	c                        *understudytest.Cluster
 	rpcs, served, calls, own statsRecorder
@@ -245,8 +245,8 @@ func TestLargeMultiplexedReplyIsFetchedByRPC(t *testing.T) {
 	})
 }
 
-// The replies of one round exceed the message size limit, and those of all rounds together exceed
-// the send queue's limit.
+// Each round makes 100 concurrent calls whose replies do not fit in one message. All calls must
+// succeed, although the replies of all rounds add up to more than the send queue's limit.
 func TestMultiplexedRepliesAreSplitIntoBatches(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

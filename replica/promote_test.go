@@ -68,7 +68,7 @@ func TestForcedPromotionRollsOutChangedRelease(t *testing.T) {
 		}
 		g.add(10, 19)
 		time.Sleep(time.Second)
-		g.wantReady(0, false) // now the old release is the one that differs
+		g.wantReady(0, false) // the old release now differs from the primary, so it is quarantined
 		g.wantReady(1, true)
 		g.wantReady(2, true)
 	})

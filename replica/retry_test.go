@@ -100,14 +100,15 @@ func TestRetryAfterInterceptorRejection(t *testing.T) {
 		want    codes.Code
 		seqNums int
 	}{
-		// An inner rejection is definite: the call was not executed, so the client returns the
-		// error.
+		// If an interceptor after Understudy's rejects the call, it is known not to have executed,
+		// so the client returns the error.
 		{"after, outside", codes.Unavailable, false, outside, codes.OK, 3},
 		{"after, outside, exhausted", codes.ResourceExhausted, false, outside, codes.OK, 3},
 		{"after, inside", codes.Unavailable, false, inside, codes.OK, 1},
 		{"after, none", codes.Unavailable, false, none, codes.Unavailable, 1},
 		{"after, none, exhausted", codes.ResourceExhausted, false, none, codes.ResourceExhausted, 1},
-		// An outer rejection leaves the outcome unknown, so the client retries the same call.
+		// If an interceptor before Understudy's rejects the call, the client cannot determine the
+		// outcome and retries with the same sequence number.
 		{"before, outside", codes.Unavailable, true, outside, codes.OK, 1},
 		{"before, inside", codes.Unavailable, true, inside, codes.OK, 1},
 		{"before, none", codes.Unavailable, true, none, codes.OK, 1},

@@ -101,8 +101,8 @@ type DigestMismatch struct {
 
 // PassiveStatus describes a replica configured with [WithPassive].
 type PassiveStatus struct {
-	// Behind estimates the time needed to catch up in a takeover. It grows while open streams of
-	// the method BlockedBy prevent a new snapshot; see understudy.StreamState.
+	// Behind estimates the time needed to catch up in a takeover. It grows while open streams
+	// prevent a new snapshot; BlockedBy then names their method. See understudy.StreamState.
 	Behind    time.Duration
 	BlockedBy string
 }
@@ -127,16 +127,17 @@ type Status struct {
 	// fewer than two.
 	Lag        time.Duration
 	Stable     uint64 // the last order number known to be held by all in-sync replicas (committed)
-	StoreError string // why etcd's data is considered stale, or empty; calls wait, and the state is kept
-	// Quarantine names the mismatch for which this replica is quarantined, or is empty. Such a
-	// replica stays in-sync, but is not ready and becomes primary only through [Replica.Promote].
+	StoreError string // why etcd's data is considered stale, or empty; while set, calls wait but no state is lost
+	// Quarantine describes how this replica's output differed from the primary's, if it is
+	// quarantined for that. It then stays in-sync, but is not ready and becomes primary only
+	// through [Replica.Promote].
 	Quarantine string `json:",omitempty"`
 	// JoinFailure is the error of the last attempt to join, or empty once the replica is in-sync.
 	// Attempts are retried with a backoff of up to 12.8 s.
 	JoinFailure string
 	Passive     *PassiveStatus `json:",omitempty"` // nil unless the replica is passive
-	// Detached counts the pairs of a client session and a backup that are not connected. Replies to
-	// such a session wait for that backup's acknowledgement. Only the primary reports it.
+	// Detached counts the missing connections between client sessions and backups. Replies to such
+	// a session wait for that backup's acknowledgement. Only the primary reports it.
 	Detached     int
 	Memory       MemoryStatus
 	LastFailover Failover `json:",omitzero"` // this replica's latest takeover, or zero

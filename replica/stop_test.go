@@ -314,7 +314,8 @@ func TestServeReturnsImmediatelyAfterEarlyStop(t *testing.T) {
 	})
 }
 
-// TestMain checks for leaked goroutines.
+// Stop releases a replica's resources even if Serve was never called. TestMain detects any
+// goroutines that it leaks.
 func TestStopWithoutServeReleasesResources(t *testing.T) {
 	t.Parallel()
 	peers, err := net.Listen("tcp", "127.0.0.1:0")

@@ -115,7 +115,7 @@ func TestClientStreamingCallFinishesAfterOneRecv(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		stream, finished := startChat(t, count)
-		for range 100 { // gRPC must not mistake their acknowledgements for extra replies
+		for range 100 { // gRPC must not mistake the acknowledgements of these messages for extra replies
 			if err := testservice.Send(stream, "x"); err != nil {
 				t.Fatal(err)
 			}

@@ -60,7 +60,7 @@ func (r *request) marshal() (err error) {
 	if m == nil || !reflect.TypeOf(r.message).Comparable() {
 		return fmt.Errorf("the request is a %T, not a protobuf message", r.message)
 	}
-	// A calling group's next primary must produce the same bytes for a nested call.
+	// Marshal nested calls deterministically, so that a retry by another replica is identical.
 	r.Message, err = proto.MarshalOptions{Deterministic: r.SeqNum != 0}.Marshal(m)
 	return err
 }
@@ -88,7 +88,7 @@ func (r *request) Invoke(ctx context.Context, replica string, h wire.Header) cli
 		a = new(attempt)
 	}
 	a.request, a.Replica = r, replica
-	if a.OnPick = r.Queued; a.OnPick != nil { // once it has a connection, the RPC is sent despite Close
+	if a.OnPick = r.Queued; a.OnPick != nil { // run Queued as soon as gRPC has picked a connection
 		defer a.OnPick()
 	}
 	a.WithParent(withHeader(ctx, &h))

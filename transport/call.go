@@ -50,7 +50,7 @@ func (c *groupConn) invoke(
 		}
 	}()
 	callerCtx := ctx
-	if from.oneWay == nil { // a one-way call is retried until the connection closes
+	if from.oneWay == nil { // one-way calls have no timeout: they are retried until the connection closes
 		var stop func()
 		ctx, stop = c.withDefaultTimeout(ctx)
 		defer stop()
@@ -62,7 +62,7 @@ func (c *groupConn) invoke(
 		c.lifecycle.markCalled()
 	}
 	config := conn.GetMethodConfig(method)
-	if timeout := config.Timeout; timeout != nil && from.oneWay == nil { // for all attempts together
+	if timeout := config.Timeout; timeout != nil && from.oneWay == nil { // one timeout covers all attempts
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(callerCtx, *timeout)
 		defer cancel()

@@ -59,7 +59,7 @@ func TestRequestHeaderReportsHeldUpTo(t *testing.T) {
 		for i, q := range c.received() {
 			want := &pb.Header{Session: 1, SeqNum: uint64(i + 1), DestEpoch: 10, HeldUpTo: uint64(i + 1),
 				Outstanding: 1, Token: tokenOf(1)}
-			if !proto.Equal(q.header, want) { // orderNum 1 is stable, and replies announced the rest
+			if !proto.Equal(q.header, want) { // HeldUpTo starts at 1 and grows with each reply
 				t.Errorf("call %d: %v; want %v", i, q.header, want)
 			}
 		}
@@ -317,7 +317,7 @@ func TestNewEpochDropsUndeliveredReplies(t *testing.T) {
 			c.mu.Lock()
 			again := q.header.SeqNum == 1 && len(c.calls) < 4
 			c.mu.Unlock()
-			if again { // acceptable except for its epoch
+			if again { // send a reply that is valid except that it has the old epoch
 				h := &pb.Header{SourceEpoch: 10, OrderNum: 2, LeaseRemainingUs: 60e6, Stable: 9}
 				return &answer{header: h}
 			}
@@ -722,7 +722,7 @@ func TestCloseEndsCallsAndGoroutines(t *testing.T) {
 		_, err := callEcho(ctx, conn, "late")
 		wantStatus(t, err, codes.Canceled, "closing")
 	})
-	runInFakeTime(t, func(t *testing.T, ctx context.Context) { // never used
+	runInFakeTime(t, func(t *testing.T, ctx context.Context) { // close a connection that was never used
 		c := newCluster(t, "a")
 		conn := c.dial()
 		_ = conn.Close()

@@ -38,7 +38,7 @@ type groupConn struct {
 	mu        sync.Mutex // guards the fields below
 	store     io.Closer
 	guard     *storeguard.Store                 // nil until opened
-	groups    map[groupClientKey]*client.Client // for the calling groups whose primary is in this process
+	groups    map[groupClientKey]*client.Client // clients for nested calls by primaries in this process
 	addresses addressPublisher
 	redials   *redials // shared by all connections that share the store
 }
@@ -69,7 +69,8 @@ func (c *groupConn) connect(ctx context.Context, conn *grpc.ClientConn) error {
 			c.lifecycle.fail(route.ErrNoResolver)
 		}
 	}
-	// Diagnose the store while the call waits, so that the diagnosis cannot outlast its deadline.
+	// Find out in the background why the store is unreachable, so that a call that times out can
+	// report the cause without overrunning its deadline.
 	problem, delay := make(chan string, 1), time.Second
 	if deadline, ok := ctx.Deadline(); ok {
 		delay = min(delay, time.Until(deadline)/2)
@@ -190,7 +191,7 @@ func (c *groupConn) close() {
 	c.drainOneWay()
 	c.closeSession()
 	c.mu.Lock()
-	c.lifecycle.cancel(nil) // under mu, so that new work either sees it or is already in c.work
+	c.lifecycle.cancel(nil) // cancel under mu, so that nothing is added to c.work after this point
 	c.mu.Unlock()
 	oneWayClients.CompareAndDelete(c.lifecycle.clientConn(), c)
 	c.drainOneWay() // returns at once, unless an interceptor ignores the cancellation

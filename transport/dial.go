@@ -17,7 +17,8 @@ import (
 func DialOptions(opts ...Option) []grpc.DialOption {
 	c := newGroupConn(opts...)
 	return append(ConnOptions(), grpc.WithResolvers(route.Resolvers(c.routes())...),
-		// As a default, so that a competing grpc.WithDefaultServiceConfig is detected, not ignored.
+		// Set the service config here and not in the resolver, where it would silently override a
+		// user's grpc.WithDefaultServiceConfig. This way the conflict causes an error.
 		grpc.WithDefaultServiceConfig(c.serviceConfig()),
 		grpc.WithChainUnaryInterceptor(c.unary), grpc.WithChainStreamInterceptor(c.stream))
 }

@@ -82,7 +82,7 @@ func (l *lifecycle) clientConn() *grpc.ClientConn {
 	return l.conn
 }
 
-// markCalled allows this process's own session to open.
+// markCalled records that a call needs this process's session, which is not opened until then.
 func (l *lifecycle) markCalled() { l.calledOnce.Do(func() { close(l.called) }) }
 
 // open records that gRPC has built the resolver. A second call fails the client.

@@ -49,13 +49,13 @@ func (c *groupConn) invokeNested(
 			o.Err = statusCallCycle(method)
 			return
 		}
-		opts = append(opts, CallLevel(understudy.Stable)) // a calling group cannot recover from DataLoss
+		opts = append(opts, CallLevel(understudy.Stable)) // use Stable: a handler cannot recover from DataLoss
 		switch {
 		case c.cfg.isUnreplicated(method):
 			if ctx, o.Err = c.routeUnreplicated(ctx, conn); o.Err == nil {
 				o.Err = invoker(ctx, method, req, resp, conn, opts...)
 			}
-		case info.Session.Number == 0: // a read-only call needs no group session
+		case info.Session.Number == 0: // read-only calls need no deduplication; use this process's session
 			o.Err = c.invoke(ctx, method, req, resp, conn, invoker, opts, caller{client: c.client, nested: true})
 		default:
 			at := sessionOf(info.Session)
@@ -168,8 +168,8 @@ func extendEffectChain(ctx, handler context.Context, info turn.EffectInfo, calle
 	return extendChain(ctx, handler, own, called)
 }
 
-// extendReadChain is extendEffectChain for a read-only handler, which also blocks its group's
-// writes.
+// extendReadChain is like extendEffectChain, for a call made by a read-only handler. Such a handler
+// blocks its group's writes, so its calls can deadlock too.
 func (c *groupConn) extendReadChain(
 	ctx context.Context, t *turn.Turn, method string, conn *grpc.ClientConn,
 ) (context.Context, error) {
@@ -241,7 +241,7 @@ func (n *nestedCall) effect(invoke invokeFunc) *turn.Effect {
 			ctx, cancel := context.WithCancel(ctx)
 			defer cancel()
 			defer context.AfterFunc(n.ctx, func() {
-				if n.ctx.Err() == context.Canceled { // withDeadline handles its deadline
+				if n.ctx.Err() == context.Canceled { // propagate only cancellation; withDeadline applies the timeout
 					cancel()
 				}
 			})()

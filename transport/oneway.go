@@ -100,7 +100,7 @@ func (c *groupConn) invokeOneWay(
 	release := sync.OnceFunc(func() { close(dispatched) })
 	call := &client.OneWay{Size: len(r.Message) + metadataSize(md)}
 	call.Send = func() {
-		err := statusExited(method) // if an interceptor calls runtime.Goexit
+		err := statusExited(method) // reported only if an interceptor calls runtime.Goexit
 		defer func() {
 			c.finishOneWay(call, method, err)
 			release()

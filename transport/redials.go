@@ -6,9 +6,9 @@ import (
 	"time"
 )
 
-// redials lets one ClientConn redial a lost address on behalf of all others in the process.
-// Otherwise thousands could dial a crashed replica and take CPU from the failover. It is safe for
-// concurrent use.
+// redials lets one ClientConn redial a lost address on behalf of all others that share its election
+// store. Otherwise thousands could dial a crashed replica and take CPU from the failover. It is
+// safe for concurrent use.
 type redials struct {
 	mu      sync.Mutex // guards pending
 	pending map[string]*redial

@@ -98,7 +98,7 @@ func (c *groupConn) watchGroup(ctx context.Context, cl *client.Client, elect ele
 			c.work.Go(func() {
 				if cl == c.client {
 					select {
-					case <-c.lifecycle.called: // open the session lazily, because takeovers wait for it
+					case <-c.lifecycle.called: // wait for a call: even an unused session can delay a failover
 					case <-l.Ctx.Done():
 						return
 					}

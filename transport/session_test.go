@@ -76,7 +76,8 @@ func TestWelcomeFromOldEpochOpensNoSession(t *testing.T) {
 		if s := c.mon.Stats(); s.Session != 0 || s.Epoch != 20 {
 			t.Fatalf("stats = %+v, want epoch 20 and no session", s)
 		}
-		// The opening was lost in the takeover, so the session gets a new number.
+		// The log entry that opened the session was lost in the failover, so the session gets a new
+		// number.
 		c.set(func() { c.first, c.order, c.sessions, c.serving = 7, 6, map[string]uint64{}, make(chan struct{}) })
 		b, other := c.stream("b"), c.stream("c")
 		c.mu.Lock()

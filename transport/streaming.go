@@ -75,13 +75,13 @@ func (c *groupConn) newStream(
 	s.ctx, s.cancel = context.WithCancelCause(ctx)
 	stop := context.AfterFunc(c.lifecycle.ctx, func() { s.cancel(nil) })
 	s.finish = append(s.finish, func(error) { stop() })
-	if _, ok := ctx.Deadline(); !ok && c.cfg.timeout > 0 { // runs only while no replica serves the call
+	if _, ok := ctx.Deadline(); !ok && c.cfg.timeout > 0 { // the timer runs only while no replica serves the call
 		s.timeout = time.AfterFunc(c.cfg.timeout, func() { s.cancel(errDefaultTimeout) })
 	}
 	s.request = client.Request{Method: method, Level: c.levelOf(opts), ReadOnly: wire.ReadOnly(method),
 		FanOut: c.cfg.fanOut}
 	err := c.connect(s.ctx, conn)
-	if err == nil { // the service config is known
+	if err == nil { // the service config is available only after connecting
 		c.lifecycle.markCalled()
 		err = s.configure(opts)
 	}
@@ -178,7 +178,7 @@ func (s *streamingCall) begin(message []byte) error {
 // run drives the call to its end. It calls done before the finish callbacks, because they may close
 // the ClientConn, which waits for done.
 func (s *streamingCall) run(done func()) {
-	err := statusExited(s.request.Method) // if an interceptor calls runtime.Goexit
+	err := statusExited(s.request.Method) // reported only if an interceptor calls runtime.Goexit
 	defer func() {
 		done()
 		s.end(err)
@@ -272,12 +272,12 @@ var (
 	errAttemptAbandoned = errors.New("the attempt was abandoned")
 )
 
-// attemptResult describes how an attempt ended. If the call has ended too, the trailer shows that.
+// attemptResult builds an attempt's result from its gRPC stream's final error and trailer.
 func (s *streamingCall) attemptResult(stream grpc.ClientStream, err error, to *route.Choice) client.AttemptResult {
 	a := client.AttemptResult{Err: err, Sent: to.Picked()}
 	switch {
 	case errors.Is(err, errAttemptAbandoned):
-		a.Failure = client.FailureCanceled // by this client
+		a.Failure = client.FailureCanceled // this client canceled the attempt
 		return a
 	case errors.Is(err, errNoHeader):
 		a.Err, a.HeaderErr = nil, err
@@ -367,7 +367,8 @@ func (s *streamingCall) SendMsg(v any) error {
 		if <-s.begun; s.failed != nil {
 			return s.failed
 		}
-		return s.abort(status.Errorf(codes.Internal, "understudy: %s takes one message", s.request.Method))
+		return s.abort(status.Errorf(codes.Internal,
+			"understudy: %s takes one message; call SendMsg exactly once", s.request.Method))
 	}
 	if err := s.begin(message); err != nil {
 		s.end(err)
@@ -388,7 +389,8 @@ func (s *streamingCall) CloseSend() error {
 		s.closed = true
 		s.call.Close()
 	} else {
-		s.failBeforeStart(status.Errorf(codes.Internal, "understudy: %s takes one message", s.request.Method))
+		s.failBeforeStart(status.Errorf(codes.Internal,
+			"understudy: %s takes one message; call SendMsg exactly once", s.request.Method))
 	}
 	return nil
 }
@@ -460,14 +462,16 @@ func (s *streamingCall) receiveMessage() (message []byte, err error) {
 	}
 	s.replied = err == nil
 	if errors.Is(err, io.EOF) {
-		return nil, status.Errorf(codes.Internal, "understudy: %s has sent no message", s.request.Method)
+		return nil, status.Errorf(codes.Internal,
+			"understudy: %s has sent no message; expected exactly one response", s.request.Method)
 	}
 	if err != nil {
 		return nil, err
 	}
 	switch _, err = s.nextMessage(); {
 	case err == nil:
-		return nil, s.abort(status.Errorf(codes.Internal, "understudy: %s has sent more than one message",
+		return nil, s.abort(status.Errorf(codes.Internal,
+			"understudy: %s has sent more than one message; expected exactly one response",
 			s.request.Method))
 	case errors.Is(err, io.EOF):
 		return message, nil

@@ -62,8 +62,8 @@ func Replay(t *testing.T, register Register, calls func(ctx context.Context, con
 type replayMode int
 
 const (
-	modeSettled   replayMode = iota // wait for stray goroutines after each turn
-	modeRacing                      // let stray goroutines race with the next turn
+	modeSettled   replayMode = iota // after each turn, wait for goroutines that the handler left running
+	modeRacing                      // let such goroutines race with the next turn
 	modeRestoring                   // like modeSettled, and restore into a new instance after each turn
 )
 
@@ -74,7 +74,7 @@ type replayer struct {
 
 	mu     sync.Mutex // guards the fields below
 	turns  []replay.Turn
-	strays map[string]bool // methods already reported for stray goroutines
+	strays map[string]bool // methods already reported for using a stream outside understudy.Go
 }
 
 // replayResult is the outcome of one re-execution.

@@ -5,7 +5,8 @@ import (
 	"testing"
 )
 
-// Epochs start again in a new etcd, so a directory from before a recovery can have the highest.
+// inspect must not rank journals of different groups by epoch: epochs restart in a new etcd
+// cluster, so an outdated journal can have the highest one.
 func TestInspectDoesNotRankDifferentGroups(t *testing.T) {
 	var out strings.Builder
 	directories{

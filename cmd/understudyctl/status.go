@@ -59,7 +59,7 @@ type groupStatus struct {
 	Level, Version string // Version is the primary's service version
 	Protocol       uint32 // the active protocol version
 	Epoch          uint64
-	Primary        string // according to etcd
+	Primary        string // the primary's name as recorded in etcd
 	HasPrimary     bool   // a primary is serving or, if it could not be queried, is registered
 	Down           bool   // no in-sync replica is registered
 	Replicas       []replicaStatus
@@ -139,7 +139,8 @@ func (g *group) collectStatus(ctx context.Context) (*groupStatus, error) {
 	return s, nil
 }
 
-// markRetained flags failed members that MinInSync keeps in sync. In etcd they look healthy.
+// markRetained flags the failed members that remain in the in-sync set only to satisfy MinInSync.
+// The etcd record alone does not distinguish them from healthy members.
 func (s *groupStatus) markRetained() {
 	i := slices.IndexFunc(s.Replicas, func(r replicaStatus) bool { return r.Name == s.Primary && r.Status != nil })
 	if i < 0 {

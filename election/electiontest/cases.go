@@ -279,8 +279,8 @@ func electRemovesOnlyFormer(t *testing.T, h *harness) {
 	if err := a.self.Close(h.ctx); err != nil {
 		t.Fatal(err)
 	}
-	// A restarted a joins the in-sync set during its old incarnation's epoch. Electing b must not
-	// remove it.
+	// Replica a restarts and rejoins the in-sync set while its old incarnation is still recorded as
+	// the primary. Electing b must not remove the new incarnation from the set.
 	a2 := h.node(t, "a", 2)
 	b.add(epoch, a2.me)
 	second := b.elect(epoch)
@@ -834,7 +834,7 @@ func storeUnavailable(t *testing.T, h *harness) {
 	a, b := nodes[0], nodes[1]
 	fresh := h.Client(t, group) // without a connection yet
 	later := a.read()
-	later.Epoch++ // a wrong epoch makes a delayed Handover harmless
+	later.Epoch++ // use a wrong epoch, so that the Handover below cannot commit after the outage
 	h.SetDown(true)
 	const timeout = 100 * time.Millisecond
 	within := func(call string, f func(ctx context.Context) error) {

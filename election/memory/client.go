@@ -147,7 +147,7 @@ func (c *Client) Create(ctx context.Context, record election.Group, self electio
 	if err := record.Validate(); err != nil {
 		return 0, err
 	}
-	var epoch uint64 // not a named result: after HoldNext, it is written once Create has returned
+	var epoch uint64 // not a named result: a transaction delayed by HoldNext sets it after Create returns
 	err = c.do(ctx, "create", true, func(g *group) error {
 		switch {
 		case !g.record.IsZero() && !strings.HasPrefix(record.Replaces+",", strconv.FormatUint(g.record.ID, 16)+","):
@@ -266,7 +266,7 @@ func (c *Client) Handover(
 	if err := seen.CheckHandover(to, first, raise); err != nil {
 		return 0, err
 	}
-	var epoch uint64 // not a named result: after HoldNext, it is written once Handover has returned
+	var epoch uint64 // not a named result: a transaction delayed by HoldNext sets it after Handover returns
 	err := c.do(ctx, "handover", true, func(g *group) error {
 		switch {
 		case uint64(g.epoch) != seen.Epoch:

@@ -290,7 +290,7 @@ func (s *Store) notifyWatcher(w *watcher, g *group) {
 
 func (w *watcher) deliver(seq uint64, state election.State) {
 	if w.done || seq <= w.seen || !w.client.reachable() {
-		return // handleLinkChange notifies all watchers again
+		return // an unreachable watcher receives the latest state when it reconnects
 	}
 	w.seen = seq
 	if w.sent != nil {
@@ -358,7 +358,8 @@ func (r *registration) Close(ctx context.Context) error {
 
 func (r *registration) alive(g *group) bool { return g.registrations[r.replica.Name] == r }
 
-// put registers r in g. A previous holder of the name is lost immediately if it is reachable.
+// put registers r in g, replacing any registration of the same name. The replaced registration is
+// marked as lost immediately if its client is reachable.
 func (r *registration) put(g *group) {
 	if old := g.registrations[r.replica.Name]; old != nil && old != r {
 		old.stopTimer()

@@ -43,7 +43,7 @@ func (a *Account) Bytes() int { return int(a.bytes.Load()) }
 // Budget is the memory limit and usage of one incarnation of a replica.
 type Budget struct {
 	limit    int
-	sessions atomic.Int32 // number of sessions that share the reserve
+	sessions atomic.Int32 // number of client sessions that share the memory reserved for minimum quotas
 
 	Waiting  Account // requests that are not ordered yet
 	Log      Account // ordered requests, until they are executed and fully replicated
@@ -60,7 +60,7 @@ func New(limit int) *Budget { return &Budget{limit: limit} }
 // Unbounded returns a budget that tracks usage without a limit.
 func Unbounded() *Budget { return New(math.MaxInt) }
 
-// SetSessions sets the number of sessions that share the reserve.
+// SetSessions sets how many client sessions share the memory reserved for minimum quotas.
 func (b *Budget) SetSessions(sessions int) {
 	if n := int32(sessions); b.sessions.Load() != n {
 		b.sessions.Store(n)
@@ -78,8 +78,8 @@ func (b *Budget) Used() int {
 	return b.Waiting.Bytes() + b.Log.Bytes() + b.Transfer.Bytes() + b.Timers.Bytes() + b.ClientBytes()
 }
 
-// timerBytes returns the timer usage that reduces other quotas. It is capped at half the limit,
-// because timers cannot be dropped and a primary with more memory may have accepted them.
+// timerBytes returns how much of the pending timers' memory counts against the limit: at most half
+// of it. A primary with more memory may have accepted more timers, and they cannot be dropped.
 func (b *Budget) timerBytes() int { return min(b.Timers.Bytes(), b.limit/2) }
 
 // LogLimit returns how many bytes the log may use now: at least an eighth of the limit.
@@ -103,7 +103,7 @@ func (b *Budget) ReplyQuota() int {
 	return b.quota(b.limit/16, min(b.available(), b.limit/8*3-b.ClientBytes()))
 }
 
-// available returns the free memory, excluding the reserve.
+// available returns the free bytes, excluding the eighth reserved for sessions' minimum quotas.
 func (b *Budget) available() int { return b.limit/8*7 - b.Used() + b.Timers.Bytes() - b.timerBytes() }
 
 // quota returns min(ceiling, available/2), but at least the session's part of the reserve. Half of

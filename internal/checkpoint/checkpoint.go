@@ -30,7 +30,7 @@ const ChunkSize = 32<<10 - 64
 
 const (
 	magic     = "usdycut"
-	format    = 1 // the byte after magic
+	format    = 1 // format version, stored in the byte after the magic string
 	headerLen = int64(len(magic) + 1)
 	footerLen = 8 + 8 + 4
 )
@@ -54,7 +54,7 @@ func Write(w io.Writer, history []*pb.History, state func(io.Writer) error) erro
 	historyLen := c.written - start
 	start = c.written
 	switch err := state(c); {
-	case c.err != nil: // state may have ignored the write error
+	case c.err != nil: // check separately, because the state callback may have ignored a write error
 		return c.err
 	case err != nil:
 		return err

@@ -83,7 +83,7 @@ func TestRoundTrip(t *testing.T) {
 	}
 }
 
-// gRPC's next buffer size is 1 MiB, which it would clear for every chunk.
+// A chunk must fit gRPC's pooled 32 KiB buffer, or gRPC would zero a 1 MiB buffer for every chunk.
 func TestChunkFitsGRPCBuffer(t *testing.T) {
 	t.Parallel()
 	if size := proto.Size(&pb.FetchCheckpointResponse{Chunk: make([]byte, ChunkSize)}); size > 32<<10 {

@@ -25,8 +25,8 @@ type admissionWait struct {
 }
 
 // admit returns an error if the request must not be sent, or the events to wait for if no session
-// is open. A call that may already have been executed waits even if the group is down, because the
-// error would claim that it was not executed.
+// is open. If the group is down, a call that may already have been executed waits instead of
+// failing, because a Down error promises the caller that the call was not executed.
 func (cl *Client) admit(size int, maybeExecuted bool) (until admissionWait, err error) {
 	s := cl.session
 	if err, cl.loss = cl.loss, nil; err != nil {
@@ -52,8 +52,8 @@ func (cl *Client) checkSize(size int) error {
 	return nil
 }
 
-// acquire admits a request of size bytes and returns a zero wait. If the session is full or other
-// calls are queued first, it queues the ticket and returns the events to wait for.
+// acquire returns the zero admissionWait if a request of size bytes may be sent now. If the session
+// is full or other calls are ahead, it queues the ticket and returns the events to wait for.
 func (t *ticket) acquire(s *session, size int, kind requestKind) (until admissionWait) {
 	skipsQueue := kind == kindRead || kind == kindPoisonInput
 	if t.session != s {
@@ -114,7 +114,8 @@ func (s *session) newCall(ctx context.Context, r *Request, readOnly bool) *call 
 	return c
 }
 
-// enqueue assigns a seqNum to a message, and queues its frame for the backups unless it is relayed.
+// enqueue assigns the next sequence number to a request and queues it for the backups, unless the
+// primary will forward it to them.
 func (c *call) enqueue(method string, message []byte) *retained {
 	s := c.session
 	relayed := c.chooseRelay(len(message))

@@ -96,7 +96,7 @@ func TestCallsAreAdmittedInFIFOOrder(t *testing.T) {
 		}
 		wantRequest(0)
 		wantRequest(orderRequestInterval)
-		wantAdmitted() // none, although the last two would fit
+		wantAdmitted() // no call is admitted: the last two would fit, but must not overtake the others
 		end := func(r *retained) {
 			cl.mu.Lock()
 			defer cl.mu.Unlock()
@@ -105,7 +105,7 @@ func TestCallsAreAdmittedInFIFOOrder(t *testing.T) {
 		}
 		end(held[1])
 		wantAdmitted(0)
-		wantRequest(0) // from the second call
+		wantRequest(0) // the second call now heads the queue, so it polls the primary
 		time.Sleep(time.Second)
 		wantAdmitted(0, 2, 3)
 		if cause := new(Error); !errors.As(canceledErr, &cause) || cause.Kind != Canceled {

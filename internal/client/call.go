@@ -136,7 +136,7 @@ type (
 	mux struct{} // multiplexes an attempt on the session's stream
 )
 
-// prepared is an attempt whose carrier has been chosen.
+// prepared is a call attempt that is ready to send, as its own RPC or on the session's stream.
 type prepared struct {
 	carrier carrier // nil if there is no primary or the session has ended
 
@@ -146,8 +146,8 @@ type prepared struct {
 	header  wire.Header
 }
 
-// prepare chooses the carrier of the next attempt. Only the first attempt can be multiplexed,
-// because the session's stream sends each frame once, in seqNum order.
+// prepare sets up the next attempt as either its own RPC or a message on the session's stream.
+// Retries always use an RPC, because that stream sends each request once, in seqNum order.
 func (c *call) prepare(p *prepared, first bool) {
 	cl := c.session.client
 	switch l := cl.primaryLink(); {
@@ -193,7 +193,7 @@ func (c *call) prepareRPC(p *prepared) {
 		Outstanding: orderstate.SeqNum(c.outstanding), Level: c.level, Token: s.token,
 		After: wire.Distance(c.predecessor()),
 	}
-	if cl.callerEpoch == 0 { // omitted for nested calls: the caller's next primary may hold fewer entries
+	if cl.callerEpoch == 0 { // nested calls omit HeldUpTo: the calling group's next primary may hold fewer entries
 		held := s.order.HeldUpTo()
 		p.header.HeldUpTo, p.header.DestOrderInfo = held, s.envelopes(held)
 	}
@@ -235,7 +235,7 @@ func (c *call) retryLoop(a Attempt, p *prepared) (verdict, error) {
 		if v == verdictWait {
 			v = c.await()
 		}
-		held := false // a call that has waited for its predecessors needs no further backoff
+		held := false // set if a one-way call has waited for earlier ones; it then skips the backoff
 		if v == verdictRetry && c.OneWay != nil {
 			v, held = c.awaitWindow()
 		}
@@ -277,7 +277,7 @@ func (c *call) prepareRetry(p *prepared) {
 	c.prepare(p, false)
 }
 
-// roundTrip waits for Link.handleReply, which processes the replies of a batch under one lock.
+// roundTrip blocks until Link.handleReply has processed the call's reply, or the call is canceled.
 func (mux) roundTrip(c *call, _ Attempt, _ prepared) verdict {
 	s := c.session
 	c.notifyQueued()
@@ -300,7 +300,7 @@ func (mux) roundTrip(c *call, _ Attempt, _ prepared) verdict {
 			l.sender.notify()
 		}
 		return verdictCanceled
-	case c.verdict == verdictAccept: // a held reply has become acceptable
+	case c.verdict == verdictAccept: // the reply was delayed on arrival and is now safe to deliver
 		c.accept()
 	}
 	return c.verdict
@@ -311,8 +311,8 @@ func (rpc) roundTrip(c *call, a Attempt, p prepared) verdict {
 	return c.handleResult(a.Invoke(p.ctx, p.replica, p.header), sent, p.replica)
 }
 
-// handleResult records a reply's order information (FIG. 9), even if the reply is then dropped, and
-// returns the initial verdict.
+// handleResult stores the order entries in an RPC's reply (FIG. 9), even if the reply is then
+// dropped, and decides whether to deliver the reply, delay it, retry the call or fail it.
 func (c *call) handleResult(result AttemptResult, sent time.Duration, from string) verdict {
 	s := c.session
 	cl := s.client
@@ -351,7 +351,8 @@ func (c *call) handleResult(result AttemptResult, sent time.Duration, from strin
 // order-before-reply rule) and, at Stable, an acknowledgement from every required backup.
 func (c *call) decide(now time.Duration) verdict {
 	h, s := c.reply.header, c.session
-	// A reply that an interceptor produced without running the handler carries no lease.
+	// Retry if the primary's lease has expired. A reply that a server interceptor produced without
+	// running the handler has neither a lease nor an orderNum, and is exempt.
 	left := time.Duration(h.LeaseRemainingUs) * time.Microsecond
 	if c.reply.ticked {
 		left -= left / driftDivisor // allow for clock drift since the tick was sent
@@ -371,14 +372,14 @@ func (c *call) decide(now time.Duration) verdict {
 		s.client.Counts.Fenced.Add(1)
 		return verdictRetry
 	}
-	if s.endErr != nil { // an ended session receives no more order information
+	if s.endErr != nil { // fail instead of waiting: an ended session receives no more order entries
 		c.reply = reply{err: sessionError(s.number, s.endErr)}
 		return verdictUnknown
 	}
 	return verdictWait
 }
 
-// apply records v, accepts or holds the reply accordingly, and returns v.
+// apply records and returns v. It delivers the reply on verdictAccept and delays it on verdictWait.
 func (c *call) apply(v verdict) verdict {
 	switch c.verdict = v; v {
 	case verdictAccept:

@@ -40,7 +40,7 @@ type Client struct {
 	group            group
 	level            pb.Level
 	keys             []string        // metadata keys that handlers may read
-	primary          election.Member // of the acknowledged epoch; zero while none is known
+	primary          election.Member // primary of the latest epoch; zero while none is known
 	session          *session
 	links            []*Link
 	changed          chan struct{}            // closed and replaced when a retry may now succeed
@@ -64,8 +64,9 @@ type group struct {
 	hadSession  bool
 	replacedErr error // set once the group was replaced; fails every call
 
-	// epoch is from the last trusted view. If the store appears rolled back, replies from epochs
-	// below minEpoch are not accepted: a restored store can renew a deposed primary's lease.
+	// epoch is the group's epoch in the last store record that was not stale. minEpoch is the
+	// lowest epoch whose replies are accepted. It is raised when the store appears rolled back,
+	// because a store restored from a backup can renew a deposed primary's lease.
 	epoch, minEpoch uint64
 
 	primary election.Member // in the latest view of the store
@@ -93,7 +94,7 @@ type session struct {
 	outcome *pb.ExpiredSession // the group's record of the session after it expired; nil if unknown
 
 	order      *orderstate.Source
-	knownEpoch orderstate.Epoch // latest epoch whose start, and earlier history, the session has received
+	knownEpoch orderstate.Epoch // latest epoch whose EpochStart message the session has received
 	frames     frames
 	reads      map[*call]struct{} // read-only calls in flight
 	calls      streamingCalls
@@ -108,8 +109,8 @@ type session struct {
 	lastRequest    orderRequest
 	report         completionReport
 
-	openRejected chan struct{} // closed and replaced when the primary has too few replicas to open it
-	closing      chan struct{} // capacity 1; wakes AwaitStable, and is nil before it
+	openRejected chan struct{} // closed and replaced when opening fails because of too few replicas
+	closing      chan struct{} // capacity 1; wakes AwaitStable; nil until AwaitStable waits
 }
 
 // orderRequest records a request for order entries, to limit the rate of repeats.
@@ -121,7 +122,7 @@ type orderRequest struct {
 
 // completionReport is the state for reporting completed calls to the replicas.
 type completionReport struct {
-	last  *pb.CompletedCalls // resent on each new stream
+	last  *pb.CompletedCalls // the latest report; resent on each new stream
 	timer *time.Timer        // for delayed reports; created on first use
 	due   bool               // the timer is armed
 }
@@ -141,7 +142,7 @@ type Request struct {
 	Level    pb.Level // ignored if below the group's level
 	ReadOnly bool
 	FanOut   bool // never ask the primary to relay the request
-	Nested   bool // made by another group's handler, but not in that group's session
+	Nested   bool // a replicated handler's call that uses this process's session, not its group's
 
 	Mux      MuxReceiver         // nil if the call needs its own RPC
 	Metadata []*pb.MetadataEntry // gRPC metadata of a multiplexed call
@@ -166,7 +167,8 @@ func (r *Request) notifyQueued() {
 	}
 }
 
-// Session identifies a calling group's session, so that its next primary can resume it.
+// Session identifies the session through which one replica group calls another. The calling group's
+// next primary uses it to resume the session after a failover.
 type Session struct {
 	Group, Number, Token uint64
 	Nonce                orderstate.Nonce
@@ -185,7 +187,7 @@ type Prefix func(ctx context.Context, keys []string) []byte
 // call is the state of one call in one session. It is identified by its seqNum, or for a streaming
 // call by that of its opening. Attempts are sequential, and each goes to the current primary.
 type call struct {
-	*Request // the fields from here through retained are immutable
+	*Request // this field and those up to the field named retained never change
 	ctx      context.Context
 	session  *session
 	level    pb.Level // 0 if the group's level is sufficient
@@ -243,7 +245,7 @@ func (l *Link) hasSent(c *call) bool { return c.seqNum < l.cursor.next }
 type reply struct {
 	header *wire.Header  // nil if absent
 	err    error         // nil if a response arrived
-	sent   time.Duration // when the request or tick was sent, on the elapsed clock
+	sent   time.Duration // send time of the request or tick; the primary's lease is counted from it
 	ticked bool          // sent is the send time of a tick, not of a request
 	size   int           // size of the response, in bytes
 }
@@ -252,7 +254,7 @@ type reply struct {
 type crash struct {
 	epoch   orderstate.Epoch
 	primary election.Member
-	at      time.Duration // on the elapsed clock
+	at      time.Duration // when the connection broke, as read from Client.elapsed
 }
 
 // A Link is the state of the session's stream to one replica, across reconnects. For each stream,
@@ -282,14 +284,14 @@ type Link struct {
 	sessionUnknown bool   // the replica did not know the session
 	dialErr        error  // error of the last connection attempt, if it failed
 	generation     int    // incremented to request a new connection
-	pingedAt       uint64 // keepalive.checks at the unanswered ping; 0 if none
+	pingedAt       uint64 // value of keepalive.checks when the pending ping was sent; 0 if none
 	received       uint64 // messages received on all streams
 }
 
 // peer describes a link's replica, as of its last Welcome.
 type peer struct {
 	member     election.Member
-	id         orderstate.Replica // member, as named in acknowledgements and required sets
+	id         orderstate.Replica // member as a string, the form used to track acknowledgements
 	maxRequest uint64             // request size limit in bytes; 0 if unknown
 	maxWaiting uint64             // bytes of requests that it buffers per session; 0 if unknown
 	relays     bool               // it supports relaying requests to the backups
@@ -389,8 +391,8 @@ func (s *session) pruneDone() *session {
 	return s.prev
 }
 
-// isOpen reports whether calls may begin. A session inherited from another process first needs a
-// Welcome, which lists the metadata keys that requests must carry.
+// isOpen reports whether calls may begin. A session taken over from a calling group's former
+// primary must first receive a Welcome message, which lists the metadata keys to send in requests.
 func (s *session) isOpen() bool {
 	return s.number != 0 && (s.client.callerEpoch == 0 || s.client.level != pb.Level_LEVEL_UNSPECIFIED)
 }

@@ -188,7 +188,7 @@ func TestNewEpochCancelsAttemptsOfEndedSession(t *testing.T) {
 	stopped := false
 	c.attempt.cancel = func() { stopped = true }
 	old.end(errUnknownSession)
-	if e := cl.session.order.Epoch(); e != 10 { // the new session must fence older epochs too
+	if e := cl.session.order.Epoch(); e != 10 { // the new session must also reject replies from older epochs
 		t.Errorf("epoch of the new session = %d, want 10", e)
 	}
 	cl.session.newEpoch(20, cl.primary)

@@ -7,9 +7,9 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// AwaitStable waits until every in-sync replica holds the entries on which the replies accepted so
-// far depend. Until then a takeover may need this client's copy. It returns false after timeout, on
-// data loss, or if no stream is left: a closing connection cannot open new ones.
+// AwaitStable waits until every in-sync replica holds the log entries behind all replies delivered
+// so far. Until then a new primary may need this client to resend them. It returns false on timeout
+// or data loss, or if no stream is left: a closing connection cannot open new ones.
 func (cl *Client) AwaitStable(timeout time.Duration) bool {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
@@ -35,7 +35,8 @@ func (cl *Client) AwaitStable(timeout time.Duration) bool {
 		if timedOut || !slices.ContainsFunc(cl.links, func(l *Link) bool { return l.up }) {
 			return false
 		}
-		// The primary reports one advance of the stable point per request.
+		// Ask the primary how far the log is replicated. It responds only once per request, so ask
+		// again whenever that position or the epoch changes.
 		if q := (orderRequest{epoch: s.knownEpoch, held: s.order.Stable()}); q != requested &&
 			s.sendOrderRequest(&pb.OrderRequest{Epoch: uint64(s.order.Epoch()), Stable: true}) {
 			requested = q

@@ -7,18 +7,21 @@ import "time"
 // the client goes idle, or if one slow call keeps the low-water mark from advancing.
 
 const (
-	// Unreported reply bytes that trigger an immediate report and a delayed report.
+	// The client reports completed calls once the replies that replicas still keep for them reach
+	// these sizes: immediately at promptReportBytes, and after a delay at lazyReportBytes.
 	promptReportBytes = 1 << 20
 	lazyReportBytes   = 4 << 10
-	// lazyReportDelay is long enough that the next request usually makes the report unnecessary.
+	// lazyReportDelay delays a report of completed calls, which the next request usually makes
+	// unnecessary by carrying the same information.
 	lazyReportDelay = time.Second
 )
 
-// scheduleReport sends or schedules a report, if one is needed after a call has ended.
+// scheduleReport reports completed calls to the replicas, now or after a delay, once the replies
+// that they could then discard are large enough.
 func (s *session) scheduleReport() {
 	t := &s.report
 	switch {
-	case s.client.callerEpoch != 0: // the calling group may need the reply again; its next call releases it
+	case s.client.callerEpoch != 0: // do not report nested calls: the caller's next primary may need the reply
 	case s.frames.unreported >= promptReportBytes:
 		s.reportCompleted()
 	case s.frames.unreported < lazyReportBytes || t.due || s.endErr != nil:
@@ -31,7 +34,7 @@ func (s *session) scheduleReport() {
 	}
 }
 
-// reportLazily is the report timer's callback.
+// reportLazily runs after lazyReportDelay and reports the completed calls, if still necessary.
 func (s *session) reportLazily() {
 	s.client.mu.Lock()
 	defer s.client.mu.Unlock()

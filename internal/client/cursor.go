@@ -30,12 +30,12 @@ func (c *cursor) rewind(f *frames, all bool) {
 	c.flushTo = f.next() - 1
 }
 
-// isFlushed reports whether all frames scheduled by rewind have been taken.
+// isFlushed reports whether every frame that rewind scheduled has been handed to the send loop.
 func (c *cursor) isFlushed() bool { return c.next > c.flushTo }
 
-// take returns the next batch of frames, or the chunks of one large frame, and reports whether it
-// reached the end. toPrimary is non-nil on the primary's stream, which after a flush carries only
-// multiplexed calls.
+// take returns the next batch of frames, or the chunks of one large frame, and whether none is left
+// to send. toPrimary is non-nil on the stream to the primary. That stream carries only the frames
+// that rewind scheduled and multiplexed calls; other requests reach the primary as RPCs.
 func (c *cursor) take(f *frames, toPrimary *orderstate.Source) (msgs []*pb.AttachRequest, all bool) {
 	size := 0
 	c.next = max(c.next, f.base)
@@ -72,7 +72,7 @@ func (c *cursor) take(f *frames, toPrimary *orderstate.Source) (msgs []*pb.Attac
 	return msgs, true
 }
 
-// takeMux returns the next batch of multiplexed calls, skipping the frames that RPCs carry.
+// takeMux returns the next batch of multiplexed calls. It skips calls sent as separate RPCs.
 func (c *cursor) takeMux(f *frames, s *orderstate.Source) (msgs []*pb.AttachRequest, all bool) {
 	var msg *pb.AttachRequest
 	size := 0

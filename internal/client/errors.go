@@ -136,7 +136,8 @@ func errTooMany() error {
 		wire.MaxStreams)
 }
 
-// errPoison fails a call that crashed a third primary while it was running in isolation.
+// errPoison is the error for a call suspected of crashing primaries: two crashed while it was in
+// flight, and a third when it was retried alone.
 func errPoison(method string, crashed []string) error {
 	return errorf(Unknown,
 		"understudy: %s is not retried: primaries %s crashed in succession while executing "+

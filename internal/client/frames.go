@@ -47,13 +47,13 @@ type frames struct {
 	unaryInFlight int
 	// accepted holds answered requests that a backup may still lack, lowest orderNum first.
 	accepted byOrder
-	// abandoned holds abandoned requests that are not yet released.
+	// abandoned holds requests whose call ended with an unknown outcome, until they are released.
 	abandoned []*retained
-	// unreported is the size of the replies whose completion the replicas have not learned yet.
-	// belowLowWater is the part that the next request will report implicitly.
+	// unreported is the size of the replies that replicas keep for calls not yet reported as
+	// completed. belowLowWater is the part that the next request's low-water mark will free.
 	unreported, belowLowWater int
-	// settled is the highest lowWater of a request that all in-sync replicas hold. No seqNum up to
-	// it can be ordered any more.
+	// settled is the highest low-water mark carried by a request that all in-sync replicas hold.
+	// The group will order no more requests up to this seqNum, so they need not be kept.
 	settled uint64
 }
 

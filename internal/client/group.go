@@ -28,8 +28,8 @@ func (cl *Client) SetGuard(t *storeguard.Store) {
 	cl.group.guard = t
 }
 
-// ObserveView applies a view of the store unless it is stale, and reports whether it was trusted.
-// It returns an error if the group uses an unsupported protocol version.
+// ObserveView updates the client from a snapshot of the election store, or returns false if that is
+// stale. It returns an error if the group uses an unsupported protocol version.
 func (cl *Client) ObserveView(view election.State) (trusted bool, err error) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
@@ -43,10 +43,10 @@ func (cl *Client) ObserveView(view election.State) (trusted bool, err error) {
 	case view.StoreError == nil:
 		err = cl.applyView(view)
 		if before != nil {
-			cl.log.Info("store is no longer stale")
+			cl.log.Info("election store is no longer stale")
 		}
 	case before == nil || before.Error() != view.StoreError.Error():
-		cl.log.Error("store is stale; continuing with the known replicas", "err", view.StoreError)
+		cl.log.Error("election store is stale; continuing with the known replicas", "err", view.StoreError)
 	}
 	return view.StoreError == nil, err
 }
@@ -102,7 +102,7 @@ func (g *group) observeVersion(m *pb.StoreVersion) {
 		return
 	}
 	g.version = m
-	if m.Epoch < g.epoch { // the store may have been restored before the watch could detect it
+	if m.Epoch < g.epoch { // the store may have been rolled back, so stop accepting replies of older epochs
 		g.minEpoch = g.epoch
 	}
 	g.guard.Learn(storeguard.Version{Group: g.id, Revision: m.Revision, Epoch: m.Epoch,

@@ -19,8 +19,8 @@ func (l *Link) notifyFrame(urgent bool) {
 	}
 }
 
-// reflect sends what a takeover needs from this client, in order: the unsent frames (or all
-// retained frames), all retained order entries, and the acknowledgement of the epoch.
+// reflect queues the data that a new primary needs from this client, in order: the unsent requests
+// (every retained one if all is set), the retained order entries, and the epoch's acknowledgement.
 func (l *Link) reflect(all bool) {
 	l.cursor.rewind(&l.session.frames, all)
 	l.sender.ackEpoch = l.session.order.Epoch()
@@ -71,7 +71,7 @@ func (l *Link) Take() []*pb.AttachRequest {
 		msgs = append(msgs, new(pb.AttachRequest))
 	}
 	multiplexed := msgs[0].CallEpoch != 0
-	if !multiplexed { // the primary created the order entries, so it needs only HeldUpTo
+	if !multiplexed { // multiplexed calls go to the primary, which already has the order entries
 		msgs = l.cursor.takeRuns(s.order, msgs)
 	}
 	last := msgs[len(msgs)-1]
@@ -80,7 +80,8 @@ func (l *Link) Take() []*pb.AttachRequest {
 	}
 	last.AcknowledgedEpoch, last.OrderRequest, last.Completed, last.Ping = uint64(ackEpoch), orderReq, completed, ping
 	last.Cancelled, last.Witness = cancelled, witness
-	// Send a tick with the epoch acknowledgement: the new primary needs one to report its lease.
+	// A tick is a numbered message from whose arrival the primary counts the lease that it reports.
+	// A new primary has none yet, so one accompanies each epoch acknowledgement.
 	if tick || ackEpoch != 0 || multiplexed && l.client.elapsed()-out.lastTick >= tickInterval {
 		out.lastTick = l.client.elapsed()
 		last.Tick = l.client.ticks.next(out.lastTick)

@@ -7,9 +7,9 @@ import (
 	"github.com/understudy-rpc/understudy/internal/logs"
 )
 
-// NewGroupClient returns a Client that makes nested calls on behalf of the group whose primary this
-// process is in epoch. It resumes the session at, unless that is zero. Once that session ends, its
-// calls fail with SessionExpired instead of moving to a new session.
+// NewGroupClient returns a Client with which a group's primary calls another group. epoch is the
+// calling group's epoch. The parameter at is the session to resume, or zero to open one. Once that
+// session ends, calls fail with SessionExpired instead of moving to a new session.
 func NewGroupClient(
 	ctx context.Context, log *logs.Logger, elapsed clock.Clock, prefix Prefix, epoch uint64, at Session,
 ) *Client {

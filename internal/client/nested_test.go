@@ -47,7 +47,8 @@ func TestNestedCallIsNotRetriedInNewSession(t *testing.T) {
 	}
 }
 
-// The calling group's next primary inherits the session and may hold fewer order entries.
+// A nested call must not report which order entries the client holds (HeldUpTo), because the
+// calling group's next primary inherits the session and may hold fewer.
 func TestNestedCallOmitsHeldUpTo(t *testing.T) {
 	t.Parallel()
 	cl, _ := newOpenClient(t)

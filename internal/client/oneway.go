@@ -16,7 +16,7 @@ const (
 	// queue accepts a call of any size.
 	maxOneWayCalls = 8192
 	maxOneWayBytes = 16 << 20
-	// maxOneWayWindow bounds the calls in flight. It leaves a part of maxInFlight to other calls.
+	// maxOneWayWindow bounds one-way calls in flight, below maxInFlight so that others can run.
 	maxOneWayWindow = 512
 	// firstSessionTimeout limits how long the first one-way calls wait for the client to connect.
 	firstSessionTimeout = time.Second
@@ -41,7 +41,7 @@ type oneWayQueue struct {
 	lastErr          error  // of the most recent failure
 	loss             error  // data loss that may include finished calls, until Flush returns it
 
-	// expired is the last session that expired, until its successor is open.
+	// expired is the session that just expired with one-way calls pending; nil once the next opens.
 	expired *session
 }
 
@@ -58,8 +58,8 @@ type OneWay struct {
 	call    *call         // nil until the call enters a session
 	wake    chan struct{} // signals that the call may be able to proceed
 
-	// Calls make their first attempt to enter a session in queue order, so that a call never has to
-	// wait only because its goroutine ran before its predecessor's.
+	// tried is closed once this call has requested admission to a session. It first waits for
+	// predecessorTried, so requests are made in queue order however the goroutines are scheduled.
 	tried, predecessorTried chan struct{}
 	markTried               func()
 }
@@ -143,7 +143,7 @@ func (cl *Client) Finish(o *OneWay, err error) {
 	copy(q.calls[1:], q.calls[:i])
 	q.calls[0] = nil
 	q.calls, q.bytes = q.calls[1:], q.bytes-o.Size
-	// The successor has a new predecessor, and up to two calls have moved into the window.
+	// Wake the call queued behind o, and the one or two that have just entered the send window.
 	q.resume(i)
 	q.resume(q.window - 2)
 	q.resume(q.window - 1)
@@ -153,9 +153,9 @@ func (cl *Client) Finish(o *OneWay, err error) {
 	}
 }
 
-// Flush waits for the one-way calls accepted so far. It returns the number of failures that had not
-// been reported when it started, and the most recent one. With a count of zero, an error is the end
-// of ctx or a loss of data.
+// Flush waits for the one-way calls accepted so far. It returns how many failures no earlier Flush
+// had reported, and the most recent error. An error with a count of zero means that ctx ended or
+// that the group lost data.
 func (cl *Client) Flush(ctx context.Context) (failed int, err error) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
@@ -210,7 +210,7 @@ func (cl *Client) awaitOneWay(ctx context.Context, done func() bool) bool {
 // index returns the position of a started call, which is below maxOneWayWindow.
 func (q *oneWayQueue) index(o *OneWay) int { return slices.Index(q.calls, o) }
 
-// resume starts or wakes the call at position i, if the window contains one there.
+// resume starts or wakes the call at queue position i, if it exists and is within the send window.
 func (q *oneWayQueue) resume(i int) {
 	if i < 0 || i >= min(q.window, len(q.calls)) {
 		return
@@ -223,7 +223,8 @@ func (q *oneWayQueue) resume(i int) {
 	}
 }
 
-// stall shrinks the window and cancels the attempts that wait for o at the primary.
+// stall handles a failed attempt of o. It allows only one call in flight, and cancels the attempts
+// of later calls, which would otherwise wait at the primary for o.
 func (q *oneWayQueue) stall(o *OneWay) {
 	q.window = 1
 	for _, next := range q.calls[q.index(o)+1:] {
@@ -234,8 +235,8 @@ func (q *oneWayQueue) stall(o *OneWay) {
 	}
 }
 
-// admitOneWay is admit for a one-way call. The call waits while the group is down or rejects the
-// client, and leaves a pending DataLoss error to a call that has a caller.
+// admitOneWay is like admit, but a one-way call waits while the group is down or rejects the
+// client. A pending DataLoss error is kept for the next ordinary call, whose caller will see it.
 func (cl *Client) admitOneWay(size int) (until admissionWait, err error) {
 	if cl.group.replacedErr != nil {
 		return until, cl.group.replacedErr
@@ -243,19 +244,20 @@ func (cl *Client) admitOneWay(size int) (until admissionWait, err error) {
 	return admissionWait{ready: cl.session.begun, changed: cl.changed}, cl.checkSize(size)
 }
 
-// mayEnter reports whether o may take the next seqNum of s.
+// mayEnter reports whether one-way call o may start in session s: it must be first in the queue, or
+// be within the send window and follow a call that has started in s.
 func (q *oneWayQueue) mayEnter(o *OneWay, s *session) bool {
 	i := q.index(o)
 	return i == 0 || i < q.window && q.calls[i-1].call != nil && q.calls[i-1].call.session == s
 }
 
-// bind records that a one-way call has entered a session, so that its successor can follow.
+// bind records that a one-way call has been admitted to a session, and wakes the next queued call.
 func (q *oneWayQueue) bind(c *call) {
 	c.OneWay.call = c
 	q.resume(q.index(c.OneWay) + 1)
 }
 
-// recordLoss keeps a loss of data for Flush, if it can have affected a one-way call.
+// recordLoss saves a DataLoss error for Flush to return, if any one-way call was ever accepted.
 func (q *oneWayQueue) recordLoss(err error) {
 	if q.accepted > 0 {
 		q.loss = err
@@ -290,7 +292,8 @@ func (c *call) awaitWindow() (v verdict, held bool) {
 	defer cl.mu.Unlock()
 	q.stall(c.OneWay)
 	for ; ; held = true {
-		// A call that may have crashed primaries runs alone, so it cannot precede its predecessors.
+		// A call suspected of crashing primaries blocks all others while it is retried, so it must
+		// first wait for all earlier one-way calls to finish.
 		if i := q.index(c.OneWay); i == 0 || i < q.window && len(c.crashes) < 2 {
 			return verdictRetry, held
 		}
@@ -300,7 +303,7 @@ func (c *call) awaitWindow() (v verdict, held bool) {
 	}
 }
 
-// resolveExpired decides a one-way call with an unknown outcome if its session has expired. The
+// resolveExpired determines whether a one-way call was executed before its session expired. The
 // primary that opens the next session reports which calls of the expired one were ordered.
 func (c *call) resolveExpired() verdict {
 	s := c.session
@@ -323,7 +326,7 @@ func (c *call) resolveExpired() verdict {
 	return verdictAccept
 }
 
-// wasOrdered reports whether e lists seqNum, which is above its low-water mark.
+// wasOrdered reports whether expired session e ordered seqNum, which must exceed e.AnsweredUpTo.
 func wasOrdered(e *pb.ExpiredSession, seqNum uint64) bool {
 	i := seqNum - e.GetAnsweredUpTo() - 1
 	return i/8 < uint64(len(e.GetOrdered())) && e.GetOrdered()[i/8]&(1<<(i%8)) != 0

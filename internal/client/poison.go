@@ -8,8 +8,8 @@ import (
 // A poison call crashes the process that executes it, so retrying it would crash every replica. To
 // tell it from the other calls in flight, the client retries each candidate in isolation.
 
-// crashConfirmTimeout is how long a third primary must stay disconnected before it counts as
-// crashed, unless a new epoch starts first.
+// crashConfirmTimeout delays failing a call for having crashed a third primary: that primary must
+// stay disconnected this long, unless a new epoch starts first.
 const crashConfirmTimeout = time.Second
 
 // recordCrash records that the connection to the primary broke during an attempt, once per epoch.
@@ -55,9 +55,9 @@ func (c *call) checkPoison() verdict {
 	if !slices.Contains(s.poison, c) {
 		s.poison = append(s.poison, c)
 		for _, other := range s.calls.open {
-			notify(other.stream.writable) // a poison stream may now skip the admission queue
+			notify(other.stream.writable) // wake blocked Sends: a suspected stream bypasses the admission queue
 		}
-		s.client.broadcast() // another poison call may now be isolated
+		s.client.broadcast() // wake the other suspected calls, which no longer have to wait for c
 	}
 	if c.isIsolated() {
 		return verdictRetry
@@ -65,11 +65,12 @@ func (c *call) checkPoison() verdict {
 	return verdictWait
 }
 
-// isIsolated reports whether c is the first poison call and no ordinary call is active.
+// isIsolated reports whether c, a call suspected of crashing primaries, may now be retried alone:
+// it is the first suspect, and no unsuspected call is active.
 func (c *call) isIsolated() bool {
 	s := c.session
 	for other := range s.inFlight {
-		if other.predecessor() != 0 { // it cannot run before the oldest one-way call
+		if other.predecessor() != 0 { // ignore a one-way call that is blocked behind an earlier one
 			continue
 		}
 		if !slices.Contains(s.poison, other) && (other.stream == nil || !other.stream.isIdle()) {

@@ -11,14 +11,14 @@ import (
 // equally long for its own ping, concurrently, so the probe does not delay a failover.
 const probeTimeout = 100 * time.Millisecond
 
-// probe is a backup's latest request to check the primary. The client replies only if the primary
-// is unavailable to it too, which makes it a witness in that backup's pre-vote.
+// probe is a backup's latest request that this client check the primary. The client replies only if
+// it cannot reach the primary either. The backup counts that as support for starting an election.
 type probe struct {
 	stamp   uint64 // request ID to echo to the backup; 0 if no request is open
 	primary *Link
 	pinging bool // a ping's timeout is pending
 
-	reported uint64 // Hello.UnreachablePrimary of the current stream
+	reported uint64 // the primary that this stream's Hello reported as unreachable, by incarnation; 0 if none
 }
 
 // startProbe checks the primary on behalf of the backup at the other end of l.
@@ -34,7 +34,8 @@ func (l *Link) startProbe(req *pb.Probe) {
 	l.probe.primary = primary
 	switch {
 	case !primary.up && primary.streamErr == nil && primary.dialErr == nil && cl.session.number == 0:
-		// A healthy primary delays a new session's Welcome until it has evicted this backup.
+		// Do not report the primary as unavailable yet. It may be healthy, and be delaying the new
+		// session's Welcome message until it has evicted this backup.
 	case !primary.up || primary.peer.member.Incarnation != req.GetIncarnation():
 		l.confirmProbe()
 	case !l.probe.pinging:
@@ -42,7 +43,8 @@ func (l *Link) startProbe(req *pb.Probe) {
 	}
 }
 
-// pingPrimary confirms l's probe unless a message arrives from the primary within probeTimeout.
+// pingPrimary pings the primary, and reports it as unavailable to the backup at the other end of l
+// unless a message arrives within probeTimeout.
 func (l *Link) pingPrimary(primary *Link) {
 	l.probe.pinging, primary.sender.ping = true, true
 	primary.sender.flush()
@@ -65,8 +67,8 @@ func (l *Link) confirmProbe() {
 	}
 }
 
-// confirmProbes confirms every open probe of a primary. A probe stays open after the primary has
-// sent a message, because that message may have been its last; backups ignore outdated stamps.
+// confirmProbes reports the primary as unavailable to every backup that asked about it, even if the
+// primary answered a ping at the time. Backups ignore responses to outdated requests.
 func (cl *Client) confirmProbes(primary *Link) {
 	for _, l := range cl.links {
 		if l.probe.primary == primary {
@@ -86,8 +88,8 @@ func (cl *Client) unreachablePrimary() uint64 {
 	return 0
 }
 
-// refreshHellos restarts the streams to backups whose Hello has an outdated UnreachablePrimary.
-// Until a session is open, the Hello is the only message that a backup reads.
+// refreshHellos notifies the backups that the primary has become reachable or unreachable. Until a
+// session is open a backup reads only a stream's first message (Hello), so streams are restarted.
 func (cl *Client) refreshHellos() {
 	if cl.session.number != 0 {
 		return

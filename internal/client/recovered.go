@@ -40,7 +40,8 @@ func (r *Request) survivesRecovery(err error) bool {
 	return (r.SeqNum != 0 || r.Nested && r.ReadOnly) && errors.Is(err, errRecovered)
 }
 
-// admitNested is admit for a handler's call. It neither returns nor clears a pending errRecovered.
+// admitNested is like admit, for a call made by a replicated handler. It leaves a pending
+// errRecovered for the application's next call instead of returning it.
 func (cl *Client) admitNested(size int) (admissionWait, error) {
 	if errors.Is(cl.loss, errRecovered) {
 		cl.loss = nil

@@ -11,7 +11,7 @@ import (
 // it sends its frames to every replica, in batches. A low-rate client has nothing to batch, so it
 // sends to the primary only, which relays the requests of all such clients in one batch.
 
-// relay is the relay state of one session.
+// relay tracks which of a session's requests the primary, not the client, sends to the backups.
 type relay struct {
 	fanOutUpTo uint64 // frames up to this seqNum go to every replica; the primary relays the rest
 	rate       rateEstimator
@@ -20,9 +20,10 @@ type relay struct {
 
 func (r *relay) isRelayed(seqNum uint64) bool { return seqNum > r.fanOutUpTo }
 
-// chooseRelay counts a request of size bytes and decides whether the primary relays it. A group's
-// nested call is never relayed, because its sender may fail together with the request. Nor is a
-// call above the group's level: the backups would not learn that they must acknowledge it at once.
+// chooseRelay updates the call rate and reports whether the primary, not the client, should send
+// this request to the backups. Nested calls are never relayed, because a crash could lose both the
+// request and its sender. Nor are calls with a higher level than the group's default, because the
+// backups would not learn that they must acknowledge them at once.
 func (c *call) chooseRelay(size int) bool {
 	s, cl := c.session, c.session.client
 	lowRate := s.frames.rate.record(cl.elapsed(), c.isStable())
@@ -64,12 +65,13 @@ func (ka *keepalive) checkPingAll(s *session, active, late bool) bool {
 }
 
 const (
-	// highRate is the threshold in calls per second; at that rate a batch holds three frames.
-	// Frames are sent without delay at Stable, so batching needs a higher rate.
+	// highRate is the rate, in calls per second, from which a client sends requests to the backups
+	// itself, about three per batch. Level Stable never waits to fill a batch, so it needs more.
 	highRate, highRateAtStable = 1000, 10_000
 	// bucketSize is the capacity of the leaky bucket, as the time that it takes to drain.
 	bucketSize = time.Second
-	// fanOutInterval is how often a low-rate client fans out anyway, to detect dead connections.
+	// fanOutInterval is how often a low-rate client sends a request directly to the backups instead
+	// of through the primary, to detect dead connections.
 	fanOutInterval = 10 * time.Second
 )
 

@@ -15,11 +15,11 @@ type AttemptResult struct {
 	Size      int          // size of the response message, in bytes
 }
 
-// classify returns the initial verdict on a finished attempt.
+// classify decides after an attempt whether to deliver its reply, delay it, retry or fail the call.
 func (c *call) classify(result *AttemptResult) verdict {
 	s, h := c.session, c.reply.header
 	headerless := h == nil || h.SourceEpoch == 0 && h.RejectReason == pb.RejectReason_REJECT_REASON_UNSPECIFIED
-	// A successful reply that failed locally, for example on a size limit, counts as headerless.
+	// Ignore the header if the handler succeeded but receiving failed, for example on a size limit.
 	if headerless || h.OrderNum > 0 && h.Code == 0 && c.reply.err != nil {
 		c.reply.header = nil
 		return c.classifyHeaderless(result)
@@ -31,7 +31,7 @@ func (c *call) classify(result *AttemptResult) verdict {
 	maybeExecutedBefore := c.maybeExecuted
 	c.maybeExecuted = true
 	switch {
-	case h.RejectReason == pb.RejectReason_REJECT_REASON_NOT_PRIMARY: // it may have executed the call earlier
+	case h.RejectReason == pb.RejectReason_REJECT_REASON_NOT_PRIMARY: // a former primary may have executed it
 		return verdictRetry
 	case fenced: // the reply is from an older epoch
 		return verdictRetry
@@ -51,9 +51,9 @@ func (c *call) classify(result *AttemptResult) verdict {
 	case h.RejectReason == pb.RejectReason_REJECT_REASON_RETRY_ORDERED && c.isReadOnly():
 		return verdictRetryOrdered
 	case h.RejectReason == pb.RejectReason_REJECT_REASON_ANSWERED && c.stream != nil && s.knownEpoch < s.order.Epoch():
-		return verdictRetry // the stream's opening was lost; the pending EpochStart will report that
+		return verdictRetry // a failover lost this stream; retry until EpochStart arrives and reports the loss
 	case h.RejectReason != pb.RejectReason_REJECT_REASON_UNSPECIFIED: // the group has discarded the reply
-		if s.client.callerEpoch == 0 { // for a nested call it means that a newer primary has completed the call
+		if s.client.callerEpoch == 0 { // not logged for a nested call: the caller's next primary has completed it
 			s.client.log.Error("group discarded the reply to a call in flight", "session", s.number, "seq_num",
 				c.seqNum,
 				"outstanding", c.outstanding, "low_water", s.frames.lowWater, "maybe_executed",
@@ -93,7 +93,7 @@ func (c *call) classifyHeaderless(result *AttemptResult) verdict {
 			c.recordCrash()
 		}
 		return verdictRetry
-	case result.Failure == FailureCanceled && c.OneWay != nil: // a timeout applies to one attempt only
+	case result.Failure == FailureCanceled && c.OneWay != nil: // retry a one-way call whose attempt timed out
 		return c.checkCanceled(verdictRetry)
 	}
 	v := verdictUnknown

@@ -7,7 +7,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// maxBatch is the number of queued frames that are sent without further delay.
+// maxBatch is the size of a full batch: once this many frames are queued, they are sent at once.
 const maxBatch = 128
 
 // sender holds a stream's pending control messages and wakes the goroutine that sends them.
@@ -15,7 +15,7 @@ type sender struct {
 	wake         chan struct{}      // capacity 1
 	queued       int                // frames added since the last complete Take
 	urgent       bool               // send without waiting to fill a batch
-	ackEpoch     orderstate.Epoch   // epoch to acknowledge after the flush; 0 if none
+	ackEpoch     orderstate.Epoch   // epoch to acknowledge once the frames are resent; 0 if none
 	orderRequest *pb.OrderRequest   // nil if none
 	completed    *pb.CompletedCalls // nil if there is nothing to report
 	ping         bool               // send a ping
@@ -38,7 +38,7 @@ func (s *sender) flush() {
 	s.notify()
 }
 
-// reportCompleted queues a report for the next batch.
+// reportCompleted queues the list of completed calls, to be sent with the next batch.
 func (s *sender) reportCompleted(completed *pb.CompletedCalls) {
 	s.completed = completed
 	s.notify()

@@ -18,8 +18,8 @@ const maxInFlight = 900
 // orderRequestInterval is the minimum time between identical order requests.
 const orderRequestInterval = 20 * time.Millisecond
 
-// newEpoch acknowledges an epoch, which fences older ones. It drops held replies, retries calls at
-// the new primary, and sends every replica the frames and order entries that the takeover needs.
+// newEpoch switches to a newer epoch with primary p. It drops undelivered replies of older epochs,
+// retries calls at p, and sends every replica the requests and order entries needed for takeover.
 func (s *session) newEpoch(epoch orderstate.Epoch, p election.Member) {
 	cl := s.client
 	before := cl.primary
@@ -44,14 +44,14 @@ func (s *session) newEpoch(epoch orderstate.Epoch, p election.Member) {
 	s.recheckHeld()
 	for _, l := range cl.links {
 		if l.session == s && l.up {
-			l.reflect(l.peer.member == before) // the old primary received RPCs instead of frames
+			l.reflect(l.peer.member == before) // resend all frames to the old primary, which received only RPCs
 		}
 	}
 	cl.broadcast()
 }
 
-// start records where the acknowledged epoch starts. It ends the session with DataLoss if the epoch
-// omits an entry that an accepted reply depended on.
+// start records the log position at which the current epoch begins. It ends the session with
+// DataLoss if the new primary's log lacks an entry that a delivered reply depended on.
 func (s *session) start(e *pb.EpochStart, earlier []orderstate.Start) error {
 	if e.GetLevel() < 0 || e.GetLevel() > pb.Level_LEVEL_STABLE {
 		return malformed("epoch %d has invalid level %d", e.GetEpoch(), e.GetLevel())
@@ -66,11 +66,11 @@ func (s *session) start(e *pb.EpochStart, earlier []orderstate.Start) error {
 	switch {
 	case err == nil:
 		s.knownEpoch = orderstate.Epoch(e.GetEpoch())
-		s.client.level = max(s.client.level, e.GetLevel()) // before any reply of the epoch is accepted
+		s.client.level = max(s.client.level, e.GetLevel()) // the new level must apply to the epoch's first reply
 		s.advance()
 		return nil
 	case errors.As(err, &fenced):
-		return nil // outdated, since NewEpoch always precedes the start of its epoch
+		return nil // ignore the start of an epoch that has already been superseded
 	case errors.As(err, &lost):
 		s.client.Counts.Lost.Add(1)
 		s.client.loss = errLost(lost)
@@ -169,8 +169,8 @@ const (
 	kindPoisonInput             // a message of a stream suspected of crashing primaries
 )
 
-// hasCapacity reports whether the session can admit a message of size bytes. While a poison call is
-// being isolated, only the inputs of poison streams are admitted.
+// hasCapacity reports whether the session can admit a message of size bytes. While any call is
+// suspected of crashing primaries, it admits only the messages of suspected streaming calls.
 func (s *session) hasCapacity(size int, kind requestKind) bool {
 	fits := kind == kindRead || s.frames.fits(size)
 	switch kind {
@@ -198,7 +198,7 @@ func (s *session) wakeNext() {
 func (s *session) requestOrder(order orderstate.OrderNum, now time.Duration) {
 	held := s.order.HeldUpTo()
 	if held >= order {
-		return // the reply waits for acknowledgements, which backups send unprompted
+		return // no entry is missing; the reply waits only for the backups' acknowledgements
 	}
 	q := orderRequest{s.order.Epoch(), held, now}
 	if last := s.lastRequest; q.epoch == last.epoch && q.held == last.held && now-last.at < orderRequestInterval {
@@ -219,8 +219,8 @@ func (s *session) sendOrderRequest(q *pb.OrderRequest) bool {
 	return true
 }
 
-// envelopes returns the ranges of order entries that the client has above a gap, which HeldUpTo
-// cannot express. It returns only as many as fit in a header; the streams carry all of them.
+// envelopes returns the ranges of order entries that the client has received beyond held, the end
+// of its gap-free prefix. It returns only as many as fit in a request header.
 func (s *session) envelopes(held orderstate.OrderNum) (runs []orderstate.Announcement) {
 	const maxEnvelopes = 16
 	if s.announced <= held {
@@ -238,7 +238,7 @@ func (s *session) envelopes(held orderstate.OrderNum) (runs []orderstate.Announc
 // endLocked removes the call from its session.
 func (c *call) endLocked(outcome callOutcome) {
 	s := c.session
-	if len(s.poison) > 0 { // the next poison call may now be isolated, or none may remain
+	if len(s.poison) > 0 { // calls suspected of crashing primaries run alone; wake those that waited for c
 		c.clearPoison()
 		s.client.broadcast()
 		defer s.wakeNext()
@@ -259,7 +259,7 @@ func (c *call) endLocked(outcome callOutcome) {
 		order = c.reply.header.OrderNum
 	}
 	if c.retained.replyBytes = c.reply.size; outcome == endAbandoned {
-		c.retained.replyBytes = lazyReportBytes // size unknown; assume enough to trigger a report
+		c.retained.replyBytes = lazyReportBytes // size unknown; assume enough to get the call reported as completed
 	}
 	s.endRequest(c.retained, outcome, order)
 	s.scheduleReport()
@@ -274,7 +274,7 @@ func (s *session) endRequest(r *retained, outcome callOutcome, order orderstate.
 	s.frames.end(r, outcome, order, s.order.Stable())
 }
 
-// clearPoison removes the call from the session's poison candidates.
+// clearPoison removes the call from the session's list of calls suspected of crashing primaries.
 func (c *call) clearPoison() {
 	c.session.poison = slices.DeleteFunc(c.session.poison, func(other *call) bool { return other == c })
 }

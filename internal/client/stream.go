@@ -16,7 +16,7 @@ import (
 // Limits on messages from replicas, checked before anything is stored.
 
 const (
-	maxReplicas = 1 << 10 // in a required set
+	maxReplicas = 1 << 10 // backups in a RequiredSet message
 	maxStarts   = 1 << 10 // epochs in an EpochStart
 	maxID       = 256     // bytes of a replica's id
 	maxKeys     = 1 << 8  // metadata keys in a Welcome
@@ -91,7 +91,8 @@ func (l *Link) End(e StreamEnd) {
 	}
 }
 
-// recordGracefulClose keeps calls that fail at m from being mistaken for poison calls.
+// recordGracefulClose records that m closed its stream deliberately, so that the interrupted calls
+// are not suspected of having crashed it.
 func (cl *Client) recordGracefulClose(m election.Member) {
 	const maxEntries = 1 << 10
 	if len(cl.closedGracefully) >= maxEntries {
@@ -195,15 +196,15 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 	case s.number != 0 && w.Session != s.number:
 		return errWrongSession
 	}
-	cl.level, cl.keys = max(cl.level, w.Level), w.Metadata // a backup may report an outdated level
+	cl.level, cl.keys = max(cl.level, w.Level), w.Metadata // never lower the level: a backup's may be outdated
 	l.peer = peer{member, orderstate.Replica(member.String()), w.MaxRequest, w.MaxWaiting,
 		w.SupportsRelay}
 	l.number = w.Session
-	if s.number != 0 && s.token == 0 { // the session continues at a recovered group
+	if s.number != 0 && s.token == 0 { // a group recovered from a journal issues a new token for the session
 		s.token = w.Token
 	}
 	if n.epoch == s.order.Epoch() && n.primary != member && n.primary != cl.primary {
-		n.epoch = 0 // a backup's view of the primary may be outdated
+		n.epoch = 0 // ignore this backup's conflicting report of the primary, which may be outdated
 	}
 	if err := s.applyUpdate(n); err != nil {
 		return err
@@ -212,7 +213,8 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 	if e := s.order.Epoch(); s.number == 0 && n.primary == member && n.epoch == e && n.start != nil &&
 		orderstate.Epoch(n.start.Epoch) == e {
 		s.adopt(w.Session, w.Token)
-		// All in-sync replicas have the old session's expiry by now, so w.Expired is final.
+		// Record which calls of the expired session were ordered. A failover cannot change that
+		// list, because all in-sync replicas have logged the expiry by now.
 		if old := cl.oneWay.expired; old != nil && old.number == w.GetExpired().GetSession() {
 			old.outcome = w.Expired
 		}
@@ -294,7 +296,8 @@ func parseEpochUpdate(newEpoch *pb.NewEpoch, start *pb.EpochStart, set *pb.Requi
 	return n, nil
 }
 
-// applyUpdate applies the new epoch, its start and its required set, which depend on that order.
+// applyUpdate applies the NewEpoch, EpochStart and RequiredSet messages in n. They must be applied
+// in that sequence.
 func (s *session) applyUpdate(n epochUpdate) error {
 	cl := s.client
 	if n.epoch != 0 {

@@ -190,8 +190,8 @@ func (st *Stream) flush() {
 	}
 }
 
-// resumeMessage returns the last delivered message, encoded to follow the opening of a resumed
-// read-only call. It returns nil for any other input.
+// resumeMessage returns the last response received on a read-only stream, encoded so that a new
+// primary's handler can continue after it. It is sent after input 1; other inputs yield nil.
 func (st *Stream) resumeMessage(input uint64) []byte {
 	if input != 1 || !st.call.isReadOnly() || st.accepted == 0 {
 		return nil
@@ -239,7 +239,7 @@ func (st *Stream) trySend(p *ticket, message []byte) (until admissionWait, err e
 	case st.ended:
 		err = ErrEnded
 	case st.waiting > 0 && st.waiting+size > wire.Window && (!st.call.isReadOnly() || st.waiting >= wire.Window/4):
-		until.ready = st.writable // a read-only handler reports progress only per quarter window
+		until.ready = st.writable // the window is full; a read-only handler frees it only a quarter at a time
 	default:
 		kind := kindInput
 		if slices.Contains(st.call.session.poison, st.call) {
@@ -259,7 +259,8 @@ func (st *Stream) trySend(p *ticket, message []byte) (until admissionWait, err e
 	return until, err
 }
 
-// addInput queues an input, which also returns credit for the outputs consumed so far.
+// addInput queues a message to the handler. For flow control, the message also reports how many of
+// the handler's messages the caller has consumed.
 func (st *Stream) addInput(part pb.StreamMessageType, message []byte, size int) {
 	in := wire.Input{Type: part, Stream: orderstate.SeqNum(max(st.call.seqNum, 1)), Number: st.newest() + 1,
 		Accepted: st.taken}
@@ -306,8 +307,8 @@ func (st *Stream) HandleOutput(h *wire.Header, message []byte, from string) bool
 	return false
 }
 
-// awaitReader blocks while a read-only call has a full window of unconsumed outputs. Such calls
-// have no credits, so gRPC's flow control must apply the backpressure.
+// awaitReader blocks while a read-only stream's buffer of unread responses is full. Such streams
+// rely on gRPC's flow control, so pausing the receive loop is what slows the handler down.
 func (st *Stream) awaitReader() {
 	for st.isFull() {
 		select {
@@ -330,7 +331,8 @@ func (st *Stream) canResume() bool {
 	return st.lowest == 1 && (st.accepted == 0 || st.last != nil && len(st.inputs) == 1)
 }
 
-// classify records an output's order information (FIG. 9) and returns the initial verdict.
+// classify stores the order entries that accompany a handler's message (FIG. 9), and decides
+// whether to deliver the message, delay it or retry the attempt.
 func (st *Stream) classify(h *wire.Header, message []byte, from string) verdict {
 	c, cl := st.call, st.client
 	cl.mu.Lock()
@@ -384,15 +386,15 @@ func (st *Stream) acceptOutput(h *wire.Header) bool {
 	return true
 }
 
-// isNextOutput reports whether the accepted output is neither a duplicate nor a progress report.
-// The header metadata of a read-only call has no number.
+// isNextOutput reports whether the received message goes to the caller, unlike a duplicate or a
+// bare acknowledgement. A read-only call's header metadata is unnumbered and always qualifies.
 func (st *Stream) isNextOutput(number uint64) bool {
 	return st.arrived.part != pb.StreamMessageType_STREAM_MESSAGE_TYPE_PROGRESS && number == st.accepted+1 ||
 		st.arrived.part == pb.StreamMessageType_STREAM_MESSAGE_TYPE_HEADER && number == 0 && st.call.isReadOnly()
 }
 
-// applyProgress applies the input acknowledgements in an accepted output. Ordered inputs complete
-// like unary calls, and inputs that the handler has received free the window.
+// applyProgress processes the primary's acknowledgements in h. Sent messages that are now ordered
+// complete like unary calls, and those that the handler has read free flow-control capacity.
 func (st *Stream) applyProgress(h *wire.Header) {
 	s := st.call.session
 	if upTo := min(h.Accepted, st.newest()); upTo > st.ordered {
@@ -403,10 +405,10 @@ func (st *Stream) applyProgress(h *wire.Header) {
 			}
 		}
 		st.ordered = upTo
-		st.call.crashes = nil // the primary survived these inputs
+		st.call.crashes = nil // the primary survived these messages, so stop suspecting the call of crashing it
 		if len(s.poison) > 0 {
 			st.call.clearPoison()
-			s.client.broadcast() // another poison call may now be isolated
+			s.client.broadcast() // wake the calls suspected of crashing primaries; one may now run alone
 		}
 		s.wakeNext()
 	}
@@ -431,10 +433,10 @@ func (st *Stream) isIdle() bool { return st.ordered == st.newest() || st.call.is
 
 // finish removes the call from its session. Unacknowledged inputs may or may not be ordered.
 func (st *Stream) finish(outcome callOutcome) {
-	st.ended = true // a later input would never complete, so frames.lowWater would stop advancing
+	st.ended = true // reject further sends: they would never complete, and would stall frames.lowWater
 	c := st.call
 	s := c.session
-	hasEnded := outcome == endAccepted && c.reply.header.OrderNum > 0 // otherwise the handler may still run
+	hasEnded := outcome == endAccepted && c.reply.header.OrderNum > 0 // the handler is known to have returned
 	if outcome == endAccepted {
 		st.applyProgress(c.reply.header)
 		outcome = endAbandoned
@@ -453,7 +455,7 @@ func (st *Stream) finish(outcome callOutcome) {
 	}
 }
 
-// promptReportStreams is the number of ended streaming calls that triggers an immediate report.
+// promptReportStreams is how many streaming calls may end before the replicas are notified at once.
 const promptReportStreams = 100
 
 // reportStreams sends the list of open streaming calls to every replica. The primary aborts the
@@ -463,7 +465,7 @@ func (s *session) reportStreams() {
 	for _, l := range s.client.links {
 		if l.session == s && l.up {
 			l.sender.streams = true
-			l.sender.flush() // the next calls may need the quota that this frees
+			l.sender.flush() // send now: new calls may need the memory that the replica will free
 		}
 	}
 }
@@ -488,7 +490,8 @@ func (st *Stream) Receive() (part pb.StreamMessageType, message []byte, err erro
 	}
 }
 
-// take dequeues an output, and sends credit to the handler once half of the window is consumed.
+// take dequeues the handler's next message. It sends a flow-control update each time the caller has
+// consumed half a window.
 func (st *Stream) take() (o output, ok bool, err error) {
 	st.client.mu.Lock()
 	if len(st.outputs) == 0 {
@@ -528,7 +531,8 @@ func notify(c chan struct{}) {
 	}
 }
 
-// refreshTick sends the primary a tick if streaming calls are open and the last tick is old.
+// refreshTick sends the primary a tick, the reference point for checking its lease on streamed
+// messages, if streaming calls are open and tickInterval has passed since the last one.
 func (s *session) refreshTick() {
 	l := s.client.primaryLink()
 	if l == nil || l.session != s || len(s.calls.open)+len(s.calls.reads) == 0 {

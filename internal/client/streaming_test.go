@@ -18,7 +18,7 @@ import (
 type fakePrimary struct {
 	st        *Stream
 	attempts  int
-	got       []orderstate.SeqNum // on the current attempt
+	got       []orderstate.SeqNum // seqNums of the messages received on the current attempt
 	relayed   int                 // inputs marked for relay, on all attempts
 	failAfter int                 // the first attempt fails after this many inputs
 }
@@ -93,8 +93,9 @@ func TestEndedStreamRejectsInputs(t *testing.T) {
 	})
 }
 
-// An input acknowledgement is accepted like a reply. Otherwise the client would stop resending
-// inputs whose order could still be lost with the primary.
+// Like a reply, the acknowledgement of a streamed message takes effect only once the client has all
+// earlier order entries. Otherwise it would stop resending messages that a primary crash could
+// lose.
 func TestInputAckWaitsForEarlierOrderEntries(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -166,7 +167,8 @@ func TestStreamProgressEndsPoisonIsolation(t *testing.T) {
 	})
 }
 
-// A busy stream always has inputs in flight, so isolating a call requires blocking new inputs.
+// To retry a call suspected of crashing primaries alone, the client must block sends on other
+// streams, because a busy stream always has messages in flight.
 func TestPoisonIsolationPausesBusyStreams(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -234,8 +236,9 @@ func TestFailedSendEndsTheAttempt(t *testing.T) {
 	})
 }
 
-// A new primary that lost a stream's opening rejects the stream as already answered. The client
-// must wait for the EpochStart, which reports the loss and may arrive after the rejection.
+// If a failover loses a stream's first message, the new primary rejects the stream as already
+// answered. The client must keep retrying until the EpochStart message arrives and reports the data
+// loss.
 func TestLostStreamOpeningIsRetriedUntilEpochStartIsKnown(t *testing.T) {
 	t.Parallel()
 	cl, _ := newOpenClient(t)
@@ -255,7 +258,8 @@ func TestLostStreamOpeningIsRetriedUntilEpochStartIsKnown(t *testing.T) {
 	}
 }
 
-// Inputs are relayed like unary requests, until the client can no longer learn their outcome.
+// The primary forwards a low-rate stream's messages to the backups. If the call is canceled, the
+// client sends the unacknowledged ones to the backups itself.
 func TestAbandonedStreamFansOutRelayedInputs(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -276,7 +280,8 @@ func TestAbandonedStreamFansOutRelayedInputs(t *testing.T) {
 	})
 }
 
-// A read-only call has no credits, so an input must not free the window of unconsumed outputs.
+// Sending on a read-only stream must not reset the count of unread response bytes, which limits how
+// much the client buffers.
 func TestReadOnlyInputKeepsOutputWindow(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -292,7 +297,8 @@ func TestReadOnlyInputKeepsOutputWindow(t *testing.T) {
 	})
 }
 
-// Like a unary call, a blocked Send polls for the stable point, which frees retained requests.
+// A Send that is blocked by a full retry buffer keeps asking the primary which requests all
+// replicas hold, so that the client can release them.
 func TestBlockedSendRepeatsOrderRequest(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -6,16 +6,17 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
-// tickInterval is how often the primary gets a tick while streaming calls are open. A lease that is
-// measured from a tick is shortened by 1/driftDivisor to allow for clock drift.
+// tickInterval is how often a streaming client sends a tick, the message from which the primary
+// counts its remaining lease. The client shortens that lease by 1/driftDivisor for clock drift.
 const (
 	tickInterval = 5 * time.Second
 	driftDivisor = 12
 )
 
-// ticks checks the primary lease for messages that have no request to measure from (the output
-// lease rule). The client sends numbered ticks and records when. An output names the primary's
-// latest tick and the duration of the lease counted from that tick's arrival.
+// ticks lets the client check the primary's lease on streamed responses, which have no request to
+// measure time from (the output lease rule). The client sends numbered messages, called ticks, and
+// records their send times. Each response carries the number of the last tick that the primary
+// received, and how long the lease lasts from that tick's arrival.
 type ticks struct {
 	n  uint64
 	at [64]time.Duration // ring buffer of recent send times
@@ -28,7 +29,7 @@ func (t *ticks) next(now time.Duration) uint64 {
 	return t.n
 }
 
-// sentAt returns when tick n was sent. An unknown tick is treated as older than any lease.
+// sentAt returns when tick n was sent, or, if unknown, a time so early that the lease check fails.
 func (t *ticks) sentAt(n uint64) time.Duration {
 	if n == 0 || n > t.n || t.n-n >= uint64(len(t.at)) {
 		return -wire.MaxLease

@@ -13,7 +13,8 @@ func (c *call) hold() {
 	c.session.waiting = append(c.session.waiting, c)
 }
 
-// recheckHeld re-evaluates the held replies and wakes the calls that have a verdict.
+// recheckHeld re-evaluates the replies that were not yet safe to deliver, and wakes each call that
+// can now return or retry.
 func (s *session) recheckHeld() {
 	if len(s.waiting) == 0 {
 		return
@@ -31,7 +32,7 @@ func (s *session) recheckHeld() {
 	s.waiting = remaining
 }
 
-// await blocks until the held reply has a verdict or the call is canceled.
+// await blocks until the call's delayed reply is accepted or dropped, or the call is canceled.
 func (c *call) await() verdict {
 	timer := time.NewTimer(orderRequestDelay)
 	defer timer.Stop()
@@ -131,7 +132,7 @@ func (c *call) mayRetry() (v verdict, after <-chan struct{}) {
 	return verdictRetry, cl.changed
 }
 
-// awaitIsolation blocks a possible poison call until it can be retried alone.
+// awaitIsolation blocks a call suspected of crashing primaries until it can be retried alone.
 func (c *call) awaitIsolation() verdict {
 	cl := c.session.client
 	for {

@@ -15,7 +15,7 @@ type Steady struct {
 
 	behind bool          // the wall clock is behind last
 	from   int64         // the value of last when the wall clock fell behind
-	since  time.Duration // the value of elapsed at that time
+	since  time.Duration // the value of elapsed when the wall clock fell behind
 }
 
 // NewSteady returns a Steady that follows wall.

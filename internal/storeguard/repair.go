@@ -22,10 +22,10 @@ type Claim struct {
 // ErrDiverged means that the group was changed independently in two copies of the store.
 var ErrDiverged = errors.New("election: the group was changed independently in two copies of the store")
 
-// Reassert overwrites stale, an outdated record that was read from the underlying store, with the
-// primary's claim. The caller must have established that no member of its epoch has seen a later
-// one. Reassert refuses a record that is not an ancestor of the claim, because another primary may
-// have acknowledged writes under it.
+// Reassert repairs a rolled-back store by overwriting its record, stale, with the primary's state
+// c. The caller must have verified that no member of c's epoch has seen a later epoch. Reassert
+// fails if the record has diverged from c, because another primary may then have acknowledged
+// writes.
 func (g *Store) Reassert(ctx context.Context, stale election.State, c Claim) error {
 	want, err := g.planRepair(stale, c)
 	if err != nil {
@@ -39,9 +39,9 @@ func (g *Store) planRepair(stale election.State, c Claim) (election.State, error
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	want := g.newest
-	// An in-sync revision that this primary has neither read nor written comes from another
-	// primary. Either of the two may have been elected from a restored store. This one wins only if
-	// the operator has chosen it, by putting its epoch back after a rollback.
+	// If the in-sync set has a change that this primary neither read nor wrote, a second primary
+	// made it, and either one may have been elected from a restored store. Repair then only if the
+	// operator has chosen this primary, by restoring the record of its epoch after a rollback.
 	foreignChange := g.known.InSyncRevision > want.InSyncRevision && g.wroteAfter < want.InSyncRevision
 	chosen := g.rolledBackEpoch == c.Epoch && stale.Epoch == c.Epoch
 	switch latest := max(g.known.Epoch, stale.Epoch); {
@@ -57,8 +57,8 @@ func (g *Store) planRepair(stale election.State, c Claim) (election.State, error
 	return want, nil
 }
 
-// write runs a transaction that raises InSyncRevision above before.Revision. It records that lower
-// bound immediately, because the store may be rolled back before the next read.
+// write runs a transaction that changes the in-sync set. On success it records at once that
+// InSyncRevision exceeds before.Revision, to detect even a rollback before the next read.
 func (g *Store) write(ctx context.Context, op string, before election.State, transaction func() error) error {
 	err := transaction()
 	if err == nil || election.IsUnknown(err) {
@@ -82,7 +82,8 @@ func (g *Store) compareEpochs(before Version, s election.State) {
 	case s.Epoch < last.Epoch && before.Epoch == last.Epoch:
 		g.rolledBackEpoch = last.Epoch
 	case s.Epoch > last.Epoch && s.Epoch != g.divergedEpoch:
-		// Without a rollback, an election comes after every in-sync change of the previous epoch.
+		// An epoch is the store revision of its election. If the new epoch precedes or lacks a
+		// known change of the in-sync set, its primary was elected from a rolled-back store.
 		if diverged = s.InSyncRevision < last.InSyncRevision || int64(s.Epoch) <= last.InSyncRevision; diverged {
 			g.divergedEpoch = s.Epoch
 		}

@@ -60,8 +60,8 @@ const recheckInterval = 250 * time.Millisecond
 // Store switches to another group only if an operator has listed the known one in Group.Replaces.
 type Store struct {
 	election.Election
-	// OnDiverged, if set before the first use, is called once for each epoch that does not descend
-	// from the last trusted record. The error wraps ErrDiverged.
+	// OnDiverged, if set before the first use, is called once for each epoch whose primary was
+	// elected from a rolled-back copy of the store. The error wraps ErrDiverged.
 	OnDiverged func(error)
 
 	mu       sync.Mutex // guards the fields below
@@ -69,10 +69,10 @@ type Store struct {
 	inSync   []election.Member          // the in-sync set at version known; nil if unknown
 	newest   election.State             // the last accepted State
 	staleErr error                      // set by Watch
-	watches  map[chan struct{}]struct{} // signaled when Learn advances known; capacity 1
+	watches  map[chan struct{}]struct{} // one per Watch, capacity 1; signaled when Learn gets a newer version
 
 	wroteAfter      int64  // the revision that preceded this process's last possible write
-	rolledBackEpoch uint64 // the last epoch that the store was seen to lose
+	rolledBackEpoch uint64 // the latest epoch that a rollback removed from the store
 	divergedEpoch   uint64 // the last epoch that was reported to OnDiverged
 }
 
@@ -174,7 +174,7 @@ func (g *Store) RemoveInSync(ctx context.Context, epoch uint64, m election.Membe
 	return g.change(ctx, "remove in sync", func() error { return g.Election.RemoveInSync(ctx, epoch, m) })
 }
 
-// Handover implements election.Election. It validates seen without reading the store first.
+// Handover implements election.Election. It checks that seen is not stale, without a prior read.
 func (g *Store) Handover(
 	ctx context.Context, seen election.State, to election.Member, first uint64, removeFormer bool, raise election.Group,
 ) (epoch uint64, err error) {
@@ -267,7 +267,9 @@ type guardedWatch struct {
 // looks stale is confirmed with a read.
 func (w *guardedWatch) handle(ctx context.Context, s election.State) {
 	before, inSync := w.guard.baseline()
-	before.Revision, w.revision = w.revision, s.Revision // a Read's revision includes unrelated writes
+	// Compare s with the watch's previous revision, not with the last Read's. Writes to unrelated
+	// keys raise a Read's revision, which would make s look stale.
+	before.Revision, w.revision = w.revision, s.Revision
 	if before.check(s, inSync) != nil || w.staleErr != nil {
 		w.confirm(ctx)
 		return

@@ -14,8 +14,8 @@ import (
 // Effects provides side effects, goroutines and timers to a running handler.
 type Effects interface {
 	// Perform runs the effect on the primary and returns its logged result on every replica. An
-	// error is a status local to this replica, whose state is then unusable. ctx is canceled when
-	// the turn ends.
+	// error means that this replica could not obtain the result, so its state is no longer usable.
+	// ctx is canceled when the turn ends.
 	Perform(ctx context.Context, t *Turn, a *Effect) (EffectResult, error)
 	// Spawn runs f as a coroutine when the handler next blocks; wait blocks until f returns.
 	// InCoroutine reports whether such a coroutine is running.
@@ -68,8 +68,8 @@ type EffectResult struct {
 	NotExecuted     bool // the callee will never execute this call; retry it in a new session
 }
 
-// effectGuard rejects effects that a unary handler's plain goroutines start concurrently or after
-// the turn. It does not apply to goroutines started with understudy.Go.
+// effectGuard rejects a unary handler's side effect if another is running or the handler has
+// returned, as can happen with a go statement. Goroutines started with understudy.Go are exempt.
 type effectGuard struct {
 	mu     sync.Mutex // held during an effect
 	ended  atomic.Bool
@@ -124,11 +124,11 @@ func (p *Position) NextEffect(group uint64) (id string, number int) {
 	return fmt.Sprintf("%x-%d-%d-%d", group, p.order.First, p.order.OrderNum, p.effects), p.effects
 }
 
-// SkippedEffects is how many of a turn's effect numbers SkipEffects reserves.
+// SkippedEffects is how many side-effect numbers are reserved for a handler skipped after a crash.
 const SkippedEffects = MaxEffects / 2
 
-// SkipEffects reserves the numbers that a skipped handler may have used before it crashed. Handlers
-// that run later in the turn then reuse neither its idempotency keys nor its logged results.
+// SkipEffects advances the side-effect counter when a handler that crashed is skipped. Later
+// handlers for the same log entry then reuse neither its idempotency keys nor its logged results.
 func (p *Position) SkipEffects() {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -24,15 +24,15 @@ import (
 // on every replica.
 type Turn struct {
 	*Position
-	position Position // backs the embedded pointer, except in replicated streaming calls
+	position Position // storage for the embedded *Position; unused in replicated streaming calls
 	method   string
 	stream   Streaming // nil for unary methods
 	guard    effectGuard
 
 	// Effects is set before the handler runs. If it is nil, side effects are not replicated.
 	Effects Effects
-	// Group is the ID of the group whose turns this unary read blocks, or 0. Nested calls use it to
-	// detect deadlocks.
+	// Group is this replica's group ID in a read-only unary call, and otherwise 0. Such a call
+	// blocks the group's writes, so its nested calls carry the ID to detect deadlocks.
 	Group uint64
 
 	mu              sync.Mutex // guards the fields below, because a handler may start goroutines

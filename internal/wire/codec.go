@@ -5,7 +5,7 @@ import (
 	"sync"
 
 	"google.golang.org/grpc/encoding"
-	grpcproto "google.golang.org/grpc/encoding/proto" // registers the codec that ours is made of
+	grpcproto "google.golang.org/grpc/encoding/proto" // registers the proto codec, which ours wraps
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"

@@ -75,7 +75,7 @@ func marshalParts(req *pb.AttachRequest) ([][]byte, error) {
 		}
 	}
 	frames := req.Frames
-	req.Frames = nil // req belongs to the caller; only the frames are shared
+	req.Frames = nil // marshal the other fields; safe because no other goroutine uses req itself
 	buf, err := proto.MarshalOptions{}.MarshalAppend(buf, req)
 	req.Frames = frames
 	if err != nil {

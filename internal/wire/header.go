@@ -65,7 +65,7 @@ type Header struct {
 	Token                 uint64
 	*StreamFields         // nil for a unary call
 
-	inlineRun [1]orderstate.Announcement // backs SourceOrderInfo if it has one run
+	inlineRun [1]orderstate.Announcement // storage for a one-element SourceOrderInfo, to avoid an allocation
 }
 
 // StreamFields are the header fields of streaming calls. Parse fills them only if the caller has
@@ -78,7 +78,7 @@ type StreamFields struct {
 	BodyFollows, Resumable     bool
 }
 
-// Announce sets SourceOrderInfo to the single run a, without allocating.
+// Announce sets SourceOrderInfo to a single batch of order entries, without allocating.
 func (h *Header) Announce(a orderstate.Announcement) { h.SourceOrderInfo = append(h.inlineRun[:0], a) }
 
 // The numbers of the fields in header.proto.

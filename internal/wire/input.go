@@ -18,7 +18,7 @@ const MaxStreams = 1000
 // digests, so that all replicas interpret the message identically.
 type Input struct {
 	Type     pb.StreamMessageType
-	Stream   orderstate.SeqNum // the message that opened the call; 0 in that message
+	Stream   orderstate.SeqNum // seqNum of the call's first message; 0 in the first message itself
 	Number   uint64            // position among the call's inputs, from 1
 	Accepted uint64            // the last output that the caller has consumed
 	Caller   metadata.MD       // metadata visible to the handler; first input only

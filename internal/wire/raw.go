@@ -75,7 +75,8 @@ var rawMethods = protoiface.Methods{
 		if r.Header != nil {
 			message, r.HasHeader, r.Malformed = r.Header.FromMessage(in.Buf)
 		}
-		// Copy, because gRPC reuses its buffer and the log accounts only for the payload.
+		// Copy the payload: gRPC reuses its buffer, and the log's memory budget counts only the
+		// payload.
 		r.Bytes = append([]byte(nil), message...)
 		return protoiface.UnmarshalOutput{Flags: protoiface.UnmarshalInitialized}, nil
 	},

@@ -35,7 +35,8 @@ func TestRawPreservesBytes(t *testing.T) {
 	}
 }
 
-// The log retains Raw.Bytes but accounts only for the payload, and gRPC reuses the buffer.
+// Raw.Bytes must be a copy of the payload alone: gRPC reuses the receive buffer, and the log's
+// memory budget counts only the payload.
 func TestRawDoesNotRetainReceiveBuffer(t *testing.T) {
 	t.Parallel()
 	sealed := bytes.Repeat([]byte("s"), 4<<10)

@@ -77,7 +77,7 @@ func (s *Seal) Digest(id orderstate.MessageID, answeredUpTo orderstate.SeqNum, m
 	return m.digest(b, payload)
 }
 
-// DigestOpening binds the opening of a session to its nonce.
+// DigestOpening returns the MAC of a client's nonce, for the log entry that opens its session.
 func (s *Seal) DigestOpening(n orderstate.Nonce) uint64 {
 	m := s.macs.Get().(*mac)
 	defer s.macs.Put(m)
@@ -361,7 +361,7 @@ func RunsFromProto(rs []*pb.Run) ([]orderstate.Announcement, error) {
 	return as, nil
 }
 
-// Envelopes returns the envelopes of announcements.
+// Envelopes returns the epoch and orderNum range of each announcement, without its entries.
 func Envelopes(as []orderstate.Announcement) []orderstate.Envelope {
 	if len(as) == 0 {
 		return nil

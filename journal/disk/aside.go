@@ -10,7 +10,7 @@ import (
 )
 
 const (
-	asideFormat = "ahead-%d-%d-entries" // a sequence number, and the argument of SetAside
+	asideFormat = "ahead-%d-%d-entries" // a copy's directory: sequence number, entries that the group lacks
 	asideTemp   = "ahead" + nextSuffix  // a copy that is not complete yet
 )
 

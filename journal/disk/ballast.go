@@ -11,7 +11,7 @@ import (
 // ballast is a file that reserves disk space. It is deleted when a write finds the disk full, so
 // that the write can be retried instead of failing the journal.
 type ballast struct {
-	dir      directory // without the wrapFS layer
+	dir      directory // accessed directly, without the disk-full handling that wrapFS adds
 	released atomic.Bool
 }
 
@@ -30,7 +30,7 @@ func (b *ballast) wrapFS() vfs.FS {
 
 // reserve allocates the ballast. It does nothing if the disk is full or cannot preallocate.
 func (b *ballast) reserve() error {
-	// Preallocate even if the file exists, because a copied ballast has no blocks.
+	// Preallocate even if the file exists: copying a directory does not copy reserved disk space.
 	f, err := b.dir.fs.OpenReadWrite(b.dir.join(ballastName), vfs.WriteCategoryUnspecified)
 	if err == nil {
 		err = errors.Join(f.Preallocate(0, ballastSize), f.Close())
@@ -44,9 +44,10 @@ func (b *ballast) reserve() error {
 	return err
 }
 
-// restore reserves a released ballast again after a successful change, which may have freed space.
+// restore recreates a deleted ballast file after a journal update, which may have freed disk space.
+// change is the update's error; restore does nothing unless it is nil.
 func (b *ballast) restore(change error) {
 	if change == nil && b.released.Load() {
-		_ = b.reserve() // retried after the next change
+		_ = b.reserve() // on failure, the next call of restore tries again
 	}
 }

@@ -107,7 +107,7 @@ func (c *checkpointWriter) finish() (*checkpointFile, error) {
 	return &checkpointFile{c.number, c.size, c.crc.Sum32(), id}, c.err
 }
 
-// isCopy reports whether a checkpoint's file is known not to be the one that the journal wrote.
+// isCopy reports whether a checkpoint's file is a copy of the original. It returns false if unsure.
 func (d directory) isCopy(c *checkpointFile) bool {
 	id := fileID(d.join(checkpointsName, checkpointName(c.Number)))
 	return c.FileID != "" && id != "" && id != c.FileID

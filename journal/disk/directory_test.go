@@ -240,7 +240,7 @@ func checkFixture(t *testing.T, fs vfs.FS) {
 	}
 }
 
-// The directory must stay usable by the newer release.
+// Open rejects a directory written by a newer release, and leaves it usable by that release.
 func TestNewerFormatIsRejected(t *testing.T) {
 	t.Parallel()
 	fs := vfs.NewCrashableMem()
@@ -271,7 +271,8 @@ func TestUnrelatedDirectoryIsNotModified(t *testing.T) {
 	}
 }
 
-// This also holds inside an existing world-readable directory, such as one created by systemd.
+// Only the owner can read the journal's data, even inside an existing world-readable directory such
+// as one created by systemd.
 func TestFilePermissionsAreOwnerOnly(t *testing.T) {
 	t.Parallel()
 	for _, exists := range []bool{false, true} {

@@ -164,7 +164,8 @@ func TestFailedOperationIsNeverReportedDurable(t *testing.T) {
 	}
 }
 
-// allocatingOps can be retried after ENOSPC. A sync cannot, because it may have lost data.
+// allocatingOps lists the file operations that can be retried when the disk is full (ENOSPC). Sync
+// is excluded, because a failed sync may have lost data.
 var allocatingOps = []errorfs.OpKind{errorfs.OpCreate, errorfs.OpMkdirAll, errorfs.OpRename, errorfs.OpReuseForWrite,
 	errorfs.OpFileWrite, errorfs.OpFileWriteAt, errorfs.OpFilePreallocate}
 

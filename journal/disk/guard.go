@@ -39,8 +39,9 @@ type expectation struct {
 	info       os.FileInfo
 	open       io.ReaderAt // nil unless the journal is appending to the file
 	head, tail sample
-	// checked is the tail at the last check, if the file has grown since. Appending after a
-	// rollback produces a correct tail, but leaves a hole here.
+	// checked holds the bytes that ended the file at the last check, if it has grown since. If the
+	// file was overwritten by an older copy and then appended to, tail matches but checked does
+	// not.
 	checked sample
 	dirty   bool // written since the last check
 }
@@ -71,7 +72,7 @@ func newGuard(d directory) (*guard, error) {
 	g := &guard{FS: d.fs, dir: d.path, files: map[string]*expectation{}}
 	paths := []string{d.join(markerName), d.join(lockName), d.join(groupName)}
 	for _, sub := range []string{logName, checkpointsName} {
-		entries, _ := os.ReadDir(d.join(sub)) // a new journal has neither
+		entries, _ := os.ReadDir(d.join(sub)) // the subdirectories do not exist yet in a new journal
 		for _, e := range entries {
 			if e.Type().IsRegular() {
 				paths = append(paths, d.join(sub, e.Name()))
@@ -107,7 +108,7 @@ func (g *guard) addExisting(path string) error {
 	return err
 }
 
-// put replaces the expectation for a path, and returns the previous one. Either may be nil.
+// put sets the expected state of the file at path, and returns the previous one. Either may be nil.
 func (g *guard) put(path string, e *expectation) *expectation {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -195,7 +196,7 @@ func (g *guard) check(all bool) error {
 	return nil
 }
 
-// check returns an error unless path refers to the expected file, and the file has the samples.
+// check verifies that path still refers to the same file, and that the sampled bytes are unchanged.
 func (e *expectation) check(path string, samples ...*sample) error {
 	info, err := os.Stat(path)
 	switch {
@@ -210,7 +211,7 @@ func (e *expectation) check(path string, samples ...*sample) error {
 	if r == nil {
 		f, err := os.Open(path)
 		if errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE) {
-			return nil // a lack of descriptors is no evidence of a change
+			return nil // out of file descriptors: skip the check instead of failing the journal
 		}
 		if err != nil {
 			return err

@@ -70,7 +70,7 @@ func (h *head) read() (journal.Owner, state) {
 	return h.owner, h.state
 }
 
-// reset replaces the state.
+// reset replaces the journal's metadata with a single incarnation and the given checkpoint.
 func (h *head) reset(owner journal.Owner, incarnation uint64, checkpoint *checkpointFile) error {
 	return h.change(func(s *state) error {
 		*s = state{Incarnations: []uint64{incarnation}, Checkpoint: checkpoint}
@@ -132,7 +132,7 @@ func (h *head) change(edit func(*state) error) error {
 func (h *head) setOwner(owner journal.Owner) error {
 	switch has := h.owner; {
 	case owner.Group == 0:
-		return errors.New("disk: the owner has no group")
+		return errors.New("disk: the owner has no group ID; set journal.Owner.Group")
 	case has.Group == 0:
 		if err := h.dir.writeOwner(owner, h.durability); err != nil {
 			return err

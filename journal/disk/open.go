@@ -188,7 +188,7 @@ func (d directory) scan(durability string) (scanResult, error) {
 		return scanResult{}, err
 	}
 	if owner.Group == 0 && m.upTo > 0 {
-		return scanResult{}, d.asCorruption(errors.New("GROUP is missing"))
+		return scanResult{}, d.asCorruption(errors.New("file GROUP is missing"))
 	}
 	if owner.Group == 0 {
 		return scanResult{}, nil

@@ -20,13 +20,13 @@ type queue struct {
 	filled, syncRequested chan struct{} // capacity 1; wake flushLoop and writeLoop respectively
 }
 
-// entry is a record or a state change. Both consume a number.
+// entry is a queued record or metadata change. Both kinds are numbered in one sequence.
 type entry struct {
-	record [][]byte // in parts
+	record [][]byte // the record is the concatenation of these slices
 	change *change
 }
 
-// change replaces the state and discards the records up to a number.
+// change is an update that replaces the journal's metadata and discards the records up to upTo.
 type change struct {
 	state []byte
 	upTo  uint64
@@ -56,7 +56,7 @@ func (q *queue) add(record [][]byte) uint64 {
 	return q.append(entry{record: record})
 }
 
-// append numbers e and queues it, unless the journal has failed. The caller holds mu.
+// append assigns e the next number, and queues e unless the journal failed. The caller holds mu.
 func (q *queue) append(e entry) uint64 {
 	q.last++
 	if q.failure.get() != nil {

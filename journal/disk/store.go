@@ -41,14 +41,14 @@ func (d directory) options(f *failure, durability journal.Durability) *pebble.Op
 	opts := &pebble.Options{
 		FS: d.fs, Logger: f, MaxOpenFiles: 100, CacheSize: 1 << 20,
 		MemTableSize: memTableSize, MemTableStopWritesThreshold: 4,
-		// The first format that records sync offsets, to distinguish a torn tail from corruption.
+		// This Pebble format records sync offsets, which distinguish a torn write from corruption.
 		FormatMajorVersion: pebble.FormatWALSyncChunks,
 		EventListener: &pebble.EventListener{
 			BackgroundError: func(err error) { f.park(fmt.Errorf("disk: write log: %w", err)) },
-			DataCorruption:  func(pebble.DataCorruptionInfo) {}, // the read returns the error too
+			DataCorruption:  func(pebble.DataCorruptionInfo) {}, // ignored: the failing read also reports it
 		},
 	}
-	if durability == Async { // deferred syncs would make those offsets wrong; the durable index is used
+	if durability == Async { // Async defers syncs, so Pebble's sync offsets would be wrong; rely on durableIndex
 		opts.FormatMajorVersion = pebble.FormatWALSyncChunks - 1
 	}
 	opts.ApplyCompressionSettings(func() pebble.DBCompressionSettings { return pebble.DBCompressionNone })
@@ -75,7 +75,7 @@ func readStore(d directory) (*store, error) {
 	return openPebble(d, opts, f)
 }
 
-// openPebble calls pebble.Open in its own goroutine, because a failure parks that goroutine.
+// openPebble calls pebble.Open in a new goroutine, because an I/O error can block the call forever.
 func openPebble(d directory, opts *pebble.Options, f *failure) (*store, error) {
 	type result struct {
 		db  *pebble.DB
@@ -141,8 +141,8 @@ func (s *store) write(b *pebble.Batch) (ok bool) {
 	return s.failure.get() == nil
 }
 
-// appendRecord appends a length-prefixed record to a pack. An empty record is a placeholder for the
-// number of a state change.
+// appendRecord appends a length-prefixed record to pack, a group of records stored under one key. A
+// metadata change is stored as an empty record, so that the record numbers have no gaps.
 func appendRecord(pack []byte, parts ...[]byte) []byte {
 	size := 0
 	for _, part := range parts {
@@ -155,7 +155,7 @@ func appendRecord(pack []byte, parts ...[]byte) []byte {
 	return pack
 }
 
-// splitRecord returns the first record of a pack and the remainder.
+// splitRecord decodes the first length-prefixed record in pack, and also returns the rest of pack.
 func splitRecord(pack []byte) (record, rest []byte, err error) {
 	n, k := binary.Uvarint(pack)
 	if k <= 0 || n > uint64(len(pack)-k) {
@@ -164,13 +164,13 @@ func splitRecord(pack []byte) (record, rest []byte, err error) {
 	return pack[k : k+int(n) : k+int(n)], pack[k+int(n):], nil
 }
 
-// record is a stored record. data is empty for a placeholder.
+// record is a stored record. data is empty if the number belongs to a metadata change.
 type record struct {
 	number uint64
 	data   []byte
 }
 
-// records iterates over the records after above. A gap is an error.
+// records iterates over the records numbered higher than above. A missing number is an error.
 func (s *store) records(above uint64) iter.Seq2[record, error] {
 	return func(yield func(record, error) bool) {
 		err := s.scan(above, func(r record) bool { return yield(r, nil) })
@@ -221,7 +221,7 @@ func (s *store) scan(above uint64, yield func(record) bool) error {
 	return it.Error()
 }
 
-// compact deletes the records up to a number, except those that share a pack with later ones.
+// compact deletes the records up to upTo, except those stored under the same key as a later record.
 func (s *store) compact(b *pebble.Batch, upTo uint64) error {
 	it, err := s.db.NewIter(&pebble.IterOptions{LowerBound: recordKey(0), UpperBound: []byte("s")})
 	if err != nil {
@@ -234,7 +234,7 @@ func (s *store) compact(b *pebble.Batch, upTo uint64) error {
 	return b.DeleteRange(recordKey(0), append([]byte(nil), it.Key()...), nil)
 }
 
-// payloads iterates over the data of the records after above, skipping placeholders.
+// payloads is like records, but yields only the data and skips empty placeholder records.
 func (s *store) payloads(above uint64) iter.Seq2[[]byte, error] {
 	return func(yield func([]byte, error) bool) {
 		for r, err := range s.records(above) {

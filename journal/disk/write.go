@@ -6,7 +6,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// maxPackSize is the size in bytes above which the next record starts a new pack.
+// maxPackSize is the size in bytes above which no more records are packed into one Pebble value.
 const maxPackSize = 1 << 20
 
 // writer writes entries in Pebble batches. A state change gets its own batch after the earlier

@@ -158,8 +158,8 @@ func (g *group) checkHistory(history *ledger.Dump) cluster.Verdict {
 	return g.verdict
 }
 
-// nestedLedger returns the group's nested calls as the ledger of a client that may lose nothing.
-// The calls have no timestamps.
+// nestedLedger returns the group's calls to the downstream group as a client history, in which
+// every lost call is a violation. The calls have no timestamps.
 func (g *group) nestedLedger() cluster.Ledger {
 	l := cluster.Ledger{Client: g.name, Started: uint64(len(g.history.Entries)),
 		Calls: slices.Clone(g.history.NestedCalls)}

@@ -61,7 +61,7 @@ type op struct {
 	member    election.Member
 	displaces election.Member
 	slot      int  // index of a registration
-	ofSlot    bool // add the slot's member instead of member
+	ofSlot    bool // use the member of the registration at index slot instead of the member field
 	epoch     int  // how many epochs ago
 }
 
@@ -188,7 +188,8 @@ func (b *backend) apply(t *testing.T, ctx context.Context, o op) string {
 	}
 }
 
-// noteHeld clears s.holding if err shows that HoldNext has delayed a transaction.
+// noteHeld clears b.holding if err is an unknown outcome, which shows that the delay requested with
+// HoldNext has been applied to a transaction.
 func (b *backend) noteHeld(err error) {
 	if election.IsUnknown(err) {
 		b.holding = false

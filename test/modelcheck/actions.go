@@ -9,7 +9,7 @@ type action struct {
 	// optional marks faults and other actions that liveness must not depend on.
 	optional bool
 	other    bool   // the action belongs to the called group
-	number   uint16 // its index among the called group's actions
+	number   uint16 // if other is set, the action's index among those of the group that receives nested calls
 }
 
 type verb uint8
@@ -218,7 +218,8 @@ func (w *world) enabledSources(as []action) []action {
 		}
 		for i := range int8(w.scope.Replicas) {
 			if w.partitioned(i, node(j)) {
-				// Liveness requires healing only a partition from the primary.
+				// A client's partition from the primary must eventually heal; one from a backup may
+				// last forever.
 				as = append(as, action{do: heal, x: i, y: j, optional: w.record.primary != i})
 			} else if left.Partitions > 0 && w.alive(i) && w.inSync(i) && w.replicas[i].backup != nil {
 				as = append(as, action{do: partition, x: i, y: j, optional: true})
@@ -340,7 +341,8 @@ func (w *world) apply(a action) (to *world) {
 	return to
 }
 
-// settle performs the work that is modelled as atomic with the preceding step.
+// settle runs the follow-up work of every action within the same transition: journal writes,
+// acknowledgements, checkpoint adoption, stream outputs and log compaction.
 func (w *world) settle() {
 	if w.scope.Disks {
 		w.writeJournals()
@@ -507,7 +509,7 @@ func (w *world) deliver(from, to int8) {
 func (w *world) toSource(j, from int8, p *packet) {
 	switch p.kind {
 	case ack:
-		if w.isGroupClient(j) { // a new caller learns the epoch from any replica's welcome
+		if w.isGroupClient(j) { // a client that is another group's primary also learns the epoch from acknowledgements
 			w.enterEpoch(w.s(j), p.epoch)
 		}
 		w.s(j).state.Acknowledge(replicaName(from), p.epoch, p.k)

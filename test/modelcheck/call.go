@@ -56,7 +56,8 @@ func (w *world) messagesToResend(j int8) []message {
 	return w.sources[j].messages()
 }
 
-// reflect returns the announcements that s has not yet sent to a replica (FIG. 8).
+// reflect returns the order entries that client s has received from the primary and not yet
+// forwarded to the given replica, and marks them as forwarded (FIG. 8).
 func (w *world) reflect(s *source, to int8) []orderstate.Announcement {
 	list, now := s.state.Multicast(s.reflected[to])
 	s.reflected[to] = now
@@ -113,11 +114,11 @@ func (w *world) serve(j int8, i int) {
 		o.OrderNum = r.turnOf(m.MessageID)
 		w.logf("S%d has executed %s as %d", to+1, formatID(m.MessageID), o.OrderNum)
 	default:
-		if c.done { // it timed out, and later calls advanced the low-water mark
+		if c.done { // ignore a late request for a call that has already timed out
 			return
 		}
 		if w.isReplaced(j) {
-			c.done, c.effect.result = true, rejected // the calling group's next primary has made later calls
+			c.done, c.effect.result = true, rejected // the caller is a deposed primary whose successor has moved on
 			return
 		}
 		w.fail("S%d classified pending call %s as %v", to+1, formatID(m.MessageID), v)
@@ -133,7 +134,7 @@ func (w *world) serve(j int8, i int) {
 		w.multicast(to, r.primary.Push(r.primary.Stable()), []message{m})
 	}
 	if w.hasEffect(r.executed[o.OrderNum-1]) {
-		o.OrderNum++ // the reply depends on the effect result
+		o.OrderNum++ // the reply must also wait for the next entry, the side effect's result
 	}
 	r.replies = append(r.replies, pendingReply{j, m.SeqNum, o.OrderNum, p.k})
 	w.releaseReplies(to)
@@ -368,7 +369,8 @@ func (w *world) checkBackupError(i int8, err error) {
 	}
 }
 
-// execute runs all ready entries of a backup or of a takeover's tail.
+// execute runs on r all entries that are ready: those in a backup's log, or those that a new
+// primary has inherited from earlier epochs.
 func (w *world) execute(r *replica, messageOrder interface {
 	Next() (orderstate.Ordered, message, bool)
 }) {
@@ -399,8 +401,9 @@ func (w *world) acknowledge(i int8) {
 	}
 }
 
-// hasNew reports whether client j has an entry above k. A backup acknowledges only to an entry's
-// sender, because the recipients of its outputs are unknown until it is executed.
+// hasNew reports whether r's log has a request of client j after order number k. Only then does a
+// backup send that client an acknowledgement: it cannot know which other clients an entry affects
+// until it executes the entry.
 func (r *replica) hasNew(j int8, k orderNum) bool {
 	return slices.ContainsFunc(r.history().Above(k), func(o orderstate.Ordered) bool {
 		return o.Session == sessionOf(j)
@@ -425,7 +428,8 @@ func (w *world) receiveAck(i, from int8, p *packet) {
 	w.advance(i)
 }
 
-// advance unblocks primary i after a change of the stable point or the required set.
+// advance lets primary i start serving and send pending replies, if it now can. It is called when
+// the stable point or the set of replicas that must acknowledge entries changes.
 func (w *world) advance(i int8) {
 	w.startServing(i)
 	w.releaseReplies(i)

@@ -13,7 +13,7 @@ type chat struct {
 	flight   *packet // the output in transit
 	waiting  output  // received but not yet accepted
 	accepted []output
-	ticks    []uint8 // the send time of each tick, in scopes with Time
+	ticks    []uint8 // when the client sent each lease-timing message; only with Scope.Time
 }
 
 // output is a message that a turn sent on a stream.
@@ -57,7 +57,8 @@ func (r *replica) outputs(j int8) (turns []orderNum, running bool) {
 	return turns, running
 }
 
-// sendOutputs sends each idle client its next output, if that is not blocked.
+// sendOutputs makes primary i try to send the next stream output to each reachable client that has
+// accepted all earlier ones.
 func (w *world) sendOutputs(i int8) {
 	r := w.replicas[i]
 	if r.status != up || r.primary == nil || !r.serving {
@@ -75,7 +76,8 @@ func (w *world) sendOutputs(i int8) {
 	}
 }
 
-// sendOutput sends the output of turn k to client j, if it is not blocked.
+// sendOutput sends client j the stream output of entry k, unless primary i must still wait for the
+// backups' acknowledgements or its lease has expired.
 func (w *world) sendOutput(i, j int8, k orderNum) {
 	p, t := w.replicas[i].primary, w.replicas[i].executed[k-1]
 	number, members := p.Required()
@@ -87,7 +89,7 @@ func (w *world) sendOutput(i, j int8, k orderNum) {
 	case !p.CanReply(sessionOf(j), k) && !without(r11Outputs):
 		return
 	case w.scope.Level == Stable && t.session != sessionOf(j) && p.Stable() < k && !without(s12):
-		return // backups acknowledge only to the entry's sender
+		return // wait until entry k is stable: backups acknowledge it only to the client that sent it
 	default:
 		out.sealed = []orderstate.Announcement{seal(p.Multicast(sessionOf(j), 0, k, nil))}
 	}
@@ -232,7 +234,8 @@ func (w *world) atBarrier(donor *replica) bool {
 // leaseDuration is the primary lease in scopes with Time. The model has no clock drift.
 const leaseDuration = 2
 
-// tick is the latest lease-timing message that a replica received from a client, and its arrival.
+// tick holds the number and arrival time of a client's latest lease-timing message. The primary
+// reports its remaining lease relative to that arrival.
 type tick struct{ number, at uint8 }
 
 // leaseExpiry returns the end of the lease of replica i, assuming continuous renewal until deposed.
@@ -261,7 +264,8 @@ func (w *world) sendTick(j int8) {
 	w.send(node(j), s.primaryID, &packet{kind: clockTick, tick: uint8(len(s.chat.ticks))})
 }
 
-// reopenStream reopens the stream of client j, which also delivers a tick.
+// reopenStream reopens the stream of client j and drops the output in transit. With Scope.Time, the
+// opening request also serves as a lease-timing message (see sendTick).
 func (w *world) reopenStream(j int8) {
 	s := w.s(j)
 	if s.chat.flight = nil; w.scope.Time == 0 || !w.alive(s.primaryID) {

@@ -116,8 +116,9 @@ func (w *world) checkHoldsStable(i int8, r *replica) {
 	}
 }
 
-// checkAccepted checks that an accepted reply is from the client's epoch, that the client holds its
-// order, and at Stable that all in-sync replicas do.
+// checkAccepted checks a reply that client j has accepted. It must be from the client's epoch, and
+// the client must have all unstable order entries up to it. At level Stable, every live in-sync
+// replica must have those entries too.
 func (w *world) checkAccepted(j int8, reply orderstate.Reply) {
 	s := w.sources[j]
 	if reply.Epoch != s.state.Epoch() {
@@ -138,9 +139,10 @@ func (w *world) checkAccepted(j int8, reply orderstate.Reply) {
 	}
 }
 
-// checkNoLoss checks the accepted replies when replica i completes a takeover. Below Stable one may
-// be lost only if all holders of a message crashed or its session timed out; at Stable never. held
-// is the replica's history just before completion.
+// checkNoLoss checks that the takeover by replica i kept the calls whose replies clients accepted.
+// At level Stable none may be lost. At lower levels a call may be lost only if every process with a
+// needed request crashed, or the takeover timed out the client. held is the replica's history just
+// before the takeover completed.
 func (w *world) checkNoLoss(i int8, held *orderstate.History) {
 	if w.record.restored {
 		return // after an etcd rollback, losses need only be reported
@@ -178,8 +180,8 @@ func (w *world) checkLossAllowed(i, j int8, held *orderstate.History, accepted s
 	}
 }
 
-// survivor explains why entry k of epoch e should have been recovered. It returns "" if all copies
-// of its message were lost.
+// survivor describes a surviving copy from which a takeover could have recovered entry k of epoch
+// e. It returns "" if all copies of the entry's request were lost.
 func (w *world) survivor(s *source, held *orderstate.History, e epoch, k orderNum) string {
 	for _, r := range unsealAll(s.state.PendingRemoteOrder()) {
 		if r.Epoch != e || k < r.First || k > r.Last() {
@@ -233,7 +235,7 @@ func (w *world) pendingWork() string {
 	case w.scope.Disks && w.scope.Faults.LostDisks == 0 && w.allJoining():
 		return "all replicas are joining, and none is eligible"
 	case p.status != up, w.isRecovering(w.record.primary):
-		return "" // the scope has no epoch or candidate left
+		return "" // not a deadlock: the primary is down, and the scope's limits allow no further election
 	case p.backup != nil:
 		return fmt.Sprintf("S%d has not accepted the handover", w.record.primary+1)
 	case p.primary == nil && w.waitsForRecovery(w.record.primary):

@@ -87,7 +87,8 @@ func (w *world) checkEffectOrder(r *replica, next orderstate.Ordered) {
 	}
 }
 
-// executeTurn returns t, except in the mutant in which each replica runs the side effect itself.
+// executeTurn returns t unchanged, unless mutation testing makes every replica run side effects
+// itself. In that case it runs the effect and stores the new result in t.
 func (w *world) executeTurn(t turn) turn {
 	if w.scope.Effects && t.kind == orderstate.Request && t.seqNum == 1 && without(n1) {
 		t.result = w.recordEffect(effect{})
@@ -130,7 +131,8 @@ func (w *world) checkEffects(p *replica) {
 	}
 }
 
-// repliedAt reports whether entry k is message id or its effect result.
+// repliedAt reports whether the entry that r executed at order number k is request id, or the
+// result of that request's side effect.
 func (r *replica) repliedAt(id orderstate.MessageID, k orderNum) bool {
 	if int(k) > len(r.executed) {
 		return false

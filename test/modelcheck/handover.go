@@ -129,7 +129,7 @@ func (w *world) demote(i int8) {
 // acceptHandover starts the takeover of a backup that etcd names as the successor.
 func (w *world) acceptHandover(i int8) {
 	r, g := w.r(i), w.record
-	if without(r14Store) { // only a live former primary can report the epoch's start
+	if without(r14Store) { // deliberate bug: learn the epoch's start from the former primary instead of etcd
 		former := false
 		for n := range int8(w.scope.Replicas) {
 			former = former || w.alive(n) && w.replicas[n].handover.stage == proposed

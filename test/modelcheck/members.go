@@ -95,8 +95,8 @@ func (w *world) connect(a, b int8) {
 	}
 }
 
-// resendAttachments detaches all sessions of backup i at the primary, as a new stream does, and
-// resends the backup's attach and detach requests.
+// resendAttachments models a new replication stream: the primary forgets which clients are
+// connected to backup i, and the backup reports each of them again as connected or disconnected.
 func (w *world) resendAttachments(i, to int8) {
 	if !w.scope.Attaching || w.replicas[to].primary == nil {
 		return
@@ -152,7 +152,7 @@ func (w *world) connectSource(i, j int8) {
 
 // evict removes replica out from the in-sync set in etcd, and then from the required set.
 func (w *world) evict(i, out int8) {
-	if w.isRecovering(out) && without(d5) { // the mutant's new incarnation stays in-sync
+	if w.isRecovering(out) && without(d5) { // deliberate bug: leave the restarted replica in the in-sync set
 		w.release(i, out)
 		return
 	}
@@ -325,7 +325,8 @@ func (w *world) detach(i, j int8) {
 	}
 }
 
-// confirm handles a detach request: the primary sends its log, then the confirmation.
+// confirm handles a backup's report that a client has disconnected from it. Primary i sends that
+// backup its log, then confirms that the session is detached.
 func (w *world) confirm(i, to int8, p *packet) {
 	r := w.r(i)
 	if r.primary == nil {
@@ -349,7 +350,8 @@ func (w *world) heal(i, j int8) {
 	w.connect(i, node(j))
 }
 
-// helloEpoch returns the epoch that s acknowledges to backups, or 0 in scopes without Attaching.
+// helloEpoch returns the epoch that client s acknowledges when it connects to a backup. It is 0
+// unless Scope.Attaching is set.
 func (w *world) helloEpoch(s *source) epoch {
 	if !w.scope.Attaching {
 		return 0
@@ -357,7 +359,8 @@ func (w *world) helloEpoch(s *source) epoch {
 	return s.state.Epoch()
 }
 
-// helloBackups sends the epoch and retained data of client j to all backups, skipping index but.
+// helloBackups sends the epoch and retained data of client j to every live backup, except the one
+// whose index is the second argument.
 func (w *world) helloBackups(j, but int8) {
 	s := w.sources[j]
 	for i := range int8(w.scope.Replicas) {
@@ -387,7 +390,8 @@ func (w *world) attach(i, j int8) {
 	}
 }
 
-// attachAll attaches the sessions at backup i. Without Attaching, the primary is updated directly.
+// attachAll reports to the primary which clients are connected to backup i. Unless Scope.Attaching
+// is set, it updates the primary directly instead of sending packets.
 func (w *world) attachAll(i int8) {
 	r := w.r(i)
 	for j := range int8(w.scope.Sources) {

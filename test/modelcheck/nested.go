@@ -47,7 +47,7 @@ type calledGroup struct {
 type calledState struct {
 	world *world
 	as    []action
-	to    []uint32 // successor by action; 0, the initial state, means not computed yet
+	to    []uint32 // ID of the state that each action leads to; 0 if not computed yet
 }
 
 func newCalledGroup(scope *Scope) *calledGroup {
@@ -182,8 +182,8 @@ func (w *world) admitCaller(i, j int8) bool {
 	return true
 }
 
-// reportedHeld returns the HeldUpTo that client j sends. A calling group sends 0, because its next
-// primary may hold less.
+// reportedHeld returns the order number up to which client j reports having all entries. A client
+// that is itself a group reports 0, because its next primary may have fewer entries.
 func (w *world) reportedHeld(j int8) orderNum {
 	if w.isGroupClient(j) && !without(n3Holds) {
 		return 0
@@ -282,8 +282,8 @@ func (r *replica) resultAt(k orderNum) uint64 {
 	return h | 1<<63
 }
 
-// checkPiggyback checks that a reply to a calling group omits only entries that its current primary
-// holds.
+// checkPiggyback checks that the order entries r, sent with the reply to a nested call, leave no
+// gap: every earlier entry must be stable or already held by the calling group's current primary.
 func (w *world) checkPiggyback(i int8, o pendingReply, r run) {
 	s := w.sources[o.source]
 	if w.isGroupClient(o.source) && w.replicas[i].caller == o.source && s.state.Epoch() == r.Epoch &&
@@ -293,7 +293,8 @@ func (w *world) checkPiggyback(i int8, o pendingReply, r run) {
 	}
 }
 
-// releaseReplyEarly is a mutant that advances the low-water mark before the result is stable.
+// releaseReplyEarly injects a bug for mutation testing: the calling group lets the called group
+// discard the reply to a nested call before the caller has replicated that result.
 func (w *world) releaseReplyEarly(j int8, i int) {
 	if s := w.sources[j]; w.isGroupClient(j) && without(n4) && w.replicas[s.primaryID].primary != nil {
 		w.r(s.primaryID).primary.Classify(s.calls[i].message.MessageID, s.calls[i].message.SeqNum)

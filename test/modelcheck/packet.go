@@ -22,7 +22,7 @@ type (
 type kind uint8
 
 const (
-	frame         kind = iota // client to replica: messages and reflected announcements
+	frame         kind = iota // client to replica: requests, and order entries forwarded from the primary
 	hello                     // client to replica: all retained data, on a new stream
 	request                   // client to primary: an RPC
 	reply                     // primary to client: the RPC's reply
@@ -56,11 +56,11 @@ type packet struct {
 	session session
 	table   []orderstate.Start
 	runs    []run
-	sealed  []orderstate.Announcement // runs sent to or from a client
+	sealed  []orderstate.Announcement // encoded order entries sent to or from a client
 	list    []message
 	turn    turn  // an output's turn, or the last effect result that a reply depends on
-	tick    uint8 // a tick number
-	left    uint8 // the remaining lease at the arrival of that tick
+	tick    uint8 // number of a client's lease-timing message
+	left    uint8 // the primary's remaining lease when the client's message numbered tick arrived
 }
 
 func (p *packet) appendTo(b []byte) []byte {
@@ -101,7 +101,7 @@ func appendRun(b []byte, r run) []byte {
 	return b
 }
 
-// seal encodes a run as an announcement, without a MAC.
+// seal encodes consecutive order entries in the form sent to clients. The model omits the MAC.
 func seal(r run) orderstate.Announcement {
 	return orderstate.Announcement{Envelope: r.Envelope, Sealed: appendRun(nil, r)}
 }

@@ -111,7 +111,7 @@ type replica struct {
 	ticked        [maxSources]tick     // in scopes with Time
 	handover      handover
 	recovering    bool // restarted from disk, and not yet part of an epoch
-	logIncomplete bool // peers may have more on disk; cleared once it has caught up
+	logIncomplete bool // restarted, and may lack entries that peers have on disk; cleared once it has caught up
 	disk          disk
 	pulled        checkpoint // received from a donor, but not adopted yet
 	effectResult  uint64     // the current turn's result, not ordered yet
@@ -214,7 +214,7 @@ type call struct {
 	flight  *packet
 	waiting orderstate.Reply
 	effect  turn // the last effect result that the reply depends on
-	lost    bool // a later epoch dropped the call, and that was already checked
+	lost    bool // a takeover lost this completed call, and checkNoLoss has already examined the loss
 }
 
 // source is an unreplicated client.

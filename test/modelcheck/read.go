@@ -71,9 +71,10 @@ func (w *world) isServing(i int8) bool {
 	return r.primary != nil && r.serving && !w.awaitsEffect(r) && (w.undisputed(i) || without(r124Calls))
 }
 
-// canServeRead reports whether primary i can serve a read of client j. A backup that has the
-// session detached could take over without waiting for it or for the lease. So that backup must
-// hold the observed entries and still be in this epoch, which is equivalent to ordering the read.
+// canServeRead reports whether primary i can serve a read of client j. A backup that is
+// disconnected from the client could take over without waiting for the client or the lease. To
+// prevent stale reads, such a backup must have every entry that the read observes and still be in
+// this epoch.
 func (w *world) canServeRead(i, j int8) bool {
 	r := w.replicas[i]
 	if r.primary == nil || w.awaitsEffect(r) || !r.serving && !(without(r14Reads) && r.handover.stage > 0) ||
@@ -149,7 +150,8 @@ func (w *world) acceptRead(j int8) {
 	}
 }
 
-// forgetLost exempts the entries after n, which a takeover dropped, from the stale-read check.
+// forgetLost records that a takeover lost the entries after n, so that a read which does not
+// observe them is not reported as stale.
 func (w *world) forgetLost(n orderNum) {
 	if n >= w.record.accepted {
 		return

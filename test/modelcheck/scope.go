@@ -77,11 +77,12 @@ type Faults struct {
 	Depositions int
 	// Evictions remove a live replica from the in-sync set.
 	Evictions int
-	// Skips make a takeover time out a live session.
+	// Skips is how often a takeover may stop waiting for a client that is still alive.
 	Skips int
 	// Restores roll etcd back, so that an evicted replica is in-sync again.
 	Restores int
-	// Aborts end a streaming call, and Barriers allow a checkpoint.
+	// Aborts and Barriers limit how many stream aborts and checkpoint barriers the primary may
+	// order.
 	Aborts, Barriers int
 	// Handovers counts attempts, whether or not they succeed.
 	Handovers int

@@ -269,7 +269,7 @@ func (w *world) sendStart(i, to int8) {
 		kind: epochStart, epoch: p.Epoch(), first: p.First(), stable: p.Stable(),
 		table: slices.Clone(p.History().Starts()), runs: []run{p.Push(p.Stable())}, list: w.held(i),
 	}
-	if w.scope.Attaching { // the start may arrive without the entries
+	if w.scope.Attaching { // use two packets, so that the epoch's start can arrive without the entries
 		push := &packet{kind: push, epoch: p.Epoch(), stable: p.Stable(), runs: start.runs, list: start.list}
 		start.runs, start.list = nil, nil
 		w.send(i, to, start)

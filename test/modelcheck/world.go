@@ -98,7 +98,8 @@ func (w *world) setLink(at int, packets []*packet) {
 // node returns the node number of a client. Replicas have the numbers below maxReplicas.
 func node(source int8) int8 { return maxReplicas + source }
 
-// between returns the index of a link. Client pairs map to 0, which is always empty.
+// between returns the index of the packet queue from one node to another. Clients never send to
+// each other, so a pair of clients maps to queue 0, which is always empty.
 func between(from, to int8) int {
 	switch {
 	case to < maxReplicas:
@@ -123,7 +124,8 @@ func replicaNumber(n name) int8 { return int8(n[1] - '1') }
 // partitionBit returns the bit for a client and a replica in record.partitions.
 func partitionBit(source, replica int8) uint16 { return 1 << (int(source)*maxReplicas + int(replica)) }
 
-// maxSessions is below maxSources because the third client resumes the second one's session.
+// maxSessions is the maximum number of client sessions. It is below the number of clients because
+// the second and third clients, a calling group's successive primaries, share one session.
 const maxSessions = 2
 
 // sessionOf returns a client's session. The sessions are opened by the first entries.
@@ -166,7 +168,7 @@ func (w *world) send(from, to int8, p *packet) {
 		return
 	}
 	if from < maxReplicas && to < maxReplicas && w.isRecovering(to) && p.kind != newEpoch {
-		return // addressed to the previous incarnation
+		return // drop the packet: it was meant for the process that ran before the restart
 	}
 	at := between(from, to)
 	packets := w.links[at].packets

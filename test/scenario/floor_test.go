@@ -222,8 +222,8 @@ func TestReplicasStayEligibleBelowMinInSync(t *testing.T) {
 	}
 }
 
-// A write is only in the journal of a former primary, which stays eligible. Its successor must not
-// report that the write will never be executed.
+// A write is only in the journal of a crashed primary, which may be elected again and execute it.
+// The new primary must therefore not reject the client's retry as never executed.
 func TestRetryWaitsForRetainedFormerPrimary(t *testing.T) {
 	for _, first := range []int{0, 1} {
 		for _, lost := range []bool{false, true} {
@@ -449,8 +449,9 @@ func TestRepeatedEvictionDelaysReadmission(t *testing.T) {
 	})
 }
 
-// A backup that fails with the primary is still registered during the election. It is no reason
-// to remove the former primary from the in-sync set.
+// The primary and a backup crash together, and the backup is still registered in etcd during the
+// election. The new primary must not rely on that backup to satisfy MinInSync, and so must keep the
+// former primary in the in-sync set.
 func TestFormerPrimaryStaysEligibleAfterDoubleFailure(t *testing.T) {
 	runFloor(t, "journal", 3, registerLedger, func(t *testing.T, g floorGroup) {
 		g.Crash(2)

@@ -105,7 +105,8 @@ func TestIsolatedBackupIsEvicted(t *testing.T) {
 	}
 }
 
-// Backups that lost their clients earlier must not conclude that the group has none.
+// The backups are disconnected from the client and then from the primary. They must be evicted,
+// instead of assuming that the group has no clients and deposing the healthy primary.
 func TestBackupsIsolatedInTwoStepsAreEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 3, registerLedger, understudytest.Logger(verbose))

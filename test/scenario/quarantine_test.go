@@ -88,7 +88,7 @@ func TestQuarantineAppliesToRecoverFrom(t *testing.T) {
 		d.promote(1)
 		d.conn = d.Dial("another")
 		d.wantGuests("Ann")
-		d.Kill(1) // before its disk goes away
+		d.Kill(1) // stop the replica before the test's cleanup shuts down its disk
 	})
 }
 
@@ -192,7 +192,7 @@ func TestStaleDirectoryDefersToQuarantinedPeer(t *testing.T) {
 					d.restart(release1, 1)
 					stale := disk.Snapshot()
 					defer stale.Crash()
-					d.add(31*time.Second, "Ann") // now in a checkpoint
+					d.add(31*time.Second, "Ann") // wait long enough for a checkpoint to include this write
 					d.add(time.Second, "Bob")
 					d.PowerCut(0, 1)
 					time.Sleep(3 * time.Second)
@@ -215,7 +215,7 @@ func TestStaleDirectoryDefersToQuarantinedPeer(t *testing.T) {
 					}
 					d.awaitReady(0, 1)
 					d.wantGuests(want)
-					d.Kill(1) // before its disk goes away
+					d.Kill(1) // stop the replica before the test's cleanup shuts down its disk
 				})
 			})
 		}

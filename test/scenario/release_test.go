@@ -273,7 +273,7 @@ func TestReleaseRollbackAfterReplayMismatch(t *testing.T) {
 		d.start(r, 1, 2)
 		time.Sleep(10 * time.Second) // a takeover waits this long for the third replica
 		d.wantRefusal(1)
-		time.Sleep(30 * time.Second) // neither age nor a graceful stop may checkpoint this state
+		time.Sleep(30 * time.Second) // no periodic or shutdown checkpoint may save the mismatched state
 		d.stop(1, 2)
 		d.start(release1, 0, 1, 2)
 		d.awaitReady(0, 1, 2)

@@ -131,9 +131,9 @@ func (c *rollbackTest) awaitElection() {
 	time.Sleep(10 * time.Millisecond) // let the watches deliver the change
 }
 
-// The group changes its record in an older copy of the store, which was missing only unrelated
-// revisions. The original is then restored, without that change. Chaos seed 3410553514 found the
-// eviction case.
+// The store is replaced by an older copy with the same group record, and the group then changes
+// that record. Restoring the original store undoes the change, so the primary must repair the
+// record. Chaos seed 3410553514 found the eviction case.
 func TestPrimaryRepairsRolledBackStore(t *testing.T) {
 	for name, change := range map[string]func(c *rollbackTest) (after func()){
 		"eviction": func(c *rollbackTest) func() {

@@ -190,7 +190,7 @@ func (v *verifier) checkLostReply(c Call, at int) {
 		v.checkFenced(c)
 	}
 	accepted := c.Ended
-	if c.Buffered { // the client may have accepted it long before Recv returned it, and before DataLoss
+	if c.Buffered { // use the start time: the reply may have been buffered before DataLoss was reported
 		accepted = c.Began
 	}
 	loss := v.rec.Loss

@@ -24,7 +24,7 @@ func (p *Plan) stallBackups() {
 		return
 	}
 	if slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.Kind == isolate }) {
-		return // such a plan needs a healthy primary
+		return // plans with an isolate fault need a healthy primary
 	}
 	p.Level, p.MinInSync = understudy.Stable, min(oneOf(d, 2, 2, 2, 3), p.Replicas)
 	at, stall := d.between(50*time.Millisecond, p.HealAt-longest), d.between(700*time.Millisecond, longest)

@@ -279,7 +279,7 @@ func draw(seed uint64, live bool) Plan {
 // drawStreams adds streaming calls to the workload.
 func (p *Plan) drawStreams(d rng) {
 	p.StreamWorkers, p.CancelPct = oneOf(d, 1, 1, 2), oneOf(d, 0, 10, 30)
-	if p.Scope != Backup && !p.Hostile { // those plans check latency
+	if p.Scope != Backup && !p.Hostile { // no slow receivers in plans that check latency
 		p.SlowRecvPct = oneOf(d, 0, 2, 10)
 	}
 }
@@ -308,7 +308,7 @@ func (p *Plan) drawDetachedSession(d rng) {
 		for _, b := range backups {
 			faults = append(faults, Fault{At: at + time.Millisecond, Kind: "reset", Hosts: []string{client, b}})
 		}
-		if d := newRNG(p.Seed, 3); d.percent(50) { // before the backups receive the client's last entries
+		if d := newRNG(p.Seed, 3); d.percent(50) { // fail the primary before backups have the last entries
 			then = at + time.Millisecond + d.between(300*time.Microsecond, 10*time.Millisecond)
 		}
 	}

@@ -73,7 +73,7 @@ type run struct {
 	defect   string        // Upgrade.Defect for replicas that start from now on
 
 	first, second         *run  // the other group, if there is one
-	started, healed, over phase // the other group waits for these
+	started, healed, over phase // points of this run that the other group's run waits for
 	processes             int   // number of replica processes started
 
 	mu        sync.Mutex // guards the fields below
@@ -400,7 +400,7 @@ func (r *run) record(failures *failureRecorder) Record {
 			rec.Replicas = append(rec.Replicas, r.cluster.State(i).(*Service).snapshot())
 			r.coverage.replica(r.cluster.Replica(i).Status())
 		}
-		if r.second == nil { // otherwise nested call results use order numbers too
+		if r.second == nil { // with a second group, nested call results would inflate this count
 			r.coverage.add("a session's end was replicated",
 				int(r.cluster.Replica(0).Status().Executed)-len(rec.Replicas[0].Ledger)-
 					r.coverage.Counts()["opened session"]-r.coverage.Counts()[retriedOrdered])

@@ -24,7 +24,7 @@ func (p *Plan) addStaleDirectories() {
 		return
 	}
 	if slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.Kind == isolate }) {
-		return // such a plan needs a healthy primary
+		return // plans with an isolate fault need a healthy primary
 	}
 	p.Faults = slices.DeleteFunc(p.Faults, func(f Fault) bool { return f.At >= p.HealAt })
 	for i, f := range p.Faults {

@@ -138,7 +138,7 @@ func (s *activeStream) sendAll(d rng, opensSession bool, stop <-chan struct{}) {
 		}
 		_ = s.stream.SendMsg(wrapperspb.String(text(Request{ID: s.ID, A: from, B: 1 + d.Int64N(300)})))
 		select {
-		case <-stop: // the requested entries may never be written
+		case <-stop: // cancel, because the ledger entries that the call awaits may never be written
 			s.cancel()
 		case <-s.stream.Context().Done():
 		}

@@ -1,7 +1,7 @@
 package simnet
 
-// HalfOpen makes the existing connections between two hosts silently drop all data and closes, like
-// a NAT that has lost its state. New connections are not affected.
+// HalfOpen makes the existing connections between two hosts silently stop delivering data and EOF,
+// like a NAT that has lost its state. New connections are not affected.
 func (n *Network) HalfOpen(a, b string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

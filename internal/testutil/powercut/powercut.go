@@ -211,7 +211,8 @@ func rebuild(root, record, dir string, sizes map[int]int64, dirs map[string]map[
 			return err
 		}
 		if path := filepath.Join(root, dir, name); int64(len(content)) <= sizes[number] {
-			err = os.Link(filepath.Join(record, strconv.Itoa(number)), path) // a copy would look like a backup
+			// Link the file, because the journal would treat a copy as restored from a backup.
+			err = os.Link(filepath.Join(record, strconv.Itoa(number)), path)
 		} else {
 			err = os.WriteFile(path, content[:sizes[number]], 0o600)
 		}

@@ -14,8 +14,8 @@ import (
 const (
 	// NoChecksum marks an entry whose checksum is unknown.
 	NoChecksum uint64 = 0
-	// deferredChecksum marks an entry whose output depends on the results of side effects. The
-	// checksum belongs to the last of those results, so that a failover loses both or neither.
+	// deferredChecksum marks an entry whose handler ran side effects. Its real checksum is stored
+	// at the entry of the last effect result, so a failover cannot keep it and lose that result.
 	deferredChecksum uint64 = 2
 )
 
@@ -42,7 +42,7 @@ type output struct {
 
 // add adds a message, given its CRC, and the status code that accompanies it.
 func (o *output) add(crc uint32, message []byte, code uint32) {
-	const spread = 0x9e3779b1 // keeps a change of code from offsetting a change of length
+	const spread = 0x9e3779b1 // scales the status code, so that a change in message length cannot cancel it out
 	o.failed = o.failed || code != 0
 	o.exact += crc + code*spread
 	sum := uint32(len(message)) + code*spread
@@ -73,15 +73,15 @@ func (m *Machine) endTurn(k orderstate.OrderNum, method *string) {
 		m.report(Result{OrderNum: k, Method: r.Method, Checksum: deferredChecksum})
 		r.OrderNum = last
 	}
-	if r.OrderNum > m.reported { // several stream aborts can precede the same effect result
+	if r.OrderNum > m.reported { // report each entry once, even if several stream aborts share an effect result
 		m.reported = r.OrderNum
 		m.report(r)
 	}
 	m.Digests.endTurn(k, method)
 }
 
-// endedWithoutEffect reports whether the primary completed the current turn of r without a further
-// side effect. The replay must then neither wait for a result nor perform the effect.
+// endedWithoutEffect reports whether the primary finished the entry being replayed without another
+// side effect. If so, the replay must neither wait for an effect's result nor perform the effect.
 func (er *effectRunner) endedWithoutEffect(r *replayState) bool {
 	e := &(*r.turns)[r.current]
 	if n := len(e.results); n > 0 {
@@ -93,7 +93,7 @@ func (er *effectRunner) endedWithoutEffect(r *replayState) bool {
 
 func (m *Machine) report(r Result) {
 	switch {
-	case m.effects.interrupted: // no other replica would produce this output
+	case m.effects.interrupted: // ignore the checksum: the handler's side effect was interrupted only on this replica
 	case m.effects.replay == nil:
 		m.Checksums.Put(r.OrderNum, r.Checksum)
 	case m.Verify != nil:
@@ -109,8 +109,8 @@ type ChecksumLog struct {
 	values []uint64
 }
 
-// checksumSlack is how many checksums outlive their entries. An entry can leave the log before its
-// checksum has been sent or journaled.
+// checksumSlack is how many checksums are kept for entries already compacted from the log, because
+// those checksums may not have been sent or journaled yet.
 const checksumSlack = 1 << 13
 
 func (l *ChecksumLog) last() orderstate.OrderNum { return l.base + orderstate.OrderNum(len(l.values)) }
@@ -122,7 +122,7 @@ func (l *ChecksumLog) Last() orderstate.OrderNum {
 	return l.last()
 }
 
-// maxGap is the largest gap that Put fills: twice the entries that a replica's log can hold.
+// maxGap limits how many skipped entries Put pads with NoChecksum. It is twice the log's capacity.
 const maxGap = 1 << 19
 
 // Put stores the checksums of consecutive entries. It never replaces a known checksum.

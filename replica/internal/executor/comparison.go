@@ -71,8 +71,8 @@ func (d *Mismatch) merge(later *Mismatch) *Mismatch {
 	return d
 }
 
-// Compare starts a comparison with a peer. A mismatch older than the retained digests is reported
-// only to a joiner, which can fetch the correct state immediately.
+// Compare starts comparing d with a peer's digests. A mismatch older than the retained digests is
+// reported only if this replica is joining, because it can then fetch the correct state at once.
 func (d *Digests) Compare(joiner bool) *Comparison { return &Comparison{own: d, joiner: joiner} }
 
 // CompareAfter starts a comparison with a peer that has the same sum at entry k.
@@ -80,8 +80,8 @@ func (d *Digests) CompareAfter(k orderstate.OrderNum) *Comparison {
 	return &Comparison{own: d, upTo: k}
 }
 
-// Receive stores the peer's sums for FindMismatch. A single sum does not replace pending sums, but
-// a per-entry list does.
+// Receive stores a peer's running digest sums, which end at entry last, for FindMismatch. Sums that
+// still await comparison are replaced only by a list of several sums, not by a single one.
 func (c *Comparison) Receive(last orderstate.OrderNum, sums []uint64) error {
 	if len(sums) == 0 {
 		return nil

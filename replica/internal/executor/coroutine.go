@@ -49,14 +49,14 @@ type coroutineOwner interface {
 type scheduler struct {
 	turns         *sequencer                // notified of the running method, for the watchdog
 	trackIDs      bool                      // record goroutine IDs, for tests
-	running       atomic.Pointer[coroutine] // the goroutine that swaps this to nil must yield
+	running       atomic.Pointer[coroutine] // the active coroutine; the goroutine that clears it must yield
 	afterLateExit func()                    // called after a coroutine has exited outside a turn
 	afterRun      func()                    // completes the side effects that a coroutine started
 	ready         []*coroutine              // runnable, in FIFO order
 	waiting       []*coroutine              // blocked on conditions, in FIFO order
 	lastWaitSeq   uint64
 
-	beforeRun func(*coroutine) // may abandon the coroutine; optional
+	beforeRun func(*coroutine) // optional hook called before a coroutine resumes; may prevent it from running
 }
 
 // runAll runs coroutines until none is runnable. Ready coroutines run before those whose condition
@@ -162,7 +162,7 @@ func (s *scheduler) park(c *coroutine, reason string, enqueue func()) bool {
 	enqueue()
 	for {
 		c.yield(struct{}{})
-		if c.done { // an unmanaged goroutine was released by the exit of c
+		if c.done { // c has exited, so the caller must be a goroutine that user code started with the go statement
 			return false
 		}
 		s.running.Store(c) // the turn holder is blocked in c.next

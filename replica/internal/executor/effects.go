@@ -56,7 +56,7 @@ type effectRunner struct {
 	done       chan *pendingEffect              // delivers the results of effects performed locally
 	spawned    []*coroutine                     // started by the current unary handler
 	sessions   map[string]turn.Session          // this group's client sessions with other groups
-	announcers map[string]func(turn.EffectInfo) // by session; known once this replica has executed a call in it
+	announcers map[string]func(turn.EffectInfo) // by session used here: notifies the called group of a new primary
 	timers     timers
 	busy       map[string]bool // sessions with a call in progress
 
@@ -103,9 +103,9 @@ func (r *replayState) reportDone(upTo int) {
 	}
 }
 
-// consumeResult assigns the next unconsumed effect result to the running entry. e is nil if the
-// batch has none, and ok is false if none can follow. It skips control entries, because stream
-// aborts that are ordered together precede all their results.
+// consumeResult assigns the batch's next unused side effect result to the running entry. e is nil
+// if there is none; ok is false if a request or a session opening comes first. Other entries are
+// skipped, because a batch of stream aborts is logged before any of its effect results.
 func (r *replayState) consumeResult() (e *Entry, ok bool) {
 	for i := r.n; i < len(*r.turns); i++ {
 		switch e := &(*r.turns)[i]; {
@@ -274,9 +274,9 @@ func (er *effectRunner) deliverResult(ctx context.Context) {
 	}
 	if err != nil {
 		switch {
-		case errors.Is(err, errUnexpectedEffect): // the quarantine withholds replies until it is resolved
+		case errors.Is(err, errUnexpectedEffect): // record a replay mismatch, which quarantines this replica
 			er.digests.output.defect = "a side effect that the primary did not perform"
-		case ctx.Err() == nil && er.log != nil: // ctx ends if a goroutine outlives its handler
+		case ctx.Err() == nil && er.log != nil: // the wait failed, and not just because the handler has returned
 			er.log.AbandonEffect()
 			er.interrupted = true
 		}
@@ -290,7 +290,7 @@ func (er *effectRunner) deliverResult(ctx context.Context) {
 	p, res := decodeResult(e.Logged.Body.(*Body).Payload)
 	i := slices.IndexFunc(er.pending, func(a *pendingEffect) bool { return uint64(a.number) == p.GetEffectIndex() })
 	if i < 0 && p.GetEffectIndex() <= turn.SkippedEffects && er.pending[0].number > turn.SkippedEffects {
-		return // the result belongs to a skipped task
+		return // ignore the result: it belongs to a poison entry that an operator has skipped
 	}
 	if i < 0 { // the digest comparison also detects this
 		er.complete(er.pending[0], errUnexpectedEffect)
@@ -341,13 +341,13 @@ func (er *effectRunner) start(ctx context.Context, p *pendingEffect) {
 	}
 	p.started = true
 	if p.waiter != nil {
-		ctx = context.Background() // ctx covers only the handler's own effect
+		ctx = context.Background() // a coroutine started this effect, so the caller's ctx must not cancel it
 	}
 	p.info.Retry = er.replay != nil
 	p.info.EpochCtx, p.info.Epoch = er.log.EpochContext()
 	effectCtx, stop := context.WithCancel(p.info.EpochCtx)
 	unhook := context.AfterFunc(ctx, stop)
-	full := er.resultBytes >= er.log.EffectQuota() && !p.info.Retry // a retry may already have run
+	full := er.resultBytes >= er.log.EffectQuota() && !p.info.Retry // retries are exempt: they may have run already
 	go func() {
 		defer stop()
 		defer unhook()
@@ -415,7 +415,7 @@ func (unaryOwner) isAborted() bool   { return false }
 // Schedule implements turn.Effects.
 func (er *effectRunner) Schedule(t *turn.Turn, at int64, method string, message []byte) error {
 	err := er.timers.add(t.Session(), t.OrderNum(), at, method, message)
-	if err != nil { // a handler that ignores the error must still differ from one that set the timer
+	if err != nil { // add the failure to the digest, so that replicas detect it even if the handler ignores the error
 		er.digests.addEffect(1)
 		er.digests.output.unordered++
 	}
@@ -471,7 +471,8 @@ func encodeResult(a *pendingEffect, maxBytes int) []byte {
 	switch size := len(p.Message) + len(p.Status); {
 	case err != nil:
 		return encodeResult(&pendingEffect{number: a.number, result: turn.EffectResult{SessionEnded: res.SessionEnded,
-			Err: status.Errorf(codes.Internal, "understudy: malformed side effect metadata: %v", err)}}, maxBytes)
+			Err: status.Errorf(codes.Internal,
+				"understudy: marshal side effect response metadata: %v", err)}}, maxBytes)
 	case size > maxBytes:
 		return encodeResult(&pendingEffect{number: a.number, result: turn.EffectResult{SessionEnded: res.SessionEnded,
 			Err: status.Errorf(codes.ResourceExhausted,

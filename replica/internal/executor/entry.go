@@ -8,7 +8,7 @@ type Body struct {
 	Payload []byte
 }
 
-// streamReply returns the reply log's record for a stream message. Only the opening has one.
+// streamReply returns a placeholder for the reply log if b opens a stream, and nil otherwise.
 func (b *Body) streamReply(k orderstate.OrderNum) *Reply {
 	if b.Method == "" {
 		return nil

@@ -40,7 +40,7 @@ func (m *Machine) Fingerprint() (f *Fingerprint, err error) {
 		}
 		var local []byte
 		if st.resume.state != nil {
-			local, _ = Marshal(st.resume.state) // a value that cannot be encoded is in no snapshot either
+			local, _ = Marshal(st.resume.state) // ignore the error: a snapshot could not include this value either
 			local = wire.Canonical(st.resume.state, local)
 		}
 		f.library = fmt.Appendln(f.library, st.openedAt, len(st.in.queue), st.out.count(), sha256.Sum256(local))

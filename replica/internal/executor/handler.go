@@ -205,8 +205,8 @@ func (h handler) Wait(cond func() bool) error {
 		return errNoTurn
 	}
 	owner := c.owner.(*Stream)
-	// During a restore, cond is not evaluated until all handlers have restarted. The exception is a
-	// handler that was already past its condition: it must proceed before those of newer streams.
+	// During a restore, cond is not evaluated until all handlers have restarted, unless this one
+	// had passed the Wait before the checkpoint. It must then continue ahead of newer streams.
 	mayPoll := !owner.resume.active || owner.resume.pastCondition && c == owner.coroutines[0]
 	for ; !mayPoll || !cond(); mayPoll = true {
 		if owner.abortErr != nil {

@@ -183,8 +183,8 @@ func (m *Machine) Read(rpc context.Context, i *Invocation, seen orderstate.Order
 	return m.app.call(WithCaller(t.ReadContext(rpc), i.Caller), t, reply, i)
 }
 
-// MaxBatch and maxBatchTime limit the entries that a backup replays without releasing the turn.
-// Other users of the turn wait for at most that time plus one handler.
+// MaxBatch and maxBatchTime limit how many entries a backup replays, and for how long, before it
+// releases the turn (the state lock). Others wait at most maxBatchTime plus one handler's run time.
 const (
 	MaxBatch     = 32
 	maxBatchTime = 10 * time.Millisecond
@@ -202,7 +202,7 @@ func (m *Machine) Replay(ctx context.Context, turns *[]Entry, executed func([]En
 	defer func() {
 		m.effects.replay = nil
 		m.turnTime.Add(m.effects.excludeWait(m.app.clock() - began))
-		for r.n < len(*turns) && (*turns)[r.n].consumed { // the state already reflects these results
+		for r.n < len(*turns) && (*turns)[r.n].consumed { // count the effect results that handlers used as executed
 			r.n++
 		}
 		r.reportDone(r.n)

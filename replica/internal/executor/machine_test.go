@@ -336,7 +336,7 @@ func TestTimerQuotaPerSession(t *testing.T) {
 	}
 }
 
-// One group's name may be a prefix of another's.
+// Dropping the old sessions with group "bank" must keep those with "bank@eu", despite the prefix.
 func TestNewEpochDropsOnlyTargetGroupSessions(t *testing.T) {
 	t.Parallel()
 	out := newMachine(new(lineStore)).effects

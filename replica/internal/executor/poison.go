@@ -16,8 +16,8 @@ import (
 // TaskKind is the origin of a Task.
 type TaskKind string
 
-// Timers and cleanups are not identified by the log entry that triggers them: if they crash the
-// primary before that entry is replicated, the next primary orders a different entry.
+// The kinds of task. The ID of a timer or cleanup does not depend on the entry that triggers it,
+// because a crash can lose that entry and the next primary then orders a different one.
 const (
 	CallTask    TaskKind = "call"    // a logged request, or a logged message of a streaming call
 	TimerTask   TaskKind = "timer"   // the call that a timer makes
@@ -29,8 +29,8 @@ const (
 type Task struct {
 	Kind   TaskKind
 	Method string
-	// OrderNum is that of the request, of the turn that scheduled the timer, or of the stream's
-	// opening.
+	// OrderNum is the log position of the request (CallTask), of the entry that scheduled the timer
+	// (TimerTask), or of the message that opened the stream (CleanupTask).
 	OrderNum orderstate.OrderNum
 	Time     int64 // when a call was ordered, in microseconds since 1970
 
@@ -91,8 +91,8 @@ func (m *Machine) admitTimer(t *pb.Timer) bool {
 		details: [2]uint64{t.GetNumber(), uint64(t.GetAt())}})
 }
 
-// replayInput is streams.deliver under the guard. Skipping a message aborts its streaming call, and
-// the handler cleans up as usual. After a skipped opening the handler never starts.
+// replayInput delivers a logged stream message. If the Guard skips the message, its streaming call
+// is aborted and the handler cleans up as usual, or never starts if the message opened the call.
 func (m *Machine) replayInput(method *Method, o orderstate.OrderInfo, payload []byte) *Stream {
 	st := m.streams.deliver(method, o, payload) // runs no user code yet
 	if st == nil || m.admitCall(o, st.Method.Name) {
@@ -106,7 +106,8 @@ func (m *Machine) replayInput(method *Method, o orderstate.OrderInfo, payload []
 	return st
 }
 
-// admitCleanup consults the guard when the handler of an aborted call is first about to resume.
+// admitCleanup asks the Guard, once per aborted streaming call, whether the handler may resume to
+// clean up. If not, the call ends without running the handler again.
 func (m *Machine) admitCleanup(c *coroutine) {
 	st, ok := c.owner.(*Stream)
 	if !ok || st.abortErr == nil || st.cleaning || st.out.hasEnded() {

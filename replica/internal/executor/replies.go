@@ -23,7 +23,7 @@ type Reply struct {
 	st   *spb.Status // nil on success
 	size int         // bytes charged to the reply log
 
-	canonical []byte // Payload as it counts in the digest; released at the end of the turn
+	canonical []byte // canonical encoding of Payload, which the digest hashes; freed at the end of the turn
 }
 
 // tombstone returns a Reply that records only an order number. It stands for a discarded reply or

@@ -412,7 +412,7 @@ func TestRestoreResumesAllHandlersBeforeEvaluatingConditions(t *testing.T) {
 		id := understudy.StreamID(ctx)
 		r.members[id] = stream
 		defer delete(r.members, id)
-		if id != 3 { // a guest
+		if id != 3 { // every stream but the first just waits for one message
 			_, err := receive(stream)
 			return err
 		}
@@ -442,7 +442,7 @@ func TestRestoreResumesAllHandlersBeforeEvaluatingConditions(t *testing.T) {
 	}
 }
 
-// The order must hold even if an older handler passes through a Wait as it resumes.
+// Handlers must resume oldest stream first, even if the older one calls Wait while it resumes.
 func TestRestoreResumesHandlersInOpeningOrder(t *testing.T) {
 	t.Parallel()
 	handle := func(r *chatState, stream grpc.ServerStream) error {
@@ -457,7 +457,7 @@ func TestRestoreResumesHandlersInOpeningOrder(t *testing.T) {
 			}
 		}
 		if len(r.members) == 0 {
-			r.members[0] = stream // the host
+			r.members[0] = stream // the first handler to get here receives every stream's messages
 		}
 		for {
 			line, err := receive(stream)

@@ -38,7 +38,7 @@ type Stream struct {
 	writers    []*coroutine // blocked in Send
 	resume     resumeState
 
-	cleaning bool // the guard was consulted about the handler's cleanup
+	cleaning bool // Guard.Enter has already decided whether the aborted handler may resume to clean up
 }
 
 // resumeState is used to resume a handler from a checkpoint.
@@ -63,7 +63,7 @@ type streamRuntime struct {
 	draining bool          // the state is being discarded, so side effects are rejected
 
 	guard     Guard
-	skippedAt int64 // the recorded time of the last turn that skipped a cleanup; 0 if none did
+	skippedAt int64 // timestamp of the last entry at which the Guard skipped an aborted handler's cleanup, or 0
 }
 
 func newStreamRuntime(app *App, d *Digests, effects *effectRunner) *streamRuntime {
@@ -74,7 +74,7 @@ func newStreamRuntime(app *App, d *Digests, effects *effectRunner) *streamRuntim
 	return rt
 }
 
-// runHandlers runs all runnable handlers, and then wakes the senders of dirty streams.
+// runHandlers runs all runnable handlers, then wakes the Sender of each stream that has changed.
 func (rt *streamRuntime) runHandlers() {
 	rt.runAll()
 	rt.guard.Leave()

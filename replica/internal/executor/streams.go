@@ -159,8 +159,8 @@ func (ss *streams) applyControl(o orderstate.OrderInfo, secret []byte) {
 	}
 	ss.position.Reset(o, secret)
 	if o.Kind == orderstate.Abort {
-		// A batch of aborts precedes all its side effect results in the log. If a cleanup in this
-		// batch was skipped, the remaining handlers must not consume its results.
+		// Aborts with the same timestamp are logged before all their side effect results. If one
+		// handler's cleanup was skipped, keep the others from taking its results as their own.
 		if ss.skippedAt != 0 && ss.skippedAt == o.Time {
 			ss.position.SkipEffects()
 		}

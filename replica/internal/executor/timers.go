@@ -88,8 +88,8 @@ func (ts *timers) charge(t *pb.Timer, sign int) {
 	ts.usage[t.GetSession()] = usage
 }
 
-// recomputeLast derives last from the pending timers. A checkpoint contains only those, and a
-// restored replica must assign the same numbers as the others.
+// recomputeLast sets ts.last to the highest number of a pending timer. A checkpoint contains only
+// pending timers, and a restored replica must number new timers as the others do.
 func (ts *timers) recomputeLast() {
 	ts.last = 0
 	for _, t := range ts.all {

@@ -29,7 +29,7 @@ type backup struct {
 	recovering bool    // restarted from its journal and not caught up yet
 
 	primaryClients int  // sessions connected to the primary, as it last reported
-	replaysEarly   bool // it has no primary, and verifies its log before it campaigns
+	replaysEarly   bool // the primary is lost, and this backup replays its log to verify it before campaigning
 
 	staleness Staleness // evidence that the recovered journal is outdated
 }
@@ -49,8 +49,8 @@ func newBackup(m *Member, b *orderstate.Backup, start *pb.EpochStart) *backup {
 	}
 }
 
-// isAttachable reports whether a client has acknowledged the epoch and is not penalized. A client
-// sends all its order entries before it acknowledges an epoch.
+// isAttachable reports whether a client may count as connected to this backup. It must have no
+// active fetchPenalty, and have acknowledged the epoch, which it does after sending its entries.
 func (bk *backup) isAttachable(cs *ClientStream) bool {
 	if cs == nil || cs.acknowledged < bk.state.Epoch() {
 		return false
@@ -76,14 +76,14 @@ func (bk *backup) attachAll() {
 	}
 }
 
-// maybeAttach attaches the session if it qualifies, and notifies the primary.
+// maybeAttach marks an eligible session as connected to this backup, and notifies the primary.
 func (bk *backup) maybeAttach(cs *ClientStream) {
 	if bk.isAttachable(cs) && bk.state.Attach(cs.session) {
 		bk.m.upstream.queueAttach(cs.session)
 	}
 }
 
-// detach asks the primary to detach a session.
+// detach asks the primary to treat session s as disconnected from this backup.
 func (bk *backup) detach(s orderstate.Session) {
 	if number, ok := bk.state.Detach(s); ok {
 		bk.m.upstream.queueDetach(s, number)
@@ -119,8 +119,8 @@ const (
 	maxPenalty       = time.Minute
 )
 
-// recordFetches penalizes the connected sessions whose requests must be fetched. It does not count
-// the requests in before, which the previous round has counted.
+// recordFetches counts, per session, the requests that this backup must fetch from the primary, and
+// temporarily detaches a session that causes too many. The IDs in before were already counted.
 func (bk *backup) recordFetches(ids []orderstate.MessageID, before map[orderstate.MessageID]bool) {
 	now := bk.m.Clock()
 	counted := map[orderstate.Session]bool{}
@@ -149,7 +149,8 @@ func (bk *backup) recordFetches(ids []orderstate.MessageID, before map[orderstat
 	}
 }
 
-// expirePenalties reattaches the sessions whose penalty has ended.
+// expirePenalties reattaches the sessions that were temporarily detached because this backup had to
+// fetch their requests from the primary too often, once that period has ended.
 func (bk *backup) expirePenalties() {
 	now := bk.m.Clock()
 	for n, s := range bk.penalties {
@@ -269,7 +270,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		ch.Changes = started
 		bk.start, bk.replaysEarly = s, false
 		bk.m.dropSuperseded(bk.history())
-		bk.m.raiseLevel(understudy.Level(s.GetLevel()) - 1) // the update from etcd may arrive later
+		bk.m.raiseLevel(understudy.Level(s.GetLevel()) - 1) // adopt the primary's level without waiting for etcd
 		bk.m.raiseProtocol(s.GetProtocol())
 		bk.attachAll()
 		u.scheduleAck()

@@ -108,9 +108,9 @@ func (m *Member) AcceptBackup(
 	return pr.addStream(other, hello, cancelStream), nil
 }
 
-// hasFormerIncarnation reports whether a joiner's former incarnation is in-sync and has a journal.
-// It must be evicted first: the joiner may overwrite the journal, on which recovery after a power
-// failure would depend. A retained incarnation is exempt, because the new journal can recover it.
+// hasFormerIncarnation reports whether a joiner's former incarnation must be evicted first, because
+// it is in-sync and the joiner may overwrite its journal, which power failure recovery would need.
+// One kept in-sync only for MinInSync is exempt, because the new journal can recover it.
 func (m *Member) hasFormerIncarnation(joiner election.Member) bool {
 	return m.writer.journal != nil && m.role.peerSet().contains(func(p *peer) bool {
 		return p.member.Name == joiner.Name && p.member != joiner && p.stage.isMember() && !p.retained
@@ -144,8 +144,8 @@ func (pr *Primary) addStream(
 	if bs.isJoining() {
 		bs.sent = pr.state.History().CompactedTo() // compaction stops here until the joiner is in-sync
 		if tr.hasRetained() {
-			// The joiner may replace a retained journal, so its state must include every
-			// acknowledged write. The unstable log may also be too large for its queue.
+			// Start the joiner at the log's end. It may overwrite a failed member's journal, so it
+			// needs every acknowledged write. Unstable entries could also overflow its queue.
 			bs.sent = pr.state.Last()
 		}
 		bs.keptAbove = bs.sent
@@ -202,14 +202,14 @@ func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error
 			return false, nil
 		}
 		if pr.Tracker.onProbation(bs) {
-			bs.keptAbove = k // allow compaction, or the log would fill up during the probation
+			bs.keptAbove = k // keep compacting the log while the joiner's admission is delayed, or it would fill up
 			m.notify(changes{compactable: true})
 			return false, nil
 		}
 		if bs.lastRecv-bs.restoredAt < HeartbeatTimeout && !pr.Tracker.allAttached(bs) {
-			return false, nil // replies to clients not yet connected to the joiner would wait for it
+			return false, nil // let clients connect to the joiner first, or admitting it would delay their replies
 		}
-		// Membership order rule: a joiner is required before it becomes eligible for election.
+		// Require the joiner's acknowledgements before it can be elected (membership order rule).
 		p.stage = stageRequired
 		m.notify(changes{Changes: pr.state.Require(p.id)})
 		admit = true
@@ -232,7 +232,7 @@ func (bs *BackupStream) Next() (parts []*pb.ReplicateResponse, last *pb.Replicat
 	last.TurnTimeUs = proto.Uint64(uint64(bs.Primary.m.Executor.TurnTime() / time.Microsecond))
 	last.Clients = uint32(len(bs.Primary.m.clients.bySession))
 	last.IsSuccessor = bs.Primary.Handover.to == bs
-	if bs.Primary.served { // until then its own state may prove to be the wrong one
+	if bs.Primary.served { // send no digests before serving: the primary's own state may still prove wrong
 		bs.sendDigests(bs.Primary.m.Executor.Digests, last)
 	}
 	bs.sendChecksums(last)
@@ -283,13 +283,13 @@ func (bs *BackupStream) FinishAdd(err error) (settled bool) {
 		p.stage = stageInSync
 		p.stream.enqueue(0).InSync = true
 		pr.Tracker.removeFormer(p)
-		signal(pr.Tracker.Departures) // retained members may be evicted now
+		signal(pr.Tracker.Departures) // failed members that were kept for MinInSync may be evicted now
 		m.Log.Info("added joiner to the in-sync set", "joiner", p.member.String())
 		m.notify(changes{compactable: true, state: true})
 	case err != nil && election.IsUnknown(err) && p.stream == bs:
 		return false
 	case err == nil || election.IsUnknown(err):
-		p.stage = stageInSync // the write may have succeeded, so an eviction is needed
+		p.stage = stageInSync // etcd may list the joiner, so treat it as in-sync until it is evicted
 		bs.out.cancel(errors.New("replica: the joiner disconnected or etcd is unreachable"))
 	default:
 		m.Log.Warn("failed to add joiner to the in-sync set", "joiner", p.member.String(), "err", err)

@@ -89,7 +89,8 @@ func TestUnorderedFramesAreBoundedForEachSession(t *testing.T) {
 	}
 }
 
-// A frame that is already ordered is exempt from the quota, because execution waits for it.
+// A backup keeps a request beyond the session's quota if the primary has already ordered it,
+// because execution cannot continue without it.
 func TestAnnouncedFrameIsKept(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
@@ -254,7 +255,7 @@ func TestSendQueuesAreBounded(t *testing.T) {
 	}
 }
 
-func TestSentRunsFreeQueueQuota(t *testing.T) {
+func TestSentOrderEntriesNoLongerCountAgainstQueueLimit(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
 	cs := &ClientStream{m: m, bound: true, out: newOutbox[pb.AttachResponse](nil, func(err error) {

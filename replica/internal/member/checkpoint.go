@@ -12,7 +12,7 @@ import (
 // ErrNoState is returned by FinalSnapshot on a replica that does not execute entries.
 var ErrNoState = errors.New("replica: a passive backup has no state of its own to checkpoint")
 
-var errUnconfirmed = errors.New("replica: the state is not confirmed by the primary")
+var errUnconfirmed = errors.New("replica: the state is not confirmed by the primary to match its own")
 
 // HasLog reports whether there are entries after the journal's checkpoint.
 func (m *Member) HasLog() bool {
@@ -22,10 +22,10 @@ func (m *Member) HasLog() bool {
 	return h != nil && h.Last() > m.writer.checkpointAt
 }
 
-// FinalSnapshot captures the state of a replica that is stopping, and returns it with the journal
-// position that it replaces. It waits for execution within the context that limit returns, and up
-// to HeartbeatTimeout for confirmation. If only the confirmation fails, it returns the snapshot
-// with the error.
+// FinalSnapshot captures the state of a stopping replica, and returns it with the journal position
+// that it covers. The context from limit bounds the wait for pending entries to execute. It then
+// waits up to HeartbeatTimeout until they are stable and their output matches the primary's. If
+// only that wait fails, it returns both the snapshot and the error.
 func (m *Member) FinalSnapshot(
 	ctx context.Context, limit func() (context.Context, func()),
 ) (*executor.Snapshot, JournalPosition, error) {
@@ -51,8 +51,8 @@ func (m *Member) AwaitConfirmed(ctx context.Context, state *executor.Snapshot) e
 	return m.awaitConfirmed(ctx, state, 0)
 }
 
-// ConfirmDonation is AwaitConfirmed for a donor that runs another release than its primary. A
-// passive backup cannot verify the state that it receives.
+// ConfirmDonation waits until a snapshot for a peer is verified (see AwaitConfirmed), if this
+// backup and the primary run different builds. A passive recipient could not verify it itself.
 func (m *Member) ConfirmDonation(ctx context.Context, state *executor.Snapshot) error {
 	m.mu.Lock()
 	bk := m.backup()
@@ -64,8 +64,8 @@ func (m *Member) ConfirmDonation(ctx context.Context, state *executor.Snapshot) 
 	return m.awaitConfirmed(ctx, state, 0)
 }
 
-// awaitConfirmed also waits until the entries up to stable are stable. It polls, because signalling
-// each comparison would slow down replication.
+// awaitConfirmed is like AwaitConfirmed, but also waits for the stable point to reach stable. It
+// polls, because a wake-up after each digest comparison would slow down replication.
 func (m *Member) awaitConfirmed(ctx context.Context, state *executor.Snapshot, stable orderstate.OrderNum) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -111,7 +111,8 @@ func (cs *ClientStream) Receive(req *pb.AttachRequest) error {
 	return m.clients.setOpenStreams(cs.session, req.GetOpenStreams())
 }
 
-// handleControl processes order requests, completed calls, pings, ticks and epoch acknowledgements.
+// handleControl processes the control fields of a client's message: requests for order entries,
+// reports of completed calls, pings, heartbeats and epoch acknowledgements.
 func (cs *ClientStream) handleControl(req *pb.AttachRequest) {
 	if w := req.GetOrderRequest(); w != nil {
 		cs.handleOrderRequest(w)
@@ -129,7 +130,7 @@ func (cs *ClientStream) handleControl(req *pb.AttachRequest) {
 	}
 	cs.m.suspicion.addWitness(cs.session, req.GetWitness())
 	if cs.ticks.record(req.GetTick(), cs.m.Clock()) {
-		cs.m.notify(changes{state: true}) // stream outputs may be waiting for this tick
+		cs.m.notify(changes{state: true}) // wake the stream outputs that wait for a recent client heartbeat
 	}
 	e := orderstate.Epoch(req.GetAcknowledgedEpoch())
 	if e <= cs.acknowledged {
@@ -209,8 +210,8 @@ func (cs *ClientStream) sendEpochStart(start *pb.EpochStart, set *pb.RequiredSet
 // maxClientRun limits a batch of order entries sent to a client, so that it fits in one chunk.
 var maxClientRun = wire.MinEntries(wire.ChunkSize)
 
-// announce queues the entries of r that this stream has not carried yet. All entries before r must
-// be stable, held by the client, or already announced.
+// announce queues for the client the order entries of r that this stream has not carried yet. All
+// entries before r must be stable, held by the client, or already queued.
 func (cs *ClientStream) announce(r orderstate.Run) {
 	if cs.announced >= r.First {
 		_, r = splitRun(r, int(min(cs.announced, r.Last())-r.First+1))
@@ -327,7 +328,8 @@ func (cs *ClientStream) sendPeriodicUpdate() {
 		return
 	}
 	info := cs.m.clients.known[cs.session]
-	if info == nil || info.relayFrom == 0 || cs.checkIdle(cs.m.Clock()) { // or its next reply carries it
+	// A low-rate client that is still active gets the stable point with its next reply instead.
+	if info == nil || info.relayFrom == 0 || cs.checkIdle(cs.m.Clock()) {
 		cs.sendStable(pr.state)
 	}
 }

@@ -53,7 +53,7 @@ type ClientStream struct {
 	session orderstate.Session // 0 for a new session, until the stream is bound
 	out     outbox[pb.AttachResponse]
 
-	frames        orderstate.SeqNum // highest frame that may be acknowledged
+	frames        orderstate.SeqNum // highest request seqNum that this replica may acknowledge to the client
 	newest        orderstate.SeqNum // highest complete frame received
 	lastFrameAt   time.Duration     // when new request data last arrived
 	fetchingSince time.Duration     // when this backup began to fetch the session's requests, or 0

@@ -56,7 +56,7 @@ func (bk *backup) receiveDigests(u *Upstream, resp *pb.ReplicateResponse) error 
 // compareDigests compares the output of the entries executed so far with the primary's.
 func (bk *backup) compareDigests() {
 	c := &bk.compared
-	if c.with == nil || bk.resync.paused() { // the sums are about to be replaced
+	if c.with == nil || bk.resync.paused() { // do not compare during a resync, which resets the local digests
 		return
 	}
 	before, wanted := c.with.UpTo(), c.needsHistory()
@@ -98,8 +98,8 @@ func (bk *backup) reportMismatch(d *executor.Mismatch) {
 	if another && !d.Significant { // protobuf varies the text of its errors between builds
 		return
 	}
-	// Blame this build only if the state was not already suspect and the entry is recent. An older
-	// entry may also predate the primary's build.
+	// Mark the two builds as incompatible only if no earlier mismatch explains this one and the
+	// entry is recent. A different build than the primary's may have executed an older entry.
 	if another && d.Last > c.since && c.Quarantine.evidence().state == nil {
 		c.Quarantine.setRelease(d)
 	}

@@ -35,7 +35,7 @@ func (m *Member) AwaitEffect(ctx context.Context, turns []executor.Entry, replay
 			m.notify(changes{state: true})
 		}
 		switch {
-		case m.ctx.Err() != nil: // the handler may be on an error path that no other replica takes
+		case m.ctx.Err() != nil: // run no effect after shutdown: only this replica's handler may have requested it
 			return turns, m.effectWaitError(ctx)
 		case pr == nil && !replaying:
 			m.end(errHandoverDuringEffect)

@@ -79,7 +79,7 @@ func errWrongToken(s orderstate.Session) error {
 
 func errMinInSync(have, want int) *RejectedError {
 	return &RejectedError{pb.RejectReason_REJECT_REASON_UNDER_REPLICATED, codes.Unavailable,
-		fmt.Sprintf("understudy: %d replicas are in-sync, MinInSync is %d", have, want)}
+		fmt.Sprintf("understudy: too few replicas are in-sync: have %d, MinInSync is %d", have, want)}
 }
 
 func errLogFull(log int, memory *budget.Budget) error {

@@ -69,7 +69,7 @@ func (tr *Tracker) floorError() error {
 	}
 	err := errMinInSync(tr.available(), tr.m.MinInSync)
 	if tr.peers.contains(func(p *peer) bool { return p.retained && !p.inEpoch }) {
-		return err // that member may have an earlier attempt of the call in its log
+		return err // not a definite "not executed": the failed member's log may hold an earlier attempt of the call
 	}
 	return err.GRPCStatus().Err()
 }
@@ -106,8 +106,8 @@ func (tr *Tracker) checkOpen() error {
 	return nil
 }
 
-// isEstablished reports whether a client may have received the number of a session. Sessions of
-// earlier epochs always count, because a failed member can keep the stable point below them.
+// isEstablished reports whether the opening of session s may have been confirmed to its client: its
+// entry is stable, or is from an earlier epoch, where a failed member can keep it unstable.
 func (pr *Primary) isEstablished(s orderstate.Session) bool {
 	return orderstate.OrderNum(s) <= max(pr.state.Stable(), pr.state.First()-1)
 }
@@ -123,7 +123,8 @@ func (tr *Tracker) applyFloor(failed []FailedMember, now time.Duration) (evict [
 		}
 		if p.retained && !p.revoked && p.inEpoch && tr.hasAcknowledged(p, tr.pr.state.First()-1) {
 			p.retained = false
-			tr.m.Log.Info("retained member resumed", "member", p.member.String())
+			tr.m.Log.Info("retained member resumed acknowledging entries after its failure",
+				"member", p.member.String())
 			tr.m.notify(changes{state: true})
 		}
 		if !p.retained && !p.evictionUnknown {
@@ -152,7 +153,7 @@ func (tr *Tracker) applyFloor(failed []FailedMember, now time.Duration) (evict [
 	return evict
 }
 
-// retain keeps a failed member in the in-sync set. The primary may start serving without it.
+// retain keeps a failed member in-sync for MinInSync. A new primary may start serving without it.
 func (tr *Tracker) retain(p *peer, cause error) {
 	p.retained = true
 	tr.m.Log.Warn("failed member retained; calls stop until it resumes or another replica joins",
@@ -160,14 +161,15 @@ func (tr *Tracker) retain(p *peer, cause error) {
 	tr.m.notify(changes{Changes: tr.pr.state.Exempt(p.id), state: true})
 }
 
-// revoke records that a retained member was removed from etcd before it had a replacement. It stays
-// in the required set, so that replies keep waiting.
+// revoke records that a failed member kept for MinInSync was removed from etcd's in-sync set. Its
+// acknowledgements stay required, so that replies remain blocked until a joiner replaces it.
 func (tr *Tracker) revoke(p *peer) {
 	p.revoked, p.evictionUnknown = true, false
 	if p.stream != nil {
 		p.stream.out.cancel(errEvicted)
 	}
-	tr.m.Log.Warn("retained member is no longer eligible", "member", p.member.String(), "err", errBlocksJoiner)
+	tr.m.Log.Warn("retained member is no longer eligible for election as primary",
+		"member", p.member.String(), "err", errBlocksJoiner)
 }
 
 // removeFormer removes the earlier incarnations of a joiner, which it has replaced in etcd.
@@ -191,8 +193,8 @@ func (tr *Tracker) stableWithout(match func(*peer) bool, k orderstate.OrderNum) 
 }
 
 // mayAdmit reports whether a joiner that has the entries up to k may be added to the in-sync set.
-// It must wait neither for a retained member nor for a side effect that delays the start of
-// serving, because both may be waiting for the joiner.
+// To avoid deadlock it ignores failed members kept for MinInSync, and does not require the primary
+// to be serving while a side effect is waiting for more replicas.
 func (tr *Tracker) mayAdmit(k orderstate.OrderNum) bool {
 	return tr.stableWithout((*peer).isRetained, k) && (tr.pr.serving || tr.effectWaiting && tr.belowFloor())
 }

@@ -28,7 +28,7 @@ func (h *Handover) AwaitSuccessor(ctx context.Context, name string) (to election
 			h.to = nil
 		}
 	}()
-	// A joiner is listed as in-sync before this primary has received etcd's response.
+	// Wait for a joiner that is being added: the caller may already see it as in-sync in etcd.
 	isAdding := func(p *peer) bool { return p.stage == stageAdding && (name == "" || p.member.Name == name) }
 	for pr.Tracker.successor(name) == nil && pr.Tracker.peers.contains(isAdding) && m.Clock() < pr.leaseExpiry &&
 		ctx.Err() == nil && m.ctx.Err() == nil {
@@ -40,7 +40,8 @@ func (h *Handover) AwaitSuccessor(ctx context.Context, name string) (to election
 		case pr.isOver() || !pr.serving && !pr.withheld:
 			return election.Member{}, ErrNotPrimary
 		case bs == nil && pr.Tracker.hasQuarantined(name):
-			return election.Member{}, fmt.Errorf("%w: the successor's status names the entry", ErrQuarantined)
+			return election.Member{}, fmt.Errorf(
+				"%w: see the handover target's status for the mismatched log entry", ErrQuarantined)
 		case bs == nil && name == "":
 			return election.Member{}, errNoSuccessor
 		case bs == nil:

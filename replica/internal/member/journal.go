@@ -119,8 +119,8 @@ func (w *journalWriter) writeRecord(h *orderstate.History) {
 	record := new(pb.JournalRecord)
 	if w.hasNewEpoch(h) {
 		if errors.As(context.Cause(w.ctx), new(*orderstate.DivergedError)) {
-			// The new epoch supersedes entries of this journal. With its start recorded, they
-			// could no longer be recovered.
+			// Stop writing. The new epoch discards entries that this journal holds, and recording
+			// its start would make them unrecoverable.
 			w.closed = true
 			return
 		}
@@ -340,7 +340,7 @@ func (m *Member) IsStable(k orderstate.OrderNum) bool {
 	return m.role.stable() >= k
 }
 
-// NeedsCheckpoint reports whether a checkpoint at the given position is still current.
+// NeedsCheckpoint returns false if a newer checkpoint or a resync has superseded position at.
 func (m *Member) NeedsCheckpoint(at JournalPosition) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -71,7 +71,7 @@ func (w *fakeJournal) load(t *testing.T, m *Member) *orderstate.Backup {
 	return b
 }
 
-// addJournal gives m a fakeJournal and a seal.
+// addJournal gives m a fakeJournal and a key for authenticating order entries.
 func addJournal(m *Member) *fakeJournal {
 	w := new(fakeJournal)
 	m.Journal, m.seal = w, wire.NewSeal(make([]byte, secretSize))
@@ -220,9 +220,9 @@ func TestMemberRejectsPeersWhileLoadingJournal(t *testing.T) {
 	}
 }
 
-// A new primary can add two recovering replicas to the in-sync set and fail before it sends
-// Prepare. If they reported an incomplete log only for their own epoch, each would wait for the
-// other.
+// A recovering replica's PreVote response must report its incomplete log for any requested epoch.
+// Otherwise two such replicas would wait for each other if a new primary added them to the in-sync
+// set and failed before it sent Prepare.
 func TestRecoveringReplicaReportsIncompleteLogInAnyEpoch(t *testing.T) {
 	t.Parallel()
 	m, _ := newTestMember(t, "a", clock.System())

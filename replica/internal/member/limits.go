@@ -14,17 +14,18 @@ const (
 	maxFetchDelay        = 10 * FetchDelay        // the same wait if the request is in transit
 	relayTimeout         = 15 * time.Second       // exceeds the 10 s between a low-rate client's direct sends
 	idleStableDelay      = 5 * time.Second        // an idle low-rate client then receives the stable point
-	// completedInterval limits how often a client's completed calls are applied on arrival.
+	// completedInterval limits how often a client's reports of finished calls free logged replies.
 	completedInterval   = 20 * time.Millisecond
 	reconcileTimeout    = 3 * time.Second  // a takeover's wait for a connected client
 	sessionTimeout      = 30 * time.Second // a session without a stream for this long expires
 	orphanStreamTimeout = 3 * time.Second  // streaming calls of a disconnected client are then aborted
-	streamDrainTimeout  = 10 * time.Second // a joiner's wait for non-resumable streaming calls
+	streamDrainTimeout  = 10 * time.Second // non-resumable streams that block a join this long are aborted
 	maxTickAge          = 8 * time.Second  // stream outputs need a client heartbeat newer than this
 	sessionGrace        = 10 * time.Second // minimum time to reconnect after a takeover
 	sessionPollInterval = time.Second      // how often a stream rechecks for its session
 	TransferTimeout     = 10 * time.Second // a state transfer fails after this long without progress
-	// fullLogAckTimeout is a backup's time to acknowledge while the log is nearly full.
+	// fullLogAckTimeout is how long a backup may delay acknowledgements when the log is nearly
+	// full.
 	fullLogAckTimeout = time.Second
 	// stallTimeout is how long a replica may execute nothing while another replica is ahead.
 	stallTimeout       = 5 * time.Second

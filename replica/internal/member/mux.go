@@ -54,7 +54,7 @@ func (cs *ClientStream) Reply(ctx context.Context, r *Request, reply *pb.Reply, 
 		}
 	}
 	m.clients.releaseQuota(r)
-	if !cs.closed && ctx.Err() == nil { // otherwise the reply may only reflect the stream's cancellation
+	if !cs.closed && ctx.Err() == nil { // send nothing after a cancellation, which may have caused the reply's error
 		cs.queueReply(reply, logged)
 	}
 }

@@ -134,8 +134,8 @@ func (m *Member) refreshDonor(avoid string) (donor election.Replica, ok bool) {
 	return donor, best > 0
 }
 
-// ReportRefreshBlocked records the method whose streaming calls block the donor. It returns an
-// error once the refresh is urgent; the caller must then retry, which aborts those calls.
+// ReportRefreshBlocked records the method whose open streams keep a peer from sending this passive
+// backup a checkpoint. It fails once the log is half full; the caller's retry aborts the streams.
 func (m *Member) ReportRefreshBlocked(req *pb.FetchCheckpointRequest, method string) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()

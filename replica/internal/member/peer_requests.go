@@ -39,7 +39,8 @@ func (m *Member) PreVote(req *pb.PreVoteRequest) *pb.PreVoteResponse {
 		TakingOver: m.takeover() != nil, Quarantined: m.Quarantined(),
 	}
 	if m.group == 0 || req.GetGroup() != m.group {
-		// A replica without state still knows what its process has seen of the store.
+		// Even without the group's state, report the newest etcd version that this process has
+		// seen.
 		if known := m.Store.Known(); known.Group != 0 && known.Group == req.GetGroup() {
 			resp.StoreVersion = storeVersionToProto(known)
 		}
@@ -48,7 +49,7 @@ func (m *Member) PreVote(req *pb.PreVoteRequest) *pb.PreVoteResponse {
 	m.ObserveStoreVersion(req.GetStoreVersion())
 	resp.StoreVersion = m.storeVersion()
 	bk := m.backup()
-	// Set in every epoch, or two recovering replicas could wait for each other.
+	// Report this for any requested epoch, or two recovering replicas could wait for each other.
 	resp.LogIncomplete = bk != nil && (bk.mayBeIncomplete() || bk.isBehind())
 	if req.GetEpoch() != resp.AcknowledgedEpoch {
 		return resp

@@ -43,7 +43,7 @@ type Primary struct {
 	slotWaiters   int                        // new sessions blocked by maxSessions
 
 	caughtUp     CatchUp             // complete once it is serving
-	stalledAt    orderstate.OrderNum // last executed entry at stalledSince
+	stalledAt    orderstate.OrderNum // the last executed entry when the stall timer (stalledSince) was reset
 	stalledSince time.Duration       // when execution last advanced or no backup was ahead
 
 	// successors holds the one-way calls that wait for a predecessor, by its ID.
@@ -177,7 +177,7 @@ func (pr *Primary) checkReplyQuota(m orderstate.Message) error {
 			usage.Outstanding, maxOutstanding,
 		)
 	}
-	pr.m.Executor.DiscardReplies(m.Session, m.AnsweredUpTo, nil) // apply the request's own acknowledgement early
+	pr.m.Executor.DiscardReplies(m.Session, m.AnsweredUpTo, nil) // free the replies that this request acknowledges
 	if pr.m.Executor.OverQuota(m.Session) {
 		return errReplyQuota
 	}
@@ -204,7 +204,7 @@ func (pr *Primary) controlTurn(
 		if pr.m.writer.hasChecksums() {
 			signal(pr.m.writer.due)
 		}
-		if pr.m.inEffect || !pr.serving { // effect results were ordered, or a handover is waiting
+		if pr.m.inEffect || !pr.serving { // wake goroutines that wait for effect results or for a handover
 			pr.m.inEffect = false
 			pr.m.notify(changes{executed: true})
 		}
@@ -385,8 +385,8 @@ func (pr *Primary) SendNull() {
 	}
 }
 
-// SendNullIfIdle calls SendNull if an entry has stayed unsent for two calls of this method. It does
-// not use the entries' timestamps, which come from a wall clock that can jump.
+// SendNullIfIdle sends the backups the pending order entries if one has stayed unsent for two calls
+// of this method. It counts calls because entry timestamps come from a wall clock that can jump.
 func (pr *Primary) SendNullIfIdle() {
 	pr.m.mu.Lock()
 	o, ok := pr.state.Unpushed()

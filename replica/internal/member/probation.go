@@ -33,7 +33,7 @@ func (e evictions) record(process uint64, now time.Duration) time.Duration {
 	return next.probation
 }
 
-// onProbation reports whether a joiner must follow for longer before it enters the required set.
+// onProbation reports whether a repeatedly evicted joiner must replicate longer before readmission.
 func (tr *Tracker) onProbation(bs *BackupStream) bool {
 	return bs.lastRecv-max(bs.restoredAt, bs.lapsed) < tr.evictions[bs.peer.process].probation && !tr.belowFloor()
 }

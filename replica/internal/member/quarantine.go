@@ -33,7 +33,7 @@ type Quarantine struct {
 	// primary's, and false for one that was involved in a divergence. Harmless methods do not
 	// quarantine: a frequent listing in map order would otherwise leave no electable backup.
 	harmless map[string]bool
-	// release is a mismatch between this build and the primary's. Replacing the state keeps it.
+	// release shows that this build is incompatible with the primary's. A resync does not clear it.
 	release *executor.Mismatch
 	// promotions counts the Promote calls in progress, which suspend the quarantine.
 	promotions int
@@ -42,7 +42,7 @@ type Quarantine struct {
 // mismatch summarises the pending mismatches of one method.
 type mismatch struct {
 	first   *executor.Mismatch
-	upTo    orderstate.OrderNum // a state verified or replaced at this entry or later resolves them
+	upTo    orderstate.OrderNum // verifying or replacing the state at or after this entry clears the mismatches
 	replace bool                // comparing the state cannot resolve them
 }
 
@@ -59,7 +59,8 @@ func (q *Quarantine) add(d *executor.Mismatch, upTo orderstate.OrderNum, replace
 	}
 }
 
-// setRelease records the first evidence against this build, or withdraws it if d is nil.
+// setRelease records the first output mismatch between this build and the primary's. A nil d clears
+// it.
 func (q *Quarantine) setRelease(d *executor.Mismatch) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -97,7 +98,8 @@ func (q *Quarantine) replaced(k orderstate.OrderNum) {
 	maps.DeleteFunc(q.pending, func(_ string, p mismatch) bool { return p.upTo <= k })
 }
 
-// Clear discards the evidence, because the replica's state and build now define the group's.
+// Clear discards the recorded mismatches. It is called when this replica's state and build become
+// authoritative for the group.
 func (q *Quarantine) Clear() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -109,7 +111,7 @@ type evidence struct {
 	state    *executor.Mismatch // the first mismatch that makes the state suspect, or nil
 	release  *executor.Mismatch
 	pending  bool // the state must be compared or replaced
-	replace  bool // it must be replaced
+	replace  bool // the state must be replaced with the primary's; comparing them is not enough
 	promoted bool
 }
 
@@ -188,8 +190,8 @@ func (m *Member) AwaitEligible(ctx context.Context, e orderstate.Epoch) {
 	_ = m.await(ctx, func() bool { return !m.Quarantined() || m.role.epoch() > e })
 }
 
-// saveQuarantine appends the evidence to the journal if it has changed, or if there is any and
-// repeat is set. It returns the number of the record, or 0 if it appended none.
+// saveQuarantine appends the recorded mismatches to the journal if they have changed, or if there
+// are any and repeat is set. It returns the number of the record, or 0 if it appended none.
 func (m *Member) saveQuarantine(repeat bool) uint64 {
 	w, e := &m.writer, m.Quarantine.evidence()
 	// During WithRecoverFrom the journal is the new group's, and must stay empty.
@@ -215,8 +217,8 @@ func (m *Member) saveQuarantine(repeat bool) uint64 {
 	return w.journal.Append(record)
 }
 
-// RetainQuarantine appends the evidence again and waits until it is durable. It must precede the
-// commit of a checkpoint, which drops earlier records.
+// RetainQuarantine appends the recorded mismatches to the journal again and waits until they are
+// durable. It must precede the commit of a checkpoint, which drops earlier records.
 func (m *Member) RetainQuarantine(ctx context.Context) (err error) {
 	m.mu.Lock()
 	number := m.saveQuarantine(true)
@@ -241,9 +243,9 @@ func QuarantineRecord(record []byte) *pb.Quarantine {
 	return decoded.GetQuarantine()
 }
 
-// LoadQuarantine restores the evidence from the last quarantine record of a journal whose
-// checkpoint includes the entries up to checkpoint. Evidence against another build is dropped,
-// unless the checkpoint holds the effects of the mismatch.
+// LoadQuarantine restores the mismatches saved in a journal whose checkpoint ends at entry
+// checkpoint. It drops those that a different build recorded, unless the checkpoint includes the
+// mismatched entry and may therefore hold a wrong state.
 func (m *Member) LoadQuarantine(saved *pb.Quarantine, checkpoint orderstate.OrderNum) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -301,7 +303,7 @@ func (tr *Tracker) WarnIfUnprotected(began time.Duration) {
 	if tr.lastLoss != "" {
 		causes = append(causes, tr.lastLoss)
 	}
-	if tr.unprotected || len(causes) == 0 || tr.pr.isOver() { // a new group has lost nothing
+	if tr.unprotected || len(causes) == 0 || tr.pr.isOver() { // causes is empty if the group never had a backup
 		return
 	}
 	tr.unprotected = true

@@ -97,11 +97,11 @@ func (r *StreamReaper) Abort(due StreamAborts) {
 // in a stream output is relative to the newest tick.
 type ticks struct {
 	newest uint64
-	at     time.Duration // when that was received
-	missed time.Duration // since when a tick is overdue, or 0
+	at     time.Duration // when the newest heartbeat arrived
+	missed time.Duration // when the wait for the client's next heartbeat began, or 0
 }
 
-// record stores a tick, and reports whether it replaces an expired one.
+// record stores client heartbeat n, and reports whether the previous one was missing or too old.
 func (t *ticks) record(n uint64, now time.Duration) (isNew bool) {
 	if n <= t.newest {
 		return false
@@ -113,8 +113,8 @@ func (t *ticks) record(n uint64, now time.Duration) (isNew bool) {
 
 func (t *ticks) isFresh(now time.Duration) bool { return t.newest != 0 && now-t.at < maxTickAge }
 
-// checkTimeout reports whether an expected tick is so late that the client counts as disconnected.
-// Its connection may be half-open.
+// checkTimeout reports whether an expected heartbeat is so late that the client counts as
+// disconnected. Its connection may be half-open.
 func (t *ticks) checkTimeout(now time.Duration, expected bool) bool {
 	switch {
 	case !expected:

@@ -57,7 +57,7 @@ func (r *GroupRecovery) Finish(ctx context.Context) (*pb.History, error) {
 	if err := m.Executor.AcquireTurn(ctx); err != nil {
 		return nil, err
 	}
-	r.phase = ctx // the transport caches sessions by this context, and the cleanup needs new ones
+	r.phase = ctx // a new context makes the aborted handlers' nested calls open new sessions instead of cached ones
 	m.Executor.ReleaseTurn()
 	if err := m.Executor.AbortStreams(ctx, recoveryEpoch, past.LastTime); err != nil {
 		return nil, err

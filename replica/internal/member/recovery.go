@@ -92,7 +92,7 @@ func (rec *Recovery) ReplayRecord(record []byte) error {
 	if result := decoded.GetRecoveryResult(); result != nil {
 		rec.results = append(rec.results, result)
 	} else if len(order) > 0 {
-		rec.results = nil // the group continued, and that recovery was abandoned
+		rec.results = nil // the group ran again after an interrupted GroupRecovery, so drop that recovery's results
 	}
 	if len(order) > 0 && rec.localLast != 0 && !rec.overlaps {
 		if order[0].OrderNum > rec.localLast || order[len(order)-1].OrderNum < rec.localLast {

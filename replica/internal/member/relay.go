@@ -9,8 +9,8 @@ import (
 // A low-rate client sends its requests only to the primary, which relays them to the backups
 // together with their order. This saves the client one write for each backup.
 
-// setRelay records whether request q must be relayed. A client that sends a request to all replicas
-// also sends them its earlier requests.
+// setRelay records whether the primary must forward request q to the backups. If the client sent q
+// to them itself, it also sent all earlier requests, so those need no forwarding either.
 func (s *sessionInfo) setRelay(q orderstate.SeqNum, relay bool) {
 	switch {
 	case s == nil || q == 0:
@@ -35,8 +35,8 @@ func (cl *clients) relayedMessages(order []orderstate.Ordered) (ids []orderstate
 	return ids
 }
 
-// relay queues a low-rate client's new request for the backups until the next SendNull. mayDelay
-// means that none is due yet. Backups where the session is detached already have the request.
+// relay queues a request that only the primary received, for the next SendNull to forward. mayDelay
+// schedules a delayed SendNull. Backups that the client cannot reach were already sent the request.
 func (tr *Tracker) relay(r *Request, mayDelay bool) {
 	if !r.info.shouldRelay(r.SeqNum) {
 		return

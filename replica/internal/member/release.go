@@ -29,7 +29,7 @@ const (
 )
 
 // errPending is returned by release for an output that may be released later.
-var errPending = errors.New("replica: the reply cannot be released yet")
+var errPending = errors.New("replica: the reply cannot be released yet to the client")
 
 // release decides whether an output may be sent to its client now. Every reply and stream output
 // passes through it. It returns nil, errPending, or the rejection to send instead. The caller must
@@ -47,11 +47,14 @@ func (o pendingOutput) release(kind releaseKind) error {
 	switch {
 	case now >= o.leaseExpiry: // the lease has expired, and may be renewed
 		return errPending
-	case streams && !o.m.clients.hasFreshTick(o.session, now): // the client measures the lease from a heartbeat
+	case streams && !o.m.clients.hasFreshTick(o.session, now):
+		// Wait for a recent client heartbeat, from which the client measures the primary's lease.
 		return errPending
-	case kind == readOnlyOutput && (!o.serving || !o.state.Attached(o.session)): // a successor could be serving
+	case kind == readOnlyOutput && (!o.serving || !o.state.Attached(o.session)):
+		// Hold back the output, which is stale if another replica is already the primary.
 		return errPending
-	case kind == rpcReply && o.needsStable && !o.state.Attached(o.session): // a takeover would not wait for the reader
+	case kind == rpcReply && o.needsStable && !o.state.Attached(o.session):
+		// Make the client retry the read: a backup that it cannot reach could take over unnoticed.
 		return errRetryOrdered
 	}
 	return nil

@@ -63,7 +63,7 @@ func (m *Member) BeginResync() (*Resync, error) {
 	r.Request = &pb.FetchCheckpointRequest{
 		Group: m.group, Replica: m.Self.Name, Incarnation: m.Self.Incarnation, Epoch: uint64(bk.epoch()),
 		ExecutedAtLeast: uint64(bk.state.Last()),
-		WaitForStreams:  e.release != nil, // a replica that stays quarantined is not worth aborting streams for
+		WaitForStreams:  e.release != nil, // abort no streams for an incompatible build, which stays quarantined anyway
 	}
 	r.Ctx, r.cancel = context.WithCancelCause(m.ctx)
 	bk.resync = r
@@ -112,11 +112,11 @@ func (r *Resync) resume() {
 
 const noLimit = ^orderstate.OrderNum(0)
 
-// paused reports whether the attempt controls how far the backup executes. r may be nil.
+// paused reports whether this resync currently limits how far the backup executes. r may be nil.
 func (r *Resync) paused() bool { return r != nil && r.limit != noLimit }
 
-// abortIfBacklogged ends the pause before the primary would evict the backup for a full log. r may
-// be nil.
+// abortIfBacklogged cancels a resync that has paused execution once the log is half full, because
+// the primary evicts a backup with a full log. r may be nil.
 func (r *Resync) abortIfBacklogged() {
 	if !r.paused() {
 		return

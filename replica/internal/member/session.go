@@ -67,7 +67,7 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 			cause := errSessionLost("understudy: session %d is unknown: it was never opened, or it expired", cs.session)
 			return &UnknownSessionError{cause,
 				&pb.AttachResponse{Welcome: cl.newWelcome(cs, cl.m.seal.Token(cs.session, cs.nonce))}}
-		// Limit concurrent opens, because each waiter for the stable point slows down other calls.
+		// Limit concurrent session opens: each waits for replication, which slows down other calls.
 		case cs.session == 0 && pr != nil && !opening:
 			m.mu.Unlock()
 			select {
@@ -162,7 +162,8 @@ func (cl *clients) welcome(ctx context.Context, cs *ClientStream, resumed bool) 
 		return err
 	}
 	if old := cl.bySession[cs.session]; old != nil && old != cs {
-		old.out.cancel(status.Error(codes.Aborted, "understudy: the session was attached by another stream"))
+		old.out.cancel(status.Error(codes.Aborted,
+			"understudy: the session was attached by another stream, which replaces this one"))
 		if bk := cl.m.backup(); bk != nil {
 			bk.detach(cs.session)
 		}
@@ -227,7 +228,7 @@ func (cl *clients) checkToken(h *wire.Header) error {
 	switch {
 	case !open && cl.m.primary() != nil:
 		return nil
-	case !open: // every in-sync replica knows the established sessions
+	case !open: // reject at once: an in-sync replica would know the session if it had been confirmed to a client
 		return ErrNotPrimary
 	}
 	if d := h.Token ^ cl.token(h.Session, nonce); subtle.ConstantTimeEq(int32(d), 0)&subtle.ConstantTimeEq(int32(d>>32),

@@ -9,7 +9,8 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// WithRecoverFrom rejects a journal that contains both entries and the epoch that supersedes them.
+// A backup must not journal the start of an epoch that discards some of its entries, because
+// WithRecoverFrom would then reject the journal.
 func TestSupersedingEpochIsNotJournaled(t *testing.T) {
 	t.Parallel()
 	m, _ := newTestMember(t, "a", clock.System())

@@ -77,7 +77,7 @@ func (pr *Primary) Claim() (c storeguard.Claim, members []election.Member) {
 	pr.m.mu.Lock()
 	defer pr.m.mu.Unlock()
 	c = storeguard.Claim{Epoch: uint64(pr.Epoch), InSyncRevision: pr.m.fence}
-	// The store holds one incarnation per name. Until its eviction, a former one is a peer too.
+	// etcd holds one incarnation per replica name. If two are peers, prefer the connected one.
 	byName := map[string]election.Member{}
 	for _, p := range pr.Tracker.peers {
 		if p.stage.isMember() {

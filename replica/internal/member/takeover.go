@@ -211,7 +211,7 @@ func (t *Takeover) Reconcile(fetched []orderstate.MessageID) (
 		}
 		t.awaited = len(sessions)
 		wait := t.timeOutSessions(sessions)
-		// Fetch while waiting for clients: a detached session is awaited only for missing requests.
+		// Fetch missing requests from peers now: that can end the wait for a disconnected client.
 		if len(peers) == 0 && !fetchFailed {
 			if missing := t.state.Missing(FetchBatch); len(missing) > 0 {
 				return nil, missing, nil

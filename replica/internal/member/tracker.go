@@ -136,8 +136,8 @@ func (tr *Tracker) sendControl(o orderstate.OrderInfo) {
 	}
 }
 
-// sendNewest sends the newest entry and its request immediately, for a handler that waits until it
-// is stable. The client may be delaying its own copy to batch it.
+// sendNewest sends the backups the newest entry now, because a handler waits for it to be stable.
+// It includes the request, because the client may be delaying its own copy to batch it.
 func (tr *Tracker) sendNewest() {
 	p := tr.pr.state
 	for _, other := range tr.peers {
@@ -330,7 +330,7 @@ func (tr *Tracker) drop(bs *BackupStream, cause error) {
 // snapshot blocks calls at the primary. It skips a donor that has failed for this joiner, and
 // always chooses the primary for a joiner that had a digest mismatch.
 func (tr *Tracker) donor(hello *pb.ReplicateHello) (name, addr string) {
-	if tr.belowFloor() { // there are no calls to delay, and a backup may be waiting for a side effect
+	if tr.belowFloor() { // choose the primary: calls are blocked anyway, and a backup may be stuck in a side effect
 		return tr.m.Self.Name, tr.m.PeerAddr
 	}
 	for _, p := range tr.peers {

@@ -34,7 +34,7 @@ type Upstream struct {
 	acked  orderstate.OrderNum // last acknowledgement sent
 	asked  orderstate.OrderNum // the primary wants immediate acknowledgements up to this entry
 	attach map[orderstate.Session]bool
-	detach map[orderstate.Session]uint64 // the value numbers the detach request
+	detach map[orderstate.Session]uint64 // unsent detach requests: the request number for each session
 
 	// Owned by the receiving goroutine.
 	backup *backup // nil while a joiner has no state
@@ -173,7 +173,8 @@ func (u *Upstream) Next() *pb.ReplicateRequest {
 	return nil
 }
 
-// Tick closes stalled client streams and expires penalties. Call it once per heartbeat.
+// Tick closes stalled client streams, reattaches sessions whose suspension for late requests has
+// ended, and aborts a resync if the log is half full. Call it once per heartbeat.
 func (u *Upstream) Tick() {
 	u.m.mu.Lock()
 	defer u.m.mu.Unlock()

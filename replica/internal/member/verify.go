@@ -23,7 +23,7 @@ import (
 // The member's mutex guards all fields except recovered.
 type replayRecord struct {
 	releases  []*pb.Release    // ascending by first entry; replaced, never modified in place
-	epoch     orderstate.Epoch // the checksums are consistent with the starts up to this epoch
+	epoch     orderstate.Epoch // the newest epoch for which checksums of replaced entries have been dropped
 	recovered atomic.Uint64    // the last entry that came from a journal
 }
 
@@ -161,9 +161,9 @@ func (m *Member) Verify(r executor.Result) {
 	case r.Defect != "":
 		what = r.Defect
 	case want == executor.NoChecksum:
-		// The primary failed before the checksum reached this replica, perhaps after it had
-		// acknowledged the call. Refusing every such entry would make most crashes during an
-		// upgrade an outage, so only a rejection by different code counts.
+		// The primary failed before sending the checksum, but may have acknowledged the call.
+		// Report a mismatch only if the call fails here and another release originally ran it.
+		// Reporting every such entry would turn most crashes during an upgrade into an outage.
 		if other == nil || !r.Failed || m.primaryWillCompare(r.OrderNum) {
 			return
 		}
@@ -185,8 +185,8 @@ func (m *Member) Verify(r executor.Result) {
 		m.Stats.FirstMismatch.CompareAndSwap(nil, d)
 		m.Log.Error("replay does not match the original execution; quarantining this replica",
 			"order_num", uint64(d.First), "method", d.Method, "mismatch", what)
-		// A request accepted while this replica was running shows that the two releases cannot
-		// share a group. An older request may be one that no client sends any more.
+		// Mark the releases as incompatible only if the request was accepted while this replica was
+		// running. One read from the journal may be of a kind that clients no longer send.
 		proven := want != executor.NoChecksum || r.Defect != ""
 		if other != nil && proven && uint64(r.OrderNum) > m.replay.recovered.Load() {
 			m.Quarantine.setRelease(d)
@@ -269,8 +269,8 @@ func (w *journalWriter) hasChecksums() bool {
 	return w.journal != nil && !w.closed && w.checksummed < min(w.written.last, w.Executor.Checksums.Last())
 }
 
-// writeChecksums appends the checksums that no later record of entries has carried. Nothing waits
-// for these records, and they do not delay the next write.
+// writeChecksums journals, in separate records, the checksums that were not written along with
+// entries. Nothing waits for these records, and they do not delay the next write.
 func (w *journalWriter) writeChecksums() {
 	for w.hasChecksums() {
 		record := encodeRecord(&pb.JournalRecord{Checksums: w.nextChecksums(&w.checksummed, w.written.last)}, nil, nil)

@@ -61,13 +61,13 @@ func (m *Member) AcknowledgedView() (election.State, error) {
 	return view, m.checkCompatible()
 }
 
-// checkCompatible returns an error if this replica cannot be in the group. Versions are checked
-// only until it has joined, regardless of later primaries.
+// checkCompatible returns an error if the group was replaced or this replica cannot join it. Once
+// the replica has joined, its version is not checked again, even if the primary changes.
 func (m *Member) checkCompatible() error {
 	switch g := m.view.Group; {
 	case g.IsZero():
 		return nil
-	case m.group != 0 && m.group != g.ID: // m.view is never stale
+	case m.group != 0 && m.group != g.ID: // a real replacement: views of a rolled-back etcd never reach m.view
 		return errReplaced
 	case m.role != joining{}:
 		return nil

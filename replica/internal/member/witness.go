@@ -91,8 +91,8 @@ func (s *Suspicion) sendProbe(cs *ClientStream) {
 	cs.out.enqueue().Probe = &pb.Probe{Stamp: uint64(now), Primary: s.primary.Name, Incarnation: s.primary.Incarnation}
 }
 
-// addWitness records a client's reply to a probe. It ignores a stamp that is outdated or cannot
-// belong to this suspicion. s may be nil.
+// addWitness records a client's confirmation that the primary is down. stamp is when the client was
+// asked; the reply is ignored if that is too long ago or outside this suspicion. s may be nil.
 func (s *Suspicion) addWitness(session orderstate.Session, stamp uint64) {
 	if s == nil || stamp == 0 {
 		return

@@ -218,7 +218,7 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 			}
 			welcome, start = resp.GetWelcome(), resp.GetEpochStart()
 			if is := welcome.GetIncarnation(); is != 0 && is != u.Primary.Incarnation {
-				return errPrimaryRestarted // this replica would report the old primary as alive
+				return errPrimaryRestarted // otherwise this replica would mistake the new process for the old primary
 			}
 			var stallCtx context.Context
 			var timer *stallTimer
@@ -283,7 +283,8 @@ func (in *incarnation) fetchLoop(ctx context.Context, u *member.Upstream) {
 		}
 		if len(late) > 0 {
 			if err := in.fetch(ctx, u.Primary, late); err != nil && ctx.Err() == nil {
-				in.log.Info("cannot fetch messages", "from", u.Primary.Member.String(), "err", err)
+				in.log.Info("cannot fetch messages missing on this backup from the primary",
+					"from", u.Primary.Member.String(), "err", err)
 			}
 		}
 		select {

@@ -16,8 +16,8 @@ const (
 	// checkpointAge is how long an entry stays in the journal's log before a checkpoint replaces
 	// it. It limits what a new release has to replay after a crash.
 	checkpointAge = 30 * time.Second
-	// checkpointSpacing raises that age to a multiple of the duration of the last checkpoint, so
-	// that a large state is not written continuously. The age never exceeds 10 minutes.
+	// checkpointSpacing times the last checkpoint's duration replaces checkpointAge if it is
+	// longer, up to 10 minutes, so that a large state is not written continuously.
 	checkpointSpacing = 20
 	// stopCheckpointTimeout limits the checkpoint of a graceful stop that has no deadline.
 	stopCheckpointTimeout = 20 * time.Second
@@ -64,7 +64,7 @@ func (in *incarnation) checkpointAndEnd(ctx context.Context, mayWait func() bool
 }
 
 func (in *incarnation) writeFinalCheckpoint(ctx context.Context, mayWait func() bool, end func()) error {
-	// Stop's deadline extends the wait for a running handler, unless that would delay a failover.
+	// Wait for a running handler as long as Stop's deadline allows, unless that delays a failover.
 	busy := func() bool {
 		view := in.m.View()
 		return mayWait() && in.n.app.Executing() != "" && (view.Primary != in.self || len(view.InSync) == 1)

@@ -14,7 +14,8 @@ import (
 // handoverTimeout limits how long a handover without a deadline blocks calls.
 const handoverTimeout = time.Second
 
-// Handover makes another replica the primary. If raise has a level or protocol, it is adopted.
+// Handover makes another replica the primary. If raise specifies a level or a protocol version, the
+// group switches to it with the handover.
 func (n *Node) Handover(ctx context.Context, to string, raise election.Group) error {
 	in := n.current()
 	if in == nil {

@@ -352,7 +352,7 @@ func (j *joinAttempts) avoidDonor(donor string) {
 	j.avoid = donor
 }
 
-// fillHello adds the donor to avoid to hello.
+// fillHello sets hello.AvoidDonor to the replica from which the last state transfer failed.
 func (j *joinAttempts) fillHello(hello *pb.ReplicateHello) {
 	j.mu.Lock()
 	defer j.mu.Unlock()

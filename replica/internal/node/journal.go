@@ -104,7 +104,8 @@ func (in *incarnation) resetJournal(from checkpointSink, w *pb.ReplicateWelcome,
 		if !retained {
 			return j.Reset(owner, in.self.Incarnation, k.w)
 		}
-		// The snapshot has every acknowledged write, so the journal stays eligible for a takeover.
+		// Keep the former in-sync incarnation as an owner, so that the journal can still be used
+		// for a takeover. This is safe because the snapshot has every acknowledged write.
 		if err := j.Reset(owner, former, k.w); err != nil {
 			return err
 		}

@@ -119,7 +119,7 @@ func (in *incarnation) pollStoreVersions() bool {
 					unanswered.Store(true)
 				}
 			})
-		default: // its version is useful, but not required
+		default: // poll a replica that is not in-sync too, but do not wait for its response
 			in.spawn(func() {
 				ctx, cancel := context.WithTimeout(in.ctx, member.HeartbeatTimeout)
 				defer cancel()

@@ -200,7 +200,8 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 	if old != 0 {
 		replaced := view.Group
 		if origin := in.n.config.RecoverGroupID; group.Recovered && origin != old && !replaced.HasReplaced(origin) {
-			replaced = replaced.Replacing(origin, election.Group{}) // its clients accept only a successor
+			// List the journal's group as replaced too, so that its clients accept the new group.
+			replaced = replaced.Replacing(origin, election.Group{})
 		}
 		group = group.Replacing(old, replaced)
 		if p := view.Group.Protocol; wire.Supports(group.Protocol, p) {

@@ -88,7 +88,7 @@ func (in *incarnation) handleRestoreError(err error) {
 	switch {
 	case in.ctx.Err() != nil:
 	case in.m.HasLastCopy():
-		in.log.Error("cannot restore the only copy of the state; retrying", "err", err)
+		in.log.Error("cannot restore what may be the only copy of the state; retrying", "err", err)
 		_ = in.pause(member.HeartbeatTimeout)
 	default:
 		in.end(err)

@@ -28,8 +28,8 @@ type crashHistory struct {
 	recorder journal.CrashRecorder       // nil if the journal has none
 	previous atomic.Pointer[PoisonEntry] // the task in which the previous process died, until it completes
 
-	// Calls ordered after this time, in microseconds since 1970, are not recorded. They cannot have
-	// killed the previous process, and normal operation should not pay for the record.
+	// horizon is the time, in microseconds since 1970, after which calls get no crash record. Later
+	// calls cannot have killed the previous process, and recording would slow them down.
 	horizon atomic.Int64
 }
 
@@ -46,7 +46,7 @@ func loadCrashHistory(j journal.Journal, now time.Time) *crashHistory {
 	return h
 }
 
-// record stores the crash count that applies if the process dies now.
+// record saves the running task's ID and the crash count to report if the process dies during it.
 func (h *crashHistory) record(id string, crashes int) {
 	h.recorder.SetCrashRecord(fmt.Appendf(nil, "%s %d", id, crashes))
 }
@@ -57,7 +57,8 @@ func (h *crashHistory) clearRecord() {
 	}
 }
 
-// cover extends crash recording to a log's last entry, whose primary's clock may have been ahead.
+// cover enables crash recording for calls ordered up to last, the timestamp of the log's last
+// entry. That time can be in the future if the primary's clock was ahead.
 func (h *crashHistory) cover(last int64) { h.horizon.Store(max(h.horizon.Load(), last)) }
 
 func (h *crashHistory) isLooping() bool {
@@ -74,7 +75,7 @@ type poisonGuard struct {
 	current string                      // the recorded task; owned by the holder of the turn
 }
 
-// skipList indexes IDs by order number, so that other tasks need not compute theirs.
+// skipList holds the IDs of tasks to skip, by order number, which is cheaper to check than an ID.
 type skipList map[uint64][]string
 
 // update loads the entries that an operator has chosen to skip from a view of the store.

@@ -46,7 +46,7 @@ func (v preVote) decide(ctx context.Context, view election.State, peers int) boo
 	registered := nameHeld && holder.Member == view.Primary
 	restarted := nameHeld && !registered
 
-	// A majority of the replicas can be isolated together, so it needs one client to agree.
+	// Even a majority of the replicas can be isolated, so a client must confirm the failure.
 	needed := 1
 	switch majority := 2*(1+peers) > len(view.InSync); {
 	case majority && (clients == 0 || restarted):
@@ -61,7 +61,9 @@ func (v preVote) decide(ctx context.Context, view election.State, peers int) boo
 	timedOut := v.suspicion.ContinueWait() >= member.WitnessTimeout
 	hasFloor := v.in.n.config.MinInSync > 1
 	if timedOut && (!registered || clients == 0 && !hasFloor) {
-		v.in.log.RateLimited(v.in.n.clock(), slog.LevelInfo, "campaigning without witnesses", "clients", clients)
+		v.in.log.RateLimited(v.in.n.clock(), slog.LevelInfo,
+			"campaigning without witnesses: too few peers and clients confirmed the primary's failure in time",
+			"clients", clients)
 		return true
 	}
 	witnessed := v.awaitClients(ctx, needed)
@@ -127,7 +129,7 @@ func (in *incarnation) withdraw(view election.State) error {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(in.ctx, member.LeaseDuration)
-	_ = in.reg.Close(ctx) // after a failure, the next withdrawal is the retry
+	_ = in.reg.Close(ctx) // ignore a failure to deregister: the next call of withdraw tries again
 	cancel()
 	ctx, cancel = context.WithTimeout(in.ctx, member.HeartbeatTimeout)
 	in.m.AwaitPrimaryChange(ctx, view)

@@ -18,7 +18,7 @@ func (n *Node) Promote(ctx context.Context, force bool) error {
 	if in == nil || reason == "" {
 		return fmt.Errorf("replica: Promote: %s is not quarantined; use handover to change the primary", n.config.Name)
 	}
-	if in.recovering.Load() { // the next incarnation creates the group, with a checkpoint
+	if in.recovering.Load() { // during WithRecoverFrom, just let the replay finish; the group is created afterwards
 		defer in.m.SuspendQuarantine()()
 		in.log.Warn("an operator promoted this quarantined replica", "quarantine", reason)
 		return n.Ready(ctx)
@@ -27,7 +27,7 @@ func (n *Node) Promote(ctx context.Context, force bool) error {
 		return fmt.Errorf("replica: Promote: %w", err)
 	}
 	in.log.Warn("an operator promoted this quarantined replica", "quarantine", reason)
-	if n.hasJournal() { // without a checkpoint, a restart would replay the mismatch
+	if n.hasJournal() { // write a checkpoint, or a restart would replay the mismatched entry and quarantine again
 		done := make(chan struct{})
 		in.spawn(func() {
 			defer close(done)

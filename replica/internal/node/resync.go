@@ -55,7 +55,7 @@ func (in *incarnation) resolveMismatches() {
 	}
 }
 
-// resync compares the state if that is meaningful, and replaces it unless it proves equal.
+// resync replaces this backup's state with the primary's, unless a comparison proves them equal.
 func (in *incarnation) resync() (replaced bool, err error) {
 	for equal := false; !equal && !replaced && err == nil; {
 		var r *member.Resync
@@ -115,7 +115,8 @@ func (in *incarnation) compareState(r *member.Resync) (equal bool, err error) {
 		in.log.RateLimited(in.n.clock(), slog.LevelWarn,
 			"replies differ from the primary's, but the state is equal; staying in sync", "order_num", uint64(k))
 	} else {
-		in.log.Error("snapshot differs from the primary's; resynchronising", "order_num", uint64(k), "err", snapshotErr)
+		in.log.Error("local snapshot differs from the primary's or could not be taken; resynchronising",
+			"order_num", uint64(k), "err", snapshotErr)
 	}
 	return equal, nil
 }

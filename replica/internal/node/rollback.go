@@ -65,7 +65,7 @@ func (s *storeRepairer) repair() error {
 		return nil // not a rollback: an operator may have removed the group on purpose
 	}
 	if stale.Epoch > uint64(s.primary.Epoch) {
-		return storeguard.ErrDiverged // sending this replica's version would stop the other primary too
+		return storeguard.ErrDiverged // do not contact the peers: this replica's store version would stop their primary
 	}
 	claim, members := s.primary.Claim()
 	replicas := slices.Concat(stale.Replicas, view.Replicas)
@@ -88,9 +88,9 @@ func (s *storeRepairer) repair() error {
 	return nil
 }
 
-// confirms reports whether resp, which came from r's address and may be nil, accounts for m's copy
-// of the state. Another incarnation at m's address proves that m has stopped. That suffices only
-// without a journal, which could hold a later epoch.
+// confirms reports whether resp, which came from r's address and may be nil, rules out that m holds
+// an unknown later epoch. Either m itself responded, or a new process has its address and there is
+// no journal in which such an epoch could have survived.
 func (s *storeRepairer) confirms(m election.Member, r election.Replica, resp *pb.PreVoteResponse) bool {
 	return resp.GetReplica() == m.Name &&
 		(resp.GetIncarnation() == m.Incarnation || r.Member == m && !s.in.n.hasJournal())
@@ -150,7 +150,7 @@ func (in *incarnation) checkEpoch(ctx context.Context, e uint64) error {
 type gapDetector struct {
 	mu     sync.Mutex
 	last   time.Duration // when the last read completed
-	recent time.Duration // until when the last gap counts as recent
+	recent time.Duration // until this time, the last interruption of etcd reads counts as recent
 }
 
 // reset starts a new sequence of reads.
@@ -165,7 +165,7 @@ func (g *gapDetector) record(now time.Duration) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if now-g.last > maxReadGap {
-		g.recent = now + member.LeaseDuration // a backup that left during the gap times out before that
+		g.recent = now + member.LeaseDuration // long enough to detect a backup that left while etcd was unreachable
 	}
 	g.last = now
 }

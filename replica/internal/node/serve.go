@@ -75,14 +75,14 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 			reason = err
 		case <-notifier.closed: // the only sign that the gRPC server is stopping or its listener has failed
 		case <-ctx.Done():
-			if cause := context.Cause(ctx); cause != context.Cause(parent) { // the caller's own cause is not an error
+			if cause := context.Cause(ctx); cause != context.Cause(parent) { // ignore the caller's own cancellation
 				reason = cause
 			}
 		case <-runCtx.Done():
 		}
 		health.end()
 		if in := n.current(); in != nil && !errors.Is(reason, errStoppedImmediately) {
-			if !errors.Is(context.Cause(ctx), errStopped) { // Stop has waited already
+			if !errors.Is(context.Cause(ctx), errStopped) { // skip this after Stop, which has waited for a successor
 				n.awaitSuccessor(in)
 			}
 			in.resign(n.stopMayWait)

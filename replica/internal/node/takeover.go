@@ -31,7 +31,7 @@ func (in *incarnation) takeOver(e electionResult) error {
 	}
 	primary, err := to.reconcile()
 	if errors.As(err, &in.n.behind) {
-		in.log.Warn("log is stale; yielding to a peer", "err", err)
+		in.log.Warn("log is stale; yielding to a peer instead of becoming primary", "err", err)
 	}
 	if err != nil {
 		return err
@@ -156,7 +156,8 @@ func (to *takeover) reconcile() (*member.Primary, error) {
 		}
 		for _, r := range to.t.Peers() {
 			if err := to.in.fetch(to.in.ctx, r, missing); err != nil {
-				to.in.log.Info("cannot fetch messages", "from", r.Member.String(), "err", err)
+				to.in.log.Info("cannot fetch messages that the takeover needs from a peer",
+					"from", r.Member.String(), "err", err)
 			}
 		}
 		fetched = missing

@@ -14,7 +14,7 @@ import (
 // The only in-sync replica has no peer to compare its journal with after a restart. It therefore
 // records the end of its journal in the store, and compares with that watermark instead.
 
-var errBelowWatermark = errors.New("replica: the journal ends below its watermark")
+var errBelowWatermark = errors.New("replica: the journal ends below its watermark (its last position recorded in etcd)")
 
 // isOnlyInSync reports whether the in-sync set consists of m.
 func isOnlyInSync(view election.State, m election.Member) bool {
@@ -54,7 +54,7 @@ func (in *incarnation) recordFinalWatermark(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, member.HeartbeatTimeout)
 	defer cancel()
 	if err := in.recordWatermark(ctx, in.m.View()); err != nil {
-		in.log.Info("stopping without updating the watermark", "err", err)
+		in.log.Info("stopping without updating the watermark (the journal position recorded in etcd)", "err", err)
 	}
 }
 

@@ -24,9 +24,9 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// muxCarrier carries a unary call on its session's stream. Its steps in the interceptor chain are
-// empty: muxServer.dispatch decodes a whole batch before the chain, and muxCall.reply passes the
-// reply to member.ClientStream.Reply after it, which releases and queues it in one lock section.
+// muxCarrier carries a unary call on its session's stream. Its methods do nothing, because their
+// work happens outside the interceptor chain: muxServer.dispatch decodes requests in batches, and
+// member.ClientStream.Reply checks and queues each reply under a single lock acquisition.
 type muxCarrier struct{}
 
 func (muxCarrier) decode(context.Context, *call) error             { return nil }
@@ -330,7 +330,8 @@ func (c *muxCall) serve() {
 	returned = true
 }
 
-// maxMuxReply limits a reply replaced by an interceptor, which must fit in one stream message.
+// maxMuxReply is the size limit in bytes for a multiplexed reply that an interceptor has replaced.
+// Such a reply cannot be fetched from the reply log, so it must fit in one stream message.
 const maxMuxReply = 2 << 20
 
 func (c *muxCall) handle() (any, error) {

@@ -37,7 +37,7 @@ func (rpcCarrier) release(ctx context.Context, c *call) error {
 	return c.req.Reply(ctx, c.header.HeldUpTo, &c.replyHeader)
 }
 
-// encode uses the trailer, because a response header would disable gRPC's own retries.
+// encode adds the protocol header to the trailer; a response header would disable gRPC's retries.
 func (rpcCarrier) encode(c *call, trailer metadata.MD) metadata.MD {
 	md := metadata.MD{wire.HeaderKey: {c.replyHeader.MetadataValue()}}
 	if len(trailer) == 0 {

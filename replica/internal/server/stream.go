@@ -383,7 +383,8 @@ func (c *serverStream) read() error {
 func (c *serverStream) readRaw(raw *wire.Raw) error {
 	err := c.ServerStream.RecvMsg(raw)
 	if errors.Is(err, io.EOF) {
-		return errHeader(errors.New("the RPC of a streaming call was half-closed"))
+		return errHeader(errors.New(
+			"the RPC of a streaming call was half-closed; clients must send CloseSend as a message"))
 	}
 	return err
 }
@@ -478,7 +479,8 @@ func (c *serverStream) deliver(ctx context.Context, r *member.Request) error {
 	return nil
 }
 
-// A separate flow-control update is sent when unreported progress reaches any of these limits.
+// The server sends a standalone flow-control update when the client input that it has processed but
+// not yet acknowledged reaches this age, message count or size.
 const (
 	progressDelay  = 250 * time.Millisecond
 	progressInputs = 16

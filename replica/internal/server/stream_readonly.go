@@ -160,7 +160,7 @@ func (r *readOnlyStream) LastDelivered(m proto.Message) bool {
 		return false
 	}
 	if c.in.input.Type == pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN && c.read() != nil {
-		return false // the read after the opening, which carries no message, failed
+		return false // failed to read the input that follows the stream's empty opening message
 	}
 	if c.in.input.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_LAST {
 		return false

@@ -24,7 +24,7 @@ import (
 type carrier interface {
 	// decode fills in c.header.
 	decode(ctx context.Context, c *call) error
-	// release waits until the carrier may take the reply, and completes c.replyHeader.
+	// release waits until it is safe to send the reply to the client, and completes c.replyHeader.
 	release(ctx context.Context, c *call) error
 	// encode returns the trailer to send, given the handler's.
 	encode(c *call, trailer metadata.MD) metadata.MD

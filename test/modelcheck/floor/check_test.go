@@ -111,7 +111,7 @@ func (m model) firstDeadlock(nodes []node) int {
 	var queue []int32
 	for at, n := range nodes {
 		finished := n.serving && n.next > lastWrite && n.acked.has(n.log()) && n.available() >= m.minInSync
-		if finished || n.count(replica.eligible) == 0 { // the latter is reported as noneEligible
+		if finished || n.count(replica.eligible) == 0 { // having no electable replica is a separate violation
 			live[at], queue = true, append(queue, int32(at))
 		}
 	}

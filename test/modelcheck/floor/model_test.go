@@ -54,8 +54,8 @@ const (
 	peersSuffice     variant = "two isolated backups can confirm a primary failure for each other"
 )
 
-// neverYield is correct too: a candidate that has not restarted starts its epoch below a joiner's
-// checkpoint, because nothing above its own log was acknowledged.
+// neverYield lets a candidate that has not restarted take over even if its log ends before a peer's
+// checkpoint. This variant is safe, because no write beyond that log was acknowledged.
 const neverYield variant = "a candidate does not yield to a checkpoint"
 
 type model struct {
@@ -182,7 +182,8 @@ func evict(_ *state, r *replica) {
 	r.inSync, r.recoverable, r.required, r.retained = false, false, false, false
 }
 
-// manage lists the steps between a serving primary and another replica.
+// manage lists the steps that a serving primary can take for replica r: replicate to it, evict it,
+// keep it in-sync after a failure, admit it to the in-sync set, or accept its connection.
 func (m model) manage(s state, r replica, step stepFunc) {
 	if r.following {
 		step("replicate", func(s *state, r *replica) { r.log = s.log() })
@@ -260,7 +261,7 @@ func (m model) campaign(s state, i int8, step stepFunc) {
 			behind = append(behind, k)
 		case !c.log.has(p.checkpoint) && m.variant == neverYield && p.log.has(c.log):
 		case !c.log.has(p.checkpoint), p.epoch > c.epoch && !p.log.has(c.log):
-			return // the candidate yields to p
+			return // no takeover: the candidate defers to peer p, whose checkpoint or epoch is newer
 		case p.epoch >= c.epoch && p.log.has(log):
 			log = p.log
 		}

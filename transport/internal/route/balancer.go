@@ -129,11 +129,11 @@ func (b *replicaBalancer) handleStateChange(name string, conn *replicaConn, s ba
 			b.client.OnReconnect(name)
 		}
 		return
-	case b.next[name] != nil && conn.state != connectivity.Ready: // the old one is reconnecting anyway
+	case b.next[name] != nil && conn.state != connectivity.Ready: // no replacement needed: conn is redialing
 		b.next[name].sub.Shutdown()
 		delete(b.next, name)
 	}
-	if conn.state != before || s.ConnectionError != nil { // each new picker wakes all blocked RPCs
+	if conn.state != before || s.ConnectionError != nil { // publish only changes: it wakes all blocked RPCs
 		b.publish()
 	}
 }

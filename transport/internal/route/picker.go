@@ -16,7 +16,7 @@ type Choice struct {
 	context.Context
 	// Replica is the replica's name.
 	Replica string
-	// Any allows another replica if that one is not connected.
+	// Any lets the RPC go to any connected replica if Replica is not connected.
 	Any bool
 	// Wait blocks the RPC until the replica is connected, instead of failing it.
 	Wait bool
@@ -63,7 +63,7 @@ type replicaConn struct {
 	Address
 	sub   balancer.SubConn
 	state connectivity.State
-	err   error // of the last attempt to connect
+	err   error // most recent dial error
 }
 
 // picker is one immutable view of the connections.

@@ -82,7 +82,7 @@ type replicaList struct {
 	all    []Address
 }
 
-// Equal makes package attributes compare lists by identity.
+// Equal reports whether other is the same pointer. gRPC calls it to compare resolver attributes.
 func (r *replicaList) Equal(other any) bool { return other == any(r) }
 
 type replicaListKey struct{}

@@ -12,7 +12,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// Scheme is the scheme of targets.
+// Scheme is the URL scheme of gRPC dial targets that name a replica group.
 const Scheme = "replicated"
 
 // policy names our load-balancing policy, which picks a replica's connection by name.
@@ -32,7 +32,7 @@ type Client struct {
 	OnDisconnect func(addr string, connect func())
 	// OnDial reports the result of a connection attempt.
 	OnDial func(name, addr string, err error)
-	// OnReconnect is called when a requested replacement connection is in use.
+	// OnReconnect is called once a new connection, requested through Address.Generation, is in use.
 	OnReconnect func(name string)
 	// Close is called when the ClientConn is closed.
 	Close func()
