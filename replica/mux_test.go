@@ -62,13 +62,6 @@ func (r *statsRecorder) TagConn(ctx context.Context, _ *stats.ConnTagInfo) conte
 }
 func (r *statsRecorder) HandleConn(context.Context, stats.ConnStats) {}
 
-// count returns the number of events of the given type.
-func (r *statsRecorder) count(event string) int {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return r.saw[event]
-}
-
 // pings returns and clears the status codes of the finished Ping calls.
 func (r *statsRecorder) pings() []codes.Code {
 	r.mu.Lock()
