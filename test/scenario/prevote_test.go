@@ -229,7 +229,7 @@ func TestClientsWitnessExpiredPrimaryLease(t *testing.T) {
 }
 
 // A backup that reaches only etcd must not keep the primary from renewing an expired lease.
-func TestLeaseIsRenewedDespiteIsolatedBackup(t *testing.T) {
+func TestPrimaryRenewsExpiredLeaseDespiteIsolatedBackup(t *testing.T) {
 	for i, tc := range []struct {
 		replicas, minInSync int
 		cutOff              []string

@@ -83,7 +83,7 @@ func TestSlowCallsSince(t *testing.T) {
 }
 
 // Memory use depends on the elapsed time, not on the number of calls.
-func TestSlowCallsMemoryIsBounded(t *testing.T) {
+func TestSlowCallsKeepsOneCallPerTimeSlot(t *testing.T) {
 	t.Parallel()
 	var slow slowCalls
 	for i := range 100_000 {

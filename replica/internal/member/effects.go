@@ -89,7 +89,8 @@ func (m *Member) OrderEffect(payload []byte) (executor.Entry, error) {
 	return executor.Entry{Ordered: orderstate.Ordered{OrderInfo: info, Epoch: pr.Epoch}, Logged: logged}, nil
 }
 
-// AbandonEffect implements executor.EffectLog.
+// AbandonEffect implements executor.EffectLog. It permanently stops m from sending replies and
+// taking checkpoints, because its state may differ from that of the other replicas.
 func (m *Member) AbandonEffect() {
 	m.mu.Lock()
 	defer m.mu.Unlock()

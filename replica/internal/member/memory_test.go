@@ -123,7 +123,7 @@ func TestBackupWithFullLogIsEvictedOnlyIfLagging(t *testing.T) {
 }
 
 // A backup with a full log fetches missing requests only when it has nothing left to execute.
-func TestBackupWithFullLogStopsFetching(t *testing.T) {
+func TestBackupWithFullLogFetchesOnlyWhenIdle(t *testing.T) {
 	t.Parallel()
 	m := newTestBackup(t)
 	u := m.upstream
