@@ -186,3 +186,10 @@ func (st *Stream) Detach(s Sender) { st.out.detach(s) }
 func (st *Stream) Next(to Sender, after uint64) (o Output, attached bool) {
 	return st.out.next(to, after)
 }
+
+// HasInput reports whether the client's message with this number has been ordered and executed.
+func (st *Stream) HasInput(number uint64) bool {
+	st.out.mu.Lock()
+	defer st.out.mu.Unlock()
+	return number <= st.out.Inputs
+}

@@ -443,6 +443,9 @@ func (c *serverStream) order(ctx context.Context, in *streamInput) error {
 	r := member.Request{MidStream: in.input.Type != pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN}
 	before, err := c.m.Admit(ctx, &r, h, len(in.payload))
 	if err != nil {
+		if st := c.call.Load(); errors.Is(err, member.ErrAnswered) && st != nil && st.HasInput(in.input.Number) {
+			return nil // a resent copy of a message whose acknowledgement the client has since received
+		}
 		return err
 	}
 	c.member.SetHeldUpTo(h.HeldUpTo)
