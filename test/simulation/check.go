@@ -307,6 +307,11 @@ func (v *verifier) checkNow(c Call) {
 func (v *verifier) checkStaleStore() {
 	for _, s := range v.rec.StalePeriods {
 		for _, f := range v.rec.Failovers {
+			if f.Epoch == s.epoch {
+				// This election committed before the store became stale. ElectedAt is when the
+				// replica received the response, which can be later.
+				continue
+			}
 			if at := f.ElectedAt.Sub(v.rec.Began); at > s.from && at < s.to {
 				v.failf("stale store: epoch %d was elected at %v, while the store was stale from %v to %v", f.Epoch, at,
 					s.from, s.to)

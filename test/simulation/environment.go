@@ -77,6 +77,12 @@ func (p Plan) clockOffsets() (behind, ahead time.Duration) {
 // span is a time interval relative to the start of the run.
 type span struct{ from, to time.Duration }
 
+// stalePeriod is an interval during which the store was stale.
+type stalePeriod struct {
+	span
+	epoch uint64 // the epoch in the store just before the interval
+}
+
 // damageStore empties the store, deletes keys or rolls it back. It returns a function that restores
 // the original contents, or nil if the fault was skipped.
 func (n *nemesis) damageStore(f Fault, old *storeBackup) func() {
@@ -162,7 +168,7 @@ func (n *nemesis) restoreStore() {
 	for store.Restore(original.backup); store.Revision() < seen; {
 		store.Tamper("another", func(*election.State) {})
 	}
-	n.stalePeriods = append(n.stalePeriods, span{original.from, n.r.elapsed()})
+	n.stalePeriods = append(n.stalePeriods, stalePeriod{span{original.from, n.r.elapsed()}, original.view.Epoch})
 }
 
 // view returns the group's state in the store. While the store is stale, roles do not change, so it

@@ -26,7 +26,7 @@ type nemesis struct {
 	gone         map[election.Member]bool // crashed incarnations, which the store may still list
 	holding      bool                     // a store transaction is being delayed
 	original     *originalStore           // non-nil while the store is stale
-	stalePeriods []span                   // when the store was stale
+	stalePeriods []stalePeriod            // when the store was stale
 	trap         *trap
 	disks        disks
 }

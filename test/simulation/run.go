@@ -34,7 +34,7 @@ type Record struct {
 	Replicas       []snapshot
 	Failovers      []replica.Failover
 	Faults         int
-	StalePeriods   []span        // when the store was stale
+	StalePeriods   []stalePeriod // when the store was stale
 	Alive          time.Duration // when the group was up again after the last fault
 	Loss           Loss
 	LeakedHandlers int // stream handlers still running after all callers finished
