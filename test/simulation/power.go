@@ -155,8 +155,8 @@ func (n *nemesis) reap(i int) {
 	}
 }
 
-// isServing reports whether the current epoch has a ready primary, which implies that all in-sync
-// replicas are up to date. It compares epochs because a deposed primary may still report that role.
+// isServing reports whether the current epoch has a ready primary. It compares epochs because a
+// deposed primary may still report that role.
 func (n *nemesis) isServing() bool {
 	epoch := uint64(n.r.cluster.View().Epoch)
 	for i := range n.r.plan.Replicas {
@@ -183,7 +183,10 @@ func (n *nemesis) mayLoseDisk(i int, serving bool) bool {
 	waits := slices.ContainsFunc(inSync, func(m election.Member) bool {
 		return hostIndex(m.Name) != i && !n.crashed[hostIndex(m.Name)] // a crashed one restarts with forced recovery
 	})
-	return serving || n.r.plan.isDurable() || !waits
+	// A primary stays ready while it retains crashed backups for MinInSync. If they have all
+	// crashed, losing the primary is a full outage, and the restarted ones wait for its disk.
+	survivor := slices.ContainsFunc(inSync, func(m election.Member) bool { return intact(m) && !n.gone[m] })
+	return serving && survivor || n.r.plan.isDurable() || !waits
 }
 
 // needsForceRecovery reports whether an operator would now force a recovery: no
