@@ -205,14 +205,21 @@ func (n *nemesis) mayCrash(i int) bool {
 	return !n.crashed[i] && (n.r.plan.Disks != journal.InMemory || !n.holding && n.hasOtherInSync(i))
 }
 
-// hasOtherInSync reports whether a replica other than i is alive, in-sync and registered. n.mu must
-// be held.
-func (n *nemesis) hasOtherInSync(i int) bool {
+// mayStop reports whether the group keeps its state if an eviction that replica i has already sent
+// commits during its graceful stop. n.mu must be held.
+func (n *nemesis) mayStop(i int) bool {
+	m := n.r.env[fmt.Sprintf("replica%d", i)].evicting.Load()
+	return m == nil || n.r.plan.Disks != journal.InMemory || n.hasOtherInSync(i, *m)
+}
+
+// hasOtherInSync reports whether a replica other than i and the excluded members is alive, in-sync
+// and registered. n.mu must be held.
+func (n *nemesis) hasOtherInSync(i int, excluded ...election.Member) bool {
 	view := n.lockedView()
 	return slices.ContainsFunc(view.InSync, func(m election.Member) bool {
 		k := hostIndex(m.Name)
 		r, ok := view.Replica(m.Name)
-		return k != i && !n.crashed[k] && !n.gone[m] && ok && r.Member == m
+		return k != i && !n.crashed[k] && !n.gone[m] && ok && r.Member == m && !slices.Contains(excluded, m)
 	})
 }
 
@@ -250,7 +257,7 @@ func (n *nemesis) incarnations(i int) (members []election.Member) {
 func (n *nemesis) crash(i int, kind string) func() {
 	serving := n.isServing()
 	n.mu.Lock()
-	may := n.mayCrash(i) && (kind != "disk lost" || n.mayLoseDisk(i, serving))
+	may := n.mayCrash(i) && (kind != "disk lost" || n.mayLoseDisk(i, serving)) && (kind != "stop" || n.mayStop(i))
 	if may {
 		n.recordDiskFault(i, kind)
 		n.recordCrash(i)
