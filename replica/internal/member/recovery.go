@@ -70,12 +70,15 @@ func (rec *Recovery) ReplayRecord(record []byte) error {
 	if err != nil {
 		return err
 	}
+	starts := wire.StartsFromProto(decoded.GetStarts())
 	var order []orderstate.Ordered
 	for _, a := range announced {
 		r, err := rec.m.seal.Open(a)
 		if err != nil {
 			return err
 		}
+		// Records do not list an epoch start that the writer received after that of a later epoch.
+		starts = append(starts, orderstate.Start{Epoch: r.Epoch, First: r.EpochFirst})
 		for _, o := range r.Entries {
 			order = append(order, orderstate.Ordered{OrderInfo: o, Epoch: r.Epoch})
 		}
@@ -100,7 +103,7 @@ func (rec *Recovery) ReplayRecord(record []byte) error {
 		}
 		rec.overlaps = true
 	}
-	if err := rec.backup.Replay(wire.StartsFromProto(decoded.GetStarts()), order, messages); err != nil {
+	if err := rec.backup.Replay(starts, order, messages); err != nil {
 		return err
 	}
 	rec.m.mu.Lock()
