@@ -32,6 +32,10 @@ func (c *crashingCounter) add(ctx context.Context, name string) (int64, error) {
 // A request crashes every process that executes it. After two primaries have crashed, the client
 // retries it in isolation. After the third, the call fails with an error that names the replicas.
 // All other calls succeed.
+//
+// The client can only protect replicas that have not received the request's order: a backup that
+// has received it executes the request and crashes too. A primary may send the order while the
+// handler starts, so each crash here also drops the data in flight.
 func TestPoisonRequestIsAbandonedAfterThreeCrashes(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -41,6 +45,7 @@ func TestPoisonRequestIsAbandonedAfterThreeCrashes(t *testing.T) {
 		var mu sync.Mutex
 		var died []int
 		started := 0
+		hosts := []string{"replica0", "replica1", "replica2", "replica3", "replica4", "client", "other"}
 		c = understudytest.New(t, 5, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 			i := started
 			started++
@@ -51,6 +56,9 @@ func TestPoisonRequestIsAbandonedAfterThreeCrashes(t *testing.T) {
 					died = append(died, i)
 					mu.Unlock()
 					c.Crash(i)
+					for _, peer := range hosts {
+						c.Network().Reset(hosts[i], peer)
+					}
 					<-over // a crashed process never returns
 				}
 			}
