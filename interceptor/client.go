@@ -26,8 +26,8 @@ func StreamClientInterceptor(r *transport.Resolver) grpc.StreamClientInterceptor
 }
 
 // DialOptions is shorthand for a resolver, both client interceptors and [transport.ConnOptions],
-// for a target of the form replicated://host:port[,host:port]/group. The options serve one
-// ClientConn: using them for a second one makes the calls of both fail with FailedPrecondition.
+// for a target of the form replicated://host:port[,host:port]/group. The options serve any number
+// of ClientConns, such as the pool of a client library. Each has its own session.
 //
 // Interceptors given before them see a call once, those given after them each attempt. See package
 // transport for what a caller can rely on.

@@ -48,7 +48,6 @@ func newGroupConn(opts ...Option) *groupConn {
 	c.prober.Warn = c.cfg.log.Warn
 	c.lifecycle = newLifecycle(c.cfg.log)
 	c.client = client.New(c.lifecycle.ctx, c.cfg.log, c.cfg.elapsed, metadataPrefix)
-	c.cfg.monitor.client.Store(c)
 	if err := errors.Join(c.cfg.errs...); err != nil {
 		c.lifecycle.fail(err)
 	}
@@ -126,11 +125,7 @@ func (c *groupConn) withDefaultTimeout(ctx context.Context) (context.Context, fu
 // routes returns the callbacks for the resolver and the balancer.
 func (c *groupConn) routes() *route.Client {
 	return &route.Client{
-		Group: func(target string) (string, error) {
-			t, err := locator.Parse(route.Scheme, target)
-			return t.Group, err
-		},
-		Open: c.open, OnBalanced: c.lifecycle.markReady, Close: c.close, Fail: c.lifecycle.fail,
+		Open: c.open, OnBalanced: c.lifecycle.markReady, Fail: c.lifecycle.fail,
 		OnDisconnect: func(addr string, connect func()) { c.sharedRedials().handleDisconnect(addr, connect) },
 		OnDial: func(name, addr string, err error) {
 			if err == nil {

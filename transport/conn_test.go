@@ -57,31 +57,6 @@ func TestInvalidTargetFailsCalls(t *testing.T) {
 	}
 }
 
-// Reusing the result of DialOptions fails both connections.
-func TestOptionsServeOneClientConn(t *testing.T) {
-	t.Parallel()
-	runInFakeTime(t, func(t *testing.T, ctx context.Context) {
-		c := newCluster(t, "a")
-		opts := append(transport.DialOptions(c.options()...), c.dialer(),
-			grpc.WithTransportCredentials(insecure.NewCredentials()))
-		defer c.stop()
-		var conns []*grpc.ClientConn
-		for range 2 {
-			conn, err := grpc.NewClient(target, opts...)
-			if err != nil {
-				t.Fatal(err)
-			}
-			defer func() { _ = conn.Close() }()
-			conns = append(conns, conn)
-		}
-		wantReply(t, "hello from a", <-callEchoAsync(ctx, conns[0], "hello"))
-		for _, conn := range []*grpc.ClientConn{conns[1], conns[0]} {
-			_, err := callEcho(ctx, conn, "hello")
-			wantStatus(t, err, codes.FailedPrecondition, "serve one ClientConn")
-		}
-	})
-}
-
 // A configured timeout applies to a whole call, and not to the session's streams.
 func TestUsersServiceConfigIsMerged(t *testing.T) {
 	t.Parallel()

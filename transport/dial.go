@@ -11,16 +11,16 @@ import (
 	"github.com/understudy-rpc/understudy/transport/internal/route"
 )
 
-// DialOptions returns the options for one ClientConn to a group: a resolver, both interceptors and
+// DialOptions returns the options for connections to groups: a resolver, both interceptors and
 // [ConnOptions]. Later options of the same kind override these. Nothing is started until a
-// ClientConn uses them.
+// ClientConn uses them. Any number of ClientConns may do so, and each has its own session.
 func DialOptions(opts ...Option) []grpc.DialOption {
-	c := newGroupConn(opts...)
-	return append(ConnOptions(), grpc.WithResolvers(route.Resolvers(c.routes())...),
+	s := newConnSet(opts, false)
+	return append(ConnOptions(), grpc.WithResolvers(route.Resolvers(s.routes)...),
 		// Set the service config here and not in the resolver, where it would silently override a
 		// user's grpc.WithDefaultServiceConfig. This way the conflict causes an error.
-		grpc.WithDefaultServiceConfig(c.serviceConfig()),
-		grpc.WithChainUnaryInterceptor(c.unary), grpc.WithChainStreamInterceptor(c.stream))
+		grpc.WithDefaultServiceConfig(s.first.serviceConfig()),
+		grpc.WithChainUnaryInterceptor(s.unary), grpc.WithChainStreamInterceptor(s.stream))
 }
 
 // ConnOptions returns the connection settings that are recommended with [NewResolver]: no proxy, no
@@ -53,11 +53,11 @@ func (c *groupConn) serviceConfig() string {
 }
 
 // A Resolver resolves targets of the form replicated://host:port[,host:port]/group to the group's
-// replicas, and holds the session that the client interceptors share. It implements gRPC's
-// resolver.Builder. It serves one ClientConn and is closed with it; do not register it globally.
+// replicas, and holds the sessions that the client interceptors share. It implements gRPC's
+// resolver.Builder. It serves any number of ClientConns, each with its own session.
 type Resolver struct {
 	builder
-	client *groupConn
+	conns *connSet
 }
 
 type builder = route.Builder
@@ -69,29 +69,24 @@ type builder = route.Builder
 // The resolver supplies the service config, so gRPC ignores grpc.WithDefaultServiceConfig: use
 // [WithServiceConfig]. The target must be a valid URL; a list of IPv6 addresses needs DialOptions.
 func NewResolver(opts ...Option) *Resolver {
-	c := newGroupConn(opts...)
-	c.manual = true
-	routes := c.routes()
-	routes.ServiceConfig = c.serviceConfig()
-	return &Resolver{route.NewBuilder(routes), c}
+	s := newConnSet(opts, true)
+	return &Resolver{route.NewBuilder(s.routes), s}
 }
 
 // UnaryInterceptor implements interceptor.UnaryClientInterceptor, for programs that do not want to
 // link the server side.
-func (r *Resolver) UnaryInterceptor() grpc.UnaryClientInterceptor { return r.clientOrFailed().unary }
+func (r *Resolver) UnaryInterceptor() grpc.UnaryClientInterceptor { return r.connsOrFailed().unary }
 
 // StreamInterceptor implements interceptor.StreamClientInterceptor, for programs that do not want
 // to link the server side.
-func (r *Resolver) StreamInterceptor() grpc.StreamClientInterceptor { return r.clientOrFailed().stream }
+func (r *Resolver) StreamInterceptor() grpc.StreamClientInterceptor { return r.connsOrFailed().stream }
 
-// clientOrFailed returns r's client, or one that fails every call if r is nil or zero.
-func (r *Resolver) clientOrFailed() *groupConn {
-	if r != nil && r.client != nil {
-		return r.client
+// connsOrFailed returns r's connections. If r is nil or zero, they fail every call.
+func (r *Resolver) connsOrFailed() *connSet {
+	if r != nil && r.conns != nil {
+		return r.conns
 	}
-	c := newGroupConn()
-	c.lifecycle.fail(route.ErrNoResolver)
-	return c
+	return newConnSet([]Option{func(c *config) { c.errs = append(c.errs, route.ErrNoResolver) }}, true)
 }
 
 // preventIdle keeps an RPC pending until the client closes, because gRPC closes the resolver of an

@@ -21,5 +21,5 @@ func WithElectionDialer(dial func(endpoints []string, group string) (election.El
 
 // Connect binds r to conn without opening a session, as a backup's nested call does.
 func (r *Resolver) Connect(ctx context.Context, conn *grpc.ClientConn) error {
-	return r.client.connect(ctx, conn)
+	return r.conns.get(conn).connect(ctx, conn)
 }

@@ -15,7 +15,7 @@ import (
 
 // lifecycle tracks the one-time events of a groupConn:
 //
-//	bound    the first call has identified the ClientConn, which gRPC hides from resolvers
+//	bound    the resolver or the first call has identified the ClientConn
 //	called   a call has needed this process's own session, rather than a calling group's
 //	opened   gRPC has built the resolver
 //	ready    our balancer has received the first list of replicas
@@ -33,7 +33,7 @@ type lifecycle struct {
 	calledOnce sync.Once // ensures that the channel named called is closed only once
 
 	mu     sync.Mutex       // guards the fields below
-	conn   *grpc.ClientConn // nil before the first call
+	conn   *grpc.ClientConn // nil until bound
 	opened bool
 	failed error // the status that every call returns
 }
@@ -45,8 +45,8 @@ func newLifecycle(log *logs.Logger) *lifecycle {
 }
 
 var errReused = errors.New(
-	"transport: DialOptions and NewResolver each serve one ClientConn, which must not go idle; " +
-		"call them once per connection, and set grpc.WithIdleTimeout(0)",
+	"transport: cannot identify the ClientConn, so its options serve only one connection; " +
+		"create options for each connection, and add ConnOptions",
 )
 
 // bind records conn on first use and reports whether the client is ready. It returns a status error
@@ -75,7 +75,7 @@ func (l *lifecycle) bind(conn *grpc.ClientConn) (ready bool, err error) {
 	return l.isReady(), nil
 }
 
-// clientConn returns the connection that the client serves, or nil before the first call.
+// clientConn returns the connection that the client serves, or nil until it is bound.
 func (l *lifecycle) clientConn() *grpc.ClientConn {
 	l.mu.Lock()
 	defer l.mu.Unlock()

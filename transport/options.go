@@ -179,7 +179,8 @@ func WithClock(elapsed func() time.Duration) Option {
 	}
 }
 
-// WithMonitor attaches m to the connection, so that [Monitor.Stats] reports its statistics.
+// WithMonitor attaches m to the connection, so that [Monitor.Stats] reports its statistics. If
+// several connections share the option, m reports the one that was opened last.
 func WithMonitor(m *Monitor) Option {
 	return func(c *config) {
 		if c.check("WithMonitor", m != nil, nilArgument) {

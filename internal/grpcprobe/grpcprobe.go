@@ -32,6 +32,20 @@ func (p *Prober) isFinal(function string) bool {
 	return final
 }
 
+// ClientConn returns the connection behind the resolver.ClientConn that gRPC passes to a resolver,
+// or nil if it cannot be found.
+func (p *Prober) ClientConn(resolverConn any) *grpc.ClientConn {
+	if v := reflect.Indirect(reflect.ValueOf(resolverConn)); v.Kind() == reflect.Struct {
+		for _, field := range v.Fields() {
+			if field.Type() == reflect.TypeFor[*grpc.ClientConn]() {
+				return (*grpc.ClientConn)(field.UnsafePointer())
+			}
+		}
+	}
+	p.warn("resolver.ClientConn", "dial options serve only one connection")
+	return nil
+}
+
 // Limits are the limits of a server. A limit that cannot be read is Unknown.
 type Limits struct{ MaxConcurrentStreams, MaxSendMsgSize, MaxRecvMsgSize int64 }
 

@@ -51,7 +51,7 @@ var layers = []layer{
 	{"transport", []string{".", "proto", "internal/client", "internal/storeguard", "internal/wire", "internal/turn",
 		"election", "internal/grpcprobe", "internal/locator", "transport/internal/route"},
 		"client binaries must not link the replica"},
-	{"transport/internal/route", []string{"proto"},
+	{"transport/internal/route", []string{"proto", "internal/locator"},
 		"it isolates experimental gRPC APIs from the replication protocol"},
 	{"internal/checkpoint", []string{"proto", "internal/budget"},
 		"it encodes checkpoints without interpreting them"},

@@ -6,6 +6,8 @@ import (
 
 	"google.golang.org/grpc/attributes"
 	"google.golang.org/grpc/resolver"
+
+	"github.com/understudy-rpc/understudy/internal/locator"
 )
 
 func init() { resolver.Register(missingResolver{}) }
@@ -23,18 +25,21 @@ func (missingResolver) Build(resolver.Target, resolver.ClientConn, resolver.Buil
 	return nil, ErrNoResolver
 }
 
-// Builder builds the resolver of one ClientConn. It also replaces dns and passthrough, which gRPC
+// A ClientFunc returns the Client of the ClientConn that passed resolverConn to its resolver.
+type ClientFunc func(resolverConn any) *Client
+
+// Builder builds the resolver of each ClientConn. It also replaces dns and passthrough, which gRPC
 // falls back to when a target is not a valid URL, such as a list of IPv6 addresses.
 type Builder struct {
-	client *Client
+	client ClientFunc
 	scheme string
 }
 
 // NewBuilder returns the builder for Scheme.
-func NewBuilder(c *Client) Builder { return Builder{c, Scheme} }
+func NewBuilder(c ClientFunc) Builder { return Builder{c, Scheme} }
 
 // Resolvers returns the builders to pass to grpc.WithResolvers.
-func Resolvers(c *Client) []resolver.Builder {
+func Resolvers(c ClientFunc) []resolver.Builder {
 	return []resolver.Builder{NewBuilder(c), Builder{c, "dns"}, Builder{c, "passthrough"}}
 }
 
@@ -51,22 +56,23 @@ func (b Builder) originalTarget(t resolver.Target) string {
 
 // OverrideAuthority makes the group's name the connection's authority.
 func (b Builder) OverrideAuthority(t resolver.Target) string {
-	group, err := b.client.Group(b.originalTarget(t))
+	target, err := locator.Parse(Scheme, b.originalTarget(t))
 	if err != nil {
 		return t.Endpoint()
 	}
-	return group
+	return target.Group
 }
 
 // Build implements resolver.Builder.
 func (b Builder) Build(
 	t resolver.Target, cc resolver.ClientConn, _ resolver.BuildOptions,
 ) (resolver.Resolver, error) {
-	err := b.client.Open(b.originalTarget(t), func(all []Address) error { return publish(b.client, cc, all) })
+	c := b.client(cc)
+	err := c.Open(b.originalTarget(t), func(all []Address) error { return publish(c, cc, all) })
 	if err != nil {
 		return nil, err
 	}
-	return groupResolver{b.client}, nil
+	return groupResolver{c}, nil
 }
 
 // groupResolver closes the Client when gRPC closes the ClientConn.

@@ -21,8 +21,6 @@ const policy = "understudy"
 // A Client holds the callbacks of one ClientConn's resolver and balancer. The On callbacks must not
 // block.
 type Client struct {
-	// Group returns a target's group name, which becomes the :authority header.
-	Group func(target string) (string, error)
 	// Open is called when the ClientConn first connects. publish updates its replicas and returns
 	// once they are in use.
 	Open func(target string, publish func([]Address) error) error
