@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/store"
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
@@ -31,6 +32,8 @@ type Turn struct {
 
 	// Effects is set before the handler runs. If it is nil, side effects are not replicated.
 	Effects Effects
+	// Tx is set before the handler runs. It is nil if the service has no tables.
+	Tx *store.Tx
 	// Group is this replica's group ID in a read-only unary call, and otherwise 0. Such a call
 	// blocks the group's writes, so its nested calls carry the ID to detect deadlocks.
 	Group uint64

@@ -1,0 +1,186 @@
+package store
+
+import (
+	"bufio"
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"slices"
+)
+
+// Writes is the write set of a transaction: a sequence of records, sorted by row. Equal sets have
+// equal encodings.
+type Writes = []byte
+
+// A record sets or deletes a row. Its encoding is a header with the big-endian lengths of the table
+// name (1 byte), the key (2) and the value (4), followed by these three.
+type record struct {
+	id    rowID
+	value []byte // nil deletes the row
+}
+
+const (
+	headerSize = 7
+	tombstone  = math.MaxUint32 // the value length of a deletion
+
+	// magic starts a checkpoint. The number of rows (8 bytes) and their records follow.
+	magic = "understudy tables 1\n"
+)
+
+func (r record) applyTo(rows *tree) {
+	if r.value == nil {
+		rows.Delete(r.id)
+	} else {
+		rows.Set(r.id, r.value)
+	}
+}
+
+func (r record) size() int {
+	table, key := r.id.split()
+	return headerSize + len(table) + len(key) + len(r.value)
+}
+
+func (r record) appendTo(b []byte) []byte {
+	table, key := r.id.split()
+	length := uint32(len(r.value))
+	if r.value == nil {
+		length = tombstone
+	}
+	b = append(b, byte(len(table)))
+	b = binary.BigEndian.AppendUint16(b, uint16(len(key)))
+	b = binary.BigEndian.AppendUint32(b, length)
+	return append(append(append(b, table...), key...), r.value...)
+}
+
+// layout gives the offsets of a record's parts.
+type layout struct {
+	key, value, end int
+	deleted         bool
+}
+
+func parseHeader(b []byte) (l layout, err error) {
+	if len(b) < headerSize {
+		return l, io.ErrUnexpectedEOF
+	}
+	l.key = headerSize + int(b[0])
+	l.value = l.key + int(binary.BigEndian.Uint16(b[1:]))
+	switch length := binary.BigEndian.Uint32(b[3:]); {
+	case length == tombstone:
+		l.end, l.deleted = l.value, true
+	case length > MaxValue:
+		return l, fmt.Errorf("value has %d bytes, the maximum is %d", length, MaxValue)
+	default:
+		l.end = l.value + int(length)
+	}
+	return l, nil
+}
+
+// cutRecord returns a copy of the first record in b, and the remaining bytes.
+func cutRecord(b []byte) (r record, rest []byte, err error) {
+	l, err := parseHeader(b)
+	if err != nil || len(b) < l.end {
+		return r, nil, cmp.Or(err, io.ErrUnexpectedEOF)
+	}
+	table, key := string(b[headerSize:l.key]), string(b[l.key:l.value])
+	if err := cmp.Or(CheckTable(table), CheckKey(key)); err != nil {
+		return r, nil, err
+	}
+	r.id = newRowID(table, key)
+	if !l.deleted {
+		r.value = bytes.Clone(b[l.value:l.end])
+	}
+	return r, b[l.end:], nil
+}
+
+// Snapshot captures the rows in constant time and returns a function that writes them. It never
+// returns an error.
+func (s *Store) Snapshot() (write func(io.Writer) error, err error) { return s.Clone().Encode, nil }
+
+// Encode writes a checkpoint of the current rows. It does not block transactions.
+func (s *Store) Encode(w io.Writer) error {
+	rows, out := s.cloneRows(), bufio.NewWriterSize(w, 32<<10)
+	if _, err := out.Write(binary.BigEndian.AppendUint64([]byte(magic), uint64(rows.Len()))); err != nil {
+		return err
+	}
+	for id, value := range rows.Scan {
+		if _, err := out.Write(record{id, value}.appendTo(out.AvailableBuffer())); err != nil {
+			return err
+		}
+	}
+	return out.Flush()
+}
+
+// Restore replaces the rows with those of a checkpoint, or returns an error and changes nothing. It
+// keeps rows of unknown tables, because another version of the service may need them.
+func (s *Store) Restore(r io.Reader) error {
+	rows, err := (&decoder{in: bufio.NewReader(r)}).readRows()
+	if err != nil {
+		return fmt.Errorf("decode tables: %w", err)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.rows = rows
+	return nil
+}
+
+// decoder reads a checkpoint.
+type decoder struct {
+	in  *bufio.Reader
+	buf []byte
+}
+
+func (d *decoder) readRows() (*tree, error) {
+	if err := d.fill(len(magic) + 8); err != nil && !errors.Is(err, io.ErrUnexpectedEOF) {
+		return nil, err
+	} else if err != nil || !bytes.HasPrefix(d.buf, []byte(magic)) {
+		return nil, errors.New("the snapshot was not written by a service with tables")
+	}
+	rows := new(tree)
+	var previous rowID
+	for i := range binary.BigEndian.Uint64(d.buf[len(magic):]) {
+		r, err := d.readRecord()
+		if err != nil {
+			return nil, fmt.Errorf("row %d: %w", i, err)
+		}
+		if r.value == nil || r.id <= previous {
+			return nil, fmt.Errorf("row %d is deleted or out of order", i)
+		}
+		rows.Load(r.id, r.value)
+		previous = r.id
+	}
+	if _, err := d.in.ReadByte(); !errors.Is(err, io.EOF) {
+		return nil, cmp.Or(err, errors.New("data follows the last row"))
+	}
+	return rows, nil
+}
+
+func (d *decoder) readRecord() (record, error) {
+	d.buf = d.buf[:0]
+	if err := d.fill(headerSize); err != nil {
+		return record{}, err
+	}
+	l, err := parseHeader(d.buf)
+	if err != nil {
+		return record{}, err
+	}
+	if err := d.fill(l.end); err != nil {
+		return record{}, err
+	}
+	r, _, err := cutRecord(d.buf)
+	return r, err
+}
+
+// fill reads until the buffer holds n bytes.
+func (d *decoder) fill(n int) error {
+	have := len(d.buf)
+	d.buf = slices.Grow(d.buf, n-have)[:n]
+	_, err := io.ReadFull(d.in, d.buf[have:])
+	if errors.Is(err, io.EOF) {
+		return io.ErrUnexpectedEOF
+	}
+	return err
+}

@@ -1,0 +1,54 @@
+package store
+
+import (
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"strings"
+)
+
+// Size limits, in bytes. They determine which calls fail, so all replicas need the same values.
+const (
+	MaxTable  = 128      // the name of a table
+	MaxKey    = 1 << 10  // a key
+	MaxValue  = 1 << 20  // an encoded value
+	MaxWrites = 16 << 20 // the encoded writes of one transaction
+)
+
+const slots = 4096
+
+var castagnoli = crc32.MakeTable(crc32.Castagnoli)
+
+// CheckTable returns an error if name is not a valid table name.
+func CheckTable(name string) error {
+	if name == "" || len(name) > MaxTable || strings.IndexByte(name, 0) >= 0 {
+		return fmt.Errorf("table name %q must have 1 to %d bytes, none of them zero", name, MaxTable)
+	}
+	return nil
+}
+
+// CheckKey returns an error if key is empty or too long.
+func CheckKey(key string) error {
+	switch {
+	case key == "":
+		return errors.New("key is empty")
+	case len(key) > MaxKey:
+		return fmt.Errorf("key has %d bytes, the maximum is %d", len(key), MaxKey)
+	}
+	return nil
+}
+
+// rowID is a table name, a zero byte, a two-byte slot and a key. The slot is a hash of the key up
+// to its first slash. Rows sort by ID, so each hash partition of a table is a contiguous range.
+type rowID string
+
+func newRowID(table, key string) rowID {
+	prefix, _, _ := strings.Cut(key, "/")
+	slot := crc32.Checksum([]byte(prefix), castagnoli) % slots
+	return rowID(table + string([]byte{0, byte(slot >> 8), byte(slot)}) + key)
+}
+
+func (id rowID) split() (table, key string) {
+	table, rest, _ := strings.Cut(string(id), "\x00")
+	return table, rest[2:]
+}

@@ -1,0 +1,90 @@
+// Package store holds the rows of a service's tables in a copy-on-write B-tree, and provides the
+// transactions through which handlers access them.
+//
+// Values are stored in encoded form, so that a handler cannot retain a reference to the state.
+package store
+
+import (
+	"fmt"
+	"slices"
+	"sync"
+
+	"github.com/tidwall/btree"
+)
+
+// tree maps rows to encoded values, which are never nil and never modified.
+type tree = btree.Map[rowID, []byte]
+
+// Store is a set of tables. It is safe for concurrent use.
+type Store struct {
+	tables []string // the tables that transactions may access; rows may belong to others
+
+	mu   sync.Mutex
+	rows *tree
+}
+
+// New returns an empty store with the given tables.
+func New(tables ...string) (*Store, error) {
+	for i, name := range tables {
+		if err := CheckTable(name); err != nil {
+			return nil, err
+		}
+		if slices.Contains(tables[:i], name) {
+			return nil, fmt.Errorf("two tables are named %q", name)
+		}
+	}
+	return &Store{tables: slices.Clone(tables), rows: new(tree)}, nil
+}
+
+// Clone returns an independent copy of s in constant time.
+func (s *Store) Clone() *Store { return &Store{tables: s.tables, rows: s.cloneRows()} }
+
+func (s *Store) cloneRows() *tree {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.rows.Copy()
+}
+
+// cloneKeys returns a copy of the rows with the given keys. Unlike Clone, it does not force later
+// writes to copy nodes of the tree.
+func (s *Store) cloneKeys(keys []string) *Store {
+	rows := new(tree)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, table := range s.tables {
+		for _, key := range keys {
+			id := newRowID(table, key)
+			if value, ok := s.rows.Get(id); ok {
+				rows.Set(id, value)
+			}
+		}
+	}
+	return &Store{tables: s.tables, rows: rows}
+}
+
+// get returns a row's value, or nil if the row does not exist.
+func (s *Store) get(id rowID) []byte {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	value, _ := s.rows.Get(id)
+	return value
+}
+
+// Apply commits w atomically. If w is malformed, it returns an error and changes nothing. It does
+// not retain w.
+func (s *Store) Apply(w Writes) error {
+	records := make([]record, 0, 4)
+	for len(w) > 0 {
+		r, rest, err := cutRecord(w)
+		if err != nil {
+			return fmt.Errorf("decode table writes: %w", err)
+		}
+		records, w = append(records, r), rest
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, r := range records {
+		r.applyTo(s.rows)
+	}
+	return nil
+}
