@@ -17,12 +17,15 @@ import (
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/locks"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 	"github.com/understudy-rpc/understudy/replica/internal/server"
 )
 
 // Config is the validated result of package replica's options, which document the fields.
 type Config struct {
+	Scheduling locks.Config
+
 	Group      string
 	State      executor.State
 	Stateless  bool

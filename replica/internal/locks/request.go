@@ -1,0 +1,71 @@
+package locks
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"time"
+)
+
+// A Request is one call's claim on a set of keys. It must not be copied or modified while it waits
+// or holds its keys. It may be reused afterwards.
+type Request struct {
+	Method  string
+	Keys    []string // distinct; empty means all keys
+	Session uint64
+	// Context gives the policy the caller's deadline and metadata. It may be nil.
+	Context context.Context
+	// Ordered marks a call that is already in the log. It precedes all other waiters, and it counts
+	// towards its method's limit without being subject to it.
+	Ordered bool
+
+	state     state
+	arrival   time.Duration // since the creation of the table
+	rank      time.Duration // arrival plus penalty; lower ranks go first
+	number    uint64        // breaks ties in order of arrival
+	hasPermit bool          // counted in its method's limit
+	granted   func()
+}
+
+type state int
+
+const (
+	idle state = iota
+	awaitingPermit
+	awaitingKeys
+	holding
+)
+
+func (r *Request) isKeyless() bool { return len(r.Keys) == 0 }
+
+func compareRank(a, b *Request) int {
+	return cmp.Or(cmp.Compare(a.rank, b.rank), cmp.Compare(a.number, b.number))
+}
+
+// queue is a list of waiters, sorted by rank.
+type queue []*Request
+
+func (q *queue) insert(r *Request) {
+	i, _ := slices.BinarySearchFunc(*q, r, compareRank)
+	*q = slices.Insert(*q, i, r)
+}
+
+func (q *queue) remove(r *Request) {
+	if len(*q) > 1 && (*q)[0] == r { // the usual case takes constant time
+		(*q)[0], *q = nil, (*q)[1:]
+		return
+	}
+	i, _ := slices.BinarySearchFunc(*q, r, compareRank)
+	*q = slices.Delete(*q, i, i+1)
+}
+
+// precedes reports whether a waiter in q ranks before r.
+func (q queue) precedes(r *Request) bool { return len(q) > 0 && compareRank(q[0], r) < 0 }
+
+// previous returns the last waiter that ranks before r, or nil.
+func (q queue) previous(r *Request) *Request {
+	if i, _ := slices.BinarySearchFunc(q, r, compareRank); i > 0 {
+		return q[i-1]
+	}
+	return nil
+}

@@ -1,0 +1,193 @@
+// Package locks grants calls exclusive access to their keys, and schedules the calls that wait
+// (patent ¶42).
+//
+// A call acquires all its keys at once, so the locks cannot deadlock. Waiters are ranked by their
+// arrival time plus a bounded penalty, and no call overtakes a better-ranked waiter with which it
+// shares a key, so no call starves. A call that waits for its method's limit reserves no keys.
+package locks
+
+import (
+	"cmp"
+	"context"
+	"math"
+	"slices"
+	"sync"
+	"time"
+)
+
+// MaxPenalty bounds the result of a Policy.
+const MaxPenalty = 10 * time.Second
+
+// A Policy returns the penalty of a request that has to wait. queued is the number of other waiters
+// in its session. ctx is never nil. The policy is called concurrently, without the table's lock.
+type Policy func(ctx context.Context, r *Request, queued int) time.Duration
+
+// Config configures a Table. The zero value grants keys in order of arrival.
+type Config struct {
+	Policy Policy
+	Limits map[string]int // the maximum number of holders, by method
+}
+
+// Table is a lock table. It is safe for concurrent use.
+type Table struct {
+	policy  Policy
+	created time.Time
+
+	mu sync.Mutex
+	s  scheduler
+}
+
+// New returns a table in which all keys are free.
+func New(c Config) *Table {
+	return &Table{policy: c.Policy, created: time.Now(), s: newScheduler(c.Limits)}
+}
+
+// TryAcquire acquires r's keys if that requires neither waiting nor ranking r against waiters.
+func (t *Table) TryAcquire(r *Request) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	r.rank = math.MaxInt64
+	if r.Ordered {
+		r.rank, r.number = math.MinInt64, math.MaxUint64
+	}
+	ok := t.s.keysAvailable(r) && t.s.permitAvailable(r)
+	if ok {
+		t.s.hold(r)
+	}
+	return ok
+}
+
+// Acquire waits until r holds its keys. If ctx ends first, it returns ctx.Err().
+func (t *Table) Acquire(ctx context.Context, r *Request) error {
+	if t.TryAcquire(r) {
+		return nil
+	}
+	granted := make(chan struct{})
+	if t.enqueue(ctx, r, func() { close(granted) }) {
+		return nil
+	}
+	select {
+	case <-granted:
+		return nil
+	case <-ctx.Done():
+		if !t.Cancel(r) {
+			t.Release(r)
+		}
+		return ctx.Err()
+	}
+}
+
+// AcquireFunc returns true if r acquires its keys immediately. Otherwise it queues r, and the
+// Release or Cancel that passes the keys to r calls granted, possibly before AcquireFunc has
+// returned. granted may use the table but must not block.
+func (t *Table) AcquireFunc(r *Request, granted func()) bool {
+	return t.TryAcquire(r) || t.enqueue(context.Background(), r, granted)
+}
+
+// enqueue ranks r and queues it, unless its rank lets it acquire its keys immediately.
+func (t *Table) enqueue(ctx context.Context, r *Request, granted func()) (acquired bool) {
+	t.mu.Lock()
+	r.arrival = time.Since(t.created)
+	queued := t.s.arrive(r)
+	switch r.rank = r.arrival; {
+	case r.Ordered:
+		r.rank = math.MinInt64
+	case t.policy != nil:
+		t.mu.Unlock()
+		if r.Context != nil {
+			ctx = r.Context
+		}
+		penalty := t.policy(ctx, r, queued)
+		t.mu.Lock()
+		r.rank += min(max(penalty, 0), MaxPenalty)
+	}
+	defer t.mu.Unlock()
+	return t.s.admit(r, granted)
+}
+
+// Cancel withdraws r and returns true if r is waiting. Otherwise it has no effect.
+func (t *Table) Cancel(r *Request) bool {
+	t.mu.Lock()
+	defer t.dispatchAndUnlock()
+	return t.s.cancel(r)
+}
+
+// Release frees r's keys. It has no effect if r does not hold them.
+func (t *Table) Release(r *Request) {
+	t.mu.Lock()
+	defer t.dispatchAndUnlock()
+	t.s.release(r)
+}
+
+func (t *Table) dispatchAndUnlock() {
+	callbacks := t.s.dispatch(make([]func(), 0, 4))
+	t.mu.Unlock()
+	for _, granted := range callbacks {
+		granted()
+	}
+}
+
+// Len returns the numbers of requests that hold keys and that wait.
+func (t *Table) Len() (held, waiting int) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	waiting = len(t.s.waiters)
+	for _, l := range t.s.limits {
+		waiting += len(l.waiters)
+	}
+	return t.s.holders, waiting
+}
+
+// Blocked describes a held key for which calls wait.
+type Blocked struct {
+	Key     string        // empty if the holder has all keys
+	Holder  string        // the holder's method
+	Waiters int           // includes the keyless waiters
+	Waited  time.Duration // the longest wait so far
+}
+
+// Blocked returns the held keys that have waiters, starting with the longest wait.
+func (t *Table) Blocked() []Blocked {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	now := time.Since(t.created)
+	longestWait := func(q queue) (d time.Duration) {
+		for _, r := range q {
+			d = max(d, now-r.arrival)
+		}
+		return d
+	}
+	if t.s.exclusive != nil && len(t.s.waiters) > 0 {
+		return []Blocked{{"", t.s.exclusive.Method, len(t.s.waiters), longestWait(t.s.waiters)}}
+	}
+	var all []Blocked
+	keylessWait := longestWait(t.s.keyless)
+	for key, holder := range t.s.held {
+		if q := t.s.byKey[key]; len(q)+len(t.s.keyless) > 0 {
+			all = append(all, Blocked{key, holder.Method, len(q) + len(t.s.keyless), max(keylessWait, longestWait(q))})
+		}
+	}
+	slices.SortFunc(all, func(a, b Blocked) int {
+		return cmp.Or(cmp.Compare(b.Waited, a.Waited), cmp.Compare(a.Key, b.Key))
+	})
+	return all
+}
+
+// Blockers returns the holders that r waits for, directly or through better-ranked waiters. It
+// returns nil unless r is waiting. For a limit it includes all holders of a permit, although the
+// release of any one of them may suffice.
+func (t *Table) Blockers(r *Request) []*Request {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	var holders []*Request
+	seen := map[*Request]bool{r: true, nil: true}
+	for pending := t.s.predecessors(r); len(pending) > 0; pending = pending[1:] {
+		if p := pending[0]; !seen[p] {
+			if seen[p] = true; p.state == holding {
+				holders = append(holders, p)
+			}
+			pending = append(pending, t.s.predecessors(p)...)
+		}
+	}
+	return holders
+}
