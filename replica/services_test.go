@@ -60,7 +60,7 @@ func TestServeRejectsInvalidServices(t *testing.T) {
 					proto.SetExtension(o, understudyv1.E_Key, "name")
 				}), nil)
 			},
-			[]string{"test.Keyed.Do", "understudy.v1.key", "is not supported yet"},
+			[]string{"/test.Keyed/Do", "understudy.v1.key"},
 		},
 		"one_way": {
 			func(r *replica.Replica, s *grpc.Server) {
@@ -69,7 +69,7 @@ func TestServeRejectsInvalidServices(t *testing.T) {
 					o.IdempotencyLevel = descriptorpb.MethodOptions_NO_SIDE_EFFECTS.Enum()
 				}), nil)
 			},
-			[]string{"test.OneWay.Do", "understudy.v1.one_way", "have side effects"},
+			[]string{"/test.OneWay/Do", "understudy.v1.one_way", "have side effects"},
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -38,12 +38,37 @@ var file_understudy_v1_options_proto_extTypes = []protoimpl.ExtensionInfo{
 		Tag:           "varint,51872,opt,name=one_way",
 		Filename:      "understudy/v1/options.proto",
 	},
+	{
+		ExtendedType:  (*descriptorpb.MethodOptions)(nil),
+		ExtensionType: (*bool)(nil),
+		Field:         51873,
+		Name:          "understudy.v1.primary_only",
+		Tag:           "varint,51873,opt,name=primary_only",
+		Filename:      "understudy/v1/options.proto",
+	},
+	{
+		ExtendedType:  (*descriptorpb.MethodOptions)(nil),
+		ExtensionType: (*bool)(nil),
+		Field:         51874,
+		Name:          "understudy.v1.ordered",
+		Tag:           "varint,51874,opt,name=ordered",
+		Filename:      "understudy/v1/options.proto",
+	},
+	{
+		ExtendedType:  (*descriptorpb.ServiceOptions)(nil),
+		ExtensionType: (*bool)(nil),
+		Field:         51873,
+		Name:          "understudy.v1.all_primary_only",
+		Tag:           "varint,51873,opt,name=all_primary_only",
+		Filename:      "understudy/v1/options.proto",
+	},
 }
 
 // Extension fields to descriptorpb.MethodOptions.
 var (
-	// Names a request field; calls with different values may run in parallel. Not implemented yet:
-	// Serve rejects a service that uses it.
+	// Names the request fields that hold a call's keys, separated by commas. Calls that share no key run concurrently.
+	// A field is a string, bytes or an integer, and may be repeated or nested ("items.sku"). A client-streaming method
+	// names one metadata entry instead. Requires tables.
 	//
 	// optional string key = 51871;
 	E_Key = &file_understudy_v1_options_proto_extTypes[0]
@@ -53,6 +78,23 @@ var (
 	//
 	// optional bool one_way = 51872;
 	E_OneWay = &file_understudy_v1_options_proto_extTypes[1]
+	// Only the primary runs the unary handler, and backups apply its writes, so it need not be deterministic.
+	//
+	// optional bool primary_only = 51873;
+	E_PrimaryOnly = &file_understudy_v1_options_proto_extTypes[2]
+	// Every replica runs the streaming handler. It must be deterministic, and may block only in the stream's methods
+	// and in package understudy.
+	//
+	// optional bool ordered = 51874;
+	E_Ordered = &file_understudy_v1_options_proto_extTypes[3]
+)
+
+// Extension fields to descriptorpb.ServiceOptions.
+var (
+	// Sets primary_only on all unary methods of the service that are not read-only.
+	//
+	// optional bool all_primary_only = 51873;
+	E_AllPrimaryOnly = &file_understudy_v1_options_proto_extTypes[4]
 )
 
 var File_understudy_v1_options_proto protoreflect.FileDescriptor
@@ -61,18 +103,25 @@ const file_understudy_v1_options_proto_rawDesc = "" +
 	"\n" +
 	"\x1bunderstudy/v1/options.proto\x12\runderstudy.v1\x1a google/protobuf/descriptor.proto:5\n" +
 	"\x03key\x12\x1e.google.protobuf.MethodOptions\x18\x9f\x95\x03 \x01(\tR\x03key\x88\x01\x01:<\n" +
-	"\aone_way\x12\x1e.google.protobuf.MethodOptions\x18\xa0\x95\x03 \x01(\bR\x06oneWay\x88\x01\x01BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\aone_way\x12\x1e.google.protobuf.MethodOptions\x18\xa0\x95\x03 \x01(\bR\x06oneWay\x88\x01\x01:F\n" +
+	"\fprimary_only\x12\x1e.google.protobuf.MethodOptions\x18\xa1\x95\x03 \x01(\bR\vprimaryOnly\x88\x01\x01:=\n" +
+	"\aordered\x12\x1e.google.protobuf.MethodOptions\x18\xa2\x95\x03 \x01(\bR\aordered\x88\x01\x01:N\n" +
+	"\x10all_primary_only\x12\x1f.google.protobuf.ServiceOptions\x18\xa1\x95\x03 \x01(\bR\x0eallPrimaryOnly\x88\x01\x01BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var file_understudy_v1_options_proto_goTypes = []any{
-	(*descriptorpb.MethodOptions)(nil), // 0: google.protobuf.MethodOptions
+	(*descriptorpb.MethodOptions)(nil),  // 0: google.protobuf.MethodOptions
+	(*descriptorpb.ServiceOptions)(nil), // 1: google.protobuf.ServiceOptions
 }
 var file_understudy_v1_options_proto_depIdxs = []int32{
 	0, // 0: understudy.v1.key:extendee -> google.protobuf.MethodOptions
 	0, // 1: understudy.v1.one_way:extendee -> google.protobuf.MethodOptions
-	2, // [2:2] is the sub-list for method output_type
-	2, // [2:2] is the sub-list for method input_type
-	2, // [2:2] is the sub-list for extension type_name
-	0, // [0:2] is the sub-list for extension extendee
+	0, // 2: understudy.v1.primary_only:extendee -> google.protobuf.MethodOptions
+	0, // 3: understudy.v1.ordered:extendee -> google.protobuf.MethodOptions
+	1, // 4: understudy.v1.all_primary_only:extendee -> google.protobuf.ServiceOptions
+	5, // [5:5] is the sub-list for method output_type
+	5, // [5:5] is the sub-list for method input_type
+	5, // [5:5] is the sub-list for extension type_name
+	0, // [0:5] is the sub-list for extension extendee
 	0, // [0:0] is the sub-list for field type_name
 }
 
@@ -88,7 +137,7 @@ func file_understudy_v1_options_proto_init() {
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_options_proto_rawDesc), len(file_understudy_v1_options_proto_rawDesc)),
 			NumEnums:      0,
 			NumMessages:   0,
-			NumExtensions: 2,
+			NumExtensions: 5,
 			NumServices:   0,
 		},
 		GoTypes:           file_understudy_v1_options_proto_goTypes,

@@ -14,6 +14,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
+	options "github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/replay"
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
@@ -67,8 +68,8 @@ func (a *App) SlowReads() (methods []string, waiting int) { return a.turns.slowR
 
 // Method is a method of a replicated service.
 type Method struct {
-	Name     string // the full gRPC method name
-	ReadOnly bool   // declared to have no side effects
+	Name            string // the full gRPC method name
+	options.Options        // set before Register
 	// ClientStreams and ServerStreams are as in grpc.StreamDesc.
 	ClientStreams, ServerStreams bool
 
@@ -86,7 +87,7 @@ func (m *Method) IsStreaming() bool { return m.serve != nil }
 
 // NewMethod returns a unary method. interceptor wraps the handler on every replica.
 func NewMethod(name string, service any, handle grpc.MethodHandler, interceptor grpc.UnaryServerInterceptor) *Method {
-	return &Method{Name: name, ReadOnly: wire.ReadOnly(name), service: service, handle: handle,
+	return &Method{Name: name, service: service, handle: handle,
 		interceptor: interceptor,
 		info:        grpc.UnaryServerInfo{Server: service, FullMethod: name}}
 }
@@ -96,7 +97,7 @@ func NewMethod(name string, service any, handle grpc.MethodHandler, interceptor 
 func NewStreaming(
 	name string, service any, desc *grpc.StreamDesc, interceptors []grpc.StreamServerInterceptor,
 ) *Method {
-	m := &Method{Name: name, ReadOnly: wire.ReadOnly(name), ClientStreams: desc.ClientStreams,
+	m := &Method{Name: name, ClientStreams: desc.ClientStreams,
 		ServerStreams: desc.ServerStreams, service: service, serve: desc.Handler}
 	info := &grpc.StreamServerInfo{FullMethod: name, IsClientStream: desc.ClientStreams,
 		IsServerStream: desc.ServerStreams}

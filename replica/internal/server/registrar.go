@@ -1,13 +1,12 @@
 package server
 
 import (
+	"errors"
 	"fmt"
+	"maps"
 	"slices"
 
 	"google.golang.org/grpc"
-	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/reflect/protoreflect"
-	"google.golang.org/protobuf/reflect/protoregistry"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -53,20 +52,18 @@ func (g *registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 			))
 		}
 		d.Methods[i].Handler = g.server.wrap(m)
-		g.server.app.Register(m)
+		g.server.register(m, nil)
 	}
 	d.Streams = slices.Clone(desc.Streams)
 	for i := range d.Streams {
 		name := "/" + desc.ServiceName + "/" + desc.Streams[i].StreamName
-		g.server.app.Register(executor.NewStreaming(name, impl, &desc.Streams[i], g.server.config.ReplicatedStream))
+		stream := &desc.Streams[i]
+		g.server.register(executor.NewStreaming(name, impl, stream, g.server.config.ReplicatedStream), stream)
 		// Always bidirectional, because both sides also send flow-control messages.
 		d.Streams[i] = grpc.StreamDesc{StreamName: desc.Streams[i].StreamName, Handler: serveStream,
 			ClientStreams: true, ServerStreams: true}
 	}
 	g.server.services[desc.ServiceName] = true
-	if err := checkOptions(desc.ServiceName); err != nil {
-		g.server.setRegisterErr(err)
-	}
 	g.s.RegisterService(&d, impl)
 }
 
@@ -106,27 +103,31 @@ func (g *registrar) registered() map[string]grpc.ServiceInfo {
 	return nil
 }
 
-// checkOptions returns an error if a method has an unsupported or invalid proto option.
-func checkOptions(service string) error {
-	found, err := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(service))
+// register resolves the options of m and adds it to the application. stream is nil if m is unary.
+func (s *Server) register(m *executor.Method, stream *grpc.StreamDesc) {
+	var err error
+	if m.Options, err = s.config.Methods.Resolve(m.Name, stream); err == nil {
+		err = s.checkSupported(m)
+	}
 	if err != nil {
-		return nil // a service without a registered descriptor has no options either
+		s.setRegisterErr(fmt.Errorf("replica: invalid options for method %s: %w", m.Name, err))
 	}
-	sd, ok := found.(protoreflect.ServiceDescriptor)
-	if !ok {
-		return nil
+	s.app.Register(m)
+}
+
+// checkSupported returns an error if this replica cannot execute a method with m's options.
+func (s *Server) checkSupported(m *executor.Method) error {
+	if m.IsKeyed() || m.PrimaryOnly {
+		return errors.New("options understudy.v1.key and understudy.v1.primary_only require tables")
 	}
-	for i := range sd.Methods().Len() {
-		m := sd.Methods().Get(i)
-		if proto.HasExtension(m.Options(), pb.E_Key) {
-			return fmt.Errorf("replica: method %s has option %s, which is not supported yet", m.FullName(),
-				pb.E_Key.TypeDescriptor().FullName())
-		}
-		name := "/" + service + "/" + string(m.Name())
-		if wire.OneWay(name) && (m.Output().FullName() != "google.protobuf.Empty" || m.IsStreamingClient() ||
-			m.IsStreamingServer() || wire.ReadOnly(name)) {
-			return fmt.Errorf("replica: method %s has option %s: it must be unary, return google.protobuf.Empty, and "+
-				"have side effects", m.FullName(), pb.E_OneWay.TypeDescriptor().FullName())
+	return nil
+}
+
+// checkDeclarations returns an error if an option names an unknown method or service.
+func (s *Server) checkDeclarations() error {
+	for _, name := range slices.Sorted(maps.Keys(s.config.Methods)) {
+		if s.app.Method(name) == nil && !s.services[name] {
+			return fmt.Errorf("replica: an option names %q, which is not a replicated method or service", name)
 		}
 	}
 	return nil

@@ -21,6 +21,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
@@ -29,6 +30,8 @@ import (
 
 // Config holds the options of package replica that concern clients.
 type Config struct {
+	Methods method.Declarations // the method options that were set in Go
+
 	Metadata         []string // keys that handlers may read
 	ReplicatedUnary  []grpc.UnaryServerInterceptor
 	ReplicatedStream []grpc.StreamServerInterceptor
@@ -142,6 +145,9 @@ func (s *Server) Check(gs *grpc.Server) (int, error) {
 		return 0, errors.New("replica: " + missingInterceptor("Unary"))
 	case len(s.services) > 0 && !s.hasStream.Load():
 		return 0, errors.New("replica: " + missingInterceptor("Stream"))
+	}
+	if err := s.checkDeclarations(); err != nil {
+		return 0, err
 	}
 	for name := range services {
 		if !s.services[name] && !s.config.Unreplicated[name] {

@@ -1,0 +1,103 @@
+// Package method resolves the options that determine how a method is replicated. They come from
+// the method's protobuf descriptor and from declarations in Go.
+package method
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
+	"google.golang.org/protobuf/types/descriptorpb"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// Options are the replication options of a method. options.proto documents them.
+type Options struct {
+	ReadOnly, OneWay, PrimaryOnly, Ordered bool
+	// Key lists the paths of the request fields that hold a call's keys. For a client-streaming
+	// method it holds the name of a metadata entry.
+	Key []string
+
+	request protoreflect.MessageType // set by Resolve if Key names fields
+	paths   []fieldPath              // parallel to Key
+}
+
+// IsKeyed reports whether the method has a key option.
+func (o *Options) IsKeyed() bool { return len(o.Key) > 0 }
+
+// Declarations holds the options that were set in Go, by full method name ("/pkg.Service/Method")
+// or, for PrimaryOnly, by service name ("pkg.Service").
+type Declarations map[string]Options
+
+// Resolve combines and validates the options of a method. stream is nil for a unary method. A key
+// that is declared in Go replaces that of the descriptor; the other options accumulate.
+func (d Declarations) Resolve(fullMethod string, stream *grpc.StreamDesc) (Options, error) {
+	desc := descriptor(fullMethod)
+	o, declared := fromDescriptor(desc), d[fullMethod]
+	o.ReadOnly = o.ReadOnly || declared.ReadOnly
+	o.OneWay = o.OneWay || declared.OneWay
+	o.Ordered = o.Ordered || declared.Ordered
+	o.PrimaryOnly = o.PrimaryOnly || declared.PrimaryOnly ||
+		stream == nil && !o.ReadOnly && d.allPrimaryOnly(fullMethod, desc)
+	if declared.IsKeyed() {
+		o.Key = declared.Key
+	}
+	o.Key = slices.Compact(slices.Sorted(slices.Values(o.Key)))
+	if err := o.validate(desc, stream != nil); err != nil {
+		return Options{}, err
+	}
+	if err := o.resolveKey(desc, stream); err != nil {
+		return Options{}, fmt.Errorf("option understudy.v1.key: %w", err)
+	}
+	return o, nil
+}
+
+func (d Declarations) allPrimaryOnly(fullMethod string, desc protoreflect.MethodDescriptor) bool {
+	service, _, _ := strings.Cut(strings.TrimPrefix(fullMethod, "/"), "/")
+	return d[service].PrimaryOnly ||
+		desc != nil && proto.GetExtension(desc.Parent().Options(), pb.E_AllPrimaryOnly).(bool)
+}
+
+func (o *Options) validate(desc protoreflect.MethodDescriptor, streaming bool) error {
+	switch {
+	case o.OneWay && (streaming || o.ReadOnly || desc == nil || desc.Output().Fields().Len() > 0):
+		return errors.New("option understudy.v1.one_way: the method must be unary, return a message without " +
+			"fields such as google.protobuf.Empty, and have side effects")
+	case o.PrimaryOnly && (streaming || o.ReadOnly):
+		return errors.New("option understudy.v1.primary_only: the method must be unary and have side effects")
+	case o.Ordered && (!streaming || o.ReadOnly):
+		return errors.New("option understudy.v1.ordered: the method must be streaming and not read-only")
+	}
+	return nil
+}
+
+// descriptor returns nil if the method's descriptor is not linked into the program.
+func descriptor(fullMethod string) protoreflect.MethodDescriptor {
+	name := protoreflect.FullName(strings.ReplaceAll(strings.TrimPrefix(fullMethod, "/"), "/", "."))
+	found, _ := protoregistry.GlobalFiles.FindDescriptorByName(name)
+	desc, _ := found.(protoreflect.MethodDescriptor)
+	return desc
+}
+
+func fromDescriptor(desc protoreflect.MethodDescriptor) Options {
+	if desc == nil {
+		return Options{}
+	}
+	options, _ := desc.Options().(*descriptorpb.MethodOptions)
+	o := Options{
+		ReadOnly:    options.GetIdempotencyLevel() == descriptorpb.MethodOptions_NO_SIDE_EFFECTS,
+		OneWay:      proto.GetExtension(options, pb.E_OneWay).(bool),
+		PrimaryOnly: proto.GetExtension(options, pb.E_PrimaryOnly).(bool),
+		Ordered:     proto.GetExtension(options, pb.E_Ordered).(bool),
+	}
+	if proto.HasExtension(options, pb.E_Key) {
+		o.Key = SplitKey(proto.GetExtension(options, pb.E_Key).(string))
+	}
+	return o
+}

@@ -1,0 +1,83 @@
+package replica
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/understudy-rpc/understudy/internal/method"
+)
+
+// WithKey names the request fields that hold a call's keys, and replaces the method's proto option
+// understudy.v1.key. Calls that share no key run concurrently, and a handler may access only the
+// table rows with its keys. By default a call has all keys and runs alone. Keys require tables.
+//
+// fullMethod has the form "/package.Service/Method". A field is a string, bytes or an integer
+// (whose key is its decimal form). It may be repeated or nested, as in "items.sku". For a
+// client-streaming method, name one metadata entry instead. A call fails with InvalidArgument
+// unless it has 1 to 64 keys of 1 to 1,024 bytes each.
+//
+// As for all method options, Serve returns an error if the method is not registered, the option
+// does not suit it, or the group's primary has different options for it.
+func WithKey(fullMethod string, fields ...string) Option {
+	key := method.SplitKey(strings.Join(fields, ","))
+	return declare("WithKey", []string{fullMethod}, func(o *method.Options) { o.Key = key })
+}
+
+// WithReadOnly declares that methods do not change the state, like the proto option
+// idempotency_level = NO_SIDE_EFFECTS. The primary serves them without logging them. Names have the
+// form "/package.Service/Method". Clients learn the option from the group.
+func WithReadOnly(fullMethods ...string) Option {
+	return declare("WithReadOnly", fullMethods, func(o *method.Options) { o.ReadOnly = true })
+}
+
+// WithOneWay declares that callers do not wait for methods, like the proto option
+// understudy.v1.one_way. The methods must be unary and return a message without fields. Names have
+// the form "/package.Service/Method". Clients learn the option from the group.
+func WithOneWay(fullMethods ...string) Option {
+	return declare("WithOneWay", fullMethods, func(o *method.Options) { o.OneWay = true })
+}
+
+// WithOrdered declares that every replica runs the handlers of streaming methods, like the proto
+// option understudy.v1.ordered. The handlers must be deterministic, and may block only in the
+// stream's methods and in package understudy. Names have the form "/package.Service/Method".
+func WithOrdered(fullMethods ...string) Option {
+	return declare("WithOrdered", fullMethods, func(o *method.Options) { o.Ordered = true })
+}
+
+// WithPrimaryOnly makes only the primary run the handlers of unary methods, like the proto option
+// understudy.v1.primary_only. Backups apply the handler's writes and store its reply, so it need
+// not be deterministic. The state changes once per call, but a failover may run the handler again.
+//
+// A name is either a method, "/package.Service/Method", or a service, "package.Service". A service
+// stands for all its unary methods that are not read-only.
+func WithPrimaryOnly(names ...string) Option {
+	return func(c *config) {
+		for _, name := range names {
+			c.declare(name, func(o *method.Options) { o.PrimaryOnly = true })
+		}
+	}
+}
+
+func declare(option string, fullMethods []string, set func(*method.Options)) Option {
+	return func(c *config) {
+		for _, name := range fullMethods {
+			c.checkMethod(option, name)
+			c.declare(name, set)
+		}
+	}
+}
+
+func (c *config) checkMethod(option, name string) {
+	c.check(option, strings.HasPrefix(name, "/") && strings.Count(name, "/") == 2,
+		fmt.Sprintf("%q does not have the form /package.Service/Method", name))
+}
+
+// declare updates the options of a method or service. Serve checks that the name is registered.
+func (c *config) declare(name string, set func(*method.Options)) {
+	if c.Server.Methods == nil {
+		c.Server.Methods = method.Declarations{}
+	}
+	o := c.Server.Methods[name]
+	set(&o)
+	c.Server.Methods[name] = o
+}
