@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 )
 
 // Transactions compare stored values byte for byte, so each has one canonical encoding. An
@@ -102,6 +103,8 @@ type (
 		Durability string `json:"durability,omitempty"`
 		Replaces   string `json:"replaces,omitempty"`
 		Recovered  bool   `json:"recovered,omitempty"`
+
+		FailureTimeout time.Duration `json:"failureTimeoutNs,omitempty"`
 	}
 	primaryJSON struct {
 		Name        string `json:"name"`
@@ -131,7 +134,7 @@ type (
 
 func encodeGroup(g Group) string {
 	return encode(groupJSON{ID: encodeHex(g.ID), Protocol: g.Protocol, Level: g.Level,
-		Durability: g.Durability, Replaces: g.Replaces, Recovered: g.Recovered})
+		Durability: g.Durability, Replaces: g.Replaces, Recovered: g.Recovered, FailureTimeout: g.FailureTimeout})
 }
 
 func decodeGroup(value []byte) (Group, error) {
@@ -144,7 +147,7 @@ func decodeGroup(value []byte) (Group, error) {
 		return Group{}, err
 	}
 	g := Group{ID: id, Protocol: j.Protocol, Level: j.Level, Durability: j.Durability, Replaces: j.Replaces,
-		Recovered: j.Recovered}
+		Recovered: j.Recovered, FailureTimeout: j.FailureTimeout}
 	return g, g.Validate()
 }
 

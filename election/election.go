@@ -40,8 +40,11 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 	"unicode"
 	"unicode/utf8"
+
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 )
 
 // A Member is one incarnation of a replica. The name persists across restarts, and each start is a
@@ -125,7 +128,7 @@ func (r Replica) Validate() error {
 	return validText("peer address", r.PeerAddr, maxAddr)
 }
 
-// A Group holds the settings fixed when a group is created. Only Level and Protocol can change.
+// A Group holds the settings fixed when a group is created. Only a handover can change some.
 type Group struct {
 	// ID is random and nonzero. A different ID under the same name means the group was re-created.
 	ID uint64
@@ -133,6 +136,9 @@ type Group struct {
 	Protocol uint32
 	// Level is the replication level. Handover can change it. At most 128 bytes.
 	Level string
+	// FailureTimeout is how long a replica may be silent before it counts as failed: 100 ms to
+	// 30 s, or 0 for the default. Handover can change it.
+	FailureTimeout time.Duration
 	// Durability is the journal durability required of each replica, if any. At most 128 bytes.
 	Durability string
 	// Replaces lists up to 16 earlier groups of this name that an operator replaced, discarding
@@ -146,9 +152,10 @@ type Group struct {
 // maxReplaces is the maximum number of IDs in Group.Replaces.
 const maxReplaces = 16
 
-// Raised returns g with Level and Protocol overridden by the nonzero values in by.
+// Raised returns g with Level, Protocol and FailureTimeout overridden by the nonzero values in by.
 func (g Group) Raised(by Group) Group {
 	g.Level, g.Protocol = cmp.Or(by.Level, g.Level), cmp.Or(by.Protocol, g.Protocol)
+	g.FailureTimeout = cmp.Or(by.FailureTimeout, g.FailureTimeout)
 	return g
 }
 
@@ -176,7 +183,7 @@ func (g Group) Validate() error {
 	if g.ID == 0 {
 		return &InvalidError{Field: "group id", Reason: "is 0"}
 	}
-	if err := validText("level", g.Level, maxName); err != nil {
+	if err := g.validateSettings(); err != nil {
 		return err
 	}
 	if err := validText("durability", g.Durability, maxName); err != nil || g.Replaces == "" {
@@ -193,6 +200,14 @@ func (g Group) Validate() error {
 		}
 	}
 	return nil
+}
+
+// validateSettings checks the fields that a handover can change.
+func (g Group) validateSettings() error {
+	if err := timeouts.Check(g.FailureTimeout); err != nil && g.FailureTimeout != 0 {
+		return &InvalidError{Field: "failure timeout", Reason: err.Error()}
+	}
+	return validText("level", g.Level, maxName)
 }
 
 // A State is a linearizable view of a group at one revision. The caller owns it.
@@ -243,7 +258,7 @@ func (s State) CheckHandover(to Member, first uint64, raise Group) error {
 	if err := to.Validate(); err != nil {
 		return err
 	}
-	if err := validText("level", raise.Level, maxName); err != nil {
+	if err := raise.validateSettings(); err != nil {
 		return err
 	}
 	r, ok := s.Replica(to.Name)
@@ -389,8 +404,8 @@ type Election interface {
 
 	// Handover makes `to` the primary in one transaction, without a prior read, and returns the new
 	// epoch. first is that epoch's first order number and must not be 0. The former primary stays
-	// in sync unless removeFormer is set. A nonzero Level or Protocol in raise replaces the
-	// group's.
+	// in sync unless removeFormer is set. A nonzero Level, Protocol or FailureTimeout in raise
+	// replaces the group's.
 	//
 	// Handover returns ErrDeposed if the epoch has changed since seen, and ErrStaleView if the
 	// in-sync set or the successor's registration has (read again and retry). An unsuitable

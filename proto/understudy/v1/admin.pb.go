@@ -120,9 +120,11 @@ type HandoverRequest struct {
 	Level Level `protobuf:"varint,3,opt,name=level,proto3,enum=understudy.v1.Level" json:"level,omitempty"`
 	// If set, activates this protocol version from the next epoch on. It must be the active version
 	// plus one, and all replicas and clients must support it.
-	Protocol      uint32 `protobuf:"varint,4,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Protocol uint32 `protobuf:"varint,4,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	// If set, changes the group's failure timeout from the next epoch on.
+	FailureTimeoutNs int64 `protobuf:"varint,5,opt,name=failure_timeout_ns,json=failureTimeoutNs,proto3" json:"failure_timeout_ns,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *HandoverRequest) Reset() {
@@ -179,6 +181,13 @@ func (x *HandoverRequest) GetLevel() Level {
 func (x *HandoverRequest) GetProtocol() uint32 {
 	if x != nil {
 		return x.Protocol
+	}
+	return 0
+}
+
+func (x *HandoverRequest) GetFailureTimeoutNs() int64 {
+	if x != nil {
+		return x.FailureTimeoutNs
 	}
 	return 0
 }
@@ -536,12 +545,13 @@ const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\rStatusRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\"(\n" +
 	"\x0eStatusResponse\x12\x16\n" +
-	"\x06status\x18\x01 \x01(\fR\x06status\"\x7f\n" +
+	"\x06status\x18\x01 \x01(\fR\x06status\"\xad\x01\n" +
 	"\x0fHandoverRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\tR\x02to\x12*\n" +
 	"\x05level\x18\x03 \x01(\x0e2\x14.understudy.v1.LevelR\x05level\x12\x1a\n" +
-	"\bprotocol\x18\x04 \x01(\rR\bprotocol\"B\n" +
+	"\bprotocol\x18\x04 \x01(\rR\bprotocol\x12,\n" +
+	"\x12failure_timeout_ns\x18\x05 \x01(\x03R\x10failureTimeoutNs\"B\n" +
 	"\x10HandoverResponse\x12\x18\n" +
 	"\aprimary\x18\x01 \x01(\tR\aprimary\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\"<\n" +

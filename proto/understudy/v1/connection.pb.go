@@ -1519,9 +1519,11 @@ type EpochStart struct {
 	// The group's level in this epoch. Clients apply at least this level to every reply.
 	Level Level `protobuf:"varint,5,opt,name=level,proto3,enum=understudy.v1.Level" json:"level,omitempty"`
 	// The active protocol version from this epoch on. A receiver without it must ignore the epoch.
-	Protocol      uint32 `protobuf:"varint,6,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Protocol uint32 `protobuf:"varint,6,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	// The group's failure timeout in this epoch; 0 means the default.
+	FailureTimeoutNs int64 `protobuf:"varint,7,opt,name=failure_timeout_ns,json=failureTimeoutNs,proto3" json:"failure_timeout_ns,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *EpochStart) Reset() {
@@ -1592,6 +1594,13 @@ func (x *EpochStart) GetLevel() Level {
 func (x *EpochStart) GetProtocol() uint32 {
 	if x != nil {
 		return x.Protocol
+	}
+	return 0
+}
+
+func (x *EpochStart) GetFailureTimeoutNs() int64 {
+	if x != nil {
+		return x.FailureTimeoutNs
 	}
 	return 0
 }
@@ -1848,7 +1857,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x18\n" +
 	"\aprimary\x18\x02 \x01(\tR\aprimary\x12 \n" +
 	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x12(\n" +
-	"\x10in_sync_revision\x18\x04 \x01(\x03R\x0einSyncRevision\"\xda\x01\n" +
+	"\x10in_sync_revision\x18\x04 \x01(\x03R\x0einSyncRevision\"\x88\x02\n" +
 	"\n" +
 	"EpochStart\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12&\n" +
@@ -1856,7 +1865,8 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\x06stable\x18\x03 \x01(\x04R\x06stable\x12.\n" +
 	"\aearlier\x18\x04 \x03(\v2\x14.understudy.v1.StartR\aearlier\x12*\n" +
 	"\x05level\x18\x05 \x01(\x0e2\x14.understudy.v1.LevelR\x05level\x12\x1a\n" +
-	"\bprotocol\x18\x06 \x01(\rR\bprotocol\"E\n" +
+	"\bprotocol\x18\x06 \x01(\rR\bprotocol\x12,\n" +
+	"\x12failure_timeout_ns\x18\a \x01(\x03R\x10failureTimeoutNs\"E\n" +
 	"\x05Start\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12&\n" +
 	"\x0ffirst_order_num\x18\x02 \x01(\x04R\rfirstOrderNum\"W\n" +

@@ -44,7 +44,12 @@ type ReplicateRequest struct {
 	// The backup is known to differ: it must be neither donor nor successor.
 	Quarantined bool `protobuf:"varint,10,opt,name=quarantined,proto3" json:"quarantined,omitempty"`
 	// The backup has yet to compare or replace its state, and may pause execution for that.
-	Resyncing     bool `protobuf:"varint,11,opt,name=resyncing,proto3" json:"resyncing,omitempty"`
+	Resyncing bool `protobuf:"varint,11,opt,name=resyncing,proto3" json:"resyncing,omitempty"`
+	// The newest stamp received on this stream. With an acknowledgement of the primary's epoch, it
+	// proves that the backup had not begun a takeover at that time, and renews the primary lease.
+	Echo int64 `protobuf:"varint,12,opt,name=echo,proto3" json:"echo,omitempty"`
+	// The time since that stamp arrived. It is used only to measure the round-trip time.
+	EchoDelayNs   int64 `protobuf:"varint,13,opt,name=echo_delay_ns,json=echoDelayNs,proto3" json:"echo_delay_ns,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -154,6 +159,20 @@ func (x *ReplicateRequest) GetResyncing() bool {
 		return x.Resyncing
 	}
 	return false
+}
+
+func (x *ReplicateRequest) GetEcho() int64 {
+	if x != nil {
+		return x.Echo
+	}
+	return 0
+}
+
+func (x *ReplicateRequest) GetEchoDelayNs() int64 {
+	if x != nil {
+		return x.EchoDelayNs
+	}
+	return 0
 }
 
 type DetachRequest struct {
@@ -387,7 +406,15 @@ type ReplicateResponse struct {
 	// The number of sessions that have a stream to the primary. Sent with turn_time_us.
 	Clients uint32 `protobuf:"varint,6,opt,name=clients,proto3" json:"clients,omitempty"`
 	// Values are sent only to a backup that set checksums_from.
-	Checksums     *Checksums `protobuf:"bytes,15,opt,name=checksums,proto3" json:"checksums,omitempty"`
+	Checksums *Checksums `protobuf:"bytes,15,opt,name=checksums,proto3" json:"checksums,omitempty"`
+	// The primary's monotonic clock, for the backup to echo. Sent with turn_time_us.
+	Stamp int64 `protobuf:"varint,16,opt,name=stamp,proto3" json:"stamp,omitempty"`
+	// The round-trip time of this stream; 0 if unknown.
+	RttNs int64 `protobuf:"varint,17,opt,name=rtt_ns,json=rttNs,proto3" json:"rtt_ns,omitempty"`
+	// The primary's reads of the store are failing.
+	StoreUnavailable bool `protobuf:"varint,18,opt,name=store_unavailable,json=storeUnavailable,proto3" json:"store_unavailable,omitempty"`
+	// The primary lease has expired, so replies are blocked.
+	LeaseExpired  bool `protobuf:"varint,19,opt,name=lease_expired,json=leaseExpired,proto3" json:"lease_expired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -525,6 +552,34 @@ func (x *ReplicateResponse) GetChecksums() *Checksums {
 		return x.Checksums
 	}
 	return nil
+}
+
+func (x *ReplicateResponse) GetStamp() int64 {
+	if x != nil {
+		return x.Stamp
+	}
+	return 0
+}
+
+func (x *ReplicateResponse) GetRttNs() int64 {
+	if x != nil {
+		return x.RttNs
+	}
+	return 0
+}
+
+func (x *ReplicateResponse) GetStoreUnavailable() bool {
+	if x != nil {
+		return x.StoreUnavailable
+	}
+	return false
+}
+
+func (x *ReplicateResponse) GetLeaseExpired() bool {
+	if x != nil {
+		return x.LeaseExpired
+	}
+	return false
 }
 
 // Checksums describes how primaries executed a range of entries, so that a replay can be verified.
@@ -1418,10 +1473,12 @@ func (x *FetchResponse) GetMessages() []*LoggedMessage {
 }
 
 type PreVoteRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Group         uint64                 `protobuf:"fixed64,1,opt,name=group,proto3" json:"group,omitempty"`
-	Epoch         uint64                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	StoreVersion  *StoreVersion          `protobuf:"bytes,3,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	Group        uint64                 `protobuf:"fixed64,1,opt,name=group,proto3" json:"group,omitempty"`
+	Epoch        uint64                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	StoreVersion *StoreVersion          `protobuf:"bytes,3,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
+	// The sender's incarnation.
+	Incarnation   uint64 `protobuf:"varint,4,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1475,6 +1532,13 @@ func (x *PreVoteRequest) GetStoreVersion() *StoreVersion {
 		return x.StoreVersion
 	}
 	return nil
+}
+
+func (x *PreVoteRequest) GetIncarnation() uint64 {
+	if x != nil {
+		return x.Incarnation
+	}
+	return 0
 }
 
 type PreVoteResponse struct {
@@ -2695,7 +2759,7 @@ var File_understudy_v1_peer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\"\xbc\x03\n" +
+	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\"\xf4\x03\n" +
 	"\x10ReplicateRequest\x123\n" +
 	"\x05hello\x18\x01 \x01(\v2\x1d.understudy.v1.ReplicateHelloR\x05hello\x12H\n" +
 	"\x0facknowledgement\x18\x02 \x01(\v2\x1e.understudy.v1.AcknowledgementR\x0facknowledgement\x12\x1a\n" +
@@ -2708,7 +2772,9 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\blog_full\x18\t \x01(\bR\alogFull\x12 \n" +
 	"\vquarantined\x18\n" +
 	" \x01(\bR\vquarantined\x12\x1c\n" +
-	"\tresyncing\x18\v \x01(\bR\tresyncing\"A\n" +
+	"\tresyncing\x18\v \x01(\bR\tresyncing\x12\x12\n" +
+	"\x04echo\x18\f \x01(\x03R\x04echo\x12\"\n" +
+	"\recho_delay_ns\x18\r \x01(\x03R\vechoDelayNs\"A\n" +
 	"\rDetachRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\"\xc8\x03\n" +
@@ -2728,7 +2794,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x0fdigest_mismatch\x18\f \x01(\bR\x0edigestMismatch\x12%\n" +
 	"\x0echecksums_from\x18\r \x01(\x04R\rchecksumsFrom\x12\x1d\n" +
 	"\n" +
-	"process_id\x18\t \x01(\x06R\tprocessId\"\xb8\x05\n" +
+	"process_id\x18\t \x01(\x06R\tprocessId\"\xb7\x06\n" +
 	"\x11ReplicateResponse\x129\n" +
 	"\awelcome\x18\x01 \x01(\v2\x1f.understudy.v1.ReplicateWelcomeR\awelcome\x12:\n" +
 	"\vepoch_start\x18\x02 \x01(\v2\x19.understudy.v1.EpochStartR\n" +
@@ -2747,7 +2813,11 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\fis_successor\x18\r \x01(\bR\visSuccessor\x12=\n" +
 	"\fopen_streams\x18\x0e \x03(\v2\x1a.understudy.v1.OpenStreamsR\vopenStreams\x12\x18\n" +
 	"\aclients\x18\x06 \x01(\rR\aclients\x126\n" +
-	"\tchecksums\x18\x0f \x01(\v2\x18.understudy.v1.ChecksumsR\tchecksumsB\x0f\n" +
+	"\tchecksums\x18\x0f \x01(\v2\x18.understudy.v1.ChecksumsR\tchecksums\x12\x14\n" +
+	"\x05stamp\x18\x10 \x01(\x03R\x05stamp\x12\x15\n" +
+	"\x06rtt_ns\x18\x11 \x01(\x03R\x05rttNs\x12+\n" +
+	"\x11store_unavailable\x18\x12 \x01(\bR\x10storeUnavailable\x12#\n" +
+	"\rlease_expired\x18\x13 \x01(\bR\fleaseExpiredB\x0f\n" +
 	"\r_turn_time_us\"m\n" +
 	"\tChecksums\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\x04R\x05first\x12\x16\n" +
@@ -2814,11 +2884,12 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\"I\n" +
 	"\rFetchResponse\x128\n" +
-	"\bmessages\x18\x01 \x03(\v2\x1c.understudy.v1.LoggedMessageR\bmessages\"~\n" +
+	"\bmessages\x18\x01 \x03(\v2\x1c.understudy.v1.LoggedMessageR\bmessages\"\xa0\x01\n" +
 	"\x0ePreVoteRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12@\n" +
-	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\"\xf4\x02\n" +
+	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12 \n" +
+	"\vincarnation\x18\x04 \x01(\x04R\vincarnation\"\xf4\x02\n" +
 	"\x0fPreVoteResponse\x12+\n" +
 	"\x11primary_connected\x18\x01 \x01(\bR\x10primaryConnected\x12-\n" +
 	"\x12acknowledged_epoch\x18\x02 \x01(\x04R\x11acknowledgedEpoch\x12 \n" +

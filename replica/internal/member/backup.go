@@ -165,7 +165,7 @@ func (bk *backup) expirePenalties() {
 func (bk *backup) closeStalledStreams() {
 	now := bk.m.Clock()
 	for _, cs := range bk.m.clients.bySession {
-		if cs.fetchingSince != 0 && now-cs.fetchingSince > HeartbeatTimeout {
+		if cs.fetchingSince != 0 && now-cs.fetchingSince > bk.m.Timeouts().Step() {
 			cs.out.cancel(errStreamStalled)
 		}
 	}
@@ -272,6 +272,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 		bk.m.dropSuperseded(bk.history())
 		bk.m.raiseLevel(understudy.Level(s.GetLevel()) - 1) // adopt the primary's level without waiting for etcd
 		bk.m.raiseProtocol(s.GetProtocol())
+		bk.m.failureTimeout.Store(s.GetFailureTimeoutNs())
 		bk.attachAll()
 		u.scheduleAck()
 		ch.runnable, ch.state = true, true

@@ -79,7 +79,7 @@ func (m *Member) AcceptBackup(
 		return m.takeover() != nil || missedTakeover || hello.GetJoining() && m.hasFormerIncarnation(other)
 	}
 	if notYet() {
-		ctx, cancel := context.WithTimeout(ctx, HeartbeatInterval)
+		ctx, cancel := context.WithTimeout(ctx, m.Timeouts().Heartbeat())
 		defer cancel()
 		_ = m.await(ctx, func() bool { return !notYet() })
 		return nil, nil
@@ -171,7 +171,7 @@ func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	now := m.Clock()
-	if now-bs.lastRecv > HeartbeatTimeout {
+	if now-bs.lastRecv > bs.Primary.m.Timeouts().Failure() {
 		bs.lapsed = now
 	}
 	bs.lastRecv = now
@@ -206,7 +206,7 @@ func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error
 			m.notify(changes{compactable: true})
 			return false, nil
 		}
-		if bs.lastRecv-bs.restoredAt < HeartbeatTimeout && !pr.Tracker.allAttached(bs) {
+		if bs.lastRecv-bs.restoredAt < bs.Primary.m.Timeouts().Failure() && !pr.Tracker.allAttached(bs) {
 			return false, nil // let clients connect to the joiner first, or admitting it would delay their replies
 		}
 		// Require the joiner's acknowledgements before it can be elected (membership order rule).
@@ -325,7 +325,7 @@ func (m *Member) AwaitSuccessor(ctx context.Context) (last bool) {
 		if !pr.Tracker.hasJoiner() || ctx.Err() != nil {
 			return true
 		}
-		wait, cancel := context.WithTimeout(ctx, HeartbeatInterval)
+		wait, cancel := context.WithTimeout(ctx, PollInterval)
 		_ = m.await(wait, func() bool { return !pr.Tracker.isLast() })
 		cancel()
 	}

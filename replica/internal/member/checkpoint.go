@@ -24,7 +24,7 @@ func (m *Member) HasLog() bool {
 
 // FinalSnapshot captures the state of a stopping replica, and returns it with the journal position
 // that it covers. The context from limit bounds the wait for pending entries to execute. It then
-// waits up to HeartbeatTimeout until they are stable and their output matches the primary's. If
+// waits up to the failure timeout until they are stable and their output matches the primary's. If
 // only that wait fails, it returns both the snapshot and the error.
 func (m *Member) FinalSnapshot(
 	ctx context.Context, limit func() (context.Context, func()),
@@ -39,7 +39,7 @@ func (m *Member) FinalSnapshot(
 	if err != nil {
 		return nil, at, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, HeartbeatTimeout)
+	ctx, cancel := context.WithTimeout(ctx, m.Timeouts().Step())
 	defer cancel()
 	return state, at, m.awaitConfirmed(ctx, state, state.Executed())
 }
@@ -83,7 +83,7 @@ func (m *Member) awaitConfirmed(ctx context.Context, state *executor.Snapshot, s
 		case ctx.Err() != nil || m.ctx.Err() != nil:
 			return errUnconfirmed
 		}
-		_ = m.awaitChange(ctx, HeartbeatInterval/10)
+		_ = m.awaitChange(ctx, PollInterval/10)
 	}
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -82,6 +83,7 @@ type common struct {
 
 	raisedLevel    atomic.Int32 // the group's level if it is above Config.Level, otherwise 0
 	activeProtocol atomic.Uint32
+	failureTimeout atomic.Int64 // the group's, in nanoseconds; 0 until it is known
 
 	replay replayRecord
 
@@ -105,12 +107,18 @@ func (cm *common) level() understudy.Level {
 // feature must not be used before the version that introduces it is active.
 func (cm *common) protocol() uint32 { return cm.activeProtocol.Load() }
 
-// applyGroupRecord adopts the level and the protocol version from the group's record in the store.
+// Timeouts returns the group's timeouts. They change only with a handover.
+func (cm *common) Timeouts() timeouts.Set {
+	return timeouts.From(time.Duration(cm.failureTimeout.Load()))
+}
+
+// applyGroupRecord adopts the settings from the group's record in the store.
 func (cm *common) applyGroupRecord(g election.Group) {
 	if l, err := understudy.ParseLevel(g.Level); err == nil {
 		cm.raiseLevel(l)
 	}
 	cm.raiseProtocol(g.Protocol)
+	cm.failureTimeout.Store(int64(g.FailureTimeout))
 }
 
 func (cm *common) raiseProtocol(protocol uint32) {

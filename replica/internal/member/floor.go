@@ -17,14 +17,9 @@ import (
 // eligible leader replica in Kafka's KIP-966. Retention ends when the member resumes, or when
 // joiners have replaced it. test/modelcheck/floor is a model of these rules.
 
-const (
-	// responsiveInterval is how recent a backup's last message must be for it to justify the
-	// eviction of another. Backups that stall together are thus retained together.
-	responsiveInterval = HeartbeatTimeout / 2
-	// blockedSnapshotTimeout is how long a joiner's snapshot waits for a handler whose side effect
-	// is blocked because fewer than MinInSync replicas are available.
-	blockedSnapshotTimeout = 4 * HeartbeatTimeout
-)
+// blockedSnapshotTimeout is how long a joiner's snapshot waits for a handler whose side effect is
+// blocked because fewer than MinInSync replicas are available.
+const blockedSnapshotTimeout = 2 * time.Second
 
 var errBlocksJoiner = errors.New("replica: a side effect waits for this member and blocks a joiner's snapshot")
 
@@ -115,7 +110,9 @@ func (pr *Primary) isEstablished(s orderstate.Session) bool {
 // applyFloor returns the failed members that are to be removed from the in-sync set, and retains
 // the others.
 func (tr *Tracker) applyFloor(failed []FailedMember, now time.Duration) (evict []FailedMember) {
-	responsive := 1
+	// Only a backup with a recent message justifies the eviction of another. Backups that stall
+	// together are thus retained together.
+	responsive, responsiveInterval := 1, tr.m.Timeouts().Failure()/2
 	for _, p := range tr.peers {
 		if p.stage != stageInSync || p.stream == nil || now-p.stream.lastRecv > responsiveInterval ||
 			slices.ContainsFunc(failed, func(f FailedMember) bool { return f.Member == p.member }) {

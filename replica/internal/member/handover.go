@@ -32,7 +32,7 @@ func (h *Handover) AwaitSuccessor(ctx context.Context, name string) (to election
 	isAdding := func(p *peer) bool { return p.stage == stageAdding && (name == "" || p.member.Name == name) }
 	for pr.Tracker.successor(name) == nil && pr.Tracker.peers.contains(isAdding) && m.Clock() < pr.leaseExpiry &&
 		ctx.Err() == nil && m.ctx.Err() == nil {
-		_ = m.awaitChange(ctx, HeartbeatInterval/4)
+		_ = m.awaitChange(ctx, PollInterval/4)
 	}
 	for target := m.Executor.Executed(); ; {
 		bs := pr.Tracker.successor(name)
@@ -53,7 +53,7 @@ func (h *Handover) AwaitSuccessor(ctx context.Context, name string) (to election
 			h.to = bs
 			signal(bs.out.wake)
 		}
-		err := m.awaitChange(ctx, HeartbeatInterval/4) // heartbeats report the successor's progress
+		err := m.awaitChange(ctx, PollInterval/4) // heartbeats report the successor's progress
 		switch {
 		case m.ctx.Err() != nil:
 			return election.Member{}, err

@@ -15,6 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -106,3 +107,6 @@ func wantCode(t *testing.T, err error, code codes.Code) {
 		t.Errorf("got %v, want %v", err, code)
 	}
 }
+
+// defaults holds the timeouts of a group with the default failure timeout.
+var defaults timeouts.Set

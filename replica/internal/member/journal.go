@@ -224,9 +224,11 @@ func (w *journalWriter) markDurable(upTo uint64) (before progress, advanced bool
 }
 
 // isSlow reports whether a write has been in flight for longer than a heartbeat interval.
-func (w *journalWriter) isSlow() bool { return w.since != 0 && w.Clock()-w.since > HeartbeatInterval }
+func (w *journalWriter) isSlow() bool { return w.since != 0 && w.Clock()-w.since > PollInterval }
 
-func (w *journalWriter) isStalled() bool { return w.since != 0 && w.Clock()-w.since > stallTimeout }
+func (w *journalWriter) isStalled() bool {
+	return w.since != 0 && w.Clock()-w.since > w.Timeouts().Stall()
+}
 
 // SetDurable records that the journal is durable up to record upTo, and acknowledges its entries.
 func (m *Member) SetDurable(upTo uint64) {

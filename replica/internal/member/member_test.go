@@ -191,7 +191,7 @@ func (g *scriptedGroup) do(command []string) error {
 	case "timeout":
 		t := g.primary.m.takeover()
 		_, sessions := t.state.Waiting()
-		t.election.ObservedAt = g.now - 2*LeaseDuration
+		t.election.ObservedAt = g.now - 2*defaults.Lease()
 		t.timeOutSessions(sessions)
 		g.printTakeover()
 	case "complete":
@@ -379,7 +379,7 @@ func (g *scriptedGroup) elect(b *scriptedReplica) error {
 	slices.SortFunc(view.InSync, func(x, y election.Member) int { return strings.Compare(x.Name, y.Name) })
 	b.m.upstream = nil
 	_, _, err := b.m.BeginTakeover(Election{
-		Epoch: former.Epoch + 1, View: view, Former: former.m.Self, LeaseExpiry: g.now + LeaseDuration,
+		Epoch: former.Epoch + 1, View: view, Former: former.m.Self, LeaseExpiry: g.now + defaults.Lease(),
 	})
 	g.primary = b
 	g.printTakeover()

@@ -175,7 +175,7 @@ func (m *Member) Snapshot(
 		select {
 		case r := <-atBarrier:
 			return r.snapshot, r.err
-		case <-time.After(HeartbeatInterval):
+		case <-time.After(PollInterval):
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
 		}

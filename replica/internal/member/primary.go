@@ -69,7 +69,7 @@ func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers p
 		start: &pb.EpochStart{
 			Epoch: uint64(p.Epoch()), FirstOrderNum: uint64(p.First()), Stable: uint64(p.Stable()),
 			Earlier: wire.StartsToProto(p.History().Starts()), Level: pb.Level(m.level() + 1),
-			Protocol: m.protocol(),
+			Protocol: m.protocol(), FailureTimeoutNs: int64(m.Timeouts().Failure()),
 		},
 		arriving: map[orderstate.MessageID]chan struct{}{}, stableWaiters: map[*ClientStream]struct{}{},
 		successors: map[orderstate.MessageID]chan struct{}{},
@@ -90,7 +90,7 @@ func newPrimary(m *Member, p *orderstate.Primary, tail *orderstate.Tail, peers p
 		}
 		// The client may have been connected only to the former primary. Give it time to reconnect.
 		since, ok := m.clients.absent[s]
-		if minimum := now - (sessionTimeout - sessionGrace); !ok {
+		if minimum := now - (m.Timeouts().Session() - m.Timeouts().SessionGrace()); !ok {
 			since = now
 		} else if since < minimum {
 			since = minimum
@@ -136,9 +136,9 @@ func (pr *Primary) awaitLogSpace(ctx context.Context, s orderstate.Session) erro
 	if free() {
 		return nil
 	}
-	limit := reconcileTimeout
+	limit := pr.m.Timeouts().Reconcile()
 	if pr.m.writer.isSlow() {
-		limit += stallTimeout // long enough for a stalled disk to cause a failover
+		limit += pr.m.Timeouts().Stall() // long enough for a stalled disk to cause a failover
 	}
 	waiting, cancel := withQuotaTimeout(ctx, limit)
 	defer cancel()
@@ -339,7 +339,7 @@ func (pr *Primary) ExtendLease(start time.Duration, peersConfirmed bool) bool {
 	if lapsed && !peersConfirmed {
 		return false
 	}
-	pr.leaseExpiry = max(pr.leaseExpiry, start+LeaseDuration)
+	pr.leaseExpiry = max(pr.leaseExpiry, start+pr.m.Timeouts().Lease())
 	pr.m.notify(changes{state: lapsed})
 	return true
 }
@@ -406,9 +406,9 @@ func (pr *Primary) TakeExpiredSessions() []orderstate.Session {
 	if !pr.serving {
 		return nil
 	}
-	now, limit := pr.m.Clock(), sessionTimeout
+	now, limit := pr.m.Clock(), pr.m.Timeouts().Session()
 	if pr.slotWaiters > 0 {
-		limit = LeaseDuration
+		limit = pr.m.Timeouts().ClientAck()
 	}
 	var over []orderstate.Session
 	for s, since := range pr.m.clients.absent {
@@ -458,7 +458,7 @@ func (pr *Primary) StepDownIfStalled() bool {
 	if !ahead || pr.m.Executor.Executed() != pr.stalledAt {
 		pr.stalledAt, pr.stalledSince = pr.m.Executor.Executed(), now
 	}
-	if now-pr.stalledSince <= stallTimeout || pr.state.Stable() < pr.state.Last() {
+	if now-pr.stalledSince <= pr.m.Timeouts().Stall() || pr.state.Stable() < pr.state.Last() {
 		return false
 	}
 	pr.m.end(errExecutionStalled)

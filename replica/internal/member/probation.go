@@ -9,7 +9,6 @@ import (
 // fails repeatedly must therefore follow the primary for a while before it is required again.
 const (
 	evictionWindow = time.Minute // evictions further apart than this are unrelated
-	minProbation   = 10 * HeartbeatTimeout
 	maxProbation   = time.Minute
 )
 
@@ -23,7 +22,7 @@ type eviction struct {
 }
 
 // record adds an eviction, and returns the probation that follows from it.
-func (e evictions) record(process uint64, now time.Duration) time.Duration {
+func (e evictions) record(process uint64, now, minProbation time.Duration) time.Duration {
 	maps.DeleteFunc(e, func(_ uint64, old eviction) bool { return now-old.at > old.probation+evictionWindow })
 	next := eviction{at: now}
 	if last, ok := e[process]; ok {

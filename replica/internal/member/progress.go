@@ -2,22 +2,17 @@ package member
 
 import (
 	"errors"
-	"fmt"
 	"time"
 
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
 var (
-	errExecutionStalled = fmt.Errorf(
-		"replica: execution stalled for %v while another replica is ahead; a handler may be blocked",
-		stallTimeout,
-	)
+	errExecutionStalled = errors.New(
+		"replica: execution stalled while another replica is ahead; a handler may be blocked")
 	errBacklogFull    = errors.New("replica: backlog of unexecuted requests exceeds the log limit")
-	errCatchUpStalled = fmt.Errorf("replica: backup blocks calls: its log has not advanced for %v",
-		stallTimeout)
-	errAckTimeout = fmt.Errorf("replica: backup has not acknowledged for %v and the log is nearly full",
-		fullLogAckTimeout)
+	errCatchUpStalled = errors.New("replica: backup blocks calls: its log has stopped advancing")
+	errAckTimeout     = errors.New("replica: backup has stopped acknowledging and the log is nearly full")
 )
 
 // checkProgress returns an error if a backup must be evicted although it sends heartbeats: its
@@ -27,12 +22,12 @@ func (tr *Tracker) checkProgress(bs *BackupStream, now time.Duration) error {
 	if bs.peer.stage == stageEmpty || bs.restoredAt == 0 {
 		return nil
 	}
-	limit := stallTimeout
+	limit := tr.m.Timeouts().Stall()
 	if tr.isDonor(bs) || bs.resyncing {
 		bs.donatedAt = now
 	}
-	if bs.donatedAt != 0 && now-bs.donatedAt <= stallTimeout {
-		limit += TransferTimeout // the snapshot paused its execution
+	if bs.donatedAt != 0 && now-bs.donatedAt <= tr.m.Timeouts().Stall() {
+		limit += tr.m.Timeouts().Transfer() // the snapshot paused its execution
 	}
 	held, _ := tr.pr.state.Acknowledged(bs.peer.id)
 	switch {
@@ -48,10 +43,10 @@ func (tr *Tracker) checkProgress(bs *BackupStream, now time.Duration) error {
 // quarters full. It also detects a passive backup that keeps a new primary from serving: its
 // missing entries may be compacted, and it cannot fetch a checkpoint until serving starts.
 func (bs *BackupStream) checkAckLag(pr *Primary, held orderstate.OrderNum, now time.Duration) error {
-	target, limit, cause := pr.state.Last(), fullLogAckTimeout, errAckTimeout
+	target, limit, cause := pr.state.Last(), bs.Primary.m.Timeouts().FullLogAck(), errAckTimeout
 	blocking := !pr.serving && pr.Tracker.isPassive(bs)
 	if blocking {
-		target, limit, cause = min(held+1, target), stallTimeout, errCatchUpStalled
+		target, limit, cause = min(held+1, target), bs.Primary.m.Timeouts().Stall(), errCatchUpStalled
 	}
 	switch {
 	case !bs.peer.stage.isRequired() || !blocking && pr.state.History().Logged() < pr.m.Memory.LogLimit()/4*3:
@@ -72,7 +67,7 @@ func (tr *Tracker) isDonor(bs *BackupStream) bool {
 }
 
 // CheckMembers returns the unreachable or stalled members to evict. Those needed for MinInSync are
-// retained instead. Backups have HeartbeatTimeout from began, the start of the epoch, to connect.
+// retained instead. Backups have the failure timeout from began, the start of the epoch, to connect.
 func (tr *Tracker) CheckMembers(began time.Duration) []FailedMember {
 	tr.m.mu.Lock()
 	defer tr.m.mu.Unlock()
@@ -84,10 +79,10 @@ func (tr *Tracker) CheckMembers(began time.Duration) []FailedMember {
 		case p.stage != stageInSync: // an eviction must not overtake the write that adds the member
 		case p.hasLeft(tr.m.view):
 			failed = append(failed, FailedMember{p.member, errDeregistered})
-		case bs != nil && now-bs.lastRecv > HeartbeatTimeout,
+		case bs != nil && now-bs.lastRecv > tr.m.Timeouts().Failure(),
 			bs == nil && p.retained,
-			bs == nil && p.lost != 0 && now-p.lost > ReconnectTimeout,
-			bs == nil && p.lost == 0 && now-began > HeartbeatTimeout:
+			bs == nil && p.lost != 0 && now-p.lost > tr.m.Timeouts().Reconnect(0),
+			bs == nil && p.lost == 0 && now-began > tr.m.Timeouts().Failure():
 			failed = append(failed, FailedMember{p.member, errHeartbeatTimeout})
 		case bs != nil:
 			if err := tr.checkProgress(bs, now); err != nil {
@@ -109,9 +104,9 @@ func (tr *Tracker) DropFailedJoiners() {
 		if bs == nil || !bs.isJoining() {
 			continue
 		}
-		limit := joinHeartbeatTimeout
+		limit := tr.m.Timeouts().Stall()
 		if p.stage >= stageRequired {
-			limit = HeartbeatTimeout
+			limit = tr.m.Timeouts().Failure()
 		}
 		cause := tr.checkProgress(bs, now)
 		if now-bs.lastRecv > limit {

@@ -293,7 +293,7 @@ func (tr *Tracker) WarnIfUnprotected(began time.Duration) {
 		case p.stage != stageInSync:
 		case p.quarantined:
 			causes = append(causes, p.member.Name+" is quarantined after a mismatch")
-		case tr.m.Clock()-seen > HeartbeatTimeout:
+		case tr.m.Clock()-seen > tr.m.Timeouts().Step():
 			causes = append(causes, p.member.Name+" is unreachable")
 		default:
 			tr.unprotected, tr.lastLoss = false, ""
@@ -314,7 +314,7 @@ func (tr *Tracker) WarnIfUnprotected(began time.Duration) {
 // awaitResynced gives quarantined backups time to fetch the state of a primary that is about to
 // stop and has no other successor.
 func (tr *Tracker) awaitResynced(ctx context.Context) {
-	timeout := TransferTimeout
+	timeout := tr.m.Timeouts().Transfer()
 	if deadline, ok := ctx.Deadline(); ok {
 		timeout = time.Until(deadline) * 3 / 4 // the rest is for the handover and the checkpoint
 	}

@@ -28,7 +28,7 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	now := m.Clock()
-	if !r.pr.serving || now-r.lastCheck < HeartbeatInterval { // there may be thousands of sessions
+	if !r.pr.serving || now-r.lastCheck < PollInterval { // there may be thousands of sessions
 		return due
 	}
 	r.lastCheck = now
@@ -42,12 +42,12 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 		if cs.ticks.isFresh(now) {
 			continue
 		}
-		if run := m.Executor.RunningStreams(cs.session); cs.ticks.checkTimeout(now, len(run) > 0) {
+		if run := m.Executor.RunningStreams(cs.session); cs.ticks.checkTimeout(now, r.pr.m.Timeouts().OrphanStream(), len(run) > 0) {
 			add(cs.session, run)
 		}
 	}
 	for s, since := range m.clients.absent {
-		if now-max(since, r.began) > orphanStreamTimeout {
+		if now-max(since, r.began) > r.pr.m.Timeouts().OrphanStream() {
 			add(s, m.Executor.RunningStreams(s))
 		}
 	}
@@ -115,12 +115,12 @@ func (t *ticks) isFresh(now time.Duration) bool { return t.newest != 0 && now-t.
 
 // checkTimeout reports whether an expected heartbeat is so late that the client counts as
 // disconnected. Its connection may be half-open.
-func (t *ticks) checkTimeout(now time.Duration, expected bool) bool {
+func (t *ticks) checkTimeout(now, timeout time.Duration, expected bool) bool {
 	switch {
 	case !expected:
 		t.missed = 0
 	case t.missed == 0:
 		t.missed = now
 	}
-	return t.missed > 0 && now-t.missed > orphanStreamTimeout
+	return t.missed > 0 && now-t.missed > timeout
 }

@@ -248,17 +248,17 @@ func (t *Takeover) PeerTimeout(peer election.Member) time.Duration {
 	defer t.m.mu.Unlock()
 	switch {
 	case !t.former.recovering:
-		return HeartbeatTimeout
+		return t.m.Timeouts().Failure()
 	case t.former.mayBeIncomplete() && !slices.Contains(t.abandoned, peer.Name):
 		return math.MaxInt64
 	}
 	if r, ok := t.m.view.Replica(peer.Name); ok && !r.Is(peer) {
-		return HeartbeatTimeout
+		return t.m.Timeouts().Failure()
 	}
 	if t.waitsForMinInSync(peer) {
 		return math.MaxInt64
 	}
-	return RecoveryTimeout
+	return t.m.Timeouts().Recovery()
 }
 
 // RecoveredIncarnation returns the registered incarnation that has recovered the journal of peer.

@@ -201,7 +201,7 @@ func (r *Request) TakeTurn(ctx context.Context) (orderstate.OrderInfo, error) {
 		}
 		if waiting == nil { // one timeout covers all iterations
 			var cancel context.CancelFunc
-			waiting, cancel = withQuotaTimeout(ctx, reconcileTimeout)
+			waiting, cancel = withQuotaTimeout(ctx, m.Timeouts().Reconcile())
 			defer cancel()
 		}
 		if err := r.awaitReplyQuota(ctx, waiting); err != nil {

@@ -109,7 +109,7 @@ func (cs *ClientStream) Attach(ctx context.Context) error {
 			}
 			continue
 		}
-		if m.Clock()-began > reconcileTimeout { // free the slot; the session may never be opened
+		if m.Clock()-began > cs.m.Timeouts().Reconcile() { // free the slot; the session may never be opened
 			return status.Error(codes.Unavailable, "understudy: this replica does not know the session yet; reconnect")
 		}
 		if err := cl.awaitSession(ctx, cs.nonce); err != nil {
@@ -126,7 +126,7 @@ func (cl *clients) awaitSessionSlot(ctx context.Context, pr *Primary) error {
 		return nil
 	}
 	pr.slotWaiters++
-	waiting, cancel := context.WithTimeout(ctx, reconcileTimeout)
+	waiting, cancel := context.WithTimeout(ctx, cl.m.Timeouts().Reconcile())
 	defer cancel()
 	err := cl.m.awaitProgress(waiting, hasSlot)
 	pr.slotWaiters--
@@ -289,7 +289,7 @@ func (cs *ClientStream) CloseSession(ctx context.Context) {
 		last = pr.state.Last()
 		return o, true
 	})
-	ctx, cancel := context.WithTimeout(ctx, HeartbeatTimeout)
+	ctx, cancel := context.WithTimeout(ctx, cs.m.Timeouts().Step())
 	defer cancel()
 	m.mu.Lock()
 	defer m.mu.Unlock()

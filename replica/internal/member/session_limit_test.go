@@ -41,8 +41,8 @@ func TestSessionOverLimitIsRejected(t *testing.T) {
 		m := newFullPrimary(t)
 		began := time.Now()
 		wantCode(t, openSession(t, m, 1), codes.ResourceExhausted)
-		if waited := time.Since(began); waited != reconcileTimeout {
-			t.Errorf("rejected after %v, want reconcileTimeout", waited)
+		if waited := time.Since(began); waited != defaults.Reconcile() {
+			t.Errorf("rejected after %v, want the reconcile timeout", waited)
 		}
 		if n := m.primary().state.History().OpenSessions(); n != maxSessions {
 			t.Errorf("got %d sessions, want maxSessions", n)
@@ -68,7 +68,7 @@ func TestLongestDisconnectedSessionExpiresAtLimit(t *testing.T) {
 		synctest.Wait()
 		go func() {
 			for range 10 {
-				time.Sleep(ReconnectTimeout / 2)
+				time.Sleep(RetryInterval / 2)
 				expire()
 			}
 		}()

@@ -262,14 +262,14 @@ func (t *Takeover) Peers() (peers []election.Replica) {
 
 // timeOutSessions abandons overdue sessions, and returns the time until the next timeout, or 0 if
 // no session remains. A disconnected client is awaited until the old primary's lease has certainly
-// expired, after which it accepts no old replies. A connected client has reconcileTimeout.
+// expired, after which it accepts no old replies. A connected client has longer.
 func (t *Takeover) timeOutSessions(sessions []orderstate.Session) time.Duration {
 	passed := t.m.Clock() - t.election.ObservedAt
 	var wait time.Duration
 	for _, s := range sessions {
-		limit, hasStream := reconcileTimeout, t.m.clients.bySession[s] != nil
+		limit, hasStream := t.m.Timeouts().Reconcile(), t.m.clients.bySession[s] != nil
 		if !hasStream {
-			limit = LeaseDuration + leaseMargin
+			limit = t.m.Timeouts().Lease() + t.m.Timeouts().LeaseMargin()
 		}
 		if passed > limit {
 			t.m.logThrottled(slog.LevelInfo, "takeover timed out waiting for session",

@@ -93,7 +93,7 @@ func (ps peerSet) contains(match func(*peer) bool) bool { return ps.count(match)
 
 // isConnected reports whether the peer has a stream that is within the heartbeat timeout.
 func (p *peer) isConnected(now time.Duration) bool {
-	return p.stream != nil && now-p.stream.lastRecv <= HeartbeatTimeout
+	return p.stream != nil && now-p.stream.lastRecv <= p.stream.Primary.m.Timeouts().Failure()
 }
 
 // Tracker tracks the backups and joiners of a primary, and sends them the log.
@@ -384,7 +384,7 @@ func (tr *Tracker) FinishEviction(failed FailedMember) {
 		return
 	}
 	if p != nil && p.process != 0 && !errors.Is(failed.Cause, errDeregistered) {
-		if d := tr.evictions.record(p.process, tr.m.Clock()); d > 0 {
+		if d := tr.evictions.record(p.process, tr.m.Clock(), tr.m.Timeouts().Probation()); d > 0 {
 			tr.m.Log.Warn("replica was evicted repeatedly; delaying its readmission", "member", failed.Member.String(),
 				"probation", d)
 		}

@@ -64,20 +64,20 @@ func TestUnresponsiveJoinerIsDropped(t *testing.T) {
 			return ctx
 		}
 		early, late := addJoiner("early", stageEmpty), addJoiner("late", stageRequired)
-		time.Sleep(HeartbeatTimeout + time.Millisecond)
+		time.Sleep(defaults.Failure() + time.Millisecond)
 		m.primary().Tracker.DropFailedJoiners()
 		if early.Err() != nil || !errors.Is(context.Cause(late), errHeartbeatTimeout) {
 			t.Errorf("after %v: got %v and %v, want nil and errHeartbeatTimeout",
-				HeartbeatTimeout, context.Cause(early), context.Cause(late))
+				defaults.Failure(), context.Cause(early), context.Cause(late))
 		}
 		if _, set := m.primary().state.Required(); len(set) != 1 {
 			t.Errorf("required set = %v, want only the backup", set)
 		}
-		time.Sleep(joinHeartbeatTimeout)
+		time.Sleep(defaults.Stall())
 		m.primary().Tracker.DropFailedJoiners()
 		if !errors.Is(context.Cause(early), errHeartbeatTimeout) || len(m.primary().Tracker.peers) != 0 {
 			t.Errorf("after %v: got %v, want errHeartbeatTimeout and no peers",
-				joinHeartbeatTimeout, context.Cause(early))
+				defaults.Stall(), context.Cause(early))
 		}
 	})
 }

@@ -103,9 +103,9 @@ func (u *Upstream) Close() {
 func (u *Upstream) TimedOut() bool {
 	u.m.mu.Lock()
 	defer u.m.mu.Unlock()
-	limit := HeartbeatTimeout
+	limit := u.m.Timeouts().Failure()
 	if bk := u.m.backup(); (bk == nil || !bk.inSync) && u.m.view.Primary == u.m.knownPrimary {
-		limit = joinHeartbeatTimeout
+		limit = u.m.Timeouts().Stall()
 	}
 	return u.m.Clock()-u.lastRecv > limit
 }
@@ -132,7 +132,7 @@ func (u *Upstream) Join(
 	m.mu.Lock()
 	now := m.Clock()
 	for s, since := range absent { // no stream is bound before there is a state
-		m.clients.absent[s] = now - min(since, sessionTimeout)
+		m.clients.absent[s] = now - min(since, u.m.Timeouts().Session())
 	}
 	m.group, m.secret, m.seal = w.GetGroup(), w.GetSecret(), wire.NewSeal(w.GetSecret())
 	m.ObserveStoreVersion(w.GetStoreVersion())
@@ -311,7 +311,7 @@ func (u *Upstream) recordRecv(now time.Duration) { u.lastRecv, u.connected = now
 
 // isConnected reports whether the primary's heartbeats are arriving. u may be nil.
 func (u *Upstream) isConnected(now time.Duration) bool {
-	return u != nil && u.connected && now-u.lastRecv < HeartbeatTimeout
+	return u != nil && u.connected && now-u.lastRecv < u.m.Timeouts().Failure()
 }
 
 // scheduleAck triggers an acknowledgement. u may be nil, because every new stream begins with one.

@@ -244,7 +244,7 @@ func (m *Member) awaitSuccessorReplay(ctx context.Context) {
 		return
 	}
 	pr.Handover.MarkStopping() // it must not evict its last backup while it waits
-	timeout := TransferTimeout
+	timeout := m.Timeouts().Transfer()
 	if deadline, ok := ctx.Deadline(); ok {
 		timeout = time.Until(deadline) / 2
 	}

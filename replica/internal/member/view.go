@@ -17,7 +17,9 @@ func (m *Member) ObserveView(view election.State) {
 	before := m.storeErr
 	if m.storeErr = view.StoreError; view.StoreError == nil && !isOlder(view, m.view) {
 		m.view = view
-		m.applyGroupRecord(view.Group)
+		if orderstate.Epoch(view.Epoch) >= m.role.epoch() || m.protocol() == 0 { // the watch may lag
+			m.applyGroupRecord(view.Group)
+		}
 		if view.Primary == m.Self && m.upstream != nil && orderstate.Epoch(view.Epoch) > m.role.epoch() {
 			m.upstream.cancel(errPrimary)
 		}

@@ -44,7 +44,7 @@ func (m *Member) Suspect(primary election.Member) *Suspicion {
 		m.suspicion = s
 	}
 	for session, sent := range s.witnesses {
-		if now-sent > maxWitnessAge {
+		if now-sent > m.Timeouts().Lease() {
 			delete(s.witnesses, session)
 		}
 	}
@@ -74,7 +74,7 @@ func (s *Suspicion) Probe(limit int) {
 		if limit == 0 {
 			return
 		}
-		if sent, ok := s.probed[session]; !ok || now-sent >= HeartbeatInterval {
+		if sent, ok := s.probed[session]; !ok || now-sent >= s.m.Timeouts().Heartbeat() {
 			s.sendProbe(cs)
 			limit--
 		}
@@ -98,7 +98,7 @@ func (s *Suspicion) addWitness(session orderstate.Session, stamp uint64) {
 		return
 	}
 	sent := time.Duration(stamp)
-	if last, ok := s.probed[session]; ok && s.began <= sent && sent <= last && s.m.Clock()-sent <= maxWitnessAge {
+	if last, ok := s.probed[session]; ok && s.began <= sent && sent <= last && s.m.Clock()-sent <= s.m.Timeouts().Lease() {
 		s.witnesses[session] = sent
 		signal(s.confirmed)
 	}
@@ -122,10 +122,10 @@ func (s *Suspicion) AwaitWitnesses(ctx context.Context, n int) bool {
 }
 
 // hasNewClientWitness reports whether a client that waits for its first session cannot connect to
-// the primary. If the group has other clients, it counts only after WitnessTimeout and only at
+// the primary. If the group has other clients, it counts only after the witness timeout and only at
 // Stable, where a takeover cannot lose their acknowledged writes.
 func (s *Suspicion) hasNewClientWitness() bool {
-	timedOut := s.waiting && s.m.Clock()-s.waitingSince >= WitnessTimeout
+	timedOut := s.waiting && s.m.Clock()-s.waitingSince >= s.m.Timeouts().Witness()
 	if s.clients > 0 && (!timedOut || s.m.level() != understudy.Stable) {
 		return false
 	}
@@ -156,13 +156,13 @@ func (s *Suspicion) ResetWait() {
 	s.waiting = false
 }
 
-// WithdrawalDue records a failed pre-vote. It returns true once per withdrawInterval of failures.
+// WithdrawalDue records a failed pre-vote. It returns true once per interval of failures.
 func (s *Suspicion) WithdrawalDue() bool {
 	s.m.mu.Lock()
 	defer s.m.mu.Unlock()
 	switch now := s.m.Clock(); {
 	case s.withdrawAt == 0:
-		s.withdrawAt = now + withdrawInterval
+		s.withdrawAt = now + s.m.Timeouts().Withdrawal()
 	case now >= s.withdrawAt:
 		s.withdrawAt = 0
 		return true

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -49,7 +50,7 @@ func (in *incarnation) runBackup() error {
 			return err
 		case errors.As(err, new(*orderstate.UnstableError)):
 			in.log.Error("rejected an epoch that is missing stable entries; keeping the state and log", "err", err)
-			if err := in.pause(member.HeartbeatTimeout); err != nil {
+			if err := in.pause(in.m.Timeouts().Step()); err != nil {
 				return err
 			}
 			continue
@@ -77,7 +78,7 @@ func (in *incarnation) wasAdmitted(now member.Status) bool {
 		return false
 	}
 	for {
-		ctx, cancel := context.WithTimeout(in.ctx, member.LeaseDuration)
+		ctx, cancel := context.WithTimeout(in.ctx, timeouts.StoreRequest)
 		view, err := in.n.store.Read(ctx)
 		cancel()
 		if err == nil {
@@ -111,7 +112,7 @@ func (in *incarnation) replicate() error {
 	if err != nil {
 		return err
 	}
-	go watchHeartbeats(ctx, cancel, u)
+	go in.watchHeartbeats(ctx, cancel, u)
 	u.ReportSessions()
 	in.n.joins.fillHello(u.Hello)
 	u.Hello.Protocol = in.n.config.Protocol
@@ -149,8 +150,8 @@ func receiveFrom(stream upstream, protocol uint32) (*pb.ReplicateResponse, error
 var errHeartbeatTimeout = errors.New("replica: primary heartbeat timed out")
 
 // watchHeartbeats closes the stream when the primary's heartbeat times out.
-func watchHeartbeats(ctx context.Context, closeStream context.CancelCauseFunc, u *member.Upstream) {
-	t := time.NewTicker(member.HeartbeatInterval / 2)
+func (in *incarnation) watchHeartbeats(ctx context.Context, closeStream context.CancelCauseFunc, u *member.Upstream) {
+	t := time.NewTicker(in.m.Timeouts().Heartbeat() / 2)
 	defer t.Stop()
 	for {
 		select {
@@ -222,7 +223,7 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 			}
 			var stallCtx context.Context
 			var timer *stallTimer
-			stallCtx, timer, stop = withStallTimer(ctx, member.TransferTimeout, &errStalled)
+			stallCtx, timer, stop = withStallTimer(ctx, in.m.Timeouts().Transfer(), &errStalled)
 			defer stop()
 			transfer = stallCtx
 			// Use spawn so that the next incarnation waits: both would restore into the same
@@ -255,7 +256,7 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 // concurrent Send would block on a mutex regardless of ctx.
 func (in *incarnation) startAcks(ctx context.Context, stream upstream, u *member.Upstream) {
 	in.spawn(func() {
-		t := time.NewTicker(member.HeartbeatInterval)
+		t := time.NewTicker(in.m.Timeouts().Heartbeat())
 		defer t.Stop()
 		for {
 			req := u.Next()
@@ -295,7 +296,7 @@ func (in *incarnation) fetchLoop(ctx context.Context, u *member.Upstream) {
 	}
 }
 
-var errFetchStalled = fmt.Errorf("replica: fetch stalled for %v", member.HeartbeatTimeout)
+var errFetchStalled = errors.New("replica: fetch stalled")
 
 // fetch requests messages from a peer and adds them to the log.
 func (in *incarnation) fetch(ctx context.Context, from election.Replica, ids []orderstate.MessageID) error {
@@ -303,7 +304,7 @@ func (in *incarnation) fetch(ctx context.Context, from election.Replica, ids []o
 	if err != nil {
 		return err
 	}
-	ctx, timer, stop := withStallTimer(ctx, member.HeartbeatTimeout, &errFetchStalled)
+	ctx, timer, stop := withStallTimer(ctx, in.m.Timeouts().Step(), &errFetchStalled)
 	defer stop()
 	messages, req := member.NewFetch(in.m, ids)
 	stream, err := peer.Fetch(ctx, req)

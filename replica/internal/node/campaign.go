@@ -10,6 +10,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
@@ -19,7 +20,7 @@ import (
 // shows no newer epoch. cause is the error that ended replication. It returns nil, nil if the
 // replica should try to replicate again.
 func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionResult, error) {
-	ctx, cancel := context.WithTimeout(in.ctx, member.LeaseDuration)
+	ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Confirmation())
 	defer cancel()
 	known, err := in.m.AcknowledgedView()
 	if err != nil {
@@ -116,7 +117,7 @@ func (in *incarnation) yieldToActiveBackup(view election.State) bool {
 	}
 	for _, other := range view.InSync {
 		if r, ok := view.Replica(other.Name); ok && r.Member == other && !r.Passive && other != view.Primary {
-			ctx, cancel := context.WithTimeout(in.ctx, member.HeartbeatTimeout)
+			ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Failure())
 			defer cancel()
 			return in.m.AwaitEpoch(ctx, orderstate.Epoch(view.Epoch)+1)
 		}
@@ -130,7 +131,7 @@ func (in *incarnation) yieldToActiveBackup(view election.State) bool {
 func (in *incarnation) electionOutcome(epoch orderstate.Epoch, e electionResult) (*electionResult, error) {
 	for {
 		began := in.n.clock()
-		ctx, cancel := context.WithTimeout(in.ctx, member.LeaseDuration)
+		ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Confirmation())
 		view, err := in.n.store.Read(ctx)
 		cancel()
 		if err == nil {
@@ -138,7 +139,7 @@ func (in *incarnation) electionOutcome(epoch orderstate.Epoch, e electionResult)
 				return nil, in.pauseBeforeRetry(epoch, nil)
 			}
 			e.Epoch, e.View, e.LeaseExpiry, e.ObservedAt, e.at = orderstate.Epoch(view.Epoch), view,
-				began+member.LeaseDuration,
+				began+timeouts.From(view.Group.FailureTimeout).Lease(),
 				in.n.clock(), time.Now()
 			return &e, nil
 		}
@@ -183,7 +184,7 @@ func (in *incarnation) requestPreVote(
 // awaitEpoch briefly waits for the new primary's Prepare request. If none arrives, the backup
 // connects anyway, and learns from the response whether it was evicted.
 func (in *incarnation) awaitEpoch(view election.State) error {
-	ctx, cancel := context.WithTimeout(in.ctx, member.HeartbeatTimeout)
+	ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Failure())
 	defer cancel()
 	in.m.AwaitPrimary(ctx, view)
 	return context.Cause(in.ctx)

@@ -69,7 +69,7 @@ func (in *incarnation) writeFinalCheckpoint(ctx context.Context, mayWait func() 
 		view := in.m.View()
 		return mayWait() && in.n.app.Executing() != "" && (view.Primary != in.self || len(view.InSync) == 1)
 	}
-	limit := func() (context.Context, func()) { return withIdleTimeout(ctx, member.HeartbeatTimeout, busy) }
+	limit := func() (context.Context, func()) { return withIdleTimeout(ctx, in.m.Timeouts().Step(), busy) }
 	state, at, err := in.m.FinalSnapshot(ctx, limit)
 	if end(); err != nil {
 		if state != nil {
@@ -90,7 +90,7 @@ func (in *incarnation) writeFinalCheckpoint(ctx context.Context, mayWait func() 
 
 // checkpointLoop writes a checkpoint when the journal's log is large or old, or the disk is full.
 func (in *incarnation) checkpointLoop() {
-	t := time.NewTicker(member.HeartbeatInterval)
+	t := time.NewTicker(member.PollInterval)
 	defer t.Stop()
 	age := checkpointTimer{since: in.n.clock()}
 	yielded := false // hand over only once, because the peers' disks may be full too
@@ -122,7 +122,7 @@ func (in *incarnation) checkpointLoop() {
 
 // handOverOnFullDisk makes another replica the primary before this one's journal fails.
 func (in *incarnation) handOverOnFullDisk(primary *member.Primary) {
-	ctx, cancel := context.WithTimeout(in.ctx, member.LeaseDuration)
+	ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Confirmation())
 	defer cancel()
 	if err := (&primaryLoop{in, primary}).handOver(ctx, "", election.Group{}); err != nil {
 		in.log.Warn("journal disk is full and handover failed; remaining primary", "err", err)
@@ -161,7 +161,7 @@ func (in *incarnation) commitWhenStable(
 	c journal.CheckpointWriter, executed orderstate.OrderNum, at member.JournalPosition,
 ) error {
 	for !in.m.IsStable(executed) {
-		if err := in.pause(member.HeartbeatInterval); err != nil {
+		if err := in.pause(member.PollInterval); err != nil {
 			return err
 		}
 	}
@@ -174,7 +174,7 @@ func (in *incarnation) commitCheckpoint(
 ) error {
 	// With Async journals, give the peers time to flush the entries.
 	select {
-	case <-time.After(member.HeartbeatInterval):
+	case <-time.After(member.PollInterval):
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}

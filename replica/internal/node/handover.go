@@ -11,11 +11,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// handoverTimeout limits how long a handover without a deadline blocks calls.
-const handoverTimeout = time.Second
-
-// Handover makes another replica the primary. If raise specifies a level or a protocol version, the
-// group switches to it with the handover.
+// Handover makes another replica the primary. If raise specifies settings, the group switches to
+// them with the handover.
 func (n *Node) Handover(ctx context.Context, to string, raise election.Group) error {
 	in := n.current()
 	if in == nil {
@@ -64,7 +61,7 @@ func (p *primaryLoop) handOver(ctx context.Context, name string, raise election.
 	}
 	if _, ok := ctx.Deadline(); !ok {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeoutCause(ctx, handoverTimeout, errHandoverTimeout)
+		ctx, cancel = context.WithTimeoutCause(ctx, p.in.m.Timeouts().Handover(), errHandoverTimeout)
 		defer cancel()
 	}
 	began := p.in.n.clock()
@@ -77,8 +74,7 @@ func (p *primaryLoop) handOver(ctx context.Context, name string, raise election.
 	return p.resolveHandover(p.commitHandover(p.primary.Ctx, seen, to, first, false, raise))
 }
 
-var errHandoverTimeout = fmt.Errorf(
-	"replica: timed out after %v waiting for a running handler or for backups to catch up", handoverTimeout)
+var errHandoverTimeout = errors.New("replica: timed out waiting for a running handler or for backups to catch up")
 
 // commitHandover records the successor as primary in the store, while the lease is valid.
 func (p *primaryLoop) commitHandover(
@@ -119,7 +115,7 @@ func (p *primaryLoop) resolveHandover(err error) error {
 			return fmt.Errorf("replica: handover was not committed: %w", unknown)
 		}
 		select {
-		case <-time.After(member.ReconnectTimeout / 2):
+		case <-time.After(member.RetryInterval / 2):
 		case <-p.primary.Ctx.Done():
 		}
 	}
@@ -136,11 +132,11 @@ func (in *incarnation) resign(mayWait func() bool) {
 		return
 	}
 	primary.Handover.MarkStopping()
-	ctx, cancel := withIdleTimeout(in.ctx, member.HeartbeatTimeout, func() bool {
+	ctx, cancel := withIdleTimeout(in.ctx, in.m.Timeouts().Step(), func() bool {
 		return mayWait() && in.m.InSideEffect()
 	})
 	defer cancel()
-	readCtx, stop := context.WithTimeout(ctx, member.HeartbeatTimeout/2)
+	readCtx, stop := context.WithTimeout(ctx, in.m.Timeouts().Step()/2)
 	defer stop()
 	seen, err := in.n.store.Read(readCtx)
 	first, offerErr := primary.Handover.Offer(ctx, true)

@@ -72,7 +72,7 @@ func (in *incarnation) close() {
 	in.m.Close()
 	in.peers.close()
 	if in.reg != nil {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(in.ctx), member.HeartbeatInterval)
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(in.ctx), member.PollInterval)
 		_ = in.reg.Close(ctx) // best effort: the lease expires by itself
 		cancel()
 	}
@@ -113,7 +113,7 @@ func (in *incarnation) awaitGoroutines() {
 		in.m.CloseCheckpoint() // only now, because Restore may have been reading the checkpoint
 		close(done)
 	}()
-	for warned := false; !closedWithin(member.HeartbeatTimeout, done); warned = true {
+	for warned := false; !closedWithin(in.m.Timeouts().Step(), done); warned = true {
 		if in.serveCtx.Err() != nil {
 			return
 		}
@@ -129,7 +129,7 @@ func (in *incarnation) pauseBeforeRetry(epoch orderstate.Epoch, err error) error
 	if err != nil {
 		in.log.Info("cannot campaign yet", "err", err)
 	}
-	ctx, cancel := context.WithTimeout(in.ctx, member.ReconnectTimeout/2)
+	ctx, cancel := context.WithTimeout(in.ctx, member.RetryInterval/2)
 	defer cancel()
 	in.m.AwaitEpoch(ctx, epoch+1)
 	if in.ctx.Err() != nil {

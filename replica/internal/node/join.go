@@ -92,7 +92,7 @@ func (in *incarnation) restore(
 	ctx context.Context, timer *stallTimer, secret []byte, executed orderstate.OrderNum, saved executor.SavedState,
 	snapshot *checkpoint.Checkpoint,
 ) error {
-	timer.setTimeout(member.TransferTimeout, &errRestoreBlocked)
+	timer.setTimeout(in.m.Timeouts().Transfer(), &errRestoreBlocked)
 	if err := in.machine.AcquireTurn(ctx); err != nil {
 		return context.Cause(ctx)
 	}

@@ -157,7 +157,7 @@ func (in *incarnation) durabilityLoop() {
 
 // diskWatchdog detects a stalled disk. checkpointLoop cannot do so, because it blocks on the disk.
 func (in *incarnation) diskWatchdog() {
-	t := time.NewTicker(member.HeartbeatInterval)
+	t := time.NewTicker(member.PollInterval)
 	defer t.Stop()
 	for {
 		select {

@@ -9,14 +9,10 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
-// leaseRenewInterval is how often the primary renews its lease.
-const leaseRenewInterval = 250 * time.Millisecond
-
 // maxPendingRenewals limits concurrent renewals. Each times out after one lease duration.
-const maxPendingRenewals = int(member.LeaseDuration / leaseRenewInterval)
+const maxPendingRenewals = 4
 
 // leaseLoop implements the primary lease rule: the primary may reply for LeaseDuration after the
 // start of each linearizable read that still names it. Reads may overlap, so that a slow store does
@@ -36,11 +32,11 @@ func (p *primaryLoop) leaseLoop() {
 				signal(failed)
 			}
 		})
-		next := time.NewTimer(leaseRenewInterval)
+		next := time.NewTimer(p.in.m.Timeouts().StorePoll())
 		select {
 		case <-next.C:
 		case <-failed:
-			next.Reset(leaseRenewInterval / 10)
+			next.Reset(p.in.m.Timeouts().StorePoll() / 10)
 			select {
 			case <-next.C:
 			case <-p.primary.Ctx.Done():
@@ -63,7 +59,7 @@ func (p *primaryLoop) leaseLoop() {
 // those has reported its store version or is no longer registered.
 func (p *primaryLoop) renewLease() bool {
 	start, known := p.in.n.clock(), p.in.n.store.Known()
-	ctx, cancel := context.WithTimeout(p.primary.Ctx, member.LeaseDuration)
+	ctx, cancel := context.WithTimeout(p.primary.Ctx, p.in.m.Timeouts().Lease())
 	defer cancel()
 	current, e, err := p.in.n.store.Primary(ctx)
 	if err != nil {
@@ -90,7 +86,7 @@ func (p *primaryLoop) renewLease() bool {
 // after LeaseDuration. A request delayed beyond that could reach a rolled-back store that still
 // names this replica as primary.
 func (p *primaryLoop) withLease(ctx context.Context) (context.Context, context.CancelFunc) {
-	ctx, cancel := context.WithTimeout(ctx, member.LeaseDuration)
+	ctx, cancel := context.WithTimeout(ctx, p.in.m.Timeouts().Lease())
 	go func() {
 		for left := p.primary.LeaseRemaining(); left > 0; left = p.primary.LeaseRemaining() {
 			if closedWithin(left, ctx.Done()) {
@@ -106,7 +102,7 @@ func (p *primaryLoop) withLease(ctx context.Context) (context.Context, context.C
 // reports whether every in-sync one responded. The timeout allows for a new connection.
 func (in *incarnation) pollStoreVersions() bool {
 	view := in.m.View()
-	ctx, cancel := context.WithTimeout(in.ctx, member.HeartbeatTimeout)
+	ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Step())
 	defer cancel()
 	var wg sync.WaitGroup
 	var unanswered atomic.Bool
@@ -121,7 +117,7 @@ func (in *incarnation) pollStoreVersions() bool {
 			})
 		default: // poll a replica that is not in-sync too, but do not wait for its response
 			in.spawn(func() {
-				ctx, cancel := context.WithTimeout(in.ctx, member.HeartbeatTimeout)
+				ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Step())
 				defer cancel()
 				in.pollStoreVersion(ctx, r)
 			})

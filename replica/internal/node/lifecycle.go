@@ -307,7 +307,7 @@ func (in *incarnation) probeNameHolder(r election.Replica) (alive bool, probeErr
 	if err != nil {
 		return false, err
 	}
-	ctx, cancel := context.WithTimeout(in.ctx, member.HeartbeatTimeout)
+	ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Step())
 	defer cancel()
 	resp, err := peer.PreVote(ctx, &pb.PreVoteRequest{})
 	switch {

@@ -20,6 +20,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/replay"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
@@ -93,6 +94,14 @@ func New(ctx context.Context, c Config) *Node {
 
 func (n *Node) current() *incarnation {
 	return n.incarnation.Load()
+}
+
+// Timeouts returns the group's timeouts, or the default ones while the group is unknown.
+func (n *Node) Timeouts() timeouts.Set {
+	if in := n.current(); in != nil {
+		return in.m.Timeouts()
+	}
+	return timeouts.Set{}
 }
 
 func (n *Node) hasJournal() bool { return n.config.Journal.Durability() != journal.InMemory }

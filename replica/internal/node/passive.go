@@ -13,7 +13,7 @@ import (
 // refreshLoop periodically fetches a peer's checkpoint, to limit the log that a passive backup must
 // retain and replay at a takeover.
 func (in *incarnation) refreshLoop() {
-	t := time.NewTicker(member.HeartbeatInterval)
+	t := time.NewTicker(member.PollInterval)
 	defer t.Stop()
 	var notBefore time.Duration // the earliest time for a routine refresh
 	avoid := ""
@@ -41,7 +41,7 @@ const transferSpacing = 10
 
 // refresh fetches and adopts the donor's checkpoint, and returns the duration of the transfer.
 func (in *incarnation) refresh(donor election.Replica, req *pb.FetchCheckpointRequest) (took time.Duration, err error) {
-	ctx, timer, stop := withStallTimer(in.ctx, member.TransferTimeout, &errStalled)
+	ctx, timer, stop := withStallTimer(in.ctx, in.m.Timeouts().Transfer(), &errStalled)
 	defer stop()
 	sink, err := in.newSink()
 	if err != nil {
@@ -89,14 +89,14 @@ func (in *incarnation) handleRestoreError(err error) {
 	case in.ctx.Err() != nil:
 	case in.m.HasLastCopy():
 		in.log.Error("cannot restore what may be the only copy of the state; retrying", "err", err)
-		_ = in.pause(member.HeartbeatTimeout)
+		_ = in.pause(in.m.Timeouts().Step())
 	default:
 		in.end(err)
 	}
 }
 
 func (in *incarnation) restoreCheckpoint(state member.State, secret []byte) error {
-	ctx, timer, stop := withStallTimer(in.ctx, member.TransferTimeout, &errStalled)
+	ctx, timer, stop := withStallTimer(in.ctx, in.m.Timeouts().Transfer(), &errStalled)
 	defer stop()
 	ckpt, err := state.Checkpoint()
 	if err != nil {

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
@@ -35,7 +36,7 @@ type peerConn struct {
 	cc       *grpc.ClientConn
 	lastUsed time.Duration
 
-	clock    func() time.Duration
+	n        *Node
 	lastRead atomic.Int64             // the value of clock when data last arrived
 	conn     atomic.Pointer[net.Conn] // the most recently dialed socket
 }
@@ -74,16 +75,17 @@ func (p *peers) conn(addr string) (*grpc.ClientConn, error) {
 			return new(net.Dialer).DialContext(ctx, "tcp", addr)
 		}
 	}
-	c := &peerConn{clock: p.n.clock, lastUsed: p.n.clock()}
+	c := &peerConn{n: p.n, lastUsed: p.n.clock()}
 	cc, err := grpc.NewClient("passthrough:///"+addr,
 		grpc.WithTransportCredentials(creds), grpc.WithIdleTimeout(0),
 		grpc.WithStaticStreamWindowSize(wire.StreamWindow), grpc.WithStaticConnWindowSize(wire.ConnWindow),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxPeerMessage), grpc.MaxCallSendMsgSize(maxPeerMessage)),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff: backoff.Config{
-				BaseDelay: member.ReconnectTimeout / 5, Multiplier: 1.6, MaxDelay: member.HeartbeatTimeout / 2,
+				BaseDelay: member.RetryInterval / 5, Multiplier: 1.6,
+				MaxDelay: min(p.n.Timeouts().Failure(), timeouts.Default) / 2,
 			},
-			MinConnectTimeout: time.Second,
+			MinConnectTimeout: 2 * p.n.Timeouts().Step(),
 		}),
 		grpc.WithNoProxy(),
 		grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
@@ -115,7 +117,7 @@ func (p *peers) prune(view election.State) {
 	var left []*peerConn
 	for addr, c := range p.conns {
 		if !listed[addr] && c.cc.GetState() != connectivity.Ready &&
-			p.n.clock()-c.lastUsed > 2*member.HeartbeatTimeout {
+			p.n.clock()-c.lastUsed > 2*p.n.Timeouts().Failure() {
 			left = append(left, c)
 			delete(p.conns, addr)
 		}
@@ -146,7 +148,7 @@ type trackedConn struct {
 func (t trackedConn) Read(b []byte) (int, error) {
 	n, err := t.Conn.Read(b)
 	if n > 0 {
-		t.c.lastRead.Store(int64(t.c.clock()))
+		t.c.lastRead.Store(int64(t.c.n.clock()))
 	}
 	return n, err
 }
@@ -157,9 +159,9 @@ func (c *peerConn) closeIfUnresponsive(ctx context.Context, began time.Duration)
 	if ctx.Err() == nil {
 		return
 	}
-	lastRead, now := time.Duration(c.lastRead.Load()), c.clock()
+	lastRead, now := time.Duration(c.lastRead.Load()), c.n.clock()
 	if conn := c.conn.Load(); conn != nil &&
-		(lastRead < now-member.HeartbeatTimeout || lastRead < began && now-began >= preVoteTimeout) {
+		(lastRead < now-c.n.Timeouts().Failure() || lastRead < began && now-began >= preVoteTimeout) {
 		_ = (*conn).Close()
 	}
 }
@@ -169,7 +171,7 @@ func (c *peerConn) unary(
 	ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker,
 	opts ...grpc.CallOption,
 ) error {
-	began := c.clock()
+	began := c.n.clock()
 	err := invoke(ctx, method, req, reply, cc, opts...)
 	if err != nil {
 		c.closeIfUnresponsive(ctx, began)
@@ -182,7 +184,7 @@ func (c *peerConn) stream(
 	ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, streamer grpc.Streamer,
 	opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	began := c.clock()
+	began := c.n.clock()
 	s, err := streamer(ctx, desc, cc, method, opts...)
 	if err != nil {
 		c.closeIfUnresponsive(ctx, began)

@@ -108,7 +108,7 @@ func (p *peerServer) FetchCheckpoint(
 	if p.n.quarantine.Reason() != "" {
 		return server.StatusOf(member.ErrQuarantined)
 	}
-	ctx, timer, stop := withStallTimer(stream.Context(), member.TransferTimeout, &errStalled)
+	ctx, timer, stop := withStallTimer(stream.Context(), p.n.Timeouts().Transfer(), &errStalled)
 	defer stop()
 	sent := make(chan error, 1)
 	go func() { // Send blocks if the joiner stops reading
@@ -127,7 +127,7 @@ func (p *peerServer) FetchLog(req *pb.FetchLogRequest, stream grpc.ServerStreami
 	if _, err := p.memberOf(req.GetGroup()); err != nil {
 		return err
 	}
-	ctx, timer, stop := withStallTimer(stream.Context(), member.TransferTimeout, &errStalled)
+	ctx, timer, stop := withStallTimer(stream.Context(), p.n.Timeouts().Transfer(), &errStalled)
 	defer stop()
 	sent := make(chan error, 1)
 	go func() { // if the joiner stops reading, Send blocks until this handler returns
@@ -168,7 +168,7 @@ func (p *peerServer) Replicate(stream grpc.BidiStreamingServer[pb.ReplicateReque
 	received := make(chan error, 1)
 	go func() { received <- in.receiveFromBackup(bs, stream) }() // exits when this handler returns
 	sent := make(chan error, 1)
-	go func() { sent <- sendToBackup(ctx, bs, stream) }()
+	go func() { sent <- in.sendToBackup(ctx, bs, stream) }()
 	select {
 	case err = <-received:
 		closeStream(err)
@@ -221,11 +221,11 @@ func (in *incarnation) receiveFromBackup(
 }
 
 // sendToBackup sends queued entries and heartbeats to a backup.
-func sendToBackup(
+func (in *incarnation) sendToBackup(
 	ctx context.Context, bs *member.BackupStream,
 	stream grpc.BidiStreamingServer[pb.ReplicateRequest, pb.ReplicateResponse],
 ) error {
-	t := time.NewTicker(member.HeartbeatInterval)
+	t := time.NewTicker(in.m.Timeouts().Heartbeat())
 	defer t.Stop()
 	for {
 		select {
@@ -255,7 +255,7 @@ func (p *peerServer) Fingerprint(
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeoutCause(stream.Context(), member.TransferTimeout, errStalled)
+	ctx, cancel := context.WithTimeoutCause(stream.Context(), p.n.Timeouts().Transfer(), errStalled)
 	defer cancel()
 	f, err := m.Fingerprint(ctx, req.GetCheckpoint())
 	if err != nil {
@@ -266,7 +266,7 @@ func (p *peerServer) Fingerprint(
 	_ = stream.Send(&pb.FingerprintResponse{Executed: uint64(f.Executed), Digest: f.Digest})
 	sent := p.n.clock()
 	sum, err := f.Sum(progressWriter(func() error {
-		if now := p.n.clock(); now-sent >= member.HeartbeatTimeout {
+		if now := p.n.clock(); now-sent >= p.n.Timeouts().Step() {
 			sent = now
 			return stream.Send(&pb.FingerprintResponse{})
 		}

@@ -146,8 +146,8 @@ func (g *poisonGuard) delay(t executor.Task, e PoisonEntry) error {
 		"method", e.Method, "crashes", e.Crashes, "retry_in", wait, "remedy", g.remedy(e))
 	g.delayed.Store(&e)
 	defer g.delayed.Store(nil)
-	for ; wait > 0 && !g.isSkipped(t); wait -= member.HeartbeatInterval {
-		if err := g.in.pause(member.HeartbeatInterval); err != nil {
+	for ; wait > 0 && !g.isSkipped(t); wait -= member.PollInterval {
+		if err := g.in.pause(member.PollInterval); err != nil {
 			return err
 		}
 	}

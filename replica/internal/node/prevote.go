@@ -56,9 +56,9 @@ func (v preVote) decide(ctx context.Context, view election.State, peers int) boo
 		v.suspicion.Probe(math.MaxInt)
 	}
 
-	// A live primary normally evicts the candidate within WitnessTimeout, but not if its writes to
+	// A live primary normally evicts the candidate within the witness timeout, but not if its writes to
 	// etcd are slow or MinInSync forbids it. Its registration shows that it is still running.
-	timedOut := v.suspicion.ContinueWait() >= member.WitnessTimeout
+	timedOut := v.suspicion.ContinueWait() >= v.in.m.Timeouts().Witness()
 	hasFloor := v.in.n.config.MinInSync > 1
 	if timedOut && (!registered || clients == 0 && !hasFloor) {
 		v.in.log.RateLimited(v.in.n.clock(), slog.LevelInfo,
@@ -78,8 +78,8 @@ func (v preVote) decide(ctx context.Context, view election.State, peers int) boo
 // awaitClients reports whether n clients confirm that the primary is down. The wait is short after
 // a connection reset, so the backup can reconnect before it is evicted, and longer after a timeout.
 func (v preVote) awaitClients(ctx context.Context, n int) bool {
-	timeout := member.ReconnectTimeout / 2
-	if v.hung || v.in.n.clock()-v.began >= member.ReconnectTimeout {
+	timeout := member.RetryInterval / 2
+	if v.hung || v.in.n.clock()-v.began >= member.RetryInterval {
 		timeout = 2 * preVoteTimeout
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
@@ -128,10 +128,10 @@ func (in *incarnation) withdraw(view election.State) error {
 	if _, ok := in.m.Registered(view.Primary); !ok || in.n.store.Check(view) != nil {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(in.ctx, member.LeaseDuration)
+	ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Confirmation())
 	_ = in.reg.Close(ctx) // ignore a failure to deregister: the next call of withdraw tries again
 	cancel()
-	ctx, cancel = context.WithTimeout(in.ctx, member.HeartbeatTimeout)
+	ctx, cancel = context.WithTimeout(in.ctx, in.m.Timeouts().Step())
 	in.m.AwaitPrimaryChange(ctx, view)
 	cancel()
 	for in.m.View().Eligible(self) {
@@ -140,7 +140,7 @@ func (in *incarnation) withdraw(view election.State) error {
 			in.setRegistration(reg)
 			return nil
 		}
-		if err := in.pause(member.HeartbeatInterval); err != nil {
+		if err := in.pause(member.PollInterval); err != nil {
 			return err
 		}
 	}

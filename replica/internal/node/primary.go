@@ -20,7 +20,7 @@ type primaryLoop struct {
 // run starts serving once the in-sync backups have caught up, and blocks until the epoch ends. It
 // returns member.ErrHandedOver if the incarnation continues as a backup.
 func (p *primaryLoop) run(began time.Duration, report Failover) error {
-	p.in.storeReads.reset(p.in.n.clock())
+	p.in.storeReads.reset(p.in.n.clock(), p.in.m.Timeouts())
 	p.in.spawn(p.leaseLoop)
 	p.in.spawn(p.nullMessageLoop)
 	p.in.spawn(func() { p.in.machine.AnnouncePrimary(p.primary.Ctx) })
@@ -90,7 +90,7 @@ func (p *primaryLoop) admitJoiner(bs *member.BackupStream) {
 			return
 		}
 		select {
-		case <-time.After(member.ReconnectTimeout):
+		case <-time.After(member.RetryInterval):
 		case <-p.primary.Ctx.Done():
 			return
 		}
@@ -110,7 +110,7 @@ func (p *primaryLoop) addInSync(m election.Member) error {
 // maintenanceLoop evicts failed backups, aborts abandoned streams, fires timers and expires
 // sessions. began is the start time of the epoch.
 func (p *primaryLoop) maintenanceLoop(began time.Duration) {
-	t := time.NewTicker(member.ReconnectTimeout / 2)
+	t := time.NewTicker(member.RetryInterval / 2)
 	defer t.Stop()
 	timers := p.primary.NewTimers()
 	repairer := storeRepairer{in: p.in, primary: p.primary}

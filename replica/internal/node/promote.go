@@ -69,7 +69,7 @@ func (in *incarnation) promote(ctx context.Context, force bool) error {
 		if force {
 			err = in.requestHandover(ctx)
 		}
-		if err := in.pause(member.ReconnectTimeout); err != nil {
+		if err := in.pause(member.RetryInterval); err != nil {
 			return err
 		}
 	}
@@ -101,7 +101,7 @@ func (in *incarnation) requestHandover(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, member.TransferTimeout) // the caller retries
+	ctx, cancel := context.WithTimeout(ctx, in.m.Timeouts().Transfer()) // the caller retries
 	defer cancel()
 	_, err = pb.NewAdminClient(conn).Handover(ctx, &pb.HandoverRequest{Group: in.n.group, To: in.self.Name})
 	return err
@@ -112,7 +112,7 @@ func (in *incarnation) requestHandover(ctx context.Context) error {
 func (in *incarnation) awaitPromotion(epoch orderstate.Epoch) error {
 	in.log.RateLimited(in.n.clock(), slog.LevelError, "quarantined replica will not serve as primary",
 		"quarantine", in.n.quarantine.Reason())
-	ctx, cancel := context.WithTimeout(in.ctx, member.HeartbeatInterval)
+	ctx, cancel := context.WithTimeout(in.ctx, member.PollInterval)
 	defer cancel()
 	in.m.AwaitEligible(ctx, epoch)
 	return context.Cause(in.ctx)

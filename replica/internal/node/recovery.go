@@ -94,7 +94,7 @@ func (in *incarnation) hasLivePrimary(view election.State) bool {
 	if err != nil {
 		return false
 	}
-	ctx, cancel := context.WithTimeout(in.ctx, member.HeartbeatTimeout)
+	ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Step())
 	defer cancel()
 	resp, err := peer.PreVote(ctx, &pb.PreVoteRequest{}, grpc.WaitForReady(false))
 	return err == nil && resp.GetReplica() == r.Name && resp.GetIncarnation() == r.Incarnation && !resp.GetTakingOver()
@@ -160,7 +160,7 @@ func (in *incarnation) restoreJournal(
 // awaitRestartingPeers gives the peers time to restart before a recovered replica campaigns.
 func (in *incarnation) awaitRestartingPeers() {
 	if in.recovery != nil {
-		ctx, cancel := context.WithTimeout(in.ctx, member.LeaseDuration)
+		ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Confirmation())
 		defer cancel()
 		in.recovery.AwaitPeers(ctx)
 	}

@@ -17,7 +17,7 @@ import (
 
 // rejoinBackoff returns the pause after n consecutive failures to join or to stay consistent.
 func rejoinBackoff(n int) time.Duration {
-	return member.ReconnectTimeout << min(max(n-1, 0), maxBackoffDoublings)
+	return member.RetryInterval << min(max(n-1, 0), maxBackoffDoublings)
 }
 
 // resolveMismatches compares the state with the primary's after each mismatch, and replaces it if
@@ -28,15 +28,15 @@ func (in *incarnation) resolveMismatches() {
 		ended, took time.Duration // of the last attempt
 	)
 	for in.m.AwaitMismatch(in.ctx) == nil {
-		if in.n.clock()-ended >= max(member.HeartbeatTimeout, took) {
+		if in.n.clock()-ended >= max(in.m.Timeouts().Step(), took) {
 			failures = 0
 		}
 		if failures > 0 && in.pause(rejoinBackoff(failures)) != nil {
 			return
 		}
 		// Each comparison costs the primary a snapshot, so routine ones are spaced out.
-		for !in.m.Quarantined() && in.n.clock()-ended < max(member.HeartbeatInterval, transferSpacing*took) {
-			if in.pause(member.ReconnectTimeout/2) != nil {
+		for !in.m.Quarantined() && in.n.clock()-ended < max(member.PollInterval, transferSpacing*took) {
+			if in.pause(member.RetryInterval/2) != nil {
 				return
 			}
 		}
@@ -74,7 +74,7 @@ func (in *incarnation) resync() (replaced bool, err error) {
 
 // compareState reports whether the state equals the primary's at the same entry.
 func (in *incarnation) compareState(r *member.Resync) (equal bool, err error) {
-	ctx, timer, stop := withStallTimer(r.Ctx, member.TransferTimeout, &errStalled)
+	ctx, timer, stop := withStallTimer(r.Ctx, in.m.Timeouts().Transfer(), &errStalled)
 	defer stop()
 	peer, err := in.peers.client(r.Primary.PeerAddr)
 	if err != nil {
@@ -123,7 +123,7 @@ func (in *incarnation) compareState(r *member.Resync) (equal bool, err error) {
 
 // replaceState fetches the primary's checkpoint, and restores it once it has arrived in full.
 func (in *incarnation) replaceState(r *member.Resync) error {
-	ctx, timer, stop := withStallTimer(r.Ctx, member.TransferTimeout, &errStalled)
+	ctx, timer, stop := withStallTimer(r.Ctx, in.m.Timeouts().Transfer(), &errStalled)
 	defer stop()
 	sink, err := in.newSink()
 	if err != nil {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
@@ -23,9 +24,6 @@ const (
 	// repairInterval is the pause between two attempts, and repairTimeout bounds each.
 	repairInterval = time.Second
 	repairTimeout  = 5 * time.Second
-	// maxReadGap is the longest interval between two of the primary's reads of the store that
-	// counts as uninterrupted contact.
-	maxReadGap = leaseRenewInterval * 3 / 2
 )
 
 // storeRepairer writes the primary's record back into a store that was rolled back. It runs on the
@@ -69,7 +67,7 @@ func (s *storeRepairer) repair() error {
 	}
 	claim, members := s.primary.Claim()
 	replicas := slices.Concat(stale.Replicas, view.Replicas)
-	responses := s.in.exchangeStoreVersions(ctx, replicas, member.HeartbeatTimeout)
+	responses := s.in.exchangeStoreVersions(ctx, replicas, s.in.m.Timeouts().Step())
 	for _, resp := range responses {
 		claim.Revision = max(claim.Revision, resp.GetStoreVersion().GetRevision())
 	}
@@ -148,24 +146,28 @@ func (in *incarnation) checkEpoch(ctx context.Context, e uint64) error {
 
 // gapDetector finds interruptions in the primary's periodic reads of the store.
 type gapDetector struct {
-	mu     sync.Mutex
-	last   time.Duration // when the last read completed
-	recent time.Duration // until this time, the last interruption of etcd reads counts as recent
+	mu       sync.Mutex
+	timeouts timeouts.Set
+	last     time.Duration // when the last read completed
+	recent   time.Duration // until this time, the last interruption of etcd reads counts as recent
 }
 
+// maxGap is the longest interval between two reads that counts as uninterrupted contact.
+func (g *gapDetector) maxGap() time.Duration { return g.timeouts.StorePoll() * 3 / 2 }
+
 // reset starts a new sequence of reads.
-func (g *gapDetector) reset(now time.Duration) {
+func (g *gapDetector) reset(now time.Duration, t timeouts.Set) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.last, g.recent = now, 0
+	g.last, g.recent, g.timeouts = now, 0, t
 }
 
 // record notes that a read has completed.
 func (g *gapDetector) record(now time.Duration) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if now-g.last > maxReadGap {
-		g.recent = now + member.LeaseDuration // long enough to detect a backup that left while etcd was unreachable
+	if now-g.last > g.maxGap() {
+		g.recent = now + g.timeouts.Confirmation() // long enough to detect a backup that left meanwhile
 	}
 	g.last = now
 }
@@ -173,11 +175,11 @@ func (g *gapDetector) record(now time.Duration) {
 func (g *gapDetector) isInGap(now time.Duration) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return now-g.last > maxReadGap
+	return now-g.last > g.maxGap()
 }
 
 func (g *gapDetector) hasRecentGap(now time.Duration) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return now-g.last > maxReadGap || now < g.recent
+	return now-g.last > g.maxGap() || now < g.recent
 }

@@ -35,7 +35,7 @@ func (n *Node) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) erro
 		return nil
 	}
 	defer close(n.stopped)
-	defer n.log.Flush(member.HeartbeatInterval)
+	defer n.log.Flush(member.PollInterval)
 	defer n.release()
 	defer lis.Close()
 
@@ -115,7 +115,7 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 		n.incarnation.Store(in)
 		n.Server.SetMember(in.m)
 		err := in.run()
-		pause := member.ReconnectTimeout
+		pause := member.RetryInterval
 		var mismatch *MismatchError
 		var taken *election.NameTakenError
 		final := ctx.Err() != nil || errors.As(err, &mismatch) || errors.As(err, &taken) ||

@@ -64,7 +64,7 @@ func (n *Node) Status() Status {
 
 // Ready waits until the node is a connected in-sync backup or a serving primary.
 func (n *Node) Ready(ctx context.Context) error {
-	t := time.NewTicker(member.ReconnectTimeout)
+	t := time.NewTicker(member.RetryInterval)
 	defer t.Stop()
 	for {
 		notReady := n.notReadyReason()
@@ -121,7 +121,7 @@ func (n *Node) reportHealth() *healthReporter {
 	p.set(false)
 	go func() {
 		defer close(p.ended)
-		t := time.NewTicker(member.HeartbeatInterval)
+		t := time.NewTicker(member.PollInterval)
 		defer t.Stop()
 		for was := false; ; {
 			if ready := n.notReadyReason() == ""; ready != was {

@@ -10,8 +10,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-
-	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
 
 // Stop ends Serve gracefully, or immediately if ctx has ended.
@@ -130,11 +128,11 @@ func (n *Node) drainServer(s *grpc.Server) bool {
 	for n.stopMayWait() && (n.app.Executing() != "" || n.Server.HasUnreplicatedCalls()) {
 		time.Sleep(stopPollInterval)
 	}
-	if closedWithin(member.HeartbeatTimeout, done) {
+	if closedWithin(n.Timeouts().Step(), done) {
 		return true
 	}
 	go s.Stop() // may wait for handlers, too
-	return closedWithin(member.HeartbeatTimeout, done)
+	return closedWithin(n.Timeouts().Step(), done)
 }
 
 const (

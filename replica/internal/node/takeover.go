@@ -3,10 +3,10 @@ package node
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
 )
@@ -59,12 +59,12 @@ func (to *takeover) prepareOrEvict(m election.Member) {
 			continue
 		}
 		waited, timeout := to.in.n.clock()-began, to.t.PeerTimeout(m)
-		if waited > member.RecoveryTimeout && timeout > waited && !warned {
+		if waited > to.in.m.Timeouts().Recovery() && timeout > waited && !warned {
 			warned = true
 			to.in.log.Warn("waiting for an in-sync replica whose journal may be newer", "peer", m.String(),
 				"err", err)
 		}
-		if timeout > member.HeartbeatTimeout && to.in.m.View().Epoch > uint64(to.epoch) { // deposed while waiting
+		if timeout > to.in.m.Timeouts().Failure() && to.in.m.View().Epoch > uint64(to.epoch) { // deposed while waiting
 			to.in.end(member.ErrDeposed)
 			return
 		}
@@ -79,7 +79,7 @@ func (to *takeover) prepareOrEvict(m election.Member) {
 			} else {
 				to.in.log.Info("evicting an unresponsive in-sync peer", "peer", m.String(), "err", err)
 			}
-			ctx, cancel := context.WithTimeout(to.in.ctx, member.LeaseDuration)
+			ctx, cancel := context.WithTimeout(to.in.ctx, timeouts.StoreRequest)
 			err = to.in.removeInSync(ctx, to.epoch, m)
 			cancel()
 			switch {
@@ -98,7 +98,7 @@ func (to *takeover) prepareOrEvict(m election.Member) {
 
 // adopt replaces m in the in-sync set with the incarnation that recovered m's journal.
 func (to *takeover) adopt(m, restarted election.Member) error {
-	ctx, cancel := context.WithTimeout(to.in.ctx, member.LeaseDuration)
+	ctx, cancel := context.WithTimeout(to.in.ctx, timeouts.StoreRequest)
 	defer cancel()
 	err := to.in.n.store.AddInSync(ctx, uint64(to.epoch), restarted)
 	switch {
@@ -111,7 +111,7 @@ func (to *takeover) adopt(m, restarted election.Member) error {
 	return err
 }
 
-var errPeerStalled = fmt.Errorf("replica: Prepare response stalled for %v", member.HeartbeatTimeout)
+var errPeerStalled = errors.New("replica: Prepare response stalled")
 
 // prepare sends one Prepare request. The response may be large, so only a stall times out.
 func (to *takeover) prepare(m election.Member) error {
@@ -123,7 +123,7 @@ func (to *takeover) prepare(m election.Member) error {
 	if err != nil {
 		return err
 	}
-	ctx, timer, stop := withStallTimer(to.in.ctx, member.HeartbeatTimeout, &errPeerStalled)
+	ctx, timer, stop := withStallTimer(to.in.ctx, to.in.m.Timeouts().Failure(), &errPeerStalled)
 	defer stop()
 	stream, err := peer.Prepare(ctx, to.t.PrepareRequest())
 	if err != nil {

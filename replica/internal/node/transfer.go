@@ -51,7 +51,7 @@ func (timer *stallTimer) setTimeout(limit time.Duration, cause *error) {
 }
 
 var (
-	errStalled        = fmt.Errorf("replica: state transfer stalled for %v", member.TransferTimeout)
+	errStalled        = errors.New("replica: state transfer stalled")
 	errRestoreStalled = fmt.Errorf("replica: Restore has neither read nor returned for %v", restoreStallTimeout)
 	errRestoreBlocked = errors.New("replica: Restore is blocked by a handler that has not returned")
 )

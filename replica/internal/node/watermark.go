@@ -40,7 +40,7 @@ func (in *incarnation) maintainWatermark() {
 		isPrimary bool
 	}
 	var recorded membership
-	for in.pause(member.HeartbeatInterval) == nil {
+	for in.pause(member.PollInterval) == nil {
 		view := in.m.View()
 		current := membership{view.Epoch, view.InSyncRevision, in.m.ServingPrimary() != nil}
 		if current != recorded && in.recordWatermark(in.ctx, view) == nil {
@@ -51,7 +51,7 @@ func (in *incarnation) maintainWatermark() {
 
 // recordFinalWatermark records the journal's end in the store at the end of a graceful stop.
 func (in *incarnation) recordFinalWatermark(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, member.HeartbeatTimeout)
+	ctx, cancel := context.WithTimeout(ctx, in.m.Timeouts().Step())
 	defer cancel()
 	if err := in.recordWatermark(ctx, in.m.View()); err != nil {
 		in.log.Info("stopping without updating the watermark (the journal position recorded in etcd)", "err", err)
@@ -73,7 +73,7 @@ func (in *incarnation) recordWatermark(ctx context.Context, view election.State)
 			return err
 		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, member.HeartbeatTimeout)
+	ctx, cancel := context.WithTimeout(ctx, in.m.Timeouts().Step())
 	defer cancel()
 	return in.n.store.SetWatermark(ctx, w)
 }

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/member"
@@ -96,7 +97,7 @@ func awaitSent(memberCtx context.Context, sent <-chan error) bool {
 	select {
 	case <-sent:
 		return true
-	case <-time.After(member.HeartbeatTimeout):
+	case <-time.After(timeouts.Default):
 	case <-memberCtx.Done():
 	}
 	return false

@@ -1,0 +1,115 @@
+// Package timeouts derives the timeouts of replicas and clients from a group's failure timeout.
+// See docs/reference/limits-and-timeouts.md.
+package timeouts
+
+import (
+	"cmp"
+	"fmt"
+	"time"
+)
+
+// The default and the range of the failure timeout.
+const (
+	Default = 500 * time.Millisecond
+	Min     = 100 * time.Millisecond
+	Max     = 30 * time.Second
+)
+
+// StoreRequest is the deadline of one operation on etcd, whatever the failure timeout.
+const StoreRequest = 5 * time.Second
+
+// Check returns an error if a failure timeout is out of range.
+func Check(failure time.Duration) error {
+	if failure < Min || failure > Max {
+		return fmt.Errorf("got %v, want %v to %v", failure, Min, Max)
+	}
+	return nil
+}
+
+// A Set holds the timeouts of one group. The zero value derives them from Default.
+type Set struct{ failure time.Duration }
+
+// From returns the timeouts for a failure timeout, which it clamps to its range. 0 means Default.
+func From(failure time.Duration) Set { return Set{min(max(cmp.Or(failure, Default), Min), Max)} }
+
+// Failure is how long a peer may send nothing before it is suspected.
+func (s Set) Failure() time.Duration { return cmp.Or(s.failure, Default) }
+
+// Heartbeat is the interval between heartbeats.
+func (s Set) Heartbeat() time.Duration { return s.Failure() / 5 }
+
+// Lease is how long a primary may reply after it last had no successor for certain.
+func (s Set) Lease() time.Duration { return 2 * s.Failure() }
+
+// LeaseMargin is a successor's allowance for clock drift during one lease.
+func (s Set) LeaseMargin() time.Duration { return s.Failure() / 5 }
+
+// PreVote is the wait for the response to a pre-vote, given the round-trip time.
+func (s Set) PreVote(rtt time.Duration) time.Duration {
+	return min(max(s.Failure()/5, 4*rtt), s.Failure())
+}
+
+// Reconnect is the time for a backup to reopen a broken stream, given the round-trip time.
+func (s Set) Reconnect(rtt time.Duration) time.Duration {
+	return min(max(s.Failure()/10, 4*rtt), s.Failure())
+}
+
+// Witness is a backup's minimum wait to campaign if no client confirms the primary's failure. By
+// then a live primary has evicted it, or a better connected backup has won.
+func (s Set) Witness() time.Duration { return 3 * s.Failure() }
+
+// Stranded is how long a backup that reaches etcd follows a primary with neither etcd nor a lease.
+func (s Set) Stranded() time.Duration { return 4 * s.Failure() }
+
+// FullLogAck is how long a backup may delay acknowledgements when the log is nearly full.
+func (s Set) FullLogAck() time.Duration { return 2 * s.Failure() }
+
+// Handover limits how long a handover without a deadline blocks calls.
+func (s Set) Handover() time.Duration { return 2 * s.Failure() }
+
+// Probation is the minimum delay before a repeatedly evicted replica is readmitted.
+func (s Set) Probation() time.Duration { return 10 * s.Failure() }
+
+// Step limits a peer request or a step of a shutdown. It and the timeouts derived from it cover
+// etcd, disks, batching or user code, which a short failure timeout does not make faster.
+func (s Set) Step() time.Duration { return max(s.Failure(), Default) }
+
+// Confirmation is how long a primary may change the group's record after starting to read it.
+func (s Set) Confirmation() time.Duration { return 2 * s.Step() }
+
+// StorePoll is the interval between the primary's reads of etcd.
+func (s Set) StorePoll() time.Duration { return s.Confirmation() / 4 }
+
+// Registration is the time to live of a replica's registration in etcd.
+func (s Set) Registration() time.Duration { return 4 * s.Step() }
+
+// Withdrawal is how long pre-votes fail before a backup withdraws its registration. By then the
+// registration of a dead primary has normally expired.
+func (s Set) Withdrawal() time.Duration { return 6 * s.Step() }
+
+// ClientAck limits a client's wait for a replica to acknowledge a frame or a new stream.
+func (s Set) ClientAck() time.Duration { return 2 * s.Step() }
+
+// Keepalive is the interval of a client's check for half-open connections.
+func (s Set) Keepalive() time.Duration { return s.Step() / 2 }
+
+// Reconcile limits a takeover's wait for a connected client.
+func (s Set) Reconcile() time.Duration { return 6 * s.Step() }
+
+// OrphanStream is how long the streaming calls of a disconnected client stay open.
+func (s Set) OrphanStream() time.Duration { return 6 * s.Step() }
+
+// Stall is how long execution, a disk or a joiner's heartbeats may stop.
+func (s Set) Stall() time.Duration { return 10 * s.Step() }
+
+// Transfer is how long a state transfer may make no progress.
+func (s Set) Transfer() time.Duration { return 20 * s.Step() }
+
+// Recovery is a recovering replica's wait for its peers to restart.
+func (s Set) Recovery() time.Duration { return 20 * s.Step() }
+
+// SessionGrace is the minimum time for a client to reconnect after a takeover.
+func (s Set) SessionGrace() time.Duration { return 20 * s.Step() }
+
+// Session is how long a session lasts without a stream.
+func (s Set) Session() time.Duration { return 60 * s.Step() }
