@@ -9,6 +9,8 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
+
+	"github.com/understudy-rpc/understudy/internal/protocodec"
 )
 
 // Dial returns a plaintext etcd client for [NewEtcd]. Endpoints have the form host:port. Dial does
@@ -50,6 +52,7 @@ func DialAs(endpoints []string, tls *tls.Config, username, password string) (*cl
 		DialOptions: []grpc.DialOption{
 			grpc.WithIdleTimeout(0),
 			grpc.WithNoProxy(),
+			grpc.WithDefaultCallOptions(grpc.ForceCodecV2(protocodec.Codec{})),
 			grpc.WithChainUnaryInterceptor(tokens.unary),
 			grpc.WithChainStreamInterceptor(tokens.stream),
 			grpc.WithConnectParams(grpc.ConnectParams{

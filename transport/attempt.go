@@ -10,16 +10,15 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/encoding"
 	grpcproto "google.golang.org/grpc/encoding/proto"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/protoadapt"
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/understudy-rpc/understudy/internal/client"
+	"github.com/understudy-rpc/understudy/internal/protocodec"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/transport/internal/route"
@@ -153,18 +152,10 @@ func (a *attempt) Marshal(v any) (mem.BufferSlice, error) {
 // Unmarshal implements encoding.CodecV2.
 func (a *attempt) Unmarshal(data mem.BufferSlice, v any) error {
 	a.size = uint32(data.Len())
-	return encoding.GetCodecV2(grpcproto.Name).Unmarshal(data, v)
+	return protocodec.Codec{}.Unmarshal(data, v)
 }
 
-func messageOf(v any) proto.Message {
-	switch v := v.(type) {
-	case proto.Message:
-		return v
-	case protoadapt.MessageV1:
-		return protoadapt.MessageV2Of(v)
-	}
-	return nil
-}
+func messageOf(v any) proto.Message { return protocodec.MessageOf(v) }
 
 // limits are a call's maximum message sizes, in bytes.
 type limits struct{ send, receive int }
@@ -192,17 +183,21 @@ func limitsOf(opts []grpc.CallOption, maxRequest, maxReply *int) limits {
 // maxSizeWithHeader is the maximum size of a stream message that includes the protocol header.
 const maxSizeWithHeader = wire.MaxInMessage + 2*wire.MaxHeader
 
-// hasCustomCodec reports whether opts select a codec other than the standard protobuf codec.
+// hasCustomCodec reports whether opts select a format other than protobuf. Another implementation
+// of protobuf is accepted, but each attempt overrides it.
 func hasCustomCodec(opts []grpc.CallOption) bool {
-	for _, o := range opts {
+	return slices.ContainsFunc(opts, func(o grpc.CallOption) bool {
+		name := grpcproto.Name
 		switch o := o.(type) {
-		case grpc.ForceCodecCallOption, grpc.ForceCodecV2CallOption, grpc.CustomCodecCallOption:
-			return true
+		case grpc.ForceCodecCallOption:
+			name = o.Codec.Name()
+		case grpc.ForceCodecV2CallOption:
+			name = o.CodecV2.Name()
+		case grpc.CustomCodecCallOption:
+			name = o.Codec.String()
 		case grpc.ContentSubtypeCallOption:
-			if o.ContentSubtype != grpcproto.Name {
-				return true
-			}
+			name = o.ContentSubtype
 		}
-	}
-	return false
+		return name != grpcproto.Name && name != ""
+	})
 }

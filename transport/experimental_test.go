@@ -19,8 +19,7 @@ var experimental = map[string]string{
 	"google.golang.org/grpc/attributes": "to pass the replica list to the balancer",
 	"google.golang.org/grpc/backoff":    "to reconnect within a second instead of two minutes",
 	"google.golang.org/grpc/balancer":   "to pick a replica by name, which no standard policy does",
-	"google.golang.org/grpc/encoding":   "to marshal a request only once, with a per-call codec",
-	"google.golang.org/grpc/mem":        "to implement that codec",
+	"google.golang.org/grpc/mem":        "to marshal a request only once, with a per-call codec",
 	"google.golang.org/grpc/stats":      "to report multiplexed calls to stats handlers",
 	"google.golang.org/grpc/resolver":   "to discover replicas in etcd",
 

@@ -69,6 +69,7 @@ func canMultiplex(opts []grpc.CallOption) (failFast, multiplex bool) {
 			failFast = o.FailFast
 		case grpc.StaticMethodCallOption, levelOption, grpc.HeaderCallOption, grpc.TrailerCallOption,
 			grpc.MaxRecvMsgSizeCallOption, grpc.MaxSendMsgSizeCallOption:
+		case grpc.ForceCodecCallOption, grpc.ForceCodecV2CallOption: // see hasCustomCodec
 		default:
 			return failFast, false
 		}

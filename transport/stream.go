@@ -72,7 +72,8 @@ func (c *groupConn) attach(l *client.Link) (welcomed bool, err error) {
 	to := &route.Choice{Replica: l.Name, Wait: true}
 	stream, err := pb.NewConnectionClient(c.lifecycle.conn).Attach(to.WithParent(ctx),
 		grpc.MaxCallRecvMsgSize(maxStreamMessage),
-		grpc.MaxCallSendMsgSize(maxStreamMessage), grpc.CallContentSubtype(wire.CodecName))
+		grpc.MaxCallSendMsgSize(maxStreamMessage), grpc.CallContentSubtype(wire.CodecName),
+		grpc.ForceCodecV2(wire.Codec{}))
 	if err != nil {
 		return false, err
 	}

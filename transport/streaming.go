@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/client"
+	"github.com/understudy-rpc/understudy/internal/protocodec"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/transport/internal/route"
@@ -111,6 +112,7 @@ func (s *streamingCall) configure(opts []grpc.CallOption) error {
 		}
 	}
 	s.takeOptions(opts)
+	s.opts = append(s.opts, grpc.ForceCodecV2(protocodec.Codec{}))
 	s.limits = limitsOf(opts, config.MaxReqSize, config.MaxRespSize)
 	switch {
 	case hasCustomCodec(opts):

@@ -10,6 +10,7 @@ import (
 	"sync"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/mem"
 )
 
 // A Prober runs probes and warns of the first one that fails. It is safe for concurrent use.
@@ -56,6 +57,24 @@ const Unknown = math.MaxInt64
 func (p *Prober) ServerLimits(s *grpc.Server) Limits {
 	return Limits{p.option(s, "maxConcurrentStreams"), p.option(s, "maxSendMessageSize"),
 		p.option(s, "maxReceiveMessageSize")}
+}
+
+// Codec is the form in which a server holds a codec of any version.
+type Codec interface {
+	Marshal(v any) (mem.BufferSlice, error)
+	Unmarshal(data mem.BufferSlice, v any) error
+}
+
+// ForcedCodec returns the codec that s was created with, or nil if it uses the registry.
+func (p *Prober) ForcedCodec(s *grpc.Server) Codec {
+	if opts := reflect.ValueOf(s).Elem().FieldByName("opts"); opts.Kind() == reflect.Struct {
+		if v := opts.FieldByName("codec"); v.IsValid() && v.Type().Implements(reflect.TypeFor[Codec]()) {
+			c, _ := reflect.NewAt(v.Type(), v.Addr().UnsafePointer()).Elem().Interface().(Codec)
+			return c
+		}
+	}
+	p.warn("Server.opts.codec", "grpc.ForceServerCodec is not detected")
+	return nil
 }
 
 func (p *Prober) option(s *grpc.Server, name string) int64 {

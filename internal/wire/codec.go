@@ -5,11 +5,11 @@ import (
 	"sync"
 
 	"google.golang.org/grpc/encoding"
-	grpcproto "google.golang.org/grpc/encoding/proto" // registers the proto codec, which ours wraps
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/protocodec"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -17,25 +17,26 @@ import (
 // wire-compatible with gRPC's proto codec, which is the fallback, but cheaper for large messages.
 const CodecName = "understudy"
 
-func init() { encoding.RegisterCodecV2(codec{encoding.GetCodecV2(grpcproto.Name)}) }
+func init() { encoding.RegisterCodecV2(Codec{}) }
 
-type codec struct{ encoding.CodecV2 }
+// Codec is the codec named CodecName.
+type Codec struct{ standard protocodec.Codec }
 
 // Name implements encoding.CodecV2.
-func (codec) Name() string { return CodecName }
+func (Codec) Name() string { return CodecName }
 
 // Marshal implements encoding.CodecV2. It avoids copying a large request once per replica.
-func (c codec) Marshal(v any) (mem.BufferSlice, error) {
+func (c Codec) Marshal(v any) (mem.BufferSlice, error) {
 	req, ok := v.(*pb.AttachRequest)
 	if !ok {
-		return c.CodecV2.Marshal(v)
+		return c.standard.Marshal(v)
 	}
 	encoded, err := marshalParts(req)
 	switch {
 	case err != nil:
 		return nil, err
 	case encoded == nil:
-		return c.CodecV2.Marshal(v)
+		return c.standard.Marshal(v)
 	}
 	buffers := make(mem.BufferSlice, len(encoded))
 	for i, part := range encoded {
@@ -46,12 +47,12 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 
 // Unmarshal implements encoding.CodecV2. It has its own buffer pool, because gRPC's codec clears a
 // 1 MiB buffer for every message above 32 KiB.
-func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
+func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 	m, ok := v.(proto.Message)
 	size := data.Len()
 	chunk, isChunk := v.(*pb.FetchCheckpointResponse)
 	if !ok || size <= pooledByGRPC && !isChunk || size > maxPooled {
-		return c.CodecV2.Unmarshal(data, v)
+		return c.standard.Unmarshal(data, v)
 	}
 	buf := buffers.Get().(*[]byte)
 	defer buffers.Put(buf)

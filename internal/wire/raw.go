@@ -45,6 +45,12 @@ func (r *Raw) ProtoMethods() *protoiface.Methods { return &rawMethods }
 // Reset is called before unmarshalling.
 func (r *Raw) Reset() { r.Bytes = nil }
 
+// MarshalVT lets r pass through vtprotobuf's codec, which accepts no other messages.
+func (r *Raw) MarshalVT() ([]byte, error) { return proto.Marshal(r) }
+
+// UnmarshalVT is the counterpart of MarshalVT.
+func (r *Raw) UnmarshalVT(b []byte) error { return proto.Unmarshal(b, r) }
+
 func (r *Raw) headerSize() int {
 	if r.size == 0 {
 		r.size = uint32(r.Header.Size())

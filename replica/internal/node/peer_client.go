@@ -87,7 +87,7 @@ func (p *peers) conn(addr string) (*grpc.ClientConn, error) {
 			},
 			MinConnectTimeout: 2 * p.n.Timeouts().Step(),
 		}),
-		grpc.WithNoProxy(),
+		grpc.WithNoProxy(), grpc.WithDefaultCallOptions(grpc.ForceCodecV2(wire.Codec{})),
 		grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
 			conn, err := dial(ctx, addr)
 			if err != nil {

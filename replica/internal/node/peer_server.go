@@ -25,6 +25,7 @@ type peerServer struct {
 
 func newPeerServer(n *Node, creds credentials.TransportCredentials) *grpc.Server {
 	opts := []grpc.ServerOption{
+		grpc.ForceServerCodecV2(wire.Codec{}),
 		grpc.MaxRecvMsgSize(maxPeerMessage), grpc.MaxSendMsgSize(maxPeerMessage),
 		grpc.StaticStreamWindowSize(wire.StreamWindow), grpc.StaticConnWindowSize(wire.ConnWindow),
 	}

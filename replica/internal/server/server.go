@@ -57,6 +57,7 @@ type Server struct {
 	hasUnary, hasStream atomic.Bool                                 // the interceptor was requested
 	chain               atomic.Pointer[grpc.UnaryServerInterceptor] // nil until the first unary RPC
 	member              atomic.Pointer[member.Member]               // nil until SetMember
+	codecForced         atomic.Bool                                 // by grpc.ForceServerCodec
 	unreplicatedCalls   atomic.Int64                                // unary calls in progress
 
 	mu            sync.Mutex    // guards the fields below
@@ -124,7 +125,7 @@ func (s *Server) StreamInterceptor() grpc.StreamServerInterceptor {
 	return s.interceptStream
 }
 
-// Check verifies the limits, services and interceptors of gs. It returns the maximum request size
+// Check verifies the limits, codec, services and interceptors of gs. It returns the maximum request size
 // in bytes, or 0 if that is unknown.
 func (s *Server) Check(gs *grpc.Server) (int, error) {
 	prober := grpcprobe.Prober{Warn: s.log.Warn}
@@ -132,6 +133,11 @@ func (s *Server) Check(gs *grpc.Server) (int, error) {
 	if err != nil {
 		return 0, err
 	}
+	forced := prober.ForcedCodec(gs)
+	if err := checkCodec(forced); err != nil {
+		return 0, err
+	}
+	s.codecForced.Store(forced != nil)
 	services := gs.GetServiceInfo()
 	_, connected := services[pb.Connection_ServiceDesc.ServiceName]
 	switch {

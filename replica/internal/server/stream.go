@@ -28,7 +28,7 @@ func (s *Server) interceptStream(
 ) error {
 	if info.FullMethod == pb.Connection_Attach_FullMethodName {
 		return s.Attach(
-			&grpc.GenericServerStream[pb.AttachRequest, pb.AttachResponse]{ServerStream: ss})
+			&grpc.GenericServerStream[pb.AttachRequest, pb.AttachResponse]{ServerStream: s.protocolStream(ss)})
 	}
 	if m := s.app.Method(info.FullMethod); m != nil {
 		return s.handleStream(srv, ss, m, info, handler)
