@@ -80,7 +80,10 @@ func (c *groupConn) invoke(
 	if multiplex {
 		r.enableMux(ctx, c)
 	}
-	err = from.client.Call(ctx, &r.Request, r)
+	r.MayMove = from.client == c.client
+	if err = from.client.Call(ctx, &r.Request, r); err == client.ErrPinned {
+		err = c.overflow(&r.Request, func(cl *client.Client) error { return cl.CallMoved(ctx, &r.Request, r) })
+	}
 	if err != nil {
 		err = c.statusOf(ctx, err)
 	}

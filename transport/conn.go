@@ -39,6 +39,7 @@ type groupConn struct {
 	store     io.Closer
 	guard     *storeguard.Store                 // nil until opened
 	groups    map[groupClientKey]*client.Client // clients for nested calls by primaries in this process
+	overflows []*client.Client                  // for calls that avoid a slow one; see overflow
 	addresses addressPublisher
 	redials   *redials // shared by all connections that share the store
 }
@@ -218,15 +219,15 @@ func (c *groupConn) closeSession() {
 	if !c.client.AwaitStable(closeStableTimeout) {
 		c.cfg.log.Warn("closed connection before backups confirmed its calls")
 	}
-	closed := c.client.CloseSession()
-	if closed == nil {
-		return
-	}
-	timer := time.NewTimer(closeTimeout)
-	defer timer.Stop()
-	select {
-	case <-closed:
-	case <-timer.C:
+	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
+	defer cancel()
+	for _, cl := range c.ownClients() {
+		if closed := cl.CloseSession(); closed != nil {
+			select {
+			case <-closed:
+			case <-ctx.Done():
+			}
+		}
 	}
 }
 
@@ -271,7 +272,7 @@ func (c *groupConn) groupClient(d turn.EffectInfo, at client.Session) *client.Cl
 func (c *groupConn) clients() []*client.Client {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	all := []*client.Client{c.client}
+	all := append([]*client.Client{c.client}, c.overflows...)
 	for _, groupClient := range c.groups {
 		all = append(all, groupClient)
 	}

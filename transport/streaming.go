@@ -162,8 +162,14 @@ func (s *streamingCall) takeOptions(opts []grpc.CallOption) {
 
 // begin starts the call. message is the only request of a method without client streaming.
 func (s *streamingCall) begin(message []byte) error {
-	s.request.Message = message
+	s.request.Message, s.request.MayMove = message, true
 	call, err := s.c.client.Stream(s.ctx, &s.request)
+	if err == client.ErrPinned {
+		err = s.c.overflow(&s.request, func(cl *client.Client) (err error) {
+			call, err = cl.Stream(s.ctx, &s.request)
+			return err
+		})
+	}
 	if err != nil {
 		err = s.statusOf(err)
 		s.failed = err

@@ -9,8 +9,8 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// ticket is a call's entry in the admission queue of a full session. The zero value is not queued.
-type ticket struct {
+// waiter is a call's entry in the admission queue of a full session. The zero value is not queued.
+type waiter struct {
 	session *session
 	wake    chan struct{} // capacity 1; signals that the call should check for capacity again
 }
@@ -53,15 +53,15 @@ func (cl *Client) checkSize(size int) error {
 }
 
 // acquire returns the zero admissionWait if a request of size bytes may be sent now. If the session
-// is full or other calls are ahead, it queues the ticket and returns the events to wait for.
-func (t *ticket) acquire(s *session, size int, kind requestKind) (until admissionWait) {
+// is full or other calls are ahead, it queues the waiter and returns the events to wait for.
+func (t *waiter) acquire(s *session, size int, kind requestKind) (until admissionWait) {
 	skipsQueue := kind == kindRead || kind == kindPoisonInput
 	if t.session != s {
 		if (skipsQueue || len(s.admissionQueue) == 0) && s.hasCapacity(size, kind) {
 			return until
 		}
 		t.release()
-		*t = ticket{s, make(chan struct{}, 1)}
+		*t = waiter{s, make(chan struct{}, 1)}
 		s.admissionQueue = append(s.admissionQueue, t.wake)
 	}
 	if (skipsQueue || s.admissionQueue[0] == t.wake) && s.hasCapacity(size, kind) {
@@ -75,8 +75,8 @@ func (t *ticket) acquire(s *session, size int, kind requestKind) (until admissio
 	return until
 }
 
-// release removes the ticket from the queue and wakes the next call.
-func (t *ticket) release() {
+// release removes the waiter from the queue and wakes the next call.
+func (t *waiter) release() {
 	if s := t.session; s != nil {
 		s.admissionQueue = slices.DeleteFunc(s.admissionQueue, func(c chan struct{}) bool { return c == t.wake })
 		s.wakeNext()
@@ -159,7 +159,7 @@ func (cl *Client) diagnose() string {
 	return cl.diagnoseLocked()
 }
 
-func (cl *Client) cancelAdmission(p *ticket) {
+func (cl *Client) cancelAdmission(p *waiter) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 	p.release()

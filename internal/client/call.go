@@ -53,7 +53,7 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 //
 // A read-only call has no seqNum and goes to the primary only.
 func (cl *Client) begin(ctx context.Context, r *Request, readOnly bool, first *prepared) (*call, error) {
-	var p ticket
+	var p waiter
 	if o := r.OneWay; o != nil && o.predecessorTried != nil {
 		<-o.predecessorTried
 	}
@@ -74,7 +74,7 @@ func (cl *Client) begin(ctx context.Context, r *Request, readOnly bool, first *p
 }
 
 // tryBegin is the non-blocking step of begin. It returns the call, or the events to wait for.
-func (cl *Client) tryBegin(ctx context.Context, r *Request, readOnly bool, p *ticket, first *prepared) (
+func (cl *Client) tryBegin(ctx context.Context, r *Request, readOnly bool, p *waiter, first *prepared) (
 	c *call, until admissionWait, err error,
 ) {
 	cl.mu.Lock()
@@ -103,6 +103,12 @@ func (cl *Client) tryBegin(ctx context.Context, r *Request, readOnly bool, p *ti
 	}
 	if r.stream != nil && len(s.calls.open)+len(s.calls.reads) >= wire.MaxStreams {
 		return nil, until, errTooMany()
+	}
+	if r.MayMove && !readOnly && s.frames.isPinned() {
+		p.release()
+		*p = waiter{}
+		until, err = cl.divert(r)
+		return nil, until, err
 	}
 	kind := kindCall
 	if readOnly {

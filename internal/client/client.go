@@ -142,6 +142,7 @@ type Request struct {
 	Level    pb.Level // ignored if below the group's level
 	ReadOnly bool
 	FanOut   bool // never ask the primary to relay the request
+	MayMove  bool // fail with ErrPinned instead of waiting for a slow call
 	Nested   bool // a replicated handler's call that uses this process's session, not its group's
 
 	Mux      MuxReceiver         // nil if the call needs its own RPC

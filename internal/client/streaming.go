@@ -106,6 +106,7 @@ func (cl *Client) Stream(ctx context.Context, r *Request) (*Stream, error) {
 	if _, err := cl.begin(ctx, &st.request, r.ReadOnly, &st.first); err != nil {
 		return nil, err
 	}
+	st.request.MayMove = false
 	return st, nil
 }
 
@@ -206,7 +207,7 @@ func (st *Stream) newest() uint64 { return st.lowest + uint64(len(st.inputs)) - 
 // Send sends a message. It blocks while the flow-control window or the session is full. It returns
 // ErrEnded if the call has ended, or the cause of ctx.
 func (st *Stream) Send(ctx context.Context, message []byte) error {
-	var p ticket
+	var p waiter
 	defer func() {
 		st.client.mu.Lock()
 		defer st.client.mu.Unlock()
@@ -232,7 +233,7 @@ func (st *Stream) Send(ctx context.Context, message []byte) error {
 }
 
 // trySend sends a message if there is capacity. Otherwise it returns the events to wait for.
-func (st *Stream) trySend(p *ticket, message []byte) (until admissionWait, err error) {
+func (st *Stream) trySend(p *waiter, message []byte) (until admissionWait, err error) {
 	st.client.mu.Lock()
 	size := wire.WindowCost(len(message))
 	switch {
@@ -250,7 +251,7 @@ func (st *Stream) trySend(p *ticket, message []byte) (until admissionWait, err e
 		}
 		st.addInput(pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE, message, size)
 		p.release()
-		*p = ticket{}
+		*p = waiter{}
 	}
 	st.client.mu.Unlock()
 	if err == nil && until.ready == nil {

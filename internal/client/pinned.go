@@ -1,0 +1,47 @@
+package client
+
+import (
+	"context"
+	"errors"
+)
+
+// ErrPinned is returned for a request with MayMove set if a slow call pins the session's window of
+// seqNums. The request was not executed, and the caller should pass it to another Client.
+var ErrPinned = errors.New("a slow call pins the session")
+
+// isPinned reports whether new calls should avoid the session. They leave half of the window to the
+// streams that are already open, which cannot move.
+func (f *frames) isPinned() bool {
+	used := f.next() - f.lowWater
+	if used <= maxOutstanding/2 {
+		return false
+	}
+	oldest := f.callOf(f.lowWater + 1)
+	return used > maxOutstanding || oldest != nil && oldest.stream == nil
+}
+
+// divert returns ErrPinned once r may move to another session, or else the events to wait for. A
+// one-way call waits until its predecessor has finished, because sessions are not mutually ordered.
+func (cl *Client) divert(r *Request) (admissionWait, error) {
+	if o, q := r.OneWay, &cl.oneWay; o != nil {
+		if i := q.index(o); i > 0 && (i >= q.window || q.calls[i-1].number == o.number-1) {
+			return admissionWait{ready: o.wake}, nil
+		}
+	}
+	return admissionWait{}, ErrPinned
+}
+
+// CallMoved is like Call, for a request that another Client has returned with ErrPinned.
+func (cl *Client) CallMoved(ctx context.Context, r *Request, a Attempt) error {
+	if r.OneWay == nil {
+		return cl.Call(ctx, r, a)
+	}
+	started := make(chan struct{})
+	r.OneWay = &OneWay{Size: r.OneWay.Size, Send: func() { close(started) }}
+	if _, err := cl.Enqueue(ctx, r.OneWay); err != nil {
+		return err
+	}
+	<-started
+	defer cl.Finish(r.OneWay, nil) // the queue that accepted the call reports its failure
+	return cl.Call(ctx, r, a)
+}

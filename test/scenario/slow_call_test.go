@@ -1,0 +1,65 @@
+package scenario
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/transport"
+	"github.com/understudy-rpc/understudy/understudytest"
+)
+
+// More calls than fit in a session's window pass a slow call. One-way calls keep their order.
+func TestSlowCallDoesNotStopConnection(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		arrived, release := make(chan struct{}, 1), make(chan struct{})
+		delay := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+			if name, _ := req.(*wrapperspb.StringValue); name.GetValue() == "slow" {
+				arrived <- struct{}{}
+				<-release
+			}
+			return next(ctx, req)
+		}
+		c := understudytest.New(t, 1, registerLedger, understudytest.Logger(verbose),
+			understudytest.ServerOptions(grpc.ChainUnaryInterceptor(delay)),
+			understudytest.ReplicaOptions(replica.WithMultiplexing()),
+			understudytest.ClientOptions(transport.WithMultiplexing()))
+		conn, slow := c.Dial("client"), make(chan error)
+		go func() {
+			_, err := add(t.Context(), conn, "slow")
+			slow <- err
+		}()
+		<-arrived
+		ctx, cancel := context.WithTimeout(t.Context(), 15*time.Second)
+		defer cancel()
+		const n = 8300
+		for i := range n {
+			if err := addOneWay(ctx, conn, fmt.Sprint("note ", i)); err != nil {
+				t.Error(err)
+				break
+			}
+		}
+		if err := transport.Flush(ctx, conn); err != nil {
+			t.Error(err)
+		}
+		if at, err := add(ctx, conn, "fast"); err != nil || at != n+1 {
+			t.Errorf("add() = %d, %v; want %d", at, err, n+1)
+		}
+		close(release)
+		if err := <-slow; err != nil {
+			t.Error(err)
+		}
+		for i, e := range c.State(0).(*ledger).all() {
+			if strings.HasPrefix(e.Name, "note") && e.Name != fmt.Sprint("note ", i) {
+				t.Fatalf("entry %d is %q", i, e.Name)
+			}
+		}
+	})
+}
