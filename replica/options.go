@@ -418,7 +418,7 @@ func WithHealthServer(h *health.Server) Option {
 // metadata.FromIncomingContext. The default is none. All replicas need the same keys; authorization
 // and grpc-* are not allowed. Callers must set the values on the call's context. Values added
 // later, by per-RPC credentials or an interceptor after interceptor.DialOptions, are not
-// replicated, and the call is rejected.
+// replicated, and the call is rejected. Read-only handlers see all metadata without this option.
 //
 // The values are not authenticated. Before basing authorization on them, verify them in a server
 // interceptor. It sees the same values, and no replica executes a call that it rejects.

@@ -94,26 +94,11 @@ func (t *Turn) Context() context.Context {
 	return grpc.NewContextWithServerTransportStream(turnContext{t}, t)
 }
 
-// ReadContext returns a read-only handler's context. It inherits the deadline and cancellation of
-// rpc, which is safe because reads do not change the state.
+// ReadContext returns a read-only handler's context. It inherits the values, deadline and
+// cancellation of rpc, which is safe because reads do not change the state.
 func (t *Turn) ReadContext(rpc context.Context) context.Context {
-	return grpc.NewContextWithServerTransportStream(readContext{turnContext{t}, rpc}, t)
+	return grpc.NewContextWithServerTransportStream(context.WithValue(rpc, key{}, t), t)
 }
-
-// readContext is a turnContext that is canceled with its RPC.
-type readContext struct {
-	turnContext
-	rpc context.Context
-}
-
-// Deadline implements context.Context.
-func (c readContext) Deadline() (time.Time, bool) { return c.rpc.Deadline() }
-
-// Done implements context.Context.
-func (c readContext) Done() <-chan struct{} { return c.rpc.Done() }
-
-// Err implements context.Context.
-func (c readContext) Err() error { return c.rpc.Err() }
 
 // turnContext is a root context whose only value is a Turn.
 type turnContext struct{ *Turn }

@@ -2,6 +2,7 @@ package executor
 
 import (
 	"context"
+	"maps"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -158,6 +159,10 @@ func (m *Machine) runUnary(
 func WithCaller(ctx context.Context, caller metadata.MD) context.Context {
 	if len(caller) == 0 {
 		return ctx
+	}
+	if md, ok := metadata.FromIncomingContext(ctx); ok { // a read-only handler also sees the RPC's
+		maps.Copy(md, caller)
+		caller = md
 	}
 	return metadata.NewIncomingContext(ctx, caller)
 }

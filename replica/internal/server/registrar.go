@@ -41,7 +41,7 @@ func (g *registrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	}
 	d := *desc
 	d.Methods = slices.Clone(desc.Methods)
-	inTurn := executor.ChainInterceptors(g.server.config.ReplicatedUnary)
+	inTurn := g.server.skipOrderedReads(executor.ChainInterceptors(g.server.config.ReplicatedUnary))
 	for i := range d.Methods {
 		name := "/" + desc.ServiceName + "/" + desc.Methods[i].MethodName
 		m := executor.NewMethod(name, impl, desc.Methods[i].Handler, inTurn)

@@ -39,7 +39,9 @@ func (c *serverStream) serveReadOnly() error {
 	defer stop()
 	r := &readOnlyStream{ServerStream: c.chain, c: c}
 	r.turn = turn.NewStreamingRead(c.method.Name, r)
-	r.ctx = executor.WithCaller(r.turn.ReadContext(ctx), c.server.config.callerMetadata(ctx))
+	intercepted, cancelHandler := context.WithCancelCause(c.chain.Context())
+	context.AfterFunc(ctx, func() { cancelHandler(context.Cause(ctx)) })
+	r.ctx = r.turn.ReadContext(intercepted)
 	select {
 	case err := <-c.server.app.ServeReadStream(c.method, r.turn, r):
 		if c.lock(ctx) != nil {

@@ -138,6 +138,9 @@ func (c *call) process(ctx context.Context, m *member.Member, req any, next grpc
 	}
 	if orderedAt > 0 {
 		m.Stats.Duplicates.Add(1)
+		if method.ReadOnly {
+			return c.repeatRead(ctx, m, orderedAt, req, next)
+		}
 		return c.awaitLogged(ctx, m, orderedAt)
 	}
 	if !c.isReadOnly() {
@@ -174,7 +177,7 @@ func (c *call) runInterceptors(
 	return value, false, err
 }
 
-// turn is the innermost link of the chain. It orders the request (FIG. 7) and runs the handler.
+// turn is the innermost link of the chain.
 func (c *call) turn(ctx context.Context, req any) (any, error) {
 	switch {
 	case !c.req.Admitted():
@@ -183,7 +186,14 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 		return nil, errRequestReplaced(c.invocation.Method.Name)
 	case c.isReadOnly():
 		return c.read(ctx)
+	case c.invocation.Method.ReadOnly:
+		return c.readOrdered(ctx)
 	}
+	return c.order(ctx)
+}
+
+// order orders the request (FIG. 7) and runs the handler.
+func (c *call) order(ctx context.Context) (any, error) {
 	o, err := c.req.TakeTurn(ctx)
 	if err != nil {
 		if first := c.result.Load(); first != nil { // an interceptor invoked the handler twice
@@ -200,8 +210,8 @@ func (c *call) turn(ctx context.Context, req any) (any, error) {
 	return c.turnResult.value, c.turnResult.reply.Err()
 }
 
-// read executes a read-only method between turns.
-func (c *call) read(ctx context.Context) (any, error) {
+// executeRead executes a read-only method between turns.
+func (c *call) executeRead(ctx context.Context) (*result, error) {
 	var res struct {
 		result
 		storage executor.Reply
@@ -212,7 +222,16 @@ func (c *call) read(ctx context.Context) (any, error) {
 		return nil, err
 	}
 	res.value = value
-	if !c.result.CompareAndSwap(nil, &res.result) {
+	return &res.result, nil
+}
+
+// read serves a request that is not ordered.
+func (c *call) read(ctx context.Context) (any, error) {
+	res, err := c.executeRead(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if !c.result.CompareAndSwap(nil, res) {
 		first := c.result.Load() // an interceptor invoked the handler twice
 		return first.value, first.reply.Err()
 	}
