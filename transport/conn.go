@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
 
+	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/grpcprobe"
 	"github.com/understudy-rpc/understudy/internal/locator"
@@ -33,6 +34,7 @@ type groupConn struct {
 	lifecycle *lifecycle
 	client    *client.Client
 	prober    grpcprobe.Prober
+	seeds     seedStore // unused without WithSeeds
 	work      sync.WaitGroup
 
 	mu        sync.Mutex // guards the fields below
@@ -126,9 +128,15 @@ func (c *groupConn) withDefaultTimeout(ctx context.Context) (context.Context, fu
 // routes returns the callbacks for the resolver and the balancer.
 func (c *groupConn) routes() *route.Client {
 	return &route.Client{
-		Open: c.open, OnBalanced: c.lifecycle.markReady, Fail: c.lifecycle.fail,
+		Open: c.open, Fail: c.lifecycle.fail,
+		OnBalanced: func() {
+			if c.addresses.hasReplicas.Load() {
+				c.lifecycle.markReady()
+			}
+		},
 		OnDisconnect: func(addr string, connect func()) { c.sharedRedials().handleDisconnect(addr, connect) },
 		OnDial: func(name, addr string, err error) {
+			c.seeds.recordDial(name, err)
 			if err == nil {
 				c.sharedRedials().handleConnect(addr)
 			}
@@ -160,7 +168,7 @@ func (c *groupConn) open(target string, publish func([]route.Address) error) err
 	if err := c.lifecycle.open(); err != nil {
 		return err
 	}
-	elect, use, err := c.cfg.openElection(t)
+	elect, use, err := c.openStore(t)
 	if err != nil {
 		err = fmt.Errorf("transport: %w", err)
 		c.lifecycle.fail(err)
@@ -179,6 +187,15 @@ func (c *groupConn) open(target string, publish func([]route.Address) error) err
 		c.work.Go(c.preventIdle)
 	}
 	return nil
+}
+
+// openStore returns the source of the group's record. The Closer may be nil.
+func (c *groupConn) openStore(t locator.Target) (election.Election, io.Closer, error) {
+	if c.cfg.seeds == nil {
+		return c.cfg.openElection(t)
+	}
+	c.seeds.c, c.seeds.group = c, t.Group
+	return &store{Election: &c.seeds, watchers: map[chan election.State]struct{}{}}, nil, nil
 }
 
 // close fails the calls in flight as gRPC does, and waits for all goroutines.

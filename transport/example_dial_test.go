@@ -56,3 +56,31 @@ func ExampleWithFanOut() {
 	// recorded login
 	// <nil> <nil>
 }
+
+func ExampleWithSeeds() {
+	ctx, store := context.Background(), memory.NewStore()
+	stop := serveAudit(ctx, store)
+	defer stop()
+	seed := awaitReplica(ctx, store) // normally from the client's configuration
+
+	conn := dialPlaintext("replicated:///audit", transport.DialOptions(transport.WithSeeds(seed)))
+	defer conn.Close()
+
+	err := conn.Invoke(ctx, "/example.Audit/Record", wrapperspb.String("login"), new(emptypb.Empty))
+	fmt.Println(err, transport.Flush(ctx, conn))
+	// Output:
+	// recorded login
+	// <nil> <nil>
+}
+
+// awaitReplica returns the address of the audit group's first replica.
+func awaitReplica(ctx context.Context, store *memory.Store) string {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	for view := range store.Client("audit").Watch(ctx) {
+		if len(view.Replicas) > 0 {
+			return view.Replicas[0].Addr
+		}
+	}
+	return ""
+}

@@ -58,12 +58,12 @@ func (c *groupConn) stream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, streamer grpc.Streamer,
 	opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	switch attach := method == pb.Connection_Attach_FullMethodName; {
+	switch internal := method == pb.Connection_Attach_FullMethodName || method == pb.Connection_View_FullMethodName; {
 	case slices.Contains(opts, grpc.CallOption(attemptMarker{})):
 		return nil, errInstalledTwice
-	case attach && route.IsChosen(ctx): // a session stream
+	case internal && route.IsChosen(ctx):
 		return streamer(ctx, desc, conn, method, opts...)
-	case attach:
+	case internal:
 		return nil, status.Errorf(codes.Unimplemented, "understudy: %s is reserved for internal use", method)
 	}
 	if t := turn.FromContext(ctx); t != nil && t.Effects != nil {

@@ -28,6 +28,7 @@ type config struct {
 	errs             []error              // from invalid options
 	etcd             *locator.Credentials // nil for plaintext without authentication
 	openElection     func(locator.Target) (election.Election, io.Closer, error)
+	seeds            []string
 	level            understudy.Level
 	serviceConfig    string
 	timeout          time.Duration
@@ -63,6 +64,8 @@ func newConfig(opts []Option) config {
 		opt(&cfg)
 	}
 	cfg.check("WithEtcd", cfg.openElection == nil || cfg.etcd == nil, "cannot be combined with WithElection")
+	cfg.check("WithSeeds", cfg.seeds == nil || cfg.openElection == nil && cfg.etcd == nil,
+		"cannot be combined with WithEtcd or WithElection")
 	if cfg.openElection == nil {
 		creds := *cmp.Or(cfg.etcd, &locator.Credentials{})
 		cfg.openElection = func(t locator.Target) (election.Election, io.Closer, error) {

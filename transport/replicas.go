@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/client"
@@ -20,10 +21,20 @@ var errPolicy = errors.New(
 
 // addressPublisher merges the replica addresses of a connection's clients and passes them to gRPC.
 type addressPublisher struct {
-	publish func([]route.Address) error
+	publish     func([]route.Address) error
+	hasReplicas atomic.Bool // a list of replicas, not only a seed, is being or has been published
 
-	mu  sync.Mutex // guards all; held during publish
-	all map[*client.Client]map[string]client.Address
+	mu             sync.Mutex // guards the fields below; held during publish
+	all            map[*client.Client]map[string]client.Address
+	replicas, seed []route.Address // as last published
+}
+
+// setSeed replaces the connection on which the group's record arrives.
+func (p *addressPublisher) setSeed(a route.Address) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.seed = []route.Address{a}
+	return p.publish(slices.Concat(p.replicas, p.seed))
 }
 
 // update publishes cl's addresses, each with the highest generation that any client has requested.
@@ -49,7 +60,9 @@ func (p *addressPublisher) update(cl *client.Client, addrs map[string]client.Add
 		all = append(all, route.Address(a))
 	}
 	slices.SortFunc(all, func(a, b route.Address) int { return cmp.Compare(a.Name, b.Name) })
-	return p.publish(all)
+	p.replicas = all
+	p.hasReplicas.Store(true)
+	return p.publish(slices.Concat(all, p.seed))
 }
 
 // watchGroup publishes the group's replicas and keeps a stream from cl to each, until ctx ends.

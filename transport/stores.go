@@ -27,7 +27,7 @@ var etcds = stores{dial: dialEtcd, open: map[storeKey]*store{}}
 // dialEtcd connects to the target's etcd endpoints.
 func dialEtcd(t locator.Target, creds locator.Credentials) (election.Election, io.Closer, error) {
 	if len(t.Endpoints) == 0 {
-		return nil, nil, errors.New("transport: the target has no etcd endpoints; add them or use WithElection")
+		return nil, nil, errors.New("transport: the target has no etcd endpoints; add them or use WithSeeds")
 	}
 	client, err := election.DialAs(t.Endpoints, creds.TLS, creds.Username, creds.Password)
 	if err != nil {

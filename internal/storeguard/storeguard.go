@@ -68,6 +68,7 @@ type Store struct {
 	known    Version
 	inSync   []election.Member          // the in-sync set at version known; nil if unknown
 	newest   election.State             // the last accepted State
+	accepted chan struct{}              // closed when newest changes; nil until Latest needs it
 	staleErr error                      // set by Watch
 	watches  map[chan struct{}]struct{} // one per Watch, capacity 1; signaled when Learn gets a newer version
 
@@ -86,6 +87,23 @@ func (g *Store) Known() Version {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.known
+}
+
+// Latest returns the last accepted State, which the caller must not modify, and a channel that is
+// closed when its membership changes.
+func (g *Store) Latest() (election.State, <-chan struct{}) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.accepted == nil {
+		g.accepted = make(chan struct{})
+	}
+	return g.newest, g.accepted
+}
+
+// sameMembership reports whether two States have the same settings, roles and registrations.
+func sameMembership(a, b election.State) bool {
+	return a.Group == b.Group && a.Epoch == b.Epoch && a.InSyncRevision == b.InSyncRevision &&
+		slices.Equal(a.Replicas, b.Replicas)
 }
 
 // Learn merges a version reported by a group member, which the caller must have authenticated. It
@@ -347,6 +365,11 @@ func (g *Store) accept(s election.State) {
 	case s.Revision < g.known.Revision || s.Epoch < g.known.Epoch || s.InSyncRevision < g.known.InSyncRevision:
 		return
 	}
+	if g.accepted != nil && !sameMembership(g.newest, s) {
+		close(g.accepted)
+		g.accepted = nil
+	}
+	s.InSync, s.Replicas = slices.Clone(s.InSync), slices.Clone(s.Replicas) // the caller of Read owns the originals
 	g.newest, g.staleErr = s, nil
 	g.known = Version{Group: s.Group.ID, Revision: s.Revision, Epoch: s.Epoch, InSyncRevision: s.InSyncRevision}
 	g.inSync = slices.Clone(s.InSync)

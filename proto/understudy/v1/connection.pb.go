@@ -21,6 +21,116 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// ViewRequest names the group that the client expects.
+type ViewRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ViewRequest) Reset() {
+	*x = ViewRequest{}
+	mi := &file_understudy_v1_connection_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ViewRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ViewRequest) ProtoMessage() {}
+
+func (x *ViewRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_connection_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ViewRequest.ProtoReflect.Descriptor instead.
+func (*ViewRequest) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *ViewRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+// ViewResponse is a version of the group's record, or a heartbeat if it is empty.
+type ViewResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The record as JSON, with the field names of election.State.
+	Record []byte `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"`
+	// The store revision of the record.
+	Revision int64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	// The replica cannot read the store, so the record may be outdated. Otherwise the first record of
+	// a stream is linearizable.
+	Cached        bool `protobuf:"varint,3,opt,name=cached,proto3" json:"cached,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ViewResponse) Reset() {
+	*x = ViewResponse{}
+	mi := &file_understudy_v1_connection_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ViewResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ViewResponse) ProtoMessage() {}
+
+func (x *ViewResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_connection_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ViewResponse.ProtoReflect.Descriptor instead.
+func (*ViewResponse) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *ViewResponse) GetRecord() []byte {
+	if x != nil {
+		return x.Record
+	}
+	return nil
+}
+
+func (x *ViewResponse) GetRevision() int64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *ViewResponse) GetCached() bool {
+	if x != nil {
+		return x.Cached
+	}
+	return false
+}
+
 // AttachRequest is a message from a client. The first one contains only `hello`.
 type AttachRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -61,7 +171,7 @@ type AttachRequest struct {
 
 func (x *AttachRequest) Reset() {
 	*x = AttachRequest{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[0]
+	mi := &file_understudy_v1_connection_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -73,7 +183,7 @@ func (x *AttachRequest) String() string {
 func (*AttachRequest) ProtoMessage() {}
 
 func (x *AttachRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[0]
+	mi := &file_understudy_v1_connection_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -86,7 +196,7 @@ func (x *AttachRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachRequest.ProtoReflect.Descriptor instead.
 func (*AttachRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{0}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *AttachRequest) GetHello() *Hello {
@@ -205,7 +315,7 @@ type CallMetadata struct {
 
 func (x *CallMetadata) Reset() {
 	*x = CallMetadata{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[1]
+	mi := &file_understudy_v1_connection_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -217,7 +327,7 @@ func (x *CallMetadata) String() string {
 func (*CallMetadata) ProtoMessage() {}
 
 func (x *CallMetadata) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[1]
+	mi := &file_understudy_v1_connection_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -230,7 +340,7 @@ func (x *CallMetadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CallMetadata.ProtoReflect.Descriptor instead.
 func (*CallMetadata) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{1}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *CallMetadata) GetSeqNum() uint64 {
@@ -262,7 +372,7 @@ type OpenStreams struct {
 
 func (x *OpenStreams) Reset() {
 	*x = OpenStreams{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[2]
+	mi := &file_understudy_v1_connection_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -274,7 +384,7 @@ func (x *OpenStreams) String() string {
 func (*OpenStreams) ProtoMessage() {}
 
 func (x *OpenStreams) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[2]
+	mi := &file_understudy_v1_connection_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -287,7 +397,7 @@ func (x *OpenStreams) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenStreams.ProtoReflect.Descriptor instead.
 func (*OpenStreams) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{2}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *OpenStreams) GetUpTo() uint64 {
@@ -324,7 +434,7 @@ type CompletedCalls struct {
 
 func (x *CompletedCalls) Reset() {
 	*x = CompletedCalls{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[3]
+	mi := &file_understudy_v1_connection_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -336,7 +446,7 @@ func (x *CompletedCalls) String() string {
 func (*CompletedCalls) ProtoMessage() {}
 
 func (x *CompletedCalls) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[3]
+	mi := &file_understudy_v1_connection_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -349,7 +459,7 @@ func (x *CompletedCalls) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompletedCalls.ProtoReflect.Descriptor instead.
 func (*CompletedCalls) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{3}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *CompletedCalls) GetUpTo() uint64 {
@@ -394,7 +504,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[4]
+	mi := &file_understudy_v1_connection_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -406,7 +516,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[4]
+	mi := &file_understudy_v1_connection_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -419,7 +529,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{4}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Hello) GetNonce() []byte {
@@ -500,7 +610,7 @@ type StoreVersion struct {
 
 func (x *StoreVersion) Reset() {
 	*x = StoreVersion{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[5]
+	mi := &file_understudy_v1_connection_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -512,7 +622,7 @@ func (x *StoreVersion) String() string {
 func (*StoreVersion) ProtoMessage() {}
 
 func (x *StoreVersion) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[5]
+	mi := &file_understudy_v1_connection_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -525,7 +635,7 @@ func (x *StoreVersion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoreVersion.ProtoReflect.Descriptor instead.
 func (*StoreVersion) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{5}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *StoreVersion) GetRevision() int64 {
@@ -585,7 +695,7 @@ type Frame struct {
 
 func (x *Frame) Reset() {
 	*x = Frame{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[6]
+	mi := &file_understudy_v1_connection_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -597,7 +707,7 @@ func (x *Frame) String() string {
 func (*Frame) ProtoMessage() {}
 
 func (x *Frame) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[6]
+	mi := &file_understudy_v1_connection_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -610,7 +720,7 @@ func (x *Frame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Frame.ProtoReflect.Descriptor instead.
 func (*Frame) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{6}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Frame) GetGroup() uint64 {
@@ -704,7 +814,7 @@ type OrderRequest struct {
 
 func (x *OrderRequest) Reset() {
 	*x = OrderRequest{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[7]
+	mi := &file_understudy_v1_connection_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -716,7 +826,7 @@ func (x *OrderRequest) String() string {
 func (*OrderRequest) ProtoMessage() {}
 
 func (x *OrderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[7]
+	mi := &file_understudy_v1_connection_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -729,7 +839,7 @@ func (x *OrderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OrderRequest.ProtoReflect.Descriptor instead.
 func (*OrderRequest) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{7}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *OrderRequest) GetEpoch() uint64 {
@@ -791,7 +901,7 @@ type AttachResponse struct {
 
 func (x *AttachResponse) Reset() {
 	*x = AttachResponse{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[8]
+	mi := &file_understudy_v1_connection_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -803,7 +913,7 @@ func (x *AttachResponse) String() string {
 func (*AttachResponse) ProtoMessage() {}
 
 func (x *AttachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[8]
+	mi := &file_understudy_v1_connection_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -816,7 +926,7 @@ func (x *AttachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachResponse.ProtoReflect.Descriptor instead.
 func (*AttachResponse) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{8}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *AttachResponse) GetWelcome() *Welcome {
@@ -939,7 +1049,7 @@ type Probe struct {
 
 func (x *Probe) Reset() {
 	*x = Probe{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[9]
+	mi := &file_understudy_v1_connection_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -951,7 +1061,7 @@ func (x *Probe) String() string {
 func (*Probe) ProtoMessage() {}
 
 func (x *Probe) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[9]
+	mi := &file_understudy_v1_connection_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -964,7 +1074,7 @@ func (x *Probe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Probe.ProtoReflect.Descriptor instead.
 func (*Probe) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{9}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Probe) GetStamp() uint64 {
@@ -1000,7 +1110,7 @@ type Replies struct {
 
 func (x *Replies) Reset() {
 	*x = Replies{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[10]
+	mi := &file_understudy_v1_connection_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1012,7 +1122,7 @@ func (x *Replies) String() string {
 func (*Replies) ProtoMessage() {}
 
 func (x *Replies) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[10]
+	mi := &file_understudy_v1_connection_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1025,7 +1135,7 @@ func (x *Replies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Replies.ProtoReflect.Descriptor instead.
 func (*Replies) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{10}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Replies) GetCommon() *Header {
@@ -1065,7 +1175,7 @@ type Reply struct {
 
 func (x *Reply) Reset() {
 	*x = Reply{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[11]
+	mi := &file_understudy_v1_connection_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1077,7 +1187,7 @@ func (x *Reply) String() string {
 func (*Reply) ProtoMessage() {}
 
 func (x *Reply) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[11]
+	mi := &file_understudy_v1_connection_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1090,7 +1200,7 @@ func (x *Reply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reply.ProtoReflect.Descriptor instead.
 func (*Reply) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{11}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Reply) GetSeqNum() uint64 {
@@ -1191,7 +1301,7 @@ type Welcome struct {
 
 func (x *Welcome) Reset() {
 	*x = Welcome{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[12]
+	mi := &file_understudy_v1_connection_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1203,7 +1313,7 @@ func (x *Welcome) String() string {
 func (*Welcome) ProtoMessage() {}
 
 func (x *Welcome) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[12]
+	mi := &file_understudy_v1_connection_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1216,7 +1326,7 @@ func (x *Welcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Welcome.ProtoReflect.Descriptor instead.
 func (*Welcome) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{12}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Welcome) GetSession() uint64 {
@@ -1338,7 +1448,7 @@ type ExpiredSession struct {
 
 func (x *ExpiredSession) Reset() {
 	*x = ExpiredSession{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[13]
+	mi := &file_understudy_v1_connection_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1350,7 +1460,7 @@ func (x *ExpiredSession) String() string {
 func (*ExpiredSession) ProtoMessage() {}
 
 func (x *ExpiredSession) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[13]
+	mi := &file_understudy_v1_connection_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1363,7 +1473,7 @@ func (x *ExpiredSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpiredSession.ProtoReflect.Descriptor instead.
 func (*ExpiredSession) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{13}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ExpiredSession) GetSession() uint64 {
@@ -1397,7 +1507,7 @@ type Acknowledgement struct {
 
 func (x *Acknowledgement) Reset() {
 	*x = Acknowledgement{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[14]
+	mi := &file_understudy_v1_connection_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1409,7 +1519,7 @@ func (x *Acknowledgement) String() string {
 func (*Acknowledgement) ProtoMessage() {}
 
 func (x *Acknowledgement) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[14]
+	mi := &file_understudy_v1_connection_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1422,7 +1532,7 @@ func (x *Acknowledgement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Acknowledgement.ProtoReflect.Descriptor instead.
 func (*Acknowledgement) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{14}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Acknowledgement) GetEpoch() uint64 {
@@ -1453,7 +1563,7 @@ type NewEpoch struct {
 
 func (x *NewEpoch) Reset() {
 	*x = NewEpoch{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[15]
+	mi := &file_understudy_v1_connection_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1465,7 +1575,7 @@ func (x *NewEpoch) String() string {
 func (*NewEpoch) ProtoMessage() {}
 
 func (x *NewEpoch) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[15]
+	mi := &file_understudy_v1_connection_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1478,7 +1588,7 @@ func (x *NewEpoch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NewEpoch.ProtoReflect.Descriptor instead.
 func (*NewEpoch) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{15}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *NewEpoch) GetEpoch() uint64 {
@@ -1528,7 +1638,7 @@ type EpochStart struct {
 
 func (x *EpochStart) Reset() {
 	*x = EpochStart{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[16]
+	mi := &file_understudy_v1_connection_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1540,7 +1650,7 @@ func (x *EpochStart) String() string {
 func (*EpochStart) ProtoMessage() {}
 
 func (x *EpochStart) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[16]
+	mi := &file_understudy_v1_connection_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1553,7 +1663,7 @@ func (x *EpochStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EpochStart.ProtoReflect.Descriptor instead.
 func (*EpochStart) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{16}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *EpochStart) GetEpoch() uint64 {
@@ -1615,7 +1725,7 @@ type Start struct {
 
 func (x *Start) Reset() {
 	*x = Start{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[17]
+	mi := &file_understudy_v1_connection_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1627,7 +1737,7 @@ func (x *Start) String() string {
 func (*Start) ProtoMessage() {}
 
 func (x *Start) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[17]
+	mi := &file_understudy_v1_connection_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1640,7 +1750,7 @@ func (x *Start) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Start.ProtoReflect.Descriptor instead.
 func (*Start) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{17}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Start) GetEpoch() uint64 {
@@ -1670,7 +1780,7 @@ type RequiredSet struct {
 
 func (x *RequiredSet) Reset() {
 	*x = RequiredSet{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[18]
+	mi := &file_understudy_v1_connection_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1682,7 +1792,7 @@ func (x *RequiredSet) String() string {
 func (*RequiredSet) ProtoMessage() {}
 
 func (x *RequiredSet) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[18]
+	mi := &file_understudy_v1_connection_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1695,7 +1805,7 @@ func (x *RequiredSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequiredSet.ProtoReflect.Descriptor instead.
 func (*RequiredSet) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{18}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *RequiredSet) GetEpoch() uint64 {
@@ -1723,7 +1833,13 @@ var File_understudy_v1_connection_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\n" +
-	"\x1eunderstudy/v1/connection.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\"\x89\x05\n" +
+	"\x1eunderstudy/v1/connection.proto\x12\runderstudy.v1\x1a\x1aunderstudy/v1/header.proto\"#\n" +
+	"\vViewRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\"Z\n" +
+	"\fViewResponse\x12\x16\n" +
+	"\x06record\x18\x01 \x01(\fR\x06record\x12\x1a\n" +
+	"\brevision\x18\x02 \x01(\x03R\brevision\x12\x16\n" +
+	"\x06cached\x18\x03 \x01(\bR\x06cached\"\x89\x05\n" +
 	"\rAttachRequest\x12*\n" +
 	"\x05hello\x18\x01 \x01(\v2\x14.understudy.v1.HelloR\x05hello\x12,\n" +
 	"\x06frames\x18\x02 \x03(\v2\x14.understudy.v1.FrameR\x06frames\x12:\n" +
@@ -1873,10 +1989,11 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\vRequiredSet\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\x12\x1a\n" +
-	"\breplicas\x18\x03 \x03(\tR\breplicas2W\n" +
+	"\breplicas\x18\x03 \x03(\tR\breplicas2\x9c\x01\n" +
 	"\n" +
 	"Connection\x12I\n" +
-	"\x06Attach\x12\x1c.understudy.v1.AttachRequest\x1a\x1d.understudy.v1.AttachResponse(\x010\x01BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\x06Attach\x12\x1c.understudy.v1.AttachRequest\x1a\x1d.understudy.v1.AttachResponse(\x010\x01\x12C\n" +
+	"\x04View\x12\x1a.understudy.v1.ViewRequest\x1a\x1b.understudy.v1.ViewResponse(\x010\x01BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_connection_proto_rawDescOnce sync.Once
@@ -1890,69 +2007,73 @@ func file_understudy_v1_connection_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_connection_proto_rawDescData
 }
 
-var file_understudy_v1_connection_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_understudy_v1_connection_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_understudy_v1_connection_proto_goTypes = []any{
-	(*AttachRequest)(nil),   // 0: understudy.v1.AttachRequest
-	(*CallMetadata)(nil),    // 1: understudy.v1.CallMetadata
-	(*OpenStreams)(nil),     // 2: understudy.v1.OpenStreams
-	(*CompletedCalls)(nil),  // 3: understudy.v1.CompletedCalls
-	(*Hello)(nil),           // 4: understudy.v1.Hello
-	(*StoreVersion)(nil),    // 5: understudy.v1.StoreVersion
-	(*Frame)(nil),           // 6: understudy.v1.Frame
-	(*OrderRequest)(nil),    // 7: understudy.v1.OrderRequest
-	(*AttachResponse)(nil),  // 8: understudy.v1.AttachResponse
-	(*Probe)(nil),           // 9: understudy.v1.Probe
-	(*Replies)(nil),         // 10: understudy.v1.Replies
-	(*Reply)(nil),           // 11: understudy.v1.Reply
-	(*Welcome)(nil),         // 12: understudy.v1.Welcome
-	(*ExpiredSession)(nil),  // 13: understudy.v1.ExpiredSession
-	(*Acknowledgement)(nil), // 14: understudy.v1.Acknowledgement
-	(*NewEpoch)(nil),        // 15: understudy.v1.NewEpoch
-	(*EpochStart)(nil),      // 16: understudy.v1.EpochStart
-	(*Start)(nil),           // 17: understudy.v1.Start
-	(*RequiredSet)(nil),     // 18: understudy.v1.RequiredSet
-	(*Run)(nil),             // 19: understudy.v1.Run
-	(*MetadataEntry)(nil),   // 20: understudy.v1.MetadataEntry
-	(Level)(0),              // 21: understudy.v1.Level
-	(*Header)(nil),          // 22: understudy.v1.Header
-	(RejectReason)(0),       // 23: understudy.v1.RejectReason
+	(*ViewRequest)(nil),     // 0: understudy.v1.ViewRequest
+	(*ViewResponse)(nil),    // 1: understudy.v1.ViewResponse
+	(*AttachRequest)(nil),   // 2: understudy.v1.AttachRequest
+	(*CallMetadata)(nil),    // 3: understudy.v1.CallMetadata
+	(*OpenStreams)(nil),     // 4: understudy.v1.OpenStreams
+	(*CompletedCalls)(nil),  // 5: understudy.v1.CompletedCalls
+	(*Hello)(nil),           // 6: understudy.v1.Hello
+	(*StoreVersion)(nil),    // 7: understudy.v1.StoreVersion
+	(*Frame)(nil),           // 8: understudy.v1.Frame
+	(*OrderRequest)(nil),    // 9: understudy.v1.OrderRequest
+	(*AttachResponse)(nil),  // 10: understudy.v1.AttachResponse
+	(*Probe)(nil),           // 11: understudy.v1.Probe
+	(*Replies)(nil),         // 12: understudy.v1.Replies
+	(*Reply)(nil),           // 13: understudy.v1.Reply
+	(*Welcome)(nil),         // 14: understudy.v1.Welcome
+	(*ExpiredSession)(nil),  // 15: understudy.v1.ExpiredSession
+	(*Acknowledgement)(nil), // 16: understudy.v1.Acknowledgement
+	(*NewEpoch)(nil),        // 17: understudy.v1.NewEpoch
+	(*EpochStart)(nil),      // 18: understudy.v1.EpochStart
+	(*Start)(nil),           // 19: understudy.v1.Start
+	(*RequiredSet)(nil),     // 20: understudy.v1.RequiredSet
+	(*Run)(nil),             // 21: understudy.v1.Run
+	(*MetadataEntry)(nil),   // 22: understudy.v1.MetadataEntry
+	(Level)(0),              // 23: understudy.v1.Level
+	(*Header)(nil),          // 24: understudy.v1.Header
+	(RejectReason)(0),       // 25: understudy.v1.RejectReason
 }
 var file_understudy_v1_connection_proto_depIdxs = []int32{
-	4,  // 0: understudy.v1.AttachRequest.hello:type_name -> understudy.v1.Hello
-	6,  // 1: understudy.v1.AttachRequest.frames:type_name -> understudy.v1.Frame
-	19, // 2: understudy.v1.AttachRequest.dest_order_info:type_name -> understudy.v1.Run
-	7,  // 3: understudy.v1.AttachRequest.order_request:type_name -> understudy.v1.OrderRequest
-	3,  // 4: understudy.v1.AttachRequest.completed:type_name -> understudy.v1.CompletedCalls
-	2,  // 5: understudy.v1.AttachRequest.open_streams:type_name -> understudy.v1.OpenStreams
-	1,  // 6: understudy.v1.AttachRequest.metadata:type_name -> understudy.v1.CallMetadata
-	20, // 7: understudy.v1.CallMetadata.entries:type_name -> understudy.v1.MetadataEntry
-	5,  // 8: understudy.v1.Hello.store_version:type_name -> understudy.v1.StoreVersion
-	21, // 9: understudy.v1.Frame.level:type_name -> understudy.v1.Level
-	12, // 10: understudy.v1.AttachResponse.welcome:type_name -> understudy.v1.Welcome
-	14, // 11: understudy.v1.AttachResponse.acknowledgement:type_name -> understudy.v1.Acknowledgement
-	15, // 12: understudy.v1.AttachResponse.new_epoch:type_name -> understudy.v1.NewEpoch
-	16, // 13: understudy.v1.AttachResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	18, // 14: understudy.v1.AttachResponse.required_set:type_name -> understudy.v1.RequiredSet
-	19, // 15: understudy.v1.AttachResponse.source_order_info:type_name -> understudy.v1.Run
-	5,  // 16: understudy.v1.AttachResponse.store_version:type_name -> understudy.v1.StoreVersion
-	10, // 17: understudy.v1.AttachResponse.replies:type_name -> understudy.v1.Replies
-	9,  // 18: understudy.v1.AttachResponse.probe:type_name -> understudy.v1.Probe
-	22, // 19: understudy.v1.Replies.common:type_name -> understudy.v1.Header
-	11, // 20: understudy.v1.Replies.replies:type_name -> understudy.v1.Reply
-	23, // 21: understudy.v1.Reply.reject_reason:type_name -> understudy.v1.RejectReason
-	20, // 22: understudy.v1.Reply.header:type_name -> understudy.v1.MetadataEntry
-	20, // 23: understudy.v1.Reply.trailer:type_name -> understudy.v1.MetadataEntry
-	21, // 24: understudy.v1.Welcome.level:type_name -> understudy.v1.Level
-	15, // 25: understudy.v1.Welcome.primary:type_name -> understudy.v1.NewEpoch
-	16, // 26: understudy.v1.Welcome.epoch_start:type_name -> understudy.v1.EpochStart
-	18, // 27: understudy.v1.Welcome.required_set:type_name -> understudy.v1.RequiredSet
-	13, // 28: understudy.v1.Welcome.expired:type_name -> understudy.v1.ExpiredSession
-	17, // 29: understudy.v1.EpochStart.earlier:type_name -> understudy.v1.Start
-	21, // 30: understudy.v1.EpochStart.level:type_name -> understudy.v1.Level
-	0,  // 31: understudy.v1.Connection.Attach:input_type -> understudy.v1.AttachRequest
-	8,  // 32: understudy.v1.Connection.Attach:output_type -> understudy.v1.AttachResponse
-	32, // [32:33] is the sub-list for method output_type
-	31, // [31:32] is the sub-list for method input_type
+	6,  // 0: understudy.v1.AttachRequest.hello:type_name -> understudy.v1.Hello
+	8,  // 1: understudy.v1.AttachRequest.frames:type_name -> understudy.v1.Frame
+	21, // 2: understudy.v1.AttachRequest.dest_order_info:type_name -> understudy.v1.Run
+	9,  // 3: understudy.v1.AttachRequest.order_request:type_name -> understudy.v1.OrderRequest
+	5,  // 4: understudy.v1.AttachRequest.completed:type_name -> understudy.v1.CompletedCalls
+	4,  // 5: understudy.v1.AttachRequest.open_streams:type_name -> understudy.v1.OpenStreams
+	3,  // 6: understudy.v1.AttachRequest.metadata:type_name -> understudy.v1.CallMetadata
+	22, // 7: understudy.v1.CallMetadata.entries:type_name -> understudy.v1.MetadataEntry
+	7,  // 8: understudy.v1.Hello.store_version:type_name -> understudy.v1.StoreVersion
+	23, // 9: understudy.v1.Frame.level:type_name -> understudy.v1.Level
+	14, // 10: understudy.v1.AttachResponse.welcome:type_name -> understudy.v1.Welcome
+	16, // 11: understudy.v1.AttachResponse.acknowledgement:type_name -> understudy.v1.Acknowledgement
+	17, // 12: understudy.v1.AttachResponse.new_epoch:type_name -> understudy.v1.NewEpoch
+	18, // 13: understudy.v1.AttachResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	20, // 14: understudy.v1.AttachResponse.required_set:type_name -> understudy.v1.RequiredSet
+	21, // 15: understudy.v1.AttachResponse.source_order_info:type_name -> understudy.v1.Run
+	7,  // 16: understudy.v1.AttachResponse.store_version:type_name -> understudy.v1.StoreVersion
+	12, // 17: understudy.v1.AttachResponse.replies:type_name -> understudy.v1.Replies
+	11, // 18: understudy.v1.AttachResponse.probe:type_name -> understudy.v1.Probe
+	24, // 19: understudy.v1.Replies.common:type_name -> understudy.v1.Header
+	13, // 20: understudy.v1.Replies.replies:type_name -> understudy.v1.Reply
+	25, // 21: understudy.v1.Reply.reject_reason:type_name -> understudy.v1.RejectReason
+	22, // 22: understudy.v1.Reply.header:type_name -> understudy.v1.MetadataEntry
+	22, // 23: understudy.v1.Reply.trailer:type_name -> understudy.v1.MetadataEntry
+	23, // 24: understudy.v1.Welcome.level:type_name -> understudy.v1.Level
+	17, // 25: understudy.v1.Welcome.primary:type_name -> understudy.v1.NewEpoch
+	18, // 26: understudy.v1.Welcome.epoch_start:type_name -> understudy.v1.EpochStart
+	20, // 27: understudy.v1.Welcome.required_set:type_name -> understudy.v1.RequiredSet
+	15, // 28: understudy.v1.Welcome.expired:type_name -> understudy.v1.ExpiredSession
+	19, // 29: understudy.v1.EpochStart.earlier:type_name -> understudy.v1.Start
+	23, // 30: understudy.v1.EpochStart.level:type_name -> understudy.v1.Level
+	2,  // 31: understudy.v1.Connection.Attach:input_type -> understudy.v1.AttachRequest
+	0,  // 32: understudy.v1.Connection.View:input_type -> understudy.v1.ViewRequest
+	10, // 33: understudy.v1.Connection.Attach:output_type -> understudy.v1.AttachResponse
+	1,  // 34: understudy.v1.Connection.View:output_type -> understudy.v1.ViewResponse
+	33, // [33:35] is the sub-list for method output_type
+	31, // [31:33] is the sub-list for method input_type
 	31, // [31:31] is the sub-list for extension type_name
 	31, // [31:31] is the sub-list for extension extendee
 	0,  // [0:31] is the sub-list for field type_name
@@ -1970,7 +2091,7 @@ func file_understudy_v1_connection_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_connection_proto_rawDesc), len(file_understudy_v1_connection_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   19,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -20,6 +20,7 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	Connection_Attach_FullMethodName = "/understudy.v1.Connection/Attach"
+	Connection_View_FullMethodName   = "/understudy.v1.Connection/View"
 )
 
 // ConnectionClient is the client API for Connection service.
@@ -30,6 +31,9 @@ const (
 // replica. It is served alongside the application's services.
 type ConnectionClient interface {
 	Attach(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[AttachRequest, AttachResponse], error)
+	// View sends the group's record and its changes to a client that has no access to the election
+	// store. The client sends one request, which the replica reads after authenticating it.
+	View(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ViewRequest, ViewResponse], error)
 }
 
 type connectionClient struct {
@@ -53,6 +57,19 @@ func (c *connectionClient) Attach(ctx context.Context, opts ...grpc.CallOption) 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Connection_AttachClient = grpc.BidiStreamingClient[AttachRequest, AttachResponse]
 
+func (c *connectionClient) View(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ViewRequest, ViewResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Connection_ServiceDesc.Streams[1], Connection_View_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[ViewRequest, ViewResponse]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Connection_ViewClient = grpc.BidiStreamingClient[ViewRequest, ViewResponse]
+
 // ConnectionServer is the server API for Connection service.
 // All implementations must embed UnimplementedConnectionServer
 // for forward compatibility.
@@ -61,6 +78,9 @@ type Connection_AttachClient = grpc.BidiStreamingClient[AttachRequest, AttachRes
 // replica. It is served alongside the application's services.
 type ConnectionServer interface {
 	Attach(grpc.BidiStreamingServer[AttachRequest, AttachResponse]) error
+	// View sends the group's record and its changes to a client that has no access to the election
+	// store. The client sends one request, which the replica reads after authenticating it.
+	View(grpc.BidiStreamingServer[ViewRequest, ViewResponse]) error
 	mustEmbedUnimplementedConnectionServer()
 }
 
@@ -73,6 +93,9 @@ type UnimplementedConnectionServer struct{}
 
 func (UnimplementedConnectionServer) Attach(grpc.BidiStreamingServer[AttachRequest, AttachResponse]) error {
 	return status.Error(codes.Unimplemented, "method Attach not implemented")
+}
+func (UnimplementedConnectionServer) View(grpc.BidiStreamingServer[ViewRequest, ViewResponse]) error {
+	return status.Error(codes.Unimplemented, "method View not implemented")
 }
 func (UnimplementedConnectionServer) mustEmbedUnimplementedConnectionServer() {}
 func (UnimplementedConnectionServer) testEmbeddedByValue()                    {}
@@ -102,6 +125,13 @@ func _Connection_Attach_Handler(srv interface{}, stream grpc.ServerStream) error
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Connection_AttachServer = grpc.BidiStreamingServer[AttachRequest, AttachResponse]
 
+func _Connection_View_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(ConnectionServer).View(&grpc.GenericServerStream[ViewRequest, ViewResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Connection_ViewServer = grpc.BidiStreamingServer[ViewRequest, ViewResponse]
+
 // Connection_ServiceDesc is the grpc.ServiceDesc for Connection service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -113,6 +143,12 @@ var Connection_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "Attach",
 			Handler:       _Connection_Attach_Handler,
+			ServerStreams: true,
+			ClientStreams: true,
+		},
+		{
+			StreamName:    "View",
+			Handler:       _Connection_View_Handler,
 			ServerStreams: true,
 			ClientStreams: true,
 		},

@@ -88,6 +88,7 @@ func New(ctx context.Context, c Config) *Node {
 	if test := replay.FromContext(ctx); test != nil {
 		n.app.SetHooks(test)
 	}
+	c.Server.Group, c.Server.Directory = c.Group, n.store
 	n.Server = server.New(c.Server, n.app, n.log, n.stopped)
 	return n
 }

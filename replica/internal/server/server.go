@@ -39,6 +39,10 @@ type Config struct {
 	Authenticate     func(context.Context) error
 	Multiplexing     bool
 	StatsHandlers    []stats.Handler // for multiplexed calls
+
+	// Set by the node.
+	Group     string
+	Directory Directory
 }
 
 // Server serves a replica's clients, across all its incarnations.

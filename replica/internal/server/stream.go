@@ -30,6 +30,9 @@ func (s *Server) interceptStream(
 		return s.Attach(
 			&grpc.GenericServerStream[pb.AttachRequest, pb.AttachResponse]{ServerStream: s.protocolStream(ss)})
 	}
+	if info.FullMethod == pb.Connection_View_FullMethodName {
+		return s.View(&grpc.GenericServerStream[pb.ViewRequest, pb.ViewResponse]{ServerStream: s.protocolStream(ss)})
+	}
 	if m := s.app.Method(info.FullMethod); m != nil {
 		return s.handleStream(srv, ss, m, info, handler)
 	}

@@ -1,0 +1,46 @@
+// Package groupview encodes a group's record for clients that have no access to the election store.
+package groupview
+
+import (
+	"encoding/json"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/understudy-rpc/understudy/election"
+)
+
+const (
+	// MaxSize limits an encoded record, in bytes.
+	MaxSize = 64 << 10
+	// ReadTimeout limits how long a replica waits for the store before it sends its cached record.
+	ReadTimeout = 500 * time.Millisecond
+	// HeartbeatInterval is the longest time between two messages of a View stream.
+	HeartbeatInterval = 2 * time.Second
+)
+
+// Marshal encodes the part of s that clients use. It omits the revision, so that the result changes
+// only when the record does.
+func Marshal(s election.State) ([]byte, error) {
+	s.Revision, s.Skipped, s.Watermark, s.StoreError = 0, nil, election.Watermark{}, nil
+	s.Replicas = slices.Clone(s.Replicas)
+	for i := range s.Replicas {
+		s.Replicas[i].PeerAddr, s.Replicas[i].Host = "", ""
+	}
+	return json.Marshal(s)
+}
+
+// Unmarshal decodes and validates the record at a revision.
+func Unmarshal(b []byte, revision int64) (election.State, error) {
+	var s election.State
+	if err := json.Unmarshal(b, &s); err != nil {
+		return election.State{}, fmt.Errorf("malformed group record: %w", err)
+	}
+	for _, r := range s.Replicas {
+		if err := r.Validate(); err != nil {
+			return election.State{}, fmt.Errorf("malformed group record: %w", err)
+		}
+	}
+	s.Revision = revision
+	return s, nil
+}

@@ -1,0 +1,83 @@
+package server
+
+import (
+	"bytes"
+	"context"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/groupview"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// A Directory supplies the group's record to clients that have no access to the election store.
+type Directory interface {
+	// Read returns the current record.
+	Read(context.Context) (election.State, error)
+	// Latest returns the cached record, and a channel that is closed when it may have changed.
+	Latest() (election.State, <-chan struct{})
+}
+
+var errNoView = status.Error(codes.Unavailable, "understudy: replica is not running")
+
+// View implements pb.ConnectionServer.
+func (s *Server) View(stream grpc.BidiStreamingServer[pb.ViewRequest, pb.ViewResponse]) error {
+	ctx := stream.Context()
+	if f := s.config.Authenticate; f != nil {
+		if err := s.app.RunIsolated(ctx, "WithSessionAuth", func() error { return f(ctx) }); err != nil {
+			return errAuthenticate(ctx, err)
+		}
+	}
+	req, err := stream.Recv()
+	m := s.member.Load()
+	switch {
+	case err != nil:
+		return err
+	case req.GetGroup() != s.config.Group:
+		return status.Errorf(codes.FailedPrecondition, "understudy: the seed belongs to group %q", s.config.Group)
+	case m == nil:
+		return errNoView
+	}
+	reading, cancel := context.WithTimeout(ctx, groupview.ReadTimeout)
+	view, err := s.config.Directory.Read(reading)
+	cancel()
+	return s.sendViews(stream, view, err != nil, m.Context().Done())
+}
+
+// sendViews sends the record, then its changes and heartbeats. It ends the stream after a cached
+// record, so that the client looks for a replica that can reach the store.
+func (s *Server) sendViews(
+	stream pb.Connection_ViewServer, view election.State, cached bool, stopped <-chan struct{},
+) error {
+	heartbeat := time.NewTicker(groupview.HeartbeatInterval)
+	defer heartbeat.Stop()
+	var sent []byte
+	for {
+		latest, changed := s.config.Directory.Latest()
+		if latest.Revision > view.Revision {
+			view = latest
+		}
+		record, err := groupview.Marshal(view)
+		if err == nil && !bytes.Equal(record, sent) {
+			sent, err = record, stream.Send(&pb.ViewResponse{Record: record, Revision: view.Revision, Cached: cached})
+		}
+		if err != nil || cached {
+			return err
+		}
+		select {
+		case <-changed:
+		case <-heartbeat.C:
+			if err := stream.Send(new(pb.ViewResponse)); err != nil {
+				return err
+			}
+		case <-stopped:
+			return errNoView
+		case <-stream.Context().Done():
+			return status.FromContextError(stream.Context().Err()).Err()
+		}
+	}
+}
