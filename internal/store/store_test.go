@@ -1,0 +1,194 @@
+package store
+
+import (
+	"bytes"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+)
+
+var text = wrapperspb.String
+
+func newText() proto.Message { return text("") }
+
+func must(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// newStore returns a store in which the tables t and tt map each key to itself.
+func newStore(t testing.TB, keys ...string) *Store {
+	s, err := New("t", "tt")
+	must(t, err)
+	tx := s.Begin(nil)
+	for _, key := range keys {
+		tx.Put("t", key, text(key))
+		tx.Put("tt", key, text(key))
+	}
+	must(t, s.Apply(tx.TakeWrites()))
+	return s
+}
+
+func encode(t testing.TB, s *Store) []byte {
+	var b bytes.Buffer
+	must(t, s.Encode(&b))
+	return b.Bytes()
+}
+
+func checkRows(t *testing.T, tx *Tx, want map[string]string) {
+	t.Helper()
+	got := map[string]string{}
+	for key, m := range tx.Scan("t", "", newText) {
+		got[key] = m.(*wrapperspb.StringValue).Value
+	}
+	if !maps.Equal(got, want) {
+		t.Fatalf("rows = %v, want %v", got, want)
+	}
+}
+
+func TestTransactionsMatchMap(t *testing.T) {
+	s, committed, random := newStore(t, "a"), map[string]string{"a": "a"}, rand.New(rand.NewPCG(1, 1))
+	for range 100 {
+		tx, pending, view, viewed := s.Begin(nil), maps.Clone(committed), s.BeginRead(nil), committed
+		for range 20 {
+			key, m := fmt.Sprint(random.IntN(200)), text("")
+			if want, ok := pending[key]; tx.Get("t", key, m) != ok || m.Value != want {
+				t.Fatalf("Get(%q) = %q, want %q, %v", key, m.Value, want, ok)
+			}
+			if n := random.IntN(4); n == 3 {
+				tx.Delete("t", key)
+				delete(pending, key)
+			} else {
+				pending[key] = strings.Repeat("x", n)
+				tx.Put("t", key, text(pending[key]))
+			}
+		}
+		checkRows(t, tx, pending)
+		if random.IntN(3) > 0 {
+			must(t, s.Apply(tx.TakeWrites()))
+			committed = pending
+		}
+		checkRows(t, view, viewed)
+		must(t, s.Restore(bytes.NewReader(encode(t, s))))
+		checkRows(t, s.Begin(nil), committed)
+	}
+}
+
+func TestKeyedReadIgnoresLaterWrites(t *testing.T) {
+	s := newStore(t, "a")
+	read, tx := s.BeginRead([]string{"a"}), s.Begin(nil)
+	tx.Delete("tt", "a")
+	must(t, s.Apply(tx.TakeWrites()))
+	if !read.Get("tt", "a", newText()) {
+		t.Error("the read observed a later deletion")
+	}
+}
+
+func TestScanResumesWithinPrefix(t *testing.T) {
+	var got []string
+	for key := range newStore(t, "a/3", "b/1", "a/1", "c", "a/2").Begin(nil).Scan("t", "a/1", newText) {
+		got = append(got, key)
+	}
+	if len(got) < 2 || !slices.Equal(got[:2], []string{"a/2", "a/3"}) {
+		t.Errorf("keys = %q, want a/2 and a/3 first", got)
+	}
+}
+
+func TestConcurrentWritesEncodeDeterministically(t *testing.T) {
+	s := newStore(t)
+	serial, concurrent := s.Begin(nil), s.Begin(nil)
+	var wg sync.WaitGroup
+	for i := range 20 {
+		serial.Put("t", fmt.Sprint(19-i), text("v"))
+		wg.Go(func() { concurrent.Put("t", fmt.Sprint(i), text("v")) })
+	}
+	wg.Wait()
+	if !bytes.Equal(serial.TakeWrites(), concurrent.TakeWrites()) {
+		t.Error("the encoding depends on the order of the writes")
+	}
+}
+
+func TestInvalidOperationFailsTransaction(t *testing.T) {
+	s, large := newStore(t, "a"), strings.Repeat("x", MaxValue)
+	const invalid, precondition = codes.InvalidArgument, codes.FailedPrecondition
+	for want, c := range map[string]struct {
+		code codes.Code
+		tx   *Tx
+		do   func(*Tx)
+	}{
+		"key is empty":   {invalid, s.Begin(nil), func(tx *Tx) { tx.Get("t", "", newText()) }},
+		"key has 1025":   {invalid, s.Begin(nil), func(tx *Tx) { tx.Delete("t", large[:MaxKey+1]) }},
+		"too large":      {invalid, s.Begin(nil), func(tx *Tx) { tx.Put("t", "a", text(large)) }},
+		"invalid UTF-8":  {invalid, s.Begin(nil), func(tx *Tx) { tx.Put("t", "a", text("\xff")) }},
+		"value is nil":   {invalid, s.Begin(nil), func(tx *Tx) { tx.Put("t", "a", (*wrapperspb.StringValue)(nil)) }},
+		"not registered": {precondition, s.Begin(nil), func(tx *Tx) { tx.Delete("u", "a") }},
+		"not declared":   {precondition, s.Begin([]string{"a"}), func(tx *Tx) { tx.Get("t", "b", newText()) }},
+		"All requires":   {precondition, s.Begin([]string{"a"}), func(tx *Tx) { tx.Scan("t", "", newText)(nil) }},
+		"read-only":      {precondition, s.BeginRead(nil), func(*Tx) {}},
+		"stored value": {codes.Internal, s.Begin(nil), func(tx *Tx) {
+			tx.Put("t", "a", wrapperspb.Bytes([]byte{0xff}))
+			tx.Get("t", "a", newText())
+		}},
+		"writes exceed": {codes.ResourceExhausted, s.Begin(nil), func(tx *Tx) {
+			for i := range 17 {
+				tx.Put("t", fmt.Sprint(i), text(large[8:]))
+			}
+		}},
+	} {
+		c.tx.Put("t", "a", text("changed"))
+		c.do(c.tx)
+		c.tx.Delete("later", "a")
+		if err := c.tx.Err(); status.Code(err) != c.code || !strings.Contains(err.Error(), want) {
+			t.Errorf("Err() = %v, want %v with %q", err, c.code, want)
+		}
+		if c.tx.Get("t", "a", newText()) || c.tx.TakeWrites() != nil {
+			t.Errorf("%s: the failed transaction still reads or writes", want)
+		}
+	}
+}
+
+// FuzzRestore also checks that rows of unknown tables are kept.
+func FuzzRestore(f *testing.F) {
+	valid := encode(f, newStore(f, "a", "b/c"))
+	for i := range len(valid) + 1 {
+		f.Add(valid[:i])
+	}
+	f.Add(append(valid, 0))
+	f.Fuzz(func(t *testing.T, b []byte) {
+		s := newStore(t, "old")
+		s.tables = nil
+		want := encode(t, s)
+		if s.Restore(bytes.NewReader(b)) == nil {
+			want = b
+		}
+		if got := encode(t, s); !bytes.Equal(got, want) {
+			t.Errorf("rows = %q, want %q", got, want)
+		}
+	})
+}
+
+func FuzzApply(f *testing.F) {
+	valid := record{newRowID("t", "a"), nil}.appendTo(record{newRowID("t", "b"), []byte("v")}.appendTo(nil))
+	for i := range len(valid) + 1 {
+		f.Add(valid[:i])
+	}
+	f.Fuzz(func(t *testing.T, w []byte) {
+		s := newStore(t, "a")
+		before := encode(t, s)
+		if s.Apply(w) != nil && !bytes.Equal(encode(t, s), before) {
+			t.Error("malformed writes changed the store")
+		}
+		must(t, s.Restore(bytes.NewReader(encode(t, s))))
+	})
+}

@@ -1,0 +1,144 @@
+package locks
+
+import (
+	"context"
+	"errors"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+// request acquires or queues for the keys named by the letters of keys.
+func request(table *Table, method, keys string) *Request {
+	r := &Request{Method: method, Keys: strings.Split(keys, "")}
+	table.AcquireFunc(r, func() {})
+	return r
+}
+
+func checkHolders(t *testing.T, table *Table, want ...*Request) {
+	t.Helper()
+	held, _ := table.Len()
+	if held != len(want) || slices.ContainsFunc(want, func(r *Request) bool { return r.state != holding }) {
+		t.Fatalf("%d requests hold keys, but not exactly the expected %d", held, len(want))
+	}
+}
+
+func TestWaitersAreNotOvertaken(t *testing.T) {
+	for _, keys := range []string{"ab", ""} {
+		table := New(Config{})
+		a, wide, b := request(table, "holder", "a"), request(table, "m", keys), request(table, "m", "b")
+		checkHolders(t, table, a)
+		if got := table.Blockers(b); !slices.Equal(got, []*Request{a}) {
+			t.Errorf("Blockers() = %v, want the holder of a", got)
+		}
+		if got := table.Blocked(); len(got) != 1 || got[0].Key != "a" || got[0].Holder != "holder" {
+			t.Errorf("Blocked() = %v, want key a and its holder", got)
+		}
+		table.Release(a)
+		checkHolders(t, table, wide)
+		table.Release(wide)
+		checkHolders(t, table, b)
+	}
+}
+
+func TestLimitReservesNoKeysAndDoesNotStarve(t *testing.T) {
+	table := New(Config{Limits: map[string]int{"limited": 1}})
+	first, second, other := request(table, "limited", "a"), request(table, "limited", "b"), request(table, "m", "b")
+	checkHolders(t, table, first, other)
+	table.Release(first)
+	request(table, "limited", "c")
+	request(table, "m", "b")
+	table.Release(other)
+	checkHolders(t, table, second)
+	if !table.TryAcquire(&Request{Method: "limited", Keys: []string{"d"}, Ordered: true}) {
+		t.Error("the limit blocked a request that is already in the log")
+	}
+}
+
+func TestBusyKeyDoesNotUseUpLimit(t *testing.T) {
+	table := New(Config{Limits: map[string]int{"m": 2}})
+	a, b, _, c := request(table, "m", "a"), request(table, "m", "b"), request(table, "m", "a"), request(table, "m", "c")
+	table.Release(b)
+	checkHolders(t, table, a, c)
+}
+
+func TestPenaltyIsBounded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var table *Table
+		table = New(Config{Policy: func(_ context.Context, r *Request, _ int) time.Duration {
+			table.Len() // deadlocks if the policy runs under the lock
+			return map[string]time.Duration{"low": time.Hour, "high": -time.Hour}[r.Method]
+		}})
+		holder, low, early := request(table, "m", "a"), request(table, "low", "a"), request(table, "high", "a")
+		time.Sleep(MaxPenalty)
+		for _, r := range []*Request{holder, early, low, request(table, "high", "a")} {
+			checkHolders(t, table, r)
+			table.Release(r)
+		}
+	})
+}
+
+func TestCanceledAcquireHoldsNothing(t *testing.T) {
+	table := New(Config{})
+	holder := request(table, "m", "a")
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	if err := table.Acquire(ctx, new(Request)); !errors.Is(err, context.Canceled) {
+		t.Errorf("Acquire() = %v, want Canceled", err)
+	}
+	checkHolders(t, table, holder, request(table, "m", "b"))
+}
+
+func conflict(a, b *Request) bool {
+	return a != b && (a.isKeyless() || b.isKeyless() ||
+		slices.ContainsFunc(a.Keys, func(key string) bool { return slices.Contains(b.Keys, key) }))
+}
+
+// checkInvariants checks mutual exclusion, the limit of 2, and that every waiter has a blocker.
+func checkInvariants(t *testing.T, table *Table, live []*Request) {
+	t.Helper()
+	running := map[string]int{}
+	for _, r := range live {
+		blocked := slices.ContainsFunc(live, func(o *Request) bool {
+			ahead := r.state == awaitingKeys && o.state == awaitingKeys && compareRank(o, r) < 0
+			return conflict(r, o) && (o.state == holding || ahead)
+		})
+		switch {
+		case r.state == holding:
+			if running[r.Method]++; blocked || r.Method != "free" && running[r.Method] > 2 {
+				t.Fatalf("%+v holds its keys despite a conflict or its limit", r)
+			}
+		case r.state == awaitingKeys && !blocked, r.state == awaitingPermit && table.s.limits[r.Method].free > 0,
+			len(table.Blockers(r)) == 0:
+			t.Fatalf("%+v waits without a reason", r)
+		}
+	}
+}
+
+func TestRandomOperations(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		random := rand.New(rand.NewPCG(1, 2))
+		pick := func(from ...string) string { return from[random.IntN(len(from))] }
+		table := New(Config{Limits: map[string]int{"x": 2, "y": 2},
+			Policy: func(context.Context, *Request, int) time.Duration { return time.Duration(random.IntN(3)) }})
+		var live []*Request
+		for step := 0; step < 10_000 || len(live) > 0; step++ {
+			if i := random.IntN(24); i < len(live) {
+				if !table.Cancel(live[i]) {
+					table.Release(live[i])
+				}
+				live = slices.Delete(live, i, i+1)
+			} else if step < 10_000 {
+				keys := pick("", "a", "b", "c", "d", "e", "f", "g", "ab", "bc", "cde")
+				live = append(live, request(table, pick("x", "x", "y", "free"), keys))
+			}
+			checkInvariants(t, table, live)
+		}
+		if s := table.s; len(s.held)+len(s.byKey)+len(s.queued)+len(s.waiters) > 0 || s.limits["x"].free != 2 {
+			t.Errorf("the idle table retains state: %+v", s)
+		}
+	})
+}
