@@ -89,10 +89,10 @@ func (t *Table[V]) newValue() proto.Message {
 }
 
 func (t *Table[V]) tx(ctx context.Context) *store.Tx {
-	current := turn.FromContext(ctx)
-	if current == nil || current.Tx == nil {
+	tx := turn.TxFromContext(ctx)
+	if tx == nil {
 		panic(fmt.Sprintf("understudy: table %q needs the context of a handler in a service with tables; "+
 			"in a unit test, use understudytest.Context", t.name))
 	}
-	return current.Tx
+	return tx
 }

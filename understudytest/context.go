@@ -1,0 +1,35 @@
+package understudytest
+
+import (
+	"context"
+	"testing"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/store"
+	"github.com/understudy-rpc/understudy/internal/turn"
+)
+
+// Context returns a context with empty tables, for unit tests that call handlers directly. It needs
+// no synctest bubble. An invalid table operation fails the test when the test ends.
+//
+// All uses of the context form one transaction, which may access every key and write 16 MiB. An
+// error from a handler therefore does not roll it back. Use [New] to test rollback, method options
+// and timers.
+func Context(t testing.TB, tables ...understudy.AnyTable) context.Context {
+	t.Helper()
+	var names []string
+	for _, table := range tables {
+		names = append(names, table.Name())
+	}
+	s, err := store.New(names...)
+	if err != nil {
+		t.Fatal(err)
+	}
+	tx := s.Begin(nil)
+	t.Cleanup(func() {
+		if err := tx.Err(); err != nil {
+			t.Errorf("invalid table operation: %v", err)
+		}
+	})
+	return turn.WithTx(t.Context(), tx)
+}
