@@ -1,0 +1,101 @@
+package replica
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"maps"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/metadata"
+
+	"github.com/understudy-rpc/understudy/internal/method"
+	"github.com/understudy-rpc/understudy/replica/internal/locks"
+)
+
+// A Policy decides which waiting call the primary executes next (patent ¶42). It returns a penalty,
+// and the call is ranked as if it had arrived that much later. A penalty never delays a call whose
+// keys are free and uncontested. It is clamped to between 0 and 10 s, so no call starves.
+//
+// The primary calls the policy once for each call that has to wait. The policy must be fast and
+// safe for concurrent use, but need not be deterministic. A panic is logged and counts as 0.
+type Policy func(WaitingCall) (penalty time.Duration)
+
+// WaitingCall describes a call that waits for its keys or for its method's concurrency limit.
+type WaitingCall struct {
+	Method   string      // "/package.Service/Method"
+	Keys     []string    // empty if the call needs all keys
+	Deadline time.Time   // zero if the call has none
+	Metadata metadata.MD // from the caller, and not authenticated; nil for a timer
+	Queued   int         // the number of other waiting calls from the same client connection
+}
+
+// ByReception returns the default policy: calls run in the order in which the primary gets them.
+func ByReception() Policy { return func(WaitingCall) time.Duration { return 0 } }
+
+// ByPriority returns a policy that prefers methods with a higher priority. priorities maps full
+// method names to values from -5 to 5; values outside are clamped, and other methods have 0. For
+// each step of difference, a call overtakes calls that arrived up to one second earlier.
+func ByPriority(priorities map[string]int) Policy {
+	const highest = 5
+	priorities = maps.Clone(priorities)
+	return func(c WaitingCall) time.Duration {
+		return time.Duration(highest-min(max(priorities[c.Method], -highest), highest)) * time.Second
+	}
+}
+
+// ByDeadline returns a policy that runs the call with the earliest deadline first. A deadline that
+// is absent or more than 10 s away counts as 10 s after the call's arrival.
+func ByDeadline() Policy {
+	return func(c WaitingCall) time.Duration {
+		if c.Deadline.IsZero() {
+			return locks.MaxPenalty
+		}
+		return time.Until(c.Deadline)
+	}
+}
+
+// ByFairShare returns a policy that keeps one client's burst from delaying other clients. A call's
+// penalty is 10 ms for each call of the same connection that is already waiting.
+func ByFairShare() Policy {
+	return func(c WaitingCall) time.Duration { return time.Duration(c.Queued) * 10 * time.Millisecond }
+}
+
+// WithScheduling sets the policy that orders waiting calls while this replica is the primary. The
+// default is [ByReception]. Replicas may have different policies. Read-only calls take no keys and
+// are not scheduled.
+func WithScheduling(p Policy) Option {
+	return func(c *config) {
+		c.check("WithScheduling", p != nil, msgNil)
+		c.Scheduling.Policy = func(ctx context.Context, r *locks.Request, queued int) time.Duration {
+			defer func() {
+				if v := recover(); v != nil {
+					c.Log.RateLimited(c.Clock(), slog.LevelError, "scheduling policy panicked",
+						"method", r.Method, "panic", v)
+				}
+			}()
+			call := WaitingCall{Method: r.Method, Keys: slices.Clone(r.Keys), Queued: queued}
+			call.Deadline, _ = ctx.Deadline()
+			call.Metadata, _ = metadata.FromIncomingContext(ctx)
+			return p(call)
+		}
+	}
+}
+
+// WithConcurrencyLimit lets at most n calls of a method run at once while this replica is the
+// primary, for example to protect a service that the handler calls (patent ¶42). Further calls wait
+// without blocking their keys. By default there is no limit. It has no effect on read-only methods.
+//
+// fullMethod has the form "/package.Service/Method". Serve fails if it is not registered.
+func WithConcurrencyLimit(fullMethod string, n int) Option {
+	return func(c *config) {
+		c.checkMethod("WithConcurrencyLimit", fullMethod)
+		c.check("WithConcurrencyLimit", n >= 1, fmt.Sprintf("got %d calls, the minimum is 1", n))
+		c.declare(fullMethod, func(*method.Options) {})
+		if c.Scheduling.Limits == nil {
+			c.Scheduling.Limits = map[string]int{}
+		}
+		c.Scheduling.Limits[fullMethod] = n
+	}
+}
