@@ -2,6 +2,7 @@ package transport
 
 import (
 	"context"
+	"errors"
 	"slices"
 
 	"google.golang.org/grpc"
@@ -33,6 +34,7 @@ type caller struct {
 	session       client.Session
 	nested        bool
 	maybeExecuted bool
+	mayEnqueue    bool
 	oneWay        *client.OneWay
 	queued        func()
 }
@@ -73,6 +75,7 @@ func (c *groupConn) invoke(
 	r.Method, r.Level, r.ReadOnly = method, c.levelOf(opts), wire.ReadOnly(method)
 	r.SeqNum, r.Session, r.MaybeExecuted, r.Queued = from.seqNum, from.session, from.maybeExecuted, from.queued
 	r.OneWay, r.Nested, r.FanOut = from.oneWay, from.nested, c.cfg.fanOut
+	r.MayEnqueue = from.mayEnqueue
 	limits := limitsOf(opts, config.MaxReqSize, config.MaxRespSize)
 	if err := r.encode(limits); err != nil {
 		return err
@@ -83,6 +86,11 @@ func (c *groupConn) invoke(
 	r.MayMove = from.client == c.client
 	if err = from.client.Call(ctx, &r.Request, r); err == client.ErrPinned {
 		err = c.overflow(&r.Request, func(cl *client.Client) error { return cl.CallMoved(ctx, &r.Request, r) })
+	}
+	if errors.Is(err, client.ErrOneWay) { // the queued call is counted and finished instead
+		c.calls.Add(^uint64(0))
+		finish = nil
+		return err
 	}
 	if err != nil {
 		err = c.statusOf(ctx, err)

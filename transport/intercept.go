@@ -2,12 +2,14 @@ package transport
 
 import (
 	"context"
+	"errors"
 	"slices"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/client"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -41,16 +43,26 @@ func (c *groupConn) unary(
 	}
 	switch {
 	case c.cfg.isUnreplicated(method):
-	case wire.OneWay(method):
+	case c.isOneWay(method):
 		return c.invokeOneWay(ctx, method, req, conn, invoker, opts)
 	default:
-		return c.invoke(ctx, method, req, reply, conn, invoker, opts, caller{client: c.client, nested: t != nil})
+		from := caller{client: c.client, nested: t != nil, mayEnqueue: true}
+		if err := c.invoke(ctx, method, req, reply, conn, invoker, opts, from); !errors.Is(err, client.ErrOneWay) {
+			return err
+		}
+		return c.invokeOneWay(ctx, method, req, conn, invoker, opts) // the option arrived with the session
 	}
 	ctx, err := c.routeUnreplicated(ctx, conn)
 	if err != nil {
 		return err
 	}
 	return invoker(ctx, method, req, reply, conn, opts...)
+}
+
+// isOneWay reports whether the group or this program's descriptor declares method as one-way.
+func (c *groupConn) isOneWay(method string) bool {
+	o, _ := c.client.MethodOptions(method)
+	return o.OneWay || wire.OneWay(method)
 }
 
 // stream is a grpc.StreamClientInterceptor.

@@ -27,8 +27,8 @@ type Attempt interface {
 // an *Error or ErrClosed. r.Message must never be modified: it may be resent after Call returns.
 func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 	var first prepared
-	for readOnly := r.ReadOnly; ; {
-		c, err := cl.begin(ctx, r, readOnly, &first)
+	for mayRead := true; ; {
+		c, err := cl.begin(ctx, r, mayRead, &first)
 		if err != nil {
 			return err
 		}
@@ -38,7 +38,7 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 				return errGroupSessionExpired
 			}
 		case verdictRetryOrdered:
-			readOnly = false
+			mayRead = false
 		default:
 			if !r.survivesRecovery(err) {
 				return err
@@ -51,14 +51,14 @@ func (cl *Client) Call(ctx context.Context, r *Request, a Attempt) error {
 // begin waits for an open session with capacity, queues the call's frame for the backups, and
 // prepares the first attempt. Every stream sends frames in the order in which calls begin.
 //
-// A read-only call has no seqNum and goes to the primary only.
-func (cl *Client) begin(ctx context.Context, r *Request, readOnly bool, first *prepared) (*call, error) {
+// A read-only call has no seqNum and goes to the primary only, unless mayRead is false.
+func (cl *Client) begin(ctx context.Context, r *Request, mayRead bool, first *prepared) (*call, error) {
 	var p waiter
 	if o := r.OneWay; o != nil && o.predecessorTried != nil {
 		<-o.predecessorTried
 	}
 	for {
-		c, until, err := cl.tryBegin(ctx, r, readOnly, &p, first)
+		c, until, err := cl.tryBegin(ctx, r, mayRead, &p, first)
 		if r.OneWay != nil {
 			r.OneWay.markTried()
 		}
@@ -74,7 +74,7 @@ func (cl *Client) begin(ctx context.Context, r *Request, readOnly bool, first *p
 }
 
 // tryBegin is the non-blocking step of begin. It returns the call, or the events to wait for.
-func (cl *Client) tryBegin(ctx context.Context, r *Request, readOnly bool, p *waiter, first *prepared) (
+func (cl *Client) tryBegin(ctx context.Context, r *Request, mayRead bool, p *waiter, first *prepared) (
 	c *call, until admissionWait, err error,
 ) {
 	cl.mu.Lock()
@@ -100,7 +100,11 @@ func (cl *Client) tryBegin(ctx context.Context, r *Request, readOnly bool, p *wa
 		if err != nil || !s.isOpen() {
 			return nil, until, err
 		}
+		if err := cl.applyMethodOptions(r); err != nil {
+			return nil, until, err
+		}
 	}
+	readOnly := mayRead && r.ReadOnly
 	if r.stream != nil && len(s.calls.open)+len(s.calls.reads) >= wire.MaxStreams {
 		return nil, until, errTooMany()
 	}

@@ -39,7 +39,8 @@ type Client struct {
 	mu               sync.Mutex // guards the fields below and all state reachable from them
 	group            group
 	level            pb.Level
-	keys             []string        // metadata keys that handlers may read
+	keys             []string // metadata keys that handlers may read
+	methods          methodTable
 	primary          election.Member // primary of the latest epoch; zero while none is known
 	session          *session
 	links            []*Link
@@ -150,6 +151,8 @@ type Request struct {
 
 	// OneWay is the queue entry of a one-way call, and nil for other calls.
 	OneWay *OneWay
+	// MayEnqueue lets Call return ErrOneWay.
+	MayEnqueue bool
 	// Queued, if not nil, is called when the call has been handed to a connection or has to wait.
 	// It may be called more than once.
 	Queued func()

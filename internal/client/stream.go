@@ -200,6 +200,7 @@ func (l *Link) handleWelcome(s *session, w *pb.Welcome) error {
 	l.peer = peer{member, orderstate.Replica(member.String()), w.MaxRequest, w.MaxWaiting,
 		w.SupportsRelay}
 	l.number = w.Session
+	cl.methods.merge(w.Methods)
 	if s.number != 0 && s.token == 0 { // a group recovered from a journal issues a new token for the session
 		s.token = w.Token
 	}

@@ -103,7 +103,7 @@ func (cl *Client) Stream(ctx context.Context, r *Request) (*Stream, error) {
 	opening := wire.Input{Type: pb.StreamMessageType_STREAM_MESSAGE_TYPE_OPEN, Number: 1}
 	st.request.Message = opening.Wrap(r.Message)
 	st.request.stream = st
-	if _, err := cl.begin(ctx, &st.request, r.ReadOnly, &st.first); err != nil {
+	if _, err := cl.begin(ctx, &st.request, true, &st.first); err != nil {
 		return nil, err
 	}
 	st.request.MayMove = false

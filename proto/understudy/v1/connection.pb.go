@@ -1294,7 +1294,9 @@ type Welcome struct {
 	// The replica honors Header.relay when it is the primary.
 	SupportsRelay bool `protobuf:"varint,14,opt,name=supports_relay,json=supportsRelay,proto3" json:"supports_relay,omitempty"`
 	// The session named by Hello.expired_nonce; absent if the replica has no record of it.
-	Expired       *ExpiredSession `protobuf:"bytes,15,opt,name=expired,proto3" json:"expired,omitempty"`
+	Expired *ExpiredSession `protobuf:"bytes,15,opt,name=expired,proto3" json:"expired,omitempty"`
+	// The replica's methods. Their options override those in the client's descriptors.
+	Methods       []*MethodOptions `protobuf:"bytes,16,rep,name=methods,proto3" json:"methods,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1434,6 +1436,92 @@ func (x *Welcome) GetExpired() *ExpiredSession {
 	return nil
 }
 
+func (x *Welcome) GetMethods() []*MethodOptions {
+	if x != nil {
+		return x.Methods
+	}
+	return nil
+}
+
+// MethodOptions are the effective options of a method, whether they were set in its descriptor or in Go.
+type MethodOptions struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The full method name.
+	Method string `protobuf:"bytes,1,opt,name=method,proto3" json:"method,omitempty"`
+	// Sorted field paths, or the name of a metadata entry.
+	Key           []string `protobuf:"bytes,2,rep,name=key,proto3" json:"key,omitempty"`
+	ReadOnly      bool     `protobuf:"varint,3,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
+	OneWay        bool     `protobuf:"varint,4,opt,name=one_way,json=oneWay,proto3" json:"one_way,omitempty"`
+	PrimaryOnly   bool     `protobuf:"varint,5,opt,name=primary_only,json=primaryOnly,proto3" json:"primary_only,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MethodOptions) Reset() {
+	*x = MethodOptions{}
+	mi := &file_understudy_v1_connection_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MethodOptions) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MethodOptions) ProtoMessage() {}
+
+func (x *MethodOptions) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_connection_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MethodOptions.ProtoReflect.Descriptor instead.
+func (*MethodOptions) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *MethodOptions) GetMethod() string {
+	if x != nil {
+		return x.Method
+	}
+	return ""
+}
+
+func (x *MethodOptions) GetKey() []string {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *MethodOptions) GetReadOnly() bool {
+	if x != nil {
+		return x.ReadOnly
+	}
+	return false
+}
+
+func (x *MethodOptions) GetOneWay() bool {
+	if x != nil {
+		return x.OneWay
+	}
+	return false
+}
+
+func (x *MethodOptions) GetPrimaryOnly() bool {
+	if x != nil {
+		return x.PrimaryOnly
+	}
+	return false
+}
+
 // ExpiredSession lists the calls that were ordered before a session expired. No other call of it will be.
 type ExpiredSession struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
@@ -1448,7 +1536,7 @@ type ExpiredSession struct {
 
 func (x *ExpiredSession) Reset() {
 	*x = ExpiredSession{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[15]
+	mi := &file_understudy_v1_connection_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1460,7 +1548,7 @@ func (x *ExpiredSession) String() string {
 func (*ExpiredSession) ProtoMessage() {}
 
 func (x *ExpiredSession) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[15]
+	mi := &file_understudy_v1_connection_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1473,7 +1561,7 @@ func (x *ExpiredSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpiredSession.ProtoReflect.Descriptor instead.
 func (*ExpiredSession) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{15}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ExpiredSession) GetSession() uint64 {
@@ -1507,7 +1595,7 @@ type Acknowledgement struct {
 
 func (x *Acknowledgement) Reset() {
 	*x = Acknowledgement{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[16]
+	mi := &file_understudy_v1_connection_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1519,7 +1607,7 @@ func (x *Acknowledgement) String() string {
 func (*Acknowledgement) ProtoMessage() {}
 
 func (x *Acknowledgement) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[16]
+	mi := &file_understudy_v1_connection_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1532,7 +1620,7 @@ func (x *Acknowledgement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Acknowledgement.ProtoReflect.Descriptor instead.
 func (*Acknowledgement) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{16}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Acknowledgement) GetEpoch() uint64 {
@@ -1563,7 +1651,7 @@ type NewEpoch struct {
 
 func (x *NewEpoch) Reset() {
 	*x = NewEpoch{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[17]
+	mi := &file_understudy_v1_connection_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1575,7 +1663,7 @@ func (x *NewEpoch) String() string {
 func (*NewEpoch) ProtoMessage() {}
 
 func (x *NewEpoch) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[17]
+	mi := &file_understudy_v1_connection_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1588,7 +1676,7 @@ func (x *NewEpoch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NewEpoch.ProtoReflect.Descriptor instead.
 func (*NewEpoch) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{17}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *NewEpoch) GetEpoch() uint64 {
@@ -1638,7 +1726,7 @@ type EpochStart struct {
 
 func (x *EpochStart) Reset() {
 	*x = EpochStart{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[18]
+	mi := &file_understudy_v1_connection_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1650,7 +1738,7 @@ func (x *EpochStart) String() string {
 func (*EpochStart) ProtoMessage() {}
 
 func (x *EpochStart) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[18]
+	mi := &file_understudy_v1_connection_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1663,7 +1751,7 @@ func (x *EpochStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EpochStart.ProtoReflect.Descriptor instead.
 func (*EpochStart) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{18}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *EpochStart) GetEpoch() uint64 {
@@ -1725,7 +1813,7 @@ type Start struct {
 
 func (x *Start) Reset() {
 	*x = Start{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[19]
+	mi := &file_understudy_v1_connection_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1737,7 +1825,7 @@ func (x *Start) String() string {
 func (*Start) ProtoMessage() {}
 
 func (x *Start) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[19]
+	mi := &file_understudy_v1_connection_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1750,7 +1838,7 @@ func (x *Start) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Start.ProtoReflect.Descriptor instead.
 func (*Start) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{19}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Start) GetEpoch() uint64 {
@@ -1780,7 +1868,7 @@ type RequiredSet struct {
 
 func (x *RequiredSet) Reset() {
 	*x = RequiredSet{}
-	mi := &file_understudy_v1_connection_proto_msgTypes[20]
+	mi := &file_understudy_v1_connection_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1792,7 +1880,7 @@ func (x *RequiredSet) String() string {
 func (*RequiredSet) ProtoMessage() {}
 
 func (x *RequiredSet) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_connection_proto_msgTypes[20]
+	mi := &file_understudy_v1_connection_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1805,7 +1893,7 @@ func (x *RequiredSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequiredSet.ProtoReflect.Descriptor instead.
 func (*RequiredSet) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{20}
+	return file_understudy_v1_connection_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RequiredSet) GetEpoch() uint64 {
@@ -1941,7 +2029,7 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\atrailer\x18\a \x03(\v2\x1c.understudy.v1.MetadataEntryR\atrailer\x12 \n" +
 	"\ffetch_by_rpc\x18\b \x01(\bR\n" +
 	"fetchByRpc\x12)\n" +
-	"\x10from_interceptor\x18\t \x01(\bR\x0ffromInterceptor\"\xbf\x04\n" +
+	"\x10from_interceptor\x18\t \x01(\bR\x0ffromInterceptor\"\xf7\x04\n" +
 	"\aWelcome\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\x06R\x05group\x12\x18\n" +
@@ -1961,7 +2049,14 @@ const file_understudy_v1_connection_proto_rawDesc = "" +
 	"\vmax_waiting\x18\r \x01(\x04R\n" +
 	"maxWaiting\x12%\n" +
 	"\x0esupports_relay\x18\x0e \x01(\bR\rsupportsRelay\x127\n" +
-	"\aexpired\x18\x0f \x01(\v2\x1d.understudy.v1.ExpiredSessionR\aexpired\"j\n" +
+	"\aexpired\x18\x0f \x01(\v2\x1d.understudy.v1.ExpiredSessionR\aexpired\x126\n" +
+	"\amethods\x18\x10 \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\"\x92\x01\n" +
+	"\rMethodOptions\x12\x16\n" +
+	"\x06method\x18\x01 \x01(\tR\x06method\x12\x10\n" +
+	"\x03key\x18\x02 \x03(\tR\x03key\x12\x1b\n" +
+	"\tread_only\x18\x03 \x01(\bR\breadOnly\x12\x17\n" +
+	"\aone_way\x18\x04 \x01(\bR\x06oneWay\x12!\n" +
+	"\fprimary_only\x18\x05 \x01(\bR\vprimaryOnly\"j\n" +
 	"\x0eExpiredSession\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12$\n" +
 	"\x0eanswered_up_to\x18\x02 \x01(\x04R\fansweredUpTo\x12\x18\n" +
@@ -2007,7 +2102,7 @@ func file_understudy_v1_connection_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_connection_proto_rawDescData
 }
 
-var file_understudy_v1_connection_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_understudy_v1_connection_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_understudy_v1_connection_proto_goTypes = []any{
 	(*ViewRequest)(nil),     // 0: understudy.v1.ViewRequest
 	(*ViewResponse)(nil),    // 1: understudy.v1.ViewResponse
@@ -2024,59 +2119,61 @@ var file_understudy_v1_connection_proto_goTypes = []any{
 	(*Replies)(nil),         // 12: understudy.v1.Replies
 	(*Reply)(nil),           // 13: understudy.v1.Reply
 	(*Welcome)(nil),         // 14: understudy.v1.Welcome
-	(*ExpiredSession)(nil),  // 15: understudy.v1.ExpiredSession
-	(*Acknowledgement)(nil), // 16: understudy.v1.Acknowledgement
-	(*NewEpoch)(nil),        // 17: understudy.v1.NewEpoch
-	(*EpochStart)(nil),      // 18: understudy.v1.EpochStart
-	(*Start)(nil),           // 19: understudy.v1.Start
-	(*RequiredSet)(nil),     // 20: understudy.v1.RequiredSet
-	(*Run)(nil),             // 21: understudy.v1.Run
-	(*MetadataEntry)(nil),   // 22: understudy.v1.MetadataEntry
-	(Level)(0),              // 23: understudy.v1.Level
-	(*Header)(nil),          // 24: understudy.v1.Header
-	(RejectReason)(0),       // 25: understudy.v1.RejectReason
+	(*MethodOptions)(nil),   // 15: understudy.v1.MethodOptions
+	(*ExpiredSession)(nil),  // 16: understudy.v1.ExpiredSession
+	(*Acknowledgement)(nil), // 17: understudy.v1.Acknowledgement
+	(*NewEpoch)(nil),        // 18: understudy.v1.NewEpoch
+	(*EpochStart)(nil),      // 19: understudy.v1.EpochStart
+	(*Start)(nil),           // 20: understudy.v1.Start
+	(*RequiredSet)(nil),     // 21: understudy.v1.RequiredSet
+	(*Run)(nil),             // 22: understudy.v1.Run
+	(*MetadataEntry)(nil),   // 23: understudy.v1.MetadataEntry
+	(Level)(0),              // 24: understudy.v1.Level
+	(*Header)(nil),          // 25: understudy.v1.Header
+	(RejectReason)(0),       // 26: understudy.v1.RejectReason
 }
 var file_understudy_v1_connection_proto_depIdxs = []int32{
 	6,  // 0: understudy.v1.AttachRequest.hello:type_name -> understudy.v1.Hello
 	8,  // 1: understudy.v1.AttachRequest.frames:type_name -> understudy.v1.Frame
-	21, // 2: understudy.v1.AttachRequest.dest_order_info:type_name -> understudy.v1.Run
+	22, // 2: understudy.v1.AttachRequest.dest_order_info:type_name -> understudy.v1.Run
 	9,  // 3: understudy.v1.AttachRequest.order_request:type_name -> understudy.v1.OrderRequest
 	5,  // 4: understudy.v1.AttachRequest.completed:type_name -> understudy.v1.CompletedCalls
 	4,  // 5: understudy.v1.AttachRequest.open_streams:type_name -> understudy.v1.OpenStreams
 	3,  // 6: understudy.v1.AttachRequest.metadata:type_name -> understudy.v1.CallMetadata
-	22, // 7: understudy.v1.CallMetadata.entries:type_name -> understudy.v1.MetadataEntry
+	23, // 7: understudy.v1.CallMetadata.entries:type_name -> understudy.v1.MetadataEntry
 	7,  // 8: understudy.v1.Hello.store_version:type_name -> understudy.v1.StoreVersion
-	23, // 9: understudy.v1.Frame.level:type_name -> understudy.v1.Level
+	24, // 9: understudy.v1.Frame.level:type_name -> understudy.v1.Level
 	14, // 10: understudy.v1.AttachResponse.welcome:type_name -> understudy.v1.Welcome
-	16, // 11: understudy.v1.AttachResponse.acknowledgement:type_name -> understudy.v1.Acknowledgement
-	17, // 12: understudy.v1.AttachResponse.new_epoch:type_name -> understudy.v1.NewEpoch
-	18, // 13: understudy.v1.AttachResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	20, // 14: understudy.v1.AttachResponse.required_set:type_name -> understudy.v1.RequiredSet
-	21, // 15: understudy.v1.AttachResponse.source_order_info:type_name -> understudy.v1.Run
+	17, // 11: understudy.v1.AttachResponse.acknowledgement:type_name -> understudy.v1.Acknowledgement
+	18, // 12: understudy.v1.AttachResponse.new_epoch:type_name -> understudy.v1.NewEpoch
+	19, // 13: understudy.v1.AttachResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	21, // 14: understudy.v1.AttachResponse.required_set:type_name -> understudy.v1.RequiredSet
+	22, // 15: understudy.v1.AttachResponse.source_order_info:type_name -> understudy.v1.Run
 	7,  // 16: understudy.v1.AttachResponse.store_version:type_name -> understudy.v1.StoreVersion
 	12, // 17: understudy.v1.AttachResponse.replies:type_name -> understudy.v1.Replies
 	11, // 18: understudy.v1.AttachResponse.probe:type_name -> understudy.v1.Probe
-	24, // 19: understudy.v1.Replies.common:type_name -> understudy.v1.Header
+	25, // 19: understudy.v1.Replies.common:type_name -> understudy.v1.Header
 	13, // 20: understudy.v1.Replies.replies:type_name -> understudy.v1.Reply
-	25, // 21: understudy.v1.Reply.reject_reason:type_name -> understudy.v1.RejectReason
-	22, // 22: understudy.v1.Reply.header:type_name -> understudy.v1.MetadataEntry
-	22, // 23: understudy.v1.Reply.trailer:type_name -> understudy.v1.MetadataEntry
-	23, // 24: understudy.v1.Welcome.level:type_name -> understudy.v1.Level
-	17, // 25: understudy.v1.Welcome.primary:type_name -> understudy.v1.NewEpoch
-	18, // 26: understudy.v1.Welcome.epoch_start:type_name -> understudy.v1.EpochStart
-	20, // 27: understudy.v1.Welcome.required_set:type_name -> understudy.v1.RequiredSet
-	15, // 28: understudy.v1.Welcome.expired:type_name -> understudy.v1.ExpiredSession
-	19, // 29: understudy.v1.EpochStart.earlier:type_name -> understudy.v1.Start
-	23, // 30: understudy.v1.EpochStart.level:type_name -> understudy.v1.Level
-	2,  // 31: understudy.v1.Connection.Attach:input_type -> understudy.v1.AttachRequest
-	0,  // 32: understudy.v1.Connection.View:input_type -> understudy.v1.ViewRequest
-	10, // 33: understudy.v1.Connection.Attach:output_type -> understudy.v1.AttachResponse
-	1,  // 34: understudy.v1.Connection.View:output_type -> understudy.v1.ViewResponse
-	33, // [33:35] is the sub-list for method output_type
-	31, // [31:33] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	26, // 21: understudy.v1.Reply.reject_reason:type_name -> understudy.v1.RejectReason
+	23, // 22: understudy.v1.Reply.header:type_name -> understudy.v1.MetadataEntry
+	23, // 23: understudy.v1.Reply.trailer:type_name -> understudy.v1.MetadataEntry
+	24, // 24: understudy.v1.Welcome.level:type_name -> understudy.v1.Level
+	18, // 25: understudy.v1.Welcome.primary:type_name -> understudy.v1.NewEpoch
+	19, // 26: understudy.v1.Welcome.epoch_start:type_name -> understudy.v1.EpochStart
+	21, // 27: understudy.v1.Welcome.required_set:type_name -> understudy.v1.RequiredSet
+	16, // 28: understudy.v1.Welcome.expired:type_name -> understudy.v1.ExpiredSession
+	15, // 29: understudy.v1.Welcome.methods:type_name -> understudy.v1.MethodOptions
+	20, // 30: understudy.v1.EpochStart.earlier:type_name -> understudy.v1.Start
+	24, // 31: understudy.v1.EpochStart.level:type_name -> understudy.v1.Level
+	2,  // 32: understudy.v1.Connection.Attach:input_type -> understudy.v1.AttachRequest
+	0,  // 33: understudy.v1.Connection.View:input_type -> understudy.v1.ViewRequest
+	10, // 34: understudy.v1.Connection.Attach:output_type -> understudy.v1.AttachResponse
+	1,  // 35: understudy.v1.Connection.View:output_type -> understudy.v1.ViewResponse
+	34, // [34:36] is the sub-list for method output_type
+	32, // [32:34] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_connection_proto_init() }
@@ -2091,7 +2188,7 @@ func file_understudy_v1_connection_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_connection_proto_rawDesc), len(file_understudy_v1_connection_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   21,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -249,7 +249,9 @@ type ReplicateHello struct {
 	// The first entry whose checksum the backup needs, or 0 if it needs none.
 	ChecksumsFrom uint64 `protobuf:"varint,13,opt,name=checksums_from,json=checksumsFrom,proto3" json:"checksums_from,omitempty"`
 	// A random ID that all incarnations of one process share.
-	ProcessId     uint64 `protobuf:"fixed64,9,opt,name=process_id,json=processId,proto3" json:"process_id,omitempty"`
+	ProcessId uint64 `protobuf:"fixed64,9,opt,name=process_id,json=processId,proto3" json:"process_id,omitempty"`
+	// The backup's methods.
+	Methods       []*MethodOptions `protobuf:"bytes,14,rep,name=methods,proto3" json:"methods,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -373,6 +375,13 @@ func (x *ReplicateHello) GetProcessId() uint64 {
 		return x.ProcessId
 	}
 	return 0
+}
+
+func (x *ReplicateHello) GetMethods() []*MethodOptions {
+	if x != nil {
+		return x.Methods
+	}
+	return nil
 }
 
 type ReplicateResponse struct {
@@ -784,8 +793,10 @@ type ReplicateWelcome struct {
 	// Identifies the primary's executable. Different builds may format some text differently.
 	Build uint64 `protobuf:"fixed64,7,opt,name=build,proto3" json:"build,omitempty"`
 	// The primary's incarnation. An earlier process may have used the same name and address.
-	Incarnation   uint64        `protobuf:"varint,8,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	StoreVersion  *StoreVersion `protobuf:"bytes,9,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
+	Incarnation  uint64        `protobuf:"varint,8,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	StoreVersion *StoreVersion `protobuf:"bytes,9,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
+	// The group's methods. A backup that has different options for one of them stops.
+	Methods       []*MethodOptions `protobuf:"bytes,10,rep,name=methods,proto3" json:"methods,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -879,6 +890,13 @@ func (x *ReplicateWelcome) GetIncarnation() uint64 {
 func (x *ReplicateWelcome) GetStoreVersion() *StoreVersion {
 	if x != nil {
 		return x.StoreVersion
+	}
+	return nil
+}
+
+func (x *ReplicateWelcome) GetMethods() []*MethodOptions {
+	if x != nil {
+		return x.Methods
 	}
 	return nil
 }
@@ -2777,7 +2795,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\recho_delay_ns\x18\r \x01(\x03R\vechoDelayNs\"A\n" +
 	"\rDetachRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
-	"\x06number\x18\x02 \x01(\x04R\x06number\"\xc8\x03\n" +
+	"\x06number\x18\x02 \x01(\x04R\x06number\"\x80\x04\n" +
 	"\x0eReplicateHello\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\areplica\x18\x02 \x01(\tR\areplica\x12 \n" +
@@ -2794,7 +2812,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x0fdigest_mismatch\x18\f \x01(\bR\x0edigestMismatch\x12%\n" +
 	"\x0echecksums_from\x18\r \x01(\x04R\rchecksumsFrom\x12\x1d\n" +
 	"\n" +
-	"process_id\x18\t \x01(\x06R\tprocessId\"\xb7\x06\n" +
+	"process_id\x18\t \x01(\x06R\tprocessId\x126\n" +
+	"\amethods\x18\x0e \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\"\xb7\x06\n" +
 	"\x11ReplicateResponse\x129\n" +
 	"\awelcome\x18\x01 \x01(\v2\x1f.understudy.v1.ReplicateWelcomeR\awelcome\x12:\n" +
 	"\vepoch_start\x18\x02 \x01(\v2\x19.understudy.v1.EpochStartR\n" +
@@ -2830,7 +2849,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x12DetachConfirmation\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\x12\x13\n" +
-	"\x05up_to\x18\x03 \x01(\x04R\x04upTo\"\xb2\x02\n" +
+	"\x05up_to\x18\x03 \x01(\x04R\x04upTo\"\xea\x02\n" +
 	"\x10ReplicateWelcome\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x16\n" +
 	"\x06secret\x18\x02 \x01(\fR\x06secret\x12\x14\n" +
@@ -2841,7 +2860,9 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\bprotocol\x18\x06 \x01(\rR\bprotocol\x12\x14\n" +
 	"\x05build\x18\a \x01(\x06R\x05build\x12 \n" +
 	"\vincarnation\x18\b \x01(\x04R\vincarnation\x12@\n" +
-	"\rstore_version\x18\t \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\"\xe9\x01\n" +
+	"\rstore_version\x18\t \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x126\n" +
+	"\amethods\x18\n" +
+	" \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\"\xe9\x01\n" +
 	"\rLoggedMessage\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\x12 \n" +
@@ -3052,13 +3073,14 @@ var file_understudy_v1_peer_proto_goTypes = []any{
 	(*Acknowledgement)(nil),         // 31: understudy.v1.Acknowledgement
 	(Level)(0),                      // 32: understudy.v1.Level
 	(*StoreVersion)(nil),            // 33: understudy.v1.StoreVersion
-	(*EpochStart)(nil),              // 34: understudy.v1.EpochStart
-	(*Run)(nil),                     // 35: understudy.v1.Run
-	(*OpenStreams)(nil),             // 36: understudy.v1.OpenStreams
-	(*MetadataEntry)(nil),           // 37: understudy.v1.MetadataEntry
-	(*NewEpoch)(nil),                // 38: understudy.v1.NewEpoch
-	(*Start)(nil),                   // 39: understudy.v1.Start
-	(StreamMessageType)(0),          // 40: understudy.v1.StreamMessageType
+	(*MethodOptions)(nil),           // 34: understudy.v1.MethodOptions
+	(*EpochStart)(nil),              // 35: understudy.v1.EpochStart
+	(*Run)(nil),                     // 36: understudy.v1.Run
+	(*OpenStreams)(nil),             // 37: understudy.v1.OpenStreams
+	(*MetadataEntry)(nil),           // 38: understudy.v1.MetadataEntry
+	(*NewEpoch)(nil),                // 39: understudy.v1.NewEpoch
+	(*Start)(nil),                   // 40: understudy.v1.Start
+	(StreamMessageType)(0),          // 41: understudy.v1.StreamMessageType
 }
 var file_understudy_v1_peer_proto_depIdxs = []int32{
 	2,  // 0: understudy.v1.ReplicateRequest.hello:type_name -> understudy.v1.ReplicateHello
@@ -3066,63 +3088,65 @@ var file_understudy_v1_peer_proto_depIdxs = []int32{
 	1,  // 2: understudy.v1.ReplicateRequest.detach:type_name -> understudy.v1.DetachRequest
 	32, // 3: understudy.v1.ReplicateHello.level:type_name -> understudy.v1.Level
 	33, // 4: understudy.v1.ReplicateHello.store_version:type_name -> understudy.v1.StoreVersion
-	7,  // 5: understudy.v1.ReplicateResponse.welcome:type_name -> understudy.v1.ReplicateWelcome
-	34, // 6: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
-	35, // 7: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
-	8,  // 8: understudy.v1.ReplicateResponse.messages:type_name -> understudy.v1.LoggedMessage
-	6,  // 9: understudy.v1.ReplicateResponse.detached:type_name -> understudy.v1.DetachConfirmation
-	36, // 10: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
-	4,  // 11: understudy.v1.ReplicateResponse.checksums:type_name -> understudy.v1.Checksums
-	5,  // 12: understudy.v1.Checksums.releases:type_name -> understudy.v1.Release
-	33, // 13: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
-	37, // 14: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
-	37, // 15: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
-	10, // 16: understudy.v1.EffectResult.session:type_name -> understudy.v1.GroupSession
-	38, // 17: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
-	33, // 18: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
-	39, // 19: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
-	35, // 20: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
-	33, // 21: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
-	14, // 22: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
-	8,  // 23: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
-	33, // 24: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
-	33, // 25: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
-	18, // 26: understudy.v1.FingerprintRequest.checkpoint:type_name -> understudy.v1.FetchCheckpointRequest
-	39, // 27: understudy.v1.History.starts:type_name -> understudy.v1.Start
-	29, // 28: understudy.v1.History.sessions:type_name -> understudy.v1.SessionState
-	30, // 29: understudy.v1.History.replies:type_name -> understudy.v1.LoggedReply
-	26, // 30: understudy.v1.History.streams:type_name -> understudy.v1.StreamState
-	10, // 31: understudy.v1.History.group_sessions:type_name -> understudy.v1.GroupSession
-	25, // 32: understudy.v1.History.timers:type_name -> understudy.v1.Timer
-	33, // 33: understudy.v1.History.store_version:type_name -> understudy.v1.StoreVersion
-	27, // 34: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
-	37, // 35: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
-	37, // 36: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
-	37, // 37: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
-	30, // 38: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
-	40, // 39: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
-	37, // 40: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
-	37, // 41: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
-	37, // 42: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
-	0,  // 43: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
-	11, // 44: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
-	13, // 45: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
-	16, // 46: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
-	18, // 47: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
-	21, // 48: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
-	19, // 49: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
-	3,  // 50: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
-	12, // 51: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
-	15, // 52: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
-	17, // 53: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
-	23, // 54: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
-	22, // 55: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
-	20, // 56: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
-	50, // [50:57] is the sub-list for method output_type
-	43, // [43:50] is the sub-list for method input_type
-	43, // [43:43] is the sub-list for extension type_name
-	43, // [43:43] is the sub-list for extension extendee
-	0,  // [0:43] is the sub-list for field type_name
+	34, // 5: understudy.v1.ReplicateHello.methods:type_name -> understudy.v1.MethodOptions
+	7,  // 6: understudy.v1.ReplicateResponse.welcome:type_name -> understudy.v1.ReplicateWelcome
+	35, // 7: understudy.v1.ReplicateResponse.epoch_start:type_name -> understudy.v1.EpochStart
+	36, // 8: understudy.v1.ReplicateResponse.source_order_info:type_name -> understudy.v1.Run
+	8,  // 9: understudy.v1.ReplicateResponse.messages:type_name -> understudy.v1.LoggedMessage
+	6,  // 10: understudy.v1.ReplicateResponse.detached:type_name -> understudy.v1.DetachConfirmation
+	37, // 11: understudy.v1.ReplicateResponse.open_streams:type_name -> understudy.v1.OpenStreams
+	4,  // 12: understudy.v1.ReplicateResponse.checksums:type_name -> understudy.v1.Checksums
+	5,  // 13: understudy.v1.Checksums.releases:type_name -> understudy.v1.Release
+	33, // 14: understudy.v1.ReplicateWelcome.store_version:type_name -> understudy.v1.StoreVersion
+	34, // 15: understudy.v1.ReplicateWelcome.methods:type_name -> understudy.v1.MethodOptions
+	38, // 16: understudy.v1.EffectResult.header:type_name -> understudy.v1.MetadataEntry
+	38, // 17: understudy.v1.EffectResult.trailer:type_name -> understudy.v1.MetadataEntry
+	10, // 18: understudy.v1.EffectResult.session:type_name -> understudy.v1.GroupSession
+	39, // 19: understudy.v1.PrepareRequest.new_epoch:type_name -> understudy.v1.NewEpoch
+	33, // 20: understudy.v1.PrepareRequest.store_version:type_name -> understudy.v1.StoreVersion
+	40, // 21: understudy.v1.PrepareResponse.starts:type_name -> understudy.v1.Start
+	36, // 22: understudy.v1.PrepareResponse.order:type_name -> understudy.v1.Run
+	33, // 23: understudy.v1.PrepareResponse.store_version:type_name -> understudy.v1.StoreVersion
+	14, // 24: understudy.v1.FetchRequest.messages:type_name -> understudy.v1.MessageID
+	8,  // 25: understudy.v1.FetchResponse.messages:type_name -> understudy.v1.LoggedMessage
+	33, // 26: understudy.v1.PreVoteRequest.store_version:type_name -> understudy.v1.StoreVersion
+	33, // 27: understudy.v1.PreVoteResponse.store_version:type_name -> understudy.v1.StoreVersion
+	18, // 28: understudy.v1.FingerprintRequest.checkpoint:type_name -> understudy.v1.FetchCheckpointRequest
+	40, // 29: understudy.v1.History.starts:type_name -> understudy.v1.Start
+	29, // 30: understudy.v1.History.sessions:type_name -> understudy.v1.SessionState
+	30, // 31: understudy.v1.History.replies:type_name -> understudy.v1.LoggedReply
+	26, // 32: understudy.v1.History.streams:type_name -> understudy.v1.StreamState
+	10, // 33: understudy.v1.History.group_sessions:type_name -> understudy.v1.GroupSession
+	25, // 34: understudy.v1.History.timers:type_name -> understudy.v1.Timer
+	33, // 35: understudy.v1.History.store_version:type_name -> understudy.v1.StoreVersion
+	27, // 36: understudy.v1.StreamState.outputs:type_name -> understudy.v1.Output
+	38, // 37: understudy.v1.StreamState.header:type_name -> understudy.v1.MetadataEntry
+	38, // 38: understudy.v1.StreamState.trailer:type_name -> understudy.v1.MetadataEntry
+	38, // 39: understudy.v1.StreamState.caller:type_name -> understudy.v1.MetadataEntry
+	30, // 40: understudy.v1.StreamState.end:type_name -> understudy.v1.LoggedReply
+	41, // 41: understudy.v1.Output.type:type_name -> understudy.v1.StreamMessageType
+	38, // 42: understudy.v1.Metadata.entries:type_name -> understudy.v1.MetadataEntry
+	38, // 43: understudy.v1.LoggedReply.header:type_name -> understudy.v1.MetadataEntry
+	38, // 44: understudy.v1.LoggedReply.trailer:type_name -> understudy.v1.MetadataEntry
+	0,  // 45: understudy.v1.Peer.Replicate:input_type -> understudy.v1.ReplicateRequest
+	11, // 46: understudy.v1.Peer.Prepare:input_type -> understudy.v1.PrepareRequest
+	13, // 47: understudy.v1.Peer.Fetch:input_type -> understudy.v1.FetchRequest
+	16, // 48: understudy.v1.Peer.PreVote:input_type -> understudy.v1.PreVoteRequest
+	18, // 49: understudy.v1.Peer.FetchCheckpoint:input_type -> understudy.v1.FetchCheckpointRequest
+	21, // 50: understudy.v1.Peer.FetchLog:input_type -> understudy.v1.FetchLogRequest
+	19, // 51: understudy.v1.Peer.Fingerprint:input_type -> understudy.v1.FingerprintRequest
+	3,  // 52: understudy.v1.Peer.Replicate:output_type -> understudy.v1.ReplicateResponse
+	12, // 53: understudy.v1.Peer.Prepare:output_type -> understudy.v1.PrepareResponse
+	15, // 54: understudy.v1.Peer.Fetch:output_type -> understudy.v1.FetchResponse
+	17, // 55: understudy.v1.Peer.PreVote:output_type -> understudy.v1.PreVoteResponse
+	23, // 56: understudy.v1.Peer.FetchCheckpoint:output_type -> understudy.v1.FetchCheckpointResponse
+	22, // 57: understudy.v1.Peer.FetchLog:output_type -> understudy.v1.FetchLogResponse
+	20, // 58: understudy.v1.Peer.Fingerprint:output_type -> understudy.v1.FingerprintResponse
+	52, // [52:59] is the sub-list for method output_type
+	45, // [45:52] is the sub-list for method input_type
+	45, // [45:45] is the sub-list for extension type_name
+	45, // [45:45] is the sub-list for extension extendee
+	0,  // [0:45] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_peer_proto_init() }

@@ -52,6 +52,8 @@ type BackupStream struct {
 
 	wantsChecksums bool
 	checksummed    orderstate.OrderNum // the stream has carried the checksums up to this entry
+
+	methods []*pb.MethodOptions // from the backup's hello
 }
 
 // AcceptBackup registers a replication stream at the primary. During a takeover, or while a
@@ -133,13 +135,13 @@ func (pr *Primary) addStream(
 	p.process = hello.GetProcessId()
 	bs := &BackupStream{Member: other, Primary: pr, peer: p, streamReports: map[orderstate.Session]struct{}{},
 		out: newOutbox[pb.ReplicateResponse](&m.Memory.Queues, cancelStream), lastRecv: m.Clock(),
-		maxQueued: min(MaxQueueBytes, m.Memory.Limit()/4), sent: pr.state.Stable()}
+		maxQueued: min(MaxQueueBytes, m.Memory.Limit()/4), sent: pr.state.Stable(), methods: hello.GetMethods()}
 	for s := range m.clients.openStreams {
 		bs.streamReports[s] = struct{}{}
 	}
 	pr.state.DetachAll(id)
 	w := &pb.ReplicateWelcome{Protocol: m.protocol(), Group: m.group, Secret: m.secret, StoreVersion: m.storeVersion(),
-		Build:       m.Build,
+		Build: m.Build, Methods: pr.methodsFor(bs),
 		Incarnation: m.Self.Incarnation}
 	if bs.isJoining() {
 		bs.sent = pr.state.History().CompactedTo() // compaction stops here until the joiner is in-sync

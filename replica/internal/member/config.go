@@ -15,6 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -44,7 +45,8 @@ type Config struct {
 	AcceptDataLoss bool              // recovery need not wait for replicas with newer data
 	Executor       *executor.Machine // runs the service in this incarnation
 	Memory         *budget.Budget    // budget of this incarnation, shared with Executor
-	HasReadOnly    bool              // the service has a read-only method
+	Methods        method.Manifest
+	HasReadOnly    bool // the service has a read-only method
 	Standby        Standby
 	Stats          *Stats
 	Quarantine     *Quarantine // shared by all incarnations

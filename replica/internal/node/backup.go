@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -44,6 +45,8 @@ func (in *incarnation) runBackup() error {
 		switch {
 		case in.ctx.Err() != nil:
 			return context.Cause(in.ctx)
+		case errors.As(err, new(*MismatchError)):
+			return err
 		case !now.Joined && !in.wasAdmitted(now):
 			return fmt.Errorf("replica: state transfer failed: %w", err)
 		case errors.Is(err, errEvicted) || isDiverged(err):
@@ -131,9 +134,9 @@ func (in *incarnation) replicate() error {
 	return err
 }
 
-// receiveFrom receives a message from the primary and checks its protocol version. Eviction is
+// receiveFrom receives a message from the primary and checks its compatibility. Eviction is
 // detected from the trailer, because a proxy could produce any status code.
-func receiveFrom(stream upstream, protocol uint32) (*pb.ReplicateResponse, error) {
+func receiveFrom(stream upstream, protocol uint32, methods method.Manifest) (*pb.ReplicateResponse, error) {
 	resp, err := stream.Recv()
 	if err != nil {
 		if wire.RejectReasonIn(stream.Trailer().Get(wire.HeaderKey)) == pb.RejectReason_REJECT_REASON_EVICTED {
@@ -143,6 +146,9 @@ func receiveFrom(stream upstream, protocol uint32) (*pb.ReplicateResponse, error
 	}
 	if w := resp.GetWelcome(); w != nil && !wire.Supports(protocol, w.GetProtocol()) {
 		return nil, mismatchedProtocol(protocol, w.GetProtocol())
+	}
+	if c := methods.Compare(resp.GetWelcome().GetMethods()); c != nil {
+		return nil, mismatchedMethod(c, "the group")
 	}
 	return resp, nil
 }
@@ -169,7 +175,7 @@ func (in *incarnation) watchHeartbeats(ctx context.Context, closeStream context.
 // readPrimary processes the replication stream of a backup that already has the state.
 func (in *incarnation) readPrimary(ctx context.Context, stream upstream, u *member.Upstream) error {
 	for first := true; ; first = false {
-		resp, err := receiveFrom(stream, in.n.config.Protocol)
+		resp, err := receiveFrom(stream, in.n.config.Protocol, in.m.Methods)
 		if err != nil {
 			return err
 		}
@@ -196,7 +202,7 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 	responses := make(chan *pb.ReplicateResponse)
 	go func() {
 		for {
-			resp, err := receiveFrom(stream, in.n.config.Protocol)
+			resp, err := receiveFrom(stream, in.n.config.Protocol, in.m.Methods)
 			if err != nil {
 				failed <- err
 				return

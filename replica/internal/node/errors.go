@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"strconv"
 
+	"github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
@@ -30,6 +31,13 @@ func mismatchedProtocol(local, group uint32) error {
 		Group: strconv.FormatUint(uint64(group), 10), text: fmt.Sprintf(
 			"replica: the group's protocol is %d, but this replica supports %s", group,
 			wire.DescribeUnsupported(local, group))}
+}
+
+// mismatchedMethod reports that a method has other options in source than on this replica.
+func mismatchedMethod(c *method.Conflict, source string) error {
+	return &MismatchError{Field: c.Method, Local: c.Local, Group: c.Other, text: fmt.Sprintf(
+		"replica: method options differ: %s has %q on this replica, but %q in %s; keep the old options and add a "+
+			"new method, or stop all replicas gracefully before the change", c.Method, c.Local, c.Other, source)}
 }
 
 func (e *MismatchError) Error() string {

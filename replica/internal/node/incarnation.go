@@ -54,6 +54,7 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 		Build: n.config.Build, ProcessID: n.processID,
 		MinInSync: n.config.MinInSync, MaxRequest: n.maxRequest,
 		Metadata:        slices.Concat(n.config.Server.Metadata, []string{wire.ChainKey}),
+		Methods:         n.Server.Manifest(),
 		CheckCompatible: n.config.checkCompatible,
 		Clock:           n.clock, Wall: n.wall, Log: in.log, Store: n.store, Executor: in.machine, Memory: memory,
 		HasReadOnly: n.app.HasReadOnly(), Stats: &n.stats, Journal: n.config.Journal,

@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/executor"
@@ -113,7 +114,11 @@ func (s *Server) register(m *executor.Method, stream *grpc.StreamDesc) {
 		s.setRegisterErr(fmt.Errorf("replica: invalid options for method %s: %w", m.Name, err))
 	}
 	s.app.Register(m)
+	s.manifest.Add(m.Name, &m.Options)
 }
+
+// Manifest returns the options of the registered methods. It is constant after CloseRegistration.
+func (s *Server) Manifest() method.Manifest { return s.manifest }
 
 // checkSupported returns an error if this replica cannot execute a method with m's options.
 func (s *Server) checkSupported(m *executor.Method) error {

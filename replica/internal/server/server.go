@@ -55,8 +55,9 @@ type Server struct {
 
 	// Constant after CloseRegistration.
 	services    map[string]bool // the replicated ones
-	registerErr error           // the first registration error
-	connected   bool            // the Connection service is registered
+	manifest    method.Manifest
+	registerErr error // the first registration error
+	connected   bool  // the Connection service is registered
 
 	hasUnary, hasStream atomic.Bool                                 // the interceptor was requested
 	chain               atomic.Pointer[grpc.UnaryServerInterceptor] // nil until the first unary RPC
@@ -73,7 +74,7 @@ type Server struct {
 // streams that are waiting for a member.
 func New(c Config, app *executor.App, log *logs.Logger, stopped <-chan struct{}) *Server {
 	return &Server{config: c, app: app, log: log, stopped: stopped, services: map[string]bool{},
-		memberChanged: make(chan struct{})}
+		manifest: method.Manifest{}, memberChanged: make(chan struct{})}
 }
 
 // SetMember directs new calls and sessions to the member of a new incarnation.

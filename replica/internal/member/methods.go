@@ -1,0 +1,23 @@
+package member
+
+import (
+	"maps"
+
+	"github.com/understudy-rpc/understudy/internal/method"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// methodsFor returns the options with which a backup must agree. For a joiner they include those of
+// the other backups, which during an upgrade may have methods that the primary lacks.
+func (pr *Primary) methodsFor(bs *BackupStream) []*pb.MethodOptions {
+	all := method.Manifest{}
+	for _, p := range pr.Tracker.peers {
+		if bs.isJoining() && p.stream != nil && p.stage.isMember() {
+			for _, o := range p.stream.methods {
+				all[o.GetMethod()] = o
+			}
+		}
+	}
+	maps.Copy(all, pr.m.Methods)
+	return all.List()
+}
