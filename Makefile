@@ -88,8 +88,14 @@ simulate: ## simulate SEEDS (200) random fault schedules in virtual time; SEED=k
 	"$$dir/simulation.test" -test.timeout 0 \
 		$(if $(SEED),-test.run '^TestSeed$$' -seed $(SEED),-test.run '^TestSimulate$$' -seeds $(SEEDS)) $(SIMULATEFLAGS)
 
+ETCD ?= etcd
+.PHONY: test-etcd
+test-etcd: ## test passwords, learners, a gateway and namespaces against the program ETCD (etcd)
+	go -C test test -count=1 -v ./etcdcompat -etcd $(ETCD)
+
 explore: ## model-check small groups within MEM (4096) MiB; SCOPES="detached …" selects scopes
 	go -C test run ./cmd/modelcheck -mem $(MEM) $(SCOPES)
+	go -C test test -count=1 -v ./modelcheck/reattach -full
 
 mutants: ## disable each protocol rule and check that a test detects it; RULE="R12.3" selects rules
 	go -C test run -tags mutants ./cmd/mutants -mem $(MEM) $(RULE)

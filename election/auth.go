@@ -2,83 +2,178 @@ package election
 
 import (
 	"context"
+	"errors"
 	"sync"
+	"time"
 
-	"go.etcd.io/etcd/api/v3/etcdserverpb"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 )
 
-// tokenCache reuses an etcd auth token until etcd rejects it. clientv3 otherwise authenticates for
-// every stream, including each lease renewal. That costs etcd about 100 ms of CPU and a log entry,
-// so a few replicas would be enough to make renewals time out.
-type tokenCache struct {
-	clientv3.Auth
+const (
+	// loginTimeout bounds a login, and loginBackoff is the pause after etcd has rejected one. Both
+	// double with each consecutive failure, at most maxLoginDoublings times.
+	loginTimeout      = 5 * time.Second
+	loginBackoff      = time.Second
+	maxLoginDoublings = 3
+	// tokenStallTimeout is how long requests may keep timing out before the token is discarded. A
+	// replaced cluster does not reject a simple token until it reaches the token's Raft index.
+	tokenStallTimeout = 10 * time.Second
+	// placeholderToken makes etcd demand a login if authentication is enabled. Without any token,
+	// etcd would run the request as the user that the client certificate names.
+	placeholderToken = "none"
+)
 
-	mu    sync.Mutex // guards token
-	token *clientv3.AuthenticateResponse
+// An authenticator adds an auth token to etcd requests. Checking a password is expensive for etcd,
+// and clientv3 logs in for every stream and every rejected request. Here all requests share one
+// login, which outlives them, and reuse its token until etcd rejects it.
+type authenticator struct {
+	user, password string
+
+	mu           sync.Mutex // guards the fields below
+	token        string     // empty if a login is required
+	login        *login     // the login in progress, or a failed one during its backoff
+	failures     int        // consecutive failed logins
+	stalledSince time.Time  // first timeout since etcd last responded, or zero
 }
 
-// Authenticate implements clientv3.Auth. Concurrent callers without a token authenticate
-// independently, so that one hung etcd member cannot block them all.
-func (c *tokenCache) Authenticate(ctx context.Context, name, password string) (*clientv3.AuthenticateResponse, error) {
-	c.mu.Lock()
-	token := c.token
-	c.mu.Unlock()
-	if token != nil {
+// A login is one Authenticate request. Its fields are set before done is closed.
+type login struct {
+	done    chan struct{}
+	token   string
+	err     error
+	retryAt time.Time
+}
+
+// getToken returns the current token, and waits for a login if there is none.
+func (a *authenticator) getToken(ctx context.Context, conn *grpc.ClientConn) (string, error) {
+	a.mu.Lock()
+	if a.token == "" && (a.login == nil || a.login.err != nil && time.Now().After(a.login.retryAt)) {
+		a.login = &login{done: make(chan struct{})}
+		go a.logIn(conn, a.login, min(a.failures, maxLoginDoublings))
+	}
+	token, l := a.token, a.login
+	a.mu.Unlock()
+	if token != "" {
 		return token, nil
 	}
-	token, err := c.Auth.Authenticate(ctx, name, password)
-	if err == nil {
-		c.mu.Lock()
-		c.token = token
-		c.mu.Unlock()
+	select {
+	case <-l.done:
+		return l.token, l.err
+	case <-ctx.Done():
+		return "", status.FromContextError(ctx.Err()).Err()
 	}
-	return token, err
 }
 
-// dropTokenIfRejected clears the cached token if err shows that it is invalid. It returns err.
-func (c *tokenCache) dropTokenIfRejected(err error) error {
-	switch rpctypes.Error(err) {
-	case rpctypes.ErrInvalidAuthToken, rpctypes.ErrAuthOldRevision:
-		c.mu.Lock()
-		c.token = nil
-		c.mu.Unlock()
+// logIn performs l. Closing conn ends it early.
+func (a *authenticator) logIn(conn *grpc.ClientConn, l *login, doublings int) {
+	ctx, cancel := context.WithTimeout(context.Background(), loginTimeout<<doublings)
+	defer cancel()
+	var resp *pb.AuthenticateResponse
+	err := skipLearners(func() (err error) {
+		req := &pb.AuthenticateRequest{Name: a.user, Password: a.password}
+		resp, err = pb.NewAuthClient(conn).Authenticate(ctx, req, grpc.WaitForReady(true))
+		return err
+	})
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	defer close(l.done)
+	switch cause := rpctypes.Error(err); {
+	case err == nil:
+		l.token = resp.GetToken()
+	case errors.Is(cause, rpctypes.ErrAuthNotEnabled):
+		l.token = placeholderToken
+	case isRejected(cause):
+		l.err, l.retryAt = err, time.Now().Add(jitter(loginBackoff<<doublings))
+	default:
+		l.err, l.retryAt = err, time.Now().Add(jitter(hedgeDelay<<doublings))
 	}
-	return err
+	if a.failures++; l.err == nil {
+		a.token, a.login, a.failures, a.stalledSince = l.token, nil, 0, time.Time{}
+	}
 }
 
-func (c *tokenCache) unary(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn,
+// discardIfRejected discards token if reason, the text of an error, shows that etcd rejected it.
+// A late rejection leaves a newer token in place.
+func (a *authenticator) discardIfRejected(token, reason string) (rejected bool) {
+	if reason != rpctypes.ErrGRPCInvalidAuthToken.Error() && reason != rpctypes.ErrGRPCAuthOldRevision.Error() {
+		return false
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.token == token {
+		a.token = ""
+	}
+	return true
+}
+
+// recordResult discards token if no request has succeeded with it for tokenStallTimeout.
+func (a *authenticator) recordResult(token string, succeeded, timedOut bool) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	switch {
+	case succeeded:
+		a.stalledSince = time.Time{}
+	case !timedOut || a.token != token:
+	case a.stalledSince.IsZero():
+		a.stalledSince = time.Now()
+	case time.Since(a.stalledSince) > tokenStallTimeout:
+		a.token = placeholderToken
+	}
+}
+
+func (a *authenticator) unary(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn,
 	invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-	return c.dropTokenIfRejected(invoke(ctx, method, req, reply, conn, opts...))
+	if _, ok := req.(*pb.AuthenticateRequest); ok { // etcd 3.4 rejects a login that carries an invalid token
+		return invoke(ctx, method, req, reply, conn, opts...)
+	}
+	for retried := false; ; retried = true {
+		token, err := a.getToken(ctx, conn)
+		if err != nil {
+			return err
+		}
+		err = invoke(withToken(ctx, token), method, req, reply, conn, opts...)
+		a.recordResult(token, err == nil, errors.Is(ctx.Err(), context.DeadlineExceeded))
+		if err == nil || !a.discardIfRejected(token, err.Error()) || retried {
+			return err
+		}
+	}
 }
 
-func (c *tokenCache) stream(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string,
+func (a *authenticator) stream(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string,
 	open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
-	s, err := open(ctx, desc, conn, method, opts...)
+	token, err := a.getToken(ctx, conn)
 	if err != nil {
-		return nil, c.dropTokenIfRejected(err)
+		return nil, err
 	}
-	return authStream{s, c}, nil
+	s, err := open(withToken(ctx, token), desc, conn, method, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return authStream{s, a, token}, nil
+}
+
+func withToken(ctx context.Context, token string) context.Context {
+	return metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, token)
 }
 
 // authStream detects token rejections on a stream.
 type authStream struct {
 	grpc.ClientStream
-	tokens *tokenCache
+	auth  *authenticator
+	token string
 }
 
 // RecvMsg implements grpc.ClientStream. etcd rejects a watch with a message rather than a status.
 func (s authStream) RecvMsg(m any) error {
-	err := s.tokens.dropTokenIfRejected(s.ClientStream.RecvMsg(m))
-	if w, ok := m.(*etcdserverpb.WatchResponse); ok && err == nil && w.GetCanceled() {
-		switch w.GetCancelReason() {
-		case rpctypes.ErrGRPCInvalidAuthToken.Error():
-			_ = s.tokens.dropTokenIfRejected(rpctypes.ErrGRPCInvalidAuthToken)
-		case rpctypes.ErrGRPCAuthOldRevision.Error():
-			_ = s.tokens.dropTokenIfRejected(rpctypes.ErrGRPCAuthOldRevision)
-		}
+	err := s.ClientStream.RecvMsg(m)
+	if err != nil {
+		s.auth.discardIfRejected(s.token, err.Error())
+	} else if w, ok := m.(*pb.WatchResponse); ok && w.GetCanceled() {
+		s.auth.discardIfRejected(s.token, w.GetCancelReason())
 	}
 	return err
 }

@@ -24,7 +24,7 @@ type keys struct {
 	prefix string
 }
 
-func keysOf(group string) keys { return keys{prefix: "/understudy/" + group + "/"} }
+func keysOf(prefix, group string) keys { return keys{prefix: prefix + group + "/"} }
 
 func (k keys) id() string                 { return k.prefix + "id" }
 func (k keys) primary() string            { return k.prefix + "primary" }

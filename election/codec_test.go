@@ -29,7 +29,7 @@ func TestValidName(t *testing.T) {
 
 func TestStateRoundTrip(t *testing.T) {
 	t.Parallel()
-	k := keysOf("greeter")
+	k := keysOf(DefaultPrefix, "greeter")
 	want := State{
 		Revision:       42,
 		Group:          Group{ID: math.MaxUint64, Level: "stable"},
@@ -71,12 +71,12 @@ func TestStoredFormat(t *testing.T) {
 		encodeInSync(Member{"a", 255}): `ff`,
 		encodeReplica(Replica{Member: Member{"a", 255}, Addr: "h:1",
 			PeerAddr: "h:2"}): `{"Op":0,"Addr":"h:1","Metadata":{"incarnation":"ff","peer":"h:2"}}`,
-		keysOf("g").id():          "/understudy/g/id",
-		keysOf("g").primary():     "/understudy/g/primary",
-		keysOf("g").inSync("a"):   "/understudy/g/insync/a",
-		keysOf("g").replica("a"):  "/understudy/g/replicas/a",
-		Member{"a", 255}.String(): "a#ff",
-		Member{}.String():         "none",
+		keysOf(DefaultPrefix, "g").id():         "/understudy/g/id",
+		keysOf(DefaultPrefix, "g").primary():    "/understudy/g/primary",
+		keysOf(DefaultPrefix, "g").inSync("a"):  "/understudy/g/insync/a",
+		keysOf(DefaultPrefix, "g").replica("a"): "/understudy/g/replicas/a",
+		Member{"a", 255}.String():               "a#ff",
+		Member{}.String():                       "none",
 	} {
 		if got != want {
 			t.Errorf("got %s, want %s", got, want)
@@ -86,7 +86,7 @@ func TestStoredFormat(t *testing.T) {
 
 func TestMalformedEntries(t *testing.T) {
 	t.Parallel()
-	k := keysOf("g")
+	k := keysOf(DefaultPrefix, "g")
 	long := strings.Repeat("x", 2*maxValue)
 	for _, tt := range []struct {
 		key, value string
@@ -143,7 +143,7 @@ func FuzzDecode(f *testing.F) {
 	f.Add("id", []byte(`{"id":"ff","protocol":1,"level":"direct"}`))
 	f.Add("id", []byte(`{"id":"ff","id":"fe","LEVEL":"direct"}`))
 	f.Fuzz(func(t *testing.T, rest string, value []byte) {
-		k := keysOf("g")
+		k := keysOf(DefaultPrefix, "g")
 		s, _, err := k.state(entries{k.prefix + rest: newEntry(value, 1, 0)}, 1)
 		if err != nil {
 			return

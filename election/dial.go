@@ -20,6 +20,8 @@ import (
 //   - never goes idle, and tries to reconnect at least once a second,
 //   - pings after 10 s without traffic, and drops the connection if a ping (on Linux, any data) is
 //     not acknowledged within 2 s,
+//   - with a single endpoint, which may be a load balancer, moves to a new connection after 200 ms
+//     without a response,
 //   - rejects responses larger than 8 MiB.
 //
 // NewEtcd accepts any etcd client, but these settings are recommended.
@@ -27,7 +29,8 @@ func Dial(endpoints []string) (*clientv3.Client, error) { return DialAs(endpoint
 
 // DialAs is like [Dial], but uses TLS if tls is not nil and authenticates if username is not empty.
 // It authenticates on the first request and reuses the token until etcd rejects it. Unlike
-// clientv3.New, it therefore succeeds while etcd is unavailable.
+// clientv3.New, it therefore succeeds while etcd is unavailable. At most one login is in flight,
+// and a rejected login is repeated only after a backoff of 1 to 8 s.
 //
 // A replica needs only read and write permission on the prefix /understudy/<group>/, and a client
 // only read permission. Leases need no extra permission.
@@ -35,14 +38,15 @@ func DialAs(endpoints []string, tls *tls.Config, username, password string) (*cl
 	if (username == "") != (password == "") {
 		return nil, errors.New("election: dial: etcd username and password must be set together")
 	}
-	token := ""
+	redial := new(redialer)
+	var unary []grpc.UnaryClientInterceptor
+	var stream []grpc.StreamClientInterceptor
 	if username != "" {
-		token = "none yet" // an invalid token defers authentication from New to the first request
+		auth := &authenticator{user: username, password: password, token: placeholderToken}
+		unary, stream = append(unary, auth.unary), append(stream, auth.stream)
 	}
-	tokens := new(tokenCache)
 	client, err := clientv3.New(clientv3.Config{
 		TLS:                  tls,
-		Token:                token,
 		Endpoints:            endpoints,
 		DialTimeout:          time.Second,
 		DialKeepAliveTime:    10 * time.Second,
@@ -53,8 +57,8 @@ func DialAs(endpoints []string, tls *tls.Config, username, password string) (*cl
 			grpc.WithIdleTimeout(0),
 			grpc.WithNoProxy(),
 			grpc.WithDefaultCallOptions(grpc.ForceCodecV2(protocodec.Codec{})),
-			grpc.WithChainUnaryInterceptor(tokens.unary),
-			grpc.WithChainStreamInterceptor(tokens.stream),
+			grpc.WithChainUnaryInterceptor(append(unary, redial.unary)...),
+			grpc.WithChainStreamInterceptor(append(stream, redial.stream)...),
 			grpc.WithConnectParams(grpc.ConnectParams{
 				Backoff: backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2,
 					MaxDelay: time.Second},
@@ -65,7 +69,6 @@ func DialAs(endpoints []string, tls *tls.Config, username, password string) (*cl
 	if err != nil {
 		return nil, err
 	}
-	client.Token, client.Username, client.Password = "", username, password
-	tokens.Auth, client.Auth = client.Auth, tokens
+	redial.client = client
 	return client, nil
 }

@@ -2,7 +2,7 @@
 // eligible.
 //
 // An epoch number is the revision of the transaction that started the epoch, so it keeps increasing
-// across restarts. Each group has these keys under /understudy/<group>/:
+// across restarts. Each group has these keys under /understudy/<group>/ (see [WithPrefix]):
 //
 //	key              content                             written by
 //	id               the Group record                    Create, AddInSync, RemoveInSync, Handover
@@ -485,6 +485,10 @@ var (
 	ErrAlive = errors.New("election: the group is alive: an in-sync replica is registered")
 	// ErrOutdated is wrapped by an error that lists the replicas blocking a protocol upgrade.
 	ErrOutdated = errors.New("election: replicas do not support protocol")
+	// ErrAccessDenied means that Read failed because of the credentials or their permissions.
+	ErrAccessDenied = errors.New("election: etcd denied access")
+	// ErrUnsupported means that the server implements only a part of the etcd API.
+	ErrUnsupported = errors.New("election: the store lacks etcd's transactions; kine is not supported, use etcd")
 	// ErrClosed means that the registration was closed.
 	ErrClosed = errors.New("election: registration closed")
 )

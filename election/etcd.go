@@ -23,7 +23,7 @@ import (
 // with its default settings.
 const DefaultTTL = 2 * time.Second
 
-// An EtcdOption configures NewEtcd.
+// An EtcdOption configures NewEtcd or ListGroups.
 type EtcdOption func(*etcd)
 
 // WithTTL sets the lease's time to live, rounded up to seconds; at least 1 s. Etcd may grant more:
@@ -46,28 +46,31 @@ func WithLogger(log *slog.Logger) EtcdOption {
 // To tolerate a hung etcd member, a request is sent again if it takes more than 100 ms. At most one
 // copy of a transaction commits; if that cannot be confirmed, the outcome is unknown.
 func NewEtcd(client *clientv3.Client, group string, opts ...EtcdOption) Election {
-	e := &etcd{
-		client: client,
-		keys:   keysOf(group),
-		ttl:    DefaultTTL,
-		log:    logs.New(nil),
-	}
+	e := newEtcd(client, opts)
+	e.keys = keysOf(e.prefix, group)
 	if err := ValidName(group); err != nil {
 		e.invalid = &InvalidError{Field: "group", Reason: err.(*InvalidError).Reason}
-	}
-	for _, opt := range opts {
-		opt(e)
 	}
 	e.log = e.log.With("group", group)
 	return e
 }
 
+func newEtcd(client *clientv3.Client, opts []EtcdOption) *etcd {
+	e := &etcd{client: client, prefix: DefaultPrefix, ttl: DefaultTTL, log: logs.New(nil)}
+	for _, opt := range opts {
+		opt(e)
+	}
+	e.invalid = ValidPrefix(e.prefix)
+	return e
+}
+
 type etcd struct {
 	client  *clientv3.Client
+	prefix  string
 	keys    keys
 	ttl     time.Duration
 	log     *logs.Logger
-	invalid error // non-nil if the group name is invalid
+	invalid error // non-nil if the group name or the prefix is invalid
 
 	reported struct {
 		sync.Mutex
@@ -80,6 +83,9 @@ func (e *etcd) Read(ctx context.Context) (State, error) {
 		return State{}, e.invalid
 	}
 	all, revision, err := e.list(ctx)
+	if isAccessDenied(err) {
+		return State{}, fmt.Errorf("%w to %s: %w", ErrAccessDenied, e.keys.prefix, err)
+	}
 	if err != nil {
 		return State{}, fmt.Errorf("election: read: %w", err)
 	}
@@ -488,6 +494,8 @@ func (e *etcd) commit(ctx context.Context, op string, txn clientv3.Op) (*clientv
 		return resp, nil
 	case err == nil:
 		return nil, &UnknownOutcomeError{Op: op, Err: errAmbiguousRetry}
+	case isUnsupported(err):
+		return nil, fmt.Errorf("%w: %s: %w", ErrUnsupported, op, err)
 	case isRejected(err) && counts.started == counts.rejected &&
 		(!errors.Is(err, rpctypes.ErrNoSpace) || e.conditionsHold(ctx, ifs)):
 		return nil, fmt.Errorf("election: %s: %w", op, err)
@@ -521,6 +529,18 @@ func isRejected(err error) bool {
 	default:
 		return false
 	}
+}
+
+// isAccessDenied reports whether etcd rejected the client's credentials or their permissions.
+func isAccessDenied(err error) bool {
+	return errors.Is(err, rpctypes.ErrAuthFailed) || errors.Is(err, rpctypes.ErrPermissionDenied) ||
+		errors.Is(err, rpctypes.ErrUserEmpty)
+}
+
+// isUnsupported reports whether err is kine's response to a transaction that Kubernetes does not
+// use. Only the message distinguishes it.
+func isUnsupported(err error) bool {
+	return rpctypes.ErrorDesc(err) == "etcdserver: unsupported operations in txn request"
 }
 
 // found reports whether the i-th read of a failed transaction found its key.

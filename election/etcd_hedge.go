@@ -3,7 +3,9 @@ package election
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"io"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -39,8 +41,8 @@ type attemptCounts struct {
 }
 
 // hedge sends staggered attempts of request and returns the first success. Otherwise it returns the
-// last failure once no attempt is in flight, hedgeDelay has passed since a rejection, or ctx is
-// done.
+// last failure once no attempt is in flight, the other attempts are overdue after a rejection, or
+// ctx is done.
 func hedge[T any](
 	ctx context.Context, request func(context.Context) (T, error), classify func(T, error) attemptOutcome,
 ) (resp T, counts attemptCounts, err error) {
@@ -50,6 +52,7 @@ func hedge[T any](
 		resp      T
 		err       error
 		id        int
+		took      time.Duration
 		abandoned bool // canceled or timed out by hedge itself
 	}
 	results, returned := make(chan result), make(chan struct{})
@@ -73,9 +76,14 @@ func hedge[T any](
 		counts.started++
 		go func() {
 			defer abandon()
-			resp, err := request(attemptCtx)
+			var resp T
+			start := time.Now()
+			err := skipLearners(func() (err error) {
+				resp, err = request(attemptCtx)
+				return err
+			})
 			select {
-			case results <- result{resp, err, id, attemptCtx.Err() != nil && ctx.Err() == nil}:
+			case results <- result{resp, err, id, time.Since(start), attemptCtx.Err() != nil && ctx.Err() == nil}:
 			case <-returned:
 			}
 		}()
@@ -104,7 +112,7 @@ func hedge[T any](
 			resp, err = r.resp, r.err
 			if v == attemptRejected {
 				counts.rejected++
-				timer.Reset(hedgeDelay)
+				timer.Reset(r.took + hedgeDelay) // the outcome is known only if the others respond too
 			}
 			if len(outstanding) == 0 {
 				return resp, counts, err
@@ -119,6 +127,21 @@ func hedge[T any](
 			startAttempt()
 			delay = min(2*delay, time.Second)
 			timer.Reset(jitter(delay))
+		}
+	}
+}
+
+// maxLearnerRetries limits the immediate retries of a request that keeps reaching a learner.
+const maxLearnerRetries = 16
+
+// skipLearners repeats request at once if an etcd learner rejects it, so that round-robin selects
+// another member. clientv3 does that only for unary requests, and only for the status code of
+// recent etcd versions.
+func skipLearners(request func() error) error {
+	learner := rpctypes.ErrorDesc(rpctypes.ErrGRPCNotSupportedForLearner)
+	for retries := 0; ; retries++ {
+		if err := request(); err == nil || rpctypes.ErrorDesc(err) != learner || retries == maxLearnerRetries {
+			return err
 		}
 	}
 }
@@ -196,10 +219,10 @@ func (e *etcd) renew(ctx context.Context, id clientv3.LeaseID) error {
 		if err != nil {
 			return nil, clientv3.ContextError(ctx, err)
 		}
-		if err := stream.Send(&pb.LeaseKeepAliveRequest{ID: int64(id)}); err != nil {
+		if err := stream.Send(&pb.LeaseKeepAliveRequest{ID: int64(id)}); err != nil && !errors.Is(err, io.EOF) {
 			return nil, clientv3.ContextError(ctx, err)
 		}
-		resp, err := stream.Recv()
+		resp, err := stream.Recv() // also returns the cause of io.EOF
 		switch {
 		case err != nil:
 			return nil, clientv3.ContextError(ctx, err)

@@ -111,3 +111,15 @@ func TestHedgeWaitsForSlowStoreUntilDeadline(t *testing.T) {
 		}
 	})
 }
+
+// A transaction has a known outcome only if every attempt was rejected.
+func TestHedgeAwaitsAllRejectionsFromSlowStore(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		for _, latency := range []time.Duration{150 * time.Millisecond, 700 * time.Millisecond} {
+			_, counts, _, _ := runHedge(t, time.Minute, fakeMember{latency, attemptRejected})
+			if counts.rejected != counts.started {
+				t.Errorf("at a latency of %v: %+v, want all attempts rejected", latency, counts)
+			}
+		}
+	})
+}

@@ -44,7 +44,8 @@ func (w *watcher) run(ctx context.Context) {
 	for delay := (retryBackoff{}); ctx.Err() == nil; {
 		all, revision, err := w.list(ctx)
 		if err == nil {
-			if err = w.follow(ctx, all, revision); err == nil {
+			w.send(all, revision)
+			if err = skipLearners(func() error { return w.follow(ctx, all, &revision) }); err == nil {
 				delay.reset()
 			}
 		}
@@ -61,16 +62,19 @@ func (w *watcher) list(ctx context.Context) (entries, int64, error) {
 	return w.e.list(ctx)
 }
 
-// follow sends the listed state and then every change. It returns nil when it is time to relist.
-func (w *watcher) follow(ctx context.Context, all entries, revision int64) error {
-	w.send(all, revision)
+// follow applies every change to all and revision, and sends the resulting states. It returns nil
+// when it is time to relist.
+func (w *watcher) follow(ctx context.Context, all entries, revision *int64) error {
 	round, cancel := context.WithTimeout(clientv3.WithRequireLeader(ctx), relistInterval)
 	defer cancel()
 	// A new Watcher opens a new stream, which moves the watch off a hung etcd member.
 	watcher := clientv3.NewWatcher(w.e.client)
 	defer watcher.Close()
+	if own := w.e.client.Watcher; reflect.TypeOf(own) != reflect.TypeOf(watcher) {
+		watcher = own // do not bypass a wrapper, such as that of etcd's namespace package
+	}
 	createTimer := time.AfterFunc(watchTimeout, cancel) // Watch blocks until etcd has created the watch
-	watch := watcher.Watch(round, w.e.keys.prefix, clientv3.WithPrefix(), clientv3.WithRev(revision+1),
+	watch := watcher.Watch(round, w.e.keys.prefix, clientv3.WithPrefix(), clientv3.WithRev(*revision+1),
 		clientv3.WithPrevKV())
 	if !createTimer.Stop() {
 		return errWatchTimeout
@@ -94,7 +98,7 @@ func (w *watcher) follow(ctx context.Context, all entries, revision int64) error
 			}
 			// A response contains only complete revisions, so the resulting view is consistent.
 			for _, event := range resp.Events {
-				revision = event.Kv.ModRevision
+				*revision = event.Kv.ModRevision
 				key := string(event.Kv.Key)
 				switch relevant := w.e.isValidKeyLength(key); {
 				case relevant && !all.matchPrevious(event):
@@ -108,7 +112,7 @@ func (w *watcher) follow(ctx context.Context, all entries, revision int64) error
 			if len(all) > maxKeys {
 				return w.e.tooManyKeysError()
 			}
-			w.send(all, revision)
+			w.send(all, *revision)
 		}
 	}
 }

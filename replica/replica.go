@@ -196,6 +196,7 @@ func (c *config) complete(target string) error {
 	if c.Log == nil {
 		c.Log = logs.Default()
 	}
+	storeLog := election.WithLogger(c.Log.Logger) // NewEtcd adds the group itself
 	c.Log = c.Log.With("group", t.Group)
 	if c.Clock == nil {
 		c.Clock = clock.System()
@@ -213,7 +214,7 @@ func (c *config) complete(target string) error {
 		if c.EtcdClient, err = election.DialAs(t.Endpoints, creds.TLS, creds.Username, creds.Password); err != nil {
 			return err
 		}
-		c.Store = election.NewEtcd(c.EtcdClient, t.Group)
+		c.Store = election.NewEtcd(c.EtcdClient, t.Group, election.WithPrefix(t.Prefix), storeLog)
 	}
 	if c.MemoryLimit == 0 {
 		c.MemoryLimit = defaultMemoryLimit(debug.SetMemoryLimit(-1), memlimit.FromCgroup)

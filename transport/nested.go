@@ -70,7 +70,7 @@ func (c *groupConn) invokeNested(
 		if err != nil {
 			return statusMisused(err)
 		}
-		effect.Target = target.Group
+		effect.Target = target.Prefix + target.Group
 		effect.Open = func(ctx context.Context, info turn.EffectInfo) (at turn.Session, err error) {
 			ctx, cancel := n.withDeadline(ctx)
 			defer cancel()

@@ -3,6 +3,7 @@ package transport
 import (
 	"context"
 	"io"
+	"log/slog"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -18,7 +19,7 @@ type dialCounter struct{ opened, closed atomic.Int32 }
 
 func (d *dialCounter) stores(below func() election.Election) *stores {
 	return &stores{open: map[storeKey]*store{}, dial: func(
-		locator.Target, locator.Credentials,
+		locator.Target, locator.Credentials, *slog.Logger,
 	) (election.Election, io.Closer, error) {
 		d.opened.Add(1)
 		return below(), closer(func() error { d.closed.Add(1); return nil }), nil
@@ -39,7 +40,7 @@ func TestConnectionsShareEtcdClient(t *testing.T) {
 	}
 	var leave []io.Closer
 	for _, to := range targets {
-		_, c, err := all.acquire(to, locator.Credentials{})
+		_, c, err := all.acquire(to, locator.Credentials{}, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -55,12 +56,12 @@ func TestConnectionsShareEtcdClient(t *testing.T) {
 			t.Errorf("after %d releases: opened %d, closed %d; want %+v", i+1, opened, closed, want)
 		}
 	}
-	_, other, _ := all.acquire(targets[0], locator.Credentials{Username: "other", Password: "else"})
+	_, other, _ := all.acquire(targets[0], locator.Credentials{Username: "other", Password: "else"}, nil)
 	defer func() { _ = other.Close() }()
 	if d.opened.Load() != 4 || len(all.open) != 1 {
 		t.Errorf("with other credentials: opened %d, want 4", d.opened.Load())
 	}
-	if _, c, _ := all.acquire(targets[0], locator.Credentials{}); d.opened.Load() != 5 || c.Close() != nil ||
+	if _, c, _ := all.acquire(targets[0], locator.Credentials{}, nil); d.opened.Load() != 5 || c.Close() != nil ||
 		len(all.open) != 1 {
 		t.Errorf("after reacquiring: opened %d with %d in the pool, want 5 and 1", d.opened.Load(), len(all.open))
 	}
@@ -97,7 +98,7 @@ func TestWatchersShareOneWatch(t *testing.T) {
 		group := memory.NewStore()
 		below := &watchCounter{Election: group.Client("greeter")}
 		e, c, _ := new(dialCounter).stores(func() election.Election { return below }).
-			acquire(locator.Target{}, locator.Credentials{})
+			acquire(locator.Target{}, locator.Credentials{}, nil)
 		defer c.Close()
 		self, err := below.Register(t.Context(),
 			election.Replica{Member: election.Member{Name: "a", Incarnation: 1}, Addr: "a:1"}, election.Member{})
@@ -146,7 +147,7 @@ func TestStorePoolIsSafeForConcurrentUse(t *testing.T) {
 	for range 8 {
 		using.Go(func() {
 			for range 100 {
-				e, c, err := all.acquire(locator.Target{}, locator.Credentials{})
+				e, c, err := all.acquire(locator.Target{}, locator.Credentials{}, nil)
 				if err != nil {
 					t.Error(err)
 					return

@@ -26,6 +26,7 @@ import (
 // globalFlags holds the settings for connecting to etcd and the replicas.
 type globalFlags struct {
 	etcd               []string // host:port
+	prefix             string
 	etcdTLS            tlsFiles
 	user, passwordFile string
 	peersTLS           tlsFiles
@@ -36,8 +37,9 @@ type globalFlags struct {
 func (flags *globalFlags) register(f *pflag.FlagSet) {
 	f.StringSliceVar(&flags.etcd, "etcd", []string{"127.0.0.1:2379"},
 		"comma-separated `host:port` list of etcd endpoints")
+	f.StringVar(&flags.prefix, "etcd-prefix", election.DefaultPrefix, "`prefix` of the groups' keys in etcd")
 	flags.etcdTLS.register(f, "etcd", "etcd")
-	f.StringVar(&flags.user, "etcd-user", "", "`name` of an etcd user with read access to /understudy/<group>/")
+	f.StringVar(&flags.user, "etcd-user", "", "`name` of an etcd user with read access to the group's keys")
 	f.StringVar(&flags.passwordFile, "etcd-password-file", "", "`file` containing the etcd user's password")
 	flags.peersTLS.register(f, "peers", "the replicas' peer port")
 	f.BoolVar(&flags.insecurePeers, "insecure-peers", false,
@@ -89,6 +91,9 @@ func (flags *globalFlags) open(name string) (*group, error) {
 	if err := election.ValidName(name); err != nil {
 		return nil, usageError{fmt.Errorf("invalid group name %q: %w", name, err)}
 	}
+	if err := election.ValidPrefix(flags.prefix); err != nil {
+		return nil, usageError{err}
+	}
 	g := &group{globalFlags: flags, name: name}
 	var etcdTLS *tls.Config
 	var password []byte
@@ -114,7 +119,7 @@ func (flags *globalFlags) open(name string) (*group, error) {
 	if err != nil {
 		return nil, usageError{err}
 	}
-	g.store = election.NewEtcd(g.etcd, name)
+	g.store = election.NewEtcd(g.etcd, name, election.WithPrefix(flags.prefix))
 	return g, nil
 }
 

@@ -20,20 +20,34 @@ type Credentials struct {
 type Target struct {
 	Endpoints []string // host:port; may be empty
 	Group     string
+	Prefix    string // of the etcd keys; empty for election.DefaultPrefix
 }
 
-// Parse parses a target of the form scheme://host:port[,host:port]/group.
+// Parse parses a target of the form scheme://host:port[,host:port]/group[?prefix=/path/].
 func Parse(scheme, text string) (Target, error) {
 	const form = "://host:port[,host:port]/group"
 	rest, ok := strings.CutPrefix(text, scheme+"://")
 	if !ok {
 		return Target{}, fmt.Errorf("target %q is not of the form %s", text, scheme+form)
 	}
+	rest, query, hasQuery := strings.Cut(rest, "?")
 	hosts, group, _ := strings.Cut(rest, "/")
 	if err := election.ValidName(group); err != nil {
 		return Target{}, fmt.Errorf("target %q names no group: %w; use %s", text, err, scheme+form)
 	}
 	t := Target{Group: group}
+	if hasQuery {
+		prefix, ok := strings.CutPrefix(query, "prefix=")
+		if !ok {
+			return Target{}, fmt.Errorf("target %q: the only parameter is ?prefix=/path/", text)
+		}
+		if err := election.ValidPrefix(prefix); err != nil {
+			return Target{}, fmt.Errorf("target %q: %w", text, err)
+		}
+		if prefix != election.DefaultPrefix {
+			t.Prefix = prefix
+		}
+	}
 	if hosts != "" {
 		t.Endpoints = strings.Split(hosts, ",")
 	}

@@ -13,6 +13,10 @@ func TestParseTarget(t *testing.T) {
 		"replicated://a:1,b:2/greeter":                 {Endpoints: []string{"a:1", "b:2"}, Group: "greeter"},
 		"replicated://[::1]:1,[::2]:2/g":               {Endpoints: []string{"[::1]:1", "[::2]:2"}, Group: "g"},
 		"replicated:///greeter":                        {Group: "greeter"},
+		"replicated:///g?prefix=/a/b/":                 {Group: "g", Prefix: "/a/b/"},
+		"replicated:///g?prefix=/understudy/":          {Group: "g"},
+		"replicated:///g?prefix=/a":                    {},
+		"replicated:///g?prefx=/a/":                    {},
 		"replicated://127.0.0.1:2379/":                 {},
 		"replicated://127.0.0.1:2379":                  {},
 		"replicated://127.0.0.1/greeter":               {},
@@ -26,7 +30,7 @@ func TestParseTarget(t *testing.T) {
 		"": {},
 	} {
 		got, err := Parse("replicated", text)
-		if (err == nil) != (want.Group != "") || got.Group != want.Group ||
+		if (err == nil) != (want.Group != "") || got.Group != want.Group || got.Prefix != want.Prefix ||
 			!slices.Equal(got.Endpoints, want.Endpoints) {
 			t.Errorf("Parse(%q) = %+v, %v: unexpected result", text, got, err)
 		}

@@ -39,6 +39,8 @@ type testEnv struct {
 	etcd *etcdnode.Node
 	pem  struct{ ca, cert, key string } // PEM files
 	tls  *tls.Config                    // for clients and servers
+
+	query string // appended to the targets
 }
 
 func newTestEnv(t *testing.T) *testEnv {
@@ -126,8 +128,9 @@ func (env *testEnv) start(name string, opts ...replica.Option) (stop func()) {
 		return lis
 	}
 	creds := credentials.NewTLS(env.tls)
-	r, err := replica.New(env.t.Context(), "etcd://"+env.etcd.Addr+"/test", replica.Stateless(), append(opts,
-		replica.WithName(name), replica.WithEtcd(env.tls, "", ""), replica.WithPeerListener(listen(), creds, creds))...)
+	r, err := replica.New(env.t.Context(), "etcd://"+env.etcd.Addr+"/test"+env.query, replica.Stateless(),
+		append(opts, replica.WithName(name), replica.WithEtcd(env.tls, "", ""),
+			replica.WithPeerListener(listen(), creds, creds))...)
 	if err != nil {
 		env.t.Fatal(err)
 	}
@@ -157,7 +160,7 @@ func (env *testEnv) call(n int) { env.callMethod("Echo", n) }
 
 func (env *testEnv) callMethod(method string, n int) {
 	env.t.Helper()
-	conn, err := grpc.NewClient("replicated://"+env.etcd.Addr+"/test",
+	conn, err := grpc.NewClient("replicated://"+env.etcd.Addr+"/test"+env.query,
 		append(interceptor.DialOptions(clients.WithEtcd(env.tls, "", "")),
 			grpc.WithTransportCredentials(credentials.NewTLS(env.tls)))...)
 	if err != nil {

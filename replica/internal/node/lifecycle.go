@@ -218,6 +218,9 @@ func (in *incarnation) bootstrap(view election.State, old uint64) error {
 		case view.Group.ID == id:
 			epoch, err = view.Epoch, nil
 		case view.Group.IsZero(), view.Group.ID == old: // retry, since the first Create may still commit
+			if err := in.pause(member.PollInterval); err != nil {
+				return err
+			}
 			epoch, err = in.n.store.Create(in.ctx, group, in.reg)
 		default:
 			return nil

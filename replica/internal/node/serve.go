@@ -119,7 +119,8 @@ func (n *Node) runIncarnations(ctx context.Context) error {
 		var mismatch *MismatchError
 		var taken *election.NameTakenError
 		final := ctx.Err() != nil || errors.As(err, &mismatch) || errors.As(err, &taken) ||
-			errors.As(err, new(startError)) || errors.As(err, new(journalError))
+			errors.As(err, new(startError)) || errors.As(err, new(journalError)) ||
+			errors.Is(err, election.ErrUnsupported)
 		if !final { // log before close, which blocks if Restore is stuck
 			pause = n.recordIncarnationEnd(in, err)
 		}
@@ -148,6 +149,9 @@ func (n *Node) checkStore(ctx context.Context) error {
 	_, err := n.store.Read(ctx)
 	if err == nil || storeguard.IsStale(err) { // a stale store may be repaired later
 		return nil
+	}
+	if errors.Is(err, election.ErrAccessDenied) {
+		return fmt.Errorf("replica: %w; check the user, password and role (replica.WithEtcd)", err)
 	}
 	if p, ok := n.config.Store.(interface{ Problem(context.Context) error }); ok {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)

@@ -48,10 +48,14 @@ func (b Builder) Scheme() string { return b.scheme }
 
 // originalTarget reconstructs the target string that the application passed to gRPC.
 func (b Builder) originalTarget(t resolver.Target) string {
-	if t.URL.Scheme == Scheme {
-		return Scheme + "://" + t.URL.Host + "/" + t.Endpoint()
+	target := t.Endpoint()
+	if t.URL.RawQuery != "" {
+		target += "?" + t.URL.RawQuery
 	}
-	return t.Endpoint()
+	if t.URL.Scheme == Scheme {
+		return Scheme + "://" + t.URL.Host + "/" + target
+	}
+	return target
 }
 
 // OverrideAuthority makes the group's name the connection's authority.

@@ -1,0 +1,65 @@
+package election
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// DefaultPrefix is the default prefix of the etcd keys of all groups.
+const DefaultPrefix = "/understudy/"
+
+// WithPrefix stores a group's keys under <prefix><group>/. All replicas and clients of the group
+// must use the same prefix, and no prefix may lie within another. The prefix must satisfy
+// [ValidPrefix]; the empty string selects [DefaultPrefix].
+func WithPrefix(prefix string) EtcdOption {
+	return func(e *etcd) {
+		if prefix != "" {
+			e.prefix = prefix
+		}
+	}
+}
+
+// ValidPrefix returns an *InvalidError unless prefix is at most 128 bytes of printable UTF-8 that
+// end in '/' and contain none of '?', '#', '%' and '&', which are reserved in target URLs.
+func ValidPrefix(prefix string) error {
+	if !strings.HasSuffix(prefix, "/") {
+		return &InvalidError{Field: "prefix", Reason: "does not end in '/'"}
+	}
+	if i := strings.IndexAny(prefix, "?#%&"); i >= 0 {
+		return &InvalidError{Field: "prefix", Reason: fmt.Sprintf("contains %q", prefix[i])}
+	}
+	return validText("prefix", prefix, maxName)
+}
+
+// ListGroups returns the sorted names of the groups in etcd, including those that are down. It
+// needs read permission on the whole prefix (see [WithPrefix]). It reads in pages, so a group that
+// is created during the call may be missing.
+func ListGroups(ctx context.Context, client *clientv3.Client, opts ...EtcdOption) ([]string, error) {
+	e := newEtcd(client, opts)
+	if e.invalid != nil {
+		return nil, e.invalid
+	}
+	var groups []string
+	for from, end := e.prefix, clientv3.GetPrefixRangeEnd(e.prefix); ; {
+		page, err := e.get(ctx, from, clientv3.WithRange(end), clientv3.WithKeysOnly(), clientv3.WithLimit(maxKeys))
+		if err != nil {
+			return nil, fmt.Errorf("election: list groups: %w", err)
+		}
+		for _, kv := range page.Kvs {
+			key := string(kv.Key)
+			name, _, _ := strings.Cut(strings.TrimPrefix(key, e.prefix), "/")
+			if key == keysOf(e.prefix, name).id() && ValidName(name) == nil {
+				groups = append(groups, name)
+			}
+			from = key + "\x00"
+		}
+		if !page.More {
+			slices.Sort(groups)
+			return groups, nil
+		}
+	}
+}

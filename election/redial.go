@@ -1,0 +1,100 @@
+package election
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
+)
+
+// redialDelay is how long a connection may leave all requests unanswered before another is dialed.
+const redialDelay = 200 * time.Millisecond
+
+// A redialer moves a client that has a single endpoint to a new connection when etcd stops
+// responding. The endpoint may be a load balancer, and hedging on one connection would then reach
+// the same hung member every time. Requests in flight stay on the old connection, in case etcd is
+// merely slow.
+type redialer struct {
+	client    *clientv3.Client
+	responses atomic.Uint64
+	current   atomic.Pointer[replacement] // nil while the client's own connection is used
+	dialing   sync.Mutex                  // held by the one redial that is running
+}
+
+// A replacement is a connection that is used instead of the client's own.
+type replacement struct {
+	conn      *grpc.ClientConn
+	endpoints []string
+	close     func()
+}
+
+// pick returns the connection for a request that was issued on conn.
+func (r *redialer) pick(conn *grpc.ClientConn) *grpc.ClientConn {
+	c := r.current.Load()
+	if c != nil && conn == r.client.ActiveConnection() && slices.Equal(c.endpoints, r.client.Endpoints()) {
+		return c.conn
+	}
+	return conn
+}
+
+func (r *redialer) unary(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn,
+	invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+	conn, responses := r.pick(conn), r.responses.Load()
+	defer time.AfterFunc(redialDelay, func() { r.redial(conn, responses) }).Stop()
+	err := invoke(ctx, method, req, reply, conn, opts...)
+	if err == nil {
+		r.responses.Add(1)
+	}
+	return err
+}
+
+func (r *redialer) stream(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string,
+	open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+	return open(ctx, desc, r.pick(conn), method, opts...)
+}
+
+// redial replaces stalled, unless the number of responses has changed by the time a new connection
+// is ready. gRPC itself redials a connection that is not ready.
+func (r *redialer) redial(stalled *grpc.ClientConn, responses uint64) {
+	endpoints := r.client.Endpoints()
+	if len(endpoints) != 1 || stalled.GetState() != connectivity.Ready || r.responses.Load() != responses ||
+		!r.dialing.TryLock() {
+		return
+	}
+	defer r.dialing.Unlock()
+	conn, err := r.client.Dial(endpoints[0])
+	if err != nil {
+		return
+	}
+	ctx, cancel := context.WithCancel(r.client.Ctx())
+	context.AfterFunc(ctx, func() { _ = conn.Close() })
+	if !awaitReady(ctx, conn) || r.responses.Load() != responses {
+		cancel()
+		return
+	}
+	if old := r.current.Swap(&replacement{conn, endpoints, cancel}); old != nil {
+		defer old.close()
+	}
+	select { // let the old connection's requests finish, and limit the rate of new connections
+	case <-time.After(attemptTimeout):
+	case <-ctx.Done():
+	}
+}
+
+// awaitReady reports whether conn promptly completes its handshake, which a hung member does not.
+func awaitReady(ctx context.Context, conn *grpc.ClientConn) bool {
+	ctx, cancel := context.WithTimeout(ctx, 2*redialDelay)
+	defer cancel()
+	conn.Connect()
+	for state := conn.GetState(); state != connectivity.Ready; state = conn.GetState() {
+		if !conn.WaitForStateChange(ctx, state) {
+			return false
+		}
+	}
+	return true
+}
