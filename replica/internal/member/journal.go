@@ -3,6 +3,7 @@ package member
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/encoding/protowire"
@@ -37,6 +38,7 @@ type journalWriter struct {
 	checkpointAt orderstate.OrderNum // the journal's checkpoint includes at least this entry
 	logged       int                 // bytes written since that checkpoint
 
+	starts      []orderstate.Start  // the known epoch starts at the last write
 	checksummed orderstate.OrderNum // the journal has the known checksums up to this entry
 
 	quarantine evidence // as last written
@@ -79,6 +81,7 @@ func (w *journalWriter) initBackup(b *orderstate.Backup) {
 // startAt notes that the journal already holds all of h.
 func (w *journalWriter) startAt(h *orderstate.History) {
 	w.written.last, w.durable.last, w.checkpointAt, w.logged = h.Last(), h.Last(), h.CompactedTo(), h.Logged()
+	w.starts = slices.Clone(h.Starts())
 }
 
 // hasUnwritten reports whether the journal is writable and h has data that is not in it.
@@ -88,8 +91,12 @@ func (w *journalWriter) hasUnwritten(h *orderstate.History) bool {
 
 // hasNewEpoch reports whether h has an epoch start that is not written yet.
 func (w *journalWriter) hasNewEpoch(h *orderstate.History) bool {
-	starts := h.Starts()
-	return len(starts) > 0 && starts[len(starts)-1].Epoch > w.written.epoch
+	return slices.ContainsFunc(h.Starts(), func(s orderstate.Start) bool { return !w.hasStart(s) })
+}
+
+// hasStart reports whether s is in the journal. Epoch starts can arrive in any order.
+func (w *journalWriter) hasStart(s orderstate.Start) bool {
+	return s.Epoch <= w.written.epoch && slices.Contains(w.starts, s)
 }
 
 // schedule writes new entries now or later. An epoch start is urgent because the primary cannot
@@ -124,12 +131,9 @@ func (w *journalWriter) writeRecord(h *orderstate.History) {
 			w.closed = true
 			return
 		}
-		starts := h.Starts()
-		for starts[0].Epoch <= w.written.epoch {
-			starts = starts[1:]
-		}
+		starts := slices.DeleteFunc(slices.Clone(h.Starts()), w.hasStart)
 		record.Starts, record.StoreVersion = wire.StartsToProto(starts), w.storeVersion()
-		w.written.epoch = starts[len(starts)-1].Epoch
+		w.written.epoch, w.starts = max(w.written.epoch, starts[len(starts)-1].Epoch), slices.Clone(h.Starts())
 	}
 	grown := h.Above(w.written.last)
 	w.written.last = h.Last()

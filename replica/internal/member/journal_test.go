@@ -268,3 +268,25 @@ func TestStableReplyWaitsForPrimaryDiskSync(t *testing.T) {
 		t.Error("journal writer still has pending data after the last sync")
 	}
 }
+
+// A backup can receive the start of an epoch without entries after the start of a later epoch.
+func TestJournalRecordsLateEpochStart(t *testing.T) {
+	t.Parallel()
+	m := newTestBackup(t)
+	w, late := addJournal(m), orderstate.Start{Epoch: 2, First: 2}
+	for _, s := range []orderstate.Start{{Epoch: 3, First: 5}, late} {
+		if err := m.backup().state.Replay([]orderstate.Start{s}, nil, nil); err != nil {
+			t.Fatal(err)
+		}
+		m.FlushJournal()
+		m.SetDurable(uint64(len(w.records)))
+	}
+	var record pb.JournalRecord
+	if err := proto.Unmarshal(w.records[len(w.records)-1], &record); err != nil {
+		t.Fatal(err)
+	}
+	got := wire.StartsFromProto(record.GetStarts())
+	if len(got) != 1 || got[0] != late || m.writer.durable.epoch != 3 {
+		t.Errorf("last record has starts %v, durable epoch %d; want %v, 3", got, m.writer.durable.epoch, late)
+	}
+}

@@ -77,7 +77,7 @@ func (rec *Recovery) ReplayRecord(record []byte) error {
 		if err != nil {
 			return err
 		}
-		// Records do not list an epoch start that the writer received after that of a later epoch.
+		// A peer sends only part of its journal, which may omit the record with the epoch's start.
 		starts = append(starts, orderstate.Start{Epoch: r.Epoch, First: r.EpochFirst})
 		for _, o := range r.Entries {
 			order = append(order, orderstate.Ordered{OrderInfo: o, Epoch: r.Epoch})
