@@ -2,6 +2,7 @@ package member
 
 import (
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -90,7 +91,11 @@ func (tr *Tracker) CheckMembers(began time.Duration) []FailedMember {
 			}
 		}
 	}
-	return tr.applyFloor(failed, now)
+	failed = tr.applyFloor(failed, now)
+	for _, p := range tr.peers {
+		p.evicting = slices.ContainsFunc(failed, func(f FailedMember) bool { return f.Member == p.member })
+	}
+	return failed
 }
 
 // DropFailedJoiners disconnects unreachable or stalled joiners. A joiner in the required set has a

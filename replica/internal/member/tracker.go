@@ -44,6 +44,7 @@ type peer struct {
 	quarantined bool // as it last reported
 	inEpoch     bool // it has sent an acknowledgement in this epoch
 	retained    bool // it has failed, but evicting it would violate MinInSync
+	evicting    bool // the latest CheckMembers selected it for eviction
 	revoked     bool // it is retained, but no longer in etcd's in-sync set
 }
 
@@ -90,6 +91,9 @@ func (ps peerSet) count(match func(*peer) bool) (n int) {
 }
 
 func (ps peerSet) contains(match func(*peer) bool) bool { return ps.count(match) > 0 }
+
+// mayBeEvicted reports whether an eviction of the peer is in flight or has an unknown outcome.
+func (p *peer) mayBeEvicted() bool { return p.evicting || p.evictionUnknown }
 
 // isConnected reports whether the peer has a stream that is within the heartbeat timeout.
 func (p *peer) isConnected(now time.Duration) bool {
@@ -346,18 +350,21 @@ func (tr *Tracker) donor(hello *pb.ReplicateHello) (name, addr string) {
 	return tr.m.Self.Name, tr.m.PeerAddr
 }
 
-// isLast reports whether the primary has no connected in-sync backup.
+// isLast reports whether the primary has no connected backup that is certain to be in-sync.
 func (tr *Tracker) isLast() bool {
 	now := tr.m.Clock()
 	return tr.m.ctx.Err() == nil && !tr.pr.isOver() &&
-		!tr.peers.contains(func(p *peer) bool { return p.stage == stageInSync && p.isConnected(now) })
+		!tr.peers.contains(func(p *peer) bool {
+			return p.stage == stageInSync && p.isConnected(now) && !p.mayBeEvicted() && !p.revoked
+		})
 }
 
 // hasJoiner reports whether a joiner is connected and the primary holds the lease needed to add it.
+// A member whose eviction may still be canceled counts as a joiner.
 func (tr *Tracker) hasJoiner() bool {
 	now := tr.m.Clock()
 	return now < tr.pr.leaseExpiry &&
-		tr.peers.contains(func(p *peer) bool { return p.isConnected(now) && p.stream.isJoining() })
+		tr.peers.contains(func(p *peer) bool { return p.isConnected(now) && (p.stream.isJoining() || p.mayBeEvicted()) })
 }
 
 // wantsBarrier reports whether streaming calls block a backup's snapshot.

@@ -100,3 +100,27 @@ func TestNothingIsQueuedForDisconnectedJoiner(t *testing.T) {
 }
 
 func memberOf(name string) election.Member { return election.Member{Name: name, Incarnation: 1} }
+
+// A connected backup is no successor while its eviction may commit.
+func TestPrimaryIsLastDuringEviction(t *testing.T) {
+	t.Parallel()
+	for _, unknown := range []bool{false, true} {
+		m := newTestPrimary(t)
+		m.Clock = func() time.Duration { return time.Minute }
+		tr := m.primary().Tracker
+		bs := addBackupStream(m, tr.peers.add(memberOf("backup"), stageInSync), func(error) {})
+		if unknown {
+			m.MarkEvictionUnknown(bs.Member)
+		} else if failed := tr.CheckMembers(0); len(failed) != 1 {
+			t.Fatalf("CheckMembers = %v, want the silent backup", failed)
+		}
+		bs.lastRecv = m.Clock()
+		if !m.AwaitSuccessor(t.Context()) {
+			t.Errorf("unknown outcome %v: AwaitSuccessor = false, want true", unknown)
+		}
+		tr.CancelEviction(bs.Member)
+		if tr.CheckMembers(0); m.AwaitSuccessor(t.Context()) {
+			t.Errorf("unknown outcome %v: AwaitSuccessor = true after the eviction was canceled", unknown)
+		}
+	}
+}
