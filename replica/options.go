@@ -34,16 +34,15 @@ import (
 type Snapshotter interface {
 	// Snapshot captures the current state and returns a function that writes it. It is called
 	// between turns and blocks execution on that replica, which is a backup if possible. write may
-	// run concurrently with later turns, so it must not read data that they modify. If Snapshot
-	// takes more than 10 s, no replica can join. write is not called if the snapshot is abandoned,
-	// so do not rely on it to release a lock.
+	// run concurrently with later turns, so it must not read data that they modify. A transfer
+	// fails if the two produce no output for 5 minutes. write is not called if the snapshot is
+	// abandoned, so do not rely on it to release a lock.
 	Snapshot() (write func(io.Writer) error, err error)
 	// Restore replaces the state with a snapshot that has been received in full. No turn runs
 	// concurrently, but on a former primary a read-only streaming handler may.
 	//
 	// If Restore fails, the replica executes nothing and retries with another snapshot. It also
-	// retries, once Restore has returned, if Restore stalled for 30 s without reading, or if the
-	// backlog grew beyond 131,072 calls or half of the log's memory (see [WithMemoryLimit]).
+	// retries, once Restore has returned, if Restore stalled for 5 minutes without reading.
 	Restore(io.Reader) error
 }
 
@@ -360,9 +359,10 @@ func WithPassive(standby Standby) Option {
 	}
 }
 
-// WithSpoolDir sets the directory that buffers an incoming snapshot larger than 16 MiB or an eighth
-// of the memory limit. The default is os.TempDir. It needs space for one snapshot and should not be
-// a tmpfs. The file is unlinked, so it disappears with the process.
+// WithSpoolDir sets the directory that buffers an incoming snapshot, and the requests that arrive
+// while this replica joins. Up to 16 MiB of each stay in memory, or less with a low memory limit.
+// The default is os.TempDir. It needs space for both and should not be a tmpfs. The files are
+// unlinked, so they disappear with the process.
 func WithSpoolDir(dir string) Option {
 	return func(c *config) {
 		info, err := os.Stat(dir)

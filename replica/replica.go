@@ -123,6 +123,10 @@ func (r *Replica) Serve(ctx context.Context, s *grpc.Server, lis net.Listener) e
 // replica may then be stopped. [WithMinInSync] is ignored, so the first replica of a new group
 // becomes ready on its own.
 //
+// A backup must also be able to take over promptly: it is not ready while a backlog, Snapshot or
+// Restore keeps it more than the failure timeout behind the primary. The work that [WithPassive]
+// defers until a takeover does not count.
+//
 // Ready may be called at any time, also before Serve; a replica can become unready again. If ctx is
 // done first, the error explains why the replica is not ready and wraps ctx's cause, so a canceled
 // ctx polls without blocking. Ready fails once Serve has returned.

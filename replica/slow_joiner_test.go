@@ -14,7 +14,7 @@ import (
 // shutdown.
 func TestLastReplicaWaitsForSlowJoiner(t *testing.T) {
 	t.Parallel()
-	for restore, joins := range map[time.Duration]bool{15 * time.Second: true, time.Minute: false} {
+	for restore, joins := range map[time.Duration]bool{40 * time.Second: true, 6 * time.Minute: false} {
 		synctest.Test(t, func(t *testing.T) {
 			t.Cleanup(func() { time.Sleep(restore) }) // let an abandoned Restore return
 			p := newTestEnv(t)
@@ -24,8 +24,8 @@ func TestLastReplicaWaitsForSlowJoiner(t *testing.T) {
 			time.Sleep(time.Second)
 			start := time.Now()
 			p.servers[first].GracefulStop()
-			if err := <-ended; err != nil || time.Since(start) > 45*time.Second {
-				t.Errorf("Serve returned %v after %v, want nil within 45s", err, time.Since(start))
+			if err := <-ended; err != nil || time.Since(start) > min(restore, 5*time.Minute)+15*time.Second {
+				t.Errorf("Serve returned %v after %v, want nil once the join has ended", err, time.Since(start))
 			}
 			time.Sleep(time.Second)
 			if role := joiner.Status().Role; (role == replica.RolePrimary) != joins {

@@ -107,6 +107,34 @@ type PassiveStatus struct {
 	BlockedBy string
 }
 
+// TransferPhase is a step of the state transfer to a joining replica.
+type TransferPhase string
+
+// The phases, in order.
+const (
+	// TransferFetching means that the replica is obtaining a checkpoint from a peer or its journal.
+	TransferFetching TransferPhase = "fetching"
+	// TransferRestoring means that the service's Restore is running.
+	TransferRestoring TransferPhase = "restoring"
+	// TransferReplaying means that the replica is executing the entries after the checkpoint.
+	TransferReplaying TransferPhase = "replaying"
+	// TransferAdmitting means that the replica has caught up and waits to become in-sync.
+	TransferAdmitting TransferPhase = "admitting"
+)
+
+var transferPhases = [...]TransferPhase{
+	member.TransferFetching: TransferFetching, member.TransferRestoring: TransferRestoring,
+	member.TransferReplaying: TransferReplaying, member.TransferAdmitting: TransferAdmitting,
+}
+
+// TransferStatus is the progress of the current attempt to join the group.
+type TransferStatus struct {
+	Phase           TransferPhase
+	CheckpointBytes int64  // received from a peer so far; the total is not known in advance
+	SpoolBytes      int64  // received log entries that wait to be replayed; see [WithSpoolDir]
+	Backlog         uint64 // entries that the primary has executed and this replica has yet to execute
+}
+
 // Status is a replica's view of itself and its group. understudyctl prints it as JSON with the same
 // field names.
 type Status struct {
@@ -136,6 +164,10 @@ type Status struct {
 	// Attempts are retried with a backoff of up to 12.8 s.
 	JoinFailure string
 	Passive     *PassiveStatus `json:",omitempty"` // nil unless the replica is passive
+	// Transfer is nil unless the replica is joining and connected to the primary.
+	Transfer *TransferStatus `json:",omitempty"`
+	// ThrottledBy names the replica for which the primary delays new calls so that it can catch up.
+	ThrottledBy string `json:",omitempty"`
 	// Detached counts the missing connections between client sessions and backups. Replies to such
 	// a session wait for that backup's acknowledgement. Only the primary reports it.
 	Detached     int
@@ -167,7 +199,7 @@ func (r *Replica) Status() Status {
 		Primary: st.Primary, Epoch: uint64(st.Epoch), InSync: st.InSync, Retained: st.Retained,
 		Sessions: st.Sessions, Detached: st.Detached, Lag: st.Lag, Memory: memoryStatus(st.Memory),
 		Ordered: uint64(st.Ordered), Executed: uint64(st.Executed), Stable: uint64(st.Stable),
-		Quarantine: st.Quarantine, JoinFailure: st.JoinFailure,
+		Quarantine: st.Quarantine, JoinFailure: st.JoinFailure, ThrottledBy: st.ThrottledBy,
 		LastFailover: Failover(st.LastFailover), Poison: PoisonEntry(st.Poison),
 		Counters: Counters{
 			Turns: counts.Turns.Load(), Duplicates: counts.Duplicates.Load(), Rejected: counts.Rejected.Load(),
@@ -178,6 +210,9 @@ func (r *Replica) Status() Status {
 	s.LastWarning.At, s.LastWarning.Text = r.config.Log.LastWarning()
 	if d := counts.FirstMismatch.Load(); d != nil {
 		s.FirstMismatch = &DigestMismatch{uint64(d.First), d.Method, d.Detail}
+	}
+	if t := st.Transfer; t != nil {
+		s.Transfer = &TransferStatus{transferPhases[t.Phase], st.FetchedBytes, t.SpoolBytes, t.Backlog}
 	}
 	if st.StoreError != nil {
 		s.StoreError = st.StoreError.Error()

@@ -99,10 +99,14 @@ func (s *Spool) spill() error {
 
 // Checkpoint verifies and returns the contents, which are valid until Close. No Write may follow.
 func (s *Spool) Checkpoint() (*Checkpoint, error) {
+	return open(s.contents(), s.size, s.sum)
+}
+
+func (s *Spool) contents() io.ReaderAt {
 	if s.file != nil {
-		return open(s.file, s.size, s.sum)
+		return s.file
 	}
-	return open(blocks(s.memory), s.size, s.sum)
+	return blocks(s.memory)
 }
 
 func (s *Spool) freeMemory() {

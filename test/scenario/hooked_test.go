@@ -105,3 +105,13 @@ func (l *logRecorder) want(t *testing.T, words ...string) {
 		t.Errorf("the log has no line with %q", words)
 	}
 }
+
+// wantNone fails the test if a log line contains any of the given strings.
+func (l *logRecorder) wantNone(t *testing.T, phrases ...string) {
+	t.Helper()
+	for _, phrase := range phrases {
+		if lines := l.lines(phrase); len(lines) > 0 {
+			t.Errorf("unexpected log line: %s", lines[0])
+		}
+	}
+}

@@ -1,6 +1,7 @@
 package scenario
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"math/rand/v2"
@@ -310,8 +311,10 @@ func TestClientCallsAfterSessionExpiry(t *testing.T) {
 
 // A failover and a join happen during calls with large requests.
 func TestLargeMessagesAndStatesSurviveAFailover(t *testing.T) {
+	padding := bytes.Repeat([]byte("state"), 1<<20) // exceeds gRPC's default message limit
 	forEachLevel(t, 1, func(t *testing.T, level understudy.Level, _ int) {
-		c := understudytest.New(t, 3, registerLedger, understudytest.Level(level), understudytest.Logger(verbose))
+		c := understudytest.New(t, 3, registerPadded(t, padding), understudytest.Level(level),
+			understudytest.Logger(verbose))
 		l := &load{t: t, c: c, stop: make(chan struct{})}
 		conns := []string{"client0", "client1"}
 		for i, host := range conns {

@@ -49,7 +49,18 @@ type ReplicateRequest struct {
 	// proves that the backup had not begun a takeover at that time, and renews the primary lease.
 	Echo int64 `protobuf:"varint,12,opt,name=echo,proto3" json:"echo,omitempty"`
 	// The time since that stamp arrived. It is used only to measure the round-trip time.
-	EchoDelayNs   int64 `protobuf:"varint,13,opt,name=echo_delay_ns,json=echoDelayNs,proto3" json:"echo_delay_ns,omitempty"`
+	EchoDelayNs int64 `protobuf:"varint,13,opt,name=echo_delay_ns,json=echoDelayNs,proto3" json:"echo_delay_ns,omitempty"`
+	// The joiner has restored its checkpoint, but has yet to replay the entries that followed it.
+	CatchingUp bool `protobuf:"varint,20,opt,name=catching_up,json=catchingUp,proto3" json:"catching_up,omitempty"`
+	// The last entry that the joiner has spooled together with its message. The primary need not
+	// retain it. This is not an acknowledgement: the spool is neither durable nor part of the log.
+	Received uint64 `protobuf:"varint,21,opt,name=received,proto3" json:"received,omitempty"`
+	// The total size of the spooled messages. It shows progress within a large request.
+	ReceivedBytes uint64 `protobuf:"varint,22,opt,name=received_bytes,json=receivedBytes,proto3" json:"received_bytes,omitempty"`
+	// The service's Snapshot or Restore is running, so the backup executes nothing.
+	Paused bool `protobuf:"varint,23,opt,name=paused,proto3" json:"paused,omitempty"`
+	// The backup requests permission for a routine Snapshot or Restore.
+	WantsPause    bool `protobuf:"varint,24,opt,name=wants_pause,json=wantsPause,proto3" json:"wants_pause,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -173,6 +184,41 @@ func (x *ReplicateRequest) GetEchoDelayNs() int64 {
 		return x.EchoDelayNs
 	}
 	return 0
+}
+
+func (x *ReplicateRequest) GetCatchingUp() bool {
+	if x != nil {
+		return x.CatchingUp
+	}
+	return false
+}
+
+func (x *ReplicateRequest) GetReceived() uint64 {
+	if x != nil {
+		return x.Received
+	}
+	return 0
+}
+
+func (x *ReplicateRequest) GetReceivedBytes() uint64 {
+	if x != nil {
+		return x.ReceivedBytes
+	}
+	return 0
+}
+
+func (x *ReplicateRequest) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
+}
+
+func (x *ReplicateRequest) GetWantsPause() bool {
+	if x != nil {
+		return x.WantsPause
+	}
+	return false
 }
 
 type DetachRequest struct {
@@ -423,7 +469,9 @@ type ReplicateResponse struct {
 	// The primary's reads of the store are failing.
 	StoreUnavailable bool `protobuf:"varint,18,opt,name=store_unavailable,json=storeUnavailable,proto3" json:"store_unavailable,omitempty"`
 	// The primary lease has expired, so replies are blocked.
-	LeaseExpired  bool `protobuf:"varint,19,opt,name=lease_expired,json=leaseExpired,proto3" json:"lease_expired,omitempty"`
+	LeaseExpired bool `protobuf:"varint,19,opt,name=lease_expired,json=leaseExpired,proto3" json:"lease_expired,omitempty"`
+	// The backup may run a routine Snapshot or Restore. One backup at a time has this permission.
+	MayPause      bool `protobuf:"varint,20,opt,name=may_pause,json=mayPause,proto3" json:"may_pause,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -587,6 +635,13 @@ func (x *ReplicateResponse) GetStoreUnavailable() bool {
 func (x *ReplicateResponse) GetLeaseExpired() bool {
 	if x != nil {
 		return x.LeaseExpired
+	}
+	return false
+}
+
+func (x *ReplicateResponse) GetMayPause() bool {
+	if x != nil {
+		return x.MayPause
 	}
 	return false
 }
@@ -1969,6 +2024,7 @@ func (x *FetchLogResponse) GetRecord() []byte {
 
 // FetchCheckpointResponse is a chunk in the format of internal/checkpoint. An empty chunk is a
 // keepalive from a donor that is waiting.
+// An empty message means that the donor is still preparing the next chunk.
 type FetchCheckpointResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Chunk []byte                 `protobuf:"bytes,1,opt,name=chunk,proto3" json:"chunk,omitempty"`
@@ -2777,7 +2833,7 @@ var File_understudy_v1_peer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\n" +
-	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\"\xf4\x03\n" +
+	"\x18understudy/v1/peer.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\x1a\x1aunderstudy/v1/header.proto\"\x91\x05\n" +
 	"\x10ReplicateRequest\x123\n" +
 	"\x05hello\x18\x01 \x01(\v2\x1d.understudy.v1.ReplicateHelloR\x05hello\x12H\n" +
 	"\x0facknowledgement\x18\x02 \x01(\v2\x1e.understudy.v1.AcknowledgementR\x0facknowledgement\x12\x1a\n" +
@@ -2792,7 +2848,14 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	" \x01(\bR\vquarantined\x12\x1c\n" +
 	"\tresyncing\x18\v \x01(\bR\tresyncing\x12\x12\n" +
 	"\x04echo\x18\f \x01(\x03R\x04echo\x12\"\n" +
-	"\recho_delay_ns\x18\r \x01(\x03R\vechoDelayNs\"A\n" +
+	"\recho_delay_ns\x18\r \x01(\x03R\vechoDelayNs\x12\x1f\n" +
+	"\vcatching_up\x18\x14 \x01(\bR\n" +
+	"catchingUp\x12\x1a\n" +
+	"\breceived\x18\x15 \x01(\x04R\breceived\x12%\n" +
+	"\x0ereceived_bytes\x18\x16 \x01(\x04R\rreceivedBytes\x12\x16\n" +
+	"\x06paused\x18\x17 \x01(\bR\x06paused\x12\x1f\n" +
+	"\vwants_pause\x18\x18 \x01(\bR\n" +
+	"wantsPause\"A\n" +
 	"\rDetachRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\"\x80\x04\n" +
@@ -2813,7 +2876,7 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x0echecksums_from\x18\r \x01(\x04R\rchecksumsFrom\x12\x1d\n" +
 	"\n" +
 	"process_id\x18\t \x01(\x06R\tprocessId\x126\n" +
-	"\amethods\x18\x0e \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\"\xb7\x06\n" +
+	"\amethods\x18\x0e \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\"\xd4\x06\n" +
 	"\x11ReplicateResponse\x129\n" +
 	"\awelcome\x18\x01 \x01(\v2\x1f.understudy.v1.ReplicateWelcomeR\awelcome\x12:\n" +
 	"\vepoch_start\x18\x02 \x01(\v2\x19.understudy.v1.EpochStartR\n" +
@@ -2836,7 +2899,8 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\x05stamp\x18\x10 \x01(\x03R\x05stamp\x12\x15\n" +
 	"\x06rtt_ns\x18\x11 \x01(\x03R\x05rttNs\x12+\n" +
 	"\x11store_unavailable\x18\x12 \x01(\bR\x10storeUnavailable\x12#\n" +
-	"\rlease_expired\x18\x13 \x01(\bR\fleaseExpiredB\x0f\n" +
+	"\rlease_expired\x18\x13 \x01(\bR\fleaseExpired\x12\x1b\n" +
+	"\tmay_pause\x18\x14 \x01(\bR\bmayPauseB\x0f\n" +
 	"\r_turn_time_us\"m\n" +
 	"\tChecksums\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\x04R\x05first\x12\x16\n" +

@@ -36,6 +36,8 @@ type Machine struct {
 	streams  *streams
 	origin   ProtocolState       // set by Import
 	reported orderstate.OrderNum // the last entry whose checksum was computed; guarded by the turn
+
+	restoreTime atomic.Int64 // nanoseconds
 }
 
 // New returns a machine that has executed nothing. It charges its buffers to memory.

@@ -45,6 +45,15 @@ type Snapshot struct {
 // Names under which the watchdog reports the service's Restore and Snapshot methods.
 var restoring, snapshotting = "Restore", "Snapshot"
 
+// RestoreTime returns the duration of the latest Restore, or 0.
+func (m *Machine) RestoreTime() time.Duration { return time.Duration(m.restoreTime.Load()) }
+
+// InSnapshotOrRestore reports whether the service's Snapshot or Restore method is running.
+func (m *Machine) InSnapshotOrRestore() bool {
+	name := m.app.Executing()
+	return name == snapshotting || name == restoring
+}
+
 // Snapshot captures the state. protocol must be as of Executed. The caller must hold the turn.
 func (m *Machine) Snapshot(protocol ProtocolState) (*Snapshot, error) {
 	h, err := m.replies.history(protocol)
@@ -156,6 +165,8 @@ func (m *Machine) Restore(secret []byte, executed orderstate.OrderNum, saved Sav
 	m.streams.drain() // the drain-before-restore rule: old handlers must not modify the new state
 	m.streams.reset()
 	m.app.turns.setExecuting(&restoring)
+	began := m.app.clock()
+	defer func() { m.restoreTime.Store(int64(m.app.clock() - began)) }()
 	err := m.app.RunIsolated(context.Background(), restoring, func() error { return m.app.state.Restore(state) })
 	if err != nil {
 		return fmt.Errorf("replica: Restore: %w", err)

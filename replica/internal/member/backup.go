@@ -22,6 +22,7 @@ type backup struct {
 	state      *orderstate.Backup
 	start      *pb.EpochStart // of the acknowledged epoch, once known
 	inSync     bool
+	catchingUp bool          // a joiner is replaying its spool; only the receiving goroutine writes this
 	missing    chan struct{} // capacity 1; signalled when ordered requests are missing
 	penalties  map[orderstate.Session]*fetchPenalty
 	compared   comparison
@@ -31,7 +32,8 @@ type backup struct {
 	primaryClients int  // sessions connected to the primary, as it last reported
 	replaysEarly   bool // the primary is lost, and this backup replays its log to verify it before campaigning
 
-	staleness Staleness // evidence that the recovered journal is outdated
+	lag       time.Duration // as measured when the last replication stream ended
+	staleness Staleness     // evidence that the recovered journal is outdated
 }
 
 func (*backup) public() Role                    { return RoleBackup }
@@ -230,6 +232,10 @@ func (bk *backup) nextRequest(u *Upstream) *pb.ReplicateRequest {
 		Restored: true, Executed: uint64(bk.m.stateOrderNum(bk.m.standby)),
 		LogFull: bk.isFull(), NeedsBarrier: bk.m.blockedSnapshots > 0, NeedsDigests: bk.compared.needsHistory(),
 		Quarantined: bk.m.Quarantined(), Resyncing: bk.m.Quarantine.Pending(),
+		Paused: bk.m.isPaused(), WantsPause: bk.m.Clock() < u.wantsPauseUntil || bk.m.standby.holdsPause(),
+	}
+	if bk.catchingUp {
+		req.CatchingUp, req.Received, req.ReceivedBytes = true, uint64(u.spooled.received), u.spooled.receivedBytes
 	}
 	u.drainSessionChanges(req)
 	if e, k, ok := bk.state.Acknowledgement(); ok {
@@ -255,6 +261,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 	bk.m.suspicion = nil
 	if resp.TurnTimeUs != nil { // set only in the last part of a split message
 		bk.primaryClients = int(min(resp.GetClients(), maxSessions))
+		u.mayPause, u.lag.head = resp.GetMayPause(), max(u.lag.head, orderstate.OrderNum(resp.GetExecuted()))
 	}
 	var ch changes
 	defer func() { bk.m.notify(ch) }() // also after an error, for the changes already made
@@ -294,7 +301,7 @@ func (bk *backup) handleResponse(u *Upstream, resp *pb.ReplicateResponse) error 
 	ch.Changes = ch.Merge(received)
 	ch.Changes = ch.Merge(bk.state.LearnStable(bk.state.Epoch(), orderstate.OrderNum(resp.GetStable())))
 	bk.m.storeChecksums(resp.GetChecksums(), bk.state.Last()+maxLog)
-	if bk.m.standby.update(u, resp) {
+	if !bk.catchingUp && bk.m.standby.update(u, resp) {
 		ch.runnable = true
 	}
 	bk.confirmDetached(resp.GetDetached())

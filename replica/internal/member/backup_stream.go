@@ -34,16 +34,25 @@ type BackupStream struct {
 	snapshotAt time.Duration // when it requested this replica's snapshot; 0 if it has not
 
 	restoredAt   time.Duration       // when the peer first reported a restored state, or 0
-	donor        string              // while joining: the replica that sends the snapshot
 	keptAbove    orderstate.OrderNum // while joining: the log is retained above this entry
 	executed     orderstate.OrderNum // as the peer last reported
 	progressAt   time.Duration       // when executed last advanced or was up to date
-	donatedAt    time.Duration       // when the peer was last seen sending a snapshot, or 0
+	resyncedAt   time.Duration       // when the peer was last seen resynchronising, or 0
 	full         bool                // the peer reports that its log is nearly full
 	ackTarget    orderstate.OrderNum // entry whose acknowledgement checkAckLag is timing, or 0
 	ackTargetAt  time.Duration
 	wantsBarrier bool // open streaming calls block the peer's snapshot
 	resyncing    bool // it has yet to compare or replace its state
+
+	catchingUp    bool // the joiner spools this stream
+	caughtUpAt    time.Duration
+	receivedAt    time.Duration // when the joiner last received more of the log or was up to date
+	receivedBytes uint64
+	pace          pace
+
+	turns    turnTimer // since the peer was last up to date
+	paused   bool      // its Snapshot or Restore is running
+	mayPause bool
 
 	digested     orderstate.OrderNum // last entry whose digest was sent
 	wantsDigests bool                // the peer needs earlier digests to locate a mismatch
@@ -144,16 +153,16 @@ func (pr *Primary) addStream(
 		Build: m.Build, Methods: pr.methodsFor(bs),
 		Incarnation: m.Self.Incarnation}
 	if bs.isJoining() {
-		bs.sent = pr.state.History().CompactedTo() // compaction stops here until the joiner is in-sync
+		bs.sent = pr.state.History().CompactedTo()
 		if tr.hasRetained() {
 			// Start the joiner at the log's end. It may overwrite a failed member's journal, so it
-			// needs every acknowledged write. Unstable entries could also overflow its queue.
+			// needs every acknowledged write.
 			bs.sent = pr.state.Last()
 		}
-		bs.keptAbove = bs.sent
+		bs.keptAbove, bs.catchingUp, bs.receivedAt = bs.sent, !p.stage.isMember(), m.Clock()
+		bs.pace = pace{at: m.Clock(), last: pr.state.Last()}
 		w.RetainedAbove = uint64(bs.keptAbove)
 		w.Donor, w.DonorAddr = tr.donor(hello)
-		bs.donor = w.Donor
 	}
 	if from := orderstate.OrderNum(hello.GetChecksumsFrom()); from > 0 {
 		bs.wantsChecksums, bs.checksummed = true, max(from-1, bs.keptAbove)
@@ -185,6 +194,10 @@ func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error
 		p.stage = max(p.stage, stageRestored)
 	}
 	bs.recordProgress(m.Executor.Executed(), req)
+	bs.recordPause(req.GetPaused(), req.GetWantsPause())
+	if bs.isJoining() {
+		bs.recordReceipt(req)
+	}
 	if p.quarantined != req.GetQuarantined() || bs.resyncing != req.GetResyncing() {
 		p.quarantined, bs.resyncing = req.GetQuarantined(), req.GetResyncing()
 		m.notify(changes{state: true})
@@ -200,15 +213,10 @@ func (bs *BackupStream) Receive(req *pb.ReplicateRequest) (admit bool, err error
 	}
 	p.inEpoch = true
 	if p.stage < stageRequired {
-		if p.stage < stageRestored || k < bs.keptAbove || k > pr.state.Last() {
+		if bs.catchingUp || k < bs.keptAbove || k > pr.state.Last() || pr.Tracker.onProbation(bs) {
 			return false, nil
 		}
-		if pr.Tracker.onProbation(bs) {
-			bs.keptAbove = k // keep compacting the log while the joiner's admission is delayed, or it would fill up
-			m.notify(changes{compactable: true})
-			return false, nil
-		}
-		if bs.lastRecv-bs.restoredAt < bs.Primary.m.Timeouts().Failure() && !pr.Tracker.allAttached(bs) {
+		if bs.lastRecv-bs.caughtUpAt < bs.Primary.m.Timeouts().Failure() && !pr.Tracker.allAttached(bs) {
 			return false, nil // let clients connect to the joiner first, or admitting it would delay their replies
 		}
 		// Require the joiner's acknowledgements before it can be elected (membership order rule).
@@ -229,10 +237,14 @@ func (bs *BackupStream) Ready() <-chan struct{} { return bs.out.wake }
 // parts, which must be sent first.
 func (bs *BackupStream) Next() (parts []*pb.ReplicateResponse, last *pb.ReplicateResponse) {
 	bs.Primary.m.mu.Lock()
+	if bs.catchingUp && bs.peer.stream == bs {
+		bs.fillFromLog()
+	}
 	bs.out.message().Stable = uint64(bs.Primary.state.Stable())
 	last = bs.out.take()
 	last.TurnTimeUs = proto.Uint64(uint64(bs.Primary.m.Executor.TurnTime() / time.Microsecond))
 	last.Clients = uint32(len(bs.Primary.m.clients.bySession))
+	last.MayPause = bs.mayPause
 	last.IsSuccessor = bs.Primary.Handover.to == bs
 	if bs.Primary.served { // send no digests before serving: the primary's own state may still prove wrong
 		bs.sendDigests(bs.Primary.m.Executor.Digests, last)
@@ -306,9 +318,7 @@ func (bs *BackupStream) Close() {
 	m := bs.Primary.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if bs.Primary.Tracker.removeStream(bs) {
-		m.notify(changes{compactable: true})
-	}
+	bs.Primary.Tracker.removeStream(bs)
 }
 
 // AwaitSuccessor waits for a connected joiner if no backup is in-sync. It reports whether this
@@ -376,7 +386,7 @@ const maxStreamReports = 64
 // stream if the queue overflows, so that a slow backup cannot delay calls.
 func (bs *BackupStream) enqueue(bytes int) *pb.ReplicateResponse {
 	bs.out.addSize(bytes)
-	if bs.out.size > bs.maxQueued {
+	if bs.out.size > bs.maxQueued && !bs.catchingUp {
 		bs.out.cancel(errors.New("replica: the backup's send queue is full"))
 	}
 	return bs.out.enqueue()
@@ -390,7 +400,11 @@ func (bs *BackupStream) enqueueRun(sealed *pb.Run) {
 // recordProgress records how far the backup has executed. here is the primary's own position.
 func (bs *BackupStream) recordProgress(here orderstate.OrderNum, req *pb.ReplicateRequest) {
 	k := orderstate.OrderNum(req.GetExecuted())
-	if k > bs.executed || k >= here || req.GetQuarantined() && req.GetResyncing() {
+	bs.turns.observe(bs.lastRecv, here, bs.Primary.state.Last())
+	if k >= bs.Primary.state.Last() {
+		bs.turns.longest = 0
+	}
+	if k > bs.executed || k >= here || bs.paused && !req.GetPaused() || req.GetQuarantined() && req.GetResyncing() {
 		bs.progressAt = bs.lastRecv
 	}
 	bs.executed, bs.full, bs.wantsBarrier = max(bs.executed, k), req.GetLogFull(), req.GetNeedsBarrier()

@@ -46,7 +46,8 @@ type Config struct {
 	Executor       *executor.Machine // runs the service in this incarnation
 	Memory         *budget.Budget    // budget of this incarnation, shared with Executor
 	Methods        method.Manifest
-	HasReadOnly    bool // the service has a read-only method
+	SpoolDir       string // for temporary files; empty means os.TempDir
+	HasReadOnly    bool   // the service has a read-only method
 	Standby        Standby
 	Stats          *Stats
 	Quarantine     *Quarantine // shared by all incarnations

@@ -128,5 +128,5 @@ var (
 
 	errHeartbeatTimeout = errors.New("replica: heartbeat timeout")
 	errDeregistered     = errors.New("replica: member left the group")
-	errPinsLog          = errors.New("replica: the log retained for a joiner reached half of its limit")
+	errPinsLog          = errors.New("replica: a joiner stopped receiving, and the log reached half of its limit")
 )

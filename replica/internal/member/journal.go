@@ -252,7 +252,7 @@ func (m *Member) SetDurable(upTo uint64) {
 		}
 		bk.acknowledgeRange(before.last, now.last)
 	}
-	m.notify(changes{Changes: ch})
+	m.notify(changes{Changes: ch, compactable: true})
 }
 
 // JournalDue returns a channel that is signalled when there is non-urgent data to write. The caller

@@ -19,6 +19,14 @@ const (
 	checkpointReplay    = time.Second      // maximum estimated replay time of a passive backup
 )
 
+// Limits on the service's Snapshot and Restore, whose duration depends on the size of the state.
+const (
+	// PauseTimeout is how long either may run without observable progress before it counts as hung.
+	PauseTimeout = 5 * time.Minute
+	// blockingPauseTimeout replaces PauseTimeout while calls wait, and another replica could serve.
+	blockingPauseTimeout = time.Minute
+)
+
 // Size limits, in addition to Config.Memory.
 const (
 	pendingSourceOrderMax = 64      // unsent order entries that trigger a send at Reflected (FIG. 7)

@@ -96,6 +96,9 @@ func (m *Member) notify(ch changes) {
 	if bk := m.role.asBackup(); bk != nil && (ch.Appended > 0 || ch.Missing) {
 		bk.handleLogGrowth(ch.Changes)
 	}
+	if bk := m.backup(); bk != nil && bk.catchingUp && m.upstream != nil {
+		signal(m.upstream.replayDue)
+	}
 	if ch.Required && pr != nil {
 		pr.broadcastRequired()
 	}
@@ -142,7 +145,7 @@ func (m *Member) compactLog() {
 		bk.state.Compact(executed)
 	}
 	if pr := m.primary(); pr != nil {
-		pr.compactLog(executed)
+		pr.state.Compact(min(executed, pr.Tracker.keptAbove()))
 	}
 	if h := m.role.history(); h != nil {
 		m.compactChecksums(h.CompactedTo())

@@ -230,8 +230,7 @@ func TestLogKeepsMinimumBudgetWhenRepliesFillMemory(t *testing.T) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	pr := m.primary()
-	dropped := false
-	joiner := addBackupStream(m, &peer{id: "joiner", stage: stageEmpty}, func(error) { dropped = true })
+	joiner := addBackupStream(m, &peer{id: "joiner", stage: stageEmpty}, nil)
 	o, _, _ := pr.state.Open(orderstate.Nonce{1}, 1, nil, pr.now())
 	m.executeControl(o)
 	order := func(size int) {
@@ -246,11 +245,11 @@ func TestLogKeepsMinimumBudgetWhenRepliesFillMemory(t *testing.T) {
 	}
 	m.Memory.Replies.Add(memory)
 	order(memory/16 - 1)
-	if dropped || joiner.peer.stream == nil {
-		t.Fatal("joiner was dropped while it pinned less than half of the log's budget")
+	if joiner.pinsLog(2) {
+		t.Fatal("pinsLog = true below half of the log's budget")
 	}
-	if order(1); !dropped {
-		t.Error("joiner was not dropped although it pins half of the log's budget")
+	if order(1); !joiner.pinsLog(2) {
+		t.Error("pinsLog = false at half of the log's budget")
 	}
 }
 

@@ -33,6 +33,10 @@ type standby struct {
 	before      time.Duration       // the part of behind that the next checkpoint covers
 	blockedBy   string              // method whose streaming calls delay the next checkpoint
 	restoreTime time.Duration       // duration of the restore during a takeover
+
+	superseded State         // an older checkpoint that Restore may still be reading
+	refreshing bool          // a warm backup is fetching a checkpoint with permission to pause
+	restoredAt time.Duration // when the latest restore ended
 }
 
 // reset sets the initial checkpoint. state is nil if the service has already restored it.
@@ -59,6 +63,9 @@ func (s *standby) update(u *Upstream, resp *pb.ReplicateResponse) (changed bool)
 
 // isIdle reports whether the backup is passive and not preparing to become primary.
 func (s *standby) isIdle() bool { return s != nil && !s.awake }
+
+// holdsPause reports whether a warm backup still needs its permission to pause.
+func (s *standby) holdsPause() bool { return s != nil && s.refreshing }
 
 func (s *standby) needsRestore() bool { return s != nil && s.state != nil }
 
@@ -96,12 +103,12 @@ func (m *Member) RefreshDue(
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	bk := m.backup()
-	if bk == nil || !bk.state.Started() || s.backlog(bk.state) == 0 || s.awake || s.executing || s.restoring ||
-		s.needsRestore() && m.Standby != Cold {
+	s.refreshing = s.refreshing && s.needsRestore()
+	if bk == nil || !bk.state.Started() || bk.catchingUp || s.backlog(bk.state) == 0 || s.awake || s.executing {
 		return donor, nil, false
 	}
 	urgent := s.isUrgent(bk.state)
-	if !urgent && !(cooledDown && s.isDue(bk.state)) {
+	if !urgent && !(cooledDown && s.isDue(bk.state) && m.beginRoutineRefresh()) {
 		return donor, nil, false
 	}
 	donor, due = m.refreshDonor(avoid)
@@ -110,6 +117,20 @@ func (m *Member) RefreshDue(
 		Group: m.group, Replica: m.Self.Name, Incarnation: m.Self.Incarnation, Epoch: uint64(bk.state.Epoch()),
 		ExecutedAtLeast: uint64(m.stateOrderNum(s)) + 1, WaitForStreams: !urgent,
 	}, due
+}
+
+// beginRoutineRefresh reports whether a refresh that is not urgent may start now. If Restore is
+// slow, warm backups take turns, and spend at most half of their time in it.
+func (m *Member) beginRoutineRefresh() bool {
+	s, took := m.standby, m.Executor.RestoreTime()
+	switch {
+	case s.restoring || s.needsRestore() && m.Standby == Warm:
+		return false
+	case m.Standby == Cold || took <= m.Timeouts().Failure():
+		return true
+	}
+	s.refreshing = m.Clock()-s.restoredAt >= took && m.requestPause()
+	return s.refreshing
 }
 
 // refreshDonor prefers a semi-active backup, because a snapshot blocks calls at the primary.
@@ -159,10 +180,12 @@ func (m *Member) AdoptCheckpoint(ctx context.Context, state State, at orderstate
 	if err != nil {
 		return err
 	}
-	if bk := m.backup(); bk == nil || s.restoring || s.executing || !bk.state.AdoptCheckpoint(at, in) {
+	if bk := m.backup(); bk == nil || s.executing || !bk.state.AdoptCheckpoint(at, in) {
 		return errOutdated
 	}
-	if s.state != nil {
+	if s.restoring && s.superseded == nil { // the log must not grow for as long as Restore takes
+		s.superseded = s.state
+	} else if s.state != nil {
 		_ = s.state.Close()
 	}
 	s.at, s.state, s.since, s.blockedBy = at, state, m.Clock(), ""
@@ -182,6 +205,7 @@ func (m *Member) BeginRestore() (state State, secret []byte) {
 		len(m.taken) > 0 { // left over from a handler that called runtime.Goexit
 		return nil, nil
 	}
+	s.closeSuperseded() // after a failed attempt
 	s.restoring = true
 	return s.state, m.secret
 }
@@ -191,12 +215,23 @@ func (m *Member) EndRestore(took time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	s := m.standby
-	_ = s.state.Close()
-	s.state, s.restoring = nil, false
+	if s.superseded == nil {
+		_ = s.state.Close()
+		s.state = nil
+	}
+	s.closeSuperseded()
+	s.restoring, s.restoredAt = false, m.Clock()
 	if m.backup() == nil {
-		s.restoreTime = took
+		s.restoreTime += took
 	}
 	m.notify(changes{state: true, runnable: true})
+}
+
+func (s *standby) closeSuperseded() {
+	if s.superseded != nil {
+		_ = s.superseded.Close()
+		s.superseded = nil
+	}
 }
 
 // HasLastCopy reports whether no other replica is known to have the state.
@@ -215,6 +250,7 @@ func (m *Member) CloseCheckpoint() {
 	defer m.mu.Unlock()
 	if s := m.standby; s.needsRestore() {
 		_ = s.state.Close()
+		s.closeSuperseded()
 	}
 }
 

@@ -44,6 +44,7 @@ type Primary struct {
 
 	caughtUp     CatchUp             // complete once it is serving
 	stalledAt    orderstate.OrderNum // the last executed entry when the stall timer (stalledSince) was reset
+	paused       bool                // Snapshot or Restore was running at the last check
 	stalledSince time.Duration       // when execution last advanced or no backup was ahead
 
 	// successors holds the one-way calls that wait for a predecessor, by its ID.
@@ -218,19 +219,6 @@ func (pr *Primary) controlTurn(
 	pr.m.settling = true
 	pr.m.notify(changes{Changes: orderstate.Changes{Push: push}})
 	return o, nil
-}
-
-// compactLog drops the entries that are executed, stable and not needed by a joiner. It disconnects
-// the joiners if they pin half of the log.
-func (pr *Primary) compactLog(executed orderstate.OrderNum) {
-	upTo := min(executed, pr.Tracker.keptAbove())
-	h := pr.state.History()
-	halfFull := pr.state.Last()-h.CompactedTo() >= maxLog/2 || h.Logged() >= pr.m.Memory.LogLimit()/2
-	if halfFull && upTo < min(executed, pr.state.Stable()) {
-		pr.Tracker.dropJoiners()
-		upTo = executed
-	}
-	pr.state.Compact(upTo)
 }
 
 // signalDepartures signals Tracker.Departures if a member has deregistered.
@@ -455,10 +443,15 @@ func (pr *Primary) StepDownIfStalled() bool {
 		}
 	}
 	now := pr.m.Clock()
-	if !ahead || pr.m.Executor.Executed() != pr.stalledAt {
+	paused := pr.m.isPaused()
+	if !ahead || pr.m.Executor.Executed() != pr.stalledAt || pr.paused && !paused {
 		pr.stalledAt, pr.stalledSince = pr.m.Executor.Executed(), now
 	}
-	if now-pr.stalledSince <= pr.m.Timeouts().Stall() || pr.state.Stable() < pr.state.Last() {
+	limit := pr.m.Timeouts().Stall()
+	if pr.paused = paused; paused {
+		limit = max(limit, blockingPauseTimeout)
+	}
+	if now-pr.stalledSince <= limit || pr.state.Stable() < pr.state.Last() {
 		return false
 	}
 	pr.m.end(errExecutionStalled)

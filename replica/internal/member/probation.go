@@ -34,5 +34,5 @@ func (e evictions) record(process uint64, now, minProbation time.Duration) time.
 
 // onProbation reports whether a repeatedly evicted joiner must replicate longer before readmission.
 func (tr *Tracker) onProbation(bs *BackupStream) bool {
-	return bs.lastRecv-max(bs.restoredAt, bs.lapsed) < tr.evictions[bs.peer.process].probation && !tr.belowFloor()
+	return bs.lastRecv-max(bs.caughtUpAt, bs.lapsed) < tr.evictions[bs.peer.process].probation && !tr.belowFloor()
 }

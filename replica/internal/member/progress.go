@@ -1,6 +1,7 @@
 package member
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 	"time"
@@ -23,17 +24,21 @@ func (tr *Tracker) checkProgress(bs *BackupStream, now time.Duration) error {
 	if bs.peer.stage == stageEmpty || bs.restoredAt == 0 {
 		return nil
 	}
-	limit := tr.m.Timeouts().Stall()
-	if tr.isDonor(bs) || bs.resyncing {
-		bs.donatedAt = now
+	limit := tr.m.Timeouts().Stall() + bs.turns.longest
+	if bs.resyncing {
+		bs.resyncedAt = now
 	}
-	if bs.donatedAt != 0 && now-bs.donatedAt <= tr.m.Timeouts().Stall() {
-		limit += tr.m.Timeouts().Transfer() // the snapshot paused its execution
+	if bs.paused || bs.catchingUp {
+		limit += PauseTimeout
+	} else if bs.resyncedAt != 0 && now-bs.resyncedAt <= tr.m.Timeouts().Stall() {
+		limit += tr.m.Timeouts().Transfer() // it waited for the primary's snapshot
 	}
 	held, _ := tr.pr.state.Acknowledged(bs.peer.id)
 	switch {
-	case !tr.isPassive(bs) && bs.executed < tr.m.Executor.Executed() && now-bs.progressAt > limit:
+	case (!tr.isPassive(bs) || bs.catchingUp) && bs.executed < tr.m.Executor.Executed() && now-bs.progressAt > limit:
 		return errExecutionStalled
+	case bs.catchingUp: // its backlog is in its spool
+		return nil
 	case bs.full && bs.executed < tr.pr.state.Stable() || held > bs.executed+maxLog:
 		return errBacklogFull
 	}
@@ -60,11 +65,46 @@ func (bs *BackupStream) checkAckLag(pr *Primary, held orderstate.OrderNum, now t
 	return nil
 }
 
-// isDonor reports whether a backup is sending a snapshot to a joiner.
-func (tr *Tracker) isDonor(bs *BackupStream) bool {
-	return tr.peers.contains(func(p *peer) bool {
-		return p.stage == stageEmpty && p.stream != nil && p.stream.donor == bs.peer.member.Name
-	})
+// turnTimer measures the primary's slowest entry. A backup may need as long for the same entry.
+type turnTimer struct {
+	executed orderstate.OrderNum
+	since    time.Duration // when executed last advanced, or the primary was idle
+	longest  time.Duration
+}
+
+func (t *turnTimer) observe(now time.Duration, executed, last orderstate.OrderNum) {
+	if executed != t.executed || executed >= last || t.since == 0 {
+		t.executed, t.since = executed, now
+	}
+	t.longest = max(t.longest, now-t.since)
+}
+
+// spareLastBackup removes a backup from failed if none would remain otherwise, and if its log is
+// full only because it is slow or busy with a checkpoint. New calls then wait until it has space.
+func (tr *Tracker) spareLastBackup(failed []FailedMember, now time.Duration) []FailedMember {
+	var spared *BackupStream
+	if len(failed) > 0 && len(failed) == tr.peers.count(func(p *peer) bool { return p.stage == stageInSync }) {
+		for _, f := range failed {
+			bs := tr.peers[replicaID(f.Member)].stream
+			if errors.Is(f.Cause, errBacklogFull) && bs.isWorking(now) &&
+				(spared == nil || tr.isBetterSuccessor(bs, spared)) {
+				spared = bs
+			}
+		}
+	}
+	if spared != tr.draining {
+		tr.draining = spared
+		tr.m.notify(changes{acked: true})
+	}
+	return slices.DeleteFunc(failed, func(f FailedMember) bool { return spared != nil && f.Member == spared.Member })
+}
+
+// isWorking reports whether a backup with a backlog is expected to reduce it.
+func (bs *BackupStream) isWorking(now time.Duration) bool {
+	if bs.paused || bs.Primary.Tracker.isPassive(bs) {
+		return now-bs.progressAt <= blockingPauseTimeout
+	}
+	return now-bs.progressAt <= bs.Primary.m.Timeouts().Failure()+bs.turns.longest
 }
 
 // CheckMembers returns the unreachable or stalled members to evict. Those needed for MinInSync are
@@ -91,7 +131,7 @@ func (tr *Tracker) CheckMembers(began time.Duration) []FailedMember {
 			}
 		}
 	}
-	failed = tr.applyFloor(failed, now)
+	failed = tr.applyFloor(tr.spareLastBackup(failed, now), now)
 	for _, p := range tr.peers {
 		p.evicting = slices.ContainsFunc(failed, func(f FailedMember) bool { return f.Member == p.member })
 	}
@@ -113,7 +153,10 @@ func (tr *Tracker) DropFailedJoiners() {
 		if p.stage >= stageRequired {
 			limit = tr.m.Timeouts().Failure()
 		}
-		cause := tr.checkProgress(bs, now)
+		cause := cmp.Or(tr.checkProgress(bs, now), tr.checkPace(bs, now))
+		if bs.pinsLog(2) && now-bs.receivedAt > tr.m.Timeouts().Failure() {
+			cause = errPinsLog
+		}
 		if now-bs.lastRecv > limit {
 			cause = errHeartbeatTimeout
 		}

@@ -123,6 +123,9 @@ func (r *Request) classify(ctx context.Context, pr *Primary) (orderstate.Verdict
 		}
 		return orderstate.Fresh, r.checkRead(pr)
 	}
+	if err := r.awaitThrottle(ctx, pr); err != nil {
+		return 0, err
+	}
 	for {
 		v := p.Classify(id, r.AnsweredUpTo)
 		if v != orderstate.Fresh {

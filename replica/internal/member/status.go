@@ -1,6 +1,7 @@
 package member
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -29,6 +30,48 @@ type Status struct {
 	// calls block its next checkpoint.
 	Behind    time.Duration
 	BlockedBy string
+
+	Transfer    *Transfer // nil unless the member is a joiner that is connected to the primary
+	ThrottledBy string    // at the primary: the replica for which new calls are delayed
+}
+
+// Transfer is the progress of a joiner. See replica.TransferStatus.
+type Transfer struct {
+	Phase      TransferPhase
+	SpoolBytes int64
+	Backlog    uint64
+}
+
+// TransferPhase is a step of a state transfer.
+type TransferPhase int
+
+// The phases, in order.
+const (
+	TransferFetching TransferPhase = iota
+	TransferRestoring
+	TransferReplaying
+	TransferAdmitting
+)
+
+func (m *Member) transferStatus() *Transfer {
+	u, bk := m.upstream, m.backup()
+	if u == nil || !u.connected || m.role.wasInSync() {
+		return nil
+	}
+	done := u.spooled.base
+	if bk != nil {
+		done = m.stateOrderNum(m.standby)
+	}
+	t := &Transfer{SpoolBytes: u.spooled.unread, Backlog: uint64(max(u.lag.head, done) - done)}
+	switch {
+	case bk == nil && m.isPaused():
+		t.Phase = TransferRestoring
+	case bk != nil && bk.catchingUp:
+		t.Phase = TransferReplaying
+	case bk != nil:
+		t.Phase = TransferAdmitting
+	}
+	return t
 }
 
 // Status returns the member's current status.
@@ -38,6 +81,7 @@ func (m *Member) Status() Status {
 	s := Status{
 		Role: m.role.public(), Level: m.level(), Protocol: m.protocol(), Primary: m.knownPrimary.Name,
 		Epoch: m.role.epoch(), Stable: m.role.stable(), StoreError: m.storeErr, Joined: m.role.wasInSync(),
+		Transfer: m.transferStatus(),
 	}
 	if h := m.role.history(); h != nil {
 		s.Sessions, s.Ordered = h.OpenSessions(), h.Last()
@@ -50,6 +94,9 @@ func (m *Member) Status() Status {
 		s.Lag = b.behind // it executes nothing until it takes over
 	}
 	if pr := m.primary(); pr != nil {
+		if bs := cmp.Or(pr.Tracker.draining, pr.Tracker.throttle.joiner); bs != nil {
+			s.ThrottledBy = bs.Member.Name
+		}
 		for _, n := range pr.state.History().Sessions() {
 			s.Detached += len(pr.state.DetachedAt(n))
 		}
@@ -71,11 +118,14 @@ func (m *Member) Status() Status {
 func (m *Member) Context() context.Context { return m.ctx }
 
 // AwaitState waits until this replica has a state that clients may attach to. The state of a
-// group that is being recovered does not count.
+// group that is being recovered does not count, nor does that of a joiner with a backlog.
 func (m *Member) AwaitState(ctx context.Context) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.await(ctx, func() bool { return m.role != joining{} && m.role.epoch() != recoveryEpoch })
+	return m.await(ctx, func() bool {
+		bk := m.backup()
+		return m.role != joining{} && m.role.epoch() != recoveryEpoch && (bk == nil || !bk.catchingUp)
+	})
 }
 
 // NotReadyReason returns why it is not yet safe to restart another replica, or "" if this replica
@@ -107,6 +157,10 @@ func (m *Member) NotReadyReason() (waitsFor string, joins bool) {
 			return "it is not connected to the primary", false
 		case m.standby == nil && uint64(m.Executor.Executed()) < m.replay.recovered.Load():
 			return "it is replaying its journal", false
+		case m.upstream.isLagging() && m.isPaused():
+			return "a slow Snapshot or Restore would delay a takeover", false
+		case m.upstream.isLagging():
+			return "its backlog of unexecuted entries would delay a takeover", false
 		}
 	case *Takeover:
 		return "it is the primary but is not serving", false

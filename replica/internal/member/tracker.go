@@ -112,6 +112,9 @@ type Tracker struct {
 	evictions     evictions
 	effectWaiting bool // a handler waits for mayRunEffect
 
+	throttle throttle
+	draining *BackupStream // the last backup, while new calls wait for space in its log
+
 	relayPending bool // RelayDue was signalled since the last SendNull
 	flushPending bool // the next SendNull must flush the journal
 
@@ -134,8 +137,9 @@ func (tr *Tracker) keptAbove() orderstate.OrderNum {
 func (tr *Tracker) sendControl(o orderstate.OrderInfo) {
 	for _, p := range tr.peers {
 		if bs := p.stream; bs != nil {
-			tr.catchUp(bs)
-			tr.sendMessage(bs, o.Message())
+			if tr.catchUp(bs); !bs.catchingUp {
+				tr.sendMessage(bs, o.Message())
+			}
 		}
 	}
 }
@@ -161,7 +165,7 @@ func (tr *Tracker) catchUp(bs *BackupStream) {
 	if !bs.isJoining() {
 		bs.sent = max(bs.sent, tr.pr.state.Stable())
 	}
-	for bs.sent < tr.pr.state.Last() {
+	for !bs.catchingUp && bs.sent < tr.pr.state.Last() { // otherwise the sender calls fillFromLog
 		run := tr.pr.state.Push(bs.sent)
 		if run.Count == 0 {
 			return
@@ -269,14 +273,15 @@ func (tr *Tracker) allAttached(bs *BackupStream) bool {
 	return true
 }
 
-// removeStream unregisters a stream, and reports whether it was still registered.
-func (tr *Tracker) removeStream(bs *BackupStream) bool {
+// removeStream unregisters a stream, if it is still registered.
+func (tr *Tracker) removeStream(bs *BackupStream) {
 	p := bs.peer
 	if p.stream != bs {
-		return false
+		return
 	}
 	p.stream = nil
 	bs.out.drop()
+	tr.stopThrottle(bs)
 	switch {
 	case p.stage.isMember():
 		p.lost = tr.m.Clock()
@@ -286,8 +291,7 @@ func (tr *Tracker) removeStream(bs *BackupStream) bool {
 		delete(tr.peers, p.id)
 		tr.pr.state.DetachAll(p.id)
 	}
-	tr.m.notify(changes{state: true})
-	return true
+	tr.m.notify(changes{compactable: true, state: true})
 }
 
 // remove deletes a peer, takes it out of the required set and closes its stream.
@@ -296,6 +300,7 @@ func (tr *Tracker) remove(p *peer) {
 	if bs := p.stream; bs != nil {
 		p.stream = nil
 		bs.out.cancel(errEvicted)
+		tr.stopThrottle(bs)
 		bs.out.drop()
 	}
 	tr.m.notify(changes{Changes: tr.pr.state.Release(p.id), state: true})
@@ -312,15 +317,6 @@ func (tr *Tracker) UnresolvedEvictions() (members []election.Member) {
 		}
 	}
 	return members
-}
-
-// dropJoiners disconnects all joiners, so that the log can be compacted.
-func (tr *Tracker) dropJoiners() {
-	for _, p := range tr.peers {
-		if bs := p.stream; bs != nil && bs.isJoining() {
-			tr.drop(bs, errPinsLog)
-		}
-	}
 }
 
 // drop closes a joiner's stream and unregisters it immediately, because its sender may be blocked.
@@ -364,7 +360,9 @@ func (tr *Tracker) isLast() bool {
 func (tr *Tracker) hasJoiner() bool {
 	now := tr.m.Clock()
 	return now < tr.pr.leaseExpiry &&
-		tr.peers.contains(func(p *peer) bool { return p.isConnected(now) && (p.stream.isJoining() || p.mayBeEvicted()) })
+		tr.peers.contains(func(p *peer) bool {
+			return p.isConnected(now) && (p.stream.isJoining() || p.mayBeEvicted())
+		})
 }
 
 // wantsBarrier reports whether streaming calls block a backup's snapshot.

@@ -8,37 +8,29 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/budget"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// The test also checks that consecutive heartbeats replace each other in the buffer.
-func TestJoinBufferIsBounded(t *testing.T) {
+// A receipt lets the primary compact its log, but commits nothing and does not admit the joiner.
+func TestReceiptIsNotAnAcknowledgement(t *testing.T) {
 	t.Parallel()
-	buf := joinBuffer{memory: budget.New(memory)}
-	large := &pb.ReplicateResponse{Messages: []*pb.LoggedMessage{{Message: make([]byte, 1<<20)}}}
-	n := 0
-	for ; buf.bytes+1<<20 < memory/2-1<<20; n++ {
-		for stable := range uint64(3) {
-			if err := buf.add(&pb.ReplicateResponse{Stable: stable}); err != nil {
-				t.Fatal(err)
-			}
+	m := newTestPrimary(t)
+	m.seal = wire.NewSeal(make([]byte, secretSize))
+	orderTestCalls(t, m)
+	pr := m.primary()
+	bs := pr.addStream(memberOf("joiner"), &pb.ReplicateHello{Joining: true}, func(error) {})
+	// The first message must end with the entry that opens the session.
+	for _, sent := range []uint64{1, 5} {
+		bs.Next()
+		admit, err := bs.Receive(&pb.ReplicateRequest{Restored: true, CatchingUp: true, Received: 1000,
+			Acknowledgement: &pb.Acknowledgement{Epoch: 1, OrderNum: sent}})
+		if admit || err != nil || uint64(pr.Tracker.keptAbove()) != sent {
+			t.Errorf("Receive = %v, %v, retaining above %d; want false, nil, %d", admit, err, bs.keptAbove, sent)
 		}
-		if err := buf.add(large); err != nil {
-			t.Fatal(err)
+		if held, _ := pr.state.Acknowledged(bs.peer.id); held != 0 || pr.stable() != 0 {
+			t.Errorf("acknowledged %d, stable %d; want 0, 0", held, pr.stable())
 		}
-	}
-	if len(buf.responses) != 2*n || buf.responses[0].GetStable() != 2 {
-		t.Errorf("buffered %d responses, want 2 × %d; the first has stable point %d, want 2", len(buf.responses), n,
-			buf.responses[0].GetStable())
-	}
-	if err := errors.Join(buf.add(large), buf.add(large)); !errors.Is(err, errJoinBufferFull) {
-		t.Errorf("add over the limit = %v, want errJoinBufferFull", err)
-	}
-	kept := buf.memory.Transfer.Bytes()
-	if buf.drop(); kept < memory/2 || buf.memory.Used() != 0 {
-		t.Errorf("accounted %d bytes before drop and %d after, want half of the memory and 0", kept, buf.memory.Used())
 	}
 }
 

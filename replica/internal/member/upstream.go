@@ -6,10 +6,8 @@ import (
 	"slices"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/budget"
+	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -30,6 +28,12 @@ type Upstream struct {
 	incoming  messageAssembler
 	turnTime  time.Duration // the primary's cumulative execution time
 
+	lag             lagMeter
+	spooled         spoolProgress
+	replayDue       chan struct{} // capacity 1
+	wantsPauseUntil time.Duration // see requestPause
+	mayPause        bool
+
 	due    chan struct{}       // capacity 1; signalled when an acknowledgement is due
 	acked  orderstate.OrderNum // last acknowledgement sent
 	asked  orderstate.OrderNum // the primary wants immediate acknowledgements up to this entry
@@ -37,8 +41,8 @@ type Upstream struct {
 	detach map[orderstate.Session]uint64 // unsent detach requests: the request number for each session
 
 	// Owned by the receiving goroutine.
-	backup *backup // nil while a joiner has no state
-	buffer joinBuffer
+	backup *backup           // nil while a joiner has no state
+	spool  *checkpoint.Queue // the messages that a joiner has yet to apply
 
 	// Owned by the fetching goroutine.
 	missingSince map[orderstate.MessageID]time.Duration
@@ -47,8 +51,9 @@ type Upstream struct {
 
 func newUpstream(m *Member, cancelStream context.CancelCauseFunc) *Upstream {
 	return &Upstream{
-		m: m, backup: m.backup(), buffer: joinBuffer{memory: m.Memory}, cancel: cancelStream, lastRecv: m.Clock(),
-		due: make(chan struct{}, 1), attach: map[orderstate.Session]bool{}, detach: map[orderstate.Session]uint64{},
+		m: m, backup: m.backup(), replayDue: make(chan struct{}, 1), cancel: cancelStream, lastRecv: m.Clock(),
+		spool: checkpoint.NewQueue(m.SpoolDir, min(m.Memory.Limit()/16, 16<<20), &m.Memory.Transfer),
+		due:   make(chan struct{}, 1), attach: map[orderstate.Session]bool{}, detach: map[orderstate.Session]uint64{},
 	}
 }
 
@@ -66,6 +71,9 @@ func (m *Member) NewUpstream(cancelStream context.CancelCauseFunc) (*Upstream, e
 	bk := m.backup()
 	m.upstream = newUpstream(m, cancelStream)
 	m.upstream.Primary = r
+	if bk != nil {
+		m.upstream.lag.lag = bk.lag
+	}
 	m.upstream.Hello = &pb.ReplicateHello{
 		Group: m.view.Group.ID, Replica: m.Self.Name, Incarnation: m.Self.Incarnation,
 		Epoch: uint64(m.role.epoch()), Joining: bk == nil || !bk.inSync, Versions: m.Versions,
@@ -86,16 +94,17 @@ func (u *Upstream) ReportSessions() {
 
 // Close unregisters the stream after it has ended.
 func (u *Upstream) Close() {
+	_ = u.spool.Close() // its contents are no longer needed
 	u.m.mu.Lock()
 	defer u.m.mu.Unlock()
 	if bk := u.m.backup(); bk != nil {
 		bk.reportUnlocated()
+		bk.lag = u.lag.lag
 		if bk.resync != nil {
 			bk.resync.cancel(errResyncInterrupted)
 		}
 	}
 	u.m.upstream = nil
-	u.buffer.drop()
 }
 
 // TimedOut reports whether the primary's heartbeat has timed out. A joiner has a longer timeout
@@ -110,18 +119,18 @@ func (u *Upstream) TimedOut() bool {
 	return u.m.Clock()-u.lastRecv > limit
 }
 
-// Receive processes a message from the primary. A joiner buffers it until it has a state.
+// Receive processes a message from the primary. A joiner spools it until it has caught up.
 func (u *Upstream) Receive(resp *pb.ReplicateResponse) error {
-	if u.backup != nil {
+	if u.backup != nil && !u.backup.catchingUp {
 		return u.backup.handleResponse(u, resp)
 	}
-	u.m.mu.Lock()
-	u.recordRecv(u.m.Clock())
-	u.m.mu.Unlock()
-	return u.buffer.add(resp)
+	if err := u.appendToSpool(resp); err != nil {
+		return err
+	}
+	return u.ReplaySpool()
 }
 
-// Join turns a joiner into a backup and applies the buffered messages. state is the unrestored
+// Join turns a joiner into a backup and starts replaying the spool. state is the unrestored
 // checkpoint of a passive backup, and nil otherwise.
 func (u *Upstream) Join(
 	b *orderstate.Backup, state State, absent map[orderstate.Session]time.Duration, w *pb.ReplicateWelcome,
@@ -136,7 +145,7 @@ func (u *Upstream) Join(
 	}
 	m.group, m.secret, m.seal = w.GetGroup(), w.GetSecret(), wire.NewSeal(w.GetSecret())
 	m.ObserveStoreVersion(w.GetStoreVersion())
-	m.role = u.backup
+	m.role, u.backup.catchingUp, u.lag.lag = u.backup, true, unknownLag
 	if b.Last() == b.History().CompactedTo() { // the state is a checkpoint, without entries from a journal
 		m.resetChecksums(b.History(), b.Epoch())
 	}
@@ -147,14 +156,8 @@ func (u *Upstream) Join(
 	m.standby.reset(b.History().CompactedTo(), state)
 	m.notify(changes{state: true})
 	m.mu.Unlock()
-	for _, resp := range u.buffer.responses {
-		if err := u.backup.handleResponse(u, resp); err != nil {
-			return err
-		}
-	}
-	u.buffer.drop()
-	u.scheduleAck()
-	return nil
+	defer u.scheduleAck()
+	return u.ReplaySpool()
 }
 
 // Due returns a channel that is signalled when a message is due before the next heartbeat.
@@ -166,7 +169,7 @@ func (u *Upstream) Next() *pb.ReplicateRequest {
 	defer u.m.mu.Unlock()
 	switch role := u.m.role.(type) {
 	case joining:
-		return &pb.ReplicateRequest{}
+		return &pb.ReplicateRequest{Received: uint64(u.spooled.received), ReceivedBytes: u.spooled.receivedBytes}
 	case *backup:
 		return role.nextRequest(u)
 	}
@@ -181,6 +184,7 @@ func (u *Upstream) Tick() {
 	if bk := u.m.backup(); bk != nil {
 		bk.closeStalledStreams()
 		bk.expirePenalties()
+		u.measureLag(bk)
 		bk.resync.abortIfBacklogged()
 	}
 }
@@ -224,41 +228,6 @@ func (u *Upstream) AwaitLate(ctx context.Context) ([]orderstate.MessageID, error
 	}
 	return late, nil
 }
-
-// joinBuffer holds the primary's messages while a joiner restores its snapshot. It may use half of
-// the memory limit, like the log that the primary retains for the joiner.
-type joinBuffer struct {
-	memory    *budget.Budget
-	responses []*pb.ReplicateResponse
-	bytes     int
-	heartbeat bool // the last response is only a heartbeat
-}
-
-func (b *joinBuffer) drop() {
-	b.memory.Transfer.Add(-b.bytes)
-	*b = joinBuffer{memory: b.memory}
-}
-
-func (b *joinBuffer) add(resp *pb.ReplicateResponse) error {
-	heartbeat := resp.GetWelcome() == nil && resp.GetEpochStart() == nil && !resp.GetInSync() &&
-		len(resp.GetSourceOrderInfo())+len(resp.GetMessages())+len(resp.GetDetached())+
-			len(resp.GetOpenStreams()) == 0 && resp.GetChecksums() == nil
-	if heartbeat && b.heartbeat { // a heartbeat supersedes the previous one
-		b.responses[len(b.responses)-1] = resp
-		return nil
-	}
-	b.heartbeat = heartbeat
-	b.responses = append(b.responses, resp)
-	size := proto.Size(resp)
-	b.bytes += size
-	b.memory.Transfer.Add(size)
-	if b.bytes > b.memory.Limit()/2 {
-		return errJoinBufferFull
-	}
-	return nil
-}
-
-var errJoinBufferFull = errors.New("replica: join buffer overflowed while the snapshot was being restored")
 
 // UpdateInSync updates and returns this backup's in-sync status from a view of the store. The
 // primary may have added the backup and failed before notifying it.

@@ -249,6 +249,10 @@ func (in *incarnation) readJoining(ctx context.Context, stream upstream, u *memb
 				return err
 			}
 			in.spawn(func() { in.fetchLoop(ctx, u) })
+		case <-u.ReplayDue():
+			if err := u.ReplaySpool(); err != nil {
+				return err
+			}
 		case err := <-failed:
 			return err
 		case <-transfer.Done(): // also covers a closed stream, which the receiver may not report

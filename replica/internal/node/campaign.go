@@ -109,14 +109,15 @@ func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionR
 	return nil, in.pauseBeforeRetry(epoch, nil)
 }
 
-// yieldToActiveBackup delays a passive backup's campaign if there is a semi-active backup, which
-// can take over faster. It reports whether a new epoch began within the heartbeat timeout.
+// yieldToActiveBackup delays the campaign of a passive or lagging backup if another, semi-active
+// backup may take over faster. It reports whether a new epoch began within the heartbeat timeout.
 func (in *incarnation) yieldToActiveBackup(view election.State) bool {
-	if in.n.config.Standby == member.SemiActive {
+	if in.n.config.Standby == member.SemiActive && !in.m.IsLagging() {
 		return false
 	}
 	for _, other := range view.InSync {
-		if r, ok := view.Replica(other.Name); ok && r.Member == other && !r.Passive && other != view.Primary {
+		if r, ok := view.Replica(other.Name); ok && r.Member == other && !r.Passive && other != view.Primary &&
+			other != in.self {
 			ctx, cancel := context.WithTimeout(in.ctx, in.m.Timeouts().Failure())
 			defer cancel()
 			return in.m.AwaitEpoch(ctx, orderstate.Epoch(view.Epoch)+1)

@@ -101,12 +101,14 @@ func (in *incarnation) checkpointLoop() {
 			return
 		}
 		at, due := in.m.CheckpointDue()
+		full := false
 		if now := in.n.clock(); now >= nextFullCheck && in.isDiskFull() {
 			in.log.Warn("journal disk is full; writing a checkpoint to free space")
-			due, nextFullCheck = true, now+time.Second
+			full, nextFullCheck = true, now+time.Second
 		}
 		began := in.n.clock()
-		if !age.expired(began, in.m.HasLog()) && !due {
+		due = age.expired(began, in.m.HasLog()) || due
+		if !full && !(due && in.m.RequestCheckpoint()) {
 			continue
 		}
 		if err := in.writeCheckpoint(at); err != nil && in.ctx.Err() == nil {

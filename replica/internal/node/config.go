@@ -110,7 +110,6 @@ const (
 	lazyUpdateInterval  = 250 * time.Millisecond // between progress updates to each client
 	lazyUpdateShards    = 10                     // spreads those updates over the interval
 	slowTurnThreshold   = time.Second            // the watchdog logs handlers that run longer
-	restoreStallTimeout = 30 * time.Second       // fails a Restore that neither reads nor returns
 	maxBackoffDoublings = 8                      // caps the rejoin backoff at 12.8 s
 	joinErrorThreshold  = 5                      // failed joins before logging at Error instead of Warn
 )

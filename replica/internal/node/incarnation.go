@@ -37,6 +37,8 @@ type incarnation struct {
 	recoveredFrom uint64
 	peers         *peers
 
+	fetchedBytes atomic.Int64 // total size of the checkpoint chunks received
+
 	storeReads gapDetector // used while the replica is primary
 	recovering atomic.Bool // the journal of WithRecoverFrom is being replayed
 }
@@ -58,8 +60,8 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 		CheckCompatible: n.config.checkCompatible,
 		Clock:           n.clock, Wall: n.wall, Log: in.log, Store: n.store, Executor: in.machine, Memory: memory,
 		HasReadOnly: n.app.HasReadOnly(), Stats: &n.stats, Journal: n.config.Journal,
-		AcceptDataLoss: n.config.AcceptDataLoss,
-		Standby:        n.config.Standby, Quarantine: &n.quarantine, Stateless: n.config.Stateless,
+		AcceptDataLoss: n.config.AcceptDataLoss, SpoolDir: n.config.SpoolDir,
+		Standby: n.config.Standby, Quarantine: &n.quarantine, Stateless: n.config.Stateless,
 	})
 	in.guard = &poisonGuard{in: in, history: n.crashes}
 	in.machine.SetGuard(in.guard)

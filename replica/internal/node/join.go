@@ -97,7 +97,7 @@ func (in *incarnation) restore(
 		return context.Cause(ctx)
 	}
 	defer in.machine.ReleaseTurn()
-	timer.setTimeout(restoreStallTimeout, &errRestoreStalled)
+	timer.setTimeout(member.PauseTimeout, &errRestoreStalled)
 	return in.machine.Restore(secret, executed, saved, progressReader{ctx, snapshot.State(), timer})
 }
 
@@ -129,57 +129,13 @@ func (in *incarnation) fetchCheckpoint(
 		if method := resp.GetBlockingMethod(); method != "" {
 			err = onBlocked(method)
 		} else {
+			in.fetchedBytes.Add(int64(len(resp.GetChunk())))
 			_, err = into.Write(resp.GetChunk())
 		}
 		if err != nil {
 			return nil, err
 		}
 	}
-}
-
-// sendCheckpoint is the donor's side of fetchCheckpoint.
-func sendCheckpoint(
-	ctx context.Context, donor *member.Member, req *pb.FetchCheckpointRequest,
-	stream grpc.ServerStreamingServer[pb.FetchCheckpointResponse], timer *stallTimer,
-) error {
-	snapshot, err := donor.Snapshot(ctx, req, func(method string) error {
-		timer.reset()
-		return stream.Send(&pb.FetchCheckpointResponse{BlockingMethod: method}) // keeps the receiver waiting
-	})
-	if err != nil {
-		return err
-	}
-	w := &chunkSender{ctx, stream, timer, nil}
-	err = snapshot.Write(w)
-	if err != nil && w.err == nil {
-		err = status.Errorf(codes.Internal, "understudy: writing the snapshot: %v", err)
-	}
-	if err == nil {
-		err = donor.ConfirmDonation(ctx, snapshot)
-	}
-	return err
-}
-
-// chunkSender sends each write as a checkpoint chunk, and records the last error.
-type chunkSender struct {
-	ctx    context.Context
-	stream grpc.ServerStreamingServer[pb.FetchCheckpointResponse]
-	timer  *stallTimer
-	err    error
-}
-
-// Write implements io.Writer.
-func (w *chunkSender) Write(b []byte) (int, error) {
-	if w.err = context.Cause(w.ctx); w.err == nil {
-		// b needs no copy: Send encodes it before returning, and the peer server has no stats
-		// handler that could read it later.
-		w.err = w.stream.Send(&pb.FetchCheckpointResponse{Chunk: b})
-		w.timer.reset()
-	}
-	if w.err != nil {
-		return 0, w.err
-	}
-	return len(b), nil
 }
 
 // joinState is the state that a joiner has obtained from a donor or from its journal.

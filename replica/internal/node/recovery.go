@@ -147,7 +147,7 @@ func (in *incarnation) restoreJournal(
 	}
 	from := state.State()
 	if timer != nil {
-		timer.setTimeout(restoreStallTimeout, &errRestoreStalled)
+		timer.setTimeout(member.PauseTimeout, &errRestoreStalled)
 		from = progressReader{ctx, from, timer}
 	}
 	if err := in.machine.AcquireTurn(ctx); err != nil {

@@ -18,6 +18,7 @@ type Status struct {
 	member.Status
 	NotReadyReason, JoinFailure, Quarantine string
 	Executed                                orderstate.OrderNum
+	FetchedBytes                            int64
 	Stats                                   *member.Stats
 	Memory                                  *budget.Budget
 	LastFailover                            Failover
@@ -51,6 +52,7 @@ func (n *Node) Status() Status {
 		s.Role, s.Memory = member.RoleJoining, budget.New(n.config.MemoryLimit)
 	} else {
 		s.Status, s.Executed, s.Memory = in.m.Status(), in.machine.Executed(), in.memory
+		s.FetchedBytes = in.fetchedBytes.Load()
 		s.Ordered = max(s.Ordered, s.Executed) // Executed was read later
 		if e := in.guard.delayed.Load(); e != nil {
 			s.Poison = *e

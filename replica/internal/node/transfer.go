@@ -52,7 +52,7 @@ func (timer *stallTimer) setTimeout(limit time.Duration, cause *error) {
 
 var (
 	errStalled        = errors.New("replica: state transfer stalled")
-	errRestoreStalled = fmt.Errorf("replica: Restore has neither read nor returned for %v", restoreStallTimeout)
+	errRestoreStalled = fmt.Errorf("replica: Restore has neither read nor returned for %v", member.PauseTimeout)
 	errRestoreBlocked = errors.New("replica: Restore is blocked by a handler that has not returned")
 )
 

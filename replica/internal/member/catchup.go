@@ -1,0 +1,212 @@
+package member
+
+import (
+	"math"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// A joiner appends the primary's messages to a spool, and the primary compacts the entries that the
+// joiner has received. Neither side's memory therefore depends on the duration of the transfer.
+// Once the joiner has a state, it moves messages from the spool to its log as fast as it executes
+// them. It accepts clients, and its acknowledgements count, only after it has caught up.
+
+// spoolBatch limits how many spooled messages a joiner applies before it reads its stream again.
+const spoolBatch = 16
+
+// spoolProgress describes what a joiner has spooled.
+type spoolProgress struct {
+	base          orderstate.OrderNum // the spool starts after this entry
+	received      orderstate.OrderNum // the last entry
+	receivedBytes uint64              // total size of the requests
+	unread        int64               // bytes
+}
+
+// appendToSpool spools a message and schedules its receipt.
+func (u *Upstream) appendToSpool(resp *pb.ReplicateResponse) error {
+	resp.Stamp = 0 // a delayed echo would distort the round-trip time
+	record, err := proto.Marshal(resp)
+	if err == nil {
+		err = u.spool.Push(record)
+	}
+	if err != nil {
+		return err
+	}
+	u.m.mu.Lock()
+	defer u.m.mu.Unlock()
+	u.recordRecv(u.m.Clock())
+	u.spooled.unread = u.spool.Size()
+	u.lag.head = max(u.lag.head, orderstate.OrderNum(resp.GetExecuted()))
+	if w := resp.GetWelcome(); w != nil {
+		u.spooled.base = orderstate.OrderNum(w.GetRetainedAbove())
+	}
+	for _, m := range resp.GetMessages() {
+		u.spooled.receivedBytes += uint64(len(m.GetMessage()))
+	}
+	for _, run := range resp.GetSourceOrderInfo() { // requests precede their order entries
+		u.spooled.received = orderstate.OrderNum(run.GetFirst() + uint64(run.GetCount()) - 1)
+		u.scheduleAck()
+	}
+	return nil
+}
+
+// ReplayDue returns a channel that is signalled when ReplaySpool may be able to continue.
+func (u *Upstream) ReplayDue() <-chan struct{} { return u.replayDue }
+
+// ReplaySpool applies a batch of spooled messages if the log has space for them. Only the receiving
+// goroutine may call it.
+func (u *Upstream) ReplaySpool() error {
+	for n := 0; n < spoolBatch && u.backup != nil && u.advanceCatchUp(); n++ {
+		record, err := u.spool.Pop()
+		if err != nil {
+			return err
+		}
+		resp := new(pb.ReplicateResponse)
+		if err := proto.Unmarshal(record, resp); err != nil {
+			return err
+		}
+		if err := u.backup.handleResponse(u, resp); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// advanceCatchUp reports whether the next spooled message may be applied. It ends the catch-up once
+// the spool is empty and the remaining backlog is short.
+func (u *Upstream) advanceCatchUp() bool {
+	bk, m := u.backup, u.m
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	u.spooled.unread = u.spool.Size()
+	u.measureLag(bk)
+	switch {
+	case !bk.catchingUp:
+	case u.spooled.unread == 0:
+		if !u.isLagging() {
+			bk.catchingUp = false
+			u.scheduleAck()
+			m.notify(changes{state: true})
+		}
+	case bk.hasLogSpace():
+		return true
+	case m.standby.isIdle():
+		// A passive joiner must execute a backlog that does not fit in its log. It cannot adopt a
+		// newer checkpoint, because that requires the log to reach the checkpoint first.
+		m.standby.awake = true
+		m.notify(changes{runnable: true})
+	}
+	return false
+}
+
+// hasLogSpace reports whether a joiner's log is less than half full, or can shrink only after
+// further messages from the primary.
+func (bk *backup) hasLogSpace() bool {
+	h := bk.history()
+	return !bk.m.logExceeds(h, 2) || h.CompactedTo() >= bk.stable() || bk.m.awaitsEffect
+}
+
+// logExceeds reports whether the log has reached 1/divisor of its limit in entries or in bytes.
+func (cm *common) logExceeds(h *orderstate.History, divisor int) bool {
+	return int(h.Last()-h.CompactedTo()) >= maxLog/divisor || h.Logged() >= cm.Memory.LogLimit()/divisor
+}
+
+// lagMeter estimates how long a backup needs for its backlog. It measures rounds, as in section
+// 4.2.1 of the Raft dissertation: a round ends when the backup reaches the entry that the primary
+// had executed at the start of the round.
+type lagMeter struct {
+	head   orderstate.OrderNum // the last entry that the primary is known to have executed
+	target orderstate.OrderNum // ends the current round; 0 before the first one
+	began  time.Duration
+	lag    time.Duration // the longer of the previous round and the current one
+}
+
+func (l *lagMeter) observe(now time.Duration, done orderstate.OrderNum) {
+	switch {
+	case done >= l.head:
+		l.target, l.began, l.lag = l.head, now, 0
+	case l.target == 0:
+		l.target, l.began = l.head, now
+	case done >= l.target:
+		l.target, l.began, l.lag = l.head, now, now-l.began
+	default:
+		l.lag = max(l.lag, now-l.began)
+	}
+}
+
+// unknownLag is a joiner's lag until it has completed a round.
+const unknownLag = time.Duration(math.MaxInt64)
+
+// IsLagging reports whether this backup had a long backlog when it was last connected.
+func (m *Member) IsLagging() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	bk := m.backup()
+	return bk != nil && bk.lag > m.Timeouts().Failure()
+}
+
+func (u *Upstream) measureLag(bk *backup) {
+	done := u.m.Executor.Executed()
+	if u.m.standby.isIdle() && !u.m.isPaused() {
+		done = bk.state.Last()
+	}
+	if u.connected {
+		u.lag.observe(u.m.Clock(), done)
+	}
+}
+
+// isLagging reports whether the backlog would delay a takeover by more than the failure timeout.
+func (u *Upstream) isLagging() bool { return u.lag.lag > u.m.Timeouts().Failure() }
+
+// fillFromLog queues about one chunk of the log for a joiner that is catching up. The sender calls
+// it for each message, so a slow joiner cannot overflow its queue.
+func (bs *BackupStream) fillFromLog() {
+	pr := bs.Primary
+	h := pr.history()
+	run := orderstate.Run{Envelope: orderstate.Envelope{Epoch: pr.Epoch, EpochFirst: pr.state.First()}}
+	for _, o := range h.Above(max(bs.sent, h.CompactedTo())) {
+		run.Entries, bs.sent = append(run.Entries, o.OrderInfo), o.OrderNum
+		pr.Tracker.sendMessage(bs, o.Message())
+		// A backup discards a request that arrives before the entry that opens its session, and
+		// this joiner could not fetch it again.
+		if o.Kind == orderstate.Open || len(run.Entries) == wire.MaxRun || bs.out.size >= wire.ChunkSize {
+			break
+		}
+	}
+	if len(run.Entries) > 0 {
+		run.First, run.Count = run.Entries[0].OrderNum, len(run.Entries)
+		bs.enqueueRun(wire.RunToProto(pr.m.seal.Close(run), false)) // also schedules the next message
+	}
+}
+
+// recordReceipt releases the part of the log that a joiner no longer needs. A receipt is not an
+// acknowledgement, and never advances the stable point.
+func (bs *BackupStream) recordReceipt(req *pb.ReplicateRequest) {
+	k := req.GetReceived()
+	if bs.catchingUp && req.GetRestored() && !req.GetCatchingUp() {
+		bs.catchingUp, bs.caughtUpAt = false, bs.lastRecv
+		bs.Primary.Tracker.stopThrottle(bs)
+		bs.Primary.Tracker.catchUp(bs)
+	}
+	if !bs.catchingUp {
+		k = req.GetAcknowledgement().GetOrderNum()
+	}
+	kept := max(bs.keptAbove, min(orderstate.OrderNum(k), bs.sent))
+	if kept > bs.keptAbove || kept == bs.sent || req.GetReceivedBytes() > bs.receivedBytes {
+		bs.receivedAt = bs.lastRecv
+	}
+	bs.keptAbove, bs.receivedBytes = kept, req.GetReceivedBytes()
+	bs.Primary.m.notify(changes{compactable: true, acked: true})
+}
+
+// pinsLog reports whether the log has reached 1/divisor of its limit while this joiner prevents
+// compaction.
+func (bs *BackupStream) pinsLog(divisor int) bool {
+	pr := bs.Primary
+	return bs.keptAbove < min(pr.m.Executor.Executed(), pr.stable()) && pr.m.logExceeds(pr.history(), divisor)
+}

@@ -1,0 +1,45 @@
+package member
+
+// A backup executes nothing while the service's Snapshot or Restore runs, and cannot take over
+// promptly. All backups see the same log and would start routine checkpoints together, so the
+// primary permits one such pause at a time. Safety does not depend on the permission.
+
+// isPaused reports whether the service's Snapshot or Restore is running.
+func (cm *common) isPaused() bool { return cm.Executor.InSnapshotOrRestore() }
+
+// RequestCheckpoint reports whether this replica may call Snapshot for a routine journal checkpoint
+// now. If not, the caller must try again after PollInterval.
+func (m *Member) RequestCheckpoint() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	w := &m.writer
+	overdue := w.logged >= m.Memory.Limit()/8*3 || w.written.last >= w.checkpointAt+journalCheckpointTurns/2*3
+	return overdue || m.standby != nil || m.requestPause()
+}
+
+// requestPause requests the primary's permission to pause, and reports whether it has been granted.
+// The request expires unless it is repeated or the pause begins.
+func (m *Member) requestPause() bool {
+	bk, u, now := m.backup(), m.upstream, m.Clock()
+	if bk == nil || !bk.inSync || !u.isConnected(now) {
+		return true
+	}
+	u.wantsPauseUntil = now + 2*PollInterval
+	u.scheduleAck()
+	return u.mayPause
+}
+
+// recordPause records whether a backup has paused or wants to, and grants the permission if no
+// other backup has it or has paused without it.
+func (bs *BackupStream) recordPause(paused, wanted bool) {
+	bs.paused = paused
+	isOther := func(p *peer) bool {
+		return p != bs.peer && p.stage == stageInSync && p.stream != nil && (p.stream.mayPause || p.stream.paused)
+	}
+	if !wanted {
+		bs.mayPause = false
+	} else if !bs.mayPause && !bs.Primary.Tracker.peers.contains(isOther) {
+		bs.mayPause = true
+		signal(bs.out.wake)
+	}
+}
