@@ -18,12 +18,13 @@ import (
 type group struct {
 	etcd     *memory.Store
 	register func(grpc.ServiceRegistrar)
+	streams  replica.Option
 }
 
 // join starts a replica and waits until it is ready.
 func (g group) join(name string) (stopReplica func()) {
 	ctx := context.Background()
-	r, err := replica.New(ctx, "etcd:///example", replica.Stateless(), replica.WithName(name),
+	r, err := replica.New(ctx, "etcd:///example", replica.Stateless(), replica.WithName(name), g.streams,
 		replica.WithElection(g.etcd.Client("example")))
 	must(err)
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)
@@ -48,7 +49,7 @@ func (g group) dial() *grpc.ClientConn {
 
 // serve runs a group of one replica.
 func serve(s *service) (client testpb.TestServiceClient, stop func()) {
-	g := group{memory.NewStore(), s.register}
+	g := group{memory.NewStore(), s.register, pingStreams}
 	stopReplica, conn := g.join("alone"), g.dial()
 	return testpb.NewTestServiceClient(conn), func() {
 		must(conn.Close())
@@ -95,3 +96,7 @@ func must(err error) {
 		panic(err)
 	}
 }
+
+// pingStreams declares the streaming methods of the example service.
+var pingStreams = replica.WithOrdered(testpb.TestService_PingList_FullMethodName,
+	testpb.TestService_PingStream_FullMethodName, testpb.TestService_PingClientStream_FullMethodName)

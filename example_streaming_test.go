@@ -15,6 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election/memory"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/replica"
 )
 
 // A streaming handler waits for messages that unary calls add to the state.
@@ -124,7 +125,7 @@ func ExampleStreamState() {
 			received.Counter++
 		}
 	}}
-	g := group{memory.NewStore(), s.register}
+	g := group{memory.NewStore(), s.register, pingStreams}
 	stopReplica := g.join("first")
 	conn := g.dial()
 	defer conn.Close()
@@ -215,7 +216,8 @@ func ExampleLastDelivered() {
 			}
 			return nil
 		}).ReadOnly())
-	g := group{memory.NewStore(), func(to grpc.ServiceRegistrar) { to.RegisterService(&countdown, struct{}{}) }}
+	g := group{memory.NewStore(), func(to grpc.ServiceRegistrar) { to.RegisterService(&countdown, struct{}{}) },
+		replica.WithReadOnly("/example.Countdown/Count")}
 	stopReplica := g.join("first")
 	defer g.join("second")()
 	conn := g.dial()

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/bench/counter"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
@@ -209,6 +210,7 @@ func newReplica(cfg serverConfig, replicaMode mode, app *adder, m *meter) (serve
 		replica.WithLevel(replicaMode.level),
 		replica.WithPeerListener(m.listenPeers(peers), nil, nil), replica.WithPeerDialer(m.dialPeer),
 		replica.WithMultiplexing(),
+		replica.WithOrdered(counter.Streams_AddEach_FullMethodName, counter.Streams_Repeat_FullMethodName),
 		replica.WithLogger(slog.New(slog.NewTextHandler(logged, nil))), replica.WithFailoverHook(onFailover)}
 	if replicaMode.passive {
 		options = append(options, replica.WithPassive(replica.Warm))

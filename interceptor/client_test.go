@@ -8,6 +8,7 @@ import (
 	"github.com/grpc-ecosystem/go-grpc-middleware/v2/testing/testpb"
 	"google.golang.org/grpc"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -19,7 +20,7 @@ func TestFanOutDisablesRelay(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			c := understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 				v := new(visits)
-				testpb.RegisterTestServiceServer(s, v)
+				testpb.RegisterTestServiceServer(testservice.UnaryOnly(s), v)
 				return v
 			}, understudytest.ClientOptions(opts...))
 			client := testpb.NewTestServiceClient(c.Dial("client"))

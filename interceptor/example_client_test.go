@@ -67,7 +67,8 @@ func ExampleStreamClientInterceptor() {
 
 // servePings starts a group of one replica.
 func servePings(ctx context.Context, store *memory.Store) (stop func()) {
-	r, err := replica.New(ctx, "etcd:///pings", replica.Stateless(), replica.WithElection(store.Client("pings")))
+	r, err := replica.New(ctx, "etcd:///pings", replica.Stateless(), pingStreams,
+		replica.WithElection(store.Client("pings")))
 	if err != nil {
 		log.Fatal(err)
 	}

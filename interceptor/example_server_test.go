@@ -19,7 +19,8 @@ import (
 // The interceptors chain with other middleware.
 func ExampleUnaryServerInterceptor() {
 	ctx, store, service := context.Background(), memory.NewStore(), &visits{}
-	r, err := replica.New(ctx, "etcd:///visits", replica.State(service), replica.WithElection(store.Client("visits")))
+	r, err := replica.New(ctx, "etcd:///visits", replica.State(service), pingStreams,
+		replica.WithElection(store.Client("visits")))
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -56,7 +57,8 @@ func ExampleUnaryServerInterceptor() {
 // A server needs both interceptors, even if it has no streaming methods.
 func ExampleStreamServerInterceptor() {
 	ctx, store, service := context.Background(), memory.NewStore(), &visits{}
-	r, err := replica.New(ctx, "etcd:///visits", replica.State(service), replica.WithElection(store.Client("visits")))
+	r, err := replica.New(ctx, "etcd:///visits", replica.State(service), pingStreams,
+		replica.WithElection(store.Client("visits")))
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -50,7 +50,8 @@ func Example() {
 
 	// The server registers an ordinary grpc-go service.
 	service := &visits{}
-	r, err := replica.New(ctx, "etcd:///visits", replica.State(service), replica.WithElection(etcd.Client("visits")))
+	r, err := replica.New(ctx, "etcd:///visits", replica.State(service), pingStreams,
+		replica.WithElection(etcd.Client("visits")))
 	if err != nil {
 		fmt.Println(err)
 		return
@@ -82,3 +83,7 @@ func Example() {
 	// hello Ada 2 <nil>
 	// served: <nil>
 }
+
+// pingStreams declares the streaming methods of the example service.
+var pingStreams = replica.WithOrdered(testpb.TestService_PingList_FullMethodName,
+	testpb.TestService_PingStream_FullMethodName, testpb.TestService_PingClientStream_FullMethodName)

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	understudyv1 "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -309,7 +310,7 @@ func TestServerOptionsWorkInAnyPosition(t *testing.T) {
 						append(append([]grpc.ServerOption(nil), guard...),
 							base...), append([]grpc.ServerOption{guard[0]}, append(base, guard[1])...)}[i]
 					s := grpc.NewServer(options...)
-					testpb.RegisterTestServiceServer(r.Registrar(s), p)
+					testpb.RegisterTestServiceServer(testservice.UnaryOnly(r.Registrar(s)), p)
 					l.serve(r, s, lis)
 					states = append(states, p)
 				}

@@ -73,7 +73,8 @@ func TestOtherBuildMayDifferInErrorText(t *testing.T) {
 		var log logBuffer
 		c := startPings(t, mapOrderError, understudytest.Logger(slog.New(slog.NewTextHandler(&log, nil))),
 			understudytest.EachReplica(func(host string) []replica.Option {
-				return []replica.Option{replica.WithBuild(uint64(len(host)) + uint64(host[len(host)-1]))}
+				return []replica.Option{pingStreams,
+					replica.WithBuild(uint64(len(host)) + uint64(host[len(host)-1]))}
 			}))
 		conn, before := c.Dial("client"), fmt.Sprint(c.View().InSync)
 		for range 3 {

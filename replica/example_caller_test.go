@@ -56,7 +56,8 @@ func ExampleWithIncomingMetadata() {
 		fmt.Println(err)
 		return
 	}
-	r, err := replica.New(ctx, "etcd:///diary", replica.Stateless(), replica.WithElection(etcd.Client("diary")),
+	r, err := replica.New(ctx, "etcd:///diary", replica.Stateless(), pingStreams,
+		replica.WithElection(etcd.Client("diary")),
 		replica.WithIncomingMetadata("x-user"))
 	if err != nil {
 		fmt.Println(err)
@@ -89,3 +90,7 @@ func ExampleWithIncomingMetadata() {
 	// eve  PermissionDenied
 	// ada  Unauthenticated
 }
+
+// pingStreams declares the streaming methods of the example service.
+var pingStreams = replica.WithOrdered(testpb.TestService_PingList_FullMethodName,
+	testpb.TestService_PingStream_FullMethodName, testpb.TestService_PingClientStream_FullMethodName)

@@ -42,7 +42,8 @@ func (echoService) PingStream(
 // serveEcho starts a group of one replica and connects a client.
 func serveEcho(opt replica.Option) (client testpb.TestServiceClient, stop func()) {
 	ctx, etcd := context.Background(), memory.NewStore()
-	r, err := replica.New(ctx, "etcd:///echo", replica.Stateless(), replica.WithElection(etcd.Client("echo")), opt)
+	r, err := replica.New(ctx, "etcd:///echo", replica.Stateless(), pingStreams,
+		replica.WithElection(etcd.Client("echo")), opt)
 	if err != nil {
 		panic(err)
 	}

@@ -27,7 +27,7 @@ import (
 // startReplica starts a replica of the echo service and waits until it is ready.
 func startReplica(store *memory.Store, name string, opts ...replica.Option) *replica.Replica {
 	ctx := context.Background()
-	r, err := replica.New(ctx, "etcd:///echo", replica.Stateless(), append(opts, replica.WithName(name),
+	r, err := replica.New(ctx, "etcd:///echo", replica.Stateless(), append(opts, pingStreams, replica.WithName(name),
 		replica.WithElection(store.Client("echo")), replica.WithLogger(slog.New(slog.DiscardHandler)))...)
 	if err != nil {
 		log.Fatal(err)

@@ -36,7 +36,7 @@ func ExampleReplica_Promote() {
 	defer stop()
 	etcd := memory.NewStore()
 	start := func(text string, opts ...replica.Option) *replica.Replica {
-		r, err := replica.New(ctx, "etcd:///greeter", replica.Stateless(), append(opts,
+		r, err := replica.New(ctx, "etcd:///greeter", replica.Stateless(), append(opts, pingStreams,
 			replica.WithElection(etcd.Client("greeter")), replica.WithLogger(slog.New(slog.DiscardHandler)))...)
 		if err != nil {
 			log.Fatal(err)

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
@@ -29,7 +30,7 @@ func TestServeRejectsTooLowServerLimits(t *testing.T) {
 			l := newServerEnv(t)
 			r, lis := l.newReplica("replica0", &ping{})
 			s := grpc.NewServer(append(interceptor.ServerOptions(r), option)...)
-			testpb.RegisterTestServiceServer(r.Registrar(s), &ping{})
+			testpb.RegisterTestServiceServer(testservice.UnaryOnly(r.Registrar(s)), &ping{})
 			wantErrorContains(t, "Serve", r.Serve(t.Context(), s, lis), substr, "at least")
 		})
 	}

@@ -136,7 +136,8 @@ func startPings(t *testing.T, w turnHook, opts ...understudytest.Option) *unders
 		p := &ping{hook: w}
 		testpb.RegisterTestServiceServer(s, p)
 		return p
-	}, append([]understudytest.Option{understudytest.Logger(verbose)}, opts...)...)
+	}, append([]understudytest.Option{understudytest.Logger(verbose),
+		understudytest.EachReplica(func(string) []replica.Option { return []replica.Option{pingStreams} })}, opts...)...)
 }
 
 // agreedTurns waits for the replicas to catch up, checks that their histories match, and returns

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -172,7 +173,7 @@ func TestHandlerUnavailableIsRecordedAsReply(t *testing.T) {
 				a := new(arrivals)
 				c := understudytest.New(t, 3, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 					r := &flakyPing{ping: &ping{}}
-					testpb.RegisterTestServiceServer(s, r)
+					testpb.RegisterTestServiceServer(testservice.UnaryOnly(s), r)
 					return r.ping
 				}, understudytest.ServerOptions(grpc.UnaryInterceptor(a.record)))
 				conn := c.Dial("client", option)

@@ -29,6 +29,7 @@ import (
 	"google.golang.org/protobuf/types/descriptorpb"
 
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	understudyv1 "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -49,7 +50,7 @@ func TestServeRejectsInvalidServices(t *testing.T) {
 		},
 		"one of two services bypasses Registrar": {
 			func(r *replica.Replica, s *grpc.Server) {
-				testpb.RegisterTestServiceServer(r.Registrar(s), &ping{})
+				testpb.RegisterTestServiceServer(testservice.UnaryOnly(r.Registrar(s)), &ping{})
 				s.RegisterService(serviceWithOptions("test.Past", nil), nil)
 			},
 			[]string{"service test.Past", "Replica.Registrar", "replica.WithUnreplicated"},
@@ -132,7 +133,7 @@ func TestUnreplicatedServicesAreServedByEachReplica(t *testing.T) {
 			p := &ping{}
 			r, lis := l.newReplica(fmt.Sprint("replica", n), p, replica.WithUnreplicated("test.Declared"))
 			s := grpc.NewServer(interceptor.ServerOptions(r)...)
-			testpb.RegisterTestServiceServer(r.Registrar(s), p)
+			testpb.RegisterTestServiceServer(testservice.UnaryOnly(r.Registrar(s)), p)
 			h := health.NewServer()
 			h.SetServingStatus("ping", healthpb.HealthCheckResponse_SERVING)
 			healthpb.RegisterHealthServer(s, h)
@@ -232,7 +233,7 @@ func TestServeReportsMissingServerOptions(t *testing.T) {
 		p := &ping{}
 		r, lis := l.newReplica("replica0", p)
 		s := grpc.NewServer()
-		testpb.RegisterTestServiceServer(r.Registrar(s), p)
+		testpb.RegisterTestServiceServer(testservice.UnaryOnly(r.Registrar(s)), p)
 		wantErrorContains(t, "Serve", r.Serve(t.Context(), s, lis), "interceptor.ServerOptions")
 	})
 }
@@ -251,7 +252,7 @@ func TestServeNamesMissingInterceptor(t *testing.T) {
 			p := &ping{}
 			r, lis := newServerEnv(t).newReplica("replica0", p)
 			s := grpc.NewServer(option(r))
-			testpb.RegisterTestServiceServer(r.Registrar(s), p)
+			testpb.RegisterTestServiceServer(testservice.UnaryOnly(r.Registrar(s)), p)
 			wantErrorContains(t, "Serve", r.Serve(t.Context(), s, lis), "interceptor."+missing)
 		})
 	}
@@ -271,7 +272,7 @@ func TestServerWithoutInterceptorsRejectsCalls(t *testing.T) {
 				r, lis := l.newReplica("replica0", p)
 				_ = grpc.NewServer(interceptor.ServerOptions(r)...)
 				s := grpc.NewServer(options...)
-				testpb.RegisterTestServiceServer(r.Registrar(s), p)
+				testpb.RegisterTestServiceServer(testservice.UnaryOnly(r.Registrar(s)), p)
 				l.serve(r, s, lis)
 				_, err := send(t.Context(), dialPlain(t, l.net, "replica0:1"), "plain")
 				wantStatus(t, "the call", err, codes.Internal, "interceptor.ServerOptions")
@@ -313,7 +314,7 @@ func TestReplicatedInterceptorsRunOnAllReplicas(t *testing.T) {
 			}
 			r, lis := l.newReplica(host, p, replica.WithReplicatedUnaryInterceptor(inTurn("outer"), inTurn("inner")))
 			s := grpc.NewServer(interceptor.ServerOptions(r)...)
-			testpb.RegisterTestServiceServer(r.Registrar(s), p)
+			testpb.RegisterTestServiceServer(testservice.UnaryOnly(r.Registrar(s)), p)
 			l.serve(r, s, lis)
 			states = append(states, p)
 		}
@@ -383,7 +384,7 @@ func TestHandlersSeeOnlyAllowedCallerMetadata(t *testing.T) {
 					return h(ctx, req)
 				}))
 			s := grpc.NewServer(interceptor.ServerOptions(r)...)
-			testpb.RegisterTestServiceServer(r.Registrar(s), p)
+			testpb.RegisterTestServiceServer(testservice.UnaryOnly(r.Registrar(s)), p)
 			l.serve(r, s, lis)
 		}
 		forge := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, next grpc.UnaryInvoker,

@@ -52,7 +52,7 @@ func withCluster(t *testing.T, f func(*testing.T, cluster)) {
 			c := newChat()
 			chatpb.RegisterChatServer(s, c)
 			return c
-		}), t})
+		}, understudytest.ReplicaOptions(orderedStreams)), t})
 	})
 }
 

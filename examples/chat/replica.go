@@ -13,6 +13,9 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
+// orderedStreams declares the streaming methods that change the state.
+var orderedStreams = replica.WithOrdered(chatpb.Chat_Talk_FullMethodName, chatpb.Chat_Attach_FullMethodName)
+
 // replicaMain runs the replica subcommand: one replica of the chat service.
 func replicaMain(cfg demo.ReplicaConfig, in io.Reader, out, errOut io.Writer) int {
 	c := newChat()
@@ -29,7 +32,7 @@ func replicaMain(cfg demo.ReplicaConfig, in io.Reader, out, errOut io.Writer) in
 		}
 		defer peers.Close()
 		r, err := replica.New(ctx, "etcd://"+cfg.Etcd+"/"+cfg.Group, replica.State(c), append(cfg.Options(),
-			replica.WithPeerListener(peers, nil, nil), replica.WithFailoverHook(onFailover),
+			orderedStreams, replica.WithPeerListener(peers, nil, nil), replica.WithFailoverHook(onFailover),
 			replica.WithLogger(demo.Logger(errOut, cfg.Verbose)))...)
 		if err != nil {
 			return err

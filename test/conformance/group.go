@@ -16,6 +16,7 @@ import (
 	_ "google.golang.org/grpc/encoding/gzip" // also registers gzip for the server
 
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/replica"
 	pb "github.com/understudy-rpc/understudy/test/conformance/generated/connectrpc/conformance/v1"
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
@@ -41,6 +42,7 @@ func serveGroup(ctx context.Context) error {
 	ended := make(chan error, 3)
 	for i := range 3 {
 		r, err := replica.New(ctx, "etcd://"+etcd.Addr+"/"+group, replica.State(stateless{}),
+			replica.WithOrdered(testservice.Streams(&pb.ConformanceService_ServiceDesc)...),
 			replica.WithName(fmt.Sprint("replica", i)), replica.WithInsecurePeers(),
 			replica.WithIncomingMetadata("x-conformance-test"))
 		if err != nil {

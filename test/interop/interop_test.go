@@ -18,6 +18,7 @@ import (
 	testgrpc "google.golang.org/grpc/interop/grpc_testing"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
@@ -67,7 +68,7 @@ var toClient = simnet.Link{From: "replica0", To: "client"}
 // run runs a case on a new group. If k > 0, it kills the primary at its k-th message to the client.
 // It returns the number of messages that the primary sent.
 func run(t *testing.T, f testCase, level understudy.Level, k int) (sent int) {
-	c := understudytest.New(t, 3, register, understudytest.Level(level), understudytest.ReplicaOptions(
+	c := understudytest.New(t, 3, register, understudytest.Level(level), understudytest.ReplicaOptions(orderedStreams,
 		replica.WithIncomingMetadata("x-grpc-test-echo-initial", "x-grpc-test-echo-trailing-bin")))
 	if k > 0 {
 		c.KillWhen(0, toClient, k, k%2 == 0)
@@ -110,3 +111,5 @@ func TestCases(t *testing.T) {
 		}
 	}
 }
+
+var orderedStreams = replica.WithOrdered(testservice.Streams(&testgrpc.TestService_ServiceDesc)...)

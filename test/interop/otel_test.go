@@ -25,7 +25,7 @@ func TestSpansOfStreams(t *testing.T) {
 		provider := trace.NewTracerProvider(trace.WithSpanProcessor(spans))
 		opts := []otelgrpc.Option{otelgrpc.WithTracerProvider(provider),
 			otelgrpc.WithPropagators(propagation.TraceContext{})}
-		c := understudytest.New(t, 3, register,
+		c := understudytest.New(t, 3, register, understudytest.ReplicaOptions(orderedStreams),
 			understudytest.ServerOptions(grpc.StatsHandler(otelgrpc.NewServerHandler(opts...))))
 		conn := c.Dial("client", grpc.WithStatsHandler(otelgrpc.NewClientHandler(opts...)))
 		client := testgrpc.NewTestServiceClient(conn)
@@ -69,7 +69,7 @@ func TestSpansOfMultiplexedCalls(t *testing.T) {
 		opts := []otelgrpc.Option{otelgrpc.WithTracerProvider(provider),
 			otelgrpc.WithPropagators(propagation.TraceContext{})}
 		c := understudytest.New(t, 3, register,
-			understudytest.ReplicaOptions(replica.WithMultiplexing(otelgrpc.NewServerHandler(opts...))),
+			understudytest.ReplicaOptions(orderedStreams, replica.WithMultiplexing(otelgrpc.NewServerHandler(opts...))),
 			understudytest.ClientOptions(transport.WithMultiplexing(otelgrpc.NewClientHandler(opts...))))
 		client := testgrpc.NewTestServiceClient(c.Dial("client"))
 		interop.DoEmptyUnaryCall(t.Context(), client) // the first call is not multiplexed

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/internal/turn"
 )
 
@@ -46,12 +47,16 @@ var padding = strings.Repeat("y", 1000)
 const streamService = "simulation.Streams"
 
 // streamsDesc is a separate service, so that groups without streaming methods are tested too.
-var streamsDesc = grpc.ServiceDesc{ServiceName: streamService, HandlerType: (*any)(nil), Streams: []grpc.StreamDesc{
-	{StreamName: "Chat", ClientStreams: true, ServerStreams: true, Handler: trackHandler((*Service).chat)},
-	{StreamName: "Follow", ClientStreams: true, ServerStreams: true, Handler: trackHandler((*Service).follow)},
-	{StreamName: "Upload", ClientStreams: true, Handler: trackHandler((*Service).upload)},
-	{StreamName: "Watch", ServerStreams: true, Handler: trackHandler((*Service).watch)},
-}}
+var streamsDesc = testservice.Describe(streamService,
+	orderedStream("Chat", true, true, (*Service).chat),
+	orderedStream("Follow", true, true, (*Service).follow),
+	orderedStream("Upload", true, false, (*Service).upload),
+	orderedStream("Watch", false, true, (*Service).watch))
+
+func orderedStream(name string, client, server bool, f func(*Service, grpc.ServerStream) error) testservice.Method {
+	type message = *wrapperspb.StringValue
+	return testservice.Streaming[any, message, message](name, client, server, trackHandler(f))
+}
 
 // trackHandler records f in Service.open while it runs, so that leaked handlers are detected.
 func trackHandler(f func(*Service, grpc.ServerStream) error) grpc.StreamHandler {

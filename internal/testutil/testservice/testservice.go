@@ -37,8 +37,11 @@ func Streaming[S any, In, Out proto.Message](
 ) Method {
 	var in In
 	var out Out
+	options := new(descriptorpb.MethodOptions)
+	proto.SetExtension(options, pb.E_Ordered, true) // unless ReadOnly replaces it
 	return Method{
-		name: name, in: in.ProtoReflect().Descriptor(), out: out.ProtoReflect().Descriptor(),
+		options: options,
+		name:    name, in: in.ProtoReflect().Descriptor(), out: out.ProtoReflect().Descriptor(),
 		stream: grpc.StreamDesc{StreamName: name, ClientStreams: client, ServerStreams: server,
 			Handler: func(srv any, stream grpc.ServerStream) error { return do(srv.(S), stream) }},
 	}
@@ -141,4 +144,23 @@ func register(service protoreflect.FullName, methods []Method) {
 	if err != nil {
 		panic(err)
 	}
+}
+
+// UnaryOnly returns a registrar that omits streaming methods, which would have to be declared.
+func UnaryOnly(r grpc.ServiceRegistrar) grpc.ServiceRegistrar { return unaryOnly{r} }
+
+type unaryOnly struct{ grpc.ServiceRegistrar }
+
+func (r unaryOnly) RegisterService(desc *grpc.ServiceDesc, impl any) {
+	d := *desc
+	d.Streams = nil
+	r.ServiceRegistrar.RegisterService(&d, impl)
+}
+
+// Streams returns the full names of a service's streaming methods.
+func Streams(desc *grpc.ServiceDesc) (names []string) {
+	for _, s := range desc.Streams {
+		names = append(names, "/"+desc.ServiceName+"/"+s.StreamName)
+	}
+	return names
 }

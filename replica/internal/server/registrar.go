@@ -120,8 +120,17 @@ func (s *Server) register(m *executor.Method, stream *grpc.StreamDesc) {
 // Manifest returns the options of the registered methods. It is constant after CloseRegistration.
 func (s *Server) Manifest() method.Manifest { return s.manifest }
 
+var errUndeclaredStream = errors.New("a streaming method must be declared read-only or ordered. " +
+	"If it does not change the replicated state, use replica.WithReadOnly or idempotency_level = NO_SIDE_EFFECTS: " +
+	"only the primary runs it, and it may block on anything. " +
+	"Otherwise use replica.WithOrdered or the option understudy.v1.ordered: every replica runs it, and it stalls " +
+	"the group if it blocks anywhere but in Recv, Send or understudy.Wait")
+
 // checkSupported returns an error if this replica cannot execute a method with m's options.
 func (s *Server) checkSupported(m *executor.Method) error {
+	if (m.ClientStreams || m.ServerStreams) && !m.Ordered && !m.ReadOnly {
+		return errUndeclaredStream
+	}
 	if m.IsKeyed() || m.PrimaryOnly {
 		return errors.New("options understudy.v1.key and understudy.v1.primary_only require tables")
 	}

@@ -26,8 +26,7 @@ func (l Line) String() string { return fmt.Sprint(l.Position, " ", l.After, " ",
 
 const chatMethod = "/understudy.e2e.Journal/Chat"
 
-var chatDesc = grpc.StreamDesc{StreamName: "Chat", ClientStreams: true, ServerStreams: true,
-	Handler: func(srv any, stream grpc.ServerStream) error { return srv.(*Service).chat(stream) }}
+var chatDesc = desc.Streams[0]
 
 // chat appends each received entry and broadcasts it. It sends to the caller last, because that
 // send may block. The pending line is stream state, so that a resumed handler still sends it.

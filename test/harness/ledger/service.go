@@ -179,13 +179,9 @@ func (svc *Service) Restore(r io.Reader) error {
 
 const method = "/understudy.e2e.Journal/Append"
 
-var desc = describe()
-
-func describe() grpc.ServiceDesc {
-	d := testservice.Describe("understudy.e2e.Journal", testservice.Unary("Append", (*Service).serveAppend))
-	d.Streams = append(d.Streams, chatDesc)
-	return d
-}
+var desc = testservice.Describe("understudy.e2e.Journal", testservice.Unary("Append", (*Service).serveAppend),
+	testservice.Streaming[*Service, *wrapperspb.StringValue, *wrapperspb.StringValue]("Chat", true, true,
+		(*Service).chat))
 
 // Register registers the service with s.
 func (svc *Service) Register(s grpc.ServiceRegistrar) { s.RegisterService(&desc, svc) }
