@@ -28,7 +28,6 @@ func keysOf(prefix, group string) keys { return keys{prefix: prefix + group + "/
 
 func (k keys) id() string                 { return k.prefix + "id" }
 func (k keys) primary() string            { return k.prefix + "primary" }
-func (k keys) scratch() string            { return k.prefix + "scratch" }
 func (k keys) skipFence() string          { return k.prefix + "skipfence" }
 func (k keys) watermark() string          { return k.prefix + "watermark" }
 func (k keys) inSync(name string) string  { return k.prefix + "insync/" + name }
@@ -54,13 +53,14 @@ type entries map[string]entry
 // malformed entry is an error, because a view that misses the primary or an in-sync member is
 // unsafe.
 func (k keys) state(all entries, revision int64) (s State, skipped []*MalformedError, err error) {
-	s.Revision = revision
+	s.offset = all[k.primary()].offset()
+	s.Revision = revision + s.offset
 	for key, e := range all {
 		rest := strings.TrimPrefix(key, k.prefix)
 		switch dir, name, inDir := strings.Cut(rest, "/"); {
 		case rest == "id":
 			s.Group, err = decodeGroup(e.value)
-			s.InSyncRevision = e.mod
+			s.InSyncRevision = e.mod + s.offset
 		case rest == "primary":
 			s.Primary, s.Versions, s.FirstOrderNum, err = decodePrimary(e.value)
 			s.Epoch = e.epoch()
@@ -113,6 +113,8 @@ type (
 		Versions    string `json:"versions,omitempty"`
 		// Epoch is written only by Repair. Without it the epoch is the key's ModRevision.
 		Epoch uint64 `json:"epoch,omitempty"`
+		// Offset is added to etcd's revisions. Repair sets it, and later primaries copy it.
+		Offset int64 `json:"offset,omitempty"`
 	}
 	// replicaJSON follows the format of etcd's naming/endpoints, so that etcd's resolvers can read
 	// it.
@@ -151,13 +153,14 @@ func decodeGroup(value []byte) (Group, error) {
 	return g, g.Validate()
 }
 
-func encodePrimary(r Replica, first uint64) string {
-	return encode(primaryJSON{Name: r.Name, Incarnation: encodeHex(r.Incarnation), First: first, Versions: r.Versions})
+func encodePrimary(r Replica, first uint64, offset int64) string {
+	return encode(primaryJSON{Name: r.Name, Incarnation: encodeHex(r.Incarnation), First: first, Versions: r.Versions,
+		Offset: offset})
 }
 
 func encodeRepairedPrimary(s State) string {
 	return encode(primaryJSON{Name: s.Primary.Name, Incarnation: encodeHex(s.Primary.Incarnation),
-		First: s.FirstOrderNum, Versions: s.Versions, Epoch: s.Epoch})
+		First: s.FirstOrderNum, Versions: s.Versions, Epoch: s.Epoch, Offset: s.offset})
 }
 
 // epoch returns the epoch stored in e, which must be the `primary` key. The result is capped at the
@@ -165,9 +168,16 @@ func encodeRepairedPrimary(s State) string {
 func (e entry) epoch() uint64 {
 	var j primaryJSON
 	if decode(e.value, &j) != nil || j.Epoch == 0 {
-		return uint64(e.mod)
+		return uint64(e.mod + j.Offset)
 	}
-	return min(j.Epoch, uint64(e.mod))
+	return min(j.Epoch, uint64(e.mod+j.Offset))
+}
+
+// offset returns the revision offset stored in e, which must be the `primary` key or zero.
+func (e entry) offset() int64 {
+	var j primaryJSON
+	_ = decode(e.value, &j) // decodePrimary reports a malformed value
+	return j.Offset
 }
 
 func decodePrimary(value []byte) (m Member, versions string, first uint64, err error) {
@@ -177,6 +187,9 @@ func decodePrimary(value []byte) (m Member, versions string, first uint64, err e
 	}
 	if err := validText("versions", j.Versions, maxVersions); err != nil {
 		return Member{}, "", 0, err
+	}
+	if j.Offset < 0 || j.Offset > maxRevision {
+		return Member{}, "", 0, errors.New("has an offset that is out of range")
 	}
 	m, err = decodeMember(j.Name, j.Incarnation)
 	return m, j.Versions, j.First, err

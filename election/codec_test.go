@@ -45,7 +45,7 @@ func TestStateRoundTrip(t *testing.T) {
 	all := entries{
 		k.id(): {value: []byte(encodeGroup(want.Group)), mod: 3},
 		k.primary(): {value: []byte(encodePrimary(Replica{Member: want.Primary,
-			Versions: want.Versions}, want.FirstOrderNum)), mod: 17},
+			Versions: want.Versions}, want.FirstOrderNum, 0)), mod: 17},
 		k.prefix + "future": {value: []byte("\xff")},
 	}
 	for _, m := range want.InSync {
@@ -65,9 +65,9 @@ func TestStoredFormat(t *testing.T) {
 	t.Parallel()
 	for got, want := range map[string]string{
 		encodeGroup(Group{ID: 255, Protocol: 1, Level: "direct"}): `{"id":"ff","protocol":1,"level":"direct"}`,
-		encodePrimary(Replica{Member: Member{"a", 255}}, 0):       `{"name":"a","incarnation":"ff"}`,
+		encodePrimary(Replica{Member: Member{"a", 255}}, 0, 0):    `{"name":"a","incarnation":"ff"}`,
 		encodePrimary(Replica{Member: Member{"a", 255},
-			Versions: "2,1"}, 8): `{"name":"a","incarnation":"ff","first":8,"versions":"2,1"}`,
+			Versions: "2,1"}, 8, 0): `{"name":"a","incarnation":"ff","first":8,"versions":"2,1"}`,
 		encodeInSync(Member{"a", 255}): `ff`,
 		encodeReplica(Replica{Member: Member{"a", 255}, Addr: "h:1",
 			PeerAddr: "h:2"}): `{"Op":0,"Addr":"h:1","Metadata":{"incarnation":"ff","peer":"h:2"}}`,
@@ -154,7 +154,7 @@ func FuzzDecode(f *testing.F) {
 			put(k.id(), encodeGroup(s.Group))
 		}
 		if !s.Primary.IsZero() {
-			put(k.primary(), encodePrimary(Replica{Member: s.Primary, Versions: s.Versions}, s.FirstOrderNum))
+			put(k.primary(), encodePrimary(Replica{Member: s.Primary, Versions: s.Versions}, s.FirstOrderNum, 0))
 		}
 		for _, m := range s.InSync {
 			put(k.inSync(m.Name), encodeInSync(m))

@@ -13,8 +13,9 @@
 //	skipfence        empty; fences delayed writes        Skip
 //	watermark        how far one journal is durable      SetWatermark
 //
-// Repair rewrites the unleased keys after a rollback. It preserves the epoch by recording it in the
-// value of `primary`, and advances the revision by writing a temporary key, `scratch`.
+// Repair rewrites the unleased keys in a store that was rolled back or emptied. The value of
+// `primary` then holds the preserved epoch, and an offset that is added to all of etcd's revisions
+// from then on, so that the group's revisions and epochs keep increasing.
 //
 // A replica registers, then either creates the group or waits for the primary to add it to the
 // in-sync set. When the primary fails, the in-sync replicas campaign:
@@ -241,6 +242,8 @@ type State struct {
 	// StoreError, if not nil, explains why the store is considered stale; the other fields then
 	// hold the last valid view. It is set by wrappers that detect rollbacks, never by this package.
 	StoreError error
+
+	offset int64 // the revisions above minus those of etcd
 }
 
 // IsDown reports whether the group exists but no registered replica is eligible for election.
@@ -277,25 +280,25 @@ func (s State) CheckHandover(to Member, first uint64, raise Group) error {
 	return s.checkProtocol(raise.Protocol)
 }
 
-// maxRevisionGap bounds the writes with which Repair advances the store's revision.
-const maxRevisionGap = 10_000
+// maxRevision bounds the revision that Repair accepts, so that adding the offset cannot overflow.
+const maxRevision = 1 << 62
 
 // CheckRepair returns an *InvalidError unless Repair may replace s with want: a valid record of the
-// same group, in the same or a later epoch, and at most 10,000 revisions ahead.
+// same group, if s has one, in the same or a later epoch.
 func (s State) CheckRepair(want State) error {
 	for _, m := range want.InSync {
 		if err := m.Validate(); err != nil {
 			return err
 		}
 	}
-	switch gap := want.Revision - s.Revision; {
-	case want.Group.ID != s.Group.ID, want.Epoch < s.Epoch, want.Epoch == s.Epoch && want.Primary != s.Primary:
+	switch {
+	case !s.Group.IsZero() && want.Group.ID != s.Group.ID,
+		want.Epoch < s.Epoch, want.Epoch == s.Epoch && want.Primary != s.Primary:
 		return &InvalidError{Field: "record", Reason: "does not follow the one in the store"}
 	case !want.IsInSync(want.Primary), want.Epoch > uint64(max(want.Revision, 0)):
 		return &InvalidError{Field: "record", Reason: "is inconsistent"}
-	case gap > maxRevisionGap:
-		return &InvalidError{Field: "revision",
-			Reason: fmt.Sprintf("the store is %d revisions behind; restore it with --bump-revision", gap)}
+	case want.Revision > maxRevision:
+		return &InvalidError{Field: "revision", Reason: "is too large"}
 	}
 	return cmp.Or(want.Group.Validate(), validText("versions", want.Versions, maxVersions))
 }
@@ -429,10 +432,10 @@ type Election interface {
 	// ErrNotInSync unless w.Member is in sync. Retry it after an unknown outcome.
 	SetWatermark(ctx context.Context, w Watermark) error
 
-	// Repair atomically replaces seen, the group's record in a store that was rolled back, with the
-	// Group, Primary, Epoch, FirstOrderNum, Versions, InSync and Skipped of want. It first advances
-	// the store to want.Revision, so the new InSyncRevision is above that. The caller must know
-	// that want is the group's latest record.
+	// Repair atomically replaces seen, the contents of a store that was rolled back or emptied,
+	// with the Group, Primary, Epoch, FirstOrderNum, Versions, InSync and Skipped of want. The new
+	// InSyncRevision, and all later revisions and epochs of the group, exceed want.Revision. The
+	// caller must know that want is the group's latest record.
 	//
 	// It returns ErrStaleView if Epoch or InSyncRevision has changed since seen, and the errors of
 	// State.CheckRepair. After an unknown outcome, call Read and retry if necessary.

@@ -128,16 +128,22 @@ func (e *etcd) Create(ctx context.Context, g Group, self Registration) (uint64, 
 	// group's log, so the group must not be re-created.
 	vacant := []clientv3.Cmp{absent(e.keys.id()), absent(e.keys.primary()), absent(e.keys.inSync("")).WithPrefix()}
 	var former []clientv3.Op
+	var offset int64
 	if g.Replaces != "" {
-		if vacant, former, err = e.planReplacement(ctx, g, m.Name, vacant); err != nil {
+		all, revision, err := e.list(ctx)
+		if err != nil {
+			return 0, fmt.Errorf("election: create: %w", err)
+		}
+		if vacant, former, err = e.planReplacement(all, revision, g, m.Name, vacant); err != nil {
 			return 0, err
 		}
+		offset = all[e.keys.primary()].offset()
 	}
 	resp, err := e.commit(ctx, "create", clientv3.OpTxn(
 		append(vacant, underLease(key, lease)),
 		append(former,
 			clientv3.OpPut(e.keys.id(), encodeGroup(g)),
-			clientv3.OpPut(e.keys.primary(), encodePrimary(r.replica, 0)),
+			clientv3.OpPut(e.keys.primary(), encodePrimary(r.replica, 0, offset)),
 			clientv3.OpPut(e.keys.inSync(m.Name), encodeInSync(m)),
 		),
 		[]clientv3.Op{
@@ -149,7 +155,7 @@ func (e *etcd) Create(ctx context.Context, g Group, self Registration) (uint64, 
 	case err != nil:
 		return 0, err
 	case resp.Succeeded:
-		return uint64(resp.Header.Revision), nil
+		return uint64(resp.Header.Revision + offset), nil
 	case found(resp, 0):
 		return 0, ErrExists
 	case !hasLease(resp, 1, lease):
@@ -162,12 +168,8 @@ func (e *etcd) Create(ctx context.Context, g Group, self Registration) (uint64, 
 // planReplacement returns the transaction conditions and deletions that replace the existing group
 // with g. If no group exists, it returns only vacant, the conditions for creating a new one.
 func (e *etcd) planReplacement(
-	ctx context.Context, g Group, self string, vacant []clientv3.Cmp,
+	all entries, revision int64, g Group, self string, vacant []clientv3.Cmp,
 ) ([]clientv3.Cmp, []clientv3.Op, error) {
-	all, revision, err := e.list(ctx)
-	if err != nil {
-		return nil, nil, fmt.Errorf("election: create: %w", err)
-	}
 	s, err := e.decode(all, revision)
 	switch {
 	case err != nil:
@@ -232,7 +234,7 @@ func (e *etcd) elect(ctx context.Context, r *registration, seen uint64, as Membe
 			underLease(key, lease),
 		},
 		[]clientv3.Op{
-			clientv3.OpPut(e.keys.primary(), encodePrimary(r.replica, 0)),
+			clientv3.OpPut(e.keys.primary(), encodePrimary(r.replica, 0, entry.offset())),
 			inSync,
 		},
 		[]clientv3.Op{
@@ -245,7 +247,7 @@ func (e *etcd) elect(ctx context.Context, r *registration, seen uint64, as Membe
 	case err != nil:
 		return 0, err
 	case resp.Succeeded:
-		return uint64(resp.Header.Revision), nil
+		return uint64(resp.Header.Revision + entry.offset()), nil
 	case !hasModRevision(resp, 0, entry.mod), !found(resp, 2):
 		return 0, ErrElectionLost
 	case !hasLease(resp, 1, lease):
@@ -295,7 +297,7 @@ func (e *etcd) Handover(
 	if raise != (Group{}) {
 		id = clientv3.OpPut(e.keys.id(), encodeGroup(seen.Group.Raised(raise)))
 	}
-	ops := []clientv3.Op{clientv3.OpPut(e.keys.primary(), encodePrimary(r, first)), id}
+	ops := []clientv3.Op{clientv3.OpPut(e.keys.primary(), encodePrimary(r, first, seen.offset)), id}
 	if removeFormer {
 		ops = append(ops, e.removeInSyncOp(seen.Primary))
 	}
@@ -304,7 +306,7 @@ func (e *etcd) Handover(
 	resp, err := e.commit(ctx, "handover", clientv3.OpTxn(
 		append(e.recordUnchanged(seen),
 			clientv3.Compare(clientv3.CreateRevision(registered), ">", 0),
-			clientv3.Compare(clientv3.ModRevision(registered), "<", seen.Revision+1),
+			clientv3.Compare(clientv3.ModRevision(registered), "<", seen.Revision-seen.offset+1),
 		),
 		ops,
 		[]clientv3.Op{
@@ -316,10 +318,11 @@ func (e *etcd) Handover(
 	case err != nil:
 		return 0, err
 	case resp.Succeeded:
-		return uint64(resp.Header.Revision), nil
+		return uint64(resp.Header.Revision + seen.offset), nil
 	case !hasEpoch(resp, 0, seen.Epoch):
 		return 0, ErrDeposed
-	case !hasModRevision(resp, 1, seen.InSyncRevision), found(resp, 2): // if found, the successor has re-registered
+	case !hasModRevision(resp, 1, seen.InSyncRevision-seen.offset),
+		found(resp, 2): // if found, the successor has re-registered
 		return 0, ErrStaleView
 	default:
 		return 0, ErrNotRegistered
@@ -380,7 +383,9 @@ func (e *etcd) changeInSync(
 			return err
 		}
 		resp, err := e.commit(ctx, op, clientv3.OpTxn(
-			append(change.conditions, unchanged(e.keys.primary(), primary.mod), unchanged(e.keys.id(), id.mod)),
+			append(change.conditions, unchanged(e.keys.primary(), primary.mod), unchanged(e.keys.id(), id.mod),
+				// Revisions can coincide in a store that has replaced this one, but the offset cannot.
+				clientv3.Compare(clientv3.Value(e.keys.primary()), "=", string(primary.value))),
 			[]clientv3.Op{clientv3.OpPut(e.keys.id(), string(id.value)), change.op},
 			nil,
 		))

@@ -2,7 +2,6 @@ package election
 
 import (
 	"context"
-	"fmt"
 	"slices"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -15,17 +14,11 @@ func (e *etcd) Repair(ctx context.Context, seen, want State) error {
 	if err := seen.CheckRepair(want); err != nil {
 		return err
 	}
-	// etcd has no request that sets the revision. Each write advances it by one.
-	for revision := seen.Revision; revision < want.Revision; {
-		resp, err := e.client.Put(ctx, e.keys.scratch(), "")
-		if err != nil {
-			return fmt.Errorf("election: repair: %w", err)
-		}
-		revision = resp.Header.Revision
-	}
-	ops := []clientv3.Op{clientv3.OpPut(e.keys.id(), encodeGroup(want.Group)), clientv3.OpDelete(e.keys.scratch())}
-	if seen.Epoch != want.Epoch {
-		ops = append(ops, clientv3.OpPut(e.keys.primary(), encodeRepairedPrimary(want)))
+	// etcd has no request that sets the revision.
+	want.offset = seen.offset + max(want.Revision-seen.Revision, 0)
+	ops := []clientv3.Op{
+		clientv3.OpPut(e.keys.id(), encodeGroup(want.Group)),
+		clientv3.OpPut(e.keys.primary(), encodeRepairedPrimary(want)),
 	}
 	for _, m := range want.InSync {
 		ops = append(ops, clientv3.OpPut(e.keys.inSync(m.Name), encodeInSync(m)))
@@ -56,10 +49,11 @@ func (e *etcd) Repair(ctx context.Context, seen, want State) error {
 // since seen was read. State lacks the ModRevision of `primary`, so a range is accepted: normally
 // it equals Epoch, and after Repair it is at most InSyncRevision. A later election exceeds both.
 func (e *etcd) recordUnchanged(seen State) []clientv3.Cmp {
-	primary, epoch := clientv3.ModRevision(e.keys.primary()), int64(seen.Epoch)
+	primary, epoch := clientv3.ModRevision(e.keys.primary()), int64(seen.Epoch)-seen.offset
+	id := max(seen.InSyncRevision-seen.offset, 0)
 	return []clientv3.Cmp{
-		unchanged(e.keys.id(), seen.InSyncRevision),
+		unchanged(e.keys.id(), id),
 		clientv3.Compare(primary, ">", epoch-1),
-		clientv3.Compare(primary, "<", max(epoch, seen.InSyncRevision)+1),
+		clientv3.Compare(primary, "<", max(epoch, id)+1),
 	}
 }

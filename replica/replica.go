@@ -160,6 +160,17 @@ func (r *Replica) Promote(ctx context.Context, force bool) error {
 	return r.node.Promote(ctx, force)
 }
 
+// Reattach writes the running group's record to an etcd that is empty or stale, as understudyctl
+// reattach does. The group keeps its state and sessions, its later epochs exceed all earlier ones,
+// and its replicas reject the old etcd. A group with journals then hands over to a backup.
+//
+// Call it on the primary or, if that has stopped, on a backup. It fails unless every other in-sync
+// replica responds or is named in without. Those must be stopped, and writes that only they hold
+// are lost. A call that fails may be repeated. It may be called concurrently with any method.
+func (r *Replica) Reattach(ctx context.Context, without ...string) error {
+	return r.node.Reattach(ctx, without)
+}
+
 // Stop deregisters the replica, closes its streams, flushes pending replies, and waits until Serve
 // returns or ctx is done. A primary first spends up to 500 ms on a handover, so that no call fails.
 // If ctx is already done, the replica stops immediately and the group fails over as after a crash.

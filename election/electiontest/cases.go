@@ -38,6 +38,7 @@ var contract = []testCase{
 	{"skipped entries are stored", skippedEntries},
 	{"only an in-sync member sets the watermark", watermark},
 	{"repair", repair},
+	{"repair of an empty store", repairEmptyStore},
 	{"unknown outcome of create", unknownCreate},
 	{"unknown outcome of elect", unknownElect},
 	{"unknown outcome of add", unknownAdd},

@@ -58,7 +58,7 @@ func repair(t *testing.T, h *harness) {
 		"an earlier epoch":   func(s *election.State) { s.Epoch-- },
 		"another group":      func(s *election.State) { s.Group.ID++ },
 		"no in-sync primary": func(s *election.State) { s.InSync = nil },
-		"a distant revision": func(s *election.State) { s.Revision += 1 << 30 },
+		"a huge revision":    func(s *election.State) { s.Revision += 1 << 62 },
 	} {
 		seen := c.read()
 		want := seen
@@ -66,5 +66,26 @@ func repair(t *testing.T, h *harness) {
 		if err := c.Repair(h.ctx, seen, want); !errors.As(err, new(*election.InvalidError)) {
 			t.Errorf("Repair with %s = %v, want an InvalidError", name, err)
 		}
+	}
+}
+
+// repairEmptyStore checks that epochs continue above those of a store that was lost.
+func repairEmptyStore(t *testing.T, h *harness) {
+	a, b := h.node(t, "a", 1), h.node(t, "b", 2)
+	empty := a.read()
+	want := election.State{Revision: 1 << 40, Epoch: 1 << 30, Group: testGroup, Primary: a.me,
+		Versions: replica(a.me).Versions, InSync: []election.Member{a.me, b.me}, Replicas: empty.Replicas}
+	if err := a.Repair(h.ctx, empty, want); err != nil {
+		t.Fatalf("Repair = %v", err)
+	}
+	wantPrimary(t, a.read(), a.me, want.Epoch)
+	second, err := a.Handover(h.ctx, a.read(), b.me, 1, false, election.Group{})
+	if err != nil {
+		t.Fatalf("Handover = %v", err)
+	}
+	third := a.elect(second)
+	wantPrimary(t, a.read(), a.me, third)
+	if second <= uint64(want.Revision) || third <= second {
+		t.Errorf("epochs %d and %d do not increase from revision %d", second, third, want.Revision)
 	}
 }

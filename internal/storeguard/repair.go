@@ -31,6 +31,9 @@ func (g *Store) Reassert(ctx context.Context, stale election.State, c Claim) err
 	if err != nil {
 		return err
 	}
+	if err := g.checkFence(stale); err != nil {
+		return err // repairing the old store would leave two that can elect a primary
+	}
 	return g.write(ctx, "repair", want, func() error { return g.Election.Repair(ctx, stale, want) })
 }
 
@@ -69,6 +72,9 @@ func (g *Store) write(ctx context.Context, op string, before election.State, tra
 	if err == nil {
 		g.Learn(Version{Group: before.Group.ID, InSyncRevision: before.Revision + 1})
 	}
+	if fenced := g.checkFence(before); err == nil && fenced != nil { // the new store may lack the write
+		return &election.UnknownOutcomeError{Op: op, Err: fenced}
+	}
 	return g.confirm(ctx, op, err)
 }
 
@@ -78,7 +84,7 @@ func (g *Store) compareEpochs(before Version, s election.State) {
 	g.mu.Lock()
 	last, diverged := g.newest, false
 	switch {
-	case s.Group.ID != last.Group.ID || s.Primary.IsZero():
+	case s.Group.ID != last.Group.ID || s.Primary.IsZero() || g.checkFenceLocked(s) != nil:
 	case s.Epoch < last.Epoch && before.Epoch == last.Epoch:
 		g.rolledBackEpoch = last.Epoch
 	case s.Epoch > last.Epoch && s.Epoch != g.divergedEpoch:

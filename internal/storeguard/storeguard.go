@@ -4,6 +4,7 @@
 package storeguard
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -40,7 +41,8 @@ func (e *StaleError) Error() string {
 		return text
 	}
 	return text + fmt.Sprintf("; group %x keeps its state and blocks calls until the store is repaired"+
-		" (to keep the data, restore etcd's latest data or use replica.WithRecoverFrom with a journal;"+
+		" (to keep the data, restore etcd's latest data, run understudyctl reattach,"+
+		" or use replica.WithRecoverFrom with a journal;"+
 		" to discard it: replica.WithReplaceGroup(%q))", e.Group,
 		strconv.FormatUint(e.Group, 16))
 }
@@ -72,6 +74,7 @@ type Store struct {
 	staleErr error                      // set by Watch
 	watches  map[chan struct{}]struct{} // one per Watch, capacity 1; signaled when Learn gets a newer version
 
+	fence           int64  // see Fence
 	wroteAfter      int64  // the revision that preceded this process's last possible write
 	rolledBackEpoch uint64 // the latest epoch that a rollback removed from the store
 	divergedEpoch   uint64 // the last epoch that was reported to OnDiverged
@@ -107,11 +110,13 @@ func sameMembership(a, b election.State) bool {
 }
 
 // Learn merges a version reported by a group member, which the caller must have authenticated. It
-// ignores versions of other groups. It also ignores Revision, which unrelated writes advance.
+// ignores versions of other groups and earlier generations. It also ignores Revision, which
+// unrelated writes advance.
 func (g *Store) Learn(v Version) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if v.Group == 0 || v.Group != g.known.Group {
+	if v.Group == 0 || v.Group != g.known.Group ||
+		generationOf(v.InSyncRevision) < generationOf(g.known.InSyncRevision) {
 		return
 	}
 	if v.Epoch > g.known.Epoch || v.InSyncRevision > g.known.InSyncRevision {
@@ -138,7 +143,9 @@ func (g *Store) Read(ctx context.Context) (election.State, error) {
 	if err := before.check(s, inSync); err != nil {
 		return election.State{}, err
 	}
-	g.accept(s)
+	if err := g.accept(s); err != nil {
+		return election.State{}, err
+	}
 	return s, nil
 }
 
@@ -166,7 +173,7 @@ func (g *Store) Reset(v Version) {
 // Check returns a *StaleError if s is older than, or inconsistent with, the known version.
 func (g *Store) Check(s election.State) error {
 	known, inSync := g.baseline()
-	return known.check(s, inSync)
+	return cmp.Or(known.check(s, inSync), g.checkFence(s))
 }
 
 // Primary is like Election.Primary, but validates an unexpected result with a full Read.
@@ -175,7 +182,9 @@ func (g *Store) Primary(ctx context.Context) (election.Member, uint64, error) {
 	primary, known, staleErr := g.newest.Primary, g.known, g.staleErr
 	g.mu.Unlock()
 	p, epoch, err := g.Election.Primary(ctx)
-	if err != nil || p == primary && epoch == known.Epoch && staleErr == nil {
+	// An epoch that began before a re-attachment is in the old store too, so it needs the full Read.
+	if err != nil || p == primary && epoch == known.Epoch && staleErr == nil &&
+		generationOf(int64(epoch)) >= g.Generation() {
 		return p, epoch, err
 	}
 	s, err := g.Read(ctx)
@@ -293,7 +302,10 @@ func (w *guardedWatch) handle(ctx context.Context, s election.State) {
 		return
 	}
 	w.guard.compareEpochs(before, s)
-	w.guard.accept(s)
+	if w.guard.accept(s) != nil {
+		w.confirm(ctx)
+		return
+	}
 	w.send(s)
 }
 
@@ -343,6 +355,10 @@ func (w *guardedWatch) send(s election.State) {
 func (g *Store) isBehind() bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+	return g.isBehindLocked()
+}
+
+func (g *Store) isBehindLocked() bool {
 	return g.newest.Epoch < g.known.Epoch || g.newest.InSyncRevision < g.known.InSyncRevision
 }
 
@@ -353,17 +369,22 @@ func (g *Store) baseline() (Version, []election.Member) {
 }
 
 // accept records a validated State, unless a newer version has become known in the meantime.
-func (g *Store) accept(s election.State) {
+// It checks the fence atomically with that, so a State is either rejected or visible in Known by
+// the time Fence returns.
+func (g *Store) accept(s election.State) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+	if err := g.checkFenceLocked(s); err != nil {
+		return err
+	}
 	replaced := g.known.Group != 0 && s.Group.ID != g.known.Group
 	switch {
 	case replaced && !s.Group.HasReplaced(g.known.Group):
-		return // s belongs to a group that has since been replaced
+		return nil // s belongs to a group that has since been replaced
 	case replaced:
-		g.known, g.wroteAfter, g.rolledBackEpoch, g.divergedEpoch = Version{}, 0, 0, 0
+		g.known, g.fence, g.wroteAfter, g.rolledBackEpoch, g.divergedEpoch = Version{}, 0, 0, 0, 0
 	case s.Revision < g.known.Revision || s.Epoch < g.known.Epoch || s.InSyncRevision < g.known.InSyncRevision:
-		return
+		return nil
 	}
 	if g.accepted != nil && !sameMembership(g.newest, s) {
 		close(g.accepted)
@@ -373,6 +394,7 @@ func (g *Store) accept(s election.State) {
 	g.newest, g.staleErr = s, nil
 	g.known = Version{Group: s.Group.ID, Revision: s.Revision, Epoch: s.Epoch, InSyncRevision: s.InSyncRevision}
 	g.inSync = slices.Clone(s.InSync)
+	return nil
 }
 
 // check returns a *StaleError if s is inconsistent, or cannot follow version v with the given

@@ -40,23 +40,31 @@ type testEnv struct {
 	pem  struct{ ca, cert, key string } // PEM files
 	tls  *tls.Config                    // for clients and servers
 
-	query string // appended to the targets
+	peerAddr string // of the replica that started last
+	query    string // appended to the targets
 }
 
 func newTestEnv(t *testing.T) *testEnv {
 	t.Helper()
 	env := &testEnv{t: t}
 	env.generateCert()
+	env.startEtcd()
+	return env
+}
+
+// startEtcd starts an empty etcd and makes it the current one.
+func (env *testEnv) startEtcd() {
+	t := env.t
+	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	var err error
-	env.etcd, err = etcdnode.Start(ctx, etcdnode.Config{TLS: transport.TLSInfo{CertFile: env.pem.cert,
+	etcd, err := etcdnode.Start(ctx, etcdnode.Config{TLS: transport.TLSInfo{CertFile: env.pem.cert,
 		KeyFile: env.pem.key, TrustedCAFile: env.pem.ca, ClientCertAuth: true}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = env.etcd.Stop() })
-	return env
+	t.Cleanup(func() { _ = etcd.Stop() })
+	env.etcd = etcd
 }
 
 // generateCert creates a self-signed client and server certificate for 127.0.0.1.
@@ -127,10 +135,11 @@ func (env *testEnv) start(name string, opts ...replica.Option) (stop func()) {
 		}
 		return lis
 	}
-	creds := credentials.NewTLS(env.tls)
+	creds, peers := credentials.NewTLS(env.tls), listen()
+	env.peerAddr = peers.Addr().String()
 	r, err := replica.New(env.t.Context(), "etcd://"+env.etcd.Addr+"/test"+env.query, replica.Stateless(),
 		append(opts, replica.WithName(name), replica.WithEtcd(env.tls, "", ""),
-			replica.WithPeerListener(listen(), creds, creds))...)
+			replica.WithPeerListener(peers, creds, creds))...)
 	if err != nil {
 		env.t.Fatal(err)
 	}

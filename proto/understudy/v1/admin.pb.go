@@ -537,6 +537,184 @@ func (x *ReplaceGroupResponse) GetId() uint64 {
 	return 0
 }
 
+type ReattachRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	// The names of in-sync replicas that the operator has stopped.
+	Without       []string `protobuf:"bytes,2,rep,name=without,proto3" json:"without,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReattachRequest) Reset() {
+	*x = ReattachRequest{}
+	mi := &file_understudy_v1_admin_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReattachRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReattachRequest) ProtoMessage() {}
+
+func (x *ReattachRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_admin_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReattachRequest.ProtoReflect.Descriptor instead.
+func (*ReattachRequest) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *ReattachRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *ReattachRequest) GetWithout() []string {
+	if x != nil {
+		return x.Without
+	}
+	return nil
+}
+
+type ReattachResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReattachResponse) Reset() {
+	*x = ReattachResponse{}
+	mi := &file_understudy_v1_admin_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReattachResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReattachResponse) ProtoMessage() {}
+
+func (x *ReattachResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_admin_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReattachResponse.ProtoReflect.Descriptor instead.
+func (*ReattachResponse) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{11}
+}
+
+type SetEtcdEndpointsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	// Each has the form host:port.
+	Endpoints     []string `protobuf:"bytes,2,rep,name=endpoints,proto3" json:"endpoints,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetEtcdEndpointsRequest) Reset() {
+	*x = SetEtcdEndpointsRequest{}
+	mi := &file_understudy_v1_admin_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetEtcdEndpointsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetEtcdEndpointsRequest) ProtoMessage() {}
+
+func (x *SetEtcdEndpointsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_admin_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetEtcdEndpointsRequest.ProtoReflect.Descriptor instead.
+func (*SetEtcdEndpointsRequest) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *SetEtcdEndpointsRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *SetEtcdEndpointsRequest) GetEndpoints() []string {
+	if x != nil {
+		return x.Endpoints
+	}
+	return nil
+}
+
+type SetEtcdEndpointsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetEtcdEndpointsResponse) Reset() {
+	*x = SetEtcdEndpointsResponse{}
+	mi := &file_understudy_v1_admin_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetEtcdEndpointsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetEtcdEndpointsResponse) ProtoMessage() {}
+
+func (x *SetEtcdEndpointsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_admin_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetEtcdEndpointsResponse.ProtoReflect.Descriptor instead.
+func (*SetEtcdEndpointsResponse) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_admin_proto_rawDescGZIP(), []int{13}
+}
+
 var File_understudy_v1_admin_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_admin_proto_rawDesc = "" +
@@ -569,13 +747,23 @@ const file_understudy_v1_admin_proto_rawDesc = "" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1a\n" +
 	"\breplaces\x18\x02 \x01(\x06R\breplaces\"&\n" +
 	"\x14ReplaceGroupResponse\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\x06R\x02id2\x97\x03\n" +
+	"\x02id\x18\x01 \x01(\x06R\x02id\"A\n" +
+	"\x0fReattachRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x18\n" +
+	"\awithout\x18\x02 \x03(\tR\awithout\"\x12\n" +
+	"\x10ReattachResponse\"M\n" +
+	"\x17SetEtcdEndpointsRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1c\n" +
+	"\tendpoints\x18\x02 \x03(\tR\tendpoints\"\x1a\n" +
+	"\x18SetEtcdEndpointsResponse2\xc9\x04\n" +
 	"\x05Admin\x12E\n" +
 	"\x06Status\x12\x1c.understudy.v1.StatusRequest\x1a\x1d.understudy.v1.StatusResponse\x12K\n" +
 	"\bHandover\x12\x1e.understudy.v1.HandoverRequest\x1a\x1f.understudy.v1.HandoverResponse\x12H\n" +
 	"\aPromote\x12\x1d.understudy.v1.PromoteRequest\x1a\x1e.understudy.v1.PromoteResponse\x12W\n" +
 	"\fReplaceGroup\x12\".understudy.v1.ReplaceGroupRequest\x1a#.understudy.v1.ReplaceGroupResponse\x12W\n" +
-	"\fForceRecover\x12\".understudy.v1.ForceRecoverRequest\x1a#.understudy.v1.ForceRecoverResponseBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
+	"\fForceRecover\x12\".understudy.v1.ForceRecoverRequest\x1a#.understudy.v1.ForceRecoverResponse\x12K\n" +
+	"\bReattach\x12\x1e.understudy.v1.ReattachRequest\x1a\x1f.understudy.v1.ReattachResponse\x12c\n" +
+	"\x10SetEtcdEndpoints\x12&.understudy.v1.SetEtcdEndpointsRequest\x1a'.understudy.v1.SetEtcdEndpointsResponseBGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"
 
 var (
 	file_understudy_v1_admin_proto_rawDescOnce sync.Once
@@ -589,34 +777,42 @@ func file_understudy_v1_admin_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_admin_proto_rawDescData
 }
 
-var file_understudy_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_understudy_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_understudy_v1_admin_proto_goTypes = []any{
-	(*StatusRequest)(nil),        // 0: understudy.v1.StatusRequest
-	(*StatusResponse)(nil),       // 1: understudy.v1.StatusResponse
-	(*HandoverRequest)(nil),      // 2: understudy.v1.HandoverRequest
-	(*HandoverResponse)(nil),     // 3: understudy.v1.HandoverResponse
-	(*PromoteRequest)(nil),       // 4: understudy.v1.PromoteRequest
-	(*PromoteResponse)(nil),      // 5: understudy.v1.PromoteResponse
-	(*ForceRecoverRequest)(nil),  // 6: understudy.v1.ForceRecoverRequest
-	(*ForceRecoverResponse)(nil), // 7: understudy.v1.ForceRecoverResponse
-	(*ReplaceGroupRequest)(nil),  // 8: understudy.v1.ReplaceGroupRequest
-	(*ReplaceGroupResponse)(nil), // 9: understudy.v1.ReplaceGroupResponse
-	(Level)(0),                   // 10: understudy.v1.Level
+	(*StatusRequest)(nil),            // 0: understudy.v1.StatusRequest
+	(*StatusResponse)(nil),           // 1: understudy.v1.StatusResponse
+	(*HandoverRequest)(nil),          // 2: understudy.v1.HandoverRequest
+	(*HandoverResponse)(nil),         // 3: understudy.v1.HandoverResponse
+	(*PromoteRequest)(nil),           // 4: understudy.v1.PromoteRequest
+	(*PromoteResponse)(nil),          // 5: understudy.v1.PromoteResponse
+	(*ForceRecoverRequest)(nil),      // 6: understudy.v1.ForceRecoverRequest
+	(*ForceRecoverResponse)(nil),     // 7: understudy.v1.ForceRecoverResponse
+	(*ReplaceGroupRequest)(nil),      // 8: understudy.v1.ReplaceGroupRequest
+	(*ReplaceGroupResponse)(nil),     // 9: understudy.v1.ReplaceGroupResponse
+	(*ReattachRequest)(nil),          // 10: understudy.v1.ReattachRequest
+	(*ReattachResponse)(nil),         // 11: understudy.v1.ReattachResponse
+	(*SetEtcdEndpointsRequest)(nil),  // 12: understudy.v1.SetEtcdEndpointsRequest
+	(*SetEtcdEndpointsResponse)(nil), // 13: understudy.v1.SetEtcdEndpointsResponse
+	(Level)(0),                       // 14: understudy.v1.Level
 }
 var file_understudy_v1_admin_proto_depIdxs = []int32{
-	10, // 0: understudy.v1.HandoverRequest.level:type_name -> understudy.v1.Level
+	14, // 0: understudy.v1.HandoverRequest.level:type_name -> understudy.v1.Level
 	0,  // 1: understudy.v1.Admin.Status:input_type -> understudy.v1.StatusRequest
 	2,  // 2: understudy.v1.Admin.Handover:input_type -> understudy.v1.HandoverRequest
 	4,  // 3: understudy.v1.Admin.Promote:input_type -> understudy.v1.PromoteRequest
 	8,  // 4: understudy.v1.Admin.ReplaceGroup:input_type -> understudy.v1.ReplaceGroupRequest
 	6,  // 5: understudy.v1.Admin.ForceRecover:input_type -> understudy.v1.ForceRecoverRequest
-	1,  // 6: understudy.v1.Admin.Status:output_type -> understudy.v1.StatusResponse
-	3,  // 7: understudy.v1.Admin.Handover:output_type -> understudy.v1.HandoverResponse
-	5,  // 8: understudy.v1.Admin.Promote:output_type -> understudy.v1.PromoteResponse
-	9,  // 9: understudy.v1.Admin.ReplaceGroup:output_type -> understudy.v1.ReplaceGroupResponse
-	7,  // 10: understudy.v1.Admin.ForceRecover:output_type -> understudy.v1.ForceRecoverResponse
-	6,  // [6:11] is the sub-list for method output_type
-	1,  // [1:6] is the sub-list for method input_type
+	10, // 6: understudy.v1.Admin.Reattach:input_type -> understudy.v1.ReattachRequest
+	12, // 7: understudy.v1.Admin.SetEtcdEndpoints:input_type -> understudy.v1.SetEtcdEndpointsRequest
+	1,  // 8: understudy.v1.Admin.Status:output_type -> understudy.v1.StatusResponse
+	3,  // 9: understudy.v1.Admin.Handover:output_type -> understudy.v1.HandoverResponse
+	5,  // 10: understudy.v1.Admin.Promote:output_type -> understudy.v1.PromoteResponse
+	9,  // 11: understudy.v1.Admin.ReplaceGroup:output_type -> understudy.v1.ReplaceGroupResponse
+	7,  // 12: understudy.v1.Admin.ForceRecover:output_type -> understudy.v1.ForceRecoverResponse
+	11, // 13: understudy.v1.Admin.Reattach:output_type -> understudy.v1.ReattachResponse
+	13, // 14: understudy.v1.Admin.SetEtcdEndpoints:output_type -> understudy.v1.SetEtcdEndpointsResponse
+	8,  // [8:15] is the sub-list for method output_type
+	1,  // [1:8] is the sub-list for method input_type
 	1,  // [1:1] is the sub-list for extension type_name
 	1,  // [1:1] is the sub-list for extension extendee
 	0,  // [0:1] is the sub-list for field type_name
@@ -634,7 +830,7 @@ func file_understudy_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_admin_proto_rawDesc), len(file_understudy_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   10,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

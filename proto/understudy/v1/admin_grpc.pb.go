@@ -19,11 +19,13 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Admin_Status_FullMethodName       = "/understudy.v1.Admin/Status"
-	Admin_Handover_FullMethodName     = "/understudy.v1.Admin/Handover"
-	Admin_Promote_FullMethodName      = "/understudy.v1.Admin/Promote"
-	Admin_ReplaceGroup_FullMethodName = "/understudy.v1.Admin/ReplaceGroup"
-	Admin_ForceRecover_FullMethodName = "/understudy.v1.Admin/ForceRecover"
+	Admin_Status_FullMethodName           = "/understudy.v1.Admin/Status"
+	Admin_Handover_FullMethodName         = "/understudy.v1.Admin/Handover"
+	Admin_Promote_FullMethodName          = "/understudy.v1.Admin/Promote"
+	Admin_ReplaceGroup_FullMethodName     = "/understudy.v1.Admin/ReplaceGroup"
+	Admin_ForceRecover_FullMethodName     = "/understudy.v1.Admin/ForceRecover"
+	Admin_Reattach_FullMethodName         = "/understudy.v1.Admin/Reattach"
+	Admin_SetEtcdEndpoints_FullMethodName = "/understudy.v1.Admin/SetEtcdEndpoints"
 )
 
 // AdminClient is the client API for Admin service.
@@ -45,6 +47,10 @@ type AdminClient interface {
 	// Stops this recovering primary from waiting for a replica that may have more data on disk, and
 	// returns when it serves.
 	ForceRecover(ctx context.Context, in *ForceRecoverRequest, opts ...grpc.CallOption) (*ForceRecoverResponse, error)
+	// Writes the running group's record to an empty or stale etcd.
+	Reattach(ctx context.Context, in *ReattachRequest, opts ...grpc.CallOption) (*ReattachResponse, error)
+	// Switches this replica to other etcd endpoints until it restarts.
+	SetEtcdEndpoints(ctx context.Context, in *SetEtcdEndpointsRequest, opts ...grpc.CallOption) (*SetEtcdEndpointsResponse, error)
 }
 
 type adminClient struct {
@@ -105,6 +111,26 @@ func (c *adminClient) ForceRecover(ctx context.Context, in *ForceRecoverRequest,
 	return out, nil
 }
 
+func (c *adminClient) Reattach(ctx context.Context, in *ReattachRequest, opts ...grpc.CallOption) (*ReattachResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReattachResponse)
+	err := c.cc.Invoke(ctx, Admin_Reattach_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) SetEtcdEndpoints(ctx context.Context, in *SetEtcdEndpointsRequest, opts ...grpc.CallOption) (*SetEtcdEndpointsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SetEtcdEndpointsResponse)
+	err := c.cc.Invoke(ctx, Admin_SetEtcdEndpoints_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AdminServer is the server API for Admin service.
 // All implementations must embed UnimplementedAdminServer
 // for forward compatibility.
@@ -124,6 +150,10 @@ type AdminServer interface {
 	// Stops this recovering primary from waiting for a replica that may have more data on disk, and
 	// returns when it serves.
 	ForceRecover(context.Context, *ForceRecoverRequest) (*ForceRecoverResponse, error)
+	// Writes the running group's record to an empty or stale etcd.
+	Reattach(context.Context, *ReattachRequest) (*ReattachResponse, error)
+	// Switches this replica to other etcd endpoints until it restarts.
+	SetEtcdEndpoints(context.Context, *SetEtcdEndpointsRequest) (*SetEtcdEndpointsResponse, error)
 	mustEmbedUnimplementedAdminServer()
 }
 
@@ -148,6 +178,12 @@ func (UnimplementedAdminServer) ReplaceGroup(context.Context, *ReplaceGroupReque
 }
 func (UnimplementedAdminServer) ForceRecover(context.Context, *ForceRecoverRequest) (*ForceRecoverResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ForceRecover not implemented")
+}
+func (UnimplementedAdminServer) Reattach(context.Context, *ReattachRequest) (*ReattachResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Reattach not implemented")
+}
+func (UnimplementedAdminServer) SetEtcdEndpoints(context.Context, *SetEtcdEndpointsRequest) (*SetEtcdEndpointsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetEtcdEndpoints not implemented")
 }
 func (UnimplementedAdminServer) mustEmbedUnimplementedAdminServer() {}
 func (UnimplementedAdminServer) testEmbeddedByValue()               {}
@@ -260,6 +296,42 @@ func _Admin_ForceRecover_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_Reattach_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReattachRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).Reattach(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_Reattach_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).Reattach(ctx, req.(*ReattachRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_SetEtcdEndpoints_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetEtcdEndpointsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).SetEtcdEndpoints(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_SetEtcdEndpoints_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).SetEtcdEndpoints(ctx, req.(*SetEtcdEndpointsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Admin_ServiceDesc is the grpc.ServiceDesc for Admin service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -286,6 +358,14 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ForceRecover",
 			Handler:    _Admin_ForceRecover_Handler,
+		},
+		{
+			MethodName: "Reattach",
+			Handler:    _Admin_Reattach_Handler,
+		},
+		{
+			MethodName: "SetEtcdEndpoints",
+			Handler:    _Admin_SetEtcdEndpoints_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -1551,9 +1551,12 @@ type PreVoteRequest struct {
 	Epoch        uint64                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	StoreVersion *StoreVersion          `protobuf:"bytes,3,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
 	// The sender's incarnation.
-	Incarnation   uint64 `protobuf:"varint,4,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Incarnation uint64 `protobuf:"varint,4,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	// If set, the replica rejects store records of earlier generations from now on. Each
+	// re-attachment of the group starts a generation.
+	FenceGeneration int64 `protobuf:"varint,5,opt,name=fence_generation,json=fenceGeneration,proto3" json:"fence_generation,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *PreVoteRequest) Reset() {
@@ -1614,6 +1617,13 @@ func (x *PreVoteRequest) GetIncarnation() uint64 {
 	return 0
 }
 
+func (x *PreVoteRequest) GetFenceGeneration() int64 {
+	if x != nil {
+		return x.FenceGeneration
+	}
+	return 0
+}
+
 type PreVoteResponse struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
 	PrimaryConnected bool                   `protobuf:"varint,1,opt,name=primary_connected,json=primaryConnected,proto3" json:"primary_connected,omitempty"`
@@ -1630,9 +1640,11 @@ type PreVoteResponse struct {
 	// The replica is known to differ, and serves only if an operator promotes it.
 	Quarantined bool `protobuf:"varint,8,opt,name=quarantined,proto3" json:"quarantined,omitempty"`
 	// Set only if the group IDs match.
-	StoreVersion  *StoreVersion `protobuf:"bytes,9,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	StoreVersion *StoreVersion `protobuf:"bytes,9,opt,name=store_version,json=storeVersion,proto3" json:"store_version,omitempty"`
+	// The earliest store generation that the replica accepted before this request.
+	PreviousGeneration int64 `protobuf:"varint,10,opt,name=previous_generation,json=previousGeneration,proto3" json:"previous_generation,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *PreVoteResponse) Reset() {
@@ -1726,6 +1738,13 @@ func (x *PreVoteResponse) GetStoreVersion() *StoreVersion {
 		return x.StoreVersion
 	}
 	return nil
+}
+
+func (x *PreVoteResponse) GetPreviousGeneration() int64 {
+	if x != nil {
+		return x.PreviousGeneration
+	}
+	return 0
 }
 
 type FetchCheckpointRequest struct {
@@ -2969,12 +2988,13 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12\x17\n" +
 	"\aseq_num\x18\x02 \x01(\x04R\x06seqNum\"I\n" +
 	"\rFetchResponse\x128\n" +
-	"\bmessages\x18\x01 \x03(\v2\x1c.understudy.v1.LoggedMessageR\bmessages\"\xa0\x01\n" +
+	"\bmessages\x18\x01 \x03(\v2\x1c.understudy.v1.LoggedMessageR\bmessages\"\xcb\x01\n" +
 	"\x0ePreVoteRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12@\n" +
 	"\rstore_version\x18\x03 \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12 \n" +
-	"\vincarnation\x18\x04 \x01(\x04R\vincarnation\"\xf4\x02\n" +
+	"\vincarnation\x18\x04 \x01(\x04R\vincarnation\x12)\n" +
+	"\x10fence_generation\x18\x05 \x01(\x03R\x0ffenceGeneration\"\xa5\x03\n" +
 	"\x0fPreVoteResponse\x12+\n" +
 	"\x11primary_connected\x18\x01 \x01(\bR\x10primaryConnected\x12-\n" +
 	"\x12acknowledged_epoch\x18\x02 \x01(\x04R\x11acknowledgedEpoch\x12 \n" +
@@ -2986,7 +3006,9 @@ const file_understudy_v1_peer_proto_rawDesc = "" +
 	"takingOver\x12%\n" +
 	"\x0elog_incomplete\x18\a \x01(\bR\rlogIncomplete\x12 \n" +
 	"\vquarantined\x18\b \x01(\bR\vquarantined\x12@\n" +
-	"\rstore_version\x18\t \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\"\xd6\x01\n" +
+	"\rstore_version\x18\t \x01(\v2\x1b.understudy.v1.StoreVersionR\fstoreVersion\x12/\n" +
+	"\x13previous_generation\x18\n" +
+	" \x01(\x03R\x12previousGeneration\"\xd6\x01\n" +
 	"\x16FetchCheckpointRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\x06R\x05group\x12\x18\n" +
 	"\areplica\x18\x02 \x01(\tR\areplica\x12 \n" +

@@ -39,8 +39,9 @@ type incarnation struct {
 
 	fetchedBytes atomic.Int64 // total size of the checkpoint chunks received
 
-	storeReads gapDetector // used while the replica is primary
-	recovering atomic.Bool // the journal of WithRecoverFrom is being replayed
+	storeReads gapDetector   // used while the replica is primary
+	recovering atomic.Bool   // the journal of WithRecoverFrom is being replayed
+	recordLock chan struct{} // a cancelable mutex; see lockRecord
 }
 
 func newIncarnation(ctx context.Context, n *Node) *incarnation {
@@ -48,6 +49,7 @@ func newIncarnation(ctx context.Context, n *Node) *incarnation {
 	in := &incarnation{
 		n: n, self: election.Member{Name: n.config.Name, Incarnation: randomID()},
 		machine: executor.New(n.app, memory), memory: memory, serveCtx: ctx, peers: newPeers(n),
+		recordLock: make(chan struct{}, 1),
 	}
 	in.log = n.log.With("replica", in.self.String())
 	in.ctx, in.end = context.WithCancelCause(ctx)

@@ -55,8 +55,13 @@ func (p *peerServer) PreVote(_ context.Context, req *pb.PreVoteRequest) (*pb.Pre
 	if in == nil {
 		return nil, errNotRunning
 	}
+	var generation int64
+	if group := req.GetGroup(); group != 0 && group == p.n.store.Known().Group {
+		// Fence first, so that the response covers every election in the old store that counts.
+		generation = p.n.store.Fence(req.GetFenceGeneration())
+	}
 	resp := in.m.PreVote(req)
-	resp.GroupName = in.n.group
+	resp.GroupName, resp.PreviousGeneration = in.n.group, generation
 	return resp, nil
 }
 

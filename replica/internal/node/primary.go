@@ -161,12 +161,17 @@ func (p *primaryLoop) maintenanceLoop(began time.Duration) {
 // acknowledgements and closes its stream (the membership order rule). An unknown outcome counts as
 // a failure and is retried.
 func (p *primaryLoop) evict(failed member.FailedMember) error {
+	unlock, err := p.in.lockRecord(p.primary.Ctx)
+	if err != nil {
+		return err
+	}
+	defer unlock()
 	if err := p.in.checkEpoch(p.primary.Ctx, uint64(p.primary.Epoch)); err != nil {
 		return err
 	}
 	ctx, cancel := p.withLease(p.primary.Ctx)
 	defer cancel()
-	err := p.in.removeInSync(ctx, p.primary.Epoch, failed.Member)
+	err = p.in.removeInSync(ctx, p.primary.Epoch, failed.Member)
 	if err == nil { // contact with the store may have been interrupted during the request
 		err = p.in.checkEpoch(p.primary.Ctx, uint64(p.primary.Epoch))
 	}

@@ -72,10 +72,9 @@ func (s *storeRepairer) repair() error {
 		claim.Revision = max(claim.Revision, resp.GetStoreVersion().GetRevision())
 	}
 	for _, m := range members {
-		confirms := func(r election.Replica) bool { return s.confirms(m, r, responses[r.PeerAddr]) }
-		if !slices.ContainsFunc(replicas, confirms) {
-			return fmt.Errorf("replica: no confirmation of the epoch from %v; reconnect that replica, or restore "+
-				"the store's latest data", m)
+		if !s.in.hasConfirmed(m, replicas, responses) {
+			return fmt.Errorf("replica: no confirmation of the epoch from %v; reconnect that replica, restore "+
+				"the store's latest data, or use understudyctl reattach", m)
 		}
 	}
 	if err := store.Reassert(ctx, stale, claim); err != nil {
@@ -86,18 +85,30 @@ func (s *storeRepairer) repair() error {
 	return nil
 }
 
-// confirms reports whether resp, which came from r's address and may be nil, rules out that m holds
-// an unknown later epoch. Either m itself responded, or a new process has its address and there is
-// no journal in which such an epoch could have survived.
-func (s *storeRepairer) confirms(m election.Member, r election.Replica, resp *pb.PreVoteResponse) bool {
-	return resp.GetReplica() == m.Name &&
-		(resp.GetIncarnation() == m.Incarnation || r.Member == m && !s.in.n.hasJournal())
+// hasConfirmed reports whether the responses rule out that m holds an unknown later epoch. Either m
+// itself responded, or a new process has its address and there is no journal in which such an epoch
+// could have survived.
+func (in *incarnation) hasConfirmed(
+	m election.Member, replicas []election.Replica, responses map[string]*pb.PreVoteResponse,
+) bool {
+	return slices.ContainsFunc(replicas, func(r election.Replica) bool {
+		resp := responses[r.PeerAddr]
+		return resp.GetReplica() == m.Name &&
+			(resp.GetIncarnation() == m.Incarnation || r.Member == m && !in.n.hasJournal())
+	})
 }
 
 // exchangeStoreVersions sends the local store version to the given replicas and learns theirs. It
 // returns the responses that arrive within the timeout, by peer address.
 func (in *incarnation) exchangeStoreVersions(
 	ctx context.Context, replicas []election.Replica, timeout time.Duration,
+) map[string]*pb.PreVoteResponse {
+	return in.pollReplicas(ctx, in.m.PreVoteRequest(0), replicas, timeout)
+}
+
+// pollReplicas is like exchangeStoreVersions, but sends req.
+func (in *incarnation) pollReplicas(
+	ctx context.Context, req *pb.PreVoteRequest, replicas []election.Replica, timeout time.Duration,
 ) map[string]*pb.PreVoteResponse {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -117,7 +128,7 @@ func (in *incarnation) exchangeStoreVersions(
 			if err != nil {
 				return
 			}
-			resp, err := peer.PreVote(ctx, in.m.PreVoteRequest(0), grpc.WaitForReady(true))
+			resp, err := peer.PreVote(ctx, req, grpc.WaitForReady(true))
 			if err != nil || resp.GetStoreVersion() == nil {
 				return
 			}

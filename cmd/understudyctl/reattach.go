@@ -1,0 +1,95 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/spf13/cobra"
+
+	"github.com/understudy-rpc/understudy/election"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+func newReattach(flags *globalFlags) *cobra.Command {
+	var without, move []string
+	cmd := &cobra.Command{
+		Use:   "reattach GROUP",
+		Short: "Attach a running group to an empty etcd",
+		Long: `reattach writes the record of a running group to an etcd that is empty or stale. The group keeps its
+state and its clients, and rejects the old etcd from then on. Every in-sync replica must respond or
+be named in --without.
+
+If the new etcd has other endpoints, list the peer addresses of all running replicas in --move.
+They then use the endpoints in --etcd, with their current credentials, until they restart.
+
+This command requires a replica certificate: see --peers-cert.`,
+		Example: `  understudyctl reattach greeter
+  understudyctl reattach greeter --etcd new-etcd:2379 --move a:7001,b:7001 --without c`,
+		Args: usage(cobra.ExactArgs(1)),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if len(move) > 0 && !cmd.Flags().Changed("etcd") {
+				return usageError{errors.New("--move requires --etcd")}
+			}
+			return flags.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
+				view, err := g.read(ctx)
+				if err != nil && !errors.Is(err, errNoPrimary) {
+					return err
+				}
+				replicas := view.Replicas
+				if len(move) > 0 {
+					if replicas, err = g.moveReplicas(ctx, move); err != nil {
+						return err
+					}
+				}
+				if err := g.reattach(ctx, replicas, without); err != nil {
+					return err
+				}
+				fmt.Fprintf(cmd.OutOrStdout(), "re-attached group %s\n", g.name)
+				return nil
+			})
+		},
+	}
+	cmd.Flags().StringSliceVar(&without, "without", nil,
+		"`names` of replicas that are stopped; writes that only they hold are lost")
+	cmd.Flags().StringSliceVar(&move, "move", nil, "peer `addresses` of the replicas to switch to --etcd")
+	return cmd
+}
+
+// moveReplicas switches the replicas at the given peer addresses to this command's etcd endpoints.
+func (g *group) moveReplicas(ctx context.Context, addrs []string) (moved []election.Replica, err error) {
+	for _, addr := range addrs {
+		r := election.Replica{Member: election.Member{Name: "the replica"}, PeerAddr: addr}
+		if err := g.mutate(ctx, r, func(c pb.AdminClient) error {
+			_, err := c.SetEtcdEndpoints(ctx, &pb.SetEtcdEndpointsRequest{Group: g.name, Endpoints: g.etcd.Endpoints()})
+			return err
+		}); err != nil {
+			return nil, err
+		}
+		moved = append(moved, r)
+	}
+	return moved, nil
+}
+
+// reattach tries the replicas in turn, because etcd does not show which has the latest record.
+func (g *group) reattach(ctx context.Context, replicas []election.Replica, without []string) error {
+	var errs []error
+	for _, r := range replicas {
+		if slices.Contains(without, r.Name) {
+			continue
+		}
+		err := g.mutate(ctx, r, func(c pb.AdminClient) error {
+			_, err := c.Reattach(ctx, &pb.ReattachRequest{Group: g.name, Without: without})
+			return err
+		})
+		if err == nil {
+			return nil
+		}
+		errs = append(errs, err)
+	}
+	if errs == nil {
+		return errors.New("no replica has registered in this etcd yet; if its endpoints are new, use --move")
+	}
+	return errors.Join(errs...)
+}

@@ -1,0 +1,199 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/storeguard"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/member"
+)
+
+// Reattach writes the group's record to an empty or stale store, after fencing the members against
+// every other store. without names the members that the operator has stopped. The protocol is
+// checked in test/modelcheck/reattach.
+func (n *Node) Reattach(ctx context.Context, without []string) error {
+	in := n.current()
+	if in == nil {
+		return errors.New("replica: Reattach: Serve has not started")
+	}
+	r := reattachment{in: in, without: without}
+	if err := r.run(ctx); err != nil {
+		return fmt.Errorf("replica: Reattach: %w", err)
+	}
+	in.log.Warn("re-attached the group to the store", "epoch", r.claim.Epoch, "in_sync", fmt.Sprint(r.claim.InSync),
+		"without", fmt.Sprint(without))
+	if err := r.persistFence(ctx); err != nil {
+		return fmt.Errorf("replica: the group is re-attached, but still needs a handover: %w", err)
+	}
+	return nil
+}
+
+// A reattachment is one attempt of Reattach.
+type reattachment struct {
+	in      *incarnation
+	without []string
+
+	stale      election.State   // the store's contents
+	claim      storeguard.Claim // the record to write
+	hasBackups bool             // another member has responded
+}
+
+func (r *reattachment) run(ctx context.Context) error {
+	if err := r.readStore(ctx); err != nil {
+		return err
+	}
+	// A fence is permanent, so first check without one that the attempt can succeed.
+	current, err := r.poll(ctx, 0)
+	if err != nil {
+		return err
+	}
+	unlock, err := r.in.lockRecord(ctx)
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	switch previous, err := r.poll(ctx, current+1); {
+	case err != nil:
+		return err
+	case previous > current:
+		return storeguard.ErrConcurrentReattach
+	}
+	ctx, cancel := context.WithTimeout(ctx, repairTimeout)
+	defer cancel()
+	return r.in.n.store.Reattach(ctx, r.stale, r.claim, current+1)
+}
+
+// lockRecord serializes evictions with Reattach, which could otherwise write back a member that the
+// primary no longer waits for.
+func (in *incarnation) lockRecord(ctx context.Context) (unlock func(), err error) {
+	select {
+	case in.recordLock <- struct{}{}:
+		return func() { <-in.recordLock }, nil
+	case <-ctx.Done():
+		return nil, context.Cause(ctx)
+	}
+}
+
+// readStore sets r.stale, and fails unless the store lacks the group or has an outdated record.
+func (r *reattachment) readStore(ctx context.Context) (err error) {
+	store := r.in.n.store
+	if r.stale, err = store.Election.Read(ctx); err != nil {
+		return err
+	}
+	if id := r.stale.Group.ID; id != 0 && id != store.Known().Group {
+		return fmt.Errorf("the store holds another group of this name, with id %x", id)
+	}
+	if _, err = store.Read(ctx); err == nil {
+		return errors.New("the store already has this replica's current record")
+	} else if !storeguard.IsStale(err) {
+		return err
+	}
+	return nil
+}
+
+// poll fences all replicas at the given generation, unless it is 0, and then sets r.claim. It
+// returns the highest generation that any of them had before.
+func (r *reattachment) poll(ctx context.Context, generation int64) (previous int64, err error) {
+	in := r.in
+	previous = in.n.store.Fence(generation)
+	view, req := in.m.View(), in.m.PreVoteRequest(0)
+	req.FenceGeneration = generation
+	replicas := slices.Concat(r.stale.Replicas, view.Replicas)
+	responses := in.pollReplicas(ctx, req, replicas, in.m.Timeouts().Step())
+	members, err := r.updateClaim()
+	if err != nil {
+		return 0, err
+	}
+	for _, resp := range responses {
+		previous = max(previous, resp.GetPreviousGeneration())
+		switch m := (election.Member{Name: resp.GetReplica(), Incarnation: resp.GetIncarnation()}); {
+		case m == view.Primary || resp.GetAcknowledgedEpoch() > r.claim.Epoch:
+			return 0, fmt.Errorf("%v is the primary or has a later epoch", m)
+		case !slices.Contains(members, m):
+		case slices.Contains(r.without, m.Name):
+			return 0, fmt.Errorf("%v is still running", m)
+		default:
+			r.hasBackups = true
+		}
+	}
+	for _, m := range members {
+		if m != in.self && !slices.Contains(r.without, m.Name) && !in.hasConfirmed(m, replicas, responses) {
+			return 0, fmt.Errorf("no confirmation of the epoch from %v; reconnect it, or stop it and pass --without", m)
+		}
+	}
+	return previous, in.n.store.CheckClaim(r.stale, r.claim)
+}
+
+// updateClaim sets r.claim and returns the members that the old store could elect.
+func (r *reattachment) updateClaim() (members []election.Member, err error) {
+	if primary := r.in.m.ServingPrimary(); primary != nil {
+		r.claim, members = primary.Claim()
+		return members, nil
+	}
+	if r.claim, err = r.in.n.store.LastRecord(); err == nil && !slices.Contains(r.claim.InSync, r.in.self) {
+		err = election.ErrNotInSync
+	}
+	return r.claim.InSync, err
+}
+
+// persistFence starts an epoch of the new generation, which the members write to their journals.
+// The fence itself is only in memory, so the old store could otherwise elect a restarted member.
+func (r *reattachment) persistFence(ctx context.Context) (err error) {
+	if !r.in.n.hasJournal() || !r.hasBackups {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, r.in.m.Timeouts().Recovery())
+	defer cancel()
+	for r.in.m.ServingPrimary() != nil { // the backups may not have registered in the new store yet
+		if err = r.in.n.Handover(ctx, "", election.Group{}); err == nil || closedWithin(member.PollInterval, ctx.Done()) {
+			break
+		}
+	}
+	return err
+}
+
+// Reattach implements pb.AdminServer.
+func (a *adminServer) Reattach(ctx context.Context, req *pb.ReattachRequest) (*pb.ReattachResponse, error) {
+	if err := a.checkGroup(req.GetGroup()); err != nil {
+		return nil, err
+	}
+	if err := a.n.Reattach(ctx, req.GetWithout()); err != nil {
+		return nil, adminError(ctx, err)
+	}
+	return &pb.ReattachResponse{}, nil
+}
+
+// SetEtcdEndpoints implements pb.AdminServer.
+func (a *adminServer) SetEtcdEndpoints(
+	ctx context.Context, req *pb.SetEtcdEndpointsRequest,
+) (*pb.SetEtcdEndpointsResponse, error) {
+	if err := a.checkGroup(req.GetGroup()); err != nil {
+		return nil, err
+	}
+	if err := a.n.setEtcdEndpoints(req.GetEndpoints()); err != nil {
+		return nil, adminError(ctx, fmt.Errorf("replica: cannot change the etcd endpoints: %w", err))
+	}
+	return &pb.SetEtcdEndpointsResponse{}, nil
+}
+
+func (n *Node) setEtcdEndpoints(endpoints []string) error {
+	switch {
+	case n.config.EtcdClient == nil:
+		return errors.New("the service provides its own client with WithElection")
+	case len(endpoints) == 0:
+		return errors.New("the list is empty")
+	}
+	for _, e := range endpoints {
+		if _, _, err := net.SplitHostPort(e); err != nil {
+			return err
+		}
+	}
+	n.config.EtcdClient.SetEndpoints(endpoints...)
+	n.log.Warn("operator changed the etcd endpoints; update the target before the next restart", "endpoints", endpoints)
+	return nil
+}

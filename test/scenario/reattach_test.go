@@ -1,0 +1,141 @@
+package scenario
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc/codes"
+
+	"github.com/understudy-rpc/understudy/election/memory"
+	journals "github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/understudytest"
+)
+
+// loseStore empties the store and returns its former contents.
+func (c *rollbackTest) loseStore() *memory.Backup {
+	old := c.Store().Backup()
+	c.Store().Restore(nil)
+	time.Sleep(time.Second)
+	return old
+}
+
+// wantReattach calls Reattach on replica i. wantErr is a part of the error, or empty for success.
+func (c *rollbackTest) wantReattach(i int, wantErr string, without ...string) {
+	c.t.Helper()
+	ctx, cancel := context.WithTimeout(c.t.Context(), repairTimeout)
+	defer cancel()
+	err := c.Replica(i).Reattach(ctx, without...)
+	if (err == nil) != (wantErr == "") || !strings.Contains(fmt.Sprint(err), wantErr) {
+		c.t.Fatalf("Reattach on replica %d = %v, want error %q", i, err, wantErr)
+	}
+}
+
+func TestReattachKeepsStateAndClients(t *testing.T) {
+	for _, disks := range []journals.Durability{journals.InMemory, journals.Sync, journals.Async} {
+		t.Run(disks.String(), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := newRollbackTest(t, understudytest.Journals(disks))
+				conn := c.Dial("client")
+				for n := 1; n <= 2; n++ {
+					c.wantAdd(conn, n)
+					before, primary := c.View(), c.Primary()
+					c.loseStore()
+					c.wantReattach(primary, "")
+					c.Kill(c.Primary())
+					time.Sleep(5 * time.Second)
+					if epoch := c.View().Epoch; epoch <= uint64(before.Revision) {
+						t.Errorf("epoch %d does not exceed the old store's revision %d", epoch, before.Revision)
+					}
+				}
+				c.wantAdd(conn, 3)
+				c.wantAdd(c.Dial("new"), 4)
+			})
+		})
+	}
+}
+
+func TestReattachWithoutStoppedReplica(t *testing.T) {
+	for _, disks := range []journals.Durability{journals.InMemory, journals.Sync} {
+		for stopped, role := range []string{"primary", "backup"} {
+			t.Run(disks.String()+"/"+role, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					c := newRollbackTest(t, understudytest.Journals(disks))
+					conn := c.Dial("client")
+					c.wantAdd(conn, 1)
+					c.loseStore()
+					c.Kill(stopped)
+					c.wantReattach(1-stopped, "no confirmation")
+					c.wantReattach(1-stopped, "", fmt.Sprint("replica", stopped))
+					c.wantAdd(conn, 2)
+					c.Start(stopped)
+					c.AwaitInSync(3)
+					c.wantAdd(conn, 3)
+				})
+			})
+		}
+	}
+}
+
+func TestRefusedReattachLeavesOldStoreUsable(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newRollbackTest(t)
+		c.wantReattach(0, "already has")
+		old := c.loseStore()
+		c.wantReattach(1, "is the primary")
+		c.wantReattach(0, "is still running", "replica2")
+		c.Store().Restore(old)
+		c.Kill(0)
+		c.wantAdd(c.Dial("client"), 1)
+	})
+}
+
+// The backups never see the new store, so only the fence keeps them from using the old one.
+func TestOldStoreElectsNoPrimaryAfterReattach(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newRollbackTest(t)
+		conn := c.Dial("client")
+		c.wantAdd(conn, 1)
+		epoch, old := c.View().Epoch, c.loseStore()
+		c.Link(1).Partition()
+		c.Link(2).Partition()
+		c.wantReattach(0, "")
+		c.Kill(0)
+		current := c.Store().Backup()
+		c.Store().Restore(old)
+		c.Link(1).Heal()
+		c.Link(2).Heal()
+		time.Sleep(5 * time.Second)
+		if got := c.View(); got.Epoch != epoch {
+			t.Errorf("the old store elected %v", got.Primary)
+		}
+		c.Store().Restore(current)
+		c.wantAdd(conn, 2)
+	})
+}
+
+func TestOldStoreDoesNotElectRestartedReplica(t *testing.T) {
+	for i := range 3 {
+		synctest.Test(t, func(t *testing.T) {
+			c := newRollbackTest(t, understudytest.Journals(journals.Sync))
+			c.wantAdd(c.Dial("client"), 1)
+			old := c.loseStore()
+			c.wantReattach(0, "")
+			time.Sleep(time.Second)
+			c.PowerCut(0, 1, 2)
+			current := c.Store().Backup()
+			c.Store().Restore(old)
+			c.Start(i)
+			time.Sleep(repairTimeout)
+			c.wantAddError(c.Dial("misdirected"), time.Second, codes.DeadlineExceeded, codes.Unavailable)
+			c.Store().Restore(current)
+			c.Start((i + 1) % 3)
+			c.Start((i + 2) % 3)
+			c.AwaitInSync(3)
+			c.wantAdd(c.Dial("new"), 2)
+		})
+	}
+}
