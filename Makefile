@@ -92,6 +92,7 @@ ETCD ?= etcd
 .PHONY: test-etcd
 test-etcd: ## test passwords, learners, a gateway and namespaces against the program ETCD (etcd)
 	go -C test test -count=1 -v ./etcdcompat -etcd $(ETCD)
+	go -C test test -count=1 -run TestElectionContract ./e2e -etcd-latency 150ms
 
 explore: ## model-check small groups within MEM (4096) MiB; SCOPES="detached …" selects scopes
 	go -C test run ./cmd/modelcheck -mem $(MEM) $(SCOPES)

@@ -69,7 +69,7 @@ type etcdElection struct {
 func newEtcdElection(t *testing.T, addr, group string, ttl time.Duration) *etcdElection {
 	link := newProxy(t, addr)
 	client := dialEtcd(t, link.Addr())
-	kv := &holdingKV{KV: client.KV}
+	kv := &holdingKV{KV: clientv3.NewKVFromKVClient(slowKV{clientv3.RetryKVClient(client)}, client)}
 	client.KV = kv
 	return &etcdElection{
 		Election: election.NewEtcd(client, group, election.WithTTL(ttl)),
