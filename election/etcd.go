@@ -384,7 +384,7 @@ func (e *etcd) changeInSync(
 		}
 		resp, err := e.commit(ctx, op, clientv3.OpTxn(
 			append(change.conditions, unchanged(e.keys.primary(), primary.mod), unchanged(e.keys.id(), id.mod),
-				// Revisions can coincide in a store that has replaced this one, but the offset cannot.
+				// Revisions can coincide in a replacement store, but the offset cannot.
 				clientv3.Compare(clientv3.Value(e.keys.primary()), "=", string(primary.value))),
 			[]clientv3.Op{clientv3.OpPut(e.keys.id(), string(id.value)), change.op},
 			nil,

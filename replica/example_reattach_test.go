@@ -3,7 +3,7 @@ package replica_test
 import (
 	"context"
 	"fmt"
-	"log"
+	"time"
 
 	"github.com/understudy-rpc/understudy/election/memory"
 )
@@ -11,8 +11,8 @@ import (
 func ExampleReplica_Reattach() {
 	ctx, store := context.Background(), memory.NewStore()
 	a := startReplica(store, "a")
-	if err := a.Ready(ctx); err != nil {
-		log.Fatal(err)
+	for len(a.Status().InSync) == 0 || a.Ready(ctx) != nil {
+		time.Sleep(time.Millisecond)
 	}
 
 	store.Restore(nil) // etcd is replaced by an empty one

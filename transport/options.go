@@ -69,7 +69,7 @@ func newConfig(opts []Option) config {
 	if cfg.openElection == nil {
 		creds := *cmp.Or(cfg.etcd, &locator.Credentials{})
 		cfg.openElection = func(t locator.Target) (election.Election, io.Closer, error) {
-			return etcds.acquire(t, creds, cfg.log.Logger)
+			return etcds.acquire(t, creds, cfg.log)
 		}
 	}
 	return cfg

@@ -4,19 +4,19 @@ import (
 	"context"
 	"errors"
 	"io"
-	"log/slog"
 	"slices"
 	"strings"
 	"sync"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/locator"
+	"github.com/understudy-rpc/understudy/internal/logs"
 )
 
 // stores is a pool of etcd clients. ClientConns with the same target share one connection and one
 // watch. Otherwise a failover would cost an etcd message and several wake-ups per ClientConn.
 type stores struct {
-	dial func(locator.Target, locator.Credentials, *slog.Logger) (election.Election, io.Closer, error) // must not block
+	dial func(locator.Target, locator.Credentials, *logs.Logger) (election.Election, io.Closer, error) // must not block
 
 	mu   sync.Mutex // guards open and store.users
 	open map[storeKey]*store
@@ -26,7 +26,7 @@ type stores struct {
 var etcds = stores{dial: dialEtcd, open: map[storeKey]*store{}}
 
 // dialEtcd connects to the target's etcd endpoints.
-func dialEtcd(t locator.Target, creds locator.Credentials, log *slog.Logger) (election.Election, io.Closer, error) {
+func dialEtcd(t locator.Target, creds locator.Credentials, log *logs.Logger) (election.Election, io.Closer, error) {
 	if len(t.Endpoints) == 0 {
 		return nil, nil, errors.New("transport: the target has no etcd endpoints; add them or use WithSeeds")
 	}
@@ -34,7 +34,8 @@ func dialEtcd(t locator.Target, creds locator.Credentials, log *slog.Logger) (el
 	if err != nil {
 		return nil, nil, err
 	}
-	return election.NewEtcd(client, t.Group, election.WithPrefix(t.Prefix), election.WithLogger(log)), client, nil
+	e := election.NewEtcd(client, t.Group, election.WithPrefix(t.Prefix), election.WithLogger(log.Logger))
+	return e, client, nil
 }
 
 type storeKey struct {
@@ -65,7 +66,7 @@ type sharedWatch struct {
 // acquire returns the store for a target, dialing it if necessary, and a Closer that releases it.
 // A store logs to the logger of the ClientConn that dialed it.
 func (p *stores) acquire(
-	t locator.Target, creds locator.Credentials, log *slog.Logger,
+	t locator.Target, creds locator.Credentials, log *logs.Logger,
 ) (election.Election, io.Closer, error) {
 	key := storeKey{strings.Join(t.Endpoints, ",") + "/" + t.Prefix + t.Group, creds}
 	p.mu.Lock()

@@ -3,7 +3,6 @@ package transport
 import (
 	"context"
 	"io"
-	"log/slog"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -12,6 +11,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/memory"
 	"github.com/understudy-rpc/understudy/internal/locator"
+	"github.com/understudy-rpc/understudy/internal/logs"
 )
 
 // dialCounter counts the store clients that were opened and closed.
@@ -19,7 +19,7 @@ type dialCounter struct{ opened, closed atomic.Int32 }
 
 func (d *dialCounter) stores(below func() election.Election) *stores {
 	return &stores{open: map[storeKey]*store{}, dial: func(
-		locator.Target, locator.Credentials, *slog.Logger,
+		locator.Target, locator.Credentials, *logs.Logger,
 	) (election.Election, io.Closer, error) {
 		d.opened.Add(1)
 		return below(), closer(func() error { d.closed.Add(1); return nil }), nil

@@ -182,7 +182,7 @@ func (g *Store) Primary(ctx context.Context) (election.Member, uint64, error) {
 	primary, known, staleErr := g.newest.Primary, g.known, g.staleErr
 	g.mu.Unlock()
 	p, epoch, err := g.Election.Primary(ctx)
-	// An epoch that began before a re-attachment is in the old store too, so it needs the full Read.
+	// An epoch from before a re-attachment is in the old store too, so it needs the full Read.
 	if err != nil || p == primary && epoch == known.Epoch && staleErr == nil &&
 		generationOf(int64(epoch)) >= g.Generation() {
 		return p, epoch, err

@@ -150,7 +150,8 @@ func (r *reattachment) persistFence(ctx context.Context) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, r.in.m.Timeouts().Recovery())
 	defer cancel()
 	for r.in.m.ServingPrimary() != nil { // the backups may not have registered in the new store yet
-		if err = r.in.n.Handover(ctx, "", election.Group{}); err == nil || closedWithin(member.PollInterval, ctx.Done()) {
+		err = r.in.n.Handover(ctx, "", election.Group{})
+		if err == nil || closedWithin(member.PollInterval, ctx.Done()) {
 			break
 		}
 	}

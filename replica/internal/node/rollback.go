@@ -85,7 +85,7 @@ func (s *storeRepairer) repair() error {
 	return nil
 }
 
-// hasConfirmed reports whether the responses rule out that m holds an unknown later epoch. Either m
+// hasConfirmed reports whether the responses prove that m holds no unknown later epoch. Either m
 // itself responded, or a new process has its address and there is no journal in which such an epoch
 // could have survived.
 func (in *incarnation) hasConfirmed(
